@@ -1,4 +1,5 @@
-//! Generates the clients of CRI and containerd with protox, so that no `protoc` has to be installed.
+//! Generates the clients of CRI and containerd with protox, so that no `protoc` has to be
+//! installed.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");

@@ -17,12 +17,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(&files, ["."])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    let generator = || tonic_prost_build::configure().codec_path("crate::codec::FittingCodec").bytes(".");
+    let generator =
+        || tonic_prost_build::configure().codec_path("crate::codec::FittingCodec").bytes(".");
     generator().compile_fds(descriptors)?;
 
     println!("cargo:rerun-if-changed=released");
     std::fs::create_dir_all(out.join("released"))?;
-    generator().out_dir(out.join("released")).compile_fds(protox::compile(["released/api.proto"], ["."])?)?;
+    generator()
+        .out_dir(out.join("released"))
+        .compile_fds(protox::compile(["released/api.proto"], ["."])?)?;
     Ok(())
 }
 

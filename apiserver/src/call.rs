@@ -49,13 +49,27 @@ pub struct Call {
 impl Call {
     /// A request with a parsed URL and no body.
     #[must_use]
-    pub fn new(user: Arc<UserInfo>, info: RequestInfo, mut head: http::request::Parts, peer: Option<IpAddr>) -> Self {
+    pub fn new(
+        user: Arc<UserInfo>,
+        info: RequestInfo,
+        mut head: http::request::Parts,
+        peer: Option<IpAddr>,
+    ) -> Self {
         let upgrade = Mutex::new(head.extensions.remove());
-        Self { upgrade, lifetime: head.extensions.remove(), ..Self::with_headers(user, info, head.headers, peer) }
+        Self {
+            upgrade,
+            lifetime: head.extensions.remove(),
+            ..Self::with_headers(user, info, head.headers, peer)
+        }
     }
 
     /// A request that cannot upgrade a connection.
-    pub(crate) fn with_headers(user: Arc<UserInfo>, info: RequestInfo, headers: HeaderMap, peer: Option<IpAddr>) -> Self {
+    pub(crate) fn with_headers(
+        user: Arc<UserInfo>,
+        info: RequestInfo,
+        headers: HeaderMap,
+        peer: Option<IpAddr>,
+    ) -> Self {
         Self {
             user,
             info,
@@ -77,12 +91,13 @@ impl Call {
     #[must_use]
     pub fn internal(method: http::Method, path: http::Uri, body: &serde_json::Value) -> Self {
         let (head, ()) = Request::new(()).into_parts();
-        let call = Self::new(UserInfo::apiserver().into(), RequestInfo::parse(&method, &path), head, None);
+        let call =
+            Self::new(UserInfo::apiserver().into(), RequestInfo::parse(&method, &path), head, None);
         Self { body: Bytes::from(body.to_string()), ..call }
     }
 
-    /// Spawns the task that serves an upgraded connection after the response, until its token is invalid. The audit event
-    /// completes when the task ends.
+    /// Spawns the task that serves an upgraded connection after the response, until its token is
+    /// invalid. The audit event completes when the task ends.
     pub fn spawn_session(&self, task: impl Future<Output = ()> + Send + 'static) {
         let entry = self.entry.clone();
         let lifetime = self.lifetime.clone();
@@ -121,7 +136,8 @@ impl Call {
     /// Whether the request is a dry run.
     ///
     /// # Errors
-    /// 422 if `dryRun` has a value other than `All`. The Status names the verb's options kind, such as `CreateOptions`.
+    /// 422 if `dryRun` has a value other than `All`. The Status names the verb's options kind, such
+    /// as `CreateOptions`.
     pub fn is_dry_run(&self) -> Result<bool, Status> {
         let kind = match self.info.verb.as_str() {
             "create" => "CreateOptions",

@@ -1,7 +1,8 @@
 //! Periodic compaction of store history that watches no longer need, by default every five minutes.
 //!
-//! Every API server attempts it, and a key in the store decides which one compacts. kube-apiserver uses the same key, so the two
-//! can share a store. Each round compacts up to the revision of the previous round, which keeps one to two intervals of history.
+//! Every API server attempts it, and a key in the store decides which one compacts. kube-apiserver
+//! uses the same key, so the two can share a store. Each round compacts up to the revision of the
+//! previous round, which keeps one to two intervals of history.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +14,8 @@ use tokio_util::sync::CancellationToken;
 /// Key that counts the rounds and holds the last revision.
 const KEY: &[u8] = b"compact_rev_key";
 
-/// The last compaction round that this server observed: its number and the store revision at that time.
+/// The last compaction round that this server observed: its number and the store revision at that
+/// time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Round {
     count: i64,
@@ -39,7 +41,8 @@ pub async fn run(kv: Arc<dyn Kv>, interval: Duration, cancel: CancellationToken)
     }
 }
 
-/// Runs one round. Only the server whose compare-and-swap on the round count succeeds compacts; the others read the new count.
+/// Runs one round. Only the server whose compare-and-swap on the round count succeeds compacts; the
+/// others read the new count.
 async fn compact(kv: &dyn Kv, last: Round) -> Result<Round, String> {
     let key = Bytes::from_static(KEY);
     let value = Bytes::from(last.revision.to_string());
@@ -58,7 +61,9 @@ async fn compact(kv: &dyn Kv, last: Round) -> Result<Round, String> {
         failure: vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(get)) }],
     };
     let answer = match kv.txn(request).await {
-        Err(Error::NoSpace) => return compact_full_store(kv, last, read).await.map_err(|error| error.to_string()),
+        Err(Error::NoSpace) => {
+            return compact_full_store(kv, last, read).await.map_err(|error| error.to_string());
+        }
         answer => answer.map_err(|error| error.to_string())?,
     };
     let revision = answer.header.map_or(0, |header| header.revision);
@@ -77,12 +82,19 @@ async fn compact(kv: &dyn Kv, last: Round) -> Result<Round, String> {
     Ok(Round { count: last.count + 1, revision })
 }
 
-/// Runs a round when the store is out of space and rejects writes to the coordination key. Only compaction frees space, so every
-/// server attempts it.
-async fn compact_full_store(kv: &dyn Kv, last: Round, read: pb::RangeRequest) -> Result<Round, Error> {
+/// Runs a round when the store is out of space and rejects writes to the coordination key. Only
+/// compaction frees space, so every server attempts it.
+async fn compact_full_store(
+    kv: &dyn Kv,
+    last: Round,
+    read: pb::RangeRequest,
+) -> Result<Round, Error> {
     if last.revision > 0 {
         match kv.compact(pb::CompactionRequest { revision: last.revision, physical: false }).await {
-            Ok(_) => tracing::warn!(revision = last.revision, "compacted the store, which is out of space"),
+            Ok(_) => tracing::warn!(
+                revision = last.revision,
+                "compacted the store, which is out of space"
+            ),
             // Another server compacted first.
             Err(Error::Compacted) => {}
             Err(error) => return Err(error),
@@ -104,12 +116,16 @@ mod tests {
     use crate::testing::faulty::FaultyStore;
 
     async fn put(store: &MemoryStore, value: &'static str) -> i64 {
-        let request = pb::PutRequest { key: "k".into(), value: value.into(), ..pb::PutRequest::default() };
+        let request =
+            pb::PutRequest { key: "k".into(), value: value.into(), ..pb::PutRequest::default() };
         store.put(request).await.unwrap().header.unwrap().revision
     }
 
     async fn is_readable(store: &MemoryStore, revision: i64) -> bool {
-        store.range(pb::RangeRequest { key: "k".into(), revision, ..pb::RangeRequest::default() }).await.is_ok()
+        store
+            .range(pb::RangeRequest { key: "k".into(), revision, ..pb::RangeRequest::default() })
+            .await
+            .is_ok()
     }
 
     #[tokio::test]
@@ -125,7 +141,11 @@ mod tests {
         let second = compact(&store, first).await.unwrap();
         assert_eq!(second.count, 2);
         assert!(!is_readable(&store, old).await && is_readable(&store, kept).await);
-        assert_eq!(compact(&store, first).await.unwrap().count, 2, "a server that lost the race reads the current round count");
+        assert_eq!(
+            compact(&store, first).await.unwrap().count,
+            2,
+            "a server that lost the race reads the current round count"
+        );
     }
 
     #[tokio::test]
@@ -137,8 +157,16 @@ mod tests {
         store.is_full.store(true, Ordering::Relaxed);
         let second = compact(&store, first).await.unwrap();
         assert!(!is_readable(&store.whole, old).await && is_readable(&store.whole, kept).await);
-        assert_eq!(compact(&store, first).await, Ok(second), "an already compacted revision is not an error");
+        assert_eq!(
+            compact(&store, first).await,
+            Ok(second),
+            "an already compacted revision is not an error"
+        );
         store.is_full.store(false, Ordering::Relaxed);
-        assert_eq!(compact(&store, second).await.unwrap().count, 2, "normal rounds resume once the store has space");
+        assert_eq!(
+            compact(&store, second).await.unwrap().count,
+            2,
+            "normal rounds resume once the store has space"
+        );
     }
 }

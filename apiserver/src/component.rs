@@ -1,7 +1,9 @@
-//! HTTP endpoints of the control plane components that run in the API server's process. Monitoring expects them on their
-//! Kubernetes ports: 10259 for the scheduler and 10257 for the controller manager.
+//! HTTP endpoints of the control plane components that run in the API server's process. Monitoring
+//! expects them on their Kubernetes ports: 10259 for the scheduler and 10257 for the controller
+//! manager.
 //!
-//! Serves only health checks, to every authenticated user, and metrics, to users who may read the API server's metrics.
+//! Serves only health checks, to every authenticated user, and metrics, to users who may read the
+//! API server's metrics.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -41,9 +43,10 @@ impl Component {
     ) -> Response<Body> {
         match info.path.as_str() {
             "/healthz" | "/livez" | "/readyz" => response::text(StatusCode::OK, "ok"),
-            "/metrics" => {
-                self.metrics_response(server, user, info, headers).await.unwrap_or_else(|status| response::status(&status))
-            }
+            "/metrics" => self
+                .metrics_response(server, user, info, headers)
+                .await
+                .unwrap_or_else(|status| response::status(&status)),
             _ => response::text(StatusCode::NOT_FOUND, "404 page not found\n"),
         }
     }
@@ -88,11 +91,17 @@ mod tests {
         let handle = testing::server().await;
         let ask_as = async |user: &UserInfo, other: Option<&'static str>, path: &'static str| {
             let info = RequestInfo::parse(&Method::GET, &Uri::from_static(path));
-            let name = |other| (http::HeaderName::from_static("impersonate-user"), HeaderValue::from_static(other));
+            let name = |other| {
+                (http::HeaderName::from_static("impersonate-user"), HeaderValue::from_static(other))
+            };
             let headers = other.map(name).into_iter().collect();
             let answer = component.answer(handle.server(), user, &info, &headers).await;
             let code = answer.status().as_u16();
-            (code, String::from_utf8(answer.into_body().collect().await.unwrap().to_bytes().to_vec()).unwrap())
+            (
+                code,
+                String::from_utf8(answer.into_body().collect().await.unwrap().to_bytes().to_vec())
+                    .unwrap(),
+            )
         };
         let ask = async |user: &UserInfo, path| ask_as(user, None, path).await;
         let nobody = UserInfo::anonymous();
@@ -101,7 +110,15 @@ mod tests {
         assert_eq!(ask(&nobody, "/metrics").await.0, 403);
         let (code, page) = ask(&admin, "/metrics").await;
         assert!(code == 200 && page.contains("scheduler_pending_pods 0"), "{page}");
-        assert_eq!(ask_as(&admin, Some("ann"), "/metrics").await.0, 403, "the request is authorized as the impersonated user");
-        assert_eq!(ask(&admin, "/api/v1/pods").await.0, 404, "the component does not serve API objects");
+        assert_eq!(
+            ask_as(&admin, Some("ann"), "/metrics").await.0,
+            403,
+            "the request is authorized as the impersonated user"
+        );
+        assert_eq!(
+            ask(&admin, "/api/v1/pods").await.0,
+            404,
+            "the component does not serve API objects"
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! CORS for browsers: `--cors-allowed-origins`.
 //!
-//! Matches a request's `Origin` against regular expressions and sets the same response headers as kube-apiserver. CORS does not
-//! identify the user; the request is authenticated like any other.
+//! Matches a request's `Origin` against regular expressions and sets the same response headers as
+//! kube-apiserver. CORS does not identify the user; the request is authenticated like any other.
 //! <https://fetch.spec.whatwg.org/#http-cors-protocol>
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
@@ -12,7 +12,8 @@ const CORS_HEADERS: [(HeaderName, &str); 4] = [
     (header::ACCESS_CONTROL_ALLOW_METHODS, "POST, GET, OPTIONS, PUT, DELETE, PATCH"),
     (
         header::ACCESS_CONTROL_ALLOW_HEADERS,
-        "Content-Type, Content-Length, Accept-Encoding, X-CSRF-Token, Authorization, X-Requested-With, If-Modified-Since",
+        "Content-Type, Content-Length, Accept-Encoding, X-CSRF-Token, Authorization, \
+         X-Requested-With, If-Modified-Since",
     ),
     (header::ACCESS_CONTROL_EXPOSE_HEADERS, "Date"),
     (header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true"),
@@ -24,8 +25,12 @@ pub enum OriginError {
     /// Not a valid regular expression.
     #[error(transparent)]
     Malformed(#[from] regex::Error),
-    /// Not anchored: a pattern for `example.com` would match `example.com.evil.org` (CVE-2022-1996).
-    #[error("{0:?} does not pin to start/end of host in the origin header; write it like //example\\.com(:|$)")]
+    /// Not anchored: a pattern for `example.com` would match `example.com.evil.org`
+    /// (CVE-2022-1996).
+    #[error(
+        "{0:?} does not pin to start/end of host in the origin header; write it like \
+         //example\\.com(:|$)"
+    )]
     Loose(String),
 }
 
@@ -40,7 +45,8 @@ impl Origins {
     /// An expression is invalid, or is not anchored to the start and end of the host name.
     pub fn matching(expressions: &[String]) -> Result<Self, OriginError> {
         let compile = |text: &String| {
-            let is_pinned = (text.contains('^') || text.contains("//")) && text.contains(['$', ':']);
+            let is_pinned =
+                (text.contains('^') || text.contains("//")) && text.contains(['$', ':']);
             if is_pinned { Ok(Regex::new(text)?) } else { Err(OriginError::Loose(text.clone())) }
         };
         expressions.iter().map(compile).collect::<Result<_, _>>().map(Self)

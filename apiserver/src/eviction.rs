@@ -1,7 +1,8 @@
 //! `pods/eviction`: deletes a pod if its PodDisruptionBudget allows it.
 //!
-//! Starts the pod's deletion, or returns 429 with the cause `DisruptionBudget`. The budget is decremented by an optimistic update
-//! of its status before the pod is deleted, so evictions through different servers share one budget.
+//! Starts the pod's deletion, or returns 429 with the cause `DisruptionBudget`. The budget is
+//! decremented by an optimistic update of its status before the pod is deleted, so evictions
+//! through different servers share one budget.
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/api-eviction/>
 
 use std::time::Duration;
@@ -31,7 +32,8 @@ use crate::{
 const REFUSED: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
 /// The `DeleteOptions` field for unsafe deletion, which evictions must not set.
 const UNSAFE_DELETE_OPTION: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
-/// Maximum entries in a budget's `status.disruptedPods`: evictions that the disruption controller has not observed yet.
+/// Maximum entries in a budget's `status.disruptedPods`: evictions that the disruption controller
+/// has not observed yet.
 const DISRUPTED_MAX: usize = 2000;
 /// Maximum eviction attempts for a pod that is modified concurrently.
 const ATTEMPTS_MAX: u32 = 20;
@@ -41,14 +43,20 @@ const BUDGET_RETRY: (u32, Duration) = (3, Duration::from_millis(500));
 const PROCESSING_SECONDS: u32 = 10;
 
 /// Handles a POST to `pods/eviction`.
-pub async fn evict(server: &ApiServer, call: &Call, pods: &'static Resource) -> Result<Response<Body>, Status> {
+pub async fn evict(
+    server: &ApiServer,
+    call: &Call,
+    pods: &'static Resource,
+) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept_without_tables(&call.headers)?;
     let mut eviction = body::value(call, "Eviction")?;
     let name = call.info.name.as_str();
     let version = text(&eviction, "/apiVersion");
     if !matches!(version, "" | "policy/v1" | "policy/v1beta1") {
         let scheme = "k8s.io/kubernetes/pkg/api/legacyscheme/scheme.go:30";
-        let message = format!("no kind \"Eviction\" is registered for version {version:?} in scheme {scheme:?}");
+        let message = format!(
+            "no kind \"Eviction\" is registered for version {version:?} in scheme {scheme:?}"
+        );
         return Err(Status::bad_request(message));
     }
     if meta::name(&eviction) != name {
@@ -57,11 +65,16 @@ pub async fn evict(server: &ApiServer, call: &Call, pods: &'static Resource) -> 
     check_namespace(&mut eviction, pods, &call.info.namespace)?;
     if eviction["deleteOptions"][UNSAFE_DELETE_OPTION] == true {
         let detail = "can not be set for pod eviction, try after removing the option";
-        let error = FieldError::invalid(format!("deleteOptions.{UNSAFE_DELETE_OPTION}"), &json!(true), detail);
+        let error = FieldError::invalid(
+            format!("deleteOptions.{UNSAFE_DELETE_OPTION}"),
+            &json!(true),
+            detail,
+        );
         return Err(Status::invalid("policy", "Eviction", name, &[error]));
     }
     // A dry run requested in `deleteOptions` must not decrement the budget or mark the pod either.
-    let is_dry_run = eviction["deleteOptions"]["dryRun"].as_array().is_some_and(|words| !words.is_empty());
+    let is_dry_run =
+        eviction["deleteOptions"]["dryRun"].as_array().is_some_and(|words| !words.is_empty());
     let mut request = Request::of(call, pods, Operation::Create, name)?;
     request.dry_run |= is_dry_run;
     server.admission.admit(&request, &mut eviction, &Value::Null).await?;
@@ -74,12 +87,13 @@ pub async fn evict(server: &ApiServer, call: &Call, pods: &'static Resource) -> 
     status.code = 201;
     status.details = None;
     call.record_status(&status);
-    let status = serde_json::to_value(&status).map_err(|error| Status::internal_error(error.to_string()))?;
+    let status =
+        serde_json::to_value(&status).map_err(|error| Status::internal_error(error.to_string()))?;
     encode::value_in(StatusCode::CREATED, &status, &accepted)
 }
 
-/// Deletes the pod if its budget allows it. If the budget is bypassed, the deletion is conditional on the observed
-/// resourceVersion, because the pod may have become ready since.
+/// Deletes the pod if its budget allows it. If the budget is bypassed, the deletion is conditional
+/// on the observed resourceVersion, because the pod may have become ready since.
 async fn evict_with_retries(
     server: &ApiServer,
     request: &Request<'_>,
@@ -88,14 +102,17 @@ async fn evict_with_retries(
 ) -> Result<(), Status> {
     for _ in 0..ATTEMPTS_MAX {
         let pod = server.storage.get(pods, request.namespace, request.name).await?.encoded.value();
-        // Check the client's preconditions first, so that their failure is not retried as a concurrent modification.
+        // Check the client's preconditions first, so that their failure is not retried as a
+        // concurrent modification.
         check_preconditions(&pod, options)?;
         let is_spared = match needs_no_budget(&pod) {
             true => !meta::is_deleting(&pod) && text(&pod, "/status/phase") == "Pending",
             false => charge(server, request, &pod).await? == Charge::Spared,
         };
         let mut options = options.clone();
-        let is_pinned = is_spared && !request.dry_run && text(&options, "/preconditions/resourceVersion").is_empty();
+        let is_pinned = is_spared
+            && !request.dry_run
+            && text(&options, "/preconditions/resourceVersion").is_empty();
         if is_pinned {
             options["preconditions"]["resourceVersion"] = json!(meta::resource_version(&pod));
         }
@@ -104,16 +121,25 @@ async fn evict_with_retries(
             done => return done,
         }
     }
-    Err(too_many(format!("The pod {} was modified during every eviction attempt.", request.name), PROCESSING_SECONDS))
+    Err(too_many(
+        format!("The pod {} was modified during every eviction attempt.", request.name),
+        PROCESSING_SECONDS,
+    ))
 }
 
 /// Sets the pod's `DisruptionTarget` condition and deletes the pod.
-async fn remove(server: &ApiServer, request: &Request<'_>, pods: &'static Resource, options: &mut Value) -> Result<(), Status> {
+async fn remove(
+    server: &ApiServer,
+    request: &Request<'_>,
+    pods: &'static Resource,
+    options: &mut Value,
+) -> Result<(), Status> {
     if !request.dry_run {
         mark(server, request, pods, options).await?;
     }
     // Admission already ran for the eviction.
-    delete::admitted(server, pods, (request.namespace, request.name), options, request.dry_run).await
+    delete::admitted(server, pods, (request.namespace, request.name), options, request.dry_run)
+        .await
 }
 
 /// The effect of an eviction on the pod's budget.
@@ -127,11 +153,12 @@ enum Charge {
 
 /// Evicting a pending, finished or terminating pod is not a disruption.
 fn needs_no_budget(pod: &Value) -> bool {
-    meta::is_deleting(pod) || matches!(text(pod, "/status/phase"), "Succeeded" | "Failed" | "Pending")
+    meta::is_deleting(pod)
+        || matches!(text(pod, "/status/phase"), "Succeeded" | "Failed" | "Pending")
 }
 
-/// Decrements the pod's budget, retrying on conflict: a drain evicts all of a node's pods concurrently and treats 409 as a
-/// failure.
+/// Decrements the pod's budget, retrying on conflict: a drain evicts all of a node's pods
+/// concurrently and treats 409 as a failure.
 async fn charge(server: &ApiServer, request: &Request<'_>, pod: &Value) -> Result<Charge, Status> {
     for _ in 1..BUDGET_RETRY.0 {
         match try_to_charge(server, request, pod).await {
@@ -144,17 +171,23 @@ async fn charge(server: &ApiServer, request: &Request<'_>, pod: &Value) -> Resul
     try_to_charge(server, request, pod).await
 }
 
-async fn try_to_charge(server: &ApiServer, request: &Request<'_>, pod: &Value) -> Result<Charge, Status> {
+async fn try_to_charge(
+    server: &ApiServer,
+    request: &Request<'_>,
+    pod: &Value,
+) -> Result<Charge, Status> {
     let budgets = lookup::list(&server.storage, &POD_DISRUPTION_BUDGETS, request.namespace);
     let mut matching = budgets.iter().filter(|budget| covers(budget, pod));
     let Some(budget) = matching.next() else { return Ok(Charge::Paid) };
     if matching.next().is_some() {
-        let message = "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.";
+        let message = "This pod has more than one PodDisruptionBudget, which the eviction \
+                       subresource does not support.";
         return Err(Status::failure(500, "", message));
     }
     let resource = registry::of(&POD_DISRUPTION_BUDGETS).ok_or_else(Status::no_such_path)?;
     let now = Timestamp::now();
-    let mut transaction = server.storage.begin(resource, request.namespace, meta::name(budget)).await?;
+    let mut transaction =
+        server.storage.begin(resource, request.namespace, meta::name(budget)).await?;
     loop {
         let decided = charged(transaction.object(), pod, now);
         let decided = match decided {
@@ -163,37 +196,47 @@ async fn try_to_charge(server: &ApiServer, request: &Request<'_>, pod: &Value) -
             Ok(None) => return Ok(Charge::Spared),
             Err(status) => Err(status),
         };
-        if transaction.commit(decided.map(|budget| Outcome::Store(budget, Guard::default()))).await?.is_some() {
+        if transaction
+            .commit(decided.map(|budget| Outcome::Store(budget, Guard::default())))
+            .await?
+            .is_some()
+        {
             return Ok(Charge::Paid);
         }
     }
 }
 
 fn covers(budget: &Value, pod: &Value) -> bool {
-    let Some(selector) = budget.at("/spec/selector").filter(|selector| !selector.is_null()) else { return false };
+    let Some(selector) = budget.at("/spec/selector").filter(|selector| !selector.is_null()) else {
+        return false;
+    };
     let labels = meta::get(pod, "labels").cloned().unwrap_or_else(|| json!({}));
     LabelSelector::from_value(selector).matches(&labels)
 }
 
 fn is_ready(pod: &Value) -> bool {
     let conditions = pod.at("/status/conditions").and_then(Value::as_array).into_iter().flatten();
-    conditions.into_iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+    conditions
+        .into_iter()
+        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
-/// Returns the budget after one more disruption, `None` if the pod may bypass the budget, or the reason for rejecting the
-/// eviction.
+/// Returns the budget after one more disruption, `None` if the pod may bypass the budget, or the
+/// reason for rejecting the eviction.
 fn charged(budget: &Value, pod: &Value, now: Timestamp) -> Result<Option<Value>, Status> {
     let name = meta::name(budget);
     let number = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
     if !is_ready(pod) {
         let always = text(budget, "/spec/unhealthyPodEvictionPolicy") == "AlwaysAllow";
-        let healthy = number("currentHealthy") >= number("desiredHealthy") && number("desiredHealthy") > 0;
+        let healthy =
+            number("currentHealthy") >= number("desiredHealthy") && number("desiredHealthy") > 0;
         if always || healthy {
             return Ok(None);
         }
     }
     if number("observedGeneration") < meta::generation(budget) {
-        let message = format!("The disruption budget {name} is still being processed by the server.");
+        let message =
+            format!("The disruption budget {name} is still being processed by the server.");
         return Err(too_many(message, PROCESSING_SECONDS));
     }
     let forbidden = |why: &str| Status::forbidden("policy", "poddisruptionbudget", name, why);
@@ -202,7 +245,9 @@ fn charged(budget: &Value, pod: &Value, now: Timestamp) -> Result<Option<Value>,
     }
     let mut disrupted = budget["status"]["disruptedPods"].as_object().cloned().unwrap_or_default();
     if disrupted.len() > DISRUPTED_MAX {
-        return Err(forbidden("DisruptedPods map too big - too many evictions not confirmed by PDB controller"));
+        return Err(forbidden(
+            "DisruptedPods map too big - too many evictions not confirmed by PDB controller",
+        ));
     }
     if number("disruptionsAllowed") == 0 {
         return Err(too_many(shortage(budget), 0));
@@ -221,8 +266,11 @@ fn charged(budget: &Value, pod: &Value, now: Timestamp) -> Result<Option<Value>,
 fn shortage(budget: &Value) -> String {
     let name = meta::name(budget);
     let conditions = budget["status"]["conditions"].as_array().into_iter().flatten();
-    let mut refusals = conditions.filter(|condition| condition["type"] == "DisruptionAllowed" && condition["status"] == "False");
-    let reported = refusals.next().map(|refusal| (text(refusal, "/reason"), text(refusal, "/message")));
+    let mut refusals = conditions.filter(|condition| {
+        condition["type"] == "DisruptionAllowed" && condition["status"] == "False"
+    });
+    let reported =
+        refusals.next().map(|refusal| (text(refusal, "/reason"), text(refusal, "/message")));
     let reported = reported.filter(|(_, message)| !message.is_empty());
     let not_now = format!("The disruption budget {name} does not allow evicting pods currently");
     let number = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
@@ -230,7 +278,9 @@ fn shortage(budget: &Value) -> String {
     let has = number("currentHealthy");
     match reported {
         Some(("SyncFailed", why)) => format!("{not_now} because it failed sync: {why}"),
-        _ if has <= needs => format!("The disruption budget {name} needs {needs} healthy pods and has {has} currently"),
+        _ if has <= needs => format!(
+            "The disruption budget {name} needs {needs} healthy pods and has {has} currently"
+        ),
         Some((reason, why)) => format!("{not_now} ({reason}): {why}"),
         None => not_now,
     }
@@ -244,7 +294,8 @@ fn too_many(cause: String, seconds: u32) -> Status {
 fn check_preconditions(pod: &Value, options: &Value) -> Result<(), Status> {
     let conflict = |what: &str, wanted: &str, found: &str, happened: &str| {
         let why = format!(
-            "the {what} in the precondition ({wanted}) does not match the {what} in record ({found}). The object might have been {happened}"
+            "the {what} in the precondition ({wanted}) does not match the {what} in record \
+             ({found}). The object might have been {happened}"
         );
         Err(Status::conflict("", "Pod", meta::name(pod), &why))
     };
@@ -259,12 +310,25 @@ fn check_preconditions(pod: &Value, options: &Value) -> Result<(), Status> {
     Ok(())
 }
 
-/// Sets the pod's `DisruptionTarget` condition, and advances any resourceVersion precondition in `options` to that write.
-async fn mark(server: &ApiServer, request: &Request<'_>, pods: &'static Resource, options: &mut Value) -> Result<(), Status> {
+/// Sets the pod's `DisruptionTarget` condition, and advances any resourceVersion precondition in
+/// `options` to that write.
+async fn mark(
+    server: &ApiServer,
+    request: &Request<'_>,
+    pods: &'static Resource,
+    options: &mut Value,
+) -> Result<(), Status> {
     let now = Timestamp::now();
     let change = |mut pod: Value| {
         check_preconditions(&pod, options)?;
-        set_condition(&mut pod, "DisruptionTarget", "True", "EvictionByEvictionAPI", "Eviction API: evicting", now);
+        set_condition(
+            &mut pod,
+            "DisruptionTarget",
+            "True",
+            "EvictionByEvictionAPI",
+            "Eviction API: evicting",
+            now,
+        );
         Ok(Outcome::Store(pod, Guard::default()))
     };
     let written = server.storage.change(pods, request.namespace, request.name, change).await?;
@@ -282,7 +346,11 @@ mod tests {
     use super::*;
 
     fn budget(status: Value) -> Value {
-        json!({"metadata": {"name": "b", "generation": 1}, "spec": {"selector": {"matchLabels": {"app": "web"}}}, "status": status})
+        json!({
+            "metadata": {"name": "b", "generation": 1},
+            "spec": {"selector": {"matchLabels": {"app": "web"}}},
+            "status": status,
+        })
     }
 
     fn pod(ready: &str) -> Value {
@@ -294,7 +362,12 @@ mod tests {
 
     #[test]
     fn evictions_decrement_budget_until_exhausted() {
-        let free = budget(json!({"observedGeneration": 1, "disruptionsAllowed": 1, "currentHealthy": 3, "desiredHealthy": 2}));
+        let free = budget(json!({
+            "observedGeneration": 1,
+            "disruptionsAllowed": 1,
+            "currentHealthy": 3,
+            "desiredHealthy": 2,
+        }));
         assert!(covers(&free, &pod("True")));
         let after = charged(&free, &pod("True"), Timestamp::UNIX_EPOCH).unwrap().unwrap();
         assert_eq!(after["status"]["disruptionsAllowed"], 0);
@@ -309,9 +382,19 @@ mod tests {
 
     #[test]
     fn unready_pod_bypasses_budget_if_healthy_or_always_allowed() {
-        let well = budget(json!({"observedGeneration": 1, "disruptionsAllowed": 0, "currentHealthy": 2, "desiredHealthy": 2}));
+        let well = budget(json!({
+            "observedGeneration": 1,
+            "disruptionsAllowed": 0,
+            "currentHealthy": 2,
+            "desiredHealthy": 2,
+        }));
         assert_eq!(charged(&well, &pod("False"), Timestamp::UNIX_EPOCH).unwrap(), None);
-        let mut ill = budget(json!({"observedGeneration": 1, "disruptionsAllowed": 0, "currentHealthy": 1, "desiredHealthy": 2}));
+        let mut ill = budget(json!({
+            "observedGeneration": 1,
+            "disruptionsAllowed": 0,
+            "currentHealthy": 1,
+            "desiredHealthy": 2,
+        }));
         assert_eq!(charged(&ill, &pod("False"), Timestamp::UNIX_EPOCH).unwrap_err().code, 429);
         ill["spec"]["unhealthyPodEvictionPolicy"] = json!("AlwaysAllow");
         assert_eq!(charged(&ill, &pod("False"), Timestamp::UNIX_EPOCH).unwrap(), None);
@@ -323,10 +406,20 @@ mod tests {
     #[test]
     fn eviction_checks_uid_and_resource_version_preconditions() {
         let pod = json!({"metadata": {"name": "p", "uid": "1", "resourceVersion": "7"}});
-        let check = |preconditions: Value| check_preconditions(&pod, &json!({ "preconditions": preconditions }));
-        assert_eq!([check(json!(null)), check(json!({"uid": "1", "resourceVersion": "7"}))], [Ok(()), Ok(())]);
+        let check = |preconditions: Value| {
+            check_preconditions(&pod, &json!({ "preconditions": preconditions }))
+        };
+        assert_eq!(
+            [check(json!(null)), check(json!({"uid": "1", "resourceVersion": "7"}))],
+            [Ok(()), Ok(())]
+        );
         assert_eq!(check(json!({"uid": "2"})).unwrap_err().code, 409);
-        assert!(check(json!({"resourceVersion": "6"})).unwrap_err().message.contains("The object might have been modified"));
+        assert!(
+            check(json!({"resourceVersion": "6"}))
+                .unwrap_err()
+                .message
+                .contains("The object might have been modified")
+        );
     }
 
     #[test]

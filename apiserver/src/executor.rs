@@ -1,8 +1,9 @@
 //! The executor of a connection's requests. It also tracks whether the connection is idle.
 //!
-//! Spawning a task is a large part of a request's CPU time: the task is allocated and woken, and must wake the connection's task
-//! to send the response. A request therefore starts on the task that read it, and moves to its own task only when it has to wait.
-//! If other requests are in flight on the connection, a new request is spawned immediately so that it cannot block them.
+//! Spawning a task is a large part of a request's CPU time: the task is allocated and woken, and
+//! must wake the connection's task to send the response. A request therefore starts on the task
+//! that read it, and moves to its own task only when it has to wait. If other requests are in
+//! flight on the connection, a new request is spawned immediately so that it cannot block them.
 
 use std::{
     pin::Pin,
@@ -35,7 +36,8 @@ struct Counts {
     has_streamed: AtomicBool,
 }
 
-/// Tracks one request. It is executing until its response is ready, and keeps the connection active until the guard is dropped.
+/// Tracks one request. It is executing until its response is ready, and keeps the connection active
+/// until the guard is dropped.
 #[derive(Debug)]
 pub struct RequestGuard {
     calls: RequestExecutor,
@@ -55,15 +57,17 @@ impl RequestExecutor {
         self.0.begun.load(Ordering::Relaxed).saturating_sub(answered) <= 1
     }
 
-    /// Whether one of several open responses has streamed data since the last call. The others often have data at the same
-    /// moment, and share the write if the connection's task lets them run first.
+    /// Whether one of several open responses has streamed data since the last call. The others
+    /// often have data at the same moment, and share the write if the connection's task lets them
+    /// run first.
     #[must_use]
     pub fn should_yield(&self) -> bool {
         self.0.has_streamed.swap(false, Ordering::Relaxed)
             && self.0.begun.load(Ordering::Relaxed) > self.0.ended.load(Ordering::Relaxed) + 1
     }
 
-    /// Returns once no request has been active for `time`. There is no per-request timer, so this can take up to twice as long.
+    /// Returns once no request has been active for `time`. There is no per-request timer, so this
+    /// can take up to twice as long.
     pub async fn idle(&self, time: Duration) {
         loop {
             let ended = self.0.ended.load(Ordering::Relaxed);
@@ -108,7 +112,10 @@ impl http_body::Body for TrackedBody {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let frame = Pin::new(&mut self.body).poll_frame(context);
         if frame.is_ready() && self.body.size_hint().exact().is_none() {
             self.guard.calls.0.has_streamed.store(true, Ordering::Relaxed);
@@ -175,7 +182,10 @@ mod tests {
         let (second_done, mut second_ended) = oneshot::channel();
         second_go.send(()).ok();
         turns.execute(answer(second_waits, second_done));
-        assert!(second_ended.try_recv().is_err(), "a concurrent request is spawned on its own task");
+        assert!(
+            second_ended.try_recv().is_err(),
+            "a concurrent request is spawned on its own task"
+        );
         assert!(second_ended.await.is_ok());
         go.send(()).ok();
         assert!(ended.await.is_ok(), "the suspended request resumes and completes");
@@ -185,7 +195,9 @@ mod tests {
     async fn connection_is_idle_only_after_response_is_sent() {
         let turns = RequestExecutor::default();
         let time = Duration::from_millis(10);
-        let idle = async |longest: u32| tokio::time::timeout(time * longest, turns.idle(time)).await.is_ok();
+        let idle = async |longest: u32| {
+            tokio::time::timeout(time * longest, turns.idle(time)).await.is_ok()
+        };
         let turn = turns.begin();
         assert!(!idle(5).await, "the connection is active while a request executes");
         let answer = TrackedBody::wrap(turn, Response::new(crate::response::full(Bytes::new())));

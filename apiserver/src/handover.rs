@@ -1,9 +1,11 @@
-//! Receives client connections that another process has accepted. A port forwarder passes the connection's file descriptor to the
-//! server, so that the forwarder does not have to proxy the traffic.
+//! Receives client connections that another process has accepted. A port forwarder passes the
+//! connection's file descriptor to the server, so that the forwarder does not have to proxy the
+//! traffic.
 //!
-//! For each client the forwarder connects to a Unix socket and sends the client's descriptor. Invariant: the Unix connection
-//! stays open exactly as long as the server uses the client's connection. The forwarder keeps a copy of the descriptor so that it
-//! can disconnect the client from a stalled server, and closes the copy when the Unix connection ends.
+//! For each client the forwarder connects to a Unix socket and sends the client's descriptor.
+//! Invariant: the Unix connection stays open exactly as long as the server uses the client's
+//! connection. The forwarder keeps a copy of the descriptor so that it can disconnect the client
+//! from a stalled server, and closes the copy when the Unix connection ends.
 
 use std::io::{Error, IoSlice, IoSliceMut, Result};
 use std::mem::MaybeUninit;
@@ -51,13 +53,21 @@ fn descriptor(from: &UnixStream) -> Result<OwnedFd> {
 }
 
 impl AsyncRead for PassedConnection {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<Result<()>> {
         Pin::new(&mut self.client).poll_read(context, buffer)
     }
 }
 
 impl AsyncWrite for PassedConnection {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<Result<usize>> {
         Pin::new(&mut self.client).poll_write(context, bytes)
     }
 
@@ -69,7 +79,11 @@ impl AsyncWrite for PassedConnection {
         Pin::new(&mut self.client).poll_shutdown(context)
     }
 
-    fn poll_write_vectored(mut self: Pin<&mut Self>, context: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<Result<usize>> {
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<Result<usize>> {
         Pin::new(&mut self.client).poll_write_vectored(context, parts)
     }
 

@@ -1,7 +1,8 @@
 //! The Kubernetes API server: serves the store over REST, for Kubernetes clients, and over gRPC.
 //!
-//! Takes requests of authenticated users and returns objects, lists, watches and statuses. Every change is committed to the store
-//! before the response is sent. Invariant: every write is authorized, admitted and validated, regardless of its transport.
+//! Takes requests of authenticated users and returns objects, lists, watches and statuses. Every
+//! change is committed to the store before the response is sent. Invariant: every write is
+//! authorized, admitted and validated, regardless of its transport.
 
 pub mod addresses;
 pub mod admission;

@@ -1,6 +1,8 @@
-//! Content negotiation: selects the representation and media type of a response from the `Accept` header.
+//! Content negotiation: selects the representation and media type of a response from the `Accept`
+//! header.
 //!
-//! Entries are tried by q-value and then in header order. The first one that this server supports is used.
+//! Entries are tried by q-value and then in header order. The first one that this server supports
+//! is used.
 //! <https://kubernetes.io/docs/reference/using-api/api-concepts/#alternate-representations-of-resources>
 
 use http::{HeaderMap, HeaderValue, header};
@@ -9,7 +11,8 @@ use kontiki_api::{protobuf, registry::Resource, status::Status};
 /// Supported response media types, in order of preference.
 const OFFERED: [&str; 3] = ["application/json", "application/yaml", protobuf::MEDIA_TYPE];
 /// Supported media types of a watch.
-const OFFERED_STREAMS: [&str; 2] = ["application/json;stream=watch", "application/vnd.kubernetes.protobuf;stream=watch"];
+const OFFERED_STREAMS: [&str; 2] =
+    ["application/json;stream=watch", "application/vnd.kubernetes.protobuf;stream=watch"];
 
 /// The representation selected by the `as` parameter of `Accept`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,7 +78,8 @@ pub fn accept(headers: &HeaderMap, resource: &Resource) -> Result<Accepted, Stat
 /// # Errors
 /// 406 if no listed media type is supported.
 pub fn accept_without_tables(headers: &HeaderMap) -> Result<Accepted, Status> {
-    let plain = |entry: &Entry| (entry.accepted.form == Form::Object).then(|| entry.accepted.clone());
+    let plain =
+        |entry: &Entry| (entry.accepted.form == Form::Object).then(|| entry.accepted.clone());
     choose(headers, plain).ok_or_else(|| Status::not_acceptable(&OFFERED))
 }
 
@@ -85,10 +89,15 @@ pub fn accept_without_tables(headers: &HeaderMap) -> Result<Accepted, Status> {
 /// 406 if no listed media type is supported, or the preferred one cannot be streamed.
 pub fn accept_stream(headers: &HeaderMap, resource: &Resource) -> Result<Accepted, Status> {
     let accepted = accept(headers, resource)?;
-    if accepted.encoding == Encoding::Yaml { Err(Status::not_acceptable(&OFFERED_STREAMS)) } else { Ok(accepted) }
+    if accepted.encoding == Encoding::Yaml {
+        Err(Status::not_acceptable(&OFFERED_STREAMS))
+    } else {
+        Ok(accepted)
+    }
 }
 
-/// Negotiates the encoding of an error response, ignoring Table and metadata-only `Accept` entries. Falls back to JSON.
+/// Negotiates the encoding of an error response, ignoring Table and metadata-only `Accept` entries.
+/// Falls back to JSON.
 #[must_use]
 pub fn accept_status(headers: &HeaderMap) -> Accepted {
     accept_without_tables(headers).unwrap_or_default()
@@ -97,7 +106,8 @@ pub fn accept_status(headers: &HeaderMap) -> Accepted {
 /// Whether `Accept-Encoding` allows gzip.
 #[must_use]
 pub fn accepts_gzip(headers: &HeaderMap) -> bool {
-    let listed = headers.get_all(header::ACCEPT_ENCODING).iter().filter_map(|line| line.to_str().ok());
+    let listed =
+        headers.get_all(header::ACCEPT_ENCODING).iter().filter_map(|line| line.to_str().ok());
     listed.flat_map(|line| line.split(',')).any(|entry| {
         let mut parts = entry.split(';').map(str::trim);
         let named = matches!(parts.next(), Some("gzip" | "*"));
@@ -113,16 +123,21 @@ struct Entry {
 }
 
 impl Entry {
-    /// Whether the resource supports this entry. Custom resources support protobuf only for metadata.
+    /// Whether the resource supports this entry. Custom resources support protobuf only for
+    /// metadata.
     fn is_offered(&self, resource: &Resource) -> bool {
         let Accepted { form, encoding, .. } = &self.accepted;
-        *encoding != Encoding::Protobuf || *form != Form::Object || resource.strategy.custom().is_none()
+        *encoding != Encoding::Protobuf
+            || *form != Form::Object
+            || resource.strategy.custom().is_none()
     }
 }
 
 fn choose(headers: &HeaderMap, fits: impl Fn(&Entry) -> Option<Accepted>) -> Option<Accepted> {
-    let lines: Vec<&str> = headers.get_all(header::ACCEPT).iter().filter_map(|line| line.to_str().ok()).collect();
-    let listed = || lines.iter().flat_map(|line| line.split(',')).filter(|entry| !entry.trim().is_empty());
+    let lines: Vec<&str> =
+        headers.get_all(header::ACCEPT).iter().filter_map(|line| line.to_str().ok()).collect();
+    let listed =
+        || lines.iter().flat_map(|line| line.split(',')).filter(|entry| !entry.trim().is_empty());
     if listed().next().is_none() {
         return Some(Accepted::default());
     }
@@ -136,7 +151,9 @@ fn choose(headers: &HeaderMap, fits: impl Fn(&Entry) -> Option<Accepted>) -> Opt
 
 fn quality<'a>(parameters: impl Iterator<Item = &'a str>) -> f32 {
     let named = parameters.filter_map(|part| part.split_once('='));
-    let mut values = named.filter(|(name, _)| name.trim() == "q").filter_map(|(_, value)| value.trim().parse().ok());
+    let mut values = named
+        .filter(|(name, _)| name.trim() == "q")
+        .filter_map(|(_, value)| value.trim().parse().ok());
     values.next().unwrap_or(1.0)
 }
 
@@ -161,7 +178,9 @@ fn parse(entry: &str) -> Option<Entry> {
             "g" => group = value,
             "v" => version = value,
             "pretty" => pretty = value == "1",
-            "stream" if !value.is_empty() && (encoding == Encoding::Yaml || value != "watch") => return None,
+            "stream" if !value.is_empty() && (encoding == Encoding::Yaml || value != "watch") => {
+                return None;
+            }
             _ => {}
         }
     }
@@ -169,10 +188,16 @@ fn parse(entry: &str) -> Option<Entry> {
     let form = match form {
         "" if group.is_empty() && version.is_empty() => Form::Object,
         "Table" if known && encoding != Encoding::Protobuf => Form::Table(version.to_owned()),
-        "PartialObjectMetadata" | "PartialObjectMetadataList" if known => Form::Partial(version.to_owned()),
+        "PartialObjectMetadata" | "PartialObjectMetadataList" if known => {
+            Form::Partial(version.to_owned())
+        }
         _ => return None,
     };
-    Some(Entry { quality: quality(parts), precision, accepted: Accepted { form, encoding, pretty } })
+    Some(Entry {
+        quality: quality(parts),
+        precision,
+        accepted: Accepted { form, encoding, pretty },
+    })
 }
 
 #[cfg(test)]
@@ -190,54 +215,95 @@ mod tests {
         let pods = kontiki_api::registry::find("", "v1", "pods").unwrap();
         for (accepts, encoding, form) in [
             ("", Encoding::Json, Form::Object),
-            ("application/json;as=Table;v=v1;g=meta.k8s.io,application/json", Encoding::Json, Form::Table("v1".into())),
-            ("application/json;as=Table;v=v2;g=meta.k8s.io,application/json", Encoding::Json, Form::Object),
-            ("application/vnd.kubernetes.protobuf,application/json", Encoding::Protobuf, Form::Object),
-            ("application/vnd.kubernetes.protobuf;as=Table;v=v1;g=meta.k8s.io,*/*", Encoding::Json, Form::Object),
             (
-                "application/vnd.kubernetes.protobuf;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1",
+                "application/json;as=Table;v=v1;g=meta.k8s.io,application/json",
+                Encoding::Json,
+                Form::Table("v1".into()),
+            ),
+            (
+                "application/json;as=Table;v=v2;g=meta.k8s.io,application/json",
+                Encoding::Json,
+                Form::Object,
+            ),
+            (
+                "application/vnd.kubernetes.protobuf,application/json",
+                Encoding::Protobuf,
+                Form::Object,
+            ),
+            (
+                "application/vnd.kubernetes.protobuf;as=Table;v=v1;g=meta.k8s.io,*/*",
+                Encoding::Json,
+                Form::Object,
+            ),
+            (
+                "application/vnd.kubernetes.protobuf;as=PartialObjectMetadataList;g=meta.k8s.io;\
+                 v=v1",
                 Encoding::Protobuf,
                 Form::Partial("v1".into()),
             ),
             ("application/yaml", Encoding::Yaml, Form::Object),
-            ("application/cbor, application/yaml;q=0.2, application/json;q=0.1", Encoding::Yaml, Form::Object),
+            (
+                "application/cbor, application/yaml;q=0.2, application/json;q=0.1",
+                Encoding::Yaml,
+                Form::Object,
+            ),
             ("*/*, application/yaml", Encoding::Yaml, Form::Object),
             ("text/html, */*;q=0.8", Encoding::Json, Form::Object),
         ] {
             let found = accept(&headers(accepts), pods).unwrap();
             assert_eq!((found.encoding, found.form), (encoding, form), "{accepts}");
         }
-        for refused in
-            ["application/json;g=meta.k8s.io;v=v1", "application/json;stream=other", "application/json;as=Service;v=v1"]
-        {
+        for refused in [
+            "application/json;g=meta.k8s.io;v=v1",
+            "application/json;stream=other",
+            "application/json;as=Service;v=v1",
+        ] {
             assert_eq!(accept(&headers(refused), pods).unwrap_err().code, 406, "{refused}");
         }
         let refused = accept(&headers("application/cbor"), pods).unwrap_err();
         assert_eq!(refused.code, 406);
         assert_eq!(
             refused.message,
-            format!("only the following media types are accepted: application/json, application/yaml, {PROTOBUF}")
+            format!(
+                "only the following media types are accepted: application/json, application/yaml, \
+                 {PROTOBUF}"
+            )
         );
-        assert_eq!(accept_without_tables(&headers("application/json;as=Table;v=v1;g=meta.k8s.io")).unwrap_err().code, 406);
-        let streamed = |accepts: &str| accept_stream(&headers(accepts), pods).map_err(|refused| refused.message);
+        assert_eq!(
+            accept_without_tables(&headers("application/json;as=Table;v=v1;g=meta.k8s.io"))
+                .unwrap_err()
+                .code,
+            406
+        );
+        let streamed = |accepts: &str| {
+            accept_stream(&headers(accepts), pods).map_err(|refused| refused.message)
+        };
         for (accepts, offered) in [
             ("application/yaml;as=Table;v=v1;g=meta.k8s.io", OFFERED_STREAMS.as_slice()),
             ("application/yaml, application/json", OFFERED_STREAMS.as_slice()),
             ("application/vnd.kubernetes.protobuf;as=Table;v=v1;g=meta.k8s.io", OFFERED.as_slice()),
         ] {
-            let message = format!("only the following media types are accepted: {}", offered.join(", "));
+            let message =
+                format!("only the following media types are accepted: {}", offered.join(", "));
             assert_eq!(streamed(accepts).unwrap_err(), message, "{accepts}");
         }
         assert_eq!(
-            accept_stream(&headers("application/vnd.kubernetes.protobuf;stream=watch"), pods).unwrap().encoding,
+            accept_stream(&headers("application/vnd.kubernetes.protobuf;stream=watch"), pods)
+                .unwrap()
+                .encoding,
             Encoding::Protobuf
         );
     }
 
     #[test]
     fn gzip_requires_accept_encoding() {
-        for (accepts, expected) in [("gzip", true), ("deflate, gzip;q=0.5", true), ("gzip;q=0", false), ("br", false)] {
-            let headers = HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(accepts))]);
+        for (accepts, expected) in
+            [("gzip", true), ("deflate, gzip;q=0.5", true), ("gzip;q=0", false), ("br", false)]
+        {
+            let headers = HeaderMap::from_iter([(
+                header::ACCEPT_ENCODING,
+                HeaderValue::from_static(accepts),
+            )]);
             assert_eq!(accepts_gzip(&headers), expected, "{accepts}");
         }
         assert!(!accepts_gzip(&HeaderMap::new()));

@@ -1,6 +1,7 @@
 //! Pretty-printed JSON, for `?pretty=true` and for interactive clients such as curl and browsers.
 //!
-//! Handlers produce compact JSON. It is indented just before the response is sent, preserving the field order.
+//! Handlers produce compact JSON. It is indented just before the response is sent, preserving the
+//! field order.
 
 use bytes::Bytes;
 use http::{HeaderMap, Response, header};
@@ -22,7 +23,10 @@ const PRETTY_USER_AGENTS: [&str; 3] = ["curl", "Wget", "Mozilla/5.0"];
 pub fn is_wanted(info: &RequestInfo, headers: &HeaderMap) -> bool {
     match info.parameter("pretty") {
         "" => {
-            let agent = headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+            let agent = headers
+                .get(header::USER_AGENT)
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or_default();
             PRETTY_USER_AGENTS.iter().any(|program| agent.starts_with(program))
         }
         requested => matches!(requested, "1" | "t" | "T" | "true" | "TRUE" | "True"),
@@ -31,7 +35,8 @@ pub fn is_wanted(info: &RequestInfo, headers: &HeaderMap) -> bool {
 
 /// Indents the response if it is fully buffered JSON.
 pub async fn indented(answer: Response<Body>) -> Response<Body> {
-    let is_json = answer.headers().get(header::CONTENT_TYPE).is_some_and(|media| media == "application/json");
+    let is_json =
+        answer.headers().get(header::CONTENT_TYPE).is_some_and(|media| media == "application/json");
     if !is_json || answer.body().size_hint().exact().is_none_or(|length| length > BYTES_MAX) {
         return answer;
     }
@@ -105,7 +110,11 @@ mod tests {
     #[test]
     fn indentation_matches_serde_json() {
         let value = json!({
-            "a": {}, "b": [], "c": [1, [2.5, null], {"d": true}], "text": "{\"quoted\": [1,2]}\\", "é": "\u{1F600}: \n",
+            "a": {},
+            "b": [],
+            "c": [1, [2.5, null], {"d": true}],
+            "text": "{\"quoted\": [1,2]}\\",
+            "é": "\u{1F600}: \n",
         });
         let wanted = serde_json::to_string_pretty(&value).unwrap();
         for text in [value.to_string(), wanted.clone()] {
@@ -128,9 +137,12 @@ mod tests {
             ("/api/v1/namespaces/missing?pretty=1", "", true),
         ];
         for (path, agent, lines) in agents {
-            let answer = testing::send(&handle, Method::GET, path, &[("user-agent", agent)], Bytes::new()).await;
+            let answer =
+                testing::send(&handle, Method::GET, path, &[("user-agent", agent)], Bytes::new())
+                    .await;
             assert_eq!(
-                answer.body.starts_with(b"{\n  \"kind\"") || answer.body.starts_with(b"{\n  \"apiVersion\""),
+                answer.body.starts_with(b"{\n  \"kind\"")
+                    || answer.body.starts_with(b"{\n  \"apiVersion\""),
                 lines,
                 "{path} {agent}"
             );

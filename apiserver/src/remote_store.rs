@@ -1,7 +1,9 @@
-//! Tests an API server whose store is a remote member, reached over the network through two endpoints.
+//! Tests an API server whose store is a remote member, reached over the network through two
+//! endpoints.
 //!
-//! The server must behave as it does with an embedded store, and keep serving when one endpoint fails. The test runs a real
-//! member on a local port behind two TCP forwarders, and stops one of them.
+//! The server must behave as it does with an embedded store, and keep serving when one endpoint
+//! fails. The test runs a real member on a local port behind two TCP forwarders, and stops one of
+//! them.
 #![allow(clippy::unwrap_used)]
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -9,7 +11,9 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use http::{Method, StatusCode};
 use http_body_util::BodyExt;
 use kontiki_proto::etcdserverpb as pb;
-use kontiki_store::{Address, ClientFiles, Handle as Store, Options as StoreOptions, Remote, Service, kv::Kv};
+use kontiki_store::{
+    Address, ClientFiles, Handle as Store, Options as StoreOptions, Remote, Service, kv::Kv,
+};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -53,7 +57,9 @@ impl Forwarder {
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((mut client, _)) = listener.accept().await {
                 let mut member = TcpStream::connect(&store).await.unwrap();
-                connections.spawn(async move { drop(tokio::io::copy_bidirectional(&mut client, &mut member).await) });
+                connections.spawn(async move {
+                    drop(tokio::io::copy_bidirectional(&mut client, &mut member).await)
+                });
             }
         }));
     }
@@ -83,44 +89,86 @@ async fn server_with_remote_store_survives_endpoint_failure() {
     let remote = Remote::new(&urls, &ClientFiles::default()).unwrap();
     let handle = testing::server_of(Options { kv: Arc::new(remote), ..testing::options() }).await;
 
-    let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"k": "1"}});
+    let map = json!({
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": "a"},
+        "data": {"k": "1"},
+    });
     let (code, created) = ask(&handle, Method::POST, MAPS, &map).await;
     assert_eq!(code, StatusCode::CREATED, "{created}");
     let key = "/registry/configmaps/default/a";
-    assert_eq!(store.range(pb::RangeRequest { key: key.into(), ..Default::default() }).await.unwrap().count, 1);
-    let watch = http::Request::get(format!("{MAPS}?watch=true&resourceVersion={}", version(&created)));
-    let mut watch = handle.call(UserInfo::apiserver(), watch.body(bytes::Bytes::new()).unwrap()).await.into_body();
-    let (code, patched) = ask(&handle, Method::PATCH, &format!("{MAPS}/a"), &json!({"data": {"k": "2"}})).await;
+    assert_eq!(
+        store
+            .range(pb::RangeRequest { key: key.into(), ..Default::default() })
+            .await
+            .unwrap()
+            .count,
+        1
+    );
+    let watch =
+        http::Request::get(format!("{MAPS}?watch=true&resourceVersion={}", version(&created)));
+    let mut watch = handle
+        .call(UserInfo::apiserver(), watch.body(bytes::Bytes::new()).unwrap())
+        .await
+        .into_body();
+    let (code, patched) =
+        ask(&handle, Method::PATCH, &format!("{MAPS}/a"), &json!({"data": {"k": "2"}})).await;
     assert_eq!((code, &patched["data"]["k"]), (StatusCode::OK, &json!("2")));
-    let event = tokio::time::timeout(Duration::from_secs(10), watch.frame()).await.unwrap().unwrap().unwrap();
+    let event = tokio::time::timeout(Duration::from_secs(10), watch.frame())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
     let event: Value = serde_json::from_slice(&event.into_data().unwrap()).unwrap();
-    assert_eq!((&event["type"], version(&event["object"])), (&json!("MODIFIED"), version(&patched)));
+    assert_eq!(
+        (&event["type"], version(&event["object"])),
+        (&json!("MODIFIED"), version(&patched))
+    );
 
     // Writes to unrelated keys also advance the store's revision, and must not block reads.
     store.put(pb::PutRequest { key: "other".into(), ..Default::default() }).await.unwrap();
     assert_eq!(ask(&handle, Method::GET, &format!("{MAPS}/a"), &Value::Null).await.1, patched);
-    store.compact(pb::CompactionRequest { revision: version(&patched) + 1, physical: false }).await.unwrap();
+    store
+        .compact(pb::CompactionRequest { revision: version(&patched) + 1, physical: false })
+        .await
+        .unwrap();
     let old = format!("{MAPS}?resourceVersion=1&resourceVersionMatch=Exact");
     assert_eq!(ask(&handle, Method::GET, &old, &Value::Null).await.0, StatusCode::GONE);
 
     // A kube-apiserver on the same store writes protobuf.
-    let theirs =
-        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "namespace": "default"}, "data": {"k": "3"}});
+    let theirs = json!({
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": "a", "namespace": "default"},
+        "data": {"k": "3"},
+    });
     let value = kontiki_api::protobuf::encode::encode_any(&theirs).unwrap();
     store.put(pb::PutRequest { key: key.into(), value, ..Default::default() }).await.unwrap();
-    assert_eq!(ask(&handle, Method::GET, &format!("{MAPS}/a"), &Value::Null).await.1["data"]["k"], "3");
+    assert_eq!(
+        ask(&handle, Method::GET, &format!("{MAPS}/a"), &Value::Null).await.1["data"]["k"],
+        "3"
+    );
 
     // Disconnect each endpoint in turn, since the client may be using either.
     for (number, way) in ways.iter_mut().enumerate() {
         way.cut().await;
-        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("b{number}")}});
+        let map = json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": format!("b{number}")},
+        });
         // A write in flight when the connection breaks has an unknown outcome.
         let written = testing::eventually(async || {
-            Some(ask(&handle, Method::POST, MAPS, &map).await).filter(|(code, _)| !code.is_server_error())
+            Some(ask(&handle, Method::POST, MAPS, &map).await)
+                .filter(|(code, _)| !code.is_server_error())
         });
         assert!(matches!(written.await.0.as_u16(), 201 | 409));
         let (code, list) = ask(&handle, Method::GET, MAPS, &Value::Null).await;
-        assert_eq!((code, list["items"].as_array().map(Vec::len)), (StatusCode::OK, Some(number + 2)));
+        assert_eq!(
+            (code, list["items"].as_array().map(Vec::len)),
+            (StatusCode::OK, Some(number + 2))
+        );
         way.open().await;
     }
     handle.server().shutdown.cancel();

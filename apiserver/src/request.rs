@@ -1,4 +1,5 @@
-//! `RequestInfo`: the verb, resource, namespace and name of a request, parsed from its method, path and query.
+//! `RequestInfo`: the verb, resource, namespace and name of a request, parsed from its method, path
+//! and query.
 
 use std::collections::HashMap;
 
@@ -11,7 +12,8 @@ use percent_encoding::percent_decode_str;
 pub struct RequestInfo {
     /// Whether the path names an API resource.
     pub is_resource: bool,
-    /// Kubernetes verb: `get`, `list`, `watch`, `create`, ... For non-resource paths, the lower-case HTTP method.
+    /// Kubernetes verb: `get`, `list`, `watch`, `create`, ... For non-resource paths, the
+    /// lower-case HTTP method.
     pub verb: String,
     /// API group; empty for the core group.
     pub group: String,
@@ -54,7 +56,8 @@ impl RequestInfo {
             let value = decode(&value.replace('+', " "));
             info.add_parameter(name, value);
         }
-        // Decode before splitting, as backends do, so that the authorized path is the one that is served.
+        // Decode before splitting, as backends do, so that the authorized path is the one that is
+        // served.
         let path = decode(uri.path());
         let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
         let rest = match parts.as_slice() {
@@ -105,7 +108,8 @@ impl RequestInfo {
             }
             _ => rest,
         };
-        let part = |index: usize| rest.get(index).map(|part| (*part).to_owned()).unwrap_or_default();
+        let part =
+            |index: usize| rest.get(index).map(|part| (*part).to_owned()).unwrap_or_default();
         self.resource = part(0);
         self.name = part(1);
         self.subresource = part(2);
@@ -129,7 +133,8 @@ impl RequestInfo {
         self.verb == "watch" || self.is_session()
     }
 
-    /// Whether a list ignores `limit`, which it does with `resourceVersion=0` and no continue token.
+    /// Whether a list ignores `limit`, which it does with `resourceVersion=0` and no continue
+    /// token.
     #[must_use]
     pub fn is_list_whole(&self) -> bool {
         self.parameter("resourceVersion") == "0" && self.parameter("continue").is_empty()
@@ -154,12 +159,17 @@ impl RequestInfo {
     /// Returns a boolean query parameter. A parameter without a value is true.
     #[must_use]
     pub fn flag(&self, name: &str) -> bool {
-        self.query.get(name).is_some_and(|value| !value.eq_ignore_ascii_case("false") && value != "0")
+        self.query
+            .get(name)
+            .is_some_and(|value| !value.eq_ignore_ascii_case("false") && value != "0")
     }
 
     /// Every value of a query parameter, in order.
     pub fn every<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        self.repeated.iter().filter(move |(known, _)| known == name).map(|(_, value)| value.as_str())
+        self.repeated
+            .iter()
+            .filter(move |(known, _)| known == name)
+            .map(|(_, value)| value.as_str())
     }
 
     /// Returns a query parameter, or an empty string if it is absent.
@@ -174,7 +184,8 @@ fn decode(text: &str) -> String {
 }
 
 impl RequestInfo {
-    /// The request's namespace if the resource is namespaced, otherwise empty. A Namespace itself is cluster-scoped.
+    /// The request's namespace if the resource is namespaced, otherwise empty. A Namespace itself
+    /// is cluster-scoped.
     #[must_use]
     pub fn namespace_of(&self, resource: &Resource) -> &str {
         if resource.key.namespaced { &self.namespace } else { "" }
@@ -183,7 +194,11 @@ impl RequestInfo {
     /// `resource/subresource`, as used in RBAC rules and error messages.
     #[must_use]
     pub fn qualified_resource(&self) -> String {
-        if self.subresource.is_empty() { self.resource.clone() } else { format!("{}/{}", self.resource, self.subresource) }
+        if self.subresource.is_empty() {
+            self.resource.clone()
+        } else {
+            format!("{}/{}", self.resource, self.subresource)
+        }
     }
 }
 
@@ -196,18 +211,66 @@ mod tests {
     fn path_parsing_matches_upstream() {
         for (method, path, verb, group, namespace, resource, name, subresource) in [
             ("GET", "/api/v1/pods", "list", "", "", "pods", "", ""),
-            ("GET", "/api/v1/namespaces/a/pods/b/log?follow=true", "get", "", "a", "pods", "b", "log"),
-            ("GET", "/apis/apps/v1/deployments?watch=1", "watch", "apps", "", "deployments", "", ""),
-            ("POST", "/apis/apps/v1/namespaces/a/deployments", "create", "apps", "a", "deployments", "", ""),
-            ("PUT", "/api/v1/namespaces/a/finalize", "update", "", "a", "namespaces", "a", "finalize"),
+            (
+                "GET",
+                "/api/v1/namespaces/a/pods/b/log?follow=true",
+                "get",
+                "",
+                "a",
+                "pods",
+                "b",
+                "log",
+            ),
+            (
+                "GET",
+                "/apis/apps/v1/deployments?watch=1",
+                "watch",
+                "apps",
+                "",
+                "deployments",
+                "",
+                "",
+            ),
+            (
+                "POST",
+                "/apis/apps/v1/namespaces/a/deployments",
+                "create",
+                "apps",
+                "a",
+                "deployments",
+                "",
+                "",
+            ),
+            (
+                "PUT",
+                "/api/v1/namespaces/a/finalize",
+                "update",
+                "",
+                "a",
+                "namespaces",
+                "a",
+                "finalize",
+            ),
             ("DELETE", "/api/v1/namespaces/a", "delete", "", "a", "namespaces", "a", ""),
             ("DELETE", "/api/v1/namespaces/a/pods", "deletecollection", "", "a", "pods", "", ""),
             ("GET", "/api/v1/watch/namespaces/a/pods/b", "watch", "", "a", "pods", "b", ""),
             ("GET", "/api/v1/namespaces/a/pods/b?watch=1", "get", "", "a", "pods", "b", ""),
             ("PATCH", "/api/v1/nodes/n/status", "patch", "", "", "nodes", "n", "status"),
-            ("GET", "/apis/e.example/v1/namespaces/a%2Fsecrets/b%3Ac", "get", "e.example", "a", "secrets", "b:c", ""),
+            (
+                "GET",
+                "/apis/e.example/v1/namespaces/a%2Fsecrets/b%3Ac",
+                "get",
+                "e.example",
+                "a",
+                "secrets",
+                "b:c",
+                "",
+            ),
         ] {
-            let info = RequestInfo::parse(&Method::from_bytes(method.as_bytes()).unwrap(), &path.parse().unwrap());
+            let info = RequestInfo::parse(
+                &Method::from_bytes(method.as_bytes()).unwrap(),
+                &path.parse().unwrap(),
+            );
             let got = (
                 info.verb.as_str(),
                 info.group.as_str(),
@@ -216,7 +279,11 @@ mod tests {
                 info.name.as_str(),
                 info.subresource.as_str(),
             );
-            assert_eq!(got, (verb, group, namespace, resource, name, subresource), "{method} {path}");
+            assert_eq!(
+                got,
+                (verb, group, namespace, resource, name, subresource),
+                "{method} {path}"
+            );
         }
         assert!(!RequestInfo::parse(&Method::GET, &"/api/v1".parse().unwrap()).is_resource);
         assert!(!RequestInfo::parse(&Method::GET, &"/healthz".parse().unwrap()).is_resource);

@@ -28,7 +28,8 @@ pub type BodyError = Box<dyn std::error::Error + Send + Sync>;
 /// A response body, buffered or streamed.
 pub type Body = UnsyncBoxBody<Bytes, BodyError>;
 
-/// Chunks are coalesced up to this size, the default HTTP/2 frame size. An extra frame costs more than the copy.
+/// Chunks are coalesced up to this size, the default HTTP/2 frame size. An extra frame costs more
+/// than the copy.
 const COALESCE_BYTES: usize = 16 * 1024;
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
@@ -52,7 +53,11 @@ pub fn stream(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Body {
 
 /// Builds a response of known length from buffered chunks.
 #[must_use]
-pub fn of_chunks(code: StatusCode, content_type: HeaderValue, chunks: Vec<Chunk>) -> Response<Body> {
+pub fn of_chunks(
+    code: StatusCode,
+    content_type: HeaderValue,
+    chunks: Vec<Chunk>,
+) -> Response<Body> {
     let all = Arc::new(chunks);
     let body = Pieces { all: all.clone(), next: 0, remaining: all.iter().map(Chunk::size).sum() }
         .map_err(|never| match never {})
@@ -73,7 +78,10 @@ impl http_body::Body for Pieces {
     type Data = Bytes;
     type Error = std::convert::Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         if self.next == self.all.len() {
             return Poll::Ready(None);
         }
@@ -105,7 +113,9 @@ pub fn with_body(code: StatusCode, content_type: HeaderValue, body: Body) -> Res
     let mut response = Response::new(body);
     *response.status_mut() = code;
     response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
+    response
+        .headers_mut()
+        .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
     response
 }
 
@@ -122,7 +132,11 @@ pub fn json(code: StatusCode, value: &Value) -> Response<Body> {
 
 #[must_use]
 pub fn text(code: StatusCode, text: impl Into<String>) -> Response<Body> {
-    with_body(code, HeaderValue::from_static("text/plain; charset=utf-8"), full(Bytes::from(text.into())))
+    with_body(
+        code,
+        HeaderValue::from_static("text/plain; charset=utf-8"),
+        full(Bytes::from(text.into())),
+    )
 }
 
 /// An empty 204 response.
@@ -168,7 +182,8 @@ mod tests {
     async fn small_chunks_are_coalesced_without_loss() {
         let sent = [10, 20, COALESCE_BYTES - 30, 1, 3 * COALESCE_BYTES, 5, COALESCE_BYTES, 7];
         let received = [COALESCE_BYTES, 1, 3 * COALESCE_BYTES, 5, COALESCE_BYTES, 7];
-        let whole = of_chunks(StatusCode::OK, JSON, sent.map(piece).map(Chunk::from).to_vec()).into_body();
+        let whole =
+            of_chunks(StatusCode::OK, JSON, sent.map(piece).map(Chunk::from).to_vec()).into_body();
         assert_eq!(whole.size_hint().exact().unwrap(), sent.iter().sum::<usize>() as u64);
         assert_eq!(lengths(whole).await, received);
     }

@@ -1,4 +1,5 @@
-//! The listener. Each connection gets a task in which [`connection`] terminates TLS, authenticates, and serves REST and gRPC.
+//! The listener. Each connection gets a task in which [`connection`] terminates TLS, authenticates,
+//! and serves REST and gRPC.
 
 mod connection;
 mod identity;
@@ -66,7 +67,8 @@ async fn accept(
     shutdown: CancellationToken,
 ) -> Result<(), ServeError> {
     let ListenOptions { address, handover, components } = entrances;
-    let listener = kontiki_store::socket::listen(address).map_err(|error| ServeError::Listen(address, error))?;
+    let listener = kontiki_store::socket::listen(address)
+        .map_err(|error| ServeError::Listen(address, error))?;
     let handover = match handover {
         Some(path) => Some(listen_on_unix_socket(path).await?),
         None => None,
@@ -76,7 +78,8 @@ async fn accept(
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(poll_ca_files(tls.clone())));
     let grpc = Grpc::new(handle.clone());
     for component in components {
-        let server = Server { handle: handle.clone(), grpc: grpc.clone(), component: Some(component) };
+        let server =
+            Server { handle: handle.clone(), grpc: grpc.clone(), component: Some(component) };
         connections.spawn(accept_for_component(tls.clone(), server, shutdown.clone()));
     }
     let server = Server { handle, grpc, component: None };
@@ -97,7 +100,10 @@ async fn accept(
             }
             Ok(Accepted::File(from)) => {
                 connections.spawn(async move {
-                    if let Ok(Ok(handed)) = tokio::time::timeout(HANDOVER_DEADLINE, PassedConnection::receive(from)).await {
+                    if let Ok(Ok(handed)) =
+                        tokio::time::timeout(HANDOVER_DEADLINE, PassedConnection::receive(from))
+                            .await
+                    {
                         tcp::prepare(handed.client());
                         let address = handed.client().peer_addr().ok().map(caller);
                         connection::serve(handed, address, tls, server, shutdown).await;
@@ -110,20 +116,29 @@ async fn accept(
             }
         }
     }
-    // Refuse new connections immediately, so that clients fail over instead of waiting while this server drains.
+    // Refuse new connections immediately, so that clients fail over instead of waiting while this
+    // server drains.
     drop(listener);
     connections.close();
     let _ = tokio::time::timeout(DRAIN, connections.wait()).await;
     Ok(())
 }
 
-/// Serves a component's health and metrics port. If the port is in use, for example by an external scheduler, logs a warning and
-/// returns.
+/// Serves a component's health and metrics port. If the port is in use, for example by an external
+/// scheduler, logs a warning and returns.
 async fn accept_for_component(tls: TlsSource, server: Server, shutdown: CancellationToken) {
-    let Some(address) = server.component.as_ref().map(|component| component.address) else { return };
+    let Some(address) = server.component.as_ref().map(|component| component.address) else {
+        return;
+    };
     let listener = match kontiki_store::socket::listen(address) {
         Ok(listener) => listener,
-        Err(error) => return tracing::warn!(%address, %error, "cannot listen on a component's health and metrics port"),
+        Err(error) => {
+            return tracing::warn!(
+                %address,
+                %error,
+                "cannot listen on a component's health and metrics port",
+            );
+        }
     };
     let connections = TaskTracker::new();
     while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
@@ -133,7 +148,13 @@ async fn accept_for_component(tls: TlsSource, server: Server, shutdown: Cancella
                 let tls = tls.subscribe();
                 let server = server.clone();
                 let shutdown = shutdown.clone();
-                connections.spawn(connection::serve(stream, Some(caller(address)), tls, server, shutdown));
+                connections.spawn(connection::serve(
+                    stream,
+                    Some(caller(address)),
+                    tls,
+                    server,
+                    shutdown,
+                ));
             }
             Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
         }
@@ -143,7 +164,8 @@ async fn accept_for_component(tls: TlsSource, server: Server, shutdown: Cancella
     connections.wait().await;
 }
 
-/// Reloads the CA files between connections, so that removing a CA also disconnects the clients of an idle server.
+/// Reloads the CA files between connections, so that removing a CA also disconnects the clients of
+/// an idle server.
 async fn poll_ca_files(tls: TlsSource) {
     loop {
         tokio::time::sleep(kontiki_host::reload::POLL).await;

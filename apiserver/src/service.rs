@@ -1,7 +1,8 @@
 //! Assembles the API server: [`start`] takes [`Options`] and returns a [`Handle`].
 //!
-//! Every request takes the same path: authenticate -> authorize -> handler (default, admit, validate, commit). A request made
-//! through [`Handle::call`] is already authenticated and skips only the first step.
+//! Every request takes the same path: authenticate -> authorize -> handler (default, admit,
+//! validate, commit). A request made through [`Handle::call`] is already authenticated and skips
+//! only the first step.
 
 mod connection;
 mod extra_routes;
@@ -92,7 +93,8 @@ pub struct ApiServer {
     /// The admission chain, which every write must pass.
     pub admission: Chain,
     pub authenticator: Authenticator,
-    /// The revoked client certificates. The program that embeds the API server keeps the list up to date.
+    /// The revoked client certificates. The program that embeds the API server keeps the list up to
+    /// date.
     pub revocations: watch::Sender<Revocations>,
     /// The registry served at `/metrics`.
     pub metrics: Mutex<Registry>,
@@ -128,7 +130,8 @@ pub struct Handle {
 /// Starts an API server's caches and background work; [`crate::server::serve`] opens its port.
 #[must_use]
 pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -> Handle {
-    let caches = cache::start(Arc::clone(&options.kv), options.encryption.clone(), shutdown.clone());
+    let caches =
+        cache::start(Arc::clone(&options.kv), options.encryption.clone(), shutdown.clone());
     let storage = Storage {
         kv: Arc::clone(&options.kv),
         caches,
@@ -139,18 +142,30 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
         loopback: Loopback::default(),
     };
     let settings = &options.settings;
-    tokio::spawn(crate::compaction::run(Arc::clone(&options.kv), settings.compaction_interval, shutdown.clone()));
-    let authorizer = authorization::sync::start(Arc::clone(&storage.caches), settings.authorities.rules(), shutdown.clone());
+    tokio::spawn(crate::compaction::run(
+        Arc::clone(&options.kv),
+        settings.compaction_interval,
+        shutdown.clone(),
+    ));
+    let authorizer = authorization::sync::start(
+        Arc::clone(&storage.caches),
+        settings.authorities.rules(),
+        shutdown.clone(),
+    );
     let objects = Arc::new(StoredObjects { storage: storage.clone() });
     let keys = Arc::clone(&options.service_account_keys);
     crate::auth::token_secrets::start(storage.clone(), Arc::clone(&keys), shutdown.clone());
-    let authenticator = Authenticator::new(keys, options.issuer.clone(), settings.audiences.clone(), objects);
+    let authenticator =
+        Authenticator::new(keys, options.issuer.clone(), settings.audiences.clone(), objects);
     let name = format!("apiserver-{}", options.advertise);
     let mut metrics = metrics;
     let issuers = settings.issuers.clone();
     let file = settings.issuers_file.clone();
     let issuers = Issuers::start(issuers, file, &name, &mut metrics, &shutdown);
-    let authenticator = authenticator.with_front_proxy(options.trust.front_proxy.clone()).with(settings).with_issuers(issuers);
+    let authenticator = authenticator
+        .with_front_proxy(options.trust.front_proxy.clone())
+        .with(settings)
+        .with_issuers(issuers);
     metrics.register_collector(Box::new(Objects(Arc::clone(&storage.caches))));
     crate::metrics::admission::register(&mut metrics);
     crate::metrics::cel::register(&mut metrics);
@@ -165,13 +180,20 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
     }
     let gate = Arc::new(Dispatcher::new(settings.requests_max, &mut metrics));
     flowcontrol::start(Arc::clone(&storage.caches), Arc::clone(&gate), shutdown.clone());
-    let kubelets = options.kubelet.clone().map(|client| (client, settings.kubelet_addresses.clone()));
+    let kubelets =
+        options.kubelet.clone().map(|client| (client, settings.kubelet_addresses.clone()));
     let collector = resource_metrics::Collector::start(storage.clone(), kubelets, shutdown.clone());
-    let authorities = authorization::chain::AuthorizerChain::start(&settings.authorities, &name, &mut metrics, shutdown.clone());
+    let authorities = authorization::chain::AuthorizerChain::start(
+        &settings.authorities,
+        &name,
+        &mut metrics,
+        shutdown.clone(),
+    );
     let access = Access::new(authorizer, authorities, storage.clone());
     let server = Arc::new_cyclic(|server: &Weak<ApiServer>| {
         let settings = &options.settings;
-        let context = admission::Context::new(storage.clone(), access.clone(), Weak::clone(server) as _);
+        let context =
+            admission::Context::new(storage.clone(), access.clone(), Weak::clone(server) as _);
         let chain = Chain::new(context, admission::plugins(&settings.admission));
         ApiServer {
             admission: chain.choose(&settings.plugins_on, &settings.plugins_off),
@@ -200,7 +222,10 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
     tokio::spawn(crate::auth::streams::run(Arc::clone(&server)));
     let handle = Handle { server };
     tokio::spawn(crate::custom::controller::run(handle.clone(), handle.server.shutdown.clone()));
-    tokio::spawn(crate::policy::status::run(handle.server.storage.clone(), handle.server.shutdown.clone()));
+    tokio::spawn(crate::policy::status::run(
+        handle.server.storage.clone(),
+        handle.server.shutdown.clone(),
+    ));
     tokio::spawn(aggregation::register::run(handle.clone(), handle.server.shutdown.clone()));
     tokio::spawn(aggregation::availability::run(handle.clone(), handle.server.shutdown.clone()));
     handle
@@ -208,7 +233,11 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
 
 impl Handle {
     /// Handles a request as `user`. The entry point for in-process components.
-    pub fn call(&self, user: impl Into<Arc<UserInfo>>, request: Request<Bytes>) -> BoxFuture<'_, Response<Body>> {
+    pub fn call(
+        &self,
+        user: impl Into<Arc<UserInfo>>,
+        request: Request<Bytes>,
+    ) -> BoxFuture<'_, Response<Body>> {
         let info = RequestInfo::parse(request.method(), request.uri());
         let (mut head, body) = request.into_parts();
         let notes = head.extensions.remove::<audit::EarlyAnnotations>().unwrap_or_default();

@@ -60,13 +60,16 @@ pub struct Settings {
     pub watch_life: Duration,
     /// Maximum lifetime of a requested ServiceAccount token. Zero means unlimited.
     pub token_life_max: Duration,
-    /// Extended lifetime of pod tokens, which are still refreshed hourly. `None` disables the extension.
+    /// Extended lifetime of pod tokens, which are still refreshed hourly. `None` disables the
+    /// extension.
     pub extended_token_life: Option<Duration>,
-    /// Fraction of HTTP/2 requests that trigger a GOAWAY, to rebalance clients across servers; 0 to 0.02.
+    /// Fraction of HTTP/2 requests that trigger a GOAWAY, to rebalance clients across servers; 0 to
+    /// 0.02.
     pub goaway_chance: f64,
     /// How long an Event is retained after its last update.
     pub event_ttl: Duration,
-    /// Interval between store compactions. Up to twice this much history is kept. Zero disables compaction.
+    /// Interval between store compactions. Up to twice this much history is kept. Zero disables
+    /// compaction.
     pub compaction_interval: Duration,
     /// Trusted OIDC issuers of user tokens.
     pub issuers: Vec<Issuer>,

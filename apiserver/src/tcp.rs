@@ -5,11 +5,12 @@ use std::time::Duration;
 use rustix::net::sockopt;
 use tokio::net::TcpStream;
 
-/// TCP keepalive: idle time before the first probe, interval between probes, and number of probes. A peer that loses power never
-/// closes its connections.
+/// TCP keepalive: idle time before the first probe, interval between probes, and number of probes.
+/// A peer that loses power never closes its connections.
 const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(30), Duration::from_secs(15), 9);
 
-/// Disables Nagle's algorithm and enables keepalive. A failure is only logged, because the connection works without them.
+/// Disables Nagle's algorithm and enables keepalive. A failure is only logged, because the
+/// connection works without them.
 pub fn prepare(stream: &TcpStream) {
     let (idle, interval, probes) = KEEPALIVE;
     let set = || {

@@ -1,7 +1,7 @@
 //! Tests of a cluster's API servers while one of them lags, is partitioned or has no leader.
 //!
-//! No server may present possibly stale data as current, and no request may hang forever. The tests run three real store members
-//! in one process, partition one from the others and reconnect it.
+//! No server may present possibly stale data as current, and no request may hang forever. The tests
+//! run three real store members in one process, partition one from the others and reconnect it.
 #![allow(clippy::unwrap_used)]
 
 mod one_store;
@@ -36,7 +36,9 @@ fn version(object: &Value) -> i64 {
 
 async fn watch(handle: &Handle, from: i64) -> Body {
     let path = format!("{MAPS}?watch=true&resourceVersion={from}");
-    let response = handle.call(UserInfo::apiserver(), Request::get(path).body(bytes::Bytes::new()).unwrap()).await;
+    let response = handle
+        .call(UserInfo::apiserver(), Request::get(path).body(bytes::Bytes::new()).unwrap())
+        .await;
     assert_eq!(response.status(), StatusCode::OK);
     response.into_body()
 }
@@ -47,8 +49,14 @@ async fn names(body: &mut Body, count: usize) -> Vec<String> {
     let mut names = Vec::new();
     while names.len() < count {
         text.extend(body.frame().await.unwrap().unwrap().into_data().unwrap());
-        let lines: Vec<Value> = text.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect();
-        names = lines.iter().map(|line| line["object"]["metadata"]["name"].as_str().unwrap().to_owned()).collect();
+        let lines: Vec<Value> = text
+            .split(|byte| *byte == b'\n')
+            .filter_map(|line| serde_json::from_slice(line).ok())
+            .collect();
+        names = lines
+            .iter()
+            .map(|line| line["object"]["metadata"]["name"].as_str().unwrap().to_owned())
+            .collect();
     }
     names
 }
@@ -56,9 +64,17 @@ async fn names(body: &mut Body, count: usize) -> Vec<String> {
 async fn with_namespace() -> (Servers, usize, usize) {
     let servers = Servers::start().await;
     let follower = servers.follower().await;
-    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "default"}});
+    let namespace =
+        json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "default"}});
     let other = (follower + 1) % 3;
-    let created = testing::send(&servers.handles[other], Method::POST, "/api/v1/namespaces", &[], namespace.to_string()).await;
+    let created = testing::send(
+        &servers.handles[other],
+        Method::POST,
+        "/api/v1/namespaces",
+        &[],
+        namespace.to_string(),
+    )
+    .await;
     assert_eq!(created.code, StatusCode::CREATED);
     (servers, follower, other)
 }
@@ -89,22 +105,30 @@ async fn partitioned_server_reports_unavailable_and_recovers_without_missing_eve
     servers.cut_off(cut);
     let second = create(quorum, "second").await;
 
-    // Reads of a newer version wait and then fail; `resourceVersion=0` is still served from the cache.
+    // Reads of a newer version wait and then fail; `resourceVersion=0` is still served from the
+    // cache.
     let ahead = format!("{MAPS}?resourceVersion={second}&resourceVersionMatch=NotOlderThan");
     let newest = format!("{MAPS}/first");
     let (ahead, newest) = tokio::join!(get(alone, &ahead), get(alone, &newest));
     assert_eq!(ahead.code, StatusCode::GATEWAY_TIMEOUT, "{}", ahead.json());
     assert_eq!(ahead.json()["details"]["causes"][0]["reason"], "ResourceVersionTooLarge");
-    assert_eq!((newest.code, newest.json()["reason"].as_str()), (StatusCode::SERVICE_UNAVAILABLE, Some("ServiceUnavailable")));
+    assert_eq!(
+        (newest.code, newest.json()["reason"].as_str()),
+        (StatusCode::SERVICE_UNAVAILABLE, Some("ServiceUnavailable"))
+    );
     assert_eq!(newest.headers["retry-after"], "1", "client-go asks again by itself");
     let known = get(alone, &format!("{MAPS}/first?resourceVersion=0")).await;
     assert_eq!(known.code, StatusCode::OK);
 
     // Writes fail, the server is not ready, and its watches end so that clients fail over.
-    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "unknown"}}).to_string();
-    let written = testing::send(alone, Method::POST, "/api/v1/namespaces/default/secrets", &[], secret).await;
+    let secret =
+        json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "unknown"}}).to_string();
+    let written =
+        testing::send(alone, Method::POST, "/api/v1/namespaces/default/secrets", &[], secret).await;
     assert!(written.code.is_server_error(), "{}", written.code);
-    let ended = eventually(async || (get(alone, "/readyz").await.code == StatusCode::INTERNAL_SERVER_ERROR).then_some(()));
+    let ended = eventually(async || {
+        (get(alone, "/readyz").await.code == StatusCode::INTERNAL_SERVER_ERROR).then_some(())
+    });
     ended.await;
     while let Some(frame) = before.frame().await {
         drop(frame);
@@ -114,8 +138,10 @@ async fn partitioned_server_reports_unavailable_and_recovers_without_missing_eve
 
     servers.heal();
     eventually(async || (get(alone, "/readyz").await.code == StatusCode::OK).then_some(())).await;
-    let after =
-        eventually(async || Some(get(alone, &format!("{MAPS}/second")).await).filter(|found| found.code == StatusCode::OK));
+    let after = eventually(async || {
+        Some(get(alone, &format!("{MAPS}/second")).await)
+            .filter(|found| found.code == StatusCode::OK)
+    });
     assert_eq!(version(&after.await.json()), second);
     let third = create(alone, "third").await;
     let mut resumed = watch(alone, first).await;
@@ -133,8 +159,12 @@ async fn consistent_reads_and_watches_fail_without_quorum() {
     let calls = servers.handles.iter().map(|handle| async move {
         let newest = get(handle, &format!("{MAPS}/first")).await;
         let known = get(handle, &format!("{MAPS}?resourceVersion=0")).await;
-        eventually(async || (get(handle, "/readyz").await.code == StatusCode::INTERNAL_SERVER_ERROR).then_some(())).await;
-        let watch = testing::send(handle, Method::GET, &format!("{MAPS}?watch=true"), &[], "").await;
+        eventually(async || {
+            (get(handle, "/readyz").await.code == StatusCode::INTERNAL_SERVER_ERROR).then_some(())
+        })
+        .await;
+        let watch =
+            testing::send(handle, Method::GET, &format!("{MAPS}?watch=true"), &[], "").await;
         (newest.code.as_u16(), known.code.as_u16(), watch.code.as_u16())
     });
     for answers in futures::future::join_all(calls).await {
@@ -142,5 +172,8 @@ async fn consistent_reads_and_watches_fail_without_quorum() {
     }
     servers.heal();
     let handle = &servers.handles[1];
-    eventually(async || (get(handle, &format!("{MAPS}/first")).await.code == StatusCode::OK).then_some(())).await;
+    eventually(async || {
+        (get(handle, &format!("{MAPS}/first")).await.code == StatusCode::OK).then_some(())
+    })
+    .await;
 }

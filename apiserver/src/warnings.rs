@@ -1,7 +1,7 @@
 //! `Warning:` response headers (RFC 7234), which are sent whether or not the request succeeds.
 //!
-//! Any stage of a request can add a warning. Warnings are deduplicated and sent in order. Clients and proxies limit header sizes,
-//! so very many or very long warnings are truncated.
+//! Any stage of a request can add a warning. Warnings are deduplicated and sent in order. Clients
+//! and proxies limit header sizes, so very many or very long warnings are truncated.
 //! <https://kubernetes.io/blog/2020/09/03/warnings/>
 
 use http::{HeaderMap, HeaderValue, header};
@@ -28,8 +28,11 @@ impl Warnings {
     pub fn add(&self, text: impl Into<String>) {
         let text = text.into();
         let mut known = self.0.lock();
-        // Past the limit, a warning would not be sent even truncated. Control characters are invalid in a header.
-        let should_warn = known.letters <= TOTAL_CHARS_MAX && !text.is_empty() && !text.contains(char::is_control);
+        // Past the limit, a warning would not be sent even truncated. Control characters are
+        // invalid in a header.
+        let should_warn = known.letters <= TOTAL_CHARS_MAX
+            && !text.is_empty()
+            && !text.contains(char::is_control);
         if should_warn && !known.texts.contains(&text) {
             known.letters += char_count(beginning(&text));
             known.texts.push(text);
@@ -69,8 +72,9 @@ fn beginning(text: &str) -> &str {
     text.char_indices().nth(TRUNCATED_CHARS).map_or(text, |(end, _)| &text[..end])
 }
 
-/// Returns the warnings unchanged if their total length is within the limit. Otherwise truncates every warning. Warnings after
-/// the first one to exceed the limit are dropped once the truncated total also reaches the limit.
+/// Returns the warnings unchanged if their total length is within the limit. Otherwise truncates
+/// every warning. Warnings after the first one to exceed the limit are dropped once the truncated
+/// total also reaches the limit.
 fn bounded(texts: &[String]) -> Vec<&str> {
     let sums = texts.iter().scan(0, |sum, text| {
         *sum += char_count(text);
@@ -101,12 +105,17 @@ mod tests {
         let mut headers = HeaderMap::new();
         warnings.extend(texts);
         warnings.write(&mut headers);
-        headers.get_all(header::WARNING).iter().map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).collect()
+        headers
+            .get_all(header::WARNING)
+            .iter()
+            .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
+            .collect()
     }
 
     #[test]
     fn warnings_are_deduplicated_and_ordered() {
-        let texts = ["unknown field \"a\"", "b", "unknown field \"a\"", "two\nlines", "", "é"].map(str::to_owned);
+        let texts = ["unknown field \"a\"", "b", "unknown field \"a\"", "two\nlines", "", "é"]
+            .map(str::to_owned);
         assert_eq!(told(texts), [r#"299 - "unknown field \"a\"""#, r#"299 - "b""#, r#"299 - "é""#]);
     }
 
@@ -117,6 +126,9 @@ mod tests {
         assert!(full.len() == 4 && full.iter().all(|text| char_count(text) > 1000));
         let cut = told((0..100).map(long));
         assert_eq!(cut.len(), 16);
-        assert!(cut.iter().all(|text| char_count(text) == TRUNCATED_CHARS + "299 - \"\"".len()), "{cut:?}");
+        assert!(
+            cut.iter().all(|text| char_count(text) == TRUNCATED_CHARS + "299 - \"\"".len()),
+            "{cut:?}"
+        );
     }
 }

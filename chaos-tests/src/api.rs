@@ -1,4 +1,5 @@
-//! A small HTTPS client of the Kubernetes API that uses the admin certificate. It never retries, and every call has a deadline.
+//! A small HTTPS client of the Kubernetes API that uses the admin certificate. It never retries,
+//! and every call has a deadline.
 
 use std::{sync::Arc, time::Duration};
 
@@ -46,20 +47,28 @@ impl std::fmt::Display for Refused {
 impl std::error::Error for Refused {}
 
 impl Api {
-    /// Creates a client for a cluster. Idle connections are dropped quickly, so that calls after a fault reach a live server.
+    /// Creates a client for a cluster. Idle connections are dropped quickly, so that calls after a
+    /// fault reach a live server.
     pub fn new(cluster: &Cluster) -> Result<Self> {
         let pki = cluster.state().join(&cluster.name).join("pki");
         let mut roots = rustls::RootCertStore::empty();
         for certificate in CertificateDer::pem_file_iter(pki.join("ca.crt"))? {
             roots.add(certificate?)?;
         }
-        let chain = CertificateDer::pem_file_iter(pki.join("admin.crt"))?.collect::<Result<Vec<_>, _>>()?;
+        let chain =
+            CertificateDer::pem_file_iter(pki.join("admin.crt"))?.collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_file(pki.join("admin.key"))?;
-        let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_client_auth_cert(chain, key)?;
-        let connector = HttpsConnectorBuilder::new().with_tls_config(config).https_only().enable_http1().build();
+        let config = rustls::ClientConfig::builder_with_provider(Arc::new(
+            rustls::crypto::ring::default_provider(),
+        ))
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_client_auth_cert(chain, key)?;
+        let connector = HttpsConnectorBuilder::new()
+            .with_tls_config(config)
+            .https_only()
+            .enable_http1()
+            .build();
         let client = Client::builder(TokioExecutor::new())
             .pool_idle_timeout(Duration::from_secs(1))
             .pool_max_idle_per_host(8)
@@ -67,10 +76,22 @@ impl Api {
         Ok(Self { client, base: format!("https://127.0.0.1:{}", cluster.port()) })
     }
 
-    async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Response<Incoming>> {
-        let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Response<Incoming>> {
+        let kind = if method == Method::PATCH {
+            "application/merge-patch+json"
+        } else {
+            "application/json"
+        };
         let bytes = body.map_or_else(|| Ok(Vec::new()), serde_json::to_vec)?;
-        let request = Request::builder().method(method).uri(format!("{}{path}", self.base)).header("content-type", kind);
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("{}{path}", self.base))
+            .header("content-type", kind);
         let sent = self.client.request(request.body(Full::new(Bytes::from(bytes)))?);
         Ok(tokio::time::timeout(DEADLINE, sent).await.context("no answer in time")??)
     }
@@ -79,10 +100,15 @@ impl Api {
     pub async fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value> {
         let response = self.send(method, path, body).await?;
         let status = response.status();
-        let bytes = tokio::time::timeout(DEADLINE, response.into_body().collect()).await.context("no end in time")??.to_bytes();
+        let bytes = tokio::time::timeout(DEADLINE, response.into_body().collect())
+            .await
+            .context("no end in time")??
+            .to_bytes();
         if !status.is_success() {
             let reply: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-            let message = reply["message"].as_str().map_or_else(|| String::from_utf8_lossy(&bytes).into_owned(), str::to_owned);
+            let message = reply["message"]
+                .as_str()
+                .map_or_else(|| String::from_utf8_lossy(&bytes).into_owned(), str::to_owned);
             bail!(Refused { code: status.as_u16(), message });
         }
         serde_json::from_slice(&bytes).context("parse an answer")
@@ -93,8 +119,14 @@ impl Api {
         self.call(Method::GET, path, None).await
     }
 
-    /// Watches a collection from version `after` until the connection ends, advancing `after` with each event.
-    pub async fn watch(&self, path: &str, after: &mut u64, mut each: impl FnMut(Event)) -> Result<()> {
+    /// Watches a collection from version `after` until the connection ends, advancing `after` with
+    /// each event.
+    pub async fn watch(
+        &self,
+        path: &str,
+        after: &mut u64,
+        mut each: impl FnMut(Event),
+    ) -> Result<()> {
         let path = format!("{path}?watch=1&allowWatchBookmarks=true&resourceVersion={after}");
         let response = self.send(Method::GET, &path, None).await?;
         if !response.status().is_success() {
@@ -102,7 +134,9 @@ impl Api {
         }
         let mut body = response.into_body();
         let mut waiting = Vec::new();
-        while let Some(frame) = tokio::time::timeout(WATCH_SILENCE, body.frame()).await.context("a silent watch")? {
+        while let Some(frame) =
+            tokio::time::timeout(WATCH_SILENCE, body.frame()).await.context("a silent watch")?
+        {
             let Ok(data) = frame?.into_data() else { continue };
             waiting.extend_from_slice(&data);
             while let Some(end) = waiting.iter().position(|byte| *byte == b'\n') {
@@ -121,7 +155,10 @@ impl Api {
 /// Returns an object's resourceVersion, or 0 if it has none.
 #[must_use]
 pub fn version(object: &Value) -> u64 {
-    object["metadata"]["resourceVersion"].as_str().and_then(|version| version.parse().ok()).unwrap_or(0)
+    object["metadata"]["resourceVersion"]
+        .as_str()
+        .and_then(|version| version.parse().ok())
+        .unwrap_or(0)
 }
 
 fn event(line: &Value) -> Event {

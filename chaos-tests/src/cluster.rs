@@ -58,7 +58,8 @@ impl Records {
         [self.servers(), self.agents()].concat()
     }
 
-    /// Returns a node's cgroup: in the memory hierarchy on cgroup v1, otherwise in the unified hierarchy.
+    /// Returns a node's cgroup: in the memory hierarchy on cgroup v1, otherwise in the unified
+    /// hierarchy.
     #[must_use]
     pub fn group(&self, node: &str) -> PathBuf {
         let relative = format!("kontiki/{}/{node}", self.name);
@@ -68,7 +69,8 @@ impl Records {
 
     /// Returns the supervisor's PID.
     pub fn supervisor(&self) -> Result<i32> {
-        let noted = std::fs::read_to_string(self.root.join("supervisor.pid")).context("read supervisor.pid")?;
+        let noted = std::fs::read_to_string(self.root.join("supervisor.pid"))
+            .context("read supervisor.pid")?;
         noted.trim().parse().context("parse supervisor.pid")
     }
 
@@ -77,8 +79,12 @@ impl Records {
         let group = format!("/kontiki/{}/{node}/", self.name);
         let mut found = Vec::new();
         for entry in std::fs::read_dir("/proc").context("read /proc")?.flatten() {
-            let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
-            let read = |file: &str| std::fs::read_to_string(entry.path().join(file)).unwrap_or_default();
+            let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok())
+            else {
+                continue;
+            };
+            let read =
+                |file: &str| std::fs::read_to_string(entry.path().join(file)).unwrap_or_default();
             let is_word = read("cmdline").split('\0').nth(1) == Some(word);
             if is_word && read("cgroup").contains(&group) {
                 found.push(pid);
@@ -116,7 +122,8 @@ impl Cluster {
     /// Creates the cluster's directory. Call [`Self::up`] to start it.
     pub fn prepare(binary: &Path, place: &Place, size: Size, mirrors: &str) -> Result<Self> {
         let directory = tempfile::tempdir().context("make a folder")?;
-        std::fs::write(directory.path().join("registries.yaml"), mirrors).context("write the mirrors")?;
+        std::fs::write(directory.path().join("registries.yaml"), mirrors)
+            .context("write the mirrors")?;
         let kubeconfig = directory.path().join("kubeconfig");
         Ok(Self {
             name: place.name.clone(),
@@ -132,7 +139,10 @@ impl Cluster {
     /// Sets environment variables for the nodes' processes. Call before [`Self::up`].
     #[must_use]
     pub fn with(mut self, settings: &[(&str, &str)]) -> Self {
-        self.settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        self.settings = settings
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect();
         self
     }
 
@@ -144,25 +154,51 @@ impl Cluster {
         let servers = self.size.servers.to_string();
         let agents = self.size.agents.to_string();
         let name = &self.place.name;
-        let shape = ["--name", name, "--port", &port, "--servers", &servers, "--agents", &agents, "--registries", mirrors];
+        let shape = [
+            "--name",
+            name,
+            "--port",
+            &port,
+            "--servers",
+            &servers,
+            "--agents",
+            &agents,
+            "--registries",
+            mirrors,
+        ];
         self.run(&[&["up"], shape.as_slice()].concat())
     }
 
     /// Runs `kontiki up` with a kind configuration file.
     pub fn up_by(&self, configuration: &Path) -> Result<String> {
         let configuration = configuration.to_str().context("the file has a name")?;
-        self.run(&["up", "--name", &self.place.name, "--port", &self.place.port.to_string(), "--config", configuration])
+        self.run(&[
+            "up",
+            "--name",
+            &self.place.name,
+            "--port",
+            &self.place.port.to_string(),
+            "--config",
+            configuration,
+        ])
     }
 
     /// Runs `kontiki status`. Returns whether it succeeded, and its output.
     pub fn status(&self) -> Result<(bool, String)> {
-        let output = self.command(&["status", "--name", &self.name]).output().context("run kontiki")?;
+        let output =
+            self.command(&["status", "--name", &self.name]).output().context("run kontiki")?;
         Ok((output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned()))
     }
 
     /// Runs `kontiki image import`.
     pub fn import(&self, archive: &Path) -> Result<String> {
-        self.run(&["image", "import", "--name", &self.name, archive.to_str().context("the archive has a name")?])
+        self.run(&[
+            "image",
+            "import",
+            "--name",
+            &self.name,
+            archive.to_str().context("the archive has a name")?,
+        ])
     }
 
     /// Runs `kontiki node ACTION NODE`.
@@ -176,7 +212,8 @@ impl Cluster {
         self.directory.path()
     }
 
-    /// Stops all nodes but keeps their data. It does not wait for containers that ignore their stop signal.
+    /// Stops all nodes but keeps their data. It does not wait for containers that ignore their stop
+    /// signal.
     pub fn stop(&self) -> Result<String> {
         self.run(&["down", "--name", &self.name, "--keep-data", "--stop-timeout=1s"])
     }
@@ -203,8 +240,8 @@ impl Cluster {
         text(&self.command(arguments).output().context("run kontiki")?)
     }
 
-    /// Builds a `kontiki` command with SIGINT and SIGQUIT ignored, as in a shell's background job. Containers must not inherit
-    /// these signal dispositions.
+    /// Builds a `kontiki` command with SIGINT and SIGQUIT ignored, as in a shell's background job.
+    /// Containers must not inherit these signal dispositions.
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("sh");
         command
@@ -238,7 +275,9 @@ impl Cluster {
 impl Cluster {
     /// Copies all logs to the `KONTIKI_TEST_LOGS` directory, if set.
     fn keep_logs(&self) -> Result<()> {
-        let Some(kept) = std::env::var_os("KONTIKI_TEST_LOGS").map(PathBuf::from) else { return Ok(()) };
+        let Some(kept) = std::env::var_os("KONTIKI_TEST_LOGS").map(PathBuf::from) else {
+            return Ok(());
+        };
         let records = self.records();
         for node in records.nodes() {
             let into = kept.join(&self.name).join(&node);
@@ -249,7 +288,10 @@ impl Cluster {
                 }
             }
         }
-        std::fs::copy(records.root.join("supervisor.log"), kept.join(&self.name).join("supervisor.log"))?;
+        std::fs::copy(
+            records.root.join("supervisor.log"),
+            kept.join(&self.name).join("supervisor.log"),
+        )?;
         Ok(())
     }
 }
@@ -273,14 +315,20 @@ pub fn text(output: &Output) -> Result<String> {
 }
 
 /// Waits for a condition, with a deadline.
-pub fn eventually<T>(deadline: Duration, what: &str, mut look: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+pub fn eventually<T>(
+    deadline: Duration,
+    what: &str,
+    mut look: impl FnMut() -> Result<Option<T>>,
+) -> Result<T> {
     let end = Instant::now() + deadline;
     loop {
         let seen = look();
         match seen {
             Ok(Some(value)) => return Ok(value),
             Ok(None) if Instant::now() > end => bail!("{what}: not within {deadline:?}"),
-            Err(error) if Instant::now() > end => return Err(error.context(format!("{what}: not within {deadline:?}"))),
+            Err(error) if Instant::now() > end => {
+                return Err(error.context(format!("{what}: not within {deadline:?}")));
+            }
             _ => std::thread::sleep(Duration::from_millis(50)),
         }
     }

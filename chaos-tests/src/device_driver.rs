@@ -9,15 +9,17 @@ use anyhow::{Context, Result, ensure};
 use futures::{StreamExt, stream};
 use kontiki_proto::{
     deviceplugin::{
-        AllocateRequest, AllocateResponse, ContainerAllocateResponse, Device, DevicePluginOptions, DeviceSpec, Empty,
-        ListAndWatchResponse, PreStartContainerRequest, PreStartContainerResponse, PreferredAllocationRequest,
-        PreferredAllocationResponse, RegisterRequest,
+        AllocateRequest, AllocateResponse, ContainerAllocateResponse, Device, DevicePluginOptions,
+        DeviceSpec, Empty, ListAndWatchResponse, PreStartContainerRequest,
+        PreStartContainerResponse, PreferredAllocationRequest, PreferredAllocationResponse,
+        RegisterRequest,
         device_plugin_server::{DevicePlugin, DevicePluginServer},
         registration_client::RegistrationClient,
     },
     dra::v1::{
-        self, Claim, NodePrepareResourceResponse, NodePrepareResourcesRequest, NodePrepareResourcesResponse,
-        NodeUnprepareResourceResponse, NodeUnprepareResourcesRequest, NodeUnprepareResourcesResponse,
+        self, Claim, NodePrepareResourceResponse, NodePrepareResourcesRequest,
+        NodePrepareResourcesResponse, NodeUnprepareResourceResponse, NodeUnprepareResourcesRequest,
+        NodeUnprepareResourcesResponse,
         dra_plugin_server::{DraPlugin, DraPluginServer},
     },
     plugin::channel,
@@ -60,11 +62,17 @@ impl Vendor {
     pub fn start(cluster: &Records, node: &str) -> Result<Self> {
         let kubelet = cluster.node(node).join("agent/kubelet");
         let mounts = format!("--mount=/proc/{}/ns/mnt", init(cluster, node)?);
-        in_node(&mounts, &format!("mkdir -p $(dirname {CDI_SPEC_PATH}) && cat > {CDI_SPEC_PATH}"), CDI_SPEC)?;
+        in_node(
+            &mounts,
+            &format!("mkdir -p $(dirname {CDI_SPEC_PATH}) && cat > {CDI_SPEC_PATH}"),
+            CDI_SPEC,
+        )?;
         let calls = Calls::default();
         let mut sockets = Sockets::new()?;
-        let driver = Server::builder().add_service(DraPluginServer::new(Driver(Arc::clone(&calls))));
-        let introduced = driver.add_service(Introduction::server("DRAPlugin", DRIVER, "v1.DRAPlugin"));
+        let driver =
+            Server::builder().add_service(DraPluginServer::new(Driver(Arc::clone(&calls))));
+        let introduced =
+            driver.add_service(Introduction::server("DRAPlugin", DRIVER, "v1.DRAPlugin"));
         sockets.serve(&kubelet.join("plugins_registry/devices.sock"), introduced)?;
         let plugins = kubelet.join("device-plugins");
         let zeroes = Server::builder().add_service(DevicePluginServer::new(Zeroes));
@@ -99,7 +107,8 @@ impl Drop for Vendor {
 
 /// Runs a shell command in the node's mount namespace.
 fn in_node(mounts: &str, line: &str, input: &str) -> Result<()> {
-    let mut shell = Command::new("nsenter").args([mounts, "sh", "-c", line]).stdin(Stdio::piped()).spawn()?;
+    let mut shell =
+        Command::new("nsenter").args([mounts, "sh", "-c", line]).stdin(Stdio::piped()).spawn()?;
     std::io::Write::write_all(&mut shell.stdin.take().context("no input")?, input.as_bytes())?;
     ensure!(shell.wait()?.success(), "{line} failed");
     Ok(())
@@ -107,15 +116,27 @@ fn in_node(mounts: &str, line: &str, input: &str) -> Result<()> {
 
 #[async_trait]
 impl DevicePlugin for Zeroes {
-    async fn get_device_plugin_options(&self, _: Request<Empty>) -> Result<Response<DevicePluginOptions>, Status> {
+    async fn get_device_plugin_options(
+        &self,
+        _: Request<Empty>,
+    ) -> Result<Response<DevicePluginOptions>, Status> {
         Ok(Response::new(DevicePluginOptions::default()))
     }
 
     type ListAndWatchStream = stream::BoxStream<'static, Result<ListAndWatchResponse, Status>>;
 
-    async fn list_and_watch(&self, _: Request<Empty>) -> Result<Response<Self::ListAndWatchStream>, Status> {
-        let device = |(id, health): (&str, &str)| Device { id: id.to_owned(), health: health.to_owned(), topology: None };
-        let devices = [("first", "Healthy"), ("second", "Healthy"), ("broken", "Unhealthy")].map(device).to_vec();
+    async fn list_and_watch(
+        &self,
+        _: Request<Empty>,
+    ) -> Result<Response<Self::ListAndWatchStream>, Status> {
+        let device = |(id, health): (&str, &str)| Device {
+            id: id.to_owned(),
+            health: health.to_owned(),
+            topology: None,
+        };
+        let devices = [("first", "Healthy"), ("second", "Healthy"), ("broken", "Unhealthy")]
+            .map(device)
+            .to_vec();
         let initial = stream::once(async { Ok(ListAndWatchResponse { devices }) });
         Ok(Response::new(initial.chain(stream::pending()).boxed()))
     }
@@ -127,15 +148,20 @@ impl DevicePlugin for Zeroes {
         Err(Status::unimplemented("one is like the other"))
     }
 
-    async fn allocate(&self, request: Request<AllocateRequest>) -> Result<Response<AllocateResponse>, Status> {
-        let needs = request.into_inner().container_requests.into_iter().map(|container| ContainerAllocateResponse {
-            envs: [("ZEROES".to_owned(), container.device_ids.join(","))].into(),
-            devices: vec![DeviceSpec {
-                container_path: "/dev/zeroes".to_owned(),
-                host_path: "/dev/zero".to_owned(),
-                permissions: "r".to_owned(),
-            }],
-            ..ContainerAllocateResponse::default()
+    async fn allocate(
+        &self,
+        request: Request<AllocateRequest>,
+    ) -> Result<Response<AllocateResponse>, Status> {
+        let needs = request.into_inner().container_requests.into_iter().map(|container| {
+            ContainerAllocateResponse {
+                envs: [("ZEROES".to_owned(), container.device_ids.join(","))].into(),
+                devices: vec![DeviceSpec {
+                    container_path: "/dev/zeroes".to_owned(),
+                    host_path: "/dev/zero".to_owned(),
+                    permissions: "r".to_owned(),
+                }],
+                ..ContainerAllocateResponse::default()
+            }
         });
         Ok(Response::new(AllocateResponse { container_responses: needs.collect() }))
     }
@@ -150,7 +176,10 @@ impl DevicePlugin for Zeroes {
 
 impl Driver {
     fn note(&self, what: &str, claim: &Claim) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(format!("{what} {}", claim.name));
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(format!("{what} {}", claim.name));
     }
 }
 
@@ -160,7 +189,10 @@ impl DraPlugin for Driver {
         &self,
         request: Request<NodePrepareResourcesRequest>,
     ) -> Result<Response<NodePrepareResourcesResponse>, Status> {
-        let device = v1::Device { cdi_device_ids: vec!["vendor.example/thing=one".to_owned()], ..v1::Device::default() };
+        let device = v1::Device {
+            cdi_device_ids: vec!["vendor.example/thing=one".to_owned()],
+            ..v1::Device::default()
+        };
         let ready = NodePrepareResourceResponse { devices: vec![device], error: String::new() };
         let claims = request.into_inner().claims.into_iter().map(|claim| {
             self.note("prepare", &claim);

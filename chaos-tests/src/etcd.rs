@@ -1,4 +1,5 @@
-//! Runs etcdctl against the store members, in the network namespace that connects the cluster's nodes.
+//! Runs etcdctl against the store members, in the network namespace that connects the cluster's
+//! nodes.
 
 use std::{
     fs::File,
@@ -29,15 +30,22 @@ impl Etcdctl {
     #[must_use]
     pub fn new(files: &Path, cluster: &Cluster) -> Self {
         let pki = cluster.state().join(&cluster.name).join("pki");
-        Self { program: files.join("tools/usr/bin/etcdctl"), namespace: format!("kontiki-{}", cluster.name), pki }
+        Self {
+            program: files.join("tools/usr/bin/etcdctl"),
+            namespace: format!("kontiki-{}", cluster.name),
+            pki,
+        }
     }
 
     fn command(&self, members: &[&str], arguments: &[&str]) -> Command {
-        let endpoints: Vec<_> = members.iter().map(|member| format!("https://{member}:2379")).collect();
+        let endpoints: Vec<_> =
+            members.iter().map(|member| format!("https://{member}:2379")).collect();
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespace]).arg(&self.program).env("ETCDCTL_API", "3");
         command.arg(format!("--endpoints={}", endpoints.join(",")));
-        for (flag, file) in [("cacert", "store-ca.crt"), ("cert", "store-client.crt"), ("key", "store-client.key")] {
+        for (flag, file) in
+            [("cacert", "store-ca.crt"), ("cert", "store-client.crt"), ("key", "store-client.key")]
+        {
             command.arg(format!("--{flag}={}", self.pki.join(file).display()));
         }
         command.args(arguments);
@@ -51,18 +59,27 @@ impl Etcdctl {
 
     /// Returns the leader's index.
     pub fn leader(&self) -> Result<usize> {
-        let output = text(&self.command(&MEMBERS, &["endpoint", "status", "-w", "json"]).output().context("run etcdctl")?)?;
+        let output = text(
+            &self
+                .command(&MEMBERS, &["endpoint", "status", "-w", "json"])
+                .output()
+                .context("run etcdctl")?,
+        )?;
         let all: Value = serde_json::from_str(&output).context("parse etcdctl's answer")?;
         let leads = |one: &&Value| one["Status"]["leader"] == one["Status"]["header"]["member_id"];
         let leader = all.as_array().into_iter().flatten().find(leads).context("no member leads")?;
         let endpoint = leader["Endpoint"].as_str().unwrap_or_default();
-        MEMBERS.iter().position(|member| endpoint.contains(&format!("//{member}:"))).context("an unknown member leads")
+        MEMBERS
+            .iter()
+            .position(|member| endpoint.contains(&format!("//{member}:")))
+            .context("an unknown member leads")
     }
 
     /// Watches a prefix from the first revision; each response is a line of JSON in `log`.
     pub fn watch(&self, prefix: &str, log: &Path) -> Result<Watcher> {
         let output = File::create(log)?;
-        let mut command = self.command(&MEMBERS, &["watch", "--prefix", "--rev=1", "-w", "json", prefix]);
+        let mut command =
+            self.command(&MEMBERS, &["watch", "--prefix", "--rev=1", "-w", "json", prefix]);
         Ok(Watcher { _process: Running::start(command.stdout(output))?, log: log.to_owned() })
     }
 }
@@ -83,8 +100,14 @@ impl Watcher {
             // The last line may be incomplete.
             let Ok(response) = serde_json::from_str::<Value>(line) else { continue };
             for event in response["Events"].as_array().into_iter().flatten() {
-                let key = event["kv"]["key"].as_str().and_then(|key| STANDARD.decode(key).ok()).unwrap_or_default();
-                seen.push((String::from_utf8_lossy(&key).into_owned(), event["kv"]["mod_revision"].as_i64().unwrap_or(0)));
+                let key = event["kv"]["key"]
+                    .as_str()
+                    .and_then(|key| STANDARD.decode(key).ok())
+                    .unwrap_or_default();
+                seen.push((
+                    String::from_utf8_lossy(&key).into_owned(),
+                    event["kv"]["mod_revision"].as_i64().unwrap_or(0),
+                ));
             }
         }
         Ok(seen)

@@ -20,7 +20,8 @@ pub fn footprint(cluster: &Records) -> Result<Footprint> {
     let machine = std::fs::read_to_string("/proc/thread-self/mountinfo")?;
     for node in cluster.nodes() {
         let pid = init(cluster, &node)?;
-        let read = |file: &str| std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+        let read =
+            |file: &str| std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
         let interfaces = read("net/dev").lines().filter(|line| line.contains(':')).count();
         let rules = rules(cluster, &node)?;
         let (groups, processes) = groups(&cluster.group(&node).join("kubepods"));
@@ -48,8 +49,12 @@ pub fn rules(cluster: &Records, node: &str) -> Result<String> {
 #[must_use]
 pub fn has_pod(cluster: &Records, node: &str, uid: &str) -> bool {
     fn below(directory: &Path, name: &str) -> bool {
-        let directories =
-            std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
+        let directories = std::fs::read_dir(directory)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+            .filter(|path| path.is_dir());
         directories.into_iter().any(|path| path.ends_with(name) || below(&path, name))
     }
     below(&cluster.group(node).join("kubepods"), &format!("pod{uid}"))
@@ -60,8 +65,9 @@ fn mounts(table: &str) -> BTreeSet<&str> {
     table.lines().filter_map(|line| line.split(' ').nth(4)).collect()
 }
 
-/// Counts the elements of all nftables sets and maps; each element belongs to a Service or pod. Chains are not counted, because
-/// they are shared by Services with the same number of endpoints and outlive those Services.
+/// Counts the elements of all nftables sets and maps; each element belongs to a Service or pod.
+/// Chains are not counted, because they are shared by Services with the same number of endpoints
+/// and outlive those Services.
 fn elements(ruleset: &Value) -> usize {
     let parts = ruleset["nftables"].as_array().into_iter().flatten();
     let tables = parts.flat_map(|part| ["set", "map"].map(|kind| &part[kind]["elem"]));
@@ -70,9 +76,14 @@ fn elements(ruleset: &Value) -> usize {
 
 /// Counts the pod cgroups and processes under a cgroup.
 fn groups(directory: &Path) -> (usize, usize) {
-    let own = std::fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default().lines().count();
-    let below =
-        std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
+    let own =
+        std::fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default().lines().count();
+    let below = std::fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|path| path.is_dir());
     below.fold((0, own), |(count, processes), path| {
         let (more, inside) = groups(&path);
         // QoS class cgroups are permanent, so they are not counted.

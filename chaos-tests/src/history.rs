@@ -1,4 +1,5 @@
-//! The records that workloads write and checkers read. Times are relative to the start of the scenario.
+//! The records that workloads write and checkers read. Times are relative to the start of the
+//! scenario.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -41,7 +42,8 @@ pub struct Request {
     pub failure: Option<String>,
 }
 
-/// A period in which requests from some nodes may fail, because a fault makes endpoints unreachable.
+/// A period in which requests from some nodes may fail, because a fault makes endpoints
+/// unreachable.
 #[derive(Clone, Debug)]
 pub struct Disturbance {
     /// The affected nodes.

@@ -1,7 +1,8 @@
-//! A stand-in for a user's machine: network and mount namespaces with loopback only, a state directory and a kubeconfig.
+//! A stand-in for a user's machine: network and mount namespaces with loopback only, a state
+//! directory and a kubeconfig.
 //!
-//! The namespaces belong to the calling thread. Its sockets, threads and child processes inherit them, so a cluster
-//! reaches only the servers that its test starts.
+//! The namespaces belong to the calling thread. Its sockets, threads and child processes inherit
+//! them, so a cluster reaches only the servers that its test starts.
 
 use std::{
     fs,
@@ -36,7 +37,8 @@ pub fn isolate_network() -> Result<()> {
 
 /// Runs `ip` with space-separated arguments in the calling thread's network namespace.
 pub fn ip(arguments: &str) -> Result<String> {
-    text(&Command::new("ip").args(arguments.split(' ')).output().context("run ip")?).with_context(|| format!("ip {arguments}"))
+    text(&Command::new("ip").args(arguments.split(' ')).output().context("run ip")?)
+        .with_context(|| format!("ip {arguments}"))
 }
 
 /// The simulated host machine of one test. Its cluster is removed on drop.
@@ -53,9 +55,19 @@ impl Host {
         let thread = std::thread::spawn(move || {
             isolate_network()?;
             unshare(CloneFlags::CLONE_NEWNS).context("create a mount namespace")?;
-            mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)?;
+            mount(
+                None::<&str>,
+                "/",
+                None::<&str>,
+                MsFlags::MS_REC | MsFlags::MS_PRIVATE,
+                None::<&str>,
+            )?;
             let name = format!("test-{:08x}", rand::random::<u32>());
-            let host = Self { name, binary: binary().context("no binary")?, directory: tempfile::tempdir()? };
+            let host = Self {
+                name,
+                binary: binary().context("no binary")?,
+                directory: tempfile::tempdir()?,
+            };
             host.replace_file("/etc/resolv.conf", "")?;
             test(&host)
         });
@@ -88,10 +100,12 @@ impl Host {
         Ok(path)
     }
 
-    /// Bind-mounts a file with `contents` over `path`, for this test only. Returns the path of the replacement file.
+    /// Bind-mounts a file with `contents` over `path`, for this test only. Returns the path of the
+    /// replacement file.
     pub fn replace_file(&self, path: &str, contents: &str) -> Result<PathBuf> {
         let source = self.write(&format!("replaced/{:08x}", rand::random::<u32>()), contents)?;
-        mount(Some(&source), path, None::<&str>, MsFlags::MS_BIND, None::<&str>).with_context(|| format!("replace {path}"))?;
+        mount(Some(&source), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+            .with_context(|| format!("replace {path}"))?;
         Ok(source)
     }
 
@@ -106,7 +120,9 @@ impl Host {
     pub fn command_of(&self, binary: &Path, arguments: &[&str]) -> Command {
         let mut command = Command::new(binary);
         command.args(arguments).current_dir(self.directory()).stdin(Stdio::null());
-        command.env("KONTIKI_NAME", &self.name).env("KONTIKI_STATE", self.directory().join("state"));
+        command
+            .env("KONTIKI_NAME", &self.name)
+            .env("KONTIKI_STATE", self.directory().join("state"));
         command.env("KUBECONFIG", self.directory().join("kubeconfig"));
         for proxy in ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"] {
             command.env_remove(proxy).env_remove(proxy.to_lowercase());
@@ -114,7 +130,8 @@ impl Host {
         command
     }
 
-    /// Runs `kontiki` and returns its standard output. The error of a failed command holds all its output.
+    /// Runs `kontiki` and returns its standard output. The error of a failed command holds all its
+    /// output.
     pub fn kontiki(&self, arguments: &[&str]) -> Result<String> {
         text(&self.command(arguments).output().context("run kontiki")?)
     }
@@ -127,7 +144,11 @@ impl Host {
 
     /// Imports a BusyBox image as [`TINY`].
     pub fn import_tiny(&self) -> Result<()> {
-        self.write("tiny.tar", TinyImage::new(&json!({ "Env": ["PATH=/bin"], "Cmd": ["sh"] }))?.docker_archive(TINY)?)?;
+        self.write(
+            "tiny.tar",
+            TinyImage::new(&json!({ "Env": ["PATH=/bin"], "Cmd": ["sh"] }))?
+                .docker_archive(TINY)?,
+        )?;
         self.kontiki(&["image", "import", "tiny.tar"]).map(drop)
     }
 
@@ -136,13 +157,22 @@ impl Host {
         Ok(Kubectl::new(&program()?, &self.directory().join("kubeconfig")))
     }
 
-    /// Runs a shell script in a pod with the [`TINY`] image and returns its log; fails if the script fails. The fields of `pod`
-    /// and `container` are merged into the pod spec and the container spec.
+    /// Runs a shell script in a pod with the [`TINY`] image and returns its log; fails if the
+    /// script fails. The fields of `pod` and `container` are merged into the pod spec and the
+    /// container spec.
     pub fn run_pod(&self, script: &str, pod: &Value, container: &Value) -> Result<String> {
         let name = format!("pod-{:08x}", rand::random::<u32>());
-        let container = merged(json!({ "name": "main", "image": TINY, "command": ["sh", "-ec", script] }), container);
+        let container = merged(
+            json!({ "name": "main", "image": TINY, "command": ["sh", "-ec", script] }),
+            container,
+        );
         let spec = merged(json!({ "restartPolicy": "Never", "containers": [container] }), pod);
-        let manifest = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name }, "spec": spec });
+        let manifest = json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": { "name": name },
+            "spec": spec,
+        });
         let kubectl = self.kubectl()?;
         kubectl.run_with(&["create", "--validate=false", "-f", "-"], &manifest.to_string())?;
         let phase = eventually(DEADLINE, "the pod terminates", || {

@@ -21,10 +21,14 @@ pub struct Kubectl {
 /// The kubectl on the `PATH`.
 pub fn program() -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).map(|directory| directory.join("kubectl")).find(|file| file.is_file()).context("no kubectl")
+    std::env::split_paths(&path)
+        .map(|directory| directory.join("kubectl"))
+        .find(|file| file.is_file())
+        .context("no kubectl")
 }
 
-/// The kubectl binaries for compatibility tests: [`program`] and the colon-separated paths in `KONTIKI_TEST_KUBECTLS`.
+/// The kubectl binaries for compatibility tests: [`program`] and the colon-separated paths in
+/// `KONTIKI_TEST_KUBECTLS`.
 pub fn versions() -> Result<Vec<PathBuf>> {
     let others = std::env::var_os("KONTIKI_TEST_KUBECTLS");
     Ok(others.iter().flat_map(std::env::split_paths).chain([program()?]).collect())
@@ -41,7 +45,12 @@ impl Kubectl {
         let mut command = Command::new("timeout");
         // A per-cluster directory keeps tests from sharing kubectl's discovery cache.
         let cache = format!("--cache-dir={}", self.kubeconfig.with_extension("cache").display());
-        command.arg("180").arg(&self.program).arg(cache).args(arguments).env("KUBECONFIG", &self.kubeconfig);
+        command
+            .arg("180")
+            .arg(&self.program)
+            .arg(cache)
+            .args(arguments)
+            .env("KUBECONFIG", &self.kubeconfig);
         command
     }
 
@@ -52,7 +61,8 @@ impl Kubectl {
 
     /// Runs `kubectl get -o json` and parses the output.
     pub fn get(&self, what: &[&str]) -> Result<Value> {
-        serde_json::from_str(&self.run(&[&["get", "-o", "json"], what].concat())?).context("parse what kubectl printed")
+        serde_json::from_str(&self.run(&[&["get", "-o", "json"], what].concat())?)
+            .context("parse what kubectl printed")
     }
 
     /// Runs kubectl with a manifest on its standard input.
@@ -69,6 +79,7 @@ impl Kubectl {
         // If kubectl exits early, report its error instead of the resulting write error.
         let written = stdin.write_all(input.as_bytes()).context("write to kubectl");
         drop(stdin);
-        text(&child.wait_with_output().context("wait for kubectl")?).and_then(|output| written.map(|()| output))
+        text(&child.wait_with_output().context("wait for kubectl")?)
+            .and_then(|output| written.map(|()| output))
     }
 }

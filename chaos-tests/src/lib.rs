@@ -1,8 +1,9 @@
 //! Black-box test harness for clusters of real processes.
 //!
-//! It drives the built binary only through its command line and protocols, as a user would. `workload` generates load and records
-//! a `history`, `check` validates histories, and `scenario` combines them with faults. `store` tests the store on its own,
-//! reusing the checkers from the store's simulation tests.
+//! It drives the built binary only through its command line and protocols, as a user would.
+//! `workload` generates load and records a `history`, `check` validates histories, and `scenario`
+//! combines them with faults. `store` tests the store on its own, reusing the checkers from the
+//! store's simulation tests.
 
 pub mod api;
 pub mod check;

@@ -1,6 +1,8 @@
-//! Stand-ins for real machines: each has its own network, PID, mount and UTS namespaces, and a disk for Kontiki's directories.
+//! Stand-ins for real machines: each has its own network, PID, mount and UTS namespaces, and a disk
+//! for Kontiki's directories.
 //!
-//! They are attached to one bridge in a [`Host`]'s network namespace, so they reach only each other and the test.
+//! They are attached to one bridge in a [`Host`]'s network namespace, so they reach only each other
+//! and the test.
 
 use std::{
     fs::{self, File},
@@ -23,13 +25,14 @@ use crate::{
 
 /// The test's own address, which is also the machines' default gateway.
 pub const GATEWAY: &str = "192.0.2.254";
-/// A machine's default KubeletConfiguration. Disables disk eviction and image GC, because the shared host disk may be more than
-/// 85% full.
-pub const NO_DISK_EVICTION: &str =
-    "imageGCHighThresholdPercent: 100\nevictionHard: {nodefs.available: 0%, imagefs.available: 0%}\n";
+/// A machine's default KubeletConfiguration. Disables disk eviction and image GC, because the
+/// shared host disk may be more than 85% full.
+pub const NO_DISK_EVICTION: &str = "imageGCHighThresholdPercent: 100\n\
+                                    evictionHard: {nodefs.available: 0%, imagefs.available: 0%}\n";
 const BRIDGE: &str = "lan";
 
-/// The machine's init. It mounts the disk (`$1`) over the directories that Kontiki writes to, then only reaps orphans.
+/// The machine's init. It mounts the disk (`$1`) over the directories that Kontiki writes to, then
+/// only reaps orphans.
 const INIT: &str = r#"
     hostname "$2"
     mkdir -p "$1/lib" "$1/log" "$1/etc" "$1/work"
@@ -69,8 +72,15 @@ impl<'a> Machine<'a> {
         }
         let address = format!("192.0.2.{number}");
         let binary = binary().context("no binary")?;
-        let mut machine =
-            Self { host, name: name.to_owned(), address, binary, environment: Vec::new(), power: None, service: None };
+        let mut machine = Self {
+            host,
+            name: name.to_owned(),
+            address,
+            binary,
+            environment: Vec::new(),
+            power: None,
+            service: None,
+        };
         machine.boot()?;
         Ok(machine)
     }
@@ -110,16 +120,39 @@ impl<'a> Machine<'a> {
         fs::write(disk.join("kubelet.yaml"), NO_DISK_EVICTION)?;
         drop(fs::remove_file(&booted));
         let mut command = Command::new("unshare");
-        command.args(["--net", "--pid", "--uts", "--mount-proc", "--kill-child", "bash", "-ec", INIT, "init"]).arg(&disk);
-        let unshare = Running::start(command.arg(&self.name).stderr(File::create(disk.join("init.log"))?))?;
+        command
+            .args([
+                "--net",
+                "--pid",
+                "--uts",
+                "--mount-proc",
+                "--kill-child",
+                "bash",
+                "-ec",
+                INIT,
+                "init",
+            ])
+            .arg(&disk);
+        let unshare =
+            Running::start(command.arg(&self.name).stderr(File::create(disk.join("init.log"))?))?;
         let log = || fs::read_to_string(disk.join("init.log")).unwrap_or_default();
-        eventually(DEADLINE, "the machine boots", || Ok(booted.exists().then_some(()))).with_context(log)?;
+        eventually(DEADLINE, "the machine boots", || Ok(booted.exists().then_some(())))
+            .with_context(log)?;
         let init = child_of(&unshare)?;
         self.power = Some((unshare, init));
         // As on real hardware, the MAC address survives a reboot.
-        let mac = format!("02:00:00:00:00:{:02x}", self.address.rsplit('.').next().unwrap_or_default().parse::<u8>()?);
-        ip(&format!("link add port{init} up master {BRIDGE} type veth peer name eth0 address {mac} netns {init}"))?;
-        let network = format!("ip link set lo up; ip address add {}/24 dev eth0; ip link set eth0 up", self.address);
+        let mac = format!(
+            "02:00:00:00:00:{:02x}",
+            self.address.rsplit('.').next().unwrap_or_default().parse::<u8>()?
+        );
+        ip(&format!(
+            "link add port{init} up master {BRIDGE} type veth peer name eth0 address {mac} netns \
+             {init}"
+        ))?;
+        let network = format!(
+            "ip link set lo up; ip address add {}/24 dev eth0; ip link set eth0 up",
+            self.address
+        );
         self.shell(&format!("{network}; ip route add default via {GATEWAY}")).map(drop)
     }
 
@@ -128,13 +161,16 @@ impl<'a> Machine<'a> {
         let Some((mut unshare, init)) = self.power.take() else { return Ok(()) };
         ip(&format!("link delete port{init}"))?;
         kill(Pid::from_raw(init), Signal::SIGKILL)?;
-        // The init process cannot finish exiting until `nsenter` has reaped its own child in the PID namespace.
+        // The init process cannot finish exiting until `nsenter` has reaped its own child in the
+        // PID namespace.
         self.service.take().map(|mut service| service.0.wait()).transpose()?;
         unshare.0.wait()?;
         let hierarchies = fs::read_dir("/sys/fs/cgroup")?.flatten().map(|entry| entry.path());
         for root in hierarchies.chain(["/sys/fs/cgroup".into()]) {
             let cgroup = root.join(self.cgroup());
-            eventually(DEADLINE, "the machine's cgroups are removed", || remove_cgroup(&cgroup).map(Some))?;
+            eventually(DEADLINE, "the machine's cgroups are removed", || {
+                remove_cgroup(&cgroup).map(Some)
+            })?;
         }
         Ok(())
     }
@@ -145,7 +181,8 @@ impl<'a> Machine<'a> {
         Ok(fs::remove_dir_all(self.disk())?)
     }
 
-    /// The cgroup root for this machine's pods. It is unique per machine, because cgroups are not isolated.
+    /// The cgroup root for this machine's pods. It is unique per machine, because cgroups are not
+    /// isolated.
     fn cgroup(&self) -> String {
         format!("kontiki-{}-{}", self.host.name, self.address)
     }
@@ -153,8 +190,14 @@ impl<'a> Machine<'a> {
     fn command(&self, program: &Path) -> Result<Command> {
         let (_, init) = self.power.as_ref().context("the machine is off")?;
         let mut command = Command::new("nsenter");
-        command.args(["--target", &init.to_string(), "--net", "--pid", "--uts", "--mount"]).arg(program).stdin(Stdio::null());
-        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default()).env("HOME", "/run");
+        command
+            .args(["--target", &init.to_string(), "--net", "--pid", "--uts", "--mount"])
+            .arg(program)
+            .stdin(Stdio::null());
+        command
+            .env_clear()
+            .env("PATH", std::env::var_os("PATH").unwrap_or_default())
+            .env("HOME", "/run");
         command.env("KONTIKI_KUBELET_CONFIG", self.disk().join("kubelet.yaml"));
         command.env("KONTIKI_CGROUP_ROOT", self.cgroup()).envs(self.environment.iter().cloned());
         Ok(command)
@@ -162,12 +205,16 @@ impl<'a> Machine<'a> {
 
     /// Opens the machine's network namespace.
     pub fn network(&self) -> Result<File> {
-        Ok(File::open(format!("/proc/{}/ns/net", self.power.as_ref().context("the machine is off")?.1))?)
+        Ok(File::open(format!(
+            "/proc/{}/ns/net",
+            self.power.as_ref().context("the machine is off")?.1
+        ))?)
     }
 
     /// Runs a shell script on the machine and returns its output.
     pub fn shell(&self, script: &str) -> Result<String> {
-        text(&self.command(Path::new("sh"))?.args(["-ec", script]).output()?).with_context(|| format!("{}: {script}", self.name))
+        text(&self.command(Path::new("sh"))?.args(["-ec", script]).output()?)
+            .with_context(|| format!("{}: {script}", self.name))
     }
 
     fn kontiki_command(&self, line: &str) -> Result<Command> {
@@ -178,10 +225,15 @@ impl<'a> Machine<'a> {
 
     fn output(&self, line: &str) -> Result<Output> {
         let mut command = self.command(Path::new("timeout"))?;
-        Ok(command.arg(DEADLINE.as_secs().to_string()).arg(&self.binary).args(line.split_whitespace()).output()?)
+        Ok(command
+            .arg(DEADLINE.as_secs().to_string())
+            .arg(&self.binary)
+            .args(line.split_whitespace())
+            .output()?)
     }
 
-    /// Runs `kontiki` with space-separated arguments to completion, and returns its standard output.
+    /// Runs `kontiki` with space-separated arguments to completion, and returns its standard
+    /// output.
     pub fn kontiki(&self, line: &str) -> Result<String> {
         text(&self.output(line)?).with_context(|| format!("{}: kontiki {line}", self.name))
     }
@@ -189,7 +241,11 @@ impl<'a> Machine<'a> {
     /// Checks that `kontiki` fails and that its output contains `expected`.
     pub fn fails(&self, line: &str, expected: &str) -> Result<()> {
         let output = self.output(line)?;
-        let printed = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let printed = format!(
+            "{}{}",
+            String::from_utf8_lossy(&output.stdout),
+            String::from_utf8_lossy(&output.stderr)
+        );
         ensure!(
             matches!(output.status.code(), Some(1 | 2)) && printed.contains(expected),
             "kontiki {line}: {}: {printed}",
@@ -200,8 +256,10 @@ impl<'a> Machine<'a> {
 
     /// Starts a server or an agent in the background. Its output is appended to [`Self::log`].
     pub fn start(&mut self, line: &str) -> Result<()> {
-        let log = File::options().create(true).append(true).open(self.disk().join("kontiki.log"))?;
-        self.service = Some(Running::start(self.kontiki_command(line)?.stdout(log.try_clone()?).stderr(log))?);
+        let log =
+            File::options().create(true).append(true).open(self.disk().join("kontiki.log"))?;
+        self.service =
+            Some(Running::start(self.kontiki_command(line)?.stdout(log.try_clone()?).stderr(log))?);
         Ok(())
     }
 
@@ -229,7 +287,10 @@ impl<'a> Machine<'a> {
 impl Drop for Machine<'_> {
     fn drop(&mut self) {
         if let Some(directory) = std::env::var_os("KONTIKI_TEST_LOGS") {
-            drop(fs::write(Path::new(&directory).join(format!("{}-{}.log", self.host.name, self.name)), self.log()));
+            drop(fs::write(
+                Path::new(&directory).join(format!("{}-{}.log", self.host.name, self.name)),
+                self.log(),
+            ));
         }
         if let Err(error) = self.power_off() {
             eprintln!("machine {} was not removed: {error:#}", self.name);
@@ -244,6 +305,9 @@ fn child_of(parent: &Running) -> Result<i32> {
 
 fn remove_cgroup(cgroup: &Path) -> Result<()> {
     let Ok(entries) = fs::read_dir(cgroup) else { return Ok(()) };
-    entries.flatten().filter(|entry| entry.path().is_dir()).try_for_each(|entry| remove_cgroup(&entry.path()))?;
+    entries
+        .flatten()
+        .filter(|entry| entry.path().is_dir())
+        .try_for_each(|entry| remove_cgroup(&entry.path()))?;
     fs::remove_dir(cgroup).with_context(|| format!("remove {}", cgroup.display()))
 }

@@ -1,8 +1,9 @@
-//! Access to one node of a cluster: its processes, found through the cluster's state directory, and its network namespace.
+//! Access to one node of a cluster: its processes, found through the cluster's state directory, and
+//! its network namespace.
 //!
-//! Each process runs several components, so killing it kills all of them, as a crash would. The server process runs the store,
-//! API server, scheduler and controllers; the agent runs the kubelet, proxy and DNS; the supervisor runs the port forwarder and
-//! is the parent of all nodes.
+//! Each process runs several components, so killing it kills all of them, as a crash would. The
+//! server process runs the store, API server, scheduler and controllers; the agent runs the
+//! kubelet, proxy and DNS; the supervisor runs the port forwarder and is the parent of all nodes.
 
 use std::{
     fs::File,
@@ -23,7 +24,8 @@ use crate::cluster::{Records, text};
 /// Returns the PID of a node's init, from its PID file.
 pub fn init(cluster: &Records, node: &str) -> Result<i32> {
     let path = cluster.node(node).join("init.pid");
-    let noted = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+    let noted =
+        std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
     let pid = noted.trim().parse().context("parse init.pid")?;
     // PIDs are reused, so check that the process is in the node's cgroup.
     let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
@@ -43,14 +45,20 @@ pub fn network(cluster: &Records, node: &str) -> Result<PathBuf> {
     Ok(PathBuf::from(format!("/proc/{}/ns/net", init(cluster, node)?)))
 }
 
-/// Moves the calling thread into a node's network namespace. The previous namespace is not restored.
+/// Moves the calling thread into a node's network namespace. The previous namespace is not
+/// restored.
 pub fn enter_network(cluster: &Records, node: &str) -> Result<()> {
     let file = File::open(network(cluster, node)?).context("open a network namespace")?;
     setns(file, CloneFlags::CLONE_NEWNET).context("enter a network namespace")
 }
 
 /// Runs a program in a node's network namespace.
-pub fn in_network(cluster: &Records, node: &str, arguments: &[&str], input: &str) -> Result<String> {
+pub fn in_network(
+    cluster: &Records,
+    node: &str,
+    arguments: &[&str],
+    input: &str,
+) -> Result<String> {
     let mut child = Command::new("nsenter")
         .arg(format!("--net={}", network(cluster, node)?.display()))
         .args(arguments)
@@ -60,5 +68,6 @@ pub fn in_network(cluster: &Records, node: &str, arguments: &[&str], input: &str
         .spawn()
         .context("run nsenter")?;
     child.stdin.take().context("nsenter's input")?.write_all(input.as_bytes())?;
-    text(&child.wait_with_output()?).with_context(|| format!("{arguments:?} in the network of {node}"))
+    text(&child.wait_with_output()?)
+        .with_context(|| format!("{arguments:?} in the network of {node}"))
 }

@@ -1,4 +1,5 @@
-//! Shared code of the test kubelet plugins: sockets in the kubelet's directory, and the registration service.
+//! Shared code of the test kubelet plugins: sockets in the kubelet's directory, and the
+//! registration service.
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +21,8 @@ pub struct Sockets {
 impl Sockets {
     /// Creates an empty set with its own runtime.
     pub fn new() -> Result<Self> {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         Ok(Self { paths: Vec::new(), runtime })
     }
 
@@ -63,7 +65,12 @@ impl Introduction {
         let r#type = kind.to_owned();
         let name = name.to_owned();
         let supported_versions = vec![version.to_owned()];
-        RegistrationServer::new(Self(PluginInfo { r#type, name, endpoint: String::new(), supported_versions }))
+        RegistrationServer::new(Self(PluginInfo {
+            r#type,
+            name,
+            endpoint: String::new(),
+            supported_versions,
+        }))
     }
 }
 

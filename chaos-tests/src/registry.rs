@@ -1,4 +1,5 @@
-//! An image registry for the nodes. It runs in its own network namespace, attached to the cluster's bridge.
+//! An image registry for the nodes. It runs in its own network namespace, attached to the cluster's
+//! bridge.
 
 use std::{
     fs::File,
@@ -20,10 +21,13 @@ const PRIVATE_PORT: u16 = 5001;
 pub const USER: (&str, &str) = ("carol", "secret");
 const PASSWORD_FILE: &str = "carol:$2b$05$YiDiRypDZ3R/Donx00ioKelbQux5LtdHhioC/.Ja6tmU3MEXxRBpW\n";
 
-/// The directory populated by `tools/test-files.sh`: `KONTIKI_TEST_FILES`, which `make end-to-end` sets.
+/// The directory populated by `tools/test-files.sh`: `KONTIKI_TEST_FILES`, which `make end-to-end`
+/// sets.
 #[must_use]
 pub fn test_files() -> Option<PathBuf> {
-    std::env::var_os("KONTIKI_TEST_FILES").map(PathBuf::from).filter(|path| path.join("complete").is_file())
+    std::env::var_os("KONTIKI_TEST_FILES")
+        .map(PathBuf::from)
+        .filter(|path| path.join("complete").is_file())
 }
 
 /// A running registry.
@@ -34,7 +38,8 @@ pub struct Registry {
 }
 
 fn ip(arguments: &[&str]) -> Result<String> {
-    text(&Command::new("ip").args(arguments).output().context("run ip")?).with_context(|| format!("ip {arguments:?}"))
+    text(&Command::new("ip").args(arguments).output().context("run ip")?)
+        .with_context(|| format!("ip {arguments:?}"))
 }
 
 /// Returns a registries.yaml that makes this registry the mirror for docker.io.
@@ -42,7 +47,8 @@ fn ip(arguments: &[&str]) -> Result<String> {
 pub fn mirrors() -> String {
     let private = private_host();
     format!(
-        "mirrors:\n  docker.io:\n    endpoint: [\"http://{ADDRESS}:{PORT}\"]\n  {private:?}:\n    endpoint: [\"http://{private}\"]\n"
+        "mirrors:\n  docker.io:\n    endpoint: [\"http://{ADDRESS}:{PORT}\"]\n  {private:?}:\n    \
+         endpoint: [\"http://{private}\"]\n"
     )
 }
 
@@ -52,15 +58,16 @@ pub fn private_host() -> String {
     format!("{ADDRESS}:{PRIVATE_PORT}")
 }
 
-/// While this file exists in the cluster's directory, the credential provider returns credentials to nodes.
+/// While this file exists in the cluster's directory, the credential provider returns credentials
+/// to nodes.
 pub const NODES_MAY: &str = "nodes-may";
 
-/// The credential provider returns credentials for ServiceAccounts with this annotation. Nodes must be authorized to request
-/// ServiceAccount tokens for the audience `registry`.
+/// The credential provider returns credentials for ServiceAccounts with this annotation. Nodes must
+/// be authorized to request ServiceAccount tokens for the audience `registry`.
 pub const PULLS: &str = "example.com/pulls";
 
-/// Writes two image credential providers: one gated by [`NODES_MAY`], one by the [`PULLS`] annotation. Returns the environment
-/// variables that configure kubelets to use them.
+/// Writes two image credential providers: one gated by [`NODES_MAY`], one by the [`PULLS`]
+/// annotation. Returns the environment variables that configure kubelets to use them.
 pub fn provider(directory: &Path) -> Result<Vec<(&'static str, String)>> {
     let configuration = directory.join("credentials.yaml");
     let version = "credentialprovider.kubelet.k8s.io/v1";
@@ -76,17 +83,25 @@ pub fn provider(directory: &Path) -> Result<Vec<(&'static str, String)>> {
     let yes = answer(&login);
     let no = answer("");
     let is_known = format!("grep '\"{PULLS}\":\"yes\"' | grep -q '\"serviceAccountToken\":\"ey'");
-    for (name, condition) in [("credentials", format!("[ -e '{}' ]", may.display())), ("accounts", is_known)] {
+    for (name, condition) in
+        [("credentials", format!("[ -e '{}' ]", may.display())), ("accounts", is_known)]
+    {
         let program = directory.join(name);
-        std::fs::write(&program, format!("#!/bin/sh\nif {condition}; then echo '{yes}'; else echo '{no}'; fi\n"))?;
+        std::fs::write(
+            &program,
+            format!("#!/bin/sh\nif {condition}; then echo '{yes}'; else echo '{no}'; fi\n"),
+        )?;
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755))?;
     }
     let provider = |name: &str, more: &str| {
-        format!("{{name: {name}, apiVersion: {version}, matchImages: ['{host}'], defaultCacheDuration: 0s{more}}}")
+        format!(
+            "{{name: {name}, apiVersion: {version}, matchImages: ['{host}'], \
+             defaultCacheDuration: 0s{more}}}"
+        )
     };
     let attributes = format!(
-        ", tokenAttributes: {{serviceAccountTokenAudience: registry, cacheType: ServiceAccount, requireServiceAccount: true, \
-         requiredServiceAccountAnnotationKeys: [{PULLS}]}}"
+        ", tokenAttributes: {{serviceAccountTokenAudience: registry, cacheType: ServiceAccount, \
+         requireServiceAccount: true, requiredServiceAccountAnnotationKeys: [{PULLS}]}}"
     );
     let providers = [provider("credentials", ""), provider("accounts", &attributes)].join(", ");
     let head = "apiVersion: kubelet.config.k8s.io/v1\nkind: CredentialProviderConfig\n";
@@ -98,11 +113,22 @@ pub fn provider(directory: &Path) -> Result<Vec<(&'static str, String)>> {
 }
 
 /// Starts one registry. `more` is appended to its configuration file.
-fn serve(files: &Path, directory: &Path, namespace: &str, name: &str, port: u16, more: &str) -> Result<Child> {
+fn serve(
+    files: &Path,
+    directory: &Path,
+    namespace: &str,
+    name: &str,
+    port: u16,
+    more: &str,
+) -> Result<Child> {
     let config = directory.join(format!("{name}.yml"));
     let images = files.join("registry");
     let settings = format!(
-        "version: 0.1\nlog: {{level: info}}\nstorage: {{filesystem: {{rootdirectory: {}}}}}\nhttp: {{addr: \"{ADDRESS}:{port}\"}}\n{more}",
+        "version: 0.1\n\
+         log: {{level: info}}\n\
+         storage: {{filesystem: {{rootdirectory: {}}}}}\n\
+         http: {{addr: \"{ADDRESS}:{port}\"}}\n\
+         {more}",
         images.display()
     );
     std::fs::write(&config, settings)?;
@@ -127,15 +153,22 @@ impl Registry {
         // Remove any leftover from a killed run.
         let _ = ip(&["netns", "delete", &namespace]);
         ip(&["netns", "add", &namespace])?;
-        ip(&["-n", &link, "link", "add", "registry", "type", "veth", "peer", "name", "eth0", "netns", &namespace])?;
+        ip(&[
+            "-n", &link, "link", "add", "registry", "type", "veth", "peer", "name", "eth0",
+            "netns", &namespace,
+        ])?;
         ip(&["-n", &link, "link", "set", "registry", "master", "nodes", "up"])?;
         ip(&["-n", &namespace, "address", "add", &format!("{ADDRESS}/24"), "dev", "eth0"])?;
         ip(&["-n", &namespace, "link", "set", "eth0", "up"])?;
         let passwords = directory.join("registry.htpasswd");
         std::fs::write(&passwords, PASSWORD_FILE)?;
-        let auth = format!("auth: {{htpasswd: {{realm: private, path: {}}}}}\n", passwords.display());
-        let serve = |name: &str, port: u16, more: &str| serve(files, directory, &namespace, name, port, more);
-        let processes = [serve("registry", PORT, "")?, serve("private-registry", PRIVATE_PORT, &auth)?];
+        let auth =
+            format!("auth: {{htpasswd: {{realm: private, path: {}}}}}\n", passwords.display());
+        let serve = |name: &str, port: u16, more: &str| {
+            serve(files, directory, &namespace, name, port, more)
+        };
+        let processes =
+            [serve("registry", PORT, "")?, serve("private-registry", PRIVATE_PORT, &auth)?];
         Ok(Self { namespace, processes, log: directory.join("registry.log") })
     }
 
@@ -143,8 +176,9 @@ impl Registry {
     pub fn pulled_by(&self) -> Result<Vec<String>> {
         let log = std::fs::read_to_string(&self.log).context("read the registry's log")?;
         let pulls = log.lines().filter(|line| line.contains("/v2/library/nginx/blobs/"));
-        let mut from: Vec<String> =
-            pulls.filter_map(|line| line.split_whitespace().next()?.split(':').next().map(str::to_owned)).collect();
+        let mut from: Vec<String> = pulls
+            .filter_map(|line| line.split_whitespace().next()?.split(':').next().map(str::to_owned))
+            .collect();
         from.sort();
         from.dedup();
         Ok(from)

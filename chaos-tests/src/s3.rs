@@ -19,7 +19,9 @@ const SECRET_KEY: &str = "test-secret-key";
 /// The directory in `KONTIKI_TEST_SEAWEEDFS`, if it is absolute and contains the `weed` binary.
 #[must_use]
 pub fn seaweedfs() -> Option<PathBuf> {
-    std::env::var_os("KONTIKI_TEST_SEAWEEDFS").map(PathBuf::from).filter(|path| path.is_absolute() && path.join("weed").is_file())
+    std::env::var_os("KONTIKI_TEST_SEAWEEDFS")
+        .map(PathBuf::from)
+        .filter(|path| path.is_absolute() && path.join("weed").is_file())
 }
 
 /// A running S3 server that verifies request signatures.
@@ -29,9 +31,11 @@ pub struct S3 {
 }
 
 impl S3 {
-    /// Starts an empty S3 server on [`GATEWAY`]. That address exists only after the first machine has been created.
+    /// Starts an empty S3 server on [`GATEWAY`]. That address exists only after the first machine
+    /// has been created.
     pub fn start(host: &Host) -> Result<Self> {
-        // SeaweedFS uses fixed socket names in /tmp, so mount a private /tmp, which also holds its data.
+        // SeaweedFS uses fixed socket names in /tmp, so mount a private /tmp, which also holds its
+        // data.
         let script = format!(
             "mount -t tmpfs tmpfs /tmp
             exec ./weed server -dir=/tmp -ip=127.0.0.1 -master.peers=none -master.telemetry=false -master.volumeSizeLimitMB=64 \
@@ -39,10 +43,18 @@ impl S3 {
         );
         let log = host.directory().join("seaweedfs.log");
         let mut command = Command::new("unshare");
-        command.args(["--mount", "sh", "-ec", &script]).current_dir(seaweedfs().context("no SeaweedFS: run `make end-to-end`")?);
+        command
+            .args(["--mount", "sh", "-ec", &script])
+            .current_dir(seaweedfs().context("no SeaweedFS: run `make end-to-end`")?);
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
-        command.env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", SECRET_KEY).stderr(File::create(&log)?);
-        let server = Self { endpoint: format!("http://{GATEWAY}:{PORT}"), _process: Running::start(&mut command)? };
+        command
+            .env("AWS_ACCESS_KEY_ID", ACCESS_KEY)
+            .env("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
+            .stderr(File::create(&log)?);
+        let server = Self {
+            endpoint: format!("http://{GATEWAY}:{PORT}"),
+            _process: Running::start(&mut command)?,
+        };
         eventually(DEADLINE, "SeaweedFS responds", || server.request("GET", "", "").map(Some))
             .with_context(|| std::fs::read_to_string(&log).unwrap_or_default())?;
         Ok(server)
@@ -51,7 +63,8 @@ impl S3 {
     /// Environment variables with the endpoint and credentials for an S3 client.
     #[must_use]
     pub fn environment(&self) -> Vec<(&'static str, String)> {
-        let credentials = [("AWS_ACCESS_KEY_ID", ACCESS_KEY), ("AWS_SECRET_ACCESS_KEY", SECRET_KEY)];
+        let credentials =
+            [("AWS_ACCESS_KEY_ID", ACCESS_KEY), ("AWS_SECRET_ACCESS_KEY", SECRET_KEY)];
         credentials
             .into_iter()
             .chain([("AWS_ENDPOINT_URL", &*self.endpoint)])
@@ -59,11 +72,27 @@ impl S3 {
             .collect()
     }
 
-    /// Sends a signed request for `BUCKET` or `BUCKET/KEY`, and returns the body of a successful response.
+    /// Sends a signed request for `BUCKET` or `BUCKET/KEY`, and returns the body of a successful
+    /// response.
     pub fn request(&self, method: &str, path: &str, body: &str) -> Result<String> {
         let mut curl = Command::new("curl");
-        curl.args(["-fsS", "--noproxy", "*", "--max-time", "30", "-X", method, "--aws-sigv4", "aws:amz:us-east-1:s3"]);
-        curl.args(["--user", &format!("{ACCESS_KEY}:{SECRET_KEY}"), "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);
+        curl.args([
+            "-fsS",
+            "--noproxy",
+            "*",
+            "--max-time",
+            "30",
+            "-X",
+            method,
+            "--aws-sigv4",
+            "aws:amz:us-east-1:s3",
+        ]);
+        curl.args([
+            "--user",
+            &format!("{ACCESS_KEY}:{SECRET_KEY}"),
+            "-H",
+            "x-amz-content-sha256: UNSIGNED-PAYLOAD",
+        ]);
         if !body.is_empty() {
             curl.args(["--data-raw", body]);
         }

@@ -1,4 +1,5 @@
-//! A minimal CSI driver. Its volumes are host directories, which it bind-mounts at the kubelet's target paths.
+//! A minimal CSI driver. Its volumes are host directories, which it bind-mounts at the kubelet's
+//! target paths.
 
 use std::{
     collections::HashMap,
@@ -67,7 +68,8 @@ impl StorageDriver {
         };
         let server = Server::builder().add_service(NodeServer::new(driver));
         let mut sockets = Sockets::new()?;
-        sockets.serve(&socket, server.add_service(Introduction::server("CSIPlugin", name, "1.0.0")))?;
+        sockets
+            .serve(&socket, server.add_service(Introduction::server("CSIPlugin", name, "1.0.0")))?;
         Ok(Self { calls, _sockets: sockets })
     }
 
@@ -89,7 +91,9 @@ impl Driver {
         let _turn = self.turn.lock().await;
         let output = Command::new("nsenter").arg(&self.mounts).args(arguments).output();
         let output = output.map_err(|error| Status::internal(error.to_string()))?;
-        let message = || Status::internal(format!("{arguments:?}: {}", String::from_utf8_lossy(&output.stderr)));
+        let message = || {
+            Status::internal(format!("{arguments:?}: {}", String::from_utf8_lossy(&output.stderr)))
+        };
         if output.status.success() { Ok(()) } else { Err(message()) }
     }
 
@@ -163,12 +167,17 @@ impl Node for Driver {
         _: Request<csi::NodeGetCapabilitiesRequest>,
     ) -> Result<Response<csi::NodeGetCapabilitiesResponse>, Status> {
         let rpc = Rpc { r#type: rpc::Type::StageUnstageVolume.into() };
-        let capability = csi::NodeServiceCapability { r#type: Some(node_service_capability::Type::Rpc(rpc)) };
+        let capability =
+            csi::NodeServiceCapability { r#type: Some(node_service_capability::Type::Rpc(rpc)) };
         Ok(Response::new(csi::NodeGetCapabilitiesResponse { capabilities: vec![capability] }))
     }
 
-    async fn node_get_info(&self, _: Request<csi::NodeGetInfoRequest>) -> Result<Response<csi::NodeGetInfoResponse>, Status> {
-        let segments = HashMap::from([("topology.driver.example/disk".to_owned(), "folder".to_owned())]);
+    async fn node_get_info(
+        &self,
+        _: Request<csi::NodeGetInfoRequest>,
+    ) -> Result<Response<csi::NodeGetInfoResponse>, Status> {
+        let segments =
+            HashMap::from([("topology.driver.example/disk".to_owned(), "folder".to_owned())]);
         Ok(Response::new(csi::NodeGetInfoResponse {
             node_id: "the-node".to_owned(),
             max_volumes_per_node: 7,

@@ -18,21 +18,37 @@ pub struct TinyImage {
 }
 
 impl TinyImage {
-    /// Builds an image with every BusyBox applet in `/bin`. `config` is the `config` object of the image configuration.
+    /// Builds an image with every BusyBox applet in `/bin`. `config` is the `config` object of the
+    /// image configuration.
     pub fn new(config: &Value) -> Result<Self> {
         let layer = layer(&busybox()?)?;
         let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
         let rootfs = json!({ "type": "layers", "diff_ids": [digest(&layer)] });
-        let config = json!({ "architecture": architecture, "os": "linux", "config": config, "rootfs": rootfs });
+        let config = json!({
+            "architecture": architecture,
+            "os": "linux",
+            "config": config,
+            "rootfs": rootfs,
+        });
         Ok(Self { layer, config: serde_json::to_vec(&config)? })
     }
 
     /// The image as `docker save` writes it.
     pub fn docker_archive(&self, tag: &str) -> Result<Vec<u8>> {
-        let manifest = serde_json::to_vec(&json!([{ "Config": "config.json", "RepoTags": [tag], "Layers": ["layer.tar"] }]))?;
+        let manifest = serde_json::to_vec(
+            &json!([{ "Config": "config.json", "RepoTags": [tag], "Layers": ["layer.tar"] }]),
+        )?;
         let mut archive = Builder::new(Vec::new());
-        for (name, contents) in [("config.json", &self.config), ("layer.tar", &self.layer), ("manifest.json", &manifest)] {
-            archive.append_data(&mut header(EntryType::Regular, 0o644, contents.len()), name, contents.as_slice())?;
+        for (name, contents) in [
+            ("config.json", &self.config),
+            ("layer.tar", &self.layer),
+            ("manifest.json", &manifest),
+        ] {
+            archive.append_data(
+                &mut header(EntryType::Regular, 0o644, contents.len()),
+                name,
+                contents.as_slice(),
+            )?;
         }
         Ok(archive.into_inner()?)
     }
@@ -58,9 +74,17 @@ fn layer(busybox: &Path) -> Result<Vec<u8>> {
     for (directory, mode) in [("bin", 0o755), ("etc", 0o755), ("tmp", 0o1777)] {
         layer.append_data(&mut header(EntryType::Directory, mode, 0), directory, io::empty())?;
     }
-    layer.append_data(&mut header(EntryType::Regular, 0o755, program.len()), "bin/busybox", program.as_slice())?;
+    layer.append_data(
+        &mut header(EntryType::Regular, 0o755, program.len()),
+        "bin/busybox",
+        program.as_slice(),
+    )?;
     for applet in applets.lines().filter(|applet| *applet != "busybox") {
-        layer.append_link(&mut header(EntryType::Symlink, 0o777, 0), format!("bin/{applet}"), "busybox")?;
+        layer.append_link(
+            &mut header(EntryType::Symlink, 0o777, 0),
+            format!("bin/{applet}"),
+            "busybox",
+        )?;
     }
     Ok(layer.into_inner()?)
 }

@@ -1,4 +1,5 @@
-//! The tests that drive the built binary. Each has its own machine and cluster, so they run in any order and in parallel.
+//! The tests that drive the built binary. Each has its own machine and cluster, so they run in any
+//! order and in parallel.
 
 mod access;
 mod anywhere;

@@ -1,6 +1,7 @@
 //! The global allocator: mimalloc, which also replaces `malloc` for the C libraries.
 //!
-//! A request mostly makes small allocations that another thread frees, which mimalloc handles faster than glibc.
+//! A request mostly makes small allocations that another thread frees, which mimalloc handles
+//! faster than glibc.
 
 #![allow(unsafe_code)]
 
@@ -12,24 +13,30 @@ use std::{
 };
 
 use libmimalloc_sys::{
-    mi_collect, mi_free, mi_malloc, mi_malloc_aligned, mi_option_set, mi_realloc, mi_realloc_aligned, mi_zalloc_aligned,
+    mi_collect, mi_free, mi_malloc, mi_malloc_aligned, mi_option_set, mi_realloc,
+    mi_realloc_aligned, mi_zalloc_aligned,
 };
 
 #[global_allocator]
 static HEAP: Heap = Heap;
 
-/// The minimum alignment of every mimalloc block. Explicitly aligned allocation is slower, and rarely needed.
+/// The minimum alignment of every mimalloc block. Explicitly aligned allocation is slower, and
+/// rarely needed.
 const MIN_ALIGNMENT: usize = size_of::<usize>();
 
 struct Heap;
 
-// SAFETY: mimalloc returns null or a block of the requested size and alignment, and any thread may free any of its blocks.
+// SAFETY: mimalloc returns null or a block of the requested size and alignment, and any thread may
+// free any of its blocks.
 unsafe impl GlobalAlloc for Heap {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let size = layout.size();
         let align = layout.align();
         // SAFETY: a layout's alignment is a power of two.
-        unsafe { if align <= MIN_ALIGNMENT { mi_malloc(size) } else { mi_malloc_aligned(size, align) } }.cast()
+        unsafe {
+            if align <= MIN_ALIGNMENT { mi_malloc(size) } else { mi_malloc_aligned(size, align) }
+        }
+        .cast()
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
@@ -40,8 +47,16 @@ unsafe impl GlobalAlloc for Heap {
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         let block = block.cast();
         let align = layout.align();
-        // SAFETY: a layout's alignment is a power of two, and the caller guarantees that this allocator returned the block.
-        unsafe { if align <= MIN_ALIGNMENT { mi_realloc(block, size) } else { mi_realloc_aligned(block, size, align) } }.cast()
+        // SAFETY: a layout's alignment is a power of two, and the caller guarantees that this
+        // allocator returned the block.
+        unsafe {
+            if align <= MIN_ALIGNMENT {
+                mi_realloc(block, size)
+            } else {
+                mi_realloc_aligned(block, size, align)
+            }
+        }
+        .cast()
     }
 
     unsafe fn dealloc(&self, block: *mut u8, _: Layout) {
@@ -61,27 +76,29 @@ const ARENA_PURGE_MULTIPLIER: c_int = 24;
 /// Minimum interval between forced collections on one thread.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Commits pages on demand and returns them to the kernel as soon as they are free. Otherwise, memory from one burst of load
-/// would stay resident until the next.
+/// Commits pages on demand and returns them to the kernel as soon as they are free. Otherwise,
+/// memory from one burst of load would stay resident until the next.
 pub fn purge_immediately() {
     set(&[(EAGER_COMMIT, 0), (PURGE_DELAY, 0)]);
 }
 
-/// Returns free pages to the kernel after 100 ms. Intended for API servers, which reuse freed pages quickly: with immediate
-/// purging, page faults are a sixth of a PATCH request's cost. The store does not benefit.
+/// Returns free pages to the kernel after 100 ms. Intended for API servers, which reuse freed pages
+/// quickly: with immediate purging, page faults are a sixth of a PATCH request's cost. The store
+/// does not benefit.
 pub fn purge_after_delay() {
     set(&[(PURGE_DELAY, 100), (PURGE_EXTEND_DELAY, 0), (ARENA_PURGE_MULTIPLIER, 1)]);
 }
 
 fn set(options: &[(c_int, c_long)]) {
     for (option, value) in options {
-        // SAFETY: this only sets an integer option, and every index is a valid option of mimalloc version 2.
+        // SAFETY: this only sets an integer option, and every index is a valid option of mimalloc
+        // version 2.
         unsafe { mi_option_set(*option, *value) };
     }
 }
 
-/// Returns free memory to the kernel. Call it before a thread goes idle: mimalloc only checks its purge delay during allocator
-/// calls.
+/// Returns free memory to the kernel. Call it before a thread goes idle: mimalloc only checks its
+/// purge delay during allocator calls.
 pub fn release_free_memory() {
     thread_local!(static LAST: Cell<Option<Instant>> = const { Cell::new(None) });
     let now = Instant::now();
@@ -99,7 +116,14 @@ mod tests {
 
     fn resident_bytes() -> usize {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
-        status.split_whitespace().skip_while(|word| *word != "VmRSS:").nth(1).unwrap().parse::<usize>().unwrap() << 10
+        status
+            .split_whitespace()
+            .skip_while(|word| *word != "VmRSS:")
+            .nth(1)
+            .unwrap()
+            .parse::<usize>()
+            .unwrap()
+            << 10
     }
 
     #[test]
@@ -113,7 +137,11 @@ mod tests {
             words.push(u64::from(number));
             wide.push(Wide(number));
             let copy = wide.clone();
-            assert!(words.as_ptr().is_aligned() && wide.as_ptr().is_aligned() && copy.as_ptr().is_aligned());
+            assert!(
+                words.as_ptr().is_aligned()
+                    && wide.as_ptr().is_aligned()
+                    && copy.as_ptr().is_aligned()
+            );
         }
         assert!(words.iter().zip(wide).all(|(word, wide)| *word == u64::from(wide.0)));
     }
@@ -126,7 +154,8 @@ mod tests {
         purge_after_delay();
         let mut chunks: Vec<_> = (0..PIECES).map(|_| Some(vec![1_u8; BYTES])).collect();
         let before = resident_bytes();
-        // A mimalloc page, 512 KiB for this size class, stays resident while any of its blocks is in use.
+        // A mimalloc page, 512 KiB for this size class, stays resident while any of its blocks is
+        // in use.
         for (index, chunk) in chunks.iter_mut().enumerate() {
             if index % 64 != 0 {
                 *chunk = None;

@@ -1,5 +1,5 @@
-//! Periodically drops the executable's code pages from resident memory. Code that only startup or rare requests need would
-//! otherwise take a quarter of an idle store member's memory.
+//! Periodically drops the executable's code pages from resident memory. Code that only startup or
+//! rare requests need would otherwise take a quarter of an idle store member's memory.
 //!
 //! The pages are file-backed, so the kernel reloads them on demand from the page cache or the disk.
 
@@ -12,7 +12,8 @@ use nix::libc::{MADV_DONTNEED, madvise};
 /// The initial delay, by which most startup code has run, and the interval between later releases.
 const RELEASE_DELAYS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 
-/// Starts a thread that releases code pages until the process exits. Intended for long-running processes.
+/// Starts a thread that releases code pages until the process exits. Intended for long-running
+/// processes.
 pub fn release_periodically() {
     let work = || {
         thread::sleep(RELEASE_DELAYS.0);
@@ -26,14 +27,21 @@ pub fn release_periodically() {
 }
 
 fn release() {
-    let (Ok(program), Ok(maps)) = (fs::read_link("/proc/self/exe"), fs::read_to_string("/proc/self/maps")) else { return };
+    let (Ok(program), Ok(maps)) =
+        (fs::read_link("/proc/self/exe"), fs::read_to_string("/proc/self/maps"))
+    else {
+        return;
+    };
     for (start, end) in code_ranges(&maps, &program) {
-        // SAFETY: these are private, non-writable, file-backed pages, so the kernel reloads each with the same contents.
-        let _ = unsafe { madvise(std::ptr::without_provenance_mut(start), end - start, MADV_DONTNEED) };
+        // SAFETY: these are private, non-writable, file-backed pages, so the kernel reloads each
+        // with the same contents.
+        let _ =
+            unsafe { madvise(std::ptr::without_provenance_mut(start), end - start, MADV_DONTNEED) };
     }
 }
 
-/// Returns the address ranges of `program`'s executable, non-writable mappings, given the contents of `/proc/self/maps`.
+/// Returns the address ranges of `program`'s executable, non-writable mappings, given the contents
+/// of `/proc/self/maps`.
 fn code_ranges(maps: &str, program: &Path) -> Vec<(usize, usize)> {
     let place = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
@@ -57,8 +65,11 @@ mod tests {
 
     #[test]
     fn only_the_programs_executable_mappings_are_selected() {
-        let maps = "1000-3000 r--p 00000000 fe:00 7 /bin/k\n3000-9000 r-xp 00002000 fe:00 7 /bin/k\n\
-            9000-a000 rw-p 00008000 fe:00 7 /bin/k\na000-b000 r-xp 00000000 fe:00 8 /lib/c\nb000-c000 r-xp 00000000 00:00 0\n";
+        let maps = "1000-3000 r--p 00000000 fe:00 7 /bin/k\n\
+                    3000-9000 r-xp 00002000 fe:00 7 /bin/k\n\
+                    9000-a000 rw-p 00008000 fe:00 7 /bin/k\n\
+                    a000-b000 r-xp 00000000 fe:00 8 /lib/c\n\
+                    b000-c000 r-xp 00000000 00:00 0\n";
         assert_eq!(code_ranges(maps, Path::new("/bin/k")), [(0x3000, 0x9000)]);
     }
 

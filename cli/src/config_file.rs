@@ -1,4 +1,5 @@
-//! `--config FILE`: a YAML map whose keys are flag names. A flag on the command line overrides the file.
+//! `--config FILE`: a YAML map whose keys are flag names. A flag on the command line overrides the
+//! file.
 
 use std::{
     collections::BTreeMap,
@@ -15,13 +16,16 @@ use serde_json::Value;
 
 use crate::path_flags::{self, LogPath};
 
-/// The subcommands whose `--config` is a file of flags. `kontiki up --config` takes a kind cluster configuration instead.
+/// The subcommands whose `--config` is a file of flags. `kontiki up --config` takes a kind cluster
+/// configuration instead.
 const WITH_SETTINGS: [&str; 5] = ["server", "agent", "apiserver", "scheduler", "controllers"];
 
-// Lists `--config` in the help. `expand` removes the first `--config` before clap runs, so clap only ever parses a duplicate.
+// Lists `--config` in the help. `expand` removes the first `--config` before clap runs, so clap
+// only ever parses a duplicate.
 #[derive(clap::Args)]
 pub struct ConfigFlag {
-    /// YAML file whose keys are the names of these flags. Precedence: command line, this file, environment
+    /// YAML file whose keys are the names of these flags. Precedence: command line, this file,
+    /// environment
     #[arg(long, value_name = "FILE", value_parser = reject_second_file)]
     config: Option<String>,
 }
@@ -30,14 +34,21 @@ fn reject_second_file(_: &str) -> Result<String, &'static str> {
     Err("only one configuration file can be given")
 }
 
-/// Replaces `--config FILE` with the file's settings, inserted as flags before the command-line flags.
+/// Replaces `--config FILE` with the file's settings, inserted as flags before the command-line
+/// flags.
 pub fn expand(arguments: Vec<OsString>) -> Result<Vec<OsString>> {
     let subcommand = if arguments.get(1).is_some_and(|first| first == "install") { 2 } else { 1 };
-    if !arguments.get(subcommand).is_some_and(|subcommand| WITH_SETTINGS.iter().any(|known| subcommand == known)) {
+    if !arguments
+        .get(subcommand)
+        .is_some_and(|subcommand| WITH_SETTINGS.iter().any(|known| subcommand == known))
+    {
         return Ok(arguments);
     }
-    let Some((path, Range { start: at, end: rest })) = locate(&arguments)? else { return Ok(arguments) };
-    let mut flags: Vec<OsString> = read(&path)?.iter().map(|(name, value)| format!("--{name}={value}").into()).collect();
+    let Some((path, Range { start: at, end: rest })) = locate(&arguments)? else {
+        return Ok(arguments);
+    };
+    let mut flags: Vec<OsString> =
+        read(&path)?.iter().map(|(name, value)| format!("--{name}={value}").into()).collect();
     // A repeated list flag appends, so drop the file's value if the command line sets the flag.
     flags.retain(|flag| !arguments.iter().any(|given| name_of(given) == name_of(flag)));
     let mut expanded: Vec<OsString> = arguments[..at].to_vec();
@@ -50,8 +61,12 @@ pub fn expand(arguments: Vec<OsString>) -> Result<Vec<OsString>> {
 
 /// Returns the path of the first `--config`, and the arguments that give it.
 pub fn locate(arguments: &[OsString]) -> Result<Option<(PathBuf, Range<usize>)>> {
-    let joined =
-        |argument: &OsString| argument.as_bytes().strip_prefix(b"--config=").map(|path| OsStr::from_bytes(path).to_owned());
+    let joined = |argument: &OsString| {
+        argument
+            .as_bytes()
+            .strip_prefix(b"--config=")
+            .map(|path| OsStr::from_bytes(path).to_owned())
+    };
     let is_named = |argument: &OsString| argument == "--config" || joined(argument).is_some();
     let Some(at) = arguments.iter().position(is_named) else { return Ok(None) };
     let (path, rest) = match joined(&arguments[at]) {
@@ -98,9 +113,19 @@ impl FlagValues {
     pub fn new(program: &clap::Command, matches: &clap::ArgMatches) -> Self {
         let mut values = Self::default();
         let Some((name, matches)) = matches.subcommand() else { return values };
-        for flag in program.find_subcommand(name).into_iter().flat_map(clap::Command::get_arguments) {
-            let (Some(long), id) = (flag.get_long().filter(|long| *long != "token"), flag.get_id().as_str()) else { continue };
-            let raw: Vec<_> = matches.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy()).collect();
+        for flag in program.find_subcommand(name).into_iter().flat_map(clap::Command::get_arguments)
+        {
+            let (Some(long), id) =
+                (flag.get_long().filter(|long| *long != "token"), flag.get_id().as_str())
+            else {
+                continue;
+            };
+            let raw: Vec<_> = matches
+                .get_raw(id)
+                .into_iter()
+                .flatten()
+                .map(|value| value.to_string_lossy())
+                .collect();
             values.all.insert(long.to_owned(), raw.join(","));
             values.sources.extend(matches.value_source(id).map(|source| (long.to_owned(), source)));
         }
@@ -109,11 +134,15 @@ impl FlagValues {
 
     /// Returns `value` if the flag was set explicitly.
     pub fn if_set<T: Clone>(&self, flag: &str, value: &T) -> Option<T> {
-        self.sources.get(flag).filter(|source| **source != ValueSource::DefaultValue).map(|_| value.clone())
+        self.sources
+            .get(flag)
+            .filter(|source| **source != ValueSource::DefaultValue)
+            .map(|_| value.clone())
     }
 
-    /// Fails if a flag of group `G` is set on the command line or in the configuration file. Environment variables are exempt,
-    /// because a local node's server and agent share one environment.
+    /// Fails if a flag of group `G` is set on the command line or in the configuration file.
+    /// Environment variables are exempt, because a local node's server and agent share one
+    /// environment.
     pub fn refuse<G: clap::Args>(&self, reason: &str) -> Result<()> {
         let group = G::augment_args(clap::Command::new("group"));
         let mut names = group.get_arguments().filter_map(clap::Arg::get_long);
@@ -125,21 +154,42 @@ impl FlagValues {
 }
 
 /// Path flags for a process's own state, which a local node keeps in its own file system.
-const NODE_STATE: [&str; 7] =
-    ["write_kubeconfig", "autoscaler_socket", "data_dir", "store_dir", "log_dir", "run_dir", "handover_socket"];
+const NODE_STATE: [&str; 7] = [
+    "write_kubeconfig",
+    "autoscaler_socket",
+    "data_dir",
+    "store_dir",
+    "log_dir",
+    "run_dir",
+    "handover_socket",
+];
 
-/// Returns the mounts that a local node needs for the paths in the environment variables of `server`, `agent` and the TLS
-/// library.
-pub fn mounts_for_environment(program: &clap::Command, variable: impl Fn(&OsStr) -> Option<OsString>) -> Vec<Mount> {
-    let flags =
-        ["server", "agent"].into_iter().filter_map(|name| program.find_subcommand(name)).flat_map(clap::Command::get_arguments);
-    let is_input = |flag: &&clap::Arg| path_flags::is_path(flag) && !NODE_STATE.contains(&flag.get_id().as_str());
-    let mount = |path: &Path, read_only| Mount { from: path.to_owned(), to: path.to_owned(), read_only, receives_mounts: false };
+/// Returns the mounts that a local node needs for the paths in the environment variables of
+/// `server`, `agent` and the TLS library.
+pub fn mounts_for_environment(
+    program: &clap::Command,
+    variable: impl Fn(&OsStr) -> Option<OsString>,
+) -> Vec<Mount> {
+    let flags = ["server", "agent"]
+        .into_iter()
+        .filter_map(|name| program.find_subcommand(name))
+        .flat_map(clap::Command::get_arguments);
+    let is_input = |flag: &&clap::Arg| {
+        path_flags::is_path(flag) && !NODE_STATE.contains(&flag.get_id().as_str())
+    };
+    let mount = |path: &Path, read_only| Mount {
+        from: path.to_owned(),
+        to: path.to_owned(),
+        read_only,
+        receives_mounts: false,
+    };
     let mut mounts = Vec::new();
     for flag in flags.filter(is_input) {
         let Some(value) = flag.get_env().and_then(&variable) else { continue };
         let is_separator = |byte: &u8| flag.get_value_delimiter() == Some(char::from(*byte));
-        for path in value.as_bytes().split(is_separator).map(|path| Path::new(OsStr::from_bytes(path))) {
+        for path in
+            value.as_bytes().split(is_separator).map(|path| Path::new(OsStr::from_bytes(path)))
+        {
             if path_flags::has_type::<LogPath>(flag) {
                 // The log is created and rotated in its directory.
                 mounts.extend(path.parent().map(|directory| mount(directory, false)));
@@ -168,24 +218,38 @@ mod tests {
     #[test]
     fn flag_values_include_defaults_and_omit_token() {
         let flag = |name: &'static str| clap::Arg::new(name).long(name);
-        let server =
-            clap::Command::new("server").args([flag("port").default_value("1"), flag("name"), flag("none"), flag("token")]);
+        let server = clap::Command::new("server").args([
+            flag("port").default_value("1"),
+            flag("name"),
+            flag("none"),
+            flag("token"),
+        ]);
         let program = clap::Command::new("kontiki").subcommand(server);
-        let matches = program.clone().get_matches_from(["kontiki", "server", "--name", "a", "--token", "secret"]);
-        let wanted = [("name", "a"), ("none", ""), ("port", "1")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let matches = program
+            .clone()
+            .get_matches_from(["kontiki", "server", "--name", "a", "--token", "secret"]);
+        let wanted = [("name", "a"), ("none", ""), ("port", "1")]
+            .map(|(name, value)| (name.to_owned(), value.to_owned()));
         assert_eq!(FlagValues::new(&program, &matches).all, wanted.into());
     }
 
     #[test]
     fn file_keys_become_flags_and_command_line_overrides_them() {
-        let path = std::env::temp_dir().join(format!("kontiki-settings-{}.yaml", std::process::id()));
+        let path =
+            std::env::temp_dir().join(format!("kontiki-settings-{}.yaml", std::process::id()));
         std::fs::write(&path, "secure-port: 6443\nname: a\n").unwrap();
         let file = path.to_str().unwrap();
-        for named in [vec!["--config".to_owned(), file.to_owned()], vec![format!("--config={file}")]] {
+        for named in
+            [vec!["--config".to_owned(), file.to_owned()], vec![format!("--config={file}")]]
+        {
             let given = ["kontiki", "server"].map(str::to_owned).into_iter().chain(named);
-            let given = given.chain(["--name", "b"].map(str::to_owned)).map(OsString::from).collect();
+            let given =
+                given.chain(["--name", "b"].map(str::to_owned)).map(OsString::from).collect();
             let expanded = expand(given).unwrap();
-            assert_eq!(expanded, ["kontiki", "server", "--secure-port=6443", "--name", "b"].map(OsString::from));
+            assert_eq!(
+                expanded,
+                ["kontiki", "server", "--secure-port=6443", "--name", "b"].map(OsString::from)
+            );
         }
         std::fs::remove_file(&path).unwrap();
         assert!(expand(["kontiki", "server", "--config"].map(OsString::from).to_vec()).is_err());
@@ -203,9 +267,19 @@ mod tests {
             ("SSL_CERT_FILE", "/corporate.pem"),
         ]);
         let program = <crate::Cli as clap::CommandFactory>::command();
-        let mounts = mounts_for_environment(&program, |name| environment.get(name.to_str()?).map(OsString::from));
-        let read_only: BTreeMap<_, _> = mounts.iter().map(|mount| (mount.to.to_str().unwrap(), mount.read_only)).collect();
-        assert_eq!(read_only, BTreeMap::from([("/corporate.pem", true), ("/etc/policy.yaml", true), ("/logs", false)]));
+        let mounts = mounts_for_environment(&program, |name| {
+            environment.get(name.to_str()?).map(OsString::from)
+        });
+        let read_only: BTreeMap<_, _> =
+            mounts.iter().map(|mount| (mount.to.to_str().unwrap(), mount.read_only)).collect();
+        assert_eq!(
+            read_only,
+            BTreeMap::from([
+                ("/corporate.pem", true),
+                ("/etc/policy.yaml", true),
+                ("/logs", false)
+            ])
+        );
     }
 
     #[test]

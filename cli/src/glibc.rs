@@ -1,12 +1,14 @@
 //! Defines the functions that the static C++ runtime would import from a glibc newer than 2.34.
 //!
-//! The linker prefers these definitions over glibc's. `tools/dist.sh` rejects a binary that still requires a newer glibc.
+//! The linker prefers these definitions over glibc's. `tools/dist.sh` rejects a binary that still
+//! requires a newer glibc.
 
 #![allow(unsafe_code)]
 
 use nix::{errno::Errno, libc};
 
-/// Added in glibc 2.36 and used by `std::random_device`. It cannot return an error, so it aborts if `getrandom` fails.
+/// Added in glibc 2.36 and used by `std::random_device`. It cannot return an error, so it aborts if
+/// `getrandom` fails.
 // SAFETY: this function has the same signature and contract as the C function that it replaces.
 #[unsafe(no_mangle)]
 extern "C" fn arc4random() -> u32 {

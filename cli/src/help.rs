@@ -2,19 +2,27 @@
 
 use clap::Command;
 
-const CLUSTER: &str = "up down list status dashboard cluster-info version api-resources server agent install uninstall node cordon uncordon \
-    drain taint config auth";
-const WORKLOADS: &str = "get describe apply create run expose set label annotate patch edit diff delete logs exec cp \
-    port-forward scale autoscale rollout wait events top image compose";
+const CLUSTER: &str = "up down list status dashboard cluster-info version api-resources server \
+                       agent install uninstall node cordon uncordon drain taint config auth";
+const WORKLOADS: &str = "get describe apply create run expose set label annotate patch edit diff \
+                         delete logs exec cp port-forward scale autoscale rollout wait events top \
+                         image compose";
 
-/// Replaces the help's flat subcommand list with groups. Commands not in `CLUSTER` or `WORKLOADS` are listed under "Operations".
+/// Replaces the help's flat subcommand list with groups. Commands not in `CLUSTER` or `WORKLOADS`
+/// are listed under "Operations".
 pub fn group_commands(program: Command) -> Command {
     let visible = || program.get_subcommands().filter(|command| !command.is_hide_set());
-    let named = |names: &str| -> Vec<&Command> { names.split(' ').filter_map(|name| program.find_subcommand(name)).collect() };
-    let is_operation =
-        |command: &&Command| !CLUSTER.split(' ').chain(WORKLOADS.split(' ')).any(|name| name == command.get_name());
-    let groups =
-        [("Cluster", named(CLUSTER)), ("Workloads", named(WORKLOADS)), ("Operations", visible().filter(is_operation).collect())];
+    let named = |names: &str| -> Vec<&Command> {
+        names.split(' ').filter_map(|name| program.find_subcommand(name)).collect()
+    };
+    let is_operation = |command: &&Command| {
+        !CLUSTER.split(' ').chain(WORKLOADS.split(' ')).any(|name| name == command.get_name())
+    };
+    let groups = [
+        ("Cluster", named(CLUSTER)),
+        ("Workloads", named(WORKLOADS)),
+        ("Operations", visible().filter(is_operation).collect()),
+    ];
     let width = visible().map(|command| command.get_name().len()).max().unwrap_or(0);
     let header = program.get_styles().get_header();
     let literal = program.get_styles().get_literal();
@@ -26,7 +34,13 @@ pub fn group_commands(program: Command) -> Command {
             template += &format!("  {literal}{:width$}{literal:#}  {about}\n", command.get_name());
         }
     }
-    template += &format!("\n{header}Options:{header:#}\n{{options}}\n\nRun `kontiki help COMMAND` for the flags of a command.");
+    template += &format!(
+        "\n\
+         {header}Options:{header:#}\n\
+         {{options}}\n\
+         \n\
+         Run `kontiki help COMMAND` for the flags of a command."
+    );
     program.help_template(template)
 }
 
@@ -39,8 +53,14 @@ mod tests {
         let program = crate::program();
         let help = program.clone().render_help().to_string();
         for command in program.get_subcommands() {
-            let lines = help.lines().filter(|line| line.starts_with(&format!("  {} ", command.get_name())));
-            assert_eq!(lines.count(), usize::from(!command.is_hide_set()), "{}", command.get_name());
+            let lines =
+                help.lines().filter(|line| line.starts_with(&format!("  {} ", command.get_name())));
+            assert_eq!(
+                lines.count(),
+                usize::from(!command.is_hide_set()),
+                "{}",
+                command.get_name()
+            );
         }
         for name in CLUSTER.split(' ').chain(WORKLOADS.split(' ')) {
             assert!(program.find_subcommand(name).is_some(), "{name}");

@@ -1,5 +1,8 @@
 //! The `kontiki` binary: process setup and dispatch to the subcommands.
-#![deny(clippy::print_stdout, reason = "it panics when the reader has exited; use kontiki_host::output")]
+#![deny(
+    clippy::print_stdout,
+    reason = "it panics when the reader has exited; use kontiki_host::output"
+)]
 
 mod allocator;
 mod api_flags;
@@ -58,7 +61,8 @@ enum Command {
     /// Run a server or an agent as a systemd service
     #[command(subcommand)]
     Install(commands::install::Command),
-    /// Remove this machine's service with its containers, mounts and network settings; data stays without --purge
+    /// Remove this machine's service with its containers, mounts and network settings; data stays
+    /// without --purge
     Uninstall(commands::install::UninstallArguments),
     /// Manage the tokens with which machines join a cluster
     Token(cluster::Arguments<token::Command>),
@@ -138,7 +142,12 @@ impl Command {
     fn is_daemon(&self) -> bool {
         matches!(
             self,
-            Self::Server(_) | Self::Agent(_) | Self::Apiserver(_) | Self::Scheduler(_) | Self::Controllers(_) | Self::Store(_)
+            Self::Server(_)
+                | Self::Agent(_)
+                | Self::Apiserver(_)
+                | Self::Scheduler(_)
+                | Self::Controllers(_)
+                | Self::Store(_)
         )
     }
 }
@@ -149,8 +158,8 @@ fn program() -> clap::Command {
 }
 
 fn main() -> ExitCode {
-    // The signal mask is inherited. A node's init blocks SIGTERM to handle it synchronously, so its children would never receive
-    // it.
+    // The signal mask is inherited. A node's init blocks SIGTERM to handle it synchronously, so its
+    // children would never receive it.
     if let Err(error) = SigSet::empty().thread_set_mask() {
         return fail(&anyhow::anyhow!("cannot unblock signals: {error}"));
     }
@@ -170,7 +179,8 @@ fn main() -> ExitCode {
         code_pages::release_periodically();
         raise_open_file_limit();
         allocator::purge_after_delay();
-        let arguments = commands::apiserver::Arguments { flags: std::env::args().skip(1).collect() };
+        let arguments =
+            commands::apiserver::Arguments { flags: std::env::args().skip(1).collect() };
         return commands::apiserver::run(&arguments).unwrap_or_else(|error| fail(&error));
     }
     if kontiki_ctl::completion::respond(program) {
@@ -179,10 +189,12 @@ fn main() -> ExitCode {
     let mut arguments: Vec<_> = std::env::args_os().collect();
     kontiki_ctl::arguments::move_subcommand_first(&mut arguments);
     match arguments.get(1).and_then(|name| name.to_str()) {
-        // Dispatch client commands early: they run in milliseconds, so building the parser for the server flags would be
-        // noticeable.
+        // Dispatch client commands early: they run in milliseconds, so building the parser for the
+        // server flags would be noticeable.
         Some(name) if kontiki_ctl::is_command(name) => return kontiki_ctl::main(arguments),
-        Some("logs") => arguments = kontiki_ctl::arguments::rewrite_booleans(&Cli::command(), arguments),
+        Some("logs") => {
+            arguments = kontiki_ctl::arguments::rewrite_booleans(&Cli::command(), arguments)
+        }
         _ => {}
     }
     let arguments = match config_file::expand(arguments) {
@@ -206,41 +218,73 @@ fn main() -> ExitCode {
         Command::Down(arguments) => commands::down::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::List => commands::list::run().map(|()| ExitCode::SUCCESS),
         Command::Status(arguments) => commands::status::run(&arguments, &given()),
-        Command::Dashboard(arguments) => commands::dashboard::run(arguments).map(|()| ExitCode::SUCCESS),
+        Command::Dashboard(arguments) => {
+            commands::dashboard::run(arguments).map(|()| ExitCode::SUCCESS)
+        }
         Command::Logs(arguments) => commands::logs::run(&arguments, &given()),
-        Command::Completion { shell } => {
-            kontiki_ctl::completion::script(shell).and_then(output::write).map(|()| ExitCode::SUCCESS)
+        Command::Completion { shell } => kontiki_ctl::completion::script(shell)
+            .and_then(output::write)
+            .map(|()| ExitCode::SUCCESS),
+        Command::ManPages { directory } => clap_mangen::generate_to(program(), directory)
+            .map(|()| ExitCode::SUCCESS)
+            .map_err(Into::into),
+        Command::Server(arguments) => {
+            commands::server::run(&arguments, &given()).map(|()| ExitCode::SUCCESS)
         }
-        Command::ManPages { directory } => {
-            clap_mangen::generate_to(program(), directory).map(|()| ExitCode::SUCCESS).map_err(Into::into)
+        Command::Agent(arguments) => {
+            commands::agent::run(&arguments, &given()).map(|()| ExitCode::SUCCESS)
         }
-        Command::Server(arguments) => commands::server::run(&arguments, &given()).map(|()| ExitCode::SUCCESS),
-        Command::Agent(arguments) => commands::agent::run(&arguments, &given()).map(|()| ExitCode::SUCCESS),
         Command::Doctor(arguments) => commands::doctor::run(arguments),
-        Command::Install(command) => commands::install::run(&command, &Cli::command(), &matches).map(|()| ExitCode::SUCCESS),
-        Command::Uninstall(arguments) => commands::install::uninstall(&arguments).map(|()| ExitCode::SUCCESS),
-        Command::NodeShutdown(arguments) => commands::install::shut_down(&arguments).map(|()| ExitCode::SUCCESS),
+        Command::Install(command) => {
+            commands::install::run(&command, &Cli::command(), &matches).map(|()| ExitCode::SUCCESS)
+        }
+        Command::Uninstall(arguments) => {
+            commands::install::uninstall(&arguments).map(|()| ExitCode::SUCCESS)
+        }
+        Command::NodeShutdown(arguments) => {
+            commands::install::shut_down(&arguments).map(|()| ExitCode::SUCCESS)
+        }
         Command::Token(arguments) => arguments.run(token::run).map(|()| ExitCode::SUCCESS),
         Command::Member(arguments) => arguments.run(member::run).map(|()| ExitCode::SUCCESS),
         Command::Backup(arguments) => backup::run(arguments).map(|()| ExitCode::SUCCESS),
         Command::Cert(arguments) => arguments.run(cert::run).map(|()| ExitCode::SUCCESS),
         Command::Secrets(arguments) => arguments.run(secrets::run).map(|()| ExitCode::SUCCESS),
-        Command::Kubeconfig(arguments) => arguments.run(kubeconfig::run).map(|()| ExitCode::SUCCESS),
+        Command::Kubeconfig(arguments) => {
+            arguments.run(kubeconfig::run).map(|()| ExitCode::SUCCESS)
+        }
         Command::Apiserver(arguments) => commands::apiserver::run(&arguments),
-        Command::Scheduler(arguments) => commands::standalone::run_scheduler(&arguments).map(|()| ExitCode::SUCCESS),
-        Command::Controllers(arguments) => commands::standalone::run_controllers(&arguments).map(|()| ExitCode::SUCCESS),
+        Command::Scheduler(arguments) => {
+            commands::standalone::run_scheduler(&arguments).map(|()| ExitCode::SUCCESS)
+        }
+        Command::Controllers(arguments) => {
+            commands::standalone::run_controllers(&arguments).map(|()| ExitCode::SUCCESS)
+        }
         Command::Store(arguments) => commands::store::run(&arguments),
-        Command::Snapshot(arguments) => commands::snapshot::run(arguments).map(|()| ExitCode::SUCCESS),
+        Command::Snapshot(arguments) => {
+            commands::snapshot::run(arguments).map(|()| ExitCode::SUCCESS)
+        }
         Command::Image(arguments) => commands::image::run(arguments).map(|()| ExitCode::SUCCESS),
         Command::Node(arguments) => commands::node::run(&arguments).map(|()| ExitCode::SUCCESS),
         Command::Chaos(command) => commands::chaos::run(command),
-        Command::Supervise(arguments) => commands::supervise::run(&arguments).map(|()| ExitCode::SUCCESS),
-        Command::NodeLaunch(Launch { node, open_files }) => kontiki_local::launch::run(&node.cluster, &node.node, open_files),
-        Command::HoldNamespaces(arguments) => kontiki_local::rootless::hold(&arguments.cluster).map(|()| ExitCode::SUCCESS),
-        Command::UserNamespace => kontiki_local::rootless::create_for_parent().map(|()| ExitCode::SUCCESS),
-        Command::NodeSimulate(arguments) => commands::node::simulate(&arguments).map(|()| ExitCode::SUCCESS),
+        Command::Supervise(arguments) => {
+            commands::supervise::run(&arguments).map(|()| ExitCode::SUCCESS)
+        }
+        Command::NodeLaunch(Launch { node, open_files }) => {
+            kontiki_local::launch::run(&node.cluster, &node.node, open_files)
+        }
+        Command::HoldNamespaces(arguments) => {
+            kontiki_local::rootless::hold(&arguments.cluster).map(|()| ExitCode::SUCCESS)
+        }
+        Command::UserNamespace => {
+            kontiki_local::rootless::create_for_parent().map(|()| ExitCode::SUCCESS)
+        }
+        Command::NodeSimulate(arguments) => {
+            commands::node::simulate(&arguments).map(|()| ExitCode::SUCCESS)
+        }
         Command::NodeContainerd(arguments) => commands::node::containerd(&arguments),
-        Command::NodeIngress { socket } => commands::ingress::run(&socket).map(|()| ExitCode::SUCCESS),
+        Command::NodeIngress { socket } => {
+            commands::ingress::run(&socket).map(|()| ExitCode::SUCCESS)
+        }
         Command::NodeInit(arguments) => commands::node::init(arguments, &Cli::command()),
     };
     result.unwrap_or_else(|error| fail(&error))
@@ -255,7 +299,9 @@ fn raise_open_file_limit() {
 
 /// Returns the task and worker counts of the current Tokio runtime.
 fn tasks() -> kontiki_metrics::Tasks {
-    let Ok(runtime) = tokio::runtime::Handle::try_current() else { return kontiki_metrics::Tasks::default() };
+    let Ok(runtime) = tokio::runtime::Handle::try_current() else {
+        return kontiki_metrics::Tasks::default();
+    };
     let metrics = runtime.metrics();
     kontiki_metrics::Tasks { alive: metrics.num_alive_tasks(), workers: metrics.num_workers() }
 }

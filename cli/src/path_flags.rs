@@ -1,6 +1,7 @@
 //! The types of path flags, and the paths that `process` pods must not see because of them.
 //!
-//! A `PathBuf` flag of `server` or `agent` is private, so a new flag is hidden unless it opts out with [`PublicPath`].
+//! A `PathBuf` flag of `server` or `agent` is private, so a new flag is hidden unless it opts out
+//! with [`PublicPath`].
 
 use std::{
     any::TypeId,
@@ -18,7 +19,8 @@ use kontiki_cluster::backup::Location;
 
 use crate::config_file;
 
-/// A path that holds no secret and that the node's other programs may need, such as a directory of executables.
+/// A path that holds no secret and that the node's other programs may need, such as a directory of
+/// executables.
 #[derive(Clone, Debug)]
 pub struct PublicPath(pub PathBuf);
 
@@ -51,10 +53,12 @@ pub fn is_path(flag: &Arg) -> bool {
     has_type::<PathBuf>(flag) || has_type::<PublicPath>(flag) || has_type::<LogPath>(flag)
 }
 
-/// The private paths in this process's `flags`, and those of a server that runs as a separate process, as in a local cluster.
-/// Such a server has the same environment, and a `server.yaml` beside this process's configuration file.
+/// The private paths in this process's `flags`, and those of a server that runs as a separate
+/// process, as in a local cluster. Such a server has the same environment, and a `server.yaml`
+/// beside this process's configuration file.
 pub fn private_paths(flags: &BTreeMap<String, String>) -> Result<BTreeSet<PathBuf>> {
-    let own_file = config_file::locate(&std::env::args_os().collect::<Vec<_>>())?.map(|(path, _)| path);
+    let own_file =
+        config_file::locate(&std::env::args_os().collect::<Vec<_>>())?.map(|(path, _)| path);
     collect(flags, own_file.filter(|path| path.is_file()), |flag| std::env::var_os(flag.get_env()?))
 }
 
@@ -63,9 +67,14 @@ fn collect(
     own_file: Option<PathBuf>,
     variable: impl Fn(&Arg) -> Option<OsString>,
 ) -> Result<BTreeSet<PathBuf>> {
-    let server_file = own_file.as_ref().map(|path| path.with_file_name("server.yaml")).filter(|path| path.is_file());
+    let server_file = own_file
+        .as_ref()
+        .map(|path| path.with_file_name("server.yaml"))
+        .filter(|path| path.is_file());
     let server = server_file.as_deref().map(config_file::read).transpose();
-    let server = server.context("find the server's files, to hide them from plain processes")?.unwrap_or_default();
+    let server = server
+        .context("find the server's files, to hide them from plain processes")?
+        .unwrap_or_default();
     // A configuration file can hold a join token.
     let mut paths: BTreeSet<PathBuf> = own_file.into_iter().chain(server_file).collect();
     let program = crate::Cli::command();
@@ -74,8 +83,11 @@ fn collect(
         let name = flag.get_long().unwrap_or_default();
         let inherited = variable(flag).map(|value| value.to_string_lossy().into_owned());
         for list in [flags.get(name), server.get(name), inherited.as_ref()].into_iter().flatten() {
-            let values = list.split(|character: char| flag.get_value_delimiter() == Some(character));
-            paths.extend(values.filter(|value| !value.is_empty()).flat_map(|value| of_value(flag, value)));
+            let values =
+                list.split(|character: char| flag.get_value_delimiter() == Some(character));
+            paths.extend(
+                values.filter(|value| !value.is_empty()).flat_map(|value| of_value(flag, value)),
+            );
         }
     }
     Ok(paths)
@@ -85,7 +97,8 @@ fn of_value(flag: &Arg, value: &str) -> Vec<PathBuf> {
     if has_type::<PathBuf>(flag) {
         vec![value.into()]
     } else if has_type::<LogPath>(flag) {
-        // Only the directory covers the files that are rotated while a container runs. The file may be a link to another place.
+        // Only the directory covers the files that are rotated while a container runs. The file may
+        // be a link to another place.
         Path::new(".").join(value).ancestors().take(2).map(Path::to_owned).collect()
     } else if has_type::<Location>(flag)
         && let Ok(Location::Local(directory)) = value.parse::<Location>()
@@ -113,16 +126,26 @@ mod tests {
             ("cgroup-root", "/home"),
         ];
         let flags = BTreeMap::from(flags.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        let expected = ["/old.key", "/next.key", "/a,b.csv", "/logs/audit.log", "/logs", "/backups"];
-        assert_eq!(collect(&flags, None, |_| None).unwrap(), BTreeSet::from(expected.map(PathBuf::from)));
+        let expected =
+            ["/old.key", "/next.key", "/a,b.csv", "/logs/audit.log", "/logs", "/backups"];
+        assert_eq!(
+            collect(&flags, None, |_| None).unwrap(),
+            BTreeSet::from(expected.map(PathBuf::from))
+        );
     }
 
     #[test]
     fn a_separate_servers_paths_come_from_its_file_and_the_environment() {
         let directory = tempfile::tempdir().unwrap();
         let [agent, server] = ["agent.yaml", "server.yaml"].map(|name| directory.path().join(name));
-        std::fs::write(&server, "tls-private-key-file: /tls.key\nbackup-location: s3://bucket/path\n").unwrap();
-        let variable = |flag: &Arg| (flag.get_long() == Some("token-auth-file")).then(|| OsString::from("/tokens.csv"));
+        std::fs::write(
+            &server,
+            "tls-private-key-file: /tls.key\nbackup-location: s3://bucket/path\n",
+        )
+        .unwrap();
+        let variable = |flag: &Arg| {
+            (flag.get_long() == Some("token-auth-file")).then(|| OsString::from("/tokens.csv"))
+        };
         let paths = collect(&BTreeMap::new(), Some(agent.clone()), variable).unwrap();
         assert_eq!(paths, BTreeSet::from([agent, server, "/tls.key".into(), "/tokens.csv".into()]));
     }
@@ -130,10 +153,16 @@ mod tests {
     #[test]
     fn flags_that_are_named_like_paths_have_a_path_type() {
         let program = crate::Cli::command();
-        for flag in ["server", "agent"].into_iter().flat_map(|role| program.find_subcommand(role).unwrap().get_arguments()) {
+        for flag in ["server", "agent"]
+            .into_iter()
+            .flat_map(|role| program.find_subcommand(role).unwrap().get_arguments())
+        {
             let name = flag.get_long().unwrap_or_default();
             let suffixes = ["-file", "-path", "-dir", "-config", "kubeconfig", "-socket"];
-            assert!(is_path(flag) || !suffixes.into_iter().any(|suffix| name.ends_with(suffix)), "--{name}");
+            assert!(
+                is_path(flag) || !suffixes.into_iter().any(|suffix| name.ends_with(suffix)),
+                "--{name}"
+            );
         }
     }
 }

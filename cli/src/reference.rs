@@ -43,12 +43,21 @@ fn code(text: &str) -> String {
 }
 
 fn argument_row(argument: &Arg) -> String {
-    let name = argument.get_long().map_or_else(|| argument.get_id().as_str().to_uppercase(), |long| format!("--{long}"));
-    let defaults: Vec<_> = argument.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
-    let default = if argument.is_required_set() { "required".to_owned() } else { code(&defaults.join(",")) };
+    let name = argument
+        .get_long()
+        .map_or_else(|| argument.get_id().as_str().to_uppercase(), |long| format!("--{long}"));
+    let defaults: Vec<_> =
+        argument.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
+    let default =
+        if argument.is_required_set() { "required".to_owned() } else { code(&defaults.join(",")) };
     let variable = code(&argument.get_env().unwrap_or_default().to_string_lossy());
-    let mut help = argument.get_long_help().or(argument.get_help()).map(ToString::to_string).unwrap_or_default();
-    let values: Vec<_> = argument.get_possible_values().iter().map(|value| code(value.get_name())).collect();
+    let mut help = argument
+        .get_long_help()
+        .or(argument.get_help())
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    let values: Vec<_> =
+        argument.get_possible_values().iter().map(|value| code(value.get_name())).collect();
     if !values.is_empty() && values != ["`true`", "`false`"] {
         help = format!("{help}. Values: {}", values.join(", "));
     }
@@ -68,7 +77,13 @@ fn table_sections(table: &Table) -> String {
                 Support::Satisfied(reason) => format!(" **Accepted:** {reason}."),
                 Support::Refused(reason) => format!(" **Refused:** {reason}."),
             };
-            text += &format!("| `--{}` | {} | {}.{} |\n", flag.name, code(flag.default), cell(flag.help), cell(&note));
+            text += &format!(
+                "| `--{}` | {} | {}.{} |\n",
+                flag.name,
+                code(flag.default),
+                cell(flag.help),
+                cell(&note)
+            );
         }
     }
     text
@@ -82,13 +97,20 @@ fn command_sections(path: &str, command: &Command) -> String {
         _ => None,
     };
     // `kontiki install ROLE` takes the same flags as `kontiki ROLE`, so they are listed only once.
-    let is_listed = |argument: &&Arg| !argument.is_hide_set() && !path.starts_with("kontiki install ");
+    let is_listed =
+        |argument: &&Arg| !argument.is_hide_set() && !path.starts_with("kontiki install ");
     let rows: String = command.get_arguments().filter(is_listed).map(argument_row).collect();
     if !command.has_subcommands() || !rows.is_empty() {
-        text += &format!("\n## {path}\n\n{}.\n", command.get_about().map(ToString::to_string).unwrap_or_default());
+        text += &format!(
+            "\n## {path}\n\n{}.\n",
+            command.get_about().map(ToString::to_string).unwrap_or_default()
+        );
     }
     if let Some(table) = table {
-        text += &format!("Each flag is also a variable: `--some-flag` is `{}`.\n", table.variable("some-flag"));
+        text += &format!(
+            "Each flag is also a variable: `--some-flag` is `{}`.\n",
+            table.variable("some-flag")
+        );
         text += &table_sections(table);
     } else if !rows.is_empty() {
         text += &format!("\n| Flag | Default | Variable | Description |\n|--|--|--|--|\n{rows}");
@@ -101,22 +123,41 @@ fn command_sections(path: &str, command: &Command) -> String {
 
 /// The flags that all client commands share.
 fn connection_section() -> String {
-    let rows: String = Connection::augment_args(Command::new("")).get_arguments().map(argument_row).collect();
-    let introduction = "Every [client command](cli.md) also takes these flags, before or after its name.";
-    format!("\n## {CONNECTION_HEADING}\n\n{introduction}\n\n| Flag | Default | Variable | Description |\n|--|--|--|--|\n{rows}")
+    let rows: String =
+        Connection::augment_args(Command::new("")).get_arguments().map(argument_row).collect();
+    let introduction =
+        "Every [client command](cli.md) also takes these flags, before or after its name.";
+    format!(
+        "\n\
+         ## {CONNECTION_HEADING}\n\
+         \n\
+         {introduction}\n\
+         \n\
+         | Flag | Default | Variable | Description |\n\
+         |--|--|--|--|\n\
+         {rows}"
+    )
 }
 
 #[test]
 fn the_configuration_reference_is_current() {
-    let hide_shared = |flag: Arg| if flag.get_help_heading() == Some(CONNECTION_HEADING) { flag.hide(true) } else { flag };
+    let hide_shared = |flag: Arg| {
+        if flag.get_help_heading() == Some(CONNECTION_HEADING) { flag.hide(true) } else { flag }
+    };
     let program = crate::program().mut_subcommands(|command| command.mut_args(hide_shared));
-    let mut page = INTRODUCTION.to_owned() + &connection_section() + &command_sections("kontiki", &program);
-    for (name, table) in [("gateway", &store::gateway::TABLE), ("grpc-proxy", &store::grpc_proxy::TABLE)] {
+    let mut page =
+        INTRODUCTION.to_owned() + &connection_section() + &command_sections("kontiki", &program);
+    for (name, table) in
+        [("gateway", &store::gateway::TABLE), ("grpc-proxy", &store::grpc_proxy::TABLE)]
+    {
         page += &format!("\n## kontiki store {name} start\n{}", table_sections(table));
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/configuration.md");
     if std::env::var_os("KONTIKI_UPDATE_DOCS").is_some() {
         std::fs::write(&path, &page).unwrap();
     }
-    assert!(std::fs::read_to_string(&path).unwrap() == page, "docs/configuration.md is outdated; run `make docs`");
+    assert!(
+        std::fs::read_to_string(&path).unwrap() == page,
+        "docs/configuration.md is outdated; run `make docs`"
+    );
 }

@@ -1,4 +1,5 @@
-//! Compiles the external gRPC provider's protocol with protox, so that no `protoc` has to be installed.
+//! Compiles the external gRPC provider's protocol with protox, so that no `protoc` has to be
+//! installed.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=externalgrpc.proto");

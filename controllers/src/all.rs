@@ -1,10 +1,12 @@
-//! The list of all controllers. Each declares the kinds that it reads in its own module, with [`crate::context::context!`].
+//! The list of all controllers. Each declares the kinds that it reads in its own module, with
+//! [`crate::context::context!`].
 
 use crate::{
-    autoscaler, certificates, cluster_role_aggregation, context::Controller, cron_job, daemon_set, deployment,
-    device_taint_eviction, disruption, disruption_target, endpoint_slice, endpoint_slice_mirroring, endpoints, failover,
-    garbage_collector, ingress, job, namespace, node_ipam, node_lifecycle, node_role, node_ttl, pod_gc, replica_set,
-    resource_claim, resource_quota, service_account, service_cidrs, stateful_set, taint_eviction, token_cleaner,
+    autoscaler, certificates, cluster_role_aggregation, context::Controller, cron_job, daemon_set,
+    deployment, device_taint_eviction, disruption, disruption_target, endpoint_slice,
+    endpoint_slice_mirroring, endpoints, failover, garbage_collector, ingress, job, namespace,
+    node_ipam, node_lifecycle, node_role, node_ttl, pod_gc, replica_set, resource_claim,
+    resource_quota, service_account, service_cidrs, stateful_set, taint_eviction, token_cleaner,
     ttl_after_finished, vertical_autoscaler, volume,
 };
 
@@ -43,7 +45,10 @@ fn table() -> Vec<(&'static str, Controller)> {
         ("kontiki-local-volume-provisioner", Controller::new(volume::lost::start)),
         ("pvc-protection-controller", Controller::new(volume::protection::start_claims)),
         ("pv-protection-controller", Controller::new(volume::protection::start_volumes)),
-        ("volumeattributesclass-protection-controller", Controller::new(volume::protection::start_classes)),
+        (
+            "volumeattributesclass-protection-controller",
+            Controller::new(volume::protection::start_classes),
+        ),
         ("ephemeral-volume-controller", Controller::new(volume::protection::start_ephemeral)),
         ("endpointslice-controller", Controller::new(endpoint_slice::start)),
         ("endpointslicemirroring-controller", Controller::new(endpoint_slice_mirroring::start)),
@@ -83,9 +88,17 @@ mod tests {
 
     fn set(kind: &str, namespace: &str) -> Value {
         let labels = json!({"app": "web"});
-        let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "a", "image": "i"}]}});
+        let template = json!({
+            "metadata": {"labels": labels},
+            "spec": {"containers": [{"name": "a", "image": "i"}]},
+        });
         let spec = json!({"selector": {"matchLabels": labels}, "template": template});
-        json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": "web", "namespace": namespace}, "spec": spec})
+        json!({
+            "apiVersion": "apps/v1",
+            "kind": kind,
+            "metadata": {"name": "web", "namespace": namespace},
+            "spec": spec,
+        })
     }
 
     #[tokio::test(start_paused = true)]
@@ -103,7 +116,9 @@ mod tests {
             Controller::new(daemon_set::start),
             Controller::new(disruption::start),
         ];
-        let requests = testing::requests_by_path_within(of_sets, objects, documents, Duration::from_secs(40)).await;
+        let requests =
+            testing::requests_by_path_within(of_sets, objects, documents, Duration::from_secs(40))
+                .await;
         assert!(requests.contains_key("/api/v1/namespaces/replicas/pods"), "{requests:#?}");
         assert!(!requests.keys().any(|path| path.contains("/daemons/")), "{requests:#?}");
     }

@@ -1,6 +1,8 @@
-//! The ClusterRole aggregation controller: fills an aggregated role with the rules of the roles that it selects.
+//! The ClusterRole aggregation controller: fills an aggregated role with the rules of the roles
+//! that it selects.
 //!
-//! The stored rules are informational: the authorizer evaluates the selectors directly, and does not wait for this controller.
+//! The stored rules are informational: the authorizer evaluates the selectors directly, and does
+//! not wait for this controller.
 
 use std::{sync::Arc, time::Duration};
 
@@ -44,7 +46,13 @@ async fn run(client: Client, cancel: CancellationToken) {
     let changed = Arc::clone(&queue);
     // Any role may select any other, so a single queue key reconciles them all.
     let on_change = move |_: &Change<ClusterRole>| changed.add(ObjectKey::new("", ""));
-    let roles = Reflector::start(client.clone(), CLUSTER_ROLES, ReflectorOptions::default(), on_change, cancel.clone());
+    let roles = Reflector::start(
+        client.clone(),
+        CLUSTER_ROLES,
+        ReflectorOptions::default(),
+        on_change,
+        cancel.clone(),
+    );
     roles.synced().await;
     let reconcile = move |_: ObjectKey| {
         let client = client.clone();
@@ -59,24 +67,30 @@ async fn reconcile(client: &Client, roles: &[Arc<ClusterRole>]) -> Result<Option
     let mut result = Ok(None);
     for (role, rules) in plan(roles) {
         // The precondition protects against a concurrent edit that gave the role its own rules.
-        let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": role.resource_version }, "rules": rules }));
+        let patch = Patch::Merge(
+            json!({ "metadata": { "resourceVersion": role.resource_version }, "rules": rules }),
+        );
         let written = client.patch::<()>(CLUSTER_ROLES, "", &role.name, None, patch).await;
         result = crate::run::ignore_not_found(written).and(result);
     }
     result
 }
 
-/// Returns each outdated aggregated role with its desired rules, ordered by selector and then by source role name.
+/// Returns each outdated aggregated role with its desired rules, ordered by selector and then by
+/// source role name.
 fn plan(roles: &[Arc<ClusterRole>]) -> Vec<(&Meta, Vec<Value>)> {
     let mut sorted: Vec<&Arc<ClusterRole>> = roles.iter().collect();
     sorted.sort_by(|one, other| one.metadata.name.cmp(&other.metadata.name));
     let mut changes = Vec::new();
     for &role in &sorted {
         let Some(aggregation) = &role.aggregation_rule else { continue };
-        let selectors: Vec<LabelSelector> = aggregation.cluster_role_selectors.iter().map(LabelSelector::from_value).collect();
+        let selectors: Vec<LabelSelector> =
+            aggregation.cluster_role_selectors.iter().map(LabelSelector::from_value).collect();
         let mut rules: Vec<Value> = Vec::new();
         let others = || sorted.iter().filter(|other| other.metadata.name != role.metadata.name);
-        let selected = selectors.iter().flat_map(|selector| others().filter(|other| selector.matches(&other.metadata.labels)));
+        let selected = selectors
+            .iter()
+            .flat_map(|selector| others().filter(|other| selector.matches(&other.metadata.labels)));
         for rule in selected.flat_map(|other| other.rules.iter().flatten()) {
             if !rules.contains(rule) {
                 rules.push(rule.clone());
@@ -99,10 +113,14 @@ mod tests {
         let role = |value: Value| Arc::new(serde_json::from_value::<ClusterRole>(value).unwrap());
         let get = json!({"verbs": ["get"]});
         let list = json!({"verbs": ["list"]});
-        let part = |name: &str, rules: Value| role(json!({"metadata": {"name": name, "labels": {"to": "view"}}, "rules": rules}));
+        let part = |name: &str, rules: Value| {
+            role(json!({"metadata": {"name": name, "labels": {"to": "view"}}, "rules": rules}))
+        };
         let view = |rules: Value| {
             let selectors = json!({"clusterRoleSelectors": [{"matchLabels": {"to": "view"}}]});
-            role(json!({"metadata": {"name": "view"}, "aggregationRule": selectors, "rules": rules}))
+            role(
+                json!({"metadata": {"name": "view"}, "aggregationRule": selectors, "rules": rules}),
+            )
         };
         let parts = [part("b", json!([list, get])), part("a", json!([get]))];
         let all = [parts[0].clone(), view(Value::Null), parts[1].clone()];
@@ -118,14 +136,19 @@ mod tests {
         };
         let gathering = |name: &str| {
             let mut role = role(name);
-            role["aggregationRule"] =
-                json!({"clusterRoleSelectors": [{"matchLabels": {"is": "list"}}, {"matchLabels": {"is": "get"}}]});
+            role["aggregationRule"] = json!({
+                "clusterRoleSelectors": [
+                    {"matchLabels": {"is": "list"}},
+                    {"matchLabels": {"is": "get"}},
+                ],
+            });
             role
         };
         let refusal = json!({"kind": "Status", "code": 403, "reason": "Forbidden"});
         let documents = [("/apis/rbac.authorization.k8s.io/v1/clusterroles/first", refusal)];
         let roles = [role("get"), role("list"), gathering("first"), gathering("second")];
-        let has_both = |role: &Value| role["rules"] == json!([{"verbs": ["list"]}, {"verbs": ["get"]}]);
+        let has_both =
+            |role: &Value| role["rules"] == json!([{"verbs": ["list"]}, {"verbs": ["get"]}]);
         crate::testing::work_until_changed(
             &[start],
             roles,

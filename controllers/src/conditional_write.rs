@@ -1,4 +1,5 @@
-//! Status updates and deletes that apply only to the observed resourceVersion. An unchanged status is not written.
+//! Status updates and deletes that apply only to the observed resourceVersion. An unchanged status
+//! is not written.
 
 use kontiki_api::resources::ResourceKey;
 use kontiki_client::{DeleteOptions, Error, Patch, params::Preconditions};
@@ -23,7 +24,12 @@ pub fn differ(have: &Value, want: &Value) -> bool {
     match (have, want) {
         (Value::Object(have), Value::Object(want)) => {
             let fields = have.keys().chain(want.keys());
-            fields.into_iter().any(|name| differ(have.get(name).unwrap_or(&Value::Null), want.get(name).unwrap_or(&Value::Null)))
+            fields.into_iter().any(|name| {
+                differ(
+                    have.get(name).unwrap_or(&Value::Null),
+                    want.get(name).unwrap_or(&Value::Null),
+                )
+            })
         }
         (Value::Array(have), Value::Array(want)) => {
             have.len() != want.len() || have.iter().zip(want).any(|(have, want)| differ(have, want))
@@ -32,18 +38,26 @@ pub fn differ(have: &Value, want: &Value) -> bool {
     }
 }
 
-/// Whether any top-level field of `want` differs in `have`. Other fields belong to other writers and are ignored.
+/// Whether any top-level field of `want` differs in `have`. Other fields belong to other writers
+/// and are ignored.
 pub fn differs(have: &Value, want: &Value) -> bool {
     let fields = want.as_object().into_iter().flatten();
     fields.into_iter().any(|(name, value)| differ(&have[name], value))
 }
 
 /// Merge-patches the status if it differs; null removes a field.
-pub async fn write_status(context: &BaseContext, key: ResourceKey, meta: &Meta, have: &Value, want: &Value) -> Result<(), Error> {
+pub async fn write_status(
+    context: &BaseContext,
+    key: ResourceKey,
+    meta: &Meta,
+    have: &Value,
+    want: &Value,
+) -> Result<(), Error> {
     write_status_returning::<()>(context, key, meta, have, want).await.map(drop)
 }
 
-/// Like [`write_status`], but returns the updated object, or `None` if nothing changed or the object is gone.
+/// Like [`write_status`], but returns the updated object, or `None` if nothing changed or the
+/// object is gone.
 pub async fn write_status_returning<T: DeserializeOwned>(
     context: &BaseContext,
     key: ResourceKey,
@@ -54,8 +68,14 @@ pub async fn write_status_returning<T: DeserializeOwned>(
     if !differs(have, want) {
         return Ok(None);
     }
-    let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": want });
-    let written = context.client().patch(key, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch)).await;
+    let patch = json!({
+        "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version },
+        "status": want,
+    });
+    let written = context
+        .client()
+        .patch(key, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch))
+        .await;
     match written {
         Ok(object) => Ok(Some(object)),
         Err(error) => ignore_not_found(Err(error)).map(|()| None),
@@ -64,7 +84,8 @@ pub async fn write_status_returning<T: DeserializeOwned>(
 
 /// Delete options with preconditions on the observed UID and resourceVersion.
 pub fn only_version(uid: &str, version: &str) -> DeleteOptions {
-    let preconditions = Preconditions { uid: Some(uid.to_owned()), resource_version: Some(version.to_owned()) };
+    let preconditions =
+        Preconditions { uid: Some(uid.to_owned()), resource_version: Some(version.to_owned()) };
     DeleteOptions { preconditions: Some(preconditions), ..DeleteOptions::default() }
 }
 

@@ -1,7 +1,9 @@
-//! Controller contexts: the state that all controllers share, and the declaration of the kinds that one controller reads.
+//! Controller contexts: the state that all controllers share, and the declaration of the kinds that
+//! one controller reads.
 //!
-//! [`context!`] is the only place where a controller names its kinds. It gives the controller a field for each cache and makes it
-//! wait until those caches have synced. Reading an undeclared kind does not compile, because the field does not exist.
+//! [`context!`] is the only place where a controller names its kinds. It gives the controller a
+//! field for each cache and makes it wait until those caches have synced. Reading an undeclared
+//! kind does not compile, because the field does not exist.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,17 +21,20 @@ use crate::{
     shared_informer::AnyInformer,
 };
 
-/// How long startup waits for all informer caches to sync. The wait is bounded because a single unreadable stored object fails
-/// every list of its kind.
+/// How long startup waits for all informer caches to sync. The wait is bounded because a single
+/// unreadable stored object fails every list of its kind.
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// The default source of events.
 const COMPONENT: &str = "kube-controller-manager";
 
-/// A controller's client, and the state that all controllers share during one term of leadership. It gives access to no cache.
+/// A controller's client, and the state that all controllers share during one term of leadership.
+/// It gives access to no cache.
 ///
-/// It is also the context of a controller that reads no shared cache, and of helpers that only call the API.
+/// It is also the context of a controller that reads no shared cache, and of helpers that only call
+/// the API.
 pub struct BaseContext {
-    /// The controller manager's configuration. Its client is this controller's, and valid only during this term.
+    /// The controller manager's configuration. Its client is this controller's, and valid only
+    /// during this term.
     pub options: Options,
     pub recorder: Recorder,
     /// Notifies subscribers of deleted objects.
@@ -56,7 +61,8 @@ impl BaseContext {
         }
     }
 
-    /// Returns a context with the same shared state, whose requests and events are those of the controller `name`.
+    /// Returns a context with the same shared state, whose requests and events are those of the
+    /// controller `name`.
     fn for_controller(&self, name: &'static str, cancel: &CancellationToken) -> Self {
         let client = self.client().for_controller(name);
         Self {
@@ -86,14 +92,16 @@ impl ControllerContext for BaseContext {
     }
 }
 
-/// Declares a controller's context: a struct with one field for each named informer, which dereferences to [`BaseContext`].
+/// Declares a controller's context: a struct with one field for each named informer, which
+/// dereferences to [`BaseContext`].
 ///
 /// ```text
 /// context!(Context reads quotas; events pods, services);
 /// ```
 ///
-/// The names are those in [`crate::informers`]. The controller runs only after the kinds under `reads` have synced. For the
-/// optional kinds under `events` it can register event handlers, but cannot read the cache and does not wait.
+/// The names are those in [`crate::informers`]. The controller runs only after the kinds under
+/// `reads` have synced. For the optional kinds under `events` it can register event handlers, but
+/// cannot read the cache and does not wait.
 macro_rules! context {
     ($(#[$doc:meta])* $name:ident reads $($read:ident),+ $(; events $($event:ident),+)?) => {
         $(#[$doc])*
@@ -131,7 +139,8 @@ type Prepare = dyn Fn(&Arc<BaseContext>, CancellationToken) -> BoxFuture<'static
 pub struct Controller(Box<Prepare>);
 
 impl Controller {
-    /// Wraps a `start` function. The future that it returns is first polled when the kinds that `C` reads have synced.
+    /// Wraps a `start` function. The future that it returns is first polled when the kinds that `C`
+    /// reads have synced.
     pub fn new<C: ControllerContext>(start: Start<C>) -> Self {
         Self(Box::new(move |base, cancel| {
             let mut dependencies = Dependencies::new(base);
@@ -146,19 +155,24 @@ impl Controller {
         }))
     }
 
-    /// Makes the controller send its requests under the identity `name`. The shared informers keep the controller manager's.
+    /// Makes the controller send its requests under the identity `name`. The shared informers keep
+    /// the controller manager's.
     pub fn named(self, name: &'static str) -> Self {
         let prepare = self.0;
-        Self(Box::new(move |base, cancel| prepare(&Arc::new(base.for_controller(name, &cancel)), cancel)))
+        Self(Box::new(move |base, cancel| {
+            prepare(&Arc::new(base.for_controller(name, &cancel)), cancel)
+        }))
     }
 }
 
 /// Starts the informers and runs the controllers until `cancel` is cancelled.
 pub async fn lead(options: Options, controllers: Vec<Controller>, cancel: CancellationToken) {
     let base = Arc::new(BaseContext::new(options, &cancel));
-    // Register this handler first, so that a pod event satisfies its owner's expectation before the owner is enqueued.
+    // Register this handler first, so that a pod event satisfies its owner's expectation before the
+    // owner is enqueued.
     expectations::listen(&expectations::Context::create(&mut Dependencies::new(&base)));
-    let works: Vec<_> = controllers.iter().map(|controller| controller.0(&base, cancel.clone())).collect();
+    let works: Vec<_> =
+        controllers.iter().map(|controller| controller.0(&base, cancel.clone())).collect();
     let mut lists = Vec::new();
     for informer in base.informers.all() {
         informer.start(cancel.clone());
@@ -174,6 +188,9 @@ pub async fn lead(options: Options, controllers: Vec<Controller>, cancel: Cancel
 async fn wait_for_sync(informer: &dyn AnyInformer) {
     if tokio::time::timeout(INITIAL_SYNC_TIMEOUT, informer.synced()).await.is_err() {
         let resource = informer.key().plural;
-        tracing::warn!(resource, "informer cache has not synced; starting the controllers that do not read it");
+        tracing::warn!(
+            resource,
+            "informer cache has not synced; starting the controllers that do not read it"
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! Deletion notifications for objects of every kind.
 //!
-//! The garbage collector watches every served kind and publishes deletions here, so other controllers need no watches for them.
+//! The garbage collector watches every served kind and publishes deletions here, so other
+//! controllers need no watches for them.
 
 use kontiki_api::resources::ResourceKey;
 use parking_lot::RwLock;
@@ -14,7 +15,8 @@ type Listener = Box<dyn Fn(&ResourceKey, &Meta) + Send + Sync>;
 pub struct Deletions(RwLock<Vec<Listener>>);
 
 impl Deletions {
-    /// Calls `listener` for each deleted object; it must not block. Deletions while the watch was disconnected are not reported.
+    /// Calls `listener` for each deleted object; it must not block. Deletions while the watch was
+    /// disconnected are not reported.
     pub fn listen(&self, listener: impl Fn(&ResourceKey, &Meta) + Send + Sync + 'static) {
         self.0.write().push(Box::new(listener));
     }

@@ -1,7 +1,8 @@
-//! The device taint eviction controller: evicts pods that use a device with a `NoExecute` taint once their claim's toleration
-//! expires.
+//! The device taint eviction controller: evicts pods that use a device with a `NoExecute` taint
+//! once their claim's toleration expires.
 //!
-//! Reads pods, ResourceClaims and ResourceSlices; sets the `DisruptionTarget` condition on a pod and deletes it.
+//! Reads pods, ResourceClaims and ResourceSlices; sets the `DisruptionTarget` condition on a pod
+//! and deletes it.
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/#device-taints-and-tolerations>
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
@@ -28,8 +29,8 @@ use crate::{
 
 context!(Context reads device_slices, resource_claims, pods);
 
-/// Annotation on a claim generated for a pod's extended resources. Users cannot add tolerations to such a claim, so it never
-/// causes an eviction.
+/// Annotation on a claim generated for a pod's extended resources. Users cannot add tolerations to
+/// such a claim, so it never causes an eviction.
 const EXTENDED: &str = "resource.kubernetes.io/extended-resource-claim";
 
 /// The fields of a ResourceSlice that eviction needs.
@@ -67,7 +68,9 @@ struct Device {
 objects!(DeviceSlice);
 
 /// Keeps only devices with `NoExecute` taints, to avoid caching thousands of irrelevant devices.
-fn with_eviction_taints<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Device>, D::Error> {
+fn with_eviction_taints<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<Device>, D::Error> {
     let mut devices = Option::<Vec<Device>>::deserialize(deserializer)?.unwrap_or_default();
     devices.iter_mut().for_each(|device| device.taints.retain(|taint| taint.effect == NO_EXECUTE));
     devices.retain(|device| !device.taints.is_empty());
@@ -78,18 +81,24 @@ fn with_eviction_taints<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Ve
 fn taints<'a>(device: &Allocated, slices: &'a [Arc<DeviceSlice>]) -> &'a [Taint] {
     let newest = slices.iter().map(|slice| slice.spec.pool.generation).max();
     let present = slices.iter().filter(|slice| Some(slice.spec.pool.generation) == newest);
-    let found = present.flat_map(|slice| &slice.spec.devices).find(|known| known.name == device.device);
+    let found =
+        present.flat_map(|slice| &slice.spec.devices).find(|known| known.name == device.device);
     found.map_or(&[], |known| &known.taints)
 }
 
-/// The time at which `taints` evict the pods that use `device`; `None` if all taints are tolerated indefinitely.
+/// The time at which `taints` evict the pods that use `device`; `None` if all taints are tolerated
+/// indefinitely.
 fn due(device: &Allocated, taints: &[Taint], now: Timestamp) -> Option<Timestamp> {
     let of_taint = |taint: &Taint| {
         let added = taint.time_added.unwrap_or(now);
-        let tolerating = device.tolerations.iter().filter(|one| one.effect == NO_EXECUTE && one.tolerates(taint));
+        let tolerating = device
+            .tolerations
+            .iter()
+            .filter(|one| one.effect == NO_EXECUTE && one.tolerates(taint));
         let times: Vec<Option<i64>> = tolerating.map(|one| one.toleration_seconds).collect();
         // A toleration without `tolerationSeconds` takes precedence over time-limited tolerations.
-        let seconds = times.into_iter().collect::<Option<Vec<i64>>>()?.into_iter().min().unwrap_or(0);
+        let seconds =
+            times.into_iter().collect::<Option<Vec<i64>>>()?.into_iter().min().unwrap_or(0);
         Some(added.checked_add(SignedDuration::from_secs(seconds.max(0))).unwrap_or(Timestamp::MAX))
     };
     taints.iter().filter_map(of_taint).min()
@@ -109,16 +118,24 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     context.pods.on_change(move |change| {
         let old = change.old.as_ref();
         let new = change.new.as_ref();
-        let placed = new.filter(|pod| !pod.spec.node_name.is_empty() && pod.device_claims().next().is_some());
+        let placed = new
+            .filter(|pod| !pod.spec.node_name.is_empty() && pod.device_claims().next().is_some());
         let is_known = old.is_some_and(|old| {
-            new.is_some_and(|new| old.spec.node_name == new.spec.node_name && old.device_claims().eq(new.device_claims()))
+            new.is_some_and(|new| {
+                old.spec.node_name == new.spec.node_name
+                    && old.device_claims().eq(new.device_claims())
+            })
         });
-        if placed.is_some() && !is_known || new.is_none() && old.is_some_and(|old| old.device_claims().next().is_some()) {
+        if placed.is_some() && !is_known
+            || new.is_none() && old.is_some_and(|old| old.device_claims().next().is_some())
+        {
             add.add(change.key.clone());
         }
     });
     let add = Arc::clone(&queue);
-    context.resource_claims.on_version(move |claim| users(claim).into_iter().for_each(|pod| add.add(pod)));
+    context
+        .resource_claims
+        .on_version(move |claim| users(claim).into_iter().for_each(|pod| add.add(pod)));
     let all = Arc::clone(context);
     let add = Arc::clone(&queue);
     context.device_slices.on_change(move |change| {
@@ -128,7 +145,11 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         let mut slices = all.device_slices.of_pool(driver, pool);
         slices.extend(change.old.clone());
         if slices.iter().any(|slice| !slice.spec.devices.is_empty()) {
-            all.resource_claims.of_pool(driver, pool).iter().flat_map(|claim| users(claim)).for_each(|pod| add.add(pod));
+            all.resource_claims
+                .of_pool(driver, pool)
+                .iter()
+                .flat_map(|claim| users(claim))
+                .for_each(|pod| add.add(pod));
         }
     });
     let context = Arc::clone(context);
@@ -140,7 +161,12 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 }
 
 /// The earliest eviction time that a claim's devices impose on the pod with this UID.
-fn eviction_time(context: &Context, claim: &ResourceClaim, uid: &str, now: Timestamp) -> Option<Timestamp> {
+fn eviction_time(
+    context: &Context,
+    claim: &ResourceClaim,
+    uid: &str,
+    now: Timestamp,
+) -> Option<Timestamp> {
     let is_user = claim.pods().any(|(_, user)| user == uid);
     if !is_user || claim.metadata.annotation(EXTENDED) == "true" {
         return None;
@@ -153,7 +179,9 @@ fn eviction_time(context: &Context, claim: &ResourceClaim, uid: &str, now: Times
 }
 
 async fn reconcile(context: Arc<Context>, waiting: Waiting, key: ObjectKey) -> Reconciled {
-    let is_there = |pod: &Arc<Pod>| !pod.spec.node_name.is_empty() && !pod.metadata.is_deleted() && !pod.has_ended();
+    let is_there = |pod: &Arc<Pod>| {
+        !pod.spec.node_name.is_empty() && !pod.metadata.is_deleted() && !pod.has_ended()
+    };
     let Some(pod) = context.pods.get(&key.namespace, &key.name).filter(is_there) else {
         waiting.lock().remove(&key);
         return Ok(None);
@@ -169,8 +197,12 @@ async fn reconcile(context: Arc<Context>, waiting: Waiting, key: ObjectKey) -> R
             message.to_owned(),
         );
     };
-    let claims = pod.device_claims().filter_map(|claim| context.resource_claims.get(&claim.namespace, &claim.name));
-    let Some(due) = claims.filter_map(|claim| eviction_time(&context, &claim, &meta.uid, now)).min() else {
+    let claims = pod
+        .device_claims()
+        .filter_map(|claim| context.resource_claims.get(&claim.namespace, &claim.name));
+    let Some(due) =
+        claims.filter_map(|claim| eviction_time(&context, &claim, &meta.uid, now)).min()
+    else {
         // Report a cancellation only if an eviction was scheduled.
         let was_to_go = waiting.lock().remove(&key);
         if was_to_go.is_some_and(|uid| uid == meta.uid) {
@@ -185,7 +217,12 @@ async fn reconcile(context: Arc<Context>, waiting: Waiting, key: ObjectKey) -> R
     tell("Marking for deletion");
     let message = "Device Taint manager: deleting due to NoExecute taint";
     disruption_target::mark(&context, &pod, "DeletionByDeviceTaintManager", message).await?;
-    ignore_not_found(context.client().delete(PODS, &key.namespace, &key.name, &DeleteOptions::with_uid(&meta.uid)).await)?;
+    ignore_not_found(
+        context
+            .client()
+            .delete(PODS, &key.namespace, &key.name, &DeleteOptions::with_uid(&meta.uid))
+            .await,
+    )?;
     waiting.lock().remove(&key);
     Ok(None)
 }
@@ -203,11 +240,18 @@ mod tests {
         let at = |second| Timestamp::from_second(second).unwrap();
         let taint = Taint { time_added: Some(at(100)), ..Taint::new("broken", NO_EXECUTE) };
         let due = |tolerations: Value| {
-            let device = serde_json::from_value(json!({"device": "d", "tolerations": tolerations})).unwrap();
+            let device =
+                serde_json::from_value(json!({"device": "d", "tolerations": tolerations})).unwrap();
             super::due(&device, std::slice::from_ref(&taint), at(500))
         };
-        let tolerating =
-            |seconds: Value| json!({"key": "broken", "operator": "Exists", "effect": NO_EXECUTE, "tolerationSeconds": seconds});
+        let tolerating = |seconds: Value| {
+            json!({
+                "key": "broken",
+                "operator": "Exists",
+                "effect": NO_EXECUTE,
+                "tolerationSeconds": seconds,
+            })
+        };
         assert_eq!(due(json!([])), Some(at(100)));
         assert_eq!(due(json!([tolerating(json!(30)), tolerating(json!(60))])), Some(at(130)));
         assert_eq!(due(json!([tolerating(json!(30)), tolerating(Value::Null)])), None);
@@ -217,18 +261,39 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn pod_using_a_tainted_device_is_marked_for_eviction() {
         let device = json!({"driver": "x.org", "pool": "p", "device": "gpu", "request": "r"});
-        let claim = json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim", "metadata": {"name": "c", "namespace": "n"},
-            "status": {"allocation": {"devices": {"results": [device]}}, "reservedFor": [{"resource": "pods", "name": "p", "uid": "u"}]}});
+        let claim = json!({
+            "apiVersion": "resource.k8s.io/v1",
+            "kind": "ResourceClaim",
+            "metadata": {"name": "c", "namespace": "n"},
+            "status": {
+                "allocation": {"devices": {"results": [device]}},
+                "reservedFor": [{"resource": "pods", "name": "p", "uid": "u"}],
+            },
+        });
         let slice = |name: &str, generation: i64, taints: Value| {
-            json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceSlice", "metadata": {"name": name}, "spec": {
-                "driver": "x.org", "pool": {"name": "p", "generation": generation}, "devices": [{"name": "gpu", "taints": taints}],
-            }})
+            json!({
+                "apiVersion": "resource.k8s.io/v1",
+                "kind": "ResourceSlice",
+                "metadata": {"name": name},
+                "spec": {
+                    "driver": "x.org",
+                    "pool": {"name": "p", "generation": generation},
+                    "devices": [{"name": "gpu", "taints": taints}],
+                },
+            })
         };
-        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n", "uid": "u"},
-            "spec": {"nodeName": "x", "resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}});
-        let taints = json!([{"key": "broken", "effect": "NoExecute", "timeAdded": "2020-01-01T00:00:00Z"}]);
+        let pod = json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": "p", "namespace": "n", "uid": "u"},
+            "spec": {"nodeName": "x", "resourceClaims": [{"name": "c", "resourceClaimName": "c"}]},
+        });
+        let taints =
+            json!([{"key": "broken", "effect": "NoExecute", "timeAdded": "2020-01-01T00:00:00Z"}]);
         let objects = [claim, slice("old", 1, json!([])), slice("new", 2, taints), pod];
-        let is_marked = |pod: &Value| pod["status"]["conditions"][0]["reason"] == "DeletionByDeviceTaintManager";
+        let is_marked = |pod: &Value| {
+            pod["status"]["conditions"][0]["reason"] == "DeletionByDeviceTaintManager"
+        };
         testing::work_until_changed(&[start], objects, [], ("v1/pods", "n/p"), is_marked).await;
     }
 }

@@ -1,4 +1,5 @@
-//! API discovery: built-in resources, which are known statically, and resources that CRDs and aggregated APIs add at run time.
+//! API discovery: built-in resources, which are known statically, and resources that CRDs and
+//! aggregated APIs add at run time.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -98,7 +99,8 @@ pub struct Added {
 }
 
 impl Added {
-    /// Whether discovery failed for the resource's group version, so that it may exist without being listed.
+    /// Whether discovery failed for the resource's group version, so that it may exist without
+    /// being listed.
     pub fn may_have(&self, key: &ResourceKey) -> bool {
         self.failures.contains_key(&key.api_version())
     }
@@ -108,28 +110,35 @@ impl Added {
         if self.failures.is_empty() {
             return None;
         }
-        let each: Vec<_> = self.failures.iter().map(|(version, error)| format!("{version}: {error}")).collect();
-        let words = format!("unable to retrieve the complete list of server APIs: {}", each.join(", "));
+        let each: Vec<_> =
+            self.failures.iter().map(|(version, error)| format!("{version}: {error}")).collect();
+        let words =
+            format!("unable to retrieve the complete list of server APIs: {}", each.join(", "));
         Some(format!("Discovery failed for some groups, {} failing: {words}", self.failures.len()))
     }
 }
 
-/// Discovers custom and aggregated resources, using each resource's preferred version where it is served. An unavailable
-/// aggregated API server affects only its own group versions.
+/// Discovers custom and aggregated resources, using each resource's preferred version where it is
+/// served. An unavailable aggregated API server affects only its own group versions.
 pub async fn added(client: &Client) -> Result<Added, Error> {
     let built_in = || registry::all().iter().map(|resource| resource.key);
     let groups: Groups = get(client, "/apis".to_owned()).await?;
-    let is_added = |(group, version): &(String, String)| !built_in().any(|key| key.group == group && key.version == version);
-    let calls = groups.groups.into_iter().flat_map(Group::versions).filter(is_added).map(async |(group, version)| {
-        let found = get::<Resources>(client, format!("/apis/{group}/{version}")).await;
-        (group, version, found)
-    });
+    let is_added = |(group, version): &(String, String)| {
+        !built_in().any(|key| key.group == group && key.version == version)
+    };
+    let calls = groups.groups.into_iter().flat_map(Group::versions).filter(is_added).map(
+        async |(group, version)| {
+            let found = get::<Resources>(client, format!("/apis/{group}/{version}")).await;
+            (group, version, found)
+        },
+    );
     let mut added = Added::default();
     let mut seen = built_in().map(|key| (key.group, key.plural)).collect::<HashSet<_>>();
     for (group, version, found) in join_all(calls).await {
         match found {
             Ok(found) => {
-                let fresh = kinds(&group, &version, found).filter(|kind| seen.insert((kind.key.group, kind.key.plural)));
+                let fresh = kinds(&group, &version, found)
+                    .filter(|kind| seen.insert((kind.key.group, kind.key.plural)));
                 added.served.extend(fresh);
             }
             // The group version was removed after it was listed.
@@ -142,15 +151,27 @@ pub async fn added(client: &Client) -> Result<Added, Error> {
     Ok(added)
 }
 
-/// Finds a matching resource in a group, trying the preferred version first. Returns `None` if none is served.
-pub async fn find(client: &Client, group: &str, is: impl Fn(&ResourceKey) -> bool) -> Result<Option<ResourceKey>, Error> {
+/// Finds a matching resource in a group, trying the preferred version first. Returns `None` if none
+/// is served.
+pub async fn find(
+    client: &Client,
+    group: &str,
+    is: impl Fn(&ResourceKey) -> bool,
+) -> Result<Option<ResourceKey>, Error> {
     if group.is_empty() {
         return Ok(None);
     }
-    let Some(found) = ignore_not_found(get::<Group>(client, format!("/apis/{group}")).await)? else { return Ok(None) };
+    let Some(found) = ignore_not_found(get::<Group>(client, format!("/apis/{group}")).await)?
+    else {
+        return Ok(None);
+    };
     for (group, version) in found.versions() {
-        let found = ignore_not_found(get::<Resources>(client, format!("/apis/{group}/{version}")).await)?;
-        let mut keys = found.into_iter().flat_map(|found| kinds(&group, &version, found)).map(|served| served.key);
+        let found =
+            ignore_not_found(get::<Resources>(client, format!("/apis/{group}/{version}")).await)?;
+        let mut keys = found
+            .into_iter()
+            .flat_map(|found| kinds(&group, &version, found))
+            .map(|served| served.key);
         if let Some(key) = keys.find(&is) {
             return Ok(Some(key));
         }
@@ -166,21 +187,28 @@ pub async fn of_kind(client: &Client, api_version: &str, kind: &str) -> Result<R
         return Ok(known.key);
     }
     let found = get::<Resources>(client, format!("/apis/{group}/{version}")).await?;
-    let missing = || Error::Configuration(format!("no matches for kind {kind:?} in version {api_version:?}"));
+    let missing =
+        || Error::Configuration(format!("no matches for kind {kind:?} in version {api_version:?}"));
     kinds(group, version, found).find(is).map(|served| served.key).ok_or_else(missing)
 }
 
-fn kinds<'a>(group: &'a str, version: &'a str, found: Resources) -> impl Iterator<Item = Served> + use<'a> {
-    found.resources.into_iter().filter(|resource| !resource.name.contains('/')).map(move |resource| {
-        let key = ResourceKey {
-            group: interned(group),
-            version: interned(version),
-            plural: interned(&resource.name),
-            kind: interned(&resource.kind),
-            namespaced: resource.namespaced,
-        };
-        Served { key, verbs: resource.verbs }
-    })
+fn kinds<'a>(
+    group: &'a str,
+    version: &'a str,
+    found: Resources,
+) -> impl Iterator<Item = Served> + use<'a> {
+    found.resources.into_iter().filter(|resource| !resource.name.contains('/')).map(
+        move |resource| {
+            let key = ResourceKey {
+                group: interned(group),
+                version: interned(version),
+                plural: interned(&resource.name),
+                kind: interned(&resource.kind),
+                namespaced: resource.namespaced,
+            };
+            Served { key, verbs: resource.verbs }
+        },
+    )
 }
 
 /// Maps NotFound to `None`.
@@ -193,7 +221,8 @@ fn ignore_not_found<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
 
 async fn get<T: DeserializeOwned>(client: &Client, path: String) -> Result<T, Error> {
     let body = client.request(Method::GET, path.clone(), "", Bytes::new()).await?;
-    serde_json::from_slice(&body).map_err(|error| Error::Decode { path, message: error.to_string() })
+    serde_json::from_slice(&body)
+        .map_err(|error| Error::Decode { path, message: error.to_string() })
 }
 
 #[cfg(test)]
@@ -206,18 +235,22 @@ mod tests {
         let document = r#"{"resources": [
             {"name": "foos", "kind": "Foo", "namespaced": true, "verbs": ["delete", "deletecollection", "list", "watch"]},
             {"name": "foos/status", "kind": "Foo", "namespaced": true, "verbs": ["get"]}]}"#;
-        let found: Vec<_> = kinds("example.com", "v1", serde_json::from_str(document).unwrap()).collect();
+        let found: Vec<_> =
+            kinds("example.com", "v1", serde_json::from_str(document).unwrap()).collect();
         assert_eq!(found.len(), 1);
         assert_eq!(found[0].key.path("n", "a"), "/apis/example.com/v1/namespaces/n/foos/a");
         assert!(found[0].can("deletecollection") && !found[0].can("get"));
         let mut added = Added { served: found, ..Added::default() };
         assert_eq!((added.problem(), added.may_have(&added.served[0].key)), (None, false));
-        added.failures.insert("example.com/v1".into(), "the server is currently unable to handle the request".into());
+        added.failures.insert(
+            "example.com/v1".into(),
+            "the server is currently unable to handle the request".into(),
+        );
         assert!(added.may_have(&added.served[0].key));
         assert_eq!(
             added.problem().unwrap(),
-            "Discovery failed for some groups, 1 failing: unable to retrieve the complete list of server APIs: \
-             example.com/v1: the server is currently unable to handle the request"
+            "Discovery failed for some groups, 1 failing: unable to retrieve the complete list of \
+             server APIs: example.com/v1: the server is currently unable to handle the request"
         );
     }
 }

@@ -1,4 +1,5 @@
-//! The `DisruptionTarget` condition, which marks a pod that the cluster deletes and which Job pod failure policies can match.
+//! The `DisruptionTarget` condition, which marks a pod that the cluster deletes and which Job pod
+//! failure policies can match.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,12 +20,16 @@ context!(Context reads pods);
 
 /// The condition is stale if the pod has not been deleted within this time.
 const STALE: SignedDuration = SignedDuration::from_mins(2);
-/// The reason that the kubelet sets. A condition with this reason is never reset, because termination by the kubelet can be slow.
+/// The reason that the kubelet sets. A condition with this reason is never reset, because
+/// termination by the kubelet can be slow.
 const BY_NODE: &str = "TerminationByKubelet";
 
-/// Time until an active pod's `DisruptionTarget` condition goes stale; `None` if there is no condition to reset.
+/// Time until an active pod's `DisruptionTarget` condition goes stale; `None` if there is no
+/// condition to reset.
 fn stale_in(pod: &Pod, now: Timestamp) -> Option<Duration> {
-    let marked = pod.condition("DisruptionTarget").filter(|one| one.status == "True" && one.reason != BY_NODE)?;
+    let marked = pod
+        .condition("DisruptionTarget")
+        .filter(|one| one.status == "True" && one.reason != BY_NODE)?;
     let left = STALE - now.duration_since(marked.last_transition_time.unwrap_or_default());
     pod.is_active().then(|| Duration::try_from(left).unwrap_or_default())
 }
@@ -40,32 +45,59 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     run::controller(context, &queue, "stale_pod_disruption", cancel, |context, key| async move {
         let Some(pod) = context.pods.get(&key.namespace, &key.name) else { return Ok(None) };
         match stale_in(&pod, Timestamp::now()) {
-            Some(Duration::ZERO) => write(&context, &pod, Some(("False", "", "")), false).await.map(|()| None),
+            Some(Duration::ZERO) => {
+                write(&context, &pod, Some(("False", "", "")), false).await.map(|()| None)
+            }
             after => Ok(after),
         }
     })
 }
 
 /// Sets the condition, with the reason for the pod's disruption.
-pub async fn mark(context: &BaseContext, pod: &Pod, reason: &str, message: &str) -> Result<(), Error> {
+pub async fn mark(
+    context: &BaseContext,
+    pod: &Pod,
+    reason: &str,
+    message: &str,
+) -> Result<(), Error> {
     write(context, pod, Some(("True", reason, message)), false).await
 }
 
-/// Sets a pod's phase to Failed when no kubelet is left to do so. This unblocks controllers that wait for the pod to terminate,
-/// such as the Job controller. `why` is the condition's reason and message. A terminal pod is left unchanged.
-pub async fn fail(context: &BaseContext, pod: &Pod, why: Option<(&str, &str)>) -> Result<(), Error> {
+/// Sets a pod's phase to Failed when no kubelet is left to do so. This unblocks controllers that
+/// wait for the pod to terminate, such as the Job controller. `why` is the condition's reason and
+/// message. A terminal pod is left unchanged.
+pub async fn fail(
+    context: &BaseContext,
+    pod: &Pod,
+    why: Option<(&str, &str)>,
+) -> Result<(), Error> {
     if pod.has_ended() {
         return Ok(());
     }
     write(context, pod, why.map(|(reason, message)| ("True", reason, message)), true).await
 }
 
-/// Patches the pod's status. `condition` is status, reason and message; `failed` sets the Failed phase.
-async fn write(context: &BaseContext, pod: &Pod, condition: Option<(&str, &str, &str)>, failed: bool) -> Result<(), Error> {
+/// Patches the pod's status. `condition` is status, reason and message; `failed` sets the Failed
+/// phase.
+async fn write(
+    context: &BaseContext,
+    pod: &Pod,
+    condition: Option<(&str, &str, &str)>,
+    failed: bool,
+) -> Result<(), Error> {
     let mut conditions: Vec<_> = pod.conditions().cloned().collect();
     if let Some((status, reason, message)) = condition {
-        Condition::set(&mut conditions, "DisruptionTarget", status, reason, message, Timestamp::now());
-        for condition in conditions.iter_mut().filter(|condition| condition.r#type == "DisruptionTarget") {
+        Condition::set(
+            &mut conditions,
+            "DisruptionTarget",
+            status,
+            reason,
+            message,
+            Timestamp::now(),
+        );
+        for condition in
+            conditions.iter_mut().filter(|condition| condition.r#type == "DisruptionTarget")
+        {
             condition.observed_generation = Some(pod.metadata.generation);
         }
     }
@@ -77,8 +109,16 @@ async fn write(context: &BaseContext, pod: &Pod, condition: Option<(&str, &str, 
     if failed {
         status["phase"] = json!("Failed");
     }
-    let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });
-    ignore_not_found(context.client().patch::<()>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch)).await)
+    let patch = json!({
+        "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version },
+        "status": status,
+    });
+    ignore_not_found(
+        context
+            .client()
+            .patch::<()>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch))
+            .await,
+    )
 }
 
 #[cfg(test)]
@@ -92,9 +132,16 @@ mod tests {
     fn condition_goes_stale_after_two_minutes_only_on_active_pods() {
         let at = |second| Timestamp::from_second(second).unwrap_or_default();
         let pod = |status: &str, reason: &str, phase: &str, deleted: Option<Timestamp>| {
-            let condition =
-                json!([{"type": "DisruptionTarget", "status": status, "reason": reason, "lastTransitionTime": at(100)}]);
-            let pod = json!({"metadata": {"deletionTimestamp": deleted}, "status": {"phase": phase, "conditions": condition}});
+            let condition = json!([{
+                "type": "DisruptionTarget",
+                "status": status,
+                "reason": reason,
+                "lastTransitionTime": at(100),
+            }]);
+            let pod = json!({
+                "metadata": {"deletionTimestamp": deleted},
+                "status": {"phase": phase, "conditions": condition},
+            });
             serde_json::from_value::<Pod>(pod).unwrap_or_default()
         };
         let marked = pod("True", "EvictionByEvictionAPI", "Running", None);
@@ -111,10 +158,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stale_condition_is_reset_to_false() {
-        let condition = json!([{"type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI",
-            "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
+        let condition = json!([{
+            "type": "DisruptionTarget",
+            "status": "True",
+            "reason": "EvictionByEvictionAPI",
+            "lastTransitionTime": "2026-01-01T00:00:00Z",
+        }]);
         let status = json!({"phase": "Running", "conditions": condition});
-        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n"}, "status": status});
+        let pod = json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": "p", "namespace": "n"},
+            "status": status,
+        });
         let is_spared = |pod: &Value| pod["status"]["conditions"][0]["status"] == "False";
         testing::work_until_changed(&[start], [pod], [], ("v1/pods", "n/p"), is_spared).await;
     }

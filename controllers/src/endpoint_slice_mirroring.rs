@@ -1,4 +1,5 @@
-//! The EndpointSlice mirroring controller: copies the user-managed Endpoints of Services without a selector to EndpointSlices.
+//! The EndpointSlice mirroring controller: copies the user-managed Endpoints of Services without a
+//! selector to EndpointSlices.
 //!
 //! <https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/#endpointslice-mirroring>
 
@@ -37,9 +38,12 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// Canonicalizes an IP address. IPv6 addresses have several spellings, and slices use only the canonical one.
+/// Canonicalizes an IP address. IPv6 addresses have several spellings, and slices use only the
+/// canonical one.
 fn canonical_ip(address: &str) -> String {
-    address.parse::<IpAddr>().map_or_else(|_| address.to_owned(), |parsed| parsed.to_canonical().to_string())
+    address
+        .parse::<IpAddr>()
+        .map_or_else(|_| address.to_owned(), |parsed| parsed.to_canonical().to_string())
 }
 
 fn endpoint(address: &Value, ip: &str, ready: bool) -> Value {
@@ -65,8 +69,8 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// Repacks subsets as Kubernetes does: ports served by the same addresses are grouped, and an address listed as both ready and
-/// not ready counts as not ready.
+/// Repacks subsets as Kubernetes does: ports served by the same addresses are grouped, and an
+/// address listed as both ready and not ready counts as not ready.
 fn packed(endpoints: &Endpoints) -> Vec<Subset<'_>> {
     let mut known: BTreeMap<Identity<'_>, &Value> = BTreeMap::new();
     let mut offers: Vec<(Option<&Value>, Addresses<'_>)> = Vec::new();
@@ -83,7 +87,11 @@ fn packed(endpoints: &Endpoints) -> Vec<Subset<'_>> {
             let ready = list(&subset["addresses"]).map(|address| (address, true));
             let unready = list(&subset["notReadyAddresses"]).map(|address| (address, false));
             for (address, ready) in ready.chain(unready) {
-                let key = (text(&address["ip"]), text(&address["targetRef"]["uid"]), text(&address["hostname"]));
+                let key = (
+                    text(&address["ip"]),
+                    text(&address["targetRef"]["uid"]),
+                    text(&address["hostname"]),
+                );
                 known.entry(key).or_insert(address);
                 offers[at].1.entry(key).and_modify(|was| *was &= ready).or_insert(ready);
             }
@@ -94,7 +102,8 @@ fn packed(endpoints: &Endpoints) -> Vec<Subset<'_>> {
         subsets.entry(addresses).or_default().extend(port);
     }
     let packed = subsets.into_iter().map(|(addresses, ports)| {
-        let mut addresses: Vec<_> = addresses.into_iter().map(|(key, ready)| (known[&key], ready)).collect();
+        let mut addresses: Vec<_> =
+            addresses.into_iter().map(|(key, ready)| (known[&key], ready)).collect();
         addresses.sort_by_key(|(_, ready)| !ready);
         (ports, addresses)
     });
@@ -119,11 +128,14 @@ pub fn mirror(endpoints: &Endpoints) -> Vec<Group> {
         for (address, ready) in addresses.into_iter().take(ADDRESSES_MAX) {
             let ip = canonical_ip(text(&address["ip"]));
             let family = address_type(&ip);
-            let group = groups.entry((family.to_owned(), json!(ports).to_string())).or_insert_with(|| Group {
-                address_type: family.to_owned(),
-                ports: json!(ports),
-                endpoints: Vec::new(),
-            });
+            let group =
+                groups.entry((family.to_owned(), json!(ports).to_string())).or_insert_with(|| {
+                    Group {
+                        address_type: family.to_owned(),
+                        ports: json!(ports),
+                        endpoints: Vec::new(),
+                    }
+                });
             group.endpoints.push(endpoint(address, &ip, ready));
         }
     }
@@ -132,7 +144,10 @@ pub fn mirror(endpoints: &Endpoints) -> Vec<Group> {
 
 /// How many addresses are not mirrored, because their subsets have too many.
 fn skipped(endpoints: &Endpoints) -> usize {
-    packed(endpoints).iter().map(|(_, addresses)| addresses.len().saturating_sub(ADDRESSES_MAX)).sum()
+    packed(endpoints)
+        .iter()
+        .map(|(_, addresses)| addresses.len().saturating_sub(ADDRESSES_MAX))
+        .sum()
 }
 
 /// Starts the controller.
@@ -152,12 +167,19 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let existing = context.endpoint_slices.of_service(&key.namespace, &key.name);
-    let existing: Vec<_> = existing.into_iter().filter(|slice| slice.metadata.label(MANAGED_BY) == MANAGER).collect();
+    let existing: Vec<_> =
+        existing.into_iter().filter(|slice| slice.metadata.label(MANAGED_BY) == MANAGER).collect();
     let endpoints = context.endpoints.get(&key.namespace, &key.name);
-    let unselective = context.services.get(&key.namespace, &key.name).is_some_and(|service| service.spec.selector.is_empty());
+    let unselective = context
+        .services
+        .get(&key.namespace, &key.name)
+        .is_some_and(|service| service.spec.selector.is_empty());
     let mirrored = endpoints.as_ref().filter(|endpoints| {
         let meta = &endpoints.metadata;
-        unselective && !meta.is_deleted() && meta.label(SKIP) != "true" && !meta.annotations.contains_key(LEADER)
+        unselective
+            && !meta.is_deleted()
+            && meta.label(SKIP) != "true"
+            && !meta.annotations.contains_key(LEADER)
     });
     let Some(endpoints) = mirrored else {
         let arrangement = arrange::Arrangement { delete: existing, ..Default::default() };
@@ -178,12 +200,18 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
     let mut annotations = (*meta.annotations).clone();
     annotations.remove(TRIGGERED);
-    let frame = SliceTemplate { owner: Owner { key: ENDPOINTS, meta }, labels, annotations, is_mirror: true, changed: |_| {} };
+    let frame = SliceTemplate {
+        owner: Owner { key: ENDPOINTS, meta },
+        labels,
+        annotations,
+        is_mirror: true,
+        changed: |_| {},
+    };
     let skipped = skipped(endpoints);
     if skipped > 0 {
         let words = format!(
-            "A max of {ADDRESSES_MAX} addresses can be mirrored to EndpointSlices per Endpoints subset. \
-             {skipped} addresses were skipped"
+            "A max of {ADDRESSES_MAX} addresses can be mirrored to EndpointSlices per Endpoints \
+             subset. {skipped} addresses were skipped"
         );
         frame.owner.record_event(&context, EventType::Warning, "TooManyAddressesToMirror", words);
     }
@@ -201,24 +229,45 @@ mod tests {
     #[test]
     fn subsets_become_groups_by_family_and_ports() {
         let subsets = json!([
-            {"addresses": [{"ip": "10.0.0.1", "nodeName": "x"}, {"ip": "FD00:0::1"}], "ports": [{"port": 80, "protocol": "TCP"}]},
+            {
+                "addresses": [{"ip": "10.0.0.1", "nodeName": "x"}, {"ip": "FD00:0::1"}],
+                "ports": [{"port": 80, "protocol": "TCP"}],
+            },
             {"notReadyAddresses": [{"ip": "10.0.0.2"}], "ports": [{"port": 80, "protocol": "TCP"}]},
-            {"addresses": [{"ip": "10.0.0.3"}], "ports": [{"name": "b", "port": 81, "protocol": "UDP"}]},
+            {
+                "addresses": [{"ip": "10.0.0.3"}],
+                "ports": [{"name": "b", "port": 81, "protocol": "UDP"}],
+            },
         ]);
         let groups = mirror(&Endpoints { subsets, ..Endpoints::default() });
         let shown: Vec<_> = groups
             .iter()
-            .map(|group| (group.address_type.as_str(), group.endpoints.len(), group.ports[0]["port"].as_i64().unwrap()))
+            .map(|group| {
+                (
+                    group.address_type.as_str(),
+                    group.endpoints.len(),
+                    group.ports[0]["port"].as_i64().unwrap(),
+                )
+            })
             .collect();
         assert_eq!(shown, [("IPv4", 2, 80), ("IPv4", 1, 81), ("IPv6", 1, 80)]);
-        assert_eq!(groups[0].endpoints[1], json!({"addresses": ["10.0.0.2"], "conditions": {"ready": false}}));
+        assert_eq!(
+            groups[0].endpoints[1],
+            json!({"addresses": ["10.0.0.2"], "conditions": {"ready": false}})
+        );
         assert_eq!(groups[2].endpoints[0]["addresses"], json!(["fd00::1"]));
         assert!(mirror(&Endpoints::default()).is_empty());
     }
 
     #[test]
     fn ports_of_the_same_addresses_share_a_slice() {
-        let subset = |name: &str, ready: Value, unready: Value| json!({"addresses": ready, "notReadyAddresses": unready, "ports": [{"name": name, "port": 80}]});
+        let subset = |name: &str, ready: Value, unready: Value| {
+            json!({
+                "addresses": ready,
+                "notReadyAddresses": unready,
+                "ports": [{"name": name, "port": 80}],
+            })
+        };
         let a = json!({"ip": "10.0.0.1"});
         let b = json!({"ip": "10.0.0.2"});
         let subsets = json!([
@@ -227,41 +276,72 @@ mod tests {
             subset("z", json!([a, b]), json!([a]))
         ]);
         let shown = |group: &Group| {
-            let ready = group.endpoints.iter().map(|endpoint| json!([endpoint["addresses"][0], endpoint["conditions"]["ready"]]));
+            let ready = group
+                .endpoints
+                .iter()
+                .map(|endpoint| json!([endpoint["addresses"][0], endpoint["conditions"]["ready"]]));
             (group.ports.as_array().map_or(0, Vec::len), ready.collect::<Value>())
         };
         let groups = mirror(&Endpoints { subsets, ..Endpoints::default() });
-        let both = [(2, json!([["10.0.0.1", true]])), (1, json!([["10.0.0.2", true], ["10.0.0.1", false]]))];
+        let both = [
+            (2, json!([["10.0.0.1", true]])),
+            (1, json!([["10.0.0.2", true], ["10.0.0.1", false]])),
+        ];
         assert_eq!(groups.iter().map(shown).collect::<Vec<_>>(), both);
     }
 
     #[tokio::test(start_paused = true)]
     async fn too_many_addresses_record_an_event() {
-        let addresses: Vec<_> =
-            (0..1002).map(|number| json!({"ip": format!("10.0.{}.{}", number / 200, number % 200)})).collect();
+        let addresses: Vec<_> = (0..1002)
+            .map(|number| json!({"ip": format!("10.0.{}.{}", number / 200, number % 200)}))
+            .collect();
         let meta = json!({"name": "s", "namespace": "n"});
         let subsets = json!([{"addresses": addresses, "ports": [{"port": 80}]}]);
-        let endpoints = json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": meta, "subsets": subsets});
-        let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": meta, "spec": {"ports": [{"port": 80}]}});
-        let words = "A max of 1000 addresses can be mirrored to EndpointSlices per Endpoints subset. 2 addresses were skipped";
+        let endpoints =
+            json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": meta, "subsets": subsets});
+        let service = json!({
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": meta,
+            "spec": {"ports": [{"port": 80}]},
+        });
+        let words = "A max of 1000 addresses can be mirrored to EndpointSlices per Endpoints \
+                     subset. 2 addresses were skipped";
         assert!(crate::testing::records_event(&[start], [endpoints, service], words).await);
     }
 
     #[tokio::test(start_paused = true)]
     async fn annotation_removed_from_endpoints_is_removed_from_slices() {
         let of = |kind: &str, rest: Value| {
-            let mut object = json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": "s", "namespace": "n", "uid": kind}});
+            let mut object = json!({
+                "apiVersion": "v1",
+                "kind": kind,
+                "metadata": {"name": "s", "namespace": "n", "uid": kind},
+            });
             object.as_object_mut().unwrap().extend(rest.as_object().unwrap().clone());
             object
         };
         let ports = json!([{"port": 80, "protocol": "TCP", "name": ""}]);
         let objects = [
             of("Service", json!({"spec": {"ports": [{"port": 80}]}})),
-            of("Endpoints", json!({"subsets": [{"addresses": [{"ip": "10.0.0.1"}], "ports": ports}]})),
-            json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4", "ports": ports,
+            of(
+                "Endpoints",
+                json!({"subsets": [{"addresses": [{"ip": "10.0.0.1"}], "ports": ports}]}),
+            ),
+            json!({
+                "apiVersion": "discovery.k8s.io/v1",
+                "kind": "EndpointSlice",
+                "addressType": "IPv4",
+                "ports": ports,
                 "endpoints": [{"addresses": ["10.0.0.1"], "conditions": {"ready": true}}],
-                "metadata": {"name": "s-1", "namespace": "n", "labels": {SERVICE_NAME: "s", MANAGED_BY: MANAGER},
-                    "ownerReferences": [{"uid": "Endpoints"}], "annotations": {"old": "yes"}}}),
+                "metadata": {
+                    "name": "s-1",
+                    "namespace": "n",
+                    "labels": {SERVICE_NAME: "s", MANAGED_BY: MANAGER},
+                    "ownerReferences": [{"uid": "Endpoints"}],
+                    "annotations": {"old": "yes"},
+                },
+            }),
         ];
         let slice = ("discovery.k8s.io/v1/endpointslices", "n/s-1");
         let is_bare = |slice: &Value| slice["metadata"]["annotations"]["old"].is_null();

@@ -1,4 +1,5 @@
-//! The Endpoints controller: publishes the addresses of each Service's pods in the legacy Endpoints API.
+//! The Endpoints controller: publishes the addresses of each Service's pods in the legacy Endpoints
+//! API.
 //!
 //! Reads Services and their pods; writes one Endpoints object for each Service that has a selector.
 //! <https://kubernetes.io/docs/concepts/services-networking/service/#endpoints>
@@ -28,7 +29,8 @@ context!(Context reads endpoints, services, pods);
 /// Label on the Endpoints that this controller manages.
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
-/// Maximum number of addresses per object. Any excess is dropped, and the `OVER_CAPACITY` annotation is set.
+/// Maximum number of addresses per object. Any excess is dropped, and the `OVER_CAPACITY`
+/// annotation is set.
 const ADDRESSES_MAX: usize = 1000;
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 
@@ -59,17 +61,20 @@ fn address(service: &Service, pod: &Pod, ip: &str) -> Value {
     address
 }
 
-/// Returns a Service's desired subsets and whether they were truncated. `pods` are the pods in its namespace.
+/// Returns a Service's desired subsets and whether they were truncated. `pods` are the pods in its
+/// namespace.
 pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
     let family = service.spec.ip_families.first().map_or("IPv4", String::as_str);
     let mut found: BTreeMap<String, (Vec<Value>, Subset)> = BTreeMap::new();
     let all = service.spec.publish_not_ready_addresses;
-    let own = pods.iter().filter(|pod| service.selects(&pod.metadata.labels) && endpoint::counts(pod));
+    let own =
+        pods.iter().filter(|pod| service.selects(&pod.metadata.labels) && endpoint::counts(pod));
     for pod in own.filter(|pod| all || !pod.metadata.is_deleted()) {
         let mut ips = pod.status.pod_ips.iter().map(|ip| ip.ip.as_str());
         let Some(ip) = ips.find(|ip| address_type(ip) == family) else { continue };
         let port = |port: &endpoint_slice::ServicePort| {
-            let mut one = json!({ "port": endpoint::target(port, pod)?, "protocol": port.protocol });
+            let mut one =
+                json!({ "port": endpoint::target(port, pod)?, "protocol": port.protocol });
             if !port.name.is_empty() {
                 one["name"] = json!(port.name);
             }
@@ -82,14 +87,18 @@ pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
         if ports.is_empty() && !service.spec.ports.is_empty() {
             continue;
         }
-        let (_, subset) = found.entry(json!(ports).to_string()).or_insert_with(|| (ports, Subset::default()));
+        let (_, subset) =
+            found.entry(json!(ports).to_string()).or_insert_with(|| (ports, Subset::default()));
         let list = if all || pod.is_ready() { &mut subset.ready } else { &mut subset.unready };
         list.push(address(service, pod, ip));
     }
     let (ports, mut found): (Vec<Vec<Value>>, Vec<Subset>) = found.into_values().unzip();
     // Ready addresses take priority.
     let ready = truncate(found.iter_mut().map(|subset| &mut subset.ready).collect(), ADDRESSES_MAX);
-    let unready = truncate(found.iter_mut().map(|subset| &mut subset.unready).collect(), ADDRESSES_MAX.saturating_sub(ready));
+    let unready = truncate(
+        found.iter_mut().map(|subset| &mut subset.unready).collect(),
+        ADDRESSES_MAX.saturating_sub(ready),
+    );
     let truncated = ready + unready > ADDRESSES_MAX;
     let mut subsets = Vec::new();
     for (ports, subset) in ports.into_iter().zip(found) {
@@ -98,7 +107,9 @@ pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
             continue;
         }
         let mut whole = json!({});
-        for (name, list) in [("addresses", subset.ready), ("notReadyAddresses", subset.unready), ("ports", ports)] {
+        for (name, list) in
+            [("addresses", subset.ready), ("notReadyAddresses", subset.unready), ("ports", ports)]
+        {
             if !list.is_empty() {
                 whole[name] = json!(list);
             }
@@ -108,9 +119,11 @@ pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
     (subsets, truncated)
 }
 
-/// Sorts the lists and cuts them to `capacity` addresses in total. Returns their total before the cut.
+/// Sorts the lists and cuts them to `capacity` addresses in total. Returns their total before the
+/// cut.
 ///
-/// Each list keeps its proportional share. Short lists are rounded up first, so that each keeps an address if there is capacity.
+/// Each list keeps its proportional share. Short lists are rounded up first, so that each keeps an
+/// address if there is capacity.
 fn truncate(mut lists: Vec<&mut Vec<Value>>, mut capacity: usize) -> usize {
     let total: usize = lists.iter().map(|list| list.len()).sum();
     let mut remaining = total;
@@ -147,7 +160,10 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         // Endpoints are deleted with their Service, even if they are user-managed.
         let Some(have) = have else { return Ok(None) };
         let options = DeleteOptions::with_uid(&have.metadata.uid);
-        return ignore_not_found(context.client().delete(ENDPOINTS, &key.namespace, &key.name, &options).await).map(|()| None);
+        return ignore_not_found(
+            context.client().delete(ENDPOINTS, &key.namespace, &key.name, &options).await,
+        )
+        .map(|()| None);
     };
     if service.spec.selector.is_empty() || service.spec.r#type == "ExternalName" {
         return Ok(None);
@@ -163,7 +179,8 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             return Ok(None);
         }
     }
-    let mut annotations = have.as_ref().map_or_else(Labels::new, |have| Labels::clone(&have.metadata.annotations));
+    let mut annotations =
+        have.as_ref().map_or_else(Labels::new, |have| Labels::clone(&have.metadata.annotations));
     annotations.remove(OVER_CAPACITY);
     if truncated {
         annotations.insert(OVER_CAPACITY.to_owned(), "truncated".to_owned());
@@ -172,15 +189,22 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         annotations.insert(TRIGGERED.to_owned(), at.to_string());
     }
     let mut body = json!({
-        "apiVersion": "v1", "kind": "Endpoints",
-        "metadata": { "name": key.name, "namespace": key.namespace, "labels": labels, "annotations": annotations },
+        "apiVersion": "v1",
+        "kind": "Endpoints",
+        "metadata": {
+            "name": key.name,
+            "namespace": key.namespace,
+            "labels": labels,
+            "annotations": annotations,
+        },
         "subsets": subsets,
     });
     let client = context.client();
     let written: Result<Bare, _> = match &have {
         Some(have) => {
             body["metadata"]["resourceVersion"] = json!(have.metadata.resource_version);
-            // Without the UID, the update would recreate Endpoints that were just deleted with their Service.
+            // Without the UID, the update would recreate Endpoints that were just deleted with
+            // their Service.
             body["metadata"]["uid"] = json!(have.metadata.uid);
             // Preserve the fields that other clients manage.
             body["metadata"]["finalizers"] = json!(have.metadata.finalizers);
@@ -193,14 +217,26 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         Ok(written) => {
             let version = written.metadata.resource_version;
             let before = have.map(|have| have.metadata.resource_version.clone());
-            let now = || context.endpoints.get(&key.namespace, &key.name).map(|now| now.metadata.resource_version.clone());
+            let now = || {
+                context
+                    .endpoints
+                    .get(&key.namespace, &key.name)
+                    .map(|now| now.metadata.resource_version.clone())
+            };
             wait_for_cache(|| now().is_some_and(|now| now == version || Some(now) != before)).await;
             Ok(None)
         }
         Err(error) => {
-            if !error.is_conflict() && !error.is_namespace_terminating() && !error.is_already_exists() {
+            if !error.is_conflict()
+                && !error.is_namespace_terminating()
+                && !error.is_already_exists()
+            {
                 let verb = if have.is_some() { "update" } else { "create" };
-                let reason = if have.is_some() { "FailedToUpdateEndpoint" } else { "FailedToCreateEndpoint" };
+                let reason = if have.is_some() {
+                    "FailedToUpdateEndpoint"
+                } else {
+                    "FailedToCreateEndpoint"
+                };
                 let words = format!("Failed to {verb} endpoint {key}: {error}");
                 context.recorder.by("endpoint-controller").event(
                     &reference(&service.metadata, SERVICES),
@@ -221,12 +257,15 @@ mod tests {
     use crate::testing;
 
     fn service(extra: Value) -> Service {
-        let mut spec =
-            json!({"selector": {"app": "web"}, "ports": [{"name": "http", "protocol": "TCP", "port": 80, "targetPort": 8080}]});
+        let mut spec = json!({
+            "selector": {"app": "web"},
+            "ports": [{"name": "http", "protocol": "TCP", "port": 80, "targetPort": 8080}],
+        });
         for (key, value) in extra.as_object().unwrap() {
             spec[key] = value.clone();
         }
-        serde_json::from_value(json!({"metadata": {"name": "web", "namespace": "n"}, "spec": spec})).unwrap()
+        serde_json::from_value(json!({"metadata": {"name": "web", "namespace": "n"}, "spec": spec}))
+            .unwrap()
     }
 
     fn pod(number: usize, ready: &str) -> Arc<Pod> {
@@ -234,22 +273,44 @@ mod tests {
     }
 
     fn pod_with(number: usize, ready: &str, spec: &Value) -> Arc<Pod> {
-        let meta = json!({"name": format!("p{number}"), "namespace": "n", "uid": format!("u{number}"), "labels": {"app": "web"}});
-        let status = json!({"phase": "Running", "podIPs": [{"ip": format!("10.0.{}.{}", number / 250, number % 250)}], "conditions": [{"type": "Ready", "status": ready}]});
-        Arc::new(serde_json::from_value(json!({"metadata": meta, "spec": spec, "status": status})).unwrap())
+        let meta = json!({
+            "name": format!("p{number}"),
+            "namespace": "n",
+            "uid": format!("u{number}"),
+            "labels": {"app": "web"},
+        });
+        let status = json!({
+            "phase": "Running",
+            "podIPs": [{"ip": format!("10.0.{}.{}", number / 250, number % 250)}],
+            "conditions": [{"type": "Ready", "status": ready}],
+        });
+        Arc::new(
+            serde_json::from_value(json!({"metadata": meta, "spec": spec, "status": status}))
+                .unwrap(),
+        )
     }
 
     #[test]
     fn ready_and_unready_addresses_share_a_subset() {
-        let (found, truncated) = subsets(&service(json!({})), &[pod(2, "True"), pod(1, "True"), pod(3, "False")]);
-        let ips =
-            |list: &str| found[0][list].as_array().unwrap().iter().map(|one| one["ip"].as_str().unwrap()).collect::<Vec<_>>();
+        let (found, truncated) =
+            subsets(&service(json!({})), &[pod(2, "True"), pod(1, "True"), pod(3, "False")]);
+        let ips = |list: &str| {
+            found[0][list]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|one| one["ip"].as_str().unwrap())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(
             (ips("addresses"), ips("notReadyAddresses"), truncated),
             (vec!["10.0.0.1", "10.0.0.2"], vec!["10.0.0.3"], false)
         );
         assert_eq!(found[0]["ports"], json!([{"name": "http", "port": 8080, "protocol": "TCP"}]));
-        assert_eq!(found[0]["addresses"][0]["targetRef"], json!({"kind": "Pod", "namespace": "n", "name": "p1", "uid": "u1"}));
+        assert_eq!(
+            found[0]["addresses"][0]["targetRef"],
+            json!({"kind": "Pod", "namespace": "n", "name": "p1", "uid": "u1"})
+        );
         assert!(subsets(&service(json!({})), &[]).0.is_empty());
     }
 
@@ -262,12 +323,18 @@ mod tests {
 
     #[test]
     fn truncation_prefers_ready_addresses_and_leaves_no_subset_empty() {
-        let service = service(json!({"ports": [{"protocol": "TCP", "port": 80, "targetPort": "http"}]}));
-        // Each group of pods resolves the named port to another number. Returns the ready and unready addresses of each subset.
+        let service =
+            service(json!({"ports": [{"protocol": "TCP", "port": 80, "targetPort": "http"}]}));
+        // Each group of pods resolves the named port to another number. Returns the ready and
+        // unready addresses of each subset.
         let published = |groups: &[(usize, &str)]| {
             let mut pods = Vec::new();
             for (port, (count, ready)) in (8080..).zip(groups) {
-                let spec = json!({"containers": [{"ports": [{"name": "http", "protocol": "TCP", "containerPort": port}]}]});
+                let spec = json!({
+                    "containers": [{
+                        "ports": [{"name": "http", "protocol": "TCP", "containerPort": port}],
+                    }],
+                });
                 for _ in 0..*count {
                     pods.push(pod_with(pods.len(), ready, &spec));
                 }
@@ -275,7 +342,10 @@ mod tests {
             let length = |list: &Value| list.as_array().map_or(0, Vec::len);
             let (found, truncated) = subsets(&service, &pods);
             assert!(truncated);
-            found.iter().map(|subset| (length(&subset["addresses"]), length(&subset["notReadyAddresses"]))).collect::<Vec<_>>()
+            found
+                .iter()
+                .map(|subset| (length(&subset["addresses"]), length(&subset["notReadyAddresses"])))
+                .collect::<Vec<_>>()
         };
         assert_eq!(published(&[(1005, "True"), (2, "True")]), [(998, 0), (2, 0)]);
         assert_eq!(published(&[(1500, "True"), (500, "True")]), [(750, 0), (250, 0)]);
@@ -285,22 +355,52 @@ mod tests {
 
     #[test]
     fn headless_service_without_ports_publishes_not_ready_addresses() {
-        let (found, _) =
-            subsets(&service(json!({"ports": [], "clusterIP": "None", "publishNotReadyAddresses": true})), &[pod(1, "False")]);
-        assert_eq!((found[0]["addresses"].as_array().unwrap().len(), found[0].get("ports")), (1, None));
+        let (found, _) = subsets(
+            &service(json!({"ports": [], "clusterIP": "None", "publishNotReadyAddresses": true})),
+            &[pod(1, "False")],
+        );
+        assert_eq!(
+            (found[0]["addresses"].as_array().unwrap().len(), found[0].get("ports")),
+            (1, None)
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn terminating_service_drops_stale_addresses_but_keeps_finalizers_and_owners() {
-        let metadata = json!({"name": "web", "namespace": "n", "deletionTimestamp": "2026-01-01T00:00:00Z"});
-        let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {"selector": {"app": "web"}}});
-        let metadata = json!({"name": "web", "namespace": "n", "finalizers": ["a.io/b"], "ownerReferences": [{"uid": "o"}]});
+        let metadata =
+            json!({"name": "web", "namespace": "n", "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        let service = json!({
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": metadata,
+            "spec": {"selector": {"app": "web"}},
+        });
+        let metadata = json!({
+            "name": "web",
+            "namespace": "n",
+            "finalizers": ["a.io/b"],
+            "ownerReferences": [{"uid": "o"}],
+        });
         let subsets = json!([{"addresses": [{"ip": "10.0.0.9"}]}]);
-        let endpoints = json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": metadata, "subsets": subsets});
+        let endpoints = json!({
+            "apiVersion": "v1",
+            "kind": "Endpoints",
+            "metadata": metadata,
+            "subsets": subsets,
+        });
         let is_as_wanted = |endpoints: &Value| {
             let meta = &endpoints["metadata"];
-            endpoints["subsets"][0].is_null() && meta["finalizers"][0] == "a.io/b" && meta["ownerReferences"][0]["uid"] == "o"
+            endpoints["subsets"][0].is_null()
+                && meta["finalizers"][0] == "a.io/b"
+                && meta["ownerReferences"][0]["uid"] == "o"
         };
-        testing::work_until_changed(&[start], [service, endpoints], [], ("v1/endpoints", "n/web"), is_as_wanted).await;
+        testing::work_until_changed(
+            &[start],
+            [service, endpoints],
+            [],
+            ("v1/endpoints", "n/web"),
+            is_as_wanted,
+        )
+        .await;
     }
 }

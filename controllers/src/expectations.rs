@@ -1,6 +1,8 @@
-//! Expectations: pods that were created but are not in the informer cache yet. Reconciling their owner would create them again.
+//! Expectations: pods that were created but are not in the informer cache yet. Reconciling their
+//! owner would create them again.
 //!
-//! Invariant: a pod is counted before its create request is sent, because the watch event can arrive before the response.
+//! Invariant: a pod is counted before its create request is sent, because the watch event can
+//! arrive before the response.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -11,7 +13,8 @@ use crate::{context::context, model::Meta};
 
 context!(Context reads pods);
 
-/// An expectation expires after this time, on the assumption that its watch event will never arrive.
+/// An expectation expires after this time, on the assumption that its watch event will never
+/// arrive.
 pub const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Namespace and UID of an owner.
@@ -25,7 +28,8 @@ fn key_of(owner: &Meta) -> OwnerKey {
 #[derive(Default)]
 pub struct Expectations(Mutex<HashMap<OwnerKey, (usize, Instant)>>);
 
-/// A pod whose create request is in flight. Dropping it without [`Self::confirm`] withdraws the expectation.
+/// A pod whose create request is in flight. Dropping it without [`Self::confirm`] withdraws the
+/// expectation.
 pub struct PendingCreate<'a> {
     expectations: &'a Expectations,
     owner: &'a Meta,
@@ -55,7 +59,8 @@ impl Expectations {
         PendingCreate { expectations: self, owner }
     }
 
-    /// Time until the owner's expectations expire; `None` if it has none. Call this before reading its pods from the cache.
+    /// Time until the owner's expectations expire; `None` if it has none. Call this before reading
+    /// its pods from the cache.
     pub fn wait_of(&self, owner: &Meta) -> Option<Duration> {
         let (_, until) = *self.0.lock().get(&key_of(owner))?;
         until.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())
@@ -91,17 +96,34 @@ mod tests {
     use super::*;
     use crate::{context::Controller, daemon_set, replica_set, testing};
 
-    /// Runs the ReplicaSet and DaemonSet controllers for 30 seconds and counts their requests to `path`.
-    async fn requests(objects: [Value; 2], documents: impl IntoIterator<Item = (&'static str, Value)>, path: &str) -> usize {
-        let controllers = vec![Controller::new(replica_set::start), Controller::new(daemon_set::start)];
-        testing::requests_by_path_within(controllers, objects, documents, Duration::from_secs(30)).await.remove(path).unwrap_or(0)
+    /// Runs the ReplicaSet and DaemonSet controllers for 30 seconds and counts their requests to
+    /// `path`.
+    async fn requests(
+        objects: [Value; 2],
+        documents: impl IntoIterator<Item = (&'static str, Value)>,
+        path: &str,
+    ) -> usize {
+        let controllers =
+            vec![Controller::new(replica_set::start), Controller::new(daemon_set::start)];
+        testing::requests_by_path_within(controllers, objects, documents, Duration::from_secs(30))
+            .await
+            .remove(path)
+            .unwrap_or(0)
     }
 
     fn set(kind: &str) -> Value {
         let labels = json!({"app": "web"});
-        let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [{"name": "a", "image": "i"}]}});
+        let template = json!({
+            "metadata": {"labels": labels},
+            "spec": {"containers": [{"name": "a", "image": "i"}]},
+        });
         let spec = json!({"selector": {"matchLabels": labels}, "template": template});
-        json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": "web", "namespace": "n"}, "spec": spec})
+        json!({
+            "apiVersion": "apps/v1",
+            "kind": kind,
+            "metadata": {"name": "web", "namespace": "n"},
+            "spec": spec,
+        })
     }
 
     #[tokio::test(start_paused = true)]
@@ -141,7 +163,11 @@ mod tests {
         let pending = expectations.expect_create(&owner);
         expectations.lower(&key_of(&owner));
         pending.confirm();
-        assert_eq!(expectations.wait_of(&owner), None, "the watch event arrived before the create response");
+        assert_eq!(
+            expectations.wait_of(&owner),
+            None,
+            "the watch event arrived before the create response"
+        );
         expectations.expect_create(&owner).confirm();
         assert_eq!(expectations.wait_of(&owner), Some(TIMEOUT));
         tokio::time::advance(TIMEOUT).await;

@@ -19,8 +19,8 @@ pub fn no_keys<T>(_: &T) -> Vec<String> {
     Vec::new()
 }
 
-/// The key includes the namespace: an object can name any UID as its owner, but the reference is valid only in the owner's
-/// namespace.
+/// The key includes the namespace: an object can name any UID as its owner, but the reference is
+/// valid only in the owner's namespace.
 pub fn owner_key(namespace: &str, uid: &str) -> String {
     format!("owner/{namespace}/{uid}")
 }
@@ -32,7 +32,10 @@ fn orphan_key(namespace: &str) -> String {
 /// Indexes an object by its controlling owner, or an orphan by its namespace.
 pub fn owner_keys<T: Object>(object: &T) -> Vec<String> {
     let meta = object.metadata();
-    vec![meta.controller().map_or_else(|| orphan_key(&meta.namespace), |owner| owner_key(&meta.namespace, &owner.uid))]
+    vec![meta.controller().map_or_else(
+        || orphan_key(&meta.namespace),
+        |owner| owner_key(&meta.namespace, &owner.uid),
+    )]
 }
 
 /// Indexes an EndpointSlice by its Service name label.
@@ -62,7 +65,11 @@ fn source_key(source: &DriverSource) -> String {
 
 /// Indexes a PersistentVolume by its claim and CSI volume handle.
 pub fn volume_keys(volume: &Volume) -> Vec<String> {
-    let claim = volume.spec.claim_ref.iter().map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
+    let claim = volume
+        .spec
+        .claim_ref
+        .iter()
+        .map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
     claim.chain(volume.spec.csi.iter().map(source_key)).collect()
 }
 
@@ -87,7 +94,10 @@ pub fn device_slice_keys(slice: &DeviceSlice) -> Vec<String> {
 /// Indexes a VolumeAttachment by its node and PersistentVolume.
 pub fn attachment_keys(attachment: &Attachment) -> Vec<String> {
     let spec = &attachment.spec;
-    vec![format!("node/{}", spec.node_name), format!("volume/{}", spec.source.persistent_volume_name)]
+    vec![
+        format!("node/{}", spec.node_name),
+        format!("volume/{}", spec.source.persistent_volume_name),
+    ]
 }
 
 /// Objects that an owner controls, and the orphans in its namespace.
@@ -105,7 +115,10 @@ pub fn owned<T: Object + DeserializeOwned>(reflector: &Reflector<T>, owner: &Met
 impl SharedInformer<Pod> {
     /// A superset of the namespace's pods that have all of `labels`, in order of their names.
     pub fn candidates(&self, namespace: &str, labels: &Labels) -> Vec<Arc<Pod>> {
-        let rarest = labels.iter().map(|label| label_key(namespace, label)).min_by_key(|key| self.count_indexed(key));
+        let rarest = labels
+            .iter()
+            .map(|label| label_key(namespace, label))
+            .min_by_key(|key| self.count_indexed(key));
         rarest.map_or_else(|| self.in_namespace(namespace), |key| self.indexed(&key))
     }
 
@@ -134,9 +147,16 @@ impl SharedInformer<Attachment> {
     }
 
     /// VolumeAttachments of a CSI volume, through every PersistentVolume that refers to it.
-    pub fn of_source(&self, volumes: &SharedInformer<Volume>, source: &DriverSource) -> Vec<Arc<Attachment>> {
+    pub fn of_source(
+        &self,
+        volumes: &SharedInformer<Volume>,
+        source: &DriverSource,
+    ) -> Vec<Arc<Attachment>> {
         let volumes = volumes.indexed(&source_key(source));
-        volumes.iter().flat_map(|volume| self.indexed(&format!("volume/{}", volume.metadata.name))).collect()
+        volumes
+            .iter()
+            .flat_map(|volume| self.indexed(&format!("volume/{}", volume.metadata.name)))
+            .collect()
     }
 }
 

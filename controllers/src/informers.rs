@@ -1,15 +1,18 @@
 //! The shared informers, one for each kind, and the only way to obtain them.
 //!
-//! Invariant: a cache is reachable only through [`Dependencies`], which makes the controller wait until that cache has synced. A
-//! controller therefore cannot mistake a cache that has not synced for an empty one.
+//! Invariant: a cache is reachable only through [`Dependencies`], which makes the controller wait
+//! until that cache has synced. A controller therefore cannot mistake a cache that has not synced
+//! for an empty one.
 
 use std::sync::Arc;
 
 use kontiki_api::resources::{
-    CONFIG_MAPS, CONTROLLER_REVISIONS, CRON_JOBS, CSI_DRIVERS, DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, ENDPOINTS,
-    HORIZONTAL_POD_AUTOSCALERS, IP_ADDRESSES, JOBS, LEASES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES,
-    POD_DISRUPTION_BUDGETS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, RESOURCE_SLICES,
-    SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, STATEFUL_SETS, STORAGE_CLASSES, VOLUME_ATTACHMENTS, VOLUME_ATTRIBUTES_CLASSES,
+    CONFIG_MAPS, CONTROLLER_REVISIONS, CRON_JOBS, CSI_DRIVERS, DAEMON_SETS, DEPLOYMENTS,
+    ENDPOINT_SLICES, ENDPOINTS, HORIZONTAL_POD_AUTOSCALERS, IP_ADDRESSES, JOBS, LEASES, NAMESPACES,
+    NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, POD_DISRUPTION_BUDGETS, PODS,
+    REPLICA_SETS, REPLICATION_CONTROLLERS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, RESOURCE_SLICES,
+    SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, STATEFUL_SETS, STORAGE_CLASSES, VOLUME_ATTACHMENTS,
+    VOLUME_ATTRIBUTES_CLASSES,
 };
 use kontiki_client::{Client, reflector::ReflectorOptions};
 use serde::de::DeserializeOwned;
@@ -44,7 +47,8 @@ use crate::{
 /// Defines the informers from rows of `name: Object = resource, list options, index function;`.
 macro_rules! informers {
     ($($(#[$doc:meta])* $name:ident: $object:ty = $key:expr, $options:expr, $index:expr;)*) => {
-        /// Every shared informer. The fields are private so that only [`Dependencies`] hands them out.
+        /// Every shared informer. The fields are private so that only [`Dependencies`] hands them
+        /// out.
         pub struct Informers {
             $($name: Arc<SharedInformer<$object>>,)*
         }
@@ -61,8 +65,8 @@ macro_rules! informers {
             }
         }
 
-        /// A type alias for each informer's object type, named after the informer, so that a `context!` declaration needs only
-        /// that name.
+        /// A type alias for each informer's object type, named after the informer, so that a
+        /// `context!` declaration needs only that name.
         #[allow(non_camel_case_types)]
         pub mod object {
             use super::*;
@@ -100,13 +104,17 @@ impl Dependencies {
     }
 
     /// Returns an informer with its cache, and makes the controller wait for its initial list.
-    pub fn read<T: Object + DeserializeOwned>(&mut self, selector: &Selector<T>) -> Arc<SharedInformer<T>> {
+    pub fn read<T: Object + DeserializeOwned>(
+        &mut self,
+        selector: &Selector<T>,
+    ) -> Arc<SharedInformer<T>> {
         let informer = selector.0(&self.base.informers);
         self.required.push(Arc::<SharedInformer<T>>::clone(informer));
         Arc::clone(informer)
     }
 
-    /// Returns an informer's change events without its cache. The controller does not wait for this kind.
+    /// Returns an informer's change events without its cache. The controller does not wait for this
+    /// kind.
     pub fn events<T>(&self, selector: &Selector<T>) -> Events<T> {
         Events::new(Arc::clone(selector.0(&self.base.informers)))
     }
@@ -128,11 +136,15 @@ fn within(namespace: &str) -> ReflectorOptions {
 }
 
 fn named(name: &str) -> ReflectorOptions {
-    ReflectorOptions { field_selector: format!("metadata.name={name}"), ..ReflectorOptions::default() }
+    ReflectorOptions {
+        field_selector: format!("metadata.name={name}"),
+        ..ReflectorOptions::default()
+    }
 }
 
 informers! {
-    /// Pods, indexed by owner, label, node and PersistentVolumeClaim. Orphaned pods are indexed by namespace instead of owner.
+    /// Pods, indexed by owner, label, node and PersistentVolumeClaim. Orphaned pods are indexed by
+    /// namespace instead of owner.
     pods: Pod = PODS, all(), indexers::pod_keys;
     /// ReplicaSets, by owner.
     replica_sets: Workload = REPLICA_SETS, all(), indexers::owner_keys;

@@ -1,9 +1,11 @@
-//! The controller manager: the controllers that move the cluster's actual state towards its desired state.
+//! The controller manager: the controllers that move the cluster's actual state towards its desired
+//! state.
 //!
-//! The controllers read shared informer caches and, each under its own identity, create, update and delete objects
-//! and record events through the API. Each is a pure function that plans from the observed state and a loop that applies the
-//! plan. To add one, declare the kinds that it reads with `context!` (`context.rs`) and list its `start` function in `all.rs`.
-//! Every request that it sends needs a rule in its role: see `apiserver/src/auth/controllers/roles.txt`.
+//! The controllers read shared informer caches and, each under its own identity, create, update and
+//! delete objects and record events through the API. Each is a pure function that plans from the
+//! observed state and a loop that applies the plan. To add one, declare the kinds that it reads
+//! with `context!` (`context.rs`) and list its `start` function in `all.rs`. Every request that it
+//! sends needs a rule in its role: see `apiserver/src/auth/controllers/roles.txt`.
 //!
 //! Invariant: only the holder of the `kube-controller-manager` Lease acts.
 
@@ -76,7 +78,8 @@ pub use self::all::names;
 /// Configuration of the controller manager.
 #[derive(Clone)]
 pub struct Options {
-    /// Authenticated as `system:kube-controller-manager`. Each controller derives its own with [`Client::for_controller`].
+    /// Authenticated as `system:kube-controller-manager`. Each controller derives its own with
+    /// [`Client::for_controller`].
     pub client: Client,
     /// Unique holder identity for leader election.
     pub identity: String,
@@ -86,7 +89,8 @@ pub struct Options {
     pub signers: certificates::Signers,
     /// Cluster CIDRs from which nodes get their pod CIDRs: one, or one per IP family.
     pub pod_networks: Vec<node_ipam::Network>,
-    /// How long an auto-generated ServiceAccount token Secret may go unused before it is cleaned up.
+    /// How long an auto-generated ServiceAccount token Secret may go unused before it is cleaned
+    /// up.
     pub legacy_token_clean_up_period: Duration,
     /// Settings of the Vertical Pod Autoscaler; `None` disables it.
     pub vertical_autoscaler: Option<vertical_autoscaler::Settings>,
@@ -100,11 +104,14 @@ pub struct Options {
     pub ingress: bool,
 }
 
-/// Takes part in leader election and runs every controller while leading. Returns when `cancel` fires.
+/// Takes part in leader election and runs every controller while leading. Returns when `cancel`
+/// fires.
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let lease = leader::LeaderOptions::new("kube-controller-manager", &options.identity);
-        let lead = |client, leading| context::lead(Options { client, ..options.clone() }, all::controllers(), leading);
+        let lead = |client, leading| {
+            context::lead(Options { client, ..options.clone() }, all::controllers(), leading)
+        };
         leader::run(options.client.clone(), lease, cancel, lead).await;
     })
 }

@@ -44,25 +44,43 @@ struct ScaleLabels {
 }
 
 static SYNCS: LazyLock<Family<SyncLabels, Counter>> = LazyLock::new(Family::default);
-static SYNC_SECONDS: LazyLock<Family<SyncLabels, Histogram>> = LazyLock::new(|| histograms(|| doubling(0.004, 15)));
+static SYNC_SECONDS: LazyLock<Family<SyncLabels, Histogram>> =
+    LazyLock::new(|| histograms(|| doubling(0.004, 15)));
 static FINISHED: LazyLock<Family<FinishLabels, Counter>> = LazyLock::new(Family::default);
 static PODS_FINISHED: LazyLock<Family<PodLabels, Counter>> = LazyLock::new(Family::default);
 static SKEW: LazyLock<Histogram> = LazyLock::new(|| doubling(1.0, 10));
 static EVICTIONS: LazyLock<Family<ZoneLabels, Counter>> = LazyLock::new(Family::default);
 static SCALINGS: LazyLock<Family<ScaleLabels, Counter>> = LazyLock::new(Family::default);
-static SCALING_SECONDS: LazyLock<Family<ScaleLabels, Histogram>> = LazyLock::new(|| histograms(|| doubling(0.001, 15)));
+static SCALING_SECONDS: LazyLock<Family<ScaleLabels, Histogram>> =
+    LazyLock::new(|| histograms(|| doubling(0.001, 15)));
 
 /// Registers the metrics for `/metrics`.
 pub fn register(registry: &mut Registry) {
     registry.register("job_controller_job_syncs", "Number of Job syncs by result", SYNCS.clone());
-    registry.register("job_controller_job_sync_duration_seconds", "Duration of a Job sync", SYNC_SECONDS.clone());
+    registry.register(
+        "job_controller_job_sync_duration_seconds",
+        "Duration of a Job sync",
+        SYNC_SECONDS.clone(),
+    );
     registry.register("job_controller_jobs_finished", "Number of finished Jobs", FINISHED.clone());
-    registry.register("job_controller_job_pods_finished", "Number of finished pods that were counted", PODS_FINISHED.clone());
+    registry.register(
+        "job_controller_job_pods_finished",
+        "Number of finished pods that were counted",
+        PODS_FINISHED.clone(),
+    );
     let name = "cronjob_controller_job_creation_skew_duration_seconds";
     registry.register(name, "Time between a Job's scheduled time and its creation", SKEW.clone());
-    registry.register("node_collector_evictions", "Number of nodes tainted to evict their pods", EVICTIONS.clone());
+    registry.register(
+        "node_collector_evictions",
+        "Number of nodes tainted to evict their pods",
+        EVICTIONS.clone(),
+    );
     let name = |name: &str| format!("horizontal_pod_autoscaler_controller_{name}");
-    registry.register(name("reconciliations"), "Number of autoscaler reconciliations by result", SCALINGS.clone());
+    registry.register(
+        name("reconciliations"),
+        "Number of autoscaler reconciliations by result",
+        SCALINGS.clone(),
+    );
     registry.register(
         name("reconciliation_duration_seconds"),
         "Duration of an autoscaler reconciliation",
@@ -84,7 +102,8 @@ pub(crate) struct JobSync {
 
 impl JobSync {
     pub(crate) fn begin(indexed: bool) -> Self {
-        let labels = SyncLabels { action: "reconciling", completion_mode: mode(indexed), result: "error" };
+        let labels =
+            SyncLabels { action: "reconciling", completion_mode: mode(indexed), result: "error" };
         Self { labels, began: Instant::now() }
     }
 
@@ -112,14 +131,22 @@ impl Drop for JobSync {
 /// Counts a finished Job.
 pub(crate) fn job_finished(indexed: bool, success: bool, reason: &str) {
     let result = if success { "succeeded" } else { "failed" };
-    FINISHED.get_or_create(&FinishLabels { completion_mode: mode(indexed), reason: reason.to_owned(), result }).inc();
+    FINISHED
+        .get_or_create(&FinishLabels {
+            completion_mode: mode(indexed),
+            reason: reason.to_owned(),
+            result,
+        })
+        .inc();
 }
 
 /// Counts the pods that were just added to a Job's status counters.
 pub(crate) fn job_pods_finished(indexed: bool, succeeded: i64, failed: i64) {
     for (result, count) in [("succeeded", succeeded), ("failed", failed)] {
         if let Ok(count @ 1..) = u64::try_from(count) {
-            PODS_FINISHED.get_or_create(&PodLabels { completion_mode: mode(indexed), result }).inc_by(count);
+            PODS_FINISHED
+                .get_or_create(&PodLabels { completion_mode: mode(indexed), result })
+                .inc_by(count);
         }
     }
 }

@@ -1,7 +1,8 @@
-//! The namespace controller: deletes the content of a terminating namespace, pods first, and then finalizes it.
+//! The namespace controller: deletes the content of a terminating namespace, pods first, and then
+//! finalizes it.
 //!
-//! Reads the namespace and its remaining objects; deletes collections, sets conditions that explain what blocks the deletion, and
-//! removes the finalizer.
+//! Reads the namespace and its remaining objects; deletes collections, sets conditions that explain
+//! what blocks the deletion, and removes the finalizer.
 //! <https://kubernetes.io/docs/concepts/overview/working-with-objects/namespaces/>
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -74,7 +75,9 @@ impl Progress {
             Ok(Left { objects: 0, .. }) => {}
             Ok(Left { objects, finalizers }) => {
                 self.remaining.insert(format!("{}.{}", kind.plural, kind.group), objects);
-                finalizers.into_iter().for_each(|(name, count)| *self.finalizers.entry(name).or_default() += count);
+                finalizers
+                    .into_iter()
+                    .for_each(|(name, count)| *self.finalizers.entry(name).or_default() += count);
             }
             Err(error) => self.failures.push(error.to_string()),
         }
@@ -83,31 +86,61 @@ impl Progress {
 
 /// The condition types in order, each with its reason and message on success.
 const CONDITIONS: [(&str, &str, &str); 5] = [
-    ("NamespaceDeletionDiscoveryFailure", "ResourcesDiscovered", "All resources successfully discovered"),
-    ("NamespaceDeletionGroupVersionParsingFailure", "ParsedGroupVersions", "All legacy kube types successfully parsed"),
-    ("NamespaceDeletionContentFailure", "ContentDeleted", "All content successfully deleted, may be waiting on finalization"),
+    (
+        "NamespaceDeletionDiscoveryFailure",
+        "ResourcesDiscovered",
+        "All resources successfully discovered",
+    ),
+    (
+        "NamespaceDeletionGroupVersionParsingFailure",
+        "ParsedGroupVersions",
+        "All legacy kube types successfully parsed",
+    ),
+    (
+        "NamespaceDeletionContentFailure",
+        "ContentDeleted",
+        "All content successfully deleted, may be waiting on finalization",
+    ),
     ("NamespaceContentRemaining", "ContentRemoved", "All content successfully removed"),
-    ("NamespaceFinalizersRemaining", "ContentHasNoFinalizers", "All content-preserving finalizers finished"),
+    (
+        "NamespaceFinalizersRemaining",
+        "ContentHasNoFinalizers",
+        "All content-preserving finalizers finished",
+    ),
 ];
 
 /// Computes the namespace's conditions from the deletion progress.
 pub fn report(before: &[Condition], progress: &Progress, now: Timestamp) -> Vec<Condition> {
     let joined = |counts: &BTreeMap<String, usize>, between: &str| {
-        counts.iter().map(|(name, count)| format!("{name} {between} {count} resource instances")).collect::<Vec<_>>().join(", ")
+        counts
+            .iter()
+            .map(|(name, count)| format!("{name} {between} {count} resource instances"))
+            .collect::<Vec<_>>()
+            .join(", ")
     };
     let mut failures = progress.failures.clone();
     failures.sort();
     let bad = |kind: &str| match kind {
-        "NamespaceDeletionDiscoveryFailure" => progress.discovery.clone().map(|words| ("DiscoveryFailed", words)),
+        "NamespaceDeletionDiscoveryFailure" => {
+            progress.discovery.clone().map(|words| ("DiscoveryFailed", words))
+        }
         "NamespaceDeletionContentFailure" if !failures.is_empty() => {
-            let words = format!("Failed to delete all resource types, {} remaining: {}", failures.len(), failures.join(", "));
+            let words = format!(
+                "Failed to delete all resource types, {} remaining: {}",
+                failures.len(),
+                failures.join(", ")
+            );
             Some(("ContentDeletionFailed", words))
         }
-        "NamespaceContentRemaining" if !progress.remaining.is_empty() => {
-            Some(("SomeResourcesRemain", format!("Some resources are remaining: {}", joined(&progress.remaining, "has"))))
-        }
+        "NamespaceContentRemaining" if !progress.remaining.is_empty() => Some((
+            "SomeResourcesRemain",
+            format!("Some resources are remaining: {}", joined(&progress.remaining, "has")),
+        )),
         "NamespaceFinalizersRemaining" if !progress.finalizers.is_empty() => {
-            let words = format!("Some content in the namespace has finalizers remaining: {}", joined(&progress.finalizers, "in"));
+            let words = format!(
+                "Some content in the namespace has finalizers remaining: {}",
+                joined(&progress.finalizers, "in")
+            );
             Some(("SomeFinalizersRemain", words))
         }
         _ => None,
@@ -145,12 +178,16 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if !context.namespaces.get("", name).is_some_and(|namespace| namespace.waits_for_us()) {
         return Ok(None);
     }
-    // Bypass the cache: content is deleted by namespace name, and the namespace may have been recreated.
+    // Bypass the cache: content is deleted by namespace name, and the namespace may have been
+    // recreated.
     let object: Value = match client.get(NAMESPACES, "", name).await {
         Err(error) if error.is_not_found() => return Ok(None),
         found => found?,
     };
-    let undecodable = |error: serde_json::Error| Error::Decode { path: NAMESPACES.path("", name), message: error.to_string() };
+    let undecodable = |error: serde_json::Error| Error::Decode {
+        path: NAMESPACES.path("", name),
+        message: error.to_string(),
+    };
     let namespace = Namespace::deserialize(&object).map_err(undecodable)?;
     if !namespace.waits_for_us() {
         return Ok(None);
@@ -168,15 +205,19 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if !is_empty {
         return Ok(Some(requeue_delay(namespace.metadata.deletion_timestamp, Timestamp::now())));
     }
-    // Keep the resourceVersion, so that the update cannot restore a finalizer that another client has just removed.
+    // Keep the resourceVersion, so that the update cannot restore a finalizer that another client
+    // has just removed.
     let mut object = written?.unwrap_or(object);
     let others: Vec<_> = namespace.spec.finalizers.iter().filter(|one| *one != FINALIZER).collect();
     object["spec"]["finalizers"] = json!(others);
-    ignore_not_found(client.update_subresource::<()>(NAMESPACES, "", name, "finalize", &object).await).map(|()| None)
+    ignore_not_found(
+        client.update_subresource::<()>(NAMESPACES, "", name, "finalize", &object).await,
+    )
+    .map(|()| None)
 }
 
-/// Deletes a namespace's pods and, once they are gone, all other content. Returns whether the namespace is confirmed empty, and
-/// the progress to report.
+/// Deletes a namespace's pods and, once they are gone, all other content. Returns whether the
+/// namespace is confirmed empty, and the progress to report.
 async fn empty_all(client: &Client, namespace: &str) -> (bool, Progress) {
     let mut progress = Progress::default();
     let pods = empty(client, PODS, true, namespace).await;
@@ -194,28 +235,41 @@ async fn empty_all(client: &Client, namespace: &str) -> (bool, Progress) {
         Err(error) => progress.discovery = Some(error.to_string()),
     }
     let deletable = |kind: &&Served| kind.key.namespaced && kind.key != PODS && kind.can("delete");
-    let works = kinds
-        .iter()
-        .filter(deletable)
-        .map(async |kind| (kind.key, empty(client, kind.key, kind.can("deletecollection"), namespace).await));
+    let works = kinds.iter().filter(deletable).map(async |kind| {
+        (kind.key, empty(client, kind.key, kind.can("deletecollection"), namespace).await)
+    });
     for (kind, left) in futures::future::join_all(works).await {
         progress.note(kind, left);
     }
     (progress == Progress::default(), progress)
 }
 
-/// The requeue delay. It grows with the time since deletion, because long-stuck content is unlikely to disappear soon.
+/// The requeue delay. It grows with the time since deletion, because long-stuck content is unlikely
+/// to disappear soon.
 fn requeue_delay(deleted: Option<Timestamp>, now: Timestamp) -> Duration {
     let age = Duration::try_from(now.duration_since(deleted.unwrap_or(now))).unwrap_or_default();
     (age / 10).clamp(REQUEUE_DELAY.0, REQUEUE_DELAY.1)
 }
 
-/// Deletes all objects of a kind with `deletecollection`, or individually if that is unsupported. Counts the remaining objects.
-async fn empty(client: &Client, kind: ResourceKey, at_once: bool, namespace: &str) -> Result<Left, Error> {
+/// Deletes all objects of a kind with `deletecollection`, or individually if that is unsupported.
+/// Counts the remaining objects.
+async fn empty(
+    client: &Client,
+    kind: ResourceKey,
+    at_once: bool,
+    namespace: &str,
+) -> Result<Left, Error> {
     let body = br#"{"propagationPolicy":"Background"}"#.as_slice();
-    let delete_all = async || client.request(Method::DELETE, kind.path(namespace, ""), "application/json", body.into()).await;
+    let delete_all = async || {
+        client
+            .request(Method::DELETE, kind.path(namespace, ""), "application/json", body.into())
+            .await
+    };
     if !at_once || if_served(delete_all().await)?.is_none() {
-        let options = DeleteOptions { propagation_policy: Some(PropagationPolicy::Background), ..DeleteOptions::default() };
+        let options = DeleteOptions {
+            propagation_policy: Some(PropagationPolicy::Background),
+            ..DeleteOptions::default()
+        };
         let mut names = Vec::new();
         each_object(client, kind, namespace, |object| names.push(object.name)).await?;
         for name in names {
@@ -225,21 +279,35 @@ async fn empty(client: &Client, kind: ResourceKey, at_once: bool, namespace: &st
     let mut left = Left::default();
     let count = |object: Meta| {
         left.objects += 1;
-        object.finalizers.into_iter().for_each(|finalizer| *left.finalizers.entry(finalizer).or_default() += 1);
+        object
+            .finalizers
+            .into_iter()
+            .for_each(|finalizer| *left.finalizers.entry(finalizer).or_default() += 1);
     };
     each_object(client, kind, namespace, count).await?;
     Ok(left)
 }
 
-/// Visits each object of a paginated list. A kind that is not served or does not support `list` counts as empty.
-async fn each_object(client: &Client, kind: ResourceKey, namespace: &str, mut look: impl FnMut(Meta)) -> Result<(), Error> {
-    if_served(pagination::each(client, kind, namespace, "", |object: Bare| look(object.metadata)).await).map(drop)
+/// Visits each object of a paginated list. A kind that is not served or does not support `list`
+/// counts as empty.
+async fn each_object(
+    client: &Client,
+    kind: ResourceKey,
+    namespace: &str,
+    mut look: impl FnMut(Meta),
+) -> Result<(), Error> {
+    if_served(
+        pagination::each(client, kind, namespace, "", |object: Bare| look(object.metadata)).await,
+    )
+    .map(drop)
 }
 
 /// Maps a 404 or 405 response to `None`.
 fn if_served<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
     match answer {
-        Err(error) if error.status().is_some_and(|status| matches!(status.code, 404 | 405)) => Ok(None),
+        Err(error) if error.status().is_some_and(|status| matches!(status.code, 404 | 405)) => {
+            Ok(None)
+        }
         answer => answer.map(Some),
     }
 }
@@ -250,17 +318,32 @@ mod tests {
     use crate::testing;
 
     fn ending() -> Value {
-        json!({"apiVersion": "v1", "kind": "Namespace", "spec": {"finalizers": [FINALIZER, "example.com/other"]},
-            "metadata": {"name": "n", "deletionTimestamp": "2026-01-01T00:00:00Z", "labels": {"of": "me"}}})
+        json!({
+            "apiVersion": "v1",
+            "kind": "Namespace",
+            "spec": {"finalizers": [FINALIZER, "example.com/other"]},
+            "metadata": {
+                "name": "n",
+                "deletionTimestamp": "2026-01-01T00:00:00Z",
+                "labels": {"of": "me"},
+            },
+        })
     }
 
-    /// Counts the requests to `path` while a namespace terminates, given an API group with these versions and resources.
-    async fn request_count(versions: [(&'static str, &'static str, Value); 2], more: (&'static str, Value), path: &str) -> usize {
+    /// Counts the requests to `path` while a namespace terminates, given an API group with these
+    /// versions and resources.
+    async fn request_count(
+        versions: [(&'static str, &'static str, Value); 2],
+        more: (&'static str, Value),
+        path: &str,
+    ) -> usize {
         let names = json!([{"version": versions[0].0}, {"version": versions[1].0}]);
         let group = json!({"name": "example.com", "preferredVersion": names[0], "versions": names});
-        let resources = versions.map(|(_, path, resources)| (path, json!({"resources": resources})));
+        let resources =
+            versions.map(|(_, path, resources)| (path, json!({"resources": resources})));
         let documents = [("/apis", json!({"groups": [group]})), more].into_iter().chain(resources);
-        testing::requests_within(&[start], [ending()], documents, Duration::from_secs(1), path).await
+        testing::requests_within(&[start], [ending()], documents, Duration::from_secs(1), path)
+            .await
     }
 
     fn resource(name: &str, verbs: &[&str]) -> Value {
@@ -270,15 +353,25 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn resource_served_only_in_an_older_version_is_deleted() {
         let verbs = ["delete", "deletecollection", "list"];
-        for (path, is_enabled) in
-            [("v1/namespaces/n/new", true), ("v1alpha1/namespaces/n/old", true), ("v1alpha1/namespaces/n/new", false)]
-        {
+        for (path, is_enabled) in [
+            ("v1/namespaces/n/new", true),
+            ("v1alpha1/namespaces/n/old", true),
+            ("v1alpha1/namespaces/n/new", false),
+        ] {
             let versions = [
                 ("v1", "/apis/example.com/v1", json!([resource("new", &verbs)])),
-                ("v1alpha1", "/apis/example.com/v1alpha1", json!([resource("new", &verbs), resource("old", &verbs)])),
+                (
+                    "v1alpha1",
+                    "/apis/example.com/v1alpha1",
+                    json!([resource("new", &verbs), resource("old", &verbs)]),
+                ),
             ];
             let path = format!("/apis/example.com/{path}");
-            assert_eq!(request_count(versions, ("", Value::Null), &path).await > 0, is_enabled, "{path}");
+            assert_eq!(
+                request_count(versions, ("", Value::Null), &path).await > 0,
+                is_enabled,
+                "{path}"
+            );
         }
     }
 
@@ -288,66 +381,132 @@ mod tests {
             ("v1", "/apis/example.com/v1", json!([resource("singles", &["delete", "list"])])),
             ("v2", "/apis/example.com/v2", json!([])),
         ];
-        let singles =
-            ("/apis/example.com/v1/namespaces/n/singles", json!({"metadata": {}, "items": [{"metadata": {"name": "a"}}]}));
-        assert!(request_count(versions, singles, "/apis/example.com/v1/namespaces/n/singles/a").await > 0);
+        let singles = (
+            "/apis/example.com/v1/namespaces/n/singles",
+            json!({"metadata": {}, "items": [{"metadata": {"name": "a"}}]}),
+        );
+        assert!(
+            request_count(versions, singles, "/apis/example.com/v1/namespaces/n/singles/a").await
+                > 0
+        );
     }
 
-    /// The fake API server does not implement `deletecollection`, so the pod is never removed, which simulates slow termination.
+    /// The fake API server does not implement `deletecollection`, so the pod is never removed,
+    /// which simulates slow termination.
     #[tokio::test(start_paused = true)]
     async fn other_content_is_not_deleted_while_pods_remain() {
-        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a", "namespace": "n"},
-            "spec": {"containers": [{"name": "c", "image": "i"}]}});
-        for (has_pod, plural, is_enabled) in [(true, "pods", true), (true, "configmaps", false), (false, "configmaps", true)] {
+        let pod = json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": "a", "namespace": "n"},
+            "spec": {"containers": [{"name": "c", "image": "i"}]},
+        });
+        for (has_pod, plural, is_enabled) in
+            [(true, "pods", true), (true, "configmaps", false), (false, "configmaps", true)]
+        {
             let objects = [ending()].into_iter().chain(has_pod.then(|| pod.clone()));
             let documents = [("/apis", json!({"groups": []}))];
             let path = format!("/api/v1/namespaces/n/{plural}");
-            let times = testing::requests_within(&[start], objects, documents, Duration::from_secs(1), &path).await;
+            let times = testing::requests_within(
+                &[start],
+                objects,
+                documents,
+                Duration::from_secs(1),
+                &path,
+            )
+            .await;
             assert_eq!(times > 0, is_enabled, "{plural}, with a pod: {has_pod}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn recreated_namespace_keeps_its_content() {
-        let new = json!({"metadata": {"name": "n", "uid": "new"}, "spec": {"finalizers": [FINALIZER]}});
+        let new =
+            json!({"metadata": {"name": "n", "uid": "new"}, "spec": {"finalizers": [FINALIZER]}});
         let documents = [("/api/v1/namespaces/n", new)];
         let time = Duration::from_secs(1);
-        assert_eq!(testing::requests_within(&[start], [ending()], documents, time, "/api/v1/namespaces/n/pods").await, 0);
+        assert_eq!(
+            testing::requests_within(
+                &[start],
+                [ending()],
+                documents,
+                time,
+                "/api/v1/namespaces/n/pods"
+            )
+            .await,
+            0
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn finalizing_removes_only_the_kubernetes_finalizer() {
         let is_let_go = |namespace: &Value| {
-            namespace["spec"]["finalizers"] == json!(["example.com/other"]) && namespace["metadata"]["labels"]["of"] == "me"
+            namespace["spec"]["finalizers"] == json!(["example.com/other"])
+                && namespace["metadata"]["labels"]["of"] == "me"
         };
         let documents = [("/apis", json!({"groups": []}))];
-        testing::work_until_changed(&[start], [ending()], documents, ("v1/namespaces", "/n"), is_let_go).await;
+        testing::work_until_changed(
+            &[start],
+            [ending()],
+            documents,
+            ("v1/namespaces", "/n"),
+            is_let_go,
+        )
+        .await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn rejected_deletecollection_falls_back_to_individual_deletes() {
-        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "namespace": "n"}});
+        let map = json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": "a", "namespace": "n"},
+        });
         let refusal = json!({"kind": "Status", "code": 405, "reason": "MethodNotAllowed"});
         let documents = [("DELETE /api/v1/namespaces/n/configmaps", refusal)];
         let path = "/api/v1/namespaces/n/configmaps/a";
-        assert!(testing::requests_within(&[start], [ending(), map], documents, Duration::from_secs(1), path).await > 0);
+        assert!(
+            testing::requests_within(
+                &[start],
+                [ending(), map],
+                documents,
+                Duration::from_secs(1),
+                path
+            )
+            .await
+                > 0
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn resource_added_to_a_built_in_group_is_deleted() {
         let versions = json!([{"version": "v1"}, {"version": "v9"}]);
-        let group = json!({"name": "networking.k8s.io", "preferredVersion": versions[0], "versions": versions});
-        let resources = json!({"resources": [resource("nets", &["delete", "deletecollection", "list"])]});
-        let documents = [("/apis", json!({"groups": [group]})), ("/apis/networking.k8s.io/v9", resources)];
+        let group = json!({
+            "name": "networking.k8s.io",
+            "preferredVersion": versions[0],
+            "versions": versions,
+        });
+        let resources =
+            json!({"resources": [resource("nets", &["delete", "deletecollection", "list"])]});
+        let documents =
+            [("/apis", json!({"groups": [group]})), ("/apis/networking.k8s.io/v9", resources)];
         let path = "/apis/networking.k8s.io/v9/namespaces/n/nets";
-        assert!(testing::requests_within(&[start], [ending()], documents, Duration::from_secs(1), path).await > 0);
+        assert!(
+            testing::requests_within(&[start], [ending()], documents, Duration::from_secs(1), path)
+                .await
+                > 0
+        );
     }
 
     #[test]
     fn requeue_delay_grows_with_time_since_deletion() {
         let at = |second| Timestamp::from_second(second).unwrap_or_default();
         for (age, wanted) in [(0, 500), (4, 500), (20, 2000), (80, 8000), (100_000, 8000)] {
-            assert_eq!(requeue_delay(Some(at(100)), at(100 + age)), Duration::from_millis(wanted), "after {age} s");
+            assert_eq!(
+                requeue_delay(Some(at(100)), at(100 + age)),
+                Duration::from_millis(wanted),
+                "after {age} s"
+            );
         }
     }
 
@@ -367,7 +526,8 @@ mod tests {
             [
                 "Failed to delete all resource types, 2 remaining: a, b",
                 "Some resources are remaining: configmaps. has 2 resource instances",
-                "Some content in the namespace has finalizers remaining: example.com/hold in 1 resource instances",
+                "Some content in the namespace has finalizers remaining: example.com/hold in 1 \
+                 resource instances",
             ]
         );
     }

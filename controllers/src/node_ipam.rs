@@ -1,4 +1,5 @@
-//! The node IPAM controller: allocates each node a pod CIDR from the cluster CIDR, one per IP family in a dual-stack cluster.
+//! The node IPAM controller: allocates each node a pod CIDR from the cluster CIDR, one per IP
+//! family in a dual-stack cluster.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -25,7 +26,8 @@ use crate::{
 
 context!(Context reads nodes);
 
-/// Maximum difference between the node mask size and the prefix length of an IPv6 cluster CIDR, as in Kubernetes.
+/// Maximum difference between the node mask size and the prefix length of an IPv6 cluster CIDR, as
+/// in Kubernetes.
 const SUBNET_BITS_MAX: u8 = 16;
 
 /// The cluster CIDR of one IP family, and its node mask size.
@@ -38,27 +40,31 @@ pub struct Network {
 type Subnets = Box<dyn Iterator<Item = String> + Send>;
 
 impl Network {
-    /// Parses `address/prefix`. The node mask must fit the CIDR and leave at least four addresses per node.
+    /// Parses `address/prefix`. The node mask must fit the CIDR and leave at least four addresses
+    /// per node.
     fn parse(cidr: &str, masks: Masks) -> Option<Self> {
         let whole = Cidr::parse(cidr)?;
-        let (mask, mask_max, bits_max) = if whole.is_v6() { (masks.v6, 126, SUBNET_BITS_MAX) } else { (masks.v4, 30, 30) };
+        let (mask, mask_max, bits_max) =
+            if whole.is_v6() { (masks.v6, 126, SUBNET_BITS_MAX) } else { (masks.v4, 30, 30) };
         let is_sound = whole.prefix() > 0 && whole.prefix() <= mask && mask <= mask_max;
         (is_sound && mask - whole.prefix() <= bits_max).then_some(Self { whole, mask })
     }
 
-    /// The offsets of the first and last address of `range` within the cluster CIDR; `None` if they do not overlap.
+    /// The offsets of the first and last address of `range` within the cluster CIDR; `None` if they
+    /// do not overlap.
     fn span(&self, range: Cidr) -> Option<(u128, u128)> {
         let range = if range.strictly_contains(self.whole) { self.whole } else { range };
         let first = self.whole.place(range.network())?;
         Some((first, first + (1_u128 << range.host_bits()) - 1))
     }
 
-    /// The subnets that overlap nothing in `taken`, in order. Existing pod CIDRs may have other sizes, if set manually or with
-    /// another mask.
+    /// The subnets that overlap nothing in `taken`, in order. Existing pod CIDRs may have other
+    /// sizes, if set manually or with another mask.
     fn free(self, taken: &BTreeSet<String>) -> Subnets {
         let parts_bits = self.mask - self.whole.prefix();
         let part_bits = self.whole.host_bits() - parts_bits;
-        let mut spans: BTreeSet<(u128, u128)> = taken.iter().filter_map(|range| self.span(Cidr::parse(range)?)).collect();
+        let mut spans: BTreeSet<(u128, u128)> =
+            taken.iter().filter_map(|range| self.span(Cidr::parse(range)?)).collect();
         let mut number = 0_u128;
         Box::new(std::iter::from_fn(move || {
             while spans.first().is_some_and(|(first, _)| (*first >> part_bits) <= number) {
@@ -78,13 +84,15 @@ pub struct Masks {
     pub v6: u8,
 }
 
-/// Parses `--cluster-cidr`: one CIDR, or two of different families separated by a comma. The error describes the expected format.
+/// Parses `--cluster-cidr`: one CIDR, or two of different families separated by a comma. The error
+/// describes the expected format.
 pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, String> {
     let one = |cidr: &str| {
         Network::parse(cidr.trim(), masks).ok_or_else(|| {
             format!(
-                "--cluster-cidr {cidr:?}: expected a CIDR such as 10.244.0.0/16 or fd00:10:244::/56 that fits the node mask size \
-                 (/{} for IPv4, /{} for IPv6), which may be at most {SUBNET_BITS_MAX} bits longer than the CIDR's prefix",
+                "--cluster-cidr {cidr:?}: expected a CIDR such as 10.244.0.0/16 or \
+                 fd00:10:244::/56 that fits the node mask size (/{} for IPv4, /{} for IPv6), which \
+                 may be at most {SUBNET_BITS_MAX} bits longer than the CIDR's prefix",
                 masks.v4, masks.v6
             )
         })
@@ -99,16 +107,22 @@ pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, String> {
 
 #[derive(Default)]
 struct Allocator {
-    /// Pod CIDRs that are reserved but not in the cache yet, by node. They stay reserved after a failed patch, because the API
-    /// server may still have applied it.
+    /// Pod CIDRs that are reserved but not in the cache yet, by node. They stay reserved after a
+    /// failed patch, because the API server may still have applied it.
     reserved: HashMap<String, Vec<String>>,
     /// Each network's free subnets. Reset when a pod CIDR is released or set by another writer.
     free: Option<Vec<Subnets>>,
 }
 
 impl Allocator {
-    /// Returns the pod CIDRs reserved for a node, reserving free ones if it has none. `in_use` lists those of all nodes.
-    fn reserve(&mut self, networks: &[Network], node: &str, in_use: impl FnOnce() -> BTreeSet<String>) -> Option<Vec<String>> {
+    /// Returns the pod CIDRs reserved for a node, reserving free ones if it has none. `in_use`
+    /// lists those of all nodes.
+    fn reserve(
+        &mut self,
+        networks: &[Network],
+        node: &str,
+        in_use: impl FnOnce() -> BTreeSet<String>,
+    ) -> Option<Vec<String>> {
         if let Some(ranges) = self.reserved.get(node) {
             return Some(ranges.clone());
         }
@@ -150,26 +164,43 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     Box::pin(run(Arc::clone(context), given, queue, cancel))
 }
 
-async fn run(context: Arc<Context>, given: Arc<Reservations>, queue: Queue, cancel: CancellationToken) {
+async fn run(
+    context: Arc<Context>,
+    given: Arc<Reservations>,
+    queue: Queue,
+    cancel: CancellationToken,
+) {
     let networks: Arc<[Network]> = context.options.pod_networks.as_slice().into();
-    let reconcile = move |key| reconcile(Arc::clone(&context), Arc::clone(&networks), Arc::clone(&given), key);
+    let reconcile =
+        move |key| reconcile(Arc::clone(&context), Arc::clone(&networks), Arc::clone(&given), key);
     run::run(queue, "node_ipam", cancel, reconcile).await;
 }
 
-async fn reconcile(context: Arc<Context>, networks: Arc<[Network]>, given: Arc<Reservations>, key: ObjectKey) -> Reconciled {
+async fn reconcile(
+    context: Arc<Context>,
+    networks: Arc<[Network]>,
+    given: Arc<Reservations>,
+    key: ObjectKey,
+) -> Reconciled {
     let name: &str = &key.name;
-    let Some(node) = context.nodes.get("", name).filter(|node| node.spec.pod_cidrs.is_empty()) else {
+    let Some(node) = context.nodes.get("", name).filter(|node| node.spec.pod_cidrs.is_empty())
+    else {
         let mut allocator = given.lock();
         if allocator.reserved.remove(name).is_some() {
             allocator.free = None;
         }
         return Ok(None);
     };
-    let in_use = || context.nodes.list().iter().flat_map(|node| node.spec.pod_cidrs.clone()).collect();
+    let in_use =
+        || context.nodes.list().iter().flat_map(|node| node.spec.pod_cidrs.clone()).collect();
     let reserved = given.lock().reserve(&networks, name, in_use);
     let Some(free) = reserved else {
-        let object =
-            ObjectReference { api_version: "v1".into(), kind: "Node".into(), name: key.name.to_string(), ..Default::default() };
+        let object = ObjectReference {
+            api_version: "v1".into(),
+            kind: "Node".into(),
+            name: key.name.to_string(),
+            ..Default::default()
+        };
         context.recorder.by("cidrAllocator").event(
             &object,
             EventType::Normal,
@@ -208,7 +239,9 @@ mod tests {
     #[test]
     fn pod_cidr_does_not_overlap_ranges_of_other_sizes() {
         let network = networks("10.244.0.0/22", MASKS).unwrap()[0];
-        let free = |taken: &[&str]| network.free(&taken.iter().map(|range| (*range).to_owned()).collect()).next();
+        let free = |taken: &[&str]| {
+            network.free(&taken.iter().map(|range| (*range).to_owned()).collect()).next()
+        };
         assert_eq!(free(&["10.244.0.0/23"]).as_deref(), Some("10.244.2.0/24"));
         assert_eq!(free(&["10.244.0.128/25", "10.244.2.0/24"]).as_deref(), Some("10.244.1.0/24"));
         assert_eq!(free(&["10.245.0.0/24", "fd00::/64"]).as_deref(), Some("10.244.0.0/24"));
@@ -224,7 +257,10 @@ mod tests {
         allocator.observe("a", &[range(0)]);
         assert_eq!(allocator.reserve(&networks, "b", || panic!("scanned")), Some(vec![range(1)]));
         allocator.observe("manual", &[range(2)]);
-        assert_eq!(allocator.reserve(&networks, "c", || [0, 2].map(range).into()), Some(vec![range(3)]));
+        assert_eq!(
+            allocator.reserve(&networks, "c", || [0, 2].map(range).into()),
+            Some(vec![range(3)])
+        );
         assert_eq!(allocator.reserve(&networks, "d", || panic!("scanned")), None);
         allocator.observe("a", &[]);
         assert_eq!(allocator.reserve(&networks, "d", || [range(2)].into()), Some(vec![range(0)]));
@@ -239,15 +275,26 @@ mod tests {
                 let given: Arc<Reservations> = Arc::default();
                 for (node, is_answered) in [("a", false), ("a", false), ("b", true)] {
                     let key = ObjectKey::new("", node);
-                    let done = reconcile(Arc::clone(&context), Arc::clone(&networks), Arc::clone(&given), key).await;
+                    let done = reconcile(
+                        Arc::clone(&context),
+                        Arc::clone(&networks),
+                        Arc::clone(&given),
+                        key,
+                    )
+                    .await;
                     assert_eq!(done.is_ok(), is_answered);
                 }
             })
         }
-        let nodes = ["a", "b"].map(|name| json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}}));
-        let late = [("/api/v1/nodes/a", json!({"kind": "Status", "code": 504, "message": "no answer in time"}))];
+        let nodes = ["a", "b"]
+            .map(|name| json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}}));
+        let late = [(
+            "/api/v1/nodes/a",
+            json!({"kind": "Status", "code": 504, "message": "no answer in time"}),
+        )];
         let has_the_next = |node: &Value| node["spec"]["podCIDR"] == "10.244.1.0/24";
-        testing::work_until_changed(&[in_turn], nodes, late, ("v1/nodes", "/b"), has_the_next).await;
+        testing::work_until_changed(&[in_turn], nodes, late, ("v1/nodes", "/b"), has_the_next)
+            .await;
     }
 
     #[test]

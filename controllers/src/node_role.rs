@@ -1,5 +1,6 @@
-//! Maintains node labels: gives a node with the control-plane taint the control-plane role label, which a node may not set
-//! itself, and copies the OS and architecture labels to their `beta.kubernetes.io` names.
+//! Maintains node labels: gives a node with the control-plane taint the control-plane role label,
+//! which a node may not set itself, and copies the OS and architecture labels to their
+//! `beta.kubernetes.io` names.
 //!
 //! <https://kubernetes.io/docs/reference/labels-annotations-taints/#node-role-kubernetes-io-control-plane>
 
@@ -22,14 +23,17 @@ context!(Context reads nodes);
 /// Key of both the taint and the label.
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// Stable labels and their deprecated aliases, which old manifests still use.
-const RENAMED: [(&str, &str); 2] =
-    [("kubernetes.io/os", "beta.kubernetes.io/os"), ("kubernetes.io/arch", "beta.kubernetes.io/arch")];
+const RENAMED: [(&str, &str); 2] = [
+    ("kubernetes.io/os", "beta.kubernetes.io/os"),
+    ("kubernetes.io/arch", "beta.kubernetes.io/arch"),
+];
 
 /// The labels that must be added to or updated on a node.
 pub fn missing(node: &Node) -> Map<String, Value> {
     let labels = &node.metadata.labels;
     let is_server = node.spec.taints.iter().any(|taint| taint.key == CONTROL_PLANE);
-    let role = (is_server && !labels.contains_key(CONTROL_PLANE)).then(|| (CONTROL_PLANE.to_owned(), json!("")));
+    let role = (is_server && !labels.contains_key(CONTROL_PLANE))
+        .then(|| (CONTROL_PLANE.to_owned(), json!("")));
     let renamed = RENAMED.iter().filter_map(|(name, old)| {
         let value = labels.get(*name).filter(|value| labels.get(*old) != Some(value))?;
         Some(((*old).to_owned(), json!(value)))
@@ -50,7 +54,8 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         return Ok(None);
     }
     let patch = Patch::Merge(json!({ "metadata": { "labels": labels } }));
-    ignore_not_found(context.client().patch::<()>(NODES, "", &key.name, None, patch).await).map(|()| None)
+    ignore_not_found(context.client().patch::<()>(NODES, "", &key.name, None, patch).await)
+        .map(|()| None)
 }
 
 #[cfg(test)]
@@ -75,7 +80,19 @@ mod tests {
     fn os_label_is_copied_to_its_beta_name() {
         let old = json!({"beta.kubernetes.io/os": "linux"});
         assert_eq!(missing_of(json!([]), json!({"kubernetes.io/os": "linux"})), old);
-        assert_eq!(missing_of(json!([]), json!({"kubernetes.io/os": "linux", "beta.kubernetes.io/os": "other"})), old);
-        assert_eq!(missing_of(json!([]), json!({"kubernetes.io/os": "linux", "beta.kubernetes.io/os": "linux"})), json!({}));
+        assert_eq!(
+            missing_of(
+                json!([]),
+                json!({"kubernetes.io/os": "linux", "beta.kubernetes.io/os": "other"})
+            ),
+            old
+        );
+        assert_eq!(
+            missing_of(
+                json!([]),
+                json!({"kubernetes.io/os": "linux", "beta.kubernetes.io/os": "linux"})
+            ),
+            json!({})
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The node TTL controller: annotates each node with how long its kubelet may cache objects, which grows with the cluster size.
+//! The node TTL controller: annotates each node with how long its kubelet may cache objects, which
+//! grows with the cluster size.
 
 use std::sync::Arc;
 
@@ -16,9 +17,10 @@ use crate::{
 context!(Context reads nodes);
 
 const TTL: &str = "node.alpha.kubernetes.io/ttl";
-/// Rows of (minimum node count, maximum node count, TTL in seconds). The ranges overlap so that the TTL does not flap at a
-/// boundary.
-const STEPS: [(usize, usize, u32); 5] = [(0, 100, 0), (90, 500, 15), (450, 1000, 30), (900, 2000, 60), (1800, usize::MAX, 300)];
+/// Rows of (minimum node count, maximum node count, TTL in seconds). The ranges overlap so that the
+/// TTL does not flap at a boundary.
+const STEPS: [(usize, usize, u32); 5] =
+    [(0, 100, 0), (90, 500, 15), (450, 1000, 30), (900, 2000, 60), (1800, usize::MAX, 300)];
 
 /// The TTL in seconds for a cluster of `nodes` nodes. `now` is the current TTL.
 pub fn seconds(now: Option<u32>, nodes: usize) -> u32 {
@@ -42,7 +44,8 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         return Ok(None);
     }
     let patch = Patch::Merge(json!({ "metadata": { "annotations": { TTL: wanted } } }));
-    ignore_not_found(context.client().patch::<()>(NODES, "", &key.name, None, patch).await).map(|()| None)
+    ignore_not_found(context.client().patch::<()>(NODES, "", &key.name, None, patch).await)
+        .map(|()| None)
 }
 
 #[cfg(test)]
@@ -51,7 +54,14 @@ mod tests {
 
     #[test]
     fn ttl_grows_with_cluster_size() {
-        let cases = [(None, 1, 0), (None, 95, 0), (Some(15), 95, 15), (Some(15), 89, 0), (None, 101, 15), (None, 5000, 300)];
+        let cases = [
+            (None, 1, 0),
+            (None, 95, 0),
+            (Some(15), 95, 15),
+            (Some(15), 89, 0),
+            (None, 101, 15),
+            (None, 5000, 300),
+        ];
         for (now, nodes, wanted) in cases {
             assert_eq!(seconds(now, nodes), wanted, "{now:?} {nodes}");
         }

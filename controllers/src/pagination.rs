@@ -7,7 +7,8 @@ use serde::de::DeserializeOwned;
 /// Objects per list request.
 const PAGE: u32 = 500;
 
-/// Calls `look` for each object, page by page. An empty `namespace` or `field_selector` matches everything.
+/// Calls `look` for each object, page by page. An empty `namespace` or `field_selector` matches
+/// everything.
 pub async fn each<T: DeserializeOwned>(
     client: &Client,
     key: ResourceKey,
@@ -15,7 +16,11 @@ pub async fn each<T: DeserializeOwned>(
     field_selector: &str,
     mut look: impl FnMut(T),
 ) -> Result<(), Error> {
-    let mut params = ListParams { limit: PAGE, field_selector: field_selector.to_owned(), ..ListParams::default() };
+    let mut params = ListParams {
+        limit: PAGE,
+        field_selector: field_selector.to_owned(),
+        ..ListParams::default()
+    };
     loop {
         let page = client.list::<T>(key, namespace, &params).await?;
         page.items.into_iter().for_each(&mut look);

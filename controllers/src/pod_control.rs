@@ -1,4 +1,5 @@
-//! Pod operations for workload controllers: create from a template, adopt, release and delete, with the matching events.
+//! Pod operations for workload controllers: create from a template, adopt, release and delete, with
+//! the matching events.
 
 use std::sync::Arc;
 
@@ -37,7 +38,13 @@ impl Owner<'_> {
     }
 
     /// Records an event on the owner, with its kind's controller as the source.
-    pub fn record_event(&self, context: &BaseContext, type_: EventType, reason: &str, message: impl Into<String>) {
+    pub fn record_event(
+        &self,
+        context: &BaseContext,
+        type_: EventType,
+        reason: &str,
+        message: impl Into<String>,
+    ) {
         let component = match self.key.kind {
             "ReplicaSet" => "replicaset-controller",
             "ReplicationController" => "replication-controller",
@@ -52,7 +59,8 @@ impl Owner<'_> {
         context.recorder.by(component).event(&self.reference(), type_, reason, message);
     }
 
-    /// Whether the owner still exists with the same UID and is not terminating. Bypasses the cache, which may be stale.
+    /// Whether the owner still exists with the same UID and is not terminating. Bypasses the cache,
+    /// which may be stale.
     pub async fn is_live(&self, context: &BaseContext) -> Result<bool, Error> {
         match context.client().get::<Bare>(self.key, &self.meta.namespace, &self.meta.name).await {
             Ok(fresh) => Ok(fresh.metadata.uid == self.meta.uid && !fresh.metadata.is_deleted()),
@@ -64,8 +72,12 @@ impl Owner<'_> {
     /// The controller `OwnerReference` to put on dependents.
     pub fn controller(&self) -> Value {
         json!({
-            "apiVersion": self.key.api_version(), "kind": self.key.kind, "name": self.meta.name, "uid": self.meta.uid,
-            "controller": true, "blockOwnerDeletion": true,
+            "apiVersion": self.key.api_version(),
+            "kind": self.key.kind,
+            "name": self.meta.name,
+            "uid": self.meta.uid,
+            "controller": true,
+            "blockOwnerDeletion": true,
         })
     }
 }
@@ -93,7 +105,8 @@ pub struct Claim<T> {
     pub release: Vec<Arc<T>>,
 }
 
-/// Classifies a controller's own objects and the orphans in its namespace. A terminating owner adopts and releases nothing.
+/// Classifies a controller's own objects and the orphans in its namespace. A terminating owner
+/// adopts and releases nothing.
 pub fn claim<T: Object>(owner: &Meta, near: Vec<Arc<T>>, selects: impl Fn(&T) -> bool) -> Claim<T> {
     let mut claim = Claim { own: Vec::new(), adopt: Vec::new(), release: Vec::new() };
     for object in near {
@@ -102,15 +115,17 @@ pub fn claim<T: Object>(owner: &Meta, near: Vec<Arc<T>>, selects: impl Fn(&T) ->
             Some(controller) if controller.uid != owner.uid => {}
             Some(_) if selects(&object) => claim.own.push(object),
             Some(_) if !owner.is_deleted() => claim.release.push(object),
-            None if !owner.is_deleted() && !meta.is_deleted() && selects(&object) => claim.adopt.push(object),
+            None if !owner.is_deleted() && !meta.is_deleted() && selects(&object) => {
+                claim.adopt.push(object)
+            }
             _ => {}
         }
     }
     claim
 }
 
-/// Adopts and releases the objects in `claim`. `finalizers` are added to adopted objects and removed from released objects.
-/// Returns the objects owned afterwards.
+/// Adopts and releases the objects in `claim`. `finalizers` are added to adopted objects and
+/// removed from released objects. Returns the objects owned afterwards.
 pub async fn adopt_and_release<T: Object>(
     context: &BaseContext,
     owner: Owner<'_>,
@@ -122,7 +137,10 @@ pub async fn adopt_and_release<T: Object>(
     let mut own = claim.own;
     for object in &claim.release {
         let meta = object.metadata();
-        let mut metadata = json!({ "uid": meta.uid, "ownerReferences": [{ "$patch": "delete", "uid": owner.meta.uid }] });
+        let mut metadata = json!({
+            "uid": meta.uid,
+            "ownerReferences": [{ "$patch": "delete", "uid": owner.meta.uid }],
+        });
         if !finalizers.is_empty() {
             metadata["$deleteFromPrimitiveList/finalizers"] = json!(finalizers);
         }
@@ -135,7 +153,12 @@ pub async fn adopt_and_release<T: Object>(
     // A deleted owner must not adopt.
     if !owner.is_live(context).await? {
         // Return an error, because otherwise the caller would create replacements for the orphans.
-        let conflict = Status::conflict(owner.key.group, owner.key.plural, &owner.meta.name, "it has been deleted");
+        let conflict = Status::conflict(
+            owner.key.group,
+            owner.key.plural,
+            &owner.meta.name,
+            "it has been deleted",
+        );
         return Err(Error::Status(Box::new(conflict)));
     }
     for object in claim.adopt {
@@ -148,7 +171,9 @@ pub async fn adopt_and_release<T: Object>(
         match client.patch::<()>(key, &meta.namespace, &meta.name, None, patch).await {
             Ok(_) => own.push(object),
             // The orphan was deleted, or recreated with the same name.
-            Err(error) if error.is_not_found() || error.status().is_some_and(|status| status.code == 422) => {}
+            Err(error)
+                if error.is_not_found()
+                    || error.status().is_some_and(|status| status.code == 422) => {}
             Err(error) => return Err(error),
         }
     }
@@ -160,7 +185,10 @@ pub fn from_template(template: &Value, owner: Owner<'_>) -> Value {
     let mut pod = json!({
         "apiVersion": "v1",
         "kind": "Pod",
-        "metadata": { "generateName": format!("{}-", owner.meta.name), "ownerReferences": [owner.controller()] },
+        "metadata": {
+            "generateName": format!("{}-", owner.meta.name),
+            "ownerReferences": [owner.controller()],
+        },
         "spec": template["spec"],
     });
     for field in ["labels", "annotations", "finalizers"] {
@@ -183,30 +211,45 @@ struct GeneratedName {
     name: String,
 }
 
-/// Creates a pod and waits briefly for it to appear in `cache`. Until then, the creation is tracked as a pending expectation of
-/// the owner.
-pub async fn create(context: &BaseContext, cache: &SharedInformer<Pod>, owner: Owner<'_>, pod: &Value) -> Result<(), Error> {
+/// Creates a pod and waits briefly for it to appear in `cache`. Until then, the creation is tracked
+/// as a pending expectation of the owner.
+pub async fn create(
+    context: &BaseContext,
+    cache: &SharedInformer<Pod>,
+    owner: Owner<'_>,
+    pod: &Value,
+) -> Result<(), Error> {
     let namespace = &owner.meta.namespace;
     let pending = context.expectations.expect_create(owner.meta);
     match context.client().create::<Created>(PODS, namespace, pod).await {
         Ok(made) => {
             pending.confirm();
             let name = made.metadata.name;
-            owner.record_event(context, EventType::Normal, "SuccessfulCreate", format!("Created pod: {name}"));
+            owner.record_event(
+                context,
+                EventType::Normal,
+                "SuccessfulCreate",
+                format!("Created pod: {name}"),
+            );
             wait_for_cache(|| cache.get(namespace, &name).is_some()).await;
             Ok(())
         }
         Err(error) => {
             if !error.is_namespace_terminating() {
-                owner.record_event(context, EventType::Warning, "FailedCreate", format!("Error creating: {error}"));
+                owner.record_event(
+                    context,
+                    EventType::Warning,
+                    "FailedCreate",
+                    format!("Error creating: {error}"),
+                );
             }
             Err(error)
         }
     }
 }
 
-/// Creates pods in doubling batches (slow start), so that an error that affects all of them costs one request. Returns the number
-/// created and the first error.
+/// Creates pods in doubling batches (slow start), so that an error that affects all of them costs
+/// one request. Returns the number created and the first error.
 pub async fn create_all(
     context: &BaseContext,
     cache: &SharedInformer<Pod>,
@@ -217,7 +260,9 @@ pub async fn create_all(
     let mut batch = 1;
     while made < pods.len() {
         let part = &pods[made..pods.len().min(made + batch)];
-        let results = futures::future::join_all(part.iter().map(|pod| create(context, cache, owner, pod))).await;
+        let results =
+            futures::future::join_all(part.iter().map(|pod| create(context, cache, owner, pod)))
+                .await;
         let succeeded = results.iter().filter(|result| result.is_ok()).count();
         made += succeeded;
         if let Some(error) = results.into_iter().find_map(Result::err) {
@@ -229,16 +274,30 @@ pub async fn create_all(
 }
 
 /// Deletes a pod and waits briefly for the cache to reflect the deletion.
-pub async fn delete(context: &BaseContext, cache: &SharedInformer<Pod>, owner: Owner<'_>, pod: &Pod) -> Result<(), Error> {
+pub async fn delete(
+    context: &BaseContext,
+    cache: &SharedInformer<Pod>,
+    owner: Owner<'_>,
+    pod: &Pod,
+) -> Result<(), Error> {
     let meta = &pod.metadata;
-    match context.client().delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await {
+    match context
+        .client()
+        .delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid))
+        .await
+    {
         Ok(()) => {
             let message = format!("Deleted pod: {}", meta.name);
             owner.record_event(context, EventType::Normal, "SuccessfulDelete", message);
         }
         Err(error) if error.is_not_found() || error.is_conflict() => {}
         Err(error) => {
-            owner.record_event(context, EventType::Warning, "FailedDelete", format!("Error deleting: {error}"));
+            owner.record_event(
+                context,
+                EventType::Warning,
+                "FailedDelete",
+                format!("Error deleting: {error}"),
+            );
             return Err(error);
         }
     }
@@ -258,8 +317,9 @@ pub async fn delete_all(
     futures::future::join_all(deletes).await.into_iter().collect()
 }
 
-/// Sorts pods into deletion order: unassigned before assigned, pending before unknown before running, unready before ready, lower
-/// deletion cost first, then more replicas on the same node, more recently ready, more restarts, and newer.
+/// Sorts pods into deletion order: unassigned before assigned, pending before unknown before
+/// running, unready before ready, lower deletion cost first, then more replicas on the same node,
+/// more recently ready, more restarts, and newer.
 pub fn sort_for_deletion(pods: &mut [Arc<Pod>], crowd: impl Fn(&Pod) -> usize) {
     use std::cmp::Reverse;
     pods.sort_by_cached_key(|pod| {
@@ -268,12 +328,21 @@ pub fn sort_for_deletion(pods: &mut [Arc<Pod>], crowd: impl Fn(&Pod) -> usize) {
             "Running" => 2,
             _ => 1,
         };
-        let cost = pod.metadata.annotation("controller.kubernetes.io/pod-deletion-cost").parse::<i32>().unwrap_or(0);
+        let cost = pod
+            .metadata
+            .annotation("controller.kubernetes.io/pod-deletion-cost")
+            .parse::<i32>()
+            .unwrap_or(0);
         let ready = pod.ready_since();
         let created = pod.metadata.creation_timestamp.unwrap_or_default();
         (
             (!pod.spec.node_name.is_empty(), phase, ready.is_some(), cost),
-            (Reverse(crowd(pod)), Reverse(ready.unwrap_or_default()), Reverse(pod.restarts()), Reverse(created)),
+            (
+                Reverse(crowd(pod)),
+                Reverse(ready.unwrap_or_default()),
+                Reverse(pod.restarts()),
+                Reverse(created),
+            ),
             pod.metadata.name.clone(),
         )
     });
@@ -306,7 +375,9 @@ mod tests {
                 pod("other", None, "db"),
             ]
         };
-        let names = |pods: &[Arc<Pod>]| pods.iter().map(|pod| pod.metadata.name.clone()).collect::<Vec<_>>().join(" ");
+        let names = |pods: &[Arc<Pod>]| {
+            pods.iter().map(|pod| pod.metadata.name.clone()).collect::<Vec<_>>().join(" ")
+        };
         let mut owner = Meta { uid: "me".into(), ..Meta::default() };
         let found = claim(&owner, near(), |pod| pod.metadata.label("app") == "web");
         assert_eq!(
@@ -325,14 +396,28 @@ mod tests {
             pod.metadata.name = name.into();
             Arc::new(pod)
         };
-        let ready = json!([{"type": "Ready", "status": "True", "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
+        let ready = json!([{
+            "type": "Ready",
+            "status": "True",
+            "lastTransitionTime": "2026-01-01T00:00:00Z",
+        }]);
         let dear = json!({"controller.kubernetes.io/pod-deletion-cost": "9"});
         let mut pods = [
             pod(
                 "dear",
-                json!({"metadata": {"annotations": dear}, "spec": {"nodeName": "x"}, "status": {"phase": "Running", "conditions": ready}}),
+                json!({
+                    "metadata": {"annotations": dear},
+                    "spec": {"nodeName": "x"},
+                    "status": {"phase": "Running", "conditions": ready},
+                }),
             ),
-            pod("ready", json!({"spec": {"nodeName": "x"}, "status": {"phase": "Running", "conditions": ready}})),
+            pod(
+                "ready",
+                json!({
+                    "spec": {"nodeName": "x"},
+                    "status": {"phase": "Running", "conditions": ready},
+                }),
+            ),
             pod("unready", json!({"spec": {"nodeName": "x"}, "status": {"phase": "Running"}})),
             pod("waiting", json!({"spec": {"nodeName": "x"}, "status": {"phase": "Pending"}})),
             pod("unassigned", json!({"status": {"phase": "Pending"}})),

@@ -1,5 +1,6 @@
-//! The pod garbage collector: deletes pods that nothing else would remove. These are pods on deleted nodes, terminating pods that
-//! are unscheduled or on an out-of-service node, and the oldest terminated pods above a threshold.
+//! The pod garbage collector: deletes pods that nothing else would remove. These are pods on
+//! deleted nodes, terminating pods that are unscheduled or on an out-of-service node, and the
+//! oldest terminated pods above a threshold.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#pod-garbage-collection>
 
@@ -41,7 +42,8 @@ pub enum Reason {
     Ended,
 }
 
-/// Selects the pods to delete. `is_gone` returns whether a node has been missing for the quarantine period.
+/// Selects the pods to delete. `is_gone` returns whether a node has been missing for the quarantine
+/// period.
 pub fn plan(
     pods: &[Arc<Pod>],
     node: impl Fn(&str) -> Option<Arc<Node>>,
@@ -68,14 +70,17 @@ pub fn plan(
     }
     let surplus = ended.len().saturating_sub(ENDED_MAX);
     // Evicted pods first, then the oldest.
-    ended.sort_by_key(|pod| (pod.status.reason != "Evicted", pod.metadata.creation_timestamp, pod.metadata.name.clone()));
+    ended.sort_by_key(|pod| {
+        (pod.status.reason != "Evicted", pod.metadata.creation_timestamp, pod.metadata.name.clone())
+    });
     plan.extend(ended.into_iter().take(surplus).map(|pod| (pod, Reason::Ended)));
     plan
 }
 
 /// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
-    // Collect immediately for an out-of-service node: the operator is waiting for its pods to be replaced.
+    // Collect immediately for an out-of-service node: the operator is waiting for its pods to be
+    // replaced.
     let released = Arc::new(Notify::new());
     let notify = Arc::clone(&released);
     let check = move |node: &Node| {
@@ -88,7 +93,10 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     context.pods.on_change(move |change| {
         let is_first = change.old.as_ref().is_none_or(|old| !old.metadata.is_deleted());
         let deleted = change.new.as_ref().filter(|pod| is_first && pod.metadata.is_deleted());
-        deleted.and_then(|pod| all.nodes.get("", &pod.spec.node_name)).iter().for_each(|node| check(node));
+        deleted
+            .and_then(|pod| all.nodes.get("", &pod.spec.node_name))
+            .iter()
+            .for_each(|node| check(node));
     });
     let context = Arc::clone(context);
     Box::pin(async move {
@@ -107,7 +115,9 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
                 |name| context.nodes.get("", name).is_some(),
                 now,
             );
-            let is_gone = |name: &str| missing.get(name).is_some_and(|since| now.duration_since(*since) >= QUARANTINE);
+            let is_gone = |name: &str| {
+                missing.get(name).is_some_and(|since| now.duration_since(*since) >= QUARANTINE)
+            };
             for (pod, reason) in plan(&pods, |name| context.nodes.get("", name), is_gone) {
                 if let Err(error) = remove(&context, &pod, reason).await {
                     tracing::debug!(pod = pod.metadata.name, %error, "cannot garbage-collect pod");
@@ -117,8 +127,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     })
 }
 
-/// Records when each node that pods are bound to was first found missing. Nodes without pods are dropped from the map, so a later
-/// node with the same name gets a full quarantine period.
+/// Records when each node that pods are bound to was first found missing. Nodes without pods are
+/// dropped from the map, so a later node with the same name gets a full quarantine period.
 fn track_missing_nodes<'a>(
     missing: &mut HashMap<String, Instant>,
     named: impl Iterator<Item = &'a str>,
@@ -141,11 +151,19 @@ async fn remove(context: &Context, pod: &Pod, reason: Reason) -> Result<(), Erro
                 Err(error) if error.is_not_found() => {}
                 Err(error) => return Err(error),
             }
-            disruption_target::fail(context, pod, Some(("DeletionByPodGC", "PodGC: node no longer exists"))).await?;
+            disruption_target::fail(
+                context,
+                pod,
+                Some(("DeletionByPodGC", "PodGC: node no longer exists")),
+            )
+            .await?;
         }
-        Reason::OutOfService | Reason::NeverPlaced | Reason::Ended => disruption_target::fail(context, pod, None).await?,
+        Reason::OutOfService | Reason::NeverPlaced | Reason::Ended => {
+            disruption_target::fail(context, pod, None).await?
+        }
     }
-    let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::with_uid(&meta.uid) };
+    let options =
+        DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::with_uid(&meta.uid) };
     ignore_not_found(context.client().delete(PODS, &meta.namespace, &meta.name, &options).await)
 }
 
@@ -159,15 +177,26 @@ mod tests {
 
     fn pod(node: &str, phase: &str, deleted: bool) -> Arc<Pod> {
         let deleted = deleted.then_some("2026-01-01T00:00:00Z");
-        let pod = json!({"metadata": {"deletionTimestamp": deleted}, "spec": {"nodeName": node}, "status": {"phase": phase}});
+        let pod = json!({
+            "metadata": {"deletionTimestamp": deleted},
+            "spec": {"nodeName": node},
+            "status": {"phase": phase},
+        });
         Arc::new(serde_json::from_value(pod).unwrap())
     }
 
     #[test]
     fn orphaned_stuck_and_excess_terminated_pods_are_collected() {
         let node = |name: &str| -> Option<Arc<Node>> {
-            let taints: Value = if name == "out" { json!([{"key": OUT_OF_SERVICE, "effect": "NoExecute"}]) } else { json!([]) };
-            let node = json!({"spec": {"taints": taints}, "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
+            let taints: Value = if name == "out" {
+                json!([{"key": OUT_OF_SERVICE, "effect": "NoExecute"}])
+            } else {
+                json!([])
+            };
+            let node = json!({
+                "spec": {"taints": taints},
+                "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]},
+            });
             (name != "gone").then(|| Arc::new(serde_json::from_value(node).unwrap()))
         };
         let cases = [
@@ -181,7 +210,9 @@ mod tests {
             (pod("here", "Failed", false), None),
         ];
         for (pod, wanted) in cases {
-            let found = plan(&[Arc::clone(&pod)], node, |name| name == "gone").first().map(|(_, reason)| *reason);
+            let found = plan(&[Arc::clone(&pod)], node, |name| name == "gone")
+                .first()
+                .map(|(_, reason)| *reason);
             assert_eq!(found, wanted, "{pod:?}");
         }
         let many = vec![pod("here", "Succeeded", false); ENDED_MAX + 2];
@@ -190,8 +221,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unscheduled_terminating_pod_is_marked_failed() {
-        let meta = json!({"name": "p", "namespace": "n", "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": ["x/y"]});
-        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": meta, "status": {"phase": "Pending"}});
+        let meta = json!({
+            "name": "p",
+            "namespace": "n",
+            "deletionTimestamp": "2026-01-01T00:00:00Z",
+            "finalizers": ["x/y"],
+        });
+        let pod = json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": meta,
+            "status": {"phase": "Pending"},
+        });
         let has_failed = |pod: &Value| pod["status"]["phase"] == "Failed";
         testing::work_until_changed(&[start], [pod], [], ("v1/pods", "n/p"), has_failed).await;
     }

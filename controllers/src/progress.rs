@@ -1,8 +1,9 @@
-//! Coalesces the status writes of workloads. While pods start or stop, each would cause a write of its owner, and of that
-//! owner's Deployment.
+//! Coalesces the status writes of workloads. While pods start or stop, each would cause a write of
+//! its owner, and of that owner's Deployment.
 //!
-//! Invariant: only partial progress is deferred. A stored status never overstates availability because of this, and a new
-//! generation, a condition or a counter that reaches its target is written at once.
+//! Invariant: only partial progress is deferred. A stored status never overstates availability
+//! because of this, and a new generation, a condition or a counter that reaches its target is
+//! written at once.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -31,15 +32,22 @@ const RISING: [&str; 11] = [
 /// Counters that fall to zero.
 const FALLING: [&str; 2] = ["terminatingReplicas", "numberUnavailable"];
 
-/// Whether `want` differs from `have`, and only in counters that approach their targets without reaching them.
+/// Whether `want` differs from `have`, and only in counters that approach their targets without
+/// reaching them.
 fn is_partial(have: &Value, want: &Value, desired: i64) -> bool {
-    let mut changed = want.as_object().into_iter().flatten().filter(|(name, new)| differ(&have[name.as_str()], new)).peekable();
+    let mut changed = want
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(name, new)| differ(&have[name.as_str()], new))
+        .peekable();
     changed.peek().is_some()
         && changed.all(|(name, new)| {
             let name = name.as_str();
             let new = new.as_i64().unwrap_or(0);
             let old = have[name].as_i64().unwrap_or(0);
-            (RISING.contains(&name) && (old..desired).contains(&new)) || (FALLING.contains(&name) && (1..old).contains(&new))
+            (RISING.contains(&name) && (old..desired).contains(&new))
+                || (FALLING.contains(&name) && (1..old).contains(&new))
         })
 }
 
@@ -48,7 +56,8 @@ fn is_partial(have: &Value, want: &Value, desired: i64) -> bool {
 pub struct Progress(Mutex<HashMap<String, Instant>>);
 
 impl Progress {
-    /// If the status should not be written yet, returns the delay after which the caller must reconcile again.
+    /// If the status should not be written yet, returns the delay after which the caller must
+    /// reconcile again.
     pub fn defer(&self, uid: &str, have: &Value, want: &Value, desired: i64) -> Option<Duration> {
         let mut all = self.0.lock();
         let now = Instant::now();
@@ -90,8 +99,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn further_progress_does_not_postpone_the_write() {
         let progress = Progress::default();
-        for (ready, expected) in [(1, Some(PERIOD)), (2, Some(PERIOD / 2)), (3, None), (4, Some(PERIOD))] {
-            assert_eq!(progress.defer("uid", &json!({}), &json!({"readyReplicas": ready}), 9), expected);
+        for (ready, expected) in
+            [(1, Some(PERIOD)), (2, Some(PERIOD / 2)), (3, None), (4, Some(PERIOD))]
+        {
+            assert_eq!(
+                progress.defer("uid", &json!({}), &json!({"readyReplicas": ready}), 9),
+                expected
+            );
             tokio::time::advance(PERIOD / 2).await;
         }
     }

@@ -1,7 +1,7 @@
 //! The ReplicaSet and ReplicationController controllers: keep the desired number of pods running.
 //!
-//! Each reads the set and its own and orphaned pods; it creates and deletes pods and writes the status.
-//! <https://kubernetes.io/docs/concepts/workloads/controllers/replicaset/>
+//! Each reads the set and its own and orphaned pods; it creates and deletes pods and writes the
+//! status. <https://kubernetes.io/docs/concepts/workloads/controllers/replicaset/>
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -16,7 +16,9 @@ use crate::{
     context::{BaseContext, context},
     indexers,
     model::{Condition, Meta, Pod, Workload},
-    pod_control::{self, BURST_MAX, Owner, claim, from_template, sort_for_deletion, template_labels},
+    pod_control::{
+        self, BURST_MAX, Owner, claim, from_template, sort_for_deletion, template_labels,
+    },
     run::{self, Reconciled},
     shared_informer::SharedInformer,
 };
@@ -33,8 +35,8 @@ pub struct Plan {
     pub delete: Vec<Arc<Pod>>,
 }
 
-/// Plans one sync. `own` are the set's pods, and `related` the pods of all sets with the same owner. Scaling down prefers the
-/// nodes with the most related pods, to keep them spread.
+/// Plans one sync. `own` are the set's pods, and `related` the pods of all sets with the same
+/// owner. Scaling down prefers the nodes with the most related pods, to keep them spread.
 pub fn plan(set: &Workload, own: &[Arc<Pod>], related: &[Arc<Pod>]) -> Plan {
     if set.metadata.is_deleted() {
         return Plan::default();
@@ -48,7 +50,9 @@ pub fn plan(set: &Workload, own: &[Arc<Pod>], related: &[Arc<Pod>]) -> Plan {
         for pod in related.iter().filter(|pod| pod.is_active()) {
             *crowds.entry(&pod.spec.node_name).or_default() += 1;
         }
-        sort_for_deletion(&mut active, |pod| crowds.get(pod.spec.node_name.as_str()).copied().unwrap_or(0));
+        sort_for_deletion(&mut active, |pod| {
+            crowds.get(pod.spec.node_name.as_str()).copied().unwrap_or(0)
+        });
     }
     active.truncate(surplus);
     Plan { create, delete: active }
@@ -59,20 +63,34 @@ const COUNTS: [&str; 3] = ["fullyLabeledReplicas", "readyReplicas", "availableRe
 /// This counter is written even when zero.
 const TERMINATING: &str = "terminatingReplicas";
 
-/// Returns the status and the time until the next pod becomes available. `failure` is the reason and message of a failed create
-/// or delete.
-pub fn status(set: &Workload, own: &[Arc<Pod>], failure: Option<(&str, String)>, now: Timestamp) -> (Value, Option<Duration>) {
-    let (active, ending): (Vec<_>, Vec<_>) = own.iter().filter(|pod| !pod.has_ended()).partition(|pod| pod.is_active());
+/// Returns the status and the time until the next pod becomes available. `failure` is the reason
+/// and message of a failed create or delete.
+pub fn status(
+    set: &Workload,
+    own: &[Arc<Pod>],
+    failure: Option<(&str, String)>,
+    now: Timestamp,
+) -> (Value, Option<Duration>) {
+    let (active, ending): (Vec<_>, Vec<_>) =
+        own.iter().filter(|pod| !pod.has_ended()).partition(|pod| pod.is_active());
     let template = template_labels(&set.spec.template);
-    let fully = |pod: &&&Arc<Pod>| template.iter().all(|(key, value)| pod.metadata.labels.get(key) == Some(value));
+    let fully = |pod: &&&Arc<Pod>| {
+        template.iter().all(|(key, value)| pod.metadata.labels.get(key) == Some(value))
+    };
     let seconds = set.spec.min_ready_seconds;
-    let again = active.iter().filter_map(|pod| pod.available_in(seconds, now)).min().map(Duration::from_secs);
+    let again = active
+        .iter()
+        .filter_map(|pod| pod.available_in(seconds, now))
+        .min()
+        .map(Duration::from_secs);
     let mut conditions = set.conditions();
     match failure {
-        // Keep the first error message. Each attempt names a different pod, so updating the message would trigger another sync
-        // and bypass the backoff.
+        // Keep the first error message. Each attempt names a different pod, so updating the message
+        // would trigger another sync and bypass the backoff.
         Some(_) if Condition::is_true(&conditions, "ReplicaFailure") => {}
-        Some((reason, message)) => Condition::set(&mut conditions, "ReplicaFailure", "True", reason, message, now),
+        Some((reason, message)) => {
+            Condition::set(&mut conditions, "ReplicaFailure", "True", reason, message, now)
+        }
         None => conditions.retain(|condition| condition.r#type != "ReplicaFailure"),
     }
     let counts = [
@@ -81,7 +99,11 @@ pub fn status(set: &Workload, own: &[Arc<Pod>], failure: Option<(&str, String)>,
         active.iter().filter(|pod| pod.is_available(seconds, now)).count(),
     ];
     let generation = set.metadata.generation;
-    let mut status = json!({ "replicas": active.len(), "observedGeneration": generation, TERMINATING: ending.len() });
+    let mut status = json!({
+        "replicas": active.len(),
+        "observedGeneration": generation,
+        TERMINATING: ending.len(),
+    });
     for (name, count) in COUNTS.into_iter().zip(counts) {
         status[name] = if count > 0 { json!(count) } else { Value::Null };
     }
@@ -109,24 +131,41 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     });
     run::controller(context, &queue, "replicaset", cancel, |context, key| async move {
         match context.replica_sets.get(&key.namespace, &key.name) {
-            Some(set) => reconcile(&context, &context.replica_sets, &context.pods, REPLICA_SETS, &set).await,
+            Some(set) => {
+                reconcile(&context, &context.replica_sets, &context.pods, REPLICA_SETS, &set).await
+            }
             None => Ok(None),
         }
     })
 }
 
 /// Starts the ReplicationController controller.
-pub fn start_replication(context: &Arc<ReplicationContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn start_replication(
+    context: &Arc<ReplicationContext>,
+    cancel: CancellationToken,
+) -> BoxFuture<'static, ()> {
     let queue = run::queue("replicationmanager");
     run::enqueue_changed(&context.replication_controllers, &queue);
     let adopting = Arc::clone(context);
     run::enqueue_owner(&context.pods, &queue, "ReplicationController", move |pod| {
         let all = adopting.replication_controllers.in_namespace(&pod.namespace);
-        all.iter().filter(|one| one.0.selects(&pod.labels)).map(|one| one.0.metadata.key()).collect()
+        all.iter()
+            .filter(|one| one.0.selects(&pod.labels))
+            .map(|one| one.0.metadata.key())
+            .collect()
     });
     run::controller(context, &queue, "replicationmanager", cancel, |context, key| async move {
         match context.replication_controllers.get(&key.namespace, &key.name) {
-            Some(found) => reconcile(&context, &context.replica_sets, &context.pods, REPLICATION_CONTROLLERS, &found.0).await,
+            Some(found) => {
+                reconcile(
+                    &context,
+                    &context.replica_sets,
+                    &context.pods,
+                    REPLICATION_CONTROLLERS,
+                    &found.0,
+                )
+                .await
+            }
             None => Ok(None),
         }
     })
@@ -141,7 +180,8 @@ async fn reconcile(
 ) -> Reconciled {
     let meta = &set.metadata;
     if let Some(wait) = context.expectations.wait_of(meta) {
-        let (mut status, again) = status(set, &indexers::owned(pod_cache, meta), None, Timestamp::now());
+        let (mut status, again) =
+            status(set, &indexers::owned(pod_cache, meta), None, Timestamp::now());
         // Update only the counts, because this sync has not acted on the spec.
         for kept in ["observedGeneration", "conditions"] {
             status[kept] = set.status[kept].clone();
@@ -176,26 +216,49 @@ async fn reconcile(
     created.and(deleted).map(|()| run::sooner(again, deferred))
 }
 
-/// Writes the status if it changed, or returns the delay until it is due. A failed sync may not defer it, because its
-/// retry backs off.
-async fn report(context: &BaseContext, key: ResourceKey, set: &Workload, mut status: Value, may_defer: bool) -> Reconciled {
+/// Writes the status if it changed, or returns the delay until it is due. A failed sync may not
+/// defer it, because its retry backs off.
+async fn report(
+    context: &BaseContext,
+    key: ResourceKey,
+    set: &Workload,
+    mut status: Value,
+    may_defer: bool,
+) -> Reconciled {
     if let Some(fields) = status.as_object_mut().filter(|_| key == REPLICATION_CONTROLLERS) {
         fields.remove(TERMINATING);
     }
-    let deferred = context.progress.defer(&set.metadata.uid, &set.status, &status, set.spec.replicas).filter(|_| may_defer);
+    let deferred = context
+        .progress
+        .defer(&set.metadata.uid, &set.status, &status, set.spec.replicas)
+        .filter(|_| may_defer);
     if deferred.is_some() || !differs(set, &status) {
         return Ok(deferred);
     }
     let meta = &set.metadata;
-    let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });
-    let written = context.client().patch::<()>(key, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch));
+    let patch = json!({
+        "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version },
+        "status": status,
+    });
+    let written = context.client().patch::<()>(
+        key,
+        &meta.namespace,
+        &meta.name,
+        Some("status"),
+        Patch::Merge(patch),
+    );
     run::ignore_not_found(written.await).map(|()| None)
 }
 
 /// Pods of the sets that belong to the same owner.
-fn related(set_cache: &SharedInformer<Workload>, pod_cache: &SharedInformer<Pod>, meta: &Meta) -> Vec<Arc<Pod>> {
+fn related(
+    set_cache: &SharedInformer<Workload>,
+    pod_cache: &SharedInformer<Pod>,
+    meta: &Meta,
+) -> Vec<Arc<Pod>> {
     let Some(owner) = meta.controller() else { return indexers::owned(pod_cache, meta) };
-    let owner = Meta { namespace: meta.namespace.clone(), uid: owner.uid.clone(), ..Meta::default() };
+    let owner =
+        Meta { namespace: meta.namespace.clone(), uid: owner.uid.clone(), ..Meta::default() };
     let sets = indexers::owned(set_cache, &owner);
     sets.iter().flat_map(|set| indexers::owned(pod_cache, &set.metadata)).collect()
 }
@@ -209,7 +272,11 @@ mod tests {
     fn set(replicas: i64) -> Workload {
         serde_json::from_value(json!({
             "metadata": {"name": "rs", "namespace": "n", "uid": "set"},
-            "spec": {"replicas": replicas, "selector": {"matchLabels": {"app": "web"}}, "template": {"metadata": {"labels": {"app": "web"}}}},
+            "spec": {
+                "replicas": replicas,
+                "selector": {"matchLabels": {"app": "web"}},
+                "template": {"metadata": {"labels": {"app": "web"}}},
+            },
         }))
         .unwrap()
     }
@@ -247,9 +314,15 @@ mod tests {
             pod("unassigned", json!({"status": {"phase": "Pending"}})),
         ];
         assert_eq!(names(&plan(&set(1), &pods, &[]).delete), ["unassigned", "unready"]);
-        let on = |name: &str, node: &str| pod(name, json!({"spec": {"nodeName": node}, "status": {"conditions": ready()}}));
+        let on = |name: &str, node: &str| {
+            pod(name, json!({"spec": {"nodeName": node}, "status": {"conditions": ready()}}))
+        };
         let pods = [on("a", "x"), on("b", "y"), on("c", "y")];
-        assert_eq!(names(&plan(&set(2), &pods, &pods).delete), ["b"], "the pod is deleted from the node with the most replicas");
+        assert_eq!(
+            names(&plan(&set(2), &pods, &pods).delete),
+            ["b"],
+            "the pod is deleted from the node with the most replicas"
+        );
     }
 
     #[test]
@@ -267,7 +340,10 @@ mod tests {
         set.spec.min_ready_seconds = 10;
         let pods = [pod("a", json!({"status": {"conditions": ready()}}))];
         let (found, again) = status(&set, &pods, None, "2026-01-01T00:00:04Z".parse().unwrap());
-        assert_eq!((found["readyReplicas"].as_i64(), found["availableReplicas"].as_i64()), (Some(1), None));
+        assert_eq!(
+            (found["readyReplicas"].as_i64(), found["availableReplicas"].as_i64()),
+            (Some(1), None)
+        );
         assert_eq!(again, Some(Duration::from_secs(6)));
         let (found, again) = status(&set, &pods, None, "2026-01-01T00:00:10Z".parse().unwrap());
         assert_eq!((found["availableReplicas"].as_i64(), again), (Some(1), None));
@@ -280,7 +356,10 @@ mod tests {
         (set.status, _) = status(&set, &ending, None, Timestamp::UNIX_EPOCH);
         assert_eq!(set.status["terminatingReplicas"], 1);
         let (gone, _) = status(&set, &[], None, Timestamp::UNIX_EPOCH);
-        assert_eq!(gone["terminatingReplicas"], 0, "zero is reported explicitly, because clients may wait for it");
+        assert_eq!(
+            gone["terminatingReplicas"], 0,
+            "zero is reported explicitly, because clients may wait for it"
+        );
         assert!(differs(&set, &gone));
     }
 
@@ -288,12 +367,15 @@ mod tests {
     fn repeated_failure_does_not_update_status() {
         let mut set = set(1);
         let now = Timestamp::UNIX_EPOCH;
-        let refused = |name: &str| Some(("FailedCreate", format!("pods {name:?} is forbidden: exceeded quota")));
+        let refused = |name: &str| {
+            Some(("FailedCreate", format!("pods {name:?} is forbidden: exceeded quota")))
+        };
         (set.status, _) = status(&set, &[], refused("rs-a"), now);
         let (again, _) = status(&set, &[], refused("rs-b"), now);
         assert!(
             !differs(&set, &again),
-            "a different pod name in the error must not change the status, which would trigger another sync: {again}"
+            "a different pod name in the error must not change the status, which would trigger \
+             another sync: {again}"
         );
     }
 
@@ -302,48 +384,94 @@ mod tests {
         let mut set = set(1);
         set.status = json!({"conditions": [{"type": "Mine", "status": "True"}]});
         let now = Timestamp::UNIX_EPOCH;
-        let (failed, _) = status(&set, &[], Some(("FailedCreate", "exceeded quota".to_owned())), now);
+        let (failed, _) =
+            status(&set, &[], Some(("FailedCreate", "exceeded quota".to_owned())), now);
         assert_eq!(failed["conditions"][1]["reason"], "FailedCreate");
         set.status = failed;
         let (well, _) = status(&set, &[], None, now);
-        assert_eq!(well["conditions"], json!([{"type": "Mine", "status": "True"}]), "conditions of other types are preserved");
+        assert_eq!(
+            well["conditions"],
+            json!([{"type": "Mine", "status": "True"}]),
+            "conditions of other types are preserved"
+        );
         assert!(differs(&set, &well));
     }
 
     #[tokio::test(start_paused = true)]
     async fn deferred_status_is_written_without_a_further_event() {
         let set = json!({
-            "apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"name": "rs", "namespace": "n", "uid": "set"},
+            "apiVersion": "apps/v1",
+            "kind": "ReplicaSet",
+            "metadata": {"name": "rs", "namespace": "n", "uid": "set"},
             "spec": {"replicas": 2, "selector": {"matchLabels": {"app": "web"}}},
             "status": {"replicas": 2, "fullyLabeledReplicas": 2, "terminatingReplicas": 0},
         });
-        let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "rs", "uid": "set", "controller": true});
+        let owner = json!({
+            "apiVersion": "apps/v1",
+            "kind": "ReplicaSet",
+            "name": "rs",
+            "uid": "set",
+            "controller": true,
+        });
         let pod = |name: &str, conditions: Value| {
-            let metadata = json!({"name": name, "namespace": "n", "labels": {"app": "web"}, "ownerReferences": [owner]});
-            json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": {"conditions": conditions}})
+            let metadata = json!({
+                "name": name,
+                "namespace": "n",
+                "labels": {"app": "web"},
+                "ownerReferences": [owner],
+            });
+            json!({
+                "apiVersion": "v1",
+                "kind": "Pod",
+                "metadata": metadata,
+                "status": {"conditions": conditions},
+            })
         };
         let objects = [set, pod("a", ready()), pod("b", json!([]))];
         let is_counted = |set: &Value| set["status"]["readyReplicas"] == 1;
-        testing::work_until_changed(&[start], objects, [], ("apps/v1/replicasets", "n/rs"), is_counted).await;
+        testing::work_until_changed(
+            &[start],
+            objects,
+            [],
+            ("apps/v1/replicasets", "n/rs"),
+            is_counted,
+        )
+        .await;
     }
 
-    /// Counts the pods created for a one-replica set when a pod with matching labels exists. `fresh` is the set's metadata as a
-    /// live GET returns it.
+    /// Counts the pods created for a one-replica set when a pod with matching labels exists.
+    /// `fresh` is the set's metadata as a live GET returns it.
     async fn made_beside(mut metadata: Value, fresh: Value) -> usize {
         let labels = json!({"app": "web"});
         let template = json!({"metadata": {"labels": labels}, "spec": {"nodeName": "x"}});
-        let spec = json!({"replicas": 1, "selector": {"matchLabels": labels}, "template": template});
+        let spec =
+            json!({"replicas": 1, "selector": {"matchLabels": labels}, "template": template});
         let own = json!({"name": "rs", "namespace": "n", "uid": "set"});
-        let set = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": own, "spec": spec});
+        let set =
+            json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": own, "spec": spec});
         metadata["labels"] = labels;
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
-        let documents = [("GET /apis/apps/v1/namespaces/n/replicasets/rs", json!({"metadata": fresh}))];
-        testing::requests_within(&[start], [set, pod], documents, Duration::from_secs(3), "/api/v1/namespaces/n/pods").await
+        let documents =
+            [("GET /apis/apps/v1/namespaces/n/replicasets/rs", json!({"metadata": fresh}))];
+        testing::requests_within(
+            &[start],
+            [set, pod],
+            documents,
+            Duration::from_secs(3),
+            "/api/v1/namespaces/n/pods",
+        )
+        .await
     }
 
     #[tokio::test(start_paused = true)]
     async fn pod_in_another_namespace_is_not_a_replica_despite_owner_reference() {
-        let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "rs", "uid": "set", "controller": true});
+        let owner = json!({
+            "apiVersion": "apps/v1",
+            "kind": "ReplicaSet",
+            "name": "rs",
+            "uid": "set",
+            "controller": true,
+        });
         for (namespace, made) in [("other", 1), ("n", 0)] {
             let pod = json!({"name": "p", "namespace": namespace, "ownerReferences": [owner]});
             assert_eq!(made_beside(pod, json!({"uid": "set"})).await, made, "{namespace}");
@@ -352,8 +480,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn deleted_set_does_not_replace_orphaned_pods() {
-        for fresh in [json!({"uid": "set", "deletionTimestamp": "2026-01-01T00:00:00Z"}), json!({"uid": "another"})] {
-            assert_eq!(made_beside(json!({"name": "p", "namespace": "n"}), fresh.clone()).await, 0, "{fresh}");
+        for fresh in [
+            json!({"uid": "set", "deletionTimestamp": "2026-01-01T00:00:00Z"}),
+            json!({"uid": "another"}),
+        ] {
+            assert_eq!(
+                made_beside(json!({"name": "p", "namespace": "n"}), fresh.clone()).await,
+                0,
+                "{fresh}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The ResourceClaim controllers: create claims for pods from templates, and deallocate a claim when its last pod has finished.
+//! The ResourceClaim controllers: create claims for pods from templates, and deallocate a claim
+//! when its last pod has finished.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
@@ -113,15 +114,20 @@ struct ClaimPlan {
 
 /// Whether a pod has terminated, or was deleted before being scheduled.
 fn is_over(pod: &Pod) -> bool {
-    matches!(pod.status.phase.as_str(), "Succeeded" | "Failed") || (pod.metadata.is_deleted() && pod.spec.node_name.is_empty())
+    matches!(pod.status.phase.as_str(), "Succeeded" | "Failed")
+        || (pod.metadata.is_deleted() && pod.spec.node_name.is_empty())
 }
 
 /// Plans the changes to a claim. `over` holds the UIDs of finished pods.
 fn settle(claim: &ResourceClaim, over: &BTreeSet<String>) -> ClaimPlan {
     let meta = &claim.metadata;
     let status = &claim.status;
-    let users: Vec<User> =
-        status.reserved_for.iter().filter(|user| user.resource != "pods" || !over.contains(&user.uid)).cloned().collect();
+    let users: Vec<User> = status
+        .reserved_for
+        .iter()
+        .filter(|user| user.resource != "pods" || !over.contains(&user.uid))
+        .cloned()
+        .collect();
     let changes = users.len() < status.reserved_for.len();
     let is_unused = users.is_empty();
     let ends = meta.has_finalizer(FINALIZER) && is_unused && (changes || meta.is_deleted());
@@ -130,7 +136,9 @@ fn settle(claim: &ResourceClaim, over: &BTreeSet<String>) -> ClaimPlan {
         users: changes.then_some(users),
         is_free: ends && status.allocation.is_some(),
         is_unprotected: ends,
-        should_delete: is_unused && !meta.is_deleted() && made_for.is_some_and(|owner| over.contains(&owner.uid)),
+        should_delete: is_unused
+            && !meta.is_deleted()
+            && made_for.is_some_and(|owner| over.contains(&owner.uid)),
     }
 }
 
@@ -144,9 +152,16 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 }
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
-    let Some(claim) = context.resource_claims.get(&key.namespace, &key.name) else { return Ok(None) };
+    let Some(claim) = context.resource_claims.get(&key.namespace, &key.name) else {
+        return Ok(None);
+    };
     let owner = claim.metadata.controller().filter(|owner| owner.kind == PODS.kind);
-    let pods = claim.status.reserved_for.iter().filter(|user| user.resource == "pods").map(|user| (&user.name, &user.uid, true));
+    let pods = claim
+        .status
+        .reserved_for
+        .iter()
+        .filter(|user| user.resource == "pods")
+        .map(|user| (&user.name, &user.uid, true));
     let mut over = BTreeSet::new();
     for (name, uid, is_user) in pods.chain(owner.map(|owner| (&owner.name, &owner.uid, false))) {
         if pod_is_over(&context, &key.namespace, name, uid, is_user).await? {
@@ -163,25 +178,45 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         if settled.is_free {
             status["allocation"] = Value::Null;
         }
-        let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": version }, "status": status }));
-        let changed: Value = context.client().patch(RESOURCE_CLAIMS, &key.namespace, &key.name, Some("status"), patch).await?;
+        let patch =
+            Patch::Merge(json!({ "metadata": { "resourceVersion": version }, "status": status }));
+        let changed: Value = context
+            .client()
+            .patch(RESOURCE_CLAIMS, &key.namespace, &key.name, Some("status"), patch)
+            .await?;
         version = changed["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
     }
     if settled.is_unprotected {
-        let finalizers: Vec<_> = claim.metadata.finalizers.iter().filter(|name| *name != FINALIZER).collect();
-        let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": version, "finalizers": finalizers } }));
-        ignore_not_found(context.client().patch::<()>(RESOURCE_CLAIMS, &key.namespace, &key.name, None, patch).await)?;
+        let finalizers: Vec<_> =
+            claim.metadata.finalizers.iter().filter(|name| *name != FINALIZER).collect();
+        let patch = Patch::Merge(
+            json!({ "metadata": { "resourceVersion": version, "finalizers": finalizers } }),
+        );
+        ignore_not_found(
+            context
+                .client()
+                .patch::<()>(RESOURCE_CLAIMS, &key.namespace, &key.name, None, patch)
+                .await,
+        )?;
     }
     if settled.should_delete {
         let options = DeleteOptions::with_uid(&claim.metadata.uid);
-        ignore_not_found(context.client().delete(RESOURCE_CLAIMS, &key.namespace, &key.name, &options).await)?;
+        ignore_not_found(
+            context.client().delete(RESOURCE_CLAIMS, &key.namespace, &key.name, &options).await,
+        )?;
     }
     Ok(None)
 }
 
-/// Whether a pod has finished or is gone. Queries the API server on a cache miss or UID mismatch, because the pod may be newer
-/// than the cache.
-async fn pod_is_over(context: &Context, namespace: &str, name: &str, uid: &str, is_user: bool) -> Result<bool, Error> {
+/// Whether a pod has finished or is gone. Queries the API server on a cache miss or UID mismatch,
+/// because the pod may be newer than the cache.
+async fn pod_is_over(
+    context: &Context,
+    namespace: &str,
+    name: &str,
+    uid: &str,
+    is_user: bool,
+) -> Result<bool, Error> {
     match context.pods.get(namespace, name) {
         Some(pod) if pod.metadata.uid == uid => return Ok(is_over(&pod)),
         // The garbage collector deletes claims whose owning pod is gone.
@@ -196,33 +231,52 @@ async fn pod_is_over(context: &Context, namespace: &str, name: &str, uid: &str, 
 }
 
 /// Starts the controller that creates claims from templates.
-pub fn start_templates(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn start_templates(
+    context: &Arc<Context>,
+    cancel: CancellationToken,
+) -> BoxFuture<'static, ()> {
     let queue = run::queue("resource_claim_template");
     let add = Arc::clone(&queue);
     context.pods.on_change(move |change| {
-        change.new.iter().filter(|pod| !pod.spec.resource_claims.is_empty()).for_each(|pod| add.add(pod.metadata.key()));
+        change
+            .new
+            .iter()
+            .filter(|pod| !pod.spec.resource_claims.is_empty())
+            .for_each(|pod| add.add(pod.metadata.key()));
     });
     let all = Arc::clone(context);
     let add = Arc::clone(&queue);
     context.resource_claims.on_change(move |change| {
-        pods_concerned(&all, change.old.as_deref(), change.new.as_deref()).into_iter().for_each(|pod| add.add(pod));
+        pods_concerned(&all, change.old.as_deref(), change.new.as_deref())
+            .into_iter()
+            .for_each(|pod| add.add(pod));
     });
     run::controller(context, &queue, "resource_claim_template", cancel, reconcile_pod)
 }
 
-/// The pods to enqueue when a claim changes, so that a deleted claim is recreated and a newly allocated claim is reserved for its
-/// bound pods.
-fn pods_concerned(context: &Context, old: Option<&ResourceClaim>, new: Option<&ResourceClaim>) -> Vec<ObjectKey> {
-    let has_devices = |claim: Option<&ResourceClaim>| claim.is_some_and(|claim| claim.status.allocation.is_some());
+/// The pods to enqueue when a claim changes, so that a deleted claim is recreated and a newly
+/// allocated claim is reserved for its bound pods.
+fn pods_concerned(
+    context: &Context,
+    old: Option<&ResourceClaim>,
+    new: Option<&ResourceClaim>,
+) -> Vec<ObjectKey> {
+    let has_devices = |claim: Option<&ResourceClaim>| {
+        claim.is_some_and(|claim| claim.status.allocation.is_some())
+    };
     let is_changed = new.is_none() || (has_devices(new) && !has_devices(old));
-    let Some(meta) = new.or(old).filter(|_| is_changed).map(|claim| &claim.metadata) else { return Vec::new() };
+    let Some(meta) = new.or(old).filter(|_| is_changed).map(|claim| &claim.metadata) else {
+        return Vec::new();
+    };
     match meta.controller().filter(|owner| owner.kind == PODS.kind) {
         Some(owner) => vec![ObjectKey::new(meta.namespace.clone(), owner.name.clone())],
         None if new.is_none() => Vec::new(),
         None => {
             let key = meta.key();
             let pods = context.pods.in_namespace(&meta.namespace);
-            let uses = |pod: &&Arc<Pod>| !pod.spec.node_name.is_empty() && pod.device_claims().any(|claim| claim == key);
+            let uses = |pod: &&Arc<Pod>| {
+                !pod.spec.node_name.is_empty() && pod.device_claims().any(|claim| claim == key)
+            };
             pods.iter().filter(uses).map(|pod| pod.metadata.key()).collect()
         }
     }
@@ -230,12 +284,15 @@ fn pods_concerned(context: &Context, old: Option<&ResourceClaim>, new: Option<&R
 
 async fn reconcile_pod(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let known = context.pods.get(&key.namespace, &key.name);
-    let Some(pod) = known.filter(|pod| !pod.metadata.is_deleted() && !is_over(pod)) else { return Ok(None) };
+    let Some(pod) = known.filter(|pod| !pod.metadata.is_deleted() && !is_over(pod)) else {
+        return Ok(None);
+    };
     let mut made = Vec::new();
     for claim in &pod.spec.resource_claims {
         let Some(template) = &claim.resource_claim_template_name else { continue };
         match ensure_claim(&context, &pod, &claim.name, template).await {
-            Ok(name) => made.extend(name.map(|name| json!({ "name": claim.name, "resourceClaimName": name }))),
+            Ok(name) => made
+                .extend(name.map(|name| json!({ "name": claim.name, "resourceClaimName": name }))),
             Err(error) => {
                 let words = format!("PodResourceClaim {}: {error}", claim.name);
                 let owner = Owner { key: PODS, meta: &pod.metadata };
@@ -250,8 +307,17 @@ async fn reconcile_pod(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         }
     }
     if !made.is_empty() {
-        let patch = json!({ "metadata": { "uid": pod.metadata.uid }, "status": { "resourceClaimStatuses": made } });
-        let patched = context.client().patch::<()>(PODS, &key.namespace, &key.name, Some("status"), Patch::Strategic(patch));
+        let patch = json!({
+            "metadata": { "uid": pod.metadata.uid },
+            "status": { "resourceClaimStatuses": made },
+        });
+        let patched = context.client().patch::<()>(
+            PODS,
+            &key.namespace,
+            &key.name,
+            Some("status"),
+            Patch::Strategic(patch),
+        );
         ignore_not_found(patched.await)?;
     }
     if !pod.spec.node_name.is_empty() {
@@ -260,10 +326,17 @@ async fn reconcile_pod(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     Ok(None)
 }
 
-/// Finds or creates a pod's generated claim and returns its name; `None` if the pod's status needs no update.
-async fn ensure_claim(context: &Context, pod: &Pod, claim: &str, template: &str) -> Result<Option<String>, Error> {
+/// Finds or creates a pod's generated claim and returns its name; `None` if the pod's status needs
+/// no update.
+async fn ensure_claim(
+    context: &Context,
+    pod: &Pod,
+    claim: &str,
+    template: &str,
+) -> Result<Option<String>, Error> {
     let namespace = &pod.metadata.namespace;
-    if let Some(known) = pod.status.resource_claim_statuses.iter().find(|known| known.name == claim) {
+    if let Some(known) = pod.status.resource_claim_statuses.iter().find(|known| known.name == claim)
+    {
         let Some(name) = &known.resource_claim_name else { return Ok(None) };
         if context.resource_claims.get(namespace, name).is_some() {
             return Ok(None);
@@ -274,12 +347,16 @@ async fn ensure_claim(context: &Context, pod: &Pod, claim: &str, template: &str)
         }
     }
     // Reuse a claim that was created but not recorded in the pod's status.
-    let is_it = |own: &&Arc<ResourceClaim>| own.metadata.annotations.get(CLAIM_OF_POD).is_some_and(|name| name == claim);
+    let is_it = |own: &&Arc<ResourceClaim>| {
+        own.metadata.annotations.get(CLAIM_OF_POD).is_some_and(|name| name == claim)
+    };
     if let Some(own) = owned(&context.resource_claims, &pod.metadata).iter().find(is_it) {
         return Ok(Some(own.metadata.name.clone()));
     }
-    let template: Value = context.client().get(RESOURCE_CLAIM_TEMPLATES, namespace, template).await?;
-    let made: ResourceClaim = context.client().create(RESOURCE_CLAIMS, namespace, &body(pod, claim, &template)).await?;
+    let template: Value =
+        context.client().get(RESOURCE_CLAIM_TEMPLATES, namespace, template).await?;
+    let made: ResourceClaim =
+        context.client().create(RESOURCE_CLAIMS, namespace, &body(pod, claim, &template)).await?;
     let name = made.metadata.name;
     wait_for_cache(|| context.resource_claims.get(namespace, &name).is_some()).await;
     Ok(Some(name))
@@ -294,16 +371,20 @@ fn body(pod: &Pod, claim: &str, template: &Value) -> Value {
         owner.remove("blockOwnerDeletion");
     }
     json!({
-        "apiVersion": RESOURCE_CLAIMS.api_version(), "kind": RESOURCE_CLAIMS.kind,
+        "apiVersion": RESOURCE_CLAIMS.api_version(),
+        "kind": RESOURCE_CLAIMS.kind,
         "metadata": {
-            "generateName": name_prefix(&pod.metadata.name, claim), "labels": own["labels"], "annotations": annotations,
+            "generateName": name_prefix(&pod.metadata.name, claim),
+            "labels": own["labels"],
+            "annotations": annotations,
             "ownerReferences": [owner],
         },
         "spec": template["spec"]["spec"],
     })
 }
 
-/// The `generateName` prefix of a generated claim. Long pod and claim names are truncated proportionally.
+/// The `generateName` prefix of a generated claim. Long pod and claim names are truncated
+/// proportionally.
 fn name_prefix(pod: &str, claim: &str) -> String {
     let whole = format!("{pod}-{claim}-");
     if whole.len() <= NAME_MAX {
@@ -328,8 +409,20 @@ async fn reserve(context: &Context, pod: &Pod) -> Result<(), Error> {
         let own = User { resource: PODS.plural.to_owned(), name, uid, ..User::default() };
         let users: Vec<_> = claim.status.reserved_for.iter().chain([&own]).collect();
         let version = &claim.metadata.resource_version;
-        let patch = json!({ "metadata": { "resourceVersion": version }, "status": { "reservedFor": users } });
-        context.client().patch::<()>(RESOURCE_CLAIMS, &key.namespace, &key.name, Some("status"), Patch::Merge(patch)).await?;
+        let patch = json!({
+            "metadata": { "resourceVersion": version },
+            "status": { "reservedFor": users },
+        });
+        context
+            .client()
+            .patch::<()>(
+                RESOURCE_CLAIMS,
+                &key.namespace,
+                &key.name,
+                Some("status"),
+                Patch::Merge(patch),
+            )
+            .await?;
     }
     Ok(())
 }
@@ -341,22 +434,43 @@ mod tests {
     use crate::testing;
 
     fn pod(uid: &str) -> Value {
-        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n", "uid": uid},
-            "spec": {"nodeName": "a", "resourceClaims": [{"name": "gpu", "resourceClaimName": "c"}]}})
+        json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": "p", "namespace": "n", "uid": uid},
+            "spec": {
+                "nodeName": "a",
+                "resourceClaims": [{"name": "gpu", "resourceClaimName": "c"}],
+            },
+        })
     }
 
     fn stored(status: &Value) -> Value {
-        json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim", "metadata": {"name": "c", "namespace": "n"},
-            "spec": {}, "status": status})
+        json!({
+            "apiVersion": "resource.k8s.io/v1",
+            "kind": "ResourceClaim",
+            "metadata": {"name": "c", "namespace": "n"},
+            "spec": {},
+            "status": status,
+        })
     }
 
     #[tokio::test(start_paused = true)]
     async fn recreated_pod_keeps_reservation_while_cache_is_stale() {
         let is_taken_back = async |there: &str| {
-            let claim = stored(&json!({"reservedFor": [{"resource": "pods", "name": "p", "uid": "new"}]}));
+            let claim =
+                stored(&json!({"reservedFor": [{"resource": "pods", "name": "p", "uid": "new"}]}));
             let now = [("/api/v1/namespaces/n/pods/p", pod(there))];
             let path = "/apis/resource.k8s.io/v1/namespaces/n/resourceclaims/c/status";
-            testing::requests_within(&[start], [pod("old"), claim], now, std::time::Duration::from_secs(1), path).await > 0
+            testing::requests_within(
+                &[start],
+                [pod("old"), claim],
+                now,
+                std::time::Duration::from_secs(1),
+                path,
+            )
+            .await
+                > 0
         };
         assert!(!is_taken_back("new").await);
         assert!(is_taken_back("newer").await);
@@ -367,28 +481,50 @@ mod tests {
         fn allocate(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
             let context = Arc::clone(context);
             Box::pin(async move {
-                let results = json!([{"request": "r", "driver": "x.org", "pool": "a", "device": "d"}]);
-                let patch = Patch::Merge(json!({"status": {"allocation": {"devices": {"results": results}}}}));
-                assert!(context.client().patch::<Value>(RESOURCE_CLAIMS, "n", "c", Some("status"), patch).await.is_ok());
+                let results =
+                    json!([{"request": "r", "driver": "x.org", "pool": "a", "device": "d"}]);
+                let patch = Patch::Merge(
+                    json!({"status": {"allocation": {"devices": {"results": results}}}}),
+                );
+                assert!(
+                    context
+                        .client()
+                        .patch::<Value>(RESOURCE_CLAIMS, "n", "c", Some("status"), patch)
+                        .await
+                        .is_ok()
+                );
             })
         }
         const BOTH: &[run::Start<Context>] = &[start_templates, allocate];
         let is_reserved = |claim: &Value| claim["status"]["reservedFor"][0]["uid"] == "u";
         let claims = ("resource.k8s.io/v1/resourceclaims", "n/c");
-        testing::work_until_changed(BOTH, [pod("u"), stored(&json!({}))], [], claims, is_reserved).await;
+        testing::work_until_changed(BOTH, [pod("u"), stored(&json!({}))], [], claims, is_reserved)
+            .await;
     }
 
     fn claim(users: &[&str], owner: Option<&str>, is_deleted: bool) -> ResourceClaim {
-        let users: Vec<_> = users.iter().map(|uid| json!({"resource": "pods", "name": uid, "uid": uid})).collect();
-        let owners: Vec<_> = owner.iter().map(|uid| json!({"kind": "Pod", "uid": uid, "controller": true})).collect();
+        let users: Vec<_> =
+            users.iter().map(|uid| json!({"resource": "pods", "name": uid, "uid": uid})).collect();
+        let owners: Vec<_> = owner
+            .iter()
+            .map(|uid| json!({"kind": "Pod", "uid": uid, "controller": true}))
+            .collect();
         let deleted = is_deleted.then_some("2026-01-01T00:00:00Z");
-        let metadata = json!({"finalizers": [FINALIZER], "ownerReferences": owners, "deletionTimestamp": deleted});
-        serde_json::from_value(json!({"metadata": metadata, "status": {"allocation": {}, "reservedFor": users}})).unwrap()
+        let metadata = json!({
+            "finalizers": [FINALIZER],
+            "ownerReferences": owners,
+            "deletionTimestamp": deleted,
+        });
+        serde_json::from_value(
+            json!({"metadata": metadata, "status": {"allocation": {}, "reservedFor": users}}),
+        )
+        .unwrap()
     }
 
     #[test]
     fn claim_is_deallocated_when_its_last_pod_finishes() {
-        let over = |uids: &[&str]| uids.iter().map(|uid| (*uid).to_owned()).collect::<BTreeSet<_>>();
+        let over =
+            |uids: &[&str]| uids.iter().map(|uid| (*uid).to_owned()).collect::<BTreeSet<_>>();
         let shared = settle(&claim(&["1", "2"], None, false), &over(&["1"]));
         assert_eq!(shared.users.as_ref().map(Vec::len), Some(1));
         assert!(!shared.is_free && !shared.is_unprotected);
@@ -399,9 +535,13 @@ mod tests {
         assert_eq!(
             unused,
             ClaimPlan::default(),
-            "a claim without consumers keeps its allocation, because a driver may have allocated it in advance"
+            "a claim without consumers keeps its allocation, because a driver may have allocated \
+             it in advance"
         );
-        assert!(settle(&claim(&[], None, true), &over(&[])).is_unprotected, "no other component would remove the finalizer");
+        assert!(
+            settle(&claim(&[], None, true), &over(&[])).is_unprotected,
+            "no other component would remove the finalizer"
+        );
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! The ResourceQuota controller: recalculates a namespace's usage from the objects that exist.
 //!
-//! Admission charges a quota for each admitted object. This controller recounts when a quota changes, when a counted object is
-//! deleted, terminates or shrinks, and some time after a charge, because the charged object may never have been stored. It reads
-//! the quota before the objects and writes it with that resourceVersion, so a concurrent charge forces another recount.
+//! Admission charges a quota for each admitted object. This controller recounts when a quota
+//! changes, when a counted object is deleted, terminates or shrinks, and some time after a charge,
+//! because the charged object may never have been stored. It reads the quota before the objects and
+//! writes it with that resourceVersion, so a concurrent charge forces another recount.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -15,7 +16,10 @@ use jiff::Timestamp;
 use kontiki_api::{
     quota::{self, Evaluator, ExtendedResources, List},
     registry,
-    resources::{DEVICE_CLASSES, PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, ResourceKey, SERVICES},
+    resources::{
+        DEVICE_CLASSES, PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS,
+        ResourceKey, SERVICES,
+    },
 };
 use kontiki_client::{Client, Error, ListParams, reflector::ObjectKey};
 use parking_lot::Mutex;
@@ -32,19 +36,25 @@ use crate::{
     run::{self, Reconciled},
 };
 
-// Pod, Service and PVC events only trigger a recount. The recount lists from the API server, so it does not need their caches.
+// Pod, Service and PVC events only trigger a recount. The recount lists from the API server, so it
+// does not need their caches.
 context!(Context reads quotas; events pods, services, claims);
 
 /// Interval between periodic recounts.
 const RESYNC: Duration = Duration::from_secs(300);
 /// Delay between a charge and the recount that verifies it.
 const RECOUNT_DELAY: Duration = Duration::from_secs(30);
-/// The cooldown after a recount, as a multiple of the time that the recount took. Recounts are expensive because they list whole
-/// collections.
+/// The cooldown after a recount, as a multiple of the time that the recount took. Recounts are
+/// expensive because they list whole collections.
 const COOLDOWN_FACTOR: u32 = 20;
-/// Group and plural of the resources that have their own quota names, such as `requests.cpu` for pods.
-const NAMED: [(&str, &str); 4] =
-    [("", "pods"), ("", "services"), ("", "persistentvolumeclaims"), ("resource.k8s.io", "resourceclaims")];
+/// Group and plural of the resources that have their own quota names, such as `requests.cpu` for
+/// pods.
+const NAMED: [(&str, &str); 4] = [
+    ("", "pods"),
+    ("", "services"),
+    ("", "persistentvolumeclaims"),
+    ("resource.k8s.io", "resourceclaims"),
+];
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -72,11 +82,15 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let context = Arc::clone(context);
     let memory = Cooldowns::default();
     Box::pin(async move {
-        run::run(queue, "resource_quota", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&memory), key)).await;
+        run::run(queue, "resource_quota", cancel, move |key| {
+            reconcile(Arc::clone(&context), Arc::clone(&memory), key)
+        })
+        .await;
     })
 }
 
-/// Enqueues the quotas that count a deleted or shrunk object, because admission never releases usage.
+/// Enqueues the quotas that count a deleted or shrunk object, because admission never releases
+/// usage.
 fn enqueue_on_released_usage(context: &Arc<Context>, queue: &run::Queue) {
     let all = Arc::downgrade(context);
     let queue = Arc::clone(queue);
@@ -84,7 +98,9 @@ fn enqueue_on_released_usage(context: &Arc<Context>, queue: &run::Queue) {
         let Some(context) = all.upgrade() else { return };
         let name = (kind.group.to_owned(), kind.plural.to_owned());
         let quotas = context.quotas.in_namespace(namespace);
-        let concerned = quotas.iter().filter(|quota| counted(&List::parse(quota.spec.get("hard"))).contains(&name));
+        let concerned = quotas
+            .iter()
+            .filter(|quota| counted(&List::parse(quota.spec.get("hard"))).contains(&name));
         concerned.for_each(|quota| queue.add_after(quota.metadata.key(), after));
     });
     let [of_any, of_pods, of_services] = [(); 3].map(|()| Arc::clone(&give_back));
@@ -100,12 +116,21 @@ fn enqueue_on_released_usage(context: &Arc<Context>, queue: &run::Queue) {
         _ => {}
     });
     context.services.on_change(move |change| {
-        if change.old.as_ref().zip(change.new.as_ref()).is_some_and(|(old, new)| old.spec != new.spec) {
+        if change
+            .old
+            .as_ref()
+            .zip(change.new.as_ref())
+            .is_some_and(|(old, new)| old.spec != new.spec)
+        {
             of_services(&SERVICES, &change.key.namespace, Duration::ZERO);
         }
     });
     context.claims.on_change(move |change| {
-        if change.old.as_ref().zip(change.new.as_ref()).is_some_and(|(old, new)| old.spec != new.spec || old.status != new.status)
+        if change
+            .old
+            .as_ref()
+            .zip(change.new.as_ref())
+            .is_some_and(|(old, new)| old.spec != new.spec || old.status != new.status)
         {
             give_back(&PERSISTENT_VOLUME_CLAIMS, &change.key.namespace, Duration::ZERO);
         }
@@ -118,7 +143,11 @@ async fn reconcile(context: Arc<Context>, memory: Cooldowns, key: ObjectKey) -> 
         return Ok(None);
     }
     let began = Instant::now();
-    let rests = memory.lock().get(&key).map(|until| until.duration_since(began)).filter(|left| !left.is_zero());
+    let rests = memory
+        .lock()
+        .get(&key)
+        .map(|until| until.duration_since(began))
+        .filter(|left| !left.is_zero());
     if rests.is_some() {
         return Ok(rests);
     }
@@ -143,10 +172,13 @@ async fn count(client: &Client, key: &ObjectKey) -> Result<(), Error> {
             evaluator = evaluator.with(&extended);
         }
         let now = Timestamp::now();
-        let charge = |object: &Value| total.add_all(&quota::object_usage(evaluator, object, &quota, now));
+        let charge =
+            |object: &Value| total.add_all(&quota::object_usage(evaluator, object, &quota, now));
         each_object(client, group, plural, &key.namespace, charge).await?;
     }
-    let measured = |name: &str| counted.iter().any(|(group, plural)| Evaluator::new(group, plural).measures(name));
+    let measured = |name: &str| {
+        counted.iter().any(|(group, plural)| Evaluator::new(group, plural).measures(name))
+    };
     if let Some(status) = quota::quota_status(&quota, &total, measured) {
         quota["status"] = status;
         client.update_status::<()>(RESOURCE_QUOTAS, &key.namespace, &key.name, &quota).await?;
@@ -160,7 +192,11 @@ async fn extended_resources(client: &Client, namespace: &str) -> Result<Extended
     let classes = client.list::<Value>(DEVICE_CLASSES, "", &all).await?;
     let claims = client.list::<Value>(RESOURCE_CLAIMS, namespace, &all).await?;
     let are_made = claims.items.iter().any(|claim| quota::made_for(claim).is_some());
-    let pods = if are_made { client.list::<Value>(PODS, namespace, &all).await?.items } else { Vec::new() };
+    let pods = if are_made {
+        client.list::<Value>(PODS, namespace, &all).await?.items
+    } else {
+        Vec::new()
+    };
     Ok(ExtendedResources::new(&classes.items, &claims.items, pods))
 }
 
@@ -191,12 +227,20 @@ async fn each_object(
     mut look: impl FnMut(&Value) + Send,
 ) -> Result<(), Error> {
     let Some(resource) = resource(client, group, plural).await? else { return Ok(()) };
-    run::ignore_not_found(pagination::each(client, resource, namespace, "", |object: Value| look(&object)).await)
+    run::ignore_not_found(
+        pagination::each(client, resource, namespace, "", |object: Value| look(&object)).await,
+    )
 }
 
 /// Resolves a resource from the built-in registry, falling back to discovery.
-async fn resource(client: &Client, group: &str, plural: &str) -> Result<Option<ResourceKey>, Error> {
-    let known = registry::all().iter().find(|resource| resource.key.group == group && resource.key.plural == plural);
+async fn resource(
+    client: &Client,
+    group: &str,
+    plural: &str,
+) -> Result<Option<ResourceKey>, Error> {
+    let known = registry::all()
+        .iter()
+        .find(|resource| resource.key.group == group && resource.key.plural == plural);
     match known {
         Some(known) => Ok(Some(known.key)),
         None => discovery::find(client, group, |key| key.plural == plural).await,
@@ -214,14 +258,22 @@ mod tests {
 
     fn quota() -> Value {
         let spec = json!({"hard": {"pods": "5", "count/configmaps": "5"}});
-        json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "q", "namespace": "n"}, "spec": spec})
+        json!({
+            "apiVersion": "v1",
+            "kind": "ResourceQuota",
+            "metadata": {"name": "q", "namespace": "n"},
+            "spec": spec,
+        })
     }
 
     fn object(kind: &str) -> Value {
         json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": "a", "namespace": "n"}})
     }
 
-    fn collect_garbage(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    fn collect_garbage(
+        context: &Arc<Context>,
+        cancel: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
         garbage_collector::start(&context.base, cancel)
     }
 
@@ -229,7 +281,12 @@ mod tests {
     fn tidy(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
         let context = Arc::clone(context);
         Box::pin(async move {
-            let is_counted = || context.quotas.get("n", "q").is_some_and(|quota| quota.status["used"]["pods"] == "1");
+            let is_counted = || {
+                context
+                    .quotas
+                    .get("n", "q")
+                    .is_some_and(|quota| quota.status["used"]["pods"] == "1")
+            };
             run::wait_for_cache(is_counted).await;
             for key in [PODS, CONFIG_MAPS] {
                 let gone = context.client().delete(key, "n", "a", &DeleteOptions::default()).await;
@@ -247,7 +304,8 @@ mod tests {
         };
         let objects = [quota(), object("Pod"), object("ConfigMap")];
         let quotas = ("v1/resourcequotas", "n/q");
-        testing::work_until_changed(&[collect_garbage, start, tidy], objects, [], quotas, is_free).await;
+        testing::work_until_changed(&[collect_garbage, start, tidy], objects, [], quotas, is_free)
+            .await;
         assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     }
 
@@ -256,7 +314,10 @@ mod tests {
         let context = Arc::clone(context);
         Box::pin(async move {
             run::wait_for_cache(|| {
-                context.quotas.get("n", "q").is_some_and(|quota| quota.status["used"]["services.loadbalancers"] == "1")
+                context
+                    .quotas
+                    .get("n", "q")
+                    .is_some_and(|quota| quota.status["used"]["services.loadbalancers"] == "1")
             })
             .await;
             let patch = kontiki_client::Patch::Merge(json!({"spec": {"type": "ClusterIP"}}));
@@ -272,14 +333,27 @@ mod tests {
         quota["spec"]["hard"] = json!({"services.loadbalancers": "1"});
         service["spec"] = json!({"type": "LoadBalancer"});
         let is_free = |quota: &Value| quota["status"]["used"]["services.loadbalancers"] == "0";
-        testing::work_until_changed(&[start, withdraw], [quota, service], [], ("v1/resourcequotas", "n/q"), is_free).await;
+        testing::work_until_changed(
+            &[start, withdraw],
+            [quota, service],
+            [],
+            ("v1/resourcequotas", "n/q"),
+            is_free,
+        )
+        .await;
         assert!(began.elapsed() < RECOUNT_DELAY, "{:?}", began.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
     async fn idle_quota_is_not_recounted_before_resync() {
-        let read =
-            testing::requests_within(&[start], [quota()], [], Duration::from_secs(120), "/api/v1/namespaces/n/configmaps").await;
+        let read = testing::requests_within(
+            &[start],
+            [quota()],
+            [],
+            Duration::from_secs(120),
+            "/api/v1/namespaces/n/configmaps",
+        )
+        .await;
         assert!((1..=2).contains(&read), "{read} times");
     }
 
@@ -289,23 +363,52 @@ mod tests {
         quota["spec"]["hard"] = json!({"count/olds.example.com": "1"});
         let versions = json!([{"version": "v1"}, {"version": "v1alpha1"}]);
         let documents = [
-            ("/apis/example.com", json!({"name": "example.com", "preferredVersion": {"version": "v1"}, "versions": versions})),
+            (
+                "/apis/example.com",
+                json!({
+                    "name": "example.com",
+                    "preferredVersion": {"version": "v1"},
+                    "versions": versions,
+                }),
+            ),
             ("/apis/example.com/v1", json!({"resources": []})),
-            ("/apis/example.com/v1alpha1", json!({"resources": [{"name": "olds", "kind": "Old", "namespaced": true}]})),
-            ("/apis/example.com/v1alpha1/namespaces/n/olds", json!({"metadata": {}, "items": [{"metadata": {"name": "a"}}]})),
+            (
+                "/apis/example.com/v1alpha1",
+                json!({"resources": [{"name": "olds", "kind": "Old", "namespaced": true}]}),
+            ),
+            (
+                "/apis/example.com/v1alpha1/namespaces/n/olds",
+                json!({"metadata": {}, "items": [{"metadata": {"name": "a"}}]}),
+            ),
         ];
         let is_counted = |quota: &Value| quota["status"]["used"]["count/olds.example.com"] == "1";
-        testing::work_until_changed(&[start], [quota], documents, ("v1/resourcequotas", "n/q"), is_counted).await;
+        testing::work_until_changed(
+            &[start],
+            [quota],
+            documents,
+            ("v1/resourcequotas", "n/q"),
+            is_counted,
+        )
+        .await;
     }
 
     #[test]
     fn hard_limits_determine_counted_resources() {
         let hard = json!({
-            "requests.cpu": "1", "services.nodeports": "2", "count/deployments.apps": "3", "secrets": "4",
-            "gold.storageclass.storage.k8s.io/requests.storage": "5Gi", "count/pods": "6", "nothing": "7",
+            "requests.cpu": "1",
+            "services.nodeports": "2",
+            "count/deployments.apps": "3",
+            "secrets": "4",
+            "gold.storageclass.storage.k8s.io/requests.storage": "5Gi",
+            "count/pods": "6",
+            "nothing": "7",
         });
         let found = counted(&List::parse(Some(&hard)));
-        let found: Vec<String> = found.iter().map(|(group, plural)| format!("{group}/{plural}")).collect();
-        assert_eq!(found, ["/persistentvolumeclaims", "/pods", "/secrets", "/services", "apps/deployments"]);
+        let found: Vec<String> =
+            found.iter().map(|(group, plural)| format!("{group}/{plural}")).collect();
+        assert_eq!(
+            found,
+            ["/persistentvolumeclaims", "/pods", "/secrets", "/services", "apps/deployments"]
+        );
     }
 }

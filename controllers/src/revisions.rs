@@ -1,7 +1,7 @@
 //! ControllerRevisions: the template history of DaemonSets and StatefulSets, used for rollback.
 //!
-//! Finds a template's revision among the owner's own and orphaned revisions, and creates or renumbers it if needed.
-//! Invariant: the revision of the current template has the highest number.
+//! Finds a template's revision among the owner's own and orphaned revisions, and creates or
+//! renumbers it if needed. Invariant: the revision of the current template has the highest number.
 
 use std::sync::Arc;
 
@@ -55,7 +55,8 @@ fn data(template: &Value) -> Value {
     json!({ "spec": { "template": template } })
 }
 
-/// Compares revision data, treating null as absent: older API servers write null for unset timestamps.
+/// Compares revision data, treating null as absent: older API servers write null for unset
+/// timestamps.
 fn is_same(one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::Object(fields), Value::Object(others)) => {
@@ -63,7 +64,8 @@ fn is_same(one: &Value, other: &Value) -> bool {
                 && others.iter().all(|(name, value)| value.is_null() || fields.contains_key(name))
         }
         (Value::Array(items), Value::Array(others)) => {
-            items.len() == others.len() && items.iter().zip(others).all(|(one, other)| is_same(one, other))
+            items.len() == others.len()
+                && items.iter().zip(others).all(|(one, other)| is_same(one, other))
         }
         _ => one == other,
     }
@@ -73,8 +75,13 @@ fn is_same(one: &Value, other: &Value) -> bool {
 fn hash(data: &Value, collisions: i64) -> String {
     // Object keys are ordered, so equal templates serialize identically.
     let text = format!("{data}{collisions}");
-    let sum = text.bytes().fold(0x811c_9dc5_u32, |sum, byte| sum.wrapping_mul(0x0100_0193) ^ u32::from(byte));
-    sum.to_string().bytes().map(|digit| char::from(HASH_ALPHABET[usize::from(digit) % HASH_ALPHABET.len()])).collect()
+    let sum = text
+        .bytes()
+        .fold(0x811c_9dc5_u32, |sum, byte| sum.wrapping_mul(0x0100_0193) ^ u32::from(byte));
+    sum.to_string()
+        .bytes()
+        .map(|digit| char::from(HASH_ALPHABET[usize::from(digit) % HASH_ALPHABET.len()]))
+        .collect()
 }
 
 /// How to update the history for a template.
@@ -93,7 +100,9 @@ fn choose(revisions: &[Arc<ControllerRevision>], data: &Value) -> Choice {
     let Some(newest) = revisions.last() else { return Choice::Make(1) };
     let next = newest.revision + 1;
     match revisions.iter().rfind(|revision| is_same(&revision.data, data)) {
-        Some(found) if found.metadata.name == newest.metadata.name => Choice::Keep(Arc::clone(found)),
+        Some(found) if found.metadata.name == newest.metadata.name => {
+            Choice::Keep(Arc::clone(found))
+        }
         Some(found) => Choice::Raise(Arc::clone(found), next),
         None => Choice::Make(next),
     }
@@ -116,8 +125,8 @@ impl History {
     }
 }
 
-/// Updates an owner's history. Returns `None` if the owner turns out to be deleted. `hash_label` is the label that carries a
-/// revision's hash.
+/// Updates an owner's history. Returns `None` if the owner turns out to be deleted. `hash_label` is
+/// the label that carries a revision's hash.
 pub async fn sync(
     context: &BaseContext,
     cache: &SharedInformer<ControllerRevision>,
@@ -128,30 +137,41 @@ pub async fn sync(
     hash_label: &str,
 ) -> Result<Option<History>, Error> {
     let near = indexers::near(cache, owner.meta);
-    let claim = pod_control::claim(owner.meta, near, |one: &ControllerRevision| selector.matches(&one.metadata.labels));
-    let mut all = pod_control::adopt_and_release(context, owner, CONTROLLER_REVISIONS, claim, &[]).await?;
-    all.sort_by_key(|one| (one.revision, one.metadata.creation_timestamp, one.metadata.name.clone()));
+    let claim = pod_control::claim(owner.meta, near, |one: &ControllerRevision| {
+        selector.matches(&one.metadata.labels)
+    });
+    let mut all =
+        pod_control::adopt_and_release(context, owner, CONTROLLER_REVISIONS, claim, &[]).await?;
+    all.sort_by_key(|one| {
+        (one.revision, one.metadata.creation_timestamp, one.metadata.name.clone())
+    });
     let data = data(template);
     let namespace = &owner.meta.namespace;
     let (update, collisions) = match choose(&all, &data) {
         Choice::Keep(revision) => (revision, collisions),
         Choice::Raise(revision, number) => {
             let name = &revision.metadata.name;
-            let patch = Patch::Merge(json!({ "metadata": { "uid": revision.metadata.uid }, "revision": number }));
-            let raised = context.client().patch(CONTROLLER_REVISIONS, namespace, name, None, patch).await?;
-            wait_for_cache(|| cache.get(namespace, name).is_none_or(|one| one.revision == number)).await;
+            let patch = Patch::Merge(
+                json!({ "metadata": { "uid": revision.metadata.uid }, "revision": number }),
+            );
+            let raised =
+                context.client().patch(CONTROLLER_REVISIONS, namespace, name, None, patch).await?;
+            wait_for_cache(|| cache.get(namespace, name).is_none_or(|one| one.revision == number))
+                .await;
             all.retain(|one| one.metadata.name != *name);
             let raised = Arc::new(raised);
             all.push(Arc::clone(&raised));
             (raised, collisions)
         }
         Choice::Make(number) => {
-            // Do not create a revision for a deleted owner, whose existing revision may just have been orphaned. A duplicate
-            // revision would make a recreated owner replace every pod.
+            // Do not create a revision for a deleted owner, whose existing revision may just have
+            // been orphaned. A duplicate revision would make a recreated owner replace every pod.
             if !owner.is_live(context).await? {
                 return Ok(None);
             }
-            let (made, collisions) = make(context, cache, owner, template, &data, number, collisions, hash_label).await?;
+            let (made, collisions) =
+                make(context, cache, owner, template, &data, number, collisions, hash_label)
+                    .await?;
             all.push(Arc::clone(&made));
             (made, collisions)
         }
@@ -180,22 +200,32 @@ async fn make(
             "apiVersion": "apps/v1",
             "kind": "ControllerRevision",
             "metadata": {
-                "name": name, "labels": labels, "annotations": meta.annotations, "ownerReferences": [owner.controller()],
+                "name": name,
+                "labels": labels,
+                "annotations": meta.annotations,
+                "ownerReferences": [owner.controller()],
             },
             "data": data,
             "revision": number,
         });
-        match context.client().create::<ControllerRevision>(CONTROLLER_REVISIONS, &meta.namespace, &body).await {
+        match context
+            .client()
+            .create::<ControllerRevision>(CONTROLLER_REVISIONS, &meta.namespace, &body)
+            .await
+        {
             Ok(made) => {
                 wait_for_cache(|| cache.get(&meta.namespace, &name).is_some()).await;
                 return Ok((Arc::new(made), collisions));
             }
             Err(error) if error.is_already_exists() => {
-                let found: ControllerRevision = context.client().get(CONTROLLER_REVISIONS, &meta.namespace, &name).await?;
-                // A matching orphaned revision was left behind, with its pods, by an earlier owner of the same name. Reuse it: a
-                // later sync adopts it once it is in the cache.
+                let found: ControllerRevision =
+                    context.client().get(CONTROLLER_REVISIONS, &meta.namespace, &name).await?;
+                // A matching orphaned revision was left behind, with its pods, by an earlier owner
+                // of the same name. Reuse it: a later sync adopts it once it is in the cache.
                 let is_free = found.metadata.controller().is_none();
-                if (is_free || found.metadata.is_controlled_by(&meta.uid)) && is_same(&found.data, data) {
+                if (is_free || found.metadata.is_controlled_by(&meta.uid))
+                    && is_same(&found.data, data)
+                {
                     return Ok((Arc::new(found), collisions));
                 }
                 collisions += 1;
@@ -227,7 +257,12 @@ pub async fn truncate(
     for revision in surplus(&history.all, live, kept) {
         let meta = &revision.metadata;
         let options = DeleteOptions::with_uid(&meta.uid);
-        ignore_not_found(context.client().delete(CONTROLLER_REVISIONS, &meta.namespace, &meta.name, &options).await)?;
+        ignore_not_found(
+            context
+                .client()
+                .delete(CONTROLLER_REVISIONS, &meta.namespace, &meta.name, &options)
+                .await,
+        )?;
     }
     Ok(())
 }
@@ -259,15 +294,29 @@ mod tests {
         let mut labelled = wanted.clone();
         labelled["spec"]["template"]["metadata"]["labels"] = json!({ "a": "b" });
         assert_eq!(choose(&[Arc::clone(&foreign)], &labelled), Choice::Make(3));
-        assert_eq!(choose(&[Arc::clone(&foreign)], &wanted), Choice::Keep(foreign), "no new rollout starts");
+        assert_eq!(
+            choose(&[Arc::clone(&foreign)], &wanted),
+            Choice::Keep(foreign),
+            "no new rollout starts"
+        );
         assert_eq!(all[0].template(), json!({ "spec": { "image": "one" } }));
     }
 
     #[test]
     fn oldest_unused_revisions_are_deleted_first() {
-        let all = [revision("a", 1, "1"), revision("b", 2, "2"), revision("c", 3, "3"), revision("d", 4, "4")];
+        let all = [
+            revision("a", 1, "1"),
+            revision("b", 2, "2"),
+            revision("c", 3, "3"),
+            revision("d", 4, "4"),
+        ];
         let live = |one: &ControllerRevision| ["a", "d"].contains(&one.metadata.name.as_str());
-        let names = |kept| surplus(&all, live, kept).iter().map(|one| one.metadata.name.clone()).collect::<Vec<_>>();
+        let names = |kept| {
+            surplus(&all, live, kept)
+                .iter()
+                .map(|one| one.metadata.name.clone())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(names(1), ["b"]);
         assert_eq!(names(0), ["b", "c"]);
         assert_eq!(names(10), Vec::<String>::new());
@@ -275,21 +324,47 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn orphaned_revision_missing_from_cache_is_not_a_collision() {
-        let template = json!({"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "a", "image": "i"}]}});
-        let mut set = json!({
-            "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "web", "namespace": "n"},
-            "spec": {"replicas": 1, "selector": {"matchLabels": {"app": "web"}}, "template": template},
+        let template = json!({
+            "metadata": {"labels": {"app": "web"}},
+            "spec": {"containers": [{"name": "a", "image": "i"}]},
         });
-        kontiki_api::registry::find_kind("apps/v1", "StatefulSet").expect("a kind").clean(&mut set).expect("a set");
+        let mut set = json!({
+            "apiVersion": "apps/v1",
+            "kind": "StatefulSet",
+            "metadata": {"name": "web", "namespace": "n"},
+            "spec": {
+                "replicas": 1,
+                "selector": {"matchLabels": {"app": "web"}},
+                "template": template,
+            },
+        });
+        kontiki_api::registry::find_kind("apps/v1", "StatefulSet")
+            .expect("a kind")
+            .clean(&mut set)
+            .expect("a set");
         let kept = data(&set["spec"]["template"]);
         let name = format!("web-{}", hash(&kept, 0));
-        let path: &'static str = format!("/apis/apps/v1/namespaces/n/controllerrevisions/{name}").leak();
-        let taken = json!({"kind": "Status", "status": "Failure", "reason": "AlreadyExists", "message": "taken", "code": 409});
+        let path: &'static str =
+            format!("/apis/apps/v1/namespaces/n/controllerrevisions/{name}").leak();
+        let taken = json!({
+            "kind": "Status",
+            "status": "Failure",
+            "reason": "AlreadyExists",
+            "message": "taken",
+            "code": 409,
+        });
         let orphan = json!({"metadata": {"name": name}, "data": kept, "revision": 1});
-        let documents = [("POST /apis/apps/v1/namespaces/n/controllerrevisions", taken), (path, orphan)];
+        let documents =
+            [("POST /apis/apps/v1/namespaces/n/controllerrevisions", taken), (path, orphan)];
         let is_of_it = |pod: &Value| pod["metadata"]["labels"][REVISION_HASH] == name;
-        crate::testing::work_until_changed(&[crate::stateful_set::start], [set], documents, ("v1/pods", "n/web-0"), is_of_it)
-            .await;
+        crate::testing::work_until_changed(
+            &[crate::stateful_set::start],
+            [set],
+            documents,
+            ("v1/pods", "n/web-0"),
+            is_of_it,
+        )
+        .await;
     }
 
     #[test]

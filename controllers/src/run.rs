@@ -1,4 +1,5 @@
-//! The worker loop that the controllers share: takes a key from a work queue, reconciles it, and requeues it on failure.
+//! The worker loop that the controllers share: takes a key from a work queue, reconciles it, and
+//! requeues it on failure.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -20,7 +21,8 @@ use crate::{
 
 /// Number of keys that a controller reconciles concurrently.
 const WORKERS: usize = 4;
-/// Timeout of one reconcile, after which it is retried. Exceeding it indicates a bug or an unresponsive API server.
+/// Timeout of one reconcile, after which it is retried. Exceeding it indicates a bug or an
+/// unresponsive API server.
 const DEADLINE: Duration = Duration::from_secs(60);
 /// With fewer objects, each change is reconciled immediately.
 const BATCHED_FROM: u32 = 100;
@@ -30,7 +32,8 @@ const BATCH_PERIOD_MAX: Duration = Duration::from_secs(1);
 /// Keys to reconcile.
 pub type Queue = Arc<WorkQueue<ObjectKey>>;
 
-/// Registers a controller's event handlers and returns the future that runs it until it is cancelled.
+/// Registers a controller's event handlers and returns the future that runs it until it is
+/// cancelled.
 pub type Start<C> = fn(&Arc<C>, CancellationToken) -> BoxFuture<'static, ()>;
 
 /// The result of a reconcile. `Ok(Some(delay))` requeues the key after that delay.
@@ -44,11 +47,15 @@ pub fn sooner(one: Option<Duration>, other: Option<Duration>) -> Option<Duration
     }
 }
 
-/// How long changes are collected for a reconcile whose cost grows with `objects`. Reconciling after each object's change would
-/// cost their square.
+/// How long changes are collected for a reconcile whose cost grows with `objects`. Reconciling
+/// after each object's change would cost their square.
 pub fn batch_period(objects: usize) -> Duration {
     let objects = u32::try_from(objects).unwrap_or(u32::MAX);
-    if objects < BATCHED_FROM { Duration::ZERO } else { BATCH_PERIOD_PER_OBJECT.saturating_mul(objects).min(BATCH_PERIOD_MAX) }
+    if objects < BATCHED_FROM {
+        Duration::ZERO
+    } else {
+        BATCH_PERIOD_PER_OBJECT.saturating_mul(objects).min(BATCH_PERIOD_MAX)
+    }
 }
 
 /// Treats NotFound as success.
@@ -59,7 +66,8 @@ pub fn ignore_not_found(result: Result<(), Error>) -> Result<(), Error> {
     }
 }
 
-/// Polls until `shown` confirms that the cache reflects a write. Gives up silently after five seconds.
+/// Polls until `shown` confirms that the cache reflects a write. Gives up silently after five
+/// seconds.
 pub async fn wait_for_cache(shown: impl Fn() -> bool) {
     let shown = async {
         while !shown() {
@@ -75,8 +83,8 @@ pub fn enqueue_changed<T: Object + DeserializeOwned>(informer: &SharedInformer<T
     informer.on_version(move |object| queue.add(object.metadata().key()));
 }
 
-/// Enqueues the controlling owner of each changed object if the owner is of `kind`. For an orphan, enqueues the keys that
-/// `candidates` returns.
+/// Enqueues the controlling owner of each changed object if the owner is of `kind`. For an orphan,
+/// enqueues the keys that `candidates` returns.
 pub fn enqueue_owner<T: Object + DeserializeOwned>(
     informer: &SharedInformer<T>,
     queue: &Queue,
@@ -90,7 +98,10 @@ pub fn enqueue_owner<T: Object + DeserializeOwned>(
         match meta.controller() {
             Some(owner) if owner.kind == kind => {
                 let owned = cache.count_indexed(&indexers::owner_key(&meta.namespace, &owner.uid));
-                queue.add_after(ObjectKey::new(meta.namespace.clone(), owner.name.clone()), batch_period(owned));
+                queue.add_after(
+                    ObjectKey::new(meta.namespace.clone(), owner.name.clone()),
+                    batch_period(owned),
+                );
             }
             Some(_) => {}
             None => candidates(meta).into_iter().for_each(|key| queue.add(key)),
@@ -110,7 +121,11 @@ where
         async move {
             loop {
                 let key = queue.next().await;
-                let work = std::panic::AssertUnwindSafe(tokio::time::timeout(DEADLINE, reconcile(key.clone()))).catch_unwind();
+                let work = std::panic::AssertUnwindSafe(tokio::time::timeout(
+                    DEADLINE,
+                    reconcile(key.clone()),
+                ))
+                .catch_unwind();
                 match work.await {
                     Ok(Ok(Ok(again))) => {
                         queue.forget(&key);
@@ -121,9 +136,19 @@ where
                     Ok(Ok(Err(error))) => {
                         // Client errors are reported through the object's events and conditions.
                         if error.status().is_some_and(|status| status.code < 500) {
-                            tracing::debug!(controller = name, %key, %error, "reconcile failed; retrying");
+                            tracing::debug!(
+                                controller = name,
+                                %key,
+                                %error,
+                                "reconcile failed; retrying",
+                            );
                         } else {
-                            tracing::warn!(controller = name, %key, %error, "reconcile failed; retrying");
+                            tracing::warn!(
+                                controller = name,
+                                %key,
+                                %error,
+                                "reconcile failed; retrying",
+                            );
                         }
                         queue.add_rate_limited(key.clone());
                     }
@@ -137,19 +162,22 @@ where
                     }
                 }
                 queue.done(&key);
-                // Yield explicitly: a no-op reconcile never yields to the runtime, and the queue may hold thousands of keys.
+                // Yield explicitly: a no-op reconcile never yields to the runtime, and the queue
+                // may hold thousands of keys.
                 tokio::task::yield_now().await;
             }
         }
     };
-    // Spawn each worker as a task so that the workers can run on different CPUs. The tasks are aborted when this future ends.
+    // Spawn each worker as a task so that the workers can run on different CPUs. The tasks are
+    // aborted when this future ends.
     let mut workers = JoinSet::new();
     (0..WORKERS).for_each(|_| drop(workers.spawn(worker())));
     cancel.cancelled().await;
     workers.shutdown().await;
 }
 
-/// Returns a future that runs a controller, calling `reconcile` with the context and each queued key.
+/// Returns a future that runs a controller, calling `reconcile` with the context and each queued
+/// key.
 pub fn controller<C: Send + Sync + 'static, Fut>(
     context: &Arc<C>,
     queue: &Queue,
@@ -162,7 +190,9 @@ where
 {
     let context = Arc::clone(context);
     let queue = Arc::clone(queue);
-    Box::pin(async move { run(queue, name, cancel, move |key| reconcile(Arc::clone(&context), key)).await })
+    Box::pin(async move {
+        run(queue, name, cancel, move |key| reconcile(Arc::clone(&context), key)).await
+    })
 }
 
 pub fn queue(name: &'static str) -> Queue {

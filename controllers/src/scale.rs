@@ -33,6 +33,11 @@ pub struct ScaleStatus {
 }
 
 /// Gets an object's `scale` subresource.
-pub async fn read(client: &Client, key: ResourceKey, namespace: &str, name: &str) -> Result<Scale, Error> {
+pub async fn read(
+    client: &Client,
+    key: ResourceKey,
+    namespace: &str,
+    name: &str,
+) -> Result<Scale, Error> {
     client.get_subresource(key, namespace, name, "scale").await
 }

@@ -49,10 +49,15 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     run::enqueue_changed(&context.namespaces, &queue);
     let accounts = Arc::clone(&queue);
     let maps = Arc::clone(&queue);
-    context.service_accounts.on_version(move |account| accounts.add(ObjectKey::new("", account.metadata.namespace.clone())));
-    let republish = enqueue_on_new_ca(Arc::clone(context), context.options.root_ca.now(), Arc::clone(&queue));
+    context.service_accounts.on_version(move |account| {
+        accounts.add(ObjectKey::new("", account.metadata.namespace.clone()))
+    });
+    let republish =
+        enqueue_on_new_ca(Arc::clone(context), context.options.root_ca.now(), Arc::clone(&queue));
     tokio::spawn(cancel.clone().run_until_cancelled_owned(republish));
-    context.config_maps.on_version(move |map| maps.add(ObjectKey::new("", map.metadata.namespace.clone())));
+    context
+        .config_maps
+        .on_version(move |map| maps.add(ObjectKey::new("", map.metadata.namespace.clone())));
     run::controller(context, &queue, "serviceaccount", cancel, reconcile)
 }
 
@@ -63,18 +68,26 @@ async fn enqueue_on_new_ca(context: Arc<Context>, mut published: Arc<String>, qu
         let current = context.options.root_ca.now();
         if current != published {
             published = current;
-            context.namespaces.list().iter().for_each(|namespace| queue.add(namespace.metadata.key()));
+            context
+                .namespaces
+                .list()
+                .iter()
+                .for_each(|namespace| queue.add(namespace.metadata.key()));
         }
     }
 }
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let name = &key.name;
-    let active = context.namespaces.get("", name).is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_none());
+    let active = context
+        .namespaces
+        .get("", name)
+        .is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_none());
     if !active {
         return Ok(None);
     }
-    // Attempt both the ServiceAccount and the ConfigMap: if a quota rejects one, pods still need the other.
+    // Attempt both the ServiceAccount and the ConfigMap: if a quota rejects one, pods still need
+    // the other.
     let account = create_service_account(&context, name).await;
     publish_root_ca(&context, name).await.and(account).map(|()| None)
 }
@@ -83,7 +96,8 @@ async fn create_service_account(context: &Context, namespace: &str) -> Result<()
     if context.service_accounts.get(namespace, ACCOUNT).is_some() {
         return Ok(());
     }
-    let account = json!({ "apiVersion": "v1", "kind": "ServiceAccount", "metadata": { "name": ACCOUNT } });
+    let account =
+        json!({ "apiVersion": "v1", "kind": "ServiceAccount", "metadata": { "name": ACCOUNT } });
     exists(context.client().create::<()>(SERVICE_ACCOUNTS, namespace, &account).await)
 }
 
@@ -98,11 +112,17 @@ async fn publish_root_ca(context: &Context, name: &str) -> Result<(), Error> {
             client.patch::<()>(CONFIG_MAPS, name, ROOT_CA, None, patch).await?;
         }
         None => {
-            let description = "Contains a CA bundle that can be used to verify the kube-apiserver when using internal endpoints such as the internal service IP or kubernetes.default.svc. No other usage is guaranteed across distributions of Kubernetes clusters.";
+            let description = "Contains a CA bundle that can be used to verify the kube-apiserver \
+                               when using internal endpoints such as the internal service IP or \
+                               kubernetes.default.svc. No other usage is guaranteed across \
+                               distributions of Kubernetes clusters.";
             let map = json!({
                 "apiVersion": "v1",
                 "kind": "ConfigMap",
-                "metadata": { "name": ROOT_CA, "annotations": { "kubernetes.io/description": description } },
+                "metadata": {
+                    "name": ROOT_CA,
+                    "annotations": { "kubernetes.io/description": description },
+                },
                 "data": BTreeMap::from([(KEY, certificate)]),
             });
             exists(client.create::<()>(CONFIG_MAPS, name, &map).await)?;
@@ -129,8 +149,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn root_ca_is_published_when_service_account_creation_is_forbidden() {
         let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "n"}});
-        let documents = [("/api/v1/namespaces/n/serviceaccounts", json!({"kind": "Status", "code": 403, "reason": "Forbidden"}))];
+        let documents = [(
+            "/api/v1/namespaces/n/serviceaccounts",
+            json!({"kind": "Status", "code": 403, "reason": "Forbidden"}),
+        )];
         let is_there = |map: &Value| !map.is_null();
-        testing::work_until_changed(&[start], [namespace], documents, ("v1/configmaps", "n/kube-root-ca.crt"), is_there).await;
+        testing::work_until_changed(
+            &[start],
+            [namespace],
+            documents,
+            ("v1/configmaps", "n/kube-root-ca.crt"),
+            is_there,
+        )
+        .await;
     }
 }

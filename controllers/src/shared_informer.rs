@@ -45,13 +45,24 @@ impl<T> Deref for SharedInformer<T> {
 
 impl<T: Object + DeserializeOwned> SharedInformer<T> {
     /// An informer for the objects that `options` selects, with a cache indexed by `index`.
-    pub fn with(client: &Client, key: ResourceKey, options: ReflectorOptions, index: Index<T>) -> Self {
+    pub fn with(
+        client: &Client,
+        key: ResourceKey,
+        options: ReflectorOptions,
+        index: Index<T>,
+    ) -> Self {
         let is_whole = options == ReflectorOptions::default();
         let (reflector, prepared) = Reflector::prepare(client.clone(), key, options, index);
-        Self { key, is_whole, reflector, idle: Mutex::new(Some(Idle { prepared, listeners: Vec::new() })) }
+        Self {
+            key,
+            is_whole,
+            reflector,
+            idle: Mutex::new(Some(Idle { prepared, listeners: Vec::new() })),
+        }
     }
 
-    /// Calls `listener` after each change; it must not block. Has no effect once the informer has started.
+    /// Calls `listener` after each change; it must not block. Has no effect once the informer has
+    /// started.
     pub fn on_change(&self, listener: impl Fn(&Change<T>) + Send + Sync + 'static) {
         if let Some(idle) = self.idle.lock().as_mut() {
             idle.listeners.push(Box::new(listener));
@@ -60,7 +71,9 @@ impl<T: Object + DeserializeOwned> SharedInformer<T> {
 
     /// Calls `listener` with the old and the new version of each changed object.
     pub fn on_version(&self, listener: impl Fn(&T) + Send + Sync + 'static) {
-        self.on_change(move |change| change.old.iter().chain(&change.new).for_each(|object| listener(object)));
+        self.on_change(move |change| {
+            change.old.iter().chain(&change.new).for_each(|object| listener(object))
+        });
     }
 }
 
@@ -105,13 +118,19 @@ impl<T: Object + DeserializeOwned> AnyInformer for SharedInformer<T> {
 
     fn on_meta(&self, listener: MetaListener) {
         self.on_change(move |change| {
-            listener(change.old.as_deref().map(Object::metadata), change.new.as_deref().map(Object::metadata));
+            listener(
+                change.old.as_deref().map(Object::metadata),
+                change.new.as_deref().map(Object::metadata),
+            );
         });
     }
 
     fn start(&self, cancel: CancellationToken) {
         if let Some(Idle { prepared, listeners }) = self.idle.lock().take() {
-            prepared.projecting(T::project).start(move |change| listeners.iter().for_each(|listener| listener(change)), cancel);
+            prepared.projecting(T::project).start(
+                move |change| listeners.iter().for_each(|listener| listener(change)),
+                cancel,
+            );
         }
     }
 

@@ -1,4 +1,5 @@
-//! The taint eviction controller: evicts pods from nodes with a `NoExecute` taint once their toleration expires.
+//! The taint eviction controller: evicts pods from nodes with a `NoExecute` taint once their
+//! toleration expires.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/taint-and-toleration/#taint-based-evictions>
 
@@ -25,13 +26,13 @@ use crate::{
 
 context!(Context reads nodes, pods);
 
-/// The UID of each pod that awaits eviction, and when its toleration period started. The start is not taken from `timeAdded`:
-/// that timestamp may belong to a different taint, or predate a control plane outage during which no node could report its
-/// recovery.
+/// The UID of each pod that awaits eviction, and when its toleration period started. The start is
+/// not taken from `timeAdded`: that timestamp may belong to a different taint, or predate a control
+/// plane outage during which no node could report its recovery.
 type Since = Arc<Mutex<HashMap<ObjectKey, (String, Instant)>>>;
 
-/// The time left until a pod is evicted, given that it has already spent `passed` under these taints. `None` if the pod tolerates
-/// them indefinitely.
+/// The time left until a pod is evicted, given that it has already spent `passed` under these
+/// taints. `None` if the pod tolerates them indefinitely.
 pub fn left(taints: &[Taint], tolerations: &[Toleration], passed: Duration) -> Option<Duration> {
     match stay(taints, tolerations) {
         Stay::Forever => None,
@@ -47,8 +48,13 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     context.pods.on_change(move |change| {
         let placed = |pod: &Pod| !pod.spec.node_name.is_empty();
         let fresh = change.new.as_ref().filter(|pod| placed(pod));
-        let same = |old: &Pod, new: &Pod| old.metadata.uid == new.metadata.uid && old.spec == new.spec;
-        let known = change.old.as_deref().zip(change.new.as_deref()).is_some_and(|(old, new)| same(old, new));
+        let same =
+            |old: &Pod, new: &Pod| old.metadata.uid == new.metadata.uid && old.spec == new.spec;
+        let known = change
+            .old
+            .as_deref()
+            .zip(change.new.as_deref())
+            .is_some_and(|(old, new)| same(old, new));
         match fresh {
             Some(pod) if !known => add.add(pod.metadata.key()),
             Some(_) => {}
@@ -69,12 +75,17 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let context = Arc::clone(context);
     let since = Since::default();
     Box::pin(async move {
-        run::run(queue, "taint_eviction", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&since), key)).await;
+        run::run(queue, "taint_eviction", cancel, move |key| {
+            reconcile(Arc::clone(&context), Arc::clone(&since), key)
+        })
+        .await;
     })
 }
 
 async fn reconcile(context: Arc<Context>, since: Since, key: ObjectKey) -> Reconciled {
-    let Some(pod) = context.pods.get(&key.namespace, &key.name).filter(|pod| !pod.metadata.is_deleted()) else {
+    let Some(pod) =
+        context.pods.get(&key.namespace, &key.name).filter(|pod| !pod.metadata.is_deleted())
+    else {
         since.lock().remove(&key);
         return Ok(None);
     };
@@ -83,10 +94,19 @@ async fn reconcile(context: Arc<Context>, since: Since, key: ObjectKey) -> Recon
     let object = reference(meta, PODS);
     let tell = |what: &str| {
         let message = format!("{what} {}/{}", meta.namespace, meta.name);
-        context.recorder.by("taint-eviction-controller").event(&object, EventType::Normal, "TaintManagerEviction", message);
+        context.recorder.by("taint-eviction-controller").event(
+            &object,
+            EventType::Normal,
+            "TaintManagerEviction",
+            message,
+        );
     };
     let began = since.lock().get(&key).filter(|(uid, _)| *uid == meta.uid).map(|(_, at)| *at);
-    match left(&node.spec.taints, &pod.spec.tolerations, began.map_or(Duration::ZERO, |at| at.elapsed())) {
+    match left(
+        &node.spec.taints,
+        &pod.spec.tolerations,
+        began.map_or(Duration::ZERO, |at| at.elapsed()),
+    ) {
         None => {
             since.lock().remove(&key);
             // Report a cancellation only if an eviction was pending.
@@ -100,7 +120,10 @@ async fn reconcile(context: Arc<Context>, since: Since, key: ObjectKey) -> Recon
             let message = "Taint manager: deleting due to NoExecute taint";
             disruption_target::mark(&context, &pod, "DeletionByTaintManager", message).await?;
             ignore_not_found(
-                context.client().delete(PODS, &key.namespace, &key.name, &DeleteOptions::with_uid(&meta.uid)).await,
+                context
+                    .client()
+                    .delete(PODS, &key.namespace, &key.name, &DeleteOptions::with_uid(&meta.uid))
+                    .await,
             )?;
             Ok(None)
         }
@@ -121,7 +144,8 @@ mod tests {
     #[test]
     fn pods_are_evicted_after_toleration_seconds() {
         let after = Duration::from_secs;
-        let timed = [Toleration { toleration_seconds: Some(300), ..Toleration::exists("k", NO_EXECUTE) }];
+        let timed =
+            [Toleration { toleration_seconds: Some(300), ..Toleration::exists("k", NO_EXECUTE) }];
         let taints = [Taint::new("k", NO_EXECUTE)];
         assert_eq!(left(&taints, &[], after(0)), Some(Duration::ZERO));
         assert_eq!(left(&taints, &timed, after(50)), Some(after(250)));
@@ -131,17 +155,40 @@ mod tests {
     }
 
     fn node(taint: &Value) -> Value {
-        json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "x"}, "spec": {"taints": [taint]}})
+        json!({
+            "apiVersion": "v1",
+            "kind": "Node",
+            "metadata": {"name": "x"},
+            "spec": {"taints": [taint]},
+        })
     }
 
     fn pod(name: &str, seconds: i64) -> Value {
-        let tolerations = json!([{"key": "k", "operator": "Exists", "effect": NO_EXECUTE, "tolerationSeconds": seconds}]);
+        let tolerations = json!([{
+            "key": "k",
+            "operator": "Exists",
+            "effect": NO_EXECUTE,
+            "tolerationSeconds": seconds,
+        }]);
         let spec = json!({"nodeName": "x", "tolerations": tolerations});
-        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "n"}, "spec": spec})
+        json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": name, "namespace": "n"},
+            "spec": spec,
+        })
     }
 
     async fn is_deleted_within(objects: Vec<Value>, seconds: u64) -> bool {
-        testing::requests_within(&[start], objects, [], Duration::from_secs(seconds), "/api/v1/namespaces/n/pods/p").await > 0
+        testing::requests_within(
+            &[start],
+            objects,
+            [],
+            Duration::from_secs(seconds),
+            "/api/v1/namespaces/n/pods/p",
+        )
+        .await
+            > 0
     }
 
     #[tokio::test(start_paused = true)]

@@ -27,14 +27,16 @@ use crate::{
     run,
 };
 
-/// Timeout for a test's condition, in virtual time: the paused clock advances whenever all tasks are idle.
+/// Timeout for a test's condition, in virtual time: the paused clock advances whenever all tasks
+/// are idle.
 const DEADLINE: Duration = Duration::from_secs(150);
 
-/// Metrics are process-wide, so a test that checks them takes the write lock to exclude all other controller tests.
+/// Metrics are process-wide, so a test that checks them takes the write lock to exclude all other
+/// controller tests.
 static METRICS: RwLock<()> = RwLock::const_new(());
 
-/// Runs controllers on these objects until the metrics contain each of `lines`, with values relative to the start of the call.
-/// Returns the metrics text after the controllers have stopped.
+/// Runs controllers on these objects until the metrics contain each of `lines`, with values
+/// relative to the start of the call. Returns the metrics text after the controllers have stopped.
 pub async fn work_until_counted(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
@@ -43,24 +45,35 @@ pub async fn work_until_counted(
     let mut registry = Registry::default();
     metrics::register(&mut registry);
     let page = || kontiki_metrics::text(&registry).unwrap_or_default();
-    let value =
-        |page: &str, name: &str| page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<f64>().ok());
+    let value = |page: &str, name: &str| {
+        page.lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<f64>().ok())
+    };
     let _alone = METRICS.write().await;
     let before = page();
-    let has =
-        |page: &str, line: &str| match line.rsplit_once(' ').and_then(|(name, more)| Some((name, more.parse::<f64>().ok()?))) {
-            Some((name, more)) => value(page, name) == Some(value(&before, name).unwrap_or_default() + more),
-            None => page.lines().any(|known| known == line),
-        };
+    let has = |page: &str, line: &str| match line
+        .rsplit_once(' ')
+        .and_then(|(name, more)| Some((name, more.parse::<f64>().ok()?)))
+    {
+        Some((name, more)) => {
+            value(page, name) == Some(value(&before, name).unwrap_or_default() + more)
+        }
+        None => page.lines().any(|known| known == line),
+    };
     let is_counted = || lines.iter().all(|line| has(&page(), line));
-    assert!(lead(erased(controllers), Api::with(objects, []), is_counted).await, "{lines:#?} are not all in:\n{}", page());
+    assert!(
+        lead(erased(controllers), Api::with(objects, []), is_counted).await,
+        "{lines:#?} are not all in:\n{}",
+        page()
+    );
     page()
 }
 
-/// Runs controllers until the object identified by `GROUP/VERSION/PLURAL` and `NAMESPACE/NAME` satisfies `is_as_wanted`.
+/// Runs controllers until the object identified by `GROUP/VERSION/PLURAL` and `NAMESPACE/NAME`
+/// satisfies `is_as_wanted`.
 ///
-/// `documents` are canned responses, keyed by `PATH` or `METHOD PATH`. A Status fails the matching requests; any other document
-/// is the response to a GET.
+/// `documents` are canned responses, keyed by `PATH` or `METHOD PATH`. A Status fails the matching
+/// requests; any other document is the response to a GET.
 pub async fn work_until_changed(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
@@ -71,10 +84,15 @@ pub async fn work_until_changed(
     let api = Api::with(objects, documents);
     let key = (collection.to_owned(), name.to_owned());
     let object = || api.0.lock().all.get(&key).map(|one| one.object.clone()).unwrap_or_default();
-    assert!(work(controllers, Arc::clone(&api), || is_as_wanted(&object())).await, "{name} is still {:#}", object());
+    assert!(
+        work(controllers, Arc::clone(&api), || is_as_wanted(&object())).await,
+        "{name} is still {:#}",
+        object()
+    );
 }
 
-/// Runs controllers for `time` and counts their requests to `path`. See [`work_until_changed`] for `documents`.
+/// Runs controllers for `time` and counts their requests to `path`. See [`work_until_changed`] for
+/// `documents`.
 pub async fn requests_within(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
@@ -86,7 +104,8 @@ pub async fn requests_within(
     requests.get(path).copied().unwrap_or(0)
 }
 
-/// Runs controllers for `time`, each once its caches have synced. Returns the request count of each path.
+/// Runs controllers for `time`, each once its caches have synced. Returns the request count of each
+/// path.
 pub async fn requests_by_path_within(
     controllers: Vec<Controller>,
     objects: impl IntoIterator<Item = Value>,
@@ -101,7 +120,8 @@ pub async fn requests_by_path_within(
     std::mem::take(&mut known.request_counts)
 }
 
-/// Runs controllers until they send the request `METHOD PATH`. Returns its body, or null on timeout.
+/// Runs controllers until they send the request `METHOD PATH`. Returns its body, or null on
+/// timeout.
 pub async fn first_sent(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
@@ -130,7 +150,11 @@ pub async fn records_event(
 }
 
 /// Runs controllers until `is_done`. Returns false on timeout.
-async fn work(controllers: &'static [run::Start<impl ControllerContext>], api: Arc<Api>, is_done: impl Fn() -> bool) -> bool {
+async fn work(
+    controllers: &'static [run::Start<impl ControllerContext>],
+    api: Arc<Api>,
+    is_done: impl Fn() -> bool,
+) -> bool {
     let _beside_others = METRICS.read().await;
     lead(erased(controllers), api, is_done).await
 }
@@ -174,7 +198,10 @@ fn options(api: Arc<Api>) -> Options {
 struct Api(Mutex<Objects>);
 
 impl Api {
-    fn with(objects: impl IntoIterator<Item = Value>, documents: impl IntoIterator<Item = (&'static str, Value)>) -> Arc<Self> {
+    fn with(
+        objects: impl IntoIterator<Item = Value>,
+        documents: impl IntoIterator<Item = (&'static str, Value)>,
+    ) -> Arc<Self> {
         let mut all = Objects { documents: documents.into_iter().collect(), ..Objects::default() };
         for object in objects {
             all.put(object);
@@ -206,18 +233,26 @@ struct Stored {
 fn parse_path(path: &str) -> (String, String) {
     let own_group = path.starts_with("/apis/");
     let path = path.trim_start_matches("/api/").trim_start_matches("/apis/");
-    let is_content = |(_, rest): &(&str, &str)| rest.split('/').nth(1).is_some_and(|part| !matches!(part, "status" | "finalize"));
+    let is_content = |(_, rest): &(&str, &str)| {
+        rest.split('/').nth(1).is_some_and(|part| !matches!(part, "status" | "finalize"))
+    };
     let Some((group, rest)) = path.split_once("/namespaces/").filter(is_content) else {
         let parts: Vec<&str> = path.split('/').collect();
         let (collection, name) = parts.split_at(parts.len().min(if own_group { 3 } else { 2 }));
-        return (collection.join("/"), name.first().map(|name| format!("/{name}")).unwrap_or_default());
+        return (
+            collection.join("/"),
+            name.first().map(|name| format!("/{name}")).unwrap_or_default(),
+        );
     };
     let mut parts = rest.split('/');
     let mut part = || parts.next().unwrap_or_default();
     let namespace = part();
     let plural = part();
     let name = part();
-    (format!("{group}/{plural}"), if name.is_empty() { String::new() } else { format!("{namespace}/{name}") })
+    (
+        format!("{group}/{plural}"),
+        if name.is_empty() { String::new() } else { format!("{namespace}/{name}") },
+    )
 }
 
 impl Objects {
@@ -235,7 +270,8 @@ impl Objects {
         meta["resourceVersion"] = json!(self.version.to_string());
         let name = format!("{}/{}", text(&meta["namespace"]), text(&meta["name"]));
         let version = text(&object["apiVersion"]);
-        let resource = registry::find_kind(&version, &text(&object["kind"])).expect("a kind that Kubernetes has");
+        let resource = registry::find_kind(&version, &text(&object["kind"]))
+            .expect("a kind that Kubernetes has");
         resource.clean(&mut object).expect("an object of that kind");
         let stored = Stored { version: self.version, object: object.clone(), is_gone: false };
         self.all.insert((format!("{version}/{}", resource.key.plural), name), stored);
@@ -245,8 +281,13 @@ impl Objects {
     fn respond(&mut self, request: &Request<Bytes>) -> Result<Value, Status> {
         let path = request.uri().path();
         *self.request_counts.entry(path.to_owned()).or_default() += 1;
-        self.sent.entry(format!("{} {path}", request.method())).or_insert_with(|| request.body().clone());
-        let document = self.documents.get(format!("{} {path}", request.method()).as_str()).or_else(|| self.documents.get(path));
+        self.sent
+            .entry(format!("{} {path}", request.method()))
+            .or_insert_with(|| request.body().clone());
+        let document = self
+            .documents
+            .get(format!("{} {path}", request.method()).as_str())
+            .or_else(|| self.documents.get(path));
         if let Some(refusal) = document.filter(|document| document["kind"] == "Status") {
             return Err(serde_json::from_value(refusal.clone()).expect("a Status"));
         }
@@ -256,17 +297,29 @@ impl Objects {
         let (collection, name) = parse_path(path);
         if request.method() == Method::POST {
             let mut object: Value = serde_json::from_slice(request.body()).unwrap_or_default();
-            object["metadata"]["namespace"] = json!(path.split("/namespaces/").nth(1).and_then(|rest| rest.split('/').next()));
+            object["metadata"]["namespace"] =
+                json!(path.split("/namespaces/").nth(1).and_then(|rest| rest.split('/').next()));
             return Ok(self.put(object));
         }
         if name.is_empty() {
-            let items: Vec<_> = self.since(0, &collection).filter(|one| !one.is_gone).map(|one| &one.object).collect();
-            return Ok(json!({ "metadata": { "resourceVersion": self.version.to_string() }, "items": items }));
+            let items: Vec<_> = self
+                .since(0, &collection)
+                .filter(|one| !one.is_gone)
+                .map(|one| &one.object)
+                .collect();
+            return Ok(json!({
+                "metadata": { "resourceVersion": self.version.to_string() },
+                "items": items,
+            }));
         }
         let key = (collection, name);
         let found = self.all.get(&key).filter(|one| !one.is_gone).map(|one| one.object.clone());
         let object = found.ok_or_else(|| Status::not_found("", &key.0, &key.1))?;
-        let media = request.headers().get(header::CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
+        let media = request
+            .headers()
+            .get(header::CONTENT_TYPE)
+            .and_then(|media| media.to_str().ok())
+            .unwrap_or_default();
         if request.method() == Method::DELETE {
             let last = self.put(object);
             self.all.entry(key).and_modify(|one| one.is_gone = true);
@@ -275,8 +328,11 @@ impl Objects {
             Ok(self.put(serde_json::from_slice(request.body()).unwrap_or_default()))
         } else if let Some(patch) = PatchType::from_media_type(media) {
             let text = |field: &str| object[field].as_str().unwrap_or_default();
-            let resource = registry::find_kind(text("apiVersion"), text("kind")).expect("it was put");
-            Ok(self.put(resource.patch(patch, &object, request.body(), FieldValidation::Ignore)?.object))
+            let resource =
+                registry::find_kind(text("apiVersion"), text("kind")).expect("it was put");
+            Ok(self.put(
+                resource.patch(patch, &object, request.body(), FieldValidation::Ignore)?.object,
+            ))
         } else {
             Ok(object)
         }
@@ -284,17 +340,26 @@ impl Objects {
 
     /// The objects of a collection that changed after `version`.
     fn since(&self, version: u64, collection: &str) -> impl Iterator<Item = &Stored> {
-        let own = self.all.iter().filter(move |((known, _), _)| known == collection).map(|(_, one)| one);
+        let own =
+            self.all.iter().filter(move |((known, _), _)| known == collection).map(|(_, one)| one);
         own.filter(move |one| one.version > version)
     }
 
     /// The body of a watch response. The watch ends after these events, and the client reconnects.
     fn events(&self, collection: &str, query: &str) -> String {
-        let version = query.split('&').find_map(|pair| pair.strip_prefix("resourceVersion=")?.parse().ok()).unwrap_or(0);
+        let version = query
+            .split('&')
+            .find_map(|pair| pair.strip_prefix("resourceVersion=")?.parse().ok())
+            .unwrap_or(0);
         let mut changed: Vec<_> = self.since(version, collection).collect();
         changed.sort_by_key(|one| one.version);
         let event = |one: &Stored| {
-            json!({ "type": if one.is_gone { "DELETED" } else { "MODIFIED" }, "object": one.object }).to_string() + "\n"
+            json!({
+                "type": if one.is_gone { "DELETED" } else { "MODIFIED" },
+                "object": one.object,
+            })
+            .to_string()
+                + "\n"
         };
         changed.into_iter().map(event).collect()
     }
@@ -310,10 +375,13 @@ impl Transport for Api {
         } else {
             match objects.respond(&request) {
                 Ok(value) => (StatusCode::OK, value.to_string()),
-                Err(status) => (StatusCode::from_u16(status.code).expect("a code"), json!(status).to_string()),
+                Err(status) => {
+                    (StatusCode::from_u16(status.code).expect("a code"), json!(status).to_string())
+                }
             }
         };
-        let mut response = Response::new(Full::new(Bytes::from(body)).map_err(Into::into).boxed_unsync());
+        let mut response =
+            Response::new(Full::new(Bytes::from(body)).map_err(Into::into).boxed_unsync());
         *response.status_mut() = code;
         Ok(response)
     }

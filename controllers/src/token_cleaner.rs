@@ -1,9 +1,9 @@
-//! The legacy ServiceAccount token cleaner: invalidates auto-generated token Secrets that have been unused for the clean-up
-//! period, and deletes them after another such period.
+//! The legacy ServiceAccount token cleaner: invalidates auto-generated token Secrets that have been
+//! unused for the clean-up period, and deletes them after another such period.
 //!
-//! Reads token Secrets with their last-used dates, the date on which tracking began, ServiceAccounts, and the Secrets that pods
-//! reference. A manually created token is left alone: no ServiceAccount lists its Secret. The cleaner lists everything once a
-//! day and watches nothing.
+//! Reads token Secrets with their last-used dates, the date on which tracking began,
+//! ServiceAccounts, and the Secrets that pods reference. A manually created token is left alone: no
+//! ServiceAccount lists its Secret. The cleaner lists everything once a day and watches nothing.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin/#legacy-serviceaccount-token-cleaner>
 
 use std::{
@@ -35,7 +35,8 @@ const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
 const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
 /// Namespace and name of the ConfigMap that records when token usage tracking began.
-const TRACKING: (&str, &str) = ("kube-system", "kube-apiserver-legacy-service-account-token-tracking");
+const TRACKING: (&str, &str) =
+    ("kube-system", "kube-apiserver-legacy-service-account-token-tracking");
 /// Interval between clean-ups.
 const PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -51,7 +52,8 @@ pub enum Action {
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     pub now: Timestamp,
-    /// How long a token may go unused before it is invalidated, and then stay invalid before it is deleted.
+    /// How long a token may go unused before it is invalidated, and then stay invalid before it is
+    /// deleted.
     pub period: SignedDuration,
 }
 
@@ -68,11 +70,13 @@ impl Clock {
     /// Whether usage has been tracked for a full period. The partial first day does not count.
     fn has_tracked_since(self, since: &str) -> bool {
         let next = since.parse::<Date>().ok().and_then(|day| day.checked_add(1.day()).ok());
-        let began = next.and_then(|day| day.to_zoned(TimeZone::UTC).ok()).map(|began| began.timestamp());
+        let began =
+            next.and_then(|day| day.to_zoned(TimeZone::UTC).ok()).map(|began| began.timestamp());
         began.is_some_and(|began| began <= self.limit())
     }
 
-    /// Chooses the action for a token Secret. `account` is its ServiceAccount, and `mounted` is whether a pod references it.
+    /// Chooses the action for a token Secret. `account` is its ServiceAccount, and `mounted` is
+    /// whether a pod references it.
     fn decide(self, secret: &Value, account: Option<&Value>, mounted: bool) -> Option<Action> {
         let label = |name: &str| meta::label(secret, name);
         let created: Timestamp = meta::text(secret, "creationTimestamp").parse().ok()?;
@@ -86,7 +90,8 @@ impl Clock {
             return None;
         }
         let named = |reference: &Value| reference["name"].as_str() == Some(meta::name(secret));
-        let generated = account?["secrets"].as_array().is_some_and(|secrets| secrets.iter().any(named));
+        let generated =
+            account?["secrets"].as_array().is_some_and(|secrets| secrets.iter().any(named));
         if !generated {
             return None;
         }
@@ -98,8 +103,12 @@ impl Clock {
     }
 }
 
-/// The Secret's ServiceAccount. `None` if it does not exist or its UID differs from the UID in the Secret's annotation.
-fn account_of<'a>(secret: &Value, accounts: &'a BTreeMap<(String, String), Value>) -> Option<&'a Value> {
+/// The Secret's ServiceAccount. `None` if it does not exist or its UID differs from the UID in the
+/// Secret's annotation.
+fn account_of<'a>(
+    secret: &Value,
+    accounts: &'a BTreeMap<(String, String), Value>,
+) -> Option<&'a Value> {
     let name = meta::annotation(secret, ACCOUNT_NAME).unwrap_or_default();
     let account = accounts.get(&(meta::namespace(secret).to_owned(), name.to_owned()))?;
     let uid = meta::annotation(secret, ACCOUNT_UID).unwrap_or_default();
@@ -112,18 +121,28 @@ fn secrets_of(pod: &Value) -> BTreeSet<&str> {
         object.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
     }
     const REFERENCES: [&str; 2] = ["secretRef", "nodePublishSecretRef"];
-    let mut names: BTreeSet<&str> = items(pod, "/spec/imagePullSecrets").map(|secret| text(secret, "/name")).collect();
-    for container in
-        ["/spec/initContainers", "/spec/containers", "/spec/ephemeralContainers"].iter().flat_map(|list| items(pod, list))
+    let mut names: BTreeSet<&str> =
+        items(pod, "/spec/imagePullSecrets").map(|secret| text(secret, "/name")).collect();
+    for container in ["/spec/initContainers", "/spec/containers", "/spec/ephemeralContainers"]
+        .iter()
+        .flat_map(|list| items(pod, list))
     {
-        names.extend(items(container, "/env").map(|variable| text(variable, "/valueFrom/secretKeyRef/name")));
+        names.extend(
+            items(container, "/env").map(|variable| text(variable, "/valueFrom/secretKeyRef/name")),
+        );
         names.extend(items(container, "/envFrom").map(|source| text(source, "/secretRef/name")));
     }
     for volume in items(pod, "/spec/volumes") {
         names.extend([text(volume, "/secret/secretName"), text(volume, "/azureFile/secretName")]);
-        names.extend(items(volume, "/projected/sources").map(|source| text(source, "/secret/name")));
+        names
+            .extend(items(volume, "/projected/sources").map(|source| text(source, "/secret/name")));
         for source in volume.as_object().into_iter().flatten().map(|(_, source)| source) {
-            names.extend(REFERENCES.iter().filter_map(|field| source.get(field)).map(|reference| text(reference, "/name")));
+            names.extend(
+                REFERENCES
+                    .iter()
+                    .filter_map(|field| source.get(field))
+                    .map(|reference| text(reference, "/name")),
+            );
         }
     }
     names.remove("");
@@ -138,7 +157,8 @@ pub fn start(context: &Arc<BaseContext>, cancel: CancellationToken) -> BoxFuture
 }
 
 async fn reconcile(context: Arc<BaseContext>, _key: ObjectKey) -> Reconciled {
-    let period = SignedDuration::try_from(context.options.legacy_token_clean_up_period).unwrap_or(SignedDuration::MAX);
+    let period = SignedDuration::try_from(context.options.legacy_token_clean_up_period)
+        .unwrap_or(SignedDuration::MAX);
     clean(context.client(), Clock { now: Timestamp::now(), period }).await?;
     Ok(Some(PERIOD))
 }
@@ -152,7 +172,8 @@ async fn clean(client: &Client, clock: Clock) -> Result<(), Error> {
         return Ok(());
     }
     let tokens = all(client, SECRETS, "", &format!("type={TYPE}")).await?;
-    let accounts = if tokens.is_empty() { Vec::new() } else { all(client, SERVICE_ACCOUNTS, "", "").await? };
+    let accounts =
+        if tokens.is_empty() { Vec::new() } else { all(client, SERVICE_ACCOUNTS, "", "").await? };
     let key = |object: &Value| (meta::namespace(object).to_owned(), meta::name(object).to_owned());
     let accounts = accounts.into_iter().map(|account| (key(&account), account)).collect();
     let mut pods: BTreeMap<String, Vec<Value>> = BTreeMap::new();
@@ -166,7 +187,8 @@ async fn clean(client: &Client, clock: Clock) -> Result<(), Error> {
         if !pods.contains_key(namespace) {
             pods.insert(namespace.to_owned(), all(client, PODS, namespace, "").await?);
         }
-        let mounted = pods[namespace].iter().any(|pod| secrets_of(pod).contains(meta::name(secret)));
+        let mounted =
+            pods[namespace].iter().any(|pod| secrets_of(pod).contains(meta::name(secret)));
         if let Some(action) = clock.decide(secret, account, mounted) {
             act(client, secret, action).await?;
         }
@@ -181,12 +203,14 @@ async fn act(client: &Client, secret: &Value, action: Action) -> Result<(), Erro
         Action::Mark(day) => {
             tracing::info!(namespace, name, "invalidating unused legacy ServiceAccount token");
             let labels = json!({ INVALID_SINCE: day.to_string() });
-            let patch = Patch::Merge(json!({ "metadata": { "uid": meta::uid(secret), "labels": labels } }));
+            let patch =
+                Patch::Merge(json!({ "metadata": { "uid": meta::uid(secret), "labels": labels } }));
             ignore_not_found(client.patch::<()>(SECRETS, namespace, name, None, patch).await)
         }
         Action::Delete => {
             tracing::info!(namespace, name, "deleting unused legacy ServiceAccount token");
-            // Delete only the version that was checked: the token may have been used or unmarked since.
+            // Delete only the version that was checked: the token may have been used or unmarked
+            // since.
             let options = only_version(meta::uid(secret), meta::text(secret, "resourceVersion"));
             match client.delete(SECRETS, namespace, name, &options).await {
                 Err(error) if error.is_conflict() => Ok(()),
@@ -197,9 +221,15 @@ async fn act(client: &Client, secret: &Value, action: Action) -> Result<(), Erro
 }
 
 /// Collects all pages of a list.
-async fn all(client: &Client, key: ResourceKey, namespace: &str, field_selector: &str) -> Result<Vec<Value>, Error> {
+async fn all(
+    client: &Client,
+    key: ResourceKey,
+    namespace: &str,
+    field_selector: &str,
+) -> Result<Vec<Value>, Error> {
     let mut found = Vec::new();
-    pagination::each(client, key, namespace, field_selector, |object: Value| found.push(object)).await?;
+    pagination::each(client, key, namespace, field_selector, |object: Value| found.push(object))
+        .await?;
     Ok(found)
 }
 
@@ -209,11 +239,21 @@ mod tests {
     use super::*;
 
     fn clock() -> Clock {
-        Clock { now: "2026-06-15T12:00:00Z".parse().unwrap(), period: SignedDuration::from_hours(365 * 24) }
+        Clock {
+            now: "2026-06-15T12:00:00Z".parse().unwrap(),
+            period: SignedDuration::from_hours(365 * 24),
+        }
     }
 
     fn secret(labels: Value) -> Value {
-        json!({"metadata": {"name": "s", "namespace": "a", "creationTimestamp": "2024-01-01T00:00:00Z", "labels": labels}})
+        json!({
+            "metadata": {
+                "name": "s",
+                "namespace": "a",
+                "creationTimestamp": "2024-01-01T00:00:00Z",
+                "labels": labels,
+            },
+        })
     }
 
     fn account() -> Value {
@@ -275,18 +315,34 @@ mod tests {
 
     #[test]
     fn all_secret_references_of_a_pod_are_found() {
-        let pod = json!({"spec": {
-            "imagePullSecrets": [{"name": "pull"}],
-            "initContainers": [{"env": [{"name": "x", "valueFrom": {"secretKeyRef": {"name": "env", "key": "k"}}}]}],
-            "containers": [{"envFrom": [{"secretRef": {"name": "from"}}, {"configMapRef": {"name": "no"}}]}],
-            "volumes": [
-                {"secret": {"secretName": "volume"}},
-                {"projected": {"sources": [{"secret": {"name": "projected"}}, {"configMap": {"name": "no"}}]}},
-                {"azureFile": {"secretName": "azure"}},
-                {"csi": {"nodePublishSecretRef": {"name": "csi"}}},
-                {"iscsi": {"secretRef": {"name": "iscsi"}}},
-            ],
-        }});
+        let pod = json!({
+            "spec": {
+                "imagePullSecrets": [{"name": "pull"}],
+                "initContainers": [{
+                    "env": [{
+                        "name": "x",
+                        "valueFrom": {"secretKeyRef": {"name": "env", "key": "k"}},
+                    }],
+                }],
+                "containers": [{
+                    "envFrom": [{"secretRef": {"name": "from"}}, {"configMapRef": {"name": "no"}}],
+                }],
+                "volumes": [
+                    {"secret": {"secretName": "volume"}},
+                    {
+                        "projected": {
+                            "sources": [
+                                {"secret": {"name": "projected"}},
+                                {"configMap": {"name": "no"}},
+                            ],
+                        },
+                    },
+                    {"azureFile": {"secretName": "azure"}},
+                    {"csi": {"nodePublishSecretRef": {"name": "csi"}}},
+                    {"iscsi": {"secretRef": {"name": "iscsi"}}},
+                ],
+            },
+        });
         let expected = ["azure", "csi", "env", "from", "iscsi", "projected", "pull", "volume"];
         assert_eq!(secrets_of(&pod).into_iter().collect::<Vec<_>>(), expected);
     }

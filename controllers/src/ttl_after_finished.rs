@@ -1,4 +1,5 @@
-//! The TTL-after-finished controller: deletes a finished Job when its `ttlSecondsAfterFinished` expires.
+//! The TTL-after-finished controller: deletes a finished Job when its `ttlSecondsAfterFinished`
+//! expires.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/ttlafterfinished/>
 
@@ -32,7 +33,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let queue = run::queue("ttl_after_finished");
     let add = Arc::clone(&queue);
     context.jobs.on_change(move |change| {
-        let concerned = change.new.iter().filter(|job| job.spec.ttl_seconds_after_finished.is_some());
+        let concerned =
+            change.new.iter().filter(|job| job.spec.ttl_seconds_after_finished.is_some());
         concerned.for_each(|job| add.add(job.metadata.key()));
     });
     run::controller(context, &queue, "ttl_after_finished", cancel, reconcile)
@@ -44,8 +46,12 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         Some(left) if left.is_zero() => {
             // Delete only the version that was checked: the TTL may have been extended since.
             let judged = only_version(&job.metadata.uid, &job.metadata.resource_version);
-            let options = DeleteOptions { propagation_policy: Some(PropagationPolicy::Foreground), ..judged };
-            ignore_not_found(context.client().delete(JOBS, &key.namespace, &key.name, &options).await).map(|()| None)
+            let options =
+                DeleteOptions { propagation_policy: Some(PropagationPolicy::Foreground), ..judged };
+            ignore_not_found(
+                context.client().delete(JOBS, &key.namespace, &key.name, &options).await,
+            )
+            .map(|()| None)
         }
         left => Ok(left),
     }
@@ -63,23 +69,39 @@ mod tests {
 
     /// A finished Job with a TTL of one day.
     fn ended_at(time: Timestamp) -> Value {
-        let done = json!({"type": "Complete", "status": "True", "lastTransitionTime": format!("{time:.0}")});
-        json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "a", "namespace": "n", "uid": "u"},
-            "spec": {"ttlSecondsAfterFinished": 86_400}, "status": {"conditions": [done]}})
+        let done = json!({
+            "type": "Complete",
+            "status": "True",
+            "lastTransitionTime": format!("{time:.0}"),
+        });
+        json!({
+            "apiVersion": "batch/v1",
+            "kind": "Job",
+            "metadata": {"name": "a", "namespace": "n", "uid": "u"},
+            "spec": {"ttlSecondsAfterFinished": 86_400},
+            "status": {"conditions": [done]},
+        })
     }
 
     #[tokio::test(start_paused = true)]
     async fn expired_job_is_deleted_in_foreground_with_preconditions() {
         let job = ended_at(Timestamp::now() - SignedDuration::from_hours(25));
         let options = testing::first_sent(&[start], [job], &format!("DELETE {PATH}")).await;
-        assert_eq!(options, json!({"preconditions": {"uid": "u", "resourceVersion": "1"}, "propagationPolicy": "Foreground"}));
+        assert_eq!(
+            options,
+            json!({
+                "preconditions": {"uid": "u", "resourceVersion": "1"},
+                "propagationPolicy": "Foreground",
+            })
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn job_is_kept_until_its_ttl_expires() {
         for (hours, is_deleted) in [(23, false), (25, true)] {
             let job = ended_at(Timestamp::now() - SignedDuration::from_hours(hours));
-            let times = testing::requests_within(&[start], [job], [], Duration::from_secs(1), PATH).await;
+            let times =
+                testing::requests_within(&[start], [job], [], Duration::from_secs(1), PATH).await;
             assert_eq!(times > 0, is_deleted, "after {hours} hours");
         }
     }
@@ -87,10 +109,17 @@ mod tests {
     #[test]
     fn ttl_applies_only_to_finished_jobs() {
         let job = |conditions, ttl: Option<i64>| -> Job {
-            serde_json::from_value(json!({"spec": {"ttlSecondsAfterFinished": ttl}, "status": {"conditions": conditions}}))
-                .unwrap()
+            serde_json::from_value(json!({
+                "spec": {"ttlSecondsAfterFinished": ttl},
+                "status": {"conditions": conditions},
+            }))
+            .unwrap()
         };
-        let done = json!([{"type": "Complete", "status": "True", "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
+        let done = json!([{
+            "type": "Complete",
+            "status": "True",
+            "lastTransitionTime": "2026-01-01T00:00:00Z",
+        }]);
         let now = "2026-01-01T00:00:10Z".parse().unwrap();
         assert_eq!(left(&job(done.clone(), Some(30)), now), Some(Duration::from_secs(20)));
         assert_eq!(left(&job(done.clone(), Some(5)), now), Some(Duration::ZERO));

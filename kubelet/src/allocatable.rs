@@ -1,4 +1,5 @@
-//! Node allocatable: the node's capacity minus the reserved resources and the hard eviction thresholds. Pure.
+//! Node allocatable: the node's capacity minus the reserved resources and the hard eviction
+//! thresholds. Pure.
 //!
 //! <https://kubernetes.io/docs/tasks/administer-cluster/reserve-compute-resources/>
 
@@ -24,7 +25,11 @@ pub struct Reserved {
 impl Reserved {
     /// Adds a quantity to a resource's reservation.
     pub fn add(&mut self, resource: &str, text: &str) -> Result<(), &'static str> {
-        let amount = text.parse::<Quantity>().ok().filter(|amount| !amount.is_negative()).ok_or("must be a positive quantity")?;
+        let amount = text
+            .parse::<Quantity>()
+            .ok()
+            .filter(|amount| !amount.is_negative())
+            .ok_or("must be a positive quantity")?;
         let (sum, more) = match resource {
             "cpu" => (&mut self.cpu_millis, amount.milli()),
             "memory" => (&mut self.memory_bytes, amount.whole()),
@@ -78,10 +83,27 @@ mod tests {
             assert_eq!(reserved.add(resource, amount), Ok(()));
         }
         assert!(reserved.add("cpu", "-1").is_err() && reserved.add("pid", "1").is_err());
-        assert_eq!(reserved.describe(), [("cpu", "1500m".to_owned()), ("memory", "1024".to_owned())].into());
-        let capacity = Capacity { cpu_millis: 2000, memory_bytes: 4096, pods: 10, ephemeral_storage_bytes: 1000 };
-        let hard = [(Signal::Memory, ThresholdValue::Amount(1000)), (Signal::NodeFs, ThresholdValue::Part(100_000))].into();
-        let left = Capacity { cpu_millis: 500, memory_bytes: 2072, pods: 10, ephemeral_storage_bytes: 900 };
+        assert_eq!(
+            reserved.describe(),
+            [("cpu", "1500m".to_owned()), ("memory", "1024".to_owned())].into()
+        );
+        let capacity = Capacity {
+            cpu_millis: 2000,
+            memory_bytes: 4096,
+            pods: 10,
+            ephemeral_storage_bytes: 1000,
+        };
+        let hard = [
+            (Signal::Memory, ThresholdValue::Amount(1000)),
+            (Signal::NodeFs, ThresholdValue::Part(100_000)),
+        ]
+        .into();
+        let left = Capacity {
+            cpu_millis: 500,
+            memory_bytes: 2072,
+            pods: 10,
+            ephemeral_storage_bytes: 900,
+        };
         assert_eq!(allocatable(&capacity, &[reserved, Reserved::default()], &hard), left);
         assert_eq!(allocatable(&capacity, &[reserved; 2], &hard).cpu_millis, 0);
     }

@@ -1,8 +1,8 @@
 //! Parses and validates a `KubeletConfiguration` file. Pure.
 //!
-//! Omitted fields get Kubernetes' defaults. A field that this kubelet does not implement is rejected by name, unless its value
-//! matches the kubelet's fixed behaviour ([`fixed_fields`]), so that no setting is silently ignored. All validation errors are
-//! reported together.
+//! Omitted fields get Kubernetes' defaults. A field that this kubelet does not implement is
+//! rejected by name, unless its value matches the kubelet's fixed behaviour ([`fixed_fields`]), so
+//! that no setting is silently ignored. All validation errors are reported together.
 //!
 //! <https://kubernetes.io/docs/reference/config-api/kubelet-config.v1beta1/>
 
@@ -69,7 +69,8 @@ pub struct Configuration {
     pub limited_swap: bool,
     /// `singleProcessOOMKill`: whether an OOM kill hits one process instead of the whole container.
     pub kills_singly: bool,
-    /// `protectKernelDefaults`: whether to fail on unexpected kernel settings instead of changing them.
+    /// `protectKernelDefaults`: whether to fail on unexpected kernel settings instead of changing
+    /// them.
     pub protects_kernel: bool,
     /// `kubeReserved` and `systemReserved`.
     pub reserved: [Reserved; 2],
@@ -126,7 +127,12 @@ impl Default for Configuration {
                 grace_max: Duration::ZERO,
                 transition: Duration::from_secs(300),
             },
-            images: gc::Policy { high: 85, low: 80, age_min: Duration::from_secs(120), age_max: None },
+            images: gc::Policy {
+                high: 85,
+                low: 80,
+                age_min: Duration::from_secs(120),
+                age_max: None,
+            },
             pulls_max: PULLS_AT_ONCE,
             verification: Verification::default(),
             restart_wait_max: back_off::LONGEST,
@@ -270,7 +276,9 @@ impl ValidationErrors {
 
     /// Parses a duration for which zero means `default`, as for non-pointer fields in Go.
     fn duration_or(&mut self, field: &str, text: Option<&String>, default: Duration) -> Duration {
-        text.and_then(|text| self.duration(field, text)).filter(|span| !span.is_zero()).unwrap_or(default)
+        text.and_then(|text| self.duration(field, text))
+            .filter(|span| !span.is_zero())
+            .unwrap_or(default)
     }
 }
 
@@ -283,11 +291,15 @@ impl Configuration {
     /// Like [`Self::parse`], with the value of `seccompDefault` for a file that does not set it.
     pub fn parse_with_seccomp_default(text: &str, seccomp_default: bool) -> Result<Self, Error> {
         // An empty YAML document is null.
-        let file: Option<File> = kontiki_yaml::from_slice_strict(text.as_bytes()).map_err(Error::Format)?;
+        let file: Option<File> =
+            kontiki_yaml::from_slice_strict(text.as_bytes()).map_err(Error::Format)?;
         let mut errors = ValidationErrors::default();
-        let read = Self { seccomp_default, ..Self::default() }.with(file.unwrap_or_default(), &mut errors);
-        let fields: Option<serde_norway::Mapping> = kontiki_yaml::from_slice(text.as_bytes()).map_err(Error::Format)?;
-        let obeyed = serde_norway::to_value(File::default()).map_err(|error| Error::Format(error.to_string().into()))?;
+        let read =
+            Self { seccomp_default, ..Self::default() }.with(file.unwrap_or_default(), &mut errors);
+        let fields: Option<serde_norway::Mapping> =
+            kontiki_yaml::from_slice(text.as_bytes()).map_err(Error::Format)?;
+        let obeyed = serde_norway::to_value(File::default())
+            .map_err(|error| Error::Format(error.to_string().into()))?;
         if let (Some(fields), Some(obeyed)) = (fields, obeyed.as_mapping()) {
             errors.0.extend(fixed_fields::unsupported_fields(&fields, obeyed));
         }
@@ -295,7 +307,9 @@ impl Configuration {
     }
 
     fn with(mut self, file: File, errors: &mut ValidationErrors) -> Self {
-        for (field, actual, known) in [("apiVersion", &file.api_version, TYPE.0), ("kind", &file.kind, TYPE.1)] {
+        for (field, actual, known) in
+            [("apiVersion", &file.api_version, TYPE.0), ("kind", &file.kind, TYPE.1)]
+        {
             if let Some(actual) = actual.as_ref().filter(|actual| *actual != known) {
                 errors.add(field, actual, &format!("only {known} is supported"));
             }
@@ -328,8 +342,9 @@ impl Configuration {
         self.static_pods = file.static_pod_path.clone().filter(|path| !path.as_os_str().is_empty());
         self.pods_max = file.max_pods.filter(|most| *most > 0).map_or(self.pods_max, u64::from);
         self.pod_pids_max = file.pod_pids_limit.filter(|most| *most > 0);
-        self.reserved = [("kubeReserved", &file.kube_reserved), ("systemReserved", &file.system_reserved)]
-            .map(|(field, texts)| reserved(field, texts, errors));
+        self.reserved =
+            [("kubeReserved", &file.kube_reserved), ("systemReserved", &file.system_reserved)]
+                .map(|(field, texts)| reserved(field, texts, errors));
         self.read_runtime(&file, errors);
         self.read_eviction(&file, errors);
         self.read_placement(&file, errors);
@@ -345,7 +360,9 @@ impl Configuration {
         if let Some(period) = &file.crash_loop_back_off.max_container_restart_period {
             let field = "crashLoopBackOff.maxContainerRestartPeriod";
             match errors.duration(field, period) {
-                Some(longest) if (Duration::from_secs(1)..=back_off::LONGEST).contains(&longest) => {
+                Some(longest)
+                    if (Duration::from_secs(1)..=back_off::LONGEST).contains(&longest) =>
+                {
                     self.restart_wait_max = longest;
                 }
                 Some(_) => errors.add(field, period, "must be between 1s and 300s"),
@@ -368,8 +385,11 @@ impl Configuration {
     }
 
     fn read_runtime(&mut self, file: &File, errors: &mut ValidationErrors) {
-        if let Some(text) = file.container_runtime_endpoint.as_ref().filter(|text| !text.is_empty()) {
-            let parsed = text.parse::<Endpoint>().map_err(|error| errors.add("containerRuntimeEndpoint", text, &error));
+        if let Some(text) = file.container_runtime_endpoint.as_ref().filter(|text| !text.is_empty())
+        {
+            let parsed = text
+                .parse::<Endpoint>()
+                .map_err(|error| errors.add("containerRuntimeEndpoint", text, &error));
             self.runtime_endpoint = parsed.ok();
         }
         match file.cgroup_driver.as_deref().unwrap_or_default() {
@@ -381,25 +401,44 @@ impl Configuration {
     }
 
     fn read_eviction(&mut self, file: &File, errors: &mut ValidationErrors) {
-        // As in Kubernetes, the file's thresholds replace all defaults unless `mergeDefaultEvictionSettings` is set.
+        // As in Kubernetes, the file's thresholds replace all defaults unless
+        // `mergeDefaultEvictionSettings` is set.
         if let Some(hard) = &file.eviction_hard {
-            let before = if file.merge_default_eviction_settings { default_thresholds() } else { Thresholds::new() };
+            let before = if file.merge_default_eviction_settings {
+                default_thresholds()
+            } else {
+                Thresholds::new()
+            };
             self.eviction.hard = read_thresholds("evictionHard", hard, before, errors);
         }
         self.eviction.soft = soft_thresholds(file, errors);
         // Zero is invalid as a threshold, but is the default for minimum reclaim.
         let is_something = |text: &str| !text.parse::<Quantity>().is_ok_and(Quantity::is_zero);
-        let reclaim = file.eviction_minimum_reclaim.clone().into_iter().filter(|(_, text)| is_something(text)).collect();
-        self.eviction.reclaim = read_thresholds("evictionMinimumReclaim", &reclaim, Thresholds::new(), errors);
+        let reclaim = file
+            .eviction_minimum_reclaim
+            .clone()
+            .into_iter()
+            .filter(|(_, text)| is_something(text))
+            .collect();
+        self.eviction.reclaim =
+            read_thresholds("evictionMinimumReclaim", &reclaim, Thresholds::new(), errors);
         self.eviction.grace_max = Duration::from_secs(file.eviction_max_pod_grace_period.into());
         let period = file.eviction_pressure_transition_period.as_ref();
-        self.eviction.transition = errors.duration_or("evictionPressureTransitionPeriod", period, self.eviction.transition);
+        self.eviction.transition = errors.duration_or(
+            "evictionPressureTransitionPeriod",
+            period,
+            self.eviction.transition,
+        );
     }
 }
 
 fn default_thresholds() -> Thresholds {
     let one = |(name, text): &(&str, &str)| thresholds::parse(name, text).ok();
-    thresholds::DEFAULTS.iter().filter_map(one).filter_map(|(signal, least)| Some((signal, least?))).collect()
+    thresholds::DEFAULTS
+        .iter()
+        .filter_map(one)
+        .filter_map(|(signal, least)| Some((signal, least?)))
+        .collect()
 }
 
 /// Parses thresholds by eviction signal and merges them into `wanted`.
@@ -419,7 +458,11 @@ fn read_thresholds(
     wanted
 }
 
-fn reserved(field: &str, texts: &BTreeMap<String, String>, errors: &mut ValidationErrors) -> Reserved {
+fn reserved(
+    field: &str,
+    texts: &BTreeMap<String, String>,
+    errors: &mut ValidationErrors,
+) -> Reserved {
     let mut reserved = Reserved::default();
     for (resource, text) in texts {
         if let Err(why) = reserved.add(resource, text) {
@@ -429,9 +472,14 @@ fn reserved(field: &str, texts: &BTreeMap<String, String>, errors: &mut Validati
     reserved
 }
 
-fn soft_thresholds(file: &File, errors: &mut ValidationErrors) -> BTreeMap<Signal, (ThresholdValue, Duration)> {
+fn soft_thresholds(
+    file: &File,
+    errors: &mut ValidationErrors,
+) -> BTreeMap<Signal, (ThresholdValue, Duration)> {
     let mut soft = BTreeMap::new();
-    for (signal, least) in read_thresholds("evictionSoft", &file.eviction_soft, Thresholds::new(), errors) {
+    for (signal, least) in
+        read_thresholds("evictionSoft", &file.eviction_soft, Thresholds::new(), errors)
+    {
         let name = signal.name();
         match file.eviction_soft_grace_period.get(name) {
             Some(text) => {
@@ -440,7 +488,11 @@ fn soft_thresholds(file: &File, errors: &mut ValidationErrors) -> BTreeMap<Signa
             }
             None => {
                 let written = file.eviction_soft.get(name).map_or("", String::as_str);
-                errors.add(&format!("evictionSoft[{name}]"), written, "evictionSoftGracePeriod must also specify this signal");
+                errors.add(
+                    &format!("evictionSoft[{name}]"),
+                    written,
+                    "evictionSoftGracePeriod must also specify this signal",
+                );
             }
         }
     }
@@ -448,23 +500,35 @@ fn soft_thresholds(file: &File, errors: &mut ValidationErrors) -> BTreeMap<Signa
 }
 
 fn shutdown(file: &File, errors: &mut ValidationErrors) -> Vec<Period> {
-    let mut duration =
-        |field, text: &Option<String>| text.as_ref().and_then(|text| errors.duration(field, text)).unwrap_or_default();
+    let mut duration = |field, text: &Option<String>| {
+        text.as_ref().and_then(|text| errors.duration(field, text)).unwrap_or_default()
+    };
     let all = duration("shutdownGracePeriod", &file.shutdown_grace_period);
-    let critical = duration("shutdownGracePeriodCriticalPods", &file.shutdown_grace_period_critical_pods);
+    let critical =
+        duration("shutdownGracePeriodCriticalPods", &file.shutdown_grace_period_critical_pods);
     if critical > all {
-        errors.add("shutdownGracePeriodCriticalPods", critical, "must be at most shutdownGracePeriod");
+        errors.add(
+            "shutdownGracePeriodCriticalPods",
+            critical,
+            "must be at most shutdownGracePeriod",
+        );
     }
     let by_priority = &file.shutdown_grace_period_by_pod_priority;
     let is_set = !all.is_zero() || !critical.is_zero();
     if is_set && !by_priority.is_empty() {
-        errors.add("shutdownGracePeriodByPodPriority", by_priority.len(), "cannot be set along with shutdownGracePeriod");
+        errors.add(
+            "shutdownGracePeriodByPodPriority",
+            by_priority.len(),
+            "cannot be set along with shutdownGracePeriod",
+        );
     }
     if by_priority.is_empty() {
         return crate::shutdown::periods(all, critical);
     }
-    let period =
-        |one: &ByPriority| Period { priority: one.priority, grace: Duration::from_secs(one.shutdown_grace_period_seconds) };
+    let period = |one: &ByPriority| Period {
+        priority: one.priority,
+        grace: Duration::from_secs(one.shutdown_grace_period_seconds),
+    };
     let mut periods: Vec<Period> = by_priority.iter().map(period).collect();
     periods.sort_by_key(|period| period.priority);
     periods

@@ -1,7 +1,8 @@
 //! Cached disk usage (bytes and inodes) of directories that containers write to.
 //!
-//! A caller waits briefly for a new scan and otherwise gets the cached value. A directory with millions of files therefore has a
-//! stale size, but neither blocks the stats of other directories nor monopolizes the disk.
+//! A caller waits briefly for a new scan and otherwise gets the cached value. A directory with
+//! millions of files therefore has a stale size, but neither blocks the stats of other directories
+//! nor monopolizes the disk.
 
 use std::{
     collections::HashMap,
@@ -47,7 +48,8 @@ pub async fn of(directory: PathBuf) -> (u64, u64) {
     let size = {
         let mut sizes = SIZES.lock();
         sizes.retain(|_, (last_used, _)| now.duration_since(*last_used) < IDLE_TIMEOUT);
-        let unknown = || Arc::new(watch::Sender::new(Size { found: (0, 0), due: now, is_counted: false }));
+        let unknown =
+            || Arc::new(watch::Sender::new(Size { found: (0, 0), due: now, is_counted: false }));
         let (last_used, size) = sizes.entry(directory.clone()).or_insert_with(|| (now, unknown()));
         *last_used = now;
         Arc::clone(size)
@@ -69,7 +71,8 @@ pub async fn of(directory: PathBuf) -> (u64, u64) {
 async fn count(directory: PathBuf, size: Arc<watch::Sender<Size>>) {
     let _turn = SCAN_PERMITS.acquire().await;
     let began = Instant::now();
-    let found = tokio::task::spawn_blocking(move || disk::size(&directory)).await.unwrap_or_default();
+    let found =
+        tokio::task::spawn_blocking(move || disk::size(&directory)).await.unwrap_or_default();
     let rest = CACHE_TTL.0.max(began.elapsed().saturating_mul(CACHE_TTL.1));
     size.send_replace(Size { found, due: Instant::now() + rest, is_counted: false });
 }

@@ -29,7 +29,8 @@ pub fn file_system(directory: &Path) -> FileSystem {
     )
 }
 
-/// The major and minor device numbers of the file system that contains a directory. Zero if it cannot be read.
+/// The major and minor device numbers of the file system that contains a directory. Zero if it
+/// cannot be read.
 pub fn device(directory: &Path) -> (u32, u32) {
     let device = directory.metadata().map_or(0, |found| found.dev());
     (rustix::fs::major(device), rustix::fs::minor(device))
@@ -38,11 +39,14 @@ pub fn device(directory: &Path) -> (u32, u32) {
 /// The path of a block device, such as `/dev/sda1`, or `MAJOR:MINOR` for any other device.
 pub fn device_name((major, minor): (u32, u32)) -> String {
     let link = fs::read_link(format!("/sys/dev/block/{major}:{minor}")).unwrap_or_default();
-    link.file_name().map_or_else(|| format!("{major}:{minor}"), |name| format!("/dev/{}", name.to_string_lossy()))
+    link.file_name().map_or_else(
+        || format!("{major}:{minor}"),
+        |name| format!("/dev/{}", name.to_string_lossy()),
+    )
 }
 
-/// Atomically replaces a file with `value` as JSON. A crash or power loss leaves either the old or the new contents; the new
-/// contents are durable on return.
+/// Atomically replaces a file with `value` as JSON. A crash or power loss leaves either the old or
+/// the new contents; the new contents are durable on return.
 pub fn replace(file: &Path, value: &impl Serialize) -> io::Result<()> {
     let fresh = file.with_extension("new");
     let mut writer = File::create(&fresh)?;
@@ -65,13 +69,23 @@ pub fn read<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> {
     }
 }
 
-/// Reads the start of a file in a directory that a container controls. Symlinks cannot escape the directory. Returns `None` for
-/// anything but a regular file.
+/// Reads the start of a file in a directory that a container controls. Symlinks cannot escape the
+/// directory. Returns `None` for anything but a regular file.
 pub fn read_inside(directory: &Path, path: &str) -> Option<Vec<u8>> {
-    let directory = openat2(CWD, directory, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::empty()).ok()?;
-    // Check the type before opening for reading: a FIFO would block forever, and opening some devices has side effects.
+    let directory = openat2(
+        CWD,
+        directory,
+        OFlags::PATH | OFlags::CLOEXEC,
+        Mode::empty(),
+        ResolveFlags::empty(),
+    )
+    .ok()?;
+    // Check the type before opening for reading: a FIFO would block forever, and opening some
+    // devices has side effects.
     let inside = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    let held = File::from(openat2(directory, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), inside).ok()?);
+    let held = File::from(
+        openat2(directory, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), inside).ok()?,
+    );
     if !held.metadata().ok()?.is_file() {
         return None;
     }

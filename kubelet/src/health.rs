@@ -1,6 +1,7 @@
 //! The node's health, shared with the node status reporter and pod admission.
 //!
-//! Each field has one writer: for example, only the eviction manager sets `pressures`. Cheap to clone.
+//! Each field has one writer: for example, only the eviction manager sets `pressures`. Cheap to
+//! clone.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -98,7 +99,9 @@ impl NodeHealth {
 
     /// Sets [`Health::network_error`].
     pub fn set_network_error(&self, error: Option<String>) {
-        self.now.send_if_modified(|health| std::mem::replace(&mut health.network_error, error) != health.network_error);
+        self.now.send_if_modified(|health| {
+            std::mem::replace(&mut health.network_error, error) != health.network_error
+        });
     }
 
     /// Sets the current pressure conditions.
@@ -113,7 +116,11 @@ impl NodeHealth {
     /// Adds a volume to the volumes in use, or removes it.
     pub fn use_volume(&self, name: &str, is_used: bool) {
         self.now.send_if_modified(|health| {
-            if is_used { health.volumes_in_use.insert(name.to_owned()) } else { health.volumes_in_use.remove(name) }
+            if is_used {
+                health.volumes_in_use.insert(name.to_owned())
+            } else {
+                health.volumes_in_use.remove(name)
+            }
         });
     }
 

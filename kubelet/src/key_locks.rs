@@ -1,4 +1,5 @@
-//! Locks by key: serializes operations on one pod, volume, claim or image without blocking those on others.
+//! Locks by key: serializes operations on one pod, volume, claim or image without blocking those on
+//! others.
 
 use std::{collections::HashMap, sync::Arc};
 

@@ -1,8 +1,9 @@
 //! The kubelet: runs the pods that are bound to this node.
 //!
-//! It runs their containers, reports their status, and serves logs and streaming sessions on the kubelet's port. Decisions are
-//! made by pure functions ([`pods::plan`], [`pods::status`]); the code that executes them is thin.
-//! Invariant: a status reports only what has happened, and stopping the kubelet stops no container.
+//! It runs their containers, reports their status, and serves logs and streaming sessions on the
+//! kubelet's port. Decisions are made by pure functions ([`pods::plan`], [`pods::status`]); the
+//! code that executes them is thin. Invariant: a status reports only what has happened, and
+//! stopping the kubelet stops no container.
 
 mod allocatable;
 mod anonymous_volumes;
@@ -62,10 +63,13 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
     options.runtime = Arc::new(Instrumented(options.runtime));
     options.images = Arc::new(Instrumented(options.images));
     options.cgroups = Arc::new(Instrumented(options.cgroups));
-    let make =
-        |path: &std::path::PathBuf| std::fs::create_dir_all(path).map_err(|source| Error::Folder { path: path.clone(), source });
+    let make = |path: &std::path::PathBuf| {
+        std::fs::create_dir_all(path).map_err(|source| Error::Folder { path: path.clone(), source })
+    };
     // Pod manifests mount these directories and require them to exist.
-    for directory in ["pods", "plugins", plugins::FOLDER, device_plugins::FOLDER, pod_resources::FOLDER] {
+    for directory in
+        ["pods", "plugins", plugins::FOLDER, device_plugins::FOLDER, pod_resources::FOLDER]
+    {
         make(&options.root.join(directory))?;
     }
     make(&options.logs)?;
@@ -76,7 +80,8 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
     let cancel = cancel.child_token();
     let health = options.health.clone();
     health.set_runtime(options.runtime.status().await);
-    let recorder = Recorder::start(options.client.clone(), "kubelet", &options.node_name, cancel.clone());
+    let recorder =
+        Recorder::start(options.client.clone(), "kubelet", &options.node_name, cancel.clone());
     let own = node::own::OwnNode::watch(&options, &cancel);
     let csi = Arc::new(csi::Csi::new(&options, &health, &own));
     let devices = device_plugins::DevicePlugins::new(&options, &health, &cancel);
@@ -84,8 +89,13 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
     let machine = topology_manager::numa::read(topology_manager::numa::DIRECTORY.as_ref());
     let configuration = &options.configuration;
     let cpu_manager = Arc::new(cpu_manager::CpuManager::new(&options, &machine));
-    let memory = topology_manager::memory::MemoryManager::new(&options.root, &machine, configuration.memory_of_nodes.as_ref());
-    let placement = topology_manager::TopologyManager::new(configuration.placement, machine).map_err(Error::Placement)?;
+    let memory = topology_manager::memory::MemoryManager::new(
+        &options.root,
+        &machine,
+        configuration.memory_of_nodes.as_ref(),
+    );
+    let placement = topology_manager::TopologyManager::new(configuration.placement, machine)
+        .map_err(Error::Placement)?;
     let drivers = pods::Drivers {
         csi: Arc::clone(&csi),
         devices: Arc::clone(&devices),
@@ -94,15 +104,31 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
         memory: Arc::new(memory),
         placement: Arc::new(placement),
     };
-    let access = images::access::ImageAccess::open(&options.root, options.configuration.verification.clone())
-        .map_err(Error::ImageAccess)?;
-    let manager =
-        pods::Manager::start(options.clone(), health.clone(), &own, drivers.clone(), access, recorder.clone(), cancel.clone());
+    let access = images::access::ImageAccess::open(
+        &options.root,
+        options.configuration.verification.clone(),
+    )
+    .map_err(Error::ImageAccess)?;
+    let manager = pods::Manager::start(
+        options.clone(),
+        health.clone(),
+        &own,
+        drivers.clone(),
+        access,
+        recorder.clone(),
+        cancel.clone(),
+    );
     let pods = manager.pods();
     let server = server::Server::bind(&options, pods.clone())?;
     let handle = manager.handle();
     let images = images::gc::Collector::default();
-    let eviction = eviction::Manager { options: &options, health: &health, pods: &handle, recorder: &recorder, images: &images };
+    let eviction = eviction::Manager {
+        options: &options,
+        health: &health,
+        pods: &handle,
+        recorder: &recorder,
+        images: &images,
+    };
     let until_the_machine_stops = async {
         tokio::select! {
             () = options.machine_stops.cancelled() => shutdown::run(&options, &health, &handle, &recorder).await,
@@ -115,11 +141,20 @@ async fn all_parts(mut options: Options, cancel: CancellationToken) -> Result<()
         node::run(options.clone(), health.clone(), own, &recorder, cancel.clone()),
         cancel.run_until_cancelled(runtime::status::poll(&*options.runtime, &health)),
         server.serve(cancel.clone()),
-        plugins::run(&options.root, vec![csi.clone(), devices.clone(), claims.clone()], cancel.clone()),
+        plugins::run(
+            &options.root,
+            vec![csi.clone(), devices.clone(), claims.clone()],
+            cancel.clone()
+        ),
         csi::registration::run(csi, cancel.clone()),
         dynamic_resources::slices::run(claims, cancel.clone()),
         device_plugins::registration::run(devices, cancel.clone()),
-        pod_resources::run(options.root.join(pod_resources::FOLDER), pods.clone(), drivers, cancel.clone()),
+        pod_resources::run(
+            options.root.join(pod_resources::FOLDER),
+            pods.clone(),
+            drivers,
+            cancel.clone()
+        ),
         manager.run(cancel.clone()),
         log_rotation::run(options.clone(), cancel.clone()),
         eviction.run(cancel.clone()),

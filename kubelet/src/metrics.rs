@@ -98,14 +98,15 @@ fn runtime_seconds() -> Histogram {
 
 fn start_seconds() -> Histogram {
     Histogram::new([
-        0.5, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 20.0, 30.0, 45.0, 60.0, 120.0, 180.0, 240.0, 300.0, 360.0, 480.0, 600.0,
-        900.0, 1200.0, 1800.0, 2700.0, 3600.0,
+        0.5, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 20.0, 30.0, 45.0, 60.0, 120.0, 180.0, 240.0,
+        300.0, 360.0, 480.0, 600.0, 900.0, 1200.0, 1800.0, 2700.0, 3600.0,
     ])
 }
 
 fn pull_seconds() -> Histogram {
     Histogram::new([
-        1.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 180.0, 240.0, 300.0, 360.0, 480.0, 600.0, 900.0, 1200.0, 1800.0, 2700.0, 3600.0,
+        1.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 180.0, 240.0, 300.0, 360.0, 480.0, 600.0, 900.0,
+        1200.0, 1800.0, 2700.0, 3600.0,
     ])
 }
 
@@ -115,16 +116,19 @@ fn storage_seconds() -> Histogram {
 
 static OPERATIONS: LazyLock<Family<Operation, Counter>> = LazyLock::new(Family::default);
 static OPERATION_ERRORS: LazyLock<Family<Operation, Counter>> = LazyLock::new(Family::default);
-static OPERATION_SECONDS: LazyLock<Family<Operation, Histogram>> = LazyLock::new(|| histograms(runtime_seconds));
+static OPERATION_SECONDS: LazyLock<Family<Operation, Histogram>> =
+    LazyLock::new(|| histograms(runtime_seconds));
 static SANDBOX_SECONDS: LazyLock<Family<Handler, Histogram>> = LazyLock::new(|| histograms(usual));
 static SANDBOX_ERRORS: LazyLock<Family<Handler, Counter>> = LazyLock::new(Family::default);
 static WORKER_SECONDS: LazyLock<Family<Operation, Histogram>> = LazyLock::new(|| histograms(usual));
 static START_SECONDS: LazyLock<Histogram> = LazyLock::new(start_seconds);
 static TOTAL_START_SECONDS: LazyLock<Histogram> = LazyLock::new(start_seconds);
-static PULL_SECONDS: LazyLock<Family<ImageSize, Histogram>> = LazyLock::new(|| histograms(pull_seconds));
+static PULL_SECONDS: LazyLock<Family<ImageSize, Histogram>> =
+    LazyLock::new(|| histograms(pull_seconds));
 static EVICTIONS: LazyLock<Family<Signal, BareCounter>> = LazyLock::new(Family::default);
 static REJECTIONS: LazyLock<Family<Reason, Counter>> = LazyLock::new(Family::default);
-static STORAGE_SECONDS: LazyLock<Family<StorageOperation, Histogram>> = LazyLock::new(|| histograms(storage_seconds));
+static STORAGE_SECONDS: LazyLock<Family<StorageOperation, Histogram>> =
+    LazyLock::new(|| histograms(storage_seconds));
 static STORAGE_ERRORS: LazyLock<Family<StorageError, Counter>> = LazyLock::new(Family::default);
 static CGROUP_SECONDS: LazyLock<Family<Operation, Histogram>> = LazyLock::new(|| histograms(usual));
 static RELIST_SECONDS: LazyLock<Histogram> = LazyLock::new(usual);
@@ -136,40 +140,103 @@ static PROBES: LazyLock<Family<Probed, Counter>> = LazyLock::new(Family::default
 static PROBE_SECONDS: LazyLock<Family<Timed, Histogram>> = LazyLock::new(|| histograms(usual));
 static POD_RESOURCES_REQUESTS: LazyLock<Family<Version, Counter>> = LazyLock::new(Family::default);
 /// Request and error counters for each PodResources method.
-static EXPORTERS_CALLS: LazyLock<BTreeMap<String, Family<Version, BareCounter>>> = LazyLock::new(|| {
-    let calls = ["list", "get", "get_allocatable"].into_iter();
-    let names = calls.flat_map(|call| [format!("requests_{call}"), format!("errors_{call}")]);
-    names.map(|name| (name, Family::default())).collect()
-});
+static EXPORTERS_CALLS: LazyLock<BTreeMap<String, Family<Version, BareCounter>>> =
+    LazyLock::new(|| {
+        let calls = ["list", "get", "get_allocatable"].into_iter();
+        let names = calls.flat_map(|call| [format!("requests_{call}"), format!("errors_{call}")]);
+        names.map(|name| (name, Family::default())).collect()
+    });
 
 /// Registers the metrics served at `/metrics`.
 pub fn register(registry: &mut Registry) {
-    registry.register("storage_operation_duration_seconds", "Duration of volume operations", STORAGE_SECONDS.clone());
-    registry.register("storage_operation_errors", "Number of failed volume operations", STORAGE_ERRORS.clone());
+    registry.register(
+        "storage_operation_duration_seconds",
+        "Duration of volume operations",
+        STORAGE_SECONDS.clone(),
+    );
+    registry.register(
+        "storage_operation_errors",
+        "Number of failed volume operations",
+        STORAGE_ERRORS.clone(),
+    );
     let registry = registry.sub_registry_with_prefix("kubelet");
-    registry.register("cgroup_manager_duration_seconds", "Duration of cgroup operations", CGROUP_SECONDS.clone());
-    registry.register("pleg_relist_duration_seconds", "Duration of listing a CRI runtime's pods", RELIST_SECONDS.clone());
-    registry.register("pleg_relist_interval_seconds", "Interval between those listings", RELIST_INTERVAL.clone());
+    registry.register(
+        "cgroup_manager_duration_seconds",
+        "Duration of cgroup operations",
+        CGROUP_SECONDS.clone(),
+    );
+    registry.register(
+        "pleg_relist_duration_seconds",
+        "Duration of listing a CRI runtime's pods",
+        RELIST_SECONDS.clone(),
+    );
+    registry.register(
+        "pleg_relist_interval_seconds",
+        "Interval between those listings",
+        RELIST_INTERVAL.clone(),
+    );
     // One certificate has both roles.
-    for name in ["certificate_manager_client_expiration_renew_errors", "server_expiration_renew_errors"] {
+    for name in
+        ["certificate_manager_client_expiration_renew_errors", "server_expiration_renew_errors"]
+    {
         registry.register(name, "Number of failed certificate renewals", RENEWAL_ERRORS.clone());
     }
     registry.register("runtime_operations", "Number of runtime operations", OPERATIONS.clone());
-    registry.register("runtime_operations_errors", "Number of failed runtime operations", OPERATION_ERRORS.clone());
-    registry.register("runtime_operations_duration_seconds", "Duration of runtime operations", OPERATION_SECONDS.clone());
-    registry.register("run_podsandbox_duration_seconds", "Duration of pod sandbox creation", SANDBOX_SECONDS.clone());
-    registry.register("run_podsandbox_errors", "Number of failed pod sandbox creations", SANDBOX_ERRORS.clone());
-    registry.register("pod_worker_duration_seconds", "Duration of one pod sync", WORKER_SECONDS.clone());
-    registry.register("pod_start_duration_seconds", "Time from first seeing a pod until it runs", START_SECONDS.clone());
+    registry.register(
+        "runtime_operations_errors",
+        "Number of failed runtime operations",
+        OPERATION_ERRORS.clone(),
+    );
+    registry.register(
+        "runtime_operations_duration_seconds",
+        "Duration of runtime operations",
+        OPERATION_SECONDS.clone(),
+    );
+    registry.register(
+        "run_podsandbox_duration_seconds",
+        "Duration of pod sandbox creation",
+        SANDBOX_SECONDS.clone(),
+    );
+    registry.register(
+        "run_podsandbox_errors",
+        "Number of failed pod sandbox creations",
+        SANDBOX_ERRORS.clone(),
+    );
+    registry.register(
+        "pod_worker_duration_seconds",
+        "Duration of one pod sync",
+        WORKER_SECONDS.clone(),
+    );
+    registry.register(
+        "pod_start_duration_seconds",
+        "Time from first seeing a pod until it runs",
+        START_SECONDS.clone(),
+    );
     registry.register(
         "pod_start_total_duration_seconds",
         "Time from a pod's creation until it runs",
         TOTAL_START_SECONDS.clone(),
     );
-    registry.register("image_pull_duration_seconds", "Duration of image pulls", PULL_SECONDS.clone());
-    registry.register("admission_rejections", "Number of pods rejected at admission", REJECTIONS.clone());
-    registry.register("credential_provider_plugin_duration", "Duration of credential provider calls", PROVIDER_SECONDS.clone());
-    registry.register("credential_provider_plugin_errors", "Number of credential provider errors", PROVIDER_ERRORS.clone());
+    registry.register(
+        "image_pull_duration_seconds",
+        "Duration of image pulls",
+        PULL_SECONDS.clone(),
+    );
+    registry.register(
+        "admission_rejections",
+        "Number of pods rejected at admission",
+        REJECTIONS.clone(),
+    );
+    registry.register(
+        "credential_provider_plugin_duration",
+        "Duration of credential provider calls",
+        PROVIDER_SECONDS.clone(),
+    );
+    registry.register(
+        "credential_provider_plugin_errors",
+        "Number of credential provider errors",
+        PROVIDER_ERRORS.clone(),
+    );
     registry.register("evictions", "Number of pod evictions", EVICTIONS.clone());
     let help = "Number of requests to the PodResources API";
     registry.register("pod_resources_endpoint_requests", help, POD_RESOURCES_REQUESTS.clone());
@@ -181,7 +248,11 @@ pub fn register(registry: &mut Registry) {
 /// Registers the metrics served at `/metrics/probes`.
 pub fn register_probes(registry: &mut Registry) {
     registry.register("prober_probe", "Number of probes by result", PROBES.clone());
-    registry.register("prober_probe_duration_seconds", "Duration of successful probes", PROBE_SECONDS.clone());
+    registry.register(
+        "prober_probe_duration_seconds",
+        "Duration of successful probes",
+        PROBE_SECONDS.clone(),
+    );
 }
 
 /// Records the time until it is dropped.
@@ -195,7 +266,10 @@ impl Drop for Timer {
 
 /// Times the `create`, `update` or `destroy` of a cgroup.
 pub fn time_cgroup_operation(operation_type: &'static str) -> Timer {
-    Timer(Histogram::clone(&CGROUP_SECONDS.get_or_create(&Operation { operation_type })), Instant::now())
+    Timer(
+        Histogram::clone(&CGROUP_SECONDS.get_or_create(&Operation { operation_type })),
+        Instant::now(),
+    )
 }
 
 /// Times a listing of a CRI runtime's pods, and the interval until the next one.
@@ -226,7 +300,8 @@ pub fn sandbox_run(runtime_handler: &str, failed: bool, took: Duration) {
     }
 }
 
-/// Records a pod sync. The type is `create` for the first, `update` after a change, and `sync` otherwise.
+/// Records a pod sync. The type is `create` for the first, `update` after a change, and `sync`
+/// otherwise.
 pub fn worked(operation_type: &'static str, took: Duration) {
     WORKER_SECONDS.get_or_create(&Operation { operation_type }).observe(took.as_secs_f64());
 }
@@ -290,11 +365,13 @@ pub fn pod_resources_request(call: &str, failed: bool) {
 
 /// Records an attempt to mount a volume.
 pub fn mounted(volume_plugin: &str, failed: bool, took: Duration) {
-    let labels = StorageError { operation_name: "volume_mount", volume_plugin: volume_plugin.to_owned() };
+    let labels =
+        StorageError { operation_name: "volume_mount", volume_plugin: volume_plugin.to_owned() };
     STORAGE_ERRORS.get_or_create(&labels).inc_by(u64::from(failed));
     let status = if failed { "fail-unknown" } else { "success" };
     let volume_plugin = volume_plugin.to_owned();
-    let labels = StorageOperation { migrated: false, operation_name: "volume_mount", status, volume_plugin };
+    let labels =
+        StorageOperation { migrated: false, operation_name: "volume_mount", status, volume_plugin };
     STORAGE_SECONDS.get_or_create(&labels).observe(took.as_secs_f64());
 }
 
@@ -336,7 +413,8 @@ mod tests {
         };
         probed(&labels, Duration::from_secs(1));
         probed(&Probed { result: "failed", ..labels.clone() }, Duration::from_secs(1));
-        let sum = "prober_probe_duration_seconds_sum{probe_type=\"Liveness\",container=\"timed\",pod=\"p\",namespace=\"n\"} 1.0";
+        let sum = "prober_probe_duration_seconds_sum{probe_type=\"Liveness\",container=\"timed\",\
+                   pod=\"p\",namespace=\"n\"} 1.0";
         let page = || kontiki_metrics::text(&registry).unwrap();
         assert!(page().contains(sum), "{}", page());
         forget_probes(&labels);

@@ -1,7 +1,7 @@
 //! Reads the kernel's mount table.
 //!
-//! The table is parsed as bytes, because a mount point may contain any byte, and a container can choose it.
-//! <https://man7.org/linux/man-pages/man5/proc_pid_mountinfo.5.html>
+//! The table is parsed as bytes, because a mount point may contain any byte, and a container can
+//! choose it. <https://man7.org/linux/man-pages/man5/proc_pid_mountinfo.5.html>
 
 use std::{
     ffi::OsString,
@@ -35,18 +35,25 @@ pub struct MountInfo {
 
 /// Returns all mounts. A mount point appears once for each mount that is stacked on it.
 pub fn read() -> io::Result<Vec<MountInfo>> {
-    let table = fs::read(TABLE).map_err(|error| io::Error::new(error.kind(), format!("read {TABLE}: {error}")))?;
+    let table = fs::read(TABLE)
+        .map_err(|error| io::Error::new(error.kind(), format!("read {TABLE}: {error}")))?;
     Ok(parse(&table))
 }
 
-/// Whether `path`, which must be absolute and without symbolic links, is a mount point. Does not access the path.
+/// Whether `path`, which must be absolute and without symbolic links, is a mount point. Does not
+/// access the path.
 pub fn is_mount_point(path: &Path) -> io::Result<bool> {
     Ok(read()?.iter().any(|mount| mount.point == path))
 }
 
-/// Returns the mount points at or below `directory`, outer ones first, with stacked mounts repeated.
+/// Returns the mount points at or below `directory`, outer ones first, with stacked mounts
+/// repeated.
 pub fn points_below(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut points: Vec<_> = read()?.into_iter().map(|mount| mount.point).filter(|point| point.starts_with(directory)).collect();
+    let mut points: Vec<_> = read()?
+        .into_iter()
+        .map(|mount| mount.point)
+        .filter(|point| point.starts_with(directory))
+        .collect();
     points.sort();
     Ok(points)
 }
@@ -58,9 +65,14 @@ pub fn parse(table: &[u8]) -> Vec<MountInfo> {
 
 fn parse_line(line: &[u8]) -> Option<MountInfo> {
     let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-    let text = |index: usize| fields.get(index).map(|field| String::from_utf8_lossy(&unescape(field)).into_owned());
-    let path = |index: usize| fields.get(index).map(|field| PathBuf::from(OsString::from_vec(unescape(field))));
-    let separator = FIXED_FIELDS + fields.iter().skip(FIXED_FIELDS).position(|field| *field == b"-")?;
+    let text = |index: usize| {
+        fields.get(index).map(|field| String::from_utf8_lossy(&unescape(field)).into_owned())
+    };
+    let path = |index: usize| {
+        fields.get(index).map(|field| PathBuf::from(OsString::from_vec(unescape(field))))
+    };
+    let separator =
+        FIXED_FIELDS + fields.iter().skip(FIXED_FIELDS).position(|field| *field == b"-")?;
     Some(MountInfo {
         id: text(0)?.parse().ok()?,
         parent: text(1)?.parse().ok()?,
@@ -111,7 +123,10 @@ mod tests {
         assert_eq!(mounts[0].root, Path::new("/a b"));
         assert_eq!(mounts[0].point.as_os_str().as_bytes(), b"/m/ - \t\n\\040\xff");
         assert_eq!([&mounts[0].fs_type, &mounts[0].super_options], ["ext4", "rw,data=x"]);
-        assert_eq!([&mounts[1].options, &mounts[1].fs_type, &mounts[1].super_options], ["ro", "tmpfs", "rw,size=4k"]);
+        assert_eq!(
+            [&mounts[1].options, &mounts[1].fs_type, &mounts[1].super_options],
+            ["ro", "tmpfs", "rw,size=4k"]
+        );
     }
 
     #[test]
@@ -119,10 +134,12 @@ mod tests {
     fn pod_mounts_are_removed_whatever_their_names_and_if_stacked() {
         // A private mount namespace keeps these mounts from other programs.
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
-        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
+        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
+            .unwrap();
         let root = tempfile::tempdir().unwrap();
         let pod = root.path().join("data directory/pod");
-        let names: [&[u8]; 7] = [b"a b", b"a\tb", b"a\nb", b"a\\040b", b"\xff", b"stacked", b"stacked"];
+        let names: [&[u8]; 7] =
+            [b"a b", b"a\tb", b"a\nb", b"a\\040b", b"\xff", b"stacked", b"stacked"];
         for name in names {
             let point = pod.join(OsStr::from_bytes(name));
             fs::create_dir_all(&point).unwrap();

@@ -1,7 +1,8 @@
 //! The limit on open files (`RLIMIT_NOFILE`).
 //!
-//! Most systems set a soft limit of 1024 for the sake of programs that use select(2). A server with many clients raises it to the
-//! hard limit, as every Go program does, and restores the original limit for its child processes.
+//! Most systems set a soft limit of 1024 for the sake of programs that use select(2). A server with
+//! many clients raises it to the hard limit, as every Go program does, and restores the original
+//! limit for its child processes.
 
 use std::{io, sync::OnceLock};
 
@@ -32,7 +33,11 @@ pub fn lower(files: u64) -> io::Result<()> {
 
 /// Resets a child process to the limit from before [`raise`].
 pub fn give_back(child: u32) -> io::Result<()> {
-    let (Some(before), Some(child)) = (BEFORE.get(), i32::try_from(child).ok().and_then(Pid::from_raw)) else { return Ok(()) };
+    let (Some(before), Some(child)) =
+        (BEFORE.get(), i32::try_from(child).ok().and_then(Pid::from_raw))
+    else {
+        return Ok(());
+    };
     prlimit(Some(child), Resource::Nofile, *before)?;
     Ok(())
 }
@@ -54,7 +59,11 @@ mod tests {
         raise().unwrap();
         assert_eq!(getrlimit(Resource::Nofile).current, before.maximum);
         let script = "read line; ulimit -n";
-        let child = Command::new("sh").args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let child = Command::new("sh")
+            .args(["-c", script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn();
         let mut child = child.unwrap();
         give_back(child.id()).unwrap();
         child.stdin.take().unwrap().write_all(b"\n").unwrap();

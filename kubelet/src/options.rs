@@ -21,11 +21,12 @@ use crate::{
     runtime::{CgroupManager, ImageService, RuntimeService},
 };
 
-/// Called with a pod and its addresses before its containers start. Waits a bounded time and returns whether the pod's
-/// NetworkPolicies are enforced.
+/// Called with a pod and its addresses before its containers start. Waits a bounded time and
+/// returns whether the pod's NetworkPolicies are enforced.
 pub type Isolate = Arc<dyn Fn(&Pod, &[IpAddr]) -> BoxFuture<'static, bool> + Send + Sync>;
 
-/// Called with a pod before its sandbox is created. Waits a bounded time, and fails if one of its host ports has another owner.
+/// Called with a pod before its sandbox is created. Waits a bounded time, and fails if one of its
+/// host ports has another owner.
 pub type AdmitPorts = Arc<dyn Fn(&Pod) -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync>;
 
 /// Returns the node's current certificate and key, so that rotation needs no restart.
@@ -73,8 +74,8 @@ pub struct Options {
     pub listen: SocketAddr,
     /// The serving certificate of the kubelet's API.
     pub certificate: Certificate,
-    /// The files of the node's certificate and the cluster's CA. Pods get new tokens when one changes, because a CA rotation also
-    /// replaces the ServiceAccount key.
+    /// The files of the node's certificate and the cluster's CA. Pods get new tokens when one
+    /// changes, because a CA rotation also replaces the ServiceAccount key.
     pub credential_files: Vec<PathBuf>,
     /// The file with the CAs that verify client certificates. It is reloaded when it changes.
     pub client_ca: PathBuf,
@@ -125,12 +126,16 @@ pub enum Error {
         source: std::io::Error,
     },
     /// The access records of private images cannot be read.
-    #[error("cannot read the image access records; remove image_access.json if the node has no private images")]
+    #[error(
+        "cannot read the image access records; remove image_access.json if the node has no \
+         private images"
+    )]
     ImageAccess(#[source] std::io::Error),
     /// The topology manager policy cannot be applied on this machine.
     #[error("cannot apply topologyManagerPolicy: {0}")]
     Placement(String),
-    /// Kernel parameters differ from the required values, and `protectKernelDefaults` forbids changing them.
+    /// Kernel parameters differ from the required values, and `protectKernelDefaults` forbids
+    /// changing them.
     #[error("protectKernelDefaults: {0}")]
     Kernel(String),
     /// A directory cannot be created.

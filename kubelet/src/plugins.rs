@@ -1,5 +1,5 @@
-//! Plugin watcher. A plugin creates a socket in `plugins_registry` and identifies itself over it; removing the socket deregisters
-//! it.
+//! Plugin watcher. A plugin creates a socket in `plugins_registry` and identifies itself over it;
+//! removing the socket deregisters it.
 //!
 //! Each plugin is passed to the handler for its type ([`PluginHandler`]).
 
@@ -15,7 +15,9 @@ use std::{
 use async_trait::async_trait;
 use kontiki_proto::{
     plugin,
-    pluginregistration::{InfoRequest, PluginInfo, RegistrationStatus, registration_client::RegistrationClient},
+    pluginregistration::{
+        InfoRequest, PluginInfo, RegistrationStatus, registration_client::RegistrationClient,
+    },
 };
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -74,19 +76,27 @@ pub async fn run(root: &Path, hosts: Vec<Arc<dyn PluginHandler>>, cancel: Cancel
         loop {
             period.tick().await;
             let sockets = sockets(&directory);
-            let gone: Vec<PathBuf> = known.keys().filter(|path| !sockets.contains_key(*path)).cloned().collect();
+            let gone: Vec<PathBuf> =
+                known.keys().filter(|path| !sockets.contains_key(*path)).cloned().collect();
             for path in gone {
                 if let Some(taken) = known.remove(&path).and_then(|known| known.taken) {
                     taken.host.forget(&taken.endpoint, &taken.name).await;
                 }
             }
-            let due = sockets.into_iter().filter(|(path, identity)| known.get(path).is_none_or(|known| known.is_due(*identity)));
+            let due = sockets.into_iter().filter(|(path, identity)| {
+                known.get(path).is_none_or(|known| known.is_due(*identity))
+            });
             let calls = due.map(|(path, identity)| {
-                let before = known.get(&path).filter(|known| known.identity == identity).and_then(|known| known.again);
+                let before = known
+                    .get(&path)
+                    .filter(|known| known.identity == identity)
+                    .and_then(|known| known.again);
                 let hosts = &hosts;
                 async move { (register(hosts, &path).await, path, identity, before) }
             });
-            for ((taken, is_reported), path, identity, before) in futures::future::join_all(calls).await {
+            for ((taken, is_reported), path, identity, before) in
+                futures::future::join_all(calls).await
+            {
                 let wait = before.map_or(RETRY.0, |(_, wait)| (wait * 2).min(RETRY.1));
                 let again = (!is_reported).then(|| (Instant::now() + wait, wait));
                 let earlier = known.remove(&path).filter(|known| known.identity == identity);
@@ -103,23 +113,31 @@ pub async fn run(root: &Path, hosts: Vec<Arc<dyn PluginHandler>>, cancel: Cancel
 
 /// Lists the sockets in the directory and its immediate subdirectories.
 fn sockets(directory: &Path) -> Sockets {
-    let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-    let all = entries(directory).flat_map(|path| if path.is_dir() { entries(&path).collect() } else { vec![path] });
+    let entries = |directory: &Path| {
+        fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+    };
+    let all = entries(directory)
+        .flat_map(|path| if path.is_dir() { entries(&path).collect() } else { vec![path] });
     let identity = |path: &Path| {
-        let metadata = fs::metadata(path).ok().filter(|metadata| metadata.file_type().is_socket())?;
+        let metadata =
+            fs::metadata(path).ok().filter(|metadata| metadata.file_type().is_socket())?;
         Some((metadata.ino(), metadata.ctime_nsec() + metadata.ctime() * 1_000_000_000))
     };
     all.filter_map(|path| identity(&path).map(|identity| (path, identity))).collect()
 }
 
-/// Queries the plugin at `socket` and registers it with the handler for its type. Also returns whether the plugin was notified of
-/// the success, which some plugins wait for.
+/// Queries the plugin at `socket` and registers it with the handler for its type. Also returns
+/// whether the plugin was notified of the success, which some plugins wait for.
 async fn register(hosts: &[Arc<dyn PluginHandler>], socket: &Path) -> (Option<Registered>, bool) {
     let mut client = RegistrationClient::new(plugin::channel(socket));
     let info = match plugin::within(DEADLINE, client.get_info(InfoRequest {})).await {
         Ok(info) => info,
         Err(status) => {
-            tracing::debug!(socket = %socket.display(), error = plugin::error_message(&status), "cannot get plugin info from a socket");
+            tracing::debug!(
+                socket = %socket.display(),
+                error = plugin::error_message(&status),
+                "cannot get plugin info from a socket",
+            );
             return (None, false);
         }
     };
@@ -142,7 +160,10 @@ async fn register(hosts: &[Arc<dyn PluginHandler>], socket: &Path) -> (Option<Re
     match taken {
         Ok(host) => {
             tracing::info!(r#type = info.r#type, plugin = info.name, "a plugin has registered");
-            (Some(Registered { host, endpoint: endpoint.to_owned(), name: info.name }), response.is_ok())
+            (
+                Some(Registered { host, endpoint: endpoint.to_owned(), name: info.name }),
+                response.is_ok(),
+            )
         }
         Err(_) => {
             tracing::warn!(plugin = info.name, error, "a plugin cannot register");
@@ -187,14 +208,22 @@ mod tests {
     #[async_trait]
     impl Registration for Plugin {
         async fn get_info(&self, _: Request<InfoRequest>) -> Result<Response<PluginInfo>, Status> {
-            Ok(Response::new(PluginInfo { r#type: "any".to_owned(), name: "a".to_owned(), ..PluginInfo::default() }))
+            Ok(Response::new(PluginInfo {
+                r#type: "any".to_owned(),
+                name: "a".to_owned(),
+                ..PluginInfo::default()
+            }))
         }
 
         async fn notify_registration_status(
             &self,
             _: Request<RegistrationStatus>,
         ) -> Result<Response<RegistrationStatusResponse>, Status> {
-            if self.is_deaf { Err(Status::internal("not now")) } else { Ok(Response::new(RegistrationStatusResponse {})) }
+            if self.is_deaf {
+                Err(Status::internal("not now"))
+            } else {
+                Ok(Response::new(RegistrationStatusResponse {}))
+            }
         }
     }
 
@@ -204,7 +233,10 @@ mod tests {
         let hosts: Vec<Arc<dyn PluginHandler>> = vec![Arc::new(Anyone)];
         for is_deaf in [false, true] {
             let socket = directory.path().join(is_deaf.to_string());
-            testing::serve(&socket, Server::builder().add_service(RegistrationServer::new(Plugin { is_deaf })));
+            testing::serve(
+                &socket,
+                Server::builder().add_service(RegistrationServer::new(Plugin { is_deaf })),
+            );
             let (taken, is_reported) = register(&hosts, &socket).await;
             assert_eq!((taken.is_some(), is_reported), (true, !is_deaf));
         }

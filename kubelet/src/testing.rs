@@ -25,18 +25,22 @@ struct Api(BTreeMap<String, Value>);
 #[async_trait]
 impl Transport for Api {
     async fn send(&self, request: Request<Bytes>) -> Result<Response<ResponseBody>, Error> {
-        let missing = json!({"kind": "Status", "status": "Failure", "reason": "NotFound", "code": 404});
+        let missing =
+            json!({"kind": "Status", "status": "Failure", "reason": "NotFound", "code": 404});
         let found = self.0.get(request.uri().path());
         let body = Full::new(Bytes::from(found.unwrap_or(&missing).to_string()));
         let mut response = Response::new(body.map_err(Into::into).boxed_unsync());
-        *response.status_mut() = if found.is_some() { StatusCode::OK } else { StatusCode::NOT_FOUND };
+        *response.status_mut() =
+            if found.is_some() { StatusCode::OK } else { StatusCode::NOT_FOUND };
         Ok(response)
     }
 }
 
 /// A client for a mock API with these objects, each given as resource, namespace, name and body.
 pub fn client(objects: &[(ResourceKey, &str, &str, Value)]) -> Client {
-    let object = |(key, namespace, name, object): &(ResourceKey, &str, &str, Value)| (key.path(namespace, name), object.clone());
+    let object = |(key, namespace, name, object): &(ResourceKey, &str, &str, Value)| {
+        (key.path(namespace, name), object.clone())
+    };
     Client::new(Arc::new(Api(objects.iter().map(object).collect())), "test")
 }
 

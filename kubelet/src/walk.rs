@@ -1,8 +1,9 @@
 //! Walks a directory tree of any depth, safely under concurrent modification.
 //!
-//! Containers control the tree and the kubelet runs as root. The walk therefore uses directory descriptors, only a few of which
-//! are open at a time: path length and stack depth stay bounded, and a symbolic link that replaces a directory is not followed.
-//! Mounts below the root are skipped.
+//! Containers control the tree and the kubelet runs as root. The walk therefore uses directory
+//! descriptors, only a few of which are open at a time: path length and stack depth stay bounded,
+//! and a symbolic link that replaces a directory is not followed. Mounts below the root are
+//! skipped.
 
 use std::{
     ffi::{CStr, CString},
@@ -13,17 +14,19 @@ use std::{
 
 use rustix::{
     fs::{
-        AtFlags, CWD, Dir, DirEntry, FileType, IFlags, Mode, OFlags, ResolveFlags, fstat, ioctl_getflags, ioctl_setflags, openat,
-        openat2, statat, unlinkat,
+        AtFlags, CWD, Dir, DirEntry, FileType, IFlags, Mode, OFlags, ResolveFlags, fstat,
+        ioctl_getflags, ioctl_setflags, openat, openat2, statat, unlinkat,
     },
     io::Errno,
 };
 
 /// Maximum number of subdirectory names buffered per level.
 const BATCH: usize = 1000;
-/// Limit on removal passes over a non-empty directory. Some file systems skip entries when others are deleted during a listing.
+/// Limit on removal passes over a non-empty directory. Some file systems skip entries when others
+/// are deleted during a listing.
 const ROUNDS_MAX: usize = 20;
-const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const FOLDER: OFlags =
+    OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// A directory on the path from the root to the walk's current position.
 struct Level {
@@ -104,7 +107,8 @@ pub fn below(directory: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes a directory recursively. Fails if it contains a mount, and succeeds if it does not exist.
+/// Removes a directory recursively. Fails if it contains a mount, and succeeds if it does not
+/// exist.
 pub fn remove(directory: &Path) -> io::Result<()> {
     let gone = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -113,7 +117,9 @@ pub fn remove(directory: &Path) -> io::Result<()> {
     let mut visit = |directory: BorrowedFd<'_>, name: &CStr, is_directory: bool| {
         let flags = if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
         let removed = match unlinkat(directory, name, flags) {
-            Err(Errno::PERM) if clear_immutable_flags(directory, name).is_ok() => unlinkat(directory, name, flags),
+            Err(Errno::PERM) if clear_immutable_flags(directory, name).is_ok() => {
+                unlinkat(directory, name, flags)
+            }
             done => done,
         };
         match removed {
@@ -131,8 +137,8 @@ pub fn remove(directory: &Path) -> io::Result<()> {
     gone(fs::remove_dir(directory))
 }
 
-/// Clears the immutable and append-only flags of a file and its parent. A privileged container can set them, and they block
-/// removal even by root.
+/// Clears the immutable and append-only flags of a file and its parent. A privileged container can
+/// set them, and they block removal even by root.
 fn clear_immutable_flags(directory: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
     let unmark = |file: BorrowedFd<'_>| -> io::Result<()> {
         let marks = ioctl_getflags(file)?;
@@ -180,10 +186,12 @@ mod tests {
         fs::write(place.path().join("other"), "").unwrap();
         symlink(place.path(), directory.join("a/link")).unwrap();
         // More than one batch.
-        (0..BATCH * 2 + 10).for_each(|number| fs::create_dir(directory.join(number.to_string())).unwrap());
+        (0..BATCH * 2 + 10)
+            .for_each(|number| fs::create_dir(directory.join(number.to_string())).unwrap());
         remove(&directory).unwrap();
         remove(&directory).unwrap();
-        let left: Vec<_> = fs::read_dir(place.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        let left: Vec<_> =
+            fs::read_dir(place.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         assert_eq!(left, ["other"]);
     }
 
@@ -202,7 +210,8 @@ mod tests {
         assert!(!directory.exists());
     }
 
-    /// The depth would overflow the thread's stack in a recursive walk, and exceeds the usual open file limit.
+    /// The depth would overflow the thread's stack in a recursive walk, and exceeds the usual open
+    /// file limit.
     #[test]
     fn remove_handles_deeply_nested_directories() {
         let place = tempfile::tempdir().unwrap();
@@ -214,7 +223,11 @@ mod tests {
             at = openat(&at, "a", FOLDER, Mode::empty()).unwrap();
         }
         drop(at);
-        let removed = std::thread::Builder::new().stack_size(64 << 10).spawn(move || remove(&directory)).unwrap().join();
+        let removed = std::thread::Builder::new()
+            .stack_size(64 << 10)
+            .spawn(move || remove(&directory))
+            .unwrap()
+            .join();
         removed.unwrap().unwrap();
         assert_eq!(fs::read_dir(place.path()).unwrap().count(), 0);
     }

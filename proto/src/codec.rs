@@ -1,8 +1,8 @@
 //! A gRPC codec that sizes each buffer to its message.
 //!
-//! tonic's default codec starts with 8 KB for every message sent or received. Most messages are smaller, and a decoded message
-//! keeps its whole buffer alive as long as any of its byte fields lives. A large message outgrows that buffer repeatedly and is
-//! copied each time.
+//! tonic's default codec starts with 8 KB for every message sent or received. Most messages are
+//! smaller, and a decoded message keeps its whole buffer alive as long as any of its byte fields
+//! lives. A large message outgrows that buffer repeatedly and is copied each time.
 
 use std::marker::PhantomData;
 

@@ -1,8 +1,10 @@
-//! Protocol buffers for the etcd v3 API, the Kubernetes plugin APIs, and Kontiki's own API and peer protocol.
+//! Protocol buffers for the etcd v3 API, the Kubernetes plugin APIs, and Kontiki's own API and peer
+//! protocol.
 //!
-//! Messages, clients and servers are generated from the `.proto` files in the directories next to `src/`, one module per package.
-//! Byte fields are `bytes::Bytes`, so values are never copied. To add a package, add a file under `kontiki/` and a module here.
-//! Invariant: field numbers and names outside `kontiki/` match upstream, because every client library relies on them.
+//! Messages, clients and servers are generated from the `.proto` files in the directories next to
+//! `src/`, one module per package. Byte fields are `bytes::Bytes`, so values are never copied. To
+//! add a package, add a file under `kontiki/` and a module here. Invariant: field numbers and names
+//! outside `kontiki/` match upstream, because every client library relies on them.
 
 pub mod codec;
 pub mod plugin;
@@ -78,8 +80,8 @@ pub mod podresources {
 /// The external signer API for ServiceAccount tokens.
 pub mod externaljwt {
     pub use crate::v1::{
-        FetchKeysRequest, FetchKeysResponse, Key, MetadataRequest, MetadataResponse, SignJwtRequest, SignJwtResponse,
-        external_jwt_signer_client, external_jwt_signer_server,
+        FetchKeysRequest, FetchKeysResponse, Key, MetadataRequest, MetadataResponse,
+        SignJwtRequest, SignJwtResponse, external_jwt_signer_client, external_jwt_signer_server,
     };
 }
 
@@ -100,8 +102,8 @@ pub mod dra {
     }
 }
 
-/// The Kubernetes API over gRPC, package `kontiki.api.v1`. Later releases may add fields to its messages, so build them with
-/// `..Default::default()`.
+/// The Kubernetes API over gRPC, package `kontiki.api.v1`. Later releases may add fields to its
+/// messages, so build them with `..Default::default()`.
 #[allow(clippy::all, clippy::large_futures)]
 pub mod api {
     include!(concat!(env!("OUT_DIR"), "/kontiki.api.v1.rs"));
@@ -110,7 +112,8 @@ pub mod api {
 /// Kontiki's own packages. Module paths mirror the package names.
 #[allow(clippy::all)]
 pub mod kontiki {
-    /// Get, List and Watch as release 0.1.0 defined them, for existing programs. [`crate::api`] is the whole API.
+    /// Get, List and Watch as release 0.1.0 defined them, for existing programs. [`crate::api`] is
+    /// the whole API.
     pub mod api {
         /// Package `kontiki.api.v1`, as of release 0.1.0.
         #[allow(clippy::large_futures)]

@@ -12,8 +12,8 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// Creates a channel to a plugin's Unix socket, which connects on the first call. A leading `@` denotes an abstract socket. Must
-/// be called within a Tokio runtime.
+/// Creates a channel to a plugin's Unix socket, which connects on the first call. A leading `@`
+/// denotes an abstract socket. Must be called within a Tokio runtime.
 #[must_use]
 pub fn channel(path: &Path) -> Channel {
     let path = path.to_owned();
@@ -36,7 +36,10 @@ async fn dial(path: PathBuf) -> std::io::Result<UnixStream> {
 ///
 /// # Errors
 /// Returns the plugin's error status, or `DeadlineExceeded` on timeout.
-pub async fn within<T>(deadline: Duration, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
+pub async fn within<T>(
+    deadline: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Status> {
     let late = |_| Err(Status::deadline_exceeded("context deadline exceeded"));
     tokio::time::timeout(deadline, call).await.unwrap_or_else(late).map(Response::into_inner)
 }

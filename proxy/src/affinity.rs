@@ -1,7 +1,7 @@
 //! Preserves session affinity entries when a table is rebuilt.
 //!
-//! Converts the kernel's affinity sets, as `nft` lists them in JSON, to commands that restore each client with its remaining
-//! timeout. Pure.
+//! Converts the kernel's affinity sets, as `nft` lists them in JSON, to commands that restore each
+//! client with its remaining timeout. Pure.
 
 use std::fmt::Write;
 
@@ -46,20 +46,28 @@ struct Client {
     expires: u32,
 }
 
-/// Returns the commands that restore the affinity entries of `table` (such as `ip kontiki`) in the sets for which `is_there` is
-/// true. Empty if there are no entries.
+/// Returns the commands that restore the affinity entries of `table` (such as `ip kontiki`) in the
+/// sets for which `is_there` is true. Empty if there are no entries.
 #[must_use]
 pub fn restore(table: &str, listing: &str, is_there: impl Fn(&str) -> bool) -> String {
-    let sets = serde_json::from_str(listing).map(|Listing { nftables }| nftables).unwrap_or_default();
+    let sets =
+        serde_json::from_str(listing).map(|Listing { nftables }| nftables).unwrap_or_default();
     let mut script = String::new();
     for set in sets.into_iter().filter_map(|object| object.set) {
-        if format!("{} {}", set.family, set.table) != table || !set.name.starts_with(PREFIX) || !is_there(&set.name) {
+        if format!("{} {}", set.family, set.table) != table
+            || !set.name.starts_with(PREFIX)
+            || !is_there(&set.name)
+        {
             continue;
         }
         for member in set.elem {
             if let Member::Client { elem: Client { val, expires: seconds @ 1.. } } = member {
                 // Writing to a String cannot fail.
-                let _ = writeln!(script, "add element {table} {} {{ {val} timeout {seconds}s }}", set.name);
+                let _ = writeln!(
+                    script,
+                    "add element {table} {} {{ {val} timeout {seconds}s }}",
+                    set.name
+                );
             }
         }
     }

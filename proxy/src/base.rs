@@ -6,28 +6,33 @@ use kontiki_api::cidr::Cidr;
 
 use crate::endpoints::Family;
 
-/// Packet mark that requests SNAT to the node's address. It is cleared after SNAT, or a tunnel's outer packet would inherit it.
-/// A filter chain clears it, because the kernel skips this table's NAT chain once another one has translated the packet.
+/// Packet mark that requests SNAT to the node's address. It is cleared after SNAT, or a tunnel's
+/// outer packet would inherit it. A filter chain clears it, because the kernel skips this table's
+/// NAT chain once another one has translated the packet.
 const MASQUERADE: &str = "0x4000";
-/// SNAT to the node's address with a random port. Otherwise two simultaneous connections can pick the same port, and one is
-/// dropped.
+/// SNAT to the node's address with a random port. Otherwise two simultaneous connections can pick
+/// the same port, and one is dropped.
 const MASQUERADE_STATEMENT: &str = "masquerade fully-random";
 /// A static chain that always contains a rule.
 pub const NEVER_EMPTY: &str = "output";
-/// The packet metadata field that temporarily stores the index of the chosen endpoint, because `nft` before 1.0.3 rejects a
-/// random number in a concatenated key. Only a connection's first packet is affected. Unlike the packet mark, this field is not
-/// read by any routing rule.
+/// The packet metadata field that temporarily stores the index of the chosen endpoint, because
+/// `nft` before 1.0.3 rejects a random number in a concatenated key. Only a connection's first
+/// packet is affected. Unlike the packet mark, this field is not read by any routing rule.
 pub const INDEX: &str = "meta priority";
 /// Service protocols, by their nftables names.
 pub const PROTOCOLS: [&str; 3] = ["tcp", "udp", "sctp"];
-/// Endpoint maps, one for each of [`PROTOCOLS`], because a lookup rule must specify the protocol of the resulting port.
+/// Endpoint maps, one for each of [`PROTOCOLS`], because a lookup rule must specify the protocol of
+/// the resulting port.
 pub const ENDPOINTS: [&str; 3] = ["endpoints", "endpoints_udp", "endpoints_sctp"];
 /// Per-protocol maps of this node's endpoints.
-pub const LOCAL_ENDPOINTS: [&str; 3] = ["local_endpoints", "local_endpoints_udp", "local_endpoints_sctp"];
+pub const LOCAL_ENDPOINTS: [&str; 3] =
+    ["local_endpoints", "local_endpoints_udp", "local_endpoints_sctp"];
 /// Per-protocol endpoint maps for node ports.
-pub const PORT_ENDPOINTS: [&str; 3] = ["port_endpoints", "port_endpoints_udp", "port_endpoints_sctp"];
+pub const PORT_ENDPOINTS: [&str; 3] =
+    ["port_endpoints", "port_endpoints_udp", "port_endpoints_sctp"];
 /// Per-protocol maps of this node's endpoints for node ports.
-pub const LOCAL_PORT_ENDPOINTS: [&str; 3] = ["local_port_endpoints", "local_port_endpoints_udp", "local_port_endpoints_sctp"];
+pub const LOCAL_PORT_ENDPOINTS: [&str; 3] =
+    ["local_port_endpoints", "local_port_endpoints_udp", "local_port_endpoints_sctp"];
 
 /// Returns the name of the table that holds all Service rules of an IP family.
 #[must_use]
@@ -59,24 +64,34 @@ pub fn mark() -> String {
     format!("meta mark set meta mark or {MASQUERADE}")
 }
 
-/// Declares the endpoint maps with protocol-specific port types. `nft` 1.0 cannot read `th dport` back from the kernel as a map's
-/// value type. A rule that uses such a map therefore applies to only one protocol.
+/// Declares the endpoint maps with protocol-specific port types. `nft` 1.0 cannot read `th dport`
+/// back from the kernel as a map's value type. A rule that uses such a map therefore applies to
+/// only one protocol.
 fn endpoint_maps(ip: &str) -> String {
     let service = format!("{ip} daddr . meta l4proto . th dport");
     let port = "meta l4proto . th dport".to_owned();
-    let kinds = [(ENDPOINTS, &service), (LOCAL_ENDPOINTS, &service), (PORT_ENDPOINTS, &port), (LOCAL_PORT_ENDPOINTS, &port)];
+    let kinds = [
+        (ENDPOINTS, &service),
+        (LOCAL_ENDPOINTS, &service),
+        (PORT_ENDPOINTS, &port),
+        (LOCAL_PORT_ENDPOINTS, &port),
+    ];
     let mut text = String::new();
     for (maps, key) in kinds {
         for (map, protocol) in maps.into_iter().zip(PROTOCOLS) {
             // Writing to a String cannot fail.
-            let _ = writeln!(text, "map {map} {{ typeof {key} . {INDEX} : {ip} daddr . {protocol} dport; }}");
+            let _ = writeln!(
+                text,
+                "map {map} {{ typeof {key} . {INDEX} : {ip} daddr . {protocol} dport; }}"
+            );
         }
     }
     text
 }
 
-/// Returns the maps and hooks of an IP family's table. If `routes_pods` is set, traffic that leaves `pod_cidr` is masqueraded and
-/// spoofed packets are dropped. Otherwise the CNI plugins are responsible for both.
+/// Returns the maps and hooks of an IP family's table. If `routes_pods` is set, traffic that leaves
+/// `pod_cidr` is masqueraded and spoofed packets are dropped. Otherwise the CNI plugins are
+/// responsible for both.
 #[must_use]
 pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
     let ip = family_keyword(family);
@@ -86,21 +101,30 @@ pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
         // Neighbor discovery uses link-local and unspecified source addresses.
         Family::V6 => ("::1", "icmpv6 type port-unreachable", "ip6 saddr != { ::, fe80::/10 }"),
     };
-    // A pod that spoofs another pod's address would bypass NetworkPolicies. `rp_filter` does not cover IPv6.
-    let true_source =
-        if routes_pods { format!("iifname \"veth*\" {of_pod} fib saddr . iif oif missing drop;") } else { String::new() };
+    // A pod that spoofs another pod's address would bypass NetworkPolicies. `rp_filter` does not
+    // cover IPv6.
+    let true_source = if routes_pods {
+        format!("iifname \"veth*\" {of_pod} fib saddr . iif oif missing drop;")
+    } else {
+        String::new()
+    };
     let mut way_out = String::new();
     let mut way_in = String::new();
     if routes_pods && !pod_cidr.is_empty() {
-        way_out = format!("{ip} saddr {pod_cidr} {ip} daddr != {pod_cidr} fib daddr type != local {MASQUERADE_STATEMENT}");
+        way_out = format!(
+            "{ip} saddr {pod_cidr} {ip} daddr != {pod_cidr} fib daddr type != local \
+             {MASQUERADE_STATEMENT}"
+        );
     }
     if !pod_cidr.is_empty() {
-        // Masquerade outside clients that route ClusterIPs through this node, so that replies return the same way.
+        // Masquerade outside clients that route ClusterIPs through this node, so that replies
+        // return the same way.
         way_in = format!("{ip} daddr @cluster_ips {ip} saddr != {pod_cidr} {}", mark());
     }
     let service = format!("{ip} daddr . meta l4proto . th dport");
     let endpoints = endpoint_maps(ip);
-    let node_port = format!("fib daddr type local {ip} daddr != {loopback} meta l4proto . th dport");
+    let node_port =
+        format!("fib daddr type local {ip} daddr != {loopback} meta l4proto . th dport");
     let is_marked = format!("meta mark & {MASQUERADE} == {MASQUERADE}");
     let guard = format!("ct state new {service} vmap @guarded");
     format!(
@@ -151,19 +175,24 @@ pub fn base(family: Family, pod_cidr: &str, routes_pods: bool) -> String {
     )
 }
 
-/// Returns chains that reject connections to the ports of a loopback `range` that no Service endpoint serves.
+/// Returns chains that reject connections to the ports of a loopback `range` that no Service
+/// endpoint serves.
 ///
-/// The kernel silently drops a pod's packet for 127.0.0.0/8 and cannot route a TCP reset from that range. A packet sent by the
-/// node itself would reach any wildcard listener. So packets that no Service DNAT rule translates are redirected to `sink`, an
-/// address of the node, and rejected in the input hook. ICMP is not rejected, so `ping` succeeds as it does on the host.
+/// The kernel silently drops a pod's packet for 127.0.0.0/8 and cannot route a TCP reset from that
+/// range. A packet sent by the node itself would reach any wildcard listener. So packets that no
+/// Service DNAT rule translates are redirected to `sink`, an address of the node, and rejected in
+/// the input hook. ICMP is not rejected, so `ping` succeeds as it does on the host.
 #[must_use]
 pub fn refuse_unassigned(range: Cidr, sink: IpAddr) -> String {
     let divert = format!("priority -99; policy accept; ip daddr {range} dnat to {sink};");
-    let reject = format!("ct original ip daddr {range} ip daddr {sink} meta l4proto != icmp goto reject_all");
+    let reject = format!(
+        "ct original ip daddr {range} ip daddr {sink} meta l4proto != icmp goto reject_all"
+    );
     format!(
         "chain unassigned_prerouting {{ type nat hook prerouting {divert} }}\n\
          chain unassigned_output {{ type nat hook output {divert} }}\n\
-         chain unassigned_input {{ type filter hook input priority filter; policy accept; ct state new {reject}; }}\n"
+         chain unassigned_input {{ type filter hook input priority filter; policy accept; ct state \
+         new {reject}; }}\n"
     )
 }
 
@@ -190,7 +219,8 @@ print(heard.recvfrom(9)[1][0])
 END
 kill $pod"#;
 
-    /// Marks a datagram for masquerading, lets an earlier NAT chain translate it as the tunnel's does, and counts marked packets.
+    /// Marks a datagram for masquerading, lets an earlier NAT chain translate it as the tunnel's
+    /// does, and counts marked packets.
     const EARLIER_NAT_SCRIPT: &str = r#"
 nft -f - << 'END'
 table inet tunnel {
@@ -206,7 +236,11 @@ nft list chain inet tunnel last"#;
     #[ignore = "needs root"]
     fn masquerade_mark_is_cleared_if_another_table_translates_the_packet() {
         let tables = [(Family::V4, "10.244.0.0/16"), (Family::V6, "fd00:1::/64")];
-        let script = tables.map(|(family, pod_cidr)| State::new(&table(family)).whole(&base(family, pod_cidr, true))).concat();
+        let script = tables
+            .map(|(family, pod_cidr)| {
+                State::new(&table(family)).whole(&base(family, pod_cidr, true))
+            })
+            .concat();
         let chain = in_a_kernel(&script, EARLIER_NAT_SCRIPT);
         assert!(chain.contains("counter packets 2 "), "{chain}");
     }

@@ -1,7 +1,7 @@
 //! Accepts connections on a port of the node and serves each in its own task.
 //!
-//! Any pod can connect, and the kubelet runs in the same process, so connections are limited per client, and their total stays
-//! below the file descriptor limit.
+//! Any pod can connect, and the kubelet runs in the same process, so connections are limited per
+//! client, and their total stays below the file descriptor limit.
 
 use std::{
     collections::HashMap,
@@ -72,8 +72,8 @@ impl Drop for Permit {
     }
 }
 
-/// Passes each connection to `converse` until `cancel` fires, then waits up to `drain` before closing the remaining connections.
-/// A connection over the limits is closed immediately.
+/// Passes each connection to `converse` until `cancel` fires, then waits up to `drain` before
+/// closing the remaining connections. A connection over the limits is closed immediately.
 pub async fn serve<Conversation: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     limits: Limits,

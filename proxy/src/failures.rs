@@ -1,5 +1,5 @@
-//! Tracks which networking components of a node are failing to apply their desired state. The agent publishes the failures as
-//! Node conditions.
+//! Tracks which networking components of a node are failing to apply their desired state. The agent
+//! publishes the failures as Node conditions.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -38,7 +38,11 @@ pub struct Failures(Arc<Mutex<BTreeMap<Part, String>>>);
 
 impl Failures {
     /// Records the result of an attempt and returns the result unchanged.
-    pub(crate) fn record<T, E: std::fmt::Display>(&self, part: Part, result: Result<T, E>) -> Result<T, E> {
+    pub(crate) fn record<T, E: std::fmt::Display>(
+        &self,
+        part: Part,
+        result: Result<T, E>,
+    ) -> Result<T, E> {
         match &result {
             Ok(_) => self.clear(part),
             Err(error) => drop(self.0.lock().insert(part, error.to_string())),

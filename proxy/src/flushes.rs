@@ -1,4 +1,5 @@
-//! Watches the kernel's nftables events for the removal of Kontiki's rules, for example by a reload of the host's firewall.
+//! Watches the kernel's nftables events for the removal of Kontiki's rules, for example by a reload
+//! of the host's firewall.
 
 use std::{io, os::fd::AsRawFd, time::Duration};
 
@@ -13,8 +14,8 @@ const INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The length of the netlink and netfilter headers.
 const HEADERS: usize = 20;
 
-/// Returns a channel that is notified whenever rules may have been removed. The subscriber must then check its tables. The
-/// channel is closed if nftables events are unavailable.
+/// Returns a channel that is notified whenever rules may have been removed. The subscriber must
+/// then check its tables. The channel is closed if nftables events are unavailable.
 #[must_use]
 pub fn watch() -> watch::Receiver<()> {
     let (sender, receiver) = watch::channel(());
@@ -22,7 +23,10 @@ pub fn watch() -> watch::Receiver<()> {
     tokio::spawn(async move {
         tokio::select! {
             Err(error) = async { forward(socket?, &sender).await } => {
-                tracing::warn!(%error, "cannot watch nftables; flushed rules are restored only periodically");
+                tracing::warn!(
+                    %error,
+                    "cannot watch nftables; flushed rules are restored only periodically",
+                );
             }
             () = sender.closed() => {}
         }
@@ -32,9 +36,11 @@ pub fn watch() -> watch::Receiver<()> {
 
 fn subscribe() -> io::Result<UdpSocket> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkNetFilter)?;
+    let socket =
+        socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkNetFilter)?;
     bind(socket.as_raw_fd(), &NetlinkAddr::new(0, 1 << (libc::NFNLGRP_NFTABLES - 1)))?;
-    // Wrap the netlink socket in `UdpSocket`, because both receive datagrams with the same system call.
+    // Wrap the netlink socket in `UdpSocket`, because both receive datagrams with the same system
+    // call.
     UdpSocket::from_std(socket.into())
 }
 
@@ -45,7 +51,10 @@ async fn forward(socket: UdpSocket, sender: &watch::Sender<()>) -> io::Result<()
         let mut is_flushed = false;
         loop {
             match socket.try_recv(&mut buffer) {
-                Ok(length) => is_flushed |= messages(&buffer[..length]).any(|message| is_flush(message) == Some(true)),
+                Ok(length) => {
+                    is_flushed |=
+                        messages(&buffer[..length]).any(|message| is_flush(message) == Some(true))
+                }
                 // The socket buffer overflowed and events were lost, so assume a flush.
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => is_flushed = true,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -72,8 +81,8 @@ fn attribute<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     rest.split_off(..length.next_multiple_of(4))?.get(4..length)
 }
 
-/// Whether the event deletes a rule from one of Kontiki's static chains. Deleting a table also produces such events. Generated
-/// chains, whose names contain a hyphen, are ignored.
+/// Whether the event deletes a rule from one of Kontiki's static chains. Deleting a table also
+/// produces such events. Generated chains, whose names contain a hyphen, are ignored.
 fn is_flush(message: &[u8]) -> Option<bool> {
     let kind = i32::from(u16::from_ne_bytes(*message.get(4..)?.first_chunk()?)) & 0xff;
     let mut attributes = message.get(HEADERS..)?;

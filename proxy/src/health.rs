@@ -1,5 +1,5 @@
-//! Health check node ports for load balancers: for each Service with `externalTrafficPolicy: Local`, a port that reports whether
-//! this node has endpoints.
+//! Health check node ports for load balancers: for each Service with
+//! `externalTrafficPolicy: Local`, a port that reports whether this node has endpoints.
 //!
 //! <https://kubernetes.io/docs/tasks/access-application-cluster/create-external-load-balancer/>
 
@@ -29,12 +29,16 @@ pub type Check = (Key, usize);
 /// Checks by port.
 pub type Checks = BTreeMap<u16, Check>;
 
-/// Builds a health check response: 503 if there are no local endpoints, or if the proxy is behind and its rules may be stale.
+/// Builds a health check response: 503 if there are no local endpoints, or if the proxy is behind
+/// and its rules may be stale.
 #[must_use]
 pub fn answer((key, endpoints): &Check, keeps_up: bool) -> Answer {
-    let code = if *endpoints > 0 && keeps_up { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let code =
+        if *endpoints > 0 && keeps_up { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let body = json!({
-        "service": { "namespace": key.0, "name": key.1 }, "localEndpoints": endpoints, "serviceProxyHealthy": keeps_up,
+        "service": { "namespace": key.0, "name": key.1 },
+        "localEndpoints": endpoints,
+        "serviceProxyHealthy": keeps_up,
     });
     let mut response = Response::new(Full::new(Bytes::from(body.to_string())));
     *response.status_mut() = code;
@@ -79,7 +83,8 @@ impl Ports {
                     let cancel = CancellationToken::new();
                     let shared = Arc::clone(&check);
                     let status = Arc::clone(&self.status);
-                    let on_health = move |_: &str| answer(&shared.read(), status.keeps_up(Timestamp::now()));
+                    let on_health =
+                        move |_: &str| answer(&shared.read(), status.keeps_up(Timestamp::now()));
                     tokio::spawn(http::serve(listener, on_health, cancel.clone()));
                     self.open.insert(*port, (check, cancel));
                 }
@@ -134,7 +139,10 @@ mod tests {
         assert!(found.contains(r#""localEndpoints":2"#), "{found}");
         status.queued(Timestamp::UNIX_EPOCH);
         let found = ask(port).await.unwrap();
-        assert!(found.starts_with("HTTP/1.1 503") && found.contains(r#""serviceProxyHealthy":false"#), "{found}");
+        assert!(
+            found.starts_with("HTTP/1.1 503") && found.contains(r#""serviceProxyHealthy":false"#),
+            "{found}"
+        );
         status.synced(true, Timestamp::now(), Duration::ZERO);
         ports.set(&BTreeMap::from([(port, (key, 0))])).await;
         assert!(ask(port).await.unwrap().starts_with("HTTP/1.1 503"));

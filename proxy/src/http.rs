@@ -26,14 +26,22 @@ const CONNECTIONS_MAX: Limits = Limits { all: 64, each: 16 };
 /// Returns the wildcard address that covers all of a node's IP families.
 #[must_use]
 pub fn wildcard_address(addresses: &[IpAddr]) -> IpAddr {
-    if addresses.iter().any(IpAddr::is_ipv6) { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
+    if addresses.iter().any(IpAddr::is_ipv6) {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        Ipv4Addr::UNSPECIFIED.into()
+    }
 }
 
 /// An HTTP response.
 pub type Answer = Response<Full<Bytes>>;
 
 /// Serves requests until `cancel` fires. `answer` maps a path to its response.
-pub async fn serve(listener: TcpListener, answer: impl Fn(&str) -> Answer + Send + Sync + 'static, cancel: CancellationToken) {
+pub async fn serve(
+    listener: TcpListener,
+    answer: impl Fn(&str) -> Answer + Send + Sync + 'static,
+    cancel: CancellationToken,
+) {
     let answer = Arc::new(answer);
     let converse = move |stream: TcpStream, _| {
         let answer = Arc::clone(&answer);
@@ -57,11 +65,15 @@ pub async fn serve(listener: TcpListener, answer: impl Fn(&str) -> Answer + Send
 pub fn metrics(path: &str, registry: &Registry) -> Answer {
     let (code, text) = match path {
         "/metrics" => kontiki_metrics::text(registry)
-            .map_or((StatusCode::INTERNAL_SERVER_ERROR, String::new()), |text| (StatusCode::OK, text)),
+            .map_or((StatusCode::INTERNAL_SERVER_ERROR, String::new()), |text| {
+                (StatusCode::OK, text)
+            }),
         _ => (StatusCode::NOT_FOUND, String::new()),
     };
     let mut answer = Response::new(Full::new(Bytes::from(text)));
     *answer.status_mut() = code;
-    answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kontiki_metrics::MEDIA_TYPE));
+    answer
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(kontiki_metrics::MEDIA_TYPE));
     answer
 }

@@ -1,6 +1,7 @@
 //! An index of the cluster's Services and endpoints by name, by Service and by address.
 //!
-//! Reflector callbacks update it; rule generation and DNS read it. An update touches only the affected entries.
+//! Reflector callbacks update it; rule generation and DNS read it. An update touches only the
+//! affected entries.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -44,11 +45,19 @@ impl Index {
                 self.namespaces.remove(&key.0);
             }
         }
-        before.iter().flat_map(|service| service.addresses()).for_each(|address| self.check_address(address, key));
+        before
+            .iter()
+            .flat_map(|service| service.addresses())
+            .for_each(|address| self.check_address(address, key));
     }
 
     /// Applies a change to an EndpointSlice and returns the affected Services.
-    pub fn set_slice(&mut self, name: &str, before: Option<&Slice>, after: Option<Arc<Slice>>) -> BTreeSet<Key> {
+    pub fn set_slice(
+        &mut self,
+        name: &str,
+        before: Option<&Slice>,
+        after: Option<Arc<Slice>>,
+    ) -> BTreeSet<Key> {
         let key_of = |slice: &Slice| (slice.metadata.namespace.clone(), slice.service().to_owned());
         let mut touched = BTreeSet::new();
         if let Some(before) = before {
@@ -63,7 +72,11 @@ impl Index {
         }
         if let Some(after) = after {
             let key = key_of(&after);
-            after.endpoints.iter().filter_map(|endpoint| endpoint.address()).for_each(|address| self.add_address(address, &key));
+            after
+                .endpoints
+                .iter()
+                .filter_map(|endpoint| endpoint.address())
+                .for_each(|address| self.add_address(address, &key));
             self.slices.entry(key.clone()).or_default().insert(name.to_owned(), after);
             touched.insert(key);
         }
@@ -84,7 +97,8 @@ impl Index {
 
     /// Removes an address entry unless the Service or one of its endpoints still has the address.
     fn check_address(&mut self, address: IpAddr, key: &Key) {
-        let own = self.services.get(key).is_some_and(|service| service.addresses().contains(&address));
+        let own =
+            self.services.get(key).is_some_and(|service| service.addresses().contains(&address));
         let of_endpoint = || {
             let endpoints = self.slices_of(key).flat_map(|slice| &slice.endpoints);
             endpoints.filter_map(|endpoint| endpoint.address()).any(|other| other == address)
@@ -94,10 +108,13 @@ impl Index {
         }
     }
 
-    /// Replaces the set of unreachable nodes. Returns the Services that have an endpoint whose reachability changed.
+    /// Replaces the set of unreachable nodes. Returns the Services that have an endpoint whose
+    /// reachability changed.
     pub fn set_unreachable(&mut self, unreachable: Arc<Unreachable>) -> Vec<Key> {
         let previous = std::mem::replace(&mut self.unreachable, unreachable);
-        let has_changed = |endpoint: &Endpoint| previous.includes(endpoint) != self.unreachable.includes(endpoint);
+        let has_changed = |endpoint: &Endpoint| {
+            previous.includes(endpoint) != self.unreachable.includes(endpoint)
+        };
         self.slices
             .keys()
             .filter(|key| self.slices_of(key).flat_map(|slice| &slice.endpoints).any(has_changed))
@@ -137,7 +154,10 @@ impl Index {
 
     /// Returns the Services with this ClusterIP or endpoint address.
     pub fn with_address(&self, address: IpAddr) -> impl Iterator<Item = &Arc<Service>> {
-        let entries = self.addresses.range((address, Key::default())..).take_while(move |(other, _)| *other == address);
+        let entries = self
+            .addresses
+            .range((address, Key::default())..)
+            .take_while(move |(other, _)| *other == address);
         entries.filter_map(|(_, key)| self.services.get(key))
     }
 
@@ -168,7 +188,11 @@ pub(crate) mod tests {
             index.set_service(&key, Some(Arc::new(service)));
         }
         for (number, (service, slice)) in slices.iter().enumerate() {
-            index.set_slice(&number.to_string(), None, Some(Arc::new(self::slice(service, slice.clone()))));
+            index.set_slice(
+                &number.to_string(),
+                None,
+                Some(Arc::new(self::slice(service, slice.clone()))),
+            );
         }
         index.set_complete();
         index
@@ -185,9 +209,13 @@ pub(crate) mod tests {
 
     #[test]
     fn address_index_tracks_service_and_slice_changes() {
-        let service = json!({"metadata": {"name": "web", "namespace": "n"}, "spec": {"clusterIP": "10.96.0.7"}});
+        let service = json!({
+            "metadata": {"name": "web", "namespace": "n"},
+            "spec": {"clusterIP": "10.96.0.7"},
+        });
         let mut index = index(&[service], &[]);
-        let of = |index: &Index, address: &str| index.with_address(address.parse().unwrap()).count();
+        let of =
+            |index: &Index, address: &str| index.with_address(address.parse().unwrap()).count();
         assert_eq!(of(&index, "10.96.0.7"), 1);
         let one = slice("web", json!({"endpoints": [{"addresses": ["10.244.0.2"]}]}));
         index.set_slice("1", None, Some(Arc::new(one.clone())));

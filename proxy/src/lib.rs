@@ -1,8 +1,10 @@
-//! Cluster networking on a node: Service load balancing and network policies in the kernel, and the cluster DNS server.
+//! Cluster networking on a node: Service load balancing and network policies in the kernel, and the
+//! cluster DNS server.
 //!
-//! Reflectors supply Services, EndpointSlices and NetworkPolicies. The proxy uses them to generate nftables maps that route to
-//! ready endpoints, chains that filter pod traffic, and DNS responses. The ruleset and the responses are pure functions of the
-//! observed state. Invariant: an update touches only the elements that changed, in one transaction.
+//! Reflectors supply Services, EndpointSlices and NetworkPolicies. The proxy uses them to generate
+//! nftables maps that route to ready endpoints, chains that filter pod traffic, and DNS responses.
+//! The ruleset and the responses are pure functions of the observed state. Invariant: an update
+//! touches only the elements that changed, in one transaction.
 
 mod affinity;
 pub mod base;
@@ -48,27 +50,31 @@ pub struct Options {
     pub node_addresses: Vec<IpAddr>,
     /// Pod CIDR, such as `10.244.0.0/16`. A dual-stack cluster has two, separated by a comma.
     pub pod_cidr: String,
-    /// Whether this proxy implements Services. If false, another proxy implements them, and kube-proxy's ports are left free for
-    /// that proxy.
+    /// Whether this proxy implements Services. If false, another proxy implements them, and
+    /// kube-proxy's ports are left free for that proxy.
     pub proxies_services: bool,
-    /// Whether Kontiki routes pod traffic. If so, it masquerades traffic that leaves `pod_cidr` and drops spoofed packets.
+    /// Whether Kontiki routes pod traffic. If so, it masquerades traffic that leaves `pod_cidr` and
+    /// drops spoofed packets.
     pub routes_pods: bool,
     /// Address of the cluster DNS.
     pub dns_address: Ipv4Addr,
-    /// Whether this node serves DNS at `dns_address`. If false, `dns_address` is the ClusterIP of an ordinary Service.
+    /// Whether this node serves DNS at `dns_address`. If false, `dns_address` is the ClusterIP of
+    /// an ordinary Service.
     pub serves_dns: bool,
     /// DNS suffix, such as `cluster.local`.
     pub cluster_domain: String,
-    /// The node's resolvers. Queries for names outside the cluster are forwarded to them, unless the DNS ConfigMap specifies
-    /// other servers.
+    /// The node's resolvers. Queries for names outside the cluster are forwarded to them, unless
+    /// the DNS ConfigMap specifies other servers.
     pub upstream: Vec<SocketAddr>,
     /// File that keeps the last valid DNS ConfigMap across restarts.
     pub dns_state_file: PathBuf,
-    /// LoadBalancer addresses in 127.0.0.0/8, which only the cluster's own pods and nodes can send to.
+    /// LoadBalancer addresses in 127.0.0.0/8, which only the cluster's own pods and nodes can send
+    /// to.
     pub loopback_load_balancers: Option<Cidr>,
     /// The node's network policies; `None` if they are not enforced.
     pub policies: Option<Arc<policies::Policies>>,
-    /// The ports that no Service may intercept, and known server addresses, which may be missing from the API.
+    /// The ports that no Service may intercept, and known server addresses, which may be missing
+    /// from the API.
     pub reserved: reserved::Reserved,
     /// The owners of the ports on the node's addresses.
     pub ports: Arc<ports::Ports>,
@@ -95,8 +101,8 @@ pub enum Error {
     Dns { address: Ipv4Addr, message: String },
 }
 
-/// Runs the Service proxy, policy enforcement, DNS and ingress until `cancel` fires. The rules stay in the kernel afterwards, so
-/// connections are not interrupted.
+/// Runs the Service proxy, policy enforcement, DNS and ingress until `cancel` fires. The rules stay
+/// in the kernel afterwards, so connections are not interrupted.
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(all_parts(options, cancel))
 }
@@ -116,7 +122,17 @@ async fn all_parts(options: Options, cancel: CancellationToken) {
         }
     };
     let ingress = ingress::Ingress::start(&options, proxier.caches(), &cancel);
-    let sources =
-        ports::Sources { proxier: &proxier, node: proxier.caches().node, table: ingress.table(), served: ingress.served() };
-    tokio::join!(proxier.run(&cancel), policies, names, ingress.run(&cancel), ports::run(&options, sources, &cancel));
+    let sources = ports::Sources {
+        proxier: &proxier,
+        node: proxier.caches().node,
+        table: ingress.table(),
+        served: ingress.served(),
+    };
+    tokio::join!(
+        proxier.run(&cancel),
+        policies,
+        names,
+        ingress.run(&cancel),
+        ports::run(&options, sources, &cancel)
+    );
 }

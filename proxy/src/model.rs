@@ -146,14 +146,18 @@ pub struct ServicePort {
 impl Service {
     /// Returns the ClusterIPs. Empty for a headless Service.
     pub fn addresses(&self) -> Vec<IpAddr> {
-        let list =
-            if self.spec.cluster_ips.is_empty() { std::slice::from_ref(&self.spec.cluster_ip) } else { &self.spec.cluster_ips };
+        let list = if self.spec.cluster_ips.is_empty() {
+            std::slice::from_ref(&self.spec.cluster_ip)
+        } else {
+            &self.spec.cluster_ips
+        };
         list.iter().filter_map(|text| text.parse().ok()).collect()
     }
 
     /// Returns the session affinity timeout in seconds, or `None` if affinity is off.
     pub fn affinity(&self) -> Option<u32> {
-        let config = self.spec.session_affinity_config.as_ref().and_then(|config| config.client_ip.as_ref());
+        let config =
+            self.spec.session_affinity_config.as_ref().and_then(|config| config.client_ip.as_ref());
         let seconds = config.and_then(|client| client.timeout_seconds).unwrap_or(AFFINITY_SECONDS);
         (self.spec.session_affinity == "ClientIP").then_some(seconds)
     }
@@ -161,7 +165,9 @@ impl Service {
     /// Whether this proxy handles the Service.
     pub fn is_ours(&self) -> bool {
         let labels = &self.metadata.labels;
-        self.spec.r#type != "ExternalName" && !labels.contains_key(PROXY_NAME) && !labels.contains_key(HEADLESS)
+        self.spec.r#type != "ExternalName"
+            && !labels.contains_key(PROXY_NAME)
+            && !labels.contains_key(HEADLESS)
     }
 
     pub fn is_headless(&self) -> bool {
@@ -170,14 +176,22 @@ impl Service {
 
     /// Whether the built-in load balancer manages the Service.
     pub fn has_node_addresses_condition(&self) -> bool {
-        self.status.conditions.iter().any(|condition| condition.r#type == kontiki_routes::LOAD_BALANCER_CONDITION)
+        self.status
+            .conditions
+            .iter()
+            .any(|condition| condition.r#type == kontiki_routes::LOAD_BALANCER_CONDITION)
     }
 
-    /// Whether the load balancer's addresses serve a port. A port that an edit has added waits for the built-in load balancer.
+    /// Whether the load balancer's addresses serve a port. A port that an edit has added waits for
+    /// the built-in load balancer.
     pub fn is_granted(&self, port: &ServicePort) -> bool {
         let Some(first) = self.status.load_balancer.ingress.first() else { return false };
-        let grants = |status: &PortStatus| status.port == port.port && status.protocol == port.protocol && status.error.is_none();
-        !self.has_node_addresses_condition() || first.ports.is_empty() || first.ports.iter().any(grants)
+        let grants = |status: &PortStatus| {
+            status.port == port.port && status.protocol == port.protocol && status.error.is_none()
+        };
+        !self.has_node_addresses_condition()
+            || first.ports.is_empty()
+            || first.ports.iter().any(grants)
     }
 }
 
@@ -197,7 +211,9 @@ pub struct Slice {
 }
 
 /// Deserializes null as an empty list.
-pub(crate) fn list<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
+pub(crate) fn list<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
     Ok(Option::<Vec<T>>::deserialize(deserializer)?.unwrap_or_default())
 }
 
@@ -321,7 +337,10 @@ const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 impl Node {
     /// Whether `address` is an `ExternalIP` of the node.
     pub fn has_external_address(&self, address: &str) -> bool {
-        self.status.addresses.iter().any(|one| one["type"] == "ExternalIP" && one["address"] == address)
+        self.status
+            .addresses
+            .iter()
+            .any(|one| one["type"] == "ExternalIP" && one["address"] == address)
     }
 
     pub fn external_addresses(&self) -> impl Iterator<Item = IpAddr> {
@@ -331,7 +350,8 @@ impl Node {
 
     /// Whether load balancers may send new traffic to the node.
     pub fn is_eligible(&self) -> bool {
-        self.metadata.deletion_timestamp.is_none() && self.spec.taints.iter().all(|taint| taint.key != TO_BE_DELETED)
+        self.metadata.deletion_timestamp.is_none()
+            && self.spec.taints.iter().all(|taint| taint.key != TO_BE_DELETED)
     }
 
     /// Returns the zone label, or an empty string.
@@ -361,10 +381,15 @@ mod tests {
 
     #[test]
     fn slice_with_an_invalid_port_is_still_decoded() {
-        for (number, wanted) in
-            [(json!(80), Some(80)), (json!(null), None), (json!(0), None), (json!(-1), None), (json!(70_000), None)]
-        {
-            let slice: Slice = serde_json::from_value(json!({"ports": [{"port": number}]})).unwrap();
+        for (number, wanted) in [
+            (json!(80), Some(80)),
+            (json!(null), None),
+            (json!(0), None),
+            (json!(-1), None),
+            (json!(70_000), None),
+        ] {
+            let slice: Slice =
+                serde_json::from_value(json!({"ports": [{"port": number}]})).unwrap();
             assert_eq!(slice.ports[0].port, wanted, "{number}");
         }
     }

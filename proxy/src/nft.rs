@@ -26,7 +26,11 @@ pub async fn apply(script: &str) -> Result<(), Error> {
 pub async fn delete_tables(name: fn(Family) -> String) {
     for table in [Family::V4, Family::V6].map(name) {
         if let Err(error) = apply(&format!("add table {table}\ndelete table {table}\n")).await {
-            tracing::warn!(table, %error, "cannot delete the nftables table of a component that is switched off");
+            tracing::warn!(
+                table,
+                %error,
+                "cannot delete the nftables table of a component that is switched off",
+            );
         }
     }
 }
@@ -36,8 +40,8 @@ pub async fn check(script: &str) -> Result<(), Error> {
     run(&["--check", "-f", "-"], script).await.map(drop)
 }
 
-/// A random ID of the last transaction on a table. It detects a stale copy of the table, as left by a firewall that saves and
-/// later restores the ruleset.
+/// A random ID of the last transaction on a table. It detects a stale copy of the table, as left by
+/// a firewall that saves and later restores the ruleset.
 #[derive(Clone, Copy, Default)]
 pub struct Generation(u32);
 
@@ -46,14 +50,18 @@ impl Generation {
     pub fn renew(&mut self, table: &str) -> String {
         self.0 = rand::random();
         let set = format!("{table} generation");
-        format!("add set {set} {{ type mark; }}\nflush set {set}\nadd element {set} {{ {} }}\n", self.0)
+        format!(
+            "add set {set} {{ type mark; }}\nflush set {set}\nadd element {set} {{ {} }}\n",
+            self.0
+        )
     }
 }
 
 /// A table's name and expected generation. The generation is `None` if the table must not exist.
 pub type Expected = (String, Option<Generation>);
 
-/// Triggers for checking that the tables still exist in the kernel: flush events and a periodic timer.
+/// Triggers for checking that the tables still exist in the kernel: flush events and a periodic
+/// timer.
 pub struct Checks {
     timer: Interval,
     flushes: watch::Receiver<()>,
@@ -67,10 +75,16 @@ impl Checks {
     }
 }
 
-/// Waits until `notify` is notified or a check finds missing or outdated tables, and returns the names of these tables. Tables go
-/// missing when the whole ruleset is flushed, as distribution firewalls do at startup. `chain` names a chain that normally
-/// contains a rule in each table, so that a table that was only emptied is detected too.
-pub async fn wait(notify: &Notify, tables: Vec<Expected>, chain: &str, checks: &mut Checks) -> Vec<String> {
+/// Waits until `notify` is notified or a check finds missing or outdated tables, and returns the
+/// names of these tables. Tables go missing when the whole ruleset is flushed, as distribution
+/// firewalls do at startup. `chain` names a chain that normally contains a rule in each table, so
+/// that a table that was only emptied is detected too.
+pub async fn wait(
+    notify: &Notify,
+    tables: Vec<Expected>,
+    chain: &str,
+    checks: &mut Checks,
+) -> Vec<String> {
     while !tables.is_empty() {
         tokio::select! {
             biased;
@@ -83,11 +97,16 @@ pub async fn wait(notify: &Notify, tables: Vec<Expected>, chain: &str, checks: &
             match is_current(table, chain, *generation).await {
                 Ok(true) => {}
                 Ok(false) => lost.push(table.clone()),
-                Err(error) => tracing::debug!(%error, "cannot check whether the nftables tables exist"),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot check whether the nftables tables exist")
+                }
             }
         }
         if !lost.is_empty() {
-            tracing::warn!(?lost, "nftables rules were removed or replaced externally; rebuilding their tables");
+            tracing::warn!(
+                ?lost,
+                "nftables rules were removed or replaced externally; rebuilding their tables"
+            );
             return lost;
         }
     }
@@ -95,12 +114,18 @@ pub async fn wait(notify: &Notify, tables: Vec<Expected>, chain: &str, checks: &
     Vec::new()
 }
 
-async fn is_current(table: &str, chain: &str, generation: Option<Generation>) -> Result<bool, Error> {
+async fn is_current(
+    table: &str,
+    chain: &str,
+    generation: Option<Generation>,
+) -> Result<bool, Error> {
     match (has_rules(table, chain).await?, generation) {
-        (true, Some(Generation(number))) => match run(&["list", "set", table, "generation"], "").await {
-            Err(Error::Rules(message)) if message.contains(NOT_FOUND_MESSAGE) => Ok(false),
-            listing => Ok(listing?.contains(&format!("{number:#010x}"))),
-        },
+        (true, Some(Generation(number))) => {
+            match run(&["list", "set", table, "generation"], "").await {
+                Err(Error::Rules(message)) if message.contains(NOT_FOUND_MESSAGE) => Ok(false),
+                listing => Ok(listing?.contains(&format!("{number:#010x}"))),
+            }
+        }
         (exists, generation) => Ok(exists == generation.is_some()),
     }
 }
@@ -128,7 +153,9 @@ pub async fn run(arguments: &[&str], script: &str) -> Result<String, Error> {
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .map_err(|error| failed(&format!("start nft (Debian and Ubuntu: apt-get install nftables): {error}")))?;
+        .map_err(|error| {
+            failed(&format!("start nft (Debian and Ubuntu: apt-get install nftables): {error}"))
+        })?;
     let input = child.stdin.take();
     let run = async {
         if let Some(mut input) = input {
@@ -139,7 +166,11 @@ pub async fn run(arguments: &[&str], script: &str) -> Result<String, Error> {
     let output = tokio::time::timeout(DEADLINE, run).await.map_err(|_| failed(&"nft timed out"))?;
     let output = output.map_err(|error| failed(&error))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(failed(&text(&output.stderr))) }
+    if output.status.success() {
+        Ok(text(&output.stdout))
+    } else {
+        Err(failed(&text(&output.stderr)))
+    }
 }
 
 #[cfg(test)]
@@ -150,11 +181,16 @@ pub mod tests {
     /// Waits until the table has rules that reference its verdict maps.
     async fn appears(table: &str) {
         let looked = async {
-            while !run(&["list", "table", table], "").await.is_ok_and(|listing| listing.contains("vmap @")) {
+            while !run(&["list", "table", table], "")
+                .await
+                .is_ok_and(|listing| listing.contains("vmap @"))
+            {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), looked).await.unwrap_or_else(|_| panic!("no rules in {table}"));
+        tokio::time::timeout(Duration::from_secs(20), looked)
+            .await
+            .unwrap_or_else(|_| panic!("no rules in {table}"));
     }
 
     /// Runs a future in a new network namespace. Requires root.
@@ -162,12 +198,17 @@ pub mod tests {
         // Use a separate thread, so that the network namespace is destroyed when it exits.
         let tried = std::thread::spawn(move || {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
-            tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(run());
+            tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .unwrap()
+                .block_on(run());
         });
         tried.join().unwrap();
     }
 
-    /// Waits for `keep` to create `table`, then flushes the ruleset and later the table. The rules must be restored each time.
+    /// Waits for `keep` to create `table`, then flushes the ruleset and later the table. The rules
+    /// must be restored each time.
     pub async fn flush_once(table: &str, keep: impl Future<Output = ()>) {
         let flushed = async {
             appears(table).await;

@@ -1,5 +1,5 @@
-//! The proxier: syncs the kernel's rules with the Services in the API. Reflectors report which Services changed, and only the
-//! rules of these Services are recomputed.
+//! The proxier: syncs the kernel's rules with the Services in the API. Reflectors report which
+//! Services changed, and only the rules of these Services are recomputed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -85,8 +85,17 @@ pub struct Proxier {
 
 impl Proxier {
     /// Starts the reflectors, which populate `index`.
-    pub fn start(options: &Options, index: Arc<RwLock<Index>>, status: Arc<Status>, cancel: &CancellationToken) -> Self {
-        let changes = Arc::new(PendingChanges { status, ports: Arc::clone(&options.ports), ..PendingChanges::default() });
+    pub fn start(
+        options: &Options,
+        index: Arc<RwLock<Index>>,
+        status: Arc<Status>,
+        cancel: &CancellationToken,
+    ) -> Self {
+        let changes = Arc::new(PendingChanges {
+            status,
+            ports: Arc::clone(&options.ports),
+            ..PendingChanges::default()
+        });
         let all = ReflectorOptions::default();
         let file = |name| options.checkpoints.join(name);
         // The DNS server reads the index too.
@@ -113,7 +122,11 @@ impl Proxier {
         let known = Arc::clone(&index);
         let shared_changes = Arc::clone(&changes);
         let on_slice = move |change: &Change<Slice>| {
-            let keys = known.write().set_slice(&change.key.name, change.old.as_deref(), change.new.clone());
+            let keys = known.write().set_slice(
+                &change.key.name,
+                change.old.as_deref(),
+                change.new.clone(),
+            );
             shared_changes.of(keys);
         };
         let slices = if watches {
@@ -128,22 +141,34 @@ impl Proxier {
         } else {
             Reflector::fixed([])
         };
-        let own =
-            ReflectorOptions { field_selector: format!("metadata.name={}", options.node_name), ..ReflectorOptions::default() };
+        let own = ReflectorOptions {
+            field_selector: format!("metadata.name={}", options.node_name),
+            ..ReflectorOptions::default()
+        };
         let known = Arc::clone(&index);
         let shared_changes = Arc::clone(&changes);
         let on_node = move |change: &Change<Node>| {
-            shared_changes.status.set_eligible(change.new.as_ref().is_some_and(|node| node.is_eligible()));
+            shared_changes
+                .status
+                .set_eligible(change.new.as_ref().is_some_and(|node| node.is_eligible()));
             let inputs = |node: &Option<Arc<Node>>| {
-                node.as_ref().map(|node| (node.zone().to_owned(), node.status.clone())).unwrap_or_default()
+                node.as_ref()
+                    .map(|node| (node.zone().to_owned(), node.status.clone()))
+                    .unwrap_or_default()
             };
             if inputs(&change.old) != inputs(&change.new) {
                 let keys: Vec<Key> = known.read().keys().cloned().collect();
                 shared_changes.of(keys);
             }
         };
-        let node =
-            Reflector::start_with_checkpoint(options.client.clone(), NODES, own, file("node.json"), on_node, cancel.clone());
+        let node = Reflector::start_with_checkpoint(
+            options.client.clone(),
+            NODES,
+            own,
+            file("node.json"),
+            on_node,
+            cancel.clone(),
+        );
         Self {
             index,
             pending: changes,
@@ -160,7 +185,9 @@ impl Proxier {
             all_node_addresses: options.all_node_addresses.clone(),
             unreachable: options.unreachable.clone(),
             dns_address: options.serves_dns.then_some(options.dns_address.into()),
-            loopback_load_balancers: options.loopback_load_balancers.filter(|_| options.proxies_services),
+            loopback_load_balancers: options
+                .loopback_load_balancers
+                .filter(|_| options.proxies_services),
         }
     }
 
@@ -185,15 +212,20 @@ impl Proxier {
     }
 
     fn node_context(&self) -> NodeContext {
-        let mut node = self.node.get("", &self.node_name).map(|node| (*node).clone()).unwrap_or_default();
+        let mut node =
+            self.node.get("", &self.node_name).map(|node| (*node).clone()).unwrap_or_default();
         node.metadata.name.clone_from(&self.node_name);
         let node_addresses = self.node_addresses.clone();
         let pod_cidr = self.pod_cidr.clone();
-        let mut reserved = Reserved { nodes: self.all_node_addresses.borrow().clone(), ..self.reserved.clone() };
+        let mut reserved =
+            Reserved { nodes: self.all_node_addresses.borrow().clone(), ..self.reserved.clone() };
         for slice in self.index.read().slices_of(&("default".to_owned(), "kubernetes".to_owned())) {
-            reserved
-                .servers
-                .extend(slice.endpoints.iter().filter_map(|endpoint| endpoint.addresses.first()?.parse::<IpAddr>().ok()));
+            reserved.servers.extend(
+                slice
+                    .endpoints
+                    .iter()
+                    .filter_map(|endpoint| endpoint.addresses.first()?.parse::<IpAddr>().ok()),
+            );
         }
         NodeContext {
             unreachable: Arc::clone(self.index.read().unreachable()),
@@ -219,7 +251,8 @@ impl Proxier {
         unreachable.mark_changed();
         let apply_verdicts = async {
             while unreachable.changed().await.is_ok() {
-                let affected = self.index.write().set_unreachable(unreachable.borrow_and_update().clone());
+                let affected =
+                    self.index.write().set_unreachable(unreachable.borrow_and_update().clone());
                 self.pending.of(affected);
             }
         };
@@ -238,7 +271,10 @@ impl Proxier {
             tables.clear();
             nft::delete_tables(base::table).await;
         }
-        let mut ports = Ports::new(http::wildcard_address(&self.node_addresses), Arc::clone(&self.pending.status));
+        let mut ports = Ports::new(
+            http::wildcard_address(&self.node_addresses),
+            Arc::clone(&self.pending.status),
+        );
         let mut are_open = true;
         let mut tried = Instant::now();
         let mut again = false;
@@ -270,12 +306,15 @@ impl Proxier {
             }
             // Retry a port that is in use once per period, not on every unrelated change.
             if before != checks || (!are_open && tried.elapsed() >= period) {
-                let wanted: Checks = checks.iter().map(|(key, (port, count))| (*port, (key.clone(), *count))).collect();
+                let wanted: Checks = checks
+                    .iter()
+                    .map(|(key, (port, count))| (*port, (key.clone(), *count)))
+                    .collect();
                 (are_open, tried) = (ports.set(&wanted).await, Instant::now());
             }
             if failed {
-                // Rebuild the table from the cached state. The first retry is immediate, because usually only the incremental
-                // update is at fault.
+                // Rebuild the table from the cached state. The first retry is immediate, because
+                // usually only the incremental update is at fault.
                 if std::mem::replace(&mut again, true) {
                     tokio::time::sleep(RETRY).await;
                 }
@@ -288,9 +327,15 @@ impl Proxier {
                 .map(|table| (base::table(table.family), Some(table.generation)))
                 .collect();
             let wakeup = nft::wait(&self.pending.notify, held, base::NEVER_EMPTY, &mut looks);
-            // No event signals that a busy port has been released, so wake up on a timeout to retry it.
-            let lost = if are_open { wakeup.await } else { tokio::time::timeout(2 * period, wakeup).await.unwrap_or_default() };
-            for table in tables.iter_mut().filter(|table| lost.contains(&base::table(table.family))) {
+            // No event signals that a busy port has been released, so wake up on a timeout to retry
+            // it.
+            let lost = if are_open {
+                wakeup.await
+            } else {
+                tokio::time::timeout(2 * period, wakeup).await.unwrap_or_default()
+            };
+            for table in tables.iter_mut().filter(|table| lost.contains(&base::table(table.family)))
+            {
                 table.applied = false;
             }
             tokio::time::sleep(BATCH_WINDOW).await;
@@ -299,10 +344,13 @@ impl Proxier {
 
     fn services_with_reserved_ports(&self) -> Vec<Key> {
         let index = self.index.read();
-        let is_reserved = |port: &ServicePort| self.reserved.includes(None, &port.protocol, port.port);
+        let is_reserved =
+            |port: &ServicePort| self.reserved.includes(None, &port.protocol, port.port);
         index
             .keys()
-            .filter(|key| index.service(key).is_some_and(|service| service.spec.ports.iter().any(is_reserved)))
+            .filter(|key| {
+                index.service(key).is_some_and(|service| service.spec.ports.iter().any(is_reserved))
+            })
             .cloned()
             .collect()
     }
@@ -311,7 +359,9 @@ impl Proxier {
     fn fragment(&self, key: &Key, around: &NodeContext, family: Family) -> Fragment {
         let index = self.index.read();
         let service = index.service(key);
-        service.map(|service| rules::fragment(service, index.slices_of(key), around, family)).unwrap_or_default()
+        service
+            .map(|service| rules::fragment(service, index.slices_of(key), around, family))
+            .unwrap_or_default()
     }
 
     /// The fixed part of a family's table.
@@ -326,11 +376,19 @@ impl Proxier {
     async fn update(&self, table: &mut Table, keys: &BTreeSet<Key>, around: &NodeContext) -> bool {
         let family = table.family;
         table.rejected.retain(|key, _| !keys.contains(key));
-        drop(self.failures.record(Part::Rejected(family), table.rejected.values().next().cloned().map_or(Ok(()), Err)));
-        let script = table.change(keys.iter().map(|key| (key.clone(), self.fragment(key, around, family))).collect());
+        drop(self.failures.record(
+            Part::Rejected(family),
+            table.rejected.values().next().cloned().map_or(Ok(()), Err),
+        ));
+        let script = table.change(
+            keys.iter().map(|key| (key.clone(), self.fragment(key, around, family))).collect(),
+        );
         let pod_cidr = table.family.network_in(&self.pod_cidr);
         // An unused IP family needs no table.
-        let needed = table.applied || !pod_cidr.is_empty() || table.family == Family::V4 || !table.state.is_empty();
+        let needed = table.applied
+            || !pod_cidr.is_empty()
+            || table.family == Family::V4
+            || !table.state.is_empty();
         let rebuild = needed && !table.applied;
         let script = if rebuild { table.state.whole(&self.base(family, pod_cidr)) } else { script };
         let clients = if rebuild { table.clients().await } else { String::new() };
@@ -339,11 +397,19 @@ impl Proxier {
             self.failures.clear(Part::Base(family));
         } else if !script.is_empty() {
             let script = script + &table.generation.renew(&base::table(family));
-            if let Err(error) = self.failures.record(Part::Services(family), nft::apply(&script).await) {
-                tracing::warn!(%error, "the kernel rejected the Service rules; rebuilding all of them");
+            if let Err(error) =
+                self.failures.record(Part::Services(family), nft::apply(&script).await)
+            {
+                tracing::warn!(
+                    %error,
+                    "the kernel rejected the Service rules; rebuilding all of them",
+                );
                 table.applied = false;
                 if rebuild {
-                    drop(self.failures.record(Part::Base(family), table.leave_out_rejected(&self.base(family, pod_cidr)).await));
+                    drop(self.failures.record(
+                        Part::Base(family),
+                        table.leave_out_rejected(&self.base(family, pod_cidr)).await,
+                    ));
                 }
                 return false;
             }
@@ -352,11 +418,15 @@ impl Proxier {
             if rebuild {
                 conntrack::settings::set();
             }
-            // Use a separate transaction, so that a failure to restore session affinity does not block the rules.
+            // Use a separate transaction, so that a failure to restore session affinity does not
+            // block the rules.
             if !clients.is_empty()
                 && let Err(error) = nft::apply(&clients).await
             {
-                tracing::warn!(%error, "cannot preserve session affinity; clients may reach different endpoints");
+                tracing::warn!(
+                    %error,
+                    "cannot preserve session affinity; clients may reach different endpoints",
+                );
             }
         }
         if !table.stale.is_empty() {
@@ -365,7 +435,8 @@ impl Proxier {
         true
     }
 
-    /// Returns a Service's health check node port, if it has one, and its number of ready local endpoints.
+    /// Returns a Service's health check node port, if it has one, and its number of ready local
+    /// endpoints.
     fn check(&self, key: &Key, around: &NodeContext) -> Option<(u16, usize)> {
         let index = self.index.read();
         let service = index.service(key).filter(|service| service.is_ours())?;
@@ -373,9 +444,17 @@ impl Proxier {
         let wanted = port != 0 && service.spec.external_traffic_policy == "Local";
         let here = |family| {
             let found = |port: &ServicePort| {
-                endpoints::of(index.slices_of(key), port, family, &around.node, &around.unreachable).ready_here
+                endpoints::of(index.slices_of(key), port, family, &around.node, &around.unreachable)
+                    .ready_here
             };
-            service.spec.ports.iter().flat_map(found).map(|(address, _)| address).collect::<BTreeSet<IpAddr>>().len()
+            service
+                .spec
+                .ports
+                .iter()
+                .flat_map(found)
+                .map(|(address, _)| address)
+                .collect::<BTreeSet<IpAddr>>()
+                .len()
         };
         // A dual-stack endpoint counts once.
         wanted.then(|| (port, here(Family::V4).max(here(Family::V6))))
@@ -386,13 +465,14 @@ impl Proxier {
 struct Table {
     family: Family,
     state: State,
-    /// Whether the kernel's table matches `state`. Initially false, because a previous process may have left the table in any
-    /// state.
+    /// Whether the kernel's table matches `state`. Initially false, because a previous process may
+    /// have left the table in any state.
     applied: bool,
     generation: nft::Generation,
     /// Frontends whose conntrack entries must be cleaned up once the rules are applied.
     stale: conntrack::Frontends,
-    /// Services whose rules the kernel rejected, with the error. Each is excluded from the table until it changes.
+    /// Services whose rules the kernel rejected, with the error. Each is excluded from the table
+    /// until it changes.
     rejected: BTreeMap<Key, String>,
 }
 
@@ -408,12 +488,13 @@ impl Table {
         }
     }
 
-    /// Applies changes to the state and returns the nftables script for them. If several Services claim an address, conntrack
-    /// cleanup uses the endpoints of the Service that takes precedence.
+    /// Applies changes to the state and returns the nftables script for them. If several Services
+    /// claim an address, conntrack cleanup uses the endpoints of the Service that takes precedence.
     fn change(&mut self, changes: Vec<(Key, Fragment)>) -> String {
         let mut touched = BTreeSet::new();
         for (key, fragment) in &changes {
-            let before = self.state.fragment(key).into_iter().flat_map(|before| before.targets.keys());
+            let before =
+                self.state.fragment(key).into_iter().flat_map(|before| before.targets.keys());
             touched.extend(before.chain(fragment.targets.keys()).copied());
         }
         let before = self.state.targets(&touched);
@@ -422,12 +503,16 @@ impl Table {
         script
     }
 
-    /// Uses bisection to find a Service whose rules the kernel rejects, and removes its rules so that the other Services work.
-    /// Fails if the kernel rejects even the `base` rules.
+    /// Uses bisection to find a Service whose rules the kernel rejects, and removes its rules so
+    /// that the other Services work. Fails if the kernel rejects even the `base` rules.
     async fn leave_out_rejected(&mut self, base: &str) -> Result<(), crate::Error> {
         let script = |keys: &[Key]| {
             let mut state = State::new(&base::table(self.family));
-            state.change(keys.iter().filter_map(|key| Some((key.clone(), self.state.fragment(key)?.clone()))).collect());
+            state.change(
+                keys.iter()
+                    .filter_map(|key| Some((key.clone(), self.state.fragment(key)?.clone())))
+                    .collect(),
+            );
             state.whole(base)
         };
         nft::check(&script(&[])).await?;
@@ -439,10 +524,11 @@ impl Table {
             }
         }
         if let (Err(error), Some(key)) = (nft::check(&script(&suspects)).await, suspects.pop()) {
-            // Check the base rules again, so that the Service is not blamed for an unrelated failure that began during the
-            // bisection.
+            // Check the base rules again, so that the Service is not blamed for an unrelated
+            // failure that began during the bisection.
             nft::check(&script(&[])).await?;
-            self.rejected.insert(key.clone(), format!("Service {}/{} is left out: {error}", key.0, key.1));
+            self.rejected
+                .insert(key.clone(), format!("Service {}/{} is left out: {error}", key.0, key.1));
             self.change(vec![(key, Fragment::default())]);
         }
         Ok(())
@@ -453,7 +539,9 @@ impl Table {
         if !self.state.has_sets() {
             return String::new();
         }
-        let listing = nft::run(&["-j", "list", "sets", base::family_keyword(self.family)], "").await.unwrap_or_default();
+        let listing = nft::run(&["-j", "list", "sets", base::family_keyword(self.family)], "")
+            .await
+            .unwrap_or_default();
         affinity::restore(&base::table(self.family), &listing, |set| self.state.has_set(set))
     }
 }

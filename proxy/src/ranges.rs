@@ -1,4 +1,5 @@
-//! Normalizes CIDR ranges for nftables sets, which accept neither duplicates nor nested ranges. Pure.
+//! Normalizes CIDR ranges for nftables sets, which accept neither duplicates nor nested ranges.
+//! Pure.
 
 use kontiki_api::cidr::Cidr;
 
@@ -29,7 +30,9 @@ mod tests {
             ("10.1.2.3/16 10.1.0.0/16 10.2.0.0/16", "10.1.0.0/16 10.2.0.0/16"),
             ("fd00:1::/32 fd00::/16 0.0.0.0/0 10.0.0.0/8", "0.0.0.0/0 fd00::/16"),
         ] {
-            let kept = outermost(ranges.split_whitespace().map(|range| Cidr::parse(range).unwrap()).collect());
+            let kept = outermost(
+                ranges.split_whitespace().map(|range| Cidr::parse(range).unwrap()).collect(),
+            );
             assert_eq!(kept.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "), wanted);
         }
     }

@@ -1,4 +1,5 @@
-//! The ports that Kontiki itself uses on the cluster's machines. No Service rules are generated for these ports. Pure.
+//! The ports that Kontiki itself uses on the cluster's machines. No Service rules are generated for
+//! these ports. Pure.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -20,6 +21,8 @@ impl Reserved {
     #[must_use]
     pub fn includes(&self, address: Option<IpAddr>, protocol: &str, port: u16) -> bool {
         self.ports.contains(&(protocol, port))
-            && address.is_none_or(|address| self.nodes.contains(&address) || self.servers.contains(&address))
+            && address.is_none_or(|address| {
+                self.nodes.contains(&address) || self.servers.contains(&address)
+            })
     }
 }

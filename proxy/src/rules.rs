@@ -1,8 +1,8 @@
 //! Generates nftables rules from a Service and its endpoints. Pure.
 //!
-//! Most Services need only map elements: the address maps to a chain shared by all Services with the same number of endpoints,
-//! and that chain looks up the endpoint by address and a random number. Only a Service with session affinity has its own chains
-//! and sets.
+//! Most Services need only map elements: the address maps to a chain shared by all Services with
+//! the same number of endpoints, and that chain looks up the endpoint by address and a random
+//! number. Only a Service with session affinity has its own chains and sets.
 //! <https://kubernetes.io/docs/reference/networking/virtual-ips/>
 
 use std::{net::IpAddr, sync::Arc};
@@ -12,7 +12,8 @@ use kontiki_api::cidr::Cidr;
 use crate::{
     affinity,
     base::{
-        ENDPOINTS, INDEX, LOCAL_ENDPOINTS, LOCAL_PORT_ENDPOINTS, PORT_ENDPOINTS, PROTOCOLS, address_type, family_keyword, mark,
+        ENDPOINTS, INDEX, LOCAL_ENDPOINTS, LOCAL_PORT_ENDPOINTS, PORT_ENDPOINTS, PROTOCOLS,
+        address_type, family_keyword, mark,
     },
     conntrack,
     detector::Unreachable,
@@ -36,7 +37,8 @@ pub struct NodeContext {
     pub pod_cidr: String,
     /// Address of the node-local DNS server, or `None` if it is disabled.
     pub dns_address: Option<IpAddr>,
-    /// LoadBalancer addresses in 127.0.0.0/8, which only the cluster's own pods and nodes can send to.
+    /// LoadBalancer addresses in 127.0.0.0/8, which only the cluster's own pods and nodes can send
+    /// to.
     pub loopback_load_balancers: Option<Cidr>,
     /// Ports that no Service may capture.
     pub reserved: Reserved,
@@ -49,7 +51,9 @@ pub struct NodeContext {
 impl NodeContext {
     /// Whether the Service's namespace has the port at these addresses of the node.
     fn is_owner(&self, service: &Service, protocol: &str, port: u16, scope: Scope) -> bool {
-        self.ports.as_ref().is_none_or(|ledger| ledger.is_held_by(&service.metadata.namespace, &Port::new(protocol, port), scope))
+        self.ports.as_ref().is_none_or(|ledger| {
+            ledger.is_held_by(&service.metadata.namespace, &Port::new(protocol, port), scope)
+        })
     }
 
     fn serves_external_ip(&self, service: &Service, port: &ServicePort, address: IpAddr) -> bool {
@@ -58,8 +62,11 @@ impl NodeContext {
     }
 
     fn serves_load_balancer(&self, service: &Service, port: &ServicePort, address: IpAddr) -> bool {
-        let is_own = self.node_addresses.contains(&address) || self.node.external_addresses().any(|own| own == address);
-        service.is_granted(port) && (!is_own || self.is_owner(service, &port.protocol, port.port, Scope::Address(address)))
+        let is_own = self.node_addresses.contains(&address)
+            || self.node.external_addresses().any(|own| own == address);
+        service.is_granted(port)
+            && (!is_own
+                || self.is_owner(service, &port.protocol, port.port, Scope::Address(address)))
     }
 
     fn is_loopback_load_balancer(&self, address: IpAddr) -> bool {
@@ -79,7 +86,8 @@ pub fn fragment<'a>(
         return fragment;
     }
     // The DNS address is served locally, so no Service may capture it.
-    let is_led = |address: &IpAddr| Family::of(address) == family && Some(*address) != around.dns_address;
+    let is_led =
+        |address: &IpAddr| Family::of(address) == family && Some(*address) != around.dns_address;
     let addresses: Vec<IpAddr> = service.addresses().into_iter().filter(is_led).collect();
     if addresses.is_empty() {
         return fragment;
@@ -87,31 +95,47 @@ pub fn fragment<'a>(
     addresses.iter().for_each(|address| fragment.element("cluster_ips", address.to_string(), None));
     for port in &service.spec.ports {
         let found = endpoints::of(slices.clone(), port, family, &around.node, &around.unreachable);
-        let mut writer = Writer { fragment: &mut fragment, service, port, family, context: around, found: &found };
+        let mut writer = Writer {
+            fragment: &mut fragment,
+            service,
+            port,
+            family,
+            context: around,
+            found: &found,
+        };
         addresses.iter().for_each(|address| writer.inside(*address));
-        let external = service.spec.external_ips.iter().filter_map(|text| text.parse().ok()).filter(is_led);
-        let external = external.filter(|address| around.serves_external_ip(service, port, *address));
+        let external =
+            service.spec.external_ips.iter().filter_map(|text| text.parse().ok()).filter(is_led);
+        let external =
+            external.filter(|address| around.serves_external_ip(service, port, *address));
         external.for_each(|address| writer.named(address, Precedence::Named));
         for ingress in &service.status.load_balancer.ingress {
             let Some(address) = ingress.ip.parse().ok().filter(is_led) else { continue };
             if around.is_loopback_load_balancer(address) {
                 writer.loopback_load_balancer(address);
-            } else if ingress.ip_mode == "Proxy" || !around.serves_load_balancer(service, port, address) {
+            } else if ingress.ip_mode == "Proxy"
+                || !around.serves_load_balancer(service, port, address)
+            {
                 continue;
             } else {
                 writer.named(address, Precedence::Balancer);
-                // The cloud provider translates the node's external address to its internal address before the packet arrives, so
-                // add the rules for the internal address too.
+                // The cloud provider translates the node's external address to its internal address
+                // before the packet arrives, so add the rules for the internal address too.
                 let internal = around.node_addresses.iter().copied().find(is_led);
-                let internal = internal.filter(|internal| around.serves_load_balancer(service, port, *internal));
-                if let Some(internal) = internal.filter(|_| around.node.has_external_address(&ingress.ip)) {
+                let internal = internal
+                    .filter(|internal| around.serves_load_balancer(service, port, *internal));
+                if let Some(internal) =
+                    internal.filter(|_| around.node.has_external_address(&ingress.ip))
+                {
                     writer.named(internal, Precedence::Balancer);
                     writer.guard(internal);
                 }
             }
             writer.guard(address);
         }
-        if port.node_port != 0 && around.is_owner(service, &port.protocol, port.node_port, Scope::External) {
+        if port.node_port != 0
+            && around.is_owner(service, &port.protocol, port.node_port, Scope::External)
+        {
             writer.outside(None);
         }
         for (address, _) in found.cluster.iter().chain(&found.local) {
@@ -179,7 +203,8 @@ impl Writer<'_> {
         let targets = if local { &found.local } else { &found.cluster };
         self.record_targets(Some(address));
         if targets.is_empty() {
-            // Drop instead of rejecting if there are endpoints but the traffic policy excludes them.
+            // Drop instead of rejecting if there are endpoints but the traffic policy excludes
+            // them.
             let verdict = if found.cluster.is_empty() { "goto reject_all" } else { "drop" };
             // Still claim the address, so that another Service cannot capture its traffic.
             self.fragment.element("services", self.key(Some(address)), Some("return".to_owned()));
@@ -189,9 +214,10 @@ impl Writer<'_> {
         self.route(Some(address), &chain);
     }
 
-    /// Adds the rules for a load balancer address on the host's loopback. The rules are needed regardless of `ipMode`, because
-    /// pods cannot reach the host's loopback directly. All clients are inside the cluster, so they may use every endpoint, and
-    /// their source address is preserved for NetworkPolicies.
+    /// Adds the rules for a load balancer address on the host's loopback. The rules are needed
+    /// regardless of `ipMode`, because pods cannot reach the host's loopback directly. All clients
+    /// are inside the cluster, so they may use every endpoint, and their source address is
+    /// preserved for NetworkPolicies.
     fn loopback_load_balancer(&mut self, address: IpAddr) {
         let found = self.found;
         if !found.cluster.is_empty() {
@@ -210,7 +236,8 @@ impl Writer<'_> {
         self.outside(Some(address));
     }
 
-    /// Adds the rules for external traffic to an address, or to the node port if `address` is `None`.
+    /// Adds the rules for external traffic to an address, or to the node port if `address` is
+    /// `None`.
     fn outside(&mut self, address: Option<IpAddr>) {
         if self.is_reserved(address) {
             return;
@@ -230,7 +257,8 @@ impl Writer<'_> {
             return self.route(address, &chain);
         }
         let ip = family_keyword(self.family);
-        // Traffic from pods and from the node itself can use every endpoint, despite `externalTrafficPolicy: Local`.
+        // Traffic from pods and from the node itself can use every endpoint, despite
+        // `externalTrafficPolicy: Local`.
         let mut rules = Vec::new();
         let pods = self.family.network_in(&self.context.pod_cidr);
         if !pods.is_empty() {
@@ -265,17 +293,24 @@ impl Writer<'_> {
         let map = maps[PROTOCOLS.iter().position(|known| *known == protocol).unwrap_or(0)];
         let key = self.key(address);
         for (index, (target, number)) in targets.iter().enumerate() {
-            self.fragment.element(map, format!("{key} . {index}"), Some(format!("{target} . {number}")));
+            self.fragment.element(
+                map,
+                format!("{key} . {index}"),
+                Some(format!("{target} . {number}")),
+            );
         }
         let ip = family_keyword(self.family);
         let what = if address.is_some() { format!("{ip} daddr . ") } else { String::new() };
         let choose = format!("{INDEX} set numgen random mod {}", targets.len());
-        let rule = format!("meta l4proto {protocol} {choose} dnat {ip} to {what}meta l4proto . th dport . {INDEX} map @{map}");
+        let rule = format!(
+            "meta l4proto {protocol} {choose} dnat {ip} to {what}meta l4proto . th dport . \
+             {INDEX} map @{map}"
+        );
         self.chain(format!("{prefix}-{protocol}-{}", targets.len()), vec![rule])
     }
 
-    /// Sends a returning client to its previous endpoint. Each endpoint records its clients in its own set, which is deleted with
-    /// the endpoint.
+    /// Sends a returning client to its previous endpoint. Each endpoint records its clients in its
+    /// own set, which is deleted with the endpoint.
     fn pick_with_affinity(&mut self, targets: &[Target], local: bool, seconds: u32) -> String {
         let Meta { name, namespace, .. } = &self.service.metadata;
         let own = format!("{namespace}/{name}:{}/{}", self.port.name, self.port.protocol);
@@ -286,15 +321,27 @@ impl Writer<'_> {
             let id = digest(&format!("{own}>{target}:{number}"));
             let set = format!("{}{id}", affinity::PREFIX);
             let chain = format!("endpoint-{id}");
-            let definition = format!("type {}; size 65535; flags dynamic,timeout;", address_type(self.family));
+            let definition =
+                format!("type {}; size 65535; flags dynamic,timeout;", address_type(self.family));
             self.fragment.sets.insert(set.clone(), definition);
-            let to = if self.family == Family::V4 { format!("{target}:{number}") } else { format!("[{target}]:{number}") };
+            let to = if self.family == Family::V4 {
+                format!("{target}:{number}")
+            } else {
+                format!("[{target}]:{number}")
+            };
             let remember = format!("update @{set} {{ {ip} saddr timeout {seconds}s }}");
-            self.chain(chain.clone(), vec![remember, format!("meta l4proto {} dnat to {to}", self.protocol())]);
+            self.chain(
+                chain.clone(),
+                vec![remember, format!("meta l4proto {} dnat to {to}", self.protocol())],
+            );
             rules.push(format!("{ip} saddr @{set} goto {chain}"));
             choices.push(format!("{index} : goto {chain}"));
         }
-        rules.push(format!("numgen random mod {} vmap {{ {} }}", targets.len(), choices.join(", ")));
+        rules.push(format!(
+            "numgen random mod {} vmap {{ {} }}",
+            targets.len(),
+            choices.join(", ")
+        ));
         let prefix = if local { "local" } else { "service" };
         self.chain(format!("{prefix}-{}", digest(&own)), rules)
     }
@@ -302,18 +349,36 @@ impl Writer<'_> {
     /// Enforces `loadBalancerSourceRanges` on an address.
     fn guard(&mut self, address: IpAddr) {
         let of_family = |range: &Cidr| range.is_v6() == (self.family == Family::V6);
-        let ranges = self.service.spec.load_balancer_source_ranges.iter().filter_map(|range| Cidr::parse(range.trim()));
+        let ranges = self
+            .service
+            .spec
+            .load_balancer_source_ranges
+            .iter()
+            .filter_map(|range| Cidr::parse(range.trim()));
         let mut ranges: Vec<Cidr> = ranges.filter(of_family).collect();
-        if self.is_reserved(Some(address)) || ranges.is_empty() || ranges.iter().any(|range| range.prefix() == 0) {
+        if self.is_reserved(Some(address))
+            || ranges.is_empty()
+            || ranges.iter().any(|range| range.prefix() == 0)
+        {
             return;
         }
-        // If the ranges include the node, also allow the load balancer address as a source: when that address is assigned to the
-        // node, the node's own connections use it as their source address.
-        if self.context.node_addresses.iter().any(|own| ranges.iter().any(|range| range.place(*own).is_some())) {
-            ranges.extend(Cidr::parse(&format!("{address}/{}", if address.is_ipv4() { 32 } else { 128 })));
+        // If the ranges include the node, also allow the load balancer address as a source: when
+        // that address is assigned to the node, the node's own connections use it as their source
+        // address.
+        if self
+            .context
+            .node_addresses
+            .iter()
+            .any(|own| ranges.iter().any(|range| range.place(*own).is_some()))
+        {
+            ranges.extend(Cidr::parse(&format!(
+                "{address}/{}",
+                if address.is_ipv4() { 32 } else { 128 }
+            )));
         }
         let ranges: Vec<String> = outermost(ranges).iter().map(ToString::to_string).collect();
-        let rule = format!("{} saddr != {{ {} }} drop", family_keyword(self.family), ranges.join(", "));
+        let rule =
+            format!("{} saddr != {{ {} }} drop", family_keyword(self.family), ranges.join(", "));
         let chain = self.chain(format!("guard-{}", digest(&rule)), vec![rule]);
         let key = self.key(Some(address));
         self.fragment.element("guarded", key, Some(format!("goto {chain}")));

@@ -1,9 +1,11 @@
-//! Tracks the rules that are in the kernel and computes the minimal update to the desired state. Pure.
+//! Tracks the rules that are in the kernel and computes the minimal update to the desired state.
+//! Pure.
 //!
-//! Each Service, and each pod that policies select, is a [`Fragment`]: map elements and sometimes its own chains and sets.
-//! Fragments can share all of these; a shared item exists once and is removed with its last user. If two fragments claim the same
-//! map key with different values, the higher [`Precedence`] wins, and ties go to the first by name.
-//! A table's base (its maps and hooks) never changes, so the cost of an update depends only on what changed.
+//! Each Service, and each pod that policies select, is a [`Fragment`]: map elements and sometimes
+//! its own chains and sets. Fragments can share all of these; a shared item exists once and is
+//! removed with its last user. If two fragments claim the same map key with different values, the
+//! higher [`Precedence`] wins, and ties go to the first by name. A table's base (its maps and
+//! hooks) never changes, so the cost of an update depends only on what changed.
 
 mod script;
 
@@ -24,7 +26,8 @@ use crate::{
 /// A map or set, and the key of an element in it.
 pub type Element = (Cow<'static, str>, String);
 
-/// The strength of a claim on an address, strongest first. Claims can conflict because any user can name any address.
+/// The strength of a claim on an address, strongest first. Claims can conflict because any user can
+/// name any address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Precedence {
     /// The address is allocated to the Service, as a ClusterIP is.
@@ -38,7 +41,8 @@ pub enum Precedence {
 /// The nftables objects of one Service or pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fragment {
-    /// Rules by chain name. The name determines the content, so fragments that use the same name share the chain.
+    /// Rules by chain name. The name determines the content, so fragments that use the same name
+    /// share the chain.
     pub chains: BTreeMap<String, Vec<String>>,
     /// Set declarations by name.
     pub sets: BTreeMap<String, String>,
@@ -46,13 +50,19 @@ pub struct Fragment {
     pub elements: BTreeMap<Element, Option<String>>,
     /// Precedence of the claim on each address that starts an element key. Defaults to `Own`.
     pub rights: BTreeMap<String, Precedence>,
-    /// The endpoints that existing flows may keep using. This generates no rules; a change triggers conntrack cleanup.
+    /// The endpoints that existing flows may keep using. This generates no rules; a change triggers
+    /// conntrack cleanup.
     pub targets: Frontends,
 }
 
 impl Fragment {
     /// Adds a map element, or a set element if `value` is `None`.
-    pub fn element(&mut self, set: impl Into<Cow<'static, str>>, key: String, value: Option<String>) {
+    pub fn element(
+        &mut self,
+        set: impl Into<Cow<'static, str>>,
+        key: String,
+        value: Option<String>,
+    ) {
         self.elements.insert((set.into(), key), value);
     }
 
@@ -74,12 +84,14 @@ impl Fragment {
     /// Returns each frontend with the precedence of the claim on it.
     fn claims(&self) -> impl Iterator<Item = (&Frontend, Precedence)> {
         let right = |address: &IpAddr| self.precedence_of(&address.to_string());
-        self.targets.keys().map(move |frontend| (frontend, frontend.1.as_ref().map_or(Precedence::Own, right)))
+        self.targets
+            .keys()
+            .map(move |frontend| (frontend, frontend.1.as_ref().map_or(Precedence::Own, right)))
     }
 }
 
-/// Hashes `text` to fit the kernel's name length limit. The result is stable across nodes and versions. It must be
-/// collision-resistant, because users control much of the input.
+/// Hashes `text` to fit the kernel's name length limit. The result is stable across nodes and
+/// versions. It must be collision-resistant, because users control much of the input.
 #[must_use]
 pub fn digest(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..16])
@@ -97,8 +109,9 @@ pub struct State {
     fragments: HashMap<Key, Fragment>,
     chains: HashMap<String, Shared>,
     sets: HashMap<String, usize>,
-    /// All claims on elements, sorted so that each element's strongest claim comes first. The map is flat because most elements
-    /// have only one claim, and a nested `BTreeMap` would cost a kilobyte per element.
+    /// All claims on elements, sorted so that each element's strongest claim comes first. The map
+    /// is flat because most elements have only one claim, and a nested `BTreeMap` would cost a
+    /// kilobyte per element.
     elements: BTreeMap<(Element, Precedence, Key), Option<String>>,
     /// All claims on frontends, sorted so that each frontend's strongest claim comes first.
     frontends: BTreeSet<(Frontend, Precedence, Key)>,
@@ -145,18 +158,21 @@ impl State {
         !self.sets.is_empty()
     }
 
-    /// Returns the valid endpoints of each frontend according to its strongest claim. Unclaimed frontends are omitted.
+    /// Returns the valid endpoints of each frontend according to its strongest claim. Unclaimed
+    /// frontends are omitted.
     #[must_use]
     pub fn targets(&self, frontends: &BTreeSet<Frontend>) -> Frontends {
         let of = |frontend: &Frontend| {
-            let strongest = self.frontends.range((*frontend, Precedence::Own, Key::default())..).next();
+            let strongest =
+                self.frontends.range((*frontend, Precedence::Own, Key::default())..).next();
             let (_, _, owner) = strongest.filter(|(claimed, ..)| claimed == frontend)?;
             Some((*frontend, self.fragments.get(owner)?.targets.get(frontend)?.clone()))
         };
         frontends.iter().filter_map(of).collect()
     }
 
-    /// Applies changes and returns the nftables script for them, which may be empty. An empty fragment removes its key.
+    /// Applies changes and returns the nftables script for them, which may be empty. An empty
+    /// fragment removes its key.
     pub fn change(&mut self, changes: Vec<(Key, Fragment)>) -> String {
         let mut script = Script::new(&self.table);
         let mut chains = BTreeSet::new();
@@ -204,7 +220,8 @@ impl State {
 
     /// The value of the strongest claim on an element; `None` if it is unclaimed.
     fn strongest_claim(&self, element: &Element) -> Option<&Option<String>> {
-        let ((claimed, ..), value) = self.elements.range((element.clone(), Precedence::Own, Key::default())..).next()?;
+        let ((claimed, ..), value) =
+            self.elements.range((element.clone(), Precedence::Own, Key::default())..).next()?;
         (claimed == element).then_some(value)
     }
 
@@ -214,7 +231,13 @@ impl State {
         }
     }
 
-    fn count_chains(&mut self, before: &Fragment, after: &Fragment, unused: &mut BTreeSet<String>, script: &mut Script) {
+    fn count_chains(
+        &mut self,
+        before: &Fragment,
+        after: &Fragment,
+        unused: &mut BTreeSet<String>,
+        script: &mut Script,
+    ) {
         for (name, body) in &after.chains {
             let chain = self.chains.entry(name.clone()).or_insert_with(|| {
                 script.add_chain(name);
@@ -234,11 +257,26 @@ impl State {
         }
     }
 
-    /// Updates a fragment's claims, and records in `touched` the previous effective value of each changed element.
-    fn claim(&mut self, key: &Key, before: &Fragment, after: &Fragment, touched: &mut BTreeMap<Element, Option<Option<String>>>) {
-        let changed = before.elements.keys().chain(after.elements.keys()).collect::<BTreeSet<_>>().into_iter();
-        for element in changed.filter(|element| before.claim_on(element) != after.claim_on(element)) {
-            touched.entry(element.clone()).or_insert_with(|| self.strongest_claim(element).cloned());
+    /// Updates a fragment's claims, and records in `touched` the previous effective value of each
+    /// changed element.
+    fn claim(
+        &mut self,
+        key: &Key,
+        before: &Fragment,
+        after: &Fragment,
+        touched: &mut BTreeMap<Element, Option<Option<String>>>,
+    ) {
+        let changed = before
+            .elements
+            .keys()
+            .chain(after.elements.keys())
+            .collect::<BTreeSet<_>>()
+            .into_iter();
+        for element in changed.filter(|element| before.claim_on(element) != after.claim_on(element))
+        {
+            touched
+                .entry(element.clone())
+                .or_insert_with(|| self.strongest_claim(element).cloned());
             if let Some((right, _)) = before.claim_on(element) {
                 self.elements.remove(&(element.clone(), right, key.clone()));
             }
@@ -252,7 +290,8 @@ impl State {
         for (frontend, right) in before.claims() {
             self.frontends.remove(&(*frontend, right, key.clone()));
         }
-        self.frontends.extend(after.claims().map(|(frontend, right)| (*frontend, right, key.clone())));
+        self.frontends
+            .extend(after.claims().map(|(frontend, right)| (*frontend, right, key.clone())));
     }
 
     /// Returns a script that recreates the table from scratch: `base` and all tracked contents.
@@ -273,7 +312,10 @@ impl State {
                 script.element(element.clone(), None, Some(value.clone()));
             }
         }
-        format!("add table {table}\ndelete table {table}\ntable {table} {{\n{base}}}\n{}", script.text())
+        format!(
+            "add table {table}\ndelete table {table}\ntable {table} {{\n{base}}}\n{}",
+            script.text()
+        )
     }
 }
 
@@ -290,7 +332,10 @@ mod tests {
     fn fragment(chain: &str, rule: &str) -> Fragment {
         Fragment {
             chains: BTreeMap::from([(chain.to_owned(), vec![rule.to_owned()])]),
-            elements: BTreeMap::from([(("services".into(), "10.0.0.1 . tcp . 80".to_owned()), Some(format!("goto {chain}")))]),
+            elements: BTreeMap::from([(
+                ("services".into(), "10.0.0.1 . tcp . 80".to_owned()),
+                Some(format!("goto {chain}")),
+            )]),
             ..Fragment::default()
         }
     }
@@ -304,7 +349,10 @@ mod tests {
         let mut state = State::new("ip kontiki");
         state.change(vec![(key("a"), fragment("c", "accept"))]);
         assert_eq!(state.change(vec![(key("a"), fragment("c", "accept"))]), "");
-        assert_eq!(lines(&state.change(vec![(key("a"), fragment("c", "drop"))])), ["flush chain c", "add rule c drop"]);
+        assert_eq!(
+            lines(&state.change(vec![(key("a"), fragment("c", "drop"))])),
+            ["flush chain c", "add rule c drop"]
+        );
     }
 
     #[test]
@@ -332,7 +380,11 @@ mod tests {
         assert_eq!(state.change(vec![(key("a"), Fragment::default())]), "");
         assert_eq!(
             lines(&state.change(vec![(key("b"), Fragment::default())])),
-            ["delete element services { 10.0.0.1 . tcp . 80 : goto c }", "flush chain c", "delete chain c"]
+            [
+                "delete element services { 10.0.0.1 . tcp . 80 : goto c }",
+                "flush chain c",
+                "delete chain c"
+            ]
         );
         assert!(state.is_empty());
     }
@@ -340,13 +392,20 @@ mod tests {
     #[test]
     fn address_conflicts_are_resolved_by_precedence_then_by_name() {
         let mut state = State::new("ip kontiki");
-        let named = |right| Fragment { rights: BTreeMap::from([("10.0.0.1".to_owned(), right)]), ..fragment("a", "accept") };
+        let named = |right| Fragment {
+            rights: BTreeMap::from([("10.0.0.1".to_owned(), right)]),
+            ..fragment("a", "accept")
+        };
         state.change(vec![(key("a"), named(Precedence::Named))]);
         let change = |before: &str, after: &str| {
-            let element = |verb, chain| format!("{verb} element services {{ 10.0.0.1 . tcp . 80 : goto {chain} }}");
+            let element = |verb, chain| {
+                format!("{verb} element services {{ 10.0.0.1 . tcp . 80 : goto {chain} }}")
+            };
             [element("delete", before), element("add", after)]
         };
-        let has = |script: &str, wanted: [String; 2]| wanted.iter().all(|line| lines(script).contains(line));
+        let has = |script: &str, wanted: [String; 2]| {
+            wanted.iter().all(|line| lines(script).contains(line))
+        };
         assert!(has(&state.change(vec![(key("z"), fragment("z", "accept"))]), change("a", "z")));
         assert_eq!(state.change(vec![(key("a"), named(Precedence::Balancer))]), "");
         assert!(has(&state.change(vec![(key("a"), fragment("a", "accept"))]), change("z", "a")));
@@ -370,11 +429,25 @@ mod tests {
         fn run(&mut self, script: &str) {
             for line in lines(script) {
                 let words: Vec<&str> = line.split(' ').collect();
-                let inside = || line[line.find('{').unwrap_or(0)..].trim_matches(['{', '}', ' ']).split(", ").map(str::to_owned);
+                let inside = || {
+                    line[line.find('{').unwrap_or(0)..]
+                        .trim_matches(['{', '}', ' '])
+                        .split(", ")
+                        .map(str::to_owned)
+                };
                 match words[..2] {
-                    ["add", "chain"] => assert!(self.chains.insert(words[2].to_owned(), Vec::new()).is_none(), "{line}"),
-                    ["add", "rule"] => self.chains.entry(words[2].to_owned()).or_default().push(words[3..].join(" ")),
-                    ["flush", "chain"] => self.chains.entry(words[2].to_owned()).or_default().clear(),
+                    ["add", "chain"] => assert!(
+                        self.chains.insert(words[2].to_owned(), Vec::new()).is_none(),
+                        "{line}"
+                    ),
+                    ["add", "rule"] => self
+                        .chains
+                        .entry(words[2].to_owned())
+                        .or_default()
+                        .push(words[3..].join(" ")),
+                    ["flush", "chain"] => {
+                        self.chains.entry(words[2].to_owned()).or_default().clear()
+                    }
                     ["delete", "chain"] => {
                         assert!(!self.leads_to(words[2]), "{line}: in use");
                         assert!(self.chains.remove(words[2]).is_some(), "{line}");
@@ -382,14 +455,28 @@ mod tests {
                     ["add", "element"] => {
                         for element in inside() {
                             let (key, value) = element.split_once(" : ").unwrap_or((&element, ""));
-                            assert!(value.strip_prefix("goto ").is_none_or(|chain| self.chains.contains_key(chain)), "{line}");
-                            assert!(self.elements.insert(format!("{} {key}", words[2]), value.to_owned()).is_none(), "{line}");
+                            assert!(
+                                value
+                                    .strip_prefix("goto ")
+                                    .is_none_or(|chain| self.chains.contains_key(chain)),
+                                "{line}"
+                            );
+                            assert!(
+                                self.elements
+                                    .insert(format!("{} {key}", words[2]), value.to_owned())
+                                    .is_none(),
+                                "{line}"
+                            );
                         }
                     }
                     ["delete", "element"] => {
                         for element in inside() {
-                            let key = element.split_once(" : ").map_or(element.as_str(), |(key, _)| key);
-                            assert!(self.elements.remove(&format!("{} {key}", words[2])).is_some(), "{line}");
+                            let key =
+                                element.split_once(" : ").map_or(element.as_str(), |(key, _)| key);
+                            assert!(
+                                self.elements.remove(&format!("{} {key}", words[2])).is_some(),
+                                "{line}"
+                            );
                         }
                     }
                     _ => panic!("{line}"),

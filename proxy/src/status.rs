@@ -1,4 +1,5 @@
-//! The proxy's health and metrics endpoints, on kube-proxy's ports. Load balancers that probe every node use the health endpoint.
+//! The proxy's health and metrics endpoints, on kube-proxy's ports. Load balancers that probe every
+//! node use the health endpoint.
 //!
 //! <https://kubernetes.io/docs/reference/command-line-tools-reference/kube-proxy/>
 
@@ -61,7 +62,13 @@ impl Default for Status {
     fn default() -> Self {
         let last_queued = Gauge::default();
         let last_synced = Gauge::default();
-        Self { state: Mutex::default(), seconds: doubling(0.001, 15), last_queued, last_synced, failures: Counter::default() }
+        Self {
+            state: Mutex::default(),
+            seconds: doubling(0.001, 15),
+            last_queued,
+            last_synced,
+            failures: Counter::default(),
+        }
     }
 }
 
@@ -97,12 +104,28 @@ impl Status {
 
     fn registry(&self) -> Registry {
         let mut registry = Registry::with_prefix("kubeproxy");
-        registry.register("sync_proxy_rules_duration_seconds", "Latency of rule syncs in seconds", self.seconds.clone());
+        registry.register(
+            "sync_proxy_rules_duration_seconds",
+            "Latency of rule syncs in seconds",
+            self.seconds.clone(),
+        );
         let queued = self.last_queued.clone();
-        registry.register("sync_proxy_rules_last_queued_timestamp_seconds", "Last time a rule sync was queued", queued);
+        registry.register(
+            "sync_proxy_rules_last_queued_timestamp_seconds",
+            "Last time a rule sync was queued",
+            queued,
+        );
         let synced = self.last_synced.clone();
-        registry.register("sync_proxy_rules_last_timestamp_seconds", "Last time the rules were synced", synced);
-        registry.register("sync_proxy_rules_nftables_sync_failures", "Number of failed nftables syncs", self.failures.clone());
+        registry.register(
+            "sync_proxy_rules_last_timestamp_seconds",
+            "Last time the rules were synced",
+            synced,
+        );
+        registry.register(
+            "sync_proxy_rules_nftables_sync_failures",
+            "Number of failed nftables syncs",
+            self.failures.clone(),
+        );
         registry
     }
 }
@@ -115,7 +138,12 @@ fn health(state: State, path: &str, now: Timestamp) -> Answer {
     let one = json!({ "lastUpdated": updated, "healthy": is_live });
     // A healthy proxy reports the current time as its last update.
     let last = if is_healthy { json!(now.to_string()) } else { updated };
-    let mut body = json!({ "lastUpdated": last, "currentTime": now.to_string(), "healthy": is_live, "status": { "IPv4": one } });
+    let mut body = json!({
+        "lastUpdated": last,
+        "currentTime": now.to_string(),
+        "healthy": is_live,
+        "status": { "IPv4": one },
+    });
     if path != "/livez" {
         body["nodeEligible"] = json!(state.is_eligible);
     }
@@ -127,11 +155,14 @@ fn response(code: StatusCode, media: &'static str, text: String) -> Answer {
     let mut answer = Response::new(Full::new(Bytes::from(text)));
     *answer.status_mut() = code;
     answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media));
-    answer.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    answer
+        .headers_mut()
+        .insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     answer
 }
 
-/// Serves health checks on `address` and metrics on localhost until `cancel` fires. If a port is in use, it only logs a warning.
+/// Serves health checks on `address` and metrics on localhost until `cancel` fires. If a port is in
+/// use, it only logs a warning.
 pub async fn serve(address: IpAddr, status: &Arc<Status>, cancel: &CancellationToken) {
     let shared = Arc::clone(status);
     let registry = status.registry();
@@ -154,15 +185,25 @@ pub async fn serve_health(port: u16, cancel: CancellationToken) {
         "/healthz" | "/healthz/ping" | "/healthz/syncloop" => {
             response(StatusCode::OK, "text/plain; charset=utf-8", "ok".to_owned())
         }
-        _ => response(StatusCode::NOT_FOUND, "text/plain; charset=utf-8", "404 page not found\n".to_owned()),
+        _ => response(
+            StatusCode::NOT_FOUND,
+            "text/plain; charset=utf-8",
+            "404 page not found\n".to_owned(),
+        ),
     };
     open((Ipv4Addr::LOCALHOST, port).into(), answer, &cancel).await;
 }
 
-async fn open(address: SocketAddr, answer: impl Fn(&str) -> Answer + Send + Sync + 'static, cancel: &CancellationToken) {
+async fn open(
+    address: SocketAddr,
+    answer: impl Fn(&str) -> Answer + Send + Sync + 'static,
+    cancel: &CancellationToken,
+) {
     match TcpListener::bind(address).await {
         Ok(listener) => drop(tokio::spawn(http::serve(listener, answer, cancel.clone()))),
-        Err(error) => tracing::warn!(%address, %error, "cannot serve the proxy's health or metrics endpoint"),
+        Err(error) => {
+            tracing::warn!(%address, %error, "cannot serve the proxy's health or metrics endpoint")
+        }
     }
 }
 
@@ -187,7 +228,11 @@ mod tests {
         assert_eq!(codes(&status, after(59)), [200, 200]);
         assert_eq!(codes(&status, after(61)), [503, 503], "the rules are a minute behind");
         status.synced(false, after(62), Duration::ZERO);
-        assert_eq!(codes(&status, after(62)), [503, 503], "a failed sync leaves the proxy unhealthy");
+        assert_eq!(
+            codes(&status, after(62)),
+            [503, 503],
+            "a failed sync leaves the proxy unhealthy"
+        );
         status.synced(true, after(63), Duration::ZERO);
         assert_eq!(codes(&status, after(200)), [200, 200]);
         status.set_eligible(false);

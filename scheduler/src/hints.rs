@@ -1,16 +1,17 @@
 //! Queueing hints: which cluster events may make which unschedulable pod schedulable. Pure.
 //!
-//! A pod is retried only after an event that can resolve the reason for which a plugin rejected it. A cluster with thousands of
-//! pods waiting for capacity thus does not retry them on every pod status change.
+//! A pod is retried only after an event that can resolve the reason for which a plugin rejected it.
+//! A cluster with thousands of pods waiting for capacity thus does not retry them on every pod
+//! status change.
 
 use std::{collections::HashSet, sync::Arc};
 
 use crate::{
     model::{Node, Pod, devices::DeviceClass},
     plugins::{
-        dynamic_resources, inter_pod_affinity, node_affinity, node_declared_features, node_name, node_ports, node_resources_fit,
-        node_unschedulable, node_volume_limits, pod_topology_spread, taint_toleration, volume_binding, volume_restrictions,
-        volume_zone,
+        dynamic_resources, inter_pod_affinity, node_affinity, node_declared_features, node_name,
+        node_ports, node_resources_fit, node_unschedulable, node_volume_limits,
+        pod_topology_spread, taint_toleration, volume_binding, volume_restrictions, volume_zone,
     },
 };
 
@@ -23,7 +24,8 @@ pub enum Event {
     NodeLeft,
     /// A pod was removed from its node.
     PodLeft(Arc<Pod>),
-    /// A pod's nomination was cleared or moved, which frees capacity for pods of equal or lower priority.
+    /// A pod's nomination was cleared or moved, which frees capacity for pods of equal or lower
+    /// priority.
     PodUnawaited(Arc<Pod>),
     /// A pod was bound to a node.
     PodPlaced(Arc<Pod>),
@@ -33,7 +35,8 @@ pub enum Event {
     PodShrank,
     /// A PVC, PV, StorageClass or other storage object changed.
     Storage,
-    /// Devices may have become available: a ResourceSlice or DeviceClass changed, or a claim was deallocated.
+    /// Devices may have become available: a ResourceSlice or DeviceClass changed, or a claim was
+    /// deallocated.
     Devices,
     /// The ResourceClaims with these namespaces and names changed.
     DeviceClaims(HashSet<(String, String)>),
@@ -68,10 +71,16 @@ impl Event {
     }
 }
 
-/// Whether an event may help a pod that these plugins rejected. If `plugins` is empty, the pod is waiting for any node.
-pub fn helps<'a>(event: &Event, pod: &Pod, mut plugins: impl Iterator<Item = &'a &'static str>) -> bool {
+/// Whether an event may help a pod that these plugins rejected. If `plugins` is empty, the pod is
+/// waiting for any node.
+pub fn helps<'a>(
+    event: &Event,
+    pod: &Pod,
+    mut plugins: impl Iterator<Item = &'a &'static str>,
+) -> bool {
     if let Event::PodUnawaited(other) = event {
-        return pod.spec.priority <= other.spec.priority && helps(&Event::PodLeft(Arc::clone(other)), pod, plugins);
+        return pod.spec.priority <= other.spec.priority
+            && helps(&Event::PodLeft(Arc::clone(other)), pod, plugins);
     }
     let mut any = false;
     let helped = plugins.any(|plugin| {
@@ -86,7 +95,9 @@ fn helps_with(event: &Event, pod: &Pod, plugin: &str) -> bool {
         (node_affinity::NAME, Event::Node(node)) => pod.selects(node),
         (taint_toleration::NAME, Event::Node(node)) => pod.untolerated(node).is_none(),
         (node_unschedulable::NAME, Event::Node(node)) => !node.spec.unschedulable,
-        (node_declared_features::NAME, Event::Node(node)) => node_declared_features::suits(pod, node),
+        (node_declared_features::NAME, Event::Node(node)) => {
+            node_declared_features::suits(pod, node)
+        }
         (node_name::NAME, Event::Node(_)) => true,
         (node_resources_fit::NAME, Event::Node(node)) => has_enough(pod, node),
         (node_resources_fit::NAME, Event::DeviceClass(class)) => {
@@ -97,7 +108,9 @@ fn helps_with(event: &Event, pod: &Pod, plugin: &str) -> bool {
         (node_ports::NAME, Event::PodLeft(other)) => !other.spec.host_ports.is_empty(),
         (node_ports::NAME | node_volume_limits::NAME, Event::Node(_)) => true,
         (node_volume_limits::NAME, Event::CsiNode | Event::Storage | Event::VolumeDetached) => true,
-        (volume_restrictions::NAME, Event::PodLeft(other)) => !other.spec.claims.is_empty() || !other.spec.disks.is_empty(),
+        (volume_restrictions::NAME, Event::PodLeft(other)) => {
+            !other.spec.claims.is_empty() || !other.spec.disks.is_empty()
+        }
         (volume_restrictions::NAME, Event::Node(_) | Event::Storage) => true,
         (volume_binding::NAME | volume_zone::NAME, Event::Node(_) | Event::Storage) => true,
         (dynamic_resources::NAME, Event::Devices | Event::Node(_)) => true,
@@ -107,8 +120,12 @@ fn helps_with(event: &Event, pod: &Pod, plugin: &str) -> bool {
         }
         // Deleting a node may remove the domain with the fewest pods.
         (pod_topology_spread::NAME, Event::Node(_) | Event::NodeLeft) => true,
-        (pod_topology_spread::NAME, Event::PodLeft(other) | Event::PodPlaced(other)) => counts(pod, other).any(|counts| counts),
-        (pod_topology_spread::NAME, Event::PodRelabelled(before, after)) => counts(pod, before).ne(counts(pod, after)),
+        (pod_topology_spread::NAME, Event::PodLeft(other) | Event::PodPlaced(other)) => {
+            counts(pod, other).any(|counts| counts)
+        }
+        (pod_topology_spread::NAME, Event::PodRelabelled(before, after)) => {
+            counts(pod, before).ne(counts(pod, after))
+        }
         // Namespaces are ignored here. The next scheduling attempt checks them.
         (inter_pod_affinity::NAME, Event::PodPlaced(other)) => {
             let near = &pod.spec.pod_affinity.required;
@@ -143,7 +160,10 @@ fn has_enough(pod: &Pod, node: &Node) -> bool {
         && wanted.milli_cpu <= all.milli_cpu
         && wanted.memory <= all.memory
         && wanted.ephemeral_storage <= all.ephemeral_storage
-        && wanted.others.iter().all(|(name, amount)| all.others.get(name).is_some_and(|all| amount <= all))
+        && wanted
+            .others
+            .iter()
+            .all(|(name, amount)| all.others.get(name).is_some_and(|all| amount <= all))
 }
 
 #[cfg(test)]
@@ -161,7 +181,12 @@ mod tests {
         let large = Event::Node(node("large", json!({"cpu": "4"}), json!({})));
         let left = Event::PodLeft(pod("other", json!({}), json!({})));
         let check = |event: &Event, plugin: &'static str, wanted: bool| {
-            assert_eq!(helps(event, &waiting, [&plugin].into_iter()), wanted, "{plugin} {}", event.name());
+            assert_eq!(
+                helps(event, &waiting, [&plugin].into_iter()),
+                wanted,
+                "{plugin} {}",
+                event.name()
+            );
         };
         check(&small, node_resources_fit::NAME, false);
         check(&large, node_resources_fit::NAME, true);
@@ -174,15 +199,28 @@ mod tests {
         check(&Event::NodeLeft, node_resources_fit::NAME, false);
         check(&Event::VolumeDetached, node_volume_limits::NAME, true);
         check(&Event::VolumeDetached, inter_pod_affinity::NAME, false);
-        let class: Arc<DeviceClass> = Arc::new(serde_json::from_value(json!({"metadata": {"name": "gpu"}})).unwrap());
+        let class: Arc<DeviceClass> =
+            Arc::new(serde_json::from_value(json!({"metadata": {"name": "gpu"}})).unwrap());
         check(&Event::DeviceClass(Arc::clone(&class)), node_resources_fit::NAME, false);
         let asking = pod("q", json!({"deviceclass.resource.kubernetes.io/gpu": "1"}), json!({}));
-        assert!(helps(&Event::DeviceClass(class), &asking, [&node_resources_fit::NAME].into_iter()));
+        assert!(helps(
+            &Event::DeviceClass(class),
+            &asking,
+            [&node_resources_fit::NAME].into_iter()
+        ));
         check(&Event::Storage, node_resources_fit::NAME, false);
         let claims = Event::DeviceClaims(HashSet::from([("n".to_owned(), "mine".to_owned())]));
         for (name, wanted) in [("mine", true), ("other", false)] {
-            let user = pod("u", json!({}), json!({"resourceClaims": [{"name": "c", "resourceClaimName": name}]}));
-            assert_eq!(helps(&claims, &user, [&dynamic_resources::NAME].into_iter()), wanted, "{name}");
+            let user = pod(
+                "u",
+                json!({}),
+                json!({"resourceClaims": [{"name": "c", "resourceClaimName": name}]}),
+            );
+            assert_eq!(
+                helps(&claims, &user, [&dynamic_resources::NAME].into_iter()),
+                wanted,
+                "{name}"
+            );
         }
         for (priority, wanted) in [(-1, false), (0, true)] {
             let awaited = pod("awaited", json!({}), json!({"priority": priority}));

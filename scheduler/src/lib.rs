@@ -1,9 +1,10 @@
 //! The scheduler: assigns pods to nodes.
 //!
-//! It watches unscheduled pods, nodes and related objects through an API client. It writes bindings, records conditions and
-//! events on unschedulable pods, and evicts preemption victims. A decision is a pure function of a pod and the cluster
-//! ([`cycle`]); the plugins have their Kubernetes names ([`plugins`]).
-//! Invariant: only the holder of the `kube-scheduler` Lease binds pods, and no node is assigned more than its capacity.
+//! It watches unscheduled pods, nodes and related objects through an API client. It writes
+//! bindings, records conditions and events on unschedulable pods, and evicts preemption victims. A
+//! decision is a pure function of a pod and the cluster ([`cycle`]); the plugins have their
+//! Kubernetes names ([`plugins`]). Invariant: only the holder of the `kube-scheduler` Lease binds
+//! pods, and no node is assigned more than its capacity.
 
 pub mod cluster;
 pub mod cycle;

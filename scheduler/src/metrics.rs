@@ -46,7 +46,8 @@ struct Step {
     status: StepStatus,
 }
 
-/// The scheduling framework's extension points that this scheduler has. There is no Permit, and PreScore is part of Score.
+/// The scheduling framework's extension points that this scheduler has. There is no Permit, and
+/// PreScore is part of Score.
 /// <https://kubernetes.io/docs/concepts/scheduling-eviction/scheduling-framework/#interfaces>
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, EncodeLabelValue)]
 pub enum ExtensionPoint {
@@ -85,9 +86,12 @@ impl StepStatus {
 }
 
 static ATTEMPTS: LazyLock<Family<Attempt, Counter>> = LazyLock::new(Family::default);
-static ATTEMPT_SECONDS: LazyLock<Family<Attempt, Histogram>> = LazyLock::new(|| histograms(|| doubling(0.001, 15)));
-static SLI_SECONDS: LazyLock<Family<Attempts, Histogram>> = LazyLock::new(|| histograms(|| doubling(0.01, 20)));
-static STEP_SECONDS: LazyLock<Family<Step, Histogram>> = LazyLock::new(|| histograms(|| doubling(0.0001, 12)));
+static ATTEMPT_SECONDS: LazyLock<Family<Attempt, Histogram>> =
+    LazyLock::new(|| histograms(|| doubling(0.001, 15)));
+static SLI_SECONDS: LazyLock<Family<Attempts, Histogram>> =
+    LazyLock::new(|| histograms(|| doubling(0.01, 20)));
+static STEP_SECONDS: LazyLock<Family<Step, Histogram>> =
+    LazyLock::new(|| histograms(|| doubling(0.0001, 12)));
 static ALGORITHM_SECONDS: LazyLock<Histogram> = LazyLock::new(|| doubling(0.001, 15));
 static VOLUME_SECONDS: LazyLock<Histogram> = LazyLock::new(|| doubling(0.001, 20));
 static TRIES: LazyLock<Histogram> = LazyLock::new(|| doubling(1.0, 5));
@@ -101,7 +105,11 @@ static VICTIMS: LazyLock<Histogram> = LazyLock::new(|| doubling(1.0, 7));
 
 /// Registers the scheduler's metrics.
 pub fn register(registry: &mut Registry) {
-    registry.register("scheduler_schedule_attempts", "Attempts to schedule pods, by result", ATTEMPTS.clone());
+    registry.register(
+        "scheduler_schedule_attempts",
+        "Attempts to schedule pods, by result",
+        ATTEMPTS.clone(),
+    );
     registry.register(
         "scheduler_scheduling_attempt_duration_seconds",
         "Scheduling attempt latency, by result",
@@ -113,17 +121,41 @@ pub fn register(registry: &mut Registry) {
         SLI_SECONDS.clone(),
     );
     let help = "Time to select a node, or to find that none fits";
-    registry.register("scheduler_scheduling_algorithm_duration_seconds", help, ALGORITHM_SECONDS.clone());
+    registry.register(
+        "scheduler_scheduling_algorithm_duration_seconds",
+        help,
+        ALGORITHM_SECONDS.clone(),
+    );
     let help = "Time until a pod's volumes were provisioned and bound";
     registry.register("scheduler_volume_scheduling_duration_seconds", help, VOLUME_SECONDS.clone());
     let help = "Latency of each scheduling extension point";
-    registry.register("scheduler_framework_extension_point_duration_seconds", help, STEP_SECONDS.clone());
-    registry.register("scheduler_pod_scheduling_attempts", "Attempts until a pod was bound", TRIES.clone());
-    registry.register("scheduler_unschedulable_pods", "Unschedulable pods, by rejecting plugin", UNSCHEDULABLE_PODS.clone());
+    registry.register(
+        "scheduler_framework_extension_point_duration_seconds",
+        help,
+        STEP_SECONDS.clone(),
+    );
+    registry.register(
+        "scheduler_pod_scheduling_attempts",
+        "Attempts until a pod was bound",
+        TRIES.clone(),
+    );
+    registry.register(
+        "scheduler_unschedulable_pods",
+        "Unschedulable pods, by rejecting plugin",
+        UNSCHEDULABLE_PODS.clone(),
+    );
     registry.register("scheduler_pending_pods", "Pending pods, by queue", PENDING.clone());
-    registry.register("scheduler_queue_incoming_pods", "Pods added to queues, by queue and event", INCOMING.clone());
+    registry.register(
+        "scheduler_queue_incoming_pods",
+        "Pods added to queues, by queue and event",
+        INCOMING.clone(),
+    );
     registry.register("scheduler_preemption_attempts", "Preemption attempts", PREEMPTIONS.clone());
-    registry.register("scheduler_preemption_victims", "Victims selected per preemption", VICTIMS.clone());
+    registry.register(
+        "scheduler_preemption_victims",
+        "Victims selected per preemption",
+        VICTIMS.clone(),
+    );
 }
 
 /// The result of a scheduling attempt.
@@ -160,12 +192,19 @@ pub(crate) fn observe_bound(since_first: Duration, attempts: u32) {
 }
 
 /// Records the latency of an extension point.
-pub(crate) fn observe_step(extension_point: ExtensionPoint, profile: &str, status: StepStatus, took: Duration) {
-    STEP_SECONDS.get_or_create(&Step { extension_point, profile: profile.to_owned(), status }).observe(took.as_secs_f64());
+pub(crate) fn observe_step(
+    extension_point: ExtensionPoint,
+    profile: &str,
+    status: StepStatus,
+    took: Duration,
+) {
+    STEP_SECONDS
+        .get_or_create(&Step { extension_point, profile: profile.to_owned(), status })
+        .observe(took.as_secs_f64());
 }
 
-/// Sets the number of pods that each plugin rejects, by profile. Only stale series are removed, so a concurrent scrape sees no
-/// gap.
+/// Sets the number of pods that each plugin rejects, by profile. Only stale series are removed, so
+/// a concurrent scrape sees no gap.
 pub(crate) fn set_refusing(counts: BTreeMap<(&'static str, String), i64>) {
     let mut now = Vec::with_capacity(counts.len());
     for ((plugin, profile), count) in counts {
@@ -211,9 +250,17 @@ mod tests {
         observe_volumes(Duration::ZERO);
         observe_bound(Duration::ZERO, 1);
         let page = kontiki_metrics::text(&registry).unwrap_or_default();
-        for name in ["scheduling_attempt", "scheduling_algorithm", "pod_scheduling_sli", "volume_scheduling"] {
+        for name in [
+            "scheduling_attempt",
+            "scheduling_algorithm",
+            "pod_scheduling_sli",
+            "volume_scheduling",
+        ] {
             let count = format!("scheduler_{name}_duration_seconds_count");
-            assert!(page.lines().any(|line| line.starts_with(&count) && !line.ends_with(" 0")), "{name}: {page}");
+            assert!(
+                page.lines().any(|line| line.starts_with(&count) && !line.ends_with(" 0")),
+                "{name}: {page}"
+            );
         }
     }
 
@@ -225,7 +272,9 @@ mod tests {
         observe_step(ExtensionPoint::PreBind, "steps", status, Duration::from_micros(150));
         let page = kontiki_metrics::text(&registry).unwrap_or_default();
         let bucket = "scheduler_framework_extension_point_duration_seconds_bucket{le=\"0.0002\"";
-        let line = format!("{bucket},extension_point=\"PreBind\",profile=\"steps\",status=\"Error\"}} 1\n");
+        let line = format!(
+            "{bucket},extension_point=\"PreBind\",profile=\"steps\",status=\"Error\"}} 1\n"
+        );
         assert!(page.contains(&line), "{page}");
     }
 
@@ -237,7 +286,9 @@ mod tests {
         let refuse = |plugins: &[&'static str]| {
             set_refusing(plugins.iter().map(|plugin| ((*plugin, "mine".to_owned()), 3)).collect());
         };
-        let line = |plugin: &str| format!("scheduler_unschedulable_pods{{plugin=\"{plugin}\",profile=\"mine\"}} 3\n");
+        let line = |plugin: &str| {
+            format!("scheduler_unschedulable_pods{{plugin=\"{plugin}\",profile=\"mine\"}} 3\n")
+        };
         refuse(&["NodeName", "NodePorts"]);
         thread::scope(|scope| {
             let looks = scope.spawn(|| (0..10_000).for_each(|_| refuse(&["NodePorts"])));

@@ -1,7 +1,9 @@
-//! The scheduling queue, ordered by priority and then by waiting time. The caller passes the current time.
+//! The scheduling queue, ordered by priority and then by waiting time. The caller passes the
+//! current time.
 //!
-//! A pod is active, in backoff after a failure, unschedulable until a relevant event occurs, gated until its scheduling gates are
-//! removed, or in flight while it is scheduled and bound. Invariant: a pod is in exactly one of these states.
+//! A pod is active, in backoff after a failure, unschedulable until a relevant event occurs, gated
+//! until its scheduling gates are removed, or in flight while it is scheduled and bound. Invariant:
+//! a pod is in exactly one of these states.
 
 use std::{
     cmp::Reverse,
@@ -18,9 +20,9 @@ use crate::{
 
 /// Initial and maximum backoff.
 const BACK_OFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
-/// The shortened backoff for a pod that an event requeues, and the backoff queue length below which the shortened backoff
-/// applies. A pod should be retried soon after a relevant event, but thousands of pods must not be retried every time one pod
-/// terminates.
+/// The shortened backoff for a pod that an event requeues, and the backoff queue length below which
+/// the shortened backoff applies. A pod should be retried soon after a relevant event, but
+/// thousands of pods must not be retried every time one pod terminates.
 const EARLY: (Duration, usize) = (Duration::from_millis(100), 256);
 /// An unschedulable pod is retried after this long, even without an event.
 const UNSCHEDULABLE_FOR: Duration = Duration::from_secs(300);
@@ -88,9 +90,14 @@ impl Queue {
         }
         match place {
             State::Active => {
-                self.active.push(((entry.pod.spec.priority, Reverse(now), Reverse(ticket)), uid.to_owned()));
+                self.active.push((
+                    (entry.pod.spec.priority, Reverse(now), Reverse(ticket)),
+                    uid.to_owned(),
+                ));
             }
-            State::BackingOff => self.backing_off.push(Reverse((entry.backs_off_until, ticket, uid.to_owned()))),
+            State::BackingOff => {
+                self.backing_off.push(Reverse((entry.backs_off_until, ticket, uid.to_owned())))
+            }
             State::Unschedulable | State::Gated | State::InFlight => {}
         }
     }
@@ -139,7 +146,9 @@ impl Queue {
             _ if pod.spec.gated => self.put(&uid, State::Gated, now),
             State::Gated => self.wake(&uid, now, "UnscheduledPodUpdate"),
             State::Unschedulable if changed => self.wake(&uid, now, "UnscheduledPodUpdate"),
-            State::Active if before.spec.priority != pod.spec.priority => self.put(&uid, State::Active, now),
+            State::Active if before.spec.priority != pod.spec.priority => {
+                self.put(&uid, State::Active, now)
+            }
             State::Active | State::BackingOff | State::Unschedulable => {}
         }
     }
@@ -157,7 +166,11 @@ impl Queue {
     /// Whether a pod with a priority above `priority` is active or in backoff.
     #[must_use]
     pub fn has_ready_above(&self, priority: i64) -> bool {
-        let uids = self.backing_off.iter().map(|Reverse((_, _, uid))| uid).chain(self.active.peek().map(|(_, uid)| uid));
+        let uids = self
+            .backing_off
+            .iter()
+            .map(|Reverse((_, _, uid))| uid)
+            .chain(self.active.peek().map(|(_, uid)| uid));
         uids.filter_map(|uid| self.entries.get(uid)).any(|entry| entry.pod.spec.priority > priority)
     }
 
@@ -171,9 +184,13 @@ impl Queue {
     pub fn pop(&mut self, now: Instant) -> Option<Next> {
         self.end_back_offs(now);
         while let Some(((_, _, Reverse(ticket)), uid)) = self.active.pop() {
-            let Some(entry) = self.entries.get_mut(&uid).filter(|entry| entry.ticket == ticket) else { continue };
+            let Some(entry) = self.entries.get_mut(&uid).filter(|entry| entry.ticket == ticket)
+            else {
+                continue;
+            };
             entry.attempts += 1;
-            let next = Next { pod: Arc::clone(&entry.pod), first: entry.first, attempts: entry.attempts };
+            let next =
+                Next { pod: Arc::clone(&entry.pod), first: entry.first, attempts: entry.attempts };
             self.put(&uid, State::InFlight, now);
             return Some(next);
         }
@@ -210,8 +227,9 @@ impl Queue {
         self.put(uid, State::Unschedulable, now);
     }
 
-    /// Parks a pod until an event relevant to `plugin` occurs, without counting an attempt or applying backoff. For pods that
-    /// were skipped because an object they depend on is still pending.
+    /// Parks a pod until an event relevant to `plugin` occurs, without counting an attempt or
+    /// applying backoff. For pods that were skipped because an object they depend on is still
+    /// pending.
     pub fn set_aside(&mut self, uid: &str, plugin: &'static str, now: Instant) {
         if let Some(entry) = self.entries.get_mut(uid) {
             entry.attempts = entry.attempts.saturating_sub(1);
@@ -239,7 +257,8 @@ impl Queue {
         self.put(uid, State::BackingOff, now);
     }
 
-    /// Retries an unschedulable pod after a backoff. Used when the event that the pod is waiting for will not occur.
+    /// Retries an unschedulable pod after a backoff. Used when the event that the pod is waiting
+    /// for will not occur.
     pub fn retry(&mut self, uid: &str, now: Instant) {
         if self.unschedulable.contains(uid) {
             self.failed(uid, now);
@@ -260,12 +279,18 @@ impl Queue {
         }
         let tired = |entry: &Entry| now >= entry.since + UNSCHEDULABLE_FOR;
         self.wake_all(tired, now, "UnschedulableTimeout");
-        let since = self.unschedulable.iter().filter_map(|uid| self.entries.get(uid)).map(|entry| entry.since).min();
+        let since = self
+            .unschedulable
+            .iter()
+            .filter_map(|uid| self.entries.get(uid))
+            .map(|entry| entry.since)
+            .min();
         self.next_flush = Some(since.unwrap_or(now) + UNSCHEDULABLE_FOR);
     }
 
     fn wake_all(&mut self, which: impl Fn(&Entry) -> bool, now: Instant, event: &'static str) {
-        let waiting = self.unschedulable.iter().filter(|uid| self.entries.get(*uid).is_some_and(&which));
+        let waiting =
+            self.unschedulable.iter().filter(|uid| self.entries.get(*uid).is_some_and(&which));
         let mut woken: Vec<String> = waiting.cloned().collect();
         woken.sort_by_key(|uid| self.entries.get(uid).map(|entry| entry.first));
         woken.iter().for_each(|uid| self.wake(uid, now, event));

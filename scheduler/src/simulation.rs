@@ -1,7 +1,8 @@
-//! Scheduling simulation for the cluster autoscaler: where would a pod fit if nodes were added or removed?
+//! Scheduling simulation for the cluster autoscaler: where would a pod fit if nodes were added or
+//! removed?
 //!
-//! A [`Watcher`] keeps the same cache as the scheduler. A [`Simulation`] changes such a cache and runs the filters on it.
-//! Invariant: dropping a simulation restores the cache.
+//! A [`Watcher`] keeps the same cache as the scheduler. A [`Simulation`] changes such a cache and
+//! runs the filters on it. Invariant: dropping a simulation restores the cache.
 
 use std::{sync::Arc, time::Instant};
 
@@ -89,8 +90,8 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// Puts a pod on a node without checking that it fits. For a pod that is already placed, `origin` is the version to restore
-    /// on rollback.
+    /// Puts a pod on a node without checking that it fits. For a pod that is already placed,
+    /// `origin` is the version to restore on rollback.
     pub fn place(&mut self, pod: Arc<Pod>, node: &str, origin: Option<&Arc<Pod>>) {
         let uid = &pod.metadata.uid;
         self.undo.push(match origin.zip(self.cluster.place_of(uid)) {

@@ -1,4 +1,5 @@
-//! Embeds a single-member store in a program and calls it through an async trait, without the network.
+//! Embeds a single-member store in a program and calls it through an async trait, without the
+//! network.
 
 use std::net::SocketAddr;
 
@@ -13,9 +14,14 @@ async fn main() -> anyhow::Result<()> {
     let mut options = Options::new("a", directory.path().to_owned(), any_port, any_port);
     options.initial_cluster = vec![("a".to_owned(), "http://127.0.0.1:1".to_owned())];
     let store = Service::start(options).await?;
-    let mut watch = store.watch(pb::WatchCreateRequest { key: "greeting".into(), ..Default::default() }).await?;
-    store.put(pb::PutRequest { key: "greeting".into(), value: "hello".into(), ..Default::default() }).await?;
-    let found = store.range(pb::RangeRequest { key: "greeting".into(), ..Default::default() }).await?;
+    let mut watch = store
+        .watch(pb::WatchCreateRequest { key: "greeting".into(), ..Default::default() })
+        .await?;
+    store
+        .put(pb::PutRequest { key: "greeting".into(), value: "hello".into(), ..Default::default() })
+        .await?;
+    let found =
+        store.range(pb::RangeRequest { key: "greeting".into(), ..Default::default() }).await?;
     println!("{:?}", found.kvs);
     println!("{:?}", watch.recv().await.map(|response| response.events));
     store.shutdown().await;

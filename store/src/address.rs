@@ -1,7 +1,7 @@
 //! The addresses at which a member listens or is reached, and their URLs.
 //!
-//! Parses a URL with one of etcd's schemes (`http`, `https`, `unix`, `unixs`) into a host and port or a socket path, and whether
-//! it uses TLS. Nothing is resolved or opened.
+//! Parses a URL with one of etcd's schemes (`http`, `https`, `unix`, `unixs`) into a host and port
+//! or a socket path, and whether it uses TLS. Nothing is resolved or opened.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -23,8 +23,8 @@ pub enum Address {
 }
 
 impl Address {
-    /// Whether the address is usable as an HTTP/2 `:authority`. For a Unix socket, etcd clients send the file name, so it must be
-    /// a valid URL authority.
+    /// Whether the address is usable as an HTTP/2 `:authority`. For a Unix socket, etcd clients
+    /// send the file name, so it must be a valid URL authority.
     #[must_use]
     pub fn is_callable(&self) -> bool {
         let Self::File(path) = self else { return true };
@@ -70,10 +70,15 @@ pub enum UrlError {
     #[error("URL address does not have the form \"host:port\"")]
     HostPort,
     /// A Unix socket URL has no path.
-    #[error("URL has no socket path: use unix://NAME (in the working directory) or unix:///DIRECTORY/NAME")]
+    #[error(
+        "URL has no socket path: use unix://NAME (in the working directory) or \
+         unix:///DIRECTORY/NAME"
+    )]
     NoFile,
     /// The socket path contains an unescaped `%`, `?` or `#`.
-    #[error("invalid URL escape: write the characters %, ? and # in a socket path as %25, %3F and %23")]
+    #[error(
+        "invalid URL escape: write the characters %, ? and # in a socket path as %25, %3F and %23"
+    )]
     Escape,
 }
 
@@ -121,12 +126,14 @@ fn file(path: &str) -> Result<Address, UrlError> {
 }
 
 impl EndpointUrl {
-    /// The name that the server certificate must match: the host or, as in etcd clients, the socket's file name up to the first
-    /// colon.
+    /// The name that the server certificate must match: the host or, as in etcd clients, the
+    /// socket's file name up to the first colon.
     #[must_use]
     pub fn host(&self) -> &str {
         match &self.address {
-            Address::Port(address) => address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']),
+            Address::Port(address) => {
+                address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']'])
+            }
             Address::File(path) => {
                 let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
                 name.split_once(':').map_or(name, |(host, _)| host)
@@ -147,8 +154,14 @@ mod tests {
         assert_eq!(place("http://a:1"), EndpointUrl { address: port("a:1"), tls: false });
         assert_eq!(place("https://[::1]:1/"), EndpointUrl { address: port("[::1]:1"), tls: true });
         let file = |path: &str| Address::File(PathBuf::from(path));
-        assert_eq!(place("unix://localhost:m10"), EndpointUrl { address: file("localhost:m10"), tls: false });
-        assert_eq!(place("unixs:///run/a%20b"), EndpointUrl { address: file("/run/a b"), tls: true });
+        assert_eq!(
+            place("unix://localhost:m10"),
+            EndpointUrl { address: file("localhost:m10"), tls: false }
+        );
+        assert_eq!(
+            place("unixs:///run/a%20b"),
+            EndpointUrl { address: file("/run/a b"), tls: true }
+        );
         assert_eq!(place("unix://folder/name").address, file("folder/name"));
         assert_eq!(place("unix:name").address, file("name"));
         for (url, expected) in [
@@ -167,7 +180,12 @@ mod tests {
 
     #[test]
     fn socket_name_must_be_a_valid_authority_to_be_callable() {
-        for (path, callable) in [("/run/a b/etcd.sock", true), ("localhost:m10", true), ("a b", false), ("a:1:2", false)] {
+        for (path, callable) in [
+            ("/run/a b/etcd.sock", true),
+            ("localhost:m10", true),
+            ("a b", false),
+            ("a:1:2", false),
+        ] {
             assert_eq!(Address::File(PathBuf::from(path)).is_callable(), callable, "{path}");
         }
     }

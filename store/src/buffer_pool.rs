@@ -1,7 +1,8 @@
-//! A buffer pool for large responses. Without pooling, the kernel spends a quarter of a large response's time zeroing new memory.
+//! A buffer pool for large responses. Without pooling, the kernel spends a quarter of a large
+//! response's time zeroing new memory.
 //!
-//! The pool hands out buffers and wraps their contents as [`Bytes`]; a buffer returns to the pool when its last reference is
-//! dropped. [`tidy`] frees buffers that have been idle for a while.
+//! The pool hands out buffers and wraps their contents as [`Bytes`]; a buffer returns to the pool
+//! when its last reference is dropped. [`tidy`] frees buffers that have been idle for a while.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -32,8 +33,8 @@ pub fn take() -> Vec<u8> {
     chunk.unwrap_or_else(|| Vec::with_capacity(BUFFER_BYTES))
 }
 
-/// Reserves capacity for `more` bytes. Small data stays in an ordinary allocation; once it grows, it moves to a pooled buffer to
-/// avoid repeated copying.
+/// Reserves capacity for `more` bytes. Small data stays in an ordinary allocation; once it grows,
+/// it moves to a pooled buffer to avoid repeated copying.
 pub fn reserve(written: &mut Vec<u8>, more: usize) {
     let needed = written.len() + more;
     if needed <= written.capacity() {
@@ -48,15 +49,19 @@ pub fn reserve(written: &mut Vec<u8>, more: usize) {
     *written = chunk;
 }
 
-/// Converts a buffer to `Bytes`. Only buffers of the pooled capacity return to the pool. A mostly empty buffer is copied and
-/// released immediately, so that a slow client does not hold on to it.
+/// Converts a buffer to `Bytes`. Only buffers of the pooled capacity return to the pool. A mostly
+/// empty buffer is copied and released immediately, so that a slow client does not hold on to it.
 #[must_use]
 pub fn written(bytes: Vec<u8>) -> Bytes {
     if bytes.capacity() != BUFFER_BYTES {
         return bytes.into();
     }
     let chunk = Lent(bytes);
-    if chunk.0.len() <= BUFFER_BYTES / 4 { Bytes::copy_from_slice(&chunk.0) } else { Bytes::from_owner(chunk) }
+    if chunk.0.len() <= BUFFER_BYTES / 4 {
+        Bytes::copy_from_slice(&chunk.0)
+    } else {
+        Bytes::from_owner(chunk)
+    }
 }
 
 /// Frees the buffers that have been unused since the last call.
@@ -101,7 +106,11 @@ mod tests {
         assert_eq!(bytes, vec![b'a'; length]);
         let rest = bytes.slice(2..);
         drop(bytes);
-        assert_eq!(rest, vec![b'a'; length - 2], "the buffer stays valid while a slice references it");
+        assert_eq!(
+            rest,
+            vec![b'a'; length - 2],
+            "the buffer stays valid while a slice references it"
+        );
         assert_eq!(
             rest.as_ptr().addr() == place.addr() + 2,
             length > BUFFER_BYTES / 4,
@@ -114,11 +123,17 @@ mod tests {
     #[test]
     fn only_medium_sized_data_uses_a_pooled_buffer() {
         let mut written = Vec::new();
-        for (more, expected) in
-            [(10, 0..SHORT_BYTES), (SHORT_BYTES, BUFFER_BYTES..BUFFER_BYTES + 1), (BUFFER_BYTES, BUFFER_BYTES + 1..usize::MAX)]
-        {
+        for (more, expected) in [
+            (10, 0..SHORT_BYTES),
+            (SHORT_BYTES, BUFFER_BYTES..BUFFER_BYTES + 1),
+            (BUFFER_BYTES, BUFFER_BYTES + 1..usize::MAX),
+        ] {
             reserve(&mut written, more);
-            assert!(expected.contains(&written.capacity()), "{} bytes for {more} more", written.capacity());
+            assert!(
+                expected.contains(&written.capacity()),
+                "{} bytes for {more} more",
+                written.capacity()
+            );
             written.resize(written.len() + more, b'x');
         }
         assert!(written.iter().all(|byte| *byte == b'x'));

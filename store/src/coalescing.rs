@@ -1,8 +1,9 @@
-//! Write coalescing: a connection that sends everything written during one poll of its task (a turn) in a single write.
+//! Write coalescing: a connection that sends everything written during one poll of its task (a
+//! turn) in a single write.
 //!
-//! HTTP/2 flushes after each frame. Each write traverses the kernel's whole network path and costs a TLS record of its own.
-//! Invariant: data written outside a turn, or during a turn that has ended, has been sent or is waiting for the socket to become
-//! writable.
+//! HTTP/2 flushes after each frame. Each write traverses the kernel's whole network path and costs
+//! a TLS record of its own. Invariant: data written outside a turn, or during a turn that has
+//! ended, has been sent or is waiting for the socket to become writable.
 
 use std::cell::Cell;
 use std::io::{Error as IoError, ErrorKind, IoSlice};
@@ -21,12 +22,13 @@ pub use self::CoalescingIo as Gathering;
 const GATHERED_BYTES_MAX: usize = 64 * 1024;
 /// Maximum buffer capacity that a connection keeps between turns.
 const KEPT_BYTES_MAX: usize = 4 * 1024;
-/// Capacity of the large buffer: the write threshold plus one more frame. Longer writes are accepted only in part.
+/// Capacity of the large buffer: the write threshold plus one more frame. Longer writes are
+/// accepted only in part.
 const ROOM_BYTES: usize = GATHERED_BYTES_MAX + 20 * 1024;
 
 thread_local! {
-    /// A large buffer shared by this thread's connections. Allocating one per chunk of a long response would cost more than the
-    /// chunk itself, because the kernel zeroes new memory.
+    /// A large buffer shared by this thread's connections. Allocating one per chunk of a long
+    /// response would cost more than the chunk itself, because the kernel zeroes new memory.
     static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
@@ -43,7 +45,8 @@ struct Gathered<S> {
     connection: S,
     bytes: Vec<u8>,
     sent: usize,
-    /// Whether the inner connection has been flushed. TLS accepts more data than the socket can take.
+    /// Whether the inner connection has been flushed. TLS accepts more data than the socket can
+    /// take.
     is_flushed: bool,
     is_in_turn: bool,
 }
@@ -52,7 +55,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CoalescingIo<S> {
     /// Wraps a connection. Writes pass through until a turn begins.
     pub fn new(connection: S) -> Self {
         let (bytes, sent) = Default::default();
-        Self(Arc::new(Mutex::new(Gathered { connection, bytes, sent, is_flushed: true, is_in_turn: false })))
+        Self(Arc::new(Mutex::new(Gathered {
+            connection,
+            bytes,
+            sent,
+            is_flushed: true,
+            is_in_turn: false,
+        })))
     }
 
     /// Starts buffering writes until the turn ends.
@@ -60,7 +69,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CoalescingIo<S> {
         self.0.lock().is_in_turn = true;
     }
 
-    /// Writes as much buffered data as the socket accepts. If some remains, the task is woken when the socket is writable.
+    /// Writes as much buffered data as the socket accepts. If some remains, the task is woken when
+    /// the socket is writable.
     ///
     /// # Errors
     /// The connection is closed or broken.
@@ -74,7 +84,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CoalescingIo<S> {
     }
 
     /// Polls `writer`, a future that writes to this connection, as one turn.
-    pub fn poll_turn<F: Future>(&self, writer: Pin<&mut F>, context: &mut Context<'_>) -> Poll<F::Output> {
+    pub fn poll_turn<F: Future>(
+        &self,
+        writer: Pin<&mut F>,
+        context: &mut Context<'_>,
+    ) -> Poll<F::Output> {
         self.begin_turn();
         let answer = writer.poll(context);
         // The read side detects a closed connection.
@@ -105,7 +119,9 @@ impl<S: AsyncWrite + Unpin> Gathered<S> {
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<Result<(), IoError>> {
         while self.sent < self.bytes.len() {
             self.is_flushed = false;
-            match ready!(Pin::new(&mut self.connection).poll_write(context, &self.bytes[self.sent..]))? {
+            match ready!(
+                Pin::new(&mut self.connection).poll_write(context, &self.bytes[self.sent..])
+            )? {
                 0 => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
                 sent => self.sent += sent,
             }
@@ -115,7 +131,8 @@ impl<S: AsyncWrite + Unpin> Gathered<S> {
             self.bytes.clear();
             if self.bytes.capacity() > KEPT_BYTES_MAX {
                 let room = std::mem::take(&mut self.bytes);
-                // A buffer that grew by ordinary reallocation is too small for the next long response.
+                // A buffer that grew by ordinary reallocation is too small for the next long
+                // response.
                 if room.capacity() >= ROOM_BYTES {
                     SPARE_BUFFER.set(room);
                 }
@@ -128,13 +145,21 @@ impl<S: AsyncWrite + Unpin> Gathered<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for CoalescingIo<S> {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<(), IoError>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<Result<(), IoError>> {
         Pin::new(&mut self.0.lock().connection).poll_read(context, buffer)
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingIo<S> {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize, IoError>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<Result<usize, IoError>> {
         self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
 
@@ -153,7 +178,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingIo<S> {
         Poll::Ready(Ok(gathered.gather(slices)))
     }
 
-    /// Without vectored writes, HTTP/1.1 copies a whole response, of any size, into one buffer that the connection retains.
+    /// Without vectored writes, HTTP/1.1 copies a whole response, of any size, into one buffer that
+    /// the connection retains.
     fn is_write_vectored(&self) -> bool {
         true
     }
@@ -194,13 +220,21 @@ mod tests {
     }
 
     impl AsyncRead for Narrow {
-        fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<Result<(), IoError>> {
+        fn poll_read(
+            self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            _: &mut ReadBuf<'_>,
+        ) -> Poll<Result<(), IoError>> {
             Poll::Pending
         }
     }
 
     impl AsyncWrite for Narrow {
-        fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize, IoError>> {
+        fn poll_write(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<Result<usize, IoError>> {
             self.taken.extend_from_slice(bytes);
             Poll::Ready(Ok(bytes.len()))
         }
@@ -214,7 +248,10 @@ mod tests {
             Poll::Ready(Ok(()))
         }
 
-        fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<(), IoError>> {
+        fn poll_shutdown(
+            self: Pin<&mut Self>,
+            context: &mut Context<'_>,
+        ) -> Poll<Result<(), IoError>> {
             self.poll_flush(context)
         }
     }
@@ -223,7 +260,11 @@ mod tests {
     fn pending_data_is_flushed_once_socket_is_writable() {
         let has_room = Arc::new(AtomicBool::new(false));
         let arrived = Arc::new(Mutex::new(Vec::new()));
-        let mut gathering = CoalescingIo::new(Narrow { taken: Vec::new(), has_room: has_room.clone(), arrived: arrived.clone() });
+        let mut gathering = CoalescingIo::new(Narrow {
+            taken: Vec::new(),
+            has_room: has_room.clone(),
+            arrived: arrived.clone(),
+        });
         let mut context = Context::from_waker(Waker::noop());
         gathering.begin_turn();
         assert!(Pin::new(&mut gathering).poll_write(&mut context, b"answer").is_ready());
@@ -261,14 +302,16 @@ mod tests {
     fn long_write_is_chunked_and_buffer_stays_bounded() {
         let has_room = Arc::new(AtomicBool::new(true));
         let arrived = Arc::new(Mutex::new(Vec::new()));
-        let mut gathering = CoalescingIo::new(Narrow { taken: Vec::new(), has_room, arrived: arrived.clone() });
+        let mut gathering =
+            CoalescingIo::new(Narrow { taken: Vec::new(), has_room, arrived: arrived.clone() });
         let mut context = Context::from_waker(Waker::noop());
         let head = b"head ".as_slice();
         let long = vec![7; 1 << 20];
         gathering.begin_turn();
         let mut sent = 0;
         while sent < head.len() + long.len() {
-            let slices = [&head[sent.min(head.len())..], &long[sent.saturating_sub(head.len())..]].map(IoSlice::new);
+            let slices = [&head[sent.min(head.len())..], &long[sent.saturating_sub(head.len())..]]
+                .map(IoSlice::new);
             match Pin::new(&mut gathering).poll_write_vectored(&mut context, &slices) {
                 Poll::Ready(Ok(taken)) => sent += taken,
                 other => panic!("{other:?}"),

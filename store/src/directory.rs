@@ -5,11 +5,13 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// Creates a directory and its missing ancestors with mode 0700, as etcd does, and syncs the parent of each. Under POSIX, `fsync`
-/// of a file and its directory does not persist the directory's entry in its parent, so a crash could lose the whole directory.
+/// Creates a directory and its missing ancestors with mode 0700, as etcd does, and syncs the parent
+/// of each. Under POSIX, `fsync` of a file and its directory does not persist the directory's entry
+/// in its parent, so a crash could lose the whole directory.
 ///
-/// The parent of an existing directory is synced too, because the process that created the directory may have crashed before
-/// syncing. An unreadable parent is ignored only if the directory already existed.
+/// The parent of an existing directory is synced too, because the process that created the
+/// directory may have crashed before syncing. An unreadable parent is ignored only if the directory
+/// already existed.
 pub fn make(folder: &Path) -> io::Result<()> {
     let above = above(folder);
     let create = || DirBuilder::new().mode(0o700).create(folder);
@@ -66,7 +68,8 @@ impl Drop for DirectoryGuard {
     fn drop(&mut self) {
         let path = std::mem::take(&mut self.0);
         if !path.as_os_str().is_empty() {
-            // Removing large files is slow, and this may run on the Raft task. Leftovers are removed at the next start.
+            // Removing large files is slow, and this may run on the Raft task. Leftovers are
+            // removed at the next start.
             crate::blocking::aside(move || drop(fs::remove_dir_all(path)));
         }
     }

@@ -64,7 +64,8 @@ pub enum Error {
     /// The leader failed while the request was in flight; whether it took effect is unknown.
     #[error("etcdserver: request timed out, possibly due to previous leader failure")]
     TimeoutLeaderFailure,
-    /// The connection to the leader was lost while the request was in flight; whether it took effect is unknown.
+    /// The connection to the leader was lost while the request was in flight; whether it took
+    /// effect is unknown.
     #[error("etcdserver: request timed out, possibly due to connection lost")]
     TimeoutConnectionLost,
     /// This member could not catch up in time.
@@ -169,7 +170,8 @@ pub enum Error {
     /// The token is unknown or has expired.
     #[error("etcdserver: invalid auth token")]
     InvalidAuthToken,
-    /// The change would remove the `root` user or role while authentication is enabled, or grants an invalid key range.
+    /// The change would remove the `root` user or role while authentication is enabled, or grants
+    /// an invalid key range.
     #[error("etcdserver: invalid auth management")]
     InvalidAuthManagement,
     /// Permissions have changed since the token was issued.
@@ -258,7 +260,13 @@ impl Error {
     /// Whether the request's outcome is indeterminate and a retry may resolve it.
     #[must_use]
     pub fn is_undecided(&self) -> bool {
-        matches!(self, Self::LeaderChanged | Self::Timeout | Self::TimeoutLeaderFailure | Self::TimeoutConnectionLost)
+        matches!(
+            self,
+            Self::LeaderChanged
+                | Self::Timeout
+                | Self::TimeoutLeaderFailure
+                | Self::TimeoutConnectionLost
+        )
     }
 
     /// All errors without a payload, for looking up an error by its message.
@@ -369,17 +377,29 @@ mod tests {
         (Code::FailedPrecondition, "etcdserver: not leader"),
         (Code::Unavailable, "etcdserver: leader changed"),
         (Code::Unavailable, "etcdserver: request timed out"),
-        (Code::Unavailable, "etcdserver: request timed out, possibly due to previous leader failure"),
+        (
+            Code::Unavailable,
+            "etcdserver: request timed out, possibly due to previous leader failure",
+        ),
         (Code::Unavailable, "etcdserver: request timed out, possibly due to connection lost"),
-        (Code::Unavailable, "etcdserver: request timed out, waiting for the applied index took too long"),
+        (
+            Code::Unavailable,
+            "etcdserver: request timed out, waiting for the applied index took too long",
+        ),
         (Code::Unavailable, "etcdserver: server stopped"),
         (Code::DataLoss, "etcdserver: corrupt cluster"),
         (Code::NotFound, "etcdserver: member not found"),
         (Code::FailedPrecondition, "etcdserver: Peer URLs already exists"),
         (Code::InvalidArgument, "etcdserver: given member URLs are invalid"),
-        (Code::FailedPrecondition, "etcdserver: re-configuration failed due to not enough started members"),
+        (
+            Code::FailedPrecondition,
+            "etcdserver: re-configuration failed due to not enough started members",
+        ),
         (Code::FailedPrecondition, "etcdserver: can only promote a learner member"),
-        (Code::FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader"),
+        (
+            Code::FailedPrecondition,
+            "etcdserver: can only promote a learner member which is in sync with leader",
+        ),
         (Code::FailedPrecondition, "etcdserver: too many learner members in cluster"),
         (Code::Unavailable, "etcdserver: unhealthy cluster"),
         (Code::FailedPrecondition, "etcdserver: bad leader transferee"),
@@ -411,8 +431,11 @@ mod tests {
     #[test]
     fn codes_and_messages_match_etcd() {
         // `MemberRemoved` is sent only between members.
-        let statuses: Vec<Status> =
-            Error::NAMED.into_iter().filter(|error| *error != Error::MemberRemoved).map(Status::from).collect();
+        let statuses: Vec<Status> = Error::NAMED
+            .into_iter()
+            .filter(|error| *error != Error::MemberRemoved)
+            .map(Status::from)
+            .collect();
         assert_eq!(statuses.len(), OF_ETCD.len());
         for (status, expected) in statuses.iter().zip(OF_ETCD) {
             assert_eq!((status.code(), status.message()), expected);

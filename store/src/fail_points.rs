@@ -1,10 +1,11 @@
 //! Fail points at which a member can be made to exit or sleep, for etcd's own test suites.
 //!
-//! etcd's robustness suite sets gofail fail points (<https://github.com/etcd-io/gofail>) over HTTP, and skips most scenarios
-//! without them. The fail points that have a counterpart in this store keep etcd's names. They can be set only if the member's
-//! environment enables them at startup. No fail point causes an incorrect response: injected bugs are in `fault`, which release
-//! builds exclude. A sleeping fail point blocks the same requests as in etcd, because the suites verify that clients wait or fail
-//! over.
+//! etcd's robustness suite sets gofail fail points (<https://github.com/etcd-io/gofail>) over HTTP,
+//! and skips most scenarios without them. The fail points that have a counterpart in this store
+//! keep etcd's names. They can be set only if the member's environment enables them at startup. No
+//! fail point causes an incorrect response: injected bugs are in `fault`, which release builds
+//! exclude. A sleeping fail point blocks the same requests as in etcd, because the suites verify
+//! that clients wait or fail over.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -102,25 +103,31 @@ const NAMES: [&str; 24] = [
 /// The fail points that can return an error. No other action has an effect on them.
 const FALLIBLE: [FailPoint; 2] = [FailPoint::OpenDefragmented, FailPoint::Defragment];
 
-/// Each fail point's action: `NOTHING`, `END` (abort), `FAILURE`, or a sleep duration in microseconds.
+/// Each fail point's action: `NOTHING`, `END` (abort), `FAILURE`, or a sleep duration in
+/// microseconds.
 static ACTS: [AtomicU64; NAMES.len()] = [const { AtomicU64::new(NOTHING) }; NAMES.len()];
 const NOTHING: u64 = 0;
 const END: u64 = u64::MAX;
 const FAILURE: u64 = u64::MAX - 1;
 /// The error message of each fail point in `FALLIBLE`.
-static REASONS: [Mutex<String>; FALLIBLE.len()] = [const { Mutex::new(String::new()) }; FALLIBLE.len()];
+static REASONS: [Mutex<String>; FALLIBLE.len()] =
+    [const { Mutex::new(String::new()) }; FALLIBLE.len()];
 
 /// Number of threads sleeping at a fail point where etcd would hold its database lock.
 static LOCKED: AtomicUsize = AtomicUsize::new(0);
 /// Notified when a sleep counted in `LOCKED` ends.
 static UNLOCKED: Notify = Notify::const_new();
 
-/// The sleep duration set for a fail point, if any. Aborts the process if the fail point is set to `panic`.
+/// The sleep duration set for a fail point, if any. Aborts the process if the fail point is set to
+/// `panic`.
 fn wait_at(moment: FailPoint) -> Option<Duration> {
     match ACTS[moment as usize].load(Ordering::Relaxed) {
         NOTHING | FAILURE => None,
         END => {
-            tracing::error!(fail_point = NAMES[moment as usize], "fail point reached; aborting this member");
+            tracing::error!(
+                fail_point = NAMES[moment as usize],
+                "fail point reached; aborting this member"
+            );
             std::process::abort()
         }
         microseconds => Some(Duration::from_micros(microseconds)),
@@ -178,7 +185,8 @@ fn reason(place: usize) -> Option<&'static Mutex<String>> {
 /// Describes the first invalid pair.
 pub fn set_all(text: &str) -> Result<(), String> {
     text.split(';').filter(|one| !one.is_empty()).try_for_each(|one| {
-        let (name, term) = one.split_once('=').ok_or_else(|| format!("{one:?} is not of the form NAME=TERM"))?;
+        let (name, term) =
+            one.split_once('=').ok_or_else(|| format!("{one:?} is not of the form NAME=TERM"))?;
         set(name, term)
     })
 }
@@ -188,13 +196,17 @@ pub fn set_all(text: &str) -> Result<(), String> {
 /// # Errors
 /// The name is unknown or the term is invalid.
 pub fn set(name: &str, term: &str) -> Result<(), String> {
-    let place = NAMES.iter().position(|known| *known == name).ok_or_else(|| format!("unknown fail point {name}"))?;
+    let place = NAMES
+        .iter()
+        .position(|known| *known == name)
+        .ok_or_else(|| format!("unknown fail point {name}"))?;
     let act = match (reason(place), returned(term)) {
         (Some(reason), Some(text)) => {
             text.clone_into(&mut reason.lock());
             FAILURE
         }
-        _ => parse(term).ok_or_else(|| format!("invalid term {term:?}: expected panic, sleep(...) or off"))?,
+        _ => parse(term)
+            .ok_or_else(|| format!("invalid term {term:?}: expected panic, sleep(...) or off"))?,
     };
     ACTS[place].store(act, Ordering::Relaxed);
     Ok(())
@@ -225,7 +237,10 @@ pub fn all() -> impl Iterator<Item = (&'static str, String)> {
     let shown = |(place, act): (usize, &AtomicU64)| match act.load(Ordering::Relaxed) {
         NOTHING => String::new(),
         END => "panic".to_owned(),
-        FAILURE => format!("return({:?})", reason(place).map(|reason| reason.lock().clone()).unwrap_or_default()),
+        FAILURE => format!(
+            "return({:?})",
+            reason(place).map(|reason| reason.lock().clone()).unwrap_or_default()
+        ),
         microseconds => format!("sleep(\"{}ms\")", microseconds / 1000),
     };
     NAMES.into_iter().zip(ACTS.iter().enumerate().map(shown))
@@ -241,7 +256,10 @@ mod tests {
         assert_eq!(parse("panic"), Some(END));
         assert_eq!(parse(r#"sleep("1s")"#), Some(1_000_000));
         assert_eq!(parse("sleep(30)"), Some(30_000));
-        assert_eq!((parse("off"), parse("return(1)"), parse("sleep(x)")), (Some(NOTHING), None, None));
+        assert_eq!(
+            (parse("off"), parse("return(1)"), parse("sleep(x)")),
+            (Some(NOTHING), None, None)
+        );
     }
 
     #[test]
@@ -249,14 +267,20 @@ mod tests {
         // No other test reaches this fail point.
         let name = NAMES[FailPoint::BeforeDefragment as usize];
         set_all(&format!("{name}=sleep(1)")).unwrap();
-        assert_eq!(all().find(|(known, _)| *known == name), Some((name, "sleep(\"1ms\")".to_owned())));
+        assert_eq!(
+            all().find(|(known, _)| *known == name),
+            Some((name, "sleep(\"1ms\")".to_owned()))
+        );
         assert_eq!(wait_at(FailPoint::BeforeDefragment), Some(Duration::from_millis(1)));
         set(name, "off").unwrap();
         assert_eq!(wait_at(FailPoint::BeforeDefragment), None);
         set("nowhere", "panic").unwrap_err();
         let name = NAMES[FailPoint::Defragment as usize];
         set(name, r#"return("no space")"#).unwrap();
-        assert_eq!(all().find(|(known, _)| *known == name), Some((name, r#"return("no space")"#.to_owned())));
+        assert_eq!(
+            all().find(|(known, _)| *known == name),
+            Some((name, r#"return("no space")"#.to_owned()))
+        );
         set(name, "off").unwrap();
         assert_eq!(failure(FailPoint::Defragment), None);
     }

@@ -1,5 +1,6 @@
-//! Bugs that can be injected into production code, so that the simulation can prove that its checks detect them. Without the
-//! `simulation` feature, which no release enables, none can be injected and the compiler removes them all.
+//! Bugs that can be injected into production code, so that the simulation can prove that its checks
+//! detect them. Without the `simulation` feature, which no release enables, none can be injected
+//! and the compiler removes them all.
 
 // Alias for backward compatibility.
 #[doc(hidden)]
@@ -23,7 +24,8 @@ pub enum InjectedBug {
     ForwardedTwice,
     /// A lease expires before its TTL has elapsed.
     EarlyExpiry,
-    /// Has no effect, because openraft cannot resume a term without an election. Part of the released API.
+    /// Has no effect, because openraft cannot resume a term without an election. Part of the
+    /// released API.
     LeaderRestored,
     /// Proposals are resent after a late rejection from a previous leader.
     LateRefusal,

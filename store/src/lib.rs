@@ -1,8 +1,9 @@
 //! A replicated key-value store with etcd's semantics.
 //!
-//! Serves etcd's requests and watches, in process through [`kv::Kv`] or over gRPC. It does not depend on Kubernetes. Start
-//! reading at `kv`, then `mvcc`, then `service`.
-//! Invariant: every acknowledged write is on the disks of a quorum, and every member applies the same log to the same state.
+//! Serves etcd's requests and watches, in process through [`kv::Kv`] or over gRPC. It does not
+//! depend on Kubernetes. Start reading at `kv`, then `mvcc`, then `service`.
+//! Invariant: every acknowledged write is on the disks of a quorum, and every member applies the
+//! same log to the same state.
 //!
 //! This example embeds a single-member cluster. To connect to a running cluster, use [`Remote`].
 //!

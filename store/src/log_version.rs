@@ -1,9 +1,11 @@
-//! Log versions, which define the operations that the log may contain and how they are applied. No I/O.
+//! Log versions, which define the operations that the log may contain and how they are applied. No
+//! I/O.
 //!
-//! They are internal to this store; clients see etcd's version ([`crate::ETCD_VERSION`]). A cluster starts at the first version
-//! and moves to a later one through a log entry, once all members support it. Any change that would make two builds apply an
-//! entry differently needs a new version here, which the apply code checks.
-//! Invariant: a cluster's version never decreases, and no member applies an entry of a version that it does not support.
+//! They are internal to this store; clients see etcd's version ([`crate::ETCD_VERSION`]). A cluster
+//! starts at the first version and moves to a later one through a log entry, once all members
+//! support it. Any change that would make two builds apply an entry differently needs a new version
+//! here, which the apply code checks. Invariant: a cluster's version never decreases, and no member
+//! applies an entry of a version that it does not support.
 
 /// A version of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -12,9 +14,10 @@ pub struct LogVersion(u32);
 impl LogVersion {
     /// The initial version, also assumed for builds that do not report a version.
     pub const FIRST: Self = Self(1);
-    /// From this version on, a lease checkpoint applies only to the grant that it names, not to a later lease with the same ID.
-    /// All members must switch together: if a member kept a checkpoint that the leader had dropped, no renewal would clear the
-    /// checkpoint, and that member would expire the lease early.
+    /// From this version on, a lease checkpoint applies only to the grant that it names, not to a
+    /// later lease with the same ID. All members must switch together: if a member kept a
+    /// checkpoint that the leader had dropped, no renewal would clear the checkpoint, and that
+    /// member would expire the lease early.
     pub const BOUND_CHECKPOINTS: Self = Self(2);
     /// The newest version that this build supports.
     pub const NEWEST: Self = Self::BOUND_CHECKPOINTS;
@@ -36,8 +39,8 @@ impl LogVersion {
 pub enum TooOld {
     /// The cluster uses an unsupported log version.
     #[error(
-        "this member is too old for its cluster, which uses log version {cluster}; this build supports up to {own}: \
-         start it with a newer build"
+        "this member is too old for its cluster, which uses log version {cluster}; this build \
+         supports up to {own}: start it with a newer build"
     )]
     Version {
         /// The cluster's log version.
@@ -47,8 +50,8 @@ pub enum TooOld {
     },
     /// The entry at this index contains an unsupported operation.
     #[error(
-        "this member is too old for entry {0} of its cluster's log, whose operation it does not support: \
-         start it with a newer build"
+        "this member is too old for entry {0} of its cluster's log, whose operation it does not \
+         support: start it with a newer build"
     )]
     Operation(u64),
 }
@@ -71,15 +74,23 @@ impl Default for Versions {
 impl Versions {
     /// Fails if the member does not support the cluster's version.
     pub fn new(cluster: LogVersion, own: LogVersion) -> Result<Self, TooOld> {
-        if cluster > own { Err(TooOld::Version { cluster: cluster.0, own: own.0 }) } else { Ok(Self { cluster, own }) }
+        if cluster > own {
+            Err(TooOld::Version { cluster: cluster.0, own: own.0 })
+        } else {
+            Ok(Self { cluster, own })
+        }
     }
 }
 
-/// The version that a cluster can upgrade to, given each member's newest supported version. A member that has not reported a
-/// version is assumed to support only `LogVersion::FIRST`.
+/// The version that a cluster can upgrade to, given each member's newest supported version. A
+/// member that has not reported a version is assumed to support only `LogVersion::FIRST`.
 #[must_use]
 pub fn next(cluster: LogVersion, members: &[Option<LogVersion>]) -> Option<LogVersion> {
-    members.iter().map(|known| known.unwrap_or(LogVersion::FIRST)).min().filter(|lowest| *lowest > cluster)
+    members
+        .iter()
+        .map(|known| known.unwrap_or(LogVersion::FIRST))
+        .min()
+        .filter(|lowest| *lowest > cluster)
 }
 
 #[cfg(test)]
@@ -102,14 +113,24 @@ mod tests {
         ];
         for (cluster, members, wanted) in cases {
             let known: Vec<_> = members.iter().map(|known| known.map(LogVersion::of)).collect();
-            assert_eq!(next(LogVersion(cluster), &known), wanted.map(LogVersion), "{cluster} with {members:?}");
+            assert_eq!(
+                next(LogVersion(cluster), &known),
+                wanted.map(LogVersion),
+                "{cluster} with {members:?}"
+            );
         }
     }
 
     #[test]
     fn member_supports_its_own_and_earlier_versions() {
-        for (cluster, own, follows) in [(0, 0, true), (1, 0, true), (1, 2, true), (2, 2, true), (2, 0, false), (3, 2, false)] {
-            assert_eq!(Versions::new(LogVersion::of(cluster), LogVersion::of(own)).is_ok(), follows, "{cluster} with {own}");
+        for (cluster, own, follows) in
+            [(0, 0, true), (1, 0, true), (1, 2, true), (2, 2, true), (2, 0, false), (3, 2, false)]
+        {
+            assert_eq!(
+                Versions::new(LogVersion::of(cluster), LogVersion::of(own)).is_ok(),
+                follows,
+                "{cluster} with {own}"
+            );
         }
     }
 }

@@ -1,10 +1,11 @@
 //! Switches busy threads to the `SCHED_BATCH` scheduling policy.
 //!
-//! By default, Linux lets a waking thread preempt the running thread. When all CPUs are busy, a client on the same machine is
-//! then preempted every time it sends a request, so each request is served alone, with its own context switch, replication round
-//! and disk write. Under `SCHED_BATCH` (sched(7)), a waking thread still runs immediately on an idle CPU but does not preempt, so
-//! requests accumulate and are batched. If CPU-bound programs share the machine, this delays a single request by some
-//! milliseconds, so only busy threads use the policy.
+//! By default, Linux lets a waking thread preempt the running thread. When all CPUs are busy, a
+//! client on the same machine is then preempted every time it sends a request, so each request is
+//! served alone, with its own context switch, replication round and disk write. Under `SCHED_BATCH`
+//! (sched(7)), a waking thread still runs immediately on an idle CPU but does not preempt, so
+//! requests accumulate and are batched. If CPU-bound programs share the machine, this delays a
+//! single request by some milliseconds, so only busy threads use the policy.
 
 #![allow(unsafe_code)]
 
@@ -28,9 +29,9 @@ const BUSY_ONE_IN: u32 = 12;
 /// In `sched_*` calls, PID 0 means the calling thread.
 const THIS_THREAD: pid_t = 0;
 
-/// Switches this thread to `SCHED_BATCH` if it has been busy recently, and back to `SCHED_OTHER` if not. Call this function
-/// before the thread parks, and when the thread starts, because a new thread inherits its parent's policy. Child processes
-/// inherit the policy too.
+/// Switches this thread to `SCHED_BATCH` if it has been busy recently, and back to `SCHED_OTHER` if
+/// not. Call this function before the thread parks, and when the thread starts, because a new
+/// thread inherits its parent's policy. Child processes inherit the policy too.
 pub fn reconsider() {
     thread_local!(static LAST: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) });
     let now = Instant::now();
@@ -39,11 +40,14 @@ pub fn reconsider() {
         return;
     }
     let Ok(usage) = getrusage(UsageWho::RUSAGE_THREAD) else { return };
-    let run = Duration::from_micros((usage.user_time() + usage.system_time()).num_microseconds().unsigned_abs());
+    let run = Duration::from_micros(
+        (usage.user_time() + usage.system_time()).num_microseconds().unsigned_abs(),
+    );
     LAST.set(Some((now, run)));
     let load = last.map(|(then, before)| Load { run: run.saturating_sub(before), of: now - then });
     // The main thread never calls this, so it keeps the policy that the process was started with.
-    if let Some(wanted) = change(policy(nix::unistd::getpid().as_raw()), policy(THIS_THREAD), load) {
+    if let Some(wanted) = change(policy(nix::unistd::getpid().as_raw()), policy(THIS_THREAD), load)
+    {
         set_policy(wanted);
     }
 }
@@ -55,11 +59,16 @@ struct Load {
     of: Duration,
 }
 
-/// The policy to switch a thread to, if it differs from `own`. A policy that an operator set for the `process` or the thread is
-/// kept.
+/// The policy to switch a thread to, if it differs from `own`. A policy that an operator set for
+/// the `process` or the thread is kept.
 fn change(process: c_int, own: c_int, load: Option<Load>) -> Option<c_int> {
-    let wanted = if load.is_some_and(|load| load.run * BUSY_ONE_IN >= load.of) { SCHED_BATCH } else { SCHED_OTHER };
-    (process == SCHED_OTHER && matches!(own, SCHED_OTHER | SCHED_BATCH) && own != wanted).then_some(wanted)
+    let wanted = if load.is_some_and(|load| load.run * BUSY_ONE_IN >= load.of) {
+        SCHED_BATCH
+    } else {
+        SCHED_OTHER
+    };
+    (process == SCHED_OTHER && matches!(own, SCHED_OTHER | SCHED_BATCH) && own != wanted)
+        .then_some(wanted)
 }
 
 fn policy(thread: pid_t) -> c_int {
@@ -69,7 +78,8 @@ fn policy(thread: pid_t) -> c_int {
 
 /// Sets the calling thread's policy. Failure is ignored, because it affects only performance.
 fn set_policy(policy: c_int) {
-    // SAFETY: `sched_param` contains only integers, so all zeros is a valid value, and it outlives the call.
+    // SAFETY: `sched_param` contains only integers, so all zeros is a valid value, and it outlives
+    // the call.
     unsafe { libc::sched_setscheduler(THIS_THREAD, policy, &std::mem::zeroed()) };
 }
 

@@ -1,8 +1,8 @@
 //! TCP and Unix socket listeners, and the lifecycle of socket files.
 //!
 //! Binds an [`Address`] and accepts connections.
-//! Invariant: a socket file is removed when its listener is dropped. A stale socket file left by a killed process does not block
-//! startup, and other files and sockets in use are never removed.
+//! Invariant: a socket file is removed when its listener is dropped. A stale socket file left by a
+//! killed process does not block startup, and other files and sockets in use are never removed.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -21,15 +21,15 @@ use crate::address::Address;
 /// The kernel's limit on the length of a Unix socket path.
 const PATH_BYTES_MAX: usize = 107;
 
-/// Listen backlog: Linux's default maximum. With Rust's default of 128, a burst of a few hundred clients would leave some waiting
-/// a second for a SYN retransmission.
+/// Listen backlog: Linux's default maximum. With Rust's default of 128, a burst of a few hundred
+/// clients would leave some waiting a second for a SYN retransmission.
 pub const BACKLOG: u32 = 4096;
 
 /// File descriptors reserved for internal use, as in etcd.
 const RESERVED_FDS: u64 = 150;
 
-/// Listens on a TCP port with a large backlog. A wildcard address is dual-stack, as in Go; use [`caller`] to normalize remote
-/// addresses.
+/// Listens on a TCP port with a large backlog. A wildcard address is dual-stack, as in Go; use
+/// [`caller`] to normalize remote addresses.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     if address.ip() == Ipv4Addr::UNSPECIFIED
         && let Ok(both) = listen_on((Ipv6Addr::UNSPECIFIED, address.port()).into())
@@ -63,8 +63,8 @@ fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
 /// `TCP_USER_TIMEOUT` of connections with keepalive, in milliseconds.
 const SILENCE_MAX_MS: u32 = 2000;
 
-/// Enables TCP keepalive, so that the connection closes soon after the remote host fails. A hung remote process is not detected,
-/// because its kernel acknowledges the probes.
+/// Enables TCP keepalive, so that the connection closes soon after the remote host fails. A hung
+/// remote process is not detected, because its kernel acknowledges the probes.
 pub(crate) fn enable_keepalive(stream: &TcpStream) {
     let second = std::time::Duration::from_secs(1);
     let set = || {
@@ -92,7 +92,10 @@ pub enum BindError {
     #[error("another process is listening on the socket: stop it, or choose another path")]
     Taken,
     /// The path exceeds the kernel's length limit.
-    #[error("a socket path can have at most {PATH_BYTES_MAX} bytes: choose a shorter one, or one in the working directory")]
+    #[error(
+        "a socket path can have at most {PATH_BYTES_MAX} bytes: choose a shorter one, or one in \
+         the working directory"
+    )]
     TooLong,
     /// The socket file cannot be created.
     #[error("cannot create the socket file: its directory must exist and be writable by this user")]
@@ -126,7 +129,9 @@ impl Bound {
     pub fn listen(self) -> io::Result<Listener> {
         match self {
             Self::Port(listener) => TcpListener::from_std(listener).map(Listener::Port),
-            Self::File(listener, file) => Ok(Listener::File(UnixListener::from_std(listener)?, file)),
+            Self::File(listener, file) => {
+                Ok(Listener::File(UnixListener::from_std(listener)?, file))
+            }
         }
     }
 }
@@ -165,7 +170,9 @@ async fn remove_stale_socket(path: &Path) -> Result<(), BindError> {
         // A full backlog (`WouldBlock`) also means that a process is listening.
         Ok(_) => Err(BindError::Taken),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(BindError::Taken),
-        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => remove(path).map_err(BindError::File),
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            remove(path).map_err(BindError::File)
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(BindError::File(error)),
     }
@@ -225,7 +232,9 @@ impl Listener {
     /// The local address, including the assigned port if port 0 was requested.
     pub fn address(&self) -> io::Result<Address> {
         match self {
-            Self::Port(listener) => listener.local_addr().map(|address| Address::Port(address.to_string())),
+            Self::Port(listener) => {
+                listener.local_addr().map(|address| Address::Port(address.to_string()))
+            }
             Self::File(_, file) => Ok(Address::File(file.path.clone())),
         }
     }
@@ -239,13 +248,17 @@ impl Listener {
     }
 }
 
-/// Closes the connection and returns `EMFILE` if its file descriptor is near the process's limit. The remaining descriptors are
-/// reserved for the log.
+/// Closes the connection and returns `EMFILE` if its file descriptor is near the process's limit.
+/// The remaining descriptors are reserved for the log.
 pub fn with_room<S: AsFd>(stream: S) -> io::Result<S> {
     let (most, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
     // The kernel allocates the lowest free descriptor.
     let number = u64::try_from(stream.as_fd().as_raw_fd()).unwrap_or(u64::MAX);
-    if number < most.saturating_sub(RESERVED_FDS).max(most / 2) { Ok(stream) } else { Err(Errno::EMFILE.into()) }
+    if number < most.saturating_sub(RESERVED_FDS).max(most / 2) {
+        Ok(stream)
+    } else {
+        Err(Errno::EMFILE.into())
+    }
 }
 
 #[cfg(test)]
@@ -267,10 +280,14 @@ mod tests {
         let listener = listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let mut connected = Vec::new();
-        // Nothing accepts, so connections stay in the backlog. A client that does not fit retries after a second.
+        // Nothing accepts, so connections stay in the backlog. A client that does not fit retries
+        // after a second.
         for number in 0..1_000 {
-            let connecting = tokio::time::timeout(Duration::from_millis(800), TcpStream::connect(address)).await;
-            connected.push(connecting.unwrap_or_else(|_| panic!("client {number} has no place")).unwrap());
+            let connecting =
+                tokio::time::timeout(Duration::from_millis(800), TcpStream::connect(address)).await;
+            connected.push(
+                connecting.unwrap_or_else(|_| panic!("client {number} has no place")).unwrap(),
+            );
         }
     }
 
@@ -328,6 +345,9 @@ mod tests {
         assert!(matches!(refusal(&text).await, BindError::NoSocket));
         assert_eq!(std::fs::read_to_string(&text).unwrap(), "precious");
         assert!(matches!(refusal(&directory.path().join("none/s")).await, BindError::File(_)));
-        assert!(matches!(refusal(&directory.path().join("s".repeat(PATH_BYTES_MAX))).await, BindError::TooLong));
+        assert!(matches!(
+            refusal(&directory.path().join("s".repeat(PATH_BYTES_MAX))).await,
+            BindError::TooLong
+        ));
     }
 }

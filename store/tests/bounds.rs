@@ -1,4 +1,5 @@
-//! Tests that resource use stays bounded whatever clients do: watchers that never read, thousands of leases, maximum-size values.
+//! Tests that resource use stays bounded whatever clients do: watchers that never read, thousands
+//! of leases, maximum-size values.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -33,9 +34,11 @@ mod heap;
 static ALONE: Mutex<()> = Mutex::const_new(());
 /// Number of concurrent requests.
 const AT_ONCE: usize = 256;
-/// Heap limit for 10,000 leases with one key each, including recent events, recent log entries and the client.
+/// Heap limit for 10,000 leases with one key each, including recent events, recent log entries and
+/// the client.
 const LEASES_BYTES_MAX: usize = 32 << 20;
-/// Heap limit for writing 60 MB of values: recent events, recent log entries and copies of the in-flight value.
+/// Heap limit for writing 60 MB of values: recent events, recent log entries and copies of the
+/// in-flight value.
 const VALUES_BYTES_MAX: usize = 32 << 20;
 
 fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> pb::PutRequest {
@@ -43,13 +46,22 @@ fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> pb::PutRequest {
 }
 
 fn everything() -> pb::RangeRequest {
-    pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), keys_only: true, ..Default::default() }
+    pb::RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        keys_only: true,
+        ..Default::default()
+    }
 }
 
 /// Writes `many` values of 1 KiB.
 async fn write(handle: &Running, many: usize) {
-    let puts = (0..many).map(|number| handle.put(put(format!("k{}", number % 100), vec![b'v'; 1024])));
-    stream::iter(puts).buffer_unordered(AT_ONCE).for_each(|answer| async { drop(answer.unwrap()) }).await;
+    let puts =
+        (0..many).map(|number| handle.put(put(format!("k{}", number % 100), vec![b'v'; 1024])));
+    stream::iter(puts)
+        .buffer_unordered(AT_ONCE)
+        .for_each(|answer| async { drop(answer.unwrap()) })
+        .await;
 }
 
 /// The process's resident set size in bytes.
@@ -67,10 +79,21 @@ async fn watches(
 ) -> (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>) {
     let (requests, stream) = mpsc::channel(many);
     for _ in 0..many {
-        let create = pb::WatchCreateRequest { key: "\0".into(), range_end: "\0".into(), start_revision, ..Default::default() };
-        requests.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await.unwrap();
+        let create = pb::WatchCreateRequest {
+            key: "\0".into(),
+            range_end: "\0".into(),
+            start_revision,
+            ..Default::default()
+        };
+        requests
+            .send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
+            .await
+            .unwrap();
     }
-    let watching = WatchClient::new(channel.clone()).max_decoding_message_size(1 << 30).watch(ReceiverStream::new(stream)).await;
+    let watching = WatchClient::new(channel.clone())
+        .max_decoding_message_size(1 << 30)
+        .watch(ReceiverStream::new(stream))
+        .await;
     let mut answers = watching.unwrap().into_inner();
     for _ in 0..many {
         assert!(within(answers.message()).await.unwrap().unwrap().created);
@@ -92,11 +115,12 @@ async fn stalled_watchers_use_bounded_memory_and_do_not_block_others() {
     for _ in 0..4 {
         idle.push(watches(&channel(&handle).await, 500, 0).await);
     }
-    // Give each watch its own connection with small flow-control windows, because client buffers also count towards this
-    // process's memory.
+    // Give each watch its own connection with small flow-control windows, because client buffers
+    // also count towards this process's memory.
     for _ in 0..40 {
         let endpoint = Channel::from_shared(format!("http://{}", handle.client_address())).unwrap();
-        let narrow = endpoint.initial_stream_window_size(65_535).initial_connection_window_size(65_535);
+        let narrow =
+            endpoint.initial_stream_window_size(65_535).initial_connection_window_size(65_535);
         idle.push(watches(&within(narrow.connect()).await.unwrap(), 1, 1).await);
     }
     let read = async {
@@ -144,13 +168,19 @@ async fn ten_thousand_leases_use_bounded_memory_and_only_short_ones_expire() {
     };
     stream::iter((1..=10_000).map(grant)).buffer_unordered(AT_ONCE).for_each(|()| async {}).await;
     let long: BTreeSet<i64> = (1..=10_000).filter(|id| id % 10 != 0).collect();
-    let listed = client.clone().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
+    let listed =
+        client.clone().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
     assert!(listed.iter().map(|lease| lease.id).collect::<BTreeSet<_>>().is_superset(&long));
     let asks = long.clone().into_iter().map(|id| pb::LeaseKeepAliveRequest { id });
-    let mut answers = client.clone().lease_keep_alive(stream::iter(asks)).await.unwrap().into_inner();
+    let mut answers =
+        client.clone().lease_keep_alive(stream::iter(asks)).await.unwrap().into_inner();
     for id in &long {
         let answer = within(answers.message()).await.unwrap().unwrap();
-        assert_eq!((answer.id, answer.ttl), (*id, 3600), "each keep-alive gets a response, in request order");
+        assert_eq!(
+            (answer.id, answer.ttl),
+            (*id, 3600),
+            "each keep-alive gets a response, in request order"
+        );
     }
     let revoked = [1, 77, 9999];
     for id in revoked {
@@ -181,7 +211,10 @@ async fn a_lease_does_not_keep_the_values_of_its_keys_in_memory() {
     let lease = handle.lease_grant(pb::LeaseGrantRequest { ttl: 3600, id: 0 }).await.unwrap().id;
     let before = heap::begin();
     for number in 0..40 {
-        handle.put(pb::PutRequest { lease, ..put(format!("k{number}"), vec![b'v'; 1_500_000]) }).await.unwrap();
+        handle
+            .put(pb::PutRequest { lease, ..put(format!("k{number}"), vec![b'v'; 1_500_000]) })
+            .await
+            .unwrap();
     }
     let more = heap::most().saturating_sub(before);
     assert!(more < VALUES_BYTES_MAX, "{} KiB more", more >> 10);
@@ -202,7 +235,8 @@ async fn large_values_do_not_stay_in_memory() {
 
 async fn three(directory: &tempfile::TempDir) -> Vec<Running> {
     let ports: Vec<_> = ["a", "b", "c"].into_iter().map(|name| (name, own_address())).collect();
-    let cluster: Vec<_> = ports.iter().map(|(name, ip)| ((*name).to_owned(), format!("http://{ip}:2380"))).collect();
+    let cluster: Vec<_> =
+        ports.iter().map(|(name, ip)| ((*name).to_owned(), format!("http://{ip}:2380"))).collect();
     let start = |(name, ip): &(&str, std::net::IpAddr)| {
         let clients = SocketAddr::new(*ip, 2379);
         let peers = SocketAddr::new(*ip, 2380);
@@ -226,14 +260,18 @@ async fn values_up_to_request_limit_round_trip_and_larger_ones_are_rejected() {
     for member in &members {
         clients.push(KvClient::new(channel(member).await));
     }
-    // With the key and protobuf overhead, a value of this size exceeds the 1.5 MiB request limit by one byte.
+    // With the key and protobuf overhead, a value of this size exceeds the 1.5 MiB request limit by
+    // one byte.
     let most = 1536 * 1024 - 8;
     let value = |size: usize| vec![u8::try_from(size % 251).unwrap(); size];
     assert_eq!(put("key", value(most)).encoded_len(), 1536 * 1024 + 1);
     for (round, size) in [8, 1024, 100_000, most - 1].into_iter().enumerate() {
         within(clients[round % 3].put(put("key", value(size)))).await.unwrap();
         for client in &mut clients {
-            let found = within(client.range(pb::RangeRequest { key: "key".into(), ..Default::default() })).await.unwrap();
+            let found =
+                within(client.range(pb::RangeRequest { key: "key".into(), ..Default::default() }))
+                    .await
+                    .unwrap();
             assert!(found.into_inner().kvs[0].value == value(size), "{size} bytes");
         }
     }
@@ -241,7 +279,10 @@ async fn values_up_to_request_limit_round_trip_and_larger_ones_are_rejected() {
     for client in &mut clients {
         for size in [most, 1_900_000] {
             let refused = within(client.put(put("large", value(size)))).await.unwrap_err();
-            assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "etcdserver: request is too large"));
+            assert_eq!(
+                (refused.code(), refused.message()),
+                (Code::InvalidArgument, "etcdserver: request is too large")
+            );
         }
         // A message over the gRPC limit is rejected with the error text that Go clients expect.
         let refused = within(client.put(put("large", value(3_000_000)))).await.unwrap_err();
@@ -250,17 +291,25 @@ async fn values_up_to_request_limit_round_trip_and_larger_ones_are_rejected() {
     }
     // The limit also applies to a transaction's total size.
     let part = |number: usize| pb::RequestOp {
-        request: Some(pb::request_op::Request::RequestPut(put(format!("large{number}"), value(400_000)))),
+        request: Some(pb::request_op::Request::RequestPut(put(
+            format!("large{number}"),
+            value(400_000),
+        ))),
     };
     let txn = pb::TxnRequest { success: (0..4).map(part).collect(), ..Default::default() };
     assert_eq!(members[1].txn(txn).await, Err(Error::RequestTooLarge));
     for member in &members {
         let found = member.range(everything()).await.unwrap();
-        assert_eq!((found.kvs.len(), found.header.unwrap().revision), (1, before), "the rejected requests store nothing");
+        assert_eq!(
+            (found.kvs.len(), found.header.unwrap().revision),
+            (1, before),
+            "the rejected requests store nothing"
+        );
     }
 }
 
-/// Physical compaction is throttled here, so the second round of writes only fits after it has freed some space.
+/// Physical compaction is throttled here, so the second round of writes only fits after it has
+/// freed some space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_over_quota_waits_for_running_compaction() {
     let _alone = ALONE.lock().await;
@@ -271,7 +320,10 @@ async fn write_over_quota_waits_for_running_compaction() {
     };
     let handle = member_with(&directory, small).await;
     write(&handle, 200).await;
-    handle.compact(pb::CompactionRequest { revision: handle.revision(), physical: false }).await.unwrap();
+    handle
+        .compact(pb::CompactionRequest { revision: handle.revision(), physical: false })
+        .await
+        .unwrap();
     for number in 0..150 {
         within(handle.put(put(format!("k{}", number % 100), vec![b'v'; 1024]))).await.unwrap();
     }

@@ -1,5 +1,5 @@
-//! Tests which requests a member blocks while it sleeps at a fail point, which etcd's suites verify. Fail points are
-//! process-wide, so one test covers them all.
+//! Tests which requests a member blocks while it sleeps at a fail point, which etcd's suites
+//! verify. Fail points are process-wide, so one test covers them all.
 #![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;
@@ -36,12 +36,21 @@ async fn fail_points_block_the_same_requests_as_in_etcd() {
     tokio::time::timeout(DEADLINE, handle.ready()).await.unwrap().unwrap();
     handle.range(get(false)).await.unwrap();
 
-    // Reads must block too. Otherwise a test client keeps issuing writes with unknown outcomes, too many for a linearizability
-    // checker to order.
-    assert!(handle.range(get(false)).now_or_never().is_some(), "a single member reads without a round trip");
+    // Reads must block too. Otherwise a test client keeps issuing writes with unknown outcomes, too
+    // many for a linearizability checker to order.
+    assert!(
+        handle.range(get(false)).now_or_never().is_some(),
+        "a single member reads without a round trip"
+    );
     fail_points::set("raftAfterSave", r#"sleep("1s")"#).unwrap();
-    assert!(handle.range(get(false)).now_or_never().is_none(), "a linearizable read blocks while the log is paused");
-    assert!(handle.range(get(true)).now_or_never().is_some(), "a serializable read does not wait for the log");
+    assert!(
+        handle.range(get(false)).now_or_never().is_none(),
+        "a linearizable read blocks while the log is paused"
+    );
+    assert!(
+        handle.range(get(true)).now_or_never().is_some(),
+        "a serializable read does not wait for the log"
+    );
     fail_points::set("raftAfterSave", "off").unwrap();
 
     fail_points::set("defragOpenFileError", r#"return("no space")"#).unwrap();
@@ -49,10 +58,12 @@ async fn fail_points_block_the_same_requests_as_in_etcd() {
     fail_points::set("defragOpenFileError", "off").unwrap();
 
     fail_points::set("defragBeforeCopy", r#"sleep("100ms")"#).unwrap();
-    let channel = Endpoint::from_shared(format!("http://{client}")).unwrap().connect().await.unwrap();
+    let channel =
+        Endpoint::from_shared(format!("http://{client}")).unwrap().connect().await.unwrap();
     let mut health = HealthClient::new(channel.clone());
     let mut maintenance = pb::maintenance_client::MaintenanceClient::new(channel);
-    let defragmenting = async { while maintenance.defragment(pb::DefragmentRequest {}).await.is_ok() {} };
+    let defragmenting =
+        async { while maintenance.defragment(pb::DefragmentRequest {}).await.is_ok() {} };
     let looking = async {
         let mut is_left = false;
         let mut is_held_up = false;
@@ -65,6 +76,9 @@ async fn fail_points_block_the_same_requests_as_in_etcd() {
     let seen = async {
         tokio::select! { () = defragmenting => false, () = looking => true }
     };
-    assert!(tokio::time::timeout(DEADLINE, seen).await.unwrap(), "the health check fails during defragmentation");
+    assert!(
+        tokio::time::timeout(DEADLINE, seen).await.unwrap(),
+        "the health check fails during defragmentation"
+    );
     fail_points::set("defragBeforeCopy", "off").unwrap();
 }

@@ -1,7 +1,8 @@
 //! Allocation of cluster IPs and node ports for Services.
 //!
-//! Each allocation is a separate key in the store, written in the same transaction as the Service. Two API servers therefore
-//! never allocate the same value, and nothing leaks if one crashes. The key of a cluster IP is the key of its IPAddress object.
+//! Each allocation is a separate key in the store, written in the same transaction as the Service.
+//! Two API servers therefore never allocate the same value, and nothing leaks if one crashes. The
+//! key of a cluster IP is the key of its IPAddress object.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -28,7 +29,10 @@ const PREFIX: &str = "/registry/kontiki.io/allocations/";
 fn address_key(address: IpAddr) -> String {
     let resource = registry::of(&IP_ADDRESSES);
     let name = address.to_string();
-    resource.map_or_else(|| format!("{PREFIX}addresses/{name}"), |resource| keys::object(resource, "", &name))
+    resource.map_or_else(
+        || format!("{PREFIX}addresses/{name}"),
+        |resource| keys::object(resource, "", &name),
+    )
 }
 
 /// Inputs to an allocation: the ranges to allocate from, and metadata for new IPAddress objects.
@@ -36,13 +40,16 @@ pub struct AllocationInputs<'a> {
     /// Service CIDRs from the server's configuration.
     pub networks: ServiceNetworks,
     pub node_ports: NodePorts,
-    /// Ranges from ServiceCIDR objects, used for explicitly requested addresses and when `networks` is full.
+    /// Ranges from ServiceCIDR objects, used for explicitly requested addresses and when `networks`
+    /// is full.
     pub added: &'a [ServiceNetwork],
-    /// Ranges of terminating ServiceCIDRs, closed to new allocations. This lets an operator migrate Services to another range.
+    /// Ranges of terminating ServiceCIDRs, closed to new allocations. This lets an operator migrate
+    /// Services to another range.
     pub closed: &'a [ServiceNetwork],
     /// Determines where the search for a free value starts.
     pub random: u64,
-    /// Whether a key is known to be allocated. May be stale: after a conflict, the caller retries with updated information.
+    /// Whether a key is known to be allocated. May be stale: after a conflict, the caller retries
+    /// with updated information.
     pub taken: &'a dyn Fn(&str) -> bool,
     /// UIDs of IPAddresses, one for each family.
     pub uids: &'a [String; 2],
@@ -94,16 +101,24 @@ impl AllocationInputs<'_> {
                     "ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io",
                 },
             },
-            "spec": { "parentRef": { "resource": "services", "namespace": meta::namespace(service), "name": meta::name(service) } },
+            "spec": {
+                "parentRef": {
+                    "resource": "services",
+                    "namespace": meta::namespace(service),
+                    "name": meta::name(service),
+                },
+            },
         })
     }
 
-    /// Builds the key and value that record an allocation. `requested` is the Service before any values were assigned.
+    /// Builds the key and value that record an allocation. `requested` is the Service before any
+    /// values were assigned.
     fn claim(&self, held: Allocation, service: &Value, requested: &Value) -> Claim {
         let (value, refusal) = match held {
-            Allocation::Address(address) => {
-                (stored_bytes(&self.ip_address(service, address)), address_refusal(requested, address))
-            }
+            Allocation::Address(address) => (
+                stored_bytes(&self.ip_address(service, address)),
+                address_refusal(requested, address),
+            ),
             Allocation::Port(port) => {
                 let owner = format!("{}/{}", meta::namespace(service), meta::name(service));
                 (owner.into(), ports::refusal(port, requested))
@@ -117,7 +132,8 @@ fn texts<'a>(service: &'a Value, pointer: &str) -> impl Iterator<Item = &'a str>
     service.at(pointer).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
 }
 
-/// The error for an unavailable address. Lists all requested cluster IPs, with an empty string for each family without one.
+/// The error for an unavailable address. Lists all requested cluster IPs, with an empty string for
+/// each family without one.
 fn refused(requested: &Value, address: &str, why: &str) -> AllocationError {
     let families = texts(requested, "/spec/ipFamilies").count();
     let mut list: Vec<&str> = texts(requested, "/spec/clusterIPs").collect();
@@ -129,7 +145,8 @@ fn refused(requested: &Value, address: &str, why: &str) -> AllocationError {
     ))
 }
 
-/// The error to return if `address` is already allocated; `None` if it was not explicitly requested.
+/// The error to return if `address` is already allocated; `None` if it was not explicitly
+/// requested.
 fn address_refusal(requested: &Value, address: IpAddr) -> Option<AllocationError> {
     let own = texts(requested, "/spec/clusterIPs").find(|own| own.parse() == Ok(address))?;
     Some(refused(requested, own, "provided IP is already allocated"))
@@ -137,13 +154,19 @@ fn address_refusal(requested: &Value, address: IpAddr) -> Option<AllocationError
 
 /// The cluster IPs and node ports that a Service uses.
 fn held(service: &Value) -> BTreeSet<Allocation> {
-    let addresses = texts(service, "/spec/clusterIPs").filter_map(|address| address.parse().ok()).map(Allocation::Address);
+    let addresses = texts(service, "/spec/clusterIPs")
+        .filter_map(|address| address.parse().ok())
+        .map(Allocation::Address);
     addresses.chain(ports::held(service).into_iter().map(Allocation::Port)).collect()
 }
 
-/// Assigns missing cluster IPs and node ports, and returns the keys that the write must claim and release. `spec.ipFamilies` must
-/// already be defaulted.
-pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &AllocationInputs<'_>) -> Result<Guard, AllocationError> {
+/// Assigns missing cluster IPs and node ports, and returns the keys that the write must claim and
+/// release. `spec.ipFamilies` must already be defaulted.
+pub fn allocate(
+    service: &mut Value,
+    old: Option<&Value>,
+    choice: &AllocationInputs<'_>,
+) -> Result<Guard, AllocationError> {
     let requested = service.clone();
     let before = old.map(held).unwrap_or_default();
     if text(service, "/spec/type") != "ExternalName" && text(service, "/spec/clusterIP") != "None" {
@@ -153,11 +176,17 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &AllocationInp
     }
     ports::allocate(service, old, choice)?;
     let after = held(service);
-    let take = after.difference(&before).map(|held| choice.claim(*held, service, &requested)).collect();
-    Ok(Guard { take, release: before.difference(&after).map(|held| held.key()).collect(), seen: None })
+    let take =
+        after.difference(&before).map(|held| choice.claim(*held, service, &requested)).collect();
+    Ok(Guard {
+        take,
+        release: before.difference(&after).map(|held| held.key()).collect(),
+        seen: None,
+    })
 }
 
-/// Returns the Service's existing or requested addresses, plus a free one for each remaining IP family.
+/// Returns the Service's existing or requested addresses, plus a free one for each remaining IP
+/// family.
 fn addresses(
     service: &Value,
     before: &BTreeSet<Allocation>,
@@ -168,14 +197,25 @@ fn addresses(
         let is_had = |address| before.contains(&Allocation::Address(address));
         let is_ours = |address| choice.all().any(|network| network.contains(address));
         if !own.parse().is_ok_and(|address| is_had(address) || is_ours(address)) {
-            return Err(refused(service, own, "the provided network does not match the current range"));
+            return Err(refused(
+                service,
+                own,
+                "the provided network does not match the current range",
+            ));
         }
         found.push(own.to_owned());
     }
     for family in texts(service, "/spec/ipFamilies").skip(found.len()) {
         let mut networks = choice.all().filter(|network| network.family() == family);
-        let free = networks.find_map(|network| network.choose(choice.random, &|address| (choice.taken)(&address_key(address))));
-        let full = || format!("failed to allocate a serviceIP for Service {:?}: range is full", meta::name(service));
+        let free = networks.find_map(|network| {
+            network.choose(choice.random, &|address| (choice.taken)(&address_key(address)))
+        });
+        let full = || {
+            format!(
+                "failed to allocate a serviceIP for Service {:?}: range is full",
+                meta::name(service)
+            )
+        };
         found.push(free.ok_or_else(|| AllocationError::Internal(full()))?.to_string());
     }
     Ok(found)
@@ -229,8 +269,14 @@ mod tests {
         assert_eq!(service["spec"]["clusterIP"], "10.96.1.1");
         assert_eq!(guard.take[0].key, "/registry/ipaddresses/10.96.1.1");
         let address: Value = serde_json::from_slice(&guard.take[0].value).unwrap();
-        assert_eq!(address["spec"]["parentRef"], json!({"resource": "services", "namespace": "n", "name": "s"}));
-        assert_eq!(address["metadata"]["labels"]["ipaddress.kubernetes.io/managed-by"], "ipallocator.k8s.io");
+        assert_eq!(
+            address["spec"]["parentRef"],
+            json!({"resource": "services", "namespace": "n", "name": "s"})
+        );
+        assert_eq!(
+            address["metadata"]["labels"]["ipaddress.kubernetes.io/managed-by"],
+            "ipallocator.k8s.io"
+        );
     }
 
     #[test]
@@ -239,18 +285,32 @@ mod tests {
         let mut two = service(json!({"type": "ClusterIP", "ipFamilyPolicy": "RequireDualStack"}));
         let guard = allocate(&mut two, None, &choice(DUAL, &uids)).unwrap();
         assert_eq!(two["spec"]["clusterIPs"], json!(["10.96.1.1", "fd00::101"]));
-        let made: Vec<Value> = guard.take.iter().map(|claim| serde_json::from_slice(&claim.value).unwrap()).collect();
+        let made: Vec<Value> =
+            guard.take.iter().map(|claim| serde_json::from_slice(&claim.value).unwrap()).collect();
         let shown = |made: &Value| {
             let meta = &made["metadata"];
-            (meta["name"].clone(), meta["uid"].clone(), meta["labels"]["ipaddress.kubernetes.io/ip-family"].clone())
+            (
+                meta["name"].clone(),
+                meta["uid"].clone(),
+                meta["labels"]["ipaddress.kubernetes.io/ip-family"].clone(),
+            )
         };
         let expected = [("10.96.1.1", "four", "IPv4"), ("fd00::101", "six", "IPv6")];
-        assert_eq!(made.iter().map(shown).collect::<Vec<_>>(), expected.map(|(a, b, c)| (json!(a), json!(b), json!(c))));
+        assert_eq!(
+            made.iter().map(shown).collect::<Vec<_>>(),
+            expected.map(|(a, b, c)| (json!(a), json!(b), json!(c)))
+        );
         let mut one = two.clone();
         one["spec"]["ipFamilyPolicy"] = json!("SingleStack");
         complete(&mut one, Some(&two), &["IPv4", "IPv6"]).unwrap();
         let guard = allocate(&mut one, Some(&two), &choice(DUAL, &uids)).unwrap();
-        assert_eq!(guard, Guard { release: vec!["/registry/ipaddresses/fd00::101".to_owned()], ..Guard::default() });
+        assert_eq!(
+            guard,
+            Guard {
+                release: vec!["/registry/ipaddresses/fd00::101".to_owned()],
+                ..Guard::default()
+            }
+        );
         let guard = allocate(&mut two, Some(&one), &choice(DUAL, &uids)).unwrap();
         assert_eq!(guard.take.len(), 1, "the secondary address is allocated again");
     }
@@ -258,7 +318,9 @@ mod tests {
     #[test]
     fn unused_allocations_are_released_on_update() {
         let uids = uids();
-        let old = service(json!({"type": "NodePort", "clusterIP": "10.96.3.3", "ports": [{"nodePort": 30001}]}));
+        let old = service(
+            json!({"type": "NodePort", "clusterIP": "10.96.3.3", "ports": [{"nodePort": 30001}]}),
+        );
         let mut new = old.clone();
         new["spec"]["type"] = json!("ClusterIP");
         let guard = allocate(&mut new, Some(&old), &choice("10.96.0.0/16", &uids)).unwrap();
@@ -270,25 +332,37 @@ mod tests {
     #[test]
     fn addresses_outside_the_networks_are_refused() {
         let uids = uids();
-        let mut service = service(json!({"clusterIP": "10.0.0.1", "ipFamilyPolicy": "PreferDualStack"}));
-        let Err(AllocationError::Field(error)) = allocate(&mut service, None, &choice(DUAL, &uids)) else {
+        let mut service =
+            service(json!({"clusterIP": "10.0.0.1", "ipFamilyPolicy": "PreferDualStack"}));
+        let Err(AllocationError::Field(error)) = allocate(&mut service, None, &choice(DUAL, &uids))
+        else {
             panic!("it was given")
         };
-        let wanted = "spec.clusterIPs: Invalid value: [\"10.0.0.1\",\"\"]: failed to allocate IP 10.0.0.1: the provided network does not match the current range";
+        let wanted = "spec.clusterIPs: Invalid value: [\"10.0.0.1\",\"\"]: failed to allocate IP \
+                      10.0.0.1: the provided network does not match the current range";
         assert_eq!(error.to_string(), wanted);
     }
 
     #[test]
     fn last_free_address_is_allocated_and_full_range_fails() {
         let uids = uids();
-        for (free, expected) in [("10.0.0.3", Ok("10.0.0.3")), ("10.0.0.14", Ok("10.0.0.14")), ("::", Err("range is full"))] {
+        for (free, expected) in [
+            ("10.0.0.3", Ok("10.0.0.3")),
+            ("10.0.0.14", Ok("10.0.0.14")),
+            ("::", Err("range is full")),
+        ] {
             let taken = |key: &str| key != address_key(free.parse().unwrap());
             let mut service = service(json!({"type": "ClusterIP"}));
-            let found =
-                allocate(&mut service, None, &AllocationInputs { taken: &taken, random: 7, ..choice("10.0.0.0/28", &uids) });
+            let found = allocate(
+                &mut service,
+                None,
+                &AllocationInputs { taken: &taken, random: 7, ..choice("10.0.0.0/28", &uids) },
+            );
             match (found, expected) {
                 (Ok(_), Ok(address)) => assert_eq!(service["spec"]["clusterIP"], address),
-                (Err(AllocationError::Internal(why)), Err(words)) => assert!(why.ends_with(words), "{why}"),
+                (Err(AllocationError::Internal(why)), Err(words)) => {
+                    assert!(why.ends_with(words), "{why}")
+                }
                 other => panic!("{other:?}"),
             }
         }
@@ -297,10 +371,16 @@ mod tests {
     #[test]
     fn added_service_cidr_is_used_on_request_or_when_others_are_full() {
         let uids = uids();
-        let cidr = |cidrs: Value, ready: &str| json!({"spec": {"cidrs": cidrs}, "status": {"conditions": [{"type": "Ready", "status": ready}]}});
+        let cidr = |cidrs: Value, ready: &str| {
+            json!({
+                "spec": {"cidrs": cidrs},
+                "status": {"conditions": [{"type": "Ready", "status": ready}]},
+            })
+        };
         let mut going = cidr(json!(["10.5.0.0/24"]), "True");
         going["metadata"] = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
-        let cidrs = [cidr(json!(["203.0.113.0/28"]), "True"), cidr(json!(["10.4.0.0/24"]), "False"), going];
+        let cidrs =
+            [cidr(json!(["203.0.113.0/28"]), "True"), cidr(json!(["10.4.0.0/24"]), "False"), going];
         let (added, closed) = declared(cidrs.into_iter());
         let taken = |key: &str| key.contains("/10.");
         for (spec, is_full, expected) in [
@@ -315,7 +395,12 @@ mod tests {
             let found = allocate(
                 &mut service,
                 None,
-                &AllocationInputs { taken, added: &added, closed: &closed, ..choice("10.96.0.0/20", &uids) },
+                &AllocationInputs {
+                    taken,
+                    added: &added,
+                    closed: &closed,
+                    ..choice("10.96.0.0/20", &uids)
+                },
             );
             assert_eq!(
                 found.ok().map(|_| service["spec"]["clusterIP"].clone()),
@@ -328,7 +413,8 @@ mod tests {
     #[test]
     fn terminating_default_service_cidr_allocates_no_addresses() {
         let uids = uids();
-        let own = |uid: &str| json!({"metadata": {"uid": uid}, "spec": {"cidrs": ["10.96.0.0/16"]}});
+        let own =
+            |uid: &str| json!({"metadata": {"uid": uid}, "spec": {"cidrs": ["10.96.0.0/16"]}});
         let mut going = own("a");
         going["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
@@ -348,9 +434,16 @@ mod tests {
             let found = allocate(
                 &mut service,
                 None,
-                &AllocationInputs { added: &added, closed: &closed, ..choice("10.96.0.0/16", &uids) },
+                &AllocationInputs {
+                    added: &added,
+                    closed: &closed,
+                    ..choice("10.96.0.0/16", &uids)
+                },
             );
-            assert_eq!(found.ok().map(|_| service["spec"]["clusterIP"].clone()), expected.map(|address| json!(address)));
+            assert_eq!(
+                found.ok().map(|_| service["spec"]["clusterIP"].clone()),
+                expected.map(|address| json!(address))
+            );
         }
     }
 
@@ -362,7 +455,12 @@ mod tests {
         assert_eq!(guard.take[0].refusal, None);
         let mut requested = service(json!({"type": "ClusterIP", "clusterIP": "10.96.7.7"}));
         let guard = allocate(&mut requested, None, &choice("10.96.0.0/16", &uids)).unwrap();
-        let Some(AllocationError::Field(error)) = &guard.take[0].refusal else { panic!("it is not told") };
-        assert_eq!(error.detail, "failed to allocate IP 10.96.7.7: provided IP is already allocated");
+        let Some(AllocationError::Field(error)) = &guard.take[0].refusal else {
+            panic!("it is not told")
+        };
+        assert_eq!(
+            error.detail,
+            "failed to allocate IP 10.96.7.7: provided IP is already allocated"
+        );
     }
 }

@@ -52,7 +52,8 @@ impl ServiceNetwork {
         1_u64.checked_shl(self.host_bits()).unwrap_or(u64::MAX)
     }
 
-    /// Number of allocatable addresses: excludes the network address and the IPv4 broadcast address.
+    /// Number of allocatable addresses: excludes the network address and the IPv4 broadcast
+    /// address.
     fn count(self) -> u64 {
         if self.host_bits() >= u64::BITS {
             return u64::MAX;
@@ -60,7 +61,8 @@ impl ServiceNetwork {
         self.size().saturating_sub(if self.base.is_ipv4() { 2 } else { 1 })
     }
 
-    /// The address at offset `number`. Offset 1 belongs to the `kubernetes` Service, offset 10 to cluster DNS.
+    /// The address at offset `number`. Offset 1 belongs to the `kubernetes` Service, offset 10 to
+    /// cluster DNS.
     #[must_use]
     pub fn address(self, number: u64) -> IpAddr {
         with_bits(self.base, bits(self.base) + u128::from(number))
@@ -76,7 +78,8 @@ impl ServiceNetwork {
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
         let number = bits(address).checked_sub(bits(self.base));
-        address.is_ipv4() == self.base.is_ipv4() && number.is_some_and(|number| (1..=u128::from(self.count())).contains(&number))
+        address.is_ipv4() == self.base.is_ipv4()
+            && number.is_some_and(|number| (1..=u128::from(self.count())).contains(&number))
     }
 
     /// Size of the band reserved for static allocation; zero if the range is too small for one.
@@ -91,7 +94,8 @@ impl ServiceNetwork {
         let first = self.reserved() + 1;
         let last = self.count();
         let start = first + random.checked_rem(last.saturating_sub(self.reserved())).unwrap_or(0);
-        let mut all = (start..=last).chain(first..start).chain(1..first).map(|number| self.address(number));
+        let mut all =
+            (start..=last).chain(first..start).chain(1..first).map(|number| self.address(number));
         all.find(|address| !is_taken(*address))
     }
 }
@@ -112,7 +116,10 @@ fn bits(address: IpAddr) -> u128 {
 /// Builds an address in the same family as `like`, truncating to 32 bits for IPv4.
 fn with_bits(like: IpAddr, bits: u128) -> IpAddr {
     match like {
-        IpAddr::V4(_) => Ipv4Addr::from_bits(u32::try_from(bits & u128::from(u32::MAX)).unwrap_or(u32::MAX)).into(),
+        IpAddr::V4(_) => {
+            Ipv4Addr::from_bits(u32::try_from(bits & u128::from(u32::MAX)).unwrap_or(u32::MAX))
+                .into()
+        }
         IpAddr::V6(_) => Ipv6Addr::from_bits(bits).into(),
     }
 }
@@ -126,31 +133,45 @@ pub struct ServiceNetworks {
 }
 
 impl ServiceNetworks {
-    /// Parses `10.96.0.0/16` or `10.96.0.0/16,fd00:10:96::/112`. The first range must have the IP family of `advertise`.
+    /// Parses `10.96.0.0/16` or `10.96.0.0/16,fd00:10:96::/112`. The first range must have the IP
+    /// family of `advertise`.
     ///
     /// # Errors
     /// Returns kube-apiserver's message for an invalid `--service-cluster-ip-range`.
     pub fn parse(text: &str, advertise: IpAddr) -> Result<Self, String> {
         let flag = "service-cluster-ip-range";
         let mut entries = text.split(',').map(ServiceNetwork::parse);
-        let first = entries.next().flatten().ok_or_else(|| format!("{flag}[0] is not a valid cidr"))?;
-        let second = entries.next().map(|entry| entry.ok_or_else(|| format!("{flag}[1] is not an ip net"))).transpose()?;
+        let first =
+            entries.next().flatten().ok_or_else(|| format!("{flag}[0] is not a valid cidr"))?;
+        let second = entries
+            .next()
+            .map(|entry| entry.ok_or_else(|| format!("{flag}[1] is not an ip net")))
+            .transpose()?;
         if entries.next().is_some() {
             return Err(format!("--{flag} must not contain more than two entries"));
         }
         if first.size() < SIZE_MIN {
-            return Err(format!("the service cluster IP range must be at least {SIZE_MIN} IP addresses"));
+            return Err(format!(
+                "the service cluster IP range must be at least {SIZE_MIN} IP addresses"
+            ));
         }
         if second.is_some_and(|second| second.family() == first.family()) {
             return Err(format!("--{flag}[0] and --{flag}[1] must be of different IP family"));
         }
         let all = Self { first, second };
-        if let Some(wide) = all.iter().find(|network| !network.base.is_ipv4() && network.prefix_length < PREFIX_MIN_V6) {
+        if let Some(wide) = all
+            .iter()
+            .find(|network| !network.base.is_ipv4() && network.prefix_length < PREFIX_MIN_V6)
+        {
             let length = wide.prefix_length;
-            return Err(format!("shortest allowed prefix length for service CIDR is {PREFIX_MIN_V6}, got {length}"));
+            return Err(format!(
+                "shortest allowed prefix length for service CIDR is {PREFIX_MIN_V6}, got {length}"
+            ));
         }
         if first.family() != family(advertise) {
-            return Err(format!("service IP family \"{first}\" must match public address family \"{advertise}\""));
+            return Err(format!(
+                "service IP family \"{first}\" must match public address family \"{advertise}\""
+            ));
         }
         Ok(all)
     }
@@ -174,11 +195,14 @@ pub fn declared(cidrs: impl Iterator<Item = Value>) -> (Vec<ServiceNetwork>, Vec
     let mut closed = Vec::new();
     for cidr in cidrs {
         let mut conditions = cidr["status"]["conditions"].as_array().into_iter().flatten();
-        let texts = cidr["spec"]["cidrs"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let texts =
+            cidr["spec"]["cidrs"].as_array().into_iter().flatten().filter_map(Value::as_str);
         let networks = texts.filter_map(ServiceNetwork::parse);
         if meta::is_deleting(&cidr) {
             closed.extend(networks);
-        } else if conditions.all(|condition| condition["type"] != "Ready" || condition["status"] == "True") {
+        } else if conditions
+            .all(|condition| condition["type"] != "Ready" || condition["status"] == "True")
+        {
             // A ServiceCIDR without a Ready condition counts as ready.
             added.extend(networks);
         }
@@ -203,19 +227,35 @@ mod tests {
             ("10.96.3.0/16,fd00:10:96::/112", Ok("10.96.0.0/16 fd00:10:96::/112")),
             ("10.96.0.0", Err("service-cluster-ip-range[0] is not a valid cidr")),
             ("10.96.0.0/16,", Err("service-cluster-ip-range[1] is not an ip net")),
-            ("10.96.0.0/16,fd00::/112,fd01::/112", Err("--service-cluster-ip-range must not contain more than two entries")),
+            (
+                "10.96.0.0/16,fd00::/112,fd01::/112",
+                Err("--service-cluster-ip-range must not contain more than two entries"),
+            ),
             (
                 "10.96.0.0/16,10.97.0.0/16",
-                Err("--service-cluster-ip-range[0] and --service-cluster-ip-range[1] must be of different IP family"),
+                Err("--service-cluster-ip-range[0] and --service-cluster-ip-range[1] must be of \
+                     different IP family"),
             ),
             ("10.96.0.0/30", Err("the service cluster IP range must be at least 8 IP addresses")),
-            ("10.96.0.0/16,fd00::/48", Err("shortest allowed prefix length for service CIDR is 64, got 48")),
-            ("fd00::/112,10.96.0.0/16", Err("service IP family \"fd00::/112\" must match public address family \"10.0.0.1\"")),
+            (
+                "10.96.0.0/16,fd00::/48",
+                Err("shortest allowed prefix length for service CIDR is 64, got 48"),
+            ),
+            (
+                "fd00::/112,10.96.0.0/16",
+                Err("service IP family \"fd00::/112\" must match public address family \
+                     \"10.0.0.1\""),
+            ),
         ] {
-            let expected = expected.map(|list| list.split(' ').map(str::to_owned).collect()).map_err(str::to_owned);
+            let expected = expected
+                .map(|list| list.split(' ').map(str::to_owned).collect())
+                .map_err(str::to_owned);
             assert_eq!(parsed(text, "10.0.0.1"), expected, "{text}");
         }
-        assert_eq!(parsed("fd00::/112,10.96.0.0/16", "fd01::1").unwrap(), ["fd00::/112", "10.96.0.0/16"]);
+        assert_eq!(
+            parsed("fd00::/112,10.96.0.0/16", "fd01::1").unwrap(),
+            ["fd00::/112", "10.96.0.0/16"]
+        );
     }
 
     #[test]

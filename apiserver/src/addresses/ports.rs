@@ -32,10 +32,16 @@ impl fmt::Display for NodePorts {
 impl NodePorts {
     /// Parses `30000-32767` (first and last port) or `30000+2767` (first port and offset).
     pub fn parse(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not a valid port range: expected FIRST-LAST or FIRST+OFFSET, such as 30000-32767");
+        let wrong = || {
+            format!(
+                "{text:?} is not a valid port range: expected FIRST-LAST or FIRST+OFFSET, such as \
+                 30000-32767"
+            )
+        };
         let parts = text.split_once('-').map(|(first, last)| (first, last, false));
-        let (first, other, is_count) =
-            parts.or_else(|| text.split_once('+').map(|(first, more)| (first, more, true))).ok_or_else(wrong)?;
+        let (first, other, is_count) = parts
+            .or_else(|| text.split_once('+').map(|(first, more)| (first, more, true)))
+            .ok_or_else(wrong)?;
         let number = |text: &str| text.trim().parse::<u16>().map_err(|_| wrong());
         let first = number(first)?;
         let other = number(other)?;
@@ -48,7 +54,8 @@ impl NodePorts {
         (self.0..=self.1).contains(&port)
     }
 
-    /// Returns the size of the range and of its lower band, which is reserved for static allocation.
+    /// Returns the size of the range and of its lower band, which is reserved for static
+    /// allocation.
     fn counts(self) -> (u64, u64) {
         let count = u64::from(self.1 - self.0) + 1;
         (count, if count <= 16 { 0 } else { (count / 32).clamp(16, 128) })
@@ -81,14 +88,17 @@ fn entries(service: &Value) -> impl Iterator<Item = &Value> {
     service.at("/spec/ports").and_then(Value::as_array).into_iter().flatten()
 }
 
-/// Whether the Service needs a health check node port, which reports local endpoints to the load balancer.
+/// Whether the Service needs a health check node port, which reports local endpoints to the load
+/// balancer.
 pub fn needs_health_check(service: &Value) -> bool {
-    text(service, "/spec/type") == "LoadBalancer" && text(service, "/spec/externalTrafficPolicy") == "Local"
+    text(service, "/spec/type") == "LoadBalancer"
+        && text(service, "/spec/externalTrafficPolicy") == "Local"
 }
 
 /// The node ports in a Service's spec, skipping invalid port numbers.
 pub fn held(service: &Value) -> BTreeSet<u16> {
-    let health = needs_health_check(service).then(|| number(&service["spec"]["healthCheckNodePort"]));
+    let health =
+        needs_health_check(service).then(|| number(&service["spec"]["healthCheckNodePort"]));
     let all = entries(service).map(|port| number(&port["nodePort"])).chain(health);
     all.filter_map(|port| u16::try_from(port).ok()).filter(|port| *port > 0).collect()
 }
@@ -100,28 +110,42 @@ pub fn refusal(port: u16, requested: &Value) -> Option<AllocationError> {
         return Some(invalid(index, port, TAKEN));
     }
     let is_health = number(&requested["spec"]["healthCheckNodePort"]) == port;
-    is_health.then(|| AllocationError::Internal(format!("failed to allocate requested HealthCheck NodePort {port}: {TAKEN}")))
+    is_health.then(|| {
+        AllocationError::Internal(format!(
+            "failed to allocate requested HealthCheck NodePort {port}: {TAKEN}"
+        ))
+    })
 }
 
 /// Whether unspecified node ports are allocated automatically.
 fn allocates_node_ports(service: &Value) -> bool {
     match text(service, "/spec/type") {
         "NodePort" => true,
-        "LoadBalancer" => service.at("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false)),
+        "LoadBalancer" => {
+            service.at("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false))
+        }
         _ => false,
     }
 }
 
 /// Assigns missing node ports, or clears them if the Service's type does not use any.
-pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &AllocationInputs<'_>) -> Result<(), AllocationError> {
+pub fn allocate(
+    service: &mut Value,
+    old: Option<&Value>,
+    choice: &AllocationInputs<'_>,
+) -> Result<(), AllocationError> {
     let reachable = matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer");
     let gives = allocates_node_ports(service);
-    let mut chosen = PortAllocator { choice, own: held(service), before: old.map(held).unwrap_or_default() };
+    let mut chosen =
+        PortAllocator { choice, own: held(service), before: old.map(held).unwrap_or_default() };
     let mut entries = service.at_mut("/spec/ports").map(Value::take).unwrap_or_default();
     for index in 0..entries.as_array().map_or(0, Vec::len) {
         let wanted = number(&entries[index]["nodePort"]);
         if !reachable {
-            entries[index].as_object_mut().into_iter().for_each(|port| drop(port.remove("nodePort")));
+            entries[index]
+                .as_object_mut()
+                .into_iter()
+                .for_each(|port| drop(port.remove("nodePort")));
         } else if wanted != 0 {
             if !chosen.allows(wanted) {
                 return Err(invalid(index, wanted, &choice.node_ports.refusal()));
@@ -145,17 +169,21 @@ pub fn allocate(service: &mut Value, old: Option<&Value>, choice: &AllocationInp
             service["spec"]["healthCheckNodePort"] = json!(port);
         } else {
             let why = choice.node_ports.refusal();
-            return Err(AllocationError::Internal(format!("failed to allocate requested HealthCheck NodePort {port}: {why}")));
+            return Err(AllocationError::Internal(format!(
+                "failed to allocate requested HealthCheck NodePort {port}: {why}"
+            )));
         }
         if let Some(index) = clash(service)
             && old.and_then(clash).is_none()
         {
-            // The health check and a Service port use the same node port. Report the error against whichever field was added
-            // last.
+            // The health check and a Service port use the same node port. Report the error against
+            // whichever field was added last.
             return Err(if old.is_some_and(needs_health_check) {
                 invalid(index, port, TAKEN)
             } else {
-                AllocationError::Internal(format!("failed to allocate requested HealthCheck NodePort {port}: {TAKEN}"))
+                AllocationError::Internal(format!(
+                    "failed to allocate requested HealthCheck NodePort {port}: {TAKEN}"
+                ))
             });
         }
     }
@@ -176,7 +204,11 @@ fn shared(entries: &Value, index: usize) -> Option<i64> {
 }
 
 fn invalid(index: usize, port: i64, why: &str) -> AllocationError {
-    AllocationError::Field(FieldError::invalid(format!("spec.ports[{index}].nodePort"), &json!(port), why))
+    AllocationError::Field(FieldError::invalid(
+        format!("spec.ports[{index}].nodePort"),
+        &json!(port),
+        why,
+    ))
 }
 
 /// Node port allocation state for one Service.
@@ -188,9 +220,11 @@ struct PortAllocator<'a> {
 }
 
 impl PortAllocator<'_> {
-    /// Whether `port` may be requested. A Service keeps its existing ports even if the range has changed.
+    /// Whether `port` may be requested. A Service keeps its existing ports even if the range has
+    /// changed.
     fn allows(&self, port: i64) -> bool {
-        u16::try_from(port).is_ok_and(|port| self.choice.node_ports.contains(port) || self.before.contains(&port))
+        u16::try_from(port)
+            .is_ok_and(|port| self.choice.node_ports.contains(port) || self.before.contains(&port))
     }
 
     fn next(&mut self, full: &str) -> Result<u16, AllocationError> {
@@ -198,9 +232,14 @@ impl PortAllocator<'_> {
         let (count, reserved) = self.choice.node_ports.counts();
         let upper = count - reserved;
         let at = |offset: u64| u16::try_from(u64::from(first) + offset).unwrap_or(first);
-        let others = (0..upper).map(|step| at(reserved + (self.choice.random / 7 % upper + step) % upper));
+        let others =
+            (0..upper).map(|step| at(reserved + (self.choice.random / 7 % upper + step) % upper));
         let mut all = others.chain((0..reserved).map(at));
-        let free = |port: &u16| !self.own.contains(port) && !self.before.contains(port) && !(self.choice.taken)(&key(*port));
+        let free = |port: &u16| {
+            !self.own.contains(port)
+                && !self.before.contains(port)
+                && !(self.choice.taken)(&key(*port))
+        };
         let port = all.find(free).ok_or_else(|| AllocationError::Internal(full.to_owned()))?;
         self.own.insert(port);
         Ok(port)
@@ -243,21 +282,50 @@ mod tests {
     #[test]
     fn node_port_allocation_matches_kubernetes() {
         for (spec, expected) in [
-            (json!({"type": "NodePort", "ports": [{"port": 1}, {"port": 2}]}), vec![30_086, 30_087, 0]),
+            (
+                json!({"type": "NodePort", "ports": [{"port": 1}, {"port": 2}]}),
+                vec![30_086, 30_087, 0],
+            ),
             // Both protocols share a node port, whether requested or assigned.
             (
-                json!({"type": "NodePort", "ports": [{"port": 1, "protocol": "TCP"}, {"port": 1, "protocol": "UDP"}]}),
+                json!({
+                    "type": "NodePort",
+                    "ports": [{"port": 1, "protocol": "TCP"}, {"port": 1, "protocol": "UDP"}],
+                }),
                 vec![30_086, 30_086, 0],
             ),
-            (json!({"type": "NodePort", "ports": [{"port": 1}, {"port": 1, "nodePort": 30_005}]}), vec![30_005, 30_005, 0]),
-            // With automatic allocation disabled, a LoadBalancer gets only explicitly requested ports.
             (
-                json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 1}, {"port": 2, "nodePort": 30_006}]}),
+                json!({
+                    "type": "NodePort",
+                    "ports": [{"port": 1}, {"port": 1, "nodePort": 30_005}],
+                }),
+                vec![30_005, 30_005, 0],
+            ),
+            // With automatic allocation disabled, a LoadBalancer gets only explicitly requested
+            // ports.
+            (
+                json!({
+                    "type": "LoadBalancer",
+                    "allocateLoadBalancerNodePorts": false,
+                    "ports": [{"port": 1}, {"port": 2, "nodePort": 30_006}],
+                }),
                 vec![0, 30_006, 0],
             ),
-            (json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{"port": 1}]}), vec![30_086, 30_087]),
             (
-                json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "healthCheckNodePort": 30_099, "ports": [{"port": 1}]}),
+                json!({
+                    "type": "LoadBalancer",
+                    "externalTrafficPolicy": "Local",
+                    "ports": [{"port": 1}],
+                }),
+                vec![30_086, 30_087],
+            ),
+            (
+                json!({
+                    "type": "LoadBalancer",
+                    "externalTrafficPolicy": "Local",
+                    "healthCheckNodePort": 30_099,
+                    "ports": [{"port": 1}],
+                }),
                 vec![30_086, 30_099],
             ),
             (json!({"type": "ClusterIP", "ports": [{"port": 1, "nodePort": 30_001}]}), vec![0, 0]),
@@ -268,10 +336,18 @@ mod tests {
 
     #[test]
     fn out_of_range_port_is_a_field_error() {
-        let service = json!({"spec": {"type": "NodePort", "ports": [{"port": 1}, {"port": 2, "nodePort": 80}]}});
-        let Err(AllocationError::Field(error)) = given(service, None) else { panic!("it was given") };
-        let words = "provided port is not in the valid range. The range of valid ports is 30000-32767";
-        assert_eq!((error.field.as_str(), error.detail.as_str()), ("spec.ports[1].nodePort", words));
+        let service = json!({
+            "spec": {"type": "NodePort", "ports": [{"port": 1}, {"port": 2, "nodePort": 80}]},
+        });
+        let Err(AllocationError::Field(error)) = given(service, None) else {
+            panic!("it was given")
+        };
+        let words =
+            "provided port is not in the valid range. The range of valid ports is 30000-32767";
+        assert_eq!(
+            (error.field.as_str(), error.detail.as_str()),
+            ("spec.ports[1].nodePort", words)
+        );
     }
 
     #[test]
@@ -282,17 +358,28 @@ mod tests {
             assert!(NodePorts::parse(wrong).is_err(), "{wrong}");
         }
         let few = AllocationInputs { node_ports: NodePorts(80, 81), ..choice(&|_| false) };
-        let mut service = json!({"spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}, {"port": 2}]}});
+        let mut service = json!({
+            "spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}, {"port": 2}]},
+        });
         allocate(&mut service, None, &few).unwrap();
-        assert_eq!([&service["spec"]["ports"][0]["nodePort"], &service["spec"]["ports"][1]["nodePort"]], [80, 81]);
+        assert_eq!(
+            [&service["spec"]["ports"][0]["nodePort"], &service["spec"]["ports"][1]["nodePort"]],
+            [80, 81]
+        );
     }
 
     #[test]
     fn conflict_is_an_error_only_for_explicitly_requested_port() {
-        let mut service =
-            json!({"spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}, {"port": 2, "nodePort": 30_007}]}});
+        let mut service = json!({
+            "spec": {
+                "type": "NodePort",
+                "clusterIP": "None",
+                "ports": [{"port": 1}, {"port": 2, "nodePort": 30_007}],
+            },
+        });
         let guard = allocate(&mut service, None, &choice(&|_| false)).unwrap();
-        let refusals: Vec<_> = guard.take.iter().map(|claim| (claim.key.as_str(), claim.refusal.is_some())).collect();
+        let refusals: Vec<_> =
+            guard.take.iter().map(|claim| (claim.key.as_str(), claim.refusal.is_some())).collect();
         assert_eq!(refusals, [(key(30_007).as_str(), true), (key(30_086).as_str(), false)]);
     }
 
@@ -300,44 +387,75 @@ mod tests {
     fn the_last_free_port_is_found() {
         let last = |port: u16| move |taken: &str| taken != key(port);
         for port in [30_003, 32_767] {
-            let mut service = json!({"spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}]}});
+            let mut service =
+                json!({"spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}]}});
             allocate(&mut service, None, &choice(&last(port))).unwrap();
             assert_eq!(service["spec"]["ports"][0]["nodePort"], port);
         }
-        let mut service = json!({"spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}]}});
-        let full = Err(AllocationError::Internal("failed to allocate a nodePort: range is full".to_owned()));
+        let mut service =
+            json!({"spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}]}});
+        let full = Err(AllocationError::Internal(
+            "failed to allocate a nodePort: range is full".to_owned(),
+        ));
         assert_eq!(allocate(&mut service, None, &choice(&|_| true)), full);
     }
 
     fn balancer(port: u16, health: u16) -> Value {
         let ports = json!([{"port": 1, "nodePort": port}]);
-        json!({"spec": {"type": "LoadBalancer", "externalTrafficPolicy": "Local", "healthCheckNodePort": health, "ports": ports}})
+        json!({
+            "spec": {
+                "type": "LoadBalancer",
+                "externalTrafficPolicy": "Local",
+                "healthCheckNodePort": health,
+                "ports": ports,
+            },
+        })
     }
 
     #[test]
     fn service_keeps_its_ports_after_range_change() {
         let old = balancer(80, 81);
         assert_eq!(given(old.clone(), Some(&old)), Ok(vec![80, 81]));
-        assert!(given(balancer(82, 81), Some(&old)).is_err(), "a new port outside the range is rejected");
+        assert!(
+            given(balancer(82, 81), Some(&old)).is_err(),
+            "a new port outside the range is rejected"
+        );
     }
 
     #[test]
     fn health_check_port_must_differ_from_service_node_ports() {
         let both = balancer(30_001, 30_001);
-        let words = "failed to allocate requested HealthCheck NodePort 30001: provided port is already allocated";
+        let words = "failed to allocate requested HealthCheck NodePort 30001: provided port is \
+                     already allocated";
         assert_eq!(given(both.clone(), None), Err(AllocationError::Internal(words.to_owned())));
-        let Err(AllocationError::Field(error)) = given(both.clone(), Some(&balancer(30_002, 30_001))) else {
+        let Err(AllocationError::Field(error)) =
+            given(both.clone(), Some(&balancer(30_002, 30_001)))
+        else {
             panic!("it was given")
         };
-        assert_eq!((error.field.as_str(), error.detail.as_str()), ("spec.ports[0].nodePort", TAKEN));
-        assert!(given(both.clone(), Some(&both)).is_ok(), "a stored Service that already has the conflict can be updated");
+        assert_eq!(
+            (error.field.as_str(), error.detail.as_str()),
+            ("spec.ports[0].nodePort", TAKEN)
+        );
+        assert!(
+            given(both.clone(), Some(&both)).is_ok(),
+            "a stored Service that already has the conflict can be updated"
+        );
     }
 
     #[test]
     fn a_port_below_zero_is_out_of_range() {
-        let spec =
-            json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": [{"port": 1, "nodePort": -1}]});
+        let spec = json!({
+            "type": "LoadBalancer",
+            "allocateLoadBalancerNodePorts": false,
+            "ports": [{"port": 1, "nodePort": -1}],
+        });
         let refused = given(json!({"spec": spec}), None);
-        assert!(matches!(refused, Err(AllocationError::Field(error)) if error.to_string().contains("not in the valid range")));
+        assert!(matches!(
+            refused,
+            Err(
+                AllocationError::Field(error)
+            ) if error.to_string().contains("not in the valid range"),
+        ));
     }
 }

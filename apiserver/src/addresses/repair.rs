@@ -1,8 +1,9 @@
 //! Node port repair: compares Services with the allocated node ports and fixes the differences.
 //!
-//! Ports are allocated in the transaction that writes their Service, so they differ only after an intervention such as a restore
-//! or a manually deleted key. A pass reads Services and allocations at one revision. It allocates missing ports, releases leaked
-//! ones, and records Events for problems that only the Service's owner can fix. It runs on the server whose store member is the
+//! Ports are allocated in the transaction that writes their Service, so they differ only after an
+//! intervention such as a restore or a manually deleted key. A pass reads Services and allocations
+//! at one revision. It allocates missing ports, releases leaked ones, and records Events for
+//! problems that only the Service's owner can fix. It runs on the server whose store member is the
 //! leader.
 
 use std::{
@@ -56,8 +57,16 @@ pub struct Metrics {
 impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_nodeport_repair_{name}");
-        registry.register(name("port_errors"), "Number of node port allocation errors detected", self.ports.clone());
-        registry.register(name("reconcile_errors"), "Number of failed node port repair passes", self.failures.clone());
+        registry.register(
+            name("port_errors"),
+            "Number of node port allocation errors detected",
+            self.ports.clone(),
+        );
+        registry.register(
+            name("reconcile_errors"),
+            "Number of failed node port repair passes",
+            self.failures.clone(),
+        );
     }
 }
 
@@ -73,21 +82,26 @@ impl Problem {
     /// Returns the metric label and the Event's reason and note.
     fn describe(self, port: u16, range: NodePorts) -> (&'static str, &'static str, String) {
         match self {
-            Self::NotAllocated => ("repair", "PortNotAllocated", format!("Port {port} is not allocated; repairing")),
+            Self::NotAllocated => {
+                ("repair", "PortNotAllocated", format!("Port {port} is not allocated; repairing"))
+            }
             Self::Duplicate => (
                 "duplicate",
                 "PortAlreadyAllocated",
                 format!("Port {port} was assigned to multiple services; please recreate service"),
             ),
             Self::OutOfRange => {
-                let note = format!("Port {port} is not within the port range {range}; please recreate service");
+                let note = format!(
+                    "Port {port} is not within the port range {range}; please recreate service"
+                );
                 ("outOfRange", "PortOutOfRange", note)
             }
         }
     }
 }
 
-/// The result of [`compare`]: inconsistent ports, each with the index of its Service, and allocated ports that no Service uses.
+/// The result of [`compare`]: inconsistent ports, each with the index of its Service, and allocated
+/// ports that no Service uses.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Findings {
     problems: Vec<(usize, u16, Problem)>,
@@ -145,13 +159,19 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
     };
     let found = storage.kv.range(request).await.map_err(|error| error.to_string())?;
     let revision = found.header.as_ref().map_or(0, |header| header.revision);
-    let port = |pair: &kontiki_proto::mvccpb::KeyValue| ports::of_key(std::str::from_utf8(&pair.key).ok()?);
-    let taken: BTreeMap<u16, i64> = found.kvs.iter().filter_map(|pair| Some((port(pair)?, pair.mod_revision))).collect();
+    let port = |pair: &kontiki_proto::mvccpb::KeyValue| {
+        ports::of_key(std::str::from_utf8(&pair.key).ok()?)
+    };
+    let taken: BTreeMap<u16, i64> =
+        found.kvs.iter().filter_map(|pair| Some((port(pair)?, pair.mod_revision))).collect();
     let resource = registry::of(&SERVICES).ok_or("Services are not served")?;
     let options = ListOptions { version: VersionMatch::Exact(revision), ..ListOptions::default() };
     let page = storage.list(resource, &options).await.map_err(|status| status.message)?;
-    let mut services: Vec<Value> = page.objects.iter().map(|object| object.encoded.value()).collect();
-    let age = |service: &Value| (meta::text(service, "creationTimestamp").to_owned(), meta::uid(service).to_owned());
+    let mut services: Vec<Value> =
+        page.objects.iter().map(|object| object.encoded.value()).collect();
+    let age = |service: &Value| {
+        (meta::text(service, "creationTimestamp").to_owned(), meta::uid(service).to_owned())
+    };
     services.sort_by_key(age);
     let range = handle.server().options.settings.node_ports;
     let findings = compare(&services, &taken.keys().copied().collect(), range);
@@ -167,11 +187,19 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
             let owner = keys::object(resource, namespace, name);
             let holds = [Condition::At(owner, version), Condition::Absent(ports::key(port))];
             let value = Bytes::from(format!("{namespace}/{name}"));
-            storage.put_if(&holds, &ports::key(port), value).await.map_err(|status| status.message)?;
+            storage
+                .put_if(&holds, &ports::key(port), value)
+                .await
+                .map_err(|status| status.message)?;
         }
         // A terminating namespace rejects Events; that must not block the repair of other ports.
         if let Err(message) = record_event(handle, service, (reason, &note), now).await {
-            tracing::debug!(namespace, name, error = message, "cannot record an Event for a node port problem");
+            tracing::debug!(
+                namespace,
+                name,
+                error = message,
+                "cannot record an Event for a node port problem"
+            );
         }
     }
     for port in findings.leaked {
@@ -184,8 +212,14 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
     Ok(())
 }
 
-/// Records an Event for a Service. The name is deterministic, so a problem is reported only once until its Event expires.
-async fn record_event(handle: &Handle, service: &Value, (reason, note): (&str, &str), now: Timestamp) -> Result<(), String> {
+/// Records an Event for a Service. The name is deterministic, so a problem is reported only once
+/// until its Event expires.
+async fn record_event(
+    handle: &Handle,
+    service: &Value,
+    (reason, note): (&str, &str),
+    now: Timestamp,
+) -> Result<(), String> {
     let namespace = meta::namespace(service);
     let name = meta::name(service);
     let digest = hex::encode(Sha256::digest(format!("{} {reason} {note}", meta::uid(service))));
@@ -206,8 +240,10 @@ async fn record_event(handle: &Handle, service: &Value, (reason, note): (&str, &
         },
     });
     let request = Request::builder().method(Method::POST).uri(EVENTS_V1.path(namespace, ""));
-    let request = request.header("content-type", "application/json").body(Bytes::from(event.to_string()));
-    let answer = handle.call(UserInfo::apiserver(), request.map_err(|error| error.to_string())?).await;
+    let request =
+        request.header("content-type", "application/json").body(Bytes::from(event.to_string()));
+    let answer =
+        handle.call(UserInfo::apiserver(), request.map_err(|error| error.to_string())?).await;
     match answer.status().as_u16() {
         201 | 409 => Ok(()),
         code => Err(format!("creating the Event failed with status {code}")),
@@ -221,16 +257,27 @@ mod tests {
     use crate::testing;
 
     fn service(name: &str, port: u16) -> Value {
-        json!({"metadata": {"name": name}, "spec": {"type": "NodePort", "ports": [{"port": 80, "nodePort": port}]}})
+        json!({
+            "metadata": {"name": name},
+            "spec": {"type": "NodePort", "ports": [{"port": 80, "nodePort": port}]},
+        })
     }
 
     #[test]
     fn compare_finds_duplicate_missing_out_of_range_and_leaked_ports() {
-        let services = [service("a", 30_001), service("b", 30_001), service("c", 30_002), service("d", 80)];
+        let services =
+            [service("a", 30_001), service("b", 30_001), service("c", 30_002), service("d", 80)];
         let findings = compare(&services, &BTreeSet::from([30_001, 30_009]), NodePorts::default());
-        let problems = vec![(1, 30_001, Problem::Duplicate), (2, 30_002, Problem::NotAllocated), (3, 80, Problem::OutOfRange)];
+        let problems = vec![
+            (1, 30_001, Problem::Duplicate),
+            (2, 30_002, Problem::NotAllocated),
+            (3, 80, Problem::OutOfRange),
+        ];
         assert_eq!(findings, Findings { problems, leaked: vec![30_009] });
-        assert_eq!(compare(&services[..1], &BTreeSet::from([30_001]), NodePorts::default()), Findings::default());
+        assert_eq!(
+            compare(&services[..1], &BTreeSet::from([30_001]), NodePorts::default()),
+            Findings::default()
+        );
     }
 
     async fn put(handle: &Handle, key: String, value: String) {
@@ -251,13 +298,20 @@ mod tests {
             object["apiVersion"] = json!("v1");
             object["kind"] = json!("Service");
             let path = "/api/v1/namespaces/default/services";
-            assert_eq!(testing::send(&handle, Method::POST, path, &[], object.to_string()).await.code, 201);
+            assert_eq!(
+                testing::send(&handle, Method::POST, path, &[], object.to_string()).await.code,
+                201
+            );
         }
-        // Simulate a restored store: one port is unallocated, one is leaked, and one is used by two Services.
+        // Simulate a restored store: one port is unallocated, one is leaked, and one is used by two
+        // Services.
         let gone = pb::DeleteRangeRequest { key: ports::key(30_001).into(), ..Default::default() };
         handle.server().options.kv.delete_range(gone).await.unwrap();
         put(&handle, ports::key(30_500), "default/gone".to_owned()).await;
-        let mut other = testing::send(&handle, Method::GET, "/api/v1/namespaces/default/services/b", &[], "").await.json();
+        let mut other =
+            testing::send(&handle, Method::GET, "/api/v1/namespaces/default/services/b", &[], "")
+                .await
+                .json();
         other["metadata"]["name"] = json!("c");
         other["metadata"]["uid"] = json!("c");
         other["metadata"]["creationTimestamp"] = json!("2999-01-01T00:00:00Z");
@@ -269,17 +323,37 @@ mod tests {
         for _ in 0..2 {
             once(&handle, &metrics, Timestamp::now()).await.unwrap();
         }
-        assert!(exists(&handle, 30_001).await && exists(&handle, 30_002).await && !exists(&handle, 30_500).await);
-        let events =
-            testing::send(&handle, Method::GET, "/apis/events.k8s.io/v1/namespaces/default/events", &[], "").await.json();
-        let event = |event: &Value| (event["reason"].clone(), event["regarding"]["name"].clone(), event["note"].clone());
+        assert!(
+            exists(&handle, 30_001).await
+                && exists(&handle, 30_002).await
+                && !exists(&handle, 30_500).await
+        );
+        let events = testing::send(
+            &handle,
+            Method::GET,
+            "/apis/events.k8s.io/v1/namespaces/default/events",
+            &[],
+            "",
+        )
+        .await
+        .json();
+        let event = |event: &Value| {
+            (event["reason"].clone(), event["regarding"]["name"].clone(), event["note"].clone())
+        };
         let mut events: Vec<_> = events["items"].as_array().unwrap().iter().map(event).collect();
         events.sort_by_key(|(reason, ..)| reason.to_string());
         let expected = [
-            ("PortAlreadyAllocated", "c", "Port 30002 was assigned to multiple services; please recreate service"),
+            (
+                "PortAlreadyAllocated",
+                "c",
+                "Port 30002 was assigned to multiple services; please recreate service",
+            ),
             ("PortNotAllocated", "a", "Port 30001 is not allocated; repairing"),
         ];
-        assert_eq!(events, expected.map(|(reason, name, note)| (json!(reason), json!(name), json!(note))));
+        assert_eq!(
+            events,
+            expected.map(|(reason, name, note)| (json!(reason), json!(name), json!(note)))
+        );
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         for line in [
@@ -295,10 +369,19 @@ mod tests {
     async fn failure_to_record_event_does_not_block_repair() {
         let handle = testing::server().await;
         let namespace = json!({"metadata": {"name": "going"}});
-        for (path, object) in [("/api/v1/namespaces", namespace), ("/api/v1/namespaces/going/services", service("a", 30_001))] {
-            assert_eq!(testing::send(&handle, Method::POST, path, &[], object.to_string()).await.code, 201);
+        for (path, object) in [
+            ("/api/v1/namespaces", namespace),
+            ("/api/v1/namespaces/going/services", service("a", 30_001)),
+        ] {
+            assert_eq!(
+                testing::send(&handle, Method::POST, path, &[], object.to_string()).await.code,
+                201
+            );
         }
-        assert_eq!(testing::send(&handle, Method::DELETE, "/api/v1/namespaces/going", &[], "").await.code, 200);
+        assert_eq!(
+            testing::send(&handle, Method::DELETE, "/api/v1/namespaces/going", &[], "").await.code,
+            200
+        );
         let gone = pb::DeleteRangeRequest { key: ports::key(30_001).into(), ..Default::default() };
         handle.server().options.kv.delete_range(gone).await.unwrap();
         put(&handle, ports::key(30_500), "default/gone".to_owned()).await;

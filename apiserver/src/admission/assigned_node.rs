@@ -1,4 +1,5 @@
-//! Plugins that depend on a pod's assigned node: `PodTopologyLabels`, `NodeDeclaredFeatureValidator` and `PodResizeValidator`.
+//! Plugins that depend on a pod's assigned node: `PodTopologyLabels`,
+//! `NodeDeclaredFeatureValidator` and `PodResizeValidator`.
 
 use async_trait::async_trait;
 use kontiki_api::{
@@ -27,14 +28,27 @@ impl Plugin for PodTopologyLabels {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        request.operation == Operation::Create && (request.is(&PODS) || request.is_subresource(&PODS, "binding"))
+        request.operation == Operation::Create
+            && (request.is(&PODS) || request.is_subresource(&PODS, "binding"))
     }
 
-    async fn mutate(&self, context: &Context, _: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        context: &Context,
+        _: &Request<'_>,
+        object: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         // The object is either a Binding or a Pod.
-        let named = ["/target/name", "/spec/nodeName"].map(|path| text(object, path)).into_iter().find(|name| !name.is_empty());
-        // This runs for every pod, so it avoids decoding the Node. A node that is not cached yet contributes no labels.
-        let known = named.zip(registry::of(&NODES)).and_then(|(name, nodes)| context.storage.get_cached(nodes, "", name).ok());
+        let named = ["/target/name", "/spec/nodeName"]
+            .map(|path| text(object, path))
+            .into_iter()
+            .find(|name| !name.is_empty());
+        // This runs for every pod, so it avoids decoding the Node. A node that is not cached yet
+        // contributes no labels.
+        let known = named
+            .zip(registry::of(&NODES))
+            .and_then(|(name, nodes)| context.storage.get_cached(nodes, "", name).ok());
         if let Some(node) = known {
             label(object, |key| node.header.labels.get(key));
         }
@@ -60,10 +74,17 @@ impl Plugin for NodeDeclaredFeatureValidator {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        request.operation == Operation::Update && (request.is(&PODS) || request.is_subresource(&PODS, "resize"))
+        request.operation == Operation::Update
+            && (request.is(&PODS) || request.is_subresource(&PODS, "resize"))
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, pod: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        pod: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         let needed = features::needed_for_change(&old["spec"], &pod["spec"]);
         let name = text(pod, "/spec/nodeName");
         if needed.is_empty() || name.is_empty() {
@@ -76,7 +97,9 @@ impl Plugin for NodeDeclaredFeatureValidator {
             return Ok(());
         }
         let missing = missing.join(", ");
-        Err(request.forbidden(format!("pod update requires features {missing} which are not available on node {name:?}")))
+        Err(request.forbidden(format!(
+            "pod update requires features {missing} which are not available on node {name:?}"
+        )))
     }
 }
 
@@ -99,7 +122,13 @@ impl Plugin for PodResizeValidator {
         request.operation == Operation::Update && request.is_subresource(&PODS, "resize")
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, pod: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        pod: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         let name = text(pod, "/spec/nodeName");
         if name.is_empty() || meta::get(pod, "generation") == meta::get(old, "generation") {
             return Ok(());
@@ -107,7 +136,8 @@ impl Plugin for PodResizeValidator {
         let node = lookup::find(&context.storage, &NODES, "", name).await?;
         let node = node.ok_or_else(|| request.forbidden(format!("node {name:?} not found")))?;
         let unsupported = unsupported(name, &node).map(|why| ("UnsupportedPlatform", why));
-        let refused = unsupported.or_else(|| exceeds_allocatable(pod, &node).map(|why| ("NodeCapacity", why)));
+        let refused = unsupported
+            .or_else(|| exceeds_allocatable(pod, &node).map(|why| ("NodeCapacity", why)));
         let Some((reason, why)) = refused else { return Ok(()) };
         let mut refusal = request.forbidden(why);
         if let Some(details) = refusal.details.as_mut() {
@@ -117,10 +147,13 @@ impl Plugin for PodResizeValidator {
     }
 }
 
-/// Returns an error message if the node's OS does not support resize. A node without an OS label is accepted.
+/// Returns an error message if the node's OS does not support resize. A node without an OS label is
+/// accepted.
 fn unsupported(name: &str, node: &Value) -> Option<String> {
     let system = node["metadata"]["labels"].get("kubernetes.io/os")?.as_str()?;
-    (system != "linux").then(|| format!("pod resize is only supported on linux nodes, node {name:?} is {system:?}"))
+    (system != "linux").then(|| {
+        format!("pod resize is only supported on linux nodes, node {name:?} is {system:?}")
+    })
 }
 
 /// Returns an error message if the pod's requests exceed the node's allocatable CPU or memory.
@@ -128,12 +161,17 @@ fn exceeds_allocatable(pod: &Value, node: &Value) -> Option<String> {
     let requests = pod_requests(&pod["spec"]);
     let short = ["cpu", "memory"].into_iter().filter_map(|name| {
         let requested = requests.get(name).copied().unwrap_or_default();
-        let allocatable = text(node, &format!("/status/allocatable/{name}")).parse::<Quantity>().unwrap_or_default();
+        let allocatable = text(node, &format!("/status/allocatable/{name}"))
+            .parse::<Quantity>()
+            .unwrap_or_default();
         let count = if name == "cpu" { Quantity::milli } else { Quantity::whole };
-        (requested > allocatable).then(|| format!("{name}, requested: {}, allocatable: {}", count(requested), count(allocatable)))
+        (requested > allocatable).then(|| {
+            format!("{name}, requested: {}, allocatable: {}", count(requested), count(allocatable))
+        })
     });
     let short: Vec<String> = short.collect();
-    (!short.is_empty()).then(|| format!("node didn't have enough allocatable resources: {}", short.join("; ")))
+    (!short.is_empty())
+        .then(|| format!("node didn't have enough allocatable resources: {}", short.join("; ")))
 }
 
 #[cfg(test)]
@@ -152,7 +190,10 @@ mod tests {
     #[test]
     fn undeclared_node_features_are_reported_missing() {
         let node = json!({"status": {"declaredFeatures": [features::RESIZE_WHOLE]}});
-        assert_eq!(missing(&[features::RESIZE_WHOLE, features::RESIZE_INIT], &node), [features::RESIZE_INIT]);
+        assert_eq!(
+            missing(&[features::RESIZE_WHOLE, features::RESIZE_INIT], &node),
+            [features::RESIZE_INIT]
+        );
         assert_eq!(missing(&[features::RESIZE_WHOLE], &json!({})), [features::RESIZE_WHOLE]);
     }
 
@@ -160,7 +201,10 @@ mod tests {
     fn resize_is_rejected_on_non_linux_nodes() {
         let node = |labels: Value| json!({"metadata": {"labels": labels}});
         let why = unsupported("n", &node(json!({"kubernetes.io/os": "windows"})));
-        assert_eq!(why.as_deref(), Some("pod resize is only supported on linux nodes, node \"n\" is \"windows\""));
+        assert_eq!(
+            why.as_deref(),
+            Some("pod resize is only supported on linux nodes, node \"n\" is \"windows\"")
+        );
         assert_eq!(unsupported("n", &node(json!({"kubernetes.io/os": "linux"}))), None);
         assert_eq!(unsupported("n", &node(Value::Null)), None);
     }
@@ -168,9 +212,16 @@ mod tests {
     #[test]
     fn resize_beyond_node_allocatable_is_rejected() {
         let node = json!({"status": {"allocatable": {"cpu": "2", "memory": "1Ki"}}});
-        let pod = |cpu: &str| json!({"spec": {"containers": [{"resources": {"requests": {"cpu": cpu, "memory": "1Ki"}}}]}});
+        let pod = |cpu: &str| {
+            json!({
+                "spec": {
+                    "containers": [{"resources": {"requests": {"cpu": cpu, "memory": "1Ki"}}}],
+                },
+            })
+        };
         assert_eq!(exceeds_allocatable(&pod("2"), &node), None);
-        let wanted = "node didn't have enough allocatable resources: cpu, requested: 2500, allocatable: 2000";
+        let wanted = "node didn't have enough allocatable resources: cpu, requested: 2500, \
+                      allocatable: 2000";
         assert_eq!(exceeds_allocatable(&pod("2500m"), &node).as_deref(), Some(wanted));
     }
 }

@@ -1,5 +1,6 @@
-//! `CertificateApproval`, `CertificateSigning` and `CertificateSubjectRestriction`. Also validates issued certificates and
-//! records the requester of a CertificateSigningRequest, which only the server may set.
+//! `CertificateApproval`, `CertificateSigning` and `CertificateSubjectRestriction`. Also validates
+//! issued certificates and records the requester of a CertificateSigningRequest, which only the
+//! server may set.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/>
 
 use async_trait::async_trait;
@@ -36,7 +37,13 @@ impl Plugin for CertificateRequester {
         request.operation == Operation::Create && request.is(&CERTIFICATE_SIGNING_REQUESTS)
     }
 
-    async fn mutate(&self, _: &Context, request: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        _: &Context,
+        request: &Request<'_>,
+        object: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         record_requester(request.user, object);
         Ok(())
     }
@@ -61,7 +68,8 @@ fn record_requester(user: &UserInfo, object: &mut Value) {
     }
 }
 
-/// Parses and validates PEM requests and certificates, which the kind's own validation does not cover.
+/// Parses and validates PEM requests and certificates, which the kind's own validation does not
+/// cover.
 pub struct CertificateContents;
 
 #[async_trait]
@@ -82,9 +90,17 @@ impl Plugin for CertificateContents {
         }
     }
 
-    async fn validate(&self, _: &Context, _: &Request<'_>, new: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        _: &Context,
+        _: &Request<'_>,
+        new: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         let key = &CERTIFICATE_SIGNING_REQUESTS;
-        validation_error(new, old).map_or(Ok(()), |error| Err(Status::invalid(key.group, key.kind, meta::name(new), &[error])))
+        validation_error(new, old).map_or(Ok(()), |error| {
+            Err(Status::invalid(key.group, key.kind, meta::name(new), &[error]))
+        })
     }
 }
 
@@ -132,19 +148,29 @@ impl Plugin for CertificateApproval {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        request.operation == Operation::Update && request.is_subresource(&CERTIFICATE_SIGNING_REQUESTS, "approval")
+        request.operation == Operation::Update
+            && request.is_subresource(&CERTIFICATE_SIGNING_REQUESTS, "approval")
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, _: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        _: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         let signer = text(old, "/spec/signerName");
         if may(context, request.user, "approve", signer).await? {
             return Ok(());
         }
-        Err(request.forbidden(format!("user not permitted to approve requests with signerName {signer:?}")))
+        Err(request.forbidden(format!(
+            "user not permitted to approve requests with signerName {signer:?}"
+        )))
     }
 }
 
-/// Requires the `sign` permission on the signer to change a CSR's certificate or conditions through `status`.
+/// Requires the `sign` permission on the signer to change a CSR's certificate or conditions through
+/// `status`.
 pub struct CertificateSigning;
 
 #[async_trait]
@@ -154,21 +180,30 @@ impl Plugin for CertificateSigning {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        request.operation == Operation::Update && request.is_subresource(&CERTIFICATE_SIGNING_REQUESTS, "status")
+        request.operation == Operation::Update
+            && request.is_subresource(&CERTIFICATE_SIGNING_REQUESTS, "status")
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, new: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        new: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         let signer = text(old, "/spec/signerName");
         if !is_signed_or_failed(new, old) || may(context, request.user, "sign", signer).await? {
             return Ok(());
         }
-        Err(request.forbidden(format!("user not permitted to sign requests with signerName {signer:?}")))
+        Err(request
+            .forbidden(format!("user not permitted to sign requests with signerName {signer:?}")))
     }
 }
 
 /// Whether a status update changes the certificate or the conditions.
 fn is_signed_or_failed(new: &Value, old: &Value) -> bool {
-    new.at("/status/certificate") != old.at("/status/certificate") || new.at("/status/conditions") != old.at("/status/conditions")
+    new.at("/status/certificate") != old.at("/status/certificate")
+        || new.at("/status/conditions") != old.at("/status/conditions")
 }
 
 /// Rejects CSRs for an API server client certificate in the `system:masters` group.
@@ -184,14 +219,21 @@ impl Plugin for CertificateSubjectRestriction {
         request.operation == Operation::Create && request.is(&CERTIFICATE_SIGNING_REQUESTS)
     }
 
-    async fn validate(&self, _: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        _: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         if text(object, "/spec/signerName") != CLIENT_SIGNER {
             return Ok(());
         }
         let parsed = signing_request::parse(text(object, "/spec/request"))
             .map_err(|error| request.forbidden(format!("failed to parse CSR: {error}")))?;
         if parsed.organizations.iter().any(|group| group == "system:masters") {
-            let why = format!("use of {CLIENT_SIGNER} signer with system:masters group is not allowed");
+            let why =
+                format!("use of {CLIENT_SIGNER} signer with system:masters group is not allowed");
             return Err(request.forbidden(why));
         }
         Ok(())
@@ -210,28 +252,46 @@ mod tests {
     const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
 
     /// Creates a CSR for `signer` with `group` as the subject's organization.
-    async fn create_csr(handle: &Handle, name: &str, signer: &str, group: &str) -> (http::StatusCode, Value) {
+    async fn create_csr(
+        handle: &Handle,
+        name: &str,
+        signer: &str,
+        group: &str,
+    ) -> (http::StatusCode, Value) {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name.push(rcgen::DnType::OrganizationName, group);
         let pem = params.serialize_request(&key).unwrap().pem().unwrap();
-        let spec = json!({"request": BASE64_STANDARD.encode(pem), "signerName": signer, "usages": ["client auth"]});
+        let spec = json!({
+            "request": BASE64_STANDARD.encode(pem),
+            "signerName": signer,
+            "usages": ["client auth"],
+        });
         let csr = json!({"metadata": {"name": name}, "spec": spec});
         testing::call(handle, &UserInfo::apiserver(), Method::POST, REQUESTS, &csr).await
     }
 
     /// Grants the user `jane` one verb on the named object of `resources`.
     async fn grant(handle: &Handle, verb: &str, resources: &[&str], name: &str) {
-        let rule =
-            json!({"verbs": [verb], "apiGroups": ["certificates.k8s.io"], "resources": resources, "resourceNames": [name]});
-        let role = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": verb});
+        let rule = json!({
+            "verbs": [verb],
+            "apiGroups": ["certificates.k8s.io"],
+            "resources": resources,
+            "resourceNames": [name],
+        });
+        let role =
+            json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": verb});
         let jane = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "jane"});
         for (kind, object) in [
             ("clusterroles", json!({"metadata": {"name": verb}, "rules": [rule]})),
-            ("clusterrolebindings", json!({"metadata": {"name": verb}, "roleRef": role, "subjects": [jane]})),
+            (
+                "clusterrolebindings",
+                json!({"metadata": {"name": verb}, "roleRef": role, "subjects": [jane]}),
+            ),
         ] {
             let path = format!("/apis/rbac.authorization.k8s.io/v1/{kind}");
-            let (code, body) = testing::call(handle, &UserInfo::apiserver(), Method::POST, &path, &object).await;
+            let (code, body) =
+                testing::call(handle, &UserInfo::apiserver(), Method::POST, &path, &object).await;
             assert_eq!(code, 201, "{body}");
         }
     }
@@ -241,16 +301,24 @@ mod tests {
         let handle = testing::server().await;
         let jane = UserInfo::authenticated("jane", [""; 0]);
         assert_eq!(create_csr(&handle, "a", "example.com/a", "dev").await.0, 201);
-        grant(&handle, "patch", &["certificatesigningrequests/approval", "certificatesigningrequests/status"], "a").await;
+        grant(
+            &handle,
+            "patch",
+            &["certificatesigningrequests/approval", "certificatesigningrequests/status"],
+            "a",
+        )
+        .await;
         let approved = json!({"type": "Approved", "status": "True"});
         let failed = json!({"type": "Failed", "status": "True"});
-        for (part, verb, conditions) in
-            [("approval", "approve", json!([approved])), ("status", "sign", json!([approved, failed]))]
-        {
+        for (part, verb, conditions) in [
+            ("approval", "approve", json!([approved])),
+            ("status", "sign", json!([approved, failed])),
+        ] {
             let path = format!("{REQUESTS}/a/{part}");
             let patch = json!({"status": {"conditions": conditions}});
             let (code, body) = testing::call(&handle, &jane, Method::PATCH, &path, &patch).await;
-            let why = format!("user not permitted to {verb} requests with signerName \"example.com/a\"");
+            let why =
+                format!("user not permitted to {verb} requests with signerName \"example.com/a\"");
             assert!(code == 403 && text(&body, "/message").ends_with(&why), "{body}");
             grant(&handle, verb, &["signers"], "example.com/a").await;
             let (code, body) = testing::call(&handle, &jane, Method::PATCH, &path, &patch).await;
@@ -262,9 +330,12 @@ mod tests {
     async fn client_csr_for_system_masters_is_rejected() {
         let handle = testing::server().await;
         let (code, body) = create_csr(&handle, "a", CLIENT_SIGNER, "system:masters").await;
-        let why = "use of kubernetes.io/kube-apiserver-client signer with system:masters group is not allowed";
+        let why = "use of kubernetes.io/kube-apiserver-client signer with system:masters group is \
+                   not allowed";
         assert!(code == 403 && text(&body, "/message").ends_with(why), "{body}");
-        for (name, signer, group) in [("b", CLIENT_SIGNER, "dev"), ("c", "example.com/a", "system:masters")] {
+        for (name, signer, group) in
+            [("b", CLIENT_SIGNER, "dev"), ("c", "example.com/a", "system:masters")]
+        {
             let (code, body) = create_csr(&handle, name, signer, group).await;
             assert_eq!(code, 201, "{body}");
         }
@@ -275,29 +346,62 @@ mod tests {
         let handle = testing::server().await;
         let post = async |kind: &str, object: Value| {
             let path = format!("/apis/rbac.authorization.k8s.io/v1/{kind}");
-            let (code, body) = testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object).await;
+            let (code, body) =
+                testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object).await;
             assert_eq!(code, 201, "{body}");
         };
         for (name, signer) in [("one", "a.io/b"), ("domain", "c.io/*")] {
-            let rule = json!({"verbs": ["approve"], "apiGroups": ["certificates.k8s.io"], "resources": ["signers"], "resourceNames": [signer]});
+            let rule = json!({
+                "verbs": ["approve"],
+                "apiGroups": ["certificates.k8s.io"],
+                "resources": ["signers"],
+                "resourceNames": [signer],
+            });
             post("clusterroles", json!({"metadata": {"name": name}, "rules": [rule]})).await;
-            let role = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": name});
-            let jane = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "jane"});
-            post("clusterrolebindings", json!({"metadata": {"name": name}, "roleRef": role, "subjects": [jane]})).await;
+            let role = json!({
+                "apiGroup": "rbac.authorization.k8s.io",
+                "kind": "ClusterRole",
+                "name": name,
+            });
+            let jane =
+                json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "jane"});
+            post(
+                "clusterrolebindings",
+                json!({"metadata": {"name": name}, "roleRef": role, "subjects": [jane]}),
+            )
+            .await;
         }
         let jane = UserInfo::authenticated("jane", [""; 0]);
-        for (verb, signer, expected) in
-            [("approve", "a.io/b", true), ("approve", "a.io/x", false), ("approve", "c.io/x", true), ("sign", "a.io/b", false)]
-        {
-            assert_eq!(may(handle.server().admission.context(), &jane, verb, signer).await, Ok(expected), "{verb} {signer}");
+        for (verb, signer, expected) in [
+            ("approve", "a.io/b", true),
+            ("approve", "a.io/x", false),
+            ("approve", "c.io/x", true),
+            ("sign", "a.io/b", false),
+        ] {
+            assert_eq!(
+                may(handle.server().admission.context(), &jane, verb, signer).await,
+                Ok(expected),
+                "{verb} {signer}"
+            );
         }
     }
 
     #[test]
     fn invalid_pem_is_rejected_unless_unchanged() {
-        let with = |certificate: &str| json!({"spec": {"request": "eA=="}, "status": {"certificate": certificate}});
-        assert_eq!(validation_error(&with(""), &Value::Null).map(|error| error.field).as_deref(), Some("spec.request"));
-        assert_eq!(validation_error(&with("eA=="), &with("")).map(|error| error.field).as_deref(), Some("status.certificate"));
+        let with = |certificate: &str| {
+            json!({
+                "spec": {"request": "eA=="},
+                "status": {"certificate": certificate},
+            })
+        };
+        assert_eq!(
+            validation_error(&with(""), &Value::Null).map(|error| error.field).as_deref(),
+            Some("spec.request")
+        );
+        assert_eq!(
+            validation_error(&with("eA=="), &with("")).map(|error| error.field).as_deref(),
+            Some("status.certificate")
+        );
         assert_eq!(validation_error(&with("eA=="), &with("eA==")), None);
     }
 
@@ -305,7 +409,10 @@ mod tests {
     fn requester_overwrites_client_supplied_identity() {
         let mut object = json!({"spec": {"username": "root", "uid": "0", "extra": {"a": ["b"]}}});
         record_requester(&UserInfo::authenticated("jane", ["dev"]), &mut object);
-        assert_eq!(object["spec"], json!({"username": "jane", "groups": ["dev", "system:authenticated"]}));
+        assert_eq!(
+            object["spec"],
+            json!({"username": "jane", "groups": ["dev", "system:authenticated"]})
+        );
     }
 
     #[tokio::test]

@@ -26,8 +26,13 @@ use crate::{
 };
 
 /// The plugins that reject a request because its user lacks a permission.
-const AUTHORIZING_PLUGINS: [&str; 5] =
-    ["CertificateApproval", "CertificateSigning", "OwnerReferencesPermissionEnforcement", "ResourceClaimStatus", "RoleGrants"];
+const AUTHORIZING_PLUGINS: [&str; 5] = [
+    "CertificateApproval",
+    "CertificateSigning",
+    "OwnerReferencesPermissionEnforcement",
+    "ResourceClaimStatus",
+    "RoleGrants",
+];
 
 /// The operation under admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +93,13 @@ pub struct Request<'a> {
 impl<'a> Request<'a> {
     /// Creates a request for the main resource, with dry run off.
     #[must_use]
-    pub fn new(user: &'a UserInfo, resource: &'static Resource, operation: Operation, namespace: &'a str, name: &'a str) -> Self {
+    pub fn new(
+        user: &'a UserInfo,
+        resource: &'static Resource,
+        operation: Operation,
+        namespace: &'a str,
+        name: &'a str,
+    ) -> Self {
         let subresource = "";
         let dry_run = false;
         let is_patch = false;
@@ -119,10 +130,17 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Builds the admission request for an API call. `name` is passed separately because a create has no name in its path.
-    pub fn of(call: &'a Call, resource: &'static Resource, operation: Operation, name: &'a str) -> Result<Self, Status> {
+    /// Builds the admission request for an API call. `name` is passed separately because a create
+    /// has no name in its path.
+    pub fn of(
+        call: &'a Call,
+        resource: &'static Resource,
+        operation: Operation,
+        name: &'a str,
+    ) -> Result<Self, Status> {
         let info = &call.info;
-        let mut request = Self::new(&call.user, resource, operation, info.namespace_of(resource), name);
+        let mut request =
+            Self::new(&call.user, resource, operation, info.namespace_of(resource), name);
         request.subresource = &info.subresource;
         request.dry_run = call.is_dry_run()?;
         request.is_patch = info.verb == "patch";
@@ -154,8 +172,8 @@ impl<'a> Request<'a> {
         options
     }
 
-    /// Whether the objects lack most of their spec. No webhook or policy matched such a request when it began, and one that is
-    /// added while it runs must not receive them.
+    /// Whether the objects lack most of their spec. No webhook or policy matched such a request
+    /// when it began, and one that is added while it runs must not receive them.
     #[must_use]
     pub fn is_reduced(&self) -> bool {
         self.is_reduced
@@ -188,7 +206,9 @@ impl<'a> Request<'a> {
     /// Whether the request targets this subresource of `key`.
     #[must_use]
     pub fn is_subresource(&self, key: &ResourceKey, subresource: &str) -> bool {
-        self.subresource == subresource && self.resource.key.group == key.group && self.resource.key.plural == key.plural
+        self.subresource == subresource
+            && self.resource.key.group == key.group
+            && self.resource.key.plural == key.plural
     }
 
     /// Builds a 403 Forbidden status with the object's name, if known, followed by `why`.
@@ -224,14 +244,16 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Adds an audit annotation that contains request content, only at audit level `Request` or higher.
+    /// Adds an audit annotation that contains request content, only at audit level `Request` or
+    /// higher.
     pub fn annotate_contents(&self, key: impl Into<String>, value: impl FnOnce() -> String) {
         if let Some(entry) = self.entry.filter(|entry| entry.level() >= Level::Request) {
             entry.annotate(key, value());
         }
     }
 
-    /// Takes a plugin's reinvocation state before it calls its webhooks or policies. Return it with [`Request::keep_hooks`].
+    /// Takes a plugin's reinvocation state before it calls its webhooks or policies. Return it with
+    /// [`Request::keep_hooks`].
     pub fn hooks(&self, plugin: &'static str, object: &Value) -> Hooks {
         self.rounds.lock().begin(plugin, object)
     }
@@ -242,8 +264,9 @@ impl<'a> Request<'a> {
     }
 }
 
-/// An admission plugin. `object` is null for DELETE, and `old` is null for CREATE and CONNECT. For a subresource with its own
-/// kind (Scale, Binding, Eviction, PodExecOptions), the objects are of that kind.
+/// An admission plugin. `object` is null for DELETE, and `old` is null for CREATE and CONNECT. For
+/// a subresource with its own kind (Scale, Binding, Eviction, PodExecOptions), the objects are of
+/// that kind.
 #[async_trait]
 pub trait Plugin: Send + Sync {
     /// The plugin's name in Kubernetes.
@@ -254,7 +277,8 @@ pub trait Plugin: Send + Sync {
         false
     }
 
-    /// Whether the plugin implements behavior that is built into kube-apiserver, so that flags cannot enable or disable it.
+    /// Whether the plugin implements behavior that is built into kube-apiserver, so that flags
+    /// cannot enable or disable it.
     fn is_mandatory(&self) -> bool {
         false
     }
@@ -262,18 +286,31 @@ pub trait Plugin: Send + Sync {
     /// Whether the plugin applies to the request.
     fn handles(&self, request: &Request<'_>) -> bool;
 
-    /// For a write of `pods/status` that the plugin handles: whether it may read more of the spec than `nodeName`.
+    /// For a write of `pods/status` that the plugin handles: whether it may read more of the spec
+    /// than `nodeName`.
     fn needs_pod_spec(&self, _: &Context, _: &Request<'_>) -> bool {
         true
     }
 
     /// Mutates or rejects the object.
-    async fn mutate(&self, _: &Context, _: &Request<'_>, _object: &mut Value, _old: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        _: &Context,
+        _: &Request<'_>,
+        _object: &mut Value,
+        _old: &Value,
+    ) -> Result<(), Status> {
         Ok(())
     }
 
     /// Validates the object that would be stored.
-    async fn validate(&self, _: &Context, _: &Request<'_>, _object: &Value, _old: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        _: &Context,
+        _: &Request<'_>,
+        _object: &Value,
+        _old: &Value,
+    ) -> Result<(), Status> {
         Ok(())
     }
 }
@@ -293,10 +330,11 @@ impl Invocation<'_> {
     }
 }
 
-/// Waits for the cache to catch up if it lacks the request's namespace. Webhooks and policies select on namespace labels, and
-/// another server may have just created the namespace.
+/// Waits for the cache to catch up if it lacks the request's namespace. Webhooks and policies
+/// select on namespace labels, and another server may have just created the namespace.
 async fn wait_for_namespace(context: &Context, request: &Request<'_>) -> Result<(), Status> {
-    let is_known = |namespaces| context.storage.get_cached(namespaces, "", request.namespace).is_ok();
+    let is_known =
+        |namespaces| context.storage.get_cached(namespaces, "", request.namespace).is_ok();
     if request.namespace.is_empty() || registry::of(&NAMESPACES).is_none_or(is_known) {
         return Ok(());
     }
@@ -330,7 +368,8 @@ impl Chain {
     /// Removes the plugins in `unwanted`, and optional plugins that are not in `wanted`.
     #[must_use]
     pub fn choose(mut self, wanted: &[String], unwanted: &[String]) -> Self {
-        let has = |names: &[String], plugin: &dyn Plugin| names.iter().any(|name| name == plugin.name());
+        let has =
+            |names: &[String], plugin: &dyn Plugin| names.iter().any(|name| name == plugin.name());
         self.plugins.retain(|(plugin, _)| {
             let plugin = plugin.as_ref();
             !has(unwanted, plugin) && (!plugin.is_optional() || has(wanted, plugin))
@@ -338,31 +377,51 @@ impl Chain {
         self
     }
 
-    /// Marks a write of `pods/status` as [reduced](Request::is_reduced), unless a plugin needs the spec. Returns whether it did.
+    /// Marks a write of `pods/status` as [reduced](Request::is_reduced), unless a plugin needs the
+    /// spec. Returns whether it did.
     pub fn try_reduce(&self, request: &mut Request<'_>) -> bool {
-        request.is_reduced =
-            !self.plugins.iter().any(|(plugin, _)| plugin.handles(request) && plugin.needs_pod_spec(&self.context, request));
+        request.is_reduced = !self.plugins.iter().any(|(plugin, _)| {
+            plugin.handles(request) && plugin.needs_pod_spec(&self.context, request)
+        });
         request.is_reduced
     }
 
     /// Runs the mutating phase, with a second round if a webhook or policy changed the object.
-    pub async fn mutate(&self, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    pub async fn mutate(
+        &self,
+        request: &Request<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         *request.rounds.lock() = Rounds::default();
         wait_for_namespace(&self.context, request).await?;
         self.run(request, Invocation::Mutate(object), old).await
     }
 
     /// The validating phase.
-    pub async fn validate(&self, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    pub async fn validate(
+        &self,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         self.run(request, Invocation::Validate(object), old).await
     }
 
     /// Runs one phase and records its total latency.
-    async fn run(&self, request: &Request<'_>, mut invocation: Invocation<'_>, old: &Value) -> Result<(), Status> {
+    async fn run(
+        &self,
+        request: &Request<'_>,
+        mut invocation: Invocation<'_>,
+        old: &Value,
+    ) -> Result<(), Status> {
         let begun = Instant::now();
         let phase = invocation.phase();
         let mut answer = self.run_plugins(request, &mut invocation, old).await;
-        if answer.is_ok() && matches!(invocation, Invocation::Mutate(_)) && request.rounds.lock().start_second_round() {
+        if answer.is_ok()
+            && matches!(invocation, Invocation::Mutate(_))
+            && request.rounds.lock().start_second_round()
+        {
             answer = self.run_plugins(request, &mut invocation, old).await;
         }
         self.times.observe(phase, request.operation, answer.is_err(), begun);
@@ -370,12 +429,21 @@ impl Chain {
     }
 
     /// Calls each applicable plugin until one rejects the request, and records per-plugin latency.
-    async fn run_plugins(&self, request: &Request<'_>, invocation: &mut Invocation<'_>, old: &Value) -> Result<(), Status> {
+    async fn run_plugins(
+        &self,
+        request: &Request<'_>,
+        invocation: &mut Invocation<'_>,
+        old: &Value,
+    ) -> Result<(), Status> {
         for (plugin, times) in self.plugins.iter().filter(|(plugin, _)| plugin.handles(request)) {
             let began = Instant::now();
             let answer = match invocation {
-                Invocation::Mutate(object) => plugin.mutate(&self.context, request, object, old).await,
-                Invocation::Validate(object) => plugin.validate(&self.context, request, object, old).await,
+                Invocation::Mutate(object) => {
+                    plugin.mutate(&self.context, request, object, old).await
+                }
+                Invocation::Validate(object) => {
+                    plugin.validate(&self.context, request, object, old).await
+                }
             };
             times.observe(invocation.phase(), request.operation, answer.is_err(), began);
             if let Err(status) = &answer
@@ -388,8 +456,14 @@ impl Chain {
         Ok(())
     }
 
-    /// Runs both phases, for requests without object validation between them: deletions, connections and reviews.
-    pub async fn admit(&self, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    /// Runs both phases, for requests without object validation between them: deletions,
+    /// connections and reviews.
+    pub async fn admit(
+        &self,
+        request: &Request<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         self.mutate(request, object, old).await?;
         self.validate(request, object, old).await
     }

@@ -1,7 +1,9 @@
-//! `ResourceClaimStatus`: authorizes changes to a ResourceClaim's allocation and to the status of its devices.
+//! `ResourceClaimStatus`: authorizes changes to a ResourceClaim's allocation and to the status of
+//! its devices.
 //!
-//! Kubernetes has no plugin of this name. It makes the same checks when it validates a claim's status, using two synthetic
-//! subresources that have no URL: `resourceclaims/binding`, and `resourceclaims/driver` with the name of a driver.
+//! Kubernetes has no plugin of this name. It makes the same checks when it validates a claim's
+//! status, using two synthetic subresources that have no URL: `resourceclaims/binding`, and
+//! `resourceclaims/driver` with the name of a driver.
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,8 +37,15 @@ impl Plugin for ResourceClaimStatus {
         request.operation == Operation::Update && request.is_subresource(&RESOURCE_CLAIMS, "status")
     }
 
-    /// Mutates nothing. Runs in this phase so that authorization errors are reported before validation errors.
-    async fn mutate(&self, context: &Context, request: &Request<'_>, new: &mut Value, old: &Value) -> Result<(), Status> {
+    /// Mutates nothing. Runs in this phase so that authorization errors are reported before
+    /// validation errors.
+    async fn mutate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        new: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         let new = &new["status"];
         let old = &old["status"];
         let verb = if request.is_patch { "patch" } else { "update" };
@@ -44,20 +53,25 @@ impl Plugin for ResourceClaimStatus {
         let users = |status: &Value| status["reservedFor"].as_array().cloned().unwrap_or_default();
         if new["allocation"] != old["allocation"] || users(new) != users(old) {
             let wanted = attributes(request, verb, "binding", "");
-            if let Err(refused) = context.access.authorize(request.user, &Attributes { namespace: String::new(), ..wanted }).await
+            if let Err(refused) = context
+                .access
+                .authorize(request.user, &Attributes { namespace: String::new(), ..wanted })
+                .await
             {
                 if refused.code == 503 {
                     return Err(refused);
                 }
                 let why = format!(
-                    "changing status.allocation or status.reservedFor requires resource=\"resourceclaims/binding\", verb=\"{verb}\" permission: {}",
+                    "changing status.allocation or status.reservedFor requires \
+                     resource=\"resourceclaims/binding\", verb=\"{verb}\" permission: {}",
                     refused.message
                 );
                 errors.push(FieldError::forbidden("status.allocation", why));
             }
         }
         // Without an allocation, `status.devices` is dropped, so it needs no authorization.
-        let drivers = if new["allocation"].is_null() { BTreeSet::new() } else { changed_drivers(new, old) };
+        let drivers =
+            if new["allocation"].is_null() { BTreeSet::new() } else { changed_drivers(new, old) };
         let verbs = verbs(request.user, &new["allocation"], verb);
         for driver in drivers {
             if let Err(refused) = authorize_driver(context, request, &verbs, driver).await {
@@ -65,7 +79,8 @@ impl Plugin for ResourceClaimStatus {
                     return Err(refused);
                 }
                 let why = format!(
-                    "changing status.devices requires resource=\"resourceclaims/driver\", verb=\"[{}]\" permission: {}",
+                    "changing status.devices requires resource=\"resourceclaims/driver\", \
+                     verb=\"[{}]\" permission: {}",
                     verbs.join(" "),
                     refused.message
                 );
@@ -73,7 +88,11 @@ impl Plugin for ResourceClaimStatus {
             }
         }
         let key = &request.resource.key;
-        if errors.is_empty() { Ok(()) } else { Err(Status::invalid(key.group, key.kind, request.name, &errors)) }
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(Status::invalid(key.group, key.kind, request.name, &errors))
+        }
     }
 }
 
@@ -91,11 +110,21 @@ fn attributes(request: &Request<'_>, verb: &str, subresource: &str, name: &str) 
     }
 }
 
-/// Authorizes the user for `driver` with any of `verbs`. If all are denied, returns the first denial.
-async fn authorize_driver(context: &Context, request: &Request<'_>, verbs: &[String], driver: &str) -> Result<(), Status> {
+/// Authorizes the user for `driver` with any of `verbs`. If all are denied, returns the first
+/// denial.
+async fn authorize_driver(
+    context: &Context,
+    request: &Request<'_>,
+    verbs: &[String],
+    driver: &str,
+) -> Result<(), Status> {
     let mut first = None;
     for verb in verbs {
-        match context.access.authorize(request.user, &attributes(request, verb, "driver", driver)).await {
+        match context
+            .access
+            .authorize(request.user, &attributes(request, verb, "driver", driver))
+            .await
+        {
             Ok(()) => return Ok(()),
             Err(unavailable) if unavailable.code == 503 => return Err(unavailable),
             Err(refused) => drop(first.get_or_insert(refused)),
@@ -104,21 +133,30 @@ async fn authorize_driver(context: &Context, request: &Request<'_>, verbs: &[Str
     first.map_or(Ok(()), Err)
 }
 
-/// The verbs that permit a device status update. `associated-node` applies only to a ServiceAccount on the allocation's node.
+/// The verbs that permit a device status update. `associated-node` applies only to a ServiceAccount
+/// on the allocation's node.
 fn verbs(user: &UserInfo, allocation: &Value, verb: &str) -> Vec<String> {
-    let own = user.extra.get(NODE_NAME).filter(|_| split_service_account_name(&user.name).is_some());
-    let is_there = own.is_some_and(|own| matches!(own.as_slice(), [own] if Some(own.as_str()) == node(allocation)));
-    let prefixes: &[&str] = if is_there { &["associated-node", "arbitrary-node"] } else { &["arbitrary-node"] };
+    let own =
+        user.extra.get(NODE_NAME).filter(|_| split_service_account_name(&user.name).is_some());
+    let is_there = own.is_some_and(
+        |own| matches!(own.as_slice(), [own] if Some(own.as_str()) == node(allocation)),
+    );
+    let prefixes: &[&str] =
+        if is_there { &["associated-node", "arbitrary-node"] } else { &["arbitrary-node"] };
     prefixes.iter().map(|prefix| format!("{prefix}:{verb}")).collect()
 }
 
 /// The allocation's node, if it selects exactly one by name.
 fn node(allocation: &Value) -> Option<&str> {
-    let [term] = allocation["nodeSelector"]["nodeSelectorTerms"].as_array()?.as_slice() else { return None };
+    let [term] = allocation["nodeSelector"]["nodeSelectorTerms"].as_array()?.as_slice() else {
+        return None;
+    };
     let [field] = term["matchFields"].as_array()?.as_slice() else { return None };
     let is_alone = term["matchExpressions"].as_array().is_none_or(Vec::is_empty);
     let [name] = field["values"].as_array()?.as_slice() else { return None };
-    (is_alone && field["key"] == "metadata.name" && field["operator"] == "In").then(|| name.as_str()).flatten()
+    (is_alone && field["key"] == "metadata.name" && field["operator"] == "In")
+        .then(|| name.as_str())
+        .flatten()
 }
 
 /// Drivers whose entries in `status.devices` changed.
@@ -126,7 +164,11 @@ fn changed_drivers<'a>(new: &'a Value, old: &'a Value) -> BTreeSet<&'a str> {
     let reported = |status: &'a Value| -> BTreeMap<[&'a str; 4], &'a Value> {
         let text = |device: &'a Value, field: &str| device[field].as_str().unwrap_or_default();
         let devices = status["devices"].as_array().into_iter().flatten();
-        devices.map(|device| (["driver", "pool", "device", "shareID"].map(|field| text(device, field)), device)).collect()
+        devices
+            .map(|device| {
+                (["driver", "pool", "device", "shareID"].map(|field| text(device, field)), device)
+            })
+            .collect()
     };
     let new = reported(new);
     let old = reported(old);
@@ -148,26 +190,45 @@ mod tests {
     async fn driver_may_update_only_device_status_on_its_own_node() {
         let handle = testing::server().await;
         let admin = UserInfo::apiserver();
-        let rule =
-            |resource: &str, verbs: &[&str]| json!({"apiGroups": ["resource.k8s.io"], "resources": [resource], "verbs": verbs});
+        let rule = |resource: &str, verbs: &[&str]| {
+            json!({
+                "apiGroups": ["resource.k8s.io"],
+                "resources": [resource],
+                "verbs": verbs,
+            })
+        };
         let mut own = rule("resourceclaims/driver", &["associated-node:update"]);
         own["resourceNames"] = json!(["gpu.example.com"]);
-        let role = json!({"metadata": {"name": "driver"}, "rules": [rule("resourceclaims/status", &["update"]), own]});
+        let role = json!({
+            "metadata": {"name": "driver"},
+            "rules": [rule("resourceclaims/status", &["update"]), own],
+        });
         let account = json!({"kind": "ServiceAccount", "namespace": "default", "name": "driver"});
-        let reference = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "driver"});
-        let binding = json!({"metadata": {"name": "driver"}, "roleRef": reference, "subjects": [account]});
+        let reference = json!({
+            "apiGroup": "rbac.authorization.k8s.io",
+            "kind": "ClusterRole",
+            "name": "driver",
+        });
+        let binding =
+            json!({"metadata": {"name": "driver"}, "roleRef": reference, "subjects": [account]});
         let request = json!({"name": "gpu", "exactly": {"deviceClassName": "gpu.example.com"}});
-        let claim = json!({"metadata": {"name": "a"}, "spec": {"devices": {"requests": [request]}}});
+        let claim =
+            json!({"metadata": {"name": "a"}, "spec": {"devices": {"requests": [request]}}});
         let rbac = "/apis/rbac.authorization.k8s.io/v1";
-        for (path, body) in
-            [(format!("{rbac}/clusterroles"), role), (format!("{rbac}/clusterrolebindings"), binding), (CLAIMS.to_owned(), claim)]
-        {
+        for (path, body) in [
+            (format!("{rbac}/clusterroles"), role),
+            (format!("{rbac}/clusterrolebindings"), binding),
+            (CLAIMS.to_owned(), claim),
+        ] {
             let (code, answer) = testing::call(&handle, &admin, Method::POST, &path, &body).await;
             assert_eq!(code, StatusCode::CREATED, "{answer}");
         }
         let update = async |user: &UserInfo, status: Value| {
             let path = format!("{CLAIMS}/a/status");
-            let mut claim = testing::call(&handle, &admin, Method::GET, &format!("{CLAIMS}/a"), &Value::Null).await.1;
+            let mut claim =
+                testing::call(&handle, &admin, Method::GET, &format!("{CLAIMS}/a"), &Value::Null)
+                    .await
+                    .1;
             claim["status"] = status;
             testing::call(&handle, user, Method::PUT, &path, &claim).await
         };
@@ -176,7 +237,8 @@ mod tests {
         let mut result = device.clone();
         result["request"] = json!("gpu");
         let selector = json!({"nodeSelectorTerms": [{"matchFields": [field]}]});
-        let allocated = json!({"allocation": {"devices": {"results": [result]}, "nodeSelector": selector}});
+        let allocated =
+            json!({"allocation": {"devices": {"results": [result]}, "nodeSelector": selector}});
         let mut reported = allocated.clone();
         reported["devices"] = json!([device]);
         let on = |node: &str| UserInfo {
@@ -192,7 +254,12 @@ mod tests {
         let (code, answer) = update(&admin, allocated).await;
         assert_eq!(code, StatusCode::OK, "{answer}");
         let (_, refused) = update(&on("other"), reported.clone()).await;
-        assert!(refused["message"].as_str().is_some_and(|text| text.contains("cannot arbitrary-node:update")), "{refused}");
+        assert!(
+            refused["message"]
+                .as_str()
+                .is_some_and(|text| text.contains("cannot arbitrary-node:update")),
+            "{refused}"
+        );
         let (code, answer) = update(&on("n"), reported).await;
         assert_eq!(code, StatusCode::OK, "{answer}");
     }

@@ -1,8 +1,9 @@
-//! `ClusterRecords`: reserves Kontiki's [records](kontiki_api::records) for cluster administrators. A forged token record would
-//! yield all of the cluster's keys, so permissions on Secrets are not enough to write one.
+//! `ClusterRecords`: reserves Kontiki's [records](kontiki_api::records) for cluster administrators.
+//! A forged token record would yield all of the cluster's keys, so permissions on Secrets are not
+//! enough to write one.
 //!
-//! The additional permission is a non-resource URL. No role with wildcard resources includes it, so the garbage collector and
-//! other controllers cannot write a record on a user's behalf.
+//! The additional permission is a non-resource URL. No role with wildcard resources includes it, so
+//! the garbage collector and other controllers cannot write a record on a user's behalf.
 
 use async_trait::async_trait;
 use kontiki_api::{object::meta, records, resources::SECRETS, status::Status};
@@ -35,13 +36,27 @@ impl Plugin for ClusterRecords {
         request.namespace == records::NAMESPACE && request.is(&SECRETS)
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
-        let is_shard = [object, old].into_iter().all(|secret| secret.is_null() || is_routing_shard(secret));
-        if is_shard && context.access.decide(request.user, &Attributes::of_path(VERB, ROUTES_URL)).await?.is_allowed() {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
+        let is_shard =
+            [object, old].into_iter().all(|secret| secret.is_null() || is_routing_shard(secret));
+        if is_shard
+            && context
+                .access
+                .decide(request.user, &Attributes::of_path(VERB, ROUTES_URL))
+                .await?
+                .is_allowed()
+        {
             return Ok(());
         }
         let reason = if records::is_reserved(object) || records::is_reserved(old) {
-            "names that start with kontiki- and types that start with kontiki.io/ are reserved for the cluster's records"
+            "names that start with kontiki- and types that start with kontiki.io/ are reserved \
+             for the cluster's records"
         } else if exposes_writer_token(context, request.user, object, old).await? {
             "it holds the token of a ServiceAccount that may write the cluster's records"
         } else {
@@ -50,7 +65,9 @@ impl Plugin for ClusterRecords {
         if may_write_records(&context.access, request.user).await? {
             return Ok(());
         }
-        Err(request.forbidden(format!("{reason}; this needs the verb {VERB} on the non-resource URL {URL}")))
+        Err(request.forbidden(format!(
+            "{reason}; this needs the verb {VERB} on the non-resource URL {URL}"
+        )))
     }
 }
 
@@ -64,8 +81,14 @@ pub(crate) async fn may_write_records(access: &Access, user: &UserInfo) -> Resul
     Ok(access.decide(user, &Attributes::of_path(VERB, URL)).await?.is_allowed())
 }
 
-/// Whether a write would issue the token of a ServiceAccount that may write records, or return it to a user who cannot read it.
-async fn exposes_writer_token(context: &Context, user: &UserInfo, object: &Value, old: &Value) -> Result<bool, Status> {
+/// Whether a write would issue the token of a ServiceAccount that may write records, or return it
+/// to a user who cannot read it.
+async fn exposes_writer_token(
+    context: &Context,
+    user: &UserInfo,
+    object: &Value,
+    old: &Value,
+) -> Result<bool, Status> {
     let requested = legacy::account_of(object);
     let stored = legacy::account_of(old);
     if requested != stored && is_writer(context, requested).await? {
@@ -89,7 +112,11 @@ async fn is_writer(context: &Context, service_account: &str) -> Result<bool, Sta
     if service_account.is_empty() {
         return Ok(false);
     }
-    may_write_records(&context.access, &UserInfo::service_account(records::NAMESPACE, service_account, "")).await
+    may_write_records(
+        &context.access,
+        &UserInfo::service_account(records::NAMESPACE, service_account, ""),
+    )
+    .await
 }
 
 #[cfg(test)]
@@ -104,12 +131,14 @@ mod tests {
     const PATH: &str = "/api/v1/namespaces/kube-system/secrets";
     const ADMIN: &str = "system:serviceaccount:kube-system:admin";
 
-    /// `writer` may only write Secrets, `controller` may do anything with resources, and [`ADMIN`] has `cluster-admin`'s rules.
+    /// `writer` may only write Secrets, `controller` may do anything with resources, and [`ADMIN`]
+    /// has `cluster-admin`'s rules.
     async fn server() -> Handle {
         let handle = testing::server().await;
         let rbac = "rbac.authorization.k8s.io";
         let post = async |path: &str, object: Value| {
-            let (code, body) = testing::call(&handle, &UserInfo::apiserver(), Method::POST, path, &object).await;
+            let (code, body) =
+                testing::call(&handle, &UserInfo::apiserver(), Method::POST, path, &object).await;
             assert_eq!(code, 201, "{body}");
         };
         let everything = json!({ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] });
@@ -120,7 +149,11 @@ mod tests {
             ("ingress", json!([everything, { "nonResourceURLs": [ROUTES_URL], "verbs": [VERB] }])),
             (ADMIN, json!([everything, { "nonResourceURLs": ["*"], "verbs": ["*"] }])),
         ] {
-            post(&format!("/apis/{rbac}/v1/clusterroles"), json!({ "metadata": { "name": name }, "rules": rules })).await;
+            post(
+                &format!("/apis/{rbac}/v1/clusterroles"),
+                json!({ "metadata": { "name": name }, "rules": rules }),
+            )
+            .await;
             let binding = json!({
                 "metadata": { "name": name },
                 "roleRef": { "apiGroup": rbac, "kind": "ClusterRole", "name": name },
@@ -128,12 +161,19 @@ mod tests {
             });
             post(&format!("/apis/{rbac}/v1/clusterrolebindings"), binding).await;
         }
-        post("/api/v1/namespaces/kube-system/serviceaccounts", json!({ "metadata": { "name": "admin" } })).await;
+        post(
+            "/api/v1/namespaces/kube-system/serviceaccounts",
+            json!({ "metadata": { "name": "admin" } }),
+        )
+        .await;
         handle
     }
 
     async fn code(handle: &Handle, user: &str, method: Method, path: &str, body: &Value) -> u16 {
-        testing::call(handle, &UserInfo::authenticated(user, [""; 0]), method, path, body).await.0.as_u16()
+        testing::call(handle, &UserInfo::authenticated(user, [""; 0]), method, path, body)
+            .await
+            .0
+            .as_u16()
     }
 
     #[tokio::test]
@@ -146,20 +186,46 @@ mod tests {
         for (method, path, body) in [
             (Method::POST, PATH, json!({ "metadata": { "name": "kontiki-token-2" } })),
             (Method::POST, PATH, json!({ "metadata": { "generateName": "kontiki-token-abc" } })),
-            (Method::POST, PATH, json!({ "metadata": { "name": "other" }, "type": "kontiki.io/revocation" })),
-            (Method::PUT, path.as_str(), records::encode("token", "1", &json!({ "role": "server" })).unwrap()),
+            (
+                Method::POST,
+                PATH,
+                json!({ "metadata": { "name": "other" }, "type": "kontiki.io/revocation" }),
+            ),
+            (
+                Method::PUT,
+                path.as_str(),
+                records::encode("token", "1", &json!({ "role": "server" })).unwrap(),
+            ),
             (Method::PATCH, path.as_str(), json!({ "metadata": { "ownerReferences": [owner] } })),
             (Method::DELETE, path.as_str(), Value::Null),
             (Method::DELETE, PATH, Value::Null),
         ] {
             for user in ["writer", "controller"] {
-                assert_eq!(code(&handle, user, method.clone(), path, &body).await, 403, "{user} {method} {path} {body}");
+                assert_eq!(
+                    code(&handle, user, method.clone(), path, &body).await,
+                    403,
+                    "{user} {method} {path} {body}"
+                );
             }
         }
         assert_eq!(code(&handle, ADMIN, Method::DELETE, &path, &Value::Null).await, 200);
-        assert_eq!(code(&handle, "writer", Method::POST, PATH, &json!({ "metadata": { "name": "other" } })).await, 201);
+        assert_eq!(
+            code(
+                &handle,
+                "writer",
+                Method::POST,
+                PATH,
+                &json!({ "metadata": { "name": "other" } })
+            )
+            .await,
+            201
+        );
         let elsewhere = json!({ "metadata": { "name": "kontiki-token-1" } });
-        assert_eq!(code(&handle, "writer", Method::POST, "/api/v1/namespaces/default/secrets", &elsewhere).await, 201);
+        assert_eq!(
+            code(&handle, "writer", Method::POST, "/api/v1/namespaces/default/secrets", &elsewhere)
+                .await,
+            201
+        );
     }
 
     #[tokio::test]
@@ -169,12 +235,24 @@ mod tests {
         let shard = records::encode(kontiki_routes::RECORD_KIND, "1", &json!({})).unwrap();
         assert_eq!(code(&handle, "controller", Method::POST, PATH, &shard).await, 403);
         assert_eq!(code(&handle, ingress, Method::POST, PATH, &shard).await, 201);
-        for (name, kind) in [("kontiki-token-1", "kontiki.io/routes"), ("kontiki-routes-2", "kontiki.io/token")] {
+        for (name, kind) in
+            [("kontiki-token-1", "kontiki.io/routes"), ("kontiki-routes-2", "kontiki.io/token")]
+        {
             let secret = json!({ "metadata": { "name": name }, "type": kind });
             assert_eq!(code(&handle, ingress, Method::POST, PATH, &secret).await, 403, "{name}");
         }
         for (user, expected) in [("writer", 403), (ingress, 200)] {
-            assert_eq!(code(&handle, user, Method::DELETE, &format!("{PATH}/kontiki-routes-1"), &Value::Null).await, expected);
+            assert_eq!(
+                code(
+                    &handle,
+                    user,
+                    Method::DELETE,
+                    &format!("{PATH}/kontiki-routes-1"),
+                    &Value::Null
+                )
+                .await,
+                expected
+            );
         }
     }
 
@@ -183,7 +261,10 @@ mod tests {
         let handle = server().await;
         let token = |name: &str| {
             let annotations = json!({ "kubernetes.io/service-account.name": name });
-            json!({ "metadata": { "name": name, "annotations": annotations }, "type": legacy::SECRET_TYPE })
+            json!({
+                "metadata": { "name": name, "annotations": annotations },
+                "type": legacy::SECRET_TYPE,
+            })
         };
         assert_eq!(code(&handle, "writer", Method::POST, PATH, &token("other")).await, 201);
         assert_eq!(code(&handle, "writer", Method::POST, PATH, &token("admin")).await, 403);

@@ -1,6 +1,7 @@
 //! Parses the `AdmissionConfiguration` of `--admission-control-config-file`.
 //!
-//! Takes the file's text and a function that reads the files it refers to. Returns the plugins' settings or the first error.
+//! Takes the file's text and a function that reads the files it refers to. Returns the plugins'
+//! settings or the first error.
 //! <https://kubernetes.io/docs/reference/config-api/apiserver-config.v1/#apiserver-config-k8s-io-v1-AdmissionConfiguration>
 
 use std::{io, path::Path};
@@ -17,7 +18,8 @@ use crate::outbound::Credentials;
 pub struct Configuration {
     /// Default Pod Security levels and exemptions.
     pub pod_security: pod_security::Configuration,
-    /// Default toleration seconds for not-ready and unreachable nodes. Set by flags, not by the file.
+    /// Default toleration seconds for not-ready and unreachable nodes. Set by flags, not by the
+    /// file.
     pub failing_nodes: Tolerated,
     /// `EventRateLimit` limits.
     pub events: optional::Limits,
@@ -78,7 +80,8 @@ struct Plugin {
 }
 
 impl Configuration {
-    /// Parses YAML or JSON. `read` loads a referenced file, given its path as written in the configuration.
+    /// Parses YAML or JSON. `read` loads a referenced file, given its path as written in the
+    /// configuration.
     pub fn parse(
         text: &[u8],
         read: impl Fn(&Path) -> io::Result<Vec<u8>> + Clone + Send + Sync + 'static,
@@ -92,21 +95,33 @@ impl Configuration {
             let own = if plugin.path.is_empty() {
                 plugin.configuration
             } else {
-                let text = read(Path::new(&plugin.path)).map_err(|error| ConfigurationError::File(plugin.path.clone(), error))?;
-                kontiki_yaml::from_slice(&text).map_err(|error| ConfigurationError::Value(format!("{}: {error}", plugin.path)))?
+                let text = read(Path::new(&plugin.path))
+                    .map_err(|error| ConfigurationError::File(plugin.path.clone(), error))?;
+                kontiki_yaml::from_slice(&text).map_err(|error| {
+                    ConfigurationError::Value(format!("{}: {error}", plugin.path))
+                })?
             };
             match plugin.name.as_str() {
-                "PodSecurity" => configuration.pod_security = pod_security::Configuration::parse(own)?,
+                "PodSecurity" => {
+                    configuration.pod_security = pod_security::Configuration::parse(own)?
+                }
                 _ if own.is_null() => {}
                 "EventRateLimit" => {
                     configuration.events = of_plugin(&plugin.name, own)?;
                     configuration.events.check().map_err(ConfigurationError::Value)?;
                 }
                 "PodNodeSelector" => configuration.node_selectors = of_plugin(&plugin.name, own)?,
-                "PodTolerationRestriction" => configuration.tolerations = of_plugin(&plugin.name, own)?,
+                "PodTolerationRestriction" => {
+                    configuration.tolerations = of_plugin(&plugin.name, own)?
+                }
                 "ResourceQuota" => configuration.limited = limited(&plugin.name, own)?,
-                "MutatingAdmissionWebhook" => configuration.mutating_webhooks = credentials(&plugin.name, own, read.clone())?,
-                "ValidatingAdmissionWebhook" => configuration.validating_webhooks = credentials(&plugin.name, own, read.clone())?,
+                "MutatingAdmissionWebhook" => {
+                    configuration.mutating_webhooks = credentials(&plugin.name, own, read.clone())?
+                }
+                "ValidatingAdmissionWebhook" => {
+                    configuration.validating_webhooks =
+                        credentials(&plugin.name, own, read.clone())?
+                }
                 _ => return Err(ConfigurationError::Plugin(plugin.name)),
             }
         }
@@ -130,10 +145,16 @@ fn limited(plugin: &str, own: Value) -> Result<Vec<Limited>, ConfigurationError>
     let Quotas { api_version, kind, limited_resources: limited } = of_plugin(plugin, own)?;
     let old = ["resourcequota.admission.k8s.io/v1beta1", "resourcequota.admission.k8s.io/v1alpha1"];
     if kind != "Configuration" || !old.contains(&api_version.as_str()) {
-        check_kind("ResourceQuotaConfiguration of apiserver.config.k8s.io/v1", &kind, &api_version)?;
+        check_kind(
+            "ResourceQuotaConfiguration of apiserver.config.k8s.io/v1",
+            &kind,
+            &api_version,
+        )?;
     }
     match limited.iter().position(|limited| limited.resource.is_empty()) {
-        Some(index) => Err(ConfigurationError::Value(format!("limitedResources[{index}].resource: Required value"))),
+        Some(index) => Err(ConfigurationError::Value(format!(
+            "limitedResources[{index}].resource: Required value"
+        ))),
         None => Ok(limited),
     }
 }
@@ -161,10 +182,12 @@ fn credentials(
         return Ok(Credentials::default());
     }
     if !path.starts_with('/') {
-        let problem = format!("kubeConfigFile: Invalid value: {path:?}: must be an absolute file path");
+        let problem =
+            format!("kubeConfigFile: Invalid value: {path:?}: must be an absolute file path");
         return Err(ConfigurationError::Value(problem));
     }
-    let text = read(Path::new(&path)).map_err(|error| ConfigurationError::File(path.clone(), error))?;
+    let text =
+        read(Path::new(&path)).map_err(|error| ConfigurationError::File(path.clone(), error))?;
     // Relative paths are resolved against the kubeconfig's directory.
     let directory = Path::new(&path).parent().unwrap_or(Path::new("/")).to_owned();
     let parsed = Credentials::parse(&text, move |file| read(&directory.join(file)));
@@ -172,12 +195,21 @@ fn credentials(
 }
 
 /// Deserializes one plugin's section of the configuration.
-pub fn of_plugin<T: serde::de::DeserializeOwned>(name: &str, configuration: Value) -> Result<T, ConfigurationError> {
-    serde_json::from_value(configuration).map_err(|error| ConfigurationError::Value(format!("{name}: {error}")))
+pub fn of_plugin<T: serde::de::DeserializeOwned>(
+    name: &str,
+    configuration: Value,
+) -> Result<T, ConfigurationError> {
+    serde_json::from_value(configuration)
+        .map_err(|error| ConfigurationError::Value(format!("{name}: {error}")))
 }
 
-/// Checks a configuration's `kind` and `apiVersion` against `wanted`, which has the form `KIND of VERSION`.
-pub fn check_kind(wanted: &'static str, kind: &str, version: &str) -> Result<(), ConfigurationError> {
+/// Checks a configuration's `kind` and `apiVersion` against `wanted`, which has the form
+/// `KIND of VERSION`.
+pub fn check_kind(
+    wanted: &'static str,
+    kind: &str,
+    version: &str,
+) -> Result<(), ConfigurationError> {
     if wanted == format!("{kind} of {version}") {
         return Ok(());
     }
@@ -189,14 +221,21 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const HEAD: &str = "{apiVersion: apiserver.config.k8s.io/v1, kind: AdmissionConfiguration, plugins: [";
+    const HEAD: &str =
+        "{apiVersion: apiserver.config.k8s.io/v1, kind: AdmissionConfiguration, plugins: [";
 
     #[test]
     fn plugin_configuration_is_read_inline_or_from_a_file() {
-        let own = "{apiVersion: pod-security.admission.config.k8s.io/v1, kind: PodSecurityConfiguration, defaults: {enforce: baseline}}";
+        let own = "{apiVersion: pod-security.admission.config.k8s.io/v1, kind: \
+                   PodSecurityConfiguration, defaults: {enforce: baseline}}";
         let parse = |plugin: &str| {
-            let read =
-                move |path: &Path| if path == Path::new("a.yaml") { Ok(own.into()) } else { Err(io::ErrorKind::NotFound.into()) };
+            let read = move |path: &Path| {
+                if path == Path::new("a.yaml") {
+                    Ok(own.into())
+                } else {
+                    Err(io::ErrorKind::NotFound.into())
+                }
+            };
             Configuration::parse(format!("{HEAD}{plugin}]}}").as_bytes(), read)
         };
         let here = parse(&format!("{{name: PodSecurity, configuration: {own}}}")).unwrap();
@@ -206,15 +245,19 @@ mod tests {
             ("{name: PodSecurity, path: b.yaml}", "b.yaml: "),
             ("{name: EventRateLimit, configuration: {limits: []}}", "must not be empty"),
             (
-                "{name: EventRateLimit, configuration: {limits: [{type: Server, qps: 0, burst: 1}]}}",
+                "{name: EventRateLimit, configuration: {limits: [{type: Server, qps: 0, burst: \
+                 1}]}}",
                 "limits[0].qps: Invalid value: 0",
             ),
             (
-                "{name: ValidatingAdmissionWebhook, configuration: {apiVersion: apiserver.config.k8s.io/v1, kind: WebhookAdmissionConfiguration, kubeConfigFile: x}}",
+                "{name: ValidatingAdmissionWebhook, configuration: {apiVersion: \
+                 apiserver.config.k8s.io/v1, kind: WebhookAdmissionConfiguration, kubeConfigFile: \
+                 x}}",
                 "must be an absolute file path",
             ),
             (
-                "{name: ResourceQuota, configuration: {apiVersion: apiserver.config.k8s.io/v1, kind: ResourceQuotaConfiguration, limitedResources: [{}]}}",
+                "{name: ResourceQuota, configuration: {apiVersion: apiserver.config.k8s.io/v1, \
+                 kind: ResourceQuotaConfiguration, limitedResources: [{}]}}",
                 "limitedResources[0].resource: Required value",
             ),
             ("{name: Priority, configuration: {a: b}}", "plugin \"Priority\" is not supported"),

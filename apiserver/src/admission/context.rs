@@ -7,14 +7,16 @@ use kontiki_api::status::Status;
 
 use crate::{authorization::Access, storage::Storage};
 
-/// Creates Namespaces through the server's create handler, so that they are defaulted, admitted and validated like any other.
+/// Creates Namespaces through the server's create handler, so that they are defaulted, admitted and
+/// validated like any other.
 #[async_trait]
 pub trait NamespaceCreator: Send + Sync {
     /// Creates a Namespace as the API server's own user.
     async fn create_namespace(&self, name: &str) -> Result<(), Status>;
 }
 
-/// Server components available to plugins. A plugin's own configuration is passed to its constructor.
+/// Server components available to plugins. A plugin's own configuration is passed to its
+/// constructor.
 pub struct Context {
     /// The watch caches and the store.
     pub storage: Storage,
@@ -32,7 +34,10 @@ impl Context {
 
     /// Creates a Namespace as the API server's own user.
     pub async fn create_namespace(&self, name: &str) -> Result<(), Status> {
-        let creator = self.namespaces.upgrade().ok_or_else(|| Status::service_unavailable("the server is shutting down"))?;
+        let creator = self
+            .namespaces
+            .upgrade()
+            .ok_or_else(|| Status::service_unavailable("the server is shutting down"))?;
         creator.create_namespace(name).await
     }
 }

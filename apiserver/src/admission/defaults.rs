@@ -13,12 +13,17 @@ use super::{Context, Operation, Plugin, Request, lookup};
 const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
-/// Name of the class annotated as the default. If there are several, the newest wins, with ties broken by name.
+/// Name of the class annotated as the default. If there are several, the newest wins, with ties
+/// broken by name.
 pub fn newest_default(classes: &[Value], annotations: &[&str]) -> Option<String> {
-    let marked = |class: &&Value| annotations.iter().any(|name| meta::annotation(class, name) == Some("true"));
+    let marked = |class: &&Value| {
+        annotations.iter().any(|name| meta::annotation(class, name) == Some("true"))
+    };
     let created = |class: &Value| meta::text(class, "creationTimestamp").to_owned();
     let mut defaults: Vec<&Value> = classes.iter().filter(marked).collect();
-    defaults.sort_by(|one, other| created(other).cmp(&created(one)).then_with(|| meta::name(one).cmp(meta::name(other))));
+    defaults.sort_by(|one, other| {
+        created(other).cmp(&created(one)).then_with(|| meta::name(one).cmp(meta::name(other)))
+    });
     defaults.first().map(|class| meta::name(class).to_owned())
 }
 
@@ -35,12 +40,20 @@ impl Plugin for DefaultIngressClass {
         request.operation == Operation::Create && request.is(&INGRESSES)
     }
 
-    async fn mutate(&self, context: &Context, _: &Request<'_>, ingress: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        context: &Context,
+        _: &Request<'_>,
+        ingress: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         let named = ingress.at("/spec/ingressClassName").is_some_and(|class| !class.is_null());
         if named || meta::annotation(ingress, CLASS_ANNOTATION).is_some() {
             return Ok(());
         }
-        if let Some(class) = newest_default(&lookup::list(&context.storage, &INGRESS_CLASSES, ""), &[DEFAULT_CLASS]) {
+        if let Some(class) =
+            newest_default(&lookup::list(&context.storage, &INGRESS_CLASSES, ""), &[DEFAULT_CLASS])
+        {
             ingress["spec"]["ingressClassName"] = json!(class);
         }
         Ok(())
@@ -53,7 +66,15 @@ mod tests {
 
     #[test]
     fn newest_default_class_wins() {
-        let class = |name: &str, created: &str, default: &str| json!({"metadata": {"name": name, "creationTimestamp": created, "annotations": {(DEFAULT_CLASS): default}}});
+        let class = |name: &str, created: &str, default: &str| {
+            json!({
+                "metadata": {
+                    "name": name,
+                    "creationTimestamp": created,
+                    "annotations": {(DEFAULT_CLASS): default},
+                },
+            })
+        };
         let classes = [
             class("a", "2026-01-01T00:00:00Z", "true"),
             class("c", "2026-01-02T00:00:00Z", "true"),

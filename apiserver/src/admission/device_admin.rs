@@ -1,4 +1,5 @@
-//! `DeviceAdminAccess`: allows claims to request admin access to devices only in namespaces that are labelled for it.
+//! `DeviceAdminAccess`: allows claims to request admin access to devices only in namespaces that
+//! are labelled for it.
 //!
 //! Kubernetes has no plugin of this name. It makes the same check when it validates claims.
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/#admin-access>
@@ -30,23 +31,34 @@ impl Plugin for DeviceAdminAccess {
 
     fn handles(&self, request: &Request<'_>) -> bool {
         match request.operation {
-            Operation::Create => request.is(&RESOURCE_CLAIMS) || request.is(&RESOURCE_CLAIM_TEMPLATES),
+            Operation::Create => {
+                request.is(&RESOURCE_CLAIMS) || request.is(&RESOURCE_CLAIM_TEMPLATES)
+            }
             Operation::Update => request.is_subresource(&RESOURCE_CLAIMS, "status"),
             _ => false,
         }
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         let errors = match request.operation {
             Operation::Create => request_errors(object),
-            // Admin access that is already allocated stays valid even if the namespace's label changes.
+            // Admin access that is already allocated stays valid even if the namespace's label
+            // changes.
             _ if allocation_errors(old).is_empty() => allocation_errors(object),
             _ => Vec::new(),
         };
         if errors.is_empty() {
             return Ok(());
         }
-        let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
+        let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace)
+            .await?
+            .unwrap_or_default();
         if meta::label(&namespace, LABEL) == Some("true") {
             return Ok(());
         }
@@ -55,23 +67,36 @@ impl Plugin for DeviceAdminAccess {
     }
 }
 
-/// One error per device request with `adminAccess`, to be returned if the namespace does not allow it.
+/// One error per device request with `adminAccess`, to be returned if the namespace does not allow
+/// it.
 fn request_errors(object: &Value) -> Vec<FieldError> {
     let devices = object.at("/spec/devices").or_else(|| object.at("/spec/spec/devices"));
-    let requests = devices.and_then(|devices| devices["requests"].as_array()).into_iter().flatten().enumerate();
+    let requests = devices
+        .and_then(|devices| devices["requests"].as_array())
+        .into_iter()
+        .flatten()
+        .enumerate();
     let wants = requests.filter(|(_, request)| request["exactly"]["adminAccess"] == true);
     wants.map(|(index, _)| refusal(&format!("spec.devices.requests[{index}]"))).collect()
 }
 
-/// One error per allocation result with `adminAccess`. Drivers act on the results, regardless of what was requested.
+/// One error per allocation result with `adminAccess`. Drivers act on the results, regardless of
+/// what was requested.
 fn allocation_errors(claim: &Value) -> Vec<FieldError> {
-    let results = claim.at("/status/allocation/devices/results").and_then(Value::as_array).into_iter().flatten().enumerate();
+    let results = claim
+        .at("/status/allocation/devices/results")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten()
+        .enumerate();
     let has = results.filter(|(_, result)| result["adminAccess"] == true);
     has.map(|(index, _)| refusal(&format!("status.allocation.devices.results[{index}]"))).collect()
 }
 
 fn refusal(path: &str) -> FieldError {
-    let detail = format!("admin access to devices requires the `{LABEL}: true` label on the containing namespace");
+    let detail = format!(
+        "admin access to devices requires the `{LABEL}: true` label on the containing namespace"
+    );
     FieldError::forbidden(format!("{path}.adminAccess"), detail)
 }
 
@@ -96,7 +121,10 @@ mod tests {
         };
         let (code, refused) = create("default").await;
         assert_eq!(code, StatusCode::UNPROCESSABLE_ENTITY, "{refused}");
-        assert_eq!(refused["details"]["causes"][0]["field"], "spec.devices.requests[0].adminAccess");
+        assert_eq!(
+            refused["details"]["causes"][0]["field"],
+            "spec.devices.requests[0].adminAccess"
+        );
         let admins = json!({"metadata": {"name": "admins", "labels": {super::LABEL: "true"}}});
         testing::call(&handle, &user, Method::POST, "/api/v1/namespaces", &admins).await;
         assert_eq!(create("admins").await.0, StatusCode::CREATED);
@@ -109,17 +137,35 @@ mod tests {
         let handle = testing::server().await;
         let user = UserInfo::apiserver();
         let request = json!({"name": "gpu", "exactly": {"deviceClassName": "gpu.example.com"}});
-        let claim = json!({"metadata": {"name": "a"}, "spec": {"devices": {"requests": [request]}}});
-        assert_eq!(testing::call(&handle, &user, Method::POST, CLAIMS, &claim).await.0, StatusCode::CREATED);
-        let result = json!({"request": "gpu", "driver": "gpu.example.com", "pool": "n", "device": "0", "adminAccess": true});
+        let claim =
+            json!({"metadata": {"name": "a"}, "spec": {"devices": {"requests": [request]}}});
+        assert_eq!(
+            testing::call(&handle, &user, Method::POST, CLAIMS, &claim).await.0,
+            StatusCode::CREATED
+        );
+        let result = json!({
+            "request": "gpu",
+            "driver": "gpu.example.com",
+            "pool": "n",
+            "device": "0",
+            "adminAccess": true,
+        });
         let allocated = json!({"status": {"allocation": {"devices": {"results": [result]}}}});
-        let reserved = json!({"status": {"reservedFor": [{"resource": "pods", "name": "p", "uid": "1"}]}});
+        let reserved =
+            json!({"status": {"reservedFor": [{"resource": "pods", "name": "p", "uid": "1"}]}});
         let path = format!("{CLAIMS}/a/status");
         let (_, refused) = testing::call(&handle, &user, Method::PATCH, &path, &allocated).await;
-        assert_eq!(refused["details"]["causes"][0]["field"], "status.allocation.devices.results[0].adminAccess", "{refused}");
+        assert_eq!(
+            refused["details"]["causes"][0]["field"],
+            "status.allocation.devices.results[0].adminAccess",
+            "{refused}"
+        );
         for (label, patch) in [("true", allocated), ("false", reserved)] {
             let labelled = json!({"metadata": {"labels": {super::LABEL: label}}});
-            assert_eq!(testing::call(&handle, &user, Method::PATCH, NAMESPACE, &labelled).await.0, StatusCode::OK);
+            assert_eq!(
+                testing::call(&handle, &user, Method::PATCH, NAMESPACE, &labelled).await.0,
+                StatusCode::OK
+            );
             handle.server().storage.catch_up().await.unwrap();
             let (code, answer) = testing::call(&handle, &user, Method::PATCH, &path, &patch).await;
             assert_eq!(code, StatusCode::OK, "{answer}");

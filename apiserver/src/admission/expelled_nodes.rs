@@ -1,6 +1,7 @@
 //! `ExpelledNodes`: prevents the kubelet of a deleted, joined node from registering again.
 //!
-//! Its certificate is revoked, but a request may have been authenticated before the revocation reached this server.
+//! Its certificate is revoked, but a request may have been authenticated before the revocation
+//! reached this server.
 
 use async_trait::async_trait;
 use kontiki_api::{resources::NODES, status::Status};
@@ -25,11 +26,19 @@ impl Plugin for ExpelledNodes {
         request.operation == Operation::Create && request.is(&NODES)
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, _: &Value, _: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        _: &Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         let Some(node) = user::node_name(request.user) else { return Ok(()) };
         context.storage.catch_up().await?;
         if context.storage.is_expelled(node) {
-            return Err(request.forbidden("the Node was deleted; join again with a new token from `kontiki token create`"));
+            return Err(request.forbidden(
+                "the Node was deleted; join again with a new token from `kontiki token create`",
+            ));
         }
         request.require([context.storage.unless_expelled(node)?]);
         Ok(())

@@ -1,7 +1,8 @@
-//! `MandatoryFlowControl`: rejects changes to the mandatory FlowSchemas and priority levels, `exempt` and `catch-all`.
+//! `MandatoryFlowControl`: rejects changes to the mandatory FlowSchemas and priority levels,
+//! `exempt` and `catch-all`.
 //!
-//! kube-apiserver checks this when it validates these kinds. Kontiki uses a plugin because its validation code has no access to
-//! the default objects.
+//! kube-apiserver checks this when it validates these kinds. Kontiki uses a plugin because its
+//! validation code has no access to the default objects.
 //! <https://kubernetes.io/docs/concepts/cluster-administration/flow-control/#mandatory-configuration-objects>
 
 use async_trait::async_trait;
@@ -35,9 +36,16 @@ impl Plugin for MandatoryFlowControl {
             && (request.is(&FLOW_SCHEMAS) || request.is(&PRIORITY_LEVEL_CONFIGURATIONS))
     }
 
-    async fn validate(&self, _: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        _: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         let key = &request.resource.key;
-        let refuse = |error| Err(Status::invalid(key.group, key.kind, meta::name(object), &[error]));
+        let refuse =
+            |error| Err(Status::invalid(key.group, key.kind, meta::name(object), &[error]));
         validation_error(key.kind, object).map_or(Ok(()), refuse)
     }
 }
@@ -45,7 +53,9 @@ impl Plugin for MandatoryFlowControl {
 /// The required spec of a mandatory FlowSchema or priority level; `None` for other objects.
 fn fixed_spec(kind: &str, object: &Value) -> Option<Value> {
     let name = meta::name(object);
-    let fixed = flowcontrol::mandatory().into_iter().find(|fixed| fixed["kind"] == *kind && meta::name(fixed) == name)?;
+    let fixed = flowcontrol::mandatory()
+        .into_iter()
+        .find(|fixed| fixed["kind"] == *kind && meta::name(fixed) == name)?;
     let mut wanted = fixed["spec"].clone();
     if is_adjustable(kind, name)
         && let (Some(wanted), Some(exempt)) = (wanted.as_object_mut(), object["spec"].get(EXEMPT))
@@ -55,7 +65,8 @@ fn fixed_spec(kind: &str, object: &Value) -> Option<Value> {
     Some(wanted)
 }
 
-/// Whether this is the `exempt` priority level, whose `spec.exempt` (shares and lending) users may change.
+/// Whether this is the `exempt` priority level, whose `spec.exempt` (shares and lending) users may
+/// change.
 fn is_adjustable(kind: &str, name: &str) -> bool {
     name == EXEMPT && kind == PRIORITY_LEVEL_CONFIGURATIONS.kind
 }
@@ -66,10 +77,12 @@ fn validation_error(kind: &str, object: &Value) -> Option<FieldError> {
     let wanted = fixed_spec(kind, object)?;
     let except = if is_adjustable(kind, name) { " except the 'spec.exempt' field" } else { "" };
     let detail = format!("spec of '{name}'{except} must equal the fixed value");
-    (*spec != wanted).then(|| FieldError::invalid_as(&format!("flowcontrol.{kind}Spec"), "spec", spec, detail))
+    (*spec != wanted)
+        .then(|| FieldError::invalid_as(&format!("flowcontrol.{kind}Spec"), "spec", spec, detail))
 }
 
-/// Returns a mandatory object with its spec reset, if the stored spec differs from the required one.
+/// Returns a mandatory object with its spec reset, if the stored spec differs from the required
+/// one.
 pub fn restored(kind: &str, found: &Value) -> Option<Value> {
     let wanted = fixed_spec(kind, found).filter(|wanted| *wanted != found["spec"])?;
     let mut restored = found.clone();
@@ -90,12 +103,15 @@ mod tests {
             let mut changed = object.clone();
             changed["spec"]["matchingPrecedence"] = json!(5);
             let is_fixed = ["exempt", "catch-all"].contains(&meta::name(&object));
-            let is_reported =
-                validation_error(key.kind, &changed).map(|error| error.detail.contains("must equal the fixed value"));
+            let is_reported = validation_error(key.kind, &changed)
+                .map(|error| error.detail.contains("must equal the fixed value"));
             assert_eq!(is_reported, is_fixed.then_some(true), "{object}");
             assert_eq!(restored(key.kind, &changed), is_fixed.then_some(object));
         }
-        let mut level = json!({"metadata": {"name": "exempt"}, "spec": {"type": "Exempt", "exempt": {"lendablePercent": 50}}});
+        let mut level = json!({
+            "metadata": {"name": "exempt"},
+            "spec": {"type": "Exempt", "exempt": {"lendablePercent": 50}},
+        });
         assert_eq!(validation_error("PriorityLevelConfiguration", &level), None);
         level["spec"]["type"] = json!("Limited");
         assert!(validation_error("PriorityLevelConfiguration", &level).is_some());

@@ -1,5 +1,5 @@
-//! `LimitRanger`: sets default requests and limits on containers, and enforces the bounds of the namespace's LimitRanges.
-//! <https://kubernetes.io/docs/concepts/policy/limit-range/>
+//! `LimitRanger`: sets default requests and limits on containers, and enforces the bounds of the
+//! namespace's LimitRanges. <https://kubernetes.io/docs/concepts/policy/limit-range/>
 
 use std::collections::HashSet;
 
@@ -30,12 +30,20 @@ impl Plugin for LimitRanger {
         match request.operation {
             Operation::Create => request.is(&PODS) || request.is(&PERSISTENT_VOLUME_CLAIMS),
             // An existing pod's resources change only through `resize`.
-            Operation::Update => request.is_subresource(&PODS, "resize") || request.is(&PERSISTENT_VOLUME_CLAIMS),
+            Operation::Update => {
+                request.is_subresource(&PODS, "resize") || request.is(&PERSISTENT_VOLUME_CLAIMS)
+            }
             Operation::Delete | Operation::Connect => false,
         }
     }
 
-    async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         if request.resource.key.plural == PODS.plural && !meta::is_deleting(old) {
             for range in lookup::list(&context.storage, &LIMIT_RANGES, request.namespace) {
                 set_defaults(object, &range);
@@ -48,13 +56,22 @@ impl Plugin for LimitRanger {
         Ok(())
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         if meta::is_deleting(old) {
             return Ok(());
         }
         for range in lookup::list(&context.storage, &LIMIT_RANGES, request.namespace) {
-            let errors =
-                if request.resource.key.plural == PODS.plural { check_pod(object, &range) } else { check_claim(object, &range) };
+            let errors = if request.resource.key.plural == PODS.plural {
+                check_pod(object, &range)
+            } else {
+                check_claim(object, &range)
+            };
             match errors.as_slice() {
                 [] => {}
                 [one] => return Err(request.forbidden(one)),
@@ -78,15 +95,23 @@ fn set_defaults(pod: &mut Value, range: &Value) {
     let mut requests = Map::new();
     let mut limit_defaults = Map::new();
     for limit in limits(range).filter(|limit| limit["type"] == "Container") {
-        requests.extend(entries(limit, "defaultRequest").map(|(name, value)| (name.clone(), value.clone())));
-        limit_defaults.extend(entries(limit, "default").map(|(name, value)| (name.clone(), value.clone())));
+        requests.extend(
+            entries(limit, "defaultRequest").map(|(name, value)| (name.clone(), value.clone())),
+        );
+        limit_defaults
+            .extend(entries(limit, "default").map(|(name, value)| (name.clone(), value.clone())));
     }
     let mut notes = Vec::new();
     for (list, what) in [("containers", "container"), ("initContainers", "init container")] {
-        let Some(containers) = pod.at_mut(&format!("/spec/{list}")).and_then(Value::as_array_mut) else { continue };
+        let Some(containers) = pod.at_mut(&format!("/spec/{list}")).and_then(Value::as_array_mut)
+        else {
+            continue;
+        };
         for container in containers {
             let name = container["name"].as_str().unwrap_or_default().to_owned();
-            for (field, word, defaults) in [("requests", "request", &requests), ("limits", "limit", &limit_defaults)] {
+            for (field, word, defaults) in
+                [("requests", "request", &requests), ("limits", "limit", &limit_defaults)]
+            {
                 let set = fill(container, field, defaults);
                 if !set.is_empty() {
                     notes.push(format!("{} {word} for {what} {name}", set.join(", ")));
@@ -95,16 +120,25 @@ fn set_defaults(pod: &mut Value, range: &Value) {
         }
     }
     if !notes.is_empty() {
-        let mut annotations = meta::get(pod, "annotations").and_then(Value::as_object).cloned().unwrap_or_default();
-        annotations.insert(ANNOTATION.to_owned(), json!(format!("LimitRanger plugin set: {}", notes.join("; "))));
+        let mut annotations =
+            meta::get(pod, "annotations").and_then(Value::as_object).cloned().unwrap_or_default();
+        annotations.insert(
+            ANNOTATION.to_owned(),
+            json!(format!("LimitRanger plugin set: {}", notes.join("; "))),
+        );
         meta::set(pod, "annotations", annotations);
     }
 }
 
 /// Adds missing entries from `defaults` and returns their sorted names.
 fn fill(container: &mut Value, field: &str, defaults: &Map<String, Value>) -> Vec<String> {
-    let mut own = container.at(&format!("/resources/{field}")).and_then(Value::as_object).cloned().unwrap_or_default();
-    let mut set: Vec<String> = defaults.keys().filter(|name| !own.contains_key(*name)).cloned().collect();
+    let mut own = container
+        .at(&format!("/resources/{field}"))
+        .and_then(Value::as_object)
+        .cloned()
+        .unwrap_or_default();
+    let mut set: Vec<String> =
+        defaults.keys().filter(|name| !own.contains_key(*name)).cloned().collect();
     set.sort();
     for name in &set {
         own.insert(name.clone(), defaults[name].clone());
@@ -118,7 +152,8 @@ fn fill(container: &mut Value, field: &str, defaults: &Map<String, Value>) -> Ve
 fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
     let mut errors = Vec::new();
     let containers = ["/spec/containers", "/spec/initContainers"].into_iter();
-    let containers: Vec<&Value> = containers.filter_map(|list| pod.at(list)?.as_array()).flatten().collect();
+    let containers: Vec<&Value> =
+        containers.filter_map(|list| pod.at(list)?.as_array()).flatten().collect();
     for limit in limits(range) {
         match limit["type"].as_str() {
             Some("Container") => {
@@ -144,7 +179,14 @@ fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
     errors
 }
 
-fn check(limit: &Value, kind: &str, holder: &Value, requests: &Amounts, limits: &Amounts, errors: &mut Vec<String>) {
+fn check(
+    limit: &Value,
+    kind: &str,
+    holder: &Value,
+    requests: &Amounts,
+    limits: &Amounts,
+    errors: &mut Vec<String>,
+) {
     let request = |name: &str| written(holder, "requests", name, requests);
     let most = |name: &str| written(holder, "limits", name, limits);
     for (name, bound) in entries(limit, "min") {
@@ -164,12 +206,20 @@ fn check_claim(claim: &Value, range: &Value) -> Vec<String> {
     let mut errors = Vec::new();
     for limit in limits(range).filter(|limit| limit["type"] == kind) {
         for (name, bound) in entries(limit, "min") {
-            errors.extend(minimum(kind, name, bound, written(&claim["spec"], "requests", name, &requests), None));
+            errors.extend(minimum(
+                kind,
+                name,
+                bound,
+                written(&claim["spec"], "requests", name, &requests),
+                None,
+            ));
         }
         for (name, bound) in entries(limit, "max") {
             let (text, bound) = parse(bound);
             match requests.get(name) {
-                None => errors.push(format!("maximum {name} usage per {kind} is {text}.  No request is specified")),
+                None => errors.push(format!(
+                    "maximum {name} usage per {kind} is {text}.  No request is specified"
+                )),
                 Some(request) if *request > bound => {
                     errors.push(format!(
                         "maximum {name} usage per {kind} is {text}, but request is {}",
@@ -196,33 +246,56 @@ fn parse(bound: &Value) -> (String, Quantity) {
 
 /// A request or limit of a container, pod or PVC, keeping its binary or decimal format.
 fn written(holder: &Value, field: &str, name: &str, all: &Amounts) -> Option<Amount> {
-    all.get(name).map(|quantity| Amount { quantity: *quantity, binary: is_binary(holder, field, name) })
+    all.get(name)
+        .map(|quantity| Amount { quantity: *quantity, binary: is_binary(holder, field, name) })
 }
 
-fn minimum(kind: &str, name: &str, bound: &Value, request: Option<Amount>, limit: Option<Amount>) -> Option<String> {
+fn minimum(
+    kind: &str,
+    name: &str,
+    bound: &Value,
+    request: Option<Amount>,
+    limit: Option<Amount>,
+) -> Option<String> {
     let (text, bound) = parse(bound);
     let rule = format!("minimum {name} usage per {kind} is {text}");
     match (request, limit) {
         (None, _) => Some(format!("{rule}.  No request is specified")),
-        (Some(request), _) if request.quantity < bound => Some(format!("{rule}, but request is {request}")),
+        (Some(request), _) if request.quantity < bound => {
+            Some(format!("{rule}, but request is {request}"))
+        }
         (_, Some(limit)) if limit.quantity < bound => Some(format!("{rule}, but limit is {limit}")),
         _ => None,
     }
 }
 
-fn maximum(kind: &str, name: &str, bound: &Value, request: Option<Amount>, limit: Option<Amount>) -> Option<String> {
+fn maximum(
+    kind: &str,
+    name: &str,
+    bound: &Value,
+    request: Option<Amount>,
+    limit: Option<Amount>,
+) -> Option<String> {
     let (text, bound) = parse(bound);
     let rule = format!("maximum {name} usage per {kind} is {text}");
     match (request, limit) {
         (_, None) => Some(format!("{rule}.  No limit is specified")),
         (_, Some(limit)) if limit.quantity > bound => Some(format!("{rule}, but limit is {limit}")),
-        (Some(request), _) if request.quantity > bound => Some(format!("{rule}, but request is {request}")),
+        (Some(request), _) if request.quantity > bound => {
+            Some(format!("{rule}, but request is {request}"))
+        }
         _ => None,
     }
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a ratio is told to six places")]
-fn ratio(kind: &str, name: &str, bound: &Value, request: Option<&Quantity>, limit: Option<&Quantity>) -> Option<String> {
+fn ratio(
+    kind: &str,
+    name: &str,
+    bound: &Value,
+    request: Option<&Quantity>,
+    limit: Option<&Quantity>,
+) -> Option<String> {
     let (text, bound) = parse(bound);
     let rule = format!("{name} max limit to request ratio per {kind} is {text}");
     let Some(request) = request.filter(|request| !request.is_zero()) else {
@@ -232,7 +305,8 @@ fn ratio(kind: &str, name: &str, bound: &Value, request: Option<&Quantity>, limi
         return Some(format!("{rule}, but no limit is specified or limit is 0"));
     };
     let observed = limit.milli() as f64 / request.milli() as f64;
-    (observed * 1000.0 > bound.milli() as f64).then(|| format!("{rule}, but provided ratio is {observed:.6}"))
+    (observed * 1000.0 > bound.milli() as f64)
+        .then(|| format!("{rule}, but provided ratio is {observed:.6}"))
 }
 
 #[cfg(test)]
@@ -247,20 +321,31 @@ mod tests {
     }
 
     fn pod(requests: Value, limits: Value) -> Value {
-        json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "resources": {"requests": requests, "limits": limits}}]}})
+        json!({
+            "metadata": {"name": "p"},
+            "spec": {
+                "containers": [{
+                    "name": "c",
+                    "resources": {"requests": requests, "limits": limits},
+                }],
+            },
+        })
     }
 
     #[test]
     fn missing_container_resources_are_defaulted_and_annotated() {
         let range = range(json!({
-            "type": "Container", "default": {"cpu": "500m", "memory": "500Mi"}, "defaultRequest": {"cpu": "100m", "memory": "200Mi"},
+            "type": "Container",
+            "default": {"cpu": "500m", "memory": "500Mi"},
+            "defaultRequest": {"cpu": "100m", "memory": "200Mi"},
         }));
         let mut created = pod(json!({"cpu": "300m"}), json!({"memory": "1Gi"}));
         set_defaults(&mut created, &range);
         let resources = &created["spec"]["containers"][0]["resources"];
         assert_eq!(resources["requests"], json!({"cpu": "300m", "memory": "200Mi"}));
         assert_eq!(resources["limits"], json!({"cpu": "500m", "memory": "1Gi"}));
-        let expected = "LimitRanger plugin set: memory request for container c; cpu limit for container c";
+        let expected =
+            "LimitRanger plugin set: memory request for container c; cpu limit for container c";
         assert_eq!(created["metadata"]["annotations"][ANNOTATION], expected);
         let before = created.clone();
         set_defaults(&mut created, &range);
@@ -272,7 +357,10 @@ mod tests {
         let handle = testing::server().await;
         let named = |spec: Value| json!({"metadata": {"name": "default"}, "spec": spec});
         let limits = json!([{"type": "Container", "defaultRequest": {"memory": "200Mi"}}]);
-        let requested = json!({"containers": [{"name": "c", "image": "i"}], "resources": {"limits": {"cpu": "1"}}});
+        let requested = json!({
+            "containers": [{"name": "c", "image": "i"}],
+            "resources": {"limits": {"cpu": "1"}},
+        });
         let mut answer = Value::Null;
         for (plural, object) in [
             ("serviceaccounts", json!({"metadata": {"name": "default"}})),
@@ -280,12 +368,16 @@ mod tests {
             ("pods", named(requested)),
         ] {
             let path = format!("/api/v1/namespaces/default/{plural}");
-            let (code, created) = testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object).await;
+            let (code, created) =
+                testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object).await;
             assert_eq!(code, 201, "{created}");
-            // Admission reads from the cache; a GET at this resourceVersion waits for it to catch up.
+            // Admission reads from the cache; a GET at this resourceVersion waits for it to catch
+            // up.
             let version = created["metadata"]["resourceVersion"].as_str().unwrap_or_default();
             let seen = format!("{path}/default?resourceVersion={version}");
-            let (code, _) = testing::call(&handle, &UserInfo::apiserver(), Method::GET, &seen, &Value::Null).await;
+            let (code, _) =
+                testing::call(&handle, &UserInfo::apiserver(), Method::GET, &seen, &Value::Null)
+                    .await;
             assert_eq!(code, 200);
             answer = created;
         }
@@ -294,24 +386,52 @@ mod tests {
 
     #[test]
     fn limit_violations_use_kubernetes_messages() {
-        let cpu = |kind: &str, field: &str, bound: &str| range(json!({"type": kind, (field): {"cpu": bound}}));
+        let cpu = |kind: &str, field: &str, bound: &str| {
+            range(json!({"type": kind, (field): {"cpu": bound}}))
+        };
         let explicit = pod(json!({"cpu": "100m"}), json!({"cpu": "1"}));
         let none = pod(json!({}), json!({}));
         for (range, pod, expected) in [
             (cpu("Container", "min", "50m"), &explicit, None),
-            (cpu("Container", "min", "200m"), &explicit, Some("minimum cpu usage per Container is 200m, but request is 100m")),
-            (cpu("Container", "min", "50m"), &none, Some("minimum cpu usage per Container is 50m.  No request is specified")),
-            (cpu("Container", "max", "500m"), &explicit, Some("maximum cpu usage per Container is 500m, but limit is 1")),
-            (cpu("Pod", "max", "500m"), &explicit, Some("maximum cpu usage per Pod is 500m, but limit is 1")),
-            (cpu("Container", "max", "2"), &none, Some("maximum cpu usage per Container is 2.  No limit is specified")),
+            (
+                cpu("Container", "min", "200m"),
+                &explicit,
+                Some("minimum cpu usage per Container is 200m, but request is 100m"),
+            ),
+            (
+                cpu("Container", "min", "50m"),
+                &none,
+                Some("minimum cpu usage per Container is 50m.  No request is specified"),
+            ),
+            (
+                cpu("Container", "max", "500m"),
+                &explicit,
+                Some("maximum cpu usage per Container is 500m, but limit is 1"),
+            ),
+            (
+                cpu("Pod", "max", "500m"),
+                &explicit,
+                Some("maximum cpu usage per Pod is 500m, but limit is 1"),
+            ),
+            (
+                cpu("Container", "max", "2"),
+                &none,
+                Some("maximum cpu usage per Container is 2.  No limit is specified"),
+            ),
             (
                 cpu("Container", "maxLimitRequestRatio", "3"),
                 &explicit,
-                Some("cpu max limit to request ratio per Container is 3, but provided ratio is 10.000000"),
+                Some(
+                    "cpu max limit to request ratio per Container is 3, but provided ratio is \
+                     10.000000",
+                ),
             ),
             (cpu("Container", "maxLimitRequestRatio", "10"), &explicit, None),
         ] {
-            assert_eq!(check_pod(pod, &range), expected.map(str::to_owned).into_iter().collect::<Vec<_>>());
+            assert_eq!(
+                check_pod(pod, &range),
+                expected.map(str::to_owned).into_iter().collect::<Vec<_>>()
+            );
         }
         let two = json!({"spec": {"containers": [{"name": "a"}, {"name": "b"}]}});
         assert_eq!(
@@ -320,15 +440,27 @@ mod tests {
         );
         let claim = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
         let storage = range(json!({"type": "PersistentVolumeClaim", "max": {"storage": "1Gi"}}));
-        assert_eq!(check_claim(&claim, &storage), ["maximum storage usage per PersistentVolumeClaim is 1Gi, but request is 2Gi"]);
+        assert_eq!(
+            check_claim(&claim, &storage),
+            ["maximum storage usage per PersistentVolumeClaim is 1Gi, but request is 2Gi"]
+        );
     }
 
     #[test]
     fn error_keeps_quantity_format_of_the_object() {
         let refused = |kind: &str, bound: &str, limit: &str| {
-            check_pod(&pod(json!({}), json!({"memory": limit})), &range(json!({"type": kind, "max": {"memory": bound}})))
+            check_pod(
+                &pod(json!({}), json!({"memory": limit})),
+                &range(json!({"type": kind, "max": {"memory": bound}})),
+            )
         };
-        assert_eq!(refused("Container", "500M", "1Gi"), ["maximum memory usage per Container is 500M, but limit is 1Gi"]);
-        assert_eq!(refused("Pod", "1Gi", "2G"), ["maximum memory usage per Pod is 1Gi, but limit is 2G"]);
+        assert_eq!(
+            refused("Container", "500M", "1Gi"),
+            ["maximum memory usage per Container is 500M, but limit is 1Gi"]
+        );
+        assert_eq!(
+            refused("Pod", "1Gi", "2G"),
+            ["maximum memory usage per Pod is 1Gi, but limit is 2G"]
+        );
     }
 }

@@ -11,8 +11,15 @@ use crate::{
 };
 
 /// Gets an object from the cache, falling back to the store on a miss.
-pub async fn find(storage: &Storage, key: &ResourceKey, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
-    Ok(find_encoded(storage, key, namespace, name).await?.map(|found| found.encoded.value_without_owners()))
+pub async fn find(
+    storage: &Storage,
+    key: &ResourceKey,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<Value>, Status> {
+    Ok(find_encoded(storage, key, namespace, name)
+        .await?
+        .map(|found| found.encoded.value_without_owners()))
 }
 
 /// Like [`find`], without decoding the object.
@@ -37,10 +44,15 @@ pub async fn find_encoded(
 pub fn list(storage: &Storage, key: &ResourceKey, namespace: &str) -> Vec<Value> {
     let Some(resource) = registry::of(key) else { return Vec::new() };
     let Some(cache) = storage.caches.of(resource) else { return Vec::new() };
-    cache.snapshot().under(&keys::collection(resource, namespace)).map(|object| object.encoded.value_without_owners()).collect()
+    cache
+        .snapshot()
+        .under(&keys::collection(resource, namespace))
+        .map(|object| object.encoded.value_without_owners())
+        .collect()
 }
 
-/// All objects of a small collection, sorted by name. They are decoded once and shared between requests.
+/// All objects of a small collection, sorted by name. They are decoded once and shared between
+/// requests.
 pub fn all_decoded(storage: &Storage, key: &ResourceKey) -> Arc<Vec<Arc<Value>>> {
     let cache = registry::of(key).and_then(|resource| storage.caches.of(resource));
     cache.map(|cache| cache.values()).unwrap_or_default()

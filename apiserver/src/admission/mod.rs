@@ -1,12 +1,14 @@
-//! Admission control: the checks and mutations that apply to a write in addition to its kind's own validation.
+//! Admission control: the checks and mutations that apply to a write in addition to its kind's own
+//! validation.
 //!
-//! Takes a [`Request`], the new object and the stored one. Returns the mutated object, or a rejection with Kubernetes' message. A
-//! [`Chain`] holds the plugins in Kubernetes' order. The mutating phase runs first, and runs again if a webhook or policy changed
-//! the object; the validating phase then checks what will be stored. Invariant: both phases see the object of the transaction
-//! that commits it, so an update that is recomputed is admitted again.
+//! Takes a [`Request`], the new object and the stored one. Returns the mutated object, or a
+//! rejection with Kubernetes' message. A [`Chain`] holds the plugins in Kubernetes' order. The
+//! mutating phase runs first, and runs again if a webhook or policy changed the object; the
+//! validating phase then checks what will be stored. Invariant: both phases see the object of the
+//! transaction that commits it, so an update that is recomputed is admitted again.
 //!
-//! To add a plugin, implement [`Plugin`] in a new file and add one line to [`plugins`]. Its decision is a pure function of
-//! objects, which it reads from the caches through the [`Context`].
+//! To add a plugin, implement [`Plugin`] in a new file and add one line to [`plugins`]. Its
+//! decision is a pure function of objects, which it reads from the caches through the [`Context`].
 //! <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/>
 
 mod assigned_node;
@@ -91,7 +93,8 @@ pub fn plugins(configuration: &Configuration) -> Vec<Box<dyn Plugin>> {
         Box::new(parameters::ParameterGrants),
         Box::new(flow_control::MandatoryFlowControl),
         Box::new(device_admin::DeviceAdminAccess),
-        // A container that a policy or webhook adds is sized in the second round, after LimitRanger has defaulted it.
+        // A container that a policy or webhook adds is sized in the second round, after LimitRanger
+        // has defaulted it.
         Box::new(vertical_autoscaler::VerticalPodAutoscaler),
         Box::new(MutatingAdmissionPolicy::default()),
         Box::new(MutatingAdmissionWebhook::new(configuration.mutating_webhooks.clone())),

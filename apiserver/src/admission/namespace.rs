@@ -1,11 +1,16 @@
-//! `NamespaceLifecycle`: rejects the creation of objects in a namespace that does not exist or is terminating.
+//! `NamespaceLifecycle`: rejects the creation of objects in a namespace that does not exist or is
+//! terminating.
 //!
-//! A terminating namespace has a marker key in the store, from the write that starts its deletion to the one that removes it.
-//! Every create checks that key in its transaction, so an object that was admitted just before cannot be stored after the
-//! namespace was emptied. Other changes to the namespace do not conflict with creates.
+//! A terminating namespace has a marker key in the store, from the write that starts its deletion
+//! to the one that removes it. Every create checks that key in its transaction, so an object that
+//! was admitted just before cannot be stored after the namespace was emptied. Other changes to the
+//! namespace do not conflict with creates.
 
 use async_trait::async_trait;
-use kontiki_api::{object::meta, registry::reviews::LOCAL_SUBJECT_ACCESS_REVIEWS, resources::NAMESPACES, status::Status};
+use kontiki_api::{
+    object::meta, registry::reviews::LOCAL_SUBJECT_ACCESS_REVIEWS, resources::NAMESPACES,
+    status::Status,
+};
 use serde_json::Value;
 
 use super::{Context, Operation, Plugin, Request, lookup};
@@ -28,7 +33,10 @@ pub fn end(namespace: &Value) -> Guard {
 /// Deletes the marker key in the transaction that removes a namespace.
 #[must_use]
 pub fn release(namespace: &Value) -> Guard {
-    Guard { release: vec![format!("{TERMINATING_PREFIX}{}", meta::uid(namespace))], ..Guard::default() }
+    Guard {
+        release: vec![format!("{TERMINATING_PREFIX}{}", meta::uid(namespace))],
+        ..Guard::default()
+    }
 }
 
 pub struct NamespaceLifecycle;
@@ -42,13 +50,21 @@ impl Plugin for NamespaceLifecycle {
     fn handles(&self, request: &Request<'_>) -> bool {
         match request.operation {
             // Access reviews are allowed in any namespace, including a terminating one.
-            Operation::Create => request.resource.key.namespaced && !request.is(&LOCAL_SUBJECT_ACCESS_REVIEWS),
+            Operation::Create => {
+                request.resource.key.namespaced && !request.is(&LOCAL_SUBJECT_ACCESS_REVIEWS)
+            }
             Operation::Delete => request.is(&NAMESPACES),
             Operation::Update | Operation::Connect => false,
         }
     }
 
-    async fn mutate(&self, context: &Context, request: &Request<'_>, _: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        _: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         if request.operation == Operation::Delete {
             return if IMMORTAL.contains(&request.name) {
                 Err(request.forbidden("this namespace may not be deleted"))
@@ -61,14 +77,18 @@ impl Plugin for NamespaceLifecycle {
             Some(namespace) if namespace.header.is_deleting => Err(ending(request)),
             Some(namespace) => {
                 let ending = [TERMINATING_PREFIX, namespace.uid()].concat();
-                request.require([Condition::Present(namespace.key.to_string()), Condition::Absent(ending)]);
+                request.require([
+                    Condition::Present(namespace.key.to_string()),
+                    Condition::Absent(ending),
+                ]);
                 Ok(())
             }
         }
     }
 }
 
-/// The error for an admitted create whose namespace started terminating or was removed before the commit.
+/// The error for an admitted create whose namespace started terminating or was removed before the
+/// commit.
 pub async fn ended(context: &Context, request: &Request<'_>) -> Status {
     // This server's cache may be stale.
     if let Err(status) = context.storage.catch_up().await {
@@ -87,7 +107,9 @@ fn missing(request: &Request<'_>) -> Status {
 
 fn ending(request: &Request<'_>) -> Status {
     let namespace = request.namespace;
-    let why = format!("unable to create new content in namespace {namespace} because it is being terminated");
+    let why = format!(
+        "unable to create new content in namespace {namespace} because it is being terminated"
+    );
     let message = format!("namespace {namespace} is being terminated");
     request.forbidden(why).with_cause("NamespaceTerminating", message, "metadata.namespace")
 }
@@ -122,40 +144,70 @@ mod tests {
         testing::call(&handle, &user, Method::DELETE, "/api/v1/namespaces/a", &json!(null)).await;
         let (code, body) = testing::eventually(async || {
             let object = json!({"metadata": {"generateName": "y-"}});
-            let answer = testing::call(&handle, &user, Method::POST, "/api/v1/namespaces/a/configmaps", &object).await;
+            let answer = testing::call(
+                &handle,
+                &user,
+                Method::POST,
+                "/api/v1/namespaces/a/configmaps",
+                &object,
+            )
+            .await;
             (answer.0 == StatusCode::FORBIDDEN).then_some(answer)
         })
         .await;
         assert_eq!(code, StatusCode::FORBIDDEN, "{body}");
         assert_eq!(body["details"]["causes"][0]["reason"], "NamespaceTerminating");
         assert_eq!(body["details"]["causes"][0]["field"], "metadata.namespace");
-        let (_, body) = testing::call(&handle, &user, Method::DELETE, "/api/v1/namespaces/default", &json!(null)).await;
-        assert_eq!(body["message"], "namespaces \"default\" is forbidden: this namespace may not be deleted");
+        let (_, body) = testing::call(
+            &handle,
+            &user,
+            Method::DELETE,
+            "/api/v1/namespaces/default",
+            &json!(null),
+        )
+        .await;
+        assert_eq!(
+            body["message"],
+            "namespaces \"default\" is forbidden: this namespace may not be deleted"
+        );
     }
 
     #[tokio::test]
     async fn create_fails_if_namespace_is_deleted_after_admission() {
         let kv = Arc::<FaultyStore>::default();
-        let handle = testing::server_of(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
-        let other = testing::another(Options { kv: Arc::new(kv.whole.clone()), ..testing::options() }).await;
+        let handle =
+            testing::server_of(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
+        let other =
+            testing::another(Options { kv: Arc::new(kv.whole.clone()), ..testing::options() })
+                .await;
         let user = UserInfo::apiserver();
         for name in ["a", "b"] {
             let namespace = json!({"metadata": {"name": name}});
             testing::call(&handle, &user, Method::POST, "/api/v1/namespaces", &namespace).await;
         }
-        // `meanwhile` changes the namespace through another server, between the object's admission and its write.
-        let create = async |namespace: &str, name: &str, meanwhile: Vec<(Method, &'static str, Value)>| {
+        // `meanwhile` changes the namespace through another server, between the object's admission
+        // and its write.
+        let create = async |namespace: &str,
+                            name: &str,
+                            meanwhile: Vec<(Method, &'static str, Value)>| {
             let other = other.clone();
             let path = format!("/api/v1/namespaces/{namespace}");
             let maps = format!("{path}/configmaps");
             kv.before(&format!("/registry/configmaps/{namespace}/{name}"), async move {
                 for (method, part, body) in meanwhile {
-                    let (code, body) =
-                        testing::call(&other, &UserInfo::apiserver(), method, &format!("{path}{part}"), &body).await;
+                    let (code, body) = testing::call(
+                        &other,
+                        &UserInfo::apiserver(),
+                        method,
+                        &format!("{path}{part}"),
+                        &body,
+                    )
+                    .await;
                     assert_eq!(code, StatusCode::OK, "{body}");
                 }
             });
-            testing::call(&handle, &user, Method::POST, &maps, &json!({"metadata": {"name": name}})).await
+            testing::call(&handle, &user, Method::POST, &maps, &json!({"metadata": {"name": name}}))
+                .await
         };
         let labels = || (Method::PATCH, "", json!({"metadata": {"labels": {"l": "1"}}}));
         let deletion = || (Method::DELETE, "", Value::Null);
@@ -165,12 +217,21 @@ mod tests {
             "a concurrent label update does not block the create"
         );
         let (code, body) = create("a", "late", vec![deletion()]).await;
-        assert_eq!((code, &body["details"]["causes"][0]["reason"]), (StatusCode::FORBIDDEN, &json!("NamespaceTerminating")));
+        assert_eq!(
+            (code, &body["details"]["causes"][0]["reason"]),
+            (StatusCode::FORBIDDEN, &json!("NamespaceTerminating"))
+        );
         let finalized = json!({"metadata": {"name": "b"}, "spec": {"finalizers": []}});
-        let (code, body) = create("b", "late", vec![deletion(), (Method::PUT, "/finalize", finalized)]).await;
-        assert_eq!((code, &body["message"]), (StatusCode::NOT_FOUND, &json!("namespaces \"b\" not found")));
-        let (_, list) = testing::call(&other, &user, Method::GET, "/api/v1/configmaps", &Value::Null).await;
-        let names: Vec<_> = list["items"].as_array().unwrap().iter().map(|map| &map["metadata"]["name"]).collect();
+        let (code, body) =
+            create("b", "late", vec![deletion(), (Method::PUT, "/finalize", finalized)]).await;
+        assert_eq!(
+            (code, &body["message"]),
+            (StatusCode::NOT_FOUND, &json!("namespaces \"b\" not found"))
+        );
+        let (_, list) =
+            testing::call(&other, &user, Method::GET, "/api/v1/configmaps", &Value::Null).await;
+        let names: Vec<_> =
+            list["items"].as_array().unwrap().iter().map(|map| &map["metadata"]["name"]).collect();
         assert_eq!(names, ["kept"]);
     }
 
@@ -179,20 +240,31 @@ mod tests {
         let handle = testing::server().await;
         let user = UserInfo::apiserver();
         let definition = json!({
-            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+            "apiVersion": "apiextensions.k8s.io/v1",
+            "kind": "CustomResourceDefinition",
             "metadata": {"name": "localsubjectaccessreviews.example.com"},
             "spec": {
-                "group": "example.com", "scope": "Namespaced", "names": {"plural": "localsubjectaccessreviews", "kind": "Like"},
-                "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}}],
+                "group": "example.com",
+                "scope": "Namespaced",
+                "names": {"plural": "localsubjectaccessreviews", "kind": "Like"},
+                "versions": [{
+                    "name": "v1",
+                    "served": true,
+                    "storage": true,
+                    "schema": {"openAPIV3Schema": {"type": "object"}},
+                }],
             },
         });
         let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
         let (code, body) = testing::call(&handle, &user, Method::POST, path, &definition).await;
         assert_eq!(code, StatusCode::CREATED, "{body}");
         let path = "/apis/example.com/v1/namespaces/nowhere/localsubjectaccessreviews";
-        let is_served = async || testing::call(&handle, &user, Method::GET, path, &Value::Null).await.0 == StatusCode::OK;
+        let is_served = async || {
+            testing::call(&handle, &user, Method::GET, path, &Value::Null).await.0 == StatusCode::OK
+        };
         testing::eventually(async || is_served().await.then_some(())).await;
-        let object = json!({"apiVersion": "example.com/v1", "kind": "Like", "metadata": {"name": "a"}});
+        let object =
+            json!({"apiVersion": "example.com/v1", "kind": "Like", "metadata": {"name": "a"}});
         let (_, body) = testing::call(&handle, &user, Method::POST, path, &object).await;
         assert_eq!(body["message"], "namespaces \"nowhere\" not found");
     }

@@ -1,4 +1,5 @@
-//! `TaintNodesByCondition`: taints a new node so that no pods are scheduled to it until the node controller has seen it ready.
+//! `TaintNodesByCondition`: taints a new node so that no pods are scheduled to it until the node
+//! controller has seen it ready.
 
 use async_trait::async_trait;
 use kontiki_api::{object::Pointer, resources::NODES, status::Status};
@@ -20,7 +21,13 @@ impl Plugin for TaintNodesByCondition {
         request.operation == Operation::Create && request.is(&NODES)
     }
 
-    async fn mutate(&self, _: &Context, _: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        _: &Context,
+        _: &Request<'_>,
+        object: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         taint(object);
         Ok(())
     }
@@ -52,6 +59,9 @@ mod tests {
         let weak = json!({"key": NOT_READY, "effect": "PreferNoSchedule"});
         let mut node = json!({"spec": {"taints": [weak]}});
         taint(&mut node);
-        assert_eq!(node["spec"]["taints"], json!([weak, {"key": NOT_READY, "effect": "NoSchedule"}]));
+        assert_eq!(
+            node["spec"]["taints"],
+            json!([weak, {"key": NOT_READY, "effect": "NoSchedule"}])
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! `ParameterGrants`: a user who writes an admission policy with parameters, or a binding of one, must be allowed to read those
-//! parameters. kube-apiserver checks this in the storage layer of these kinds.
+//! `ParameterGrants`: a user who writes an admission policy with parameters, or a binding of one,
+//! must be allowed to read those parameters. kube-apiserver checks this in the storage layer of
+//! these kinds.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/validating-admission-policy/#parameter-resources>
 
@@ -9,8 +10,8 @@ use kontiki_api::{
     object::text,
     registry,
     resources::{
-        MUTATING_ADMISSION_POLICIES, MUTATING_ADMISSION_POLICY_BINDINGS, VALIDATING_ADMISSION_POLICIES,
-        VALIDATING_ADMISSION_POLICY_BINDINGS,
+        MUTATING_ADMISSION_POLICIES, MUTATING_ADMISSION_POLICY_BINDINGS,
+        VALIDATING_ADMISSION_POLICIES, VALIDATING_ADMISSION_POLICY_BINDINGS,
     },
     status::Status,
 };
@@ -41,14 +42,22 @@ impl Plugin for ParameterGrants {
             &VALIDATING_ADMISSION_POLICY_BINDINGS,
             &MUTATING_ADMISSION_POLICY_BINDINGS,
         ];
-        matches!(request.operation, Operation::Create | Operation::Update) && kinds.iter().any(|kind| request.is(kind))
+        matches!(request.operation, Operation::Create | Operation::Update)
+            && kinds.iter().any(|kind| request.is(kind))
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         if request.user.is_in(GROUP_MASTERS) {
             return Ok(());
         }
-        let is_policy = request.is(&VALIDATING_ADMISSION_POLICIES) || request.is(&MUTATING_ADMISSION_POLICIES);
+        let is_policy =
+            request.is(&VALIDATING_ADMISSION_POLICIES) || request.is(&MUTATING_ADMISSION_POLICIES);
         let refusal = if is_policy {
             authorize_policy(context, request.user, &object["spec"], &old["spec"]).await?
         } else {
@@ -59,24 +68,36 @@ impl Plugin for ParameterGrants {
             None => Ok(()),
             Some(why) => {
                 let key = &request.resource.key;
-                Err(Status::invalid(key.group, key.kind, request.name, &[FieldError::forbidden(field, why)]))
+                Err(Status::invalid(
+                    key.group,
+                    key.kind,
+                    request.name,
+                    &[FieldError::forbidden(field, why)],
+                ))
             }
         }
     }
 }
 
 /// Returns an error message if the user may not read all objects of the policy's `paramKind`.
-async fn authorize_policy(context: &Context, user: &UserInfo, spec: &Value, old: &Value) -> Result<Option<String>, Status> {
+async fn authorize_policy(
+    context: &Context,
+    user: &UserInfo,
+    spec: &Value,
+    old: &Value,
+) -> Result<Option<String>, Status> {
     let kind = &spec["paramKind"];
     if kind.is_null() || *kind == old["paramKind"] {
         return Ok(None);
     }
     let (parameters, _) = parameters(context, kind);
-    let wanted = Attributes { verb: "get".into(), name: "*".into(), namespace: "*".into(), ..parameters };
+    let wanted =
+        Attributes { verb: "get".into(), name: "*".into(), namespace: "*".into(), ..parameters };
     let is_allowed = context.access.decide(user, &wanted).await?.is_allowed();
     Ok((!is_allowed).then(|| {
         format!(
-            "user {} must have \"get\" permission on all objects of the referenced paramKind (kind={}, apiVersion={})",
+            "user {} must have \"get\" permission on all objects of the referenced paramKind \
+             (kind={}, apiVersion={})",
             shown(user),
             text(kind, "/kind"),
             text(kind, "/apiVersion")
@@ -84,8 +105,8 @@ async fn authorize_policy(context: &Context, user: &UserInfo, spec: &Value, old:
     }))
 }
 
-/// Returns an error message if the user may not read the binding's `paramRef`. An unknown parameter kind requires read access to
-/// all resources.
+/// Returns an error message if the user may not read the binding's `paramRef`. An unknown parameter
+/// kind requires read access to all resources.
 async fn authorize_binding(
     context: &Context,
     request: &Request<'_>,
@@ -98,10 +119,12 @@ async fn authorize_binding(
         return Ok(None);
     }
     let is_validating = request.is(&VALIDATING_ADMISSION_POLICY_BINDINGS);
-    let policies = if is_validating { &VALIDATING_ADMISSION_POLICIES } else { &MUTATING_ADMISSION_POLICIES };
+    let policies =
+        if is_validating { &VALIDATING_ADMISSION_POLICIES } else { &MUTATING_ADMISSION_POLICIES };
     let policy = lookup::find(&context.storage, policies, "", name).await.ok().flatten();
     let kind = policy.as_ref().map_or(&Value::Null, |policy| &policy["spec"]["paramKind"]);
-    let (parameters, problem) = if kind.is_null() { (everything(), None) } else { parameters(context, kind) };
+    let (parameters, problem) =
+        if kind.is_null() { (everything(), None) } else { parameters(context, kind) };
     let verb = if text(reference, "/name").is_empty() { "list" } else { "get" };
     let object = text(reference, "/name").to_owned();
     let namespace = text(reference, "/namespace").to_owned();
@@ -112,24 +135,41 @@ async fn authorize_binding(
     let user = shown(request.user);
     let unknown = match problem {
         _ if policy.is_none() => Some(format!("unable to get policy {name}")),
-        problem => problem
-            .map(|problem| format!("unable to {problem} paramKind &{{{} {}}}", text(kind, "/apiVersion"), text(kind, "/kind"))),
+        problem => problem.map(|problem| {
+            format!(
+                "unable to {problem} paramKind &{{{} {}}}",
+                text(kind, "/apiVersion"),
+                text(kind, "/kind")
+            )
+        }),
     };
     Ok(Some(match unknown {
         Some(unknown) => format!(
-            "{unknown} to determine minimum required permissions and user {user} does not have \"{verb}\" permission for all groups, versions and resources"
+            "{unknown} to determine minimum required permissions and user {user} does not have \
+             \"{verb}\" permission for all groups, versions and resources"
         ),
-        None if is_validating => format!("user {user} does not have \"{verb}\" permission on the object referenced by paramRef"),
-        // Matches Kubernetes' message for mutating bindings, in which the user and verb are swapped.
-        None => format!("user {verb} does not have \"{user}\" permission on the object referenced by paramRef"),
+        None if is_validating => format!(
+            "user {user} does not have \"{verb}\" permission on the object referenced by paramRef"
+        ),
+        // Matches Kubernetes' message for mutating bindings, in which the user and verb are
+        // swapped.
+        None => format!(
+            "user {verb} does not have \"{user}\" permission on the object referenced by paramRef"
+        ),
     }))
 }
 
 fn everything() -> Attributes {
-    Attributes { group: "*".into(), version: "*".into(), resource: "*".into(), ..Attributes::default() }
+    Attributes {
+        group: "*".into(),
+        version: "*".into(),
+        resource: "*".into(),
+        ..Attributes::default()
+    }
 }
 
-/// Resolves a `paramKind` to a resource. On failure, returns wildcards and the step that failed: `parse` or `resolve`.
+/// Resolves a `paramKind` to a resource. On failure, returns wildcards and the step that failed:
+/// `parse` or `resolve`.
 fn parameters(context: &Context, kind: &Value) -> (Attributes, Option<&'static str>) {
     let api_version = text(kind, "/apiVersion");
     let kind = text(kind, "/kind");
@@ -137,15 +177,22 @@ fn parameters(context: &Context, kind: &Value) -> (Attributes, Option<&'static s
     if version.contains('/') {
         return (everything(), Some("parse"));
     }
-    let found = registry::find_kind(api_version, kind).or_else(|| context.storage.caches.custom.find_kind(api_version, kind));
+    let found = registry::find_kind(api_version, kind)
+        .or_else(|| context.storage.caches.custom.find_kind(api_version, kind));
     let resource = found.map_or("*", |resource| resource.key.plural).to_owned();
-    let attributes = Attributes { group: group.into(), version: version.into(), resource, ..Attributes::default() };
+    let attributes = Attributes {
+        group: group.into(),
+        version: version.into(),
+        resource,
+        ..Attributes::default()
+    };
     (attributes, if found.is_none() { Some("resolve") } else { None })
 }
 
 /// Formats a user like Go's `%v`.
 fn shown(user: &UserInfo) -> String {
-    let extra: Vec<String> = user.extra.iter().map(|(name, values)| format!("{name}:[{}]", values.join(" "))).collect();
+    let extra: Vec<String> =
+        user.extra.iter().map(|(name, values)| format!("{name}:[{}]", values.join(" "))).collect();
     format!("&{{{} {} [{}] map[{}]}}", user.name, user.uid, user.groups.join(" "), extra.join(" "))
 }
 
@@ -171,22 +218,55 @@ mod tests {
             {"apiGroups": ["admissionregistration.k8s.io"], "resources": ["*"], "verbs": ["*"]},
             {"apiGroups": [""], "resources": ["configmaps"], "verbs": ["get"]},
         ]);
-        let binding = json!({"metadata": {"name": "r"}, "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "r"},
-            "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "ann"}]});
+        let binding = json!({
+            "metadata": {"name": "r"},
+            "roleRef": {
+                "apiGroup": "rbac.authorization.k8s.io",
+                "kind": "ClusterRole",
+                "name": "r",
+            },
+            "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "ann"}],
+        });
         let master = UserInfo::apiserver();
-        post(&master, &format!("{roles}/clusterroles"), json!({"metadata": {"name": "r"}, "rules": rules})).await;
+        post(
+            &master,
+            &format!("{roles}/clusterroles"),
+            json!({"metadata": {"name": "r"}, "rules": rules}),
+        )
+        .await;
         post(&master, &format!("{roles}/clusterrolebindings"), binding).await;
-        let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["services"]});
+        let rule = json!({
+            "apiGroups": [""],
+            "apiVersions": ["v1"],
+            "operations": ["CREATE"],
+            "resources": ["services"],
+        });
         let policy = |name: &str, kind: &str| {
-            json!({"metadata": {"name": name}, "spec": {"paramKind": {"apiVersion": "v1", "kind": kind},
-                "matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": "true"}]}})
+            json!({
+                "metadata": {"name": name},
+                "spec": {
+                    "paramKind": {"apiVersion": "v1", "kind": kind},
+                    "matchConstraints": {"resourceRules": [rule]},
+                    "validations": [{"expression": "true"}],
+                },
+            })
         };
-        let bound = |policy: &str, reference: Value| json!({"metadata": {"generateName": "b-"}, "spec": {"policyName": policy, "validationActions": ["Deny"], "paramRef": reference}});
+        let bound = |policy: &str, reference: Value| {
+            json!({
+                "metadata": {"generateName": "b-"},
+                "spec": {
+                    "policyName": policy,
+                    "validationActions": ["Deny"],
+                    "paramRef": reference,
+                },
+            })
+        };
         let ann = UserInfo::authenticated("ann", [""; 0]);
         let made = format!("{policies}/validatingadmissionpolicies");
         assert_eq!(post(&ann, &made, policy("maps", "ConfigMap")).await.0, 201);
         let (code, message) = post(&ann, &made, policy("secrets", "Secret")).await;
-        let why = "must have \"get\" permission on all objects of the referenced paramKind (kind=Secret, apiVersion=v1)";
+        let why = "must have \"get\" permission on all objects of the referenced paramKind \
+                   (kind=Secret, apiVersion=v1)";
         assert!(code == 422 && message.ends_with(why), "{code} {message}");
         assert_eq!(post(&master, &made, policy("secrets", "Secret")).await.0, 201);
         let bindings = format!("{policies}/validatingadmissionpolicybindings");

@@ -1,8 +1,9 @@
 //! Reinvocation: the second round of the mutating phase.
 //!
-//! If a webhook or policy changed the object, every plugin runs once more, because earlier plugins have not seen the change. A
-//! webhook or policy itself is reinvoked only if its `reinvocationPolicy` is `IfNeeded`, it was invoked in the first round, and
-//! the object has changed since.
+//! If a webhook or policy changed the object, every plugin runs once more, because earlier plugins
+//! have not seen the change. A webhook or policy itself is reinvoked only if its
+//! `reinvocationPolicy` is `IfNeeded`, it was invoked in the first round, and the object has
+//! changed since.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#reinvocation-policy>
 
 use std::collections::{BTreeMap, HashSet};

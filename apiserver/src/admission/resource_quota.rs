@@ -1,9 +1,9 @@
 //! `ResourceQuota`: keeps the total usage of a namespace's objects within its quotas.
 //!
-//! Usage is charged before the object is stored, by an optimistic update of the quota's status. The quota controller's recount
-//! corrects charges for objects that were never stored. This process queues the charges of a namespace and writes them in
-//! batches, so they race only with those of other servers. The configuration's `limitedResources` can be used only if a quota
-//! covers them.
+//! Usage is charged before the object is stored, by an optimistic update of the quota's status. The
+//! quota controller's recount corrects charges for objects that were never stored. This process
+//! queues the charges of a namespace and writes them in batches, so they race only with those of
+//! other servers. The configuration's `limitedResources` can be used only if a quota covers them.
 
 mod charges;
 
@@ -39,21 +39,32 @@ impl Plugin for ResourceQuota {
 
     fn handles(&self, request: &Request<'_>) -> bool {
         let key = &request.resource.key;
-        if !key.namespaced || FREE.contains(&(key.group, key.plural)) || !request.resource.is_stored() {
+        if !key.namespaced
+            || FREE.contains(&(key.group, key.plural))
+            || !request.resource.is_stored()
+        {
             return false;
         }
         match (request.operation, key.plural, request.subresource) {
             (Operation::Create, _, "") => true,
-            (Operation::Update, "pods", "" | "resize") | (Operation::Update, "services", "") => key.group.is_empty(),
+            (Operation::Update, "pods", "" | "resize") | (Operation::Update, "services", "") => {
+                key.group.is_empty()
+            }
             (Operation::Update, "persistentvolumeclaims", "" | "status") => key.group.is_empty(),
             (Operation::Update, "resourceclaims", "") => true,
             _ => false,
         }
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
-        let is_bounded =
-            !self.limited.is_empty() || !lookup::list(&context.storage, &RESOURCE_QUOTAS, request.namespace).is_empty();
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
+        let is_bounded = !self.limited.is_empty()
+            || !lookup::list(&context.storage, &RESOURCE_QUOTAS, request.namespace).is_empty();
         if !is_bounded || !is_worth_counting(request, object, old) {
             return Ok(());
         }
@@ -63,7 +74,8 @@ impl Plugin for ResourceQuota {
             extended = extended_resources(context, request.namespace, object).await?;
         }
         let evaluator = Evaluator::new(key.group, key.plural).with(&extended);
-        self.check_covered(context, request, &Change { evaluator, object, old, is_status: false }).await?;
+        self.check_covered(context, request, &Change { evaluator, object, old, is_status: false })
+            .await?;
         let line = self.queue(request.namespace);
         let object = object.clone();
         let old = old.clone();
@@ -85,7 +97,12 @@ impl ResourceQuota {
     }
 
     /// Rejects the use of a limited resource that no quota covers.
-    async fn check_covered(&self, context: &Context, request: &Request<'_>, change: &Change<'_>) -> Result<(), Status> {
+    async fn check_covered(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        change: &Change<'_>,
+    ) -> Result<(), Status> {
         let check = || {
             let quotas = lookup::list(&context.storage, &RESOURCE_QUOTAS, request.namespace);
             quota::check_covered(&self.limited, change, &quotas, Timestamp::now())
@@ -114,21 +131,31 @@ impl ResourceQuota {
     }
 }
 
-/// Collects the objects needed to detect ResourceClaim devices that are already charged as extended resources.
-async fn extended_resources(context: &Context, namespace: &str, claim: &Value) -> Result<ExtendedResources, Status> {
+/// Collects the objects needed to detect ResourceClaim devices that are already charged as extended
+/// resources.
+async fn extended_resources(
+    context: &Context,
+    namespace: &str,
+    claim: &Value,
+) -> Result<ExtendedResources, Status> {
     let mut claims = Vec::new();
     let mut pod = None;
     if let Some((name, uid)) = quota::made_for(claim) {
         claims = lookup::list(&context.storage, &RESOURCE_CLAIMS, namespace);
-        pod = lookup::find(&context.storage, &PODS, namespace, name).await?.filter(|pod| meta::text(pod, "uid") == uid);
+        pod = lookup::find(&context.storage, &PODS, namespace, name)
+            .await?
+            .filter(|pod| meta::text(pod, "uid") == uid);
     }
     Ok(ExtendedResources::new(&lookup::list(&context.storage, &DEVICE_CLASSES, ""), &claims, pod))
 }
 
-/// Whether a request can increase usage. A pod update counts only if it resizes the pod or changes its quota scope.
+/// Whether a request can increase usage. A pod update counts only if it resizes the pod or changes
+/// its quota scope.
 fn is_worth_counting(request: &Request<'_>, object: &Value, old: &Value) -> bool {
-    let deadline = |pod: &Value| pod.at("/spec/activeDeadlineSeconds").is_some_and(|value| !value.is_null());
-    let pod_update = request.operation == Operation::Update && request.resource.key.plural == "pods";
+    let deadline =
+        |pod: &Value| pod.at("/spec/activeDeadlineSeconds").is_some_and(|value| !value.is_null());
+    let pod_update =
+        request.operation == Operation::Update && request.resource.key.plural == "pods";
     !pod_update || request.subresource == "resize" || deadline(object) != deadline(old)
 }
 
@@ -145,19 +172,28 @@ mod tests {
         let handle = testing::server().await;
         let user = UserInfo::apiserver();
         let call = async |method: Method, path: &str, body: Value| {
-            testing::call(&handle, &user, method, &format!("/api/v1/namespaces/default/{path}"), &body).await
+            testing::call(
+                &handle,
+                &user,
+                method,
+                &format!("/api/v1/namespaces/default/{path}"),
+                &body,
+            )
+            .await
         };
         let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"count/configmaps": "2"}}});
         call(Method::POST, "resourcequotas", quota).await;
         let map = |name: &str| json!({"metadata": {"name": name}});
-        // Limits apply once the controller copies them to the status. Usage is unknown until it has been counted.
+        // Limits apply once the controller copies them to the status. Usage is unknown until it has
+        // been counted.
         let hard = json!({"status": {"hard": {"count/configmaps": "2"}}});
         call(Method::PATCH, "resourcequotas/q/status", hard).await;
         let refused = testing::eventually(async || {
             let (code, body) = call(Method::POST, "configmaps?dryRun=All", map("a")).await;
             (code == StatusCode::FORBIDDEN).then_some(body)
         });
-        let unknown = "configmaps \"a\" is forbidden: status unknown for quota: q, resources: count/configmaps";
+        let unknown = "configmaps \"a\" is forbidden: status unknown for quota: q, resources: \
+                       count/configmaps";
         assert_eq!(refused.await["message"], unknown);
         let status = json!({"status": {"used": {"count/configmaps": "0"}}});
         call(Method::PATCH, "resourcequotas/q/status", status).await;
@@ -173,7 +209,8 @@ mod tests {
         let (_, body) = call(Method::POST, "configmaps", map("c")).await;
         assert_eq!(
             body["message"],
-            "configmaps \"c\" is forbidden: exceeded quota: q, requested: count/configmaps=1, used: count/configmaps=2, limited: count/configmaps=2"
+            "configmaps \"c\" is forbidden: exceeded quota: q, requested: count/configmaps=1, \
+             used: count/configmaps=2, limited: count/configmaps=2"
         );
         let (_, quota) = call(Method::GET, "resourcequotas/q", json!(null)).await;
         assert_eq!(quota["status"]["used"]["count/configmaps"], "2");
@@ -182,21 +219,37 @@ mod tests {
     #[tokio::test]
     async fn limited_resource_requires_covering_quota() {
         let admission = crate::admission::Configuration {
-            limited: serde_json::from_value(json!([{"resource": "configmaps", "matchContains": ["count/"]}])).unwrap(),
+            limited: serde_json::from_value(
+                json!([{"resource": "configmaps", "matchContains": ["count/"]}]),
+            )
+            .unwrap(),
             ..Default::default()
         };
         let settings = crate::settings::Settings { admission, ..Default::default() };
-        let handle = testing::server_of(crate::service::Options { settings, ..testing::options() }).await;
+        let handle =
+            testing::server_of(crate::service::Options { settings, ..testing::options() }).await;
         let user = UserInfo::apiserver();
         let call = async |method: Method, path: &str, body: Value| {
-            testing::call(&handle, &user, method, &format!("/api/v1/namespaces/default/{path}"), &body).await
+            testing::call(
+                &handle,
+                &user,
+                method,
+                &format!("/api/v1/namespaces/default/{path}"),
+                &body,
+            )
+            .await
         };
         let map = json!({"metadata": {"name": "a"}});
         let (code, body) = call(Method::POST, "configmaps", map.clone()).await;
         assert_eq!(code, StatusCode::FORBIDDEN, "{body}");
-        assert_eq!(body["message"], "configmaps \"a\" is forbidden: insufficient quota to consume: count/configmaps");
+        assert_eq!(
+            body["message"],
+            "configmaps \"a\" is forbidden: insufficient quota to consume: count/configmaps"
+        );
         call(Method::POST, "resourcequotas", json!({"metadata": {"name": "q"}})).await;
-        let status = json!({"status": {"hard": {"count/configmaps": "2"}, "used": {"count/configmaps": "0"}}});
+        let status = json!({
+            "status": {"hard": {"count/configmaps": "2"}, "used": {"count/configmaps": "0"}},
+        });
         call(Method::PATCH, "resourcequotas/q/status", status).await;
         let (code, body) = call(Method::POST, "configmaps", map).await;
         assert_eq!(code, StatusCode::CREATED, "{body}");

@@ -1,7 +1,8 @@
-//! `RoleGrants`: prevents privilege escalation, so that users cannot write roles or bindings that grant permissions they lack.
+//! `RoleGrants`: prevents privilege escalation, so that users cannot write roles or bindings that
+//! grant permissions they lack.
 //!
-//! kube-apiserver checks this in the storage layer of these kinds. In Kontiki, this plugin runs after the standard built-in
-//! plugins and validates the object that will be stored.
+//! kube-apiserver checks this in the storage layer of these kinds. In Kontiki, this plugin runs
+//! after the standard built-in plugins and validates the object that will be stored.
 
 use async_trait::async_trait;
 use kontiki_api::status::Status;
@@ -28,18 +29,39 @@ impl Plugin for RoleGrants {
             && request.resource.key.group == "rbac.authorization.k8s.io"
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         let old = if old.is_null() { None } else { Some(old) };
-        let check = || escalation::check(&context.access.authorizer.roles(), request.user, &request.resource.key, object, old);
+        let check = || {
+            escalation::check(
+                &context.access.authorizer.roles(),
+                request.user,
+                &request.resource.key,
+                object,
+                old,
+            )
+        };
         // A user authorized for `escalate` or `bind` may grant permissions they do not hold.
-        let excuse = escalation::bypass_permission(&request.resource.key, request.path_name(), object);
-        if check().is_ok() || context.access.chain.allow_at_once(&context.access.authorizer, request.user, &excuse) {
+        let excuse =
+            escalation::bypass_permission(&request.resource.key, request.path_name(), object);
+        if check().is_ok()
+            || context.access.chain.allow_at_once(&context.access.authorizer, request.user, &excuse)
+        {
             return Ok(());
         }
         // The referenced role, or the user's own permissions, may have just been created.
         context.access.wait_for_rules().await?;
         let verdict = check();
-        if verdict.is_err() && context.access.decide(request.user, &excuse).await?.is_allowed() { Ok(()) } else { verdict }
+        if verdict.is_err() && context.access.decide(request.user, &excuse).await?.is_allowed() {
+            Ok(())
+        } else {
+            verdict
+        }
     }
 }
 
@@ -64,23 +86,40 @@ mod tests {
             json!({
                 "metadata": { "name": name },
                 "roleRef": { "apiGroup": "rbac.authorization.k8s.io", "kind": kind, "name": name },
-                "subjects": [{ "apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": user }],
+                "subjects": [{
+                    "apiGroup": "rbac.authorization.k8s.io",
+                    "kind": "User",
+                    "name": user,
+                }],
             })
         };
-        let grants =
-            json!({ "apiGroups": ["rbac.authorization.k8s.io"], "resources": ["roles", "rolebindings"], "verbs": ["create"] });
+        let grants = json!({
+            "apiGroups": ["rbac.authorization.k8s.io"],
+            "resources": ["roles", "rolebindings"],
+            "verbs": ["create"],
+        });
         let reads = json!({ "apiGroups": [""], "resources": ["pods"], "verbs": ["get"] });
         let admin = UserInfo::apiserver();
         let ann = UserInfo::authenticated("ann", [""; 0]);
         let deputy = json!({ "metadata": { "name": "deputy" }, "rules": [grants, reads] });
         post(&admin, format!("{group}/clusterroles"), deputy).await;
-        post(&admin, format!("{group}/clusterrolebindings"), binding("ClusterRole", "deputy", "ann")).await;
+        post(
+            &admin,
+            format!("{group}/clusterrolebindings"),
+            binding("ClusterRole", "deputy", "ann"),
+        )
+        .await;
         // The authorizer loads rules shortly after they are written; repeat to hit that window.
         for number in 0..200 {
             let name = format!("r{number}");
             let role = json!({ "metadata": { "name": name }, "rules": [reads] });
             post(&ann, format!("{group}/namespaces/default/roles"), role).await;
-            post(&ann, format!("{group}/namespaces/default/rolebindings"), binding("Role", &name, "bob")).await;
+            post(
+                &ann,
+                format!("{group}/namespaces/default/rolebindings"),
+                binding("Role", &name, "bob"),
+            )
+            .await;
         }
     }
 
@@ -90,15 +129,36 @@ mod tests {
         let group = "/apis/rbac.authorization.k8s.io/v1";
         let all = json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]);
         let rights = json!([
-            {"verbs": ["create"], "apiGroups": ["rbac.authorization.k8s.io"], "resources": ["roles", "rolebindings"]},
-            {"verbs": ["bind"], "apiGroups": ["rbac.authorization.k8s.io"], "resources": ["clusterroles"], "resourceNames": ["all"]},
-            {"verbs": ["escalate"], "apiGroups": ["rbac.authorization.k8s.io"], "resources": ["roles"]},
+            {
+                "verbs": ["create"],
+                "apiGroups": ["rbac.authorization.k8s.io"],
+                "resources": ["roles", "rolebindings"],
+            },
+            {
+                "verbs": ["bind"],
+                "apiGroups": ["rbac.authorization.k8s.io"],
+                "resources": ["clusterroles"],
+                "resourceNames": ["all"],
+            },
+            {
+                "verbs": ["escalate"],
+                "apiGroups": ["rbac.authorization.k8s.io"],
+                "resources": ["roles"],
+            },
         ]);
         let binding = |role: &str, user: &str| {
             json!({
                 "metadata": {"name": format!("{role}-{user}")},
-                "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role},
-                "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": user}],
+                "roleRef": {
+                    "apiGroup": "rbac.authorization.k8s.io",
+                    "kind": "ClusterRole",
+                    "name": role,
+                },
+                "subjects": [{
+                    "apiGroup": "rbac.authorization.k8s.io",
+                    "kind": "User",
+                    "name": user,
+                }],
             })
         };
         let admin = UserInfo::apiserver();
@@ -110,9 +170,16 @@ mod tests {
             (&admin, "clusterrolebindings", binding("deputy", "ann"), 201),
             (&ann, "namespaces/default/rolebindings", binding("all", "bob"), 201),
             (&ann, "namespaces/default/rolebindings", binding("other", "bob"), 403),
-            (&ann, "namespaces/default/roles", json!({"metadata": {"name": "a"}, "rules": all}), 201),
+            (
+                &ann,
+                "namespaces/default/roles",
+                json!({"metadata": {"name": "a"}, "rules": all}),
+                201,
+            ),
         ] {
-            let (code, body) = testing::call(&handle, user, Method::POST, &format!("{group}/{path}"), &object).await;
+            let (code, body) =
+                testing::call(&handle, user, Method::POST, &format!("{group}/{path}"), &object)
+                    .await;
             assert_eq!(code, expected, "{path}: {body}");
         }
     }
@@ -122,20 +189,31 @@ mod tests {
         let handle = testing::server().await;
         let roles = "/apis/rbac.authorization.k8s.io/v1/clusterroles";
         let post = async |path: &str, object: Value| {
-            let (code, body) = testing::call(&handle, &UserInfo::apiserver(), Method::POST, path, &object).await;
+            let (code, body) =
+                testing::call(&handle, &UserInfo::apiserver(), Method::POST, path, &object).await;
             assert_eq!(code, 201, "{body}");
         };
         let everything = json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]}]);
         post(roles, json!({"metadata": {"name": "cluster-admin"}, "rules": everything})).await;
-        let own = json!([{"apiGroups": ["rbac.authorization.k8s.io"], "resources": ["clusterroles"], "verbs": ["get", "patch"]}]);
+        let own = json!([{
+            "apiGroups": ["rbac.authorization.k8s.io"],
+            "resources": ["clusterroles"],
+            "verbs": ["get", "patch"],
+        }]);
         post(roles, json!({"metadata": {"name": "operator"}, "rules": own})).await;
         let binding = json!({
             "metadata": {"name": "operator"},
-            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "operator"},
+            "roleRef": {
+                "apiGroup": "rbac.authorization.k8s.io",
+                "kind": "ClusterRole",
+                "name": "operator",
+            },
             "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "ann"}],
         });
         post("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding).await;
-        let label = json!({"metadata": {"labels": {"rbac.authorization.k8s.io/aggregate-to-view": "true"}}});
+        let label = json!({
+            "metadata": {"labels": {"rbac.authorization.k8s.io/aggregate-to-view": "true"}},
+        });
         for (role, code) in [("cluster-admin", 403), ("operator", 200)] {
             let path = format!("{roles}/{role}");
             let ann = UserInfo::authenticated("ann", [""; 0]);
@@ -151,24 +229,39 @@ mod tests {
         let group = "/apis/rbac.authorization.k8s.io/v1";
         let rights = json!([
             {"verbs": ["create", "update"], "apiGroups": [rbac], "resources": ["clusterroles"]},
-            {"verbs": ["escalate"], "apiGroups": [rbac], "resources": ["clusterroles"], "resourceNames": ["a"]},
+            {
+                "verbs": ["escalate"],
+                "apiGroups": [rbac],
+                "resources": ["clusterroles"],
+                "resourceNames": ["a"],
+            },
         ]);
         let binding = json!({
             "metadata": {"name": "deputy"},
             "roleRef": {"apiGroup": rbac, "kind": "ClusterRole", "name": "deputy"},
             "subjects": [{"apiGroup": rbac, "kind": "User", "name": "ann"}],
         });
-        let strong = json!({"metadata": {"name": "a"}, "rules": [{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]});
+        let strong = json!({
+            "metadata": {"name": "a"},
+            "rules": [{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}],
+        });
         let admin = UserInfo::apiserver();
         let ann = UserInfo::authenticated("ann", [""; 0]);
         for (user, method, path, object, expected) in [
-            (&admin, Method::POST, "clusterroles", json!({"metadata": {"name": "deputy"}, "rules": rights}), 201),
+            (
+                &admin,
+                Method::POST,
+                "clusterroles",
+                json!({"metadata": {"name": "deputy"}, "rules": rights}),
+                201,
+            ),
             (&admin, Method::POST, "clusterrolebindings", binding, 201),
             (&ann, Method::POST, "clusterroles", strong.clone(), 403),
             (&ann, Method::POST, "clusterroles", json!({"metadata": {"name": "a"}}), 201),
             (&ann, Method::PUT, "clusterroles/a", strong, 200),
         ] {
-            let (code, body) = testing::call(&handle, user, method, &format!("{group}/{path}"), &object).await;
+            let (code, body) =
+                testing::call(&handle, user, method, &format!("{group}/{path}"), &object).await;
             assert_eq!(code, expected, "{path}: {body}");
         }
     }

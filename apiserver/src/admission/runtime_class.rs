@@ -24,12 +24,24 @@ impl Plugin for RuntimeClass {
         request.operation == Operation::Create && request.is(&PODS)
     }
 
-    async fn mutate(&self, context: &Context, request: &Request<'_>, pod: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        pod: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         let class = find(context, request, pod).await?;
         apply(pod, &class).map_err(|why| request.forbidden(why))
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, pod: &Value, _: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        pod: &Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         let class = find(context, request, pod).await?;
         check_overhead(pod, &class).map_err(|why| request.forbidden(why))
     }
@@ -56,21 +68,31 @@ fn same(one: Option<&Value>, other: Option<&Value>) -> bool {
 /// Gives a pod the class's overhead, node selector and tolerations.
 fn apply(pod: &mut Value, class: &Value) -> Result<(), String> {
     if let Some(fixed) = overhead(class) {
-        let own = pod.at("/spec/overhead").filter(|own| own.as_object().is_some_and(|own| !own.is_empty()));
+        let own = pod
+            .at("/spec/overhead")
+            .filter(|own| own.as_object().is_some_and(|own| !own.is_empty()));
         if own.is_some() && !same(own, Some(fixed)) {
-            return Err("pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead".to_owned());
+            return Err(
+                "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead"
+                    .to_owned(),
+            );
         }
         pod["spec"]["overhead"] = fixed.clone();
     }
-    let Some(scheduling) = class.get("scheduling").filter(|scheduling| scheduling.is_object()) else { return Ok(()) };
-    let mut selector = pod.at("/spec/nodeSelector").and_then(Value::as_object).cloned().unwrap_or_default();
+    let Some(scheduling) = class.get("scheduling").filter(|scheduling| scheduling.is_object())
+    else {
+        return Ok(());
+    };
+    let mut selector =
+        pod.at("/spec/nodeSelector").and_then(Value::as_object).cloned().unwrap_or_default();
     for (key, wanted) in scheduling["nodeSelector"].as_object().into_iter().flatten() {
         if let Some(own) = selector.get(key).filter(|own| *own != wanted) {
             let word = |value: &Value| value.as_str().unwrap_or_default().to_owned();
             let wanted = word(wanted);
             let own = word(own);
             return Err(format!(
-                "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {wanted}; pod.spec.nodeSelector[{key}] = {own}"
+                "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {wanted}; \
+                 pod.spec.nodeSelector[{key}] = {own}"
             ));
         }
         selector.insert(key.clone(), wanted.clone());
@@ -88,7 +110,9 @@ fn check_overhead(pod: &Value, class: &Value) -> Result<(), &'static str> {
         Some(fixed) if !same(own, Some(fixed)) => {
             Err("pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead")
         }
-        None if own.is_some() => Err("pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead"),
+        None if own.is_some() => Err(
+            "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead",
+        ),
         _ => Ok(()),
     }
 }
@@ -105,24 +129,37 @@ mod tests {
             "overhead": {"podFixed": {"cpu": "10m"}},
             "scheduling": {"nodeSelector": {"fast": "yes"}, "tolerations": [{"key": "a"}]},
         });
-        let mut pod = json!({"spec": {"nodeSelector": {"disk": "ssd"}, "tolerations": [{"key": "a"}]}});
+        let mut pod =
+            json!({"spec": {"nodeSelector": {"disk": "ssd"}, "tolerations": [{"key": "a"}]}});
         assert_eq!(apply(&mut pod, &class), Ok(()));
         let expected = json!({
-            "nodeSelector": {"disk": "ssd", "fast": "yes"}, "tolerations": [{"key": "a"}], "overhead": {"cpu": "10m"},
+            "nodeSelector": {"disk": "ssd", "fast": "yes"},
+            "tolerations": [{"key": "a"}],
+            "overhead": {"cpu": "10m"},
         });
         assert_eq!(pod["spec"], expected);
         assert_eq!(check_overhead(&pod, &class), Ok(()));
         let mut slow = json!({"spec": {"nodeSelector": {"fast": "no"}}});
         let refused = apply(&mut slow, &class).unwrap_err();
-        assert_eq!(refused, "conflict: runtimeClass.scheduling.nodeSelector[fast] = yes; pod.spec.nodeSelector[fast] = no");
+        assert_eq!(
+            refused,
+            "conflict: runtimeClass.scheduling.nodeSelector[fast] = yes; \
+             pod.spec.nodeSelector[fast] = no"
+        );
         let mut other = json!({"spec": {"overhead": {"cpu": "1"}}});
         assert!(apply(&mut other, &class).unwrap_err().contains("doesn't match"));
-        assert!(check_overhead(&other, &Value::Null).unwrap_err().contains("without corresponding"));
+        assert!(
+            check_overhead(&other, &Value::Null).unwrap_err().contains("without corresponding")
+        );
     }
 
     #[test]
     fn unbounded_class_toleration_replaces_time_limited_one() {
-        let for_ever = json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute"});
+        let for_ever = json!({
+            "key": "node.kubernetes.io/unreachable",
+            "operator": "Exists",
+            "effect": "NoExecute",
+        });
         let mut for_a_while = for_ever.clone();
         for_a_while["tolerationSeconds"] = json!(300);
         let mut pod = json!({"spec": {"tolerations": [for_a_while]}});

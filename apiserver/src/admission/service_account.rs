@@ -1,4 +1,5 @@
-//! `ServiceAccount`: assigns a ServiceAccount of its namespace to each pod and mounts the token at the well-known path.
+//! `ServiceAccount`: assigns a ServiceAccount of its namespace to each pod and mounts the token at
+//! the well-known path.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin/#serviceaccount-admission-controller>
 
 mod secrets;
@@ -22,7 +23,8 @@ const DEFAULT: &str = "default";
 const ATTEMPTS: u32 = 10;
 const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// Token lifetime in seconds. The extra 7 distinguishes auto-mounted tokens from explicitly requested ones.
+/// Token lifetime in seconds. The extra 7 distinguishes auto-mounted tokens from explicitly
+/// requested ones.
 const EXPIRATION: i64 = 3607;
 /// Name prefix of the token volume.
 const VOLUME: &str = "kube-api-access-";
@@ -45,11 +47,18 @@ impl Plugin for ServiceAccount {
         }
     }
 
-    async fn mutate(&self, context: &Context, request: &Request<'_>, pod: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        pod: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         if request.operation != Operation::Create {
             return Ok(());
         }
-        // Check mirror pods in this phase, so that these errors take precedence over those of `NodeRestriction`.
+        // Check mirror pods in this phase, so that these errors take precedence over those of
+        // `NodeRestriction`.
         if is_mirror(pod) {
             return check_mirror(pod).map_err(|why| request.forbidden(why));
         }
@@ -59,18 +68,28 @@ impl Plugin for ServiceAccount {
         let name = text(pod, "/spec/serviceAccountName").to_owned();
         pod["spec"]["serviceAccount"] = json!(name);
         let account = find(context, request, &name).await?;
-        let suffix: String = (0..5).map(|_| char::from(LETTERS[rand::random_range(0..LETTERS.len())])).collect();
+        let suffix: String =
+            (0..5).map(|_| char::from(LETTERS[rand::random_range(0..LETTERS.len())])).collect();
         mount(pod, &account, &suffix);
         Ok(())
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, pod: &Value, _: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        pod: &Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         if is_mirror(pod) {
             return check_mirror(pod).map_err(|why| request.forbidden(why));
         }
         let name = text(pod, "/spec/serviceAccountName");
         if name.is_empty() {
-            let why = format!("no service account specified for pod {}/{}", request.namespace, request.name);
+            let why = format!(
+                "no service account specified for pod {}/{}",
+                request.namespace, request.name
+            );
             return Err(request.forbidden(why));
         }
         let account = find(context, request, name).await?;
@@ -79,11 +98,14 @@ impl Plugin for ServiceAccount {
     }
 }
 
-/// Gets a ServiceAccount. Retries for `default`, which is created asynchronously in a new namespace.
+/// Gets a ServiceAccount. Retries for `default`, which is created asynchronously in a new
+/// namespace.
 async fn find(context: &Context, request: &Request<'_>, name: &str) -> Result<Value, Status> {
     let attempts = if name == DEFAULT { ATTEMPTS } else { 1 };
     for attempt in 1..=attempts {
-        if let Some(account) = lookup::find(&context.storage, &SERVICE_ACCOUNTS, request.namespace, name).await? {
+        if let Some(account) =
+            lookup::find(&context.storage, &SERVICE_ACCOUNTS, request.namespace, name).await?
+        {
             return Ok(account);
         }
         if attempt < attempts {
@@ -91,7 +113,9 @@ async fn find(context: &Context, request: &Request<'_>, name: &str) -> Result<Va
         }
     }
     let namespace = request.namespace;
-    let why = format!("error looking up service account {namespace}/{name}: serviceaccount \"{name}\" not found");
+    let why = format!(
+        "error looking up service account {namespace}/{name}: serviceaccount \"{name}\" not found"
+    );
     Err(request.forbidden(why))
 }
 
@@ -107,7 +131,8 @@ fn check_mirror(pod: &Value) -> Result<(), &'static str> {
         return Err("a mirror pod may not reference secrets");
     }
     let volumes = pod.at("/spec/volumes").and_then(Value::as_array).into_iter().flatten();
-    let mut sources = volumes.filter_map(|volume| volume.at("/projected/sources")?.as_array()).flatten();
+    let mut sources =
+        volumes.filter_map(|volume| volume.at("/projected/sources")?.as_array()).flatten();
     if sources.any(|source| source.get("serviceAccountToken").is_some_and(Value::is_object)) {
         return Err("a mirror pod may not use ServiceAccountToken volume projections");
     }
@@ -121,12 +146,17 @@ fn mount(pod: &mut Value, account: &Value, suffix: &str) {
     {
         pod["spec"]["imagePullSecrets"] = secrets.clone();
     }
-    let wanted = pod.at("/spec/automountServiceAccountToken").or(account.get("automountServiceAccountToken"));
+    let wanted = pod
+        .at("/spec/automountServiceAccountToken")
+        .or(account.get("automountServiceAccountToken"));
     if wanted == Some(&json!(false)) {
         return;
     }
     let volumes = pod.at("/spec/volumes").and_then(Value::as_array).into_iter().flatten();
-    let known = volumes.map(|volume| text(volume, "/name")).find(|name| name.starts_with(VOLUME)).map(str::to_owned);
+    let known = volumes
+        .map(|volume| text(volume, "/name"))
+        .find(|name| name.starts_with(VOLUME))
+        .map(str::to_owned);
     let is_there = known.is_some();
     let volume = known.unwrap_or_else(|| format!("{VOLUME}{suffix}"));
     let mut needed = false;
@@ -148,15 +178,28 @@ fn mount(pod: &mut Value, account: &Value, suffix: &str) {
     if is_there || !needed {
         return;
     }
-    let mut volumes = pod.at("/spec/volumes").and_then(Value::as_array).cloned().unwrap_or_default();
+    let mut volumes =
+        pod.at("/spec/volumes").and_then(Value::as_array).cloned().unwrap_or_default();
     volumes.push(json!({
         "name": volume,
         "projected": {
             "defaultMode": 0o644,
             "sources": [
                 { "serviceAccountToken": { "expirationSeconds": EXPIRATION, "path": "token" } },
-                { "configMap": { "name": "kube-root-ca.crt", "items": [{ "key": "ca.crt", "path": "ca.crt" }] } },
-                { "downwardAPI": { "items": [{ "path": "namespace", "fieldRef": { "apiVersion": "v1", "fieldPath": "metadata.namespace" } }] } },
+                {
+                    "configMap": {
+                        "name": "kube-root-ca.crt",
+                        "items": [{ "key": "ca.crt", "path": "ca.crt" }],
+                    },
+                },
+                {
+                    "downwardAPI": {
+                        "items": [{
+                            "path": "namespace",
+                            "fieldRef": { "apiVersion": "v1", "fieldPath": "metadata.namespace" },
+                        }],
+                    },
+                },
             ],
         },
     }));
@@ -169,7 +212,14 @@ mod tests {
 
     #[test]
     fn token_is_mounted_in_every_container() {
-        let mut pod = json!({"spec": {"containers": [{"name": "a"}, {"name": "b", "volumeMounts": [{"name": "own", "mountPath": MOUNT_PATH}]}]}});
+        let mut pod = json!({
+            "spec": {
+                "containers": [
+                    {"name": "a"},
+                    {"name": "b", "volumeMounts": [{"name": "own", "mountPath": MOUNT_PATH}]},
+                ],
+            },
+        });
         mount(&mut pod, &json!({}), "xxxxx");
         assert_eq!(pod["spec"]["containers"][0]["volumeMounts"][0]["mountPath"], MOUNT_PATH);
         assert_eq!(pod["spec"]["containers"][1]["volumeMounts"].as_array().map(Vec::len), Some(1));
@@ -179,7 +229,8 @@ mod tests {
 
     #[test]
     fn automount_false_skips_token_volume() {
-        let mut pod = json!({"spec": {"automountServiceAccountToken": false, "containers": [{"name": "a"}]}});
+        let mut pod =
+            json!({"spec": {"automountServiceAccountToken": false, "containers": [{"name": "a"}]}});
         mount(&mut pod, &json!({"imagePullSecrets": [{"name": "s"}]}), "x");
         assert!(pod["spec"].get("volumes").is_none());
         assert_eq!(pod["spec"]["imagePullSecrets"][0]["name"], "s");

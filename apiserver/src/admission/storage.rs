@@ -1,10 +1,13 @@
-//! Plugins for claims and volumes: `DefaultStorageClass`, `PersistentVolumeClaimResize` and `StorageObjectInUseProtection`.
+//! Plugins for claims and volumes: `DefaultStorageClass`, `PersistentVolumeClaimResize` and
+//! `StorageObjectInUseProtection`.
 
 use async_trait::async_trait;
 use kontiki_api::{
     object::{Pointer, meta, text},
     quota::Amount,
-    resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES, VOLUME_ATTRIBUTES_CLASSES},
+    resources::{
+        PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES, VOLUME_ATTRIBUTES_CLASSES,
+    },
     status::Status,
 };
 use serde_json::{Value, json};
@@ -12,8 +15,10 @@ use serde_json::{Value, json};
 use super::{Context, Operation, Plugin, Request, defaults::newest_default, lookup};
 
 const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
-const DEFAULT_CLASS: [&str; 2] =
-    ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
+const DEFAULT_CLASS: [&str; 2] = [
+    "storageclass.kubernetes.io/is-default-class",
+    "storageclass.beta.kubernetes.io/is-default-class",
+];
 
 /// Assigns the default StorageClass to a PVC that specifies none.
 pub struct DefaultStorageClass;
@@ -28,12 +33,20 @@ impl Plugin for DefaultStorageClass {
         request.operation == Operation::Create && request.is(&PERSISTENT_VOLUME_CLAIMS)
     }
 
-    async fn mutate(&self, context: &Context, _: &Request<'_>, claim: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        context: &Context,
+        _: &Request<'_>,
+        claim: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         let named = claim.at("/spec/storageClassName").is_some_and(|class| !class.is_null());
         if named || meta::annotation(claim, BETA_CLASS).is_some() {
             return Ok(());
         }
-        if let Some(class) = newest_default(&lookup::list(&context.storage, &STORAGE_CLASSES, ""), &DEFAULT_CLASS) {
+        if let Some(class) =
+            newest_default(&lookup::list(&context.storage, &STORAGE_CLASSES, ""), &DEFAULT_CLASS)
+        {
             claim["spec"]["storageClassName"] = json!(class);
         }
         Ok(())
@@ -53,8 +66,16 @@ impl Plugin for PersistentVolumeClaimResize {
         request.operation == Operation::Update && request.is(&PERSISTENT_VOLUME_CLAIMS)
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, new: &Value, old: &Value) -> Result<(), Status> {
-        let size = |claim: &Value| claim.at("/spec/resources/requests/storage").map(Amount::parse).unwrap_or_default();
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        new: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
+        let size = |claim: &Value| {
+            claim.at("/spec/resources/requests/storage").map(Amount::parse).unwrap_or_default()
+        };
         if size(new).quantity <= size(old).quantity {
             return Ok(());
         }
@@ -75,10 +96,12 @@ fn check_growth(new: &Value, old: &Value, class: Option<&Value>) -> Result<(), &
     if same && class.is_some_and(|class| class["allowVolumeExpansion"] == true) {
         return Ok(());
     }
-    Err("only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize")
+    Err("only dynamically provisioned pvc can be resized and the storageclass that provisions the \
+         pvc must support resize")
 }
 
-/// Adds a finalizer that blocks the deletion of PVCs, PVs and VolumeAttributesClasses while they are in use.
+/// Adds a finalizer that blocks the deletion of PVCs, PVs and VolumeAttributesClasses while they
+/// are in use.
 pub struct StorageObjectInUseProtection;
 
 #[async_trait]
@@ -91,7 +114,13 @@ impl Plugin for StorageObjectInUseProtection {
         request.operation == Operation::Create && protection(request).is_some()
     }
 
-    async fn mutate(&self, _: &Context, request: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        _: &Context,
+        request: &Request<'_>,
+        object: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         if let Some(finalizer) = protection(request) {
             protect(object, finalizer);
         }
@@ -123,12 +152,21 @@ mod tests {
 
     #[test]
     fn pvc_expansion_requires_bound_claim_and_expandable_class() {
-        let claim = |phase: &str, class: &str| json!({"spec": {"storageClassName": class}, "status": {"phase": phase}});
+        let claim = |phase: &str, class: &str| {
+            json!({
+                "spec": {"storageClassName": class},
+                "status": {"phase": phase},
+            })
+        };
         let grows = json!({"allowVolumeExpansion": true});
         let stays = json!({});
         let bound = claim("Bound", "gold");
         assert_eq!(check_growth(&bound, &bound, Some(&grows)), Ok(()));
-        assert!(check_growth(&bound, &bound, Some(&stays)).unwrap_err().starts_with("only dynamically provisioned"));
+        assert!(
+            check_growth(&bound, &bound, Some(&stays))
+                .unwrap_err()
+                .starts_with("only dynamically provisioned")
+        );
         assert!(check_growth(&bound, &claim("Bound", "silver"), Some(&grows)).is_err());
         let pending = claim("Pending", "gold");
         let refused = check_growth(&pending, &pending, Some(&grows));

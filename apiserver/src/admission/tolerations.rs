@@ -1,5 +1,5 @@
-//! `DefaultTolerationSeconds`: adds default tolerations for the not-ready and unreachable taints to pods that do not tolerate
-//! them.
+//! `DefaultTolerationSeconds`: adds default tolerations for the not-ready and unreachable taints to
+//! pods that do not tolerate them.
 
 use async_trait::async_trait;
 use kontiki_api::{object::Pointer, resources::PODS, status::Status};
@@ -34,22 +34,35 @@ impl Plugin for DefaultTolerationSeconds {
         matches!(request.operation, Operation::Create | Operation::Update) && request.is(&PODS)
     }
 
-    async fn mutate(&self, _: &Context, _: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        _: &Context,
+        _: &Request<'_>,
+        object: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         tolerate(object, self.0);
         Ok(())
     }
 }
 
 fn tolerate(pod: &mut Value, tolerated: Tolerated) {
-    let mut tolerations = pod.at("/spec/tolerations").and_then(Value::as_array).cloned().unwrap_or_default();
+    let mut tolerations =
+        pod.at("/spec/tolerations").and_then(Value::as_array).cloned().unwrap_or_default();
     let before = tolerations.len();
     for (key, seconds) in FAILING.into_iter().zip([tolerated.not_ready, tolerated.unreachable]) {
         let covers = |one: &Value| {
             let own = one["key"].as_str().unwrap_or_default();
-            (own == key || own.is_empty()) && matches!(one["effect"].as_str().unwrap_or_default(), "NoExecute" | "")
+            (own == key || own.is_empty())
+                && matches!(one["effect"].as_str().unwrap_or_default(), "NoExecute" | "")
         };
         if !tolerations.iter().any(covers) {
-            tolerations.push(json!({ "key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds }));
+            tolerations.push(json!({
+                "key": key,
+                "operator": "Exists",
+                "effect": "NoExecute",
+                "tolerationSeconds": seconds,
+            }));
         }
     }
     if tolerations.len() > before {
@@ -63,10 +76,21 @@ mod tests {
 
     #[test]
     fn default_tolerations_are_added_unless_taint_is_already_tolerated() {
-        let mut pod = json!({"metadata": {"name": "a"}, "spec": {"tolerations": [{"key": FAILING[0], "operator": "Exists"}]}});
+        let mut pod = json!({
+            "metadata": {"name": "a"},
+            "spec": {"tolerations": [{"key": FAILING[0], "operator": "Exists"}]},
+        });
         tolerate(&mut pod, Tolerated { unreachable: 20, ..Tolerated::default() });
-        let added = json!({"key": FAILING[1], "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 20});
-        assert_eq!(pod["spec"]["tolerations"], json!([{"key": FAILING[0], "operator": "Exists"}, added]));
+        let added = json!({
+            "key": FAILING[1],
+            "operator": "Exists",
+            "effect": "NoExecute",
+            "tolerationSeconds": 20,
+        });
+        assert_eq!(
+            pod["spec"]["tolerations"],
+            json!([{"key": FAILING[0], "operator": "Exists"}, added])
+        );
         let everything = json!({"spec": {"tolerations": [{"operator": "Exists"}]}});
         let mut pod = everything.clone();
         tolerate(&mut pod, Tolerated::default());

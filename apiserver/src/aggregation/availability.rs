@@ -1,7 +1,9 @@
-//! APIService availability controller: probes each aggregated API server, fetches its documents and maintains the table.
+//! APIService availability controller: probes each aggregated API server, fetches its documents and
+//! maintains the table.
 //!
-//! In: APIServices, Services and endpoints from the cache. Out: the table and the `Available` condition. Every API server
-//! runs this controller, because its own connectivity to the backends is what matters; they all write the same condition.
+//! In: APIServices, Services and endpoints from the cache. Out: the table and the `Available`
+//! condition. Every API server runs this controller, because its own connectivity to the backends
+//! is what matters; they all write the same condition.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -43,11 +45,16 @@ const RETRY: Duration = Duration::from_millis(500);
 const SETTLE: Duration = Duration::from_millis(50);
 
 /// Transitions to unavailable, by APIService name and reason.
-static LOST: LazyLock<Family<Vec<(&'static str, String)>, Counter>> = LazyLock::new(Family::default);
+static LOST: LazyLock<Family<Vec<(&'static str, String)>, Counter>> =
+    LazyLock::new(Family::default);
 
 /// Registers the availability metrics.
 pub fn count(registry: &mut Registry) {
-    registry.register("aggregator_unavailable_apiservice", "Times an APIService became unavailable", LOST.clone());
+    registry.register(
+        "aggregator_unavailable_apiservice",
+        "Times an APIService became unavailable",
+        LOST.clone(),
+    );
 }
 
 /// Probe state of one aggregated API server.
@@ -58,8 +65,8 @@ struct Watched {
     /// The Service or endpoint problem found by the last check, if any.
     obstacle: Option<Verdict>,
     documents: Arc<Documents>,
-    /// Whether a probe from this server has succeeded. Another server may set `Available` earlier, but requests must not be
-    /// proxied until local discovery lists the backend's resources.
+    /// Whether a probe from this server has succeeded. Another server may set `Available` earlier,
+    /// but requests must not be proxied until local discovery lists the backend's resources.
     is_reached: bool,
     due: Instant,
     failures: u32,
@@ -75,16 +82,36 @@ struct CheckResult {
 }
 
 impl Watched {
-    fn new(spec: Value, target: Result<Target, String>, identity: Option<Arc<dyn ResolvesClientCert>>, now: Instant) -> Self {
-        let tls = target.as_ref().map_err(Clone::clone).and_then(|target| tls::config(target.trust(), identity));
+    fn new(
+        spec: Value,
+        target: Result<Target, String>,
+        identity: Option<Arc<dyn ResolvesClientCert>>,
+        now: Instant,
+    ) -> Self {
+        let tls = target
+            .as_ref()
+            .map_err(Clone::clone)
+            .and_then(|target| tls::config(target.trust(), identity));
         let documents = Arc::default();
-        Self { spec, target, tls, obstacle: None, documents, is_reached: false, due: now, failures: 0, is_probing: false }
+        Self {
+            spec,
+            target,
+            tls,
+            obstacle: None,
+            documents,
+            is_reached: false,
+            due: now,
+            failures: 0,
+            is_probing: false,
+        }
     }
 
     /// Carries state over from the previous spec, since most spec changes affect only priority.
     fn after(self, before: Option<Self>) -> Self {
         match before {
-            Some(before) => Self { documents: before.documents, is_reached: before.is_reached, ..self },
+            Some(before) => {
+                Self { documents: before.documents, is_reached: before.is_reached, ..self }
+            }
             None => self,
         }
     }
@@ -92,17 +119,26 @@ impl Watched {
     fn record_result(&mut self, looked: CheckResult, now: Instant) {
         self.is_probing = false;
         if self.is_reached && self.failures == 0 && !looked.verdict.is_available {
-            LOST.get_or_create(&vec![("name", looked.name.clone()), ("reason", looked.verdict.reason.to_owned())]).inc();
+            LOST.get_or_create(&vec![
+                ("name", looked.name.clone()),
+                ("reason", looked.verdict.reason.to_owned()),
+            ])
+            .inc();
         }
         self.is_reached |= looked.verdict.is_available;
         self.failures = if looked.verdict.is_available { 0 } else { self.failures + 1 };
-        let wait = if self.failures == 0 { PERIOD } else { RETRY.saturating_mul(1 << self.failures.min(10)).min(PERIOD) };
+        let wait = if self.failures == 0 {
+            PERIOD
+        } else {
+            RETRY.saturating_mul(1 << self.failures.min(10)).min(PERIOD)
+        };
         self.due = now + wait.mul_f64(rand::random_range(0.8..1.2));
         match looked.documents {
             Some(documents) if documents != *self.documents => self.documents = Arc::new(documents),
             Some(_) => {}
             None if self.documents.is_current => {
-                self.documents = Arc::new(Documents { is_current: false, ..(*self.documents).clone() });
+                self.documents =
+                    Arc::new(Documents { is_current: false, ..(*self.documents).clone() });
             }
             None => {}
         }
@@ -111,7 +147,8 @@ impl Watched {
 
 fn obstacle(storage: &Storage, target: &Target) -> Option<Verdict> {
     let (namespace, name) = target.service.as_ref()?;
-    let service = registry::of(&SERVICES).and_then(|services| storage.get_cached(services, namespace, name).ok());
+    let service = registry::of(&SERVICES)
+        .and_then(|services| storage.get_cached(services, namespace, name).ok());
     let service = service.map(|service| service.encoded.value());
     check::obstacle(target, service.as_ref(), &outbound::slices(storage, namespace, name))
 }
@@ -149,10 +186,12 @@ async fn probe(
 }
 
 fn is_available(object: &Value) -> bool {
-    kontiki_api::object::condition(object, "Available").is_some_and(|condition| condition["status"] == "True")
+    kontiki_api::object::condition(object, "Available")
+        .is_some_and(|condition| condition["status"] == "True")
 }
 
-/// Builds the table from the remote APIServices, plus the built-in metrics API unless an APIService overrides it.
+/// Builds the table from the remote APIServices, plus the built-in metrics API unless an APIService
+/// overrides it.
 fn table(services: &BTreeMap<String, Value>, watched: &HashMap<String, Watched>) -> Table {
     let remote = services.iter().filter_map(|(name, object)| {
         let known = watched.get(name)?;
@@ -207,7 +246,12 @@ struct Backends {
 
 impl Backends {
     /// Updates the state from the current APIServices.
-    fn sync(&mut self, objects: BTreeMap<String, Value>, identity: Option<&Arc<dyn ResolvesClientCert>>, now: Instant) {
+    fn sync(
+        &mut self,
+        objects: BTreeMap<String, Value>,
+        identity: Option<&Arc<dyn ResolvesClientCert>>,
+        now: Instant,
+    ) {
         self.watched.retain(|name, _| objects.contains_key(name));
         for (name, object) in &objects {
             let spec = &object["spec"];
@@ -218,14 +262,17 @@ impl Backends {
                 let before = self.watched.remove(name);
                 self.watched.insert(name.clone(), known.after(before));
             }
-            if let Some(known) = self.watched.get_mut(name).filter(|known| !known.is_reached && is_available(object)) {
+            if let Some(known) =
+                self.watched.get_mut(name).filter(|known| !known.is_reached && is_available(object))
+            {
                 known.due = now;
             }
         }
         (self.objects, self.is_stale) = (objects, true);
     }
 
-    /// Schedules an immediate probe for each backend whose Service or endpoint check has a different result.
+    /// Schedules an immediate probe for each backend whose Service or endpoint check has a
+    /// different result.
     fn recheck_endpoints(&mut self, storage: &Storage, now: Instant) {
         for known in self.watched.values_mut() {
             let found = known.target.as_ref().ok().and_then(|target| obstacle(storage, target));
@@ -236,23 +283,43 @@ impl Backends {
     }
 
     /// Starts all probes that are due.
-    fn start_due_probes(&mut self, storage: &Storage, looks: &mut JoinSet<CheckResult>, now: Instant) {
-        for (name, known) in self.watched.iter_mut().filter(|(_, known)| known.due <= now && !known.is_probing) {
+    fn start_due_probes(
+        &mut self,
+        storage: &Storage,
+        looks: &mut JoinSet<CheckResult>,
+        now: Instant,
+    ) {
+        for (name, known) in
+            self.watched.iter_mut().filter(|(_, known)| known.due <= now && !known.is_probing)
+        {
             let Ok(target) = known.target.clone() else { continue };
             known.is_probing = true;
             let tls = known.tls.clone();
             let before = Arc::clone(&known.documents);
-            looks.spawn(probe(storage.clone(), name.clone(), known.spec.clone(), target, tls, before));
+            looks.spawn(probe(
+                storage.clone(),
+                name.clone(),
+                known.spec.clone(),
+                target,
+                tls,
+                before,
+            ));
         }
     }
 
     /// The time of the next probe.
     fn due(&self) -> Option<Instant> {
-        self.watched.values().filter(|known| !known.is_probing && known.target.is_ok()).map(|known| known.due).min()
+        self.watched
+            .values()
+            .filter(|known| !known.is_probing && known.target.is_ok())
+            .map(|known| known.due)
+            .min()
     }
 
     fn learn(&mut self, looked: CheckResult) {
-        if let Some(known) = self.watched.get_mut(&looked.name).filter(|known| known.spec == looked.spec) {
+        if let Some(known) =
+            self.watched.get_mut(&looked.name).filter(|known| known.spec == looked.spec)
+        {
             known.record_result(looked, Instant::now());
             self.is_stale = true;
         }
@@ -264,7 +331,9 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     let server = handle.server();
     let storage = &server.storage;
     let cache_of = |key| registry::of(key).and_then(|resource| storage.caches.of(resource));
-    let [Some(services), Some(targets), Some(slices)] = [&API_SERVICES, &SERVICES, &ENDPOINT_SLICES].map(cache_of) else {
+    let [Some(services), Some(targets), Some(slices)] =
+        [&API_SERVICES, &SERVICES, &ENDPOINT_SLICES].map(cache_of)
+    else {
         return;
     };
     let mut updates = storage.caches.changes_of(&[API_SERVICES, SERVICES, ENDPOINT_SLICES]);
@@ -314,10 +383,17 @@ mod tests {
         let user = UserInfo::apiserver();
         let name = "v1.example.com";
         let behind = |service: &str| {
-            json!({ "metadata": { "name": name }, "spec": {
-                "group": "example.com", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1,
-                "service": { "namespace": "default", "name": service, "port": 443 }, "insecureSkipTLSVerify": true,
-            } })
+            json!({
+                "metadata": { "name": name },
+                "spec": {
+                    "group": "example.com",
+                    "version": "v1",
+                    "groupPriorityMinimum": 1,
+                    "versionPriority": 1,
+                    "service": { "namespace": "default", "name": service, "port": 443 },
+                    "insecureSkipTLSVerify": true,
+                },
+            })
         };
         let all = API_SERVICES.path("", "");
         let own = API_SERVICES.path("", name);
@@ -327,7 +403,8 @@ mod tests {
             let (_, found) = testing::call(&handle, &user, Method::GET, &own, &Value::Null).await;
             found["status"]["conditions"][0]["message"].clone()
         };
-        let before = testing::eventually(async || Some(reported().await).filter(Value::is_string)).await;
+        let before =
+            testing::eventually(async || Some(reported().await).filter(Value::is_string)).await;
         let earlier = behind("old");
         let target = Target::of_api_service(&earlier).unwrap().unwrap();
         let storage = handle.server().storage.clone();
@@ -338,25 +415,41 @@ mod tests {
 
     #[test]
     fn backend_is_not_proxied_until_probed_locally() {
-        let spec =
-            json!({ "group": "g", "version": "v1", "service": { "namespace": "n", "name": "s" }, "insecureSkipTLSVerify": true });
-        let found_by_another = json!({ "spec": spec, "status": { "conditions": [{ "type": "Available", "status": "True" }] } });
+        let spec = json!({
+            "group": "g",
+            "version": "v1",
+            "service": { "namespace": "n", "name": "s" },
+            "insecureSkipTLSVerify": true,
+        });
+        let found_by_another = json!({
+            "spec": spec,
+            "status": { "conditions": [{ "type": "Available", "status": "True" }] },
+        });
         let now = Instant::now();
-        let target = Target::of_api_service(&found_by_another).unwrap_or_else(|| Err(String::new()));
+        let target =
+            Target::of_api_service(&found_by_another).unwrap_or_else(|| Err(String::new()));
         let services = BTreeMap::from([("v1.g".to_owned(), found_by_another)]);
-        let mut watched = HashMap::from([("v1.g".to_owned(), Watched::new(spec.clone(), target, None, now))]);
+        let mut watched =
+            HashMap::from([("v1.g".to_owned(), Watched::new(spec.clone(), target, None, now))]);
         let is_open = |watched: &HashMap<String, Watched>| {
             let table = table(&services, watched);
-            table.find("g", "v1").is_some_and(|one| matches!(&one.backend, Backend::Remote(remote) if remote.is_available))
+            table.find("g", "v1").is_some_and(
+                |one| matches!(&one.backend, Backend::Remote(remote) if remote.is_available),
+            )
         };
         assert!(!is_open(&watched), "the backend is not proxied before this server has probed it");
         let documents = Some(Documents { is_current: true, ..Documents::default() });
-        let looked = CheckResult { name: "v1.g".to_owned(), spec, verdict: Verdict::passed(), documents };
+        let looked =
+            CheckResult { name: "v1.g".to_owned(), spec, verdict: Verdict::passed(), documents };
         if let Some(known) = watched.get_mut("v1.g") {
             known.record_result(looked, now);
         }
         assert!(is_open(&watched));
-        let again = Watched::new(json!({}), Err(String::new()), None, now).after(watched.remove("v1.g"));
-        assert!(again.is_reached && again.documents.is_current, "a spec change preserves the probe state and documents");
+        let again =
+            Watched::new(json!({}), Err(String::new()), None, now).after(watched.remove("v1.g"));
+        assert!(
+            again.is_reached && again.documents.is_current,
+            "a spec change preserves the probe state and documents"
+        );
     }
 }

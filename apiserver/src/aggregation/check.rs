@@ -1,4 +1,5 @@
-//! Availability check for an aggregated API server: first from its Service and EndpointSlices, then by probing it.
+//! Availability check for an aggregated API server: first from its Service and EndpointSlices, then
+//! by probing it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -49,14 +50,19 @@ impl Verdict {
 pub fn obstacle(target: &Target, service: Option<&Value>, slices: &[Value]) -> Option<Verdict> {
     let (namespace, name) = target.service.as_ref()?;
     let Some(service) = service else {
-        return Some(Verdict::failed("ServiceNotFound", format!("service/{name} in {namespace:?} is not present")));
+        return Some(Verdict::failed(
+            "ServiceNotFound",
+            format!("service/{name} in {namespace:?} is not present"),
+        ));
     };
     if service["spec"]["type"].as_str().is_some_and(|kind| kind != "ClusterIP") {
         return None;
     }
     let mut ports = service["spec"]["ports"].as_array().into_iter().flatten();
-    let Some(port) = ports.find(|port| port["port"].as_u64() == Some(u64::from(target.port))) else {
-        let message = format!("service/{name} in {namespace:?} is not listening on port {}", target.port);
+    let Some(port) = ports.find(|port| port["port"].as_u64() == Some(u64::from(target.port)))
+    else {
+        let message =
+            format!("service/{name} in {namespace:?} is not listening on port {}", target.port);
         return Some(Verdict::failed("ServicePortError", message));
     };
     if slices.is_empty() {
@@ -66,25 +72,39 @@ pub fn obstacle(target: &Target, service: Option<&Value>, slices: &[Value]) -> O
     let port_name = port["name"].as_str().unwrap_or_default();
     let serves = |slice: &Value| {
         let list = |field: &str| slice[field].as_array().cloned().unwrap_or_default();
-        let ready = list("endpoints").iter().any(|endpoint| endpoint["conditions"]["ready"] != false);
-        ready && list("ports").iter().any(|port| port["name"].as_str().unwrap_or_default() == port_name && port["port"].is_u64())
+        let ready =
+            list("endpoints").iter().any(|endpoint| endpoint["conditions"]["ready"] != false);
+        ready
+            && list("ports").iter().any(|port| {
+                port["name"].as_str().unwrap_or_default() == port_name && port["port"].is_u64()
+            })
     };
     if slices.iter().any(serves) {
         return None;
     }
-    let message = format!("endpointslices for service/{name} in {namespace:?} have no addresses with port name {port_name:?}");
+    let message = format!(
+        "endpointslices for service/{name} in {namespace:?} have no addresses with port name \
+         {port_name:?}"
+    );
     Some(Verdict::failed("MissingEndpoints", message))
 }
 
 /// Sends a GET request as the aggregator's own user.
-pub async fn fetch(address: &str, target: &Target, tls: Arc<ClientConfig>, path: &str, accept: &str) -> Result<Answer, String> {
+pub async fn fetch(
+    address: &str,
+    target: &Target,
+    tls: Arc<ClientConfig>,
+    path: &str,
+    accept: &str,
+) -> Result<Answer, String> {
     let request = Request::builder().method(Method::GET).uri(path).header(header::ACCEPT, accept);
     let mut request = request.body(Full::new(Bytes::new())).map_err(|error| error.to_string())?;
     forward::set_user_headers(request.headers_mut(), &UserInfo::aggregator())?;
     outbound::exchange(address, target, tls, request, DEADLINE).await
 }
 
-/// Requests a group version's discovery document from the endpoints. Returns the first successful address and its response body.
+/// Requests a group version's discovery document from the endpoints. Returns the first successful
+/// address and its response body.
 pub async fn reach(
     addresses: &[String],
     target: &Target,
@@ -94,12 +114,19 @@ pub async fn reach(
     let calls = addresses.iter().take(ENDPOINTS_MAX).map(|address| {
         Box::pin(async move {
             let url = format!("https://{address}/{path}");
-            let answer = fetch(address, target, Arc::clone(tls), &format!("/{path}"), "application/json").await;
-            let answer = answer.map_err(|error| format!("failing or missing response from {url}: Get {url:?}: {error}"))?;
+            let answer =
+                fetch(address, target, Arc::clone(tls), &format!("/{path}"), "application/json")
+                    .await;
+            let answer = answer.map_err(|error| {
+                format!("failing or missing response from {url}: Get {url:?}: {error}")
+            })?;
             if (200..300).contains(&answer.code.as_u16()) {
                 return Ok((address.clone(), answer.body));
             }
-            Err(format!("failing or missing response from {url}: bad status from {url}: {}", answer.code.as_u16()))
+            Err(format!(
+                "failing or missing response from {url}: bad status from {url}: {}",
+                answer.code.as_u16()
+            ))
         })
     });
     match futures::future::select_ok(calls).await {
@@ -117,11 +144,19 @@ mod tests {
 
     #[test]
     fn missing_service_port_or_endpoints_use_kubernetes_messages() {
-        let spec = json!({ "spec": { "service": { "namespace": "n", "name": "s", "port": 7443 } } });
+        let spec =
+            json!({ "spec": { "service": { "namespace": "n", "name": "s", "port": 7443 } } });
         let target = Target::of_api_service(&spec).unwrap().unwrap();
-        let service = json!({ "spec": { "type": "ClusterIP", "ports": [{ "name": "https", "port": 7443 }] } });
+        let service = json!({
+            "spec": { "type": "ClusterIP", "ports": [{ "name": "https", "port": 7443 }] },
+        });
         let other = json!({ "spec": { "type": "ClusterIP", "ports": [{ "port": 80 }] } });
-        let slice = |ready: bool| json!({ "ports": [{ "name": "https", "port": 443 }], "endpoints": [{ "conditions": { "ready": ready } }] });
+        let slice = |ready: bool| {
+            json!({
+                "ports": [{ "name": "https", "port": 443 }],
+                "endpoints": [{ "conditions": { "ready": ready } }],
+            })
+        };
         let ready = [slice(true)];
         let unready = [slice(false)];
         let why = |service: Option<&Value>, slices: &[Value]| {
@@ -129,11 +164,20 @@ mod tests {
         };
         let missing = |reason, message: &str| Some((reason, message.to_owned()));
         assert_eq!(why(None, &[]), missing("ServiceNotFound", "service/s in \"n\" is not present"));
-        assert_eq!(why(Some(&other), &ready), missing("ServicePortError", "service/s in \"n\" is not listening on port 7443"));
-        assert_eq!(why(Some(&service), &[]), missing("EndpointsNotFound", "cannot find endpointslices for service/s in \"n\""));
+        assert_eq!(
+            why(Some(&other), &ready),
+            missing("ServicePortError", "service/s in \"n\" is not listening on port 7443")
+        );
+        assert_eq!(
+            why(Some(&service), &[]),
+            missing("EndpointsNotFound", "cannot find endpointslices for service/s in \"n\"")
+        );
         assert_eq!(
             why(Some(&service), &unready),
-            missing("MissingEndpoints", "endpointslices for service/s in \"n\" have no addresses with port name \"https\"")
+            missing(
+                "MissingEndpoints",
+                "endpointslices for service/s in \"n\" have no addresses with port name \"https\""
+            )
         );
         assert_eq!(why(Some(&service), &ready), None);
     }

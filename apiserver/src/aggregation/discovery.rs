@@ -1,5 +1,5 @@
-//! Adds aggregated APIs to discovery. Pure: takes a document that lists this server's own resources and returns one that
-//! lists all of them, with groups and versions sorted by priority.
+//! Adds aggregated APIs to discovery. Pure: takes a document that lists this server's own resources
+//! and returns one that lists all of them, with groups and versions sorted by priority.
 
 use std::cmp::Reverse;
 
@@ -14,11 +14,13 @@ use super::{Extension, Table};
 impl Table {
     /// The priority of a local or aggregated group version.
     fn priority_of(&self, group: &str, version: &str) -> Priority {
-        self.find(group, version).map_or_else(|| priority::of_served(group, version), |extension| extension.priority)
+        self.find(group, version)
+            .map_or_else(|| priority::of_served(group, version), |extension| extension.priority)
     }
 }
 
-/// Adds aggregated APIs to the legacy `/apis` document. Groups of equal priority are sorted by APIService name (`VERSION.GROUP`).
+/// Adds aggregated APIs to the legacy `/apis` document. Groups of equal priority are sorted by
+/// APIService name (`VERSION.GROUP`).
 #[must_use]
 pub fn group_list(mut document: Value, table: &Table) -> Value {
     if let Some(groups) = document["groups"].as_array_mut() {
@@ -32,7 +34,8 @@ pub fn group_list(mut document: Value, table: &Table) -> Value {
     document
 }
 
-/// Builds the `/apis/GROUP` document by adding the group's aggregated versions to `own`, its local document.
+/// Builds the `/apis/GROUP` document by adding the group's aggregated versions to `own`, its local
+/// document.
 #[must_use]
 pub fn group(own: Option<Value>, name: &str, table: &Table) -> Option<Value> {
     if table.extensions.iter().all(|extension| extension.group != name) {
@@ -50,7 +53,8 @@ pub fn group(own: Option<Value>, name: &str, table: &Table) -> Option<Value> {
 pub fn aggregated(mut document: Value, table: &Table) -> Value {
     let items = document["items"].as_array_mut();
     if let Some(items) = items.filter(|_| !table.extensions.is_empty()) {
-        let name = |group: &Value| group["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+        let name =
+            |group: &Value| group["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         add(items, table, name, |name| json!({ "metadata": { "name": name } }), aggregated_version);
         sort(items, table, name, |group, _| group.to_owned());
     }
@@ -58,7 +62,10 @@ pub fn aggregated(mut document: Value, table: &Table) -> Value {
 }
 
 fn legacy_version(extension: &Extension) -> Value {
-    json!({ "groupVersion": format!("{}/{}", extension.group, extension.version), "version": extension.version })
+    json!({
+        "groupVersion": format!("{}/{}", extension.group, extension.version),
+        "version": extension.version,
+    })
 }
 
 fn aggregated_version(extension: &Extension) -> Value {
@@ -79,10 +86,11 @@ fn add(
     version: impl Fn(&Extension) -> Value,
 ) {
     for extension in &table.extensions {
-        let position = groups.iter().position(|group| name(group) == extension.group).unwrap_or_else(|| {
-            groups.push(make(&extension.group));
-            groups.len() - 1
-        });
+        let position =
+            groups.iter().position(|group| name(group) == extension.group).unwrap_or_else(|| {
+                groups.push(make(&extension.group));
+                groups.len() - 1
+            });
         let Some(group) = groups.get_mut(position) else { continue };
         if !group["versions"].is_array() {
             group["versions"] = json!([]);
@@ -98,7 +106,12 @@ fn add(
 }
 
 /// Sorts groups by the highest priority of their versions, then by `label(group, version)`.
-fn sort(groups: &mut [Value], table: &Table, name: impl Fn(&Value) -> String, label: impl Fn(&str, &str) -> String) {
+fn sort(
+    groups: &mut [Value],
+    table: &Table,
+    name: impl Fn(&Value) -> String,
+    label: impl Fn(&str, &str) -> String,
+) {
     groups.sort_by_cached_key(|group| {
         let group_name = name(group);
         let versions = group["versions"].as_array().into_iter().flatten();
@@ -120,23 +133,40 @@ mod tests {
     use super::*;
     use crate::aggregation::{Backend, Documents};
 
-    fn extension(group: &str, version: &str, priority: Priority, resources: Option<Value>) -> Extension {
-        let documents = Documents { is_current: resources.is_some(), resources, ..Documents::default() };
+    fn extension(
+        group: &str,
+        version: &str,
+        priority: Priority,
+        resources: Option<Value>,
+    ) -> Extension {
+        let documents =
+            Documents { is_current: resources.is_some(), resources, ..Documents::default() };
         let group = group.to_owned();
         let version = version.to_owned();
-        Extension { group, version, priority, backend: Backend::Metrics, documents: Arc::new(documents) }
+        Extension {
+            group,
+            version,
+            priority,
+            backend: Backend::Metrics,
+            documents: Arc::new(documents),
+        }
     }
 
     fn names(document: &Value, list: &str, pointer: &str) -> Vec<String> {
         let groups = document[list].as_array().unwrap().iter();
-        groups.map(|group| group.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned()).collect()
+        groups
+            .map(|group| {
+                group.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned()
+            })
+            .collect()
     }
 
     #[test]
     fn local_groups_keep_their_order() {
         let served = registry::with_custom(&[]);
         let own = discovery::api_group_list(&served);
-        let table = Table::new(vec![extension("wardle.example.com", "v1alpha1", (2000, 200), None)]);
+        let table =
+            Table::new(vec![extension("wardle.example.com", "v1alpha1", (2000, 200), None)]);
         let all = group_list(own.clone(), &table);
         let own = names(&own, "groups", "/name");
         let mut all = names(&all, "groups", "/name");
@@ -146,13 +176,29 @@ mod tests {
 
     #[test]
     fn equal_priority_groups_sort_by_version_only_in_legacy_discovery() {
-        let group = |name: &str, version: &str| json!({ "name": name, "versions": [{ "version": version }] });
+        let group = |name: &str, version: &str| {
+            json!({
+                "name": name,
+                "versions": [{ "version": version }],
+            })
+        };
         let own = json!({ "groups": [group("a.example", "v1beta1"), group("b.example", "v1")] });
-        assert_eq!(names(&group_list(own, &Table::default()), "groups", "/name"), ["b.example", "a.example"]);
-        let group = |name: &str, version: &str| json!({ "metadata": { "name": name }, "versions": [{ "version": version }] });
+        assert_eq!(
+            names(&group_list(own, &Table::default()), "groups", "/name"),
+            ["b.example", "a.example"]
+        );
+        let group = |name: &str, version: &str| {
+            json!({
+                "metadata": { "name": name },
+                "versions": [{ "version": version }],
+            })
+        };
         let own = json!({ "items": [group("a.example", "v1beta1"), group("b.example", "v1")] });
         let table = Table::new(vec![extension("c.example", "v1", (1000, 100), None)]);
-        assert_eq!(names(&aggregated(own, &table), "items", "/metadata/name"), ["a.example", "b.example", "c.example"]);
+        assert_eq!(
+            names(&aggregated(own, &table), "items", "/metadata/name"),
+            ["a.example", "b.example", "c.example"]
+        );
     }
 
     #[test]
@@ -174,10 +220,16 @@ mod tests {
         );
         assert_eq!(&found[found.len() - 2..], ["a.example", "b.example"]);
         let batch = group(discovery::api_group(&served, "batch"), "batch", &table).unwrap();
-        assert_eq!((&batch["preferredVersion"]["version"], &batch["kind"]), (&json!("v9"), &json!("APIGroup")));
+        assert_eq!(
+            (&batch["preferredVersion"]["version"], &batch["kind"]),
+            (&json!("v9"), &json!("APIGroup"))
+        );
         let all = aggregated(discovery::aggregated(&served, false, "v2"), &table);
         let last = all["items"].as_array().unwrap().last().unwrap();
         assert_eq!(last["versions"][0], json!({ "version": "v1", "freshness": "Stale" }));
-        assert_eq!(last["versions"][1], json!({ "version": "v1alpha1", "freshness": "Current", "resources": resources }));
+        assert_eq!(
+            last["versions"][1],
+            json!({ "version": "v1alpha1", "freshness": "Current", "resources": resources })
+        );
     }
 }

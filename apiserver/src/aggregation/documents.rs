@@ -1,4 +1,5 @@
-//! Fetches an aggregated API server's documents for a group version and converts them to the form that this server merges.
+//! Fetches an aggregated API server's documents for a group version and converts them to the form
+//! that this server merges.
 
 use std::sync::Arc;
 
@@ -10,7 +11,9 @@ use super::{Documents, check};
 use crate::outbound::Target;
 
 /// `Accept` header for aggregated discovery.
-const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList";
+const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,\
+                          application/json;g=apidiscovery.k8s.io;v=v2beta1;\
+                          as=APIGroupDiscoveryList";
 
 /// Fetches a group version's documents from a reachable address. `list` is its APIResourceList.
 pub async fn read(
@@ -25,11 +28,15 @@ pub async fn read(
         let answer = check::fetch(address, target, Arc::clone(tls), path, accept).await.ok()?;
         (answer.code == 200).then_some(answer)
     };
-    let (aggregated, v3, v2) =
-        tokio::join!(ask("/apis", AGGREGATED), ask("/openapi/v3", "application/json"), ask("/openapi/v2", "application/json"),);
+    let (aggregated, v3, v2) = tokio::join!(
+        ask("/apis", AGGREGATED),
+        ask("/openapi/v3", "application/json"),
+        ask("/openapi/v2", "application/json"),
+    );
     let parse = |body: &Bytes| serde_json::from_slice::<Value>(body).ok();
     let is_aggregated = |answer: &crate::outbound::Answer| {
-        let media = answer.headers.get(http::header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+        let media =
+            answer.headers.get(http::header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
         media.is_some_and(|media| media.contains("as=APIGroupDiscoveryList"))
     };
     let aggregated = aggregated.filter(is_aggregated).and_then(|answer| parse(&answer.body));
@@ -40,10 +47,12 @@ pub async fn read(
     Documents {
         is_current: resources.is_some(),
         resources: resources.or_else(|| before.resources.clone()),
-        openapi_v2: v2.and_then(|answer| parse(&answer.body)).map(|document| part_of_v2(&document, &path)),
-        openapi_v3: v3
+        openapi_v2: v2
             .and_then(|answer| parse(&answer.body))
-            .and_then(|index| index["paths"][&path]["serverRelativeURL"].as_str().map(str::to_owned)),
+            .map(|document| part_of_v2(&document, &path)),
+        openapi_v3: v3.and_then(|answer| parse(&answer.body)).and_then(|index| {
+            index["paths"][&path]["serverRelativeURL"].as_str().map(str::to_owned)
+        }),
     }
 }
 
@@ -86,7 +95,11 @@ fn of_legacy(document: &Value) -> Value {
         let scope = if entry["namespaced"] == true { "Namespaced" } else { "Cluster" };
         let Some((resource, part)) = name.split_once('/') else {
             let mut own = json!({
-                "resource": name, "responseKind": kind, "scope": scope, "singularResource": entry["singularName"], "verbs": verbs,
+                "resource": name,
+                "responseKind": kind,
+                "scope": scope,
+                "singularResource": entry["singularName"],
+                "verbs": verbs,
             });
             for words in ["shortNames", "categories"] {
                 if entry[words].is_array() {
@@ -102,13 +115,15 @@ fn of_legacy(document: &Value) -> Value {
             Some(Value::Array(parts)) => parts.push(part),
             Some(none) => *none = json!([part]),
             // A subresource whose parent is not listed.
-            None => resources.push(json!({ "resource": resource, "scope": scope, "subresources": [part] })),
+            None => resources
+                .push(json!({ "resource": resource, "scope": scope, "subresources": [part] })),
         }
     }
     Value::Array(resources)
 }
 
-/// Extracts a group version's part of OpenAPI v2: its paths, the shared parameters, and the definitions they reference.
+/// Extracts a group version's part of OpenAPI v2: its paths, the shared parameters, and the
+/// definitions they reference.
 fn part_of_v2(document: &Value, path: &str) -> Value {
     let prefix = format!("/{path}/");
     let paths = document["paths"].as_object().into_iter().flatten();
@@ -121,7 +136,9 @@ fn part_of_v2(document: &Value, path: &str) -> Value {
     references(&Value::Object(own.clone()), &mut wanted);
     references(&document["parameters"], &mut wanted);
     while let Some(name) = wanted.pop() {
-        if let Some(definition) = document["definitions"].get(&name).filter(|_| !definitions.contains_key(&name)) {
+        if let Some(definition) =
+            document["definitions"].get(&name).filter(|_| !definitions.contains_key(&name))
+        {
             references(definition, &mut wanted);
             definitions.insert(name, definition.clone());
         }
@@ -152,22 +169,55 @@ mod tests {
 
     #[test]
     fn legacy_and_aggregated_discovery_yield_same_resources() {
-        let legacy = json!({ "resources": [
-            { "name": "flunders", "singularName": "flunder", "namespaced": true, "kind": "Flunder", "verbs": ["get"], "shortNames": ["fl"] },
-            { "name": "flunders/status", "singularName": "", "namespaced": true, "kind": "Flunder", "verbs": ["patch"] },
-        ]});
+        let legacy = json!({
+            "resources": [
+                {
+                    "name": "flunders",
+                    "singularName": "flunder",
+                    "namespaced": true,
+                    "kind": "Flunder",
+                    "verbs": ["get"],
+                    "shortNames": ["fl"],
+                },
+                {
+                    "name": "flunders/status",
+                    "singularName": "",
+                    "namespaced": true,
+                    "kind": "Flunder",
+                    "verbs": ["patch"],
+                },
+            ],
+        });
         let kind = json!({ "group": "", "version": "", "kind": "Flunder" });
         let wanted = json!([{
-            "resource": "flunders", "responseKind": kind, "scope": "Namespaced", "singularResource": "flunder", "verbs": ["get"],
-            "shortNames": ["fl"], "subresources": [{ "subresource": "status", "responseKind": kind, "verbs": ["patch"] }],
+            "resource": "flunders",
+            "responseKind": kind,
+            "scope": "Namespaced",
+            "singularResource": "flunder",
+            "verbs": ["get"],
+            "shortNames": ["fl"],
+            "subresources": [{ "subresource": "status", "responseKind": kind, "verbs": ["patch"] }],
         }]);
         assert_eq!(of_legacy(&legacy), wanted);
-        let aggregated =
-            json!({ "items": [{ "metadata": { "name": "g" }, "versions": [{ "version": "v1", "resources": wanted }] }] });
+        let aggregated = json!({
+            "items": [{
+                "metadata": { "name": "g" },
+                "versions": [{ "version": "v1", "resources": wanted }],
+            }],
+        });
         assert_eq!(of_aggregated(&aggregated, "g", "v1"), Some(wanted));
         assert_eq!(of_aggregated(&aggregated, "g", "v2"), None);
-        let broken = json!({ "items": [{ "metadata": { "name": "g" }, "versions": [{ "version": "v1", "resources": ["x", [], null] }] }] });
-        assert_eq!(of_aggregated(&broken, "g", "v1"), Some(json!([])), "malformed resource entries are dropped");
+        let broken = json!({
+            "items": [{
+                "metadata": { "name": "g" },
+                "versions": [{ "version": "v1", "resources": ["x", [], null] }],
+            }],
+        });
+        assert_eq!(
+            of_aggregated(&broken, "g", "v1"),
+            Some(json!([])),
+            "malformed resource entries are dropped"
+        );
     }
 
     #[test]
@@ -177,7 +227,11 @@ mod tests {
                 "/apis/g/v1/": { "get": { "schema": { "$ref": "#/definitions/A" } } },
                 "/apis/other/v1/": { "get": { "schema": { "$ref": "#/definitions/C" } } },
             },
-            "definitions": { "A": { "items": [{ "$ref": "#/definitions/B" }] }, "B": { "a": { "$ref": "#/definitions/A" } }, "C": {} },
+            "definitions": {
+                "A": { "items": [{ "$ref": "#/definitions/B" }] },
+                "B": { "a": { "$ref": "#/definitions/A" } },
+                "C": {},
+            },
         });
         let part = part_of_v2(&document, "apis/g/v1");
         assert_eq!(part["paths"].as_object().unwrap().len(), 1);
@@ -187,8 +241,12 @@ mod tests {
     #[test]
     fn openapi_part_includes_shared_parameters() {
         let document = json!({
-            "paths": { "/apis/g/v1/a": { "patch": { "parameters": [{ "$ref": "#/parameters/body-1" }] } } },
-            "parameters": { "body-1": { "in": "body", "schema": { "$ref": "#/definitions/Patch" } } },
+            "paths": {
+                "/apis/g/v1/a": { "patch": { "parameters": [{ "$ref": "#/parameters/body-1" }] } },
+            },
+            "parameters": {
+                "body-1": { "in": "body", "schema": { "$ref": "#/definitions/Patch" } },
+            },
             "definitions": { "Patch": { "type": "object" } },
         });
         assert_eq!(part_of_v2(&document, "apis/g/v1"), document);

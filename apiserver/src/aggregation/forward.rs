@@ -21,8 +21,8 @@ use crate::{
     service::{ApiServer, Call},
 };
 
-/// Time to wait for a response before checking whether the backend's node is unreachable. An idempotent request on a pooled
-/// connection is instead retried on a new connection.
+/// Time to wait for a response before checking whether the backend's node is unreachable. An
+/// idempotent request on a pooled connection is instead retried on a new connection.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Error message for a backend that became unreachable during a request.
 const LOST: &str = "http2: client connection lost";
@@ -30,7 +30,11 @@ const LOST: &str = "http2: client connection lost";
 const PREFIX: &str = "x-remote-";
 
 /// Serves a request for an aggregated group version.
-pub async fn answer(server: &ApiServer, call: &Call, extension: &Extension) -> Result<Response<Body>, Status> {
+pub async fn answer(
+    server: &ApiServer,
+    call: &Call,
+    extension: &Extension,
+) -> Result<Response<Body>, Status> {
     match &extension.backend {
         Backend::Metrics => crate::resource_metrics::answer(server, call, extension).await,
         Backend::Remote(remote) => forward(server, call, remote).await,
@@ -38,12 +42,14 @@ pub async fn answer(server: &ApiServer, call: &Call, extension: &Extension) -> R
 }
 
 impl ApiServer {
-    /// Whether a request is for a known resource. Keeps arbitrary client-supplied names out of metric labels.
+    /// Whether a request is for a known resource. Keeps arbitrary client-supplied names out of
+    /// metric labels.
     pub(crate) fn serves(&self, info: &RequestInfo) -> bool {
         let group = info.group.as_str();
         let version = info.version.as_str();
         let plural = info.resource.as_str();
-        let known = registry::find(group, version, plural).or_else(|| self.storage.caches.custom.find(group, version, plural));
+        let known = registry::find(group, version, plural)
+            .or_else(|| self.storage.caches.custom.find(group, version, plural));
         if let Some(resource) = known {
             let part = info.subresource.as_str();
             return part.is_empty() || part == "proxy" || resource.subresource(part).is_some();
@@ -59,7 +65,11 @@ impl ApiServer {
     }
 }
 
-async fn forward(server: &ApiServer, call: &Call, remote: &Remote) -> Result<Response<Body>, Status> {
+async fn forward(
+    server: &ApiServer,
+    call: &Call,
+    remote: &Remote,
+) -> Result<Response<Body>, Status> {
     let plain = |code, text: String| Ok(response::text(code, format!("{text}\n")));
     let unavailable = || plain(StatusCode::SERVICE_UNAVAILABLE, "service unavailable".to_owned());
     if !remote.is_available {
@@ -70,7 +80,8 @@ async fn forward(server: &ApiServer, call: &Call, remote: &Remote) -> Result<Res
         Err(error) => return plain(StatusCode::INTERNAL_SERVER_ERROR, error.clone()),
     };
     let connections = &server.aggregator.connections;
-    let addresses = connections.in_order(outbound::addresses(&server.storage, &remote.target).await.unwrap_or_default());
+    let addresses = connections
+        .in_order(outbound::addresses(&server.storage, &remote.target).await.unwrap_or_default());
     if addresses.is_empty() {
         return unavailable();
     }
@@ -82,7 +93,12 @@ async fn forward(server: &ApiServer, call: &Call, remote: &Remote) -> Result<Res
     };
     let found = match sent {
         Ok(found) => found,
-        Err(error) => return plain(StatusCode::SERVICE_UNAVAILABLE, format!("error trying to reach service: {error}")),
+        Err(error) => {
+            return plain(
+                StatusCode::SERVICE_UNAVAILABLE,
+                format!("error trying to reach service: {error}"),
+            );
+        }
     };
     if let Some(near) = upgrade.filter(|_| found.status() == StatusCode::SWITCHING_PROTOCOLS) {
         return Ok(passthrough::switch(call, near, found));
@@ -108,8 +124,8 @@ async fn send(
     request.headers_mut().insert(header::HOST, target.host_header()?);
     let first = addresses.first().map_or("", String::as_str);
     let server = Server::of(first, target, None).presenting(&tls);
-    // Upgrades get a dedicated connection: if one is rejected, bytes that the backend left unread would be parsed as the next
-    // request.
+    // Upgrades get a dedicated connection: if one is rejected, bytes that the backend left unread
+    // would be parsed as the next request.
     let is_alone = request.headers().contains_key(header::CONNECTION);
     if let Some(mut open) = (!is_alone).then(|| connections.take(&server)).flatten() {
         set_forwarded_headers(&mut request, first);
@@ -126,8 +142,11 @@ async fn send(
                 connections.mark_unresponsive(first);
                 Err((None, LOST.to_owned()))
             }
-            // The backend closed the connection. Retry if the request was not sent or is idempotent.
-            Some(Err(mut error)) => Err((error.take_message().or(again), outbound::transport_error(error.error()))),
+            // The backend closed the connection. Retry if the request was not sent or is
+            // idempotent.
+            Some(Err(mut error)) => {
+                Err((error.take_message().or(again), outbound::transport_error(error.error())))
+            }
             Some(Ok(answer)) => Ok(answer),
         };
         request = match answer {
@@ -141,7 +160,8 @@ async fn send(
     }
     let (address, mut open) = connections.open(addresses, target, Some(tls)).await?;
     set_forwarded_headers(&mut request, &address);
-    let answer = wait_while_reachable(&address, open.sender.send_request(request)).await.ok_or(LOST)?;
+    let answer =
+        wait_while_reachable(&address, open.sender.send_request(request)).await.ok_or(LOST)?;
     let answer = answer.map_err(|error| outbound::transport_error(&error))?;
     if !is_alone {
         connections.keep_when_read(server.at(address), open);
@@ -149,7 +169,8 @@ async fn send(
     Ok(answer)
 }
 
-/// Waits for a response without a timeout; returns `None` if the backend's node becomes unreachable.
+/// Waits for a response without a timeout; returns `None` if the backend's node becomes
+/// unreachable.
 async fn wait_while_reachable<T>(address: &str, answer: impl Future<Output = T>) -> Option<T> {
     let mut answer = std::pin::pin!(answer);
     loop {
@@ -165,9 +186,11 @@ async fn wait_while_reachable<T>(address: &str, answer: impl Future<Output = T>)
     }
 }
 
-/// Clones a request for a retry if it is read-only and has no body. Excludes upgrades, since an upgraded GET may run a command.
+/// Clones a request for a retry if it is read-only and has no body. Excludes upgrades, since an
+/// upgraded GET may run a command.
 fn again(request: &Request<Outgoing>) -> Option<Request<Outgoing>> {
-    let reads = matches!(*request.method(), Method::GET | Method::HEAD) && !request.headers().contains_key(header::UPGRADE);
+    let reads = matches!(*request.method(), Method::GET | Method::HEAD)
+        && !request.headers().contains_key(header::UPGRADE);
     (reads && request.body().is_end_stream()).then(|| {
         let mut copy = Request::new(passthrough::nothing());
         copy.method_mut().clone_from(request.method());
@@ -179,7 +202,10 @@ fn again(request: &Request<Outgoing>) -> Option<Request<Outgoing>> {
 
 /// Sets `X-Forwarded-Uri`, `X-Forwarded-Host` and `X-Forwarded-Proto`.
 fn set_forwarded_headers<B>(request: &mut Request<B>, address: &str) {
-    let way = [("x-forwarded-uri", request.uri().path().to_owned()), ("x-forwarded-host", address.to_owned())];
+    let way = [
+        ("x-forwarded-uri", request.uri().path().to_owned()),
+        ("x-forwarded-host", address.to_owned()),
+    ];
     for (name, value) in way.into_iter().chain([("x-forwarded-proto", "https".to_owned())]) {
         if let Ok(value) = HeaderValue::from_str(&value) {
             request.headers_mut().insert(name, value);
@@ -192,12 +218,15 @@ fn set_forwarded_headers<B>(request: &mut Request<B>, address: &str) {
 /// # Errors
 /// A user attribute is not valid in a header. Omitting it would change the identity.
 pub fn set_user_headers(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), String> {
-    let claimed: Vec<HeaderName> = headers.keys().filter(|name| name.as_str().starts_with(PREFIX)).cloned().collect();
+    let claimed: Vec<HeaderName> =
+        headers.keys().filter(|name| name.as_str().starts_with(PREFIX)).cloned().collect();
     for name in claimed {
         headers.remove(name);
     }
     let mut add = |name: &str, value: &str| {
-        let (Ok(header), Ok(value)) = (HeaderName::from_bytes(name.as_bytes()), HeaderValue::from_bytes(value.as_bytes())) else {
+        let (Ok(header), Ok(value)) =
+            (HeaderName::from_bytes(name.as_bytes()), HeaderValue::from_bytes(value.as_bytes()))
+        else {
             return Err(format!("net/http: invalid header field value for {name:?}"));
         };
         headers.append(header, value);
@@ -237,7 +266,9 @@ mod tests {
 
     #[test]
     fn only_read_only_requests_are_retried() {
-        let may = |request: http::request::Builder| again(&request.body(passthrough::nothing()).unwrap()).is_some();
+        let may = |request: http::request::Builder| {
+            again(&request.body(passthrough::nothing()).unwrap()).is_some()
+        };
         assert!(may(Request::get("/a")) && !may(Request::post("/a")));
         assert!(
             !may(Request::get("/a").header("upgrade", "websocket")),
@@ -249,7 +280,10 @@ mod tests {
     async fn wait_for_response_ends_when_node_is_unreachable() {
         let listen = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let closed = listen().local_addr().unwrap().to_string();
-        assert!(!outbound::has_vanished(&closed).await, "a server that refuses new connections may still respond");
+        assert!(
+            !outbound::has_vanished(&closed).await,
+            "a server that refuses new connections may still respond"
+        );
         let listener = listen();
         let address = listener.local_addr().unwrap().to_string();
         assert!(!outbound::has_vanished(&address).await);
@@ -263,23 +297,34 @@ mod tests {
 
     #[test]
     fn x_forwarded_headers_are_set() {
-        let mut request = Request::get("/apis/g/v1/foos?limit=1").header("x-forwarded-uri", "/else").body(()).unwrap();
+        let mut request = Request::get("/apis/g/v1/foos?limit=1")
+            .header("x-forwarded-uri", "/else")
+            .body(())
+            .unwrap();
         set_forwarded_headers(&mut request, "10.0.0.9:443");
-        let forwarded = ["uri", "host", "proto"].map(|what| request.headers()[format!("x-forwarded-{what}")].to_str().unwrap());
+        let forwarded = ["uri", "host", "proto"]
+            .map(|what| request.headers()[format!("x-forwarded-{what}")].to_str().unwrap());
         assert_eq!(forwarded, ["/apis/g/v1/foos", "10.0.0.9:443", "https"]);
     }
 
     #[test]
     fn client_supplied_identity_headers_are_replaced() {
         let mut headers = HeaderMap::new();
-        for (name, value) in [("x-remote-user", "root"), ("x-remote-extra-a", "b"), ("x-mine", "1")] {
+        for (name, value) in [("x-remote-user", "root"), ("x-remote-extra-a", "b"), ("x-mine", "1")]
+        {
             headers.append(name, HeaderValue::from_static(value));
         }
         let mut user = UserInfo::authenticated("ann", ["dev"]);
         user.uid = "u1".to_owned();
         user.extra.insert("example.com/scopes".to_owned(), vec!["a".to_owned(), "b".to_owned()]);
         set_user_headers(&mut headers, &user).unwrap();
-        let all = |name: &str| headers.get_all(name).iter().map(|value| value.to_str().unwrap().to_owned()).collect::<Vec<_>>();
+        let all = |name: &str| {
+            headers
+                .get_all(name)
+                .iter()
+                .map(|value| value.to_str().unwrap().to_owned())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(all("x-remote-user"), ["ann"]);
         assert_eq!(all("x-remote-uid"), ["u1"]);
         assert_eq!(all("x-remote-group"), ["dev", "system:authenticated"]);
@@ -289,7 +334,11 @@ mod tests {
 
     #[test]
     fn group_that_is_invalid_in_a_header_is_an_error() {
-        let named = set_user_headers(&mut HeaderMap::new(), &UserInfo::authenticated("ann", ["a\nb"]));
-        assert_eq!(named.unwrap_err(), "net/http: invalid header field value for \"X-Remote-Group\"");
+        let named =
+            set_user_headers(&mut HeaderMap::new(), &UserInfo::authenticated("ann", ["a\nb"]));
+        assert_eq!(
+            named.unwrap_err(),
+            "net/http: invalid header field value for \"X-Remote-Group\""
+        );
     }
 }

@@ -1,9 +1,11 @@
-//! The aggregation layer: group versions served without storing their objects (aggregated API servers, built-in metrics).
+//! The aggregation layer: group versions served without storing their objects (aggregated API
+//! servers, built-in metrics).
 //!
-//! In: the APIServices in the cache. Out: a [`Table`] in which the request path looks up group versions; proxied requests
-//! with the user in their headers ([`forward`]); availability conditions ([`check`], [`availability`]); discovery and OpenAPI
-//! documents that include aggregated APIs ([`discovery`], [`openapi`]); and an APIService for each group version that this
-//! server stores itself ([`register`]).
+//! In: the APIServices in the cache. Out: a [`Table`] in which the request path looks up group
+//! versions; proxied requests with the user in their headers ([`forward`]); availability conditions
+//! ([`check`], [`availability`]); discovery and OpenAPI documents that include aggregated APIs
+//! ([`discovery`], [`openapi`]); and an APIService for each group version that this server stores
+//! itself ([`register`]).
 //! Invariant: an aggregated API server receives a user's name, never the user's credentials.
 //! <https://kubernetes.io/docs/concepts/extend-kubernetes/api-extension/apiserver-aggregation/>
 

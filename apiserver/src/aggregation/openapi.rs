@@ -1,5 +1,6 @@
-//! Adds aggregated APIs to OpenAPI. v3 has one document per group version, which is fetched from its server; v2 is a single
-//! document into which their parts are merged. Pure except for [`document`].
+//! Adds aggregated APIs to OpenAPI. v3 has one document per group version, which is fetched from
+//! its server; v2 is a single document into which their parts are merged. Pure except for
+//! [`document`].
 
 use std::sync::Arc;
 
@@ -20,7 +21,11 @@ use crate::{
 pub fn index(mut own: Value, table: &Table) -> Value {
     for extension in &table.extensions {
         let address = match &extension.backend {
-            Backend::Metrics => Some(format!("/openapi/v3/{}?hash={}", extension.path(), resource_metrics::api::openapi_hash())),
+            Backend::Metrics => Some(format!(
+                "/openapi/v3/{}?hash={}",
+                extension.path(),
+                resource_metrics::api::openapi_hash()
+            )),
             Backend::Remote(_) => extension.documents.openapi_v3.clone(),
         };
         if let Some(address) = address {
@@ -31,27 +36,43 @@ pub fn index(mut own: Value, table: &Table) -> Value {
 }
 
 /// Serves the OpenAPI v3 document of an aggregated group version.
-pub async fn document(server: &ApiServer, call: &Call, extension: &Extension) -> Result<Response<Body>, Status> {
+pub async fn document(
+    server: &ApiServer,
+    call: &Call,
+    extension: &Extension,
+) -> Result<Response<Body>, Status> {
     let remote = match &extension.backend {
-        Backend::Metrics => return Ok(tagged(call, "application/json", resource_metrics::api::openapi_v3().to_string())),
+        Backend::Metrics => {
+            return Ok(tagged(
+                call,
+                "application/json",
+                resource_metrics::api::openapi_v3().to_string(),
+            ));
+        }
         Backend::Remote(remote) => remote,
     };
-    let unavailable = || Status::service_unavailable("the server is currently unable to handle the request");
+    let unavailable =
+        || Status::service_unavailable("the server is currently unable to handle the request");
     if extension.documents.openapi_v3.is_none() {
         return Err(Status::no_such_path());
     }
     let tls = remote.tls.as_ref().map_err(|_| unavailable())?;
-    let addresses = outbound::addresses(&server.storage, &remote.target).await.map_err(|_| unavailable())?;
+    let addresses =
+        outbound::addresses(&server.storage, &remote.target).await.map_err(|_| unavailable())?;
     let address = addresses.first().ok_or_else(unavailable)?;
     let path = format!("/openapi/v3/{}", extension.path());
-    let answer = check::fetch(address, &remote.target, Arc::clone(tls), &path, "application/json").await;
+    let answer =
+        check::fetch(address, &remote.target, Arc::clone(tls), &path, "application/json").await;
     match answer {
-        Ok(answer) if answer.code == StatusCode::OK => Ok(tagged(call, "application/json", answer.body)),
+        Ok(answer) if answer.code == StatusCode::OK => {
+            Ok(tagged(call, "application/json", answer.body))
+        }
         _ => Err(unavailable()),
     }
 }
 
-/// Merges aggregated APIs into the OpenAPI v2 document. A conflicting definition name gets a numeric suffix.
+/// Merges aggregated APIs into the OpenAPI v2 document. A conflicting definition name gets a
+/// numeric suffix.
 #[must_use]
 pub fn merged_v2(mut own: Value, table: &Table) -> Value {
     for extension in &table.extensions {
@@ -101,8 +122,8 @@ fn merge(own: &mut Value, part: &Value) {
     }
 }
 
-/// Inserts `new` only if `place` is empty. An existing entry is kept because the references in `new` may have been renamed to
-/// point to an aggregated server's types.
+/// Inserts `new` only if `place` is empty. An existing entry is kept because the references in
+/// `new` may have been renamed to point to an aggregated server's types.
 fn add(place: &mut Value, new: Value) {
     if place.is_null() {
         *place = new;
@@ -131,7 +152,10 @@ mod tests {
     #[test]
     fn conflicting_definition_is_renamed_with_suffix() {
         let reference = |name: &str| json!({ "$ref": format!("#/definitions/{name}") });
-        let mut own = json!({ "paths": { "/a": {} }, "definitions": { "Meta": { "type": "object" }, "Same": { "x": 1 } } });
+        let mut own = json!({
+            "paths": { "/a": {} },
+            "definitions": { "Meta": { "type": "object" }, "Same": { "x": 1 } },
+        });
         let part = json!({
             "paths": { "/apis/g/v1/": { "schema": reference("Flunder") } },
             "definitions": {
@@ -143,7 +167,10 @@ mod tests {
         merge(&mut own, &part);
         assert_eq!(own["definitions"]["Meta"], json!({ "type": "object" }));
         assert_eq!(own["definitions"]["Meta_v2"]["other"], true);
-        assert_eq!(own["definitions"]["Flunder"], json!({ "metadata": reference("Meta_v2"), "same": reference("Same") }));
+        assert_eq!(
+            own["definitions"]["Flunder"],
+            json!({ "metadata": reference("Meta_v2"), "same": reference("Same") })
+        );
         assert_eq!(own["paths"]["/apis/g/v1/"]["schema"], reference("Flunder"));
     }
 
@@ -152,7 +179,10 @@ mod tests {
         let pod = json!({ "spec": { "$ref": "#/definitions/Spec" } });
         let mut own = json!({ "paths": {}, "definitions": { "Pod": pod, "Spec": { "x": 1 } } });
         let parameters = json!({ "pretty-1": { "name": "pretty", "in": "query" } });
-        merge(&mut own, &json!({ "parameters": parameters, "definitions": { "Pod": pod, "Spec": { "x": 2 } } }));
+        merge(
+            &mut own,
+            &json!({ "parameters": parameters, "definitions": { "Pod": pod, "Spec": { "x": 2 } } }),
+        );
         assert_eq!((&own["definitions"]["Pod"], &own["parameters"]), (&pod, &parameters));
     }
 }

@@ -1,7 +1,9 @@
-//! Auto-registers an APIService for each local group version, because clients list APIServices to find the available APIs.
+//! Auto-registers an APIService for each local group version, because clients list APIServices to
+//! find the available APIs.
 //!
-//! APIServices of built-in groups are reconciled once, at startup. APIServices of custom resources are created and deleted with
-//! their CRDs. The spec of an APIService that another client created or took over is left unchanged.
+//! APIServices of built-in groups are reconciled once, at startup. APIServices of custom resources
+//! are created and deleted with their CRDs. The spec of an APIService that another client created
+//! or took over is left unchanged.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -74,18 +76,29 @@ fn wanted(custom: &[&'static Resource]) -> BTreeMap<String, (SyncMode, Value)> {
             spec["group"] = json!(group);
         }
         let metadata = json!({ "name": name, "labels": { LABEL: kept.label() } });
-        let object =
-            json!({ "apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "metadata": metadata, "spec": spec });
+        let object = json!({
+            "apiVersion": "apiregistration.k8s.io/v1",
+            "kind": "APIService",
+            "metadata": metadata,
+            "spec": spec,
+        });
         (name, (kept, object))
     };
-    let custom = registry::group_versions_of(custom).into_iter().map(|path| service(path, SyncMode::Always));
+    let custom =
+        registry::group_versions_of(custom).into_iter().map(|path| service(path, SyncMode::Always));
     // `apiregistration.k8s.io` has no APIService of its own.
-    let own = registry::group_versions().into_iter().filter(|(group, _)| *group != API_SERVICES.group);
+    let own =
+        registry::group_versions().into_iter().filter(|(group, _)| *group != API_SERVICES.group);
     custom.chain(own.map(|path| service(path, SyncMode::AtStart))).collect()
 }
 
-/// Computes the actions that reconcile `found` with `wanted`. Pure; `at_start` is true until the first pass succeeds.
-fn plan(found: &BTreeMap<String, Value>, wanted: &BTreeMap<String, (SyncMode, Value)>, at_start: bool) -> Vec<Action> {
+/// Computes the actions that reconcile `found` with `wanted`. Pure; `at_start` is true until the
+/// first pass succeeds.
+fn plan(
+    found: &BTreeMap<String, Value>,
+    wanted: &BTreeMap<String, (SyncMode, Value)>,
+    at_start: bool,
+) -> Vec<Action> {
     let mut actions = Vec::new();
     for (name, (kept, object)) in wanted {
         if !found.contains_key(name) && (at_start || *kept == SyncMode::Always) {
@@ -94,14 +107,17 @@ fn plan(found: &BTreeMap<String, Value>, wanted: &BTreeMap<String, (SyncMode, Va
     }
     for (name, object) in found.iter().filter(|(_, object)| !meta::is_deleting(object)) {
         let is_local = !object["spec"]["service"].is_object();
-        let is_affirmed = condition(object, "Available").is_some_and(|found| found["reason"] == Verdict::local().reason);
+        let is_affirmed = condition(object, "Available")
+            .is_some_and(|found| found["reason"] == Verdict::local().reason);
         let kept = match object["metadata"]["labels"][LABEL].as_str() {
             Some("true") => true,
             Some("onstart") => at_start,
             _ => false,
         };
         match wanted.get(name) {
-            None if kept => actions.push(Action::Delete(name.clone(), meta::uid(object).to_owned())),
+            None if kept => {
+                actions.push(Action::Delete(name.clone(), meta::uid(object).to_owned()))
+            }
             Some((_, desired)) if kept && desired["spec"] != object["spec"] => {
                 actions.push(Action::Respecify(name.clone(), desired["spec"].clone()));
             }
@@ -115,7 +131,10 @@ fn plan(found: &BTreeMap<String, Value>, wanted: &BTreeMap<String, (SyncMode, Va
 /// Reconciles APIServices until cancelled.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let storage = &handle.server().storage;
-    let Some(cache) = registry::of(&API_SERVICES).and_then(|resource| storage.caches.of(resource)) else { return };
+    let Some(cache) = registry::of(&API_SERVICES).and_then(|resource| storage.caches.of(resource))
+    else {
+        return;
+    };
     let mut updates = storage.caches.changes_of(&[API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS]);
     let mut at_start = true;
     let mut seen = None;
@@ -127,35 +146,54 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
         let changes = (cache.version(), table.changes);
         if is_filled && (unfinished || seen != Some(changes)) {
             seen = Some(changes);
-            let object = |object: &std::sync::Arc<crate::cache::CachedObject>| (object.name().to_owned(), object.encoded.value());
+            let object = |object: &std::sync::Arc<crate::cache::CachedObject>| {
+                (object.name().to_owned(), object.encoded.value())
+            };
             let found: BTreeMap<_, _> = cache.snapshot().values().map(object).collect();
             let actions = plan(&found, &wanted(&table.resources), at_start);
-            let acts = futures::stream::iter(actions).map(|action| act(&handle, action)).buffer_unordered(AT_ONCE);
+            let acts = futures::stream::iter(actions)
+                .map(|action| act(&handle, action))
+                .buffer_unordered(AT_ONCE);
             // Attempt every action, even if some fail.
             unfinished = !acts.fold(true, async |all, done| all & done).await;
             at_start &= unfinished;
         }
-        if cancel.run_until_cancelled(updates.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
+        if cancel
+            .run_until_cancelled(updates.changed_or_retry(unfinished.then_some(RETRY)))
+            .await
+            .is_none()
+        {
             return;
         }
     }
 }
 
-/// Applies an action and returns false if it needs a retry. Losing a race to another server counts as success.
+/// Applies an action and returns false if it needs a retry. Losing a race to another server counts
+/// as success.
 async fn act(handle: &Handle, action: Action) -> bool {
     let storage = &handle.server().storage;
     let (method, name, body) = match action {
         Action::Create(object) => (Method::POST, String::new(), object.to_string()),
-        Action::Delete(name, uid) => (Method::DELETE, name, json!({ "preconditions": { "uid": uid } }).to_string()),
+        Action::Delete(name, uid) => {
+            (Method::DELETE, name, json!({ "preconditions": { "uid": uid } }).to_string())
+        }
         Action::Respecify(name, spec) => {
             let change = |object: &mut Value| object["spec"] = spec.clone();
             return settled(write(storage, &name, change).await);
         }
-        Action::Affirm(name) => return settled(set_availability(storage, &name, None, &Verdict::local()).await),
+        Action::Affirm(name) => {
+            return settled(set_availability(storage, &name, None, &Verdict::local()).await);
+        }
     };
-    let request = Request::builder().method(method).uri(API_SERVICES.path("", &name)).header("content-type", "application/json");
+    let request = Request::builder()
+        .method(method)
+        .uri(API_SERVICES.path("", &name))
+        .header("content-type", "application/json");
     let Ok(request) = request.body(Bytes::from(body)) else { return true };
-    matches!(handle.call(UserInfo::apiserver(), request).await.status().as_u16(), 200 | 201 | 404 | 409)
+    matches!(
+        handle.call(UserInfo::apiserver(), request).await.status().as_u16(),
+        200 | 201 | 404 | 409
+    )
 }
 
 /// Whether a write succeeded or its object is gone.
@@ -163,7 +201,8 @@ fn settled(written: Result<(), Status>) -> bool {
     written.err().is_none_or(|status| status.code == 404)
 }
 
-/// Sets an APIService's `Available` condition, unless it is unchanged or the spec differs from the probed spec, `probed`.
+/// Sets an APIService's `Available` condition, unless it is unchanged or the spec differs from the
+/// probed spec, `probed`.
 pub(super) async fn set_availability(
     storage: &Storage,
     name: &str,
@@ -196,23 +235,41 @@ mod tests {
 
     fn affirmed(mut object: Value) -> Value {
         let local = Verdict::local();
-        set_condition(&mut object, "Available", "True", local.reason, &local.message, Timestamp::UNIX_EPOCH);
+        set_condition(
+            &mut object,
+            "Available",
+            "True",
+            local.reason,
+            &local.message,
+            Timestamp::UNIX_EPOCH,
+        );
         object
     }
 
     #[test]
     fn built_in_api_services_are_reconciled_only_at_startup() {
         let wanted = wanted(&[]);
-        assert_eq!(wanted["v1."].1["spec"], json!({ "version": "v1", "groupPriorityMinimum": 18_000, "versionPriority": 1 }));
+        assert_eq!(
+            wanted["v1."].1["spec"],
+            json!({ "version": "v1", "groupPriorityMinimum": 18_000, "versionPriority": 1 })
+        );
         assert_eq!(wanted["v2.autoscaling"].1["metadata"]["labels"][LABEL], "onstart");
         assert!(!wanted.contains_key("v1.apiregistration.k8s.io"));
         assert_eq!(plan(&BTreeMap::new(), &wanted, true).len(), wanted.len());
-        assert!(plan(&BTreeMap::new(), &wanted, false).is_empty(), "an APIService deleted after startup is not recreated");
-        let mut found: BTreeMap<_, _> =
-            wanted.iter().map(|(name, (_, object))| (name.clone(), affirmed(object.clone()))).collect();
+        assert!(
+            plan(&BTreeMap::new(), &wanted, false).is_empty(),
+            "an APIService deleted after startup is not recreated"
+        );
+        let mut found: BTreeMap<_, _> = wanted
+            .iter()
+            .map(|(name, (_, object))| (name.clone(), affirmed(object.clone())))
+            .collect();
         assert!(plan(&found, &wanted, true).is_empty());
         found.get_mut("v1.apps").unwrap()["spec"]["versionPriority"] = json!(1);
-        assert_eq!(plan(&found, &wanted, true), [Action::Respecify("v1.apps".into(), wanted["v1.apps"].1["spec"].clone())]);
+        assert_eq!(
+            plan(&found, &wanted, true),
+            [Action::Respecify("v1.apps".into(), wanted["v1.apps"].1["spec"].clone())]
+        );
         assert!(plan(&found, &wanted, false).is_empty());
     }
 
@@ -220,7 +277,10 @@ mod tests {
     fn api_service_of_deleted_crd_is_removed_and_unmanaged_ones_are_kept() {
         let of = |name: &str, label: &str, service: Value| {
             let metadata = json!({ "name": name, "uid": "u", "labels": { LABEL: label } });
-            (name.to_owned(), json!({ "metadata": metadata, "spec": { "version": "v1", "service": service } }))
+            (
+                name.to_owned(),
+                json!({ "metadata": metadata, "spec": { "version": "v1", "service": service } }),
+            )
         };
         let remote = json!({ "namespace": "n", "name": "s" });
         let found = BTreeMap::from([
@@ -229,7 +289,10 @@ mod tests {
             of("v1.remote.example", "", remote),
         ]);
         let wanted = BTreeMap::new();
-        let actions = [Action::Delete("v1.example.com".into(), "u".into()), Action::Affirm("v1.others.example".into())];
+        let actions = [
+            Action::Delete("v1.example.com".into(), "u".into()),
+            Action::Affirm("v1.others.example".into()),
+        ];
         assert_eq!(plan(&found, &wanted, false), actions);
     }
 }

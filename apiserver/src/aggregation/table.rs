@@ -67,7 +67,8 @@ pub struct Documents {
     pub is_current: bool,
     /// The paths and definitions that the group version contributes to OpenAPI v2.
     pub openapi_v2: Option<Value>,
-    /// URL of the OpenAPI v3 document, from the backend's index. Its query string changes with the content.
+    /// URL of the OpenAPI v3 document, from the backend's index. Its query string changes with the
+    /// content.
     pub openapi_v3: Option<String>,
 }
 
@@ -81,7 +82,8 @@ pub struct Table {
 impl Table {
     #[must_use]
     pub fn new(extensions: Vec<Extension>) -> Self {
-        let path = |(index, one): (usize, &Extension)| ((one.group.clone(), one.version.clone()), index);
+        let path =
+            |(index, one): (usize, &Extension)| ((one.group.clone(), one.version.clone()), index);
         let by_path = extensions.iter().enumerate().map(path).collect();
         Self { extensions, by_path }
     }
@@ -93,19 +95,23 @@ impl Table {
         if self.extensions.iter().all(|one| one.group != group) {
             return None;
         }
-        self.by_path.get(&(group.to_owned(), version.to_owned())).and_then(|index| self.extensions.get(*index))
+        self.by_path
+            .get(&(group.to_owned(), version.to_owned()))
+            .and_then(|index| self.extensions.get(*index))
     }
 
-    /// Whether `other` yields the same discovery and OpenAPI documents. The table is rebuilt after every probe, even without
-    /// changes.
+    /// Whether `other` yields the same discovery and OpenAPI documents. The table is rebuilt after
+    /// every probe, even without changes.
     #[must_use]
     pub fn is_described_as(&self, other: &Self) -> bool {
         let is_alike = |(one, other): (&Extension, &Extension)| {
             let is_own = |extension: &Extension| matches!(extension.backend, Backend::Metrics);
-            (&one.group, &one.version, one.priority, is_own(one)) == (&other.group, &other.version, other.priority, is_own(other))
+            (&one.group, &one.version, one.priority, is_own(one))
+                == (&other.group, &other.version, other.priority, is_own(other))
                 && (is_own(one) || Arc::ptr_eq(&one.documents, &other.documents))
         };
-        self.extensions.len() == other.extensions.len() && self.extensions.iter().zip(&other.extensions).all(is_alike)
+        self.extensions.len() == other.extensions.len()
+            && self.extensions.iter().zip(&other.extensions).all(is_alike)
     }
 
     /// Looks up the aggregated group version of a resource or discovery path.

@@ -1,4 +1,5 @@
-//! Tests that register, call and remove an aggregated API server, through an API server with an in-memory store.
+//! Tests that register, call and remove an aggregated API server, through an API server with an
+//! in-memory store.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::{
@@ -35,39 +36,73 @@ async fn wardle(request: Request<Bytes>) -> Response<Full<Bytes>> {
     match request.uri().path() {
         "/apis/wardle.example.com/v1alpha1" => answer_json(
             200,
-            &json!({ "kind": "APIResourceList", "groupVersion": "wardle.example.com/v1alpha1", "resources": [
-                { "name": "flunders", "singularName": "flunder", "namespaced": true, "kind": "Flunder", "verbs": ["get", "list"] },
-            ]}),
+            &json!({
+                "kind": "APIResourceList",
+                "groupVersion": "wardle.example.com/v1alpha1",
+                "resources": [
+                    {
+                        "name": "flunders",
+                        "singularName": "flunder",
+                        "namespaced": true,
+                        "kind": "Flunder",
+                        "verbs": ["get", "list"],
+                    },
+                ],
+            }),
         ),
         "/openapi/v3" => {
             let path = "apis/wardle.example.com/v1alpha1";
-            answer_json(200, &json!({ "paths": { path: { "serverRelativeURL": format!("/openapi/v3/{path}?hash=1") } } }))
+            answer_json(
+                200,
+                &json!({
+                    "paths": {
+                        path: { "serverRelativeURL": format!("/openapi/v3/{path}?hash=1") },
+                    },
+                }),
+            )
         }
-        "/openapi/v3/apis/wardle.example.com/v1alpha1" => answer_json(200, &json!({ "openapi": "3.0.0", "mine": true })),
+        "/openapi/v3/apis/wardle.example.com/v1alpha1" => {
+            answer_json(200, &json!({ "openapi": "3.0.0", "mine": true }))
+        }
         "/openapi/v2" => answer_json(
             200,
-            &json!({ "paths": { "/apis/wardle.example.com/v1alpha1/flunders": {}, "/version": {} }, "definitions": {} }),
+            &json!({
+                "paths": { "/apis/wardle.example.com/v1alpha1/flunders": {}, "/version": {} },
+                "definitions": {},
+            }),
         ),
         FLUNDERS => {
             let seen = json!({
-                "method": request.method().as_str(), "query": request.uri().query(), "body": String::from_utf8_lossy(request.body()),
-                "user": all("x-remote-user"), "groups": all("x-remote-group"), "extra": all("x-remote-extra-scopes"),
-                "authorization": all("authorization"), "client": all(CLIENT),
+                "method": request.method().as_str(),
+                "query": request.uri().query(),
+                "body": String::from_utf8_lossy(request.body()),
+                "user": all("x-remote-user"),
+                "groups": all("x-remote-group"),
+                "extra": all("x-remote-extra-scopes"),
+                "authorization": all("authorization"),
+                "client": all(CLIENT),
             });
             answer_json(201, &seen)
         }
-        "/apis/wardle.example.com/v1alpha1/flunders" => {
-            Response::builder().status(302).header("location", "https://elsewhere/").body(Full::default()).unwrap()
-        }
+        "/apis/wardle.example.com/v1alpha1/flunders" => Response::builder()
+            .status(302)
+            .header("location", "https://elsewhere/")
+            .body(Full::default())
+            .unwrap(),
         _ => answer_json(404, &json!({})),
     }
 }
 
 fn api_service(extension: &Extension) -> Value {
     json!({
-        "apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "metadata": { "name": "v1alpha1.wardle.example.com" },
+        "apiVersion": "apiregistration.k8s.io/v1",
+        "kind": "APIService",
+        "metadata": { "name": "v1alpha1.wardle.example.com" },
         "spec": {
-            "group": "wardle.example.com", "version": "v1alpha1", "groupPriorityMinimum": 2000, "versionPriority": 200,
+            "group": "wardle.example.com",
+            "version": "v1alpha1",
+            "groupPriorityMinimum": 2000,
+            "versionPriority": 200,
             "service": { "namespace": "default", "name": "sample-api", "port": extension.port },
             "caBundle": extension.authority.bundle(),
         },
@@ -82,8 +117,13 @@ async fn ask(handle: &Handle, method: Method, path: &str, body: &Value) -> (u16,
 /// Waits until an APIService's `Available` condition has the reason `wanted`.
 async fn reason(handle: &Handle, name: &str, wanted: &str) -> Value {
     eventually(async || {
-        let (_, service) = ask(handle, Method::GET, &format!("{SERVICES}/{name}"), &Value::Null).await;
-        let available = service["status"]["conditions"].as_array()?.iter().find(|one| one["type"] == "Available")?.clone();
+        let (_, service) =
+            ask(handle, Method::GET, &format!("{SERVICES}/{name}"), &Value::Null).await;
+        let available = service["status"]["conditions"]
+            .as_array()?
+            .iter()
+            .find(|one| one["type"] == "Available")?
+            .clone();
         (available["reason"] == wanted).then_some(available)
     })
     .await
@@ -101,16 +141,25 @@ async fn aggregated_api_is_proxied_with_user_identity_and_listed_in_discovery() 
     let missing = reason(&handle, "v1alpha1.wardle.example.com", "ServiceNotFound").await;
     assert_eq!(missing["message"], "service/sample-api in \"default\" is not present");
     let refused = send(&handle, Method::GET, FLUNDERS, &[], Bytes::new()).await;
-    assert_eq!((refused.code, refused.body.as_ref()), (StatusCode::SERVICE_UNAVAILABLE, b"service unavailable\n".as_slice()));
+    assert_eq!(
+        (refused.code, refused.body.as_ref()),
+        (StatusCode::SERVICE_UNAVAILABLE, b"service unavailable\n".as_slice())
+    );
     let (_, list) = ask(&handle, Method::GET, "/apis/wardle.example.com", &Value::Null).await;
     assert_eq!(list["preferredVersion"]["version"], "v1alpha1", "{list}");
 
-    let service =
-        json!({ "metadata": { "name": "sample-api" }, "spec": { "type": "ExternalName", "externalName": "localhost" } });
-    let (code, body) = ask(&handle, Method::POST, "/api/v1/namespaces/default/services", &service).await;
+    let service = json!({
+        "metadata": { "name": "sample-api" },
+        "spec": { "type": "ExternalName", "externalName": "localhost" },
+    });
+    let (code, body) =
+        ask(&handle, Method::POST, "/api/v1/namespaces/default/services", &service).await;
     assert_eq!(code, 201, "{body}");
     let passed = reason(&handle, "v1alpha1.wardle.example.com", "Passed").await;
-    assert_eq!((&passed["status"], &passed["message"]), (&json!("True"), &json!("all checks passed")));
+    assert_eq!(
+        (&passed["status"], &passed["message"]),
+        (&json!("True"), &json!("all checks passed"))
+    );
 
     // The condition reaches the caches shortly after it is visible in the store.
     let seen = eventually(async || {
@@ -128,11 +177,19 @@ async fn aggregated_api_is_proxied_with_user_identity_and_listed_in_discovery() 
     })
     .await;
     let wanted = json!({
-        "method": "POST", "query": "pretty=true", "body": "{\"a\":1}", "user": ["ann"],
-        "groups": ["system:masters", "system:authenticated"], "extra": ["a"], "authorization": [], "client": ["front-proxy-client"],
+        "method": "POST",
+        "query": "pretty=true",
+        "body": "{\"a\":1}",
+        "user": ["ann"],
+        "groups": ["system:masters", "system:authenticated"],
+        "extra": ["a"],
+        "authorization": [],
+        "client": ["front-proxy-client"],
     });
     assert_eq!(seen, wanted);
-    let redirected = send(&handle, Method::GET, "/apis/wardle.example.com/v1alpha1/flunders", &[], Bytes::new()).await;
+    let redirected =
+        send(&handle, Method::GET, "/apis/wardle.example.com/v1alpha1/flunders", &[], Bytes::new())
+            .await;
     assert_eq!(redirected.code, StatusCode::BAD_GATEWAY);
     let nobody = UserInfo::authenticated("nobody", [""; 0]);
     let (code, _) = call(&handle, &nobody, Method::GET, FLUNDERS, &Value::Null).await;
@@ -140,27 +197,44 @@ async fn aggregated_api_is_proxied_with_user_identity_and_listed_in_discovery() 
 
     let form = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
     let groups = eventually(async || {
-        let groups = send(&handle, Method::GET, "/apis", &[("accept", form)], Bytes::new()).await.json();
-        let own = groups["items"].as_array()?.iter().find(|one| one["metadata"]["name"] == "wardle.example.com")?.clone();
+        let groups =
+            send(&handle, Method::GET, "/apis", &[("accept", form)], Bytes::new()).await.json();
+        let own = groups["items"]
+            .as_array()?
+            .iter()
+            .find(|one| one["metadata"]["name"] == "wardle.example.com")?
+            .clone();
         (own["versions"][0]["freshness"] == "Current").then_some(own)
     })
     .await;
     assert_eq!(groups["versions"][0]["resources"][0]["responseKind"]["kind"], "Flunder");
-    let (_, list) = ask(&handle, Method::GET, "/apis/wardle.example.com/v1alpha1", &Value::Null).await;
+    let (_, list) =
+        ask(&handle, Method::GET, "/apis/wardle.example.com/v1alpha1", &Value::Null).await;
     assert_eq!(list["resources"][0]["name"], "flunders");
     let path = "apis/wardle.example.com/v1alpha1";
     let (_, index) = ask(&handle, Method::GET, "/openapi/v3", &Value::Null).await;
     assert_eq!(index["paths"][path]["serverRelativeURL"], format!("/openapi/v3/{path}?hash=1"));
-    let (_, document) = ask(&handle, Method::GET, &format!("/openapi/v3/{path}"), &Value::Null).await;
+    let (_, document) =
+        ask(&handle, Method::GET, &format!("/openapi/v3/{path}"), &Value::Null).await;
     assert_eq!(document["mine"], true);
     let (_, document) = ask(&handle, Method::GET, "/openapi/v2", &Value::Null).await;
     assert!(
-        document["paths"][format!("/{path}/flunders")].is_object() && document["paths"]["/apis/apps/v1/deployments"].is_object()
+        document["paths"][format!("/{path}/flunders")].is_object()
+            && document["paths"]["/apis/apps/v1/deployments"].is_object()
     );
 
-    let (code, body) = ask(&handle, Method::DELETE, &format!("{SERVICES}/v1alpha1.wardle.example.com"), &Value::Null).await;
+    let (code, body) = ask(
+        &handle,
+        Method::DELETE,
+        &format!("{SERVICES}/v1alpha1.wardle.example.com"),
+        &Value::Null,
+    )
+    .await;
     assert_eq!(code, 200, "{body}");
-    eventually(async || (ask(&handle, Method::GET, FLUNDERS, &Value::Null).await.0 == 404).then_some(())).await;
+    eventually(async || {
+        (ask(&handle, Method::GET, FLUNDERS, &Value::Null).await.0 == 404).then_some(())
+    })
+    .await;
     let (code, _) = ask(&handle, Method::GET, "/apis/wardle.example.com", &Value::Null).await;
     assert_eq!(code, 404);
 }
@@ -182,13 +256,20 @@ async fn watches_on_unresponsive_backend_do_not_hold_flow_control_seats() {
         }
     };
     let extension = Extension::start(&["sample-api.default.svc"], None, silent).await;
-    let name = json!({ "metadata": { "name": "sample-api" }, "spec": { "type": "ExternalName", "externalName": "localhost" } });
+    let name = json!({
+        "metadata": { "name": "sample-api" },
+        "spec": { "type": "ExternalName", "externalName": "localhost" },
+    });
     let rule = json!({ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] });
-    let role = json!({ "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "all" });
+    let role =
+        json!({ "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "all" });
     let subject = json!({ "apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "ann" });
     let binding = json!({ "metadata": { "name": "all" }, "roleRef": role, "subjects": [subject] });
     for (path, object) in [
-        ("/apis/rbac.authorization.k8s.io/v1/clusterroles", json!({ "metadata": { "name": "all" }, "rules": [rule] })),
+        (
+            "/apis/rbac.authorization.k8s.io/v1/clusterroles",
+            json!({ "metadata": { "name": "all" }, "rules": [rule] }),
+        ),
         ("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding),
         ("/api/v1/namespaces/default/services", name),
         (SERVICES, api_service(&extension)),
@@ -197,11 +278,15 @@ async fn watches_on_unresponsive_backend_do_not_hold_flow_control_seats() {
         assert_eq!(code, 201, "{body}");
     }
     reason(&handle, "v1alpha1.wardle.example.com", "Passed").await;
-    eventually(async || (ask(&handle, Method::GET, FLUNDERS, &Value::Null).await.0 == 201).then_some(())).await;
+    eventually(async || {
+        (ask(&handle, Method::GET, FLUNDERS, &Value::Null).await.0 == 201).then_some(())
+    })
+    .await;
     for _ in 0..40 {
         let handle = handle.clone();
         tokio::spawn(async move {
-            let request = Request::get(format!("{FLUNDERS}?watch=true")).body(Bytes::new()).unwrap();
+            let request =
+                Request::get(format!("{FLUNDERS}?watch=true")).body(Bytes::new()).unwrap();
             handle.call(UserInfo::authenticated("ann", [""; 0]), request).await
         });
     }
@@ -215,13 +300,18 @@ async fn backend_with_untrusted_certificate_is_unavailable() {
     let mut service = api_service(&extension);
     service["spec"]["caBundle"] = json!(Authority::new().bundle());
     ask(&handle, Method::POST, SERVICES, &service).await;
-    let name = json!({ "metadata": { "name": "sample-api" }, "spec": { "type": "ExternalName", "externalName": "localhost" } });
+    let name = json!({
+        "metadata": { "name": "sample-api" },
+        "spec": { "type": "ExternalName", "externalName": "localhost" },
+    });
     ask(&handle, Method::POST, "/api/v1/namespaces/default/services", &name).await;
     let failed = reason(&handle, "v1alpha1.wardle.example.com", "FailedDiscoveryCheck").await;
     let message = failed["message"].as_str().unwrap();
     assert!(message.contains("x509: certificate signed by unknown authority"), "{message}");
     let patch = json!({ "spec": { "caBundle": null, "insecureSkipTLSVerify": true } });
-    let (code, body) = ask(&handle, Method::PATCH, &format!("{SERVICES}/v1alpha1.wardle.example.com"), &patch).await;
+    let (code, body) =
+        ask(&handle, Method::PATCH, &format!("{SERVICES}/v1alpha1.wardle.example.com"), &patch)
+            .await;
     assert_eq!(code, 200, "{body}");
     reason(&handle, "v1alpha1.wardle.example.com", "Passed").await;
 }
@@ -231,20 +321,39 @@ async fn local_group_versions_have_api_services() {
     let handle = testing::server().await;
     let local = reason(&handle, "v1.apps", "Local").await;
     assert_eq!(local["message"], "Local APIServices are always available");
-    let (_, service) = ask(&handle, Method::GET, &format!("{SERVICES}/v2.autoscaling"), &Value::Null).await;
-    assert_eq!(service["metadata"]["labels"]["kube-aggregator.kubernetes.io/automanaged"], "onstart");
+    let (_, service) =
+        ask(&handle, Method::GET, &format!("{SERVICES}/v2.autoscaling"), &Value::Null).await;
+    assert_eq!(
+        service["metadata"]["labels"]["kube-aggregator.kubernetes.io/automanaged"],
+        "onstart"
+    );
     assert_eq!(service["spec"]["groupPriorityMinimum"], 17_500);
-    let version = json!({ "name": "v1", "served": true, "storage": true, "schema": { "openAPIV3Schema": { "type": "object" } } });
+    let version = json!({
+        "name": "v1",
+        "served": true,
+        "storage": true,
+        "schema": { "openAPIV3Schema": { "type": "object" } },
+    });
     let definition = json!({
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": { "name": "foos.example.com" },
-        "spec": { "group": "example.com", "scope": "Namespaced", "names": { "plural": "foos", "kind": "Foo" }, "versions": [version] },
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": { "name": "foos.example.com" },
+        "spec": {
+            "group": "example.com",
+            "scope": "Namespaced",
+            "names": { "plural": "foos", "kind": "Foo" },
+            "versions": [version],
+        },
     });
     let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
     ask(&handle, Method::POST, definitions, &definition).await;
     reason(&handle, "v1.example.com", "Local").await;
     ask(&handle, Method::DELETE, &format!("{definitions}/foos.example.com"), &Value::Null).await;
     let path = format!("{SERVICES}/v1.example.com");
-    eventually(async || (ask(&handle, Method::GET, &path, &Value::Null).await.0 == 404).then_some(())).await;
+    eventually(async || {
+        (ask(&handle, Method::GET, &path, &Value::Null).await.0 == 404).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -254,12 +363,28 @@ async fn metrics_api_is_served_without_api_service() {
     assert_eq!(groups["groups"].as_array().unwrap().last().unwrap()["name"], "metrics.k8s.io");
     let (_, list) = ask(&handle, Method::GET, "/apis/metrics.k8s.io/v1beta1", &Value::Null).await;
     assert_eq!(list["resources"][1]["kind"], "PodMetrics");
-    let (code, body) = ask(&handle, Method::GET, "/apis/metrics.k8s.io/v1beta1/nodes/x", &Value::Null).await;
-    assert_eq!((code, &body["message"]), (404, &json!("nodemetrics.metrics.k8s.io \"x\" not found")));
-    let (code, list) = ask(&handle, Method::GET, "/apis/metrics.k8s.io/v1beta1/pods?labelSelector=a%3Db", &Value::Null).await;
-    assert_eq!((code, &list["kind"], &list["items"]), (200, &json!("PodMetricsList"), &json!([])), "{list}");
-    let (code, _) = ask(&handle, Method::POST, "/apis/metrics.k8s.io/v1beta1/nodes", &json!({})).await;
+    let (code, body) =
+        ask(&handle, Method::GET, "/apis/metrics.k8s.io/v1beta1/nodes/x", &Value::Null).await;
+    assert_eq!(
+        (code, &body["message"]),
+        (404, &json!("nodemetrics.metrics.k8s.io \"x\" not found"))
+    );
+    let (code, list) = ask(
+        &handle,
+        Method::GET,
+        "/apis/metrics.k8s.io/v1beta1/pods?labelSelector=a%3Db",
+        &Value::Null,
+    )
+    .await;
+    assert_eq!(
+        (code, &list["kind"], &list["items"]),
+        (200, &json!("PodMetricsList"), &json!([])),
+        "{list}"
+    );
+    let (code, _) =
+        ask(&handle, Method::POST, "/apis/metrics.k8s.io/v1beta1/nodes", &json!({})).await;
     assert_eq!(code, 405);
-    let (_, document) = ask(&handle, Method::GET, "/openapi/v3/apis/metrics.k8s.io/v1beta1", &Value::Null).await;
+    let (_, document) =
+        ask(&handle, Method::GET, "/openapi/v3/apis/metrics.k8s.io/v1beta1", &Value::Null).await;
     assert!(document["paths"]["/apis/metrics.k8s.io/v1beta1/nodes/{name}"]["get"].is_object());
 }

@@ -1,7 +1,8 @@
 //! The audit context of a request, open for the request's whole lifetime.
 //!
-//! Each processing step adds its information to the entry. Invariant: the final event is written when the last reference to the
-//! entry is dropped, however the request ended: with a response, cancelled, or after hours on an upgraded connection.
+//! Each processing step adds its information to the entry. Invariant: the final event is written
+//! when the last reference to the entry is dropped, however the request ended: with a response,
+//! cancelled, or after hours on an upgraded connection.
 
 use std::sync::Arc;
 
@@ -35,7 +36,12 @@ impl Entry {
     /// Opens an entry and records the `RequestReceived` stage.
     #[must_use]
     pub fn open(record: Record, log: Log) -> Arc<Self> {
-        let entry = Self { record, details: Mutex::default(), last: Mutex::new(Stage::ResponseComplete), log };
+        let entry = Self {
+            record,
+            details: Mutex::default(),
+            last: Mutex::new(Stage::ResponseComplete),
+            log,
+        };
         entry.write(Stage::RequestReceived);
         Arc::new(entry)
     }
@@ -63,7 +69,9 @@ impl Entry {
         let (decision, reason) = match decision {
             Decision::Allowed(reason) => ("allow", reason),
             Decision::Denied(reason) | Decision::Refused(reason) => ("forbid", reason),
-            Decision::Unknown(_) => return self.annotate("authorization.k8s.io/reason", "internal error"),
+            Decision::Unknown(_) => {
+                return self.annotate("authorization.k8s.io/reason", "internal error");
+            }
         };
         self.annotate("authorization.k8s.io/decision", decision);
         self.annotate("authorization.k8s.io/reason", reason);
@@ -81,7 +89,8 @@ impl Entry {
 
     /// Fills in `objectRef` from the metadata of the request object.
     pub fn record_object_ref(&self, object: &Value) {
-        let fields = ["name", "namespace", "uid", "resourceVersion"].map(|field| (field, meta::text(object, field).to_owned()));
+        let fields = ["name", "namespace", "uid", "resourceVersion"]
+            .map(|field| (field, meta::text(object, field).to_owned()));
         self.details.lock().object.extend(fields.into_iter().filter(|(_, text)| !text.is_empty()));
     }
 

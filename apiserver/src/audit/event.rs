@@ -14,7 +14,8 @@ use crate::{auth::UserInfo, request::RequestInfo};
 pub const BODY_BYTES_MAX: usize = 256 * 1024;
 /// Marks an event whose request or response body was omitted, as in kube-apiserver.
 pub const TRUNCATED: &str = "audit.k8s.io/truncated";
-/// Maximum recorded `User-Agent` length. Without a limit, any client could force old events to be rotated out.
+/// Maximum recorded `User-Agent` length. Without a limit, any client could force old events to be
+/// rotated out.
 const AGENT_BYTES_MAX: usize = 1024;
 /// Maximum number of `X-Forwarded-For` addresses recorded.
 const FORWARDERS_MAX: usize = 32;
@@ -63,11 +64,18 @@ impl Record {
         peer: Option<IpAddr>,
         received: Timestamp,
     ) -> Self {
-        let sent = headers.get("audit-id").and_then(|value| value.to_str().ok()).filter(|id| !id.is_empty());
+        let sent = headers
+            .get("audit-id")
+            .and_then(|value| value.to_str().ok())
+            .filter(|id| !id.is_empty());
         // In-process requests have no `Audit-Id` header.
         let id = sent.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
         // Keep the raw query: once decoded, a value could be mistaken for additional parameters.
-        let uri = if info.raw_query.is_empty() { info.path.clone() } else { format!("{}?{}", info.path, info.raw_query) };
+        let uri = if info.raw_query.is_empty() {
+            info.path.clone()
+        } else {
+            format!("{}?{}", info.path, info.raw_query)
+        };
         let agent = agent(headers);
         let sources = sources(headers, peer);
         Self { decision, id, received, user: user.clone(), info: info.clone(), uri, agent, sources }
@@ -123,7 +131,8 @@ impl Record {
             event["requestObject"] = self.cleaned(request.clone());
         }
         if let Some(code) = learned.code {
-            let mut answered = learned.status.as_ref().map_or_else(|| json!({}), |status| json!(status));
+            let mut answered =
+                learned.status.as_ref().map_or_else(|| json!({}), |status| json!(status));
             if let Some(members) = answered.as_object_mut() {
                 members.retain(|name, _| name != "kind" && name != "apiVersion");
             }
@@ -131,7 +140,9 @@ impl Record {
             answered["code"] = json!(code.as_u16());
             event["responseStatus"] = answered;
         }
-        if let Some(response) = learned.response.clone().filter(|_| self.decision.level == Level::RequestResponse) {
+        if let Some(response) =
+            learned.response.clone().filter(|_| self.decision.level == Level::RequestResponse)
+        {
             event["responseObject"] = self.cleaned(response);
         }
     }
@@ -164,11 +175,15 @@ fn agent(headers: &HeaderMap) -> String {
     if sent.len() > AGENT_BYTES_MAX { format!("{kept}...TRUNCATED") } else { kept.into_owned() }
 }
 
-/// The request's source IPs. Only the last, the connection's peer, is trustworthy; the others come from headers.
+/// The request's source IPs. Only the last, the connection's peer, is trustworthy; the others come
+/// from headers.
 fn sources(headers: &HeaderMap, peer: Option<IpAddr>) -> Vec<String> {
-    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let address = |text: &str| text.trim().parse::<IpAddr>().ok().map(|address| address.to_canonical());
-    let mut all: Vec<IpAddr> = text("x-forwarded-for").split(',').filter_map(address).take(FORWARDERS_MAX).collect();
+    let text =
+        |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let address =
+        |text: &str| text.trim().parse::<IpAddr>().ok().map(|address| address.to_canonical());
+    let mut all: Vec<IpAddr> =
+        text("x-forwarded-for").split(',').filter_map(address).take(FORWARDERS_MAX).collect();
     let real = address(text("x-real-ip")).filter(|real| !all.contains(real));
     all.extend(real);
     let peer = peer.map(|peer| peer.to_canonical()).filter(|peer| all.last() != Some(peer));

@@ -35,7 +35,12 @@ impl FileSettings {
     /// Uses kube-apiserver's limits: 100 rotated files of 100 MB each, kept for a year.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
-        Self { path, bytes_max: 100 << 20, files_max: 100, age_max: Duration::from_secs(366 * 24 * 3600) }
+        Self {
+            path,
+            bytes_max: 100 << 20,
+            files_max: 100,
+            age_max: Duration::from_secs(366 * 24 * 3600),
+        }
     }
 
     fn directory(&self) -> &Path {
@@ -44,7 +49,9 @@ impl FileSettings {
 
     /// The prefix and suffix of a rotated file's name.
     fn parts(&self) -> (String, String) {
-        let part = |part: Option<&std::ffi::OsStr>| part.map(|part| part.to_string_lossy().into_owned()).unwrap_or_default();
+        let part = |part: Option<&std::ffi::OsStr>| {
+            part.map(|part| part.to_string_lossy().into_owned()).unwrap_or_default()
+        };
         let extension = part(self.path.extension());
         let dot = if extension.is_empty() { "" } else { "." };
         (format!("{}-", part(self.path.file_stem())), format!("{dot}{extension}"))
@@ -58,18 +65,21 @@ impl FileSettings {
     /// Parses the rotation time from a file name; `None` if it is not a rotated file of this log.
     fn ended(&self, name: &str) -> Option<Timestamp> {
         let (begin, end) = self.parts();
-        let (time, milliseconds) = name.strip_prefix(&begin)?.strip_suffix(&end)?.rsplit_once('.')?;
+        let (time, milliseconds) =
+            name.strip_prefix(&begin)?.strip_suffix(&end)?.rsplit_once('.')?;
         let time = DateTime::strptime(ENDED, time).ok()?.to_zoned(TimeZone::UTC).ok()?.timestamp();
         time.checked_add(Duration::from_millis(milliseconds.parse().ok()?)).ok()
     }
 
     /// The rotated files among `names` that exceed the count or age limit.
     fn superseded<'a>(&self, names: &'a [String], now: Timestamp) -> Vec<&'a str> {
-        let mut old: Vec<_> = names.iter().filter_map(|name| Some((self.ended(name)?, name.as_str()))).collect();
+        let mut old: Vec<_> =
+            names.iter().filter_map(|name| Some((self.ended(name)?, name.as_str()))).collect();
         old.sort_unstable_by_key(|old| std::cmp::Reverse(*old));
         let is_over = |(index, (ended, _)): &(usize, (Timestamp, &str))| {
             let age = Duration::try_from(now.duration_since(*ended)).unwrap_or_default();
-            (self.files_max > 0 && *index >= self.files_max) || (!self.age_max.is_zero() && age > self.age_max)
+            (self.files_max > 0 && *index >= self.files_max)
+                || (!self.age_max.is_zero() && age > self.age_max)
         };
         old.into_iter().enumerate().filter(is_over).map(|(_, (_, name))| name).collect()
     }
@@ -100,7 +110,10 @@ impl Output {
     /// Writes a line, rotating first if necessary. Output is buffered until [`Output::flush`].
     pub async fn write(&mut self, line: &str, now: Timestamp) -> Result<()> {
         let bytes = line.len() as u64;
-        if self.settings.bytes_max > 0 && self.bytes > 0 && self.bytes + bytes > self.settings.bytes_max {
+        if self.settings.bytes_max > 0
+            && self.bytes > 0
+            && self.bytes + bytes > self.settings.bytes_max
+        {
             self.rotate(now).await?;
         }
         self.bytes += bytes;
@@ -122,7 +135,11 @@ impl Output {
         }
         // A failed cleanup must not stop logging.
         if let Err(error) = self.remove_superseded(now).await {
-            tracing::warn!(directory = %self.settings.directory().display(), %error, "cannot remove rotated audit log files");
+            tracing::warn!(
+                directory = %self.settings.directory().display(),
+                %error,
+                "cannot remove rotated audit log files",
+            );
         }
         Ok(())
     }
@@ -175,17 +192,29 @@ mod tests {
         let path = directory.path().join("audit.log");
         std::fs::write(&path, "old\n").unwrap();
         std::fs::write(directory.path().join("audit-of-mine.log"), "").unwrap();
-        let mut output =
-            Output::open(FileSettings { bytes_max: 8, files_max: 2, ..FileSettings::new(path.clone()) }).await.unwrap();
+        let mut output = Output::open(FileSettings {
+            bytes_max: 8,
+            files_max: 2,
+            ..FileSettings::new(path.clone())
+        })
+        .await
+        .unwrap();
         for second in 0..5 {
             output.write(&format!("line{second}\n"), at(second)).await.unwrap();
         }
         output.flush().await.unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "line4\n");
-        let mut names: Vec<_> = std::fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        let mut names: Vec<_> = std::fs::read_dir(directory.path())
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name())
+            .collect();
         names.sort_unstable();
-        let expected =
-            ["audit-2023-11-14T22-13-23.000.log", "audit-2023-11-14T22-13-24.000.log", "audit-of-mine.log", "audit.log"];
+        let expected = [
+            "audit-2023-11-14T22-13-23.000.log",
+            "audit-2023-11-14T22-13-24.000.log",
+            "audit-of-mine.log",
+            "audit.log",
+        ];
         assert_eq!(names, expected);
         assert_eq!(std::fs::read_to_string(directory.path().join(expected[0])).unwrap(), "line2\n");
     }
@@ -194,7 +223,10 @@ mod tests {
     async fn logging_continues_after_file_is_deleted() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("audit.log");
-        let mut output = Output::open(FileSettings { bytes_max: 10, ..FileSettings::new(path.clone()) }).await.unwrap();
+        let mut output =
+            Output::open(FileSettings { bytes_max: 10, ..FileSettings::new(path.clone()) })
+                .await
+                .unwrap();
         output.write("line0\n", at(0)).await.unwrap();
         std::fs::remove_file(&path).unwrap();
         for (second, line) in [(1, "line1\n"), (2, "2\n")] {
@@ -206,23 +238,34 @@ mod tests {
 
     #[test]
     fn rotated_files_past_max_age_are_removed() {
-        let place = FileSettings { age_max: Duration::from_secs(60), ..FileSettings::new("a/audit".into()) };
+        let place = FileSettings {
+            age_max: Duration::from_secs(60),
+            ..FileSettings::new("a/audit".into())
+        };
         let names = [place.old_name(at(0)), place.old_name(at(50)), "audit".to_owned()];
         assert_eq!(place.superseded(&names, at(70)), [&names[0]]);
-        assert!(FileSettings { age_max: Duration::ZERO, ..place }.superseded(&names, at(70)).is_empty());
+        assert!(
+            FileSettings { age_max: Duration::ZERO, ..place }.superseded(&names, at(70)).is_empty()
+        );
     }
 
     #[tokio::test]
     async fn log_files_have_mode_0600() {
         use std::os::unix::fs::PermissionsExt;
         let directory = tempfile::tempdir().unwrap();
-        let mut output =
-            Output::open(FileSettings { bytes_max: 8, ..FileSettings::new(directory.path().join("audit.log")) }).await.unwrap();
+        let mut output = Output::open(FileSettings {
+            bytes_max: 8,
+            ..FileSettings::new(directory.path().join("audit.log"))
+        })
+        .await
+        .unwrap();
         for second in 0..2 {
             output.write("line0\n", at(second)).await.unwrap();
         }
         let files = std::fs::read_dir(directory.path()).unwrap();
-        let modes: Vec<u32> = files.map(|file| file.unwrap().metadata().unwrap().permissions().mode() & 0o777).collect();
+        let modes: Vec<u32> = files
+            .map(|file| file.unwrap().metadata().unwrap().permissions().mode() & 0o777)
+            .collect();
         assert_eq!(modes, [0o600, 0o600]);
     }
 

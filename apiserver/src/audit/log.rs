@@ -1,5 +1,5 @@
-//! The audit log: a policy and its backends. Each backend has a bounded queue. If a queue is full, the event is dropped and
-//! counted instead of blocking the request.
+//! The audit log: a policy and its backends. Each backend has a bounded queue. If a queue is full,
+//! the event is dropped and counted instead of blocking the request.
 
 use std::sync::Arc;
 
@@ -30,7 +30,13 @@ impl Log {
     /// Creates a log without backends.
     #[must_use]
     pub fn new(policy: Policy) -> Self {
-        Self { policy: Arc::new(policy), file: None, webhook: None, events: Counter::default(), errors: Counter::default() }
+        Self {
+            policy: Arc::new(policy),
+            file: None,
+            webhook: None,
+            events: Counter::default(),
+            errors: Counter::default(),
+        }
     }
 
     /// Adds a backend that appends JSON lines to a file.
@@ -63,7 +69,8 @@ impl Log {
     /// Queues an event for each backend, without blocking.
     pub fn record(&self, event: Value) {
         self.events.inc();
-        let in_file = self.file.as_ref().is_none_or(|file| file.try_send(format!("{event}\n")).is_ok());
+        let in_file =
+            self.file.as_ref().is_none_or(|file| file.try_send(format!("{event}\n")).is_ok());
         let sent = self.webhook.as_ref().is_none_or(|webhook| webhook.try_send(event).is_ok());
         if !in_file || !sent {
             self.errors.inc();

@@ -1,7 +1,8 @@
-//! Auditing: records requests according to a policy, as JSON lines in a file and as batches sent to a webhook.
+//! Auditing: records requests according to a policy, as JSON lines in a file and as batches sent to
+//! a webhook.
 //!
-//! In: a request at each audit stage. Out: `audit.k8s.io/v1` Events. Invariant: recording never blocks a request.
-//! <https://kubernetes.io/docs/tasks/debug/debug-cluster/audit/>
+//! In: a request at each audit stage. Out: `audit.k8s.io/v1` Events. Invariant: recording never
+//! blocks a request. <https://kubernetes.io/docs/tasks/debug/debug-cluster/audit/>
 
 mod entry;
 mod event;

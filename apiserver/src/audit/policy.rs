@@ -131,7 +131,11 @@ impl Policy {
         if policy.rules.is_empty() {
             return Err(PolicyError::Invalid("loaded illegal policy with 0 rules".to_owned()));
         }
-        let errors = policy.rules.iter().enumerate().flat_map(|(index, rule)| rule.check(&format!("rules[{index}]")));
+        let errors = policy
+            .rules
+            .iter()
+            .enumerate()
+            .flat_map(|(index, rule)| rule.check(&format!("rules[{index}]")));
         let errors: Vec<String> = errors.map(|error| error.to_string()).collect();
         if errors.is_empty() { Ok(policy) } else { Err(PolicyError::Invalid(errors.join(", "))) }
     }
@@ -139,7 +143,9 @@ impl Policy {
     /// Applies the first matching rule. If none matches, the level is `None`.
     #[must_use]
     pub fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Decision {
-        let Some(rule) = self.rules.iter().find(|rule| rule.covers(user, info)) else { return Decision::default() };
+        let Some(rule) = self.rules.iter().find(|rule| rule.covers(user, info)) else {
+            return Decision::default();
+        };
         Decision {
             level: rule.level.unwrap_or_default(),
             omitted: [self.omit_stages.as_slice(), &rule.omit_stages].concat(),
@@ -159,32 +165,45 @@ impl Rule {
             errors.push(FieldError::required(format!("{path}.level"), ""));
         }
         for (index, url) in self.paths.iter().enumerate() {
-            let refuse = |detail: &str| FieldError::invalid(format!("{path}.nonResourceURLs[{index}]"), &json!(url), detail);
+            let refuse = |detail: &str| {
+                FieldError::invalid(format!("{path}.nonResourceURLs[{index}]"), &json!(url), detail)
+            };
             if url != "*" && !url.starts_with('/') {
                 errors.push(refuse("non-resource URL rules must begin with a '/' character"));
             }
             if url.strip_suffix('*').unwrap_or(url).contains('*') {
-                errors.push(refuse("non-resource URL wildcards '*' must be the final character of the rule"));
+                errors.push(refuse(
+                    "non-resource URL wildcards '*' must be the final character of the rule",
+                ));
             }
         }
         errors.extend(self.resources.iter().flat_map(|group| group.check(path)));
         let is_of_resources = !self.resources.is_empty() || !self.namespaces.is_empty();
         if is_of_resources && !self.paths.is_empty() {
             let detail = "rules cannot apply to both regular resources and non-resource URLs";
-            errors.push(FieldError::invalid(format!("{path}.nonResourceURLs"), &json!(self.paths), detail));
+            errors.push(FieldError::invalid(
+                format!("{path}.nonResourceURLs"),
+                &json!(self.paths),
+                detail,
+            ));
         }
         errors
     }
 
     fn covers(&self, user: &UserInfo, info: &RequestInfo) -> bool {
-        let groups = self.user_groups.is_empty() || user.groups.iter().any(|group| self.user_groups.contains(group));
+        let groups = self.user_groups.is_empty()
+            || user.groups.iter().any(|group| self.user_groups.contains(group));
         if !any_or_has(&self.users, &user.name) || !groups || !any_or_has(&self.verbs, &info.verb) {
             return false;
         }
         if self.namespaces.is_empty() && self.resources.is_empty() && self.paths.is_empty() {
             return true;
         }
-        if info.is_resource { self.covers_resource(info) } else { self.paths.iter().any(|path| path_matches(path, &info.path)) }
+        if info.is_resource {
+            self.covers_resource(info)
+        } else {
+            self.paths.iter().any(|path| path_matches(path, &info.path))
+        }
     }
 
     fn covers_resource(&self, info: &RequestInfo) -> bool {
@@ -201,11 +220,19 @@ impl GroupResources {
         let mut errors = Vec::new();
         let problems = kontiki_api::names::dns_subdomain(&self.group);
         if !matches!(self.group.as_str(), "" | "*") && !problems.is_empty() {
-            errors.push(FieldError::invalid(format!("{rule}.resources.group"), &json!(self.group), problems.join(",")));
+            errors.push(FieldError::invalid(
+                format!("{rule}.resources.group"),
+                &json!(self.group),
+                problems.join(","),
+            ));
         }
         if self.resources.is_empty() && !self.resource_names.is_empty() {
             let detail = "using resourceNames requires at least one resource";
-            errors.push(FieldError::invalid(format!("{rule}.resources.resourceNames"), &json!(self.resource_names), detail));
+            errors.push(FieldError::invalid(
+                format!("{rule}.resources.resourceNames"),
+                &json!(self.resource_names),
+                detail,
+            ));
         }
         errors
     }
@@ -224,7 +251,9 @@ impl GroupResources {
 }
 
 fn path_matches(rule: &str, path: &str) -> bool {
-    rule == "*" || rule == path || rule.strip_suffix('*').is_some_and(|prefix| path.starts_with(prefix))
+    rule == "*"
+        || rule == path
+        || rule.strip_suffix('*').is_some_and(|prefix| path.starts_with(prefix))
 }
 
 #[cfg(test)]
@@ -257,7 +286,10 @@ rules:
 "#;
 
     fn level(user: &UserInfo, method: &str, path: &str) -> Level {
-        let info = RequestInfo::parse(&Method::from_bytes(method.as_bytes()).unwrap(), &path.parse().unwrap());
+        let info = RequestInfo::parse(
+            &Method::from_bytes(method.as_bytes()).unwrap(),
+            &path.parse().unwrap(),
+        );
         Policy::parse(POLICY.as_bytes()).unwrap().decide(user, &info).level
     }
 
@@ -286,21 +318,31 @@ rules:
         let policy = Policy::parse(POLICY.as_bytes()).unwrap();
         let info = RequestInfo::parse(&Method::GET, &"/apis/apps/v1/deployments".parse().unwrap());
         let decision = policy.decide(&UserInfo::apiserver(), &info);
-        let recorded =
-            [Stage::RequestReceived, Stage::ResponseStarted, Stage::ResponseComplete].map(|stage| decision.records(stage));
+        let recorded = [Stage::RequestReceived, Stage::ResponseStarted, Stage::ResponseComplete]
+            .map(|stage| decision.records(stage));
         assert_eq!(recorded, [false, false, true]);
         assert!(Policy::parse(b"apiVersion: v1\nkind: Policy").is_err());
-        assert!(Policy::parse(b"apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{levle: None}]").is_err());
+        assert!(
+            Policy::parse(b"apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{levle: None}]")
+                .is_err()
+        );
     }
 
     fn of_rules(rules: &str) -> Result<Policy, PolicyError> {
-        Policy::parse(format!("{{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{rules}]}}").as_bytes())
+        Policy::parse(
+            format!("{{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{rules}]}}").as_bytes(),
+        )
     }
 
     #[test]
     fn wildcard_matches_every_api_group() {
-        let policy = of_rules("{level: Request, resources: [{group: '*', resources: ['*/scale']}]}").unwrap();
-        let info = RequestInfo::parse(&Method::PUT, &"/apis/apps/v1/namespaces/a/deployments/b/scale".parse().unwrap());
+        let policy =
+            of_rules("{level: Request, resources: [{group: '*', resources: ['*/scale']}]}")
+                .unwrap();
+        let info = RequestInfo::parse(
+            &Method::PUT,
+            &"/apis/apps/v1/namespaces/a/deployments/b/scale".parse().unwrap(),
+        );
         assert_eq!(policy.decide(&UserInfo::apiserver(), &info).level, Level::Request);
     }
 
@@ -312,8 +354,14 @@ rules:
             ("{level: Metadata, nonResourceURLs: [metrics]}", "must begin with a '/'"),
             ("{level: Metadata, nonResourceURLs: ['/*/a']}", "must be the final character"),
             ("{level: Metadata, nonResourceURLs: ['/a'], namespaces: [a]}", "cannot apply to both"),
-            ("{level: Metadata, resources: [{group: apps/v1}]}", "rules[0].resources.group: Invalid value"),
-            ("{level: Metadata, resources: [{resourceNames: [a]}]}", "requires at least one resource"),
+            (
+                "{level: Metadata, resources: [{group: apps/v1}]}",
+                "rules[0].resources.group: Invalid value",
+            ),
+            (
+                "{level: Metadata, resources: [{resourceNames: [a]}]}",
+                "requires at least one resource",
+            ),
         ] {
             let refusal = of_rules(rules).unwrap_err().to_string();
             assert!(refusal.contains(words), "{rules}: {refusal}");
@@ -322,8 +370,14 @@ rules:
 
     #[test]
     fn policy_is_parsed_as_yaml_1_1() {
-        let parse = |rest: &str| Policy::parse(format!("apiVersion: audit.k8s.io/v1\nkind: Policy\n{rest}").as_bytes());
-        assert!(parse("omitManagedFields: yes\nrules: [{<<: {level: Metadata}}]\n---\n").unwrap().omit_managed_fields);
+        let parse = |rest: &str| {
+            Policy::parse(format!("apiVersion: audit.k8s.io/v1\nkind: Policy\n{rest}").as_bytes())
+        };
+        assert!(
+            parse("omitManagedFields: yes\nrules: [{<<: {level: Metadata}}]\n---\n")
+                .unwrap()
+                .omit_managed_fields
+        );
         let error = parse("rules: [{level: All}]").unwrap_err().to_string();
         assert!(error.contains("rules[0].level"), "{error}");
     }

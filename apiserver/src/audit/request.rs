@@ -1,4 +1,5 @@
-//! The audit steps in the request path: opening the entry, recording the body, and closing the entry.
+//! The audit steps in the request path: opening the entry, recording the body, and closing the
+//! entry.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -21,7 +22,8 @@ use crate::{
     service::{ApiServer, Call},
 };
 
-/// The request ID header. The response and the audit log carry the same ID, which the client may supply.
+/// The request ID header. The response and the audit log carry the same ID, which the client may
+/// supply.
 const ID: HeaderName = HeaderName::from_static("audit-id");
 /// Maximum length of a client-supplied ID, in bytes.
 const ID_BYTES_MAX: usize = 64;
@@ -54,7 +56,8 @@ impl ApiServer {
         if decision.level == Level::None {
             return None;
         }
-        let record = Record::new(decision, &call.user, &info, &call.headers, call.peer, Timestamp::now());
+        let record =
+            Record::new(decision, &call.user, &info, &call.headers, call.peer, Timestamp::now());
         Some(Entry::open(record, log.clone()))
     }
 
@@ -73,13 +76,21 @@ impl ApiServer {
         if decision.level == Level::None {
             return;
         }
-        let entry = Entry::open(Record::new(decision, &nobody, &info, headers, peer, Timestamp::now()), log.clone());
-        entry.record_status(&Status { message: attempted(headers).to_owned(), ..Status::default() });
-        entry.record_response(StatusCode::from_u16(status.code).unwrap_or(StatusCode::UNAUTHORIZED), None);
+        let entry = Entry::open(
+            Record::new(decision, &nobody, &info, headers, peer, Timestamp::now()),
+            log.clone(),
+        );
+        entry
+            .record_status(&Status { message: attempted(headers).to_owned(), ..Status::default() });
+        entry.record_response(
+            StatusCode::from_u16(status.code).unwrap_or(StatusCode::UNAUTHORIZED),
+            None,
+        );
     }
 }
 
-/// Sets the object name as authorization does: a `metadata.name` field selector counts as reading that object.
+/// Sets the object name as authorization does: a `metadata.name` field selector counts as reading
+/// that object.
 fn named(info: &RequestInfo) -> Cow<'_, RequestInfo> {
     if info.parameter("fieldSelector").is_empty() {
         return Cow::Borrowed(info);
@@ -98,7 +109,10 @@ pub(crate) fn record_body(call: &Call) {
 
 /// The failure message for the authentication scheme that the client attempted.
 fn attempted(headers: &HeaderMap) -> &'static str {
-    let shown = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let shown = headers
+        .get(header::AUTHORIZATION)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
     match shown.split_once(' ').map(|(scheme, _)| scheme.to_ascii_lowercase()).as_deref() {
         Some("bearer") => "Authentication failed, attempted: bearer",
         Some("basic") => "Authentication failed, attempted: basic",
@@ -107,7 +121,11 @@ fn attempted(headers: &HeaderMap) -> &'static str {
 }
 
 /// Records the response in the audit entry. A streaming response keeps the entry open.
-pub(crate) async fn end_entry(entry: Arc<Entry>, call: &Call, answer: Response<Body>) -> Response<Body> {
+pub(crate) async fn end_entry(
+    entry: Arc<Entry>,
+    call: &Call,
+    answer: Response<Body>,
+) -> Response<Body> {
     let (head, body) = answer.into_parts();
     if call.info.is_long_running() || head.status == StatusCode::SWITCHING_PROTOCOLS {
         entry.record_response(head.status, None);
@@ -143,7 +161,8 @@ enum Seen {
     BrokenOff,
 }
 
-/// Buffers a body up to the audit size limit. Also returns an equivalent body for the client, including any stream error.
+/// Buffers a body up to the audit size limit. Also returns an equivalent body for the client,
+/// including any stream error.
 async fn look_ahead(mut body: Body) -> (Seen, Body) {
     if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
         return (Seen::TooLong, body);
@@ -168,7 +187,8 @@ async fn look_ahead(mut body: Body) -> (Seen, Body) {
 
 /// Decodes a Protobuf, YAML or JSON response body.
 fn read(headers: &HeaderMap, body: &Bytes) -> Option<Value> {
-    let written_in = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let written_in =
+        headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if written_in.starts_with(protobuf::MEDIA_TYPE) {
         protobuf::decode(body).ok()
     } else if written_in.contains("yaml") {
@@ -188,7 +208,8 @@ mod tests {
 
     #[tokio::test]
     async fn response_body_error_is_propagated_to_client() {
-        let frames = stream::iter([Ok(Frame::data(Bytes::from_static(b"{"))), Err(BodyError::from("gone"))]);
+        let frames =
+            stream::iter([Ok(Frame::data(Bytes::from_static(b"{"))), Err(BodyError::from("gone"))]);
         let (seen, mut body) = look_ahead(StreamBody::new(frames).boxed_unsync()).await;
         assert_eq!(seen, Seen::BrokenOff);
         assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "{");
@@ -197,8 +218,10 @@ mod tests {
 
     #[tokio::test]
     async fn oversized_response_is_streamed_intact_without_full_buffering() {
-        let chunks = || stream::iter([b'a', b'b', b'c'].map(|byte| Bytes::from(vec![byte; BODY_BYTES_MAX])));
-        let (seen, _) = look_ahead(response::stream(chunks().chain(stream::pending()))).now_or_never().unwrap();
+        let chunks =
+            || stream::iter([b'a', b'b', b'c'].map(|byte| Bytes::from(vec![byte; BODY_BYTES_MAX])));
+        let (seen, _) =
+            look_ahead(response::stream(chunks().chain(stream::pending()))).now_or_never().unwrap();
         assert_eq!(seen, Seen::TooLong);
         let (_, body) = look_ahead(response::stream(chunks())).await;
         let sent: Vec<Bytes> = chunks().collect().await;

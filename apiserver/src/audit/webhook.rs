@@ -33,10 +33,19 @@ pub struct Settings {
 pub async fn send(settings: Settings, mut events: mpsc::Receiver<Value>, errors: Counter) {
     while let Some(batch) = next(&mut events, settings.batch_max, settings.wait_max).await {
         let count = batch.len();
-        let list = json!({ "kind": "EventList", "apiVersion": "audit.k8s.io/v1", "metadata": {}, "items": batch });
+        let list = json!({
+            "kind": "EventList",
+            "apiVersion": "audit.k8s.io/v1",
+            "metadata": {},
+            "items": batch,
+        });
         if let Err(error) = deliver(&settings, &list).await {
             errors.inc_by(count as u64);
-            tracing::warn!(error, count, "dropped audit events: cannot deliver them to the webhook");
+            tracing::warn!(
+                error,
+                count,
+                "dropped audit events: cannot deliver them to the webhook"
+            );
         }
     }
 }
@@ -55,17 +64,23 @@ async fn deliver(settings: &Settings, list: &Value) -> Result<(), String> {
 }
 
 /// Collects the next batch; `None` once the channel is closed and empty.
-async fn next(events: &mut mpsc::Receiver<Value>, batch_max: usize, wait_max: Duration) -> Option<Vec<Value>> {
+async fn next(
+    events: &mut mpsc::Receiver<Value>,
+    batch_max: usize,
+    wait_max: Duration,
+) -> Option<Vec<Value>> {
     let mut batch = vec![events.recv().await?];
     let deadline = Instant::now() + wait_max;
     while batch.len() < batch_max {
         match events.try_recv() {
             Ok(event) => batch.push(event),
             Err(TryRecvError::Disconnected) => break,
-            Err(TryRecvError::Empty) => match tokio::time::timeout_at(deadline, events.recv()).await {
-                Ok(Some(event)) => batch.push(event),
-                _ => break,
-            },
+            Err(TryRecvError::Empty) => {
+                match tokio::time::timeout_at(deadline, events.recv()).await {
+                    Ok(Some(event)) => batch.push(event),
+                    _ => break,
+                }
+            }
         }
     }
     Some(batch)
@@ -101,7 +116,12 @@ mod tests {
         let server = webhook.in_kubeconfig("/");
         let tick = Duration::from_millis(1);
         let errors = Counter::default();
-        send(Settings { server, batch_max: 2, wait_max: tick, pause: tick }, receiver, errors.clone()).await;
+        send(
+            Settings { server, batch_max: 2, wait_max: tick, pause: tick },
+            receiver,
+            errors.clone(),
+        )
+        .await;
         let mut all = Vec::new();
         while let Ok(list) = lists.try_recv() {
             all.push(list);

@@ -53,7 +53,10 @@ impl TokenError {
 
     /// A 503, because a 401 would make the client discard a token that may be valid.
     pub(super) fn unavailable(cause: &str) -> Self {
-        Self::Unknown(Box::new(Status::service_unavailable(format!("cannot verify the token yet: {cause}")).with_retry_after(1)))
+        Self::Unknown(Box::new(
+            Status::service_unavailable(format!("cannot verify the token yet: {cause}"))
+                .with_retry_after(1),
+        ))
     }
 
     fn unknown(status: Status) -> Self {
@@ -64,7 +67,8 @@ impl TokenError {
 /// The kind of credential that authenticated a request, which determines how it can become invalid.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Credential {
-    /// Valid as long as its connection: a client certificate, a front proxy's headers, a static token, or none.
+    /// Valid as long as its connection: a client certificate, a front proxy's headers, a static
+    /// token, or none.
     #[default]
     Connection,
     BootstrapToken,
@@ -92,7 +96,12 @@ impl Authenticated {
 
 impl<T: Into<Arc<UserInfo>>> From<T> for Authenticated {
     fn from(user: T) -> Self {
-        Self { user: user.into(), warning: None, notes: EarlyAnnotations::default(), credential: Credential::Connection }
+        Self {
+            user: user.into(),
+            warning: None,
+            notes: EarlyAnnotations::default(),
+            credential: Credential::Connection,
+        }
     }
 }
 
@@ -122,7 +131,8 @@ pub struct Authenticator {
     bootstrap_tokens: bool,
     /// Whether the controllers run in this process.
     has_controllers: bool,
-    /// Extended lifetime of auto-mounted pod tokens, which kubelets renew hourly; `None` if extension is disabled.
+    /// Extended lifetime of auto-mounted pod tokens, which kubelets renew hourly; `None` if
+    /// extension is disabled.
     extended_token_life: Option<Duration>,
     /// Static tokens.
     token_file: TokenFile,
@@ -134,9 +144,15 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    /// Creates an authenticator that accepts ServiceAccount tokens for any of `audiences`. An empty list defaults to the issuer.
+    /// Creates an authenticator that accepts ServiceAccount tokens for any of `audiences`. An empty
+    /// list defaults to the issuer.
     #[must_use]
-    pub fn new(keys: Arc<Keys>, issuer: String, audiences: Vec<String>, objects: Arc<dyn Objects>) -> Self {
+    pub fn new(
+        keys: Arc<Keys>,
+        issuer: String,
+        audiences: Vec<String>,
+        objects: Arc<dyn Objects>,
+    ) -> Self {
         let audiences = if audiences.is_empty() { vec![issuer.clone()] } else { audiences };
         Self {
             keys,
@@ -172,7 +188,8 @@ impl Authenticator {
     /// Applies the server's authentication settings.
     #[must_use]
     pub fn with(mut self, settings: &Settings) -> Self {
-        (self.anonymous, self.bootstrap_tokens) = (settings.anonymous.clone(), settings.bootstrap_tokens);
+        (self.anonymous, self.bootstrap_tokens) =
+            (settings.anonymous.clone(), settings.bootstrap_tokens);
         self.has_controllers = settings.has_controllers;
         self.extended_token_life = settings.extended_token_life;
         self.former_issuers.clone_from(&settings.former_issuers);
@@ -184,7 +201,8 @@ impl Authenticator {
         self
     }
 
-    /// Removes identity headers and WebSocket tokens, so that backends never receive them from a client.
+    /// Removes identity headers and WebSocket tokens, so that backends never receive them from a
+    /// client.
     pub fn clear_headers(&self, headers: &mut HeaderMap) {
         web_socket::clear(headers);
         UserHeaders::default().clear(headers);
@@ -204,7 +222,8 @@ impl Authenticator {
         &self.issuer
     }
 
-    /// Extended lifetime of auto-mounted pod tokens, which kubelets renew hourly; `None` if extension is disabled.
+    /// Extended lifetime of auto-mounted pod tokens, which kubelets renew hourly; `None` if
+    /// extension is disabled.
     #[must_use]
     pub fn extended_token_life(&self) -> Option<Duration> {
         self.extended_token_life
@@ -236,7 +255,8 @@ impl Authenticator {
         now: Timestamp,
     ) -> Result<Authenticated, Status> {
         let has_ended = peer.has_ended(now);
-        if let Some(front_proxy) = self.front_proxy.as_ref().filter(|_| peer.is_front_proxy && !has_ended)
+        if let Some(front_proxy) =
+            self.front_proxy.as_ref().filter(|_| peer.is_front_proxy && !has_ended)
             && let Some(user) = front_proxy.headers.user(headers)
         {
             return Ok(user.into());
@@ -250,7 +270,11 @@ impl Authenticator {
         let Some(token) = presented_token(headers)? else {
             // An expired or untrusted certificate is rejected, not treated as anonymous.
             let refused = has_ended || peer.is_untrusted || !self.anonymous.admits(path);
-            return if refused { Err(Status::unauthorized()) } else { Ok(UserInfo::anonymous().into()) };
+            return if refused {
+                Err(Status::unauthorized())
+            } else {
+                Ok(UserInfo::anonymous().into())
+            };
         };
         self.authenticate_token(&token, now).await.map_err(|error| match error {
             TokenError::Invalid(reason) => {
@@ -262,31 +286,51 @@ impl Authenticator {
     }
 
     /// Authenticates a bearer token of any kind for the API server's own audiences.
-    pub async fn authenticate_token(&self, token: &str, now: Timestamp) -> Result<Authenticated, TokenError> {
+    pub async fn authenticate_token(
+        &self,
+        token: &str,
+        now: Timestamp,
+    ) -> Result<Authenticated, TokenError> {
         if let Some(result) = self.user_of(token, now).await {
             return result;
         }
         match self.token(token, &self.audiences, now).await {
-            Ok(Token { claims, warning, notes }) => {
-                Ok(Authenticated { user: claims.user().into(), warning, notes, credential: Credential::ServiceAccount(claims) })
+            Ok(Token { claims, warning, notes }) => Ok(Authenticated {
+                user: claims.user().into(),
+                warning,
+                notes,
+                credential: Credential::ServiceAccount(claims),
+            }),
+            Err(invalid @ TokenError::Invalid(_)) => {
+                match self.webhook_user(token, &self.audiences).await {
+                    Ok(known) => known
+                        .map(|known| Authenticated::by(Credential::Webhook, known.user))
+                        .ok_or(invalid),
+                    Err(status) => Err(TokenError::Unknown(Box::new(status))),
+                }
             }
-            Err(invalid @ TokenError::Invalid(_)) => match self.webhook_user(token, &self.audiences).await {
-                Ok(known) => known.map(|known| Authenticated::by(Credential::Webhook, known.user)).ok_or(invalid),
-                Err(status) => Err(TokenError::Unknown(Box::new(status))),
-            },
             Err(unknown) => Err(unknown),
         }
     }
 
     /// Authenticates a static, bootstrap or OIDC token; `None` for any other token.
-    pub async fn user_of(&self, token: &str, now: Timestamp) -> Option<Result<Authenticated, TokenError>> {
+    pub async fn user_of(
+        &self,
+        token: &str,
+        now: Timestamp,
+    ) -> Option<Result<Authenticated, TokenError>> {
         if let Some(user) = self.token_file.user(token) {
             return Some(Ok(user.clone().into()));
         }
         if self.bootstrap_tokens
-            && let Some(result) = bootstrap_token::user(self.objects(), token, now).await.transpose()
+            && let Some(result) =
+                bootstrap_token::user(self.objects(), token, now).await.transpose()
         {
-            return Some(result.map(|user| Authenticated::by(Credential::BootstrapToken, user)).map_err(TokenError::unknown));
+            return Some(
+                result
+                    .map(|user| Authenticated::by(Credential::BootstrapToken, user))
+                    .map_err(TokenError::unknown),
+            );
         }
         for issuer in self.openid.as_ref()?.now().iter() {
             if let Some(result) = issuer.user(token, now).await {
@@ -296,15 +340,24 @@ impl Authenticator {
         None
     }
 
-    /// Authenticates a token that is no valid ServiceAccount token with the webhook, if one is configured.
+    /// Authenticates a token that is no valid ServiceAccount token with the webhook, if one is
+    /// configured.
     ///
     /// # Errors
-    /// 503 if the webhook fails, unless this cluster signed the token and so has already rejected it.
-    pub async fn webhook_user(&self, token: &str, audiences: &[String]) -> Result<Option<WebhookUser>, Status> {
+    /// 503 if the webhook fails, unless this cluster signed the token and so has already rejected
+    /// it.
+    pub async fn webhook_user(
+        &self,
+        token: &str,
+        audiences: &[String],
+    ) -> Result<Option<WebhookUser>, Status> {
         let Some(webhook) = &self.webhook else { return Ok(None) };
         match webhook.user(token, audiences, &self.audiences).await {
             Ok(user) => Ok(Some(user)),
-            Err(TokenError::Unknown(status)) if self.keys.verify(token).is_none() && self.keys.verify_legacy(token).is_none() => {
+            Err(TokenError::Unknown(status))
+                if self.keys.verify(token).is_none()
+                    && self.keys.verify_legacy(token).is_none() =>
+            {
                 Err(*status)
             }
             Err(error) => {
@@ -319,7 +372,8 @@ impl Authenticator {
         self.webhook.as_ref().map_or(Duration::ZERO, TokenWebhook::cache_ttl)
     }
 
-    /// A hash that changes with the ServiceAccount keys, the OIDC configuration and the issuers' keys.
+    /// A hash that changes with the ServiceAccount keys, the OIDC configuration and the issuers'
+    /// keys.
     pub(super) fn trust_hash(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.keys.hash_ids(&mut hasher);
@@ -330,22 +384,36 @@ impl Authenticator {
     }
 
     /// Validates a ServiceAccount token for `audiences`, including its bound objects.
-    pub async fn token(&self, token: &str, audiences: &[String], now: Timestamp) -> Result<Token, TokenError> {
+    pub async fn token(
+        &self,
+        token: &str,
+        audiences: &[String],
+        now: Timestamp,
+    ) -> Result<Token, TokenError> {
         let claims = match self.keys.verify(token) {
             None => match Box::pin(self.keys.refresh_for_token(token, &self.issuer)).await {
                 Some(true) => self.keys.verify(token),
                 Some(false) => None,
-                None => return Err(TokenError::unavailable("the external signer's keys cannot be fetched")),
+                None => {
+                    return Err(TokenError::unavailable(
+                        "the external signer's keys cannot be fetched",
+                    ));
+                }
             },
             claims => claims,
         };
         let Some(claims) = claims else { return self.legacy_token(token, audiences, now).await };
-        let issuer = self.former_issuers.iter().find(|former| **former == claims.iss).unwrap_or(&self.issuer);
+        let issuer = self
+            .former_issuers
+            .iter()
+            .find(|former| **former == claims.iss)
+            .unwrap_or(&self.issuer);
         claims.check(issuer, audiences, now).map_err(TokenError::invalid)?;
         if self.is_reserved(&claims.sub) {
             return Err(TokenError::invalid(controllers::RESERVED));
         }
-        let stands = bound::check(&claims.bound, self.objects(), now).await.map_err(TokenError::unknown)?;
+        let stands =
+            bound::check(&claims.bound, self.objects(), now).await.map_err(TokenError::unknown)?;
         if !stands {
             return Err(TokenError::invalid(INVALIDATED));
         }
@@ -355,33 +423,53 @@ impl Authenticator {
 }
 
 impl Authenticator {
-    /// Counts an extended token as valid or stale, and returns the audit annotation for a stale one.
+    /// Counts an extended token as valid or stale, and returns the audit annotation for a stale
+    /// one.
     fn stale_annotations(&self, claims: &Claims, now: Timestamp) -> EarlyAnnotations {
-        let Some(late) = claims.bound.warnafter.map(|after| now.as_second() - after) else { return EarlyAnnotations::default() };
+        let Some(late) = claims.bound.warnafter.map(|after| now.as_second() - after) else {
+            return EarlyAnnotations::default();
+        };
         if late <= 0 {
             self.metrics.valid.inc();
             return EarlyAnnotations::default();
         }
         self.metrics.stale.inc();
-        EarlyAnnotations(vec![(STALE, format!("subject: {}, seconds after warning threshold: {late}", claims.sub))])
+        EarlyAnnotations(vec![(
+            STALE,
+            format!("subject: {}, seconds after warning threshold: {late}", claims.sub),
+        )])
     }
 
-    /// Validates a legacy Secret-based token, which is valid only for the API server's own audiences.
-    async fn legacy_token(&self, token: &str, audiences: &[String], now: Timestamp) -> Result<Token, TokenError> {
-        let claims = self.keys.verify_legacy(token).ok_or(TokenError::invalid("invalid bearer token"))?;
+    /// Validates a legacy Secret-based token, which is valid only for the API server's own
+    /// audiences.
+    async fn legacy_token(
+        &self,
+        token: &str,
+        audiences: &[String],
+        now: Timestamp,
+    ) -> Result<Token, TokenError> {
+        let claims =
+            self.keys.verify_legacy(token).ok_or(TokenError::invalid("invalid bearer token"))?;
         if !audiences.iter().any(|audience| self.audiences.contains(audience)) {
             return Err(TokenError::invalid("token audiences do not match"));
         }
-        // kube-controller-manager uses no token Secrets, so a server without controllers refuses these too.
+        // kube-controller-manager uses no token Secrets, so a server without controllers refuses
+        // these too.
         if controllers::is_reserved(&claims.subject(), true) {
             return Err(TokenError::invalid(controllers::RESERVED));
         }
         let (secret, account) = self.legacy_token_objects(&claims, token).await?;
         let usage = legacy::used(&secret, &account, now);
         if let Some(day) = &usage.day
-            && let Err(status) = self.objects.label(&SECRETS, &secret, (legacy::LAST_USED, day)).await
+            && let Err(status) =
+                self.objects.label(&SECRETS, &secret, (legacy::LAST_USED, day)).await
         {
-            tracing::warn!(namespace = claims.namespace, name = claims.secret, %status, "cannot record legacy token use");
+            tracing::warn!(
+                namespace = claims.namespace,
+                name = claims.secret,
+                %status,
+                "cannot record legacy token use",
+            );
         }
         if let Some(reason) = usage.invalid {
             self.metrics.invalid.inc();
@@ -394,22 +482,38 @@ impl Authenticator {
             self.metrics.manual.inc()
         };
         let warning = usage.is_generated.then_some(legacy::GENERATED);
-        let kind = if usage.is_generated { legacy::GENERATED_SECRET } else { legacy::MANUAL_SECRET };
-        let notes = EarlyAnnotations(vec![(legacy::SUBJECT, claims.subject()), (kind, claims.secret.clone())]);
+        let kind =
+            if usage.is_generated { legacy::GENERATED_SECRET } else { legacy::MANUAL_SECRET };
+        let notes = EarlyAnnotations(vec![
+            (legacy::SUBJECT, claims.subject()),
+            (kind, claims.secret.clone()),
+        ]);
         Ok(Token { claims: Arc::new(claims.into_claims(&self.audiences)), warning, notes })
     }
 
     /// Gets and checks a legacy token's Secret and ServiceAccount.
-    async fn legacy_token_objects(&self, claims: &LegacyClaims, token: &str) -> Result<(Value, Value), TokenError> {
+    async fn legacy_token_objects(
+        &self,
+        claims: &LegacyClaims,
+        token: &str,
+    ) -> Result<(Value, Value), TokenError> {
         let namespace = claims.namespace.as_str();
         let both = |secret: Option<Value>, account: Option<Value>| {
-            if claims.is_valid(token, secret.as_ref(), account.as_ref()) { secret.zip(account) } else { None }
+            if claims.is_valid(token, secret.as_ref(), account.as_ref()) {
+                secret.zip(account)
+            } else {
+                None
+            }
         };
         let cached = |key, name| self.objects.cached(key, namespace, name);
-        if let Some(found) = both(cached(&SECRETS, &claims.secret), cached(&SERVICE_ACCOUNTS, &claims.account)) {
+        if let Some(found) =
+            both(cached(&SECRETS, &claims.secret), cached(&SERVICE_ACCOUNTS, &claims.account))
+        {
             return Ok(found);
         }
-        let fresh = async |key, name: &str| self.objects.fresh(key, namespace, name).await.map_err(TokenError::unknown);
+        let fresh = async |key, name: &str| {
+            self.objects.fresh(key, namespace, name).await.map_err(TokenError::unknown)
+        };
         let secret = fresh(&SECRETS, &claims.secret).await?;
         let account = fresh(&SERVICE_ACCOUNTS, &claims.account).await?;
         both(secret, account).ok_or(TokenError::invalid(INVALIDATED))
@@ -424,7 +528,8 @@ pub(super) fn presented_token(headers: &HeaderMap) -> Result<Option<Cow<'_, str>
     }
 }
 
-/// The request's bearer token. Other `Authorization` schemes are ignored, leaving the request anonymous.
+/// The request's bearer token. Other `Authorization` schemes are ignored, leaving the request
+/// anonymous.
 fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?.trim();
     let (scheme, token) = value.split_once(' ')?;

@@ -1,4 +1,5 @@
-//! Bootstrap tokens, which nodes use to join: `ID.SECRET`, valid while a matching Secret in `kube-system` allows it.
+//! Bootstrap tokens, which nodes use to join: `ID.SECRET`, valid while a matching Secret in
+//! `kube-system` allows it.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>
 
@@ -18,11 +19,18 @@ const TYPE: &str = "bootstrap.kubernetes.io/token";
 /// Group of all bootstrap token users, and the required prefix of `auth-extra-groups`.
 const GROUP: &str = "system:bootstrappers";
 
-/// The user of a valid bootstrap token. A rejection is confirmed with the store, because the cache may be stale or empty.
-pub(super) async fn user(objects: &dyn Objects, token: &str, now: Timestamp) -> Result<Option<UserInfo>, Status> {
+/// The user of a valid bootstrap token. A rejection is confirmed with the store, because the cache
+/// may be stale or empty.
+pub(super) async fn user(
+    objects: &dyn Objects,
+    token: &str,
+    now: Timestamp,
+) -> Result<Option<UserInfo>, Status> {
     let Some((id, secret)) = token.split_once('.') else { return Ok(None) };
-    let is_part =
-        |part: &str, length| part.len() == length && part.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
+    let is_part = |part: &str, length| {
+        part.len() == length
+            && part.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase())
+    };
     if !is_part(id, 6) || !is_part(secret, 16) {
         return Ok(None);
     }
@@ -40,8 +48,10 @@ fn user_of(stored: &Value, id: &str, secret: &str, now: Timestamp) -> Option<Use
         String::from_utf8(value).ok()
     };
     // Compare hashes, so that timing does not leak the secret.
-    let is_same = data("token-secret").is_some_and(|known| Sha256::digest(known) == Sha256::digest(secret));
-    let has_come = |end: &str| Instant::parse(end).is_none_or(|(end, _)| end.as_second() <= now.as_second());
+    let is_same =
+        data("token-secret").is_some_and(|known| Sha256::digest(known) == Sha256::digest(secret));
+    let has_come =
+        |end: &str| Instant::parse(end).is_none_or(|(end, _)| end.as_second() <= now.as_second());
     let is_over = data("expiration").is_some_and(|end| has_come(&end));
     let is_good = stored["type"] == TYPE
         && stored["metadata"]["deletionTimestamp"].is_null()
@@ -52,11 +62,16 @@ fn user_of(stored: &Value, id: &str, secret: &str, now: Timestamp) -> Option<Use
     }
     let more = data("auth-extra-groups").unwrap_or_default();
     let more: Vec<&str> = more.split(',').filter(|group| !group.is_empty()).collect();
-    let is_allowed = |group: &&str| group.strip_prefix(GROUP).is_some_and(|rest| rest.len() > 1 && rest.starts_with(':'));
+    let is_allowed = |group: &&str| {
+        group.strip_prefix(GROUP).is_some_and(|rest| rest.len() > 1 && rest.starts_with(':'))
+    };
     if !more.iter().all(is_allowed) {
         return None;
     }
-    Some(UserInfo::authenticated(format!("system:bootstrap:{id}"), std::iter::once(GROUP).chain(more)))
+    Some(UserInfo::authenticated(
+        format!("system:bootstrap:{id}"),
+        std::iter::once(GROUP).chain(more),
+    ))
 }
 
 #[cfg(test)]
@@ -68,7 +83,11 @@ mod tests {
 
     fn user_with(changes: &[(&str, &str)]) -> Option<UserInfo> {
         let mut secret = json!({"type": TYPE, "metadata": {}, "data": {}});
-        let good = [("token-id", "abcdef"), ("token-secret", "0123456789abcdef"), ("usage-bootstrap-authentication", "true")];
+        let good = [
+            ("token-id", "abcdef"),
+            ("token-secret", "0123456789abcdef"),
+            ("usage-bootstrap-authentication", "true"),
+        ];
         for (key, value) in good.iter().chain(changes) {
             secret["data"][key] = json!(BASE64_STANDARD.encode(value));
         }
@@ -77,10 +96,16 @@ mod tests {
 
     #[test]
     fn bootstrap_token_requires_valid_matching_secret() {
-        let user =
-            user_with(&[("auth-extra-groups", "system:bootstrappers:worker"), ("expiration", "2026-01-01T00:00:01Z")]).unwrap();
+        let user = user_with(&[
+            ("auth-extra-groups", "system:bootstrappers:worker"),
+            ("expiration", "2026-01-01T00:00:01Z"),
+        ])
+        .unwrap();
         assert_eq!(user.name, "system:bootstrap:abcdef");
-        assert_eq!(user.groups, ["system:bootstrappers", "system:bootstrappers:worker", "system:authenticated"]);
+        assert_eq!(
+            user.groups,
+            ["system:bootstrappers", "system:bootstrappers:worker", "system:authenticated"]
+        );
         assert!(user_with(&[("expiration", "9999-12-31T23:59:59Z")]).is_some());
         for (key, value) in [
             ("token-id", "abcdeg"),

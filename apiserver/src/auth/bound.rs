@@ -13,11 +13,12 @@ use super::{
     claims::{Bound, Reference},
 };
 
-/// How long a token stays valid after its bound object's `deletionTimestamp`; a terminating pod may still call the API.
+/// How long a token stays valid after its bound object's `deletionTimestamp`; a terminating pod may
+/// still call the API.
 const GRACE: SignedDuration = SignedDuration::from_secs(60);
 
-/// The objects that must exist for a token to be valid, as (resource, namespace, reference). The node of a pod-bound token need
-/// not exist.
+/// The objects that must exist for a token to be valid, as (resource, namespace, reference). The
+/// node of a pod-bound token need not exist.
 pub(super) fn needed(bound: &Bound) -> Vec<(ResourceKey, &str, &Reference)> {
     let namespace = bound.namespace.as_str();
     let mut needed = vec![(resources::SERVICE_ACCOUNTS, namespace, &bound.serviceaccount)];
@@ -34,7 +35,8 @@ pub(super) fn needed(bound: &Bound) -> Vec<(ResourceKey, &str, &Reference)> {
 #[must_use]
 pub fn is_live(reference: &Reference, object: Option<&Value>, now: Timestamp) -> bool {
     let Some(metadata) = object.map(|object| &object["metadata"]) else { return false };
-    metadata["uid"].as_str() == Some(reference.uid.as_str()) && end_of_grace(metadata).is_none_or(|end| end >= now)
+    metadata["uid"].as_str() == Some(reference.uid.as_str())
+        && end_of_grace(metadata).is_none_or(|end| end >= now)
 }
 
 /// `None` if the object is not being deleted, or if the time overflows.
@@ -42,19 +44,23 @@ fn end_of_grace(metadata: &Value) -> Option<Timestamp> {
     metadata["deletionTimestamp"].as_str()?.parse::<Timestamp>().ok()?.checked_add(GRACE).ok()
 }
 
-/// The time after which a token is invalid because the cache shows one of its objects as terminating.
+/// The time after which a token is invalid because the cache shows one of its objects as
+/// terminating.
 pub(super) fn deletion_deadline(bound: &Bound, objects: &dyn Objects) -> Option<Timestamp> {
-    let cached =
-        needed(bound).into_iter().filter_map(|(key, namespace, reference)| objects.cached(&key, namespace, &reference.name));
+    let cached = needed(bound)
+        .into_iter()
+        .filter_map(|(key, namespace, reference)| objects.cached(&key, namespace, &reference.name));
     cached.filter_map(|object| end_of_grace(&object["metadata"])).min()
 }
 
-/// Checks each bound object in the cache, falling back to the store because another server may have just created it.
+/// Checks each bound object in the cache, falling back to the store because another server may have
+/// just created it.
 pub async fn check(bound: &Bound, objects: &dyn Objects, now: Timestamp) -> Result<bool, Status> {
     for (key, namespace, reference) in needed(bound) {
         let is_valid = |object: Option<Value>| {
             // A Node has no grace period: its machine is out as soon as its deletion starts.
-            let is_expelled = key == resources::NODES && object.as_ref().is_some_and(meta::is_deleting);
+            let is_expelled =
+                key == resources::NODES && object.as_ref().is_some_and(meta::is_deleting);
             !is_expelled && is_live(reference, object.as_ref(), now)
         };
         if is_valid(objects.cached(&key, namespace, &reference.name)) {
@@ -64,7 +70,8 @@ pub async fn check(bound: &Bound, objects: &dyn Objects, now: Timestamp) -> Resu
             return Ok(false);
         }
     }
-    // The pods of an expelled node are garbage-collected only after its Node is gone, which a finalizer can delay forever.
+    // The pods of an expelled node are garbage-collected only after its Node is gone, which a
+    // finalizer can delay forever.
     Ok(!bound.node.as_ref().is_some_and(|node| objects.is_expelled_and_terminating(&node.name)))
 }
 
@@ -83,9 +90,24 @@ mod tests {
             (Some(json!({"metadata": {"uid": "1"}})), true),
             (Some(json!({"metadata": {"uid": "2"}})), false),
             (Some(json!({"metadata": {}})), false),
-            (Some(json!({"metadata": {"uid": "1", "deletionTimestamp": "2026-01-01T00:09:30Z"}})), true),
-            (Some(json!({"metadata": {"uid": "1", "deletionTimestamp": "2026-01-01T00:08:59Z"}})), false),
-            (Some(json!({"metadata": {"uid": "1", "deletionTimestamp": "9999-12-30T21:59:59Z"}})), true),
+            (
+                Some(
+                    json!({"metadata": {"uid": "1", "deletionTimestamp": "2026-01-01T00:09:30Z"}}),
+                ),
+                true,
+            ),
+            (
+                Some(
+                    json!({"metadata": {"uid": "1", "deletionTimestamp": "2026-01-01T00:08:59Z"}}),
+                ),
+                false,
+            ),
+            (
+                Some(
+                    json!({"metadata": {"uid": "1", "deletionTimestamp": "9999-12-30T21:59:59Z"}}),
+                ),
+                true,
+            ),
         ];
         for (object, expected) in cases {
             assert_eq!(is_live(&reference, object.as_ref(), now), expected, "{object:?}");
@@ -95,8 +117,15 @@ mod tests {
     #[test]
     fn pod_bound_token_does_not_require_node() {
         let reference = || Some(Reference::default());
-        let plurals = |bound: &Bound| needed(bound).iter().map(|(key, ..)| key.plural).collect::<Vec<_>>();
-        assert_eq!(plurals(&Bound { pod: reference(), node: reference(), ..Bound::default() }), ["serviceaccounts", "pods"]);
-        assert_eq!(plurals(&Bound { node: reference(), ..Bound::default() }), ["serviceaccounts", "nodes"]);
+        let plurals =
+            |bound: &Bound| needed(bound).iter().map(|(key, ..)| key.plural).collect::<Vec<_>>();
+        assert_eq!(
+            plurals(&Bound { pod: reference(), node: reference(), ..Bound::default() }),
+            ["serviceaccounts", "pods"]
+        );
+        assert_eq!(
+            plurals(&Bound { node: reference(), ..Bound::default() }),
+            ["serviceaccounts", "nodes"]
+        );
     }
 }

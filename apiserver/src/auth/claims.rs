@@ -60,7 +60,12 @@ pub struct Reference {
 
 impl Claims {
     /// Validates the issuer, validity period, audiences and subject.
-    pub fn check(&self, issuer: &str, audiences: &[String], now: Timestamp) -> Result<(), &'static str> {
+    pub fn check(
+        &self,
+        issuer: &str,
+        audiences: &[String],
+        now: Timestamp,
+    ) -> Result<(), &'static str> {
         let now = now.as_second();
         if self.iss != issuer {
             return Err("token has an unexpected issuer");
@@ -74,15 +79,21 @@ impl Claims {
         if !self.aud.iter().any(|own| audiences.contains(own)) {
             return Err("token audiences do not match");
         }
-        let name = user::service_account_name(&self.bound.namespace, &self.bound.serviceaccount.name);
-        if self.sub != name { Err("token subject does not match its service account") } else { Ok(()) }
+        let name =
+            user::service_account_name(&self.bound.namespace, &self.bound.serviceaccount.name);
+        if self.sub != name {
+            Err("token subject does not match its service account")
+        } else {
+            Ok(())
+        }
     }
 
     /// The user that the token authenticates.
     #[must_use]
     pub fn user(&self) -> UserInfo {
         let account = &self.bound.serviceaccount;
-        let mut user = UserInfo::service_account(&self.bound.namespace, &account.name, &account.uid);
+        let mut user =
+            UserInfo::service_account(&self.bound.namespace, &account.name, &account.uid);
         let mut add = |name: &str, value: String| {
             user.extra.insert(format!("authentication.kubernetes.io/{name}"), vec![value]);
         };
@@ -138,17 +149,24 @@ mod tests {
         ];
         for (second, issuer, audience, good) in cases {
             let now = Timestamp::from_second(second).unwrap();
-            assert_eq!(claims().check(issuer, &[audience.to_owned()], now).is_ok(), good, "{second} {issuer} {audience}");
+            assert_eq!(
+                claims().check(issuer, &[audience.to_owned()], now).is_ok(),
+                good,
+                "{second} {issuer} {audience}"
+            );
         }
         let forged = Claims { sub: "system:serviceaccount:kube-system:admin".into(), ..claims() };
-        assert!(forged.check("issuer", &["api".into()], Timestamp::from_second(150).unwrap()).is_err());
+        assert!(
+            forged.check("issuer", &["api".into()], Timestamp::from_second(150).unwrap()).is_err()
+        );
     }
 
     #[test]
     fn user_extra_includes_bound_objects() {
         let user = claims().user();
         assert_eq!(user.uid, "u");
-        let extra: Vec<_> = user.extra.iter().map(|(name, values)| (name.as_str(), values[0].as_str())).collect();
+        let extra: Vec<_> =
+            user.extra.iter().map(|(name, values)| (name.as_str(), values[0].as_str())).collect();
         let expected = [
             ("authentication.kubernetes.io/credential-id", "JTI=1"),
             ("authentication.kubernetes.io/node-name", "n"),
@@ -161,7 +179,11 @@ mod tests {
     #[test]
     fn not_before_tolerates_clock_skew() {
         for second in [99, 40] {
-            assert_eq!(claims().check("issuer", &["api".into()], Timestamp::from_second(second).unwrap()), Ok(()), "{second}");
+            assert_eq!(
+                claims().check("issuer", &["api".into()], Timestamp::from_second(second).unwrap()),
+                Ok(()),
+                "{second}"
+            );
         }
     }
 }

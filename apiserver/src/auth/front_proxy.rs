@@ -1,7 +1,8 @@
 //! Request header authentication: a front proxy passes the user in headers.
 //!
-//! In: a connection whose certificate is signed by the front proxy CA, and the headers. Out: the user that they identify.
-//! The headers are ignored on all other connections, and are never forwarded to backends.
+//! In: a connection whose certificate is signed by the front proxy CA, and the headers. Out: the
+//! user that they identify. The headers are ignored on all other connections, and are never
+//! forwarded to backends.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authentication/#authenticating-proxy>
 
 use http::{HeaderMap, HeaderName};
@@ -54,23 +55,43 @@ fn parse(names: &str) -> Result<Vec<HeaderName>, HeaderError> {
 
 impl UserHeaders {
     /// Parses comma-separated lists of header names.
-    pub fn parse(names: &str, uids: &str, groups: &str, extra_prefixes: &str) -> Result<Self, HeaderError> {
-        let prefixes = parse(extra_prefixes)?.into_iter().map(|prefix| prefix.as_str().to_owned()).collect();
-        Ok(Self { names: parse(names)?, uids: parse(uids)?, groups: parse(groups)?, extra_prefixes: prefixes })
+    pub fn parse(
+        names: &str,
+        uids: &str,
+        groups: &str,
+        extra_prefixes: &str,
+    ) -> Result<Self, HeaderError> {
+        let prefixes =
+            parse(extra_prefixes)?.into_iter().map(|prefix| prefix.as_str().to_owned()).collect();
+        Ok(Self {
+            names: parse(names)?,
+            uids: parse(uids)?,
+            groups: parse(groups)?,
+            extra_prefixes: prefixes,
+        })
     }
 
     /// The user that the headers identify; `None` if there is no user name.
     #[must_use]
     pub fn user(&self, headers: &HeaderMap) -> Option<UserInfo> {
-        let all = |name: &HeaderName| headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
+        let all = |name: &HeaderName| {
+            headers.get_all(name).iter().filter_map(|value| value.to_str().ok())
+        };
         let filled = |value: &&str| !value.is_empty();
-        let first = |names: &[HeaderName]| names.iter().filter_map(|name| all(name).next()).find(filled).map(str::to_owned);
-        let mut user = UserInfo::authenticated(first(&self.names)?, self.groups.iter().flat_map(all).filter(filled));
+        let first = |names: &[HeaderName]| {
+            names.iter().filter_map(|name| all(name).next()).find(filled).map(str::to_owned)
+        };
+        let mut user = UserInfo::authenticated(
+            first(&self.names)?,
+            self.groups.iter().flat_map(all).filter(filled),
+        );
         user.uid = first(&self.uids).unwrap_or_default();
         for prefix in &self.extra_prefixes {
             for name in headers.keys() {
                 let Some(key) = name.as_str().strip_prefix(prefix.as_str()) else { continue };
-                let decoded = percent_decode_str(key).decode_utf8().map_or_else(|_| key.to_owned(), |key| key.into_owned());
+                let decoded = percent_decode_str(key)
+                    .decode_utf8()
+                    .map_or_else(|_| key.to_owned(), |key| key.into_owned());
                 user.extra.entry(decoded).or_default().extend(all(name).map(str::to_owned));
             }
         }
@@ -82,7 +103,9 @@ impl UserHeaders {
         for name in self.names.iter().chain(&self.uids).chain(&self.groups) {
             headers.remove(name);
         }
-        let is_extra = |name: &&HeaderName| self.extra_prefixes.iter().any(|prefix| name.as_str().starts_with(prefix.as_str()));
+        let is_extra = |name: &&HeaderName| {
+            self.extra_prefixes.iter().any(|prefix| name.as_str().starts_with(prefix.as_str()))
+        };
         let extra: Vec<HeaderName> = headers.keys().filter(is_extra).cloned().collect();
         for name in extra {
             headers.remove(name);
@@ -124,16 +147,28 @@ mod tests {
             (&user.extra["example.com/scopes"], &user.extra["%ff"]),
             (&vec!["a".to_owned(), "b".to_owned()], &vec!["c".to_owned()])
         );
-        assert_eq!(UserHeaders::default().user(&headers(&[("x-remote-user", ""), ("x-remote-group", "dev")])), None);
+        assert_eq!(
+            UserHeaders::default()
+                .user(&headers(&[("x-remote-user", ""), ("x-remote-group", "dev")])),
+            None
+        );
     }
 
     #[test]
     fn custom_header_names_are_read_and_cleared() {
         let own = UserHeaders::parse("X-User,X-Login", "", "X-Groups", "X-Fact-").unwrap();
-        let mut sent =
-            headers(&[("x-login", "ann"), ("x-groups", "dev"), ("x-fact-a", "b"), ("x-mine", "1"), ("x-remote-user", "no")]);
+        let mut sent = headers(&[
+            ("x-login", "ann"),
+            ("x-groups", "dev"),
+            ("x-fact-a", "b"),
+            ("x-mine", "1"),
+            ("x-remote-user", "no"),
+        ]);
         let user = own.user(&sent).unwrap();
-        assert_eq!((user.name.as_str(), user.extra["a"].as_slice()), ("ann", ["b".to_owned()].as_slice()));
+        assert_eq!(
+            (user.name.as_str(), user.extra["a"].as_slice()),
+            ("ann", ["b".to_owned()].as_slice())
+        );
         own.clear(&mut sent);
         UserHeaders::default().clear(&mut sent);
         assert_eq!(sent.keys().map(HeaderName::as_str).collect::<Vec<_>>(), ["x-mine"]);

@@ -1,8 +1,9 @@
 //! The keys that sign and verify ServiceAccount tokens.
 //!
-//! In: a PEM private key (ECDSA P-256 in PKCS#8, or RSA) shared by all servers, plus other trusted keys; or an external signer
-//! that holds the keys. Out: tokens, and the claims of tokens with a valid signature. A signature is verified once and its
-//! claims are cached by the token's hash; validity period and bound objects are checked on every request.
+//! In: a PEM private key (ECDSA P-256 in PKCS#8, or RSA) shared by all servers, plus other trusted
+//! keys; or an external signer that holds the keys. Out: tokens, and the claims of tokens with a
+//! valid signature. A signature is verified once and its claims are cached by the token's hash;
+//! validity period and bound objects are checked on every request.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -27,8 +28,9 @@ const VERIFIED_CACHE_MAX: usize = 4096;
 /// How long clients may cache this server's own public keys.
 const PUBLISHED_FOR: Duration = Duration::from_secs(3600);
 /// DER algorithm identifier of ECDSA P-256 keys: `id-ecPublicKey` with `prime256v1`.
-pub(super) const P256: [u8; 21] =
-    [0x30, 19, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
+pub(super) const P256: [u8; 21] = [
+    0x30, 19, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7,
+];
 /// Longer tokens are rejected without parsing.
 pub(super) const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
@@ -56,7 +58,8 @@ pub struct Keys {
 }
 
 enum Signing {
-    /// A local signing key. The first public key is its counterpart; the others verify tokens signed with previous keys.
+    /// A local signing key. The first public key is its counterpart; the others verify tokens
+    /// signed with previous keys.
     Local(EncodingKey, Arc<Vec<PublicKey>>),
     Elsewhere(Arc<Signer>),
     /// Local keys that follow their files. Each version has its own cache of verified tokens.
@@ -85,7 +88,10 @@ impl Keys {
             Algorithm::ES256 => EncodingKey::from_ec_der(private.secret_der()),
             _ => EncodingKey::from_rsa_pem(pem)?,
         };
-        Ok(Self { signing: Signing::Local(signing, Arc::new(vec![own])), verified: Mutex::default() })
+        Ok(Self {
+            signing: Signing::Local(signing, Arc::new(vec![own])),
+            verified: Mutex::default(),
+        })
     }
 
     /// Uses the keys of an external signer.
@@ -145,7 +151,9 @@ impl Keys {
     /// Signing failed; the message matches kube-apiserver's.
     pub async fn issue(&self, claims: &Claims) -> Result<String, String> {
         match &self.signing {
-            Signing::Local(..) | Signing::Files(_) => self.encode(claims).map_err(|error| error.to_string()),
+            Signing::Local(..) | Signing::Files(_) => {
+                self.encode(claims).map_err(|error| error.to_string())
+            }
             Signing::Elsewhere(signer) => signer.sign(claims).await,
         }
     }
@@ -166,14 +174,17 @@ impl Keys {
         decode(&self.public().0, token)
     }
 
-    /// Checks the external signer for a token's unknown key ID. Returns true if it has the key, so that verification can be
-    /// retried, and `None` if the signer is unavailable.
+    /// Checks the external signer for a token's unknown key ID. Returns true if it has the key, so
+    /// that verification can be retried, and `None` if the signer is unavailable.
     pub async fn refresh_for_token(&self, token: &str, issuer: &str) -> Option<bool> {
         let Signing::Elsewhere(signer) = &self.signing else { return Some(false) };
-        let named = Some(token).filter(|token| token.len() <= TOKEN_BYTES_MAX && is_of(token, issuer));
+        let named =
+            Some(token).filter(|token| token.len() <= TOKEN_BYTES_MAX && is_of(token, issuer));
         let named = named.and_then(|token| jsonwebtoken::decode_header(token).ok()?.kid);
         match named {
-            Some(id) if !signer.known().keys.iter().any(|key| key.id == id) => signer.look_up(&id).await,
+            Some(id) if !signer.known().keys.iter().any(|key| key.id == id) => {
+                signer.look_up(&id).await
+            }
             _ => Some(false),
         }
     }
@@ -183,7 +194,8 @@ impl Keys {
         self.public().0.iter().for_each(|key| key.id.hash(hasher));
     }
 
-    /// Returns a token's claims if its signature is valid. Does not check the validity period, audience or bound objects.
+    /// Returns a token's claims if its signature is valid. Does not check the validity period,
+    /// audience or bound objects.
     #[must_use]
     pub fn verify(&self, token: &str) -> Option<Arc<Claims>> {
         if token.len() > TOKEN_BYTES_MAX {
@@ -210,7 +222,12 @@ impl Keys {
     #[must_use]
     pub fn web_keys(&self) -> Value {
         let (public, _) = self.public();
-        json!({"keys": public.iter().filter(|key| key.is_published).map(|key| &key.web_key).collect::<Vec<_>>()})
+        json!({
+            "keys": public.iter()
+                .filter(|key| key.is_published)
+                .map(|key| &key.web_key)
+                .collect::<Vec<_>>(),
+        })
     }
 
     /// How long clients may cache the published keys.
@@ -231,18 +248,22 @@ fn decode<T: DeserializeOwned>(keys: &[PublicKey], token: &str) -> Option<T> {
     if token.len() > TOKEN_BYTES_MAX {
         return None;
     }
-    let by = |key: &PublicKey| jsonwebtoken::decode::<T>(token, &key.decoding, &validation(key.algorithm)).ok();
+    let by = |key: &PublicKey| {
+        jsonwebtoken::decode::<T>(token, &key.decoding, &validation(key.algorithm)).ok()
+    };
     keys.iter().find_map(by).map(|decoded| decoded.claims)
 }
 
 /// Whether a token's unverified `iss` claim equals `issuer`.
 fn is_of(token: &str, issuer: &str) -> bool {
     let claims = token.split('.').nth(1).and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());
-    claims.and_then(|claims| serde_json::from_slice::<Value>(&claims).ok()).is_some_and(|claims| claims["iss"] == issuer)
+    claims
+        .and_then(|claims| serde_json::from_slice::<Value>(&claims).ok())
+        .is_some_and(|claims| claims["iss"] == issuer)
 }
 
-/// Converts a SEC1 key (RFC 5915), as written by `openssl ecparam -genkey`, to PKCS#8 (RFC 5208). Assumes P-256; other curves are
-/// rejected later.
+/// Converts a SEC1 key (RFC 5915), as written by `openssl ecparam -genkey`, to PKCS#8 (RFC 5208).
+/// Assumes P-256; other curves are rejected later.
 pub(super) fn in_pkcs8(key: PrivateKeyDer<'static>) -> PrivateKeyDer<'static> {
     const VERSION: [u8; 3] = [2, 1, 0];
     let PrivateKeyDer::Sec1(own) = &key else { return key };
@@ -270,13 +291,15 @@ pub(super) fn validation(algorithm: Algorithm) -> Validation {
     validation
 }
 
-/// The discovery document at `/.well-known/openid-configuration`. An empty `keys_uri` defaults to `ISSUER/openid/v1/jwks`.
+/// The discovery document at `/.well-known/openid-configuration`. An empty `keys_uri` defaults to
+/// `ISSUER/openid/v1/jwks`.
 #[must_use]
 pub fn discovery_document(issuer: &str, keys_uri: &str, keys: &Keys) -> Value {
     let below = format!("{}/openid/v1/jwks", issuer.trim_end_matches('/'));
     let (public, _) = keys.public();
     let published = public.iter().filter(|key| key.is_published);
-    let algorithms: BTreeSet<&str> = published.filter_map(|key| key.web_key["alg"].as_str()).collect();
+    let algorithms: BTreeSet<&str> =
+        published.filter_map(|key| key.web_key["alg"].as_str()).collect();
     json!({
         "issuer": issuer,
         "jwks_uri": if keys_uri.is_empty() { below.as_str() } else { keys_uri },
@@ -309,9 +332,16 @@ mod tests {
         }
         assert_eq!(others.verify(&token), None);
         let mut parts: Vec<&str> = token.split('.').collect();
-        let forged = base64(serde_json::to_string(&Claims { sub: "b".into(), ..claims }).unwrap().as_bytes());
+        let forged = base64(
+            serde_json::to_string(&Claims { sub: "b".into(), ..claims }).unwrap().as_bytes(),
+        );
         parts[1] = &forged;
-        for bad in [parts.join("."), String::new(), "a.b.c".into(), format!("{}.{}.", base64(b"{\"alg\":\"none\"}"), parts[1])] {
+        for bad in [
+            parts.join("."),
+            String::new(),
+            "a.b.c".into(),
+            format!("{}.{}.", base64(b"{\"alg\":\"none\"}"), parts[1]),
+        ] {
             assert_eq!(keys.verify(&bad), None, "{bad}");
         }
     }
@@ -319,13 +349,21 @@ mod tests {
     #[test]
     fn tokens_signed_by_additional_trusted_keys_are_accepted() {
         let other = rcgen::KeyPair::generate().unwrap();
-        let token = Keys::from_pem(other.serialize_pem().as_bytes()).unwrap().sign(&Claims::default()).unwrap();
+        let token = Keys::from_pem(other.serialize_pem().as_bytes())
+            .unwrap()
+            .sign(&Claims::default())
+            .unwrap();
         assert_eq!(keys().verify(&token), None);
-        let certificate = rcgen::CertificateParams::new(Vec::new()).unwrap().self_signed(&other).unwrap();
+        let certificate =
+            rcgen::CertificateParams::new(Vec::new()).unwrap().self_signed(&other).unwrap();
         for pem in [other.public_key_pem(), other.serialize_pem(), certificate.pem()] {
             let keys = keys().trusting(pem.as_bytes()).unwrap().trusting(pem.as_bytes()).unwrap();
             assert_eq!(keys.verify(&token).as_deref(), Some(&Claims::default()));
-            assert_eq!(keys.web_keys()["keys"].as_array().map(Vec::len), Some(2), "duplicate keys are published once");
+            assert_eq!(
+                keys.web_keys()["keys"].as_array().map(Vec::len),
+                Some(2),
+                "duplicate keys are published once"
+            );
         }
         assert!(keys().trusting(b"no key").is_err());
     }
@@ -335,7 +373,10 @@ mod tests {
         let key = rcgen::KeyPair::generate().unwrap();
         // The SEC1 key is at the end of rcgen's PKCS#8 output.
         let whole = key.serialize_der();
-        let own = &whole[whole.windows(6).position(|bytes| bytes[..3] == [0x30, 0x6b, 2] && bytes[3..] == [1, 1, 4]).unwrap()..];
+        let own = &whole[whole
+            .windows(6)
+            .position(|bytes| bytes[..3] == [0x30, 0x6b, 2] && bytes[3..] == [1, 1, 4])
+            .unwrap()..];
         let text = base64::prelude::BASE64_STANDARD.encode(own);
         let pem = format!("-----BEGIN EC PRIVATE KEY-----\n{text}\n-----END EC PRIVATE KEY-----\n");
         let token = Keys::from_pem(pem.as_bytes()).unwrap().sign(&Claims::default()).unwrap();
@@ -354,19 +395,42 @@ mod tests {
             YZFiCbVZMEPC0bi3IQIDAQAB\n\
             -----END PUBLIC KEY-----";
         let pair = rcgen::KeyPair::generate().unwrap();
-        let info = rustls_pki_types::SubjectPublicKeyInfoDer::from_pem_slice(pair.public_key_pem().as_bytes()).unwrap();
-        let keys = Keys::from_pem(pair.serialize_pem().as_bytes()).unwrap().trusting(RSA.as_bytes()).unwrap();
+        let info = rustls_pki_types::SubjectPublicKeyInfoDer::from_pem_slice(
+            pair.public_key_pem().as_bytes(),
+        )
+        .unwrap();
+        let keys = Keys::from_pem(pair.serialize_pem().as_bytes())
+            .unwrap()
+            .trusting(RSA.as_bytes())
+            .unwrap();
         let published = keys.web_keys();
-        let names: Vec<&str> = published["keys"].as_array().unwrap().iter().filter_map(|key| key["kid"].as_str()).collect();
-        assert_eq!(names, [base64(&Sha256::digest(&info)).as_str(), "1wPSCA5RnQcYpMcgf5WbRih7bv2PgNOJgjT7uTGoTWs"]);
+        let names: Vec<&str> = published["keys"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter_map(|key| key["kid"].as_str())
+            .collect();
+        assert_eq!(
+            names,
+            [
+                base64(&Sha256::digest(&info)).as_str(),
+                "1wPSCA5RnQcYpMcgf5WbRih7bv2PgNOJgjT7uTGoTWs"
+            ]
+        );
     }
 
     #[test]
     fn public_key_is_published_in_jwks_and_discovery() {
         let keys = keys();
         assert_eq!(keys.web_keys()["keys"][0]["alg"], "ES256");
-        assert_eq!(discovery_document("https://a/", "", &keys)["jwks_uri"], "https://a/openid/v1/jwks");
-        assert_eq!(discovery_document("https://a/", "https://b/keys", &keys)["jwks_uri"], "https://b/keys");
+        assert_eq!(
+            discovery_document("https://a/", "", &keys)["jwks_uri"],
+            "https://a/openid/v1/jwks"
+        );
+        assert_eq!(
+            discovery_document("https://a/", "https://b/keys", &keys)["jwks_uri"],
+            "https://b/keys"
+        );
         assert!(Keys::from_pem(b"no key").is_err());
     }
 }

@@ -1,7 +1,8 @@
-//! Legacy Secret-based ServiceAccount tokens: their claims, their validation, and the Secrets that need one.
+//! Legacy Secret-based ServiceAccount tokens: their claims, their validation, and the Secrets that
+//! need one.
 //!
-//! Such a token does not expire: it is valid while its Secret holds it and its ServiceAccount exists.
-//! <https://kubernetes.io/docs/concepts/configuration/secret/#serviceaccount-token-secrets>
+//! Such a token does not expire: it is valid while its Secret holds it and its ServiceAccount
+//! exists. <https://kubernetes.io/docs/concepts/configuration/secret/#serviceaccount-token-secrets>
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use jiff::{Timestamp, tz::TimeZone};
@@ -51,7 +52,8 @@ impl LegacyClaims {
         }
     }
 
-    /// Whether the Secret still holds the token, the ServiceAccount has the same UID, and neither is being deleted.
+    /// Whether the Secret still holds the token, the ServiceAccount has the same UID, and neither
+    /// is being deleted.
     #[must_use]
     pub fn is_valid(&self, token: &str, secret: Option<&Value>, account: Option<&Value>) -> bool {
         let holds = |secret: &Value| {
@@ -61,7 +63,9 @@ impl LegacyClaims {
         self.iss == ISSUER
             && self.sub == user::service_account_name(&self.namespace, &self.account)
             && secret.is_some_and(holds)
-            && account.is_some_and(|account| !meta::is_deleting(account) && meta::uid(account) == self.uid)
+            && account.is_some_and(|account| {
+                !meta::is_deleting(account) && meta::uid(account) == self.uid
+            })
     }
 
     /// The ServiceAccount's user name.
@@ -79,7 +83,14 @@ impl LegacyClaims {
             secret: Some(Reference { name: self.secret, uid: String::new() }),
             ..Bound::default()
         };
-        Claims { aud: audiences.to_vec(), iss: self.iss, sub: self.sub, exp: i64::MAX, bound, ..Claims::default() }
+        Claims {
+            aud: audiences.to_vec(),
+            iss: self.iss,
+            sub: self.sub,
+            exp: i64::MAX,
+            bound,
+            ..Claims::default()
+        }
     }
 }
 
@@ -94,8 +105,8 @@ pub const GENERATED_SECRET: &str = "authentication.k8s.io/legacy-token-autogener
 /// Audit annotation with the name of a manually created token Secret.
 pub const MANUAL_SECRET: &str = "authentication.k8s.io/legacy-token-manual-secret";
 /// Warning returned to clients that use an auto-generated token.
-pub const GENERATED: &str =
-    "Use tokens from the TokenRequest API or manually created secret-based tokens instead of auto-generated secret-based tokens.";
+pub const GENERATED: &str = "Use tokens from the TokenRequest API or manually created \
+                             secret-based tokens instead of auto-generated secret-based tokens.";
 
 /// The outcome of using a verified legacy token.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,7 +125,8 @@ pub fn day(now: Timestamp) -> String {
     now.to_zoned(TimeZone::UTC).date().to_string()
 }
 
-/// Classifies a use of the Secret's token and determines whether the last-used label needs an update.
+/// Classifies a use of the Secret's token and determines whether the last-used label needs an
+/// update.
 #[must_use]
 pub fn used(secret: &Value, account: &Value, now: Timestamp) -> Usage {
     let label = |name: &str| meta::label(secret, name).unwrap_or_default();
@@ -122,15 +134,21 @@ pub fn used(secret: &Value, account: &Value, now: Timestamp) -> Usage {
     let name = meta::name(secret);
     let invalid = (!label(INVALID_SINCE).is_empty()).then(|| {
         format!(
-            "the token in secret {namespace}/{name} for service account {namespace}/{} has been marked invalid. Use tokens from the TokenRequest API or manually created secret-based tokens, or remove the '{INVALID_SINCE}' label from the secret to temporarily allow use of this token",
+            "the token in secret {namespace}/{name} for service account {namespace}/{} has been \
+             marked invalid. Use tokens from the TokenRequest API or manually created secret-based \
+             tokens, or remove the '{INVALID_SINCE}' label from the secret to temporarily allow \
+             use of this token",
             meta::name(account)
         )
     });
     let named = |reference: &Value| reference["name"].as_str() == Some(name);
-    let is_generated = account["secrets"].as_array().is_some_and(|secrets| secrets.iter().any(named));
+    let is_generated =
+        account["secrets"].as_array().is_some_and(|secrets| secrets.iter().any(named));
     let today = now.to_zoned(TimeZone::UTC).date();
-    // Tomorrow's date also counts as current, because the server that set the label may have a clock that runs ahead.
-    let known = [today.to_string(), today.tomorrow().map(|day| day.to_string()).unwrap_or_default()];
+    // Tomorrow's date also counts as current, because the server that set the label may have a
+    // clock that runs ahead.
+    let known =
+        [today.to_string(), today.tomorrow().map(|day| day.to_string()).unwrap_or_default()];
     let day = (!known.iter().any(|day| day == label(LAST_USED))).then(|| today.to_string());
     Usage { invalid, is_generated, day }
 }
@@ -149,17 +167,24 @@ pub enum SecretAction {
 /// Name of a token Secret's ServiceAccount; empty for other Secret types.
 #[must_use]
 pub fn account_of(secret: &Value) -> &str {
-    if text(secret, "/type") == SECRET_TYPE { meta::annotation(secret, ACCOUNT_NAME).unwrap_or_default() } else { "" }
+    if text(secret, "/type") == SECRET_TYPE {
+        meta::annotation(secret, ACCOUNT_NAME).unwrap_or_default()
+    } else {
+        ""
+    }
 }
 
-/// Populates missing or outdated fields of a token Secret. `sign` creates a token; `authority` is the CA bundle for `ca.crt`.
+/// Populates missing or outdated fields of a token Secret. `sign` creates a token; `authority` is
+/// the CA bundle for `ca.crt`.
 pub fn fill(
     secret: &Value,
     account: Option<&Value>,
     authority: &str,
     sign: impl FnOnce(&LegacyClaims) -> Option<String>,
 ) -> SecretAction {
-    let Some(account) = account.filter(|account| !meta::is_deleting(account)) else { return SecretAction::Remove };
+    let Some(account) = account.filter(|account| !meta::is_deleting(account)) else {
+        return SecretAction::Remove;
+    };
     let namespace = meta::namespace(secret);
     let uid = meta::uid(account);
     match meta::annotation(secret, ACCOUNT_UID) {
@@ -167,12 +192,14 @@ pub fn fill(
         _ => {}
     }
     let mut filled = secret.clone();
-    let mut annotations = meta::get(secret, "annotations").and_then(Value::as_object).cloned().unwrap_or_default();
+    let mut annotations =
+        meta::get(secret, "annotations").and_then(Value::as_object).cloned().unwrap_or_default();
     annotations.insert(ACCOUNT_UID.to_owned(), json!(uid));
     meta::set(&mut filled, "annotations", annotations);
     let mut data = secret.get("data").and_then(Value::as_object).cloned().unwrap_or_default();
-    let missing =
-        |data: &serde_json::Map<String, Value>, key: &str| data.get(key).and_then(Value::as_str).is_none_or(str::is_empty);
+    let missing = |data: &serde_json::Map<String, Value>, key: &str| {
+        data.get(key).and_then(Value::as_str).is_none_or(str::is_empty)
+    };
     if missing(&data, "token") {
         let claims = LegacyClaims::new(namespace, meta::name(secret), meta::name(account), uid);
         let Some(token) = sign(&claims) else { return SecretAction::Nothing };
@@ -195,13 +222,19 @@ mod tests {
     #[test]
     fn token_secret_is_populated_once_and_removed_with_service_account() {
         let secret = json!({
-            "metadata": {"name": "s", "namespace": "a", "annotations": {(ACCOUNT_NAME): "builder"}}, "type": SECRET_TYPE,
+            "metadata": {"name": "s", "namespace": "a", "annotations": {(ACCOUNT_NAME): "builder"}},
+            "type": SECRET_TYPE,
         });
         let account = json!({"metadata": {"name": "builder", "uid": "1"}});
         assert_eq!(account_of(&secret), "builder");
         let sign = |claims: &LegacyClaims| Some(format!("token of {}", claims.sub));
-        let SecretAction::Store(filled) = fill(&secret, Some(&account), "CERT", sign) else { panic!("nothing was filled in") };
-        assert_eq!(filled["data"]["token"], BASE64_STANDARD.encode("token of system:serviceaccount:a:builder"));
+        let SecretAction::Store(filled) = fill(&secret, Some(&account), "CERT", sign) else {
+            panic!("nothing was filled in")
+        };
+        assert_eq!(
+            filled["data"]["token"],
+            BASE64_STANDARD.encode("token of system:serviceaccount:a:builder")
+        );
         assert_eq!(filled["data"]["namespace"], BASE64_STANDARD.encode("a"));
         assert_eq!(filled["metadata"]["annotations"][ACCOUNT_UID], "1");
         assert_eq!(fill(&filled, Some(&account), "CERT", sign), SecretAction::Nothing);
@@ -214,23 +247,42 @@ mod tests {
     fn last_used_label_is_updated_once_per_day() {
         let now: Timestamp = "2026-03-01T23:30:00Z".parse().expect("a time");
         let account = json!({"metadata": {"name": "builder"}, "secrets": [{"name": "s"}]});
-        let secret = |labels: Value| json!({"metadata": {"name": "s", "namespace": "a", "labels": labels}});
+        let secret =
+            |labels: Value| json!({"metadata": {"name": "s", "namespace": "a", "labels": labels}});
         let first = used(&secret(json!({})), &account, now);
-        assert_eq!(first, Usage { invalid: None, is_generated: true, day: Some("2026-03-01".to_owned()) });
-        for (last, again) in [("2026-02-28", true), ("2026-03-01", false), ("2026-03-02", false), ("2026-03-03", true)] {
+        assert_eq!(
+            first,
+            Usage { invalid: None, is_generated: true, day: Some("2026-03-01".to_owned()) }
+        );
+        for (last, again) in [
+            ("2026-02-28", true),
+            ("2026-03-01", false),
+            ("2026-03-02", false),
+            ("2026-03-03", true),
+        ] {
             let labels = json!({(LAST_USED): last});
             assert_eq!(used(&secret(labels), &account, now).day.is_some(), again, "{last}");
         }
-        let marked = used(&secret(json!({(INVALID_SINCE): "2026-01-01"})), &json!({"metadata": {"name": "builder"}}), now);
+        let marked = used(
+            &secret(json!({(INVALID_SINCE): "2026-01-01"})),
+            &json!({"metadata": {"name": "builder"}}),
+            now,
+        );
         assert!(!marked.is_generated && marked.day.is_some());
         let why = marked.invalid.unwrap_or_default();
-        assert!(why.starts_with("the token in secret a/s for service account a/builder has been marked invalid."), "{why}");
+        assert!(
+            why.starts_with(
+                "the token in secret a/s for service account a/builder has been marked invalid."
+            ),
+            "{why}"
+        );
     }
 
     #[test]
     fn legacy_token_is_valid_while_its_secret_holds_it() {
         let claims = LegacyClaims::new("a", "s", "builder", "1");
-        let secret = |token: &str| json!({"metadata": {}, "data": {"token": BASE64_STANDARD.encode(token)}});
+        let secret =
+            |token: &str| json!({"metadata": {}, "data": {"token": BASE64_STANDARD.encode(token)}});
         let account = |uid: &str| json!({"metadata": {"uid": uid}});
         assert!(claims.is_valid("t", Some(&secret("t")), Some(&account("1"))));
         assert!(!claims.is_valid("t", Some(&secret("other")), Some(&account("1"))));

@@ -46,22 +46,59 @@ pub struct TokenMetrics {
 
 impl Default for TokenMetrics {
     fn default() -> Self {
-        let [legacy, manual, generated, invalid, valid, stale] = [(); 6].map(|()| Counter::default());
-        Self { legacy, manual, generated, invalid, valid, stale, certificates: Histogram::new(LEFT) }
+        let [legacy, manual, generated, invalid, valid, stale] =
+            [(); 6].map(|()| Counter::default());
+        Self {
+            legacy,
+            manual,
+            generated,
+            invalid,
+            valid,
+            stale,
+            certificates: Histogram::new(LEFT),
+        }
     }
 }
 
 impl TokenMetrics {
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("serviceaccount_{name}");
-        registry.register(name("legacy_tokens"), "Uses of Secret-based tokens", self.legacy.clone());
-        registry.register(name("legacy_manual_token_uses"), "Uses of manually created Secret-based tokens", self.manual.clone());
-        registry.register(name("legacy_auto_token_uses"), "Uses of auto-generated Secret-based tokens", self.generated.clone());
+        registry.register(
+            name("legacy_tokens"),
+            "Uses of Secret-based tokens",
+            self.legacy.clone(),
+        );
+        registry.register(
+            name("legacy_manual_token_uses"),
+            "Uses of manually created Secret-based tokens",
+            self.manual.clone(),
+        );
+        registry.register(
+            name("legacy_auto_token_uses"),
+            "Uses of auto-generated Secret-based tokens",
+            self.generated.clone(),
+        );
         let invalid = self.invalid.clone();
-        registry.register(name("invalid_legacy_auto_token_uses"), "Uses of invalidated auto-generated tokens", invalid);
-        registry.register(name("valid_tokens"), "Uses of projected tokens that are not stale", self.valid.clone());
-        registry.register(name("stale_tokens"), "Uses of projected tokens that are overdue for renewal", self.stale.clone());
+        registry.register(
+            name("invalid_legacy_auto_token_uses"),
+            "Uses of invalidated auto-generated tokens",
+            invalid,
+        );
+        registry.register(
+            name("valid_tokens"),
+            "Uses of projected tokens that are not stale",
+            self.valid.clone(),
+        );
+        registry.register(
+            name("stale_tokens"),
+            "Uses of projected tokens that are overdue for renewal",
+            self.stale.clone(),
+        );
         let help = "Remaining lifetime of the client certificates that requests present";
-        registry.register("apiserver_client_certificate_expiration_seconds", help, self.certificates.clone());
+        registry.register(
+            "apiserver_client_certificate_expiration_seconds",
+            help,
+            self.certificates.clone(),
+        );
     }
 }

@@ -1,9 +1,10 @@
 //! Authentication: from a TLS connection and a request's headers to a [`UserInfo`].
 //!
-//! In: the client's verified certificate and the request's headers. Out: a user with groups, or 401. Front proxy headers take
-//! precedence, then a certificate (CN is the name, O are the groups), then a user or ServiceAccount token. A request without
-//! credentials is `system:anonymous`; one with invalid credentials is rejected.
-//! Invariant: a token is valid only while the objects it is bound to exist with the same UID, and a stream ends with its credential.
+//! In: the client's verified certificate and the request's headers. Out: a user with groups,
+//! or 401. Front proxy headers take precedence, then a certificate (CN is the name, O are the
+//! groups), then a user or ServiceAccount token. A request without credentials is
+//! `system:anonymous`; one with invalid credentials is rejected. Invariant: a token is valid only
+//! while the objects it is bound to exist with the same UID, and a stream ends with its credential.
 //!
 //! Start at [`Authenticator`].
 

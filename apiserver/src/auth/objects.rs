@@ -11,14 +11,20 @@ use serde_json::Value;
 
 use crate::storage::{Guard, Outcome, Storage, keys};
 
-/// Object lookups from the watch cache or the store. Pods and Nodes have only the fields that bound tokens depend on.
+/// Object lookups from the watch cache or the store. Pods and Nodes have only the fields that bound
+/// tokens depend on.
 #[async_trait]
 pub trait Objects: Send + Sync {
     /// Reads from this server's cache, which may be stale.
     fn cached(&self, key: &ResourceKey, namespace: &str, name: &str) -> Option<Value>;
 
     /// Reads the object's latest stored state.
-    async fn fresh(&self, key: &ResourceKey, namespace: &str, name: &str) -> Result<Option<Value>, Status>;
+    async fn fresh(
+        &self,
+        key: &ResourceKey,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<Value>, Status>;
 
     /// Whether the cache shows an expelled node whose Node waits for its finalizers.
     fn is_expelled_and_terminating(&self, _node: &str) -> bool {
@@ -26,7 +32,12 @@ pub trait Objects: Send + Sync {
     }
 
     /// Sets a label, unless the stored object has a different UID.
-    async fn label(&self, key: &ResourceKey, object: &Value, label: (&str, &str)) -> Result<(), Status>;
+    async fn label(
+        &self,
+        key: &ResourceKey,
+        object: &Value,
+        label: (&str, &str),
+    ) -> Result<(), Status>;
 }
 
 /// Implements [`Objects`] on the server's storage.
@@ -35,7 +46,8 @@ pub struct StoredObjects {
 }
 
 fn decode(key: &ResourceKey, object: &Encoded) -> Value {
-    const BOUND: &[&str] = &["metadata.uid", "metadata.deletionTimestamp", "spec.nodeName", "spec.serviceAccountName"];
+    const BOUND: &[&str] =
+        &["metadata.uid", "metadata.deletionTimestamp", "spec.nodeName", "spec.serviceAccountName"];
     if matches!(*key, PODS | NODES) { object.parts(Parts::Only(&[BOUND])) } else { object.value() }
 }
 
@@ -44,10 +56,17 @@ impl Objects for StoredObjects {
     fn cached(&self, key: &ResourceKey, namespace: &str, name: &str) -> Option<Value> {
         let resource = registry::of(key)?;
         let cache = self.storage.caches.of(resource)?;
-        cache.get(&keys::object(resource, namespace, name)).map(|object| decode(key, &object.encoded))
+        cache
+            .get(&keys::object(resource, namespace, name))
+            .map(|object| decode(key, &object.encoded))
     }
 
-    async fn fresh(&self, key: &ResourceKey, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
+    async fn fresh(
+        &self,
+        key: &ResourceKey,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<Value>, Status> {
         let resource = registry::of(key).ok_or_else(Status::no_such_path)?;
         match self.storage.get(resource, namespace, name).await {
             Ok(object) => Ok(Some(decode(key, &object.encoded))),
@@ -57,21 +76,33 @@ impl Objects for StoredObjects {
     }
 
     fn is_expelled_and_terminating(&self, node: &str) -> bool {
-        let cached = registry::of(&NODES).and_then(|nodes| self.storage.caches.of(nodes)?.get(&keys::object(nodes, "", node)));
+        let cached = registry::of(&NODES)
+            .and_then(|nodes| self.storage.caches.of(nodes)?.get(&keys::object(nodes, "", node)));
         cached.is_some_and(|object| object.header.is_deleting) && self.storage.is_expelled(node)
     }
 
-    async fn label(&self, key: &ResourceKey, object: &Value, (label, value): (&str, &str)) -> Result<(), Status> {
+    async fn label(
+        &self,
+        key: &ResourceKey,
+        object: &Value,
+        (label, value): (&str, &str),
+    ) -> Result<(), Status> {
         let resource = registry::of(key).ok_or_else(Status::no_such_path)?;
         let uid = meta::uid(object);
         let change = |mut found: Value| {
             if meta::uid(&found) == uid {
-                let mut labels = meta::get(&found, "labels").and_then(Value::as_object).cloned().unwrap_or_default();
+                let mut labels = meta::get(&found, "labels")
+                    .and_then(Value::as_object)
+                    .cloned()
+                    .unwrap_or_default();
                 labels.insert(label.to_owned(), value.into());
                 meta::set(&mut found, "labels", labels);
             }
             Ok(Outcome::Store(found, Guard::default()))
         };
-        self.storage.change(resource, meta::namespace(object), meta::name(object), change).await.map(drop)
+        self.storage
+            .change(resource, meta::namespace(object), meta::name(object), change)
+            .await
+            .map(drop)
     }
 }

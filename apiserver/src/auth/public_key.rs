@@ -5,7 +5,10 @@ use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair, Rs
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer, pem::PemObject};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use x509_parser::{certificate::X509Certificate, prelude::FromDer, public_key::PublicKey as Parsed, x509::SubjectPublicKeyInfo};
+use x509_parser::{
+    certificate::X509Certificate, prelude::FromDer, public_key::PublicKey as Parsed,
+    x509::SubjectPublicKeyInfo,
+};
 
 use super::keys::{KeyError, P256, base64, der, in_pkcs8};
 
@@ -13,13 +16,15 @@ use super::keys::{KeyError, P256, base64, der, in_pkcs8};
 const RSA: [u8; 15] = [0x30, 13, 6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 13, 1, 1, 1, 5, 0];
 
 /// DER algorithm identifier of ECDSA keys on `secp384r1`.
-const P384: [u8; 18] = [0x30, 16, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 5, 0x2b, 0x81, 4, 0, 0x22];
+const P384: [u8; 18] =
+    [0x30, 16, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 5, 0x2b, 0x81, 4, 0, 0x22];
 
 /// A token verification key.
 pub struct PublicKey {
     pub(super) algorithm: Algorithm,
     pub(super) decoding: DecodingKey,
-    /// The `kid` in tokens. Defaults to the same hash that Kubernetes and external JWKS publishers compute.
+    /// The `kid` in tokens. Defaults to the same hash that Kubernetes and external JWKS publishers
+    /// compute.
     pub(super) id: String,
     /// The key in JWK form.
     pub(super) web_key: Value,
@@ -42,7 +47,8 @@ impl PublicKey {
 
     /// Builds an RSA key from its PKCS #1 encoding, modulus and exponent.
     fn rsa(public: &[u8], modulus: &[u8], exponent: &[u8]) -> Self {
-        let number = |bytes: &[u8]| base64(&bytes[bytes.iter().take_while(|byte| **byte == 0).count()..]);
+        let number =
+            |bytes: &[u8]| base64(&bytes[bytes.iter().take_while(|byte| **byte == 0).count()..]);
         let web_key = json!({"kty": "RSA", "n": number(modulus), "e": number(exponent)});
         Self::new(Algorithm::RS256, DecodingKey::from_rsa_der(public), public, web_key)
     }
@@ -79,10 +85,14 @@ impl PublicKey {
     pub(super) fn of_private(private: &PrivateKeyDer<'_>) -> Result<Self, KeyError> {
         let secret = private.secret_der();
         let random = ring::rand::SystemRandom::new();
-        if let Ok(pair) = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, secret, &random) {
+        if let Ok(pair) =
+            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, secret, &random)
+        {
             return Self::ec(pair.public_key().as_ref());
         }
-        let pair = RsaKeyPair::from_pkcs8(secret).or_else(|_| RsaKeyPair::from_der(secret)).map_err(|_| KeyError::Unsupported)?;
+        let pair = RsaKeyPair::from_pkcs8(secret)
+            .or_else(|_| RsaKeyPair::from_der(secret))
+            .map_err(|_| KeyError::Unsupported)?;
         let numbers = ring::rsa::PublicKeyComponents::<Vec<u8>>::from(pair.public_key());
         Ok(Self::rsa(pair.public_key().as_ref(), &numbers.n, &numbers.e))
     }
@@ -106,12 +116,17 @@ impl PublicKey {
         }
         for certificate in CertificateDer::pem_slice_iter(pem) {
             let certificate = certificate.map_err(KeyError::NotPem)?;
-            let (_, certificate) = X509Certificate::from_der(&certificate).map_err(|_| KeyError::Unsupported)?;
+            let (_, certificate) =
+                X509Certificate::from_der(&certificate).map_err(|_| KeyError::Unsupported)?;
             keys.push(Self::of_info(certificate.public_key())?);
         }
         for key in PrivateKeyDer::pem_slice_iter(pem) {
             keys.push(Self::of_private(&in_pkcs8(key.map_err(KeyError::NotPem)?))?);
         }
-        if keys.is_empty() { Err(KeyError::NotPem(rustls_pki_types::pem::Error::NoItemsFound)) } else { Ok(keys) }
+        if keys.is_empty() {
+            Err(KeyError::NotPem(rustls_pki_types::pem::Error::NoItemsFound))
+        } else {
+            Ok(keys)
+        }
     }
 }

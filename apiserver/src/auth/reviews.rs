@@ -1,4 +1,5 @@
-//! TokenReview and SelfSubjectReview: requests that return the identity of a token or of the caller.
+//! TokenReview and SelfSubjectReview: requests that return the identity of a token or of the
+//! caller.
 
 use jiff::Timestamp;
 use kontiki_api::{
@@ -35,19 +36,33 @@ pub async fn answer(
     Ok(review)
 }
 
-async fn token_status(authenticator: &Authenticator, spec: &Value, now: Timestamp) -> Result<Value, Status> {
+async fn token_status(
+    authenticator: &Authenticator,
+    spec: &Value,
+    now: Timestamp,
+) -> Result<Value, Status> {
     let token = spec["token"].as_str().unwrap_or_default();
     if token.is_empty() {
         return Err(Status::bad_request("token is required for TokenReview in authentication"));
     }
-    let requested: Vec<String> =
-        spec["audiences"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
+    let requested: Vec<String> = spec["audiences"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .map(str::to_owned)
+        .collect();
     let audiences = if requested.is_empty() { authenticator.audiences() } else { &requested };
     // Bootstrap, static and OIDC tokens are valid only for the audiences of this server.
-    let own = audiences.iter().filter(|audience| authenticator.audiences().contains(audience)).collect::<Vec<_>>();
+    let own = audiences
+        .iter()
+        .filter(|audience| authenticator.audiences().contains(audience))
+        .collect::<Vec<_>>();
     if let Some(user) = authenticator.user_of(token, now).await {
         return Ok(match user {
-            Ok(found) if !own.is_empty() => json!({"authenticated": true, "user": *found.user, "audiences": own}),
+            Ok(found) if !own.is_empty() => {
+                json!({"authenticated": true, "user": *found.user, "audiences": own})
+            }
             Ok(_) => json!({"user": {}, "error": "token audiences do not match"}),
             Err(TokenError::Invalid(reason)) => json!({"user": {}, "error": reason}),
             Err(TokenError::Unknown(status)) => return Err(*status),
@@ -56,13 +71,18 @@ async fn token_status(authenticator: &Authenticator, spec: &Value, now: Timestam
     Ok(match authenticator.token(token, audiences, now).await {
         Ok(token) => {
             let claims = &token.claims;
-            let meant: Vec<&String> = audiences.iter().filter(|audience| claims.aud.contains(audience)).collect();
+            let meant: Vec<&String> =
+                audiences.iter().filter(|audience| claims.aud.contains(audience)).collect();
             json!({"authenticated": true, "user": claims.user(), "audiences": meant})
         }
-        Err(TokenError::Invalid(reason)) => match authenticator.webhook_user(token, audiences).await? {
-            Some(known) => json!({"authenticated": true, "user": known.user, "audiences": known.audiences}),
-            None => json!({"user": {}, "error": reason}),
-        },
+        Err(TokenError::Invalid(reason)) => {
+            match authenticator.webhook_user(token, audiences).await? {
+                Some(known) => {
+                    json!({"authenticated": true, "user": known.user, "audiences": known.audiences})
+                }
+                None => json!({"user": {}, "error": reason}),
+            }
+        }
         Err(TokenError::Unknown(status)) => return Err(*status),
     })
 }

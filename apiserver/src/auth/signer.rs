@@ -1,7 +1,9 @@
-//! External JWT signer for ServiceAccount tokens: a process on a Unix socket that holds the private key.
+//! External JWT signer for ServiceAccount tokens: a process on a Unix socket that holds the private
+//! key.
 //!
-//! In: claims. Out: tokens, and the keys that verify them. The keys are refetched according to the signer's refresh hint, and
-//! when a token names an unknown key; the last keys remain valid while the signer is unreachable.
+//! In: claims. Out: tokens, and the keys that verify them. The keys are refetched according to the
+//! signer's refresh hint, and when a token names an unknown key; the last keys remain valid while
+//! the signer is unreachable.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin/>
 
 mod metrics;
@@ -77,11 +79,12 @@ struct Header {
 }
 
 impl Signer {
-    /// Creates a client that connects lazily to `socket`; a leading `@` denotes an abstract socket. Must be called within a Tokio
-    /// runtime.
+    /// Creates a client that connects lazily to `socket`; a leading `@` denotes an abstract socket.
+    /// Must be called within a Tokio runtime.
     #[must_use]
     pub fn new(socket: &Path) -> Self {
-        let nothing = CachedKeys { keys: Arc::default(), since: Instant::now(), life: Duration::ZERO };
+        let nothing =
+            CachedKeys { keys: Arc::default(), since: Instant::now(), life: Duration::ZERO };
         Self {
             client: Client::new(plugin::channel(socket)),
             known: RwLock::new(nothing),
@@ -96,11 +99,13 @@ impl Signer {
         self.fetch(BEGIN_DEADLINE).await?;
         let ask = |mut client: Client| async move { client.metadata(pb::MetadataRequest {}).await };
         let answer = self.call("Metadata", DEADLINE, DEADLINE, ask).await;
-        let seconds = answer.map_err(|status| plugin::error_message(&status))?.max_token_expiration_seconds;
+        let seconds =
+            answer.map_err(|status| plugin::error_message(&status))?.max_token_expiration_seconds;
         match u64::try_from(seconds) {
             Ok(life) if seconds >= LIFE_SECONDS_MIN => Ok(Duration::from_secs(life)),
             _ => Err(format!(
-                "max token life supported by external-jwt-signer ({seconds}s) is less than acceptable (min {LIFE_SECONDS_MIN}s)"
+                "max token life supported by external-jwt-signer ({seconds}s) is less than \
+                 acceptable (min {LIFE_SECONDS_MIN}s)"
             )),
         }
     }
@@ -112,7 +117,10 @@ impl Signer {
             let fetched = shutdown.run_until_cancelled(self.fetch(DEADLINE)).await;
             rest = match fetched {
                 Some(Err(error)) => {
-                    tracing::warn!(error, "cannot fetch keys from the external JWT signer; keeping the cached keys");
+                    tracing::warn!(
+                        error,
+                        "cannot fetch keys from the external JWT signer; keeping the cached keys"
+                    );
                     RETRY
                 }
                 _ => self.known().life,
@@ -133,7 +141,8 @@ impl Signer {
         self.look_up(id).await == Some(true)
     }
 
-    /// Like [`Self::has`], but returns `None` if the key is not cached and the signer is unavailable.
+    /// Like [`Self::has`], but returns `None` if the key is not cached and the signer is
+    /// unavailable.
     pub async fn look_up(&self, id: &str) -> Option<bool> {
         if self.find(id, |_| ()).is_none() {
             self.fetch(DEADLINE).await.ok()?;
@@ -146,7 +155,8 @@ impl Signer {
     /// # Errors
     /// The call fails or its response is invalid; the message matches kube-apiserver's.
     pub async fn sign(&self, claims: &Claims) -> Result<String, String> {
-        let claims = URL_SAFE_NO_PAD.encode(serde_json::to_vec(claims).map_err(|error| error.to_string())?);
+        let claims =
+            URL_SAFE_NO_PAD.encode(serde_json::to_vec(claims).map_err(|error| error.to_string())?);
         let request = pb::SignJwtRequest { claims: claims.clone() };
         let ask = |mut client: Client| {
             let request = request.clone();
@@ -163,10 +173,12 @@ impl Signer {
     }
 
     async fn assembled(&self, signed: pb::SignJwtResponse, claims: &str) -> Result<String, String> {
-        let id = check_header(&signed.header).map_err(|why| format!("while validating header: {why}"))?;
+        let id = check_header(&signed.header)
+            .map_err(|why| format!("while validating header: {why}"))?;
         if self.has(&id).await && self.find(&id, |key| key.is_published) == Some(false) {
             return Err(format!(
-                "while validating header: key used for signing JWT (kid: {id}) is excluded from OIDC discovery docs"
+                "while validating header: key used for signing JWT (kid: {id}) is excluded from \
+                 OIDC discovery docs"
             ));
         }
         if signed.signature.is_empty() {
@@ -175,8 +187,9 @@ impl Signer {
         Ok(format!("{}.{claims}.{}", signed.header, signed.signature))
     }
 
-    /// Fetches the keys, or reuses the result of a concurrent fetch. After a failure, later fetches do not wait for an
-    /// unavailable signer, because any client can trigger a fetch by sending a token with an unknown key ID.
+    /// Fetches the keys, or reuses the result of a concurrent fetch. After a failure, later fetches
+    /// do not wait for an unavailable signer, because any client can trigger a fetch by sending a
+    /// token with an unknown key ID.
     async fn fetch(&self, deadline: Duration) -> Result<(), String> {
         let wanted = Instant::now();
         let mut failed = self.fetching.lock().await;
@@ -189,20 +202,23 @@ impl Signer {
             None => deadline,
         };
         let fetched = self.fetch_now(deadline, timeout).await;
-        *failed = fetched.as_ref().err().map(|why| Failure { at: Instant::now(), why: why.clone() });
+        *failed =
+            fetched.as_ref().err().map(|why| Failure { at: Instant::now(), why: why.clone() });
         fetched
     }
 
     async fn fetch_now(&self, deadline: Duration, timeout: Duration) -> Result<(), String> {
         let since = Instant::now();
-        let ask = |mut client: Client| async move { client.fetch_keys(pb::FetchKeysRequest {}).await };
+        let ask =
+            |mut client: Client| async move { client.fetch_keys(pb::FetchKeysRequest {}).await };
         let answer = self.call("FetchKeys", deadline, timeout, ask).await;
         let code = answer.as_ref().err().map(|status| plugin::code_name(status.code()));
         let read = match answer {
             Ok(answer) => read(&answer, since),
-            Err(status) => {
-                Err(format!("while getting externally supported jwt signing keys: {}", plugin::error_message(&status)))
-            }
+            Err(status) => Err(format!(
+                "while getting externally supported jwt signing keys: {}",
+                plugin::error_message(&status)
+            )),
         };
         self.metrics.fetched(code.as_deref(), read.as_ref().ok().map(|(_, time)| *time));
         *self.known.write() = read?.0;
@@ -222,7 +238,9 @@ impl Signer {
     {
         let begun = tokio::time::Instant::now();
         loop {
-            let answer = plugin::within(deadline.saturating_sub(begun.elapsed()), call(self.client.clone())).await;
+            let answer =
+                plugin::within(deadline.saturating_sub(begun.elapsed()), call(self.client.clone()))
+                    .await;
             let code = answer.as_ref().err().map_or(Code::Ok, Status::code);
             if code == Code::Unavailable && begun.elapsed() + PAUSE < timeout {
                 tokio::time::sleep(PAUSE).await;
@@ -236,30 +254,45 @@ impl Signer {
 
 /// Validates an encoded JWT header and returns its key ID.
 fn check_header(text: &str) -> Result<String, String> {
-    let text = URL_SAFE_NO_PAD.decode(text).map_err(|error| format!("while unwrapping header: {error}"))?;
-    let header: Header = serde_json::from_slice(&text).map_err(|error| format!("while parsing header JSON: {error}"))?;
+    let text = URL_SAFE_NO_PAD
+        .decode(text)
+        .map_err(|error| format!("while unwrapping header: {error}"))?;
+    let header: Header = serde_json::from_slice(&text)
+        .map_err(|error| format!("while parsing header JSON: {error}"))?;
     match header {
         Header { typ, .. } if typ != "JWT" => Err("bad type".to_owned()),
         Header { kid, .. } if kid.is_empty() => Err("key id missing".to_owned()),
-        Header { kid, .. } if kid.len() > KEY_ID_BYTES_MAX => Err("key id longer than 1 kb".to_owned()),
-        Header { alg, kid, .. } if ["RS256", "ES256", "ES384", "ES512"].contains(&alg.as_str()) => Ok(kid),
+        Header { kid, .. } if kid.len() > KEY_ID_BYTES_MAX => {
+            Err("key id longer than 1 kb".to_owned())
+        }
+        Header { alg, kid, .. } if ["RS256", "ES256", "ES384", "ES512"].contains(&alg.as_str()) => {
+            Ok(kid)
+        }
         Header { alg, .. } => Err(format!("bad signing algorithm {alg:?}")),
     }
 }
 
 /// Validates a `FetchKeys` response. Returns the keys and the time at which the signer loaded them.
-fn read(answer: &pb::FetchKeysResponse, since: Instant) -> Result<(CachedKeys, SystemTime), String> {
+fn read(
+    answer: &pb::FetchKeysResponse,
+    since: Instant,
+) -> Result<(CachedKeys, SystemTime), String> {
     let life = u64::try_from(answer.refresh_hint_seconds).ok().filter(|seconds| *seconds > 0);
-    let life = life.ok_or_else(|| format!("found invalid refresh hint ({}s)", answer.refresh_hint_seconds))?;
+    let life = life
+        .ok_or_else(|| format!("found invalid refresh hint ({}s)", answer.refresh_hint_seconds))?;
     if answer.keys.is_empty() {
         return Err("found no keys".to_owned());
     }
-    let time = answer.data_timestamp.and_then(|time| SystemTime::try_from(time).ok()).ok_or("invalid data timestamp")?;
+    let time = answer
+        .data_timestamp
+        .and_then(|time| SystemTime::try_from(time).ok())
+        .ok_or("invalid data timestamp")?;
     let key = |key: &pb::Key| {
         if key.key_id.is_empty() || key.key_id.len() > KEY_ID_BYTES_MAX {
             return Err(format!("found invalid public key id {:?}", key.key_id));
         }
-        let known = PublicKey::of_der(&key.key).map_err(|error| format!("while parsing external public keys: {error}"))?;
+        let known = PublicKey::of_der(&key.key)
+            .map_err(|error| format!("while parsing external public keys: {error}"))?;
         Ok(known.called(&key.key_id, !key.exclude_from_oidc_discovery))
     };
     let keys = answer.keys.iter().map(key).collect::<Result<Vec<_>, String>>()?;

@@ -1,7 +1,7 @@
 //! Parses a certificate signing request: the requested subject and names.
 //!
-//! In: base64-encoded PEM, as in `spec.request` of a CertificateSigningRequest. Out: the names, or a parse error. The
-//! certificates that a signer returns are validated here too.
+//! In: base64-encoded PEM, as in `spec.request` of a CertificateSigningRequest. Out: the names, or
+//! a parse error. The certificates that a signer returns are validated here too.
 
 use std::ops::RangeInclusive;
 
@@ -27,8 +27,8 @@ const RSA_BITS: RangeInclusive<usize> = 2048..=8192;
 /// The subject and subject alternative names (SANs) of a CSR.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SigningRequest {
-    /// The common name (CN), used as the user name. If there are several, the last is used, as in Kubernetes' signers and
-    /// servers.
+    /// The common name (CN), used as the user name. If there are several, the last is used, as in
+    /// Kubernetes' signers and servers.
     pub common_name: String,
     /// The organizations (O), used as the user's groups.
     pub organizations: Vec<String>,
@@ -45,20 +45,27 @@ fn der(encoded: &str) -> Result<CertificateSigningRequestDer<'static>, &'static 
         return Err("the request is too large");
     }
     let pem = BASE64_STANDARD.decode(encoded).map_err(|_| "illegal base64 data")?;
-    CertificateSigningRequestDer::from_pem_slice(&pem).map_err(|_| "PEM block type must be CERTIFICATE REQUEST")
+    CertificateSigningRequestDer::from_pem_slice(&pem)
+        .map_err(|_| "PEM block type must be CERTIFICATE REQUEST")
 }
 
-/// Verifies the CSR's self-signature, which proves possession of the private key. Unsupported algorithms are left to the signer.
+/// Verifies the CSR's self-signature, which proves possession of the private key. Unsupported
+/// algorithms are left to the signer.
 pub fn verify(encoded: &str) -> Result<(), &'static str> {
     let der = der(encoded)?;
-    let (_, parsed) = X509CertificationRequest::from_der(&der).map_err(|_| "asn1: structure error")?;
+    let (_, parsed) =
+        X509CertificationRequest::from_der(&der).map_err(|_| "asn1: structure error")?;
     let failure = match parsed.certification_request_info.subject_pki.parsed() {
         Ok(PublicKey::RSA(key)) if !RSA_BITS.contains(&key.key_size()) => return Ok(()),
         Ok(PublicKey::RSA(_)) => "crypto/rsa: verification error",
         Ok(PublicKey::EC(_)) => "x509: ECDSA verification failure",
         _ => "x509: Ed25519 verification failure",
     };
-    if let Err(X509Error::SignatureVerificationError) = parsed.verify_signature() { Err(failure) } else { Ok(()) }
+    if let Err(X509Error::SignatureVerificationError) = parsed.verify_signature() {
+        Err(failure)
+    } else {
+        Ok(())
+    }
 }
 
 /// Validates that `status.certificate` holds one or more PEM certificates and no other PEM blocks.
@@ -67,23 +74,32 @@ pub fn check_certificates(encoded: &str) -> Result<(), String> {
     let mut found = 0;
     for block in Pem::iter_from_buffer(&text).filter_map(Result::ok) {
         if block.label != "CERTIFICATE" {
-            return Err(format!("only CERTIFICATE PEM blocks are allowed, found {:?}", block.label));
+            return Err(format!(
+                "only CERTIFICATE PEM blocks are allowed, found {:?}",
+                block.label
+            ));
         }
         if X509Certificate::from_der(&block.contents).is_err() {
             return Err("x509: malformed certificate".to_owned());
         }
         found += 1;
     }
-    if found == 0 { Err("must contain at least one CERTIFICATE PEM block".to_owned()) } else { Ok(()) }
+    if found == 0 {
+        Err("must contain at least one CERTIFICATE PEM block".to_owned())
+    } else {
+        Ok(())
+    }
 }
 
-/// Decodes a subject attribute in any encoding that other parsers accept. A name skipped here would bypass admission checks.
+/// Decodes a subject attribute in any encoding that other parsers accept. A name skipped here would
+/// bypass admission checks.
 fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     let bytes = attribute.as_slice();
     match attribute.attr_value().tag() {
         Tag::TeletexString => Some(bytes.iter().copied().map(char::from).collect()),
         Tag::BmpString => {
-            let units: Vec<u16> = bytes.as_chunks::<2>().0.iter().copied().map(u16::from_be_bytes).collect();
+            let units: Vec<u16> =
+                bytes.as_chunks::<2>().0.iter().copied().map(u16::from_be_bytes).collect();
             Some(String::from_utf16_lossy(&units).trim_end_matches('\0').to_owned())
         }
         _ => attribute.as_str().ok().map(str::to_owned),
@@ -93,7 +109,8 @@ fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
 /// Parses a base64-encoded PEM CSR without verifying its signature.
 pub fn parse(encoded: &str) -> Result<SigningRequest, &'static str> {
     let der = der(encoded)?;
-    let (_, parsed) = X509CertificationRequest::from_der(&der).map_err(|_| "asn1: structure error")?;
+    let (_, parsed) =
+        X509CertificationRequest::from_der(&der).map_err(|_| "asn1: structure error")?;
     let subject = &parsed.certification_request_info.subject;
     let mut request = SigningRequest {
         common_name: subject.iter_common_name().filter_map(text).last().unwrap_or_default(),
@@ -127,7 +144,8 @@ mod tests {
         parameters.distinguished_name = DistinguishedName::new();
         parameters.distinguished_name.push(DnType::OrganizationName, "system:nodes");
         parameters.distinguished_name.push(DnType::CommonName, "system:node:a");
-        let pem = parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+        let pem =
+            parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
         let request = parse(&BASE64_STANDARD.encode(pem)).unwrap();
         let expected = SigningRequest {
             common_name: "system:node:a".into(),
@@ -140,10 +158,15 @@ mod tests {
 
     #[test]
     fn verify_checks_self_signature() {
-        let request = CertificateParams::new(Vec::new()).unwrap().serialize_request(&KeyPair::generate().unwrap()).unwrap();
+        let request = CertificateParams::new(Vec::new())
+            .unwrap()
+            .serialize_request(&KeyPair::generate().unwrap())
+            .unwrap();
         let encoded = |der: &[u8]| {
             let body = BASE64_STANDARD.encode(der);
-            BASE64_STANDARD.encode(format!("-----BEGIN CERTIFICATE REQUEST-----\n{body}\n-----END CERTIFICATE REQUEST-----\n"))
+            BASE64_STANDARD.encode(format!(
+                "-----BEGIN CERTIFICATE REQUEST-----\n{body}\n-----END CERTIFICATE REQUEST-----\n"
+            ))
         };
         let mut der = request.der().to_vec();
         assert_eq!(verify(&encoded(&der)), Ok(()));
@@ -155,12 +178,19 @@ mod tests {
     #[test]
     fn issued_pem_must_contain_only_certificates() {
         let key = KeyPair::generate().unwrap();
-        let certificate = CertificateParams::new(Vec::new()).unwrap().self_signed(&key).unwrap().pem();
+        let certificate =
+            CertificateParams::new(Vec::new()).unwrap().self_signed(&key).unwrap().pem();
         let error_of = |text: &str| check_certificates(&BASE64_STANDARD.encode(text)).err();
         assert_eq!(error_of(&format!("# mine\n{certificate}{certificate}")), None);
-        assert_eq!(error_of("x").as_deref(), Some("must contain at least one CERTIFICATE PEM block"));
+        assert_eq!(
+            error_of("x").as_deref(),
+            Some("must contain at least one CERTIFICATE PEM block")
+        );
         let with_key = format!("{certificate}{}", key.serialize_pem());
-        assert_eq!(error_of(&with_key).as_deref(), Some("only CERTIFICATE PEM blocks are allowed, found \"PRIVATE KEY\""));
+        assert_eq!(
+            error_of(&with_key).as_deref(),
+            Some("only CERTIFICATE PEM blocks are allowed, found \"PRIVATE KEY\"")
+        );
     }
 
     #[test]
@@ -169,7 +199,9 @@ mod tests {
             "",
             "!",
             "Zm9v",
-            &BASE64_STANDARD.encode("-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n-----END CERTIFICATE REQUEST-----\n"),
+            &BASE64_STANDARD.encode(
+                "-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n-----END CERTIFICATE REQUEST-----\n",
+            ),
         ] {
             assert!(parse(bad).is_err(), "{bad}");
         }
@@ -183,18 +215,25 @@ mod tests {
             for (kind, value) in subject {
                 parameters.distinguished_name.push(kind, value);
             }
-            let pem = parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+            let pem =
+                parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
             parse(&BASE64_STANDARD.encode(pem)).unwrap()
         };
         let second = DnType::CustomDnType(vec![2, 5, 4, 3]);
-        let twice = read(vec![(DnType::CommonName, "system:node:a".into()), (second, "system:node:b".into())]);
+        let twice = read(vec![
+            (DnType::CommonName, "system:node:a".into()),
+            (second, "system:node:b".into()),
+        ]);
         assert_eq!(twice.common_name, "system:node:b");
         for masters in [
             DnValue::TeletexString("system:masters".parse().unwrap()),
             DnValue::BmpString("system:masters".parse().unwrap()),
             DnValue::BmpString("system:masters\0".parse().unwrap()),
         ] {
-            assert_eq!(read(vec![(DnType::OrganizationName, masters)]).organizations, ["system:masters"]);
+            assert_eq!(
+                read(vec![(DnType::OrganizationName, masters)]).organizations,
+                ["system:masters"]
+            );
         }
     }
 
@@ -205,7 +244,10 @@ mod tests {
     /// Base64-encoded PEM blocks with corruption in either the DER payload or the PEM text.
     fn damaged_blocks(label: &str, der: &[u8]) -> Vec<String> {
         let below = damaged(der, 600).into_iter().map(|der| pem(label, &der).into_bytes());
-        below.chain(damaged(pem(label, der).as_bytes(), 200)).map(|text| BASE64_STANDARD.encode(text)).collect()
+        below
+            .chain(damaged(pem(label, der).as_bytes(), 200))
+            .map(|text| BASE64_STANDARD.encode(text))
+            .collect()
     }
 
     #[test]
@@ -222,12 +264,18 @@ mod tests {
         for at in name..name + 10 {
             let mut forged = request.clone();
             forged[at] ^= 1;
-            assert_eq!(verify(&BASE64_STANDARD.encode(pem(REQUEST, &forged))), Err("x509: ECDSA verification failure"));
+            assert_eq!(
+                verify(&BASE64_STANDARD.encode(pem(REQUEST, &forged))),
+                Err("x509: ECDSA verification failure")
+            );
         }
         let certificate = parameters.self_signed(&key).unwrap().der().to_vec();
         for encoded in damaged_blocks("CERTIFICATE", &certificate) {
             let Err(why) = check_certificates(&encoded) else { continue };
-            assert!(why.contains("CERTIFICATE PEM block") || why == "x509: malformed certificate", "{why}");
+            assert!(
+                why.contains("CERTIFICATE PEM block") || why == "x509: malformed certificate",
+                "{why}"
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
 //! TokenRequest (`serviceaccounts/NAME/token`): issues a token.
 //!
-//! Kubelets renew pod tokens every hour. Because some programs read their token only once, these tokens are extended to a year by
-//! default; any use after the first hour is recorded.
+//! Kubelets renew pod tokens every hour. Because some programs read their token only once, these
+//! tokens are extended to a year by default; any use after the first hour is recorded.
 
 use std::time::Duration;
 
@@ -29,8 +29,8 @@ const KIND: &str = "TokenRequest";
 const EXPIRATION_SECONDS_DEFAULT: i64 = 3600;
 const EXPIRATION_SECONDS_MIN: i64 = 600;
 const EXPIRATION_SECONDS_MAX: i64 = 1 << 32;
-/// The lifetime that admission sets for auto-mounted tokens. It marks a token for extension: late use is audited instead of
-/// rejected.
+/// The lifetime that admission sets for auto-mounted tokens. It marks a token for extension: late
+/// use is audited instead of rejected.
 const EXPIRATION_SECONDS_OF_PODS: i64 = 3607;
 
 #[derive(Debug, Default, Deserialize)]
@@ -71,15 +71,18 @@ pub fn complete(authenticator: &Authenticator, name: &str, request: &mut Value) 
     }
 }
 
-/// Caps the requested lifetime at `longest`, unless that is zero. Returns a warning for the client if it was shortened.
+/// Caps the requested lifetime at `longest`, unless that is zero. Returns a warning for the client
+/// if it was shortened.
 pub fn shorten(request: &mut Value, longest: Duration) -> Option<String> {
     let longest = i64::try_from(longest.as_secs()).ok().filter(|seconds| *seconds > 0)?;
-    let wanted = request["spec"]["expirationSeconds"].as_i64().filter(|seconds| *seconds > longest)?;
+    let wanted =
+        request["spec"]["expirationSeconds"].as_i64().filter(|seconds| *seconds > longest)?;
     request["spec"]["expirationSeconds"] = json!(longest);
     Some(format!("requested expiration of {wanted} seconds shortened to {longest} seconds"))
 }
 
-/// Issues a ServiceAccount token. Returns the TokenRequest with its status set, and the token's credential ID.
+/// Issues a ServiceAccount token. Returns the TokenRequest with its status set, and the token's
+/// credential ID.
 pub async fn answer(
     authenticator: &Authenticator,
     namespace: &str,
@@ -91,18 +94,27 @@ pub async fn answer(
         return Err(Status::forbidden("", "serviceaccounts", name, controllers::RESERVED));
     }
     complete(authenticator, name, &mut request);
-    let spec = Spec::deserialize(&request["spec"]).map_err(|error| Status::bad_request(error.to_string()))?;
+    let spec = Spec::deserialize(&request["spec"])
+        .map_err(|error| Status::bad_request(error.to_string()))?;
     let seconds = spec.expiration_seconds;
     let named = meta::name(&request);
     if named != name {
         let detail = "must match the service account name if specified";
-        return Err(Status::invalid(GROUP, KIND, name, &[FieldError::invalid("metadata.name", &json!(named), detail)]));
+        return Err(Status::invalid(
+            GROUP,
+            KIND,
+            name,
+            &[FieldError::invalid("metadata.name", &json!(named), detail)],
+        ));
     }
     let account = find(authenticator, &resources::SERVICE_ACCOUNTS, namespace, name).await?;
     let meant = meta::uid(&request);
     let found = uid(&account);
     if !meant.is_empty() && meant != found {
-        let why = format!("the UID in the token request ({meant}) does not match the UID of the service account ({found})");
+        let why = format!(
+            "the UID in the token request ({meant}) does not match the UID of the service account \
+             ({found})"
+        );
         return Err(Status::conflict(GROUP, KIND, name, &why));
     }
     check_expiration(seconds)?;
@@ -115,7 +127,8 @@ pub async fn answer(
         bind(authenticator, object, &mut bound).await?;
     }
     let issued = now.as_second();
-    let is_for_api = spec.audiences.iter().all(|audience| authenticator.audiences().contains(audience));
+    let is_for_api =
+        spec.audiences.iter().all(|audience| authenticator.audiences().contains(audience));
     let is_of_pod = bound.pod.is_some() && seconds == EXPIRATION_SECONDS_OF_PODS && is_for_api;
     let extended = authenticator.extended_token_life().filter(|_| is_of_pod);
     let extended = extended.and_then(|life| i64::try_from(life.as_secs()).ok());
@@ -131,12 +144,20 @@ pub async fn answer(
         bound,
     };
     let token = authenticator.keys().issue(&claims).await;
-    let token = token.map_err(|error| Status::internal_error(format!("failed to generate token: {error}")))?;
-    let expires = Timestamp::from_second(issued + seconds).map_err(|error| Status::internal_error(error.to_string()))?;
+    let token = token
+        .map_err(|error| Status::internal_error(format!("failed to generate token: {error}")))?;
+    let expires = Timestamp::from_second(issued + seconds)
+        .map_err(|error| Status::internal_error(error.to_string()))?;
     request["kind"] = json!(KIND);
     request["apiVersion"] = json!(format!("{GROUP}/v1"));
-    request["metadata"] = json!({"name": name, "namespace": namespace, "uid": found, "creationTimestamp": format!("{now:.0}")});
-    request["spec"]["boundObjectRef"] = request["spec"].get("boundObjectRef").cloned().unwrap_or_default();
+    request["metadata"] = json!({
+        "name": name,
+        "namespace": namespace,
+        "uid": found,
+        "creationTimestamp": format!("{now:.0}"),
+    });
+    request["spec"]["boundObjectRef"] =
+        request["spec"].get("boundObjectRef").cloned().unwrap_or_default();
     request["status"] = json!({"token": token, "expirationTimestamp": format!("{expires:.0}")});
     Ok((request, format!("JTI={}", claims.jti)))
 }
@@ -154,7 +175,11 @@ fn check_expiration(seconds: i64) -> Result<(), Status> {
 }
 
 /// Binds a token to a pod (with its node), a node or a secret.
-async fn bind(authenticator: &Authenticator, object: &BoundObject, bound: &mut Bound) -> Result<(), Status> {
+async fn bind(
+    authenticator: &Authenticator,
+    object: &BoundObject,
+    bound: &mut Bound,
+) -> Result<(), Status> {
     // The version is ignored and may be omitted.
     let (group, version) = object.api_version.split_once('/').unwrap_or(("", &object.api_version));
     let key = match (group, object.kind.as_str()) {
@@ -162,7 +187,9 @@ async fn bind(authenticator: &Authenticator, object: &BoundObject, bound: &mut B
         ("", "Node") => resources::NODES,
         ("", "Secret") => resources::SECRETS,
         (_, kind) => {
-            return Err(Status::bad_request(format!("cannot bind token to object of type {group}/{version}, Kind={kind}")));
+            return Err(Status::bad_request(format!(
+                "cannot bind token to object of type {group}/{version}, Kind={kind}"
+            )));
         }
     };
     if object.name.is_empty() {
@@ -174,12 +201,16 @@ async fn bind(authenticator: &Authenticator, object: &BoundObject, bound: &mut B
         let account = &bound.serviceaccount.name;
         if found["spec"]["serviceAccountName"].as_str() != Some(account) {
             return Err(Status::bad_request(format!(
-                "cannot bind token for serviceaccount {account:?} to pod running with different serviceaccount name."
+                "cannot bind token for serviceaccount {account:?} to pod running with different \
+                 serviceaccount name."
             )));
         }
         if let Some(node) = found["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()) {
             let known = lookup(authenticator, &resources::NODES, "", node).await?;
-            bound.node = Some(Reference { name: node.to_owned(), uid: known.as_ref().map(uid).unwrap_or_default() });
+            bound.node = Some(Reference {
+                name: node.to_owned(),
+                uid: known.as_ref().map(uid).unwrap_or_default(),
+            });
         }
     }
     let reference = Reference { name: object.name.clone(), uid: uid(&found) };
@@ -189,7 +220,8 @@ async fn bind(authenticator: &Authenticator, object: &BoundObject, bound: &mut B
             &object.kind,
             &object.name,
             &format!(
-                "the UID in the bound object reference ({}) does not match the UID in record. The object might have been deleted and then recreated",
+                "the UID in the bound object reference ({}) does not match the UID in record. The \
+                 object might have been deleted and then recreated",
                 object.uid
             ),
         ));
@@ -206,7 +238,12 @@ fn uid(object: &Value) -> String {
     object["metadata"]["uid"].as_str().unwrap_or_default().to_owned()
 }
 
-async fn lookup(authenticator: &Authenticator, key: &ResourceKey, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
+async fn lookup(
+    authenticator: &Authenticator,
+    key: &ResourceKey,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<Value>, Status> {
     match authenticator.objects().cached(key, namespace, name) {
         Some(object) => Ok(Some(object)),
         None => authenticator.objects().fresh(key, namespace, name).await,
@@ -214,6 +251,15 @@ async fn lookup(authenticator: &Authenticator, key: &ResourceKey, namespace: &st
 }
 
 /// Reads an object consistently: a token bound to a stale UID from the cache would be unusable.
-async fn find(authenticator: &Authenticator, key: &ResourceKey, namespace: &str, name: &str) -> Result<Value, Status> {
-    authenticator.objects().fresh(key, namespace, name).await?.ok_or_else(|| Status::not_found(key.group, key.plural, name))
+async fn find(
+    authenticator: &Authenticator,
+    key: &ResourceKey,
+    namespace: &str,
+    name: &str,
+) -> Result<Value, Status> {
+    authenticator
+        .objects()
+        .fresh(key, namespace, name)
+        .await?
+        .ok_or_else(|| Status::not_found(key.group, key.plural, name))
 }

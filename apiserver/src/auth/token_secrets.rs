@@ -1,9 +1,9 @@
-//! The token controller: populates ServiceAccount token Secrets. Every server runs it with optimistic updates; the first write
-//! wins.
+//! The token controller: populates ServiceAccount token Secrets. Every server runs it with
+//! optimistic updates; the first write wins.
 //!
-//! A Secret is synced when it is written, when its ServiceAccount is deleted, when the CA changes, and after a failed sync.
-//! Invariant: a Secret is deleted only if its ServiceAccount is known to be gone; if the lookup fails, the controller retries
-//! later.
+//! A Secret is synced when it is written, when its ServiceAccount is deleted, when the CA changes,
+//! and after a failed sync. Invariant: a Secret is deleted only if its ServiceAccount is known to
+//! be gone; if the lookup fails, the controller retries later.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,7 +50,9 @@ pub fn start(storage: Storage, keys: Arc<Keys>, cancel: CancellationToken) {
 async fn run(storage: &Storage, keys: &Keys) {
     let Some(resource) = registry::of(&SECRETS) else { return };
     let kinds = [SECRETS, SERVICE_ACCOUNTS];
-    let [Some(mut own), Some(mut accounts)] = kinds.map(|key| Watched::of(storage, &key)) else { return };
+    let [Some(mut own), Some(mut accounts)] = kinds.map(|key| Watched::of(storage, &key)) else {
+        return;
+    };
     let Some(mut authorities) = RootCas::of(storage) else { return };
     let mut changes = storage.caches.changes_of(&kinds);
     let mut wanting = BTreeSet::new();
@@ -69,10 +71,18 @@ async fn run(storage: &Storage, keys: &Keys) {
             let secret = object.encoded.value();
             let namespace = meta::namespace(&secret);
             let name = meta::name(&secret);
-            authorities.given.insert(key_of(resource, namespace, name), authorities.now_in(namespace));
+            authorities
+                .given
+                .insert(key_of(resource, namespace, name), authorities.now_in(namespace));
             let filled = fill(storage, keys, resource, &secret).await;
-            let filled =
-                filled.inspect_err(|status| tracing::debug!(namespace, name, %status, "cannot populate the token Secret"));
+            let filled = filled.inspect_err(|status| {
+                tracing::debug!(
+                    namespace,
+                    name,
+                    %status,
+                    "cannot populate the token Secret",
+                )
+            });
             if filled.is_err() {
                 wanting.insert(key_of(resource, namespace, name));
             }
@@ -80,7 +90,8 @@ async fn run(storage: &Storage, keys: &Keys) {
     }
 }
 
-/// Tracks the CA ConfigMap that each Secret was populated from. Polls, because a watch would add cost to every ConfigMap write.
+/// Tracks the CA ConfigMap that each Secret was populated from. Polls, because a watch would add
+/// cost to every ConfigMap write.
 struct RootCas {
     maps: Arc<ResourceCache>,
     /// The CA ConfigMap at each Secret's last sync, indexed by the Secret's store key.
@@ -96,12 +107,15 @@ impl RootCas {
         self.maps.get(&key_of(self.maps.resource, namespace, ROOT_CA))
     }
 
-    /// Removes and returns the keys of Secrets that were deleted, or whose CA ConfigMap was created or changed.
+    /// Removes and returns the keys of Secrets that were deleted, or whose CA ConfigMap was created
+    /// or changed.
     fn take_outdated(&mut self, secrets: &ResourceCache) -> Vec<String> {
         let mut outdated = Vec::new();
         for (key, given) in std::mem::take(&mut self.given) {
             let now = secrets.get(&key).map(|secret| self.now_in(secret.namespace()));
-            if now.is_some_and(|now| now.as_ref().map(Arc::as_ptr) == given.as_ref().map(Arc::as_ptr)) {
+            if now
+                .is_some_and(|now| now.as_ref().map(Arc::as_ptr) == given.as_ref().map(Arc::as_ptr))
+            {
                 self.given.insert(key, given);
             } else {
                 outdated.push(key);
@@ -128,7 +142,8 @@ impl Watched {
 
     /// Events since the last call; `None` on the first call or if events were missed.
     fn events(&mut self) -> Option<Vec<Arc<Event>>> {
-        let events = self.window.as_mut().and_then(|window| self.cache.read(window, usize::MAX).ok());
+        let events =
+            self.window.as_mut().and_then(|window| self.cache.read(window, usize::MAX).ok());
         if events.is_none() {
             self.window = Some(self.cache.snapshot_and_window().1);
         }
@@ -143,12 +158,20 @@ fn affected_secrets(secrets: &mut Watched, accounts: &mut Watched) -> Vec<Arc<Ca
     };
     let beside = |other: &CachedObject| -> Vec<Arc<CachedObject>> {
         let prefix = collection(secrets.cache.resource, other.namespace());
-        secrets.cache.snapshot().under(&prefix).filter(|secret| is_for_token(secret)).cloned().collect()
+        secrets
+            .cache
+            .snapshot()
+            .under(&prefix)
+            .filter(|secret| is_for_token(secret))
+            .cloned()
+            .collect()
     };
     let mut found: Vec<_> = of_secrets.iter().filter_map(|event| written(event)).cloned().collect();
     for event in &of_accounts {
         if let Change::Delete(account) = &event.change {
-            let is_own = |secret: &Arc<CachedObject>| legacy::account_of(&secret.encoded.value()) == account.name();
+            let is_own = |secret: &Arc<CachedObject>| {
+                legacy::account_of(&secret.encoded.value()) == account.name()
+            };
             found.extend(beside(account).into_iter().filter(is_own));
         }
     }
@@ -175,7 +198,12 @@ fn deleted(mut secret: Value) -> Outcome {
 }
 
 /// Populates a token Secret, or deletes it if its ServiceAccount is gone.
-async fn fill(storage: &Storage, keys: &Keys, resource: &'static Resource, secret: &Value) -> Result<(), Status> {
+async fn fill(
+    storage: &Storage,
+    keys: &Keys,
+    resource: &'static Resource,
+    secret: &Value,
+) -> Result<(), Status> {
     if meta::is_deleting(secret) {
         return Ok(());
     }
@@ -185,15 +213,24 @@ async fn fill(storage: &Storage, keys: &Keys, resource: &'static Resource, secre
     let objects = StoredObjects { storage: storage.clone() };
     let account = objects.fresh(&SERVICE_ACCOUNTS, namespace, legacy::account_of(secret)).await?;
     let authority = objects.fresh(&CONFIG_MAPS, namespace, ROOT_CA).await?;
-    let authority = authority.as_ref().map_or("", |map| map["data"]["ca.crt"].as_str().unwrap_or_default());
-    if legacy::fill(secret, account.as_ref(), authority, |_| Some(String::new())) == SecretAction::Nothing {
+    let authority =
+        authority.as_ref().map_or("", |map| map["data"]["ca.crt"].as_str().unwrap_or_default());
+    if legacy::fill(secret, account.as_ref(), authority, |_| Some(String::new()))
+        == SecretAction::Nothing
+    {
         return Ok(());
     }
     let change = |found: Value| {
         let sign = |claims: &legacy::LegacyClaims| keys.sign_legacy(claims).ok();
-        // A Secret that was recreated or moved to another ServiceAccount is handled by its own event.
-        let is_same = meta::uid(&found) == uid && legacy::account_of(&found) == legacy::account_of(secret);
-        let filling = if is_same { legacy::fill(&found, account.as_ref(), authority, sign) } else { SecretAction::Nothing };
+        // A Secret that was recreated or moved to another ServiceAccount is handled by its own
+        // event.
+        let is_same =
+            meta::uid(&found) == uid && legacy::account_of(&found) == legacy::account_of(secret);
+        let filling = if is_same {
+            legacy::fill(&found, account.as_ref(), authority, sign)
+        } else {
+            SecretAction::Nothing
+        };
         Ok(match filling {
             SecretAction::Nothing => Outcome::Store(found, Guard::default()),
             SecretAction::Remove => deleted(found),
@@ -226,18 +263,26 @@ mod tests {
         let handle = testing::server_of(Options { kv, ..testing::options() }).await;
         let post = async |plural: &str, object: Value| {
             let path = format!("/api/v1/namespaces/default/{plural}");
-            let (code, body) = testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object).await;
+            let (code, body) =
+                testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object).await;
             assert_eq!(code, 201, "{body}");
         };
         let secret = |name: &str, account: &str| {
             let annotations = json!({ "kubernetes.io/service-account.name": account });
-            json!({ "metadata": { "name": name, "annotations": annotations }, "type": legacy::SECRET_TYPE })
+            json!({
+                "metadata": { "name": name, "annotations": annotations },
+                "type": legacy::SECRET_TYPE,
+            })
         };
         let secrets = registry::of(&SECRETS).unwrap();
         let storage = &handle.server().storage;
-        let find = |name: &str| storage.get_cached(secrets, "default", name).ok().map(|found| found.encoded.value());
-        let has_token =
-            async |name: &str| testing::eventually(async || find(name)?["data"]["token"].as_str().map(str::to_owned)).await;
+        let find = |name: &str| {
+            storage.get_cached(secrets, "default", name).ok().map(|found| found.encoded.value())
+        };
+        let has_token = async |name: &str| {
+            testing::eventually(async || find(name)?["data"]["token"].as_str().map(str::to_owned))
+                .await
+        };
         for account in ["builder", "leaver"] {
             post("serviceaccounts", json!({ "metadata": { "name": account } })).await;
             post("secrets", secret(account, account)).await;
@@ -247,38 +292,59 @@ mod tests {
 
         store.has_no_leader.store(true, Ordering::Relaxed);
         let touch = |mut found: Value| {
-            found["metadata"]["labels"] = json!({ "kubernetes.io/legacy-token-last-used": "2026-01-01" });
+            found["metadata"]["labels"] =
+                json!({ "kubernetes.io/legacy-token-last-used": "2026-01-01" });
             Ok(Outcome::Store(found, Guard::default()))
         };
         storage.change(secrets, "default", "builder", touch).await.unwrap();
         // Wait for two failed reads: the ServiceAccount and the CA, or the ServiceAccount twice.
-        testing::eventually(async || (store.reads_refused.load(Ordering::Relaxed) >= 2).then_some(())).await;
+        testing::eventually(async || {
+            (store.reads_refused.load(Ordering::Relaxed) >= 2).then_some(())
+        })
+        .await;
         store.has_no_leader.store(false, Ordering::Relaxed);
 
         let path = "/api/v1/namespaces/default/serviceaccounts/leaver";
         testing::call(&handle, &UserInfo::apiserver(), Method::DELETE, path, &Value::Null).await;
         testing::eventually(async || find("leaver").is_none().then_some(())).await;
-        assert_eq!(has_token("builder").await, token, "the token is kept because its ServiceAccount was never deleted");
+        assert_eq!(
+            has_token("builder").await,
+            token,
+            "the token is kept because its ServiceAccount was never deleted"
+        );
     }
 
     async fn send(handle: &Handle, method: Method, path: &str, body: Value) {
         let path = format!("/api/v1/namespaces/default/{path}");
-        let (code, answer) = testing::call(handle, &UserInfo::apiserver(), method, &path, &body).await;
+        let (code, answer) =
+            testing::call(handle, &UserInfo::apiserver(), method, &path, &body).await;
         assert!(code.is_success(), "{answer}");
     }
 
     fn stored(handle: &Handle, name: &str) -> Option<Value> {
-        let found = handle.server().storage.get_cached(registry::of(&SECRETS)?, "default", name).ok()?;
+        let found =
+            handle.server().storage.get_cached(registry::of(&SECRETS)?, "default", name).ok()?;
         Some(found.encoded.value())
     }
 
     /// Creates a ServiceAccount and a token Secret with the same name, and waits for the token.
     async fn filled(handle: &Handle, name: &str, finalizers: &[&str]) {
-        send(handle, Method::POST, "serviceaccounts", json!({ "metadata": { "name": name } })).await;
+        send(handle, Method::POST, "serviceaccounts", json!({ "metadata": { "name": name } }))
+            .await;
         let annotations = json!({ "kubernetes.io/service-account.name": name });
-        let metadata = json!({ "name": name, "annotations": annotations, "finalizers": finalizers });
-        send(handle, Method::POST, "secrets", json!({ "metadata": metadata, "type": legacy::SECRET_TYPE })).await;
-        testing::eventually(async || stored(handle, name).filter(|secret| secret["data"]["token"].is_string())).await;
+        let metadata =
+            json!({ "name": name, "annotations": annotations, "finalizers": finalizers });
+        send(
+            handle,
+            Method::POST,
+            "secrets",
+            json!({ "metadata": metadata, "type": legacy::SECRET_TYPE }),
+        )
+        .await;
+        testing::eventually(async || {
+            stored(handle, name).filter(|secret| secret["data"]["token"].is_string())
+        })
+        .await;
     }
 
     #[tokio::test]
@@ -291,7 +357,8 @@ mod tests {
         send(&handle, Method::DELETE, "serviceaccounts/held", Value::Null).await;
         testing::eventually(async || stored(&handle, "free").is_none().then_some(())).await;
         testing::eventually(async || stored(&handle, "held").filter(meta::is_deleting)).await;
-        send(&handle, Method::PATCH, "secrets/held", json!({ "metadata": { "finalizers": null } })).await;
+        send(&handle, Method::PATCH, "secrets/held", json!({ "metadata": { "finalizers": null } }))
+            .await;
         testing::eventually(async || stored(&handle, "held").is_none().then_some(())).await;
         assert!(stored(&handle, "other").is_some());
     }
@@ -300,18 +367,39 @@ mod tests {
     async fn secret_gets_ca_bundle_created_later() {
         let handle = testing::server().await;
         filled(&handle, "builder", &[]).await;
-        send(&handle, Method::POST, "configmaps", json!({ "metadata": { "name": ROOT_CA }, "data": { "ca.crt": "late" } })).await;
+        send(
+            &handle,
+            Method::POST,
+            "configmaps",
+            json!({ "metadata": { "name": ROOT_CA }, "data": { "ca.crt": "late" } }),
+        )
+        .await;
         let encoded = BASE64_STANDARD.encode("late");
-        testing::eventually(async || stored(&handle, "builder").filter(|secret| secret["data"]["ca.crt"] == encoded)).await;
+        testing::eventually(async || {
+            stored(&handle, "builder").filter(|secret| secret["data"]["ca.crt"] == encoded)
+        })
+        .await;
     }
 
     #[tokio::test]
     async fn secret_is_updated_when_ca_bundle_changes() {
         let handle = testing::server().await;
-        send(&handle, Method::POST, "configmaps", json!({ "metadata": { "name": ROOT_CA }, "data": { "ca.crt": "old" } })).await;
+        send(
+            &handle,
+            Method::POST,
+            "configmaps",
+            json!({ "metadata": { "name": ROOT_CA }, "data": { "ca.crt": "old" } }),
+        )
+        .await;
         filled(&handle, "builder", &[]).await;
         let first = stored(&handle, "builder").unwrap();
-        send(&handle, Method::PATCH, &format!("configmaps/{ROOT_CA}"), json!({ "data": { "ca.crt": "new" } })).await;
+        send(
+            &handle,
+            Method::PATCH,
+            &format!("configmaps/{ROOT_CA}"),
+            json!({ "data": { "ca.crt": "new" } }),
+        )
+        .await;
         let is_new = |secret: &Value| secret["data"]["ca.crt"] == BASE64_STANDARD.encode("new");
         let second = testing::eventually(async || stored(&handle, "builder").filter(is_new)).await;
         assert_eq!(second["data"]["token"], first["data"]["token"]);

@@ -1,8 +1,9 @@
-//! Maintains the ConfigMap that records the date on which tracking of legacy token use began. Token cleanup must not assume that
-//! a token was unused before that date.
+//! Maintains the ConfigMap that records the date on which tracking of legacy token use began. Token
+//! cleanup must not assume that a token was unused before that date.
 //!
-//! Every server runs this controller; the first write wins. Recreating a deleted ConfigMap is rate limited, because another API
-//! server implementation in the cluster may be configured to remove it.
+//! Every server runs this controller; the first write wins. Recreating a deleted ConfigMap is rate
+//! limited, because another API server implementation in the cluster may be configured to remove
+//! it.
 
 use std::time::Duration;
 
@@ -37,11 +38,16 @@ enum Step {
     Wait(Duration),
 }
 
-/// Chooses the action for the current ConfigMap. `created` is the time since this server last created it.
+/// Chooses the action for the current ConfigMap. `created` is the time since this server last
+/// created it.
 fn plan(found: Option<&Value>, created: Option<Duration>, now: Timestamp) -> Step {
     let since = legacy::day(now);
     match found {
-        Some(map) if map["data"]["since"].as_str().is_some_and(|day| day.parse::<Date>().is_ok()) => Step::Nothing,
+        Some(map)
+            if map["data"]["since"].as_str().is_some_and(|day| day.parse::<Date>().is_ok()) =>
+        {
+            Step::Nothing
+        }
         Some(map) => {
             let mut map = map.clone();
             if !map["data"].is_object() {
@@ -106,10 +112,19 @@ enum SyncResult {
     Later(Duration),
 }
 
-async fn sync(handle: &Handle, storage: &Storage, key: &str, created: Option<Instant>) -> Result<SyncResult, String> {
+async fn sync(
+    handle: &Handle,
+    storage: &Storage,
+    key: &str,
+    created: Option<Instant>,
+) -> Result<SyncResult, String> {
     storage.catch_up().await.map_err(|status| status.message)?;
     let resource = storage.caches.resource_of(key).ok_or("ConfigMaps are not served")?;
-    let found = storage.caches.of(resource).and_then(|cache| cache.get(key)).map(|object| object.encoded.value());
+    let found = storage
+        .caches
+        .of(resource)
+        .and_then(|cache| cache.get(key))
+        .map(|object| object.encoded.value());
     let path = |name: &str| CONFIG_MAPS.path(NAMESPACE, name);
     match plan(found.as_ref(), created.map(|created| created.elapsed()), Timestamp::now()) {
         Step::Nothing => Ok(SyncResult::Good),
@@ -126,9 +141,16 @@ async fn sync(handle: &Handle, storage: &Storage, key: &str, created: Option<Ins
     }
 }
 
-async fn write(handle: &Handle, method: Method, path: &str, object: &Value) -> Result<StatusCode, String> {
-    let request = Request::builder().method(method).uri(path).header("content-type", "application/json");
-    let request = request.body(Bytes::from(object.to_string())).map_err(|error| error.to_string())?;
+async fn write(
+    handle: &Handle,
+    method: Method,
+    path: &str,
+    object: &Value,
+) -> Result<StatusCode, String> {
+    let request =
+        Request::builder().method(method).uri(path).header("content-type", "application/json");
+    let request =
+        request.body(Bytes::from(object.to_string())).map_err(|error| error.to_string())?;
     Ok(handle.call(UserInfo::apiserver(), request).await.status())
 }
 
@@ -148,7 +170,9 @@ mod tests {
         let map = |data: Value| json!({"metadata": {"name": NAME}, "data": data});
         assert_eq!(plan(Some(&map(json!({"since": "2020-01-31"}))), None, now), Step::Nothing);
         for data in [Value::Null, json!({"since": "soon"}), json!({"since": "2020-02-31"})] {
-            let Step::Repair(repaired) = plan(Some(&map(data)), None, now) else { panic!("it is not repaired") };
+            let Step::Repair(repaired) = plan(Some(&map(data)), None, now) else {
+                panic!("it is not repaired")
+            };
             assert_eq!(repaired["data"]["since"], "2026-03-01");
         }
         assert!(matches!(plan(None, None, now), Step::Create(_)));
@@ -161,13 +185,29 @@ mod tests {
     async fn token(handle: &Handle, secret: &str) -> String {
         let name = json!({"name": secret});
         let path = "/api/v1/namespaces/default/secrets";
-        let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "builder"}});
-        testing::send(handle, Method::POST, "/api/v1/namespaces/default/serviceaccounts", &[], account.to_string()).await;
-        let mut object = json!({"apiVersion": "v1", "kind": "Secret", "metadata": name, "type": legacy::SECRET_TYPE});
-        object["metadata"]["annotations"] = json!({"kubernetes.io/service-account.name": "builder"});
+        let account =
+            json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "builder"}});
+        testing::send(
+            handle,
+            Method::POST,
+            "/api/v1/namespaces/default/serviceaccounts",
+            &[],
+            account.to_string(),
+        )
+        .await;
+        let mut object = json!({
+            "apiVersion": "v1",
+            "kind": "Secret",
+            "metadata": name,
+            "type": legacy::SECRET_TYPE,
+        });
+        object["metadata"]["annotations"] =
+            json!({"kubernetes.io/service-account.name": "builder"});
         testing::send(handle, Method::POST, path, &[], object.to_string()).await;
         let encoded = eventually(async || {
-            let secret = testing::send(handle, Method::GET, &format!("{path}/{secret}"), &[], "").await.json();
+            let secret = testing::send(handle, Method::GET, &format!("{path}/{secret}"), &[], "")
+                .await
+                .json();
             secret["data"]["token"].as_str().map(str::to_owned)
         });
         String::from_utf8(BASE64_STANDARD.decode(encoded.await).unwrap()).unwrap()
@@ -175,7 +215,10 @@ mod tests {
 
     async fn merge(handle: &Handle, path: &str, patch: Value) {
         let media = [("content-type", "application/merge-patch+json")];
-        assert_eq!(testing::send(handle, Method::PATCH, path, &media, patch.to_string()).await.code, StatusCode::OK);
+        assert_eq!(
+            testing::send(handle, Method::PATCH, path, &media, patch.to_string()).await.code,
+            StatusCode::OK
+        );
         // Tokens are validated against the watch cache.
         handle.server().storage.catch_up().await.unwrap();
     }
@@ -184,27 +227,52 @@ mod tests {
     async fn token_use_sets_last_used_label_and_invalidated_token_is_rejected() {
         let handle = testing::server().await;
         let token = token(&handle, "s").await;
-        let headers = HeaderMap::from_iter([(header::AUTHORIZATION, format!("Bearer {token}").parse().unwrap())]);
+        let headers = HeaderMap::from_iter([(
+            header::AUTHORIZATION,
+            format!("Bearer {token}").parse().unwrap(),
+        )]);
         let now: Timestamp = "2026-03-01T12:00:00Z".parse().unwrap();
         let authenticator = &handle.server().authenticator;
         let found = authenticator.authenticate(&Peer::default(), "/", &headers, now).await.unwrap();
-        assert_eq!((found.user.name.as_str(), found.warning), ("system:serviceaccount:default:builder", None));
+        assert_eq!(
+            (found.user.name.as_str(), found.warning),
+            ("system:serviceaccount:default:builder", None)
+        );
         let path = "/api/v1/namespaces/default/secrets/s";
         let label =
-            testing::send(&handle, Method::GET, path, &[], "").await.json()["metadata"]["labels"][legacy::LAST_USED].clone();
+            testing::send(&handle, Method::GET, path, &[], "").await.json()["metadata"]["labels"]
+                [legacy::LAST_USED]
+                .clone();
         assert_eq!(label, "2026-03-01");
         // A Secret that the ServiceAccount lists counts as auto-generated.
-        merge(&handle, "/api/v1/namespaces/default/serviceaccounts/builder", json!({"secrets": [{"name": "s"}]})).await;
+        merge(
+            &handle,
+            "/api/v1/namespaces/default/serviceaccounts/builder",
+            json!({"secrets": [{"name": "s"}]}),
+        )
+        .await;
         let found = authenticator.authenticate(&Peer::default(), "/", &headers, now).await.unwrap();
         assert_eq!(found.warning, Some(legacy::GENERATED));
         assert_eq!(found.notes.0[1].0, "authentication.k8s.io/legacy-token-autogenerated-secret");
-        let mark = |value: Value| json!({"metadata": {"labels": {"kubernetes.io/legacy-token-invalid-since": value}}});
+        let mark = |value: Value| {
+            json!({
+                "metadata": {"labels": {"kubernetes.io/legacy-token-invalid-since": value}},
+            })
+        };
         merge(&handle, path, mark(json!("2026-02-01"))).await;
         assert!(authenticator.authenticate(&Peer::default(), "/", &headers, now).await.is_err());
         merge(&handle, path, mark(Value::Null)).await;
         assert!(authenticator.authenticate(&Peer::default(), "/", &headers, now).await.is_ok());
         let counts = &authenticator.metrics;
-        assert_eq!((counts.manual.get(), counts.generated.get(), counts.invalid.get(), counts.legacy.get()), (1, 2, 1, 3));
+        assert_eq!(
+            (
+                counts.manual.get(),
+                counts.generated.get(),
+                counts.invalid.get(),
+                counts.legacy.get()
+            ),
+            (1, 2, 1, 3)
+        );
     }
 
     #[tokio::test]
@@ -214,7 +282,10 @@ mod tests {
         let path = CONFIG_MAPS.path(NAMESPACE, NAME);
         let since = async || {
             let map = testing::send(&handle, Method::GET, &path, &[], "").await.json();
-            map["data"]["since"].as_str().filter(|day| day.parse::<Date>().is_ok()).map(str::to_owned)
+            map["data"]["since"]
+                .as_str()
+                .filter(|day| day.parse::<Date>().is_ok())
+                .map(str::to_owned)
         };
         let day = eventually(since).await;
         merge(&handle, &path, json!({"data": {"since": "never"}})).await;

@@ -1,4 +1,5 @@
-//! Webhook token authentication: sends a TokenReview to the webhook and caches its responses for a limited time.
+//! Webhook token authentication: sends a TokenReview to the webhook and caches its responses for a
+//! limited time.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authentication/#webhook-token-authentication>
 
 use std::time::{Duration, Instant};
@@ -55,7 +56,12 @@ impl TokenWebhook {
     }
 
     /// Authenticates a token for at least one of `audiences`. `own` are the API server's audiences.
-    pub async fn user(&self, token: &str, audiences: &[String], own: &[String]) -> Result<WebhookUser, TokenError> {
+    pub async fn user(
+        &self,
+        token: &str,
+        audiences: &[String],
+        own: &[String],
+    ) -> Result<WebhookUser, TokenError> {
         let mut key = Sha256::new_with_prefix(token);
         audiences.iter().for_each(|audience| key.update(format!("\n{audience}")));
         let key: [u8; 32] = key.finalize().into();
@@ -69,15 +75,16 @@ impl TokenWebhook {
             "spec": { "token": token, "audiences": audiences },
         });
         // Failed requests are not cached.
-        let response = self.settings.server.post_with_retries(&review, DEADLINE).await.map_err(|failure| {
-            tracing::debug!(error = failure.error, "the token webhook failed");
-            // Some webhooks reject a token with one of these codes instead of a TokenReview.
-            if failure.code.is_some_and(|code| matches!(code.as_u16(), 400 | 401 | 403)) {
-                TokenError::invalid(failure.error)
-            } else {
-                TokenError::unavailable("the token webhook failed")
-            }
-        })?;
+        let response =
+            self.settings.server.post_with_retries(&review, DEADLINE).await.map_err(|failure| {
+                tracing::debug!(error = failure.error, "the token webhook failed");
+                // Some webhooks reject a token with one of these codes instead of a TokenReview.
+                if failure.code.is_some_and(|code| matches!(code.as_u16(), 400 | 401 | 403)) {
+                    TokenError::invalid(failure.error)
+                } else {
+                    TokenError::unavailable("the token webhook failed")
+                }
+            })?;
         let answer = read(&response, audiences, own);
         self.cache.insert(key, answer.clone(), self.settings.cache_ttl, Instant::now());
         answer.map_err(TokenError::invalid)
@@ -89,18 +96,28 @@ fn read(review: &Value, audiences: &[String], own: &[String]) -> Answer {
     let status = &review["status"];
     if status["authenticated"] != true {
         let error = status["error"].as_str().unwrap_or_default();
-        return Err(if error.is_empty() { "the webhook did not authenticate the token".to_owned() } else { error.to_owned() });
+        return Err(if error.is_empty() {
+            "the webhook did not authenticate the token".to_owned()
+        } else {
+            error.to_owned()
+        });
     }
-    let mut meant: Vec<&str> = status["audiences"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    let mut meant: Vec<&str> =
+        status["audiences"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     if meant.is_empty() {
         meant = own.iter().map(String::as_str).collect();
     }
-    let audiences: Vec<String> = audiences.iter().filter(|audience| meant.contains(&audience.as_str())).cloned().collect();
+    let audiences: Vec<String> =
+        audiences.iter().filter(|audience| meant.contains(&audience.as_str())).cloned().collect();
     if audiences.is_empty() {
         return Err("token audiences do not match".to_owned());
     }
-    let mut user: UserInfo = serde_json::from_value(status["user"].clone()).map_err(|error| error.to_string())?;
-    if user.name != USER_ANONYMOUS && !user.is_in(GROUP_UNAUTHENTICATED) && !user.is_in(GROUP_AUTHENTICATED) {
+    let mut user: UserInfo =
+        serde_json::from_value(status["user"].clone()).map_err(|error| error.to_string())?;
+    if user.name != USER_ANONYMOUS
+        && !user.is_in(GROUP_UNAUTHENTICATED)
+        && !user.is_in(GROUP_AUTHENTICATED)
+    {
         user.groups.push(GROUP_AUTHENTICATED.to_owned());
     }
     Ok(WebhookUser { user, audiences })
@@ -121,12 +138,23 @@ mod tests {
     fn review_response_yields_user_or_error() {
         let own = ["api".to_owned()];
         let read = |status: Value| read(&json!({ "status": status }), &own, &own);
-        let user = read(json!({ "authenticated": true, "user": { "username": "ann", "groups": ["a"] } })).unwrap().user;
-        assert_eq!((user.name.as_str(), user.groups), ("ann", vec!["a".to_owned(), GROUP_AUTHENTICATED.to_owned()]));
-        assert_eq!(read(json!({ "authenticated": false, "error": "expired" })), Err("expired".to_owned()));
+        let user =
+            read(json!({ "authenticated": true, "user": { "username": "ann", "groups": ["a"] } }))
+                .unwrap()
+                .user;
+        assert_eq!(
+            (user.name.as_str(), user.groups),
+            ("ann", vec!["a".to_owned(), GROUP_AUTHENTICATED.to_owned()])
+        );
+        assert_eq!(
+            read(json!({ "authenticated": false, "error": "expired" })),
+            Err("expired".to_owned())
+        );
         let elsewhere = json!({ "authenticated": true, "audiences": ["vault"], "user": {} });
         assert_eq!(read(elsewhere), Err("token audiences do not match".to_owned()));
-        let nobody = read(json!({ "authenticated": true, "user": { "username": "system:anonymous" } })).unwrap();
+        let nobody =
+            read(json!({ "authenticated": true, "user": { "username": "system:anonymous" } }))
+                .unwrap();
         assert_eq!((nobody.user.groups.len(), nobody.audiences), (0, own.to_vec()));
     }
 
@@ -134,9 +162,15 @@ mod tests {
     async fn failed_webhook_does_not_invalidate_a_token() {
         for (code, is_invalid) in [(403, true), (502, false)] {
             let webhook =
-                Extension::start(&["localhost"], None, move |_: Request<Bytes>| async move { answer_json(code, &json!({})) })
-                    .await;
-            let settings = Settings { server: webhook.in_kubeconfig("/review"), version: "v1".into(), cache_ttl: Duration::ZERO };
+                Extension::start(&["localhost"], None, move |_: Request<Bytes>| async move {
+                    answer_json(code, &json!({}))
+                })
+                .await;
+            let settings = Settings {
+                server: webhook.in_kubeconfig("/review"),
+                version: "v1".into(),
+                cache_ttl: Duration::ZERO,
+            };
             let error = TokenWebhook::new(settings).user("token", &[], &[]).await.unwrap_err();
             assert_eq!(matches!(error, TokenError::Invalid(_)), is_invalid, "{error:?}");
         }
@@ -145,15 +179,23 @@ mod tests {
     #[tokio::test]
     async fn responses_are_cached_per_token_and_audiences() {
         static ASKED: AtomicUsize = AtomicUsize::new(0);
-        let webhook = Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
-            ASKED.fetch_add(1, Ordering::Relaxed);
-            let review: Value = serde_json::from_slice(request.body()).unwrap();
-            let known = review["spec"]["token"] == "good";
-            answer_json(200, &json!({ "status": { "authenticated": known, "user": { "username": "ann" } } }))
-        })
-        .await;
+        let webhook =
+            Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
+                ASKED.fetch_add(1, Ordering::Relaxed);
+                let review: Value = serde_json::from_slice(request.body()).unwrap();
+                let known = review["spec"]["token"] == "good";
+                answer_json(
+                    200,
+                    &json!({ "status": { "authenticated": known, "user": { "username": "ann" } } }),
+                )
+            })
+            .await;
         let server = webhook.in_kubeconfig("/review");
-        let asks = TokenWebhook::new(Settings { server, version: "v1".into(), cache_ttl: Duration::from_secs(60) });
+        let asks = TokenWebhook::new(Settings {
+            server,
+            version: "v1".into(),
+            cache_ttl: Duration::from_secs(60),
+        });
         let own = ["api".to_owned()];
         for _ in 0..3 {
             assert_eq!(asks.user("good", &own, &own).await.unwrap().user.name, "ann");

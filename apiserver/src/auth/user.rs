@@ -71,7 +71,10 @@ pub struct UserInfo {
 impl UserInfo {
     /// A user in `groups` and in `system:authenticated`.
     #[must_use]
-    pub fn authenticated<G: Into<String>>(name: impl Into<String>, groups: impl IntoIterator<Item = G>) -> Self {
+    pub fn authenticated<G: Into<String>>(
+        name: impl Into<String>,
+        groups: impl IntoIterator<Item = G>,
+    ) -> Self {
         let mut groups: Vec<String> = groups.into_iter().map(Into::into).collect();
         if !groups.iter().any(|group| group == GROUP_AUTHENTICATED) {
             groups.push(GROUP_AUTHENTICATED.to_owned());
@@ -82,7 +85,11 @@ impl UserInfo {
     /// The user of a request without credentials.
     #[must_use]
     pub fn anonymous() -> Self {
-        Self { name: USER_ANONYMOUS.to_owned(), groups: vec![GROUP_UNAUTHENTICATED.to_owned()], ..Self::default() }
+        Self {
+            name: USER_ANONYMOUS.to_owned(),
+            groups: vec![GROUP_UNAUTHENTICATED.to_owned()],
+            ..Self::default()
+        }
     }
 
     /// The API server's identity for internal requests.
@@ -94,14 +101,22 @@ impl UserInfo {
     /// The API server's identity for its own requests to aggregated API servers.
     #[must_use]
     pub fn aggregator() -> Self {
-        Self { name: "system:kube-aggregator".to_owned(), groups: vec![GROUP_MASTERS.to_owned()], ..Self::default() }
+        Self {
+            name: "system:kube-aggregator".to_owned(),
+            groups: vec![GROUP_MASTERS.to_owned()],
+            ..Self::default()
+        }
     }
 
     /// A ServiceAccount's user, with the standard groups.
     #[must_use]
     pub fn service_account(namespace: &str, name: &str, uid: &str) -> Self {
-        let groups = [GROUP_SERVICE_ACCOUNTS.to_owned(), format!("{GROUP_SERVICE_ACCOUNTS}:{namespace}")];
-        Self { uid: uid.to_owned(), ..Self::authenticated(service_account_name(namespace, name), groups) }
+        let groups =
+            [GROUP_SERVICE_ACCOUNTS.to_owned(), format!("{GROUP_SERVICE_ACCOUNTS}:{namespace}")];
+        Self {
+            uid: uid.to_owned(),
+            ..Self::authenticated(service_account_name(namespace, name), groups)
+        }
     }
 
     #[must_use]
@@ -122,12 +137,13 @@ pub fn node_name(user: &UserInfo) -> Option<&str> {
     user.name.strip_prefix("system:node:").filter(|_| user.is_in(GROUP_NODES))
 }
 
-/// Splits a ServiceAccount user name into namespace and name. Returns `None` if either is invalid, even if the prefix matches.
+/// Splits a ServiceAccount user name into namespace and name. Returns `None` if either is invalid,
+/// even if the prefix matches.
 #[must_use]
 pub fn split_service_account_name(user: &str) -> Option<(&str, &str)> {
-    user.strip_prefix("system:serviceaccount:")?
-        .split_once(':')
-        .filter(|(namespace, name)| names::dns_label(namespace).is_empty() && names::dns_subdomain(name).is_empty())
+    user.strip_prefix("system:serviceaccount:")?.split_once(':').filter(|(namespace, name)| {
+        names::dns_label(namespace).is_empty() && names::dns_subdomain(name).is_empty()
+    })
 }
 
 #[cfg(test)]
@@ -138,10 +154,17 @@ mod tests {
     fn service_account_user_has_standard_name_and_groups() {
         let user = UserInfo::service_account("default", "builder", "1");
         assert_eq!(user.name, "system:serviceaccount:default:builder");
-        assert_eq!(user.groups, ["system:serviceaccounts", "system:serviceaccounts:default", "system:authenticated"]);
+        assert_eq!(
+            user.groups,
+            ["system:serviceaccounts", "system:serviceaccounts:default", "system:authenticated"]
+        );
         assert_eq!(split_service_account_name(&user.name), Some(("default", "builder")));
         for other in ["default", "default:", ":a", "Default:a", "default:a:b"] {
-            assert_eq!(split_service_account_name(&format!("system:serviceaccount:{other}")), None, "{other}");
+            assert_eq!(
+                split_service_account_name(&format!("system:serviceaccount:{other}")),
+                None,
+                "{other}"
+            );
         }
     }
 }

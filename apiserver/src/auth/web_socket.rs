@@ -1,5 +1,5 @@
-//! Bearer tokens in WebSocket requests. Browsers cannot set other headers on a WebSocket, so they pass the token as a
-//! subprotocol: `base64url.bearer.authorization.k8s.io.TOKEN`.
+//! Bearer tokens in WebSocket requests. Browsers cannot set other headers on a WebSocket, so they
+//! pass the token as a subprotocol: `base64url.bearer.authorization.k8s.io.TOKEN`.
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderValue, header};
@@ -10,7 +10,10 @@ const PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
 
 /// The subprotocols that the client offers.
 fn offered(headers: &HeaderMap) -> impl Iterator<Item = &str> {
-    let lists = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).into_iter().filter_map(|value| value.to_str().ok());
+    let lists = headers
+        .get_all(header::SEC_WEBSOCKET_PROTOCOL)
+        .into_iter()
+        .filter_map(|value| value.to_str().ok());
     lists.flat_map(|list| list.split(',')).map(str::trim).filter(|protocol| !protocol.is_empty())
 }
 
@@ -19,14 +22,20 @@ fn offered(headers: &HeaderMap) -> impl Iterator<Item = &str> {
 /// # Errors
 /// 401 if the token is malformed, there are several tokens, or no other subprotocol is offered.
 pub fn token(headers: &HeaderMap) -> Result<Option<String>, Status> {
-    if !headers.get(header::UPGRADE).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket")) {
+    if !headers
+        .get(header::UPGRADE)
+        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"))
+    {
         return Ok(None);
     }
-    let (shown, others): (Vec<&str>, Vec<&str>) = offered(headers).partition(|protocol| protocol.starts_with(PREFIX));
+    let (shown, others): (Vec<&str>, Vec<&str>) =
+        offered(headers).partition(|protocol| protocol.starts_with(PREFIX));
     if shown.is_empty() {
         return Ok(None);
     }
-    let read = |shown: &str| String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(&shown[PREFIX.len()..]).ok()?).ok();
+    let read = |shown: &str| {
+        String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(&shown[PREFIX.len()..]).ok()?).ok()
+    };
     let token = if shown.len() == 1 && !others.is_empty() { read(shown[0]) } else { None };
     token.ok_or_else(Status::unauthorized).map(Some)
 }
@@ -36,9 +45,12 @@ pub fn clear(headers: &mut HeaderMap) {
     if !offered(headers).any(|protocol| protocol.starts_with(PREFIX)) {
         return;
     }
-    let others: Vec<&str> = offered(headers).filter(|protocol| !protocol.starts_with(PREFIX)).collect();
+    let others: Vec<&str> =
+        offered(headers).filter(|protocol| !protocol.starts_with(PREFIX)).collect();
     match HeaderValue::from_str(&others.join(", ")) {
-        Ok(others) if !others.is_empty() => drop(headers.insert(header::SEC_WEBSOCKET_PROTOCOL, others)),
+        Ok(others) if !others.is_empty() => {
+            drop(headers.insert(header::SEC_WEBSOCKET_PROTOCOL, others))
+        }
         _ => drop(headers.remove(header::SEC_WEBSOCKET_PROTOCOL)),
     }
 }
@@ -51,9 +63,11 @@ mod tests {
     #[test]
     fn token_is_extracted_and_removed_from_subprotocols() {
         let found = |upgrade: &'static str, offers: &[&str]| {
-            let mut headers = HeaderMap::from_iter([(header::UPGRADE, HeaderValue::from_static(upgrade))]);
+            let mut headers =
+                HeaderMap::from_iter([(header::UPGRADE, HeaderValue::from_static(upgrade))]);
             for offer in offers {
-                let offer = offer.replace("TOKEN", &format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode("a?>")));
+                let offer = offer
+                    .replace("TOKEN", &format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode("a?>")));
                 headers.append(header::SEC_WEBSOCKET_PROTOCOL, offer.parse().unwrap());
             }
             let token = token(&headers).map_err(|status| status.code);
@@ -61,7 +75,10 @@ mod tests {
             (token, offered(&headers).collect::<Vec<_>>().join(","))
         };
         let shown = || Ok(Some("a?>".to_owned()));
-        assert_eq!(found("websocket", &["TOKEN, v5.channel.k8s.io"]), (shown(), "v5.channel.k8s.io".to_owned()));
+        assert_eq!(
+            found("websocket", &["TOKEN, v5.channel.k8s.io"]),
+            (shown(), "v5.channel.k8s.io".to_owned())
+        );
         assert_eq!(found("WebSocket", &["a,b", "TOKEN"]), (shown(), "a,b".to_owned()));
         assert_eq!(found("websocket", &["a"]), (Ok(None), "a".to_owned()));
         assert_eq!(found("SPDY/3.1", &["TOKEN,a"]), (Ok(None), "a".to_owned()));

@@ -1,4 +1,5 @@
-//! Access decisions: runs the configured authorizers in order, and rechecks a denial once the caches are up to date.
+//! Access decisions: runs the configured authorizers in order, and rechecks a denial once the
+//! caches are up to date.
 
 use std::sync::Arc;
 
@@ -27,21 +28,31 @@ pub struct Access {
 impl Access {
     /// `storage` supplies the revision that the rules must have reached before a denial is final.
     #[must_use]
-    pub fn new(authorizer: Arc<Authorizer>, authorities: Arc<AuthorizerChain>, storage: Storage) -> Self {
+    pub fn new(
+        authorizer: Arc<Authorizer>,
+        authorities: Arc<AuthorizerChain>,
+        storage: Storage,
+    ) -> Self {
         Self { authorizer, chain: authorities, storage }
     }
 
-    /// Authorizes a request. A denial is rechecked after the caches catch up, because another server may have just written the
-    /// relevant role or pod.
+    /// Authorizes a request. A denial is rechecked after the caches catch up, because another
+    /// server may have just written the relevant role or pod.
     pub async fn authorize(&self, user: &UserInfo, attributes: &Attributes) -> Result<(), Status> {
         self.decide(user, attributes).await?.or_refusal(user, attributes)
     }
 
-    /// Evaluates the authorizer chain and returns its decision. Built-in authorizers recheck a denial after catching up.
+    /// Evaluates the authorizer chain and returns its decision. Built-in authorizers recheck a
+    /// denial after catching up.
     ///
     /// # Errors
-    /// 503 if no authorizer allows the request and the built-in ones cannot catch up, so that a grant may be missing.
-    pub(crate) async fn decide(&self, user: &UserInfo, attributes: &Attributes) -> Result<Decision, Status> {
+    /// 503 if no authorizer allows the request and the built-in ones cannot catch up, so that a
+    /// grant may be missing.
+    pub(crate) async fn decide(
+        &self,
+        user: &UserInfo,
+        attributes: &Attributes,
+    ) -> Result<Decision, Status> {
         if user.is_in(user::GROUP_MASTERS) {
             return Ok(Decision::Allowed(String::new()));
         }
@@ -65,13 +76,19 @@ impl Access {
     }
 
     /// Returns `None` for a denial that cannot be confirmed.
-    async fn decide_here(&self, rules: Rules, user: &UserInfo, attributes: &Attributes) -> Option<Decision> {
+    async fn decide_here(
+        &self,
+        rules: Rules,
+        user: &UserInfo,
+        attributes: &Attributes,
+    ) -> Option<Decision> {
         let decision = self.authorizer.authorize_by(rules, user, attributes);
         if decision.is_allowed() {
             return Some(decision);
         }
         let is_current = self.wait_for_rules().await.is_ok();
-        Some(self.authorizer.authorize_by(rules, user, attributes)).filter(|decision| is_current || decision.is_allowed())
+        Some(self.authorizer.authorize_by(rules, user, attributes))
+            .filter(|decision| is_current || decision.is_allowed())
     }
 
     /// Waits until the built-in authorizers reflect all earlier writes.
@@ -87,7 +104,8 @@ impl Access {
 }
 
 fn stale_rules() -> Status {
-    let message = "cannot authorize the request yet: this server has no store leader, or is still catching up";
+    let message = "cannot authorize the request yet: this server has no store leader, or is still \
+                   catching up";
     Status::service_unavailable(message).with_retry_after(1)
 }
 

@@ -36,7 +36,8 @@ fn is_of_collection(info: &RequestInfo) -> bool {
 }
 
 impl Attributes {
-    /// Builds the attributes of a request. A list or watch with a `metadata.name` selector is authorized for that name.
+    /// Builds the attributes of a request. A list or watch with a `metadata.name` selector is
+    /// authorized for that name.
     #[must_use]
     pub fn of_request(info: &RequestInfo) -> Self {
         // Treat an invalid selector as unrestricted; the handler rejects it.
@@ -75,8 +76,8 @@ impl Attributes {
         Self { verb: verb.to_owned(), path: path.to_owned(), ..Self::default() }
     }
 
-    /// Whether this is a resource request. `resource` may still be empty: in token audience checks, an empty resource stands for
-    /// the API server's own audience.
+    /// Whether this is a resource request. `resource` may still be empty: in token audience checks,
+    /// an empty resource stands for the API server's own audience.
     #[must_use]
     pub fn is_resource(&self) -> bool {
         !self.resource.is_empty() || self.path.is_empty()
@@ -85,7 +86,11 @@ impl Attributes {
     /// `pods` or `pods/log`, as written in RBAC rules.
     #[must_use]
     pub fn resource_path(&self) -> String {
-        if self.subresource.is_empty() { self.resource.clone() } else { format!("{}/{}", self.resource, self.subresource) }
+        if self.subresource.is_empty() {
+            self.resource.clone()
+        } else {
+            format!("{}/{}", self.resource, self.subresource)
+        }
     }
 
     /// The 403 Forbidden status for this request.
@@ -93,7 +98,8 @@ impl Attributes {
     pub fn forbidden(&self, user: &UserInfo, reason: &str) -> Status {
         let mut why = format!("User {:?} cannot {}", user.name, self.verb);
         if self.is_resource() {
-            why = format!("{why} resource {:?} in API group {:?}", self.resource_path(), self.group);
+            why =
+                format!("{why} resource {:?} in API group {:?}", self.resource_path(), self.group);
             why += &if self.namespace.is_empty() {
                 " at the cluster scope".to_owned()
             } else {
@@ -169,7 +175,12 @@ mod tests {
     fn forbidden_message_names_user_verb_resource_and_scope() {
         let user = UserInfo::authenticated("u", [""; 0]);
         let text = |text: &str| text.to_owned();
-        let pod = Attributes { verb: text("get"), version: text("v1"), resource: text("pods"), ..Attributes::default() };
+        let pod = Attributes {
+            verb: text("get"),
+            version: text("v1"),
+            resource: text("pods"),
+            ..Attributes::default()
+        };
         let cases = [
             (
                 Attributes { namespace: text("default"), name: text("x"), ..pod.clone() },
@@ -180,7 +191,12 @@ mod tests {
                 r#"pods is forbidden: User "u" cannot list resource "pods" in API group "" at the cluster scope"#,
             ),
             (
-                Attributes { namespace: text("a"), name: text("x"), subresource: text("log"), ..pod },
+                Attributes {
+                    namespace: text("a"),
+                    name: text("x"),
+                    subresource: text("log"),
+                    ..pod
+                },
                 r#"pods "x" is forbidden: User "u" cannot get resource "pods/log" in API group "" in the namespace "a""#,
             ),
             (
@@ -193,7 +209,10 @@ mod tests {
                 },
                 r#"deployments.apps is forbidden: User "u" cannot create resource "deployments" in API group "apps" in the namespace "a""#,
             ),
-            (Attributes::of_path("get", "/metrics"), r#"forbidden: User "u" cannot get path "/metrics""#),
+            (
+                Attributes::of_path("get", "/metrics"),
+                r#"forbidden: User "u" cannot get path "/metrics""#,
+            ),
         ];
         for (attributes, message) in cases {
             assert_eq!(attributes.forbidden(&user, "").message, message);

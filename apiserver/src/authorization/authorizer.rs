@@ -1,7 +1,9 @@
-//! The built-in authorizers combined: first the Node authorizer, for nodes, then RBAC, for all users.
+//! The built-in authorizers combined: first the Node authorizer, for nodes, then RBAC, for all
+//! users.
 //!
-//! In: watch cache events, through [`super::sync`]. Out: decisions based on the current state, and the revision up to which
-//! that state is complete, so that a denial can be rechecked against very recent writes.
+//! In: watch cache events, through [`super::sync`]. Out: decisions based on the current state, and
+//! the revision up to which that state is complete, so that a denial can be rechecked against very
+//! recent writes.
 
 use std::time::Duration;
 
@@ -45,7 +47,12 @@ pub struct Authorizer {
 
 impl Default for Authorizer {
     fn default() -> Self {
-        Self { roles: RwLock::default(), graph: RwLock::default(), revision: watch::channel(0).0, rules: Rules::ALL }
+        Self {
+            roles: RwLock::default(),
+            graph: RwLock::default(),
+            revision: watch::channel(0).0,
+            rules: Rules::ALL,
+        }
     }
 }
 
@@ -69,13 +76,18 @@ impl Authorizer {
             return Decision::Allowed(String::new());
         }
         let by_roles = |roles: &Index| {
-            if rules.roles { roles.authorize(user, request) } else { Decision::Denied(String::new()) }
+            if rules.roles {
+                roles.authorize(user, request)
+            } else {
+                Decision::Denied(String::new())
+            }
         };
         let roles = self.roles.read();
         let Some(node) = self.node(user).filter(|_| rules.nodes) else { return by_roles(&roles) };
         let reference = RoleRef { kind: "ClusterRole".to_owned(), name: NODE_ROLE.to_owned() };
         let common = roles.rules_of(&reference, "").unwrap_or_default();
-        let Decision::Denied(first) = node::authorize(&self.graph.read(), &common, node, request) else {
+        let Decision::Denied(first) = node::authorize(&self.graph.read(), &common, node, request)
+        else {
             return Decision::Allowed(String::new());
         };
         by_roles(&roles).after(&first)
@@ -107,11 +119,16 @@ mod tests {
     #[test]
     fn node_rules_apply_only_if_node_authorizer_is_enabled() {
         let mut roles = Index::default();
-        let role = json!({"rules": [{"verbs": ["list"], "apiGroups": [""], "resources": ["services"]}]});
+        let role =
+            json!({"rules": [{"verbs": ["list"], "apiGroups": [""], "resources": ["services"]}]});
         roles.set_role("", NODE_ROLE, Some(role.to_string().as_bytes()));
         let mut authorizer = Authorizer::with_roles(roles);
         let node = UserInfo::authenticated("system:node:a", [user::GROUP_NODES]);
-        let wanted = Attributes { verb: "list".into(), resource: "services".into(), ..Attributes::default() };
+        let wanted = Attributes {
+            verb: "list".into(),
+            resource: "services".into(),
+            ..Attributes::default()
+        };
         assert!(matches!(authorizer.authorize(&node, &wanted), Decision::Allowed(_)));
         authorizer.rules.nodes = false;
         assert!(matches!(authorizer.authorize(&node, &wanted), Decision::Denied(_)));

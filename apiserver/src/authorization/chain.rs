@@ -1,7 +1,8 @@
 //! The authorizer chain: the built-in authorizers (Node and RBAC) and webhooks, evaluated in order.
 //!
-//! In: the order, from flags or from a file. Out: the current chain. A changed file is reloaded; if it is invalid, the previous
-//! chain is kept. The first authorizer decides, unless it has no opinion and defers to the next.
+//! In: the order, from flags or from a file. Out: the current chain. A changed file is reloaded; if
+//! it is invalid, the previous chain is kept. The first authorizer decides, unless it has no
+//! opinion and defers to the next.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -77,7 +78,8 @@ pub struct AuthorizerChain {
 }
 
 impl AuthorizerChain {
-    /// Builds the initial chain and polls its configuration file for changes. `server` identifies this server in metrics.
+    /// Builds the initial chain and polls its configuration file for changes. `server` identifies
+    /// this server in metrics.
     #[must_use]
     pub fn start(
         authorities: &AuthorizationConfig,
@@ -87,7 +89,8 @@ impl AuthorizerChain {
     ) -> Arc<Self> {
         let metrics = Metrics::new(server);
         metrics.register(registry);
-        let steps = Arc::new(Self { steps: RwLock::new(steps(&authorities.order, &metrics)), metrics });
+        let steps =
+            Arc::new(Self { steps: RwLock::new(steps(&authorities.order, &metrics)), metrics });
         if let Some((path, text)) = authorities.file.clone() {
             steps.metrics.reloads.in_force(&hash(&text));
             let followed = WatchedFile { path, text, rules: authorities.rules() };
@@ -106,8 +109,14 @@ impl AuthorizerChain {
         self.steps.read().iter().any(|step| matches!(step, Step::Webhook(_)))
     }
 
-    /// Fast path: whether the first step is built in and allows the request, so that no other step is needed.
-    pub fn allow_at_once(&self, authorizer: &Authorizer, user: &UserInfo, wanted: &Attributes) -> bool {
+    /// Fast path: whether the first step is built in and allows the request, so that no other step
+    /// is needed.
+    pub fn allow_at_once(
+        &self,
+        authorizer: &Authorizer,
+        user: &UserInfo,
+        wanted: &Attributes,
+    ) -> bool {
         let first = |step: &Step| match step {
             Step::BuiltIn(rules) => authorizer.authorize_by(*rules, user, wanted).is_allowed(),
             Step::Webhook(_) => false,
@@ -121,13 +130,17 @@ fn steps(order: &[AuthorizerConfig], metrics: &Metrics) -> Arc<[Step]> {
     for authority in order {
         let more = match authority {
             AuthorizerConfig::Webhook(settings) => {
-                steps.push(Step::Webhook(Box::new(Webhook::new(settings.clone(), metrics.clone()))));
+                steps
+                    .push(Step::Webhook(Box::new(Webhook::new(settings.clone(), metrics.clone()))));
                 continue;
             }
             here => rules(std::slice::from_ref(here)),
         };
         match steps.last_mut() {
-            Some(Step::BuiltIn(rules)) => *rules = Rules { nodes: rules.nodes || more.nodes, roles: rules.roles || more.roles },
+            Some(Step::BuiltIn(rules)) => {
+                *rules =
+                    Rules { nodes: rules.nodes || more.nodes, roles: rules.roles || more.roles }
+            }
             _ => steps.push(Step::BuiltIn(more)),
         }
     }
@@ -183,9 +196,10 @@ impl WatchedFile {
             self.text = text;
             let order = configuration::parse(&self.text).map_err(|error| error.to_string())?;
             let is_known = rules(&order) == self.rules;
-            is_known
-                .then_some(order)
-                .ok_or_else(|| "the Node and RBAC authorizers cannot be added or removed without a restart".to_owned())
+            is_known.then_some(order).ok_or_else(|| {
+                "the Node and RBAC authorizers cannot be added or removed without a restart"
+                    .to_owned()
+            })
         });
         steps.metrics.reloads.reloaded(order.is_ok(), now);
         let fresh = self::steps(&order?, &steps.metrics);
@@ -195,7 +209,11 @@ impl WatchedFile {
     }
 }
 
-async fn poll_file(mut followed: WatchedFile, steps: Arc<AuthorizerChain>, shutdown: CancellationToken) {
+async fn poll_file(
+    mut followed: WatchedFile,
+    steps: Arc<AuthorizerChain>,
+    shutdown: CancellationToken,
+) {
     // Always read the file on the first iteration, in case it changed since startup.
     let mut seen = None;
     loop {
@@ -204,7 +222,11 @@ async fn poll_file(mut followed: WatchedFile, steps: Arc<AuthorizerChain>, shutd
             seen = found;
             if let Err(error) = followed.reload(&steps, Timestamp::now()).await {
                 let path = followed.path.display();
-                tracing::error!(%path, error, "cannot reload the authorization configuration; keeping the previous one");
+                tracing::error!(
+                    %path,
+                    error,
+                    "cannot reload the authorization configuration; keeping the previous one",
+                );
             }
         }
         tokio::select! {
@@ -232,15 +254,19 @@ mod tests {
 
     /// A webhook that denies Secrets, fails for pods, and has no opinion otherwise.
     async fn warden(is_strict: bool) -> (Extension, AuthorizerConfig) {
-        let webhook = Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
-            let review: Value = serde_json::from_slice(request.body()).unwrap();
-            match review["spec"]["resourceAttributes"]["resource"].as_str() {
-                Some("pods") => answer_json(503, &json!({})),
-                Some("secrets") => answer_json(200, &json!({ "status": { "denied": true, "reason": "they are secret" } })),
-                _ => answer_json(200, &json!({ "status": {} })),
-            }
-        })
-        .await;
+        let webhook =
+            Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
+                let review: Value = serde_json::from_slice(request.body()).unwrap();
+                match review["spec"]["resourceAttributes"]["resource"].as_str() {
+                    Some("pods") => answer_json(503, &json!({})),
+                    Some("secrets") => answer_json(
+                        200,
+                        &json!({ "status": { "denied": true, "reason": "they are secret" } }),
+                    ),
+                    _ => answer_json(200, &json!({ "status": {} })),
+                }
+            })
+            .await;
         let second = Duration::from_secs(1);
         let settings = webhook::Settings {
             name: "warden".to_owned(),
@@ -259,25 +285,48 @@ mod tests {
     async fn webhook_before_rbac_can_deny_requests_that_rbac_allows() {
         for (is_strict, of_pods) in [(true, 500), (false, 200)] {
             let (_webhook, warden) = warden(is_strict).await;
-            let authorities = AuthorizationConfig { order: vec![warden, AuthorizerConfig::Roles], file: None };
+            let authorities =
+                AuthorizationConfig { order: vec![warden, AuthorizerConfig::Roles], file: None };
             let settings = Settings { authorities, ..Settings::default() };
-            let handle = testing::server_of(crate::service::Options { settings, ..testing::options() }).await;
+            let handle =
+                testing::server_of(crate::service::Options { settings, ..testing::options() })
+                    .await;
             let admin = UserInfo::apiserver();
             let ann = UserInfo::authenticated("ann", [""; 0]);
             let group = "/apis/rbac.authorization.k8s.io/v1";
             let rule = json!({ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] });
-            let role = json!({ "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "all" });
-            let subject = json!({ "apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "ann" });
+            let role = json!({
+                "apiGroup": "rbac.authorization.k8s.io",
+                "kind": "ClusterRole",
+                "name": "all",
+            });
+            let subject =
+                json!({ "apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "ann" });
             for (kind, object) in [
                 ("clusterroles", json!({ "metadata": { "name": "all" }, "rules": [rule] })),
-                ("clusterrolebindings", json!({ "metadata": { "name": "all" }, "roleRef": role, "subjects": [subject] })),
+                (
+                    "clusterrolebindings",
+                    json!({
+                        "metadata": { "name": "all" },
+                        "roleRef": role,
+                        "subjects": [subject],
+                    }),
+                ),
             ] {
-                let (code, body) = testing::call(&handle, &admin, Method::POST, &format!("{group}/{kind}"), &object).await;
+                let (code, body) = testing::call(
+                    &handle,
+                    &admin,
+                    Method::POST,
+                    &format!("{group}/{kind}"),
+                    &object,
+                )
+                .await;
                 assert_eq!(code, 201, "{body}");
             }
             for (resource, expected) in [("configmaps", 200), ("secrets", 403), ("pods", of_pods)] {
                 let path = format!("/api/v1/{resource}");
-                let (code, body) = testing::call(&handle, &ann, Method::GET, &path, &Value::Null).await;
+                let (code, body) =
+                    testing::call(&handle, &ann, Method::GET, &path, &Value::Null).await;
                 assert_eq!(code, expected, "{body}");
                 assert_eq!(
                     testing::call(&handle, &admin, Method::GET, &path, &Value::Null).await.0,
@@ -286,14 +335,20 @@ mod tests {
                 );
             }
             let status = async |resource: &str| {
-                let review = json!({ "spec": { "resourceAttributes": { "verb": "list", "resource": resource } } });
+                let review = json!({
+                    "spec": { "resourceAttributes": { "verb": "list", "resource": resource } },
+                });
                 let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
                 testing::call(&handle, &ann, Method::POST, path, &review).await.1["status"].clone()
             };
             let refused = json!({ "allowed": false, "denied": true, "reason": "they are secret" });
             assert_eq!(status("secrets").await, refused);
             let of_pods = status("pods").await;
-            assert_eq!((of_pods["denied"] == true, of_pods["evaluationError"].is_string()), (is_strict, is_strict), "{of_pods}");
+            assert_eq!(
+                (of_pods["denied"] == true, of_pods["evaluationError"].is_string()),
+                (is_strict, is_strict),
+                "{of_pods}"
+            );
         }
     }
 
@@ -301,10 +356,15 @@ mod tests {
     fn failure_includes_denial_reasons_of_other_authorizers() {
         let mut undecided = Undecided::default();
         let failure = Failure { error: "no answer".to_owned(), ..Failure::default() };
-        for decision in [Decision::Denied("no such role".to_owned()), Decision::Unknown(failure.clone())] {
+        for decision in
+            [Decision::Denied("no such role".to_owned()), Decision::Unknown(failure.clone())]
+        {
             assert_eq!(undecided.record(decision), None);
         }
-        assert_eq!(undecided.finish(), Decision::Unknown(Failure { reason: "no such role".to_owned(), ..failure }));
+        assert_eq!(
+            undecided.finish(),
+            Decision::Unknown(Failure { reason: "no such role".to_owned(), ..failure })
+        );
     }
 
     #[tokio::test]
@@ -312,10 +372,12 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("authorization.yaml");
         let kubeconfig = directory.path().join("webhook.yaml");
-        std::fs::write(&kubeconfig, "clusters: [{cluster: {server: 'http://a.example/x'}}]").unwrap();
+        std::fs::write(&kubeconfig, "clusters: [{cluster: {server: 'http://a.example/x'}}]")
+            .unwrap();
         let write = |entries: Value| {
             let kind = ("apiserver.config.k8s.io/v1", "AuthorizationConfiguration");
-            let file = json!({ "apiVersion": kind.0, "kind": kind.1, "authorizers": entries }).to_string();
+            let file =
+                json!({ "apiVersion": kind.0, "kind": kind.1, "authorizers": entries }).to_string();
             std::fs::write(&path, &file).unwrap();
             file.into_bytes()
         };
@@ -326,7 +388,8 @@ mod tests {
             "connectionInfo": { "type": "KubeConfigFile", "kubeConfigFile": kubeconfig },
         } });
         let text = write(json!([nodes, roles]));
-        let authorities = AuthorizationConfig { order: configuration::parse(&text).unwrap(), file: None };
+        let authorities =
+            AuthorizationConfig { order: configuration::parse(&text).unwrap(), file: None };
         let mut registry = Registry::default();
         let ended = CancellationToken::new();
         let steps = AuthorizerChain::start(&authorities, "a", &mut registry, ended);
@@ -342,7 +405,9 @@ mod tests {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         for (status, count) in [("success", 1), ("failure", 2)] {
-            let line = format!("apiserver_authorization_config_controller_automatic_reloads_total{{status=\"{status}\"");
+            let line = format!(
+                "apiserver_authorization_config_controller_automatic_reloads_total{{status=\"{status}\""
+            );
             let found = text.lines().find(|found| found.starts_with(&line));
             assert!(found.is_some_and(|found| found.ends_with(&format!(" {count}"))), "{text}");
         }

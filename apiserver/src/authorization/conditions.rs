@@ -1,4 +1,5 @@
-//! Match conditions: CEL expressions over the SubjectAccessReview that select which requests are sent to a webhook.
+//! Match conditions: CEL expressions over the SubjectAccessReview that select which requests are
+//! sent to a webhook.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authorization/#using-configuration-file-for-authorization>
 
 use std::{
@@ -6,18 +7,29 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-use kontiki_cel::{Budget, Environment, NoTypes, Program, Type, TypeTable, Value as CelValue, from_json};
+use kontiki_cel::{
+    Budget, Environment, NoTypes, Program, Type, TypeTable, Value as CelValue, from_json,
+};
 use serde_json::Value;
 
 /// The CEL environment, in which `request` is a SubjectAccessReviewSpec.
 static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
     let texts = || Type::list(Type::String);
     let object = |name: &str| Type::object(&format!("kubernetes.{name}"));
-    let selector = || vec![("rawSelector", Type::String), ("requirements", Type::list(object("SelectorRequirement")))];
+    let selector = || {
+        vec![
+            ("rawSelector", Type::String),
+            ("requirements", Type::list(object("SelectorRequirement"))),
+        ]
+    };
     let mut attributes: Vec<_> =
-        ["namespace", "verb", "group", "version", "resource", "subresource", "name"].map(|name| (name, Type::String)).into();
-    attributes
-        .extend([("fieldSelector", object("FieldSelectorAttributes")), ("labelSelector", object("LabelSelectorAttributes"))]);
+        ["namespace", "verb", "group", "version", "resource", "subresource", "name"]
+            .map(|name| (name, Type::String))
+            .into();
+    attributes.extend([
+        ("fieldSelector", object("FieldSelectorAttributes")),
+        ("labelSelector", object("LabelSelectorAttributes")),
+    ]);
     let spec = vec![
         ("resourceAttributes", object("ResourceAttributes")),
         ("nonResourceAttributes", object("NonResourceAttributes")),
@@ -33,7 +45,10 @@ static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
         ("NonResourceAttributes", vec![("path", Type::String), ("verb", Type::String)]),
         ("FieldSelectorAttributes", selector()),
         ("LabelSelectorAttributes", selector()),
-        ("SelectorRequirement", vec![("key", Type::String), ("operator", Type::String), ("values", texts())]),
+        (
+            "SelectorRequirement",
+            vec![("key", Type::String), ("operator", Type::String), ("values", texts())],
+        ),
     ] {
         let fields = fields.into_iter().map(|(field, type_)| (field.to_owned(), type_)).collect();
         types.insert(format!("kubernetes.{name}"), fields);
@@ -54,7 +69,8 @@ impl Condition {
     /// # Errors
     /// The expression is invalid; the message matches Kubernetes'.
     pub fn compile(expression: &str) -> Result<Self, String> {
-        let program = Program::compile(expression, &ENVIRONMENT).map_err(|issues| format!("compilation failed: {issues}"))?;
+        let program = Program::compile(expression, &ENVIRONMENT)
+            .map_err(|issues| format!("compilation failed: {issues}"))?;
         program.instantiate().map_err(|error| format!("program instantiation failed: {error}"))?;
         if !matches!(program.type_(), Type::Bool) {
             return Err(format!("must evaluate to bool but got {}", program.type_()));
@@ -64,13 +80,18 @@ impl Condition {
 
     fn holds(&self, variables: &BTreeMap<String, CelValue>) -> Result<bool, String> {
         let value = self.program.evaluate(variables, &mut Budget::new(Budget::PER_CALL));
-        let value = value
-            .map_err(|error| format!("cel evaluation error: expression '{}' resulted in error: {error}", self.expression))?;
+        let value = value.map_err(|error| {
+            format!(
+                "cel evaluation error: expression '{}' resulted in error: {error}",
+                self.expression
+            )
+        })?;
         Ok(matches!(value, CelValue::Bool(true)))
     }
 }
 
-/// Whether all conditions are true for a review's spec. A false condition takes precedence over evaluation errors.
+/// Whether all conditions are true for a review's spec. A false condition takes precedence over
+/// evaluation errors.
 pub fn all_hold(conditions: &[Condition], spec: &Value) -> Result<bool, String> {
     let variables = BTreeMap::from([("request".to_owned(), from_json(spec, &Type::Dyn, &NoTypes))]);
     let mut errors = Vec::new();
@@ -98,26 +119,45 @@ mod tests {
     #[test]
     fn false_condition_takes_precedence_over_evaluation_error() {
         let holds = |expressions: &[&str], spec: &Value| {
-            let conditions: Vec<_> = expressions.iter().map(|expression| Condition::compile(expression).unwrap()).collect();
+            let conditions: Vec<_> = expressions
+                .iter()
+                .map(|expression| Condition::compile(expression).unwrap())
+                .collect();
             all_hold(&conditions, spec)
         };
         let requirement = json!({ "key": "a", "operator": "In", "values": ["b"] });
         let pods = json!({
-            "user": "ann", "groups": ["devs"], "uid": "", "extra": {},
+            "user": "ann",
+            "groups": ["devs"],
+            "uid": "",
+            "extra": {},
             "resourceAttributes": {
-                "verb": "list", "resource": "pods", "namespace": "", "labelSelector": { "requirements": [requirement] },
+                "verb": "list",
+                "resource": "pods",
+                "namespace": "",
+                "labelSelector": { "requirements": [requirement] },
             },
         });
         let path = json!({
-            "user": "ann", "groups": ["devs"], "uid": "", "extra": {}, "nonResourceAttributes": { "path": "/x", "verb": "get" },
+            "user": "ann",
+            "groups": ["devs"],
+            "uid": "",
+            "extra": {},
+            "nonResourceAttributes": { "path": "/x", "verb": "get" },
         });
         let of_pods = "request.resourceAttributes.resource == 'pods'";
         assert_eq!(holds(&[of_pods, "'devs' in request.groups"], &pods), Ok(true));
         assert_eq!(holds(&["has(request.resourceAttributes)", of_pods], &path), Ok(false));
         let unknown = holds(&[of_pods], &path).unwrap_err();
-        assert!(unknown.starts_with(&format!("cel evaluation error: expression '{of_pods}' resulted in error: ")), "{unknown}");
+        assert!(
+            unknown.starts_with(&format!(
+                "cel evaluation error: expression '{of_pods}' resulted in error: "
+            )),
+            "{unknown}"
+        );
         assert_eq!(holds(&[of_pods, "request.user == 'bob'"], &path), Ok(false));
-        let selected = "request.?resourceAttributes.labelSelector.requirements.orValue([]).exists(r, r.key == 'a')";
+        let selected = "request.?resourceAttributes.labelSelector.requirements.orValue([]).exists(r, \
+                        r.key == 'a')";
         assert_eq!((holds(&[selected], &pods), holds(&[selected], &path)), (Ok(true), Ok(false)));
     }
 

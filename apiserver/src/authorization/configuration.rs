@@ -1,6 +1,8 @@
-//! Parses and validates the AuthorizationConfiguration file of `--authorization-config` by Kubernetes' rules.
+//! Parses and validates the AuthorizationConfiguration file of `--authorization-config` by
+//! Kubernetes' rules.
 //!
-//! In: bytes, and the kubeconfigs that they reference. Out: the ordered list of authorizers, or all validation errors at once.
+//! In: bytes, and the kubeconfigs that they reference. Out: the ordered list of authorizers, or all
+//! validation errors at once.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authorization/#using-configuration-file-for-authorization>
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
@@ -15,7 +17,8 @@ use crate::outbound::kubeconfig::Server;
 const GROUP: &str = "apiserver.config.k8s.io/";
 const VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
 const KIND: &str = "AuthorizationConfiguration";
-/// The authorizer types that kube-apiserver accepts. Only Node, RBAC and Webhook are supported here.
+/// The authorizer types that kube-apiserver accepts. Only Node, RBAC and Webhook are supported
+/// here.
 const TYPES: [&str; 6] = ["ABAC", "AlwaysAllow", "AlwaysDeny", "Node", "RBAC", "Webhook"];
 /// Maximum number of match conditions per webhook.
 const CONDITIONS_MAX: usize = 64;
@@ -75,10 +78,15 @@ pub enum ConfigError {
     #[error("authorization configuration: {0}")]
     Syntax(#[from] kontiki_yaml::Error),
     /// Unexpected `kind` or `apiVersion`.
-    #[error("authorization configuration: expected {KIND} of {GROUP}v1, found {kind:?} of {version:?}")]
+    #[error(
+        "authorization configuration: expected {KIND} of {GROUP}v1, found {kind:?} of {version:?}"
+    )]
     Kind { kind: String, version: String },
     /// Validation failed.
-    #[error("authorization configuration: {}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))]
+    #[error(
+        "authorization configuration: {}",
+        .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    )]
     Invalid(Vec<FieldError>),
 }
 
@@ -94,7 +102,9 @@ pub fn parse(text: &[u8]) -> Result<Vec<AuthorizerConfig>, ConfigError> {
         reader.required("authorizers", "at least one authorization mode must be defined");
     }
     let entries = file.authorizers.into_iter().enumerate();
-    let order = entries.filter_map(|(index, entry)| reader.authorizer(&format!("authorizers[{index}]"), entry)).collect();
+    let order = entries
+        .filter_map(|(index, entry)| reader.authorizer(&format!("authorizers[{index}]"), entry))
+        .collect();
     if reader.errors.is_empty() { Ok(order) } else { Err(ConfigError::Invalid(reader.errors)) }
 }
 
@@ -136,19 +146,28 @@ impl Reader {
         }
         self.name(&format!("{at}.name"), type_, &entry.name);
         match (type_, entry.webhook) {
-            ("Webhook", Some(webhook)) => self.webhook(at, entry.name, webhook).map(AuthorizerConfig::Webhook),
+            ("Webhook", Some(webhook)) => {
+                self.webhook(at, entry.name, webhook).map(AuthorizerConfig::Webhook)
+            }
             ("Webhook", None) => {
                 self.required(&format!("{at}.webhook"), "required when type=Webhook");
                 None
             }
             (_, Some(_)) => {
-                self.invalid(&format!("{at}.webhook"), "non-null", "may only be specified when type=Webhook");
+                self.invalid(
+                    &format!("{at}.webhook"),
+                    "non-null",
+                    "may only be specified when type=Webhook",
+                );
                 None
             }
             ("Node", None) => Some(AuthorizerConfig::Nodes),
             ("RBAC", None) => Some(AuthorizerConfig::Roles),
             (_, None) => {
-                self.errors.push(FieldError::forbidden(type_field, "only Node, RBAC and Webhook are supported"));
+                self.errors.push(FieldError::forbidden(
+                    type_field,
+                    "only Node, RBAC and Webhook are supported",
+                ));
                 None
             }
         }
@@ -161,9 +180,17 @@ impl Reader {
         } else if !self.names.insert(name.to_owned()) {
             self.errors.push(FieldError::duplicate(field, &json!(name)));
         } else if !problems.is_empty() {
-            self.invalid(field, name, format!("authorizer name is invalid: {}", problems.join(", ")));
+            self.invalid(
+                field,
+                name,
+                format!("authorizer name is invalid: {}", problems.join(", ")),
+            );
         } else if type_ != "Webhook" && name != type_.to_lowercase() {
-            self.invalid(field, name, format!("expected name {} for authorizer {type_}", type_.to_lowercase()));
+            self.invalid(
+                field,
+                name,
+                format!("expected name {} for authorizer {type_}", type_.to_lowercase()),
+            );
         }
     }
 
@@ -174,12 +201,29 @@ impl Reader {
         } else if timeout.is_some_and(|timeout| timeout > TIMEOUT_MAX) {
             self.invalid(&format!("{at}.timeout"), &webhook.timeout, "must be > 0s and <= 30s");
         }
-        let allowed = self.duration(&format!("{at}.authorizedTTL"), &webhook.authorized_ttl, Duration::from_secs(300));
-        let refused = self.duration(&format!("{at}.unauthorizedTTL"), &webhook.unauthorized_ttl, Duration::from_secs(30));
-        let kept = |ttl: Duration, is_kept: Option<bool>| if is_kept == Some(false) { Duration::ZERO } else { ttl };
-        let version =
-            self.one_of(&format!("{at}.subjectAccessReviewVersion"), &webhook.subject_access_review_version, &["v1", "v1beta1"]);
-        let policy = self.one_of(&format!("{at}.failurePolicy"), &webhook.failure_policy, &["NoOpinion", "Deny"]);
+        let allowed = self.duration(
+            &format!("{at}.authorizedTTL"),
+            &webhook.authorized_ttl,
+            Duration::from_secs(300),
+        );
+        let refused = self.duration(
+            &format!("{at}.unauthorizedTTL"),
+            &webhook.unauthorized_ttl,
+            Duration::from_secs(30),
+        );
+        let kept = |ttl: Duration, is_kept: Option<bool>| {
+            if is_kept == Some(false) { Duration::ZERO } else { ttl }
+        };
+        let version = self.one_of(
+            &format!("{at}.subjectAccessReviewVersion"),
+            &webhook.subject_access_review_version,
+            &["v1", "v1beta1"],
+        );
+        let policy = self.one_of(
+            &format!("{at}.failurePolicy"),
+            &webhook.failure_policy,
+            &["NoOpinion", "Deny"],
+        );
         let field = format!("{at}.matchConditionSubjectAccessReviewVersion");
         match webhook.match_condition_subject_access_review_version.as_str() {
             "" if webhook.match_conditions.is_empty() => {}
@@ -188,7 +232,8 @@ impl Reader {
                 self.one_of(&field, other, &["v1"]);
             }
         }
-        let conditions = self.conditions(&format!("{at}.matchConditions"), &webhook.match_conditions);
+        let conditions =
+            self.conditions(&format!("{at}.matchConditions"), &webhook.match_conditions);
         let server = self.server(&format!("{at}.connectionInfo"), &webhook.connection_info);
         Some(Settings {
             name,
@@ -216,7 +261,10 @@ impl Reader {
 
     fn conditions(&mut self, at: &str, conditions: &[Expression]) -> Vec<Condition> {
         if conditions.len() > CONDITIONS_MAX {
-            self.errors.push(FieldError::forbidden(at, format!("must have at most {CONDITIONS_MAX} items")));
+            self.errors.push(FieldError::forbidden(
+                at,
+                format!("must have at most {CONDITIONS_MAX} items"),
+            ));
             return Vec::new();
         }
         let mut seen = BTreeSet::new();
@@ -241,10 +289,14 @@ impl Reader {
     fn server(&mut self, at: &str, connection: &Connection) -> Option<Server> {
         let type_field = format!("{at}.type");
         let field = format!("{at}.kubeConfigFile");
-        let type_ = self.one_of(&type_field, &connection.r#type, &["InClusterConfig", "KubeConfigFile"])?;
+        let type_ =
+            self.one_of(&type_field, &connection.r#type, &["InClusterConfig", "KubeConfigFile"])?;
         let path = Path::new(&connection.kube_config_file);
         if type_ == "InClusterConfig" {
-            self.errors.push(FieldError::forbidden(type_field, "not supported: the API server would call itself"));
+            self.errors.push(FieldError::forbidden(
+                type_field,
+                "not supported: the API server would call itself",
+            ));
         } else if connection.kube_config_file.is_empty() {
             self.required(&field, "");
         } else if !path.is_absolute() {
@@ -252,7 +304,13 @@ impl Reader {
         } else {
             let loaded = Server::load(path);
             return loaded
-                .map_err(|error| self.invalid(&field, &connection.kube_config_file, format!("error loading file: {error}")))
+                .map_err(|error| {
+                    self.invalid(
+                        &field,
+                        &connection.kube_config_file,
+                        format!("error loading file: {error}"),
+                    )
+                })
                 .ok();
         }
         None
@@ -274,7 +332,8 @@ mod tests {
     fn authorizers_are_parsed_in_order() {
         let directory = tempfile::tempdir().unwrap();
         let kubeconfig = directory.path().join("webhook.yaml");
-        std::fs::write(&kubeconfig, "clusters: [{cluster: {server: 'http://a.example/x'}}]").unwrap();
+        std::fs::write(&kubeconfig, "clusters: [{cluster: {server: 'http://a.example/x'}}]")
+            .unwrap();
         let order = parse(&format!(
             r#"
 authorizers:
@@ -295,36 +354,48 @@ authorizers:
             kubeconfig.display()
         ));
         let order = order.unwrap();
-        let [AuthorizerConfig::Nodes, AuthorizerConfig::Webhook(webhook), AuthorizerConfig::Roles] = order.as_slice() else {
+        let [AuthorizerConfig::Nodes, AuthorizerConfig::Webhook(webhook), AuthorizerConfig::Roles] =
+            order.as_slice()
+        else {
             panic!("{order:?}");
         };
         assert!(webhook.is_strict && webhook.conditions.len() == 1);
-        let seconds = [webhook.timeout, webhook.authorized_ttl, webhook.unauthorized_ttl].map(|time| time.as_secs());
+        let seconds = [webhook.timeout, webhook.authorized_ttl, webhook.unauthorized_ttl]
+            .map(|time| time.as_secs());
         assert_eq!(seconds, [3, 0, 10]);
     }
 
     #[test]
     fn validation_errors_include_field_paths() {
         for (text, parts) in [
-            ("", vec!["authorizers: Required value: at least one authorization mode must be defined"]),
             (
-                "authorizers: [{type: RBAC, name: roles}, {type: RBAC, name: rbac}, {type: Other}, {type: AlwaysAllow, name: alwaysallow}]",
+                "",
                 vec![
-                    "authorizers[0].name: Invalid value: \"roles\": expected name rbac for authorizer RBAC",
+                    "authorizers: Required value: at least one authorization mode must be defined",
+                ],
+            ),
+            (
+                "authorizers: [{type: RBAC, name: roles}, {type: RBAC, name: rbac}, {type: \
+                 Other}, {type: AlwaysAllow, name: alwaysallow}]",
+                vec![
+                    "authorizers[0].name: Invalid value: \"roles\": expected name rbac for \
+                     authorizer RBAC",
                     "authorizers[1].type: Duplicate value: \"RBAC\"",
                     "authorizers[2].type: Unsupported value: \"Other\"",
                     "authorizers[3].type: Forbidden",
                 ],
             ),
             (
-                "authorizers: [{type: Webhook, name: a, webhook: {timeout: 1m, matchConditions: [{expression: object.a}]}}]",
+                "authorizers: [{type: Webhook, name: a, webhook: {timeout: 1m, matchConditions: \
+                 [{expression: object.a}]}}]",
                 vec![
                     "authorizers[0].timeout: Invalid value: \"1m\": must be > 0s and <= 30s",
                     "authorizers[0].subjectAccessReviewVersion: Required value",
                     "authorizers[0].matchConditionSubjectAccessReviewVersion: Required value",
                     "authorizers[0].failurePolicy: Required value",
                     "authorizers[0].connectionInfo.type: Required value",
-                    "authorizers[0].matchConditions[0].expression: Invalid value: \"object.a\": compilation failed",
+                    "authorizers[0].matchConditions[0].expression: Invalid value: \"object.a\": \
+                     compilation failed",
                 ],
             ),
             ("authorizer: []", vec!["unknown field"]),
@@ -337,8 +408,12 @@ authorizers:
 
     #[test]
     fn configuration_is_parsed_as_strict_yaml_1_1() {
-        assert_eq!(parse("authorizers: [{<<: {type: RBAC}, name: rbac}]\n---\n").map(|order| order.len()), Ok(1));
-        let error = parse("authorizers: [{type: RBAC, type: AlwaysAllow, name: rbac}]").err().unwrap();
+        assert_eq!(
+            parse("authorizers: [{<<: {type: RBAC}, name: rbac}]\n---\n").map(|order| order.len()),
+            Ok(1)
+        );
+        let error =
+            parse("authorizers: [{type: RBAC, type: AlwaysAllow, name: rbac}]").err().unwrap();
         assert!(error.contains("key \"type\" already set"), "{error}");
     }
 }

@@ -1,8 +1,9 @@
 //! Privilege escalation prevention: the check on writes of roles and bindings.
 //!
-//! In: the user, and the old and new object. Out: 403 with Kubernetes' message, unless the user is in `system:masters`, holds
-//! every granted permission, or may `escalate` or `bind` the role.
-//! Labels also grant permissions: an aggregated role includes the rules of the roles whose labels it selects.
+//! In: the user, and the old and new object. Out: 403 with Kubernetes' message, unless the user is
+//! in `system:masters`, holds every granted permission, or may `escalate` or `bind` the role.
+//! Labels also grant permissions: an aggregated role includes the rules of the roles whose labels
+//! it selects.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/rbac/#privilege-escalation-prevention-and-bootstrapping>
 
 use kontiki_api::{object::Pointer, resources, resources::ResourceKey, status::Status};
@@ -19,18 +20,27 @@ use crate::auth::{UserInfo, user};
 const GROUP: &str = "rbac.authorization.k8s.io";
 
 /// Checks a write for privilege escalation. Kinds other than roles and bindings always pass.
-pub fn check(index: &Index, user: &UserInfo, key: &ResourceKey, new: &Value, old: Option<&Value>) -> Result<(), Status> {
+pub fn check(
+    index: &Index,
+    user: &UserInfo,
+    key: &ResourceKey,
+    new: &Value,
+    old: Option<&Value>,
+) -> Result<(), Status> {
     let is_role = matches!(*key, resources::ROLES | resources::CLUSTER_ROLES);
     let is_binding = matches!(*key, resources::ROLE_BINDINGS | resources::CLUSTER_ROLE_BINDINGS);
-    if !(is_role || is_binding) || user.is_in(user::GROUP_MASTERS) || old.is_some_and(|old| granting(old) == granting(new)) {
+    if !(is_role || is_binding)
+        || user.is_in(user::GROUP_MASTERS)
+        || old.is_some_and(|old| granting(old) == granting(new))
+    {
         return Ok(());
     }
     let write = Write { index, user, key, new, old };
     if is_role { write.check_role() } else { write.check_binding() }
 }
 
-/// The `escalate` or `bind` permission that lets a user grant permissions they do not hold. For `escalate`, the role's name comes
-/// from the request path.
+/// The `escalate` or `bind` permission that lets a user grant permissions they do not hold. For
+/// `escalate`, the role's name comes from the request path.
 #[must_use]
 pub fn bypass_permission(key: &ResourceKey, path_name: &str, object: &Value) -> Attributes {
     let reference = RoleRef::deserialize(&object["roleRef"]).unwrap_or_default();
@@ -51,7 +61,8 @@ pub fn bypass_permission(key: &ResourceKey, path_name: &str, object: &Value) -> 
 }
 
 /// Metadata that cannot grant permissions: fields used for deletion and fields set by the server.
-const WITHOUT_EFFECT: [&str; 5] = ["finalizers", "ownerReferences", "managedFields", "resourceVersion", "generation"];
+const WITHOUT_EFFECT: [&str; 5] =
+    ["finalizers", "ownerReferences", "managedFields", "resourceVersion", "generation"];
 
 /// The fields of an object that can grant permissions, with empty ones removed.
 fn granting(object: &Value) -> Value {
@@ -72,7 +83,9 @@ fn granting(object: &Value) -> Value {
 
 /// Whether a role has an aggregation rule with selectors.
 fn is_aggregated(role: &Value) -> bool {
-    role.at("/aggregationRule/clusterRoleSelectors").and_then(Value::as_array).is_some_and(|selectors| !selectors.is_empty())
+    role.at("/aggregationRule/clusterRoleSelectors")
+        .and_then(Value::as_array)
+        .is_some_and(|selectors| !selectors.is_empty())
 }
 
 struct Write<'a> {
@@ -89,13 +102,19 @@ impl Write<'_> {
     }
 
     fn check_role(&self) -> Result<(), Status> {
-        let rules = Option::<Vec<PolicyRule>>::deserialize(&self.new["rules"]).ok().flatten().unwrap_or_default();
+        let rules = Option::<Vec<PolicyRule>>::deserialize(&self.new["rules"])
+            .ok()
+            .flatten()
+            .unwrap_or_default();
         self.check_rules(&rules)?;
-        // Check the old object too: removing an aggregation rule revokes the aggregated permissions.
+        // Check the old object too: removing an aggregation rule revokes the aggregated
+        // permissions.
         if is_aggregated(self.new) || self.old.is_some_and(is_aggregated) {
-            let everything = [PolicyRule::resources(&["*"], &["*"], &["*"]), PolicyRule::paths(&["*"], &["*"])];
-            self.check_rules(&everything)
-                .map_err(|_| self.refuse("must have cluster-admin privileges to use the aggregationRule"))?;
+            let everything =
+                [PolicyRule::resources(&["*"], &["*"], &["*"]), PolicyRule::paths(&["*"], &["*"])];
+            self.check_rules(&everything).map_err(|_| {
+                self.refuse("must have cluster-admin privileges to use the aggregationRule")
+            })?;
         }
         Ok(())
     }
@@ -112,7 +131,8 @@ impl Write<'_> {
 
     fn check_rules(&self, wanted: &[PolicyRule]) -> Result<(), Status> {
         let held = self.index.rules_for(self.user, self.metadata("namespace"));
-        let mut missing: Vec<String> = rules::missing(&held, wanted).iter().map(PolicyRule::compact).collect();
+        let mut missing: Vec<String> =
+            rules::missing(&held, wanted).iter().map(PolicyRule::compact).collect();
         if missing.is_empty() {
             return Ok(());
         }
@@ -144,18 +164,26 @@ mod tests {
         };
         role("pods", json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}]));
         role("all", json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]));
-        let binding =
-            json!({"roleRef": {"kind": "ClusterRole", "name": "pods"}, "subjects": [{"kind": "User", "name": "reader"}]});
+        let binding = json!({
+            "roleRef": {"kind": "ClusterRole", "name": "pods"},
+            "subjects": [{"kind": "User", "name": "reader"}],
+        });
         index.set_binding("", "reader", Some(binding.to_string().as_bytes()));
         index
     }
 
     fn role(verbs: &[&str]) -> Value {
-        json!({"metadata": {"namespace": "a", "name": "x"}, "rules": [{"verbs": verbs, "apiGroups": [""], "resources": ["pods"]}]})
+        json!({
+            "metadata": {"namespace": "a", "name": "x"},
+            "rules": [{"verbs": verbs, "apiGroups": [""], "resources": ["pods"]}],
+        })
     }
 
     fn binding(role: &str) -> Value {
-        json!({"metadata": {"namespace": "a", "name": "x"}, "roleRef": {"kind": "ClusterRole", "name": role}})
+        json!({
+            "metadata": {"namespace": "a", "name": "x"},
+            "roleRef": {"kind": "ClusterRole", "name": role},
+        })
     }
 
     #[test]
@@ -169,8 +197,9 @@ mod tests {
                 resources::ROLES,
                 role(&["get", "list"]),
                 Some(format!(
-                    "roles.{GROUP} \"x\" is forbidden: user \"reader\" (groups=[\"system:authenticated\"]) {lacks}\
-                     {{APIGroups:[\"\"], Resources:[\"pods\"], Verbs:[\"list\"]}}"
+                    "roles.{GROUP} \"x\" is forbidden: user \"reader\" \
+                     (groups=[\"system:authenticated\"]) {lacks}{{APIGroups:[\"\"], \
+                     Resources:[\"pods\"], Verbs:[\"list\"]}}"
                 )),
             ),
             ("reader", resources::ROLE_BINDINGS, binding("pods"), None),
@@ -179,24 +208,35 @@ mod tests {
                 resources::ROLE_BINDINGS,
                 binding("all"),
                 Some(format!(
-                    "rolebindings.{GROUP} \"x\" is forbidden: user \"reader\" (groups=[\"system:authenticated\"]) {lacks}\
-                     {{APIGroups:[\"*\"], Resources:[\"*\"], Verbs:[\"*\"]}}"
+                    "rolebindings.{GROUP} \"x\" is forbidden: user \"reader\" \
+                     (groups=[\"system:authenticated\"]) {lacks}{{APIGroups:[\"*\"], \
+                     Resources:[\"*\"], Verbs:[\"*\"]}}"
                 )),
             ),
-            ("reader", resources::ROLE_BINDINGS, binding("gone"), Some(format!("clusterroles.{GROUP} \"gone\" not found"))),
+            (
+                "reader",
+                resources::ROLE_BINDINGS,
+                binding("gone"),
+                Some(format!("clusterroles.{GROUP} \"gone\" not found")),
+            ),
             ("reader", resources::PODS, json!({}), None),
             (
                 "reader",
                 resources::CLUSTER_ROLES,
-                json!({"metadata": {"name": "x"}, "aggregationRule": {"clusterRoleSelectors": [{}]}}),
+                json!({
+                    "metadata": {"name": "x"},
+                    "aggregationRule": {"clusterRoleSelectors": [{}]},
+                }),
                 Some(format!(
-                    "clusterroles.{GROUP} \"x\" is forbidden: must have cluster-admin privileges to use the aggregationRule"
+                    "clusterroles.{GROUP} \"x\" is forbidden: must have cluster-admin privileges \
+                     to use the aggregationRule"
                 )),
             ),
         ];
         for (user, key, object, message) in cases {
             let user = UserInfo::authenticated(user, [""; 0]);
-            let found = check(&index, &user, &key, &object, None).err().map(|status| status.message);
+            let found =
+                check(&index, &user, &key, &object, None).err().map(|status| status.message);
             assert_eq!(found, message, "{} {object}", user.name);
         }
         let master = UserInfo::authenticated("root", ["system:masters"]);
@@ -209,7 +249,8 @@ mod tests {
             let mut new = old.clone();
             let user = UserInfo::authenticated("reader", [""; 0]);
             change(&mut new);
-            check(&index(), &user, &resources::CLUSTER_ROLES, &new, Some(old)).map_err(|status| status.message)
+            check(&index(), &user, &resources::CLUSTER_ROLES, &new, Some(old))
+                .map_err(|status| status.message)
         };
         let old = role(&["delete"]);
         let harmless = |new: &mut Value| {
@@ -218,15 +259,27 @@ mod tests {
         };
         assert_eq!(check(&old, &harmless), Ok(()));
         let labelled = |new: &mut Value| {
-            new["metadata"]["labels"] = json!({"rbac.authorization.k8s.io/aggregate-to-view": "true"});
+            new["metadata"]["labels"] =
+                json!({"rbac.authorization.k8s.io/aggregate-to-view": "true"});
         };
         let refusal = check(&old, &labelled).unwrap_err();
-        assert!(refusal.contains("attempting to grant RBAC permissions not currently held"), "{refusal}");
-        assert_eq!(check(&role(&["get"]), &labelled), Ok(()), "a user who holds the role's permissions may label it");
+        assert!(
+            refusal.contains("attempting to grant RBAC permissions not currently held"),
+            "{refusal}"
+        );
+        assert_eq!(
+            check(&role(&["get"]), &labelled),
+            Ok(()),
+            "a user who holds the role's permissions may label it"
+        );
         let mut aggregated = role(&["get"]);
-        aggregated["aggregationRule"] = json!({"clusterRoleSelectors": [{"matchLabels": {"a": "b"}}]});
+        aggregated["aggregationRule"] =
+            json!({"clusterRoleSelectors": [{"matchLabels": {"a": "b"}}]});
         let emptied = |new: &mut Value| new["aggregationRule"] = Value::Null;
         let refusal = check(&aggregated, &emptied).unwrap_err();
-        assert!(refusal.ends_with("must have cluster-admin privileges to use the aggregationRule"), "{refusal}");
+        assert!(
+            refusal.ends_with("must have cluster-admin privileges to use the aggregationRule"),
+            "{refusal}"
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! The RBAC index: roles and bindings by subject, from which decisions are made.
 //!
-//! In: one role or binding change at a time, from the watch cache. Out: the rules that a user holds in a namespace, found
-//! without scanning the bindings of other subjects.
+//! In: one role or binding change at a time, from the watch cache. Out: the rules that a user holds
+//! in a namespace, found without scanning the bindings of other subjects.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -90,7 +90,11 @@ impl Subject {
 
     fn describe(&self, namespace: &str) -> String {
         let namespace = if self.namespace.is_empty() { namespace } else { &self.namespace };
-        let name = if self.kind == "ServiceAccount" { format!("{}/{namespace}", self.name) } else { self.name.clone() };
+        let name = if self.kind == "ServiceAccount" {
+            format!("{}/{namespace}", self.name)
+        } else {
+            self.name.clone()
+        };
         format!("{} {name:?}", self.kind)
     }
 }
@@ -118,7 +122,9 @@ impl Grant<'_> {
     fn describe(&self, holders: &[Holder]) -> String {
         let subjects = self.binding.subjects.iter().flatten();
         let subject = subjects
-            .filter(|subject| subject.holder(self.namespace).is_some_and(|holder| holders.contains(&holder)))
+            .filter(|subject| {
+                subject.holder(self.namespace).is_some_and(|holder| holders.contains(&holder))
+            })
             .map(|subject| subject.describe(self.namespace))
             .next()
             .unwrap_or_default();
@@ -150,7 +156,9 @@ impl Index {
         }
         let Some(binding) = decode::<Binding>(object, "binding", name) else { return };
         let of_namespace = self.by_subject.entry(namespace.to_owned()).or_default();
-        for holder in binding.subjects.iter().flatten().filter_map(|subject| subject.holder(namespace)) {
+        for holder in
+            binding.subjects.iter().flatten().filter_map(|subject| subject.holder(namespace))
+        {
             of_namespace.entry(holder).or_default().insert(name.to_owned());
         }
         self.bindings.insert(key, binding);
@@ -158,7 +166,9 @@ impl Index {
 
     fn unlink(&mut self, namespace: &str, name: &str, binding: &Binding) {
         let Some(of_namespace) = self.by_subject.get_mut(namespace) else { return };
-        for holder in binding.subjects.iter().flatten().filter_map(|subject| subject.holder(namespace)) {
+        for holder in
+            binding.subjects.iter().flatten().filter_map(|subject| subject.holder(namespace))
+        {
             if let Some(names) = of_namespace.get_mut(&holder) {
                 names.remove(name);
                 if names.is_empty() {
@@ -182,7 +192,10 @@ impl Index {
         for grant in self.grants(&holders, &request.namespace) {
             match self.rules_of(&grant.binding.role_ref, grant.namespace) {
                 Some(rules) if rules.iter().any(|rule| rule.allows(request)) => {
-                    return Decision::Allowed(format!("RBAC: allowed by {}", grant.describe(&holders)));
+                    return Decision::Allowed(format!(
+                        "RBAC: allowed by {}",
+                        grant.describe(&holders)
+                    ));
                 }
                 Some(_) => {}
                 None => errors.push(grant.binding.role_ref.not_found()),
@@ -217,7 +230,8 @@ impl Index {
             .collect()
     }
 
-    /// The rules of the role that a binding in `namespace` references; `None` if the role does not exist.
+    /// The rules of the role that a binding in `namespace` references; `None` if the role does not
+    /// exist.
     #[must_use]
     pub fn rules_of(&self, reference: &RoleRef, namespace: &str) -> Option<Vec<&PolicyRule>> {
         let role = self.roles.get(&reference.key(namespace))?;
@@ -235,27 +249,38 @@ impl Index {
     /// The ClusterRoles that a role's aggregation rule selects, sorted by name.
     fn aggregated(&self, role: &Role) -> Vec<&Role> {
         let Some(aggregation) = &role.aggregation_rule else { return Vec::new() };
-        let selectors: Vec<LabelSelector> = aggregation.cluster_role_selectors.iter().map(LabelSelector::from_value).collect();
+        let selectors: Vec<LabelSelector> =
+            aggregation.cluster_role_selectors.iter().map(LabelSelector::from_value).collect();
         let mut found: Vec<(&ObjectName, &Role)> = self
             .roles
             .iter()
             .filter(|((namespace, _), _)| namespace.is_empty())
             .filter(|(_, other)| !std::ptr::eq(*other, role))
-            .filter(|(_, other)| selectors.iter().any(|selector| selector.matches(&other.metadata.labels)))
+            .filter(|(_, other)| {
+                selectors.iter().any(|selector| selector.matches(&other.metadata.labels))
+            })
             .collect();
         found.sort_by_key(|(name, _)| *name);
         found.into_iter().map(|(_, role)| role).collect()
     }
 
-    /// Bindings with any of `holders` as a subject: ClusterRoleBindings first, then the namespace's RoleBindings.
-    fn grants<'a>(&'a self, holders: &[Holder], namespace: &'a str) -> impl Iterator<Item = Grant<'a>> {
+    /// Bindings with any of `holders` as a subject: ClusterRoleBindings first, then the namespace's
+    /// RoleBindings.
+    fn grants<'a>(
+        &'a self,
+        holders: &[Holder],
+        namespace: &'a str,
+    ) -> impl Iterator<Item = Grant<'a>> {
         let own = if namespace.is_empty() { None } else { Some(namespace) };
         let mut grants = Vec::new();
         for namespace in std::iter::once("").chain(own) {
             let Some(of_namespace) = self.by_subject.get(namespace) else { continue };
-            let names: BTreeSet<&String> = holders.iter().filter_map(|holder| of_namespace.get(holder)).flatten().collect();
+            let names: BTreeSet<&String> =
+                holders.iter().filter_map(|holder| of_namespace.get(holder)).flatten().collect();
             for binding_name in names {
-                if let Some(binding) = self.bindings.get(&(namespace.to_owned(), binding_name.clone())) {
+                if let Some(binding) =
+                    self.bindings.get(&(namespace.to_owned(), binding_name.clone()))
+                {
                     grants.push(Grant { namespace, binding_name, binding });
                 }
             }
@@ -269,7 +294,11 @@ fn holders(user: &UserInfo) -> Vec<Holder> {
     std::iter::once(Holder::User(user.name.clone())).chain(groups).collect()
 }
 
-fn decode<T: serde::de::DeserializeOwned>(object: Option<&[u8]>, kind: &str, name: &str) -> Option<T> {
+fn decode<T: serde::de::DeserializeOwned>(
+    object: Option<&[u8]>,
+    kind: &str,
+    name: &str,
+) -> Option<T> {
     let object = object?;
     match serde_json::from_slice(object) {
         Ok(decoded) => Some(decoded),

@@ -62,9 +62,21 @@ impl Metrics {
 
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_authorization_{name}");
-        registry.register(name("decisions"), "Terminal authorization decisions (allowed or denied)", self.decisions.clone());
-        registry.register(name("webhook_evaluations"), "Calls to authorization webhooks", self.evaluations.clone());
-        registry.register(name("webhook_duration_seconds"), "Authorization webhook latency", self.seconds.clone());
+        registry.register(
+            name("decisions"),
+            "Terminal authorization decisions (allowed or denied)",
+            self.decisions.clone(),
+        );
+        registry.register(
+            name("webhook_evaluations"),
+            "Calls to authorization webhooks",
+            self.evaluations.clone(),
+        );
+        registry.register(
+            name("webhook_duration_seconds"),
+            "Authorization webhook latency",
+            self.seconds.clone(),
+        );
         let help = "Failed webhook calls that deferred to the next authorizer";
         registry.register(name("webhook_evaluations_fail_open"), help, self.passed_over.clone());
         let help = "Requests that a webhook's match conditions excluded";
@@ -82,7 +94,9 @@ impl Metrics {
             Decision::Unknown(failure) if failure.is_refusal => "denied",
             Decision::Denied(_) | Decision::Unknown(_) => return,
         };
-        self.decisions.get_or_create(&Decided { decision, name: name.to_owned(), r#type: TYPE }).inc();
+        self.decisions
+            .get_or_create(&Decided { decision, name: name.to_owned(), r#type: TYPE })
+            .inc();
     }
 
     /// Records a webhook call. `result` is `success`, `timeout` or `error`.
@@ -97,7 +111,8 @@ impl Metrics {
         self.passed_over.get_or_create(&Asked { name: name.to_owned(), result }).inc();
     }
 
-    /// Counts a request that match conditions excluded or, if `is_known` is false, an evaluation error.
+    /// Counts a request that match conditions excluded or, if `is_known` is false, an evaluation
+    /// error.
     pub fn record_skipped(&self, name: &str, is_known: bool) {
         let family = if is_known { &self.exclusions } else { &self.errors };
         family.get_or_create(&Matched { name: name.to_owned(), r#type: TYPE }).inc();

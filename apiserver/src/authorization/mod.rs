@@ -1,9 +1,9 @@
 //! Authorization: the Node authorizer and RBAC, both synced from the watch cache, and webhooks.
 //!
-//! In: a [`UserInfo`](crate::auth::UserInfo) and the [`Attributes`] of a request. Out: a [`Decision`]. A decision is a pure
-//! function of the RBAC index and the node graph, each of which is updated one change at a time.
-//! Invariant: anything that no rule allows is denied, and users cannot grant permissions that they lack unless they hold
-//! `escalate` or `bind`.
+//! In: a [`UserInfo`](crate::auth::UserInfo) and the [`Attributes`] of a request. Out: a
+//! [`Decision`]. A decision is a pure function of the RBAC index and the node graph, each of which
+//! is updated one change at a time. Invariant: anything that no rule allows is denied, and users
+//! cannot grant permissions that they lack unless they hold `escalate` or `bind`.
 
 mod access;
 mod attributes;

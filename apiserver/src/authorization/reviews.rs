@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 
 use kontiki_api::{
     kinds::check::At,
-    registry::reviews::{LOCAL_SUBJECT_ACCESS_REVIEWS, SELF_SUBJECT_ACCESS_REVIEWS, SUBJECT_ACCESS_REVIEWS},
+    registry::reviews::{
+        LOCAL_SUBJECT_ACCESS_REVIEWS, SELF_SUBJECT_ACCESS_REVIEWS, SUBJECT_ACCESS_REVIEWS,
+    },
     resources::ResourceKey,
     selector::{FieldSelector, FieldTerm, LabelSelector},
     status::Status,
@@ -53,7 +55,8 @@ struct Selector {
 }
 
 impl Selector {
-    /// Parses a field selector. Invalid requirements are dropped, which only broadens the access being checked.
+    /// Parses a field selector. Invalid requirements are dropped, which only broadens the access
+    /// being checked.
     fn fields(&self) -> ParsedSelector<FieldSelector> {
         if !self.raw_selector.is_empty() {
             return ParsedSelector::of_text(FieldSelector::parse(&self.raw_selector));
@@ -82,7 +85,10 @@ impl Selector {
             At::root(&selector).is_label_selector(&mut Vec::new()).then(|| requirement.clone())
         };
         let (expressions, ignored) = self.readable(expression);
-        ParsedSelector { selector: LabelSelector::from_value(&json!({ "matchExpressions": expressions })), ignored }
+        ParsedSelector {
+            selector: LabelSelector::from_value(&json!({ "matchExpressions": expressions })),
+            ignored,
+        }
     }
 
     fn readable<T>(&self, read: impl Fn(&Value) -> Option<T>) -> (Vec<T>, Option<&'static str>) {
@@ -142,13 +148,20 @@ pub fn answered(key: &ResourceKey, mut review: Value, status: Value) -> Value {
     review
 }
 
-/// Validates an access review and extracts its user and attributes. `namespace` comes from the request path.
+/// Validates an access review and extracts its user and attributes. `namespace` comes from the
+/// request path.
 ///
 /// # Errors
 /// 422 if fields are missing or conflict.
-pub fn parse_query(key: &ResourceKey, namespace: &str, user: &UserInfo, review: &Value) -> Result<Query, Status> {
-    let spec =
-        Option::<Spec>::deserialize(&review["spec"]).map_err(|error| Status::bad_request(error.to_string()))?.unwrap_or_default();
+pub fn parse_query(
+    key: &ResourceKey,
+    namespace: &str,
+    user: &UserInfo,
+    review: &Value,
+) -> Result<Query, Status> {
+    let spec = Option::<Spec>::deserialize(&review["spec"])
+        .map_err(|error| Status::bad_request(error.to_string()))?
+        .unwrap_or_default();
     let about_self = *key == SELF_SUBJECT_ACCESS_REVIEWS;
     let errors = validation::all(key, namespace, &spec, &review["metadata"]);
     if !errors.is_empty() {
@@ -201,14 +214,18 @@ fn attributes(spec: &Spec) -> (Attributes, Vec<String>) {
     let fields = resource.field_selector.as_ref().map(Selector::fields).unwrap_or_default();
     let labels = resource.label_selector.as_ref().map(Selector::labels).unwrap_or_default();
     let ignored = [("fieldSelector", fields.ignored), ("labelSelector", labels.ignored)];
-    let ignored = ignored
-        .into_iter()
-        .filter_map(|(selector, how)| how.map(|how| format!("spec.resourceAttributes.{selector} {how} due to parse error")));
+    let ignored = ignored.into_iter().filter_map(|(selector, how)| {
+        how.map(|how| format!("spec.resourceAttributes.{selector} {how} due to parse error"))
+    });
     let wanted = Attributes {
         verb: resource.verb.clone(),
         group: resource.group.clone(),
         // An empty version means all versions.
-        version: if resource.version.is_empty() { "*".to_owned() } else { resource.version.clone() },
+        version: if resource.version.is_empty() {
+            "*".to_owned()
+        } else {
+            resource.version.clone()
+        },
         resource: resource.resource.clone(),
         subresource: resource.subresource.clone(),
         namespace: resource.namespace.clone(),
@@ -220,26 +237,35 @@ fn attributes(spec: &Spec) -> (Attributes, Vec<String>) {
     (wanted, ignored.collect())
 }
 
-/// Lists a user's RBAC rules in a namespace. Sets `incomplete` if the Node authorizer or a webhook applies, since neither can
-/// list rules.
+/// Lists a user's RBAC rules in a namespace. Sets `incomplete` if the Node authorizer or a webhook
+/// applies, since neither can list rules.
 ///
 /// # Errors
 /// 400 without a namespace.
-pub fn rules_status(authorizer: &Authorizer, has_webhook: bool, user: &UserInfo, spec: &Value) -> Result<Value, Status> {
+pub fn rules_status(
+    authorizer: &Authorizer,
+    has_webhook: bool,
+    user: &UserInfo,
+    spec: &Value,
+) -> Result<Value, Status> {
     let namespace = spec["namespace"].as_str().unwrap_or_default();
     if namespace.is_empty() {
         return Err(Status::bad_request("no namespace on request"));
     }
     let rules = authorizer.roles().rules_for(user, namespace);
-    let (resource, path): (Vec<&PolicyRule>, Vec<&PolicyRule>) = rules.iter().partition(|rule| rule.non_resource_urls.is_empty());
-    let silent = |name: &str, decides: bool| decides.then(|| format!("{name} authorizer does not support user rule resolution"));
+    let (resource, path): (Vec<&PolicyRule>, Vec<&PolicyRule>) =
+        rules.iter().partition(|rule| rule.non_resource_urls.is_empty());
+    let silent = |name: &str, decides: bool| {
+        decides.then(|| format!("{name} authorizer does not support user rule resolution"))
+    };
     let node = silent("node", authorizer.node(user).is_some());
     let webhook = silent("webhook", has_webhook);
     // A missing role does not make the list incomplete.
     let incomplete = node.is_some() || webhook.is_some();
     let missing = authorizer.roles().missing_roles(user, namespace);
     let errors: Vec<String> = node.into_iter().chain(missing).chain(webhook).collect();
-    let mut status = json!({"resourceRules": resource, "nonResourceRules": path, "incomplete": incomplete});
+    let mut status =
+        json!({"resourceRules": resource, "nonResourceRules": path, "incomplete": incomplete});
     match errors.as_slice() {
         [] => {}
         [one] => status["evaluationError"] = json!(one),
@@ -262,7 +288,10 @@ mod tests {
             {"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]},
             {"verbs": ["get"], "nonResourceURLs": ["/healthz"]},
         ]});
-        let binding = json!({"roleRef": {"kind": "ClusterRole", "name": "r"}, "subjects": [{"kind": "User", "name": "alice"}]});
+        let binding = json!({
+            "roleRef": {"kind": "ClusterRole", "name": "r"},
+            "subjects": [{"kind": "User", "name": "alice"}],
+        });
         index.set_role("", "r", Some(role.to_string().as_bytes()));
         index.set_binding("", "b", Some(binding.to_string().as_bytes()));
         Authorizer::with_roles(index)
@@ -285,7 +314,8 @@ mod tests {
     #[test]
     fn access_reviews_return_authorizer_decision() {
         let pods = |verb: &str| json!({"verb": verb, "resource": "pods", "namespace": "a"});
-        let reason = r#"RBAC: allowed by ClusterRoleBinding "b" of ClusterRole "r" to User "alice""#;
+        let reason =
+            r#"RBAC: allowed by ClusterRoleBinding "b" of ClusterRole "r" to User "alice""#;
         let cases = [
             (
                 SELF_SUBJECT_ACCESS_REVIEWS,
@@ -293,11 +323,19 @@ mod tests {
                 json!({"resourceAttributes": pods("get")}),
                 Ok(json!({"allowed": true, "reason": reason})),
             ),
-            (SELF_SUBJECT_ACCESS_REVIEWS, "", json!({"resourceAttributes": pods("list")}), Ok(json!({"allowed": false}))),
+            (
+                SELF_SUBJECT_ACCESS_REVIEWS,
+                "",
+                json!({"resourceAttributes": pods("list")}),
+                Ok(json!({"allowed": false})),
+            ),
             (
                 SUBJECT_ACCESS_REVIEWS,
                 "",
-                json!({"user": "bob", "nonResourceAttributes": {"path": "/healthz", "verb": "get"}}),
+                json!({
+                    "user": "bob",
+                    "nonResourceAttributes": {"path": "/healthz", "verb": "get"},
+                }),
                 Ok(json!({"allowed": false})),
             ),
             (
@@ -318,8 +356,9 @@ mod tests {
                 SELF_SUBJECT_ACCESS_REVIEWS,
                 "",
                 json!({}),
-                Err(".authorization.k8s.io \"\" is invalid: spec.resourceAttributes: Invalid value: null: \
-                     exactly one of nonResourceAttributes or resourceAttributes must be specified"
+                Err(".authorization.k8s.io \"\" is invalid: spec.resourceAttributes: Invalid \
+                     value: null: exactly one of nonResourceAttributes or resourceAttributes must \
+                     be specified"
                     .to_owned()),
             ),
         ];
@@ -334,8 +373,18 @@ mod tests {
         let path = "/apis/authorization.k8s.io/v1/namespaces/default/localsubjectaccessreviews";
         for (namespace, expected) in [("", 201), ("default", 201), ("kube-system", 400)] {
             let wanted = json!({"verb": "get", "resource": "pods", "namespace": "default"});
-            let review = json!({"metadata": {"namespace": namespace}, "spec": {"user": "ann", "resourceAttributes": wanted}});
-            let (code, body) = crate::testing::call(&handle, &UserInfo::apiserver(), http::Method::POST, path, &review).await;
+            let review = json!({
+                "metadata": {"namespace": namespace},
+                "spec": {"user": "ann", "resourceAttributes": wanted},
+            });
+            let (code, body) = crate::testing::call(
+                &handle,
+                &UserInfo::apiserver(),
+                http::Method::POST,
+                path,
+                &review,
+            )
+            .await;
             assert_eq!(code, expected, "{body}");
             assert!(code != 201 || body["metadata"]["namespace"] == "default", "{body}");
         }
@@ -345,11 +394,27 @@ mod tests {
     fn review_allows_node_to_list_only_its_own_pods() {
         let asks = |selector: Value| {
             let attributes = json!({"verb": "list", "resource": "pods", "fieldSelector": selector});
-            let spec = json!({"user": "system:node:n", "groups": ["system:nodes"], "resourceAttributes": attributes});
-            let query = parse_query(&SUBJECT_ACCESS_REVIEWS, "", &UserInfo::anonymous(), &json!({"spec": spec})).unwrap();
+            let spec = json!({
+                "user": "system:node:n",
+                "groups": ["system:nodes"],
+                "resourceAttributes": attributes,
+            });
+            let query = parse_query(
+                &SUBJECT_ACCESS_REVIEWS,
+                "",
+                &UserInfo::anonymous(),
+                &json!({"spec": spec}),
+            )
+            .unwrap();
             authorizer().authorize(&query.user, &query.wanted).is_allowed()
         };
-        let requirement = |operator: &str, node: &str| json!({"key": "spec.nodeName", "operator": operator, "values": [node]});
+        let requirement = |operator: &str, node: &str| {
+            json!({
+                "key": "spec.nodeName",
+                "operator": operator,
+                "values": [node],
+            })
+        };
         let any = json!({"key": "spec.nodeName", "operator": "Exists"});
         assert!(asks(json!({"rawSelector": "spec.nodeName=n"})));
         assert!(asks(json!({"requirements": [requirement("In", "n")]})));
@@ -363,14 +428,25 @@ mod tests {
         let list = |selectors: Value| {
             let mut wanted = json!({"verb": "list", "resource": "pods", "namespace": "a"});
             wanted.as_object_mut().unwrap().extend(selectors.as_object().unwrap().clone());
-            let answer = ask(&SELF_SUBJECT_ACCESS_REVIEWS, "", &json!({"resourceAttributes": wanted})).unwrap();
+            let answer =
+                ask(&SELF_SUBJECT_ACCESS_REVIEWS, "", &json!({"resourceAttributes": wanted}))
+                    .unwrap();
             answer["evaluationError"].as_str().unwrap_or_default().to_owned()
         };
         let good = json!({"key": "a", "operator": "In", "values": ["b"]});
         let bad = json!({"key": "a", "operator": "Near"});
-        assert_eq!(list(json!({"fieldSelector": {"requirements": [good]}, "labelSelector": {"rawSelector": "a in (b)"}})), "");
         assert_eq!(
-            list(json!({"fieldSelector": {"rawSelector": "a=b=c"}, "labelSelector": {"requirements": [good, bad]}})),
+            list(json!({
+                "fieldSelector": {"requirements": [good]},
+                "labelSelector": {"rawSelector": "a in (b)"},
+            })),
+            ""
+        );
+        assert_eq!(
+            list(json!({
+                "fieldSelector": {"rawSelector": "a=b=c"},
+                "labelSelector": {"requirements": [good, bad]},
+            })),
             "spec.resourceAttributes.fieldSelector ignored due to parse error; \
              spec.resourceAttributes.labelSelector partially ignored due to parse error"
         );
@@ -379,26 +455,43 @@ mod tests {
     #[test]
     fn rules_are_listed_for_a_namespace() {
         let status = ask(&SELF_SUBJECT_RULES_REVIEWS, "", &json!({"namespace": "a"})).unwrap();
-        assert_eq!(status["resourceRules"], json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}]));
-        assert_eq!(status["nonResourceRules"], json!([{"verbs": ["get"], "nonResourceURLs": ["/healthz"]}]));
+        assert_eq!(
+            status["resourceRules"],
+            json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}])
+        );
+        assert_eq!(
+            status["nonResourceRules"],
+            json!([{"verbs": ["get"], "nonResourceURLs": ["/healthz"]}])
+        );
         assert!(ask(&SELF_SUBJECT_RULES_REVIEWS, "", &json!({})).is_err());
         assert_eq!((&status["incomplete"], status.get("evaluationError")), (&json!(false), None));
         let alice = UserInfo::authenticated("alice", [""; 0]);
         let status = rules_status(&authorizer(), true, &alice, &json!({"namespace": "a"})).unwrap();
         let error = "webhook authorizer does not support user rule resolution";
-        assert_eq!((&status["incomplete"], &status["evaluationError"]), (&json!(true), &json!(error)));
+        assert_eq!(
+            (&status["incomplete"], &status["evaluationError"]),
+            (&json!(true), &json!(error))
+        );
     }
 
     #[test]
     fn missing_role_is_reported_once_and_rules_stay_complete() {
         let mut index = Index::default();
-        let binding = json!({"roleRef": {"kind": "Role", "name": "gone"}, "subjects": [{"kind": "User", "name": "alice"}]});
+        let binding = json!({
+            "roleRef": {"kind": "Role", "name": "gone"},
+            "subjects": [{"kind": "User", "name": "alice"}],
+        });
         for name in ["one", "other"] {
             index.set_binding("a", name, Some(binding.to_string().as_bytes()));
         }
         let alice = UserInfo::authenticated("alice", [""; 0]);
-        let status = rules_status(&Authorizer::with_roles(index), false, &alice, &json!({"namespace": "a"})).unwrap();
+        let status =
+            rules_status(&Authorizer::with_roles(index), false, &alice, &json!({"namespace": "a"}))
+                .unwrap();
         let error = "role.rbac.authorization.k8s.io \"gone\" not found";
-        assert_eq!((&status["incomplete"], &status["evaluationError"]), (&json!(false), &json!(error)));
+        assert_eq!(
+            (&status["incomplete"], &status["evaluationError"]),
+            (&json!(false), &json!(error))
+        );
     }
 }

@@ -23,12 +23,18 @@ pub struct PolicyRule {
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub resource_names: Vec<String>,
     /// Non-resource paths; a trailing `*` matches any suffix.
-    #[serde(rename = "nonResourceURLs", deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        rename = "nonResourceURLs",
+        deserialize_with = "nullable",
+        skip_serializing_if = "Vec::is_empty"
+    )]
     pub non_resource_urls: Vec<String>,
 }
 
 /// Deserializes `null` as an empty list.
-fn nullable<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(deserializer: D) -> Result<T, D::Error> {
+fn nullable<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(
+    deserializer: D,
+) -> Result<T, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
@@ -48,7 +54,12 @@ impl PolicyRule {
     /// Creates a rule for resources in one or more API groups.
     #[must_use]
     pub fn resources(verbs: &[&str], groups: &[&str], resources: &[&str]) -> Self {
-        Self { verbs: owned(verbs), api_groups: owned(groups), resources: owned(resources), ..Self::default() }
+        Self {
+            verbs: owned(verbs),
+            api_groups: owned(groups),
+            resources: owned(resources),
+            ..Self::default()
+        }
     }
 
     /// Creates a rule for non-resource URLs.
@@ -74,7 +85,10 @@ impl PolicyRule {
             return self.non_resource_urls.iter().any(|own| path_matches(own, &request.path));
         }
         has_or_star(&self.api_groups, &request.group)
-            && self.resources.iter().any(|own| resource_matches(own, &request.resource, &request.subresource))
+            && self
+                .resources
+                .iter()
+                .any(|own| resource_matches(own, &request.resource, &request.subresource))
             && (self.resource_names.is_empty() || has(&self.resource_names, &request.name))
     }
 
@@ -93,14 +107,21 @@ impl PolicyRule {
                 let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
                 self.resources.iter().any(|own| resource_matches(own, resource, subresource))
             })
-            && other.non_resource_urls.iter().all(|path| self.non_resource_urls.iter().any(|own| path_matches(own, path)))
+            && other
+                .non_resource_urls
+                .iter()
+                .all(|path| self.non_resource_urls.iter().any(|own| path_matches(own, path)))
     }
 
-    /// Splits the rule into equivalent rules with at most one group, resource, name, path and verb each.
+    /// Splits the rule into equivalent rules with at most one group, resource, name, path and verb
+    /// each.
     fn atoms(&self) -> Vec<Self> {
         let one = |text: &String| vec![text.clone()];
-        let names: Vec<Vec<String>> =
-            if self.resource_names.is_empty() { vec![Vec::new()] } else { self.resource_names.iter().map(one).collect() };
+        let names: Vec<Vec<String>> = if self.resource_names.is_empty() {
+            vec![Vec::new()]
+        } else {
+            self.resource_names.iter().map(one).collect()
+        };
         let mut atoms = Vec::new();
         for group in &self.api_groups {
             for resource in &self.resources {
@@ -222,12 +243,28 @@ mod tests {
             (rule(&["get"], &[""], &["pods/log"]), request("get", "", "pods", "x"), false),
             (rule(&["get"], &[""], &["*/log"]), request("get", "", "pods/log", "x"), true),
             (rule(&["get"], &[""], &["*/log"]), request("get", "", "pods/exec", "x"), false),
-            (rule(&["*"], &["*"], &["*"]), request("delete", "apps", "deployments/scale", "x"), true),
+            (
+                rule(&["*"], &["*"], &["*"]),
+                request("delete", "apps", "deployments/scale", "x"),
+                true,
+            ),
             (rule(&["get"], &[""], &["pods"]).named(&["x"]), request("get", "", "pods", "x"), true),
-            (rule(&["get"], &[""], &["pods"]).named(&["x"]), request("get", "", "pods", "y"), false),
-            (rule(&["create"], &[""], &["pods"]).named(&["x"]), request("create", "", "pods", ""), false),
+            (
+                rule(&["get"], &[""], &["pods"]).named(&["x"]),
+                request("get", "", "pods", "y"),
+                false,
+            ),
+            (
+                rule(&["create"], &[""], &["pods"]).named(&["x"]),
+                request("create", "", "pods", ""),
+                false,
+            ),
             (rule(&["*"], &["*"], &["*"]), Attributes::of_path("get", "/healthz"), false),
-            (PolicyRule::paths(&["get"], &["/healthz"]), Attributes::of_path("get", "/healthz"), true),
+            (
+                PolicyRule::paths(&["get"], &["/healthz"]),
+                Attributes::of_path("get", "/healthz"),
+                true,
+            ),
             (PolicyRule::paths(&["get"], &["/api/*"]), Attributes::of_path("get", "/api/v1"), true),
             (PolicyRule::paths(&["get"], &["/api/*"]), Attributes::of_path("get", "/api"), false),
             (PolicyRule::paths(&["*"], &["*"]), Attributes::of_path("post", "/x"), true),
@@ -241,8 +278,16 @@ mod tests {
     fn missing_permissions_are_merged_by_resource() {
         let rule = PolicyRule::resources;
         let cases: [(Vec<PolicyRule>, Vec<PolicyRule>, &[&str]); 7] = [
-            (vec![rule(&["get", "list"], &[""], &["pods"])], vec![rule(&["get"], &[""], &["pods"])], &[]),
-            (vec![rule(&["*"], &["*"], &["*"])], vec![rule(&["get"], &["apps"], &["deployments/scale"])], &[]),
+            (
+                vec![rule(&["get", "list"], &[""], &["pods"])],
+                vec![rule(&["get"], &[""], &["pods"])],
+                &[],
+            ),
+            (
+                vec![rule(&["*"], &["*"], &["*"])],
+                vec![rule(&["get"], &["apps"], &["deployments/scale"])],
+                &[],
+            ),
             // Two rules may cover together what neither covers alone.
             (
                 vec![rule(&["get"], &[""], &["pods"]), rule(&["list"], &[""], &["pods"])],
@@ -271,14 +316,16 @@ mod tests {
             ),
         ];
         for (held, wanted, expected) in cases {
-            let found: Vec<String> = missing(&held, &wanted).iter().map(PolicyRule::compact).collect();
+            let found: Vec<String> =
+                missing(&held, &wanted).iter().map(PolicyRule::compact).collect();
             assert_eq!(found, expected, "{wanted:?}");
         }
     }
 
     #[test]
     fn null_rule_lists_deserialize_as_empty() {
-        let rule: PolicyRule = serde_json::from_str(r#"{"verbs":["get"],"resources":null}"#).unwrap_or_default();
+        let rule: PolicyRule =
+            serde_json::from_str(r#"{"verbs":["get"],"resources":null}"#).unwrap_or_default();
         assert_eq!(rule, PolicyRule { verbs: owned(&["get"]), ..PolicyRule::default() });
     }
 }

@@ -22,7 +22,8 @@ const WATCHED: [(&str, &str); 8] = [
     ("resource.k8s.io", "resourceslices"),
 ];
 
-/// Starts syncing in the background; no role grants access until the cache is filled. `rules` selects the enabled authorizers.
+/// Starts syncing in the background; no role grants access until the cache is filled. `rules`
+/// selects the enabled authorizers.
 pub fn start(caches: Arc<Caches>, rules: Rules, cancel: CancellationToken) -> Arc<Authorizer> {
     let authorizer = Arc::new(Authorizer { rules, ..Authorizer::default() });
     let kept = Arc::clone(&authorizer);
@@ -37,7 +38,9 @@ pub fn start(caches: Arc<Caches>, rules: Rules, cancel: CancellationToken) -> Ar
 
 async fn run(caches: &Caches, authorizer: &Authorizer) {
     let mut revision = caches.revision();
-    let resource = |(group, plural): &(&str, &str)| -> Option<&'static Resource> { registry::find(group, "v1", plural) };
+    let resource = |(group, plural): &(&str, &str)| -> Option<&'static Resource> {
+        registry::find(group, "v1", plural)
+    };
     let followed: Vec<_> = WATCHED.iter().filter_map(|path| caches.of(resource(path)?)).collect();
     let mut windows: Option<Vec<Window>> = None;
     // The caches may have been filled before this task started.
@@ -56,8 +59,13 @@ async fn run(caches: &Caches, authorizer: &Authorizer) {
     }
 }
 
-/// Applies new events. Returns false if some were dropped from the window, which requires a rebuild.
-fn advance(followed: &[Arc<ResourceCache>], windows: &mut [Window], authorizer: &Authorizer) -> bool {
+/// Applies new events. Returns false if some were dropped from the window, which requires a
+/// rebuild.
+fn advance(
+    followed: &[Arc<ResourceCache>],
+    windows: &mut [Window],
+    authorizer: &Authorizer,
+) -> bool {
     for (cache, window) in followed.iter().zip(windows) {
         loop {
             let Ok(events) = cache.read(window, BATCH) else { return false };
@@ -66,7 +74,8 @@ fn advance(followed: &[Arc<ResourceCache>], windows: &mut [Window], authorizer: 
             }
             for event in events {
                 match &event.change {
-                    Change::Put(new, Some(old)) if Graph::is_unchanged(&new.encoded, &old.encoded) => {}
+                    Change::Put(new, Some(old))
+                        if Graph::is_unchanged(&new.encoded, &old.encoded) => {}
                     Change::Put(object, _) => set(Target::Shared(authorizer), cache, object, true),
                     Change::Delete(object) => set(Target::Shared(authorizer), cache, object, false),
                 }
@@ -82,7 +91,9 @@ fn rebuild(followed: &[Arc<ResourceCache>], authorizer: &Authorizer) -> Vec<Wind
     let mut windows = Vec::new();
     for cache in followed {
         let (objects, window) = cache.snapshot_and_window();
-        objects.values().for_each(|object| set(Target::Own(&mut roles, &mut graph), cache, object, true));
+        objects
+            .values()
+            .for_each(|object| set(Target::Own(&mut roles, &mut graph), cache, object, true));
         windows.push(window);
     }
     *authorizer.roles.write() = roles;
@@ -104,7 +115,9 @@ fn set(target: Target<'_>, cache: &ResourceCache, object: &CachedObject, there: 
         let has_no_node = object.field(cache.resource, "spec.nodeName") == Some("");
         let value = (there && !has_no_node).then(|| object.encoded.parts(Graph::PARTS));
         match target {
-            Target::Shared(authorizer) => authorizer.graph.write().set(key.plural, namespace, name, value.as_ref()),
+            Target::Shared(authorizer) => {
+                authorizer.graph.write().set(key.plural, namespace, name, value.as_ref())
+            }
             Target::Own(_, graph) => graph.set(key.plural, namespace, name, value.as_ref()),
         }
         return;

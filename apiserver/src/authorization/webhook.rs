@@ -1,5 +1,5 @@
-//! The webhook authorizer: sends a SubjectAccessReview to the webhook and caches its responses for a limited time.
-//! <https://kubernetes.io/docs/reference/access-authn-authz/webhook/>
+//! The webhook authorizer: sends a SubjectAccessReview to the webhook and caches its responses for
+//! a limited time. <https://kubernetes.io/docs/reference/access-authn-authz/webhook/>
 
 use std::time::{Duration, Instant};
 
@@ -33,7 +33,8 @@ pub struct Settings {
     pub unauthorized_ttl: Duration,
     /// Timeout of a webhook request.
     pub timeout: Duration,
-    /// `failurePolicy: Deny`: a failure rejects the request instead of deferring to the next authorizer.
+    /// `failurePolicy: Deny`: a failure rejects the request instead of deferring to the next
+    /// authorizer.
     pub is_strict: bool,
     /// Match conditions; a request is sent to the webhook only if all are true.
     pub conditions: Vec<Condition>,
@@ -54,7 +55,11 @@ impl Webhook {
 
     /// The decision for a failure, according to the failure policy.
     fn failed(&self, error: String) -> Decision {
-        Decision::Unknown(Failure { error, reason: String::new(), is_refusal: self.settings.is_strict })
+        Decision::Unknown(Failure {
+            error,
+            reason: String::new(),
+            is_refusal: self.settings.is_strict,
+        })
     }
 
     /// Authorizes a request from the cache or by calling the webhook. Failed calls are not cached.
@@ -64,7 +69,8 @@ impl Webhook {
             let holds = conditions::all_hold(&self.settings.conditions, &spec(user, request, "v1"));
             if holds != Ok(true) {
                 self.metrics.record_skipped(name, holds.is_ok());
-                return holds.map_or_else(|error| self.failed(error), |_| Decision::Denied(String::new()));
+                return holds
+                    .map_or_else(|error| self.failed(error), |_| Decision::Denied(String::new()));
             }
         }
         let spec = spec(user, request, &self.settings.version);
@@ -105,7 +111,11 @@ impl Webhook {
                 return self.failed(error);
             }
         };
-        let ttl = if decision.is_allowed() { self.settings.authorized_ttl } else { self.settings.unauthorized_ttl };
+        let ttl = if decision.is_allowed() {
+            self.settings.authorized_ttl
+        } else {
+            self.settings.unauthorized_ttl
+        };
         if !ttl.is_zero() && key.len() <= CACHE_KEY_BYTES_MAX {
             self.cache.insert(key, decision.clone(), ttl, Instant::now());
         }
@@ -118,7 +128,8 @@ fn read(status: &Value) -> Decision {
     match (status["allowed"] == true, status["denied"] == true) {
         // A response that is both allowed and denied is an error and counts as a denial.
         (true, true) => {
-            let error = "webhook subject access review returned both allow and deny response".to_owned();
+            let error =
+                "webhook subject access review returned both allow and deny response".to_owned();
             Decision::Unknown(Failure { error, reason, is_refusal: true })
         }
         (false, true) => Decision::Refused(reason),
@@ -130,17 +141,25 @@ fn read(status: &Value) -> Decision {
 /// Builds the SubjectAccessReview spec. In v1beta1, the `groups` field is named `group`.
 fn spec(user: &UserInfo, request: &Attributes, version: &str) -> Value {
     let groups = if version == "v1" { "groups" } else { "group" };
-    let mut spec = json!({ "user": user.name, groups: user.groups, "uid": user.uid, "extra": user.extra });
+    let mut spec =
+        json!({ "user": user.name, groups: user.groups, "uid": user.uid, "extra": user.extra });
     if !request.is_resource() {
         spec["nonResourceAttributes"] = json!({ "path": request.path, "verb": request.verb });
         return spec;
     }
     spec["resourceAttributes"] = json!({
-        "namespace": request.namespace, "verb": request.verb, "group": request.group, "version": request.version,
-        "resource": request.resource, "subresource": request.subresource, "name": request.name,
+        "namespace": request.namespace,
+        "verb": request.verb,
+        "group": request.group,
+        "version": request.version,
+        "resource": request.resource,
+        "subresource": request.subresource,
+        "name": request.name,
     });
-    for (selector, requirements) in [("fieldSelector", of_fields(&request.fields)), ("labelSelector", of_labels(&request.labels))]
-    {
+    for (selector, requirements) in [
+        ("fieldSelector", of_fields(&request.fields)),
+        ("labelSelector", of_labels(&request.labels)),
+    ] {
         if !requirements.is_empty() {
             spec["resourceAttributes"][selector] = json!({ "requirements": requirements });
         }
@@ -156,12 +175,16 @@ fn of_fields(selector: &FieldSelector) -> Vec<Value> {
     selector.terms.iter().map(requirement).collect()
 }
 
-/// Converts a label selector. Requirements that a review cannot express are dropped, which only broadens the access being
-/// checked.
+/// Converts a label selector. Requirements that a review cannot express are dropped, which only
+/// broadens the access being checked.
 fn of_labels(selector: &LabelSelector) -> Vec<Value> {
     let requirement = |requirement: &Requirement| match requirement {
-        Requirement::In(key, values) => Some(json!({ "key": key, "operator": "In", "values": values })),
-        Requirement::NotIn(key, values) => Some(json!({ "key": key, "operator": "NotIn", "values": values })),
+        Requirement::In(key, values) => {
+            Some(json!({ "key": key, "operator": "In", "values": values }))
+        }
+        Requirement::NotIn(key, values) => {
+            Some(json!({ "key": key, "operator": "NotIn", "values": values }))
+        }
         Requirement::Exists(key) => Some(json!({ "key": key, "operator": "Exists" })),
         Requirement::DoesNotExist(key) => Some(json!({ "key": key, "operator": "DoesNotExist" })),
         Requirement::GreaterThan(..) | Requirement::LessThan(..) => None,
@@ -186,20 +209,35 @@ mod tests {
 
     #[tokio::test]
     async fn webhook_can_allow_requests_that_rbac_does_not() {
-        let webhook = Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
-            let review: Value = serde_json::from_slice(request.body()).unwrap();
-            let attributes = &review["spec"]["resourceAttributes"];
-            let wanted = &attributes["resource"];
-            if *wanted == "pods" {
-                return answer_json(503, &json!({}));
-            }
-            let own = json!({ "requirements": [{ "key": "involvedObject.name", "operator": "In", "values": ["a"] }] });
-            let some = json!({ "requirements": [{ "key": "b", "operator": "NotIn", "values": ["c"] }] });
-            let is_narrow = attributes["fieldSelector"] == own && attributes["labelSelector"] == some;
-            let allowed = *wanted != "configmaps" && (*wanted != "events" || is_narrow) && review["spec"]["user"] == "ann";
-            answer_json(200, &json!({ "status": { "allowed": allowed, "reason": "it says so" } }))
-        })
-        .await;
+        let webhook =
+            Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
+                let review: Value = serde_json::from_slice(request.body()).unwrap();
+                let attributes = &review["spec"]["resourceAttributes"];
+                let wanted = &attributes["resource"];
+                if *wanted == "pods" {
+                    return answer_json(503, &json!({}));
+                }
+                let own = json!({
+                    "requirements": [{
+                        "key": "involvedObject.name",
+                        "operator": "In",
+                        "values": ["a"],
+                    }],
+                });
+                let some = json!({
+                    "requirements": [{ "key": "b", "operator": "NotIn", "values": ["c"] }],
+                });
+                let is_narrow =
+                    attributes["fieldSelector"] == own && attributes["labelSelector"] == some;
+                let allowed = *wanted != "configmaps"
+                    && (*wanted != "events" || is_narrow)
+                    && review["spec"]["user"] == "ann";
+                answer_json(
+                    200,
+                    &json!({ "status": { "allowed": allowed, "reason": "it says so" } }),
+                )
+            })
+            .await;
         let minute = Duration::from_secs(60);
         let server = webhook.in_kubeconfig("/");
         let version = "v1".to_owned();
@@ -213,31 +251,55 @@ mod tests {
             is_strict: false,
             conditions: Vec::new(),
         };
-        let order = vec![AuthorizerConfig::Nodes, AuthorizerConfig::Roles, AuthorizerConfig::Webhook(webhook)];
+        let order = vec![
+            AuthorizerConfig::Nodes,
+            AuthorizerConfig::Roles,
+            AuthorizerConfig::Webhook(webhook),
+        ];
         let authorities = AuthorizationConfig { order, file: None };
-        let settings = crate::settings::Settings { authorities, ..crate::settings::Settings::default() };
-        let handle = testing::server_of(crate::service::Options { settings, ..testing::options() }).await;
+        let settings =
+            crate::settings::Settings { authorities, ..crate::settings::Settings::default() };
+        let handle =
+            testing::server_of(crate::service::Options { settings, ..testing::options() }).await;
         let ann = UserInfo::authenticated("ann", [""; 0]);
-        let ask = async |method: Method, path: &str, body: Value| testing::call(&handle, &ann, method, path, &body).await;
+        let ask = async |method: Method, path: &str, body: Value| {
+            testing::call(&handle, &ann, method, path, &body).await
+        };
         assert_eq!(ask(Method::GET, "/api/v1/secrets", Value::Null).await.0, 200);
         let (code, refused) = ask(Method::GET, "/api/v1/configmaps", Value::Null).await;
-        assert!(code == 403 && refused["message"].as_str().unwrap().ends_with(": it says so"), "{refused}");
+        assert!(
+            code == 403 && refused["message"].as_str().unwrap().ends_with(": it says so"),
+            "{refused}"
+        );
         let (code, unknown) = ask(Method::GET, "/api/v1/pods", Value::Null).await;
         assert_eq!(
             (code.as_u16(), &unknown["reason"]),
             (500, &json!("InternalError")),
             "an authorizer error is not a denial: {unknown}"
         );
-        let review = |resource: &str| json!({ "spec": { "resourceAttributes": { "verb": "list", "resource": resource } } });
+        let review = |resource: &str| {
+            json!({
+                "spec": { "resourceAttributes": { "verb": "list", "resource": resource } },
+            })
+        };
         let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
         for (resource, allowed) in [("secrets", true), ("configmaps", false)] {
-            assert_eq!(ask(Method::POST, path, review(resource)).await.1["status"]["allowed"], allowed, "{resource}");
+            assert_eq!(
+                ask(Method::POST, path, review(resource)).await.1["status"]["allowed"],
+                allowed,
+                "{resource}"
+            );
         }
         assert_eq!(ask(Method::GET, "/api/v1/events", Value::Null).await.0, 403);
         let narrow = "/api/v1/events?fieldSelector=involvedObject.name%3Da&labelSelector=b!%3Dc";
-        assert_eq!(ask(Method::GET, narrow, Value::Null).await.0, 200, "the webhook allows a list with these selectors");
+        assert_eq!(
+            ask(Method::GET, narrow, Value::Null).await.0,
+            200,
+            "the webhook allows a list with these selectors"
+        );
         let mut narrow = review("events");
-        narrow["spec"]["resourceAttributes"]["fieldSelector"] = json!({ "rawSelector": "involvedObject.name=a" });
+        narrow["spec"]["resourceAttributes"]["fieldSelector"] =
+            json!({ "rawSelector": "involvedObject.name=a" });
         let labels = json!([{ "key": "b", "operator": "NotIn", "values": ["c"] }]);
         narrow["spec"]["resourceAttributes"]["labelSelector"] = json!({ "requirements": labels });
         assert_eq!(ask(Method::POST, path, narrow).await.1["status"]["allowed"], true);

@@ -1,7 +1,8 @@
 //! Reconciles the endpoints of the `kubernetes` Service with the live API servers.
 //!
-//! In: one key per server in the store, attached to a lease that expires when the server stops renewing it. Out: one
-//! EndpointSlice and one Endpoints object with the addresses of the live servers, updated by any server that sees a difference.
+//! In: one key per server in the store, attached to a lease that expires when the server stops
+//! renewing it. Out: one EndpointSlice and one Endpoints object with the addresses of the live
+//! servers, updated by any server that sees a difference.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -28,8 +29,8 @@ const NAME: &str = "kubernetes";
 /// Timeout for revoking the lease on shutdown.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maintains this server's key and the endpoints until cancelled. Then revokes the lease, so that another server removes this
-/// endpoint without waiting for the lease to expire.
+/// Maintains this server's key and the endpoints until cancelled. Then revokes the lease, so that
+/// another server removes this endpoint without waiting for the lease to expire.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let mut lease = 0;
     loop {
@@ -46,12 +47,14 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     }
     let revoked = handle.server().options.kv.lease_revoke(pb::LeaseRevokeRequest { id: lease });
     if !matches!(tokio::time::timeout(REVOKE_TIMEOUT, revoked).await, Ok(Ok(_))) {
-        tracing::debug!("cannot revoke the endpoint lease; this server remains an endpoint until it expires");
+        tracing::debug!(
+            "cannot revoke the endpoint lease; this server remains an endpoint until it expires"
+        );
     }
 }
 
-/// Runs one reconciliation. Updates `lease` as soon as the key is written, even if a later step fails, because shutdown must
-/// revoke it.
+/// Runs one reconciliation. Updates `lease` as soon as the key is written, even if a later step
+/// fails, because shutdown must revoke it.
 async fn reconcile(handle: &Handle, lease: &mut i64) -> Result<(), String> {
     let kv = &handle.server().options.kv;
     let words = |error: kontiki_store::error::Error| error.to_string();
@@ -59,10 +62,15 @@ async fn reconcile(handle: &Handle, lease: &mut i64) -> Result<(), String> {
     let lives = *lease != 0 && kv.lease_keep_alive(*lease).await.is_ok_and(|kept| kept.ttl > 0);
     // Another server with the same address shares this key and may have removed it on shutdown.
     if !lives || !servers(handle).await?.contains(&advertise.ip()) {
-        let granted = kv.lease_grant(pb::LeaseGrantRequest { ttl: LEASE_SECONDS, id: 0 }).await.map_err(words)?;
+        let granted = kv
+            .lease_grant(pb::LeaseGrantRequest { ttl: LEASE_SECONDS, id: 0 })
+            .await
+            .map_err(words)?;
         let key = format!("{PREFIX}{}", advertise.ip());
         let value = record(advertise.ip()).to_string().into();
-        kv.put(pb::PutRequest { key: key.into(), value, lease: granted.id, ..Default::default() }).await.map_err(words)?;
+        kv.put(pb::PutRequest { key: key.into(), value, lease: granted.id, ..Default::default() })
+            .await
+            .map_err(words)?;
         *lease = granted.id;
     }
     for _ in 0..ATTEMPTS_MAX {
@@ -77,11 +85,17 @@ async fn reconcile(handle: &Handle, lease: &mut i64) -> Result<(), String> {
     Ok(())
 }
 
-/// Sorted addresses of the live servers in this server's IP family. The Service and its EndpointSlice are single-stack.
+/// Sorted addresses of the live servers in this server's IP family. The Service and its
+/// EndpointSlice are single-stack.
 async fn servers(handle: &Handle) -> Result<Vec<IpAddr>, String> {
     let options = &handle.server().options;
     let end = crate::storage::keys::range_end(PREFIX);
-    let request = pb::RangeRequest { key: PREFIX.into(), range_end: end, keys_only: true, ..Default::default() };
+    let request = pb::RangeRequest {
+        key: PREFIX.into(),
+        range_end: end,
+        keys_only: true,
+        ..Default::default()
+    };
     let found = options.kv.range(request).await.map_err(|error| error.to_string())?;
     let address = |kv: &kontiki_proto::mvccpb::KeyValue| -> Option<IpAddr> {
         std::str::from_utf8(&kv.key).ok()?.strip_prefix(PREFIX)?.parse().ok()
@@ -95,29 +109,43 @@ async fn servers(handle: &Handle) -> Result<Vec<IpAddr>, String> {
 /// The value of a server's key. A kube-apiserver that shares the store expects an Endpoints object.
 pub(super) fn record(address: IpAddr) -> Value {
     let metadata = json!({ "annotations": { (node_grant::CAPABILITY): "true" } });
-    json!({ "kind": "Endpoints", "apiVersion": "v1", "metadata": metadata, "subsets": [{ "addresses": [{ "ip": address }] }] })
+    json!({
+        "kind": "Endpoints",
+        "apiVersion": "v1",
+        "metadata": metadata,
+        "subsets": [{ "addresses": [{ "ip": address }] }],
+    })
 }
 
 fn slice(servers: &[IpAddr], port: u16) -> Value {
-    let endpoint = |address: &IpAddr| json!({ "addresses": [address], "conditions": { "ready": true } });
+    let endpoint =
+        |address: &IpAddr| json!({ "addresses": [address], "conditions": { "ready": true } });
     json!({
         "apiVersion": "discovery.k8s.io/v1",
         "kind": "EndpointSlice",
-        "metadata": { "name": NAME, "namespace": "default", "labels": { "kubernetes.io/service-name": NAME } },
+        "metadata": {
+            "name": NAME,
+            "namespace": "default",
+            "labels": { "kubernetes.io/service-name": NAME },
+        },
         "addressType": if servers.iter().any(IpAddr::is_ipv6) { "IPv6" } else { "IPv4" },
         "endpoints": servers.iter().map(endpoint).collect::<Vec<_>>(),
         "ports": [{ "name": "https", "port": port, "protocol": "TCP" }],
     })
 }
 
-/// Builds the Endpoints object, for clients without EndpointSlice support. Its label stops the mirroring controller from creating
-/// a second slice.
+/// Builds the Endpoints object, for clients without EndpointSlice support. Its label stops the
+/// mirroring controller from creating a second slice.
 fn endpoints(servers: &[IpAddr], port: u16) -> Value {
     let address = |address: &IpAddr| json!({ "ip": address });
     json!({
         "apiVersion": "v1",
         "kind": "Endpoints",
-        "metadata": { "name": NAME, "namespace": "default", "labels": { "endpointslice.kubernetes.io/skip-mirror": "true" } },
+        "metadata": {
+            "name": NAME,
+            "namespace": "default",
+            "labels": { "endpointslice.kubernetes.io/skip-mirror": "true" },
+        },
         "subsets": [{
             "addresses": servers.iter().map(address).collect::<Vec<_>>(),
             "ports": [{ "name": "https", "port": port, "protocol": "TCP" }],
@@ -125,12 +153,14 @@ fn endpoints(servers: &[IpAddr], port: u16) -> Value {
     })
 }
 
-/// Creates or updates the object. Returns false on a conflict with another server, whose addresses may be newer.
+/// Creates or updates the object. Returns false on a conflict with another server, whose addresses
+/// may be newer.
 async fn write(handle: &Handle, key: &ResourceKey, wanted: &Value) -> Result<bool, String> {
     let path = key.path("default", NAME);
     let (status, found) = send(handle, Method::GET, &path, Bytes::new()).await?;
     let answer = if status == 404 {
-        send(handle, Method::POST, &key.path("default", ""), Bytes::from(wanted.to_string())).await?
+        send(handle, Method::POST, &key.path("default", ""), Bytes::from(wanted.to_string()))
+            .await?
     } else if ["endpoints", "ports", "subsets"].iter().all(|field| found[field] == wanted[field]) {
         return Ok(true);
     } else {
@@ -153,7 +183,10 @@ mod tests {
         let handle = testing::server().await;
         let cancel = CancellationToken::new();
         let run = tokio::spawn(run(handle.clone(), cancel.clone()));
-        testing::eventually(async || servers(&handle).await.ok().filter(|servers| !servers.is_empty())).await;
+        testing::eventually(async || {
+            servers(&handle).await.ok().filter(|servers| !servers.is_empty())
+        })
+        .await;
         cancel.cancel();
         run.await.unwrap();
         assert_eq!(servers(&handle).await.unwrap(), Vec::<IpAddr>::new());
@@ -167,7 +200,8 @@ mod tests {
             reconcile(&handle, &mut lease).await.unwrap();
             assert_eq!(servers(&handle).await.unwrap(), [handle.server().options.advertise.ip()]);
             let range_end = crate::storage::keys::range_end(PREFIX);
-            let all = pb::DeleteRangeRequest { key: PREFIX.into(), range_end, ..Default::default() };
+            let all =
+                pb::DeleteRangeRequest { key: PREFIX.into(), range_end, ..Default::default() };
             handle.server().options.kv.delete_range(all).await.unwrap();
         }
     }
@@ -177,12 +211,25 @@ mod tests {
         let servers: Vec<IpAddr> = vec![[10, 0, 0, 1].into(), [10, 0, 0, 2].into()];
         let slice = slice(&servers, 6443);
         let endpoints = endpoints(&servers, 6443);
-        let addresses: Vec<&Value> =
-            slice["endpoints"].as_array().into_iter().flatten().map(|one| &one["addresses"][0]).collect();
-        assert_eq!((&slice["addressType"], addresses), (&json!("IPv4"), vec![&json!("10.0.0.1"), &json!("10.0.0.2")]));
-        assert_eq!(endpoints["subsets"][0]["addresses"], json!([{ "ip": "10.0.0.1" }, { "ip": "10.0.0.2" }]));
+        let addresses: Vec<&Value> = slice["endpoints"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|one| &one["addresses"][0])
+            .collect();
+        assert_eq!(
+            (&slice["addressType"], addresses),
+            (&json!("IPv4"), vec![&json!("10.0.0.1"), &json!("10.0.0.2")])
+        );
+        assert_eq!(
+            endpoints["subsets"][0]["addresses"],
+            json!([{ "ip": "10.0.0.1" }, { "ip": "10.0.0.2" }])
+        );
         assert_eq!(endpoints["subsets"][0]["ports"], slice["ports"]);
-        assert_eq!(endpoints["metadata"]["labels"]["endpointslice.kubernetes.io/skip-mirror"], "true");
+        assert_eq!(
+            endpoints["metadata"]["labels"]["endpointslice.kubernetes.io/skip-mirror"],
+            "true"
+        );
         assert_eq!(self::slice(&["fd00::1".parse().unwrap()], 6443)["addressType"], "IPv6");
     }
 }

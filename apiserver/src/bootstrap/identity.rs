@@ -35,13 +35,22 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
             tracing::debug!(message, "cannot sync the API server identity Leases");
         }
         let rest = if tended.is_ok() { PERIOD } else { RETRY };
-        if cancel.run_until_cancelled(tokio::time::sleep(rest.mul_f64(rand::random_range(0.9..1.1)))).await.is_none() {
+        if cancel
+            .run_until_cancelled(tokio::time::sleep(rest.mul_f64(rand::random_range(0.9..1.1))))
+            .await
+            .is_none()
+        {
             return;
         }
     }
 }
 
-async fn reconcile(handle: &Handle, host: &str, holder: &str, now: Timestamp) -> Result<(), String> {
+async fn reconcile(
+    handle: &Handle,
+    host: &str,
+    holder: &str,
+    now: Timestamp,
+) -> Result<(), String> {
     let name = name(host);
     let path = LEASES.path(NAMESPACE, &name);
     let (_, found) = send(handle, Method::GET, &path, Bytes::new()).await?;
@@ -64,17 +73,29 @@ async fn reconcile(handle: &Handle, host: &str, holder: &str, now: Timestamp) ->
     exists(send(handle, Method::PUT, &path, Bytes::from(lease.to_string())).await?)?;
     let all = format!("{}?labelSelector={LABEL}%3D{COMPONENT}", LEASES.path(NAMESPACE, ""));
     let (_, list) = send(handle, Method::GET, &all, Bytes::new()).await?;
-    for lease in list["items"].as_array().into_iter().flatten().filter(|lease| has_ended(lease, now)) {
-        let condition = json!({ "preconditions": { "resourceVersion": lease["metadata"]["resourceVersion"] } });
-        send(handle, Method::DELETE, &LEASES.path(NAMESPACE, meta::name(lease)), Bytes::from(condition.to_string())).await?;
+    for lease in
+        list["items"].as_array().into_iter().flatten().filter(|lease| has_ended(lease, now))
+    {
+        let condition =
+            json!({ "preconditions": { "resourceVersion": lease["metadata"]["resourceVersion"] } });
+        send(
+            handle,
+            Method::DELETE,
+            &LEASES.path(NAMESPACE, meta::name(lease)),
+            Bytes::from(condition.to_string()),
+        )
+        .await?;
     }
     Ok(())
 }
 
 fn has_ended(lease: &Value, now: Timestamp) -> bool {
-    let renewed = lease["spec"]["renewTime"].as_str().and_then(|time| time.parse::<Timestamp>().ok());
+    let renewed =
+        lease["spec"]["renewTime"].as_str().and_then(|time| time.parse::<Timestamp>().ok());
     let life = lease["spec"]["leaseDurationSeconds"].as_i64();
-    renewed.zip(life).is_none_or(|(renewed, life)| now.as_second() > renewed.as_second().saturating_add(life))
+    renewed
+        .zip(life)
+        .is_none_or(|(renewed, life)| now.as_second() > renewed.as_second().saturating_add(life))
 }
 
 /// The identity that kube-apiserver derives from this hostname.
@@ -89,9 +110,11 @@ fn name(host: &str) -> String {
 
 /// Encodes as lowercase base32 without padding.
 fn base32<'b>(bytes: impl Iterator<Item = &'b u8>) -> String {
-    let bits: Vec<u8> = bytes.flat_map(|byte| (0..8).rev().map(move |place| (byte >> place) & 1)).collect();
+    let bits: Vec<u8> =
+        bytes.flat_map(|byte| (0..8).rev().map(move |place| (byte >> place) & 1)).collect();
     let letter = |bits: &[u8]| {
-        let number = (0..5).fold(0, |number, place| (number << 1) | bits.get(place).copied().unwrap_or(0));
+        let number =
+            (0..5).fold(0, |number, place| (number << 1) | bits.get(place).copied().unwrap_or(0));
         char::from(if number < 26 { b'a' + number } else { b'2' + (number - 26) })
     };
     bits.chunks(5).map(letter).collect()
@@ -112,8 +135,12 @@ mod tests {
     async fn expired_identity_leases_are_deleted() {
         let handle = testing::server().await;
         let hosts = async || {
-            let (_, list) = send(&handle, Method::GET, &LEASES.path(NAMESPACE, ""), Bytes::new()).await.unwrap();
-            let host = |lease: &Value| meta::label(lease, "kubernetes.io/hostname").unwrap_or_default().to_owned();
+            let (_, list) = send(&handle, Method::GET, &LEASES.path(NAMESPACE, ""), Bytes::new())
+                .await
+                .unwrap();
+            let host = |lease: &Value| {
+                meta::label(lease, "kubernetes.io/hostname").unwrap_or_default().to_owned()
+            };
             list["items"].as_array().unwrap().iter().map(host).collect::<Vec<_>>()
         };
         let at = |time: &str| time.parse::<Timestamp>().unwrap();

@@ -1,8 +1,10 @@
-//! The objects that every cluster starts with: the system namespaces, the default roles, and the API and DNS Services.
+//! The objects that every cluster starts with: the system namespaces, the default roles, and the
+//! API and DNS Services.
 //!
-//! In: a running API server. Out: objects, written through the same code path as client requests. Every server attempts to create
-//! them. Existing objects are left unchanged, except that roles, bindings, the default ServiceCIDR, the mandatory flow control
-//! objects and the aggregation layer's ConfigMap are reconciled.
+//! In: a running API server. Out: objects, written through the same code path as client requests.
+//! Every server attempts to create them. Existing objects are left unchanged, except that roles,
+//! bindings, the default ServiceCIDR, the mandatory flow control objects and the aggregation
+//! layer's ConfigMap are reconciled.
 
 mod endpoints;
 mod identity;
@@ -22,8 +24,8 @@ use http::{
 };
 use http_body_util::BodyExt;
 use kontiki_api::resources::{
-    CLUSTER_ROLE_BINDINGS, CONFIG_MAPS, FLOW_SCHEMAS, NAMESPACES, PRIORITY_CLASSES, PRIORITY_LEVEL_CONFIGURATIONS, ResourceKey,
-    SERVICE_CIDRS, SERVICES,
+    CLUSTER_ROLE_BINDINGS, CONFIG_MAPS, FLOW_SCHEMAS, NAMESPACES, PRIORITY_CLASSES,
+    PRIORITY_LEVEL_CONFIGURATIONS, ResourceKey, SERVICE_CIDRS, SERVICES,
 };
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -43,27 +45,35 @@ const RETRY: Duration = Duration::from_millis(200);
 const AT_ONCE: usize = 32;
 const NAMESPACE_NAMES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 
-/// Creates or repairs the bootstrap objects, retrying until all exist, then marks the server ready. Afterwards restores essential
-/// objects and maintains the API endpoints, the identity Lease, node port allocations, legacy token tracking and the `Dangling`
-/// condition of FlowSchemas.
-pub fn run(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+/// Creates or repairs the bootstrap objects, retrying until all exist, then marks the server ready.
+/// Afterwards restores essential objects and maintains the API endpoints, the identity Lease, node
+/// port allocations, legacy token tracking and the `Dangling` condition of FlowSchemas.
+pub fn run(
+    handle: Handle,
+    tls: Arc<ReloadingTls>,
+    cancel: CancellationToken,
+) -> BoxFuture<'static, ()> {
     Box::pin(make_and_keep(handle, tls, cancel))
 }
 
 async fn make_and_keep(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) {
     let options = &handle.server().options;
     let [namespaces, objects] = steps(options);
-    // Create the namespaces first. That waits for the store to elect a leader, so the election does not count against the
-    // deadline for installing the autoscaler's CRDs.
+    // Create the namespaces first. That waits for the store to elect a leader, so the election does
+    // not count against the deadline for installing the autoscaler's CRDs.
     ensure_all(&handle, namespaces, &cancel).await;
-    tokio::join!(ensure_all(&handle, objects, &cancel), vertical_autoscaler::start(&handle, &cancel));
+    tokio::join!(
+        ensure_all(&handle, objects, &cancel),
+        vertical_autoscaler::start(&handle, &cancel)
+    );
     if cancel.is_cancelled() {
         return;
     }
     handle.set_bootstrapped();
     let node_ports = repair::Metrics::default();
     node_ports.register(&mut handle.server().metrics.lock());
-    // Remove this server from the endpoints as soon as shutdown starts, while it still serves requests.
+    // Remove this server from the endpoints as soon as shutdown starts, while it still serves
+    // requests.
     let ending = cancel.child_token();
     let leave = async {
         ending.run_until_cancelled(options.settings.leaving.cancelled()).await;
@@ -81,28 +91,50 @@ async fn make_and_keep(handle: Handle, tls: Arc<ReloadingTls>, cancel: Cancellat
     );
 }
 
-async fn ensure_all(handle: &Handle, objects: Vec<(ResourceKey, Value)>, cancel: &CancellationToken) {
+async fn ensure_all(
+    handle: &Handle,
+    objects: Vec<(ResourceKey, Value)>,
+    cancel: &CancellationToken,
+) {
     let made = futures::stream::iter(objects)
-        .for_each_concurrent(AT_ONCE, |(key, object)| async move { ensure_until_done(handle, &key, &object, cancel).await });
+        .for_each_concurrent(AT_ONCE, |(key, object)| async move {
+            ensure_until_done(handle, &key, &object, cancel).await
+        });
     made.await;
 }
 
-async fn ensure_until_done(handle: &Handle, key: &ResourceKey, object: &Value, cancel: &CancellationToken) {
+async fn ensure_until_done(
+    handle: &Handle,
+    key: &ResourceKey,
+    object: &Value,
+    cancel: &CancellationToken,
+) {
     loop {
         tokio::select! {
             () = cancel.cancelled() => return,
             made = ensure(handle, key, object) => match made {
                 Ok(()) => return,
-                Err(message) => tracing::debug!(object = %object["metadata"]["name"], message, "bootstrap"),
+                Err(message) => tracing::debug!(
+                    object = %object["metadata"]["name"],
+                    message,
+                    "bootstrap",
+                ),
             },
         }
         tokio::time::sleep(RETRY.mul_f64(rand::random_range(0.5..1.5))).await;
     }
 }
 
-/// Sends an internal request as the API server's user, and returns the response's status code and body.
-async fn send(handle: &Handle, method: Method, path: &str, body: Bytes) -> Result<(u16, Value), String> {
-    let mut request = Request::builder().method(&method).uri(path).header(USER_AGENT, "kube-apiserver");
+/// Sends an internal request as the API server's user, and returns the response's status code and
+/// body.
+async fn send(
+    handle: &Handle,
+    method: Method,
+    path: &str,
+    body: Bytes,
+) -> Result<(u16, Value), String> {
+    let mut request =
+        Request::builder().method(&method).uri(path).header(USER_AGENT, "kube-apiserver");
     if method == Method::PATCH {
         request = request.header(CONTENT_TYPE, "application/merge-patch+json");
     }
@@ -118,11 +150,14 @@ fn exists((status, answer): (u16, Value)) -> Result<(), String> {
     if matches!(status, 200 | 201 | 409) { Ok(()) } else { Err(answer["message"].to_string()) }
 }
 
-/// Checks the response to a create. A Service whose address is taken or in a terminating ServiceCIDR is skipped with a warning,
-/// because the cluster works without it.
+/// Checks the response to a create. A Service whose address is taken or in a terminating
+/// ServiceCIDR is skipped with a warning, because the cluster works without it.
 fn is_made(key: &ResourceKey, answer: (u16, Value)) -> Result<(), String> {
     if *key == SERVICES && answer.0 == 422 {
-        tracing::warn!(message = %answer.1["message"], "cannot create a system Service: create it with another address");
+        tracing::warn!(
+            message = %answer.1["message"],
+            "cannot create a system Service: create it with another address",
+        );
         return Ok(());
     }
     exists(answer)
@@ -138,7 +173,8 @@ async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> Result<()
     if status != 200 {
         let [whole, part] = roles::DISCOVERY;
         let split = if *key == CLUSTER_ROLE_BINDINGS && name == part {
-            let (status, whole) = send(handle, Method::GET, &key.path("", whole), Bytes::new()).await?;
+            let (status, whole) =
+                send(handle, Method::GET, &key.path("", whole), Bytes::new()).await?;
             if !matches!(status, 200 | 404) {
                 return Err(whole["message"].to_string());
             }
@@ -147,7 +183,10 @@ async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> Result<()
             None
         };
         let object = split.as_ref().unwrap_or(object).to_string();
-        return is_made(key, send(handle, Method::POST, &key.path(namespace, ""), Bytes::from(object)).await?);
+        return is_made(
+            key,
+            send(handle, Method::POST, &key.path(namespace, ""), Bytes::from(object)).await?,
+        );
     }
     let repaired = match *key {
         CONFIG_MAPS => aggregation::reconciled(&found, object),
@@ -158,10 +197,12 @@ async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> Result<()
     };
     match repaired {
         // A conflict with a concurrent update is an error, so that the caller retries.
-        Some(repaired) => match send(handle, Method::PUT, &path, Bytes::from(repaired.to_string())).await? {
-            (200, _) => Ok(()),
-            (_, answer) => Err(answer["message"].to_string()),
-        },
+        Some(repaired) => {
+            match send(handle, Method::PUT, &path, Bytes::from(repaired.to_string())).await? {
+                (200, _) => Ok(()),
+                (_, answer) => Err(answer["message"].to_string()),
+            }
+        }
         None => Ok(()),
     }
 }
@@ -170,7 +211,8 @@ async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> Result<()
 fn steps(options: &Options) -> [Vec<(ResourceKey, Value)>; 2] {
     let networks = options.service_networks;
     let namespace = |name: &&str| {
-        let object = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } });
+        let object =
+            json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } });
         (NAMESPACES, object)
     };
     let mut objects = roles::all();
@@ -178,7 +220,8 @@ fn steps(options: &Options) -> [Vec<(ResourceKey, Value)>; 2] {
     objects.push(service_cidr(networks));
     // DNS uses the tenth address, which a very small range does not have.
     let has_room = |(_, service): &(ResourceKey, Value)| {
-        let address = service["spec"]["clusterIP"].as_str().and_then(|address| address.parse().ok());
+        let address =
+            service["spec"]["clusterIP"].as_str().and_then(|address| address.parse().ok());
         address.is_some_and(|address| networks.first.contains(address))
     };
     objects.extend(services(networks.first, options.advertise.port()).into_iter().filter(has_room));
@@ -189,11 +232,16 @@ fn steps(options: &Options) -> [Vec<(ResourceKey, Value)>; 2] {
 
 /// Name, value and description of the built-in PriorityClasses.
 const PRIORITY_CLASSES_OF_SYSTEM: [(&str, i64, &str); 2] = [
-    ("system-node-critical", 2_000_001_000, "Used for system critical pods that must not be moved from their current node."),
+    (
+        "system-node-critical",
+        2_000_001_000,
+        "Used for system critical pods that must not be moved from their current node.",
+    ),
     (
         "system-cluster-critical",
         2_000_000_000,
-        "Used for system critical pods that must run in the cluster, but can be moved to another node if necessary.",
+        "Used for system critical pods that must run in the cluster, but can be moved to another \
+         node if necessary.",
     ),
 ];
 
@@ -219,7 +267,8 @@ fn service_cidr(networks: ServiceNetworks) -> (ResourceKey, Value) {
     (SERVICE_CIDRS, object)
 }
 
-/// Adds the secondary range when a cluster becomes dual-stack. Any other mismatch is left to the administrator.
+/// Adds the secondary range when a cluster becomes dual-stack. Any other mismatch is left to the
+/// administrator.
 fn with_second_network(found: &Value, wanted: &Value) -> Option<Value> {
     let have = found["spec"]["cidrs"].as_array()?;
     let want = wanted["spec"]["cidrs"].as_array()?;
@@ -228,11 +277,15 @@ fn with_second_network(found: &Value, wanted: &Value) -> Option<Value> {
     (have.len() == 1 && want.len() == 2 && have[0] == want[0]).then_some(repaired)
 }
 
-/// The built-in Services: `kubernetes` at the first address of the primary range, `kube-dns` at the tenth.
+/// The built-in Services: `kubernetes` at the first address of the primary range, `kube-dns` at the
+/// tenth.
 fn services(network: ServiceNetwork, api_port: u16) -> [(ResourceKey, Value); 2] {
     let service = |name: &str, namespace: &str, labels: Value, spec: Value| {
         let metadata = json!({ "name": name, "namespace": namespace, "labels": labels });
-        (SERVICES, json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec }))
+        (
+            SERVICES,
+            json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec }),
+        )
     };
     [
         service(
@@ -241,13 +294,22 @@ fn services(network: ServiceNetwork, api_port: u16) -> [(ResourceKey, Value); 2]
             json!({ "component": "apiserver", "provider": "kubernetes" }),
             json!({
                 "clusterIP": network.address(1),
-                "ports": [{ "name": "https", "port": 443, "protocol": "TCP", "targetPort": api_port }],
+                "ports": [{
+                    "name": "https",
+                    "port": 443,
+                    "protocol": "TCP",
+                    "targetPort": api_port,
+                }],
             }),
         ),
         service(
             "kube-dns",
             "kube-system",
-            json!({ "k8s-app": "kube-dns", "kubernetes.io/cluster-service": "true", "kubernetes.io/name": "CoreDNS" }),
+            json!({
+                "k8s-app": "kube-dns",
+                "kubernetes.io/cluster-service": "true",
+                "kubernetes.io/name": "CoreDNS",
+            }),
             json!({
                 "clusterIP": network.address(10),
                 "ports": [
@@ -267,7 +329,10 @@ mod tests {
     fn service_with_unavailable_address_does_not_block_bootstrap() {
         let refused = || (422, json!({ "message": "provided IP is already allocated" }));
         assert!(is_made(&SERVICES, refused()).is_ok() && is_made(&CONFIG_MAPS, refused()).is_err());
-        assert!(is_made(&SERVICES, (500, json!({}))).is_err(), "a server error may be transient, so the create is retried");
+        assert!(
+            is_made(&SERVICES, (500, json!({}))).is_err(),
+            "a server error may be transient, so the create is retried"
+        );
     }
 
     #[test]

@@ -1,7 +1,9 @@
-//! Lets nodes list all pods only while a live API server does not serve [`crate::policy_peers`], as during an upgrade from 0.2.0.
-//! The agents that are connected to such a server cannot enforce NetworkPolicies without that rule.
+//! Lets nodes list all pods only while a live API server does not serve [`crate::policy_peers`], as
+//! during an upgrade from 0.2.0. The agents that are connected to such a server cannot enforce
+//! NetworkPolicies without that rule.
 //!
-//! In: the live servers' keys in the store, which no API client can write. Out: the rules of one ClusterRole.
+//! In: the live servers' keys in the store, which no API client can write. Out: the rules of one
+//! ClusterRole.
 
 use bytes::Bytes;
 use http::Method;
@@ -19,19 +21,33 @@ pub(super) const CAPABILITY: &str = "kontiki.io/policy-peers";
 /// Adds or removes the rule. A write that conflicts is left to the next call.
 pub(super) async fn reconcile(handle: &Handle) -> Result<(), String> {
     let storage = &handle.server().storage;
-    let Some(role) = registry::of(&CLUSTER_ROLES).and_then(|resource| storage.get_cached(resource, "", ROLE).ok()) else {
+    let Some(role) = registry::of(&CLUSTER_ROLES)
+        .and_then(|resource| storage.get_cached(resource, "", ROLE).ok())
+    else {
         return Ok(());
     };
-    let request = pb::RangeRequest { key: PREFIX.into(), range_end: keys::range_end(PREFIX), ..Default::default() };
+    let request = pb::RangeRequest {
+        key: PREFIX.into(),
+        range_end: keys::range_end(PREFIX),
+        ..Default::default()
+    };
     let servers = storage.kv.range(request).await.map_err(|error| error.to_string())?.kvs;
     let is_needed = servers.iter().any(|server| !serves_policy_peers(&server.value));
     let Some(role) = plan(role.encoded.value(), is_needed) else { return Ok(()) };
-    tracing::info!(role = ROLE, granted = is_needed, "updating the nodes' permission to list all pods, which older servers need");
-    exists(send(handle, Method::PUT, &CLUSTER_ROLES.path("", ROLE), Bytes::from(role.to_string())).await?)
+    tracing::info!(
+        role = ROLE,
+        granted = is_needed,
+        "updating the nodes' permission to list all pods, which older servers need"
+    );
+    exists(
+        send(handle, Method::PUT, &CLUSTER_ROLES.path("", ROLE), Bytes::from(role.to_string()))
+            .await?,
+    )
 }
 
 fn serves_policy_peers(record: &[u8]) -> bool {
-    serde_json::from_slice::<Value>(record).is_ok_and(|record| record["metadata"]["annotations"][CAPABILITY] == "true")
+    serde_json::from_slice::<Value>(record)
+        .is_ok_and(|record| record["metadata"]["annotations"][CAPABILITY] == "true")
 }
 
 /// The rule exactly as 0.2.0 writes it. Any other rule is an administrator's.
@@ -66,7 +82,9 @@ pub(crate) mod tests {
 
     /// Creates the default role and its binding.
     pub(crate) async fn create_role(handle: &Handle) {
-        for (key, object) in roles::all().into_iter().filter(|(_, object)| object["metadata"]["name"] == ROLE) {
+        for (key, object) in
+            roles::all().into_iter().filter(|(_, object)| object["metadata"]["name"] == ROLE)
+        {
             ensure(handle, &key, &object).await.unwrap();
         }
     }
@@ -79,19 +97,34 @@ pub(crate) mod tests {
         let node = UserInfo::authenticated("system:node:a", [GROUP_NODES]);
         let old = json!({"kind": "Endpoints", "metadata": {}});
         let new = endpoints::record([10, 0, 0, 2].into());
-        for (address, record, expected) in [("10.0.0.1", &new, 403), ("10.0.0.2", &old, 200), ("10.0.0.2", &new, 403)] {
+        for (address, record, expected) in
+            [("10.0.0.1", &new, 403), ("10.0.0.2", &old, 200), ("10.0.0.2", &new, 403)]
+        {
             let key = format!("{PREFIX}{address}").into();
             let value = record.to_string().into();
             storage.kv.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
             storage.catch_up().await.unwrap();
             reconcile(&handle).await.unwrap();
             testing::eventually(async || {
-                let (code, _) = testing::call(&handle, &node, Method::GET, "/api/v1/namespaces/default/pods", &Value::Null).await;
+                let (code, _) = testing::call(
+                    &handle,
+                    &node,
+                    Method::GET,
+                    "/api/v1/namespaces/default/pods",
+                    &Value::Null,
+                )
+                .await;
                 (code.as_u16() == expected).then_some(())
             })
             .await;
             for path in ["/api/v1/pods", "/api/v1/namespaces"] {
-                assert!(testing::call(&handle, &node, Method::GET, path, &Value::Null).await.0.is_success(), "{path}");
+                assert!(
+                    testing::call(&handle, &node, Method::GET, path, &Value::Null)
+                        .await
+                        .0
+                        .is_success(),
+                    "{path}"
+                );
             }
         }
     }
@@ -102,7 +135,8 @@ pub(crate) mod tests {
         let (_, mut role) = roles::parse(table.into_iter()).remove(0);
         assert_eq!(plan(role.clone(), true), None);
         assert_eq!(plan(role.clone(), false).unwrap()["rules"], json!([role["rules"][1]]));
-        role["metadata"]["annotations"] = json!({"rbac.authorization.kubernetes.io/autoupdate": "false"});
+        role["metadata"]["annotations"] =
+            json!({"rbac.authorization.kubernetes.io/autoupdate": "false"});
         assert_eq!(plan(role, false), None);
     }
 }

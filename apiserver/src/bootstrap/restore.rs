@@ -1,6 +1,8 @@
-//! Recreates essential objects after deletion: `kubectl delete services --all` also deletes the `kubernetes` Service.
+//! Recreates essential objects after deletion: `kubectl delete services --all` also deletes the
+//! `kubernetes` Service.
 //!
-//! In: the cache. Out: missing objects are recreated. Other modifications are repaired when a server starts.
+//! In: the cache. Out: missing objects are recreated. Other modifications are repaired when a
+//! server starts.
 
 use std::time::Duration;
 
@@ -8,7 +10,8 @@ use kontiki_api::{
     object::meta,
     registry,
     resources::{
-        FLOW_SCHEMAS, NAMESPACES, PRIORITY_CLASSES, PRIORITY_LEVEL_CONFIGURATIONS, ResourceKey, SERVICE_CIDRS, SERVICES,
+        FLOW_SCHEMAS, NAMESPACES, PRIORITY_CLASSES, PRIORITY_LEVEL_CONFIGURATIONS, ResourceKey,
+        SERVICE_CIDRS, SERVICES,
     },
 };
 use serde_json::Value;
@@ -23,15 +26,24 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// Periodically recreates missing objects until cancelled.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let objects = objects(&handle.server().options);
-    while cancel.run_until_cancelled(tokio::time::sleep(PERIOD.mul_f64(rand::random_range(0.9..1.1)))).await.is_some() {
+    while cancel
+        .run_until_cancelled(tokio::time::sleep(PERIOD.mul_f64(rand::random_range(0.9..1.1))))
+        .await
+        .is_some()
+    {
         cancel.run_until_cancelled(restore_missing(&handle, &objects)).await;
     }
 }
 
-/// The objects to restore. Roles and the DNS Service are excluded, so that an administrator can delete them.
+/// The objects to restore. Roles and the DNS Service are excluded, so that an administrator can
+/// delete them.
 fn objects(options: &Options) -> Vec<(ResourceKey, Value)> {
     let lasts = |(key, object): &(ResourceKey, Value)| match *key {
-        NAMESPACES | SERVICE_CIDRS | FLOW_SCHEMAS | PRIORITY_LEVEL_CONFIGURATIONS | PRIORITY_CLASSES => true,
+        NAMESPACES
+        | SERVICE_CIDRS
+        | FLOW_SCHEMAS
+        | PRIORITY_LEVEL_CONFIGURATIONS
+        | PRIORITY_CLASSES => true,
         SERVICES => meta::name(object) == "kubernetes",
         _ => false,
     };
@@ -49,16 +61,27 @@ async fn restore_missing(handle: &Handle, objects: &[(ResourceKey, Value)]) {
 /// Creates or reconciles an object.
 async fn make(handle: &Handle, (key, object): &(ResourceKey, Value)) {
     match ensure(handle, key, object).await {
-        Ok(()) => tracing::info!(kind = key.kind, name = meta::name(object), "restored a bootstrap object"),
+        Ok(()) => tracing::info!(
+            kind = key.kind,
+            name = meta::name(object),
+            "restored a bootstrap object"
+        ),
         Err(message) => {
-            tracing::debug!(kind = key.kind, name = meta::name(object), message, "cannot restore a bootstrap object");
+            tracing::debug!(
+                kind = key.kind,
+                name = meta::name(object),
+                message,
+                "cannot restore a bootstrap object"
+            );
         }
     }
 }
 
 fn is_there(handle: &Handle, (key, object): &(ResourceKey, Value)) -> bool {
     let storage = &handle.server().storage;
-    registry::of(key).is_some_and(|resource| storage.get_cached(resource, meta::namespace(object), meta::name(object)).is_ok())
+    registry::of(key).is_some_and(|resource| {
+        storage.get_cached(resource, meta::namespace(object), meta::name(object)).is_ok()
+    })
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The default roles and bindings: the Kubernetes v1.36 defaults, read from a table, plus a few that are specific to Kontiki.
+//! The default roles and bindings: the Kubernetes v1.36 defaults, read from a table, plus a few
+//! that are specific to Kontiki.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/rbac/#default-roles-and-role-bindings>
 
 use kontiki_api::{
@@ -8,8 +9,9 @@ use kontiki_api::{
 use serde_json::{Map, Value, json};
 
 const TABLE: &str = include_str!("roles-1.36.txt");
-/// Kontiki-specific roles: standalone controllers share a user; each node runs its own proxy, DNS server and network policy
-/// enforcement; and the metrics API is built in and readable with the `view` role.
+/// Kontiki-specific roles: standalone controllers share a user; each node runs its own proxy, DNS
+/// server and network policy enforcement; and the metrics API is built in and readable with the
+/// `view` role.
 const OWN: &str = "\
 role kontiki:controller-manager
   * | * | create delete deletecollection get list patch update watch
@@ -50,7 +52,12 @@ const AGGREGATE: &str = "rbac.authorization.k8s.io/aggregate-to-";
 
 /// Every role and binding, roles first.
 pub fn all() -> Vec<(ResourceKey, Value)> {
-    parse(TABLE.lines().chain(OWN.lines()).chain(GANGS.lines().filter(|_| kontiki_api::gates::gang_scheduling())))
+    parse(
+        TABLE
+            .lines()
+            .chain(OWN.lines())
+            .chain(GANGS.lines().filter(|_| kontiki_api::gates::gang_scheduling())),
+    )
 }
 
 /// The roles and bindings that the in-process controllers need in addition to [`all`].
@@ -84,7 +91,10 @@ fn metadata(path: &str) -> Map<String, Value> {
         metadata.insert("namespace".into(), json!(namespace));
     }
     metadata.insert("labels".into(), json!({ "kubernetes.io/bootstrapping": "rbac-defaults" }));
-    metadata.insert("annotations".into(), json!({ "rbac.authorization.kubernetes.io/autoupdate": "true" }));
+    metadata.insert(
+        "annotations".into(),
+        json!({ "rbac.authorization.kubernetes.io/autoupdate": "true" }),
+    );
     metadata
 }
 
@@ -114,12 +124,14 @@ fn parse_role(line: &str) -> (ResourceKey, Value) {
 }
 
 fn parse_rule(line: &str) -> Value {
-    let parts: Vec<Vec<&str>> = line.split('|').map(|part| part.split_whitespace().collect()).collect();
+    let parts: Vec<Vec<&str>> =
+        line.split('|').map(|part| part.split_whitespace().collect()).collect();
     let part = |index: usize| parts.get(index).cloned().unwrap_or_default();
     if part(0) == ["path"] {
         return json!({ "verbs": part(2), "nonResourceURLs": part(1) });
     }
-    let groups: Vec<&str> = part(0).into_iter().map(|group| if group == "core" { "" } else { group }).collect();
+    let groups: Vec<&str> =
+        part(0).into_iter().map(|group| if group == "core" { "" } else { group }).collect();
     let mut rule = json!({ "verbs": part(2), "apiGroups": groups, "resources": part(1) });
     if parts.len() > 3 {
         rule["resourceNames"] = json!(part(3));
@@ -131,9 +143,11 @@ fn parse_binding(line: &str) -> (ResourceKey, Value) {
     let mut words = line.split_whitespace();
     let metadata = metadata(words.next().unwrap_or_default());
     let role = words.next().unwrap_or_default();
-    let (kind, role) = role.strip_prefix("Role:").map_or(("ClusterRole", role), |role| ("Role", role));
+    let (kind, role) =
+        role.strip_prefix("Role:").map_or(("ClusterRole", role), |role| ("Role", role));
     let subjects: Vec<Value> = words.filter_map(parse_subject).collect();
-    let key = if metadata.contains_key("namespace") { ROLE_BINDINGS } else { CLUSTER_ROLE_BINDINGS };
+    let key =
+        if metadata.contains_key("namespace") { ROLE_BINDINGS } else { CLUSTER_ROLE_BINDINGS };
     let mut binding = object(key.kind, metadata);
     binding["roleRef"] = json!({ "apiGroup": GROUP, "kind": kind, "name": role });
     if !subjects.is_empty() {
@@ -154,13 +168,13 @@ fn parse_subject(word: &str) -> Option<Value> {
     })
 }
 
-/// Names of the ClusterRoleBinding for API discovery and of the narrower binding for the version and health endpoints, which
-/// Kubernetes split off from it.
+/// Names of the ClusterRoleBinding for API discovery and of the narrower binding for the version
+/// and health endpoints, which Kubernetes split off from it.
 pub const DISCOVERY: [&str; 2] = ["system:discovery", "system:public-info-viewer"];
 
-/// Prepares the binding `missing`, which was split off from the binding `whole`, for creation. If autoupdate is disabled on
-/// `whole`, copies its subjects, labels and annotations, so that users whom an administrator excluded do not regain access.
-/// Otherwise returns `None`.
+/// Prepares the binding `missing`, which was split off from the binding `whole`, for creation. If
+/// autoupdate is disabled on `whole`, copies its subjects, labels and annotations, so that users
+/// whom an administrator excluded do not regain access. Otherwise returns `None`.
 pub fn split(missing: &Value, whole: &Value) -> Option<Value> {
     is_taken_over(whole).then(|| {
         let mut binding = missing.clone();
@@ -174,11 +188,13 @@ pub fn split(missing: &Value, whole: &Value) -> Option<Value> {
 
 /// Whether autoupdate is disabled on a role or binding.
 pub(super) fn is_taken_over(found: &Value) -> bool {
-    found.at("/metadata/annotations/rbac.authorization.kubernetes.io~1autoupdate").is_some_and(|update| update == "false")
+    found
+        .at("/metadata/annotations/rbac.authorization.kubernetes.io~1autoupdate")
+        .is_some_and(|update| update == "false")
 }
 
-/// Adds missing rules, labels and subjects to an existing role or binding, keeping an administrator's additions. Returns `None`
-/// if nothing changes or autoupdate is disabled.
+/// Adds missing rules, labels and subjects to an existing role or binding, keeping an
+/// administrator's additions. Returns `None` if nothing changes or autoupdate is disabled.
 pub fn reconciled(found: &Value, wanted: &Value) -> Option<Value> {
     if is_taken_over(found) {
         return None;
@@ -194,13 +210,16 @@ pub fn reconciled(found: &Value, wanted: &Value) -> Option<Value> {
     for field in ["rules", "subjects"] {
         let Some(wanted) = wanted[field].as_array() else { continue };
         let mut list = found[field].as_array().cloned().unwrap_or_default();
-        let missing: Vec<Value> = wanted.iter().filter(|item| !list.contains(item)).cloned().collect();
+        let missing: Vec<Value> =
+            wanted.iter().filter(|item| !list.contains(item)).cloned().collect();
         if !missing.is_empty() {
             list.extend(missing);
             object[field] = Value::Array(list);
         }
     }
-    if wanted.get("aggregationRule").is_some() && found.get("aggregationRule") != wanted.get("aggregationRule") {
+    if wanted.get("aggregationRule").is_some()
+        && found.get("aggregationRule") != wanted.get("aggregationRule")
+    {
         object["aggregationRule"] = wanted["aggregationRule"].clone();
     }
     (object != *found).then_some(object)
@@ -212,18 +231,30 @@ mod tests {
     use super::*;
 
     fn find(key: &ResourceKey, name: &str) -> Value {
-        all().into_iter().find(|(own, object)| own == key && object["metadata"]["name"] == name).unwrap().1
+        all()
+            .into_iter()
+            .find(|(own, object)| own == key && object["metadata"]["name"] == name)
+            .unwrap()
+            .1
     }
 
     #[test]
     fn default_roles_match_kubernetes() {
         assert_eq!(all().iter().filter(|(key, _)| *key == CLUSTER_ROLES).count(), 69 + 4);
         let view = find(&CLUSTER_ROLES, "view");
-        assert_eq!(view["metadata"]["labels"]["rbac.authorization.k8s.io/aggregate-to-edit"], "true");
-        let selector = json!([{"matchLabels": {"rbac.authorization.k8s.io/aggregate-to-view": "true"}}]);
+        assert_eq!(
+            view["metadata"]["labels"]["rbac.authorization.k8s.io/aggregate-to-edit"],
+            "true"
+        );
+        let selector =
+            json!([{"matchLabels": {"rbac.authorization.k8s.io/aggregate-to-view": "true"}}]);
         assert_eq!(view["aggregationRule"]["clusterRoleSelectors"], selector);
         let user = find(&CLUSTER_ROLES, "system:basic-user");
-        let reviews = json!({"verbs": ["create"], "apiGroups": ["authentication.k8s.io"], "resources": ["selfsubjectreviews"]});
+        let reviews = json!({
+            "verbs": ["create"],
+            "apiGroups": ["authentication.k8s.io"],
+            "resources": ["selfsubjectreviews"],
+        });
         assert!(user["rules"].as_array().unwrap().contains(&reviews));
         assert!(find(&CLUSTER_ROLE_BINDINGS, "system:node").get("subjects").is_none());
         let locking = find(&ROLE_BINDINGS, "system::leader-locking-kube-scheduler");
@@ -236,7 +267,8 @@ mod tests {
         let [whole, part] = DISCOVERY.map(|name| find(&CLUSTER_ROLE_BINDINGS, name));
         assert_eq!(split(&part, &whole), None);
         let mut closed = whole;
-        closed["metadata"]["annotations"] = json!({"rbac.authorization.kubernetes.io/autoupdate": "false"});
+        closed["metadata"]["annotations"] =
+            json!({"rbac.authorization.kubernetes.io/autoupdate": "false"});
         let made = split(&part, &closed).unwrap();
         assert_eq!((&made["subjects"], &made["roleRef"]), (&closed["subjects"], &part["roleRef"]));
         assert_ne!(made["subjects"], part["subjects"]);
@@ -253,9 +285,13 @@ mod tests {
         found["rules"] = json!([own, kept]);
         found["metadata"]["labels"] = json!({"mine": "yes"});
         let object = reconciled(&found, &wanted).unwrap();
-        assert_eq!(object["rules"].as_array().unwrap().len(), wanted["rules"].as_array().unwrap().len() + 1);
+        assert_eq!(
+            object["rules"].as_array().unwrap().len(),
+            wanted["rules"].as_array().unwrap().len() + 1
+        );
         assert_eq!(object["metadata"]["labels"]["mine"], "yes");
-        found["metadata"]["annotations"] = json!({"rbac.authorization.kubernetes.io/autoupdate": "false"});
+        found["metadata"]["annotations"] =
+            json!({"rbac.authorization.kubernetes.io/autoupdate": "false"});
         assert_eq!(reconciled(&found, &wanted), None);
     }
 }

@@ -1,7 +1,7 @@
 //! Keeps this server's current CAs in the ConfigMap that aggregated API servers read.
 //!
-//! Readiness does not wait for this ConfigMap: only aggregated API servers need it, and an unavailable webhook could block the
-//! write.
+//! Readiness does not wait for this ConfigMap: only aggregated API servers need it, and an
+//! unavailable webhook could block the write.
 
 use kontiki_api::{object::meta, registry};
 use kontiki_host::reload::POLL;
@@ -9,7 +9,8 @@ use kontiki_host::reload::POLL;
 use super::ensure;
 use crate::{aggregation, auth::certificate::ReloadingTls, service::Handle};
 
-/// Compares the cached ConfigMap with the CA files, and reconciles it if they differ. Never returns.
+/// Compares the cached ConfigMap with the CA files, and reconciles it if they differ. Never
+/// returns.
 pub async fn publish(handle: &Handle, tls: &ReloadingTls) {
     let options = &handle.server().options;
     let storage = &handle.server().storage;
@@ -22,7 +23,9 @@ pub async fn publish(handle: &Handle, tls: &ReloadingTls) {
         let name = meta::name(&wanted);
         let is_current = registry::of(&key)
             .and_then(|resource| storage.get_cached(resource, namespace, name).ok())
-            .is_some_and(|found| aggregation::reconciled(&found.encoded.value(), &wanted).is_none());
+            .is_some_and(|found| {
+                aggregation::reconciled(&found.encoded.value(), &wanted).is_none()
+            });
         if !is_current && let Err(message) = ensure(handle, &key, &wanted).await {
             tracing::debug!(name, message, "cannot publish the CAs to aggregated API servers");
         }

@@ -1,4 +1,5 @@
-//! Caches the decoded objects of a kind until one changes. Meant for kinds that have few objects and that every write reads.
+//! Caches the decoded objects of a kind until one changes. Meant for kinds that have few objects
+//! and that every write reads.
 
 use std::sync::Arc;
 
@@ -15,7 +16,11 @@ pub(super) struct Decoded(Mutex<Option<(Version, Objects)>>);
 
 impl Decoded {
     /// Returns the objects for `version`, calling `decode` only if the cached version differs.
-    pub(super) fn get(&self, version: Version, decode: impl FnOnce() -> Vec<Arc<Value>>) -> Objects {
+    pub(super) fn get(
+        &self,
+        version: Version,
+        decode: impl FnOnce() -> Vec<Arc<Value>>,
+    ) -> Objects {
         let mut last = self.0.lock();
         match last.as_ref().filter(|(known, _)| *known == version) {
             Some((_, objects)) => Arc::clone(objects),
@@ -35,7 +40,12 @@ mod tests {
     #[test]
     fn unchanged_version_is_decoded_once() {
         let decoded = Decoded::default();
-        let get = |version: Version, number: i64| decoded.get(version, || vec![Arc::new(number.into())])[0].as_i64();
-        assert_eq!([get((1, 0), 1), get((1, 0), 2), get((2, 0), 3), get((2, 1), 4)], [Some(1), Some(1), Some(3), Some(4)]);
+        let get = |version: Version, number: i64| {
+            decoded.get(version, || vec![Arc::new(number.into())])[0].as_i64()
+        };
+        assert_eq!(
+            [get((1, 0), 1), get((1, 0), 2), get((2, 0), 3), get((2, 1), 4)],
+            [Some(1), Some(1), Some(3), Some(4)]
+        );
     }
 }

@@ -24,9 +24,12 @@ use super::{
     pagination,
     resource::{ResourceCache, Update},
 };
-use crate::{custom::CustomResources, encryption::Encryption, metrics::store::timed, storage::keys};
+use crate::{
+    custom::CustomResources, encryption::Encryption, metrics::store::timed, storage::keys,
+};
 
-/// Minimum page size when filling a cache. Without paging, all objects would be in memory twice during startup.
+/// Minimum page size when filling a cache. Without paging, all objects would be in memory twice
+/// during startup.
 const PAGE_SIZE_MIN: i64 = 1000;
 /// Delay before the feed restarts after a failure.
 const RETRY: Duration = Duration::from_millis(100);
@@ -49,7 +52,10 @@ impl Caches {
     /// The cache of a resource; `None` if it is not stored.
     #[must_use]
     pub fn of(&self, resource: &Resource) -> Option<Arc<ResourceCache>> {
-        self.built_in.get(&resource.prefix).cloned().or_else(|| self.by_prefix.read().get(&resource.prefix).cloned())
+        self.built_in
+            .get(&resource.prefix)
+            .cloned()
+            .or_else(|| self.by_prefix.read().get(&resource.prefix).cloned())
     }
 
     #[must_use]
@@ -66,7 +72,8 @@ impl Caches {
     /// Subscribes to change notifications for the given built-in kinds.
     #[must_use]
     pub fn changes_of(&self, kinds: &[ResourceKey]) -> ChangeReceiver {
-        self.subscribers.add(kinds.iter().filter_map(|key| self.of(registry::of(key)?)), self.revision())
+        self.subscribers
+            .add(kinds.iter().filter_map(|key| self.of(registry::of(key)?)), self.revision())
     }
 
     /// Publishes that every cache is complete up to `reached`, and wakes subscribers.
@@ -87,7 +94,8 @@ impl Caches {
 
     fn cache_of_key(&self, key: &str) -> Option<Arc<ResourceCache>> {
         let by_prefix = self.by_prefix.read();
-        let (prefix, cache) = by_prefix.range::<str, _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
+        let (prefix, cache) =
+            by_prefix.range::<str, _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
         key.starts_with(prefix.as_str()).then(|| Arc::clone(cache))
     }
 
@@ -97,9 +105,12 @@ impl Caches {
         self.cache_of_key(key).map(|cache| cache.resource)
     }
 
-    /// Creates caches for new CRDs, filled at `revision`, and closes the caches of removed resources.
+    /// Creates caches for new CRDs, filled at `revision`, and closes the caches of removed
+    /// resources.
     async fn sync_crds(&self, kv: &dyn Kv, revision: i64) -> Result<(), Error> {
-        let Some(definitions) = self.definitions.as_ref().filter(|definitions| !self.custom.is_current(definitions)) else {
+        let Some(definitions) =
+            self.definitions.as_ref().filter(|definitions| !self.custom.is_current(definitions))
+        else {
             return Ok(());
         };
         let before = self.custom.table();
@@ -107,10 +118,14 @@ impl Caches {
         let wanted = table.by_prefix();
         self.by_prefix.write().retain(|prefix, cache| {
             // A CRD may have been deleted and recreated with a different scope since the last sync.
-            let sort_of = |resource: &Resource| (resource.strategy.custom().is_some(), resource.key.namespaced);
-            let is_built_in = registry::of(&cache.resource.key).is_some_and(|known| known.prefix == *prefix);
+            let sort_of = |resource: &Resource| {
+                (resource.strategy.custom().is_some(), resource.key.namespaced)
+            };
+            let is_built_in =
+                registry::of(&cache.resource.key).is_some_and(|known| known.prefix == *prefix);
             let wanted = wanted.get(prefix.as_str());
-            let kept = is_built_in || wanted.is_some_and(|wanted| sort_of(wanted) == sort_of(cache.resource));
+            let kept = is_built_in
+                || wanted.is_some_and(|wanted| sort_of(wanted) == sort_of(cache.resource));
             if !kept {
                 cache.close();
             }
@@ -125,14 +140,31 @@ impl Caches {
             self.by_prefix.write().insert(prefix.to_owned(), cache);
         }
         let by_prefix = self.by_prefix.read();
-        table.changed_since(&before).filter_map(|prefix| by_prefix.get(prefix)).for_each(|cache| cache.end_watches());
+        table
+            .changed_since(&before)
+            .filter_map(|prefix| by_prefix.get(prefix))
+            .for_each(|cache| cache.end_watches());
         Ok(())
     }
 
-    fn decode(&self, cache: &ResourceCache, key: &str, pair: &mvccpb::KeyValue) -> Result<CachedObject, String> {
-        // These kinds are numerous and nearly equal. The others stay in one buffer, which a response does not have to copy.
+    fn decode(
+        &self,
+        cache: &ResourceCache,
+        key: &str,
+        pair: &mvccpb::KeyValue,
+    ) -> Result<CachedObject, String> {
+        // These kinds are numerous and nearly equal. The others stay in one buffer, which a
+        // response does not have to copy.
         let templates = matches!(cache.resource.key, PODS | EVENTS).then_some(&self.templates);
-        decode_shared(&self.encryption, cache.resource, key, &pair.value, pair.mod_revision, templates, cache.get(key).as_deref())
+        decode_shared(
+            &self.encryption,
+            cache.resource,
+            key,
+            &pair.value,
+            pair.mod_revision,
+            templates,
+            cache.get(key).as_deref(),
+        )
     }
 
     /// Converts a store event to an update, and finds the cache it applies to.
@@ -152,12 +184,13 @@ impl Caches {
         }
     }
 
-    /// Refills, at the current revision, the caches that have unreadable objects: a new encryption configuration may decrypt
-    /// them.
+    /// Refills, at the current revision, the caches that have unreadable objects: a new encryption
+    /// configuration may decrypt them.
     async fn refill_unreadable(&self, kv: &dyn Kv) -> Result<(), Error> {
         for cache in self.all().into_iter().filter(|cache| cache.first_unreadable("").is_some()) {
             if let Err(error) = self.fill(kv, &cache, self.current_revision()).await {
-                // The revision may be compacted; only a full relist makes the caches consistent again.
+                // The revision may be compacted; only a full relist makes the caches consistent
+                // again.
                 self.revision.send_replace(0);
                 return Err(error);
             }
@@ -165,7 +198,8 @@ impl Caches {
         Ok(())
     }
 
-    /// Fills one cache at `revision`, or at the latest if it is 0. Returns the revision that was read.
+    /// Fills one cache at `revision`, or at the latest if it is 0. Returns the revision that was
+    /// read.
     async fn fill(&self, kv: &dyn Kv, cache: &ResourceCache, revision: i64) -> Result<i64, Error> {
         let mut request = pb::RangeRequest {
             key: bytes::Bytes::copy_from_slice(cache.prefix.as_bytes()),
@@ -177,13 +211,18 @@ impl Caches {
         let mut objects = Vec::new();
         let mut unreadable = BTreeMap::new();
         loop {
-            // A serializable read is enough: this member has already applied the revision of the first response.
+            // A serializable read is enough: this member has already applied the revision of the
+            // first response.
             request.serializable = request.revision != 0;
             let answer = timed("list", cache.resource, kv.range(request.clone())).await?;
             if request.revision == 0 {
                 request.revision = answer.header.map_or(0, |header| header.revision);
             }
-            let behind = answer.kvs.last().filter(|_| answer.more).map(|last| [&last.key[..], b"\0"].concat().into());
+            let behind = answer
+                .kvs
+                .last()
+                .filter(|_| answer.more)
+                .map(|last| [&last.key[..], b"\0"].concat().into());
             for pair in answer.kvs {
                 let Ok(key) = std::str::from_utf8(&pair.key) else { continue };
                 self.encryption.unlock(&pair.value).await;
@@ -197,7 +236,8 @@ impl Caches {
             }
             let Some(key) = behind else { break };
             request.key = key;
-            // The store also counts the keys after each page, so a fixed page size would take quadratic time.
+            // The store also counts the keys after each page, so a fixed page size would take
+            // quadratic time.
             request.limit = PAGE_SIZE_MIN.max(answer.count / 4);
         }
         cache.reset(objects, unreadable, request.revision);
@@ -215,7 +255,8 @@ impl Caches {
         }
         let mut updates: Vec<_> = events.iter().filter_map(|event| self.update_of(event)).collect();
         while let Some(cache) = updates.first().map(|(cache, _)| Arc::clone(cache)) {
-            let (own, others): (Vec<_>, Vec<_>) = updates.into_iter().partition(|(of, _)| Arc::ptr_eq(of, &cache));
+            let (own, others): (Vec<_>, Vec<_>) =
+                updates.into_iter().partition(|(of, _)| Arc::ptr_eq(of, &cache));
             cache.apply(revision, own.into_iter().map(|(_, update)| update));
             updates = others;
         }
@@ -232,11 +273,16 @@ fn are_of_one_revision(one: &mvccpb::Event, other: &mvccpb::Event) -> bool {
 
 /// Creates the caches and starts feeding them from the store.
 pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken) -> Arc<Caches> {
-    let stored = registry::all().iter().filter(|resource| resource.is_stored() && resource.conversion.is_none());
-    let cache =
-        |resource: &'static Resource| (resource.prefix.clone(), Arc::new(ResourceCache::new(resource, resource.prefix.clone())));
+    let stored = registry::all()
+        .iter()
+        .filter(|resource| resource.is_stored() && resource.conversion.is_none());
+    let cache = |resource: &'static Resource| {
+        (resource.prefix.clone(), Arc::new(ResourceCache::new(resource, resource.prefix.clone())))
+    };
     let by_prefix: BTreeMap<String, Arc<ResourceCache>> = stored.map(cache).collect();
-    let definitions = registry::of(&CUSTOM_RESOURCE_DEFINITIONS).and_then(|key| by_prefix.get(&key.prefix)).cloned();
+    let definitions = registry::of(&CUSTOM_RESOURCE_DEFINITIONS)
+        .and_then(|key| by_prefix.get(&key.prefix))
+        .cloned();
     let built_in = by_prefix.clone().into_iter().collect();
     let by_prefix = RwLock::new(by_prefix);
     let custom = CustomResources::default();
@@ -272,7 +318,8 @@ async fn watch_store(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
         resume = load(kv, caches).await?;
         caches.announce(resume);
     }
-    // Watch all keys, not only objects: a read index can be any revision, and the caches must reach it.
+    // Watch all keys, not only objects: a read index can be any revision, and the caches must reach
+    // it.
     let everything = pb::WatchCreateRequest {
         key: bytes::Bytes::from_static(b"\0"),
         range_end: bytes::Bytes::from_static(b"\0"),
@@ -282,7 +329,8 @@ async fn watch_store(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
     };
     let mut watch = kv.watch(everything).await?;
     let mut encryption = caches.encryption.changes();
-    // The encryption configuration may have changed since the caches were filled. This is a no-op if all objects were readable.
+    // The encryption configuration may have changed since the caches were filled. This is a no-op
+    // if all objects were readable.
     caches.refill_unreadable(kv).await?;
     let mut sweep = tokio::time::interval(pagination::SNAPSHOT_TTL / 2);
     sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -312,15 +360,22 @@ async fn watch_store(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
             }
             caches.apply(events);
         }
-        let reached = response.events.iter().filter_map(|event| event.kv.as_ref()).map(|pair| pair.mod_revision).max();
-        // A response without events is a progress notification: everything up to its revision was sent.
+        let reached = response
+            .events
+            .iter()
+            .filter_map(|event| event.kv.as_ref())
+            .map(|pair| pair.mod_revision)
+            .max();
+        // A response without events is a progress notification: everything up to its revision was
+        // sent.
         let reached = match (reached, response.header) {
             (Some(revision), _) => revision,
             (None, Some(header)) if !response.created => header.revision,
             _ => continue,
         };
         if let Err(error) = caches.sync_crds(kv, reached).await {
-            // These events are already applied; only a full relist makes the caches consistent again.
+            // These events are already applied; only a full relist makes the caches consistent
+            // again.
             caches.revision.send_replace(0);
             return Err(error);
         }

@@ -1,7 +1,9 @@
-//! Indexes watchers by the objects that they watch, so that a write touches only the watchers it concerns.
+//! Indexes watchers by the objects that they watch, so that a write touches only the watchers it
+//! concerns.
 //!
-//! In: each watcher's scope, and every event of one resource. Out: the event's position in the window, pushed to the queue of
-//! each interested watcher. A queue holds positions, never objects, and its length is limited to the window's capacity.
+//! In: each watcher's scope, and every event of one resource. Out: the event's position in the
+//! window, pushed to the queue of each interested watcher. A queue holds positions, never objects,
+//! and its length is limited to the window's capacity.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -34,7 +36,8 @@ pub enum Interest {
     Object(String),
     /// Objects whose selectable field at this index has this value, such as the pods of a node.
     Field(usize, String),
-    /// Objects with a given label. Holds the fingerprint of the namespace (empty for all), label key and label value.
+    /// Objects with a given label. Holds the fingerprint of the namespace (empty for all), label
+    /// key and label value.
     Label(u64),
     /// All Nodes, but only the changes of their `routing` view.
     Routing,
@@ -43,18 +46,28 @@ pub enum Interest {
 impl Interest {
     /// Returns the narrowest indexed scope that contains every object the request selects.
     #[must_use]
-    pub fn of(resource: &Resource, namespace: &str, selector: &LabelSelector, fields: &FieldSelector) -> Self {
+    pub fn of(
+        resource: &Resource,
+        namespace: &str,
+        selector: &LabelSelector,
+        fields: &FieldSelector,
+    ) -> Self {
         let whole = namespace.is_empty();
-        if let Some(name) = fields.required("metadata.name").filter(|_| !whole || !resource.key.namespaced) {
+        if let Some(name) =
+            fields.required("metadata.name").filter(|_| !whole || !resource.key.namespaced)
+        {
             return Self::Object(keys::object(resource, namespace, name));
         }
         let selectable = resource.stored().strategy.selectable_fields().iter().enumerate();
-        let field = selectable.filter_map(|(index, path)| Some((index, fields.required(path)?))).next();
+        let field =
+            selectable.filter_map(|(index, path)| Some((index, fields.required(path)?))).next();
         match (field, labels::named(selector).find(|(_, values)| values.len() == 1)) {
             (Some((index, value)), _) => Self::Field(index, value.to_owned()),
-            (None, Some((label, values))) => {
-                Self::Label(labels::fingerprint(&[if resource.key.namespaced { namespace } else { "" }, label, &values[0]]))
-            }
+            (None, Some((label, values))) => Self::Label(labels::fingerprint(&[
+                if resource.key.namespaced { namespace } else { "" },
+                label,
+                &values[0],
+            ])),
             (None, None) if whole => Self::Everything,
             (None, None) => Self::Namespace(keys::collection(resource, namespace)),
         }
@@ -69,9 +82,10 @@ impl Interest {
             Self::Routing => change.affects_routing(),
             Self::Namespace(prefix) => object.key.starts_with(prefix.as_str()),
             Self::Object(key) => *object.key == **key,
-            Self::Field(index, value) => {
-                [new, old].into_iter().flatten().any(|state| state.fields.get(*index) == Some(value.as_str()))
-            }
+            Self::Field(index, value) => [new, old]
+                .into_iter()
+                .flatten()
+                .any(|state| state.fields.get(*index) == Some(value.as_str())),
             Self::Label(wanted) => fingerprints(change).contains(wanted),
         }
     }
@@ -87,7 +101,8 @@ pub(super) struct Queue {
 impl Queue {
     pub(super) fn push(&self, position: u64, limit: usize) {
         let mut positions = self.positions.lock();
-        // The evicted position has left the window. Invalidate the next one so that the watcher gets `TooOld`.
+        // The evicted position has left the window. Invalidate the next one so that the watcher
+        // gets `TooOld`.
         if positions.len() >= limit {
             positions.pop_front();
             if let Some(oldest) = positions.front_mut() {
@@ -200,7 +215,9 @@ impl Interests {
         tell(&Interest::Namespace(namespace_prefix(object).to_owned()));
         tell(&Interest::Object(object.key.to_string()));
         if self.labels.load(Ordering::Relaxed) > 0 {
-            fingerprints(change).into_iter().for_each(|fingerprint| tell(&Interest::Label(fingerprint)));
+            fingerprints(change)
+                .into_iter()
+                .for_each(|fingerprint| tell(&Interest::Label(fingerprint)));
         }
         for index in self.fields.read().keys() {
             let value = |state: Option<&Arc<CachedObject>>| {
@@ -239,7 +256,10 @@ fn fingerprints(change: &Change) -> Vec<u64> {
     let mut all = Vec::new();
     for state in new.into_iter().chain(old) {
         for (label, value) in state.header.labels.iter() {
-            all.extend([state.namespace(), ""].map(|namespace| labels::fingerprint(&[namespace, label, value])));
+            all.extend(
+                [state.namespace(), ""]
+                    .map(|namespace| labels::fingerprint(&[namespace, label, value])),
+            );
         }
     }
     all.sort_unstable();

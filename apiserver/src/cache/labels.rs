@@ -1,8 +1,10 @@
-//! Indexes object keys by label, so that a selector can skip non-matching objects without reading them.
+//! Indexes object keys by label, so that a selector can skip non-matching objects without reading
+//! them.
 //!
-//! Objects are scanned in key order, which is cheapest when most of them match. After a few consecutive objects without a
-//! required label, the scan seeks to the next key that has the label. With several labels it seeks for each in turn (a leapfrog
-//! join), so the rarest label determines the cost.
+//! Objects are scanned in key order, which is cheapest when most of them match. After a few
+//! consecutive objects without a required label, the scan seeks to the next key that has the label.
+//! With several labels it seeks for each in turn (a leapfrog join), so the rarest label determines
+//! the cost.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -17,10 +19,12 @@ use kontiki_api::{
 
 use super::object::CachedObject;
 
-/// Consecutive non-matching objects to scan before using the index. Scanning this many costs about as much as one seek.
+/// Consecutive non-matching objects to scan before using the index. Scanning this many costs about
+/// as much as one seek.
 pub(super) const MISSES_MAX: usize = 8;
 
-/// Hashes strings to save memory. A collision causes an extra selector check, never a missed object.
+/// Hashes strings to save memory. A collision causes an extra selector check, never a missed
+/// object.
 pub(super) fn fingerprint(words: &[&str]) -> u64 {
     let mut hasher = DefaultHasher::new();
     words.hash(&mut hasher);
@@ -33,7 +37,12 @@ pub(super) struct LabelIndex(OrdSet<(u64, Arc<str>)>);
 
 impl LabelIndex {
     /// Updates the index for a created, updated or deleted object.
-    pub fn update(&mut self, key: &Arc<str>, now: Option<&CachedObject>, before: Option<&CachedObject>) {
+    pub fn update(
+        &mut self,
+        key: &Arc<str>,
+        now: Option<&CachedObject>,
+        before: Option<&CachedObject>,
+    ) {
         let [now, before] = [now, before].map(|object| object.map(|object| &object.header.labels));
         if now == before {
             return;
@@ -51,15 +60,20 @@ impl LabelIndex {
     fn first(&self, label: &str, values: &[String], from: &Arc<str>) -> Option<&Arc<str>> {
         let first_with = |value: &String| {
             let wanted = fingerprint(&[label, value]);
-            self.0.get_next(&(wanted, Arc::clone(from))).filter(|(found, _)| *found == wanted).map(|(_, key)| key)
+            self.0
+                .get_next(&(wanted, Arc::clone(from)))
+                .filter(|(found, _)| *found == wanted)
+                .map(|(_, key)| key)
         };
         values.iter().filter_map(first_with).min()
     }
 
-    /// Seeks forward from `from` without skipping any object that has all the selector's required labels. `None` if no candidate
-    /// remains.
+    /// Seeks forward from `from` without skipping any object that has all the selector's required
+    /// labels. `None` if no candidate remains.
     pub fn seek(&self, selector: &LabelSelector, from: &Arc<str>) -> Option<Arc<str>> {
-        named(selector).try_fold(Arc::clone(from), |from, (label, values)| self.first(label, values, &from).cloned())
+        named(selector).try_fold(Arc::clone(from), |from, (label, values)| {
+            self.first(label, values, &from).cloned()
+        })
     }
 }
 
@@ -73,6 +87,7 @@ pub(super) fn named(selector: &LabelSelector) -> impl Iterator<Item = (&str, &[S
 
 /// Whether an object meets the selector's `=` and `in` requirements.
 pub(super) fn has_named(object: &CachedObject, selector: &LabelSelector) -> bool {
-    named(selector)
-        .all(|(label, values)| object.header.labels.get(label).is_some_and(|has| values.iter().any(|value| value == has)))
+    named(selector).all(|(label, values)| {
+        object.header.labels.get(label).is_some_and(|has| values.iter().any(|value| value == has))
+    })
 }

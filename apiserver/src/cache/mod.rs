@@ -1,9 +1,11 @@
-//! The watch cache: every object in memory, as the bytes that clients receive, kept current from the store.
+//! The watch cache: every object in memory, as the bytes that clients receive, kept current from
+//! the store.
 //!
-//! In: one watch on all keys of the store. Out: consistent snapshots of each resource and, for watchers, a window of its recent
-//! events. Each watcher has a queue of positions in the window, filled through an index of watchers. The cost of a write thus
-//! depends only on its own watchers, and a slow watcher costs a few bytes per event. A watcher that falls out of the window
-//! reads the store's history.
+//! In: one watch on all keys of the store. Out: consistent snapshots of each resource and, for
+//! watchers, a window of its recent events. Each watcher has a queue of positions in the window,
+//! filled through an index of watchers. The cost of a write thus depends only on its own watchers,
+//! and a slow watcher costs a few bytes per event. A watcher that falls out of the window reads the
+//! store's history.
 //!
 //! Pods and Events are held in sections that replicas and versions share (`Encoded::split`).
 //!

@@ -1,9 +1,10 @@
-//! A log of which key changed at which revision, by node. It holds no objects, so it can cover more history than the event
-//! window.
+//! A log of which key changed at which revision, by node. It holds no objects, so it can cover more
+//! history than the event window.
 //!
-//! A node's watch of its pods receives few events, so its last resource version is often older than the window. When an API
-//! server fails, all nodes connected to it resume their watches at once. Without this log, each watch would read the changes of
-//! all pods from the store to find the few for its node.
+//! A node's watch of its pods receives few events, so its last resource version is often older than
+//! the window. When an API server fails, all nodes connected to it resume their watches at once.
+//! Without this log, each watch would read the changes of all pods from the store to find the few
+//! for its node.
 
 use std::{
     collections::VecDeque,
@@ -13,7 +14,8 @@ use std::{
 
 use super::{interest::Interest, labels::fingerprint, resource::Event};
 
-/// How long entries are kept. Covers the bookmark period and a client's longest reconnection backoff.
+/// How long entries are kept. Covers the bookmark period and a client's longest reconnection
+/// backoff.
 const RETENTION: Duration = Duration::from_secs(150);
 /// Maximum number of entries; they use about 30 MB, including their keys.
 const ENTRIES_MAX: usize = 250_000;
@@ -27,7 +29,8 @@ pub struct ChangedKey {
 }
 
 struct Entry {
-    /// Fingerprint of the node's name. A collision only causes an extra read, because the watcher still applies its selectors.
+    /// Fingerprint of the node's name. A collision only causes an extra read, because the watcher
+    /// still applies its selectors.
     node: u64,
     changed: ChangedKey,
     recorded: Instant,
@@ -52,13 +55,17 @@ impl NodeChanges {
         (self.entries, self.since) = (VecDeque::new(), revision);
     }
 
-    /// Records an event under the object's new node and, if that differs, its previous node. Objects without a node are skipped.
+    /// Records an event under the object's new node and, if that differs, its previous node.
+    /// Objects without a node are skipped.
     pub(super) fn record(&mut self, event: &Event, now: Instant) {
         let (after, before) = event.change.states();
-        let before =
-            before.filter(|before| after.is_none_or(|after| after.fields.get(self.field) != before.fields.get(self.field)));
+        let before = before.filter(|before| {
+            after.is_none_or(|after| after.fields.get(self.field) != before.fields.get(self.field))
+        });
         for object in after.into_iter().chain(before) {
-            let Some(node) = object.fields.get(self.field).filter(|node| !node.is_empty()) else { continue };
+            let Some(node) = object.fields.get(self.field).filter(|node| !node.is_empty()) else {
+                continue;
+            };
             let changed = ChangedKey { revision: event.revision, key: Arc::clone(&object.key) };
             self.entries.push_back(Entry { node: fingerprint(&[node]), changed, recorded: now });
         }
@@ -67,7 +74,9 @@ impl NodeChanges {
 
     /// Drops the entries that are older than the retention period.
     pub(super) fn expire(&mut self, now: Instant) {
-        self.drop_oldest(self.entries.partition_point(|entry| now.duration_since(entry.recorded) >= RETENTION));
+        self.drop_oldest(
+            self.entries.partition_point(|entry| now.duration_since(entry.recorded) >= RETENTION),
+        );
         self.entries.shrink_to(2 * self.entries.len());
     }
 
@@ -77,11 +86,13 @@ impl NodeChanges {
         }
     }
 
-    /// The changes after `revision`, in order. `None` if `interest` does not select a single node, or `revision` is older than
-    /// the log.
+    /// The changes after `revision`, in order. `None` if `interest` does not select a single node,
+    /// or `revision` is older than the log.
     pub(super) fn after(&self, interest: &Interest, revision: i64) -> Option<Vec<ChangedKey>> {
         let node = match interest {
-            Interest::Field(field, node) if *field == self.field && !node.is_empty() => fingerprint(&[node]),
+            Interest::Field(field, node) if *field == self.field && !node.is_empty() => {
+                fingerprint(&[node])
+            }
             _ => return None,
         };
         if revision < self.since {
@@ -115,13 +126,25 @@ mod tests {
         let mut log = NodeChanges::new(field);
         let start = Instant::now();
         for (revision, recorded) in [(5, start), (6, start + RETENTION)] {
-            let stored = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n"}}).to_string().into();
-            let pod = decode_object(&Encryption::default(), pods, "/registry/pods/a/p", &stored, revision).unwrap();
+            let stored =
+                json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n"}}).to_string().into();
+            let pod = decode_object(
+                &Encryption::default(),
+                pods,
+                "/registry/pods/a/p",
+                &stored,
+                revision,
+            )
+            .unwrap();
             log.record(&Event::new(revision, Change::Put(Arc::new(pod), None)), recorded);
         }
-        let count =
-            |log: &NodeChanges, node: &str, revision| Some(log.after(&Interest::Field(field, node.into()), revision)?.len());
-        assert_eq!([count(&log, "n", 4), count(&log, "other", 4), count(&log, "", 4)], [Some(2), Some(0), None]);
+        let count = |log: &NodeChanges, node: &str, revision| {
+            Some(log.after(&Interest::Field(field, node.into()), revision)?.len())
+        };
+        assert_eq!(
+            [count(&log, "n", 4), count(&log, "other", 4), count(&log, "", 4)],
+            [Some(2), Some(0), None]
+        );
         assert_eq!(log.after(&Interest::Field(field + 1, "n".into()), 4), None);
         log.expire(start + RETENTION);
         assert_eq!([count(&log, "n", 4), count(&log, "n", 5)], [None, Some(1)]);

@@ -1,4 +1,5 @@
-//! Per-kind change notifications. If every subscriber woke on every revision, each Pod write would pay for all of them.
+//! Per-kind change notifications. If every subscriber woke on every revision, each Pod write would
+//! pay for all of them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,9 +22,15 @@ struct Subscriber {
 
 impl Subscribers {
     /// Adds a subscriber. The next revision notifies it, regardless of which kind changed.
-    pub(super) fn add(&self, caches: impl Iterator<Item = Arc<ResourceCache>>, revision: watch::Receiver<i64>) -> ChangeReceiver {
+    pub(super) fn add(
+        &self,
+        caches: impl Iterator<Item = Arc<ResourceCache>>,
+        revision: watch::Receiver<i64>,
+    ) -> ChangeReceiver {
         let (wake, own) = watch::channel(());
-        self.0.lock().push(Subscriber { caches: caches.map(|cache| (cache, None)).collect(), wake });
+        self.0
+            .lock()
+            .push(Subscriber { caches: caches.map(|cache| (cache, None)).collect(), wake });
         ChangeReceiver { own, revision }
     }
 
@@ -47,7 +54,8 @@ pub struct ChangeReceiver {
 }
 
 impl ChangeReceiver {
-    /// Waits until the caches are synced and an object of a subscribed kind may have changed. Cancellation-safe.
+    /// Waits until the caches are synced and an object of a subscribed kind may have changed.
+    /// Cancellation-safe.
     pub async fn changed(&mut self) {
         if self.own.changed().await.is_err() {
             // The caches were dropped.
@@ -55,11 +63,18 @@ impl ChangeReceiver {
         }
     }
 
-    /// Like [`Self::changed`] if `retry` is `None`. A caller with failed work passes a delay in `retry`; the wait then ends after
-    /// that delay, with jitter, or when an object of any kind changes.
+    /// Like [`Self::changed`] if `retry` is `None`. A caller with failed work passes a delay in
+    /// `retry`; the wait then ends after that delay, with jitter, or when an object of any kind
+    /// changes.
     pub async fn changed_or_retry(&mut self, retry: Option<Duration>) {
         let Some(retry) = retry else { return self.changed().await };
-        drop(tokio::time::timeout(retry.mul_f64(rand::random_range(0.5..1.5)), self.revision.changed()).await);
+        drop(
+            tokio::time::timeout(
+                retry.mul_f64(rand::random_range(0.5..1.5)),
+                self.revision.changed(),
+            )
+            .await,
+        );
     }
 }
 
@@ -78,10 +93,17 @@ mod tests {
         let handle = testing::server().await;
         let storage = &handle.server().storage;
         let mut changes = storage.caches.changes_of(&[SECRETS]);
-        for (plural, name, wakes) in [("configmaps", "a", true), ("configmaps", "b", false), ("secrets", "c", true)] {
+        for (plural, name, wakes) in
+            [("configmaps", "a", true), ("configmaps", "b", false), ("secrets", "c", true)]
+        {
             let path = format!("/api/v1/namespaces/default/{plural}");
             let object = json!({"metadata": {"name": name}});
-            assert_eq!(testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object).await.0, 201);
+            assert_eq!(
+                testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object)
+                    .await
+                    .0,
+                201
+            );
             storage.catch_up().await.unwrap();
             assert_eq!(changes.changed().now_or_never().is_some(), wakes, "{name}");
         }

@@ -17,10 +17,13 @@ use kontiki_api::{
 };
 use parking_lot::Mutex;
 
-use super::{fields::FieldValues, policy_pod::PolicyPod, routing_node::RoutingNode, versions::Versions};
+use super::{
+    fields::FieldValues, policy_pod::PolicyPod, routing_node::RoutingNode, versions::Versions,
+};
 use crate::encryption::Encryption;
 
-/// A cache entry. There may be hundreds of thousands, so it avoids duplicating data held in its bytes or its key.
+/// A cache entry. There may be hundreds of thousands, so it avoids duplicating data held in its
+/// bytes or its key.
 #[derive(Debug)]
 pub struct CachedObject {
     /// Key in the store.
@@ -53,10 +56,25 @@ struct Forms {
 }
 
 impl CachedObject {
-    fn new(key: Arc<str>, is_namespaced: bool, encoded: Encoded, header: Header, fields: FieldValues) -> Self {
+    fn new(
+        key: Arc<str>,
+        is_namespaced: bool,
+        encoded: Encoded,
+        header: Header,
+        fields: FieldValues,
+    ) -> Self {
         let revision = encoded.resource_version();
         let served_as_stored = AtomicU32::new(0);
-        Self { key, encoded, header, fields, revision, is_namespaced, served_as_stored, forms: OnceLock::new() }
+        Self {
+            key,
+            encoded,
+            header,
+            fields,
+            revision,
+            is_namespaced,
+            served_as_stored,
+            forms: OnceLock::new(),
+        }
     }
 
     /// The last segment of the key.
@@ -81,7 +99,8 @@ impl CachedObject {
         self.forms().uid.get_or_init(|| self.encoded.uid().into())
     }
 
-    /// The protobuf encoding in the storage version, `resource`. `None` if the kind has no protobuf schema.
+    /// The protobuf encoding in the storage version, `resource`. `None` if the kind has no protobuf
+    /// schema.
     #[must_use]
     pub fn protobuf(&self, resource: &Resource) -> Option<&Enveloped> {
         self.forms().protobuf.get_or_init(|| resource.protobuf(&self.encoded)).as_ref()
@@ -90,7 +109,10 @@ impl CachedObject {
     /// The object as a protobuf `PartialObjectMetadata` message.
     #[must_use]
     pub fn partial_message(&self) -> Option<Bytes> {
-        self.forms().partial.get_or_init(|| protobuf::partial_message(&self.encoded.metadata())).clone()
+        self.forms()
+            .partial
+            .get_or_init(|| protobuf::partial_message(&self.encoded.metadata()))
+            .clone()
     }
 
     /// The projection of a pod for NetworkPolicies, shared by all nodes that receive it.
@@ -122,16 +144,22 @@ impl CachedObject {
     /// The object in a served version, if the conversion is cached or known to be unnecessary.
     #[must_use]
     pub fn served(self: &Arc<Self>, served: &Served) -> Option<Arc<Self>> {
-        if self.is_served_as_stored(served) { Some(Arc::clone(self)) } else { self.forms.get()?.versions.get(served) }
+        if self.is_served_as_stored(served) {
+            Some(Arc::clone(self))
+        } else {
+            self.forms.get()?.versions.get(served)
+        }
     }
 
-    /// Whether serving the object in this version is known to need no pruning, defaulting or conversion.
+    /// Whether serving the object in this version is known to need no pruning, defaulting or
+    /// conversion.
     #[must_use]
     pub fn is_served_as_stored(&self, served: &Served) -> bool {
         self.served_as_stored.load(Ordering::Relaxed) == served.version().serial
     }
 
-    /// Records that this version serves the stored bytes unchanged. This is the common case, so it does not allocate.
+    /// Records that this version serves the stored bytes unchanged. This is the common case, so it
+    /// does not allocate.
     pub fn set_served_as_stored(&self, served: &Served) {
         self.served_as_stored.store(served.version().serial, Ordering::Relaxed);
     }
@@ -139,19 +167,35 @@ impl CachedObject {
     /// A copy with different bytes, representing the object in another API version.
     #[must_use]
     pub fn with_encoded(&self, encoded: Encoded) -> Self {
-        Self::new(Arc::clone(&self.key), self.is_namespaced, encoded, self.header.clone(), self.fields.clone())
+        Self::new(
+            Arc::clone(&self.key),
+            self.is_namespaced,
+            encoded,
+            self.header.clone(),
+            self.fields.clone(),
+        )
     }
 
     /// The value of a selectable field; `None` if the kind has no such field.
     #[must_use]
     pub fn field(&self, resource: &Resource, path: &str) -> Option<&str> {
-        let position = resource.stored().strategy.selectable_fields().iter().position(|field| *field == path)?;
+        let position = resource
+            .stored()
+            .strategy
+            .selectable_fields()
+            .iter()
+            .position(|field| *field == path)?;
         self.fields.get(position)
     }
 
-    /// Matches a custom object against both selectors. Its selectable fields change with its CRD, so they are extracted on
-    /// demand.
-    fn selected_custom(&self, served: &Served, labels: &LabelSelector, fields: &FieldSelector) -> bool {
+    /// Matches a custom object against both selectors. Its selectable fields change with its CRD,
+    /// so they are extracted on demand.
+    fn selected_custom(
+        &self,
+        served: &Served,
+        labels: &LabelSelector,
+        fields: &FieldSelector,
+    ) -> bool {
         if !labels.matches(&self.header.labels) {
             return false;
         }
@@ -168,12 +212,19 @@ impl CachedObject {
                 (term.path.as_str(), value)
             })
             .collect();
-        fields.matches(|path| values.iter().find(|(known, _)| *known == path).map_or("", |(_, value)| value.as_str()))
+        fields.matches(|path| {
+            values.iter().find(|(known, _)| *known == path).map_or("", |(_, value)| value.as_str())
+        })
     }
 
     /// Whether the object matches both selectors.
     #[must_use]
-    pub fn selected(&self, resource: &Resource, labels: &LabelSelector, fields: &FieldSelector) -> bool {
+    pub fn selected(
+        &self,
+        resource: &Resource,
+        labels: &LabelSelector,
+        fields: &FieldSelector,
+    ) -> bool {
         if let Some(served) = resource.strategy.custom().filter(|_| fields.looks_inside()) {
             return self.selected_custom(&served, labels, fields);
         }
@@ -189,8 +240,8 @@ impl CachedObject {
 /// Decodes stored bytes into a cache entry.
 ///
 /// # Errors
-/// The bytes cannot be decrypted or decoded. Callers must not treat the object as deleted, or its dependents would be garbage
-/// collected.
+/// The bytes cannot be decrypted or decoded. Callers must not treat the object as deleted, or its
+/// dependents would be garbage collected.
 pub fn decode_object(
     encryption: &Encryption,
     resource: &Resource,
@@ -201,7 +252,8 @@ pub fn decode_object(
     decode_shared(encryption, resource, key, stored, revision, None, None)
 }
 
-/// Like [`decode_object`]. Splits the object if there are `templates`, and reuses what is unchanged in its `previous` version.
+/// Like [`decode_object`]. Splits the object if there are `templates`, and reuses what is unchanged
+/// in its `previous` version.
 pub(super) fn decode_shared(
     encryption: &Encryption,
     resource: &Resource,
@@ -213,19 +265,26 @@ pub(super) fn decode_shared(
 ) -> Result<CachedObject, String> {
     let opened = encryption.open(resource, key, stored)?;
     let whole = Encoded::from_stored(&opened.value, revision).map_err(|error| error.to_string())?;
-    let split = templates.and_then(|templates| whole.split(&mut templates.lock(), previous.map(|previous| &previous.encoded)));
+    let split = templates.and_then(|templates| {
+        whole.split(&mut templates.lock(), previous.map(|previous| &previous.encoded))
+    });
     let encoded = split.unwrap_or(whole);
     let strategy = resource.strategy;
-    let same_spec = previous.filter(|previous| encoded.shares(&previous.encoded, SectionName::Spec));
+    let same_spec =
+        previous.filter(|previous| encoded.shares(&previous.encoded, SectionName::Spec));
     let json = match same_spec {
         Some(_) => encoded.json_of(&[SectionName::Metadata, SectionName::Status]),
         None => encoded.json_of(&[SectionName::Metadata, SectionName::Spec, SectionName::Status]),
     };
-    let (header, parts) = Header::decode(&json, strategy.selected_parts()).map_err(|error| error.to_string())?;
-    let values = strategy.selectable_fields().iter().enumerate().map(|(position, path)| match same_spec {
-        Some(previous) if path.starts_with("spec.") => previous.fields.get(position).unwrap_or_default().to_owned(),
-        _ => strategy.field_value(&parts, path),
-    });
+    let (header, parts) =
+        Header::decode(&json, strategy.selected_parts()).map_err(|error| error.to_string())?;
+    let values =
+        strategy.selectable_fields().iter().enumerate().map(|(position, path)| match same_spec {
+            Some(previous) if path.starts_with("spec.") => {
+                previous.fields.get(position).unwrap_or_default().to_owned()
+            }
+            _ => strategy.field_value(&parts, path),
+        });
     let fields = FieldValues::new(&values.collect::<Vec<_>>());
     // The indexes keep the key of the first version.
     let key = previous.map_or_else(|| Arc::from(key), |previous| Arc::clone(&previous.key));

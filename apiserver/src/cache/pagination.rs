@@ -1,4 +1,5 @@
-//! Snapshots retained for paginated lists, so that later pages see the objects as they were when the list began.
+//! Snapshots retained for paginated lists, so that later pages see the objects as they were when
+//! the list began.
 
 use std::{
     collections::VecDeque,
@@ -38,7 +39,9 @@ pub(super) struct Pages(VecDeque<RetainedSnapshot>);
 impl Pages {
     /// The unexpired snapshot at `revision`.
     pub fn of(&self, revision: i64, now: Instant) -> Option<Snapshot> {
-        let kept = self.0.iter().find(|kept| kept.revision == revision && now.duration_since(kept.since) < SNAPSHOT_TTL)?;
+        let kept = self.0.iter().find(|kept| {
+            kept.revision == revision && now.duration_since(kept.since) < SNAPSHOT_TTL
+        })?;
         Some(kept.snapshot.clone())
     }
 
@@ -49,9 +52,16 @@ impl Pages {
     }
 
     /// Retains a snapshot for [`SNAPSHOT_TTL`], evicting the oldest at capacity.
-    pub fn keep(&mut self, revision: i64, snapshot: &Snapshot, counted: Option<(Remainder, usize)>, now: Instant) {
+    pub fn keep(
+        &mut self,
+        revision: i64,
+        snapshot: &Snapshot,
+        counted: Option<(Remainder, usize)>,
+        now: Instant,
+    ) {
         self.expire(now);
-        // Using a continue token does not extend its life: the snapshot's age counts from the first page.
+        // Using a continue token does not extend its life: the snapshot's age counts from the first
+        // page.
         if let Some(kept) = self.0.iter_mut().find(|kept| kept.revision == revision) {
             counted.into_iter().for_each(|counted| kept.counts.push_front(counted));
             kept.counts.truncate(COUNTS_MAX);
@@ -85,7 +95,10 @@ mod tests {
         pages.keep(7, &Snapshot::default(), None, begin);
         pages.keep(7, &Snapshot::default(), None, begin + SNAPSHOT_TTL / 2);
         assert!(pages.of(7, begin + SNAPSHOT_TTL / 2).is_some() && pages.of(8, begin).is_none());
-        assert!(pages.of(7, begin + SNAPSHOT_TTL).is_none(), "later pages do not extend the lifetime of the snapshot");
+        assert!(
+            pages.of(7, begin + SNAPSHOT_TTL).is_none(),
+            "later pages do not extend the lifetime of the snapshot"
+        );
         pages.expire(begin + SNAPSHOT_TTL);
         assert!(pages.0.is_empty());
         (0..100).for_each(|revision| pages.keep(revision, &Snapshot::default(), None, begin));
@@ -97,9 +110,20 @@ mod tests {
     fn remaining_counts_are_keyed_by_revision_prefix_and_start() {
         let now = Instant::now();
         let mut pages = Pages::default();
-        let rest = |prefix: &str, start: usize| Remainder { prefix: prefix.into(), start: format!("a/b/{start}") };
-        (0..100).for_each(|start| pages.keep(7, &Snapshot::default(), Some((rest("a/", start), 100 - start)), now));
-        assert_eq!([99, 98, 0].map(|start| pages.counted(7, &rest("a/", start))), [Some(1), Some(2), None]);
-        assert_eq!((pages.counted(8, &rest("a/", 99)), pages.counted(7, &rest("a/b/", 99))), (None, None));
+        let rest = |prefix: &str, start: usize| Remainder {
+            prefix: prefix.into(),
+            start: format!("a/b/{start}"),
+        };
+        (0..100).for_each(|start| {
+            pages.keep(7, &Snapshot::default(), Some((rest("a/", start), 100 - start)), now)
+        });
+        assert_eq!(
+            [99, 98, 0].map(|start| pages.counted(7, &rest("a/", start))),
+            [Some(1), Some(2), None]
+        );
+        assert_eq!(
+            (pages.counted(8, &rest("a/", 99)), pages.counted(7, &rest("a/b/", 99))),
+            (None, None)
+        );
     }
 }

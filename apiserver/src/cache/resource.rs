@@ -52,7 +52,8 @@ pub struct Event {
     pub revision: i64,
     pub change: Change,
     json: OnceLock<Bytes>,
-    /// The event as a line of a JSON watch, with its type, which depends on the watcher's selectors.
+    /// The event as a line of a JSON watch, with its type, which depends on the watcher's
+    /// selectors.
     pub line: OnceLock<(&'static str, Bytes)>,
 }
 
@@ -62,10 +63,14 @@ impl Event {
         Self { revision, change, json: OnceLock::new(), line: OnceLock::new() }
     }
 
-    /// The JSON of the written object, joined from its sections once for all watchers. `None` if `object` is any other.
+    /// The JSON of the written object, joined from its sections once for all watchers. `None` if
+    /// `object` is any other.
     #[must_use]
     pub fn json_of(&self, object: &CachedObject) -> Option<&Bytes> {
-        let is_written = matches!(&self.change, Change::Put(written, _) if std::ptr::eq(Arc::as_ptr(written), object));
+        let is_written = matches!(
+            &self.change,
+            Change::Put(written, _) if std::ptr::eq(Arc::as_ptr(written), object),
+        );
         is_written.then(|| self.json.get_or_init(|| object.encoded.bytes()))
     }
 
@@ -150,8 +155,8 @@ impl Subscription {
         self.cache.interests.watcher_count(&self.interest)
     }
 
-    /// Takes up to `limit` events in order, exceeding the limit if necessary to complete the last revision. A watcher can then
-    /// resume from the store's history at the next revision.
+    /// Takes up to `limit` events in order, exceeding the limit if necessary to complete the last
+    /// revision. A watcher can then resume from the store's history at the next revision.
     ///
     /// # Errors
     /// Some events were evicted from the window before they were taken.
@@ -165,9 +170,15 @@ impl Subscription {
             let index = usize::try_from(position.checked_sub(state.first)?).ok()?;
             state.events.get(index).cloned()
         };
-        let mut events = positions.into_iter().map(event).collect::<Option<Vec<_>>>().ok_or(WindowError::TooOld)?;
+        let mut events = positions
+            .into_iter()
+            .map(event)
+            .collect::<Option<Vec<_>>>()
+            .ok_or(WindowError::TooOld)?;
         let last = events.last().map_or(0, |last| last.revision);
-        while let Some(next) = self.queue.take_if(|position| event(position).filter(|next| next.revision == last)) {
+        while let Some(next) =
+            self.queue.take_if(|position| event(position).filter(|next| next.revision == last))
+        {
             events.push(next);
         }
         Ok(events)
@@ -187,11 +198,16 @@ impl ResourceCache {
         let pages = Mutex::default();
         let closed = Mutex::default();
         let node_changes = node_field(resource).map(NodeChanges::new);
-        let state = RwLock::new(State { objects: Snapshot::of(resource), node_changes, ..State::default() });
+        let state = RwLock::new(State {
+            objects: Snapshot::of(resource),
+            node_changes,
+            ..State::default()
+        });
         Self { resource, prefix, closed, state, interests, pages, decoded: Decoded::default() }
     }
 
-    /// The cancellation token for a watch that is starting. The watch must end when the token is cancelled.
+    /// The cancellation token for a watch that is starting. The watch must end when the token is
+    /// cancelled.
     #[must_use]
     pub fn closed(&self) -> CancellationToken {
         self.closed.lock().clone()
@@ -202,7 +218,8 @@ impl ResourceCache {
         self.closed.lock().cancel();
     }
 
-    /// Ends the current watches, so that clients reconnect and receive objects under the updated CRD.
+    /// Ends the current watches, so that clients reconnect and receive objects under the updated
+    /// CRD.
     pub fn end_watches(&self) {
         let mut closed = self.closed.lock();
         if !closed.is_cancelled() {
@@ -211,7 +228,12 @@ impl ResourceCache {
     }
 
     /// Replaces the contents with the store's state at `revision`.
-    pub(super) fn reset(&self, objects: Vec<CachedObject>, unreadable: BTreeMap<Arc<str>, String>, revision: i64) {
+    pub(super) fn reset(
+        &self,
+        objects: Vec<CachedObject>,
+        unreadable: BTreeMap<Arc<str>, String>,
+        revision: i64,
+    ) {
         let mut snapshot = Snapshot::of(self.resource);
         for object in objects {
             snapshot.insert(&Arc::new(object));
@@ -252,11 +274,13 @@ impl ResourceCache {
     #[must_use]
     pub fn first_unreadable(&self, prefix: &str) -> Option<(Arc<str>, String)> {
         let state = self.state.read();
-        let (key, why) = state.unreadable.range::<str, _>((Bound::Included(prefix), Bound::Unbounded)).next()?;
+        let (key, why) =
+            state.unreadable.range::<str, _>((Bound::Included(prefix), Bound::Unbounded)).next()?;
         key.starts_with(prefix).then(|| (Arc::clone(key), why.clone()))
     }
 
-    /// Applies one revision atomically. A client that listed a partial revision would watch from after it and miss the rest.
+    /// Applies one revision atomically. A client that listed a partial revision would watch from
+    /// after it and miss the rest.
     pub(super) fn apply<'a>(&self, revision: i64, updates: impl IntoIterator<Item = Update<'a>>) {
         let mut state = self.state.write();
         for update in updates {
@@ -266,8 +290,8 @@ impl ResourceCache {
                     let before = state.objects.insert(&object);
                     self.push(&mut state, Event::new(revision, Change::Put(object, before)));
                 }
-                // Hide the previous state too. No event can represent this, so watches fall back to the store's history and fail
-                // there.
+                // Hide the previous state too. No event can represent this, so watches fall back to
+                // the store's history and fail there.
                 Update::Unreadable(key, why) => {
                     state.objects.remove(key);
                     state.unreadable.insert(key.into(), why);
@@ -315,7 +339,11 @@ impl ResourceCache {
     ///
     /// # Errors
     /// Some of the events have been evicted from the window.
-    pub fn subscribe(self: &Arc<Self>, interest: Interest, revision: i64) -> Result<Subscription, WindowError> {
+    pub fn subscribe(
+        self: &Arc<Self>,
+        interest: Interest,
+        revision: i64,
+    ) -> Result<Subscription, WindowError> {
         let state = self.state.read();
         if revision < state.since {
             return Err(WindowError::TooOld);
@@ -323,25 +351,39 @@ impl ResourceCache {
         Ok(self.subscribe_within(&state, interest, revision))
     }
 
-    /// The keys of a node's objects that changed after `revision`, and the revision up to which that list is complete. `None` if
-    /// `interest` does not select a single node, or `revision` is too old.
+    /// The keys of a node's objects that changed after `revision`, and the revision up to which
+    /// that list is complete. `None` if `interest` does not select a single node, or `revision` is
+    /// too old.
     #[must_use]
-    pub fn node_changes(&self, interest: &Interest, revision: i64) -> Option<(Vec<ChangedKey>, i64)> {
+    pub fn node_changes(
+        &self,
+        interest: &Interest,
+        revision: i64,
+    ) -> Option<(Vec<ChangedKey>, i64)> {
         let state = self.state.read();
         Some((state.node_changes.as_ref()?.after(interest, revision)?, state.last))
     }
 
-    /// Atomically returns a snapshot, the revision of its last change, and a subscription to later events.
+    /// Atomically returns a snapshot, the revision of its last change, and a subscription to later
+    /// events.
     #[must_use]
-    pub fn snapshot_and_subscribe(self: &Arc<Self>, interest: Interest) -> (Snapshot, i64, Subscription) {
+    pub fn snapshot_and_subscribe(
+        self: &Arc<Self>,
+        interest: Interest,
+    ) -> (Snapshot, i64, Subscription) {
         let state = self.state.read();
         let subscription = self.subscribe_within(&state, interest, i64::MAX);
         (state.objects.clone(), state.last, subscription)
     }
 
-    /// Queues the matching events after `revision` and registers the watcher. The caller holds the state lock, so no event can
-    /// arrive between the two steps.
-    fn subscribe_within(self: &Arc<Self>, state: &State, interest: Interest, revision: i64) -> Subscription {
+    /// Queues the matching events after `revision` and registers the watcher. The caller holds the
+    /// state lock, so no event can arrive between the two steps.
+    fn subscribe_within(
+        self: &Arc<Self>,
+        state: &State,
+        interest: Interest,
+        revision: i64,
+    ) -> Subscription {
         let queue = Arc::new(Queue::default());
         let passed = state.events.partition_point(|event| event.revision <= revision);
         for (offset, event) in state.events.iter().enumerate().skip(passed) {
@@ -370,12 +412,16 @@ impl ResourceCache {
         self.state.read().objects.clone()
     }
 
-    /// All objects, decoded and sorted by key. The result stays in memory, so use this only for kinds with few objects.
+    /// All objects, decoded and sorted by key. The result stays in memory, so use this only for
+    /// kinds with few objects.
     #[must_use]
     pub fn values(&self) -> Arc<Vec<Arc<Value>>> {
-        // The version is read first, so a concurrent change only causes another decode on the next call.
+        // The version is read first, so a concurrent change only causes another decode on the next
+        // call.
         let version = self.version();
-        self.decoded.get(version, || self.snapshot().values().map(|object| Arc::new(object.encoded.value())).collect())
+        self.decoded.get(version, || {
+            self.snapshot().values().map(|object| Arc::new(object.encoded.value())).collect()
+        })
     }
 
     /// Total number of events that this cache has received.
@@ -392,7 +438,8 @@ impl ResourceCache {
         (state.objects.clone(), state.last)
     }
 
-    /// The snapshot at `revision`, if nothing has changed since. `complete` is the revision up to which the cache is synced.
+    /// The snapshot at `revision`, if nothing has changed since. `complete` is the revision up to
+    /// which the cache is synced.
     #[must_use]
     pub fn snapshot_at(&self, revision: i64, complete: i64) -> Option<Snapshot> {
         let state = self.state.read();
@@ -428,7 +475,10 @@ impl ResourceCache {
     #[must_use]
     pub fn snapshot_and_window(&self) -> (Snapshot, Window) {
         let state = self.state.read();
-        (state.objects.clone(), Window { next: state.first + state.events.len() as u64, generation: state.generation })
+        (
+            state.objects.clone(),
+            Window { next: state.first + state.events.len() as u64, generation: state.generation },
+        )
     }
 
     /// The window position of the first event after `revision`.
@@ -444,9 +494,16 @@ impl ResourceCache {
     /// Reads up to `limit` events and advances `window` past them.
     pub fn read(&self, window: &mut Window, limit: usize) -> Result<Vec<Arc<Event>>, WindowError> {
         let state = self.state.read();
-        let skip = window.next.checked_sub(state.first).filter(|_| window.generation == state.generation);
+        let skip =
+            window.next.checked_sub(state.first).filter(|_| window.generation == state.generation);
         let skip = skip.ok_or(WindowError::TooOld)?;
-        let events: Vec<_> = state.events.iter().skip(usize::try_from(skip).unwrap_or(usize::MAX)).take(limit).cloned().collect();
+        let events: Vec<_> = state
+            .events
+            .iter()
+            .skip(usize::try_from(skip).unwrap_or(usize::MAX))
+            .take(limit)
+            .cloned()
+            .collect();
         window.next += events.len() as u64;
         Ok(events)
     }
@@ -456,7 +513,9 @@ impl State {
     fn push(&mut self, event: Arc<Event>) {
         self.bytes += event.weight();
         self.events.push_back(event);
-        while self.events.len() > WINDOW_EVENTS_MAX || self.bytes > WINDOW_BYTES_MAX && self.events.len() > 1 {
+        while self.events.len() > WINDOW_EVENTS_MAX
+            || self.bytes > WINDOW_BYTES_MAX && self.events.len() > 1
+        {
             if let Some(old) = self.events.pop_front() {
                 self.first += 1;
                 self.bytes -= old.weight();

@@ -1,5 +1,5 @@
-//! The `routing` view of Nodes: the fields by which agents route to each other. Every agent watches all nodes, so sending them
-//! each status report would cost the square of the cluster's size.
+//! The `routing` view of Nodes: the fields by which agents route to each other. Every agent watches
+//! all nodes, so sending them each status report would cost the square of the cluster's size.
 
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use super::{CachedObject, Change};
 
 /// The annotation in which a node announces its pod network mode, MTU and public key.
 const ANNOUNCEMENT: &str = "kontiki.io/pod-network";
-const FIELDS: &[&str] = &["metadata.annotations", "spec.podCIDRs", "status.addresses", "status.conditions"];
+const FIELDS: &[&str] =
+    &["metadata.annotations", "spec.podCIDRs", "status.addresses", "status.conditions"];
 
 /// A node's name, announcement, pod CIDRs, addresses and readiness.
 #[derive(Debug)]
@@ -37,12 +38,15 @@ impl RoutingNode {
         if let Some(announcement) = node["metadata"]["annotations"].get(ANNOUNCEMENT) {
             view["metadata"]["annotations"] = json!({ ANNOUNCEMENT: announcement });
         }
-        if items(&node, "/status/conditions").any(|condition| condition["type"] == "Ready" && condition["status"] == "True") {
+        if items(&node, "/status/conditions")
+            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+        {
             view["status"]["conditions"] = json!([{ "type": "Ready", "status": "True" }]);
         }
         // The copy drops the encoder's spare capacity.
         let contents = Bytes::copy_from_slice(&stored_bytes(&view));
-        let encoded = Encoded::from_stored(&contents, object.revision).unwrap_or_else(|_| object.encoded.clone());
+        let encoded = Encoded::from_stored(&contents, object.revision)
+            .unwrap_or_else(|_| object.encoded.clone());
         Self { object: Arc::new(object.with_encoded(encoded)), contents }
     }
 }
@@ -51,6 +55,9 @@ impl Change {
     /// Whether this change of a Node is visible in the `routing` view.
     #[must_use]
     pub fn affects_routing(&self) -> bool {
-        !matches!(self, Self::Put(new, Some(old)) if new.routing_node().contents == old.routing_node().contents)
+        !matches!(
+            self,
+            Self::Put(new, Some(old)) if new.routing_node().contents == old.routing_node().contents,
+        )
     }
 }

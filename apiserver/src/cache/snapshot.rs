@@ -19,7 +19,8 @@ pub(super) fn node_field(resource: &Resource) -> Option<usize> {
     resource.stored().strategy.selectable_fields().iter().position(|field| *field == NODE_NAME)
 }
 
-/// Objects in key order. A clone shares its memory with the cache and is unaffected by later changes.
+/// Objects in key order. A clone shares its memory with the cache and is unaffected by later
+/// changes.
 #[derive(Clone, Default)]
 pub struct Snapshot {
     by_key: OrdMap<Arc<str>, Arc<CachedObject>>,
@@ -28,7 +29,8 @@ pub struct Snapshot {
     by_label: LabelIndex,
 }
 
-/// An index of object keys by the value of a field. An object's entry is updated only when that value changes.
+/// An index of object keys by the value of a field. An object's entry is updated only when that
+/// value changes.
 #[derive(Clone)]
 struct Index {
     /// Position of the field among the selectable ones.
@@ -38,8 +40,14 @@ struct Index {
 }
 
 impl Index {
-    fn update(&mut self, key: &Arc<str>, now: Option<&CachedObject>, before: Option<&CachedObject>) {
-        let [now, before] = [now, before].map(|object| object.and_then(|object| object.fields.get(self.field)));
+    fn update(
+        &mut self,
+        key: &Arc<str>,
+        now: Option<&CachedObject>,
+        before: Option<&CachedObject>,
+    ) {
+        let [now, before] =
+            [now, before].map(|object| object.and_then(|object| object.fields.get(self.field)));
         if now == before {
             return;
         }
@@ -57,7 +65,10 @@ type Objects<'a> = Box<dyn Iterator<Item = &'a Arc<CachedObject>> + 'a>;
 impl Snapshot {
     /// Creates an empty snapshot with the resource's indexes.
     pub(super) fn of(resource: &Resource) -> Self {
-        Self { by_node: node_field(resource).map(|field| Index { field, entries: OrdSet::new() }), ..Self::default() }
+        Self {
+            by_node: node_field(resource).map(|field| Index { field, entries: OrdSet::new() }),
+            ..Self::default()
+        }
     }
 
     /// Inserts an object and returns the one it replaces.
@@ -100,7 +111,10 @@ impl Snapshot {
     }
 
     /// The objects whose keys begin with a prefix, which ends with a slash.
-    pub fn under<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a Arc<CachedObject>> + use<'a> {
+    pub fn under<'a>(
+        &'a self,
+        prefix: &str,
+    ) -> impl Iterator<Item = &'a Arc<CachedObject>> + use<'a> {
         self.between(prefix, &end_of(prefix))
     }
 
@@ -110,20 +124,37 @@ impl Snapshot {
         prefix: &str,
         selector: &'a LabelSelector,
     ) -> impl Iterator<Item = &'a Arc<CachedObject>> + use<'a> {
-        self.candidates(&Interest::Everything, selector, prefix, prefix).filter(|object| selector.matches(&object.header.labels))
+        self.candidates(&Interest::Everything, selector, prefix, prefix)
+            .filter(|object| selector.matches(&object.header.labels))
     }
 
-    /// A superset of the objects under `prefix`, from key `start` on, that match `interest` and `selector`.
+    /// A superset of the objects under `prefix`, from key `start` on, that match `interest` and
+    /// `selector`.
     #[must_use]
-    pub fn candidates<'a>(&'a self, interest: &Interest, selector: &'a LabelSelector, prefix: &str, start: &str) -> Objects<'a> {
+    pub fn candidates<'a>(
+        &'a self,
+        interest: &Interest,
+        selector: &'a LabelSelector,
+        prefix: &str,
+        start: &str,
+    ) -> Objects<'a> {
         let end = end_of(prefix);
         match (interest, &self.by_node) {
-            (Interest::Object(key), _) => Box::new(self.get(key).filter(|_| (start..&*end).contains(&&**key)).into_iter()),
+            (Interest::Object(key), _) => {
+                Box::new(self.get(key).filter(|_| (start..&*end).contains(&&**key)).into_iter())
+            }
             (Interest::Field(field, value), Some(index)) if *field == index.field => {
                 let entry = |key: &str| (Arc::from(value.as_str()), Arc::from(key));
-                Box::new(index.entries.range(entry(start)..entry(&end)).filter_map(|(_, key)| self.get(key)))
+                Box::new(
+                    index
+                        .entries
+                        .range(entry(start)..entry(&end))
+                        .filter_map(|(_, key)| self.get(key)),
+                )
             }
-            _ if labels::named(selector).next().is_some() => Box::new(self.leaping(selector, start, end)),
+            _ if labels::named(selector).next().is_some() => {
+                Box::new(self.leaping(selector, start, end))
+            }
             _ => Box::new(self.between(start, &end)),
         }
     }
@@ -153,8 +184,14 @@ impl Snapshot {
         })
     }
 
-    fn between<'a>(&'a self, start: &str, end: &str) -> impl Iterator<Item = &'a Arc<CachedObject>> + use<'a> {
-        self.by_key.range::<_, str>((Bound::Included(start), Bound::Excluded(end))).map(|(_, object)| object)
+    fn between<'a>(
+        &'a self,
+        start: &str,
+        end: &str,
+    ) -> impl Iterator<Item = &'a Arc<CachedObject>> + use<'a> {
+        self.by_key
+            .range::<_, str>((Bound::Included(start), Bound::Excluded(end)))
+            .map(|(_, object)| object)
     }
 }
 
@@ -183,16 +220,33 @@ mod tests {
     }
 
     fn labelled_pod(key: &str, node: &str, labels: &Value) -> Arc<CachedObject> {
-        let stored =
-            json!({"kind": "Pod", "apiVersion": "v1", "metadata": {"labels": labels}, "spec": {"nodeName": node}}).to_string();
-        Arc::new(decode_object(&Encryption::default(), registry::of(&PODS).unwrap(), key, &stored.into(), 1).unwrap())
+        let stored = json!({
+            "kind": "Pod",
+            "apiVersion": "v1",
+            "metadata": {"labels": labels},
+            "spec": {"nodeName": node},
+        })
+        .to_string();
+        Arc::new(
+            decode_object(
+                &Encryption::default(),
+                registry::of(&PODS).unwrap(),
+                key,
+                &stored.into(),
+                1,
+            )
+            .unwrap(),
+        )
     }
 
     fn key() -> impl Strategy<Value = String> {
-        (0..NAMESPACES.len(), 0..40).prop_map(|(namespace, name)| format!("/registry/pods/{}/{name}", NAMESPACES[namespace]))
+        (0..NAMESPACES.len(), 0..40).prop_map(|(namespace, name)| {
+            format!("/registry/pods/{}/{name}", NAMESPACES[namespace])
+        })
     }
 
-    /// The cost of a label query must be proportional to its result. Of 5,000 pods, all share one label and two share another.
+    /// The cost of a label query must be proportional to its result. Of 5,000 pods, all share one
+    /// label and two share another.
     #[test]
     fn label_query_skips_non_matching_pods() {
         let mut snapshot = Snapshot::of(registry::of(&PODS).unwrap());
@@ -201,17 +255,21 @@ mod tests {
             snapshot.insert(&labelled_pod(&format!("/registry/pods/a/{number:04}"), "", &labels));
         }
         snapshot.insert(&labelled_pod("/registry/pods/b/beyond", "", &json!({"app": "700"})));
-        for (selector, found) in [("app=700", 2), ("all=yes,app=700", 2), ("app in (700,90),all", 4), ("app=none", 0)] {
+        for (selector, found) in
+            [("app=700", 2), ("all=yes,app=700", 2), ("app in (700,90),all", 4), ("app=none", 0)]
+        {
             let selector = LabelSelector::parse(selector).unwrap();
             let prefix = "/registry/pods/a/";
             assert_eq!(snapshot.labelled(prefix, &selector).count(), found, "{selector}");
-            let looked_at = snapshot.candidates(&Interest::Everything, &selector, prefix, prefix).count();
+            let looked_at =
+                snapshot.candidates(&Interest::Everything, &selector, prefix, prefix).count();
             assert!(looked_at <= (found + 1) * (MISSES_MAX + 2), "{selector}: {looked_at}");
         }
     }
 
     proptest! {
-        /// Index seeks must never skip a match while labels, most of them on few objects, are added, changed and removed.
+        /// Index seeks must never skip a match while labels, most of them on few objects, are
+        /// added, changed and removed.
         #[test]
         fn indexed_label_query_matches_full_scan(
             changes in prop::collection::vec((key(), prop::option::weighted(0.8, (0..12_u8, 0..3_u8))), 0..400),
@@ -220,7 +278,10 @@ mod tests {
             let mut snapshot = Snapshot::of(registry::of(&PODS).unwrap());
             for (key, labels) in changes {
                 match labels {
-                    Some((x, y)) => snapshot.insert(&labelled_pod(&key, "", &json!({"x": x.to_string(), "y": y.to_string()}))),
+                    Some((x, y)) => snapshot.insert(&labelled_pod(&key, "", &json!({
+                        "x": x.to_string(),
+                        "y": y.to_string(),
+                    }))),
                     None => snapshot.remove(&key),
                 };
             }
@@ -231,12 +292,16 @@ mod tests {
                 for (prefix, start) in [("/registry/pods/", "/registry/pods/"), (namespace, &start)] {
                     let found = snapshot.candidates(&Interest::Everything, &selector, prefix, start).filter(is_selected);
                     let all = snapshot.under(prefix).filter(|object| &*object.key >= start).filter(is_selected);
-                    prop_assert_eq!(found.map(|object| &object.key).collect::<Vec<_>>(), all.map(|object| &object.key).collect::<Vec<_>>());
+                    prop_assert_eq!(
+                        found.map(|object| &object.key).collect::<Vec<_>>(),
+                        all.map(|object| &object.key).collect::<Vec<_>>(),
+                    );
                 }
             }
         }
 
-        /// A query by node or name must visit only its results while pods are created, moved and deleted.
+        /// A query by node or name must visit only its results while pods are created, moved and
+        /// deleted.
         #[test]
         fn query_by_node_or_name_visits_only_matching_objects(
             changes in prop::collection::vec((key(), prop::option::weighted(0.7, 0..NODES.len())), 0..300),
@@ -262,7 +327,13 @@ mod tests {
                         _ => true,
                     };
                     let found: Vec<&str> = snapshot.candidates(&interest, &any, prefix, start).map(|object| &*object.key).collect();
-                    prop_assert_eq!(found, model.iter().filter(is_wanted).map(|(key, _)| key.as_str()).collect::<Vec<_>>());
+                    prop_assert_eq!(
+                        found,
+                        model.iter()
+                            .filter(is_wanted)
+                            .map(|(key, _)| key.as_str())
+                            .collect::<Vec<_>>(),
+                    );
                 }
             }
         }

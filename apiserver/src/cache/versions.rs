@@ -1,8 +1,10 @@
-//! Caches a custom object's conversions to other versions, made by a conversion webhook or by the schema alone.
+//! Caches a custom object's conversions to other versions, made by a conversion webhook or by the
+//! schema alone.
 //!
-//! Takes a target version and a conversion future, and returns the converted object. A result is cached as long as the object
-//! and the CRD's versions are unchanged, so lists and watches convert once per change and need no webhook for unchanged objects.
-//! Concurrent callers share one conversion; failures are not cached.
+//! Takes a target version and a conversion future, and returns the converted object. A result is
+//! cached as long as the object and the CRD's versions are unchanged, so lists and watches convert
+//! once per change and need no webhook for unchanged objects. Concurrent callers share one
+//! conversion; failures are not cached.
 
 use std::sync::{Arc, Weak};
 
@@ -71,14 +73,21 @@ impl Versions {
     }
 
     /// Returns the cached conversion, joins one in flight, or starts one with `ask`.
-    pub async fn get_or_convert(&self, served: &Served, ask: impl FnOnce() -> Conversion) -> ConversionResult {
+    pub async fn get_or_convert(
+        &self,
+        served: &Served,
+        ask: impl FnOnce() -> Conversion,
+    ) -> ConversionResult {
         let request = {
             let mut known = self.0.lock();
-            let under_way = match known.iter().find(|known| known.is(served)).map(|known| &known.state) {
-                Some(State::Converted(object)) => return Ok(Arc::clone(object)),
-                Some(State::InFlight(request)) => request.upgrade().filter(|request| request.peek().is_none()),
-                None => None,
-            };
+            let under_way =
+                match known.iter().find(|known| known.is(served)).map(|known| &known.state) {
+                    Some(State::Converted(object)) => return Ok(Arc::clone(object)),
+                    Some(State::InFlight(request)) => {
+                        request.upgrade().filter(|request| request.peek().is_none())
+                    }
+                    None => None,
+                };
             under_way.unwrap_or_else(|| {
                 let request: Shared<Conversion> = ask().shared();
                 if let Some(in_flight) = request.downgrade() {

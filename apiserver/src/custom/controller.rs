@@ -1,7 +1,9 @@
-//! The CRD lifecycle controller: accepts names, establishes the CRD, and deletes its objects before the CRD itself.
+//! The CRD lifecycle controller: accepts names, establishes the CRD, and deletes its objects before
+//! the CRD itself.
 //!
-//! Every server runs it; repeating another server's change is a no-op. In: the cached CRDs, resynced whenever they or the
-//! objects of a terminating CRD change. Out: conditions and deletions.
+//! Every server runs it; repeating another server's change is a no-op. In: the cached CRDs,
+//! resynced whenever they or the objects of a terminating CRD change. Out: conditions and
+//! deletions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,7 +52,11 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
             let definitions = overview.update(&cache.snapshot());
             unfinished = !sync(&handle, resource, &definitions, &mut overview).await;
         }
-        if cancel.run_until_cancelled(updates.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
+        if cancel
+            .run_until_cancelled(updates.changed_or_retry(unfinished.then_some(RETRY)))
+            .await
+            .is_none()
+        {
             return;
         }
         if unfinished {
@@ -60,7 +66,8 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     }
 }
 
-/// A summary of each CRD, kept between syncs to avoid decoding: a cluster may have a thousand CRDs of a megabyte each.
+/// A summary of each CRD, kept between syncs to avoid decoding: a cluster may have a thousand CRDs
+/// of a megabyte each.
 #[derive(Default)]
 struct Overview(BTreeMap<String, CrdSummary>);
 
@@ -76,8 +83,8 @@ struct CrdSummary {
 }
 
 impl Overview {
-    /// Updates the summaries and returns the CRDs to sync. A CRD needs a sync if it changed, is not fully reconciled, or has a
-    /// name conflict that a change in its group may have resolved.
+    /// Updates the summaries and returns the CRDs to sync. A CRD needs a sync if it changed, is not
+    /// fully reconciled, or has a name conflict that a change in its group may have resolved.
     fn update(&mut self, now: &Snapshot) -> Vec<Value> {
         let names: BTreeSet<&str> = now.values().map(|object| object.name()).collect();
         let mut changed_groups = BTreeSet::new();
@@ -95,12 +102,15 @@ impl Overview {
                 self.0.insert(object.name().to_owned(), known);
             }
         }
-        let waits = |known: &CrdSummary| !known.is_settled || !known.has_all_names && changed_groups.contains(&known.group);
+        let waits = |known: &CrdSummary| {
+            !known.is_settled || !known.has_all_names && changed_groups.contains(&known.group)
+        };
         let waiting = now.values().filter(|object| self.0.get(object.name()).is_some_and(waits));
         waiting.map(|object| object.encoded.value()).collect()
     }
 
-    /// Marks a CRD as reconciled and records its accepted names, so that the next CRD cannot claim them.
+    /// Marks a CRD as reconciled and records its accepted names, so that the next CRD cannot claim
+    /// them.
     fn settle(&mut self, definition: &Value, accepted: Names) -> bool {
         if let Some(known) = self.0.get_mut(meta::name(definition)) {
             (known.accepted, known.is_settled) = (accepted, true);
@@ -111,9 +121,9 @@ impl Overview {
     /// The names accepted for the other CRDs in the same group.
     fn taken(&self, definition: &Value) -> Taken {
         let mut taken = Taken::default();
-        for other in
-            self.0.values().filter(|other| definition["spec"]["group"] == *other.group && other.uid != meta::uid(definition))
-        {
+        for other in self.0.values().filter(|other| {
+            definition["spec"]["group"] == *other.group && other.uid != meta::uid(definition)
+        }) {
             taken.add(&other.accepted);
         }
         taken
@@ -134,10 +144,16 @@ impl CrdSummary {
 }
 
 /// Syncs each CRD once. Returns whether all are fully reconciled.
-async fn sync(handle: &Handle, resource: &'static Resource, definitions: &[Value], overview: &mut Overview) -> bool {
+async fn sync(
+    handle: &Handle,
+    resource: &'static Resource,
+    definitions: &[Value],
+    overview: &mut Overview,
+) -> bool {
     let mut done = true;
     // Sync terminating CRDs last, so that they do not delay new ones.
-    let (going, coming): (Vec<&Value>, Vec<&Value>) = definitions.iter().partition(|definition| meta::is_deleting(definition));
+    let (going, coming): (Vec<&Value>, Vec<&Value>) =
+        definitions.iter().partition(|definition| meta::is_deleting(definition));
     for definition in coming.into_iter().chain(going) {
         let worked = if meta::is_deleting(definition) {
             finish(handle, resource, definition).await
@@ -149,7 +165,11 @@ async fn sync(handle: &Handle, resource: &'static Resource, definitions: &[Value
             Ok(finished) => done &= finished,
             Err(status) if status.code == 404 => {}
             Err(status) => {
-                tracing::debug!(crd = meta::name(definition), %status, "cannot sync the CRD; retrying");
+                tracing::debug!(
+                    crd = meta::name(definition),
+                    %status,
+                    "cannot sync the CRD; retrying",
+                );
                 done = false;
             }
         }
@@ -158,15 +178,25 @@ async fn sync(handle: &Handle, resource: &'static Resource, definitions: &[Value
 }
 
 /// Accepts a CRD's non-conflicting names and returns its resulting `acceptedNames`.
-async fn accept(handle: &Handle, resource: &'static Resource, definition: &Value, taken: &Taken) -> Result<Names, Status> {
+async fn accept(
+    handle: &Handle,
+    resource: &'static Resource,
+    definition: &Value,
+    taken: &Taken,
+) -> Result<Names, Status> {
     let now = Timestamp::now();
     let next = reconcile(definition, taken, now);
     let names = Names::parse(&next["status"]["acceptedNames"]);
     if next == *definition {
         return Ok(names);
     }
-    let change =
-        |current: &Value| Some(if meta::is_deleting(current) { current.clone() } else { reconcile(current, taken, now) });
+    let change = |current: &Value| {
+        Some(if meta::is_deleting(current) {
+            current.clone()
+        } else {
+            reconcile(current, taken, now)
+        })
+    };
     write(handle, resource, definition, now, change).await.map(|()| names)
 }
 
@@ -181,17 +211,28 @@ async fn write(
     let change = |current: Value| {
         // The change does not apply to a CRD that was recreated under the same name.
         if meta::uid(&current) != meta::uid(definition) {
-            return Err(Status::not_found(resource.key.group, resource.key.plural, meta::name(definition)));
+            return Err(Status::not_found(
+                resource.key.group,
+                resource.key.plural,
+                meta::name(definition),
+            ));
         }
-        let Some(mut next) = change(&current) else { return Ok(Outcome::Remove(current, Guard::default())) };
+        let Some(mut next) = change(&current) else {
+            return Ok(Outcome::Remove(current, Guard::default()));
+        };
         ownership::updated(resource, Part::Status, &current, &mut next, MANAGER, now);
         Ok(Outcome::Store(next, Guard::default()))
     };
     handle.server().storage.change(resource, "", meta::name(definition), change).await.map(drop)
 }
 
-/// Deletes a terminating CRD's objects, then removes its cleanup finalizer. Returns whether cleanup is complete.
-pub(super) async fn finish(handle: &Handle, resource: &'static Resource, definition: &Value) -> Result<bool, Status> {
+/// Deletes a terminating CRD's objects, then removes its cleanup finalizer. Returns whether cleanup
+/// is complete.
+pub(super) async fn finish(
+    handle: &Handle,
+    resource: &'static Resource,
+    definition: &Value,
+) -> Result<bool, Status> {
     if !meta::finalizers(definition).any(|name| name == CLEANUP_FINALIZER) {
         return Ok(true);
     }
@@ -200,8 +241,16 @@ pub(super) async fn finish(handle: &Handle, resource: &'static Resource, definit
     let is_done = matches!(deleted, Ok(true));
     let (status, reason, message) = match &deleted {
         Ok(true) => ("False", "InstanceDeletionCompleted", "removed all instances".to_owned()),
-        Ok(false) => ("True", "InstanceDeletionInProgress", "CustomResource deletion is in progress".to_owned()),
-        Err(error) => ("True", "InstanceDeletionFailed", format!("could not issue all deletes: {}", error.message)),
+        Ok(false) => (
+            "True",
+            "InstanceDeletionInProgress",
+            "CustomResource deletion is in progress".to_owned(),
+        ),
+        Err(error) => (
+            "True",
+            "InstanceDeletionFailed",
+            format!("could not issue all deletes: {}", error.message),
+        ),
     };
     let change = |current: &Value| {
         let mut next = current.clone();
@@ -209,7 +258,10 @@ pub(super) async fn finish(handle: &Handle, resource: &'static Resource, definit
             return Some(next);
         }
         if is_done {
-            let kept: Vec<Value> = meta::finalizers(current).filter(|name| *name != CLEANUP_FINALIZER).map(Value::from).collect();
+            let kept: Vec<Value> = meta::finalizers(current)
+                .filter(|name| *name != CLEANUP_FINALIZER)
+                .map(Value::from)
+                .collect();
             if kept.is_empty() {
                 return None;
             }

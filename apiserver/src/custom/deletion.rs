@@ -1,7 +1,8 @@
 //! Deletes the objects of a terminating CRD.
 //!
-//! In: the CRD. Out: whether its objects are gone. They are deleted directly in storage, whatever their version and whether or
-//! not it is served. Admission and conversion are skipped, because the webhooks' owner is often deleted together with the CRD.
+//! In: the CRD. Out: whether its objects are gone. They are deleted directly in storage, whatever
+//! their version and whether or not it is served. Admission and conversion are skipped, because the
+//! webhooks' owner is often deleted together with the CRD.
 
 use futures::future::try_join_all;
 use kontiki_api::{object::meta, registry::Resource, status::Status};
@@ -14,23 +15,30 @@ const DELETIONS_MAX: usize = 500;
 /// Concurrent deletions, which can share a disk sync.
 const DELETIONS_AT_ONCE: usize = 16;
 
-/// Deletes a batch of a CRD's objects and returns whether none remain. An object remains until its finalizers are removed.
+/// Deletes a batch of a CRD's objects and returns whether none remain. An object remains until its
+/// finalizers are removed.
 ///
 /// # Errors
 /// An object cannot be read or deleted; 404 if the CRD does not exist.
-pub async fn delete_objects(storage: &Storage, definitions: &Resource, definition: &Value) -> Result<bool, Status> {
+pub async fn delete_objects(
+    storage: &Storage,
+    definitions: &Resource,
+    definition: &Value,
+) -> Result<bool, Status> {
     let name = meta::name(definition);
-    // The CRD may have been established just before its deletion, so wait until the resource table is up to date.
+    // The CRD may have been established just before its deletion, so wait until the resource table
+    // is up to date.
     storage.catch_up().await?;
     let Some(resource) = storage.caches.custom.table().stored(name) else { return Ok(true) };
     storage.all_readable(resource, &resource.prefix)?;
     let objects = storage.caches.of(resource).map(|cache| cache.snapshot()).unwrap_or_default();
-    // Another server may have finished the cleanup, and the CRD may have been recreated. Checking the UID after taking the
-    // snapshot proves that the objects belong to the terminating CRD.
+    // Another server may have finished the cleanup, and the CRD may have been recreated. Checking
+    // the UID after taking the snapshot proves that the objects belong to the terminating CRD.
     if storage.get(definitions, "", name).await?.uid() != meta::uid(definition) {
         return Err(Status::not_found(definitions.key.group, definitions.key.plural, name));
     }
-    let standing: Vec<_> = objects.values().filter(|object| !object.header.is_deleting).take(DELETIONS_MAX).collect();
+    let standing: Vec<_> =
+        objects.values().filter(|object| !object.header.is_deleting).take(DELETIONS_MAX).collect();
     for some in standing.chunks(DELETIONS_AT_ONCE) {
         try_join_all(some.iter().map(|object| delete_object(storage, resource, object))).await?;
     }
@@ -38,7 +46,11 @@ pub async fn delete_objects(storage: &Storage, definitions: &Resource, definitio
     Ok(storage.caches.of(resource).is_none_or(|cache| cache.snapshot().is_empty()))
 }
 
-async fn delete_object(storage: &Storage, resource: &Resource, object: &CachedObject) -> Result<(), Status> {
+async fn delete_object(
+    storage: &Storage,
+    resource: &Resource,
+    object: &CachedObject,
+) -> Result<(), Status> {
     match delete::without_admission(storage, resource, object).await {
         // 404 and 409 are expected: other servers delete the same objects concurrently.
         Err(status) if !matches!(status.code, 404 | 409) => Err(status),

@@ -31,10 +31,23 @@ pub fn batches<'o, 'v>(mut objects: &'o [&'v Value]) -> Vec<&'o [&'v Value]> {
     parts
 }
 
-/// Builds a ConversionReview request in the first supported version of the webhook's `conversionReviewVersions`.
-pub fn build_request(webhook: &Value, uid: &str, wanted: &str, objects: &[&Value]) -> Result<Value, String> {
-    let read = webhook["conversionReviewVersions"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let version = read.into_iter().find(|version| VERSIONS.contains(version)).ok_or("no supported conversion review versions")?;
+/// Builds a ConversionReview request in the first supported version of the webhook's
+/// `conversionReviewVersions`.
+pub fn build_request(
+    webhook: &Value,
+    uid: &str,
+    wanted: &str,
+    objects: &[&Value],
+) -> Result<Value, String> {
+    let read = webhook["conversionReviewVersions"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str);
+    let version = read
+        .into_iter()
+        .find(|version| VERSIONS.contains(version))
+        .ok_or("no supported conversion review versions")?;
     Ok(json!({
         "kind": "ConversionReview",
         "apiVersion": format!("apiextensions.k8s.io/{version}"),
@@ -42,7 +55,8 @@ pub fn build_request(webhook: &Value, uid: &str, wanted: &str, objects: &[&Value
     }))
 }
 
-/// Validates a response and returns the converted objects with their original metadata, except labels and annotations.
+/// Validates a response and returns the converted objects with their original metadata, except
+/// labels and annotations.
 ///
 /// # Errors
 /// The response is invalid. The message continues the sentence "conversion webhook for ...".
@@ -58,19 +72,32 @@ pub fn converted(review: &Value, answer: &Value) -> Result<Vec<Value>, String> {
     }
     let is_list = requested.len() > 1;
     let restore = |(index, (object, original)): (usize, (Value, &Value))| {
-        let at = |what: &str| if is_list { format!("{what} at index {index}") } else { what.to_owned() };
+        let at =
+            |what: &str| if is_list { format!("{what} at index {index}") } else { what.to_owned() };
         check_kind(wanted, &object, original).map_err(|why| {
-            format!("returned invalid {}object at index {index}: {why}", if is_list { "converted " } else { "" })
+            format!(
+                "returned invalid {}object at index {index}: {why}",
+                if is_list { "converted " } else { "" }
+            )
         })?;
-        check_identity(&object, original)
-            .map_err(|why| format!("returned invalid {}: {why}", at(if is_list { "converted object" } else { "object" })))?;
-        restored(object, original)
-            .map_err(|why| format!("returned invalid {}: {why}", at(if is_list { "metadata in object" } else { "metadata" })))
+        check_identity(&object, original).map_err(|why| {
+            format!(
+                "returned invalid {}: {why}",
+                at(if is_list { "converted object" } else { "object" })
+            )
+        })?;
+        restored(object, original).map_err(|why| {
+            format!(
+                "returned invalid {}: {why}",
+                at(if is_list { "metadata in object" } else { "metadata" })
+            )
+        })
     };
     objects.into_iter().zip(requested).enumerate().map(restore).collect()
 }
 
-/// Checks that the response matches the request and reports success. For v1beta1, only success is checked.
+/// Checks that the response matches the request and reports success. For v1beta1, only success is
+/// checked.
 fn check_response(review: &Value, answer: &Value, uid: &str) -> Result<(), String> {
     let response = &answer["response"];
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -80,7 +107,9 @@ fn check_response(review: &Value, answer: &Value, uid: &str) -> Result<(), Strin
             let kind = text(&answer["kind"]);
             let version = if version.is_empty() { "/" } else { &version };
             let wanted = "apiextensions.k8s.io/v1, Kind=ConversionReview";
-            return Err(format!("expected webhook response of {wanted}, got {version}, Kind={kind}"));
+            return Err(format!(
+                "expected webhook response of {wanted}, got {version}, Kind={kind}"
+            ));
         }
         let found = text(&response["uid"]);
         if response.is_object() && found != uid {
@@ -92,15 +121,18 @@ fn check_response(review: &Value, answer: &Value, uid: &str) -> Result<(), Strin
     }
     match (text(&response["result"]["status"]).as_str(), text(&response["result"]["message"])) {
         ("Success", _) => Ok(()),
-        (status, message) if message.is_empty() => Err(format!("response.result.status was '{status}', not 'Success'")),
+        (status, message) if message.is_empty() => {
+            Err(format!("response.result.status was '{status}', not 'Success'"))
+        }
         (_, message) => Err(message),
     }
 }
 
 fn check_kind(wanted: &str, object: &Value, original: &Value) -> Result<(), String> {
-    for (what, field, expected) in
-        [("groupVersion", "apiVersion", wanted), ("kind", "kind", original["kind"].as_str().unwrap_or_default())]
-    {
+    for (what, field, expected) in [
+        ("groupVersion", "apiVersion", wanted),
+        ("kind", "kind", original["kind"].as_str().unwrap_or_default()),
+    ] {
         let found = object[field].as_str().unwrap_or_default();
         if found != expected {
             return Err(format!("invalid {what} (expected {expected}, received {found})"));
@@ -130,10 +162,16 @@ fn restored(mut object: Value, original: &Value) -> Result<Value, String> {
             continue;
         };
         let Some(entries) = value.as_object() else {
-            return Err(format!("invalid metadata.{field} of type {} in converted object", go_type(value)));
+            return Err(format!(
+                "invalid metadata.{field} of type {} in converted object",
+                go_type(value)
+            ));
         };
         if let Some((name, other)) = entries.iter().find(|(_, value)| !value.is_string()) {
-            return Err(format!("metadata.{field}[{name}] must be a string, but is {} in converted object", go_type(other)));
+            return Err(format!(
+                "metadata.{field}[{name}] must be a string, but is {} in converted object",
+                go_type(other)
+            ));
         }
         if meta::get(original, field) != Some(value) {
             let mut errors = Vec::new();
@@ -156,18 +194,25 @@ mod tests {
     use super::*;
 
     fn asked(versions: &Value, objects: &[&Value]) -> Value {
-        build_request(&json!({ "conversionReviewVersions": versions }), "u", "g/v2", objects).unwrap()
+        build_request(&json!({ "conversionReviewVersions": versions }), "u", "g/v2", objects)
+            .unwrap()
     }
 
     #[test]
     fn review_uses_first_supported_version() {
         let object = json!({"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "x"}});
-        for (versions, version) in [(json!(["v1beta1"]), "v1beta1"), (json!(["v9", "v1", "v1beta1"]), "v1")] {
-            assert_eq!(asked(&versions, &[&object])["apiVersion"], format!("apiextensions.k8s.io/{version}"));
+        for (versions, version) in
+            [(json!(["v1beta1"]), "v1beta1"), (json!(["v9", "v1", "v1beta1"]), "v1")]
+        {
+            assert_eq!(
+                asked(&versions, &[&object])["apiVersion"],
+                format!("apiextensions.k8s.io/{version}")
+            );
         }
         // A v1beta1 response may omit `apiVersion`, `kind` and `uid`.
         let made = json!({"apiVersion": "g/v2", "kind": "K", "metadata": {"name": "x"}});
-        let plain = json!({"response": {"result": {"status": "Success"}, "convertedObjects": [made]}});
+        let plain =
+            json!({"response": {"result": {"status": "Success"}, "convertedObjects": [made]}});
         assert_eq!(converted(&asked(&json!(["v1beta1"]), &[&object]), &plain), Ok(vec![made]));
         assert!(converted(&asked(&json!(["v1"]), &[&object]), &plain).is_err());
     }

@@ -68,7 +68,11 @@ impl CustomResources {
     #[must_use]
     pub fn find(&self, group: &str, version: &str, plural: &str) -> Option<&'static Resource> {
         let table = self.table.read();
-        if table.by_path.is_empty() { None } else { table.by_path.get(&path(group, version, plural)).copied() }
+        if table.by_path.is_empty() {
+            None
+        } else {
+            table.by_path.get(&path(group, version, plural)).copied()
+        }
     }
 
     /// Whether the table reflects the current contents of the CRD cache.
@@ -97,7 +101,9 @@ impl CustomResources {
             }
             table.definitions.insert(name, known);
         }
-        table.resources.sort_by_key(|resource| (resource.key.group, versions::rank(resource.key.version), resource.key.plural));
+        table.resources.sort_by_key(|resource| {
+            (resource.key.group, versions::rank(resource.key.version), resource.key.plural)
+        });
         let table = Arc::new(table);
         *self.table.write() = Arc::clone(&table);
         table
@@ -105,49 +111,69 @@ impl CustomResources {
 
     fn read(&self, object: &CachedObject, before: Option<&Definition>) -> CrdEntry {
         let definition = Arc::new(Definition::parse_after(&object.encoded.value(), before));
-        let mut resources = if definition.is_served { self.entries.of(&definition) } else { Vec::new() };
+        let mut resources =
+            if definition.is_served { self.entries.of(&definition) } else { Vec::new() };
         resources.retain(|resource| registry::of(&resource.key).is_none());
         let stored = if definition.is_served { self.entries.stored(&definition) } else { None };
         // A built-in kind with the same storage prefix takes precedence.
-        let stored = stored.filter(|stored| registry::all().iter().all(|built_in| built_in.prefix != stored.prefix));
+        let stored = stored.filter(|stored| {
+            registry::all().iter().all(|built_in| built_in.prefix != stored.prefix)
+        });
         CrdEntry { revision: object.revision, definition, resources, stored }
     }
 }
 
 impl Table {
-    /// One resource per CRD that may have objects, keyed by the storage prefix that identifies its cache. Prefers a served
-    /// version.
+    /// One resource per CRD that may have objects, keyed by the storage prefix that identifies its
+    /// cache. Prefers a served version.
     #[must_use]
     pub fn by_prefix(&self) -> BTreeMap<&str, &'static Resource> {
         let of = |known: &CrdEntry| known.resources.first().copied().or(known.stored);
-        self.definitions.values().filter_map(of).map(|resource| (resource.prefix.as_str(), resource)).collect()
+        self.definitions
+            .values()
+            .filter_map(of)
+            .map(|resource| (resource.prefix.as_str(), resource))
+            .collect()
     }
 
     /// Storage prefixes of the CRDs whose spec or names differ from those in `before`.
     pub fn changed_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a str> {
         let changed = move |(name, known): (&String, &'a CrdEntry)| {
-            let old = before.definitions.get(name).filter(|old| !old.definition.has_same_spec_and_names(&known.definition));
-            old.and(known.resources.first().copied().or(known.stored)).map(|resource| resource.prefix.as_str())
+            let old = before
+                .definitions
+                .get(name)
+                .filter(|old| !old.definition.has_same_spec_and_names(&known.definition));
+            old.and(known.resources.first().copied().or(known.stored))
+                .map(|resource| resource.prefix.as_str())
         };
         self.definitions.iter().filter_map(changed)
     }
 
-    /// The resource for direct access to a CRD's stored objects; `None` if the CRD was never established.
+    /// The resource for direct access to a CRD's stored objects; `None` if the CRD was never
+    /// established.
     #[must_use]
     pub fn stored(&self, definition: &str) -> Option<&'static Resource> {
         self.definitions.get(definition)?.stored
     }
 
     /// All served versions of a resource, including the given one.
-    pub fn versions_of<'a>(&'a self, resource: &'a Resource) -> impl Iterator<Item = &'static Resource> + 'a {
-        self.of_group(resource.key.group).iter().filter(|other| other.prefix == resource.prefix).copied()
+    pub fn versions_of<'a>(
+        &'a self,
+        resource: &'a Resource,
+    ) -> impl Iterator<Item = &'static Resource> + 'a {
+        self.of_group(resource.key.group)
+            .iter()
+            .filter(|other| other.prefix == resource.prefix)
+            .copied()
     }
 
     /// Whether a CRD of a group is waiting to be established.
     #[must_use]
     pub fn has_unserved(&self, group: &str) -> bool {
         let mut definitions = self.definitions.values().map(|known| &known.definition);
-        definitions.any(|definition| definition.group == group && !definition.is_served && !definition.is_terminating)
+        definitions.any(|definition| {
+            definition.group == group && !definition.is_served && !definition.is_terminating
+        })
     }
 
     /// The served resources of a group.

@@ -29,21 +29,60 @@ async fn ask(handle: &Handle, method: Method, path: &str, body: Value) -> (u16, 
 }
 
 fn definition() -> Value {
-    let spec = json!({"type": "object", "required": ["size"], "properties": {
-        "size": {"type": "integer", "maximum": 5, "x-kubernetes-validations": [{"rule": "self >= oldSelf", "message": "may only grow"}]},
-        "finalizers": {"type": "array", "items": {"type": "string"}},
-        "color": {"type": "string", "default": "red"}}});
-    let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {
-        "spec": spec, "status": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}}});
+    let spec = json!({
+        "type": "object",
+        "required": ["size"],
+        "properties": {
+            "size": {
+                "type": "integer",
+                "maximum": 5,
+                "x-kubernetes-validations": [{
+                    "rule": "self >= oldSelf",
+                    "message": "may only grow",
+                }],
+            },
+            "finalizers": {"type": "array", "items": {"type": "string"}},
+            "color": {"type": "string", "default": "red"},
+        },
+    });
+    let schema = json!({
+        "openAPIV3Schema": {
+            "type": "object",
+            "properties": {
+                "spec": spec,
+                "status": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
+            },
+        },
+    });
     let version = |name: &str, storage: bool| {
-        json!({"name": name, "served": true, "storage": storage, "schema": schema,
-            "subresources": {"status": {}, "scale": {"specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size"}},
+        json!({
+            "name": name,
+            "served": true,
+            "storage": storage,
+            "schema": schema,
+            "subresources": {
+                "status": {},
+                "scale": {"specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size"},
+            },
             "selectableFields": [{"jsonPath": ".spec.color"}],
-            "additionalPrinterColumns": [{"name": "Size", "type": "integer", "jsonPath": ".spec.size"}]})
+            "additionalPrinterColumns": [{
+                "name": "Size",
+                "type": "integer",
+                "jsonPath": ".spec.size",
+            }],
+        })
     };
-    json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "foos.example.com"},
-        "spec": {"group": "example.com", "scope": "Namespaced", "names": {"plural": "foos", "kind": "Foo", "shortNames": ["fo"]},
-            "versions": [version("v1", true), version("v1beta1", false)]}})
+    json!({
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": "foos.example.com"},
+        "spec": {
+            "group": "example.com",
+            "scope": "Namespaced",
+            "names": {"plural": "foos", "kind": "Foo", "shortNames": ["fo"]},
+            "versions": [version("v1", true), version("v1beta1", false)],
+        },
+    })
 }
 
 /// Waits until the CRD satisfies `wanted`, checking at every revision.
@@ -53,7 +92,10 @@ async fn until(handle: &Handle, wanted: impl Fn(Option<&Value>) -> bool) {
     let mut revision = storage.caches.revision();
     let wait = async {
         loop {
-            let found = storage.get_cached(resource, "", "foos.example.com").ok().map(|object| object.encoded.value());
+            let found = storage
+                .get_cached(resource, "", "foos.example.com")
+                .ok()
+                .map(|object| object.encoded.value());
             if wanted(found.as_ref()) {
                 return;
             }
@@ -67,7 +109,12 @@ async fn established() -> Handle {
     let handle = server().await;
     let (code, body) = ask(&handle, Method::POST, DEFINITIONS, definition()).await;
     assert_eq!(code, 201, "{body}");
-    until(&handle, |found| found.is_some_and(|found| kontiki_api::custom::definition::has_condition(found, "Established"))).await;
+    until(&handle, |found| {
+        found.is_some_and(|found| {
+            kontiki_api::custom::definition::has_condition(found, "Established")
+        })
+    })
+    .await;
     handle
 }
 
@@ -78,19 +125,32 @@ fn foo(spec: Value) -> Value {
 #[tokio::test]
 async fn custom_objects_are_pruned_defaulted_and_validated() {
     let handle = established().await;
-    let (code, body) = ask(&handle, Method::POST, FOOS, foo(json!({"size": 1, "unknown": 1}))).await;
+    let (code, body) =
+        ask(&handle, Method::POST, FOOS, foo(json!({"size": 1, "unknown": 1}))).await;
     assert_eq!(code, 201, "{body}");
     assert_eq!(body["spec"], json!({"size": 1, "color": "red"}), "pruned and defaulted");
     assert_eq!(body["metadata"]["generation"], 1);
-    let named = |spec: Value| json!({"apiVersion": "example.com/v1", "kind": "Foo", "metadata": {"name": "b"}, "spec": spec});
+    let named = |spec: Value| {
+        json!({
+            "apiVersion": "example.com/v1",
+            "kind": "Foo",
+            "metadata": {"name": "b"},
+            "spec": spec,
+        })
+    };
     let (code, body) = ask(&handle, Method::POST, FOOS, named(json!({"size": 9}))).await;
     assert_eq!(code, 422);
     assert_eq!(
         body["message"],
-        "Foo.example.com \"b\" is invalid: spec.size: Invalid value: 9: spec.size in body should be less than or equal to 5"
+        "Foo.example.com \"b\" is invalid: spec.size: Invalid value: 9: spec.size in body should \
+         be less than or equal to 5"
     );
     let (code, body) = ask(&handle, Method::POST, FOOS, named(json!({}))).await;
-    assert_eq!((code, &body["details"]["causes"][0]["message"]), (422, &json!("Required value")), "{body}");
+    assert_eq!(
+        (code, &body["details"]["causes"][0]["message"]),
+        (422, &json!("Required value")),
+        "{body}"
+    );
 }
 
 #[tokio::test]
@@ -106,7 +166,8 @@ async fn nulls_are_dropped_on_create_and_rejected_on_apply() {
     };
     assert_eq!(apply("color").await["spec"]["color"], "red");
     let refused = apply("finalizers").await["message"].as_str().unwrap().to_owned();
-    let why = "spec.finalizers: Invalid value: \"null\": spec.finalizers in body must be of type array: \"null\"";
+    let why = "spec.finalizers: Invalid value: \"null\": spec.finalizers in body must be of type \
+               array: \"null\"";
     assert!(refused.contains(why), "{refused}");
 }
 
@@ -115,13 +176,15 @@ async fn update_requires_resource_version() {
     let handle = established().await;
     let (_, made) = ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     for part in ["", "/status"] {
-        let (code, body) = ask(&handle, Method::PUT, &format!("{FOOS}/a{part}"), foo(json!({"size": 2}))).await;
+        let (code, body) =
+            ask(&handle, Method::PUT, &format!("{FOOS}/a{part}"), foo(json!({"size": 2}))).await;
         assert_eq!(
             (code, &body["message"]),
             (
                 422,
                 &json!(
-                    "foos.example.com \"a\" is invalid: metadata.resourceVersion: Invalid value: 0: must be specified for an update"
+                    "foos.example.com \"a\" is invalid: metadata.resourceVersion: Invalid value: \
+                     0: must be specified for an update"
                 )
             )
         );
@@ -134,7 +197,11 @@ async fn unsupported_subresources_and_verbs_are_rejected() {
     let handle = established().await;
     for (method, part, expected) in [
         (Method::GET, "log", (404, "foos.example.com \"a\" not found")),
-        (Method::DELETE, "status", (405, "delete is not supported on resources of kind \"foos.example.com\"")),
+        (
+            Method::DELETE,
+            "status",
+            (405, "delete is not supported on resources of kind \"foos.example.com\""),
+        ),
     ] {
         let (code, body) = ask(&handle, method, &format!("{FOOS}/a/{part}"), Value::Null).await;
         assert_eq!((code, body["message"].as_str().unwrap()), expected);
@@ -151,7 +218,9 @@ async fn custom_resources_support_protobuf_only_for_metadata() {
         (format!("{protobuf},application/json"), 200),
         (format!("{protobuf};as=PartialObjectMetadata;g=meta.k8s.io;v=v1"), 200),
     ] {
-        let answer = send(&handle, Method::GET, &format!("{FOOS}/a"), &[("accept", &accept)], String::new()).await;
+        let answer =
+            send(&handle, Method::GET, &format!("{FOOS}/a"), &[("accept", &accept)], String::new())
+                .await;
         assert_eq!(answer.code, code, "{accept}");
     }
 }
@@ -159,18 +228,38 @@ async fn custom_resources_support_protobuf_only_for_metadata() {
 #[tokio::test]
 async fn warnings_are_deduplicated_with_deprecation_first() {
     let handle = established().await;
-    let mut changed = ask(&handle, Method::GET, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await.1;
+    let mut changed =
+        ask(&handle, Method::GET, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await.1;
     changed["spec"]["versions"][0]["deprecated"] = json!(true);
-    assert_eq!(ask(&handle, Method::PUT, &format!("{DEFINITIONS}/foos.example.com"), changed).await.0, 200);
-    let is_old =
-        async || send(&handle, Method::GET, FOOS, &[], String::new()).await.headers.contains_key("warning").then_some(());
+    assert_eq!(
+        ask(&handle, Method::PUT, &format!("{DEFINITIONS}/foos.example.com"), changed).await.0,
+        200
+    );
+    let is_old = async || {
+        send(&handle, Method::GET, FOOS, &[], String::new())
+            .await
+            .headers
+            .contains_key("warning")
+            .then_some(())
+    };
     eventually(is_old).await;
     let mut object = foo(json!({"size": 1, "unknown": 1}));
     object["metadata"]["finalizers"] = json!(["mine", "mine"]);
-    let answer = send(&handle, Method::POST, FOOS, &[("content-type", "application/json")], object.to_string()).await;
-    let warnings: Vec<&str> = answer.headers.get_all("warning").iter().map(|value| value.to_str().unwrap()).collect();
+    let answer = send(
+        &handle,
+        Method::POST,
+        FOOS,
+        &[("content-type", "application/json")],
+        object.to_string(),
+    )
+    .await;
+    let warnings: Vec<&str> =
+        answer.headers.get_all("warning").iter().map(|value| value.to_str().unwrap()).collect();
     assert_eq!(warnings.len(), 3, "{warnings:?}");
-    assert!(warnings[0].contains("is deprecated") && warnings[1].contains("unknown field"), "{warnings:?}");
+    assert!(
+        warnings[0].contains("is deprecated") && warnings[1].contains("unknown field"),
+        "{warnings:?}"
+    );
 }
 
 #[tokio::test]
@@ -180,10 +269,17 @@ async fn finalizers_of_custom_resources_need_no_domain() {
     object["metadata"]["finalizers"] = json!(["mine"]);
     let (code, body) = ask(&handle, Method::POST, FOOS, object).await;
     assert_eq!((code, &body["metadata"]["finalizers"]), (201, &json!(["mine"])), "{body}");
-    let (code, body) = ask(&handle, Method::PATCH, &format!("{FOOS}/a"), json!({"metadata": {"finalizers": ["other"]}})).await;
+    let (code, body) = ask(
+        &handle,
+        Method::PATCH,
+        &format!("{FOOS}/a"),
+        json!({"metadata": {"finalizers": ["other"]}}),
+    )
+    .await;
     assert_eq!((code, &body["metadata"]["finalizers"]), (200, &json!(["other"])), "{body}");
     let account = json!({"metadata": {"name": "a", "finalizers": ["mine"]}});
-    let (code, body) = ask(&handle, Method::POST, "/api/v1/namespaces/default/serviceaccounts", account).await;
+    let (code, body) =
+        ask(&handle, Method::POST, "/api/v1/namespaces/default/serviceaccounts", account).await;
     assert_eq!(code, 422, "{body}");
 }
 
@@ -192,8 +288,14 @@ async fn patch_cannot_change_kind_api_version_or_name() {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     for (patch, expected) in [
-        (json!({"kind": "Bar"}), "Bar.example.com \"a\" is invalid: kind: Invalid value: \"Bar\": must be Foo"),
-        (json!({"apiVersion": "example.com/v2"}), "apiVersion: Invalid value: \"example.com/v2\": must be example.com/v1"),
+        (
+            json!({"kind": "Bar"}),
+            "Bar.example.com \"a\" is invalid: kind: Invalid value: \"Bar\": must be Foo",
+        ),
+        (
+            json!({"apiVersion": "example.com/v2"}),
+            "apiVersion: Invalid value: \"example.com/v2\": must be example.com/v1",
+        ),
         (json!({"kind": null}), "Object 'Kind' is missing in "),
         (
             json!({"metadata": {"name": null}}),
@@ -201,7 +303,10 @@ async fn patch_cannot_change_kind_api_version_or_name() {
         ),
     ] {
         let (code, body) = ask(&handle, Method::PATCH, &format!("{FOOS}/a"), patch).await;
-        assert!((400..423).contains(&code) && body["message"].as_str().unwrap().contains(expected), "{code} {body}");
+        assert!(
+            (400..423).contains(&code) && body["message"].as_str().unwrap().contains(expected),
+            "{code} {body}"
+        );
     }
     let (_, body) = ask(&handle, Method::GET, &format!("{FOOS}/a"), Value::Null).await;
     assert_eq!((&body["kind"], &body["metadata"]["generation"]), (&json!("Foo"), &json!(1)));
@@ -213,35 +318,65 @@ async fn crd_serves_versions_subresources_selectors_and_discovery() {
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     let beta = "/apis/example.com/v1beta1/namespaces/default/foos";
     let (_, body) = ask(&handle, Method::GET, &format!("{beta}/a"), Value::Null).await;
-    assert_eq!((&body["apiVersion"], &body["spec"]["size"]), (&json!("example.com/v1beta1"), &json!(1)));
-    let (code, body) = ask(&handle, Method::PATCH, &format!("{beta}/a"), json!({"spec": {"size": 3}})).await;
+    assert_eq!(
+        (&body["apiVersion"], &body["spec"]["size"]),
+        (&json!("example.com/v1beta1"), &json!(1))
+    );
+    let (code, body) =
+        ask(&handle, Method::PATCH, &format!("{beta}/a"), json!({"spec": {"size": 3}})).await;
     assert_eq!((code, &body["metadata"]["generation"]), (200, &json!(2)), "{body}");
-    let (code, body) = ask(&handle, Method::PATCH, &format!("{FOOS}/a"), json!({"spec": {"size": 2}})).await;
-    assert_eq!((code, body["message"].as_str().unwrap().ends_with("may only grow")), (422, true), "{body}");
-    let (_, body) =
-        ask(&handle, Method::PATCH, &format!("{FOOS}/a/status"), json!({"status": {"size": 3}, "spec": {"size": 5}})).await;
+    let (code, body) =
+        ask(&handle, Method::PATCH, &format!("{FOOS}/a"), json!({"spec": {"size": 2}})).await;
+    assert_eq!(
+        (code, body["message"].as_str().unwrap().ends_with("may only grow")),
+        (422, true),
+        "{body}"
+    );
+    let (_, body) = ask(
+        &handle,
+        Method::PATCH,
+        &format!("{FOOS}/a/status"),
+        json!({"status": {"size": 3}, "spec": {"size": 5}}),
+    )
+    .await;
     assert_eq!((&body["status"]["size"], &body["spec"]["size"]), (&json!(3), &json!(3)), "{body}");
     let other = json!({"metadata": {"name": "b"}, "spec": {"replicas": 4}});
     let (code, body) = ask(&handle, Method::PUT, &format!("{FOOS}/a/scale"), other).await;
-    assert_eq!((code, &body["message"]), (400, &json!("the name of the object (b) does not match the name on the URL (a)")));
-    let (_, body) = ask(&handle, Method::PATCH, &format!("{FOOS}/a/scale"), json!({"spec": {"replicas": 4}})).await;
-    assert_eq!((&body["spec"]["replicas"], &body["status"]["replicas"]), (&json!(4), &json!(3)), "{body}");
+    assert_eq!(
+        (code, &body["message"]),
+        (400, &json!("the name of the object (b) does not match the name on the URL (a)"))
+    );
+    let (_, body) =
+        ask(&handle, Method::PATCH, &format!("{FOOS}/a/scale"), json!({"spec": {"replicas": 4}}))
+            .await;
+    assert_eq!(
+        (&body["spec"]["replicas"], &body["status"]["replicas"]),
+        (&json!(4), &json!(3)),
+        "{body}"
+    );
     for (selector, count) in [("spec.color%3Dred", 1), ("spec.color%3Dblue", 0)] {
-        let (_, body) = ask(&handle, Method::GET, &format!("{FOOS}?fieldSelector={selector}"), Value::Null).await;
+        let (_, body) =
+            ask(&handle, Method::GET, &format!("{FOOS}?fieldSelector={selector}"), Value::Null)
+                .await;
         assert_eq!(body["items"].as_array().unwrap().len(), count, "{body}");
     }
     let (_, body) = ask(&handle, Method::GET, "/apis/example.com", Value::Null).await;
     assert_eq!(body["preferredVersion"]["version"], "v1");
     let (_, body) = ask(&handle, Method::GET, "/apis/example.com/v1", Value::Null).await;
-    assert_eq!((&body["resources"][0]["shortNames"], &body["resources"][1]["name"]), (&json!(["fo"]), &json!("foos/status")));
+    assert_eq!(
+        (&body["resources"][0]["shortNames"], &body["resources"][1]["name"]),
+        (&json!(["fo"]), &json!("foos/status"))
+    );
     let (_, body) = ask(&handle, Method::GET, "/openapi/v3/apis/example.com/v1", Value::Null).await;
     assert_eq!(
-        body["components"]["schemas"]["com.example.v1.Foo"]["properties"]["spec"]["properties"]["color"]["default"],
+        body["components"]["schemas"]["com.example.v1.Foo"]["properties"]["spec"]["properties"]["color"]
+            ["default"],
         "red"
     );
     let (_, body) = ask(&handle, Method::GET, "/openapi/v2", Value::Null).await;
     assert!(body["definitions"]["com.example.v1beta1.Foo"]["properties"]["metadata"].is_object());
-    let selectable = &body["definitions"]["com.example.v1.FooList"]["x-kubernetes-selectable-fields"];
+    let selectable =
+        &body["definitions"]["com.example.v1.FooList"]["x-kubernetes-selectable-fields"];
     assert_eq!(*selectable, json!([{"fieldPath": "spec.color"}]));
 }
 
@@ -250,8 +385,17 @@ async fn scale_update_is_validated_against_schema() {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 3}))).await;
     for (replicas, message) in [(100, "should be less than or equal to 5"), (2, "may only grow")] {
-        let (code, body) = ask(&handle, Method::PATCH, &format!("{FOOS}/a/scale"), json!({"spec": {"replicas": replicas}})).await;
-        assert!(code == 422 && body["message"].as_str().unwrap().contains(message), "{code} {body}");
+        let (code, body) = ask(
+            &handle,
+            Method::PATCH,
+            &format!("{FOOS}/a/scale"),
+            json!({"spec": {"replicas": replicas}}),
+        )
+        .await;
+        assert!(
+            code == 422 && body["message"].as_str().unwrap().contains(message),
+            "{code} {body}"
+        );
     }
     let (_, body) = ask(&handle, Method::GET, &format!("{FOOS}/a/scale"), Value::Null).await;
     assert_eq!(body["spec"]["replicas"], 3, "{body}");
@@ -261,7 +405,9 @@ async fn scale_update_is_validated_against_schema() {
     let (code, body) = ask(&handle, Method::GET, &format!("{FOOS}/b/scale"), Value::Null).await;
     let message = "Internal error occurred: the spec replicas field \".spec.size\" does not exist";
     assert_eq!((code, &body["message"]), (500, &json!(message)));
-    let (code, body) = ask(&handle, Method::PATCH, &format!("{FOOS}/b/scale"), json!({"spec": {"replicas": 1}})).await;
+    let (code, body) =
+        ask(&handle, Method::PATCH, &format!("{FOOS}/b/scale"), json!({"spec": {"replicas": 1}}))
+            .await;
     assert_eq!((code, &body["spec"]["replicas"]), (200, &json!(1)), "{body}");
 }
 
@@ -275,7 +421,13 @@ async fn spec_field_named_finalizers_does_not_block_deletion() {
         assert_eq!((code, &body["spec"]["finalizers"]), (201, &json!(["x"])), "{body}");
         ask(&handle, Method::DELETE, &format!("{FOOS}/a"), Value::Null).await;
         // The object may already be deleted.
-        ask(&handle, Method::PATCH, &format!("{FOOS}/a"), json!({"metadata": {"finalizers": null}})).await;
+        ask(
+            &handle,
+            Method::PATCH,
+            &format!("{FOOS}/a"),
+            json!({"metadata": {"finalizers": null}}),
+        )
+        .await;
         assert_eq!(ask(&handle, Method::GET, &format!("{FOOS}/a"), Value::Null).await.0, 404);
     }
 }
@@ -284,14 +436,24 @@ async fn spec_field_named_finalizers_does_not_block_deletion() {
 async fn deleting_crd_deletes_its_objects() {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
-    let (code, body) = ask(&handle, Method::DELETE, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await;
-    assert_eq!((code, kontiki_api::custom::definition::has_condition(&body, "Terminating")), (200, true), "{body}");
+    let (code, body) =
+        ask(&handle, Method::DELETE, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await;
+    assert_eq!(
+        (code, kontiki_api::custom::definition::has_condition(&body, "Terminating")),
+        (200, true),
+        "{body}"
+    );
     until(&handle, |found| found.is_none()).await;
     let (code, _) = ask(&handle, Method::GET, &format!("{FOOS}/a"), Value::Null).await;
     assert_eq!(code, 404);
     let (code, body) = ask(&handle, Method::POST, DEFINITIONS, definition()).await;
     assert_eq!(code, 201, "{body}");
-    until(&handle, |found| found.is_some_and(|found| kontiki_api::custom::definition::has_condition(found, "Established"))).await;
+    until(&handle, |found| {
+        found.is_some_and(|found| {
+            kontiki_api::custom::definition::has_condition(found, "Established")
+        })
+    })
+    .await;
     let (_, body) = ask(&handle, Method::GET, FOOS, Value::Null).await;
     assert_eq!(body["items"], json!([]), "{body}");
 }
@@ -300,15 +462,19 @@ async fn deleting_crd_deletes_its_objects() {
 async fn abandoned(served: [bool; 2]) -> Handle {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
-    let mut changed = ask(&handle, Method::GET, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await.1;
+    let mut changed =
+        ask(&handle, Method::GET, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await.1;
     let client = json!({"url": "https://127.0.0.1:1/"});
-    changed["spec"]["conversion"] =
-        json!({"strategy": "Webhook", "webhook": {"clientConfig": client, "conversionReviewVersions": ["v1"]}});
+    changed["spec"]["conversion"] = json!({
+        "strategy": "Webhook",
+        "webhook": {"clientConfig": client, "conversionReviewVersions": ["v1"]},
+    });
     for (index, storage) in [false, true].into_iter().enumerate() {
         changed["spec"]["versions"][index]["storage"] = json!(storage);
         changed["spec"]["versions"][index]["served"] = json!(served[index]);
     }
-    let (code, body) = ask(&handle, Method::PUT, &format!("{DEFINITIONS}/foos.example.com"), changed).await;
+    let (code, body) =
+        ask(&handle, Method::PUT, &format!("{DEFINITIONS}/foos.example.com"), changed).await;
     assert_eq!(code, 200, "{body}");
     handle
 }
@@ -316,25 +482,52 @@ async fn abandoned(served: [bool; 2]) -> Handle {
 #[tokio::test]
 async fn unreachable_webhooks_do_not_block_crd_deletion() {
     let handle = abandoned([true, true]).await;
-    let hook = json!({"name": "a.example.com", "clientConfig": {"url": "https://127.0.0.1:1/"}, "sideEffects": "None",
+    let hook = json!({
+        "name": "a.example.com",
+        "clientConfig": {"url": "https://127.0.0.1:1/"},
+        "sideEffects": "None",
         "admissionReviewVersions": ["v1"],
-        "rules": [{"operations": ["DELETE"], "apiGroups": ["example.com"], "apiVersions": ["*"], "resources": ["foos"]}]});
+        "rules": [{
+            "operations": ["DELETE"],
+            "apiGroups": ["example.com"],
+            "apiVersions": ["*"],
+            "resources": ["foos"],
+        }],
+    });
     let configurations = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
-    let (code, body) =
-        ask(&handle, Method::POST, configurations, json!({"metadata": {"name": "hooks"}, "webhooks": [hook]})).await;
+    let (code, body) = ask(
+        &handle,
+        Method::POST,
+        configurations,
+        json!({"metadata": {"name": "hooks"}, "webhooks": [hook]}),
+    )
+    .await;
     assert_eq!(code, 201, "{body}");
-    assert_eq!(ask(&handle, Method::DELETE, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await.0, 200);
+    assert_eq!(
+        ask(&handle, Method::DELETE, &format!("{DEFINITIONS}/foos.example.com"), Value::Null)
+            .await
+            .0,
+        200
+    );
     until(&handle, |found| found.is_none()).await;
 }
 
 #[tokio::test]
 async fn deleting_crd_deletes_objects_of_unserved_versions() {
     let handle = abandoned([false, false]).await;
-    eventually(async || (ask(&handle, Method::GET, FOOS, Value::Null).await.0 == 404).then_some(())).await;
+    eventually(async || {
+        (ask(&handle, Method::GET, FOOS, Value::Null).await.0 == 404).then_some(())
+    })
+    .await;
     ask(&handle, Method::DELETE, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await;
     until(&handle, |found| found.is_none()).await;
     ask(&handle, Method::POST, DEFINITIONS, definition()).await;
-    until(&handle, |found| found.is_some_and(|found| kontiki_api::custom::definition::has_condition(found, "Established"))).await;
+    until(&handle, |found| {
+        found.is_some_and(|found| {
+            kontiki_api::custom::definition::has_condition(found, "Established")
+        })
+    })
+    .await;
     assert_eq!(ask(&handle, Method::GET, FOOS, Value::Null).await.1["items"], json!([]));
 }
 
@@ -346,14 +539,22 @@ async fn crd_deletion_waits_for_object_finalizers_and_reports_progress() {
     ask(&handle, Method::POST, FOOS, object).await;
     ask(&handle, Method::DELETE, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await;
     let reason = |found: Option<&Value>| {
-        let condition = found.and_then(|found| kontiki_api::object::condition(found, "Terminating").cloned());
+        let condition =
+            found.and_then(|found| kontiki_api::object::condition(found, "Terminating").cloned());
         condition.map(|condition| condition["reason"].clone())
     };
     until(&handle, |found| reason(found) == Some(json!("InstanceDeletionInProgress"))).await;
     let (code, body) = ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
-    let refusal = "foos.example.com \"a\" is forbidden: create not allowed while custom resource definition is terminating";
+    let refusal = "foos.example.com \"a\" is forbidden: create not allowed while custom resource \
+                   definition is terminating";
     assert_eq!((code, &body["message"]), (403, &json!(refusal)));
-    let (code, body) = ask(&handle, Method::PATCH, &format!("{FOOS}/a"), json!({"metadata": {"finalizers": null}})).await;
+    let (code, body) = ask(
+        &handle,
+        Method::PATCH,
+        &format!("{FOOS}/a"),
+        json!({"metadata": {"finalizers": null}}),
+    )
+    .await;
     assert_eq!(code, 200, "{body}");
     until(&handle, |found| found.is_none()).await;
 }
@@ -361,14 +562,35 @@ async fn crd_deletion_waits_for_object_finalizers_and_reports_progress() {
 #[tokio::test]
 async fn crd_status_is_managed_by_kube_apiserver() {
     let handle = established().await;
-    let (_, body) = ask(&handle, Method::GET, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await;
+    let (_, body) =
+        ask(&handle, Method::GET, &format!("{DEFINITIONS}/foos.example.com"), Value::Null).await;
     let owners = body["metadata"]["managedFields"].as_array().unwrap();
     let owner = owners.iter().find(|owner| owner["subresource"] == "status").unwrap();
-    assert_eq!((&owner["manager"], &owner["operation"]), (&json!("kube-apiserver"), &json!("Update")));
-    let whole = json!({".": {}, "f:lastTransitionTime": {}, "f:message": {}, "f:reason": {}, "f:status": {}, "f:type": {}});
-    let names = json!({"f:kind": {}, "f:listKind": {}, "f:plural": {}, "f:shortNames": {}, "f:singular": {}});
-    let conditions = json!({"k:{\"type\":\"Established\"}": whole, "k:{\"type\":\"NamesAccepted\"}": whole});
-    assert_eq!(owner["fieldsV1"], json!({"f:status": {"f:acceptedNames": names, "f:conditions": conditions}}));
+    assert_eq!(
+        (&owner["manager"], &owner["operation"]),
+        (&json!("kube-apiserver"), &json!("Update"))
+    );
+    let whole = json!({
+        ".": {},
+        "f:lastTransitionTime": {},
+        "f:message": {},
+        "f:reason": {},
+        "f:status": {},
+        "f:type": {},
+    });
+    let names = json!({
+        "f:kind": {},
+        "f:listKind": {},
+        "f:plural": {},
+        "f:shortNames": {},
+        "f:singular": {},
+    });
+    let conditions =
+        json!({"k:{\"type\":\"Established\"}": whole, "k:{\"type\":\"NamesAccepted\"}": whole});
+    assert_eq!(
+        owner["fieldsV1"],
+        json!({"f:status": {"f:acceptedNames": names, "f:conditions": conditions}})
+    );
 }
 
 #[tokio::test]
@@ -376,25 +598,50 @@ async fn list_exceeding_webhook_response_limit_is_converted() {
     let webhook = |request: http::Request<Bytes>| async move {
         let review: Value = serde_json::from_slice(request.body()).unwrap();
         let mut objects = review["request"]["objects"].clone();
-        objects.as_array_mut().unwrap().iter_mut().for_each(|object| object["apiVersion"] = json!("example.com/v1beta1"));
-        let response = json!({"uid": review["request"]["uid"], "result": {"status": "Success"}, "convertedObjects": objects});
-        answer_json(200, &json!({"apiVersion": review["apiVersion"], "kind": review["kind"], "response": response}))
+        objects
+            .as_array_mut()
+            .unwrap()
+            .iter_mut()
+            .for_each(|object| object["apiVersion"] = json!("example.com/v1beta1"));
+        let response = json!({
+            "uid": review["request"]["uid"],
+            "result": {"status": "Success"},
+            "convertedObjects": objects,
+        });
+        answer_json(
+            200,
+            &json!({
+                "apiVersion": review["apiVersion"],
+                "kind": review["kind"],
+                "response": response,
+            }),
+        )
     };
     let extension = Extension::start(&["localhost"], None, webhook).await;
     let handle = established().await;
     let conversion = json!({"strategy": "Webhook", "webhook": {
         "clientConfig": extension.client_config("/"), "conversionReviewVersions": ["v1"]}});
-    let (code, body) =
-        ask(&handle, Method::PATCH, &format!("{DEFINITIONS}/foos.example.com"), json!({"spec": {"conversion": conversion}}))
-            .await;
+    let (code, body) = ask(
+        &handle,
+        Method::PATCH,
+        &format!("{DEFINITIONS}/foos.example.com"),
+        json!({"spec": {"conversion": conversion}}),
+    )
+    .await;
     assert_eq!(code, 200, "{body}");
     for index in 0..14 {
         let mut object = foo(json!({"size": 1, "color": "x".repeat(500_000)}));
         object["metadata"]["name"] = json!(format!("a{index}"));
         assert_eq!(ask(&handle, Method::POST, FOOS, object).await.0, 201);
     }
-    let (code, body) = ask(&handle, Method::GET, "/apis/example.com/v1beta1/foos", Value::Null).await;
-    assert_eq!((code, body["items"].as_array().map(Vec::len)), (200, Some(14)), "{}", body["message"]);
+    let (code, body) =
+        ask(&handle, Method::GET, "/apis/example.com/v1beta1/foos", Value::Null).await;
+    assert_eq!(
+        (code, body["items"].as_array().map(Vec::len)),
+        (200, Some(14)),
+        "{}",
+        body["message"]
+    );
 }
 
 #[tokio::test]
@@ -403,7 +650,11 @@ async fn cel_compilation_and_evaluation_durations_are_recorded() {
     let counted = async |metric: &str| -> u64 {
         let page = send(&handle, Method::GET, "/metrics", &[], "").await;
         let name = format!("apiserver_cel_{metric}_duration_seconds_count ");
-        String::from_utf8(page.body.to_vec()).unwrap().lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).unwrap()
+        String::from_utf8(page.body.to_vec())
+            .unwrap()
+            .lines()
+            .find_map(|line| line.strip_prefix(&name)?.parse().ok())
+            .unwrap()
     };
     // The metrics are process-wide, so other tests increase them too.
     let before = (counted("compilation").await, counted("evaluation").await);
@@ -425,9 +676,15 @@ async fn conflicting_name_is_accepted_after_its_holder_is_deleted() {
         let (_, list) = ask(&handle, Method::GET, DEFINITIONS, Value::Null).await;
         let all = list["items"].as_array().unwrap().clone();
         // A CRD has conditions once the controller has synced it.
-        let is_settled = all.iter().all(|one| one["status"]["conditions"].as_array().is_some_and(|list| !list.is_empty()));
-        let has_names = |one: &&Value| kontiki_api::custom::definition::has_condition(one, "NamesAccepted");
-        let names = all.iter().filter(has_names).map(|one| one["metadata"]["name"].as_str().unwrap().to_owned());
+        let is_settled = all
+            .iter()
+            .all(|one| one["status"]["conditions"].as_array().is_some_and(|list| !list.is_empty()));
+        let has_names =
+            |one: &&Value| kontiki_api::custom::definition::has_condition(one, "NamesAccepted");
+        let names = all
+            .iter()
+            .filter(has_names)
+            .map(|one| one["metadata"]["name"].as_str().unwrap().to_owned());
         is_settled.then(|| names.collect::<Vec<_>>())
     };
     for (plural, kind) in [("foos", "Foo"), ("fools", "Fool")] {
@@ -436,7 +693,9 @@ async fn conflicting_name_is_accepted_after_its_holder_is_deleted() {
     let first = eventually(async || accepted().await.filter(|names| !names.is_empty())).await;
     assert_eq!(first.len(), 1, "{first:?}");
     ask(&handle, Method::DELETE, &format!("{DEFINITIONS}/{}", first[0]), Value::Null).await;
-    let second = eventually(async || accepted().await.filter(|names| names.len() == 1 && *names != first)).await;
+    let second =
+        eventually(async || accepted().await.filter(|names| names.len() == 1 && *names != first))
+            .await;
     assert_ne!(first, second);
 }
 
@@ -446,8 +705,13 @@ async fn object_too_deeply_nested_to_decode_is_rejected() {
     assert_eq!(ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await.0, 201);
     // The patch is within the nesting limit, but the resulting `managedFields` would exceed it.
     for (levels, code) in [(124, StatusCode::BAD_REQUEST), (20, StatusCode::OK)] {
-        let patch = json!({"status": (0..levels).fold(json!(1), |inner, _| json!({ "a": inner }))}).to_string();
+        let patch = json!({"status": (0..levels).fold(json!(1), |inner, _| json!({ "a": inner }))})
+            .to_string();
         let media = [("content-type", "application/merge-patch+json")];
-        assert_eq!(send(&handle, Method::PATCH, &format!("{FOOS}/a/status"), &media, patch).await.code, code, "{levels}");
+        assert_eq!(
+            send(&handle, Method::PATCH, &format!("{FOOS}/a/status"), &media, patch).await.code,
+            code,
+            "{levels}"
+        );
     }
 }

@@ -37,10 +37,12 @@ impl Document {
         let answer = head(call, media, &self.hash);
         if answer.status() == StatusCode::NOT_MODIFIED {
             answer
-        } else if self.packed.suits(&call.headers) && !pretty::is_wanted(&call.info, &call.headers) {
+        } else if self.packed.suits(&call.headers) && !pretty::is_wanted(&call.info, &call.headers)
+        {
             self.packed.as_body_of(answer)
         } else {
-            answer.map(|_| self.plain.clone().map_or_else(|| self.packed.unpacked(), response::full))
+            answer
+                .map(|_| self.plain.clone().map_or_else(|| self.packed.unpacked(), response::full))
         }
     }
 }
@@ -58,9 +60,11 @@ pub fn tagged(call: &Call, media: &str, body: impl Into<Bytes>) -> Response<Body
 /// Builds a response with an empty body: 304 if `If-None-Match` matches, otherwise 200.
 fn head(call: &Call, media: &str, hash: &str) -> Response<Body> {
     let tag = format!("\"{hash}\"");
-    let is_known = call.headers.get(header::IF_NONE_MATCH).is_some_and(|known| *known == tag.as_str());
+    let is_known =
+        call.headers.get(header::IF_NONE_MATCH).is_some_and(|known| *known == tag.as_str());
     let code = if is_known { StatusCode::NOT_MODIFIED } else { StatusCode::OK };
-    let media = HeaderValue::from_str(media).unwrap_or(HeaderValue::from_static("application/json"));
+    let media =
+        HeaderValue::from_str(media).unwrap_or(HeaderValue::from_static("application/json"));
     let mut answer = response::with_body(code, media, response::full(Bytes::new()));
     if let Ok(tag) = HeaderValue::try_from(tag) {
         answer.headers_mut().insert(header::ETAG, tag);

@@ -1,8 +1,10 @@
-//! Cache of discovery and OpenAPI documents. Each is stored compressed and rebuilt only when its inputs change.
+//! Cache of discovery and OpenAPI documents. Each is stored compressed and rebuilt only when its
+//! inputs change.
 //!
-//! In: the APIs currently served, and a function that builds the document. Out: the document. kubectl and Helm read several
-//! documents before doing anything else. With a thousand CRDs a build takes seconds, so builds run on dedicated threads.
-//! Invariant: a client never receives a document older than the APIs that were served when it sent the request.
+//! In: the APIs currently served, and a function that builds the document. Out: the document.
+//! kubectl and Helm read several documents before doing anything else. With a thousand CRDs a build
+//! takes seconds, so builds run on dedicated threads. Invariant: a client never receives a document
+//! older than the APIs that were served when it sent the request.
 
 mod document;
 #[cfg(test)]
@@ -81,7 +83,9 @@ enum Basis {
 impl Basis {
     fn of(name: Name, served: &Served) -> Self {
         match name {
-            Name::OpenApiV3(group, _) => Self::Group(group, served.custom.revisions_of(group).to_vec()),
+            Name::OpenApiV3(group, _) => {
+                Self::Group(group, served.custom.revisions_of(group).to_vec())
+            }
             _ => Self::Everything(served.custom.changes, Arc::clone(&served.others)),
         }
     }
@@ -89,7 +93,9 @@ impl Basis {
     fn is_current(&self, served: &Served) -> bool {
         match self {
             Self::Group(group, revisions) => served.custom.revisions_of(group) == revisions,
-            Self::Everything(changes, others) => *changes == served.custom.changes && others.is_described_as(&served.others),
+            Self::Everything(changes, others) => {
+                *changes == served.custom.changes && others.is_described_as(&served.others)
+            }
         }
     }
 }
@@ -108,8 +114,8 @@ pub struct Documents {
 }
 
 impl Documents {
-    /// Returns the cached document or builds it with `make`. A started build completes and is cached even if the client
-    /// disconnects.
+    /// Returns the cached document or builds it with `make`. A started build completes and is
+    /// cached even if the client disconnects.
     ///
     /// # Errors
     /// 500 if the build fails.
@@ -123,18 +129,27 @@ impl Documents {
         if let Some(document) = slot.get() {
             return Ok(Arc::clone(document));
         }
-        let turn = if matches!(name, Name::OpenApiV2 | Name::OpenApiV2Protobuf) { &self.v2_build_lock } else { &self.build_lock };
+        let turn = if matches!(name, Name::OpenApiV2 | Name::OpenApiV2Protobuf) {
+            &self.v2_build_lock
+        } else {
+            &self.build_lock
+        };
         let turn = Arc::clone(turn).lock_owned().await;
         let served = served.clone();
         let (made, document) = oneshot::channel();
         let work = move || {
             let _turn = turn;
-            let document = slot.get_or_init(|| Arc::new(Document::new(make(&served), name.is_discovery())));
+            let document =
+                slot.get_or_init(|| Arc::new(Document::new(make(&served), name.is_discovery())));
             drop(made.send(Arc::clone(document)));
         };
-        let failed = |why: &dyn Display| Status::internal_error(format!("cannot build the document: {why}"));
+        let failed =
+            |why: &dyn Display| Status::internal_error(format!("cannot build the document: {why}"));
         // A dedicated thread releases its memory on exit, whereas a pool thread would retain it.
-        std::thread::Builder::new().name("document".into()).spawn(work).map_err(|error| failed(&error))?;
+        std::thread::Builder::new()
+            .name("document".into())
+            .spawn(work)
+            .map_err(|error| failed(&error))?;
         document.await.map_err(|error| failed(&error))
     }
 
@@ -143,6 +158,8 @@ impl Documents {
         if slots.get(&name).is_none_or(|(basis, _)| !basis.is_current(served)) {
             slots.retain(|_, (basis, _)| basis.is_current(served));
         }
-        Arc::clone(&slots.entry(name).or_insert_with(|| (Basis::of(name, served), Slot::default())).1)
+        Arc::clone(
+            &slots.entry(name).or_insert_with(|| (Basis::of(name, served), Slot::default())).1,
+        )
     }
 }

@@ -1,7 +1,8 @@
-//! The ordered list of encryption providers. The first provider encrypts; the provider that matches a value's prefix decrypts it.
+//! The ordered list of encryption providers. The first provider encrypts; the provider that matches
+//! a value's prefix decrypts it.
 //!
-//! A value decrypted by any provider but the first is stale: the next write of its object rewrites it, even if the object is
-//! unchanged.
+//! A value decrypted by any provider but the first is stale: the next write of its object rewrites
+//! it, even if the object is unchanged.
 
 use std::{sync::Arc, time::Instant};
 
@@ -68,11 +69,19 @@ impl Chain {
         let began = Instant::now();
         let sealed = match provider {
             Provider::Identity => Ok(value.clone()),
-            Provider::Key(cipher) => cipher.encrypt(value, place.key.as_bytes()).map(Bytes::from).map_err(str::to_owned),
+            Provider::Key(cipher) => {
+                cipher.encrypt(value, place.key.as_bytes()).map(Bytes::from).map_err(str::to_owned)
+            }
             Provider::Keys(keys) => keys.seal(value, place),
             Provider::Kms(service) => service.seal(value, place.key.as_bytes(), Timestamp::now()),
         };
-        place.metrics.transformed(place.resource, "to_storage", prefix, began.elapsed(), sealed.is_ok());
+        place.metrics.transformed(
+            place.resource,
+            "to_storage",
+            prefix,
+            began.elapsed(),
+            sealed.is_ok(),
+        );
         let sealed = sealed?;
         Ok(if prefix.is_empty() { sealed } else { [prefix.as_bytes(), &sealed].concat().into() })
     }
@@ -86,13 +95,20 @@ impl Chain {
                 continue;
             }
             let opened = provider.open(&stored.slice(prefix.len()..), place);
-            // The identity provider's empty prefix also matches encrypted values. Ignore its error, so that plaintext and
-            // encrypted values can coexist while encryption is turned on or off.
+            // The identity provider's empty prefix also matches encrypted values. Ignore its error,
+            // so that plaintext and encrypted values can coexist while encryption is turned on or
+            // off.
             if prefix.is_empty() && opened.is_err() {
                 continue;
             }
             let name = if prefix.is_empty() { "identity" } else { prefix };
-            place.metrics.transformed(place.resource, "from_storage", name, began.elapsed(), opened.is_ok());
+            place.metrics.transformed(
+                place.resource,
+                "from_storage",
+                name,
+                began.elapsed(),
+                opened.is_ok(),
+            );
             match opened {
                 Ok(opened) => return Ok(Opened { stale: opened.stale || index > 0, ..opened }),
                 Err(error) if errors.contains(&error) => {}
@@ -100,7 +116,13 @@ impl Chain {
             }
         }
         Err(kms::joined(errors).unwrap_or_else(|| {
-            place.metrics.transformed(place.resource, "from_storage", "unknown", began.elapsed(), false);
+            place.metrics.transformed(
+                place.resource,
+                "from_storage",
+                "unknown",
+                began.elapsed(),
+                false,
+            );
             self.unmatched.to_owned()
         }))
     }

@@ -1,4 +1,5 @@
-//! The ciphers for encryption at rest. The output is the nonce followed by the ciphertext, in Kubernetes' format.
+//! The ciphers for encryption at rest. The output is the nonce followed by the ciphertext, in
+//! Kubernetes' format.
 //!
 //! Errors use Kubernetes' messages, so that users can search for them.
 
@@ -23,7 +24,8 @@ pub const TOO_SHORT: &str = "the stored data was shorter than the required size"
 
 /// One cipher with its key.
 pub trait Cipher: Send + Sync {
-    /// Encrypts with a random nonce. `place` is the store key, used as associated data by ciphers that support it.
+    /// Encrypts with a random nonce. `place` is the store key, used as associated data by ciphers
+    /// that support it.
     fn encrypt(&self, plain: &[u8], place: &[u8]) -> Result<Vec<u8>, &'static str>;
     /// Decrypts a value read from the store key `place`.
     fn decrypt(&self, stored: &[u8], place: &[u8]) -> Result<Vec<u8>, &'static str>;
@@ -61,7 +63,9 @@ impl Algorithm {
     /// Error message for a value whose key name is not configured.
     pub fn unmatched(self) -> &'static str {
         match self {
-            Self::AesGcm | Self::AesCbc => "no matching key was found for the provided AES transformer",
+            Self::AesGcm | Self::AesCbc => {
+                "no matching key was found for the provided AES transformer"
+            }
             Self::Secretbox => "no matching key was found for the provided Secretbox transformer",
         }
     }
@@ -75,7 +79,9 @@ impl Algorithm {
             (Self::AesCbc, 16) => Box::new(Cbc(Aes128::new_from_slice(key).ok()?)),
             (Self::AesCbc, 24) => Box::new(Cbc(Aes192::new_from_slice(key).ok()?)),
             (Self::AesCbc, 32) => Box::new(Cbc(Aes256::new_from_slice(key).ok()?)),
-            (Self::Secretbox, 32) => Box::new(Secretbox(XSalsa20Poly1305::new_from_slice(key).ok()?)),
+            (Self::Secretbox, 32) => {
+                Box::new(Secretbox(XSalsa20Poly1305::new_from_slice(key).ok()?))
+            }
             _ => return None,
         })
     }
@@ -103,7 +109,13 @@ struct Cbc<C>(C);
 
 impl<C> Cipher for Cbc<C>
 where
-    C: BlockCipher + BlockEncryptMut + BlockDecryptMut + BlockSizeUser<BlockSize = U16> + Clone + Send + Sync,
+    C: BlockCipher
+        + BlockEncryptMut
+        + BlockDecryptMut
+        + BlockSizeUser<BlockSize = U16>
+        + Clone
+        + Send
+        + Sync,
 {
     fn encrypt(&self, plain: &[u8], _place: &[u8]) -> Result<Vec<u8>, &'static str> {
         let vector: [u8; BLOCK] = rand::random();
@@ -114,9 +126,11 @@ where
     fn decrypt(&self, stored: &[u8], _place: &[u8]) -> Result<Vec<u8>, &'static str> {
         let (vector, text) = stored.split_first_chunk::<BLOCK>().ok_or(TOO_SHORT)?;
         let chain = cbc::Decryptor::inner_iv_init(self.0.clone(), vector.into());
-        // Unpad manually, because Kubernetes has distinct errors for a partial block and for invalid padding.
+        // Unpad manually, because Kubernetes has distinct errors for a partial block and for
+        // invalid padding.
         let padded = chain.decrypt_padded_vec_mut::<NoPadding>(text);
-        let mut plain = padded.map_err(|_| "the stored data is not a multiple of the block size")?;
+        let mut plain =
+            padded.map_err(|_| "the stored data is not a multiple of the block size")?;
         let padding = plain.last().map_or(0, |byte| usize::from(*byte));
         if padding == 0 || padding > plain.len() {
             return Err("invalid PKCS7 data (empty or not padded)");
@@ -137,7 +151,9 @@ impl Cipher for Secretbox {
     fn encrypt(&self, plain: &[u8], _place: &[u8]) -> Result<Vec<u8>, &'static str> {
         let nonce: [u8; SECRETBOX_NONCE] = rand::random();
         let mut text = plain.to_vec();
-        self.0.encrypt_in_place(&nonce.into(), b"", &mut text).map_err(|_| "cannot encrypt the data")?;
+        self.0
+            .encrypt_in_place(&nonce.into(), b"", &mut text)
+            .map_err(|_| "cannot encrypt the data")?;
         Ok([&nonce[..], &text].concat())
     }
 
@@ -161,7 +177,8 @@ mod tests {
 
     use super::*;
 
-    const PLAIN: &[u8] = br#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s"},"data":{"a":"dmFsdWU="}}"#;
+    const PLAIN: &[u8] =
+        br#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s"},"data":{"a":"dmFsdWU="}}"#;
     const PLACE: &[u8] = b"/registry/secrets/default/s";
 
     fn cipher(algorithm: Algorithm, length: u8) -> Box<dyn Cipher> {
@@ -211,7 +228,11 @@ mod tests {
     fn decrypts_kubernetes_ciphertexts() {
         for (algorithm, length, stored) in FROM_KUBERNETES {
             let stored = BASE64_STANDARD.decode(stored).unwrap();
-            assert_eq!(cipher(algorithm, length).decrypt(&stored, PLACE).unwrap(), PLAIN, "{algorithm:?} {length}");
+            assert_eq!(
+                cipher(algorithm, length).decrypt(&stored, PLACE).unwrap(),
+                PLAIN,
+                "{algorithm:?} {length}"
+            );
         }
     }
 
@@ -232,7 +253,11 @@ mod tests {
     fn authenticated_ciphers_reject_tampered_values_and_gcm_rejects_moved_values() {
         let other = b"/registry/secrets/default/other";
         for (algorithm, moved, changed) in [
-            (Algorithm::AesGcm, Some("cipher: message authentication failed"), "cipher: message authentication failed"),
+            (
+                Algorithm::AesGcm,
+                Some("cipher: message authentication failed"),
+                "cipher: message authentication failed",
+            ),
             (Algorithm::Secretbox, None, "output array was not large enough for encryption"),
         ] {
             let cipher = cipher(algorithm, 32);
@@ -244,8 +269,14 @@ mod tests {
         let cipher = cipher(Algorithm::AesCbc, 32);
         let stored = cipher.encrypt(PLAIN, PLACE).unwrap();
         assert_eq!(cipher.decrypt(&stored, other).unwrap(), PLAIN);
-        assert_eq!(cipher.decrypt(&stored[..40], PLACE).unwrap_err(), "the stored data is not a multiple of the block size");
-        assert_eq!(cipher.decrypt(&stored[..16], PLACE).unwrap_err(), "invalid PKCS7 data (empty or not padded)");
+        assert_eq!(
+            cipher.decrypt(&stored[..40], PLACE).unwrap_err(),
+            "the stored data is not a multiple of the block size"
+        );
+        assert_eq!(
+            cipher.decrypt(&stored[..16], PLACE).unwrap_err(),
+            "invalid PKCS7 data (empty or not padded)"
+        );
         assert_eq!(cipher.decrypt(&stored[..9], PLACE).unwrap_err(), TOO_SHORT);
     }
 }

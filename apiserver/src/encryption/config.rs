@@ -1,7 +1,8 @@
-//! Parses and validates an EncryptionConfiguration (`apiserver.config.k8s.io/v1`) by Kubernetes' rules.
+//! Parses and validates an EncryptionConfiguration (`apiserver.config.k8s.io/v1`) by Kubernetes'
+//! rules.
 //!
-//! In: bytes. Out: the providers for each resource, or all validation errors at once. No error message contains a secret.
-//! <https://kubernetes.io/docs/tasks/administer-cluster/encrypt-data/>
+//! In: bytes. Out: the providers for each resource, or all validation errors at once. No error
+//! message contains a secret. <https://kubernetes.io/docs/tasks/administer-cluster/encrypt-data/>
 
 use std::sync::Arc;
 
@@ -31,7 +32,8 @@ pub enum ConfigError {
     Syntax(#[from] kontiki_yaml::Error),
     /// Unexpected `kind` or `apiVersion`.
     #[error(
-        "encryption configuration: expected kind EncryptionConfiguration of apiserver.config.k8s.io/v1, found {kind} of {version}"
+        "encryption configuration: expected kind EncryptionConfiguration of \
+         apiserver.config.k8s.io/v1, found {kind} of {version}"
     )]
     Kind { kind: String, version: String },
     /// Field validation failed.
@@ -103,7 +105,9 @@ impl Rules {
             return Err(ConfigError::Empty);
         }
         let file: File = kontiki_yaml::from_slice_strict(text)?;
-        if (file.api_version.as_str(), file.kind.as_str()) != ("apiserver.config.k8s.io/v1", "EncryptionConfiguration") {
+        if (file.api_version.as_str(), file.kind.as_str())
+            != ("apiserver.config.k8s.io/v1", "EncryptionConfiguration")
+        {
             return Err(ConfigError::Kind { kind: file.kind, version: file.api_version });
         }
         let errors = check(&file);
@@ -111,11 +115,17 @@ impl Rules {
             return Err(ConfigError::Invalid(errors));
         }
         let providers = file.resources.iter().flat_map(|rule| &rule.providers);
-        let services = providers.filter_map(|provider| provider.kms.as_ref()?.address()).map(kms::Service::new).map(Arc::new);
+        let services = providers
+            .filter_map(|provider| provider.kms.as_ref()?.address())
+            .map(kms::Service::new)
+            .map(Arc::new);
         let mut rules = Self { chains: Vec::new(), services: services.collect() };
         for rule in &file.resources {
             for resource in &rule.resources {
-                rules.add(GroupResource::parse(resource), Chain::new(rule.links(&rules.services), UNMATCHED))?;
+                rules.add(
+                    GroupResource::parse(resource),
+                    Chain::new(rule.links(&rules.services), UNMATCHED),
+                )?;
             }
         }
         Ok(rules)
@@ -137,7 +147,10 @@ impl Rules {
     /// The provider chain of a resource; `None` if no rule covers it.
     pub fn of(&self, group: &str, plural: &str) -> Option<&Chain> {
         let find = |group: &str, plural: &str| {
-            self.chains.iter().find(|(known, _)| known.group == group && known.resource == plural).map(|(_, chain)| chain)
+            self.chains
+                .iter()
+                .find(|(known, _)| known.group == group && known.resource == plural)
+                .map(|(_, chain)| chain)
         };
         find(group, plural).or_else(|| find(group, "*")).or_else(|| find("*", "*"))
     }
@@ -166,7 +179,10 @@ impl Rule {
                 (algorithm.prefix().to_owned(), Provider::Keys(keys))
             }
             None => match entry.kms.as_ref().and_then(named) {
-                Some(service) => (format!("{}{}:", kms::PREFIX, service.name()), Provider::Kms(Arc::clone(service))),
+                Some(service) => (
+                    format!("{}{}:", kms::PREFIX, service.name()),
+                    Provider::Kms(Arc::clone(service)),
+                ),
                 None => (String::new(), Provider::Identity),
             },
         };
@@ -182,7 +198,9 @@ impl ProviderEntry {
             (Algorithm::AesCbc, "aescbc", &self.aescbc),
             (Algorithm::Secretbox, "secretbox", &self.secretbox),
         ];
-        providers.into_iter().find_map(|(algorithm, name, keys)| Some((algorithm, name, keys.as_ref()?.keys.as_slice())))
+        providers.into_iter().find_map(|(algorithm, name, keys)| {
+            Some((algorithm, name, keys.as_ref()?.keys.as_slice()))
+        })
     }
 }
 
@@ -195,7 +213,9 @@ fn check(file: &File) -> Vec<FieldError> {
     for (index, rule) in file.resources.iter().enumerate() {
         let resources = format!("resources[{index}].resources");
         let providers = format!("resources[{index}].providers");
-        for (path, empty) in [(&resources, rule.resources.is_empty()), (&providers, rule.providers.is_empty())] {
+        for (path, empty) in
+            [(&resources, rule.resources.is_empty()), (&providers, rule.providers.is_empty())]
+        {
             if empty {
                 errors.push(FieldError::required(path, format!("at least one {path} is required")));
             }
@@ -216,15 +236,23 @@ fn check(file: &File) -> Vec<FieldError> {
 
 fn check_provider(path: &str, provider: &ProviderEntry) -> Vec<FieldError> {
     let ProviderEntry { aesgcm, aescbc, secretbox, identity, kms } = provider;
-    let given = [kms.is_some(), aesgcm.is_some(), aescbc.is_some(), secretbox.is_some(), identity.is_some()];
+    let given = [
+        kms.is_some(),
+        aesgcm.is_some(),
+        aescbc.is_some(),
+        secretbox.is_some(),
+        identity.is_some(),
+    ];
     match given.into_iter().filter(|given| *given).count() {
         0 => {
-            let detail = "provider does not contain any of the expected providers: KMS, AESGCM, AESCBC, Secretbox, Identity";
+            let detail = "provider does not contain any of the expected providers: KMS, AESGCM, \
+                          AESCBC, Secretbox, Identity";
             return vec![FieldError::invalid(path, &json!({}), detail)];
         }
         1 => {}
         _ => {
-            let detail = "more than one provider specified in a single element, should split into different list elements";
+            let detail = "more than one provider specified in a single element, should split into \
+                          different list elements";
             return vec![FieldError::invalid(path, &json!("REDACTED"), detail)];
         }
     }
@@ -233,14 +261,18 @@ fn check_provider(path: &str, provider: &ProviderEntry) -> Vec<FieldError> {
     if keys.is_empty() {
         return vec![FieldError::required(path, "at least one keys is required")];
     }
-    let check = |(index, key): (usize, &Key)| check_key(&format!("{path}[{index}]"), key, algorithm);
+    let check =
+        |(index, key): (usize, &Key)| check_key(&format!("{path}[{index}]"), key, algorithm);
     keys.iter().enumerate().flat_map(check).collect()
 }
 
 fn check_key(path: &str, key: &Key, algorithm: Algorithm) -> Vec<FieldError> {
     let mut errors = Vec::new();
     if key.name.is_empty() {
-        errors.push(FieldError::required(format!("{path}.name"), "name is a mandatory field for a key"));
+        errors.push(FieldError::required(
+            format!("{path}.name"),
+            "name is a mandatory field for a key",
+        ));
     }
     let secret = format!("{path}.secret");
     if key.secret.is_empty() {
@@ -251,8 +283,16 @@ fn check_key(path: &str, key: &Key, algorithm: Algorithm) -> Vec<FieldError> {
     match read_base64(&key.secret) {
         None => errors.push(FieldError::invalid(secret, &hidden, "secrets must be base64 encoded")),
         Some(bytes) if !algorithm.key_lengths().contains(&bytes.len()) => {
-            let lengths = algorithm.key_lengths().iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
-            let detail = format!("secret is not of the expected length, got {}, expected one of [{lengths}]", bytes.len());
+            let lengths = algorithm
+                .key_lengths()
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(" ");
+            let detail = format!(
+                "secret is not of the expected length, got {}, expected one of [{lengths}]",
+                bytes.len()
+            );
             errors.push(FieldError::invalid(secret, &hidden, detail));
         }
         Some(_) => {}

@@ -41,12 +41,14 @@ impl Kms {
         let endpoint = Url::parse(&self.endpoint).ok()?;
         let path = percent_encoding::percent_decode_str(endpoint.path()).decode_utf8().ok()?;
         // An abstract socket is written `unix:///@name`; strip the leading slash.
-        let path = path.strip_prefix('/').filter(|name| name.starts_with('@')).unwrap_or(&path).into();
+        let path =
+            path.strip_prefix('/').filter(|name| name.starts_with('@')).unwrap_or(&path).into();
         Some(Address { name: self.name.clone(), path, timeout: self.timeout()? })
     }
 }
 
-/// Validates a KMS provider. `others` holds the names of the KMS providers that precede it in the file.
+/// Validates a KMS provider. `others` holds the names of the KMS providers that precede it in the
+/// file.
 pub fn check_kms(path: &str, kms: &Kms, others: &[&str]) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let mut invalid = |field: &str, value: &str, detail: String| {
@@ -63,33 +65,55 @@ pub fn check_kms(path: &str, kms: &Kms, others: &[&str]) -> Vec<FieldError> {
         invalid("timeout", &kms.timeout, "timeout should be a positive value".to_owned());
     }
     match Url::parse(&kms.endpoint) {
-        _ if kms.endpoint.is_empty() => invalid("endpoint", "", "endpoint is a mandatory field for a kms".to_owned()),
+        _ if kms.endpoint.is_empty() => {
+            invalid("endpoint", "", "endpoint is a mandatory field for a kms".to_owned())
+        }
         Ok(url) if url.scheme() == "unix" => {}
         Err(error) if error != url::ParseError::RelativeUrlWithoutBase => {
-            invalid("endpoint", &kms.endpoint, format!("invalid endpoint for kms provider, error: {error}"));
+            invalid(
+                "endpoint",
+                &kms.endpoint,
+                format!("invalid endpoint for kms provider, error: {error}"),
+            );
         }
         url => {
             let scheme = url.map(|url| url.scheme().to_owned()).unwrap_or_default();
-            invalid("endpoint", &kms.endpoint, format!("unsupported scheme {scheme:?} for KMS provider, only unix is supported"));
+            invalid(
+                "endpoint",
+                &kms.endpoint,
+                format!("unsupported scheme {scheme:?} for KMS provider, only unix is supported"),
+            );
         }
     }
     match kms.api_version.as_str() {
         "v2" => {}
-        "v1" => invalid("apiVersion", "v1", "KMSv1 is deprecated and not supported. Use KMSv2 instead.".to_owned()),
+        "v1" => invalid(
+            "apiVersion",
+            "v1",
+            "KMSv1 is deprecated and not supported. Use KMSv2 instead.".to_owned(),
+        ),
         // The repeated "apiVersion" matches Kubernetes' message.
         other => {
             invalid(
                 "apiVersion",
                 other,
-                "unsupported apiVersion apiVersion for KMS provider, only v1 and v2 are supported".to_owned(),
+                "unsupported apiVersion apiVersion for KMS provider, only v1 and v2 are supported"
+                    .to_owned(),
             );
         }
     }
     if name.is_empty() {
-        errors.push(FieldError::required(format!("{path}.name"), "name is a mandatory field for a provider"));
+        errors.push(FieldError::required(
+            format!("{path}.name"),
+            "name is a mandatory field for a provider",
+        ));
     }
     if let Some(size) = kms.cachesize.filter(|_| kms.api_version == "v2") {
-        errors.push(FieldError::invalid(format!("{path}.cachesize"), &json!(size), "cachesize is not supported in v2"));
+        errors.push(FieldError::invalid(
+            format!("{path}.cachesize"),
+            &json!(size),
+            "cachesize is not supported in v2",
+        ));
     }
     errors
 }

@@ -49,19 +49,38 @@ impl Metrics {
 
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_storage_transformation_{name}");
-        registry.register(name("operations"), "Values encrypted and decrypted", self.operations.clone());
-        registry.register(name("duration_seconds"), "Encryption and decryption latency", self.seconds.clone());
+        registry.register(
+            name("operations"),
+            "Values encrypted and decrypted",
+            self.operations.clone(),
+        );
+        registry.register(
+            name("duration_seconds"),
+            "Encryption and decryption latency",
+            self.seconds.clone(),
+        );
         self.reloads.register("apiserver_encryption_config_controller", registry);
         self.kms.register(registry);
     }
 
     /// Counts an encryption or decryption, and records its latency if it succeeded.
-    pub fn transformed(&self, resource: &str, direction: &'static str, prefix: &str, took: Duration, succeeded: bool) {
+    pub fn transformed(
+        &self,
+        resource: &str,
+        direction: &'static str,
+        prefix: &str,
+        took: Duration,
+        succeeded: bool,
+    ) {
         let status = if succeeded { "OK" } else { "unknown-non-grpc" };
         let resource = resource.to_owned();
         let transformer_prefix = prefix.to_owned();
-        let labels =
-            Operation { resource, transformation_type: direction, transformer_prefix: transformer_prefix.clone(), status };
+        let labels = Operation {
+            resource,
+            transformation_type: direction,
+            transformer_prefix: transformer_prefix.clone(),
+            status,
+        };
         self.operations.get_or_create(&labels).inc();
         if succeeded {
             let labels = Direction { transformation_type: direction, transformer_prefix };

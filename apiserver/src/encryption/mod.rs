@@ -1,11 +1,13 @@
-//! Encryption at rest: objects are stored as the configuration specifies, transparently to the rest of the server.
+//! Encryption at rest: objects are stored as the configuration specifies, transparently to the rest
+//! of the server.
 //!
-//! In: an EncryptionConfiguration; a resource, a store key and a value. Out: the stored form of the value, or its plaintext. The
-//! format is the same as in Kubernetes, so a cluster can migrate in either direction with its keys. Start reading at
-//! [`Encryption`].
+//! In: an EncryptionConfiguration; a resource, a store key and a value. Out: the stored form of the
+//! value, or its plaintext. The format is the same as in Kubernetes, so a cluster can migrate in
+//! either direction with its keys. Start reading at [`Encryption`].
 //!
-//! Invariant: the cache holds only plaintext objects, and no plaintext is written for a resource whose first provider encrypts.
-//! Without a configuration, values pass through unchanged and without a copy.
+//! Invariant: the cache holds only plaintext objects, and no plaintext is written for a resource
+//! whose first provider encrypts. Without a configuration, values pass through unchanged and
+//! without a copy.
 
 mod chain;
 mod cipher;
@@ -84,30 +86,52 @@ impl Encryption {
         Box::pin(Self::read(settings, registry, shutdown))
     }
 
-    async fn read(settings: Settings, registry: &mut Registry, shutdown: CancellationToken) -> Result<Self, StartError> {
+    async fn read(
+        settings: Settings,
+        registry: &mut Registry,
+        shutdown: CancellationToken,
+    ) -> Result<Self, StartError> {
         let read = tokio::fs::read(&settings.path).await;
         let text = read.map_err(|error| StartError::Read(settings.path.clone(), error))?;
-        let rules = Rules::parse(&text).map_err(|error| StartError::Config(settings.path.clone(), error))?;
+        let rules = Rules::parse(&text)
+            .map_err(|error| StartError::Config(settings.path.clone(), error))?;
         let metrics = Metrics::new(&settings.server);
         metrics.register(registry);
         let hash = metrics::hash(&text);
         metrics.reloads.in_force(&hash);
-        let force = Activator { rules: watch::channel(Arc::default()).0, metrics: metrics.clone(), shutdown: shutdown.clone() };
+        let force = Activator {
+            rules: watch::channel(Arc::default()).0,
+            metrics: metrics.clone(),
+            shutdown: shutdown.clone(),
+        };
         if let Err(error) = force.prime(&rules).await {
             // Not fatal: a plugin may start after this server.
             tracing::warn!(error, "KMS provider is unhealthy");
         }
         force.put(rules);
-        let encryption = Self::of(force.rules.subscribe(), metrics, settings.automatic_reload, settings.root);
-        if let Some(configured) = encryption.configured.as_ref().filter(|configured| configured.reloads) {
-            let reload = configured.reload.get_or_init(|| Arc::new(Mutex::new(reload::Reload::new(settings.path, hash, force))));
+        let encryption =
+            Self::of(force.rules.subscribe(), metrics, settings.automatic_reload, settings.root);
+        if let Some(configured) =
+            encryption.configured.as_ref().filter(|configured| configured.reloads)
+        {
+            let reload = configured.reload.get_or_init(|| {
+                Arc::new(Mutex::new(reload::Reload::new(settings.path, hash, force)))
+            });
             tokio::spawn(reload::run(Arc::clone(reload), shutdown));
         }
         Ok(encryption)
     }
 
     fn of(rules: watch::Receiver<Arc<Rules>>, metrics: Metrics, reloads: bool, root: Root) -> Self {
-        Self { configured: Some(Arc::new(Configured { rules, metrics, reloads, reload: OnceLock::new(), root })) }
+        Self {
+            configured: Some(Arc::new(Configured {
+                rules,
+                metrics,
+                reloads,
+                reload: OnceLock::new(),
+                root,
+            })),
+        }
     }
 
     /// Reloads the file without waiting for the next poll. On success, its contents are in effect.
@@ -116,7 +140,12 @@ impl Encryption {
     /// Automatic reload is off, or the file is unreadable or invalid.
     pub async fn reload(&self) -> Result<(), String> {
         let reload = self.configured.as_ref().and_then(|configured| configured.reload.get());
-        reload.ok_or("automatic reload is off")?.lock().await.reload_if_changed(jiff::Timestamp::now()).await
+        reload
+            .ok_or("automatic reload is off")?
+            .lock()
+            .await
+            .reload_if_changed(jiff::Timestamp::now())
+            .await
     }
 
     /// Subscribes to configuration changes. Never fires if encryption is not configured.
@@ -138,22 +167,34 @@ impl Encryption {
     pub fn health(&self) -> Option<Result<(), String>> {
         let configured = self.configured.as_ref()?;
         let rules = Arc::clone(&configured.rules.borrow());
-        let problems = rules.services.iter().enumerate().filter_map(|(index, service)| Some((index, service.problem()?)));
-        let words = kms::joined(problems.map(|(index, problem)| format!("kms-provider-{index}: {problem}")).collect());
+        let problems = rules
+            .services
+            .iter()
+            .enumerate()
+            .filter_map(|(index, service)| Some((index, service.problem()?)));
+        let words = kms::joined(
+            problems.map(|(index, problem)| format!("kms-provider-{index}: {problem}")).collect(),
+        );
         // A reload may add KMS providers, so with automatic reload the check exists from startup.
         (configured.reloads || !rules.services.is_empty()).then(|| words.map_or(Ok(()), Err))
     }
 
-    /// Decrypts and caches a value's KMS seed, if it has one. Call this before [`Encryption::open`] for each value.
+    /// Decrypts and caches a value's KMS seed, if it has one. Call this before [`Encryption::open`]
+    /// for each value.
     pub async fn unlock(&self, stored: &Bytes) {
-        let Some(configured) = self.configured.as_ref().filter(|_| stored.starts_with(kms::PREFIX.as_bytes())) else { return };
+        let Some(configured) =
+            self.configured.as_ref().filter(|_| stored.starts_with(kms::PREFIX.as_bytes()))
+        else {
+            return;
+        };
         let rules = Arc::clone(&configured.rules.borrow());
         if let Some((service, value)) = rules.service_of(stored) {
             service.unlock(&value, &configured.metrics.kms).await;
         }
     }
 
-    /// Decrypts a value stored under `key`, converting kube-apiserver's storage encoding to the native one.
+    /// Decrypts a value stored under `key`, converting kube-apiserver's storage encoding to the
+    /// native one.
     pub fn open(&self, resource: &Resource, key: &str, stored: &Bytes) -> Result<Opened, String> {
         let opened = self.with(resource, key, |chain| match chain {
             Some((chain, place)) => chain.open(stored, place),
@@ -162,14 +203,25 @@ impl Encryption {
         Ok(Opened { value: resource.to_native_form(opened.value), stale: opened.stale })
     }
 
-    fn with<T>(&self, resource: &Resource, key: &str, act: impl FnOnce(Option<(&chain::Chain, TransformContext<'_>)>) -> T) -> T {
+    fn with<T>(
+        &self,
+        resource: &Resource,
+        key: &str,
+        act: impl FnOnce(Option<(&chain::Chain, TransformContext<'_>)>) -> T,
+    ) -> T {
         let Some(configured) = &self.configured else { return act(None) };
         let stored_as = &resource.stored_as;
         let rules = Arc::clone(&configured.rules.borrow());
         let Some(chain) = rules.of(stored_as.group, stored_as.plural) else { return act(None) };
-        let name = resources::GroupResource { group: stored_as.group.to_owned(), resource: stored_as.plural.to_owned() };
+        let name = resources::GroupResource {
+            group: stored_as.group.to_owned(),
+            resource: stored_as.plural.to_owned(),
+        };
         let key = &configured.root.stored(key);
-        act(Some((chain, TransformContext { key, resource: &name.to_string(), metrics: &configured.metrics })))
+        act(Some((
+            chain,
+            TransformContext { key, resource: &name.to_string(), metrics: &configured.metrics },
+        )))
     }
 }
 

@@ -1,4 +1,5 @@
-//! Reloads the encryption configuration when its file changes. If the new one is invalid, the previous one stays in effect.
+//! Reloads the encryption configuration when its file changes. If the new one is invalid, the
+//! previous one stays in effect.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -72,7 +73,11 @@ pub async fn run(reload: Arc<Mutex<Reload>>, shutdown: CancellationToken) {
             Ok(()) => PERIOD,
             Err(error) => {
                 let path = reload.path.display();
-                tracing::error!(%path, error, "cannot reload the encryption configuration; keeping the previous one");
+                tracing::error!(
+                    %path,
+                    error,
+                    "cannot reload the encryption configuration; keeping the previous one",
+                );
                 RETRY
             }
         };

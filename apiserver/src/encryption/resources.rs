@@ -44,14 +44,17 @@ impl fmt::Display for GroupResource {
 
 /// Rejects duplicates within a list, and entries that a wildcard in the same list covers.
 pub fn check_overlaps(path: &str, names: &[String]) -> Vec<FieldError> {
-    let resources: Vec<GroupResource> = names.iter().map(|name| GroupResource::parse(name)).collect();
+    let resources: Vec<GroupResource> =
+        names.iter().map(|name| GroupResource::parse(name)).collect();
     let mut twice = false;
     let mut covered = false;
     for (index, one) in resources.iter().enumerate() {
         for (_, other) in resources.iter().enumerate().filter(|(position, _)| *position != index) {
             if one == other {
                 twice = true;
-            } else if *one == GroupResource::all() || one.group == other.group && one.resource == "*" {
+            } else if *one == GroupResource::all()
+                || one.group == other.group && one.resource == "*"
+            {
                 covered = true;
             }
         }
@@ -59,7 +62,10 @@ pub fn check_overlaps(path: &str, names: &[String]) -> Vec<FieldError> {
     let refuse = |detail: &str| FieldError::invalid(path, &json!(names), detail);
     let twice = twice.then(|| refuse("the same resource cannot be specified multiple times"));
     let covered = covered.then(|| {
-        refuse("using overlapping resources such as 'secrets' and '*.' in the same resource list is not allowed as they will be masked")
+        refuse(
+            "using overlapping resources such as 'secrets' and '*.' in the same resource list is \
+             not allowed as they will be masked",
+        )
     });
     twice.into_iter().chain(covered).collect()
 }
@@ -79,15 +85,23 @@ fn problem(name: &str) -> Option<&'static str> {
     }
     let GroupResource { group, resource } = GroupResource::parse(name);
     match (name, group.as_str()) {
-        ("*", _) => Some("use '*.' to encrypt all the resources from core API group or *.* to encrypt all resources"),
+        ("*", _) => Some(
+            "use '*.' to encrypt all the resources from core API group or *.* to encrypt all \
+             resources",
+        ),
         ("apiserveripinfo" | "serviceipallocations" | "servicenodeportallocations", _) => {
             Some("resources which do not have REST API/s cannot be encrypted")
         }
         (_, "events.k8s.io") => Some(
-            "'*.events.k8s.io' objects are stored using the 'events' API group in etcd. Use 'events' instead in the config file",
+            "'*.events.k8s.io' objects are stored using the 'events' API group in etcd. Use \
+             'events' instead in the config file",
         ),
-        (_, "extensions") => Some("'extensions' group has been removed and cannot be used for encryption"),
-        (_, "*") if resource != "*" => Some("encrypting the same resource across groups is not supported"),
+        (_, "extensions") => {
+            Some("'extensions' group has been removed and cannot be used for encryption")
+        }
+        (_, "*") if resource != "*" => {
+            Some("encrypting the same resource across groups is not supported")
+        }
         _ => None,
     }
 }

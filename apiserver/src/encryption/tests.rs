@@ -33,7 +33,8 @@ fn rule(resources: &[&str], providers: &[Value]) -> Value {
 }
 
 fn keys(provider: &str, keys: &[(&str, u8)]) -> Value {
-    let keys: Vec<Value> = keys.iter().map(|(name, byte)| json!({ "name": name, "secret": secret(*byte) })).collect();
+    let keys: Vec<Value> =
+        keys.iter().map(|(name, byte)| json!({ "name": name, "secret": secret(*byte) })).collect();
     json!({ provider: { "keys": keys } })
 }
 
@@ -42,7 +43,12 @@ fn kms(version: &str, name: &str, endpoint: &str) -> Value {
 }
 
 fn configuration(rules: &[Value]) -> String {
-    json!({ "apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration", "resources": rules }).to_string()
+    json!({
+        "apiVersion": "apiserver.config.k8s.io/v1",
+        "kind": "EncryptionConfiguration",
+        "resources": rules,
+    })
+    .to_string()
 }
 
 fn rules(rules: &[Value]) -> Arc<Rules> {
@@ -58,18 +64,25 @@ async fn server(rules: Arc<Rules>) -> (Handle, watch::Sender<Arc<Rules>>) {
 }
 
 async fn stored(handle: &Handle, key: &str) -> Bytes {
-    let request = pb::RangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..Default::default() };
+    let request =
+        pb::RangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..Default::default() };
     handle.server().options.kv.range(request).await.unwrap().kvs[0].value.clone()
 }
 
 async fn ask(handle: &Handle, method: Method, path: &str, body: &Value) -> Answer {
-    let media = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+    let media =
+        if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
     let body = if body.is_null() { String::new() } else { body.to_string() };
     testing::send(handle, method, path, &[("content-type", media)], body).await
 }
 
 async fn create(handle: &Handle, name: &str) -> Value {
-    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": {"a": "hidden"}});
+    let secret = json!({
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": {"name": name},
+        "stringData": {"a": "hidden"},
+    });
     let answer = ask(handle, Method::POST, SECRETS, &secret).await;
     assert_eq!(answer.code, StatusCode::CREATED);
     answer.json()
@@ -87,8 +100,8 @@ fn contains(bytes: &[u8], text: &str) -> bool {
 fn ciphertext_is_bound_to_full_store_key_including_prefix() {
     let secrets = kontiki_api::registry::of(&kontiki_api::resources::SECRETS).unwrap();
     let rules = watch::channel(rules(&[rule(&["secrets"], &[keys("aesgcm", &[("one", 1)])])])).1;
-    let [usual, other] =
-        [Root::default(), Root::new("/b")].map(|root| Encryption::of(rules.clone(), Metrics::new("a"), false, root));
+    let [usual, other] = [Root::default(), Root::new("/b")]
+        .map(|root| Encryption::of(rules.clone(), Metrics::new("a"), false, root));
     let sealed = other.seal(secrets, "/registry/secrets/a/s", "{}".into()).unwrap();
     assert!(other.open(secrets, "/registry/secrets/a/s", &sealed).is_ok());
     assert!(usual.open(secrets, "/b/secrets/a/s", &sealed).is_ok());
@@ -97,10 +110,13 @@ fn ciphertext_is_bound_to_full_store_key_including_prefix() {
 
 #[tokio::test]
 async fn secret_is_stored_encrypted_and_served_decrypted() {
-    for (provider, prefix) in
-        [("aescbc", "k8s:enc:aescbc:v1:one:"), ("aesgcm", "k8s:enc:aesgcm:v1:one:"), ("secretbox", "k8s:enc:secretbox:v1:one:")]
-    {
-        let only = rules(&[rule(&["secrets"], &[keys(provider, &[("one", 1)]), json!({"identity": {}})])]);
+    for (provider, prefix) in [
+        ("aescbc", "k8s:enc:aescbc:v1:one:"),
+        ("aesgcm", "k8s:enc:aesgcm:v1:one:"),
+        ("secretbox", "k8s:enc:secretbox:v1:one:"),
+    ] {
+        let only =
+            rules(&[rule(&["secrets"], &[keys(provider, &[("one", 1)]), json!({"identity": {}})])]);
         let (handle, _sender) = server(only).await;
         let created = create(&handle, "s").await;
         let bytes = stored(&handle, KEY).await;
@@ -108,7 +124,12 @@ async fn secret_is_stored_encrypted_and_served_decrypted() {
         assert!(!contains(&bytes, "Secret") && !contains(&bytes, "aGlkZGVu"), "{provider}");
         assert_eq!(read(&handle, "s").await.json(), created);
         // Resources without a rule are stored in plaintext.
-        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"}, "data": {"a": "seen"}});
+        let map = json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": "m"},
+            "data": {"a": "seen"},
+        });
         ask(&handle, Method::POST, "/api/v1/namespaces/default/configmaps", &map).await;
         assert!(contains(&stored(&handle, "/registry/configmaps/default/m").await, "seen"));
     }
@@ -116,7 +137,8 @@ async fn secret_is_stored_encrypted_and_served_decrypted() {
 
 #[tokio::test]
 async fn no_op_update_reencrypts_stale_value() {
-    let plain = rules(&[rule(&["secrets"], &[json!({"identity": {}}), keys("aescbc", &[("one", 1)])])]);
+    let plain =
+        rules(&[rule(&["secrets"], &[json!({"identity": {}}), keys("aescbc", &[("one", 1)])])]);
     let (handle, sender) = server(plain).await;
     let first = create(&handle, "s").await;
     assert!(contains(&stored(&handle, KEY).await, "aGlkZGVu"));
@@ -135,7 +157,10 @@ async fn no_op_update_reencrypts_stale_value() {
         // Rotate to a new key.
         (vec![keys("aescbc", &[("two", 2), ("one", 1)])], "k8s:enc:aescbc:v1:two:"),
         // Switch to another provider.
-        (vec![keys("secretbox", &[("three", 3)]), keys("aescbc", &[("two", 2)])], "k8s:enc:secretbox:v1:three:"),
+        (
+            vec![keys("secretbox", &[("three", 3)]), keys("aescbc", &[("two", 2)])],
+            "k8s:enc:secretbox:v1:three:",
+        ),
         // Turn encryption off.
         (vec![json!({"identity": {}}), keys("secretbox", &[("three", 3)])], "{\"kind\":\"Secret\""),
     ] {
@@ -144,7 +169,11 @@ async fn no_op_update_reencrypts_stale_value() {
         let version = unchanged(&handle).await;
         assert_ne!(version, last, "{prefix}");
         assert!(stored(&handle, KEY).await.starts_with(prefix.as_bytes()), "{prefix}");
-        assert_eq!(unchanged(&handle).await, version, "{prefix}: a second no-op update does not rewrite the value");
+        assert_eq!(
+            unchanged(&handle).await,
+            version,
+            "{prefix}: a second no-op update does not rewrite the value"
+        );
         last = version;
     }
 }
@@ -157,7 +186,11 @@ async fn undecryptable_object_returns_500_until_key_is_restored() {
     create(&handle, "t").await;
     let sealed = stored(&handle, KEY).await;
     // Copy the ciphertext to another key directly in the store, so that it fails authentication.
-    let moved = pb::PutRequest { key: Bytes::from_static(b"/registry/secrets/default/u"), value: sealed, ..Default::default() };
+    let moved = pb::PutRequest {
+        key: Bytes::from_static(b"/registry/secrets/default/u"),
+        value: sealed,
+        ..Default::default()
+    };
     handle.server().options.kv.put(moved).await.unwrap();
     let failed = read(&handle, "u").await;
     let message = failed.json()["message"].as_str().unwrap().to_owned();
@@ -166,40 +199,68 @@ async fn undecryptable_object_returns_500_until_key_is_restored() {
     let list = ask(&handle, Method::GET, SECRETS, &Value::Null).await;
     assert_eq!(
         list.json()["message"],
-        "Internal error occurred: unable to transform key \"/registry/secrets/default/u\": cipher: message authentication failed"
+        "Internal error occurred: unable to transform key \"/registry/secrets/default/u\": \
+         cipher: message authentication failed"
     );
     let watch = ask(&handle, Method::GET, &format!("{SECRETS}?watch=true"), &Value::Null).await;
     assert_eq!(watch.code, StatusCode::INTERNAL_SERVER_ERROR);
-    for (method, body) in [(Method::DELETE, Value::Null), (Method::PATCH, json!({"data": {"a": null}}))] {
+    for (method, body) in
+        [(Method::DELETE, Value::Null), (Method::PATCH, json!({"data": {"a": null}}))]
+    {
         let answer = ask(&handle, method, &format!("{SECRETS}/u"), &body).await;
         assert_eq!(answer.code, StatusCode::INTERNAL_SERVER_ERROR);
     }
     // Other objects, and lists of other namespaces, are unaffected.
     assert_eq!(read(&handle, "t").await.code, StatusCode::OK);
-    assert_eq!(ask(&handle, Method::GET, "/api/v1/namespaces/kube-system/secrets", &Value::Null).await.code, StatusCode::OK);
-    let gone = pb::DeleteRangeRequest { key: Bytes::from_static(b"/registry/secrets/default/u"), ..Default::default() };
+    assert_eq!(
+        ask(&handle, Method::GET, "/api/v1/namespaces/kube-system/secrets", &Value::Null)
+            .await
+            .code,
+        StatusCode::OK
+    );
+    let gone = pb::DeleteRangeRequest {
+        key: Bytes::from_static(b"/registry/secrets/default/u"),
+        ..Default::default()
+    };
     handle.server().options.kv.delete_range(gone).await.unwrap();
     assert_eq!(ask(&handle, Method::GET, SECRETS, &Value::Null).await.code, StatusCode::OK);
     // Removing a key makes its values unreadable; restoring it makes them readable again.
     sender.send_replace(rules(&[rule(&["secrets"], &[keys("aesgcm", &[("two", 2)])])]));
     let sealed = stored(&handle, "/registry/secrets/default/t").await;
-    let again = pb::PutRequest { key: Bytes::from_static(b"/registry/secrets/default/t"), value: sealed, ..Default::default() };
+    let again = pb::PutRequest {
+        key: Bytes::from_static(b"/registry/secrets/default/t"),
+        value: sealed,
+        ..Default::default()
+    };
     handle.server().options.kv.put(again).await.unwrap();
     let message = read(&handle, "t").await.json()["message"].as_str().unwrap().to_owned();
-    assert_eq!(message, "Internal error occurred: no matching key was found for the provided AES transformer");
+    assert_eq!(
+        message,
+        "Internal error occurred: no matching key was found for the provided AES transformer"
+    );
     sender.send_replace(one());
     eventually(async || (read(&handle, "t").await.code == StatusCode::OK).then_some(())).await;
-    assert_eq!(ask(&handle, Method::GET, SECRETS, &Value::Null).await.json()["items"].as_array().unwrap().len(), 2);
+    assert_eq!(
+        ask(&handle, Method::GET, SECRETS, &Value::Null).await.json()["items"]
+            .as_array()
+            .unwrap()
+            .len(),
+        2
+    );
 }
 
 #[tokio::test]
 async fn reading_encrypted_value_without_configuration_fails() {
     let handle = testing::server().await;
     let value = Bytes::from_static(b"k8s:enc:aescbc:v1:one:xyz");
-    let put = pb::PutRequest { key: Bytes::from_static(KEY.as_bytes()), value, ..Default::default() };
+    let put =
+        pb::PutRequest { key: Bytes::from_static(KEY.as_bytes()), value, ..Default::default() };
     handle.server().options.kv.put(put).await.unwrap();
     let message = read(&handle, "s").await.json()["message"].as_str().unwrap().to_owned();
-    assert_eq!(message, "Internal error occurred: identity transformer tried to read encrypted data");
+    assert_eq!(
+        message,
+        "Internal error occurred: identity transformer tried to read encrypted data"
+    );
 }
 
 #[tokio::test]
@@ -215,16 +276,36 @@ async fn wildcard_rules_cover_unlisted_resources() {
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"}});
     ask(&handle, Method::POST, "/api/v1/namespaces/default/configmaps", &map).await;
     assert!(stored(&handle, "/registry/configmaps/default/m").await.starts_with(b"{"));
-    let revision =
-        json!({"apiVersion": "apps/v1", "kind": "ControllerRevision", "metadata": {"name": "r"}, "data": {}, "revision": 1});
-    ask(&handle, Method::POST, "/apis/apps/v1/namespaces/default/controllerrevisions", &revision).await;
-    assert!(stored(&handle, "/registry/controllerrevisions/default/r").await.starts_with(b"k8s:enc:aescbc:v1:apps:"));
+    let revision = json!({
+        "apiVersion": "apps/v1",
+        "kind": "ControllerRevision",
+        "metadata": {"name": "r"},
+        "data": {},
+        "revision": 1,
+    });
+    ask(&handle, Method::POST, "/apis/apps/v1/namespaces/default/controllerrevisions", &revision)
+        .await;
+    assert!(
+        stored(&handle, "/registry/controllerrevisions/default/r")
+            .await
+            .starts_with(b"k8s:enc:aescbc:v1:apps:")
+    );
     // An IPAddress is encrypted too, although it is written in the Service's transaction.
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "s"},
         "spec": {"clusterIP": "10.96.0.77", "ports": [{"port": 80}]}});
     ask(&handle, Method::POST, "/api/v1/namespaces/default/services", &service).await;
-    assert!(stored(&handle, "/registry/ipaddresses/10.96.0.77").await.starts_with(b"k8s:enc:secretbox:v1:all:"));
-    let address = ask(&handle, Method::GET, "/apis/networking.k8s.io/v1/ipaddresses/10.96.0.77", &Value::Null).await;
+    assert!(
+        stored(&handle, "/registry/ipaddresses/10.96.0.77")
+            .await
+            .starts_with(b"k8s:enc:secretbox:v1:all:")
+    );
+    let address = ask(
+        &handle,
+        Method::GET,
+        "/apis/networking.k8s.io/v1/ipaddresses/10.96.0.77",
+        &Value::Null,
+    )
+    .await;
     assert_eq!(address.json()["spec"]["parentRef"]["name"], "s");
 }
 
@@ -254,14 +335,17 @@ async fn changed_file_is_reloaded_and_invalid_file_is_ignored() {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
     for status in ["success", "failure"] {
-        let line = format!("apiserver_encryption_config_controller_automatic_reloads_total{{status=\"{status}\"");
+        let line = format!(
+            "apiserver_encryption_config_controller_automatic_reloads_total{{status=\"{status}\""
+        );
         assert!(text.contains(&line), "{text}");
     }
 }
 
 #[tokio::test]
 async fn transformations_are_counted_in_metrics() {
-    let (_sender, receiver) = watch::channel(rules(&[rule(&["secrets"], &[keys("aescbc", &[("one", 1)])])]));
+    let (_sender, receiver) =
+        watch::channel(rules(&[rule(&["secrets"], &[keys("aescbc", &[("one", 1)])])]));
     let metrics = Metrics::new("a");
     let mut registry = Registry::default();
     metrics.register(&mut registry);
@@ -271,11 +355,14 @@ async fn transformations_are_counted_in_metrics() {
     assert_eq!(read(&handle, "s").await.code, StatusCode::OK);
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
-    for (direction, prefix) in
-        [("to_storage", "k8s:enc:aescbc:v1:"), ("from_storage", "k8s:enc:aescbc:v1:"), ("to_storage", "one:")]
-    {
+    for (direction, prefix) in [
+        ("to_storage", "k8s:enc:aescbc:v1:"),
+        ("from_storage", "k8s:enc:aescbc:v1:"),
+        ("to_storage", "one:"),
+    ] {
         let line = format!(
-            "apiserver_storage_transformation_operations_total{{resource=\"secrets\",transformation_type=\"{direction}\",transformer_prefix=\"{prefix}\",status=\"OK\"}}"
+            "apiserver_storage_transformation_operations_total{{resource=\"secrets\",\
+             transformation_type=\"{direction}\",transformer_prefix=\"{prefix}\",status=\"OK\"}}"
         );
         assert!(text.contains(&line), "{line}\n{text}");
     }
@@ -289,36 +376,78 @@ fn validation_errors_match_kubernetes_and_redact_secrets() {
         (vec![], "resources: Required value: at least one resources is required"),
         (
             vec![rule(&[], &[identity()])],
-            "resources[0].resources: Required value: at least one resources[0].resources is required",
+            "resources[0].resources: Required value: at least one resources[0].resources is \
+             required",
         ),
         (vec![rule(&["secrets"], &[])], "resources[0].providers: Required value"),
         (
             vec![rule(&["secrets"], &[short()])],
-            "resources[0].providers[0].aescbc.keys[0].secret: Invalid value: \"REDACTED\": secret is not of the expected length, got 5, expected one of [16 24 32]",
+            "resources[0].providers[0].aescbc.keys[0].secret: Invalid value: \"REDACTED\": secret \
+             is not of the expected length, got 5, expected one of [16 24 32]",
         ),
         (
-            vec![rule(&["secrets"], &[json!({"secretbox": {"keys": [{"name": "", "secret": "!"}]}})])],
-            "resources[0].providers[0].secretbox.keys[0].name: Required value: name is a mandatory field for a key, resources[0].providers[0].secretbox.keys[0].secret: Invalid value: \"REDACTED\": secrets must be base64 encoded",
+            vec![rule(
+                &["secrets"],
+                &[json!({"secretbox": {"keys": [{"name": "", "secret": "!"}]}})],
+            )],
+            "resources[0].providers[0].secretbox.keys[0].name: Required value: name is a \
+             mandatory field for a key, resources[0].providers[0].secretbox.keys[0].secret: \
+             Invalid value: \"REDACTED\": secrets must be base64 encoded",
         ),
-        (vec![rule(&["secrets"], &[json!({"aesgcm": {"keys": []}})])], "resources[0].providers[0].aesgcm.keys: Required value"),
-        (vec![rule(&["secrets"], &[json!({"identity": {}, "aescbc": {"keys": []}})])], "more than one provider specified"),
-        (vec![rule(&["secrets"], &[json!({})])], "provider does not contain any of the expected providers"),
-        (vec![rule(&["secrets"], &[kms("v1", "x", "unix:///x")])], "KMSv1 is deprecated and not supported. Use KMSv2 instead."),
-        (vec![rule(&["secrets"], &[kms("v2", "a:b", "unix:///x")])], "invalid KMS provider name a:b, must not contain ':'"),
+        (
+            vec![rule(&["secrets"], &[json!({"aesgcm": {"keys": []}})])],
+            "resources[0].providers[0].aesgcm.keys: Required value",
+        ),
+        (
+            vec![rule(&["secrets"], &[json!({"identity": {}, "aescbc": {"keys": []}})])],
+            "more than one provider specified",
+        ),
+        (
+            vec![rule(&["secrets"], &[json!({})])],
+            "provider does not contain any of the expected providers",
+        ),
+        (
+            vec![rule(&["secrets"], &[kms("v1", "x", "unix:///x")])],
+            "KMSv1 is deprecated and not supported. Use KMSv2 instead.",
+        ),
+        (
+            vec![rule(&["secrets"], &[kms("v2", "a:b", "unix:///x")])],
+            "invalid KMS provider name a:b, must not contain ':'",
+        ),
         (
             vec![rule(&["secrets"], &[kms("v2", "x", "http:///x")])],
-            "resources[0].providers[0].kms.endpoint: Invalid value: \"http:///x\": unsupported scheme \"http\" for KMS provider, only unix is supported",
+            "resources[0].providers[0].kms.endpoint: Invalid value: \"http:///x\": unsupported \
+             scheme \"http\" for KMS provider, only unix is supported",
         ),
         (
             vec![rule(&["secrets"], &[kms("v2", "x", "unix:///x"), kms("v2", "x", "unix:///y")])],
-            "resources[0].providers[1].kms.name: Invalid value: \"x\": duplicate KMS provider name x, names must be unique",
+            "resources[0].providers[1].kms.name: Invalid value: \"x\": duplicate KMS provider \
+             name x, names must be unique",
         ),
-        (vec![rule(&["*"], &[identity()])], "use '*.' to encrypt all the resources from core API group"),
-        (vec![rule(&["Secrets"], &[identity()])], "resource name should not contain capital letters"),
-        (vec![rule(&["events.events.k8s.io"], &[identity()])], "Use 'events' instead in the config file"),
-        (vec![rule(&["secrets.*"], &[identity()])], "encrypting the same resource across groups is not supported"),
-        (vec![rule(&["secrets", "secrets"], &[identity()])], "the same resource cannot be specified multiple times"),
-        (vec![rule(&["secrets", "*."], &[identity()])], "using overlapping resources such as 'secrets' and '*.'"),
+        (
+            vec![rule(&["*"], &[identity()])],
+            "use '*.' to encrypt all the resources from core API group",
+        ),
+        (
+            vec![rule(&["Secrets"], &[identity()])],
+            "resource name should not contain capital letters",
+        ),
+        (
+            vec![rule(&["events.events.k8s.io"], &[identity()])],
+            "Use 'events' instead in the config file",
+        ),
+        (
+            vec![rule(&["secrets.*"], &[identity()])],
+            "encrypting the same resource across groups is not supported",
+        ),
+        (
+            vec![rule(&["secrets", "secrets"], &[identity()])],
+            "the same resource cannot be specified multiple times",
+        ),
+        (
+            vec![rule(&["secrets", "*."], &[identity()])],
+            "using overlapping resources such as 'secrets' and '*.'",
+        ),
         (
             vec![rule(&["*."], &[identity()]), rule(&["secrets"], &[identity()])],
             "resource \"secrets\" is masked by earlier rule \"*.\"",
@@ -345,7 +474,9 @@ fn validation_errors_match_kubernetes_and_redact_secrets() {
 fn trailing_newline_in_key_is_ignored() {
     let secrets = kontiki_api::registry::of(&kontiki_api::resources::SECRETS).unwrap();
     let [bare, with_end] = ["", "\r\n"].map(|end| {
-        let provider = json!({ "aesgcm": { "keys": [{ "name": "one", "secret": format!("{}{end}", secret(1)) }] } });
+        let provider = json!({
+            "aesgcm": { "keys": [{ "name": "one", "secret": format!("{}{end}", secret(1)) }] },
+        });
         let rules = watch::channel(rules(&[rule(&["secrets"], &[provider])])).1;
         Encryption::of(rules, Metrics::new("a"), false, Root::default())
     });

@@ -129,12 +129,16 @@ impl Subject {
         let any = |name: &str, own: &str| name == "*" || name == own;
         match self.kind.as_str() {
             "User" => self.user.as_ref().is_some_and(|one| any(&one.name, &user.name)),
-            "Group" => self.group.as_ref().is_some_and(|group| user.groups.iter().any(|own| any(&group.name, own))),
+            "Group" => self
+                .group
+                .as_ref()
+                .is_some_and(|group| user.groups.iter().any(|own| any(&group.name, own))),
             "ServiceAccount" => {
                 let own = user::split_service_account_name(&user.name);
                 let wanted = self.service_account.as_ref();
-                own.zip(wanted)
-                    .is_some_and(|((namespace, name), wanted)| wanted.namespace == namespace && any(&wanted.name, name))
+                own.zip(wanted).is_some_and(|((namespace, name), wanted)| {
+                    wanted.namespace == namespace && any(&wanted.name, name)
+                })
             }
             _ => false,
         }
@@ -143,7 +147,11 @@ impl Subject {
 
 impl ResourceRule {
     fn covers(&self, info: &RequestInfo) -> bool {
-        let place = if info.namespace.is_empty() { self.cluster_scope } else { has(&self.namespaces, &info.namespace) };
+        let place = if info.namespace.is_empty() {
+            self.cluster_scope
+        } else {
+            has(&self.namespaces, &info.namespace)
+        };
         place
             && has(&self.verbs, &info.verb)
             && has(&self.api_groups, &info.group)
@@ -175,20 +183,26 @@ impl Rules {
 
 impl Default for Configuration {
     fn default() -> Self {
-        let objects: Vec<Value> = defaults::objects().into_iter().map(|(_, object)| object).collect();
+        let objects: Vec<Value> =
+            defaults::objects().into_iter().map(|(_, object)| object).collect();
         Self::of(&objects)
     }
 }
 
 impl Configuration {
-    /// Parses FlowSchemas and PriorityLevelConfigurations, adding any mandatory ones that are missing.
+    /// Parses FlowSchemas and PriorityLevelConfigurations, adding any mandatory ones that are
+    /// missing.
     #[must_use]
     pub fn of(objects: &[Value]) -> Self {
         let mut configuration = Self { schemas: Vec::new(), levels: BTreeMap::new() };
         let is_there = |object: &Value| {
-            objects.iter().any(|own| own["kind"] == object["kind"] && own["metadata"]["name"] == object["metadata"]["name"])
+            objects.iter().any(|own| {
+                own["kind"] == object["kind"]
+                    && own["metadata"]["name"] == object["metadata"]["name"]
+            })
         };
-        let mandatory: Vec<Value> = defaults::mandatory().into_iter().filter(|object| !is_there(object)).collect();
+        let mandatory: Vec<Value> =
+            defaults::mandatory().into_iter().filter(|object| !is_there(object)).collect();
         for object in objects.iter().chain(&mandatory) {
             if object["kind"] == "PriorityLevelConfiguration" {
                 let name = object["metadata"]["name"].as_str().unwrap_or_default();
@@ -198,9 +212,12 @@ impl Configuration {
             }
         }
         let levels = &configuration.levels;
-        configuration.schemas.retain(|schema| levels.contains_key(&schema.spec.priority_level_configuration.name));
+        configuration
+            .schemas
+            .retain(|schema| levels.contains_key(&schema.spec.priority_level_configuration.name));
         configuration.schemas.sort_by(|one, other| {
-            let key = |schema: &Schema| (schema.spec.matching_precedence, schema.metadata.name.clone());
+            let key =
+                |schema: &Schema| (schema.spec.matching_precedence, schema.metadata.name.clone());
             key(one).cmp(&key(other))
         });
         configuration
@@ -215,18 +232,31 @@ impl Configuration {
     /// Classifies a request by the first matching FlowSchema.
     #[must_use]
     pub fn classify(&self, user: &UserInfo, info: &RequestInfo) -> Class {
-        let covers = |schema: &&Schema| schema.spec.rules.iter().any(|rules| rules.covers(user, info));
+        let covers =
+            |schema: &&Schema| schema.spec.rules.iter().any(|rules| rules.covers(user, info));
         let Some(schema) = self.schemas.iter().find(covers) else {
-            return Class { schema: "catch-all".into(), level: "catch-all".into(), flow: user.name.clone(), ..Class::default() };
+            return Class {
+                schema: "catch-all".into(),
+                level: "catch-all".into(),
+                flow: user.name.clone(),
+                ..Class::default()
+            };
         };
         let level = schema.spec.priority_level_configuration.name.clone();
-        let flow = match schema.spec.distinguisher_method.as_ref().map(|method| method.by.as_str()) {
+        let flow = match schema.spec.distinguisher_method.as_ref().map(|method| method.by.as_str())
+        {
             Some("ByUser") => user.name.clone(),
             Some("ByNamespace") => info.namespace.clone(),
             _ => String::new(),
         };
         let level_uid = self.levels.get(&level).map(|level| level.uid.clone()).unwrap_or_default();
-        Class { schema: schema.metadata.name.clone(), schema_uid: schema.metadata.uid.clone(), level, level_uid, flow }
+        Class {
+            schema: schema.metadata.name.clone(),
+            schema_uid: schema.metadata.uid.clone(),
+            level,
+            level_uid,
+            flow,
+        }
     }
 }
 
@@ -236,8 +266,9 @@ fn level(object: &Value) -> LevelSpec {
     let part = if exempt { &spec["exempt"] } else { &spec["limited"] };
     let number = |value: &Value| value.as_u64().and_then(|number| u32::try_from(number).ok());
     let queuing = &part["limitResponse"]["queuing"];
-    let size =
-        |field: &str, default: usize| queuing[field].as_u64().and_then(|size| usize::try_from(size).ok()).unwrap_or(default);
+    let size = |field: &str, default: usize| {
+        queuing[field].as_u64().and_then(|size| usize::try_from(size).ok()).unwrap_or(default)
+    };
     let queues = part["limitResponse"]["type"] == "Queue";
     LevelSpec {
         uid: object["metadata"]["uid"].as_str().unwrap_or_default().to_owned(),
@@ -245,7 +276,13 @@ fn level(object: &Value) -> LevelSpec {
         shares: number(&part["nominalConcurrencyShares"]).unwrap_or(if exempt { 0 } else { 30 }),
         lendable: number(&part["lendablePercent"]).unwrap_or(0),
         borrowing: number(&part["borrowingLimitPercent"]),
-        queuing: queues.then(|| (size("queues", 64).max(1), size("handSize", 8).max(1), size("queueLengthLimit", 50).max(1))),
+        queuing: queues.then(|| {
+            (
+                size("queues", 64).max(1),
+                size("handSize", 8).max(1),
+                size("queueLengthLimit", 50).max(1),
+            )
+        }),
     }
 }
 
@@ -263,8 +300,22 @@ mod tests {
         for (user, method, path, schema, level, flow) in [
             (UserInfo::apiserver(), "GET", "/api/v1/pods", "exempt", "exempt", ""),
             (UserInfo::anonymous(), "GET", "/readyz", "probes", "exempt", ""),
-            (UserInfo::anonymous(), "GET", "/version", "global-default", "global-default", "system:anonymous"),
-            (node.clone(), "PATCH", "/api/v1/nodes/n/status", "system-node-high", "node-high", "system:node:n"),
+            (
+                UserInfo::anonymous(),
+                "GET",
+                "/version",
+                "global-default",
+                "global-default",
+                "system:anonymous",
+            ),
+            (
+                node.clone(),
+                "PATCH",
+                "/api/v1/nodes/n/status",
+                "system-node-high",
+                "node-high",
+                "system:node:n",
+            ),
             (node, "GET", "/api/v1/namespaces/a/pods/b", "system-nodes", "system", "system:node:n"),
             (
                 UserInfo::authenticated("system:kube-scheduler", [""; 0]),
@@ -282,13 +333,41 @@ mod tests {
                 "workload-high",
                 "a",
             ),
-            (account("kube-system"), "GET", "/api/v1/pods", "kube-system-service-accounts", "workload-high", ""),
-            (account("b"), "GET", "/api/v1/pods", "service-accounts", "workload-low", "system:serviceaccount:b:a"),
-            (UserInfo::authenticated("jane", [""; 0]), "GET", "/api/v1/pods", "global-default", "global-default", "jane"),
+            (
+                account("kube-system"),
+                "GET",
+                "/api/v1/pods",
+                "kube-system-service-accounts",
+                "workload-high",
+                "",
+            ),
+            (
+                account("b"),
+                "GET",
+                "/api/v1/pods",
+                "service-accounts",
+                "workload-low",
+                "system:serviceaccount:b:a",
+            ),
+            (
+                UserInfo::authenticated("jane", [""; 0]),
+                "GET",
+                "/api/v1/pods",
+                "global-default",
+                "global-default",
+                "jane",
+            ),
         ] {
-            let info = RequestInfo::parse(&Method::from_bytes(method.as_bytes()).unwrap(), &path.parse().unwrap());
+            let info = RequestInfo::parse(
+                &Method::from_bytes(method.as_bytes()).unwrap(),
+                &path.parse().unwrap(),
+            );
             let class = configuration.classify(&user, &info);
-            assert_eq!((class.schema.as_str(), class.level.as_str(), class.flow.as_str()), (schema, level, flow), "{path}");
+            assert_eq!(
+                (class.schema.as_str(), class.level.as_str(), class.flow.as_str()),
+                (schema, level, flow),
+                "{path}"
+            );
         }
     }
 
@@ -306,6 +385,9 @@ mod tests {
             let info = RequestInfo::parse(&Method::GET, &path.parse().unwrap());
             Configuration::default().classify(&UserInfo::anonymous(), &info).schema
         };
-        assert_eq!(["/livez/ping", "/readyz/", "/readyzz"].map(schema), ["probes", "probes", "global-default"]);
+        assert_eq!(
+            ["/livez/ping", "/readyz/", "/readyzz"].map(schema),
+            ["probes", "probes", "global-default"]
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! Sets a FlowSchema's `Dangling` condition, which reports whether the priority level that it references exists.
+//! Sets a FlowSchema's `Dangling` condition, which reports whether the priority level that it
+//! references exists.
 //!
-//! Every server runs this controller. All compute the same condition, and skip the write if it is already up to date.
+//! Every server runs this controller. All compute the same condition, and skip the write if it is
+//! already up to date.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -25,19 +27,26 @@ const CONDITION: &str = "Dangling";
 
 /// Reconciles the condition whenever FlowSchemas or priority levels change, until cancelled.
 pub async fn run(server: &ApiServer, cancel: CancellationToken) {
-    let followed = [FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS].map(|key| server.storage.caches.of(registry::of(&key)?));
+    let followed = [FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS]
+        .map(|key| server.storage.caches.of(registry::of(&key)?));
     let [Some(schemas), Some(levels)] = followed else { return };
-    let mut changes = server.storage.caches.changes_of(&[FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS]);
+    let mut changes =
+        server.storage.caches.changes_of(&[FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS]);
     let mut seen = None;
     let mut unfinished = false;
     loop {
         let versions = (schemas.version(), levels.version());
         if unfinished || seen != Some(versions) {
             seen = Some(versions);
-            let names: BTreeSet<String> = values(&levels).iter().map(|level| meta::name(level).to_owned()).collect();
+            let names: BTreeSet<String> =
+                values(&levels).iter().map(|level| meta::name(level).to_owned()).collect();
             unfinished = !sync_all(server, &values(&schemas), &names).await;
         }
-        if cancel.run_until_cancelled(changes.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
+        if cancel
+            .run_until_cancelled(changes.changed_or_retry(unfinished.then_some(RETRY)))
+            .await
+            .is_none()
+        {
             return;
         }
     }
@@ -59,7 +68,11 @@ async fn sync_all(server: &ApiServer, schemas: &[Value], levels: &BTreeSet<Strin
             Ok(Outcome::Store(current, Guard::default()))
         };
         if let Err(status) = server.storage.change(resource, "", meta::name(schema), change).await {
-            tracing::debug!(schema = meta::name(schema), %status, "cannot update the FlowSchema status; retrying");
+            tracing::debug!(
+                schema = meta::name(schema),
+                %status,
+                "cannot update the FlowSchema status; retrying",
+            );
             is_done &= status.code == 404;
         }
     }
@@ -77,8 +90,16 @@ fn condition(schema: &Value, levels: &BTreeSet<String>) -> [(&'static str, Strin
     } else {
         ("True", "NotFound", "but there is no such object")
     };
-    let message = format!("This FlowSchema references the PriorityLevelConfiguration object named {:?} {end}", level(schema));
-    [("type", CONDITION.into()), ("status", status.into()), ("reason", reason.into()), ("message", message)]
+    let message = format!(
+        "This FlowSchema references the PriorityLevelConfiguration object named {:?} {end}",
+        level(schema)
+    );
+    [
+        ("type", CONDITION.into()),
+        ("status", status.into()),
+        ("reason", reason.into()),
+        ("message", message),
+    ]
 }
 
 fn conditions(schema: &Value) -> impl Iterator<Item = &Value> {
@@ -91,8 +112,10 @@ fn is_due(schema: &Value, levels: &BTreeSet<String>) -> bool {
 }
 
 fn set_dangling(schema: &mut Value, levels: &BTreeSet<String>, now: Timestamp) {
-    let mut fields: Value =
-        condition(schema, levels).into_iter().map(|(field, value)| (field.to_owned(), json!(value))).collect();
+    let mut fields: Value = condition(schema, levels)
+        .into_iter()
+        .map(|(field, value)| (field.to_owned(), json!(value)))
+        .collect();
     fields["lastTransitionTime"] = json!(meta::time(now));
     let others = conditions(schema).filter(|found| found["type"] != CONDITION).cloned();
     schema["status"]["conditions"] = others.chain([fields]).collect();
@@ -117,20 +140,33 @@ mod tests {
         let group = "/apis/flowcontrol.apiserver.k8s.io/v1";
         let spec = json!({ "priorityLevelConfiguration": { "name": "slow" } });
         let schema = json!({ "metadata": { "name": "s" }, "spec": spec });
-        let (code, body) = call(&handle, &UserInfo::apiserver(), Method::POST, &format!("{group}/flowschemas"), &schema).await;
+        let (code, body) = call(
+            &handle,
+            &UserInfo::apiserver(),
+            Method::POST,
+            &format!("{group}/flowschemas"),
+            &schema,
+        )
+        .await;
         assert_eq!(code, 201, "{body}");
         let becomes = async |status: &str, message: &str| {
             eventually(async || {
                 let path = format!("{group}/flowschemas/s");
-                let (_, found) = call(&handle, &UserInfo::apiserver(), Method::GET, &path, &Value::Null).await;
+                let (_, found) =
+                    call(&handle, &UserInfo::apiserver(), Method::GET, &path, &Value::Null).await;
                 let condition = &found["status"]["conditions"][0];
-                (condition["status"] == status).then(|| assert!(text(condition, "/message").ends_with(message), "{condition}"))
+                (condition["status"] == status)
+                    .then(|| assert!(text(condition, "/message").ends_with(message), "{condition}"))
             })
             .await;
         };
         becomes("True", "named \"slow\" but there is no such object").await;
-        let limited = json!({ "nominalConcurrencyShares": 1, "limitResponse": { "type": "Reject" } });
-        let level = json!({ "metadata": { "name": "slow" }, "spec": { "type": "Limited", "limited": limited } });
+        let limited =
+            json!({ "nominalConcurrencyShares": 1, "limitResponse": { "type": "Reject" } });
+        let level = json!({
+            "metadata": { "name": "slow" },
+            "spec": { "type": "Limited", "limited": limited },
+        });
         let path = format!("{group}/prioritylevelconfigurations");
         let (code, body) = call(&handle, &UserInfo::apiserver(), Method::POST, &path, &level).await;
         assert_eq!(code, 201, "{body}");

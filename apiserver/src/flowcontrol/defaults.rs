@@ -3,7 +3,8 @@
 use kontiki_api::resources::{FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS, ResourceKey};
 use serde_json::{Value, json};
 
-/// Name, shares, lendable percent, and (queues, hand size). A level without queues rejects excess requests.
+/// Name, shares, lendable percent, and (queues, hand size). A level without queues rejects excess
+/// requests.
 type LimitedLevel = (&'static str, u32, u32, Option<(u32, u32)>);
 const LEVELS: [LimitedLevel; 7] = [
     ("catch-all", 5, 0, None),
@@ -42,19 +43,27 @@ fn object(key: &ResourceKey, name: &str, spec: Value) -> Value {
 }
 
 fn exempt_level() -> Value {
-    let spec = json!({ "type": "Exempt", "exempt": { "nominalConcurrencyShares": 0, "lendablePercent": 0 } });
+    let spec = json!({
+        "type": "Exempt",
+        "exempt": { "nominalConcurrencyShares": 0, "lendablePercent": 0 },
+    });
     object(&PRIORITY_LEVEL_CONFIGURATIONS, "exempt", spec)
 }
 
 fn limited_level((name, shares, lendable, queuing): &LimitedLevel) -> Value {
     let response = match queuing {
         Some((queues, hand)) => {
-            let queuing = json!({ "queues": queues, "handSize": hand, "queueLengthLimit": QUEUE_LENGTH });
+            let queuing =
+                json!({ "queues": queues, "handSize": hand, "queueLengthLimit": QUEUE_LENGTH });
             json!({ "type": "Queue", "queuing": queuing })
         }
         None => json!({ "type": "Reject" }),
     };
-    let limited = json!({ "nominalConcurrencyShares": shares, "lendablePercent": lendable, "limitResponse": response });
+    let limited = json!({
+        "nominalConcurrencyShares": shares,
+        "lendablePercent": lendable,
+        "limitResponse": response,
+    });
     object(&PRIORITY_LEVEL_CONFIGURATIONS, name, json!({ "type": "Limited", "limited": limited }))
 }
 
@@ -67,11 +76,19 @@ fn users(names: &[&str]) -> Vec<Value> {
 }
 
 fn system_accounts() -> Value {
-    json!({ "kind": "ServiceAccount", "serviceAccount": { "namespace": "kube-system", "name": "*" } })
+    json!({
+        "kind": "ServiceAccount",
+        "serviceAccount": { "namespace": "kube-system", "name": "*" },
+    })
 }
 
 fn resource(verbs: &[&str], group: &str, resources: &[&str], cluster: bool) -> Value {
-    let mut rule = json!({ "verbs": verbs, "apiGroups": [group], "resources": resources, "namespaces": ["*"] });
+    let mut rule = json!({
+        "verbs": verbs,
+        "apiGroups": [group],
+        "resources": resources,
+        "namespaces": ["*"],
+    });
     if cluster {
         rule["clusterScope"] = json!(true);
     }
@@ -105,12 +122,16 @@ fn schemas() -> Vec<Value> {
     let everybody = || groups(&["system:unauthenticated", "system:authenticated"]);
     let probes = json!({
         "subjects": everybody(),
-        "nonResourceRules": [{ "verbs": ["get"], "nonResourceURLs": ["/healthz", "/readyz", "/livez"] }],
+        "nonResourceRules": [{
+            "verbs": ["get"],
+            "nonResourceURLs": ["/healthz", "/readyz", "/livez"],
+        }],
     });
     let mut leaders = users(&[CONTROLLERS, SCHEDULER]);
     leaders.push(system_accounts());
     let leases = |verbs: &[&str]| resource(verbs, "coordination.k8s.io", &["leases"], false);
-    let election = json!({ "subjects": leaders, "resourceRules": [leases(&["get", "create", "update"])] });
+    let election =
+        json!({ "subjects": leaders, "resourceRules": [leases(&["get", "create", "update"])] });
     let nodes = json!({
         "subjects": groups(&["system:nodes"]),
         "resourceRules": [resource(&["*"], "", &["nodes", "nodes/status"], true), leases(&["*"])],
@@ -121,10 +142,34 @@ fn schemas() -> Vec<Value> {
         schema("system-leader-election", "leader-election", 100, "ByUser", &election),
         schema("system-node-high", "node-high", 400, "ByUser", &nodes),
         schema("system-nodes", "system", 500, "ByUser", &everything(groups(&["system:nodes"]))),
-        schema("kube-controller-manager", "workload-high", 800, "ByNamespace", &everything(users(&[CONTROLLERS]))),
-        schema("kube-scheduler", "workload-high", 800, "ByNamespace", &everything(users(&[SCHEDULER]))),
-        schema("kube-system-service-accounts", "workload-high", 900, "ByNamespace", &everything(vec![system_accounts()])),
-        schema("service-accounts", "workload-low", 9000, "ByUser", &everything(groups(&["system:serviceaccounts"]))),
+        schema(
+            "kube-controller-manager",
+            "workload-high",
+            800,
+            "ByNamespace",
+            &everything(users(&[CONTROLLERS])),
+        ),
+        schema(
+            "kube-scheduler",
+            "workload-high",
+            800,
+            "ByNamespace",
+            &everything(users(&[SCHEDULER])),
+        ),
+        schema(
+            "kube-system-service-accounts",
+            "workload-high",
+            900,
+            "ByNamespace",
+            &everything(vec![system_accounts()]),
+        ),
+        schema(
+            "service-accounts",
+            "workload-low",
+            9000,
+            "ByUser",
+            &everything(groups(&["system:serviceaccounts"])),
+        ),
         schema("global-default", "global-default", 9900, "ByUser", &everything(everybody())),
         schema("catch-all", "catch-all", 10000, "ByUser", &everything(everybody())),
     ]

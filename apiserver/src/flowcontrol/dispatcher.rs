@@ -1,4 +1,5 @@
-//! The dispatcher that admits or queues requests: the priority levels and their waiting requests, behind one lock.
+//! The dispatcher that admits or queues requests: the priority levels and their waiting requests,
+//! behind one lock.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -88,15 +89,17 @@ impl Dispatcher {
     pub fn configure(&self, configuration: Configuration) {
         let mut state = self.state.lock();
         // Shares are user-defined and unbounded, so sum them in 64 bits.
-        let total = configuration.levels.values().map(|level| u64::from(level.shares)).sum::<u64>().max(1);
+        let total =
+            configuration.levels.values().map(|level| u64::from(level.shares)).sum::<u64>().max(1);
         for (name, spec) in &configuration.levels {
             let nominal = (u64::from(self.seats) * u64::from(spec.shares)).div_ceil(total);
             let nominal = u32::try_from(nominal).unwrap_or(self.seats);
             self.metrics.nominal(name, nominal);
             state.levels.entry(name.clone()).or_default().set(spec.clone(), nominal);
         }
-        let known =
-            |name: &String, level: &Level| configuration.levels.contains_key(name) || level.waiting() > 0 || level.in_use > 0;
+        let known = |name: &String, level: &Level| {
+            configuration.levels.contains_key(name) || level.waiting() > 0 || level.in_use > 0
+        };
         state.levels.retain(|name, level| known(name, level));
         state.configuration = configuration;
         self.serve(&mut state);
@@ -140,7 +143,8 @@ impl Dispatcher {
         Ok(permit)
     }
 
-    /// Acquires seats immediately, or enqueues the request and returns a receiver that fires on dispatch.
+    /// Acquires seats immediately, or enqueues the request and returns a receiver that fires on
+    /// dispatch.
     fn admit_or_enqueue(
         self: &Arc<Self>,
         class: &Class,
@@ -153,7 +157,8 @@ impl Dispatcher {
         let free = self.seats.saturating_sub(state.in_use);
         state.next += 1;
         let id = state.next;
-        let permit = || Permit { gate: Arc::clone(self), level: class.level.clone(), id, seats: None };
+        let permit =
+            || Permit { gate: Arc::clone(self), level: class.level.clone(), id, seats: None };
         let Some(level) = state.levels.get_mut(&class.level) else { return Ok((permit(), None)) };
         if level.spec.exempt {
             return Ok((permit(), None));
@@ -175,14 +180,25 @@ impl Dispatcher {
 
     /// Dispatches queued requests while seats are available.
     fn serve(&self, state: &mut State) {
-        let names: Vec<String> =
-            state.levels.iter().filter(|(_, level)| level.waiting() > 0).map(|(name, _)| name.clone()).collect();
+        let names: Vec<String> = state
+            .levels
+            .iter()
+            .filter(|(_, level)| level.waiting() > 0)
+            .map(|(name, _)| name.clone())
+            .collect();
         for name in names {
             loop {
                 let lent = state.lent_to(&name).min(self.seats.saturating_sub(state.in_use));
-                let Some((next, queue)) = state.levels.get_mut(&name).and_then(|level| level.dispatch(lent)) else { break };
+                let Some((next, queue)) =
+                    state.levels.get_mut(&name).and_then(|level| level.dispatch(lent))
+                else {
+                    break;
+                };
                 state.in_use += next.seats;
-                state.running.insert(next.id, Running { seats: next.seats, queue: Some(queue), since: Instant::now() });
+                state.running.insert(
+                    next.id,
+                    Running { seats: next.seats, queue: Some(queue), since: Instant::now() },
+                );
                 if let Some(turn) = state.waiting.remove(&next.id) {
                     // If the request was cancelled, dropping its permit releases the seats.
                     let _ = turn.send(());
@@ -233,11 +249,14 @@ mod tests {
     #[tokio::test]
     async fn full_level_queues_only_its_own_requests() {
         let gate = Arc::new(Dispatcher::new(49, &mut Registry::default()));
-        // With 49 seats and 245 shares in total, the leader-election level gets 2 seats and lends none.
+        // With 49 seats and 245 shares in total, the leader-election level gets 2 seats and lends
+        // none.
         let one = gate.enter(&class("leader-election", "a"), 1).await.unwrap();
         let other = class("leader-election", "b");
         let mut held = vec![one];
-        while let Ok(Ok(permit)) = tokio::time::timeout(Duration::from_millis(20), gate.enter(&other, 1)).await {
+        while let Ok(Ok(permit)) =
+            tokio::time::timeout(Duration::from_millis(20), gate.enter(&other, 1)).await
+        {
             held.push(permit);
         }
         let taken = held.len();
@@ -263,7 +282,12 @@ mod tests {
         }
         gate.configure(configuration);
         let state = gate.state.lock();
-        assert!(state.levels.values().all(|level| (1..=600).contains(&level.nominal) && level.fits(1, 0)));
+        assert!(
+            state
+                .levels
+                .values()
+                .all(|level| (1..=600).contains(&level.nominal) && level.fits(1, 0))
+        );
     }
 
     #[tokio::test]

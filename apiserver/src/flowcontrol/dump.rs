@@ -1,4 +1,5 @@
-//! Human-readable dump of the priority levels, served at `/debug/api_priority_and_fairness/dump_priority_levels`.
+//! Human-readable dump of the priority levels, served at
+//! `/debug/api_priority_and_fairness/dump_priority_levels`.
 //!
 //! <https://kubernetes.io/docs/reference/debug-cluster/flow-control/>
 
@@ -41,7 +42,9 @@ pub fn row(name: &str, level: &Level, is_leaving: bool, tally: &Tally) -> Row {
 /// Renders the header and rows as aligned, comma-separated columns.
 pub fn table(rows: impl Iterator<Item = Row>) -> String {
     let rows: Vec<Row> = std::iter::once(HEAD.map(str::to_owned)).chain(rows).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].len() + 2).max().unwrap_or(0).max(WIDTH_MIN);
+    let width = |column: usize| {
+        rows.iter().map(|row| row[column].len() + 2).max().unwrap_or(0).max(WIDTH_MIN)
+    };
     let widths: Vec<usize> = (0..HEAD.len() - 1).map(width).collect();
     let line = |row: &Row| {
         let cells = row.iter().zip(&widths).map(|(cell, &width)| {
@@ -64,16 +67,26 @@ mod tests {
     #[tokio::test]
     async fn dump_shows_executing_and_cancelled_requests() {
         let gate = Arc::new(Dispatcher::new(1, &mut Registry::default()));
-        let class = Class { schema: "global-default".into(), level: "global-default".into(), ..Class::default() };
+        let class = Class {
+            schema: "global-default".into(),
+            level: "global-default".into(),
+            ..Class::default()
+        };
         let held = gate.enter(&class, 1).await;
         assert!(held.is_ok());
         let waiting = gate.enter(&class, 1);
-        assert!(futures::FutureExt::now_or_never(waiting).is_none(), "the second request waits for the only seat");
+        assert!(
+            futures::FutureExt::now_or_never(waiting).is_none(),
+            "the second request waits for the only seat"
+        );
         let shown = gate.dump();
         let lines: Vec<&str> = shown.lines().collect();
-        assert!(lines[0].starts_with("PriorityLevelName, ActiveQueues, IsIdle, IsQuiescing, WaitingRequests, "));
+        assert!(lines[0].starts_with(
+            "PriorityLevelName, ActiveQueues, IsIdle, IsQuiescing, WaitingRequests, "
+        ));
         let own = lines.iter().find(|line| line.starts_with("global-default,"));
-        let own: Vec<&str> = own.map(|line| line.split(',').map(str::trim).collect()).unwrap_or_default();
+        let own: Vec<&str> =
+            own.map(|line| line.split(',').map(str::trim).collect()).unwrap_or_default();
         assert_eq!(own, ["global-default", "0", "false", "false", "0", "1", "1", "0", "0", "1"]);
     }
 }

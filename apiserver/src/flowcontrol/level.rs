@@ -76,11 +76,15 @@ impl Level {
         (self.nominal * self.spec.lendable / 100).min(self.nominal.saturating_sub(self.in_use))
     }
 
-    /// Whether the level can occupy `seats` additional seats, given `lent` seats available from other levels.
+    /// Whether the level can occupy `seats` additional seats, given `lent` seats available from
+    /// other levels.
     #[must_use]
     pub fn fits(&self, seats: u32, lent: u32) -> bool {
         // `borrowingLimitPercent` has no upper bound.
-        let bound = self.spec.borrowing.map_or(u32::MAX, |percent| self.nominal.saturating_mul(percent) / 100);
+        let bound = self
+            .spec
+            .borrowing
+            .map_or(u32::MAX, |percent| self.nominal.saturating_mul(percent) / 100);
         self.in_use + seats <= self.nominal + lent.min(bound)
     }
 
@@ -98,9 +102,14 @@ impl Level {
 
     /// Adds a request to the least loaded queue in its flow's hand and returns that queue's index.
     pub fn enqueue(&mut self, request: Waiting, flow: u64) -> Result<usize, Refusal> {
-        let Some((queues, hand, length)) = self.spec.queuing else { return Err(Refusal::ConcurrencyLimit) };
-        let load = |queue: &Queue| queue.waiting.iter().map(|waiting| waiting.seats).sum::<u32>() + queue.executing;
-        let chosen = deal(flow, queues, hand).into_iter().min_by_key(|index| load(&self.queues[*index]));
+        let Some((queues, hand, length)) = self.spec.queuing else {
+            return Err(Refusal::ConcurrencyLimit);
+        };
+        let load = |queue: &Queue| {
+            queue.waiting.iter().map(|waiting| waiting.seats).sum::<u32>() + queue.executing
+        };
+        let chosen =
+            deal(flow, queues, hand).into_iter().min_by_key(|index| load(&self.queues[*index]));
         let Some(chosen) = chosen else { return Err(Refusal::ConcurrencyLimit) };
         let queue = &mut self.queues[chosen];
         if queue.waiting.len() >= length {
@@ -117,8 +126,10 @@ impl Level {
 
     /// Dequeues the next request if it fits and occupies its seats. Also returns its queue's index.
     pub fn dispatch(&mut self, lent: u32) -> Option<(Waiting, usize)> {
-        let candidates = self.queues.iter().enumerate().filter(|(_, queue)| !queue.waiting.is_empty());
-        let (index, _) = candidates.min_by(|(_, one), (_, other)| one.used.total_cmp(&other.used))?;
+        let candidates =
+            self.queues.iter().enumerate().filter(|(_, queue)| !queue.waiting.is_empty());
+        let (index, _) =
+            candidates.min_by(|(_, one), (_, other)| one.used.total_cmp(&other.used))?;
         let next = *self.queues[index].waiting.front()?;
         if !self.fits(next.seats, lent) {
             return None;
@@ -180,7 +191,10 @@ mod tests {
 
     fn level(nominal: u32, queues: usize) -> Level {
         let mut level = Level::default();
-        level.set(LevelSpec { queuing: Some((queues, 2.min(queues), 3)), ..LevelSpec::default() }, nominal);
+        level.set(
+            LevelSpec { queuing: Some((queues, 2.min(queues), 3)), ..LevelSpec::default() },
+            nominal,
+        );
         level
     }
 

@@ -82,7 +82,8 @@ pub struct Metrics {
 
 impl Metrics {
     pub fn register(registry: &mut Registry) -> Self {
-        const BUCKETS: [f64; 13] = [0.0, 0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 15.0, 30.0];
+        const BUCKETS: [f64; 13] =
+            [0.0, 0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 15.0, 30.0];
         let metrics = Self {
             dispatched: Family::default(),
             refused: Family::default(),
@@ -93,18 +94,44 @@ impl Metrics {
             nominal: Family::default(),
         };
         let name = |name: &str| format!("apiserver_flowcontrol_{name}");
-        registry.register(name("dispatched_requests"), "Requests dispatched for execution", metrics.dispatched.clone());
+        registry.register(
+            name("dispatched_requests"),
+            "Requests dispatched for execution",
+            metrics.dispatched.clone(),
+        );
         registry.register(name("rejected_requests"), "Requests rejected", metrics.refused.clone());
-        registry.register(name("current_executing_requests"), "Requests currently executing", metrics.executing.clone());
-        registry.register(name("current_executing_seats"), "Seats occupied by executing requests", metrics.seats.clone());
-        registry.register(name("current_inqueue_requests"), "Requests currently queued", metrics.waiting.clone());
-        registry.register(name("request_wait_duration_seconds"), "Time that requests spend queued", metrics.waits.clone());
-        registry.register(name("nominal_limit_seats"), "Nominal number of seats of a priority level", metrics.nominal.clone());
+        registry.register(
+            name("current_executing_requests"),
+            "Requests currently executing",
+            metrics.executing.clone(),
+        );
+        registry.register(
+            name("current_executing_seats"),
+            "Seats occupied by executing requests",
+            metrics.seats.clone(),
+        );
+        registry.register(
+            name("current_inqueue_requests"),
+            "Requests currently queued",
+            metrics.waiting.clone(),
+        );
+        registry.register(
+            name("request_wait_duration_seconds"),
+            "Time that requests spend queued",
+            metrics.waits.clone(),
+        );
+        registry.register(
+            name("nominal_limit_seats"),
+            "Nominal number of seats of a priority level",
+            metrics.nominal.clone(),
+        );
         metrics
     }
 
     pub fn nominal(&self, level: &str, seats: u32) {
-        self.nominal.get_or_create(&LevelLabels { priority_level: level.to_owned() }).set(i64::from(seats));
+        self.nominal
+            .get_or_create(&LevelLabels { priority_level: level.to_owned() })
+            .set(i64::from(seats));
     }
 
     /// Counts a request as queued until the returned guard is dropped.
@@ -131,7 +158,8 @@ impl Metrics {
             let refused = |refusal: Refusal| {
                 let priority_level = level.to_owned();
                 let flow_schema = schema.to_owned();
-                let labels = RefusalLabels { priority_level, flow_schema, reason: refusal.reason() };
+                let labels =
+                    RefusalLabels { priority_level, flow_schema, reason: refusal.reason() };
                 self.refused.get(&labels).map_or(0, |counter| counter.get())
             };
             tally.executing += self.executing.get(&flow).map_or(0, |gauge| gauge.get());
@@ -146,7 +174,11 @@ impl Metrics {
     pub fn refused(&self, class: &Class, refusal: Refusal, waited: Duration) {
         let priority_level = class.level.clone();
         let flow_schema = class.schema.clone();
-        self.refused.get_or_create(&RefusalLabels { priority_level, flow_schema, reason: refusal.reason() }).inc();
-        self.waits.get_or_create(&WaitLabels { execute: false, flow: Labels::of(class) }).observe(waited.as_secs_f64());
+        self.refused
+            .get_or_create(&RefusalLabels { priority_level, flow_schema, reason: refusal.reason() })
+            .inc();
+        self.waits
+            .get_or_create(&WaitLabels { execute: false, flow: Labels::of(class) })
+            .observe(waited.as_secs_f64());
     }
 }

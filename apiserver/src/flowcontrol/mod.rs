@@ -1,9 +1,11 @@
 //! API Priority and Fairness (APF): decides which requests wait when the server is overloaded.
 //!
-//! In: the user and the request. Out: a [`Permit`] that is held while the request executes, or 429. FlowSchemas classify requests
-//! into priority levels and flows. Each level has its own seats and lends idle seats to other levels. Within a level, flows are
-//! assigned to queues by shuffle sharding and are dispatched according to the seat-seconds that they have used. Invariant: a
-//! heavy flow delays itself, not other flows; no request is queued for more than a quarter of the default request timeout.
+//! In: the user and the request. Out: a [`Permit`] that is held while the request executes, or 429.
+//! FlowSchemas classify requests into priority levels and flows. Each level has its own seats and
+//! lends idle seats to other levels. Within a level, flows are assigned to queues by shuffle
+//! sharding and are dispatched according to the seat-seconds that they have used. Invariant: a
+//! heavy flow delays itself, not other flows; no request is queued for more than a quarter of the
+//! default request timeout.
 //! <https://kubernetes.io/docs/concepts/cluster-administration/flow-control/>
 
 mod config;

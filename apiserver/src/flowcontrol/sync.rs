@@ -1,4 +1,5 @@
-//! Keeps the dispatcher's configuration in sync with the stored FlowSchemas and PriorityLevelConfigurations.
+//! Keeps the dispatcher's configuration in sync with the stored FlowSchemas and
+//! PriorityLevelConfigurations.
 
 use std::sync::Arc;
 
@@ -12,7 +13,8 @@ use tokio_util::sync::CancellationToken;
 use super::{Configuration, Dispatcher};
 use crate::cache::{Caches, ResourceCache};
 
-/// Spawns a task that syncs from the watch cache until cancelled. The defaults apply while the cache is unsynced or empty.
+/// Spawns a task that syncs from the watch cache until cancelled. The defaults apply while the
+/// cache is unsynced or empty.
 pub fn start(caches: Arc<Caches>, gate: Arc<Dispatcher>, cancel: CancellationToken) {
     tokio::spawn(async move {
         tokio::select! {
@@ -24,14 +26,21 @@ pub fn start(caches: Arc<Caches>, gate: Arc<Dispatcher>, cancel: CancellationTok
 
 async fn sync_loop(caches: &Caches, gate: &Dispatcher) {
     let keys = [PRIORITY_LEVEL_CONFIGURATIONS, FLOW_SCHEMAS];
-    let followed: Vec<Arc<ResourceCache>> = keys.iter().filter_map(|key| caches.of(registry::of(key)?)).collect();
+    let followed: Vec<Arc<ResourceCache>> =
+        keys.iter().filter_map(|key| caches.of(registry::of(key)?)).collect();
     let mut changes = caches.changes_of(&keys);
     loop {
         changes.changed().await;
         let objects: Vec<Value> = followed
             .iter()
-            .flat_map(|cache| cache.snapshot().values().map(|object| object.encoded.value()).collect::<Vec<_>>())
+            .flat_map(|cache| {
+                cache.snapshot().values().map(|object| object.encoded.value()).collect::<Vec<_>>()
+            })
             .collect();
-        gate.configure(if objects.is_empty() { Configuration::default() } else { Configuration::of(&objects) });
+        gate.configure(if objects.is_empty() {
+            Configuration::default()
+        } else {
+            Configuration::of(&objects)
+        });
     }
 }

@@ -1,4 +1,5 @@
-//! Work estimation: the number of seats that a request occupies. For a list it grows with the number of objects scanned.
+//! Work estimation: the number of seats that a request occupies. For a list it grows with the
+//! number of objects scanned.
 
 use kontiki_api::registry;
 
@@ -18,12 +19,16 @@ pub fn seats(info: &RequestInfo, storage: &Storage) -> u32 {
     let group = info.group.as_str();
     let version = info.version.as_str();
     let plural = info.resource.as_str();
-    let resource = registry::find(group, version, plural).or_else(|| storage.caches.custom.find(group, version, plural));
-    let objects = resource.and_then(|resource| storage.caches.of(resource)).map_or(0, |cache| cache.len());
+    let resource = registry::find(group, version, plural)
+        .or_else(|| storage.caches.custom.find(group, version, plural));
+    let objects =
+        resource.and_then(|resource| storage.caches.of(resource)).map_or(0, |cache| cache.len());
     let limit = if info.is_list_whole() { 0 } else { info.parameter("limit").parse().unwrap_or(0) };
     let seats = of_list(objects, limit);
-    // A list by name is a key lookup, whatever the collection size. Kubelets read their pods' Secrets this way.
-    let has_place = !info.namespace.is_empty() || resource.is_some_and(|resource| !resource.key.namespaced);
+    // A list by name is a key lookup, whatever the collection size. Kubelets read their pods'
+    // Secrets this way.
+    let has_place =
+        !info.namespace.is_empty() || resource.is_some_and(|resource| !resource.key.namespaced);
     if seats > 1 && has_place && !Attributes::of_request(info).name.is_empty() { 1 } else { seats }
 }
 
@@ -42,7 +47,8 @@ mod tests {
 
     #[test]
     fn list_seats_grow_with_object_count() {
-        let widths = [(0, 0), (100, 0), (101, 0), (5000, 0), (5000, 150)].map(|(objects, limit)| of_list(objects, limit));
+        let widths = [(0, 0), (100, 0), (101, 0), (5000, 0), (5000, 150)]
+            .map(|(objects, limit)| of_list(objects, limit));
         assert_eq!(widths, [1, 1, 2, 10, 2]);
     }
 
@@ -55,8 +61,19 @@ mod tests {
             testing::call(&handle, &UserInfo::apiserver(), Method::POST, path, &map).await;
         }
         let storage = &handle.server().storage;
-        let width = |query: &str| seats(&RequestInfo::parse(&Method::GET, &format!("{path}{query}").parse().unwrap()), storage);
+        let width = |query: &str| {
+            seats(
+                &RequestInfo::parse(&Method::GET, &format!("{path}{query}").parse().unwrap()),
+                storage,
+            )
+        };
         testing::eventually(async || (width("") == 2).then_some(())).await;
-        assert_eq!((width("?fieldSelector=metadata.name%3Dm1"), width("?fieldSelector=metadata.name!%3Dm1")), (1, 2));
+        assert_eq!(
+            (
+                width("?fieldSelector=metadata.name%3Dm1"),
+                width("?fieldSelector=metadata.name!%3Dm1")
+            ),
+            (1, 2)
+        );
     }
 }

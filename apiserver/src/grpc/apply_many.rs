@@ -1,6 +1,8 @@
-//! `ApplyMany`: applies a stream of objects concurrently, so that their writes share Raft batches, and responds in order.
+//! `ApplyMany`: applies a stream of objects concurrently, so that their writes share Raft batches,
+//! and responds in order.
 //!
-//! Each object is applied as a separate request, after the earlier objects that can affect its result ([`Scope::conflicts`]).
+//! Each object is applied as a separate request, after the earlier objects that can affect its
+//! result ([`Scope::conflicts`]).
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -26,7 +28,8 @@ const OBJECTS_MAX: usize = 64;
 const BYTES_MAX: usize = 8 << 20;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The credentials of a stream. They are checked for each object, so that a stream cannot outlive a token or certificate.
+/// The credentials of a stream. They are checked for each object, so that a stream cannot outlive a
+/// token or certificate.
 #[derive(Clone)]
 pub(super) struct Credentials(Arc<(Peer, HeaderMap)>);
 
@@ -44,7 +47,8 @@ struct Scope {
     group: String,
     /// Empty if the resource is not served yet.
     plural: String,
-    /// `None` if the object is cluster-scoped, or if its resource is not served yet and its scope is unknown.
+    /// `None` if the object is cluster-scoped, or if its resource is not served yet and its scope
+    /// is unknown.
     namespace: Option<String>,
     name: String,
 }
@@ -52,7 +56,10 @@ struct Scope {
 impl Scope {
     fn of(apply: &Apply, server: &ApiServer) -> Self {
         let target = &apply.target;
-        let (plural, namespaced) = target.find(server).map(|served| (served.plural, served.namespaced)).unwrap_or_default();
+        let (plural, namespaced) = target
+            .find(server)
+            .map(|served| (served.plural, served.namespaced))
+            .unwrap_or_default();
         let namespace = namespaced.then(|| target.namespace().to_owned());
         Self { group: target.resource.group.clone(), plural, namespace, name: target.name.clone() }
     }
@@ -62,7 +69,12 @@ impl Scope {
         matches!(
             (self.group.as_str(), self.plural.as_str()),
             ("", "namespaces" | "serviceaccounts" | "resourcequotas" | "limitranges")
-                | ("apiextensions.k8s.io" | "apiregistration.k8s.io" | "admissionregistration.k8s.io", _)
+                | (
+                    "apiextensions.k8s.io"
+                        | "apiregistration.k8s.io"
+                        | "admissionregistration.k8s.io",
+                    _
+                )
                 | ("rbac.authorization.k8s.io", _)
                 | ("scheduling.k8s.io", "priorityclasses")
                 | ("node.k8s.io", "runtimeclasses")
@@ -73,7 +85,11 @@ impl Scope {
 
     /// The object's namespace or, for a Namespace, its name.
     fn extent(&self) -> Option<&str> {
-        if self.group.is_empty() && self.plural == "namespaces" { Some(&self.name) } else { self.namespace.as_deref() }
+        if self.group.is_empty() && self.plural == "namespaces" {
+            Some(&self.name)
+        } else {
+            self.namespace.as_deref()
+        }
     }
 
     /// Whether two objects must be applied in the order of the stream.
@@ -81,9 +97,11 @@ impl Scope {
         if self.extent().zip(other.extent()).is_some_and(|(own, others)| own != others) {
             return false;
         }
-        // Compare names even if the resources differ, because one object can be served through several resources.
+        // Compare names even if the resources differ, because one object can be served through
+        // several resources.
         let is_same_resource = self.group == other.group && self.plural == other.plural;
-        self.name == other.name || !is_same_resource && (self.is_prerequisite() || other.is_prerequisite())
+        self.name == other.name
+            || !is_same_resource && (self.is_prerequisite() || other.is_prerequisite())
     }
 }
 
@@ -108,8 +126,19 @@ struct Pipeline {
     index: u64,
 }
 
-pub(super) fn start(caller: &Caller, requests: Requests, credentials: Option<Credentials>) -> Reply {
-    let pipeline = Pipeline { caller: caller.duplicate(), credentials, requests, end: None, pending: VecDeque::new(), index: 0 };
+pub(super) fn start(
+    caller: &Caller,
+    requests: Requests,
+    credentials: Option<Credentials>,
+) -> Reply {
+    let pipeline = Pipeline {
+        caller: caller.duplicate(),
+        credentials,
+        requests,
+        end: None,
+        pending: VecDeque::new(),
+        index: 0,
+    };
     let responses = futures::stream::try_unfold(Box::new(pipeline), |mut pipeline| async move {
         let response = pipeline.next().await?;
         Ok::<_, Status>(response.map(|response| (response, pipeline)))
@@ -118,11 +147,13 @@ pub(super) fn start(caller: &Caller, requests: Requests, credentials: Option<Cre
 }
 
 impl Pipeline {
-    /// Reads objects and starts applying them until the oldest pending apply completes, then returns its response.
+    /// Reads objects and starts applying them until the oldest pending apply completes, then
+    /// returns its response.
     async fn next(&mut self) -> Result<Option<pb::ApplyManyResponse>, Status> {
         loop {
             let bytes: usize = self.pending.iter().map(|pending| pending.bytes).sum();
-            let may_read = self.end.is_none() && self.pending.len() < OBJECTS_MAX && bytes < BYTES_MAX;
+            let may_read =
+                self.end.is_none() && self.pending.len() < OBJECTS_MAX && bytes < BYTES_MAX;
             let read = match self.pending.front_mut() {
                 Some(oldest) => tokio::select! {
                     biased;
@@ -161,8 +192,11 @@ impl Pipeline {
 
     fn spawn(&mut self, apply: Result<Apply, Status>) {
         let scope = apply.as_ref().ok().map(|apply| Scope::of(apply, self.caller.server()));
-        let conflicts = |earlier: &&Pending| earlier.scope.as_ref().zip(scope.as_ref()).is_some_and(|(a, b)| a.conflicts(b));
-        let earlier: Vec<_> = self.pending.iter().filter(conflicts).map(|earlier| earlier.done.clone()).collect();
+        let conflicts = |earlier: &&Pending| {
+            earlier.scope.as_ref().zip(scope.as_ref()).is_some_and(|(a, b)| a.conflicts(b))
+        };
+        let earlier: Vec<_> =
+            self.pending.iter().filter(conflicts).map(|earlier| earlier.done.clone()).collect();
         let is_prerequisite = scope.as_ref().is_some_and(Scope::is_prerequisite);
         let bytes = apply.as_ref().map_or(0, |apply| apply.body.len());
         let caller = self.caller.numbered(self.index + self.pending.len() as u64);
@@ -193,8 +227,8 @@ async fn run(
     }
     let response = apply.run(&caller).await?;
     if is_prerequisite && response.outcome() != Outcome::Unchanged {
-        // Admission of later objects reads the cache, so wait until it includes this write. A store error is ignored here because
-        // the later applies report it.
+        // Admission of later objects reads the cache, so wait until it includes this write. A store
+        // error is ignored here because the later applies report it.
         let _ = caller.server().storage.catch_up().await;
     }
     Ok(response)
@@ -208,7 +242,12 @@ mod tests {
     fn scope(text: &str) -> Scope {
         let parts: Vec<String> = text.split('/').map(str::to_owned).collect();
         let [group, plural, namespace, name] = parts.try_into().unwrap();
-        Scope { group, plural, namespace: Some(namespace).filter(|namespace| !namespace.is_empty()), name }
+        Scope {
+            group,
+            plural,
+            namespace: Some(namespace).filter(|namespace| !namespace.is_empty()),
+            name,
+        }
     }
 
     #[test]
@@ -226,7 +265,11 @@ mod tests {
             ("/namespaces//a", "example.com///x", true),
             ("/serviceaccounts/a/x", "/pods/a/y", true),
             ("/serviceaccounts/a/x", "/pods/b/y", false),
-            ("rbac.authorization.k8s.io/clusterroles//x", "rbac.authorization.k8s.io/rolebindings/a/y", true),
+            (
+                "rbac.authorization.k8s.io/clusterroles//x",
+                "rbac.authorization.k8s.io/rolebindings/a/y",
+                true,
+            ),
             (crd, "example.com///y", true),
             (crd, other_crd, false),
             ("example.com///x", "example.com/widgets/a/x", true),

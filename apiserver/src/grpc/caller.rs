@@ -42,12 +42,21 @@ impl Caller {
         let mut headers = HeaderMap::new();
         for (name, value) in &head.headers {
             let text = name.as_str();
-            if matches!(text, "user-agent" | "audit-id" | "x-forwarded-for" | "x-real-ip") || text.starts_with("impersonate-") {
+            if matches!(text, "user-agent" | "audit-id" | "x-forwarded-for" | "x-real-ip")
+                || text.starts_with("impersonate-")
+            {
                 headers.append(name, value.clone());
             }
         }
         let peer = head.extensions.get::<SocketAddr>().map(SocketAddr::ip);
-        Self { handle, user, notes: head.extensions.remove().unwrap_or_default(), headers, peer, warnings: Mutex::default() }
+        Self {
+            handle,
+            user,
+            notes: head.extensions.remove().unwrap_or_default(),
+            headers,
+            peer,
+            warnings: Mutex::default(),
+        }
     }
 
     /// Clones the caller with an empty list of warnings.
@@ -55,25 +64,43 @@ impl Caller {
         let handle = self.handle.clone();
         let user = Arc::clone(&self.user);
         let notes = self.notes.clone();
-        Self { handle, user, notes, headers: self.headers.clone(), peer: self.peer, warnings: Mutex::default() }
+        Self {
+            handle,
+            user,
+            notes,
+            headers: self.headers.clone(),
+            peer: self.peer,
+            warnings: Mutex::default(),
+        }
     }
 
-    /// Clones the caller for one of a call's several operations, appending `-INDEX` to the audit ID.
+    /// Clones the caller for one of a call's several operations, appending `-INDEX` to the audit
+    /// ID.
     pub fn numbered(&self, index: u64) -> Self {
         let mut caller = self.duplicate();
         if let Some(id) = caller.headers.remove(AUDIT_ID)
-            && let Ok(id) = HeaderValue::from_bytes(&[id.as_bytes(), format!("-{index}").as_bytes()].concat())
+            && let Ok(id) =
+                HeaderValue::from_bytes(&[id.as_bytes(), format!("-{index}").as_bytes()].concat())
         {
             caller.headers.insert(AUDIT_ID, id);
         }
         caller
     }
 
-    /// Reauthenticates the caller for the method at `path`. A failure is audited like any other authentication failure.
-    pub async fn authenticate(&mut self, peer: &Peer, path: &'static str, headers: &HeaderMap) -> Result<(), Status> {
+    /// Reauthenticates the caller for the method at `path`. A failure is audited like any other
+    /// authentication failure.
+    pub async fn authenticate(
+        &mut self,
+        peer: &Peer,
+        path: &'static str,
+        headers: &HeaderMap,
+    ) -> Result<(), Status> {
         let server = self.handle.server();
-        let authenticated =
-            server.authenticator.authenticate(peer, path, headers, Timestamp::now()).await.inspect_err(|status| {
+        let authenticated = server
+            .authenticator
+            .authenticate(peer, path, headers, Timestamp::now())
+            .await
+            .inspect_err(|status| {
                 server.record_unauthenticated(
                     &RequestInfo::parse(&Method::POST, &Uri::from_static(path)),
                     headers,
@@ -95,15 +122,24 @@ impl Caller {
 
     /// Runs a request and returns its response, or its Status if it failed.
     pub async fn send(&self, request: Operation) -> Result<Response<Body>, Status> {
-        let mut call = Box::new(request.into_call(Arc::clone(&self.user), self.headers.clone(), self.peer)?);
-        let (mut response, _) = Box::pin(self.server().execute(&mut call, self.notes.clone())).await;
-        // Only a kubelet or an aggregated API server returns warnings as headers, and errors as a body.
-        self.warnings.lock().extend(status::read_warnings(response.headers()).chain(call.warnings.texts()));
+        let mut call =
+            Box::new(request.into_call(Arc::clone(&self.user), self.headers.clone(), self.peer)?);
+        let (mut response, _) =
+            Box::pin(self.server().execute(&mut call, self.notes.clone())).await;
+        // Only a kubelet or an aggregated API server returns warnings as headers, and errors as a
+        // body.
+        self.warnings
+            .lock()
+            .extend(status::read_warnings(response.headers()).chain(call.warnings.texts()));
         if let Some(status) = response.extensions_mut().remove::<Status>() {
             return Err(status);
         }
         let code = response.status();
-        if code.as_u16() < 300 { Ok(response) } else { Err(status::from_rest(code, &collect(response.into_body()).await?)) }
+        if code.as_u16() < 300 {
+            Ok(response)
+        } else {
+            Err(status::from_rest(code, &collect(response.into_body()).await?))
+        }
     }
 
     /// Runs a request and returns the body of its response.
@@ -117,15 +153,20 @@ impl Caller {
 pub(super) async fn next_chunk(body: &mut Body) -> Result<Option<Bytes>, Status> {
     match body.frame().await {
         Some(Ok(frame)) => Ok(Some(frame.into_data().unwrap_or_default())),
-        Some(Err(error)) => Err(Status::service_unavailable(format!("the response was interrupted: {error}"))),
+        Some(Err(error)) => {
+            Err(Status::service_unavailable(format!("the response was interrupted: {error}")))
+        }
         None => Ok(None),
     }
 }
 
 /// Reads a whole response body. A single-chunk body, such as a cached object, is not copied.
 pub(super) async fn collect(mut body: Body) -> Result<Bytes, Status> {
-    let too_large = || Status::failure(413, "RequestEntityTooLarge", "the response is too large: use pagination");
-    let announced = usize::try_from(http_body::Body::size_hint(&body).lower()).unwrap_or(usize::MAX);
+    let too_large = || {
+        Status::failure(413, "RequestEntityTooLarge", "the response is too large: use pagination")
+    };
+    let announced =
+        usize::try_from(http_body::Body::size_hint(&body).lower()).unwrap_or(usize::MAX);
     if announced > RESPONSE_BYTES_MAX {
         return Err(too_large());
     }

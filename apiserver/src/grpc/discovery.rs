@@ -7,7 +7,9 @@ use serde::Deserialize;
 
 use super::{caller::Caller, operation::Operation, status};
 
-const ACCEPT: HeaderValue = HeaderValue::from_static("application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList");
+const ACCEPT: HeaderValue = HeaderValue::from_static(
+    "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList",
+);
 
 /// `APIGroupDiscoveryList`. Parts of it come from aggregated API servers, so any list may be null.
 #[derive(Deserialize)]
@@ -60,11 +62,19 @@ pub(super) async fn discover(caller: &Caller) -> Result<pb::Discovery, Status> {
     let version = caller.numbered(0).fetch(Operation::path("/version")).await?;
     let mut resources = Vec::new();
     for (index, path) in [(1, "/api"), (2, "/apis")] {
-        let document = caller.numbered(index).fetch(Operation::path(path).header(header::ACCEPT, ACCEPT)).await?;
+        let document = caller
+            .numbered(index)
+            .fetch(Operation::path(path).header(header::ACCEPT, ACCEPT))
+            .await?;
         let groups: Groups = serde_json::from_slice(&document).map_err(status::malformed)?;
         for Group { metadata, versions } in groups.items.unwrap_or_default() {
             for Version { version, resources: served } in versions.unwrap_or_default() {
-                resources.extend(served.into_iter().flatten().map(|resource| resource.into_info(&metadata.name, &version)));
+                resources.extend(
+                    served
+                        .into_iter()
+                        .flatten()
+                        .map(|resource| resource.into_info(&metadata.name, &version)),
+                );
             }
         }
     }
@@ -83,7 +93,12 @@ impl Resource {
             verbs: self.verbs.unwrap_or_default(),
             short_names: self.short_names.unwrap_or_default(),
             categories: self.categories.unwrap_or_default(),
-            subresources: self.subresources.into_iter().flatten().map(|part| part.subresource).collect(),
+            subresources: self
+                .subresources
+                .into_iter()
+                .flatten()
+                .map(|part| part.subresource)
+                .collect(),
         }
     }
 }

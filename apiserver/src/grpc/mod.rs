@@ -1,8 +1,10 @@
-//! The API over gRPC, on the REST port: `kontiki.api.v1.Resources` and `Pods`, health and reflection.
+//! The API over gRPC, on the REST port: `kontiki.api.v1.Resources` and `Pods`, health and
+//! reflection.
 //!
-//! Each call becomes an [`operation`] on the request path below HTTP, so both protocols share authorization, admission, flow
-//! control, auditing and metrics. The methods are dispatched here and not by tonic's generated server, which reports oversized
-//! and malformed messages without a Kubernetes Status and buffers messages without a limit per user.
+//! Each call becomes an [`operation`] on the request path below HTTP, so both protocols share
+//! authorization, admission, flow control, auditing and metrics. The methods are dispatched here
+//! and not by tonic's generated server, which reports oversized and malformed messages without a
+//! Kubernetes Status and buffers messages without a limit per user.
 
 mod apply_many;
 mod caller;
@@ -67,15 +69,16 @@ pub struct Grpc {
     standard: Routes,
 }
 
-/// Whether a request is a gRPC call to this server. A gRPC request on a REST path is instead proxied to a pod, a Service or an
-/// aggregated API server.
+/// Whether a request is a gRPC call to this server. A gRPC request on a REST path is instead
+/// proxied to a pod, a Service or an aggregated API server.
 pub fn is_grpc<B>(request: &Request<B>) -> bool {
     let media = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     media.is_some_and(|media| media.starts_with("application/grpc"))
         && !["/api/", "/apis/"].iter().any(|root| request.uri().path().starts_with(root))
 }
 
-/// How the method at `path` ends with its token; `None` if it is unary, or is `ApplyMany`, which authenticates each object.
+/// How the method at `path` ends with its token; `None` if it is unary, or is `ApplyMany`, which
+/// authenticates each object.
 pub(crate) fn stream_ending(path: &str) -> Option<Ending> {
     match path.strip_prefix(PACKAGE)? {
         "Resources/Watch" | "Resources/WatchTable" => Some(Ending::GrpcWatch),
@@ -90,7 +93,11 @@ impl Grpc {
     }
 
     /// Serves a call of an authenticated user.
-    pub fn call<B>(&self, user: impl Into<Arc<UserInfo>>, request: Request<B>) -> impl Future<Output = Response<Body>> + Send
+    pub fn call<B>(
+        &self,
+        user: impl Into<Arc<UserInfo>>,
+        request: Request<B>,
+    ) -> impl Future<Output = Response<Body>> + Send
     where
         B: http_body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<BodyError>,
@@ -117,7 +124,9 @@ impl Grpc {
         let method = head.uri.path().strip_prefix(PACKAGE).unwrap_or_default();
         let call = dispatch(method, &caller, requests, head.extensions.remove());
         let replied = match deadline {
-            Some(deadline) => tokio::time::timeout_at(deadline, call).await.unwrap_or_else(|_| Err(status::deadline_exceeded())),
+            Some(deadline) => tokio::time::timeout_at(deadline, call)
+                .await
+                .unwrap_or_else(|_| Err(status::deadline_exceeded())),
             None => call.await,
         };
         let warnings = caller.take_warnings();
@@ -128,9 +137,14 @@ impl Grpc {
     }
 }
 
-/// Runs a method. The futures of streaming methods are boxed, because they would dominate the size of this future, which every
-/// call allocates.
-async fn dispatch(method: &str, caller: &Caller, requests: Requests, credentials: Option<Credentials>) -> Result<Reply, Status> {
+/// Runs a method. The futures of streaming methods are boxed, because they would dominate the size
+/// of this future, which every call allocates.
+async fn dispatch(
+    method: &str,
+    caller: &Caller,
+    requests: Requests,
+    credentials: Option<Credentials>,
+) -> Result<Reply, Status> {
     match method {
         "Resources/Get" => read::get(caller, requests.only().await?).await.map(Reply::unary),
         "Resources/List" => read::list(caller, requests.only().await?).await.map(Reply::unary),
@@ -138,10 +152,14 @@ async fn dispatch(method: &str, caller: &Caller, requests: Requests, credentials
         "Resources/Create" => write::create(caller, requests.only().await?).await.map(Reply::unary),
         "Resources/Update" => write::update(caller, requests.only().await?).await.map(Reply::unary),
         "Resources/Patch" => write::patch(caller, requests.only().await?).await.map(Reply::unary),
-        "Resources/Apply" => write::Apply::new(requests.only().await?)?.run(caller).await.map(Reply::unary),
+        "Resources/Apply" => {
+            write::Apply::new(requests.only().await?)?.run(caller).await.map(Reply::unary)
+        }
         "Resources/ApplyMany" => Ok(apply_many::start(caller, requests, credentials)),
         "Resources/Delete" => write::delete(caller, requests.only().await?).await.map(Reply::unary),
-        "Resources/DeleteCollection" => write::delete_collection(caller, requests.only().await?).await.map(Reply::unary),
+        "Resources/DeleteCollection" => {
+            write::delete_collection(caller, requests.only().await?).await.map(Reply::unary)
+        }
         "Resources/GetTable" => table::get(caller, requests.only().await?).await.map(Reply::unary),
         "Resources/WatchTable" => Box::pin(watch::rows(caller, requests.only().await?)).await,
         "Resources/Discover" => {

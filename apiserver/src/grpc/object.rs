@@ -29,7 +29,9 @@ impl Payload {
                 let value = prost_types::Value { kind: Some(Kind::StructValue(value)) };
                 Ok(Self { body: to_json(value)?, encoding: Encoding::Value })
             }
-            _ => Err(Status::bad_request("exactly one of object.json, object.protobuf and object.value is required")),
+            _ => Err(Status::bad_request(
+                "exactly one of object.json, object.protobuf and object.value is required",
+            )),
         }
     }
 
@@ -57,9 +59,10 @@ pub(super) fn accept(encoding: Encoding) -> HeaderValue {
 pub(super) fn from_rest(body: Bytes, encoding: Encoding) -> Result<Object, Status> {
     Ok(match encoding {
         _ if protobuf::is_protobuf(&body) => Object { protobuf: body, ..Object::default() },
-        Encoding::Value => {
-            Object { value: Some(to_struct(serde_json::from_slice(&body).map_err(status::malformed)?)), ..Object::default() }
-        }
+        Encoding::Value => Object {
+            value: Some(to_struct(serde_json::from_slice(&body).map_err(status::malformed)?)),
+            ..Object::default()
+        },
         _ => Object { json: body, ..Object::default() },
     })
 }
@@ -67,7 +70,8 @@ pub(super) fn from_rest(body: Bytes, encoding: Encoding) -> Result<Object, Statu
 /// Wraps an object from a response that is always JSON, such as a Table.
 pub(super) fn from_json(json: Bytes, encoding: Encoding) -> Result<Object, Status> {
     if encoding == Encoding::Protobuf
-        && let Some(protobuf) = protobuf::encode::encode_any(&serde_json::from_slice(&json).map_err(status::malformed)?)
+        && let Some(protobuf) =
+            protobuf::encode::encode_any(&serde_json::from_slice(&json).map_err(status::malformed)?)
     {
         return Ok(Object { protobuf, ..Object::default() });
     }
@@ -85,13 +89,22 @@ fn from_value(value: prost_types::Value) -> Result<Value, Status> {
         Some(Kind::BoolValue(flag)) => flag.into(),
         Some(Kind::StringValue(text)) => text.into(),
         // A Struct has only doubles, but integer fields reject `3.0`.
-        Some(Kind::NumberValue(number)) if number.fract() == 0.0 && number.abs() < i64::MAX as f64 => (number as i64).into(),
-        Some(Kind::NumberValue(number)) => {
-            Number::from_f64(number).ok_or_else(|| Status::bad_request(format!("{number} is not a valid JSON number")))?.into()
+        Some(Kind::NumberValue(number))
+            if number.fract() == 0.0 && number.abs() < i64::MAX as f64 =>
+        {
+            (number as i64).into()
         }
-        Some(Kind::ListValue(list)) => Value::Array(list.values.into_iter().map(from_value).collect::<Result<_, _>>()?),
+        Some(Kind::NumberValue(number)) => Number::from_f64(number)
+            .ok_or_else(|| Status::bad_request(format!("{number} is not a valid JSON number")))?
+            .into(),
+        Some(Kind::ListValue(list)) => {
+            Value::Array(list.values.into_iter().map(from_value).collect::<Result<_, _>>()?)
+        }
         Some(Kind::StructValue(object)) => {
-            let members = object.fields.into_iter().map(|(name, value)| from_value(value).map(|value| (name, value)));
+            let members = object
+                .fields
+                .into_iter()
+                .map(|(name, value)| from_value(value).map(|value| (name, value)));
             Value::Object(members.collect::<Result<_, _>>()?)
         }
     })
@@ -107,7 +120,9 @@ fn to_value(value: Value) -> prost_types::Value {
         Value::Bool(flag) => Kind::BoolValue(flag),
         Value::Number(number) => Kind::NumberValue(number.as_f64().unwrap_or_default()),
         Value::String(text) => Kind::StringValue(text),
-        Value::Array(items) => Kind::ListValue(ListValue { values: items.into_iter().map(to_value).collect() }),
+        Value::Array(items) => {
+            Kind::ListValue(ListValue { values: items.into_iter().map(to_value).collect() })
+        }
         Value::Object(members) => Kind::StructValue(to_struct(members)),
     };
     prost_types::Value { kind: Some(kind) }
@@ -127,9 +142,15 @@ mod tests {
     #[test]
     fn non_finite_numbers_and_missing_or_multiple_encodings_are_rejected() {
         for number in [f64::NAN, f64::INFINITY] {
-            assert_eq!(to_json(prost_types::Value { kind: Some(Kind::NumberValue(number)) }).unwrap_err().code, 400);
+            assert_eq!(
+                to_json(prost_types::Value { kind: Some(Kind::NumberValue(number)) })
+                    .unwrap_err()
+                    .code,
+                400
+            );
         }
-        let both = Object { json: "{}".into(), value: Some(Struct::default()), ..Object::default() };
+        let both =
+            Object { json: "{}".into(), value: Some(Struct::default()), ..Object::default() };
         assert!(Payload::new(None).is_err() && Payload::new(Some(both)).is_err());
     }
 }

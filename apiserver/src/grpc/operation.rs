@@ -1,7 +1,8 @@
 //! Builds a [`Call`] from the fields of a gRPC message.
 //!
-//! Invariant: the call is authorized for exactly the resource, namespace, name and subresource that the message names. Its path
-//! and query, which the audit log and aggregated API servers receive, parse to the same attributes.
+//! Invariant: the call is authorized for exactly the resource, namespace, name and subresource that
+//! the message names. Its path and query, which the audit log and aggregated API servers receive,
+//! parse to the same attributes.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -30,7 +31,11 @@ pub(super) struct Operation {
 impl Operation {
     /// A GET of a non-resource path.
     pub fn path(path: &'static str) -> Self {
-        Self::new(RequestInfo { path: path.to_owned(), verb: "get".to_owned(), ..RequestInfo::default() })
+        Self::new(RequestInfo {
+            path: path.to_owned(),
+            verb: "get".to_owned(),
+            ..RequestInfo::default()
+        })
     }
 
     /// A request for a collection.
@@ -42,13 +47,22 @@ impl Operation {
         attributes(method, resource, "").map(Self::new)
     }
 
-    /// A request for an object or one of its subresources. Rejects `proxy` and the streaming subresources.
-    pub fn object(method: Method, resource: Option<&pb::Resource>, name: &str) -> Result<Self, Status> {
+    /// A request for an object or one of its subresources. Rejects `proxy` and the streaming
+    /// subresources.
+    pub fn object(
+        method: Method,
+        resource: Option<&pb::Resource>,
+        name: &str,
+    ) -> Result<Self, Status> {
         let resource = required(resource)?;
         match (resource.group.as_str(), resource.subresource.as_str()) {
-            ("", "proxy") => Err(Status::bad_request("the proxy subresource is only available over REST")),
+            ("", "proxy") => {
+                Err(Status::bad_request("the proxy subresource is only available over REST"))
+            }
             ("", stream @ ("log" | "exec" | "attach" | "portforward")) => {
-                Err(Status::bad_request(format!("the {stream} subresource is a stream: use the service kontiki.api.v1.Pods")))
+                Err(Status::bad_request(format!(
+                    "the {stream} subresource is a stream: use the service kontiki.api.v1.Pods"
+                )))
             }
             _ => Self::stream(method, resource, name),
         }
@@ -69,9 +83,11 @@ impl Operation {
     /// Adds a query parameter, even an empty one.
     pub fn argument(mut self, name: &'static str, value: &str) -> Self {
         let separator = if self.info.raw_query.is_empty() { "" } else { "&" };
-        self.info
-            .raw_query
-            .extend([separator, name, "="].into_iter().chain(url::form_urlencoded::byte_serialize(value.as_bytes())));
+        self.info.raw_query.extend(
+            [separator, name, "="]
+                .into_iter()
+                .chain(url::form_urlencoded::byte_serialize(value.as_bytes())),
+        );
         self.info.add_parameter(name.to_owned(), value.to_owned());
         self
     }
@@ -108,15 +124,23 @@ impl Operation {
         Self { encoding, ..self.header(header::ACCEPT, object::accept(encoding)) }
     }
 
-    pub fn into_call(self, user: Arc<UserInfo>, metadata: HeaderMap, peer: Option<IpAddr>) -> Result<Call, Status> {
+    pub fn into_call(
+        self,
+        user: Arc<UserInfo>,
+        metadata: HeaderMap,
+        peer: Option<IpAddr>,
+    ) -> Result<Call, Status> {
         let Self { mut info, headers, body, encoding } = self;
         if info.path.len() + info.raw_query.len() > URL_BYTES_MAX {
-            return Err(Status::bad_request(format!("the names and options of the request exceed {URL_BYTES_MAX} bytes")));
+            return Err(Status::bad_request(format!(
+                "the names and options of the request exceed {URL_BYTES_MAX} bytes"
+            )));
         }
         if info.is_resource {
             info.verb = info.verb_of(&info.method);
         }
-        let mut call = Call { body, grpc: Some(encoding), ..Call::with_headers(user, info, metadata, peer) };
+        let mut call =
+            Call { body, grpc: Some(encoding), ..Call::with_headers(user, info, metadata, peer) };
         call.headers.extend(headers);
         Ok(call)
     }
@@ -128,11 +152,15 @@ fn attributes(method: Method, target: &pb::Resource, name: &str) -> Result<Reque
     let pb::Resource { group, version, resource, mut namespace, subresource } = target.clone();
     match (namespace.is_empty(), resource.as_str(), name.is_empty()) {
         // A Namespace is authorized within itself.
-        (true, "namespaces", false) if matches!(subresource.as_str(), "" | "status" | "finalize") => {
+        (true, "namespaces", false)
+            if matches!(subresource.as_str(), "" | "status" | "finalize") =>
+        {
             name.clone_into(&mut namespace);
         }
         // These paths would address something else.
-        (true, "namespaces" | "watch", false) | (false, "status" | "finalize", true) => return Err(Status::no_such_path()),
+        (true, "namespaces" | "watch", false) | (false, "status" | "finalize", true) => {
+            return Err(Status::no_such_path());
+        }
         _ => {}
     }
     let name = name.to_owned();
@@ -151,7 +179,8 @@ fn attributes(method: Method, target: &pb::Resource, name: &str) -> Result<Reque
 }
 
 fn required(resource: Option<&pb::Resource>) -> Result<&pb::Resource, Status> {
-    let resource = resource.filter(|resource| !resource.version.is_empty() && !resource.resource.is_empty());
+    let resource =
+        resource.filter(|resource| !resource.version.is_empty() && !resource.resource.is_empty());
     resource.ok_or_else(|| Status::bad_request("resource and its version are required"))
 }
 
@@ -180,27 +209,38 @@ mod tests {
         let namespace = namespace.into();
         let resource = resource.into();
         let subresource = subresource.into();
-        pb::Resource { group: String::new(), version: "v1".into(), resource, namespace, subresource }
+        pb::Resource {
+            group: String::new(),
+            version: "v1".into(),
+            resource,
+            namespace,
+            subresource,
+        }
     }
 
     fn info(operation: Operation) -> Result<RequestInfo, Status> {
-        operation.into_call(UserInfo::apiserver().into(), HeaderMap::new(), None).map(|call| call.info)
+        operation
+            .into_call(UserInfo::apiserver().into(), HeaderMap::new(), None)
+            .map(|call| call.info)
     }
 
     #[test]
     fn forwarded_url_parses_to_the_authorized_attributes() {
-        const WORDS: [&str; 7] = ["", "pods", "watch", "namespaces", "status", "finalize", "a?b&c é+"];
+        const WORDS: [&str; 7] =
+            ["", "pods", "watch", "namespaces", "status", "finalize", "a?b&c é+"];
         let mut accepted = 0;
         for number in 0..WORDS.len().pow(5) {
             let [group, namespace, plural, name, subresource] =
                 [0, 1, 2, 3, 4].map(|digit| WORDS[number / WORDS.len().pow(digit) % WORDS.len()]);
-            let target = pb::Resource { group: group.into(), ..resource(namespace, plural, subresource) };
+            let target =
+                pb::Resource { group: group.into(), ..resource(namespace, plural, subresource) };
             let operation = match name {
                 "" => Operation::collection(Method::GET, Some(&target)),
                 name => Operation::object(Method::DELETE, Some(&target), name),
             };
             let Ok(operation) = operation else { continue };
-            let built = info(operation.flag("watch", group.is_empty()).argument("x", name)).unwrap();
+            let built =
+                info(operation.flag("watch", group.is_empty()).argument("x", name)).unwrap();
             let url = format!("{}?{}", built.path, built.raw_query).parse().unwrap();
             assert_eq!(built, RequestInfo::parse(&built.method, &url));
             accepted += 1;
@@ -224,14 +264,22 @@ mod tests {
             let result = Operation::object(Method::DELETE, Some(&resource), name).and_then(info);
             assert_eq!(result.unwrap_err().code, code, "{resource:?} {name}");
         }
-        assert_eq!(Operation::collection(Method::GET, Some(&resource("a", "status", ""))).and_then(info).unwrap_err().code, 404);
+        assert_eq!(
+            Operation::collection(Method::GET, Some(&resource("a", "status", "")))
+                .and_then(info)
+                .unwrap_err()
+                .code,
+            404
+        );
     }
 
     #[test]
     fn message_fields_cannot_inject_query_parameters() {
         let pods = resource("a", "pods", "");
         let odd = "?watch=true&b=# +é";
-        let info = info(Operation::object(Method::GET, Some(&pods), odd).unwrap().parameter("x", odd)).unwrap();
+        let info =
+            info(Operation::object(Method::GET, Some(&pods), odd).unwrap().parameter("x", odd))
+                .unwrap();
         assert_eq!((info.verb.as_str(), info.name.as_str()), ("get", odd));
         assert_eq!(info.repeated, [("x".to_owned(), odd.to_owned())]);
     }

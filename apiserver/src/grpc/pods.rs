@@ -1,7 +1,8 @@
 //! `Logs`, `Exec` and `Attach`, and the kubelet connection helpers that `PortForward` also uses.
 //!
-//! The API server is the kubelet's client here. Exec and attach use the WebSocket protocol `v5.channel.k8s.io`, in which the
-//! first byte of a message is its channel. Nothing is queued: each side is read only as fast as the other side accepts data.
+//! The API server is the kubelet's client here. Exec and attach use the WebSocket protocol
+//! `v5.channel.k8s.io`, in which the first byte of a message is its channel. Nothing is queued:
+//! each side is read only as fast as the other side accepts data.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -13,7 +14,9 @@ use http::{HeaderValue, Method, header};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use kontiki_api::status::Status;
-use kontiki_proto::api::{self as pb, exec_request::Message as Input, exec_response::Message as Output};
+use kontiki_proto::api::{
+    self as pb, exec_request::Message as Input, exec_response::Message as Output,
+};
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
@@ -53,7 +56,13 @@ pub(super) fn subresource(namespace: String, subresource: &str) -> Result<pb::Re
     }
     let version = "v1".to_owned();
     let resource = "pods".to_owned();
-    Ok(pb::Resource { group: String::new(), version, resource, namespace, subresource: subresource.to_owned() })
+    Ok(pb::Resource {
+        group: String::new(),
+        version,
+        resource,
+        namespace,
+        subresource: subresource.to_owned(),
+    })
 }
 
 pub(super) async fn logs(caller: &Caller, request: pb::LogsRequest) -> Result<Reply, Status> {
@@ -72,15 +81,24 @@ pub(super) async fn logs(caller: &Caller, request: pb::LogsRequest) -> Result<Re
         let chunk = caller::next_chunk(&mut body).await?;
         Ok::<_, Status>(chunk.map(|chunk| (chunk, body)))
     });
-    Ok(Reply::until_shutdown(caller.server(), chunks.map_ok(|data| reply::frame(&pb::LogsResponse { data }))))
+    Ok(Reply::until_shutdown(
+        caller.server(),
+        chunks.map_ok(|data| reply::frame(&pb::LogsResponse { data })),
+    ))
 }
 
-/// Sends an upgrade request and returns the connection to the kubelet. The audit event completes when the body is dropped.
-pub(super) async fn connect(caller: &Caller, request: Operation) -> Result<(Connection, Body), Status> {
+/// Sends an upgrade request and returns the connection to the kubelet. The audit event completes
+/// when the body is dropped.
+pub(super) async fn connect(
+    caller: &Caller,
+    request: Operation,
+) -> Result<(Connection, Body), Status> {
     let request = request.header(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     let (mut head, body) = caller.send(request).await?.into_parts();
-    let upgrade =
-        head.extensions.remove::<OnUpgrade>().ok_or_else(|| Status::internal_error("the connection was not upgraded"))?;
+    let upgrade = head
+        .extensions
+        .remove::<OnUpgrade>()
+        .ok_or_else(|| Status::internal_error("the connection was not upgraded"))?;
     Ok((TokioIo::new(upgrade.await.map_err(disconnected)?), body))
 }
 
@@ -88,8 +106,8 @@ pub(super) fn disconnected(cause: impl std::fmt::Display) -> Status {
     Status::service_unavailable(format!("lost the connection to the kubelet: {cause}"))
 }
 
-/// Relays both directions of a session until `output` ends. `input` runs in its own task, so that it makes progress even if the
-/// client is not reading. An error from `input` ends the call.
+/// Relays both directions of a session until `output` ends. `input` runs in its own task, so that
+/// it makes progress even if the client is not reading. An error from `input` ends the call.
 pub(super) fn relay(
     caller: &Caller,
     audited: Body,
@@ -97,23 +115,30 @@ pub(super) fn relay(
     output: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
 ) -> Reply {
     let state = (output.boxed(), Some(AbortOnDropHandle::new(tokio::spawn(input))), audited);
-    let messages = futures::stream::try_unfold(state, |(mut output, mut input, audited)| async move {
-        let message = loop {
-            let Some(task) = &mut input else { break output.next().await };
-            tokio::select! {
-                biased;
-                joined = task => joined.map_err(|error| Status::internal_error(error.to_string()))??,
-                message = output.next() => break message,
-            }
-            input = None;
-        };
-        Ok::<_, Status>(message.transpose()?.map(|message| (message, (output, input, audited))))
-    });
+    let messages = futures::stream::try_unfold(
+        state,
+        |(mut output, mut input, audited)| async move {
+            let message = loop {
+                let Some(task) = &mut input else { break output.next().await };
+                tokio::select! {
+                    biased;
+                    joined = task => joined.map_err(|error| Status::internal_error(error.to_string()))??,
+                    message = output.next() => break message,
+                }
+                input = None;
+            };
+            Ok::<_, Status>(message.transpose()?.map(|message| (message, (output, input, audited))))
+        },
+    );
     Reply::until_shutdown(caller.server(), messages)
 }
 
 /// Serves `Exec` or `Attach`. `kind` is the subresource: `exec` or `attach`.
-pub(super) async fn session(caller: &Caller, mut requests: Requests, kind: &'static str) -> Result<Reply, Status> {
+pub(super) async fn session(
+    caller: &Caller,
+    mut requests: Requests,
+    kind: &'static str,
+) -> Result<Reply, Status> {
     let Some(Input::Start(start)) = requests.first::<pb::ExecRequest>().await?.message else {
         return Err(Status::bad_request("the first message must be start"));
     };
@@ -123,7 +148,8 @@ pub(super) async fn session(caller: &Caller, mut requests: Requests, kind: &'sta
     let resource = subresource(start.namespace, kind)?;
     let key = HeaderValue::try_from(STANDARD.encode(rand::random::<[u8; 16]>()));
     let operation = Operation::stream(Method::POST, &resource, &start.pod)?;
-    let operation = start.command.iter().fold(operation, |operation, word| operation.argument("command", word));
+    let operation =
+        start.command.iter().fold(operation, |operation, word| operation.argument("command", word));
     let operation = operation
         .parameter("container", &start.container)
         .flag("stdin", start.stdin)
@@ -132,12 +158,19 @@ pub(super) async fn session(caller: &Caller, mut requests: Requests, kind: &'sta
         .flag("tty", start.tty)
         .header(header::UPGRADE, HeaderValue::from_static("websocket"))
         .header(header::SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"))
-        .header(header::SEC_WEBSOCKET_KEY, key.map_err(|error| Status::internal_error(error.to_string()))?)
+        .header(
+            header::SEC_WEBSOCKET_KEY,
+            key.map_err(|error| Status::internal_error(error.to_string()))?,
+        )
         .header(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("v5.channel.k8s.io"));
     let (connection, audited) = connect(caller, operation).await?;
     let limit = Some(KUBELET_MESSAGE_BYTES_MAX);
-    let config = WebSocketConfig::default().max_frame_size(limit).max_message_size(limit).max_write_buffer_size(16 << 20);
-    let (sink, source) = WebSocketStream::from_raw_socket(connection, Role::Client, Some(config)).await.split();
+    let config = WebSocketConfig::default()
+        .max_frame_size(limit)
+        .max_message_size(limit)
+        .max_write_buffer_size(16 << 20);
+    let (sink, source) =
+        WebSocketStream::from_raw_socket(connection, Role::Client, Some(config)).await.split();
     let output = futures::stream::try_unfold(Some(source), |source| async move {
         let Some(mut source) = source else { return Ok(None) };
         let message = next_output(&mut source).await?;
@@ -147,24 +180,34 @@ pub(super) async fn session(caller: &Caller, mut requests: Requests, kind: &'sta
     Ok(relay(caller, audited, send_input(requests, sink, start.stdin), output))
 }
 
-async fn send_input(mut requests: Requests, mut sink: SplitSink<Socket, Message>, mut is_open: bool) -> Result<(), Status> {
+async fn send_input(
+    mut requests: Requests,
+    mut sink: SplitSink<Socket, Message>,
+    mut is_open: bool,
+) -> Result<(), Status> {
     loop {
         let request = requests.next::<pb::ExecRequest>().await?;
         let is_last = request.is_none();
-        let (channel, data) = match request.map_or(Some(Input::CloseStdin(true)), |request| request.message) {
+        let (channel, data) = match request
+            .map_or(Some(Input::CloseStdin(true)), |request| request.message)
+        {
             Some(Input::Stdin(data)) if is_open || data.is_empty() => (STDIN, data),
-            Some(Input::Stdin(_)) => return Err(Status::bad_request("stdin was not requested in start, or is closed")),
+            Some(Input::Stdin(_)) => {
+                return Err(Status::bad_request("stdin was not requested in start, or is closed"));
+            }
             Some(Input::CloseStdin(true)) if is_open => {
                 is_open = false;
                 (CLOSE, Bytes::from_static(&[STDIN]))
             }
             Some(Input::CloseStdin(_)) => (CLOSE, Bytes::new()),
             Some(Input::Resize(size)) => (RESIZE, terminal_size(size)?),
-            Some(Input::Start(_)) | None => return Err(Status::bad_request("expected stdin, close_stdin or resize")),
+            Some(Input::Start(_)) | None => {
+                return Err(Status::bad_request("expected stdin, close_stdin or resize"));
+            }
         };
         for chunk in data.chunks(CHUNK_BYTES) {
-            // Ignore write errors: the output side returns the exit code if it has arrived, and otherwise reports the lost
-            // connection.
+            // Ignore write errors: the output side returns the exit code if it has arrived, and
+            // otherwise reports the lost connection.
             if sink.send(Message::binary([&[channel][..], chunk].concat())).await.is_err() {
                 return Ok(());
             }
@@ -184,7 +227,10 @@ fn terminal_size(pb::TerminalSize { width, height }: pb::TerminalSize) -> Result
 
 async fn next_output(source: &mut SplitStream<Socket>) -> Result<Output, Status> {
     loop {
-        let message = source.next().await.ok_or_else(|| disconnected("the session ended without an exit code"))?;
+        let message = source
+            .next()
+            .await
+            .ok_or_else(|| disconnected("the session ended without an exit code"))?;
         let Message::Binary(bytes) = message.map_err(disconnected)? else { continue };
         match bytes[..] {
             [STDOUT, _, ..] => return Ok(Output::Stdout(bytes.slice(1..))),
@@ -202,6 +248,11 @@ fn exit_code(result: &[u8]) -> Result<i32, Status> {
         return Ok(0);
     }
     let mut causes = result.details.iter().flat_map(|details| &details.causes);
-    let code = causes.find(|cause| cause.reason == "ExitCode").and_then(|cause| cause.message.parse().ok());
-    code.ok_or_else(|| Status { details: result.details, ..Status::failure(500, "InternalError", result.message) })
+    let code = causes
+        .find(|cause| cause.reason == "ExitCode")
+        .and_then(|cause| cause.message.parse().ok());
+    code.ok_or_else(|| Status {
+        details: result.details,
+        ..Status::failure(500, "InternalError", result.message)
+    })
 }

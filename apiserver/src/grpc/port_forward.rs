@@ -1,7 +1,8 @@
 //! `PortForward`: relays one TCP connection through the kubelet.
 //!
-//! The kubelet's WebSocket protocol cannot half-close a connection, so this is a minimal SPDY/3 client. It opens one error
-//! stream and one data stream. <https://www.chromium.org/spdy/spdy-protocol/spdy-protocol-draft3-1/>
+//! The kubelet's WebSocket protocol cannot half-close a connection, so this is a minimal SPDY/3
+//! client. It opens one error stream and one data stream.
+//! <https://www.chromium.org/spdy/spdy-protocol/spdy-protocol-draft3-1/>
 
 use bytes::{BufMut, Bytes};
 use http::{HeaderName, HeaderValue, Method, header};
@@ -19,40 +20,55 @@ use super::{
 
 const ERROR_STREAM: u32 = 1;
 const DATA_STREAM: u32 = 3;
-/// First 32 bits of control frames: the control bit, version 3, and the type. A data frame starts with its stream ID instead.
+/// First 32 bits of control frames: the control bit, version 3, and the type. A data frame starts
+/// with its stream ID instead.
 const SYN_STREAM: u32 = 0x8003_0001;
 const RST_STREAM: u32 = 0x8003_0003;
 /// Flag of the last frame that one side sends on a stream.
 const FIN: u8 = 1;
 
 pub(super) async fn start(caller: &Caller, mut requests: Requests) -> Result<Reply, Status> {
-    let Some(Input::Start(start)) = requests.first::<pb::PortForwardRequest>().await?.message else {
+    let Some(Input::Start(start)) = requests.first::<pb::PortForwardRequest>().await?.message
+    else {
         return Err(Status::bad_request("the first message must be start"));
     };
     if !(1..=u16::MAX.into()).contains(&start.port) {
-        return Err(Status::bad_request(format!("invalid port {}: must be between 1 and 65535", start.port)));
+        return Err(Status::bad_request(format!(
+            "invalid port {}: must be between 1 and 65535",
+            start.port
+        )));
     }
     let resource = pods::subresource(start.namespace, "portforward")?;
     let operation = Operation::stream(Method::POST, &resource, &start.pod)?
         .number("ports", Some(start.port.into()))
         .header(header::UPGRADE, HeaderValue::from_static("SPDY/3.1"))
-        .header(HeaderName::from_static("x-stream-protocol-version"), HeaderValue::from_static("portforward.k8s.io"));
+        .header(
+            HeaderName::from_static("x-stream-protocol-version"),
+            HeaderValue::from_static("portforward.k8s.io"),
+        );
     let (connection, audited) = pods::connect(caller, operation).await?;
     let (reader, mut writer) = tokio::io::split(connection);
     send(&mut writer, &open_streams(start.port)).await.map_err(disconnected)?;
     let receiver = Receiver { reader, open: vec![ERROR_STREAM, DATA_STREAM] };
     let output = futures::stream::try_unfold(receiver, |mut receiver| async move {
         let data = receiver.next().await?;
-        Ok::<_, Status>(data.map(|data| (reply::frame(&pb::PortForwardResponse { data }), receiver)))
+        Ok::<_, Status>(
+            data.map(|data| (reply::frame(&pb::PortForwardResponse { data }), receiver)),
+        )
     });
     Ok(pods::relay(caller, audited, send_input(requests, writer), output))
 }
 
-/// Forwards the client's data to the kubelet. Stops silently on a write error: the output side reports the lost connection after
-/// it has delivered the data already received.
-async fn send_input(mut requests: Requests, mut writer: impl AsyncWrite + Unpin) -> Result<(), Status> {
+/// Forwards the client's data to the kubelet. Stops silently on a write error: the output side
+/// reports the lost connection after it has delivered the data already received.
+async fn send_input(
+    mut requests: Requests,
+    mut writer: impl AsyncWrite + Unpin,
+) -> Result<(), Status> {
     while let Some(request) = requests.next::<pb::PortForwardRequest>().await? {
-        let Some(Input::Data(data)) = request.message else { return Err(Status::bad_request("expected data")) };
+        let Some(Input::Data(data)) = request.message else {
+            return Err(Status::bad_request("expected data"));
+        };
         for chunk in data.chunks(CHUNK_BYTES) {
             if send(&mut writer, &frame(DATA_STREAM, 0, chunk)).await.is_err() {
                 return Ok(());
@@ -77,12 +93,14 @@ fn frame(first_word: u32, flags: u8, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Builds the frames that open the error and data streams. SPDY header blocks form a single zlib stream, which is written here
-/// with uncompressed blocks.
+/// Builds the frames that open the error and data streams. SPDY header blocks form a single zlib
+/// stream, which is written here with uncompressed blocks.
 fn open_streams(port: u32) -> Vec<u8> {
     let port = port.to_string();
     let mut frames = Vec::new();
-    for (id, stream_type, zlib_header) in [(ERROR_STREAM, "error", &[0x78, 0x01][..]), (DATA_STREAM, "data", &[][..])] {
+    for (id, stream_type, zlib_header) in
+        [(ERROR_STREAM, "error", &[0x78, 0x01][..]), (DATA_STREAM, "data", &[][..])]
+    {
         let mut headers = Vec::new();
         headers.put_u32(3);
         for text in ["streamtype", stream_type, "port", &port, "requestid", "0"] {
@@ -109,8 +127,8 @@ fn open_streams(port: u32) -> Vec<u8> {
 /// Reads the kubelet's frames.
 struct Receiver<R> {
     reader: R,
-    /// IDs of the streams that the kubelet has not closed. Both are tracked because an error can arrive after the data stream
-    /// ends.
+    /// IDs of the streams that the kubelet has not closed. Both are tracked because an error can
+    /// arrive after the data stream ends.
     open: Vec<u32>,
 }
 
@@ -127,7 +145,13 @@ impl<R: AsyncRead + Unpin> Receiver<R> {
             match first_word {
                 _ if payload.is_empty() => {}
                 DATA_STREAM => return Ok(Some(payload.into())),
-                ERROR_STREAM => return Err(Status::failure(412, "PreconditionFailed", String::from_utf8_lossy(&payload))),
+                ERROR_STREAM => {
+                    return Err(Status::failure(
+                        412,
+                        "PreconditionFailed",
+                        String::from_utf8_lossy(&payload),
+                    ));
+                }
                 _ => {}
             }
         }

@@ -17,11 +17,16 @@ use crate::executor;
 pub(super) async fn get(caller: &Caller, request: pb::GetRequest) -> Result<pb::Object, Status> {
     let encoding = object::encoding(request.encoding, Encoding::Json)?;
     let operation = Operation::object(Method::GET, request.resource.as_ref(), &request.name)?;
-    let body = caller.fetch(operation.parameter("resourceVersion", &request.resource_version).encoding(encoding)).await?;
+    let body = caller
+        .fetch(operation.parameter("resourceVersion", &request.resource_version).encoding(encoding))
+        .await?;
     object::from_rest(body, encoding)
 }
 
-pub(super) async fn list(caller: &Caller, request: pb::ListRequest) -> Result<pb::ListResponse, Status> {
+pub(super) async fn list(
+    caller: &Caller,
+    request: pb::ListRequest,
+) -> Result<pb::ListResponse, Status> {
     let encoding = object::encoding(request.encoding, Encoding::Json)?;
     executor::move_to_own_task().await;
     split_list(&caller.fetch(list_request(&request)?.encoding(encoding)).await?, encoding)
@@ -85,15 +90,25 @@ struct ProtobufList {
 /// Splits a REST list into its items without decoding them.
 pub(super) fn split_list(body: &Bytes, encoding: Encoding) -> Result<pb::ListResponse, Status> {
     let (metadata, items): (_, Result<Vec<_>, _>) = if protobuf::is_protobuf(body) {
-        let ListEnvelope { type_meta, list } = ListEnvelope::decode(body.slice(b"k8s\0".len()..)).map_err(status::malformed)?;
+        let ListEnvelope { type_meta, list } =
+            ListEnvelope::decode(body.slice(b"k8s\0".len()..)).map_err(status::malformed)?;
         let kind = type_meta.kind.strip_suffix("List").unwrap_or(&type_meta.kind);
-        let item = |item: &Bytes| object::from_rest(Enveloped::new(&type_meta.api_version, kind, item).whole(), encoding);
+        let item = |item: &Bytes| {
+            object::from_rest(Enveloped::new(&type_meta.api_version, kind, item).whole(), encoding)
+        };
         (list.metadata, list.items.iter().map(item).collect())
     } else {
         let list: JsonList<'_> = serde_json::from_slice(body).map_err(status::malformed)?;
-        let item = |item: &RawValue| object::from_rest(body.slice_ref(item.get().as_bytes()), encoding);
+        let item =
+            |item: &RawValue| object::from_rest(body.slice_ref(item.get().as_bytes()), encoding);
         (list.metadata, list.items.into_iter().flatten().map(item).collect())
     };
-    let ListMeta { resource_version, r#continue, remaining_item_count } = metadata.unwrap_or_default();
-    Ok(pb::ListResponse { resource_version, r#continue, remaining_item_count: remaining_item_count.unwrap_or(0), items: items? })
+    let ListMeta { resource_version, r#continue, remaining_item_count } =
+        metadata.unwrap_or_default();
+    Ok(pb::ListResponse {
+        resource_version,
+        r#continue,
+        remaining_item_count: remaining_item_count.unwrap_or(0),
+        items: items?,
+    })
 }

@@ -1,4 +1,5 @@
-//! Writes the response of a call: headers, length-prefixed messages, and the status in the trailers.
+//! Writes the response of a call: headers, length-prefixed messages, and the status in the
+//! trailers.
 
 use std::{
     pin::Pin,
@@ -40,7 +41,10 @@ impl Reply {
     }
 
     /// A stream that ends with UNAVAILABLE when the server shuts down.
-    pub fn until_shutdown(server: &ApiServer, messages: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Self {
+    pub fn until_shutdown(
+        server: &ApiServer,
+        messages: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
+    ) -> Self {
         let mut shutdown = server.shutdown.clone().cancelled_owned().boxed();
         let mut messages = messages.boxed();
         let poll = move |context: &mut Context<'_>| match shutdown.poll_unpin(context) {
@@ -52,7 +56,10 @@ impl Reply {
 
     pub fn into_response(self, deadline: Option<Instant>, warnings: &[String]) -> Response<Body> {
         let deadline = deadline.filter(|_| matches!(self, Self::Stream(_)));
-        let body = ReplyBody { reply: Some(self), deadline: deadline.map(tokio::time::sleep_until).map(Box::pin) };
+        let body = ReplyBody {
+            reply: Some(self),
+            deadline: deadline.map(tokio::time::sleep_until).map(Box::pin),
+        };
         let mut response = Response::new(body.boxed_unsync());
         response.headers_mut().insert(header::CONTENT_TYPE, MEDIA_TYPE);
         status::write_warnings(response.headers_mut(), warnings, usize::MAX);
@@ -100,7 +107,8 @@ pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
 }
 
 struct ReplyBody {
-    /// `None` after the trailers have been sent. A unary reply's bytes are empty after its message has been sent.
+    /// `None` after the trailers have been sent. A unary reply's bytes are empty after its message
+    /// has been sent.
     reply: Option<Reply>,
     deadline: Option<Pin<Box<Sleep>>>,
 }
@@ -109,12 +117,18 @@ impl http_body::Body for ReplyBody {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let is_late = self.deadline.as_mut().is_some_and(|deadline| deadline.poll_unpin(context).is_ready());
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let is_late =
+            self.deadline.as_mut().is_some_and(|deadline| deadline.poll_unpin(context).is_ready());
         let next = match &mut self.reply {
             None => return Poll::Ready(None),
             Some(_) if is_late => Some(Err(status::deadline_exceeded())),
-            Some(Reply::Unary(message)) => (!message.is_empty()).then(|| Ok(std::mem::take(message))),
+            Some(Reply::Unary(message)) => {
+                (!message.is_empty()).then(|| Ok(std::mem::take(message)))
+            }
             Some(Reply::Stream(messages)) => ready!(messages.poll_next_unpin(context)),
         };
         let trailers = match next {
@@ -137,8 +151,15 @@ mod tests {
 
     #[test]
     fn grpc_timeout_header_is_parsed_as_number_and_unit() {
-        let parsed = |text| timeout(&HeaderMap::from_iter([(TIMEOUT, HeaderValue::from_static(text))]));
-        for (text, microseconds) in [("1H", 3_600_000_000), ("2M", 120_000_000), ("3S", 3_000_000), ("4m", 4000), ("5000n", 5)] {
+        let parsed =
+            |text| timeout(&HeaderMap::from_iter([(TIMEOUT, HeaderValue::from_static(text))]));
+        for (text, microseconds) in [
+            ("1H", 3_600_000_000),
+            ("2M", 120_000_000),
+            ("3S", 3_000_000),
+            ("4m", 4000),
+            ("5000n", 5),
+        ] {
             assert_eq!(parsed(text), Ok(Some(Duration::from_micros(microseconds))), "{text}");
         }
         for text in ["", "S", "5", "5s", "-5S", "99999999999S"] {

@@ -1,7 +1,7 @@
 //! Reads the request messages of a call: each is a compression flag, a 32-bit length, and protobuf.
 //!
-//! REST reads a body only after authorization, but a gRPC message has to be read to learn what to authorize. The memory that a
-//! user can occupy with large messages is therefore limited.
+//! REST reads a body only after authorization, but a gRPC message has to be read to learn what to
+//! authorize. The memory that a user can occupy with large messages is therefore limited.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -19,7 +19,8 @@ use crate::{
     response::Body,
 };
 
-/// Maximum message size, equal to the gRPC default. The object in a message is also subject to the REST body size limit.
+/// Maximum message size, equal to the gRPC default. The object in a message is also subject to the
+/// REST body size limit.
 pub(super) const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// Messages up to this size do not count against a user's limit.
 const SMALL_BYTES_MAX: usize = 64 << 10;
@@ -43,7 +44,10 @@ impl Reservation {
         let mut users = buffers.0.lock();
         let used = users.entry(user.name.clone()).or_default();
         if *used + bytes > limit {
-            return Err(Status::too_many_requests("Too many large requests in progress, please try again later.", 1));
+            return Err(Status::too_many_requests(
+                "Too many large requests in progress, please try again later.",
+                1,
+            ));
         }
         *used += bytes;
         Ok(Self { buffers: Arc::clone(buffers), user: Arc::clone(user), bytes })
@@ -99,13 +103,16 @@ impl Requests {
         Self { body, chunk: Bytes::new(), partial: Vec::new(), state: State::Header, buffers, user }
     }
 
-    /// Reads the request of a method without client streaming. Fails unless there is exactly one message.
+    /// Reads the request of a method without client streaming. Fails unless there is exactly one
+    /// message.
     pub async fn only<M: Message + Default>(mut self) -> Result<M, Status> {
         let read = async {
             let message = self.next_bytes().await?.ok_or_else(missing)?;
             match self.next_bytes().await? {
                 None => Ok(message),
-                Some(_) => Err(Status::bad_request("this method takes exactly one request message")),
+                Some(_) => {
+                    Err(Status::bad_request("this method takes exactly one request message"))
+                }
             }
         };
         let read = tokio::time::timeout(BODY_DEADLINE, read).await.map_err(|_| late())?;
@@ -117,7 +124,10 @@ impl Requests {
 
     /// Reads the message that starts a stream.
     pub async fn first<M: Message + Default>(&mut self) -> Result<M, Status> {
-        tokio::time::timeout(BODY_DEADLINE, self.next()).await.map_err(|_| late())??.ok_or_else(missing)
+        tokio::time::timeout(BODY_DEADLINE, self.next())
+            .await
+            .map_err(|_| late())??
+            .ok_or_else(missing)
     }
 
     /// Reads the next message; `None` once the client has closed the stream. Cancel safe.
@@ -141,7 +151,9 @@ impl Requests {
                     self.chunk = frame.into_data().unwrap_or_default();
                     continue;
                 }
-                None if matches!(self.state, State::Header) && self.partial.is_empty() => return Ok(None),
+                None if matches!(self.state, State::Header) && self.partial.is_empty() => {
+                    return Ok(None);
+                }
                 None => "the request stream ends in the middle of a message".to_owned(),
                 Some(Err(error)) => format!("cannot read the request stream: {error}"),
             };
@@ -150,7 +162,8 @@ impl Requests {
         }
     }
 
-    /// Parses the current chunk until a message is complete. Returns `None` if the chunk runs out first.
+    /// Parses the current chunk until a message is complete. Returns `None` if the chunk runs out
+    /// first.
     fn parse(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             match self.state {
@@ -164,7 +177,9 @@ impl Requests {
                 State::Message(length, _) => {
                     let Some(bytes) = self.take(length) else { return Ok(None) };
                     return Ok(Some(match std::mem::replace(&mut self.state, State::Header) {
-                        State::Message(_, Some(_reservation)) => Bytes::from_owner(Reserved { bytes, _reservation }),
+                        State::Message(_, Some(_reservation)) => {
+                            Bytes::from_owner(Reserved { bytes, _reservation })
+                        }
                         _ => bytes,
                     }));
                 }
@@ -185,17 +200,25 @@ impl Requests {
     fn accept(&self, flag: u8, length: usize) -> Result<Option<Reservation>, Status> {
         match flag {
             0 if length <= SMALL_BYTES_MAX => Ok(None),
-            0 if length <= MESSAGE_BYTES_MAX => Reservation::new(&self.buffers, &self.user, length).map(Some),
+            0 if length <= MESSAGE_BYTES_MAX => {
+                Reservation::new(&self.buffers, &self.user, length).map(Some)
+            }
             0 => {
-                let message = format!("the request message is too large: {length} bytes, the limit is {MESSAGE_BYTES_MAX}");
+                let message = format!(
+                    "the request message is too large: {length} bytes, the limit is \
+                     {MESSAGE_BYTES_MAX}"
+                );
                 Err(Status::failure(413, "RequestEntityTooLarge", message))
             }
             1 => Err(status::unimplemented("compressed messages are not supported")),
-            _ => Err(Status::bad_request(format!("malformed request message: invalid compression flag {flag}"))),
+            _ => Err(Status::bad_request(format!(
+                "malformed request message: invalid compression flag {flag}"
+            ))),
         }
     }
 
-    /// Returns the next `length` bytes once they have all arrived. Bytes that arrive in one frame are not copied.
+    /// Returns the next `length` bytes once they have all arrived. Bytes that arrive in one frame
+    /// are not copied.
     fn take(&mut self, length: usize) -> Option<Bytes> {
         if self.partial.is_empty() && self.chunk.len() >= length {
             return Some(self.chunk.split_to(length));
@@ -207,7 +230,8 @@ impl Requests {
 }
 
 fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
-    M::decode(bytes).map_err(|error| Status::bad_request(format!("malformed request message: {error}")))
+    M::decode(bytes)
+        .map_err(|error| Status::bad_request(format!("malformed request message: {error}")))
 }
 
 fn missing() -> Status {
@@ -230,7 +254,10 @@ mod tests {
     }
 
     fn requests(bytes: &[u8], chunk: usize) -> Requests {
-        let frames: Vec<_> = bytes.chunks(chunk).map(|chunk| Ok(http_body::Frame::data(Bytes::copy_from_slice(chunk)))).collect();
+        let frames: Vec<_> = bytes
+            .chunks(chunk)
+            .map(|chunk| Ok(http_body::Frame::data(Bytes::copy_from_slice(chunk))))
+            .collect();
         let body = http_body_util::StreamBody::new(futures::stream::iter(frames)).boxed_unsync();
         Requests::new(body, Arc::default(), UserInfo::anonymous().into())
     }
@@ -251,7 +278,9 @@ mod tests {
     async fn rejected_message_is_skipped_and_truncated_message_fails_the_stream() {
         let compressed = Bytes::from_static(b"\x01\0\0\0\x01x");
         let garbage = Bytes::from_static(b"\0\0\0\0\x01\xff");
-        let stream = [message(MESSAGE_BYTES_MAX), compressed, garbage, message(1), message(9).slice(..8)].concat();
+        let stream =
+            [message(MESSAGE_BYTES_MAX), compressed, garbage, message(1), message(9).slice(..8)]
+                .concat();
         let mut requests = requests(&stream, 16 << 10);
         for expected in [Some(413), Some(501), Some(400), None, Some(400)] {
             assert!(!requests.is_broken());
@@ -264,7 +293,9 @@ mod tests {
     async fn large_messages_count_against_user_memory_limit_until_dropped() {
         let buffers = Arc::<Buffers>::default();
         let read = async |user: UserInfo| {
-            Requests::new(response::full(message(3 << 20)), Arc::clone(&buffers), user.into()).only::<Data>().await
+            Requests::new(response::full(message(3 << 20)), Arc::clone(&buffers), user.into())
+                .only::<Data>()
+                .await
         };
         let mut held = Vec::new();
         for _ in 0..ANONYMOUS_BYTES_MAX / (3 << 20) {

@@ -33,7 +33,9 @@ pub(super) fn routes(handle: Handle) -> Routes {
 
 /// Serves a call. Its request stream is cut off after [`BODY_DEADLINE`].
 pub(super) fn call(routes: Routes, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
-    let in_time = |body: Body| StreamBody::new(BodyStream::new(body).take_until(tokio::time::sleep(BODY_DEADLINE)));
+    let in_time = |body: Body| {
+        StreamBody::new(BodyStream::new(body).take_until(tokio::time::sleep(BODY_DEADLINE)))
+    };
     let response = routes.oneshot(request.map(in_time).map(tonic::body::Body::new));
     response.map(|response| response.unwrap_or_else(|never| match never {}).map(boxed)).boxed()
 }
@@ -42,10 +44,13 @@ fn boxed(body: tonic::body::Body) -> Body {
     body.map_err(Into::into).boxed_unsync()
 }
 
-/// Adds the v1 and v1alpha reflection services. They describe only the services on this port, not the store's services.
+/// Adds the v1 and v1alpha reflection services. They describe only the services on this port, not
+/// the store's services.
 fn with_reflection(routes: Routes) -> Result<Routes, Box<dyn std::error::Error>> {
     let mut set = prost_types::FileDescriptorSet::decode(FILE_DESCRIPTOR_SET)?;
-    set.file.retain(|file| file.package().starts_with("kontiki.api") || file.name() == "google/protobuf/struct.proto");
+    set.file.retain(|file| {
+        file.package().starts_with("kontiki.api") || file.name() == "google/protobuf/struct.proto"
+    });
     let builder = || {
         let builder = Builder::configure().register_file_descriptor_set(set.clone());
         builder.register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)

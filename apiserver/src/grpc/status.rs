@@ -1,4 +1,5 @@
-//! Errors and warnings: converts a Kubernetes Status to a gRPC code with details, and warnings to response metadata.
+//! Errors and warnings: converts a Kubernetes Status to a gRPC code with details, and warnings to
+//! response metadata.
 
 use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode, header};
@@ -17,7 +18,8 @@ use crate::{
 
 /// Type URL of the detail that holds the Kubernetes Status.
 const DETAIL: &str = "type.googleapis.com/kontiki.api.v1.KubernetesStatus";
-/// Size limit of an error's metadata. gRPC libraries reject more than 8 KiB in total, which would hide the error.
+/// Size limit of an error's metadata. gRPC libraries reject more than 8 KiB in total, which would
+/// hide the error.
 const ERROR_BYTES_MAX: usize = 6 << 10;
 /// Size limit of the warnings that accompany an error.
 const WARNING_BYTES_MAX: usize = 1 << 10;
@@ -41,16 +43,29 @@ pub(super) fn malformed(error: impl std::fmt::Display) -> Status {
     Status::internal_error(format!("cannot decode the response: {error}"))
 }
 
-/// The Status of a failed REST response. Kubelets and aggregated API servers may respond with plain text.
+/// The Status of a failed REST response. Kubelets and aggregated API servers may respond with plain
+/// text.
 pub(super) fn from_rest(code: StatusCode, body: &[u8]) -> Status {
-    let value = if protobuf::is_protobuf(body) { protobuf::decode(body).ok() } else { serde_json::from_slice(body).ok() };
+    let value = if protobuf::is_protobuf(body) {
+        protobuf::decode(body).ok()
+    } else {
+        serde_json::from_slice(body).ok()
+    };
     let value = value.filter(|value: &Value| value["kind"] == "Status");
     match value.and_then(|value| serde_json::from_value::<Status>(value).ok()) {
         Some(status) if status.code == 0 => Status { code: code.as_u16(), ..status },
         Some(status) => status,
         None => {
-            let reason = if code == StatusCode::INTERNAL_SERVER_ERROR { Some("InternalError") } else { code.canonical_reason() };
-            Status::failure(code.as_u16(), &reason.unwrap_or_default().replace(' ', ""), String::from_utf8_lossy(body).trim())
+            let reason = if code == StatusCode::INTERNAL_SERVER_ERROR {
+                Some("InternalError")
+            } else {
+                code.canonical_reason()
+            };
+            Status::failure(
+                code.as_u16(),
+                &reason.unwrap_or_default().replace(' ', ""),
+                String::from_utf8_lossy(body).trim(),
+            )
         }
     }
 }
@@ -76,12 +91,20 @@ fn code(status: &Status) -> Code {
 /// The complete error, as a `google.rpc.Status`.
 pub(super) fn details(status: &Status) -> pb::ErrorDetails {
     let json = serde_json::to_vec(status).unwrap_or_default().into();
-    let detail = pb::Detail { type_url: DETAIL.to_owned(), value: pb::KubernetesStatus { json }.encode_to_vec().into() };
-    pb::ErrorDetails { code: code(status).into(), message: status.message.clone(), details: vec![detail] }
+    let detail = pb::Detail {
+        type_url: DETAIL.to_owned(),
+        value: pb::KubernetesStatus { json }.encode_to_vec().into(),
+    };
+    pb::ErrorDetails {
+        code: code(status).into(),
+        message: status.message.clone(),
+        details: vec![detail],
+    }
 }
 
-/// Encodes an error as gRPC trailers. If they exceed the size limit, first shortens the gRPC message, then drops the Status's
-/// causes, then shortens its message, and finally drops its details.
+/// Encodes an error as gRPC trailers. If they exceed the size limit, first shortens the gRPC
+/// message, then drops the Status's causes, then shortens its message, and finally drops its
+/// details.
 pub(crate) fn trailers(status: &Status) -> HeaderMap {
     let mut status = status.clone();
     let mut summary = None::<String>;
@@ -92,14 +115,18 @@ pub(crate) fn trailers(status: &Status) -> HeaderMap {
         }
         let encoded = details.encode_to_vec();
         let mut trailers = HeaderMap::new();
-        // The message is percent-encoded and the details are base64, so both are valid header values.
-        let _ = tonic::Status::with_details(code(&status), details.message, encoded.into()).add_header(&mut trailers);
+        // The message is percent-encoded and the details are base64, so both are valid header
+        // values.
+        let _ = tonic::Status::with_details(code(&status), details.message, encoded.into())
+            .add_header(&mut trailers);
         if trailers.values().map(http::HeaderValue::len).sum::<usize>() <= ERROR_BYTES_MAX {
             return trailers;
         }
         match &mut status.details {
             _ if summary.is_none() => summary = Some(shortened(&status.message, SUMMARY_BYTES)),
-            Some(details) if !details.causes.is_empty() => details.causes.truncate(details.causes.len() * 3 / 4),
+            Some(details) if !details.causes.is_empty() => {
+                details.causes.truncate(details.causes.len() * 3 / 4)
+            }
             _ if status.message.len() > 2 * SUMMARY_BYTES => {
                 status.message = shortened(&status.message, status.message.len() / 2);
             }
@@ -110,7 +137,11 @@ pub(crate) fn trailers(status: &Status) -> HeaderMap {
 }
 
 fn shortened(text: &str, bytes: usize) -> String {
-    if text.len() <= bytes { text.to_owned() } else { format!("{}...", &text[..text.floor_char_boundary(bytes)]) }
+    if text.len() <= bytes {
+        text.to_owned()
+    } else {
+        format!("{}...", &text[..text.floor_char_boundary(bytes)])
+    }
 }
 
 /// The response of a call that fails before its first message.
@@ -126,8 +157,8 @@ pub(super) fn response_with_warnings(status: &Status, warnings: &[String]) -> Re
     response
 }
 
-/// Adds `Warning` headers, formatted as for REST, up to `bytes_left` in total. Non-ASCII characters are percent-encoded because
-/// gRPC metadata must be ASCII.
+/// Adds `Warning` headers, formatted as for REST, up to `bytes_left` in total. Non-ASCII characters
+/// are percent-encoded because gRPC metadata must be ASCII.
 pub(super) fn write_warnings(headers: &mut HeaderMap, texts: &[String], mut bytes_left: usize) {
     for text in texts {
         let text = utf8_percent_encode(text, CONTROLS).to_string();
@@ -163,7 +194,10 @@ mod tests {
         assert!(trailers.values().map(http::HeaderValue::len).sum::<usize>() <= ERROR_BYTES_MAX);
         let error = tonic::Status::from_header_map(&trailers).unwrap();
         let details = pb::ErrorDetails::decode(error.details()).unwrap();
-        assert_eq!((details.code, details.message.as_str()), (error.code() as i32, error.message()));
+        assert_eq!(
+            (details.code, details.message.as_str()),
+            (error.code() as i32, error.message())
+        );
         let inner = pb::KubernetesStatus::decode(details.details[0].value.clone()).unwrap();
         (error, serde_json::from_slice(&inner.json).unwrap())
     }
@@ -172,20 +206,31 @@ mod tests {
     fn grpc_error_details_contain_the_kubernetes_status() {
         let status = Status::already_exists("", "pods", "x");
         let (error, inner) = received(&status);
-        assert_eq!((error.code(), error.message(), &inner), (Code::AlreadyExists, status.message.as_str(), &status));
+        assert_eq!(
+            (error.code(), error.message(), &inner),
+            (Code::AlreadyExists, status.message.as_str(), &status)
+        );
     }
 
     #[test]
     fn long_error_is_truncated_to_the_metadata_limit() {
         let invalid = |count: usize| {
-            let errors: Vec<_> = (0..count).map(|index| FieldError::required(format!("spec.ports[{index}].é"), "")).collect();
+            let errors: Vec<_> = (0..count)
+                .map(|index| FieldError::required(format!("spec.ports[{index}].é"), ""))
+                .collect();
             Status::invalid("", "Service", "x", &errors)
         };
         assert_eq!(received(&invalid(40)).1.message, invalid(40).message);
         let (error, inner) = received(&invalid(5000));
-        assert!(error.message().starts_with("Service \"x\" is invalid") && inner.message.ends_with("..."));
+        assert!(
+            error.message().starts_with("Service \"x\" is invalid")
+                && inner.message.ends_with("...")
+        );
         assert_eq!((error.code(), inner.reason.as_str()), (Code::InvalidArgument, "Invalid"));
-        assert_eq!(received(&Status::not_found("", "pods", &"x".repeat(20_000))).0.code(), Code::NotFound);
+        assert_eq!(
+            received(&Status::not_found("", "pods", &"x".repeat(20_000))).0.code(),
+            Code::NotFound
+        );
     }
 
     #[test]

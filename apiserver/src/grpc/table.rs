@@ -16,7 +16,8 @@ use super::{
 };
 use crate::executor;
 
-pub(super) const ACCEPT: HeaderValue = HeaderValue::from_static("application/json;as=Table;v=v1;g=meta.k8s.io");
+pub(super) const ACCEPT: HeaderValue =
+    HeaderValue::from_static("application/json;as=Table;v=v1;g=meta.k8s.io");
 
 pub(super) async fn get(caller: &Caller, request: pb::TableRequest) -> Result<pb::Table, Status> {
     let list = request.list.unwrap_or_default();
@@ -24,11 +25,16 @@ pub(super) async fn get(caller: &Caller, request: pb::TableRequest) -> Result<pb
     executor::move_to_own_task().await;
     let operation = match request.name.as_str() {
         "" => read::list_request(&list)?,
-        name => {
-            Operation::object(Method::GET, list.resource.as_ref(), name)?.parameter("resourceVersion", &list.resource_version)
-        }
+        name => Operation::object(Method::GET, list.resource.as_ref(), name)?
+            .parameter("resourceVersion", &list.resource_version),
     };
-    let body = caller.fetch(operation.parameter("includeObject", &request.include_object).header(header::ACCEPT, ACCEPT)).await?;
+    let body = caller
+        .fetch(
+            operation
+                .parameter("includeObject", &request.include_object)
+                .header(header::ACCEPT, ACCEPT),
+        )
+        .await?;
     convert(&body, encoding)
 }
 
@@ -63,12 +69,24 @@ struct Row<'a> {
 pub(super) fn convert(json: &Bytes, encoding: Encoding) -> Result<pb::Table, Status> {
     let table: Table<'_> = serde_json::from_slice(json).map_err(status::malformed)?;
     if table.kind.as_deref() != Some("Table") {
-        return Err(Status::failure(406, "NotAcceptable", "the resource is not available as a table"));
+        return Err(Status::failure(
+            406,
+            "NotAcceptable",
+            "the resource is not available as a table",
+        ));
     }
-    let column =
-        |Column { name, r#type, format, description, priority }| pb::TableColumn { name, r#type, format, description, priority };
+    let column = |Column { name, r#type, format, description, priority }| pb::TableColumn {
+        name,
+        r#type,
+        format,
+        description,
+        priority,
+    };
     let row = |row: Row<'_>| -> Result<_, Status> {
-        let object = row.object.map(|object| object::from_json(json.slice_ref(object.get().as_bytes()), encoding)).transpose()?;
+        let object = row
+            .object
+            .map(|object| object::from_json(json.slice_ref(object.get().as_bytes()), encoding))
+            .transpose()?;
         Ok(pb::TableRow { cells: row.cells.into_iter().flatten().map(cell).collect(), object })
     };
     let metadata = table.metadata.unwrap_or_default();
@@ -85,9 +103,14 @@ fn cell(value: Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text,
-        Value::Array(items) => format!("[{}]", items.into_iter().map(cell).collect::<Vec<_>>().join(" ")),
+        Value::Array(items) => {
+            format!("[{}]", items.into_iter().map(cell).collect::<Vec<_>>().join(" "))
+        }
         Value::Object(members) => {
-            let members: Vec<_> = members.into_iter().map(|(name, value)| format!("{name}:{}", cell(value))).collect();
+            let members: Vec<_> = members
+                .into_iter()
+                .map(|(name, value)| format!("{name}:{}", cell(value)))
+                .collect();
             format!("map[{}]", members.join(" "))
         }
         Value::Number(number) if number.is_f64() => float(number.as_f64().unwrap_or_default()),
@@ -95,13 +118,19 @@ fn cell(value: Value) -> String {
     }
 }
 
-/// Formats a float as kubectl does: with an exponent if its magnitude is below 1e-4 or at least 1e6. Whole numbers that fit in an
-/// `i64` have no exponent, because kubectl decodes them as integers.
+/// Formats a float as kubectl does: with an exponent if its magnitude is below 1e-4 or at least
+/// 1e6. Whole numbers that fit in an `i64` have no exponent, because kubectl decodes them as
+/// integers.
 fn float(number: f64) -> String {
     let is_integer = number.fract() == 0.0 && number.abs() < i64::MAX as f64;
     let scientific = format!("{number:e}");
-    match scientific.split_once('e').and_then(|(digits, exponent)| Some((digits, exponent.parse::<i32>().ok()?))) {
-        Some((digits, exponent)) if !is_integer && !(-4..6).contains(&exponent) => format!("{digits}e{exponent:+03}"),
+    match scientific
+        .split_once('e')
+        .and_then(|(digits, exponent)| Some((digits, exponent.parse::<i32>().ok()?)))
+    {
+        Some((digits, exponent)) if !is_integer && !(-4..6).contains(&exponent) => {
+            format!("{digits}e{exponent:+03}")
+        }
         _ => number.to_string(),
     }
 }
@@ -114,7 +143,16 @@ mod tests {
 
     #[test]
     fn cell_formatting_matches_kubectl() {
-        let cells = [json!(null), json!("a"), json!(3), json!(2.0), json!(0.5), json!(true), json!(["a", 1]), json!({"k": "v"})];
+        let cells = [
+            json!(null),
+            json!("a"),
+            json!(3),
+            json!(2.0),
+            json!(0.5),
+            json!(true),
+            json!(["a", 1]),
+            json!({"k": "v"}),
+        ];
         assert_eq!(cells.map(cell), ["", "a", "3", "2", "0.5", "true", "[a 1]", "map[k:v]"]);
         assert_eq!(
             [0.0001, 0.00001, 1_234_567.5, 2e6, 1e21].map(float),

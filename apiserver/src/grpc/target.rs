@@ -1,4 +1,5 @@
-//! Determines where an object is written: completes a request's resource, namespace and name from the object itself.
+//! Determines where an object is written: completes a request's resource, namespace and name from
+//! the object itself.
 
 use std::time::Duration;
 
@@ -38,10 +39,22 @@ pub(super) struct Served {
 impl Target {
     /// Combines a request's fields with its object, which is parsed only if a field is missing.
     /// `is_named` is whether the REST path contains the object's name.
-    pub fn new(resource: Option<pb::Resource>, name: String, payload: &Payload, is_named: bool) -> Result<Self, Status> {
-        let mut target =
-            Self { resource: resource.unwrap_or_default(), name, kind: String::new(), object_namespace: String::new() };
-        if !target.resource.resource.is_empty() && !target.resource.namespace.is_empty() && is_named != target.name.is_empty() {
+    pub fn new(
+        resource: Option<pb::Resource>,
+        name: String,
+        payload: &Payload,
+        is_named: bool,
+    ) -> Result<Self, Status> {
+        let mut target = Self {
+            resource: resource.unwrap_or_default(),
+            name,
+            kind: String::new(),
+            object_namespace: String::new(),
+        };
+        if !target.resource.resource.is_empty()
+            && !target.resource.namespace.is_empty()
+            && is_named != target.name.is_empty()
+        {
             return Ok(target);
         }
         let object = identity(payload)?;
@@ -63,21 +76,31 @@ impl Target {
 
     fn set_kind(&mut self, api_version: &str, kind: &str) -> Result<(), Status> {
         if api_version.is_empty() || kind.is_empty() {
-            return Err(Status::bad_request("the request names no resource, so the object's apiVersion and kind are required"));
+            return Err(Status::bad_request(
+                "the request names no resource, so the object's apiVersion and kind are required",
+            ));
         }
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         let differs = |requested: &str, own: &str| !requested.is_empty() && requested != own;
         if differs(&self.resource.group, group) || differs(&self.resource.version, version) {
-            let message = format!("the apiVersion of the object ({api_version}) does not match the request's group and version");
+            let message = format!(
+                "the apiVersion of the object ({api_version}) does not match the request's group \
+                 and version"
+            );
             return Err(Status::bad_request(message));
         }
-        (self.resource.group, self.resource.version, self.kind) = (group.to_owned(), version.to_owned(), kind.to_owned());
+        (self.resource.group, self.resource.version, self.kind) =
+            (group.to_owned(), version.to_owned(), kind.to_owned());
         Ok(())
     }
 
     /// The request's namespace, falling back to the object's `metadata.namespace`.
     pub fn namespace(&self) -> &str {
-        if self.resource.namespace.is_empty() { &self.object_namespace } else { &self.resource.namespace }
+        if self.resource.namespace.is_empty() {
+            &self.object_namespace
+        } else {
+            &self.resource.namespace
+        }
     }
 
     fn api_version(&self) -> String {
@@ -100,13 +123,23 @@ impl Target {
             plural => server.storage.caches.custom.find(group, version, plural),
         };
         if let Some(resource) = self.built_in().or_else(custom) {
-            return Some(Served { plural: resource.key.plural.to_owned(), namespaced: resource.key.namespaced });
+            return Some(Served {
+                plural: resource.key.plural.to_owned(),
+                namespaced: resource.key.namespaced,
+            });
         }
         let table = server.aggregator.table();
         let resources = table.find(group, version)?.documents.resources.as_ref()?.as_array()?;
-        let (pointer, wanted) = if plural.is_empty() { ("/responseKind/kind", &self.kind) } else { ("/resource", plural) };
+        let (pointer, wanted) = if plural.is_empty() {
+            ("/responseKind/kind", &self.kind)
+        } else {
+            ("/resource", plural)
+        };
         let found = resources.iter().find(|resource| text(resource, pointer) == wanted)?;
-        Some(Served { plural: text(found, "/resource").to_owned(), namespaced: found["scope"] == "Namespaced" })
+        Some(Served {
+            plural: text(found, "/resource").to_owned(),
+            namespaced: found["scope"] == "Namespaced",
+        })
     }
 
     /// Resolves the target's plural and namespace, and returns the resource and the object's name.
@@ -119,22 +152,33 @@ impl Target {
             Box::pin(authorize_discovery(caller)).await?;
         }
         let mut served = self.find(server);
-        if served.is_none() && self.resource.group.contains('.') && Box::pin(authorize_discovery(caller)).await.is_ok() {
+        if served.is_none()
+            && self.resource.group.contains('.')
+            && Box::pin(authorize_discovery(caller)).await.is_ok()
+        {
             served = Box::pin(self.wait_for_crd(server)).await?;
         }
         match &served {
             None if is_lookup => {
-                let message = format!("no matches for kind {:?} in version {:?}", self.kind, self.api_version());
+                let message = format!(
+                    "no matches for kind {:?} in version {:?}",
+                    self.kind,
+                    self.api_version()
+                );
                 return Err(Status::failure(404, "NotFound", message));
             }
             Some(Served { namespaced: false, .. }) if is_lookup => self.resource.namespace.clear(),
             Some(Served { namespaced: false, .. }) => {}
-            Some(Served { plural, .. }) if self.namespace().is_empty() && (is_lookup || is_built_in) => {
+            Some(Served { plural, .. })
+                if self.namespace().is_empty() && (is_lookup || is_built_in) =>
+            {
                 return Err(Status::bad_request(format!(
                     "a namespace is required for {plural}, in the request or in the object"
                 )));
             }
-            _ if self.resource.namespace.is_empty() => self.resource.namespace = std::mem::take(&mut self.object_namespace),
+            _ if self.resource.namespace.is_empty() => {
+                self.resource.namespace = std::mem::take(&mut self.object_namespace)
+            }
             _ => {}
         }
         if let Some(served) = served {
@@ -148,7 +192,9 @@ impl Target {
         let mut changes = server.storage.caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
         server.storage.catch_up().await?;
         let established = async {
-            while self.find(server).is_none() && server.storage.caches.custom.table().has_unserved(&self.resource.group) {
+            while self.find(server).is_none()
+                && server.storage.caches.custom.table().has_unserved(&self.resource.group)
+            {
                 changes.changed_or_retry(Some(ESTABLISH_POLL)).await;
             }
         };
@@ -159,7 +205,8 @@ impl Target {
 }
 
 async fn authorize_discovery(caller: &Caller) -> Result<(), Status> {
-    let attributes = Attributes::of_request(&RequestInfo::parse(&Method::GET, &Uri::from_static("/apis")));
+    let attributes =
+        Attributes::of_request(&RequestInfo::parse(&Method::GET, &Uri::from_static("/apis")));
     caller.server().access.authorize(&caller.user, &attributes).await
 }
 

@@ -1,4 +1,5 @@
-//! Tests of gRPC calls against a server with an in-memory store. The end-to-end suite `grpc` compares every method with REST.
+//! Tests of gRPC calls against a server with an in-memory store. The end-to-end suite `grpc`
+//! compares every method with REST.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -28,18 +29,38 @@ fn call_of<B>(path: &str, body: B) -> Request<B> {
 #[tokio::test]
 async fn first_release_client_can_get_list_and_watch() {
     let grpc = Grpc::new(testing::server().await);
-    let mut admin = released::resources_client::ResourcesClient::new(channel(&grpc, UserInfo::apiserver()));
-    let resource = Some(released::Resource { version: "v1".into(), resource: "namespaces".into(), ..Default::default() });
-    let get = |name: &str| released::GetRequest { resource: resource.clone(), name: name.into(), ..Default::default() };
+    let mut admin =
+        released::resources_client::ResourcesClient::new(channel(&grpc, UserInfo::apiserver()));
+    let resource = Some(released::Resource {
+        version: "v1".into(),
+        resource: "namespaces".into(),
+        ..Default::default()
+    });
+    let get = |name: &str| released::GetRequest {
+        resource: resource.clone(),
+        name: name.into(),
+        ..Default::default()
+    };
     let object = admin.get(get("default")).await.unwrap().into_inner();
-    assert_eq!(serde_json::from_slice::<Value>(&object.json).unwrap()["metadata"]["name"], "default");
+    assert_eq!(
+        serde_json::from_slice::<Value>(&object.json).unwrap()["metadata"]["name"],
+        "default"
+    );
     assert_eq!(admin.get(get("nothing")).await.unwrap_err().code(), Code::NotFound);
     let page = released::ListRequest { resource: resource.clone(), limit: 3, ..Default::default() };
     let first = admin.list(page.clone()).await.unwrap().into_inner();
     assert_eq!((first.items.len(), first.remaining_item_count), (3, 1));
-    let rest = admin.list(released::ListRequest { r#continue: first.r#continue, ..page }).await.unwrap().into_inner();
+    let rest = admin
+        .list(released::ListRequest { r#continue: first.r#continue, ..page })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(rest.items.len(), 1);
-    let watch = released::WatchRequest { resource: resource.clone(), send_initial_events: true, ..Default::default() };
+    let watch = released::WatchRequest {
+        resource: resource.clone(),
+        send_initial_events: true,
+        ..Default::default()
+    };
     let mut events = admin.watch(watch).await.unwrap().into_inner();
     for expected in ["ADDED", "ADDED", "ADDED", "ADDED", "BOOKMARK"] {
         assert_eq!(events.message().await.unwrap().unwrap().r#type, expected);
@@ -50,13 +71,24 @@ async fn first_release_client_can_get_list_and_watch() {
 async fn anonymous_user_cannot_discover_which_resources_exist() {
     let grpc = Grpc::new(testing::server().await);
     let json = r#"{"apiVersion":"example.com/v1","kind":"Foo","metadata":{"name":"a"}}"#;
-    let foos = pb::Resource { group: "example.com".into(), version: "v1".into(), resource: "foos".into(), ..Default::default() };
-    for (user, code) in [(UserInfo::anonymous(), Code::PermissionDenied), (UserInfo::apiserver(), Code::NotFound)] {
+    let foos = pb::Resource {
+        group: "example.com".into(),
+        version: "v1".into(),
+        resource: "foos".into(),
+        ..Default::default()
+    };
+    for (user, code) in
+        [(UserInfo::anonymous(), Code::PermissionDenied), (UserInfo::apiserver(), Code::NotFound)]
+    {
         let mut client = pb::resources_client::ResourcesClient::new(channel(&grpc, user));
         for resource in [None, Some(foos.clone())] {
             let object = Some(pb::Object { json: json.into(), ..Default::default() });
             assert_eq!(
-                client.create(pb::CreateRequest { resource, object, ..Default::default() }).await.unwrap_err().code(),
+                client
+                    .create(pb::CreateRequest { resource, object, ..Default::default() })
+                    .await
+                    .unwrap_err()
+                    .code(),
                 code
             );
         }
@@ -75,8 +107,14 @@ async fn call_times_out_if_request_message_never_arrives() {
     let grpc = Grpc::new(testing::server().await);
     tokio::time::pause();
     for path in ["/kontiki.api.v1.Resources/Get", "/kontiki.api.v1.Pods/Exec"] {
-        let silence = StreamBody::new(futures::stream::pending::<Result<http_body::Frame<Bytes>, Infallible>>());
-        let response = tokio::time::timeout(BODY_DEADLINE * 2, grpc.call(UserInfo::anonymous(), call_of(path, silence))).await;
+        let silence = StreamBody::new(futures::stream::pending::<
+            Result<http_body::Frame<Bytes>, Infallible>,
+        >());
+        let response = tokio::time::timeout(
+            BODY_DEADLINE * 2,
+            grpc.call(UserInfo::anonymous(), call_of(path, silence)),
+        )
+        .await;
         assert_eq!(response.unwrap().headers()["grpc-status"], "4");
     }
 }
@@ -84,12 +122,14 @@ async fn call_times_out_if_request_message_never_arrives() {
 #[tokio::test]
 async fn watch_ends_with_deadline_exceeded_at_grpc_timeout() {
     let grpc = Grpc::new(testing::server().await);
-    let resource = Some(pb::Resource { version: "v1".into(), resource: "pods".into(), ..Default::default() });
+    let resource =
+        Some(pb::Resource { version: "v1".into(), resource: "pods".into(), ..Default::default() });
     let message = reply::frame(&pb::WatchRequest { resource, ..Default::default() });
     let mut request = call_of("/kontiki.api.v1.Resources/Watch", response::full(message));
     request.headers_mut().insert("grpc-timeout", "20S".parse().unwrap());
     let body = grpc.call(UserInfo::apiserver(), request).await.into_body();
     tokio::time::pause();
-    let ended = tokio::time::timeout(Duration::from_secs(30), body.collect()).await.unwrap().unwrap();
+    let ended =
+        tokio::time::timeout(Duration::from_secs(30), body.collect()).await.unwrap().unwrap();
     assert_eq!(ended.trailers().unwrap()["grpc-status"], "4");
 }

@@ -1,5 +1,5 @@
-//! Allocates the cluster IPs and node ports for one write of a Service. Retries with different values if a concurrent write
-//! claims them first.
+//! Allocates the cluster IPs and node ports for one write of a Service. Retries with different
+//! values if a concurrent write claims them first.
 
 use std::{collections::BTreeSet, sync::LazyLock};
 
@@ -50,14 +50,15 @@ impl<'a> Allocation<'a> {
 
     /// Sets the IP families of a Service from the cluster's Service networks.
     pub fn complete(&self, service: &mut Value, old: Option<&Value>) -> Result<(), Status> {
-        let families: Vec<_> = self.server.options.service_networks.iter().map(ServiceNetwork::family).collect();
+        let families: Vec<_> =
+            self.server.options.service_networks.iter().map(ServiceNetwork::family).collect();
         let name = meta::name(service).to_owned();
         let completed = kinds::service::complete(service, old, &families);
         completed.map_err(|errors| Status::invalid(SERVICES.group, SERVICES.kind, &name, &errors))
     }
 
-    /// Assigns missing cluster IPs and node ports, and returns the keys that the write claims and releases. Syncs the cache
-    /// before rejecting, in case a ServiceCIDR is new.
+    /// Assigns missing cluster IPs and node ports, and returns the keys that the write claims and
+    /// releases. Syncs the cache before rejecting, in case a ServiceCIDR is new.
     pub async fn guard(&self, service: &mut Value, old: Option<&Value>) -> Result<Guard, Status> {
         let requested = service.clone();
         // Fast path: with few keys, the transaction itself checks that they are free.
@@ -71,18 +72,33 @@ impl<'a> Allocation<'a> {
         *service = requested;
         let guard = self.choose(service, old, &ports)?;
         let taken = guard.take.iter().filter(|claim| ports.contains(&claim.key));
-        let refusals: Vec<AllocationError> = taken.filter_map(|claim| claim.refusal.clone()).collect();
-        if refusals.is_empty() { Ok(Guard { seen: Some(seen), ..guard }) } else { Err(to_status(meta::name(service), refusals)) }
+        let refusals: Vec<AllocationError> =
+            taken.filter_map(|claim| claim.refusal.clone()).collect();
+        if refusals.is_empty() {
+            Ok(Guard { seen: Some(seen), ..guard })
+        } else {
+            Err(to_status(meta::name(service), refusals))
+        }
     }
 
-    /// Picks the Service's missing cluster IPs and node ports. `ports` holds the store keys of the node ports known to be
-    /// allocated.
-    fn choose(&self, service: &mut Value, old: Option<&Value>, ports: &BTreeSet<String>) -> Result<Guard, Status> {
-        let known = registry::of(&IP_ADDRESSES).and_then(|resource| self.server.storage.caches.of(resource));
-        let taken = |key: &str| ports.contains(key) || known.as_ref().is_some_and(|cache| cache.get(key).is_some());
-        let cidrs = registry::of(&SERVICE_CIDRS).and_then(|resource| self.server.storage.caches.of(resource));
+    /// Picks the Service's missing cluster IPs and node ports. `ports` holds the store keys of the
+    /// node ports known to be allocated.
+    fn choose(
+        &self,
+        service: &mut Value,
+        old: Option<&Value>,
+        ports: &BTreeSet<String>,
+    ) -> Result<Guard, Status> {
+        let known = registry::of(&IP_ADDRESSES)
+            .and_then(|resource| self.server.storage.caches.of(resource));
+        let taken = |key: &str| {
+            ports.contains(key) || known.as_ref().is_some_and(|cache| cache.get(key).is_some())
+        };
+        let cidrs = registry::of(&SERVICE_CIDRS)
+            .and_then(|resource| self.server.storage.caches.of(resource));
         let cidrs = cidrs.map(|cache| cache.snapshot()).unwrap_or_default();
-        let (added, closed) = addresses::declared(cidrs.values().map(|object| object.encoded.value()));
+        let (added, closed) =
+            addresses::declared(cidrs.values().map(|object| object.encoded.value()));
         let choice = AllocationInputs {
             networks: self.server.options.service_networks,
             node_ports: self.server.options.settings.node_ports,
@@ -94,20 +110,27 @@ impl<'a> Allocation<'a> {
             now: Timestamp::now(),
         };
         let name = meta::name(service).to_owned();
-        addresses::allocate(service, old, &choice).map_err(|refusal| to_status(&name, vec![refusal]))
+        addresses::allocate(service, old, &choice)
+            .map_err(|refusal| to_status(&name, vec![refusal]))
     }
 
     /// Prepares a retry after another write claimed a key first.
     ///
     /// # Errors
     /// An explicitly requested IP or port is already allocated, or the retries are exhausted.
-    pub async fn on_conflict(&mut self, name: &str, refusals: Vec<AllocationError>) -> Result<(), Status> {
+    pub async fn on_conflict(
+        &mut self,
+        name: &str,
+        refusals: Vec<AllocationError>,
+    ) -> Result<(), Status> {
         if !refusals.is_empty() {
             return Err(to_status(name, refusals));
         }
         self.attempts += 1;
         if self.attempts > ATTEMPTS {
-            return Err(Status::internal_error(format!("failed to allocate a serviceIP for Service {name:?}: range is full")));
+            return Err(Status::internal_error(format!(
+                "failed to allocate a serviceIP for Service {name:?}: range is full"
+            )));
         }
         self.random = rand::random();
         (self.ports, _) = self.allocated_ports().await?;
@@ -122,9 +145,16 @@ impl<'a> Allocation<'a> {
             keys_only: true,
             ..pb::RangeRequest::default()
         };
-        let found = self.server.storage.kv.range(request).await.map_err(|error| store_failure(&error))?;
-        let seen = Seen { prefix: NODE_PORTS_PREFIX, revision: found.header.map_or(0, |header| header.revision) };
-        Ok((found.kvs.iter().map(|pair| String::from_utf8_lossy(&pair.key).into_owned()).collect(), seen))
+        let found =
+            self.server.storage.kv.range(request).await.map_err(|error| store_failure(&error))?;
+        let seen = Seen {
+            prefix: NODE_PORTS_PREFIX,
+            revision: found.header.map_or(0, |header| header.revision),
+        };
+        Ok((
+            found.kvs.iter().map(|pair| String::from_utf8_lossy(&pair.key).into_owned()).collect(),
+            seen,
+        ))
     }
 }
 

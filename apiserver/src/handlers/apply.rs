@@ -32,7 +32,8 @@ use crate::{
 };
 
 pub const MEDIA_TYPE: &str = "application/apply-patch+yaml";
-/// Maximum create attempts on `AlreadyExists`. Bounded because an admission webhook can return that reason indefinitely.
+/// Maximum create attempts on `AlreadyExists`. Bounded because an admission webhook can return that
+/// reason indefinitely.
 const CREATE_ATTEMPTS: u32 = 4;
 
 /// A parsed apply request.
@@ -48,7 +49,8 @@ pub struct Applied {
 pub struct Target {
     /// The schema of a built-in kind.
     pub type_: Option<&'static Type>,
-    /// Used to convert managed fields from other versions. `None` for a synthesized object such as a Scale.
+    /// Used to convert managed fields from other versions. `None` for a synthesized object such as
+    /// a Scale.
     pub resource: Option<&'static Resource>,
     /// The CRD version of a custom resource.
     pub custom: Option<Arc<Served>>,
@@ -67,7 +69,8 @@ pub struct Target {
 pub fn read(call: &Call) -> Result<Applied, Status> {
     let options = options::of_write(call, "PatchOptions", true)?;
     let undecodable = |error: &str| Status::bad_request(format!("error decoding YAML: {error}"));
-    let document = yaml::decode(&call.body).map_err(|error| undecodable(&format!("error converting YAML to JSON: {error}")))?;
+    let document = yaml::decode(&call.body)
+        .map_err(|error| undecodable(&format!("error converting YAML to JSON: {error}")))?;
     let config = match document.value {
         Value::Null => Value::Object(Map::new()),
         object @ Value::Object(_) => object,
@@ -81,12 +84,19 @@ impl Applied {
     ///
     /// # Errors
     /// See [`managed::apply`]. Also 400 for duplicate keys with `fieldValidation=Strict`.
-    pub fn onto(&self, live: Option<&Value>, target: &Target, warnings: &Warnings) -> Result<Value, Status> {
+    pub fn onto(
+        &self,
+        live: Option<&Value>,
+        target: &Target,
+        warnings: &Warnings,
+    ) -> Result<Value, Status> {
         let object = self.merged(live, target)?;
         match self.options.validation {
             FieldValidation::Strict if !self.repeated.is_empty() => {
                 let error = yaml::unmarshal_error(&self.repeated);
-                return Err(Status::bad_request(format!("error strict decoding YAML: error converting YAML to JSON: {error}")));
+                return Err(Status::bad_request(format!(
+                    "error strict decoding YAML: error converting YAML to JSON: {error}"
+                )));
             }
             FieldValidation::Warn => warnings.extend(self.repeated.iter().cloned()),
             FieldValidation::Strict | FieldValidation::Ignore => {}
@@ -101,18 +111,27 @@ impl Applied {
             subresource: target.subresource,
             now: self.now,
         };
-        let application =
-            |config| Application { config, writer, kind: target.kind, force: self.options.force, ignored: &target.ignored };
+        let application = |config| Application {
+            config,
+            writer,
+            kind: target.kind,
+            force: self.options.force,
+            ignored: &target.ignored,
+        };
         if let Some(served) = &target.custom {
             let versions = Defined(served);
-            let mut object = served.owned(|owned| managed::apply(owned, &versions, live, &application(&self.config)))?;
+            let mut object = served.owned(|owned| {
+                managed::apply(owned, &versions, live, &application(&self.config))
+            })?;
             served.clean_applied(&mut object)?;
             return Ok(object);
         }
         let type_ = target.type_.ok_or_else(|| Status::internal_error("the kind has no schema"))?;
         let owned = Owned::of(type_);
         let object = match target.resource {
-            Some(resource) => managed::apply(&owned, &BuiltIn(resource), live, &application(&self.config))?,
+            Some(resource) => {
+                managed::apply(&owned, &BuiltIn(resource), live, &application(&self.config))?
+            }
             None => managed::apply(&owned, &OneVersion(&owned), live, &application(&self.config))?,
         };
         patch::clean(object, live, type_, &self.config)
@@ -120,7 +139,12 @@ impl Applied {
 }
 
 /// Handles server-side apply of an object or subresource.
-pub async fn apply(server: &ApiServer, call: &Call, resource: &'static Resource, part: Part) -> Result<Response<Body>, Status> {
+pub async fn apply(
+    server: &ApiServer,
+    call: &Call,
+    resource: &'static Resource,
+    part: Part,
+) -> Result<Response<Body>, Status> {
     let applied = read(call)?;
     let target = Target {
         type_: resource.type_(),
@@ -152,14 +176,22 @@ pub async fn apply(server: &ApiServer, call: &Call, resource: &'static Resource,
         let object = merge(None)?;
         if !meta::uid(&object).is_empty() {
             let why = format!(
-                "uid mismatch: the provided object specified uid {}, and no existing object was found",
+                "uid mismatch: the provided object specified uid {}, and no existing object was \
+                 found",
                 meta::uid(&object)
             );
-            return Err(Status::conflict(resource.key.group, resource.key.plural, &call.info.name, &why));
+            return Err(Status::conflict(
+                resource.key.group,
+                resource.key.plural,
+                &call.info.name,
+                &why,
+            ));
         }
         match write::create_object(server, call, resource, object, Owners::Applied).await {
             // The object was created concurrently; retry as an update.
-            Err(status) if status.reason == "AlreadyExists" && attempt < CREATE_ATTEMPTS => attempt += 1,
+            Err(status) if status.reason == "AlreadyExists" && attempt < CREATE_ATTEMPTS => {
+                attempt += 1
+            }
             created => return created,
         }
     }

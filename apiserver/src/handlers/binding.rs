@@ -20,8 +20,13 @@ use crate::{
     storage::Outcome,
 };
 
-/// Handles the creation of a Binding, which assigns a pod to a node. `resource` is `pods` or `bindings`, depending on the path.
-pub async fn bind(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
+/// Handles the creation of a Binding, which assigns a pod to a node. `resource` is `pods` or
+/// `bindings`, depending on the path.
+pub async fn bind(
+    server: &ApiServer,
+    call: &Call,
+    resource: &'static Resource,
+) -> Result<Response<Body>, Status> {
     let pods = kontiki_api::registry::of(&PODS).ok_or_else(Status::no_such_path)?;
     let part = pods.subresource("binding").ok_or_else(Status::no_such_path)?;
     let mut binding = body::decode_part(call, pods, part)?;
@@ -50,13 +55,17 @@ pub async fn bind(server: &ApiServer, call: &Call, resource: &'static Resource) 
     }
 }
 
-/// The stored bytes of the [`bound`] pod. Admission receives only the Binding, so a reduced pod is always sufficient.
+/// The stored bytes of the [`bound`] pod. Admission receives only the Binding, so a reduced pod is
+/// always sufficient.
 fn bound_bytes(pod: &Encoded, binding: &Value, now: Timestamp) -> Result<Bytes, Status> {
-    let Some((reduced, mut omitted)) = reduce(pod, &[SectionName::Metadata, SectionName::Status]) else {
+    let Some((reduced, mut omitted)) = reduce(pod, &[SectionName::Metadata, SectionName::Status])
+    else {
         return readable_bytes(&bound(pod.value(), binding, now)?);
     };
     let reduced = bound(reduced, binding, now)?;
-    omitted.set_node_name(&reduced["spec"]["nodeName"]).map_err(|error| Status::internal_error(error.to_string()))?;
+    omitted
+        .set_node_name(&reduced["spec"]["nodeName"])
+        .map_err(|error| Status::internal_error(error.to_string()))?;
     omitted.join(&reduced)
 }
 
@@ -66,7 +75,10 @@ fn check_target(binding: &Value) -> Result<(), Status> {
     let name = text(binding, "/target/name");
     let mut errors = Vec::new();
     if !matches!(kind, "" | "Node") {
-        errors.push(FieldError::not_supported("target.kind", &json!(kind), &["Node", "<empty>"]).to_string());
+        errors.push(
+            FieldError::not_supported("target.kind", &json!(kind), &["Node", "<empty>"])
+                .to_string(),
+        );
     }
     if name.is_empty() {
         errors.push(FieldError::required("target.name", "").to_string());
@@ -83,7 +95,8 @@ fn binding_answer(call: &Call) -> Result<Response<Body>, Status> {
     status.code = 201;
     status.details = None;
     call.record_status(&status);
-    let status = serde_json::to_value(&status).map_err(|error| Status::internal_error(error.to_string()))?;
+    let status =
+        serde_json::to_value(&status).map_err(|error| Status::internal_error(error.to_string()))?;
     Ok(response::json(StatusCode::CREATED, &status))
 }
 
@@ -96,19 +109,35 @@ fn bound(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, Statu
     ];
     for (what, wanted, found) in wanted {
         if !wanted.is_empty() && wanted != found {
-            let why = format!("Precondition failed: {what} in precondition: {wanted}, {what} in object meta: {found}");
+            let why = format!(
+                "Precondition failed: {what} in precondition: {wanted}, {what} in object meta: \
+                 {found}"
+            );
             return Err(conflict(&why));
         }
     }
     if meta::is_deleting(&pod) {
-        return Err(conflict(&format!("pod {} is being deleted, cannot be assigned to a host", meta::name(&pod))));
+        return Err(conflict(&format!(
+            "pod {} is being deleted, cannot be assigned to a host",
+            meta::name(&pod)
+        )));
     }
     let current = text(&pod, "/spec/nodeName");
     if !current.is_empty() {
-        return Err(conflict(&format!("pod {} is already assigned to node {current:?}", meta::name(&pod))));
+        return Err(conflict(&format!(
+            "pod {} is already assigned to node {current:?}",
+            meta::name(&pod)
+        )));
     }
-    if pod.at("/spec/schedulingGates").and_then(Value::as_array).is_some_and(|gates| !gates.is_empty()) {
-        return Err(conflict(&format!("pod {} has non-empty .spec.schedulingGates", meta::name(&pod))));
+    if pod
+        .at("/spec/schedulingGates")
+        .and_then(Value::as_array)
+        .is_some_and(|gates| !gates.is_empty())
+    {
+        return Err(conflict(&format!(
+            "pod {} has non-empty .spec.schedulingGates",
+            meta::name(&pod)
+        )));
     }
     pod["spec"]["nodeName"] = binding["target"]["name"].clone();
     for field in ["annotations", "labels"] {
@@ -120,10 +149,14 @@ fn bound(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, Statu
         status.remove("nominatedNodeName");
     }
     let condition = json!({
-        "type": "PodScheduled", "status": "True", "lastProbeTime": null, "lastTransitionTime": meta::time(now),
+        "type": "PodScheduled",
+        "status": "True",
+        "lastProbeTime": null,
+        "lastTransitionTime": meta::time(now),
         "observedGeneration": pod["metadata"]["generation"],
     });
-    let mut conditions = pod.at("/status/conditions").and_then(Value::as_array).cloned().unwrap_or_default();
+    let mut conditions =
+        pod.at("/status/conditions").and_then(Value::as_array).cloned().unwrap_or_default();
     conditions.retain(|condition| condition["type"] != "PodScheduled");
     conditions.push(condition);
     pod["status"]["conditions"] = Value::Array(conditions);
@@ -160,7 +193,10 @@ mod tests {
                 pod[section][field] = value;
             }
             let pod = Encoded::from_value(&pod, 7).unwrap();
-            let binding = json!({"metadata": {"resourceVersion": "7", "labels": {"zone": "z"}}, "target": {"name": node}});
+            let binding = json!({
+                "metadata": {"resourceVersion": "7", "labels": {"zone": "z"}},
+                "target": {"name": node},
+            });
             let whole = bound(pod.value(), &binding, now).and_then(|pod| readable_bytes(&pod));
             prop_assert_eq!(bound_bytes(&pod, &binding, now), whole);
         }
@@ -168,15 +204,30 @@ mod tests {
 
     #[test]
     fn binding_assigns_node_and_rejects_gated_or_already_bound_pod() {
-        let pod = json!({"metadata": {"name": "a", "uid": "1"}, "spec": {}, "status": {"nominatedNodeName": "m"}});
-        let binding = |node: &str| json!({"metadata": {"uid": "1", "labels": {"zone": "z"}}, "target": {"name": node}});
+        let pod = json!({
+            "metadata": {"name": "a", "uid": "1"},
+            "spec": {},
+            "status": {"nominatedNodeName": "m"},
+        });
+        let binding = |node: &str| {
+            json!({
+                "metadata": {"uid": "1", "labels": {"zone": "z"}},
+                "target": {"name": node},
+            })
+        };
         let mut gated = pod.clone();
         gated["spec"]["schedulingGates"] = json!([{"name": "wait"}]);
         assert!(
-            bound(gated, &binding("n"), Timestamp::UNIX_EPOCH).unwrap_err().message.contains("non-empty .spec.schedulingGates")
+            bound(gated, &binding("n"), Timestamp::UNIX_EPOCH)
+                .unwrap_err()
+                .message
+                .contains("non-empty .spec.schedulingGates")
         );
         let pod = bound(pod, &binding("n"), Timestamp::UNIX_EPOCH).unwrap();
-        assert_eq!((&pod["spec"]["nodeName"], &pod["metadata"]["labels"]), (&json!("n"), &json!({"zone": "z"})));
+        assert_eq!(
+            (&pod["spec"]["nodeName"], &pod["metadata"]["labels"]),
+            (&json!("n"), &json!({"zone": "z"}))
+        );
         assert_eq!(
             (&pod["status"]["conditions"][0]["type"], pod["status"].get("nominatedNodeName")),
             (&json!("PodScheduled"), None)
@@ -184,7 +235,8 @@ mod tests {
         let refused = bound(pod, &binding("m"), Timestamp::UNIX_EPOCH).unwrap_err();
         assert_eq!(
             refused.message,
-            "Operation cannot be fulfilled on pods/binding \"a\": pod a is already assigned to node \"n\""
+            "Operation cannot be fulfilled on pods/binding \"a\": pod a is already assigned to \
+             node \"n\""
         );
     }
 }

@@ -37,9 +37,12 @@ where
 {
     let reading = async {
         let Some(first) = next_chunk(&mut body).await? else { return Ok(Bytes::new()) };
-        let Some(mut chunk) = next_chunk(&mut body).await? else { return within_limit(first.len()).map(|()| first) };
+        let Some(mut chunk) = next_chunk(&mut body).await? else {
+            return within_limit(first.len()).map(|()| first);
+        };
         // Reserving the declared length is safe: the OS commits memory only as it is written.
-        let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX).min(BODY_BYTES_MAX);
+        let announced =
+            usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX).min(BODY_BYTES_MAX);
         let mut whole = Vec::with_capacity(first.len() + chunk.len() + announced);
         whole.extend_from_slice(&first);
         drop(first);
@@ -68,8 +71,9 @@ where
     tokio::time::timeout(DISCARD_WAIT, tokio::spawn(discard(body))).map(drop)
 }
 
-/// Reads and discards the rest of a body. Dropping the body unread would reset the HTTP/2 stream or the HTTP/1.1 connection, and
-/// a client that is still sending would report the reset instead of the response.
+/// Reads and discards the rest of a body. Dropping the body unread would reset the HTTP/2 stream or
+/// the HTTP/1.1 connection, and a client that is still sending would report the reset instead of
+/// the response.
 async fn discard(mut body: impl http_body::Body<Data = Bytes> + Unpin) {
     let reading = async {
         let mut discarded = 0;
@@ -98,18 +102,31 @@ where
 }
 
 pub(crate) fn within_limit(bytes: usize) -> Result<(), Status> {
-    if bytes > BODY_BYTES_MAX { Err(Status::request_entity_too_large(BODY_BYTES_MAX)) } else { Ok(()) }
+    if bytes > BODY_BYTES_MAX {
+        Err(Status::request_entity_too_large(BODY_BYTES_MAX))
+    } else {
+        Ok(())
+    }
 }
 
 /// The body's media type, in lowercase and without parameters.
 #[must_use]
 pub fn media_type(call: &Call) -> Cow<'_, str> {
-    let media = call.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let media = call
+        .headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
     let media = media.split(';').next().unwrap_or_default().trim();
-    if media.bytes().any(|byte| byte.is_ascii_uppercase()) { media.to_ascii_lowercase().into() } else { media.into() }
+    if media.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        media.to_ascii_lowercase().into()
+    } else {
+        media.into()
+    }
 }
 
-/// The body as JSON: YAML and protobuf are converted. `kind` is the expected kind, for error messages.
+/// The body as JSON: YAML and protobuf are converted. `kind` is the expected kind, for error
+/// messages.
 ///
 /// # Errors
 /// 400 for a malformed body, 415 for an unsupported media type.
@@ -137,7 +154,8 @@ pub fn as_sent(call: &Call) -> Option<Value> {
 /// Parses the body without applying a schema.
 pub fn value(call: &Call, kind: &str) -> Result<Value, Status> {
     let body = json(call, kind)?;
-    serde_json::from_slice(&body).map_err(|error| decode::unparsable(kind, &body, &decode::go_syntax_error(&error, &body)))
+    serde_json::from_slice(&body)
+        .map_err(|error| decode::unparsable(kind, &body, &decode::go_syntax_error(&error, &body)))
 }
 
 /// Decodes a created object that is not persisted, such as a review.
@@ -153,15 +171,21 @@ pub fn decode_new(call: &Call, resource: &Resource) -> Result<Value, Status> {
 pub fn decode_part(call: &Call, resource: &Resource, part: &Subresource) -> Result<Value, Status> {
     let options = options::of_write(call, "CreateOptions", false)?;
     let expected = Expected::of_subresource(resource, part);
-    let expected = expected.ok_or_else(|| Status::internal_error(format!("{} has no schema", part.kind)))?;
-    let Decoded { object, warnings } = decode::decode(&json(call, expected.kind)?, expected, options.validation)?;
+    let expected =
+        expected.ok_or_else(|| Status::internal_error(format!("{} has no schema", part.kind)))?;
+    let Decoded { object, warnings } =
+        decode::decode(&json(call, expected.kind)?, expected, options.validation)?;
     call.warnings.extend(warnings);
     call.entry.iter().for_each(|entry| entry.record_object_ref(&object));
     Ok(object)
 }
 
 /// Decodes the object to write. Decoding warnings reach the client even if the write fails.
-pub fn decode(call: &Call, resource: &Resource, validation: FieldValidation) -> Result<Value, Status> {
+pub fn decode(
+    call: &Call,
+    resource: &Resource,
+    validation: FieldValidation,
+) -> Result<Value, Status> {
     let Decoded { object, warnings } = read(call, resource, validation)?;
     call.warnings.extend(warnings);
     call.entry.iter().for_each(|entry| entry.record_object_ref(&object));
@@ -180,14 +204,19 @@ fn read(call: &Call, resource: &Resource, validation: FieldValidation) -> Result
 }
 
 fn from_protobuf(call: &Call, kind: &str) -> Result<Value, Status> {
-    protobuf::decode(&call.body).map_err(|error| decode::unrecognized(kind, &call.body, &error.to_string()))
+    protobuf::decode(&call.body)
+        .map_err(|error| decode::unrecognized(kind, &call.body, &error.to_string()))
 }
 
 fn from_yaml(call: &Call, kind: &str) -> Result<yaml::Document, Status> {
     yaml::decode(&call.body).map_err(|error| decode::unrecognized(kind, &call.body, &error))
 }
 
-fn read_yaml(call: &Call, resource: &Resource, validation: FieldValidation) -> Result<Decoded, Status> {
+fn read_yaml(
+    call: &Call,
+    resource: &Resource,
+    validation: FieldValidation,
+) -> Result<Decoded, Status> {
     // Conversion to JSON drops duplicate keys, so they are reported here.
     let document = from_yaml(call, resource.key.kind)?;
     let body = document.value.to_string();
@@ -201,7 +230,9 @@ fn read_yaml(call: &Call, resource: &Resource, validation: FieldValidation) -> R
             let Decoded { object, warnings } = resource.decode(body.as_bytes(), validation)?;
             Ok(Decoded { object, warnings: [document.repeated, warnings].concat() })
         }
-        FieldValidation::Strict | FieldValidation::Ignore => resource.decode(body.as_bytes(), validation),
+        FieldValidation::Strict | FieldValidation::Ignore => {
+            resource.decode(body.as_bytes(), validation)
+        }
     }
 }
 
@@ -224,10 +255,18 @@ mod tests {
             (4, BODY_BYTES_MAX / 3, Some(413)),
         ] {
             let chunk = Bytes::from(vec![b'x'; length]);
-            let frames = (0..chunks).map(move |_| Ok::<_, std::convert::Infallible>(Frame::data(chunk.clone())));
+            let frames = (0..chunks)
+                .map(move |_| Ok::<_, std::convert::Infallible>(Frame::data(chunk.clone())));
             let read = receive(StreamBody::new(futures::stream::iter(frames))).await;
-            assert_eq!(read.as_ref().err().map(|status| status.code), code, "{chunks} chunks of {length} bytes");
-            assert!(read.is_err() || read.is_ok_and(|read| read.len() == chunks * length), "{chunks} chunks of {length} bytes");
+            assert_eq!(
+                read.as_ref().err().map(|status| status.code),
+                code,
+                "{chunks} chunks of {length} bytes"
+            );
+            assert!(
+                read.is_err() || read.is_ok_and(|read| read.len() == chunks * length),
+                "{chunks} chunks of {length} bytes"
+            );
         }
     }
 
@@ -237,7 +276,9 @@ mod tests {
             tokio::time::sleep(BODY_DEADLINE / 7).await;
             Some((Ok::<_, std::convert::Infallible>(Frame::data(Bytes::from_static(b" "))), ()))
         });
-        let read = tokio::time::timeout(BODY_DEADLINE * 2, receive(StreamBody::new(Box::pin(drops)))).await;
+        let read =
+            tokio::time::timeout(BODY_DEADLINE * 2, receive(StreamBody::new(Box::pin(drops))))
+                .await;
         assert_eq!(read.unwrap().unwrap_err().code, 504);
     }
 }

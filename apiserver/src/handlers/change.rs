@@ -1,4 +1,5 @@
-//! One attempt of an update: mutating admission, preparation by the kind's strategy, validation, and validating admission.
+//! One attempt of an update: mutating admission, preparation by the kind's strategy, validation,
+//! and validating admission.
 
 use jiff::Timestamp;
 use kontiki_api::{
@@ -37,13 +38,20 @@ pub(super) struct Decided {
     pub object: Value,
     /// Additional keys that the update claims or releases.
     pub guard: Guard,
-    /// Whether the update deletes the object: it is terminating and has no finalizers or grace period left.
+    /// Whether the update deletes the object: it is terminating and has no finalizers or grace
+    /// period left.
     pub should_delete: bool,
 }
 
 impl Change<'_> {
-    /// Runs mutating admission, the strategy's preparation, validation and validating admission on an update from `old` to `new`.
-    pub async fn decide(&self, mut new: Value, old: &Value, hooks: &Hooks<'_>) -> Result<Decided, Status> {
+    /// Runs mutating admission, the strategy's preparation, validation and validating admission on
+    /// an update from `old` to `new`.
+    pub async fn decide(
+        &self,
+        mut new: Value,
+        old: &Value,
+        hooks: &Hooks<'_>,
+    ) -> Result<Decided, Status> {
         self.check_preconditions(&new, old)?;
         if matches!(meta::resource_version(&new), "" | "0") {
             meta::copy(&mut new, old, "resourceVersion");
@@ -51,7 +59,14 @@ impl Change<'_> {
         object::before_update(&mut new, old);
         // Update `managedFields` first, so that fields set by admission have no manager.
         let mut errors = match self.owners {
-            Owners::Written(manager) => ownership::updated(self.resource, self.part, old, &mut new, manager, Timestamp::now()),
+            Owners::Written(manager) => ownership::updated(
+                self.resource,
+                self.part,
+                old,
+                &mut new,
+                manager,
+                Timestamp::now(),
+            ),
             Owners::Applied => Vec::new(),
         };
         let admission = &self.server.admission;
@@ -67,15 +82,23 @@ impl Change<'_> {
         errors.extend(self.resource.strategy.validate_version(&new, Some(old)));
         refuse(self.resource, &new, &errors)?;
         let strategy = self.resource.stored().strategy;
-        // Built-in kinds warn about the spec, so skip their warnings if the generation is unchanged. Custom resources warn about
-        // metadata, so always check them.
-        let has_changed = !strategy.has_generation() || meta::generation(&new) != meta::generation(old);
+        // Built-in kinds warn about the spec, so skip their warnings if the generation is
+        // unchanged. Custom resources warn about metadata, so always check them.
+        let has_changed =
+            !strategy.has_generation() || meta::generation(&new) != meta::generation(old);
         if self.part == Part::Main && (has_changed || strategy.custom().is_some()) {
-            strategy.warnings(&new, Some(old)).into_iter().for_each(|warning| self.request.warn(warning));
+            strategy
+                .warnings(&new, Some(old))
+                .into_iter()
+                .for_each(|warning| self.request.warn(warning));
         }
         managed::keep_times(old, &mut new);
         let is_last = meta::is_deleting(&new) && is_finished(self.resource, &new);
-        let guard = if is_last { on_remove(self.resource, old) } else { hooks.begin_update(&mut new, old).await? };
+        let guard = if is_last {
+            on_remove(self.resource, old)
+        } else {
+            hooks.begin_update(&mut new, old).await?
+        };
         admission.validate(self.request, &new, old).await?;
         Ok(Decided { object: new, guard, should_delete: is_last })
     }
@@ -89,12 +112,17 @@ impl Change<'_> {
             return Err(Status::modified(key.group, key.plural, name));
         }
         if matches!(sent, "" | "0") && self.resource.stored().needs_version() {
-            let error = FieldError::invalid("metadata.resourceVersion", &json!(0), "must be specified for an update");
+            let error = FieldError::invalid(
+                "metadata.resourceVersion",
+                &json!(0),
+                "must be specified for an update",
+            );
             // Kubernetes puts the resource name instead of the kind in this error.
             return Err(Status::invalid(key.group, key.plural, name, &[error]));
         }
         // In a patch, the UID is an immutable field rather than a precondition.
-        if !self.request.is_patch && !meta::uid(new).is_empty() && meta::uid(new) != meta::uid(old) {
+        if !self.request.is_patch && !meta::uid(new).is_empty() && meta::uid(new) != meta::uid(old)
+        {
             return Err(uid_conflict(self.resource, new, meta::uid(old)));
         }
         Ok(())
@@ -112,18 +140,22 @@ impl Change<'_> {
                 }
                 let mut errors = object::validate_object_meta_update(new, old, strategy);
                 errors.extend(object::validate_generate_name(new, strategy));
-                errors.extend(cel::evaluate(strategy, |strategy| strategy.validate_change(new, old)));
+                errors
+                    .extend(cel::evaluate(strategy, |strategy| strategy.validate_change(new, old)));
                 errors
             }
             Part::Status => {
                 strategy.prepare_for_status_update(new, old);
                 strategy.complete_status(new, old, Timestamp::now());
                 let mut errors = object::validate_object_meta_update(new, old, strategy);
-                errors.extend(cel::evaluate(strategy, |strategy| strategy.validate_status_update(new, old)));
+                errors.extend(cel::evaluate(strategy, |strategy| {
+                    strategy.validate_status_update(new, old)
+                }));
                 errors
             }
             Part::Finalize => {
-                // Keep metadata changes: users also remove `metadata.finalizers` through this subresource.
+                // Keep metadata changes: users also remove `metadata.finalizers` through this
+                // subresource.
                 new["status"] = old["status"].clone();
                 let mut errors = object::validate_object_meta_update(new, old, strategy);
                 errors.extend(strategy.validate_part_update(self.part.name(), new, old));
@@ -133,12 +165,15 @@ impl Change<'_> {
                 let sent = meta::text(new, "uid").to_owned();
                 strategy.prepare_for_part_update(name, new, old);
                 // A subresource update cannot start or alter a deletion.
-                ["deletionTimestamp", "deletionGracePeriodSeconds"].into_iter().for_each(|field| meta::copy(new, old, field));
+                ["deletionTimestamp", "deletionGracePeriodSeconds"]
+                    .into_iter()
+                    .for_each(|field| meta::copy(new, old, field));
                 strategy.complete_update(name, new, old, Timestamp::now());
                 if strategy.has_generation() {
                     object::count_generation(new, old, strategy.counted_metadata());
                 }
-                // Validate the submitted UID: the client may have meant a deleted object with the same name.
+                // Validate the submitted UID: the client may have meant a deleted object with the
+                // same name.
                 meta::set(new, "uid", sent);
                 let mut errors = object::validate_object_meta_update(new, old, strategy);
                 errors.extend(strategy.validate_part_update(name, new, old));
@@ -157,15 +192,19 @@ pub(super) fn uid_conflict(resource: &Resource, sent: &Value, found: &str) -> St
     let prefix = if resource.strategy.custom().is_some() { "" } else { "/registry" };
     let stored = stored.strip_prefix(prefix).unwrap_or(&stored);
     let why = format!(
-        "StorageError: invalid object, Code: 4, Key: {stored}, ResourceVersion: 0, AdditionalErrorMsg: \
-         Precondition failed: UID in precondition: {wanted}, UID in object meta: {found}"
+        "StorageError: invalid object, Code: 4, Key: {stored}, ResourceVersion: 0, \
+         AdditionalErrorMsg: Precondition failed: UID in precondition: {wanted}, UID in object \
+         meta: {found}"
     );
     Status::conflict(resource.key.group, resource.key.plural, name, &why)
 }
 
 /// Whether a terminating object has no grace period or finalizers left.
 fn is_finished(resource: &Resource, object: &Value) -> bool {
-    let grace = meta::get(object, "deletionGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(0);
+    let grace =
+        meta::get(object, "deletionGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(0);
     let none = |list: Option<&Value>| list.and_then(Value::as_array).is_none_or(Vec::is_empty);
-    grace == 0 && none(meta::get(object, "finalizers")) && (resource.key != NAMESPACES || none(object.at("/spec/finalizers")))
+    grace == 0
+        && none(meta::get(object, "finalizers"))
+        && (resource.key != NAMESPACES || none(object.at("/spec/finalizers")))
 }

@@ -1,7 +1,7 @@
 //! `componentstatuses`: computed from this server's state for each request and never stored.
 //!
-//! Kubernetes has deprecated the resource, but old clients and scripts still read it. The controller manager and the scheduler
-//! count as healthy while their Lease is being renewed.
+//! Kubernetes has deprecated the resource, but old clients and scripts still read it. The
+//! controller manager and the scheduler count as healthy while their Lease is being renewed.
 
 use http::{Response, StatusCode};
 use jiff::{SignedDuration, Timestamp};
@@ -23,10 +23,15 @@ use crate::{
 /// Namespace of the components' Leases.
 const NAMESPACE: &str = "kube-system";
 /// Pairs of component name and leader election Lease name.
-const LEADER_LEASES: [(&str, &str); 2] = [("controller-manager", "kube-controller-manager"), ("scheduler", "kube-scheduler")];
+const LEADER_LEASES: [(&str, &str); 2] =
+    [("controller-manager", "kube-controller-manager"), ("scheduler", "kube-scheduler")];
 
 /// Handles `get` and `list`.
-pub fn answer(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
+pub fn answer(
+    server: &ApiServer,
+    call: &Call,
+    resource: &'static Resource,
+) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
     let all = statuses(server);
     let name = call.info.name.as_str();
@@ -34,11 +39,13 @@ pub fn answer(server: &ApiServer, call: &Call, resource: &'static Resource) -> R
         let (labels, fields) = read::selectors(resource, &call.info)?;
         let is_selected = |status: &Value| {
             let name = text(status, "/metadata/name");
-            labels.matches(&Value::Null) && fields.matches(|path| if path == "metadata.name" { name } else { "" })
+            labels.matches(&Value::Null)
+                && fields.matches(|path| if path == "metadata.name" { name } else { "" })
         };
         all.into_iter().filter(is_selected).collect()
     } else {
-        let found: Vec<Value> = all.into_iter().filter(|status| status["metadata"]["name"] == name).collect();
+        let found: Vec<Value> =
+            all.into_iter().filter(|status| status["metadata"]["name"] == name).collect();
         if found.is_empty() {
             return Err(Status::not_found("", resource.key.plural, name));
         }
@@ -49,10 +56,24 @@ pub fn answer(server: &ApiServer, call: &Call, resource: &'static Resource) -> R
         Form::Table(version) => {
             let version = encode::meta_version(version);
             let metadata = serde_json::Map::new();
-            kontiki_api::table::table(resource, &version, metadata, shown.iter(), Timestamp::now(), include)
+            kontiki_api::table::table(
+                resource,
+                &version,
+                metadata,
+                shown.iter(),
+                Timestamp::now(),
+                include,
+            )
         }
         _ if !name.is_empty() => shown.into_iter().next().unwrap_or_default(),
-        _ => json!({ "kind": "ComponentStatusList", "apiVersion": "v1", "metadata": {}, "items": shown }),
+        _ => {
+            json!({
+                "kind": "ComponentStatusList",
+                "apiVersion": "v1",
+                "metadata": {},
+                "items": shown,
+            })
+        }
     };
     encode::value_in(StatusCode::OK, &value, &accepted)
 }
@@ -62,9 +83,13 @@ fn statuses(server: &ApiServer) -> Vec<Value> {
     let store = component("etcd-0", if leader { Ok("ok") } else { Err("the store has no leader") });
     let leases = registry::of(&LEASES);
     let led = LEADER_LEASES.into_iter().map(|(name, lease)| {
-        let lease = leases.and_then(|leases| server.storage.get_cached(leases, NAMESPACE, lease).ok());
+        let lease =
+            leases.and_then(|leases| server.storage.get_cached(leases, NAMESPACE, lease).ok());
         let alive = lease.is_some_and(|lease| is_held(&lease.encoded.value(), Timestamp::now()));
-        component(name, if alive { Ok("ok") } else { Err("the component's Lease is not being renewed") })
+        component(
+            name,
+            if alive { Ok("ok") } else { Err("the component's Lease is not being renewed") },
+        )
     });
     led.chain(std::iter::once(store)).collect()
 }
@@ -79,7 +104,9 @@ fn is_held(lease: &Value, now: Timestamp) -> bool {
 fn component(name: &str, health: Result<&str, &str>) -> Value {
     let condition = match health {
         Ok(message) => json!({ "type": "Healthy", "status": "True", "message": message }),
-        Err(error) => json!({ "type": "Healthy", "status": "False", "message": "", "error": error }),
+        Err(error) => {
+            json!({ "type": "Healthy", "status": "False", "message": "", "error": error })
+        }
     };
     json!({
         "kind": "ComponentStatus",
@@ -96,7 +123,9 @@ mod tests {
 
     #[test]
     fn a_component_is_healthy_while_its_lease_is_renewed() {
-        let lease = json!({"spec": {"renewTime": "2026-01-01T00:00:00.000000Z", "leaseDurationSeconds": 15}});
+        let lease = json!({
+            "spec": {"renewTime": "2026-01-01T00:00:00.000000Z", "leaseDurationSeconds": 15},
+        });
         let at = |text: &str| text.parse::<Timestamp>().unwrap();
         assert!(is_held(&lease, at("2026-01-01T00:00:15Z")));
         assert!(!is_held(&lease, at("2026-01-01T00:00:16Z")));

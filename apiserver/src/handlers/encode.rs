@@ -1,8 +1,8 @@
 //! Encodes objects in the representation and media type that the client requested.
 //!
-//! The most common case, an object's own JSON, is served from the cache's bytes. Its protobuf encoding and its table row are
-//! built on first use and cached with it. Metadata-only responses are sliced from those bytes. Anything else is decoded and
-//! encoded for each response.
+//! The most common case, an object's own JSON, is served from the cache's bytes. Its protobuf
+//! encoding and its table row are built on first use and cached with it. Metadata-only responses
+//! are sliced from those bytes. Anything else is decoded and encoded for each response.
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
@@ -29,7 +29,9 @@ use crate::{
 pub fn include_object(info: &RequestInfo) -> Result<IncludeObject, Status> {
     let text = info.parameter("includeObject");
     IncludeObject::parse(text).ok_or_else(|| {
-        let message = format!("includeObject: Invalid value: {text:?}: must be 'Metadata', 'Object', 'None', or empty");
+        let message = format!(
+            "includeObject: Invalid value: {text:?}: must be 'Metadata', 'Object', 'None', or empty"
+        );
         Status::bad_request(message)
     })
 }
@@ -74,7 +76,8 @@ pub fn cached(
 }
 
 fn whole(code: StatusCode, accepted: &Accepted, body: Bytes) -> Response<Body> {
-    let body = if accepted.encoding == Encoding::Json { [&body[..], b"\n"].concat().into() } else { body };
+    let body =
+        if accepted.encoding == Encoding::Json { [&body[..], b"\n"].concat().into() } else { body };
     response::with_body(code, accepted.encoding.media_type(), response::full(body))
 }
 
@@ -96,15 +99,25 @@ impl<'a> Source<'a> {
     }
 
     /// The requested representation, if it can be produced without decoding the object.
-    pub(super) fn without_decoding(self, resource: &Resource, accepted: &Accepted) -> Option<Bytes> {
+    pub(super) fn without_decoding(
+        self,
+        resource: &Resource,
+        accepted: &Accepted,
+    ) -> Option<Bytes> {
         if accepted.pretty || accepted.form == Form::Object && resource.conversion.is_some() {
             return None;
         }
         match (&accepted.form, accepted.encoding, self) {
             (Form::Object, Encoding::Json, _) => Some(self.encoded().bytes()),
-            (Form::Object, Encoding::Protobuf, Self::Cached(object)) => object.protobuf(resource).map(Enveloped::whole),
-            (Form::Object, Encoding::Protobuf, Self::Own(encoded)) => Some(resource.protobuf(encoded)?.whole()),
-            (Form::Partial(version), Encoding::Json, _) => Some(table::partial_json(self.encoded(), &meta_version(version))),
+            (Form::Object, Encoding::Protobuf, Self::Cached(object)) => {
+                object.protobuf(resource).map(Enveloped::whole)
+            }
+            (Form::Object, Encoding::Protobuf, Self::Own(encoded)) => {
+                Some(resource.protobuf(encoded)?.whole())
+            }
+            (Form::Partial(version), Encoding::Json, _) => {
+                Some(table::partial_json(self.encoded(), &meta_version(version)))
+            }
             (Form::Partial(version), Encoding::Protobuf, _) => {
                 let message = match self {
                     Self::Cached(object) => object.partial_message(),
@@ -123,21 +136,35 @@ fn shown(resource: &Resource, value: Value, accepted: &Accepted, include: Includ
         Form::Partial(version) => table::partial_object_metadata(&value, &meta_version(version)),
         Form::Table(version) => {
             let metadata = list_metadata(&value["metadata"]["resourceVersion"], "", None);
-            table::table(resource, &meta_version(version), metadata, std::iter::once(&value), Timestamp::now(), include)
+            table::table(
+                resource,
+                &meta_version(version),
+                metadata,
+                std::iter::once(&value),
+                Timestamp::now(),
+                include,
+            )
         }
     }
 }
 
 /// Encodes any value in the negotiated media type.
-pub fn value_in(code: StatusCode, value: &Value, accepted: &Accepted) -> Result<Response<Body>, Status> {
+pub fn value_in(
+    code: StatusCode,
+    value: &Value,
+    accepted: &Accepted,
+) -> Result<Response<Body>, Status> {
     let failed = |error: &dyn std::fmt::Display| Status::internal_error(error.to_string());
     let body = match accepted.encoding {
-        Encoding::Json if accepted.pretty => Bytes::from(serde_json::to_vec_pretty(value).map_err(|error| failed(&error))?),
+        Encoding::Json if accepted.pretty => {
+            Bytes::from(serde_json::to_vec_pretty(value).map_err(|error| failed(&error))?)
+        }
         Encoding::Json => Bytes::from(format!("{value}\n")),
         Encoding::Yaml => Bytes::from(yaml::encode(value)),
         Encoding::Protobuf => match protobuf::encode_any(value) {
             Some(body) => body,
-            // A kind without a protobuf schema falls back to JSON, with the matching `Content-Type`.
+            // A kind without a protobuf schema falls back to JSON, with the matching
+            // `Content-Type`.
             None => return Ok(response::json(code, value)),
         },
     };
@@ -154,7 +181,9 @@ pub fn status(status: &Status, accepted: &Accepted) -> Response<Body> {
     let value = serde_json::to_value(status).unwrap_or_default();
     match value_in(plain.status(), &value, accepted) {
         Ok(mut answer) => {
-            for (name, value) in plain.headers().iter().filter(|(name, _)| *name != http::header::CONTENT_TYPE) {
+            for (name, value) in
+                plain.headers().iter().filter(|(name, _)| *name != http::header::CONTENT_TYPE)
+            {
                 answer.headers_mut().insert(name, value.clone());
             }
             answer
@@ -164,8 +193,14 @@ pub fn status(status: &Status, accepted: &Accepted) -> Response<Body> {
 }
 
 /// Encodes a list page as chunks that reference the cache's bytes where possible.
-pub fn list(resource: &Resource, page: &Page, accepted: &Accepted, include: IncludeObject) -> Result<Response<Body>, Status> {
-    let metadata = list_metadata(&json!(page.revision.to_string()), &page.continue_token, page.remaining);
+pub fn list(
+    resource: &Resource,
+    page: &Page,
+    accepted: &Accepted,
+    include: IncludeObject,
+) -> Result<Response<Body>, Status> {
+    let metadata =
+        list_metadata(&json!(page.revision.to_string()), &page.continue_token, page.remaining);
     if accepted.encoding == Encoding::Protobuf
         && let Some(parts) = protobuf_pieces(resource, page, &accepted.form, &metadata)
     {
@@ -178,9 +213,13 @@ pub fn list(resource: &Resource, page: &Page, accepted: &Accepted, include: Incl
     let objects = page.objects.iter().map(|object| &object.encoded);
     let parts = match &accepted.form {
         Form::Object if resource.conversion.is_some() => {
-            let items: Vec<Value> = objects.map(|object| item(resource.to_served(object.value()))).collect();
-            let mut list =
-                json!({ "kind": resource.list_kind(), "apiVersion": resource.key.api_version(), "metadata": metadata });
+            let items: Vec<Value> =
+                objects.map(|object| item(resource.to_served(object.value()))).collect();
+            let mut list = json!({
+                "kind": resource.list_kind(),
+                "apiVersion": resource.key.api_version(),
+                "metadata": metadata,
+            });
             list["items"] = items.into();
             return value_in(StatusCode::OK, &list, accepted);
         }
@@ -188,12 +227,14 @@ pub fn list(resource: &Resource, page: &Page, accepted: &Accepted, include: Incl
         Form::Partial(version) => table::partial_chunks(&meta_version(version), metadata, objects),
         Form::Table(version) => {
             let now = Timestamp::now();
-            let rows = page.objects.iter().map(|object| (&object.encoded, object.row(resource, now)));
+            let rows =
+                page.objects.iter().map(|object| (&object.encoded, object.row(resource, now)));
             table::table_chunks(resource, &meta_version(version), metadata, rows, include)
         }
     };
     if accepted.pretty || accepted.encoding == Encoding::Yaml {
-        let list = serde_json::from_slice(&Chunk::join(&parts)).map_err(|error| Status::internal_error(error.to_string()))?;
+        let list = serde_json::from_slice(&Chunk::join(&parts))
+            .map_err(|error| Status::internal_error(error.to_string()))?;
         return value_in(StatusCode::OK, &list, accepted);
     }
     // Also the fallback when protobuf was requested but is unavailable.
@@ -216,17 +257,25 @@ fn json_pieces(resource: &Resource, page: &Page) -> Vec<Chunk> {
     chunks.collect()
 }
 
-/// Encodes a list page as protobuf chunks; `None` if the cached objects have no protobuf encoding in this form.
-fn protobuf_pieces(resource: &Resource, page: &Page, form: &Form, metadata: &Map<String, Value>) -> Option<Vec<Bytes>> {
+/// Encodes a list page as protobuf chunks; `None` if the cached objects have no protobuf encoding
+/// in this form.
+fn protobuf_pieces(
+    resource: &Resource,
+    page: &Page,
+    form: &Form,
+    metadata: &Map<String, Value>,
+) -> Option<Vec<Bytes>> {
     let objects = page.objects.iter();
     let (version, kind, messages): (_, _, Option<Vec<Bytes>>) = match form {
         Form::Object if resource.conversion.is_none() => {
             let messages = objects.map(|object| object.protobuf(resource).map(Enveloped::message));
             (resource.key.api_version(), resource.list_kind(), messages.collect())
         }
-        Form::Partial(version) => {
-            (meta_version(version), PARTIAL_LIST.to_owned(), objects.map(|object| object.partial_message()).collect())
-        }
+        Form::Partial(version) => (
+            meta_version(version),
+            PARTIAL_LIST.to_owned(),
+            objects.map(|object| object.partial_message()).collect(),
+        ),
         Form::Object | Form::Table(_) => return None,
     };
     Some(protobuf::list(&version, &kind, metadata, messages?))
@@ -245,7 +294,11 @@ pub fn meta_version(version: &str) -> String {
     format!("meta.k8s.io/{version}")
 }
 
-fn list_metadata(resource_version: &Value, token: &str, remaining: Option<usize>) -> Map<String, Value> {
+fn list_metadata(
+    resource_version: &Value,
+    token: &str,
+    remaining: Option<usize>,
+) -> Map<String, Value> {
     let mut metadata = Map::new();
     metadata.insert("resourceVersion".into(), resource_version.clone());
     if !token.is_empty() {

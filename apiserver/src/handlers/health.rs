@@ -1,7 +1,7 @@
 //! `/healthz`, `/livez` and `/readyz`: liveness and readiness checks.
 //!
-//! The checks have kube-apiserver's names, because probes and dashboards request them individually. `secrets-decryption` is
-//! Kontiki's own.
+//! The checks have kube-apiserver's names, because probes and dashboards request them individually.
+//! `secrets-decryption` is Kontiki's own.
 //! <https://kubernetes.io/docs/reference/using-api/health-checks/>
 
 use std::collections::BTreeMap;
@@ -97,8 +97,8 @@ fn encryption(server: &ApiServer) -> Option<Check> {
 
 /// The Secrets that a server cannot decrypt or decode.
 pub struct UnreadableSecrets {
-    /// Whether unreadable Secrets outnumber readable ones. A majority suggests that this server has the wrong keys, whereas a few
-    /// corrupted Secrets would affect all servers equally.
+    /// Whether unreadable Secrets outnumber readable ones. A majority suggests that this server has
+    /// the wrong keys, whereas a few corrupted Secrets would affect all servers equally.
     pub is_majority: bool,
     /// Reports the number of unreadable Secrets, and the name and error of the first.
     pub message: String,
@@ -112,11 +112,15 @@ pub fn unreadable_secrets(server: &ApiServer) -> Option<UnreadableSecrets> {
     let unreadable = cache.unreadable_count();
     let readable = cache.len();
     let first = key.strip_prefix(cache.prefix.as_str()).unwrap_or(&key);
-    let message = format!("cannot decrypt {unreadable} of {} Secrets, such as {first}: {reason}", unreadable + readable);
+    let message = format!(
+        "cannot decrypt {unreadable} of {} Secrets, such as {first}: {reason}",
+        unreadable + readable
+    );
     Some(UnreadableSecrets { is_majority: unreadable > readable, message })
 }
 
-/// The `/livez` checks. Post-start hooks always pass, so that a server is not restarted while it is starting.
+/// The `/livez` checks. Post-start hooks always pass, so that a server is not restarted while it is
+/// starting.
 pub fn liveness(server: &ApiServer) -> Vec<Check> {
     basics(server).into_iter().chain(START.map(|(name, _)| (name, None))).collect()
 }
@@ -131,11 +135,13 @@ pub fn readiness(server: &ApiServer) -> Vec<Check> {
     let [ping, log, store] = basics(server);
     let readiness = ("etcd-readiness", store.1.clone());
     let cache = ("informer-sync", unless(is_synced(server), "the watch cache has not synced yet"));
-    let is_ending = server.shutdown.is_cancelled() || server.options.settings.leaving.is_cancelled();
+    let is_ending =
+        server.shutdown.is_cancelled() || server.options.settings.leaving.is_cancelled();
     let shutdown = ("shutdown", unless(!is_ending, "process is shutting down"));
     let unreadable = unreadable_secrets(server).filter(|secrets| secrets.is_majority);
     let secrets = ("secrets-decryption", unreadable.map(|secrets| secrets.message));
-    let first = [ping, log, store, readiness].into_iter().chain(encryption(server)).chain([secrets, cache]);
+    let first =
+        [ping, log, store, readiness].into_iter().chain(encryption(server)).chain([secrets, cache]);
     first.chain(start(server)).chain([shutdown]).collect()
 }
 
@@ -146,21 +152,28 @@ pub struct CheckCounts(Mutex<BTreeMap<(&'static str, &'static str, &'static str)
 /// Renders the checks as service level indicator (SLI) metrics.
 /// <https://kubernetes.io/docs/reference/instrumentation/slis/>
 pub fn slis(server: &ApiServer) -> String {
-    let mut text = "# HELP kubernetes_healthcheck [STABLE] This metric records the result of a single healthcheck.\n\
+    let mut text = "# HELP kubernetes_healthcheck [STABLE] This metric records the result of a \
+                    single healthcheck.\n\
                     # TYPE kubernetes_healthcheck gauge\n"
         .to_owned();
     let mut tally = server.health_checks.0.lock();
-    for (kind, checks) in [("healthz", health(server)), ("livez", liveness(server)), ("readyz", readiness(server))] {
+    for (kind, checks) in
+        [("healthz", health(server)), ("livez", liveness(server)), ("readyz", readiness(server))]
+    {
         for (name, problem) in checks {
             let (value, status) = if problem.is_none() { (1, "success") } else { (0, "error") };
             text += &format!("kubernetes_healthcheck{{name=\"{name}\",type=\"{kind}\"}} {value}\n");
             *tally.entry((kind, name, status)).or_default() += 1;
         }
     }
-    text += "# HELP kubernetes_healthchecks_total [STABLE] This metric records the results of all healthcheck.\n\
+    text += "# HELP kubernetes_healthchecks_total [STABLE] This metric records the results of all \
+             healthcheck.\n\
              # TYPE kubernetes_healthchecks_total counter\n";
     for ((kind, name, status), count) in tally.iter() {
-        text += &format!("kubernetes_healthchecks_total{{name=\"{name}\",status=\"{status}\",type=\"{kind}\"}} {count}\n");
+        text += &format!(
+            "kubernetes_healthchecks_total{{name=\"{name}\",status=\"{status}\",type=\"{kind}\"}} \
+             {count}\n"
+        );
     }
     text
 }
@@ -169,28 +182,42 @@ pub fn slis(server: &ApiServer) -> String {
 pub fn answer(call: &Call, checks: &[Check], path: &[&str]) -> Result<Response<Body>, Status> {
     if path.is_empty() {
         let excluded: Vec<&str> = call.info.every("exclude").collect();
-        let (is_well, text) =
-            render_checks(call.info.path.trim_matches('/'), checks, &excluded, call.info.query.contains_key("verbose"));
+        let (is_well, text) = render_checks(
+            call.info.path.trim_matches('/'),
+            checks,
+            &excluded,
+            call.info.query.contains_key("verbose"),
+        );
         let code = if is_well { StatusCode::OK } else { StatusCode::INTERNAL_SERVER_ERROR };
         return Ok(plain(code, text));
     }
     let name = path.join("/");
-    let (_, problem) = checks.iter().find(|(known, _)| *known == name).ok_or_else(Status::no_such_path)?;
+    let (_, problem) =
+        checks.iter().find(|(known, _)| *known == name).ok_or_else(Status::no_such_path)?;
     Ok(match problem {
         None => plain(StatusCode::OK, "ok".to_owned()),
-        Some(problem) => plain(StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {problem}\n")),
+        Some(problem) => {
+            plain(StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {problem}\n"))
+        }
     })
 }
 
 fn plain(code: StatusCode, text: String) -> Response<Body> {
     let mut response = response::text(code, text);
-    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+        .headers_mut()
+        .insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
-/// Returns whether all checks pass, and the response text. Failure reasons are withheld because this endpoint is public, unlike
-/// the endpoints of individual checks.
-fn render_checks(name: &str, checks: &[Check], excluded: &[&str], is_verbose: bool) -> (bool, String) {
+/// Returns whether all checks pass, and the response text. Failure reasons are withheld because
+/// this endpoint is public, unlike the endpoints of individual checks.
+fn render_checks(
+    name: &str,
+    checks: &[Check],
+    excluded: &[&str],
+    is_verbose: bool,
+) -> (bool, String) {
     let mut text = String::new();
     let mut is_well = true;
     for (check, problem) in checks {
@@ -203,12 +230,18 @@ fn render_checks(name: &str, checks: &[Check], excluded: &[&str], is_verbose: bo
             }
         };
     }
-    let mut unknown: Vec<String> =
-        excluded.iter().filter(|name| !checks.iter().any(|(check, _)| check == *name)).map(|name| format!("{name:?}")).collect();
+    let mut unknown: Vec<String> = excluded
+        .iter()
+        .filter(|name| !checks.iter().any(|(check, _)| check == *name))
+        .map(|name| format!("{name:?}"))
+        .collect();
     unknown.sort();
     unknown.dedup();
     if !unknown.is_empty() {
-        text += &format!("warn: some health checks cannot be excluded: no matches for {}\n", unknown.join(","));
+        text += &format!(
+            "warn: some health checks cannot be excluded: no matches for {}\n",
+            unknown.join(",")
+        );
     }
     match (is_well, is_verbose) {
         (true, false) => (true, "ok".to_owned()),
@@ -230,8 +263,14 @@ mod tests {
         let failed = "[+]ping ok\n[-]etcd failed: reason withheld\nreadyz check failed\n";
         assert_eq!(render_checks("readyz", &checks, &[], false), (false, failed.to_owned()));
         assert_eq!(render_checks("readyz", &checks, &["etcd"], false), (true, "ok".to_owned()));
-        let warned = "[+]ping ok\n[+]etcd excluded: ok\nwarn: some health checks cannot be excluded: no matches for \"x\"\nlivez check passed\n";
-        assert_eq!(render_checks("livez", &checks, &["x", "etcd"], true), (true, warned.to_owned()));
+        let warned = "[+]ping ok\n\
+                      [+]etcd excluded: ok\n\
+                      warn: some health checks cannot be excluded: no matches for \"x\"\n\
+                      livez check passed\n";
+        assert_eq!(
+            render_checks("livez", &checks, &["x", "etcd"], true),
+            (true, warned.to_owned())
+        );
     }
 
     #[tokio::test]

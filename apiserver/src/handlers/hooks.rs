@@ -1,7 +1,9 @@
-//! Per-resource write hooks, comparable to `BeginCreate`, `BeginUpdate` and `AfterDelete` of kube-apiserver's generic registry.
+//! Per-resource write hooks, comparable to `BeginCreate`, `BeginUpdate` and `AfterDelete` of
+//! kube-apiserver's generic registry.
 //!
-//! A resource's strategy is pure. A resource that needs the server's state during a write, or writes additional keys in the
-//! object's transaction, gets a variant of [`Hooks`]. The create and update handlers call the hooks for every resource.
+//! A resource's strategy is pure. A resource that needs the server's state during a write, or
+//! writes additional keys in the object's transaction, gets a variant of [`Hooks`]. The create and
+//! update handlers call the hooks for every resource.
 
 use kontiki_api::{
     object::meta,
@@ -35,14 +37,16 @@ impl<'a> Hooks<'a> {
     /// The hooks for a write. Writes to subresources have none.
     pub fn of(server: &'a ApiServer, request: &Request<'_>) -> Self {
         match request.resource.key {
-            SERVICES if request.subresource.is_empty() => {
-                Self::Service { allocation: Allocation::new(server, request.dry_run), requested: Value::Null }
-            }
+            SERVICES if request.subresource.is_empty() => Self::Service {
+                allocation: Allocation::new(server, request.dry_run),
+                requested: Value::Null,
+            },
             _ => Self::None,
         }
     }
 
-    /// Sets the defaults that depend on the server's configuration. Runs after mutating admission and before validation.
+    /// Sets the defaults that depend on the server's configuration. Runs after mutating admission
+    /// and before validation.
     pub fn complete(&self, object: &mut Value, old: Option<&Value>) -> Result<(), Status> {
         match self {
             Self::None => Ok(()),
@@ -50,8 +54,8 @@ impl<'a> Hooks<'a> {
         }
     }
 
-    /// Fills in the allocated fields of a new object and returns the additional keys that its transaction claims. Runs after
-    /// validation and before validating admission.
+    /// Fills in the allocated fields of a new object and returns the additional keys that its
+    /// transaction claims. Runs after validation and before validating admission.
     pub async fn begin_create(&mut self, object: &mut Value) -> Result<Guard, Status> {
         match self {
             Self::None => Ok(Guard::default()),
@@ -62,8 +66,12 @@ impl<'a> Hooks<'a> {
         }
     }
 
-    /// Allocates again after a concurrent write claimed one of the keys. Returns the object and the keys for the next attempt.
-    pub async fn retry_create(&mut self, refusals: Vec<AllocationError>) -> Result<(Value, Guard), Status> {
+    /// Allocates again after a concurrent write claimed one of the keys. Returns the object and the
+    /// keys for the next attempt.
+    pub async fn retry_create(
+        &mut self,
+        refusals: Vec<AllocationError>,
+    ) -> Result<(Value, Guard), Status> {
         match self {
             Self::None => Err(unexpected_conflict()),
             Self::Service { allocation, requested } => {
@@ -84,7 +92,11 @@ impl<'a> Hooks<'a> {
     }
 
     /// Prepares to retry an update after a concurrent write claimed one of its allocation keys.
-    pub async fn retry_update(&mut self, name: &str, refusals: Vec<AllocationError>) -> Result<(), Status> {
+    pub async fn retry_update(
+        &mut self,
+        name: &str,
+        refusals: Vec<AllocationError>,
+    ) -> Result<(), Status> {
         match self {
             Self::None => Err(unexpected_conflict()),
             Self::Service { allocation, .. } => allocation.on_conflict(name, refusals).await,

@@ -1,4 +1,5 @@
-//! Request handlers, one module per kind of request: each turns a [`Call`](crate::call::Call) into a response or a Status.
+//! Request handlers, one module per kind of request: each turns a [`Call`](crate::call::Call) into
+//! a response or a Status.
 //!
 //! All reads and writes go through [`crate::storage`]. Pure functions decide what may be written.
 

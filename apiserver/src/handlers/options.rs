@@ -22,8 +22,8 @@ pub struct WriteOptions {
     pub force: bool,
 }
 
-/// Parses a request's write options. `kind` is `CreateOptions`, `UpdateOptions` or `PatchOptions`; `is_apply` is set for an apply
-/// patch.
+/// Parses a request's write options. `kind` is `CreateOptions`, `UpdateOptions` or `PatchOptions`;
+/// `is_apply` is set for an apply patch.
 ///
 /// # Errors
 /// 422 with all validation errors.
@@ -32,7 +32,9 @@ pub fn of_write(call: &Call, kind: &str, is_apply: bool) -> Result<WriteOptions,
     let mut errors = Vec::new();
     let named = info.parameter("fieldManager");
     match (is_apply, named.is_empty(), info.query.contains_key("force")) {
-        (true, true, _) => errors.push(FieldError::required("fieldManager", "is required for apply patch")),
+        (true, true, _) => {
+            errors.push(FieldError::required("fieldManager", "is required for apply patch"))
+        }
         (false, _, true) if kind == "PatchOptions" => {
             errors.push(FieldError::forbidden("force", "may not be specified for non-apply patch"));
         }
@@ -45,12 +47,25 @@ pub fn of_write(call: &Call, kind: &str, is_apply: bool) -> Result<WriteOptions,
     });
     let text = info.parameter("fieldValidation");
     let validation = FieldValidation::parse(text).unwrap_or_else(|| {
-        errors.push(FieldError::not_supported("fieldValidation", &text.into(), &["", "Ignore", "Strict", "Warn"]));
+        errors.push(FieldError::not_supported(
+            "fieldValidation",
+            &text.into(),
+            &["", "Ignore", "Strict", "Warn"],
+        ));
         FieldValidation::Ignore
     });
     if !errors.is_empty() {
         return Err(Status::invalid("meta.k8s.io", kind, "", &errors));
     }
-    let agent = call.headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    Ok(WriteOptions { dry_run, validation, manager: default_manager(named, agent), force: info.flag("force") })
+    let agent = call
+        .headers
+        .get(header::USER_AGENT)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
+    Ok(WriteOptions {
+        dry_run,
+        validation,
+        manager: default_manager(named, agent),
+        force: info.flag("force"),
+    })
 }

@@ -1,5 +1,5 @@
-//! Updates `managedFields` during a write: records the manager and subresource, and ignores the fields that the subresource does
-//! not set.
+//! Updates `managedFields` during a write: records the manager and subresource, and ignores the
+//! fields that the subresource does not set.
 
 use jiff::Timestamp;
 use kontiki_api::{
@@ -14,23 +14,35 @@ use serde_json::Value;
 
 use super::write::Part;
 
-/// Records `manager` as the owner of a new object's submitted and defaulted fields. Returns the validation errors of any
-/// submitted `managedFields`.
-pub fn created(resource: &Resource, object: &mut Value, manager: &str, now: Timestamp) -> Vec<FieldError> {
+/// Records `manager` as the owner of a new object's submitted and defaulted fields. Returns the
+/// validation errors of any submitted `managedFields`.
+pub fn created(
+    resource: &Resource,
+    object: &mut Value,
+    manager: &str,
+    now: Timestamp,
+) -> Vec<FieldError> {
     let api_version = resource.key.api_version();
     let writer = Writer { manager, api_version: &api_version, subresource: "", now };
     let ignored = ignored(resource, Part::Main).union(&placeholder_labels(resource, object));
     if let Some(served) = resource.strategy.custom() {
         served.owned(|owned| managed::created(owned, object, &ignored, &writer))
     } else if let Some(type_) = resource.type_() {
-        in_written_version(resource, object, |object| managed::created(&Owned::of(type_), object, &ignored, &writer))
+        in_written_version(resource, object, |object| {
+            managed::created(&Owned::of(type_), object, &ignored, &writer)
+        })
     } else {
         Vec::new()
     }
 }
 
-/// Runs `note` on the object converted to the request's version, then copies the resulting `managedFields` back.
-fn in_written_version<R>(resource: &Resource, object: &mut Value, note: impl FnOnce(&mut Value) -> R) -> R {
+/// Runs `note` on the object converted to the request's version, then copies the resulting
+/// `managedFields` back.
+fn in_written_version<R>(
+    resource: &Resource,
+    object: &mut Value,
+    note: impl FnOnce(&mut Value) -> R,
+) -> R {
     if resource.conversion.is_none() {
         return note(object);
     }
@@ -40,9 +52,16 @@ fn in_written_version<R>(resource: &Resource, object: &mut Value, note: impl FnO
     noted
 }
 
-/// Records `manager` as the owner of the fields that an update changes, including defaulted ones. Returns the validation errors
-/// of any submitted `managedFields`.
-pub fn updated(resource: &Resource, part: Part, old: &Value, new: &mut Value, manager: &str, now: Timestamp) -> Vec<FieldError> {
+/// Records `manager` as the owner of the fields that an update changes, including defaulted ones.
+/// Returns the validation errors of any submitted `managedFields`.
+pub fn updated(
+    resource: &Resource,
+    part: Part,
+    old: &Value,
+    new: &mut Value,
+    manager: &str,
+    now: Timestamp,
+) -> Vec<FieldError> {
     let api_version = resource.key.api_version();
     let writer = Writer { manager, api_version: &api_version, subresource: part.name(), now };
     let ignored = ignored(resource, part);
@@ -51,13 +70,16 @@ pub fn updated(resource: &Resource, part: Part, old: &Value, new: &mut Value, ma
     } else if let Some(type_) = resource.type_() {
         let live = resource.as_served(old);
         let versions = BuiltIn(resource);
-        in_written_version(resource, new, |new| managed::update(&Owned::of(type_), &versions, &live, new, &ignored, &writer))
+        in_written_version(resource, new, |new| {
+            managed::update(&Owned::of(type_), &versions, &live, new, &ignored, &writer)
+        })
     } else {
         Vec::new()
     }
 }
 
-/// Metadata fields that a status update does not write; none for most kinds. `.` means all metadata.
+/// Metadata fields that a status update does not write; none for most kinds. `.` means all
+/// metadata.
 fn metadata_beside_status(kind: &str) -> &'static [&'static str] {
     match kind {
         "Deployment" => &["labels"],
@@ -75,8 +97,12 @@ fn metadata_beside_status(kind: &str) -> &'static [&'static str] {
 }
 
 /// Labels that the server generates from a Job's name and UID.
-const GENERATED_LABELS: [&str; 4] =
-    ["batch.kubernetes.io/controller-uid", "batch.kubernetes.io/job-name", "controller-uid", "job-name"];
+const GENERATED_LABELS: [&str; 4] = [
+    "batch.kubernetes.io/controller-uid",
+    "batch.kubernetes.io/job-name",
+    "controller-uid",
+    "job-name",
+];
 
 /// A new Job's generated labels that are still empty placeholders. The client does not own them.
 fn placeholder_labels(resource: &Resource, object: &Value) -> FieldSet {
@@ -84,9 +110,14 @@ fn placeholder_labels(resource: &Resource, object: &Value) -> FieldSet {
         return FieldSet::default();
     }
     let labels = meta::get(object, "labels");
-    let is_awaited = |label: &&str| labels.and_then(|labels| labels.get(*label)).is_some_and(|value| value == "");
-    let paths: Vec<_> =
-        GENERATED_LABELS.iter().filter(|label| is_awaited(label)).map(|label| ["metadata", "labels", *label]).collect();
+    let is_awaited = |label: &&str| {
+        labels.and_then(|labels| labels.get(*label)).is_some_and(|value| value == "")
+    };
+    let paths: Vec<_> = GENERATED_LABELS
+        .iter()
+        .filter(|label| is_awaited(label))
+        .map(|label| ["metadata", "labels", *label])
+        .collect();
     FieldSet::of(&paths.iter().map(<[_; 3]>::as_slice).collect::<Vec<_>>())
 }
 
@@ -95,8 +126,12 @@ fn placeholder_labels(resource: &Resource, object: &Value) -> FieldSet {
 pub fn ignored(resource: &Resource, part: Part) -> FieldSet {
     match part {
         // The spec of a CertificateSigningRequest is immutable.
-        Part::Main if resource.key.kind == "CertificateSigningRequest" => FieldSet::of(&[&["spec"], &["status"]]),
-        Part::Main | Part::Finalize if resource.subresource("status").is_some() => FieldSet::of(&[&["status"]]),
+        Part::Main if resource.key.kind == "CertificateSigningRequest" => {
+            FieldSet::of(&[&["spec"], &["status"]])
+        }
+        Part::Main | Part::Finalize if resource.subresource("status").is_some() => {
+            FieldSet::of(&[&["status"]])
+        }
         Part::Named("approval") => FieldSet::of(&[&["spec"], &["status", "certificate"]]),
         Part::Main | Part::Finalize | Part::Named(_) => FieldSet::default(),
         Part::Status => {
@@ -105,9 +140,14 @@ pub fn ignored(resource: &Resource, part: Part) -> FieldSet {
             }
             let fields = resource.type_().map(|type_| type_.fields.as_slice()).unwrap_or_default();
             let metadata = metadata_beside_status(resource.key.kind);
-            let others = fields.iter().map(|field| field.name).filter(|name| !matches!(*name, "status" | "metadata"));
+            let others = fields
+                .iter()
+                .map(|field| field.name)
+                .filter(|name| !matches!(*name, "status" | "metadata"));
             let mut paths: Vec<Vec<&str>> = others.map(|name| vec![name]).collect();
-            paths.extend(metadata.iter().map(|field| if *field == "." { vec!["metadata"] } else { vec!["metadata", field] }));
+            paths.extend(metadata.iter().map(|field| {
+                if *field == "." { vec!["metadata"] } else { vec!["metadata", field] }
+            }));
             if resource.key.kind == "CertificateSigningRequest" {
                 paths.push(vec!["status", "conditions"]);
             }

@@ -38,33 +38,67 @@ pub async fn answer(server: &ApiServer, call: &Call) -> Result<Response<Body>, S
             metrics(kontiki_metrics::text(&server.metrics.lock()))
         }
         ["metrics", "resources"] => metrics(crate::metrics::pods::page(&server.storage.caches)),
-        ["debug", "api_priority_and_fairness", "dump_priority_levels"] => Ok(response::text(StatusCode::OK, server.gate.dump())),
+        ["debug", "api_priority_and_fairness", "dump_priority_levels"] => {
+            Ok(response::text(StatusCode::OK, server.gate.dump()))
+        }
         ["metrics", "slis"] => Ok(response::text(StatusCode::OK, health::slis(server))),
         ["api"] => match aggregated_form(call) {
             Some(form) => {
-                let make = move |served: &Served| discovery::aggregated(&served.resources(), true, form);
-                cached_document(server, call, (Name::AggregatedCore(form), &aggregated_media(form)), &served, make).await
+                let make =
+                    move |served: &Served| discovery::aggregated(&served.resources(), true, form);
+                cached_document(
+                    server,
+                    call,
+                    (Name::AggregatedCore(form), &aggregated_media(form)),
+                    &served,
+                    make,
+                )
+                .await
             }
             None => listed(call, &discovery::api_versions(&server.options.advertise_address())),
         },
         ["apis"] => match aggregated_form(call) {
             Some(form) => {
-                let own = move |served: &Served| discovery::aggregated(&served.resources(), false, form);
-                let make = move |served: &Served| aggregation::discovery::aggregated(own(served), &served.others);
-                cached_document(server, call, (Name::AggregatedGroups(form), &aggregated_media(form)), &served, make).await
+                let own =
+                    move |served: &Served| discovery::aggregated(&served.resources(), false, form);
+                let make = move |served: &Served| {
+                    aggregation::discovery::aggregated(own(served), &served.others)
+                };
+                cached_document(
+                    server,
+                    call,
+                    (Name::AggregatedGroups(form), &aggregated_media(form)),
+                    &served,
+                    make,
+                )
+                .await
             }
             None if is_yaml(call)? => listed(call, &groups(&served)),
-            None => cached_document(server, call, (Name::Groups, "application/json"), &served, groups).await,
+            None => {
+                cached_document(server, call, (Name::Groups, "application/json"), &served, groups)
+                    .await
+            }
         },
         ["api", version] => found(call, discovery::api_resource_list(&of_group(""), "", version)),
-        ["apis", group] => {
-            found(call, aggregation::discovery::group(discovery::api_group(&of_group(group), group), group, &served.others))
+        ["apis", group] => found(
+            call,
+            aggregation::discovery::group(
+                discovery::api_group(&of_group(group), group),
+                group,
+                &served.others,
+            ),
+        ),
+        ["apis", group, version] => {
+            found(call, discovery::api_resource_list(&of_group(group), group, version))
         }
-        ["apis", group, version] => found(call, discovery::api_resource_list(&of_group(group), group, version)),
         [".well-known", "openid-configuration"] => {
             let keys = server.authenticator.keys();
             let keys_uri = &server.options.settings.keys_uri;
-            let document = crate::auth::keys::discovery_document(server.authenticator.issuer(), keys_uri, keys);
+            let document = crate::auth::keys::discovery_document(
+                server.authenticator.issuer(),
+                keys_uri,
+                keys,
+            );
             Ok(published("application/json", &document, keys.published_for()))
         }
         ["openid", "v1", "jwks"] => {
@@ -78,7 +112,10 @@ pub async fn answer(server: &ApiServer, call: &Call) -> Result<Response<Body>, S
 
 /// `/apis` in the legacy form.
 fn groups(served: &Served) -> Value {
-    aggregation::discovery::group_list(discovery::api_group_list(&served.resources()), &served.others)
+    aggregation::discovery::group_list(
+        discovery::api_group_list(&served.resources()),
+        &served.others,
+    )
 }
 
 /// Responds with a cached discovery document, building it with `make` if necessary.
@@ -113,14 +150,22 @@ fn found(call: &Call, document: Option<impl Serialize>) -> Result<Response<Body>
     let failed = |error: serde_json::Error| Status::internal_error(error.to_string());
     let accepted = negotiate::accept_without_tables(&call.headers)?;
     if accepted.encoding == Encoding::Yaml {
-        return encode::value_in(StatusCode::OK, &serde_json::to_value(&document).map_err(failed)?, &accepted);
+        return encode::value_in(
+            StatusCode::OK,
+            &serde_json::to_value(&document).map_err(failed)?,
+            &accepted,
+        );
     }
-    Ok(response::json_bytes(StatusCode::OK, Bytes::from(serde_json::to_string(&document).map_err(failed)? + "\n")))
+    Ok(response::json_bytes(
+        StatusCode::OK,
+        Bytes::from(serde_json::to_string(&document).map_err(failed)? + "\n"),
+    ))
 }
 
 /// The aggregated discovery version requested in `Accept`; `None` for the legacy form.
 fn aggregated_form(call: &Call) -> Option<&'static str> {
-    let accept = call.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let accept =
+        call.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     for entry in accept.split(',') {
         let form = discovery::AGGREGATED_VERSIONS.into_iter().find(|version| {
             entry.contains("as=APIGroupDiscoveryList")
@@ -138,7 +183,8 @@ fn aggregated_media(form: &str) -> String {
     format!("application/json;g=apidiscovery.k8s.io;v={form};as=APIGroupDiscoveryList")
 }
 
-/// Whether the client requested YAML. Otherwise JSON is used, because group and version lists are not served as protobuf.
+/// Whether the client requested YAML. Otherwise JSON is used, because group and version lists are
+/// not served as protobuf.
 fn is_yaml(call: &Call) -> Result<bool, Status> {
     Ok(negotiate::accept_without_tables(&call.headers)?.encoding == Encoding::Yaml)
 }
@@ -165,7 +211,15 @@ fn served_version() -> Value {
         "buildDate": "",
         "goVersion": "",
         "compiler": "rustc",
-        "platform": format!("{}/{}", std::env::consts::OS, match std::env::consts::ARCH { "x86_64" => "amd64", "aarch64" => "arm64", other => other }),
+        "platform": format!(
+            "{}/{}",
+            std::env::consts::OS,
+            match std::env::consts::ARCH {
+                "x86_64" => "amd64",
+                "aarch64" => "arm64",
+                other => other,
+            },
+        ),
     })
 }
 

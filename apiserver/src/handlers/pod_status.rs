@@ -1,5 +1,5 @@
-//! Updates and patches of `pods/status`. They run the rules of every update on a [reduced pod](super::reduced_pod), so that the
-//! spec is not decoded, defaulted, compared or encoded.
+//! Updates and patches of `pods/status`. They run the rules of every update on a [reduced
+//! pod](super::reduced_pod), so that the spec is not decoded, defaulted, compared or encoded.
 
 use http::{Response, StatusCode};
 use kontiki_api::{
@@ -26,14 +26,18 @@ use crate::{
     storage::{Outcome, Written, is_too_large},
 };
 
-const WRITTEN: [SectionName; 3] = [SectionName::Metadata, SectionName::ManagedFields, SectionName::Status];
+const WRITTEN: [SectionName; 3] =
+    [SectionName::Metadata, SectionName::ManagedFields, SectionName::Status];
 
-/// Whether a patch cannot refer to the spec. A change of the spec is discarded, but it can cause errors and warnings.
+/// Whether a patch cannot refer to the spec. A change of the spec is discarded, but it can cause
+/// errors and warnings.
 pub(super) fn ignores_spec(patch_type: PatchType, body: &[u8]) -> bool {
-    patch_type != PatchType::Json && str::from_utf8(body).is_ok_and(|text| !text.contains("spec\"") && !text.contains("\\u"))
+    patch_type != PatchType::Json
+        && str::from_utf8(body).is_ok_and(|text| !text.contains("spec\"") && !text.contains("\\u"))
 }
 
-/// Like [`super::write::change_with`]. Returns `None`, with nothing written, if the request needs the whole pod.
+/// Like [`super::write::change_with`]. Returns `None`, with nothing written, if the request needs
+/// the whole pod.
 pub(super) async fn try_change(
     server: &ApiServer,
     call: &Call,
@@ -51,7 +55,9 @@ pub(super) async fn try_change(
     let mut transaction = server.storage.begin(resource, request.namespace, request.name).await?;
     let (written, outcome) = loop {
         let stored = {
-            let Some((old, omitted)) = reduce(transaction.encoded(), &WRITTEN) else { return Ok(None) };
+            let Some((old, omitted)) = reduce(transaction.encoded(), &WRITTEN) else {
+                return Ok(None);
+            };
             // The error for a bad patch quotes the whole pod.
             let Ok(mut new) = compute(&old) else { return Ok(None) };
             keep(&mut new, &old, "spec");
@@ -71,6 +77,12 @@ pub(super) async fn try_change(
             Some(Written::Taken(_) | Written::Removed(_)) => return Err(unexpected_conflict()),
         }
     };
-    let response = encode::object(StatusCode::OK, resource, &written, &accepted, encode::include_object(&call.info)?)?;
+    let response = encode::object(
+        StatusCode::OK,
+        resource,
+        &written,
+        &accepted,
+        encode::include_object(&call.info)?,
+    )?;
     Ok(Some(call.with_outcome(outcome, response)))
 }

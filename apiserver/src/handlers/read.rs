@@ -22,11 +22,17 @@ use crate::{
     storage::{ListOptions, VersionMatch, continue_token},
 };
 
-pub async fn get(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
+pub async fn get(
+    server: &ApiServer,
+    call: &Call,
+    resource: &'static Resource,
+) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
     let info = &call.info;
     if info.flag("export") {
-        return Err(Status::bad_request("the export parameter, deprecated since v1.14, is no longer supported"));
+        return Err(Status::bad_request(
+            "the export parameter, deprecated since v1.14, is no longer supported",
+        ));
     }
     let object = match info.parameter("resourceVersion") {
         "" => server.storage.get(resource, &info.namespace, &info.name).await?,
@@ -39,16 +45,24 @@ pub async fn get(server: &ApiServer, call: &Call, resource: &'static Resource) -
     encode::cached(StatusCode::OK, resource, &object, &accepted, encode::include_object(info)?)
 }
 
-pub async fn list(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
+pub async fn list(
+    server: &ApiServer,
+    call: &Call,
+    resource: &'static Resource,
+) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
     let mut page = server.storage.list(resource, &options(resource, &call.info)?).await?;
     if is_routing_view(resource, &call.info) {
-        page.objects = page.objects.iter().map(|node| Arc::clone(&node.routing_node().object)).collect();
+        page.objects =
+            page.objects.iter().map(|node| Arc::clone(&node.routing_node().object)).collect();
     }
     // An audit event that records the response needs the items in it.
-    let is_recorded = call.entry.as_ref().is_some_and(|entry| entry.level() >= Level::RequestResponse);
+    let is_recorded =
+        call.entry.as_ref().is_some_and(|entry| entry.level() >= Level::RequestResponse);
     if let Some(handoff) = handoff(call, resource, &accepted).filter(|_| !is_recorded) {
-        page.objects.drain(..).for_each(|object| handoff.push(object.namespace(), object.name(), &object.encoded));
+        page.objects
+            .drain(..)
+            .for_each(|object| handoff.push(object.namespace(), object.name(), &object.encoded));
     }
     encode::list(resource, &page, &accepted, encode::include_object(&call.info)?)
 }
@@ -58,7 +72,8 @@ pub(super) fn handoff(call: &Call, resource: &Resource, accepted: &Accepted) -> 
     call.handoff.clone().filter(|_| accepted.is_plain() && resource.conversion.is_none())
 }
 
-/// Whether a list or watch requests `nodes?view=routing`. Any other view yields whole objects, which contain every view.
+/// Whether a list or watch requests `nodes?view=routing`. Any other view yields whole objects,
+/// which contain every view.
 pub fn is_routing_view(resource: &Resource, info: &RequestInfo) -> bool {
     resource.key == NODES && info.parameter("view") == "routing"
 }
@@ -72,7 +87,9 @@ pub fn parse_version(text: &str) -> Result<i64, Status> {
         return Ok(0);
     }
     let wrong = |why: &str| {
-        let message = format!("resourceVersion: Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: {why}");
+        let message = format!(
+            "resourceVersion: Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: {why}"
+        );
         Status::failure(500, "", message)
     };
     if text.bytes().any(|byte| !byte.is_ascii_digit()) {
@@ -86,17 +103,26 @@ pub fn parse_version(text: &str) -> Result<i64, Status> {
 /// # Errors
 /// 400 if it is not an integer.
 pub fn parse_integer(text: &str) -> Result<i64, Status> {
-    text.parse().map_err(|_| Status::bad_request(format!("strconv.ParseInt: parsing {text:?}: invalid syntax")))
+    text.parse().map_err(|_| {
+        Status::bad_request(format!("strconv.ParseInt: parsing {text:?}: invalid syntax"))
+    })
 }
 
 /// Parses and validates a request's label and field selectors.
-pub fn selectors(resource: &Resource, info: &RequestInfo) -> Result<(LabelSelector, FieldSelector), Status> {
-    let labels = LabelSelector::parse(info.parameter("labelSelector")).map_err(Status::bad_request)?;
-    let mut fields = FieldSelector::parse(info.parameter("fieldSelector")).map_err(Status::bad_request)?;
+pub fn selectors(
+    resource: &Resource,
+    info: &RequestInfo,
+) -> Result<(LabelSelector, FieldSelector), Status> {
+    let labels =
+        LabelSelector::parse(info.parameter("labelSelector")).map_err(Status::bad_request)?;
+    let mut fields =
+        FieldSelector::parse(info.parameter("fieldSelector")).map_err(Status::bad_request)?;
     for term in &mut fields.terms {
         let path = match term.path.as_str() {
             "metadata.name" => continue,
-            "metadata.namespace" if resource.key.namespaced || !has_own_fields(resource) => continue,
+            "metadata.namespace" if resource.key.namespaced || !has_own_fields(resource) => {
+                continue;
+            }
             // Legacy alias from before Kubernetes 1.0.
             "spec.host" if resource.key == PODS => "spec.nodeName",
             path => path,
@@ -109,7 +135,11 @@ pub fn selectors(resource: &Resource, info: &RequestInfo) -> Result<(LabelSelect
         match fields.required("metadata.name") {
             None if fields.terms.is_empty() => fields.terms.push(FieldTerm::named(&info.name)),
             Some(name) if name == info.name => {}
-            _ => return Err(Status::bad_request("fieldSelector metadata.name doesn't match requested name")),
+            _ => {
+                return Err(Status::bad_request(
+                    "fieldSelector metadata.name doesn't match requested name",
+                ));
+            }
         }
     }
     Ok((labels, fields))
@@ -128,7 +158,9 @@ fn unknown_field(resource: &Resource, path: &str) -> String {
     } else if resource.key == RESOURCE_SLICES {
         format!("field label not supported for resource.k8s.io/v1, Kind=ResourceSlice: {path}")
     } else if !has_own_fields(resource) {
-        format!("{path:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\"")
+        format!(
+            "{path:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\""
+        )
     } else {
         format!("field label not supported: {path}")
     }
@@ -160,9 +192,13 @@ fn version_match(info: &RequestInfo, limit: usize) -> Result<VersionMatch, Statu
     if !token.is_empty() && !matches!(given, "" | "0") {
         // An invalid token takes precedence over this error.
         continue_token::decode(token, "")?;
-        return Err(Status::bad_request("specifying resource version is not allowed when using continue"));
+        return Err(Status::bad_request(
+            "specifying resource version is not allowed when using continue",
+        ));
     }
-    let wrong = |refusal: Status| Status::bad_request(format!("invalid resource version: {}", refusal.message));
+    let wrong = |refusal: Status| {
+        Status::bad_request(format!("invalid resource version: {}", refusal.message))
+    };
     let version = parse_version(given).map_err(wrong)?;
     Ok(match (info.parameter("resourceVersionMatch"), given) {
         (_, "") => VersionMatch::Newest,
@@ -179,7 +215,8 @@ fn validate_list_options(info: &RequestInfo) -> Result<(), Status> {
     let matched = info.parameter("resourceVersionMatch");
     let mut errors = Vec::new();
     if !matched.is_empty() {
-        let mut forbid = |detail: &str| errors.push(FieldError::forbidden("resourceVersionMatch", detail));
+        let mut forbid =
+            |detail: &str| errors.push(FieldError::forbidden("resourceVersionMatch", detail));
         if given.is_empty() {
             forbid("resourceVersionMatch is forbidden unless resourceVersion is provided");
         }
@@ -187,7 +224,11 @@ fn validate_list_options(info: &RequestInfo) -> Result<(), Status> {
             forbid("resourceVersionMatch is forbidden when continue is provided");
         }
         if !matches!(matched, "Exact" | "NotOlderThan") {
-            errors.push(FieldError::not_supported("resourceVersionMatch", &matched.into(), &["Exact", "NotOlderThan", ""]));
+            errors.push(FieldError::not_supported(
+                "resourceVersionMatch",
+                &matched.into(),
+                &["Exact", "NotOlderThan", ""],
+            ));
         }
         if (matched, given) == ("Exact", "0") {
             let detail = "resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"";
@@ -195,9 +236,16 @@ fn validate_list_options(info: &RequestInfo) -> Result<(), Status> {
         }
     }
     if info.query.contains_key("sendInitialEvents") {
-        errors.push(FieldError::forbidden("sendInitialEvents", "sendInitialEvents is forbidden for list"));
+        errors.push(FieldError::forbidden(
+            "sendInitialEvents",
+            "sendInitialEvents is forbidden for list",
+        ));
     }
-    if errors.is_empty() { Ok(()) } else { Err(Status::invalid("meta.k8s.io", "ListOptions", "", &errors)) }
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(Status::invalid("meta.k8s.io", "ListOptions", "", &errors))
+    }
 }
 
 #[cfg(test)]
@@ -208,7 +256,8 @@ mod tests {
     use super::*;
 
     fn asked(query: &str) -> Result<VersionMatch, Status> {
-        let info = RequestInfo::parse(&Method::GET, &format!("/api/v1/pods?{query}").parse().unwrap());
+        let info =
+            RequestInfo::parse(&Method::GET, &format!("/api/v1/pods?{query}").parse().unwrap());
         let resource = kontiki_api::registry::find("", "v1", "pods").unwrap();
         options(resource, &info).map(|options| options.version)
     }
@@ -221,21 +270,45 @@ mod tests {
             ("resourceVersion=5", VersionMatch::NotOlderThan(5)),
             ("resourceVersion=5&limit=2", VersionMatch::Exact(5)),
             ("resourceVersion=0&limit=2", VersionMatch::NotOlderThan(0)),
-            ("resourceVersion=5&resourceVersionMatch=NotOlderThan&limit=2", VersionMatch::NotOlderThan(5)),
+            (
+                "resourceVersion=5&resourceVersionMatch=NotOlderThan&limit=2",
+                VersionMatch::NotOlderThan(5),
+            ),
             ("resourceVersion=5&resourceVersionMatch=Exact", VersionMatch::Exact(5)),
             ("resourceVersion=0&resourceVersionMatch=NotOlderThan", VersionMatch::NotOlderThan(0)),
         ] {
             assert_eq!(asked(query).unwrap(), expected, "{query}");
         }
         for (query, code, message) in [
-            ("resourceVersionMatch=Exact", 422, "resourceVersionMatch is forbidden unless resourceVersion is provided"),
-            ("resourceVersionMatch=Exact&resourceVersion=0", 422, "\"exact\" is forbidden for resourceVersion \"0\""),
-            ("resourceVersionMatch=Any&resourceVersion=1", 422, "supported values: \"Exact\", \"NotOlderThan\", \"\""),
-            ("resourceVersionMatch=NotOlderThan&resourceVersion=1&continue=x", 422, "is forbidden when continue is provided"),
-            ("sendInitialEvents=true", 422, "sendInitialEvents is forbidden for list"),
-            ("resourceVersion=1&continue=x", 400, "invalid continue token: continue key is not valid"),
             (
-                "resourceVersion=x&continue=eyJ2IjoibWV0YS5rOHMuaW8vdjEiLCJydiI6MSwic3RhcnQiOiJhIn0",
+                "resourceVersionMatch=Exact",
+                422,
+                "resourceVersionMatch is forbidden unless resourceVersion is provided",
+            ),
+            (
+                "resourceVersionMatch=Exact&resourceVersion=0",
+                422,
+                "\"exact\" is forbidden for resourceVersion \"0\"",
+            ),
+            (
+                "resourceVersionMatch=Any&resourceVersion=1",
+                422,
+                "supported values: \"Exact\", \"NotOlderThan\", \"\"",
+            ),
+            (
+                "resourceVersionMatch=NotOlderThan&resourceVersion=1&continue=x",
+                422,
+                "is forbidden when continue is provided",
+            ),
+            ("sendInitialEvents=true", 422, "sendInitialEvents is forbidden for list"),
+            (
+                "resourceVersion=1&continue=x",
+                400,
+                "invalid continue token: continue key is not valid",
+            ),
+            (
+                "resourceVersion=x&\
+                 continue=eyJ2IjoibWV0YS5rOHMuaW8vdjEiLCJydiI6MSwic3RhcnQiOiJhIn0",
                 400,
                 "specifying resource version is not allowed when using continue",
             ),
@@ -244,7 +317,8 @@ mod tests {
             (
                 "resourceVersion=x",
                 400,
-                "invalid resource version: resourceVersion: Invalid value: \"x\": strconv.ParseUint: parsing \"x\": invalid syntax",
+                "invalid resource version: resourceVersion: Invalid value: \"x\": \
+                 strconv.ParseUint: parsing \"x\": invalid syntax",
             ),
             ("limit=x", 400, "strconv.ParseInt: parsing \"x\": invalid syntax"),
         ] {

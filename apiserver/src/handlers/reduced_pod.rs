@@ -1,4 +1,5 @@
-//! A pod that is decoded only as far as a status write or a binding needs it. The other sections are copied as bytes.
+//! A pod that is decoded only as far as a status write or a binding needs it. The other sections
+//! are copied as bytes.
 
 use std::collections::BTreeMap;
 
@@ -24,11 +25,18 @@ pub(super) struct Omitted {
 /// Decodes the `written` sections and [`SPEC`]. `None` if the pod has no spec or cannot be split.
 pub(super) fn reduce(pod: &Encoded, written: &[SectionName]) -> Option<(Value, Omitted)> {
     // A pod is whole if it was read from the store, as after a conflict.
-    let pod = if pod.section(SectionName::Spec).is_some() { pod.clone() } else { pod.split(&mut Templates::default(), None)? };
+    let pod = if pod.section(SectionName::Spec).is_some() {
+        pod.clone()
+    } else {
+        pod.split(&mut Templates::default(), None)?
+    };
     let spec = pod.section(SectionName::Spec)?.json();
-    let mut reduced: Value = serde_json::from_str(str::from_utf8(&pod.json_of(written)).ok()?).ok()?;
+    let mut reduced: Value =
+        serde_json::from_str(str::from_utf8(&pod.json_of(written)).ok()?).ok()?;
     reduced["spec"] = SPEC.decode(&spec).ok()?;
-    let managed_fields = pod.section(SectionName::ManagedFields).filter(|_| !written.contains(&SectionName::ManagedFields));
+    let managed_fields = pod
+        .section(SectionName::ManagedFields)
+        .filter(|_| !written.contains(&SectionName::ManagedFields));
     Some((reduced, Omitted { spec, managed_fields: managed_fields.map(Section::json) }))
 }
 

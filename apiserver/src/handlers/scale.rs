@@ -76,7 +76,8 @@ fn scale_of(resource: &Resource, object: &Value) -> Value {
             metadata.insert(field.into(), value.clone());
         }
     }
-    let count = |pointer: &str| object.at(pointer).and_then(Value::as_i64).filter(|count| *count != 0);
+    let count =
+        |pointer: &str| object.at(pointer).and_then(Value::as_i64).filter(|count| *count != 0);
     let mut spec = Map::new();
     spec.extend(count(&wanted).map(|count| ("replicas".to_owned(), count.into())));
     let mut status = Map::new();
@@ -85,13 +86,25 @@ fn scale_of(resource: &Resource, object: &Value) -> Value {
     if !selector.is_empty() {
         status.insert("selector".into(), selector.into());
     }
-    json!({ "kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata, "spec": spec, "status": status })
+    json!({
+        "kind": "Scale",
+        "apiVersion": "autoscaling/v1",
+        "metadata": metadata,
+        "spec": spec,
+        "status": status,
+    })
 }
 
-/// The selector as a string. A ReplicationController stores a map; other built-in kinds store a LabelSelector.
+/// The selector as a string. A ReplicationController stores a map; other built-in kinds store a
+/// LabelSelector.
 fn selector_of(resource: &Resource, object: &Value) -> String {
     if let Some(served) = resource.strategy.custom() {
-        let path = served.version().scale.as_ref().map(|scale| scale.label_selector.clone()).unwrap_or_default();
+        let path = served
+            .version()
+            .scale
+            .as_ref()
+            .map(|scale| scale.label_selector.clone())
+            .unwrap_or_default();
         return if path.is_empty() { String::new() } else { text(object, &path).to_owned() };
     }
     let Some(selector) = object.at("/spec/selector") else { return String::new() };
@@ -105,10 +118,18 @@ fn shown(scale: Value, accepted: &Accepted, include: IncludeObject) -> Value {
     let count = |pointer: &str| json!(scale.at(pointer).and_then(Value::as_i64).unwrap_or(0));
     match &accepted.form {
         Form::Object => scale,
-        Form::Partial(version) => table::partial_object_metadata(&scale, &encode::meta_version(version)),
+        Form::Partial(version) => {
+            table::partial_object_metadata(&scale, &encode::meta_version(version))
+        }
         Form::Table(version) => {
-            let age = duration::since(text(&scale, "/metadata/creationTimestamp"), Timestamp::now());
-            let cells = vec![json!(meta::name(&scale)), count("/spec/replicas"), count("/status/replicas"), json!(age)];
+            let age =
+                duration::since(text(&scale, "/metadata/creationTimestamp"), Timestamp::now());
+            let cells = vec![
+                json!(meta::name(&scale)),
+                count("/spec/replicas"),
+                count("/status/replicas"),
+                json!(age),
+            ];
             table::of_part(COLUMNS, cells, &scale, include, &encode::meta_version(version))
         }
     }
@@ -122,7 +143,11 @@ enum Change {
 }
 
 /// Handles `get`, `update` and `patch` of `scale`.
-pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
+pub async fn answer(
+    server: &ApiServer,
+    call: &Call,
+    resource: &'static Resource,
+) -> Result<Response<Body>, Status> {
     let namespace = call.info.namespace.as_str();
     let name = call.info.name.as_str();
     if call.info.verb == "get" {
@@ -132,18 +157,30 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource
         if resource.strategy.custom().is_some() && object.at(&wanted).is_none_or(Value::is_null) {
             // An autoscaler would read a missing count as zero, which disables scaling.
             let path = wanted.replace('/', ".");
-            return Err(Status::internal_error(format!("the spec replicas field {path:?} does not exist")));
+            return Err(Status::internal_error(format!(
+                "the spec replicas field {path:?} does not exist"
+            )));
         }
         let scale = scale_of(resource, &object);
-        return encode::value_in(StatusCode::OK, &shown(scale, &accepted, encode::include_object(&call.info)?), &accepted);
+        return encode::value_in(
+            StatusCode::OK,
+            &shown(scale, &accepted, encode::include_object(&call.info)?),
+            &accepted,
+        );
     }
     let accepted = negotiate::accept_without_tables(&call.headers)?;
     let part = resource.subresource("scale").ok_or_else(Status::no_such_path)?;
-    let expected = Expected::of_subresource(resource, part).ok_or_else(|| Status::internal_error("Scale has no schema"))?;
+    let expected = Expected::of_subresource(resource, part)
+        .ok_or_else(|| Status::internal_error("Scale has no schema"))?;
     let (change, options) = read(call, resource, expected)?;
     let mut request = Request::of(call, resource, Operation::Update, name)?;
     request.subresource = "scale";
-    let writer = Writer { manager: &options.manager, api_version: "autoscaling/v1", subresource: "scale", now: Timestamp::now() };
+    let writer = Writer {
+        manager: &options.manager,
+        api_version: "autoscaling/v1",
+        subresource: "scale",
+        now: Timestamp::now(),
+    };
     let mut transaction = server.storage.begin(resource, namespace, name).await?;
     loop {
         let object = transaction.take_object();
@@ -152,7 +189,8 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource
         let requested = match &change {
             Change::Update(scale) => Ok(scale.clone()),
             Change::Patch(kind) => {
-                let patched = patch::apply(*kind, &before, &call.body, expected.type_, options.validation);
+                let patched =
+                    patch::apply(*kind, &before, &call.body, expected.type_, options.validation);
                 patched.map(|patched| {
                     call.warnings.extend(patched.warnings);
                     patched.object
@@ -168,7 +206,14 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource
             Ok(mut scale) => {
                 if !matches!(change, Change::Apply(..)) {
                     let owned = Owned::of(expected.type_);
-                    managed::update(&owned, &OneVersion(&owned), &before, &mut scale, &FieldSet::default(), &writer);
+                    managed::update(
+                        &owned,
+                        &OneVersion(&owned),
+                        &before,
+                        &mut scale,
+                        &FieldSet::default(),
+                        &writer,
+                    );
                 }
                 admitted(server, &request, object, &before, scale).await
             }
@@ -177,27 +222,38 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &'static Resource
         let unstored = decided.as_ref().ok().filter(|_| request.dry_run).cloned();
         let committed = match decided {
             Ok(_) if request.dry_run => transaction.leave().await,
-            decided => transaction.commit(decided.map(|object| Outcome::Store(object, Guard::default()))).await,
+            decided => {
+                transaction
+                    .commit(decided.map(|object| Outcome::Store(object, Guard::default())))
+                    .await
+            }
         };
         let committed = committed?;
         let is_unchanged = matches!(committed, Some(Written::Unchanged(_)));
         match committed {
             None => {}
-            Some(Written::Stored(encoded) | Written::Unchanged(encoded) | Written::Removed(encoded)) => {
+            Some(
+                Written::Stored(encoded) | Written::Unchanged(encoded) | Written::Removed(encoded),
+            ) => {
                 let outcome = match &unstored {
                     Some(object) => write::dry_run_outcome(call, &transaction, object).await?,
                     None if is_unchanged => WriteOutcome::Unchanged,
                     None => WriteOutcome::Updated,
                 };
                 let scale = scale_of(resource, &unstored.unwrap_or_else(|| encoded.value()));
-                return Ok(call.with_outcome(outcome, encode::value_in(StatusCode::OK, &scale, &accepted)?));
+                return Ok(call
+                    .with_outcome(outcome, encode::value_in(StatusCode::OK, &scale, &accepted)?));
             }
             Some(Written::Taken(_)) => return Err(unexpected_conflict()),
         }
     }
 }
 
-fn read(call: &Call, resource: &Resource, expected: Expected<'static>) -> Result<(Change, options::WriteOptions), Status> {
+fn read(
+    call: &Call,
+    resource: &Resource,
+    expected: Expected<'static>,
+) -> Result<(Change, options::WriteOptions), Status> {
     if call.info.verb == "update" {
         let options = options::of_write(call, "UpdateOptions", false)?;
         let sent = decode::decode(&body::json(call, "Scale")?, expected, options.validation)?;
@@ -218,11 +274,14 @@ fn read(call: &Call, resource: &Resource, expected: Expected<'static>) -> Result
         };
         return Ok((Change::Apply(applied, target), options));
     }
-    Ok((Change::Patch(write::patch_type(call, resource)?), options::of_write(call, "PatchOptions", false)?))
+    Ok((
+        Change::Patch(write::patch_type(call, resource)?),
+        options::of_write(call, "PatchOptions", false)?,
+    ))
 }
 
-/// Runs admission and returns the workload to store. Validating admission receives a `Scale` derived from the updated workload,
-/// without any status or labels that the client submitted.
+/// Runs admission and returns the workload to store. Validating admission receives a `Scale`
+/// derived from the updated workload, without any status or labels that the client submitted.
 async fn admitted(
     server: &ApiServer,
     request: &Request<'_>,
@@ -238,15 +297,23 @@ async fn admitted(
 }
 
 /// Applies a `Scale`'s replica count and managed fields to the workload.
-fn scaled(resource: &Resource, mut object: Value, before: &Value, scale: &Value) -> Result<Value, Status> {
+fn scaled(
+    resource: &Resource,
+    mut object: Value,
+    before: &Value,
+    scale: &Value,
+) -> Result<Value, Status> {
     let name = meta::name(&object).to_owned();
     let version = meta::resource_version(scale);
     if !matches!(version, "" | "0") && version != meta::resource_version(before) {
         return Err(Status::modified(resource.key.group, resource.key.plural, &name));
     }
     if !meta::uid(scale).is_empty() && meta::uid(scale) != meta::uid(before) {
-        let why =
-            format!("Precondition failed: UID in precondition: {}, UID in object meta: {}", meta::uid(scale), meta::uid(before));
+        let why = format!(
+            "Precondition failed: UID in precondition: {}, UID in object meta: {}",
+            meta::uid(scale),
+            meta::uid(before)
+        );
         return Err(Status::conflict(resource.key.group, resource.key.plural, &name, &why));
     }
     let replicas = scale.at("/spec/replicas").and_then(Value::as_i64).unwrap_or(0);
@@ -267,7 +334,9 @@ fn scaled(resource: &Resource, mut object: Value, before: &Value, scale: &Value)
     }
     if let Some(old) = old {
         // The CRD's schema may be stricter than Scale validation.
-        let errors = cel::evaluate(resource.stored().strategy, |strategy| strategy.validate_update(&object, &old));
+        let errors = cel::evaluate(resource.stored().strategy, |strategy| {
+            strategy.validate_update(&object, &old)
+        });
         write::refuse(resource, &object, &errors)?;
     }
     Ok(object)
@@ -282,7 +351,10 @@ mod tests {
     fn scale_reports_replicas_and_selector() {
         let resource = kontiki_api::registry::of(&kontiki_api::resources::DEPLOYMENTS).unwrap();
         for selector in [json!({"matchLabels": {"app": "x"}}), json!({"app": "x"})] {
-            let scale = scale_of(resource, &json!({"metadata": {"name": "a"}, "spec": {"replicas": 3, "selector": selector}}));
+            let scale = scale_of(
+                resource,
+                &json!({"metadata": {"name": "a"}, "spec": {"replicas": 3, "selector": selector}}),
+            );
             assert_eq!(scale["spec"]["replicas"], 3);
             assert_eq!(scale["status"], json!({"replicas": 0, "selector": "app=x"}));
         }

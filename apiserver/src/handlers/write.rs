@@ -77,7 +77,11 @@ pub enum Owners<'a> {
     Applied,
 }
 
-pub async fn create(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
+pub async fn create(
+    server: &ApiServer,
+    call: &Call,
+    resource: &'static Resource,
+) -> Result<Response<Body>, Status> {
     let options = options::of_write(call, "CreateOptions", false)?;
     let mut attempt = 1;
     loop {
@@ -86,7 +90,8 @@ pub async fn create(server: &ApiServer, call: &Call, resource: &'static Resource
         resource.strategy.set_defaults(&mut object);
         // Retry with a new generated name on a conflict.
         let is_last = !meta::name(&object).is_empty() || attempt == NAME_ATTEMPTS;
-        match create_object(server, call, resource, object, Owners::Written(&options.manager)).await {
+        match create_object(server, call, resource, object, Owners::Written(&options.manager)).await
+        {
             Err(status) if !is_last && status.reason == "AlreadyExists" => attempt += 1,
             created => return created,
         }
@@ -103,11 +108,17 @@ pub async fn create_object(
 ) -> Result<Response<Body>, Status> {
     if resource.strategy.custom().is_some_and(|served| served.definition.is_terminating) {
         let why = "create not allowed while custom resource definition is terminating";
-        return Err(Status::forbidden(resource.key.group, resource.key.plural, meta::name(&object), why));
+        return Err(Status::forbidden(
+            resource.key.group,
+            resource.key.plural,
+            meta::name(&object),
+            why,
+        ));
     }
     let accepted = negotiate::accept(&call.headers, resource)?;
     let now = Timestamp::now();
-    let names_version = meta::resource_version(&object).parse::<u64>().is_ok_and(|version| version != 0);
+    let names_version =
+        meta::resource_version(&object).parse::<u64>().is_ok_and(|version| version != 0);
     let has_version = call.info.verb == "create" && names_version;
     call.warnings.extend(dedup_owners(&mut object, false));
     object::forget_system_fields(&mut object);
@@ -142,12 +153,31 @@ pub async fn create_object(
     server.admission.validate(&request, &object, &Value::Null).await?;
     // Checked last, because Kubernetes checks this in its storage layer.
     if has_version && !call.is_dry_run()? {
-        return Err(Status::failure(500, "", "resourceVersion should not be set on objects to be created"));
+        return Err(Status::failure(
+            500,
+            "",
+            "resourceVersion should not be set on objects to be created",
+        ));
     }
     let is_generated = !meta::text(&object, "generateName").is_empty();
-    let stored = store_new(server, &request, object, guard, &mut hooks, matches!(owners, Owners::Written(_))).await;
-    let encoded = stored.map_err(|status| if is_generated { status.of_generated_name() } else { status })?;
-    encode::object(StatusCode::CREATED, resource, &encoded, &accepted, encode::include_object(&call.info)?)
+    let stored = store_new(
+        server,
+        &request,
+        object,
+        guard,
+        &mut hooks,
+        matches!(owners, Owners::Written(_)),
+    )
+    .await;
+    let encoded =
+        stored.map_err(|status| if is_generated { status.of_generated_name() } else { status })?;
+    encode::object(
+        StatusCode::CREATED,
+        resource,
+        &encoded,
+        &accepted,
+        encode::include_object(&call.info)?,
+    )
 }
 
 /// Removes duplicate `ownerReferences` and returns a warning if there were any.
@@ -156,7 +186,9 @@ pub(super) fn dedup_owners(object: &mut Value, is_admitted: bool) -> Option<Stri
     let when = if is_admitted { " after mutating admission happens" } else { "" };
     (!twice.is_empty()).then(|| {
         format!(
-            ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner references in 1.20+, and may reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
+            ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner \
+             references in 1.20+, and may reject such requests as early as 1.24; please fix your \
+             requests; duplicate UID(s) observed: {}",
             twice.join(", ")
         )
     })
@@ -186,15 +218,24 @@ async fn store_new(
         }
         match created? {
             None => return Err(namespace::ended(server.admission.context(), request).await),
-            Some(Written::Stored(encoded) | Written::Removed(encoded) | Written::Unchanged(encoded)) => return Ok(encoded),
-            // A cluster IP or node port is already allocated. Retry without rerunning admission, which would charge quota twice.
-            Some(Written::Taken(refusals)) => (object, guard) = Box::pin(hooks.retry_create(refusals)).await?,
+            Some(
+                Written::Stored(encoded) | Written::Removed(encoded) | Written::Unchanged(encoded),
+            ) => return Ok(encoded),
+            // A cluster IP or node port is already allocated. Retry without rerunning admission,
+            // which would charge quota twice.
+            Some(Written::Taken(refusals)) => {
+                (object, guard) = Box::pin(hooks.retry_create(refusals)).await?
+            }
         }
     }
 }
 
 /// The result of a dry-run create, including the check for a name conflict.
-async fn dry_run_create(server: &ApiServer, request: &Request<'_>, object: &Value) -> Result<Encoded, Status> {
+async fn dry_run_create(
+    server: &ApiServer,
+    request: &Request<'_>,
+    object: &Value,
+) -> Result<Encoded, Status> {
     match server.storage.get(request.resource, request.namespace, request.name).await {
         Ok(found) => return Err(taken(request.resource, request.name, found.header.is_deleting)),
         Err(status) if status.code == 404 => {}
@@ -204,8 +245,13 @@ async fn dry_run_create(server: &ApiServer, request: &Request<'_>, object: &Valu
     Encoded::from_value(&object, 0).map_err(|error| Status::internal_error(error.to_string()))
 }
 
-/// Defaults the object's namespace to the request's and rejects a mismatch. Clears the namespace of a cluster-scoped object.
-pub fn check_namespace(object: &mut Value, resource: &Resource, namespace: &str) -> Result<(), Status> {
+/// Defaults the object's namespace to the request's and rejects a mismatch. Clears the namespace of
+/// a cluster-scoped object.
+pub fn check_namespace(
+    object: &mut Value,
+    resource: &Resource,
+    namespace: &str,
+) -> Result<(), Status> {
     if !resource.key.namespaced {
         meta::remove(object, "namespace");
         return Ok(());
@@ -214,13 +260,18 @@ pub fn check_namespace(object: &mut Value, resource: &Resource, namespace: &str)
     if own.is_empty() {
         meta::set(object, "namespace", namespace);
     } else if own != namespace {
-        let message = "the namespace of the provided object does not match the namespace sent on the request";
+        let message =
+            "the namespace of the provided object does not match the namespace sent on the request";
         return Err(Status::bad_request(message));
     }
     Ok(())
 }
 
-pub(super) fn refuse(resource: &Resource, object: &Value, errors: &[FieldError]) -> Result<(), Status> {
+pub(super) fn refuse(
+    resource: &Resource,
+    object: &Value,
+    errors: &[FieldError],
+) -> Result<(), Status> {
     if errors.is_empty() { Ok(()) } else { Err(refusal(resource, object, errors)) }
 }
 
@@ -236,14 +287,19 @@ pub fn check_name(object: &Value, call: &Call) -> Result<(), Status> {
     match name {
         "" => Err(patch::nameless(wanted)),
         name if name == wanted => Ok(()),
-        name => {
-            Err(Status::bad_request(format!("the name of the object ({name}) does not match the name on the URL ({wanted})")))
-        }
+        name => Err(Status::bad_request(format!(
+            "the name of the object ({name}) does not match the name on the URL ({wanted})"
+        ))),
     }
 }
 
 /// Handles `update` of an object or subresource.
-pub async fn update(server: &ApiServer, call: &Call, resource: &'static Resource, part: Part) -> Result<Response<Body>, Status> {
+pub async fn update(
+    server: &ApiServer,
+    call: &Call,
+    resource: &'static Resource,
+    part: Part,
+) -> Result<Response<Body>, Status> {
     let options = options::of_write(call, "UpdateOptions", false)?;
     let read = || {
         let mut sent = body::decode(call, resource, options.validation)?;
@@ -253,26 +309,32 @@ pub async fn update(server: &ApiServer, call: &Call, resource: &'static Resource
         call.warnings.extend(dedup_owners(&mut sent, false));
         Ok::<_, Status>(sent)
     };
-    // Decode up front so that body errors take precedence. Only retries and create-on-update decode again.
+    // Decode up front so that body errors take precedence. Only retries and create-on-update decode
+    // again.
     let mut first = Some(read()?);
     let owners = Owners::Written(&options.manager);
     let mut sent = |_: &Value| Ok(resource.to_stored(first.take().map_or_else(read, Ok)?));
     if resource.key == PODS
         && part == Part::Status
-        && let Some(response) = Box::pin(pod_status::try_change(server, call, resource, owners, &mut sent)).await?
+        && let Some(response) =
+            Box::pin(pod_status::try_change(server, call, resource, owners, &mut sent)).await?
     {
         return Ok(response);
     }
     match change_with(server, call, resource, part, owners, sent).await {
-        Err(status) if is_missing(&status, call, resource) && part == Part::Main && resource.stored().is_created_by_update() => {
+        Err(status)
+            if is_missing(&status, call, resource)
+                && part == Part::Main
+                && resource.stored().is_created_by_update() =>
+        {
             create_by_update(server, call, resource, read()?, owners).await
         }
         changed => changed,
     }
 }
 
-/// Whether an update failed because the object does not exist. The code alone is not enough, because admission can also return
-/// 404.
+/// Whether an update failed because the object does not exist. The code alone is not enough,
+/// because admission can also return 404.
 pub(super) fn is_missing(status: &Status, call: &Call, resource: &Resource) -> bool {
     *status == Status::not_found(resource.key.group, resource.key.plural, &call.info.name)
 }
@@ -294,7 +356,12 @@ async fn create_by_update(
 }
 
 /// Handles `patch` of an object or subresource.
-pub async fn patch(server: &ApiServer, call: &Call, resource: &'static Resource, part: Part) -> Result<Response<Body>, Status> {
+pub async fn patch(
+    server: &ApiServer,
+    call: &Call,
+    resource: &'static Resource,
+    part: Part,
+) -> Result<Response<Body>, Status> {
     if body::media_type(call) == apply::MEDIA_TYPE {
         return apply::apply(server, call, resource, part).await;
     }
@@ -302,7 +369,8 @@ pub async fn patch(server: &ApiServer, call: &Call, resource: &'static Resource,
     let options = options::of_write(call, "PatchOptions", false)?;
     let owners = Owners::Written(&options.manager);
     let patched = |old: &Value| {
-        let patched = resource.patch(patch_type, &resource.as_served(old), &call.body, options.validation)?;
+        let patched =
+            resource.patch(patch_type, &resource.as_served(old), &call.body, options.validation)?;
         call.warnings.extend(patched.warnings);
         let mut object = patched.object;
         check_namespace(&mut object, resource, &call.info.namespace)?;
@@ -313,7 +381,8 @@ pub async fn patch(server: &ApiServer, call: &Call, resource: &'static Resource,
     if resource.key == PODS
         && part == Part::Status
         && pod_status::ignores_spec(patch_type, &call.body)
-        && let Some(response) = Box::pin(pod_status::try_change(server, call, resource, owners, patched)).await?
+        && let Some(response) =
+            Box::pin(pod_status::try_change(server, call, resource, owners, patched)).await?
     {
         return Ok(response);
     }
@@ -325,11 +394,14 @@ pub async fn patch(server: &ApiServer, call: &Call, resource: &'static Resource,
     .await
 }
 
-/// Determines the patch type from `Content-Type`. Custom resources do not support strategic merge patch.
+/// Determines the patch type from `Content-Type`. Custom resources do not support strategic merge
+/// patch.
 pub fn patch_type(call: &Call, resource: &Resource) -> Result<PatchType, Status> {
     let found = PatchType::from_media_type(&body::media_type(call));
     if resource.strategy.custom().is_some() {
-        return found.filter(|found| *found != PatchType::Strategic).ok_or_else(patch::unsupported_for_custom);
+        return found
+            .filter(|found| *found != PatchType::Strategic)
+            .ok_or_else(patch::unsupported_for_custom);
     }
     let unknown = || Status {
         details: Some(StatusDetails::default()),
@@ -338,7 +410,8 @@ pub fn patch_type(call: &Call, resource: &Resource) -> Result<PatchType, Status>
     found.ok_or_else(unknown)
 }
 
-/// Updates an object or subresource with the result of `compute` on its latest state, retrying on concurrent writes.
+/// Updates an object or subresource with the result of `compute` on its latest state, retrying on
+/// concurrent writes.
 pub async fn change_with(
     server: &ApiServer,
     call: &Call,
@@ -366,11 +439,18 @@ pub async fn change_with(
         let is_removed = decided.as_ref().is_ok_and(|decided| decided.should_delete);
         let committed = match decided {
             Ok(_) if request.dry_run => transaction.leave().await,
-            Ok(Decided { object, guard, should_delete: true }) => transaction.commit(Ok(Outcome::Remove(object, guard))).await,
-            Ok(Decided { object, guard, .. }) => transaction.commit(Ok(Outcome::Store(object, guard))).await,
+            Ok(Decided { object, guard, should_delete: true }) => {
+                transaction.commit(Ok(Outcome::Remove(object, guard))).await
+            }
+            Ok(Decided { object, guard, .. }) => {
+                transaction.commit(Ok(Outcome::Store(object, guard))).await
+            }
             Err(status) => transaction.commit(Err(status)).await,
         };
-        if has_owners && matches!(owners, Owners::Written(_)) && committed.as_ref().is_err_and(is_too_large) {
+        if has_owners
+            && matches!(owners, Owners::Written(_))
+            && committed.as_ref().is_err_and(is_too_large)
+        {
             has_owners = false;
             transaction = server.storage.begin(resource, request.namespace, request.name).await?;
             continue;
@@ -379,28 +459,45 @@ pub async fn change_with(
             None => {}
             Some(Written::Taken(refusals)) => hooks.retry_update(request.name, refusals).await?,
             Some(Written::Stored(encoded)) => break (encoded, shown, WriteOutcome::Updated),
-            Some(Written::Unchanged(encoded)) if !is_removed => break (encoded, shown, WriteOutcome::Unchanged),
-            Some(Written::Removed(encoded) | Written::Unchanged(encoded)) => break (encoded, shown, WriteOutcome::Deleted),
+            Some(Written::Unchanged(encoded)) if !is_removed => {
+                break (encoded, shown, WriteOutcome::Unchanged);
+            }
+            Some(Written::Removed(encoded) | Written::Unchanged(encoded)) => {
+                break (encoded, shown, WriteOutcome::Deleted);
+            }
         }
     };
     let outcome = match &shown {
-        Some((object, _)) if outcome == WriteOutcome::Unchanged => dry_run_outcome(call, &transaction, object).await?,
+        Some((object, _)) if outcome == WriteOutcome::Unchanged => {
+            dry_run_outcome(call, &transaction, object).await?
+        }
         _ => outcome,
     };
     let shown = match shown {
         Some((object, version)) => {
             let object = server.storage.as_read_back(resource, &object).await?;
-            Encoded::from_value(&object, version).map_err(|error| Status::internal_error(error.to_string()))?
+            Encoded::from_value(&object, version)
+                .map_err(|error| Status::internal_error(error.to_string()))?
         }
         None => written,
     };
-    let response = encode::object(StatusCode::OK, resource, &shown, &accepted, encode::include_object(&call.info)?)?;
+    let response = encode::object(
+        StatusCode::OK,
+        resource,
+        &shown,
+        &accepted,
+        encode::include_object(&call.info)?,
+    )?;
     Ok(call.with_outcome(outcome, response))
 }
 
-/// Whether a dry-run write would have changed the stored object. The check may call a conversion webhook, so it runs only for
-/// gRPC requests, whose responses include the outcome.
-pub(super) async fn dry_run_outcome(call: &Call, transaction: &Transaction<'_>, object: &Value) -> Result<WriteOutcome, Status> {
+/// Whether a dry-run write would have changed the stored object. The check may call a conversion
+/// webhook, so it runs only for gRPC requests, whose responses include the outcome.
+pub(super) async fn dry_run_outcome(
+    call: &Call,
+    transaction: &Transaction<'_>,
+    object: &Value,
+) -> Result<WriteOutcome, Status> {
     if call.grpc.is_none() {
         return Ok(WriteOutcome::Unspecified);
     }

@@ -1,4 +1,5 @@
-//! YAML request and response bodies. Re-exports the conversion functions of [`kontiki_yaml`], which the client commands also use.
+//! YAML request and response bodies. Re-exports the conversion functions of [`kontiki_yaml`], which
+//! the client commands also use.
 
 pub use kontiki_yaml::{Document, decode, encode, to_utf8, unmarshal_error};
 
@@ -11,8 +12,12 @@ mod tests {
 
     #[test]
     fn corrupted_documents_are_decoded_or_rejected_without_panic() {
-        let yaml = "---\none: &one {a: 0644, 'b': [yes, 1_0.5, ~]}\nall:\n  <<: [*one]\n  a: !!str ü # why\n  c: |\n    text\n\
-                    list:\n- \"x\\u00e9\"\n- ? k\n  : >-\n    0x1F\n";
+        let yaml = "---\n\
+                    one: &one {a: 0644, 'b': [yes, 1_0.5, ~]}\n\
+                    all:\n  <<: [*one]\n  a: !!str ü # why\n  c: |\n    text\n\
+                    list:\n\
+                    - \"x\\u00e9\"\n\
+                    - ? k\n  : >-\n    0x1F\n";
         for valid in [yaml, r#"{"a": [1, -2.5e3, null, {"ü": "\u00e9"}], "a": true}"#] {
             assert_eq!(decode(valid.as_bytes()).unwrap().repeated.len(), 1, "{valid}");
             for text in crate::testing::damage::damaged(valid.as_bytes(), 2000) {

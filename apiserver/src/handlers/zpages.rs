@@ -37,12 +37,15 @@ pub fn paths(server: &ApiServer, groups: &Value) -> Vec<String> {
     let mut paths: Vec<String> = FIXED.map(str::to_owned).into();
     for group in groups["groups"].as_array().into_iter().flatten() {
         let versions = group["versions"].as_array().into_iter().flatten();
-        let named = std::iter::once(&group["name"]).chain(versions.map(|version| &version["groupVersion"]));
+        let named =
+            std::iter::once(&group["name"]).chain(versions.map(|version| &version["groupVersion"]));
         paths.extend(named.filter_map(Value::as_str).map(|name| format!("/apis/{name}")));
     }
-    for (endpoint, checks) in
-        [("healthz", health::health(server)), ("livez", health::liveness(server)), ("readyz", health::readiness(server))]
-    {
+    for (endpoint, checks) in [
+        ("healthz", health::health(server)),
+        ("livez", health::liveness(server)),
+        ("readyz", health::readiness(server)),
+    ] {
         paths.push(format!("/{endpoint}"));
         paths.extend(checks.iter().map(|(check, _)| format!("/{endpoint}/{check}")));
     }
@@ -92,7 +95,15 @@ mod tests {
         let index = send(&handle, Method::GET, "/", &[], "").await.json();
         let listed = index["paths"].as_array().into_iter().flatten();
         let listed: Vec<&str> = listed.filter_map(Value::as_str).collect();
-        for path in ["/api/v1", "/apis/apps", "/apis/apps/v1", "/healthz/etcd", "/readyz/shutdown", "/statusz", "/version"] {
+        for path in [
+            "/api/v1",
+            "/apis/apps",
+            "/apis/apps/v1",
+            "/healthz/etcd",
+            "/readyz/shutdown",
+            "/statusz",
+            "/version",
+        ] {
             assert!(listed.contains(&path), "{path}");
             let answer = send(&handle, Method::GET, path, &[], "").await;
             assert_eq!(answer.code, StatusCode::OK, "{path}");
@@ -100,7 +111,13 @@ mod tests {
         let wanted = [("accept", "application/json;as=Statusz;v=v1beta1;g=config.k8s.io")];
         let status = send(&handle, Method::GET, "/statusz", &wanted, "").await.json();
         assert_eq!(status["metadata"], json!({ "name": "apiserver" }));
-        assert_eq!(status["paths"], json!(["/flagz", "/healthz", "/livez", "/metrics", "/readyz", "/statusz", "/version"]));
-        assert_eq!(send(&handle, Method::GET, "/flagz", &wanted, "").await.code, StatusCode::NOT_ACCEPTABLE);
+        assert_eq!(
+            status["paths"],
+            json!(["/flagz", "/healthz", "/livez", "/metrics", "/readyz", "/statusz", "/version"])
+        );
+        assert_eq!(
+            send(&handle, Method::GET, "/flagz", &wanted, "").await.code,
+            StatusCode::NOT_ACCEPTABLE
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Pod log options: validated here, so that the client gets a Status on error, and then passed to the kubelet.
+//! Pod log options: validated here, so that the client gets a Status on error, and then passed to
+//! the kubelet.
 
 use kontiki_api::{decode::read_time, field::FieldError, status::Status};
 
@@ -18,20 +19,27 @@ pub(super) fn read(info: &RequestInfo) -> Result<Vec<(&'static str, String)>, St
     };
     let since_seconds = number("sinceSeconds")?;
     // Old clients send `null` for an unset time.
-    let since_time = info.query.get("sinceTime").filter(|text| !matches!(text.as_str(), "" | "null"));
-    let since_time = since_time.map(|text| read_time(text, false)).transpose().map_err(Status::bad_request)?;
+    let since_time =
+        info.query.get("sinceTime").filter(|text| !matches!(text.as_str(), "" | "null"));
+    let since_time =
+        since_time.map(|text| read_time(text, false)).transpose().map_err(Status::bad_request)?;
     let tail = number("tailLines")?;
     let limit = number("limitBytes")?;
 
     let mut errors = Vec::new();
     let since_alone = since_seconds.filter(|_| since_time.is_none());
-    for (given, least, detail) in [(tail, 0, NEGATIVE), (limit, 1, TOO_SMALL), (since_alone, 1, TOO_SMALL)] {
+    for (given, least, detail) in
+        [(tail, 0, NEGATIVE), (limit, 1, TOO_SMALL), (since_alone, 1, TOO_SMALL)]
+    {
         if let Some((name, number)) = given.filter(|(_, number)| *number < least) {
             errors.push(FieldError::invalid(name, &number.into(), detail));
         }
     }
     if since_seconds.is_some() && since_time.is_some() {
-        errors.push(FieldError::forbidden("[]", "at most one of `sinceTime` or `sinceSeconds` may be specified"));
+        errors.push(FieldError::forbidden(
+            "[]",
+            "at most one of `sinceTime` or `sinceSeconds` may be specified",
+        ));
     }
     if info.query.contains_key("stream") {
         errors.push(FieldError::forbidden("stream", "may not be specified"));
@@ -56,13 +64,25 @@ mod tests {
     use super::*;
 
     fn read(query: &str) -> Result<Vec<(&'static str, String)>, Status> {
-        super::read(&RequestInfo::parse(&Method::GET, &format!("/api/v1/namespaces/a/pods/b/log?{query}").parse().unwrap()))
+        super::read(&RequestInfo::parse(
+            &Method::GET,
+            &format!("/api/v1/namespaces/a/pods/b/log?{query}").parse().unwrap(),
+        ))
     }
 
     #[test]
     fn log_options_are_normalized_for_the_kubelet() {
-        let parsed = read("follow&previous=0&timestamps=yes&tailLines=0&sinceTime=2026-01-02T03:04:05%2B01:00&pretty=1").unwrap();
-        let expected = [("follow", "true"), ("timestamps", "true"), ("tailLines", "0"), ("sinceTime", "2026-01-02T02:04:05Z")];
+        let parsed = read(
+            "follow&previous=0&timestamps=yes&tailLines=0&sinceTime=2026-01-02T03:04:05%2B01:00&\
+             pretty=1",
+        )
+        .unwrap();
+        let expected = [
+            ("follow", "true"),
+            ("timestamps", "true"),
+            ("tailLines", "0"),
+            ("sinceTime", "2026-01-02T02:04:05Z"),
+        ];
         assert_eq!(parsed, expected.map(|(name, value)| (name, value.to_owned())));
     }
 
@@ -70,19 +90,30 @@ mod tests {
     fn invalid_log_options_are_rejected() {
         for (query, code, message) in [
             ("tailLines=x", 400, "strconv.ParseInt: parsing \"x\": invalid syntax"),
-            ("sinceTime=x", 400, r#"parsing time "x" as "2006-01-02T15:04:05Z07:00": cannot parse "x" as "2006""#),
+            (
+                "sinceTime=x",
+                400,
+                r#"parsing time "x" as "2006-01-02T15:04:05Z07:00": cannot parse "x" as "2006""#,
+            ),
             (
                 "tailLines=-1&limitBytes=0&stream=Stdout",
                 422,
-                "PodLogOptions \"b\" is invalid: [tailLines: Invalid value: -1: must be greater than or equal to 0, \
-                 limitBytes: Invalid value: 0: must be greater than 0, stream: Forbidden: may not be specified]",
+                "PodLogOptions \"b\" is invalid: [tailLines: Invalid value: -1: must be greater \
+                 than or equal to 0, limitBytes: Invalid value: 0: must be greater than 0, stream: \
+                 Forbidden: may not be specified]",
             ),
             (
                 "sinceSeconds=0&sinceTime=2026-01-02T03:04:05Z",
                 422,
-                "PodLogOptions \"b\" is invalid: []: Forbidden: at most one of `sinceTime` or `sinceSeconds` may be specified",
+                "PodLogOptions \"b\" is invalid: []: Forbidden: at most one of `sinceTime` or \
+                 `sinceSeconds` may be specified",
             ),
-            ("sinceSeconds=0", 422, "PodLogOptions \"b\" is invalid: sinceSeconds: Invalid value: 0: must be greater than 0"),
+            (
+                "sinceSeconds=0",
+                422,
+                "PodLogOptions \"b\" is invalid: sinceSeconds: Invalid value: 0: must be greater \
+                 than 0",
+            ),
         ] {
             let refused = read(query).unwrap_err();
             assert_eq!((refused.code, refused.message.as_str()), (code, message), "{query}");

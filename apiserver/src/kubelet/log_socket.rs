@@ -1,4 +1,5 @@
-//! Pod logs over WebSocket, for clients that cannot read a streamed body: browsers and the conformance suite.
+//! Pod logs over WebSocket, for clients that cannot read a streamed body: browsers and the
+//! conformance suite.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -22,18 +23,24 @@ const BASE64: &str = "base64.binary.k8s.io";
 /// Whether the request is a WebSocket upgrade.
 pub fn is_websocket_upgrade(headers: &HeaderMap) -> bool {
     let upgrade = headers.get(header::UPGRADE).and_then(|value| value.to_str().ok());
-    upgrade.is_some_and(|value| value.eq_ignore_ascii_case("websocket")) && headers.contains_key(header::SEC_WEBSOCKET_KEY)
+    upgrade.is_some_and(|value| value.eq_ignore_ascii_case("websocket"))
+        && headers.contains_key(header::SEC_WEBSOCKET_KEY)
 }
 
 /// Negotiates the subprotocol; empty if the client offers none.
 fn protocol(headers: &HeaderMap) -> Result<&'static str, Status> {
-    let offered = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).into_iter().filter_map(|value| value.to_str().ok());
+    let offered = headers
+        .get_all(header::SEC_WEBSOCKET_PROTOCOL)
+        .into_iter()
+        .filter_map(|value| value.to_str().ok());
     let offered: Vec<&str> = offered.flat_map(|list| list.split(',').map(str::trim)).collect();
     if offered.is_empty() {
         return Ok("");
     }
     let known = [BINARY, BASE64].into_iter().find(|known| offered.contains(known));
-    known.ok_or_else(|| Status::bad_request(format!("unable to upgrade: no common protocol of {offered:?}")))
+    known.ok_or_else(|| {
+        Status::bad_request(format!("unable to upgrade: no common protocol of {offered:?}"))
+    })
 }
 
 fn message(protocol: &str, chunk: Bytes) -> Message {
@@ -45,7 +52,9 @@ pub fn answer(call: &Call, log: Incoming) -> Result<Response<Body>, Status> {
     let protocol = protocol(&call.headers)?;
     let key = call.headers.get(header::SEC_WEBSOCKET_KEY).and_then(|key| key.to_str().ok());
     let upgrade = call.upgrade.lock().take();
-    let (Some(key), Some(upgrade)) = (key, upgrade) else { return Err(Status::bad_request("Upgrade request required")) };
+    let (Some(key), Some(upgrade)) = (key, upgrade) else {
+        return Err(Status::bad_request("Upgrade request required"));
+    };
     let accept = derive_accept_key(key.as_bytes());
     call.spawn_session(async move {
         let connection = match upgrade.await {
@@ -62,7 +71,12 @@ pub fn answer(call: &Call, log: Incoming) -> Result<Response<Body>, Status> {
                 }
             }
             // Normal closure. Errors are ignored because the client may have disconnected.
-            let _ = sink.send(Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: Default::default() }))).await;
+            let _ = sink
+                .send(Message::Close(Some(CloseFrame {
+                    code: CloseCode::Normal,
+                    reason: Default::default(),
+                })))
+                .await;
             let _ = sink.close().await;
         };
         tokio::select! {

@@ -1,8 +1,8 @@
 //! The kubelet client: logs, exec, attach and port forwarding are served by the kubelet's API.
 //!
-//! Forwards requests for `pods/log`, `pods/exec`, `pods/attach` and `pods/portforward` to the kubelet on the pod's node and
-//! streams the response back. An upgraded connection is relayed byte for byte to the kubelet; a log requested over WebSocket is
-//! sent as messages ([`log_socket`]).
+//! Forwards requests for `pods/log`, `pods/exec`, `pods/attach` and `pods/portforward` to the
+//! kubelet on the pod's node and streams the response back. An upgraded connection is relayed byte
+//! for byte to the kubelet; a log requested over WebSocket is sent as messages ([`log_socket`]).
 
 mod log_query;
 mod log_socket;
@@ -40,8 +40,10 @@ use crate::{
 const CONNECT_DEADLINE: std::time::Duration = std::time::Duration::from_secs(5);
 /// Default kubelet port, used if the Node's status has none.
 const PORT: u16 = 10250;
-/// Default preference order of node address types. IPs come first because names may not resolve from the API server.
-pub const ADDRESS_TYPES: [&str; 5] = ["InternalIP", "ExternalIP", "InternalDNS", "ExternalDNS", "Hostname"];
+/// Default preference order of node address types. IPs come first because names may not resolve
+/// from the API server.
+pub const ADDRESS_TYPES: [&str; 5] =
+    ["InternalIP", "ExternalIP", "InternalDNS", "ExternalDNS", "Hostname"];
 /// Maximum size of a kubelet's error response body.
 const REFUSAL_BYTES_MAX: usize = 64 * 1024;
 
@@ -53,28 +55,46 @@ pub struct KubeletClient {
 }
 
 impl KubeletClient {
-    /// Creates a client that verifies kubelets according to `trust` and presents the optional client certificate `identity`.
-    pub fn new(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -> Result<Self, String> {
+    /// Creates a client that verifies kubelets according to `trust` and presents the optional
+    /// client certificate `identity`.
+    pub fn new(
+        trust: Trust<'_>,
+        identity: Option<Arc<dyn ResolvesClientCert>>,
+    ) -> Result<Self, String> {
         let connector = |trust| tls::config(trust, identity.clone()).map(TlsConnector::from);
-        Ok(Self { connector: Reloading::fixed(connector(trust)?), unverified: connector(Trust::Anyone)? })
+        Ok(Self {
+            connector: Reloading::fixed(connector(trust)?),
+            unverified: connector(Trust::Anyone)?,
+        })
     }
 
-    /// Like [`Self::new`], but verifies kubelets against the CAs that the file `path` holds at each connection.
+    /// Like [`Self::new`], but verifies kubelets against the CAs that the file `path` holds at each
+    /// connection.
     ///
     /// # Errors
     /// The file is unreadable or has no usable certificate.
-    pub fn with_ca_file(path: PathBuf, identity: Option<Arc<dyn ResolvesClientCert>>) -> io::Result<Self> {
-        let unverified = TlsConnector::from(tls::config(Trust::Anyone, identity.clone()).map_err(io::Error::other)?);
+    pub fn with_ca_file(
+        path: PathBuf,
+        identity: Option<Arc<dyn ResolvesClientCert>>,
+    ) -> io::Result<Self> {
+        let unverified = TlsConnector::from(
+            tls::config(Trust::Anyone, identity.clone()).map_err(io::Error::other)?,
+        );
         let connector = Reloading::new(vec![path.clone()], move || -> io::Result<TlsConnector> {
             let pem = std::fs::read(&path)?;
-            tls::config(Trust::Authorities(&pem), identity.clone()).map(TlsConnector::from).map_err(io::Error::other)
+            tls::config(Trust::Authorities(&pem), identity.clone())
+                .map(TlsConnector::from)
+                .map_err(io::Error::other)
         })?;
         Ok(Self { connector, unverified })
     }
 
     /// A client that skips certificate verification, for `insecureSkipTLSVerifyBackend`.
     fn unverified(&self) -> Self {
-        Self { connector: Reloading::fixed(self.unverified.clone()), unverified: self.unverified.clone() }
+        Self {
+            connector: Reloading::fixed(self.unverified.clone()),
+            unverified: self.unverified.clone(),
+        }
     }
 
     /// The TLS connector for kubelets, including the client certificate.
@@ -91,30 +111,47 @@ impl KubeletClient {
         bytes_max: usize,
         deadline: std::time::Duration,
     ) -> Result<Bytes, String> {
-        let request = Request::builder().uri(path).header(header::HOST, address).body(Full::new(Bytes::new()));
+        let request = Request::builder()
+            .uri(path)
+            .header(header::HOST, address)
+            .body(Full::new(Bytes::new()));
         let request = request.map_err(|error| error.to_string())?;
         let exchange = async {
             let response = self.send(address, port, request).await?;
             let code = response.status();
-            let body = http_body_util::Limited::new(response.into_body(), bytes_max).collect().await;
+            let body =
+                http_body_util::Limited::new(response.into_body(), bytes_max).collect().await;
             let body = body.map_err(|error| error.to_string())?.to_bytes();
-            if code == StatusCode::OK { Ok(body) } else { Err(format!("{code}: {}", String::from_utf8_lossy(&body))) }
+            if code == StatusCode::OK {
+                Ok(body)
+            } else {
+                Err(format!("{code}: {}", String::from_utf8_lossy(&body)))
+            }
         };
-        tokio::time::timeout(deadline, exchange).await.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
+        tokio::time::timeout(deadline, exchange)
+            .await
+            .unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
     }
 
-    async fn send(&self, address: &str, port: u16, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, String> {
+    async fn send(
+        &self,
+        address: &str,
+        port: u16,
+        request: Request<Full<Bytes>>,
+    ) -> Result<Response<Incoming>, String> {
         let dial = |why: &str| format!("dial tcp {address}:{port}: {why}");
         let connect = async {
             let refused = |error| dial(&format!("connect: {}", outbound::reason(&error)));
             let stream = TcpStream::connect((address, port)).await.map_err(refused)?;
             prepare(&stream);
-            let name = ServerName::try_from(address.to_owned()).map_err(|error| error.to_string())?;
+            let name =
+                ServerName::try_from(address.to_owned()).map_err(|error| error.to_string())?;
             self.connector().connect(name, stream).await.map_err(|error| tls::reason(&error))
         };
         let connected = tokio::time::timeout(CONNECT_DEADLINE, connect).await;
         let stream = connected.unwrap_or_else(|_| Err(dial("i/o timeout")))?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
+        let (mut sender, connection) =
+            http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
         tokio::spawn(connection.with_upgrades());
         sender.send_request(request).await.map_err(|error| error.to_string())
     }
@@ -128,7 +165,12 @@ struct Target {
     port: u16,
 }
 
-async fn fetch(server: &ApiServer, key: &ResourceKey, namespace: &str, name: &str) -> Result<Value, Status> {
+async fn fetch(
+    server: &ApiServer,
+    key: &ResourceKey,
+    namespace: &str,
+    name: &str,
+) -> Result<Value, Status> {
     let resource = registry::of(key).ok_or_else(Status::no_such_path)?;
     Ok(server.storage.get(resource, namespace, name).await?.encoded.value())
 }
@@ -142,7 +184,10 @@ async fn pod(server: &ApiServer, call: &Call) -> Result<Value, Status> {
 async fn target(server: &ApiServer, pod: &Value) -> Result<Target, Status> {
     let node = text(pod, "/spec/nodeName");
     if node.is_empty() {
-        return Err(Status::bad_request(format!("pod {} does not have a host assigned", meta::name(pod))));
+        return Err(Status::bad_request(format!(
+            "pod {} does not have a host assigned",
+            meta::name(pod)
+        )));
     }
     let node = fetch(server, &NODES, "", node).await?;
     if meta::is_deleting(&node) {
@@ -150,46 +195,69 @@ async fn target(server: &ApiServer, pod: &Value) -> Result<Target, Status> {
     }
     let without = || {
         let known = node.at("/status/addresses").and_then(Value::as_array).into_iter().flatten();
-        let known: Vec<String> = known.map(|one| format!("{{{} {}}}", text(one, "/type"), text(one, "/address"))).collect();
-        Status::failure(500, "", format!("no preferred addresses found; known addresses: [{}]", known.join(" ")))
+        let known: Vec<String> = known
+            .map(|one| format!("{{{} {}}}", text(one, "/type"), text(one, "/address")))
+            .collect();
+        Status::failure(
+            500,
+            "",
+            format!("no preferred addresses found; known addresses: [{}]", known.join(" ")),
+        )
     };
-    let (address, port) = address_of(&node, &server.options.settings.kubelet_addresses).ok_or_else(without)?;
-    Ok(Target { namespace: meta::namespace(pod).to_owned(), pod: meta::name(pod).to_owned(), address, port })
+    let (address, port) =
+        address_of(&node, &server.options.settings.kubelet_addresses).ok_or_else(without)?;
+    Ok(Target {
+        namespace: meta::namespace(pod).to_owned(),
+        pod: meta::name(pod).to_owned(),
+        address,
+        port,
+    })
 }
 
-/// Returns the address and port of a node's kubelet. `types` lists the acceptable address types in order of preference.
-/// A Node that is being deleted has none, because its machine is no longer trusted.
+/// Returns the address and port of a node's kubelet. `types` lists the acceptable address types in
+/// order of preference. A Node that is being deleted has none, because its machine is no longer
+/// trusted.
 #[must_use]
 pub fn address_of(node: &Value, types: &[String]) -> Option<(String, u16)> {
     if meta::is_deleting(node) {
         return None;
     }
     let addresses = node.at("/status/addresses")?.as_array()?;
-    let address = types.iter().find_map(|wanted| addresses.iter().find(|address| text(address, "/type") == wanted))?;
+    let address = types
+        .iter()
+        .find_map(|wanted| addresses.iter().find(|address| text(address, "/type") == wanted))?;
     let port = node.at("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);
-    let port = port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0).unwrap_or(PORT);
+    let port =
+        port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0).unwrap_or(PORT);
     Some((text(address, "/address").to_owned(), port))
 }
 
 /// Validates the requested container name, or defaults to the pod's only container.
 fn container(pod: &Value, requested: &str) -> Result<String, Status> {
-    let lists = ["initContainers", "containers", "ephemeralContainers"].map(|list| pod["spec"][list].as_array());
-    let names: Vec<&str> = lists.into_iter().flatten().flatten().filter_map(|one| one["name"].as_str()).collect();
+    let lists = ["initContainers", "containers", "ephemeralContainers"]
+        .map(|list| pod["spec"][list].as_array());
+    let names: Vec<&str> =
+        lists.into_iter().flatten().flatten().filter_map(|one| one["name"].as_str()).collect();
     let name = meta::name(pod);
     match pod["spec"]["containers"].as_array().map(Vec::as_slice) {
         _ if names.contains(&requested) => Ok(requested.to_owned()),
-        _ if !requested.is_empty() => Err(Status::bad_request(format!("container {requested} is not valid for pod {name}"))),
+        _ if !requested.is_empty() => {
+            Err(Status::bad_request(format!("container {requested} is not valid for pod {name}")))
+        }
         Some([only]) => Ok(text(only, "/name").to_owned()),
         _ => {
             let names = names.join(" ");
-            Err(Status::bad_request(format!("a container name must be specified for pod {name}, choose one of: [{names}]")))
+            Err(Status::bad_request(format!(
+                "a container name must be specified for pod {name}, choose one of: [{names}]"
+            )))
         }
     }
 }
 
 fn client(server: &ApiServer) -> Result<&KubeletClient, Status> {
     let client = server.options.kubelet.as_deref();
-    client.ok_or_else(|| Status::service_unavailable("this server has no kubelet client configured"))
+    client
+        .ok_or_else(|| Status::service_unavailable("this server has no kubelet client configured"))
 }
 
 fn request(
@@ -232,20 +300,36 @@ fn no_log(code: StatusCode, message: &str, pod: &str) -> Status {
     let (reason, words) = match code.as_u16() {
         400 => return Status::bad_request(message),
         500 => return Status::internal_error(message),
-        401 => ("Unauthorized", "the server has asked for the client to provide credentials".to_owned()),
+        401 => (
+            "Unauthorized",
+            "the server has asked for the client to provide credentials".to_owned(),
+        ),
         403 => ("Forbidden", message.to_owned()),
         404 => ("NotFound", "the server could not find the requested resource".to_owned()),
-        503 => ("ServiceUnavailable", "the server is currently unable to handle the request".to_owned()),
-        code if code > 500 => {
-            ("InternalError", format!("an error on the server ({message:?}) has prevented the request from succeeding"))
-        }
-        code => ("", format!("the server responded with the status code {code} but did not return more information")),
+        503 => (
+            "ServiceUnavailable",
+            "the server is currently unable to handle the request".to_owned(),
+        ),
+        code if code > 500 => (
+            "InternalError",
+            format!(
+                "an error on the server ({message:?}) has prevented the request from succeeding"
+            ),
+        ),
+        code => (
+            "",
+            format!(
+                "the server responded with the status code {code} but did not return more \
+                 information"
+            ),
+        ),
     };
     // The space after `(` matches Kubernetes, whose message has an empty verb there.
     Status::failure(code.as_u16(), reason, format!("{words} ( pods/log {pod})"))
 }
 
-/// Relays a kubelet's rejection of an upgrade unchanged, because clients use the raw body as the error message.
+/// Relays a kubelet's rejection of an upgrade unchanged, because clients use the raw body as the
+/// error message.
 async fn relay_rejection<B>(response: Response<B>) -> Result<Response<Body>, Status>
 where
     B: hyper::body::Body<Data = Bytes>,
@@ -253,7 +337,10 @@ where
 {
     let (head, body) = response.into_parts();
     if head.status.as_u16() < 400 {
-        return Err(Status::internal_error(format!("invalid upgrade response: status code {}", head.status.as_u16())));
+        return Err(Status::internal_error(format!(
+            "invalid upgrade response: status code {}",
+            head.status.as_u16()
+        )));
     }
     let mut answer = Response::new(response::full(read_error_body(body).await));
     *answer.status_mut() = head.status;
@@ -279,29 +366,49 @@ pub async fn logs(server: &ApiServer, call: &Call) -> Result<Response<Body>, Sta
     let request = request(Method::GET, &path, &query, HeaderMap::new(), &target.address)?;
     let client = client(server)?;
     let unverified = call.info.flag("insecureSkipTLSVerifyBackend").then(|| client.unverified());
-    let answered = unverified.as_ref().unwrap_or(client).send(&target.address, target.port, request).await;
-    let response = answered
-        .map_err(|error| unreachable_status(&format!("Get \"https://{}:{}{path}\"", target.address, target.port), &error))?;
+    let answered =
+        unverified.as_ref().unwrap_or(client).send(&target.address, target.port, request).await;
+    let response = answered.map_err(|error| {
+        unreachable_status(
+            &format!("Get \"https://{}:{}{path}\"", target.address, target.port),
+            &error,
+        )
+    })?;
     if response.status() != StatusCode::OK {
         let code = response.status();
-        return Err(no_log(code, &String::from_utf8_lossy(&read_error_body(response.into_body()).await), &target.pod));
+        return Err(no_log(
+            code,
+            &String::from_utf8_lossy(&read_error_body(response.into_body()).await),
+            &target.pod,
+        ));
     }
     if log_socket::is_websocket_upgrade(&call.headers) {
         return log_socket::answer(call, response.into_body());
     }
-    let body = response.into_body().map_err(|error| Box::new(error) as Box<dyn std::error::Error + Send + Sync>).boxed_unsync();
+    let body = response
+        .into_body()
+        .map_err(|error| Box::new(error) as Box<dyn std::error::Error + Send + Sync>)
+        .boxed_unsync();
     let mut answer = Response::new(body);
     answer.headers_mut().insert(header::CONTENT_TYPE, http::HeaderValue::from_static("text/plain"));
     Ok(answer)
 }
 
 /// Handles `get` and `create` of `pods/exec` and `pods/attach`.
-pub async fn session(server: &ApiServer, call: &Call, kind: &str, options: &Value) -> Result<Response<Body>, Status> {
+pub async fn session(
+    server: &ApiServer,
+    call: &Call,
+    kind: &str,
+    options: &Value,
+) -> Result<Response<Body>, Status> {
     let pod = pod(server, call).await?;
     let container = container(&pod, text(options, "/container"))?;
     let target = target(server, &pod).await?;
     let streams = [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")];
-    let streams = streams.into_iter().filter(|(name, _)| options[name] == true).map(|(_, parameter)| (parameter, "1".to_owned()));
+    let streams = streams
+        .into_iter()
+        .filter(|(name, _)| options[name] == true)
+        .map(|(_, parameter)| (parameter, "1".to_owned()));
     let words = options["command"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let query: Vec<_> = streams.chain(words.map(|word| ("command", word.to_owned()))).collect();
     let path = format!("/{kind}/{}/{}/{container}", target.namespace, target.pod);
@@ -309,7 +416,11 @@ pub async fn session(server: &ApiServer, call: &Call, kind: &str, options: &Valu
 }
 
 /// Handles `get` and `create` of `pods/portforward`.
-pub async fn port_forward(server: &ApiServer, call: &Call, options: &Value) -> Result<Response<Body>, Status> {
+pub async fn port_forward(
+    server: &ApiServer,
+    call: &Call,
+    options: &Value,
+) -> Result<Response<Body>, Status> {
     let target = target(server, &pod(server, call).await?).await?;
     let ports = options["ports"].as_array().into_iter().flatten();
     let query: Vec<_> = ports.map(|port| ("port", port.to_string())).collect();
@@ -317,8 +428,8 @@ pub async fn port_forward(server: &ApiServer, call: &Call, options: &Value) -> R
     join(server, call, &target, &path, &query).await
 }
 
-/// Proxies the client's upgraded connection to the kubelet. For a gRPC call, returns the kubelet connection as a response
-/// extension instead.
+/// Proxies the client's upgraded connection to the kubelet. For a gRPC call, returns the kubelet
+/// connection as a response extension instead.
 async fn join(
     server: &ApiServer,
     call: &Call,
@@ -334,13 +445,17 @@ async fn join(
     let mut headers = HeaderMap::new();
     for (name, value) in &call.headers {
         let passed = [header::CONNECTION, header::UPGRADE].contains(name);
-        if passed || name.as_str().starts_with("sec-websocket-") || name.as_str().starts_with("x-stream-protocol") {
+        if passed
+            || name.as_str().starts_with("sec-websocket-")
+            || name.as_str().starts_with("x-stream-protocol")
+        {
             headers.append(name.clone(), value.clone());
         }
     }
     let request = request(Method::GET, path, query, headers, &target.address)?;
     let answered = client.send(&target.address, target.port, request).await;
-    let mut response = answered.map_err(|error| unreachable_status("error dialing backend", &error))?;
+    let mut response =
+        answered.map_err(|error| unreachable_status("error dialing backend", &error))?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return relay_rejection(response).await;
     }
@@ -356,7 +471,9 @@ async fn join(
         match tokio::try_join!(upgrade, far) {
             Ok((near, far)) => {
                 // Errors are ignored, because either side may disconnect abruptly.
-                let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await;
+                let _ =
+                    tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far))
+                        .await;
             }
             Err(error) => tracing::debug!(%error, "cannot upgrade the streaming connection"),
         }
@@ -380,21 +497,32 @@ mod tests {
         let of_three = [("initContainers", "i"), ("containers", "a"), ("ephemeralContainers", "e")];
         let mut several = json!({"metadata": {"name": "p"}, "spec": {}});
         of_three.iter().for_each(|(list, name)| several["spec"][list] = json!([{ "name": name }]));
-        assert_eq!((container(&several, "").unwrap(), container(&several, "e").unwrap()), ("a".to_owned(), "e".to_owned()));
+        assert_eq!(
+            (container(&several, "").unwrap(), container(&several, "e").unwrap()),
+            ("a".to_owned(), "e".to_owned())
+        );
         several["spec"]["containers"] = json!([{"name": "a"}, {"name": "b"}]);
         // Only kubectl honours this annotation.
         several["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"] = json!("b");
         let refused = container(&several, "").unwrap_err().message;
-        assert_eq!(refused, "a container name must be specified for pod p, choose one of: [i a b e]");
+        assert_eq!(
+            refused,
+            "a container name must be specified for pod p, choose one of: [i a b e]"
+        );
     }
 
     #[test]
     fn node_address_follows_type_preference() {
         let address = |kind: &str, address: &str| json!({ "type": kind, "address": address });
-        let known = [address("Hostname", "a"), address("ExternalIP", "192.0.2.7"), address("InternalIP", "10.1.0.5")];
+        let known = [
+            address("Hostname", "a"),
+            address("ExternalIP", "192.0.2.7"),
+            address("InternalIP", "10.1.0.5"),
+        ];
         let found = |known: &[Value], types: &[&str]| {
             let types: Vec<String> = types.iter().map(|kind| (*kind).to_owned()).collect();
-            address_of(&json!({ "status": { "addresses": known } }), &types).map(|(address, _)| address)
+            address_of(&json!({ "status": { "addresses": known } }), &types)
+                .map(|(address, _)| address)
         };
         assert_eq!(found(&known, &ADDRESS_TYPES).as_deref(), Some("10.1.0.5"));
         assert_eq!(found(&known[..2], &ADDRESS_TYPES).as_deref(), Some("192.0.2.7"));
@@ -408,15 +536,24 @@ mod tests {
         let kubelet = Extension::start(&["localhost"], None, log).await;
         let stranger = Authority::new();
         let identity = stranger.sign("kube-apiserver", &[]).resolver().unwrap();
-        let client = KubeletClient::new(Trust::Authorities(stranger.certificate.as_bytes()), Some(identity)).unwrap();
-        let read = async |client: &KubeletClient| client.get("localhost", kubelet.port, "/", 100, CONNECT_DEADLINE).await;
+        let client =
+            KubeletClient::new(Trust::Authorities(stranger.certificate.as_bytes()), Some(identity))
+                .unwrap();
+        let read = async |client: &KubeletClient| {
+            client.get("localhost", kubelet.port, "/", 100, CONNECT_DEADLINE).await
+        };
         assert!(read(&client).await.is_err());
         assert_eq!(read(&client.unverified()).await.unwrap(), "a line");
     }
 
     #[tokio::test]
     async fn connection_refused_error_matches_go_format() {
-        let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
+        let port = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .unwrap()
+            .local_addr()
+            .unwrap()
+            .port();
         let client = KubeletClient::new(Trust::Anyone, None).unwrap();
         let refused = client.get("127.0.0.1", port, "/", 100, CONNECT_DEADLINE).await.unwrap_err();
         assert_eq!(refused, format!("dial tcp 127.0.0.1:{port}: connect: connection refused"));
@@ -424,21 +561,39 @@ mod tests {
 
     #[test]
     fn kubelet_log_errors_map_to_kubernetes_messages() {
-        let error_of = |code: u16, error_text: &str| no_log(StatusCode::from_u16(code).unwrap(), error_text, "p").message;
+        let error_of = |code: u16, error_text: &str| {
+            no_log(StatusCode::from_u16(code).unwrap(), error_text, "p").message
+        };
         assert_eq!(error_of(400, "container \"c\" is waiting"), "container \"c\" is waiting");
         assert_eq!(error_of(500, "no disk"), "Internal error occurred: no disk");
-        assert_eq!(error_of(404, "pod \"p\" does not exist"), "the server could not find the requested resource ( pods/log p)");
-        assert_eq!(error_of(401, ""), "the server has asked for the client to provide credentials ( pods/log p)");
+        assert_eq!(
+            error_of(404, "pod \"p\" does not exist"),
+            "the server could not find the requested resource ( pods/log p)"
+        );
+        assert_eq!(
+            error_of(401, ""),
+            "the server has asked for the client to provide credentials ( pods/log p)"
+        );
     }
 
     #[tokio::test]
     async fn kubelet_upgrade_rejection_is_relayed() {
-        let refused = |code: u16| Response::builder().status(code).body(Full::new(Bytes::from("container not found (\"c\")")));
+        let refused = |code: u16| {
+            Response::builder()
+                .status(code)
+                .body(Full::new(Bytes::from("container not found (\"c\")")))
+        };
         let answer = relay_rejection(refused(500).unwrap()).await.unwrap();
         assert_eq!(answer.status(), StatusCode::INTERNAL_SERVER_ERROR);
-        assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), "container not found (\"c\")");
+        assert_eq!(
+            answer.into_body().collect().await.unwrap().to_bytes(),
+            "container not found (\"c\")"
+        );
         let odd = relay_rejection(refused(200).unwrap()).await.unwrap_err();
-        assert_eq!(odd.message, "Internal error occurred: invalid upgrade response: status code 200");
+        assert_eq!(
+            odd.message,
+            "Internal error occurred: invalid upgrade response: status code 200"
+        );
     }
 
     #[tokio::test]
@@ -449,9 +604,14 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), &other).unwrap();
         let client = KubeletClient::with_ca_file(file.path().to_owned(), None).unwrap();
-        for (bundle, is_trusted) in [(format!("{other}{}", kubelet.authority.certificate), true), (other, false)] {
+        for (bundle, is_trusted) in
+            [(format!("{other}{}", kubelet.authority.certificate), true), (other, false)]
+        {
             std::fs::write(file.path(), bundle).unwrap();
-            assert_eq!(client.get("localhost", kubelet.port, "/", 100, CONNECT_DEADLINE).await.is_ok(), is_trusted);
+            assert_eq!(
+                client.get("localhost", kubelet.port, "/", 100, CONNECT_DEADLINE).await.is_ok(),
+                is_trusted
+            );
         }
     }
 }

@@ -60,9 +60,11 @@ fn policy_seconds() -> Histogram {
 
 static STEPS: LazyLock<Family<StepLabels, Histogram>> = LazyLock::new(|| histograms(seconds));
 static PLUGINS: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| histograms(seconds));
-static WEBHOOKS: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| histograms(webhook_seconds));
+static WEBHOOKS: LazyLock<Family<Labels, Histogram>> =
+    LazyLock::new(|| histograms(webhook_seconds));
 static POLICIES: LazyLock<Family<PolicyLabels, Counter>> = LazyLock::new(Family::default);
-static POLICY_SECONDS: LazyLock<Family<PolicyLabels, Histogram>> = LazyLock::new(|| histograms(policy_seconds));
+static POLICY_SECONDS: LazyLock<Family<PolicyLabels, Histogram>> =
+    LazyLock::new(|| histograms(policy_seconds));
 
 pub fn register(registry: &mut Registry) {
     let name = |name: &str| format!("apiserver_admission_{name}_admission_duration_seconds");
@@ -71,7 +73,11 @@ pub fn register(registry: &mut Registry) {
     registry.register(name("webhook"), "Latency of an admission webhook", WEBHOOKS.clone());
     let name = |name: &str| format!("apiserver_validating_admission_policy_{name}");
     registry.register(name("check"), "Admission policy evaluations, by result", POLICIES.clone());
-    registry.register(name("check_duration_seconds"), "Admission policy evaluation latency", POLICY_SECONDS.clone());
+    registry.register(
+        name("check_duration_seconds"),
+        "Admission policy evaluation latency",
+        POLICY_SECONDS.clone(),
+    );
 }
 
 /// Latency histograms of one plugin or of whole phases. Each series is looked up once and cached.
@@ -92,7 +98,9 @@ impl Times {
         let histogram = self.known[index].get_or_init(|| {
             let step = step(phase, operation, rejected);
             match self.name {
-                Some(name) => PLUGINS.get_or_create(&Labels { name: name.to_owned(), step }).clone(),
+                Some(name) => {
+                    PLUGINS.get_or_create(&Labels { name: name.to_owned(), step }).clone()
+                }
                 None => STEPS.get_or_create(&step).clone(),
             }
         });
@@ -106,7 +114,13 @@ fn step(phase: Phase, operation: Operation, rejected: bool) -> StepLabels {
 }
 
 /// Records the latency of a webhook call, whether or not it succeeded.
-pub fn observe_webhook(name: &str, phase: Phase, operation: Operation, rejected: bool, began: Instant) {
+pub fn observe_webhook(
+    name: &str,
+    phase: Phase,
+    operation: Operation,
+    rejected: bool,
+    began: Instant,
+) {
     let labels = Labels { name: name.to_owned(), step: step(phase, operation, rejected) };
     WEBHOOKS.get_or_create(&labels).observe(began.elapsed().as_secs_f64());
 }
@@ -116,7 +130,8 @@ pub fn observe_policy(policy: &str, binding: &str, rejected: bool, began: Instan
     let enforcement_action = if rejected { "deny" } else { "allow" };
     let policy = policy.to_owned();
     let policy_binding = binding.to_owned();
-    let labels = PolicyLabels { enforcement_action, error_type: "no_error", policy, policy_binding };
+    let labels =
+        PolicyLabels { enforcement_action, error_type: "no_error", policy, policy_binding };
     POLICIES.get_or_create(&labels).inc();
     POLICY_SECONDS.get_or_create(&labels).observe(began.elapsed().as_secs_f64());
 }

@@ -1,7 +1,7 @@
 //! Latency metrics for the CEL validation rules of CRDs.
 //!
-//! The code that compiles and evaluates the rules is pure and has no clock. The metrics therefore time the loading of the schema
-//! on first use, and the whole validation of an object.
+//! The code that compiles and evaluates the rules is pure and has no clock. The metrics therefore
+//! time the loading of the schema on first use, and the whole validation of an object.
 
 use std::{sync::LazyLock, time::Instant};
 
@@ -14,12 +14,23 @@ static EVALUATION: LazyLock<Histogram> = LazyLock::new(usual);
 
 pub fn register(registry: &mut Registry) {
     let name = |name: &str| format!("apiserver_cel_{name}_duration_seconds");
-    registry.register(name("compilation"), "Time to compile a CRD schema that has CEL rules", COMPILATION.clone());
-    registry.register(name("evaluation"), "Time to validate an object whose CRD has CEL rules", EVALUATION.clone());
+    registry.register(
+        name("compilation"),
+        "Time to compile a CRD schema that has CEL rules",
+        COMPILATION.clone(),
+    );
+    registry.register(
+        name("evaluation"),
+        "Time to validate an object whose CRD has CEL rules",
+        EVALUATION.clone(),
+    );
 }
 
 /// Runs the validation `check`, and records its latency if the strategy has CEL rules.
-pub fn evaluate(strategy: &dyn Strategy, check: impl FnOnce(&dyn Strategy) -> Vec<FieldError>) -> Vec<FieldError> {
+pub fn evaluate(
+    strategy: &dyn Strategy,
+    check: impl FnOnce(&dyn Strategy) -> Vec<FieldError>,
+) -> Vec<FieldError> {
     if !has_rules(strategy) {
         return check(strategy);
     }

@@ -1,4 +1,5 @@
-//! Reports the Kubernetes v1.36 feature gates that affect this server. Only gang scheduling can be configured.
+//! Reports the Kubernetes v1.36 feature gates that affect this server. Only gang scheduling can be
+//! configured.
 
 use prometheus_client::{
     encoding::EncodeLabelSet,
@@ -6,8 +7,9 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// Name, stage, and whether the gate is enabled. Covers node-declared features (`kontiki_api::kinds::pod::features`) and the gate
-/// that enables them, and gates whose fields are dropped (`closed` in `lib/api/src/schema`).
+/// Name, stage, and whether the gate is enabled. Covers node-declared features
+/// (`kontiki_api::kinds::pod::features`) and the gate that enables them, and gates whose fields are
+/// dropped (`closed` in `lib/api/src/schema`).
 const GATES: [(&str, &str, bool); 7] = [
     ("ContainerStopSignals", "ALPHA", false),
     ("CoordinatedLeaderElection", "BETA", false),

@@ -1,5 +1,5 @@
-//! Pod resource requests and limits, as kube-scheduler reports them on `/metrics/resources`. Compared with actual usage, they
-//! show how much of a cluster is reserved but idle.
+//! Pod resource requests and limits, as kube-scheduler reports them on `/metrics/resources`.
+//! Compared with actual usage, they show how much of a cluster is reserved but idle.
 //! <https://kubernetes.io/docs/concepts/cluster-administration/system-metrics/#kube-scheduler-metrics>
 
 use std::{
@@ -40,8 +40,11 @@ impl fmt::Debug for Pods {
 
 impl Collector for Pods {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
-        let Some(cache) = registry::of(&PODS).and_then(|resource| self.0.of(resource)) else { return Ok(()) };
-        let pods: Vec<Value> = cache.snapshot().values().map(|object| object.encoded.value()).filter(counts).collect();
+        let Some(cache) = registry::of(&PODS).and_then(|resource| self.0.of(resource)) else {
+            return Ok(());
+        };
+        let pods: Vec<Value> =
+            cache.snapshot().values().map(|object| object.encoded.value()).filter(counts).collect();
         type Total = fn(&Value) -> Amounts;
         let totals: [(&str, &str, Total); 2] = [
             ("kube_pod_resource_request", "Resource requests of a pod", pod_requests),
@@ -50,8 +53,11 @@ impl Collector for Pods {
         for (name, help, total) in totals {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for pod in &pods {
-                let priority = pod.at("/spec/priority").map(ToString::to_string).unwrap_or_default();
-                for (resource, amount) in total(&pod["spec"]).into_iter().filter(|(_, amount)| !amount.is_zero()) {
+                let priority =
+                    pod.at("/spec/priority").map(ToString::to_string).unwrap_or_default();
+                for (resource, amount) in
+                    total(&pod["spec"]).into_iter().filter(|(_, amount)| !amount.is_zero())
+                {
                     let labels = [
                         ("namespace", meta::namespace(pod)),
                         ("node", text(pod, "/spec/nodeName")),
@@ -61,7 +67,10 @@ impl Collector for Pods {
                         ("scheduler", text(pod, "/spec/schedulerName")),
                         ("unit", unit(&resource)),
                     ];
-                    #[allow(clippy::cast_precision_loss, reason = "metrics are floating-point numbers")]
+                    #[allow(
+                        clippy::cast_precision_loss,
+                        reason = "metrics are floating-point numbers"
+                    )]
                     let amount = amount.milli() as f64 / 1000.0;
                     ConstGauge::new(amount).encode(family.encode_family(&labels)?)?;
                 }
@@ -73,7 +82,8 @@ impl Collector for Pods {
 
 /// Whether a pod is reported. Scheduled pods that have finished hold no resources.
 fn counts(pod: &Value) -> bool {
-    text(pod, "/spec/nodeName").is_empty() || !matches!(text(pod, "/status/phase"), "Succeeded" | "Failed")
+    text(pod, "/spec/nodeName").is_empty()
+        || !matches!(text(pod, "/status/phase"), "Succeeded" | "Failed")
 }
 
 fn unit(resource: &str) -> &'static str {

@@ -51,17 +51,26 @@ impl Reloads {
     /// Registers the metrics under a name `prefix` that identifies the configuration file.
     pub fn register(&self, prefix: &str, registry: &mut Registry) {
         let name = |name: &str| format!("{prefix}_{name}");
-        registry.register(name("automatic_reloads"), "Automatic configuration reloads", self.reloads.clone());
+        registry.register(
+            name("automatic_reloads"),
+            "Automatic configuration reloads",
+            self.reloads.clone(),
+        );
         let help = "Time of the last automatic configuration reload";
         let when = self.reloaded_at.clone();
         registry.register(name("automatic_reload_last_timestamp_seconds"), help, when);
-        registry.register(name("last_config_info"), "Hash of the configuration in effect", self.configuration.clone());
+        registry.register(
+            name("last_config_info"),
+            "Hash of the configuration in effect",
+            self.configuration.clone(),
+        );
     }
 
     /// Records the hash of the active configuration.
     pub fn in_force(&self, hash: &str) {
         self.configuration.clear();
-        let labels = Configuration { apiserver_id_hash: self.server.clone(), hash: hash.to_owned() };
+        let labels =
+            Configuration { apiserver_id_hash: self.server.clone(), hash: hash.to_owned() };
         self.configuration.get_or_create(&labels).set(1);
     }
 

@@ -22,9 +22,11 @@ use prometheus_client::{
 use super::InFlight;
 use crate::request::RequestInfo;
 
-/// kube-apiserver's latency buckets, in seconds. The SLI histogram starts at the third bucket, 50 ms.
+/// kube-apiserver's latency buckets, in seconds. The SLI histogram starts at the third bucket, 50
+/// ms.
 pub(super) const SECONDS: [f64; 23] = [
-    0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0, 20.0, 30.0, 45.0, 60.0,
+    0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0,
+    10.0, 15.0, 20.0, 30.0, 45.0, 60.0,
 ];
 /// Response size buckets, in bytes.
 const BYTES: [f64; 7] = [1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
@@ -138,35 +140,81 @@ impl Requests {
             panics: Counter::default(),
             known: RwLock::default(),
         };
-        registry.register("apiserver_request", "Requests by verb, resource and response code", metrics.answers.clone());
-        registry.register("apiserver_request_duration_seconds", "Time until the response starts", metrics.seconds.clone());
+        registry.register(
+            "apiserver_request",
+            "Requests by verb, resource and response code",
+            metrics.answers.clone(),
+        );
+        registry.register(
+            "apiserver_request_duration_seconds",
+            "Time until the response starts",
+            metrics.seconds.clone(),
+        );
         let help = "Time until the response starts, excluding dry-run requests";
-        registry.register("apiserver_request_sli_duration_seconds", help, metrics.sli_seconds.clone());
-        registry.register("apiserver_response_sizes", "Response size of read requests, in bytes", metrics.bytes.clone());
-        registry.register("apiserver_longrunning_requests", "Open watches", metrics.long_running.clone());
+        registry.register(
+            "apiserver_request_sli_duration_seconds",
+            help,
+            metrics.sli_seconds.clone(),
+        );
+        registry.register(
+            "apiserver_response_sizes",
+            "Response size of read requests, in bytes",
+            metrics.bytes.clone(),
+        );
+        registry.register(
+            "apiserver_longrunning_requests",
+            "Open watches",
+            metrics.long_running.clone(),
+        );
         let help = "Requests terminated to protect the server";
         registry.register("apiserver_request_terminations", help, metrics.terminations.clone());
         let help = "Deprecated API versions that have been requested";
         registry.register("apiserver_requested_deprecated_apis", help, metrics.deprecated.clone());
-        registry.register("apiserver_storage_size_bytes", "Size of the store on disk, in bytes", storage);
-        registry.register("apiserver_current_inflight_requests", "Requests currently executing", in_flight);
-        registry.register("apiserver_request_panics", "Requests that caused a panic", metrics.panics.clone());
+        registry.register(
+            "apiserver_storage_size_bytes",
+            "Size of the store on disk, in bytes",
+            storage,
+        );
+        registry.register(
+            "apiserver_current_inflight_requests",
+            "Requests currently executing",
+            in_flight,
+        );
+        registry.register(
+            "apiserver_request_panics",
+            "Requests that caused a panic",
+            metrics.panics.clone(),
+        );
         metrics
     }
 
-    /// Returns a request's series. Unserved resources get empty labels, so that clients cannot inflate cardinality.
-    pub(crate) fn of(&self, info: &RequestInfo, headers: &HeaderMap, is_served: bool) -> Arc<Series> {
+    /// Returns a request's series. Unserved resources get empty labels, so that clients cannot
+    /// inflate cardinality.
+    pub(crate) fn of(
+        &self,
+        info: &RequestInfo,
+        headers: &HeaderMap,
+        is_served: bool,
+    ) -> Arc<Series> {
         let labels = RequestLabels::of(info, headers, is_served);
         if let Some(series) = self.known.read().get(&labels) {
             return Arc::clone(series);
         }
         let request = &labels.request;
-        if DEPRECATED
-            .iter()
-            .any(|key| (key.group, key.version, key.plural) == (&*request.group, &*request.version, &*request.resource))
-        {
+        if DEPRECATED.iter().any(|key| {
+            (key.group, key.version, key.plural)
+                == (&*request.group, &*request.version, &*request.resource)
+        }) {
             let Labels { group, resource, subresource, version, .. } = request.clone();
-            self.deprecated.get_or_create(&Deprecated { group, removed_release: "", resource, subresource, version }).set(1);
+            self.deprecated
+                .get_or_create(&Deprecated {
+                    group,
+                    removed_release: "",
+                    resource,
+                    subresource,
+                    version,
+                })
+                .set(1);
         }
         let new = || {
             let seconds = OnceLock::new();
@@ -177,13 +225,23 @@ impl Requests {
     }
 
     /// Records a response as it starts. `bytes` is its length, if known.
-    pub(crate) fn count(&self, series: &Series, code: StatusCode, took: Duration, bytes: Option<u64>) {
+    pub(crate) fn count(
+        &self,
+        series: &Series,
+        code: StatusCode,
+        took: Duration,
+        bytes: Option<u64>,
+    ) {
         let request = &series.asked.request;
         // The client determines a watch's duration, so it has no meaningful latency.
         if request.verb != "WATCH" {
             let seconds = series.seconds.get_or_init(|| Seconds {
                 all: self.seconds.get_or_create(&series.asked).clone(),
-                sli: series.asked.dry_run.is_empty().then(|| self.sli_seconds.get_or_create(request).clone()),
+                sli: series
+                    .asked
+                    .dry_run
+                    .is_empty()
+                    .then(|| self.sli_seconds.get_or_create(request).clone()),
             });
             seconds.all.observe(took.as_secs_f64());
             if let Some(sli) = &seconds.sli {
@@ -192,7 +250,10 @@ impl Requests {
         }
         if let Some(bytes) = bytes.filter(|_| matches!(request.verb, "GET" | "LIST")) {
             #[allow(clippy::cast_precision_loss, reason = "metrics are floating-point numbers")]
-            series.bytes.get_or_init(|| self.bytes.get_or_create(request).clone()).observe(bytes as f64);
+            series
+                .bytes
+                .get_or_init(|| self.bytes.get_or_create(request).clone())
+                .observe(bytes as f64);
         }
         let code = code.as_u16();
         let mut answers = series.answers.lock();
@@ -214,7 +275,9 @@ impl Requests {
 
     /// Counts a watch as open until the returned guard is dropped.
     pub(crate) fn long_running(&self, info: &RequestInfo, headers: &HeaderMap) -> InFlight {
-        InFlight::begin(&self.long_running.get_or_create(&RequestLabels::of(info, headers, true).request))
+        InFlight::begin(
+            &self.long_running.get_or_create(&RequestLabels::of(info, headers, true).request),
+        )
     }
 
     /// Counts a request that was rejected or aborted to protect the server.
@@ -263,7 +326,11 @@ fn verb(info: &RequestInfo, headers: &HeaderMap) -> &'static str {
     if info.is_resource && CONNECTIONS.contains(&info.subresource.as_str()) {
         return "CONNECT";
     }
-    let applies = || headers.get(header::CONTENT_TYPE).is_some_and(|media| media.as_bytes().starts_with(APPLY.as_bytes()));
+    let applies = || {
+        headers
+            .get(header::CONTENT_TYPE)
+            .is_some_and(|media| media.as_bytes().starts_with(APPLY.as_bytes()))
+    };
     match (info.verb.as_str(), &info.method) {
         ("watch", _) => "WATCH",
         ("list", _) => "LIST",

@@ -1,4 +1,5 @@
-//! Metrics of requests to the store: count, latency and errors. They show whether a slow API is due to the store or the server.
+//! Metrics of requests to the store: count, latency and errors. They show whether a slow API is due
+//! to the store or the server.
 
 use std::{sync::LazyLock, time::Instant};
 
@@ -21,11 +22,20 @@ struct Labels {
 
 static REQUESTS: LazyLock<Family<Labels, Counter>> = LazyLock::new(Family::default);
 static ERRORS: LazyLock<Family<Labels, Counter>> = LazyLock::new(Family::default);
-static DURATIONS: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| histograms(|| Histogram::new(SECONDS)));
+static DURATIONS: LazyLock<Family<Labels, Histogram>> =
+    LazyLock::new(|| histograms(|| Histogram::new(SECONDS)));
 
 pub fn register(registry: &mut Registry) {
-    registry.register("etcd_requests", "Store requests by operation and resource", REQUESTS.clone());
-    registry.register("etcd_request_errors", "Store requests that failed or got no response", ERRORS.clone());
+    registry.register(
+        "etcd_requests",
+        "Store requests by operation and resource",
+        REQUESTS.clone(),
+    );
+    registry.register(
+        "etcd_request_errors",
+        "Store requests that failed or got no response",
+        ERRORS.clone(),
+    );
     registry.register("etcd_request_duration_seconds", "Store request latency", DURATIONS.clone());
 }
 

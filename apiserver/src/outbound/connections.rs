@@ -1,7 +1,7 @@
 //! Pool of idle outbound connections, kept because a TLS handshake costs more than most requests.
 //!
-//! Sends a request to one of a server's endpoints and returns the response. If the server has closed the pooled connection, the
-//! request is retried on a new connection.
+//! Sends a request to one of a server's endpoints and returns the response. If the server has
+//! closed the pooled connection, the request is retried on a new connection.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::time::{Instant, timeout_at};
 
-use super::{ANSWER_BYTES_MAX, Answer, Identity, Target, connect, endpoints::Endpoints, transport_error};
+use super::{
+    ANSWER_BYTES_MAX, Answer, Identity, Target, connect, endpoints::Endpoints, transport_error,
+};
 
 /// Maximum idle connections per server, as in Kubernetes.
 const IDLE_MAX: usize = 25;
@@ -41,10 +43,17 @@ impl Server {
         let host = target.host.clone();
         let authorities = target.authorities.clone();
         let shown = identity.map(|identity| identity.certificate.clone()).unwrap_or_default();
-        Self { address: address.to_owned(), host, authorities, insecure: target.insecure, client_certificate: shown }
+        Self {
+            address: address.to_owned(),
+            host,
+            authorities,
+            insecure: target.insecure,
+            client_certificate: shown,
+        }
     }
 
-    /// Sets the client certificate to the one that `tls` presents at this time, so that a renewal ends the reuse of connections.
+    /// Sets the client certificate to the one that `tls` presents at this time, so that a renewal
+    /// ends the reuse of connections.
     #[must_use]
     pub fn presenting(self, tls: &ClientConfig) -> Self {
         let identity = tls.client_auth_cert_resolver.resolve(&[], &[]);
@@ -81,7 +90,10 @@ impl<Body> Default for Connections<Body> {
 
 impl<Body> std::fmt::Debug for Connections<Body> {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Connections").field("endpoints", &self.endpoints).finish_non_exhaustive()
+        formatter
+            .debug_struct("Connections")
+            .field("endpoints", &self.endpoints)
+            .finish_non_exhaustive()
     }
 }
 
@@ -99,7 +111,11 @@ where
     pub fn take(&self, server: &Server) -> Option<Open<Body>> {
         let mut waiting = self.waiting.lock();
         let open = waiting.get_mut(server)?;
-        open.retain(|open| open.since.elapsed() < IDLE_TIMEOUT && open.begun.elapsed() < AGE_MAX && !open.sender.is_closed());
+        open.retain(|open| {
+            open.since.elapsed() < IDLE_TIMEOUT
+                && open.begun.elapsed() < AGE_MAX
+                && !open.sender.is_closed()
+        });
         open.pop()
     }
 
@@ -127,7 +143,8 @@ where
     /// Returns a connection to the pool, and evicts servers whose connections have all timed out.
     fn keep(&self, server: Server, open: Open<Body>) {
         let mut waiting = self.waiting.lock();
-        waiting.retain(|_, open| open.last().is_some_and(|open| open.since.elapsed() < IDLE_TIMEOUT));
+        waiting
+            .retain(|_, open| open.last().is_some_and(|open| open.since.elapsed() < IDLE_TIMEOUT));
         let others = waiting.entry(server).or_default();
         if others.len() < IDLE_MAX {
             others.push(Open { since: Instant::now(), ..open });
@@ -153,8 +170,8 @@ enum Failure {
 }
 
 impl Connections {
-    /// Sends a request to one of `addresses`, reusing an idle connection if possible. `config` builds the TLS configuration when
-    /// a new connection is needed.
+    /// Sends a request to one of `addresses`, reusing an idle connection if possible. `config`
+    /// builds the TLS configuration when a new connection is needed.
     pub(super) async fn ask(
         &self,
         addresses: Vec<String>,
@@ -174,7 +191,8 @@ impl Connections {
             }
         }
         let (address, open) = self.open(&addresses, target, config()?).await?;
-        let answer = self.exchange(Server::of(&address, target, identity), open, request, until).await;
+        let answer =
+            self.exchange(Server::of(&address, target, identity), open, request, until).await;
         answer.map_err(|(Failure::Ended(error) | Failure::Other(error))| error)
     }
 
@@ -196,13 +214,21 @@ impl Connections {
     }
 }
 
-async fn exchange(sender: &mut SendRequest<Full<Bytes>>, request: Request<Full<Bytes>>) -> Result<Answer, Failure> {
+async fn exchange(
+    sender: &mut SendRequest<Full<Bytes>>,
+    request: Request<Full<Bytes>>,
+) -> Result<Answer, Failure> {
     let ended = |error: hyper::Error| Failure::Ended(transport_error(&error));
     sender.ready().await.map_err(ended)?;
     let answer = sender.send_request(request).await;
-    let answer = answer.map_err(|error| if error.is_parse() { Failure::Other(error.to_string()) } else { ended(error) })?;
+    let answer = answer.map_err(|error| {
+        if error.is_parse() { Failure::Other(error.to_string()) } else { ended(error) }
+    })?;
     let (head, body) = answer.into_parts();
-    let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|error| Failure::Other(error.to_string()))?;
+    let body = Limited::new(body, ANSWER_BYTES_MAX)
+        .collect()
+        .await
+        .map_err(|error| Failure::Other(error.to_string()))?;
     Ok(Answer { code: head.status, headers: head.headers, body: body.to_bytes() })
 }
 
@@ -231,7 +257,11 @@ mod tests {
                 let given = AtomicUsize::new(0);
                 let answer = service_fn(move |_: Request<Incoming>| {
                     let is_last = given.fetch_add(1, Ordering::SeqCst) + 1 >= answers;
-                    let answer = if is_last { Response::builder().header("connection", "close") } else { Response::builder() };
+                    let answer = if is_last {
+                        Response::builder().header("connection", "close")
+                    } else {
+                        Response::builder()
+                    };
                     async move { answer.body(Full::new(Bytes::from_static(b"yes"))) }
                 });
                 tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), answer));
@@ -240,7 +270,11 @@ mod tests {
         (address, count)
     }
 
-    async fn ask(connections: &Connections, addresses: Vec<String>, time: Duration) -> Result<Answer, String> {
+    async fn ask(
+        connections: &Connections,
+        addresses: Vec<String>,
+        time: Duration,
+    ) -> Result<Answer, String> {
         let target = Target::of_client_config(&serde_json::json!({"url": "http://x"})).unwrap();
         let request = Request::post("/").header("host", "x").body(Full::default()).unwrap();
         connections.ask(addresses, &target, None, || Ok(None), request, Instant::now() + time).await
@@ -252,10 +286,19 @@ mod tests {
             let (address, count) = server(answers).await;
             let connections = Connections::default();
             for _ in 0..4 {
-                let answer = ask(&connections, vec![address.clone()], Duration::from_secs(60)).await.unwrap();
-                assert_eq!((answer.code, answer.body.as_ref()), (StatusCode::OK, b"yes".as_slice()));
+                let answer = ask(&connections, vec![address.clone()], Duration::from_secs(60))
+                    .await
+                    .unwrap();
+                assert_eq!(
+                    (answer.code, answer.body.as_ref()),
+                    (StatusCode::OK, b"yes".as_slice())
+                );
             }
-            assert_eq!(count.load(Ordering::SeqCst), expected, "{answers} responses per connection");
+            assert_eq!(
+                count.load(Ordering::SeqCst),
+                expected,
+                "{answers} responses per connection"
+            );
         }
     }
 
@@ -268,7 +311,11 @@ mod tests {
         let error = ask(&connections, vec![silent.clone()], Duration::from_millis(100)).await.err();
         assert_eq!(error.as_deref(), Some("context deadline exceeded"));
         for _ in 0..20 {
-            assert!(ask(&connections, vec![silent.clone(), there.clone()], Duration::from_secs(60)).await.is_ok());
+            assert!(
+                ask(&connections, vec![silent.clone(), there.clone()], Duration::from_secs(60))
+                    .await
+                    .is_ok()
+            );
         }
     }
 
@@ -280,7 +327,8 @@ mod tests {
         let key = Server::of(&address, &target, None);
         let (_, mut open) = connections.open(&[address], &target, None).await.unwrap();
         for _ in 0..3 {
-            let request = Request::post("/").header("host", "x").body(Full::<Bytes>::default()).unwrap();
+            let request =
+                Request::post("/").header("host", "x").body(Full::<Bytes>::default()).unwrap();
             let answer = open.sender.send_request(request).await.unwrap();
             connections.keep_when_read(key.clone(), open);
             answer.into_body().collect().await.unwrap();

@@ -1,5 +1,5 @@
-//! Client credentials for webhooks that authenticate their callers. They come from a kubeconfig in which each user entry is named
-//! after the webhook server it applies to.
+//! Client credentials for webhooks that authenticate their callers. They come from a kubeconfig in
+//! which each user entry is named after the webhook server it applies to.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#authenticate-apiservers>
 
@@ -39,8 +39,12 @@ impl PartialEq for Credentials {
 impl Eq for Credentials {}
 
 impl Credentials {
-    /// Parses a kubeconfig. `read` loads each referenced file and receives the path exactly as written in the kubeconfig.
-    pub fn parse(text: &[u8], read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static) -> Result<Self, String> {
+    /// Parses a kubeconfig. `read` loads each referenced file and receives the path exactly as
+    /// written in the kubeconfig.
+    pub fn parse(
+        text: &[u8],
+        read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static,
+    ) -> Result<Self, String> {
         let text = text.to_vec();
         let known = Reloading::new(move || {
             let (by_server, current) = kubeconfig::users(&text, &read)?;
@@ -67,7 +71,9 @@ impl Known {
 
     fn named(&self, server: &str) -> Option<&Credential> {
         let ends = server.match_indices('.').map(|(dot, _)| format!("*{}", &server[dot..]));
-        self.by_server.get(server).or_else(|| ends.into_iter().find_map(|end| self.by_server.get(&end)))
+        self.by_server
+            .get(server)
+            .or_else(|| ends.into_iter().find_map(|end| self.by_server.get(&end)))
     }
 }
 
@@ -79,7 +85,10 @@ mod tests {
     #[test]
     fn most_specific_server_name_wins() {
         let users = ["a.n.svc:8443", "a.n.svc", "*.svc", "*", "other"];
-        let users: Vec<String> = users.iter().map(|name| format!("{{name: '{name}', user: {{token: '{name}'}}}}")).collect();
+        let users: Vec<String> = users
+            .iter()
+            .map(|name| format!("{{name: '{name}', user: {{token: '{name}'}}}}"))
+            .collect();
         let parse = |text: String| Credentials::parse(text.as_bytes(), |_| Ok(Vec::new())).unwrap();
         let context = "current-context: c, contexts: [{name: c, context: {user: other}}]";
         let all = parse(format!("{{users: [{}], {context}}}", users.join(", ")));

@@ -1,7 +1,8 @@
-//! Endpoint selection: tries a server's addresses in random order and returns the first connection that succeeds.
+//! Endpoint selection: tries a server's addresses in random order and returns the first connection
+//! that succeeds.
 //!
-//! Recently unresponsive endpoints are tried last, because a Service keeps listing the pods of a failed node for most of a
-//! minute.
+//! Recently unresponsive endpoints are tried last, because a Service keeps listing the pods of a
+//! failed node for most of a minute.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -40,7 +41,8 @@ impl Endpoints {
         }
     }
 
-    /// Tries the addresses in order, starting each attempt when an earlier one fails or after [`HEAD_START`].
+    /// Tries the addresses in order, starting each attempt when an earlier one fails or after
+    /// [`HEAD_START`].
     ///
     /// # Errors
     /// The first error, if every attempt fails.
@@ -90,9 +92,15 @@ mod tests {
         };
         assert_eq!(endpoints.connect(&addresses, connect).await, Ok(("there".to_owned(), ())));
         for _ in 0..20 {
-            assert_eq!(endpoints.in_order(addresses.to_vec()).last().map(String::as_str), Some("gone"));
+            assert_eq!(
+                endpoints.in_order(addresses.to_vec()).last().map(String::as_str),
+                Some("gone")
+            );
         }
-        assert_eq!(endpoints.connect(&addresses[1..2], connect).await, Err("connection refused".to_owned()));
+        assert_eq!(
+            endpoints.connect(&addresses[1..2], connect).await,
+            Err("connection refused".to_owned())
+        );
         assert_eq!(endpoints.connect(&[], connect).await, Err("no address".to_owned()));
     }
 }

@@ -1,6 +1,8 @@
-//! A client for webhooks that the operator configures with a kubeconfig file instead of registering them through the API.
+//! A client for webhooks that the operator configures with a kubeconfig file instead of registering
+//! them through the API.
 //!
-//! The client is built from the kubeconfig and a function that reads referenced files. It sends JSON requests with a deadline.
+//! The client is built from the kubeconfig and a function that reads referenced files. It sends
+//! JSON requests with a deadline.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/webhook/#configuration-file-format>
 
 use std::{
@@ -41,10 +43,17 @@ struct Endpoint {
 }
 
 impl Server {
-    /// Parses a kubeconfig. `read` loads each referenced file and receives the path exactly as written in the kubeconfig.
-    pub fn parse(text: &[u8], read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static) -> Result<Self, String> {
+    /// Parses a kubeconfig. `read` loads each referenced file and receives the path exactly as
+    /// written in the kubeconfig.
+    pub fn parse(
+        text: &[u8],
+        read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static,
+    ) -> Result<Self, String> {
         let text = text.to_vec();
-        Ok(Self { endpoint: Reloading::new(move || Endpoint::parse(&text, &read))?, connections: Arc::default() })
+        Ok(Self {
+            endpoint: Reloading::new(move || Endpoint::parse(&text, &read))?,
+            connections: Arc::default(),
+        })
     }
 
     /// Reads a kubeconfig file. Relative paths are resolved against the file's directory.
@@ -56,7 +65,9 @@ impl Server {
 
     /// Posts JSON and returns the parsed response body, or null if the body is not JSON.
     pub async fn post(&self, body: &Value, deadline: Duration) -> Result<Value, String> {
-        self.exchange(body, tokio::time::Instant::now() + deadline).await.map_err(|failure| failure.error)
+        self.exchange(body, tokio::time::Instant::now() + deadline)
+            .await
+            .map_err(|failure| failure.error)
     }
 
     /// Like [`Self::post`], but retries temporary failures with backoff.
@@ -65,12 +76,17 @@ impl Server {
     }
 
     /// Like [`Self::ask`], with the details of a failure.
-    pub async fn post_with_retries(&self, body: &Value, deadline: Duration) -> Result<Value, Failure> {
+    pub async fn post_with_retries(
+        &self,
+        body: &Value,
+        deadline: Duration,
+    ) -> Result<Value, Failure> {
         let until = tokio::time::Instant::now() + deadline;
         let mut pause = PAUSE;
         for _ in 1..ATTEMPTS {
             match self.exchange(body, until).await {
-                Err(failure) if failure.is_temporary && tokio::time::Instant::now() + pause < until => {}
+                Err(failure)
+                    if failure.is_temporary && tokio::time::Instant::now() + pause < until => {}
                 answered => return answered,
             }
             tokio::time::sleep(pause.mul_f64(rand::random_range(1.0..1.2))).await;
@@ -82,14 +98,22 @@ impl Server {
     async fn exchange(&self, body: &Value, until: tokio::time::Instant) -> Result<Value, Failure> {
         let endpoint = self.endpoint.at(Instant::now());
         let target = &endpoint.target;
-        let request = if endpoint.tls.is_some() { Request::builder().uri(&target.path) } else { proxy::plain_request(target) };
+        let request = if endpoint.tls.is_some() {
+            Request::builder().uri(&target.path)
+        } else {
+            proxy::plain_request(target)
+        };
         let mut request = request.method(Method::POST);
-        request = request.header(header::CONTENT_TYPE, "application/json").header(header::ACCEPT, "application/json");
+        request = request
+            .header(header::CONTENT_TYPE, "application/json")
+            .header(header::ACCEPT, "application/json");
         request = request.header(header::HOST, target.host_header()?);
         if let Some(authorization) = &endpoint.credential.authorization {
             request = request.header(header::AUTHORIZATION, authorization);
         }
-        let request = request.body(Full::new(Bytes::from(body.to_string()))).map_err(|error| error.to_string())?;
+        let request = request
+            .body(Full::new(Bytes::from(body.to_string())))
+            .map_err(|error| error.to_string())?;
         let addresses = vec![target.authority()];
         let work = self.connections.ask(
             addresses,
@@ -100,10 +124,13 @@ impl Server {
             until,
         );
         let answered = tokio::time::timeout_at(until, work).await;
-        let Answer { code, headers, body } = answered.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))?;
+        let Answer { code, headers, body } =
+            answered.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))?;
         if !code.is_success() {
-            let error = format!("the server returned {code}: {}", String::from_utf8_lossy(&body).trim());
-            let is_temporary = matches!(code.as_u16(), 429 | 500 | 504) || headers.contains_key(header::RETRY_AFTER);
+            let error =
+                format!("the server returned {code}: {}", String::from_utf8_lossy(&body).trim());
+            let is_temporary = matches!(code.as_u16(), 429 | 500 | 504)
+                || headers.contains_key(header::RETRY_AFTER);
             return Err(Failure { error, code: Some(code), is_temporary });
         }
         Ok(serde_json::from_slice(&body).unwrap_or_default())
@@ -127,8 +154,11 @@ impl From<String> for Failure {
 
 impl Endpoint {
     fn parse(text: &[u8], read: &impl Fn(&Path) -> io::Result<Vec<u8>>) -> Result<Self, String> {
-        let (cluster, user) = Kubeconfig::parse(text).and_then(|config| config.resolve()).map_err(|error| error.to_string())?;
-        let url = url::Url::parse(&cluster.server).map_err(|error| format!("server {:?}: {error}", cluster.server))?;
+        let (cluster, user) = Kubeconfig::parse(text)
+            .and_then(|config| config.resolve())
+            .map_err(|error| error.to_string())?;
+        let url = url::Url::parse(&cluster.server)
+            .map_err(|error| format!("server {:?}: {error}", cluster.server))?;
         let authorities = cluster.ca_certificates(read).map_err(|error| error.to_string())?;
         let config = serde_json::json!({ "url": cluster.server });
         let mut target = Target::of_client_config(&config)?;
@@ -155,20 +185,23 @@ impl Endpoint {
     }
 }
 
-/// The credentials of each user of a kubeconfig by name, and the name of the current context's user.
+/// The credentials of each user of a kubeconfig by name, and the name of the current context's
+/// user.
 pub(super) fn users(
     text: &[u8],
     read: &impl Fn(&Path) -> io::Result<Vec<u8>>,
 ) -> Result<(BTreeMap<String, Credential>, Option<String>), String> {
     let config = Kubeconfig::parse(text).map_err(|error| error.to_string())?;
     let current = config.context().map(|context| context.user.clone());
-    let users = config.users.into_iter().map(|named| Ok((named.name, credential(&named.user, read)?)));
+    let users =
+        config.users.into_iter().map(|named| Ok((named.name, credential(&named.user, read)?)));
     Ok((users.collect::<Result<_, String>>()?, current))
 }
 
 fn credential(user: &User, read: ReadFile<'_>) -> Result<Credential, String> {
     let authorization = user.authorization(read).map_err(|error| error.to_string())?;
-    let authorization = authorization.map(HeaderValue::try_from).transpose().map_err(|error| error.to_string())?;
+    let authorization =
+        authorization.map(HeaderValue::try_from).transpose().map_err(|error| error.to_string())?;
     let certificate = user.certificate(read).map_err(|error| error.to_string())?;
     let key = user.key(read).map_err(|error| error.to_string())?;
     let identity = certificate.zip(key).map(|(certificate, key)| Identity { certificate, key });
@@ -185,15 +218,23 @@ mod tests {
 
     #[test]
     fn current_context_selects_cluster_and_user() {
-        let text = "{current-context: b, contexts: [{name: b, context: {cluster: two, user: me}}], clusters: [\
-            {name: one, cluster: {server: 'https://one'}}, {name: two, cluster: {server: 'http://two:81/x', certificate-authority: ca}}],\
-            users: [{name: me, user: {token: t}}]}";
+        let text = "{current-context: b, contexts: [{name: b, context: {cluster: two, user: \
+                    me}}], clusters: [{name: one, cluster: {server: 'https://one'}}, {name: two, \
+                    cluster: {server: 'http://two:81/x', certificate-authority: ca}}],users: \
+                    [{name: me, user: {token: t}}]}";
         let endpoint = Endpoint::parse(text.as_bytes(), &|_: &Path| Ok(Vec::new())).unwrap();
-        assert_eq!((endpoint.target.host.as_str(), endpoint.target.port, endpoint.target.path.as_str()), ("two", 81, "/x"));
+        assert_eq!(
+            (endpoint.target.host.as_str(), endpoint.target.port, endpoint.target.path.as_str()),
+            ("two", 81, "/x")
+        );
         assert!(endpoint.tls.is_none() && endpoint.credential.authorization.unwrap() == "Bearer t");
-        let missing = Server::parse(text.as_bytes(), |_| Err(io::ErrorKind::NotFound.into())).unwrap_err();
+        let missing =
+            Server::parse(text.as_bytes(), |_| Err(io::ErrorKind::NotFound.into())).unwrap_err();
         assert!(missing.starts_with("ca: "), "{missing}");
-        assert_eq!(Server::parse(b"{}", |_| Ok(Vec::new())).unwrap_err(), "the kubeconfig selects no cluster");
+        assert_eq!(
+            Server::parse(b"{}", |_| Ok(Vec::new())).unwrap_err(),
+            "the kubeconfig selects no cluster"
+        );
     }
 
     #[tokio::test]
@@ -205,20 +246,31 @@ mod tests {
                 let is_first = count.fetch_add(1, Ordering::SeqCst) == 0;
                 async move { answer_json(if is_first { code } else { 200 }, &serde_json::json!({})) }
             });
-            let answer = webhook.await.in_kubeconfig("/").ask(&Value::Null, Duration::from_secs(60)).await;
-            assert_eq!((answer.is_ok(), calls.load(Ordering::SeqCst)), (expected == 2, expected), "{code}");
+            let answer =
+                webhook.await.in_kubeconfig("/").ask(&Value::Null, Duration::from_secs(60)).await;
+            assert_eq!(
+                (answer.is_ok(), calls.load(Ordering::SeqCst)),
+                (expected == 2, expected),
+                "{code}"
+            );
         }
     }
 
     #[tokio::test]
     async fn tls_server_name_overrides_the_verified_host_name() {
-        let webhook = Extension::start(&["webhook.example"], None, |_| async { answer_json(200, &serde_json::json!({})) }).await;
+        let webhook = Extension::start(&["webhook.example"], None, |_| async {
+            answer_json(200, &serde_json::json!({}))
+        })
+        .await;
         let config = webhook.client_config("/");
         for (name, is_good) in [("webhook.example", true), ("", false)] {
             let cluster = serde_json::json!({
-                "server": config["url"], "certificate-authority-data": config["caBundle"], "tls-server-name": name,
+                "server": config["url"],
+                "certificate-authority-data": config["caBundle"],
+                "tls-server-name": name,
             });
-            let kubeconfig = serde_json::json!({ "clusters": [{ "cluster": cluster }] }).to_string();
+            let kubeconfig =
+                serde_json::json!({ "clusters": [{ "cluster": cluster }] }).to_string();
             let server = Server::parse(kubeconfig.as_bytes(), |_| Ok(Vec::new())).unwrap();
             let answer = server.post(&Value::Null, Duration::from_secs(60)).await;
             assert_eq!(answer.is_ok(), is_good, "{name}: {answer:?}");

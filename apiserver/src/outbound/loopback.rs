@@ -1,5 +1,6 @@
-//! Webhooks served through the API itself: the `kubernetes` Service resolves to this server, which forwards to the aggregated API
-//! server for the path. The call is made in process, without a connection, as this server's own user.
+//! Webhooks served through the API itself: the `kubernetes` Service resolves to this server, which
+//! forwards to the aggregated API server for the path. The call is made in process, without a
+//! connection, as this server's own user.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -15,7 +16,8 @@ use crate::call::Call;
 
 /// Whether the target is the `default/kubernetes` Service on port 443.
 pub(super) fn is_loopback_target(target: &Target) -> bool {
-    let service = target.service.as_ref().map(|(namespace, name)| (namespace.as_str(), name.as_str()));
+    let service =
+        target.service.as_ref().map(|(namespace, name)| (namespace.as_str(), name.as_str()));
     target.port == 443 && service == Some(("default", "kubernetes"))
 }
 
@@ -27,7 +29,10 @@ pub struct Loopback(Arc<OnceLock<Box<Ask>>>);
 
 impl Loopback {
     /// Sets the function that serves loopback requests.
-    pub fn set_handler(&self, ask: impl Fn(Call) -> BoxFuture<'static, Result<Answer, String>> + Send + Sync + 'static) {
+    pub fn set_handler(
+        &self,
+        ask: impl Fn(Call) -> BoxFuture<'static, Result<Answer, String>> + Send + Sync + 'static,
+    ) {
         // Set only once: each storage belongs to one server.
         let _ = self.0.set(Box::new(ask));
     }
@@ -36,8 +41,14 @@ impl Loopback {
     ///
     /// # Errors
     /// The path is invalid, the server is still starting, or the request times out.
-    pub(super) async fn ask(&self, path: &str, body: &Value, deadline: Duration) -> Result<Answer, String> {
-        let path = path.parse::<http::Uri>().map_err(|error| format!("invalid path {path:?}: {error}"))?;
+    pub(super) async fn ask(
+        &self,
+        path: &str,
+        body: &Value,
+        deadline: Duration,
+    ) -> Result<Answer, String> {
+        let path =
+            path.parse::<http::Uri>().map_err(|error| format!("invalid path {path:?}: {error}"))?;
         let mut call = Call::internal(Method::POST, path, body);
         for name in [header::CONTENT_TYPE, header::ACCEPT] {
             call.headers.insert(name, HeaderValue::from_static("application/json"));

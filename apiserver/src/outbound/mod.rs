@@ -1,8 +1,8 @@
 //! Outbound requests to extension servers: webhooks and aggregated API servers.
 //!
-//! The destination is a `clientConfig`: a URL, or a Service that is resolved from the cache. Error messages match
-//! kube-apiserver's client. Reaching a Service needs no service proxy or cluster DNS, because the API server connects directly to
-//! one of the Service's endpoints.
+//! The destination is a `clientConfig`: a URL, or a Service that is resolved from the cache. Error
+//! messages match kube-apiserver's client. Reaching a Service needs no service proxy or cluster
+//! DNS, because the API server connects directly to one of the Service's endpoints.
 
 pub mod connections;
 mod credentials;
@@ -64,7 +64,8 @@ pub struct Identity {
 impl Identity {
     /// Builds a resolver that presents this certificate in every handshake.
     pub fn resolver(&self) -> Result<Arc<dyn ResolvesClientCert>, String> {
-        let chain = CertificateDer::pem_slice_iter(&self.certificate).collect::<Result<Vec<_>, _>>();
+        let chain =
+            CertificateDer::pem_slice_iter(&self.certificate).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|error| format!("{error:?}"))?;
         let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(|error| format!("{error:?}"))?;
         let key = CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider());
@@ -97,8 +98,9 @@ impl Target {
     /// Parses the `clientConfig` of a webhook.
     pub fn of_client_config(config: &Value) -> Result<Self, String> {
         let bundle = config["caBundle"].as_str().unwrap_or_default();
-        let authorities =
-            BASE64_STANDARD.decode(bundle).map_err(|_| "unable to load root certificates: not base64".to_owned())?;
+        let authorities = BASE64_STANDARD
+            .decode(bundle)
+            .map_err(|_| "unable to load root certificates: not base64".to_owned())?;
         if let Some(text) = config["url"].as_str() {
             let url = url::Url::parse(text).map_err(|error| format!("Unparsable URL: {error}"))?;
             let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
@@ -137,14 +139,16 @@ impl Target {
         })
     }
 
-    /// Returns the target of an APIService that is backed by a Service; `None` for a locally served APIService.
+    /// Returns the target of an APIService that is backed by a Service; `None` for a locally served
+    /// APIService.
     #[must_use]
     pub fn of_api_service(object: &Value) -> Option<Result<Self, String>> {
         let spec = &object["spec"];
         if !spec["service"].is_object() {
             return None;
         }
-        let config = serde_json::json!({ "service": spec["service"], "caBundle": spec["caBundle"] });
+        let config =
+            serde_json::json!({ "service": spec["service"], "caBundle": spec["caBundle"] });
         let insecure = spec["insecureSkipTLSVerify"] == true;
         Some(Self::of_client_config(&config).map(|target| Self { insecure, ..target }))
     }
@@ -198,15 +202,21 @@ async fn send(
 }
 
 /// Connects to a target, in plaintext if `config` is `None`.
-async fn connect<B>(address: &str, target: &Target, config: Option<Arc<ClientConfig>>) -> Result<http1::SendRequest<B>, String>
+async fn connect<B>(
+    address: &str,
+    target: &Target,
+    config: Option<Arc<ClientConfig>>,
+) -> Result<http1::SendRequest<B>, String>
 where
     B: hyper::body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let Some(config) = config else {
-        return http1_handshake(in_time(address, proxy::connect_plain(address, target)).await?).await;
+        return http1_handshake(in_time(address, proxy::connect_plain(address, target)).await?)
+            .await;
     };
-    let name = if target.certificate_name.is_empty() { &target.host } else { &target.certificate_name };
+    let name =
+        if target.certificate_name.is_empty() { &target.host } else { &target.certificate_name };
     let name = ServerName::try_from(name.clone()).map_err(|error| error.to_string())?;
     let secured = async {
         let stream = match proxy::of(target) {
@@ -220,21 +230,28 @@ where
 
 async fn dial(address: &str) -> Result<TcpStream, String> {
     let stream = TcpStream::connect(address).await;
-    let stream = stream.map_err(|error| format!("dial tcp {address}: connect: {}", reason(&error)))?;
+    let stream =
+        stream.map_err(|error| format!("dial tcp {address}: connect: {}", reason(&error)))?;
     prepare(&stream);
     Ok(stream)
 }
 
-/// Whether an address is unreachable or times out. A refused connection does not count, because its host is up.
+/// Whether an address is unreachable or times out. A refused connection does not count, because its
+/// host is up.
 pub async fn has_vanished(address: &str) -> bool {
     use std::io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
     match tokio::time::timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await {
-        Ok(connected) => connected.is_err_and(|error| matches!(error.kind(), HostUnreachable | NetworkUnreachable | TimedOut)),
+        Ok(connected) => connected.is_err_and(|error| {
+            matches!(error.kind(), HostUnreachable | NetworkUnreachable | TimedOut)
+        }),
         Err(_) => true,
     }
 }
 
-async fn in_time<T>(address: &str, connect: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+async fn in_time<T>(
+    address: &str,
+    connect: impl Future<Output = Result<T, String>>,
+) -> Result<T, String> {
     let connected = tokio::time::timeout(CONNECT_DEADLINE, connect).await;
     connected.unwrap_or_else(|_| Err(format!("dial tcp {address}: i/o timeout")))
 }
@@ -245,14 +262,17 @@ where
     B: hyper::body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
+    let (sender, connection) =
+        http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
     tokio::spawn(connection.with_upgrades());
     Ok(sender)
 }
 
-/// Formats an HTTP error. A connection that closes before the response is reported as `EOF`, as in Go.
+/// Formats an HTTP error. A connection that closes before the response is reported as `EOF`, as in
+/// Go.
 pub(crate) fn transport_error(error: &hyper::Error) -> String {
-    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<std::io::Error>());
+    let cause =
+        std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<std::io::Error>());
     let is_end = cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::UnexpectedEof);
     if is_end || error.is_incomplete_message() { "EOF".to_owned() } else { error.to_string() }
 }
@@ -275,14 +295,18 @@ pub async fn exchange(
 ) -> Result<Answer, String> {
     let work = async {
         let (head, body) = send(address, target, config, request).await?.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|error| error.to_string())?;
+        let body = Limited::new(body, ANSWER_BYTES_MAX)
+            .collect()
+            .await
+            .map_err(|error| error.to_string())?;
         Ok(Answer { code: head.status, headers: head.headers, body: body.to_bytes() })
     };
     let answered = tokio::time::timeout(deadline, work).await;
     answered.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
 }
 
-/// Posts JSON and parses the JSON response within `deadline`. Transport errors include the method and URL, as in Go's client.
+/// Posts JSON and parses the JSON response within `deadline`. Transport errors include the method
+/// and URL, as in Go's client.
 pub async fn post_json(
     storage: &Storage,
     target: &Target,
@@ -304,12 +328,14 @@ pub async fn post_json(
         .header(header::HOST, target.host_header()?)
         .body(Full::new(Bytes::from(body.to_string())))
         .map_err(|error| error.to_string())?;
-    if let Some(authorization) = credential.and_then(|credential| credential.authorization.clone()) {
+    if let Some(authorization) = credential.and_then(|credential| credential.authorization.clone())
+    {
         request.headers_mut().insert(header::AUTHORIZATION, authorization);
     }
     let identity = credential.and_then(|credential| credential.identity.as_ref());
     let until = tokio::time::Instant::now() + deadline;
-    let secured = || tls::config(target.trust(), identity.map(Identity::resolver).transpose()?).map(Some);
+    let secured =
+        || tls::config(target.trust(), identity.map(Identity::resolver).transpose()?).map(Some);
     let answered = async {
         let addresses = addresses(storage, target).await?;
         storage.connections.ask(addresses, target, identity, secured, request, until).await
@@ -322,30 +348,45 @@ pub async fn post_json(
 /// Parses the JSON object in a response.
 ///
 /// # Errors
-/// The status is an error, or the body is empty or malformed. Messages match kube-apiserver's client.
+/// The status is an error, or the body is empty or malformed. Messages match kube-apiserver's
+/// client.
 pub fn parse_response(answer: Answer) -> Result<Value, String> {
     let Answer { code, headers, body } = answer;
     if !code.is_success() {
         return Err(refusal(code.as_u16(), &String::from_utf8_lossy(&body)));
     }
     if body.is_empty() {
-        let type_ = headers.get(header::CONTENT_TYPE).and_then(|type_| type_.to_str().ok()).unwrap_or("application/json");
-        return Err(format!("0-length response with status code: {} and content type: {type_}", code.as_u16()));
+        let type_ = headers
+            .get(header::CONTENT_TYPE)
+            .and_then(|type_| type_.to_str().ok())
+            .unwrap_or("application/json");
+        return Err(format!(
+            "0-length response with status code: {} and content type: {type_}",
+            code.as_u16()
+        ));
     }
     read(&body).map_err(|error| format!("couldn't get version/kind; json parse error: {error}"))
 }
 
-/// Parses a response body. Non-JSON text is treated as a string, because Kubernetes would parse it as a YAML scalar.
+/// Parses a response body. Non-JSON text is treated as a string, because Kubernetes would parse it
+/// as a YAML scalar.
 fn read(body: &[u8]) -> Result<Value, String> {
     let answer = match serde_json::from_slice(body) {
-        Err(error) if body.trim_ascii_start().starts_with(b"{") => return Err(go_syntax_error(&error, body)),
+        Err(error) if body.trim_ascii_start().starts_with(b"{") => {
+            return Err(go_syntax_error(&error, body));
+        }
         Err(_) => Value::from(""),
         Ok(answer) => answer,
     };
-    if matches!(answer, Value::Object(_) | Value::Null) { Ok(answer) } else { Err(not_an_object(&answer)) }
+    if matches!(answer, Value::Object(_) | Value::Null) {
+        Ok(answer)
+    } else {
+        Err(not_an_object(&answer))
+    }
 }
 
-/// Returns the message from an error response's Status body, falling back to a generic message for the status code.
+/// Returns the message from an error response's Status body, falling back to a generic message for
+/// the status code.
 fn refusal(code: u16, body: &str) -> String {
     let parsed: Status = serde_json::from_str(body).unwrap_or_default();
     if parsed.kind == "Status" && parsed.status != "Success" && !parsed.message.is_empty() {
@@ -359,13 +400,19 @@ fn refusal(code: u16, body: &str) -> String {
         405 => "the server does not allow this method on the requested resource".to_owned(),
         409 => "the server reported a conflict".to_owned(),
         422 => "the server rejected our request due to an error in our request".to_owned(),
-        429 => "the server has received too many requests and has asked us to try again later".to_owned(),
+        429 => "the server has received too many requests and has asked us to try again later"
+            .to_owned(),
         503 => "the server is currently unable to handle the request".to_owned(),
-        504 => {
-            "the server was unable to return a response in the time allotted, but may still be processing the request".to_owned()
-        }
-        code if code >= 500 => format!("an error on the server ({:?}) has prevented the request from succeeding", body.trim()),
-        _ => format!("the server responded with the status code {code} but did not return more information"),
+        504 => "the server was unable to return a response in the time allotted, but may still be \
+                processing the request"
+            .to_owned(),
+        code if code >= 500 => format!(
+            "an error on the server ({:?}) has prevented the request from succeeding",
+            body.trim()
+        ),
+        _ => format!(
+            "the server responded with the status code {code} but did not return more information"
+        ),
     }
 }
 
@@ -387,11 +434,16 @@ mod tests {
 
     #[test]
     fn client_configs_are_services_or_urls() {
-        let target =
-            Target::of_client_config(&json!({"service": {"namespace": "n", "name": "s", "path": "x", "port": 8443}})).unwrap();
+        let target = Target::of_client_config(
+            &json!({"service": {"namespace": "n", "name": "s", "path": "x", "port": 8443}}),
+        )
+        .unwrap();
         assert_eq!(target.url(&target.path), "https://s.n.svc:8443/x");
         let target = Target::of_client_config(&json!({"url": "https://h.example/p?q=1"})).unwrap();
-        assert_eq!((target.host.as_str(), target.port, target.path.as_str()), ("h.example", 443, "/p?q=1"));
+        assert_eq!(
+            (target.host.as_str(), target.port, target.path.as_str()),
+            ("h.example", 443, "/p?q=1")
+        );
         assert!(Target::of_client_config(&json!({"url": "x"})).is_err());
     }
 
@@ -399,7 +451,10 @@ mod tests {
     fn system_roots_are_used_without_ca_bundle() {
         let target = |config: Value| Target::of_client_config(&config).unwrap();
         assert!(matches!(target(json!({"url": "https://h.example"})).trust(), tls::Trust::Machine));
-        assert!(matches!(target(json!({"url": "https://h.example", "caBundle": "eA=="})).trust(), tls::Trust::Authorities(b"x")));
+        assert!(matches!(
+            target(json!({"url": "https://h.example", "caBundle": "eA=="})).trust(),
+            tls::Trust::Authorities(b"x")
+        ));
     }
 
     #[test]
@@ -408,11 +463,19 @@ mod tests {
         assert_eq!(read(b"{"), Err("unexpected end of JSON input".to_owned()));
         let of_text = read(b"<html>").unwrap_err();
         assert!(
-            of_text.starts_with("json: cannot unmarshal string into Go value of type struct { APIVersion string"),
+            of_text.starts_with(
+                "json: cannot unmarshal string into Go value of type struct { APIVersion string"
+            ),
             "{of_text}"
         );
-        assert_eq!(refusal(400, r#"{"kind": "Status", "status": "Failure", "message": "not you"}"#), "not you");
+        assert_eq!(
+            refusal(400, r#"{"kind": "Status", "status": "Failure", "message": "not you"}"#),
+            "not you"
+        );
         assert_eq!(refusal(404, "not here"), "the server could not find the requested resource");
-        assert_eq!(refusal(422, ""), "the server rejected our request due to an error in our request");
+        assert_eq!(
+            refusal(422, ""),
+            "the server rejected our request due to an error in our request"
+        );
     }
 }

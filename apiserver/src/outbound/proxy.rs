@@ -1,7 +1,9 @@
-//! Egress through a proxy, configured by the environment or by a kubeconfig, for networks without a direct route.
+//! Egress through a proxy, configured by the environment or by a kubeconfig, for networks without a
+//! direct route.
 //!
-//! Opens a tunnel to the target through the proxy. A plain HTTP request is instead forwarded by an HTTP proxy, because such
-//! proxies usually allow tunnels only to port 443. Services are inside the cluster and are reached directly.
+//! Opens a tunnel to the target through the proxy. A plain HTTP request is instead forwarded by an
+//! HTTP proxy, because such proxies usually allow tunnels only to port 443. Services are inside the
+//! cluster and are reached directly.
 //! <https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeconfig/#proxy>
 
 use std::{
@@ -36,12 +38,22 @@ pub(super) type Route = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// `HTTPS_PROXY` and `NO_PROXY`, read on first use.
 static ENVIRONMENT: LazyLock<(Matcher, NoProxy)> = LazyLock::new(|| {
-    let value = |names: [&str; 2]| names.into_iter().find_map(|name| std::env::var(name).ok().filter(|value| !value.is_empty()));
-    parse(&value(["HTTPS_PROXY", "https_proxy"]).unwrap_or_default(), &value(["NO_PROXY", "no_proxy"]).unwrap_or_default())
+    let value = |names: [&str; 2]| {
+        names
+            .into_iter()
+            .find_map(|name| std::env::var(name).ok().filter(|value| !value.is_empty()))
+    };
+    parse(
+        &value(["HTTPS_PROXY", "https_proxy"]).unwrap_or_default(),
+        &value(["NO_PROXY", "no_proxy"]).unwrap_or_default(),
+    )
 });
 
 fn parse(https_proxy: &str, no_proxy: &str) -> (Matcher, NoProxy) {
-    (Matcher::builder().https(https_proxy).build(), NoProxy::parse(no_proxy).including_parent_domains())
+    (
+        Matcher::builder().https(https_proxy).build(),
+        NoProxy::parse(no_proxy).including_parent_domains(),
+    )
 }
 
 /// The proxy to use for a target, if any.
@@ -52,15 +64,18 @@ pub(super) fn of(target: &Target) -> Option<Intercept> {
     of_kubeconfig(target)
 }
 
-/// The proxy that the target's kubeconfig names. `None` if it names none, or if its URL is not a proxy's.
+/// The proxy that the target's kubeconfig names. `None` if it names none, or if its URL is not a
+/// proxy's.
 pub(super) fn of_kubeconfig(target: &Target) -> Option<Intercept> {
     Matcher::builder().all(target.proxy.as_str()).build().intercept(&uri(target)?)
 }
 
 /// Loopback addresses and Services bypass the environment's proxy.
 fn of_environment((proxy, no_proxy): &(Matcher, NoProxy), target: &Target) -> Option<Intercept> {
-    let is_here = target.host == "localhost" || target.host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
-    let is_direct = is_here || target.service.is_some() || no_proxy.matches(&target.host, target.port);
+    let is_here = target.host == "localhost"
+        || target.host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
+    let is_direct =
+        is_here || target.service.is_some() || no_proxy.matches(&target.host, target.port);
     if is_direct { None } else { proxy.intercept(&uri(target)?) }
 }
 
@@ -68,8 +83,13 @@ fn uri(target: &Target) -> Option<Uri> {
     Uri::builder().scheme("https").authority(target.authority()).path_and_query("/").build().ok()
 }
 
-/// Connects to a target through a proxy. An HTTPS proxy is verified with the target's TLS configuration.
-pub(super) async fn connect(proxy: &Intercept, target: &Target, config: &Arc<ClientConfig>) -> Result<Route, String> {
+/// Connects to a target through a proxy. An HTTPS proxy is verified with the target's TLS
+/// configuration.
+pub(super) async fn connect(
+    proxy: &Intercept,
+    target: &Target,
+    config: &Arc<ClientConfig>,
+) -> Result<Route, String> {
     if is_socks(proxy) {
         return socks(address(proxy, 1080), proxy, target).await.map(Either::Left);
     }
@@ -77,16 +97,20 @@ pub(super) async fn connect(proxy: &Intercept, target: &Target, config: &Arc<Cli
     tunnel(stream, proxy, target).await
 }
 
-/// Opens a connection for plain HTTP requests to a target, which [`plain_request`] builds. `HTTPS_PROXY` does not apply.
+/// Opens a connection for plain HTTP requests to a target, which [`plain_request`] builds.
+/// `HTTPS_PROXY` does not apply.
 pub(super) async fn connect_plain(target_address: &str, target: &Target) -> Result<Route, String> {
     match of_kubeconfig(target) {
         None => dial(target_address).await.map(Either::Left),
-        Some(proxy) if is_socks(&proxy) => socks(address(&proxy, 1080), &proxy, target).await.map(Either::Left),
+        Some(proxy) if is_socks(&proxy) => {
+            socks(address(&proxy, 1080), &proxy, target).await.map(Either::Left)
+        }
         Some(proxy) => dial_proxy(&proxy, || tls::config(target.trust(), None)).await,
     }
 }
 
-/// Starts a plain HTTP request to a target. An HTTP proxy needs the absolute URL, and its credentials in every request.
+/// Starts a plain HTTP request to a target. An HTTP proxy needs the absolute URL, and its
+/// credentials in every request.
 pub(super) fn plain_request(target: &Target) -> Builder {
     let Some(proxy) = of_kubeconfig(target).filter(|proxy| !is_socks(proxy)) else {
         return Request::builder().uri(&target.path);
@@ -108,7 +132,10 @@ fn address(proxy: &Intercept, default_port: u16) -> String {
 }
 
 /// Connects to an HTTP or HTTPS proxy. `config` is called only for the latter.
-async fn dial_proxy(proxy: &Intercept, config: impl FnOnce() -> Result<Arc<ClientConfig>, String>) -> Result<Route, String> {
+async fn dial_proxy(
+    proxy: &Intercept,
+    config: impl FnOnce() -> Result<Arc<ClientConfig>, String>,
+) -> Result<Route, String> {
     let failed = |error: String| format!("proxyconnect tcp: {error}");
     match proxy.uri().scheme_str().unwrap_or_default() {
         "http" => dial(&address(proxy, 80)).await.map(Either::Left).map_err(failed),
@@ -117,7 +144,10 @@ async fn dial_proxy(proxy: &Intercept, config: impl FnOnce() -> Result<Arc<Clien
             let name = ServerName::try_from(name).map_err(|error| failed(error.to_string()))?;
             let connector = TlsConnector::from(config().map_err(failed)?);
             let stream = dial(&address(proxy, 443)).await.map_err(failed)?;
-            let secured = connector.connect(name, stream).await.map_err(|error| failed(tls::reason(&error)))?;
+            let secured = connector
+                .connect(name, stream)
+                .await
+                .map_err(|error| failed(tls::reason(&error)))?;
             Ok(Either::Right(Box::new(secured)))
         }
         other => Err(failed(format!("unknown scheme {other:?}"))),
@@ -125,15 +155,19 @@ async fn dial_proxy(proxy: &Intercept, config: impl FnOnce() -> Result<Arc<Clien
 }
 
 async fn socks(address: String, proxy: &Intercept, target: &Target) -> Result<TcpStream, String> {
-    let stream = dial(&address).await.map_err(|error| format!("socks connect tcp {address}: {error}"))?;
+    let stream =
+        dial(&address).await.map_err(|error| format!("socks connect tcp {address}: {error}"))?;
     let mut stream = Some(TokioIo::new(stream));
-    let there = tower::service_fn(move |_| std::future::ready(stream.take().ok_or(std::io::ErrorKind::NotConnected)));
+    let there = tower::service_fn(move |_| {
+        std::future::ready(stream.take().ok_or(std::io::ErrorKind::NotConnected))
+    });
     let mut way = SocksV5::new(proxy.uri().clone(), there);
     if let Some((user, password)) = proxy.raw_auth() {
         way = way.with_auth(user.to_owned(), password.to_owned());
     }
     let wanted = uri(target).ok_or("invalid host")?;
-    let stream = way.call(wanted).await.map_err(|error| format!("socks connect tcp {address}: {error}"))?;
+    let stream =
+        way.call(wanted).await.map_err(|error| format!("socks connect tcp {address}: {error}"))?;
     Ok(stream.into_inner())
 }
 
@@ -155,7 +189,9 @@ where
     }
     let stream = hyper::upgrade::on(answer).await.map_err(|error| error.to_string())?;
     // The client sends first in TLS, so no bytes from the server have been buffered.
-    let stream = stream.downcast::<TokioIo<S>>().map_err(|_| "the proxy tunnel has an unexpected stream type".to_owned())?;
+    let stream = stream
+        .downcast::<TokioIo<S>>()
+        .map_err(|_| "the proxy tunnel has an unexpected stream type".to_owned())?;
     Ok(stream.io.into_inner())
 }
 
@@ -178,7 +214,10 @@ mod tests {
     };
 
     /// Serves one `CONNECT` tunnel and sends the request head to `sender`.
-    async fn lead(near: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, sender: mpsc::Sender<String>) {
+    async fn lead(
+        near: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        sender: mpsc::Sender<String>,
+    ) {
         let mut near = BufReader::new(near);
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
@@ -194,7 +233,11 @@ mod tests {
     async fn lead_by_socks(mut near: TcpStream, sender: mpsc::Sender<String>) {
         let mut received = [0; 32];
         near.read_exact(&mut received[..3]).await.unwrap();
-        assert_eq!(received[..3], [5, 1, 2], "the client offers only username/password authentication");
+        assert_eq!(
+            received[..3],
+            [5, 1, 2],
+            "the client offers only username/password authentication"
+        );
         near.write_all(&[5, 2]).await.unwrap();
         near.read_exact(&mut received[..11]).await.unwrap();
         assert_eq!(&received[..11], b"\x01\x02me\x06secret");
@@ -208,12 +251,17 @@ mod tests {
         let _ = copy_bidirectional(&mut near, &mut far).await;
     }
 
-    /// Calls a webhook through a proxy with this scheme. Returns the webhook's port and the request that the proxy received.
+    /// Calls a webhook through a proxy with this scheme. Returns the webhook's port and the request
+    /// that the proxy received.
     async fn asked_by(scheme: &str) -> (u16, String) {
-        let webhook = Extension::start(&["localhost"], None, |_| async { answer_json(200, &json!({"known": true})) }).await;
+        let webhook = Extension::start(&["localhost"], None, |_| async {
+            answer_json(200, &json!({"known": true}))
+        })
+        .await;
         let acceptor = acceptor(&webhook.authority.sign("proxy", &["localhost"]), None);
         let listener = TcpListener::bind("localhost:0").await.unwrap();
-        let proxy = format!("{scheme}://me:secret@localhost:{}", listener.local_addr().unwrap().port());
+        let proxy =
+            format!("{scheme}://me:secret@localhost:{}", listener.local_addr().unwrap().port());
         let (sender, mut receiver) = mpsc::channel(8);
         let scheme = scheme.to_owned();
         tokio::spawn(async move {
@@ -225,10 +273,18 @@ mod tests {
             }
         });
         let config = webhook.client_config("/");
-        let cluster = json!({ "server": config["url"], "certificate-authority-data": config["caBundle"], "proxy-url": proxy });
+        let cluster = json!({
+            "server": config["url"],
+            "certificate-authority-data": config["caBundle"],
+            "proxy-url": proxy,
+        });
         let kubeconfig = json!({ "clusters": [{ "cluster": cluster }] }).to_string();
         let server = Server::parse(kubeconfig.as_bytes(), |_| Ok(Vec::new())).unwrap();
-        assert_eq!(server.post(&json!({}), Duration::from_secs(60)).await, Ok(json!({"known": true})), "{proxy}");
+        assert_eq!(
+            server.post(&json!({}), Duration::from_secs(60)).await,
+            Ok(json!({"known": true})),
+            "{proxy}"
+        );
         (webhook.port, receiver.recv().await.unwrap())
     }
 
@@ -237,14 +293,19 @@ mod tests {
         for scheme in ["http", "https"] {
             let (port, head) = asked_by(scheme).await;
             assert!(head.starts_with(&format!("CONNECT localhost:{port} HTTP/1.1\r\n")), "{head}");
-            assert!(head.to_lowercase().contains("proxy-authorization: basic bwu6c2vjcmv0\r\n"), "{head}");
+            assert!(
+                head.to_lowercase().contains("proxy-authorization: basic bwu6c2vjcmv0\r\n"),
+                "{head}"
+            );
         }
         let (port, address) = asked_by("socks5").await;
         assert_eq!(address, format!("localhost:{port}"));
     }
 
     fn webhook_with_proxy(url: &str, proxy: &str) -> Result<Server, String> {
-        let kubeconfig = json!({ "clusters": [{ "cluster": { "server": url, "proxy-url": proxy } }] }).to_string();
+        let kubeconfig =
+            json!({ "clusters": [{ "cluster": { "server": url, "proxy-url": proxy } }] })
+                .to_string();
         Server::parse(kubeconfig.as_bytes(), |_| Ok(Vec::new()))
     }
 
@@ -268,8 +329,14 @@ mod tests {
         let proxy_port = proxy.local_addr().unwrap().port();
         let call = async |scheme: &str| {
             let proxy_url = format!("{scheme}://me:secret@localhost:{proxy_port}");
-            let server = webhook_with_proxy(&format!("http://{webhook_address}/review"), &proxy_url).unwrap();
-            assert_eq!(server.post(&json!({}), Duration::from_secs(60)).await, Ok(json!(true)), "{proxy_url}");
+            let server =
+                webhook_with_proxy(&format!("http://{webhook_address}/review"), &proxy_url)
+                    .unwrap();
+            assert_eq!(
+                server.post(&json!({}), Duration::from_secs(60)).await,
+                Ok(json!(true)),
+                "{proxy_url}"
+            );
         };
 
         let forwarded = async {
@@ -279,13 +346,19 @@ mod tests {
             }
         };
         let ((), head) = tokio::join!(call("http"), forwarded);
-        assert!(head.starts_with(&format!("post http://{webhook_address}/review http/1.1\r\n")), "{head}");
+        assert!(
+            head.starts_with(&format!("post http://{webhook_address}/review http/1.1\r\n")),
+            "{head}"
+        );
         assert!(head.contains("proxy-authorization: basic bwu6c2vjcmv0\r\n"), "{head}");
 
         let (sender, mut receiver) = mpsc::channel(1);
         tokio::spawn(async move { lead_by_socks(proxy.accept().await.unwrap().0, sender).await });
         let ((), head) = tokio::join!(call("socks5"), respond_once(&webhook));
-        assert!(head.starts_with("post /review http/1.1\r\n") && !head.contains("proxy-authorization"), "{head}");
+        assert!(
+            head.starts_with("post /review http/1.1\r\n") && !head.contains("proxy-authorization"),
+            "{head}"
+        );
         assert_eq!(receiver.try_recv(), Ok(webhook_address.clone()));
     }
 
@@ -302,7 +375,8 @@ mod tests {
         let environment = parse("proxy.example:3128", "10.0.0.0/8,.inner.example");
         let is_led = |config: serde_json::Value| {
             let target = Target::of_client_config(&config).unwrap();
-            of_environment(&environment, &target).is_some_and(|proxy| *proxy.uri() == "http://proxy.example:3128/")
+            of_environment(&environment, &target)
+                .is_some_and(|proxy| *proxy.uri() == "http://proxy.example:3128/")
         };
         for (url, expected) in [
             ("https://issuer.example/x", true),
@@ -315,6 +389,9 @@ mod tests {
         ] {
             assert_eq!(is_led(json!({ "url": url })), expected, "{url}");
         }
-        assert!(!is_led(json!({ "service": { "namespace": "a", "name": "b" } })), "in-cluster Services bypass the proxy");
+        assert!(
+            !is_led(json!({ "service": { "namespace": "a", "name": "b" } })),
+            "in-cluster Services bypass the proxy"
+        );
     }
 }

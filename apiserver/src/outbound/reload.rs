@@ -1,4 +1,5 @@
-//! A value that is reloaded from files every minute, so that renewing a token or a certificate needs no restart.
+//! A value that is reloaded from files every minute, so that renewing a token or a certificate
+//! needs no restart.
 
 use std::{
     fmt,
@@ -21,7 +22,9 @@ struct Source<T> {
 
 impl<T> Reloading<T> {
     /// Loads the initial value.
-    pub(super) fn new(read: impl Fn() -> Result<T, String> + Send + Sync + 'static) -> Result<Self, String> {
+    pub(super) fn new(
+        read: impl Fn() -> Result<T, String> + Send + Sync + 'static,
+    ) -> Result<Self, String> {
         let last = Mutex::new((Instant::now(), Arc::new(read()?)));
         Ok(Self(Arc::new(Source { read: Box::new(read), last })))
     }
@@ -33,7 +36,10 @@ impl<T> Reloading<T> {
             last.0 = now;
             match (self.0.read)() {
                 Ok(read) => last.1 = Arc::new(read),
-                Err(error) => tracing::warn!(error, "cannot reload the credentials; keeping the previous ones"),
+                Err(error) => tracing::warn!(
+                    error,
+                    "cannot reload the credentials; keeping the previous ones"
+                ),
             }
         }
         Arc::clone(&last.1)

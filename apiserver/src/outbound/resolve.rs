@@ -21,19 +21,31 @@ pub fn endpoints(service: &Value, slices: &[Value], port: u16) -> Result<Vec<Soc
     let none = || format!("no endpoints available for service {name:?}");
     let ports = service["spec"]["ports"].as_array().into_iter().flatten();
     let mut wanted = ports.filter(|known| known["port"].as_u64() == Some(u64::from(port)));
-    let wanted = wanted.next().ok_or_else(|| format!("no service port {port} found for service {name:?}"))?;
+    let wanted = wanted
+        .next()
+        .ok_or_else(|| format!("no service port {port} found for service {name:?}"))?;
     let port_name = wanted["name"].as_str().unwrap_or_default();
     let mut found = Vec::new();
     for slice in slices {
         let ports = slice["ports"].as_array().into_iter().flatten();
-        let mut ports = ports.filter(|known| known["name"].as_str().unwrap_or_default() == port_name);
-        let Some(number) = ports.next().and_then(|known| known["port"].as_u64()).and_then(|port| u16::try_from(port).ok()) else {
+        let mut ports =
+            ports.filter(|known| known["name"].as_str().unwrap_or_default() == port_name);
+        let Some(number) = ports
+            .next()
+            .and_then(|known| known["port"].as_u64())
+            .and_then(|port| u16::try_from(port).ok())
+        else {
             continue;
         };
         let endpoints = slice["endpoints"].as_array().into_iter().flatten();
         for endpoint in endpoints.filter(|endpoint| endpoint["conditions"]["ready"] != false) {
-            let addresses = endpoint["addresses"].as_array().into_iter().flatten().filter_map(Value::as_str);
-            found.extend(addresses.filter_map(|address| address.parse().ok()).map(|address| SocketAddr::new(address, number)));
+            let addresses =
+                endpoint["addresses"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            found.extend(
+                addresses
+                    .filter_map(|address| address.parse().ok())
+                    .map(|address| SocketAddr::new(address, number)),
+            );
         }
     }
     if found.is_empty() { Err(none()) } else { Ok(found) }
@@ -66,13 +78,20 @@ pub async fn addresses(storage: &Storage, target: &Target) -> Result<Vec<String>
 /// The cached EndpointSlices of a Service.
 #[must_use]
 pub fn slices(storage: &Storage, namespace: &str, service: &str) -> Vec<Value> {
-    let Some((resource, cache)) = registry::of(&ENDPOINT_SLICES).and_then(|slices| Some((slices, storage.caches.of(slices)?)))
+    let Some((resource, cache)) = registry::of(&ENDPOINT_SLICES)
+        .and_then(|slices| Some((slices, storage.caches.of(slices)?)))
     else {
         return Vec::new();
     };
     let snapshot = cache.snapshot();
-    let selector = LabelSelector::new(vec![Requirement::In(SERVICE_NAME_LABEL.to_owned(), vec![service.to_owned()])]);
-    snapshot.labelled(&keys::collection(resource, namespace), &selector).map(|slice| slice.encoded.value()).collect()
+    let selector = LabelSelector::new(vec![Requirement::In(
+        SERVICE_NAME_LABEL.to_owned(),
+        vec![service.to_owned()],
+    )]);
+    snapshot
+        .labelled(&keys::collection(resource, namespace), &selector)
+        .map(|slice| slice.encoded.value())
+        .collect()
 }
 
 #[cfg(test)]
@@ -83,12 +102,28 @@ mod tests {
 
     #[test]
     fn service_resolves_to_its_ready_endpoints() {
-        let service =
-            json!({"metadata": {"name": "s"}, "spec": {"ports": [{"name": "a", "port": 443}, {"name": "b", "port": 80}]}});
-        let slice = json!({"ports": [{"name": "a", "port": 8443}], "endpoints": [
-            {"addresses": ["10.0.0.1"], "conditions": {"ready": false}}, {"addresses": ["10.0.0.2"], "conditions": {"ready": true}}]});
-        assert_eq!(endpoints(&service, std::slice::from_ref(&slice), 443).unwrap(), ["10.0.0.2:8443".parse().unwrap()]);
-        assert_eq!(endpoints(&service, &[], 443).unwrap_err(), "no endpoints available for service \"s\"");
-        assert_eq!(endpoints(&service, &[slice], 1).unwrap_err(), "no service port 1 found for service \"s\"");
+        let service = json!({
+            "metadata": {"name": "s"},
+            "spec": {"ports": [{"name": "a", "port": 443}, {"name": "b", "port": 80}]},
+        });
+        let slice = json!({
+            "ports": [{"name": "a", "port": 8443}],
+            "endpoints": [
+                {"addresses": ["10.0.0.1"], "conditions": {"ready": false}},
+                {"addresses": ["10.0.0.2"], "conditions": {"ready": true}},
+            ],
+        });
+        assert_eq!(
+            endpoints(&service, std::slice::from_ref(&slice), 443).unwrap(),
+            ["10.0.0.2:8443".parse().unwrap()]
+        );
+        assert_eq!(
+            endpoints(&service, &[], 443).unwrap_err(),
+            "no endpoints available for service \"s\""
+        );
+        assert_eq!(
+            endpoints(&service, &[slice], 1).unwrap_err(),
+            "no service port 1 found for service \"s\""
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! TLS client configuration for extension servers, and for servers whose certificates are not verified.
+//! TLS client configuration for extension servers, and for servers whose certificates are not
+//! verified.
 
 use std::sync::{Arc, LazyLock};
 
@@ -21,18 +22,25 @@ pub enum Trust<'a> {
     Authorities(&'a [u8]),
     /// Verify against the system's root CAs.
     Machine,
-    /// Any certificate is accepted, as explicitly configured. Handshake signatures are still checked.
+    /// Any certificate is accepted, as explicitly configured. Handshake signatures are still
+    /// checked.
     Anyone,
 }
 
-/// Builds a client configuration that verifies servers according to `trust` and gets its certificate from `identity` in each
-/// handshake.
-pub fn config(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -> Result<Arc<ClientConfig>, String> {
+/// Builds a client configuration that verifies servers according to `trust` and gets its
+/// certificate from `identity` in each handshake.
+pub fn config(
+    trust: Trust<'_>,
+    identity: Option<Arc<dyn ResolvesClientCert>>,
+) -> Result<Arc<ClientConfig>, String> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
-    let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
+    let builder =
+        builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
     let builder = match trust {
-        Trust::Anyone => builder.dangerous().with_custom_certificate_verifier(kontiki_store::tls::anyone(provider)),
+        Trust::Anyone => builder
+            .dangerous()
+            .with_custom_certificate_verifier(kontiki_store::tls::anyone(provider)),
         Trust::Machine => {
             let mut roots = RootCertStore::empty();
             // Unparsable CA certificates are skipped.
@@ -41,8 +49,8 @@ pub fn config(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -
         }
         Trust::Authorities(pem) => {
             let known = CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
-            let verifier =
-                Authorities::new(known, provider).map_err(|error| format!("unable to load root certificates: {error}"))?;
+            let verifier = Authorities::new(known, provider)
+                .map_err(|error| format!("unable to load root certificates: {error}"))?;
             builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
         }
     };
@@ -59,7 +67,8 @@ pub fn config(trust: Trust<'_>, identity: Option<Arc<dyn ResolvesClientCert>>) -
 }
 
 /// The system's root CAs, loaded once because every write may call a webhook.
-static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(|| kontiki_host::environment::trusted_cas().certs);
+static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> =
+    LazyLock::new(|| kontiki_host::environment::trusted_cas().certs);
 
 /// Formats a handshake error as Go does.
 #[must_use]
@@ -69,14 +78,17 @@ pub fn reason(error: &std::io::Error) -> String {
         // A CA with the same name but a different key is also an unknown authority.
         Some(rustls::Error::InvalidCertificate(
             rustls::CertificateError::UnknownIssuer | rustls::CertificateError::BadSignature,
-        )) => "tls: failed to verify certificate: x509: certificate signed by unknown authority".to_owned(),
-        Some(rustls::Error::InvalidCertificate(problem)) => format!("tls: failed to verify certificate: x509: {problem}"),
+        )) => "tls: failed to verify certificate: x509: certificate signed by unknown authority"
+            .to_owned(),
+        Some(rustls::Error::InvalidCertificate(problem)) => {
+            format!("tls: failed to verify certificate: x509: {problem}")
+        }
         _ => error.to_string(),
     }
 }
 
-/// Accepts a certificate that chains to the CA bundle or is itself listed in the bundle. Many servers present a self-signed CA
-/// certificate, which webpki rejects as a server certificate.
+/// Accepts a certificate that chains to the CA bundle or is itself listed in the bundle. Many
+/// servers present a self-signed CA certificate, which webpki rejects as a server certificate.
 #[derive(Debug)]
 struct Authorities {
     known: Vec<CertificateDer<'static>>,
@@ -84,8 +96,12 @@ struct Authorities {
 }
 
 impl Authorities {
-    /// Skips unparsable certificates, as Kubernetes does, since a bundle may have hundreds. At least one must be valid.
-    fn new(known: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Result<Self, String> {
+    /// Skips unparsable certificates, as Kubernetes does, since a bundle may have hundreds. At
+    /// least one must be valid.
+    fn new(
+        known: Vec<CertificateDer<'static>>,
+        provider: Arc<CryptoProvider>,
+    ) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(known.iter().cloned());
         let rules = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
@@ -94,8 +110,14 @@ impl Authorities {
 }
 
 /// Checks the validity period and server name of a directly trusted certificate.
-fn check_own(certificate: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<(), rustls::Error> {
-    let parsed = x509_parser::parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?.1;
+fn check_own(
+    certificate: &CertificateDer<'_>,
+    name: &ServerName<'_>,
+    now: UnixTime,
+) -> Result<(), rustls::Error> {
+    let parsed = x509_parser::parse_x509_certificate(certificate)
+        .map_err(|_| CertificateError::BadEncoding)?
+        .1;
     let now = now.as_secs().cast_signed();
     let validity = parsed.validity();
     if now < validity.not_before.timestamp() {
@@ -163,18 +185,31 @@ mod tests {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let own = params.self_signed(&key).unwrap();
         let other = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-        let server = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let server = rustls::ServerConfig::builder_with_provider(Arc::new(
+            rustls::crypto::ring::default_provider(),
+        ));
         let server = server.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let chain = vec![own.der().clone()];
-        let acceptor = TlsAcceptor::from(Arc::new(server.with_single_cert(chain, PrivateKeyDer::from(key)).unwrap()));
-        for (trusted, name, is_trusted) in
-            [(&own, "hook.example.com", true), (&own, "other.example.com", false), (&other, "hook.example.com", false)]
-        {
+        let acceptor = TlsAcceptor::from(Arc::new(
+            server.with_single_cert(chain, PrivateKeyDer::from(key)).unwrap(),
+        ));
+        for (trusted, name, is_trusted) in [
+            (&own, "hook.example.com", true),
+            (&own, "other.example.com", false),
+            (&other, "hook.example.com", false),
+        ] {
             // An unparsable certificate in the bundle is ignored.
-            let bundle = format!("-----BEGIN CERTIFICATE-----\neA==\n-----END CERTIFICATE-----\n{}", trusted.pem());
-            let connector = TlsConnector::from(config(Trust::Authorities(bundle.as_bytes()), None).unwrap());
+            let bundle = format!(
+                "-----BEGIN CERTIFICATE-----\neA==\n-----END CERTIFICATE-----\n{}",
+                trusted.pem()
+            );
+            let connector =
+                TlsConnector::from(config(Trust::Authorities(bundle.as_bytes()), None).unwrap());
             let (ours, theirs) = tokio::io::duplex(1 << 16);
-            let (connected, _) = tokio::join!(connector.connect(name.try_into().unwrap(), ours), acceptor.accept(theirs));
+            let (connected, _) = tokio::join!(
+                connector.connect(name.try_into().unwrap(), ours),
+                acceptor.accept(theirs)
+            );
             assert_eq!(connected.is_ok(), is_trusted, "{name}");
         }
     }

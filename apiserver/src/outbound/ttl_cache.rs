@@ -50,7 +50,10 @@ mod tests {
         let minute = Duration::from_secs(60);
         (0..ENTRIES_MAX).for_each(|key| remembered.insert(key, "early", minute, now));
         remembered.insert(ENTRIES_MAX, "no room", minute, now);
-        assert_eq!((remembered.get(&0, now), remembered.get(&ENTRIES_MAX, now)), (Some("early"), None));
+        assert_eq!(
+            (remembered.get(&0, now), remembered.get(&ENTRIES_MAX, now)),
+            (Some("early"), None)
+        );
         let later = now + minute;
         assert_eq!(remembered.get(&0, later), None);
         remembered.insert(ENTRIES_MAX, "late", minute, later);

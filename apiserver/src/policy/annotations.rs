@@ -11,14 +11,19 @@ use crate::admission::Request;
 /// Values are truncated to this many bytes.
 const VALUE_BYTES_MAX: usize = 10 * 1024;
 
-/// Annotations by `POLICY/KEY`. Bindings with different parameters may produce several values for one key.
+/// Annotations by `POLICY/KEY`. Bindings with different parameters may produce several values for
+/// one key.
 #[derive(Debug, Default)]
 pub struct Annotations(BTreeMap<String, Vec<String>>);
 
-/// Evaluates a policy's `auditAnnotations` for one parameter object. Stops at the first error and returns it with the key-value
-/// pairs collected so far. If `ignores` is set, evaluation errors are skipped, but a result other than string or null still
-/// fails. Has no side effects.
-pub fn texts(policy: &Value, scope: &Scope<'_>, ignores: bool) -> (Vec<(String, String)>, Option<String>) {
+/// Evaluates a policy's `auditAnnotations` for one parameter object. Stops at the first error and
+/// returns it with the key-value pairs collected so far. If `ignores` is set, evaluation errors are
+/// skipped, but a result other than string or null still fails. Has no side effects.
+pub fn texts(
+    policy: &Value,
+    scope: &Scope<'_>,
+    ignores: bool,
+) -> (Vec<(String, String)>, Option<String>) {
     let mut texts = Vec::new();
     for annotation in policy["spec"]["auditAnnotations"].as_array().into_iter().flatten() {
         let text = |field: &str| annotation[field].as_str().unwrap_or_default();
@@ -56,11 +61,13 @@ fn value_of(expression: &str, value: &CelValue) -> Result<Option<String>, String
     match value {
         CelValue::String(text) => {
             let text = text.trim();
-            Ok(Some(text[..text.floor_char_boundary(VALUE_BYTES_MAX)].to_owned()).filter(|text| !text.is_empty()))
+            Ok(Some(text[..text.floor_char_boundary(VALUE_BYTES_MAX)].to_owned())
+                .filter(|text| !text.is_empty()))
         }
         CelValue::Null => Ok(None),
         other => Err(format!(
-            "valueExpression '{expression}' resulted in unsupported return type: {}. Return type must be either string or null.",
+            "valueExpression '{expression}' resulted in unsupported return type: {}. Return type \
+             must be either string or null.",
             other.type_name()
         )),
     }
@@ -77,8 +84,12 @@ mod tests {
         let of = |value: Value| value_of("e", &crate::webhook::conditions::dynamic(&value));
         assert_eq!(of(json!(" high ")), Ok(Some("high".to_owned())));
         assert_eq!((of(json!("  ")), of(Value::Null)), (Ok(None), Ok(None)));
-        assert_eq!(of(json!("é".repeat(VALUE_BYTES_MAX))).map(|text| text.map(|text| text.len())), Ok(Some(VALUE_BYTES_MAX)));
-        let refused = "valueExpression 'e' resulted in unsupported return type: int. Return type must be either string or null.";
+        assert_eq!(
+            of(json!("é".repeat(VALUE_BYTES_MAX))).map(|text| text.map(|text| text.len())),
+            Ok(Some(VALUE_BYTES_MAX))
+        );
+        let refused = "valueExpression 'e' resulted in unsupported return type: int. Return type \
+                       must be either string or null.";
         assert_eq!(of(json!(1)), Err(refused.to_owned()));
     }
 }

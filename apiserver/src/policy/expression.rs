@@ -42,8 +42,8 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Evaluates an expression. `budget` is charged for the expression and for any variables that it evaluates for the first
-    /// time.
+    /// Evaluates an expression. `budget` is charged for the expression and for any variables that
+    /// it evaluates for the first time.
     ///
     /// # Errors
     /// Evaluation fails or exceeds the budget. Messages match Kubernetes.
@@ -59,7 +59,9 @@ impl Variables for Scope<'_> {
         if name == "params" {
             return Some(Ok(self.params.clone()));
         }
-        let Some(source) = self.expressions.get(name) else { return self.base.get(name).cloned().map(Ok) };
+        let Some(source) = self.expressions.get(name) else {
+            return self.base.get(name).cloned().map(Ok);
+        };
         if let Some(known) = self.known.borrow().get(name) {
             return Some(known.clone());
         }
@@ -67,14 +69,17 @@ impl Variables for Scope<'_> {
             return Some(Err(EvalError::new(format!("{name} refers to itself"))));
         }
         self.depth.set(self.depth.get() + 1);
-        // Each variable gets its own per-expression cost limit, independent of the expression that first uses it.
+        // Each variable gets its own per-expression cost limit, independent of the expression that
+        // first uses it.
         let mut own = Budget::new(Budget::PER_CALL);
         let short = name.trim_start_matches("variables.");
         let value = match conditions::compile(source) {
-            Ok(program) => program
-                .evaluate(self, &mut own)
-                .map_err(|error| EvalError::new(format!("composited variable {short:?} fails to evaluate: {error}"))),
-            Err(issues) => Err(EvalError::new(format!("composited variable {short:?} fails to compile: {issues}"))),
+            Ok(program) => program.evaluate(self, &mut own).map_err(|error| {
+                EvalError::new(format!("composited variable {short:?} fails to evaluate: {error}"))
+            }),
+            Err(issues) => Err(EvalError::new(format!(
+                "composited variable {short:?} fails to compile: {issues}"
+            ))),
         };
         self.owed.set(self.owed.get().saturating_add(own.spent()));
         self.depth.set(self.depth.get() - 1);
@@ -95,26 +100,44 @@ mod tests {
             {"name": "odd", "expression": "variables.replicas % 2 == 1"},
             {"name": "broken", "expression": "object.none"},
             {"name": "loop", "expression": "variables.loop"}]}});
-        let base = BTreeMap::from([("object".to_owned(), conditions::dynamic(&json!({"spec": {"replicas": 3}})))]);
+        let base = BTreeMap::from([(
+            "object".to_owned(),
+            conditions::dynamic(&json!({"spec": {"replicas": 3}})),
+        )]);
         let scope = Scope::new(&base, &policy, &json!({"max": 5}));
-        let evaluate = |source: &str| scope.evaluate(source, &mut Budget::new(1_000_000)).map(|value| value.to_string());
+        let evaluate = |source: &str| {
+            scope.evaluate(source, &mut Budget::new(1_000_000)).map(|value| value.to_string())
+        };
         assert_eq!(evaluate("variables.odd && variables.replicas < params.max"), Ok("true".into()));
         assert_eq!(
             evaluate("variables.broken"),
-            Err("expression 'variables.broken' resulted in error: composited variable \"broken\" fails to evaluate: no such key: none".into())
+            Err("expression 'variables.broken' resulted in error: composited variable \"broken\" \
+                 fails to evaluate: no such key: none"
+                .into())
         );
         assert!(evaluate("variables.loop").is_err_and(|error| error.contains("refers to itself")));
     }
 
     #[test]
     fn each_variable_gets_its_own_per_expression_cost_limit() {
-        let variable = |name: &str| json!({"name": name, "expression": "sets.intersects(params.ones, params.twos)"});
+        let variable = |name: &str| {
+            json!({
+                "name": name,
+                "expression": "sets.intersects(params.ones, params.twos)",
+            })
+        };
         let policy = json!({"spec": {"variables": [variable("a"), variable("b")]}});
         let base = BTreeMap::new();
         let mut budget = Budget::new(Budget::PER_OBJECT);
-        let scope = Scope::new(&base, &policy, &json!({"ones": vec![1; 850], "twos": vec![2; 850]}));
-        let value = scope.evaluate("variables.a || variables.b", &mut budget).map(|value| value.to_string());
+        let scope =
+            Scope::new(&base, &policy, &json!({"ones": vec![1; 850], "twos": vec![2; 850]}));
+        let value = scope
+            .evaluate("variables.a || variables.b", &mut budget)
+            .map(|value| value.to_string());
         assert_eq!(value, Ok("false".into()));
-        assert!(budget.spent() > Budget::PER_CALL, "variable costs are charged to the referencing expression's budget");
+        assert!(
+            budget.spent() > Budget::PER_CALL,
+            "variable costs are charged to the referencing expression's budget"
+        );
     }
 }

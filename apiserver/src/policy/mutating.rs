@@ -1,4 +1,5 @@
-//! The `MutatingAdmissionPolicy` plugin: applies the apply configurations and JSON patches that matching policies produce.
+//! The `MutatingAdmissionPolicy` plugin: applies the apply configurations and JSON patches that
+//! matching policies produce.
 
 use std::sync::Arc;
 
@@ -21,7 +22,10 @@ use super::{
 };
 use crate::{
     admission::{Context, Plugin, Request},
-    webhook::{Prefilter, authorizer::CelAuthorizer, conditions, from_version, in_version, keep_kind, matching, namespace_of},
+    webhook::{
+        Prefilter, authorizer::CelAuthorizer, conditions, from_version, in_version, keep_kind,
+        matching, namespace_of,
+    },
 };
 
 /// The `TypeMeta` fields.
@@ -54,22 +58,33 @@ fn applied(resource: &Resource, object: &Value, configuration: &Value) -> Result
 }
 
 /// Returns the object with one mutation applied. Has no side effects.
-fn mutated(resource: &Resource, object: &Value, mutation: &Value, scope: &Scope<'_>) -> Result<Value, String> {
+fn mutated(
+    resource: &Resource,
+    object: &Value,
+    mutation: &Value,
+    scope: &Scope<'_>,
+) -> Result<Value, String> {
     let mut budget = Budget::new(Budget::PER_OBJECT);
     match text(mutation, "/patchType") {
         "ApplyConfiguration" => {
-            let configuration = scope.evaluate(text(mutation, "/applyConfiguration/expression"), &mut budget)?;
             let configuration =
-                to_json(&configuration).filter(Value::is_object).ok_or("the expression did not return an apply configuration")?;
+                scope.evaluate(text(mutation, "/applyConfiguration/expression"), &mut budget)?;
+            let configuration = to_json(&configuration)
+                .filter(Value::is_object)
+                .ok_or("the expression did not return an apply configuration")?;
             applied(resource, object, &configuration)
         }
         "JSONPatch" => {
             let patch = scope.evaluate(text(mutation, "/jsonPatch/expression"), &mut budget)?;
-            let patch = to_json(&patch).filter(Value::is_array).ok_or("the expression did not return a list of JSONPatch")?;
+            let patch = to_json(&patch)
+                .filter(Value::is_array)
+                .ok_or("the expression did not return a list of JSONPatch")?;
             // A failed `test` operation is not an error; it leaves the object unchanged.
             let patched = patch::json_patch_if_tests_hold(object, patch.to_string().as_bytes());
             patched.map(|patched| patched.unwrap_or_else(|| object.clone())).map_err(|error| {
-                let (JsonPatchError::Unreadable(why) | JsonPatchError::TooMuch(why) | JsonPatchError::Unfit(why)) = error;
+                let (JsonPatchError::Unreadable(why)
+                | JsonPatchError::TooMuch(why)
+                | JsonPatchError::Unfit(why)) = error;
                 format!("JSON Patch: {why}")
             })
         }
@@ -83,7 +98,8 @@ fn denied(request: &Request<'_>, bound: &Bound, error: &str) -> Status {
     let message = format!("policy '{policy}' with binding '{binding}' denied request: {error}");
     let mut status = request.forbidden("").with_cause("", message.clone(), "");
     status.message = message;
-    // If the parameters could not be resolved, the object was never evaluated, so the reason stays `Forbidden`.
+    // If the parameters could not be resolved, the object was never evaluated, so the reason stays
+    // `Forbidden`.
     if bound.parameters.is_ok() {
         "Invalid".clone_into(&mut status.reason);
     }
@@ -104,7 +120,13 @@ impl Plugin for MutatingAdmissionPolicy {
         candidates(context, &MUTATING_ADMISSION_POLICIES, &self.0, request).is_some()
     }
 
-    async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         if object.is_null() {
             return Ok(());
         }
@@ -120,7 +142,11 @@ impl Plugin for MutatingAdmissionPolicy {
             if !hooks.should_invoke(&name) {
                 continue;
             }
-            let Some(changed) = Box::pin(apply(context, request, &bound, &rights, object, old)).await? else { continue };
+            let Some(changed) =
+                Box::pin(apply(context, request, &bound, &rights, object, old)).await?
+            else {
+                continue;
+            };
             if bound.policy["spec"]["reinvocationPolicy"] == "IfNeeded" {
                 hooks.wait(name);
             }
@@ -164,15 +190,17 @@ async fn apply(
 /// Rejects unknown fields that a mutation introduced, regardless of `failurePolicy`.
 fn refuse_unknown_fields(resource: &Resource, made: &Value, seen: &Value) -> Result<(), Status> {
     // Skip the check for a subresource whose kind differs from the resource's kind, such as Scale.
-    let unknown = if seen["kind"] == resource.key.kind { resource.unknown_fields(made) } else { Vec::new() };
+    let unknown =
+        if seen["kind"] == resource.key.kind { resource.unknown_fields(made) } else { Vec::new() };
     if unknown.is_empty() || unknown == resource.unknown_fields(seen) {
         return Ok(());
     }
     Err(Status::internal_error(strict_error(&unknown)))
 }
 
-/// Runs a policy's mutations and returns the mutated object, or `None` if the policy did not match. With `failurePolicy: Ignore`,
-/// failed mutations are skipped and the others still apply. Has no side effects.
+/// Runs a policy's mutations and returns the mutated object, or `None` if the policy did not match.
+/// With `failurePolicy: Ignore`, failed mutations are skipped and the others still apply. Has no
+/// side effects.
 fn run(
     request: &Request<'_>,
     bound: &Bound,
@@ -200,8 +228,14 @@ fn run(
         has_say = true;
         for mutation in bound.policy["spec"]["mutations"].as_array().into_iter().flatten() {
             // Each mutation receives the result of the previous ones.
-            let base = conditions::variables(rights, request, bound.matched, &current, old, namespace);
-            match mutated(bound.matched, &current, mutation, &Scope::new(&base, &bound.policy, params)) {
+            let base =
+                conditions::variables(rights, request, bound.matched, &current, old, namespace);
+            match mutated(
+                bound.matched,
+                &current,
+                mutation,
+                &Scope::new(&base, &bound.policy, params),
+            ) {
                 Ok(next) => current = next,
                 Err(_) if ignores => {}
                 Err(error) => return Err(error),
@@ -222,8 +256,15 @@ mod tests {
     use super::*;
 
     fn check(mutation: Value, pointer: &str, expected: Value) {
-        let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"}, "spec": {"replicas": 1, "template": {"spec": {
-            "containers": [{"name": "a", "image": "x"}]}}}});
+        let deployment = json!({
+            "apiVersion": "apps/v1",
+            "kind": "Deployment",
+            "metadata": {"name": "d"},
+            "spec": {
+                "replicas": 1,
+                "template": {"spec": {"containers": [{"name": "a", "image": "x"}]}},
+            },
+        });
         let base = BTreeMap::from([("object".to_owned(), conditions::dynamic(&deployment))]);
         let scope = Scope::new(&base, &Value::Null, &Value::Null);
         let resource = registry::of(&DEPLOYMENTS).unwrap();
@@ -233,30 +274,54 @@ mod tests {
 
     #[test]
     fn apply_configuration_and_json_patch_mutations_are_applied() {
-        let apply =
-            |expression: &str| json!({"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": expression}});
-        let patch = |expression: &str| json!({"patchType": "JSONPatch", "jsonPatch": {"expression": expression}});
+        let apply = |expression: &str| {
+            json!({
+                "patchType": "ApplyConfiguration",
+                "applyConfiguration": {"expression": expression},
+            })
+        };
+        let patch = |expression: &str| {
+            json!({
+                "patchType": "JSONPatch",
+                "jsonPatch": {"expression": expression},
+            })
+        };
         check(apply("Object{spec: Object.spec{replicas: 1337}}"), "/spec/replicas", json!(1337));
-        check(apply("Object{kind: 'Pod', spec: Object.spec{paused: true}}"), "/kind", json!("Deployment"));
         check(
-            apply("Object{metadata: Object.metadata{annotations: {\"my-foo-annotation\": \"myvalue\"}}}"),
+            apply("Object{kind: 'Pod', spec: Object.spec{paused: true}}"),
+            "/kind",
+            json!("Deployment"),
+        );
+        check(
+            apply(
+                "Object{metadata: Object.metadata{annotations: {\"my-foo-annotation\": \
+                 \"myvalue\"}}}",
+            ),
             "/metadata/annotations",
             json!({"my-foo-annotation": "myvalue"}),
         );
         check(
             apply(
-                "Object{spec: Object.spec{template: Object.spec.template{spec: Object.spec.template.spec{containers: [Object.spec.template.spec.containers{name: 'b', image: 'y'}]}}}}",
+                "Object{spec: Object.spec{template: Object.spec.template{spec: \
+                 Object.spec.template.spec{containers: [Object.spec.template.spec.containers{name: \
+                 'b', image: 'y'}]}}}}",
             ),
             "/spec/template/spec/containers",
             json!([{"name": "a", "image": "x"}, {"name": "b", "image": "y"}]),
         );
         check(
-            patch("[JSONPatch{op: 'add', path: '/metadata/labels', value: {'a': string(object.spec.replicas)}}]"),
+            patch(
+                "[JSONPatch{op: 'add', path: '/metadata/labels', value: {'a': \
+                 string(object.spec.replicas)}}]",
+            ),
             "/metadata/labels",
             json!({"a": "1"}),
         );
         check(
-            patch("[JSONPatch{op: 'test', path: '/spec/paused', value: true}, JSONPatch{op: 'remove', path: '/spec/replicas'}]"),
+            patch(
+                "[JSONPatch{op: 'test', path: '/spec/paused', value: true}, JSONPatch{op: \
+                 'remove', path: '/spec/replicas'}]",
+            ),
             "/spec/replicas",
             json!(1),
         );

@@ -20,9 +20,11 @@ use crate::{
 pub struct Bound {
     pub policy: Arc<Value>,
     pub binding: Arc<Value>,
-    /// The resource, in the API version that the policy's rules matched. Objects are converted to it for evaluation.
+    /// The resource, in the API version that the policy's rules matched. Objects are converted to
+    /// it for evaluation.
     pub matched: &'static Resource,
-    /// The parameter objects. The policy is evaluated once for each. A policy without parameters gets a single null entry.
+    /// The parameter objects. The policy is evaluated once for each. A policy without parameters
+    /// gets a single null entry.
     pub parameters: Result<Vec<Value>, String>,
 }
 
@@ -70,7 +72,11 @@ pub fn candidates(
 ) -> Option<Arc<Vec<Arc<Value>>>> {
     let policies = lookup::all_decoded(&context.storage, kind);
     prefilter
-        .may_match(&policies, |policy| vec![&policy["spec"]["matchConstraints"]["resourceRules"]], request)
+        .may_match(
+            &policies,
+            |policy| vec![&policy["spec"]["matchConstraints"]["resourceRules"]],
+            request,
+        )
         .then_some(policies)
 }
 
@@ -83,12 +89,17 @@ fn applying(
     object: &Value,
     old: &Value,
 ) -> Vec<(Arc<Value>, Arc<Value>, &'static Resource)> {
-    let Some(policies) = candidates(context, policies, prefilter, request) else { return Vec::new() };
+    let Some(policies) = candidates(context, policies, prefilter, request) else {
+        return Vec::new();
+    };
     let bindings = lookup::all_decoded(&context.storage, bindings);
     let matcher = Matcher::new(context, request);
     let mut bound = Vec::new();
     for policy in policies.iter() {
-        let Some(matched) = matches(&matcher, &policy["spec"]["matchConstraints"], object, old) else { continue };
+        let Some(matched) = matches(&matcher, &policy["spec"]["matchConstraints"], object, old)
+        else {
+            continue;
+        };
         let name = meta::name(policy);
         for binding in bindings.iter().filter(|binding| binding["spec"]["policyName"] == name) {
             if narrows(&matcher, &binding["spec"]["matchResources"], object, old) {
@@ -100,8 +111,15 @@ fn applying(
 }
 
 /// Returns the matched resource if a `MatchResources` matches the request.
-fn matches(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value) -> Option<&'static Resource> {
-    matcher.resource(&resources["resourceRules"], resources).filter(|_| passes_filters(matcher, resources, object, old))
+fn matches(
+    matcher: &Matcher<'_>,
+    resources: &Value,
+    object: &Value,
+    old: &Value,
+) -> Option<&'static Resource> {
+    matcher
+        .resource(&resources["resourceRules"], resources)
+        .filter(|_| passes_filters(matcher, resources, object, old))
 }
 
 /// Like [`matches`], for a binding. A binding without resource rules inherits the policy's rules.
@@ -114,11 +132,17 @@ fn narrows(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value
 
 /// Whether the request passes the selectors and exclusion rules of a `MatchResources`.
 fn passes_filters(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value) -> bool {
-    matcher.is_selected_by(resources, object, old) && matcher.resource(&resources["excludeResourceRules"], resources).is_none()
+    matcher.is_selected_by(resources, object, old)
+        && matcher.resource(&resources["excludeResourceRules"], resources).is_none()
 }
 
 /// Resolves a binding's `paramRef`, in the API version of the policy's `paramKind`.
-async fn parameters(context: &Context, policy: &Value, binding: &Value, request: &Request<'_>) -> Result<Vec<Value>, String> {
+async fn parameters(
+    context: &Context,
+    policy: &Value,
+    binding: &Value,
+    request: &Request<'_>,
+) -> Result<Vec<Value>, String> {
     let kind = &policy["spec"]["paramKind"];
     let reference = &binding["spec"]["paramRef"];
     if kind.is_null() || reference.is_null() {
@@ -130,15 +154,25 @@ async fn parameters(context: &Context, policy: &Value, binding: &Value, request:
     let custom = || context.storage.caches.custom.find_kind(&api_version, &kind);
     let resource = registry::find_kind(&api_version, &kind).or_else(custom);
     let resource = resource.ok_or_else(|| {
-        format!("failed to configure policy: failed to find resource referenced by paramKind: '{api_version}, Kind={kind}'")
+        format!(
+            "failed to configure policy: failed to find resource referenced by paramKind: \
+             '{api_version}, Kind={kind}'"
+        )
     })?;
     let binding_fails = |why: &str| Err(format!("failed to configure binding: {why}"));
     let requested = request.shown_namespace();
     let namespace = match (resource.key.namespaced, text(reference, "namespace")) {
         (false, own) if own.is_empty() => own,
-        (false, _) => return binding_fails("paramRef.namespace must not be provided for a cluster-scoped `paramKind`"),
+        (false, _) => {
+            return binding_fails(
+                "paramRef.namespace must not be provided for a cluster-scoped `paramKind`",
+            );
+        }
         (true, own) if own.is_empty() && requested.is_empty() => {
-            return binding_fails("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources");
+            return binding_fails(
+                "cannot use namespaced paramRef in policy binding that matches cluster-scoped \
+                 resources",
+            );
         }
         (true, own) if own.is_empty() => requested.to_owned(),
         (true, own) => own,
@@ -153,10 +187,14 @@ async fn parameters(context: &Context, policy: &Value, binding: &Value, request:
         cache.get(&keys::object(resource, &namespace, &name)).into_iter().collect()
     };
     if found.is_empty() && reference["parameterNotFoundAction"] == "Deny" {
-        return binding_fails("no params found for policy binding with `Deny` parameterNotFoundAction");
+        return binding_fails(
+            "no params found for policy binding with `Deny` parameterNotFoundAction",
+        );
     }
     match context.storage.serve_all(resource, found).await {
-        Ok(served) => Ok(served.iter().map(|object| resource.to_served(object.encoded.value())).collect()),
+        Ok(served) => {
+            Ok(served.iter().map(|object| resource.to_served(object.encoded.value())).collect())
+        }
         Err(status) => binding_fails(&status.message),
     }
 }

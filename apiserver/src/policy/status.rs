@@ -1,7 +1,8 @@
-//! Type-checks the expressions of each ValidatingAdmissionPolicy against the kinds it matches, and writes the result to the
-//! policy's status.
+//! Type-checks the expressions of each ValidatingAdmissionPolicy against the kinds it matches, and
+//! writes the result to the policy's status.
 //!
-//! Every API server runs this controller. They all compute the same result, and an up-to-date status is not written again.
+//! Every API server runs this controller. They all compute the same result, and an up-to-date
+//! status is not written again.
 
 use std::time::Duration;
 
@@ -32,15 +33,24 @@ pub async fn run(storage: Storage, cancel: CancellationToken) {
         if unfinished || seen != Some(changes) {
             seen = Some(changes);
             unfinished = false;
-            let policies: Vec<Value> = cache.snapshot().values().map(|object| object.encoded.value()).collect();
+            let policies: Vec<Value> =
+                cache.snapshot().values().map(|object| object.encoded.value()).collect();
             for policy in policies.iter().filter(|policy| is_due(policy)) {
                 if let Err(status) = update_status(&storage, resource, policy).await {
-                    tracing::debug!(policy = meta::name(policy), %status, "cannot update the status of a policy");
+                    tracing::debug!(
+                        policy = meta::name(policy),
+                        %status,
+                        "cannot update the status of a policy",
+                    );
                     unfinished |= status.code != 404;
                 }
             }
         }
-        if cancel.run_until_cancelled(updates.changed_or_retry(unfinished.then_some(RETRY))).await.is_none() {
+        if cancel
+            .run_until_cancelled(updates.changed_or_retry(unfinished.then_some(RETRY)))
+            .await
+            .is_none()
+        {
             return;
         }
     }
@@ -51,7 +61,11 @@ fn is_due(policy: &Value) -> bool {
     policy["status"]["observedGeneration"].as_i64().unwrap_or_default() < meta::generation(policy)
 }
 
-async fn update_status(storage: &Storage, resource: &'static Resource, policy: &Value) -> Result<(), Status> {
+async fn update_status(
+    storage: &Storage,
+    resource: &'static Resource,
+    policy: &Value,
+) -> Result<(), Status> {
     let table = storage.caches.custom.table();
     let served = registry::with_custom(&table.resources);
     let change = |mut current: Value| {
@@ -82,25 +96,38 @@ mod tests {
     async fn policy_status_reports_type_checking_warnings() {
         let handle = server().await;
         let path = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
-        let rule =
-            json!({ "operations": ["CREATE"], "apiGroups": ["apps"], "apiVersions": ["v1"], "resources": ["deployments"] });
-        let spec = json!({ "matchConstraints": { "resourceRules": [rule] }, "validations": [{ "expression": "object.spec.nothing == 1" }] });
+        let rule = json!({
+            "operations": ["CREATE"],
+            "apiGroups": ["apps"],
+            "apiVersions": ["v1"],
+            "resources": ["deployments"],
+        });
+        let spec = json!({
+            "matchConstraints": { "resourceRules": [rule] },
+            "validations": [{ "expression": "object.spec.nothing == 1" }],
+        });
         let policy = json!({ "metadata": { "name": "p" }, "spec": spec });
         let (code, body) = call(&handle, &UserInfo::apiserver(), Method::POST, path, &policy).await;
         assert_eq!(code, 201, "{body}");
         let path = format!("{path}/p");
         let observed = async |generation: i64| {
             eventually(async || {
-                let (_, policy) = call(&handle, &UserInfo::apiserver(), Method::GET, &path, &Value::Null).await;
-                (policy["status"]["observedGeneration"] == generation).then(|| policy["status"].clone())
+                let (_, policy) =
+                    call(&handle, &UserInfo::apiserver(), Method::GET, &path, &Value::Null).await;
+                (policy["status"]["observedGeneration"] == generation)
+                    .then(|| policy["status"].clone())
             })
             .await
         };
         let status = observed(1).await;
         let warning = &status["typeChecking"]["expressionWarnings"][0];
         assert_eq!(warning["fieldRef"], "spec.validations[0].expression");
-        assert!(warning["warning"].as_str().unwrap().contains("undefined field 'nothing'"), "{status}");
-        let patch = json!({ "spec": { "validations": [{ "expression": "object.spec.replicas == 1" }] } });
+        assert!(
+            warning["warning"].as_str().unwrap().contains("undefined field 'nothing'"),
+            "{status}"
+        );
+        let patch =
+            json!({ "spec": { "validations": [{ "expression": "object.spec.replicas == 1" }] } });
         call(&handle, &UserInfo::apiserver(), Method::PATCH, &path, &patch).await;
         assert_eq!(observed(2).await["typeChecking"], json!({}));
     }

@@ -1,4 +1,5 @@
-//! The `ValidatingAdmissionPolicy` plugin: evaluates matching policies and applies their bindings' validation actions.
+//! The `ValidatingAdmissionPolicy` plugin: evaluates matching policies and applies their bindings'
+//! validation actions.
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
@@ -19,7 +20,9 @@ use super::{
 use crate::{
     admission::{Context, Plugin, Request},
     metrics::admission::observe_policy,
-    webhook::{Prefilter, authorizer::CelAuthorizer, conditions, in_version, matching, namespace_of},
+    webhook::{
+        Prefilter, authorizer::CelAuthorizer, conditions, in_version, matching, namespace_of,
+    },
 };
 
 /// Key of the audit annotation that records a failed validation.
@@ -55,11 +58,18 @@ struct Verdict {
 }
 
 /// Evaluates a policy with one parameter object. Has no side effects.
-fn evaluate_policy(policy: &Value, base: &BTreeMap<String, CelValue>, params: &Value, ignores: bool) -> Verdict {
+fn evaluate_policy(
+    policy: &Value,
+    base: &BTreeMap<String, CelValue>,
+    params: &Value,
+    ignores: bool,
+) -> Verdict {
     let scope = Scope::new(base, policy, params);
     match conditions::all_hold(&policy["spec"]["matchConditions"], &scope) {
         Ok(true) => {}
-        Err(error) if !ignores => return Verdict { refusals: vec![Refusal::failed(error)], ..Verdict::default() },
+        Err(error) if !ignores => {
+            return Verdict { refusals: vec![Refusal::failed(error)], ..Verdict::default() };
+        }
         Ok(false) | Err(_) => return Verdict::default(),
     }
     let refusals = evaluate_validations(policy, &scope, ignores);
@@ -75,11 +85,16 @@ fn text<'a>(value: &'a Value, field: &str) -> &'a str {
 fn evaluate_validations(policy: &Value, scope: &Scope<'_>, ignores: bool) -> Vec<Refusal> {
     let mut budget = Budget::new(Budget::PER_OBJECT);
     let mut refusals = Vec::new();
-    for (index, validation) in policy["spec"]["validations"].as_array().into_iter().flatten().enumerate() {
+    for (index, validation) in
+        policy["spec"]["validations"].as_array().into_iter().flatten().enumerate()
+    {
         let expression = text(validation, "expression");
         let (message, reason) = match scope.evaluate(expression, &mut budget) {
             Ok(CelValue::Bool(true)) => continue,
-            Ok(_) => (failed_message(validation, expression, scope, &mut budget), text(validation, "reason").to_owned()),
+            Ok(_) => (
+                failed_message(validation, expression, scope, &mut budget),
+                text(validation, "reason").to_owned(),
+            ),
             Err(_) if ignores => continue,
             Err(error) => (error, String::new()),
         };
@@ -89,7 +104,12 @@ fn evaluate_validations(policy: &Value, scope: &Scope<'_>, ignores: bool) -> Vec
     refusals
 }
 
-fn failed_message(validation: &Value, expression: &str, scope: &Scope<'_>, budget: &mut Budget) -> String {
+fn failed_message(
+    validation: &Value,
+    expression: &str,
+    scope: &Scope<'_>,
+    budget: &mut Budget,
+) -> String {
     let made = text(validation, "messageExpression");
     if !made.is_empty()
         && let Ok(CelValue::String(message)) = scope.evaluate(made, budget)
@@ -116,8 +136,16 @@ fn code(reason: &str) -> u16 {
 fn denied(request: &Request<'_>, bound: &Bound, refusal: &Refusal) -> Status {
     // A policy configuration error is not attributed to a binding.
     let is_policys = refusal.message.starts_with("failed to configure policy: ");
-    let binding = if is_policys { String::new() } else { format!(" with binding '{}'", bound.binding_name()) };
-    let message = format!("ValidatingAdmissionPolicy '{}'{binding} denied request: {}", bound.policy_name(), refusal.message);
+    let binding = if is_policys {
+        String::new()
+    } else {
+        format!(" with binding '{}'", bound.binding_name())
+    };
+    let message = format!(
+        "ValidatingAdmissionPolicy '{}'{binding} denied request: {}",
+        bound.policy_name(),
+        refusal.message
+    );
     let mut status = request.forbidden(&message).with_cause("", message, "");
     status.reason.clone_from(&refusal.reason);
     status.code = code(&refusal.reason);
@@ -126,12 +154,19 @@ fn denied(request: &Request<'_>, bound: &Bound, refusal: &Refusal) -> Status {
 
 /// Applies the binding's `validationActions` to a failed validation.
 fn enforce(request: &Request<'_>, bound: &Bound, refusal: &Refusal) -> Result<(), Status> {
-    let actions: Vec<&str> =
-        bound.binding["spec"]["validationActions"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    let actions: Vec<&str> = bound.binding["spec"]["validationActions"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .collect();
     if actions.contains(&"Audit") {
         let entry = json!([{
-            "message": refusal.message, "policy": bound.policy_name(), "binding": bound.binding_name(),
-            "expressionIndex": refusal.expression_index, "validationActions": actions,
+            "message": refusal.message,
+            "policy": bound.policy_name(),
+            "binding": bound.binding_name(),
+            "expressionIndex": refusal.expression_index,
+            "validationActions": actions,
         }]);
         request.annotate(AUDIT, entry.to_string());
     }
@@ -160,7 +195,13 @@ impl Plugin for ValidatingAdmissionPolicy {
         candidates(context, &VALIDATING_ADMISSION_POLICIES, &self.0, request).is_some()
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         let keys = (&VALIDATING_ADMISSION_POLICIES, &VALIDATING_ADMISSION_POLICY_BINDINGS);
         let mut allowed = Ok(());
         let mut annotations = Annotations::default();
@@ -168,7 +209,15 @@ impl Plugin for ValidatingAdmissionPolicy {
         // Return the first denial, but collect warnings and annotations from all policies.
         for bound in select(context, keys, &self.0, request, object, old).await {
             let began = Instant::now();
-            let answer = Box::pin(evaluate_binding(context, request, &bound, &rights, (object, old), &mut annotations)).await;
+            let answer = Box::pin(evaluate_binding(
+                context,
+                request,
+                &bound,
+                &rights,
+                (object, old),
+                &mut annotations,
+            ))
+            .await;
             observe_policy(bound.policy_name(), bound.binding_name(), answer.is_err(), began);
             allowed = allowed.and(answer);
         }
@@ -196,16 +245,20 @@ async fn evaluate_binding(
         Err(error) => return Err(denied(request, bound, &Refusal::failed(error.clone()))),
     };
     let namespace = namespace_of(context, request);
-    let base = conditions::variables(rights, request, bound.matched, &object, &old, namespace.as_ref());
+    let base =
+        conditions::variables(rights, request, bound.matched, &object, &old, namespace.as_ref());
     // Return the first denial, but still emit all warnings and audit annotations.
     let mut allowed = Ok(());
     for params in parameters {
-        let verdict = rights.evaluate(context, || evaluate_policy(&bound.policy, &base, params, ignores)).await;
+        let verdict = rights
+            .evaluate(context, || evaluate_policy(&bound.policy, &base, params, ignores))
+            .await;
         for refusal in &verdict.refusals {
             allowed = allowed.and(enforce(request, bound, refusal));
         }
         annotations.add(bound.policy_name(), verdict.annotations);
-        // A failed audit annotation denies the request regardless of the binding's `validationActions`.
+        // A failed audit annotation denies the request regardless of the binding's
+        // `validationActions`.
         if let Some(problem) = verdict.annotation_error {
             allowed = allowed.and(Err(denied(request, bound, &Refusal::failed(problem))));
         }
@@ -220,38 +273,69 @@ mod tests {
 
     fn check(validation: Value, ignores: bool, expected: &[&str]) {
         let policy = json!({"spec": {"validations": [validation]}});
-        let base = BTreeMap::from([("object".to_owned(), conditions::dynamic(&json!({"spec": {"replicas": 1}})))]);
-        let refusals = evaluate_validations(&policy, &Scope::new(&base, &policy, &Value::Null), ignores);
-        assert_eq!(refusals.iter().map(|refusal| refusal.message.as_str()).collect::<Vec<_>>(), expected);
+        let base = BTreeMap::from([(
+            "object".to_owned(),
+            conditions::dynamic(&json!({"spec": {"replicas": 1}})),
+        )]);
+        let refusals =
+            evaluate_validations(&policy, &Scope::new(&base, &policy, &Value::Null), ignores);
+        assert_eq!(
+            refusals.iter().map(|refusal| refusal.message.as_str()).collect::<Vec<_>>(),
+            expected
+        );
     }
 
     #[test]
     fn validation_messages_match_upstream() {
         check(json!({"expression": "object.spec.replicas == 1"}), false, &[]);
-        check(json!({"expression": "object.spec.replicas > 1"}), false, &["failed expression: object.spec.replicas > 1"]);
         check(
-            json!({"expression": "object.spec.replicas > 1", "messageExpression": "'got ' + string(object.spec.replicas)"}),
+            json!({"expression": "object.spec.replicas > 1"}),
+            false,
+            &["failed expression: object.spec.replicas > 1"],
+        );
+        check(
+            json!({
+                "expression": "object.spec.replicas > 1",
+                "messageExpression": "'got ' + string(object.spec.replicas)",
+            }),
             false,
             &["got 1"],
         );
         // A failing `messageExpression` falls back to the default message.
         check(
-            json!({"expression": "object.spec.replicas > 1", "messageExpression": "'got ' + object.spec.replicas"}),
+            json!({
+                "expression": "object.spec.replicas > 1",
+                "messageExpression": "'got ' + object.spec.replicas",
+            }),
             false,
             &["failed expression: object.spec.replicas > 1"],
         );
         let broken = json!({"expression": "object.spec.none > 1"});
-        check(broken.clone(), false, &["expression 'object.spec.none > 1' resulted in error: no such key: none"]);
+        check(
+            broken.clone(),
+            false,
+            &["expression 'object.spec.none > 1' resulted in error: no such key: none"],
+        );
         check(broken, true, &[]);
     }
 
     #[test]
     fn message_expression_result_is_ignored_if_multiline_or_too_long() {
         let longest = "x".repeat(5 * 1024);
-        for (made, expected) in
-            [(format!("{longest}\\n"), longest.as_str()), (format!("{longest}x"), "no"), ("a\\nb".into(), "no")]
-        {
-            check(json!({"expression": "false", "message": "no", "messageExpression": format!("'{made}'")}), false, &[expected]);
+        for (made, expected) in [
+            (format!("{longest}\\n"), longest.as_str()),
+            (format!("{longest}x"), "no"),
+            ("a\\nb".into(), "no"),
+        ] {
+            check(
+                json!({
+                    "expression": "false",
+                    "message": "no",
+                    "messageExpression": format!("'{made}'"),
+                }),
+                false,
+                &[expected],
+            );
         }
     }
 }

@@ -1,8 +1,10 @@
 //! Serves each node the pods that it needs to enforce NetworkPolicies.
 //!
-//! An agent lists and watches `/api/v1/pods`. A node that may not list pods, but may list `pods/policy-peers`, receives its view
-//! instead of 403: its own pods and the peers of their policies, each reduced to a [`crate::cache::PolicyPod`]. Every server
-//! computes views from its watch cache. Agents of all releases send the same request, so a node has no version to misreport.
+//! An agent lists and watches `/api/v1/pods`. A node that may not list pods, but may list
+//! `pods/policy-peers`, receives its view instead of 403: its own pods and the peers of their
+//! policies, each reduced to a [`crate::cache::PolicyPod`]. Every server computes views from its
+//! watch cache. Agents of all releases send the same request, so a node has no version to
+//! misreport.
 
 mod scope;
 #[cfg(test)]
@@ -39,7 +41,8 @@ const UNSUPPORTED_PARAMETERS: [&str; 5] =
     ["fieldSelector", "labelSelector", "continue", "resourceVersionMatch", "sendInitialEvents"];
 const LIST_RETENTION: Duration = Duration::from_secs(30);
 
-/// The view that each node has listed and not yet watched. Without it, a view that changes often could never be watched.
+/// The view that each node has listed and not yet watched. Without it, a view that changes often
+/// could never be watched.
 #[derive(Default)]
 pub struct ListedViews(Mutex<HashMap<String, (Instant, View)>>);
 
@@ -62,13 +65,16 @@ pub fn requesting_node(call: &Call) -> Option<&str> {
     }
     // An empty name would match the `spec.nodeName` of unscheduled pods.
     let node = user::node_name(&call.user).filter(|node| !node.is_empty())?;
-    let is_supported = UNSUPPORTED_PARAMETERS.iter().all(|name| call.info.parameter(name).is_empty())
-        && !call.headers.contains_key(header::UPGRADE)
-        && negotiate::accept(&call.headers, registry::of(&PODS)?).is_ok_and(|accepted| accepted.is_plain());
+    let is_supported =
+        UNSUPPORTED_PARAMETERS.iter().all(|name| call.info.parameter(name).is_empty())
+            && !call.headers.contains_key(header::UPGRADE)
+            && negotiate::accept(&call.headers, registry::of(&PODS)?)
+                .is_ok_and(|accepted| accepted.is_plain());
     is_supported.then_some(node)
 }
 
-/// Whether the caller may read its view but not all pods. If so, records the decision in the audit entry.
+/// Whether the caller may read its view but not all pods. If so, records the decision in the audit
+/// entry.
 pub async fn is_limited_to_view(server: &ApiServer, call: &Call) -> Result<bool, Status> {
     let all_pods = Attributes::of_request(&call.info);
     if server.access.decide(&call.user, &all_pods).await?.is_allowed() {
@@ -84,7 +90,11 @@ pub async fn is_limited_to_view(server: &ApiServer, call: &Call) -> Result<bool,
 }
 
 /// Lists or watches a node's view. A list is always current and has one page.
-pub async fn respond(server: &ApiServer, call: &Call, node: &str) -> Result<Response<Body>, Status> {
+pub async fn respond(
+    server: &ApiServer,
+    call: &Call,
+    node: &str,
+) -> Result<Response<Body>, Status> {
     server.storage.catch_up().await?;
     let sources = Sources::new(&server.storage).ok_or_else(Status::no_such_path)?;
     if call.info.verb == "watch" {
@@ -96,12 +106,29 @@ pub async fn respond(server: &ApiServer, call: &Call, node: &str) -> Result<Resp
     Ok(response::of_chunks(StatusCode::OK, Encoding::Json.media_type(), chunks))
 }
 
-fn start_watch(server: &ApiServer, call: &Call, node: &str, sources: Sources) -> Result<Response<Body>, Status> {
+fn start_watch(
+    server: &ApiServer,
+    call: &Call,
+    node: &str,
+    sources: Sources,
+) -> Result<Response<Body>, Status> {
     let info = &call.info;
-    let seconds = info.query.get("timeoutSeconds").map(|text| read::parse_integer(text)).transpose()?.unwrap_or_default();
+    let seconds = info
+        .query
+        .get("timeoutSeconds")
+        .map(|text| read::parse_integer(text))
+        .transpose()?
+        .unwrap_or_default();
     let longest = server.options.settings.watch_life.mul_f64(rand::random_range(1.0..2.0));
-    let timeout = if seconds > 0 { Duration::from_secs(seconds.unsigned_abs()).min(longest) } else { longest };
-    let slot = (limit::take(&server.watches, &call.user.name)?, server.counters.long_running(info, &call.headers));
+    let timeout = if seconds > 0 {
+        Duration::from_secs(seconds.unsigned_abs()).min(longest)
+    } else {
+        longest
+    };
+    let slot = (
+        limit::take(&server.watches, &call.user.name)?,
+        server.counters.long_running(info, &call.headers),
+    );
     let version = read::parse_version(info.parameter("resourceVersion"))?;
     let objects = sources.snapshot()?;
     let view = match server.listed_views.take(node) {
@@ -110,7 +137,9 @@ fn start_watch(server: &ApiServer, call: &Call, node: &str, sources: Sources) ->
         _ => View::of(node, &objects),
     };
     if version != 0 && view.version() != version {
-        return Err(Status::expired(format!("the node's policy peers have changed since resource version {version}")));
+        return Err(Status::expired(format!(
+            "the node's policy peers have changed since resource version {version}"
+        )));
     }
     let watch = Watch::new(sources, node, view);
     let outbox = Outbox::default();

@@ -1,4 +1,5 @@
-//! Decides which pods a node needs: its own, and the peers of the NetworkPolicies that select them. Pure.
+//! Decides which pods a node needs: its own, and the peers of the NetworkPolicies that select them.
+//! Pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -45,14 +46,18 @@ impl Selection {
         self.namespaces.as_ref().is_none_or(|namespaces| namespaces.contains(pod.namespace()))
             && self.pods.matches(&pod.header.labels)
             && pod.policy_pod().is_some_and(|pod| {
-                pod.has_address && !pod.is_exempt && self.port.as_ref().is_none_or(|port| pod.ports.contains(port))
+                pod.has_address
+                    && !pod.is_exempt
+                    && self.port.as_ref().is_none_or(|port| pod.ports.contains(port))
             })
     }
 
     /// The namespaces to search. An empty name stands for all.
     fn searched_namespaces(&self) -> Vec<&str> {
         match &self.namespaces {
-            Some(namespaces) if namespaces.len() <= INDEXED_NAMESPACES_MAX => namespaces.iter().map(String::as_str).collect(),
+            Some(namespaces) if namespaces.len() <= INDEXED_NAMESPACES_MAX => {
+                namespaces.iter().map(String::as_str).collect()
+            }
             _ => vec![""],
         }
     }
@@ -71,17 +76,23 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// A pod counts from the time that it is bound, so that its peers are sent while its sandbox is being created.
+    /// A pod counts from the time that it is bound, so that its peers are sent while its sandbox is
+    /// being created.
     pub fn of(node: &str, objects: &Objects) -> Self {
         let mut scope = Self { node: node.to_owned(), ..Self::default() };
         let mut own_pods = scope.own_pods(objects);
         own_pods.retain(|pod| pod.policy_pod().is_some_and(|pod| !pod.is_exempt));
-        let own_namespaces: BTreeSet<String> = own_pods.iter().map(|pod| pod.namespace().to_owned()).collect();
+        let own_namespaces: BTreeSet<String> =
+            own_pods.iter().map(|pod| pod.namespace().to_owned()).collect();
         for namespace in &own_namespaces {
-            for policy in objects.policies.under(&keys::collection(objects.policy_resource, namespace)) {
+            for policy in
+                objects.policies.under(&keys::collection(objects.policy_resource, namespace))
+            {
                 let policy = policy.encoded.value_without_owners();
                 let selector = LabelSelector::from_value(&policy["spec"]["podSelector"]);
-                if own_pods.iter().any(|pod| pod.namespace() == namespace.as_str() && selector.matches(&pod.header.labels)) {
+                if own_pods.iter().any(|pod| {
+                    pod.namespace() == namespace.as_str() && selector.matches(&pod.header.labels)
+                }) {
                     scope.add_policy(namespace, &policy["spec"], &objects.namespaces);
                 }
             }
@@ -90,14 +101,17 @@ impl Scope {
     }
 
     fn add_policy(&mut self, namespace: &str, spec: &Value, namespaces: &Snapshot) {
-        for (policy_type, rules, peers) in [("Ingress", "/ingress", "/from"), ("Egress", "/egress", "/to")] {
+        for (policy_type, rules, peers) in
+            [("Ingress", "/ingress", "/from"), ("Egress", "/egress", "/to")]
+        {
             if !items(spec, "/policyTypes").any(|listed| listed.as_str() == Some(policy_type)) {
                 continue;
             }
             for rule in items(spec, rules) {
                 let (selectors, blocks): (Vec<&Value>, Vec<&Value>) =
                     items(rule, peers).partition(|peer| peer["ipBlock"].is_null());
-                // A named port is resolved at the destination, which without a selector can be any pod.
+                // A named port is resolved at the destination, which without a selector can be any
+                // pod.
                 if policy_type == "Egress" && (selectors.is_empty() || !blocks.is_empty()) {
                     self.add_named_ports(rule);
                 }
@@ -112,14 +126,20 @@ impl Scope {
         for port in items(rule, "/ports") {
             let Some(name) = port["port"].as_str() else { continue };
             let protocol = text(port, "/protocol");
-            let selection = Selection { port: Some((protocol.to_owned(), name.to_owned())), ..Selection::default() };
+            let selection = Selection {
+                port: Some((protocol.to_owned(), name.to_owned())),
+                ..Selection::default()
+            };
             self.selections.insert(format!("port {protocol} {name}"), selection);
         }
     }
 
     fn add_peer(&mut self, namespace: &str, peer: &Value, all_namespaces: &Snapshot) {
         let pods = LabelSelector::from_value(&peer["podSelector"]);
-        let selector = peer.get("namespaceSelector").filter(|selector| !selector.is_null()).map(LabelSelector::from_value);
+        let selector = peer
+            .get("namespaceSelector")
+            .filter(|selector| !selector.is_null())
+            .map(LabelSelector::from_value);
         let key = match &selector {
             Some(selector) => format!("where {selector}: {pods}"),
             None => format!("in {namespace}: {pods}"),
@@ -129,8 +149,11 @@ impl Scope {
                 None => Some(BTreeSet::from([namespace.to_owned()])),
                 Some(selector) if selector.is_empty() => None,
                 Some(selector) => {
-                    let selected = all_namespaces.values().filter(|namespace| selector.matches(&namespace.header.labels));
-                    let names: BTreeSet<String> = selected.map(|namespace| namespace.name().to_owned()).collect();
+                    let selected = all_namespaces
+                        .values()
+                        .filter(|namespace| selector.matches(&namespace.header.labels));
+                    let names: BTreeSet<String> =
+                        selected.map(|namespace| namespace.name().to_owned()).collect();
                     self.namespace_selectors.push(selector);
                     Some(names)
                 }
@@ -140,14 +163,20 @@ impl Scope {
     }
 
     fn own_interest(&self, resource: &Resource) -> Interest {
-        let terms = vec![FieldTerm { path: NODE_NAME.to_owned(), equal: true, value: self.node.clone() }];
+        let terms =
+            vec![FieldTerm { path: NODE_NAME.to_owned(), equal: true, value: self.node.clone() }];
         Interest::of(resource, "", &LabelSelector::default(), &FieldSelector { terms })
     }
 
     fn own_pods(&self, objects: &Objects) -> Vec<Arc<CachedObject>> {
         let resource = objects.pod_resource;
         let any = LabelSelector::default();
-        let candidates = objects.pods.candidates(&self.own_interest(resource), &any, &resource.prefix, &resource.prefix);
+        let candidates = objects.pods.candidates(
+            &self.own_interest(resource),
+            &any,
+            &resource.prefix,
+            &resource.prefix,
+        );
         candidates.filter(|pod| self.is_own(resource, pod)).cloned().collect()
     }
 
@@ -158,18 +187,23 @@ impl Scope {
     /// The projection of the pod with this store key, if the pod exists and is in scope.
     pub fn get(&self, objects: &Objects, key: &str) -> Option<Arc<PolicyPod>> {
         let pod = objects.pods.get(key)?;
-        let is_needed =
-            self.is_own(objects.pod_resource, pod) || self.selections.values().any(|selection| selection.matches(pod));
+        let is_needed = self.is_own(objects.pod_resource, pod)
+            || self.selections.values().any(|selection| selection.matches(pod));
         if is_needed { pod.policy_pod().cloned() } else { None }
     }
 
     /// The store keys of the pods in scope.
     pub fn keys(&self, objects: &Objects) -> BTreeSet<Arc<str>> {
-        let mut found: BTreeSet<Arc<str>> = self.own_pods(objects).iter().map(|pod| Arc::clone(&pod.key)).collect();
+        let mut found: BTreeSet<Arc<str>> =
+            self.own_pods(objects).iter().map(|pod| Arc::clone(&pod.key)).collect();
         for selection in self.selections.values() {
             for namespace in selection.searched_namespaces() {
-                let pods = objects.pods.labelled(&keys::collection(objects.pod_resource, namespace), &selection.pods);
-                found.extend(pods.filter(|pod| selection.matches(pod)).map(|pod| Arc::clone(&pod.key)));
+                let pods = objects
+                    .pods
+                    .labelled(&keys::collection(objects.pod_resource, namespace), &selection.pods);
+                found.extend(
+                    pods.filter(|pod| selection.matches(pod)).map(|pod| Arc::clone(&pod.key)),
+                );
             }
         }
         found
@@ -180,7 +214,12 @@ impl Scope {
         let mut interests = HashSet::from([self.own_interest(resource)]);
         for selection in self.selections.values() {
             for namespace in selection.searched_namespaces() {
-                interests.insert(Interest::of(resource, namespace, &selection.pods, &FieldSelector::default()));
+                interests.insert(Interest::of(
+                    resource,
+                    namespace,
+                    &selection.pods,
+                    &FieldSelector::default(),
+                ));
             }
         }
         interests
@@ -200,7 +239,9 @@ impl Scope {
     pub fn depends_on_namespace(&self, change: &Change) -> bool {
         let (new, old) = change.states();
         self.namespace_selectors.iter().any(|selector| {
-            let [new, old] = [new, old].map(|state| state.is_some_and(|namespace| selector.matches(&namespace.header.labels)));
+            let [new, old] = [new, old].map(|state| {
+                state.is_some_and(|namespace| selector.matches(&namespace.header.labels))
+            });
             new != old
         })
     }

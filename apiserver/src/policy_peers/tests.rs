@@ -41,7 +41,10 @@ async fn create_pod(handle: &Handle, path: &str, name: &str, node: &str) {
     let ports = json!([{"name": name, "containerPort": 80}]);
     let pod = json!({
         "metadata": {"name": name, "labels": {"app": name}, "annotations": {"note": "private"}},
-        "spec": {"nodeName": node, "containers": [{"name": "private", "image": "private", "env": env, "ports": ports}]},
+        "spec": {
+            "nodeName": node,
+            "containers": [{"name": "private", "image": "private", "env": env, "ports": ports}],
+        },
     });
     write(handle, Method::POST, path, pod).await;
 }
@@ -86,7 +89,10 @@ async fn create_policy(handle: &Handle, name: &str, mut spec: Value) {
 }
 
 fn watch_path(version: &str) -> String {
-    format!("{ALL_PODS}?watch=true&allowWatchBookmarks=true&timeoutSeconds=300&resourceVersion={version}")
+    format!(
+        "{ALL_PODS}?watch=true&allowWatchBookmarks=true&timeoutSeconds=300&\
+         resourceVersion={version}"
+    )
 }
 
 /// A watch of node `a`.
@@ -97,7 +103,9 @@ struct Watcher {
 
 impl Watcher {
     async fn open(handle: &Handle, version: &str) -> Self {
-        let response = handle.call(node("a"), Request::get(watch_path(version)).body(Bytes::new()).unwrap()).await;
+        let response = handle
+            .call(node("a"), Request::get(watch_path(version)).body(Bytes::new()).unwrap())
+            .await;
         assert_eq!(response.status().as_u16(), 200);
         Self { body: response.into_body(), events: VecDeque::new() }
     }
@@ -105,9 +113,17 @@ impl Watcher {
     /// Checks the next event and returns its resource version.
     async fn expect(&mut self, event_type: &str, name: &str) -> String {
         if self.events.is_empty() {
-            let frame = tokio::time::timeout(Duration::from_secs(30), self.body.frame()).await.unwrap().unwrap().unwrap();
+            let frame = tokio::time::timeout(Duration::from_secs(30), self.body.frame())
+                .await
+                .unwrap()
+                .unwrap()
+                .unwrap();
             let data = frame.into_data().unwrap();
-            self.events = std::str::from_utf8(&data).unwrap().lines().map(|line| line.parse::<Value>().unwrap()).collect();
+            self.events = std::str::from_utf8(&data)
+                .unwrap()
+                .lines()
+                .map(|line| line.parse::<Value>().unwrap())
+                .collect();
         }
         let event = self.events.pop_front().unwrap();
         assert_eq!((text(&event, "/type"), meta::name(&event["object"])), (event_type, name));
@@ -133,12 +149,21 @@ async fn node_lists_only_its_pods_and_the_peers_of_their_policies() {
         (json!({"egress": [{"to": [block]}]}), "db"),
         (json!({"egress": [{"to": [block], "ports": [{"port": "web"}]}]}), "db web"),
         (json!({"egress": [{"ports": [{"port": "probe"}]}]}), "db probe"),
-        (json!({"egress": [{"to": [{"podSelector": app("web")}], "ports": [{"port": "probe"}]}]}), "db web"),
+        (
+            json!({
+                "egress": [{"to": [{"podSelector": app("web")}], "ports": [{"port": "probe"}]}],
+            }),
+            "db web",
+        ),
         (json!({"policyTypes": ["Ingress"], "egress": [{"to": [{"podSelector": {}}]}]}), "db"),
     ] {
         create_policy(&handle, "db", spec.clone()).await;
         let (_, list) = get(&handle, &node("a"), "/api/v1/pods?limit=500").await;
-        assert_eq!(items(&list, "/items").map(meta::name).collect::<Vec<_>>().join(" "), expected, "{spec}: {list}");
+        assert_eq!(
+            items(&list, "/items").map(meta::name).collect::<Vec<_>>().join(" "),
+            expected,
+            "{spec}: {list}"
+        );
         assert!(!list.to_string().contains("private"), "{list}");
         write(&handle, Method::DELETE, &format!("{POLICIES}/db"), Value::Null).await;
     }
@@ -152,7 +177,10 @@ async fn node_reads_only_the_projection_of_a_peer() {
     let web = &list["items"][1];
     let ports = json!([{"name": "web", "protocol": "TCP", "containerPort": 80}]);
     assert_eq!(web["metadata"]["labels"], json!({"app": "web"}));
-    assert_eq!(web["spec"], json!({"nodeName": "b", "hostNetwork": false, "containers": [{"ports": ports}]}));
+    assert_eq!(
+        web["spec"],
+        json!({"nodeName": "b", "hostNetwork": false, "containers": [{"ports": ports}]})
+    );
     assert_eq!(web["status"], json!({"podIPs": [{"ip": "10.244.1.2"}]}));
     for path in [
         PODS,
@@ -163,7 +191,10 @@ async fn node_reads_only_the_projection_of_a_peer() {
     ] {
         assert_eq!(get(&handle, &node("a"), path).await.0, 403, "{path}");
     }
-    assert_eq!(get(&handle, &node("a"), "/api/v1/watch/namespaces/default/pods/web/policy-peers").await.0, 404);
+    assert_eq!(
+        get(&handle, &node("a"), "/api/v1/watch/namespaces/default/pods/web/policy-peers").await.0,
+        404
+    );
     let (_, own) = get(&handle, &node("a"), "/api/v1/pods?fieldSelector=spec.nodeName%3Da").await;
     assert_eq!(own["items"][0]["spec"]["containers"][0]["env"][0]["value"], "private");
 }
@@ -171,7 +202,11 @@ async fn node_reads_only_the_projection_of_a_peer() {
 #[tokio::test]
 async fn view_requires_a_node_identity_and_the_role() {
     let handle = cluster().await;
-    for user in [node(""), UserInfo::authenticated("a", [GROUP_NODES]), UserInfo::authenticated("system:node:a", ["other"])] {
+    for user in [
+        node(""),
+        UserInfo::authenticated("a", [GROUP_NODES]),
+        UserInfo::authenticated("system:node:a", ["other"]),
+    ] {
         assert_eq!(get(&handle, &user, ALL_PODS).await.0, 403, "{}", user.name);
     }
     assert_eq!(get(&handle, &node("a"), ALL_PODS).await.0, 200);
@@ -187,7 +222,13 @@ async fn watch_reflects_changes_of_pods_policies_and_namespaces() {
     create_policy(&handle, "db", json!({"ingress": [{"from": peers}]})).await;
     watcher.expect("ADDED", "web").await;
     // An annotation is not projected, so it causes no event.
-    write(&handle, Method::PATCH, &format!("{PODS}/web"), json!({"metadata": {"annotations": {"x": "y"}}})).await;
+    write(
+        &handle,
+        Method::PATCH,
+        &format!("{PODS}/web"),
+        json!({"metadata": {"annotations": {"x": "y"}}}),
+    )
+    .await;
     for (path, label, event_type, name) in [
         ("/api/v1/namespaces/default/pods/batch", "web", "ADDED", "batch"),
         ("/api/v1/namespaces/default/pods/batch", "batch", "DELETED", "batch"),
@@ -205,7 +246,13 @@ async fn watch_reflects_changes_of_pods_policies_and_namespaces() {
     create_pod(&handle, PODS, "queue", "a").await;
     watcher.expect("ADDED", "batch").await;
     watcher.expect("ADDED", "queue").await;
-    write(&handle, Method::PATCH, &format!("{PODS}/batch/status"), json!({"status": {"phase": "Failed"}})).await;
+    write(
+        &handle,
+        Method::PATCH,
+        &format!("{PODS}/batch/status"),
+        json!({"status": {"phase": "Failed"}}),
+    )
+    .await;
     watcher.expect("DELETED", "batch").await;
 }
 
@@ -218,7 +265,8 @@ async fn watch_resumes_on_any_server_unless_it_has_missed_a_change() {
     let current = Watcher::open(&handle, listed).await.expect("ADDED", "web").await;
 
     let other = testing::another(handle.server().options.clone()).await;
-    testing::eventually(async || (get(&other, &node("b"), ALL_PODS).await.0 == 200).then_some(())).await;
+    testing::eventually(async || (get(&other, &node("b"), ALL_PODS).await.0 == 200).then_some(()))
+        .await;
     // "5" is a store revision, as from a list of all pods.
     for version in [listed, "5"] {
         assert_eq!(get(&other, &node("a"), &watch_path(version)).await.0, 410);
@@ -227,5 +275,8 @@ async fn watch_resumes_on_any_server_unless_it_has_missed_a_change() {
     write(&handle, Method::PATCH, &format!("{PODS}/web"), labelled("other")).await;
     watcher.expect("DELETED", "web").await;
     // The version of a view does not resume a watch of all pods.
-    assert_eq!(get(&other, &UserInfo::apiserver(), &watch_path(&current)).await.1["object"]["code"], 410);
+    assert_eq!(
+        get(&other, &UserInfo::apiserver(), &watch_path(&current)).await.1["object"]["code"],
+        410
+    );
 }

@@ -1,7 +1,8 @@
 //! The pods that a node has received, and the watch events that bring them up to date. Pure.
 //!
-//! A view depends on pods, policies and namespaces, so the history of pods cannot resume its watch. Its resource version is a
-//! digest of its contents instead: any server whose view has that digest resumes the watch.
+//! A view depends on pods, policies and namespaces, so the history of pods cannot resume its watch.
+//! Its resource version is a digest of its contents instead: any server whose view has that digest
+//! resumes the watch.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,8 +15,8 @@ use kontiki_api::object::{Chunk, list_chunks};
 use super::scope::{Objects, Scope};
 use crate::cache::PolicyPod;
 
-/// Set in the version of every view. No store reaches such a revision, so a client that switches between a view and the full
-/// collection gets 410 and lists again.
+/// Set in the version of every view. No store reaches such a revision, so a client that switches
+/// between a view and the full collection gets 410 and lists again.
 const VERSION_MARK: i64 = 1 << 62;
 
 #[derive(Default)]
@@ -47,10 +48,20 @@ impl View {
 
     /// Encodes the view as a PodList.
     pub fn list(&self) -> Vec<Chunk> {
-        list_chunks("v1", "PodList", false, self.version(), None, None, self.pods.values().map(|pod| &pod.encoded)).collect()
+        list_chunks(
+            "v1",
+            "PodList",
+            false,
+            self.version(),
+            None,
+            None,
+            self.pods.values().map(|pod| &pod.encoded),
+        )
+        .collect()
     }
 
-    /// Updates the pods with these keys and returns the encoded events. Each carries the view's version after that event.
+    /// Updates the pods with these keys and returns the encoded events. Each carries the view's
+    /// version after that event.
     pub fn update(&mut self, keys: BTreeSet<Arc<str>>, scope: &Scope, objects: &Objects) -> Bytes {
         let mut events: Vec<u8> = Vec::new();
         for key in keys {
@@ -74,7 +85,10 @@ impl View {
             Some(pod) => self.pods.insert(key, pod),
             None => self.pods.remove(&key),
         };
-        self.digest = self.digest.wrapping_add(added).wrapping_sub(old.as_deref().map_or(0, PolicyPod::digest));
+        self.digest = self
+            .digest
+            .wrapping_add(added)
+            .wrapping_sub(old.as_deref().map_or(0, PolicyPod::digest));
         old
     }
 }

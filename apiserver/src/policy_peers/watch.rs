@@ -1,4 +1,5 @@
-//! Keeps a node's view up to date from the watch cache. It subscribes only to the objects that the node's scope depends on.
+//! Keeps a node's view up to date from the watch cache. It subscribes only to the objects that the
+//! node's scope depends on.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -56,7 +57,11 @@ impl Sources {
         Ok(objects)
     }
 
-    fn subscribe(&self, scope: &Scope, revision: i64) -> Result<Vec<(Kind, Subscription)>, WindowError> {
+    fn subscribe(
+        &self,
+        scope: &Scope,
+        revision: i64,
+    ) -> Result<Vec<(Kind, Subscription)>, WindowError> {
         let mut subscriptions = Vec::new();
         for interest in scope.pod_interests(self.pods.resource) {
             subscriptions.push((Kind::Pod, self.pods.subscribe(interest, revision)?));
@@ -66,7 +71,10 @@ impl Sources {
             subscriptions.push((Kind::Policy, self.policies.subscribe(interest, revision)?));
         }
         if !scope.namespace_selectors.is_empty() {
-            subscriptions.push((Kind::Namespace, self.namespaces.subscribe(Interest::Everything, revision)?));
+            subscriptions.push((
+                Kind::Namespace,
+                self.namespaces.subscribe(Interest::Everything, revision)?,
+            ));
         }
         Ok(subscriptions)
     }
@@ -98,7 +106,13 @@ pub struct Watch {
 impl Watch {
     /// `view` is what the client has.
     pub fn new(sources: Sources, node: &str, view: View) -> Self {
-        Self { sources, node: node.to_owned(), view, scope: Scope::default(), subscriptions: Vec::new() }
+        Self {
+            sources,
+            node: node.to_owned(),
+            view,
+            scope: Scope::default(),
+            subscriptions: Vec::new(),
+        }
     }
 
     /// Sends events until the caches cannot be read. The client then resumes or lists again.
@@ -126,7 +140,8 @@ impl Watch {
 
     /// Brings the view up to date and returns the encoded events.
     fn sync(&mut self) -> Option<Bytes> {
-        // The order matters: the snapshot must contain the events taken, and all events up to `revision`.
+        // The order matters: the snapshot must contain the events taken, and all events up to
+        // `revision`.
         let changes = self.take_changes();
         let revision = self.sources.storage.caches.current_revision();
         let objects = self.sources.snapshot().ok()?;
@@ -155,7 +170,9 @@ impl Watch {
                 }
                 for event in events {
                     changes.affects_scope |= match kind {
-                        Kind::Pod => self.scope.depends_on_pod(self.sources.pods.resource, &event.change),
+                        Kind::Pod => {
+                            self.scope.depends_on_pod(self.sources.pods.resource, &event.change)
+                        }
                         Kind::Policy => true,
                         Kind::Namespace => self.scope.depends_on_namespace(&event.change),
                     };

@@ -23,9 +23,15 @@ use crate::{
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Sends a request and returns once the response headers arrive.
-pub async fn send(server: &ApiServer, target: &Target, request: Request<Outgoing>) -> Result<Response<Incoming>, String> {
+pub async fn send(
+    server: &ApiServer,
+    target: &Target,
+    request: Request<Outgoing>,
+) -> Result<Response<Incoming>, String> {
     let stream = within(&target.host, target.port, async {
-        let stream = TcpStream::connect((target.host.as_str(), target.port)).await.map_err(|error| error.to_string())?;
+        let stream = TcpStream::connect((target.host.as_str(), target.port))
+            .await
+            .map_err(|error| error.to_string())?;
         prepare(&stream);
         Ok(stream)
     })
@@ -36,14 +42,21 @@ pub async fn send(server: &ApiServer, target: &Target, request: Request<Outgoing
         _ => UNVERIFIED_CONNECTOR.clone()?,
     };
     let name = ServerName::try_from(target.host.clone()).map_err(|error| error.to_string())?;
-    let stream =
-        within(&target.host, target.port, async { connector.connect(name, stream).await.map_err(|error| error.to_string()) })
-            .await?;
+    let stream = within(&target.host, target.port, async {
+        connector.connect(name, stream).await.map_err(|error| error.to_string())
+    })
+    .await?;
     over(stream, request).await
 }
 
-async fn within<T>(host: &str, port: u16, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    let done = tokio::time::timeout(CONNECT_DEADLINE, work).await.unwrap_or_else(|_| Err("i/o timeout".to_owned()));
+async fn within<T>(
+    host: &str,
+    port: u16,
+    work: impl Future<Output = Result<T, String>>,
+) -> Result<T, String> {
+    let done = tokio::time::timeout(CONNECT_DEADLINE, work)
+        .await
+        .unwrap_or_else(|_| Err("i/o timeout".to_owned()));
     done.map_err(|error| format!("dial tcp {host}:{port}: {error}"))
 }
 
@@ -51,12 +64,13 @@ async fn over<S>(stream: S, request: Request<Outgoing>) -> Result<Response<Incom
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
+    let (mut sender, connection) =
+        http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
     tokio::spawn(connection.with_upgrades());
     sender.send_request(request).await.map_err(|error| error.to_string())
 }
 
-/// TLS connector that accepts any certificate, because the API server has no CA for user workloads. The address comes from API
-/// objects, and the request is already authorized.
+/// TLS connector that accepts any certificate, because the API server has no CA for user workloads.
+/// The address comes from API objects, and the request is already authorized.
 static UNVERIFIED_CONNECTOR: LazyLock<Result<TlsConnector, String>> =
     LazyLock::new(|| tls::config(Trust::Anyone, None).map(TlsConnector::from));

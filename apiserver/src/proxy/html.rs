@@ -1,7 +1,7 @@
 //! Finds and rewrites the links in an HTML page. Performs no I/O.
 //!
-//! A small scanner, not a parser: it recognizes tags, attributes and comments, and leaves every byte outside a link's value
-//! unchanged.
+//! A small scanner, not a parser: it recognizes tags, attributes and comments, and leaves every
+//! byte outside a link's value unchanged.
 
 /// Attributes that hold a link, by tag.
 const LINKS: [(&str, &[&str]); 24] = [
@@ -71,7 +71,9 @@ fn tag(text: &[u8], rewrite: &impl Fn(&str) -> String, out: &mut Vec<u8>) -> usi
         let gap = run(&text[at..], |byte| byte.is_ascii_whitespace() || byte == b'/');
         out.extend_from_slice(&text[at..at + gap]);
         at += gap;
-        let length = run(&text[at..], |byte| !byte.is_ascii_whitespace() && !matches!(byte, b'=' | b'>' | b'/'));
+        let length = run(&text[at..], |byte| {
+            !byte.is_ascii_whitespace() && !matches!(byte, b'=' | b'>' | b'/')
+        });
         if length == 0 {
             return at;
         }
@@ -93,7 +95,9 @@ fn tag(text: &[u8], rewrite: &impl Fn(&str) -> String, out: &mut Vec<u8>) -> usi
         let value = &text[start..start + length];
         out.extend(quote);
         match std::str::from_utf8(value) {
-            Ok(link) if wanted.contains(&attribute.as_str()) => out.extend_from_slice(rewrite(link).as_bytes()),
+            Ok(link) if wanted.contains(&attribute.as_str()) => {
+                out.extend_from_slice(rewrite(link).as_bytes())
+            }
             _ => out.extend_from_slice(value),
         }
         at = start + length;
@@ -119,7 +123,10 @@ mod tests {
     #[test]
     fn only_links_are_rewritten() {
         check(r#"<a href="/x">test</a>"#, r#"<a href="P/x">test</a>"#);
-        check("<IMG alt='a > b' SRC=/i.png><p title=\"/x\">", "<IMG alt='a > b' SRC=P/i.png><p title=\"/x\">");
+        check(
+            "<IMG alt='a > b' SRC=/i.png><p title=\"/x\">",
+            "<IMG alt='a > b' SRC=P/i.png><p title=\"/x\">",
+        );
         check(
             "<!-- <a href='/x'> --><script async src='/s.js'></script>",
             "<!-- <a href='/x'> --><script async src='P/s.js'></script>",

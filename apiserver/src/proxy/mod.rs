@@ -1,8 +1,10 @@
-//! The `proxy` subresources: requests to pods, Services and nodes that are proxied through the API server.
+//! The `proxy` subresources: requests to pods, Services and nodes that are proxied through the API
+//! server.
 //!
-//! A request under `.../proxy` is forwarded to the pod, a Service endpoint or the node. Bodies stream in both directions; an
-//! upgraded connection is relayed byte for byte.
-//! Only addresses taken from API objects are dialled: a request path cannot direct the server anywhere else.
+//! A request under `.../proxy` is forwarded to the pod, a Service endpoint or the node. Bodies
+//! stream in both directions; an upgraded connection is relayed byte for byte.
+//! Only addresses taken from API objects are dialled: a request path cannot direct the server
+//! anywhere else.
 //! <https://kubernetes.io/docs/tasks/access-application-cluster/access-cluster-services/>
 
 mod connect;
@@ -30,8 +32,15 @@ use crate::{
 };
 
 /// HTTP methods that are proxied.
-const METHODS: [Method; 7] =
-    [Method::GET, Method::POST, Method::PUT, Method::PATCH, Method::DELETE, Method::HEAD, Method::OPTIONS];
+const METHODS: [Method; 7] = [
+    Method::GET,
+    Method::POST,
+    Method::PUT,
+    Method::PATCH,
+    Method::DELETE,
+    Method::HEAD,
+    Method::OPTIONS,
+];
 /// CORS headers stripped from backend responses: only the API server sets the CORS policy.
 const CROSS_ORIGIN: [&str; 6] = [
     "access-control-allow-credentials",
@@ -57,7 +66,11 @@ pub fn path_behind(path: &str) -> &str {
 }
 
 /// Handles a request for the `proxy` subresource.
-pub async fn answer(server: &ApiServer, call: &Call, resource: &Resource) -> Result<Response<Body>, Status> {
+pub async fn answer(
+    server: &ApiServer,
+    call: &Call,
+    resource: &Resource,
+) -> Result<Response<Body>, Status> {
     if !METHODS.contains(&call.info.method) {
         return Err(Status::method_not_allowed());
     }
@@ -70,7 +83,10 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &Resource) -> Res
     };
     let path = rewrite::split(&info.path).ok_or_else(Status::no_such_path)?;
     let upgrade = call.upgrade.lock().take().filter(|_| passthrough::is_upgrade(&call.headers));
-    if upgrade.is_none() && path.rest.is_empty() && matches!(info.method, Method::GET | Method::HEAD) {
+    if upgrade.is_none()
+        && path.rest.is_empty()
+        && matches!(info.method, Method::GET | Method::HEAD)
+    {
         return redirect(&info.path, &info.raw_query);
     }
     let page = Page::new(call, path.prefix, &target);
@@ -78,10 +94,14 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &Resource) -> Res
     if upgrade.is_none() {
         page.announce(request.headers_mut(), path.rest);
     }
-    let unreachable = |error: String| Status::service_unavailable(format!("error trying to reach service: {error}"));
+    let unreachable = |error: String| {
+        Status::service_unavailable(format!("error trying to reach service: {error}"))
+    };
     let found = connect::send(server, &target, request).await.map_err(unreachable)?;
     match upgrade {
-        Some(near) if found.status() == StatusCode::SWITCHING_PROTOCOLS => Ok(passthrough::switch(call, near, found)),
+        Some(near) if found.status() == StatusCode::SWITCHING_PROTOCOLS => {
+            Ok(passthrough::switch(call, near, found))
+        }
         Some(_) if found.status().as_u16() < 400 => {
             let code = found.status().as_u16();
             Err(Status::internal_error(format!("invalid upgrade response: status code {code}")))
@@ -93,7 +113,8 @@ pub async fn answer(server: &ApiServer, call: &Call, resource: &Resource) -> Res
 /// Redirects a path that ends in `proxy` to the same path with a trailing slash.
 fn redirect(path: &str, query: &str) -> Result<Response<Body>, Status> {
     let location = if query.is_empty() { format!("{path}/") } else { format!("{path}/?{query}") };
-    let location = HeaderValue::from_str(&location).map_err(|error| Status::bad_request(error.to_string()))?;
+    let location =
+        HeaderValue::from_str(&location).map_err(|error| Status::bad_request(error.to_string()))?;
     let mut answer = Response::new(response::full(Bytes::new()));
     *answer.status_mut() = StatusCode::MOVED_PERMANENTLY;
     answer.headers_mut().insert(header::LOCATION, location);
@@ -108,7 +129,9 @@ async fn incoming(found: Response<Incoming>, page: &Page) -> Result<Response<Bod
         head.headers.remove(name);
     }
     if let Some(location) = head.headers.get(header::LOCATION) {
-        let location = location.to_str().map_err(|_| Status::internal_error("error trying to parse Location header"))?;
+        let location = location
+            .to_str()
+            .map_err(|_| Status::internal_error("error trying to parse Location header"))?;
         if let Ok(location) = HeaderValue::from_str(&page.link(location)) {
             head.headers.insert(header::LOCATION, location);
         }
@@ -117,7 +140,8 @@ async fn incoming(found: Response<Incoming>, page: &Page) -> Result<Response<Bod
     if !is_plain_html(&head.headers) {
         return Ok(Response::from_parts(head, passthrough::body(body)));
     }
-    let (read, rest) = read_page(body).await.map_err(|error| Status::internal_error(error.to_string()))?;
+    let (read, rest) =
+        read_page(body).await.map_err(|error| Status::internal_error(error.to_string()))?;
     head.headers.remove(header::CONTENT_LENGTH);
     let body = match rest {
         None => response::full(Bytes::from(html::rewrite(&read, |link| page.link(link)))),

@@ -1,4 +1,5 @@
-//! Forwarding logic shared by all proxied backends: header filtering, bodies and connection upgrades.
+//! Forwarding logic shared by all proxied backends: header filtering, bodies and connection
+//! upgrades.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Uri, header};
@@ -29,18 +30,28 @@ pub type Outgoing = UnsyncBoxBody<Bytes, BodyError>;
 
 /// Whether the request is a connection upgrade.
 pub fn is_upgrade(headers: &HeaderMap) -> bool {
-    let connection = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
-    connection.flat_map(|value| value.split(',')).any(|token| token.trim().eq_ignore_ascii_case("upgrade"))
+    let connection =
+        headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
+    connection
+        .flat_map(|value| value.split(','))
+        .any(|token| token.trim().eq_ignore_ascii_case("upgrade"))
 }
 
 /// Builds the request to send to the backend.
 pub fn outgoing(call: &Call, path: &str, upgrading: bool) -> Result<Request<Outgoing>, Status> {
     let info = &call.info;
     let path = if path.is_empty() { "/" } else { path };
-    let text = if info.raw_query.is_empty() { path.to_owned() } else { format!("{path}?{}", info.raw_query) };
-    let uri: Uri = text.parse().map_err(|_| Status::bad_request(format!("invalid path {text:?}")))?;
+    let text = if info.raw_query.is_empty() {
+        path.to_owned()
+    } else {
+        format!("{path}?{}", info.raw_query)
+    };
+    let uri: Uri =
+        text.parse().map_err(|_| Status::bad_request(format!("invalid path {text:?}")))?;
     let body = match call.unread_body.lock().take() {
-        Some(body) if !upgrading => body.map_err(|error| Box::new(error) as BodyError).boxed_unsync(),
+        Some(body) if !upgrading => {
+            body.map_err(|error| Box::new(error) as BodyError).boxed_unsync()
+        }
         _ if call.body.is_empty() => nothing(),
         _ => Full::new(call.body.clone()).map_err(|never| match never {}).boxed_unsync(),
     };
@@ -70,7 +81,8 @@ pub fn outgoing(call: &Call, path: &str, upgrading: bool) -> Result<Request<Outg
     }
     if let Some(address) = &call.peer {
         let before = call.headers.get("x-forwarded-for").and_then(|value| value.to_str().ok());
-        let all = before.map_or_else(|| address.to_string(), |before| format!("{before}, {address}"));
+        let all =
+            before.map_or_else(|| address.to_string(), |before| format!("{before}, {address}"));
         if let Ok(value) = HeaderValue::from_str(&all) {
             request.headers_mut().insert("x-forwarded-for", value);
         }
@@ -80,7 +92,8 @@ pub fn outgoing(call: &Call, path: &str, upgrading: bool) -> Result<Request<Outg
 
 /// HTTP/2 allows one header per cookie, but an HTTP/1.1 backend expects a single `Cookie` header.
 fn join_cookies(headers: &mut HeaderMap) {
-    let cookies: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    let cookies: Vec<&[u8]> =
+        headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
     if cookies.len() > 1
         && let Ok(all) = HeaderValue::from_bytes(&cookies.join(b"; ".as_slice()))
     {
@@ -96,7 +109,10 @@ pub fn nothing() -> Outgoing {
 /// Returns the headers listed in `Connection`, which are also hop-by-hop.
 fn connection_headers(headers: &HeaderMap) -> Vec<HeaderName> {
     let values = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(',')).filter_map(|token| token.trim().parse().ok()).collect()
+    values
+        .flat_map(|value| value.split(','))
+        .filter_map(|token| token.trim().parse().ok())
+        .collect()
 }
 
 /// Removes hop-by-hop headers from a backend response.
@@ -116,7 +132,11 @@ pub fn body(body: Incoming) -> Body {
 
 /// Relays between the upgraded client and backend connections, and returns the 101 response.
 #[must_use]
-pub fn switch(call: &Call, near: hyper::upgrade::OnUpgrade, mut found: Response<Incoming>) -> Response<Body> {
+pub fn switch(
+    call: &Call,
+    near: hyper::upgrade::OnUpgrade,
+    mut found: Response<Incoming>,
+) -> Response<Body> {
     let far = hyper::upgrade::on(&mut found);
     call.spawn_session(join(near, far));
     let mut answer = Response::new(response::full(Bytes::new()));
@@ -129,7 +149,8 @@ async fn join(near: hyper::upgrade::OnUpgrade, far: hyper::upgrade::OnUpgrade) {
     match tokio::try_join!(near, far) {
         Ok((near, far)) => {
             // Errors are ignored: either side may close the session abruptly.
-            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far)).await;
+            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far))
+                .await;
         }
         Err(error) => tracing::debug!(%error, "cannot upgrade the proxied connection"),
     }

@@ -1,4 +1,5 @@
-//! Rewrites the links of a proxied page, so that links to the backend also go through the proxy. Performs no I/O.
+//! Rewrites the links of a proxied page, so that links to the backend also go through the proxy.
+//! Performs no I/O.
 
 use http::{HeaderMap, HeaderValue, header};
 use url::Url;
@@ -15,7 +16,8 @@ pub struct Split<'a> {
     pub rest: &'a str,
 }
 
-/// Splits a request path after its `proxy` segment: `/api/v1/[namespaces/NS/]RESOURCE/NAME/proxy/...`.
+/// Splits a request path after its `proxy` segment:
+/// `/api/v1/[namespaces/NS/]RESOURCE/NAME/proxy/...`.
 #[must_use]
 pub fn split(path: &str) -> Option<Split<'_>> {
     let namespaced = path.trim_start_matches('/').split('/').nth(2) == Some("namespaces");
@@ -66,18 +68,22 @@ impl Page {
         }
     }
 
-    /// Rewrites a link to go through the proxy. Relative links and links to other hosts are unchanged. A link to the API server
-    /// keeps its host; a link to the backend becomes an absolute path.
+    /// Rewrites a link to go through the proxy. Relative links and links to other hosts are
+    /// unchanged. A link to the API server keeps its host; a link to the backend becomes an
+    /// absolute path.
     pub fn link(&self, link: &str) -> String {
         if link.starts_with('/') && !link.starts_with("//") {
             return self.through(link);
         }
-        let absolute = link.strip_prefix("//").map_or_else(|| Url::parse(link), |rest| Url::parse(&format!("http://{rest}")));
+        let absolute = link
+            .strip_prefix("//")
+            .map_or_else(|| Url::parse(link), |rest| Url::parse(&format!("http://{rest}")));
         let Ok(mut url) = absolute else { return link.to_owned() };
         let Some(host) = url.host_str() else { return link.to_owned() };
         let host = url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
         let is_same_host = !self.host.is_empty() && host == self.host;
-        let own = host == self.source || self.source.rsplit_once(':').is_some_and(|(address, _)| host == address);
+        let own = host == self.source
+            || self.source.rsplit_once(':').is_some_and(|(address, _)| host == address);
         if !is_same_host && !own {
             return link.to_owned();
         }
@@ -87,7 +93,11 @@ impl Page {
     }
 
     fn through(&self, path: &str) -> String {
-        if path.starts_with(&self.prefix) { path.to_owned() } else { format!("{}{path}", self.prefix) }
+        if path.starts_with(&self.prefix) {
+            path.to_owned()
+        } else {
+            format!("{}{path}", self.prefix)
+        }
     }
 }
 
@@ -104,9 +114,17 @@ mod tests {
     fn paths_are_split_at_the_subresource() {
         for (path, prefix, rest) in [
             ("/api/v1/namespaces/n/pods/p/proxy", "/api/v1/namespaces/n/pods/p/proxy", ""),
-            ("/api/v1/namespaces/n/pods/proxy/proxy/proxy/a", "/api/v1/namespaces/n/pods/proxy/proxy", "/proxy/a"),
+            (
+                "/api/v1/namespaces/n/pods/proxy/proxy/proxy/a",
+                "/api/v1/namespaces/n/pods/proxy/proxy",
+                "/proxy/a",
+            ),
             ("/api/v1/nodes/n:10250/proxy/logs/", "/api/v1/nodes/n:10250/proxy", "/logs/"),
-            ("/api/v1/namespaces/n/services/s/proxy/a%2Fb", "/api/v1/namespaces/n/services/s/proxy", "/a%2Fb"),
+            (
+                "/api/v1/namespaces/n/services/s/proxy/a%2Fb",
+                "/api/v1/namespaces/n/services/s/proxy",
+                "/a%2Fb",
+            ),
         ] {
             assert_eq!(split(path), Some(Split { prefix, rest }), "{path}");
         }
@@ -120,7 +138,10 @@ mod tests {
             ("/a/b?c=d", format!("{through}/a/b?c=d")),
             ("http://10.244.0.2/a", format!("{through}/a")),
             ("https://api:6443/a#x", format!("https://api:6443{through}/a#x")),
-            ("https://api:6443/api/v1/namespaces/n/pods/p/proxy/a", format!("https://api:6443{through}/a")),
+            (
+                "https://api:6443/api/v1/namespaces/n/pods/p/proxy/a",
+                format!("https://api:6443{through}/a"),
+            ),
             ("https://example.org/a", "https://example.org/a".to_owned()),
             ("a/b", "a/b".to_owned()),
             ("#top", "#top".to_owned()),

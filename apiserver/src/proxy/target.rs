@@ -36,7 +36,12 @@ fn split(id: &str) -> Option<(&str, &str, &str)> {
     (!name.is_empty() && ["", "http", "https"].contains(&scheme)).then_some((scheme, name, port))
 }
 
-async fn fetch(server: &ApiServer, key: &ResourceKey, namespace: &str, name: &str) -> Result<Value, Status> {
+async fn fetch(
+    server: &ApiServer,
+    key: &ResourceKey,
+    namespace: &str,
+    name: &str,
+) -> Result<Value, Status> {
     let resource = registry::of(key).ok_or_else(Status::no_such_path)?;
     Ok(server.storage.get(resource, namespace, name).await?.encoded.value())
 }
@@ -47,18 +52,26 @@ fn items<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value>
 
 /// Resolves a pod to its IP. The port defaults to the first declared container port.
 pub async fn pod(server: &ApiServer, namespace: &str, id: &str) -> Result<Target, Status> {
-    let (scheme, name, port) = split(id).ok_or_else(|| Status::bad_request(format!("invalid pod request {id:?}")))?;
+    let (scheme, name, port) =
+        split(id).ok_or_else(|| Status::bad_request(format!("invalid pod request {id:?}")))?;
     of_pod(&fetch(server, &PODS, namespace, name).await?, scheme, port)
 }
 
 fn of_pod(pod: &Value, scheme: &str, port: &str) -> Result<Target, Status> {
-    let declared =
-        || items(pod, "/spec/containers").find_map(|container| items(container, "/ports").next()?["containerPort"].as_u64());
+    let declared = || {
+        items(pod, "/spec/containers")
+            .find_map(|container| items(container, "/ports").next()?["containerPort"].as_u64())
+    };
     let standard = if scheme == "https" { 443 } else { 80 };
     let number = if port.is_empty() {
-        u16::try_from(declared().unwrap_or(standard)).map_err(|_| Status::bad_request("invalid port"))?
+        u16::try_from(declared().unwrap_or(standard))
+            .map_err(|_| Status::bad_request("invalid port"))?
     } else {
-        port.parse().map_err(|_| Status::service_unavailable(format!("error trying to reach service: unknown port {port:?}")))?
+        port.parse().map_err(|_| {
+            Status::service_unavailable(format!(
+                "error trying to reach service: unknown port {port:?}"
+            ))
+        })?
     };
     let address = text(pod, "/status/podIP");
     if !is_reachable(address) {
@@ -67,7 +80,8 @@ fn of_pod(pod: &Value, scheme: &str, port: &str) -> Result<Target, Status> {
     Ok(Target { host: address.to_owned(), port: number, tls: scheme == "https", kubelet: false })
 }
 
-/// Whether the address may be proxied to: a unicast IP that is not loopback, link-local or unspecified.
+/// Whether the address may be proxied to: a unicast IP that is not loopback, link-local or
+/// unspecified.
 fn is_reachable(address: &str) -> bool {
     let Ok(address) = address.parse::<IpAddr>() else { return false };
     // An IPv4-mapped IPv6 address reaches the same host as the IPv4 address.
@@ -81,18 +95,23 @@ fn is_reachable(address: &str) -> bool {
 
 /// Resolves a Service port, given by name or number, to a random ready endpoint.
 pub async fn service(server: &ApiServer, namespace: &str, id: &str) -> Result<Target, Status> {
-    let (scheme, name, port) = split(id).ok_or_else(|| Status::bad_request(format!("invalid service request {id:?}")))?;
+    let (scheme, name, port) =
+        split(id).ok_or_else(|| Status::bad_request(format!("invalid service request {id:?}")))?;
     let service = fetch(server, &SERVICES, namespace, name).await?;
     let port = port_name(&service, name, port)?;
     let resource = registry::of(&ENDPOINT_SLICES).ok_or_else(Status::no_such_path)?;
     let own = Requirement::In("kubernetes.io/service-name".to_owned(), vec![name.to_owned()]);
-    let options =
-        ListOptions { namespace: namespace.to_owned(), labels: LabelSelector::new(vec![own]), ..ListOptions::default() };
+    let options = ListOptions {
+        namespace: namespace.to_owned(),
+        labels: LabelSelector::new(vec![own]),
+        ..ListOptions::default()
+    };
     let page = server.storage.list(resource, &options).await?;
     let slices: Vec<Value> = page.objects.iter().map(|object| object.encoded.value()).collect();
     let mut found = endpoints(&slices, namespace, &port);
     let pods = registry::of(&PODS).ok_or_else(Status::no_such_path)?;
-    // An EndpointSlice can contain any address, so only accept one that belongs to the referenced pod.
+    // An EndpointSlice can contain any address, so only accept one that belongs to the referenced
+    // pod.
     let is_its_own = |endpoint: &Endpoint<'_>| {
         let pod = server.storage.get_cached(pods, namespace, endpoint.pod);
         pod.is_ok_and(|pod| has_address(&pod.encoded.value(), endpoint.address))
@@ -100,7 +119,12 @@ pub async fn service(server: &ApiServer, namespace: &str, id: &str) -> Result<Ta
     while !found.is_empty() {
         let endpoint = found.swap_remove(rand::random_range(0..found.len()));
         if is_its_own(&endpoint) {
-            return Ok(Target { host: endpoint.address.to_owned(), port: endpoint.port, tls: scheme == "https", kubelet: false });
+            return Ok(Target {
+                host: endpoint.address.to_owned(),
+                port: endpoint.port,
+                tls: scheme == "https",
+                kubelet: false,
+            });
         }
     }
     let text = if any_endpoint(&slices) { id } else { name };
@@ -115,7 +139,9 @@ fn has_address(pod: &Value, address: &str) -> bool {
 fn port_name(service: &Value, name: &str, port: &str) -> Result<String, Status> {
     let Ok(number) = port.parse::<u64>() else { return Ok(port.to_owned()) };
     let found = items(service, "/spec/ports").find(|port| port["port"].as_u64() == Some(number));
-    let missing = || Status::service_unavailable(format!("no service port {number} found for service {name:?}"));
+    let missing = || {
+        Status::service_unavailable(format!("no service port {number} found for service {name:?}"))
+    };
     Ok(found.ok_or_else(missing)?["name"].as_str().unwrap_or_default().to_owned())
 }
 
@@ -135,8 +161,11 @@ struct Endpoint<'a> {
 fn endpoints<'a>(slices: &'a [Value], namespace: &str, port: &str) -> Vec<Endpoint<'a>> {
     let mut found = Vec::new();
     for slice in slices {
-        let named = items(slice, "/ports").find(|own| own["name"].as_str().unwrap_or_default() == port);
-        let Some(port) = named.and_then(|port| u16::try_from(port["port"].as_u64()?).ok()) else { continue };
+        let named =
+            items(slice, "/ports").find(|own| own["name"].as_str().unwrap_or_default() == port);
+        let Some(port) = named.and_then(|port| u16::try_from(port["port"].as_u64()?).ok()) else {
+            continue;
+        };
         for endpoint in items(slice, "/endpoints") {
             let ready = endpoint.at("/conditions/ready").and_then(Value::as_bool).unwrap_or(true);
             let target = &endpoint["targetRef"];
@@ -152,21 +181,30 @@ fn endpoints<'a>(slices: &'a [Value], namespace: &str, port: &str) -> Vec<Endpoi
 
 /// Resolves a node to its kubelet, or to another port on the node.
 pub async fn node(server: &ApiServer, id: &str) -> Result<Target, Status> {
-    let (scheme, name, port) = split(id).ok_or_else(|| Status::bad_request(format!("invalid node request {id:?}")))?;
+    let (scheme, name, port) =
+        split(id).ok_or_else(|| Status::bad_request(format!("invalid node request {id:?}")))?;
     let node = fetch(server, &NODES, "", name).await?;
     of_kubelet(kubelet_ip(&node, &server.options.settings.kubelet_addresses), scheme, port)
 }
 
-/// Returns the kubelet's IP and port, using the first address type in `types` that has an allowed IP. Hostnames are skipped.
+/// Returns the kubelet's IP and port, using the first address type in `types` that has an allowed
+/// IP. Hostnames are skipped.
 fn kubelet_ip(node: &Value, types: &[String]) -> Option<(String, u16)> {
-    types.iter().filter_map(|one| kubelet::address_of(node, std::slice::from_ref(one))).find(|(address, _)| is_reachable(address))
+    types
+        .iter()
+        .filter_map(|one| kubelet::address_of(node, std::slice::from_ref(one)))
+        .find(|(address, _)| is_reachable(address))
 }
 
 /// `kubelet` is the address and port of the node's kubelet.
 fn of_kubelet(kubelet: Option<(String, u16)>, scheme: &str, port: &str) -> Result<Target, Status> {
     let address = kubelet.filter(|(address, _)| is_reachable(address));
     let (host, own) = address.ok_or_else(|| Status::bad_request("address not allowed"))?;
-    let number = if port.is_empty() { own } else { port.parse().map_err(|_| Status::bad_request("invalid port"))? };
+    let number = if port.is_empty() {
+        own
+    } else {
+        port.parse().map_err(|_| Status::bad_request("invalid port"))?
+    };
     let kubelet = number == own;
     Ok(Target { host, port: number, tls: kubelet || scheme == "https", kubelet })
 }
@@ -193,10 +231,13 @@ mod tests {
 
     #[test]
     fn node_resolves_to_ip_not_hostname() {
-        let addresses = [("Hostname", "one"), ("InternalIP", "10.0.0.5"), ("ExternalIP", "192.0.2.5")];
+        let addresses =
+            [("Hostname", "one"), ("InternalIP", "10.0.0.5"), ("ExternalIP", "192.0.2.5")];
         let addresses = addresses.map(|(kind, address)| json!({"type": kind, "address": address}));
         let node = json!({"status": {"addresses": addresses}});
-        let found = |types: &[&str]| kubelet_ip(&node, &types.iter().map(ToString::to_string).collect::<Vec<_>>()).unwrap().0;
+        let found = |types: &[&str]| {
+            kubelet_ip(&node, &types.iter().map(ToString::to_string).collect::<Vec<_>>()).unwrap().0
+        };
         assert_eq!(found(&["Hostname", "InternalDNS", "InternalIP", "ExternalIP"]), "10.0.0.5");
         assert_eq!(found(&["ExternalIP", "InternalIP"]), "192.0.2.5");
     }
@@ -204,7 +245,9 @@ mod tests {
     #[test]
     fn pod_port_defaults_to_first_declared_port() {
         let mut pod = json!({
-            "spec": {"containers": [{"name": "a"}, {"name": "b", "ports": [{"containerPort": 8080}]}]},
+            "spec": {
+                "containers": [{"name": "a"}, {"name": "b", "ports": [{"containerPort": 8080}]}],
+            },
             "status": {"podIP": "10.244.0.2"},
         });
         assert_eq!(of_pod(&pod, "", "").unwrap().port, 8080);
@@ -214,16 +257,25 @@ mod tests {
         );
         for address in ["", "127.0.0.1", "169.254.0.1", "224.0.0.1", "::ffff:127.0.0.1"] {
             pod["status"]["podIP"] = json!(address);
-            assert_eq!(of_pod(&pod, "", "").unwrap_err().message, "address not allowed", "{address}");
+            assert_eq!(
+                of_pod(&pod, "", "").unwrap_err().message,
+                "address not allowed",
+                "{address}"
+            );
         }
     }
 
     #[test]
     fn service_resolves_to_ready_pods_by_port_name() {
-        let service = json!({"spec": {"ports": [{"name": "http", "port": 80}, {"name": "https", "port": 443}]}});
+        let service = json!({
+            "spec": {"ports": [{"name": "http", "port": 80}, {"name": "https", "port": 443}]},
+        });
         assert_eq!(port_name(&service, "web", "443").unwrap(), "https");
         assert_eq!(port_name(&service, "web", "other").unwrap(), "other");
-        assert_eq!(port_name(&service, "web", "81").unwrap_err().message, "no service port 81 found for service \"web\"");
+        assert_eq!(
+            port_name(&service, "web", "81").unwrap_err().message,
+            "no service port 81 found for service \"web\""
+        );
         let pod = json!({"kind": "Pod", "namespace": "a", "name": "p"});
         let slice = json!({
             "ports": [{"name": "https", "port": 8443}],
@@ -235,44 +287,69 @@ mod tests {
             ],
         });
         let slices = [slice];
-        assert_eq!(endpoints(&slices, "a", "https"), [Endpoint { pod: "p", address: "10.244.0.2", port: 8443 }]);
-        assert!(endpoints(&slices, "a", "http").is_empty() && endpoints(&slices, "b", "https").is_empty());
+        assert_eq!(
+            endpoints(&slices, "a", "https"),
+            [Endpoint { pod: "p", address: "10.244.0.2", port: 8443 }]
+        );
+        assert!(
+            endpoints(&slices, "a", "http").is_empty()
+                && endpoints(&slices, "b", "https").is_empty()
+        );
     }
 
     #[tokio::test]
     async fn endpoint_address_must_belong_to_referenced_pod() {
         let handle = testing::server().await;
         let post = async |path: &str, object: Value| {
-            let (code, body) = testing::call(&handle, &UserInfo::apiserver(), Method::POST, path, &object).await;
+            let (code, body) =
+                testing::call(&handle, &UserInfo::apiserver(), Method::POST, path, &object).await;
             assert_eq!(code, 201, "{body}");
         };
-        post("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "default"}})).await;
-        let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "a"}]}});
+        post(
+            "/api/v1/namespaces/default/serviceaccounts",
+            json!({"metadata": {"name": "default"}}),
+        )
+        .await;
+        let pod = json!({
+            "metadata": {"name": "p"},
+            "spec": {"containers": [{"name": "c", "image": "a"}]},
+        });
         post("/api/v1/namespaces/default/pods", pod).await;
         let status = json!({"status": {"podIP": "10.244.0.2", "podIPs": [{"ip": "10.244.0.2"}]}});
         let path = "/api/v1/namespaces/default/pods/p/status";
-        let (code, body) = testing::call(&handle, &UserInfo::apiserver(), Method::PATCH, path, &status).await;
+        let (code, body) =
+            testing::call(&handle, &UserInfo::apiserver(), Method::PATCH, path, &status).await;
         assert_eq!(code, 200, "{body}");
-        for (name, pod, address) in [("own", "p", "10.244.0.2"), ("other", "p", "10.1.0.5"), ("nobody", "q", "10.244.0.2")] {
+        for (name, pod, address) in
+            [("own", "p", "10.244.0.2"), ("other", "p", "10.1.0.5"), ("nobody", "q", "10.244.0.2")]
+        {
             let exposed = json!({"metadata": {"name": name}, "spec": {"ports": [{"port": 80}]}});
             post("/api/v1/namespaces/default/services", exposed).await;
             let target = json!({"kind": "Pod", "namespace": "default", "name": pod});
             let slice = json!({
-                "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}}, "addressType": "IPv4",
-                "ports": [{"name": "", "port": 8080}], "endpoints": [{"addresses": [address], "targetRef": target}],
+                "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
+                "addressType": "IPv4",
+                "ports": [{"name": "", "port": 8080}],
+                "endpoints": [{"addresses": [address], "targetRef": target}],
             });
             post("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", slice).await;
-            let found = service(handle.server(), "default", name).await.map(|target| target.host).ok();
+            let found =
+                service(handle.server(), "default", name).await.map(|target| target.host).ok();
             assert_eq!(found.as_deref(), (name == "own").then_some("10.244.0.2"), "{name}");
         }
     }
 
     #[test]
     fn node_port_defaults_to_kubelet_port() {
-        let target = |scheme: &str, port: &str| of_kubelet(Some(("10.1.0.5".to_owned(), 10250)), scheme, port);
+        let target = |scheme: &str, port: &str| {
+            of_kubelet(Some(("10.1.0.5".to_owned(), 10250)), scheme, port)
+        };
         let kubelet = Target { host: "10.1.0.5".into(), port: 10250, tls: true, kubelet: true };
         assert_eq!(target("", "").unwrap(), kubelet);
         assert_eq!(target("", "10250").unwrap(), kubelet);
-        assert_eq!(target("", "9100").unwrap(), Target { port: 9100, tls: false, kubelet: false, ..kubelet });
+        assert_eq!(
+            target("", "9100").unwrap(),
+            Target { port: 9100, tls: false, kubelet: false, ..kubelet }
+        );
     }
 }

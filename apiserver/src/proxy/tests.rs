@@ -11,7 +11,8 @@ use tokio::{
 use super::*;
 use crate::{auth::UserInfo, testing};
 
-/// Serves one connection with `answer`. Returns the port and a task that yields the received request.
+/// Serves one connection with `answer`. Returns the port and a task that yields the received
+/// request.
 async fn pod(answer: &'static str) -> (u16, tokio::task::JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -37,13 +38,21 @@ fn call(method: Method, path: &str, headers: &[(&'static str, &str)]) -> Call {
 #[tokio::test]
 async fn request_is_forwarded_and_response_links_are_rewritten() {
     let handle = testing::server().await;
-    let (port, received) = pod(
-        "HTTP/1.1 200 OK\r\nContent-Type: text/html; charset=utf-8\r\nConnection: close\r\nAccess-Control-Allow-Origin: *\r\n\r\n<a href=\"/x\">y</a>",
-    )
+    let (port, received) = pod("HTTP/1.1 200 OK\r\n\
+                                Content-Type: text/html; charset=utf-8\r\n\
+                                Connection: close\r\n\
+                                Access-Control-Allow-Origin: *\r\n\
+                                \r\n\
+                                <a href=\"/x\">y</a>")
     .await;
     let path = "/api/v1/namespaces/default/pods/p/proxy/some/path?a=b%20c";
-    let headers =
-        [("host", "api:6443"), ("authorization", "Bearer secret"), ("x-mine", "1"), ("connection", "x-hop"), ("x-hop", "1")];
+    let headers = [
+        ("host", "api:6443"),
+        ("authorization", "Bearer secret"),
+        ("x-mine", "1"),
+        ("connection", "x-hop"),
+        ("x-hop", "1"),
+    ];
     let call = call(Method::PUT, path, &headers);
     let target = target::Target { host: "127.0.0.1".into(), port, tls: false, kubelet: false };
     let split = rewrite::split(&call.info.path).unwrap();
@@ -75,9 +84,13 @@ async fn unresolvable_target_errors_match_upstream() {
     let handle = testing::server().await;
     let admin = UserInfo::apiserver();
     let service = json!({
-        "apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": {"ports": [{"name": "http", "port": 80}]},
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"name": "web"},
+        "spec": {"ports": [{"name": "http", "port": 80}]},
     });
-    testing::call(&handle, &admin, Method::POST, "/api/v1/namespaces/default/services", &service).await;
+    testing::call(&handle, &admin, Method::POST, "/api/v1/namespaces/default/services", &service)
+        .await;
     for (path, code, message) in [
         ("pods/a:b:c:d/proxy/", 400, "invalid pod request \"a:b:c:d\""),
         ("pods/p/proxy/", 404, "pods \"p\" not found"),
@@ -85,15 +98,29 @@ async fn unresolvable_target_errors_match_upstream() {
         ("services/web:81/proxy/", 503, "no service port 81 found for service \"web\""),
     ] {
         let path = format!("/api/v1/namespaces/default/{path}");
-        let (found, body) = testing::call(&handle, &admin, Method::GET, &path, &serde_json::Value::Null).await;
-        assert_eq!((found.as_u16(), body["message"].as_str().unwrap_or_default()), (code, message), "{path}");
+        let (found, body) =
+            testing::call(&handle, &admin, Method::GET, &path, &serde_json::Value::Null).await;
+        assert_eq!(
+            (found.as_u16(), body["message"].as_str().unwrap_or_default()),
+            (code, message),
+            "{path}"
+        );
     }
 }
 
 #[test]
 fn separate_cookie_headers_are_joined() {
-    let call = call(Method::GET, "/api/v1/namespaces/default/pods/p/proxy/", &[("cookie", "a=1"), ("cookie", "b=2")]);
+    let call = call(
+        Method::GET,
+        "/api/v1/namespaces/default/pods/p/proxy/",
+        &[("cookie", "a=1"), ("cookie", "b=2")],
+    );
     let request = passthrough::outgoing(&call, "/", false).unwrap();
-    let cookies: Vec<&str> = request.headers().get_all(header::COOKIE).iter().map(|value| value.to_str().unwrap()).collect();
+    let cookies: Vec<&str> = request
+        .headers()
+        .get_all(header::COOKIE)
+        .iter()
+        .map(|value| value.to_str().unwrap())
+        .collect();
     assert_eq!(cookies, ["a=1; b=2"]);
 }

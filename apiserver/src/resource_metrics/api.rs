@@ -34,7 +34,8 @@ pub fn extension() -> Extension {
             "verbs": VERBS,
         })
     });
-    let documents = Documents { resources: Some(json!(resources)), is_current: true, ..Documents::default() };
+    let documents =
+        Documents { resources: Some(json!(resources)), is_current: true, ..Documents::default() };
     Extension {
         group: GROUP.to_owned(),
         version: VERSION.to_owned(),
@@ -48,7 +49,13 @@ pub fn extension() -> Extension {
 #[must_use]
 pub fn resource_list() -> Value {
     let resources = [NODES, PODS].map(|kind| {
-        json!({ "name": kind.plural, "singularName": "", "namespaced": kind.namespaced, "kind": kind.kind, "verbs": VERBS })
+        json!({
+            "name": kind.plural,
+            "singularName": "",
+            "namespaced": kind.namespaced,
+            "kind": kind.kind,
+            "verbs": VERBS,
+        })
     });
     json!({
         "kind": "APIResourceList",
@@ -68,18 +75,30 @@ fn schemas(prefix: &str) -> Value {
     let gvk = |kind: &str| json!([{ "group": GROUP, "version": VERSION, "kind": kind }]);
     let object = |kind: &str, own: Value| {
         let mut properties = json!({
-            "apiVersion": text(), "kind": text(), "metadata": meta, "timestamp": { "type": "string", "format": "date-time" },
+            "apiVersion": text(),
+            "kind": text(),
+            "metadata": meta,
+            "timestamp": { "type": "string", "format": "date-time" },
             "window": text(),
         });
         for (field, schema) in own.as_object().into_iter().flatten() {
             properties[field] = schema.clone();
         }
-        json!({ "type": "object", "properties": properties, "x-kubernetes-group-version-kind": gvk(kind) })
+        json!({
+            "type": "object",
+            "properties": properties,
+            "x-kubernetes-group-version-kind": gvk(kind),
+        })
     };
     let list = |kind: &str| {
         let items = json!({ "type": "array", "items": reference(&name(kind)) });
-        let properties = json!({ "apiVersion": text(), "kind": text(), "metadata": meta, "items": items });
-        json!({ "type": "object", "properties": properties, "x-kubernetes-group-version-kind": gvk(&format!("{kind}List")) })
+        let properties =
+            json!({ "apiVersion": text(), "kind": text(), "metadata": meta, "items": items });
+        json!({
+            "type": "object",
+            "properties": properties,
+            "x-kubernetes-group-version-kind": gvk(&format!("{kind}List")),
+        })
     };
     let container = json!({ "type": "object", "properties": { "name": text(), "usage": usage } });
     let containers = json!({ "type": "array", "items": reference(&name("ContainerMetrics")) });
@@ -98,12 +117,23 @@ fn paths(answer: impl Fn(&str) -> Value) -> Value {
     let base = format!("/apis/{GROUP}/{VERSION}");
     let mut add = |path: String, action: &str, kind: &str| {
         let schema = format!("io.k8s.metrics.pkg.apis.metrics.v1beta1.{kind}");
-        paths[&path] = json!({ "get": {
-            "operationId": format!("{action}MetricsV1beta1{kind}{}", if path.contains("{namespace}") || !path.contains("pods") { "" } else { "ForAllNamespaces" }),
-            "responses": { "200": answer(&schema) },
-            "x-kubernetes-action": action,
-            "x-kubernetes-group-version-kind": { "group": GROUP, "version": VERSION, "kind": kind.trim_end_matches("List") },
-        }});
+        paths[&path] = json!({
+            "get": {
+                "operationId": format!(
+                    "{action}MetricsV1beta1{kind}{}",
+                    if path.contains("{namespace}") || !path.contains("pods") { "" } else {
+                        "ForAllNamespaces"
+                    },
+                ),
+                "responses": { "200": answer(&schema) },
+                "x-kubernetes-action": action,
+                "x-kubernetes-group-version-kind": {
+                    "group": GROUP,
+                    "version": VERSION,
+                    "kind": kind.trim_end_matches("List"),
+                },
+            },
+        });
     };
     add(format!("{base}/nodes"), "list", "NodeMetricsList");
     add(format!("{base}/nodes/{{name}}"), "get", "NodeMetrics");
@@ -114,7 +144,12 @@ fn paths(answer: impl Fn(&str) -> Value) -> Value {
 }
 
 static V2: LazyLock<Value> = LazyLock::new(|| {
-    let answer = |name: &str| json!({ "description": "OK", "schema": { "$ref": format!("#/definitions/{name}") } });
+    let answer = |name: &str| {
+        json!({
+            "description": "OK",
+            "schema": { "$ref": format!("#/definitions/{name}") },
+        })
+    };
     json!({ "paths": paths(answer), "definitions": schemas("#/definitions/") })
 });
 

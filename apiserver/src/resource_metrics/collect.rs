@@ -1,7 +1,7 @@
 //! Scrapes the kubelets on demand and keeps the last two readings.
 //!
-//! The first request waits for two readings a moment apart; later requests get the usage since the previous reading. A request
-//! that arrives during a scrape waits for it, with a short timeout.
+//! The first request waits for two readings a moment apart; later requests get the usage since the
+//! previous reading. A request that arrives during a scrape waits for it, with a short timeout.
 
 use std::{collections::BTreeMap, collections::HashMap, sync::Arc, time::Duration};
 
@@ -60,10 +60,14 @@ pub struct Collector {
 }
 
 impl Collector {
-    /// Spawns a task that scrapes on demand until `cancel` is triggered. `kubelets` holds the client and the preferred node
-    /// address types.
+    /// Spawns a task that scrapes on demand until `cancel` is triggered. `kubelets` holds the
+    /// client and the preferred node address types.
     #[must_use]
-    pub fn start(storage: Storage, kubelets: Option<(Arc<KubeletClient>, Vec<String>)>, cancel: CancellationToken) -> Self {
+    pub fn start(
+        storage: Storage,
+        kubelets: Option<(Arc<KubeletClient>, Vec<String>)>,
+        cancel: CancellationToken,
+    ) -> Self {
         let (wanted, mut requests) = mpsc::channel(1);
         let (publish, found) = watch::channel(Arc::<Snapshot>::default());
         tokio::spawn(async move {
@@ -109,13 +113,17 @@ async fn round(
     types: &[String],
     known: &mut HashMap<String, (Instant, Reading)>,
 ) -> BTreeMap<String, NodeUsage> {
-    let Some(cache) = registry::of(&NODES).and_then(|nodes| storage.caches.of(nodes)) else { return BTreeMap::new() };
+    let Some(cache) = registry::of(&NODES).and_then(|nodes| storage.caches.of(nodes)) else {
+        return BTreeMap::new();
+    };
     let nodes = cache.snapshot();
     let address = |object: &Arc<crate::cache::CachedObject>| {
         Some((object.name().to_owned(), kubelet::address_of(&object.encoded.value(), types)?))
     };
     let targets: Vec<_> = nodes.values().filter_map(address).collect();
-    known.retain(|name, (read, _)| read.elapsed() < STALE && targets.iter().any(|(target, _)| target == name));
+    known.retain(|name, (read, _)| {
+        read.elapsed() < STALE && targets.iter().any(|(target, _)| target == name)
+    });
     let readings = targets.into_iter().map(|(name, (address, port))| {
         let before = known.get(&name).cloned();
         async move {
@@ -145,7 +153,9 @@ async fn round(
                 usage.insert(name.clone(), rates::between(&older, &newer));
                 known.insert(name, (Instant::now(), newer));
             }
-            Err(error) => tracing::debug!(node = name, error, "cannot scrape the kubelet's resource metrics"),
+            Err(error) => {
+                tracing::debug!(node = name, error, "cannot scrape the kubelet's resource metrics")
+            }
         }
     }
     usage

@@ -26,11 +26,19 @@ use crate::{
 };
 
 /// Handles a request for `metrics.k8s.io`.
-pub async fn answer(server: &ApiServer, call: &Call, _: &Extension) -> Result<Response<Body>, Status> {
+pub async fn answer(
+    server: &ApiServer,
+    call: &Call,
+    _: &Extension,
+) -> Result<Response<Body>, Status> {
     let info = &call.info;
     if !info.is_resource {
         let document = || response::json(StatusCode::OK, &api::resource_list());
-        return if info.verb == "get" || info.verb == "head" { Ok(document()) } else { Err(Status::method_not_allowed()) };
+        return if info.verb == "get" || info.verb == "head" {
+            Ok(document())
+        } else {
+            Err(Status::method_not_allowed())
+        };
     }
     let kind = match info.resource.as_str() {
         "nodes" if info.namespace.is_empty() => api::NODES,
@@ -46,26 +54,51 @@ pub async fn answer(server: &ApiServer, call: &Call, _: &Extension) -> Result<Re
     let include = encode::include_object(info)?;
     let value = match info.verb.as_str() {
         "get" => {
-            let (snapshot, object) =
-                tokio::join!(server.resource_metrics.snapshot(), server.storage.get(resource, &info.namespace, &info.name));
-            let qualified = if kind.namespaced { format!("{}/{}", info.namespace, info.name) } else { info.name.clone() };
+            let (snapshot, object) = tokio::join!(
+                server.resource_metrics.snapshot(),
+                server.storage.get(resource, &info.namespace, &info.name)
+            );
+            let qualified = if kind.namespaced {
+                format!("{}/{}", info.namespace, info.name)
+            } else {
+                info.name.clone()
+            };
             let missing = || Status::not_found(GROUP, &kind.kind.to_lowercase(), &qualified);
-            let object = object.map_err(|status| if status.code == 404 { missing() } else { status })?;
-            let found = metrics(kind, &object.encoded.value(), &snapshot, Timestamp::now()).ok_or_else(missing)?;
+            let object =
+                object.map_err(|status| if status.code == 404 { missing() } else { status })?;
+            let found = metrics(kind, &object.encoded.value(), &snapshot, Timestamp::now())
+                .ok_or_else(missing)?;
             render(kind, vec![found], &accepted, include, true)
         }
-        "list" => render(kind, list(server, call, resource, kind).await?, &accepted, include, false),
+        "list" => {
+            render(kind, list(server, call, resource, kind).await?, &accepted, include, false)
+        }
         _ => return Err(Status::method_not_allowed()),
     };
     encode::value_in(StatusCode::OK, &value, &accepted)
 }
 
-async fn list(server: &ApiServer, call: &Call, resource: &'static Resource, kind: Kind) -> Result<Vec<Value>, Status> {
+async fn list(
+    server: &ApiServer,
+    call: &Call,
+    resource: &'static Resource,
+    kind: Kind,
+) -> Result<Vec<Value>, Status> {
     let (labels, fields) = read::selectors(resource, &call.info)?;
-    let options = ListOptions { namespace: call.info.namespace.clone(), labels, fields, ..ListOptions::default() };
-    let (snapshot, page) = tokio::join!(server.resource_metrics.snapshot(), server.storage.list(resource, &options));
+    let options = ListOptions {
+        namespace: call.info.namespace.clone(),
+        labels,
+        fields,
+        ..ListOptions::default()
+    };
+    let (snapshot, page) =
+        tokio::join!(server.resource_metrics.snapshot(), server.storage.list(resource, &options));
     let now = Timestamp::now();
-    Ok(page?.objects.iter().filter_map(|object| metrics(kind, &object.encoded.value(), &snapshot, now)).collect())
+    Ok(page?
+        .objects
+        .iter()
+        .filter_map(|object| metrics(kind, &object.encoded.value(), &snapshot, now))
+        .collect())
 }
 
 /// Builds the NodeMetrics or PodMetrics of an object, or `None` if its usage is unknown.
@@ -75,7 +108,11 @@ fn metrics(kind: Kind, object: &Value, snapshot: &Snapshot, now: Timestamp) -> O
     if object["metadata"]["labels"].is_object() {
         metadata["labels"] = object["metadata"]["labels"].clone();
     }
-    let mut metrics = json!({ "kind": kind.kind, "apiVersion": format!("{GROUP}/{VERSION}"), "metadata": metadata });
+    let mut metrics = json!({
+        "kind": kind.kind,
+        "apiVersion": format!("{GROUP}/{VERSION}"),
+        "metadata": metadata,
+    });
     if kind == api::NODES {
         let measured = snapshot.nodes.get(name)?.node.as_ref()?;
         put_time(&mut metrics, measured)?;
@@ -83,10 +120,15 @@ fn metrics(kind: Kind, object: &Value, snapshot: &Snapshot, now: Timestamp) -> O
         return Some(metrics);
     }
     let node = object["spec"]["nodeName"].as_str()?;
-    let measured = snapshot.nodes.get(node)?.pods.get(&(meta::namespace(object).to_owned(), name.to_owned()))?;
+    let measured = snapshot
+        .nodes
+        .get(node)?
+        .pods
+        .get(&(meta::namespace(object).to_owned(), name.to_owned()))?;
     metrics["metadata"]["namespace"] = meta::namespace(object).into();
     put_time(&mut metrics, measured)?;
-    let containers = measured.usage.iter().map(|(name, usage)| json!({ "name": name, "usage": amounts(usage) }));
+    let containers =
+        measured.usage.iter().map(|(name, usage)| json!({ "name": name, "usage": amounts(usage) }));
     metrics["containers"] = containers.collect();
     Some(metrics)
 }
@@ -119,16 +161,30 @@ fn memory(usage: &Usage) -> String {
 }
 
 /// Renders an object or a list in the negotiated form.
-fn render(kind: Kind, mut items: Vec<Value>, accepted: &Accepted, include: IncludeObject, single: bool) -> Value {
+fn render(
+    kind: Kind,
+    mut items: Vec<Value>,
+    accepted: &Accepted,
+    include: IncludeObject,
+    single: bool,
+) -> Value {
     match &accepted.form {
         Form::Table(version) => in_table(&items, &encode::meta_version(version), include),
         Form::Partial(version) => {
             let group_version = encode::meta_version(version);
-            let mut partial: Vec<Value> = items.iter().map(|item| table::partial_object_metadata(item, &group_version)).collect();
+            let mut partial: Vec<Value> = items
+                .iter()
+                .map(|item| table::partial_object_metadata(item, &group_version))
+                .collect();
             if single {
                 return partial.pop().unwrap_or_default();
             }
-            json!({ "kind": "PartialObjectMetadataList", "apiVersion": group_version, "metadata": {}, "items": partial })
+            json!({
+                "kind": "PartialObjectMetadataList",
+                "apiVersion": group_version,
+                "metadata": {},
+                "items": partial,
+            })
         }
         Form::Object if single => items.pop().unwrap_or_default(),
         Form::Object => {
@@ -138,22 +194,46 @@ fn render(kind: Kind, mut items: Vec<Value>, accepted: &Accepted, include: Inclu
                 item.remove("apiVersion");
             }
             let api_version = format!("{GROUP}/{VERSION}");
-            json!({ "kind": format!("{}List", kind.kind), "apiVersion": api_version, "metadata": {}, "items": items })
+            json!({
+                "kind": format!("{}List", kind.kind),
+                "apiVersion": api_version,
+                "metadata": {},
+                "items": items,
+            })
         }
     }
 }
 
 fn in_table(items: &[Value], group_version: &str, include: IncludeObject) -> Value {
-    let column = |name: &str, format: &str, description: &str| json!({ "name": name, "type": "string", "format": format, "description": description, "priority": 0 });
+    let column = |name: &str, format: &str, description: &str| {
+        json!({
+            "name": name,
+            "type": "string",
+            "format": format,
+            "description": description,
+            "priority": 0,
+        })
+    };
     let sum = |item: &Value, resource: &str| -> String {
-        let containers = item["containers"].as_array().into_iter().flatten().map(|container| &container["usage"]);
+        let containers = item["containers"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|container| &container["usage"]);
         let own = item.get("usage").into_iter().chain(containers);
-        let parse = |usage: &Value| usage[resource].as_str()?.parse::<kontiki_api::quantity::Quantity>().ok();
+        let parse = |usage: &Value| {
+            usage[resource].as_str()?.parse::<kontiki_api::quantity::Quantity>().ok()
+        };
         let total: i128 = own.filter_map(parse).map(|quantity| i128::from(quantity.milli())).sum();
         if resource == "cpu" { format!("{total}m") } else { format!("{}Ki", total / 1000 / 1024) }
     };
     let row = |item: &Value| {
-        let cells = json!([item["metadata"]["name"], sum(item, "cpu"), sum(item, "memory"), item["window"]]);
+        let cells = json!([
+            item["metadata"]["name"],
+            sum(item, "cpu"),
+            sum(item, "memory"),
+            item["window"]
+        ]);
         let object = match include {
             IncludeObject::None => Value::Null,
             IncludeObject::Object => item.clone(),
@@ -185,11 +265,15 @@ mod tests {
 
     fn snapshot() -> Snapshot {
         let usage = |cpu_nanocores| Usage { cpu_nanocores, memory_bytes: 10 << 20 };
-        let containers = BTreeMap::from([("a".to_owned(), usage(1_500_000)), ("b".to_owned(), usage(0))]);
+        let containers =
+            BTreeMap::from([("a".to_owned(), usage(1_500_000)), ("b".to_owned(), usage(0))]);
         let pod = Measured { at: 1_767_225_600_000, window_ms: 75_250, usage: containers };
         let node = Measured { at: 1_767_225_600_000, window_ms: 10_000, usage: usage(250_000_000) };
         let pods = HashMap::from([(("n".to_owned(), "p".to_owned()), pod)]);
-        Snapshot { nodes: BTreeMap::from([("w".to_owned(), NodeUsage { node: Some(node), pods })]), ..Snapshot::default() }
+        Snapshot {
+            nodes: BTreeMap::from([("w".to_owned(), NodeUsage { node: Some(node), pods })]),
+            ..Snapshot::default()
+        }
     }
 
     #[test]
@@ -198,19 +282,27 @@ mod tests {
         let node = json!({ "metadata": { "name": "w", "labels": { "a": "b" } } });
         let found = metrics(api::NODES, &node, &snapshot(), now).unwrap();
         assert_eq!(found["usage"], json!({ "cpu": "250000000n", "memory": "10240Ki" }));
-        assert_eq!((&found["timestamp"], &found["window"]), (&json!("2026-01-01T00:00:00Z"), &json!("10s")));
+        assert_eq!(
+            (&found["timestamp"], &found["window"]),
+            (&json!("2026-01-01T00:00:00Z"), &json!("10s"))
+        );
         assert_eq!(found["metadata"]["labels"]["a"], "b");
-        let pod = json!({ "metadata": { "name": "p", "namespace": "n" }, "spec": { "nodeName": "w" } });
+        let pod =
+            json!({ "metadata": { "name": "p", "namespace": "n" }, "spec": { "nodeName": "w" } });
         let found = metrics(api::PODS, &pod, &snapshot(), now).unwrap();
         assert_eq!(found["window"], "1m15.25s");
-        assert_eq!(found["containers"][0], json!({ "name": "a", "usage": { "cpu": "1500000n", "memory": "10240Ki" } }));
+        assert_eq!(
+            found["containers"][0],
+            json!({ "name": "a", "usage": { "cpu": "1500000n", "memory": "10240Ki" } })
+        );
         assert_eq!(found["containers"][1]["usage"]["cpu"], "0");
         let accepted = Accepted { form: Form::Table("v1".into()), ..Accepted::default() };
         let table = render(api::PODS, vec![found.clone()], &accepted, IncludeObject::None, false);
         assert_eq!(table["rows"][0]["cells"], json!(["p", "2m", "20480Ki", "1m15.25s"]));
         let list = render(api::PODS, vec![found], &Accepted::default(), IncludeObject::None, false);
         assert_eq!((&list["kind"], list["items"][0].get("kind")), (&json!("PodMetricsList"), None));
-        let elsewhere = json!({ "metadata": { "name": "p", "namespace": "n" }, "spec": { "nodeName": "x" } });
+        let elsewhere =
+            json!({ "metadata": { "name": "p", "namespace": "n" }, "spec": { "nodeName": "x" } });
         assert_eq!(metrics(api::PODS, &elsewhere, &snapshot(), now), None);
     }
 }

@@ -33,7 +33,8 @@ pub struct NodeUsage {
     pub pods: HashMap<(String, String), Measured<Containers>>,
 }
 
-/// Computes the usage between two readings. A container that started in between is measured from its start time.
+/// Computes the usage between two readings. A container that started in between is measured from
+/// its start time.
 #[must_use]
 pub fn between(older: &Reading, newer: &Reading) -> NodeUsage {
     let node = newer.node.as_ref().and_then(|after| of(older.node.as_ref(), after));
@@ -52,7 +53,9 @@ pub fn between(older: &Reading, newer: &Reading) -> NodeUsage {
 
 fn of(before: Option<&Counters>, after: &Counters) -> Option<Measured<Usage>> {
     // A restart resets the counter to zero.
-    let same = before.filter(|before| before.started_at == after.started_at && before.cpu_seconds <= after.cpu_seconds);
+    let same = before.filter(|before| {
+        before.started_at == after.started_at && before.cpu_seconds <= after.cpu_seconds
+    });
     let (cpu, since) = match same {
         Some(before) => (before.cpu_seconds, before.at),
         #[allow(clippy::cast_possible_truncation, reason = "milliseconds of this age fit")]
@@ -86,12 +89,18 @@ mod tests {
 
     fn reading(node: Counters, containers: &[(&str, Counters)]) -> Reading {
         let key = |name: &str| ("n".to_owned(), "p".to_owned(), name.to_owned());
-        Reading { node: Some(node), containers: containers.iter().map(|(name, one)| (key(name), *one)).collect() }
+        Reading {
+            node: Some(node),
+            containers: containers.iter().map(|(name, one)| (key(name), *one)).collect(),
+        }
     }
 
     #[test]
     fn rates_cover_the_window_between_readings() {
-        let older = reading(counters(10.0, 0.0, 20_000), &[("a", counters(1.0, 5.0, 20_000)), ("b", counters(9.0, 5.0, 20_000))]);
+        let older = reading(
+            counters(10.0, 0.0, 20_000),
+            &[("a", counters(1.0, 5.0, 20_000)), ("b", counters(9.0, 5.0, 20_000))],
+        );
         let newer = reading(
             counters(15.0, 0.0, 30_000),
             // `b` restarted at 28 s, `c` first started at 25 s, and `d` reports no start time.
@@ -104,11 +113,17 @@ mod tests {
         );
         let found = between(&older, &newer);
         let usage = |cpu_nanocores| Usage { cpu_nanocores, memory_bytes: 4096 };
-        assert_eq!(found.node, Some(Measured { at: 30_000, window_ms: 10_000, usage: usage(500_000_000) }));
+        assert_eq!(
+            found.node,
+            Some(Measured { at: 30_000, window_ms: 10_000, usage: usage(500_000_000) })
+        );
         let pod = &found.pods[&("n".to_owned(), "p".to_owned())];
         assert_eq!((pod.at, pod.window_ms), (30_000, 10_000));
         let wanted = [("a", 500_000_000), ("b", 500_000_000), ("c", 200_000_000)];
-        assert_eq!(pod.usage, wanted.into_iter().map(|(name, cpu)| (name.to_owned(), usage(cpu))).collect());
+        assert_eq!(
+            pod.usage,
+            wanted.into_iter().map(|(name, cpu)| (name.to_owned(), usage(cpu))).collect()
+        );
         assert_eq!(between(&newer, &newer).node, None, "no time has passed");
     }
 }

@@ -32,10 +32,18 @@ pub fn parse(text: &str) -> Reading {
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let Some((name, labels, value, at)) = sample(line) else { continue };
         let counters = match name {
-            "node_cpu_usage_seconds_total" | "node_memory_working_set_bytes" => reading.node.get_or_insert_default(),
-            "container_cpu_usage_seconds_total" | "container_memory_working_set_bytes" | "container_start_time_seconds" => {
-                let label = |wanted: &str| labels.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.clone());
-                let (Some(namespace), Some(pod), Some(container)) = (label("namespace"), label("pod"), label("container")) else {
+            "node_cpu_usage_seconds_total" | "node_memory_working_set_bytes" => {
+                reading.node.get_or_insert_default()
+            }
+            "container_cpu_usage_seconds_total"
+            | "container_memory_working_set_bytes"
+            | "container_start_time_seconds" => {
+                let label = |wanted: &str| {
+                    labels.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.clone())
+                };
+                let (Some(namespace), Some(pod), Some(container)) =
+                    (label("namespace"), label("pod"), label("container"))
+                else {
                     continue;
                 };
                 reading.containers.entry((namespace, pod, container)).or_default()
@@ -111,10 +119,13 @@ mod tests {
             "# HELP node_cpu_usage_seconds_total [STABLE] x\n",
             "node_cpu_usage_seconds_total 12.5 1700000000000\n",
             "node_memory_working_set_bytes 4096 1700000000000\n",
-            "container_cpu_usage_seconds_total{container=\"a\",namespace=\"n\",pod=\"p\"} 1.5e-1 1700000000001\n",
-            "container_memory_working_set_bytes{container=\"a\",namespace=\"n\",pod=\"p\"} 100 1700000000001\n",
+            "container_cpu_usage_seconds_total{container=\"a\",namespace=\"n\",pod=\"p\"} 1.5e-1 \
+             1700000000001\n",
+            "container_memory_working_set_bytes{container=\"a\",namespace=\"n\",pod=\"p\"} 100 \
+             1700000000001\n",
             "container_start_time_seconds{container=\"a\",namespace=\"n\",pod=\"p\"} 1.7e9\n",
-            "container_cpu_usage_seconds_total{container=\"q\\\"\\\\\",namespace=\"n\",pod=\"p\"} 1 7\n",
+            "container_cpu_usage_seconds_total{container=\"q\\\"\\\\\",namespace=\"n\",pod=\"p\"} \
+             1 7\n",
             "pod_cpu_usage_seconds_total{namespace=\"n\",pod=\"p\"} 1.5 1\n",
             "container_cpu_usage_seconds_total{container=\"a\n",
             "container_cpu_usage_seconds_total{container=\"b\"} 1 1\n",
@@ -122,11 +133,21 @@ mod tests {
             "nonsense\n{\n",
         );
         let reading = parse(text);
-        let node = Counters { cpu_seconds: 12.5, memory_bytes: 4096.0, started_at: 0.0, at: 1_700_000_000_000 };
+        let node = Counters {
+            cpu_seconds: 12.5,
+            memory_bytes: 4096.0,
+            started_at: 0.0,
+            at: 1_700_000_000_000,
+        };
         assert_eq!(reading.node, Some(node));
         assert_eq!(reading.containers.len(), 2);
         let key = |name: &str| ("n".to_owned(), "p".to_owned(), name.to_owned());
-        let wanted = Counters { cpu_seconds: 0.15, memory_bytes: 100.0, started_at: 1.7e9, at: 1_700_000_000_001 };
+        let wanted = Counters {
+            cpu_seconds: 0.15,
+            memory_bytes: 100.0,
+            started_at: 1.7e9,
+            at: 1_700_000_000_001,
+        };
         assert_eq!(reading.containers[&key("a")], wanted);
         assert!(reading.containers.contains_key(&key("q\"\\")));
     }

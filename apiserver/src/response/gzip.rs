@@ -1,9 +1,11 @@
-//! Streaming gzip compression of responses. A list that is sent to several clients at the same time is compressed once.
+//! Streaming gzip compression of responses. A list that is sent to several clients at the same time
+//! is compressed once.
 //!
-//! Only the first chunk of such a list differs between clients: it holds the resourceVersion, which any change in the cluster
-//! advances. That chunk is therefore compressed per response. The remaining chunks are shared by all responses with the same
-//! objects, as long as at least one is still being sent. The gzip checksum is computed by combining the checksums of the two
-//! parts (RFC 1952, RFC 1951).
+//! Only the first chunk of such a list differs between clients: it holds the resourceVersion, which
+//! any change in the cluster advances. That chunk is therefore compressed per response. The
+//! remaining chunks are shared by all responses with the same objects, as long as at least one is
+//! still being sent. The gzip checksum is computed by combining the checksums of the two parts (RFC
+//! 1952, RFC 1951).
 
 use std::{
     collections::HashMap,
@@ -33,7 +35,8 @@ const PIECE_BYTES: usize = 16 * 1024;
 /// The gzip header: deflate, no file name or timestamp, fastest compression, unknown OS.
 const GZIP_HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 4, 255];
 
-/// The uncompressed chunks of a response. The first chunk is unique to the response; the rest may be shared with other responses.
+/// The uncompressed chunks of a response. The first chunk is unique to the response; the rest may
+/// be shared with other responses.
 #[derive(Clone)]
 pub struct Plain(pub(super) Arc<Vec<Chunk>>);
 
@@ -41,7 +44,9 @@ pub struct Plain(pub(super) Arc<Vec<Chunk>>);
 #[must_use]
 pub fn compress(request: &http::HeaderMap, response: Response<Body>) -> Response<Body> {
     let length = response.body().size_hint().exact().unwrap_or(0);
-    if !should_compress(request, length) || response.headers().contains_key(header::CONTENT_ENCODING) {
+    if !should_compress(request, length)
+        || response.headers().contains_key(header::CONTENT_ENCODING)
+    {
         return response;
     }
     let (mut head, body) = response.into_parts();
@@ -68,24 +73,28 @@ pub(super) fn announce(headers: &mut http::HeaderMap) {
 /// Compresses a body that is not shared with other responses.
 fn alone(body: Body) -> Body {
     let encoder = Some(GzEncoder::new(Vec::new(), Compression::fast()));
-    let compressed = futures::stream::try_unfold((body, encoder), async |(mut body, mut encoder)| {
-        loop {
-            let Some(gzip) = encoder.as_mut() else { return Ok(None) };
-            let chunk = match body.frame().await.transpose()? {
-                Some(frame) => {
-                    gzip.write_all(&frame.into_data().unwrap_or_default())?;
-                    std::mem::take(gzip.get_mut())
+    let compressed =
+        futures::stream::try_unfold((body, encoder), async |(mut body, mut encoder)| {
+            loop {
+                let Some(gzip) = encoder.as_mut() else { return Ok(None) };
+                let chunk = match body.frame().await.transpose()? {
+                    Some(frame) => {
+                        gzip.write_all(&frame.into_data().unwrap_or_default())?;
+                        std::mem::take(gzip.get_mut())
+                    }
+                    None => match encoder.take() {
+                        Some(gzip) => gzip.finish()?,
+                        None => return Ok(None),
+                    },
+                };
+                if !chunk.is_empty() {
+                    return Ok::<_, BodyError>(Some((
+                        Frame::data(Bytes::from(chunk)),
+                        (body, encoder),
+                    )));
                 }
-                None => match encoder.take() {
-                    Some(gzip) => gzip.finish()?,
-                    None => return Ok(None),
-                },
-            };
-            if !chunk.is_empty() {
-                return Ok::<_, BodyError>(Some((Frame::data(Bytes::from(chunk)), (body, encoder))));
             }
-        }
-    });
+        });
     StreamBody::new(compressed).boxed_unsync()
 }
 
@@ -116,7 +125,8 @@ fn joined(chunks: Arc<Vec<Chunk>>) -> Body {
     StreamBody::new(compressed).boxed_unsync()
 }
 
-/// Returns the gzip header and the compressed first chunk, flushed so that independently compressed data can follow.
+/// Returns the gzip header and the compressed first chunk, flushed so that independently compressed
+/// data can follow.
 fn begin(first: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut encoder = DeflateEncoder::new(GZIP_HEADER.to_vec(), Compression::fast());
     encoder.write_all(first)?;
@@ -132,8 +142,8 @@ fn end(first: &[u8], rest: &Crc) -> [u8; 8] {
     (u64::from(all.sum()) | u64::from(all.amount()) << 32).to_le_bytes()
 }
 
-/// Shared compression state for every chunk except the first. Each chunk is compressed lazily by the first response that needs
-/// it.
+/// Shared compression state for every chunk except the first. Each chunk is compressed lazily by
+/// the first response that needs it.
 struct Rest {
     chunks: Arc<Vec<Chunk>>,
     made: RwLock<Made>,
@@ -169,7 +179,9 @@ impl Rest {
         chunks.iter().skip(1).for_each(|chunk| chunk.identity().hash(&mut hasher));
         let hash = hasher.finish();
         let mut all = IN_PROGRESS.all.lock();
-        if let Some(rest) = all.get(&hash).and_then(Weak::upgrade).filter(|rest| rest.is_of(&chunks)) {
+        if let Some(rest) =
+            all.get(&hash).and_then(Weak::upgrade).filter(|rest| rest.is_of(&chunks))
+        {
             return rest;
         }
         all.retain(|_, rest| rest.strong_count() > 0);
@@ -186,8 +198,8 @@ impl Rest {
         rest
     }
 
-    /// Whether `chunks` matches these chunks, ignoring the first. Comparing addresses is safe because both sets of buffers are
-    /// still allocated.
+    /// Whether `chunks` matches these chunks, ignoring the first. Comparing addresses is safe
+    /// because both sets of buffers are still allocated.
     fn is_of(&self, chunks: &[Chunk]) -> bool {
         let same = |(one, other): (&Chunk, &Chunk)| one.identity() == other.identity();
         self.chunks.len() == chunks.len() && self.chunks.iter().zip(chunks).skip(1).all(same)
@@ -224,7 +236,10 @@ impl Compressor {
         while self.encoder.get_ref().len() < PIECE_BYTES {
             let Some(chunk) = chunks.get(self.next..=self.next).map(Chunk::join) else {
                 self.encoder.try_finish()?;
-                return Ok((std::mem::take(self.encoder.get_mut()).into(), Some(Arc::new(std::mem::take(&mut self.sum)))));
+                return Ok((
+                    std::mem::take(self.encoder.get_mut()).into(),
+                    Some(Arc::new(std::mem::take(&mut self.sum))),
+                ));
             };
             self.next += 1;
             self.sum.update(&chunk);
@@ -260,7 +275,8 @@ mod tests {
     }
 
     fn objects(count: usize) -> Vec<Bytes> {
-        let random = |_| (0..700).map(|_| rand::random_range(b'a'..=b'z')).collect::<Vec<u8>>().into();
+        let random =
+            |_| (0..700).map(|_| rand::random_range(b'a'..=b'z')).collect::<Vec<u8>>().into();
         (0..count).map(random).collect()
     }
 
@@ -273,7 +289,8 @@ mod tests {
             assert!(Arc::ptr_eq(&rests[0], &rests[1]));
             for list in &lists {
                 // Two concurrent readers reuse each other's compressed chunks.
-                let (one, other) = tokio::join!(unpacked(joined(list.clone())), unpacked(joined(list.clone())));
+                let (one, other) =
+                    tokio::join!(unpacked(joined(list.clone())), unpacked(joined(list.clone())));
                 assert_eq!(one, Chunk::join(list));
                 assert_eq!(other, one);
             }

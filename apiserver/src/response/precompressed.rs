@@ -1,5 +1,5 @@
-//! Precompressed response bodies. A large body is sent compressed if the client accepts gzip; otherwise it is decompressed on the
-//! fly.
+//! Precompressed response bodies. A large body is sent compressed if the client accepts gzip;
+//! otherwise it is decompressed on the fly.
 
 use std::{
     io::{Read, Write},
@@ -26,7 +26,8 @@ pub struct Precompressed {
 }
 
 impl Precompressed {
-    /// Compresses at a higher level than streaming compression, because the body is sent many times.
+    /// Compresses at a higher level than streaming compression, because the body is sent many
+    /// times.
     #[must_use]
     pub fn new(plain: &[u8]) -> Self {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::new(4));
@@ -52,7 +53,8 @@ impl Precompressed {
     /// Returns a body that decompresses as it streams.
     #[must_use]
     pub fn unpacked(&self) -> Body {
-        Unpacked { decoder: GzDecoder::new(self.bytes.clone().reader()), left: self.length }.boxed_unsync()
+        Unpacked { decoder: GzDecoder::new(self.bytes.clone().reader()), left: self.length }
+            .boxed_unsync()
     }
 }
 
@@ -66,13 +68,21 @@ impl http_body::Body for Unpacked {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         if self.is_end_stream() {
             return Poll::Ready(None);
         }
         let mut chunk = vec![0; self.left.min(PIECE_BYTES)];
         self.left -= chunk.len();
-        Poll::Ready(Some(self.decoder.read_exact(&mut chunk).map(|()| Frame::data(chunk.into())).map_err(BodyError::from)))
+        Poll::Ready(Some(
+            self.decoder
+                .read_exact(&mut chunk)
+                .map(|()| Frame::data(chunk.into()))
+                .map_err(BodyError::from),
+        ))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -1,6 +1,8 @@
-//! A response body that a future writes. Polling the body drives the future, which saves a task and its wake-ups.
+//! A response body that a future writes. Polling the body drives the future, which saves a task and
+//! its wake-ups.
 //!
-//! A large cluster has about one such body for each pod, so it buffers a single chunk: a channel would take 1.5 KB.
+//! A large cluster has about one such body for each pod, so it buffers a single chunk: a channel
+//! would take 1.5 KB.
 
 use std::{
     future::poll_fn,
@@ -29,7 +31,8 @@ impl Outbox {
         *self.0.lock() = Some(chunk);
     }
 
-    /// The body of the chunks that `producer` sends to this outbox. Dropping it cancels the producer.
+    /// The body of the chunks that `producer` sends to this outbox. Dropping it cancels the
+    /// producer.
     pub fn into_body(self, producer: impl Future<Output = ()> + Send + 'static) -> Body {
         Produced { producer: Some(Box::pin(producer)), outbox: self }.boxed_unsync()
     }
@@ -45,7 +48,10 @@ impl<F: Future<Output = ()>> http_body::Body for Produced<F> {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         self.producer.take_if(|producer| producer.as_mut().poll(context).is_ready());
         let chunk = self.outbox.0.lock().take();
         match chunk {
@@ -70,6 +76,9 @@ mod tests {
                 }
             }
         });
-        assert_eq!(body.collect().await.ok().map(|all| all.to_bytes()), Some((0..=u8::MAX).collect()));
+        assert_eq!(
+            body.collect().await.ok().map(|all| all.to_bytes()),
+            Some((0..=u8::MAX).collect())
+        );
     }
 }

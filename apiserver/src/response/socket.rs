@@ -8,7 +8,8 @@ use tokio_tungstenite::{
 
 /// Size limit of a client message. Clients only need to send keepalives.
 const MESSAGE_BYTES_MAX: usize = 4096;
-/// Write buffer limit, larger than any event. Without it, pongs to a client that does not read would accumulate without bound.
+/// Write buffer limit, larger than any event. Without it, pongs to a client that does not read
+/// would accumulate without bound.
 const WAITING_BYTES_MAX: usize = 32 << 20;
 
 /// Wraps an upgraded connection as the server side of a WebSocket.
@@ -36,13 +37,16 @@ mod tests {
         [vec![kind], length, vec![0; 4], contents.to_vec()].concat()
     }
 
-    /// Returns the lengths of the messages decoded from `data`, and the error that ended the stream.
+    /// Returns the lengths of the messages decoded from `data`, and the error that ended the
+    /// stream.
     async fn decode_messages(data: &[u8]) -> (Vec<usize>, Option<Error>) {
         let mut socket = open(tokio::io::join(data, tokio::io::sink())).await;
         let mut lengths = Vec::new();
         loop {
             match socket.next().await {
-                Some(Ok(message)) if message.is_text() || message.is_binary() => lengths.push(message.len()),
+                Some(Ok(message)) if message.is_text() || message.is_binary() => {
+                    lengths.push(message.len())
+                }
                 Some(Ok(_)) => {}
                 end => return (lengths, end.and_then(Result::err)),
             }
@@ -63,13 +67,23 @@ mod tests {
     #[tokio::test]
     async fn write_buffer_is_bounded() {
         let mut socket = open(tokio::io::join(tokio::io::empty(), tokio::io::sink())).await;
-        assert!(socket.send(Message::binary(vec![0_u8; crate::limits::BODY_BYTES_MAX * 6])).await.is_ok());
+        assert!(
+            socket
+                .send(Message::binary(vec![0_u8; crate::limits::BODY_BYTES_MAX * 6]))
+                .await
+                .is_ok()
+        );
         assert!(socket.send(Message::binary(vec![0_u8; WAITING_BYTES_MAX])).await.is_err());
     }
 
     #[tokio::test]
     async fn corrupt_frames_do_not_hang_or_decode_to_more_bytes_than_received() {
-        let frames = [frame(0x81, "grüß".as_bytes()), frame(0x02, &[7; 130]), frame(0x89, b"ping"), frame(0x80, b"end")];
+        let frames = [
+            frame(0x81, "grüß".as_bytes()),
+            frame(0x02, &[7; 130]),
+            frame(0x89, b"ping"),
+            frame(0x80, b"end"),
+        ];
         let valid = [frames.concat(), frame(0x88, b"\x03\xe8bye")].concat();
         assert_eq!(decode_messages(&valid).await.0, [6, 133]);
         for data in damaged(&valid, 2000) {

@@ -1,6 +1,8 @@
-//! Serves one connection: TLS, then HTTP/1.1 or HTTP/2, until it is closed, upgraded, or idle for too long.
+//! Serves one connection: TLS, then HTTP/1.1 or HTTP/2, until it is closed, upgraded, or idle for
+//! too long.
 //!
-//! Each request is authenticated here and passed to its handler. Request bodies are left unread for the handler.
+//! Each request is authenticated here and passed to its handler. Request bodies are left unread for
+//! the handler.
 
 use std::{
     convert::Infallible,
@@ -53,21 +55,25 @@ use crate::{
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a client may take to send a request's headers.
 const HEADER_DEADLINE: Duration = Duration::from_secs(30);
-/// Idle time after which a connection is shut down gracefully, as in kube-apiserver. Clients normally close idle connections
-/// sooner.
+/// Idle time after which a connection is shut down gracefully, as in kube-apiserver. Clients
+/// normally close idle connections sooner.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Maximum number of HTTP/1.1 headers; space for them is allocated per request. An authenticating proxy sends one header per user
-/// group, and a user may belong to about a thousand groups.
+/// Maximum number of HTTP/1.1 headers; space for them is allocated per request. An authenticating
+/// proxy sends one header per user group, and a user may belong to about a thousand groups.
 const HEADERS_MAX: usize = 2000;
 /// Total header size limit of a request, as in kube-apiserver.
 const HEADER_BYTES_MAX: u32 = 1 << 20;
-/// Maximum concurrent streams per HTTP/2 connection. An agent watches all Secrets and ConfigMaps of its pods over one connection.
+/// Maximum concurrent streams per HTTP/2 connection. An agent watches all Secrets and ConfigMaps of
+/// its pods over one connection.
 const STREAMS_MAX: u32 = 1000;
-/// HTTP/2 connection window, as in kube-apiserver. The unread bodies of queued requests must not block executing requests.
+/// HTTP/2 connection window, as in kube-apiserver. The unread bodies of queued requests must not
+/// block executing requests.
 const WAITING_BYTES_MAX: u32 = 25 << 20;
-/// How long a connection outlives its client's identity, so that running requests, such as the revocation itself, can finish.
+/// How long a connection outlives its client's identity, so that running requests, such as the
+/// revocation itself, can finish.
 const WITHDRAWAL_GRACE: Duration = Duration::from_millis(500);
-/// Replaces the identity of a client whose certificate expired or was revoked, or whose CA was removed, after the handshake.
+/// Replaces the identity of a client whose certificate expired or was revoked, or whose CA was
+/// removed, after the handshake.
 static UNTRUSTED: Peer = Peer { user: None, is_front_proxy: false, is_untrusted: true, ends: None };
 
 /// The handlers that serve a connection.
@@ -88,11 +94,18 @@ pub(super) async fn serve(
     shutdown: CancellationToken,
 ) {
     let config = Arc::clone(&tls.borrow().config);
-    let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_DEADLINE, certificate::accept(config, stream)).await else {
+    let Ok(Ok(stream)) =
+        tokio::time::timeout(HANDSHAKE_DEADLINE, certificate::accept(config, stream)).await
+    else {
         return;
     };
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-    let mut identity = ClientIdentity::new(chain, UnixTime::now(), tls, server.handle.server().revocations.subscribe());
+    let mut identity = ClientIdentity::new(
+        chain,
+        UnixTime::now(),
+        tls,
+        server.handle.server().revocations.subscribe(),
+    );
     let client = identity.verify();
     let calls = RequestExecutor::default();
     let leaving = shutdown.child_token();
@@ -122,14 +135,20 @@ struct Session {
 }
 
 /// Serves HTTP until the connection closes, is shut down, or has no request for `idle_timeout`.
-async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, conversation: Session, idle_timeout: Duration) {
+async fn serve_http(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    conversation: Session,
+    idle_timeout: Duration,
+) {
     let conversation = Arc::new(conversation);
     let calls = conversation.calls.clone();
     let leaving = conversation.leaving.clone();
     let service = service_fn(move |request| {
         let (conversation, turn) = (Arc::clone(&conversation), conversation.calls.begin());
         // Boxed because hyper moves the future several times.
-        Box::pin(async move { Ok::<_, Infallible>(TrackedBody::wrap(turn, conversation.answer(request).await)) })
+        Box::pin(async move {
+            Ok::<_, Infallible>(TrackedBody::wrap(turn, conversation.answer(request).await))
+        })
     });
     let mut builder = auto::Builder::new(calls.clone());
     builder
@@ -182,13 +201,17 @@ impl Session {
         let origin = settings.origins.of(request.headers());
         // CORS preflight requests carry no credentials.
         let is_preflight = origin.is_some() && request.method() == Method::OPTIONS;
-        let mut answer = if is_preflight { response::nothing() } else { self.authenticated(request).await };
+        let mut answer =
+            if is_preflight { response::nothing() } else { self.authenticated(request).await };
         if let Some(origin) = origin {
             cors::allow(answer.headers_mut(), origin);
         }
         audit::set_audit_id(&mut answer, id);
         if let Some(value) = &settings.transport_security {
-            answer.headers_mut().entry(http::header::STRICT_TRANSPORT_SECURITY).or_insert_with(|| value.clone());
+            answer
+                .headers_mut()
+                .entry(http::header::STRICT_TRANSPORT_SECURITY)
+                .or_insert_with(|| value.clone());
         }
         if is_head {
             response::leave_out_contents(&mut answer);
@@ -199,36 +222,53 @@ impl Session {
     async fn authenticated(&self, mut request: Request<Incoming>) -> Response<Body> {
         let server = self.server.handle.server();
         let now = Timestamp::now();
-        let client = if self.is_withdrawn.load(Ordering::Relaxed) { &UNTRUSTED } else { &self.client };
+        let client =
+            if self.is_withdrawn.load(Ordering::Relaxed) { &UNTRUSTED } else { &self.client };
         if self.client.has_ended(now) {
             // Force a reconnect, so that the client can present a renewed certificate.
             self.leaving.cancel();
         }
-        let found = server.authenticator.authenticate(client, request.uri().path(), request.headers(), now).await;
+        let found = server
+            .authenticator
+            .authenticate(client, request.uri().path(), request.headers(), now)
+            .await;
         let is_grpc = grpc::is_grpc(&request);
-        let reject = |status: &Status| if is_grpc { grpc::error_response(status) } else { response::status(status) };
+        let reject = |status: &Status| {
+            if is_grpc { grpc::error_response(status) } else { response::status(status) }
+        };
         let Authenticated { user, warning, notes, credential } = match found {
             Ok(found) => found,
             Err(status) => {
                 let info = RequestInfo::parse(request.method(), request.uri());
-                server.record_unauthenticated(&info, request.headers(), self.address.map(|address| address.ip()), &status);
+                server.record_unauthenticated(
+                    &info,
+                    request.headers(),
+                    self.address.map(|address| address.ip()),
+                    &status,
+                );
                 return reject(&status);
             }
         };
         grpc::keep_credentials(&mut request, client);
-        let info = (!is_grpc || self.server.component.is_some()).then(|| RequestInfo::parse(request.method(), request.uri()));
+        let info = (!is_grpc || self.server.component.is_some())
+            .then(|| RequestInfo::parse(request.method(), request.uri()));
         let ending = match &info {
             _ if credential == Credential::Connection => None,
             Some(info) => stream_ending(server, info),
             None => grpc::stream_ending(request.uri().path()),
         };
-        let lifetime = ending.and_then(|_| server.stream_lifetime(request.headers(), &user, credential));
+        let lifetime =
+            ending.and_then(|_| server.stream_lifetime(request.headers(), &user, credential));
         server.authenticator.clear_headers(request.headers_mut());
         let mut answer = match lifetime.zip(ending) {
             None => self.answer_user(user, notes, info, request).await,
             Some((lifetime, ending)) => {
                 request.extensions_mut().insert(lifetime.clone());
-                match lifetime.clone().run(Box::pin(self.answer_user(user, notes, info, request))).await {
+                match lifetime
+                    .clone()
+                    .run(Box::pin(self.answer_user(user, notes, info, request)))
+                    .await
+                {
                     Some(response) => response.map(|body| lifetime.limit(body, ending)),
                     None => reject(&streams::invalidated()),
                 }
@@ -257,7 +297,8 @@ impl Session {
             return grpc.call(user, request).await;
         };
         if let Some(component) = component {
-            return Box::pin(component.answer(handle.server(), &user, &info, request.headers())).await;
+            return Box::pin(component.answer(handle.server(), &user, &info, request.headers()))
+                .await;
         }
         let (head, body) = request.into_parts();
         if info.verb == "list" {

@@ -1,5 +1,5 @@
-//! Identifies a connection's client by its certificate, and detects when its expiry, a revocation or a change of the CAs alters the
-//! result.
+//! Identifies a connection's client by its certificate, and detects when its expiry, a revocation
+//! or a change of the CAs alters the result.
 
 use std::{sync::Arc, time::Duration};
 
@@ -60,14 +60,22 @@ impl ClientIdentity {
         tls: watch::Receiver<Tls>,
         revocations: watch::Receiver<Revocations>,
     ) -> Self {
-        Self { subject: chain.first().and_then(subject), chain, connected, tls, revocations, earliest: None }
+        Self {
+            subject: chain.first().and_then(subject),
+            chain,
+            connected,
+            tls,
+            revocations,
+            earliest: None,
+        }
     }
 
     fn earliest_not_before(&self) -> Option<Timestamp> {
         self.revocations.borrow().earliest_not_before(&self.subject.as_ref()?.0)
     }
 
-    /// Verifies the chain against the current CAs and revocations. A revoked certificate counts as an untrusted one.
+    /// Verifies the chain against the current CAs and revocations. A revoked certificate counts as
+    /// an untrusted one.
     pub(super) fn verify(&mut self) -> Peer {
         self.earliest = self.earliest_not_before();
         let clients = self.tls.borrow().clients.clone();
@@ -75,16 +83,21 @@ impl ClientIdentity {
             Some((not_before, earliest)) if not_before < earliest => {
                 Peer { user: None, is_untrusted: true, ..clients.peer(&self.chain, self.connected) }
             }
-            // The issuer could not backdate this certificate, and its clock may be ahead of this server's.
+            // The issuer could not backdate this certificate, and its clock may be ahead of this
+            // server's.
             Some((not_before, earliest)) if not_before == earliest => {
-                let seconds = self.connected.as_secs().max(u64::try_from(not_before.as_second()).unwrap_or_default());
+                let seconds = self
+                    .connected
+                    .as_secs()
+                    .max(u64::try_from(not_before.as_second()).unwrap_or_default());
                 clients.peer(&self.chain, UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
             }
             _ => clients.peer(&self.chain, self.connected),
         }
     }
 
-    /// Waits until [`Self::verify`] returns something other than `peer`, or until the certificate that identifies `peer` expires.
+    /// Waits until [`Self::verify`] returns something other than `peer`, or until the certificate
+    /// that identifies `peer` expires.
     pub(super) async fn changed(mut self, peer: Peer) {
         // A certificate that identifies nobody opened no stream: the requests beside it use tokens.
         let expiry = peer.ends.filter(|_| peer.user.is_some() || peer.is_front_proxy);
@@ -94,7 +107,8 @@ impl ClientIdentity {
                 Ok(()) = self.revocations.changed() => false,
                 () = streams::sleep_until(expiry) => return,
             };
-            if (has_new_cas || self.earliest_not_before() != self.earliest) && self.verify() != peer {
+            if (has_new_cas || self.earliest_not_before() != self.earliest) && self.verify() != peer
+            {
                 return;
             }
         }
@@ -105,7 +119,10 @@ impl ClientIdentity {
 fn subject(leaf: &CertificateDer<'_>) -> Option<(String, Timestamp)> {
     let (_, parsed) = X509Certificate::from_der(leaf).ok()?;
     let name = parsed.subject().iter_common_name().next()?.as_str().ok()?.to_owned();
-    Some((name, Timestamp::from_second(parsed.validity().not_before.timestamp()).unwrap_or(Timestamp::MIN)))
+    Some((
+        name,
+        Timestamp::from_second(parsed.validity().not_before.timestamp()).unwrap_or(Timestamp::MIN),
+    ))
 }
 
 #[cfg(test)]
@@ -122,7 +139,12 @@ mod tests {
 
     fn trusting(pem: &str) -> Tls {
         let resolver = Arc::new(rustls::server::ResolvesServerCertUsingSni::new());
-        server_config(Some(pem.as_bytes()), None, &Serving { resolver, only_tls13: false, cipher_suites: Vec::new() }).unwrap()
+        server_config(
+            Some(pem.as_bytes()),
+            None,
+            &Serving { resolver, only_tls13: false, cipher_suites: Vec::new() },
+        )
+        .unwrap()
     }
 
     #[tokio::test]
@@ -131,8 +153,10 @@ mod tests {
         let list = watch::Sender::new(Revocations::default());
         for (trusted, ends) in [(&ca, true), (&Authority::new(), false)] {
             let tls = watch::Sender::new(trusting(&trusted.certificate));
-            let chain = vec![CertificateDer::from_pem_slice(&ca.sign("carol", &[]).certificate).unwrap()];
-            let mut identity = ClientIdentity::new(chain, UnixTime::now(), tls.subscribe(), list.subscribe());
+            let chain =
+                vec![CertificateDer::from_pem_slice(&ca.sign("carol", &[]).certificate).unwrap()];
+            let mut identity =
+                ClientIdentity::new(chain, UnixTime::now(), tls.subscribe(), list.subscribe());
             let peer = Peer { ends: Some(Timestamp::UNIX_EPOCH), ..identity.verify() };
             assert_eq!(identity.changed(peer).now_or_never().is_some(), ends);
         }
@@ -145,7 +169,8 @@ mod tests {
         let tls = watch::Sender::new(trusting(&ca.certificate));
         let list = watch::Sender::new(Revocations::default());
         let connect = |user: &str, time: UnixTime| {
-            let chain = vec![CertificateDer::from_pem_slice(&ca.sign(user, &[]).certificate).unwrap()];
+            let chain =
+                vec![CertificateDer::from_pem_slice(&ca.sign(user, &[]).certificate).unwrap()];
             ClientIdentity::new(chain, time, tls.subscribe(), list.subscribe())
         };
         let [mut carol, mut dave] = ["carol", "dave"].map(|user| {
@@ -163,7 +188,10 @@ mod tests {
         assert!(early.verify().user.is_none(), "the certificate is not valid yet");
         let cutoff = early.subject.as_ref().unwrap().1 - jiff::SignedDuration::from_secs(1);
         list.send_modify(|list| list.insert(Revocation::new("erin", None, cutoff)));
-        assert!(early.verify().user.is_some(), "a replacement works on a server whose clock is behind");
+        assert!(
+            early.verify().user.is_some(),
+            "a replacement works on a server whose clock is behind"
+        );
 
         tls.send_replace(trusting(&format!("{}{}", ca.certificate, next_ca.certificate)));
         assert!(dave.as_mut().now_or_never().is_none());

@@ -1,4 +1,5 @@
-//! Builds the options object of a connection request, such as `PodExecOptions`, which admission can inspect and mutate.
+//! Builds the options object of a connection request, such as `PodExecOptions`, which admission can
+//! inspect and mutate.
 
 use kontiki_api::status::Status;
 use percent_encoding::percent_decode_str;
@@ -28,7 +29,11 @@ pub fn options(kind: &str, info: &RequestInfo) -> Result<Value, Status> {
             }
         }
         "PodPortForwardOptions" => {
-            let ports = info.every("ports").flat_map(|ports| ports.split(',')).map(port).collect::<Result<Vec<_>, _>>()?;
+            let ports = info
+                .every("ports")
+                .flat_map(|ports| ports.split(','))
+                .map(port)
+                .collect::<Result<Vec<_>, _>>()?;
             if !ports.is_empty() {
                 options["ports"] = json!(ports);
             }
@@ -36,7 +41,8 @@ pub fn options(kind: &str, info: &RequestInfo) -> Result<Value, Status> {
         _ => {
             let path = percent_decode_str(proxy::path_behind(&info.path)).decode_utf8_lossy();
             if !path.is_empty() {
-                // The backend may collapse leading slashes, so admission must get the collapsed path.
+                // The backend may collapse leading slashes, so admission must get the collapsed
+                // path.
                 options["path"] = json!(format!("/{}", path.trim_start_matches('/')));
             }
         }
@@ -45,7 +51,9 @@ pub fn options(kind: &str, info: &RequestInfo) -> Result<Value, Status> {
 }
 
 fn port(text: &str) -> Result<u16, Status> {
-    let why = || format!("cannot convert to []int32: strconv.ParseUint: parsing {text:?}: invalid syntax");
+    let why = || {
+        format!("cannot convert to []int32: strconv.ParseUint: parsing {text:?}: invalid syntax")
+    };
     text.parse().map_err(|_| Status::bad_request(why()))
 }
 
@@ -61,20 +69,36 @@ mod tests {
         for (kind, path, expected) in [
             (
                 "PodExecOptions",
-                "exec?command=ls&command=true&stdin=false&stdout&stderr=True&container=1&timeout=5s",
-                json!({ "stdout": true, "stderr": true, "container": "1", "command": ["ls", "true"] }),
+                "exec?command=ls&command=true&stdin=false&stdout&stderr=True&container=1&\
+                 timeout=5s",
+                json!({
+                    "stdout": true,
+                    "stderr": true,
+                    "container": "1",
+                    "command": ["ls", "true"],
+                }),
             ),
             ("PodExecOptions", "exec", json!({ "command": null })),
             ("PodAttachOptions", "attach?tty=true", json!({ "tty": true })),
-            ("PodPortForwardOptions", "portforward?ports=80,81&ports=82", json!({ "ports": [80, 81, 82] })),
+            (
+                "PodPortForwardOptions",
+                "portforward?ports=80,81&ports=82",
+                json!({ "ports": [80, 81, 82] }),
+            ),
             ("PodProxyOptions", "proxy/a%20b/?c=d", json!({ "path": "/a b/" })),
             ("PodProxyOptions", "proxy//%2Fa", json!({ "path": "/a" })),
             ("PodProxyOptions", "proxy", json!({})),
         ] {
-            let info = RequestInfo::parse(&Method::GET, &format!("/api/v1/namespaces/a/pods/b/{path}").parse().unwrap());
+            let info = RequestInfo::parse(
+                &Method::GET,
+                &format!("/api/v1/namespaces/a/pods/b/{path}").parse().unwrap(),
+            );
             let mut options = options(kind, &info).unwrap();
             let named = options.as_object_mut().unwrap();
-            assert_eq!((named.remove("kind"), named.remove("apiVersion")), (Some(json!(kind)), Some(json!("v1"))));
+            assert_eq!(
+                (named.remove("kind"), named.remove("apiVersion")),
+                (Some(json!(kind)), Some(json!("v1")))
+            );
             assert_eq!(options, expected, "{path}");
         }
     }

@@ -1,7 +1,8 @@
-//! Routes under `/kontiki/` supplied by the program that embeds the API server, such as the node join endpoint.
+//! Routes under `/kontiki/` supplied by the program that embeds the API server, such as the node
+//! join endpoint.
 //!
-//! These routes go through authentication, flow control and auditing like any request. Unless public, they are authorized as
-//! non-resource URLs.
+//! These routes go through authentication, flow control and auditing like any request. Unless
+//! public, they are authorized as non-resource URLs.
 
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
@@ -17,11 +18,13 @@ pub(super) const PREFIX: &str = "/kontiki/";
 
 /// The handler of the extra routes.
 pub trait ExtraRoutes: Send + Sync {
-    /// Whether the handler checks a request's credentials itself. The body of such a request is not read.
+    /// Whether the handler checks a request's credentials itself. The body of such a request is not
+    /// read.
     fn is_public(&self, path: &str) -> bool;
 
-    /// Makes a request a long poll, whose body is `null` and is sent when the future completes. The headers are sent at once, so
-    /// the request holds no flow control seat and its client does not fail over.
+    /// Makes a request a long poll, whose body is `null` and is sent when the future completes. The
+    /// headers are sent at once, so the request holds no flow control seat and its client does not
+    /// fail over.
     fn long_poll(&self, _call: &Call) -> Option<BoxFuture<'static, ()>> {
         None
     }
@@ -31,14 +34,22 @@ pub trait ExtraRoutes: Send + Sync {
 }
 
 impl ApiServer {
-    pub(super) async fn extra_route(&self, routes: &dyn ExtraRoutes, call: &mut Call) -> Result<Response<Body>, Status> {
+    pub(super) async fn extra_route(
+        &self,
+        routes: &dyn ExtraRoutes,
+        call: &mut Call,
+    ) -> Result<Response<Body>, Status> {
         if !routes.is_public(&call.info.path) {
             self.authorize_call(call).await?;
             self.receive(call).await?;
         }
         if let Some(wait) = routes.long_poll(call) {
             let body = response::stream(wait.map(|()| Bytes::from_static(b"null")).into_stream());
-            return Ok(response::with_body(StatusCode::OK, http::HeaderValue::from_static("application/json"), body));
+            return Ok(response::with_body(
+                StatusCode::OK,
+                http::HeaderValue::from_static("application/json"),
+                body,
+            ));
         }
         Ok(response::json(StatusCode::OK, &routes.respond(call).await?))
     }

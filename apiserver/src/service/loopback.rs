@@ -1,5 +1,6 @@
-//! In-process requests from the storage and admission layers back to the API server, which they hold by weak reference. Used to
-//! call webhooks behind the `kubernetes` Service and to create Namespaces for `NamespaceAutoProvision`.
+//! In-process requests from the storage and admission layers back to the API server, which they
+//! hold by weak reference. Used to call webhooks behind the `kubernetes` Service and to create
+//! Namespaces for `NamespaceAutoProvision`.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ use crate::{
     outbound::{ANSWER_BYTES_MAX, Answer},
 };
 
-/// Routes the storage layer's loopback requests to `server`. They fail once the server has been dropped.
+/// Routes the storage layer's loopback requests to `server`. They fail once the server has been
+/// dropped.
 pub(super) fn connect(server: &Arc<ApiServer>) {
     let weak = Arc::downgrade(server);
     server.storage.loopback.set_handler(move |call| {
@@ -34,7 +36,8 @@ pub(super) fn connect(server: &Arc<ApiServer>) {
     });
 }
 
-/// Converts a boxed error to a concrete type. With the boxed error the compiler cannot prove that the future is `Send`.
+/// Converts a boxed error to a concrete type. With the boxed error the compiler cannot prove that
+/// the future is `Send`.
 fn concrete_error(error: Box<dyn std::error::Error + Send + Sync + '_>) -> std::io::Error {
     std::io::Error::other(error.to_string())
 }

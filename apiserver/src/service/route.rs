@@ -1,4 +1,5 @@
-//! The request pipeline: impersonation, flow control and authorization, then routing to a handler by URL.
+//! The request pipeline: impersonation, flow control and authorization, then routing to a handler
+//! by URL.
 
 use futures::FutureExt;
 use http::Response;
@@ -41,11 +42,14 @@ fn error_response(call: &Call, status: &Status) -> Response<Body> {
 }
 
 impl ApiServer {
-    /// Handles a REST request: executes it, and adds the headers and the encodings that only HTTP has.
+    /// Handles a REST request: executes it, and adds the headers and the encodings that only HTTP
+    /// has.
     pub(crate) async fn handle(&self, mut call: Call, notes: EarlyAnnotations) -> Response<Body> {
         let (mut response, class) = self.execute(&mut call, notes).await;
         if let Some(class) = class {
-            for (name, uid) in [(FLOW_SCHEMA_UID, class.schema_uid), (PRIORITY_LEVEL_UID, class.level_uid)] {
+            for (name, uid) in
+                [(FLOW_SCHEMA_UID, class.schema_uid), (PRIORITY_LEVEL_UID, class.level_uid)]
+            {
                 if let Ok(value) = http::HeaderValue::try_from(uid) {
                     response.headers_mut().insert(name, value);
                 }
@@ -56,13 +60,21 @@ impl ApiServer {
         if self.passes_on(&call.info) {
             return response;
         }
-        let response = if pretty::is_wanted(&call.info, &call.headers) { pretty::indented(response).await } else { response };
+        let response = if pretty::is_wanted(&call.info, &call.headers) {
+            pretty::indented(response).await
+        } else {
+            response
+        };
         response::compress(&call.headers, response)
     }
 
-    /// Executes, counts and audits a REST or gRPC request. Errors and panics become Status responses. Also returns the request's
-    /// flow control class, if it was classified.
-    pub(crate) async fn execute(&self, call: &mut Call, notes: EarlyAnnotations) -> (Response<Body>, Option<flowcontrol::Class>) {
+    /// Executes, counts and audits a REST or gRPC request. Errors and panics become Status
+    /// responses. Also returns the request's flow control class, if it was classified.
+    pub(crate) async fn execute(
+        &self,
+        call: &mut Call,
+        notes: EarlyAnnotations,
+    ) -> (Response<Body>, Option<flowcontrol::Class>) {
         let began = std::time::Instant::now();
         let series = self.counters.of(&call.info, &call.headers, self.serves(&call.info));
         call.entry = self.begin_entry(call);
@@ -70,11 +82,16 @@ impl ApiServer {
             notes.0.into_iter().for_each(|(key, value)| entry.annotate(key, value));
         }
         let mut class = None;
-        let result = std::panic::AssertUnwindSafe(self.admitted(call, &mut class)).catch_unwind().await.unwrap_or_else(|_| {
-            self.counters.count_panic();
-            call.entry.iter().for_each(|entry| entry.panicked());
-            Err(Status::internal_error("this request caused apiserver to panic. Look in the logs for details"))
-        });
+        let result = std::panic::AssertUnwindSafe(self.admitted(call, &mut class))
+            .catch_unwind()
+            .await
+            .unwrap_or_else(|_| {
+                self.counters.count_panic();
+                call.entry.iter().for_each(|entry| entry.panicked());
+                Err(Status::internal_error(
+                    "this request caused apiserver to panic. Look in the logs for details",
+                ))
+            });
         let response = result.unwrap_or_else(|status| error_response(call, &status));
         let bytes = http_body::Body::size_hint(response.body()).exact();
         self.counters.count(&series, response.status(), began.elapsed(), bytes);
@@ -85,7 +102,11 @@ impl ApiServer {
     }
 
     /// Applies impersonation, then flow control.
-    async fn admitted(&self, call: &mut Call, class: &mut Option<flowcontrol::Class>) -> Result<Response<Body>, Status> {
+    async fn admitted(
+        &self,
+        call: &mut Call,
+        class: &mut Option<flowcontrol::Class>,
+    ) -> Result<Response<Body>, Status> {
         if let Some(other) = Impersonation::of(&call.headers)? {
             self.impersonate(call, &other).await?;
         }
@@ -93,25 +114,36 @@ impl ApiServer {
         self.limited(call, class).await
     }
 
-    async fn limited(&self, call: &mut Call, class: &flowcontrol::Class) -> Result<Response<Body>, Status> {
+    async fn limited(
+        &self,
+        call: &mut Call,
+        class: &flowcontrol::Class,
+    ) -> Result<Response<Body>, Status> {
         if call.info.is_session() {
             return self.authorized(call).await;
         }
         let entered = self.gate.enter(class, flowcontrol::seats(&call.info, &self.storage)).await;
         let permit = entered.map_err(|status| self.record_termination(call, status))?;
         let _in_flight = self.counters.in_flight(&call.info);
-        // A watch has no timeout and holds its flow control seat until the response starts. A proxied watch releases the seat
-        // immediately.
+        // A watch has no timeout and holds its flow control seat until the response starts. A
+        // proxied watch releases the seat immediately.
         let permit = (call.info.verb != "watch" || !self.passes_on(&call.info)).then_some(permit);
         let answer = if call.info.verb == "watch" {
             self.authorized(call).await
         } else {
-            let deadline = limits::deadline(call.info.parameter("timeout"), self.options.settings.request_timeout)?;
+            let deadline = limits::deadline(
+                call.info.parameter("timeout"),
+                self.options.settings.request_timeout,
+            )?;
             let until = tokio::time::Instant::now() + deadline;
             call.until = Some(until);
             let answer = tokio::time::timeout_at(until, self.authorized(call)).await;
-            let late =
-                |_| self.record_termination(call, Status::timeout("request did not complete within the allotted timeout", 0));
+            let late = |_| {
+                self.record_termination(
+                    call,
+                    Status::timeout("request did not complete within the allotted timeout", 0),
+                )
+            };
             answer.map_err(late)?
         };
         drop(permit);
@@ -125,9 +157,10 @@ impl ApiServer {
         status
     }
 
-    /// Reads the body unless the request is proxied. Runs after authorization, so unauthorized clients cannot consume memory, and
-    /// flow control limits how many bodies are buffered. The body of a read request is ignored; otherwise a read-only or
-    /// anonymous client could hold a flow control seat by sending it slowly.
+    /// Reads the body unless the request is proxied. Runs after authorization, so unauthorized
+    /// clients cannot consume memory, and flow control limits how many bodies are buffered. The
+    /// body of a read request is ignored; otherwise a read-only or anonymous client could hold a
+    /// flow control seat by sending it slowly.
     pub(super) async fn receive(&self, call: &mut Call) -> Result<(), Status> {
         if !self.passes_on(&call.info)
             && let Some(coming) = call.unread_body.get_mut().take()
@@ -171,7 +204,11 @@ impl ApiServer {
         self.of_resource(call, resource).await
     }
 
-    async fn of_resource(&self, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
+    async fn of_resource(
+        &self,
+        call: &Call,
+        resource: &'static Resource,
+    ) -> Result<Response<Body>, Status> {
         self.storage.filled().await?;
         let info = &call.info;
         // Permissions in a namespace must not grant access to cluster-scoped resources.
@@ -187,11 +224,17 @@ impl ApiServer {
         {
             // For a custom resource, a path without a namespace returns 404 instead of 405.
             let is_served = info.name.is_empty() && resource.strategy.custom().is_none();
-            return Err(if is_served { Status::method_not_allowed() } else { Status::no_such_path() });
+            return Err(if is_served {
+                Status::method_not_allowed()
+            } else {
+                Status::no_such_path()
+            });
         }
-        // Rare or large handlers are boxed: unboxed futures enlarge the future that is moved for every request.
+        // Rare or large handlers are boxed: unboxed futures enlarge the future that is moved for
+        // every request.
         if !info.subresource.is_empty() {
-            // On the deprecated `/watch/` paths, any method is authorized as `watch`, which must not permit other operations.
+            // On the deprecated `/watch/` paths, any method is authorized as `watch`, which must
+            // not permit other operations.
             if info.verb == "watch" {
                 return Err(Status::no_such_path());
             }
@@ -228,9 +271,18 @@ impl ApiServer {
         }
     }
 
-    /// Looks up a resource. On a miss, waits for the cache to catch up, in case its CRD was just created.
-    pub async fn find(&self, group: &str, version: &str, plural: &str) -> Result<&'static Resource, Status> {
-        let known = || registry::find(group, version, plural).or_else(|| self.storage.caches.custom.find(group, version, plural));
+    /// Looks up a resource. On a miss, waits for the cache to catch up, in case its CRD was just
+    /// created.
+    pub async fn find(
+        &self,
+        group: &str,
+        version: &str,
+        plural: &str,
+    ) -> Result<&'static Resource, Status> {
+        let known = || {
+            registry::find(group, version, plural)
+                .or_else(|| self.storage.caches.custom.find(group, version, plural))
+        };
         if let Some(resource) = known() {
             return Ok(resource);
         }
@@ -240,7 +292,11 @@ impl ApiServer {
         known().ok_or_else(Status::no_such_path)
     }
 
-    async fn subresource(&self, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
+    async fn subresource(
+        &self,
+        call: &Call,
+        resource: &'static Resource,
+    ) -> Result<Response<Body>, Status> {
         let info = &call.info;
         // Connect requests have side effects in the backend, so they cannot be dry-run.
         if info.is_connection() && info.query.contains_key("dryRun") {
@@ -249,7 +305,11 @@ impl ApiServer {
         let key = &resource.key;
         let is_custom = resource.strategy.custom().is_some();
         let Some(part) = resource.subresource(&info.subresource) else {
-            return Err(if is_custom { Status::not_found(key.group, key.plural, &info.name) } else { Status::no_such_path() });
+            return Err(if is_custom {
+                Status::not_found(key.group, key.plural, &info.name)
+            } else {
+                Status::no_such_path()
+            });
         };
         if part.name == "proxy" {
             self.admit_connection(call, resource, part.kind).await?;
@@ -262,21 +322,37 @@ impl ApiServer {
         match (part.name, info.verb.as_str()) {
             ("scale", _) => scale::answer(self, call, resource).await,
             ("binding", _) => binding::bind(self, call, resource).await,
-            ("eviction", _) if resource.key == PODS => crate::eviction::evict(self, call, resource).await,
+            ("eviction", _) if resource.key == PODS => {
+                crate::eviction::evict(self, call, resource).await
+            }
             ("token", _) if resource.key == SERVICE_ACCOUNTS => {
                 let mut request = body::decode_part(call, resource, part)?;
                 write::check_namespace(&mut request, resource, &info.namespace)?;
                 token_request::set_defaults(&mut request);
-                let sent_request = admission::Request::of(call, resource, Operation::Create, &info.name)?;
+                let sent_request =
+                    admission::Request::of(call, resource, Operation::Create, &info.name)?;
                 self.admission.mutate(&sent_request, &mut request, &Value::Null).await?;
-                // Default the audiences only after mutating admission, which must be able to detect that a node requested none.
+                // Default the audiences only after mutating admission, which must be able to detect
+                // that a node requested none.
                 token_request::complete(&self.authenticator, &info.name, &mut request);
                 self.admission.validate(&sent_request, &request, &Value::Null).await?;
-                call.warnings.extend(token_request::shorten(&mut request, self.options.settings.token_life_max));
+                call.warnings.extend(token_request::shorten(
+                    &mut request,
+                    self.options.settings.token_life_max,
+                ));
                 let now = Timestamp::now();
-                let issued = token_request::answer(&self.authenticator, &info.namespace, &info.name, request, now).await?;
+                let issued = token_request::answer(
+                    &self.authenticator,
+                    &info.namespace,
+                    &info.name,
+                    request,
+                    now,
+                )
+                .await?;
                 let (answer, credential) = issued;
-                call.entry.iter().for_each(|entry| entry.annotate(token_request::ISSUED, credential.as_str()));
+                call.entry
+                    .iter()
+                    .for_each(|entry| entry.annotate(token_request::ISSUED, credential.as_str()));
                 let accepted = negotiate::accept_without_tables(&call.headers)?;
                 encode::value_in(http::StatusCode::CREATED, &answer, &accepted)
             }
@@ -301,7 +377,12 @@ impl ApiServer {
     }
 
     /// Runs admission on a connect request and returns the resulting options.
-    async fn admit_connection(&self, call: &Call, resource: &'static Resource, kind: &str) -> Result<Value, Status> {
+    async fn admit_connection(
+        &self,
+        call: &Call,
+        resource: &'static Resource,
+        kind: &str,
+    ) -> Result<Value, Status> {
         let mut options = connection::options(kind, &call.info)?;
         self.admit(call, resource, Operation::Connect, &call.info.name, &mut options).await?;
         Ok(options)
@@ -320,7 +401,11 @@ impl ApiServer {
         self.admission.admit(&request, object, &Value::Null).await
     }
 
-    async fn review(&self, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
+    async fn review(
+        &self,
+        call: &Call,
+        resource: &'static Resource,
+    ) -> Result<Response<Body>, Status> {
         let key = &resource.key;
         if key.kind == "Binding" {
             return binding::bind(self, call, resource).await;
@@ -332,10 +417,22 @@ impl ApiServer {
         let name = meta::name(&review).to_owned();
         self.admit(call, resource, Operation::Create, &name, &mut review).await?;
         let answer = if key.group == "authentication.k8s.io" {
-            crate::auth::reviews::answer(&self.authenticator, key, &call.user, review, Timestamp::now()).await?
+            crate::auth::reviews::answer(
+                &self.authenticator,
+                key,
+                &call.user,
+                review,
+                Timestamp::now(),
+            )
+            .await?
         } else {
             let status = if *key == SELF_SUBJECT_RULES_REVIEWS {
-                reviews::rules_status(&self.access.authorizer, self.access.chain.have_webhook(), &call.user, &review["spec"])?
+                reviews::rules_status(
+                    &self.access.authorizer,
+                    self.access.chain.have_webhook(),
+                    &call.user,
+                    &review["spec"],
+                )?
             } else {
                 let query = reviews::parse_query(key, &call.info.namespace, &call.user, &review)?;
                 let decision = self.access.decide(&query.user, &query.wanted).await?;

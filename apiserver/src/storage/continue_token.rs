@@ -1,8 +1,8 @@
 //! Continue tokens, with which a client requests the next page of a list.
 //!
-//! A token holds the list's revision and the key at which the next page starts. A token without a revision continues from the
-//! current state; it is offered when the history has been compacted. The format matches kube-apiserver, so Kontiki can continue a
-//! list that kube-apiserver started.
+//! A token holds the list's revision and the key at which the next page starts. A token without a
+//! revision continues from the current state; it is offered when the history has been compacted.
+//! The format matches kube-apiserver, so Kontiki can continue a list that kube-apiserver started.
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use kontiki_api::status::Status;
@@ -46,7 +46,9 @@ pub fn encode(prefix: &str, start: &str, revision: Option<i64>) -> String {
 /// # Errors
 /// 400, with the same messages as Kubernetes.
 pub fn decode(text: &str, prefix: &str) -> Result<Token, Status> {
-    let refuse = |why: &str| Status::bad_request(format!("invalid continue token: continue key is not valid: {why}"));
+    let refuse = |why: &str| {
+        Status::bad_request(format!("invalid continue token: continue key is not valid: {why}"))
+    };
     if text.len() > TOKEN_BYTES_MAX {
         return Err(refuse("it is too long"));
     }
@@ -66,7 +68,10 @@ pub fn decode(text: &str, prefix: &str) -> Result<Token, Status> {
     if start.split('/').any(|part| matches!(part, "" | "." | "..")) {
         return Err(refuse(start));
     }
-    Ok(Token { start: format!("{prefix}{start}"), revision: (wire.revision > 0).then_some(wire.revision) })
+    Ok(Token {
+        start: format!("{prefix}{start}"),
+        revision: (wire.revision > 0).then_some(wire.revision),
+    })
 }
 
 #[cfg(test)]
@@ -87,14 +92,23 @@ mod tests {
     #[test]
     fn malformed_and_path_traversal_tokens_are_rejected() {
         let forged = |start: &str, revision: i64, version: &str| {
-            let text = serde_json::json!({"v": version, "rv": revision, "start": start}).to_string();
+            let text =
+                serde_json::json!({"v": version, "rv": revision, "start": start}).to_string();
             decode(&BASE64_URL_SAFE_NO_PAD.encode(text), PREFIX)
         };
         assert!(forged("x", 1, VERSION).is_ok());
-        for (start, revision, version) in
-            [("../b/x", 1, VERSION), ("a//b", 1, VERSION), ("", 1, VERSION), ("x", 0, VERSION), ("x", 1, "v2")]
-        {
-            assert_eq!(forged(start, revision, version).unwrap_err().code, 400, "{start} {revision} {version}");
+        for (start, revision, version) in [
+            ("../b/x", 1, VERSION),
+            ("a//b", 1, VERSION),
+            ("", 1, VERSION),
+            ("x", 0, VERSION),
+            ("x", 1, "v2"),
+        ] {
+            assert_eq!(
+                forged(start, revision, version).unwrap_err().code,
+                400,
+                "{start} {revision} {version}"
+            );
         }
         for text in ["", "%", "e30", "bm8", &"a".repeat(5000)] {
             assert_eq!(decode(text, PREFIX).unwrap_err().code, 400);
@@ -110,7 +124,9 @@ mod tests {
     fn corrupt_token_is_rejected_or_stays_within_prefix() {
         use crate::testing::damage::damaged;
         let valid = encode(PREFIX, "a./.b/..c/d\0", Some(10));
-        let outside = damaged(valid.as_bytes(), 2000).into_iter().map(|text| String::from_utf8_lossy(&text).into_owned());
+        let outside = damaged(valid.as_bytes(), 2000)
+            .into_iter()
+            .map(|text| String::from_utf8_lossy(&text).into_owned());
         let inside = damaged(&BASE64_URL_SAFE_NO_PAD.decode(&valid).unwrap(), 5000);
         for text in outside.chain(inside.iter().map(|json| BASE64_URL_SAFE_NO_PAD.encode(json))) {
             match decode(&text, PREFIX) {

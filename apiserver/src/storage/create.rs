@@ -15,7 +15,8 @@ use super::{
 };
 use crate::metrics::store::timed;
 
-/// Timeout for resolving a create with an unknown outcome. A new leader is normally elected within a second.
+/// Timeout for resolving a create with an unknown outcome. A new leader is normally elected within
+/// a second.
 const OUTCOME_DEADLINE: Duration = Duration::from_secs(5);
 /// Average retry delay while the store has no leader.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -55,7 +56,8 @@ impl Storage {
         Ok(NewObject { key, name, uid, served, stored })
     }
 
-    /// Creates an object that must not exist yet. Returns `None` if one of the `holds` conditions fails.
+    /// Creates an object that must not exist yet. Returns `None` if one of the `holds` conditions
+    /// fails.
     pub async fn create(
         &self,
         resource: &Resource,
@@ -65,19 +67,26 @@ impl Storage {
     ) -> Result<Option<Written>, Status> {
         let NewObject { key, name, uid, served, stored } = object;
         let stored = self.seal(resource, key, stored.clone())?;
-        let mut request = pb::TxnRequest { compare: vec![is_absent(key)], ..pb::TxnRequest::default() };
+        let mut request =
+            pb::TxnRequest { compare: vec![is_absent(key)], ..pb::TxnRequest::default() };
         request.success.push(put(key, stored, self.lease(resource).await?));
         self.add_guard(&mut request, guard)?;
         request.compare.extend(holds.iter().map(Condition::compare));
         read_conflicts_on_failure(&mut request, key, guard);
         let answer = match self.insert(resource, key, uid, request).await? {
-            CreateOutcome::Created(revision) => return encode(served, revision).map(Written::Stored).map(Some),
+            CreateOutcome::Created(revision) => {
+                return encode(served, revision).map(Written::Stored).map(Some);
+            }
             CreateOutcome::Refused(answer) => answer,
         };
         match first_pair(&answer) {
             Some(found) => {
                 let found = self.current(resource, key, &found).await;
-                Err(taken(resource, name, found.is_ok_and(|found| meta::is_deleting(&found.object.value()))))
+                Err(taken(
+                    resource,
+                    name,
+                    found.is_ok_and(|found| meta::is_deleting(&found.object.value())),
+                ))
             }
             None if answer.responses.iter().any(|response| pair(response).is_some()) => {
                 Ok(Some(Written::Taken(refusals(&answer, guard))))
@@ -86,8 +95,15 @@ impl Storage {
         }
     }
 
-    /// Commits a create transaction. Retries once if the first attempt was lost, for example during a leader change.
-    async fn insert(&self, resource: &Resource, key: &str, uid: &str, request: pb::TxnRequest) -> Result<CreateOutcome, Status> {
+    /// Commits a create transaction. Retries once if the first attempt was lost, for example during
+    /// a leader change.
+    async fn insert(
+        &self,
+        resource: &Resource,
+        key: &str,
+        uid: &str,
+        request: pb::TxnRequest,
+    ) -> Result<CreateOutcome, Status> {
         let before = self.caches.current_revision();
         let quota = Quota::of_key(key);
         let error = match timed("create", resource, self.txn(request.clone(), quota)).await {
@@ -103,7 +119,9 @@ impl Storage {
         match timed("create", resource, self.txn(request, quota)).await {
             Ok(answer) => match first_pair(&answer) {
                 // The first attempt was committed late.
-                Some(pair) if self.is(resource, key, &pair, uid).await => Ok(CreateOutcome::Created(pair.create_revision)),
+                Some(pair) if self.is(resource, key, &pair, uid).await => {
+                    Ok(CreateOutcome::Created(pair.create_revision))
+                }
                 _ => Ok(CreateOutcome::of(answer)),
             },
             Err(error) => match self.created_at(resource, key, uid, before).await {
@@ -113,10 +131,17 @@ impl Storage {
         }
     }
 
-    /// Resolves a create with an unknown outcome. Returns its revision, `Some(None)` if it was not committed, or `None` if the
-    /// outcome is still unknown. Searches the key's history after revision `before` for the UID, because a blind retry could
-    /// resurrect an object that another client has since deleted.
-    async fn created_at(&self, resource: &Resource, key: &str, uid: &str, before: i64) -> Option<Option<i64>> {
+    /// Resolves a create with an unknown outcome. Returns its revision, `Some(None)` if it was not
+    /// committed, or `None` if the outcome is still unknown. Searches the key's history after
+    /// revision `before` for the UID, because a blind retry could resurrect an object that another
+    /// client has since deleted.
+    async fn created_at(
+        &self,
+        resource: &Resource,
+        key: &str,
+        uid: &str,
+        before: i64,
+    ) -> Option<Option<i64>> {
         if *self.cut_off.borrow() {
             return None;
         }
@@ -129,17 +154,30 @@ impl Storage {
             };
             let key_bytes = Bytes::copy_from_slice(key.as_bytes());
             let start_revision = before + 1;
-            let request = pb::WatchCreateRequest { key: key_bytes, start_revision, progress_notify: true, ..Default::default() };
+            let request = pb::WatchCreateRequest {
+                key: key_bytes,
+                start_revision,
+                progress_notify: true,
+                ..Default::default()
+            };
             let mut reached = before;
             let mut history = self.kv.watch(request).await.ok()?;
             while reached < now {
                 let response = history.recv().await.filter(|response| !response.canceled)?;
-                for pair in response.events.iter().filter_map(|event| event.kv.as_ref()).filter(|pair| !pair.value.is_empty()) {
+                for pair in response
+                    .events
+                    .iter()
+                    .filter_map(|event| event.kv.as_ref())
+                    .filter(|pair| !pair.value.is_empty())
+                {
                     if self.is(resource, key, pair, uid).await {
                         return Some(Some(pair.mod_revision));
                     }
                 }
-                reached = response.header.filter(|_| !response.created).map_or(reached, |header| header.revision);
+                reached = response
+                    .header
+                    .filter(|_| !response.created)
+                    .map_or(reached, |header| header.revision);
             }
             Some(None)
         };

@@ -1,7 +1,7 @@
 //! The TTL of Events, counted from their last update.
 //!
-//! Granting a lease costs the store a write. As in kube-apiserver, Events written at about the same time therefore share a lease,
-//! and live slightly longer as a result.
+//! Granting a lease costs the store a write. As in kube-apiserver, Events written at about the same
+//! time therefore share a lease, and live slightly longer as a result.
 
 use std::time::Duration;
 
@@ -43,7 +43,12 @@ impl EventLeases {
             return Ok(0);
         }
         let now = Instant::now();
-        if let Some(lease) = self.last.lock().as_mut().filter(|lease| now < lease.good_until && lease.events < EVENTS_MAX) {
+        if let Some(lease) = self
+            .last
+            .lock()
+            .as_mut()
+            .filter(|lease| now < lease.good_until && lease.events < EVENTS_MAX)
+        {
             lease.events += 1;
             return Ok(lease.id);
         }

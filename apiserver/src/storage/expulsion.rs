@@ -1,5 +1,6 @@
-//! Expels a joined agent in the transaction that removes its Node or marks it for deletion: deletes its node record, revokes its
-//! certificates and stores an [`Expulsion`]. Neither a crash nor a finalizer can leave a deleted Node with a valid certificate.
+//! Expels a joined agent in the transaction that removes its Node or marks it for deletion: deletes
+//! its node record, revokes its certificates and stores an [`Expulsion`]. Neither a crash nor a
+//! finalizer can leave a deleted Node with a valid certificate.
 
 use jiff::Timestamp;
 use kontiki_api::{
@@ -37,7 +38,8 @@ impl Storage {
         self.has_record(EXPULSION, node) && !self.has_record(NODE, node)
     }
 
-    /// A precondition for the creation of a Node that fails if the node is expelled, however stale the cache is.
+    /// A precondition for the creation of a Node that fails if the node is expelled, however stale
+    /// the cache is.
     pub fn unless_expelled(&self, node: &str) -> Result<Condition, Status> {
         if self.has_record(NODE, node) {
             Self::record_key(NODE, node).map(Condition::Present)
@@ -46,15 +48,21 @@ impl Storage {
         }
     }
 
-    /// The writes that accompany a change of the Node `stored`. Any write of a terminating Node expels its agent, unless that
-    /// is done, because a server of 0.3.0 marks a Node without expelling it.
-    pub(super) async fn expel_if_deleted(&self, stored: &Encoded, outcome: &mut Outcome) -> Result<Vec<pb::RequestOp>, Status> {
+    /// The writes that accompany a change of the Node `stored`. Any write of a terminating Node
+    /// expels its agent, unless that is done, because a server of 0.3.0 marks a Node without
+    /// expelling it.
+    pub(super) async fn expel_if_deleted(
+        &self,
+        stored: &Encoded,
+        outcome: &mut Outcome,
+    ) -> Result<Vec<pb::RequestOp>, Status> {
         match outcome {
             Outcome::Remove(node, _) => self.expel(node, meta::is_deleting(&stored.value())).await,
             Outcome::Store(node, _) if meta::is_deleting(node) => {
                 let writes = self.expel(node, meta::is_deleting(&stored.value())).await?;
                 if !writes.is_empty() {
-                    // The Node stays Ready until its lease expires, but its kubelet cannot start another pod.
+                    // The Node stays Ready until its lease expires, but its kubelet cannot start
+                    // another pod.
                     node["spec"]["unschedulable"] = json!(true);
                 }
                 Ok(writes)
@@ -63,8 +71,13 @@ impl Storage {
         }
     }
 
-    /// The writes that expel a Node's machine. There are none for a server or for an agent that did not join.
-    async fn expel(&self, node: &Value, was_terminating: bool) -> Result<Vec<pb::RequestOp>, Status> {
+    /// The writes that expel a Node's machine. There are none for a server or for an agent that did
+    /// not join.
+    async fn expel(
+        &self,
+        node: &Value,
+        was_terminating: bool,
+    ) -> Result<Vec<pb::RequestOp>, Status> {
         let name = meta::name(node);
         let revision = self.catch_up().await?;
         // A second expulsion would invalidate the join tokens that were created since the first.
@@ -72,16 +85,21 @@ impl Storage {
             return Ok(Vec::new());
         }
         let time = Timestamp::now();
-        let secret_hash = match self.cached_record(NODE, name)?.and_then(|secret| records::decode::<Value>(NODE, &secret)) {
+        let secret_hash = match self
+            .cached_record(NODE, name)?
+            .and_then(|secret| records::decode::<Value>(NODE, &secret))
+        {
             Some(record) if record["role"] == "agent" => text(&record, "/secret_hash").to_owned(),
             // The agent joined after the backup from which the cluster was restored.
             None if meta::annotation(node, JOINED_ANNOTATION).is_some() => String::new(),
             _ => return Ok(Vec::new()),
         };
-        let expulsion = Expulsion { name: name.to_owned(), time, revision, secret_hash, is_released: false };
+        let expulsion =
+            Expulsion { name: name.to_owned(), time, revision, secret_hash, is_released: false };
         let user = format!("system:node:{name}");
         let key = revocation::key(&user);
-        let previous = self.cached_record(REVOCATION, &key)?.as_ref().and_then(Revocation::from_secret);
+        let previous =
+            self.cached_record(REVOCATION, &key)?.as_ref().and_then(Revocation::from_secret);
         let mut revocation = json!(Revocation::new(&user, previous.as_ref(), time));
         revocation["key"] = json!(key);
         Ok(vec![
@@ -104,8 +122,15 @@ impl Storage {
         }
     }
 
-    fn put_record(&self, kind: &str, key: &str, record: &impl Serialize, now: Timestamp) -> Result<pb::RequestOp, Status> {
-        let mut secret = records::encode(kind, key, record).map_err(|error| Status::internal_error(error.to_string()))?;
+    fn put_record(
+        &self,
+        kind: &str,
+        key: &str,
+        record: &impl Serialize,
+        now: Timestamp,
+    ) -> Result<pb::RequestOp, Status> {
+        let mut secret = records::encode(kind, key, record)
+            .map_err(|error| Status::internal_error(error.to_string()))?;
         object::before_create(&mut secret, &uuid::Uuid::new_v4().to_string(), [0; 5], now);
         if let Some(stored) = self.cached_record(kind, key)? {
             secret["metadata"] = stored["metadata"].clone();
@@ -168,7 +193,8 @@ mod tests {
         let handle = testing::server().await;
         let path = "/api/v1/nodes/a";
         let finalizers = |names: Value| json!({ "metadata": { "finalizers": names } });
-        let records = async || admin(&handle, Method::GET, RECORDS, Value::Null).await["items"].take();
+        let records =
+            async || admin(&handle, Method::GET, RECORDS, Value::Null).await["items"].take();
         join(&handle, "agent").await;
         assert_eq!(register(&handle, &json!({ JOINED_ANNOTATION: "true" })).await, 201);
         admin(&handle, Method::PATCH, path, finalizers(json!(["example.com/inventory"]))).await;
@@ -208,8 +234,13 @@ mod tests {
             assert!(!storage.delete_if(&[admitted], "/unused").await.unwrap());
 
             let list = admin(&handle, Method::GET, RECORDS, Value::Null).await;
-            let [expulsion, revocation] = list["items"].as_array().unwrap().as_slice() else { panic!("{list}") };
-            assert_eq!(records::decode::<Expulsion>(EXPULSION, expulsion).unwrap().secret_hash, "hash");
+            let [expulsion, revocation] = list["items"].as_array().unwrap().as_slice() else {
+                panic!("{list}")
+            };
+            assert_eq!(
+                records::decode::<Expulsion>(EXPULSION, expulsion).unwrap().secret_hash,
+                "hash"
+            );
             let revocation = Revocation::from_secret(revocation).unwrap();
             assert!(revocation.user == "system:node:a" && revocation.cutoff > cutoff);
             cutoff = revocation.cutoff;

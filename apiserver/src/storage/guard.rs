@@ -1,8 +1,9 @@
-//! Additional keys that a write claims or releases in the same transaction, such as the IP addresses and ports of a Service.
+//! Additional keys that a write claims or releases in the same transaction, such as the IP
+//! addresses and ports of a Service.
 //!
-//! The store allows 128 operations per transaction branch, counting the operations of enclosing transactions (etcd's
-//! `--max-txn-ops`). A Service may have thousands of ports, so port keys are written in nested transactions and checked with a
-//! single range comparison.
+//! The store allows 128 operations per transaction branch, counting the operations of enclosing
+//! transactions (etcd's `--max-txn-ops`). A Service may have thousands of ports, so port keys are
+//! written in nested transactions and checked with a single range comparison.
 
 use bytes::Bytes;
 use kontiki_api::status::Status;
@@ -24,7 +25,8 @@ pub struct Guard {
     pub take: Vec<Claim>,
     /// Keys to delete.
     pub release: Vec<String>,
-    /// The range read that showed the keys in `take` to be unallocated. Required for more than [`Guard::UNSEEN_MAX`] keys.
+    /// The range read that showed the keys in `take` to be unallocated. Required for more than
+    /// [`Guard::UNSEEN_MAX`] keys.
     pub seen: Option<Seen>,
 }
 
@@ -37,7 +39,8 @@ pub struct Claim {
     pub refusal: Option<AllocationError>,
 }
 
-/// A prior read of all keys under a prefix. The write fails if a key was created under the prefix after the read.
+/// A prior read of all keys under a prefix. The write fails if a key was created under the prefix
+/// after the read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
     pub prefix: &'static str,
@@ -49,7 +52,11 @@ impl Seen {
     fn no_new_keys(self) -> pb::Compare {
         let next = pb::compare::TargetUnion::CreateRevision(self.revision + 1);
         let of_one = compare(self.prefix, pb::compare::CompareTarget::Create, next);
-        pb::Compare { result: pb::compare::CompareResult::Less as i32, range_end: keys::range_end(self.prefix), ..of_one }
+        pb::Compare {
+            result: pb::compare::CompareResult::Less as i32,
+            range_end: keys::range_end(self.prefix),
+            ..of_one
+        }
     }
 
     fn read_new_key(self) -> pb::RequestOp {
@@ -70,15 +77,26 @@ impl Guard {
 
     /// The claims that `seen` does not cover. Each needs its own comparison.
     fn unseen(&self) -> impl Iterator<Item = &Claim> {
-        self.take.iter().filter(|claim| !self.seen.is_some_and(|seen| claim.key.starts_with(seen.prefix)))
+        self.take
+            .iter()
+            .filter(|claim| !self.seen.is_some_and(|seen| claim.key.starts_with(seen.prefix)))
     }
 }
 
 impl Storage {
-    /// Adds the guard's comparisons and writes to a transaction. If a claim's value is an API object, it is encrypted as
-    /// configured for its resource.
-    pub(super) fn add_guard(&self, request: &mut pb::TxnRequest, guard: &Guard) -> Result<(), Status> {
-        request.compare.extend(guard.unseen().map(|claim| is_absent(&claim.key)).chain(guard.seen.map(Seen::no_new_keys)));
+    /// Adds the guard's comparisons and writes to a transaction. If a claim's value is an API
+    /// object, it is encrypted as configured for its resource.
+    pub(super) fn add_guard(
+        &self,
+        request: &mut pb::TxnRequest,
+        guard: &Guard,
+    ) -> Result<(), Status> {
+        request.compare.extend(
+            guard
+                .unseen()
+                .map(|claim| is_absent(&claim.key))
+                .chain(guard.seen.map(Seen::no_new_keys)),
+        );
         let mut writes = Vec::with_capacity(guard.take.len() + guard.release.len());
         for claim in &guard.take {
             let value = match self.caches.resource_of(&claim.key) {
@@ -105,13 +123,17 @@ fn bundled(writes: Vec<pb::RequestOp>) -> Vec<pb::RequestOp> {
     writes.chunks(WRITES_AT_ONCE).map(within).collect()
 }
 
-/// Makes the transaction's failure branch read the object and any keys that conflict with its claims.
+/// Makes the transaction's failure branch read the object and any keys that conflict with its
+/// claims.
 pub(super) fn read_conflicts_on_failure(request: &mut pb::TxnRequest, key: &str, guard: &Guard) {
     request.failure.push(get(key));
-    request.failure.extend(guard.unseen().map(|claim| get(&claim.key)).chain(guard.seen.map(Seen::read_new_key)));
+    request.failure.extend(
+        guard.unseen().map(|claim| get(&claim.key)).chain(guard.seen.map(Seen::read_new_key)),
+    );
 }
 
-/// Returns the errors for claimed keys that already exist, based on the reads that [`read_conflicts_on_failure`] added.
+/// Returns the errors for claimed keys that already exist, based on the reads that
+/// [`read_conflicts_on_failure`] added.
 pub(super) fn refusals(answer: &pb::TxnResponse, guard: &Guard) -> Vec<AllocationError> {
     let answers = answer.responses.iter().skip(1);
     let taken = guard.unseen().zip(answers).filter(|(_, response)| pair(response).is_some());
@@ -133,11 +155,21 @@ mod tests {
         let storage = &handle.server().storage;
         let resource = registry::of(&CONFIG_MAPS).unwrap();
         let create = async |name: &str, revision: i64| {
-            let object = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"namespace": "default", "name": name}});
-            let claim = |number: usize| Claim { key: format!("/registry/seats/{number}"), ..Claim::default() };
+            let object = json!({
+                "kind": "ConfigMap",
+                "apiVersion": "v1",
+                "metadata": {"namespace": "default", "name": name},
+            });
+            let claim = |number: usize| Claim {
+                key: format!("/registry/seats/{number}"),
+                ..Claim::default()
+            };
             let seen = Some(Seen { prefix: "/registry/seats/", revision });
             let guard = Guard { take: (0..200).map(claim).collect(), release: Vec::new(), seen };
-            storage.create(resource, &storage.prepare(resource, object).await.unwrap(), &guard, &[]).await.unwrap()
+            storage
+                .create(resource, &storage.prepare(resource, object).await.unwrap(), &guard, &[])
+                .await
+                .unwrap()
         };
         let looked = storage.kv.read_index().await.unwrap();
         assert!(matches!(create("first", looked).await, Some(Written::Stored(_))));

@@ -7,14 +7,22 @@ use kontiki_api::registry::Resource;
 #[must_use]
 pub fn object(resource: &Resource, namespace: &str, name: &str) -> String {
     let prefix = &resource.prefix;
-    if resource.key.namespaced { format!("{prefix}{namespace}/{name}") } else { format!("{prefix}{name}") }
+    if resource.key.namespaced {
+        format!("{prefix}{namespace}/{name}")
+    } else {
+        format!("{prefix}{name}")
+    }
 }
 
 /// Key prefix of a namespace, or of all namespaces if `namespace` is empty.
 #[must_use]
 pub fn collection(resource: &Resource, namespace: &str) -> String {
     let prefix = &resource.prefix;
-    if namespace.is_empty() || !resource.key.namespaced { prefix.clone() } else { format!("{prefix}{namespace}/") }
+    if namespace.is_empty() || !resource.key.namespaced {
+        prefix.clone()
+    } else {
+        format!("{prefix}{namespace}/")
+    }
 }
 
 /// The exclusive end of the key range with this prefix.

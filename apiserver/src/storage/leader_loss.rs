@@ -1,4 +1,5 @@
-//! Detects that this member has had no leader for too long. Its data may then be stale and must not be served as current.
+//! Detects that this member has had no leader for too long. Its data may then be stale and must not
+//! be served as current.
 
 use kontiki_store::kv::Leadership;
 use tokio::sync::watch;
@@ -6,8 +7,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::limits::CUT_OFF_AFTER;
 
-/// Returns a flag that is set after `CUT_OFF_AFTER` without a leader, and cleared when there is one again.
-pub fn follow(mut leadership: watch::Receiver<Leadership>, shutdown: CancellationToken) -> watch::Receiver<bool> {
+/// Returns a flag that is set after `CUT_OFF_AFTER` without a leader, and cleared when there is one
+/// again.
+pub fn follow(
+    mut leadership: watch::Receiver<Leadership>,
+    shutdown: CancellationToken,
+) -> watch::Receiver<bool> {
     let (sender, receiver) = watch::channel(false);
     tokio::spawn(async move {
         let mut lost_at = None;
@@ -19,7 +24,9 @@ pub fn follow(mut leadership: watch::Receiver<Leadership>, shutdown: Cancellatio
                 lost_at.get_or_insert_with(tokio::time::Instant::now);
             }
             let waiting = lost_at.filter(|_| !*sender.borrow());
-            let too_long = waiting.map(|lost_at| lost_at + CUT_OFF_AFTER).unwrap_or_else(tokio::time::Instant::now);
+            let too_long = waiting
+                .map(|lost_at| lost_at + CUT_OFF_AFTER)
+                .unwrap_or_else(tokio::time::Instant::now);
             tokio::select! {
                 changed = leadership.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep_until(too_long), if waiting.is_some() => {

@@ -1,8 +1,10 @@
-//! The storage layer shared by REST and gRPC: consistent reads from the cache, and writes as optimistic store transactions.
+//! The storage layer shared by REST and gRPC: consistent reads from the cache, and writes as
+//! optimistic store transactions.
 //!
-//! An update takes a resource, a name, and a function that computes the change from the current object. It returns the encoded
-//! object with its new resourceVersion, or a Status. If the object is modified concurrently, the change is recomputed from a
-//! fresh read, transparently to the caller.
+//! An update takes a resource, a name, and a function that computes the change from the current
+//! object. It returns the encoded object with its new resourceVersion, or a Status. If the object
+//! is modified concurrently, the change is recomputed from a fresh read, transparently to the
+//! caller.
 
 pub mod continue_token;
 mod create;
@@ -46,7 +48,8 @@ pub struct Storage {
     pub encryption: Encryption,
     /// Leases that expire Events.
     pub event_leases: Arc<EventLeases>,
-    /// Whether this member has had no leader for too long. Its data may be stale and must not be served as current.
+    /// Whether this member has had no leader for too long. Its data may be stale and must not be
+    /// served as current.
     pub cut_off: watch::Receiver<bool>,
     /// Connections to conversion and admission webhooks.
     pub connections: Arc<Connections>,
@@ -66,14 +69,15 @@ impl Storage {
     }
 }
 
-/// The error for a write with an unknown outcome, as in Kubernetes. `Retry-After` is omitted because it would make clients resend
-/// the write automatically.
+/// The error for a write with an unknown outcome, as in Kubernetes. `Retry-After` is omitted
+/// because it would make clients resend the write automatically.
 #[must_use]
 pub fn unknown_outcome(error: &StoreError) -> Status {
     Status::failure(500, "", error.to_string())
 }
 
-/// Whether the store rejected an object as too large. The caller then retries without `managedFields`.
+/// Whether the store rejected an object as too large. The caller then retries without
+/// `managedFields`.
 #[must_use]
 pub fn is_too_large(status: &Status) -> bool {
     status.code == 500 && status.message == StoreError::RequestTooLarge.to_string()
@@ -90,7 +94,8 @@ pub fn store_failure(error: &StoreError) -> Status {
     if matches!(error, StoreError::RequestTooLarge) {
         return Status::failure(500, "", message);
     }
-    if message.contains("no leader") || message.contains("unavailable") || message.contains("shut") {
+    if message.contains("no leader") || message.contains("unavailable") || message.contains("shut")
+    {
         return Status::service_unavailable(message);
     }
     if message.contains("timed out") || message.contains("timeout") {

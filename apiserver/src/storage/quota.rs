@@ -1,7 +1,9 @@
-//! The writes that may exceed the store's quota, so that access can be withdrawn while the store is full.
+//! The writes that may exceed the store's quota, so that access can be withdrawn while the store is
+//! full.
 //!
-//! They are the expulsion of a node, revocation and expulsion records, and a cluster administrator's deletions, which must store a
-//! `deletionTimestamp` if the object has a finalizer or a grace period. Other deletions store nothing and need no exemption.
+//! They are the expulsion of a node, revocation and expulsion records, and a cluster
+//! administrator's deletions, which must store a `deletionTimestamp` if the object has a finalizer
+//! or a grace period. Other deletions store nothing and need no exemption.
 
 use kontiki_api::{records, revocation, status::Status};
 use kontiki_proto::etcdserverpb as pb;
@@ -20,17 +22,27 @@ pub enum Quota {
 }
 
 impl Quota {
-    /// Exempts revocation and expulsion records. `ClusterRecords` admission reserves their names for cluster administrators.
+    /// Exempts revocation and expulsion records. `ClusterRecords` admission reserves their names
+    /// for cluster administrators.
     pub(super) fn of_key(key: &str) -> Self {
         let withdraws_access = |name: &str| {
-            name.starts_with(revocation::SECRET_PREFIX) || name.starts_with(&records::secret_name(records::EXPULSION, ""))
+            name.starts_with(revocation::SECRET_PREFIX)
+                || name.starts_with(&records::secret_name(records::EXPULSION, ""))
         };
-        if key.strip_prefix(RECORDS).is_some_and(withdraws_access) { Self::Exempt } else { Self::Enforced }
+        if key.strip_prefix(RECORDS).is_some_and(withdraws_access) {
+            Self::Exempt
+        } else {
+            Self::Enforced
+        }
     }
 }
 
 impl Storage {
-    pub(super) async fn txn(&self, request: pb::TxnRequest, quota: Quota) -> Result<pb::TxnResponse, StoreError> {
+    pub(super) async fn txn(
+        &self,
+        request: pb::TxnRequest,
+        quota: Quota,
+    ) -> Result<pb::TxnResponse, StoreError> {
         match quota {
             Quota::Enforced => self.kv.txn(request).await,
             Quota::Exempt => self.kv.txn_over_quota(request).await,
@@ -69,7 +81,11 @@ mod tests {
         let admin = UserInfo::apiserver();
         let carol = UserInfo::authenticated("carol", [""; 0]);
         let plain = |name: &str| json!({ "metadata": { "name": name } });
-        let finalized = |name: &str| json!({ "metadata": { "name": name, "finalizers": ["example.com/hold"] } });
+        let finalized = |name: &str| {
+            json!({
+                "metadata": { "name": name, "finalizers": ["example.com/hold"] },
+            })
+        };
         let record = |kind: &str| records::encode(kind, "a", &json!({ "role": "agent" })).unwrap();
         testing::grant_all_resources(&handle, "carol").await;
         for (path, object) in [
@@ -78,7 +94,11 @@ mod tests {
             (ACCOUNTS, plain("plain")),
             (ACCOUNTS, finalized("held")),
         ] {
-            assert_eq!(testing::call(&handle, &admin, Method::POST, path, &object).await.0, 201, "{object}");
+            assert_eq!(
+                testing::call(&handle, &admin, Method::POST, path, &object).await.0,
+                201,
+                "{object}"
+            );
         }
 
         store.is_full.store(true, Ordering::Relaxed);
@@ -89,7 +109,13 @@ mod tests {
             (&admin, Method::PATCH, &format!("{SECRETS}/kontiki-revocation-a"), label.clone(), 200),
             (&admin, Method::POST, SECRETS, record("token"), 500),
             (&carol, Method::POST, SECRETS, plain("kontiki-revocation-b"), 403),
-            (&carol, Method::POST, "/api/v1/namespaces/default/secrets", plain("kontiki-revocation-b"), 500),
+            (
+                &carol,
+                Method::POST,
+                "/api/v1/namespaces/default/secrets",
+                plain("kontiki-revocation-b"),
+                500,
+            ),
             (&carol, Method::DELETE, &format!("{ACCOUNTS}/plain"), Value::Null, 200),
             (&carol, Method::DELETE, &held, Value::Null, 500),
             (&admin, Method::DELETE, &held, Value::Null, 200),
@@ -97,7 +123,13 @@ mod tests {
             (&carol, Method::PATCH, &held, json!({ "metadata": { "finalizers": null } }), 200),
             (&carol, Method::DELETE, "/api/v1/nodes/a", Value::Null, 200),
             (&carol, Method::PATCH, "/api/v1/nodes/a", label, 500),
-            (&admin, Method::PATCH, &format!("{SECRETS}/kontiki-expulsion-a"), finalized("kontiki-expulsion-a"), 200),
+            (
+                &admin,
+                Method::PATCH,
+                &format!("{SECRETS}/kontiki-expulsion-a"),
+                finalized("kontiki-expulsion-a"),
+                200,
+            ),
         ] {
             let (code, response) = testing::call(&handle, user, method.clone(), path, &body).await;
             assert_eq!(code, expected, "{} {method} {path}: {response}", user.name);

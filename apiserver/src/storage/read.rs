@@ -67,17 +67,26 @@ pub struct Page {
 }
 
 /// Error message for a continue token whose revision has been compacted.
-const INCONSISTENT_CONTINUE: &str = "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
+const INCONSISTENT_CONTINUE: &str = "The provided continue parameter is too old to display a \
+                                     consistent list result. You can start a new list without the \
+                                     continue parameter, or use the continue token in this \
+                                     response to retrieve the remainder of the results. Continuing \
+                                     with the provided token results in an inconsistent list - \
+                                     objects that were created, modified, or deleted between the \
+                                     time the first chunk was returned and now may show up in the \
+                                     list.";
 /// Batch size for reading history when the list has a selector.
 const HISTORY_CHUNK: usize = 500;
 
 impl Storage {
     fn cache(&self, resource: &Resource) -> Result<Arc<ResourceCache>, Status> {
-        let missing = || Status::internal_error(format!("resource {} is not stored", resource.key.plural));
+        let missing =
+            || Status::internal_error(format!("resource {} is not stored", resource.key.plural));
         self.caches.of(resource).ok_or_else(missing)
     }
 
-    /// Waits for the initial cache sync. Until then, neither objects nor the policies that constrain them are available.
+    /// Waits for the initial cache sync. Until then, neither objects nor the policies that
+    /// constrain them are available.
     ///
     /// # Errors
     /// 429, as in kube-apiserver, which clients retry automatically.
@@ -94,9 +103,11 @@ impl Storage {
 
     /// Waits until the cache includes every write that any member has acknowledged.
     pub async fn catch_up(&self) -> Result<i64, Status> {
-        // Safe to retry: there are no side effects yet, and a leader change completes within a second.
+        // Safe to retry: there are no side effects yet, and a leader change completes within a
+        // second.
         let again = |status: Status| status.with_retry_after(1);
-        let unreachable = || again(Status::service_unavailable("the store has no leader or is not responding"));
+        let unreachable =
+            || again(Status::service_unavailable("the store has no leader or is not responding"));
         let mut cut_off = self.cut_off.clone();
         let revision = tokio::select! {
             result = tokio::time::timeout(CATCH_UP_DEADLINE, self.kv.read_index()) => {
@@ -111,7 +122,8 @@ impl Storage {
     /// Waits until the cache has reached a revision.
     pub async fn wait_for(&self, revision: i64) -> Result<(), Status> {
         let mut seen = self.caches.revision();
-        let wait = tokio::time::timeout(CATCH_UP_DEADLINE, seen.wait_for(|seen| *seen >= revision)).await;
+        let wait =
+            tokio::time::timeout(CATCH_UP_DEADLINE, seen.wait_for(|seen| *seen >= revision)).await;
         match wait {
             Ok(Ok(_)) => Ok(()),
             _ => Err(Status::resource_version_too_large(revision, self.caches.current_revision())),
@@ -119,14 +131,24 @@ impl Storage {
     }
 
     /// Returns the latest state of an object (a consistent read).
-    pub async fn get(&self, resource: &Resource, namespace: &str, name: &str) -> Result<Arc<CachedObject>, Status> {
+    pub async fn get(
+        &self,
+        resource: &Resource,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Arc<CachedObject>, Status> {
         self.catch_up().await?;
         let object = self.get_cached(resource, namespace, name)?;
         self.serve_uncached(resource, object).await
     }
 
     /// Returns an object from the cache, which may be stale.
-    pub fn get_cached(&self, resource: &Resource, namespace: &str, name: &str) -> Result<Arc<CachedObject>, Status> {
+    pub fn get_cached(
+        &self,
+        resource: &Resource,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Arc<CachedObject>, Status> {
         let key = keys::object(resource, namespace, name);
         let cache = self.cache(resource)?;
         cache.get(&key).ok_or_else(|| match cache.unreadable(&key) {
@@ -144,7 +166,11 @@ impl Storage {
     }
 
     /// Returns one page of a list, in the served version.
-    pub async fn list(&self, resource: &'static Resource, options: &ListOptions) -> Result<Page, Status> {
+    pub async fn list(
+        &self,
+        resource: &'static Resource,
+        options: &ListOptions,
+    ) -> Result<Page, Status> {
         if resource.strategy.custom().is_some() && options.fields.looks_inside() {
             return self.list_converted(resource, options).await;
         }
@@ -153,9 +179,13 @@ impl Storage {
         Ok(page)
     }
 
-    /// Lists with a field selector on the served version, whose fields the storage version may lack. Ignores `limit`, because
-    /// objects can only be filtered after conversion.
-    async fn list_converted(&self, resource: &'static Resource, options: &ListOptions) -> Result<Page, Status> {
+    /// Lists with a field selector on the served version, whose fields the storage version may
+    /// lack. Ignores `limit`, because objects can only be filtered after conversion.
+    async fn list_converted(
+        &self,
+        resource: &'static Resource,
+        options: &ListOptions,
+    ) -> Result<Page, Status> {
         let wider = ListOptions { fields: FieldSelector::default(), limit: 0, ..options.clone() };
         let mut page = self.list_stored(resource, &wider).await?;
         page.objects = self.serve_all(resource, page.objects).await?;
@@ -163,7 +193,11 @@ impl Storage {
         Ok(page)
     }
 
-    async fn list_stored(&self, resource: &'static Resource, options: &ListOptions) -> Result<Page, Status> {
+    async fn list_stored(
+        &self,
+        resource: &'static Resource,
+        options: &ListOptions,
+    ) -> Result<Page, Status> {
         let prefix = keys::collection(resource, &options.namespace);
         let mut start = prefix.clone();
         let mut version = options.version;
@@ -178,8 +212,8 @@ impl Storage {
                     self.wait_for(revision).await?;
                 }
                 let cache = self.cache(resource)?;
-                // A continue token must expire when its revision is compacted, even if no object has changed, so use only a
-                // retained snapshot.
+                // A continue token must expire when its revision is compacted, even if no object
+                // has changed, so use only a retained snapshot.
                 let known = if options.continue_token.is_empty() {
                     cache.snapshot_at(revision, self.caches.current_revision())
                 } else {
@@ -198,7 +232,8 @@ impl Storage {
         }
         self.all_readable(resource, &prefix)?;
         let revision = self.caches.current_revision();
-        // The snapshot may include changes after `revision`, and the list must match the revision that it reports.
+        // The snapshot may include changes after `revision`, and the list must match the revision
+        // that it reports.
         let (snapshot, last) = self.cache(resource)?.snapshot_and_revision();
         Ok(self.page(resource, options, &prefix, &start, &snapshot, revision.max(last)))
     }
@@ -214,15 +249,29 @@ impl Storage {
         revision: i64,
     ) -> Page {
         let interest = Interest::of(resource, &options.namespace, &options.labels, &options.fields);
-        let is_selected =
-            |object: &&Arc<CachedObject>| options.selects_all() || object.selected(resource, &options.labels, &options.fields);
-        let mut selected = snapshot.candidates(&interest, &options.labels, prefix, start).filter(is_selected).peekable();
+        let is_selected = |object: &&Arc<CachedObject>| {
+            options.selects_all() || object.selected(resource, &options.labels, &options.fields)
+        };
+        let mut selected = snapshot
+            .candidates(&interest, &options.labels, prefix, start)
+            .filter(is_selected)
+            .peekable();
         let limit = if options.limit == 0 { usize::MAX } else { options.limit };
-        let mut page = Page { objects: selected.by_ref().take(limit).cloned().collect(), revision, ..Page::default() };
-        let (Some(_), Some(cache)) = (selected.peek(), self.caches.of(resource)) else { return page };
+        let mut page = Page {
+            objects: selected.by_ref().take(limit).cloned().collect(),
+            revision,
+            ..Page::default()
+        };
+        let (Some(_), Some(cache)) = (selected.peek(), self.caches.of(resource)) else {
+            return page;
+        };
         let rest = |start: &str| Remainder { prefix: prefix.to_owned(), start: start.to_owned() };
         let remaining = options.selects_all().then(|| {
-            let counted = if start == cache.prefix { Some(snapshot.len()) } else { cache.counted(revision, &rest(start)) };
+            let counted = if start == cache.prefix {
+                Some(snapshot.len())
+            } else {
+                cache.counted(revision, &rest(start))
+            };
             counted.map_or_else(|| selected.count(), |counted| counted.saturating_sub(limit))
         });
         cache.keep(revision, snapshot, page.next_key().map(|next| rest(&next)).zip(remaining));
@@ -243,12 +292,20 @@ impl Storage {
         let mut page = Page { revision, ..Page::default() };
         let mut from = start.to_owned();
         loop {
-            let wanted = if unselected { options.limit - page.objects.len().min(options.limit) } else { HISTORY_CHUNK };
+            let wanted = if unselected {
+                options.limit - page.objects.len().min(options.limit)
+            } else {
+                HISTORY_CHUNK
+            };
             let request = pb::RangeRequest {
                 key: Bytes::copy_from_slice(from.as_bytes()),
                 range_end: keys::range_end(prefix),
                 revision,
-                limit: if options.limit == 0 { 0 } else { i64::try_from(wanted).unwrap_or(i64::MAX) },
+                limit: if options.limit == 0 {
+                    0
+                } else {
+                    i64::try_from(wanted).unwrap_or(i64::MAX)
+                },
                 ..pb::RangeRequest::default()
             };
             let answer = match timed("list", resource, self.kv.range(request)).await {
@@ -260,7 +317,13 @@ impl Storage {
             for pair in &answer.kvs {
                 let key = String::from_utf8_lossy(&pair.key);
                 self.encryption.unlock(&pair.value).await;
-                let decoded = decode_object(&self.encryption, resource.stored(), &key, &pair.value, pair.mod_revision);
+                let decoded = decode_object(
+                    &self.encryption,
+                    resource.stored(),
+                    &key,
+                    &pair.value,
+                    pair.mod_revision,
+                );
                 let object = decoded.map_err(|why| unreadable(&key, &why))?;
                 if !object.selected(resource, &options.labels, &options.fields) {
                     continue;
@@ -272,7 +335,9 @@ impl Storage {
                 page.objects.push(Arc::new(object));
             }
             match answer.kvs.last() {
-                Some(last) if answer.more => from = format!("{}\0", String::from_utf8_lossy(&last.key)),
+                Some(last) if answer.more => {
+                    from = format!("{}\0", String::from_utf8_lossy(&last.key))
+                }
                 _ => return Ok(page),
             }
             if unselected {
@@ -288,7 +353,8 @@ fn unreadable(key: &str, why: &str) -> Status {
     Status::internal_error(format!("unable to transform key {key:?}: {why}"))
 }
 
-/// Maps a failed history read to a Status. After a compaction, it includes a token to continue from the current state.
+/// Maps a failed history read to a Status. After a compaction, it includes a token to continue from
+/// the current state.
 fn history_failure(error: &StoreError, options: &ListOptions, prefix: &str, from: &str) -> Status {
     let status = store_failure(error);
     if status.code != 410 || options.continue_token.is_empty() {

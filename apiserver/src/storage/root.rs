@@ -1,7 +1,9 @@
-//! Support for `--etcd-prefix`: key prefixes other than `/registry`, which let several clusters share one store.
+//! Support for `--etcd-prefix`: key prefixes other than `/registry`, which let several clusters
+//! share one store.
 //!
-//! The rest of the server always uses `/registry` keys. This module rewrites them to the configured prefix in requests, and back
-//! in responses. Invariant: data under another prefix is never visible, although writes to it still advance the revision.
+//! The rest of the server always uses `/registry` keys. This module rewrites them to the configured
+//! prefix in requests, and back in responses. Invariant: data under another prefix is never
+//! visible, although writes to it still advance the revision.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -34,13 +36,24 @@ impl Root {
     /// Normalizes `prefix` as kube-apiserver does: leading and trailing slashes are ignored.
     #[must_use]
     pub fn new(prefix: &str) -> Self {
-        Self(prefix.split('/').filter(|step| !step.is_empty()).flat_map(|step| ["/", step]).collect::<String>().into())
+        Self(
+            prefix
+                .split('/')
+                .filter(|step| !step.is_empty())
+                .flat_map(|step| ["/", step])
+                .collect::<String>()
+                .into(),
+        )
     }
 
     /// Wraps `store` so that this prefix appears as `/registry`.
     #[must_use]
     pub fn within(&self, store: Arc<dyn Kv>) -> Arc<dyn Kv> {
-        if *self.0 == *DEFAULT_PREFIX { store } else { Arc::new(Rooted { root: self.clone(), store }) }
+        if *self.0 == *DEFAULT_PREFIX {
+            store
+        } else {
+            Arc::new(Rooted { root: self.clone(), store })
+        }
     }
 
     /// Returns the actual store key, which encryption uses as authenticated data.
@@ -48,7 +61,8 @@ impl Root {
         key.strip_prefix(DEFAULT_PREFIX).map_or(key.into(), |rest| [&self.0, rest].concat().into())
     }
 
-    /// Translates request keys to store keys. The compaction key has no prefix and is shared by all clusters.
+    /// Translates request keys to store keys. The compaction key has no prefix and is shared by all
+    /// clusters.
     fn send<const N: usize>(&self, keys: [&mut Bytes; N]) {
         for key in keys {
             if let Some(rest) = key.strip_prefix(DEFAULT_PREFIX.as_bytes()) {
@@ -57,7 +71,8 @@ impl Root {
         }
     }
 
-    /// Translates a store key back to its `/registry` form. A key that belongs to another cluster is cleared.
+    /// Translates a store key back to its `/registry` form. A key that belongs to another cluster
+    /// is cleared.
     fn receive(&self, key: &mut Bytes) {
         match key.strip_prefix(self.0.as_bytes()).filter(|rest| rest.starts_with(b"/")) {
             Some(rest) => *key = [DEFAULT_PREFIX.as_bytes(), rest].concat().into(),
@@ -76,12 +91,19 @@ impl Root {
     }
 
     fn send_transaction(&self, transaction: &mut pb::TxnRequest) {
-        transaction.compare.iter_mut().for_each(|compare| self.send([&mut compare.key, &mut compare.range_end]));
+        transaction
+            .compare
+            .iter_mut()
+            .for_each(|compare| self.send([&mut compare.key, &mut compare.range_end]));
         for operation in transaction.success.iter_mut().chain(&mut transaction.failure) {
             match &mut operation.request {
-                Some(Request::RequestRange(range)) => self.send([&mut range.key, &mut range.range_end]),
+                Some(Request::RequestRange(range)) => {
+                    self.send([&mut range.key, &mut range.range_end])
+                }
                 Some(Request::RequestPut(put)) => self.send([&mut put.key]),
-                Some(Request::RequestDeleteRange(range)) => self.send([&mut range.key, &mut range.range_end]),
+                Some(Request::RequestDeleteRange(range)) => {
+                    self.send([&mut range.key, &mut range.range_end])
+                }
                 Some(Request::RequestTxn(inner)) => self.send_transaction(inner),
                 None => {}
             }
@@ -93,7 +115,9 @@ impl Root {
             match &mut operation.response {
                 Some(Response::ResponseRange(range)) => self.receive_pairs(&mut range.kvs),
                 Some(Response::ResponsePut(put)) => self.receive_pairs(&mut put.prev_kv),
-                Some(Response::ResponseDeleteRange(range)) => self.receive_pairs(&mut range.prev_kvs),
+                Some(Response::ResponseDeleteRange(range)) => {
+                    self.receive_pairs(&mut range.prev_kvs)
+                }
                 Some(Response::ResponseTxn(inner)) => self.receive_transaction(inner),
                 None => {}
             }
@@ -122,7 +146,10 @@ impl Kv for Rooted {
         Ok(answer)
     }
 
-    async fn delete_range(&self, mut request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error> {
+    async fn delete_range(
+        &self,
+        mut request: pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse, Error> {
         self.root.send([&mut request.key, &mut request.range_end]);
         let mut answer = self.store.delete_range(request).await?;
         self.root.receive_pairs(&mut answer.prev_kvs);
@@ -143,14 +170,24 @@ impl Kv for Rooted {
         Ok(response)
     }
 
-    async fn watch(&self, mut request: pb::WatchCreateRequest) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
+    async fn watch(
+        &self,
+        mut request: pb::WatchCreateRequest,
+    ) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
         self.root.send([&mut request.key, &mut request.range_end]);
         let root = self.root.clone();
         let mut answers = self.store.watch(request).await?;
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
-            while let Some(mut answer) = tokio::select! { answer = answers.recv() => answer, () = sender.closed() => None } {
-                root.receive_pairs(answer.events.iter_mut().flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv)));
+            while let Some(mut answer) =
+                tokio::select! { answer = answers.recv() => answer, () = sender.closed() => None }
+            {
+                root.receive_pairs(
+                    answer
+                        .events
+                        .iter_mut()
+                        .flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv)),
+                );
                 if sender.send(answer).await.is_err() {
                     return;
                 }
@@ -159,21 +196,33 @@ impl Kv for Rooted {
         Ok(receiver)
     }
 
-    async fn lease_time_to_live(&self, request: pb::LeaseTimeToLiveRequest) -> Result<pb::LeaseTimeToLiveResponse, Error> {
+    async fn lease_time_to_live(
+        &self,
+        request: pb::LeaseTimeToLiveRequest,
+    ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
         let mut answer = self.store.lease_time_to_live(request).await?;
         answer.keys.iter_mut().for_each(|key| self.root.receive(key));
         Ok(answer)
     }
 
-    async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Error> {
+    async fn compact(
+        &self,
+        request: pb::CompactionRequest,
+    ) -> Result<pb::CompactionResponse, Error> {
         self.store.compact(request).await
     }
 
-    async fn lease_grant(&self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Error> {
+    async fn lease_grant(
+        &self,
+        request: pb::LeaseGrantRequest,
+    ) -> Result<pb::LeaseGrantResponse, Error> {
         self.store.lease_grant(request).await
     }
 
-    async fn lease_revoke(&self, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Error> {
+    async fn lease_revoke(
+        &self,
+        request: pb::LeaseRevokeRequest,
+    ) -> Result<pb::LeaseRevokeResponse, Error> {
         self.store.lease_revoke(request).await
     }
 
@@ -224,30 +273,62 @@ mod tests {
         let user = UserInfo::apiserver();
         for (prefix, server) in &servers {
             for name in ["one", "two", "gone"] {
-                let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
+                let map =
+                    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
                 assert_eq!(testing::call(server, &user, Method::POST, MAPS, &map).await.0, 201);
                 assert_eq!(testing::call(server, &user, Method::POST, MAPS, &map).await.0, 409);
                 let patch = json!({"data": {"of": prefix}});
-                assert_eq!(testing::call(server, &user, Method::PATCH, &format!("{MAPS}/{name}"), &patch).await.0, 200);
+                assert_eq!(
+                    testing::call(server, &user, Method::PATCH, &format!("{MAPS}/{name}"), &patch)
+                        .await
+                        .0,
+                    200
+                );
             }
-            assert_eq!(testing::call(server, &user, Method::DELETE, &format!("{MAPS}/gone"), &Value::Null).await.0, 200);
+            assert_eq!(
+                testing::call(server, &user, Method::DELETE, &format!("{MAPS}/gone"), &Value::Null)
+                    .await
+                    .0,
+                200
+            );
         }
-        // The cluster with the default prefix writes last: its store keys equal the other clusters' internal keys.
+        // The cluster with the default prefix writes last: its store keys equal the other clusters'
+        // internal keys.
         let patch = json!({"data": {"last": "yes"}});
-        let (_, last) = testing::call(&servers[0].1, &user, Method::PATCH, &format!("{MAPS}/one"), &patch).await;
-        let exact =
-            format!("?resourceVersionMatch=Exact&resourceVersion={}", last["metadata"]["resourceVersion"].as_str().unwrap());
+        let (_, last) =
+            testing::call(&servers[0].1, &user, Method::PATCH, &format!("{MAPS}/one"), &patch)
+                .await;
+        let exact = format!(
+            "?resourceVersionMatch=Exact&resourceVersion={}",
+            last["metadata"]["resourceVersion"].as_str().unwrap()
+        );
         testing::call(&servers[0].1, &user, Method::PATCH, &format!("{MAPS}/two"), &patch).await;
         for (prefix, server) in &servers {
             for query in ["", &exact] {
-                let (_, list) = testing::call(server, &user, Method::GET, &format!("{MAPS}{query}"), &Value::Null).await;
-                let seen: Vec<_> = list["items"].as_array().unwrap().iter().map(|map| &map["data"]["of"]).collect();
+                let (_, list) = testing::call(
+                    server,
+                    &user,
+                    Method::GET,
+                    &format!("{MAPS}{query}"),
+                    &Value::Null,
+                )
+                .await;
+                let seen: Vec<_> = list["items"]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .map(|map| &map["data"]["of"])
+                    .collect();
                 assert_eq!(seen, [prefix; 2], "{query}");
             }
         }
         for root in ["/registry", "/registry/a", "/b", "/bb"] {
             let key = format!("{root}/configmaps/default/one").into();
-            assert_eq!(store.range(pb::RangeRequest { key, ..Default::default() }).await.unwrap().count, 1, "{root}");
+            assert_eq!(
+                store.range(pb::RangeRequest { key, ..Default::default() }).await.unwrap().count,
+                1,
+                "{root}"
+            );
         }
     }
 }

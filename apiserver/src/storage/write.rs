@@ -1,7 +1,8 @@
 //! Writes: one optimistic transaction each, retried from a fresh read on conflict.
 //!
-//! Decoded objects are dropped before waiting for the store. A decoded object consists of hundreds of small allocations, which
-//! would be evicted from the CPU caches during the wait, so freeing them afterwards would cost a cache miss each.
+//! Decoded objects are dropped before waiting for the store. A decoded object consists of hundreds
+//! of small allocations, which would be evicted from the CPU caches during the wait, so freeing
+//! them afterwards would cost a cache miss each.
 
 use std::{borrow::Cow, sync::OnceLock, time::Duration};
 
@@ -25,8 +26,8 @@ use crate::{addresses::AllocationError, metrics::store::timed};
 
 /// Maximum number of attempts before a conflict is returned to the caller.
 const ATTEMPTS_MAX: usize = 64;
-/// Step of the linear, jittered backoff from the third attempt on. The second attempt is immediate, because the failed
-/// transaction returns the current object.
+/// Step of the linear, jittered backoff from the third attempt on. The second attempt is immediate,
+/// because the failed transaction returns the current object.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(2);
 
 /// A precondition for a put or delete.
@@ -44,7 +45,10 @@ impl Condition {
     pub(super) fn compare(&self) -> pb::Compare {
         match self {
             Self::Absent(key) => is_absent(key),
-            Self::Present(key) => pb::Compare { result: pb::compare::CompareResult::NotEqual as i32, ..is_absent(key) },
+            Self::Present(key) => pb::Compare {
+                result: pb::compare::CompareResult::NotEqual as i32,
+                ..is_absent(key)
+            },
             Self::At(key, revision) => is_at(key, *revision),
         }
     }
@@ -59,7 +63,8 @@ pub enum Written {
     Removed(Encoded),
     /// The write was a no-op.
     Unchanged(Encoded),
-    /// Some of the guard's keys were already taken. Holds an error for each key that cannot be replaced by allocating another.
+    /// Some of the guard's keys were already taken. Holds an error for each key that cannot be
+    /// replaced by allocating another.
     Taken(Vec<AllocationError>),
 }
 
@@ -82,9 +87,13 @@ impl Storage {
         self.event_leases.next(&*self.kv).await.map_err(|error| store_failure(&error))
     }
 
-    /// Encodes an object for the client and for the store. If the storage version differs, the client gets the round-tripped
-    /// object, as a later read would return it.
-    pub(super) async fn both_bytes(&self, resource: &Resource, object: Value) -> Result<(Bytes, Bytes), Status> {
+    /// Encodes an object for the client and for the store. If the storage version differs, the
+    /// client gets the round-tripped object, as a later read would return it.
+    pub(super) async fn both_bytes(
+        &self,
+        resource: &Resource,
+        object: Value,
+    ) -> Result<(Bytes, Bytes), Status> {
         match self.to_stored(resource, &object).await? {
             Cow::Borrowed(_) => {
                 let bytes = readable_bytes(&object)?;
@@ -98,14 +107,21 @@ impl Storage {
     }
 
     /// Starts a transaction to update or delete an object.
-    pub async fn begin<'a>(&'a self, resource: &'a Resource, namespace: &str, name: &str) -> Result<Transaction<'a>, Status> {
+    pub async fn begin<'a>(
+        &'a self,
+        resource: &'a Resource,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Transaction<'a>, Status> {
         let key = keys::object(resource, namespace, name);
         let cached = self.caches.of(resource).and_then(|cache| cache.get(&key));
-        // The cached object may be stale. A write based on a stale object fails its compare and is recomputed from the response.
-        // An error based on the cached object must be confirmed by a fresh read before it is returned.
+        // The cached object may be stale. A write based on a stale object fails its compare and is
+        // recomputed from the response. An error based on the cached object must be confirmed by a
+        // fresh read before it is returned.
         let fresh = cached.is_none();
         let (current, served) = match cached {
-            // Assume that the object needs no re-encryption. This is checked only if the write would otherwise be a no-op.
+            // Assume that the object needs no re-encryption. This is checked only if the write
+            // would otherwise be a no-op.
             Some(object) => {
                 let current = Current { object: object.encoded.clone(), stale: false };
                 (current, self.serve_uncached(resource, object).await?.encoded.clone())
@@ -118,7 +134,17 @@ impl Storage {
             }
         };
         let quota = Quota::of_key(&key);
-        Ok(Transaction { storage: self, resource, key, current, served, decoded: OnceLock::new(), fresh, attempt: 0, quota })
+        Ok(Transaction {
+            storage: self,
+            resource,
+            key,
+            current,
+            served,
+            decoded: OnceLock::new(),
+            fresh,
+            attempt: 0,
+            quota,
+        })
     }
 
     /// Converts a stored object to the resource's served version.
@@ -126,11 +152,14 @@ impl Storage {
         if resource.strategy.custom().is_none() {
             return Ok(stored.clone());
         }
-        encode(&stored_bytes(&self.to_served(resource, stored.value()).await?), stored.resource_version())
+        encode(
+            &stored_bytes(&self.to_served(resource, stored.value()).await?),
+            stored.resource_version(),
+        )
     }
 
-    /// Updates or deletes an object. `change` receives the current object, with its resourceVersion, and may be called several
-    /// times.
+    /// Updates or deletes an object. `change` receives the current object, with its
+    /// resourceVersion, and may be called several times.
     pub async fn change(
         &self,
         resource: &Resource,
@@ -148,7 +177,12 @@ impl Storage {
     }
 
     /// Puts a raw value if all conditions hold. Returns whether they held.
-    pub async fn put_if(&self, holds: &[Condition], key: &str, value: Bytes) -> Result<bool, Status> {
+    pub async fn put_if(
+        &self,
+        holds: &[Condition],
+        key: &str,
+        value: Bytes,
+    ) -> Result<bool, Status> {
         self.act_if(holds, put(key, value, 0)).await
     }
 
@@ -160,12 +194,17 @@ impl Storage {
     async fn act_if(&self, holds: &[Condition], act: pb::RequestOp) -> Result<bool, Status> {
         let compare = holds.iter().map(Condition::compare).collect();
         let request = pb::TxnRequest { compare, success: vec![act], failure: Vec::new() };
-        self.kv.txn(request).await.map(|answer| answer.succeeded).map_err(|error| store_failure(&error))
+        self.kv
+            .txn(request)
+            .await
+            .map(|answer| answer.succeeded)
+            .map_err(|error| store_failure(&error))
     }
 
-    /// Commits a compare-and-swap transaction, resending it if the outcome is unknown. Resending is safe because the transaction
-    /// can succeed only once. After a resend, the result includes an unknown-outcome error, for the caller to report if it cannot
-    /// determine whether the first attempt succeeded.
+    /// Commits a compare-and-swap transaction, resending it if the outcome is unknown. Resending is
+    /// safe because the transaction can succeed only once. After a resend, the result includes an
+    /// unknown-outcome error, for the caller to report if it cannot determine whether the first
+    /// attempt succeeded.
     async fn commit_with_resend(
         &self,
         operation: &'static str,
@@ -188,7 +227,10 @@ impl Storage {
     }
 
     async fn find(&self, key: &str) -> Result<Option<mvccpb::KeyValue>, StoreError> {
-        let request = pb::RangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..pb::RangeRequest::default() };
+        let request = pb::RangeRequest {
+            key: Bytes::copy_from_slice(key.as_bytes()),
+            ..pb::RangeRequest::default()
+        };
         Ok(self.kv.range(request).await?.kvs.into_iter().next())
     }
 
@@ -199,7 +241,12 @@ impl Storage {
         }
     }
 
-    pub(super) async fn current(&self, resource: &Resource, key: &str, pair: &mvccpb::KeyValue) -> Result<Current, Status> {
+    pub(super) async fn current(
+        &self,
+        resource: &Resource,
+        key: &str,
+        pair: &mvccpb::KeyValue,
+    ) -> Result<Current, Status> {
         self.encryption.unlock(&pair.value).await;
         let opened = self.open(resource, key, &pair.value)?;
         Ok(Current { object: encode(&opened.value, pair.mod_revision)?, stale: opened.stale })
@@ -213,15 +260,16 @@ pub(super) struct Current {
     stale: bool,
 }
 
-/// An optimistic read-modify-write of one object. Compute the change from [`Transaction::object`], call [`Transaction::commit`],
-/// and repeat while `commit` returns `None`.
+/// An optimistic read-modify-write of one object. Compute the change from [`Transaction::object`],
+/// call [`Transaction::commit`], and repeat while `commit` returns `None`.
 pub struct Transaction<'a> {
     storage: &'a Storage,
     resource: &'a Resource,
     key: String,
     /// The object in its storage version.
     current: Current,
-    /// The object in its served version. `decoded` caches its decoded form while a change is computed.
+    /// The object in its served version. `decoded` caches its decoded form while a change is
+    /// computed.
     served: Encoded,
     decoded: OnceLock<Value>,
     /// Whether `current` was read after the transaction began.
@@ -259,19 +307,29 @@ impl Transaction<'_> {
         self.current.object.resource_version()
     }
 
-    /// Commits the outcome. Returns `None` if the outcome, including an error, was based on a stale object and must be
-    /// recomputed.
-    pub async fn commit(&mut self, outcome: Result<Outcome, Status>) -> Result<Option<Written>, Status> {
+    /// Commits the outcome. Returns `None` if the outcome, including an error, was based on a stale
+    /// object and must be recomputed.
+    pub async fn commit(
+        &mut self,
+        outcome: Result<Outcome, Status>,
+    ) -> Result<Option<Written>, Status> {
         let mut outcome = match outcome {
-            // Retry only if the object has changed, so that webhooks are not called twice with the same input.
-            Err(error) if !self.fresh => return if self.is_current().await? { Err(error) } else { Ok(None) },
+            // Retry only if the object has changed, so that webhooks are not called twice with the
+            // same input.
+            Err(error) if !self.fresh => {
+                return if self.is_current().await? { Err(error) } else { Ok(None) };
+            }
             outcome => outcome?,
         };
         let revision = self.resource_version();
-        let mut request = pb::TxnRequest { compare: vec![is_at(&self.key, revision)], ..pb::TxnRequest::default() };
+        let mut request = pb::TxnRequest {
+            compare: vec![is_at(&self.key, revision)],
+            ..pb::TxnRequest::default()
+        };
         self.decoded.take();
         if self.resource.key == NODES {
-            request.success = Box::pin(self.storage.expel_if_deleted(&self.current.object, &mut outcome)).await?;
+            request.success =
+                Box::pin(self.storage.expel_if_deleted(&self.current.object, &mut outcome)).await?;
         }
         let is_expulsion = !request.success.is_empty();
         let (shown, mut written, guard) = match outcome {
@@ -286,20 +344,33 @@ impl Transaction<'_> {
             }
         };
         if let Some(stored) = &mut written {
-            if self.current.object.is_stored_as(stored) && guard == Guard::default() && !self.current.stale && !is_expulsion {
+            if self.current.object.is_stored_as(stored)
+                && guard == Guard::default()
+                && !self.current.stale
+                && !is_expulsion
+            {
                 let is_unchanged = self.fresh || self.is_current().await? && !self.current.stale;
                 return Ok(is_unchanged.then(|| Written::Unchanged(self.served.clone())));
             }
             *stored = self.storage.seal(self.resource, &self.key, std::mem::take(stored))?;
-            request.success.push(put(&self.key, stored.clone(), self.storage.lease(self.resource).await?));
+            request.success.push(put(
+                &self.key,
+                stored.clone(),
+                self.storage.lease(self.resource).await?,
+            ));
         }
         self.storage.add_guard(&mut request, &guard)?;
         read_conflicts_on_failure(&mut request, &self.key, &guard);
         let operation = if written.is_some() { "update" } else { "delete" };
         let quota = if is_expulsion { Quota::Exempt } else { self.quota };
-        let committed = self.storage.commit_with_resend(operation, self.resource, request, quota).await;
-        // A full store refuses a put without comparing revisions, but the current object may need only a deletion.
-        if !self.fresh && committed.as_ref().is_err_and(is_store_full) && !Box::pin(self.is_current()).await? {
+        let committed =
+            self.storage.commit_with_resend(operation, self.resource, request, quota).await;
+        // A full store refuses a put without comparing revisions, but the current object may need
+        // only a deletion.
+        if !self.fresh
+            && committed.as_ref().is_err_and(is_store_full)
+            && !Box::pin(self.is_current()).await?
+        {
             return Ok(None);
         }
         let (answer, unknown) = committed?;
@@ -310,9 +381,12 @@ impl Transaction<'_> {
             None => None,
         };
         if let Some(revision) = done {
-            return encode(&shown, revision).map(if written.is_some() { Written::Stored } else { Written::Removed }).map(Some);
+            return encode(&shown, revision)
+                .map(if written.is_some() { Written::Stored } else { Written::Removed })
+                .map(Some);
         }
-        // The first attempt may have succeeded and been overwritten, so recomputing could apply the change twice.
+        // The first attempt may have succeeded and been overwritten, so recomputing could apply the
+        // change twice.
         if let Some(unknown) = unknown {
             return Err(unknown);
         }
@@ -325,9 +399,15 @@ impl Transaction<'_> {
             return Err(self.refusal(Status::modified));
         }
         match self.attempt - 1 {
-            0 => self.decide_from(self.storage.current(self.resource, &self.key, &pair).await?).await?,
+            0 => {
+                self.decide_from(self.storage.current(self.resource, &self.key, &pair).await?)
+                    .await?
+            }
             repeated => {
-                tokio::time::sleep(ATTEMPT_DELAY.mul_f64(repeated as f64 * rand::random_range(0.5..1.5))).await;
+                tokio::time::sleep(
+                    ATTEMPT_DELAY.mul_f64(repeated as f64 * rand::random_range(0.5..1.5)),
+                )
+                .await;
                 // Re-read: under contention, the object has probably changed during the backoff.
                 self.is_current().await?;
             }
@@ -335,7 +415,8 @@ impl Transaction<'_> {
         Ok(None)
     }
 
-    /// Finishes a dry run without writing. Returns `None` if the object has changed and the caller must recompute.
+    /// Finishes a dry run without writing. Returns `None` if the object has changed and the caller
+    /// must recompute.
     pub async fn leave(&mut self) -> Result<Option<Written>, Status> {
         let is_current = self.fresh || self.is_current().await?;
         Ok(is_current.then(|| Written::Unchanged(self.served.clone())))
@@ -349,12 +430,20 @@ impl Transaction<'_> {
 
     /// Builds an error Status for this object.
     fn refusal(&self, make: fn(&str, &str, &str) -> Status) -> Status {
-        make(self.resource.key.group, self.resource.key.plural, self.key.rsplit('/').next().unwrap_or_default())
+        make(
+            self.resource.key.group,
+            self.resource.key.plural,
+            self.key.rsplit('/').next().unwrap_or_default(),
+        )
     }
 
     /// Re-reads the object and returns whether its resourceVersion is unchanged.
     async fn is_current(&mut self) -> Result<bool, Status> {
-        let current = self.storage.read(self.resource, &self.key).await?.ok_or_else(|| self.refusal(Status::not_found))?;
+        let current = self
+            .storage
+            .read(self.resource, &self.key)
+            .await?
+            .ok_or_else(|| self.refusal(Status::not_found))?;
         let is_same = current.object.resource_version() == self.resource_version();
         self.decide_from(current).await?;
         Ok(is_same)
@@ -370,7 +459,8 @@ impl Transaction<'_> {
 }
 
 pub(super) fn encode(stored: &[u8], revision: i64) -> Result<Encoded, Status> {
-    Encoded::from_stored(stored, revision).map_err(|error| Status::internal_error(error.to_string()))
+    Encoded::from_stored(stored, revision)
+        .map_err(|error| Status::internal_error(error.to_string()))
 }
 
 pub(super) fn revision_of(answer: &pb::TxnResponse) -> i64 {
@@ -389,17 +479,26 @@ pub(super) fn first_pair(answer: &pb::TxnResponse) -> Option<mvccpb::KeyValue> {
     answer.responses.first().and_then(pair).cloned()
 }
 
-/// Checks whether a resent transaction failed because the first attempt succeeded, and if so returns the resulting revision. An
-/// update succeeded if the stored value equals `written`; a delete succeeded if the object last modified at `revision` is gone.
+/// Checks whether a resent transaction failed because the first attempt succeeded, and if so
+/// returns the resulting revision. An update succeeded if the stored value equals `written`; a
+/// delete succeeded if the object last modified at `revision` is gone.
 fn done_before(answer: &pb::TxnResponse, written: Option<&Bytes>, revision: i64) -> Option<i64> {
     match (written, first_pair(answer)) {
-        (Some(written), Some(pair)) => (pair.value == *written && pair.mod_revision != revision).then_some(pair.mod_revision),
-        (None, found) => found.is_none_or(|pair| pair.create_revision > revision).then(|| revision_of(answer)),
+        (Some(written), Some(pair)) => {
+            (pair.value == *written && pair.mod_revision != revision).then_some(pair.mod_revision)
+        }
+        (None, found) => {
+            found.is_none_or(|pair| pair.create_revision > revision).then(|| revision_of(answer))
+        }
         (Some(_), None) => None,
     }
 }
 
-pub(super) fn compare(key: &str, target: pb::compare::CompareTarget, union: pb::compare::TargetUnion) -> pb::Compare {
+pub(super) fn compare(
+    key: &str,
+    target: pb::compare::CompareTarget,
+    union: pb::compare::TargetUnion,
+) -> pb::Compare {
     pb::Compare {
         result: pb::compare::CompareResult::Equal as i32,
         target: target as i32,
@@ -418,16 +517,27 @@ fn is_at(key: &str, revision: i64) -> pb::Compare {
 }
 
 pub(super) fn put(key: &str, value: Bytes, lease: i64) -> pb::RequestOp {
-    let put = pb::PutRequest { key: Bytes::copy_from_slice(key.as_bytes()), value, lease, ..pb::PutRequest::default() };
+    let put = pb::PutRequest {
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        value,
+        lease,
+        ..pb::PutRequest::default()
+    };
     pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
 }
 
 pub(super) fn get(key: &str) -> pb::RequestOp {
-    let range = pb::RangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..pb::RangeRequest::default() };
+    let range = pb::RangeRequest {
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        ..pb::RangeRequest::default()
+    };
     pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(range)) }
 }
 
 pub(super) fn delete(key: &str) -> pb::RequestOp {
-    let delete = pb::DeleteRangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..pb::DeleteRangeRequest::default() };
+    let delete = pb::DeleteRangeRequest {
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        ..pb::DeleteRangeRequest::default()
+    };
     pb::RequestOp { request: Some(pb::request_op::Request::RequestDeleteRange(delete)) }
 }

@@ -1,11 +1,15 @@
-//! Corrupts valid input for fuzz tests: flips bits, removes chunks, inserts copied chunks or random bytes, and truncates.
+//! Corrupts valid input for fuzz tests: flips bits, removes chunks, inserts copied chunks or random
+//! bytes, and truncates.
 
-use proptest::{collection::vec, prelude::*, sample::Index, strategy::ValueTree, test_runner::TestRunner};
+use proptest::{
+    collection::vec, prelude::*, sample::Index, strategy::ValueTree, test_runner::TestRunner,
+};
 
 /// Maximum length of a removed or inserted chunk.
 const PIECE_MAX: usize = 24;
 
-/// Returns `count` deterministic copies with one to three corruptions each. All differ from `valid`.
+/// Returns `count` deterministic copies with one to three corruptions each. All differ from
+/// `valid`.
 pub fn damaged(valid: &[u8], count: usize) -> Vec<Vec<u8>> {
     let injuries = vec((0..8_u8, any::<Index>(), any::<Index>(), any::<u8>()), 1..4);
     let mut runner = TestRunner::deterministic();

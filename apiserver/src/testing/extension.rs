@@ -49,7 +49,10 @@ impl Authority {
         let mut parameters = CertificateParams::new(names).unwrap();
         parameters.distinguished_name.push(DnType::CommonName, common_name);
         let certificate = parameters.signed_by(&key, &self.issuer).unwrap();
-        Identity { certificate: certificate.pem().into_bytes(), key: key.serialize_pem().into_bytes() }
+        Identity {
+            certificate: certificate.pem().into_bytes(),
+            key: key.serialize_pem().into_bytes(),
+        }
     }
 
     /// Returns the CA certificate as a `caBundle`.
@@ -68,16 +71,23 @@ pub struct Extension {
 
 /// Builds a TLS acceptor. If `clients` is set, it requires client certificates from that CA.
 pub fn acceptor(own: &Identity, clients: Option<&Authority>) -> TlsAcceptor {
-    let chain = CertificateDer::pem_slice_iter(&own.certificate).collect::<Result<Vec<_>, _>>().unwrap();
+    let chain =
+        CertificateDer::pem_slice_iter(&own.certificate).collect::<Result<Vec<_>, _>>().unwrap();
     let key = PrivateKeyDer::from_pem_slice(&own.key).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions().unwrap();
+    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
+        .with_safe_default_protocol_versions()
+        .unwrap();
     let builder = match clients {
         None => builder.with_no_client_auth(),
         Some(clients) => {
             let mut roots = RootCertStore::empty();
-            roots.add(CertificateDer::from_pem_slice(clients.certificate.as_bytes()).unwrap()).unwrap();
-            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap();
+            roots
+                .add(CertificateDer::from_pem_slice(clients.certificate.as_bytes()).unwrap())
+                .unwrap();
+            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
+                .build()
+                .unwrap();
             builder.with_client_cert_verifier(verifier)
         }
     };
@@ -88,7 +98,8 @@ pub fn acceptor(own: &Identity, clients: Option<&Authority>) -> TlsAcceptor {
 pub const CLIENT: &str = "test-client";
 
 impl Extension {
-    /// Starts a server with a certificate for `names`. If `clients` is set, it requires client certificates from that CA.
+    /// Starts a server with a certificate for `names`. If `clients` is set, it requires client
+    /// certificates from that CA.
     pub async fn start<H, F>(names: &[&str], clients: Option<&Authority>, handler: H) -> Self
     where
         H: Fn(Request<Bytes>) -> F + Clone + Send + Sync + 'static,
@@ -105,7 +116,11 @@ impl Extension {
                 tokio::spawn(async move {
                     // Some tests expect the handshake to fail.
                     let Ok(stream) = acceptor.accept(stream).await else { return };
-                    let shown = stream.get_ref().1.peer_certificates().and_then(|chain| certificate::user(chain.first()?));
+                    let shown = stream
+                        .get_ref()
+                        .1
+                        .peer_certificates()
+                        .and_then(|chain| certificate::user(chain.first()?));
                     let service = service_fn(move |request: Request<Incoming>| {
                         let handler = handler.clone();
                         let shown = shown.clone();
@@ -118,7 +133,9 @@ impl Extension {
                             Ok::<_, Infallible>(handler(Request::from_parts(head, body)).await)
                         }
                     });
-                    let _ = auto::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).await;
+                    let _ = auto::Builder::new(TokioExecutor::new())
+                        .serve_connection(TokioIo::new(stream), service)
+                        .await;
                 });
             }
         });
@@ -127,7 +144,10 @@ impl Extension {
 
     /// Returns a `clientConfig` for `path` on this server.
     pub fn client_config(&self, path: &str) -> serde_json::Value {
-        serde_json::json!({ "url": format!("https://localhost:{}{path}", self.port), "caBundle": self.authority.bundle() })
+        serde_json::json!({
+            "url": format!("https://localhost:{}{path}", self.port),
+            "caBundle": self.authority.bundle(),
+        })
     }
 }
 
@@ -135,7 +155,10 @@ impl Extension {
     /// Returns a parsed kubeconfig for `path` on this server.
     pub fn in_kubeconfig(&self, path: &str) -> Server {
         let config = self.client_config(path);
-        let cluster = serde_json::json!({ "server": config["url"], "certificate-authority-data": config["caBundle"] });
+        let cluster = serde_json::json!({
+            "server": config["url"],
+            "certificate-authority-data": config["caBundle"],
+        });
         let kubeconfig = serde_json::json!({ "clusters": [{ "cluster": cluster }] }).to_string();
         Server::parse(kubeconfig.as_bytes(), |_| Ok(Vec::new())).unwrap()
     }

@@ -1,4 +1,5 @@
-//! An in-memory store with injectable faults: lost responses, requests that hang, and concurrent writers.
+//! An in-memory store with injectable faults: lost responses, requests that hang, and concurrent
+//! writers.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -34,7 +35,8 @@ pub struct FaultyStore {
     /// Pauses watch delivery while true. `None` if this store cannot lag.
     lags: Option<watch::Sender<bool>>,
     others: Mutex<Option<ConcurrentAction>>,
-    /// State of `forestall`: the key substring to match, and the remaining number of write conflicts to inject.
+    /// State of `forestall`: the key substring to match, and the remaining number of write
+    /// conflicts to inject.
     forestalled: Mutex<(&'static str, usize)>,
 }
 
@@ -70,22 +72,33 @@ impl FaultyStore {
 
     /// Runs `act` just before the next transaction on `key`.
     pub fn before(&self, key: &str, act: impl Future<Output = ()> + Send + 'static) {
-        *self.others.lock() =
-            Some(ConcurrentAction { key: key.to_owned(), moment: Moment::BeforeTransaction, act: Box::pin(act) });
+        *self.others.lock() = Some(ConcurrentAction {
+            key: key.to_owned(),
+            moment: Moment::BeforeTransaction,
+            act: Box::pin(act),
+        });
     }
 
     /// Runs `act` after the next transaction on `key`, before its response is returned.
     pub fn after(&self, key: &str, act: impl Future<Output = ()> + Send + 'static) {
-        *self.others.lock() =
-            Some(ConcurrentAction { key: key.to_owned(), moment: Moment::AfterTransaction, act: Box::pin(act) });
+        *self.others.lock() = Some(ConcurrentAction {
+            key: key.to_owned(),
+            moment: Moment::AfterTransaction,
+            act: Box::pin(act),
+        });
     }
 
     /// Runs `act` after the next range read that starts at `key`.
     pub fn after_read(&self, key: &str, act: impl Future<Output = ()> + Send + 'static) {
-        *self.others.lock() = Some(ConcurrentAction { key: key.to_owned(), moment: Moment::AfterRead, act: Box::pin(act) });
+        *self.others.lock() = Some(ConcurrentAction {
+            key: key.to_owned(),
+            moment: Moment::AfterRead,
+            act: Box::pin(act),
+        });
     }
 
-    /// Makes the next `times` transactions on keys containing `part` lose a race to an identical transaction.
+    /// Makes the next `times` transactions on keys containing `part` lose a race to an identical
+    /// transaction.
     pub fn forestall(&self, part: &'static str, times: usize) {
         *self.forestalled.lock() = (part, times);
     }
@@ -98,7 +111,10 @@ impl FaultyStore {
     }
 
     async fn let_others(&self, key: &[u8], moment: Moment) {
-        let others = self.others.lock().take_if(|others| others.key.as_bytes() == key && others.moment == moment);
+        let others = self
+            .others
+            .lock()
+            .take_if(|others| others.key.as_bytes() == key && others.moment == moment);
         if let Some(others) = others {
             others.act.await;
         }
@@ -111,7 +127,9 @@ impl Kv for FaultyStore {
         if self.loses_request.swap(false, Ordering::Relaxed) {
             return Err(Error::TimeoutConnectionLost);
         }
-        let is_put = |operation: &pb::RequestOp| matches!(operation.request, Some(pb::request_op::Request::RequestPut(_)));
+        let is_put = |operation: &pb::RequestOp| {
+            matches!(operation.request, Some(pb::request_op::Request::RequestPut(_)))
+        };
         if self.is_full.load(Ordering::Relaxed) && request.success.iter().any(is_put) {
             return Err(Error::NoSpace);
         }
@@ -122,11 +140,19 @@ impl Kv for FaultyStore {
         }
         let answer = self.whole.txn(request).await?;
         self.let_others(&key, Moment::AfterTransaction).await;
-        if answer.succeeded && self.loses_answers { Err(Error::TimeoutConnectionLost) } else { Ok(answer) }
+        if answer.succeeded && self.loses_answers {
+            Err(Error::TimeoutConnectionLost)
+        } else {
+            Ok(answer)
+        }
     }
 
     async fn txn_over_quota(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        if self.is_full.load(Ordering::Relaxed) { self.whole.txn(request).await } else { self.txn(request).await }
+        if self.is_full.load(Ordering::Relaxed) {
+            self.whole.txn(request).await
+        } else {
+            self.txn(request).await
+        }
     }
 
     async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
@@ -143,18 +169,29 @@ impl Kv for FaultyStore {
         self.whole.put(request).await
     }
 
-    async fn delete_range(&self, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error> {
+    async fn delete_range(
+        &self,
+        request: pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse, Error> {
         self.whole.delete_range(request).await
     }
 
-    async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Error> {
+    async fn compact(
+        &self,
+        request: pb::CompactionRequest,
+    ) -> Result<pb::CompactionResponse, Error> {
         self.compactions.lock().push(request.revision);
         self.whole.compact(request).await
     }
 
-    async fn watch(&self, request: pb::WatchCreateRequest) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
+    async fn watch(
+        &self,
+        request: pb::WatchCreateRequest,
+    ) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
         let mut responses = self.whole.watch(request).await?;
-        let Some(mut lags) = self.lags.as_ref().map(watch::Sender::subscribe) else { return Ok(responses) };
+        let Some(mut lags) = self.lags.as_ref().map(watch::Sender::subscribe) else {
+            return Ok(responses);
+        };
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
             while let Some(response) = responses.recv().await {
@@ -167,11 +204,17 @@ impl Kv for FaultyStore {
         Ok(receiver)
     }
 
-    async fn lease_grant(&self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Error> {
+    async fn lease_grant(
+        &self,
+        request: pb::LeaseGrantRequest,
+    ) -> Result<pb::LeaseGrantResponse, Error> {
         self.whole.lease_grant(request).await
     }
 
-    async fn lease_revoke(&self, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Error> {
+    async fn lease_revoke(
+        &self,
+        request: pb::LeaseRevokeRequest,
+    ) -> Result<pb::LeaseRevokeResponse, Error> {
         self.whole.lease_revoke(request).await
     }
 
@@ -179,7 +222,10 @@ impl Kv for FaultyStore {
         self.whole.lease_keep_alive(id).await
     }
 
-    async fn lease_time_to_live(&self, request: pb::LeaseTimeToLiveRequest) -> Result<pb::LeaseTimeToLiveResponse, Error> {
+    async fn lease_time_to_live(
+        &self,
+        request: pb::LeaseTimeToLiveRequest,
+    ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
         self.whole.lease_time_to_live(request).await
     }
 

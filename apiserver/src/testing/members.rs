@@ -1,6 +1,8 @@
-//! Three real store members in one process, each with an API server, on a network that can be partitioned.
+//! Three real store members in one process, each with an API server, on a network that can be
+//! partitioned.
 //!
-//! The members communicate over in-memory streams and keep their logs in memory. Everything else is production code.
+//! The members communicate over in-memory streams and keep their logs in memory. Everything else is
+//! production code.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -49,7 +51,13 @@ impl Device for Log {
         if start >= end {
             return Ok(Vec::new());
         }
-        Ok(self.0.lock().0.range(start..end).map(|(index, entry)| (*index, entry.clone())).collect())
+        Ok(self
+            .0
+            .lock()
+            .0
+            .range(start..end)
+            .map(|(index, entry)| (*index, entry.clone()))
+            .collect())
     }
 
     fn held(&self) -> Result<Held, IoError> {
@@ -61,7 +69,8 @@ impl Device for Log {
 
 type Entrance = mpsc::Sender<std::io::Result<Connection>>;
 
-/// In-memory connections between members. A partitioned member loses its connections and cannot open new ones.
+/// In-memory connections between members. A partitioned member loses its connections and cannot
+/// open new ones.
 struct Network {
     entrances: Mutex<BTreeMap<String, Entrance>>,
     cut_off: watch::Sender<BTreeSet<String>>,
@@ -79,15 +88,25 @@ impl Dial for Dialer {
         let from = self.from.clone();
         Box::pin(async move {
             let mut cut_off = network.cut_off.subscribe();
-            let is_cut = move |cut_off: &BTreeSet<String>, host: &str| cut_off.contains(&from) || cut_off.contains(host);
+            let is_cut = move |cut_off: &BTreeSet<String>, host: &str| {
+                cut_off.contains(&from) || cut_off.contains(host)
+            };
             // Dialing across a partition hangs.
             let whole = cut_off.wait_for(|cut_off| !is_cut(cut_off, &host)).await;
             drop(whole.map_err(IoError::other)?);
-            let entrance = network.entrances.lock().get(&host).cloned().ok_or(std::io::ErrorKind::ConnectionRefused)?;
+            let entrance = network
+                .entrances
+                .lock()
+                .get(&host)
+                .cloned()
+                .ok_or(std::io::ErrorKind::ConnectionRefused)?;
             let (near, mut out) = tokio::io::duplex(1 << 16);
             let (mut inside, far) = tokio::io::duplex(1 << 16);
             let far: Box<dyn Io> = Box::new(far);
-            entrance.send(Ok(Connection::clear(far))).await.map_err(|_| std::io::ErrorKind::ConnectionRefused)?;
+            entrance
+                .send(Ok(Connection::clear(far)))
+                .await
+                .map_err(|_| std::io::ErrorKind::ConnectionRefused)?;
             tokio::spawn(async move {
                 tokio::select! {
                     _ = tokio::io::copy_bidirectional(&mut out, &mut inside) => {}
@@ -117,7 +136,8 @@ impl Servers {
     /// Starts three servers and waits for a leader and synced caches.
     pub async fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let network = Arc::new(Network { entrances: Mutex::default(), cut_off: watch::Sender::default() });
+        let network =
+            Arc::new(Network { entrances: Mutex::default(), cut_off: watch::Sender::default() });
         let base = super::options();
         let starting = (0..3).map(|member| store(member, directory.path(), Arc::clone(&network)));
         let stores = futures::future::join_all(starting).await;
@@ -126,7 +146,14 @@ impl Servers {
             let options = Options { kv: Arc::new(store.clone()), ..base.clone() };
             let handle = service::start(options, Registry::default(), CancellationToken::new());
             handle.set_bootstrapped();
-            handle.server().storage.caches.revision().wait_for(|revision| *revision > 0).await.unwrap();
+            handle
+                .server()
+                .storage
+                .caches
+                .revision()
+                .wait_for(|revision| *revision > 0)
+                .await
+                .unwrap();
             handles.push(handle);
         }
         Self { network, handles, stores, _directory: directory }
@@ -155,10 +182,14 @@ impl Servers {
 
 async fn store(member: usize, directory: &std::path::Path, network: Arc<Network>) -> Store {
     let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
-    let mut options = StoreOptions::new(&name(member), directory.join(name(member)), nowhere, nowhere);
-    options.initial_cluster = (0..3).map(|other| (name(other), format!("http://{}:1", name(other)))).collect();
+    let mut options =
+        StoreOptions::new(&name(member), directory.join(name(member)), nowhere, nowhere);
+    options.initial_cluster =
+        (0..3).map(|other| (name(other), format!("http://{}:1", name(other)))).collect();
     let (entrance, peers) = mpsc::channel(64);
     network.entrances.lock().insert(name(member), entrance);
     let dial = Arc::new(Dialer { network, from: name(member) });
-    Service::start_within(options, Surroundings { log: Arc::<Log>::default(), dial, peers }).await.unwrap()
+    Service::start_within(options, Surroundings { log: Arc::<Log>::default(), dial, peers })
+        .await
+        .unwrap()
 }

@@ -56,18 +56,36 @@ pub async fn another(options: Options) -> Handle {
 pub async fn server_of(options: Options) -> Handle {
     let handle = another(options).await;
     for name in ["default", "kube-system", "kube-public", "kube-node-lease"] {
-        let namespace = serde_json::json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } });
-        let (code, body) = call(&handle, &UserInfo::apiserver(), Method::POST, "/api/v1/namespaces", &namespace).await;
+        let namespace = serde_json::json!({
+            "apiVersion": "v1",
+            "kind": "Namespace",
+            "metadata": { "name": name },
+        });
+        let (code, body) =
+            call(&handle, &UserInfo::apiserver(), Method::POST, "/api/v1/namespaces", &namespace)
+                .await;
         assert_eq!(code, StatusCode::CREATED, "{body}");
     }
     handle
 }
 
 /// Sends a JSON request as `user`.
-pub async fn call(handle: &Handle, user: &UserInfo, method: Method, path: &str, body: &Value) -> (StatusCode, Value) {
-    let media = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+pub async fn call(
+    handle: &Handle,
+    user: &UserInfo,
+    method: Method,
+    path: &str,
+    body: &Value,
+) -> (StatusCode, Value) {
+    let media =
+        if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
     let body = if body.is_null() { Bytes::new() } else { Bytes::from(body.to_string()) };
-    let request = Request::builder().method(method).uri(path).header(header::CONTENT_TYPE, media).body(body).unwrap();
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header(header::CONTENT_TYPE, media)
+        .body(body)
+        .unwrap();
     let response = handle.call(user.clone(), request).await;
     let code = response.status();
     let body = response.into_body().collect().await.unwrap().to_bytes();
@@ -78,15 +96,24 @@ pub async fn call(handle: &Handle, user: &UserInfo, method: Method, path: &str, 
 pub async fn grant_all_resources(handle: &Handle, user: &str) {
     let group = "rbac.authorization.k8s.io";
     let metadata = serde_json::json!({ "name": user });
-    let role = serde_json::json!({ "metadata": metadata, "rules": [{ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] }] });
+    let role = serde_json::json!({
+        "metadata": metadata,
+        "rules": [{ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] }],
+    });
     let binding = serde_json::json!({
         "metadata": metadata,
         "roleRef": { "apiGroup": group, "kind": "ClusterRole", "name": user },
         "subjects": [{ "apiGroup": group, "kind": "User", "name": user }],
     });
     for (plural, object) in [("clusterroles", role), ("clusterrolebindings", binding)] {
-        let (code, body) =
-            call(handle, &UserInfo::apiserver(), Method::POST, &format!("/apis/{group}/v1/{plural}"), &object).await;
+        let (code, body) = call(
+            handle,
+            &UserInfo::apiserver(),
+            Method::POST,
+            &format!("/apis/{group}/v1/{plural}"),
+            &object,
+        )
+        .await;
         assert_eq!(code, StatusCode::CREATED, "{body}");
     }
 }
@@ -119,12 +146,22 @@ impl Answer {
 }
 
 /// Sends a request with arbitrary headers as the API server's own user.
-pub async fn send(handle: &Handle, method: Method, path: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Answer {
+pub async fn send(
+    handle: &Handle,
+    method: Method,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: impl Into<Bytes>,
+) -> Answer {
     let mut request = Request::builder().method(method).uri(path);
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
     let response = handle.call(UserInfo::apiserver(), request.body(body.into()).unwrap()).await;
     let (head, body) = response.into_parts();
-    Answer { code: head.status, headers: head.headers, body: body.collect().await.unwrap().to_bytes() }
+    Answer {
+        code: head.status,
+        headers: head.headers,
+        body: body.collect().await.unwrap().to_bytes(),
+    }
 }

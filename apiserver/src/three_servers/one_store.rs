@@ -1,7 +1,8 @@
 //! Tests of behaviour that depends on each server's cache lag and on time.
 //!
-//! Three API servers share one in-memory store, with the clock paused. Each test controls when a server's watch events are
-//! delayed, so results depend neither on elections nor on the speed of the machine.
+//! Three API servers share one in-memory store, with the clock paused. Each test controls when a
+//! server's watch events are delayed, so results depend neither on elections nor on the speed of
+//! the machine.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,7 +31,11 @@ impl Server {
     /// Starts the first server, which creates the system namespaces.
     async fn first() -> Self {
         let member = Arc::new(FaultyStore::member_of(&MemoryStore::new()));
-        let handle = testing::server_of(Options { kv: Arc::<FaultyStore>::clone(&member), ..testing::options() }).await;
+        let handle = testing::server_of(Options {
+            kv: Arc::<FaultyStore>::clone(&member),
+            ..testing::options()
+        })
+        .await;
         Self { handle, member }
     }
 
@@ -38,7 +43,10 @@ impl Server {
     async fn another(&self) -> Self {
         sleep(APART).await;
         let member = Arc::new(FaultyStore::member_of(&self.member.whole));
-        let options = Options { kv: Arc::<FaultyStore>::clone(&member), ..self.handle.server().options.clone() };
+        let options = Options {
+            kv: Arc::<FaultyStore>::clone(&member),
+            ..self.handle.server().options.clone()
+        };
         Self { handle: testing::another(options).await, member }
     }
 
@@ -56,7 +64,8 @@ impl Server {
     }
 
     async fn write(&self, method: Method, name: &str, body: &Value) -> (StatusCode, Value) {
-        testing::call(&self.handle, &UserInfo::apiserver(), method, &format!("{MAPS}/{name}"), body).await
+        testing::call(&self.handle, &UserInfo::apiserver(), method, &format!("{MAPS}/{name}"), body)
+            .await
     }
 
     /// Merges `data` into a ConfigMap and returns the result.
@@ -68,7 +77,11 @@ impl Server {
 
     /// Watches for five seconds. Returns each event's type with the object name or error code.
     async fn watched(&self, from: i64) -> Vec<String> {
-        let answer = get(&self.handle, &format!("{MAPS}?watch=true&timeoutSeconds=5&resourceVersion={from}")).await;
+        let answer = get(
+            &self.handle,
+            &format!("{MAPS}?watch=true&timeoutSeconds=5&resourceVersion={from}"),
+        )
+        .await;
         assert_eq!(answer.code, StatusCode::OK);
         let describe = |line: &str| {
             let event: Value = serde_json::from_str(line).unwrap();
@@ -118,7 +131,9 @@ async fn change_based_on_stale_cache_is_recomputed() {
 #[tokio::test(start_paused = true)]
 async fn lagging_server_responds_if_it_catches_up_within_three_seconds() {
     let [first, second, lagging] = Server::three().await;
-    for (name, lag, code) in [("soon", 2900, StatusCode::OK), ("late", 3100, StatusCode::GATEWAY_TIMEOUT)] {
+    for (name, lag, code) in
+        [("soon", 2900, StatusCode::OK), ("late", 3100, StatusCode::GATEWAY_TIMEOUT)]
+    {
         lagging.fall_behind().await;
         let written = create(&first.handle, name).await;
         let paths = [
@@ -126,8 +141,13 @@ async fn lagging_server_responds_if_it_catches_up_within_three_seconds() {
             format!("{MAPS}/{name}?resourceVersion={written}"),
             format!("{MAPS}?resourceVersion={written}&resourceVersionMatch=NotOlderThan"),
         ];
-        assert_eq!(version(&get(&second.handle, &paths[0]).await.json()), written, "the others do not wait for it");
-        let responses = futures::future::join_all(paths.iter().map(|path| get(&lagging.handle, path)));
+        assert_eq!(
+            version(&get(&second.handle, &paths[0]).await.json()),
+            written,
+            "the others do not wait for it"
+        );
+        let responses =
+            futures::future::join_all(paths.iter().map(|path| get(&lagging.handle, path)));
         let (answers, ()) = tokio::join!(responses, async {
             sleep(Duration::from_millis(lag)).await;
             lagging.member.set_lagging(false);
@@ -138,7 +158,10 @@ async fn lagging_server_responds_if_it_catches_up_within_three_seconds() {
             if code == StatusCode::OK {
                 assert_eq!(version(body.pointer("/items/0").unwrap_or(&body)), written, "{path}");
             } else {
-                assert_eq!(body["details"]["causes"][0]["reason"], "ResourceVersionTooLarge", "{path}");
+                assert_eq!(
+                    body["details"]["causes"][0]["reason"], "ResourceVersionTooLarge",
+                    "{path}"
+                );
             }
         }
     }
@@ -162,9 +185,18 @@ async fn watch_from_before_server_start_uses_history_until_compacted() {
     });
     assert_eq!(events, all);
 
-    first.member.whole.compact(pb::CompactionRequest { revision: changed, physical: false }).await.unwrap();
+    first
+        .member
+        .whole
+        .compact(pb::CompactionRequest { revision: changed, physical: false })
+        .await
+        .unwrap();
     assert_eq!(late.watched(from).await, ["ERROR 410"]);
-    assert_eq!(late.watched(changed).await, ["ADDED c"], "what is left of history is enough for this one");
+    assert_eq!(
+        late.watched(changed).await,
+        ["ADDED c"],
+        "what is left of history is enough for this one"
+    );
     assert_eq!(second.watched(from).await, all, "a window needs no history");
 }
 
@@ -172,7 +204,8 @@ async fn watch_from_before_server_start_uses_history_until_compacted() {
 async fn one_server_compacts_every_five_minutes_and_another_takes_over() {
     let begun = Instant::now();
     let until = |seconds: u64| sleep_until(begun + Duration::from_secs(seconds));
-    // The three servers first attempt compaction at 300 s, 400 s and 500 s respectively, then every 300 s.
+    // The three servers first attempt compaction at 300 s, 400 s and 500 s respectively, then every
+    // 300 s.
     let servers = Server::three().await;
     let compactions = || servers.each_ref().map(|server| server.member.compactions.lock().clone());
     let counts = || compactions().map(|revisions| revisions.len());
@@ -191,10 +224,20 @@ async fn one_server_compacts_every_five_minutes_and_another_takes_over() {
     let newest = create(writer, "newest").await;
     until(1150).await;
     assert_eq!(counts(), [1, 1, 0]);
-    assert!((newer..newest).contains(&compactions()[1][0]), "at 1000 s goes what was there at 700 s");
+    assert!(
+        (newer..newest).contains(&compactions()[1][0]),
+        "at 1000 s goes what was there at 700 s"
+    );
 
     let store = &servers[2].member.whole;
     let rounds = pb::RangeRequest { key: "compact_rev_key".into(), ..pb::RangeRequest::default() };
-    assert!(store.range(pb::RangeRequest { revision: newer, ..rounds.clone() }).await.is_err(), "history is gone");
-    assert_eq!(store.range(rounds).await.unwrap().kvs[0].version, 3, "under the key that kube-apiserver compares too");
+    assert!(
+        store.range(pb::RangeRequest { revision: newer, ..rounds.clone() }).await.is_err(),
+        "history is gone"
+    );
+    assert_eq!(
+        store.range(rounds).await.unwrap().kvs[0].version,
+        3,
+        "under the key that kube-apiserver compares too"
+    );
 }

@@ -1,4 +1,5 @@
-//! Audit annotations for webhook calls: whether the webhook mutated the object and with which patch, or that it failed open.
+//! Audit annotations for webhook calls: whether the webhook mutated the object and with which
+//! patch, or that it failed open.
 
 use serde_json::json;
 
@@ -9,7 +10,8 @@ use crate::admission::Request;
 pub struct Place {
     /// The admission round: 0 for the first call, 1 for a reinvocation.
     pub round: usize,
-    /// Zero-based position among all mutating webhooks, or among the validating webhooks that match the request.
+    /// Zero-based position among all mutating webhooks, or among the validating webhooks that match
+    /// the request.
     pub index: usize,
     pub mutating: bool,
 }
@@ -17,7 +19,10 @@ pub struct Place {
 impl Place {
     fn key(self, prefix: &str) -> String {
         let phase = if self.mutating { "mutation" } else { "validating" };
-        format!("{prefix}{phase}.webhook.admission.k8s.io/round_{}_index_{}", self.round, self.index)
+        format!(
+            "{prefix}{phase}.webhook.admission.k8s.io/round_{}_index_{}",
+            self.round, self.index
+        )
     }
 
     /// Records that the webhook failed with `failurePolicy: Ignore`.
@@ -27,16 +32,24 @@ impl Place {
 
     /// Records that a mutating webhook was called, and whether it changed the object.
     pub fn mutated(self, request: &Request<'_>, configuration: &str, webhook: &str, mutated: bool) {
-        let value = json!({ "configuration": configuration, "webhook": webhook, "mutated": mutated });
+        let value =
+            json!({ "configuration": configuration, "webhook": webhook, "mutated": mutated });
         request.annotate(self.key(""), value.to_string());
     }
 
     /// Records the JSON patch that the webhook returned.
     pub fn patched(self, request: &Request<'_>, configuration: &str, webhook: &str, patch: &[u8]) {
-        let key = format!("patch.webhook.admission.k8s.io/round_{}_index_{}", self.round, self.index);
+        let key =
+            format!("patch.webhook.admission.k8s.io/round_{}_index_{}", self.round, self.index);
         request.annotate_contents(key, || {
             let patch: serde_json::Value = serde_json::from_slice(patch).unwrap_or_default();
-            json!({ "configuration": configuration, "webhook": webhook, "patch": patch, "patchType": "JSONPatch" }).to_string()
+            json!({
+                "configuration": configuration,
+                "webhook": webhook,
+                "patch": patch,
+                "patchType": "JSONPatch",
+            })
+            .to_string()
         });
     }
 }

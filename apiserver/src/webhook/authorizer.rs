@@ -1,8 +1,9 @@
 //! The `authorizer` variable of CEL expressions.
 //!
-//! Expressions are evaluated synchronously, but a check may require calling an authorization webhook. Such a check aborts the
-//! evaluation; the webhook is called, its decision is cached, and the expressions are evaluated again. Expressions have no side
-//! effects, so the next evaluation reaches the same check and continues with the cached decision.
+//! Expressions are evaluated synchronously, but a check may require calling an authorization
+//! webhook. Such a check aborts the evaluation; the webhook is called, its decision is cached, and
+//! the expressions are evaluated again. Expressions have no side effects, so the next evaluation
+//! reaches the same check and continues with the cached decision.
 
 use std::sync::Arc;
 
@@ -44,7 +45,11 @@ impl CelAuthorizer {
     #[must_use]
     pub fn of(context: &Context) -> Arc<Self> {
         let others = context.access.chain.have_webhook().then(|| Arc::clone(&context.access.chain));
-        Arc::new(Self { authorizer: Arc::clone(&context.access.authorizer), others, answers: Mutex::default() })
+        Arc::new(Self {
+            authorizer: Arc::clone(&context.access.authorizer),
+            others,
+            answers: Mutex::default(),
+        })
     }
 
     /// Runs `judge` repeatedly until all its authorization checks are resolved.
@@ -52,7 +57,9 @@ impl CelAuthorizer {
         loop {
             let verdict = judge();
             let Some((user, wanted)) = self.answers.lock().open.take() else { return verdict };
-            let failed = |status: Status| Decision::Unknown(Failure { error: status.message, ..Failure::default() });
+            let failed = |status: Status| {
+                Decision::Unknown(Failure { error: status.message, ..Failure::default() })
+            };
             let decision = context.access.decide(&user, &wanted).await.unwrap_or_else(failed);
             self.answers.lock().known.push(((user, wanted), decision));
         }
@@ -61,14 +68,19 @@ impl CelAuthorizer {
     fn decide(&self, request: AccessRequest) -> Result<Decision, EvalError> {
         let user = &request.0;
         let wanted = &request.1;
-        if self.others.as_ref().is_none_or(|others| others.allow_at_once(&self.authorizer, user, wanted)) {
+        if self
+            .others
+            .as_ref()
+            .is_none_or(|others| others.allow_at_once(&self.authorizer, user, wanted))
+        {
             return Ok(self.authorizer.authorize(user, wanted));
         }
         let mut answers = self.answers.lock();
         if let Some((_, known)) = answers.known.iter().find(|(known, _)| *known == request) {
             return Ok(known.clone());
         }
-        // Record only the first unresolved check, because its decision may short-circuit later checks.
+        // Record only the first unresolved check, because its decision may short-circuit later
+        // checks.
         answers.open.get_or_insert(request);
         Err(EvalError::new("the authorization webhook has not responded yet"))
     }
@@ -124,7 +136,8 @@ impl Check {
         }
     }
 
-    /// Creates the `authorizer.requestResource` variable: a check preconfigured with the request's resource.
+    /// Creates the `authorizer.requestResource` variable: a check preconfigured with the request's
+    /// resource.
     #[must_use]
     pub fn of_request(self, request: &Request<'_>) -> Self {
         Self {
@@ -178,10 +191,14 @@ impl Host for Check {
         let wrong = match (self.step, function, texts.as_slice()) {
             (Step::Authorizer, "path", [""]) => "path must not be empty",
             (Step::Group, "resource", [""]) => "resource must not be empty",
-            (Step::Authorizer, "serviceAccount", [_, name]) if !names::dns_subdomain(name).is_empty() => {
+            (Step::Authorizer, "serviceAccount", [_, name])
+                if !names::dns_subdomain(name).is_empty() =>
+            {
                 "Invalid service account name"
             }
-            (Step::Authorizer, "serviceAccount", [namespace, _]) if !names::dns_label(namespace).is_empty() => {
+            (Step::Authorizer, "serviceAccount", [namespace, _])
+                if !names::dns_label(namespace).is_empty() =>
+            {
                 "Invalid service account namespace"
             }
             _ => "",
@@ -209,8 +226,12 @@ impl Host for Check {
             (Step::Resource, "namespace", [value]) => (*value).clone_into(&mut next.namespace),
             (Step::Resource, "name", [value]) => (*value).clone_into(&mut next.name),
             // An invalid selector is treated as absent.
-            (Step::Resource, "fieldSelector", [value]) => next.fields = FieldSelector::parse(value).unwrap_or_default(),
-            (Step::Resource, "labelSelector", [value]) => next.labels = LabelSelector::parse(value).unwrap_or_default(),
+            (Step::Resource, "fieldSelector", [value]) => {
+                next.fields = FieldSelector::parse(value).unwrap_or_default()
+            }
+            (Step::Resource, "labelSelector", [value]) => {
+                next.labels = LabelSelector::parse(value).unwrap_or_default()
+            }
             (Step::Path | Step::Resource, "check", [verb]) => return self.decide(verb),
             _ => return Err(EvalError::no_such_overload()),
         }
@@ -230,7 +251,9 @@ impl Host for Answer {
         match (function, arguments) {
             ("allowed", []) => Ok(CelValue::Bool(self.0.is_allowed())),
             ("reason", []) => Ok(CelValue::text(match &self.0 {
-                Decision::Allowed(reason) | Decision::Denied(reason) | Decision::Refused(reason) => reason,
+                Decision::Allowed(reason)
+                | Decision::Denied(reason)
+                | Decision::Refused(reason) => reason,
                 Decision::Unknown(failure) => &failure.reason,
             })),
             ("errored", []) => Ok(CelValue::Bool(matches!(self.0, Decision::Unknown(_)))),

@@ -1,7 +1,7 @@
 //! Evaluates admission CEL expressions: webhook match conditions and all policy expressions.
 //!
-//! Builds the variables `object`, `oldObject`, `request`, `namespaceObject` and `authorizer` from a request, its objects and its
-//! namespace. Compiled expressions are kept in a bounded cache.
+//! Builds the variables `object`, `oldObject`, `request`, `namespaceObject` and `authorizer` from a
+//! request, its objects and its namespace. Compiled expressions are kept in a bounded cache.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -9,7 +9,10 @@ use std::{
 };
 
 use kontiki_api::{expressions::Constructed, registry::Resource};
-use kontiki_cel::{Budget, Environment, Issues, Key, NoTypes, Program, Type, Value as CelValue, Variables, from_json};
+use kontiki_cel::{
+    Budget, Environment, Issues, Key, NoTypes, Program, Type, Value as CelValue, Variables,
+    from_json,
+};
 use parking_lot::Mutex;
 use serde_json::Value;
 
@@ -24,7 +27,8 @@ const PROGRAMS_MAX: usize = 10_000;
 /// Total CEL cost budget for the match conditions of one webhook or policy.
 const BUDGET: u64 = 2_500_000;
 /// Error message for an exhausted cost budget.
-pub const OUT_OF_BUDGET: &str = "validation failed due to running out of cost budget, no further validation rules will be run";
+pub const OUT_OF_BUDGET: &str =
+    "validation failed due to running out of cost budget, no further validation rules will be run";
 
 type Compiled = Result<Program, Arc<Issues>>;
 
@@ -43,9 +47,11 @@ pub fn compile(source: &str) -> Compiled {
     for name in ["authorizer", "authorizer.requestResource"] {
         environment = environment.with(name, Type::Dyn);
     }
-    // The expression was type-checked when it was stored. With `dyn` variables, `[request.name, 'q']` fails as a mixed-type list,
-    // so fall back to parsing only.
-    let compiled = Program::compile(source, &environment).or_else(|_| Program::parse(source)).map_err(Arc::new);
+    // The expression was type-checked when it was stored. With `dyn` variables,
+    // `[request.name, 'q']` fails as a mixed-type list, so fall back to parsing only.
+    let compiled = Program::compile(source, &environment)
+        .or_else(|_| Program::parse(source))
+        .map_err(Arc::new);
     if programs.len() >= PROGRAMS_MAX {
         programs.clear();
     }
@@ -69,7 +75,15 @@ pub fn variables(
     old: &Value,
     namespace: Option<&Value>,
 ) -> BTreeMap<String, CelValue> {
-    let sent_request = review::question(review::Form::V1, "", request, matched, &Value::Null, &Value::Null)["request"].take();
+    let sent_request = review::question(
+        review::Form::V1,
+        "",
+        request,
+        matched,
+        &Value::Null,
+        &Value::Null,
+    )["request"]
+        .take();
     let check = Check::new(rights, request.user);
     let own = check.clone().of_request(request);
     BTreeMap::from([
@@ -86,11 +100,16 @@ pub fn variables(
 ///
 /// # Errors
 /// Compilation, evaluation and budget errors, with the same messages as Kubernetes.
-pub fn evaluate(expression: &str, variables: &dyn Variables, budget: &mut Budget) -> Result<CelValue, String> {
+pub fn evaluate(
+    expression: &str,
+    variables: &dyn Variables,
+    budget: &mut Budget,
+) -> Result<CelValue, String> {
     if budget.is_exhausted() {
         return Err(OUT_OF_BUDGET.to_owned());
     }
-    let program = compile(expression).map_err(|issues| format!("compilation error: compilation failed: {issues}"))?;
+    let program = compile(expression)
+        .map_err(|issues| format!("compilation error: compilation failed: {issues}"))?;
     let mut own = Budget::new(Budget::PER_CALL);
     let value = program.evaluate(variables, &mut own);
     budget.spend(own.spent()).map_err(|_| OUT_OF_BUDGET.to_owned())?;
@@ -105,7 +124,8 @@ pub fn all_hold(conditions: &Value, variables: &dyn Variables) -> Result<bool, S
     let mut budget = Budget::new(BUDGET);
     let mut errors = Vec::new();
     for condition in conditions.as_array().into_iter().flatten() {
-        match evaluate(condition["expression"].as_str().unwrap_or_default(), variables, &mut budget) {
+        match evaluate(condition["expression"].as_str().unwrap_or_default(), variables, &mut budget)
+        {
             Ok(CelValue::Bool(true)) => {}
             Ok(_) => return Ok(false),
             Err(error) if budget.is_exhausted() => return Err(error),
@@ -141,24 +161,55 @@ mod tests {
         let request = Request::new(&user, pods, Operation::Create, "default", "p");
         let object = json!({"metadata": {"name": "p", "labels": {"a": "1"}}});
         let variables = variables(&Arc::default(), &request, pods, &object, &Value::Null, None);
-        let hold = |expression: &str| all_hold(&json!([{"name": "c", "expression": expression}]), &variables);
-        assert_eq!(hold("object.metadata.labels.a == '1' && request.operation == 'CREATE'"), Ok(true));
+        let hold = |expression: &str| {
+            all_hold(&json!([{"name": "c", "expression": expression}]), &variables)
+        };
+        assert_eq!(
+            hold("object.metadata.labels.a == '1' && request.operation == 'CREATE'"),
+            Ok(true)
+        );
         assert_eq!(hold("request.userInfo.username == 'bob'"), Ok(false));
         assert_eq!(hold("oldObject == null && 'devs' in request.userInfo.groups"), Ok(true));
-        assert_eq!(hold("[request.name, 'q'] == ['p', 'q'] && {'a': request.name, 'b': 'q'}.a == 'p'"), Ok(true));
-        assert_eq!(hold("authorizer.group('').resource('pods').namespace('default').check('get').allowed()"), Ok(false));
+        assert_eq!(
+            hold("[request.name, 'q'] == ['p', 'q'] && {'a': request.name, 'b': 'q'}.a == 'p'"),
+            Ok(true)
+        );
+        assert_eq!(
+            hold(
+                "authorizer.group('').resource('pods').namespace('default').check('get').allowed()"
+            ),
+            Ok(false)
+        );
         assert_eq!(hold("authorizer.requestResource.check('create').allowed()"), Ok(false));
-        assert!(hold("authorizer.path('').check('get').allowed()").unwrap_err().ends_with("path must not be empty"));
+        assert!(
+            hold("authorizer.path('').check('get').allowed()")
+                .unwrap_err()
+                .ends_with("path must not be empty")
+        );
         let allowed = "!authorizer.requestResource.check('create').allowed()";
         assert_eq!(hold(&[allowed; 2].join(" && ")), Ok(true));
-        assert!(hold(&[allowed; 3].join(" && ")).unwrap_err().ends_with("operation cancelled: actual cost limit exceeded"));
+        assert!(
+            hold(&[allowed; 3].join(" && "))
+                .unwrap_err()
+                .ends_with("operation cancelled: actual cost limit exceeded")
+        );
         let error = "expression 'object.spec.none == 1' resulted in error: no such key: spec";
         assert_eq!(hold("object.spec.none == 1"), Err(error.to_owned()));
-        assert!(hold("object.").unwrap_err().starts_with("compilation error: compilation failed: "));
-        let both = json!([{"name": "a", "expression": "object.b == 1"}, {"name": "c", "expression": "object.d == 1"}]);
-        let errors = ["b", "d"].map(|field| format!("expression 'object.{field} == 1' resulted in error: no such key: {field}"));
+        assert!(
+            hold("object.").unwrap_err().starts_with("compilation error: compilation failed: ")
+        );
+        let both = json!([
+            {"name": "a", "expression": "object.b == 1"},
+            {"name": "c", "expression": "object.d == 1"},
+        ]);
+        let errors = ["b", "d"].map(|field| {
+            format!("expression 'object.{field} == 1' resulted in error: no such key: {field}")
+        });
         assert_eq!(all_hold(&both, &variables), Err(format!("[{}]", errors.join(", "))));
-        assert_eq!(evaluate("true", &variables, &mut Budget::new(0)).err().as_deref(), Some(OUT_OF_BUDGET));
+        assert_eq!(
+            evaluate("true", &variables, &mut Budget::new(0)).err().as_deref(),
+            Some(OUT_OF_BUDGET)
+        );
     }
 
     #[test]
@@ -166,14 +217,20 @@ mod tests {
         let pods = registry::of(&PODS).unwrap();
         let node = UserInfo::authenticated("system:node:n", ["system:nodes"]);
         let request = Request::new(&node, pods, Operation::Create, "default", "p");
-        let variables = variables(&Arc::default(), &request, pods, &Value::Null, &Value::Null, None);
+        let variables =
+            variables(&Arc::default(), &request, pods, &Value::Null, &Value::Null, None);
         for (limits, expected) in [
             ("", false),
             (".fieldSelector('spec.nodeName=m')", false),
             (".fieldSelector('spec.nodeName=n').labelSelector('a')", true),
         ] {
-            let expression = format!("authorizer.group('').resource('pods'){limits}.check('list').allowed()");
-            assert_eq!(all_hold(&json!([{ "expression": expression }]), &variables), Ok(expected), "{limits}");
+            let expression =
+                format!("authorizer.group('').resource('pods'){limits}.check('list').allowed()");
+            assert_eq!(
+                all_hold(&json!([{ "expression": expression }]), &variables),
+                Ok(expected),
+                "{limits}"
+            );
         }
     }
 }

@@ -93,9 +93,14 @@ fn hooks(configuration: &Value) -> impl Iterator<Item = &Value> {
     configuration["webhooks"].as_array().into_iter().flatten()
 }
 
-/// Converts a request's object to the API version of `to`. During admission, custom resources are in the request's version and
-/// built-in resources in their storage version.
-pub async fn in_version(context: &Context, own: &Resource, to: &'static Resource, object: &Value) -> Result<Value, Status> {
+/// Converts a request's object to the API version of `to`. During admission, custom resources are
+/// in the request's version and built-in resources in their storage version.
+pub async fn in_version(
+    context: &Context,
+    own: &Resource,
+    to: &'static Resource,
+    object: &Value,
+) -> Result<Value, Status> {
     if object.is_null() || object["kind"] != own.key.kind {
         return Ok(object.clone());
     }
@@ -107,7 +112,12 @@ pub async fn in_version(context: &Context, own: &Resource, to: &'static Resource
 }
 
 /// The inverse of `in_version`: converts a mutated object back and applies defaults.
-pub async fn from_version(context: &Context, own: &'static Resource, shown: &Resource, object: Value) -> Result<Value, Status> {
+pub async fn from_version(
+    context: &Context,
+    own: &'static Resource,
+    shown: &Resource,
+    object: Value,
+) -> Result<Value, Status> {
     if object["kind"] != own.key.kind {
         return Ok(object);
     }
@@ -143,13 +153,20 @@ struct Dispatch<'a> {
 enum Failure {
     /// The call failed or the response was invalid. Subject to `failurePolicy`.
     Calling(String),
-    /// The webhook denied the request, or the request must be rejected regardless of `failurePolicy`.
+    /// The webhook denied the request, or the request must be rejected regardless of
+    /// `failurePolicy`.
     Refused(Box<Status>),
 }
 
 impl<'a> Dispatch<'a> {
-    /// Selects webhooks from the configurations of resource `key`. Returns `None` if no rules match.
-    fn new(context: &'a Context, request: &'a Request<'a>, key: &ResourceKey, state: &'a State) -> Option<Self> {
+    /// Selects webhooks from the configurations of resource `key`. Returns `None` if no rules
+    /// match.
+    fn new(
+        context: &'a Context,
+        request: &'a Request<'a>,
+        key: &ResourceKey,
+        state: &'a State,
+    ) -> Option<Self> {
         let configurations = lookup::all_decoded(&context.storage, key);
         let State { prefilter, credentials } = state;
         if !prefilter.may_match(
@@ -160,9 +177,9 @@ impl<'a> Dispatch<'a> {
             return None;
         }
         let matcher = Matcher::new(context, request);
-        let all = configurations
-            .iter()
-            .flat_map(|configuration| hooks(configuration).enumerate().map(move |(index, hook)| (configuration, index, hook)));
+        let all = configurations.iter().flat_map(|configuration| {
+            hooks(configuration).enumerate().map(move |(index, hook)| (configuration, index, hook))
+        });
         let webhooks = all.enumerate().filter_map(|(position, (configuration, index, hook))| {
             let matched = matcher.resource(&hook["rules"], hook)?;
             Some(Webhook { configuration: Arc::clone(configuration), index, position, matched })
@@ -179,7 +196,12 @@ impl<'a> Dispatch<'a> {
     }
 
     /// Whether the webhook's selectors and match conditions match the request.
-    async fn matches(&self, webhook: &Webhook, object: &Value, old: &Value) -> Result<bool, Status> {
+    async fn matches(
+        &self,
+        webhook: &Webhook,
+        object: &Value,
+        old: &Value,
+    ) -> Result<bool, Status> {
         let hook = webhook.hook();
         let matched = webhook.matched;
         if !self.matcher.is_selected_by(hook, object, old) {
@@ -191,7 +213,14 @@ impl<'a> Dispatch<'a> {
         let object = in_version(self.context, self.request.resource, matched, object).await?;
         let old = in_version(self.context, self.request.resource, matched, old).await?;
         let namespace = namespace_of(self.context, self.request);
-        let variables = conditions::variables(&self.rights, self.request, matched, &object, &old, namespace.as_ref());
+        let variables = conditions::variables(
+            &self.rights,
+            self.request,
+            matched,
+            &object,
+            &old,
+            namespace.as_ref(),
+        );
         let hold = || conditions::all_hold(&hook["matchConditions"], &variables);
         match self.rights.evaluate(self.context, hold).await {
             Ok(holds) => Ok(holds),
@@ -200,7 +229,13 @@ impl<'a> Dispatch<'a> {
         }
     }
 
-    async fn call(&self, webhook: &Webhook, object: &Value, old: &Value, mutating: bool) -> Result<review::Answer, Failure> {
+    async fn call(
+        &self,
+        webhook: &Webhook,
+        object: &Value,
+        old: &Value,
+        mutating: bool,
+    ) -> Result<review::Answer, Failure> {
         let name = webhook.name();
         let effects = webhook.hook()["sideEffects"].as_str().unwrap_or_default();
         if self.request.dry_run && !matches!(effects, "None" | "NoneOnDryRun") {
@@ -212,35 +247,61 @@ impl<'a> Dispatch<'a> {
         let uid = uuid::Uuid::new_v4().to_string();
         let form = review::Form::of(webhook.hook());
         let sent_request = review::question(form, &uid, self.request, webhook.matched, object, old);
-        let left = self.request.until.map(|until| until.saturating_duration_since(tokio::time::Instant::now()));
+        let left = self
+            .request
+            .until
+            .map(|until| until.saturating_duration_since(tokio::time::Instant::now()));
         let deadline = left.unwrap_or(Duration::MAX).min(webhook.deadline());
         let storage = &self.context.storage;
         let began = Instant::now();
         let credential = self.credentials.of(&target);
         let path = target.path_with_timeout(deadline);
-        let answer = outbound::post_json(storage, &target, credential.as_ref(), &path, &sent_request, deadline).await;
+        let answer = outbound::post_json(
+            storage,
+            &target,
+            credential.as_ref(),
+            &path,
+            &sent_request,
+            deadline,
+        )
+        .await;
         let phase = if mutating { Phase::Admit } else { Phase::Validate };
         let refused = !answer.as_ref().is_ok_and(|answer| answer["response"]["allowed"] == true);
         observe_webhook(name, phase, self.request.operation, refused, began);
-        let answer = answer.map_err(|error| Failure::Calling(format!("failed to call webhook: {error}")))?;
-        let answer = review::answer(form, &uid, &answer, mutating)
-            .map_err(|error| Failure::Calling(format!("received invalid webhook response: {error}")))?;
+        let answer =
+            answer.map_err(|error| Failure::Calling(format!("failed to call webhook: {error}")))?;
+        let answer = review::answer(form, &uid, &answer, mutating).map_err(|error| {
+            Failure::Calling(format!("received invalid webhook response: {error}"))
+        })?;
         for (key, value) in &answer.annotations {
             self.request.annotate(format!("{name}/{key}"), value.clone());
         }
         answer.warnings.iter().for_each(|text| self.request.warn(text.clone()));
-        if answer.allowed { Ok(answer) } else { Err(Failure::Refused(Box::new(review::refusal(name, &answer.result)))) }
+        if answer.allowed {
+            Ok(answer)
+        } else {
+            Err(Failure::Refused(Box::new(review::refusal(name, &answer.result))))
+        }
     }
 
     /// Applies the webhook's `failurePolicy` to a failure.
-    fn apply_failure_policy(&self, webhook: &Webhook, place: Place, failure: Failure) -> Result<(), Status> {
+    fn apply_failure_policy(
+        &self,
+        webhook: &Webhook,
+        place: Place,
+        failure: Failure,
+    ) -> Result<(), Status> {
         match failure {
             Failure::Refused(status) => Err(*status),
             Failure::Calling(error) => {
                 let error = format!("failed calling webhook {:?}: {error}", webhook.name());
                 let configuration = webhook.configuration();
                 if webhook.ignores_failures() {
-                    tracing::warn!(configuration, error, "webhook call failed; ignoring it because failurePolicy is Ignore");
+                    tracing::warn!(
+                        configuration,
+                        error,
+                        "webhook call failed; ignoring it because failurePolicy is Ignore"
+                    );
                     place.failed_open(self.request, webhook.name());
                     return self.still_in_time();
                 }
@@ -249,7 +310,8 @@ impl<'a> Dispatch<'a> {
         }
     }
 
-    /// Fails once the request deadline has passed. Otherwise a client could bypass a fail-open webhook with a short timeout.
+    /// Fails once the request deadline has passed. Otherwise a client could bypass a fail-open
+    /// webhook with a short timeout.
     fn still_in_time(&self) -> Result<(), Status> {
         if self.request.until.is_some_and(|until| until <= tokio::time::Instant::now()) {
             return Err(Status::timeout("request did not complete within requested timeout", 0));
@@ -257,8 +319,15 @@ impl<'a> Dispatch<'a> {
         Ok(())
     }
 
-    /// Calls one mutating webhook. Returns whether it changed the object, or `None` if it does not match.
-    async fn mutate(&self, webhook: &Webhook, place: Place, object: &mut Value, old: &Value) -> Result<Option<bool>, Status> {
+    /// Calls one mutating webhook. Returns whether it changed the object, or `None` if it does not
+    /// match.
+    async fn mutate(
+        &self,
+        webhook: &Webhook,
+        place: Place,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<Option<bool>, Status> {
         if !self.matches(webhook, object, old).await? {
             return Ok(None);
         }
@@ -268,36 +337,54 @@ impl<'a> Dispatch<'a> {
         changed.map(Some)
     }
 
-    async fn change(&self, webhook: &Webhook, place: Place, object: &mut Value, old: &Value) -> Result<bool, Status> {
+    async fn change(
+        &self,
+        webhook: &Webhook,
+        place: Place,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<bool, Status> {
         let own = self.request.resource;
         let matched = webhook.matched;
         let seen = in_version(self.context, own, matched, object).await?;
         let old = in_version(self.context, own, matched, old).await?;
         let answer = match self.call(webhook, &seen, &old, true).await {
             Ok(answer) => answer,
-            Err(failure) => return self.apply_failure_policy(webhook, place, failure).map(|()| false),
+            Err(failure) => {
+                return self.apply_failure_policy(webhook, place, failure).map(|()| false);
+            }
         };
         if answer.patch.is_empty() || answer.patch == b"[]" {
             return Ok(false);
         }
         if object.is_null() {
             let name = webhook.name();
-            let message =
-                format!("admission webhook {name:?} attempted to modify the object, which is not supported for this operation");
+            let message = format!(
+                "admission webhook {name:?} attempted to modify the object, which is not \
+                 supported for this operation"
+            );
             return Err(Status::internal_error(message));
         }
         let mut patched = match patch::json_patch(&seen, &answer.patch) {
             Ok(patched) => patched,
             Err(JsonPatchError::Unreadable(why)) => {
-                let failure = Failure::Calling(format!("received undecodable patch in webhook response: {why}"));
+                let failure = Failure::Calling(format!(
+                    "received undecodable patch in webhook response: {why}"
+                ));
                 return self.apply_failure_policy(webhook, place, failure).map(|()| false);
             }
-            Err(JsonPatchError::TooMuch(why) | JsonPatchError::Unfit(why)) => return Err(Status::internal_error(why)),
+            Err(JsonPatchError::TooMuch(why) | JsonPatchError::Unfit(why)) => {
+                return Err(Status::internal_error(why));
+            }
         };
         keep_kind(&mut patched, &seen)?;
         let mut patched = from_version(self.context, own, matched, patched).await?;
         if let Err(error) = managed::keep_readable(&mut patched, object) {
-            self.request.warn(format!(".metadata.managedFields was in an invalid state after admission; this could be caused by an outdated mutating admission controller; please fix your requests: {error}"));
+            self.request.warn(format!(
+                ".metadata.managedFields was in an invalid state after admission; this could be \
+                 caused by an outdated mutating admission controller; please fix your requests: \
+                 {error}"
+            ));
         }
         place.patched(self.request, webhook.configuration(), webhook.name(), &answer.patch);
         let changed = patched != *object;
@@ -324,14 +411,17 @@ pub fn keep_kind(patched: &mut Value, seen: &Value) -> Result<(), Status> {
     let wanted = part(seen, "apiVersion");
     let made = made.rsplit('/').next().unwrap_or_default();
     // The upstream message names the internal type, which has a group but no version.
-    let wanted = wanted.split_once('/').map_or("core", |(group, _)| group.split('.').next().unwrap_or_default());
+    let wanted = wanted
+        .split_once('/')
+        .map_or("core", |(group, _)| group.split('.').next().unwrap_or_default());
     let made = format!("({made}.{})", part(patched, "kind"));
     let wanted = format!("({wanted}.{})", part(seen, "kind"));
     Err(Status::failure(500, "", format!("converting {made} to {wanted}: unknown conversion")))
 }
 
 fn handles(request: &Request<'_>) -> bool {
-    !matching::is_exempt(request) && (request.resource.is_stored() || request.operation == Operation::Create)
+    !matching::is_exempt(request)
+        && (request.resource.is_stored() || request.operation == Operation::Create)
 }
 
 #[async_trait]
@@ -348,8 +438,18 @@ impl Plugin for MutatingAdmissionWebhook {
         Dispatch::new(context, request, &MUTATING_WEBHOOK_CONFIGURATIONS, &self.0).is_some()
     }
 
-    async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
-        let Some(dispatch) = Dispatch::new(context, request, &MUTATING_WEBHOOK_CONFIGURATIONS, &self.0) else { return Ok(()) };
+    async fn mutate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
+        let Some(dispatch) =
+            Dispatch::new(context, request, &MUTATING_WEBHOOK_CONFIGURATIONS, &self.0)
+        else {
+            return Ok(());
+        };
         let mut hooks = request.hooks(self.name(), object);
         for webhook in &dispatch.webhooks {
             let name = format!("{}/{}", webhook.configuration(), webhook.name());
@@ -357,7 +457,10 @@ impl Plugin for MutatingAdmissionWebhook {
                 continue;
             }
             let place = Place { round: hooks.round, index: webhook.position, mutating: true };
-            let Some(changed) = Box::pin(dispatch.mutate(webhook, place, object, old)).await? else { continue };
+            let Some(changed) = Box::pin(dispatch.mutate(webhook, place, object, old)).await?
+            else {
+                continue;
+            };
             if changed {
                 hooks.changed();
             }
@@ -384,9 +487,20 @@ impl Plugin for ValidatingAdmissionWebhook {
         Dispatch::new(context, request, &VALIDATING_WEBHOOK_CONFIGURATIONS, &self.0).is_some()
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
-        let Some(dispatch) = Dispatch::new(context, request, &VALIDATING_WEBHOOK_CONFIGURATIONS, &self.0) else { return Ok(()) };
-        // Evaluate all match conditions first, so that no webhook is called if an evaluation error rejects the request.
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
+        let Some(dispatch) =
+            Dispatch::new(context, request, &VALIDATING_WEBHOOK_CONFIGURATIONS, &self.0)
+        else {
+            return Ok(());
+        };
+        // Evaluate all match conditions first, so that no webhook is called if an evaluation error
+        // rejects the request.
         let mut calls = Vec::new();
         for webhook in &dispatch.webhooks {
             calls.extend(dispatch.matches(webhook, object, old).await?.then_some(webhook));
@@ -396,7 +510,11 @@ impl Plugin for ValidatingAdmissionWebhook {
             let old = in_version(context, request.resource, webhook.matched, old).await?;
             match dispatch.call(webhook, &object, &old, false).await {
                 Ok(_) => Ok(()),
-                Err(failure) => dispatch.apply_failure_policy(webhook, Place { round: 0, index, mutating: false }, failure),
+                Err(failure) => dispatch.apply_failure_policy(
+                    webhook,
+                    Place { round: 0, index, mutating: false },
+                    failure,
+                ),
             }
         };
         join_all(calls.into_iter().enumerate().map(ask)).await.into_iter().collect()

@@ -36,8 +36,8 @@ impl<'a> Matcher<'a> {
         Self { request, equivalents, namespace: cached_namespace(context, request) }
     }
 
-    /// Returns the resource that `rules` match: the requested resource, or an equivalent API version if the `matchPolicy` of
-    /// `owner` allows it.
+    /// Returns the resource that `rules` match: the requested resource, or an equivalent API
+    /// version if the `matchPolicy` of `owner` allows it.
     #[must_use]
     pub fn resource(&self, rules: &Value, owner: &Value) -> Option<&'static Resource> {
         let request = self.request;
@@ -56,15 +56,19 @@ impl<'a> Matcher<'a> {
         rules().find_map(|rule| self.equivalents.iter().find(|other| matches(rule, other)).copied())
     }
 
-    /// Whether the `namespaceSelector` and the `objectSelector` of a webhook or of `MatchResources` match.
+    /// Whether the `namespaceSelector` and the `objectSelector` of a webhook or of `MatchResources`
+    /// match.
     #[must_use]
     pub fn is_selected_by(&self, owner: &Value, object: &Value, old: &Value) -> bool {
         let selector = &owner["objectSelector"];
         // Connect options cannot have labels, so even a `DoesNotExist` selector does not match.
-        if self.request.operation == Operation::Connect && !LabelSelector::from_value(selector).is_empty() {
+        if self.request.operation == Operation::Connect
+            && !LabelSelector::from_value(selector).is_empty()
+        {
             return false;
         }
-        self.namespace_matches(&owner["namespaceSelector"], object, old) && object_matches(selector, object, old)
+        self.namespace_matches(&owner["namespaceSelector"], object, old)
+            && object_matches(selector, object, old)
     }
 
     /// A Namespace is matched by its own labels. Other cluster-scoped objects always match.
@@ -74,11 +78,14 @@ impl<'a> Matcher<'a> {
             return true;
         }
         if request.resource.key == NAMESPACES {
-            let own = if object.is_null() || !request.subresource.is_empty() { old } else { object };
+            let own =
+                if object.is_null() || !request.subresource.is_empty() { old } else { object };
             return selector_matches(selector, own);
         }
         match &self.namespace {
-            Some(namespace) => LabelSelector::from_value(selector).matches(&namespace.header.labels),
+            Some(namespace) => {
+                LabelSelector::from_value(selector).matches(&namespace.header.labels)
+            }
             None => request.namespace.is_empty() || selector_matches(selector, &Value::Null),
         }
     }
@@ -90,10 +97,14 @@ fn built_in_versions(own: &Resource) -> impl Iterator<Item = &'static Resource> 
 
 /// Whether any rule could match the request, ignoring its version, name and objects.
 pub(super) fn may_match(rules: &Value, request: &Request<'_>) -> bool {
-    // All versions of a custom resource share the same group and plural, so only built-in resources have equivalents to check.
-    let mut keys = built_in_versions(request.resource).chain([request.resource]).map(|resource| resource.key);
+    // All versions of a custom resource share the same group and plural, so only built-in resources
+    // have equivalents to check.
+    let mut keys =
+        built_in_versions(request.resource).chain([request.resource]).map(|resource| resource.key);
     let rules = || rules.as_array().into_iter().flatten();
-    keys.any(|key| rules().any(|rule| is_about_kind(rule, &key, request.subresource, request.operation.name())))
+    keys.any(|key| {
+        rules().any(|rule| is_about_kind(rule, &key, request.subresource, request.operation.name()))
+    })
 }
 
 fn cached_namespace(context: &Context, request: &Request<'_>) -> Option<Arc<CachedObject>> {
@@ -123,7 +134,9 @@ fn rule_matches(rule: &Value, key: &ResourceKey, subresource: &str, operation: &
         Some("Cluster") => !key.namespaced,
         _ => true,
     };
-    is_about_kind(rule, key, subresource, operation) && has(&rule["apiVersions"], key.version) && is_in_scope()
+    is_about_kind(rule, key, subresource, operation)
+        && has(&rule["apiVersions"], key.version)
+        && is_in_scope()
 }
 
 fn is_about_kind(rule: &Value, key: &ResourceKey, subresource: &str, operation: &str) -> bool {
@@ -132,7 +145,8 @@ fn is_about_kind(rule: &Value, key: &ResourceKey, subresource: &str, operation: 
         && has(&rule["operations"], operation)
 }
 
-/// Matches a resource and subresource against patterns such as `*`, `*/*`, `pods`, `pods/*`, `*/scale` and `pods/status`.
+/// Matches a resource and subresource against patterns such as `*`, `*/*`, `pods`, `pods/*`,
+/// `*/scale` and `pods/status`.
 fn resource_matches(resources: &Value, plural: &str, subresource: &str) -> bool {
     resources.as_array().into_iter().flatten().filter_map(Value::as_str).any(|entry| {
         let (resource, part) = entry.split_once('/').unwrap_or((entry, ""));
@@ -140,7 +154,8 @@ fn resource_matches(resources: &Value, plural: &str, subresource: &str) -> bool 
     })
 }
 
-/// Whether a `LabelSelector` matches an object. An absent selector matches everything; an invalid selector matches nothing.
+/// Whether a `LabelSelector` matches an object. An absent selector matches everything; an invalid
+/// selector matches nothing.
 fn selector_matches(selector: &Value, object: &Value) -> bool {
     if selector.is_null() {
         return true;
@@ -152,13 +167,18 @@ fn selector_matches(selector: &Value, object: &Value) -> bool {
 /// Whether the object selector matches either the new or the old object.
 fn object_matches(selector: &Value, object: &Value, old: &Value) -> bool {
     let is_empty = selector.as_object().is_none_or(serde_json::Map::is_empty);
-    is_empty || [object, old].into_iter().any(|object| !object.is_null() && selector_matches(selector, object))
+    is_empty
+        || [object, old]
+            .into_iter()
+            .any(|object| !object.is_null() && selector_matches(selector, object))
 }
 
-/// Whether the request is for an admission configuration resource, for which webhooks are never called.
+/// Whether the request is for an admission configuration resource, for which webhooks are never
+/// called.
 #[must_use]
 pub fn is_exempt(request: &Request<'_>) -> bool {
-    const CONFIGURATIONS: [&str; 2] = ["validatingwebhookconfigurations", "mutatingwebhookconfigurations"];
+    const CONFIGURATIONS: [&str; 2] =
+        ["validatingwebhookconfigurations", "mutatingwebhookconfigurations"];
     is_about(request, &CONFIGURATIONS) || is_about(request, &POLICIES)
 }
 
@@ -170,20 +190,24 @@ const POLICIES: [&str; 4] = [
 ];
 
 fn is_about(request: &Request<'_>, plurals: &[&str]) -> bool {
-    request.resource.key.group == "admissionregistration.k8s.io" && plurals.contains(&request.resource.key.plural)
+    request.resource.key.group == "admissionregistration.k8s.io"
+        && plurals.contains(&request.resource.key.plural)
 }
 
-/// Whether the request is exempt from policies: policies, their bindings, and authentication and authorization reviews. Webhook
-/// configurations are not exempt, so that policies can protect them.
+/// Whether the request is exempt from policies: policies, their bindings, and authentication and
+/// authorization reviews. Webhook configurations are not exempt, so that policies can protect them.
 #[must_use]
 pub fn is_beyond_policies(request: &Request<'_>) -> bool {
-    matches!(request.resource.key.group, "authentication.k8s.io" | "authorization.k8s.io") || is_about(request, &POLICIES)
+    matches!(request.resource.key.group, "authentication.k8s.io" | "authorization.k8s.io")
+        || is_about(request, &POLICIES)
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use kontiki_api::resources::{HORIZONTAL_POD_AUTOSCALERS, HORIZONTAL_POD_AUTOSCALERS_V1, NODES, PODS};
+    use kontiki_api::resources::{
+        HORIZONTAL_POD_AUTOSCALERS, HORIZONTAL_POD_AUTOSCALERS_V1, NODES, PODS,
+    };
     use serde_json::json;
 
     use super::*;
@@ -195,7 +219,8 @@ mod tests {
         let user = UserInfo::apiserver();
         let new = HORIZONTAL_POD_AUTOSCALERS;
         let old = HORIZONTAL_POD_AUTOSCALERS_V1;
-        let request = Request::new(&user, registry::of(&new).unwrap(), Operation::Create, "default", "a");
+        let request =
+            Request::new(&user, registry::of(&new).unwrap(), Operation::Create, "default", "a");
         let matcher = Matcher::new(handle.server().admission.context(), &request);
         for (versions, names, policy, expected) in [
             (&["v1", "v2"][..], &[][..], "Equivalent", Some(new)),
@@ -205,7 +230,13 @@ mod tests {
             (&["v1", "v2"], &["b"], "Equivalent", None),
         ] {
             let names: &[&str] = names;
-            let rules = json!([{"apiGroups": ["*"], "apiVersions": versions, "operations": ["*"], "resources": ["*"], "resourceNames": names}]);
+            let rules = json!([{
+                "apiGroups": ["*"],
+                "apiVersions": versions,
+                "operations": ["*"],
+                "resources": ["*"],
+                "resourceNames": names,
+            }]);
             let matched = matcher.resource(&rules, &json!({ "matchPolicy": policy }));
             assert_eq!(matched.map(|resource| resource.key), expected, "{rules} {policy}");
         }
@@ -227,16 +258,24 @@ mod tests {
             (NAMESPACES, "", &labelled, true),
             (NAMESPACES, "", &json!({}), false),
         ] {
-            let request = Request::new(&user, registry::of(&key).unwrap(), Operation::Create, namespace, "a");
-            let is_selected =
-                Matcher::new(handle.server().admission.context(), &request).is_selected_by(&owner, object, &Value::Null);
+            let request =
+                Request::new(&user, registry::of(&key).unwrap(), Operation::Create, namespace, "a");
+            let is_selected = Matcher::new(handle.server().admission.context(), &request)
+                .is_selected_by(&owner, object, &Value::Null);
             assert_eq!(is_selected, expected, "{} in {namespace}", key.kind);
         }
     }
 
     #[test]
     fn rules_match_resources_subresources_operations_and_scope() {
-        let rule = |resources: Value| json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": resources});
+        let rule = |resources: Value| {
+            json!({
+                "apiGroups": [""],
+                "apiVersions": ["v1"],
+                "operations": ["CREATE"],
+                "resources": resources,
+            })
+        };
         for (resources, part, expected) in [
             (json!(["pods"]), "", true),
             (json!(["pods"]), "status", false),
@@ -248,12 +287,19 @@ mod tests {
             (json!(["*/status"]), "status", true),
             (json!(["nodes"]), "", false),
         ] {
-            assert_eq!(rule_matches(&rule(resources.clone()), &PODS, part, "CREATE"), expected, "{resources} {part}");
+            assert_eq!(
+                rule_matches(&rule(resources.clone()), &PODS, part, "CREATE"),
+                expected,
+                "{resources} {part}"
+            );
         }
         assert!(!rule_matches(&rule(json!(["pods"])), &PODS, "", "DELETE"));
         let mut scoped = rule(json!(["*"]));
         scoped["scope"] = json!("Cluster");
-        assert!(rule_matches(&scoped, &NODES, "", "CREATE") && !rule_matches(&scoped, &PODS, "", "CREATE"));
+        assert!(
+            rule_matches(&scoped, &NODES, "", "CREATE")
+                && !rule_matches(&scoped, &PODS, "", "CREATE")
+        );
     }
 
     #[test]
@@ -261,7 +307,10 @@ mod tests {
         let selector = json!({"matchLabels": {"a": "1"}});
         let with = json!({"metadata": {"labels": {"a": "1"}}});
         let without = json!({"metadata": {}});
-        assert!(object_matches(&selector, &without, &with) && !object_matches(&selector, &without, &Value::Null));
+        assert!(
+            object_matches(&selector, &without, &with)
+                && !object_matches(&selector, &without, &Value::Null)
+        );
         assert!(object_matches(&json!({}), &without, &Value::Null));
     }
 }

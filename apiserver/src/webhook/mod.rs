@@ -1,7 +1,8 @@
 //! Admission webhooks: external servers that are called before an object is stored.
 //!
-//! Takes a request and the cached webhook configurations. Returns the object as mutated by the webhooks, or a rejection with
-//! kube-apiserver's message. `matching` selects the webhooks, `review` builds the request and `dispatch` sends it.
+//! Takes a request and the cached webhook configurations. Returns the object as mutated by the
+//! webhooks, or a rejection with kube-apiserver's message. `matching` selects the webhooks,
+//! `review` builds the request and `dispatch` sends it.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/>
 
 mod annotations;
@@ -14,6 +15,8 @@ mod review;
 #[cfg(test)]
 mod tests;
 
-pub use dispatch::{MutatingAdmissionWebhook, ValidatingAdmissionWebhook, from_version, in_version, keep_kind};
+pub use dispatch::{
+    MutatingAdmissionWebhook, ValidatingAdmissionWebhook, from_version, in_version, keep_kind,
+};
 pub use matching::namespace_of;
 pub use prefilter::Prefilter;

@@ -35,7 +35,11 @@ impl Form {
     /// Returns the first supported version in the webhook's `admissionReviewVersions`.
     #[must_use]
     pub fn of(hook: &Value) -> Self {
-        let mut named = hook["admissionReviewVersions"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let mut named = hook["admissionReviewVersions"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str);
         match named.find(|version| matches!(*version, "v1" | "v1beta1")) {
             Some("v1beta1") => Self::V1Beta1,
             _ => Self::V1,
@@ -50,16 +54,35 @@ impl Form {
     }
 }
 
-/// Builds the AdmissionReview request. The objects must be in the API version of `matched`, the resource that the webhook
-/// matched.
+/// Builds the AdmissionReview request. The objects must be in the API version of `matched`, the
+/// resource that the webhook matched.
 #[must_use]
-pub fn question(form: Form, uid: &str, request: &Request<'_>, matched: &Resource, object: &Value, old: &Value) -> Value {
+pub fn question(
+    form: Form,
+    uid: &str,
+    request: &Request<'_>,
+    matched: &Resource,
+    object: &Value,
+    old: &Value,
+) -> Value {
     let kind_of = |resource: &Resource| {
         let part = resource.subresource(request.subresource);
-        let (group, version) = part.and_then(|part| part.group_version).unwrap_or((resource.key.group, resource.key.version));
-        json!({ "group": group, "version": version, "kind": part.map_or(resource.key.kind, |part| part.kind) })
+        let (group, version) = part
+            .and_then(|part| part.group_version)
+            .unwrap_or((resource.key.group, resource.key.version));
+        json!({
+            "group": group,
+            "version": version,
+            "kind": part.map_or(resource.key.kind, |part| part.kind),
+        })
     };
-    let resource_of = |resource: &Resource| json!({ "group": resource.key.group, "version": resource.key.version, "resource": resource.key.plural });
+    let resource_of = |resource: &Resource| {
+        json!({
+            "group": resource.key.group,
+            "version": resource.key.version,
+            "resource": resource.key.plural,
+        })
+    };
     let mut sent_request = json!({
         "uid": uid,
         "kind": kind_of(matched),
@@ -73,7 +96,8 @@ pub fn question(form: Form, uid: &str, request: &Request<'_>, matched: &Resource
         "dryRun": request.dry_run,
         "options": request.options(),
     });
-    for (field, text) in [("name", request.shown_name()), ("namespace", request.shown_namespace())] {
+    for (field, text) in [("name", request.shown_name()), ("namespace", request.shown_namespace())]
+    {
         if !text.is_empty() {
             sent_request[field] = json!(text);
         }
@@ -102,7 +126,8 @@ pub struct Answer {
 /// Parses and validates a webhook's response.
 ///
 /// # Errors
-/// The response is invalid. The caller prefixes the message with `received invalid webhook response: `.
+/// The response is invalid. The caller prefixes the message with
+/// `received invalid webhook response: `.
 pub fn answer(form: Form, uid: &str, review: &Value, mutating: bool) -> Result<Answer, String> {
     let Some(response) = review.get("response").filter(|response| response.is_object()) else {
         return Err("webhook response was absent".to_owned());
@@ -111,7 +136,9 @@ pub fn answer(form: Form, uid: &str, review: &Value, mutating: bool) -> Result<A
         check(uid, review, response, mutating)?;
     }
     let patch = if mutating { response["patch"].as_str().unwrap_or_default() } else { "" };
-    let patch = BASE64_STANDARD.decode(patch).map_err(|_| "illegal base64 data in response.patch".to_owned())?;
+    let patch = BASE64_STANDARD
+        .decode(patch)
+        .map_err(|_| "illegal base64 data in response.patch".to_owned())?;
     let warnings = response["warnings"].as_array().into_iter().flatten();
     let annotations = response["auditAnnotations"].as_object().into_iter().flatten();
     Ok(Answer {
@@ -119,7 +146,9 @@ pub fn answer(form: Form, uid: &str, review: &Value, mutating: bool) -> Result<A
         patch,
         result: response.get("status").cloned().unwrap_or(Value::Null),
         warnings: warnings.filter_map(|text| text.as_str().map(str::to_owned)).collect(),
-        annotations: annotations.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect(),
+        annotations: annotations
+            .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
+            .collect(),
     })
 }
 
@@ -133,17 +162,28 @@ fn check(uid: &str, review: &Value, response: &Value, mutating: bool) -> Result<
     let kind = review["kind"].as_str().unwrap_or_default();
     if version != "admission.k8s.io/v1" || kind != "AdmissionReview" {
         return Err(format!(
-            "expected webhook response of admission.k8s.io/v1, Kind=AdmissionReview, got {version}, Kind={kind}"
+            "expected webhook response of admission.k8s.io/v1, Kind=AdmissionReview, got \
+             {version}, Kind={kind}"
         ));
     }
     let patch = response["patch"].as_str().unwrap_or_default();
     let patch_type = response.get("patchType").and_then(Value::as_str);
     match (mutating, patch.is_empty(), patch_type) {
-        (false, false, _) => return Err("validating webhook may not return response.patch".to_owned()),
-        (false, _, Some(_)) => return Err("validating webhook may not return response.patchType".to_owned()),
-        (true, false, None) => return Err("webhook returned response.patch but not response.patchType".to_owned()),
-        (true, true, Some(_)) => return Err("webhook returned response.patchType but not response.patch".to_owned()),
-        (true, false, Some(other)) if other != "JSONPatch" => return Err(format!("unsupported patch type {other:?}")),
+        (false, false, _) => {
+            return Err("validating webhook may not return response.patch".to_owned());
+        }
+        (false, _, Some(_)) => {
+            return Err("validating webhook may not return response.patchType".to_owned());
+        }
+        (true, false, None) => {
+            return Err("webhook returned response.patch but not response.patchType".to_owned());
+        }
+        (true, true, Some(_)) => {
+            return Err("webhook returned response.patchType but not response.patch".to_owned());
+        }
+        (true, false, Some(other)) if other != "JSONPatch" => {
+            return Err(format!("unsupported patch type {other:?}"));
+        }
         _ => {}
     }
     Ok(())
@@ -175,20 +215,36 @@ mod tests {
     use super::*;
 
     fn reply(response: Value) -> Value {
-        json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response})
+        json!({
+            "apiVersion": "admission.k8s.io/v1",
+            "kind": "AdmissionReview",
+            "response": response,
+        })
     }
 
     #[test]
     fn valid_responses_are_parsed_and_invalid_ones_rejected() {
-        let good =
-            answer(Form::V1, "1", &reply(json!({"uid": "1", "allowed": true, "patch": "W10=", "patchType": "JSONPatch"})), true)
-                .unwrap();
+        let good = answer(
+            Form::V1,
+            "1",
+            &reply(json!({"uid": "1", "allowed": true, "patch": "W10=", "patchType": "JSONPatch"})),
+            true,
+        )
+        .unwrap();
         assert!(good.allowed && good.patch == b"[]");
         for (response, mutating, expected) in [
             (json!({"uid": "2"}), true, "expected response.uid=\"1\", got \"2\""),
             (json!(null), true, "webhook response was absent"),
-            (json!({"uid": "1", "patch": "W10="}), true, "webhook returned response.patch but not response.patchType"),
-            (json!({"uid": "1", "patch": "W10="}), false, "validating webhook may not return response.patch"),
+            (
+                json!({"uid": "1", "patch": "W10="}),
+                true,
+                "webhook returned response.patch but not response.patchType",
+            ),
+            (
+                json!({"uid": "1", "patch": "W10="}),
+                false,
+                "validating webhook may not return response.patch",
+            ),
         ] {
             assert_eq!(answer(Form::V1, "1", &reply(response), mutating).unwrap_err(), expected);
         }
@@ -197,7 +253,10 @@ mod tests {
     #[test]
     fn v1beta1_is_negotiated_and_validated_leniently() {
         let form = |versions: &[&str]| Form::of(&json!({ "admissionReviewVersions": versions }));
-        assert_eq!([form(&["v2", "v1beta1", "v1"]), form(&["v1", "v1beta1"])], [Form::V1Beta1, Form::V1]);
+        assert_eq!(
+            [form(&["v2", "v1beta1", "v1"]), form(&["v1", "v1beta1"])],
+            [Form::V1Beta1, Form::V1]
+        );
         let response = json!({"response": {"allowed": true, "patch": "W10="}});
         assert_eq!(answer(Form::V1Beta1, "1", &response, true).unwrap().patch, b"[]");
     }
@@ -205,10 +264,19 @@ mod tests {
     #[test]
     fn denial_messages_match_upstream() {
         let message = |result: Value| refusal("w", &result).message;
-        assert_eq!(message(Value::Null), "admission webhook \"w\" denied the request without explanation");
-        assert_eq!(message(json!({"reason": "Bad"})), "admission webhook \"w\" denied the request: Bad");
+        assert_eq!(
+            message(Value::Null),
+            "admission webhook \"w\" denied the request without explanation"
+        );
+        assert_eq!(
+            message(json!({"reason": "Bad"})),
+            "admission webhook \"w\" denied the request: Bad"
+        );
         let status = refusal("w", &json!({"message": "no", "code": 418}));
-        assert_eq!((status.message.as_str(), status.code), ("admission webhook \"w\" denied the request: no", 418));
+        assert_eq!(
+            (status.message.as_str(), status.code),
+            ("admission webhook \"w\" denied the request: no", 418)
+        );
         assert_eq!(refusal("w", &json!({"code": 200})).code, 400);
     }
 }

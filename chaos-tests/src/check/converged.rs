@@ -1,4 +1,5 @@
-//! Convergence: nodes are ready, replicas are available, and the endpoints are exactly the ready pods.
+//! Convergence: nodes are ready, replicas are available, and the endpoints are exactly the ready
+//! pods.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +41,10 @@ pub fn differences(observed: &Observed) -> Vec<String> {
         for field in ["replicas", "updatedReplicas", "availableReplicas"] {
             let number = deployment["status"][field].as_u64().unwrap_or(0);
             if number != wanted {
-                found.push(format!("deployment {} has {field} {number}, not {wanted}", name(deployment)));
+                found.push(format!(
+                    "deployment {} has {field} {number}, not {wanted}",
+                    name(deployment)
+                ));
             }
         }
     }
@@ -55,9 +59,11 @@ pub fn differences(observed: &Observed) -> Vec<String> {
             ready.extend(pod["status"]["podIP"].as_str());
         }
     }
-    let endpoints = items(&observed.slices).flat_map(|slice| slice["endpoints"].as_array().into_iter().flatten());
+    let endpoints = items(&observed.slices)
+        .flat_map(|slice| slice["endpoints"].as_array().into_iter().flatten());
     let live = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] != false);
-    let addresses: BTreeSet<&str> = live.filter_map(|endpoint| endpoint["addresses"][0].as_str()).collect();
+    let addresses: BTreeSet<&str> =
+        live.filter_map(|endpoint| endpoint["addresses"][0].as_str()).collect();
     if addresses != ready {
         found.push(format!("endpoints are {addresses:?}, ready pods {ready:?}"));
     }
@@ -73,14 +79,27 @@ mod tests {
     fn healthy() -> Observed {
         let ready = json!([{"type": "Ready", "status": "True"}]);
         let status = json!({"replicas": 1, "updatedReplicas": 1, "availableReplicas": 1});
-        let pod =
-            json!({"metadata": {"name": "p", "labels": {"app": "a"}}, "status": {"podIP": "10.244.0.2", "conditions": ready}});
+        let pod = json!({
+            "metadata": {"name": "p", "labels": {"app": "a"}},
+            "status": {"podIP": "10.244.0.2", "conditions": ready},
+        });
         Observed {
             nodes: json!({"items": [{"metadata": {"name": "n"}, "status": {"conditions": ready}}]}),
-            deployments: json!({"items": [{"metadata": {"name": "d"}, "spec": {"replicas": 1}, "status": status}]}),
-            jobs: json!({"items": [{"metadata": {"name": "j"}, "status": {"conditions": [{"type": "Complete", "status": "True"}]}}]}),
+            deployments: json!({
+                "items": [{"metadata": {"name": "d"}, "spec": {"replicas": 1}, "status": status}],
+            }),
+            jobs: json!({
+                "items": [{
+                    "metadata": {"name": "j"},
+                    "status": {"conditions": [{"type": "Complete", "status": "True"}]},
+                }],
+            }),
             pods: json!({ "items": [pod] }),
-            slices: json!({"items": [{"endpoints": [{"addresses": ["10.244.0.2"], "conditions": {"ready": true}}]}]}),
+            slices: json!({
+                "items": [{
+                    "endpoints": [{"addresses": ["10.244.0.2"], "conditions": {"ready": true}}],
+                }],
+            }),
         }
     }
 
@@ -93,12 +112,16 @@ mod tests {
     #[test]
     fn each_divergence_is_detected() {
         assert_eq!(differences(&healthy()), [""; 0]);
-        check("node n is not ready", |seen| seen.nodes["items"][0]["status"]["conditions"][0]["status"] = json!("Unknown"));
+        check("node n is not ready", |seen| {
+            seen.nodes["items"][0]["status"]["conditions"][0]["status"] = json!("Unknown")
+        });
         check("deployment d has availableReplicas 0, not 1", |seen| {
             seen.deployments["items"][0]["status"]["availableReplicas"] = json!(0);
         });
         check("job j is not complete", |seen| seen.jobs["items"][0]["status"] = json!({}));
-        check("endpoints are {}, ready pods {\"10.244.0.2\"}", |seen| seen.slices = json!({"items": []}));
+        check("endpoints are {}, ready pods {\"10.244.0.2\"}", |seen| {
+            seen.slices = json!({"items": []})
+        });
         let mut ending = healthy();
         ending.pods["items"][0]["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         assert!(differences(&ending).contains(&"pod p does not end".to_owned()));

@@ -21,7 +21,12 @@ mod tests {
 
     #[test]
     fn leaked_mount_is_detected() {
-        let footprint = |mounts| Footprint::from([(("agent-1".into(), "mounts"), mounts), (("agent-1".into(), "processes"), 3)]);
+        let footprint = |mounts| {
+            Footprint::from([
+                (("agent-1".into(), "mounts"), mounts),
+                (("agent-1".into(), "processes"), 3),
+            ])
+        };
         assert_eq!(left(&footprint(10), &footprint(10)), [""; 0]);
         assert_eq!(left(&footprint(10), &footprint(9)), [""; 0]);
         assert_eq!(left(&footprint(10), &footprint(11)), ["agent-1 has 11 mounts, it had 10"]);

@@ -4,12 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::history::Event;
 
-/// Reports single-pod Jobs that got more than one pod. `pods` holds all Pod events of their namespace.
+/// Reports single-pod Jobs that got more than one pod. `pods` holds all Pod events of their
+/// namespace.
 #[must_use]
 pub fn twice(pods: &[Event]) -> Vec<String> {
     let mut made: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for event in pods {
-        if let Some(job) = event.object["metadata"]["labels"]["batch.kubernetes.io/job-name"].as_str() {
+        if let Some(job) =
+            event.object["metadata"]["labels"]["batch.kubernetes.io/job-name"].as_str()
+        {
             made.entry(job).or_default().insert(&event.name);
         }
     }
@@ -30,6 +33,9 @@ mod tests {
             Event { change: "ADDED".into(), name: name.into(), version: 0, object }
         };
         assert_eq!(twice(&[event("a-1", "a"), event("a-1", "a"), event("b-1", "b")]), [""; 0]);
-        assert_eq!(twice(&[event("a-1", "a"), event("a-2", "a")]), ["job a got 2 pods: {\"a-1\", \"a-2\"}"]);
+        assert_eq!(
+            twice(&[event("a-1", "a"), event("a-2", "a")]),
+            ["job a got 2 pods: {\"a-1\", \"a-2\"}"]
+        );
     }
 }

@@ -10,19 +10,28 @@ pub fn disorder(events: &[Event]) -> Vec<String> {
     let mut findings: Vec<String> = events
         .windows(2)
         .filter(|pair| pair[1].change != "ERROR" && pair[0].version >= pair[1].version)
-        .map(|pair| format!("{} at {} was told after {}", pair[1].name, pair[1].version, pair[0].version))
+        .map(|pair| {
+            format!("{} at {} was told after {}", pair[1].name, pair[1].version, pair[0].version)
+        })
         .collect();
-    findings
-        .extend(events.iter().filter(|event| event.change == "ERROR").map(|event| format!("a watch failed: {}", event.object)));
+    findings.extend(
+        events
+            .iter()
+            .filter(|event| event.change == "ERROR")
+            .map(|event| format!("a watch failed: {}", event.object)),
+    );
     findings
 }
 
 /// Reports objects whose current version had no event, and duplicate `ADDED` events.
 #[must_use]
 pub fn missed(events: &[Event], there: &BTreeMap<String, u64>) -> Vec<String> {
-    let received: BTreeSet<(&str, u64)> = events.iter().map(|event| (event.name.as_str(), event.version)).collect();
-    let missing = there.iter().filter(|(name, version)| !received.contains(&(name.as_str(), **version)));
-    let mut findings: Vec<String> = missing.map(|(name, version)| format!("nobody told of {name} at {version}")).collect();
+    let received: BTreeSet<(&str, u64)> =
+        events.iter().map(|event| (event.name.as_str(), event.version)).collect();
+    let missing =
+        there.iter().filter(|(name, version)| !received.contains(&(name.as_str(), **version)));
+    let mut findings: Vec<String> =
+        missing.map(|(name, version)| format!("nobody told of {name} at {version}")).collect();
     let mut added = BTreeSet::new();
     for event in events.iter().filter(|event| event.change == "ADDED") {
         let uid = event.object["metadata"]["uid"].as_str().unwrap_or_default();
@@ -40,7 +49,12 @@ mod tests {
     use super::*;
 
     fn event(change: &str, name: &str, version: u64) -> Event {
-        Event { change: change.into(), name: name.into(), version, object: json!({"metadata": {"uid": name}}) }
+        Event {
+            change: change.into(),
+            name: name.into(),
+            version,
+            object: json!({"metadata": {"uid": name}}),
+        }
     }
 
     #[test]

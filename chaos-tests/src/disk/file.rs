@@ -58,7 +58,8 @@ impl File {
         }
     }
 
-    /// Simulates a power failure: a random prefix of the unsynced changes survives, and the next write may be torn.
+    /// Simulates a power failure: a random prefix of the unsynced changes survives, and the next
+    /// write may be torn.
     pub fn lose(&mut self, luck: &mut StdRng) {
         let kept = luck.random_range(0..=self.unsynced.len());
         for change in &self.unsynced[..kept] {
@@ -89,10 +90,17 @@ mod tests {
             file.write(4, b"-first");
             file.write(10, b"-second");
             file.lose(&mut StdRng::seed_from_u64(seed));
-            assert!(b"safe-first-second".starts_with(file.seen()) && file.seen().len() >= 4, "{:?}", file.seen());
+            assert!(
+                b"safe-first-second".starts_with(file.seen()) && file.seen().len() >= 4,
+                "{:?}",
+                file.seen()
+            );
             outcomes.insert(file.seen().len());
         }
-        assert!(outcomes.contains(&4) && outcomes.iter().any(|length| (11..17).contains(length)), "{outcomes:?}");
+        assert!(
+            outcomes.contains(&4) && outcomes.iter().any(|length| (11..17).contains(length)),
+            "{outcomes:?}"
+        );
     }
 
     #[test]

@@ -9,9 +9,10 @@ use std::{
 
 use anyhow::{Context, Result};
 use fuser::{
-    BackgroundSession, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
-    LockOwner, MountOption, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
-    ReplyOpen, ReplyStatfs, ReplyWrite, Request, SessionACL, TimeOrNow, WriteFlags,
+    BackgroundSession, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem,
+    FopenFlags, Generation, INodeNo, LockOwner, MountOption, OpenFlags, RenameFlags, ReplyAttr,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs,
+    ReplyWrite, Request, SessionACL, TimeOrNow, WriteFlags,
 };
 use nix::{errno::Errno as SystemErrno, mount::MntFlags};
 use rand::{SeedableRng, rngs::StdRng};
@@ -27,7 +28,8 @@ const SIZE: usize = 8 << 30;
 /// Returns a skip reason if this machine lacks FUSE.
 #[must_use]
 pub fn lacking() -> Option<&'static str> {
-    (!Path::new("/dev/fuse").exists()).then_some("needs /dev/fuse for a disk that loses what was not synced")
+    (!Path::new("/dev/fuse").exists())
+        .then_some("needs /dev/fuse for a disk that loses what was not synced")
 }
 
 struct State {
@@ -52,14 +54,17 @@ pub struct Disk {
 impl Disk {
     /// Mounts an empty disk, creating the mount point if needed.
     pub fn mount(directory: &Path) -> Result<Self> {
-        std::fs::create_dir_all(directory).with_context(|| format!("make {}", directory.display()))?;
+        std::fs::create_dir_all(directory)
+            .with_context(|| format!("make {}", directory.display()))?;
         let state = State { tree: Tree::default(), is_off: false, stalled_until: None };
         let shared: Shared = Arc::new((Mutex::new(state), Condvar::new()));
         let mut config = Config::default();
-        config.mount_options = vec![MountOption::FSName("kontiki-lossy".into()), MountOption::DefaultPermissions];
+        config.mount_options =
+            vec![MountOption::FSName("kontiki-lossy".into()), MountOption::DefaultPermissions];
         config.acl = SessionACL::All;
         let session = fuser::spawn_mount(FuseHandler(Arc::clone(&shared)), directory, &config);
-        let session = Some(session.with_context(|| format!("mount a disk at {}", directory.display()))?);
+        let session =
+            Some(session.with_context(|| format!("mount a disk at {}", directory.display()))?);
         Ok(Self { shared, directory: directory.to_owned(), session })
     }
 
@@ -68,14 +73,16 @@ impl Disk {
         locked(&self.shared).is_off = true;
     }
 
-    /// Discards unsynced data and restores the power. `seed` determines which unsynced writes survive.
+    /// Discards unsynced data and restores the power. `seed` determines which unsynced writes
+    /// survive.
     pub fn power_on(&self, seed: u64) {
         let mut state = locked(&self.shared);
         state.tree.lose(&mut StdRng::seed_from_u64(seed));
         state.is_off = false;
     }
 
-    /// Makes fsync a successful no-op, so the next power failure loses everything written after this call.
+    /// Makes fsync a successful no-op, so the next power failure loses everything written after
+    /// this call.
     pub fn lie(&self) {
         locked(&self.shared).tree.lie();
     }
@@ -110,7 +117,8 @@ impl Drop for Disk {
             (state.is_off, state.stalled_until) = (true, None);
         }
         self.shared.1.notify_all();
-        // Nodes have copies of the mount in their own namespaces. The session ends when the last copy is released.
+        // Nodes have copies of the mount in their own namespaces. The session ends when the last
+        // copy is released.
         if let Err(error) = nix::mount::umount2(&self.directory, MntFlags::MNT_DETACH) {
             eprintln!("{} is left mounted: {error}", self.directory.display());
         }
@@ -155,14 +163,18 @@ fn attributes(tree: &Tree, number: u64) -> Answer<FileAttr> {
 }
 
 impl FuseHandler {
-    /// Waits until any injected stall ends, then runs `act` on the tree. Fails with `EIO` if the power is off.
+    /// Waits until any injected stall ends, then runs `act` on the tree. Fails with `EIO` if the
+    /// power is off.
     fn act<T>(&self, act: impl FnOnce(&mut Tree) -> Answer<T>) -> std::result::Result<T, Errno> {
         let mut state = locked(&self.0);
-        while let Some(left) = state.stalled_until.map(|until| until.saturating_duration_since(Instant::now())) {
+        while let Some(left) =
+            state.stalled_until.map(|until| until.saturating_duration_since(Instant::now()))
+        {
             if left.is_zero() {
                 state.stalled_until = None;
             } else {
-                state = self.0.1.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+                state =
+                    self.0.1.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
             }
         }
         if state.is_off {
@@ -260,8 +272,19 @@ impl Filesystem for FuseHandler {
         }
     }
 
-    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
-        entry(reply, self.make(request, parent, name, Body::Folder(Default::default()), mode & !umask));
+    fn mkdir(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        reply: ReplyEntry,
+    ) {
+        entry(
+            reply,
+            self.make(request, parent, name, Body::Folder(Default::default()), mode & !umask),
+        );
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -272,7 +295,14 @@ impl Filesystem for FuseHandler {
         empty(reply, self.act(|tree| tree.remove(parent.0, name)));
     }
 
-    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        reply: ReplyEntry,
+    ) {
         entry(reply, self.make(request, parent, name, Body::Link(target.to_owned()), 0o777));
     }
 
@@ -304,11 +334,28 @@ impl Filesystem for FuseHandler {
         }
     }
 
-    fn create(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, _: i32, reply: ReplyCreate) {
+    fn create(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        _: i32,
+        reply: ReplyCreate,
+    ) {
         let made = self.make(request, parent, name, Body::File(Default::default()), mode & !umask);
-        let opened = made.and_then(|attributes| self.act(|tree| tree.open(attributes.ino.0)).map(|()| attributes));
+        let opened = made.and_then(|attributes| {
+            self.act(|tree| tree.open(attributes.ino.0)).map(|()| attributes)
+        });
         match opened {
-            Ok(attributes) => reply.created(&CACHE_TTL, &attributes, Generation(0), FileHandle(0), FopenFlags::empty()),
+            Ok(attributes) => reply.created(
+                &CACHE_TTL,
+                &attributes,
+                Generation(0),
+                FileHandle(0),
+                FopenFlags::empty(),
+            ),
             Err(error) => reply.error(error),
         }
     }
@@ -381,9 +428,19 @@ impl Filesystem for FuseHandler {
         empty(reply, self.act(|tree| tree.sync(number.0)));
     }
 
-    fn readdir(&self, _: &Request, number: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+    fn readdir(
+        &self,
+        _: &Request,
+        number: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
         let answer = self.act(|tree| {
-            let mut entries = vec![(number.0, FileType::Directory, ".".into()), (ROOT, FileType::Directory, "..".into())];
+            let mut entries = vec![
+                (number.0, FileType::Directory, ".".into()),
+                (ROOT, FileType::Directory, "..".into()),
+            ];
             for (name, entry) in &tree.folder(number.0)?.seen {
                 entries.push((*entry, attributes(tree, *entry)?.kind, name.clone()));
             }
@@ -391,7 +448,9 @@ impl Filesystem for FuseHandler {
         });
         match answer {
             Ok(entries) => {
-                for (place, (entry, kind, name)) in entries.into_iter().enumerate().skip(size(offset)) {
+                for (place, (entry, kind, name)) in
+                    entries.into_iter().enumerate().skip(size(offset))
+                {
                     if reply.add(INodeNo(entry), place as u64 + 1, kind, name) {
                         break;
                     }
@@ -443,7 +502,10 @@ mod tests {
         drop(log);
         disk.power_on(1);
         let left = fs::read(&path).unwrap();
-        assert!(left.starts_with(b"synced ") && b"synced not synced".starts_with(&left), "{left:?}");
+        assert!(
+            left.starts_with(b"synced ") && b"synced not synced".starts_with(&left),
+            "{left:?}"
+        );
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
         disk.fill();
         let refused = fs::write(directory.path().join("more"), b"x").unwrap_err();

@@ -1,4 +1,5 @@
-//! Files, directories and symlinks by inode number. A directory has visible entries and durable entries.
+//! Files, directories and symlinks by inode number. A directory has visible entries and durable
+//! entries.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -55,8 +56,14 @@ pub struct Tree {
 
 impl Default for Tree {
     fn default() -> Self {
-        let root = Inode { body: Body::Folder(Folder::default()), mode: 0o755, owner: (0, 0), opened: 0 };
-        Self { inodes: BTreeMap::from([(ROOT, root)]), last: ROOT, durable_snapshot: None, capacity: None }
+        let root =
+            Inode { body: Body::Folder(Folder::default()), mode: 0o755, owner: (0, 0), opened: 0 };
+        Self {
+            inodes: BTreeMap::from([(ROOT, root)]),
+            last: ROOT,
+            durable_snapshot: None,
+            capacity: None,
+        }
     }
 }
 
@@ -111,7 +118,9 @@ impl Tree {
     /// Returns an inode's hard link count.
     pub fn links(&self, number: u64) -> u32 {
         let directories = self.inodes.values().filter_map(|inode| match &inode.body {
-            Body::Folder(directory) => Some(directory.seen.values().filter(|entry| **entry == number).count()),
+            Body::Folder(directory) => {
+                Some(directory.seen.values().filter(|entry| **entry == number).count())
+            }
             _ => None,
         });
         u32::try_from(directories.sum::<usize>()).unwrap_or(u32::MAX)
@@ -127,7 +136,14 @@ impl Tree {
     }
 
     /// Creates an inode and its directory entry. Returns the inode number.
-    pub fn create(&mut self, parent: u64, name: &OsStr, body: Body, mode: u32, owner: (u32, u32)) -> Result<u64> {
+    pub fn create(
+        &mut self,
+        parent: u64,
+        name: &OsStr,
+        body: Body,
+        mode: u32,
+        owner: (u32, u32),
+    ) -> Result<u64> {
         if self.folder(parent)?.seen.contains_key(name) {
             return Err(Errno::EEXIST);
         }
@@ -244,7 +260,8 @@ impl Tree {
     }
 
     fn forget_unreachable(&mut self) {
-        let opened = self.inodes.iter().filter(|(_, inode)| inode.opened > 0).map(|(number, _)| *number);
+        let opened =
+            self.inodes.iter().filter(|(_, inode)| inode.opened > 0).map(|(number, _)| *number);
         let mut left: Vec<u64> = opened.chain([ROOT]).collect();
         let mut reached: BTreeSet<u64> = BTreeSet::new();
         while let Some(number) = left.pop() {
@@ -266,7 +283,9 @@ mod tests {
     use super::*;
 
     fn file(tree: &mut Tree, name: &str, data: &[u8]) -> u64 {
-        let number = tree.create(ROOT, OsStr::new(name), Body::File(File::default()), 0o600, (0, 0)).unwrap();
+        let number = tree
+            .create(ROOT, OsStr::new(name), Body::File(File::default()), 0o600, (0, 0))
+            .unwrap();
         tree.write(number, 0, data).unwrap();
         number
     }
@@ -276,7 +295,9 @@ mod tests {
         let entries = tree.folder(ROOT).unwrap().seen.clone();
         entries
             .iter()
-            .map(|(name, number)| (name.to_string_lossy().into(), tree.file(*number).unwrap().seen().to_vec()))
+            .map(|(name, number)| {
+                (name.to_string_lossy().into(), tree.file(*number).unwrap().seen().to_vec())
+            })
             .collect()
     }
 
@@ -302,7 +323,10 @@ mod tests {
         let new = file(&mut tree, "new", b"new");
         tree.sync(new).unwrap();
         tree.rename((ROOT, OsStr::new("new")), (ROOT, OsStr::new("current"))).unwrap();
-        assert_eq!(tree.file(tree.lookup(ROOT, OsStr::new("current")).unwrap()).unwrap().seen(), b"new");
+        assert_eq!(
+            tree.file(tree.lookup(ROOT, OsStr::new("current")).unwrap()).unwrap().seen(),
+            b"new"
+        );
         assert_eq!(after_a_power_cut(&mut tree), [("current".to_owned(), b"old".to_vec())]);
     }
 

@@ -46,7 +46,8 @@ pub enum Fault {
     Pause(Part),
     /// Packets dropped for [`CUT`].
     CutOff(From, Direction),
-    /// Adds a spare server, removes the target server, re-adds it with an empty disk, and removes the spare.
+    /// Adds a spare server, removes the target server, re-adds it with an empty disk, and removes
+    /// the spare.
     Replace,
     /// Kills all processes and removes namespaces and mounts, then runs `kontiki up`.
     Reboot,
@@ -116,9 +117,13 @@ impl fmt::Display for Fault {
                 };
                 write!(formatter, "cut off from {from} for {} s ({direction:?})", CUT.as_secs())
             }
-            Self::Replace => formatter.write_str("replaced: a server added, this one removed and added, the other removed"),
+            Self::Replace => formatter.write_str(
+                "replaced: a server added, this one removed and added, the other removed",
+            ),
             Self::Reboot => formatter.write_str("everything killed, namespaces and mounts gone"),
-            Self::PowerCut => formatter.write_str("power cut of all servers: disks lose what was not synced"),
+            Self::PowerCut => {
+                formatter.write_str("power cut of all servers: disks lose what was not synced")
+            }
             Self::StalledDisk => write!(formatter, "disk stalled for {} s", PAUSE.as_secs()),
             Self::FullDisk => write!(formatter, "disk full for {} s", CUT.as_secs()),
         }

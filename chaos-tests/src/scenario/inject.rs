@@ -56,7 +56,11 @@ pub fn inject(cluster: &Cluster, disks: &[(String, Disk)], step: &Step) -> Resul
 }
 
 fn disk<'a>(disks: &'a [(String, Disk)], node: &str) -> Result<&'a Disk> {
-    disks.iter().find(|(name, _)| name == node).map(|(_, disk)| disk).with_context(|| format!("{node} has no disk that can fail"))
+    disks
+        .iter()
+        .find(|(name, _)| name == node)
+        .map(|(_, disk)| disk)
+        .with_context(|| format!("{node} has no disk that can fail"))
 }
 
 fn pids(records: &Records, part: Part, node: &str) -> Result<Vec<i32>> {
@@ -102,11 +106,21 @@ fn rules(records: &Records, node: &str, from: From, direction: Direction) -> Str
         From::Servers => addresses(&records.servers()),
         From::Peers => [addresses(&records.agents()), vec!["10.244.0.0/16".to_owned()]].concat(),
     };
-    let only = |field: &str| if others.is_empty() { String::new() } else { format!("ip {field} {{ {} }}", others.join(", ")) };
-    let inbound =
-        format!("chain inbound {{ type filter hook prerouting priority -400; iifname \"eth0\" {} drop; }}", only("saddr"));
-    let outbound =
-        format!("chain outbound {{ type filter hook postrouting priority 400; oifname \"eth0\" {} drop; }}", only("daddr"));
+    let only = |field: &str| {
+        if others.is_empty() {
+            String::new()
+        } else {
+            format!("ip {field} {{ {} }}", others.join(", "))
+        }
+    };
+    let inbound = format!(
+        "chain inbound {{ type filter hook prerouting priority -400; iifname \"eth0\" {} drop; }}",
+        only("saddr")
+    );
+    let outbound = format!(
+        "chain outbound {{ type filter hook postrouting priority 400; oifname \"eth0\" {} drop; }}",
+        only("daddr")
+    );
     let chains = match direction {
         Direction::Inbound => inbound,
         Direction::Outbound => outbound,
@@ -138,7 +152,9 @@ fn flap(records: &Records, node: &str, from: From) -> Result<()> {
 fn replace(cluster: &Cluster, server: &str) -> Result<()> {
     let add = || {
         let output = cluster.run(&["node", "add", "--role", "server", "--name", &cluster.name])?;
-        Ok::<_, anyhow::Error>(output.split_whitespace().next().context("`node add` printed no name")?.to_owned())
+        Ok::<_, anyhow::Error>(
+            output.split_whitespace().next().context("`node add` printed no name")?.to_owned(),
+        )
     };
     let spare = add()?;
     cluster.act("remove", server)?;
@@ -146,15 +162,18 @@ fn replace(cluster: &Cluster, server: &str) -> Result<()> {
     cluster.act("remove", &spare).map(drop)
 }
 
-/// Kills the supervisor and all node processes at once, then removes the kernel state that a reboot would clear.
+/// Kills the supervisor and all node processes at once, then removes the kernel state that a reboot
+/// would clear.
 fn reboot(records: &Records) -> Result<()> {
     signal(records.supervisor()?, Signal::SIGKILL)?;
-    let inits: Vec<i32> = records.nodes().iter().filter_map(|node| init(records, node).ok()).collect();
+    let inits: Vec<i32> =
+        records.nodes().iter().filter_map(|node| init(records, node).ok()).collect();
     ensure!(!inits.is_empty(), "no node is running");
     inits.into_iter().try_for_each(|pid| signal(pid, Signal::SIGKILL))?;
     wait_until_empty(records, &records.nodes())?;
     let link = format!("kontiki-{}", records.name);
-    text(&Command::new("ip").args(["netns", "delete", &link]).output()?).context("delete the link")?;
+    text(&Command::new("ip").args(["netns", "delete", &link]).output()?)
+        .context("delete the link")?;
     Ok(())
 }
 
@@ -166,12 +185,19 @@ fn wait_until_empty(records: &Records, nodes: &[String]) -> Result<()> {
 }
 
 fn processes_below(group: &std::path::Path) -> usize {
-    let own = std::fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default().lines().count();
-    let below = std::fs::read_dir(group).into_iter().flatten().flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
+    let own =
+        std::fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default().lines().count();
+    let below = std::fs::read_dir(group)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|path| path.is_dir());
     own + below.map(|path| processes_below(&path)).sum::<usize>()
 }
 
-/// Ensures that nothing is written after the power fails, and that no server restarts before its disk has lost its unsynced data.
+/// Ensures that nothing is written after the power fails, and that no server restarts before its
+/// disk has lost its unsynced data.
 fn power_cut(records: &Records, disks: &[(String, Disk)], seed: u64) -> Result<()> {
     if disks.is_empty() {
         bail!("no server has a disk that can fail");
@@ -202,11 +228,13 @@ mod tests {
 
     #[test]
     fn partition_rules_match_the_selected_peers_and_direction() {
-        let records = Records { name: "x".into(), root: "/x".into(), size: Size { servers: 3, agents: 2 } };
+        let records =
+            Records { name: "x".into(), root: "/x".into(), size: Size { servers: 3, agents: 2 } };
         let check = |node: &str, from, direction, wanted: &[&str], unwanted: &[&str]| {
             let rules = rules(&records, node, from, direction);
             assert!(
-                wanted.iter().all(|part| rules.contains(part)) && !unwanted.iter().any(|part| rules.contains(part)),
+                wanted.iter().all(|part| rules.contains(part))
+                    && !unwanted.iter().any(|part| rules.contains(part)),
                 "{rules}"
             );
         };
@@ -217,8 +245,26 @@ mod tests {
             &["{ 10.89.0.11, 10.89.0.12, 10.89.0.13 }", "saddr", "daddr"],
             &["10.244"],
         );
-        check("agent-1", From::Peers, Direction::Both, &["{ 10.89.0.102, 10.244.0.0/16 }"], &["10.89.0.101", "10.89.0.11"]);
-        check("server-1", From::All, Direction::Inbound, &["iifname \"eth0\"  drop"], &["oifname", "saddr"]);
-        check("server-1", From::All, Direction::Outbound, &["oifname \"eth0\"  drop"], &["iifname", "daddr"]);
+        check(
+            "agent-1",
+            From::Peers,
+            Direction::Both,
+            &["{ 10.89.0.102, 10.244.0.0/16 }"],
+            &["10.89.0.101", "10.89.0.11"],
+        );
+        check(
+            "server-1",
+            From::All,
+            Direction::Inbound,
+            &["iifname \"eth0\"  drop"],
+            &["oifname", "saddr"],
+        );
+        check(
+            "server-1",
+            From::All,
+            Direction::Outbound,
+            &["oifname \"eth0\"  drop"],
+            &["iifname", "daddr"],
+        );
     }
 }

@@ -29,8 +29,15 @@ pub struct Scenario {
     pub disks: bool,
 }
 
-const BASE: Scenario =
-    Scenario { name: "", writers: 4, replicas: 4, faults: &[], rounds: 1, silence_max: Duration::from_secs(12), disks: false };
+const BASE: Scenario = Scenario {
+    name: "",
+    writers: 4,
+    replicas: 4,
+    faults: &[],
+    rounds: 1,
+    silence_max: Duration::from_secs(12),
+    disks: false,
+};
 
 /// The short scenario that `make test` runs.
 pub const SHORT: Scenario = Scenario {
@@ -68,7 +75,12 @@ pub const LONG: [Scenario; 10] = [
         rounds: 3,
         ..BASE
     },
-    Scenario { name: "pauses", faults: &[(Pause(Server), Servers), (Pause(Agent), Agents)], rounds: 2, ..BASE },
+    Scenario {
+        name: "pauses",
+        faults: &[(Pause(Server), Servers), (Pause(Agent), Agents)],
+        rounds: 2,
+        ..BASE
+    },
     Scenario {
         name: "servers-cut-off",
         faults: &[
@@ -88,7 +100,12 @@ pub const LONG: [Scenario; 10] = [
         ],
         ..BASE
     },
-    Scenario { name: "all-servers", faults: &[(KillAll(Server), Cluster), (KillAll(Agent), Cluster)], rounds: 4, ..BASE },
+    Scenario {
+        name: "all-servers",
+        faults: &[(KillAll(Server), Cluster), (KillAll(Agent), Cluster)],
+        rounds: 4,
+        ..BASE
+    },
     Scenario {
         name: "nodes",
 
@@ -98,12 +115,23 @@ pub const LONG: [Scenario; 10] = [
     },
     Scenario { name: "members", faults: &[(Replace, Servers)], rounds: 2, ..BASE },
     Scenario { name: "forwarder", faults: &[(Kill(Supervisor), Cluster)], rounds: 5, ..BASE },
-    Scenario { name: "reboot", faults: &[(Reboot, Cluster)], rounds: 3, silence_max: Duration::from_secs(45), ..BASE },
+    Scenario {
+        name: "reboot",
+        faults: &[(Reboot, Cluster)],
+        rounds: 3,
+        silence_max: Duration::from_secs(45),
+        ..BASE
+    },
     Scenario {
         name: "disks",
         replicas: 0,
 
-        faults: &[(PowerCut, Cluster), (StalledDisk, Servers), (FullDisk, AServer), (PowerCut, Cluster)],
+        faults: &[
+            (PowerCut, Cluster),
+            (StalledDisk, Servers),
+            (FullDisk, AServer),
+            (PowerCut, Cluster),
+        ],
         rounds: 3,
         silence_max: Duration::from_secs(20),
         disks: true,

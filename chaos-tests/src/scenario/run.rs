@@ -77,17 +77,25 @@ struct Load {
 }
 
 /// Runs a scenario on a healthy cluster. `disks` holds the servers' fault-injecting disks, if any.
-pub fn run(runtime: &Handle, cluster: &Cluster, disks: &[(String, Disk)], scenario: &Scenario, seed: u64) -> Result<Outcome> {
+pub fn run(
+    runtime: &Handle,
+    cluster: &Cluster,
+    disks: &[(String, Disk)],
+    scenario: &Scenario,
+    seed: u64,
+) -> Result<Outcome> {
     let api = Api::new(cluster)?;
     let outcome = Outcome::default();
-    let mut run = Run { runtime: runtime.clone(), api, cluster, scenario, clock: Clock::start(), outcome };
+    let mut run =
+        Run { runtime: runtime.clone(), api, cluster, scenario, clock: Clock::start(), outcome };
     run.note(&format!("scenario {}, SEED={seed}", scenario.name));
     let before = run.steady()?;
     let mut load = run.start().context("start the load")?;
     let mut disturbances = Vec::new();
     let began = run.clock.now();
     for step in schedule(scenario, &cluster.records(), seed) {
-        run.step(disks, &step, &load, &mut disturbances).with_context(|| format!("{} {}", step.fault, step.node))?;
+        run.step(disks, &step, &load, &mut disturbances)
+            .with_context(|| format!("{} {}", step.fault, step.node))?;
     }
     let ended = run.clock.now();
     load.jobs = None;
@@ -127,7 +135,9 @@ impl Run<'_> {
         let name = object["metadata"]["name"].as_str().context("an object has a name")?;
         eventually(SETTLED, &format!("{name} is created"), || {
             match self.runtime.block_on(self.api.call(Method::POST, path, Some(object))) {
-                Err(error) if is_refused(&error, 409) => self.get(&format!("{path}/{name}")).map(Some),
+                Err(error) if is_refused(&error, 409) => {
+                    self.get(&format!("{path}/{name}")).map(Some)
+                }
                 made => made.map(Some),
             }
         })
@@ -135,7 +145,9 @@ impl Run<'_> {
 
     fn observe(&self) -> Result<Observed> {
         let namespace = self.namespace();
-        let list = |group: &str, plural: &str| self.get(&format!("{group}/namespaces/{namespace}/{plural}"));
+        let list = |group: &str, plural: &str| {
+            self.get(&format!("{group}/namespaces/{namespace}/{plural}"))
+        };
         Ok(Observed {
             nodes: self.get("/api/v1/nodes")?,
             deployments: list("/apis/apps/v1", "deployments")?,
@@ -156,7 +168,10 @@ impl Run<'_> {
 
     fn start(&mut self) -> Result<Load> {
         let namespace = self.namespace();
-        self.create("/api/v1/namespaces", &json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}))?;
+        self.create(
+            "/api/v1/namespaces",
+            &json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}),
+        )?;
         eventually(SETTLED, "a service account", || {
             self.get(&format!("/api/v1/namespaces/{namespace}/serviceaccounts/default")).map(Some)
         })?;
@@ -177,26 +192,53 @@ impl Run<'_> {
                 requests.from_node(&self.cluster.records(), self.clock, &node, service, PERIOD);
             }
         }
-        let [configmaps, pods, leases] = <[Follower; 3]>::try_from(followers).ok().context("three watches")?;
-        let writers = writers::start(&self.runtime, &self.api, self.clock, &namespace, self.scenario.writers);
-        let jobs = (self.scenario.replicas > 0).then(|| jobs::start(&self.runtime, &self.api, &namespace));
-        self.note(&format!("{} writers, {} pods behind a Service", self.scenario.writers, self.scenario.replicas));
+        let [configmaps, pods, leases] =
+            <[Follower; 3]>::try_from(followers).ok().context("three watches")?;
+        let writers =
+            writers::start(&self.runtime, &self.api, self.clock, &namespace, self.scenario.writers);
+        let jobs =
+            (self.scenario.replicas > 0).then(|| jobs::start(&self.runtime, &self.api, &namespace));
+        self.note(&format!(
+            "{} writers, {} pods behind a Service",
+            self.scenario.writers, self.scenario.replicas
+        ));
         Ok(Load { writers, configmaps, pods, leases, requests, jobs })
     }
 
-    /// Creates a Deployment and a Service, waits for the endpoints to propagate, and returns the Service's address.
+    /// Creates a Deployment and a Service, waits for the endpoints to propagate, and returns the
+    /// Service's address.
     fn serve(&self) -> Result<SocketAddr> {
         let namespace = self.namespace();
         let labels = json!({"app": "served"});
-        let container = json!({"name": "main", "image": "nginx:1.21", "ports": [{"containerPort": 80}],
-            "readinessProbe": {"httpGet": {"port": 80}, "periodSeconds": 1}});
-        let pod =
-            json!({"metadata": {"labels": labels}, "spec": {"terminationGracePeriodSeconds": 2, "containers": [container]}});
-        let spec = json!({"replicas": self.scenario.replicas, "selector": {"matchLabels": labels}, "template": pod});
-        let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "served"}, "spec": spec});
+        let container = json!({
+            "name": "main",
+            "image": "nginx:1.21",
+            "ports": [{"containerPort": 80}],
+            "readinessProbe": {"httpGet": {"port": 80}, "periodSeconds": 1},
+        });
+        let pod = json!({
+            "metadata": {"labels": labels},
+            "spec": {"terminationGracePeriodSeconds": 2, "containers": [container]},
+        });
+        let spec = json!({
+            "replicas": self.scenario.replicas,
+            "selector": {"matchLabels": labels},
+            "template": pod,
+        });
+        let deployment = json!({
+            "apiVersion": "apps/v1",
+            "kind": "Deployment",
+            "metadata": {"name": "served"},
+            "spec": spec,
+        });
         self.create(&format!("/apis/apps/v1/namespaces/{namespace}/deployments"), &deployment)?;
         let spec = json!({"selector": labels, "ports": [{"port": 80}]});
-        let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "served"}, "spec": spec});
+        let service = json!({
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": {"name": "served"},
+            "spec": spec,
+        });
         let made = self.create(&format!("/api/v1/namespaces/{namespace}/services"), &service)?;
         self.settle().context("before the first fault")?;
         std::thread::sleep(MARGIN);
@@ -204,7 +246,13 @@ impl Run<'_> {
         Ok(SocketAddr::new(address.parse()?, 80))
     }
 
-    fn step(&mut self, disks: &[(String, Disk)], step: &Step, load: &Load, disturbances: &mut Vec<Disturbance>) -> Result<()> {
+    fn step(
+        &mut self,
+        disks: &[(String, Disk)],
+        step: &Step,
+        load: &Load,
+        disturbances: &mut Vec<Disturbance>,
+    ) -> Result<()> {
         std::thread::sleep(step.calm);
         let began = self.clock.now();
         let failed = failures(load);
@@ -228,18 +276,26 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn run_checkers(&mut self, load: &Load, disturbances: &[Disturbance], span: (Duration, Duration)) -> Result<()> {
+    fn run_checkers(
+        &mut self,
+        load: &Load,
+        disturbances: &[Disturbance],
+        span: (Duration, Duration),
+    ) -> Result<()> {
         let list = self.get(&format!("/api/v1/namespaces/{}/configmaps", self.namespace()))?;
         let items = || list["items"].as_array().into_iter().flatten();
         let name = |item: &Value| item["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-        let versions: BTreeMap<String, u64> = items().map(|item| (name(item), version(item))).collect();
+        let versions: BTreeMap<String, u64> =
+            items().map(|item| (name(item), version(item))).collect();
         let number = |item: &Value| item["data"]["number"].as_str()?.parse().ok();
-        let numbers: BTreeMap<String, u64> = items().filter_map(|item| Some((name(item), number(item)?))).collect();
+        let numbers: BTreeMap<String, u64> =
+            items().filter_map(|item| Some((name(item), number(item)?))).collect();
         let created = load.writers.created.all();
         let updated = load.writers.updated.all();
         self.find(acknowledged::lost(&created, &versions));
         self.find(acknowledged::gone_back(&updated, &numbers));
-        let ours: BTreeMap<String, u64> = versions.into_iter().filter(|(name, _)| name != "kube-root-ca.crt").collect();
+        let ours: BTreeMap<String, u64> =
+            versions.into_iter().filter(|(name, _)| name != "kube-root-ca.crt").collect();
         // The last event may still be in flight.
         let _ = eventually(SETTLED / 3, "the watch has told everything", || {
             Ok(watched::missed(&load.configmaps.events.all(), &ours).is_empty().then_some(()))
@@ -258,9 +314,13 @@ impl Run<'_> {
         self.find(once::twice(&load.pods.events.all()));
         let requests = load.requests.record.all();
         self.find(availability::failures(&requests, disturbances));
-        let silence = availability::longest_silence(&[created.as_slice(), &updated].concat(), span.0, span.1);
+        let silence =
+            availability::longest_silence(&[created.as_slice(), &updated].concat(), span.0, span.1);
         if silence > self.scenario.silence_max {
-            self.find(vec![format!("no write was acknowledged for {:.1} s", silence.as_secs_f64())]);
+            self.find(vec![format!(
+                "no write was acknowledged for {:.1} s",
+                silence.as_secs_f64()
+            )]);
         }
         let failed = requests.iter().filter(|request| request.failure.is_some()).count();
         self.note(&format!(
@@ -269,7 +329,11 @@ impl Run<'_> {
             updated.len(),
             silence.as_secs_f64()
         ));
-        self.note(&format!("{} events of {} objects, leadership changed {changes} times", events.len(), ours.len()));
+        self.note(&format!(
+            "{} events of {} objects, leadership changed {changes} times",
+            events.len(),
+            ours.len()
+        ));
         self.note(&format!(
             "{failed} of {} requests failed, all of them where a fault explains it or listed above",
             requests.len()
@@ -277,18 +341,21 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Returns the baseline footprint, once all servers are API endpoints, every node has Service rules, and the counts are
-    /// stable.
+    /// Returns the baseline footprint, once all servers are API endpoints, every node has Service
+    /// rules, and the counts are stable.
     fn steady(&self) -> Result<Footprint> {
         let records = self.cluster.records();
         eventually(SETTLED, "all servers are the API's endpoints", || {
-            let slice = self.get("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes")?;
-            Ok((slice["endpoints"].as_array().map_or(0, Vec::len) == records.servers().len()).then_some(()))
+            let slice =
+                self.get("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes")?;
+            Ok((slice["endpoints"].as_array().map_or(0, Vec::len) == records.servers().len())
+                .then_some(()))
         })?;
         let mut last = Footprint::new();
         eventually(SETTLED, "the nodes are set up", || {
             let now = footprint(&records)?;
-            let has_rules = now.iter().all(|((_, kind), count)| *kind != footprint::ELEMENTS || *count > 0);
+            let has_rules =
+                now.iter().all(|((_, kind), count)| *kind != footprint::ELEMENTS || *count > 0);
             let is_steady = has_rules && now == last;
             last = now;
             Ok(is_steady.then(|| last.clone()))

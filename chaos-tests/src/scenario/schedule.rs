@@ -1,4 +1,5 @@
-//! Deterministically derives the time and target of each fault from a scenario, the cluster's nodes and a seed.
+//! Deterministically derives the time and target of each fault from a scenario, the cluster's nodes
+//! and a seed.
 
 use std::time::Duration;
 
@@ -65,7 +66,8 @@ mod tests {
 
     #[test]
     fn schedule_is_reproducible_and_covers_every_target() {
-        let records = Records { name: "x".into(), root: "/x".into(), size: Size { servers: 3, agents: 2 } };
+        let records =
+            Records { name: "x".into(), root: "/x".into(), size: Size { servers: 3, agents: 2 } };
         for scenario in LONG {
             let steps = schedule(&scenario, &records, 7);
             assert_eq!(steps, schedule(&scenario, &records, 7));
@@ -76,7 +78,11 @@ mod tests {
             };
             let wanted: usize = scenario.faults.iter().map(|(_, at)| count(at)).sum();
             assert_eq!(steps.len(), wanted * scenario.rounds, "{}", scenario.name);
-            assert!(steps.iter().all(|step| step.node.is_empty() || records.nodes().contains(&step.node)));
+            assert!(
+                steps
+                    .iter()
+                    .all(|step| step.node.is_empty() || records.nodes().contains(&step.node))
+            );
         }
         assert_ne!(schedule(&LONG[0], &records, 7), schedule(&LONG[0], &records, 8));
     }

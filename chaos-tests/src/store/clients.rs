@@ -1,4 +1,5 @@
-//! gRPC test clients, each bound to one member. They issue key-value requests, hold leases, or read old revisions and compact.
+//! gRPC test clients, each bound to one member. They issue key-value requests, hold leases, or read
+//! old revisions and compact.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -10,7 +11,8 @@ use kontiki_judge::{
     wire,
 };
 use kontiki_proto::etcdserverpb::{
-    self as pb, kv_client::KvClient, lease_client::LeaseClient, request_op::Request, response_op::Response,
+    self as pb, kv_client::KvClient, lease_client::LeaseClient, request_op::Request,
+    response_op::Response,
 };
 use rand::{Rng, rngs::StdRng};
 use tonic::{Status, transport::Channel};
@@ -19,8 +21,8 @@ use super::records::{Records, reach};
 
 /// First key used for leases. Key-value callers use lower keys.
 const FIRST_KEY: Key = 1 << 16;
-/// Range of request timeouts. The shorter timeouts expire before a new leader is elected, so a timed-out request may still be
-/// applied.
+/// Range of request timeouts. The shorter timeouts expire before a new leader is elected, so a
+/// timed-out request may still be applied.
 const TIMEOUT_MS: Range<u64> = 300..3000;
 /// This error guarantees that the request had no effect.
 const NO_LEADER: &str = "etcdserver: no leader";
@@ -42,23 +44,37 @@ impl Client {
         }
     }
 
-    async fn wait_for<T>(&mut self, request: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    async fn wait_for<T>(
+        &mut self,
+        request: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
         let max_wait = Duration::from_millis(self.random.random_range(TIMEOUT_MS));
-        tokio::time::timeout(max_wait, Box::pin(request)).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("given up")))
+        tokio::time::timeout(max_wait, Box::pin(request))
+            .await
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("given up")))
     }
 
     /// Sends the request for `call`, and records the call and its outcome in the history.
     async fn ask(&mut self, call: &Call, request: Request) -> Option<Answer> {
-        let number = self.records.history.begin(&format!("a client of member {}", self.member), call.clone());
+        let number = self
+            .records
+            .history
+            .begin(&format!("a client of member {}", self.member), call.clone());
         let mut kv = KvClient::new(self.channel.clone());
         let sent_request = async {
             Ok(wire::answer(match request {
-                Request::RequestPut(request) => Response::ResponsePut(kv.put(request).await?.into_inner()),
-                Request::RequestRange(request) => Response::ResponseRange(kv.range(request).await?.into_inner()),
+                Request::RequestPut(request) => {
+                    Response::ResponsePut(kv.put(request).await?.into_inner())
+                }
+                Request::RequestRange(request) => {
+                    Response::ResponseRange(kv.range(request).await?.into_inner())
+                }
                 Request::RequestDeleteRange(request) => {
                     Response::ResponseDeleteRange(kv.delete_range(request).await?.into_inner())
                 }
-                Request::RequestTxn(request) => Response::ResponseTxn(kv.txn(request).await?.into_inner()),
+                Request::RequestTxn(request) => {
+                    Response::ResponseTxn(kv.txn(request).await?.into_inner())
+                }
             }))
         };
         let answer = self.wait_for(sent_request).await;
@@ -86,21 +102,39 @@ impl Client {
         }
     }
 
-    /// Repeatedly grants a lease, attaches a key, and renews it for a while. Most leases then expire; the rest are revoked.
+    /// Repeatedly grants a lease, attaches a key, and renews it for a while. Most leases then
+    /// expire; the rest are revoked.
     pub async fn hold_leases(mut self) {
         let mut leases = LeaseClient::new(self.channel.clone());
         loop {
             self.pause(50..500).await;
-            let Ok(bound) = Key::try_from(u64::from(FIRST_KEY) + self.records.grants.add()) else { return };
+            let Ok(bound) = Key::try_from(u64::from(FIRST_KEY) + self.records.grants.add()) else {
+                return;
+            };
             let id = i64::from(bound);
             let renewed_ms = self.records.trace.now_ms();
-            let Ok(granted) = self.wait_for(leases.lease_grant(pb::LeaseGrantRequest { id, ttl: 2 })).await else { continue };
+            let Ok(granted) =
+                self.wait_for(leases.lease_grant(pb::LeaseGrantRequest { id, ttl: 2 })).await
+            else {
+                continue;
+            };
             let ttl_ms = u64::try_from(granted.get_ref().ttl).unwrap_or(0) * 1000;
             self.records.leases.lock().insert(bound, Lease { ttl_ms, renewed_ms, revoked: false });
             // Model the expiry as a delete that never gets a response.
-            self.records.history.begin("a lease", Call { success: vec![Step::Delete(bound)], ..Call::default() });
-            let put = pb::PutRequest { key: wire::key(bound), value: wire::value(1), lease: id, ..Default::default() };
-            self.ask(&Call { success: vec![Step::Put(bound, 1)], ..Call::default() }, Request::RequestPut(put)).await;
+            self.records
+                .history
+                .begin("a lease", Call { success: vec![Step::Delete(bound)], ..Call::default() });
+            let put = pb::PutRequest {
+                key: wire::key(bound),
+                value: wire::value(1),
+                lease: id,
+                ..Default::default()
+            };
+            self.ask(
+                &Call { success: vec![Step::Put(bound, 1)], ..Call::default() },
+                Request::RequestPut(put),
+            )
+            .await;
             for _ in 0..self.random.random_range(0..4) {
                 self.pause(50..1500).await;
                 self.renew(bound).await;
@@ -114,9 +148,14 @@ impl Client {
 
     async fn renew(&mut self, bound: Key) {
         let mut leases = LeaseClient::new(self.channel.clone());
-        let requests = stream::iter([pb::LeaseKeepAliveRequest { id: bound.into() }]).chain(stream::pending());
+        let requests =
+            stream::iter([pb::LeaseKeepAliveRequest { id: bound.into() }]).chain(stream::pending());
         let begin = self.records.trace.now_ms();
-        let answer = self.wait_for(async { leases.lease_keep_alive(requests).await?.into_inner().message().await }).await;
+        let answer = self
+            .wait_for(async {
+                leases.lease_keep_alive(requests).await?.into_inner().message().await
+            })
+            .await;
         if answer.is_ok_and(|answer| answer.is_some_and(|answer| answer.ttl > 0)) {
             self.records.leases.lock().entry(bound).and_modify(|lease| lease.renewed_ms = begin);
             self.records.renewals.add();
@@ -128,7 +167,8 @@ impl Client {
         let mut kv = KvClient::new(self.channel.clone());
         loop {
             self.pause(20..200).await;
-            // Only compact revisions that some watcher has received, so that the watchers together cover every revision.
+            // Only compact revisions that some watcher has received, so that the watchers together
+            // cover every revision.
             let last_revision = self.records.of_all.iter().map(reach).max().unwrap_or(0);
             let revision = (last_revision - self.random.random_range(0..60)).max(1);
             if self.random.random_bool(0.05) {
@@ -137,10 +177,21 @@ impl Client {
             }
             let key = "key/".into();
             let range_end = "key0".into();
-            let request = pb::RangeRequest { key, range_end, revision, serializable: true, ..Default::default() };
+            let request = pb::RangeRequest {
+                key,
+                range_end,
+                revision,
+                serializable: true,
+                ..Default::default()
+            };
             let found = match self.wait_for(kv.range(request)).await {
                 Ok(answer) => Some(
-                    answer.get_ref().kvs.iter().filter_map(|kv| Some((wire::to_key(&kv.key)?, wire::to_entry(kv)?))).collect(),
+                    answer
+                        .get_ref()
+                        .kvs
+                        .iter()
+                        .filter_map(|kv| Some((wire::to_key(&kv.key)?, wire::to_entry(kv)?)))
+                        .collect(),
                 ),
                 Err(status) if status.message() == COMPACTED => None,
                 Err(_) => continue,

@@ -25,7 +25,8 @@ pub enum Fault {
     PowerCut,
     /// A power failure on all members at once.
     PowerCutOfAll,
-    /// A power failure on all members after their disks ignored fsync. No store survives this; it verifies the checkers.
+    /// A power failure on all members after their disks ignored fsync. No store survives this; it
+    /// verifies the checkers.
     PowerCutOfLyingDisks,
     /// SIGSTOP.
     Pause,
@@ -56,7 +57,8 @@ pub struct Step {
     pub seed: u64,
 }
 
-/// Returns the steps of `rounds` rounds. Each round has every survivable fault in random order. Most faults target the leader.
+/// Returns the steps of `rounds` rounds. Each round has every survivable fault in random order.
+/// Most faults target the leader.
 #[must_use]
 pub fn schedule(rounds: usize, seed: u64) -> Vec<Step> {
     let mut luck = StdRng::seed_from_u64(seed);

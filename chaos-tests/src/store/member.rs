@@ -14,8 +14,13 @@ use super::{
 };
 use crate::{disk::Disk, node::signal, process::Running};
 
-/// Frequent snapshots and a short log force a returning member to install a snapshot. Idle watches get progress notifications.
-const SETTINGS: [&str; 3] = ["--snapshot-count=100", "--snapshot-catchup-entries=20", "--watch-progress-notify-interval=200ms"];
+/// Frequent snapshots and a short log force a returning member to install a snapshot. Idle watches
+/// get progress notifications.
+const SETTINGS: [&str; 3] = [
+    "--snapshot-count=100",
+    "--snapshot-catchup-entries=20",
+    "--watch-progress-notify-interval=200ms",
+];
 
 /// A member, running or not.
 pub struct Member {
@@ -41,10 +46,14 @@ impl Member {
     pub fn start(&mut self) -> Result<()> {
         let client = client_url(self.number);
         let peer = peer_url(self.number);
-        let all: Vec<_> = (0..MEMBERS).map(|number| format!("member-{number}={}", peer_url(number))).collect();
-        let log = File::options().create(true).append(true).open(self.directory.with_extension("log"))?;
+        let all: Vec<_> =
+            (0..MEMBERS).map(|number| format!("member-{number}={}", peer_url(number))).collect();
+        let log =
+            File::options().create(true).append(true).open(self.directory.with_extension("log"))?;
         let mut command = self.network.command(&self.binary);
-        command.args(["store", &format!("--name=member-{}", self.number), "--data-dir"]).arg(self.directory.join("data"));
+        command
+            .args(["store", &format!("--name=member-{}", self.number), "--data-dir"])
+            .arg(self.directory.join("data"));
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
         command.args(["--initial-cluster", &all.join(",")]).args(SETTINGS);
@@ -76,6 +85,10 @@ impl Member {
         let Some(status) = child.try_wait()? else { return Ok(()) };
         let log = fs::read_to_string(self.directory.with_extension("log"))?;
         let lines: Vec<_> = log.lines().collect();
-        bail!("member {} has ended by itself, {status}:\n{}", self.number, lines[lines.len().saturating_sub(10)..].join("\n"))
+        bail!(
+            "member {} has ended by itself, {status}:\n{}",
+            self.number,
+            lines[lines.len().saturating_sub(10)..].join("\n")
+        )
     }
 }

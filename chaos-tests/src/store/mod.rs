@@ -1,8 +1,10 @@
-//! Three `kontiki store` processes under faults, each with its own network namespace and a disk that loses unsynced data.
+//! Three `kontiki store` processes under faults, each with its own network namespace and a disk
+//! that loses unsynced data.
 //!
-//! `clients` send gRPC requests and keep `records`, `faults` derives the faults from a seed, and `run` injects them. The checkers
-//! of the store's simulation (`kontiki_judge`) then validate every response.
-//! Invariant: no check depends on timing, and a run continues until each fault has taken effect.
+//! `clients` send gRPC requests and keep `records`, `faults` derives the faults from a seed, and
+//! `run` injects them. The checkers of the store's simulation (`kontiki_judge`) then validate every
+//! response. Invariant: no check depends on timing, and a run continues until each fault has taken
+//! effect.
 
 mod clients;
 pub mod faults;

@@ -1,4 +1,5 @@
-//! Network namespaces attached to one bridge. They are unnamed, so the kernel removes them even if the test crashes.
+//! Network namespaces attached to one bridge. They are unnamed, so the kernel removes them even if
+//! the test crashes.
 
 use std::{ffi::OsStr, fs::File, os::fd::AsRawFd, process::Command};
 
@@ -46,7 +47,10 @@ impl Namespace {
     /// Creates a member's namespace, attached to the bridge.
     pub fn of_member(member: usize, clients: &Self) -> Result<Self> {
         let own = Self::new()?;
-        clients.run(&format!("ip link add member{member} up master members type veth peer name eth0 netns {}", own.path()))?;
+        clients.run(&format!(
+            "ip link add member{member} up master members type veth peer name eth0 netns {}",
+            own.path()
+        ))?;
         own.run(&format!("ip address add {}/24 dev eth0", address(member)))?;
         own.run("ip link set eth0 up")?;
         own.run("ip link set lo up")?;
@@ -57,7 +61,8 @@ impl Namespace {
         format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }
 
-    /// Moves the calling thread into the namespace. Threads and processes that it spawns inherit it.
+    /// Moves the calling thread into the namespace. Threads and processes that it spawns inherit
+    /// it.
     pub fn enter(&self) -> Result<()> {
         setns(&self.0, CloneFlags::CLONE_NEWNET).context("enter a network namespace")
     }
@@ -71,29 +76,42 @@ impl Namespace {
 
     fn run(&self, line: &str) -> Result<String> {
         let (program, arguments) = line.split_once(' ').unwrap_or((line, ""));
-        text(&self.command(program).args(arguments.split(' ')).output().context("run nsenter")?).with_context(|| line.to_owned())
+        text(&self.command(program).args(arguments.split(' ')).output().context("run nsenter")?)
+            .with_context(|| line.to_owned())
     }
 
-    /// Drops peer traffic. Clients can still reach the partitioned member, which must not serve them stale data.
+    /// Drops peer traffic. Clients can still reach the partitioned member, which must not serve
+    /// them stale data.
     pub fn cut(&self, cut: Cut) -> Result<()> {
         let dropped: &[(&str, &str)] = match cut {
             Cut::Inbound => &[("inbound", "dport")],
             Cut::Outbound => &[("outbound", "dport")],
-            Cut::Both => &[("inbound", "dport"), ("inbound", "sport"), ("outbound", "dport"), ("outbound", "sport")],
+            Cut::Both => &[
+                ("inbound", "dport"),
+                ("inbound", "sport"),
+                ("outbound", "dport"),
+                ("outbound", "sport"),
+            ],
         };
         let mut lines = vec!["add table inet chaos".to_owned()];
         for (chain, hook) in [("inbound", "input"), ("outbound", "output")] {
-            lines.push(format!("add chain inet chaos {chain} {{ type filter hook {hook} priority 0; }}"));
+            lines.push(format!(
+                "add chain inet chaos {chain} {{ type filter hook {hook} priority 0; }}"
+            ));
         }
-        lines.extend(
-            dropped.iter().map(|(chain, port)| format!("add rule inet chaos {chain} tcp {port} {PEER_PORT} counter drop")),
-        );
+        lines.extend(dropped.iter().map(|(chain, port)| {
+            format!("add rule inet chaos {chain} tcp {port} {PEER_PORT} counter drop")
+        }));
         self.run(&format!("nft {}", lines.join("; "))).map(drop)
     }
 
     /// Whether the partition has dropped any packets.
     pub fn has_dropped(&self) -> Result<bool> {
-        Ok(self.run("nft list table inet chaos")?.split("counter packets ").skip(1).any(|count| !count.starts_with('0')))
+        Ok(self
+            .run("nft list table inet chaos")?
+            .split("counter packets ")
+            .skip(1)
+            .any(|count| !count.starts_with('0')))
     }
 
     /// Heals the partition.

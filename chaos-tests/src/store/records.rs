@@ -10,7 +10,9 @@ use std::{
 };
 
 use kontiki_judge::{
-    check::{self, historical_reads::Past, indeterminate, leases::Lease, linearizability, watch::Watched},
+    check::{
+        self, historical_reads::Past, indeterminate, leases::Lease, linearizability, watch::Watched,
+    },
     history::{History, Key},
     trace::Trace,
 };
@@ -66,7 +68,11 @@ impl Records {
         let trace = Arc::new(Trace::since(Instant::now()));
         let watchers = |keys: &str| {
             std::array::from_fn(|number| {
-                Mutex::new(Watched { name: format!("watcher {number} of {keys}"), from: 2, messages: vec![] })
+                Mutex::new(Watched {
+                    name: format!("watcher {number} of {keys}"),
+                    from: 2,
+                    messages: vec![],
+                })
             })
         };
         Self {
@@ -93,15 +99,30 @@ impl Records {
     pub fn counts(&self) -> [(&'static str, u64); 6] {
         let leases = self.leases.lock().clone();
         let events = |watchers: &[Mutex<Watched>]| -> Vec<_> {
-            let of = |watched: &Watched| watched.messages.iter().flat_map(|message| message.events.clone()).collect::<Vec<_>>();
+            let of = |watched: &Watched| {
+                watched
+                    .messages
+                    .iter()
+                    .flat_map(|message| message.events.clone())
+                    .collect::<Vec<_>>()
+            };
             watchers.iter().flat_map(|watched| of(&watched.lock())).collect()
         };
         let of_all = events(&self.of_all);
-        let ran_out = |key: &&Key| of_all.iter().any(|event| event.key == **key && event.entry.is_none());
-        let ended = leases.iter().filter(|(_, lease)| !lease.revoked).map(|(key, _)| key).filter(ran_out).count();
+        let ran_out =
+            |key: &&Key| of_all.iter().any(|event| event.key == **key && event.entry.is_none());
+        let ended = leases
+            .iter()
+            .filter(|(_, lease)| !lease.revoked)
+            .map(|(key, _)| key)
+            .filter(ran_out)
+            .count();
         let looks = self.past.lock().reads.iter().filter(|look| look.found.is_some()).count();
         [
-            ("events with a previous value", of_all.iter().filter(|event| event.previous.is_some()).count() as u64),
+            (
+                "events with a previous value",
+                of_all.iter().filter(|event| event.previous.is_some()).count() as u64,
+            ),
             ("events of one key", events(&self.of_one_key).len() as u64),
             ("renewals", self.renewals.get()),
             ("leases that ran out", ended as u64),
@@ -112,12 +133,15 @@ impl Records {
 
     /// Runs the checkers. Watchers must first have received all acknowledged writes.
     pub fn judge(&self) -> Result<(), String> {
-        let copy =
-            |watchers: &[Mutex<Watched>]| -> Vec<Watched> { watchers.iter().map(|watched| watched.lock().clone()).collect() };
+        let copy = |watchers: &[Mutex<Watched>]| -> Vec<Watched> {
+            watchers.iter().map(|watched| watched.lock().clone()).collect()
+        };
         let of_all = copy(&self.of_all);
         let truth = check::check_watches(&of_all, &copy(&self.of_one_key), &self.past.lock())?;
         let settled = indeterminate::settle(&self.history.operations(), &truth);
-        settled.and_then(|settled| linearizability::check(&settled)).map_err(|error| format!("linearizability: {error}"))?;
+        settled
+            .and_then(|settled| linearizability::check(&settled))
+            .map_err(|error| format!("linearizability: {error}"))?;
         check::leases::check(&self.leases.lock(), &of_all)
     }
 }

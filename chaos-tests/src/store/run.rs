@@ -1,4 +1,5 @@
-//! One run: start the clients, inject the faults in turn, wait for the members to converge, and validate the history.
+//! One run: start the clients, inject the faults in turn, wait for the members to converge, and
+//! validate the history.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -30,8 +31,8 @@ const DEADLINE: Duration = Duration::from_secs(120);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Key-value clients per member.
 const CALLERS: usize = 2;
-/// Progress thresholds: new revisions (`REVISIONS`) and responses per member (`ANSWERS`). Both exceed what requests already in
-/// flight could produce.
+/// Progress thresholds: new revisions (`REVISIONS`) and responses per member (`ANSWERS`). Both
+/// exceed what requests already in flight could produce.
 const REVISIONS: i64 = 30;
 const ANSWERS: u64 = 30;
 
@@ -43,13 +44,14 @@ pub struct Outcome {
     pub summary: String,
 }
 
-/// Injects each step's fault, and fails if the cluster does not recover. Writes the members' logs and the `trace` file to
-/// `directory`.
+/// Injects each step's fault, and fails if the cluster does not recover. Writes the members' logs
+/// and the `trace` file to `directory`.
 pub fn run(binary: &Path, directory: &Path, steps: &[Step], seed: u64) -> Result<Outcome> {
     let records = Arc::new(Records::new());
     // Use a dedicated thread, because it stays in the clients' network namespace.
-    let ran =
-        std::thread::scope(|scope| scope.spawn(|| World::new(binary, directory, records.clone())?.live(steps, seed)).join());
+    let ran = std::thread::scope(|scope| {
+        scope.spawn(|| World::new(binary, directory, records.clone())?.live(steps, seed)).join()
+    });
     std::fs::write(directory.join("trace"), records.trace.text())?;
     ran.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
@@ -65,9 +67,14 @@ impl World {
     fn new(binary: &Path, directory: &Path, records: Arc<Records>) -> Result<Self> {
         let network = Namespace::of_clients()?;
         network.enter()?;
-        let members = (0..MEMBERS).map(|number| Member::new(number, binary, directory, &network)).collect::<Result<_>>()?;
-        let endpoints = (0..MEMBERS).map(|number| Endpoint::from_shared(client_url(number))).collect::<Result<_, _>>()?;
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+        let members = (0..MEMBERS)
+            .map(|number| Member::new(number, binary, directory, &network))
+            .collect::<Result<_>>()?;
+        let endpoints = (0..MEMBERS)
+            .map(|number| Endpoint::from_shared(client_url(number)))
+            .collect::<Result<_, _>>()?;
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         Ok(Self { runtime, members, endpoints, records })
     }
 
@@ -76,23 +83,37 @@ impl World {
         let (mut clients, mut watchers) = self.begin(seed);
         self.until_all_serve()?;
         for step in steps {
-            self.inject(step).and_then(|()| self.until_all_serve()).with_context(|| format!("{step:?}"))?;
+            self.inject(step)
+                .and_then(|()| self.until_all_serve())
+                .with_context(|| format!("{step:?}"))?;
         }
         for (place, (what, _)) in self.records.counts().into_iter().enumerate() {
-            self.until(&format!("there are {what}"), |world| Ok(world.records.counts()[place].1 > 0))?;
+            self.until(&format!("there are {what}"), |world| {
+                Ok(world.records.counts()[place].1 > 0)
+            })?;
         }
         self.runtime.block_on(clients.shutdown());
         let (revision, hashes) = self.find("the members agree", |world| Ok(world.agreed()))?;
         self.until("every watcher has heard everything", |world| {
-            Ok(world.records.of_all.iter().chain(&world.records.of_one_key).all(|watched| reach(watched) >= revision))
+            Ok(world
+                .records
+                .of_all
+                .iter()
+                .chain(&world.records.of_one_key)
+                .all(|watched| reach(watched) >= revision))
         })?;
         self.runtime.block_on(watchers.shutdown());
-        let finding = self.records.judge().and_then(|()| convergence::check_hashes(&hashes, revision)).err();
+        let finding =
+            self.records.judge().and_then(|()| convergence::check_hashes(&hashes, revision)).err();
         let operations = self.records.history.operations();
         let answered = operations.iter().filter(|operation| operation.end.is_some()).count();
-        let counts = self.records.counts().map(|(what, count)| format!("{count} {what}")).join(", ");
+        let counts =
+            self.records.counts().map(|(what, count)| format!("{count} {what}")).join(", ");
         let requests = format!("{answered} of {} requests answered", operations.len());
-        Ok(Outcome { finding, summary: format!("{} faults, {requests}, revision {revision}, {counts}", steps.len()) })
+        Ok(Outcome {
+            finding,
+            summary: format!("{} faults, {requests}, revision {revision}, {counts}", steps.len()),
+        })
     }
 
     /// Returns a channel that connects lazily and reconnects automatically.
@@ -109,7 +130,12 @@ impl World {
         let mut clients = JoinSet::new();
         let mut watchers = JoinSet::new();
         for member in 0..MEMBERS {
-            let mut client = || Client { member, channel: self.channel(member), records: self.records.clone(), random: random() };
+            let mut client = || Client {
+                member,
+                channel: self.channel(member),
+                records: self.records.clone(),
+                random: random(),
+            };
             for _ in 0..CALLERS {
                 clients.spawn(client().call());
             }
@@ -155,14 +181,17 @@ impl World {
             }
             Fault::CutOff(cut) => {
                 self.members[hit].network.cut(cut)?;
-                self.until("packets are dropped", |world| world.members[hit].network.has_dropped())?;
+                self.until("packets are dropped", |world| {
+                    world.members[hit].network.has_dropped()
+                })?;
                 self.hold(step)?;
                 self.members[hit].network.mend()
             }
         }
     }
 
-    /// Holds the fault until writes progress, which may require an election, and then for `step.longer`.
+    /// Holds the fault until writes progress, which may require an election, and then for
+    /// `step.longer`.
     fn hold(&mut self, step: &Step) -> Result<()> {
         self.until_writes_go_on()?;
         std::thread::sleep(step.longer);
@@ -171,16 +200,21 @@ impl World {
 
     fn until_writes_go_on(&mut self) -> Result<()> {
         let wanted = self.records.history.last_revision() + REVISIONS;
-        self.until("writes are acknowledged", |world| Ok(world.records.history.last_revision() >= wanted))
+        self.until("writes are acknowledged", |world| {
+            Ok(world.records.history.last_revision() >= wanted)
+        })
     }
 
     fn until_all_serve(&mut self) -> Result<()> {
         self.records.trace.note(format_args!("everything is whole"));
-        // Pause each member's clients once it has served enough requests. Otherwise, on a slow machine, a lagging member would
-        // keep falling behind and needing another snapshot.
-        *self.records.enough.lock() = Some(self.records.answers.each_ref().map(|answers| answers.get() + ANSWERS));
+        // Pause each member's clients once it has served enough requests. Otherwise, on a slow
+        // machine, a lagging member would keep falling behind and needing another snapshot.
+        *self.records.enough.lock() =
+            Some(self.records.answers.each_ref().map(|answers| answers.get() + ANSWERS));
         for member in 0..MEMBERS {
-            self.until(&format!("member {member} answers"), |world| Ok(world.records.has_enough(member)))?;
+            self.until(&format!("member {member} answers"), |world| {
+                Ok(world.records.has_enough(member))
+            })?;
         }
         *self.records.enough.lock() = None;
         self.until_writes_go_on()
@@ -192,32 +226,46 @@ impl World {
 
     /// Polls until `look` returns a value. Fails early if a member exits.
     fn find<T>(&mut self, what: &str, look: impl Fn(&Self) -> Result<Option<T>>) -> Result<T> {
-        eventually(DEADLINE, what, || match self.members.iter_mut().try_for_each(Member::ensure_it_has_not_ended) {
-            Ok(()) => Ok(look(self)?.map(Ok)),
-            Err(ended) => Ok(Some(Err(ended))),
+        eventually(DEADLINE, what, || {
+            match self.members.iter_mut().try_for_each(Member::ensure_it_has_not_ended) {
+                Ok(()) => Ok(look(self)?.map(Ok)),
+                Err(ended) => Ok(Some(Err(ended))),
+            }
         })?
     }
 
     /// Sends a maintenance request to each member. A failure or timeout yields `None`.
-    fn query_all<T>(&self, ask: impl AsyncFn(MaintenanceClient<Channel>) -> Result<Response<T>, Status>) -> Vec<Option<T>> {
-        let one = async |member| tokio::time::timeout(REQUEST_TIMEOUT, ask(MaintenanceClient::new(self.channel(member)))).await;
-        (0..MEMBERS).map(|member| Some(self.runtime.block_on(one(member)).ok()?.ok()?.into_inner())).collect()
+    fn query_all<T>(
+        &self,
+        ask: impl AsyncFn(MaintenanceClient<Channel>) -> Result<Response<T>, Status>,
+    ) -> Vec<Option<T>> {
+        let one = async |member| {
+            tokio::time::timeout(REQUEST_TIMEOUT, ask(MaintenanceClient::new(self.channel(member))))
+                .await
+        };
+        (0..MEMBERS)
+            .map(|member| Some(self.runtime.block_on(one(member)).ok()?.ok()?.into_inner()))
+            .collect()
     }
 
     fn leader(&self) -> Option<usize> {
-        let leads = |status: &pb::StatusResponse| status.header.as_ref().is_some_and(|header| header.member_id == status.leader);
+        let leads = |status: &pb::StatusResponse| {
+            status.header.as_ref().is_some_and(|header| header.member_id == status.leader)
+        };
         let statuses = self.query_all(async |mut member| member.status(pb::StatusRequest {}).await);
         statuses.iter().position(|status| status.as_ref().is_some_and(leads))
     }
 
     /// Returns the common revision and each member's hash, once the members have converged.
     fn agreed(&self) -> Option<(i64, Vec<Option<pb::HashKvResponse>>)> {
-        let hashes = self.query_all(async |mut member| member.hash_kv(pb::HashKvRequest { revision: 0 }).await);
+        let hashes = self
+            .query_all(async |mut member| member.hash_kv(pb::HashKvRequest { revision: 0 }).await);
         Some((convergence::comparable(&hashes, self.records.history.last_revision())?, hashes))
     }
 }
 
-/// Ensures that nothing is written after the power fails, and that no disk is restored before its member has exited.
+/// Ensures that nothing is written after the power fails, and that no disk is restored before its
+/// member has exited.
 fn cut_power(members: &mut [Member], seed: u64) {
     members.iter().for_each(|member| member.disk.power_off());
     members.iter_mut().for_each(Member::kill);

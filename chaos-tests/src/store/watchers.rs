@@ -1,4 +1,5 @@
-//! gRPC watchers. They move between members, including lagging ones, and resume from the last revision that they received.
+//! gRPC watchers. They move between members, including lagging ones, and resume from the last
+//! revision that they received.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,7 +9,9 @@ use kontiki_judge::{
     trace::Trace,
     wire,
 };
-use kontiki_proto::etcdserverpb::{self as pb, watch_client::WatchClient, watch_request::RequestUnion};
+use kontiki_proto::etcdserverpb::{
+    self as pb, watch_client::WatchClient, watch_request::RequestUnion,
+};
 use parking_lot::Mutex;
 use rand::{Rng, rngs::StdRng};
 use tonic::{Status, transport::Channel};
@@ -19,30 +22,61 @@ use super::{
 };
 
 /// Runs one watcher, of the whole key range or of a single key.
-pub async fn watch(records: Arc<Records>, number: usize, one_key: bool, members: [Channel; MEMBERS], mut random: StdRng) {
+pub async fn watch(
+    records: Arc<Records>,
+    number: usize,
+    one_key: bool,
+    members: [Channel; MEMBERS],
+    mut random: StdRng,
+) {
     let (watched, key, range_end) = if one_key {
         (&records.of_one_key[number], wire::key(ONE_KEY), "".into())
     } else {
         (&records.of_all[number], "key/".into(), "key0".into())
     };
-    let wanted = pb::WatchCreateRequest { key, range_end, prev_kv: true, progress_notify: true, ..Default::default() };
+    let wanted = pb::WatchCreateRequest {
+        key,
+        range_end,
+        prev_kv: true,
+        progress_notify: true,
+        ..Default::default()
+    };
     loop {
         let member = random.random_range(0..MEMBERS);
-        let request = pb::WatchCreateRequest { start_revision: reach(watched) + 1, ..wanted.clone() };
-        records.trace.note(format_args!("{} resumes at {} on member {member}", watched.lock().name, request.start_revision));
+        let request =
+            pb::WatchCreateRequest { start_revision: reach(watched) + 1, ..wanted.clone() };
+        records.trace.note(format_args!(
+            "{} resumes at {} on member {member}",
+            watched.lock().name,
+            request.start_revision
+        ));
         let stay = Duration::from_millis(random.random_range(500..3000));
         // The result is ignored: the next iteration resumes the watch on a random member.
-        drop(tokio::time::timeout(stay, Box::pin(listen(members[member].clone(), request, watched, &records.trace))).await);
+        drop(
+            tokio::time::timeout(
+                stay,
+                Box::pin(listen(members[member].clone(), request, watched, &records.trace)),
+            )
+            .await,
+        );
         tokio::time::sleep(Duration::from_millis(random.random_range(0..100))).await;
     }
 }
 
-async fn listen(member: Channel, request: pb::WatchCreateRequest, watched: &Mutex<Watched>, trace: &Trace) -> Result<(), Status> {
+async fn listen(
+    member: Channel,
+    request: pb::WatchCreateRequest,
+    watched: &Mutex<Watched>,
+    trace: &Trace,
+) -> Result<(), Status> {
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
-    let mut responses = WatchClient::new(member).watch(stream::iter([create]).chain(stream::pending())).await?.into_inner();
+    let mut responses = WatchClient::new(member)
+        .watch(stream::iter([create]).chain(stream::pending()))
+        .await?
+        .into_inner();
     while let Some(response) = responses.message().await? {
-        // The revision in a `created` or `canceled` response does not indicate progress, so skip such responses unless they
-        // report a compaction.
+        // The revision in a `created` or `canceled` response does not indicate progress, so skip
+        // such responses unless they report a compaction.
         if !response.created && !response.canceled || response.compact_revision > 0 {
             watched.lock().messages.push(wire::message(&response, trace.now_ms()));
         }

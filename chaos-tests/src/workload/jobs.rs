@@ -1,4 +1,5 @@
-//! Keeps creating single-pod Jobs. A second pod for a Job reveals that the controller performed an action twice.
+//! Keeps creating single-pod Jobs. A second pod for a Job reveals that the controller performed an
+//! action twice.
 
 use std::time::Duration;
 
@@ -21,11 +22,20 @@ pub fn start(runtime: &tokio::runtime::Handle, api: &Api, namespace: &str) -> Jo
     let path = format!("/apis/batch/v1/namespaces/{namespace}/jobs");
     Jobs(runtime.spawn(async move {
         for number in 0_u64.. {
-            let container = json!({"name": "main", "image": "nginx:1.21", "command": ["sh", "-c", "exit 0"]});
-            // With `OnFailure`, a node failure restarts the same pod, so a second pod is always a bug.
+            let container = json!({
+                "name": "main",
+                "image": "nginx:1.21",
+                "command": ["sh", "-c", "exit 0"],
+            });
+            // With `OnFailure`, a node failure restarts the same pod, so a second pod is always a
+            // bug.
             let pod = json!({"restartPolicy": "OnFailure", "containers": [container]});
-            let job = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": format!("once-{number}")},
-                "spec": {"template": {"spec": pod}}});
+            let job = json!({
+                "apiVersion": "batch/v1",
+                "kind": "Job",
+                "metadata": {"name": format!("once-{number}")},
+                "spec": {"template": {"spec": pod}},
+            });
             // The result is ignored: the checker uses the Pod watch.
             let _ = api.call(Method::POST, &path, Some(&job)).await;
             tokio::time::sleep(PAUSE).await;

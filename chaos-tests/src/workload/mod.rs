@@ -1,4 +1,5 @@
-//! Load generators that run during faults. Each records a history for the checkers and validates nothing itself.
+//! Load generators that run during faults. Each records a history for the checkers and validates
+//! nothing itself.
 
 pub mod jobs;
 pub mod requests;

@@ -1,4 +1,5 @@
-//! HTTP requests to a Service from a node's network namespace, with one connection each and no retries.
+//! HTTP requests to a Service from a node's network namespace, with one connection each and no
+//! retries.
 
 use std::{
     io::{Read, Write},
@@ -40,7 +41,14 @@ impl Requests {
     }
 
     /// Sends a request to `service` from `node` every `period`.
-    pub fn from_node(&mut self, cluster: &Records, clock: Clock, node: &str, service: SocketAddr, period: Duration) {
+    pub fn from_node(
+        &mut self,
+        cluster: &Records,
+        clock: Clock,
+        node: &str,
+        service: SocketAddr,
+        period: Duration,
+    ) {
         let cluster = cluster.clone();
         let node = node.to_owned();
         let record = self.record.clone();
@@ -49,9 +57,15 @@ impl Requests {
             let mut entered = 0;
             while !stop.load(Ordering::Relaxed) {
                 let began = clock.now();
-                let failure = enter(&cluster, &node, &mut entered).and_then(|()| send_request(service)).err();
+                let failure =
+                    enter(&cluster, &node, &mut entered).and_then(|()| send_request(service)).err();
                 let ended = clock.now();
-                record.push(Request { node: node.clone(), began, ended, failure: failure.map(|error| format!("{error:#}")) });
+                record.push(Request {
+                    node: node.clone(),
+                    began,
+                    ended,
+                    failure: failure.map(|error| format!("{error:#}")),
+                });
                 std::thread::sleep(period.saturating_sub(ended - began));
             }
         }));
@@ -92,7 +106,8 @@ fn enter(cluster: &Records, node: &str, entered: &mut i32) -> Result<()> {
 fn send_request(service: SocketAddr) -> Result<()> {
     let connected = TcpStream::connect_timeout(&service, DEADLINE);
     let mut stream = connected.with_context(|| {
-        let flows = std::fs::read_to_string("/proc/thread-self/net/nf_conntrack").unwrap_or_default();
+        let flows =
+            std::fs::read_to_string("/proc/thread-self/net/nf_conntrack").unwrap_or_default();
         format!("connect by way of {}", endpoint(&flows, service).unwrap_or("no endpoint"))
     })?;
     stream.set_read_timeout(Some(DEADLINE))?;
@@ -113,7 +128,9 @@ fn endpoint(flows: &str, service: SocketAddr) -> Option<&str> {
     let to = format!(" dst={} ", service.ip());
     let unanswered = flows.lines().filter(|flow| flow.contains("SYN_SENT") && flow.contains(&to));
     // The fifth field is the entry's TTL. The second `src=` is the reply source.
-    let newest = unanswered.max_by_key(|flow| flow.split_whitespace().nth(4).and_then(|left| left.parse::<u32>().ok()));
+    let newest = unanswered.max_by_key(|flow| {
+        flow.split_whitespace().nth(4).and_then(|left| left.parse::<u32>().ok())
+    });
     newest?.split_whitespace().filter_map(|word| word.strip_prefix("src=")).nth(1)
 }
 
@@ -125,11 +142,17 @@ mod tests {
     #[test]
     fn endpoint_is_taken_from_newest_unreplied_flow() {
         let flow = |left: u32, state: &str, endpoint: &str| {
-            let ways = format!("src=10.89.0.101 dst=10.96.0.7 sport=4{left} dport=80 [UNREPLIED] src={endpoint} dst=10.89.0.101");
-            format!("ipv4     2 tcp      6 {left} {state} {ways} sport=80 dport=4{left} mark=0 use=2\n")
+            let ways = format!(
+                "src=10.89.0.101 dst=10.96.0.7 sport=4{left} dport=80 [UNREPLIED] src={endpoint} \
+                 dst=10.89.0.101"
+            );
+            format!(
+                "ipv4     2 tcp      6 {left} {state} {ways} sport=80 dport=4{left} mark=0 use=2\n"
+            )
         };
-        let flows =
-            flow(80, "SYN_SENT", "10.244.1.2") + &flow(119, "SYN_SENT", "10.244.1.3") + &flow(300, "ESTABLISHED", "10.244.1.4");
+        let flows = flow(80, "SYN_SENT", "10.244.1.2")
+            + &flow(119, "SYN_SENT", "10.244.1.3")
+            + &flow(300, "ESTABLISHED", "10.244.1.4");
         assert_eq!(endpoint(&flows, "10.96.0.7:80".parse().unwrap()), Some("10.244.1.3"));
         assert_eq!(endpoint(&flows, "10.96.0.8:80".parse().unwrap()), None);
     }

@@ -1,4 +1,5 @@
-//! Clients that create and update objects and record each response. Without a response, a write's outcome is unknown.
+//! Clients that create and update objects and record each response. Without a response, a write's
+//! outcome is unknown.
 
 use std::time::Duration;
 
@@ -28,7 +29,13 @@ pub struct Writers {
 
 /// Starts writers in a namespace.
 #[must_use]
-pub fn start(runtime: &tokio::runtime::Handle, api: &Api, clock: Clock, namespace: &str, count: usize) -> Writers {
+pub fn start(
+    runtime: &tokio::runtime::Handle,
+    api: &Api,
+    clock: Clock,
+    namespace: &str,
+    count: usize,
+) -> Writers {
     let created = Record::default();
     let updated = Record::default();
     let tasks = (0..count).map(|writer| {
@@ -58,19 +65,38 @@ impl Drop for Writers {
     }
 }
 
-async fn write(api: Api, clock: Clock, path: String, writer: usize, created: Record<Write>, updated: Record<Write>) {
+async fn write(
+    api: Api,
+    clock: Clock,
+    path: String,
+    writer: usize,
+    created: Record<Write>,
+    updated: Record<Write>,
+) {
     let register = format!("register-{writer}");
     for number in 0_u64.. {
         let name = if number == 0 { register.clone() } else { format!("write-{writer}-{number}") };
-        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"number": "0"}});
+        let object = json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": name},
+            "data": {"number": "0"},
+        });
         let mut failed = false;
         match api.call(Method::POST, &path, Some(&object)).await {
-            Ok(object) if number > 0 => created.push(Write { name, version: version(&object), number, at: clock.now() }),
+            Ok(object) if number > 0 => {
+                created.push(Write { name, version: version(&object), number, at: clock.now() })
+            }
             answer => failed |= answer.is_err(),
         }
         let patch = json!({"data": {"number": number.to_string()}});
         match api.call(Method::PATCH, &format!("{path}/{register}"), Some(&patch)).await {
-            Ok(object) => updated.push(Write { name: register.clone(), version: version(&object), number, at: clock.now() }),
+            Ok(object) => updated.push(Write {
+                name: register.clone(),
+                version: version(&object),
+                number,
+                at: clock.now(),
+            }),
             Err(_) => failed = true,
         }
         tokio::time::sleep(if failed { PAUSE_AFTER_FAILURE } else { PAUSE }).await;

@@ -1,4 +1,5 @@
-//! Rotation of the CAs under load and through failures, after which a removed server's disk gives no access.
+//! Rotation of the CAs under load and through failures, after which a removed server's disk gives
+//! no access.
 
 use std::{
     fs,
@@ -60,14 +61,23 @@ pub fn rotation(host: &Host) -> Result<()> {
             fleet.machines[ABSENT_AGENT].start(&fleet.commands[ABSENT_AGENT])?;
             let server = &fleet.machines[operator];
             let report = server.kontiki(ROTATE)?;
-            ["default/m4", "default/legacy", "alice", CONFIRM].into_iter().try_for_each(|older| contains(&report, older))?;
-            wait("status reports the stage", || server.fails("status", "waits for a confirmation"))?;
+            ["default/m4", "default/legacy", "alice", CONFIRM]
+                .into_iter()
+                .try_for_each(|older| contains(&report, older))?;
+            wait("status reports the stage", || {
+                server.fails("status", "waits for a confirmation")
+            })?;
             server.fails("token create", "a rotation of the CAs is in progress")?;
             server.fails("secrets rotate-key", "a rotation of the CAs is in progress")?;
             // The host's kubeconfig is a copy from before the rotation.
             let copy = host.directory().join("kubeconfig");
-            server.fails(&format!("{CONFIRM} --kubeconfig {}", copy.display()), "this kubeconfig would stop working")?;
-            access(host, server, &old_pki, &old_token)?.into_iter().try_for_each(|result| result.map(drop))?;
+            server.fails(
+                &format!("{CONFIRM} --kubeconfig {}", copy.display()),
+                "this kubeconfig would stop working",
+            )?;
+            access(host, server, &old_pki, &old_token)?
+                .into_iter()
+                .try_for_each(|result| result.map(drop))?;
             contains(&server.kontiki(CONFIRM)?, "The CAs were replaced")
         })
     };
@@ -76,10 +86,19 @@ pub fn rotation(host: &Host) -> Result<()> {
     let first = &fleet.machines[0];
     let new_token = token(first)?;
     for server in &fleet.machines[..REMOVED] {
-        access(host, server, &first.data("server/pki"), &new_token)?.into_iter().try_for_each(|result| result.map(drop))?;
+        access(host, server, &first.data("server/pki"), &new_token)?
+            .into_iter()
+            .try_for_each(|result| result.map(drop))?;
         let results = access(host, server, &old_pki, &old_token)?;
-        ensure!(results.iter().all(Result::is_err), "{} accepts an old credential: {results:?}", server.name);
-        ensure!(fs::read(server.data("server/pki/encryption.yaml"))? != encryption, "the encryption key is unchanged");
+        ensure!(
+            results.iter().all(Result::is_err),
+            "{} accepts an old credential: {results:?}",
+            server.name
+        );
+        ensure!(
+            fs::read(server.data("server/pki/encryption.yaml"))? != encryption,
+            "the encryption key is unchanged"
+        );
     }
     for pod in ["m4", "m5"] {
         first.kubectl()?.run(&["exec", pod, "--", "echo"])?;
@@ -88,51 +107,73 @@ pub fn rotation(host: &Host) -> Result<()> {
     spare.fails(&fleet.commands[REMOVED], "is older than the last `kontiki cert rotate-ca`")?;
     first.kontiki("token create")?;
 
-    let restore =
-        |backup: &Path, secret: &Path| format!("backup restore {} --secret-file {}", backup.display(), secret.display());
+    let restore = |backup: &Path, secret: &Path| {
+        format!("backup restore {} --secret-file {}", backup.display(), secret.display())
+    };
     let new_backup = backup(first)?;
     let old_secret = fleet.machines[REMOVED].data("server/backup-secret");
     let new_backup = host.write("new.backup", new_backup)?;
     let old_backup = host.write("old.backup", old_backup)?;
     spare.fails(&restore(&new_backup, &old_secret), "the secret is wrong")?;
-    spare.fails(&restore(&new_backup, &first.data("server/backup-secret")), "servers of this cluster are running")?;
-    let kept = host.write("kept", first.shell("cat /var/lib/kontiki/server/backup-secret-until-*")?)?;
+    spare.fails(
+        &restore(&new_backup, &first.data("server/backup-secret")),
+        "servers of this cluster are running",
+    )?;
+    let kept =
+        host.write("kept", first.shell("cat /var/lib/kontiki/server/backup-secret-until-*")?)?;
     spare.kontiki(&restore(&old_backup, &kept))?;
 
     // Their commands have tokens that pin the old CA.
     for machine in [1, AGENT] {
         fleet.restart(machine, Signal::SIGTERM)?;
     }
-    wait("both serve requests", || fleet.machines[1].kubectl()?.run(&["exec", "m4", "--", "echo"]))?;
+    wait("both serve requests", || {
+        fleet.machines[1].kubectl()?.run(&["exec", "m4", "--", "echo"])
+    })?;
     wait_healthy(&fleet.machines[0], 3, 2)
 }
 
-/// Starts a rotation while an agent is off, and kills the leader. Returns a server that kept running.
+/// Starts a rotation while an agent is off, and kills the leader. Returns a server that kept
+/// running.
 fn interrupt(fleet: &mut Fleet<'_>) -> Result<usize> {
     let leader = wait("a server leads", || {
         let members = fleet.machines[0].kontiki("member list")?;
         let row = members.lines().find(|row| row.contains(" leader ")).context("no leader")?;
-        fleet.machines.iter().position(|machine| row.contains(&machine.address)).context("no such machine")
+        fleet
+            .machines
+            .iter()
+            .position(|machine| row.contains(&machine.address))
+            .context("no such machine")
     })?;
     let operator = (leader + 1) % REMOVED;
     fleet.machines[ABSENT_AGENT].stop(Signal::SIGKILL)?;
     under_writes(&fleet.machines[operator].kubectl()?, "retried", true, || {
         let impatient = format!("{ROTATE} --timeout 500ms");
-        wait("the new keys exist", || fleet.machines[operator].fails(&impatient, "m5: start or remove"))?;
+        wait("the new keys exist", || {
+            fleet.machines[operator].fails(&impatient, "m5: start or remove")
+        })?;
         fleet.restart(leader, Signal::SIGKILL)?;
-        wait("only the agent is pending", || fleet.machines[leader].fails(&impatient, "the rotation waits for m5:"))?;
+        wait("only the agent is pending", || {
+            fleet.machines[leader].fails(&impatient, "the rotation waits for m5:")
+        })?;
         fleet.machines[operator].fails(CONFIRM, "not ready to be confirmed")
     })?;
     Ok(operator)
 }
 
 /// Creates Secrets while `work` runs, and checks that the acknowledged ones exist afterwards.
-fn under_writes(kubectl: &Kubectl, prefix: &str, may_fail: bool, work: impl FnOnce() -> Result<()>) -> Result<()> {
+fn under_writes(
+    kubectl: &Kubectl,
+    prefix: &str,
+    may_fail: bool,
+    work: impl FnOnce() -> Result<()>,
+) -> Result<()> {
     let is_done = AtomicBool::new(false);
     let write = || -> Result<Vec<String>> {
         let numbers = (0_u32..).take_while(|_| !is_done.load(Ordering::Relaxed));
-        let results =
-            numbers.map(|number| kubectl.run(&["create", "secret", "generic", &format!("{prefix}-{number}"), "-o=name"]));
+        let results = numbers.map(|number| {
+            kubectl.run(&["create", "secret", "generic", &format!("{prefix}-{number}"), "-o=name"])
+        });
         results.filter(|result| result.is_ok() || !may_fail).collect()
     };
     let written = thread::scope(|scope| -> Result<Vec<String>> {
@@ -146,13 +187,23 @@ fn under_writes(kubectl: &Kubectl, prefix: &str, may_fail: bool, work: impl FnOn
     written.iter().try_for_each(|name| contains(&listed, name))
 }
 
-/// Sends requests to a server's API and store with the certificates in `pki` and with a ServiceAccount token. The clients trust the
-/// server's current CAs, so only the server can refuse.
-fn access(host: &Host, server: &Machine<'_>, pki: &Path, token: &str) -> Result<Vec<Result<String>>> {
+/// Sends requests to a server's API and store with the certificates in `pki` and with a
+/// ServiceAccount token. The clients trust the server's current CAs, so only the server can refuse.
+fn access(
+    host: &Host,
+    server: &Machine<'_>,
+    pki: &Path,
+    token: &str,
+) -> Result<Vec<Result<String>>> {
     let certificate = |path: PathBuf| json!({ "client-certificate": path, "client-key": path });
     let mut results = Vec::new();
-    for user in [certificate(pki.join("apiserver-kubelet-client.pem")), json!({ "token": token.trim() })] {
-        let cluster = json!({ "server": server.url(), "certificate-authority": server.data("server/pki/ca.crt") });
+    for user in
+        [certificate(pki.join("apiserver-kubelet-client.pem")), json!({ "token": token.trim() })]
+    {
+        let cluster = json!({
+            "server": server.url(),
+            "certificate-authority": server.data("server/pki/ca.crt"),
+        });
         let kubeconfig = json!({
             "apiVersion": "v1",
             "kind": "Config",
@@ -161,12 +212,20 @@ fn access(host: &Host, server: &Machine<'_>, pki: &Path, token: &str) -> Result<
             "contexts": [{ "name": "test", "context": { "cluster": "test", "user": "test" } }],
             "current-context": "test",
         });
-        results.push(Kubectl::new(&program()?, &host.write("probe", kubeconfig.to_string())?).run(&["get", "--raw", "/api"]));
+        results.push(
+            Kubectl::new(&program()?, &host.write("probe", kubeconfig.to_string())?)
+                .run(&["get", "--raw", "/api"]),
+        );
     }
-    let mut etcdctl = Command::new(test_files().context("no test files")?.join("tools/usr/bin/etcdctl"));
+    let mut etcdctl =
+        Command::new(test_files().context("no test files")?.join("tools/usr/bin/etcdctl"));
     etcdctl.current_dir(pki).arg(format!("--endpoints=https://{}:2379", server.address));
     etcdctl.arg("--cacert").arg(server.data("server/pki/store-ca.crt"));
-    results.push(text(&etcdctl.args(["--cert=store.pem", "--key=store.pem", "--command-timeout=3s", "get", "key"]).output()?));
+    results.push(text(
+        &etcdctl
+            .args(["--cert=store.pem", "--key=store.pem", "--command-timeout=3s", "get", "key"])
+            .output()?,
+    ));
     Ok(results)
 }
 
@@ -177,6 +236,9 @@ fn token(server: &Machine<'_>) -> Result<String> {
 /// Takes a backup and returns its contents.
 fn backup(server: &Machine<'_>) -> Result<Vec<u8>> {
     let output = server.kontiki("backup create")?;
-    let path = output.split_whitespace().find(|word| word.ends_with("-manual.backup")).with_context(|| output.clone())?;
+    let path = output
+        .split_whitespace()
+        .find(|word| word.ends_with("-manual.backup"))
+        .with_context(|| output.clone())?;
     Ok(fs::read(server.data(path.trim_start_matches("/var/lib/kontiki/")))?)
 }

@@ -31,13 +31,18 @@ pub fn identities(host: &Host) -> Result<()> {
     let mut server = Machine::new(host, "server", 11)?;
     let policy = host.write("audit-policy.yaml", POLICY)?;
     let log = host.directory().join("audit.log");
-    let audit = format!("--audit-policy-file {} --audit-log-path {}", policy.display(), log.display());
-    init(&mut server, &format!("{audit} --enable-admission-plugins OwnerReferencesPermissionEnforcement"))?;
+    let audit =
+        format!("--audit-policy-file {} --audit-log-path {}", policy.display(), log.display());
+    init(
+        &mut server,
+        &format!("{audit} --enable-admission-plugins OwnerReferencesPermissionEnforcement"),
+    )?;
     let kubectl = server.kubectl()?;
     let run = |line: &str| kubectl.run(&line.split(' ').collect::<Vec<_>>());
     let audited = |write: &str| {
         wait(write, || {
-            let writes: BTreeSet<String> = fs::read_to_string(&log)?.lines().filter_map(successful_write).collect();
+            let writes: BTreeSet<String> =
+                fs::read_to_string(&log)?.lines().filter_map(successful_write).collect();
             ensure!(writes.contains(write), "{writes:#?}");
             Ok(())
         })
@@ -58,11 +63,17 @@ pub fn identities(host: &Host) -> Result<()> {
     audited("namespace-controller deletecollection serviceaccounts")?;
 
     run("-n kube-system create serviceaccount job-controller")?;
-    for line in
-        ["-n kube-system create token job-controller".to_owned(), format!("get --raw /api/v1/pods --as {PREFIX}job-controller")]
-    {
+    for line in [
+        "-n kube-system create token job-controller".to_owned(),
+        format!("get --raw /api/v1/pods --as {PREFIX}job-controller"),
+    ] {
         let result = run(&line).map_err(|error| format!("{error:#}"));
-        ensure!(result.as_ref().is_err_and(|error| error.contains("reserved for a built-in controller")), "{line}: {result:?}");
+        ensure!(
+            result
+                .as_ref()
+                .is_err_and(|error| error.contains("reserved for a built-in controller")),
+            "{line}: {result:?}"
+        );
     }
     ensure!(!server.log().contains(DENIED), "{}", server.log());
 
@@ -77,11 +88,13 @@ pub fn identities(host: &Host) -> Result<()> {
     })
 }
 
-/// Formats an audit event as `CONTROLLER VERB RESOURCE`; `None` for other users and failed requests.
+/// Formats an audit event as `CONTROLLER VERB RESOURCE`; `None` for other users and failed
+/// requests.
 fn successful_write(line: &str) -> Option<String> {
     let event: Value = serde_json::from_str(line).ok()?;
     let controller = event["user"]["username"].as_str()?.strip_prefix(PREFIX)?;
     let verb = event["verb"].as_str()?;
     let resource = event["objectRef"]["resource"].as_str()?;
-    (event["responseStatus"]["code"].as_u64()? < 300).then(|| format!("{controller} {verb} {resource}"))
+    (event["responseStatus"]["code"].as_u64()? < 300)
+        .then(|| format!("{controller} {verb} {resource}"))
 }

@@ -23,28 +23,44 @@ const FINALIZER: &str = r#"{"metadata":{"finalizers":["example.com/inventory"]}}
 pub fn withdrawal(host: &Host) -> Result<()> {
     let mut server = Machine::new(host, "server", 1)?;
     let mut agent = Machine::new(host, "agent", 2)?;
-    agent.start(&init(&mut server, "--disable-agent --backup-interval off --quota-backend-bytes 4000000")?.1)?;
+    agent.start(
+        &init(&mut server, "--disable-agent --backup-interval off --quota-backend-bytes 4000000")?
+            .1,
+    )?;
     wait_healthy(&server, 1, 1)?;
     let admin = server.kubectl()?;
-    let carol = Kubectl::new(&program()?, &host.write("carol", server.kontiki("kubeconfig create carol")?)?);
+    let carol = Kubectl::new(
+        &program()?,
+        &host.write("carol", server.kontiki("kubeconfig create carol")?)?,
+    );
     let token = server.kontiki("token create")?;
     admin.run(&["create", "rolebinding", "carol", "--clusterrole=edit", "--user=carol"])?;
     admin.run(&["create", "serviceaccount", "robot"])?;
     wait("a pod is bound", || {
-        admin.run(&["run", "bound", "--image=absent:1", "--image-pull-policy=Never", "--overrides", BOUND])
+        admin.run(&[
+            "run",
+            "bound",
+            "--image=absent:1",
+            "--image-pull-policy=Never",
+            "--overrides",
+            BOUND,
+        ])
     })?;
     for object in ["node/agent", "serviceaccount/robot"] {
         admin.run(&["patch", object, "-p", FINALIZER])?;
     }
     fs::copy(agent.data("agent/pki/kubelet.pem"), server.data("copy.pem"))?;
     let as_node = || {
-        let flags = "-sk --noproxy '*' -m 10 -o /dev/null -w '%{http_code}' --cert /var/lib/kontiki/copy.pem";
+        let flags = "-sk --noproxy '*' -m 10 -o /dev/null -w '%{http_code}' --cert \
+                     /var/lib/kontiki/copy.pem";
         server.shell(&format!("curl {flags} {}/version", server.url()))
     };
     contains(&as_node()?, "200")?;
 
     let blob = format!("--from-file={}", host.write("blob", "x".repeat(500_000))?.display());
-    let filled = (0..20).try_for_each(|number| carol.run(&["create", "configmap", &format!("large-{number}"), &blob]).map(drop));
+    let filled = (0..20).try_for_each(|number| {
+        carol.run(&["create", "configmap", &format!("large-{number}"), &blob]).map(drop)
+    });
     fails(filled, FULL)?;
     fails(carol.run(&["delete", "serviceaccount", "robot", "--wait=false"]), FULL)?;
     admin.run(&["delete", "serviceaccount", "robot", "--wait=false"])?;
@@ -55,7 +71,9 @@ pub fn withdrawal(host: &Host) -> Result<()> {
     fails(carol.run(&["create", "configmap", "small"]), FULL)?;
     admin.run(&["delete", "rolebinding", "carol"])?;
     server.kontiki("kubeconfig revoke carol")?;
-    wait("the user's certificate is refused", || fails(carol.run(&["get", "--raw", "/version"]), "You must be logged in"))?;
+    wait("the user's certificate is refused", || {
+        fails(carol.run(&["get", "--raw", "/version"]), "You must be logged in")
+    })?;
     server.fails("status", "waits for example.com/inventory")?;
 
     // Even a new token does not admit a machine under the name of a terminating Node.
@@ -71,5 +89,13 @@ pub fn withdrawal(host: &Host) -> Result<()> {
 }
 
 fn fails<T>(result: Result<T>, expected: &str) -> Result<()> {
-    contains(&format!("{:#}", result.err().with_context(|| format!("succeeded instead of failing with {expected:?}"))?), expected)
+    contains(
+        &format!(
+            "{:#}",
+            result
+                .err()
+                .with_context(|| format!("succeeded instead of failing with {expected:?}"))?
+        ),
+        expected,
+    )
 }

@@ -1,4 +1,5 @@
-//! A rotation of a local cluster's CAs, crossed with an absent agent, its volume, users' kubeconfigs and older backups.
+//! A rotation of a local cluster's CAs, crossed with an absent agent, its volume, users'
+//! kubeconfigs and older backups.
 
 use std::path::Path;
 
@@ -17,19 +18,33 @@ pub fn rotation(host: &Host) -> Result<()> {
     }
     let created = run(host, "backup create")?;
     let backup = Path::new(created.split(' ').nth(2).context("no path")?);
-    let secret = host.write("secret", std::fs::read(host.state().join("nodes/server-1/server/backup-secret"))?)?;
+    let secret = host.write(
+        "secret",
+        std::fs::read(host.state().join("nodes/server-1/server/backup-secret"))?,
+    )?;
 
     run(host, "node stop agent-1")?;
     run(host, "delete node agent-1")?;
     let report = run(host, "cert rotate-ca")?;
     ensure!(report.contains("carol") && !report.contains("mallory"), "{report}");
     crate::wait("the kubeconfig has the new CA", || run(host, "cert rotate-ca --confirm"))?;
-    ensure!(!run(host, "kubeconfig list")?.contains("carol"), "a kubeconfig of the removed CA is listed");
+    ensure!(
+        !run(host, "kubeconfig list")?.contains("carol"),
+        "a kubeconfig of the removed CA is listed"
+    );
     run(host, "up")?;
     has_data(host, "db-0")?;
 
     let restore = |backup: &Path, secret: &Path| {
-        run(host, &format!("backup restore {} --secret-file {} --local {}", backup.display(), secret.display(), host.name))
+        run(
+            host,
+            &format!(
+                "backup restore {} --secret-file {} --local {}",
+                backup.display(),
+                secret.display(),
+                host.name
+            ),
+        )
     };
     run(host, "down --keep-data")?;
     contains(&restore(backup, &secret)?, "repeat each later `kubeconfig revoke`")?;
@@ -37,6 +52,7 @@ pub fn rotation(host: &Host) -> Result<()> {
     has_data(host, "db-0")?;
 
     let report = run(host, "down")?;
-    let kept = Path::new(report.split_whitespace().last().context("no path")?).join(backup.file_name().context("no name")?);
+    let kept = Path::new(report.split_whitespace().last().context("no path")?)
+        .join(backup.file_name().context("no name")?);
     restore(&kept, &kept.with_extension("secret")).map(drop)
 }

@@ -23,7 +23,10 @@ pub fn expulsion(host: &Host) -> Result<()> {
     start_database(host, &database(&json!({})))?;
 
     let status = |flags: &str| {
-        server.shell(&format!("curl -sk --noproxy '*' -m 10 -o /dev/null -w '%{{http_code}}' {flags} {}/version", server.url()))
+        server.shell(&format!(
+            "curl -sk --noproxy '*' -m 10 -o /dev/null -w '%{{http_code}}' {flags} {}/version",
+            server.url()
+        ))
     };
     fs::copy(agent.data("agent/pki/kubelet.pem"), server.data("copy.pem"))?;
     let with_copy = "--cert /var/lib/kontiki/copy.pem";
@@ -34,12 +37,21 @@ pub fn expulsion(host: &Host) -> Result<()> {
     // The agent keeps running, and still has a valid token.
     server.kontiki("delete node agent")?;
     wait("the certificate is refused", || contains(&status(with_copy)?, "401"))?;
-    wait("the old token is refused", || contains(&agent.log(), "the token is older than the deletion"))?;
+    wait("the old token is refused", || {
+        contains(&agent.log(), "the token is older than the deletion")
+    })?;
     contains(&agent.log(), "restart the agent with a new token")?;
-    ensure!(server.kubectl()?.run(&["get", "nodes", "-o", "name"])?.is_empty(), "the agent has registered again");
+    ensure!(
+        server.kubectl()?.run(&["get", "nodes", "-o", "name"])?.is_empty(),
+        "the agent has registered again"
+    );
 
     agent.stop(Signal::SIGTERM)?;
-    agent.start(&format!("agent --join {} --token {}", server.url(), server.kontiki("token create")?.trim()))?;
+    agent.start(&format!(
+        "agent --join {} --token {}",
+        server.url(),
+        server.kontiki("token create")?.trim()
+    ))?;
     wait_healthy(&server, 1, 1)?;
     has_data(host, "db-0")?;
     contains(&status(with_copy)?, "401")?;
@@ -51,7 +63,10 @@ pub fn expulsion(host: &Host) -> Result<()> {
 fn only_a_node_with_current_information_is_held(server: &Machine<'_>, as_node: &str) -> Result<()> {
     // A held poll has headers, and no body until curl gives up.
     let poll = |flags: &str, known: &str| {
-        server.shell(&format!("curl -sk --noproxy '*' -m 2 {flags} '{}/kontiki/v1/info?known={known}' || true", server.url()))
+        server.shell(&format!(
+            "curl -sk --noproxy '*' -m 2 {flags} '{}/kontiki/v1/info?known={known}' || true",
+            server.url()
+        ))
     };
     wait("the poll is held", || {
         let info: Value = serde_json::from_str(&poll(as_node, "outdated")?)?;

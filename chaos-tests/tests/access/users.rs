@@ -1,4 +1,5 @@
-//! Revocation of certificates and deletion of a ServiceAccount, on the servers and the kubelets of a local cluster.
+//! Revocation of certificates and deletion of a ServiceAccount, on the servers and the kubelets of
+//! a local cluster.
 
 use std::{
     fs::{self, File},
@@ -31,8 +32,10 @@ pub fn revocation(host: &Host) -> Result<()> {
     let overrides = r#"{"spec":{"nodeName":"server-1","terminationGracePeriodSeconds":0}}"#;
     let pod = format!("run idle --image={TINY} --overrides={overrides} --command -- sh -c");
     wait("the pod is created", || admin.run(&[words(&pod), vec![IDLE]].concat()))?;
-    admin.run(&words("create clusterrolebinding carol --clusterrole=cluster-admin --user=carol"))?;
-    let create = |user: &str, file: &str| host.write(file, run(&format!("kubeconfig create {user}"))?);
+    admin
+        .run(&words("create clusterrolebinding carol --clusterrole=cluster-admin --user=carol"))?;
+    let create =
+        |user: &str, file: &str| host.write(file, run(&format!("kubeconfig create {user}"))?);
     let carol = create("carol", "carol")?;
     let dave = create("dave", "dave")?;
     fails(run("kubeconfig revoke carol --kubeconfig dave"), "cannot post path")?;
@@ -41,12 +44,22 @@ pub fn revocation(host: &Host) -> Result<()> {
 
     let mut endpoints: Vec<String> = Vec::new();
     for node in ["server-1", "server-2"] {
-        let address = admin.run(&["get", "node", node, "-o", "jsonpath={.status.addresses[?(@.type=='InternalIP')].address}"])?;
+        let address = admin.run(&[
+            "get",
+            "node",
+            node,
+            "-o",
+            "jsonpath={.status.addresses[?(@.type=='InternalIP')].address}",
+        ])?;
         endpoints.extend([6443, 10250].map(|port| format!("https://{}:{port}", address.trim())));
     }
-    let works = |file: &Path| endpoints.iter().try_for_each(|endpoint| probe(host, file, endpoint).map(drop));
+    let works = |file: &Path| {
+        endpoints.iter().try_for_each(|endpoint| probe(host, file, endpoint).map(drop))
+    };
     let is_refused = |file: &Path, endpoints: &[String]| {
-        wait("the certificate is refused", || endpoints.iter().try_for_each(|one| fails(probe(host, file, one), UNAUTHORIZED)))
+        wait("the certificate is refused", || {
+            endpoints.iter().try_for_each(|one| fails(probe(host, file, one), UNAUTHORIZED))
+        })
     };
     works(&carol)?;
     admin.run(&words("wait pod/idle --for=condition=Ready --timeout=120s"))?;
@@ -64,15 +77,24 @@ pub fn revocation(host: &Host) -> Result<()> {
     wait_for_ends(streams)?;
     probe(host, &dave, &endpoints[0])?;
     let list = run("kubeconfig list")?;
-    let revoked: Vec<bool> = list.lines().filter(|row| row.starts_with("carol ")).map(|row| row.contains("revoked")).collect();
+    let revoked: Vec<bool> = list
+        .lines()
+        .filter(|row| row.starts_with("carol "))
+        .map(|row| row.contains("revoked"))
+        .collect();
     ensure!(revoked == [true, false], "{list}");
 
     let own = host.directory().join("kubeconfig");
     let of_server = host.state().join("nodes/server-1/etc/admin.kubeconfig");
     for kubeconfig in [&own, &of_server, &host.directory().join("dave")] {
         let view = ["config", "view", "--raw", "-o", "jsonpath={.users[0].user.client-key-data}"];
-        let key = BASE64_STANDARD.decode(Kubectl::new(&program()?, kubeconfig).run(&view)?.trim())?;
-        ensure!(key.starts_with(b"-----BEGIN EC PRIVATE KEY-----"), "fabric8 cannot load the key in {}", kubeconfig.display());
+        let key =
+            BASE64_STANDARD.decode(Kubectl::new(&program()?, kubeconfig).run(&view)?.trim())?;
+        ensure!(
+            key.starts_with(b"-----BEGIN EC PRIVATE KEY-----"),
+            "fabric8 cannot load the key in {}",
+            kubeconfig.display()
+        );
     }
     let copy = host.write("copy", fs::read(&own)?)?;
     let copy_of_server = host.write("copy-of-server", fs::read(&of_server)?)?;
@@ -88,7 +110,9 @@ pub fn revocation(host: &Host) -> Result<()> {
     let before_restart = fs::read(&of_server)?;
     run("node kill server-2 --stay-down")?;
     run("node crash server-1")?;
-    wait("the server restarts", || (fs::read(&of_server)? != before_restart).then_some(()).context("no new kubeconfig"))?;
+    wait("the server restarts", || {
+        (fs::read(&of_server)? != before_restart).then_some(()).context("no new kubeconfig")
+    })?;
     for endpoint in &endpoints[..2] {
         wait("the new admin kubeconfig works", || probe(host, &of_server, endpoint))?;
         fails(probe(host, &copy, endpoint), UNAUTHORIZED)?;
@@ -96,13 +120,20 @@ pub fn revocation(host: &Host) -> Result<()> {
     fails(probe(host, &carol_again, &endpoints[0]), "ServiceUnavailable")
 }
 
-/// Creates the ServiceAccount `robot` as a cluster administrator, and returns a copy of a kubeconfig with its token.
+/// Creates the ServiceAccount `robot` as a cluster administrator, and returns a copy of a
+/// kubeconfig with its token.
 fn service_account_kubeconfig(host: &Host, template: &Path) -> Result<PathBuf> {
     let admin = host.kubectl()?;
     admin.run(&words("create serviceaccount robot"))?;
-    admin.run(&words("create clusterrolebinding robot --clusterrole=cluster-admin --serviceaccount=default:robot"))?;
-    let mut config: Value = serde_json::from_str(&Kubectl::new(&program()?, template).run(&words("config view --raw -o json"))?)?;
-    config["users"][0]["user"] = json!({ "token": admin.run(&words("create token robot"))?.trim() });
+    admin.run(&words(
+        "create clusterrolebinding robot --clusterrole=cluster-admin \
+         --serviceaccount=default:robot",
+    ))?;
+    let mut config: Value = serde_json::from_str(
+        &Kubectl::new(&program()?, template).run(&words("config view --raw -o json"))?,
+    )?;
+    config["users"][0]["user"] =
+        json!({ "token": admin.run(&words("create token robot"))?.trim() });
     host.write("robot", config.to_string())
 }
 
@@ -118,7 +149,10 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 fn fails(result: Result<String>, expected: &str) -> Result<()> {
-    let error = format!("{:#}", result.err().with_context(|| format!("succeeded instead of failing with {expected:?}"))?);
+    let error = format!(
+        "{:#}",
+        result.err().with_context(|| format!("succeeded instead of failing with {expected:?}"))?
+    );
     ensure!(error.contains(expected), "{error}");
     Ok(())
 }
@@ -127,7 +161,8 @@ fn fails(result: Result<String>, expected: &str) -> Result<()> {
 fn probe(host: &Host, kubeconfig: &Path, endpoint: &str) -> Result<String> {
     let path = if endpoint.ends_with(":6443") { "/version" } else { "/healthz" };
     let mut command = get_raw(host, endpoint, path)?;
-    text(&command.arg("--request-timeout=60s").env("KUBECONFIG", kubeconfig).output()?).with_context(|| endpoint.to_owned())
+    text(&command.arg("--request-timeout=60s").env("KUBECONFIG", kubeconfig).output()?)
+        .with_context(|| endpoint.to_owned())
 }
 
 fn get_raw(host: &Host, endpoint: &str, path: &str) -> Result<Command> {
@@ -137,7 +172,8 @@ fn get_raw(host: &Host, endpoint: &str, path: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// Starts long-running requests over REST, over gRPC and to the pod's kubelet, and waits for the first output of each.
+/// Starts long-running requests over REST, over gRPC and to the pod's kubelet, and waits for the
+/// first output of each.
 fn open_streams(host: &Host, kubeconfig: &Path, kubelet: &str) -> Result<Vec<(String, Running)>> {
     let kubectl = Kubectl::new(&program()?, kubeconfig);
     let watch = ["get", "pods", "--watch"];
@@ -149,7 +185,10 @@ fn open_streams(host: &Host, kubeconfig: &Path, kubelet: &str) -> Result<Vec<(St
         ("rest-exec", kubectl.command(&exec)),
         ("rest-port-forward", kubectl.command(&["port-forward", "idle", ":80"])),
         ("rest-logs", kubectl.command(&["logs", "--follow", "idle"])),
-        ("rest-proxy", kubectl.command(&["get", "--raw", &format!("/api/v1/nodes/server-1/proxy{logs}")])),
+        (
+            "rest-proxy",
+            kubectl.command(&["get", "--raw", &format!("/api/v1/nodes/server-1/proxy{logs}")]),
+        ),
         ("kubelet-logs", get_raw(host, kubelet, logs)?),
         ("grpc-logs", host.command(&["logs", "--follow", "idle"])),
         ("grpc-watch", host.command(&watch)),
@@ -157,9 +196,14 @@ fn open_streams(host: &Host, kubeconfig: &Path, kubelet: &str) -> Result<Vec<(St
     ] {
         let name = format!("{name}-of-{}", kubeconfig.file_name().unwrap_or_default().display());
         let log = host.directory().join(&name);
-        command.env("KUBECONFIG", kubeconfig).stdout(File::create(&log)?).stderr(File::create(log.with_extension("err"))?);
+        command
+            .env("KUBECONFIG", kubeconfig)
+            .stdout(File::create(&log)?)
+            .stderr(File::create(log.with_extension("err"))?);
         let mut stream = Running::start(&mut command)?;
-        wait(&format!("{name} starts"), || (!fs::read(&log)?.is_empty()).then_some(()).context("no output"))?;
+        wait(&format!("{name} starts"), || {
+            (!fs::read(&log)?.is_empty()).then_some(()).context("no output")
+        })?;
         ensure!(stream.0.try_wait()?.is_none(), "{name} ended before the revocation");
         streams.push((name, stream));
     }

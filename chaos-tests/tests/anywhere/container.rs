@@ -1,4 +1,5 @@
-//! `kontiki up --foreground` as the image runs it, and a wait that cannot end for lack of a registry.
+//! `kontiki up --foreground` as the image runs it, and a wait that cannot end for lack of a
+//! registry.
 
 use std::{
     fs::{self, File},
@@ -34,7 +35,8 @@ fn foreground(host: &Host) -> Result<()> {
     host.write("counter.yaml", COUNTER)?;
     for (number, address) in [(1, "192.0.2.1"), (2, "192.0.2.2")] {
         ip(&format!("address add {address}/32 dev lo"))?;
-        let flags = "up --foreground --listen 0.0.0.0 --tls-san 192.0.2.1,192.0.2.2 --servers 1 --agents 0";
+        let flags =
+            "up --foreground --listen 0.0.0.0 --tls-san 192.0.2.1,192.0.2.2 --servers 1 --agents 0";
         let mut command = host.command(&flags.split(' ').collect::<Vec<_>>());
         let file = File::create(&log)?;
         let mut up = Running(command.stdout(file.try_clone()?).stderr(file).spawn()?);
@@ -45,7 +47,9 @@ fn foreground(host: &Host) -> Result<()> {
             run(host, "create ingress counter --rule /*=counter:80")?;
         }
         responds(&format!("{address}:80"), "Hello from counter")?;
-        let count = Command::new("curl").args(["-fsS", "--noproxy", "*", &format!("http://{address}/count")]).output()?;
+        let count = Command::new("curl")
+            .args(["-fsS", "--noproxy", "*", &format!("http://{address}/count")])
+            .output()?;
         contains(&text(&count)?, &format!("{number} from counter"))?;
 
         kill(Pid::from_raw(i32::try_from(up.0.id())?), Signal::SIGTERM)?;
@@ -62,7 +66,11 @@ fn failing_pull(host: &Host) -> Result<()> {
     run(host, "up --servers 1 --agents 0")?;
     run(host, "create deployment web --image registry.invalid/web:1")?;
     let log = host.directory().join("log");
-    let _status = Running(host.command(&["rollout", "status", "deployment/web"]).stderr(File::create(&log)?).spawn()?);
+    let _status = Running(
+        host.command(&["rollout", "status", "deployment/web"])
+            .stderr(File::create(&log)?)
+            .spawn()?,
+    );
     wait("it names the cause", || contains(&fs::read_to_string(&log)?, "cannot pull image"))?;
     contains(&fs::read_to_string(&log)?, "registry.invalid/web:1")
 }
@@ -73,7 +81,8 @@ fn without_capabilities(host: &Host) -> Result<()> {
         let mut confined = Command::new("setpriv");
         confined.args(["--bounding-set", "-sys_admin"]).arg(kontiki.get_program()).arg(command);
         confined.envs(kontiki.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        let error = text(&confined.output()?).err().with_context(|| format!("{command} succeeded"))?;
+        let error =
+            text(&confined.output()?).err().with_context(|| format!("{command} succeeded"))?;
         contains(&format!("{error:#}"), "CAP_SYS_ADMIN")?;
     }
     Ok(())

@@ -10,15 +10,20 @@ use crate::{
     wait,
 };
 
-pub const TESTS: &[(&str, Test)] =
-    &[("only_server_moves_to_its_machines_new_address", new_address), ("node_refuses_a_data_directory_on_overlayfs", on_overlay)];
+pub const TESTS: &[(&str, Test)] = &[
+    ("only_server_moves_to_its_machines_new_address", new_address),
+    ("node_refuses_a_data_directory_on_overlayfs", on_overlay),
+];
 
 fn new_address(host: &Host) -> Result<()> {
     let mut machine = Machine::new(host, "m1", 1)?;
     init(&mut machine, "")?;
     machine.kontiki("create configmap kept")?;
     machine.stop(Signal::SIGKILL)?;
-    machine.shell("ip address flush dev eth0; ip address add 192.0.2.77/24 dev eth0; ip route add default via 192.0.2.254")?;
+    machine.shell(
+        "ip address flush dev eth0; ip address add 192.0.2.77/24 dev eth0; ip route add default \
+         via 192.0.2.254",
+    )?;
     machine.start("server --cluster-init")?;
     wait("the server has moved", || contains(&machine.kontiki("member list")?, "192.0.2.77"))?;
     machine.kontiki("get configmap kept")?;
@@ -34,9 +39,14 @@ fn new_address(host: &Host) -> Result<()> {
 fn on_overlay(host: &Host) -> Result<()> {
     let machine = Machine::new(host, "m1", 1)?;
     machine.shell(
-        "cd /var/lib; mkdir -p lower upper work kontiki; mount -t overlay overlay -o lowerdir=lower,upperdir=upper,workdir=work kontiki",
+        "cd /var/lib; mkdir -p lower upper work kontiki; mount -t overlay overlay -o \
+         lowerdir=lower,upperdir=upper,workdir=work kontiki",
     )?;
-    for command in ["doctor".to_owned(), "server --cluster-init".to_owned(), format!("up --name {}", host.name)] {
+    for command in [
+        "doctor".to_owned(),
+        "server --cluster-init".to_owned(),
+        format!("up --name {}", host.name),
+    ] {
         machine.fails(&command, "a file system other than overlayfs")?;
     }
     Ok(())

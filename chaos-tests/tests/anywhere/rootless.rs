@@ -31,41 +31,66 @@ fn lifecycle(host: &Host) -> Result<()> {
     host.write("demo.yaml", DEMO)?;
     host.write("counter.yaml", COUNTER)?;
     let count = |expected: u32| {
-        let get = |path: &str| user.shell(&format!("kontiki exec counter -- demo get http://counter.default/{path}"));
+        let get = |path: &str| {
+            user.shell(&format!("kontiki exec counter -- demo get http://counter.default/{path}"))
+        };
         // After a restart, the Service has the pod's former address until its status is updated.
         wait("the counter responds", || contains(&get("")?, "Hello from counter"))?;
         contains(&get("count")?, &format!("{expected} from counter"))
     };
     contains(&user.shell("kontiki doctor")?, "can run in the mode rootless")?;
-    user.shell("kontiki up --servers 1 --agents 2; kontiki apply -f demo.yaml -f counter.yaml --wait")?;
+    user.shell(
+        "kontiki up --servers 1 --agents 2; kontiki apply -f demo.yaml -f counter.yaml --wait",
+    )?;
     contains(&user.shell("kontiki list")?, "running    1         2        6443    rootless")?;
     responds(DEMO_ADDRESS, "Hello from demo-")?;
     count(1)?;
     // The user cannot listen on port 80.
     user.shell("kontiki create ingress counter --rule '/*=counter:80'")?;
     responds("127.0.0.1:18080", "Hello from counter")?;
-    host.write("compose.yaml", "services: {web: {image: 'localhost/kontiki/demo:1', ports: ['81:8080']}}")?;
+    host.write(
+        "compose.yaml",
+        "services: {web: {image: 'localhost/kontiki/demo:1', ports: ['81:8080']}}",
+    )?;
     contains(&user.refused("kontiki compose up")?, "only root may listen on TCP port 81")?;
-    user.shell("kontiki expose deployment demo --name public --type LoadBalancer --port 81 --target-port 8080")?;
-    wait("status names the closed port", || contains(&user.shell("kontiki status")?, "only root may listen on 127.25.43.1:81"))?;
+    user.shell(
+        "kontiki expose deployment demo --name public --type LoadBalancer --port 81 --target-port \
+         8080",
+    )?;
+    wait("status names the closed port", || {
+        contains(&user.shell("kontiki status")?, "only root may listen on 127.25.43.1:81")
+    })?;
 
     let directory = user.home().join(".local/share/kontiki/clusters").join(&host.name);
-    ensure!(fs::metadata(&directory)?.mode() & 0o077 == 0, "other users can read the cluster's logs");
+    ensure!(
+        fs::metadata(&directory)?.mode() & 0o077 == 0,
+        "other users can read the cluster's logs"
+    );
     user.shell(&format!("kill -9 $(cat {}/supervisor.pid)", directory.display()))?;
     wait("a new supervisor adopts the nodes", || user.shell("kontiki up"))?;
     count(2)?;
-    user.shell("kontiki node kill agent-1; kontiki node isolate agent-2; kontiki node rejoin agent-2")?;
+    user.shell(
+        "kontiki node kill agent-1; kontiki node isolate agent-2; kontiki node rejoin agent-2",
+    )?;
     wait("the cluster recovers", || user.shell("kontiki status"))?;
     contains(&user.shell("kontiki down --keep-data")?, "default/counter")?;
     user.shell("kontiki up")?;
     count(3)?;
 
     user.shell("kontiki down --keep-data; kontiki down")?;
-    ensure!(!directory.exists() && user.shell(&format!("find home ! -user {UID}"))?.is_empty(), "files are left");
+    ensure!(
+        !directory.exists() && user.shell(&format!("find home ! -user {UID}"))?.is_empty(),
+        "files are left"
+    );
     Ok(())
 }
 
-fn append(archive: &mut Builder<Vec<u8>>, name: &str, kind: EntryType, contents: &[u8]) -> Result<()> {
+fn append(
+    archive: &mut Builder<Vec<u8>>,
+    name: &str,
+    kind: EntryType,
+    contents: &[u8],
+) -> Result<()> {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
     header.set_mode(0o755);
@@ -77,7 +102,9 @@ fn append(archive: &mut Builder<Vec<u8>>, name: &str, kind: EntryType, contents:
 
 fn tar(entries: &[(&str, EntryType, &[u8])]) -> Result<Vec<u8>> {
     let mut archive = Builder::new(Vec::new());
-    entries.iter().try_for_each(|(name, kind, contents)| append(&mut archive, name, *kind, contents))?;
+    entries
+        .iter()
+        .try_for_each(|(name, kind, contents)| append(&mut archive, name, *kind, contents))?;
     Ok(archive.into_inner()?)
 }
 
@@ -85,8 +112,12 @@ fn layers(host: &Host) -> Result<()> {
     const FILE: EntryType = EntryType::Regular;
     let user = user(host)?;
     let busybox = fs::read(kontiki_chaos_tests::tiny_image::busybox()?)?;
-    let lower =
-        tar(&[("busybox", FILE, &busybox), ("opaque/old", FILE, b""), ("kept/old", FILE, b""), ("kept/other", FILE, b"")])?;
+    let lower = tar(&[
+        ("busybox", FILE, &busybox),
+        ("opaque/old", FILE, b""),
+        ("kept/old", FILE, b""),
+        ("kept/other", FILE, b""),
+    ])?;
     let upper = tar(&[
         ("opaque/.wh..wh..opq", FILE, b""),
         ("opaque/new", FILE, b""),
@@ -95,15 +126,24 @@ fn layers(host: &Host) -> Result<()> {
     ])?;
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     let rootfs = json!({ "type": "layers", "diff_ids": [digest(&lower), digest(&upper)] });
-    let config = json!({ "architecture": architecture, "os": "linux", "config": {}, "rootfs": rootfs }).to_string();
-    let manifest = json!([{ "Config": "config", "RepoTags": ["layers:1"], "Layers": ["lower", "upper"] }]).to_string();
-    let files = [("lower", FILE, &lower[..]), ("upper", FILE, &upper), ("config", FILE, config.as_bytes())];
-    host.write("layers.tar", tar(&[&files[..], &[("manifest.json", FILE, manifest.as_bytes())]].concat())?)?;
+    let config =
+        json!({ "architecture": architecture, "os": "linux", "config": {}, "rootfs": rootfs })
+            .to_string();
+    let manifest =
+        json!([{ "Config": "config", "RepoTags": ["layers:1"], "Layers": ["lower", "upper"] }])
+            .to_string();
+    let files =
+        [("lower", FILE, &lower[..]), ("upper", FILE, &upper), ("config", FILE, config.as_bytes())];
+    host.write(
+        "layers.tar",
+        tar(&[&files[..], &[("manifest.json", FILE, manifest.as_bytes())]].concat())?,
+    )?;
 
     user.shell("kontiki up --servers 1 --agents 0; kontiki image import layers.tar")?;
     let script = "echo /opaque/* /kept/*; /busybox rm -r /kept; echo /kept*";
-    let output =
-        user.shell(&format!("kontiki run list --attach --restart Never --image layers:1 -- /busybox sh -c '{script}'"))?;
+    let output = user.shell(&format!(
+        "kontiki run list --attach --restart Never --image layers:1 -- /busybox sh -c '{script}'"
+    ))?;
     contains(&output, "/opaque/new /kept/other\n/kept*\n")
 }
 
@@ -117,11 +157,17 @@ fn refusals(host: &Host) -> Result<()> {
     contains(&user.refused("kontiki up")?, "--simulate-nodes")?;
     ensure!(user.shell("ls -A home")?.is_empty(), "a refused start has written files");
 
-    let as_root =
-        |arguments: &[&str]| kontiki_chaos_tests::cluster::text(&host.command(arguments).env_remove("KONTIKI_STATE").output()?);
+    let as_root = |arguments: &[&str]| {
+        kontiki_chaos_tests::cluster::text(
+            &host.command(arguments).env_remove("KONTIKI_STATE").output()?,
+        )
+    };
     as_root(&["up", "--servers", "1", "--agents", "0"])?;
     let checked = ["up", "down", "status"].into_iter().try_for_each(|command| {
-        contains(&user.refused(&format!("kontiki {command}"))?, "belongs to root: run this command with sudo")
+        contains(
+            &user.refused(&format!("kontiki {command}"))?,
+            "belongs to root: run this command with sudo",
+        )
     });
     let listed = user.shell("kontiki list");
     as_root(&["down"])?;

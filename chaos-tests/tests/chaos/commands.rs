@@ -13,7 +13,8 @@ use kontiki_chaos_tests::{
 pub const SIZE: Size = Size { servers: 1, agents: 1 };
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// Starts a cluster from a kind configuration, then checks its labels, mounts, port mappings and `kontiki status`.
+/// Starts a cluster from a kind configuration, then checks its labels, mounts, port mappings and
+/// `kontiki status`.
 pub fn kind_config_is_applied_and_status_is_reported(cluster: &Cluster) -> Result<()> {
     let shown = cluster.folder().join("shown");
     std::fs::create_dir(&shown)?;
@@ -24,9 +25,13 @@ pub fn kind_config_is_applied_and_status_is_reported(cluster: &Cluster) -> Resul
     std::fs::write(
         &file,
         format!(
-            "kind: Cluster\napiVersion: kind.x-k8s.io/v1alpha4\nnodes:\n- role: control-plane\n- role: worker\n  labels: {{tier: front}}\n  \
-             extraPortMappings: [{{containerPort: 10250, hostPort: {port}, listenAddress: 127.0.0.1}}]\n  \
-             extraMounts: [{{hostPath: {}, containerPath: {place}, readOnly: true}}]\n",
+            "kind: Cluster\n\
+             apiVersion: kind.x-k8s.io/v1alpha4\n\
+             nodes:\n\
+             - role: control-plane\n\
+             - role: worker\n  labels: {{tier: front}}\n  extraPortMappings: [{{containerPort: \
+             10250, hostPort: {port}, listenAddress: 127.0.0.1}}]\n  extraMounts: [{{hostPath: {}, \
+             containerPath: {place}, readOnly: true}}]\n",
             shown.display()
         ),
     )?;
@@ -35,27 +40,50 @@ pub fn kind_config_is_applied_and_status_is_reported(cluster: &Cluster) -> Resul
     let labelled = kubectl.run(&["get", "nodes", "-l", "tier=front", "-o", "name"])?;
     ensure!(labelled.trim() == "node/agent-1", "{labelled}");
     let seen = format!("/proc/{}/root{place}", init(&cluster.records(), "agent-1")?);
-    ensure!(std::fs::read_to_string(format!("{seen}/note"))? == "seen", "the extra mount is not visible on the node");
-    ensure!(std::fs::write(format!("{seen}/other"), "").is_err(), "the read-only mount is writable");
-    eventually(DEADLINE, "the port leads to the kubelet", || Ok(TcpStream::connect(("127.0.0.1", port)).ok()))?;
+    ensure!(
+        std::fs::read_to_string(format!("{seen}/note"))? == "seen",
+        "the extra mount is not visible on the node"
+    );
+    ensure!(
+        std::fs::write(format!("{seen}/other"), "").is_err(),
+        "the read-only mount is writable"
+    );
+    eventually(DEADLINE, "the port leads to the kubelet", || {
+        Ok(TcpStream::connect(("127.0.0.1", port)).ok())
+    })?;
 
     let (is_well, output) = cluster.status()?;
-    ensure!(is_well && output.contains(": healthy") && output.contains("nodes    2 of 2 Ready"), "{output}");
+    ensure!(
+        is_well && output.contains(": healthy") && output.contains("nodes    2 of 2 Ready"),
+        "{output}"
+    );
     run_chaos_scenario(cluster, &kubectl)?;
     cluster.act("pause", "agent-1")?;
     let (_, output) = cluster.status()?;
-    ensure!(output.contains("nodes    2 of 2") && output.contains("kontiki node resume agent-1"), "{output}");
+    ensure!(
+        output.contains("nodes    2 of 2") && output.contains("kontiki node resume agent-1"),
+        "{output}"
+    );
     cluster.act("resume", "agent-1")?;
     cluster.act("stop", "agent-1")?;
     let refused = cluster.run(&["chaos", "run", "crashes", "--name", &cluster.name]);
-    ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("is not healthy")), "{refused:?}");
+    ensure!(
+        refused.as_ref().is_err_and(|error| error.to_string().contains("is not healthy")),
+        "{refused:?}"
+    );
     let (is_well, output) = cluster.status()?;
-    ensure!(!is_well && output.contains("agent-1 was stopped: `kontiki node start agent-1"), "{output}");
+    ensure!(
+        !is_well && output.contains("agent-1 was stopped: `kontiki node start agent-1"),
+        "{output}"
+    );
     ensure!(
         cluster.run(&["logs", "server-1", "--name", &cluster.name])?.contains("==> server <=="),
         "the server's log is missing"
     );
-    ensure!(cluster.run(&["completion", "bash"])?.contains("complete -F"), "no bash completion script was printed");
+    ensure!(
+        cluster.run(&["completion", "bash"])?.contains("complete -F"),
+        "no bash completion script was printed"
+    );
     cluster.down()?;
     ensure!(!std::path::Path::new(&place).exists(), "{place} was not removed");
     Ok(())
@@ -65,7 +93,17 @@ pub fn kind_config_is_applied_and_status_is_reported(cluster: &Cluster) -> Resul
 fn run_chaos_scenario(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     ensure!(cluster.run(&["chaos", "list"])?.contains("blackout"), "a scenario is not listed");
     // Nothing listens on the probe port, so every probe request counts as failed.
-    let run = ["chaos", "run", "crashes", "--seed", "3", "--probe", "http://127.0.0.1:1/", "--name", &cluster.name];
+    let run = [
+        "chaos",
+        "run",
+        "crashes",
+        "--seed",
+        "3",
+        "--probe",
+        "http://127.0.0.1:1/",
+        "--name",
+        &cluster.name,
+    ];
     let output = cluster.run(&run)?;
     for part in [
         "  server-1: Kontiki's processes are killed",

@@ -49,33 +49,66 @@ spec: {podSelector: {matchLabels: {app: web}}, policyTypes: [Ingress]}
 
 /// Returns the values that a JSONPath expression selects from an object.
 fn lines(kubectl: &Kubectl, object: &str, template: &str) -> Result<Vec<String>> {
-    let output = kubectl.run(&["get", object, "-o", &format!("jsonpath={{range {template}}}{{@}}{{\"\\n\"}}{{end}}")])?;
+    let output = kubectl.run(&[
+        "get",
+        object,
+        "-o",
+        &format!("jsonpath={{range {template}}}{{@}}{{\"\\n\"}}{{end}}"),
+    ])?;
     Ok(output.lines().map(str::to_owned).collect())
 }
 
-/// A pod can reach a pod on another node over IPv6 by pod IP, NodePort and hostPort, and over both IP families by Service name. A
-/// NetworkPolicy applies to both families.
+/// A pod can reach a pod on another node over IPv6 by pod IP, NodePort and hostPort, and over both
+/// IP families by Service name. A NetworkPolicy applies to both families.
 pub fn pods_communicate_over_ipv4_and_ipv6(cluster: &Cluster) -> Result<()> {
     let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
     let wait = ["wait", "--for=condition=Ready", "pod", "--all", "--timeout=10s"];
     eventually(PULLED, "both pods are ready", || kubectl.run(&wait).map(Some))?;
     let pod = lines(&kubectl, "pod/web", ".status.podIPs[*].ip")?;
-    let node = lines(&kubectl, "node/agent-1", ".status.addresses[?(@.type==\"InternalIP\")].address")?;
-    ensure!(pod.len() == 2 && node.len() == 2 && pod[1].contains(':') && node[1].contains(':'), "{pod:?} on {node:?}");
+    let node =
+        lines(&kubectl, "node/agent-1", ".status.addresses[?(@.type==\"InternalIP\")].address")?;
+    ensure!(
+        pod.len() == 2 && node.len() == 2 && pod[1].contains(':') && node[1].contains(':'),
+        "{pod:?} on {node:?}"
+    );
     let is_answered = |family: &str, url: &str| {
-        kubectl.run(&["exec", "asker", "--", "curl", "-gsf", "-m", "1", family, "-o", "/dev/null", url]).is_ok()
+        kubectl
+            .run(&[
+                "exec",
+                "asker",
+                "--",
+                "curl",
+                "-gsf",
+                "-m",
+                "1",
+                family,
+                "-o",
+                "/dev/null",
+                url,
+            ])
+            .is_ok()
     };
     let pod = &pod[1];
     let node = &node[1];
-    for url in [format!("http://[{pod}]"), format!("http://[{node}]:30080"), format!("http://[{node}]:8080"), "http://web".into()]
-    {
-        eventually(DEADLINE, &format!("{url} answers over IPv6"), || Ok(is_answered("-6", &url).then_some(())))?;
+    for url in [
+        format!("http://[{pod}]"),
+        format!("http://[{node}]:30080"),
+        format!("http://[{node}]:8080"),
+        "http://web".into(),
+    ] {
+        eventually(DEADLINE, &format!("{url} answers over IPv6"), || {
+            Ok(is_answered("-6", &url).then_some(()))
+        })?;
     }
-    eventually(DEADLINE, "http://web answers over IPv4", || Ok(is_answered("-4", "http://web").then_some(())))?;
+    eventually(DEADLINE, "http://web answers over IPv4", || {
+        Ok(is_answered("-4", "http://web").then_some(()))
+    })?;
     kubectl.run_with(&["apply", "-f", "-"], DENY_INGRESS)?;
     for family in ["-4", "-6"] {
-        eventually(DEADLINE, "the policy holds", || Ok((!is_answered(family, "http://web")).then_some(())))?;
+        eventually(DEADLINE, "the policy holds", || {
+            Ok((!is_answered(family, "http://web")).then_some(()))
+        })?;
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Tests of changes on the host: the API port is already in use, or the binary of a running cluster is replaced with the same or
-//! a different version.
+//! Tests of changes on the host: the API port is already in use, or the binary of a running cluster
+//! is replaced with the same or a different version.
 
 use std::{fs::OpenOptions, io::Write, net::TcpListener, path::Path, time::Duration};
 
@@ -16,21 +16,35 @@ const DEADLINE: Duration = Duration::from_secs(120);
 /// Printed by `kontiki up` when it upgrades nodes.
 const REPLACED: &str = "nodes ran another version";
 
-/// A port conflict is reported immediately, and a retry can use another port. Nodes keep running and can restart after the binary
-/// is replaced. The next `up` rolls out a new version, simulated by appending a byte, and keeps the data.
+/// A port conflict is reported immediately, and a retry can use another port. Nodes keep running
+/// and can restart after the binary is replaced. The next `up` rolls out a new version, simulated
+/// by appending a byte, and keeps the data.
 pub fn cluster_survives_replacement_of_its_binary(binary: &Path, place: &Place) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let program = directory.path().join("kontiki");
     let newer = directory.path().join("newer");
     for copy in [&program, &newer] {
-        std::fs::copy(binary, copy).with_context(|| format!("copy the program to {}", copy.display()))?;
+        std::fs::copy(binary, copy)
+            .with_context(|| format!("copy the program to {}", copy.display()))?;
     }
     let cluster = Cluster::prepare(&program, place, SIZE, &registry::mirrors())?;
     let taken = TcpListener::bind(("127.0.0.1", place.port))?;
     let refused = cluster.up().err().context("started on a port that is taken")?.to_string();
     ensure!(refused.contains("--port"), "{refused}");
     let other = (place.port + 1).to_string();
-    let up = || cluster.run(&["up", "--name", &cluster.name, "--port", &other, "--servers", "1", "--agents", "1"]);
+    let up = || {
+        cluster.run(&[
+            "up",
+            "--name",
+            &cluster.name,
+            "--port",
+            &other,
+            "--servers",
+            "1",
+            "--agents",
+            "1",
+        ])
+    };
     up()?;
     drop(taken);
 
@@ -39,7 +53,10 @@ pub fn cluster_survives_replacement_of_its_binary(binary: &Path, place: &Place) 
     cluster.act("crash", "agent-1")?;
     let runs = || Ok((!cluster.processes("agent-1", "agent")?.is_empty()).then_some(()));
     eventually(DEADLINE, "the agent runs again", runs)?;
-    ensure!(init(&cluster.records(), "agent-1")? == before, "the agent crash restarted the whole node, including its containers");
+    ensure!(
+        init(&cluster.records(), "agent-1")? == before,
+        "the agent crash restarted the whole node, including its containers"
+    );
     cluster.act("kill", "agent-1")?;
     eventually(DEADLINE, "the node is started again", || {
         Ok(init(&cluster.records(), "agent-1").ok().filter(|now| *now != before))
@@ -56,6 +73,9 @@ pub fn cluster_survives_replacement_of_its_binary(binary: &Path, place: &Place) 
     let before = of_nodes();
     let output = up()?;
     ensure!(output.contains(&format!("2 {REPLACED}")), "{output}");
-    ensure!(before.iter().zip(of_nodes()).all(|(before, now)| now.is_some() && *before != now), "a node runs the old version");
+    ensure!(
+        before.iter().zip(of_nodes()).all(|(before, now)| now.is_some() && *before != now),
+        "a node runs the old version"
+    );
     kubectl.run(&["get", "namespace", "kept"]).map(drop)
 }

@@ -1,7 +1,8 @@
-//! Chaos tests: a loaded cluster keeps its guarantees while nodes are killed, stopped, partitioned and rebooted.
+//! Chaos tests: a loaded cluster keeps its guarantees while nodes are killed, stopped, partitioned
+//! and rebooted.
 //!
-//! `make test` runs the short scenarios. `make chaos` runs all of them, or the one that `SCENARIO` names.
-//! A failed scenario prints its seed; setting `SEED` to it replays the run.
+//! `make test` runs the short scenarios. `make chaos` runs all of them, or the one that `SCENARIO`
+//! names. A failed scenario prints its seed; setting `SEED` to it replays the run.
 
 mod commands;
 mod dual_stack;
@@ -31,34 +32,52 @@ const SERVERS: Size = Size { servers: 3, agents: 0 };
 
 pub fn cases() -> Vec<Case> {
     let scenario = |scenario: Scenario| {
-        Case::new(scenario.name, move |host| try_one(host, &scenario)).skip_if(disk::lacking().filter(|_| scenario.disks))
+        Case::new(scenario.name, move |host| try_one(host, &scenario))
+            .skip_if(disk::lacking().filter(|_| scenario.disks))
     };
     let with_disks = |name: &str, test: Test| Case::new(name, test).skip_if(disk::lacking());
     let mut cases = vec![
         scenario(SHORT),
         scenario(SHORT_POWER),
-        with_disks("short-store", |_| store_alone::store_stays_durable_and_consistent_under_faults(1, seed()?)),
-        with_disks("disks_that_ignore_fsync_are_detected", |_| store_alone::disks_that_ignore_fsync_are_detected(seed()?)),
-        with_disks("flushed_data_survives_a_power_cut", |host| one_member::flushed_data_survives_a_power_cut(&host.place())),
+        with_disks("short-store", |_| {
+            store_alone::store_stays_durable_and_consistent_under_faults(1, seed()?)
+        }),
+        with_disks("disks_that_ignore_fsync_are_detected", |_| {
+            store_alone::disks_that_ignore_fsync_are_detected(seed()?)
+        }),
+        with_disks("flushed_data_survives_a_power_cut", |host| {
+            one_member::flushed_data_survives_a_power_cut(&host.place())
+        }),
         Case::new("a_lost_node_is_replaced_and_cleans_up", lose_a_node),
         Case::new("node_resyncs_after_store_restore", restore),
         Case::new("pods_communicate_over_ipv4_and_ipv6", run_dual_stack),
         Case::new("kind_config_is_applied_and_status_is_reported", commands),
         Case::new("cluster_survives_replacement_of_its_binary", |host| {
-            host_changes::cluster_survives_replacement_of_its_binary(&binary().context("no binary")?, &host.place())
+            host_changes::cluster_survives_replacement_of_its_binary(
+                &binary().context("no binary")?,
+                &host.place(),
+            )
         }),
     ];
     if std::env::var_os("KONTIKI_CHAOS").is_some() {
         cases.extend(LONG.map(scenario));
         cases.push(with_disks("store", |_| {
-            store_alone::store_stays_durable_and_consistent_under_faults(store_alone::ROUNDS, seed()?)
+            store_alone::store_stays_durable_and_consistent_under_faults(
+                store_alone::ROUNDS,
+                seed()?,
+            )
         }));
     }
     cases
 }
 
 fn lose_a_node(host: &Host) -> Result<()> {
-    let cluster = Cluster::prepare(&binary().context("no binary")?, &host.place(), node_loss::SIZE, &registry::mirrors())?;
+    let cluster = Cluster::prepare(
+        &binary().context("no binary")?,
+        &host.place(),
+        node_loss::SIZE,
+        &registry::mirrors(),
+    )?;
     let cluster = cluster.with(&node_loss::SETTINGS);
     cluster.up()?;
     let _registry = start_registry(&cluster)?;
@@ -66,7 +85,12 @@ fn lose_a_node(host: &Host) -> Result<()> {
 }
 
 fn run_dual_stack(host: &Host) -> Result<()> {
-    let cluster = Cluster::prepare(&binary().context("no binary")?, &host.place(), dual_stack::SIZE, &registry::mirrors())?;
+    let cluster = Cluster::prepare(
+        &binary().context("no binary")?,
+        &host.place(),
+        dual_stack::SIZE,
+        &registry::mirrors(),
+    )?;
     let cluster = cluster.with(&dual_stack::SETTINGS);
     cluster.up()?;
     let _registry = start_registry(&cluster)?;
@@ -74,12 +98,22 @@ fn run_dual_stack(host: &Host) -> Result<()> {
 }
 
 fn commands(host: &Host) -> Result<()> {
-    let cluster = Cluster::prepare(&binary().context("no binary")?, &host.place(), commands::SIZE, &registry::mirrors())?;
+    let cluster = Cluster::prepare(
+        &binary().context("no binary")?,
+        &host.place(),
+        commands::SIZE,
+        &registry::mirrors(),
+    )?;
     commands::kind_config_is_applied_and_status_is_reported(&cluster)
 }
 
 fn restore(host: &Host) -> Result<()> {
-    let cluster = Cluster::start(&binary().context("no binary")?, &host.place(), restored::SIZE, &registry::mirrors())?;
+    let cluster = Cluster::start(
+        &binary().context("no binary")?,
+        &host.place(),
+        restored::SIZE,
+        &registry::mirrors(),
+    )?;
     restored::node_resyncs_after_store_restore(&cluster)
 }
 
@@ -98,13 +132,19 @@ fn seed() -> Result<u64> {
 /// Runs a scenario on its own cluster, so that leftovers cannot affect other scenarios.
 fn try_one(host: &Host, scenario: &Scenario) -> Result<()> {
     let seed = seed()?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let size = match (scenario.disks, scenario.name.starts_with("short")) {
         (true, true) => ALONE,
         (true, false) => SERVERS,
         _ => SIZE,
     };
-    let cluster = Cluster::prepare(&binary().context("no binary")?, &host.place(), size, &registry::mirrors())?;
+    let cluster = Cluster::prepare(
+        &binary().context("no binary")?,
+        &host.place(),
+        size,
+        &registry::mirrors(),
+    )?;
     let mut disks = Vec::new();
     if scenario.disks {
         for server in cluster.records().servers() {
@@ -113,7 +153,8 @@ fn try_one(host: &Host, scenario: &Scenario) -> Result<()> {
         }
     }
     let ran = run_on(&runtime, &cluster, &disks, scenario, seed);
-    // Stop first: the servers' namespaces keep the disks mounted, which prevents removing the cluster's directory.
+    // Stop first: the servers' namespaces keep the disks mounted, which prevents removing the
+    // cluster's directory.
     let stopped = cluster.stop();
     drop(disks);
     let outcome = ran.with_context(|| format!("SEED={seed}"))?;

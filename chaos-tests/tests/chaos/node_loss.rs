@@ -17,8 +17,8 @@ use serde_json::Value;
 
 /// One server is enough, because only an agent fails.
 pub const SIZE: Size = Size { servers: 1, agents: 2 };
-/// Shortens the node monitor grace period from the Kubernetes default of 50 s. Heartbeats are sent every 10 s, and may be late on
-/// a busy machine.
+/// Shortens the node monitor grace period from the Kubernetes default of 50 s. Heartbeats are sent
+/// every 10 s, and may be late on a busy machine.
 pub const SETTINGS: [(&str, &str); 1] = [("KONTIKI_NODE_MONITOR_GRACE_PERIOD_SECONDS", "20")];
 const DEADLINE: Duration = Duration::from_secs(120);
 const SERVED: &str = r#"
@@ -61,48 +61,77 @@ fn is(object: &Value, condition: &str, status: &str) -> bool {
 
 fn taints(node: &Value) -> Vec<(String, String)> {
     let text = |taint: &Value, field: &str| taint[field].as_str().unwrap_or_default().to_owned();
-    node["spec"]["taints"].as_array().into_iter().flatten().map(|taint| (text(taint, "key"), text(taint, "effect"))).collect()
+    node["spec"]["taints"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|taint| (text(taint, "key"), text(taint, "effect")))
+        .collect()
 }
 
 /// Addresses of endpoints that are ready.
 fn endpoints(kubectl: &Kubectl) -> Result<Vec<String>> {
     let slices = kubectl.get(&["endpointslices", "-l", "kubernetes.io/service-name=spread"])?;
-    let all =
-        slices["items"].as_array().into_iter().flatten().flat_map(|slice| slice["endpoints"].as_array().into_iter().flatten());
+    let all = slices["items"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .flat_map(|slice| slice["endpoints"].as_array().into_iter().flatten());
     let ready = all.filter(|endpoint| endpoint["conditions"]["ready"] == true);
     Ok(ready.filter_map(|endpoint| endpoint["addresses"][0].as_str().map(str::to_owned)).collect())
 }
 
-/// Isolates one of two agents until its pod is replaced, then checks that the agent removes the evicted pod after rejoining.
-/// Requests from the other node may fail only until the lost endpoint is removed.
+/// Isolates one of two agents until its pod is replaced, then checks that the agent removes the
+/// evicted pod after rejoining. Requests from the other node may fail only until the lost endpoint
+/// is removed.
 pub fn lost_node_pods_are_replaced_and_cleaned_up_on_rejoin(cluster: &Cluster) -> Result<()> {
     let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
     let records = cluster.records();
-    eventually(DEADLINE, "a service account", || kubectl.run(&["get", "serviceaccount", "default"]).map(Some))?;
+    eventually(DEADLINE, "a service account", || {
+        kubectl.run(&["get", "serviceaccount", "default"]).map(Some)
+    })?;
     kubectl.run_with(&["apply", "-f", "-"], SERVED)?;
     kubectl.run(&["rollout", "status", "deployment/spread", "--timeout=120s"])?;
     let before = pods(&kubectl)?;
     let lost = "agent-2";
     let kept = "agent-1";
-    ensure!(on(&before, lost).len() == 1 && on(&before, kept).len() == 1, "the pods are not spread");
+    ensure!(
+        on(&before, lost).len() == 1 && on(&before, kept).len() == 1,
+        "the pods are not spread"
+    );
     let doomed = on(&before, lost)[0].clone();
     let uid = doomed["metadata"]["uid"].as_str().context("no uid")?.to_owned();
     let address = doomed["status"]["podIP"].as_str().context("no address of the pod")?;
     let clock = Clock::start();
     let mut requests = Requests::new();
-    let service = kubectl.get(&["service", "spread"])?["spec"]["clusterIP"].as_str().context("no address")?.to_owned();
-    requests.from_node(&records, clock, kept, SocketAddr::new(service.parse()?, 80), Duration::from_millis(50));
+    let service = kubectl.get(&["service", "spread"])?["spec"]["clusterIP"]
+        .as_str()
+        .context("no address")?
+        .to_owned();
+    requests.from_node(
+        &records,
+        clock,
+        kept,
+        SocketAddr::new(service.parse()?, 80),
+        Duration::from_millis(50),
+    );
 
     cluster.act("isolate", lost)?;
     let began = Instant::now();
-    let after = |what: &str| println!("{what} {:.1} s after the node was cut off", began.elapsed().as_secs_f64());
+    let after = |what: &str| {
+        println!("{what} {:.1} s after the node was cut off", began.elapsed().as_secs_f64())
+    };
     let node = eventually(DEADLINE, "the node is not ready", || {
         let node = kubectl.get(&["node", lost])?;
         Ok((is(&node, "Ready", "Unknown") && taints(&node).len() >= 2).then_some(node))
     })?;
     after("tainted");
     for effect in ["NoSchedule", "NoExecute"] {
-        ensure!(taints(&node).contains(&("node.kubernetes.io/unreachable".into(), effect.into())), "{:?}", taints(&node));
+        ensure!(
+            taints(&node).contains(&("node.kubernetes.io/unreachable".into(), effect.into())),
+            "{:?}",
+            taints(&node)
+        );
     }
     eventually(DEADLINE, "its endpoint is gone", || {
         Ok((!endpoints(&kubectl)?.iter().any(|endpoint| endpoint == address)).then_some(()))
@@ -115,7 +144,8 @@ pub fn lost_node_pods_are_replaced_and_cleaned_up_on_rejoin(cluster: &Cluster) -
     let mut moments = vec![("forgotten", gone)];
     eventually(DEADLINE, "another pod runs elsewhere", || {
         let now = pods(&kubectl)?;
-        Ok((on(&now, kept).iter().filter(|pod| is(pod, "Ready", "True")).count() == 2).then_some(()))
+        Ok((on(&now, kept).iter().filter(|pod| is(pod, "Ready", "True")).count() == 2)
+            .then_some(()))
     })?;
     after("replaced");
     moments.push(("replaced", clock.now()));
@@ -143,30 +173,44 @@ pub fn lost_node_pods_are_replaced_and_cleaned_up_on_rejoin(cluster: &Cluster) -
     moments.push(("scaled", clock.now()));
     requests.stop();
     let all = requests.record.all();
-    let late: Vec<_> = all.iter().filter(|request| request.began > gone && request.failure.is_some()).collect();
+    let late: Vec<_> =
+        all.iter().filter(|request| request.began > gone && request.failure.is_some()).collect();
     let failed = all.iter().filter(|request| request.failure.is_some()).count();
     println!("{failed} of {} requests failed, all before the endpoint was gone", all.len());
-    ensure!(late.is_empty(), "requests failed after the endpoint {address} was removed: {late:?} ({moments:?})");
-    // Runs after the requests have stopped, because pausing a node that hosts endpoints would make requests fail.
+    ensure!(
+        late.is_empty(),
+        "requests failed after the endpoint {address} was removed: {late:?} ({moments:?})"
+    );
+    // Runs after the requests have stopped, because pausing a node that hosts endpoints would make
+    // requests fail.
     pause_stop_and_kill(cluster, lost)
 }
 
-/// A paused node freezes, a stopped node stays down until started, and a killed node restarts automatically.
+/// A paused node freezes, a stopped node stays down until started, and a killed node restarts
+/// automatically.
 fn pause_stop_and_kill(cluster: &Cluster, node: &str) -> Result<()> {
     let records = cluster.records();
     let before = init(&records, node)?;
-    let is_stopped = || -> Result<bool> { Ok(std::fs::read_to_string(format!("/proc/{before}/stat"))?.contains(") T ")) };
+    let is_stopped = || -> Result<bool> {
+        Ok(std::fs::read_to_string(format!("/proc/{before}/stat"))?.contains(") T "))
+    };
     cluster.act("pause", node)?;
     eventually(DEADLINE, "the node stands still", || Ok(is_stopped()?.then_some(())))?;
     cluster.act("resume", node)?;
     eventually(DEADLINE, "the node goes on", || Ok((!is_stopped()?).then_some(())))?;
     cluster.act("kill", node)?;
-    eventually(DEADLINE, "the node is back", || Ok(init(&records, node).ok().filter(|now| *now != before)))?;
+    eventually(DEADLINE, "the node is back", || {
+        Ok(init(&records, node).ok().filter(|now| *now != before))
+    })?;
     cluster.act("stop", node)?;
     ensure!(init(&records, node).is_err(), "{node} still runs");
     cluster.act("start", node)?;
     eventually(DEADLINE, "the node runs again", || Ok(init(&records, node).ok()))?;
-    let unknown = cluster.act("stop", "nobody").err().context("a node that is not there was stopped")?.to_string();
+    let unknown = cluster
+        .act("stop", "nobody")
+        .err()
+        .context("a node that is not there was stopped")?
+        .to_string();
     ensure!(unknown.contains("has no node nobody; it has server-1, agent-1, agent-2"), "{unknown}");
     Ok(())
 }

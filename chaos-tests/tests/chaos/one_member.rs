@@ -10,7 +10,8 @@ use kontiki_chaos_tests::{
     registry,
 };
 
-/// Number of keys to write. It exceeds [`FLUSH`], so that some writes are flushed and others exist only in the log.
+/// Number of keys to write. It exceeds [`FLUSH`], so that some writes are flushed and others exist
+/// only in the log.
 const WRITES: usize = 25;
 /// Number of entries after which the member flushes its state and truncates its log.
 const FLUSH: &str = "10";
@@ -34,7 +35,9 @@ impl Member {
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
         command.arg(format!("--initial-cluster=one={peer}"));
         let member = Self { _process: Running::start_quietly(&mut command)?, endpoint };
-        eventually(DEADLINE, "the member answers", || member.etcdctl(&["get", "nothing"]).map(Some))?;
+        eventually(DEADLINE, "the member answers", || {
+            member.etcdctl(&["get", "nothing"]).map(Some)
+        })?;
         Ok(member)
     }
 
@@ -49,11 +52,13 @@ impl Member {
 /// Whether RocksDB has flushed an SST file under this directory.
 fn has_table(directory: &Path) -> bool {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.map(|entry| entry.path()).any(|path| path.extension().is_some_and(|end| end == "sst") || has_table(&path))
+    entries
+        .map(|entry| entry.path())
+        .any(|path| path.extension().is_some_and(|end| end == "sst") || has_table(&path))
 }
 
-/// Data that a member has flushed and truncated from its log survives a power failure. Writes to a new disk until a flush occurs,
-/// discards unsynced data, and restarts the member.
+/// Data that a member has flushed and truncated from its log survives a power failure. Writes to a
+/// new disk until a flush occurs, discards unsynced data, and restarts the member.
 pub fn flushed_data_survives_a_power_cut(place: &Place) -> Result<()> {
     for seed in SEEDS {
         let directory = tempfile::tempdir()?;
@@ -68,10 +73,15 @@ pub fn flushed_data_survives_a_power_cut(place: &Place) -> Result<()> {
         disk.power_off();
         drop(member);
         disk.power_on(seed);
-        let member = Member::start(&data, place.port).with_context(|| format!("after the power cut, seed {seed}"))?;
+        let member = Member::start(&data, place.port)
+            .with_context(|| format!("after the power cut, seed {seed}"))?;
         let keys = member.etcdctl(&["get", "", "--from-key", "--keys-only"])?;
         let there = keys.lines().filter(|line| !line.is_empty()).count();
-        ensure!(there == WRITES + 1, "{there} of {} keys are there after the power cut, seed {seed}", WRITES + 1);
+        ensure!(
+            there == WRITES + 1,
+            "{there} of {} keys are there after the power cut, seed {seed}",
+            WRITES + 1
+        );
     }
     Ok(())
 }

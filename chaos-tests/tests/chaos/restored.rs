@@ -13,13 +13,18 @@ use serde_json::json;
 pub const SIZE: Size = Size { servers: 1, agents: 1 };
 const DEADLINE: Duration = Duration::from_secs(120);
 const MEMBER: &str = "10.89.0.11";
-/// Number of objects created after the snapshot. They put the agent's last observed revision ahead of the restored store.
+/// Number of objects created after the snapshot. They put the agent's last observed revision ahead
+/// of the restored store.
 const FORGOTTEN: usize = 100;
 
 /// Creates a pod on the agent and waits until the kubelet reports its status.
 fn create_pod_and_await_status(kubectl: &Kubectl, name: &str) -> Result<()> {
     let container = json!({"name": "c", "image": "nothing:1", "imagePullPolicy": "Never"});
-    let spec = json!({"nodeName": "agent-1", "terminationGracePeriodSeconds": 0, "containers": [container]});
+    let spec = json!({
+        "nodeName": "agent-1",
+        "terminationGracePeriodSeconds": 0,
+        "containers": [container],
+    });
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
     kubectl.run_with(&["create", "-f", "-"], &pod.to_string())?;
     eventually(DEADLINE, &format!("the node looks after {name}"), || {
@@ -27,23 +32,40 @@ fn create_pod_and_await_status(kubectl: &Kubectl, name: &str) -> Result<()> {
     })
 }
 
-/// A running node resyncs with a store restored by `kontiki snapshot restore`, even though the node has already observed
-/// revisions newer than the snapshot.
+/// A running node resyncs with a store restored by `kontiki snapshot restore`, even though the node
+/// has already observed revisions newer than the snapshot.
 pub fn node_resyncs_after_store_restore(cluster: &Cluster) -> Result<()> {
     let kubectl = Kubectl::new(&program()?, &cluster.kubeconfig);
-    eventually(DEADLINE, "a service account", || kubectl.run(&["get", "serviceaccount", "default"]).map(Some))?;
+    eventually(DEADLINE, "a service account", || {
+        kubectl.run(&["get", "serviceaccount", "default"]).map(Some)
+    })?;
     let pki = cluster.state().join(&cluster.name).join("pki");
     let snapshot = cluster.folder().join("snapshot");
     let mut save = Command::new("ip");
-    save.args(["netns", "exec", &format!("kontiki-{}", cluster.name)]).arg(binary().context("no binary")?);
+    save.args(["netns", "exec", &format!("kontiki-{}", cluster.name)])
+        .arg(binary().context("no binary")?);
     save.args(["snapshot", "save", "--endpoint", &format!("https://{MEMBER}:2379")]).arg(&snapshot);
-    for (flag, file) in [("--cacert", "store-ca.crt"), ("--cert", "store-client.crt"), ("--key", "store-client.key")] {
+    for (flag, file) in [
+        ("--cacert", "store-ca.crt"),
+        ("--cert", "store-client.crt"),
+        ("--key", "store-client.key"),
+    ] {
         save.arg(flag).arg(pki.join(file));
     }
     text(&save.output()?).context("save a snapshot")?;
 
-    let map = |number| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("forgotten-{number}")}});
-    let maps = json!({"apiVersion": "v1", "kind": "List", "items": (0..FORGOTTEN).map(map).collect::<Vec<_>>()});
+    let map = |number| {
+        json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": format!("forgotten-{number}")},
+        })
+    };
+    let maps = json!({
+        "apiVersion": "v1",
+        "kind": "List",
+        "items": (0..FORGOTTEN).map(map).collect::<Vec<_>>(),
+    });
     kubectl.run_with(&["create", "-f", "-"], &maps.to_string())?;
     create_pod_and_await_status(&kubectl, "before")?;
 

@@ -19,11 +19,14 @@ fn expect(steps: &[Step], seed: u64, wanted: impl FnOnce(Outcome) -> Result<()>)
     let directory = tempfile::tempdir()?;
     let outcome = run(&binary().context("no binary")?, directory.path(), steps, seed);
     let outcome = outcome.inspect(|outcome| println!("SEED={seed}: {}", outcome.summary));
-    outcome.and_then(wanted).with_context(|| format!("SEED={seed}; the trace and the logs are in {}", directory.keep().display()))
+    outcome.and_then(wanted).with_context(|| {
+        format!("SEED={seed}; the trace and the logs are in {}", directory.keep().display())
+    })
 }
 
-/// No acknowledged write is lost and every response is consistent. Each round kills, powers off, pauses and partitions members,
-/// while clients of all three read, write, watch, hold leases and compact.
+/// No acknowledged write is lost and every response is consistent. Each round kills, powers off,
+/// pauses and partitions members, while clients of all three read, write, watch, hold leases and
+/// compact.
 pub fn store_stays_durable_and_consistent_under_faults(rounds: usize, seed: u64) -> Result<()> {
     expect(&schedule(rounds, seed), seed, |outcome| match outcome.finding {
         Some(finding) => bail!(finding),
@@ -33,11 +36,15 @@ pub fn store_stays_durable_and_consistent_under_faults(rounds: usize, seed: u64)
 
 /// Verifies the checkers: they must detect disks that lose acknowledged writes on power failure.
 pub fn disks_that_ignore_fsync_are_detected(seed: u64) -> Result<()> {
-    let step = Step { fault: Fault::PowerCutOfLyingDisks, after_leader: 0, longer: Duration::ZERO, seed };
+    let step =
+        Step { fault: Fault::PowerCutOfLyingDisks, after_leader: 0, longer: Duration::ZERO, seed };
     expect(&[step], seed, |outcome| {
         let finding = outcome.finding.context("writes were lost, and no check has noticed")?;
         // Any of these checkers may be the first to detect the reused revisions.
-        ensure!(["watch:", "past:", "linearizability:"].iter().any(|check| finding.starts_with(check)), "{finding}");
+        ensure!(
+            ["watch:", "past:", "linearizability:"].iter().any(|check| finding.starts_with(check)),
+            "{finding}"
+        );
         Ok(())
     })
 }

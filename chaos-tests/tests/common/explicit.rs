@@ -1,4 +1,5 @@
-//! Three servers and an agent, with certificates and membership set explicitly by flags. Release 0.1.0 accepts the same flags.
+//! Three servers and an agent, with certificates and membership set explicitly by flags. Release
+//! 0.1.0 accepts the same flags.
 
 use std::net::IpAddr;
 
@@ -10,7 +11,8 @@ use kontiki_chaos_tests::{
     machine::{Machine, NO_DISK_EVICTION},
 };
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, SanType,
 };
 use serde_json::json;
 
@@ -21,8 +23,8 @@ resources:
     providers: [{aesgcm: {keys: [{name: own, secret: MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=}]}}]
 ";
 
-/// The cluster's machines. Their files, such as `ca.crt`, `store-ca.crt`, `s1-store.crt` and `s1.kubeconfig`, are in the host's
-/// directory.
+/// The cluster's machines. Their files, such as `ca.crt`, `store-ca.crt`, `s1-store.crt` and
+/// `s1.kubeconfig`, are in the host's directory.
 pub struct Explicit<'a> {
     host: &'a Host,
     pub servers: [Machine<'a>; 3],
@@ -30,9 +32,14 @@ pub struct Explicit<'a> {
 }
 
 impl<'a> Explicit<'a> {
-    /// Boots the machines and writes their certificates and configuration, without starting a server or agent.
+    /// Boots the machines and writes their certificates and configuration, without starting a
+    /// server or agent.
     pub fn new(host: &'a Host, kubelet_configuration: &str) -> Result<Self> {
-        let servers = [Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?, Machine::new(host, "s3", 3)?];
+        let servers = [
+            Machine::new(host, "s1", 1)?,
+            Machine::new(host, "s2", 2)?,
+            Machine::new(host, "s3", 3)?,
+        ];
         let agent = Machine::new(host, "agent", 4)?;
         let ca = authority(host, "ca")?;
         let store_ca = authority(host, "store-ca")?;
@@ -45,8 +52,14 @@ impl<'a> Explicit<'a> {
             let kubeconfig = json!({
                 "apiVersion": "v1",
                 "kind": "Config",
-                "clusters": [{ "name": "test", "cluster": { "server": server.url(), "certificate-authority": "ca.crt" } }],
-                "users": [{ "name": "admin", "user": { "client-certificate": "admin.crt", "client-key": "admin.key" } }],
+                "clusters": [{
+                    "name": "test",
+                    "cluster": { "server": server.url(), "certificate-authority": "ca.crt" },
+                }],
+                "users": [{
+                    "name": "admin",
+                    "user": { "client-certificate": "admin.crt", "client-key": "admin.key" },
+                }],
                 "contexts": [{ "name": "test", "context": { "cluster": "test", "user": "admin" } }],
                 "current-context": "test",
             });
@@ -63,7 +76,11 @@ impl<'a> Explicit<'a> {
     pub fn server_line(&self, index: usize) -> String {
         let files = self.host.directory().display();
         let Machine { name, address, .. } = &self.servers[index];
-        let members = self.servers.each_ref().map(|server| format!("{}=https://{}:2380", server.name, server.address)).join(",");
+        let members = self
+            .servers
+            .each_ref()
+            .map(|server| format!("{}=https://{}:2380", server.name, server.address))
+            .join(",");
         format!(
             "server --name {name} --advertise-address {address} --data-dir /var/lib/kontiki/store --initial-cluster {members}
              --store-ca-file {files}/store-ca.crt --store-cert-file {files}/{name}-store.crt
@@ -92,14 +109,17 @@ impl<'a> Explicit<'a> {
 
     /// kubectl for one server.
     pub fn kubectl(&self, index: usize) -> Result<Kubectl> {
-        let kubeconfig = self.host.directory().join(format!("{}.kubeconfig", self.servers[index].name));
+        let kubeconfig =
+            self.host.directory().join(format!("{}.kubeconfig", self.servers[index].name));
         Ok(Kubectl::new(&program()?, &kubeconfig))
     }
 
     /// Waits for a server's `/readyz`.
     pub fn wait_ready(&self, index: usize) -> Result<()> {
         let kubectl = self.kubectl(index)?;
-        let ready = eventually(DEADLINE, "the server is ready", || kubectl.run(&["get", "--raw", "/readyz"]).map(Some));
+        let ready = eventually(DEADLINE, "the server is ready", || {
+            kubectl.run(&["get", "--raw", "/readyz"]).map(Some)
+        });
         ready.map(drop).with_context(|| self.servers[index].log())
     }
 }
@@ -120,11 +140,18 @@ fn authority(host: &Host, name: &str) -> Result<Issuer<'static, KeyPair>> {
     Ok(Issuer::new(parameters, key))
 }
 
-fn leaf(host: &Host, ca: &Issuer<'_, KeyPair>, file: &str, (user, group): (&str, &str), addresses: &[&str]) -> Result<()> {
+fn leaf(
+    host: &Host,
+    ca: &Issuer<'_, KeyPair>,
+    file: &str,
+    (user, group): (&str, &str),
+    addresses: &[&str],
+) -> Result<()> {
     let key = KeyPair::generate()?;
     let mut parameters = parameters(user);
     parameters.distinguished_name.push(DnType::OrganizationName, group);
-    parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
+    parameters.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
     for address in addresses {
         parameters.subject_alt_names.push(SanType::IpAddress(address.parse::<IpAddr>()?));
     }

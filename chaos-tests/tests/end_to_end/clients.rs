@@ -37,7 +37,13 @@ const SCRIPT: &str = include_str!("python.py");
 pub fn python_client_works(fixture: &Fixture) -> Result<()> {
     let mut command = Command::new("timeout");
     command.args(["180", "python3", "-c", SCRIPT]).arg(&fixture.cluster.kubeconfig);
-    text(&command.env("PYTHONPATH", fixture.files.join("tools/python")).output().context("run python3")?).map(drop)
+    text(
+        &command
+            .env("PYTHONPATH", fixture.files.join("tools/python"))
+            .output()
+            .context("run python3")?,
+    )
+    .map(drop)
 }
 
 /// Helm installs, upgrades, rolls back and uninstalls a chart, each with `--wait`.

@@ -11,41 +11,56 @@ const IMAGE: &str = "nginx:1.21";
 fn run(kubectl: &Kubectl, name: &str, spec: &Value) -> Result<()> {
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
     kubectl.run_with(&["apply", "-f", "-"], &pod.to_string())?;
-    kubectl.run(&["wait", "--for=condition=Ready", "--timeout=120s", &format!("pod/{name}")]).map(drop)
+    kubectl
+        .run(&["wait", "--for=condition=Ready", "--timeout=120s", &format!("pod/{name}")])
+        .map(drop)
 }
 
 fn container(name: &str, script: &str) -> Value {
     json!({"name": name, "image": IMAGE, "command": ["sh", "-c", script]})
 }
 
-/// As on other runtimes, a non-root user can bind port 80 and start in a working directory that the image lacks, with or without
-/// user namespaces. A command killed by a real-time signal reports the right exit code.
+/// As on other runtimes, a non-root user can bind port 80 and start in a working directory that the
+/// image lacks, with or without user namespaces. A command killed by a real-time signal reports the
+/// right exit code.
 pub fn container_defaults_match_other_runtimes(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    // Skip `hostUsers: false` if the runtime lacks user namespaces. A separate test checks the event that reports this.
-    for &host_users in if USER_NAMESPACES.is_missing(&kubectl)? { &[true][..] } else { &[true, false] } {
+    // Skip `hostUsers: false` if the runtime lacks user namespaces. A separate test checks the
+    // event that reports this.
+    for &host_users in
+        if USER_NAMESPACES.is_missing(&kubectl)? { &[true][..] } else { &[true, false] }
+    {
         let mut server = container("c", "pwd; exec busybox httpd -f -p 80 -h /etc");
         server["workingDir"] = json!("/volume/new/folder");
         server["volumeMounts"] = json!([{"name": "volume", "mountPath": "/volume"}]);
         let volumes = json!([{"name": "volume", "emptyDir": {}}]);
         let security = json!({"runAsUser": 1000});
-        let spec = json!({"containers": [server], "volumes": volumes, "securityContext": security, "hostUsers": host_users,
-            "terminationGracePeriodSeconds": 1});
+        let spec = json!({
+            "containers": [server],
+            "volumes": volumes,
+            "securityContext": security,
+            "hostUsers": host_users,
+            "terminationGracePeriodSeconds": 1,
+        });
         run(&kubectl, "plain", &spec)?;
         eventually(DEADLINE, "a plain user serves port 80", || {
-            let output = kubectl.run(&["exec", "plain", "--", "wget", "-qO-", "http://127.0.0.1/hostname"]);
+            let output =
+                kubectl.run(&["exec", "plain", "--", "wget", "-qO-", "http://127.0.0.1/hostname"]);
             Ok(output.ok().filter(|name| name.trim() == "plain"))
         })?;
         ensure!(kubectl.run(&["logs", "plain"])?.trim() == "/volume/new/folder");
-        let killed = kubectl.run(&["exec", "plain", "--", "sh", "-c", "kill -37 $$"]).err().context("it goes on")?;
+        let killed = kubectl
+            .run(&["exec", "plain", "--", "sh", "-c", "kill -37 $$"])
+            .err()
+            .context("it goes on")?;
         ensure!(format!("{killed:#}").contains("165"), "{killed:#}");
         kubectl.run(&["delete", "pod", "plain"])?;
     }
     Ok(())
 }
 
-/// An image change restarts a container in place, even with `restartPolicy: Never`. Sidecars that ignore SIGTERM share the pod's
-/// grace period.
+/// An image change restarts a container in place, even with `restartPolicy: Never`. Sidecars that
+/// ignore SIGTERM share the pod's grace period.
 pub fn image_changes_in_place_and_sidecars_share_grace_period(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let deaf = "trap '' TERM; while true; do sleep 1; done";
@@ -54,8 +69,12 @@ pub fn image_changes_in_place_and_sidecars_share_grace_period(fixture: &Fixture)
         sidecar["restartPolicy"] = json!("Always");
         sidecar
     });
-    let spec = json!({"containers": [container("c", "sleep 600")], "initContainers": sidecars, "restartPolicy": "Never",
-        "terminationGracePeriodSeconds": 10});
+    let spec = json!({
+        "containers": [container("c", "sleep 600")],
+        "initContainers": sidecars,
+        "restartPolicy": "Never",
+        "terminationGracePeriodSeconds": 10,
+    });
     run(&kubectl, "changed", &spec)?;
     let ready_since = || {
         let pod = kubectl.get(&["pod", "changed"])?;

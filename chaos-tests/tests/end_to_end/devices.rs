@@ -67,8 +67,8 @@ spec:
           resources: {limits: {vendor.example/zeroes: "1"}}
 "#;
 
-/// Containers get exclusive devices from a device plugin and a DRA driver, both backed by `/dev/zero`. The devices are released
-/// when their pods are deleted.
+/// Containers get exclusive devices from a device plugin and a DRA driver, both backed by
+/// `/dev/zero`. The devices are released when their pods are deleted.
 pub fn device_plugin_and_dra_driver_allocate_devices(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let vendor = Vendor::start(&fixture.cluster.records(), NODE)?;
@@ -76,15 +76,23 @@ pub fn device_plugin_and_dra_driver_allocate_devices(fixture: &Fixture) -> Resul
         let status = kubectl.get(&["node", NODE])?["status"].clone();
         Ok((status["capacity"][RESOURCE].clone(), status["allocatable"][RESOURCE].clone()))
     };
-    eventually(DEADLINE, "the node has devices", || Ok((amounts()? == ("3".into(), "2".into())).then_some(())))?;
+    eventually(DEADLINE, "the node has devices", || {
+        Ok((amounts()? == ("3".into(), "2".into())).then_some(()))
+    })?;
 
     kubectl.run_with(&["apply", "-f", "-"], MANIFEST)?;
-    kubectl.run(&["wait", "--for=jsonpath={.status.readyReplicas}=2", "deployment/zeroes", "--timeout=120s"])?;
+    kubectl.run(&[
+        "wait",
+        "--for=jsonpath={.status.readyReplicas}=2",
+        "deployment/zeroes",
+        "--timeout=120s",
+    ])?;
     let pods = || kubectl.get(&["pods", "-l", "app=zeroes"]);
     let names = |phase: &str| -> Result<Vec<String>> {
         let pods = pods()?["items"].as_array().cloned().unwrap_or_default();
-        let wanted =
-            pods.into_iter().filter(|pod| pod["status"]["phase"] == phase && pod["metadata"]["deletionTimestamp"].is_null());
+        let wanted = pods.into_iter().filter(|pod| {
+            pod["status"]["phase"] == phase && pod["metadata"]["deletionTimestamp"].is_null()
+        });
         Ok(wanted.filter_map(|pod| pod["metadata"]["name"].as_str().map(str::to_owned)).collect())
     };
     let read = "echo $ZEROES; busybox head -c 4 /dev/zeroes | busybox od -A n -t d1";
@@ -93,13 +101,25 @@ pub fn device_plugin_and_dra_driver_allocate_devices(fixture: &Fixture) -> Resul
     let mut devices = running.iter().map(|pod| seen(pod)).collect::<Result<Vec<_>>>()?;
     devices.sort();
     ensure!(devices[0].starts_with("first\n") && devices[1].starts_with("second\n"), "{devices:?}");
-    ensure!(devices[0].split_whitespace().skip(1).eq(["0"; 4]), "the device cannot be read: {devices:?}");
-    ensure!(names("Pending")?.len() == 1, "exactly one pod should be Pending, because only two devices are healthy");
+    ensure!(
+        devices[0].split_whitespace().skip(1).eq(["0"; 4]),
+        "the device cannot be read: {devices:?}"
+    );
+    ensure!(
+        names("Pending")?.len() == 1,
+        "exactly one pod should be Pending, because only two devices are healthy"
+    );
 
     if !CDI_DEVICES.is_refused(&kubectl, "claiming")? {
         kubectl.run(&["wait", "--for=condition=Ready", "pod/claiming", "--timeout=120s"])?;
-        let claimed =
-            kubectl.run(&["exec", "claiming", "--", "sh", "-c", "echo $CLAIMED; test -c /dev/claimed && echo there"])?;
+        let claimed = kubectl.run(&[
+            "exec",
+            "claiming",
+            "--",
+            "sh",
+            "-c",
+            "echo $CLAIMED; test -c /dev/claimed && echo there",
+        ])?;
         ensure!(claimed == "one\nthere\n", "{claimed}");
     }
     let claim = kubectl.get(&["resourceclaims"])?["items"][0].clone();
@@ -108,22 +128,50 @@ pub fn device_plugin_and_dra_driver_allocate_devices(fixture: &Fixture) -> Resul
     ensure!(vendor.asked() == [format!("prepare {name}")], "{:?}", vendor.asked());
 
     kubectl.run(&["delete", "pod", "claiming", &running[0]])?;
-    kubectl.run(&["wait", "--for=jsonpath={.status.readyReplicas}=2", "deployment/zeroes", "--timeout=120s"])?;
+    kubectl.run(&[
+        "wait",
+        "--for=jsonpath={.status.readyReplicas}=2",
+        "deployment/zeroes",
+        "--timeout=120s",
+    ])?;
     eventually(DEADLINE, "the claim goes with its pod", || {
-        Ok(kubectl.get(&["resourceclaims"])?["items"].as_array().is_some_and(Vec::is_empty).then_some(()))
+        Ok(kubectl.get(&["resourceclaims"])?["items"]
+            .as_array()
+            .is_some_and(Vec::is_empty)
+            .then_some(()))
     })?;
-    ensure!(vendor.asked() == [format!("prepare {name}"), format!("unprepare {name}")], "{:?}", vendor.asked());
+    ensure!(
+        vendor.asked() == [format!("prepare {name}"), format!("unprepare {name}")],
+        "{:?}",
+        vendor.asked()
+    );
 
     let health = || -> Result<Vec<Value>> {
         let pods = pods()?["items"].as_array().cloned().unwrap_or_default();
-        let state = |pod: &Value| pod["status"]["containerStatuses"][0]["allocatedResourcesStatus"][0]["resources"][0].clone();
-        Ok(pods.iter().filter(|pod| pod["status"]["phase"] == "Running").map(|pod| state(pod)["health"].clone()).collect())
+        let state = |pod: &Value| {
+            pod["status"]["containerStatuses"][0]["allocatedResourcesStatus"][0]["resources"][0]
+                .clone()
+        };
+        Ok(pods
+            .iter()
+            .filter(|pod| pod["status"]["phase"] == "Running")
+            .map(|pod| state(pod)["health"].clone())
+            .collect())
     };
     ensure!(health()? == ["Healthy"; 2], "{:?}", health()?);
     drop(vendor);
-    eventually(DEADLINE, "its pods know that their devices are gone", || Ok((health()? == ["Unhealthy"; 2]).then_some(())))?;
-    eventually(DEADLINE, "the devices go with the vendor", || Ok((amounts()?.1 == "0").then_some(())))?;
-    kubectl.run(&["delete", "deployment/zeroes", "resourceclaimtemplate/large", "deviceclass/things"])?;
+    eventually(DEADLINE, "its pods know that their devices are gone", || {
+        Ok((health()? == ["Unhealthy"; 2]).then_some(()))
+    })?;
+    eventually(DEADLINE, "the devices go with the vendor", || {
+        Ok((amounts()?.1 == "0").then_some(()))
+    })?;
+    kubectl.run(&[
+        "delete",
+        "deployment/zeroes",
+        "resourceclaimtemplate/large",
+        "deviceclass/things",
+    ])?;
     kubectl.run(&["delete", "resourceslice/things", "--ignore-not-found"]).map(drop)
 }
 
@@ -166,8 +214,8 @@ spec:
   devices: [{name: only}]
 "#;
 
-/// A DeviceClass with `extendedResourceName` satisfies a pod's request through a generated claim, which is released when the pod
-/// terminates. The class is created after the pod.
+/// A DeviceClass with `extendedResourceName` satisfies a pod's request through a generated claim,
+/// which is released when the pod terminates. The class is created after the pod.
 pub fn dra_device_satisfies_extended_resource_request(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let vendor = Vendor::start(&fixture.cluster.records(), NODE)?;
@@ -181,7 +229,9 @@ pub fn dra_device_satisfies_extended_resource_request(fixture: &Fixture) -> Resu
     }
     kubectl.run(&["wait", "--for=condition=Ready", "pod/asking", "--timeout=120s"])?;
 
-    let seen = |container: &str| kubectl.run(&["exec", "asking", "-c", container, "--", "sh", "-c", "echo $CLAIMED"]);
+    let seen = |container: &str| {
+        kubectl.run(&["exec", "asking", "-c", container, "--", "sh", "-c", "echo $CLAIMED"])
+    };
     ensure!(
         (seen("with")?.as_str(), seen("without")?.as_str()) == ("one\n", "\n"),
         "only the requesting container should have the device"
@@ -191,17 +241,36 @@ pub fn dra_device_satisfies_extended_resource_request(fixture: &Fixture) -> Resu
     ensure!(name.starts_with("asking-extended-resources-"), "{claim}");
     ensure!(claim["metadata"]["ownerReferences"][0]["name"] == "asking", "{claim}");
     let mapping = serde_json::json!({
-        "containerName": "with", "resourceName": "vendor.example/things", "requestName": "container-1-request-0",
+        "containerName": "with",
+        "resourceName": "vendor.example/things",
+        "requestName": "container-1-request-0",
     });
-    let claim_status = kubectl.get(&["pod", "asking"])?["status"]["extendedResourceClaimStatus"].clone();
-    ensure!(claim_status == serde_json::json!({"resourceClaimName": name, "requestMappings": [mapping]}), "{claim_status}");
+    let claim_status =
+        kubectl.get(&["pod", "asking"])?["status"]["extendedResourceClaimStatus"].clone();
+    ensure!(
+        claim_status
+            == serde_json::json!({"resourceClaimName": name, "requestMappings": [mapping]}),
+        "{claim_status}"
+    );
 
     kubectl.run(&["exec", "asking", "-c", "with", "--", "sh", "-c", ": > /shared/end"])?;
-    kubectl.run(&["wait", "--for=jsonpath={.status.phase}=Succeeded", "pod/asking", "--timeout=120s"])?;
+    kubectl.run(&[
+        "wait",
+        "--for=jsonpath={.status.phase}=Succeeded",
+        "pod/asking",
+        "--timeout=120s",
+    ])?;
     eventually(DEADLINE, "the claim goes when its pod is over", || {
-        Ok(kubectl.get(&["resourceclaims"])?["items"].as_array().is_some_and(Vec::is_empty).then_some(()))
+        Ok(kubectl.get(&["resourceclaims"])?["items"]
+            .as_array()
+            .is_some_and(Vec::is_empty)
+            .then_some(()))
     })?;
-    ensure!(vendor.asked() == [format!("prepare {name}"), format!("unprepare {name}")], "{:?}", vendor.asked());
+    ensure!(
+        vendor.asked() == [format!("prepare {name}"), format!("unprepare {name}")],
+        "{:?}",
+        vendor.asked()
+    );
     kubectl.run(&["delete", "pod/asking", "deviceclass/things"])?;
     drop(vendor);
     kubectl.run(&["delete", "resourceslice/things", "--ignore-not-found"]).map(drop)

@@ -1,4 +1,5 @@
-//! Durability across power failures. `kill -9` cannot test this, because the page cache outlives the process.
+//! Durability across power failures. `kill -9` cannot test this, because the page cache outlives
+//! the process.
 
 use std::{
     fs::File,
@@ -28,7 +29,16 @@ impl Tracer {
         let mut command = Command::new(tools.join("usr/bin/strace"));
         command
             .env("LD_LIBRARY_PATH", libraries)
-            .args(["-f", "-ttt", "-T", "-e", "trace=fsync,fdatasync,sync_file_range", "-p", &pid.to_string(), "-o"])
+            .args([
+                "-f",
+                "-ttt",
+                "-T",
+                "-e",
+                "trace=fsync,fdatasync,sync_file_range",
+                "-p",
+                &pid.to_string(),
+                "-o",
+            ])
             .arg(&log)
             .stderr(File::create(log.with_extension("err"))?);
         Ok(Self { _process: Running::start(&mut command)?, log })
@@ -48,22 +58,27 @@ fn span(line: &str) -> Option<(f64, f64)> {
     let took: f64 = line.rsplit_once('<')?.1.strip_suffix('>')?.parse().ok()?;
     let succeeded = line.contains("= 0 ");
     let span = if call.starts_with("<...") { (at - took, at) } else { (at, at + took) };
-    (succeeded && (call.starts_with("<...") || call.starts_with('f') || call.starts_with("sync"))).then_some(span)
+    (succeeded && (call.starts_with("<...") || call.starts_with('f') || call.starts_with("sync")))
+        .then_some(span)
 }
 
 fn now() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
 }
 
-/// A write is acknowledged only after two of three members have it on disk. Uses strace to check that two members start and
-/// finish a sync between each request and its response.
+/// A write is acknowledged only after two of three members have it on disk. Uses strace to check
+/// that two members start and finish a sync between each request and its response.
 pub fn writes_are_acknowledged_after_quorum_fsync(fixture: &Fixture) -> Result<()> {
     let etcdctl = Etcdctl::new(&fixture.files, &fixture.cluster);
     let mut tracers = Vec::new();
     for node in SERVERS {
         let running = fixture.cluster.processes(node, "server")?;
         ensure!(running.len() == 1, "expected one server process on {node}, found {running:?}");
-        tracers.push(Tracer::start(&fixture.files, running[0], fixture.cluster.folder().join(format!("{node}.strace")))?);
+        tracers.push(Tracer::start(
+            &fixture.files,
+            running[0],
+            fixture.cluster.folder().join(format!("{node}.strace")),
+        )?);
     }
     eventually(DEADLINE, "every member is traced", || {
         etcdctl.run(0, &["put", "test/traced", "begin"])?;
@@ -83,9 +98,15 @@ pub fn writes_are_acknowledged_after_quorum_fsync(fixture: &Fixture) -> Result<(
     for (began, answered) in writes {
         let mut synced = 0;
         for tracer in &tracers {
-            synced += usize::from(tracer.syncs()?.iter().any(|(begin, end)| *begin >= began && *end <= answered));
+            synced += usize::from(
+                tracer.syncs()?.iter().any(|(begin, end)| *begin >= began && *end <= answered),
+            );
         }
-        ensure!(synced >= 2, "{synced} of three members synced between the request at {began} and the response at {answered}");
+        ensure!(
+            synced >= 2,
+            "{synced} of three members synced between the request at {began} and the response at \
+             {answered}"
+        );
     }
     etcdctl.run(0, &["del", "test/traced"]).map(drop)
 }

@@ -1,4 +1,5 @@
-//! API extensions: custom resources as owners and dependents, and resource metrics without metrics-server.
+//! API extensions: custom resources as owners and dependents, and resource metrics without
+//! metrics-server.
 
 use std::time::Duration;
 
@@ -58,20 +59,34 @@ fn run(kubectl: &Kubectl, arguments: &[&str]) -> Result<String> {
 fn object(kind: &str, name: &str, owner: Option<&str>) -> String {
     let version = if kind == "Widget" { "extensions.example.com/v1" } else { "v1" };
     let owner_version = "extensions.example.com/v1";
-    let owner = owner.map(|uid| format!(r#", "ownerReferences": [{{"apiVersion": "{owner_version}", "kind": "Widget", "name": "owner", "uid": "{uid}", "blockOwnerDeletion": true}}]"#));
+    let owner = owner.map(|uid| {
+        format!(
+            r#", "ownerReferences": [{{"apiVersion": "{owner_version}", "kind": "Widget", "name": "owner", "uid": "{uid}", "blockOwnerDeletion": true}}]"#
+        )
+    });
     format!(
         r#"{{"apiVersion": "{version}", "kind": "{kind}", "metadata": {{"name": "{name}", "namespace": "extensions"{}}}}}"#,
         owner.unwrap_or_default()
     )
 }
 
-/// Custom resources take part in garbage collection and namespace deletion. `kubectl top` and the HPA work without
-/// metrics-server.
+/// Custom resources take part in garbage collection and namespace deletion. `kubectl top` and the
+/// HPA work without metrics-server.
 pub fn custom_resources_and_metrics_api_work(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], EXTENSIONS)?;
-    kubectl.run(&["wait", "--for=condition=Established", "crd/widgets.extensions.example.com", "--timeout=120s"])?;
-    kubectl.run(&["wait", "--for=condition=Available", "apiservice/v1.extensions.example.com", "--timeout=120s"])?;
+    kubectl.run(&[
+        "wait",
+        "--for=condition=Established",
+        "crd/widgets.extensions.example.com",
+        "--timeout=120s",
+    ])?;
+    kubectl.run(&[
+        "wait",
+        "--for=condition=Available",
+        "apiservice/v1.extensions.example.com",
+        "--timeout=120s",
+    ])?;
     custom_resources_own_and_are_owned(&kubectl)?;
     resource_metrics_are_served(&kubectl)?;
     kubectl.run(&["delete", "namespace", "extensions", "--timeout=120s"])?;
@@ -80,13 +95,18 @@ pub fn custom_resources_and_metrics_api_work(fixture: &Fixture) -> Result<()> {
 
 fn custom_resources_own_and_are_owned(kubectl: &Kubectl) -> Result<()> {
     for (policy, remain) in [("background", false), ("foreground", false), ("orphan", true)] {
-        let created = kubectl.run_with(&["create", "-o", "json", "-f", "-"], &object("Widget", "owner", None))?;
-        let created: Value = serde_json::from_str(&created).context("parse what kubectl printed")?;
+        let created = kubectl
+            .run_with(&["create", "-o", "json", "-f", "-"], &object("Widget", "owner", None))?;
+        let created: Value =
+            serde_json::from_str(&created).context("parse what kubectl printed")?;
         let uid = created["metadata"]["uid"].as_str().context("no UID")?;
         for kind in ["Widget", "ConfigMap"] {
             kubectl.run_with(&["create", "-f", "-"], &object(kind, "owned", Some(uid)))?;
         }
-        run(kubectl, &["delete", "widget", "owner", &format!("--cascade={policy}"), "--timeout=120s"])?;
+        run(
+            kubectl,
+            &["delete", "widget", "owner", &format!("--cascade={policy}"), "--timeout=120s"],
+        )?;
         let left = ["widget/owned", "configmap/owned"];
         eventually(DEADLINE, policy, || {
             let found = left.map(|name| run(kubectl, &["get", name, "-o", "json"]).ok());
@@ -107,15 +127,21 @@ fn custom_resources_own_and_are_owned(kubectl: &Kubectl) -> Result<()> {
 fn resource_metrics_are_served(kubectl: &Kubectl) -> Result<()> {
     run(kubectl, &["rollout", "status", "deployment/busy", "--timeout=120s"])?;
     let pods = eventually(DEADLINE, "the busy pod is measured", || {
-        let Ok(pods) = run(kubectl, &["top", "pods", "--no-headers", "-l", "app=busy"]) else { return Ok(None) };
-        let cpu = pods.split_whitespace().nth(1).and_then(|cpu| cpu.strip_suffix('m')?.parse::<u32>().ok());
+        let Ok(pods) = run(kubectl, &["top", "pods", "--no-headers", "-l", "app=busy"]) else {
+            return Ok(None);
+        };
+        let cpu = pods
+            .split_whitespace()
+            .nth(1)
+            .and_then(|cpu| cpu.strip_suffix('m')?.parse::<u32>().ok());
         Ok(cpu.filter(|cpu| *cpu >= 20).map(|_| pods))
     })?;
     ensure!(pods.starts_with("busy-") && pods.contains("Mi"), "{pods}");
     let nodes = kubectl.run(&["top", "nodes", "--no-headers"])?;
     ensure!(nodes.lines().count() >= 2 && nodes.contains('%'), "{nodes}");
     eventually(SCALING, "the autoscaler scales", || {
-        let replicas = run(kubectl, &["get", "deployment", "busy", "-o", "jsonpath={.spec.replicas}"])?;
+        let replicas =
+            run(kubectl, &["get", "deployment", "busy", "-o", "jsonpath={.spec.replicas}"])?;
         Ok((replicas == "2").then_some(()))
     })?;
     let columns = run(kubectl, &["get", "hpa", "busy", "--no-headers"])?;

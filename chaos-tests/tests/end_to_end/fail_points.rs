@@ -21,7 +21,9 @@ const DEADLINE: Duration = Duration::from_secs(120);
 
 fn store(directory: &Path, client: &str, peer: &str) -> Result<Command> {
     let mut command = Command::new(binary().context("no binary")?);
-    command.args(["store", "--name", "m", "--initial-cluster", &format!("m={peer}"), "--data-dir"]).arg(directory);
+    command
+        .args(["store", "--name", "m", "--initial-cluster", &format!("m={peer}"), "--data-dir"])
+        .arg(directory);
     command.args(["--listen-client-urls", client, "--advertise-client-urls", client]);
     command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
     Ok(command)
@@ -31,14 +33,23 @@ fn store(directory: &Path, client: &str, peer: &str) -> Result<Command> {
 fn set(address: &str, point: &str, term: &str) -> Result<String> {
     let mut connection = TcpStream::connect(address)?;
     let length = term.len();
-    write!(connection, "PUT /{point} HTTP/1.1\r\nhost: m\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{term}")?;
+    write!(
+        connection,
+        "PUT /{point} HTTP/1.1\r\n\
+         host: m\r\n\
+         connection: close\r\n\
+         content-length: {length}\r\n\
+         \r\n\
+         {term}"
+    )?;
     let mut answer = String::new();
     connection.read_to_string(&mut answer)?;
     Ok(answer.lines().next().unwrap_or_default().to_owned())
 }
 
-/// With `GOFAIL_HTTP` set, a member crashes at the requested failpoint and keeps its acknowledged writes. The failpoint is
-/// between the log append and the state commit, where the risk of data loss is highest.
+/// With `GOFAIL_HTTP` set, a member crashes at the requested failpoint and keeps its acknowledged
+/// writes. The failpoint is between the log append and the state commit, where the risk of data
+/// loss is highest.
 pub fn member_crashes_at_failpoint_and_keeps_its_writes(fixture: &Fixture) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let port = fixture.cluster.port() + 120;
@@ -46,22 +57,35 @@ pub fn member_crashes_at_failpoint_and_keeps_its_writes(fixture: &Fixture) -> Re
     let points = format!("127.0.0.1:{}", port + 2);
     let etcdctl = |arguments: &[&str]| {
         let mut command = Command::new(fixture.files.join("tools/usr/bin/etcdctl"));
-        command.env("ETCDCTL_API", "3").args(["--endpoints", &client, "--command-timeout", "2s"]).args(arguments);
+        command
+            .env("ETCDCTL_API", "3")
+            .args(["--endpoints", &client, "--command-timeout", "2s"])
+            .args(arguments);
         text(&command.output().context("run etcdctl")?)
     };
-    let mut member = Running::start_quietly(store(directory.path(), &client, &peer)?.env("GOFAIL_HTTP", &points))?;
+    let mut member = Running::start_quietly(
+        store(directory.path(), &client, &peer)?.env("GOFAIL_HTTP", &points),
+    )?;
     eventually(DEADLINE, "the member takes writes", || Ok(etcdctl(&["put", "a", "one"]).ok()))?;
     let answer = set(&points, "nowhere", "panic")?;
     ensure!(answer.contains("400"), "{answer}");
     let answer = set(&points, "beforeCommit", "panic")?;
     ensure!(answer.contains("204"), "{answer}");
-    ensure!(etcdctl(&["put", "b", "two"]).is_err(), "the write was acknowledged although the member should have crashed");
+    ensure!(
+        etcdctl(&["put", "b", "two"]).is_err(),
+        "the write was acknowledged although the member should have crashed"
+    );
     let ended = eventually(DEADLINE, "the member ends", || Ok(member.0.try_wait()?))?;
     ensure!(ended.signal().is_some(), "{ended}");
 
     let _member = Running::start_quietly(&mut store(directory.path(), &client, &peer)?)?;
-    let value = eventually(DEADLINE, "the member is back", || Ok(etcdctl(&["get", "a", "--print-value-only"]).ok()))?;
+    let value = eventually(DEADLINE, "the member is back", || {
+        Ok(etcdctl(&["get", "a", "--print-value-only"]).ok())
+    })?;
     ensure!(value.trim() == "one", "{value}");
-    ensure!(set(&points, "beforeCommit", "panic").is_err(), "failpoints are served without being enabled");
+    ensure!(
+        set(&points, "beforeCommit", "panic").is_err(),
+        "failpoints are served without being enabled"
+    );
     Ok(())
 }

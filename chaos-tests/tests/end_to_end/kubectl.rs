@@ -20,8 +20,14 @@ pub fn read_commands_work_with_every_kubectl_version(fixture: &Fixture) -> Resul
             (&["get", "namespace", "default", "-o", "yaml"], "phase: Active"),
         ];
         for (arguments, expected) in checks {
-            let text = kubectl.run(arguments).with_context(|| format!("{} {arguments:?}", program.display()))?;
-            ensure!(text.contains(expected), "{} {arguments:?} lacks {expected:?}:\n{text}", program.display());
+            let text = kubectl
+                .run(arguments)
+                .with_context(|| format!("{} {arguments:?}", program.display()))?;
+            ensure!(
+                text.contains(expected),
+                "{} {arguments:?} lacks {expected:?}:\n{text}",
+                program.display()
+            );
         }
     }
     let nodes = fixture.kubectl()?.run(&["get", "nodes", "--no-headers"])?;
@@ -33,7 +39,8 @@ pub fn read_commands_work_with_every_kubectl_version(fixture: &Fixture) -> Resul
 /// kubectl before 1.29 reads OpenAPI v2 in protobuf; later versions read OpenAPI v3.
 fn explain(fixture: &Fixture) -> Result<()> {
     for program in &versions()? {
-        let output = Kubectl::new(program, &fixture.cluster.kubeconfig).run(&["explain", "deployment.spec.strategy"])?;
+        let output = Kubectl::new(program, &fixture.cluster.kubeconfig)
+            .run(&["explain", "deployment.spec.strategy"])?;
         ensure!(output.contains("rollingUpdate"), "{}: {output}", program.display());
     }
     Ok(())
@@ -81,32 +88,53 @@ pub fn invalid_requests_get_kubernetes_error_messages(fixture: &Fixture) -> Resu
             "spec.replicas: Invalid value: -1: must be greater than or equal to 0",
         ),
         (DEPLOYMENT.replace("replicas: 3", "replcas: 3"), "unknown field \"spec.replcas\""),
-        (DEPLOYMENT.replacen("      app: nginx", "      app: other", 1), "`selector` does not match template `labels`"),
-        (DEPLOYMENT.replacen("name: nginx", &format!("name: {long}"), 1), "must be no more than 253 "),
+        (
+            DEPLOYMENT.replacen("      app: nginx", "      app: other", 1),
+            "`selector` does not match template `labels`",
+        ),
+        (
+            DEPLOYMENT.replacen("name: nginx", &format!("name: {long}"), 1),
+            "must be no more than 253 ",
+        ),
         ("a: [".to_owned(), "error"),
     ];
     for (manifest, expected) in cases {
         match kubectl.run_with(&["apply", "-f", "-"], &manifest) {
             Ok(output) => bail!("accepted: {output}"),
-            Err(error) => ensure!(error.to_string().contains(expected), "lacks {expected:?}: {error}"),
+            Err(error) => {
+                ensure!(error.to_string().contains(expected), "lacks {expected:?}: {error}")
+            }
         }
     }
-    let large = format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: large}}, data: {{a: {}}}}}", "x".repeat(5 << 20));
-    let refused = kubectl.run_with(&["create", "-f", "-"], &large).err().context("5 MB were accepted")?;
+    let large = format!(
+        "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: large}}, data: {{a: {}}}}}",
+        "x".repeat(5 << 20)
+    );
+    let refused =
+        kubectl.run_with(&["create", "-f", "-"], &large).err().context("5 MB were accepted")?;
     ensure!(refused.to_string().contains("equest entity too large"), "{refused}");
     let old = r#"{"apiVersion":"v1","kind":"Namespace","metadata":{"name":"default","resourceVersion":"1"}}"#;
-    let refused = kubectl.run_with(&["replace", "-f", "-"], old).err().context("a stale version was accepted")?;
+    let refused = kubectl
+        .run_with(&["replace", "-f", "-"], old)
+        .err()
+        .context("a stale version was accepted")?;
     ensure!(
-        refused.to_string().contains("the object has been modified; please apply your changes to the latest version"),
+        refused.to_string().contains(
+            "the object has been modified; please apply your changes to the latest version"
+        ),
         "{refused}"
     );
     let token = kubectl.run(&["create", "token", "default"])?;
     kubectl.run(&["config", "set-credentials", "nobody", &format!("--token={}", token.trim())])?;
-    let refused = kubectl.run(&["--user=nobody", "get", "secrets"]).err().context("an unauthorized user can read Secrets")?;
-    let words = "secrets is forbidden: User \"system:serviceaccount:default:default\" cannot list resource \"secrets\" in API group \"\" \
-                 in the namespace \"default\"";
+    let refused = kubectl
+        .run(&["--user=nobody", "get", "secrets"])
+        .err()
+        .context("an unauthorized user can read Secrets")?;
+    let words = "secrets is forbidden: User \"system:serviceaccount:default:default\" cannot list \
+                 resource \"secrets\" in API group \"\" in the namespace \"default\"";
     ensure!(refused.to_string().contains(words), "{refused}");
-    let missing = kubectl.run(&["get", "pod", "nobody"]).err().context("found a pod that is not there")?;
+    let missing =
+        kubectl.run(&["get", "pod", "nobody"]).err().context("found a pod that is not there")?;
     ensure!(missing.to_string().contains("pods \"nobody\" not found"), "{missing}");
     Ok(())
 }

@@ -15,7 +15,8 @@ use super::{DEADLINE, Fixture};
 /// The node whose settings are changed.
 const NODE: &str = "agent-2";
 /// A script that prints numbered lines forever, pausing after every 200.
-const WRITER: &str = "i=0; while true; do i=$((i+1)); echo line-$i; [ $((i % 200)) -gt 0 ] || sleep 0.3; done";
+const WRITER: &str =
+    "i=0; while true; do i=$((i+1)); echo line-$i; [ $((i % 200)) -gt 0 ] || sleep 0.3; done";
 
 fn get(kubectl: &Kubectl, what: &[&str]) -> Result<Value> {
     let text = kubectl.run(&[&["get"], what, &["-o", "json"]].concat())?;
@@ -43,13 +44,14 @@ fn apply(kubectl: &Kubectl, pods: &[Value]) -> Result<()> {
 
 /// Appends to the node's KubeletConfiguration and restarts its agent. Containers keep running.
 fn set(fixture: &Fixture, lines: &str) -> Result<()> {
-    let before =
-        fs::read_to_string(fixture.cluster.node(NODE).join("etc/kubelet.yaml")).context("read the kubelet's settings")?;
+    let before = fs::read_to_string(fixture.cluster.node(NODE).join("etc/kubelet.yaml"))
+        .context("read the kubelet's settings")?;
     replace_settings(fixture, NODE, &format!("{before}{lines}"))
 }
 
 fn replace_settings(fixture: &Fixture, node: &str, text: &str) -> Result<()> {
-    fs::write(fixture.cluster.node(node).join("etc/kubelet.yaml"), text).context("change the kubelet's settings")?;
+    fs::write(fixture.cluster.node(node).join("etc/kubelet.yaml"), text)
+        .context("change the kubelet's settings")?;
     let running = fixture.cluster.processes(node, "agent")?;
     running.iter().try_for_each(|pid| kill(Pid::from_raw(*pid), Signal::SIGKILL))?;
     eventually(DEADLINE, "the agent comes back", || {
@@ -58,43 +60,65 @@ fn replace_settings(fixture: &Fixture, node: &str, text: &str) -> Result<()> {
     })
 }
 
-/// The kubelet restores `Ready` as soon as it observes that its node was marked `Unknown`. The test patches the status as the
-/// node lifecycle controller would.
+/// The kubelet restores `Ready` as soon as it observes that its node was marked `Unknown`. The test
+/// patches the status as the node lifecycle controller would.
 pub fn node_marked_unknown_becomes_ready_again(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let dead = r#"{"status": {"conditions": [{"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown"}]}}"#;
-    kubectl.run(&["patch", "node", NODE, "--subresource=status", "--type=strategic", "-p", dead])?;
+    kubectl.run(&[
+        "patch",
+        "node",
+        NODE,
+        "--subresource=status",
+        "--type=strategic",
+        "-p",
+        dead,
+    ])?;
     kubectl.run(&["wait", "--for=condition=Ready", "node", NODE, "--timeout=120s"]).map(drop)
 }
 
-/// Nodes that start concurrently do not conflict: no init log shows a failure to create an interface.
+/// Nodes that start concurrently do not conflict: no init log shows a failure to create an
+/// interface.
 pub fn nodes_start_together(fixture: &Fixture) -> Result<()> {
     let records = fixture.cluster.records();
     for node in records.nodes() {
-        let log = fs::read_to_string(records.node(&node).join("init.log")).context("read what a node's init said")?;
-        ensure!(!log.contains("create interface"), "{node} did not start on the first attempt: {log}");
+        let log = fs::read_to_string(records.node(&node).join("init.log"))
+            .context("read what a node's init said")?;
+        ensure!(
+            !log.contains("create interface"),
+            "{node} did not start on the first attempt: {log}"
+        );
     }
     Ok(())
 }
 
-/// A `RestartAllContainers` rule restarts the whole pod once, in place, including a running container and a completed init
-/// container.
+/// A `RestartAllContainers` rule restarts the whole pod once, in place, including a running
+/// container and a completed init container.
 pub fn restart_all_containers_rule_restarts_the_pod(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let container = |name: &str, script: &str| {
         let mounts = json!([{"name": "kept", "mountPath": "/kept"}]);
-        json!({"name": name, "image": "nginx:1.21", "command": ["sh", "-c", script], "volumeMounts": mounts})
+        json!({
+            "name": name,
+            "image": "nginx:1.21",
+            "command": ["sh", "-c", script],
+            "volumeMounts": mounts,
+        })
     };
     let mut source = container("source", "[ -f /kept/once ] && sleep 600; : > /kept/once; exit 42");
     source["restartPolicy"] = json!("Never");
-    source["restartPolicyRules"] = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}}]);
+    source["restartPolicyRules"] = json!([{
+        "action": "RestartAllContainers",
+        "exitCodes": {"operator": "In", "values": [42]},
+    }]);
     let containers = json!([source, container("other", "sleep 600")]);
     let more = json!({"initContainers": [container("first", "true")], "containers": containers,
         "volumes": [{"name": "kept", "emptyDir": {}}]});
     apply(&kubectl, &[pod("anew", "", &more)])?;
     let pod = eventually(DEADLINE, "all containers restart", || {
         let pod = get(&kubectl, &["pod", "anew"])?;
-        let statuses = ["initContainerStatuses", "containerStatuses"].map(|list| pod["status"][list].clone());
+        let statuses =
+            ["initContainerStatuses", "containerStatuses"].map(|list| pod["status"][list].clone());
         let mut all = statuses.iter().flat_map(|list| list.as_array().into_iter().flatten());
         let is_ready = pod["status"]["conditions"]
             .as_array()
@@ -114,31 +138,48 @@ pub fn restart_all_containers_rule_restarts_the_pod(fixture: &Fixture) -> Result
 
 /// Runs a pod that finds its own log in `/var/log/containers`, as log collectors do.
 fn collect_logs(kubectl: &Kubectl) -> Result<()> {
-    let search = "echo said; until busybox grep -q said /var/log/containers/collector_default_c-*.log; do sleep 0.2; done";
+    let search = "echo said; until busybox grep -q said \
+                  /var/log/containers/collector_default_c-*.log; do sleep 0.2; done";
     let volumes = json!({"volumes": [{"name": "logs", "hostPath": {"path": "/var/log"}}]});
     let mut collector = pod("collector", search, &volumes);
-    collector["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "logs", "mountPath": "/var/log", "readOnly": true}]);
+    collector["spec"]["containers"][0]["volumeMounts"] =
+        json!([{"name": "logs", "mountPath": "/var/log", "readOnly": true}]);
     apply(kubectl, &[collector])?;
-    kubectl.run(&["wait", "--for=jsonpath={.status.phase}=Succeeded", "pod/collector", "--timeout=120s"])?;
+    kubectl.run(&[
+        "wait",
+        "--for=jsonpath={.status.phase}=Succeeded",
+        "pod/collector",
+        "--timeout=120s",
+    ])?;
     kubectl.run(&["delete", "pod", "collector"]).map(drop)
 }
 
-/// Log collectors find container logs, and `kubectl logs -f` loses no lines across rotation. Uses small log files and numbered
-/// lines.
+/// Log collectors find container logs, and `kubectl logs -f` loses no lines across rotation. Uses
+/// small log files and numbered lines.
 pub fn log_rotation_loses_no_lines(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     collect_logs(&kubectl)?;
     apply(&kubectl, &[pod("writer", WRITER, &json!({}))])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/writer", "--timeout=120s"])?;
-    set(fixture, "containerLogMaxSize: 32Ki\ncontainerLogMaxFiles: 3\ncontainerLogMonitorInterval: 3s\n")?;
-    eventually(DEADLINE, "the kubelet answers again", || kubectl.run(&["logs", "writer", "--tail=1"]).map(Some))?;
-    let mut follower = kubectl.command(&["logs", "-f", "writer"]).stdout(std::process::Stdio::piped()).spawn()?;
+    set(
+        fixture,
+        "containerLogMaxSize: 32Ki\ncontainerLogMaxFiles: 3\ncontainerLogMonitorInterval: 3s\n",
+    )?;
+    eventually(DEADLINE, "the kubelet answers again", || {
+        kubectl.run(&["logs", "writer", "--tail=1"]).map(Some)
+    })?;
+    let mut follower =
+        kubectl.command(&["logs", "-f", "writer"]).stdout(std::process::Stdio::piped()).spawn()?;
     let output = follower.stdout.take().context("no output")?;
     let followed = std::thread::spawn(move || std::io::read_to_string(output));
-    let uid = get(&kubectl, &["pod", "writer"])?["metadata"]["uid"].as_str().context("no UID")?.to_owned();
+    let uid = get(&kubectl, &["pod", "writer"])?["metadata"]["uid"]
+        .as_str()
+        .context("no UID")?
+        .to_owned();
     let directory = fixture.cluster.node(NODE).join(format!("log/pods/default_writer_{uid}/c"));
     let names = || -> Result<Vec<String>> {
-        let entries = fs::read_dir(&directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+        let entries = fs::read_dir(&directory)?
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
         entries.collect()
     };
     eventually(DEADLINE, "files that went before, packed and not", || {
@@ -150,34 +191,45 @@ pub fn log_rotation_loses_no_lines(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod", "writer", "--grace-period=1"])?;
     follower.wait()?;
     let followed = followed.join().map_err(|_| anyhow::anyhow!("the reader panicked"))??;
-    let numbers: Vec<u64> =
-        followed.lines().filter_map(|line| line.strip_prefix("line-").and_then(|number| number.parse().ok())).collect();
+    let numbers: Vec<u64> = followed
+        .lines()
+        .filter_map(|line| line.strip_prefix("line-").and_then(|number| number.parse().ok()))
+        .collect();
     let gap = numbers.windows(2).find(|pair| pair[1] != pair[0] + 1);
     ensure!(gap.is_none() && !numbers.is_empty(), "lines are missing: {gap:?}");
     ensure!(followed.contains(&newest), "kubectl logs -f stopped before {newest}");
     Ok(())
 }
 
-/// `systemReserved` is subtracted from allocatable memory, and `podPidsLimit` stops a pod that forks too many processes.
+/// `systemReserved` is subtracted from allocatable memory, and `podPidsLimit` stops a pod that
+/// forks too many processes.
 pub fn system_reserved_and_pod_pids_limit_apply(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     set(fixture, "systemReserved: {memory: 1Mi}\npodPidsLimit: 200\n")?;
     eventually(DEADLINE, "the node says what it keeps", || {
         let status = get(&kubectl, &["node", NODE])?["status"].clone();
-        let kibibytes = |what: &str| status[what]["memory"].as_str()?.strip_suffix("Ki")?.parse::<u64>().ok();
-        let kept = kibibytes("capacity").zip(kibibytes("allocatable")).map(|(all, left)| all - left);
+        let kibibytes =
+            |what: &str| status[what]["memory"].as_str()?.strip_suffix("Ki")?.parse::<u64>().ok();
+        let kept =
+            kibibytes("capacity").zip(kibibytes("allocatable")).map(|(all, left)| all - left);
         // Includes the 100Mi hard eviction threshold.
         ensure!(kept == Some(101 << 10), "unexpected reserved memory: {kept:?} Ki");
         Ok(Some(()))
     })?;
     let many = "i=0; while [ $i -lt 300 ]; do sleep 600 & i=$((i+1)); done; echo all";
     apply(&kubectl, &[pod("many", many, &json!({}))])?;
-    kubectl.run(&["wait", "--for=jsonpath={.status.phase}=Failed", "pod/many", "--timeout=120s"])?;
+    kubectl.run(&[
+        "wait",
+        "--for=jsonpath={.status.phase}=Failed",
+        "pod/many",
+        "--timeout=120s",
+    ])?;
     kubectl.run(&["delete", "pod", "many"]).map(drop)
 }
 
-/// With the static CPU manager policy, a container that requests a whole CPU gets it exclusively. That CPU is removed from an
-/// already running pod's cpuset until the exclusive container is deleted.
+/// With the static CPU manager policy, a container that requests a whole CPU gets it exclusively.
+/// That CPU is removed from an already running pod's cpuset until the exclusive container is
+/// deleted.
 pub fn static_cpu_policy_assigns_exclusive_cpu(fixture: &Fixture) -> Result<()> {
     set(fixture, "cpuManagerPolicy: static\nkubeReserved: {cpu: 1}\n")?;
     check_exclusive_cpu(&fixture.kubectl()?)
@@ -187,7 +239,14 @@ fn check_exclusive_cpu(kubectl: &Kubectl) -> Result<()> {
     let mut alone = pod("alone", "sleep 100000", &json!({}));
     alone["spec"]["containers"][0]["resources"] = json!({"limits": {"cpu": "1", "memory": "32Mi"}});
     let cpus = |name: &str| -> Result<String> {
-        let found = kubectl.run(&["exec", name, "--", "sh", "-c", "busybox grep Cpus_allowed_list /proc/1/status"])?;
+        let found = kubectl.run(&[
+            "exec",
+            name,
+            "--",
+            "sh",
+            "-c",
+            "busybox grep Cpus_allowed_list /proc/1/status",
+        ])?;
         Ok(found.split_whitespace().last().unwrap_or_default().to_owned())
     };
     apply(kubectl, &[pod("shares", "sleep 100000", &json!({}))])?;
@@ -202,11 +261,14 @@ fn check_exclusive_cpu(kubectl: &Kubectl) -> Result<()> {
         "exclusive CPU: {own}, all CPUs: {all}, shared CPUs: {left}"
     );
     kubectl.run(&["delete", "pod", "alone"])?;
-    eventually(DEADLINE, "the CPU returns to the shared pool", || Ok((cpus("shares")? == all).then_some(())))?;
+    eventually(DEADLINE, "the CPU returns to the shared pool", || {
+        Ok((cpus("shares")? == all).then_some(()))
+    })?;
     kubectl.run(&["delete", "pod", "shares"]).map(drop)
 }
 
-/// Seccomp profiles apply to containers and exec processes, without affecting capabilities or `NoNewPrivs`.
+/// Seccomp profiles apply to containers and exec processes, without affecting capabilities or
+/// `NoNewPrivs`.
 pub fn seccomp_profiles_block_system_calls(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let directory = fixture.cluster.node(NODE).join("agent/kubelet/seccomp");
@@ -216,66 +278,101 @@ pub fn seccomp_profiles_block_system_calls(fixture: &Fixture) -> Result<()> {
     ]});
     fs::write(directory.join("own.json"), profile.to_string())?;
     let with = |name: &str, profile: Value, more: Value| {
-        let mut pod = pod(name, "sleep 100000", &json!({"securityContext": {"seccompProfile": profile}}));
+        let mut pod =
+            pod(name, "sleep 100000", &json!({"securityContext": {"seccompProfile": profile}}));
         pod["spec"]["containers"][0]["securityContext"] = more;
         pod
     };
     let own = json!({"type": "Localhost", "localhostProfile": "own.json"});
     let pods = [
         with("seccomp-default", json!({"type": "RuntimeDefault"}), json!({})),
-        with("seccomp-user", json!({"type": "RuntimeDefault"}), json!({"runAsUser": 1000, "allowPrivilegeEscalation": false})),
+        with(
+            "seccomp-user",
+            json!({"type": "RuntimeDefault"}),
+            json!({"runAsUser": 1000, "allowPrivilegeEscalation": false}),
+        ),
         with("seccomp-own", own.clone(), json!({})),
         with("seccomp-none", json!({"type": "Unconfined"}), json!({})),
         with("seccomp-privileged", own, json!({"privileged": true})),
-        with("seccomp-missing", json!({"type": "Localhost", "localhostProfile": "none.json"}), json!({})),
+        with(
+            "seccomp-missing",
+            json!({"type": "Localhost", "localhostProfile": "none.json"}),
+            json!({}),
+        ),
     ];
     apply(&kubectl, &pods)?;
-    let ready = ["seccomp-default", "seccomp-user", "seccomp-own", "seccomp-none", "seccomp-privileged"];
+    let ready =
+        ["seccomp-default", "seccomp-user", "seccomp-own", "seccomp-none", "seccomp-privileged"];
     for name in ready {
         kubectl.run(&["wait", "--for=condition=Ready", "pod", name, "--timeout=120s"])?;
     }
     let sh = |pod: &str, script: &str| kubectl.run(&["exec", pod, "--", "sh", "-c", script]);
-    let modes = "for at in 1 self; do busybox grep -E '^(Seccomp|NoNewPrivs|CapEff):' /proc/$at/status; done";
-    let outside = fs::read_to_string("/proc/self/status").context("read the own status")?.contains("Seccomp:\t2");
+    let modes = "for at in 1 self; do busybox grep -E '^(Seccomp|NoNewPrivs|CapEff):' \
+                 /proc/$at/status; done";
+    let outside = fs::read_to_string("/proc/self/status")
+        .context("read the own status")?
+        .contains("Seccomp:\t2");
     for (name, filtered) in ready.iter().zip([true, true, true, false, false]) {
         let found = sh(name, modes)?;
         let wanted = if filtered || outside { "Seccomp:\t2" } else { "Seccomp:\t0" };
         ensure!(found.matches(wanted).count() == 2, "{name}: {found}");
-        let bits: Vec<_> = found.lines().filter_map(|line| line.strip_prefix("CapEff:")).map(str::trim).collect();
-        let admin = bits.iter().any(|bits| u64::from_str_radix(bits, 16).is_ok_and(|bits| bits & (1 << 21) != 0));
-        ensure!(admin == (*name == "seccomp-privileged"), "only the privileged pod should have CAP_SYS_ADMIN; {name}: {found}");
+        let bits: Vec<_> =
+            found.lines().filter_map(|line| line.strip_prefix("CapEff:")).map(str::trim).collect();
+        let admin = bits
+            .iter()
+            .any(|bits| u64::from_str_radix(bits, 16).is_ok_and(|bits| bits & (1 << 21) != 0));
+        ensure!(
+            admin == (*name == "seccomp-privileged"),
+            "only the privileged pod should have CAP_SYS_ADMIN; {name}: {found}"
+        );
         ensure!(found.contains("NoNewPrivs:\t1") == (*name == "seccomp-user"), "{name}: {found}");
     }
     ensure!(
         sh("seccomp-default", "busybox unshare -U true").is_err(),
         "the RuntimeDefault profile allowed creating a user namespace"
     );
-    let refused = sh("seccomp-own", "busybox mkdir /new").err().context("the own profile refuses nothing")?.to_string();
+    let refused = sh("seccomp-own", "busybox mkdir /new")
+        .err()
+        .context("the own profile refuses nothing")?
+        .to_string();
     ensure!(refused.contains("No space left"), "{refused}");
-    sh("seccomp-privileged", "busybox mkdir /new").context("a privileged container has no profile")?;
+    sh("seccomp-privileged", "busybox mkdir /new")
+        .context("a privileged container has no profile")?;
     eventually(DEADLINE, "a profile that is missing", || {
         let pod = get(&kubectl, &["pod", "seccomp-missing"])?;
         let waiting = &pod["status"]["containerStatuses"][0]["state"]["waiting"];
         ensure!(waiting["reason"] == "CreateContainerError", "{waiting}");
-        ensure!(waiting["message"].as_str().unwrap_or_default().contains("cannot load seccomp profile"), "{waiting}");
+        ensure!(
+            waiting["message"].as_str().unwrap_or_default().contains("cannot load seccomp profile"),
+            "{waiting}"
+        );
         Ok(Some(()))
     })?;
     let names = pods.iter().filter_map(|pod| pod["metadata"]["name"].as_str());
-    kubectl.run(&["delete", "pod", "--grace-period=1"].into_iter().chain(names).collect::<Vec<_>>()).map(drop)
+    kubectl
+        .run(&["delete", "pod", "--grace-period=1"].into_iter().chain(names).collect::<Vec<_>>())
+        .map(drop)
 }
 
-/// `node stop` terminates the pods that have a controller and reports their status, and the node recovers on restart. One pod
-/// exits on SIGTERM; the other ignores it.
+/// `node stop` terminates the pods that have a controller and reports their status, and the node
+/// recovers on restart. One pod exits on SIGTERM; the other ignores it.
 pub fn graceful_node_shutdown_terminates_pods(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
-    let leave = "trap 'echo leaving; exit 0' TERM QUIT; echo waiting; while true; do sleep 0.1; done";
+    let leave =
+        "trap 'echo leaving; exit 0' TERM QUIT; echo waiting; while true; do sleep 0.1; done";
     let stubborn = "trap '' TERM QUIT; echo waiting; while true; do sleep 0.1; done";
     let always = json!({"restartPolicy": "Always"});
-    let uid = kubectl.run(&["create", "configmap", "shutdown-owner", "-o=jsonpath={.metadata.uid}"])?;
+    let uid =
+        kubectl.run(&["create", "configmap", "shutdown-owner", "-o=jsonpath={.metadata.uid}"])?;
     let mut pods = [pod("leaves", leave, &always), pod("stays", stubborn, &always)];
     for pod in &mut pods {
-        pod["metadata"]["ownerReferences"] =
-            json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": "shutdown-owner", "uid": uid, "controller": true}]);
+        pod["metadata"]["ownerReferences"] = json!([{
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "name": "shutdown-owner",
+            "uid": uid,
+            "controller": true,
+        }]);
     }
     apply(&kubectl, &pods)?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/leaves", "pod/stays", "--timeout=120s"])?;
@@ -291,11 +388,17 @@ pub fn graceful_node_shutdown_terminates_pods(fixture: &Fixture) -> Result<()> {
         let status = &pod["status"];
         // A pod that exits with code 0 on SIGTERM is `Succeeded`.
         let expected = "Pod was terminated in response to imminent node shutdown.";
-        let wanted = if name == "leaves" { ("Succeeded", "", "") } else { ("Failed", "Terminated", expected) };
+        let wanted = if name == "leaves" {
+            ("Succeeded", "", "")
+        } else {
+            ("Failed", "Terminated", expected)
+        };
         let text = |field: &str| status[field].as_str().unwrap_or_default();
         ensure!((text("phase"), text("reason"), text("message")) == wanted, "{name}: {status}");
         let conditions = status["conditions"].as_array().cloned().unwrap_or_default();
-        ensure!(conditions.iter().any(|one| one["type"] == "DisruptionTarget" && one["reason"] == "TerminationByKubelet"));
+        ensure!(conditions.iter().any(
+            |one| one["type"] == "DisruptionTarget" && one["reason"] == "TerminationByKubelet"
+        ));
         let code = &status["containerStatuses"][0]["state"]["terminated"]["exitCode"];
         ensure!(*code == if name == "leaves" { 0 } else { 137 }, "{name}: {status}");
     }
@@ -312,8 +415,8 @@ pub fn graceful_node_shutdown_terminates_pods(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod/leaves", "pod/stays", "configmap/shutdown-owner"]).map(drop)
 }
 
-/// A manifest file starts a static pod, and changing the file replaces the pod. Deleting the mirror pod does not restart the
-/// static pod.
+/// A manifest file starts a static pod, and changing the file replaces the pod. Deleting the mirror
+/// pod does not restart the static pod.
 pub fn static_pods_run_and_have_mirror_pods(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let file = fixture.cluster.node(NODE).join("etc/manifests/fixed.yaml");
@@ -328,16 +431,24 @@ pub fn static_pods_run_and_have_mirror_pods(fixture: &Fixture) -> Result<()> {
     let running = |says: &str| {
         eventually(DEADLINE, "the static pod runs and is shown", || {
             let shown = get(&kubectl, &["pod", &name])?;
-            ensure!(shown["status"]["phase"] == "Running" && shown["metadata"]["deletionTimestamp"].is_null(), "{shown}");
+            ensure!(
+                shown["status"]["phase"] == "Running"
+                    && shown["metadata"]["deletionTimestamp"].is_null(),
+                "{shown}"
+            );
             ensure!(kubectl.run(&["logs", &name])? == format!("{says}\n"));
             Ok(Some(shown))
         })
     };
-    let container = |shown: &Value| shown["status"]["containerStatuses"][0]["containerID"].to_string();
+    let container =
+        |shown: &Value| shown["status"]["containerStatuses"][0]["containerID"].to_string();
     write("first")?;
     let first = running("first")?;
     let annotations = &first["metadata"]["annotations"];
-    ensure!(annotations["kubernetes.io/config.mirror"] == annotations["kubernetes.io/config.hash"], "{annotations}");
+    ensure!(
+        annotations["kubernetes.io/config.mirror"] == annotations["kubernetes.io/config.hash"],
+        "{annotations}"
+    );
     ensure!(annotations["kubernetes.io/config.source"] == "file", "{annotations}");
     ensure!(first["metadata"]["ownerReferences"][0]["kind"] == "Node", "{first}");
     // Do not wait: kubectl waits by name, and the mirror pod is recreated immediately.
@@ -346,38 +457,57 @@ pub fn static_pods_run_and_have_mirror_pods(fixture: &Fixture) -> Result<()> {
         let again = running("first")?;
         Ok((again["metadata"]["uid"] != first["metadata"]["uid"]).then_some(again))
     })?;
-    ensure!(container(&again) == container(&first), "deleting the mirror pod restarted the container");
+    ensure!(
+        container(&again) == container(&first),
+        "deleting the mirror pod restarted the container"
+    );
     write("second")?;
-    // The old mirror pod remains until the old static pod has terminated, so the new pod's logs can appear shortly before its
-    // status.
+    // The old mirror pod remains until the old static pod has terminated, so the new pod's logs can
+    // appear shortly before its status.
     eventually(DEADLINE, "another text is another pod", || {
         Ok((container(&running("second")?) != container(&first)).then_some(()))
     })?;
     fs::remove_file(&file)?;
     eventually(DEADLINE, "the static pod is gone", || {
-        Ok(kubectl.run(&["get", "pod", &name]).is_err_and(|error| error.to_string().contains("not found")).then_some(()))
+        Ok(kubectl
+            .run(&["get", "pod", &name])
+            .is_err_and(|error| error.to_string().contains("not found"))
+            .then_some(()))
     })
 }
 
-/// Pods that exceed their ephemeral storage limits are evicted, with the same messages as Kubernetes.
+/// Pods that exceed their ephemeral storage limits are evicted, with the same messages as
+/// Kubernetes.
 pub fn pods_over_ephemeral_storage_limit_are_evicted(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let volume = json!({
         "volumes": [{"name": "cache", "emptyDir": {"sizeLimit": "1Mi"}}],
     });
-    let mut directory = pod("too-much", "busybox dd if=/dev/zero of=/cache/x bs=1M count=2; sleep 100000", &volume);
-    directory["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "cache", "mountPath": "/cache"}]);
-    let mut layer = pod("too-much-alone", "busybox dd if=/dev/zero of=/x bs=1M count=2; sleep 100000", &json!({}));
+    let mut directory =
+        pod("too-much", "busybox dd if=/dev/zero of=/cache/x bs=1M count=2; sleep 100000", &volume);
+    directory["spec"]["containers"][0]["volumeMounts"] =
+        json!([{"name": "cache", "mountPath": "/cache"}]);
+    let mut layer = pod(
+        "too-much-alone",
+        "busybox dd if=/dev/zero of=/x bs=1M count=2; sleep 100000",
+        &json!({}),
+    );
     layer["spec"]["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": "1Mi"}});
     apply(&kubectl, &[directory, layer])?;
     let words = [
         ("too-much", "Usage of EmptyDir volume \"cache\" exceeds the limit \"1Mi\". "),
-        ("too-much-alone", "Pod ephemeral local storage usage exceeds the total limit of containers 1Mi. "),
+        (
+            "too-much-alone",
+            "Pod ephemeral local storage usage exceeds the total limit of containers 1Mi. ",
+        ),
     ];
     for (name, wanted) in words {
         eventually(DEADLINE, "an eviction", || {
             let status = get(&kubectl, &["pod", name])?["status"].clone();
-            ensure!(status["phase"] == "Failed" && status["reason"] == "Evicted", "{name}: {status}");
+            ensure!(
+                status["phase"] == "Failed" && status["reason"] == "Evicted",
+                "{name}: {status}"
+            );
             ensure!(status["message"] == wanted, "{name}: {status}");
             Ok(Some(()))
         })?;

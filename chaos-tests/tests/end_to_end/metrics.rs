@@ -5,8 +5,8 @@ use kontiki_chaos_tests::kubectl::Kubectl;
 
 use super::Fixture;
 
-/// Stable v1.36 metrics that every server exposes after serving for a while. Only the leader updates scheduler and controller
-/// metrics.
+/// Stable v1.36 metrics that every server exposes after serving for a while. Only the leader
+/// updates scheduler and controller metrics.
 const SERVER: [&str; 24] = [
     "apiserver_admission_controller_admission_duration_seconds",
     "apiserver_admission_step_admission_duration_seconds",
@@ -101,17 +101,27 @@ pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
         ("/metrics/resources", &["kube_pod_resource_request"]),
     ] {
         let page = kubectl.run(&["get", "--raw", path])?;
-        let types: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
+        let types: Vec<&str> = page
+            .lines()
+            .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
+            .collect();
         let missing: Vec<_> = names.iter().filter(|name| !types.contains(name)).collect();
         ensure!(missing.is_empty(), "{path} lacks {missing:?}; it has {types:?}");
     }
     cadvisor_series_have_its_labels(&kubectl)?;
     let page = kubectl.run(&["get", "--raw", "/api/v1/nodes/agent-1/proxy/metrics/probes"])?;
-    let probed =
-        page.lines().find(|line| line.starts_with("prober_probe_total{container=\"web\"") && line.contains("successful"));
+    let probed = page.lines().find(|line| {
+        line.starts_with("prober_probe_total{container=\"web\"") && line.contains("successful")
+    });
     ensure!(probed.is_some(), "the probe metric is missing: {page}");
     // Monitoring scrapes the scheduler and controller manager on their own ports.
-    let server = kubectl.run(&["get", "endpoints", "kubernetes", "-o", "jsonpath={.subsets[0].addresses[0].ip}"])?;
+    let server = kubectl.run(&[
+        "get",
+        "endpoints",
+        "kubernetes",
+        "-o",
+        "jsonpath={.subsets[0].addresses[0].ip}",
+    ])?;
     let token = kubectl.run(&["create", "token", "default"])?;
     let authorization = format!("Authorization: Bearer {token}");
     let ask = |port: u16, path: &str| {
@@ -120,44 +130,61 @@ pub fn metrics_have_kubernetes_names(fixture: &Fixture) -> Result<()> {
     };
     for port in [10257, 10259] {
         ensure!(ask(port, "/healthz")? == "ok", "/healthz on port {port} did not return ok");
-        ensure!(ask(port, "/metrics")?.contains("Forbidden"), "the metrics on port {port} are readable without authorization");
+        ensure!(
+            ask(port, "/metrics")?.contains("Forbidden"),
+            "the metrics on port {port} are readable without authorization"
+        );
     }
     let reader = ["clusterrolebinding", "measuring"];
     let rights = ["--clusterrole=system:monitoring", "--serviceaccount=default:default"];
     kubectl.run(&[&["create"], &reader[..], &rights].concat())?;
-    for (port, name) in
-        [(10257, "cronjob_controller_job_creation_skew_duration_seconds"), (10259, "scheduler_pod_scheduling_attempts")]
-    {
+    for (port, name) in [
+        (10257, "cronjob_controller_job_creation_skew_duration_seconds"),
+        (10259, "scheduler_pod_scheduling_attempts"),
+    ] {
         let page = ask(port, "/metrics")?;
         ensure!(page.contains(name), "port {port} does not expose the metric {name}: {page}");
     }
     kubectl.run(&[&["delete"], &reader[..]].concat())?;
     // Tools that ignore fields owned by system components rely on these field manager names.
     let managers = "jsonpath={.metadata.managedFields[*].manager}";
-    let managers = kubectl.run(&["get", "node", "agent-1", "--show-managed-fields", "-o", managers])?;
+    let managers =
+        kubectl.run(&["get", "node", "agent-1", "--show-managed-fields", "-o", managers])?;
     let own = |name: &str| managers.split(' ').any(|manager| manager == name);
-    ensure!(own("kubelet") && own("kube-controller-manager"), "unexpected field managers of the node: {managers}");
+    ensure!(
+        own("kubelet") && own("kube-controller-manager"),
+        "unexpected field managers of the node: {managers}"
+    );
     kubectl.run(&["delete", "pod", "measured"]).map(drop)
 }
 
 fn cadvisor_series_have_its_labels(kubectl: &Kubectl) -> Result<()> {
-    let script = "cat /sys/fs/cgroup/io.stat /sys/fs/cgroup/blkio/*throttle.io_service_bytes || true";
+    let script =
+        "cat /sys/fs/cgroup/io.stat /sys/fs/cgroup/blkio/*throttle.io_service_bytes || true";
     let counts_io = kubectl.run(&["exec", "measured", "--", "sh", "-c", script])?.contains(':');
-    let page = kubectl.run(&["get", "--raw", "/api/v1/nodes/agent-1/proxy/metrics/cadvisor"])?.replace('"', "");
+    let page = kubectl
+        .run(&["get", "--raw", "/api/v1/nodes/agent-1/proxy/metrics/cadvisor"])?
+        .replace('"', "");
     let expected = [
-        "container_cpu_usage_seconds_total{ container=web, cpu=total, image=docker.io/library/nginx:1.21, pod=measured",
+        "container_cpu_usage_seconds_total{ container=web, cpu=total, \
+         image=docker.io/library/nginx:1.21, pod=measured",
         "container_fs_usage_bytes{ container=web, device= pod=measured",
         "container_fs_limit_bytes{ id=/, device=",
         "container_memory_failures_total{ pod=measured scope=hierarchy",
         "container_memory_working_set_bytes{ id=/kubepods,",
         "container_spec_cpu_shares{ container=, id=/kubepods/burstable/pod image=, pod=measured",
-        "container_network_receive_bytes_total{ container=, image=pause, interface=eth0, pod=measured",
+        "container_network_receive_bytes_total{ container=, image=pause, interface=eth0, \
+         pod=measured",
         "container_network_receive_bytes_total{ id=/, interface=",
         "machine_cpu_cores{ boot_id= machine_id= system_uuid=",
     ];
-    let disk = counts_io.then_some("container_fs_writes_bytes_total{ container=web, device=/dev/ pod=measured");
+    let disk = counts_io
+        .then_some("container_fs_writes_bytes_total{ container=web, device=/dev/ pod=measured");
     for parts in expected.into_iter().chain(disk) {
-        ensure!(page.lines().any(|line| parts.split(' ').all(|part| line.contains(part))), "no series has {parts}: {page}");
+        ensure!(
+            page.lines().any(|line| parts.split(' ').all(|part| line.contains(part))),
+            "no series has {parts}: {page}"
+        );
     }
     Ok(())
 }

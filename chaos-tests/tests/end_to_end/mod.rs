@@ -49,9 +49,10 @@ macro_rules! on_new_clusters {
 }
 
 pub fn cases() -> Vec<Case> {
-    // Default to one server, because each server of the quick build uses more CPU time than most tests. `make test-release` sets
-    // this variable to use three.
-    let small = if std::env::var_os("KONTIKI_TEST_FULL_SIZE").is_some() { FULL_SIZE } else { ONE_SERVER };
+    // Default to one server, because each server of the quick build uses more CPU time than most
+    // tests. `make test-release` sets this variable to use three.
+    let small =
+        if std::env::var_os("KONTIKI_TEST_FULL_SIZE").is_some() { FULL_SIZE } else { ONE_SERVER };
     let with_three_servers = on_new_clusters![FULL_SIZE;
         disk::writes_are_acknowledged_after_quorum_fsync,
         kubectl::read_commands_work_with_every_kubectl_version,
@@ -110,7 +111,8 @@ pub fn cases() -> Vec<Case> {
         users::cached_private_image_requires_credentials,
         workloads::every_workload_kind_is_reconciled,
     ];
-    let without_cluster = [Case::new("commands_exit_cleanly_on_broken_pipe", commands_exit_cleanly_on_broken_pipe)];
+    let without_cluster =
+        [Case::new("commands_exit_cleanly_on_broken_pipe", commands_exit_cleanly_on_broken_pipe)];
     with_three_servers.into_iter().chain(with_any_servers).chain(without_cluster).collect()
 }
 
@@ -126,14 +128,23 @@ impl Fixture {
     }
 }
 
-/// Runs a test on a new cluster, then checks that `kontiki down` removes the cluster in whatever state the test left it.
+/// Runs a test on a new cluster, then checks that `kontiki down` removes the cluster in whatever
+/// state the test left it.
 fn run(host: &Host, size: Size, test: fn(&Fixture) -> Result<()>) -> Result<()> {
     let files = registry::test_files().context("no test files")?;
-    let cluster = Cluster::prepare(&binary().context("no binary")?, &host.place(), size, &registry::mirrors())?;
-    let provider = registry::provider(cluster.folder()).context("write a provider of credentials")?;
-    let cluster = cluster.with(&provider.iter().map(|(name, value)| (*name, value.as_str())).collect::<Vec<_>>());
+    let cluster = Cluster::prepare(
+        &binary().context("no binary")?,
+        &host.place(),
+        size,
+        &registry::mirrors(),
+    )?;
+    let provider =
+        registry::provider(cluster.folder()).context("write a provider of credentials")?;
+    let cluster = cluster
+        .with(&provider.iter().map(|(name, value)| (*name, value.as_str())).collect::<Vec<_>>());
     cluster.up().context("kontiki up")?;
-    let registry = Registry::start(&files, &cluster.name, cluster.folder()).context("start the registry")?;
+    let registry =
+        Registry::start(&files, &cluster.name, cluster.folder()).context("start the registry")?;
     let fixture = Fixture { registry, cluster, files };
     test(&fixture)?;
     down_leaves_nothing_behind(&fixture)
@@ -143,8 +154,15 @@ fn run(host: &Host, size: Size, test: fn(&Fixture) -> Result<()>) -> Result<()> 
 fn commands_exit_cleanly_on_broken_pipe(_: &Host) -> Result<()> {
     let (reader, writer) = std::io::pipe()?;
     drop(reader);
-    let command = Command::new(binary().context("no binary")?).args(["completion", "bash"]).stdout(writer).output()?;
-    ensure!(command.status.success() && command.stderr.is_empty(), "{}", String::from_utf8_lossy(&command.stderr));
+    let command = Command::new(binary().context("no binary")?)
+        .args(["completion", "bash"])
+        .stdout(writer)
+        .output()?;
+    ensure!(
+        command.status.success() && command.stderr.is_empty(),
+        "{}",
+        String::from_utf8_lossy(&command.stderr)
+    );
     Ok(())
 }
 
@@ -154,11 +172,16 @@ fn down_leaves_nothing_behind(fixture: &Fixture) -> Result<()> {
         ensure!(fixture.cluster.processes(node, "server")?.is_empty(), "{node} still runs");
     }
     let name = &fixture.cluster.name;
-    for path in [format!("/run/netns/kontiki-{name}"), format!("/sys/fs/cgroup/memory/kontiki/{name}")] {
+    for path in
+        [format!("/run/netns/kontiki-{name}"), format!("/sys/fs/cgroup/memory/kontiki/{name}")]
+    {
         ensure!(!Path::new(&path).exists(), "{path} was not removed");
     }
     ensure!(!fixture.cluster.state().join(name).exists(), "the state directory was not removed");
     let config = std::fs::read_to_string(&fixture.cluster.kubeconfig)?;
-    ensure!(!config.contains(&format!("kontiki-{name}")), "the kubeconfig still contains the cluster");
+    ensure!(
+        !config.contains(&format!("kontiki-{name}")),
+        "the kubeconfig still contains the cluster"
+    );
     Ok(())
 }

@@ -93,17 +93,19 @@ fn start_shared_pod(kubectl: &Kubectl) -> Result<()> {
 
 fn status(kubectl: &Kubectl, pod: &str) -> Result<Value> {
     let text = kubectl.run(&["get", "pod", pod, "-o", "json"])?;
-    Ok(serde_json::from_str::<Value>(&text).context("parse what kubectl printed")?["status"].clone())
+    Ok(serde_json::from_str::<Value>(&text).context("parse what kubectl printed")?["status"]
+        .clone())
 }
 
-/// Volumes have the same modes and owners as in Kubernetes, and are updated when their sources change. A pod that the kubelet
-/// refuses to run reports the reason in its status.
+/// Volumes have the same modes and owners as in Kubernetes, and are updated when their sources
+/// change. A pod that the kubelet refuses to run reports the reason in its status.
 pub fn volumes_update_when_their_sources_change(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
     let image_file = if IMAGE_VOLUMES.is_refused(&kubectl, "volumes")? {
         kubectl.run(&["delete", "pod", "volumes"])?;
-        let without: Vec<&str> = PODS.lines().filter(|line| !line.contains("{name: image,")).collect();
+        let without: Vec<&str> =
+            PODS.lines().filter(|line| !line.contains("{name: image,")).collect();
         kubectl.run_with(&["apply", "-f", "-"], &without.join("\n"))?;
         "/etc/passwd"
     } else {
@@ -113,15 +115,26 @@ pub fn volumes_update_when_their_sources_change(fixture: &Fixture) -> Result<()>
     let sh = |script: &str| kubectl.run(&["exec", "volumes", "--", "sh", "-c", script]);
     let modes = sh("busybox stat -L -c '%a %g' /empty /memory /map/color")?;
     ensure!(modes == "2777 4000\n3777 4000\n440 4000\n", "{modes}");
-    let found = sh("busybox hostname; busybox grep lighthouse /etc/hosts; busybox df -k /memory | busybox tail -1")?;
-    ensure!(found.contains("harbour.bay.default.svc.cluster.local") && found.contains("10.1.2.3\tlighthouse"), "{found}");
+    let found =
+        sh("busybox hostname; busybox grep lighthouse /etc/hosts; busybox df -k /memory | \
+                    busybox tail -1")?;
+    ensure!(
+        found.contains("harbour.bay.default.svc.cluster.local")
+            && found.contains("10.1.2.3\tlighthouse"),
+        "{found}"
+    );
     ensure!(found.contains("8192"), "the memory-backed emptyDir has the wrong size limit: {found}");
-    sh(&format!("echo here > /own/note; cat /empty/volumes/x/note {image_file}")).and_then(|text| {
-        ensure!(text.starts_with("here\n") && text.contains("root:x:0:0"), "{text}");
-        Ok(())
-    })?;
+    sh(&format!("echo here > /own/note; cat /empty/volumes/x/note {image_file}")).and_then(
+        |text| {
+            ensure!(text.starts_with("here\n") && text.contains("root:x:0:0"), "{text}");
+            Ok(())
+        },
+    )?;
     for place in ["/image/etc/passwd", "/map/own", "/labels/own"] {
-        ensure!(sh(&format!("echo x > {place}")).is_err(), "the container can write to the read-only path {place}");
+        ensure!(
+            sh(&format!("echo x > {place}")).is_err(),
+            "the container can write to the read-only path {place}"
+        );
     }
     let of_token = sh("busybox stat -f -c %T /var/run/secrets/kubernetes.io/serviceaccount/")?;
     ensure!(of_token == "tmpfs\n", "a token was written to the disk: {of_token}");
@@ -133,52 +146,100 @@ pub fn volumes_update_when_their_sources_change(fixture: &Fixture) -> Result<()>
         Ok(Some(()))
     })?;
     eventually(DEADLINE, "refusals", || {
-        let waiting = status(&kubectl, "no-root")?["containerStatuses"][0]["state"]["waiting"].clone();
+        let waiting =
+            status(&kubectl, "no-root")?["containerStatuses"][0]["state"]["waiting"].clone();
         ensure!(waiting["reason"] == "CreateContainerConfigError", "{waiting}");
-        ensure!(waiting["message"].as_str().unwrap_or_default().contains("image will run as root"), "{waiting}");
+        ensure!(
+            waiting["message"].as_str().unwrap_or_default().contains("image will run as root"),
+            "{waiting}"
+        );
         let refused = status(&kubectl, "forbidden")?;
-        ensure!(refused["phase"] == "Failed" && refused["reason"] == "SysctlForbidden", "{refused}");
+        ensure!(
+            refused["phase"] == "Failed" && refused["reason"] == "SysctlForbidden",
+            "{refused}"
+        );
         Ok(Some(()))
     })?;
     kubectl.run(&["delete", "pod", "volumes", "no-root", "forbidden"]).map(drop)
 }
 
-/// Pods must not reach the nodes' image pull proxy, because the proxy can connect to the host's 127.0.0.1.
+/// Pods must not reach the nodes' image pull proxy, because the proxy can connect to the host's
+/// 127.0.0.1.
 pub fn pods_cannot_reach_the_image_pull_proxy(fixture: &Fixture) -> Result<()> {
     start_shared_pod(&fixture.kubectl()?)?;
-    let connect = ["exec", "shared", "-c", "other", "--", "busybox", "nc", "-w", "5", "10.89.0.1", "3128"];
+    let connect =
+        ["exec", "shared", "-c", "other", "--", "busybox", "nc", "-w", "5", "10.89.0.1", "3128"];
     let refused = fixture.kubectl()?.run(&connect).err().context("a pod was answered")?.to_string();
     ensure!(refused.contains("Connection refused"), "{refused}");
     Ok(())
 }
 
-/// Tests exec, attach and port-forward with each kubectl version, then cp and debug. Versions before 1.30 use SPDY; later ones
-/// use WebSocket.
+/// Tests exec, attach and port-forward with each kubectl version, then cp and debug. Versions
+/// before 1.30 use SPDY; later ones use WebSocket.
 pub fn exec_attach_port_forward_cp_and_debug_work(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     start_shared_pod(&kubectl)?;
     for version in versions()? {
         let kubectl = &Kubectl::new(&version, &fixture.cluster.kubeconfig);
         let program = kubectl.program.display();
-        let output = kubectl.run_with(&["exec", "-i", "shared", "-c", "other", "--", "sh", "-c", "cat; exit 4"], "through\n");
+        let output = kubectl.run_with(
+            &["exec", "-i", "shared", "-c", "other", "--", "sh", "-c", "cat; exit 4"],
+            "through\n",
+        );
         let error = output.err().context("a command that fails must not succeed")?.to_string();
         ensure!(error.contains("through") && error.contains("exit code 4"), "{program}: {error}");
         forwarded(kubectl).with_context(|| format!("{program} port-forward"))?;
-        let attached =
-            ["run", "attached", "--rm", "-i", "--image=nginx:1.21", "--restart=Never", "--command", "--", "busybox", "tac"];
-        let output = kubectl.run_with(&attached, "one\ntwo\n").with_context(|| format!("{program} attach"))?;
+        let attached = [
+            "run",
+            "attached",
+            "--rm",
+            "-i",
+            "--image=nginx:1.21",
+            "--restart=Never",
+            "--command",
+            "--",
+            "busybox",
+            "tac",
+        ];
+        let output = kubectl
+            .run_with(&attached, "one\ntwo\n")
+            .with_context(|| format!("{program} attach"))?;
         ensure!(output.contains("two\none\n"), "{program}: {output}");
     }
     let file = fixture.cluster.folder().join("carried");
     std::fs::write(&file, "over there")?;
     // `kubectl cp` runs tar in the container.
-    kubectl.run(&["exec", "shared", "-c", "other", "--", "busybox", "ln", "-s", "/bin/busybox", "/usr/local/bin/tar"])?;
+    kubectl.run(&[
+        "exec",
+        "shared",
+        "-c",
+        "other",
+        "--",
+        "busybox",
+        "ln",
+        "-s",
+        "/bin/busybox",
+        "/usr/local/bin/tar",
+    ])?;
     kubectl.run(&["cp", file.to_str().context("a name")?, "shared:/tmp/carried", "-c", "other"])?;
     let there = kubectl.run(&["exec", "shared", "-c", "other", "--", "cat", "/tmp/carried"])?;
     ensure!(there == "over there", "{there}");
     let processes = kubectl.run(&["exec", "shared", "-c", "other", "--", "busybox", "ps"])?;
-    ensure!(processes.contains("httpd"), "the other container's process is not visible: {processes}");
-    let debug = ["debug", "shared", "--image=nginx:1.21", "--container=look", "--target=web", "--", "sh", "-c", "echo looked"];
+    ensure!(
+        processes.contains("httpd"),
+        "the other container's process is not visible: {processes}"
+    );
+    let debug = [
+        "debug",
+        "shared",
+        "--image=nginx:1.21",
+        "--container=look",
+        "--target=web",
+        "--",
+        "sh",
+        "-c",
+        "echo looked",
+    ];
     kubectl.run(&debug)?;
     eventually(DEADLINE, "what an ephemeral container printed", || {
         let log = kubectl.run(&["logs", "shared", "-c", "look"])?;
@@ -191,14 +252,19 @@ pub fn exec_attach_port_forward_cp_and_debug_work(fixture: &Fixture) -> Result<(
 
 /// Fetches a page from the pod's web server through `kubectl port-forward`.
 fn forwarded(kubectl: &Kubectl) -> Result<()> {
-    let mut child = kubectl.command(&["port-forward", "pod/shared", ":8080"]).stdout(Stdio::piped()).spawn()?;
+    let mut child =
+        kubectl.command(&["port-forward", "pod/shared", ":8080"]).stdout(Stdio::piped()).spawn()?;
     let result = (|| {
         let mut line = String::new();
         // Keep the pipe open: kubectl prints a line per connection and would exit on a broken pipe.
         let mut output = BufReader::new(child.stdout.take().context("no output")?);
         output.read_line(&mut line)?;
         // Example line: `Forwarding from 127.0.0.1:40000 -> 8080`
-        let port = line.split(':').nth(1).and_then(|rest| rest.split(' ').next()).and_then(|port| port.parse::<u16>().ok());
+        let port = line
+            .split(':')
+            .nth(1)
+            .and_then(|rest| rest.split(' ').next())
+            .and_then(|port| port.parse::<u16>().ok());
         let port = port.with_context(|| format!("no port in {line:?}"))?;
         for _ in 0..2 {
             let mut stream = TcpStream::connect(("127.0.0.1", port))?;
@@ -212,7 +278,10 @@ fn forwarded(kubectl: &Kubectl) -> Result<()> {
         Ok(())
     })();
     // kubectl runs under `timeout`, which forwards the signal.
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(i32::try_from(child.id())?), nix::sys::signal::Signal::SIGTERM)?;
+    nix::sys::signal::kill(
+        nix::unistd::Pid::from_raw(i32::try_from(child.id())?),
+        nix::sys::signal::Signal::SIGTERM,
+    )?;
     child.wait()?;
     result
 }
@@ -228,7 +297,8 @@ spec:
   containers: [{name: main, image: "nginx:1.21", command: [sleep, "100000"]}]
 "#;
 
-/// Pod-level resources are resized in place. Also checks the pod's topology label and the kubelet's `/statusz`.
+/// Pod-level resources are resized in place. Also checks the pod's topology label and the kubelet's
+/// `/statusz`.
 pub fn pod_level_resources_are_resized_in_place(fixture: &Fixture) -> Result<()> {
     const ZONE: &str = "topology.kubernetes.io/zone";
     let kubectl = fixture.kubectl()?;
@@ -242,7 +312,10 @@ pub fn pod_level_resources_are_resized_in_place(fixture: &Fixture) -> Result<()>
     kubectl.run(&["patch", "pod", "whole", "--subresource=resize", "-p", patch])?;
     eventually(DEADLINE, "limits that have changed", || {
         let now = status(&kubectl, "whole")?;
-        ensure!(now["resources"]["limits"]["cpu"] == "80m" && now["allocatedResources"]["cpu"] == "30m", "{now}");
+        ensure!(
+            now["resources"]["limits"]["cpu"] == "80m" && now["allocatedResources"]["cpu"] == "30m",
+            "{now}"
+        );
         ensure!(now["containerStatuses"][0]["restartCount"] == 0, "{now}");
         let quota = kubectl.run(&["exec", "whole", "--", "sh", "-c", QUOTA])?;
         ensure!(quota.starts_with("8000"), "{quota}");
@@ -255,7 +328,8 @@ pub fn pod_level_resources_are_resized_in_place(fixture: &Fixture) -> Result<()>
 }
 
 /// Prints the container's CPU quota in microseconds, on cgroup v1 or v2.
-const QUOTA: &str = "cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us 2>/dev/null || cat /sys/fs/cgroup/cpu.max";
+const QUOTA: &str =
+    "cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us 2>/dev/null || cat /sys/fs/cgroup/cpu.max";
 
 /// A container's limits are resized without a restart, and its hostPort is reachable.
 pub fn a_running_pod_is_resized(fixture: &Fixture) -> Result<()> {
@@ -268,8 +342,15 @@ pub fn a_running_pod_is_resized(fixture: &Fixture) -> Result<()> {
     eventually(DEADLINE, "limits that have changed", || {
         let now = status(&kubectl, "shared")?;
         let web = &now["containerStatuses"][1];
-        ensure!(web["resources"]["limits"]["cpu"] == "50m" && web["allocatedResources"]["cpu"] == "30m", "{web}");
-        ensure!(web["restartCount"] == 0 && web["containerID"] == before["containerStatuses"][1]["containerID"], "{web}");
+        ensure!(
+            web["resources"]["limits"]["cpu"] == "50m" && web["allocatedResources"]["cpu"] == "30m",
+            "{web}"
+        );
+        ensure!(
+            web["restartCount"] == 0
+                && web["containerID"] == before["containerStatuses"][1]["containerID"],
+            "{web}"
+        );
         let quota = kubectl.run(&["exec", "shared", "-c", "web", "--", "sh", "-c", QUOTA])?;
         ensure!(quota.starts_with("5000"), "{quota}");
         Ok(Some(()))
@@ -280,8 +361,17 @@ pub fn a_running_pod_is_resized(fixture: &Fixture) -> Result<()> {
     ensure!(why.contains("node didn't have enough allocatable resources: cpu"), "{why}");
     let node = status(&kubectl, "shared")?["hostIP"].as_str().context("no address")?.to_owned();
     let pid = fixture.cluster.processes("server-1", "server")?[0];
-    let enter =
-        ["-t", &pid.to_string(), "-n", "curl", "-sS", "--max-time", "60", &format!("http://{node}:31999/")].map(str::to_owned);
+    let enter = [
+        "-t",
+        &pid.to_string(),
+        "-n",
+        "curl",
+        "-sS",
+        "--max-time",
+        "60",
+        &format!("http://{node}:31999/"),
+    ]
+    .map(str::to_owned);
     let page = Command::new("nsenter").args(enter).output().context("run nsenter")?;
     let page = kontiki_chaos_tests::cluster::text(&page)?;
     ensure!(page.contains("Welcome to nginx!"), "{page}");

@@ -18,16 +18,20 @@ fn member(files: &Path, directory: &Path, ports: &[u16], number: usize) -> Resul
     let url = |port: u16| format!("http://127.0.0.1:{port}");
     let client = url(ports[number]);
     let peer = url(ports[number] + 10);
-    let all = ports.iter().enumerate().map(|(number, port)| format!("m{number}={}", url(port + 10)));
+    let all =
+        ports.iter().enumerate().map(|(number, port)| format!("m{number}={}", url(port + 10)));
     let mut command = Command::new(files.join("tools/usr/bin/etcd"));
-    command.arg("--data-dir").arg(directory.join(format!("m{number}"))).args(["--name", &format!("m{number}")]);
+    command
+        .arg("--data-dir")
+        .arg(directory.join(format!("m{number}")))
+        .args(["--name", &format!("m{number}")]);
     command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
     command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
     Running::start_quietly(command.args(["--initial-cluster", &all.collect::<Vec<_>>().join(",")]))
 }
 
-/// `kontiki apiserver` serves kubectl from an external etcd with kube-apiserver's key layout, and survives the loss of a member.
-/// Uses a custom key prefix and static token authentication.
+/// `kontiki apiserver` serves kubectl from an external etcd with kube-apiserver's key layout, and
+/// survives the loss of a member. Uses a custom key prefix and static token authentication.
 pub fn standalone_api_server_works_on_etcd(fixture: &Fixture) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let port = fixture.cluster.port() + 100;
@@ -40,7 +44,11 @@ pub fn standalone_api_server_works_on_etcd(fixture: &Fixture) -> Result<()> {
     let pki = fixture.cluster.state().join(&fixture.cluster.name).join("pki");
     let certificates = directory.path().join("certificates");
     let mut command = Command::new(binary().context("no binary")?);
-    command.args(["apiserver", "--bind-address=127.0.0.1", "--service-cluster-ip-range=10.96.0.0/16"]);
+    command.args([
+        "apiserver",
+        "--bind-address=127.0.0.1",
+        "--service-cluster-ip-range=10.96.0.0/16",
+    ]);
     command.arg(format!("--etcd-servers={urls}")).arg(format!("--secure-port={port}"));
     command.arg("--service-account-issuer=https://kubernetes.default.svc.cluster.local");
     command.arg("--etcd-prefix=/tenant");
@@ -59,19 +67,37 @@ pub fn standalone_api_server_works_on_etcd(fixture: &Fixture) -> Result<()> {
     let kubeconfig = directory.path().join("kubeconfig");
     std::fs::copy(&fixture.cluster.kubeconfig, &kubeconfig)?;
     let kubectl = Kubectl::new(&program()?, &kubeconfig);
-    eventually(DEADLINE, "the server makes a certificate", || Ok(certificate.exists().then_some(())))?;
+    eventually(DEADLINE, "the server makes a certificate", || {
+        Ok(certificate.exists().then_some(()))
+    })?;
     let authority = format!("--certificate-authority={}", certificate.display());
     let server = format!("--server=https://127.0.0.1:{port}");
     let current = kubectl.run(&["config", "current-context"])?;
-    kubectl.run(&["config", "set-cluster", current.trim(), &server, &authority, "--embed-certs"])?;
+    kubectl.run(&[
+        "config",
+        "set-cluster",
+        current.trim(),
+        &server,
+        &authority,
+        "--embed-certs",
+    ])?;
     kubectl.run(&["config", "set-credentials", "ann", "--token=secret"])?;
     kubectl.run(&["config", "set-context", "--current", "--user=ann"])?;
-    eventually(DEADLINE, "the server is ready", || Ok(kubectl.run(&["get", "--raw", "/readyz"]).ok()))?;
+    eventually(DEADLINE, "the server is ready", || {
+        Ok(kubectl.run(&["get", "--raw", "/readyz"]).ok())
+    })?;
 
     let apply = |step: &str| kubectl.run_with(&["apply", "-f", "-"], &MAP.replace("STEP", step));
     ensure!(apply("one")?.contains("configmap/a created"));
     let mut etcdctl = Command::new(fixture.files.join("tools/usr/bin/etcdctl"));
-    etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &urls, "get", "--prefix", "--keys-only", "/tenant/configmaps/default/"]);
+    etcdctl.env("ETCDCTL_API", "3").args([
+        "--endpoints",
+        &urls,
+        "get",
+        "--prefix",
+        "--keys-only",
+        "/tenant/configmaps/default/",
+    ]);
     let keys = text(&etcdctl.output()?)?;
     ensure!(keys.trim() == "/tenant/configmaps/default/a", "{keys}");
     // Kill each member in turn, since the server may be connected to any of them.

@@ -20,13 +20,18 @@ use super::{DEADLINE, Fixture};
 const NAMESPACE: &str = "operator";
 const SOURCE_SELECTOR: &str = "role=wish";
 
-/// A kube-rs operator maintains an owned copy of a ConfigMap, recreates the copy when it is deleted, fails over to a second
-/// instance, and relies on garbage collection for cleanup.
+/// A kube-rs operator maintains an owned copy of a ConfigMap, recreates the copy when it is
+/// deleted, fails over to a second instance, and relies on garbage collection for cleanup.
 pub fn operator_reconciles_and_fails_over(fixture: &Fixture) -> Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
         let options = KubeConfigOptions::default();
-        let config = Config::from_custom_kubeconfig(Kubeconfig::read_from(&fixture.cluster.kubeconfig)?, &options).await?;
+        let config = Config::from_custom_kubeconfig(
+            Kubeconfig::read_from(&fixture.cluster.kubeconfig)?,
+            &options,
+        )
+        .await?;
         story(Client::try_from(config)?).await
     })
 }
@@ -42,47 +47,67 @@ async fn story(client: Client) -> Result<()> {
     let operator = operate(&client);
     maps.create(&PostParams::default(), &wish("one")?).await?;
     until(&maps, "copy", |copy| has_text(copy, "one")).await.context("a copy of a new wish")?;
-    maps.patch("wish", &PatchParams::default(), &Patch::Merge(json!({"data": {"text": "two"}}))).await?;
+    maps.patch("wish", &PatchParams::default(), &Patch::Merge(json!({"data": {"text": "two"}})))
+        .await?;
     until(&maps, "copy", |copy| has_text(copy, "two")).await.context("a copy of a changed wish")?;
     maps.delete("copy", &DeleteParams::default()).await?;
-    until(&maps, "copy", |copy| has_text(copy, "two")).await.context("recreate the deleted copy")?;
+    until(&maps, "copy", |copy| has_text(copy, "two"))
+        .await
+        .context("recreate the deleted copy")?;
     operator.abort();
 
-    maps.patch("wish", &PatchParams::default(), &Patch::Merge(json!({"data": {"text": "three"}}))).await?;
+    maps.patch("wish", &PatchParams::default(), &Patch::Merge(json!({"data": {"text": "three"}})))
+        .await?;
     ensure!(!(*first.borrow() && *second.borrow()), "both instances are leaders");
     drop(first);
     first_ended.await??;
     leads(&mut second).await.context("the second instance")?;
     let operator = operate(&client);
-    until(&maps, "copy", |copy| has_text(copy, "three")).await.context("what the second instance found")?;
+    until(&maps, "copy", |copy| has_text(copy, "three"))
+        .await
+        .context("what the second instance found")?;
     maps.delete("wish", &DeleteParams::default()).await?;
-    until(&maps, "copy", |copy| copy.is_none()).await.context("the end of a copy whose wish is gone")?;
+    until(&maps, "copy", |copy| copy.is_none())
+        .await
+        .context("the end of a copy whose wish is gone")?;
     operator.abort();
     Ok(())
 }
 
 type Ended = JoinHandle<kube_lease_manager::Result<LeaseManager>>;
 
-/// Starts a leader election candidate. Returns its leadership flag and its task, which ends when the receiver is dropped.
+/// Starts a leader election candidate. Returns its leadership flag and its task, which ends when
+/// the receiver is dropped.
 async fn candidate(client: &Client, name: &str) -> Result<(watch::Receiver<bool>, Ended)> {
-    let builder = LeaseManagerBuilder::new(client.clone(), "leader").with_namespace(NAMESPACE).with_identity(name);
+    let builder = LeaseManagerBuilder::new(client.clone(), "leader")
+        .with_namespace(NAMESPACE)
+        .with_identity(name);
     Ok(builder.with_duration(5).with_grace(3).build().await?.watch().await)
 }
 
 async fn leads(seen: &mut watch::Receiver<bool>) -> Result<()> {
-    timeout(DEADLINE, seen.wait_for(|leads| *leads)).await.context("the operator did not become leader")??;
+    timeout(DEADLINE, seen.wait_for(|leads| *leads))
+        .await
+        .context("the operator did not become leader")??;
     Ok(())
 }
 
 fn wish(text: &str) -> Result<ConfigMap> {
-    Ok(serde_json::from_value(json!({"metadata": {"name": "wish", "labels": {"role": "wish"}}, "data": {"text": text}}))?)
+    Ok(serde_json::from_value(
+        json!({"metadata": {"name": "wish", "labels": {"role": "wish"}}, "data": {"text": text}}),
+    )?)
 }
 
 fn has_text(map: Option<&ConfigMap>, text: &str) -> bool {
-    map.and_then(|map| map.data.as_ref()).is_some_and(|data| *data == BTreeMap::from([("text".to_owned(), text.to_owned())]))
+    map.and_then(|map| map.data.as_ref())
+        .is_some_and(|data| *data == BTreeMap::from([("text".to_owned(), text.to_owned())]))
 }
 
-async fn until(maps: &Api<ConfigMap>, name: &str, condition: impl Fn(Option<&ConfigMap>) -> bool) -> Result<()> {
+async fn until(
+    maps: &Api<ConfigMap>,
+    name: &str,
+    condition: impl Fn(Option<&ConfigMap>) -> bool,
+) -> Result<()> {
     match timeout(DEADLINE, await_condition(maps.clone(), name, condition)).await {
         Ok(seen) => seen.map(drop).context("follow an object"),
         Err(_) => bail!("{name}: not within {DEADLINE:?}"),
@@ -92,9 +117,14 @@ async fn until(maps: &Api<ConfigMap>, name: &str, condition: impl Fn(Option<&Con
 /// Runs one operator instance: a controller that watches the source ConfigMaps and their copies.
 fn operate(client: &Client) -> JoinHandle<()> {
     let maps = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE);
-    let controller = Controller::new(maps.clone(), watcher::Config::default().labels(SOURCE_SELECTOR))
-        .owns(maps, watcher::Config::default())
-        .run(reconcile, |_, _, _| Action::requeue(Duration::from_secs(1)), Arc::new(client.clone()));
+    let controller =
+        Controller::new(maps.clone(), watcher::Config::default().labels(SOURCE_SELECTOR))
+            .owns(maps, watcher::Config::default())
+            .run(
+                reconcile,
+                |_, _, _| Action::requeue(Duration::from_secs(1)),
+                Arc::new(client.clone()),
+            );
     tokio::spawn(controller.for_each(|_| async {}))
 }
 

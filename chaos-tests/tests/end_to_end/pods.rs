@@ -35,7 +35,9 @@ pub(super) fn name(object: &Value) -> &str {
 
 fn is_ready(pod: &Value) -> bool {
     let conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-    conditions.into_iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+    conditions
+        .into_iter()
+        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
 /// Waits until the example has exactly `count` pods, all ready, and returns them.
@@ -43,7 +45,10 @@ fn ready(kubectl: &Kubectl, count: usize) -> Result<Vec<Value>> {
     eventually(DEADLINE, &format!("{count} ready pods"), || {
         let list = get(kubectl, &["pods", "-l", "app=nginx"])?;
         let there: Vec<Value> = items(&list).cloned().collect();
-        let all = there.len() == count && there.iter().all(|pod| is_ready(pod) && pod["metadata"]["deletionTimestamp"].is_null());
+        let all = there.len() == count
+            && there
+                .iter()
+                .all(|pod| is_ready(pod) && pod["metadata"]["deletionTimestamp"].is_null());
         Ok(all.then_some(there))
     })
 }
@@ -56,19 +61,29 @@ fn deploy(kubectl: &Kubectl) -> Result<()> {
 
 /// Starts a long-running pod to send requests from.
 fn client(kubectl: &Kubectl) -> Result<()> {
-    kubectl.run(&["run", "client", "--image=nginx:1.21", "--restart=Never", "--command", "--", "sleep", "100000"])?;
+    kubectl.run(&[
+        "run",
+        "client",
+        "--image=nginx:1.21",
+        "--restart=Never",
+        "--command",
+        "--",
+        "sleep",
+        "100000",
+    ])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/client", "--timeout=120s"]).map(drop)
 }
 
-/// Exposes the example and sends requests to the Service's DNS name until every replica has logged one. The registry log confirms
-/// that each node pulled the image.
+/// Exposes the example and sends requests to the Service's DNS name until every replica has logged
+/// one. The registry log confirms that each node pulled the image.
 pub fn nginx_runs_behind_a_service(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], DEPLOYMENT)?;
     let output = kubectl.run(&["rollout", "status", "deployment/nginx", "--timeout=120s"])?;
     ensure!(output.contains("successfully rolled out"), "{output}");
     let pods = ready(&kubectl, REPLICAS)?;
-    let used: BTreeSet<&str> = pods.iter().filter_map(|pod| pod["status"]["hostIP"].as_str()).collect();
+    let used: BTreeSet<&str> =
+        pods.iter().filter_map(|pod| pod["status"]["hostIP"].as_str()).collect();
     let pulled = fixture.registry.pulled_by()?;
     ensure!(
         used.len() == 2 && used.iter().all(|node| pulled.iter().any(|from| from == node)),
@@ -76,7 +91,10 @@ pub fn nginx_runs_behind_a_service(fixture: &Fixture) -> Result<()> {
     );
     kubectl.run(&["expose", "deployment", "nginx", "--port=80"])?;
     client(&kubectl)?;
-    let address = get(&kubectl, &["pod", "client"])?["status"]["podIP"].as_str().context("no address")?.to_owned();
+    let address = get(&kubectl, &["pod", "client"])?["status"]["podIP"]
+        .as_str()
+        .context("no address")?
+        .to_owned();
     eventually(DEADLINE, "each replica logs a request of the client", || {
         let page = kubectl.run(&["exec", "client", "--", "wget", "-qO-", "http://nginx"])?;
         ensure!(page.contains("Welcome to nginx!"), "{page}");
@@ -93,28 +111,47 @@ pub fn nginx_runs_behind_a_service(fixture: &Fixture) -> Result<()> {
 }
 
 fn names_resolve(kubectl: &Kubectl) -> Result<()> {
-    let cluster_ip = get(kubectl, &["service", "nginx"])?["spec"]["clusterIP"].as_str().context("no address")?.to_owned();
-    for (query_name, wanted) in
-        [("nginx.default.svc.cluster.local", cluster_ip.as_str()), ("kubernetes.default.svc.cluster.local", "10.96.0.1")]
-    {
+    let cluster_ip = get(kubectl, &["service", "nginx"])?["spec"]["clusterIP"]
+        .as_str()
+        .context("no address")?
+        .to_owned();
+    for (query_name, wanted) in [
+        ("nginx.default.svc.cluster.local", cluster_ip.as_str()),
+        ("kubernetes.default.svc.cluster.local", "10.96.0.1"),
+    ] {
         let output = kubectl.run(&["exec", "client", "--", "nslookup", query_name])?;
         ensure!(output.contains(wanted), "{query_name}: {output}");
     }
-    let secret = kubectl.run(&["exec", "client", "--", "cat", "/var/run/secrets/kubernetes.io/serviceaccount/namespace"])?;
+    let secret = kubectl.run(&[
+        "exec",
+        "client",
+        "--",
+        "cat",
+        "/var/run/secrets/kubernetes.io/serviceaccount/namespace",
+    ])?;
     ensure!(secret.trim() == "default", "{secret}");
     Ok(())
 }
 
 /// The host can reach a NodePort on 127.0.0.1, and a LoadBalancer Service at its ingress IP.
 fn reached_from_outside(kubectl: &Kubectl) -> Result<()> {
-    kubectl.run(&["expose", "deployment", "nginx", "--name=nginx-outside", "--port=80", "--type=LoadBalancer"])?;
+    kubectl.run(&[
+        "expose",
+        "deployment",
+        "nginx",
+        "--name=nginx-outside",
+        "--port=80",
+        "--type=LoadBalancer",
+    ])?;
     let address = eventually(DEADLINE, "an address of the load balancer", || {
         let service = get(kubectl, &["service", "nginx-outside"])?;
         Ok(service["status"]["loadBalancer"]["ingress"][0]["ip"].as_str().map(str::to_owned))
     })?;
     let service = get(kubectl, &["service", "nginx-outside"])?;
-    let port =
-        service["spec"]["ports"][0]["nodePort"].as_u64().and_then(|port| u16::try_from(port).ok()).context("no node port")?;
+    let port = service["spec"]["ports"][0]["nodePort"]
+        .as_u64()
+        .and_then(|port| u16::try_from(port).ok())
+        .context("no node port")?;
     for at in [("127.0.0.1", port), (address.as_str(), 80)] {
         eventually(DEADLINE, &format!("an answer at {at:?}"), || {
             let mut stream = TcpStream::connect(at)?;
@@ -128,23 +165,32 @@ fn reached_from_outside(kubectl: &Kubectl) -> Result<()> {
     kubectl.run(&["delete", "service", "nginx-outside"]).map(drop)
 }
 
-/// Half-CPU pods fill both workers. Further pods are unschedulable, with the same message as in Kubernetes.
+/// Half-CPU pods fill both workers. Further pods are unschedulable, with the same message as in
+/// Kubernetes.
 pub fn scaling_fills_the_workers(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     deploy(&kubectl)?;
     let nodes = get(&kubectl, &["nodes", "-l", "!node-role.kubernetes.io/control-plane"])?;
-    let cpus: usize = items(&nodes).filter_map(|node| node["status"]["allocatable"]["cpu"].as_str()?.parse::<usize>().ok()).sum();
+    let cpus: usize = items(&nodes)
+        .filter_map(|node| node["status"]["allocatable"]["cpu"].as_str()?.parse::<usize>().ok())
+        .sum();
     let fit = cpus * 2;
     kubectl.run(&["scale", "deployment/nginx", &format!("--replicas={fit}")])?;
     ready(&kubectl, fit)?;
     kubectl.run(&["scale", "deployment/nginx", &format!("--replicas={}", fit + 2)])?;
-    let wanted = "0/5 nodes are available: 2 Insufficient cpu, 3 node(s) had untolerated taint(s). no new claims to deallocate, \
-                  preemption: 0/5 nodes are available: 2 No preemption victims found for incoming pod, 3 Preemption is not helpful \
-                  for scheduling.";
+    let wanted = "0/5 nodes are available: 2 Insufficient cpu, 3 node(s) had untolerated \
+                  taint(s). no new claims to deallocate, preemption: 0/5 nodes are available: 2 No \
+                  preemption victims found for incoming pod, 3 Preemption is not helpful for \
+                  scheduling.";
     eventually(DEADLINE, "two pods that fit nowhere", || {
-        let list = get(&kubectl, &["pods", "-l", "app=nginx", "--field-selector=status.phase=Pending"])?;
-        let unschedulable = items(&list).filter(|pod| pod["status"]["conditions"][0]["message"] == wanted).count();
-        ensure!(unschedulable == 2, "{unschedulable} pods have the expected unschedulable message: {list}");
+        let list =
+            get(&kubectl, &["pods", "-l", "app=nginx", "--field-selector=status.phase=Pending"])?;
+        let unschedulable =
+            items(&list).filter(|pod| pod["status"]["conditions"][0]["message"] == wanted).count();
+        ensure!(
+            unschedulable == 2,
+            "{unschedulable} pods have the expected unschedulable message: {list}"
+        );
         Ok(Some(()))
     })?;
     let events = kubectl.run(&["get", "events", "--field-selector=reason=FailedScheduling"])?;
@@ -153,7 +199,8 @@ pub fn scaling_fills_the_workers(fixture: &Fixture) -> Result<()> {
     ready(&kubectl, REPLICAS).map(drop)
 }
 
-/// A template change rolls out new pods and can be undone. The memory limit is set on the pod's cgroup.
+/// A template change rolls out new pods and can be undone. The memory limit is set on the pod's
+/// cgroup.
 pub fn a_rollout_replaces_pods_within_its_limits(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     deploy(&kubectl)?;
@@ -162,11 +209,15 @@ pub fn a_rollout_replaces_pods_within_its_limits(fixture: &Fixture) -> Result<()
     let output = kubectl.run(&["rollout", "status", "deployment/nginx", "--timeout=120s"])?;
     ensure!(output.contains("successfully rolled out"), "{output}");
     let after = ready(&kubectl, REPLICAS)?;
-    ensure!(after.iter().all(|pod| before.iter().all(|old| name(old) != name(pod))), "an old pod is still there");
+    ensure!(
+        after.iter().all(|pod| before.iter().all(|old| name(old) != name(pod))),
+        "an old pod is still there"
+    );
     let color = kubectl.run(&["exec", name(&after[0]), "--", "sh", "-c", "echo $COLOR"])?;
     ensure!(color.trim() == "green", "{color}");
     let sets = get(&kubectl, &["replicasets", "-l", "app=nginx"])?;
-    let sizes: BTreeSet<u64> = items(&sets).filter_map(|set| set["spec"]["replicas"].as_u64()).collect();
+    let sizes: BTreeSet<u64> =
+        items(&sets).filter_map(|set| set["spec"]["replicas"].as_u64()).collect();
     ensure!(sizes == BTreeSet::from([0, 3]), "{sizes:?}");
     kubectl.run(&["rollout", "undo", "deployment/nginx"])?;
     kubectl.run(&["rollout", "status", "deployment/nginx", "--timeout=120s"])?;
@@ -191,24 +242,38 @@ pub fn pods_are_replaced_and_serve_logs_and_exec(fixture: &Fixture) -> Result<()
     let before = ready(&kubectl, REPLICAS)?;
     kubectl.run(&["delete", "pod", name(&before[0])])?;
     let after = ready(&kubectl, REPLICAS)?;
-    ensure!(after.iter().all(|pod| name(pod) != name(&before[0])), "the deleted pod is still there");
+    ensure!(
+        after.iter().all(|pod| name(pod) != name(&before[0])),
+        "the deleted pod is still there"
+    );
     let described = kubectl.run(&["describe", "pod", name(&after[0])])?;
     ensure!(
-        described.contains("Container started") && described.contains("QoS Class:                   Guaranteed"),
+        described.contains("Container started")
+            && described.contains("QoS Class:                   Guaranteed"),
         "{described}"
     );
     let tail = kubectl.run(&["logs", "-l", "app=nginx", "--tail=1", "--prefix"])?;
     ensure!(tail.lines().count() <= REPLICAS, "{tail}");
-    let output = kubectl.run(&["exec", "client", "--", "sh", "-c", "echo out; echo err >&2; exit 3"]);
+    let output =
+        kubectl.run(&["exec", "client", "--", "sh", "-c", "echo out; echo err >&2; exit 3"]);
     let error = output.err().context("a command that fails must not succeed")?.to_string();
     ensure!(error.contains("out") && error.contains("exit code 3"), "{error}");
-    let missing = kubectl.run(&["logs", "client", "-c", "other"]).err().context("a container that is not there has no log")?;
-    ensure!(missing.to_string().contains("container other is not valid for pod client"), "{missing}");
+    let missing = kubectl
+        .run(&["logs", "client", "-c", "other"])
+        .err()
+        .context("a container that is not there has no log")?;
+    ensure!(
+        missing.to_string().contains("container other is not valid for pod client"),
+        "{missing}"
+    );
     let manifest = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"counter"},"spec":{"restartPolicy":"Never","containers":[
         {"name":"c","image":"nginx:1.21","command":["sh","-c","for i in 1 2 3; do echo line $i; sleep 1; done"]}]}}"#;
     kubectl.run_with(&["create", "--validate=false", "-f", "-"], manifest)?;
     eventually(DEADLINE, "the counter runs", || {
-        let phase = get(&kubectl, &["pod", "counter"])?["status"]["phase"].as_str().unwrap_or_default().to_owned();
+        let phase = get(&kubectl, &["pod", "counter"])?["status"]["phase"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned();
         Ok((phase != "Pending").then_some(()))
     })?;
     let followed = kubectl.run(&["logs", "-f", "counter"])?;
@@ -274,7 +339,8 @@ spec:
       livenessProbe: {httpGet: {path: /, port: 80}, periodSeconds: 1, failureThreshold: 1}
 "#;
 
-/// Tests environment variables, volumes and probes, and the status reported for crashes and missing images.
+/// Tests environment variables, volumes and probes, and the status reported for crashes and missing
+/// images.
 pub fn pods_are_configured_probed_and_restarted(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], FED)?;
@@ -283,18 +349,27 @@ pub fn pods_are_configured_probed_and_restarted(fixture: &Fixture) -> Result<()>
         Ok((log == "blue s3cret fed\nprepared\nfrom the map33\n").then_some(()))
             .map_err(|_: std::convert::Infallible| anyhow::anyhow!(log))
     })?;
-    ensure!(!is_ready(&get(&kubectl, &["pod", "fed"])?), "the pod is ready although its readiness probe fails");
+    ensure!(
+        !is_ready(&get(&kubectl, &["pod", "fed"])?),
+        "the pod is ready although its readiness probe fails"
+    );
     kubectl.run(&["exec", "fed", "--", "sh", "-c", "echo > /tmp/ready"])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/fed", "--timeout=120s"])?;
-    let state = |pod: &str| -> Result<Value> { Ok(get(&kubectl, &["pod", pod])?["status"]["containerStatuses"][0].clone()) };
+    let state = |pod: &str| -> Result<Value> {
+        Ok(get(&kubectl, &["pod", pod])?["status"]["containerStatuses"][0].clone())
+    };
     eventually(DEADLINE, "back-off of a container that fails", || {
         let status = state("crashing")?;
-        let waits =
-            status["state"]["waiting"]["reason"] == "CrashLoopBackOff" && status["lastState"]["terminated"]["exitCode"] == 7;
+        let waits = status["state"]["waiting"]["reason"] == "CrashLoopBackOff"
+            && status["lastState"]["terminated"]["exitCode"] == 7;
         Ok((waits && status["restartCount"].as_u64() >= Some(1)).then_some(()))
     })?;
-    // containerd reports only the failure of the default endpoint, which the test's network cannot reach.
-    let cause = if state("fed")?["containerID"].as_str().is_some_and(|id| id.starts_with("containerd://")) {
+    // containerd reports only the failure of the default endpoint, which the test's network cannot
+    // reach.
+    let cause = if state("fed")?["containerID"]
+        .as_str()
+        .is_some_and(|id| id.starts_with("containerd://"))
+    {
         r#"failed to resolve reference "docker.io/library/nothing:1""#
     } else {
         "docker.io/library/nothing:1: not found"
@@ -308,8 +383,12 @@ pub fn pods_are_configured_probed_and_restarted(fixture: &Fixture) -> Result<()>
     eventually(DEADLINE, "a restart after a failed liveness probe", || {
         Ok((state("unhealthy")?["restartCount"].as_u64() >= Some(1)).then_some(()))
     })?;
-    let events = kubectl.run(&["get", "events", "--field-selector=involvedObject.name=unhealthy"])?;
-    ensure!(events.contains("Liveness probe failed") && events.contains("will be restarted"), "{events}");
+    let events =
+        kubectl.run(&["get", "events", "--field-selector=involvedObject.name=unhealthy"])?;
+    ensure!(
+        events.contains("Liveness probe failed") && events.contains("will be restarted"),
+        "{events}"
+    );
     kubectl.run(&["delete", "pod", "fed", "crashing", "no-image", "unhealthy"]).map(drop)
 }
 
@@ -335,7 +414,8 @@ pub fn terminating_pod_becomes_unready_when_probe_fails(fixture: &Fixture) -> Re
     eventually(DEADLINE, "a pod that ends is not ready", || {
         let pod = get(&kubectl, &["pod", "draining"])?;
         let runs = !pod["status"]["containerStatuses"][0]["state"]["running"].is_null();
-        Ok((runs && !pod["metadata"]["deletionTimestamp"].is_null() && !is_ready(&pod)).then_some(()))
+        Ok((runs && !pod["metadata"]["deletionTimestamp"].is_null() && !is_ready(&pod))
+            .then_some(()))
     })?;
     kubectl.run(&["delete", "pod", "draining", "--grace-period=1"]).map(drop)
 }
@@ -363,14 +443,17 @@ pub fn an_imported_image_runs(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["delete", "pod", "imported"]).map(drop)
 }
 
-/// Containers keep running when every agent is killed with SIGKILL, and new containers can be created afterwards.
+/// Containers keep running when every agent is killed with SIGKILL, and new containers can be
+/// created afterwards.
 pub fn containers_outlive_the_agent(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     deploy(&kubectl)?;
     kubectl.run(&["expose", "deployment", "nginx", "--port=80"])?;
     client(&kubectl)?;
     let identity = |pods: &[Value]| -> BTreeSet<String> {
-        pods.iter().map(|pod| pod["status"]["containerStatuses"][0]["containerID"].to_string()).collect()
+        pods.iter()
+            .map(|pod| pod["status"]["containerStatuses"][0]["containerID"].to_string())
+            .collect()
     };
     let before = identity(&ready(&kubectl, REPLICAS)?);
     for node in ["agent-1", "agent-2"] {
@@ -397,9 +480,15 @@ pub fn containers_outlive_the_agent(fixture: &Fixture) -> Result<()> {
 pub fn namespace_and_owner_deletion_cascades(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     deploy(&kubectl)?;
-    kubectl.run_with(&["create", "-f", "-"], "{apiVersion: v1, kind: Namespace, metadata: {name: short}}")?;
+    kubectl.run_with(
+        &["create", "-f", "-"],
+        "{apiVersion: v1, kind: Namespace, metadata: {name: short}}",
+    )?;
     eventually(DEADLINE, "a service account for the namespace", || {
-        kubectl.run(&["-n", "short", "get", "serviceaccount/default", "configmap/kube-root-ca.crt"]).map(Some).or(Ok(None))
+        kubectl
+            .run(&["-n", "short", "get", "serviceaccount/default", "configmap/kube-root-ca.crt"])
+            .map(Some)
+            .or(Ok(None))
     })?;
     kubectl.run_with(&["-n", "short", "apply", "-f", "-"], DEPLOYMENT)?;
     eventually(DEADLINE, "a pod in the namespace", || {

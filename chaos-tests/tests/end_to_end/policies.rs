@@ -59,7 +59,8 @@ metadata: {name: silence, namespace: fenced}
 spec: {podSelector: {matchLabels: {may: nothing}}, policyTypes: [Egress]}
 "#;
 
-/// A pod with all egress denied, which logs whether its first request succeeded. Kubelet probes still reach it.
+/// A pod with all egress denied, which logs whether its first request succeeded. Kubelet probes
+/// still reach it.
 const SILENT: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -74,7 +75,22 @@ spec:
 "#;
 
 fn is_answered(kubectl: &Kubectl, who: &str) -> bool {
-    kubectl.run(&["exec", "-n", "fenced", who, "--", "curl", "-sf", "-m", "1", "-o", "/dev/null", "http://web"]).is_ok()
+    kubectl
+        .run(&[
+            "exec",
+            "-n",
+            "fenced",
+            who,
+            "--",
+            "curl",
+            "-sf",
+            "-m",
+            "1",
+            "-o",
+            "/dev/null",
+            "http://web",
+        ])
+        .is_ok()
 }
 
 fn becomes(kubectl: &Kubectl, who: &str, answered: bool) -> Result<()> {
@@ -82,21 +98,40 @@ fn becomes(kubectl: &Kubectl, who: &str, answered: bool) -> Result<()> {
     eventually(DEADLINE, &what, || Ok((is_answered(kubectl, who) == answered).then_some(())))
 }
 
-/// NetworkPolicies allow only the selected clients, and apply from the moment a pod starts. Tests two clients of a Service as
-/// policies are added and removed, and a pod that connects immediately on startup.
+/// NetworkPolicies allow only the selected clients, and apply from the moment a pod starts. Tests
+/// two clients of a Service as policies are added and removed, and a pod that connects immediately
+/// on startup.
 pub fn network_policies_allow_only_selected_clients(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], PODS)?;
-    kubectl.run(&["wait", "-n", "fenced", "--for=condition=Ready", "pod", "--all", "--timeout=120s"])?;
+    kubectl.run(&[
+        "wait",
+        "-n",
+        "fenced",
+        "--for=condition=Ready",
+        "pod",
+        "--all",
+        "--timeout=120s",
+    ])?;
     becomes(&kubectl, "friend", true)?;
     becomes(&kubectl, "stranger", true)?;
     kubectl.run_with(&["apply", "-f", "-"], DENY_INGRESS)?;
     becomes(&kubectl, "friend", false)?;
     kubectl.run_with(&["apply", "-f", "-"], FRIENDS)?;
     becomes(&kubectl, "friend", true)?;
-    ensure!(!is_answered(&kubectl, "stranger"), "a client that no policy allows can reach the Service");
+    ensure!(
+        !is_answered(&kubectl, "stranger"),
+        "a client that no policy allows can reach the Service"
+    );
     kubectl.run_with(&["apply", "-f", "-"], SILENT)?;
-    kubectl.run(&["wait", "-n", "fenced", "--for=condition=Ready", "pod/silent", "--timeout=120s"])?;
+    kubectl.run(&[
+        "wait",
+        "-n",
+        "fenced",
+        "--for=condition=Ready",
+        "pod/silent",
+        "--timeout=120s",
+    ])?;
     let output = kubectl.run(&["logs", "-n", "fenced", "silent"])?;
     ensure!(output.lines().next().context("it said nothing")? == "silence", "{output}");
     kubectl.run(&["delete", "networkpolicy", "-n", "fenced", "--all"])?;

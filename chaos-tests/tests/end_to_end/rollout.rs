@@ -55,7 +55,8 @@ fn run(kubectl: &Kubectl, arguments: &[&str]) -> Result<String> {
 }
 
 fn get(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
-    serde_json::from_str(&run(kubectl, &[&["get", "-o", "json"], arguments].concat())?).context("parse what kubectl printed")
+    serde_json::from_str(&run(kubectl, &[&["get", "-o", "json"], arguments].concat())?)
+        .context("parse what kubectl printed")
 }
 
 /// Waits until the rollout is complete and exactly `REPLICAS` pods remain.
@@ -76,17 +77,26 @@ fn deploy(kubectl: &Kubectl) -> Result<Vec<Value>> {
 }
 
 /// Changes the image under load and returns the outcome of each request.
-fn change_image(fixture: &Fixture, kubectl: &Kubectl, service: SocketAddr, image: &str) -> Result<Vec<Request>> {
+fn change_image(
+    fixture: &Fixture,
+    kubectl: &Kubectl,
+    service: SocketAddr,
+    image: &str,
+) -> Result<Vec<Request>> {
     let clock = Clock::start();
     let mut requests = Requests::new();
     for node in ["agent-1", "agent-2"] {
         requests.from_node(&fixture.cluster.records(), clock, node, service, PERIOD);
     }
-    eventually(DEADLINE, "requests before the change", || Ok((requests.record.count() > 20).then_some(())))?;
+    eventually(DEADLINE, "requests before the change", || {
+        Ok((requests.record.count() > 20).then_some(()))
+    })?;
     run(kubectl, &["set", "image", "deployment/steady", &format!("main={image}")])?;
     settled(kubectl)?;
     let so_far = requests.record.count();
-    eventually(DEADLINE, "requests after the change", || Ok((requests.record.count() > so_far + 20).then_some(())))?;
+    eventually(DEADLINE, "requests after the change", || {
+        Ok((requests.record.count() > so_far + 20).then_some(()))
+    })?;
     requests.stop();
     Ok(requests.record.all())
 }
@@ -95,58 +105,94 @@ fn failures(requests: &[Request]) -> Vec<&str> {
     requests.iter().filter_map(|request| request.failure.as_deref()).collect()
 }
 
-/// Sends 50 requests per second through the Service during a rolling update, each on a new connection and without retries. With a
-/// 2 s `preStop` sleep, no request may fail. Without the hook, a few failures are tolerated.
+/// Sends 50 requests per second through the Service during a rolling update, each on a new
+/// connection and without retries. With a 2 s `preStop` sleep, no request may fail. Without the
+/// hook, a few failures are tolerated.
 pub fn rolling_update_drops_no_request(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     fixture.cluster.import(&fixture.files.join("nginx.tar"))?;
     deploy(&kubectl)?;
-    let address = get(&kubectl, &["service", "steady"])?["spec"]["clusterIP"].as_str().context("no address")?.to_owned();
+    let address = get(&kubectl, &["service", "steady"])?["spec"]["clusterIP"]
+        .as_str()
+        .context("no address")?
+        .to_owned();
     let service = SocketAddr::new(address.parse()?, 80);
     let requests = change_image(fixture, &kubectl, service, IMAGES[1])?;
     let failed = failures(&requests);
-    ensure!(failed.is_empty(), "{} of {} requests failed: {failed:?}", failed.len(), requests.len());
+    ensure!(
+        failed.is_empty(),
+        "{} of {} requests failed: {failed:?}",
+        failed.len(),
+        requests.len()
+    );
     println!("{} requests while the image changed, none failed", requests.len());
     let without = r#"[{"op": "remove", "path": "/spec/template/spec/containers/0/lifecycle"}]"#;
     run(&kubectl, &["patch", "deployment/steady", "--type=json", "-p", without])?;
     settled(&kubectl)?;
     let requests = change_image(fixture, &kubectl, service, IMAGES[0])?;
     let failed = failures(&requests);
-    println!("without a preStop hook {} of {} requests failed: {failed:?}", failed.len(), requests.len());
+    println!(
+        "without a preStop hook {} of {} requests failed: {failed:?}",
+        failed.len(),
+        requests.len()
+    );
     ensure!(failed.len() * 100 <= requests.len() * FAILED_PERCENT_MAX, "too many requests failed");
     Ok(())
 }
 
-/// `kubectl drain` empties a node without violating the PodDisruptionBudget, whose status is watched throughout. An exhausted
-/// budget blocks eviction with the same message as in Kubernetes.
+/// `kubectl drain` empties a node without violating the PodDisruptionBudget, whose status is
+/// watched throughout. An exhausted budget blocks eviction with the same message as in Kubernetes.
 pub fn drain_respects_pod_disruption_budget(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let pods = deploy(&kubectl)?;
     let node = pods[0]["spec"]["nodeName"].as_str().context("no node")?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let api = Api::new(&fixture.cluster)?;
     let path = format!("/apis/policy/v1/namespaces/{NAMESPACE}/poddisruptionbudgets");
-    let budgets = watches::follow(runtime.handle(), &api, &path, version(&runtime.block_on(api.get(&path))?));
-    let drain = |timeout: &str| kubectl.run(&["drain", node, "--pod-selector=app=steady", &format!("--timeout={timeout}")]);
-    let stricter =
-        |count: usize| run(&kubectl, &["patch", "pdb", "steady", "-p", &format!(r#"{{"spec":{{"minAvailable":{count}}}}}"#)]);
+    let budgets =
+        watches::follow(runtime.handle(), &api, &path, version(&runtime.block_on(api.get(&path))?));
+    let drain = |timeout: &str| {
+        kubectl.run(&["drain", node, "--pod-selector=app=steady", &format!("--timeout={timeout}")])
+    };
+    let stricter = |count: usize| {
+        run(
+            &kubectl,
+            &["patch", "pdb", "steady", "-p", &format!(r#"{{"spec":{{"minAvailable":{count}}}}}"#)],
+        )
+    };
     stricter(REPLICAS)?;
     eventually(DEADLINE, "nothing may go", || {
         let status = get(&kubectl, &["pdb", "steady"])?["status"].clone();
-        Ok((status["disruptionsAllowed"] == 0 && status["desiredHealthy"] == REPLICAS).then_some(()))
+        Ok((status["disruptionsAllowed"] == 0 && status["desiredHealthy"] == REPLICAS)
+            .then_some(()))
     })?;
     let refused = drain("10s").err().context("a drain against the budget")?.to_string();
-    ensure!(refused.contains("Cannot evict pod as it would violate the pod's disruption budget."), "{refused}");
+    ensure!(
+        refused.contains("Cannot evict pod as it would violate the pod's disruption budget."),
+        "{refused}"
+    );
     stricter(REPLICAS - 1)?;
     let output = drain("120s")?;
-    ensure!(output.contains("evicted") && output.contains(&format!("node/{node} drained")), "{output}");
+    ensure!(
+        output.contains("evicted") && output.contains(&format!("node/{node} drained")),
+        "{output}"
+    );
     let pods = settled(&kubectl)?;
     ensure!(pods.iter().all(|pod| pod["spec"]["nodeName"] != node), "a pod is left on {node}");
     let listed = kubectl.run(&["get", "node", node])?;
     ensure!(listed.contains("Ready,SchedulingDisabled"), "{listed}");
     kubectl.run(&["uncordon", node])?;
-    let healthy = |event: &kontiki_chaos_tests::history::Event| event.object["status"]["currentHealthy"].as_u64();
-    let least = budgets.events.all().iter().filter_map(healthy).min().context("the budget's status never changed")?;
+    let healthy = |event: &kontiki_chaos_tests::history::Event| {
+        event.object["status"]["currentHealthy"].as_u64()
+    };
+    let least = budgets
+        .events
+        .all()
+        .iter()
+        .filter_map(healthy)
+        .min()
+        .context("the budget's status never changed")?;
     ensure!(least >= 2, "only {least} pods were healthy");
     drop(budgets);
     kubectl.run(&["delete", "namespace", NAMESPACE, "--timeout=120s"]).map(drop)

@@ -34,7 +34,10 @@ pub fn etcdctl_works_against_any_member(fixture: &Fixture) -> Result<()> {
         let time = etcdctl.run(other, &["lease", "timetolive", lease, "--keys"])?;
         ensure!(time.contains("test/leased"), "{time}");
         etcdctl.run(member, &["lease", "revoke", lease])?;
-        ensure!(etcdctl.run(other, &["get", "test/leased"])?.is_empty(), "the key still exists after its lease was revoked");
+        ensure!(
+            etcdctl.run(other, &["get", "test/leased"])?.is_empty(),
+            "the key still exists after its lease was revoked"
+        );
         let members = etcdctl.run(member, &["member", "list"])?;
         ensure!(members.lines().filter(|line| line.contains("started")).count() == 3, "{members}");
     }
@@ -46,17 +49,23 @@ pub fn up_is_idempotent(fixture: &Fixture) -> Result<()> {
     let before = fixture.cluster.processes("server-1", "server")?;
     ensure!(before.len() == 1, "expected one server process on server-1, found {before:?}");
     fixture.cluster.up()?;
-    ensure!(before == fixture.cluster.processes("server-1", "server")?, "the servers were restarted");
+    ensure!(
+        before == fixture.cluster.processes("server-1", "server")?,
+        "the servers were restarted"
+    );
     Ok(())
 }
 
-/// Acknowledged writes survive server crashes, and a watch neither loses nor repeats events. Eight writers create numbered
-/// objects and record each response, a watch runs from the first revision, and the current leader is killed with SIGKILL three
-/// times.
+/// Acknowledged writes survive server crashes, and a watch neither loses nor repeats events. Eight
+/// writers create numbered objects and record each response, a watch runs from the first revision,
+/// and the current leader is killed with SIGKILL three times.
 pub fn killed_servers_lose_nothing(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let etcdctl = Etcdctl::new(&fixture.files, &fixture.cluster);
-    let watcher = etcdctl.watch("/registry/configmaps/default/write-", &fixture.cluster.folder().join("watch.log"))?;
+    let watcher = etcdctl.watch(
+        "/registry/configmaps/default/write-",
+        &fixture.cluster.folder().join("watch.log"),
+    )?;
     let stop = Arc::new(AtomicBool::new(false));
     let acknowledged = Arc::new(Mutex::new(BTreeMap::new()));
     let start = |writer| {
@@ -72,18 +81,28 @@ pub fn killed_servers_lose_nothing(fixture: &Fixture) -> Result<()> {
         writer.join().map_err(|_| anyhow::anyhow!("a writer panicked"))?;
     }
     killed?;
-    let listed: Value = serde_json::from_str(&kubectl.run(&["get", "--raw", "/api/v1/namespaces/default/configmaps"])?)?;
+    let listed: Value = serde_json::from_str(&kubectl.run(&[
+        "get",
+        "--raw",
+        "/api/v1/namespaces/default/configmaps",
+    ])?)?;
     let version = |item: &Value| {
         let field = |name: &str| item["metadata"][name].as_str().map(str::to_owned);
         Some((field("name")?, field("resourceVersion")?))
     };
-    let there: BTreeMap<_, _> = listed["items"].as_array().context("no items")?.iter().filter_map(version).collect();
+    let there: BTreeMap<_, _> =
+        listed["items"].as_array().context("no items")?.iter().filter_map(version).collect();
     let acknowledged = acknowledged.lock();
     ensure!(acknowledged.len() >= 100, "only {} writes were acknowledged", acknowledged.len());
     for (name, version) in acknowledged.iter() {
-        ensure!(there.get(name) == Some(version), "{name} was acknowledged at {version}, the cluster has {:?}", there.get(name));
+        ensure!(
+            there.get(name) == Some(version),
+            "{name} was acknowledged at {version}, the cluster has {:?}",
+            there.get(name)
+        );
     }
-    let written: BTreeMap<_, _> = there.into_iter().filter(|(name, _)| name.starts_with("write-")).collect();
+    let written: BTreeMap<_, _> =
+        there.into_iter().filter(|(name, _)| name.starts_with("write-")).collect();
     let seen = eventually(DEADLINE, "the watcher has seen all", || {
         let seen = watcher.seen()?;
         Ok((seen.len() >= written.len()).then_some(seen))
@@ -91,7 +110,9 @@ pub fn killed_servers_lose_nothing(fixture: &Fixture) -> Result<()> {
     ensure!(seen.windows(2).all(|pair| pair[0].1 < pair[1].1), "events out of order or repeated");
     let received: BTreeMap<String, String> = seen
         .iter()
-        .map(|(key, at)| (key.trim_start_matches("/registry/configmaps/default/").to_owned(), at.to_string()))
+        .map(|(key, at)| {
+            (key.trim_start_matches("/registry/configmaps/default/").to_owned(), at.to_string())
+        })
         .collect();
     ensure!(
         received == written && seen.len() == written.len(),
@@ -99,14 +120,24 @@ pub fn killed_servers_lose_nothing(fixture: &Fixture) -> Result<()> {
         seen.len(),
         written.len()
     );
-    println!("{} acknowledged writes, all there; {} events, each once and in order", acknowledged.len(), seen.len());
+    println!(
+        "{} acknowledged writes, all there; {} events, each once and in order",
+        acknowledged.len(),
+        seen.len()
+    );
     Ok(())
 }
 
-fn kill_leaders(fixture: &Fixture, etcdctl: &Etcdctl, acknowledged: impl Fn() -> usize) -> Result<()> {
+fn kill_leaders(
+    fixture: &Fixture,
+    etcdctl: &Etcdctl,
+    acknowledged: impl Fn() -> usize,
+) -> Result<()> {
     for _ in 0..SERVERS.len() {
         let before = acknowledged();
-        eventually(DEADLINE, "writes before a kill", || Ok((acknowledged() >= before + 40).then_some(())))?;
+        eventually(DEADLINE, "writes before a kill", || {
+            Ok((acknowledged() >= before + 40).then_some(()))
+        })?;
         let node = SERVERS[etcdctl.leader()?];
         let running = fixture.cluster.processes(node, "server")?;
         ensure!(running.len() == 1, "expected one server process on {node}, found {running:?}");
@@ -124,7 +155,10 @@ pub fn server_shuts_down_on_sigterm(fixture: &Fixture) -> Result<()> {
     let node = SERVERS[1];
     let log = fixture.cluster.node(node).join("init.log");
     let ends = || -> Result<usize> {
-        Ok(std::fs::read_to_string(&log)?.lines().filter(|line| line.starts_with("server exited: Exited")).count())
+        Ok(std::fs::read_to_string(&log)?
+            .lines()
+            .filter(|line| line.starts_with("server exited: Exited"))
+            .count())
     };
     let before = ends()?;
     let running = fixture.cluster.processes(node, "server")?;
@@ -134,17 +168,26 @@ pub fn server_shuts_down_on_sigterm(fixture: &Fixture) -> Result<()> {
     fixture.cluster.up().context("it is started again").map(drop)
 }
 
-fn write_until(kubectl: &Kubectl, writer: usize, stop: &AtomicBool, acknowledged: &Mutex<BTreeMap<String, String>>) {
+fn write_until(
+    kubectl: &Kubectl,
+    writer: usize,
+    stop: &AtomicBool,
+    acknowledged: &Mutex<BTreeMap<String, String>>,
+) {
     for number in 0..10_000 {
         if stop.load(Ordering::Relaxed) {
             return;
         }
         let name = format!("write-{writer}-{number}");
-        let object = format!(r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}"}}}}"#);
-        let output = kubectl.run_with(&["create", "--validate=false", "-o", "json", "-f", "-"], &object);
+        let object =
+            format!(r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}"}}}}"#);
+        let output =
+            kubectl.run_with(&["create", "--validate=false", "-o", "json", "-f", "-"], &object);
         // Without a response, the write's outcome is unknown.
         let answer = output.ok().and_then(|text| serde_json::from_str::<Value>(&text).ok());
-        if let Some(version) = answer.and_then(|object| object["metadata"]["resourceVersion"].as_str().map(str::to_owned)) {
+        if let Some(version) = answer
+            .and_then(|object| object["metadata"]["resourceVersion"].as_str().map(str::to_owned))
+        {
             acknowledged.lock().insert(name, version);
         }
     }

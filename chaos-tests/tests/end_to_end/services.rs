@@ -1,4 +1,5 @@
-//! Services, DNS and scheduling in a real cluster, confirming the unit tests of the proxy and the scheduler.
+//! Services, DNS and scheduling in a real cluster, confirming the unit tests of the proxy and the
+//! scheduler.
 
 use std::collections::BTreeSet;
 
@@ -52,8 +53,8 @@ metadata: {name: nobody}
 spec: {selector: {app: nobody}, ports: [{port: 80}]}
 "#;
 
-/// Tests the API server's pod and Service proxy, ExternalName and headless DNS, session affinity, and that a Service without
-/// endpoints refuses connections.
+/// Tests the API server's pod and Service proxy, ExternalName and headless DNS, session affinity,
+/// and that a Service without endpoints refuses connections.
 pub fn services_resolve_and_route_to_their_endpoints(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], MANIFEST)?;
@@ -62,32 +63,51 @@ pub fn services_resolve_and_route_to_their_endpoints(fixture: &Fixture) -> Resul
     let pods = get(&kubectl, &["pods", "-l", "app=echo"])?;
     let first = items(&pods).next().context("no pod")?;
     let pod = format!("/api/v1/namespaces/default/pods/{}:80/proxy/", name(first));
-    for path in
-        ["/api/v1/namespaces/default/services/echo:http/proxy/", "/api/v1/namespaces/default/services/echo:8080/proxy/", &pod]
-    {
+    for path in [
+        "/api/v1/namespaces/default/services/echo:http/proxy/",
+        "/api/v1/namespaces/default/services/echo:8080/proxy/",
+        &pod,
+    ] {
         let page = eventually(DEADLINE, path, || Ok(kubectl.run(&["get", "--raw", path]).ok()))?;
         ensure!(page.contains("Welcome to nginx!"), "{path}: {page}");
     }
-    let refused = kubectl.run(&["get", "--raw", "/api/v1/namespaces/default/services/nobody/proxy/"]);
+    let refused =
+        kubectl.run(&["get", "--raw", "/api/v1/namespaces/default/services/nobody/proxy/"]);
     let refused = refused.err().context("a Service without endpoints responded")?.to_string();
     ensure!(refused.contains("no endpoints available for service \"nobody\""), "{refused}");
     let page = kubectl.run(&["exec", "asker", "--", "wget", "-qO-", "http://alias:8080"])?;
     ensure!(page.contains("Welcome to nginx!"), "{page}");
-    let output = kubectl.run(&["exec", "asker", "--", "nslookup", "each.default.svc.cluster.local"])?;
+    let output =
+        kubectl.run(&["exec", "asker", "--", "nslookup", "each.default.svc.cluster.local"])?;
     for pod in items(&pods) {
         let address = pod["status"]["podIP"].as_str().context("no address")?;
         ensure!(output.contains(address), "{address}: {output}");
     }
-    let output = kubectl.run(&["exec", "asker", "--", "sh", "-c", "wget -qO- http://nobody 2>&1 || true"])?;
+    let output = kubectl.run(&[
+        "exec",
+        "asker",
+        "--",
+        "sh",
+        "-c",
+        "wget -qO- http://nobody 2>&1 || true",
+    ])?;
     ensure!(output.contains("refused"), "{output}");
     pods_reach_themselves(&kubectl, &pods)?;
     zones_get_endpoints(&kubectl)?;
-    kubectl.run(&["patch", "service", "echo", "-p", r#"{"spec":{"sessionAffinity":"ClientIP"}}"#])?;
+    kubectl.run(&[
+        "patch",
+        "service",
+        "echo",
+        "-p",
+        r#"{"spec":{"sessionAffinity":"ClientIP"}}"#,
+    ])?;
     let mut round = 0;
     eventually(DEADLINE, "one replica alone has a client's requests", || {
         round += 1;
         let path = format!("stay-{round}-");
-        let ask = format!("for n in 1 2 3 4 5 6 7 8; do wget -qO- http://echo:8080/?{path} >/dev/null; done");
+        let ask = format!(
+            "for n in 1 2 3 4 5 6 7 8; do wget -qO- http://echo:8080/?{path} >/dev/null; done"
+        );
         kubectl.run(&["exec", "asker", "--", "sh", "-c", &ask])?;
         let mut who = BTreeSet::new();
         for pod in items(&pods) {
@@ -113,8 +133,8 @@ pub fn services_resolve_and_route_to_their_endpoints(fixture: &Fixture) -> Resul
         .map(drop)
 }
 
-/// With topology-aware routing, the EndpointSlice hints assign one of the two replicas to each of the two zones, regardless of
-/// where the replicas run. Removing the annotation removes the hints.
+/// With topology-aware routing, the EndpointSlice hints assign one of the two replicas to each of
+/// the two zones, regardless of where the replicas run. Removing the annotation removes the hints.
 fn zones_get_endpoints(kubectl: &Kubectl) -> Result<()> {
     const ZONE: &str = "topology.kubernetes.io/zone";
     const MODE: &str = "service.kubernetes.io/topology-mode";
@@ -123,9 +143,13 @@ fn zones_get_endpoints(kubectl: &Kubectl) -> Result<()> {
     }
     let served = |wanted: &[&str]| {
         eventually(DEADLINE, &format!("endpoints for {wanted:?}"), || {
-            let slices = get(kubectl, &["endpointslices", "-l", "kubernetes.io/service-name=echo"])?;
-            let endpoints = items(&slices).flat_map(|slice| slice["endpoints"].as_array().into_iter().flatten());
-            let zones: BTreeSet<_> = endpoints.filter_map(|endpoint| endpoint["hints"]["forZones"][0]["name"].as_str()).collect();
+            let slices =
+                get(kubectl, &["endpointslices", "-l", "kubernetes.io/service-name=echo"])?;
+            let endpoints = items(&slices)
+                .flat_map(|slice| slice["endpoints"].as_array().into_iter().flatten());
+            let zones: BTreeSet<_> = endpoints
+                .filter_map(|endpoint| endpoint["hints"]["forZones"][0]["name"].as_str())
+                .collect();
             Ok(zones.iter().eq(wanted).then_some(()))
         })
     };
@@ -136,11 +160,14 @@ fn zones_get_endpoints(kubectl: &Kubectl) -> Result<()> {
     kubectl.run(&["label", "node", "agent-1", "agent-2", &format!("{ZONE}-")]).map(drop)
 }
 
-/// Hairpin traffic: twenty requests through the Service all succeed, and at least one reaches the pod that sent it.
+/// Hairpin traffic: twenty requests through the Service all succeed, and at least one reaches the
+/// pod that sent it.
 fn pods_reach_themselves(kubectl: &Kubectl, pods: &Value) -> Result<()> {
     for pod in items(pods).map(name) {
-        let ask =
-            format!("n=0; while [ $n -lt 20 ]; do n=$((n+1)); wget -qO- http://echo:8080/?from-{pod} >/dev/null || exit 1; done");
+        let ask = format!(
+            "n=0; while [ $n -lt 20 ]; do n=$((n+1)); wget -qO- http://echo:8080/?from-{pod} \
+             >/dev/null || exit 1; done"
+        );
         kubectl.run(&["exec", pod, "--", "sh", "-c", &ask])?;
         let log = kubectl.run(&["logs", pod])?;
         ensure!(log.contains(&format!("?from-{pod}")), "no hairpin request reached {pod}: {log}");
@@ -173,16 +200,20 @@ fn port_holder(pod: &str, node: &str, class: &str) -> String {
     )
 }
 
-/// Tests anti-affinity with three replicas on two workers, and preemption with two pods that need the same hostPort.
+/// Tests anti-affinity with three replicas on two workers, and preemption with two pods that need
+/// the same hostPort.
 pub fn anti_affinity_and_preemption_work(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], APART)?;
     eventually(DEADLINE, "two pods apart and one that waits", || {
         let pods = get(&kubectl, &["pods", "-l", "app=apart"])?;
-        let nodes: BTreeSet<&str> = items(&pods).filter_map(|pod| pod["spec"]["nodeName"].as_str()).collect();
-        let messages = items(&pods).filter_map(|pod| pod["status"]["conditions"][0]["message"].as_str());
+        let nodes: BTreeSet<&str> =
+            items(&pods).filter_map(|pod| pod["spec"]["nodeName"].as_str()).collect();
+        let messages =
+            items(&pods).filter_map(|pod| pod["status"]["conditions"][0]["message"].as_str());
         let wanted = "2 node(s) didn't match pod anti-affinity rules";
-        Ok((nodes.len() == 2 && messages.into_iter().any(|message| message.contains(wanted))).then_some(()))
+        Ok((nodes.len() == 2 && messages.into_iter().any(|message| message.contains(wanted)))
+            .then_some(()))
     })?;
     kubectl.run(&["delete", "deployment/apart", "--wait=false"])?;
     let nodes = get(&kubectl, &["nodes", "-l", "!node-role.kubernetes.io/control-plane"])?;
@@ -194,8 +225,19 @@ pub fn anti_affinity_and_preemption_work(fixture: &Fixture) -> Result<()> {
     kubectl.run(&["wait", "--for=condition=PodScheduled", "pod/holder", "--timeout=120s"])?;
     kubectl.run_with(&["create", "-f", "-"], &port_holder("taker", &node, "greater"))?;
     kubectl.run(&["wait", "--for=condition=PodScheduled", "pod/taker", "--timeout=120s"])?;
-    ensure!(kubectl.run(&["get", "pod", "holder"]).is_err(), "the lower-priority pod was not preempted");
+    ensure!(
+        kubectl.run(&["get", "pod", "holder"]).is_err(),
+        "the lower-priority pod was not preempted"
+    );
     let events = kubectl.run(&["get", "events", "--field-selector=reason=Preempted"])?;
     ensure!(events.contains("Preempted by pod") && events.contains(&node), "{events}");
-    kubectl.run(&["delete", "pod/taker", "priorityclass/lesser", "priorityclass/greater", "--wait=false"]).map(drop)
+    kubectl
+        .run(&[
+            "delete",
+            "pod/taker",
+            "priorityclass/lesser",
+            "priorityclass/greater",
+            "--wait=false",
+        ])
+        .map(drop)
 }

@@ -83,24 +83,37 @@ spec:
 /// The only VolumeAttachment of the driver, if there is one.
 fn attachment(kubectl: &Kubectl) -> Result<Option<Value>> {
     let all = kubectl.get(&["volumeattachments"])?;
-    Ok(all["items"].as_array().into_iter().flatten().find(|one| one["spec"]["attacher"] == DRIVER).cloned())
+    Ok(all["items"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|one| one["spec"]["attacher"] == DRIVER)
+        .cloned())
 }
 
-/// CSI volumes are attached, staged, published and torn down in order. The driver records its calls, and a status patch stands in
-/// for the external attacher.
+/// CSI volumes are attached, staged, published and torn down in order. The driver records its
+/// calls, and a status patch stands in for the external attacher.
 pub fn csi_volumes_are_set_up_and_torn_down_in_order(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let volumes = fixture.cluster.node(NODE).join("driven");
     let driver = StorageDriver::start(&fixture.cluster.records(), NODE, DRIVER, &volumes)?;
-    let drivers = || Ok::<_, anyhow::Error>(kubectl.get(&["csinode", NODE])?["spec"]["drivers"].clone());
-    let known = eventually(DEADLINE, "the driver registers", || Ok(Some(drivers()?).filter(|drivers| drivers[0].is_object())))?;
+    let drivers =
+        || Ok::<_, anyhow::Error>(kubectl.get(&["csinode", NODE])?["spec"]["drivers"].clone());
+    let known = eventually(DEADLINE, "the driver registers", || {
+        Ok(Some(drivers()?).filter(|drivers| drivers[0].is_object()))
+    })?;
     ensure!(known[0]["nodeID"] == "the-node" && known[0]["allocatable"]["count"] == 7, "{known}");
-    let label = kubectl.get(&["node", NODE])?["metadata"]["labels"]["topology.driver.example/disk"].clone();
+    let label =
+        kubectl.get(&["node", NODE])?["metadata"]["labels"]["topology.driver.example/disk"].clone();
     ensure!(label == "folder", "{label}");
 
     kubectl.run_with(&["apply", "-f", "-"], MANIFEST)?;
     let made = eventually(DEADLINE, "the VolumeAttachment is created", || attachment(&kubectl))?;
-    ensure!(made["spec"]["nodeName"] == NODE && made["spec"]["source"]["persistentVolumeName"] == "driven", "{made}");
+    ensure!(
+        made["spec"]["nodeName"] == NODE
+            && made["spec"]["source"]["persistentVolumeName"] == "driven",
+        "{made}"
+    );
     ensure!(
         driver.asked().iter().all(|requests| requests.volume != "disk-1"),
         "used before it was attached: {:?}",
@@ -108,12 +121,24 @@ pub fn csi_volumes_are_set_up_and_torn_down_in_order(fixture: &Fixture) -> Resul
     );
     let name = made["metadata"]["name"].as_str().context("no name")?;
     let attached = r#"{"status": {"attached": true, "attachmentMetadata": {"device": "sdx"}}}"#;
-    kubectl.run(&["patch", "volumeattachment", name, "--subresource=status", "--type=merge", "-p", attached])?;
+    kubectl.run(&[
+        "patch",
+        "volumeattachment",
+        name,
+        "--subresource=status",
+        "--type=merge",
+        "-p",
+        attached,
+    ])?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/driven", "--timeout=120s"])?;
     let read = || std::fs::read_to_string(volumes.join("disk-1/file")).ok();
-    eventually(DEADLINE, "the pod writes to the volume", || Ok(read().filter(|text| text == "kept\n")))?;
+    eventually(DEADLINE, "the pod writes to the volume", || {
+        Ok(read().filter(|text| text == "kept\n"))
+    })?;
     let node = kubectl.get(&["node", NODE])?;
-    let listed = |field: &str| node["status"][field].to_string().contains("kubernetes.io/csi/driver.example^disk-1");
+    let listed = |field: &str| {
+        node["status"][field].to_string().contains("kubernetes.io/csi/driver.example^disk-1")
+    };
     ensure!(listed("volumesAttached") && listed("volumesInUse"), "{}", node["status"]);
 
     let metrics = kubectl.run(&["get", "--raw", &format!("/api/v1/nodes/{NODE}/proxy/metrics")])?;
@@ -122,32 +147,55 @@ pub fn csi_volumes_are_set_up_and_torn_down_in_order(fixture: &Fixture) -> Resul
 
     std::fs::write(volumes.join("disk-1/end"), "")?;
     // A terminated pod's volumes are detached even while the Pod object exists.
-    eventually(DEADLINE, "the volume is taken from the node", || Ok(attachment(&kubectl)?.is_none().then_some(())))?;
-    ensure!(kubectl.get(&["pod", "driven"])?["status"]["phase"] == "Succeeded", "the pod's phase is not Succeeded");
+    eventually(DEADLINE, "the volume is taken from the node", || {
+        Ok(attachment(&kubectl)?.is_none().then_some(()))
+    })?;
+    ensure!(
+        kubectl.get(&["pod", "driven"])?["status"]["phase"] == "Succeeded",
+        "the pod's phase is not Succeeded"
+    );
     kubectl.run(&["delete", "pod", "driven"])?;
     let requests = driver.asked();
     let of = |volume: &str| {
-        requests.iter().filter(|requests| requests.volume == volume).map(|requests| requests.what).collect::<Vec<_>>()
+        requests
+            .iter()
+            .filter(|requests| requests.volume == volume)
+            .map(|requests| requests.what)
+            .collect::<Vec<_>>()
     };
     ensure!(of("disk-1") == ["stage", "publish", "unpublish", "unstage"], "{requests:?}");
-    let own =
-        requests.iter().find(|request| request.volume.starts_with("csi-")).context("the pod's own volume was not asked for")?;
+    let own = requests
+        .iter()
+        .find(|request| request.volume.starts_with("csi-"))
+        .context("the pod's own volume was not asked for")?;
     ensure!(of(&own.volume) == ["publish", "unpublish"], "{requests:?}");
     ensure!(own.context["csi.storage.k8s.io/pod.name"] == "driven", "{own:?}");
-    ensure!(requests.iter().any(|requests| requests.what == "stage" && requests.context["device"] == "sdx"), "{requests:?}");
+    ensure!(
+        requests
+            .iter()
+            .any(|requests| requests.what == "stage" && requests.context["device"] == "sdx"),
+        "{requests:?}"
+    );
     ensure!(read().is_some(), "the volume lost its files");
 
     drop(driver);
-    eventually(DEADLINE, "the driver is gone", || Ok(drivers()?.as_array().is_none_or(Vec::is_empty).then_some(())))?;
+    eventually(DEADLINE, "the driver is gone", || {
+        Ok(drivers()?.as_array().is_none_or(Vec::is_empty).then_some(()))
+    })?;
     kubectl.run(&["delete", "pvc/driven", "pv/driven", "csidriver/driver.example"]).map(drop)
 }
 
-/// Mounts propagate between containers, as CSI drivers require. A running pod waits for a file in a mount that another pod
-/// creates later.
+/// Mounts propagate between containers, as CSI drivers require. A running pod waits for a file in a
+/// mount that another pod creates later.
 pub fn mounts_propagate_between_containers(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], TAKER)?;
-    kubectl.run(&["wait", "--for=jsonpath={.status.phase}=Running", "pod/taker", "--timeout=120s"])?;
+    kubectl.run(&[
+        "wait",
+        "--for=jsonpath={.status.phase}=Running",
+        "pod/taker",
+        "--timeout=120s",
+    ])?;
     // A kubelet restart must not break propagation to running containers.
     fixture.cluster.act("crash", NODE)?;
     kubectl.run_with(&["apply", "-f", "-"], GIVER)?;

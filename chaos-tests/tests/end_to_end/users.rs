@@ -28,8 +28,8 @@ spec:
   volumes: [{name: data, emptyDir: {}}, {name: map, configMap: {name: kube-root-ca.crt}}]
 "#;
 
-/// With `hostUsers: false`, root owns the pod's files and volumes but maps to an unprivileged UID on the host. Containers inherit
-/// the pod-level limits.
+/// With `hostUsers: false`, root owns the pod's files and volumes but maps to an unprivileged UID
+/// on the host. Containers inherit the pod-level limits.
 pub fn user_namespace_maps_root_to_unprivileged_uid(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], POD)?;
@@ -37,32 +37,57 @@ pub fn user_namespace_maps_root_to_unprivileged_uid(fixture: &Fixture) -> Result
         return kubectl.run(&["delete", "pod", "nobody"]).map(drop);
     }
     kubectl.run(&["wait", "--for=condition=Ready", "pod/nobody", "--timeout=120s"])?;
-    let inside = |script: &str| kubectl.run(&["exec", "nobody", "-c", "main", "--", "sh", "-c", script]);
+    let inside =
+        |script: &str| kubectl.run(&["exec", "nobody", "-c", "main", "--", "sh", "-c", script]);
     let owners = inside("busybox stat -c %u /data/file /own /etc/passwd /map/ca.crt /data /map /")?;
-    ensure!(owners.split_whitespace().all(|owner| owner == "0"), "root does not own all of the pod's files: {owners:?}");
+    ensure!(
+        owners.split_whitespace().all(|owner| owner == "0"),
+        "root does not own all of the pod's files: {owners:?}"
+    );
     let map = inside("cat /proc/self/uid_map")?;
-    let numbers: Vec<u32> = map.split_whitespace().filter_map(|number| number.parse().ok()).collect();
+    let numbers: Vec<u32> =
+        map.split_whitespace().filter_map(|number| number.parse().ok()).collect();
     let [0, first, 65_536] = numbers[..] else { anyhow::bail!("unexpected users: {map:?}") };
-    ensure!(first >= 65_536 && first % 65_536 == 0, "the pod's UID range is misaligned or overlaps the node's UIDs: {map:?}");
+    ensure!(
+        first >= 65_536 && first % 65_536 == 0,
+        "the pod's UID range is misaligned or overlaps the node's UIDs: {map:?}"
+    );
     let running = processes_of(first)?;
     ensure!(
         running.iter().filter(|command| command.contains("sleep 100000")).count() >= 2,
         "expected both containers to run as host UID {first}, found {running:?}"
     );
-    let limit = inside("cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null || true")?;
+    let limit = inside(
+        "cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null || \
+         true",
+    )?;
     ensure!(limit.trim() == (64 << 20).to_string(), "unexpected container memory limit: {limit:?}");
-    let class = kubectl.run(&["get", "pod", "nobody", "-o", "jsonpath={.status.qosClass} {.spec.resources.requests.memory}"])?;
+    let class = kubectl.run(&[
+        "get",
+        "pod",
+        "nobody",
+        "-o",
+        "jsonpath={.status.qosClass} {.spec.resources.requests.memory}",
+    ])?;
     ensure!(class == "Guaranteed 64Mi", "{class}");
     for (node, directory) in [("agent-1", "agent"), ("server-2", "store")] {
         let directory = fixture.cluster.node(node).join(directory);
-        let mode =
-            fs::metadata(&directory).with_context(|| format!("look at {}", directory.display()))?.permissions().mode() & 0o777;
-        ensure!(mode == 0o700, "other users of the machine may look into {}: {mode:o}", directory.display());
+        let mode = fs::metadata(&directory)
+            .with_context(|| format!("look at {}", directory.display()))?
+            .permissions()
+            .mode()
+            & 0o777;
+        ensure!(
+            mode == 0o700,
+            "other users of the machine may look into {}: {mode:o}",
+            directory.display()
+        );
     }
     kubectl.run(&["delete", "pod", "nobody"]).map(drop)
 }
 
-/// A ServiceAccount that may pull private images, and RBAC that lets nodes request tokens for the `registry` audience.
+/// A ServiceAccount that may pull private images, and RBAC that lets nodes request tokens for the
+/// `registry` audience.
 const PULLER: &str = r#"
 apiVersion: v1
 kind: ServiceAccount
@@ -80,8 +105,9 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: registry
 subjects: [{apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:nodes"}]
 "#;
 
-/// A private image requires credentials even if it is already cached on the node. They can come from a pull secret, from the
-/// pod's ServiceAccount, or from the node's credential provider, which covers all pods.
+/// A private image requires credentials even if it is already cached on the node. They can come
+/// from a pull secret, from the pod's ServiceAccount, or from the node's credential provider, which
+/// covers all pods.
 pub fn cached_private_image_requires_credentials(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     let host = registry::private_host();
@@ -89,11 +115,19 @@ pub fn cached_private_image_requires_credentials(fixture: &Fixture) -> Result<()
     let auth = BASE64_STANDARD.encode(format!("{user}:{password}"));
     let secret = format!(r#"{{"auths":{{"{host}":{{"auth":"{auth}"}}}}}}"#);
     let secret = format!("--from-literal=.dockerconfigjson={secret}");
-    kubectl.run(&["create", "secret", "generic", "pull", "--type=kubernetes.io/dockerconfigjson", &secret])?;
+    kubectl.run(&[
+        "create",
+        "secret",
+        "generic",
+        "pull",
+        "--type=kubernetes.io/dockerconfigjson",
+        &secret,
+    ])?;
     let pod = |name: &str, secrets: &str| {
         format!(
-            "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{nodeName: agent-2, terminationGracePeriodSeconds: 1, \
-             imagePullSecrets: [{secrets}], containers: [{{name: main, image: \"{host}/library/nginx:1.21\", command: [sleep, \"1000\"]}}]}}}}"
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{nodeName: agent-2, \
+             terminationGracePeriodSeconds: 1, imagePullSecrets: [{secrets}], containers: [{{name: \
+             main, image: \"{host}/library/nginx:1.21\", command: [sleep, \"1000\"]}}]}}}}"
         )
     };
     kubectl.run_with(&["create", "-f", "-"], &pod("knows", "{name: pull}"))?;
@@ -102,28 +136,48 @@ pub fn cached_private_image_requires_credentials(fixture: &Fixture) -> Result<()
     eventually(DEADLINE, "a pod without the password is refused", || {
         let reason = "jsonpath={.status.containerStatuses[0].state.waiting.reason}";
         let reason = kubectl.run(&["get", "pod", "guesses", "-o", reason])?;
-        ensure!(matches!(reason.as_str(), "" | "ContainerCreating" | "ErrImagePull" | "ImagePullBackOff"), "{reason}");
+        ensure!(
+            matches!(
+                reason.as_str(),
+                "" | "ContainerCreating" | "ErrImagePull" | "ImagePullBackOff"
+            ),
+            "{reason}"
+        );
         Ok(reason.contains("Pull").then_some(()))
     })?;
-    let records = fs::read_to_string(fixture.cluster.node("agent-2").join("agent/kubelet/image_access.json"))?;
+    let records = fs::read_to_string(
+        fixture.cluster.node("agent-2").join("agent/kubelet/image_access.json"),
+    )?;
     let prefix = &records[records.find("sha256:").context("no pull is recorded")?..][..19];
     let by_prefix = pod("abbreviates", "").replace(&format!("{host}/library/nginx:1.21"), prefix);
-    kubectl.run_with(&["create", "-f", "-"], &by_prefix.replace("command:", "imagePullPolicy: Never, command:"))?;
+    kubectl.run_with(
+        &["create", "-f", "-"],
+        &by_prefix.replace("command:", "imagePullPolicy: Never, command:"),
+    )?;
     eventually(DEADLINE, "a pod that names a prefix of the image's ID is refused", || {
-        let state = kubectl.run(&["get", "pod", "abbreviates", "-o", "jsonpath={.status.containerStatuses[0].state}"])?;
+        let state = kubectl.run(&[
+            "get",
+            "pod",
+            "abbreviates",
+            "-o",
+            "jsonpath={.status.containerStatuses[0].state}",
+        ])?;
         ensure!(state.contains("ErrImageNeverPull"), "{state}");
         Ok(Some(()))
     })?;
     kubectl.run_with(&["apply", "-f", "-"], &PULLER.replace("PULLS", registry::PULLS))?;
-    let accounted =
-        pod("accounted", "").replace("agent-2", "agent-1").replace("imagePull", "serviceAccountName: puller, imagePull");
+    let accounted = pod("accounted", "")
+        .replace("agent-2", "agent-1")
+        .replace("imagePull", "serviceAccountName: puller, imagePull");
     kubectl.run_with(&["create", "-f", "-"], &accounted)?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/accounted", "--timeout=120s"])?;
     fs::write(fixture.cluster.folder().join(registry::NODES_MAY), "")?;
     kubectl.run_with(&["create", "-f", "-"], &pod("trusted", "").replace("agent-2", "agent-1"))?;
     kubectl.run(&["wait", "--for=condition=Ready", "pod/trusted", "--timeout=120s"])?;
     kubectl.run_with(&["delete", "-f", "-"], &PULLER.replace("PULLS", registry::PULLS))?;
-    kubectl.run(&["delete", "pod/knows", "pod/guesses", "pod/accounted", "pod/trusted", "secret/pull"]).map(drop)
+    kubectl
+        .run(&["delete", "pod/knows", "pod/guesses", "pod/accounted", "pod/trusted", "secret/pull"])
+        .map(drop)
 }
 
 const FENCED: &str = r#"
@@ -140,7 +194,8 @@ spec:
   containers: [{name: c, image: "nginx:1.21"}]
 "#;
 
-/// A pod whose RuntimeClass handler is not configured stays Pending with an event, instead of running unsandboxed.
+/// A pod whose RuntimeClass handler is not configured stays Pending with an event, instead of
+/// running unsandboxed.
 pub fn pod_with_unknown_runtime_handler_stays_pending(fixture: &Fixture) -> Result<()> {
     let kubectl = fixture.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], FENCED)?;
@@ -156,12 +211,18 @@ pub fn pod_with_unknown_runtime_handler_stays_pending(fixture: &Fixture) -> Resu
 /// Returns the command lines of the host processes with this UID.
 fn processes_of(user: u32) -> Result<Vec<String>> {
     let mut found = Vec::new();
-    for process in fs::read_dir("/proc").context("list processes")?.flatten().map(|entry| entry.path()) {
+    for process in
+        fs::read_dir("/proc").context("list processes")?.flatten().map(|entry| entry.path())
+    {
         // The process may have exited.
         let Ok(status) = fs::read_to_string(process.join("status")) else { continue };
-        let owner = status.lines().find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().next()?.parse::<u32>().ok());
+        let owner = status.lines().find_map(|line| {
+            line.strip_prefix("Uid:")?.split_whitespace().next()?.parse::<u32>().ok()
+        });
         if owner == Some(user) {
-            found.push(fs::read_to_string(process.join("cmdline")).unwrap_or_default().replace('\0', " "));
+            found.push(
+                fs::read_to_string(process.join("cmdline")).unwrap_or_default().replace('\0', " "),
+            );
         }
     }
     Ok(found)

@@ -22,7 +22,10 @@ fn run(kubectl: &Kubectl, arguments: &[&str]) -> Result<String> {
 }
 
 fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
-    object["status"]["conditions"].as_array()?.iter().find(|condition| condition["type"] == kind && condition["status"] == "True")
+    object["status"]["conditions"]
+        .as_array()?
+        .iter()
+        .find(|condition| condition["type"] == kind && condition["status"] == "True")
 }
 
 /// Applies one workload of each kind, then checks each before and after a change.
@@ -36,28 +39,47 @@ pub fn every_workload_kind_is_reconciled(fixture: &Fixture) -> Result<()> {
     disruption_budgets_and_endpoints_are_updated(&kubectl)?;
     a_failed_rollout_is_undone(&kubectl)?;
     kubectl.run(&["delete", "namespace", NAMESPACE, "--timeout=120s"])?;
-    eventually(DEADLINE, "the folder of a claim that is gone goes too", || Ok((!kept.exists()).then_some(())))
+    eventually(DEADLINE, "the folder of a claim that is gone goes too", || {
+        Ok((!kept.exists()).then_some(()))
+    })
 }
 
-/// A PVC without a StorageClass gets a local volume on its pod's node, and the data survives the pod's replacement. Returns the
-/// volume's directory on the host.
+/// A PVC without a StorageClass gets a local volume on its pod's node, and the data survives the
+/// pod's replacement. Returns the volume's directory on the host.
 fn files_outlive_pods(fixture: &Fixture, kubectl: &Kubectl) -> Result<PathBuf> {
     run(kubectl, &["exec", "web-0", "--", "sh", "-c", "echo kept > /data/file"])?;
     let before = get(kubectl, &["pod", "web-0"])?;
-    // Do not wait: kubectl waits by name, and hangs if the replacement pod is created between kubectl's get and list requests.
+    // Do not wait: kubectl waits by name, and hangs if the replacement pod is created between
+    // kubectl's get and list requests.
     run(kubectl, &["delete", "pod", "web-0", "--wait=false"])?;
     eventually(DEADLINE, "the next pod finds the file", || {
-        let is_next = get(kubectl, &["pod", "web-0"]).is_ok_and(|now| now["metadata"]["uid"] != before["metadata"]["uid"]);
+        let is_next = get(kubectl, &["pod", "web-0"])
+            .is_ok_and(|now| now["metadata"]["uid"] != before["metadata"]["uid"]);
         let read = || run(kubectl, &["exec", "web-0", "--", "cat", "/data/file"]).ok();
         Ok(is_next.then(read).flatten().filter(|text| text.trim() == "kept"))
     })?;
-    run(kubectl, &["patch", "pvc", "data-web-0", "-p", r#"{"spec":{"resources":{"requests":{"storage":"2Gi"}}}}"#])?;
+    run(
+        kubectl,
+        &[
+            "patch",
+            "pvc",
+            "data-web-0",
+            "-p",
+            r#"{"spec":{"resources":{"requests":{"storage":"2Gi"}}}}"#,
+        ],
+    )?;
     eventually(DEADLINE, "the claim is larger", || {
-        Ok((get(kubectl, &["pvc", "data-web-0"])?["status"]["capacity"]["storage"] == "2Gi").then_some(()))
+        Ok((get(kubectl, &["pvc", "data-web-0"])?["status"]["capacity"]["storage"] == "2Gi")
+            .then_some(()))
     })?;
-    let volume = get(kubectl, &["pvc", "data-web-0"])?["spec"]["volumeName"].as_str().context("no volume")?.to_owned();
+    let volume = get(kubectl, &["pvc", "data-web-0"])?["spec"]["volumeName"]
+        .as_str()
+        .context("no volume")?
+        .to_owned();
     let path = run(kubectl, &["get", "pv", &volume, "-o", "jsonpath={.spec.local.path}"])?;
-    let within = path.strip_prefix("/var/lib/kubelet/").with_context(|| format!("{path} is not the kubelet's"))?;
+    let within = path
+        .strip_prefix("/var/lib/kubelet/")
+        .with_context(|| format!("{path} is not the kubelet's"))?;
     let node = before["spec"]["nodeName"].as_str().context("no node")?;
     let directory = fixture.cluster.node(node).join("agent/kubelet").join(within);
     ensure!(directory.join("file").exists(), "{} has no file", directory.display());
@@ -66,35 +88,64 @@ fn files_outlive_pods(fixture: &Fixture, kubectl: &Kubectl) -> Result<PathBuf> {
 
 fn jobs_end(kubectl: &Kubectl) -> Result<()> {
     run(kubectl, &["create", "job", "manual", "--from=cronjob/yearly"])?;
-    run(kubectl, &["wait", "--for=condition=Complete", "job/indexed", "job/manual", "--timeout=120s"])?;
+    run(
+        kubectl,
+        &["wait", "--for=condition=Complete", "job/indexed", "job/manual", "--timeout=120s"],
+    )?;
     let indexed = get(kubectl, &["job", "indexed"])?;
-    ensure!(indexed["status"]["completedIndexes"] == "0-2" && indexed["status"]["succeeded"] == 3, "{indexed}");
+    ensure!(
+        indexed["status"]["completedIndexes"] == "0-2" && indexed["status"]["succeeded"] == 3,
+        "{indexed}"
+    );
     run(kubectl, &["wait", "--for=condition=Failed", "job/failing", "--timeout=120s"])?;
     let failing = get(kubectl, &["job", "failing"])?;
     let why = condition(&failing, "FailureTarget").context("no reason")?;
-    ensure!(why["reason"] == "PodFailurePolicy" && why["message"].to_string().contains("exit code 42"), "{why}");
+    ensure!(
+        why["reason"] == "PodFailurePolicy" && why["message"].to_string().contains("exit code 42"),
+        "{why}"
+    );
     // The Job tracking finalizer is removed once a pod is counted.
     eventually(DEADLINE, "the pods of the jobs are let go", || {
         let pods = get(kubectl, &["pods", "-l", "batch.kubernetes.io/job-name"])?;
-        let held = pods["items"].as_array().into_iter().flatten().filter(|pod| !pod["metadata"]["finalizers"].is_null()).count();
+        let held = pods["items"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|pod| !pod["metadata"]["finalizers"].is_null())
+            .count();
         Ok((held == 0).then_some(()))
     })
 }
 
 fn sets_roll(kubectl: &Kubectl) -> Result<()> {
     let annotate = r#"{"spec":{"template":{"metadata":{"annotations":{"version":"2"}}}}}"#;
-    for (set, status) in [("statefulset/web", "complete"), ("daemonset/everywhere", "successfully rolled out")] {
+    for (set, status) in
+        [("statefulset/web", "complete"), ("daemonset/everywhere", "successfully rolled out")]
+    {
         run(kubectl, &["rollout", "status", set, "--timeout=120s"])?;
         run(kubectl, &["patch", set, "-p", annotate])?;
         let output = run(kubectl, &["rollout", "status", set, "--timeout=120s"])?;
         ensure!(output.contains(status), "{output}");
-        ensure!(run(kubectl, &["rollout", "history", set])?.lines().filter(|line| line.starts_with(['1', '2'])).count() == 2);
+        ensure!(
+            run(kubectl, &["rollout", "history", set])?
+                .lines()
+                .filter(|line| line.starts_with(['1', '2']))
+                .count()
+                == 2
+        );
     }
     let web = get(kubectl, &["pod", "web-1"])?;
-    ensure!(web["metadata"]["labels"]["apps.kubernetes.io/pod-index"] == "1" && web["spec"]["hostname"] == "web-1", "{web}");
+    ensure!(
+        web["metadata"]["labels"]["apps.kubernetes.io/pod-index"] == "1"
+            && web["spec"]["hostname"] == "web-1",
+        "{web}"
+    );
     let everywhere = get(kubectl, &["daemonset", "everywhere"])?;
     let number = |name: &str| everywhere["status"][name].as_i64();
-    ensure!(number("desiredNumberScheduled") == Some(2) && number("updatedNumberScheduled") == Some(2), "{everywhere}");
+    ensure!(
+        number("desiredNumberScheduled") == Some(2) && number("updatedNumberScheduled") == Some(2),
+        "{everywhere}"
+    );
     run(kubectl, &["rollout", "undo", "statefulset/web"])?;
     run(kubectl, &["rollout", "status", "statefulset/web", "--timeout=120s"]).map(drop)
 }
@@ -118,7 +169,10 @@ fn disruption_budgets_and_endpoints_are_updated(kubectl: &Kubectl) -> Result<()>
 fn a_failed_rollout_is_undone(kubectl: &Kubectl) -> Result<()> {
     run(kubectl, &["rollout", "status", "deployment/careful", "--timeout=120s"])?;
     // Set the short deadline only after the first rollout, which may be slow on a busy machine.
-    run(kubectl, &["patch", "deployment/careful", "-p", r#"{"spec":{"progressDeadlineSeconds":8}}"#])?;
+    run(
+        kubectl,
+        &["patch", "deployment/careful", "-p", r#"{"spec":{"progressDeadlineSeconds":8}}"#],
+    )?;
     run(kubectl, &["set", "image", "deployment/careful", "main=nowhere.example/nothing:1"])?;
     let back = eventually(DEADLINE, "the rollout is undone", || {
         let deployment = get(kubectl, &["deployment", "careful"])?;

@@ -24,16 +24,28 @@ pub const TESTS: &[(&str, Test)] = &[
 ];
 
 fn with_kubelet_config(host: &Host, setting: &str) -> Result<String> {
-    Ok(format!("--kubelet-config {}", host.write("kubelet.yaml", format!("{NO_DISK_EVICTION}{setting}\n"))?.display()))
+    Ok(format!(
+        "--kubelet-config {}",
+        host.write("kubelet.yaml", format!("{NO_DISK_EVICTION}{setting}\n"))?.display()
+    ))
 }
 
 fn last_known_state(host: &Host) -> Result<()> {
     const ON_M1: &str = "10.96.0.81:80";
     let mut fleet = Fleet::start(host, (1, "--disable-agent"), (3, ""))?;
-    let allowed = json!([{ "from": [{ "ipBlock": { "cidr": run(host, "get node m2 -o jsonpath={.spec.podCIDR}")? } }] }]);
+    let allowed = json!([{
+        "from": [{ "ipBlock": { "cidr": run(host, "get node m2 -o jsonpath={.spec.podCIDR}")? } }],
+    }]);
     let spec = json!({ "podSelector": { "matchLabels": { "node": "m1" } }, "ingress": allowed });
-    let policy = object("networking.k8s.io/v1", "NetworkPolicy", "only-m2", json!({ "spec": spec }));
-    apply(host, &[policy, service("on-m1", json!({ "clusterIP": "10.96.0.81", "selector": { "node": "m1" } }))])?;
+    let policy =
+        object("networking.k8s.io/v1", "NetworkPolicy", "only-m2", json!({ "spec": spec }));
+    apply(
+        host,
+        &[
+            policy,
+            service("on-m1", json!({ "clusterIP": "10.96.0.81", "selector": { "node": "m1" } })),
+        ],
+    )?;
     fleet.serve(&[1, 2])?;
     let check = |fleet: &Fleet<'_>| {
         fleet.wait_for_backends(1, WEB, &[1, 2])?;
@@ -53,7 +65,9 @@ fn last_known_state(host: &Host) -> Result<()> {
     check(&fleet)?;
     // Once a server is reachable again, its state replaces the node's saved state.
     fleet.power_on(0)?;
-    wait("the server responds", || run(host, "delete networkpolicy/only-m2 service/web --ignore-not-found"))?;
+    wait("the server responds", || {
+        run(host, "delete networkpolicy/only-m2 service/web --ignore-not-found")
+    })?;
     fleet.wait_for_backends(3, ON_M1, &[1])?;
     inside(&fleet.machines[1].network()?, || wait("the name is gone", || resolve("web", 0)))
 }
@@ -68,7 +82,8 @@ fn static_pods(host: &Host) -> Result<()> {
     std::fs::write(manifest, pod.to_string())?;
     let mut keeper = web_pod("m1");
     keeper["spec"]["volumes"] = json!([{ "name": "scratch", "emptyDir": {} }]);
-    keeper["spec"]["containers"][0]["volumeMounts"] = json!([{ "name": "scratch", "mountPath": "/scratch" }]);
+    keeper["spec"]["containers"][0]["volumeMounts"] =
+        json!([{ "name": "scratch", "mountPath": "/scratch" }]);
     wait("the pod is created", || apply(host, std::slice::from_ref(&keeper)))?;
     wait("the volume is written", || run(host, "exec m1 -- touch /scratch/kept"))?;
     wait("the static pod serves", || get("192.0.2.11:8080", SHORT))?;
@@ -85,7 +100,8 @@ fn dns(host: &Host) -> Result<()> {
     for machine in [1, 0] {
         let network = fleet.machines[machine].network()?;
         inside(&network, || wait("DNS works", query))?;
-        let restart = |_| fleet.restart(machine, Signal::SIGTERM).and_then(|()| inside(&network, query));
+        let restart =
+            |_| fleet.restart(machine, Signal::SIGTERM).and_then(|()| inside(&network, query));
         without_failures(&network, query, || (0..3).try_for_each(restart))?;
         fleet.restart(machine, Signal::SIGKILL)?;
         inside(&network, query)?;
@@ -93,8 +109,8 @@ fn dns(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Shuts down a node under load with SIGPWR, which the systemd unit sends at system shutdown, then powers it off. From then on,
-/// packets to its pods are silently dropped.
+/// Shuts down a node under load with SIGPWR, which the systemd unit sends at system shutdown, then
+/// powers it off. From then on, packets to its pods are silently dropped.
 fn shut_down_under_load<'a>(host: &'a Host, flags: &str) -> Result<Fleet<'a>> {
     // Disable failure detection, which would otherwise mask endpoints that are withdrawn too late.
     let mut fleet = Fleet::start(host, (1, "--disable-failure-detection"), (1, flags))?;
@@ -105,7 +121,11 @@ fn shut_down_under_load<'a>(host: &'a Host, flags: &str) -> Result<Fleet<'a>> {
         fleet.machines[1].power_off()?;
         fleet.wait_for_backends(0, WEB, &[0])
     };
-    without_failures(&fleet.machines[0].network()?, || get(WEB, DEADLINE).map(drop), || shut_down(&mut fleet))?;
+    without_failures(
+        &fleet.machines[0].network()?,
+        || get(WEB, DEADLINE).map(drop),
+        || shut_down(&mut fleet),
+    )?;
     Ok(fleet)
 }
 
@@ -116,6 +136,7 @@ fn shutdown(host: &Host) -> Result<()> {
 }
 
 fn graceful_shutdown(host: &Host) -> Result<()> {
-    let _fleet = shut_down_under_load(host, &with_kubelet_config(host, "shutdownGracePeriod: 30s")?)?;
+    let _fleet =
+        shut_down_under_load(host, &with_kubelet_config(host, "shutdownGracePeriod: 30s")?)?;
     contains(&run(host, "get pod m1 -o jsonpath={.status.reason}")?, "Terminated")
 }

@@ -25,9 +25,15 @@ pub const TESTS: &[(&str, Test)] = &[
 const NODE: &str = "192.0.2.10:80";
 
 fn application(node: &str) -> [Value; 3] {
-    let spec =
-        json!({ "ingressClassName": "kontiki", "defaultBackend": { "service": { "name": "web", "port": { "number": 80 } } } });
-    [web_pod(node), service("web", json!({})), object("networking.k8s.io/v1", "Ingress", "web", json!({ "spec": spec }))]
+    let spec = json!({
+        "ingressClassName": "kontiki",
+        "defaultBackend": { "service": { "name": "web", "port": { "number": 80 } } },
+    });
+    [
+        web_pod(node),
+        service("web", json!({})),
+        object("networking.k8s.io/v1", "Ingress", "web", json!({ "spec": spec })),
+    ]
 }
 
 /// The PIDs of the machine's proxies, one on each line.
@@ -36,16 +42,23 @@ fn proxies(machine: &Machine<'_>) -> Result<String> {
 }
 
 fn responds(address: &str, expected: &str) -> Result<()> {
-    wait(&format!("{address} responds with {expected}"), || contains(&get(address, DEADLINE)?, expected))
+    wait(&format!("{address} responds with {expected}"), || {
+        contains(&get(address, DEADLINE)?, expected)
+    })
 }
 
 fn status_shows(host: &Host, expected: &str) -> Result<()> {
-    wait("status shows it", || contains(&run(host, "status").unwrap_or_else(|error| format!("{error:#}")), expected))
+    wait("status shows it", || {
+        contains(&run(host, "status").unwrap_or_else(|error| format!("{error:#}")), expected)
+    })
 }
 
 fn on_a_machine(host: &Host) -> Result<()> {
     let mut fleet = Fleet::start(host, (1, ""), (0, ""))?;
-    ensure!(proxies(&fleet.machines[0])?.is_empty() && TcpStream::connect(NODE).is_err(), "a proxy runs without a route");
+    ensure!(
+        proxies(&fleet.machines[0])?.is_empty() && TcpStream::connect(NODE).is_err(),
+        "a proxy runs without a route"
+    );
     wait("the application is created", || apply(host, &application("m0")))?;
     responds(NODE, "m0")?;
     let first = proxies(&fleet.machines[0])?;
@@ -58,13 +71,22 @@ fn on_a_machine(host: &Host) -> Result<()> {
     without_failures(&fleet.machines[0].network()?, request, || {
         fleet.restart(0, Signal::SIGKILL)?;
         // The annotation returns once the new agent has configured the proxy.
-        wait("the server is back", || host.kubectl()?.run(&["annotate", "node", "m0", "kontiki.io/ingress-ports-"]))?;
+        wait("the server is back", || {
+            host.kubectl()?.run(&["annotate", "node", "m0", "kontiki.io/ingress-ports-"])
+        })?;
         wait("the proxy is adopted", || {
-            contains(&run(host, "get node m0 -o jsonpath={.metadata.annotations}")?, "ingress-ports")
+            contains(
+                &run(host, "get node m0 -o jsonpath={.metadata.annotations}")?,
+                "ingress-ports",
+            )
         })?;
         ensure!(proxies(&fleet.machines[0])? == first, "a restart replaced the proxy");
         let upgrade = host.directory().join("upgrade");
-        fleet.machines[0].shell(&format!("cp {} {}", fleet.machines[0].binary.display(), upgrade.display()))?;
+        fleet.machines[0].shell(&format!(
+            "cp {} {}",
+            fleet.machines[0].binary.display(),
+            upgrade.display()
+        ))?;
         fleet.machines[0].binary = upgrade;
         fleet.restart(0, Signal::SIGTERM)?;
         wait("the upgrade replaces the proxy", || {
@@ -83,13 +105,18 @@ fn on_a_machine(host: &Host) -> Result<()> {
     other["spec"]["containers"][0]["ports"] = json!([{ "containerPort": 80 }]);
     apply(host, &[other])?;
     responds(NODE, "other")?;
-    wait("status names the pod", || machine.fails("status", "port 80 is used by pod default/other"))?;
+    wait("status names the pod", || {
+        machine.fails("status", "port 80 is used by pod default/other")
+    })?;
     run(host, "delete pod other")?;
     responds(NODE, "m0")?;
 
     run(host, "delete ingress web")?;
     wait("the proxy exits and the node is healthy", || {
-        ensure!(proxies(machine)?.is_empty() && TcpStream::connect(NODE).is_err(), "the proxy runs");
+        ensure!(
+            proxies(machine)?.is_empty() && TcpStream::connect(NODE).is_err(),
+            "the proxy runs"
+        );
         machine.kontiki("status").map(drop)
     })
 }
@@ -109,6 +136,9 @@ fn on_localhost(host: &Host) -> Result<()> {
     responds("127.0.0.1:18080", "server-1")?;
 
     run(host, "down")?;
-    ensure!(!host.state().exists() && TcpListener::bind("127.0.0.1:18080").is_ok(), "the cluster left something behind");
+    ensure!(
+        !host.state().exists() && TcpListener::bind("127.0.0.1:18080").is_ok(),
+        "the cluster left something behind"
+    );
     Ok(())
 }

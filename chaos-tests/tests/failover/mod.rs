@@ -1,5 +1,5 @@
-//! Tests of node failures in multi-machine clusters. The node monitor grace period is one hour, so no test can pass through
-//! Kubernetes' standard node timeouts.
+//! Tests of node failures in multi-machine clusters. The node monitor grace period is one hour, so
+//! no test can pass through Kubernetes' standard node timeouts.
 
 mod alone;
 mod ingress;
@@ -34,7 +34,8 @@ use crate::{
 /// Cluster IP and port of the Service `web`.
 pub const WEB: &str = "10.96.0.80:80";
 /// A script that serves the node's name over HTTP. Nothing listens on the UDP port.
-const SERVE: &str = "mkdir /www; echo $NODE >/www/index.html; httpd -h /www; trap exit TERM; sleep 86400 & wait";
+const SERVE: &str =
+    "mkdir /www; echo $NODE >/www/index.html; httpd -h /www; trap exit TERM; sleep 86400 & wait";
 /// Timeout for requests that may be dropped.
 const SHORT: Duration = Duration::from_secs(1);
 
@@ -57,15 +58,24 @@ pub struct Fleet<'a> {
 
 impl<'a> Fleet<'a> {
     /// Starts the cluster and waits until each node's failure detector has reached all its peers.
-    pub fn start(host: &'a Host, (servers, flags): (u8, &str), (agents, agent_flags): (u8, &str)) -> Result<Self> {
+    pub fn start(
+        host: &'a Host,
+        (servers, flags): (u8, &str),
+        (agents, agent_flags): (u8, &str),
+    ) -> Result<Self> {
         let flags = format!("--node-monitor-grace-period-seconds 3600 {flags}");
-        let machines = (0..servers + agents).map(|number| Machine::new(host, &format!("m{number}"), 10 + number));
+        let machines = (0..servers + agents)
+            .map(|number| Machine::new(host, &format!("m{number}"), 10 + number));
         let mut machines = machines.collect::<Result<Vec<_>>>()?;
         let (server, agent) = init(&mut machines[0], &flags)?;
         let mut commands = vec![format!("server --cluster-init {flags}")];
         commands.resize(servers.into(), format!("{server} {flags}"));
         commands.resize(machines.len(), format!("{agent} {agent_flags}"));
-        machines.iter_mut().zip(&commands).skip(1).try_for_each(|(machine, command)| machine.start(command))?;
+        machines
+            .iter_mut()
+            .zip(&commands)
+            .skip(1)
+            .try_for_each(|(machine, command)| machine.start(command))?;
         let nodes = &machines[if flags.contains("--disable-agent") { servers.into() } else { 0 }..];
         wait_healthy(&machines[0], servers.into(), nodes.len())?;
         connect(host, &machines[0])?;
@@ -75,7 +85,9 @@ impl<'a> Fleet<'a> {
         // A single node has no peers to save.
         for node in nodes.iter().filter(|_| nodes.len() > 1) {
             wait("the node knows its peers", || {
-                let state: Value = serde_json::from_slice(&std::fs::read(node.data("agent/checkpoints/peers.json"))?)?;
+                let state: Value = serde_json::from_slice(&std::fs::read(
+                    node.data("agent/checkpoints/peers.json"),
+                )?)?;
                 ensure!(state.as_array().map(Vec::len) == Some(nodes.len() - 1), "{state}");
                 Ok(())
             })?;
@@ -85,9 +97,16 @@ impl<'a> Fleet<'a> {
 
     /// Starts a [`web_pod`] on each of `machines`, as backends of the [`WEB`] Service.
     pub fn serve(&self, machines: &[usize]) -> Result<()> {
-        let mut objects: Vec<_> = machines.iter().map(|machine| web_pod(&format!("m{machine}"))).collect();
-        let ports = json!([{ "name": "tcp", "port": 80, "nodePort": 30080 }, { "name": "udp", "port": 80, "protocol": "UDP" }]);
-        objects.push(service("web", json!({ "type": "LoadBalancer", "clusterIP": "10.96.0.80", "ports": ports })));
+        let mut objects: Vec<_> =
+            machines.iter().map(|machine| web_pod(&format!("m{machine}"))).collect();
+        let ports = json!([
+            { "name": "tcp", "port": 80, "nodePort": 30080 },
+            { "name": "udp", "port": 80, "protocol": "UDP" },
+        ]);
+        objects.push(service(
+            "web",
+            json!({ "type": "LoadBalancer", "clusterIP": "10.96.0.80", "ports": ports }),
+        ));
         wait("the pods are created", || apply(self.host, &objects))?;
         run(self.host, "wait --for=condition=Ready pods --all --timeout=2m").map(drop)
     }
@@ -102,12 +121,19 @@ impl<'a> Fleet<'a> {
         self.machines[machine].start(&self.commands[machine])
     }
 
-    /// Waits until 40 consecutive requests from machine `client` succeed and reach exactly the pods on the `expected` machines.
-    pub fn wait_for_backends(&self, client: usize, address: &str, expected: &[usize]) -> Result<()> {
+    /// Waits until 40 consecutive requests from machine `client` succeed and reach exactly the pods
+    /// on the `expected` machines.
+    pub fn wait_for_backends(
+        &self,
+        client: usize,
+        address: &str,
+        expected: &[usize],
+    ) -> Result<()> {
         let expected: BTreeSet<_> = expected.iter().map(|machine| format!("m{machine}")).collect();
         inside(&self.machines[client].network()?, || {
             wait(&format!("{address} leads from m{client} to {expected:?}"), || {
-                let reached = (0..40).map(|_| get(address, SHORT)).collect::<Result<BTreeSet<_>>>()?;
+                let reached =
+                    (0..40).map(|_| get(address, SHORT)).collect::<Result<BTreeSet<_>>>()?;
                 ensure!(reached == expected, "the requests reached {reached:?}");
                 Ok(())
             })
@@ -120,7 +146,13 @@ impl<'a> Fleet<'a> {
     }
 
     fn condition(&self, machine: usize, kind: &str) -> Result<String> {
-        run(self.host, &format!("get node m{machine} -o jsonpath={{.status.conditions[?(@.type==\"{kind}\")].status}}"))
+        run(
+            self.host,
+            &format!(
+                "get node m{machine} -o \
+                 jsonpath={{.status.conditions[?(@.type==\"{kind}\")].status}}"
+            ),
+        )
     }
 }
 
@@ -149,8 +181,13 @@ fn inside<T: Send>(network: &File, work: impl FnOnce() -> Result<T> + Send) -> R
     std::thread::scope(|scope| scope.spawn(enter).join()).ok().context("the client panicked")?
 }
 
-/// Repeats `request` in a machine's network namespace while `disturb` runs. Every request must succeed.
-pub fn without_failures(network: &File, request: fn() -> Result<()>, disturb: impl FnOnce() -> Result<()>) -> Result<()> {
+/// Repeats `request` in a machine's network namespace while `disturb` runs. Every request must
+/// succeed.
+pub fn without_failures(
+    network: &File,
+    request: fn() -> Result<()>,
+    disturb: impl FnOnce() -> Result<()>,
+) -> Result<()> {
     const REQUESTS_MAX: usize = 20_000;
     const INTERVAL: Duration = Duration::from_millis(10);
     let is_done = AtomicBool::new(false);
@@ -162,7 +199,8 @@ pub fn without_failures(network: &File, request: fn() -> Result<()>, disturb: im
         let client = scope.spawn(|| inside(network, load));
         let disturbed = disturb();
         is_done.store(true, Ordering::Relaxed);
-        disturbed.and(client.join().ok().context("the client panicked")?.context("a request failed"))
+        disturbed
+            .and(client.join().ok().context("the client panicked")?.context("a request failed"))
     })
 }
 
@@ -181,13 +219,20 @@ fn exchange(mut stream: TcpStream, timeout: Duration) -> Result<String> {
 
 /// Sends one DNS query for a Service, without retries, and checks the number of addresses returned.
 fn resolve(service: &str, expected: u8) -> Result<()> {
-    let name = [&[service.len() as u8], service.as_bytes(), b"\x07default\x03svc\x07cluster\x05local\0"].concat();
+    let name =
+        [&[service.len() as u8], service.as_bytes(), b"\x07default\x03svc\x07cluster\x05local\0"]
+            .concat();
     let socket = std::net::UdpSocket::bind("0.0.0.0:0")?;
     let mut header = [0; 12];
     socket.set_read_timeout(Some(kontiki_chaos_tests::host::DEADLINE))?;
     socket.connect("10.96.0.10:53")?;
     socket.send(&[&[0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0], &name[..], &[0, 1, 0, 1]].concat())?;
     socket.recv(&mut header)?;
-    ensure!(header[7] == expected, "{service} has {} addresses, with response code {}", header[7], header[3] & 0xf);
+    ensure!(
+        header[7] == expected,
+        "{service} has {} addresses, with response code {}",
+        header[7],
+        header[3] & 0xf
+    );
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! A second namespace tries to take the host names and ports that the first one, or a program of the machine, is served with.
+//! A second namespace tries to take the host names and ports that the first one, or a program of
+//! the machine, is served with.
 
 use std::net::TcpListener;
 
@@ -37,9 +38,15 @@ fn pod(name: &str) -> Value {
 
 /// Serves the requests for `host`, or all if it is empty.
 fn ingress(host: &str) -> Value {
-    let path =
-        json!({ "path": "/", "pathType": "Prefix", "backend": { "service": { "name": "web", "port": { "number": 80 } } } });
-    let spec = json!({ "ingressClassName": "kontiki", "rules": [{ "host": host, "http": { "paths": [path] } }] });
+    let path = json!({
+        "path": "/",
+        "pathType": "Prefix",
+        "backend": { "service": { "name": "web", "port": { "number": 80 } } },
+    });
+    let spec = json!({
+        "ingressClassName": "kontiki",
+        "rules": [{ "host": host, "http": { "paths": [path] } }],
+    });
     object("networking.k8s.io/v1", "Ingress", "web", json!({ "spec": spec }))
 }
 
@@ -52,8 +59,10 @@ fn receives(port: u16, expected: &str) -> Result<()> {
 }
 
 fn has_event(host: &Host, namespace: &str, name: &str, expected: &str) -> Result<()> {
-    let command =
-        format!("get events -n {namespace} --field-selector involvedObject.name={name} -o jsonpath={{.items[*].message}}");
+    let command = format!(
+        "get events -n {namespace} --field-selector involvedObject.name={name} -o \
+         jsonpath={{.items[*].message}}"
+    );
     wait(&format!("{name} has an event"), || contains(&run(host, &command)?, expected))
 }
 
@@ -61,11 +70,18 @@ fn first_owner(host: &Host) -> Result<()> {
     let mut fleet = Fleet::start(host, (1, ""), (0, ""))?;
     let program = inside(&fleet.machines[0].network()?, || Ok(TcpListener::bind("0.0.0.0:9000")?))?;
     // The second namespace's objects are the older ones.
-    let team = [pod("blog"), service("web", json!({})), ingress("blog.test"), load_balancer("edited", 8081)].map(in_team);
+    let team = [
+        pod("blog"),
+        service("web", json!({})),
+        ingress("blog.test"),
+        load_balancer("edited", 8081),
+    ]
+    .map(in_team);
     apply(host, &[object("v1", "Namespace", "team", json!({}))])?;
     wait("the second namespace's objects are created", || apply(host, &team))?;
     wait("its Service is served", || receives(8081, "blog"))?;
-    let node_port = service("web", json!({ "type": "NodePort", "ports": [{ "port": 80, "nodePort": 30080 }] }));
+    let node_port =
+        service("web", json!({ "type": "NodePort", "ports": [{ "port": 80, "nodePort": 30080 }] }));
     wait("the owner's objects are created", || {
         apply(host, &[pod("shop"), node_port.clone(), ingress(""), load_balancer("tcp", 8080)])
     })?;
@@ -74,7 +90,10 @@ fn first_owner(host: &Host) -> Result<()> {
 
     let mut host_port = pod("host-port");
     host_port["spec"]["containers"][0]["ports"] = json!([{ "containerPort": 80, "hostPort": 80 }]);
-    let external_ip = service("external-ip", json!({ "externalIPs": [NODE], "ports": [{ "port": 30080, "targetPort": 80 }] }));
+    let external_ip = service(
+        "external-ip",
+        json!({ "externalIPs": [NODE], "ports": [{ "port": 30080, "targetPort": 80 }] }),
+    );
     let attempts = [
         (ingress(""), "belongs to Ingress default/web"),
         (load_balancer("edited", 8080), "port 8080/TCP is used by the Service default/tcp"),
@@ -97,7 +116,8 @@ fn first_owner(host: &Host) -> Result<()> {
     program.set_nonblocking(true)?;
     let _connection = std::net::TcpStream::connect((NODE, 9000))?;
     wait("the program gets its connection", || Ok(program.accept()?))?;
-    let address = run(host, "get service program -n team -o jsonpath={.status.loadBalancer.ingress}")?;
+    let address =
+        run(host, "get service program -n team -o jsonpath={.status.loadBalancer.ingress}")?;
     ensure!(address.is_empty(), "the Service has the program's address: {address}");
 
     run(host, "delete service web tcp")?;
@@ -106,7 +126,9 @@ fn first_owner(host: &Host) -> Result<()> {
 
 fn on_localhost(host: &Host) -> Result<()> {
     let responds = |port: u16, expected: &str| {
-        wait(&format!("{expected} has port {port}"), || contains(&get(&format!("127.0.0.1:{port}"), DEADLINE)?, expected))
+        wait(&format!("{expected} has port {port}"), || {
+            contains(&get(&format!("127.0.0.1:{port}"), DEADLINE)?, expected)
+        })
     };
     let local_pod = |name: &str| {
         let mut pod = pod(name);
@@ -121,12 +143,19 @@ fn on_localhost(host: &Host) -> Result<()> {
     };
     host.up(&[])?;
     run(host, "create namespace team")?;
-    let first = [local_pod("first"), service("web", json!({})), ingress(""), published("admin", 8123, 30_020)];
+    let first = [
+        local_pod("first"),
+        service("web", json!({})),
+        ingress(""),
+        published("admin", 8123, 30_020),
+    ];
     wait("the first application is created", || apply(host, &first))?;
     responds(80, "first")?;
     responds(8123, "first")?;
 
-    let second = [local_pod("second"), published("web", 80, 30_010), published("admin", 8123, 30_011)].map(in_team);
+    let second =
+        [local_pod("second"), published("web", 80, 30_010), published("admin", 8123, 30_011)]
+            .map(in_team);
     wait("the second application is created", || apply(host, &second))?;
     let first_keeps_its_ports = || {
         responds(30_010, "second")?;
@@ -139,8 +168,12 @@ fn on_localhost(host: &Host) -> Result<()> {
         contains(&events, "the routes of another namespace")?;
         contains(&events, "a Service in the namespace default")
     })?;
-    host.write("compose.yaml", format!("services: {{web: {{image: '{TINY}', ports: ['80:80']}}}}"))?;
-    let refusal = run(host, "compose up -p third").err().context("a project took the ingress's port")?;
+    host.write(
+        "compose.yaml",
+        format!("services: {{web: {{image: '{TINY}', ports: ['80:80']}}}}"),
+    )?;
+    let refusal =
+        run(host, "compose up -p third").err().context("a project took the ingress's port")?;
     contains(&format!("{refusal:#}"), "port 80 is in use")?;
 
     run(host, "down --keep-data --stop-timeout 1s")?;

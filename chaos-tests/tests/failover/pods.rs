@@ -18,8 +18,8 @@ pub const TESTS: &[(&str, Test)] = &[
     ("failover_stops_while_much_of_the_cluster_is_lost", many_nodes),
 ];
 
-/// Builds a workload with an optional `kontiki.io/failover-after` annotation. The pseudo-kind `Recreate` is a Deployment with
-/// that strategy.
+/// Builds a workload with an optional `kontiki.io/failover-after` annotation. The pseudo-kind
+/// `Recreate` is a Deployment with that strategy.
 fn annotated(kind: &str, name: &str, delay: Option<&str>) -> Value {
     let mut made = workload(if kind == "Recreate" { "Deployment" } else { kind }, name, &json!({}));
     let mut template = made["spec"]["template"].clone();
@@ -36,19 +36,23 @@ fn annotated(kind: &str, name: &str, delay: Option<&str>) -> Value {
     made
 }
 
-/// Waits until the `app` labels of the pods that satisfy `matches` equal the space-separated set in `expected`.
+/// Waits until the `app` labels of the pods that satisfy `matches` equal the space-separated set in
+/// `expected`.
 fn wait_for_apps(host: &Host, expected: &str, matches: impl Fn(&Value) -> bool) -> Result<()> {
     wait(&format!("the apps are {expected}"), || {
         let pods: Value = serde_json::from_str(&run(host, "get pods -o json")?)?;
         let pods = pods["items"].as_array().into_iter().flatten().filter(|pod| matches(pod));
-        let apps: BTreeSet<_> = pods.filter_map(|pod| pod["metadata"]["labels"]["app"].as_str()).collect();
+        let apps: BTreeSet<_> =
+            pods.filter_map(|pod| pod["metadata"]["labels"]["app"].as_str()).collect();
         ensure!(apps == expected.split_whitespace().collect(), "the matching apps are {apps:?}");
         Ok(())
     })
 }
 
 fn runs_on_m1(pod: &Value) -> bool {
-    pod["spec"]["nodeName"] == "m1" && pod["status"]["phase"] == "Running" && pod["metadata"]["deletionTimestamp"].is_null()
+    pod["spec"]["nodeName"] == "m1"
+        && pod["status"]["phase"] == "Running"
+        && pod["metadata"]["deletionTimestamp"].is_null()
 }
 
 fn runs_elsewhere(pod: &Value) -> bool {
@@ -56,7 +60,8 @@ fn runs_elsewhere(pod: &Value) -> bool {
 }
 
 fn start_on_m1(host: &Host, workloads: &[Value]) -> Result<()> {
-    let names: Vec<_> = workloads.iter().filter_map(|workload| workload["metadata"]["name"].as_str()).collect();
+    let names: Vec<_> =
+        workloads.iter().filter_map(|workload| workload["metadata"]["name"].as_str()).collect();
     run(host, "cordon -l kubernetes.io/hostname!=m1")?;
     wait("the workloads are created", || apply(host, workloads))?;
     wait_for_apps(host, &names.join(" "), runs_on_m1)?;
@@ -90,12 +95,16 @@ fn flag(host: &Host) -> Result<()> {
     wait_for_apps(host, "never recreate job bare member db writer", runs_on_m1)?;
     fleet.machines[0].fails("status", "default/db-0, default/member-0, default/writer-")?;
     fleet.machines[0].fails("status", "kontiki node out-of-service m1")?;
-    wait("an event names the volume", || contains(&run(host, "get events")?, "may still write to volume data"))?;
+    wait("an event names the volume", || {
+        contains(&run(host, "get events")?, "may still write to volume data")
+    })?;
 
     fleet.machines[0].kontiki("node out-of-service m1")?;
     wait_for_apps(host, "web never recreate job member", runs_elsewhere)?;
     fleet.power_on(1)?;
-    wait("status names the mark", || fleet.machines[0].fails("status", "kontiki node out-of-service m1 --undo"))?;
+    wait("status names the mark", || {
+        fleet.machines[0].fails("status", "kontiki node out-of-service m1 --undo")
+    })?;
     fleet.machines[0].kontiki("node out-of-service m1 --undo")?;
     has_data(host, "db-0")
 }
@@ -111,7 +120,9 @@ fn annotation(host: &Host) -> Result<()> {
         annotated("Pod", "bare", Some("1s")),
     ];
     start_on_m1(host, &workloads)?;
-    wait("an event names the typo", || contains(&run(host, "get events")?, "\"5\" is neither a duration"))?;
+    wait("an event names the typo", || {
+        contains(&run(host, "get events")?, "\"5\" is neither a duration")
+    })?;
     fleet.machines[1].power_off()?;
     wait_for_apps(host, "recreate job", runs_elsewhere)?;
     wait_for_apps(host, "plain typo later", runs_on_m1)?;
@@ -123,8 +134,8 @@ fn annotation(host: &Host) -> Result<()> {
     })
 }
 
-/// Three of a zone's four nodes are lost. A node outside the zone fails later, so its failover proves that the failover delay of
-/// the first three nodes has expired.
+/// Three of a zone's four nodes are lost. A node outside the zone fails later, so its failover
+/// proves that the failover delay of the first three nodes has expired.
 fn many_nodes(host: &Host) -> Result<()> {
     let mut fleet = Fleet::start(host, (1, "--failover-after 4s"), (8, ""))?;
     let kubectl = fleet.machines[0].kubectl()?;

@@ -30,23 +30,30 @@ pub const TESTS: &[(&str, Test)] = &[
 
 const STICKY: &str = "10.96.0.81:80";
 
-/// The pods' UDP port is closed, so a `ConnectionRefused` error proves that the datagram reached a pod.
+/// The pods' UDP port is closed, so a `ConnectionRefused` error proves that the datagram reached a
+/// pod.
 fn reaches_a_pod(socket: &UdpSocket) -> Result<()> {
     socket.set_read_timeout(Some(SHORT))?;
-    let result = socket.connect(WEB).and_then(|()| socket.send(b"?")).and_then(|_| socket.recv(&mut [0]));
-    ensure!(result.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused), "{result:?}");
+    let result =
+        socket.connect(WEB).and_then(|()| socket.send(b"?")).and_then(|_| socket.recv(&mut [0]));
+    ensure!(
+        result.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused),
+        "{result:?}"
+    );
     Ok(())
 }
 
 fn kinds_of_service(host: &Host) -> Result<()> {
     let fleet = Fleet::start(host, (1, ""), (2, ""))?;
     let client = fleet.machines[0].network()?;
-    let sticky = service("sticky", json!({ "clusterIP": "10.96.0.81", "sessionAffinity": "ClientIP" }));
+    let sticky =
+        service("sticky", json!({ "clusterIP": "10.96.0.81", "sessionAffinity": "ClientIP" }));
     apply(host, &[sticky, service("headless", json!({ "clusterIP": "None" }))])?;
     // With one endpoint, all these flows go to m2.
     fleet.serve(&[2])?;
     [WEB, STICKY].into_iter().try_for_each(|address| fleet.wait_for_backends(0, address, &[2]))?;
-    let (established, datagrams) = inside(&client, || Ok((TcpStream::connect(WEB)?, UdpSocket::bind("0.0.0.0:0")?)))?;
+    let (established, datagrams) =
+        inside(&client, || Ok((TcpStream::connect(WEB)?, UdpSocket::bind("0.0.0.0:0")?)))?;
     wait("a datagram arrives", || reaches_a_pod(&datagrams))?;
     fleet.serve(&[1])?;
     fleet.wait_for_backends(0, WEB, &[1, 2])?;
@@ -54,7 +61,10 @@ fn kinds_of_service(host: &Host) -> Result<()> {
     inside(&client, || wait("both are listed", || resolve("headless", 2)))?;
 
     drop_packets("ip saddr 192.0.2.12")?;
-    contains(&inside(&client, || get(STICKY, DEADLINE)).context("an unanswered connection")?, "m1")?;
+    contains(
+        &inside(&client, || get(STICKY, DEADLINE)).context("an unanswered connection")?,
+        "m1",
+    )?;
     for (client, address) in [(0, WEB), (1, WEB), (1, "192.0.2.10:30080"), (1, "192.0.2.10:80")] {
         fleet.wait_for_backends(client, address, &[1])?;
     }
@@ -63,7 +73,8 @@ fn kinds_of_service(host: &Host) -> Result<()> {
     fleet.wait_unreachable(2)?;
     fleet.machines[0].fails("status", "node m2 is unreachable")?;
     wait("the LoadBalancer drops the address", || {
-        let addresses = run(host, "get service web -o jsonpath={.status.loadBalancer.ingress[*].ip}")?;
+        let addresses =
+            run(host, "get service web -o jsonpath={.status.loadBalancer.ingress[*].ip}")?;
         ensure!(addresses == "192.0.2.10 192.0.2.11", "{addresses}");
         Ok(())
     })?;
@@ -85,7 +96,11 @@ fn without_quorum(host: &Host) -> Result<()> {
     let leader = wait("a server leads", || {
         let members = fleet.machines[0].kontiki("member list")?;
         let row = members.lines().find(|row| row.contains("leader")).context("no leader")?;
-        fleet.machines.iter().position(|machine| row.contains(&machine.address)).context("no such machine")
+        fleet
+            .machines
+            .iter()
+            .position(|machine| row.contains(&machine.address))
+            .context("no such machine")
     })?;
     let second = (leader + 1) % 3;
     let last = (leader + 2) % 3;
@@ -103,7 +118,8 @@ fn without_quorum(host: &Host) -> Result<()> {
     fleet.wait_for_backends(last, WEB, &[leader, last])
 }
 
-/// The power cut comes last, so its detection proves that there was enough time to detect the earlier faults.
+/// The power cut comes last, so its detection proves that there was enough time to detect the
+/// earlier faults.
 fn alive(host: &Host) -> Result<()> {
     let mut fleet = Fleet::start(host, (1, "--failover-after 1s"), (4, ""))?;
     fleet.serve(&[2, 3, 4])?;
@@ -121,13 +137,20 @@ fn alive(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Drops the failure detector's packets but not TCP, so that nodes are suspected while their pods keep serving.
+/// Drops the failure detector's packets but not TCP, so that nodes are suspected while their pods
+/// keep serving.
 fn suspicion(host: &Host) -> Result<()> {
     let fleet = Fleet::start(host, (1, "--pod-network direct"), (2, ""))?;
-    apply(host, &[service("last", json!({ "clusterIP": "10.96.0.81", "selector": { "node": "m2" } }))])?;
+    apply(
+        host,
+        &[service("last", json!({ "clusterIP": "10.96.0.81", "selector": { "node": "m2" } }))],
+    )?;
     fleet.serve(&[0, 1, 2])?;
-    let silence = |macs: &str| drop_packets(&format!("ether saddr {{ {macs} }} ip protocol != tcp"));
-    for (macs, backends) in [("2:0:0:0:0:c", &[0, 1][..]), ("2:0:0:0:0:c", &[0, 1]), ("2:0:0:0:0:b, 2:0:0:0:0:c", &[0])] {
+    let silence =
+        |macs: &str| drop_packets(&format!("ether saddr {{ {macs} }} ip protocol != tcp"));
+    for (macs, backends) in
+        [("2:0:0:0:0:c", &[0, 1][..]), ("2:0:0:0:0:c", &[0, 1]), ("2:0:0:0:0:b, 2:0:0:0:0:c", &[0])]
+    {
         fleet.wait_for_backends(0, WEB, &[0, 1, 2])?;
         silence(macs)?;
         fleet.wait_for_backends(0, WEB, backends)?;
@@ -136,7 +159,10 @@ fn suspicion(host: &Host) -> Result<()> {
     }
     fleet.wait_for_backends(0, WEB, &[0, 1])?;
     fleet.wait_for_backends(0, WEB, &[0, 1, 2])?;
-    ensure!(!run(host, "get events")?.contains("NodeUnreachable"), "a node that the server can reach was marked Unreachable");
+    ensure!(
+        !run(host, "get events")?.contains("NodeUnreachable"),
+        "a node that the server can reach was marked Unreachable"
+    );
     Ok(())
 }
 
@@ -154,7 +180,9 @@ fn stays_avoided(host: &Host) -> Result<()> {
         inside(&network, || resolve("headless", 1))?;
         let cidr = run(host, "get node m2 -o jsonpath={.spec.podCIDR}")?;
         run(host, "delete node m2")?;
-        wait("the route is removed", || fleet.machines[1].shell(&format!("[ -z \"$(ip route show {cidr})\" ]")))?;
+        wait("the route is removed", || {
+            fleet.machines[1].shell(&format!("[ -z \"$(ip route show {cidr})\" ]"))
+        })?;
         fleet.wait_for_backends(1, WEB, &[1])
     };
     without_failures(&network, || resolve("headless", 1), disturb)

@@ -39,7 +39,10 @@ impl Run {
 
     /// Fails unless the command exited with `code` and printed each of `texts`.
     fn expect(self, code: i32, texts: &[&str]) -> Result<Self> {
-        let missing: Vec<_> = texts.iter().filter(|text| !self.stdout.contains(*text) && !self.stderr.contains(*text)).collect();
+        let missing: Vec<_> = texts
+            .iter()
+            .filter(|text| !self.stdout.contains(*text) && !self.stderr.contains(*text))
+            .collect();
         ensure!(
             self.code == Some(code) && missing.is_empty(),
             "expected exit code {code} and {missing:?}, got {:?}:\n{}{}",

@@ -1,4 +1,5 @@
-//! `kontiki get` and the other commands that print objects, completion, and the README's first session.
+//! `kontiki get` and the other commands that print objects, completion, and the README's first
+//! session.
 
 use std::{
     fs::{self, File, Permissions},
@@ -22,7 +23,8 @@ use serde_json::{Value, json};
 
 use crate::Test;
 
-pub const TESTS: &[(&str, Test)] = &[("output_is_that_of_kubectl", reading), ("the_readme_needs_no_kubectl", first_session)];
+pub const TESTS: &[(&str, Test)] =
+    &[("output_is_that_of_kubectl", reading), ("the_readme_needs_no_kubectl", first_session)];
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// UID and GID of the standard unprivileged user.
@@ -31,9 +33,14 @@ const UNPRIVILEGED: u32 = 65534;
 fn reading(host: &Host) -> Result<()> {
     host.up(&[])?;
     let kubectl = host.kubectl()?;
-    for (name, manifest) in [("crd.yaml", include_str!("get/crd.yaml")), ("objects.yaml", include_str!("get/objects.yaml"))] {
+    for (name, manifest) in [
+        ("crd.yaml", include_str!("get/crd.yaml")),
+        ("objects.yaml", include_str!("get/objects.yaml")),
+    ] {
         host.write(name, manifest)?;
-        eventually(DEADLINE, name, || kubectl.run_with(&["apply", "--validate=false", "-f", "-"], manifest).map(Some))?;
+        eventually(DEADLINE, name, || {
+            kubectl.run_with(&["apply", "--validate=false", "-f", "-"], manifest).map(Some)
+        })?;
     }
     kubectl.run(&["-n", "shop", "rollout", "status", "deployment/web"])?;
     same_as_kubectl(host)?;
@@ -51,7 +58,12 @@ pub(super) fn words(line: &str) -> Vec<&str> {
 }
 
 fn outcome(output: &Output) -> String {
-    format!("{}{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr), output.status)
+    format!(
+        "{}{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr),
+        output.status
+    )
 }
 
 fn same_as_kubectl(host: &Host) -> Result<()> {
@@ -64,7 +76,10 @@ fn same_as_kubectl(host: &Host) -> Result<()> {
             let ours = outcome(&actual);
             let theirs = outcome(&expected);
             let difference = ours.lines().zip(theirs.lines()).find(|(ours, theirs)| ours != theirs);
-            ensure!(actual == expected, "first difference between kontiki and kubectl: {difference:#?}");
+            ensure!(
+                actual == expected,
+                "first difference between kontiki and kubectl: {difference:#?}"
+            );
             Ok(Some(()))
         })?;
     }
@@ -79,21 +94,29 @@ fn cluster_and_version(host: &Host) -> Result<()> {
     let server: Value = serde_json::from_str(&kubectl.run(&["get", "--raw", "/version"])?)?;
     let versions: Value = serde_json::from_str(&host.kontiki(&words("version -o json"))?)?;
     ensure!(versions["serverVersion"] == server, "{versions}");
-    ensure!(host.kontiki(&words("version --client --kubeconfig /missing"))?.starts_with("Client Version: v"));
+    ensure!(
+        host.kontiki(&words("version --client --kubeconfig /missing"))?
+            .starts_with("Client Version: v")
+    );
     Ok(())
 }
 
-/// Starts a watch, waits for its `initial` lines, runs `change`, and expects one more line. Lines are compared by prefix.
+/// Starts a watch, waits for its `initial` lines, runs `change`, and expects one more line. Lines
+/// are compared by prefix.
 fn watch(host: &Host, line: &str, initial: &[&str], change: &str, next: &str) -> Result<()> {
-    let mut child = host.command(&words(line)).arg("--request-timeout=120").stdout(Stdio::piped()).spawn()?;
+    let mut child =
+        host.command(&words(line)).arg("--request-timeout=120").stdout(Stdio::piped()).spawn()?;
     let mut lines = BufReader::new(child.stdout.take().context("no pipe")?).lines();
     let mut expect = |start: &&str| {
         let printed = lines.next().context("the watch ended")??;
         ensure!(printed.starts_with(start), "`{line}` printed {printed:?} instead of {start:?}");
         Ok(())
     };
-    let result =
-        initial.iter().try_for_each(&mut expect).and_then(|()| host.kubectl()?.run(&words(change))).and_then(|_| expect(&next));
+    let result = initial
+        .iter()
+        .try_for_each(&mut expect)
+        .and_then(|()| host.kubectl()?.run(&words(change)))
+        .and_then(|_| expect(&next));
     child.kill()?;
     child.wait()?;
     result
@@ -101,21 +124,49 @@ fn watch(host: &Host, line: &str, initial: &[&str], change: &str, next: &str) ->
 
 fn watches(host: &Host) -> Result<()> {
     let initial = ["EVENT      NAME    SIZE", "ADDED      large   1", "ADDED      small   2"];
-    watch(host, "-n shop get wg -w --output-watch-events", &initial, "-n shop label wg small a=1", "MODIFIED   small   2")?;
+    watch(
+        host,
+        "-n shop get wg -w --output-watch-events",
+        &initial,
+        "-n shop label wg small a=1",
+        "MODIFIED   small   2",
+    )?;
     let initial = ["NAME    SIZE   A", "small   2.5    1"];
-    watch(host, "-n shop get wg small -w -L a", &initial, "-n shop label --overwrite wg small a=2", "small   2.5    2")?;
+    watch(
+        host,
+        "-n shop get wg small -w -L a",
+        &initial,
+        "-n shop label --overwrite wg small a=2",
+        "small   2.5    2",
+    )?;
     let line = r#"-n shop get wg small -w -o jsonpath={.metadata.labels.a}{"\n"}"#;
     watch(host, line, &["2"], "-n shop label --overwrite wg small a=3", "3")?;
     let line = "-n shop events -w --for deploy/web -o jsonpath={.reason}{'\\n'}";
-    watch(host, line, &["ScalingReplicaSet"], "-n shop scale deploy/web --replicas=0", "ScalingReplicaSet")
+    watch(
+        host,
+        line,
+        &["ScalingReplicaSet"],
+        "-n shop scale deploy/web --replicas=0",
+        "ScalingReplicaSet",
+    )
 }
 
 fn pages(host: &Host) -> Result<()> {
-    let object =
-        |index| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("c{index}"), "labels": {"a": "b"}}});
+    let object = |index| {
+        json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": format!("c{index}"), "labels": {"a": "b"}},
+        })
+    };
     host.write(
         "many.json",
-        json!({"apiVersion": "v1", "kind": "List", "items": (0..501).map(object).collect::<Vec<_>>()}).to_string(),
+        json!({
+            "apiVersion": "v1",
+            "kind": "List",
+            "items": (0..501).map(object).collect::<Vec<_>>(),
+        })
+        .to_string(),
     )?;
     host.kontiki(&words("apply -f many.json"))?;
     for line in ["get cm -l a=b --no-headers", "get cm -l a=b -o name"] {
@@ -124,19 +175,39 @@ fn pages(host: &Host) -> Result<()> {
     let (reader, writer) = std::io::pipe()?;
     drop(reader);
     let closed = host.command(&words("get cm")).stdout(writer).output()?;
-    ensure!(closed.status.success() && closed.stderr.is_empty(), "into a closed pipe: {}", outcome(&closed));
+    ensure!(
+        closed.status.success() && closed.stderr.is_empty(),
+        "into a closed pipe: {}",
+        outcome(&closed)
+    );
     Ok(())
 }
 
 fn control_characters(host: &Host) -> Result<()> {
     const NOTE: &str = "start\x1b[2J\x07\x08\u{9b}\x7fend";
-    let widget = json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "odd"}, "spec": {"note": NOTE}});
+    let widget = json!({
+        "apiVersion": "example.com/v1",
+        "kind": "Widget",
+        "metadata": {"name": "odd"},
+        "spec": {"note": NOTE},
+    });
     let involved = json!({"kind": "Widget", "name": "odd", "namespace": "default"});
-    let event =
-        json!({"apiVersion": "v1", "kind": "Event", "metadata": {"name": "odd"}, "involvedObject": involved, "message": NOTE});
-    host.kubectl()?.run_with(&words("create --validate=false -f -"), &format!("{widget}{event}"))?;
-    let formats = ["wide", "yaml", "json", "jsonpath={.spec.note}", "custom-columns=NOTE:.spec.note"];
-    for line in formats.map(|format| format!("get wg odd -o {format}")).into_iter().chain(["events --for wg/odd".to_owned()]) {
+    let event = json!({
+        "apiVersion": "v1",
+        "kind": "Event",
+        "metadata": {"name": "odd"},
+        "involvedObject": involved,
+        "message": NOTE,
+    });
+    host.kubectl()?
+        .run_with(&words("create --validate=false -f -"), &format!("{widget}{event}"))?;
+    let formats =
+        ["wide", "yaml", "json", "jsonpath={.spec.note}", "custom-columns=NOTE:.spec.note"];
+    for line in formats
+        .map(|format| format!("get wg odd -o {format}"))
+        .into_iter()
+        .chain(["events --for wg/odd".to_owned()])
+    {
         let terminal = nix::pty::openpty(None, None)?;
         ensure!(host.command(&words(&line)).stdout(terminal.slave).status()?.success(), "{line}");
         let mut printed = Vec::new();
@@ -144,11 +215,16 @@ fn control_characters(host: &Host) -> Result<()> {
         drop(File::from(terminal.master).read_to_end(&mut printed));
         let printed = String::from_utf8(printed)?.replace("\r\n", " ");
         ensure!(
-            printed.contains("start") && printed.contains("end") && !printed.contains(char::is_control),
+            printed.contains("start")
+                && printed.contains("end")
+                && !printed.contains(char::is_control),
             "{line}: {printed:?}"
         );
     }
-    ensure!(host.kontiki(&words("get wg odd -o jsonpath={.spec.note}"))? == NOTE, "a pipe must receive the exact value");
+    ensure!(
+        host.kontiki(&words("get wg odd -o jsonpath={.spec.note}"))? == NOTE,
+        "a pipe must receive the exact value"
+    );
     let yaml: Value = serde_norway::from_str(&host.kontiki(&words("get wg odd -o yaml"))?)?;
     let json: Value = serde_json::from_str(&host.kontiki(&words("get wg odd -o json"))?)?;
     ensure!(yaml == json && json["spec"]["note"] == NOTE, "{yaml}\n{json}");
@@ -161,7 +237,8 @@ fn without_root(host: &Host) -> Result<()> {
     let kubeconfig = home.path().join(".kube/config");
     fs::copy(host.directory().join("kubeconfig"), &kubeconfig)?;
     std::os::unix::fs::chown(&kubeconfig, Some(UNPRIVILEGED), None)?;
-    // Bind-mount the binary, because the unprivileged user may not have access to the build directory.
+    // Bind-mount the binary, because the unprivileged user may not have access to the build
+    // directory.
     let program = home.path().join("kontiki");
     File::create(&program)?;
     mount(binary().as_deref(), &program, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
@@ -173,13 +250,20 @@ fn without_root(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// A shell with the environment of [`Host::command`], whose `PATH` has `kontiki` and every program but kubectl.
+/// A shell with the environment of [`Host::command`], whose `PATH` has `kontiki` and every program
+/// but kubectl.
 fn shell(host: &Host, script: &str) -> Result<Command> {
     let programs = host.directory().join("bin");
     if fs::create_dir(&programs).is_ok() {
         symlink(binary().context("no binary")?.canonicalize()?, programs.join("kontiki"))?;
-        let directories = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"].into_iter().filter_map(|path| fs::read_dir(path).ok());
-        for entry in directories.flatten().flatten().filter(|entry| !entry.file_name().to_string_lossy().starts_with("kubectl")) {
+        let directories = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"]
+            .into_iter()
+            .filter_map(|path| fs::read_dir(path).ok());
+        for entry in directories
+            .flatten()
+            .flatten()
+            .filter(|entry| !entry.file_name().to_string_lossy().starts_with("kubectl"))
+        {
             // The first program with a given name wins.
             drop(symlink(entry.path(), programs.join(entry.file_name())));
         }
@@ -218,7 +302,11 @@ fn completion(host: &Host) -> Result<()> {
         ("kontiki --kubeconfig /missing get nodes a", ""),
     ] {
         let output = shell(host, script)?.args(words(line)).output()?;
-        ensure!(text(&output)?.trim_end() == expected && output.stderr.is_empty(), "{line}: {}", outcome(&output));
+        ensure!(
+            text(&output)?.trim_end() == expected && output.stderr.is_empty(),
+            "{line}: {}",
+            outcome(&output)
+        );
     }
     for shell in ["zsh", "fish", "elvish", "powershell"] {
         ensure!(host.kontiki(&["completion", shell])?.contains("KONTIKI_COMPLETE"), "{shell}");
@@ -229,7 +317,8 @@ fn completion(host: &Host) -> Result<()> {
 fn usage(host: &Host) -> Result<()> {
     let help = host.kontiki(&["--help"])?;
     let markers =
-        ["\nCluster:", "\n  up ", "\nWorkloads:", "\n  get ", "\nOperations:", "\n  token "].map(|marker| help.find(marker));
+        ["\nCluster:", "\n  up ", "\nWorkloads:", "\n  get ", "\nOperations:", "\n  token "]
+            .map(|marker| help.find(marker));
     ensure!(markers[0].is_some() && markers.is_sorted(), "{help}");
     for (line, cause) in [
         ("get", "You must specify the type of resource"),
@@ -240,12 +329,17 @@ fn usage(host: &Host) -> Result<()> {
         ("get pods --context missing", "context \"missing\" does not exist"),
     ] {
         let output = host.command(&words(line)).output()?;
-        ensure!(output.status.code() == Some(1) && outcome(&output).contains(cause), "{line}: {}", outcome(&output));
+        ensure!(
+            output.status.code() == Some(1) && outcome(&output).contains(cause),
+            "{line}: {}",
+            outcome(&output)
+        );
     }
     Ok(())
 }
 
-/// Runs the commands in the README's "A first session" section, and checks that they print the documented output.
+/// Runs the commands in the README's "A first session" section, and checks that they print the
+/// documented output.
 fn first_session(host: &Host) -> Result<()> {
     let readme = fs::read_to_string(Path::new(REPOSITORY).join("README.md"))?;
     let section = readme.split_once("## A first session").context("no first session")?.1;
@@ -257,16 +351,27 @@ fn first_session(host: &Host) -> Result<()> {
         let run = || {
             let output = shell(host, command)?.output()?;
             let printed: Vec<_> = text(&output)?.lines().map(without_ages).collect();
-            ensure!(shown.lines().all(|line| printed.contains(&without_ages(line))), "{}", outcome(&output));
+            ensure!(
+                shown.lines().all(|line| printed.contains(&without_ages(line))),
+                "{}",
+                outcome(&output)
+            );
             Ok(Some(()))
         };
-        // Retry, because role labels and Service rules appear asynchronously. An `apply` must run only once.
-        eventually(if command.contains(" apply ") { Duration::ZERO } else { DEADLINE }, command, run)?;
+        // Retry, because role labels and Service rules appear asynchronously. An `apply` must run
+        // only once.
+        eventually(
+            if command.contains(" apply ") { Duration::ZERO } else { DEADLINE },
+            command,
+            run,
+        )?;
     }
     Ok(())
 }
 
 fn without_ages(line: &str) -> String {
-    let is_age = |word: &&str| word.starts_with(|first: char| first.is_ascii_digit()) && word.ends_with(['s', 'm']);
+    let is_age = |word: &&str| {
+        word.starts_with(|first: char| first.is_ascii_digit()) && word.ends_with(['s', 'm'])
+    };
     line.split_whitespace().filter(|word| !is_age(word)).collect::<Vec<_>>().join(" ")
 }

@@ -1,4 +1,5 @@
-//! The gRPC API, its clients and the commands that use it. Each test has its own machine and its own cluster.
+//! The gRPC API, its clients and the commands that use it. Each test has its own machine and its
+//! own cluster.
 
 mod apply;
 mod clients;

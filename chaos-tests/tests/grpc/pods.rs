@@ -1,4 +1,5 @@
-//! The commands that work with pods and nodes, compared with kubectl on one cluster that runs `pods/objects.yaml`.
+//! The commands that work with pods and nodes, compared with kubectl on one cluster that runs
+//! `pods/objects.yaml`.
 
 mod describe;
 mod nodes;
@@ -21,12 +22,17 @@ pub const TESTS: &[(&str, Test)] = &[("commands_behave_as_kubectl", commands_beh
 fn commands_behave_as_kubectl(host: &Host) -> Result<()> {
     host.up(&[])?;
     let kubectl = host.kubectl()?;
-    kubectl.run_with(&["create", "--validate=false", "-f", "-"], include_str!("pods/objects.yaml"))?;
+    kubectl
+        .run_with(&["create", "--validate=false", "-f", "-"], include_str!("pods/objects.yaml"))?;
     eventually(DEADLINE, "the pods run", || {
         let pods = kubectl.get(&["pods"])?["items"].take();
         let pods = pods.as_array().context("no pods")?;
         let count = |phase: &str| pods.iter().filter(|pod| pod["status"]["phase"] == phase).count();
-        ensure!((count("Running"), count("Succeeded")) == (6, 1), "{}", kubectl.run(&["get", "pods"])?);
+        ensure!(
+            (count("Running"), count("Succeeded")) == (6, 1),
+            "{}",
+            kubectl.run(&["get", "pods"])?
+        );
         Ok(Some(()))
     })?;
     streams::logs(host).context("logs")?;
@@ -50,7 +56,8 @@ struct Outcome {
 
 fn outcome(mut command: Command) -> Result<Outcome> {
     let output = command.output().with_context(|| format!("run {command:?}"))?;
-    let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    let [stdout, stderr] =
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     Ok(Outcome { code: output.status.code(), stdout, stderr })
 }
 
@@ -64,18 +71,24 @@ fn theirs(host: &Host, line: &str) -> Result<Outcome> {
     outcome(host.kubectl()?.command(&words(line)))
 }
 
-/// Checks that `kontiki` and kubectl have the same standard output and exit code. Standard error is not compared, because it
-/// varies between kubectl versions.
+/// Checks that `kontiki` and kubectl have the same standard output and exit code. Standard error is
+/// not compared, because it varies between kubectl versions.
 fn same(host: &Host, line: &str) -> Result<Outcome> {
     let ours = ours(host, line)?;
     let theirs = theirs(host, line)?;
-    ensure!((ours.code, &ours.stdout) == (theirs.code, &theirs.stdout), "{line}\nkontiki: {ours:?}\nkubectl: {theirs:?}");
+    ensure!(
+        (ours.code, &ours.stdout) == (theirs.code, &theirs.stdout),
+        "{line}\nkontiki: {ours:?}\nkubectl: {theirs:?}"
+    );
     Ok(ours)
 }
 
 /// Checks that `kontiki` exits with code 1 and that its standard error contains `cause`.
 fn fails(host: &Host, line: &str, cause: &str) -> Result<Outcome> {
     let outcome = ours(host, line)?;
-    ensure!(outcome.code == Some(1) && outcome.stderr.contains(cause), "{line}: expected {cause:?}: {outcome:?}");
+    ensure!(
+        outcome.code == Some(1) && outcome.stderr.contains(cause),
+        "{line}: expected {cause:?}: {outcome:?}"
+    );
     Ok(outcome)
 }

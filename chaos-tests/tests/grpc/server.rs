@@ -1,4 +1,5 @@
-//! One server with static tokens and an audit log, and plain REST and gRPC clients that neither retry nor fail over.
+//! One server with static tokens and an audit log, and plain REST and gRPC clients that neither
+//! retry nor fail over.
 
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
@@ -25,8 +26,9 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig};
 
 /// Each user's token is the user's name. `ann` has only the rights that a test grants.
 const TOKENS: &str = "admin,admin,1,system:masters\nann,ann,2\njailed,jailed,3\n";
-const AUDIT_POLICY: &str = "{apiVersion: audit.k8s.io/v1, kind: Policy, omitStages: [RequestReceived], rules: [\
-    {level: Request, users: [admin, ann, jailed, 'system:anonymous']}]}";
+const AUDIT_POLICY: &str = "{apiVersion: audit.k8s.io/v1, kind: Policy, omitStages: \
+                            [RequestReceived], rules: [{level: Request, users: [admin, ann, \
+                            jailed, 'system:anonymous']}]}";
 const USER_AGENT: &str = "test/1";
 
 pub struct Server {
@@ -47,16 +49,21 @@ pub fn run(
     let policy = host.write("audit.yaml", AUDIT_POLICY)?;
     let audit_log = host.directory().join("audit.log");
     machine.start(&format!(
-        "server --cluster-init --token-auth-file {} --audit-policy-file {} --audit-log-path {} {flags}",
+        "server --cluster-init --token-auth-file {} --audit-policy-file {} --audit-log-path {} \
+         {flags}",
         tokens.display(),
         policy.display(),
         audit_log.display()
     ))?;
-    let started = eventually(DEADLINE, "the server is ready", || Ok(machine.log().contains("  kontiki agent").then_some(())));
+    let started = eventually(DEADLINE, "the server is ready", || {
+        Ok(machine.log().contains("  kontiki agent").then_some(()))
+    });
     started.with_context(|| machine.log())?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let server = Server::connect(machine, audit_log).await?;
-        tokio::time::timeout(3 * DEADLINE, Box::pin(test(&server, machine))).await.context("the test hangs")?
+        tokio::time::timeout(3 * DEADLINE, Box::pin(test(&server, machine)))
+            .await
+            .context("the test hangs")?
     })
 }
 
@@ -65,14 +72,25 @@ impl Server {
         let ca = fs::read(machine.data("server/pki/ca.crt"))?;
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(&ca)?)?;
-        let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_only().enable_http2().build();
+        let tls = rustls::ClientConfig::builder_with_provider(Arc::new(
+            rustls::crypto::ring::default_provider(),
+        ))
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+        let connector =
+            HttpsConnectorBuilder::new().with_tls_config(tls).https_only().enable_http2().build();
         let endpoint = Channel::from_shared(machine.url())?.user_agent(USER_AGENT)?;
-        let channel = endpoint.tls_config(ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)))?.connect().await?;
-        Ok(Self { url: machine.url(), http: Client::builder(TokioExecutor::new()).build(connector), channel, audit_log })
+        let channel = endpoint
+            .tls_config(ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)))?
+            .connect()
+            .await?;
+        Ok(Self {
+            url: machine.url(),
+            http: Client::builder(TokioExecutor::new()).build(connector),
+            channel,
+            audit_log,
+        })
     }
 
     pub fn channel(&self) -> Channel {
@@ -89,17 +107,29 @@ impl Server {
 
     /// Returns an HTTP request builder. See [`credentials`] for `user`.
     pub fn http(&self, user: &str, method: Method, path: &str) -> Builder {
-        let request = http::Request::builder().method(method).uri(format!("{}{path}", self.url)).header("user-agent", USER_AGENT);
-        credentials(user).into_iter().fold(request, |request, (name, value)| request.header(name, value))
+        let request = http::Request::builder()
+            .method(method)
+            .uri(format!("{}{path}", self.url))
+            .header("user-agent", USER_AGENT);
+        credentials(user)
+            .into_iter()
+            .fold(request, |request, (name, value)| request.header(name, value))
     }
 
-    pub async fn send(&self, request: Builder, body: impl Into<Bytes>) -> Result<Response<Incoming>> {
+    pub async fn send(
+        &self,
+        request: Builder,
+        body: impl Into<Bytes>,
+    ) -> Result<Response<Incoming>> {
         Ok(self.http.request(request.body(Full::new(body.into()))?).await?)
     }
 
     /// The body of a successful REST GET by the administrator.
     pub async fn get(&self, path: &str, accept: &str) -> Result<Bytes> {
-        let (head, body) = self.send(self.http("admin", Method::GET, path).header("accept", accept), "").await?.into_parts();
+        let (head, body) = self
+            .send(self.http("admin", Method::GET, path).header("accept", accept), "")
+            .await?
+            .into_parts();
         let body = body.collect().await?.to_bytes();
         ensure!(head.status.is_success(), "GET {path}: {}", String::from_utf8_lossy(&body));
         Ok(body)
@@ -112,16 +142,23 @@ impl Server {
     /// Applies objects as the administrator.
     pub async fn apply(&self, objects: impl IntoIterator<Item = Value>) -> Result<()> {
         for object in objects {
-            self.resources().apply(request("admin", apply_request(&object))).await.with_context(|| object.to_string())?;
+            self.resources()
+                .apply(request("admin", apply_request(&object)))
+                .await
+                .with_context(|| object.to_string())?;
         }
         Ok(())
     }
 
     /// Creates a namespace, and waits until pods can be created in it.
     pub async fn create_namespace(&self, name: &str) -> Result<()> {
-        self.apply([json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } })]).await?;
+        self.apply([
+            json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } }),
+        ])
+        .await?;
         let path = format!("/api/v1/namespaces/{name}/serviceaccounts/default");
-        wait("the default ServiceAccount exists", async || self.get_json(&path).await.map(drop)).await
+        wait("the default ServiceAccount exists", async || self.get_json(&path).await.map(drop))
+            .await
     }
 
     /// Waits for the final audit event of a request.
@@ -129,18 +166,23 @@ impl Server {
         let needle = format!("\"auditID\":\"{id}\"");
         wait(&format!("request {id} is audited"), async || {
             let log = fs::read_to_string(&self.audit_log)?;
-            let line = log.lines().find(|line| line.contains(&needle) && line.contains("\"ResponseComplete\""));
+            let line = log
+                .lines()
+                .find(|line| line.contains(&needle) && line.contains("\"ResponseComplete\""));
             Ok(serde_json::from_str(line.context("no event")?)?)
         })
         .await
     }
 }
 
-/// Returns the authentication headers for `user`: `NAME`, `NAME as OTHER` to impersonate, or an empty string for the anonymous
-/// user.
+/// Returns the authentication headers for `user`: `NAME`, `NAME as OTHER` to impersonate, or an
+/// empty string for the anonymous user.
 fn credentials(user: &str) -> Vec<(&'static str, String)> {
     match user.split_once(" as ") {
-        Some((user, other)) => vec![("authorization", format!("Bearer {user}")), ("impersonate-user", other.to_owned())],
+        Some((user, other)) => vec![
+            ("authorization", format!("Bearer {user}")),
+            ("impersonate-user", other.to_owned()),
+        ],
         None if user.is_empty() => Vec::new(),
         None => vec![("authorization", format!("Bearer {user}"))],
     }
@@ -150,7 +192,10 @@ fn credentials(user: &str) -> Vec<(&'static str, String)> {
 pub fn request<T>(user: &str, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     for (name, value) in credentials(user) {
-        value.parse().into_iter().for_each(|value| drop(request.metadata_mut().insert(name, value)));
+        value
+            .parse()
+            .into_iter()
+            .for_each(|value| drop(request.metadata_mut().insert(name, value)));
     }
     request
 }
@@ -167,7 +212,8 @@ pub fn resource(text: &str, namespace: &str) -> pb::Resource {
     let (api_version, path) = text.split_once(' ').unwrap_or_default();
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     let (resource, subresource) = path.split_once('/').unwrap_or((path, ""));
-    let [group, version, resource, namespace, subresource] = [group, version, resource, namespace, subresource].map(String::from);
+    let [group, version, resource, namespace, subresource] =
+        [group, version, resource, namespace, subresource].map(String::from);
     pb::Resource { group, version, resource, namespace, subresource }
 }
 
@@ -175,10 +221,15 @@ pub fn json_object(object: &Value) -> pb::Object {
     pb::Object { json: object.to_string().into(), ..Default::default() }
 }
 
-/// Builds an apply request without a `resource` field, so that the server infers the resource from the object.
+/// Builds an apply request without a `resource` field, so that the server infers the resource from
+/// the object.
 pub fn apply_request(object: &Value) -> pb::ApplyRequest {
     let options = pb::WriteOptions { field_manager: "test".into(), ..Default::default() };
-    pb::ApplyRequest { object: Some(json_object(object)), options: Some(options), ..Default::default() }
+    pb::ApplyRequest {
+        object: Some(json_object(object)),
+        options: Some(options),
+        ..Default::default()
+    }
 }
 
 /// The Kubernetes Status in an error's details.
@@ -188,11 +239,18 @@ pub fn kubernetes_status(details: &pb::ErrorDetails) -> Result<Value> {
     Ok(serde_json::from_slice(&pb::KubernetesStatus::decode(detail.value.clone())?.json)?)
 }
 
-/// Checks that a call has failed with a code, a message that contains `text`, and a Kubernetes Status.
+/// Checks that a call has failed with a code, a message that contains `text`, and a Kubernetes
+/// Status.
 pub fn fails<T>(result: Result<T, tonic::Status>, code: tonic::Code, text: &str) -> Result<()> {
-    let error = result.err().with_context(|| format!("succeeded instead of failing with {text:?}"))?;
-    ensure!(error.code() == code && error.message().contains(text), "expected {code:?} {text:?}: {error}");
-    kubernetes_status(&pb::ErrorDetails::decode(error.details())?).with_context(|| error.to_string()).map(drop)
+    let error =
+        result.err().with_context(|| format!("succeeded instead of failing with {text:?}"))?;
+    ensure!(
+        error.code() == code && error.message().contains(text),
+        "expected {code:?} {text:?}: {error}"
+    );
+    kubernetes_status(&pb::ErrorDetails::decode(error.details())?)
+        .with_context(|| error.to_string())
+        .map(drop)
 }
 
 /// Retries `check` until it succeeds.
@@ -201,7 +259,9 @@ pub async fn wait<T>(what: &str, mut check: impl AsyncFnMut() -> Result<T>) -> R
     loop {
         match check().await {
             Ok(value) => return Ok(value),
-            Err(error) if tokio::time::Instant::now() > end => return Err(error.context(format!("timed out until {what}"))),
+            Err(error) if tokio::time::Instant::now() > end => {
+                return Err(error.context(format!("timed out until {what}")));
+            }
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     }

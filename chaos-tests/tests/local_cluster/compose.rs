@@ -14,7 +14,10 @@ use kontiki_chaos_tests::{
 
 pub const TESTS: &[(&str, crate::Test)] = &[
     ("database_keeps_its_data_over_down_and_up", database_keeps_its_data_over_down_and_up),
-    ("confined_user_changes_only_the_projects_objects", confined_user_changes_only_the_projects_objects),
+    (
+        "confined_user_changes_only_the_projects_objects",
+        confined_user_changes_only_the_projects_objects,
+    ),
 ];
 
 fn run(host: &Host, line: &str) -> Result<String> {
@@ -41,12 +44,19 @@ fn expect_visit(number: u32) -> Result<()> {
 fn database_keeps_its_data_over_down_and_up(host: &Host) -> Result<()> {
     run(host, "up --servers 1 --agents 2")?;
     for archive in ["postgres.tar", "nginx.tar"] {
-        host.kontiki(&["image", "import", &test_files().context("no test files")?.join(archive).to_string_lossy()])?;
+        host.kontiki(&[
+            "image",
+            "import",
+            &test_files().context("no test files")?.join(archive).to_string_lossy(),
+        ])?;
     }
     host.write("compose.yaml", include_str!("compose.yaml"))?;
     host.write(".env", "PORT=8123\nPASSWORD='pa$$ word'\n")?;
     host.write("db.env", "PGHOST=shop_db\n")?;
-    host.write("nginx/default", "server { listen 80; location / { proxy_pass http://app:8000; } }\n")?;
+    host.write(
+        "nginx/default",
+        "server { listen 80; location / { proxy_pass http://app:8000; } }\n",
+    )?;
 
     expect(host, "compose up", "127.0.0.1:8123")?;
     expect_visit(1)?;
@@ -69,10 +79,17 @@ fn confined_user_changes_only_the_projects_objects(host: &Host) -> Result<()> {
     kubectl.run(&["create", "rolebinding", "dev", "--clusterrole=edit", "--user=dev"])?;
     kubectl.run(&["create", "service", "clusterip", "foreign", "--tcp=80"])?;
     let write = |name: &str, keys: &str| {
-        let service =
-            format!("image: 'tiny:1', command: sleep 1d, stop_grace_period: 1s, volumes: ['data:/data', './f:/f:ro'], {keys}");
+        let service = format!(
+            "image: 'tiny:1', command: sleep 1d, stop_grace_period: 1s, volumes: ['data:/data', \
+             './f:/f:ro'], {keys}"
+        );
         let task = "image: 'tiny:1', command: 'true', restart: 'no'";
-        host.write("compose.yaml", format!("services: {{{name}: {{{service}}}, task: {{{task}}}}}\nvolumes: {{data: null}}"))
+        host.write(
+            "compose.yaml",
+            format!(
+                "services: {{{name}: {{{service}}}, task: {{{task}}}}}\nvolumes: {{data: null}}"
+            ),
+        )
     };
     write("old", "")?;
     for contents in ["first", "second"] {
@@ -83,13 +100,23 @@ fn confined_user_changes_only_the_projects_objects(host: &Host) -> Result<()> {
     }
 
     let _listener = TcpListener::bind("127.0.0.1:8123")?;
-    let objects = || run(host, "get deploy,job,service,secret -o custom-columns=UID:.metadata.uid,VERSION:.metadata.generation");
+    let objects = || {
+        run(
+            host,
+            "get deploy,job,service,secret -o \
+             custom-columns=UID:.metadata.uid,VERSION:.metadata.generation",
+        )
+    };
     let before = objects()?;
     for (name, keys, cause) in [
         ("foreign", "", "not part of this project"),
         ("new", "", "--remove-orphans"),
         ("old", "ports: ['8123:80']", "port 8123 is in use"),
-        ("old", "container_name: alias, mem_limit: 10m, mem_reservation: 20m", "no service was changed"),
+        (
+            "old",
+            "container_name: alias, mem_limit: 10m, mem_reservation: 20m",
+            "no service was changed",
+        ),
     ] {
         write(name, keys)?;
         let error = format!("{:#}", run(host, UP).err().context(cause)?);
@@ -105,7 +132,8 @@ fn confined_user_changes_only_the_projects_objects(host: &Host) -> Result<()> {
     const PURGE: &str = "compose down --volumes -p default --as dev";
     host.write(
         "external.yaml",
-        "services: {reader: {image: 'tiny:1', scale: 0, volumes: ['data:/data']}}\nvolumes: {data: {external: true}}",
+        "services: {reader: {image: 'tiny:1', scale: 0, volumes: ['data:/data']}}\n\
+         volumes: {data: {external: true}}",
     )?;
     host.write("without.yaml", "services: {task: {image: 'tiny:1'}}")?;
     for file in ["external.yaml", "without.yaml"] {
@@ -116,8 +144,14 @@ fn confined_user_changes_only_the_projects_objects(host: &Host) -> Result<()> {
     run(host, "compose down -p other -n default")?;
     let pod = "{restartPolicy: Never, containers: [{name: a, image: 'tiny:1'}], \
         volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]}";
-    let spec = format!("{{schedule: '@daily', suspend: true, jobTemplate: {{spec: {{template: {{spec: {pod}}}}}}}}}");
-    host.write("backup.yaml", format!("apiVersion: batch/v1\nkind: CronJob\nmetadata: {{name: backup}}\nspec: {spec}"))?;
+    let spec = format!(
+        "{{schedule: '@daily', suspend: true, jobTemplate: {{spec: {{template: {{spec: \
+         {pod}}}}}}}}}"
+    );
+    host.write(
+        "backup.yaml",
+        format!("apiVersion: batch/v1\nkind: CronJob\nmetadata: {{name: backup}}\nspec: {spec}"),
+    )?;
     run(host, "apply -f backup.yaml")?;
     expect(host, PURGE, "data kept: cronjob.batch/backup uses it")?;
     run(host, "delete -f backup.yaml")?;

@@ -16,7 +16,8 @@ pub const TESTS: &[(&str, crate::Test)] = &[("data_survives_restarts_and_updates
     legacy_service_changes_unless_data_would_be_lost(host)
 })];
 
-/// `/data/inner` is the image's volume below a named one, and `/bin` an anonymous one that is useless without the image's files.
+/// `/data/inner` is the image's volume below a named one, and `/bin` an anonymous one that is
+/// useless without the image's files.
 const PROJECT: &str = r#"
 name: shop
 services:
@@ -32,7 +33,9 @@ const READ: &str = "cat /data/row /data/inner/row /bin/row; true";
 const ROWS: &str = "named\nimage\nanonymous\n";
 
 fn exec(host: &Host, target: &str, script: &str) -> Result<String> {
-    wait("the service runs", || host.kontiki(&["exec", "-n", "shop", target, "--", "sh", "-c", script]))
+    wait("the service runs", || {
+        host.kontiki(&["exec", "-n", "shop", target, "--", "sh", "-c", script])
+    })
 }
 
 fn expect_rows(host: &Host, expected: &str) -> Result<()> {
@@ -60,7 +63,9 @@ pub fn start_project(host: &Host, kontiki: impl Fn(&[&str]) -> Result<String>) -
 
 /// Checks the data of [`start_project`] after a crash, and after `up` without and with a change.
 pub fn project_keeps_its_data(host: &Host) -> Result<()> {
-    let restarts = || run(host, "get pods -n shop -l compose.kontiki.io/service=db -o jsonpath={..restartCount}");
+    let restarts = || {
+        run(host, "get pods -n shop -l compose.kontiki.io/service=db -o jsonpath={..restartCount}")
+    };
     expect_rows(host, ROWS)?;
     let before = restarts()?;
     // The command may fail, because it ends with the container.
@@ -84,37 +89,58 @@ pub fn data_survives_an_update(host: &Host) -> Result<()> {
 }
 
 fn replicas_and_jobs_keep_their_own_data(host: &Host) -> Result<()> {
-    let task = "  task: {image: 'db:1', deploy: {mode: replicated-job}, command: sh -c 'echo run >>/data/inner/runs; cat /data/inner/runs'}";
+    let task = "  task: {image: 'db:1', deploy: {mode: replicated-job}, command: sh -c 'echo run \
+                >>/data/inner/runs; cat /data/inner/runs'}";
     let pair = "  pair: {image: 'db:1', scale: 2, environment: {LEVEL: $LEVEL}}";
     contains(&run(host, "compose down")?, "persistentvolumeclaim/db.anonymous-1 kept")?;
-    host.write("compose.yaml", PROJECT.replace("services:", &format!("services:\n{task}\n{pair}")))?;
+    host.write(
+        "compose.yaml",
+        PROJECT.replace("services:", &format!("services:\n{task}\n{pair}")),
+    )?;
     up(host, 2)?;
     expect_rows(host, "named\n")?;
 
     let replicas = || {
         wait("only the current replicas are left", || {
-            let names = run(host, "get pods -n shop -l compose.kontiki.io/service=pair -o jsonpath={.items[*].metadata.name}")?;
+            let names = run(
+                host,
+                "get pods -n shop -l compose.kontiki.io/service=pair -o \
+                 jsonpath={.items[*].metadata.name}",
+            )?;
             let names: Vec<String> = names.split(' ').map(str::to_owned).collect();
             ensure!(names.len() == 2, "{names:?}");
             Ok(names)
         })
     };
     let first = replicas()?;
-    first.iter().try_for_each(|pod| exec(host, pod, "printf $HOSTNAME >>/data/inner/owner").map(drop))?;
+    first
+        .iter()
+        .try_for_each(|pod| exec(host, pod, "printf $HOSTNAME >>/data/inner/owner").map(drop))?;
     up(host, 3)?;
-    let mut owners = replicas()?.iter().map(|pod| exec(host, pod, "cat /data/inner/owner; true")).collect::<Result<Vec<_>>>()?;
+    let mut owners = replicas()?
+        .iter()
+        .map(|pod| exec(host, pod, "cat /data/inner/owner; true"))
+        .collect::<Result<Vec<_>>>()?;
     owners.sort();
     ensure!(owners == first, "{owners:?} instead of {first:?}");
     let runs = run(host, "logs -n shop job/task")?;
     ensure!(runs == "run\nrun\n", "{runs:?}");
 
-    // The rolling update has given the first replica's data to the newer pod, which a ReplicaSet would remove first.
+    // The rolling update has given the first replica's data to the newer pod, which a ReplicaSet
+    // would remove first.
     let single = pair.replace("scale: 2", "scale: 1");
-    host.write("compose.yaml", PROJECT.replace("services:", &format!("services:\n{task}\n{single}")))?;
+    host.write(
+        "compose.yaml",
+        PROJECT.replace("services:", &format!("services:\n{task}\n{single}")),
+    )?;
     let owner = |level: u32| {
         up(host, level)?;
         let pod = wait("one replica is left", || {
-            let names = run(host, "get pods -n shop -l compose.kontiki.io/service=pair -o jsonpath={.items[*].metadata.name}")?;
+            let names = run(
+                host,
+                "get pods -n shop -l compose.kontiki.io/service=pair -o \
+                 jsonpath={.items[*].metadata.name}",
+            )?;
             ensure!(!names.contains(' '), "{names}");
             Ok(names)
         })?;
@@ -128,12 +154,20 @@ fn replicas_and_jobs_keep_their_own_data(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Needs the image of [`start_project`], and several nodes or a CRI runtime. `convert` prints the workloads that 0.3.0 created.
+/// Needs the image of [`start_project`], and several nodes or a CRI runtime. `convert` prints the
+/// workloads that 0.3.0 created.
 pub fn legacy_service_changes_unless_data_would_be_lost(host: &Host) -> Result<()> {
     let write = |stateless: u32, stateful: u32| {
-        let stateless = format!("stateless: {{image: 'db:1', scale: 2, tmpfs: /data/inner, environment: [LEVEL={stateless}]}}");
-        let stateful = format!("stateful: {{image: 'db:1', scale: 2, environment: [LEVEL={stateful}]}}");
-        host.write("compose.yaml", format!("{{name: legacy, services: {{{stateless}, {stateful}}}}}"))
+        let stateless = format!(
+            "stateless: {{image: 'db:1', scale: 2, tmpfs: /data/inner, environment: \
+             [LEVEL={stateless}]}}"
+        );
+        let stateful =
+            format!("stateful: {{image: 'db:1', scale: 2, environment: [LEVEL={stateful}]}}");
+        host.write(
+            "compose.yaml",
+            format!("{{name: legacy, services: {{{stateless}, {stateful}}}}}"),
+        )
     };
     write(1, 1)?;
     host.write("legacy.yaml", run(host, "compose convert")?)?;
@@ -143,6 +177,8 @@ pub fn legacy_service_changes_unless_data_would_be_lost(host: &Host) -> Result<(
     write(2, 1)?;
     contains(&run(host, "compose up --timeout 2m")?, "deployment.apps/stateless configured")?;
     write(2, 2)?;
-    let refusal = run(host, "compose up --timeout 2m").err().context("an update discarded a replica's volume")?;
+    let refusal = run(host, "compose up --timeout 2m")
+        .err()
+        .context("an update discarded a replica's volume")?;
     contains(&format!("{refusal:#}"), "cannot hand over its anonymous volumes")
 }

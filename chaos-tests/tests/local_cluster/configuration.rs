@@ -15,7 +15,10 @@ use kontiki_chaos_tests::{
 use serde_json::json;
 
 pub const TESTS: &[(&str, crate::Test)] = &[
-    ("invalid_files_are_refused_before_anything_is_written", invalid_files_are_refused_before_anything_is_written),
+    (
+        "invalid_files_are_refused_before_anything_is_written",
+        invalid_files_are_refused_before_anything_is_written,
+    ),
     (
         "a_kind_file_configures_a_single_node_that_restarts_without_it",
         a_kind_file_configures_a_single_node_that_restarts_without_it,
@@ -59,40 +62,65 @@ nodes:
 fn refused(host: &Host, arguments: &[&str], parts: &[&str]) -> Result<()> {
     let Err(error) = host.kontiki(arguments) else { bail!("{arguments:?} succeeded") };
     let error = format!("{error:#}");
-    ensure!(parts.iter().all(|part| error.contains(part)), "the error of {arguments:?} should contain {parts:?}: {error}");
+    ensure!(
+        parts.iter().all(|part| error.contains(part)),
+        "the error of {arguments:?} should contain {parts:?}: {error}"
+    );
     Ok(())
 }
 
 fn invalid_files_are_refused_before_anything_is_written(host: &Host) -> Result<()> {
-    host.write("good.yaml", format!("{HEAD}nodes: [{{extraMounts: [{{hostPath: created, containerPath: /a}}]}}]"))?;
+    host.write(
+        "good.yaml",
+        format!("{HEAD}nodes: [{{extraMounts: [{{hostPath: created, containerPath: /a}}]}}]"),
+    )?;
     host.write("typo.yaml", "mirrors: {shop.test: {endpoints: ['https://mirror.test']}}")?;
     host.write("ipv6.yaml", format!("{HEAD}networking: {{ipFamily: ipv6}}"))?;
     let patch = "{kind: ClusterConfiguration, apiServer: {extraArgs: {event-ttl: soon}}}";
     host.write("flag.yaml", format!("{HEAD}kubeadmConfigPatches: ['{patch}']"))?;
-    refused(host, &["up", "--config", "good.yaml", "--registries", "typo.yaml"], &["typo.yaml", "endpoints"])?;
+    refused(
+        host,
+        &["up", "--config", "good.yaml", "--registries", "typo.yaml"],
+        &["typo.yaml", "endpoints"],
+    )?;
     refused(host, &["up", "--config", "ipv6.yaml"], &["ipv6.yaml", "ipFamily"])?;
     refused(host, &["up", "--config", "flag.yaml"], &["flag.yaml", "event-ttl"])?;
     refused(host, &["up", "--config", "absent.yaml"], &["absent.yaml"])?;
-    ensure!(!host.state().exists() && !host.directory().join("created").exists(), "a rejected `up` created files");
+    ensure!(
+        !host.state().exists() && !host.directory().join("created").exists(),
+        "a rejected `up` created files"
+    );
     Ok(())
 }
 
 fn a_kind_file_configures_a_single_node_that_restarts_without_it(host: &Host) -> Result<()> {
     let file = host.write("kind.yaml", format!("{HEAD}{SINGLE_NODE}"))?;
-    host.write("policy.yaml", "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: Metadata, verbs: [create]}]}")?;
+    host.write(
+        "policy.yaml",
+        "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: Metadata, verbs: [create]}]}",
+    )?;
     let output = text(&host.command(&["up", "--config", "-"]).stdin(File::open(file)?).output()?)?;
-    let mapped = output.lines().find_map(|line| line.strip_prefix("port 5353/udp of server-1 is at ")).context("no host port")?;
+    let mapped = output
+        .lines()
+        .find_map(|line| line.strip_prefix("port 5353/udp of server-1 is at "))
+        .context("no host port")?;
     ensure!(host.directory().join("created").is_dir(), "the missing hostPath was not created");
     check_node(host)?;
     host.import_tiny()?;
     check_pod_network(host)?;
     check_udp_mapping(host, mapped.parse()?)?;
     let node = host.state().join("nodes/server-1");
-    ensure!(fs::read_to_string(node.join("log/kubernetes/audit.log"))?.contains("\"pods\""), "no pod in the audit log");
+    ensure!(
+        fs::read_to_string(node.join("log/kubernetes/audit.log"))?.contains("\"pods\""),
+        "no pod in the audit log"
+    );
 
     refused(host, &["up", "--agents", "2"], &["--agents 0, not 2"])?;
     refused(host, &["up", "--offline"], &["is running", "--keep-data"])?;
-    ensure!(host.kontiki(&["up", "--config", "kind.yaml"])?.contains(mapped), "the host port changed");
+    ensure!(
+        host.kontiki(&["up", "--config", "kind.yaml"])?.contains(mapped),
+        "the host port changed"
+    );
     host.kontiki(&["down", "--keep-data"])?;
     let kubelet = node.join("etc/kubelet.yaml");
     let valid = fs::read_to_string(&kubelet)?;
@@ -103,24 +131,46 @@ fn a_kind_file_configures_a_single_node_that_restarts_without_it(host: &Host) ->
     check_node(host)?;
     let registries = node.join("etc/registries.yaml");
     ensure!(fs::read_to_string(&registries)?.contains("localhost:5001"), "the mirror is lost");
-    ensure!(fs::metadata(&registries)?.mode() & 0o777 == 0o600, "registries.yaml does not have mode 0600");
+    ensure!(
+        fs::metadata(&registries)?.mode() & 0o777 == 0o600,
+        "registries.yaml does not have mode 0600"
+    );
     Ok(())
 }
 
 fn check_node(host: &Host) -> Result<()> {
     let kubectl = host.kubectl()?;
-    let row = kubectl.run(&["get", "nodes", "-l", "ingress-ready=true", "--no-headers", "--tls-server-name", "api.test"])?;
+    let row = kubectl.run(&[
+        "get",
+        "nodes",
+        "-l",
+        "ingress-ready=true",
+        "--no-headers",
+        "--tls-server-name",
+        "api.test",
+    ])?;
     ensure!(row.contains("control-plane,ingress"), "{row}");
     let node = kubectl.get(&["node", "server-1"])?;
     ensure!(node["status"]["capacity"]["pods"] == "33", "{node}");
-    ensure!(node["spec"]["taints"].as_array().is_some_and(|all| all.iter().any(|taint| taint["key"] == "soft")), "{node}");
+    ensure!(
+        node["spec"]["taints"]
+            .as_array()
+            .is_some_and(|all| all.iter().any(|taint| taint["key"] == "soft")),
+        "{node}"
+    );
     Ok(())
 }
 
 fn check_pod_network(host: &Host) -> Result<()> {
-    let script = "cat /etc/resolv.conf /etc/hosts; nslookup -type=a kubernetes.default.svc.dev.test.";
+    let script =
+        "cat /etc/resolv.conf /etc/hosts; nslookup -type=a kubernetes.default.svc.dev.test.";
     let log = host.run_pod(script, &json!({}), &json!({}))?;
-    for part in ["nameserver 172.21.0.10", "svc.dev.test dev.test corp.test", "172.20.0.", "Address: 172.21.0.1\n"] {
+    for part in [
+        "nameserver 172.21.0.10",
+        "svc.dev.test dev.test corp.test",
+        "172.20.0.",
+        "Address: 172.21.0.1\n",
+    ] {
         ensure!(log.contains(part), "{part:?} is not in: {log}");
     }
     Ok(())

@@ -19,15 +19,18 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 
 pub const TESTS: &[(&str, crate::Test)] = &[
-    ("pods_reach_what_the_host_reaches_except_its_loopback", pods_reach_what_the_host_reaches_except_its_loopback),
+    (
+        "pods_reach_what_the_host_reaches_except_its_loopback",
+        pods_reach_what_the_host_reaches_except_its_loopback,
+    ),
     ("an_offline_cluster_only_pulls_images", an_offline_cluster_only_pulls_images),
 ];
 
 /// Addresses of the host. The last one is also in the cluster's Service CIDR.
 const ADDRESSES: [&str; 4] = ["192.0.2.1", "192.0.2.2", "2001:db8::1", "10.96.77.1"];
 const HOST_ALIAS: &str = "10.89.0.254";
-/// Echo server ports: `EVERYWHERE` listens on all addresses, `ONE_ADDRESS` on 192.0.2.2, and `LOOPBACK` on loopback. Nothing
-/// listens on `CLOSED`.
+/// Echo server ports: `EVERYWHERE` listens on all addresses, `ONE_ADDRESS` on 192.0.2.2, and
+/// `LOOPBACK` on loopback. Nothing listens on `CLOSED`.
 const EVERYWHERE: u16 = 7001;
 const ONE_ADDRESS: u16 = 7002;
 const LOOPBACK: u16 = 7003;
@@ -39,15 +42,20 @@ fn pods_reach_what_the_host_reaches_except_its_loopback(host: &Host) -> Result<(
     for address in ADDRESSES {
         ip(&format!("address add {address} dev lo"))?;
     }
-    let firewall = "table inet filter { chain forward { type filter hook forward priority 0; policy drop; }; }";
+    let firewall = "table inet filter { chain forward { type filter hook forward priority 0; \
+                    policy drop; }; }";
     text(&Command::new("nft").arg(firewall).output()?)?;
-    for server in [("::", EVERYWHERE), ("192.0.2.2", ONE_ADDRESS), ("127.0.0.1", LOOPBACK), ("::1", LOOPBACK)] {
+    for server in
+        [("::", EVERYWHERE), ("192.0.2.2", ONE_ADDRESS), ("127.0.0.1", LOOPBACK), ("::1", LOOPBACK)]
+    {
         serve_echo(server)?;
     }
     serve_dns("127.0.0.53", 1)?;
     serve_dns("192.0.2.2", 2)?;
-    let resolv_conf =
-        host.replace_file("/etc/resolv.conf", "nameserver 127.0.0.54\nnameserver 127.0.0.53\nsearch corp.test\n")?;
+    let resolv_conf = host.replace_file(
+        "/etc/resolv.conf",
+        "nameserver 127.0.0.54\nnameserver 127.0.0.53\nsearch corp.test\n",
+    )?;
     host.replace_file("/etc/hosts", "127.0.0.1 localhost\n192.0.2.2 listed.test\n")?;
     let up = || host.kontiki(&["up", "--servers", "1", "--agents", "1", "--ip-family", "dual"]);
     up()?;
@@ -75,7 +83,9 @@ fn pods_reach_what_the_host_reaches_except_its_loopback(host: &Host) -> Result<(
     let supervisor = records(host).supervisor()?;
     node::signal(supervisor, Signal::SIGKILL)?;
     // The killed supervisor may still hold its lock.
-    eventually(DEADLINE, "the supervisor exits", || Ok(File::open(format!("/proc/{supervisor}/exe")).err()))?;
+    eventually(DEADLINE, "the supervisor exits", || {
+        Ok(File::open(format!("/proc/{supervisor}/exe")).err())
+    })?;
     up()?;
     ensure!(records(host).supervisor()? != supervisor, "`up` did not start a supervisor");
     in_node(host, relays_tcp_and_udp).context("after a restart of the supervisor")?;
@@ -101,7 +111,8 @@ fn relays_tcp_and_udp() -> Result<()> {
     echoes((HOST_ALIAS, ONE_ADDRESS))
 }
 
-/// Checks that a node's datagrams do not reach the host if they target a loopback-only port or a Service address.
+/// Checks that a node's datagrams do not reach the host if they target a loopback-only port or a
+/// Service address.
 fn nothing_leaks(host: &Host) -> Result<()> {
     let on_loopback = UdpSocket::bind("127.0.0.1:7005")?;
     let everywhere = UdpSocket::bind("0.0.0.0:7006")?;
@@ -109,7 +120,8 @@ fn nothing_leaks(host: &Host) -> Result<()> {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         socket.send_to(b"leak", (HOST_ALIAS, 7005))?;
         socket.send_to(b"leak", "10.96.77.1:7006")?;
-        // The relay handles datagrams in order, so this echo proves that it has processed the two above.
+        // The relay handles datagrams in order, so this echo proves that it has processed the two
+        // above.
         echoes((HOST_ALIAS, EVERYWHERE))
     })?;
     for socket in [on_loopback, everywhere] {
@@ -125,7 +137,12 @@ fn an_offline_cluster_only_pulls_images(host: &Host) -> Result<()> {
     serve_dns("127.0.0.53", 1)?;
     host.replace_file("/etc/resolv.conf", "nameserver 127.0.0.53\n")?;
     let up = |proxy: &str| {
-        text(&host.command(&["up", "--servers", "1", "--agents", "1", "--offline"]).env("https_proxy", proxy).output()?)
+        text(
+            &host
+                .command(&["up", "--servers", "1", "--agents", "1", "--offline"])
+                .env("https_proxy", proxy)
+                .output()?,
+        )
     };
     let error = up("ftp://127.0.0.1").err().context("an invalid proxy was accepted")?.to_string();
     ensure!(error.contains("https_proxy is not a proxy URL"), "{error}");
@@ -133,7 +150,14 @@ fn an_offline_cluster_only_pulls_images(host: &Host) -> Result<()> {
     let parent = TcpListener::bind("127.0.0.1:0")?;
     up(&parent.local_addr()?.to_string())?;
     let (sender, requests) = mpsc::sync_channel(1);
-    thread::spawn(move || sender.send(parent.accept().ok().and_then(|(stream, _)| BufReader::new(stream).lines().next()?.ok())));
+    thread::spawn(move || {
+        sender.send(
+            parent
+                .accept()
+                .ok()
+                .and_then(|(stream, _)| BufReader::new(stream).lines().next()?.ok()),
+        )
+    });
     host.kubectl()?.run(&["run", "pulled", "--image=shop.test/app:1"])?;
     let request = requests.recv_timeout(DEADLINE).context("no pull reached the host's proxy")?;
     ensure!(request.as_deref() == Some("CONNECT shop.test:443 HTTP/1.1"), "{request:?}");
@@ -155,25 +179,32 @@ pub(super) fn records(host: &Host) -> Records {
 /// Runs a check in the agent's network namespace, as a `hostNetwork` pod would.
 fn in_node(host: &Host, check: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
     let records = records(host);
-    let thread = thread::spawn(move || node::enter_network(&records, "agent-1").and_then(|()| check()));
+    let thread =
+        thread::spawn(move || node::enter_network(&records, "agent-1").and_then(|()| check()));
     thread.join().map_err(|_| anyhow!("the check panicked"))?
 }
 
-/// Checks an echo server with a 1 MiB TCP stream followed by a half-close, and with a UDP datagram large enough to be fragmented.
+/// Checks an echo server with a 1 MiB TCP stream followed by a half-close, and with a UDP datagram
+/// large enough to be fragmented.
 fn echoes(server: (&str, u16)) -> Result<()> {
     let data: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
-    let mut stream = TcpStream::connect(server).with_context(|| format!("connect to {server:?}"))?;
+    let mut stream =
+        TcpStream::connect(server).with_context(|| format!("connect to {server:?}"))?;
     stream.set_read_timeout(Some(DEADLINE))?;
     stream.write_all(&data)?;
     stream.shutdown(Shutdown::Write)?;
     let mut echo = Vec::new();
     stream.read_to_end(&mut echo).with_context(|| format!("read from {server:?}"))?;
     ensure!(echo == data, "{server:?} returned other data, {} bytes", echo.len());
-    ensure!(exchange_datagram(server, &data[..5000])? == data[..5000], "{server:?} did not echo the datagram unchanged");
+    ensure!(
+        exchange_datagram(server, &data[..5000])? == data[..5000],
+        "{server:?} did not echo the datagram unchanged"
+    );
     Ok(())
 }
 
-/// Sends a datagram and returns the reply. The socket is connected, so only a reply from the server's address is accepted.
+/// Sends a datagram and returns the reply. The socket is connected, so only a reply from the
+/// server's address is accepted.
 fn exchange_datagram(server: (&str, u16), datagram: &[u8]) -> Result<Vec<u8>> {
     let socket = UdpSocket::bind(if server.0.contains(':') { "[::]:0" } else { "0.0.0.0:0" })?;
     socket.connect(server)?;
@@ -186,7 +217,10 @@ fn exchange_datagram(server: (&str, u16), datagram: &[u8]) -> Result<Vec<u8>> {
 
 fn is_refused(server: (&str, u16)) -> Result<()> {
     let result = TcpStream::connect(server);
-    ensure!(result.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused), "{server:?}: {result:?}");
+    ensure!(
+        result.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused),
+        "{server:?}: {result:?}"
+    );
     Ok(())
 }
 
@@ -216,11 +250,14 @@ fn serve_dns(address: &str, last: u8) -> Result<()> {
         let question = &query[12..name_end + 4];
         let is_known = QUERY[12..].starts_with(&query[12..name_end]);
         let has_answer = question == &QUERY[12..];
-        let header = [0x81, if is_known { 0x80 } else { 0x83 }, 0, 1, 0, has_answer.into(), 0, 0, 0, 0];
+        let header =
+            [0x81, if is_known { 0x80 } else { 0x83 }, 0, 1, 0, has_answer.into(), 0, 0, 0, 0];
         let answer = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4, 192, 0, 2, last];
         [&query[..2], &header, question, if has_answer { &answer } else { &[] }].concat()
     };
-    serve((address, 53), respond, move |stream| read_dns(stream).and_then(|query| write_dns(stream, &respond(&query))))
+    serve((address, 53), respond, move |stream| {
+        read_dns(stream).and_then(|query| write_dns(stream, &respond(&query)))
+    })
 }
 
 fn serve(
@@ -230,7 +267,9 @@ fn serve(
 ) -> Result<()> {
     let listener = TcpListener::bind(address)?;
     let socket = UdpSocket::bind(address)?;
-    thread::spawn(move || listener.incoming().flatten().for_each(|mut stream| drop(on_connection(&mut stream))));
+    thread::spawn(move || {
+        listener.incoming().flatten().for_each(|mut stream| drop(on_connection(&mut stream)))
+    });
     thread::spawn(move || {
         let mut datagram = [0; 8192];
         while let Ok((length, client)) = socket.recv_from(&mut datagram) {

@@ -24,7 +24,11 @@ pub const TESTS: &[(&str, crate::Test)] = &[
 ];
 
 pub(super) fn refused(host: &Host, arguments: &[&str], expected: &str) -> Result<()> {
-    let error = host.kontiki(arguments).err().with_context(|| format!("{arguments:?} succeeded"))?.to_string();
+    let error = host
+        .kontiki(arguments)
+        .err()
+        .with_context(|| format!("{arguments:?} succeeded"))?
+        .to_string();
     ensure!(error.contains(expected), "{arguments:?}: {error}");
     Ok(())
 }
@@ -51,8 +55,14 @@ fn faults_silence_a_node(host: &Host) -> Result<()> {
         "jsonpath={.status.addresses[?(@.type=='InternalIP')].address}",
     ])?;
     let kubelet = SocketAddr::new(ip.trim().parse()?, 10250);
-    let reach = || eventually(DEADLINE, "the kubelet accepts a connection", || connect(host, kubelet).map(Some));
-    for (fault, argument) in [("isolate", "--direction=inbound"), ("isolate", "--direction=outbound"), ("loss", "100%")] {
+    let reach = || {
+        eventually(DEADLINE, "the kubelet accepts a connection", || {
+            connect(host, kubelet).map(Some)
+        })
+    };
+    for (fault, argument) in
+        [("isolate", "--direction=inbound"), ("isolate", "--direction=outbound"), ("loss", "100%")]
+    {
         host.kontiki(&["node", fault, "agent-1", argument])?;
         ensure!(connect(host, kubelet).is_err(), "{fault} {argument} has no effect");
         host.kontiki(&["node", "rejoin", "agent-1"])?;
@@ -73,8 +83,12 @@ fn faults_silence_a_node(host: &Host) -> Result<()> {
 fn scenario_file(host: &Host) -> Result<()> {
     const RUN: &[&str] = &["chaos", "run", "-f", "scenario.yaml"];
     let write = |fault: &str| {
-        let probes = "[{http: 'http://web/hostname'}, {tcp: 'web:80'}, {dns: web.default.svc.cluster.local}]";
-        host.write("scenario.yaml", format!("settle: 0s\nprobes: {probes}\nfaults: [{{{fault}}}]\n"))
+        let probes = "[{http: 'http://web/hostname'}, {tcp: 'web:80'}, {dns: \
+                      web.default.svc.cluster.local}]";
+        host.write(
+            "scenario.yaml",
+            format!("settle: 0s\nprobes: {probes}\nfaults: [{{{fault}}}]\n"),
+        )
     };
     let report = |name: &str| fs::read_to_string(host.directory().join("chaos-report").join(name));
     host.up(&[])?;
@@ -89,7 +103,10 @@ fn scenario_file(host: &Host) -> Result<()> {
 
     write("kind: agent-restart, target: leader, limits: {longestOutage: 1h}")?;
     host.kontiki(RUN)?;
-    ensure!(report("junit.xml")?.contains("failures=\"0\"") && report("report.html")?.contains("agent-restart of server-1"));
+    ensure!(
+        report("junit.xml")?.contains("failures=\"0\"")
+            && report("report.html")?.contains("agent-restart of server-1")
+    );
 
     write("kind: isolate, target: {pod: app=web}, duration: 2s, limits: {failedShare: 0%}")?;
     refused(host, RUN, "FAILED fault 1: failedShare of http://web/hostname")?;

@@ -1,4 +1,5 @@
-//! Gang scheduling. Pods compete for an extended resource, so that the tests do not depend on the machine's size.
+//! Gang scheduling. Pods compete for an extended resource, so that the tests do not depend on the
+//! machine's size.
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
@@ -31,7 +32,10 @@ impl Cluster {
     fn wait_for(&self, command: &str, parts: &[&str]) -> Result<()> {
         eventually(DEADLINE, &parts.join(" "), || {
             let output = self.run(command)?;
-            ensure!(output.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{output}");
+            ensure!(
+                output.lines().any(|line| parts.iter().all(|part| line.contains(part))),
+                "{output}"
+            );
             Ok(Some(()))
         })
     }
@@ -39,7 +43,9 @@ impl Cluster {
     /// The first letters of the bound pods that are not terminating.
     fn bound(&self) -> Result<String> {
         let pods = self.0.get(&["pods"])?;
-        let is_bound = |pod: &&Value| pod["spec"]["nodeName"].is_string() && pod["metadata"]["deletionTimestamp"].is_null();
+        let is_bound = |pod: &&Value| {
+            pod["spec"]["nodeName"].is_string() && pod["metadata"]["deletionTimestamp"].is_null()
+        };
         let bound = pods["items"].as_array().context("no items")?.iter().filter(is_bound);
         Ok(bound.filter_map(|pod| pod["metadata"]["name"].as_str()?.chars().next()).collect())
     }
@@ -66,12 +72,22 @@ fn object(version: &str, kind: &str, name: &str, spec: &Value) -> Value {
 }
 
 fn pod_spec(mut container: Value) -> Value {
-    (container["name"], container["image"], container["command"]) = (json!("c"), json!(TINY), json!(["sleep", "600"]));
-    json!({ "restartPolicy": "Never", "terminationGracePeriodSeconds": 0, "containers": [container] })
+    (container["name"], container["image"], container["command"]) =
+        (json!("c"), json!(TINY), json!(["sleep", "600"]));
+    json!({
+        "restartPolicy": "Never",
+        "terminationGracePeriodSeconds": 0,
+        "containers": [container],
+    })
 }
 
 fn job(name: &str, pods: usize, spec: &Value) -> Value {
-    let mut job = object("batch/v1", "Job", name, &json!({ "parallelism": pods, "template": { "spec": spec } }));
+    let mut job = object(
+        "batch/v1",
+        "Job",
+        name,
+        &json!({ "parallelism": pods, "template": { "spec": spec } }),
+    );
     job["metadata"]["annotations"] = json!({ "kontiki.io/gang": "true" });
     job
 }
@@ -79,7 +95,10 @@ fn job(name: &str, pods: usize, spec: &Value) -> Value {
 fn gangs_are_placed_whole(host: &Host) -> Result<()> {
     host.up(&["--enable-gang-scheduling", "--max-agents", "3"])?;
     let cluster = Cluster(host.kubectl()?);
-    cluster.0.run_with(&["apply", "-f", "-"], &include_str!("../../../examples/gang.yaml").replace("busybox:1.36", TINY))?;
+    cluster.0.run_with(
+        &["apply", "-f", "-"],
+        &include_str!("../../../examples/gang.yaml").replace("busybox:1.36", TINY),
+    )?;
     cluster.wait_for("get jobs", &["training", "Complete"])?;
     cluster.wait_for("get podgroups", &["training-", "Gang", "Scheduled"])?;
     cluster.run("delete job training --cascade=foreground")?;
@@ -92,7 +111,14 @@ fn gangs_are_placed_whole(host: &Host) -> Result<()> {
     let pod = |name: &str| object("v1", "Pod", name, &spec);
     // A gang that can never fit delays nobody.
     cluster.create(&[job("huge", 5, &spec)])?;
-    cluster.expect(&["podgroup/huge-", "needs 5 pods placed together, but 4 fit", "Insufficient example.com/slot"], "")?;
+    cluster.expect(
+        &[
+            "podgroup/huge-",
+            "needs 5 pods placed together, but 4 fit",
+            "Insufficient example.com/slot",
+        ],
+        "",
+    )?;
     cluster.create(&[pod("x"), pod("y")])?;
     cluster.wait_until_bound("xy")?;
 
@@ -120,14 +146,19 @@ fn gangs_are_placed_whole(host: &Host) -> Result<()> {
     // Each of these pods needs a node of its own.
     let spec = pod_spec(json!({ "ports": [{ "containerPort": 80, "hostPort": 8080 }] }));
     cluster.create(&[job("wide", 4, &spec)])?;
-    cluster.expect(&["pod/wide-", "needs 4 pods placed together, but at most 3 would fit"], "uuuu")?;
-    ensure!(!cluster.run("get events -A")?.contains("ScaledUpGroup"), "a node was added for a gang that can never fit");
+    cluster
+        .expect(&["pod/wide-", "needs 4 pods placed together, but at most 3 would fit"], "uuuu")?;
+    ensure!(
+        !cluster.run("get events -A")?.contains("ScaledUpGroup"),
+        "a node was added for a gang that can never fit"
+    );
     cluster.create(&[job("narrow", 3, &spec)])?;
     cluster.wait_for("get events", &["pod/narrow-", "agents 1->3"])?;
     cluster.wait_until_bound("nnnuuuu")
 }
 
-/// An admission policy holds back the last pod of two gangs. After the leader has changed, it admits one of them.
+/// An admission policy holds back the last pod of two gangs. After the leader has changed, it
+/// admits one of them.
 fn leader_change_halfway(host: &Host) -> Result<()> {
     const ADMISSION: &str = "admissionregistration.k8s.io/v1";
     const SCHEDULING: &str = "scheduling.k8s.io/v1alpha2";
@@ -142,14 +173,23 @@ fn leader_change_halfway(host: &Host) -> Result<()> {
         &json!({ "podGroupTemplates": [{ "name": "t", "schedulingPolicy": policy }] }),
     ));
     for name in ["a", "b"] {
-        let rule = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods/binding", "configmaps"] });
-        let validation = json!({ "expression": format!("request.name != '{name}2'"), "message": "held back" });
+        let rule = json!({
+            "apiGroups": [""],
+            "apiVersions": ["v1"],
+            "operations": ["CREATE"],
+            "resources": ["pods/binding", "configmaps"],
+        });
+        let validation =
+            json!({ "expression": format!("request.name != '{name}2'"), "message": "held back" });
         cluster.create(&[
             object(
                 ADMISSION,
                 "ValidatingAdmissionPolicy",
                 name,
-                &json!({ "matchConstraints": { "resourceRules": [rule] }, "validations": [validation] }),
+                &json!({
+                    "matchConstraints": { "resourceRules": [rule] },
+                    "validations": [validation],
+                }),
             ),
             object(
                 ADMISSION,

@@ -24,11 +24,17 @@ pub const TESTS: &[(&str, crate::Test)] = &[
 
 const IMAGE: &str = "app:1";
 
-/// A copy of a loop device's file has only what the file system has written, like a disk after a power cut.
+/// A copy of a loop device's file has only what the file system has written, like a disk after a
+/// power cut.
 fn an_imported_image_survives_a_power_cut(host: &Host) -> Result<()> {
-    let shell = |script: &str| text(&Command::new("sh").args(["-ec", script]).current_dir(host.directory()).output()?);
+    let shell = |script: &str| {
+        text(&Command::new("sh").args(["-ec", script]).current_dir(host.directory()).output()?)
+    };
     host.write("app.tar.gz", archive()?)?;
-    shell("truncate -s 64M disk; mkfs.ext4 -q disk; mkdir before after; mount -o loop,commit=600 disk before")?;
+    shell(
+        "truncate -s 64M disk; mkfs.ext4 -q disk; mkdir before after; mount -o loop,commit=600 \
+         disk before",
+    )?;
     let check = || {
         host.kontiki(&["image", "import", "app.tar.gz", "--data-dir", "before"])?;
         shell("cp disk cut; mount -o loop cut after")?;
@@ -42,11 +48,21 @@ fn an_imported_image_survives_a_power_cut(host: &Host) -> Result<()> {
 
 fn an_imported_image_runs_as_under_containerd(host: &Host) -> Result<()> {
     host.up(&[])?;
-    let import = host.command(&["image", "import", "-"]).stdin(File::open(host.write("app.tar.gz", archive()?)?)?).output()?;
+    let import = host
+        .command(&["image", "import", "-"])
+        .stdin(File::open(host.write("app.tar.gz", archive()?)?)?)
+        .output()?;
     ensure!(text(&import)?.contains("docker.io/library/app:1"));
     host.write("Dockerfile", "FROM scratch\n")?;
-    let refused = host.kontiki(&["image", "import", "Dockerfile"]).err().map(|error| format!("{error:#}")).unwrap_or_default();
-    ensure!(refused.contains("Dockerfile") && refused.contains("not an image archive"), "{refused}");
+    let refused = host
+        .kontiki(&["image", "import", "Dockerfile"])
+        .err()
+        .map(|error| format!("{error:#}"))
+        .unwrap_or_default();
+    ensure!(
+        refused.contains("Dockerfile") && refused.contains("not an image archive"),
+        "{refused}"
+    );
 
     let script = "
         id -u; id -G; stat -c '%u %a' /data /absent; cat /data/seed; echo changed >/data/seed; ls /mounted
@@ -63,10 +79,17 @@ fn an_imported_image_runs_as_under_containerd(host: &Host) -> Result<()> {
         let node = node?;
         let name = node.file_name().to_string_lossy().into_owned();
         // One of the nodes runs the pod in a user namespace.
-        let pod = json!({ "nodeName": name, "hostUsers": nodes == 0, "volumes": [{ "name": "empty", "emptyDir": {} }] });
+        let pod = json!({
+            "nodeName": name,
+            "hostUsers": nodes == 0,
+            "volumes": [{ "name": "empty", "emptyDir": {} }],
+        });
         let log = host.run_pod("", &pod, &container)?;
         ensure!(log.trim() == "1000\n2000 33\n1000 700\n0 755\nseed\nlinked", "on {name}: {log}");
-        ensure!(copies_of_busybox(&node.path().join("agent/images"))? == 0, "{name} has its own copy of the shared layers");
+        ensure!(
+            copies_of_busybox(&node.path().join("agent/images"))? == 0,
+            "{name} has its own copy of the shared layers"
+        );
         nodes += 1;
     }
     ensure!(nodes == 2 && copies_of_busybox(&host.state().join("layers"))? == 1);
@@ -74,11 +97,14 @@ fn an_imported_image_runs_as_under_containerd(host: &Host) -> Result<()> {
 }
 
 fn copies_of_busybox(store: &Path) -> Result<usize> {
-    Ok(fs::read_dir(store.join("layers"))?.flatten().filter(|layer| layer.path().join("bin/busybox").exists()).count())
+    Ok(fs::read_dir(store.join("layers"))?
+        .flatten()
+        .filter(|layer| layer.path().join("bin/busybox").exists())
+        .count())
 }
 
-/// Builds a gzipped Docker archive with two layers: the tiny image's layer, and a layer with a user, volume contents and special
-/// files.
+/// Builds a gzipped Docker archive with two layers: the tiny image's layer, and a layer with a
+/// user, volume contents and special files.
 fn archive() -> Result<Vec<u8>> {
     let base = TinyImage::new(&Value::Null)?.layer;
     let mut layer = Builder::new(Vec::new());
@@ -92,20 +118,36 @@ fn archive() -> Result<Vec<u8>> {
         ("etc/group", "www:x:33:app\n"),
     ];
     for (name, contents) in files {
-        layer.append_data(&mut header(EntryType::Regular, 1000, contents.len()), name, contents.as_bytes())?;
+        layer.append_data(
+            &mut header(EntryType::Regular, 1000, contents.len()),
+            name,
+            contents.as_bytes(),
+        )?;
     }
     let layer = layer.into_inner()?;
     let volumes = json!({ "/data": {}, "absent": {}, "/mounted/": {} });
     let config = json!({
-        "config": { "User": "app:2000", "Entrypoint": [""], "Env": ["NO_VALUE"], "Volumes": volumes },
+        "config": {
+            "User": "app:2000",
+            "Entrypoint": [""],
+            "Env": ["NO_VALUE"],
+            "Volumes": volumes,
+        },
         "rootfs": { "diff_ids": [digest(&base), digest(&layer)] },
     });
-    let manifest = json!([{ "Config": "config", "RepoTags": [IMAGE], "Layers": ["base", "layer"] }]);
+    let manifest =
+        json!([{ "Config": "config", "RepoTags": [IMAGE], "Layers": ["base", "layer"] }]);
     let mut archive = Builder::new(Vec::new());
     let config = serde_json::to_vec(&config)?;
     let manifest = serde_json::to_vec(&manifest)?;
-    for (name, contents) in [("base", base), ("layer", layer), ("config", config), ("manifest.json", manifest)] {
-        archive.append_data(&mut header(EntryType::Regular, 0, contents.len()), name, contents.as_slice())?;
+    for (name, contents) in
+        [("base", base), ("layer", layer), ("config", config), ("manifest.json", manifest)]
+    {
+        archive.append_data(
+            &mut header(EntryType::Regular, 0, contents.len()),
+            name,
+            contents.as_slice(),
+        )?;
     }
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     gzip.write_all(&archive.into_inner()?)?;

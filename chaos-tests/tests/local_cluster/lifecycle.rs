@@ -9,9 +9,18 @@ use kontiki_chaos_tests::{
 };
 
 pub const TESTS: &[(&str, crate::Test)] = &[
-    ("commands_report_a_missing_a_running_and_a_stopped_cluster", commands_report_a_missing_a_running_and_a_stopped_cluster),
-    ("up_prints_the_error_of_a_process_that_keeps_exiting", up_prints_the_error_of_a_process_that_keeps_exiting),
-    ("a_damaged_kubeconfig_is_refused_before_anything_starts", a_damaged_kubeconfig_is_refused_before_anything_starts),
+    (
+        "commands_report_a_missing_a_running_and_a_stopped_cluster",
+        commands_report_a_missing_a_running_and_a_stopped_cluster,
+    ),
+    (
+        "up_prints_the_error_of_a_process_that_keeps_exiting",
+        up_prints_the_error_of_a_process_that_keeps_exiting,
+    ),
+    (
+        "a_damaged_kubeconfig_is_refused_before_anything_starts",
+        a_damaged_kubeconfig_is_refused_before_anything_starts,
+    ),
     ("logs_hold_no_join_token", logs_hold_no_join_token),
     ("version_names_the_commit", version_names_the_commit),
 ];
@@ -23,7 +32,13 @@ fn failure(result: Result<String>) -> Result<String> {
 }
 
 fn listed(host: &Host) -> Result<Vec<String>> {
-    Ok(host.kontiki(&["list"])?.lines().skip(1).flat_map(str::split_whitespace).map(str::to_owned).collect())
+    Ok(host
+        .kontiki(&["list"])?
+        .lines()
+        .skip(1)
+        .flat_map(str::split_whitespace)
+        .map(str::to_owned)
+        .collect())
 }
 
 fn commands_report_a_missing_a_running_and_a_stopped_cluster(host: &Host) -> Result<()> {
@@ -41,7 +56,10 @@ fn commands_report_a_missing_a_running_and_a_stopped_cluster(host: &Host) -> Res
     host.kontiki(&["down", "--keep-data"])?;
     ensure!(listed(host)? == [name, "stopped", "1", "1", "6443"], "{:?}", listed(host)?);
     let status = failure(host.kontiki(&["status"]))?;
-    ensure!(status == format!("cluster {name} is stopped; `kontiki up --name {name}` starts it\n"), "{status}");
+    ensure!(
+        status == format!("cluster {name} is stopped; `kontiki up --name {name}` starts it\n"),
+        "{status}"
+    );
 
     let output = host.kontiki(&["down"])?;
     ensure!(output.contains("was deleted") && listed(host)?.is_empty(), "{output}");
@@ -49,18 +67,31 @@ fn commands_report_a_missing_a_running_and_a_stopped_cluster(host: &Host) -> Res
 }
 
 fn up_prints_the_error_of_a_process_that_keeps_exiting(host: &Host) -> Result<()> {
-    let up_with = |variable: &str, value: &str| failure(text(&host.command(&UP).env(variable, value).output()?));
+    let up_with = |variable: &str, value: &str| {
+        failure(text(&host.command(&UP).env(variable, value).output()?))
+    };
     let error = up_with("KONTIKI_TOKEN_AUTH_FILE", "/missing/tokens.csv")?;
-    ensure!(error.contains("the server of node server-1 keeps exiting") && error.contains("/missing/tokens.csv"), "{error}");
-    ensure!(!host.state().exists(), "the state of a new cluster that failed to start was not removed");
+    ensure!(
+        error.contains("the server of node server-1 keeps exiting")
+            && error.contains("/missing/tokens.csv"),
+        "{error}"
+    );
+    ensure!(
+        !host.state().exists(),
+        "the state of a new cluster that failed to start was not removed"
+    );
 
-    // `up` must also detect a failing agent when it restarts a stopped cluster, whose stored Node objects are still Ready.
+    // `up` must also detect a failing agent when it restarts a stopped cluster, whose stored Node
+    // objects are still Ready.
     host.kontiki(&UP)?;
     host.kontiki(&["down", "--keep-data"])?;
     let state = host.state().join("nodes/agent-1/agent/node.json");
     std::fs::write(&state, "damaged")?;
     let error = failure(host.kontiki(&UP))?;
-    ensure!(error.contains("the agent of node agent-1 keeps exiting") && error.contains("node.json"), "{error}");
+    ensure!(
+        error.contains("the agent of node agent-1 keeps exiting") && error.contains("node.json"),
+        "{error}"
+    );
     std::fs::remove_file(&state)?;
     host.kontiki(&UP).context("after the repair")?;
 
@@ -69,7 +100,10 @@ fn up_prints_the_error_of_a_process_that_keeps_exiting(host: &Host) -> Result<()
     std::fs::remove_dir_all(&root)?;
     std::fs::write(&root, "")?;
     let error = failure(host.kontiki(&UP))?;
-    ensure!(error.contains("the init of node agent-1 keeps exiting") && error.contains("agent-1/fs"), "{error}");
+    ensure!(
+        error.contains("the init of node agent-1 keeps exiting") && error.contains("agent-1/fs"),
+        "{error}"
+    );
     Ok(())
 }
 
@@ -86,7 +120,10 @@ fn logs_hold_no_join_token(host: &Host) -> Result<()> {
     eventually(DEADLINE, "the first server reports the new cluster", || {
         Ok(std::fs::read_to_string(&log)?.contains("kontiki agent --join").then_some(()))
     })?;
-    let found = Command::new("grep").args(["-rE", "--include=*.log", r"K1(\.[0-9a-f]+){3}"]).arg(host.state()).output()?;
+    let found = Command::new("grep")
+        .args(["-rE", "--include=*.log", r"K1(\.[0-9a-f]+){3}"])
+        .arg(host.state())
+        .output()?;
     ensure!(found.status.code() == Some(1), "{:?}", text(&found));
     Ok(())
 }
@@ -94,10 +131,18 @@ fn logs_hold_no_join_token(host: &Host) -> Result<()> {
 fn version_names_the_commit(host: &Host) -> Result<()> {
     let printed = host.kontiki(&["--version"])?;
     let prefix = concat!("kontiki ", env!("CARGO_PKG_VERSION"), " (commit ");
-    let commit = printed.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(")\n")).context(printed.clone())?;
+    let commit = printed
+        .strip_prefix(prefix)
+        .and_then(|rest| rest.strip_suffix(")\n"))
+        .context(printed.clone())?;
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.git");
     let expected = if repository.exists() {
-        text(&Command::new("git").env("GIT_DIR", repository).args(["log", "-1", "--format=%H", commit]).output()?)?
+        text(
+            &Command::new("git")
+                .env("GIT_DIR", repository)
+                .args(["log", "-1", "--format=%H", commit])
+                .output()?,
+        )?
     } else {
         "unknown".to_owned()
     };

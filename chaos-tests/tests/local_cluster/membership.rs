@@ -13,7 +13,10 @@ use super::faults::refused;
 
 pub const TESTS: &[(&str, crate::Test)] = &[
     ("every_node_is_replaced_and_the_data_stays", every_node_is_replaced_and_the_data_stays),
-    ("a_cluster_is_restored_from_its_keys_and_a_snapshot", a_cluster_is_restored_from_its_keys_and_a_snapshot),
+    (
+        "a_cluster_is_restored_from_its_keys_and_a_snapshot",
+        a_cluster_is_restored_from_its_keys_and_a_snapshot,
+    ),
     ("a_diverged_local_server_is_resynced", a_diverged_local_server_is_resynced),
 ];
 
@@ -24,7 +27,9 @@ fn nodes(host: &Host) -> Result<String> {
 }
 
 fn create_secret(host: &Host) -> Result<()> {
-    host.kubectl()?.run(&["create", "secret", "generic", "kept", "--from-literal=key=value"]).map(drop)
+    host.kubectl()?
+        .run(&["create", "secret", "generic", "kept", "--from-literal=key=value"])
+        .map(drop)
 }
 
 fn check_secret(host: &Host) -> Result<()> {
@@ -41,8 +46,14 @@ fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
     kubectl.run(&["create", "deployment", "app", "--image", TINY, "--", "sleep", "100000"])?;
     let runs_on = |node: &str| {
         eventually(DEADLINE, &format!("the Deployment runs on {node}"), || {
-            let pods =
-                kubectl.run(&["get", "pods", "-l", "app=app", "-o", "jsonpath={.items[*]['spec.nodeName','status.phase']}"])?;
+            let pods = kubectl.run(&[
+                "get",
+                "pods",
+                "-l",
+                "app=app",
+                "-o",
+                "jsonpath={.items[*]['spec.nodeName','status.phase']}",
+            ])?;
             ensure!(pods == format!("{node} Running"), "{pods}");
             Ok(Some(()))
         })
@@ -53,20 +64,31 @@ fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
 
     // There is no registry, so the new agent must receive the imported image.
     ensure!(host.kontiki(&["node", "add"])? == "agent-2 is Ready\n");
-    ensure!(host.kontiki(&["node", "remove", "agent-1", "--stop-timeout=1s"])? == "agent-1 was removed\n");
+    ensure!(
+        host.kontiki(&["node", "remove", "agent-1", "--stop-timeout=1s"])?
+            == "agent-1 was removed\n"
+    );
     ensure!(!host.state().join("nodes/agent-1").exists());
     runs_on("agent-2")?;
 
     ensure!(host.kontiki(&["node", "add", "--role", "server"])? == "server-2 is Ready\n");
     host.kontiki(&["node", "remove", "server-1", "--stop-timeout=1s"])?;
-    let listed = eventually(DEADLINE, "the API port leads to the new server", || nodes(host).map(Some))?;
+    let listed =
+        eventually(DEADLINE, "the API port leads to the new server", || nodes(host).map(Some))?;
     ensure!(listed == "agent-2 server-2", "{listed}");
     let node = kubectl.get(&["node", "server-2"])?;
     ensure!(node["metadata"]["labels"]["node-role.kubernetes.io/control-plane"] == "", "{node}");
-    ensure!(host.kontiki(&["member", "list"])?.lines().skip(1).map(|line| line.contains("server-2")).eq([true]));
+    ensure!(
+        host.kontiki(&["member", "list"])?
+            .lines()
+            .skip(1)
+            .map(|line| line.contains("server-2"))
+            .eq([true])
+    );
     ensure!(host.run_pod("echo joined", &json!({}), &json!({}))? == "joined\n");
 
-    // A removed node's name is reusable immediately, and the original command line still starts the cluster.
+    // A removed node's name is reusable immediately, and the original command line still starts the
+    // cluster.
     ensure!(host.kontiki(&["node", "add"])? == "agent-1 is Ready\n");
     host.kontiki(&["down", "--keep-data", "--stop-timeout=1s"])?;
     refused(host, &["node", "add"], "is not running")?;
@@ -80,15 +102,30 @@ fn every_node_is_replaced_and_the_data_stays(host: &Host) -> Result<()> {
 fn a_diverged_local_server_is_resynced(host: &Host) -> Result<()> {
     const REVERTED: [&str; 2] = ["server-1", "server-2"];
     host.kontiki(&["up", "--servers", "3", "--agents", "0"])?;
-    let act = |action: &str, nodes: &[&str]| nodes.iter().try_for_each(|node| host.kontiki(&["node", action, node]).map(drop));
+    let act = |action: &str, nodes: &[&str]| {
+        nodes.iter().try_for_each(|node| host.kontiki(&["node", action, node]).map(drop))
+    };
     let store = |node: &str| host.state().join("nodes").join(node).join("store");
     let label = |value: &str| {
-        let arguments = ["label", "--overwrite", "--request-timeout=5s", "namespace", "default", &format!("history={value}")];
+        let arguments = [
+            "label",
+            "--overwrite",
+            "--request-timeout=5s",
+            "namespace",
+            "default",
+            &format!("history={value}"),
+        ];
         eventually(DEADLINE, "a write succeeds", || host.kubectl()?.run(&arguments).map(Some))
     };
     act("stop", &REVERTED)?;
     for node in REVERTED {
-        text(&Command::new("cp").arg("-a").arg(store(node)).arg(host.directory().join(node)).output()?)?;
+        text(
+            &Command::new("cp")
+                .arg("-a")
+                .arg(store(node))
+                .arg(host.directory().join(node))
+                .output()?,
+        )?;
     }
     act("start", &REVERTED)?;
     host.kontiki(&["up"])?;
@@ -115,16 +152,31 @@ fn a_diverged_local_server_is_resynced(host: &Host) -> Result<()> {
     eventually(DEADLINE, "the cluster is healthy", || host.kontiki(&["status"]).map(Some)).map(drop)
 }
 
-/// Follows the procedure in docs/backup-restore.md to restore a cluster whose state directory was lost.
+/// Follows the procedure in docs/backup-restore.md to restore a cluster whose state directory was
+/// lost.
 fn a_cluster_is_restored_from_its_keys_and_a_snapshot(host: &Host) -> Result<()> {
     host.up(&[])?;
     create_secret(host)?;
     let pki = host.state().join("pki");
     let kept = host.directory().join("pki");
     let mut save = Command::new("ip");
-    save.args(["netns", "exec", &format!("kontiki-{}", host.name)]).arg(binary().context("no binary")?).current_dir(&pki);
-    save.args(["snapshot", "save", "--endpoint", "https://10.89.0.11:2379"]).arg(host.directory().join("backup.db"));
-    text(&save.args(["--cacert", "store-ca.crt", "--cert", "store-client.crt", "--key", "store-client.key"]).output()?)?;
+    save.args(["netns", "exec", &format!("kontiki-{}", host.name)])
+        .arg(binary().context("no binary")?)
+        .current_dir(&pki);
+    save.args(["snapshot", "save", "--endpoint", "https://10.89.0.11:2379"])
+        .arg(host.directory().join("backup.db"));
+    text(
+        &save
+            .args([
+                "--cacert",
+                "store-ca.crt",
+                "--cert",
+                "store-client.crt",
+                "--key",
+                "store-client.key",
+            ])
+            .output()?,
+    )?;
     std::fs::rename(&pki, &kept)?;
     host.kontiki(&["down"])?;
 

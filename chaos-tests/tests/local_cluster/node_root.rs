@@ -9,13 +9,21 @@ use serde_json::{Value, json};
 
 pub const TESTS: &[(&str, crate::Test)] = &[
     ("a_node_shares_only_its_extra_mounts", a_node_shares_only_its_extra_mounts),
-    ("a_cluster_of_the_first_release_keeps_its_host_paths", a_cluster_of_the_first_release_keeps_its_host_paths),
+    (
+        "a_cluster_of_the_first_release_keeps_its_host_paths",
+        a_cluster_of_the_first_release_keeps_its_host_paths,
+    ),
 ];
 
 /// Runs a script in a pod on `node`, with the node's `path` mounted at `/node`.
 fn on_node(host: &Host, node: &str, path: &Path, script: &str) -> Result<String> {
-    let pod = json!({ "nodeName": node, "volumes": [{ "name": "node", "hostPath": { "path": path } }] });
-    host.run_pod(script, &pod, &json!({ "volumeMounts": [{ "name": "node", "mountPath": "/node" }] }))
+    let pod =
+        json!({ "nodeName": node, "volumes": [{ "name": "node", "hostPath": { "path": path } }] });
+    host.run_pod(
+        script,
+        &pod,
+        &json!({ "volumeMounts": [{ "name": "node", "mountPath": "/node" }] }),
+    )
 }
 
 fn a_node_shares_only_its_extra_mounts(host: &Host) -> Result<()> {
@@ -31,10 +39,18 @@ fn a_node_shares_only_its_extra_mounts(host: &Host) -> Result<()> {
     let mounts = json!([
         { "hostPath": shared, "containerPath": "/data" },
         { "hostPath": shared, "containerPath": "/receiving", "propagation": "HostToContainer" },
-        { "hostPath": shared.join("note"), "containerPath": format!("/var/run/{name}/note"), "readOnly": true },
+        {
+            "hostPath": shared.join("note"),
+            "containerPath": format!("/var/run/{name}/note"),
+            "readOnly": true,
+        },
     ]);
     let nodes = json!([{ "role": "control-plane" }, { "role": "worker", "extraMounts": mounts }]);
-    host.write("kind.yaml", json!({ "kind": "Cluster", "apiVersion": "kind.x-k8s.io/v1alpha4", "nodes": nodes }).to_string())?;
+    host.write(
+        "kind.yaml",
+        json!({ "kind": "Cluster", "apiVersion": "kind.x-k8s.io/v1alpha4", "nodes": nodes })
+            .to_string(),
+    )?;
     host.kontiki(&["up", "--config", "kind.yaml"])?;
     host.import_tiny()?;
     mount(Some("tmpfs"), &later, Some("tmpfs"), MsFlags::empty(), none)?;
@@ -53,14 +69,23 @@ fn a_node_shares_only_its_extra_mounts(host: &Host) -> Result<()> {
     ensure!(output == "from the host", "{output}");
     ensure!(fs::read_to_string(shared.join("reply"))? == "from the pod\n");
     for directory in directories.split(' ').chain(["run"]) {
-        ensure!(!root.join(directory).join(name).exists(), "the pod wrote to the host's /{directory}");
+        ensure!(
+            !root.join(directory).join(name).exists(),
+            "the pod wrote to the host's /{directory}"
+        );
     }
-    on_node(host, "server-1", root, &format!("cd /node; test ! -e etc/{name}; test ! -e usr/local/bin/{name}; test ! -e data"))
-        .context("another node sees the files")?;
+    on_node(
+        host,
+        "server-1",
+        root,
+        &format!("cd /node; test ! -e etc/{name}; test ! -e usr/local/bin/{name}; test ! -e data"),
+    )
+    .context("another node sees the files")?;
 
     host.kontiki(&["down", "--keep-data"])?;
     host.kontiki(&["up", "--config", "kind.yaml"])?;
-    let kept = on_node(host, "agent-1", root, &format!("cd /node; cat etc/{name} usr/local/bin/{name}"))?;
+    let kept =
+        on_node(host, "agent-1", root, &format!("cd /node; cat etc/{name} usr/local/bin/{name}"))?;
     ensure!(kept == "kept\nkept\n", "{kept}");
     host.kontiki(&["down"])?;
     ensure!(!host.state().exists() && shared.join("reply").exists());
@@ -68,7 +93,8 @@ fn a_node_shares_only_its_extra_mounts(host: &Host) -> Result<()> {
 }
 
 fn a_cluster_of_the_first_release_keeps_its_host_paths(host: &Host) -> Result<()> {
-    let shape: Value = json!({ "name": host.name, "servers": 1, "agents": 1, "port": 6443, "ip_family": "ipv4" });
+    let shape: Value =
+        json!({ "name": host.name, "servers": 1, "agents": 1, "port": 6443, "ip_family": "ipv4" });
     host.write(&format!("state/{}/cluster.json", host.name), shape.to_string())?;
     let data = host.write("volume/data", "stored by a pod")?.with_file_name("");
     host.up(&[])?;

@@ -11,7 +11,8 @@ use kontiki_chaos_tests::{
 };
 use serde_json::{Value, json};
 
-pub const TESTS: &[(&str, crate::Test)] = &[("programs_of_the_node_run_as_pods", programs_of_the_node_run_as_pods)];
+pub const TESTS: &[(&str, crate::Test)] =
+    &[("programs_of_the_node_run_as_pods", programs_of_the_node_run_as_pods)];
 
 const EXAMPLE: &str = include_str!("../../../examples/process.yaml");
 const ENABLE: &str = "--enable-process-runtime";
@@ -25,11 +26,19 @@ fn programs_of_the_node_run_as_pods(host: &Host) -> Result<()> {
         { "hostPath": busybox()?, "containerPath": "/opt/busybox", "readOnly": true },
     ]);
     let nodes = json!([{ "role": "control-plane", "extraMounts": mounts }]);
-    host.write("kind.yaml", json!({ "kind": "Cluster", "apiVersion": "kind.x-k8s.io/v1alpha4", "nodes": nodes }).to_string())?;
+    host.write(
+        "kind.yaml",
+        json!({ "kind": "Cluster", "apiVersion": "kind.x-k8s.io/v1alpha4", "nodes": nodes })
+            .to_string(),
+    )?;
     host.kontiki(&["up", "--config", "kind.yaml"])?;
     let kubectl = host.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], EXAMPLE)?;
-    wait_for(&kubectl, &["events"], "this node does not run plain processes; start its agent with --enable-process-runtime")?;
+    wait_for(
+        &kubectl,
+        &["events"],
+        "this node does not run plain processes; start its agent with --enable-process-runtime",
+    )?;
     pod_security_checks_the_handler(&kubectl)?;
     fails(host.kontiki(&["up", ENABLE]), "is running with --enable-process-runtime=false")?;
     host.kontiki(&["down", "--keep-data"])?;
@@ -37,34 +46,48 @@ fn programs_of_the_node_run_as_pods(host: &Host) -> Result<()> {
 
     kubectl.run_with(&["create", "-f", "-"], &pod("no-command", "process").to_string())?;
     kubectl.run(&["rollout", "status", "deployment/site", "--timeout=120s"])?;
-    let fetch = "import urllib.request; print(urllib.request.urlopen('http://site', timeout=5).read().decode(), end='')";
+    let fetch = "import urllib.request; print(urllib.request.urlopen('http://site', \
+                 timeout=5).read().decode(), end='')";
     let page = eventually(DEADLINE, "the Service answers", || {
         kubectl.run(&["exec", "deployment/site", "--", "/usr/bin/python3", "-c", fetch]).map(Some)
     })?;
     ensure!(page == "Hello from a plain process\n", "{page}");
     wait_for(&kubectl, &["logs", "deployment/site"], "\"GET / HTTP/1.1\" 200")?;
-    let status = &kubectl.get(&["pods", "-l", "app=site"])?["items"][0]["status"]["containerStatuses"][0];
+    let status =
+        &kubectl.get(&["pods", "-l", "app=site"])?["items"][0]["status"]["containerStatuses"][0];
     ensure!(status["image"] == "none", "{status}");
-    let user = kubectl.run(&["exec", "deployment/site", "--", "sh", "-c", "test ! -w /tmp && id -u"])?;
+    let user =
+        kubectl.run(&["exec", "deployment/site", "--", "sh", "-c", "test ! -w /tmp && id -u"])?;
     ensure!(user == "65534\n", "{user}");
     wait_for(&kubectl, &["events", "--for=pod/no-command"], "set the container's `command`")?;
     let events = kubectl.run(&["events"])?;
     ensure!(!events.contains("Pull"), "{events}");
 
-    let greedy =
-        json!({ "spec": { "template": { "spec": { "containers": [{ "name": "web", "command": ["tail", "/dev/zero"] }] } } } });
+    let greedy = json!({
+        "spec": {
+            "template": {
+                "spec": { "containers": [{ "name": "web", "command": ["tail", "/dev/zero"] }] },
+            },
+        },
+    });
     kubectl.run(&["patch", "deployment/site", "-p", &greedy.to_string()])?;
     wait_for(&kubectl, &["get", "pods", "-l", "app=site", "-o", "json"], "OOMKilled")?;
     kubectl.run(&["delete", "deployment/site", "--wait=false"])?;
 
     the_node_is_visible_and_unchanged(host)?;
-    ensure!(fs::read_to_string(shared.join("note"))? == "from the node\n" && !shared.join("volume").exists());
+    ensure!(
+        fs::read_to_string(shared.join("note"))? == "from the node\n"
+            && !shared.join("volume").exists()
+    );
     Ok(())
 }
 
 fn the_node_is_visible_and_unchanged(host: &Host) -> Result<()> {
     let volumes = json!([{ "name": "scratch", "emptyDir": {} }]);
-    let mounts = json!(["/opt/my app/volume", "/usr/new/volume"].map(|path| json!({ "name": "scratch", "mountPath": path })));
+    let mounts = json!(
+        ["/opt/my app/volume", "/usr/new/volume"]
+            .map(|path| json!({ "name": "scratch", "mountPath": path }))
+    );
     let shared_volume = "echo a > /usr/new/volume/file; test -e '/opt/my app/volume/file'";
     let script = format!(
         r#"cd '/opt/my app'; /opt/busybox cat note; echo changed > note; touch /usr/bin/new /tmp/new; {shared_volume}
@@ -73,22 +96,37 @@ fn the_node_is_visible_and_unchanged(host: &Host) -> Result<()> {
         python3 -c 'import socket; print(socket.socket(socket.AF_UNIX).connect_ex("socket") != 0)'"#,
         host.state().display()
     );
-    let output = run(host, &script, json!({ "volumes": volumes }), json!({ "volumeMounts": mounts }))?;
+    let output =
+        run(host, &script, json!({ "volumes": volumes }), json!({ "volumeMounts": mounts }))?;
     ensure!(output == "from the node\nTrue\n", "{output}");
 
-    let script = format!("test ! -e /usr/bin/new; test ! -w /usr/bin; test ! -w /etc; test ! -w /opt/busybox; {shared_volume}");
-    let container = json!({ "volumeMounts": mounts, "securityContext": { "readOnlyRootFilesystem": true } });
+    let script = format!(
+        "test ! -e /usr/bin/new; test ! -w /usr/bin; test ! -w /etc; test ! -w /opt/busybox; \
+         {shared_volume}"
+    );
+    let container =
+        json!({ "volumeMounts": mounts, "securityContext": { "readOnlyRootFilesystem": true } });
     run(host, &script, json!({ "volumes": volumes }), container).context("a read-only root")?;
 
     let script = format!("test ! -w /usr/bin; touch /tmp/new /run/new; {shared_volume}");
-    let output = run(host, &script, json!({ "volumes": volumes, "hostUsers": false }), json!({ "volumeMounts": mounts }));
+    let output = run(
+        host,
+        &script,
+        json!({ "volumes": volumes, "hostUsers": false }),
+        json!({ "volumeMounts": mounts }),
+    );
     output.map(drop).context("a user namespace")
 }
 
-/// Pod Security must check the RuntimeClass's handler rather than its name, even if the class was only just created.
+/// Pod Security must check the RuntimeClass's handler rather than its name, even if the class was
+/// only just created.
 fn pod_security_checks_the_handler(kubectl: &Kubectl) -> Result<()> {
-    let create =
-        |object: &Value| kubectl.run_with(&["create", "-n", "strict", "--warnings-as-errors", "-f", "-"], &object.to_string());
+    let create = |object: &Value| {
+        kubectl.run_with(
+            &["create", "-n", "strict", "--warnings-as-errors", "-f", "-"],
+            &object.to_string(),
+        )
+    };
     let unscheduled = |name: &str| {
         let mut pod = pod(name, "native");
         pod["spec"]["schedulerName"] = json!("none");
@@ -98,13 +136,38 @@ fn pod_security_checks_the_handler(kubectl: &Kubectl) -> Result<()> {
     create(&class("process"))?;
     eventually(DEADLINE, "the namespace admits pods", || create(&unscheduled("early")).map(Some))?;
     let label = ["label", "namespace", "strict", "pod-security.kubernetes.io/enforce=baseline"];
-    fails(kubectl.run(&[&label[..], &["--dry-run=server", "--warnings-as-errors"]].concat()), "early: plain processes")?;
+    fails(
+        kubectl.run(&[&label[..], &["--dry-run=server", "--warnings-as-errors"]].concat()),
+        "early: plain processes",
+    )?;
     kubectl.run(&label)?;
-    fails(create(&unscheduled("late")), &format!("violates PodSecurity \"baseline:latest\": {VIOLATION}"))?;
+    fails(
+        create(&unscheduled("late")),
+        &format!("violates PodSecurity \"baseline:latest\": {VIOLATION}"),
+    )?;
     let template = json!({ "spec": unscheduled("")["spec"] });
-    let template = json!({ "apiVersion": "v1", "kind": "PodTemplate", "metadata": { "name": "warned" }, "template": template });
-    fails(create(&template), &format!("would violate PodSecurity \"baseline:latest\": {VIOLATION}"))?;
-    let debug = || kubectl.run(&["debug", "-n", "strict", "early", "--image=none", "--profile=baseline", "--", "true"]);
+    let template = json!({
+        "apiVersion": "v1",
+        "kind": "PodTemplate",
+        "metadata": { "name": "warned" },
+        "template": template,
+    });
+    fails(
+        create(&template),
+        &format!("would violate PodSecurity \"baseline:latest\": {VIOLATION}"),
+    )?;
+    let debug = || {
+        kubectl.run(&[
+            "debug",
+            "-n",
+            "strict",
+            "early",
+            "--image=none",
+            "--profile=baseline",
+            "--",
+            "true",
+        ])
+    };
     fails(debug(), VIOLATION)?;
     kubectl.run(&["delete", "runtimeclass", "native"])?;
     fails(debug(), r#"RuntimeClass "native" does not exist"#)?;
@@ -113,11 +176,17 @@ fn pod_security_checks_the_handler(kubectl: &Kubectl) -> Result<()> {
 }
 
 fn class(handler: &str) -> Value {
-    json!({ "apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": { "name": "native" }, "handler": handler })
+    json!({
+        "apiVersion": "node.k8s.io/v1",
+        "kind": "RuntimeClass",
+        "metadata": { "name": "native" },
+        "handler": handler,
+    })
 }
 
 fn pod(name: &str, class: &str) -> Value {
-    let spec = json!({ "runtimeClassName": class, "containers": [{ "name": "main", "image": "none" }] });
+    let spec =
+        json!({ "runtimeClassName": class, "containers": [{ "name": "main", "image": "none" }] });
     json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name }, "spec": spec })
 }
 
@@ -136,6 +205,9 @@ fn wait_for(kubectl: &Kubectl, command: &[&str], expected: &str) -> Result<()> {
 }
 
 fn fails(result: Result<String>, expected: &str) -> Result<()> {
-    ensure!(result.as_ref().is_err_and(|error| error.to_string().contains(expected)), "expected {expected}: {result:?}");
+    ensure!(
+        result.as_ref().is_err_and(|error| error.to_string().contains(expected)),
+        "expected {expected}: {result:?}"
+    );
     Ok(())
 }

@@ -16,11 +16,13 @@ use serde_json::json;
 
 use super::containerd::{create, pod};
 
-pub const TESTS: &[(&str, crate::Test)] = &[("failing_cni_plugin_leaks_no_address_on_containerd", failing_plugin)];
+pub const TESTS: &[(&str, crate::Test)] =
+    &[("failing_cni_plugin_leaks_no_address_on_containerd", failing_plugin)];
 
 const NODE: &str = "agent-1";
 const PODS: [&str; 5] = ["succeeded", "failed", "deleted", "forced", "pending"];
-/// A wrapper that replaces the last CNI plugin of the chain. While `/run/failing` exists, it logs each call and fails.
+/// A wrapper that replaces the last CNI plugin of the chain. While `/run/failing` exists, it logs
+/// each call and fails.
 const PLUGIN: &str = r#"#!/bin/sh
 [ -e /run/failing ] || exec /opt/cni/bin/portmap-real
 echo "$CNI_COMMAND $CNI_ARGS" >>/run/failed-calls
@@ -31,7 +33,8 @@ fn failing_plugin(host: &Host) -> Result<()> {
     let root = start(host)?;
     let kubectl = host.kubectl()?;
     let exit = |code: u8| format!("until [ -e /node/end ]; do sleep 0.1; done; exit {code}");
-    let run = |name: &str, script: &str| create(&kubectl, &[pod(name, script, &json!({}), &json!({}))]);
+    let run =
+        |name: &str, script: &str| create(&kubectl, &[pod(name, script, &json!({}), &json!({}))]);
     run("succeeded", &exit(0))?;
     run("failed", &exit(1))?;
     run("deleted", "exec sleep 9999")?;
@@ -52,7 +55,8 @@ fn failing_plugin(host: &Host) -> Result<()> {
         Ok(kubectl.run(&["events", "--for=pod/deleted"])?.contains("FailedKillPod").then_some(()))
     })?;
 
-    // The force-deleted pod is gone from the API, so the restarted agent can discover its sandbox only through the runtime.
+    // The force-deleted pod is gone from the API, so the restarted agent can discover its sandbox
+    // only through the runtime.
     host.kontiki(&["node", "crash", NODE])?;
     fs::remove_file(root.join("run/failed-calls"))?;
     wait_for_teardowns(&root, 1)?;
@@ -63,21 +67,30 @@ fn failing_plugin(host: &Host) -> Result<()> {
     eventually(DEADLINE, "only the running pod has an address", || {
         let phases = kubectl.run(&["get", "pods", "-o=jsonpath={.items[*].status.phase}"])?;
         let allocated = addresses(&root)?;
-        ensure!(phases == "Failed Running Succeeded" && allocated == [address.as_str()], "{phases}: {allocated:?}");
+        ensure!(
+            phases == "Failed Running Succeeded" && allocated == [address.as_str()],
+            "{phases}: {allocated:?}"
+        );
         Ok(Some(()))
     })
 }
 
 /// Starts the cluster and returns the node's root directory.
 fn start(host: &Host) -> Result<PathBuf> {
-    let tools = text(&Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/container-tools.sh")).output()?)?;
+    let tools = text(
+        &Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/container-tools.sh"))
+            .output()?,
+    )?;
     let tools = tools.trim();
-    let mut up = host.command(&["up", "--runtime=containerd", "--offline", "--servers=1", "--agents=1"]);
-    up.env("CNI_PATH", format!("{tools}/usr/lib/cni")).env("PATH", format!("{tools}/usr/bin:{}", std::env::var("PATH")?));
+    let mut up =
+        host.command(&["up", "--runtime=containerd", "--offline", "--servers=1", "--agents=1"]);
+    up.env("CNI_PATH", format!("{tools}/usr/lib/cni"))
+        .env("PATH", format!("{tools}/usr/bin:{}", std::env::var("PATH")?));
     text(&up.output()?)?;
     host.import_tiny()?;
     let init = fs::read_to_string(host.state().join("nodes").join(NODE).join("init.pid"))?;
-    Ok(format!("/proc/{}/root", init.split_whitespace().next().context("init.pid is empty")?).into())
+    Ok(format!("/proc/{}/root", init.split_whitespace().next().context("init.pid is empty")?)
+        .into())
 }
 
 /// The addresses that `host-local` has allocated.
@@ -87,13 +100,17 @@ fn addresses(root: &Path) -> Result<Vec<String>> {
     Ok(names.filter(|name| name.parse::<std::net::Ipv4Addr>().is_ok()).collect())
 }
 
-/// Waits until the teardown of every pod has failed `count` times, and checks that no pod has taken a second address.
+/// Waits until the teardown of every pod has failed `count` times, and checks that no pod has taken
+/// a second address.
 fn wait_for_teardowns(root: &Path, count: usize) -> Result<()> {
     eventually(DEADLINE, "every teardown is retried", || {
         let calls = fs::read_to_string(root.join("run/failed-calls"))?;
         for name in PODS {
             let argument = format!("K8S_POD_NAME={name}");
-            let attempts = calls.lines().filter(|call| call.starts_with("DEL") && call.contains(&argument)).count();
+            let attempts = calls
+                .lines()
+                .filter(|call| call.starts_with("DEL") && call.contains(&argument))
+                .count();
             ensure!(attempts >= count, "{name}: {attempts} attempts");
         }
         Ok(Some(()))

@@ -1,4 +1,5 @@
-//! The Vertical Pod Autoscaler, with real usage. All workloads share one cluster and are sampled at the same time.
+//! The Vertical Pod Autoscaler, with real usage. All workloads share one cluster and are sampled at
+//! the same time.
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{
@@ -22,11 +23,19 @@ const IDLE: &str = "exec sleep 9999";
 
 fn autoscaling(host: &Host) -> Result<()> {
     let up = |settings: &[(&str, &str)]| {
-        text(&host.command(&["up", "--servers", "1", "--agents", "1"]).envs(settings.iter().copied()).output()?)
+        text(
+            &host
+                .command(&["up", "--servers", "1", "--agents", "1"])
+                .envs(settings.iter().copied())
+                .output()?,
+        )
     };
     up(&SETTINGS)?;
     let kubectl = &host.kubectl()?;
-    kubectl.run_with(&["apply", "-f", "-"], &EXAMPLE.replace("nginx:1.21", TINY).replace("replicas: 2", "replicas: 0"))?;
+    kubectl.run_with(
+        &["apply", "-f", "-"],
+        &EXAMPLE.replace("nginx:1.21", TINY).replace("replicas: 2", "replicas: 0"),
+    )?;
     host.import_tiny()?;
     create_workloads(kubectl)?;
 
@@ -47,24 +56,43 @@ fn autoscaling(host: &Host) -> Result<()> {
 }
 
 fn create(kubectl: &Kubectl, objects: &[Value]) -> Result<String> {
-    kubectl.run_with(&["create", "-f", "-"], &json!({ "apiVersion": "v1", "kind": "List", "items": objects }).to_string())
+    kubectl.run_with(
+        &["create", "-f", "-"],
+        &json!({ "apiVersion": "v1", "kind": "List", "items": objects }).to_string(),
+    )
 }
 
 /// Builds an object named `app`. Each workload has its own namespace, so names do not collide.
 fn object(api_version: &str, kind: &str, namespace: &str, spec: &Value) -> Value {
-    json!({ "apiVersion": api_version, "kind": kind, "metadata": { "name": "app", "namespace": namespace }, "spec": spec })
+    json!({
+        "apiVersion": api_version,
+        "kind": kind,
+        "metadata": { "name": "app", "namespace": namespace },
+        "spec": spec,
+    })
 }
 
 fn deployment(namespace: &str, replicas: u32, script: &str, resources: &Value) -> Value {
-    let container = json!({ "name": "main", "image": TINY, "command": ["sh", "-ec", script], "resources": resources });
+    let container = json!({
+        "name": "main",
+        "image": TINY,
+        "command": ["sh", "-ec", script],
+        "resources": resources,
+    });
     let labels = json!({ "app": "app" });
-    let template =
-        json!({ "metadata": { "labels": labels }, "spec": { "terminationGracePeriodSeconds": 0, "containers": [container] } });
+    let template = json!({
+        "metadata": { "labels": labels },
+        "spec": { "terminationGracePeriodSeconds": 0, "containers": [container] },
+    });
     object(
         "apps/v1",
         "Deployment",
         namespace,
-        &json!({ "replicas": replicas, "selector": { "matchLabels": labels }, "template": template }),
+        &json!({
+            "replicas": replicas,
+            "selector": { "matchLabels": labels },
+            "template": template,
+        }),
     )
 }
 
@@ -75,25 +103,55 @@ fn target() -> Value {
 fn autoscaler(namespace: &str, mode: &str, mut policy: Value) -> Value {
     policy["containerName"] = json!("*");
     let policies = json!({ "containerPolicies": [policy] });
-    let spec = json!({ "targetRef": target(), "updatePolicy": { "updateMode": mode }, "resourcePolicy": policies });
+    let spec = json!({
+        "targetRef": target(),
+        "updatePolicy": { "updateMode": mode },
+        "resourcePolicy": policies,
+    });
     object("autoscaling.k8s.io/v1", "VerticalPodAutoscaler", namespace, &spec)
 }
 
 fn create_workloads(kubectl: &Kubectl) -> Result<()> {
     let namespaces = ["growing", "killed", "evicted", "quota", "initial", "off", "foreign"];
-    create(kubectl, &namespaces.map(|name| json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } })))?;
+    create(
+        kubectl,
+        &namespaces.map(
+            |name| json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } }),
+        ),
+    )?;
     let cpu = json!({ "requests": { "cpu": "10m" }, "limits": { "cpu": "20m" } });
-    let memory = |request: &str, limit: &str| json!({ "requests": { "memory": request }, "limits": { "memory": limit } });
-    let more_cpu = || json!({ "controlledResources": ["cpu"], "minAllowed": { "cpu": "100m" }, "maxAllowed": { "cpu": "100m" } });
+    let memory = |request: &str, limit: &str| {
+        json!({
+            "requests": { "memory": request },
+            "limits": { "memory": limit },
+        })
+    };
+    let more_cpu = || {
+        json!({
+            "controlledResources": ["cpu"],
+            "minAllowed": { "cpu": "100m" },
+            "maxAllowed": { "cpu": "100m" },
+        })
+    };
     let budget = json!({ "minAvailable": 2, "selector": { "matchLabels": { "app": "app" } } });
     let mut foreign = autoscaler("foreign", "Initial", json!({}));
     foreign["spec"]["recommenders"] = json!([{ "name": "other" }]);
     let objects = [
-        object("v1", "LimitRange", "evicted", &json!({ "limits": [{ "type": "Container", "max": { "cpu": "160m" } }] })),
+        object(
+            "v1",
+            "LimitRange",
+            "evicted",
+            &json!({ "limits": [{ "type": "Container", "max": { "cpu": "160m" } }] }),
+        ),
         object("policy/v1", "PodDisruptionBudget", "evicted", &budget),
         object("v1", "ResourceQuota", "quota", &json!({ "hard": { "requests.cpu": "90m" } })),
         // dd blocks writing to the pipe, which keeps its 40 MiB buffer in memory.
-        deployment("growing", 1, "dd if=/dev/zero bs=40M count=1 | sleep 9999", &memory("10Mi", "100Mi")),
+        deployment(
+            "growing",
+            1,
+            "dd if=/dev/zero bs=40M count=1 | sleep 9999",
+            &memory("10Mi", "100Mi"),
+        ),
         deployment(
             "killed",
             1,
@@ -126,7 +184,8 @@ fn pods(kubectl: &Kubectl, namespace: &str) -> Result<Vec<Value>> {
 
 /// The CPU requests and limits of the namespace's pods, such as `10m/20m 10m/20m`.
 fn cpu(kubectl: &Kubectl, namespace: &str) -> Result<String> {
-    let template = "jsonpath={range .items[*].spec.containers[0].resources}{.requests.cpu}/{.limits.cpu} {end}";
+    let template = "jsonpath={range \
+                    .items[*].spec.containers[0].resources}{.requests.cpu}/{.limits.cpu} {end}";
     Ok(kubectl.run(&["get", "pods", "-n", namespace, "-o", template])?.trim().to_owned())
 }
 
@@ -136,9 +195,17 @@ fn new_pod(kubectl: &Kubectl, namespace: &str) -> Result<Value> {
     let name = &set["metadata"]["name"];
     let uid = &set["metadata"]["uid"];
     let mut pod = object("v1", "Pod", namespace, &set["spec"]["template"]["spec"]);
-    pod["metadata"]["ownerReferences"] =
-        json!([{ "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": name, "uid": uid, "controller": true }]);
-    Ok(serde_json::from_str(&kubectl.run_with(&["create", "--dry-run=server", "-o", "json", "-f", "-"], &pod.to_string())?)?)
+    pod["metadata"]["ownerReferences"] = json!([{
+        "apiVersion": "apps/v1",
+        "kind": "ReplicaSet",
+        "name": name,
+        "uid": uid,
+        "controller": true,
+    }]);
+    Ok(serde_json::from_str(
+        &kubectl
+            .run_with(&["create", "--dry-run=server", "-o", "json", "-f", "-"], &pod.to_string())?,
+    )?)
 }
 
 fn cpu_of_new_pod(kubectl: &Kubectl, namespace: &str) -> Result<Value> {
@@ -163,20 +230,38 @@ fn wait_for_output(kubectl: &Kubectl, command: &str, expected: &str) -> Result<(
 }
 
 fn wait_for_event(kubectl: &Kubectl, namespace: &str, reason: &str, message: &str) -> Result<()> {
-    wait_for_output(kubectl, &format!("get events -n {namespace} --field-selector=reason={reason}"), message)
+    wait_for_output(
+        kubectl,
+        &format!("get events -n {namespace} --field-selector=reason={reason}"),
+        message,
+    )
 }
 
 fn invalid_autoscalers_are_rejected(kubectl: &Kubectl) -> Result<()> {
     for (mode, policy, expected) in [
         ("Sometimes", json!({}), "Unsupported value: \"Sometimes\""),
         ("Off", json!({ "minAllowed": { "cpu": "much" } }), "minAllowed.cpu"),
-        ("Off", json!({ "minAllowed": { "cpu": 2 }, "maxAllowed": { "cpu": "1" } }), "must not be less than the minimum, 2"),
-        ("Off", json!({ "startupBoost": { "cpu": { "type": "Factor", "factor": 2 } } }), "does not support startup boosts"),
+        (
+            "Off",
+            json!({ "minAllowed": { "cpu": 2 }, "maxAllowed": { "cpu": "1" } }),
+            "must not be less than the minimum, 2",
+        ),
+        (
+            "Off",
+            json!({ "startupBoost": { "cpu": { "type": "Factor", "factor": 2 } } }),
+            "does not support startup boosts",
+        ),
     ] {
-        let error = create(kubectl, &[autoscaler("default", mode, policy)]).err().with_context(|| format!("no {expected:?}"))?;
+        let error = create(kubectl, &[autoscaler("default", mode, policy)])
+            .err()
+            .with_context(|| format!("no {expected:?}"))?;
         ensure!(error.to_string().contains(expected), "{error}");
     }
-    wait_for_output(kubectl, "get vpa nginx-vertical -o yaml", "No pods are controlled by Deployment nginx-vertical")
+    wait_for_output(
+        kubectl,
+        "get vpa nginx-vertical -o yaml",
+        "No pods are controlled by Deployment nginx-vertical",
+    )
 }
 
 fn roles_are_aggregated(kubectl: &Kubectl) -> Result<()> {
@@ -192,7 +277,15 @@ fn roles_are_aggregated(kubectl: &Kubectl) -> Result<()> {
 fn evictions_respect_budgets_and_limit_ranges(kubectl: &Kubectl) -> Result<()> {
     wait_for_event(kubectl, "evicted", "FailedUpdate", "disruption budget")?;
     ensure!(cpu(kubectl, "evicted")? == "10m/20m 10m/20m");
-    kubectl.run(&["patch", "pdb", "app", "-n", "evicted", "-p", r#"{"spec": {"minAvailable": 1}}"#])?;
+    kubectl.run(&[
+        "patch",
+        "pdb",
+        "app",
+        "-n",
+        "evicted",
+        "-p",
+        r#"{"spec": {"minAvailable": 1}}"#,
+    ])?;
     wait("both pods are replaced by the largest that the LimitRange allows", || {
         let cpu = cpu(kubectl, "evicted")?;
         ensure!(cpu == "80m/160m 80m/160m", "{cpu}");
@@ -205,29 +298,57 @@ fn quotas_are_respected(kubectl: &Kubectl) -> Result<()> {
     wait_for_event(kubectl, "quota", "ExceededQuota", "exceeded quota: app")?;
     ensure!(cpu(kubectl, "quota")? == "10m/20m 10m/20m");
     let pod = new_pod(kubectl, "quota")?;
-    ensure!(pod["metadata"]["annotations"]["vpaUpdates"].to_string().contains("not updated by app: exceeded quota"), "{pod}");
+    ensure!(
+        pod["metadata"]["annotations"]["vpaUpdates"]
+            .to_string()
+            .contains("not updated by app: exceeded quota"),
+        "{pod}"
+    );
     Ok(())
 }
 
 fn passive_modes_leave_running_pods_alone(kubectl: &Kubectl) -> Result<()> {
     for (namespace, new) in [("initial", "100m"), ("off", "10m")] {
         wait_for_output(kubectl, &format!("get vpa -n {namespace}"), "100m         True")?;
-        ensure!(cpu_of_new_pod(kubectl, namespace)? == new && cpu(kubectl, namespace)? == "10m/20m", "{namespace}");
+        ensure!(
+            cpu_of_new_pod(kubectl, namespace)? == new && cpu(kubectl, namespace)? == "10m/20m",
+            "{namespace}"
+        );
     }
     let horizontal = json!({ "scaleTargetRef": target(), "maxReplicas": 1 });
-    create(kubectl, &[object("autoscaling/v2", "HorizontalPodAutoscaler", "initial", &horizontal)])?;
-    wait_for_event(kubectl, "initial", "HorizontalAutoscalerConflict", "HorizontalPodAutoscaler app also scales on cpu")
+    create(
+        kubectl,
+        &[object("autoscaling/v2", "HorizontalPodAutoscaler", "initial", &horizontal)],
+    )?;
+    wait_for_event(
+        kubectl,
+        "initial",
+        "HorizontalAutoscalerConflict",
+        "HorizontalPodAutoscaler app also scales on cpu",
+    )
 }
 
 fn a_growing_container_is_resized_in_place(kubectl: &Kubectl) -> Result<()> {
     wait("the running container's request covers its 40 MiB", || {
-        let status = pods(kubectl, "growing")?.first().context("no pod")?["status"]["containerStatuses"][0].clone();
+        let status =
+            pods(kubectl, "growing")?.first().context("no pod")?["status"]["containerStatuses"][0]
+                .clone();
         ensure!(mebibytes(&status["resources"]["requests"]["memory"]) > 40, "{status}");
-        ensure!(status["restartCount"] == 0 && status["resources"]["limits"]["memory"] == "100Mi", "{status}");
+        ensure!(
+            status["restartCount"] == 0 && status["resources"]["limits"]["memory"] == "100Mi",
+            "{status}"
+        );
         Ok(())
     })?;
     wait_for_event(kubectl, "growing", "InPlaceResizedByVPA", "resized in place")?;
-    let created = kubectl.run(&["get", "events", "-n", "growing", "--field-selector=reason=SuccessfulCreate", "--no-headers"])?;
+    let created = kubectl.run(&[
+        "get",
+        "events",
+        "-n",
+        "growing",
+        "--field-selector=reason=SuccessfulCreate",
+        "--no-headers",
+    ])?;
     ensure!(created.lines().count() == 1, "{created}");
     Ok(())
 }
@@ -235,12 +356,17 @@ fn a_growing_container_is_resized_in_place(kubectl: &Kubectl) -> Result<()> {
 fn an_oom_killed_container_gets_more_memory(kubectl: &Kubectl) -> Result<()> {
     wait_for_output(kubectl, "logs deployment/app -n killed", "survived")?;
     let pod = pods(kubectl, "killed")?.pop().context("no pod")?;
-    ensure!(mebibytes(&pod["spec"]["containers"][0]["resources"]["limits"]["memory"]) >= 132, "{pod}");
+    ensure!(
+        mebibytes(&pod["spec"]["containers"][0]["resources"]["limits"]["memory"]) >= 132,
+        "{pod}"
+    );
     Ok(())
 }
 
 fn history_survives_a_new_leader(host: &Host, kubectl: &Kubectl) -> Result<()> {
-    let checkpoint = || anyhow::Ok(kubectl.get(&["vpacheckpoint", "app-main", "-n", "killed"])?["status"].take());
+    let checkpoint = || {
+        anyhow::Ok(kubectl.get(&["vpacheckpoint", "app-main", "-n", "killed"])?["status"].take())
+    };
     // Remove the pod, so that only the VPA's history records the OOM kill.
     kubectl.run(&["scale", "deployment", "app", "-n", "killed", "--replicas=0"])?;
     wait_for_output(kubectl, "get vpa app -n killed -o yaml", "NoPodsMatched")?;
@@ -254,9 +380,17 @@ fn history_survives_a_new_leader(host: &Host, kubectl: &Kubectl) -> Result<()> {
     })?;
     let after = checkpoint()?;
     let status = kubectl.get(&["vpa", "app", "-n", "killed"])?["status"].take();
-    let buckets = before["memoryHistogram"]["bucketWeights"].as_object().context("no memory peaks")?;
-    ensure!(buckets.keys().all(|bucket| after["memoryHistogram"]["bucketWeights"][bucket].is_number()), "{before} {after}");
-    ensure!(mebibytes(&status["recommendation"]["containerRecommendations"][0]["target"]["memory"]) >= 132, "{status}");
+    let buckets =
+        before["memoryHistogram"]["bucketWeights"].as_object().context("no memory peaks")?;
+    ensure!(
+        buckets.keys().all(|bucket| after["memoryHistogram"]["bucketWeights"][bucket].is_number()),
+        "{before} {after}"
+    );
+    ensure!(
+        mebibytes(&status["recommendation"]["containerRecommendations"][0]["target"]["memory"])
+            >= 132,
+        "{status}"
+    );
     Ok(())
 }
 
@@ -265,9 +399,21 @@ fn upstream_takes_precedence(kubectl: &Kubectl) -> Result<()> {
         kubectl.get(&["vpa", "app", "-n", "foreign"])?["status"].is_null(),
         "the status was written although the VPA names another recommender"
     );
-    let recommendation = json!({ "containerRecommendations": [{ "containerName": "main", "target": { "cpu": "70m" } }] });
+    let recommendation = json!({
+        "containerRecommendations": [{ "containerName": "main", "target": { "cpu": "70m" } }],
+    });
     let patch = json!({ "status": { "recommendation": recommendation } }).to_string();
-    kubectl.run(&["patch", "vpa", "app", "-n", "foreign", "--subresource=status", "--type=merge", "-p", &patch])?;
+    kubectl.run(&[
+        "patch",
+        "vpa",
+        "app",
+        "-n",
+        "foreign",
+        "--subresource=status",
+        "--type=merge",
+        "-p",
+        &patch,
+    ])?;
     let wait_for_cpu = |expected: &str| {
         wait(&format!("a new pod requests {expected}"), || {
             ensure!(cpu_of_new_pod(kubectl, "foreign")? == expected);
@@ -277,7 +423,8 @@ fn upstream_takes_precedence(kubectl: &Kubectl) -> Result<()> {
     wait_for_cpu("70m")?;
 
     let mut upstream = deployment("default", 1, IDLE, &json!({}));
-    upstream["spec"]["template"]["spec"]["containers"][0]["image"] = json!("autoscaling/vpa-updater:1.5.1");
+    upstream["spec"]["template"]["spec"]["containers"][0]["image"] =
+        json!("autoscaling/vpa-updater:1.5.1");
     upstream["spec"]["template"]["spec"]["schedulerName"] = json!("none");
     create(kubectl, &[upstream])?;
     wait_for_event(kubectl, "foreign", "Standby", "Deployment default/app")?;

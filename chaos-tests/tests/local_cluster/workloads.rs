@@ -27,7 +27,12 @@ fn rollback_and_bodies(host: &Host) -> Result<()> {
         ("crash", "RollingUpdate", &crash, "CrashLoopBackOff"),
         ("recreate", "Recreate", &crash, "CrashLoopBackOff"),
         ("image", "RollingUpdate", &json!({ "image": "Not An Image" }), "InvalidImageName"),
-        ("secret", "RollingUpdate", &json!({ "envFrom": [{ "secretRef": { "name": "absent" } }] }), "CreateContainerConfigError"),
+        (
+            "secret",
+            "RollingUpdate",
+            &json!({ "envFrom": [{ "secretRef": { "name": "absent" } }] }),
+            "CreateContainerConfigError",
+        ),
     ];
     for (name, strategy, ..) in failures {
         create(&kubectl, name, strategy, "600")?;
@@ -42,10 +47,15 @@ fn rollback_and_bodies(host: &Host) -> Result<()> {
     bodies_are_read_as_by_kube_apiserver(host, &kubectl)?;
     eventually(DEADLINE, "a healthy revision is marked as good", || {
         let sets = kubectl.get(&["replicasets", "--selector=app=stable"])?;
-        Ok((sets["items"][0]["metadata"]["annotations"]["kontiki.io/good-revision"] == "true").then_some(()))
+        Ok((sets["items"][0]["metadata"]["annotations"]["kontiki.io/good-revision"] == "true")
+            .then_some(()))
     })?;
     eventually(DEADLINE, "the invalid annotation is reported", || {
-        let events = kubectl.run(&["get", "events", "--field-selector=reason=InvalidAnnotation,involvedObject.name=invalid"])?;
+        let events = kubectl.run(&[
+            "get",
+            "events",
+            "--field-selector=reason=InvalidAnnotation,involvedObject.name=invalid",
+        ])?;
         Ok(events.contains(STABILIZATION).then_some(()))
     })?;
 
@@ -56,10 +66,16 @@ fn rollback_and_bodies(host: &Host) -> Result<()> {
         wait_for_rollback(&kubectl, name, reason)?;
     }
     eventually(DEADLINE, "the template that was applied again fails again", || {
-        Ok(kubectl.run(&["get", "pods", "--selector=app=image"])?.contains("InvalidImageName").then_some(()))
+        Ok(kubectl
+            .run(&["get", "pods", "--selector=app=image"])?
+            .contains("InvalidImageName")
+            .then_some(()))
     })?;
     let reapplied = kubectl.get(&["deployment", "image"])?;
-    ensure!(reapplied.pointer(CONTAINER).is_some_and(|container| container["image"] == "Not An Image"), "{reapplied}");
+    ensure!(
+        reapplied.pointer(CONTAINER).is_some_and(|container| container["image"] == "Not An Image"),
+        "{reapplied}"
+    );
     ensure!(rollback_reason(&reapplied).is_none(), "{reapplied}");
     Ok(())
 }
@@ -69,11 +85,23 @@ fn create(kubectl: &Kubectl, name: &str, strategy: &str, stabilization: &str) ->
     let labels = json!({ "app": name });
     let container = json!({ "name": "main", "image": TINY, "command": ["sleep", "9999"] });
     let manifest = json!({
-        "apiVersion": "apps/v1", "kind": "Deployment",
-        "metadata": { "name": name, "annotations": { "kontiki.io/rollback-on-failure": "true", STABILIZATION: stabilization } },
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {
+            "name": name,
+            "annotations": {
+                "kontiki.io/rollback-on-failure": "true",
+                STABILIZATION: stabilization,
+            },
+        },
         "spec": {
-            "revisionHistoryLimit": 0, "strategy": { "type": strategy }, "selector": { "matchLabels": labels },
-            "template": { "metadata": { "labels": labels }, "spec": { "terminationGracePeriodSeconds": 0, "containers": [container] } },
+            "revisionHistoryLimit": 0,
+            "strategy": { "type": strategy },
+            "selector": { "matchLabels": labels },
+            "template": {
+                "metadata": { "labels": labels },
+                "spec": { "terminationGracePeriodSeconds": 0, "containers": [container] },
+            },
         },
     });
     kubectl.run_with(&["create", "--validate=false", "-f", "-"], &manifest.to_string()).map(drop)
@@ -87,7 +115,11 @@ fn edit(kubectl: &Kubectl, name: &str, fields: &Value) -> Result<()> {
 }
 
 fn rollback_reason(deployment: &Value) -> Option<&str> {
-    deployment["status"]["conditions"].as_array()?.iter().find(|condition| condition["type"] == "RolledBack")?["reason"].as_str()
+    deployment["status"]["conditions"]
+        .as_array()?
+        .iter()
+        .find(|condition| condition["type"] == "RolledBack")?["reason"]
+        .as_str()
 }
 
 fn wait_for_rollback(kubectl: &Kubectl, name: &str, reason: &str) -> Result<()> {
@@ -97,16 +129,31 @@ fn wait_for_rollback(kubectl: &Kubectl, name: &str, reason: &str) -> Result<()> 
     kubectl.run(&["rollout", "status", "deployment", name, "--timeout=120s"])?;
     let deployment = kubectl.get(&["deployment", name])?;
     let container = deployment.pointer(CONTAINER).context("no container")?;
-    ensure!(container["image"] == TINY && container["command"][0] == "sleep" && container["envFrom"].is_null(), "{container}");
+    ensure!(
+        container["image"] == TINY
+            && container["command"][0] == "sleep"
+            && container["envFrom"].is_null(),
+        "{container}"
+    );
     ensure!(rollback_reason(&deployment) == Some(reason), "{deployment}");
     Ok(())
 }
 
 /// The expected responses match kube-apiserver v1.34.
 fn bodies_are_read_as_by_kube_apiserver(host: &Host, kubectl: &Kubectl) -> Result<()> {
-    let server = kubectl.run(&["config", "view", "--minify", "--output=jsonpath={.clusters[0].cluster.server}"])?;
-    let closed = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\ndata: {key: !!binary aGk=}\n---\n";
-    let utf16: Vec<u8> = format!("\u{feff}{closed}").replace('\n', "\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let server = kubectl.run(&[
+        "config",
+        "view",
+        "--minify",
+        "--output=jsonpath={.clusters[0].cluster.server}",
+    ])?;
+    let closed =
+        "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\ndata: {key: !!binary aGk=}\n---\n";
+    let utf16: Vec<u8> = format!("\u{feff}{closed}")
+        .replace('\n', "\r\n")
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes)
+        .collect();
     let oversized = vec![b' '; 12 << 20];
     let requests: [(&str, &str, &[u8], &str, &str); 10] = [
         ("POST", "yaml", closed.as_bytes(), "201", r#""key":"hi""#),
@@ -123,14 +170,41 @@ fn bodies_are_read_as_by_kube_apiserver(host: &Host, kubectl: &Kubectl) -> Resul
     for (method, media_type, body, code, expected) in requests {
         let name = if method == "POST" { "" } else { "/a" };
         let mut curl = Command::new("curl");
-        curl.current_dir(host.state().join("pki")).args(["--cacert", "ca.crt", "--cert", "admin.crt", "--key", "admin.key"]);
-        curl.args(["-sS", "--http2", "--noproxy", "*", "--max-time", "60", "--write-out", "HTTP/%{http_version} %{http_code}"]);
-        curl.args(["--request", method, "--header", &format!("Content-Type: application/{media_type}")]);
+        curl.current_dir(host.state().join("pki")).args([
+            "--cacert",
+            "ca.crt",
+            "--cert",
+            "admin.crt",
+            "--key",
+            "admin.key",
+        ]);
+        curl.args([
+            "-sS",
+            "--http2",
+            "--noproxy",
+            "*",
+            "--max-time",
+            "60",
+            "--write-out",
+            "HTTP/%{http_version} %{http_code}",
+        ]);
+        curl.args([
+            "--request",
+            method,
+            "--header",
+            &format!("Content-Type: application/{media_type}"),
+        ]);
         curl.args(["--data-binary", &format!("@{}", host.write("body", body)?.display())]);
-        curl.arg(format!("{}/api/v1/namespaces/default/configmaps{name}?fieldManager=test&pretty=false", server.trim()));
+        curl.arg(format!(
+            "{}/api/v1/namespaces/default/configmaps{name}?fieldManager=test&pretty=false",
+            server.trim()
+        ));
         let request = format!("{method} of {} bytes of {media_type}", body.len());
         let response = text(&curl.output().context("run curl")?).context(request.clone())?;
-        ensure!(response.ends_with(&format!("HTTP/2 {code}")) && response.contains(expected), "{request}: {response}");
+        ensure!(
+            response.ends_with(&format!("HTTP/2 {code}")) && response.contains(expected),
+            "{request}: {response}"
+        );
     }
     Ok(())
 }
@@ -139,17 +213,24 @@ fn nested_cel_rules(host: &Host) -> Result<()> {
     host.kontiki(&["up", "--servers", "1", "--agents", "0"])?;
     let create = |depth: usize| {
         let rule = format!("{}true{}", "[1].all(x,".repeat(depth), ")".repeat(depth));
-        let schema = json!({ "openAPIV3Schema": { "type": "object", "x-kubernetes-validations": [{ "rule": rule }] } });
+        let schema = json!({
+            "openAPIV3Schema": { "type": "object", "x-kubernetes-validations": [{ "rule": rule }] },
+        });
         let crd = json!({
-            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": { "name": "nests.example.com" },
+            "apiVersion": "apiextensions.k8s.io/v1",
+            "kind": "CustomResourceDefinition",
+            "metadata": { "name": "nests.example.com" },
             "spec": {
-                "group": "example.com", "scope": "Cluster", "names": { "plural": "nests", "kind": "Nest" },
+                "group": "example.com",
+                "scope": "Cluster",
+                "names": { "plural": "nests", "kind": "Nest" },
                 "versions": [{ "name": "v1", "served": true, "storage": true, "schema": schema }],
             },
         });
         host.kubectl()?.run_with(&["create", "--validate=false", "-f", "-"], &crd.to_string())
     };
-    let refusal = create(300).err().context("a rule beyond the depth limit was accepted")?.to_string();
+    let refusal =
+        create(300).err().context("a rule beyond the depth limit was accepted")?.to_string();
     ensure!(refusal.contains("recursion limit exceeded"), "{refusal}");
     create(240).map(drop)
 }

@@ -1,4 +1,5 @@
-//! Certificates with a lifetime of seconds: renewal while running and after a long shutdown, and rotation on request.
+//! Certificates with a lifetime of seconds: renewal while running and after a long shutdown, and
+//! rotation on request.
 
 use std::{fs, path::Path};
 
@@ -21,8 +22,12 @@ const SHORT: &str = "--certificate-lifetime 9s";
 pub fn renewal(host: &Host) -> Result<()> {
     let [mut first, mut second, mut agent] =
         [Machine::new(host, "s1", 1)?, Machine::new(host, "s2", 2)?, Machine::new(host, "a", 3)?];
-    let image = host.write("tiny.tar", TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY)?)?;
-    agent.kontiki(&format!("image import --data-dir /var/lib/kontiki/agent {}", image.display()))?;
+    let image = host.write(
+        "tiny.tar",
+        TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY)?,
+    )?;
+    agent
+        .kontiki(&format!("image import --data-dir /var/lib/kontiki/agent {}", image.display()))?;
     let (join_server, join_agent) = init(&mut first, &format!("--disable-agent {SHORT}"))?;
     second.start(&format!("{join_server} --disable-agent {SHORT}"))?;
     agent.start(&join_agent)?;
@@ -41,7 +46,8 @@ pub fn renewal(host: &Host) -> Result<()> {
     for machine in [&mut first, &mut second, &mut agent] {
         machine.stop(Signal::SIGKILL)?;
     }
-    // A machine may have renewed its certificate after `last_expiry` was read, so wait at least one full lifetime.
+    // A machine may have renewed its certificate after `last_expiry` was read, so wait at least one
+    // full lifetime.
     wait_past(expiry.max(Timestamp::now() + jiff::SignedDuration::from_secs(9)))?;
     agent.start(&join_agent)?;
     first.start("server --cluster-init --disable-agent")?;
@@ -51,13 +57,19 @@ pub fn renewal(host: &Host) -> Result<()> {
     let days = last_expiry(&first)?.duration_since(Timestamp::now()).as_hours() / 24;
     ensure!(days == 364, "a certificate with the default lifetime expires in {days} days");
 
-    let files = [first.data("server/pki/store.pem"), second.kubeconfig(), agent.data("agent/pki/kubelet.pem")];
+    let files = [
+        first.data("server/pki/store.pem"),
+        second.kubeconfig(),
+        agent.data("agent/pki/kubelet.pem"),
+    ];
     let read = |path: &Path| fs::read(path).unwrap_or_default();
     let before = files.each_ref().map(|path| read(path));
     let report = first.kontiki("cert rotate")?;
     ensure!(report.matches("renewed until").count() == 3, "{report}");
     for (path, before) in files.iter().zip(before) {
-        wait("the file is replaced", || (read(path) != before).then_some(()).with_context(|| path.display().to_string()))?;
+        wait("the file is replaced", || {
+            (read(path) != before).then_some(()).with_context(|| path.display().to_string())
+        })?;
     }
     runs_a_pod(&first, "rotated")
 }
@@ -66,20 +78,40 @@ fn last_expiry(server: &Machine<'_>) -> Result<Timestamp> {
     wait("every machine has a certificate", || {
         let listed = rows(server, "cert list")?;
         ensure!(listed.len() == 3, "{listed:?}");
-        listed.iter().map(|row| row[2].parse()).collect::<Result<Vec<Timestamp>, _>>()?.into_iter().max().context("no rows")
+        listed
+            .iter()
+            .map(|row| row[2].parse())
+            .collect::<Result<Vec<Timestamp>, _>>()?
+            .into_iter()
+            .max()
+            .context("no rows")
     })
 }
 
 /// A certificate stays valid until the end of its `notAfter` second.
 fn wait_past(expiry: Timestamp) -> Result<()> {
-    wait("the certificates expire", || (Timestamp::now().as_second() > expiry.as_second() + 1).then_some(()).context("not yet"))
+    wait("the certificates expire", || {
+        (Timestamp::now().as_second() > expiry.as_second() + 1).then_some(()).context("not yet")
+    })
 }
 
-/// Runs a pod and reads its log. This exercises the admin, API server, store, kubelet client and kubelet serving certificates.
+/// Runs a pod and reads its log. This exercises the admin, API server, store, kubelet client and
+/// kubelet serving certificates.
 fn runs_a_pod(server: &Machine<'_>, name: &str) -> Result<()> {
     let kubectl = server.kubectl()?;
-    let create = ["run", name, &format!("--image={TINY}"), "--restart=Never", "--command", "--", "echo", "hello"];
-    wait("the pod is created", || kubectl.get(&["pod", name]).map(drop).or_else(|_| kubectl.run(&create).map(drop)))?;
+    let create = [
+        "run",
+        name,
+        &format!("--image={TINY}"),
+        "--restart=Never",
+        "--command",
+        "--",
+        "echo",
+        "hello",
+    ];
+    wait("the pod is created", || {
+        kubectl.get(&["pod", name]).map(drop).or_else(|_| kubectl.run(&create).map(drop))
+    })?;
     wait("the pod's log is read", || {
         let log = kubectl.run(&["logs", name])?;
         ensure!(log == "hello\n", "{log}");

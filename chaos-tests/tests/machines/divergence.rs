@@ -13,15 +13,20 @@ const STORE: &str = "/var/lib/kontiki/server/store";
 const INIT: &str = "server --cluster-init --disable-agent";
 
 fn create(server: &Machine<'_>, name: &str) -> Result<()> {
-    let manifest = format!(r#"{{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {{"name": "{name}"}}}}"#);
-    wait("a write succeeds", || server.kubectl()?.run_with(&["apply", "-f", "-", "--request-timeout=5s"], &manifest)).map(drop)
+    let manifest =
+        format!(r#"{{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {{"name": "{name}"}}}}"#);
+    wait("a write succeeds", || {
+        server.kubectl()?.run_with(&["apply", "-f", "-", "--request-timeout=5s"], &manifest)
+    })
+    .map(drop)
 }
 
 fn config_maps(server: &Machine<'_>) -> Result<String> {
     server.kubectl()?.run(&["get", "configmaps", "-o", "name", "--request-timeout=5s"])
 }
 
-/// The diverged server is the one with `--cluster-init`, which must not create a cluster from its emptied store.
+/// The diverged server is the one with `--cluster-init`, which must not create a cluster from its
+/// emptied store.
 pub fn quarantine_and_resync(host: &Host) -> Result<()> {
     let mut first = Machine::new(host, "first", 1)?;
     let mut others = [Machine::new(host, "second", 2)?, Machine::new(host, "third", 3)?];
@@ -46,11 +51,13 @@ pub fn quarantine_and_resync(host: &Host) -> Result<()> {
     others.iter_mut().try_for_each(|server| server.start(&join))?;
     others.iter().try_for_each(|server| create(server, "new"))?;
 
-    const PROBLEM: &str =
-        "server first holds other data than the majority and has stopped serving: `kontiki member resync first`";
+    const PROBLEM: &str = "server first holds other data than the majority and has stopped \
+                           serving: `kontiki member resync first`";
     first.start(INIT)?;
     wait("status names the server", || others[0].fails("status", PROBLEM))?;
-    wait("the server waits for the operator", || first.log().find("so it serves nothing").context("not logged"))?;
+    wait("the server waits for the operator", || {
+        first.log().find("so it serves nothing").context("not logged")
+    })?;
     ensure!(config_maps(&first).is_err(), "the diverged server serves");
 
     // The quarantine survives a restart of the server, and of those that have found it.
@@ -68,6 +75,9 @@ pub fn quarantine_and_resync(host: &Host) -> Result<()> {
     ensure!(listed.contains("configmap/new") && !listed.contains("lost"), "{listed}");
     let entries = fs::read_dir(first.data("server/store"))?.flatten();
     let kept = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("diverged-"));
-    ensure!(kept.map(|entry| entry.path().join("state/CURRENT").exists()).eq([true]), "the diverged data was not kept");
+    ensure!(
+        kept.map(|entry| entry.path().join("state/CURRENT").exists()).eq([true]),
+        "the diverged data was not kept"
+    );
     Ok(())
 }

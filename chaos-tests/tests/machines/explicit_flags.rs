@@ -13,10 +13,18 @@ pub fn limits(host: &Host) -> Result<()> {
     cluster.start_agent()?;
     let kubectl = cluster.kubectl(0)?;
     wait("the agent registers", || kubectl.get(&["node", "agent"]))?;
-    ensure!(cluster.agent.log().contains("rotateCertificates: true has no effect"), "{}", cluster.agent.log());
+    ensure!(
+        cluster.agent.log().contains("rotateCertificates: true has no effect"),
+        "{}",
+        cluster.agent.log()
+    );
 
-    let rotate = format!("secrets rotate-key --kubeconfig {}/s1.kubeconfig", host.directory().display());
-    cluster.servers[0].fails(&rotate, "rotate the key by editing the file that --encryption-provider-config names")?;
+    let rotate =
+        format!("secrets rotate-key --kubeconfig {}/s1.kubeconfig", host.directory().display());
+    cluster.servers[0].fails(
+        &rotate,
+        "rotate the key by editing the file that --encryption-provider-config names",
+    )?;
 
     // A member that has lost its persisted Raft vote must not rejoin with its old ID.
     let rejoin = format!("{} --initial-cluster-state existing", cluster.server_line(2));

@@ -1,4 +1,5 @@
-//! Forms a cluster of three servers and two agents with one command each, and checks its default features.
+//! Forms a cluster of three servers and two agents with one command each, and checks its default
+//! features.
 
 use std::{
     fs,
@@ -26,13 +27,19 @@ const SECRET: &str = "a-value-that-must-not-be-on-disk";
 
 pub fn five_machines(host: &Host) -> Result<()> {
     let names = ["server-1", "server-2", "server-3", "agent-1", "agent-2"];
-    let mut machines: Vec<_> =
-        names.iter().zip(1..).map(|(name, number)| Machine::new(host, name, number)).collect::<Result<_>>()?;
+    let mut machines: Vec<_> = names
+        .iter()
+        .zip(1..)
+        .map(|(name, number)| Machine::new(host, name, number))
+        .collect::<Result<_>>()?;
     let image = test_files().context("no test files")?.join("nginx.tar");
     for machine in &machines {
         // Mimic Docker's firewall policy.
         machine.shell("iptables -P FORWARD DROP")?;
-        machine.kontiki(&format!("image import --tag nginx:1.21 --data-dir /var/lib/kontiki/agent {}", image.display()))?;
+        machine.kontiki(&format!(
+            "image import --tag nginx:1.21 --data-dir /var/lib/kontiki/agent {}",
+            image.display()
+        ))?;
     }
     // Mimic ufw with the documented ports open.
     machines[3].shell(
@@ -50,7 +57,8 @@ pub fn five_machines(host: &Host) -> Result<()> {
     let token = first.kontiki("token create")?;
     ensure!(token.lines().count() == 1, "{token}");
     fs::write(host.directory().join("token"), token.replace('\n', "\r\n"))?;
-    let join_with_file = format!("agent --join {} --token-file {}/token", first.url(), host.directory().display());
+    let join_with_file =
+        format!("agent --join {} --token-file {}/token", first.url(), host.directory().display());
     late_agent.start(&join_with_file)?;
     wait_healthy(first, 3, 5)?;
 
@@ -60,10 +68,23 @@ pub fn five_machines(host: &Host) -> Result<()> {
     kubectl.run(&["rollout", "status", "deployment/nginx", "--timeout=120s"])?;
     let pods = kubectl.get(&["pods", "-l", "app=nginx"])?;
     let pods = pods["items"].as_array().context("no pods")?;
-    ensure!(pods.iter().any(|pod| pod["spec"]["nodeName"] != pods[0]["spec"]["nodeName"]), "all pods are on one node");
+    ensure!(
+        pods.iter().any(|pod| pod["spec"]["nodeName"] != pods[0]["spec"]["nodeName"]),
+        "all pods are on one node"
+    );
     run_on(&kubectl, "client", "agent-1")?;
     for target in pods.iter().filter_map(|pod| pod["status"]["podIP"].as_str()).chain(["nginx"]) {
-        wait(target, || is_nginx(&kubectl.run(&["exec", "client", "--", "curl", "-sS", "-m2", &format!("http://{target}")])?))?;
+        wait(target, || {
+            is_nginx(&kubectl.run(&[
+                "exec",
+                "client",
+                "--",
+                "curl",
+                "-sS",
+                "-m2",
+                &format!("http://{target}"),
+            ])?)
+        })?;
     }
     load_balancer_answers_on_every_node(&kubectl)?;
     has_the_defaults(&kubectl, second)?;
@@ -92,7 +113,10 @@ pub fn five_machines(host: &Host) -> Result<()> {
     first.boot()?;
     first.start("server --cluster-init")?;
     wait_healthy(first, 3, 5)?;
-    ensure!(first.log().matches("kontiki agent --join").count() == 1, "a later start printed tokens again");
+    ensure!(
+        first.log().matches("kontiki agent --join").count() == 1,
+        "a later start printed tokens again"
+    );
     Ok(())
 }
 
@@ -105,20 +129,31 @@ fn is_nginx(page: &str) -> Result<()> {
 fn run_on(kubectl: &Kubectl, name: &str, node: &str) -> Result<()> {
     let overrides = format!(r#"--overrides={{"spec":{{"nodeName":"{node}"}}}}"#);
     wait("the pod is created", || {
-        kubectl.get(&["pod", name]).map(drop).or_else(|_| kubectl.run(&["run", name, "--image=nginx:1.21", &overrides]).map(drop))
+        kubectl
+            .get(&["pod", name])
+            .map(drop)
+            .or_else(|_| kubectl.run(&["run", name, "--image=nginx:1.21", &overrides]).map(drop))
     })?;
     kubectl.run(&["wait", "--for=condition=Ready", "--timeout=120s", "pod", name]).map(drop)
 }
 
 fn load_balancer_answers_on_every_node(kubectl: &Kubectl) -> Result<()> {
     let addresses = wait("the Service has the nodes' addresses", || {
-        let addresses = kubectl.run(&["get", "service", "nginx", "-o=jsonpath={.status.loadBalancer.ingress[*].ip}"])?;
+        let addresses = kubectl.run(&[
+            "get",
+            "service",
+            "nginx",
+            "-o=jsonpath={.status.loadBalancer.ingress[*].ip}",
+        ])?;
         ensure!(addresses.split(' ').count() == 5, "{addresses}");
         Ok(addresses)
     })?;
     for address in addresses.split(' ') {
         wait(address, || {
-            let mut stream = TcpStream::connect_timeout(&format!("{address}:80").parse()?, Duration::from_secs(2))?;
+            let mut stream = TcpStream::connect_timeout(
+                &format!("{address}:80").parse()?,
+                Duration::from_secs(2),
+            )?;
             stream.set_read_timeout(Some(Duration::from_secs(5)))?;
             stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
             let mut page = String::new();
@@ -126,10 +161,21 @@ fn load_balancer_answers_on_every_node(kubectl: &Kubectl) -> Result<()> {
             is_nginx(&page)
         })?;
     }
-    kubectl.run(&["expose", "deployment", "nginx", "--name=greedy", "--port=6443", "--type=LoadBalancer"])?;
+    kubectl.run(&[
+        "expose",
+        "deployment",
+        "nginx",
+        "--name=greedy",
+        "--port=6443",
+        "--type=LoadBalancer",
+    ])?;
     wait("the Service says why it has no address", || {
         let status = kubectl.get(&["service", "greedy"])?["status"].take();
-        ensure!(status["conditions"][0]["reason"] == "PortInUse" && status["loadBalancer"]["ingress"].is_null(), "{status}");
+        ensure!(
+            status["conditions"][0]["reason"] == "PortInUse"
+                && status["loadBalancer"]["ingress"].is_null(),
+            "{status}"
+        );
         Ok(())
     })
 }
@@ -137,36 +183,73 @@ fn load_balancer_answers_on_every_node(kubectl: &Kubectl) -> Result<()> {
 fn has_the_defaults(kubectl: &Kubectl, server: &Machine<'_>) -> Result<()> {
     ensure!(kubectl.run(&["get", "storageclass"])?.contains("standard (default)"));
     wait("the servers' Nodes have their role", || {
-        let roles = kubectl.run(&["get", "nodes", "-l", "node-role.kubernetes.io/control-plane", "-o", "name"])?;
+        let roles = kubectl.run(&[
+            "get",
+            "nodes",
+            "-l",
+            "node-role.kubernetes.io/control-plane",
+            "-o",
+            "name",
+        ])?;
         ensure!(roles == "node/server-1\nnode/server-2\nnode/server-3\n", "{roles}");
         Ok(())
     })?;
     wait("metrics are served", || kubectl.run(&["top", "node", "agent-2"]))?;
-    kubectl.run(&["create", "secret", "generic", "hidden", &format!("--from-literal=key={SECRET}")])?;
-    // `YS12YWx1ZS10aGF0` is the start of the value in base64. The ConfigMap proves that the search finds plaintext.
+    kubectl.run(&[
+        "create",
+        "secret",
+        "generic",
+        "hidden",
+        &format!("--from-literal=key={SECRET}"),
+    ])?;
+    // `YS12YWx1ZS10aGF0` is the start of the value in base64. The ConfigMap proves that the search
+    // finds plaintext.
     kubectl.run(&["create", "configmap", "visible", "--from-literal=key=a-value-in-the-clear"])?;
-    let search = |patterns: &str| server.shell(&format!("grep -rl {patterns} /var/lib/kontiki/server/store"));
+    let search = |patterns: &str| {
+        server.shell(&format!("grep -rl {patterns} /var/lib/kontiki/server/store"))
+    };
     wait("the ConfigMap is on this server's disk", || search("a-value-in-the-clear"))?;
-    ensure!(search(&format!("-e {SECRET} -e YS12YWx1ZS10aGF0")).is_err(), "the Secret is stored in the clear");
+    ensure!(
+        search(&format!("-e {SECRET} -e YS12YWx1ZS10aGF0")).is_err(),
+        "the Secret is stored in the clear"
+    );
     Ok(())
 }
 
 fn manifests_are_kept_applied(kubectl: &Kubectl, server: &Machine<'_>) -> Result<()> {
-    let manifest = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: kept, namespace: addons}\ndata: {key: value}\n---\n\
-                    apiVersion: v1\nkind: Namespace\nmetadata: {name: addons}\n";
+    let manifest = "apiVersion: v1\n\
+                    kind: ConfigMap\n\
+                    metadata: {name: kept, namespace: addons}\n\
+                    data: {key: value}\n\
+                    ---\n\
+                    apiVersion: v1\n\
+                    kind: Namespace\n\
+                    metadata: {name: addons}\n";
     fs::write(server.data("server/manifests/addon.yaml"), manifest)?;
-    fs::write(server.data("server/manifests/broken.yaml"), "apiVersion: v1\nkind: Nothing\nmetadata: {name: a}\n")?;
+    fs::write(
+        server.data("server/manifests/broken.yaml"),
+        "apiVersion: v1\nkind: Nothing\nmetadata: {name: a}\n",
+    )?;
     wait("the manifest is applied", || kubectl.get(&["configmap", "kept", "-n", "addons"]))?;
     kubectl.run(&["delete", "configmap", "kept", "-n", "addons"])?;
     wait("the object is restored", || kubectl.get(&["configmap", "kept", "-n", "addons"]))?;
-    wait("status names the file", || server.fails("status", "broken.yaml: document 1: the cluster has no kind Nothing in v1"))?;
+    wait("status names the file", || {
+        server.fails("status", "broken.yaml: document 1: the cluster has no kind Nothing in v1")
+    })?;
     Ok(fs::remove_file(server.data("server/manifests/broken.yaml"))?)
 }
 
 fn a_colleague_gets_a_kubeconfig(host: &Host, server: &Machine<'_>) -> Result<()> {
-    let path = host.write("carol.kubeconfig", server.kontiki("kubeconfig create carol --group dev --group ops --ttl 1h")?)?;
+    let path = host.write(
+        "carol.kubeconfig",
+        server.kontiki("kubeconfig create carol --group dev --group ops --ttl 1h")?,
+    )?;
     let carol = Kubectl::new(&program()?, &path);
-    let user = carol.run(&["auth", "whoami", "-o=jsonpath={.status.userInfo.username} {.status.userInfo.groups}"])?;
+    let user = carol.run(&[
+        "auth",
+        "whoami",
+        "-o=jsonpath={.status.userInfo.username} {.status.userInfo.groups}",
+    ])?;
     ensure!(user == r#"carol ["dev","ops","system:authenticated"]"#, "{user}");
     for command in ["token create", "member list", "member remove server-3"] {
         server.fails(&format!("{command} --kubeconfig {}", path.display()), "\"carol\" cannot")?;

@@ -1,4 +1,5 @@
-//! `member remove` completes whichever server handles it, also after an interruption, and can be repeated.
+//! `member remove` completes whichever server handles it, also after an interruption, and can be
+//! repeated.
 
 use std::fs;
 
@@ -9,7 +10,8 @@ use nix::sys::signal::Signal;
 use super::{init, rows, wait_healthy};
 use crate::wait;
 
-/// Fails every deletion of a Node, which interrupts a removal after the store has removed the member.
+/// Fails every deletion of a Node, which interrupts a removal after the store has removed the
+/// member.
 const KEEP_NODES: &str = "
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
@@ -28,7 +30,10 @@ spec: {policyName: keep, validationActions: [Deny]}
 fn consists_of(server: &Machine<'_>, names: &[&str]) -> Result<()> {
     for command in ["member list", "get nodes"] {
         let listed = rows(server, command)?;
-        ensure!(listed.iter().map(|row| row[0].as_str()).eq(names.iter().copied()), "{command}: {listed:?}");
+        ensure!(
+            listed.iter().map(|row| row[0].as_str()).eq(names.iter().copied()),
+            "{command}: {listed:?}"
+        );
     }
     Ok(())
 }
@@ -46,18 +51,25 @@ pub fn through_any_server(host: &Host) -> Result<()> {
     let certificate = host.write("kubelet.pem", fs::read(first.data("server/pki/kubelet.pem"))?)?;
     let as_first_node = |arguments: &str| {
         let identity = format!("--client-certificate={0} --client-key={0}", certificate.display());
-        let line = format!("{arguments} {identity} --kubeconfig=/dev/null --insecure-skip-tls-verify --server={}", third.url());
+        let line = format!(
+            "{arguments} {identity} --kubeconfig=/dev/null --insecure-skip-tls-verify --server={}",
+            third.url()
+        );
         kubectl.run(&line.split(' ').collect::<Vec<_>>())
     };
     as_first_node("get node s1")?;
 
-    // As behind a load balancer, the client reaches only the server to remove, which is also the leader.
+    // As behind a load balancer, the client reaches only the server to remove, which is also the
+    // leader.
     client.shell("iptables -A OUTPUT -p tcp -d 192.0.2.2/31 -j REJECT --reject-with tcp-reset")?;
     client.kontiki(&format!("member remove s1 --kubeconfig {}", first.kubeconfig().display()))?;
     wait("s1 and its Node are gone", || consists_of(&third, &["s2", "s3"]))?;
     wait("its certificate is revoked", || {
         let response = as_first_node("get --raw /api");
-        ensure!(response.as_ref().is_err_and(|error| format!("{error:#}").contains("logged in")), "{response:?}");
+        ensure!(
+            response.as_ref().is_err_and(|error| format!("{error:#}").contains("logged in")),
+            "{response:?}"
+        );
         Ok(())
     })?;
     third.kontiki("member remove s1")?;
@@ -65,12 +77,19 @@ pub fn through_any_server(host: &Host) -> Result<()> {
 
     // The handling server crashes between the two steps, and the client does not return.
     kubectl.run_with(&["create", "-f", "-"], KEEP_NODES)?;
-    wait("the policy is in force", || third.fails("delete node s2 --dry-run=server", "Nodes are kept"))?;
+    wait("the policy is in force", || {
+        third.fails("delete node s2 --dry-run=server", "Nodes are kept")
+    })?;
     let interrupted = kubectl.run(&["delete", "--raw", "/kontiki/v1/members/s2"]);
-    ensure!(interrupted.as_ref().is_err_and(|error| format!("{error:#}").contains("Nodes are kept")), "{interrupted:?}");
+    ensure!(
+        interrupted.as_ref().is_err_and(|error| format!("{error:#}").contains("Nodes are kept")),
+        "{interrupted:?}"
+    );
     third.stop(Signal::SIGKILL)?;
     third.start(&join)?;
-    wait("status reports the removal", || third.fails("status", "the server s2 was removed, but not yet its Node"))?;
+    wait("status reports the removal", || {
+        third.fails("status", "the server s2 was removed, but not yet its Node")
+    })?;
     kubectl.run(&["delete", "validatingadmissionpolicybinding", "keep"])?;
     wait("the leader completes the removal", || consists_of(&third, &["s3"]))
 }

@@ -53,9 +53,17 @@ const TESTS: &[(&str, Test)] = &[
 ];
 
 pub fn cases() -> Vec<Case> {
-    let s3 = Case::new("backups_go_to_s3_on_schedule_and_come_back", backups::s3)
-        .skip_if(seaweedfs().is_none().then_some("needs SeaweedFS, which `make end-to-end` fetches on x86-64"));
-    TESTS.iter().map(|&(name, test)| Case::new(name, test)).chain([s3]).chain(cpu_models::case()).collect()
+    let s3 = Case::new("backups_go_to_s3_on_schedule_and_come_back", backups::s3).skip_if(
+        seaweedfs()
+            .is_none()
+            .then_some("needs SeaweedFS, which `make end-to-end` fetches on x86-64"),
+    );
+    TESTS
+        .iter()
+        .map(|&(name, test)| Case::new(name, test))
+        .chain([s3])
+        .chain(cpu_models::case())
+        .collect()
 }
 
 /// Creates a cluster, and returns the server and agent join arguments that its first server prints.
@@ -63,10 +71,14 @@ pub fn init(first: &mut Machine<'_>, flags: &str) -> Result<(String, String)> {
     first.start(&format!("server --cluster-init {flags}"))?;
     let printed = |role: &str| {
         let log = first.log();
-        let line = log.lines().find_map(|line| line.strip_prefix("  kontiki ").filter(|line| line.starts_with(role)));
+        let line = log
+            .lines()
+            .find_map(|line| line.strip_prefix("  kontiki ").filter(|line| line.starts_with(role)));
         line.map(str::to_owned).with_context(|| log.clone())
     };
-    wait("the first server prints the join commands", || Ok((printed("server")?, printed("agent")?)))
+    wait("the first server prints the join commands", || {
+        Ok((printed("server")?, printed("agent")?))
+    })
 }
 
 /// Waits until `kontiki status` on a server reports a healthy cluster of this size.
@@ -74,13 +86,22 @@ pub fn wait_healthy(server: &Machine<'_>, voters: usize, nodes: usize) -> Result
     wait(&format!("the cluster has {voters} servers and {nodes} nodes"), || {
         let status = server.kontiki("status")?;
         let count = |word: &str| status.matches(word).count();
-        ensure!((count(" leader "), count(" follower "), count(" joining ")) == (1, voters - 1, 0), "{status}");
+        ensure!(
+            (count(" leader "), count(" follower "), count(" joining ")) == (1, voters - 1, 0),
+            "{status}"
+        );
         ensure!(status.contains(&format!("nodes: {nodes} of {nodes} Ready")), "{status}");
         Ok(())
     })
 }
 
-/// Runs a `kontiki` command that prints a table, and returns the rows split into columns, without the header.
+/// Runs a `kontiki` command that prints a table, and returns the rows split into columns, without
+/// the header.
 fn rows(machine: &Machine<'_>, command: &str) -> Result<Vec<Vec<String>>> {
-    Ok(machine.kontiki(command)?.lines().skip(1).map(|line| line.split_whitespace().map(str::to_owned).collect()).collect())
+    Ok(machine
+        .kontiki(command)?
+        .lines()
+        .skip(1)
+        .map(|line| line.split_whitespace().map(str::to_owned).collect())
+        .collect())
 }

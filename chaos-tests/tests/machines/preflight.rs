@@ -23,7 +23,10 @@ pub fn missing_controllers(host: &Host) -> Result<()> {
     let machine = Machine::new(host, "server", 1)?;
     for name in ["memory", "cpu", "pids"] {
         hide_controller(&machine, name)?;
-        machine.fails("server --cluster-init", &format!("the {name} cgroup controller (remove cgroup_disable={name}"))?;
+        machine.fails(
+            "server --cluster-init",
+            &format!("the {name} cgroup controller (remove cgroup_disable={name}"),
+        )?;
         machine.fails("doctor --role agent", &format!("fix: remove cgroup_disable={name}"))?;
     }
     machine.fails(&format!("up --name {}", host.name), "cgroup_enable=memory")?;
@@ -33,7 +36,15 @@ pub fn missing_controllers(host: &Host) -> Result<()> {
 pub fn doctor(host: &Host) -> Result<()> {
     let mut machine = Machine::new(host, "server", 1)?;
     let report = machine.kontiki("doctor")?;
-    for line in ["kernel: Linux", "cgroups: the cpu", "ports: free\n", "firewalld: ", "SELinux: ", "clock: ", "fsync: p99"] {
+    for line in [
+        "kernel: Linux",
+        "cgroups: the cpu",
+        "ports: free\n",
+        "firewalld: ",
+        "SELinux: ",
+        "clock: ",
+        "fsync: p99",
+    ] {
         ensure!(report.contains(line), "{report}");
     }
     ensure!(!machine.data("").exists(), "doctor created the data directory");
@@ -42,8 +53,10 @@ pub fn doctor(host: &Host) -> Result<()> {
     machine.fails("doctor", "4790/udp (vxlan) is in use")?;
     machine.shell("ip link delete other")?;
 
-    let listen = "import signal, socket; listener = socket.create_server(('', 2380)); signal.pause()";
-    let pid = machine.shell(&format!("/usr/bin/python3 -c \"{listen}\" > /dev/null 2>&1 & printf $!"))?;
+    let listen =
+        "import signal, socket; listener = socket.create_server(('', 2380)); signal.pause()";
+    let pid =
+        machine.shell(&format!("/usr/bin/python3 -c \"{listen}\" > /dev/null 2>&1 & printf $!"))?;
     wait("doctor names the port's owner", || machine.fails("doctor", &format!("(PID {pid})")))?;
     machine.kontiki("doctor --role agent")?;
     machine.shell(&format!("kill {pid}"))?;

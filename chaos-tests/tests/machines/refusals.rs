@@ -34,7 +34,10 @@ pub fn refused_joins(host: &Host) -> Result<()> {
     newcomer.shell(&format!("echo {} unlisted.test > /etc/hosts", server.address))?;
 
     for (command, cause) in [
-        (format!("agent --join {url} --token-file /run/none"), "--token-file /run/none: No such file"),
+        (
+            format!("agent --join {url} --token-file /run/none"),
+            "--token-file /run/none: No such file",
+        ),
         (with_token("agent", "secret"), "not a join token"),
         (with_token("agent", &other_ca), "the token is for another cluster"),
         (with_token("agent", &wrong_secret), "the token is wrong or was deleted"),
@@ -44,17 +47,35 @@ pub fn refused_joins(host: &Host) -> Result<()> {
         (format!("{join_agent} --node-name agent"), "the name agent belongs to another machine"),
         (format!("{join_agent} --node-name server"), "the name server belongs to another machine"),
         (format!("{join_agent} --node-ip {}", server.address), "belongs to the cluster's servers"),
-        (format!("{join_server} --node-name server"), "the name server belongs to the server at 192.0.2.1"),
-        (format!("{join_server} --cluster-domain corp"), "--cluster-domain is corp, but the cluster was created with"),
+        (
+            format!("{join_server} --node-name server"),
+            "the name server belongs to the server at 192.0.2.1",
+        ),
+        (
+            format!("{join_server} --cluster-domain corp"),
+            "--cluster-domain is corp, but the cluster was created with",
+        ),
         (format!("{join_server} --node-labels a"), "--node-labels \"a\": expected KEY=VALUE"),
-        (format!("{join_server} --disable-agent --node-labels a=b"), "--node-labels has no effect with --disable-agent"),
-        (join_agent.replace(&server.address, "unlisted.test"), "start it with --tls-san unlisted.test"),
+        (
+            format!("{join_server} --disable-agent --node-labels a=b"),
+            "--node-labels has no effect with --disable-agent",
+        ),
+        (
+            join_agent.replace(&server.address, "unlisted.test"),
+            "start it with --tls-san unlisted.test",
+        ),
         (join_agent.replace(":6443", ":6444"), "cannot reach the server: Connection refused"),
     ] {
         newcomer.fails(&command, cause)?;
     }
-    ensure!(!newcomer.data("server/pki").exists() && !newcomer.data("agent/pki").exists(), "a rejected machine received keys");
-    server.fails("server --cluster-init", "another kontiki process is using /var/lib/kontiki/server")?;
+    ensure!(
+        !newcomer.data("server/pki").exists() && !newcomer.data("agent/pki").exists(),
+        "a rejected machine received keys"
+    );
+    server.fails(
+        "server --cluster-init",
+        "another kontiki process is using /var/lib/kontiki/server",
+    )?;
     server.fails(
         "server --cluster-init --data-dir /run/other --write-kubeconfig /run/other.kubeconfig",
         "cannot listen on:\n  - 0.0.0.0:6443 (API)",
@@ -62,18 +83,24 @@ pub fn refused_joins(host: &Host) -> Result<()> {
 
     // A firewall keeps the leader from reaching the new member.
     newcomer.shell("iptables -A INPUT -p tcp --dport 2380 -j REJECT")?;
-    newcomer
-        .fails(&format!("{join_server} --disable-agent"), "the cluster's leader cannot reach this server at 192.0.2.3:2380")?;
+    newcomer.fails(
+        &format!("{join_server} --disable-agent"),
+        "the cluster's leader cannot reach this server at 192.0.2.3:2380",
+    )?;
     let members = rows(&server, "member list")?;
     ensure!(members.len() == 1, "{members:?}");
     newcomer.shell("iptables -F INPUT")?;
     newcomer.start(&format!("{join_server} --disable-agent"))?;
     wait_healthy(&server, 2, 2)?;
 
-    // A client that trusts the cluster's CA must not accept a node's certificate as an API server certificate.
+    // A client that trusts the cluster's CA must not accept a node's certificate as an API server
+    // certificate.
     let as_server = format!("--server=https://{}:10250", agent.address);
-    let error =
-        server.kubectl()?.run(&["get", "--raw", "/healthz", &as_server]).err().context("a node's certificate is trusted")?;
+    let error = server
+        .kubectl()?
+        .run(&["get", "--raw", "/healthz", &as_server])
+        .err()
+        .context("a node's certificate is trusted")?;
     ensure!(error.to_string().contains("signed by unknown authority"), "{error}");
 
     agent.stop(Signal::SIGTERM)?;
@@ -84,7 +111,8 @@ pub fn refused_joins(host: &Host) -> Result<()> {
     }
     // The rate limiter refills over time, so exhausting it may take more attempts.
     wait("guessing is rate-limited", || {
-        guesser.fails(&with_token("agent", &wrong_secret), "too many failed attempts from 192.0.2.4")
+        guesser
+            .fails(&with_token("agent", &wrong_secret), "too many failed attempts from 192.0.2.4")
     })?;
     guesser.power_off()
 }

@@ -1,4 +1,5 @@
-//! `kontiki scheduler` and `kontiki controllers` on machines of their own. The workload is a plain process.
+//! `kontiki scheduler` and `kontiki controllers` on machines of their own. The workload is a plain
+//! process.
 
 use std::{fs, process::Command};
 
@@ -10,10 +11,11 @@ use super::init;
 use crate::wait;
 
 const EXAMPLE: &str = include_str!("../../../examples/process.yaml");
-const SERVER: &str = "--disable-scheduler --disable-controllers --enable-process-runtime --process-hidden-paths /etc/private";
-/// Makes the server resemble a systemd machine, with a symlinked resolv.conf and a separate /opt mount.
-const PREPARE: &str =
-    "mkdir -p /run/resolve /etc/private; mv /etc/resolv.conf /run/resolve; ln -s ../run/resolve/resolv.conf /etc
+const SERVER: &str = "--disable-scheduler --disable-controllers --enable-process-runtime \
+                      --process-hidden-paths /etc/private";
+/// Makes the server resemble a systemd machine, with a symlinked resolv.conf and a separate /opt
+/// mount.
+const PREPARE: &str = "mkdir -p /run/resolve /etc/private; mv /etc/resolv.conf /run/resolve; ln -s ../run/resolve/resolv.conf /etc
     mount -t tmpfs tmpfs /opt; echo mounted > /opt/note";
 const INSPECT: &str = "cat /opt/note; grep -q svc /etc/resolv.conf
     for hidden in /etc/kontiki /etc/private /var/lib/kontiki /var/lib/kubelet /run/kontiki; do test ! -e $hidden; done";
@@ -23,31 +25,52 @@ pub fn scheduler_and_controllers(host: &Host) -> Result<()> {
     let mut controllers = Machine::new(host, "controllers", 12)?;
     let mut scheduler = Machine::new(host, "scheduler", 13)?;
     server.shell(PREPARE)?;
-    server.fails("server --cluster-init --disable-controllers --node-eviction-rate 1", "give it to `kontiki controllers`")?;
-    server.fails("server --cluster-init --process-hidden-paths /srv", "requires --enable-process-runtime")?;
+    server.fails(
+        "server --cluster-init --disable-controllers --node-eviction-rate 1",
+        "give it to `kontiki controllers`",
+    )?;
+    server.fails(
+        "server --cluster-init --process-hidden-paths /srv",
+        "requires --enable-process-runtime",
+    )?;
     scheduler.fails("scheduler --kubeconfig /missing", "/missing")?;
     init(&mut server, SERVER)?;
     let kubectl = server.kubectl()?;
     kubectl.run_with(&["apply", "-f", "-"], EXAMPLE)?;
 
-    // Start the controllers with the admin kubeconfig, because their own client certificate can only be signed once they are
-    // running.
+    // Start the controllers with the admin kubeconfig, because their own client certificate can
+    // only be signed once they are running.
     let kubeconfig = host.write("controllers.kubeconfig", fs::read(server.kubeconfig())?)?;
     let pki = server.data("server/pki").display().to_string();
-    let signing = format!("--cluster-signing-cert-file {pki}/ca.crt --cluster-signing-key-file {pki}/ca.key");
+    let signing =
+        format!("--cluster-signing-cert-file {pki}/ca.crt --cluster-signing-key-file {pki}/ca.key");
     let controllers_line = format!("controllers --kubeconfig {} {signing}", kubeconfig.display());
     controllers.start(&controllers_line)?;
     wait_for_holder(&kubectl, "kube-controller-manager", "controllers")?;
-    let user = |name: &str| host.write(&format!("{name}.kubeconfig"), server.kontiki(&format!("kubeconfig create {name}"))?);
+    let user = |name: &str| {
+        host.write(
+            &format!("{name}.kubeconfig"),
+            server.kontiki(&format!("kubeconfig create {name}"))?,
+        )
+    };
     fs::copy(user("system:kube-controller-manager")?, &kubeconfig)?;
     controllers.stop(Signal::SIGTERM)?;
     ensure!(holder(&kubectl, "kube-controller-manager")?.is_empty(), "the Lease was not released");
     controllers.start(&controllers_line)?;
-    scheduler.fails(&format!("scheduler --kubeconfig {}", user("nobody")?.display()), "cannot read the Lease")?;
-    ensure!(kubectl.get(&["lease", "-n", "kube-system", "kube-scheduler"]).is_err(), "the server runs a scheduler");
+    scheduler.fails(
+        &format!("scheduler --kubeconfig {}", user("nobody")?.display()),
+        "cannot read the Lease",
+    )?;
+    ensure!(
+        kubectl.get(&["lease", "-n", "kube-system", "kube-scheduler"]).is_err(),
+        "the server runs a scheduler"
+    );
 
     let kubeconfig = user("system:kube-scheduler")?;
-    scheduler.start(&format!("scheduler --kubeconfig {} --client-ca-file {pki}/ca.crt", kubeconfig.display()))?;
+    scheduler.start(&format!(
+        "scheduler --kubeconfig {} --client-ca-file {pki}/ca.crt",
+        kubeconfig.display()
+    ))?;
     kubectl
         .run(&["rollout", "status", "deployment/site", "--timeout=120s"])
         .with_context(|| controllers.log() + &scheduler.log())?;
@@ -57,7 +80,8 @@ pub fn scheduler_and_controllers(host: &Host) -> Result<()> {
 
     // A server with its own scheduler competes for the same Lease, and takes it over.
     server.stop(Signal::SIGTERM)?;
-    server.start(&format!("server --cluster-init {}", SERVER.replace("--disable-scheduler", "")))?;
+    server
+        .start(&format!("server --cluster-init {}", SERVER.replace("--disable-scheduler", "")))?;
     scheduler.stop(Signal::SIGTERM)?;
     wait_for_holder(&kubectl, "kube-scheduler", "server")?;
     kubectl.run(&["scale", "deployment/site", "--replicas=1"])?;
@@ -68,11 +92,25 @@ pub fn scheduler_and_controllers(host: &Host) -> Result<()> {
     })
 }
 
-fn endpoints(kubectl: &Kubectl, controllers: &Machine<'_>, scheduler: &Machine<'_>, pki: &str) -> Result<()> {
+fn endpoints(
+    kubectl: &Kubectl,
+    controllers: &Machine<'_>,
+    scheduler: &Machine<'_>,
+    pki: &str,
+) -> Result<()> {
     let expect = |server: &str, path: &str, credentials: &str, expected: &str| {
         let mut command = Command::new(&kubectl.program);
-        command.args(["--kubeconfig=/dev/null", "--insecure-skip-tls-verify", "--server", server, "get", "--raw", path]);
-        let output = text(&command.args(credentials.split(' ')).output()?).unwrap_or_else(|error| error.to_string());
+        command.args([
+            "--kubeconfig=/dev/null",
+            "--insecure-skip-tls-verify",
+            "--server",
+            server,
+            "get",
+            "--raw",
+            path,
+        ]);
+        let output = text(&command.args(credentials.split(' ')).output()?)
+            .unwrap_or_else(|error| error.to_string());
         ensure!(output.contains(expected), "{server}{path}: {output}");
         Ok(())
     };
@@ -92,13 +130,23 @@ fn endpoints(kubectl: &Kubectl, controllers: &Machine<'_>, scheduler: &Machine<'
         "--serviceaccount=default:default",
     ])?;
     expect(&controllers, "/metrics", &token, "workqueue_adds_total")?;
-    let certificate =
-        format!("--client-certificate={pki}/apiserver-kubelet-client.pem --client-key={pki}/apiserver-kubelet-client.pem");
+    let certificate = format!(
+        "--client-certificate={pki}/apiserver-kubelet-client.pem \
+         --client-key={pki}/apiserver-kubelet-client.pem"
+    );
     expect(&scheduler, "/metrics", &certificate, "scheduler_schedule_attempts_total")
 }
 
 fn holder(kubectl: &Kubectl, lease: &str) -> Result<String> {
-    kubectl.run(&["get", "lease", "-n", "kube-system", lease, "-o", "jsonpath={.spec.holderIdentity}"])
+    kubectl.run(&[
+        "get",
+        "lease",
+        "-n",
+        "kube-system",
+        lease,
+        "-o",
+        "jsonpath={.spec.holderIdentity}",
+    ])
 }
 
 fn wait_for_holder(kubectl: &Kubectl, lease: &str, machine: &str) -> Result<()> {

@@ -22,7 +22,10 @@ fn addresses(host: &Host, node: &str) -> Result<String> {
 
 fn changes(host: &Host) -> Result<()> {
     let mut pair = Pair::boot(host)?.start("", "")?;
-    pair.agent.shell("ip address flush eth0; ip address add 192.0.2.22/24 dev eth0; ip route add default via 192.0.2.254")?;
+    pair.agent.shell(
+        "ip address flush eth0; ip address add 192.0.2.22/24 dev eth0; ip route add default via \
+         192.0.2.254",
+    )?;
     wait("the Node has the new address", || contains(&addresses(host, "agent")?, "192.0.2.22"))?;
     pair.check_traffic()?;
     ensure!(run(host, "get pod agent -o jsonpath={..restartCount}")? == "0");
@@ -31,30 +34,58 @@ fn changes(host: &Host) -> Result<()> {
     run(host, "delete node agent")?;
     apply(
         host,
-        &[object("v1", "Node", "agent", json!({ "spec": { "podCIDR": "10.244.9.0/24", "podCIDRs": ["10.244.9.0/24"] } }))],
+        &[object(
+            "v1",
+            "Node",
+            "agent",
+            json!({ "spec": { "podCIDR": "10.244.9.0/24", "podCIDRs": ["10.244.9.0/24"] } }),
+        )],
     )?;
-    pair.agent.start(&format!("agent --join {} --token {}", pair.server.url(), pair.server.kontiki("token create")?.trim()))?;
+    pair.agent.start(&format!(
+        "agent --join {} --token {}",
+        pair.server.url(),
+        pair.server.kontiki("token create")?.trim()
+    ))?;
     wait("the pod has a new sandbox", || contains(&pair.pod_address("agent")?, "10.244.9."))?;
     pair.agent.shell("test -e /var/log/terminated; ! ip address | grep '10.244.[0-8]'")?;
     pair.check_traffic()
 }
 
 fn external(host: &Host) -> Result<()> {
-    let mut pair = Pair::boot(host)?.start("--node-external-ip 203.0.113.1", "--cloud-provider external")?;
-    contains(&run(host, "get node agent -o jsonpath={.spec.taints}")?, "node.cloudprovider.kubernetes.io/uninitialized")?;
+    let mut pair =
+        Pair::boot(host)?.start("--node-external-ip 203.0.113.1", "--cloud-provider external")?;
+    contains(
+        &run(host, "get node agent -o jsonpath={.spec.taints}")?,
+        "node.cloudprovider.kubernetes.io/uninitialized",
+    )?;
     let assigned = json!({ "status": { "addresses": [
         { "type": "InternalIP", "address": "192.0.2.2" },
         { "type": "ExternalIP", "address": "203.0.113.2" },
         { "type": "Hostname", "address": "cloud-name" },
     ] } });
     pair.agent.stop(Signal::SIGTERM)?;
-    host.kubectl()?.run(&["patch", "node", "agent", "--subresource=status", "--type=merge", "-p", &assigned.to_string()])?;
+    host.kubectl()?.run(&[
+        "patch",
+        "node",
+        "agent",
+        "--subresource=status",
+        "--type=merge",
+        "-p",
+        &assigned.to_string(),
+    ])?;
     pair.agent.start(&format!("{} --cloud-provider external --port 10251", pair.join))?;
-    run(host, "wait node/agent --for=jsonpath={.status.daemonEndpoints.kubeletEndpoint.Port}=10251 --timeout=2m")?;
+    run(
+        host,
+        "wait node/agent --for=jsonpath={.status.daemonEndpoints.kubeletEndpoint.Port}=10251 \
+         --timeout=2m",
+    )?;
     contains(&addresses(host, "agent")?, "203.0.113.2 cloud-name")?;
 
-    let ingress = || run(host, "get service agent -o jsonpath={.status.loadBalancer.ingress[*].ip}");
-    wait("the Service has the external addresses", || contains(&ingress()?, "203.0.113.2 203.0.113.1"))?;
+    let ingress =
+        || run(host, "get service agent -o jsonpath={.status.loadBalancer.ingress[*].ip}");
+    wait("the Service has the external addresses", || {
+        contains(&ingress()?, "203.0.113.2 203.0.113.1")
+    })?;
     on_router(
         "ip route add 203.0.113.1 dev lan
          nft 'table ip cloud { chain out { type nat hook output priority 0; ip daddr 203.0.113.1 dnat to 192.0.2.1; }; }'",

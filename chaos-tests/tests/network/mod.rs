@@ -1,4 +1,5 @@
-//! The pod network and the service proxy on joined machines, across network topologies and configuration changes.
+//! The pod network and the service proxy on joined machines, across network topologies and
+//! configuration changes.
 
 mod addresses;
 mod modes;
@@ -23,12 +24,14 @@ use crate::{
     wait,
 };
 
-/// A script that serves the two files that [`Pair::fetch`] downloads, and creates a marker file on the node on SIGTERM.
-const WEB: &str = "mkdir /www; echo >/www/small; dd if=/dev/zero of=/www/large bs=1000 count=200; httpd -h /www; \
-                   trap 'touch /node/terminated; exit' TERM; sleep 86400 & wait";
+/// A script that serves the two files that [`Pair::fetch`] downloads, and creates a marker file on
+/// the node on SIGTERM.
+const WEB: &str = "mkdir /www; echo >/www/small; dd if=/dev/zero of=/www/large bs=1000 count=200; \
+                   httpd -h /www; trap 'touch /node/terminated; exit' TERM; sleep 86400 & wait";
 
 pub fn cases() -> Vec<Case> {
-    let modules = [("addresses", addresses::TESTS), ("modes", modes::TESTS), ("rules", rules::TESTS)];
+    let modules =
+        [("addresses", addresses::TESTS), ("modes", modes::TESTS), ("rules", rules::TESTS)];
     suites::from_modules(&modules).into_iter().chain(topologies::cases()).collect()
 }
 
@@ -39,8 +42,10 @@ fn on_router(script: &str) -> Result<String> {
 
 /// Makes the switch drop matching packets, replacing any previous drop rule.
 pub fn drop_packets(matching: &str) -> Result<()> {
-    let chain = format!("chain ports {{ type filter hook prerouting priority 0; {matching} drop; }}");
-    on_router(&format!("nft flush ruleset bridge; nft 'table bridge switch {{ {chain}; }}'")).map(drop)
+    let chain =
+        format!("chain ports {{ type filter hook prerouting priority 0; {matching} drop; }}");
+    on_router(&format!("nft flush ruleset bridge; nft 'table bridge switch {{ {chain}; }}'"))
+        .map(drop)
 }
 
 /// Two nodes, each with a pod and a Service named after the node.
@@ -53,26 +58,36 @@ struct Pair<'a> {
 
 impl<'a> Pair<'a> {
     fn boot(host: &'a Host) -> Result<Self> {
-        Ok(Self { host, server: Machine::new(host, "server", 1)?, agent: Machine::new(host, "agent", 2)?, join: String::new() })
+        Ok(Self {
+            host,
+            server: Machine::new(host, "server", 1)?,
+            agent: Machine::new(host, "agent", 2)?,
+            join: String::new(),
+        })
     }
 
     fn start(mut self, server_flags: &str, agent_flags: &str) -> Result<Self> {
         self.join = init(&mut self.server, server_flags)?.1;
         self.agent.start(&format!("{} {agent_flags}", self.join))?;
         connect(self.host, &self.server)?;
-        wait("the nodes are Ready", || run(self.host, "wait --for=condition=Ready node/server node/agent"))?;
+        wait("the nodes are Ready", || {
+            run(self.host, "wait --for=condition=Ready node/server node/agent")
+        })?;
         for machine in [&self.server, &self.agent] {
             import(self.host, machine)?;
             let name = machine.name.as_str();
             let mut pod = workload("Pod", name, &json!({}))["spec"]["template"].take();
             pod["spec"]["nodeName"] = name.into();
-            pod["spec"]["volumes"] = json!([{ "name": "node", "hostPath": { "path": "/var/log" } }]);
+            pod["spec"]["volumes"] =
+                json!([{ "name": "node", "hostPath": { "path": "/var/log" } }]);
             let container = &mut pod["spec"]["containers"][0];
             container["command"] = json!(["sh", "-c", WEB]);
             container["ports"] = json!([{ "containerPort": 80, "hostPort": 8080 }]);
             container["volumeMounts"] = json!([{ "name": "node", "mountPath": "/node" }]);
             let kind = if name == "agent" { "LoadBalancer" } else { "ClusterIP" };
-            let service = json!({ "spec": { "type": kind, "selector": { "app": name }, "ports": [{ "port": 80 }] } });
+            let service = json!({
+                "spec": { "type": kind, "selector": { "app": name }, "ports": [{ "port": 80 }] },
+            });
             let objects = [object("v1", "Pod", name, pod), object("v1", "Service", name, service)];
             wait("the pod is created", || apply(self.host, &objects))?;
         }
@@ -91,18 +106,26 @@ impl<'a> Pair<'a> {
 
     /// Fetches a small and a large file from inside a pod.
     fn fetch(&self, pod: &str, target: &str) -> Result<()> {
-        let files = run(self.host, &format!("exec {pod} -- timeout 3 wget -qO- http://{target}/small http://{target}/large"))?;
+        let files = run(
+            self.host,
+            &format!(
+                "exec {pod} -- timeout 3 wget -qO- http://{target}/small http://{target}/large"
+            ),
+        )?;
         ensure!(files.len() == 200_001, "{pod} received {} bytes from {target}", files.len());
         Ok(())
     }
 
-    /// Waits until small and large transfers succeed from pods and nodes to the other node's pod, and from outside through the
-    /// LoadBalancer.
+    /// Waits until small and large transfers succeed from pods and nodes to the other node's pod,
+    /// and from outside through the LoadBalancer.
     fn check_traffic(&self) -> Result<()> {
         for (from, to) in [(&self.server, "agent"), (&self.agent, "server")] {
-            wait(&format!("a pod reaches pod {to}"), || self.fetch(&from.name, &self.pod_address(to)?))?;
+            wait(&format!("a pod reaches pod {to}"), || {
+                self.fetch(&from.name, &self.pod_address(to)?)
+            })?;
             wait(&format!("a pod reaches Service {to}"), || self.fetch(&from.name, to))?;
-            let service = run(self.host, &format!("get service {to} -o jsonpath={{.spec.clusterIP}}"))?;
+            let service =
+                run(self.host, &format!("get service {to} -o jsonpath={{.spec.clusterIP}}"))?;
             wait(&format!("a node reaches Service {to}"), || from.shell(&curl(&service)))?;
         }
         wait("the LoadBalancer responds", || on_router(&curl(&self.server.address))).map(drop)
@@ -120,5 +143,8 @@ impl<'a> Pair<'a> {
 /// Returns a curl command whose request and response both span several packets.
 fn curl(target: &str) -> String {
     let headers = format!("-H 'a: {:0900}' ", 0).repeat(4);
-    format!("curl --noproxy '*' --fail --silent --show-error --max-time 3 -o /dev/null {headers} http://{target}/large")
+    format!(
+        "curl --noproxy '*' --fail --silent --show-error --max-time 3 -o /dev/null {headers} \
+         http://{target}/large"
+    )
 }

@@ -19,28 +19,37 @@ const FLAT: Topology = Topology { name: "flat", router: "", server: "", agent: "
 const ROUTED: Topology = Topology {
     name: "routed",
     router: "ip address add 198.51.100.254/24 dev lan",
-    agent: "ip address flush eth0; ip address add 198.51.100.2/24 dev eth0; ip route add default via 198.51.100.254",
+    agent: "ip address flush eth0; ip address add 198.51.100.2/24 dev eth0; ip route add default \
+            via 198.51.100.254",
     ..FLAT
 };
-const FORWARDING: &str =
-    "cd /proc/sys/net/ipv4; echo 1 >ip_forward; echo 0 >conf/all/send_redirects; echo 0 >conf/lan/send_redirects";
+const FORWARDING: &str = "cd /proc/sys/net/ipv4; echo 1 >ip_forward; echo 0 \
+                          >conf/all/send_redirects; echo 0 >conf/lan/send_redirects";
 
 const TOPOLOGIES: &[Topology] = &[
     FLAT,
-    Topology { name: "address_checking", dropped: Some("ip saddr != 192.0.2.0/24 drop; ip daddr != 192.0.2.0/24"), ..FLAT },
+    Topology {
+        name: "address_checking",
+        dropped: Some("ip saddr != 192.0.2.0/24 drop; ip daddr != 192.0.2.0/24"),
+        ..FLAT
+    },
     ROUTED,
     Topology {
         name: "host_prefixes",
-        server: "ip address flush eth0; ip address add 192.0.2.1/32 dev eth0; ip route add default via 192.0.2.254 dev eth0 onlink",
-        agent: "ip address flush eth0; ip address add 192.0.2.2/32 dev eth0; ip route add default via 192.0.2.254 dev eth0 onlink",
+        server: "ip address flush eth0; ip address add 192.0.2.1/32 dev eth0; ip route add \
+                 default via 192.0.2.254 dev eth0 onlink",
+        agent: "ip address flush eth0; ip address add 192.0.2.2/32 dev eth0; ip route add default \
+                via 192.0.2.254 dev eth0 onlink",
         ..FLAT
     },
     // Asymmetric: the agent is on-link for the server, but reaches the server through the router.
     Topology {
         name: "several_interfaces",
-        router: "ip address add 198.51.100.254/24 dev lan; server=$(ip link | grep -om1 'port[0-9]*')
+        router:
+            "ip address add 198.51.100.254/24 dev lan; server=$(ip link | grep -om1 'port[0-9]*')
                  ip link add second up master lan type veth peer name eth1 netns ${server#port}",
-        server: "echo 2 >/proc/sys/net/ipv4/conf/all/rp_filter; ip address add 198.51.100.1/24 dev eth1; ip link set eth1 up",
+        server: "echo 2 >/proc/sys/net/ipv4/conf/all/rp_filter; ip address add 198.51.100.1/24 \
+                 dev eth1; ip link set eth1 up",
         ..ROUTED
     },
     Topology {
@@ -54,7 +63,9 @@ const TOPOLOGIES: &[Topology] = &[
 ];
 
 pub fn cases() -> impl Iterator<Item = Case> {
-    TOPOLOGIES.iter().map(|topology| Case::new(format!("topologies::{}", topology.name), move |host| check(host, topology)))
+    TOPOLOGIES.iter().map(|topology| {
+        Case::new(format!("topologies::{}", topology.name), move |host| check(host, topology))
+    })
 }
 
 fn check(host: &Host, topology: &Topology) -> Result<()> {

@@ -1,8 +1,9 @@
-//! A PostgreSQL client that inserts rows without pause and records which ones the server acknowledged.
+//! A PostgreSQL client that inserts rows without pause and records which ones the server
+//! acknowledged.
 //!
-//! Each row goes into two tables. `durable_rows` shows what a second server or a lost volume destroys. `volatile_rows` also shows
-//! a kill, because PostgreSQL empties an unlogged table unless it was shut down cleanly.
-//! <https://www.postgresql.org/docs/current/protocol-flow.html>
+//! Each row goes into two tables. `durable_rows` shows what a second server or a lost volume
+//! destroys. `volatile_rows` also shows a kill, because PostgreSQL empties an unlogged table unless
+//! it was shut down cleanly. <https://www.postgresql.org/docs/current/protocol-flow.html>
 
 use std::{
     collections::BTreeSet,
@@ -21,8 +22,8 @@ use parking_lot::Mutex;
 use crate::wait;
 
 const TABLES: [&str; 2] = ["durable_rows", "volatile_rows"];
-const SCHEMA: &str =
-    "create table if not exists durable_rows (id bigint); create unlogged table if not exists volatile_rows (id bigint)";
+const SCHEMA: &str = "create table if not exists durable_rows (id bigint); create unlogged table \
+                      if not exists volatile_rows (id bigint)";
 /// Protocol version 3.0, and the parameters of the session.
 const STARTUP: &[u8] = b"\0\x03\0\0user\0postgres\0\0";
 /// Timeout of a connection attempt and of a response.
@@ -63,7 +64,9 @@ impl Connection {
             self.0.read_exact(&mut body)?;
             match kind {
                 // The value follows the number of columns and its own length.
-                b'D' => rows.push(String::from_utf8(body.get(6..).context("a short row")?.to_vec())?),
+                b'D' => {
+                    rows.push(String::from_utf8(body.get(6..).context("a short row")?.to_vec())?)
+                }
                 b'E' => bail!("PostgreSQL: {}", String::from_utf8_lossy(&body).replace('\0', " ")),
                 b'Z' => return Ok(rows),
                 _ => {}
@@ -96,7 +99,9 @@ impl Client {
         std::thread::spawn(move || {
             let mut connection = None;
             // An ID is never repeated, because an insert that failed may have been committed.
-            for id in (1..).take_while(|_| dropped.recv_timeout(PACE) == Err(RecvTimeoutError::Timeout)) {
+            for id in
+                (1..).take_while(|_| dropped.recv_timeout(PACE) == Err(RecvTimeoutError::Timeout))
+            {
                 match insert(connection.take(), address, id) {
                     Ok(open) => {
                         connection = Some(open);
@@ -114,7 +119,11 @@ impl Client {
         let before = self.history.lock().acknowledged.len();
         wait("the database acknowledges rows", || {
             let history = self.history.lock();
-            ensure!(history.acknowledged.len() >= before + BATCH, "the last error: {}", history.last_error);
+            ensure!(
+                history.acknowledged.len() >= before + BATCH,
+                "the last error: {}",
+                history.last_error
+            );
             Ok(())
         })
     }
@@ -124,10 +133,16 @@ impl Client {
         self.wait_for_writes()?;
         let acknowledged = self.history.lock().acknowledged.clone();
         for table in TABLES {
-            let rows = wait("the rows are read", || Connection::open(self.address)?.query(&format!("select id from {table}")))?;
+            let rows = wait("the rows are read", || {
+                Connection::open(self.address)?.query(&format!("select id from {table}"))
+            })?;
             let stored = rows.iter().map(|id| id.parse()).collect::<Result<BTreeSet<u64>, _>>()?;
             let lost = acknowledged.difference(&stored).count();
-            ensure!(lost == 0, "the table {table} has lost {lost} of {} acknowledged rows", acknowledged.len());
+            ensure!(
+                lost == 0,
+                "the table {table} has lost {lost} of {} acknowledged rows",
+                acknowledged.len()
+            );
         }
         Ok(())
     }
@@ -143,6 +158,7 @@ fn insert(connection: Option<Connection>, address: SocketAddr, id: u64) -> Resul
             opened
         }
     };
-    connection.query(&TABLES.map(|table| format!("insert into {table} values ({id});")).concat())?;
+    connection
+        .query(&TABLES.map(|table| format!("insert into {table} values ({id});")).concat())?;
     Ok(connection)
 }

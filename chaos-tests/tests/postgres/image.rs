@@ -30,19 +30,36 @@ pub fn write_archive(host: &Host) -> Result<PathBuf> {
     }
 
     let mut layer = Builder::new(Vec::new());
-    layer.append_data(&mut header(EntryType::Directory, 0), VOLUME.trim_start_matches('/'), io::empty())?;
+    layer.append_data(
+        &mut header(EntryType::Directory, 0),
+        VOLUME.trim_start_matches('/'),
+        io::empty(),
+    )?;
     let layer = layer.into_inner()?;
-    let mut config: Value = serde_json::from_slice(files.get("config.json").context("the image has no configuration")?)?;
+    let mut config: Value = serde_json::from_slice(
+        files.get("config.json").context("the image has no configuration")?,
+    )?;
     config["config"]["Volumes"] = json!({ VOLUME: {} });
-    config["rootfs"]["diff_ids"].as_array_mut().context("the image has no layers")?.push(digest(&layer).into());
-    let manifest = json!([{ "Config": "config.json", "RepoTags": [IMAGE], "Layers": ["layer.tar", "volume.tar"] }]);
+    config["rootfs"]["diff_ids"]
+        .as_array_mut()
+        .context("the image has no layers")?
+        .push(digest(&layer).into());
+    let manifest = json!([{
+        "Config": "config.json",
+        "RepoTags": [IMAGE],
+        "Layers": ["layer.tar", "volume.tar"],
+    }]);
     files.insert("volume.tar".to_owned(), layer);
     files.insert("config.json".to_owned(), serde_json::to_vec(&config)?);
     files.insert("manifest.json".to_owned(), serde_json::to_vec(&manifest)?);
 
     let mut archive = Builder::new(Vec::new());
     for (name, contents) in files {
-        archive.append_data(&mut header(EntryType::Regular, contents.len()), name, contents.as_slice())?;
+        archive.append_data(
+            &mut header(EntryType::Regular, contents.len()),
+            name,
+            contents.as_slice(),
+        )?;
     }
     host.write("postgres.tar", archive.into_inner()?)
 }

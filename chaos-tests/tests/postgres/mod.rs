@@ -1,4 +1,5 @@
-//! A real PostgreSQL loses no acknowledged row through a partition, an orderly stop or a Compose restart.
+//! A real PostgreSQL loses no acknowledged row through a partition, an orderly stop or a Compose
+//! restart.
 //!
 //! `make test-postgres` and `make test-release` run these tests; `make test` does not.
 
@@ -38,8 +39,9 @@ const TESTS: &[(&str, Test)] = &[
 
 /// The database's node port, and its published port in Compose.
 const PORT: u16 = 30432;
-/// How long the database keeps accepting writes after its stop signal, as one with a long checkpoint does. It is long enough for
-/// a replacement to start meanwhile, and for a stop that ignores the grace period to kill it.
+/// How long the database keeps accepting writes after its stop signal, as one with a long
+/// checkpoint does. It is long enough for a replacement to start meanwhile, and for a stop that
+/// ignores the grace period to kill it.
 const SHUTDOWN_SECONDS: u32 = 25;
 const GRACE_SECONDS: u32 = 90;
 
@@ -75,7 +77,11 @@ fn database() -> [Value; 3] {
         "containers": [container],
         "volumes": [{ "name": "data", "persistentVolumeClaim": { "claimName": "data" } }],
     });
-    let service = json!({ "type": "NodePort", "selector": { "app": "db" }, "ports": [{ "port": 5432, "nodePort": PORT }] });
+    let service = json!({
+        "type": "NodePort",
+        "selector": { "app": "db" },
+        "ports": [{ "port": 5432, "nodePort": PORT }],
+    });
     [claim("data"), deployment, object("v1", "Service", "db", json!({ "spec": service }))]
 }
 
@@ -92,25 +98,32 @@ fn start_database(host: &Host) -> Result<Client> {
 
 /// The names of the database's pods that are not in a terminal phase.
 fn active_pods(host: &Host) -> Result<Vec<String>> {
-    let names = run(host, "get pods -l app=db --field-selector status.phase!=Failed,status.phase!=Succeeded -o name")?;
+    let names = run(
+        host,
+        "get pods -l app=db --field-selector status.phase!=Failed,status.phase!=Succeeded -o name",
+    )?;
     Ok(names.lines().map(str::to_owned).collect())
 }
 
 fn partition_with_eviction(host: &Host) -> Result<()> {
     let mut up = host.command(&["up", "--servers=1", "--agents=1"]);
     // These only shorten the 350 s until the eviction.
-    up.env("KONTIKI_NODE_MONITOR_GRACE_PERIOD_SECONDS", "20").env("KONTIKI_DEFAULT_UNREACHABLE_TOLERATION_SECONDS", "2");
+    up.env("KONTIKI_NODE_MONITOR_GRACE_PERIOD_SECONDS", "20")
+        .env("KONTIKI_DEFAULT_UNREACHABLE_TOLERATION_SECONDS", "2");
     text(&up.output()?)?;
     let client = start_database(host)?;
     let evicted = active_pods(host)?.pop().context("no pod")?;
 
     run(host, "node isolate agent-1")?;
-    wait("the evicted pod has a replacement", || (active_pods(host)?.len() == 2).then_some(()).context("it has none"))?;
+    wait("the evicted pod has a replacement", || {
+        (active_pods(host)?.len() == 2).then_some(()).context("it has none")
+    })?;
     run(host, "node rejoin agent-1")?;
     run(host, &format!("wait {evicted} --for=delete --timeout=3m"))?;
     client.verify()?;
 
-    // A server that ran beside another keeps its rows in memory. The damage shows when it next reads its files.
+    // A server that ran beside another keeps its rows in memory. The damage shows when it next
+    // reads its files.
     run(host, "delete pods -l app=db")?;
     client.verify().context("after a restart")
 }
@@ -139,15 +152,20 @@ fn upgrade_by_up(host: &Host) -> Result<()> {
     wait("the copy can be executed", || Ok(Command::new(&previous).arg("--version").output()?))?;
     text(&host.command_of(&previous, &["up", "--servers=1", "--agents=1"]).output()?)?;
     let client = start_database(host)?;
-    let started = || run(host, "exec deployment/db -- psql -h /tmp -Atc select(pg_postmaster_start_time())");
+    let started =
+        || run(host, "exec deployment/db -- psql -h /tmp -Atc select(pg_postmaster_start_time())");
     let before = started()?;
     run(host, "up")?;
     client.verify()?;
-    ensure!(wait("the database responds", started)? != before, "the upgrade did not restart the database");
+    ensure!(
+        wait("the database responds", started)? != before,
+        "the upgrade did not restart the database"
+    );
     Ok(())
 }
 
-/// Gives a machine the configuration of an installed server, and a `systemctl` for which that server's unit is inactive.
+/// Gives a machine the configuration of an installed server, and a `systemctl` for which that
+/// server's unit is inactive.
 const INSTALLED: &str = r#"
     printf 'cluster-init: true\ncgroup-root: %s\n' "$KONTIKI_CGROUP_ROOT" >/etc/kontiki/server.yaml
     mkdir -p /run/systemd/system /run/bin
@@ -158,15 +176,22 @@ fn uninstall(host: &Host) -> Result<()> {
     init(&mut machine, "")?;
     wait_healthy(&machine, 1, 1)?;
     connect(host, &machine)?;
-    machine.kontiki(&format!("image import --data-dir /var/lib/kontiki/agent {}", image::write_archive(host)?.display()))?;
+    machine.kontiki(&format!(
+        "image import --data-dir /var/lib/kontiki/agent {}",
+        image::write_archive(host)?.display()
+    ))?;
     wait("the API accepts the database", || apply(host, &database()))?;
     let client = Client::start(&format!("{}:{PORT}", machine.address))?;
 
-    // The machine has no systemd, so the test stops the service as `systemctl stop` would. The containers keep running.
+    // The machine has no systemd, so the test stops the service as `systemctl stop` would. The
+    // containers keep running.
     machine.stop(Signal::SIGTERM)?;
     client.wait_for_writes()?;
     machine.shell(INSTALLED)?;
-    machine.shell(&format!("PATH=/run/bin:$PATH {} uninstall; rm -r /run/systemd", machine.binary.display()))?;
+    machine.shell(&format!(
+        "PATH=/run/bin:$PATH {} uninstall; rm -r /run/systemd",
+        machine.binary.display()
+    ))?;
     ensure!(machine.shell("pgrep -x postgres || true")?.is_empty(), "the database still runs");
     machine.start("server --cluster-init")?;
     client.verify()
@@ -181,13 +206,23 @@ fn compose_restarts(host: &Host) -> Result<()> {
             "command": ["sh", "-c", script(0).replace('$', "$$")],
             "environment": { "REVISION": revision },
             "ports": [format!("{PORT}:5432")],
-            "healthcheck": { "test": "test ! -e /tmp/unhealthy", "interval": "1s", "timeout": "30s", "retries": 1 },
+            "healthcheck": {
+                "test": "test ! -e /tmp/unhealthy",
+                "interval": "1s",
+                "timeout": "30s",
+                "retries": 1,
+            },
             "stop_grace_period": format!("{GRACE_SECONDS}s"),
         });
-        host.write("compose.yaml", json!({ "name": "shop", "services": { "db": service } }).to_string())?;
+        host.write(
+            "compose.yaml",
+            json!({ "name": "shop", "services": { "db": service } }).to_string(),
+        )?;
         run(host, "compose up")
     };
-    let exec = |script: &str| host.kontiki(&["exec", "-n", "shop", "deployment/db", "--", "sh", "-c", script]);
+    let exec = |script: &str| {
+        host.kontiki(&["exec", "-n", "shop", "deployment/db", "--", "sh", "-c", script])
+    };
     compose_up("first")?;
     let client = Client::start(&format!("127.0.0.1:{PORT}"))?;
 

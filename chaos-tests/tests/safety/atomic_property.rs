@@ -1,8 +1,8 @@
-//! A seeded property test of `apply --atomic` that varies the pre-existing objects, a second writer, the user's permissions and
-//! the point of failure. `SEED` replays one case.
+//! A seeded property test of `apply --atomic` that varies the pre-existing objects, a second
+//! writer, the user's permissions and the point of failure. `SEED` replays one case.
 //!
-//! After the failed apply, every pre-existing object and every write of the second writer is preserved, every other difference is
-//! reported, and a corrected manifest applies.
+//! After the failed apply, every pre-existing object and every write of the second writer is
+//! preserved, every other difference is reported, and a corrected manifest applies.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 use super::{atomic::Stuck, claim, contains, database, manifest, object, refused, run, workload};
 use crate::wait;
 
-pub const TESTS: &[(&str, Test)] = &[("undo_keeps_older_and_foreign_objects_for_any_seed", all_seeds)];
+pub const TESTS: &[(&str, Test)] =
+    &[("undo_keeps_older_and_foreign_objects_for_any_seed", all_seeds)];
 
 const SEEDS: u64 = 24;
 const KINDS: &str = "configmaps,services,deployments,statefulsets,pvc,pods";
@@ -56,9 +57,13 @@ fn all_seeds(host: &Host) -> Result<()> {
     for user in ["Admin", "Edit", "Blind", "NoDelete"] {
         host.write(user, run(host, &format!("kubeconfig create {user}"))?)?;
     }
-    let seeds = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).map_or(0..SEEDS, |seed| seed..seed + 1);
+    let seeds = std::env::var("SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok())
+        .map_or(0..SEEDS, |seed| seed..seed + 1);
     for seed in seeds {
-        let mut trial = Trial { host, namespace: format!("seed-{seed}"), random: StdRng::seed_from_u64(seed) };
+        let mut trial =
+            Trial { host, namespace: format!("seed-{seed}"), random: StdRng::seed_from_u64(seed) };
         trial.check().with_context(|| format!("SEED={seed}"))?;
     }
     Ok(())
@@ -70,9 +75,20 @@ fn application(release: &str) -> Vec<Value> {
     let mut set = database(&nowhere);
     set["spec"]["podManagementPolicy"] = "Parallel".into();
     set["spec"]["persistentVolumeClaimRetentionPolicy"] = json!({ "whenDeleted": "Delete" });
-    let service = object("v1", "Service", "web", json!({ "spec": { "selector": { "app": "web" }, "ports": [{ "port": 80 }] } }));
-    let map = object("v1", "ConfigMap", "settings", json!({ "data": { "release": release, release: "added" } }));
-    let mut objects = vec![map, service, claim("files"), workload("Deployment", "web", &nowhere), set];
+    let service = object(
+        "v1",
+        "Service",
+        "web",
+        json!({ "spec": { "selector": { "app": "web" }, "ports": [{ "port": 80 }] } }),
+    );
+    let map = object(
+        "v1",
+        "ConfigMap",
+        "settings",
+        json!({ "data": { "release": release, release: "added" } }),
+    );
+    let mut objects =
+        vec![map, service, claim("files"), workload("Deployment", "web", &nowhere), set];
     for object in &mut objects {
         object["metadata"]["labels"] = json!({ "release": release });
     }
@@ -86,36 +102,61 @@ fn key(object: &Value) -> String {
 /// The fields that an undo must restore.
 fn content(object: &Value) -> Value {
     let metadata = &object["metadata"];
-    json!([metadata["uid"], metadata["labels"]["release"], metadata["deletionTimestamp"], object["data"], object["spec"]])
+    json!([
+        metadata["uid"],
+        metadata["labels"]["release"],
+        metadata["deletionTimestamp"],
+        object["data"],
+        object["spec"]
+    ])
 }
 
 impl Trial<'_> {
     fn send(&self, command: &str, objects: &[Value]) -> Result<()> {
-        run(self.host, &format!("{command} -n {} -f {}", self.namespace, manifest(self.host, objects)?)).map(drop)
+        run(
+            self.host,
+            &format!("{command} -n {} -f {}", self.namespace, manifest(self.host, objects)?),
+        )
+        .map(drop)
     }
 
     fn state(&self) -> Result<State> {
-        let list: Value = serde_json::from_str(&run(self.host, &format!("get {KINDS} -n {} -o json", self.namespace))?)?;
-        Ok(list["items"].as_array().context("no list")?.iter().map(|object| (key(object), object.clone())).collect())
+        let list: Value = serde_json::from_str(&run(
+            self.host,
+            &format!("get {KINDS} -n {} -o json", self.namespace),
+        )?)?;
+        Ok(list["items"]
+            .as_array()
+            .context("no list")?
+            .iter()
+            .map(|object| (key(object), object.clone()))
+            .collect())
     }
 
     fn check(&mut self) -> Result<()> {
         let method = if self.random.random() { "--server-side" } else { "--validate=strict" };
-        let rights =
-            [Rights::Admin, Rights::Admin, Rights::Edit, Rights::Blind, Rights::NoDelete][self.random.random_range(0..5)];
+        let rights = [Rights::Admin, Rights::Admin, Rights::Edit, Rights::Blind, Rights::NoDelete]
+            [self.random.random_range(0..5)];
         let earlier = self.create_earlier(method)?;
         let flags = format!("{method} --kubeconfig {rights:?} -n {}", self.namespace);
         let mut objects = application("2");
         let (report, foreign) = if self.random.random_ratio(1, 3) {
             let invalid = object("v1", "LimitRange", "Invalid", json!({}));
             objects.insert(self.random.random_range(1..=objects.len()), invalid);
-            (refused(self.host, &format!("apply --atomic {flags} -f {}", manifest(self.host, &objects)?))?, Vec::new())
+            (
+                refused(
+                    self.host,
+                    &format!("apply --atomic {flags} -f {}", manifest(self.host, &objects)?),
+                )?,
+                Vec::new(),
+            )
         } else {
             let stuck = Stuck::start(self.host, &flags, &objects)?;
             let foreign = self.interfere()?;
             (stuck.interrupt()?, foreign)
         };
-        self.verify(&earlier, &foreign, &report).with_context(|| format!("{flags}, {foreign:?}:\n{report}"))?;
+        self.verify(&earlier, &foreign, &report)
+            .with_context(|| format!("{flags}, {foreign:?}:\n{report}"))?;
         if foreign.is_empty() && rights == Rights::Admin {
             contains(&report, "All changes were undone")?;
         }
@@ -125,20 +166,23 @@ impl Trial<'_> {
         Ok(())
     }
 
-    /// Creates an earlier release of some of the objects, and a claim that the StatefulSet would adopt.
+    /// Creates an earlier release of some of the objects, and a claim that the StatefulSet would
+    /// adopt.
     fn create_earlier(&mut self, method: &str) -> Result<State> {
         let mut objects = [vec![claim("data-db-0")], application("1")].concat();
         objects.retain(|_| self.random.random());
         objects.insert(0, object("v1", "Namespace", &self.namespace, json!({})));
         self.send(&format!("apply {method}"), &objects)?;
-        wait("the namespace has its ServiceAccount", || run(self.host, &format!("get sa default -n {}", self.namespace)))?;
+        wait("the namespace has its ServiceAccount", || {
+            run(self.host, &format!("get sa default -n {}", self.namespace))
+        })?;
         let mut state = self.state()?;
         state.retain(|name, _| objects.iter().any(|object| key(object) == *name));
         Ok(state)
     }
 
-    /// Acts as a second writer that labels some objects and creates dependents of others. Returns each written object's name and
-    /// the label that was set to `hotfix`.
+    /// Acts as a second writer that labels some objects and creates dependents of others. Returns
+    /// each written object's name and the label that was set to `hotfix`.
     fn interfere(&mut self) -> Result<Vec<(String, &'static str)>> {
         let state = self.state()?;
         let mut written = Vec::new();
@@ -156,13 +200,25 @@ impl Trial<'_> {
                     ])?;
                     written.push((name, label));
                 }
-                // Skip Services: as documented, deleting a Service may cascade to dependents that the user cannot list.
+                // Skip Services: as documented, deleting a Service may cascade to dependents that
+                // the user cannot list.
                 2 if !name.starts_with("service/") => {
                     let owner = &state[&name];
                     let metadata = &state[&name]["metadata"];
-                    let owner = json!({ "apiVersion": owner["apiVersion"], "kind": owner["kind"], "name": metadata["name"], "uid": metadata["uid"] });
-                    let metadata = json!({ "labels": { "team": "hotfix" }, "ownerReferences": [owner] });
-                    let dependent = object("v1", "ConfigMap", &name.replace('/', "-"), json!({ "metadata": metadata }));
+                    let owner = json!({
+                        "apiVersion": owner["apiVersion"],
+                        "kind": owner["kind"],
+                        "name": metadata["name"],
+                        "uid": metadata["uid"],
+                    });
+                    let metadata =
+                        json!({ "labels": { "team": "hotfix" }, "ownerReferences": [owner] });
+                    let dependent = object(
+                        "v1",
+                        "ConfigMap",
+                        &name.replace('/', "-"),
+                        json!({ "metadata": metadata }),
+                    );
                     written.push((key(&dependent), "team"));
                     self.send("create", &[dependent])?;
                 }
@@ -175,13 +231,23 @@ impl Trial<'_> {
     fn verify(&self, earlier: &State, foreign: &[(String, &str)], report: &str) -> Result<()> {
         let state = self.state()?;
         for name in earlier.keys().chain(foreign.iter().map(|(name, _)| name)) {
-            let metadata = &state.get(name).with_context(|| format!("{name} was deleted"))?["metadata"];
-            let has_owner = |owner: &Value| state.values().any(|object| object["metadata"]["uid"] == owner["uid"]);
-            let is_garbage = !metadata["ownerReferences"].as_array().into_iter().flatten().all(has_owner);
-            ensure!(metadata["deletionTimestamp"].is_null() && !is_garbage, "{name} is being deleted");
+            let metadata =
+                &state.get(name).with_context(|| format!("{name} was deleted"))?["metadata"];
+            let has_owner = |owner: &Value| {
+                state.values().any(|object| object["metadata"]["uid"] == owner["uid"])
+            };
+            let is_garbage =
+                !metadata["ownerReferences"].as_array().into_iter().flatten().all(has_owner);
+            ensure!(
+                metadata["deletionTimestamp"].is_null() && !is_garbage,
+                "{name} is being deleted"
+            );
         }
         for (name, label) in foreign {
-            ensure!(state[name]["metadata"]["labels"][label] == "hotfix", "the label {label} of {name} was overwritten");
+            ensure!(
+                state[name]["metadata"]["labels"][label] == "hotfix",
+                "the label {label} of {name} was overwritten"
+            );
         }
         let report = report.replace(".apps/", "/");
         for name in application("2").iter().map(key) {
@@ -194,8 +260,11 @@ impl Trial<'_> {
         wait("no pod is left without its workload", || {
             let state = self.state()?;
             let workloads = [("pod/web-", "deployment/web"), ("pod/db-", "statefulset/db")];
-            let stray =
-                |name: &&String| workloads.iter().any(|(pod, owner)| name.starts_with(pod) && !state.contains_key(*owner));
+            let stray = |name: &&String| {
+                workloads
+                    .iter()
+                    .any(|(pod, owner)| name.starts_with(pod) && !state.contains_key(*owner))
+            };
             state.keys().find(stray).map_or(Ok(()), |name| anyhow::bail!("{name}"))
         })
     }

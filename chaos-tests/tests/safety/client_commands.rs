@@ -5,7 +5,8 @@ use kontiki_chaos_tests::{host::Host, suites::Test};
 use serde_json::json;
 
 use super::{
-    atomic::crd, contains, database, has_data, manifest, object, one_node, refused, run, start_database, volume, workload,
+    atomic::crd, contains, database, has_data, manifest, object, one_node, refused, run,
+    start_database, volume, workload,
 };
 use crate::wait;
 
@@ -31,12 +32,16 @@ fn volume_is_deleted_only_with_its_claim(host: &Host) -> Result<()> {
     ] {
         for blank in ["", " ", "\t"] {
             let error = host.kontiki(&line.split(' ').chain([blank]).collect::<Vec<_>>()).err();
-            contains(&error.with_context(|| format!("{line} {blank:?} succeeded"))?.to_string(), "is blank")?;
+            contains(
+                &error.with_context(|| format!("{line} {blank:?} succeeded"))?.to_string(),
+                "is blank",
+            )?;
         }
     }
     contains(&refused(host, "drain -l \t")?, "is blank")?;
 
-    let warning = host.command(&["delete", "node", "server-1", "--dry-run=server"]).output()?.stderr;
+    let warning =
+        host.command(&["delete", "node", "server-1", "--dry-run=server"]).output()?.stderr;
     contains(&String::from_utf8(warning)?, "of claim default/data-db-1")?;
     for line in [
         "drain server-1 --force --delete-emptydir-data",
@@ -55,10 +60,20 @@ fn volume_is_deleted_only_with_its_claim(host: &Host) -> Result<()> {
 
     let deleted = volume(host)?;
     let retained = run(host, "get pvc data-db-1 -o jsonpath={.spec.volumeName}")?;
-    host.kubectl()?.run(&["patch", "pv", &retained, "-p", r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#])?;
+    host.kubectl()?.run(&[
+        "patch",
+        "pv",
+        &retained,
+        "-p",
+        r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#,
+    ])?;
     run(host, "delete statefulset/db pvc/data-db-0 pvc/data-db-1")?;
     run(host, &format!("delete pv {retained}"))?;
-    let exists = |volume: &str| host.state().join(format!("nodes/server-1/agent/kubelet/local-volumes/{volume}/table")).exists();
+    let exists = |volume: &str| {
+        host.state()
+            .join(format!("nodes/server-1/agent/kubelet/local-volumes/{volume}/table"))
+            .exists()
+    };
     wait("the volume is deleted", || (!exists(&deleted)).then_some(()).context("it exists"))?;
     ensure!(exists(&retained));
     Ok(())
@@ -79,13 +94,17 @@ fn diff_shows_what_apply_does(host: &Host) -> Result<()> {
         .iter()
         .try_for_each(|text| contains(&diff, text))?;
 
-    // A server-side apply takes over the fields of kubectl's client-side apply, and removes the fields that the manifest omits.
+    // A server-side apply takes over the fields of kubectl's client-side apply, and removes the
+    // fields that the manifest omits.
     let reduced = manifest(host, &[web.clone()])?;
     web["spec"]["revisionHistoryLimit"] = 3.into();
     web["spec"]["template"]["spec"]["containers"][0]["env"] = json!([{ "name": "DROPPED" }]);
     host.kubectl()?.run_with(&["apply", "--validate=false", "-f", "-"], &web.to_string())?;
     let spec = |line: &str| run(host, &format!("{line} -f {reduced} -o jsonpath={{.spec}}"));
-    contains(&refused(host, &format!("diff --server-side -f {reduced}"))?, "-        - name: DROPPED")?;
+    contains(
+        &refused(host, &format!("diff --server-side -f {reduced}"))?,
+        "-        - name: DROPPED",
+    )?;
     let predicted = spec("apply --server-side --dry-run=server")?;
     let applied = spec("apply --server-side")?;
     ensure!(predicted == applied && !applied.contains("DROPPED"), "{predicted}\n{applied}");

@@ -1,4 +1,5 @@
-//! The destructive operations of a local cluster: removing nodes, images and the cluster, and restoring it.
+//! The destructive operations of a local cluster: removing nodes, images and the cluster, and
+//! restoring it.
 
 use std::{fs, path::Path};
 
@@ -6,7 +7,9 @@ use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::text, host::Host, suites::Test};
 use serde_json::json;
 
-use super::{apply, contains, database, has_data, object, one_node, refused, run, start_database, volume};
+use super::{
+    apply, contains, database, has_data, object, one_node, refused, run, start_database, volume,
+};
 use crate::wait;
 
 pub const TESTS: &[(&str, Test)] = &[
@@ -27,7 +30,9 @@ fn node_removal(host: &Host) -> Result<()> {
     let held = format!("volume {} of claim default/data-db-0", volume(host)?);
     run(host, "scale statefulset/db --replicas=0")?;
     run(host, "wait --for=delete pod/db-0 --timeout=2m")?;
-    wait("the autoscaler keeps the node", || contains(&run(host, "get events -A")?, &format!("is kept: it holds {held}")))?;
+    wait("the autoscaler keeps the node", || {
+        contains(&run(host, "get events -A")?, &format!("is kept: it holds {held}"))
+    })?;
     run(host, "scale statefulset/db --replicas=1")?;
     has_data(host, "db-0")?;
 
@@ -57,7 +62,10 @@ fn image_removal(host: &Host) -> Result<()> {
     contains(&refused(host, "image remove tiny:1")?, "is also called docker.io/library/other:1")?;
     contains(&refused(host, "image remove tiny:1 other:1 ")?, "there is no image \"\"")?;
     let listed = run(host, "image list")?;
-    ensure!(listed.lines().count() == 2 && listed.contains("tiny:1") && listed.ends_with("yes\n"), "{listed}");
+    ensure!(
+        listed.lines().count() == 2 && listed.contains("tiny:1") && listed.ends_with("yes\n"),
+        "{listed}"
+    );
     run(host, "image remove tiny:1 other:1")?;
     ensure!(run(host, "image list")?.lines().count() == 1);
     host.import_tiny()?;
@@ -79,13 +87,16 @@ fn backup_and_restore(host: &Host) -> Result<()> {
     create_secret(host, "after")?;
     let rotated = run(host, "secrets rotate-key")?;
     let key = rotated.split_whitespace().last().context("no key")?;
-    wait("pki has the new key, for snapshots", || contains(&fs::read_to_string(host.state().join("pki/encryption.yaml"))?, key))?;
+    wait("pki has the new key, for snapshots", || {
+        contains(&fs::read_to_string(host.state().join("pki/encryption.yaml"))?, key)
+    })?;
     run(host, "down --keep-data")?;
     run(host, "up")?;
     run(host, "get secrets before after")?;
 
-    let restore =
-        |backup: &str, secret: &Path| format!("backup restore {backup} --secret-file {} --local {}", secret.display(), host.name);
+    let restore = |backup: &str, secret: &Path| {
+        format!("backup restore {backup} --secret-file {} --local {}", secret.display(), host.name)
+    };
     let in_place = restore(backup, &host.state().join("nodes/server-2/server/backup-secret"));
     contains(&refused(host, &in_place)?, "is running")?;
     run(host, "down --keep-data")?;
@@ -96,12 +107,14 @@ fn backup_and_restore(host: &Host) -> Result<()> {
     wait("the cluster is healthy", || run(host, "status"))?;
 
     let report = run(host, "down")?;
-    let kept =
-        Path::new(report.split_whitespace().last().context("no path")?).join(Path::new(backup).file_name().context("no name")?);
+    let kept = Path::new(report.split_whitespace().last().context("no path")?)
+        .join(Path::new(backup).file_name().context("no name")?);
     run(host, &restore(&kept.to_string_lossy(), &kept.with_extension("secret")))?;
     run(host, "up --servers 3 --agents 1")?;
     ensure!(run(host, "get secrets -o name")? == "secret/before\n");
-    wait("the volume went with the cluster", || contains(&refused(host, "status")?, "data-db-0 has lost its data"))
+    wait("the volume went with the cluster", || {
+        contains(&refused(host, "status")?, "data-db-0 has lost its data")
+    })
 }
 
 fn edited_key(host: &Host) -> Result<()> {
@@ -111,7 +124,10 @@ fn edited_key(host: &Host) -> Result<()> {
     let edited = fs::read_to_string(&file)? + "# edited\n";
     fs::write(&file, &edited)?;
     run(host, "up")?;
-    ensure!(fs::read_to_string(host.state().join("nodes/server-1/server/pki/encryption.yaml"))? == edited);
+    ensure!(
+        fs::read_to_string(host.state().join("nodes/server-1/server/pki/encryption.yaml"))?
+            == edited
+    );
     run(host, "down --keep-data")?;
     fs::remove_file(&file)?;
     run(host, "up")?;
@@ -146,8 +162,16 @@ fn wipe(host: &Host, server: &str) -> Result<()> {
 
 /// Simulates 32 CPUs with `TOKIO_WORKER_THREADS`, which overrides the size of Tokio's runtimes.
 fn many_cores(host: &Host) -> Result<()> {
-    text(&host.command(&["up", "--servers", "3", "--agents", "1"]).env("TOKIO_WORKER_THREADS", "32").output()?)?;
-    contains(&host.kubectl()?.run(&["get", "--raw", "/metrics"])?, "go_sched_gomaxprocs_threads 32")?;
+    text(
+        &host
+            .command(&["up", "--servers", "3", "--agents", "1"])
+            .env("TOKIO_WORKER_THREADS", "32")
+            .output()?,
+    )?;
+    contains(
+        &host.kubectl()?.run(&["get", "--raw", "/metrics"])?,
+        "go_sched_gomaxprocs_threads 32",
+    )?;
     host.import_tiny()?;
     start_database(host, &database(&json!({})))?;
     for server in ["server-1", "server-2", "server-3"] {

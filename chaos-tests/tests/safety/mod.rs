@@ -1,4 +1,5 @@
-//! Destructive operations with real data in a volume, and the problems that `kontiki status` must report.
+//! Destructive operations with real data in a volume, and the problems that `kontiki status` must
+//! report.
 //!
 //! The table in docs/operations.md describes what these tests check.
 
@@ -57,8 +58,13 @@ fn one_node(host: &Host) -> Result<()> {
 
 /// Imports [`TINY`] into a machine's agent.
 pub fn import(host: &Host, machine: &Machine<'_>) -> Result<()> {
-    let image = host.write("tiny.tar", TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY)?)?;
-    machine.kontiki(&format!("image import --data-dir /var/lib/kontiki/agent {}", image.display())).map(drop)
+    let image = host.write(
+        "tiny.tar",
+        TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY)?,
+    )?;
+    machine
+        .kontiki(&format!("image import --data-dir /var/lib/kontiki/agent {}", image.display()))
+        .map(drop)
 }
 
 /// Points the host's commands at a server's cluster.
@@ -67,14 +73,16 @@ pub fn connect(host: &Host, server: &Machine<'_>) -> Result<()> {
 }
 
 pub fn object(api_version: &str, kind: &str, name: &str, mut fields: Value) -> Value {
-    (fields["apiVersion"], fields["kind"], fields["metadata"]["name"]) = (api_version.into(), kind.into(), name.into());
+    (fields["apiVersion"], fields["kind"], fields["metadata"]["name"]) =
+        (api_version.into(), kind.into(), name.into());
     fields
 }
 
 /// Writes a new manifest file and returns its name.
 fn manifest(host: &Host, objects: &[Value]) -> Result<String> {
     let name = format!("{:08x}.json", rand::random::<u32>());
-    host.write(&name, json!({ "apiVersion": "v1", "kind": "List", "items": objects }).to_string()).map(|_| name)
+    host.write(&name, json!({ "apiVersion": "v1", "kind": "List", "items": objects }).to_string())
+        .map(|_| name)
 }
 
 pub fn apply(host: &Host, objects: &[Value]) -> Result<()> {
@@ -82,7 +90,10 @@ pub fn apply(host: &Host, objects: &[Value]) -> Result<()> {
 }
 
 pub fn claim(name: &str) -> Value {
-    let spec = json!({ "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Mi" } } });
+    let spec = json!({
+        "accessModes": ["ReadWriteOnce"],
+        "resources": { "requests": { "storage": "1Mi" } },
+    });
     object("v1", "PersistentVolumeClaim", name, json!({ "spec": spec }))
 }
 
@@ -90,13 +101,19 @@ pub fn claim(name: &str) -> Value {
 pub fn workload(kind: &str, name: &str, node_selector: &Value) -> Value {
     let labels = json!({ "app": name });
     let container = json!({ "name": "main", "image": TINY, "command": ["sleep", "86400"] });
-    let pod = json!({ "terminationGracePeriodSeconds": 1, "nodeSelector": node_selector, "containers": [container] });
+    let pod = json!({
+        "terminationGracePeriodSeconds": 1,
+        "nodeSelector": node_selector,
+        "containers": [container],
+    });
     let template = json!({ "metadata": { "labels": labels }, "spec": pod });
     object(
         "apps/v1",
         kind,
         name,
-        json!({ "spec": { "replicas": 1, "selector": { "matchLabels": labels }, "template": template } }),
+        json!({
+            "spec": { "replicas": 1, "selector": { "matchLabels": labels }, "template": template },
+        }),
     )
 }
 
@@ -104,7 +121,8 @@ pub fn workload(kind: &str, name: &str, node_selector: &Value) -> Value {
 pub fn database(node_selector: &Value) -> Value {
     let mut set = workload("StatefulSet", "db", node_selector);
     set["spec"]["volumeClaimTemplates"] = json!([claim("data")]);
-    set["spec"]["template"]["spec"]["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
+    set["spec"]["template"]["spec"]["containers"][0]["volumeMounts"] =
+        json!([{ "name": "data", "mountPath": "/data" }]);
     set
 }
 
@@ -113,7 +131,14 @@ pub fn start_database(host: &Host, set: &Value) -> Result<()> {
     wait("the API accepts the database", || apply(host, std::slice::from_ref(set)))?;
     for ordinal in 0..set["spec"]["replicas"].as_u64().context("no replicas")? {
         wait("the volume is written", || {
-            host.kontiki(&["exec", &format!("db-{ordinal}"), "--", "sh", "-c", "echo rows >/data/table"])
+            host.kontiki(&[
+                "exec",
+                &format!("db-{ordinal}"),
+                "--",
+                "sh",
+                "-c",
+                "echo rows >/data/table",
+            ])
         })?;
     }
     Ok(())
@@ -121,7 +146,12 @@ pub fn start_database(host: &Host, set: &Value) -> Result<()> {
 
 /// Checks that a pod can read the file that [`start_database`] wrote.
 pub fn has_data(host: &Host, pod: &str) -> Result<()> {
-    contains(&wait("the pod runs", || host.kontiki(&["exec", pod, "--", "sh", "-c", "cat /data/table || true"]))?, "rows")
+    contains(
+        &wait("the pod runs", || {
+            host.kontiki(&["exec", pod, "--", "sh", "-c", "cat /data/table || true"])
+        })?,
+        "rows",
+    )
 }
 
 /// The name of the volume of `db-0`.

@@ -44,7 +44,9 @@ fn volume_survives(host: &Host) -> Result<()> {
     second.fails(&join, "this server was removed from its cluster")?;
     ensure!(file.exists());
     first.start("server --cluster-init --disable-agent")?;
-    wait("status names the claim", || first.fails("status", "claim default/data-db-0 has lost its data"))?;
+    wait("status names the claim", || {
+        first.fails("status", "claim default/data-db-0 has lost its data")
+    })?;
     second.shell("rm -r /var/lib/kontiki/server")?;
     second.start(&join)?;
     wait_healthy(&first, 2, 1)?;
@@ -62,10 +64,15 @@ fn volume_survives(host: &Host) -> Result<()> {
         let newest = run(host, "backup list")?.lines().last().map(str::to_owned);
         newest.filter(|line| line.ends_with("scheduled.backup")).context("none yet")
     })?;
-    wait("retention deletes it", || (!run(host, "backup list")?.contains(&scheduled)).then_some(()).context("it exists"))?;
+    wait("retention deletes it", || {
+        (!run(host, "backup list")?.contains(&scheduled)).then_some(()).context("it exists")
+    })?;
     second.stop(Signal::SIGKILL)?;
     second.shell("cp /var/lib/kontiki/server/backup-secret /run")?;
-    let restore = format!("backup restore {} --secret-file /run/backup-secret", created.split(' ').nth(2).context("no path")?);
+    let restore = format!(
+        "backup restore {} --secret-file /run/backup-secret",
+        created.split(' ').nth(2).context("no path")?
+    );
     second.fails(&restore, "is not empty")?;
     second.shell("rm -r /var/lib/kontiki/server")?;
     second.kontiki(&restore)?;
@@ -87,17 +94,27 @@ fn former_servers(host: &Host) -> Result<()> {
     survivor.stop(Signal::SIGKILL)?;
     survivor.kontiki("server --cluster-reset")?;
     survivor.start(restart)?;
-    wait("the agent learns of the reset", || contains(&fs::read_to_string(agent.data("agent/node.json"))?, "\"epoch\": 1"))?;
+    wait("the agent learns of the reset", || {
+        contains(&fs::read_to_string(agent.data("agent/node.json"))?, "\"epoch\": 1")
+    })?;
 
-    // The former servers have not detected the reset, so they take the VIP, which is the agent's --join URL.
+    // The former servers have not detected the reset, so they take the VIP, which is the agent's
+    // --join URL.
     survivor.stop(Signal::SIGTERM)?;
     agent.stop(Signal::SIGTERM)?;
     formers.iter_mut().try_for_each(|server| server.boot().and_then(|()| server.start(&join)))?;
     let kubectl = formers[0].kubectl()?;
-    wait("the former servers serve", || kubectl.run(&["delete", "node", "agent", "--ignore-not-found", "--request-timeout=2s"]))?;
+    wait("the former servers serve", || {
+        kubectl.run(&["delete", "node", "agent", "--ignore-not-found", "--request-timeout=2s"])
+    })?;
     agent.start(&join_agent)?;
-    wait("the agent refuses them", || contains(&agent.log(), "belongs to the cluster from before a reset or restore"))?;
-    ensure!(kubectl.run(&["get", "nodes", "-o", "name"])?.is_empty(), "the agent has registered with the former servers");
+    wait("the agent refuses them", || {
+        contains(&agent.log(), "belongs to the cluster from before a reset or restore")
+    })?;
+    ensure!(
+        kubectl.run(&["get", "nodes", "-o", "name"])?.is_empty(),
+        "the agent has registered with the former servers"
+    );
 
     survivor.start(restart)?;
     formers.iter_mut().try_for_each(|server| server.wait_for_exit().map(drop))?;
@@ -117,7 +134,9 @@ fn foreign_vip(host: &Host) -> Result<()> {
     init(&mut other, "--disable-agent")?;
     other.stop(Signal::SIGTERM)?;
     other.start(&with_vip)?;
-    wait("status names the conflict", || other.fails("status", "a machine outside this cluster holds the VIP"))?;
+    wait("status names the conflict", || {
+        other.fails("status", "a machine outside this cluster holds the VIP")
+    })?;
     ensure!(holds_vip(&owner)? && !holds_vip(&other)?);
     owner.power_off()?;
     wait_healthy(&other, 1, 0)
@@ -127,14 +146,19 @@ fn undecryptable_leader(host: &Host) -> Result<()> {
     let mut broken = Machine::new(host, "s1", 1)?;
     let mut intact = Machine::new(host, "s2", 2)?;
     let join = init(&mut broken, WITH_VIP)?.0;
-    // The long election timeout ensures that the `broken` server wins the election after it restarts.
+    // The long election timeout ensures that the `broken` server wins the election after it
+    // restarts.
     intact.start(&format!("{join} --disable-agent --election-timeout 20000"))?;
     wait_healthy(&broken, 2, 0)?;
     broken.stop(Signal::SIGKILL)?;
     broken.shell("sed -i s/key1/other/ /var/lib/kontiki/server/pki/encryption.yaml")?;
     broken.start("server --cluster-init --disable-agent")?;
-    wait("the leader steps down", || contains(&broken.log(), "because this server cannot decrypt its Secrets"))?;
-    wait("Secrets are readable at the VIP", || intact.kontiki("get secrets -A --request-timeout=2s"))?;
+    wait("the leader steps down", || {
+        contains(&broken.log(), "because this server cannot decrypt its Secrets")
+    })?;
+    wait("Secrets are readable at the VIP", || {
+        intact.kontiki("get secrets -A --request-timeout=2s")
+    })?;
     ensure!(holds_vip(&intact)? && !holds_vip(&broken)?);
     Ok(())
 }

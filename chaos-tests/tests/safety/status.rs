@@ -1,5 +1,5 @@
-//! Injects each problem, checks that `kontiki status` reports only that problem, applies the printed remedy, and expects
-//! "healthy".
+//! Injects each problem, checks that `kontiki status` reports only that problem, applies the
+//! printed remedy, and expects "healthy".
 
 use std::fs;
 
@@ -13,7 +13,9 @@ use kontiki_chaos_tests::{
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::{apply, connect, contains, database, has_data, import, object, run, start_database, workload};
+use super::{
+    apply, connect, contains, database, has_data, import, object, run, start_database, workload,
+};
 use crate::{
     machines::{init, wait_healthy},
     wait,
@@ -38,8 +40,8 @@ struct Row {
 }
 
 const SERVER: &str = "server --cluster-init --disable-agent";
-const KUBELET: &str = "{kind: KubeletConfiguration, apiVersion: kubelet.config.k8s.io/v1beta1, imageMinimumGCAge: 1ms, \
-                       evictionPressureTransitionPeriod: 1s}";
+const KUBELET: &str = "{kind: KubeletConfiguration, apiVersion: kubelet.config.k8s.io/v1beta1, \
+                       imageMinimumGCAge: 1ms, evictionPressureTransitionPeriod: 1s}";
 
 const ROWS: &[Row] = &[
     Row {
@@ -47,28 +49,44 @@ const ROWS: &[Row] = &[
         inject: |cluster| {
             cluster.second.stop(Signal::SIGTERM)?;
             cluster.second.shell(
-                "cd /var/lib; mv kontiki old; mkdir kontiki; mount -t tmpfs -o size=400m none kontiki; cp -a old/* kontiki",
+                "cd /var/lib; mv kontiki old; mkdir kontiki; mount -t tmpfs -o size=400m none \
+                 kontiki; cp -a old/* kontiki",
             )?;
             cluster.second.start(SERVER)?;
             wait_healthy(&cluster.server, 2, 1)?;
             fill(&cluster.second, "/var/lib/kontiki", 20_000)
         },
-        expected: (&["DiskNearlyFull"], "s2: the disk of /var/lib/kontiki/server/store is nearly full"),
-        repair: |cluster, commands| follow(cluster, commands).and(cluster.second.shell("rm /var/lib/kontiki/filler").map(drop)),
+        expected: (
+            &["DiskNearlyFull"],
+            "s2: the disk of /var/lib/kontiki/server/store is nearly full",
+        ),
+        repair: |cluster, commands| {
+            follow(cluster, commands)
+                .and(cluster.second.shell("rm /var/lib/kontiki/filler").map(drop))
+        },
     },
     Row {
         name: "disk_pressure_keeps_imported_images_and_volumes",
         inject: |cluster| {
             start_database(cluster.host, &database(&json!({})))?;
             run(cluster.host, "delete statefulset db --cascade=foreground")?;
-            let spare = cluster.host.write("spare.tar", TinyImage::new(&json!({}))?.docker_archive("spare:1")?)?;
-            cluster.agent.kontiki(&format!("image import --data-dir /var/lib/kontiki/agent {}", spare.display()))?;
+            let spare = cluster
+                .host
+                .write("spare.tar", TinyImage::new(&json!({}))?.docker_archive("spare:1")?)?;
+            cluster.agent.kontiki(&format!(
+                "image import --data-dir /var/lib/kontiki/agent {}",
+                spare.display()
+            ))?;
             fill(&cluster.agent, "/var/lib/kontiki", 2000)?;
-            wait("the kubelet tries to free space", || contains(&run(cluster.host, "get events -A")?, "EvictionThresholdMet"))
+            wait("the kubelet tries to free space", || {
+                contains(&run(cluster.host, "get events -A")?, "EvictionThresholdMet")
+            })
         },
         expected: (&["DiskNearlyFull"], "free), and the node has DiskPressure"),
         repair: |cluster, commands| {
-            commands.iter().try_for_each(|command| cluster.agent.kontiki(&command.replace("IMAGE", "spare:1")).map(drop))?;
+            commands.iter().try_for_each(|command| {
+                cluster.agent.kontiki(&command.replace("IMAGE", "spare:1")).map(drop)
+            })?;
             cluster.agent.shell("rm /var/lib/kontiki/filler")?;
             apply(cluster.host, &[database(&json!({}))])?;
             has_data(cluster.host, "db-0")
@@ -78,9 +96,15 @@ const ROWS: &[Row] = &[
         name: "failing_proxy",
         inject: |cluster| {
             cluster.agent.shell("mount --bind /bin/false $(command -v nft)")?;
-            apply(cluster.host, &[object("v1", "Service", "web", json!({ "spec": { "ports": [{ "port": 80 }] } }))])
+            apply(
+                cluster.host,
+                &[object("v1", "Service", "web", json!({ "spec": { "ports": [{ "port": 80 }] } }))],
+            )
         },
-        expected: (&["NodeDown"], "node agent is not Ready (the proxy cannot install its base rules"),
+        expected: (
+            &["NodeDown"],
+            "node agent is not Ready (the proxy cannot install its base rules",
+        ),
         repair: |cluster, commands| drain_and_fix(cluster, commands, "umount -l $(command -v nft)"),
     },
     Row {
@@ -96,7 +120,10 @@ const ROWS: &[Row] = &[
     Row {
         name: "invalid_dns_configuration",
         inject: |cluster| {
-            let fields = json!({ "metadata": { "namespace": "kube-system" }, "data": { "stubDomains": "{" } });
+            let fields = json!({
+                "metadata": { "namespace": "kube-system" },
+                "data": { "stubDomains": "{" },
+            });
             apply(cluster.host, &[object("v1", "ConfigMap", "kube-dns", fields)])
         },
         expected: (&["ClusterDNSMisconfigured"], "stubDomains"),
@@ -110,12 +137,17 @@ const ROWS: &[Row] = &[
         },
         expected: (&["CertificateRenewalFailing"], "agent: cannot renew its certificate"),
         repair: |cluster, commands| {
-            cluster.agent.shell("umount -l /var/lib/kontiki/agent/pki").and_then(|_| follow(cluster, commands))
+            cluster
+                .agent
+                .shell("umount -l /var/lib/kontiki/agent/pki")
+                .and_then(|_| follow(cluster, commands))
         },
     },
     Row {
         name: "agent_without_a_record",
-        inject: |cluster| run(cluster.host, "delete secret kontiki-node-agent -n kube-system").map(drop),
+        inject: |cluster| {
+            run(cluster.host, "delete secret kontiki-node-agent -n kube-system").map(drop)
+        },
         expected: (&["CertificateRenewalFailing"], "the cluster has no record of it"),
         repair: |cluster, commands| {
             cluster.agent.stop(Signal::SIGTERM)?;
@@ -138,7 +170,10 @@ const ROWS: &[Row] = &[
         },
         expected: (&["Server"], "Read-only"),
         repair: |cluster, commands| {
-            cluster.second.shell("umount -l /var/lib/kontiki/backups").and_then(|_| follow(cluster, commands))
+            cluster
+                .second
+                .shell("umount -l /var/lib/kontiki/backups")
+                .and_then(|_| follow(cluster, commands))
         },
     },
     Row {
@@ -160,17 +195,28 @@ const ROWS: &[Row] = &[
             cluster.agent.shell("rm -r /var/lib/kontiki/agent/kubelet/local-volumes/*").map(drop)
         },
         expected: (&["VolumeLost"], "claim default/data-db-0 has lost its data"),
-        repair: |cluster, commands| follow(cluster, commands).and_then(|()| start_database(cluster.host, &database(&json!({})))),
+        repair: |cluster, commands| {
+            follow(cluster, commands)
+                .and_then(|()| start_database(cluster.host, &database(&json!({}))))
+        },
     },
     Row {
         name: "pods_on_a_dead_node",
         inject: |cluster| {
-            let pod = object("v1", "Pod", "web", workload("Deployment", "web", &json!({}))["spec"]["template"].take());
+            let pod = object(
+                "v1",
+                "Pod",
+                "web",
+                workload("Deployment", "web", &json!({}))["spec"]["template"].take(),
+            );
             apply(cluster.host, &[pod])?;
             run(cluster.host, "wait pod/web --for=condition=Ready --timeout=2m")?;
             cluster.agent.power_off()
         },
-        expected: (&["NodeDown"], "node agent is not Ready, and pods are stuck on it (default/web)"),
+        expected: (
+            &["NodeDown"],
+            "node agent is not Ready, and pods are stuck on it (default/web)",
+        ),
         repair: |cluster, commands| {
             follow(cluster, commands)?;
             let commands = cluster.remedy((&["PodStuck"], "default/web"))?;
@@ -181,12 +227,27 @@ const ROWS: &[Row] = &[
         name: "failed_job_but_not_a_retried_one",
         inject: |cluster| {
             let job = |name: &str, retries: u8| {
-                let command = json!(["sh", "-c", format!("cat /node/{name} || ! touch /node/{name}")]);
+                let command =
+                    json!(["sh", "-c", format!("cat /node/{name} || ! touch /node/{name}")]);
                 let mounts = json!([{ "name": "node", "mountPath": "/node" }]);
-                let container = json!({ "name": "main", "image": TINY, "command": command, "volumeMounts": mounts });
+                let container = json!({
+                    "name": "main",
+                    "image": TINY,
+                    "command": command,
+                    "volumeMounts": mounts,
+                });
                 let volumes = json!([{ "name": "node", "hostPath": { "path": "/run" } }]);
-                let pod = json!({ "restartPolicy": "Never", "volumes": volumes, "containers": [container] });
-                object("batch/v1", "Job", name, json!({ "spec": { "backoffLimit": retries, "template": { "spec": pod } } }))
+                let pod = json!({
+                    "restartPolicy": "Never",
+                    "volumes": volumes,
+                    "containers": [container],
+                });
+                object(
+                    "batch/v1",
+                    "Job",
+                    name,
+                    json!({ "spec": { "backoffLimit": retries, "template": { "spec": pod } } }),
+                )
             };
             apply(cluster.host, &[job("once", 0), job("twice", 1)])?;
             run(cluster.host, "wait job/twice --for=condition=Complete --timeout=2m").map(drop)
@@ -199,7 +260,9 @@ const ROWS: &[Row] = &[
         inject: |cluster| {
             cluster.second.power_off()?;
             wait("no server holds the VIP", || {
-                (!cluster.server.shell("ip address")?.contains(".100/")).then_some(()).context("s1 does")
+                (!cluster.server.shell("ip address")?.contains(".100/"))
+                    .then_some(())
+                    .context("s1 does")
             })?;
             cluster.server.fails("status --server 192.0.2.1", "REVISION")
         },
@@ -220,7 +283,8 @@ fn check(host: &Host, row: &Row) -> Result<()> {
     let mut cluster = Cluster::start(host)?;
     (row.inject)(&mut cluster).context("inject the problem")?;
     let commands = cluster.remedy(row.expected)?;
-    (row.repair)(&mut cluster, &commands).with_context(|| format!("follow the remedy {commands:?}"))?;
+    (row.repair)(&mut cluster, &commands)
+        .with_context(|| format!("follow the remedy {commands:?}"))?;
     contains(&wait("the cluster is healthy", || cluster.server.kontiki("status"))?, ": healthy")
 }
 
@@ -229,7 +293,8 @@ impl<'a> Cluster<'a> {
         let mut server = Machine::new(host, "s1", 1)?;
         let mut second = Machine::new(host, "s2", 2)?;
         let mut agent = Machine::new(host, "agent", 3)?;
-        let (join_server, join) = init(&mut server, "--disable-agent --control-plane-vip 192.0.2.100")?;
+        let (join_server, join) =
+            init(&mut server, "--disable-agent --control-plane-vip 192.0.2.100")?;
         second.start(&format!("{join_server} --disable-agent"))?;
         let disk = host.directory().join("disk");
         fs::File::create(&disk)?.set_len(64 << 20)?;
@@ -237,7 +302,8 @@ impl<'a> Cluster<'a> {
             "mkfs.ext4 -q -m0 {0}; mkdir /var/lib/kontiki; mount -o loop {0} /var/lib/kontiki",
             disk.display()
         ))?;
-        let join = format!("{join} --kubelet-config {}", host.write("kubelet.yaml", KUBELET)?.display());
+        let join =
+            format!("{join} --kubelet-config {}", host.write("kubelet.yaml", KUBELET)?.display());
         agent.start(&join)?;
         wait_healthy(&server, 2, 1)?;
         import(host, &agent)?;
@@ -245,19 +311,29 @@ impl<'a> Cluster<'a> {
         Ok(Self { host, server, second, agent, join })
     }
 
-    /// Waits until `kontiki status` reports exactly the given problem kinds, and returns the `kontiki` commands in the first
-    /// problem's remedy.
+    /// Waits until `kontiki status` reports exactly the given problem kinds, and returns the
+    /// `kontiki` commands in the first problem's remedy.
     fn remedy(&self, (kinds, message): (&[&str], &str)) -> Result<Vec<String>> {
         wait("status names the problem", || {
-            let output = self.host.command(&["status", "--kubeconfig", "kubeconfig", "-o", "json"]).output()?;
+            let output = self
+                .host
+                .command(&["status", "--kubeconfig", "kubeconfig", "-o", "json"])
+                .output()?;
             let report: Value = serde_json::from_slice(&output.stdout)?;
             let problems = report["problems"].as_array().context("no problems")?;
             let is_unhealthy = output.status.code() == Some(1) && report["health"] == "unhealthy";
-            ensure!(is_unhealthy && problems.iter().map(|problem| &problem["kind"]).eq(kinds), "{problems:?}");
+            ensure!(
+                is_unhealthy && problems.iter().map(|problem| &problem["kind"]).eq(kinds),
+                "{problems:?}"
+            );
             contains(&problems[0]["message"].to_string(), message)?;
             let remedy = problems[0]["remedy"].as_str().context("no remedy")?;
             contains(remedy, "`kontiki ")?;
-            Ok(remedy.split('`').filter_map(|part| part.strip_prefix("kontiki ")).map(str::to_owned).collect())
+            Ok(remedy
+                .split('`')
+                .filter_map(|part| part.strip_prefix("kontiki "))
+                .map(str::to_owned)
+                .collect())
         })
     }
 }

@@ -14,25 +14,35 @@ use crate::wait;
 
 pub const TESTS: &[(&str, Test)] = &[
     ("pod_waits_for_terminating_users_of_its_claim", pod_waits_for_terminating_users_of_its_claim),
-    ("claim_with_unsupported_data_source_stays_pending", claim_with_unsupported_data_source_stays_pending),
+    (
+        "claim_with_unsupported_data_source_stays_pending",
+        claim_with_unsupported_data_source_stays_pending,
+    ),
 ];
 
 const NODE: &str = "agent-1";
 
-/// A pod on the claim `data` that repeats `step` until the file `end-NAME` appears there. As PID 1, its shell ignores SIGTERM.
+/// A pod on the claim `data` that repeats `step` until the file `end-NAME` appears there. As PID 1,
+/// its shell ignores SIGTERM.
 fn pod(name: &str, step: &str) -> Value {
     let script = format!("until rm /data/end-{name} 2>/dev/null; do {step}; sleep 0.1; done");
     let mounts = json!([{ "name": "data", "mountPath": "/data" }]);
     let spec = json!({
         "nodeSelector": { "kubernetes.io/hostname": NODE },
         "terminationGracePeriodSeconds": 3600,
-        "containers": [{ "name": "main", "image": TINY, "command": ["sh", "-c", script], "volumeMounts": mounts }],
+        "containers": [{
+            "name": "main",
+            "image": TINY,
+            "command": ["sh", "-c", script],
+            "volumeMounts": mounts,
+        }],
         "volumes": [{ "name": "data", "persistentVolumeClaim": { "claimName": "data" } }],
     });
     object("v1", "Pod", name, json!({ "spec": spec }))
 }
 
-/// A pod that keeps appending `line` to the journal. It is bound to the node, which may be unreachable.
+/// A pod that keeps appending `line` to the journal. It is bound to the node, which may be
+/// unreachable.
 fn writer(name: &str, line: &str) -> Value {
     let mut writer = pod(name, &format!("echo {line} >>/data/journal"));
     writer["spec"]["nodeName"] = NODE.into();
@@ -50,9 +60,11 @@ fn pod_waits_for_terminating_users_of_its_claim(host: &Host) -> Result<()> {
     apply(host, &[claim("data"), pod("peer", "true")])?;
     run(host, "wait pod/peer --for=condition=Ready --timeout=2m")?;
     let volume_name = run(host, "get pvc data -o jsonpath={.spec.volumeName}")?;
-    let volume = host.state().join(format!("nodes/{NODE}/agent/kubelet/local-volumes/{volume_name}"));
+    let volume =
+        host.state().join(format!("nodes/{NODE}/agent/kubelet/local-volumes/{volume_name}"));
     let turns = || -> Result<Vec<String>> {
-        let mut lines: Vec<_> = fs::read_to_string(volume.join("journal"))?.lines().map(str::to_owned).collect();
+        let mut lines: Vec<_> =
+            fs::read_to_string(volume.join("journal"))?.lines().map(str::to_owned).collect();
         lines.dedup();
         Ok(lines)
     };
@@ -81,7 +93,9 @@ fn pod_waits_for_terminating_users_of_its_claim(host: &Host) -> Result<()> {
         Ok(state)
     })?;
     contains(&state, "waiting for the terminating pod old")?;
-    wait("an event names the cause", || contains(&kubectl.run(&["events", "--for=pod/new"])?, "VolumeInUse"))?;
+    wait("an event names the cause", || {
+        contains(&kubectl.run(&["events", "--for=pod/new"])?, "VolumeInUse")
+    })?;
 
     // The wait outlasts the agent, and delays neither a reader nor a restart.
     run(host, &format!("node crash {NODE}"))?;
@@ -116,13 +130,22 @@ fn claim_with_unsupported_data_source_stays_pending(host: &Host) -> Result<()> {
     let kubectl = host.kubectl()?;
     for (name, field, source) in [
         ("clone", "dataSource", json!({ "kind": "PersistentVolumeClaim", "name": "original" })),
-        ("custom", "dataSource", json!({ "apiGroup": "example.test", "kind": "Backup", "name": "original" })),
-        ("foreign", "dataSourceRef", json!({ "kind": "PersistentVolumeClaim", "name": "original", "namespace": "other" })),
+        (
+            "custom",
+            "dataSource",
+            json!({ "apiGroup": "example.test", "kind": "Backup", "name": "original" }),
+        ),
+        (
+            "foreign",
+            "dataSourceRef",
+            json!({ "kind": "PersistentVolumeClaim", "name": "original", "namespace": "other" }),
+        ),
     ] {
         let mut claim = claim(name);
         claim["spec"][field] = source;
         // The scheduler sets this annotation for the claim's first pod.
-        claim["metadata"]["annotations"] = json!({ "volume.kubernetes.io/selected-node": "server-1" });
+        claim["metadata"]["annotations"] =
+            json!({ "volume.kubernetes.io/selected-node": "server-1" });
         apply(host, &[claim])?;
         let events = wait("the claim has an event", || {
             let events = kubectl.run(&["events", &format!("--for=pvc/{name}")])?;

@@ -1,4 +1,5 @@
-//! A cluster that a release formed with `--cluster-init` and `--join` is upgraded one machine at a time, under writes.
+//! A cluster that a release formed with `--cluster-init` and `--join` is upgraded one machine at a
+//! time, under writes.
 
 use anyhow::{Context, Result, ensure};
 use kontiki_chaos_tests::{cluster::binary, host::Host, machine::Machine, suites::Test};
@@ -18,7 +19,9 @@ pub const TESTS: &[(&str, Test)] = &[
 ];
 
 fn upgrade(host: &Host, version: &str) -> Result<()> {
-    let mut machines = (1..=4).map(|number| Machine::new(host, &format!("m{number}"), number)).collect::<Result<Vec<_>>>()?;
+    let mut machines = (1..=4)
+        .map(|number| Machine::new(host, &format!("m{number}"), number))
+        .collect::<Result<Vec<_>>>()?;
     for machine in &mut machines {
         machine.binary = released_binary(version)?;
     }
@@ -37,10 +40,13 @@ fn upgrade(host: &Host, version: &str) -> Result<()> {
             machines[index].stop(Signal::SIGTERM)?;
             machines[index].binary = binary().context("no binary")?;
             machines[index].start(line)?;
-            // Until the third server is upgraded, this runs `status` with both the new and the released build.
+            // Until the third server is upgraded, this runs `status` with both the new and the
+            // released build.
             wait_healthy(&machines[0], 3, 1).and_then(|()| wait_healthy(&machines[2], 3, 1))?;
             for kubectl in &kubectls {
-                wait("the kubelet responds", || kubectl.run(&["get", "--raw", "/api/v1/nodes/m4/proxy/healthz"]))?;
+                wait("the kubelet responds", || {
+                    kubectl.run(&["get", "--raw", "/api/v1/nodes/m4/proxy/healthz"])
+                })?;
             }
             observer.check(&format!("step-{index}"))?;
         }

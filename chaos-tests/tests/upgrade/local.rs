@@ -20,12 +20,17 @@ use crate::{
 };
 
 pub const TESTS: &[(&str, Test)] = &[
-    ("up_keeps_the_data_and_the_workloads_of_0_1_0", |host| upgrade(host, "0.1.0").and_then(|()| status_names_a_wrong_key(host))),
+    ("up_keeps_the_data_and_the_workloads_of_0_1_0", |host| {
+        upgrade(host, "0.1.0").and_then(|()| status_names_a_wrong_key(host))
+    }),
     ("up_keeps_the_data_and_the_workloads_of_0_2_0", |host| {
         upgrade(host, "0.2.0").and_then(|()| key_rotates_and_tokens_expire(host))
     }),
     ("up_keeps_the_data_and_the_workloads_of_0_3_0", |host| upgrade(host, "0.3.0")),
-    ("up_stops_the_containers_and_keeps_the_compose_volumes_of_0_3_0", compose_project_keeps_its_data),
+    (
+        "up_stops_the_containers_and_keeps_the_compose_volumes_of_0_3_0",
+        compose_project_keeps_its_data,
+    ),
 ];
 
 fn compose_project_keeps_its_data(host: &Host) -> Result<()> {
@@ -39,25 +44,42 @@ fn compose_project_keeps_its_data(host: &Host) -> Result<()> {
 }
 
 fn upgrade(host: &Host, version: &str) -> Result<()> {
-    // Other tests may run the released binary concurrently. A private copy identifies this test's processes.
+    // Other tests may run the released binary concurrently. A private copy identifies this test's
+    // processes.
     let released = host.directory().join("kontiki-released");
     fs::copy(released_binary(version)?, &released)?;
     wait("the copy can be executed", || run(host, &released, &["--version"]))?;
     run(host, &released, &["up", "--servers", "3", "--agents", "1"])?;
-    host.write("tiny.tar", TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY)?)?;
+    host.write(
+        "tiny.tar",
+        TinyImage::new(&json!({ "Env": ["PATH=/bin"] }))?.docker_archive(TINY)?,
+    )?;
     run(host, &released, &["image", "import", "tiny.tar"])?;
     let kubectl = host.kubectl()?;
     kubectl.run_with(&["create", "--validate=false", "-f", "-"], include_str!("workload.yaml"))?;
-    kubectl.run_with(&["create", "--validate=false", "-f", "-"], &database(&json!({})).to_string())?;
-    wait("the volume is written", || kubectl.run(&["exec", "db-0", "--", "sh", "-c", "echo kept > /data/file"]))?;
-    let objects = ["get", "secret/page", "deployment/web", "service/web", "pvc/data-db-0", "-o=jsonpath={..metadata.uid}"];
+    kubectl
+        .run_with(&["create", "--validate=false", "-f", "-"], &database(&json!({})).to_string())?;
+    wait("the volume is written", || {
+        kubectl.run(&["exec", "db-0", "--", "sh", "-c", "echo kept > /data/file"])
+    })?;
+    let objects = [
+        "get",
+        "secret/page",
+        "deployment/web",
+        "service/web",
+        "pvc/data-db-0",
+        "-o=jsonpath={..metadata.uid}",
+    ];
     let before = kubectl.run(&objects)?;
     workloads_run(&kubectl)?;
     stops::start_pods(host, |arguments| run(host, &released, arguments))?;
     ensure!(processes_of(&released)? > 0);
 
     host.kontiki(&["up"])?;
-    ensure!(processes_of(&released)? == 0 && processes_of(&binary().context("no binary")?)? > 0, "the released build still runs");
+    ensure!(
+        processes_of(&released)? == 0 && processes_of(&binary().context("no binary")?)? > 0,
+        "the released build still runs"
+    );
     ensure!(kubectl.run(&objects)? == before);
     workloads_run(&kubectl)?;
     stops::pods_run_again(host, 1)?;
@@ -96,7 +118,14 @@ fn run(host: &Host, binary: &Path, arguments: &[&str]) -> Result<String> {
 /// Waits until the volume has its file and the Service responds with the contents of the Secret.
 fn workloads_run(kubectl: &Kubectl) -> Result<()> {
     wait("the workloads run", || {
-        let output = kubectl.run(&["exec", "db-0", "--", "sh", "-c", "cat /data/file; timeout 5 wget -qO- http://web"])?;
+        let output = kubectl.run(&[
+            "exec",
+            "db-0",
+            "--",
+            "sh",
+            "-c",
+            "cat /data/file; timeout 5 wget -qO- http://web",
+        ])?;
         ensure!(output == "kept\nhello", "{output}");
         ensure!(kubectl.get(&["deployment", "web"])?["status"]["availableReplicas"] == 2);
         Ok(())
@@ -108,5 +137,8 @@ fn processes_of(binary: &Path) -> Result<usize> {
     use std::os::unix::fs::MetadataExt;
     let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
     let wanted = identity(binary)?;
-    Ok(fs::read_dir("/proc")?.flatten().filter(|entry| identity(&entry.path().join("exe")).ok() == Some(wanted)).count())
+    Ok(fs::read_dir("/proc")?
+        .flatten()
+        .filter(|entry| identity(&entry.path().join("exe")).ok() == Some(wanted))
+        .count())
 }

@@ -1,4 +1,5 @@
-//! `kontiki api-resources`: lists the resources that the server serves, each in its preferred version.
+//! `kontiki api-resources`: lists the resources that the server serves, each in its preferred
+//! version.
 
 use std::process::ExitCode;
 
@@ -12,7 +13,13 @@ pub struct Arguments {
     #[arg(long, value_name = "GROUP")]
     api_group: Option<String>,
     /// Only namespaced resources or, if false, only cluster-scoped ones
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
     namespaced: Option<bool>,
     /// Only resources that support all of these verbs
     #[arg(long, value_delimiter = ',')]
@@ -42,7 +49,12 @@ impl Arguments {
 }
 
 pub async fn run(arguments: &Arguments, session: &Session) -> Result<ExitCode> {
-    let mut resources: Vec<_> = session.discovery().await?.preferred().filter(|resource| arguments.accepts(resource)).collect();
+    let mut resources: Vec<_> = session
+        .discovery()
+        .await?
+        .preferred()
+        .filter(|resource| arguments.accepts(resource))
+        .collect();
     resources.sort_by_key(|&resource| match arguments.sort_by.as_deref() {
         Some("name") => (&resource.resource, &resource.resource),
         Some(_) => (&resource.kind, &resource.resource),
@@ -55,7 +67,10 @@ pub async fn run(arguments: &Arguments, session: &Session) -> Result<ExitCode> {
     }
     let columns = if arguments.output.is_some() { 7 } else { 5 };
     if !arguments.no_headers {
-        table.row(&["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND", "VERBS", "CATEGORIES"][..columns]);
+        table.row(
+            &["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND", "VERBS", "CATEGORIES"]
+                [..columns],
+        );
     }
     for resource in resources {
         let cells = [

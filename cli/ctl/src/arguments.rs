@@ -5,15 +5,18 @@ use std::ffi::OsString;
 use clap::{ArgAction, Command};
 
 /// The long flags of [`crate::Connection`]. Each takes a value.
-const CONNECTION_FLAGS: [&str; 6] = ["--namespace", "--kubeconfig", "--context", "--request-timeout", "--as", "--as-group"];
+const CONNECTION_FLAGS: [&str; 6] =
+    ["--namespace", "--kubeconfig", "--context", "--request-timeout", "--as", "--as-group"];
 
-/// Moves the subcommand in front of leading connection flags: `kontiki -n a get pods` becomes `kontiki get -n a pods`.
+/// Moves the subcommand in front of leading connection flags: `kontiki -n a get pods` becomes
+/// `kontiki get -n a pods`.
 pub fn move_subcommand_first(arguments: &mut [OsString]) {
     let mut index = 1;
     while let Some(argument) = arguments.get(index).map(|argument| argument.to_string_lossy()) {
         if argument == "-n" || CONNECTION_FLAGS.contains(&&*argument) {
             index += 2;
-        } else if argument.starts_with("-n") || argument.split_once('=').is_some_and(|(flag, _)| CONNECTION_FLAGS.contains(&flag))
+        } else if argument.starts_with("-n")
+            || argument.split_once('=').is_some_and(|(flag, _)| CONNECTION_FLAGS.contains(&flag))
         {
             index += 1;
         } else {
@@ -25,7 +28,8 @@ pub fn move_subcommand_first(arguments: &mut [OsString]) {
     }
 }
 
-/// Replaces `--flag=true` with `--flag` and removes `--flag=false`, for the flags of `program` that take no value.
+/// Replaces `--flag=true` with `--flag` and removes `--flag=false`, for the flags of `program` that
+/// take no value.
 #[must_use]
 pub fn rewrite_booleans(program: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
     // A subcommand inherits flags from its parents.
@@ -34,14 +38,18 @@ pub fn rewrite_booleans(program: &Command, arguments: Vec<OsString>) -> Vec<OsSt
     let mut arguments = arguments.into_iter().peekable();
     rewritten.extend(arguments.next());
     while let Some(argument) = arguments.next_if(|argument| argument != "--") {
-        commands.extend(commands.last().copied().and_then(|command| command.find_subcommand(&argument)));
+        commands.extend(
+            commands.last().copied().and_then(|command| command.find_subcommand(&argument)),
+        );
         match argument
             .to_str()
             .and_then(|text| text.split_once('='))
             .filter(|(flag, _)| commands.iter().any(|command| is_switch(command, flag)))
         {
             Some((flag, "true" | "True" | "TRUE" | "t" | "T" | "1")) => rewritten.push(flag.into()),
-            Some((flag, "false" | "False" | "FALSE" | "f" | "F" | "0")) => rewritten.retain(|earlier| earlier != flag),
+            Some((flag, "false" | "False" | "FALSE" | "f" | "F" | "0")) => {
+                rewritten.retain(|earlier| earlier != flag)
+            }
             _ => rewritten.push(argument),
         }
     }
@@ -50,10 +58,13 @@ pub fn rewrite_booleans(program: &Command, arguments: Vec<OsString>) -> Vec<OsSt
 }
 
 fn is_switch(command: &Command, flag: &str) -> bool {
-    command.get_arguments().filter(|argument| matches!(argument.get_action(), ArgAction::SetTrue)).any(|argument| {
-        argument.get_long().is_some_and(|long| flag.strip_prefix("--") == Some(long))
-            || argument.get_short().is_some_and(|short| flag == format!("-{short}"))
-    })
+    command
+        .get_arguments()
+        .filter(|argument| matches!(argument.get_action(), ArgAction::SetTrue))
+        .any(|argument| {
+            argument.get_long().is_some_and(|long| flag.strip_prefix("--") == Some(long))
+                || argument.get_short().is_some_and(|short| flag == format!("-{short}"))
+        })
 }
 
 #[cfg(test)]
@@ -70,7 +81,10 @@ mod tests {
     fn connection_flags_may_precede_the_subcommand() {
         for (line, expected) in [
             ("k -n get get pods", "k get -n get pods"),
-            ("k -na --context=b --as c rollout status d", "k rollout -na --context=b --as c status d"),
+            (
+                "k -na --context=b --as c rollout status d",
+                "k rollout -na --context=b --as c status d",
+            ),
             ("k get -n a", "k get -n a"),
             ("k -n a --help", "k -n a --help"),
             ("k -n", "k -n"),
@@ -80,14 +94,18 @@ mod tests {
             assert_eq!(arguments, words(expected));
         }
         let flags = crate::Connection::augment_args(Command::new("k"));
-        let longs: Vec<_> = flags.get_arguments().map(|flag| format!("--{}", flag.get_long().unwrap())).collect();
+        let longs: Vec<_> =
+            flags.get_arguments().map(|flag| format!("--{}", flag.get_long().unwrap())).collect();
         assert_eq!(longs, CONNECTION_FLAGS);
     }
 
     #[test]
     fn boolean_flags_accept_explicit_true_or_false() {
         let program = crate::add_commands(Command::new("k"));
-        let rewritten = rewrite_booleans(&program, words("k get --watch --watch=false -A=true --selector=true -- --watch=true"));
+        let rewritten = rewrite_booleans(
+            &program,
+            words("k get --watch --watch=false -A=true --selector=true -- --watch=true"),
+        );
         assert_eq!(rewritten, words("k get -A --selector=true -- --watch=true"));
     }
 }

@@ -69,7 +69,10 @@ impl CanI {
     async fn attributes(&self, session: &Session) -> Result<Value> {
         let target = self.target.as_deref().unwrap_or_default();
         if target.starts_with('/') {
-            ensure!(self.subresource.is_none(), "--subresource can not be used with NonResourceURL");
+            ensure!(
+                self.subresource.is_none(),
+                "--subresource can not be used with NonResourceURL"
+            );
             return Ok(json!({"nonResourceAttributes": {"verb": self.verb, "path": target}}));
         }
         let (kind, name) = target.split_once('/').unwrap_or((target, ""));
@@ -88,25 +91,42 @@ impl CanI {
             _ if self.all_namespaces => "",
             _ => session.namespace.as_str(),
         };
-        Ok(json!({"resourceAttributes": {
-            "verb": self.verb, "namespace": namespace, "group": group, "resource": resource, "name": name,
-            "subresource": self.subresource.as_deref().unwrap_or_default(),
-        }}))
+        Ok(json!({
+            "resourceAttributes": {
+                "verb": self.verb,
+                "namespace": namespace,
+                "group": group,
+                "resource": resource,
+                "name": name,
+                "subresource": self.subresource.as_deref().unwrap_or_default(),
+            },
+        }))
     }
 
     async fn print_rules(&self, session: &Session) -> Result<()> {
-        let status = review(session, "SelfSubjectRulesReview", json!({"namespace": session.namespace})).await?;
+        let status =
+            review(session, "SelfSubjectRulesReview", json!({"namespace": session.namespace}))
+                .await?;
         if status["incomplete"] == true {
-            output::note(format_args!("Warning: the list may be incomplete: {}", text(&status["evaluationError"])));
+            output::note(format_args!(
+                "Warning: the list may be incomplete: {}",
+                text(&status["evaluationError"])
+            ));
         }
         let mut table = Table::default();
         if !self.no_headers {
             table.row(["Resources", "Non-Resource URLs", "Resource Names", "Verbs"]);
         }
         for (verbs, [group, resource, name, url]) in rules(&status) {
-            let (plural, subresource) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
+            let (plural, subresource) =
+                resource.split_at(resource.find('/').unwrap_or(resource.len()));
             let dot = if group.is_empty() { "" } else { "." };
-            table.row([format!("{plural}{dot}{group}{subresource}"), format!("[{url}]"), format!("[{name}]"), verbs]);
+            table.row([
+                format!("{plural}{dot}{group}{subresource}"),
+                format!("[{url}]"),
+                format!("[{name}]"),
+                verbs,
+            ]);
         }
         table.print()
     }
@@ -116,16 +136,22 @@ impl CanI {
 async fn review(session: &Session, kind: &str, spec: Value) -> Result<Value> {
     let resource = Some(grpc::resource(API_VERSION, &format!("{}s", kind.to_lowercase()), ""));
     let object = object::encode(&json!({"apiVersion": API_VERSION, "kind": kind, "spec": spec}));
-    let response = session.client.create(api::CreateRequest { resource, object, ..Default::default() }).await?;
+    let response = session
+        .client
+        .create(api::CreateRequest { resource, object, ..Default::default() })
+        .await?;
     Ok(object::decode(response.object.as_ref())?["status"].take())
 }
 
-/// The verbs that are allowed for each combination of group, resource, name and URL, sorted by verbs.
+/// The verbs that are allowed for each combination of group, resource, name and URL, sorted by
+/// verbs.
 fn rules(status: &Value) -> Vec<(String, [&str; 4])> {
     let mut allowed = BTreeMap::<[&str; 4], Vec<&str>>::new();
     for rule in items(&status["resourceRules"]).iter().chain(items(&status["nonResourceRules"])) {
         let mut keys = vec![[""; 4]];
-        for (index, field) in ["apiGroups", "resources", "resourceNames", "nonResourceURLs"].into_iter().enumerate() {
+        for (index, field) in
+            ["apiGroups", "resources", "resourceNames", "nonResourceURLs"].into_iter().enumerate()
+        {
             let values = items(&rule[field]);
             if values.is_empty() {
                 continue;
@@ -139,11 +165,16 @@ fn rules(status: &Value) -> Vec<(String, [&str; 4])> {
         }
         for key in keys {
             let verbs = allowed.entry(key).or_default();
-            let new: Vec<_> = items(&rule["verbs"]).iter().map(text).filter(|verb| !verbs.contains(verb)).collect();
+            let new: Vec<_> = items(&rule["verbs"])
+                .iter()
+                .map(text)
+                .filter(|verb| !verbs.contains(verb))
+                .collect();
             verbs.extend(new);
         }
     }
-    let mut rules: Vec<_> = allowed.into_iter().map(|(key, verbs)| (format!("[{}]", verbs.join(" ")), key)).collect();
+    let mut rules: Vec<_> =
+        allowed.into_iter().map(|(key, verbs)| (format!("[{}]", verbs.join(" ")), key)).collect();
     rules.sort();
     rules
 }

@@ -1,4 +1,5 @@
-//! Shell completion. The completion script invokes this program, which fetches resource and object names from the cluster.
+//! Shell completion. The completion script invokes this program, which fetches resource and object
+//! names from the cluster.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -19,7 +20,8 @@ const VARIABLE: &str = "KONTIKI_COMPLETE";
 const DEADLINE: Duration = Duration::from_secs(2);
 /// Maximum number of objects to list.
 const NAMES_MAX: i64 = 5000;
-/// clap's script mishandles `--namespace=NAME` and names with colons, which bash splits into several words.
+/// clap's script mishandles `--namespace=NAME` and names with colons, which bash splits into
+/// several words.
 const BASH_SCRIPT: &str = include_str!("completion.bash");
 
 /// The command line that is being completed. clap passes only the current word to a completer.
@@ -41,7 +43,11 @@ impl Line {
         while let Some((name, inner)) = matches.subcommand() {
             (command, matches) = (command.find_subcommand(name)?, inner);
         }
-        let operands = command.get_positionals().map(Arg::get_id).filter_map(|id| matches.get_raw(id.as_str())).flatten();
+        let operands = command
+            .get_positionals()
+            .map(Arg::get_id)
+            .filter_map(|id| matches.get_raw(id.as_str()))
+            .flatten();
         Some(Self {
             connection: Connection::from_arg_matches(matches).ok()?,
             operands: operands.map(|operand| operand.to_string_lossy().into_owned()).collect(),
@@ -56,15 +62,20 @@ pub fn script(shell: Shell) -> Result<Vec<u8>> {
     }
     let shells = Shells::builtins();
     let mut script = Vec::new();
-    let completer = shells.completer(&shell.to_string()).with_context(|| format!("no completion for {shell}"))?;
+    let completer = shells
+        .completer(&shell.to_string())
+        .with_context(|| format!("no completion for {shell}"))?;
     completer.write_registration(VARIABLE, "kontiki", "kontiki", "kontiki", &mut script)?;
     Ok(script)
 }
 
-/// If a completion script started this process, prints the candidates and returns true. Call it before starting any thread.
+/// If a completion script started this process, prints the candidates and returns true. Call it
+/// before starting any thread.
 pub fn respond(program: impl Fn() -> Command) -> bool {
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
-    if std::env::var_os(VARIABLE).is_none() || arguments.get(1).is_none_or(|argument| argument != "--") {
+    if std::env::var_os(VARIABLE).is_none()
+        || arguments.get(1).is_none_or(|argument| argument != "--")
+    {
         return false;
     }
     let words = &mut arguments[2..];
@@ -73,30 +84,46 @@ pub fn respond(program: impl Fn() -> Command) -> bool {
     arguments::move_subcommand_first(&mut words[..cursor]);
     let is_flag = words.get(cursor).is_some_and(|word| word.as_encoded_bytes().starts_with(b"-"));
     let program = if is_flag { program() } else { hide_flags(program()) };
-    if let Some(line) = Line::parse(&program, &arguments::rewrite_booleans(&program, words[..cursor].to_vec())) {
+    if let Some(line) =
+        Line::parse(&program, &arguments::rewrite_booleans(&program, words[..cursor].to_vec()))
+    {
         drop(LINE.set(line));
     }
     let directory = std::env::current_dir().ok();
     // An error message would garble the user's command line.
-    drop(CompleteEnv::with_factory(|| program.clone()).var(VARIABLE).try_complete(arguments, directory.as_deref()));
+    drop(
+        CompleteEnv::with_factory(|| program.clone())
+            .var(VARIABLE)
+            .try_complete(arguments, directory.as_deref()),
+    );
     true
 }
 
-/// Hides all flags, so that completing an empty word offers only names. clap offers hidden flags only if there is no other
-/// candidate.
+/// Hides all flags, so that completing an empty word offers only names. clap offers hidden flags
+/// only if there is no other candidate.
 fn hide_flags(command: Command) -> Command {
-    let hide = |argument: Arg| if argument.is_positional() { argument } else { argument.hide(true) };
-    command.disable_help_flag(true).disable_version_flag(true).mut_args(hide).mut_subcommands(hide_flags)
+    let hide =
+        |argument: Arg| if argument.is_positional() { argument } else { argument.hide(true) };
+    command
+        .disable_help_flag(true)
+        .disable_version_flag(true)
+        .mut_args(hide)
+        .mut_subcommands(hide_flags)
 }
 
 /// Completes `TYPE NAME...` and `TYPE/NAME...`.
 #[must_use]
 pub fn objects() -> ArgValueCompleter {
-    completer(async |session, operands, current| match (current.split_once('/'), operands.first()) {
-        (Some((kind, _)), _) => object_names(session, kind, &format!("{kind}/")).await,
-        (None, Some(kind)) if !kind.contains('/') => object_names(session, kind, "").await,
-        (None, Some(_)) => type_names(session, "", "/").await,
-        (None, None) => type_names(session, &current[..current.rfind(',').map_or(0, |comma| comma + 1)], "").await,
+    completer(async |session, operands, current| {
+        match (current.split_once('/'), operands.first()) {
+            (Some((kind, _)), _) => object_names(session, kind, &format!("{kind}/")).await,
+            (None, Some(kind)) if !kind.contains('/') => object_names(session, kind, "").await,
+            (None, Some(_)) => type_names(session, "", "/").await,
+            (None, None) => {
+                type_names(session, &current[..current.rfind(',').map_or(0, |comma| comma + 1)], "")
+                    .await
+            }
+        }
     })
 }
 
@@ -118,27 +145,41 @@ pub fn names(resource: &'static str) -> ArgValueCompleter {
     })
 }
 
-/// Filters the results of `list`, which receives the earlier operands and the current word. Any error yields no candidates.
-fn completer(list: impl AsyncFn(&Session, &[String], &str) -> Result<Vec<String>> + Send + Sync + 'static) -> ArgValueCompleter {
+/// Filters the results of `list`, which receives the earlier operands and the current word. Any
+/// error yields no candidates.
+fn completer(
+    list: impl AsyncFn(&Session, &[String], &str) -> Result<Vec<String>> + Send + Sync + 'static,
+) -> ArgValueCompleter {
     ArgValueCompleter::new(move |current: &OsStr| {
         let (Some(line), Some(current)) = (LINE.get(), current.to_str()) else { return Vec::new() };
         let names = crate::block_on(async {
             let session = Session::new(&line.connection)?;
             tokio::time::timeout(DEADLINE, list(&session, &line.operands, current)).await?
         });
-        let is_candidate = |name: &String| name.starts_with(current) && is_shell_word(name) && !line.operands.contains(name);
-        names.unwrap_or_default().into_iter().filter(is_candidate).map(CompletionCandidate::new).collect()
+        let is_candidate = |name: &String| {
+            name.starts_with(current) && is_shell_word(name) && !line.operands.contains(name)
+        };
+        names
+            .unwrap_or_default()
+            .into_iter()
+            .filter(is_candidate)
+            .map(CompletionCandidate::new)
+            .collect()
     })
 }
 
-/// Whether a name is safe for the shell to insert unquoted. The names of RBAC objects may contain any shell syntax.
+/// Whether a name is safe for the shell to insert unquoted. The names of RBAC objects may contain
+/// any shell syntax.
 fn is_shell_word(name: &str) -> bool {
     name.chars().all(|character| character.is_alphanumeric() || "-_.:,/@".contains(character))
 }
 
 async fn type_names(session: &Session, prefix: &str, suffix: &str) -> Result<Vec<String>> {
-    let resources = session.discovery().await?.preferred().filter(|resource| resource.supports("get"));
-    let mut names: Vec<_> = resources.map(|resource| format!("{prefix}{}{suffix}", resource.qualified_resource())).collect();
+    let resources =
+        session.discovery().await?.preferred().filter(|resource| resource.supports("get"));
+    let mut names: Vec<_> = resources
+        .map(|resource| format!("{prefix}{}{suffix}", resource.qualified_resource()))
+        .collect();
     names.sort();
     Ok(names)
 }
@@ -148,7 +189,11 @@ async fn object_names(session: &Session, kind: &str, prefix: &str) -> Result<Vec
     // Request a table, whose rows include only object metadata.
     let list = Some(api::ListRequest { limit: NAMES_MAX, ..target.list_request() });
     let table = session.client.get_table(api::TableRequest { list, ..Default::default() }).await?;
-    let name =
-        |row: &api::TableRow| Ok(format!("{prefix}{}", object::text(&object::decode(row.object.as_ref())?["metadata"]["name"])));
+    let name = |row: &api::TableRow| {
+        Ok(format!(
+            "{prefix}{}",
+            object::text(&object::decode(row.object.as_ref())?["metadata"]["name"])
+        ))
+    };
     table.rows.iter().map(name).collect()
 }

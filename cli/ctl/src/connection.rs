@@ -15,16 +15,29 @@ pub const CONNECTION_HEADING: &str = "Connection options";
 #[command(about = None, long_about = None)]
 pub struct Connection {
     /// Namespace of the objects [default: the context's]
-    #[arg(short, long, global = true, help_heading = CONNECTION_HEADING, add = completion::names("namespaces"))]
+    #[arg(
+        short,
+        long,
+        global = true,
+        help_heading = CONNECTION_HEADING,
+        add = completion::names("namespaces")
+    )]
     pub namespace: Option<String>,
-    /// Path of the kubeconfig [default: $KUBECONFIG, ~/.kube/config or /etc/kontiki/admin.kubeconfig]
+    /// Path of the kubeconfig [default: $KUBECONFIG, ~/.kube/config or
+    /// /etc/kontiki/admin.kubeconfig]
     #[arg(long, global = true, help_heading = CONNECTION_HEADING, value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
     /// Name of the kubeconfig's context [default: the current one]
     #[arg(long, global = true, help_heading = CONNECTION_HEADING, value_name = "NAME")]
     pub context: Option<String>,
     /// Deadline of each request; 0 means none [default: 60s, and none for a watch]
-    #[arg(long, global = true, help_heading = CONNECTION_HEADING, value_name = "DURATION", value_parser = parse_timeout)]
+    #[arg(
+        long,
+        global = true,
+        help_heading = CONNECTION_HEADING,
+        value_name = "DURATION",
+        value_parser = parse_timeout
+    )]
     pub request_timeout: Option<Duration>,
     /// User to impersonate
     #[arg(long = "as", global = true, help_heading = CONNECTION_HEADING, value_name = "USER")]
@@ -36,7 +49,9 @@ pub struct Connection {
 
 /// As in kubectl, a number without a unit is in seconds.
 fn parse_timeout(text: &str) -> Result<Duration, String> {
-    text.parse::<u32>().map(|seconds| Duration::from_secs(seconds.into())).or_else(|_| duration::parse(text))
+    text.parse::<u32>()
+        .map(|seconds| Duration::from_secs(seconds.into()))
+        .or_else(|_| duration::parse(text))
 }
 
 impl Connection {
@@ -55,7 +70,8 @@ impl Connection {
             config.timeout = if timeout.is_zero() { Duration::MAX } else { timeout };
         }
         if !user.is_empty() {
-            config.impersonation = Impersonation { user, groups: self.as_group.clone(), ..Impersonation::default() };
+            config.impersonation =
+                Impersonation { user, groups: self.as_group.clone(), ..Impersonation::default() };
         }
         Ok(config)
     }

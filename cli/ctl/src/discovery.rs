@@ -43,16 +43,26 @@ impl ResourceType {
             verbs: strings(|entry| entry.verbs),
             short_names: strings(|entry| entry.short_names),
             categories: strings(|entry| entry.categories),
-            subresources: entry.iter().flat_map(|entry| entry.subresources).map(|part| part.name.to_owned()).collect(),
+            subresources: entry
+                .iter()
+                .flat_map(|entry| entry.subresources)
+                .map(|part| part.name.to_owned())
+                .collect(),
         })
     }
 
-    /// The resource of the core group that `name` refers to. That group has the highest priority, so no discovery is needed.
+    /// The resource of the core group that `name` refers to. That group has the highest priority,
+    /// so no discovery is needed.
     #[must_use]
     pub fn core(name: &str) -> Option<Self> {
-        let is_named =
-            |entry: &&registry::Resource| entry.key.plural == name || entry.singular == name || entry.short_names.contains(&name);
-        registry::all().iter().filter(|entry| entry.key.group.is_empty()).find(is_named).map(|entry| Self::builtin(&entry.key))
+        let is_named = |entry: &&registry::Resource| {
+            entry.key.plural == name || entry.singular == name || entry.short_names.contains(&name)
+        };
+        registry::all()
+            .iter()
+            .filter(|entry| entry.key.group.is_empty())
+            .find(is_named)
+            .map(|entry| Self::builtin(&entry.key))
     }
 
     /// The `resource` field of a request. A cluster-scoped resource ignores `namespace`.
@@ -76,7 +86,11 @@ impl ResourceType {
     /// The `apiVersion` of its objects, such as `v1` or `apps/v1`.
     #[must_use]
     pub fn api_version(&self) -> String {
-        if self.group.is_empty() { self.version.clone() } else { format!("{}/{}", self.group, self.version) }
+        if self.group.is_empty() {
+            self.version.clone()
+        } else {
+            format!("{}/{}", self.group, self.version)
+        }
     }
 
     /// The lowercase kind with its API group, such as `pod` or `deployment.apps`.
@@ -121,32 +135,51 @@ impl Discovery {
     /// Requests the current state from the server.
     pub async fn fetch(client: &Client) -> Result<Self> {
         let response = client.discover().await?;
-        Ok(Self { version: response.version, resources: response.resources.into_iter().map(ResourceType::from).collect() })
+        Ok(Self {
+            version: response.version,
+            resources: response.resources.into_iter().map(ResourceType::from).collect(),
+        })
     }
 
-    /// Resolves `NAME`, `NAME.GROUP` or `NAME.VERSION.GROUP`, where `NAME` is a plural, a singular, a kind or a short name.
+    /// Resolves `NAME`, `NAME.GROUP` or `NAME.VERSION.GROUP`, where `NAME` is a plural, a singular,
+    /// a kind or a short name.
     pub fn resolve(&self, text: &str) -> Result<ResourceType> {
         let lower = text.to_lowercase();
         let (name, qualifier) = lower.split_once('.').unwrap_or((&lower, ""));
         let resources = self.resources.iter();
-        let is_name =
-            |found: &&ResourceType| found.resource == name || found.singular == name || found.kind.eq_ignore_ascii_case(name);
-        let is_short_name = |found: &&ResourceType| found.short_names.iter().any(|short| short == name);
+        let is_name = |found: &&ResourceType| {
+            found.resource == name
+                || found.singular == name
+                || found.kind.eq_ignore_ascii_case(name)
+        };
+        let is_short_name =
+            |found: &&ResourceType| found.short_names.iter().any(|short| short == name);
         let mut named = resources.clone().filter(is_name).chain(resources.filter(is_short_name));
         let is_exact = |found: &&ResourceType| {
-            qualifier.is_empty() || found.group == qualifier || qualifier.split_once('.') == Some((&found.version, &found.group))
+            qualifier.is_empty()
+                || found.group == qualifier
+                || qualifier.split_once('.') == Some((&found.version, &found.group))
         };
         // As in kubectl, a prefix of the group is enough: `storageclasses.storage`.
-        let found = named.clone().find(is_exact).or_else(|| named.find(|found| found.group.starts_with(qualifier)));
-        found
-            .cloned()
-            .with_context(|| format!("the server doesn't have a resource type {:?}", text.split('.').next().unwrap_or(text)))
+        let found = named
+            .clone()
+            .find(is_exact)
+            .or_else(|| named.find(|found| found.group.starts_with(qualifier)));
+        found.cloned().with_context(|| {
+            format!(
+                "the server doesn't have a resource type {:?}",
+                text.split('.').next().unwrap_or(text)
+            )
+        })
     }
 
     /// The resource whose objects have this `apiVersion` and `kind`.
     #[must_use]
     pub fn for_kind(&self, api_version: &str, kind: &str) -> Option<ResourceType> {
-        self.resources.iter().find(|resource| resource.kind == kind && resource.api_version() == api_version).cloned()
+        self.resources
+            .iter()
+            .find(|resource| resource.kind == kind && resource.api_version() == api_version)
+            .cloned()
     }
 
     /// Each resource once, in its preferred version.
@@ -158,7 +191,10 @@ impl Discovery {
     /// The resources of a category such as `all`; empty if there is no such category.
     #[must_use]
     pub fn category(&self, name: &str) -> Vec<ResourceType> {
-        self.preferred().filter(|resource| resource.categories.iter().any(|category| category == name)).cloned().collect()
+        self.preferred()
+            .filter(|resource| resource.categories.iter().any(|category| category == name))
+            .cloned()
+            .collect()
     }
 }
 
@@ -168,7 +204,8 @@ mod tests {
 
     #[test]
     fn every_spelling_of_a_resource_resolves() {
-        let resources = registry::all().iter().map(|entry| ResourceType::builtin(&entry.key)).collect();
+        let resources =
+            registry::all().iter().map(|entry| ResourceType::builtin(&entry.key)).collect();
         let discovery = Discovery { resources, ..Discovery::default() };
         for (text, api_version) in [
             ("Pod", "v1"),
@@ -182,8 +219,18 @@ mod tests {
         ] {
             assert_eq!(discovery.resolve(text).unwrap().api_version(), api_version, "{text}");
         }
-        assert_eq!(discovery.resolve("pods.apps").unwrap_err().to_string(), "the server doesn't have a resource type \"pods\"");
+        assert_eq!(
+            discovery.resolve("pods.apps").unwrap_err().to_string(),
+            "the server doesn't have a resource type \"pods\""
+        );
         assert_eq!(ResourceType::core("po"), discovery.resolve("pods").ok());
-        assert_eq!(discovery.category("all").iter().filter(|resource| resource.group == "autoscaling").count(), 1);
+        assert_eq!(
+            discovery
+                .category("all")
+                .iter()
+                .filter(|resource| resource.group == "autoscaling")
+                .count(),
+            1
+        );
     }
 }

@@ -27,7 +27,11 @@ impl DryRun {
 
     /// Write options with `dry_run` set according to this mode.
     pub fn options(self, field_manager: &str) -> api::WriteOptions {
-        api::WriteOptions { dry_run: self != Self::None, field_manager: field_manager.to_owned(), ..Default::default() }
+        api::WriteOptions {
+            dry_run: self != Self::None,
+            field_manager: field_manager.to_owned(),
+            ..Default::default()
+        }
     }
 }
 
@@ -36,7 +40,13 @@ impl DryRun {
 #[command(about = None, long_about = None)]
 pub struct DryRunFlag {
     /// Change nothing
-    #[arg(long = "dry-run", global = true, value_enum, value_name = "MODE", default_value = "none")]
+    #[arg(
+        long = "dry-run",
+        global = true,
+        value_enum,
+        value_name = "MODE",
+        default_value = "none"
+    )]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     pub mode: DryRun,
 }

@@ -9,7 +9,9 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     match kontiki_duration::parse(text) {
         // Go's limit, which also keeps `Instant + duration` from overflowing.
         Ok(duration) if duration.as_secs_f64() <= i64::MAX as f64 / 1e9 => Ok(duration),
-        Ok(_) | Err(kontiki_duration::Error::Overflow) => Err("the duration is too long".to_owned()),
+        Ok(_) | Err(kontiki_duration::Error::Overflow) => {
+            Err("the duration is too long".to_owned())
+        }
         Err(_) => Err("expected a duration with a unit, such as 30s, 5m or 1h30m".to_owned()),
     }
 }

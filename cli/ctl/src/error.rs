@@ -10,7 +10,10 @@ use crate::output;
 /// The server's Status, if `error` is or wraps an error response.
 #[must_use]
 pub fn status(error: &anyhow::Error) -> Option<&Status> {
-    error.chain().find_map(|cause| cause.downcast_ref::<grpc::Error>()?.status()).or_else(|| error.downcast_ref())
+    error
+        .chain()
+        .find_map(|cause| cause.downcast_ref::<grpc::Error>()?.status())
+        .or_else(|| error.downcast_ref())
 }
 
 /// Whether the server responded with `NotFound`.
@@ -26,15 +29,24 @@ pub fn message(error: &anyhow::Error) -> String {
     match (status(error), error.downcast_ref()) {
         (Some(status), _) => match status.reason.as_str() {
             "Invalid" if !has_context => invalid(status),
-            "Unauthorized" => format!("error: You must be logged in to the server ({})", status.message),
+            "Unauthorized" => {
+                format!("error: You must be logged in to the server ({})", status.message)
+            }
             "" => format!("Error from server: {error:#}"),
             reason => format!("Error from server ({reason}): {error:#}"),
         },
-        (None, Some(grpc::Error::Connect { server, message })) if message.to_lowercase().contains("connection refused") => {
+        (None, Some(grpc::Error::Connect { server, message }))
+            if message.to_lowercase().contains("connection refused") =>
+        {
             let address = server.trim_start_matches("https://");
-            format!("The connection to the server {address} was refused - did you specify the right host or port?")
+            format!(
+                "The connection to the server {address} was refused - did you specify the right \
+                 host or port?"
+            )
         }
-        (None, Some(grpc::Error::Connect { server, message })) => format!("Unable to connect to the server: {server}: {message}"),
+        (None, Some(grpc::Error::Connect { server, message })) => {
+            format!("Unable to connect to the server: {server}: {message}")
+        }
         (None, _) => format!("error: {error:#}"),
     }
 }
@@ -43,8 +55,13 @@ fn invalid(status: &Status) -> String {
     let Some(details) = status.details.as_ref().filter(|details| !details.causes.is_empty()) else {
         return format!("The request is invalid: {}", status.message);
     };
-    let subject = if details.kind.is_empty() { "request".to_owned() } else { format!("{} {:?}", details.kind, details.name) };
-    let mut causes: Vec<String> = details.causes.iter().map(|cause| format!("{}: {}", cause.field, cause.message)).collect();
+    let subject = if details.kind.is_empty() {
+        "request".to_owned()
+    } else {
+        format!("{} {:?}", details.kind, details.name)
+    };
+    let mut causes: Vec<String> =
+        details.causes.iter().map(|cause| format!("{}: {}", cause.field, cause.message)).collect();
     causes.dedup();
     match &causes[..] {
         [cause] => format!("The {subject} is invalid: {cause}"),
@@ -72,11 +89,17 @@ mod tests {
 
     #[test]
     fn error_messages_use_kubectl_prefixes() {
-        let response = |status| anyhow::Error::new(grpc::Error::from(serde_json::from_value::<Status>(status).unwrap()));
+        let response = |status| {
+            anyhow::Error::new(grpc::Error::from(serde_json::from_value::<Status>(status).unwrap()))
+        };
         let missing = response(json!({"reason": "NotFound", "message": "gone"})).context("read a");
         assert_eq!(message(&missing), "Error from server (NotFound): read a: gone");
         assert!(is_not_found(&missing));
-        let details = json!({"kind": "Pod", "name": "a", "causes": [{"field": "spec", "message": "Required value"}]});
+        let details = json!({
+            "kind": "Pod",
+            "name": "a",
+            "causes": [{"field": "spec", "message": "Required value"}],
+        });
         let rejected = response(json!({"reason": "Invalid", "details": details}));
         assert_eq!(message(&rejected), "The Pod \"a\" is invalid: spec: Required value");
         assert_eq!(message(&anyhow::anyhow!("no file")), "error: no file");

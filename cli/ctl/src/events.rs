@@ -48,11 +48,18 @@ pub async fn run(arguments: &Arguments, session: &Session) -> Result<ExitCode> {
     }
     let target = arguments.target(session).await?;
     let list = session.list(&target).await?;
-    let mut events: Vec<Value> =
-        list.items.into_iter().map(|event| event.value).filter(|event| arguments.accepts(event)).collect();
+    let mut events: Vec<Value> = list
+        .items
+        .into_iter()
+        .map(|event| event.value)
+        .filter(|event| arguments.accepts(event))
+        .collect();
     events.sort_by_cached_key(last_occurrence);
-    let mut rows =
-        Rows { table: Table::default(), with_namespace: arguments.all_namespaces, needs_headers: !arguments.no_headers };
+    let mut rows = Rows {
+        table: Table::default(),
+        with_namespace: arguments.all_namespaces,
+        needs_headers: !arguments.no_headers,
+    };
     if arguments.watch {
         let mut print = |events: &[Value]| match &printer {
             Some(printer) => events.iter().try_for_each(|event| printer.print(event)),
@@ -60,7 +67,8 @@ pub async fn run(arguments: &Arguments, session: &Session) -> Result<ExitCode> {
         };
         print(&events)?;
         let watch = async {
-            let mut changes = session.client.watch(target.watch_request(&list.resource_version)).await?;
+            let mut changes =
+                session.client.watch(target.watch_request(&list.resource_version)).await?;
             while let Some(change) = changes.try_next().await? {
                 let event = object::decode(change.object.as_ref())?;
                 // A deletion only means that the event has expired.
@@ -76,7 +84,10 @@ pub async fn run(arguments: &Arguments, session: &Session) -> Result<ExitCode> {
     } else if events.is_empty() {
         output::note(format_args!("No events found in {} namespace.", session.namespace));
     } else if let Some(printer) = printer {
-        printer.print_items(json!({"apiVersion": "v1", "kind": "EventList", "metadata": {}}), events)?;
+        printer.print_items(
+            json!({"apiVersion": "v1", "kind": "EventList", "metadata": {}}),
+            events,
+        )?;
     } else {
         rows.print(&events)?;
     }
@@ -85,20 +96,27 @@ pub async fn run(arguments: &Arguments, session: &Session) -> Result<ExitCode> {
 
 impl Arguments {
     async fn target(&self, session: &Session) -> Result<Target> {
-        let mut target = Target::all(&ResourceType::builtin(&EVENTS), if self.all_namespaces { "" } else { &session.namespace });
+        let mut target = Target::all(
+            &ResourceType::builtin(&EVENTS),
+            if self.all_namespaces { "" } else { &session.namespace },
+        );
         if let Some(object) = &self.object {
             ensure!(object.contains('/'), "--for must be in resource/name form");
             let (kind, name) = targets::split(object)?;
             let resource = session.resolve(kind).await?;
             // Do not filter by apiVersion: an event may omit it, or use a different version.
-            let terms = [field_equals("involvedObject.kind", &resource.kind), field_equals("involvedObject.name", name)];
+            let terms = [
+                field_equals("involvedObject.kind", &resource.kind),
+                field_equals("involvedObject.name", name),
+            ];
             target.field_selector = terms.join(",");
         }
         Ok(target)
     }
 
     fn accepts(&self, event: &Value) -> bool {
-        self.types.is_empty() || self.types.iter().any(|wanted| wanted.eq_ignore_ascii_case(text(&event["type"])))
+        self.types.is_empty()
+            || self.types.iter().any(|wanted| wanted.eq_ignore_ascii_case(text(&event["type"])))
     }
 }
 
@@ -113,7 +131,9 @@ impl Rows {
         let first_column = usize::from(!self.with_namespace);
         let now = Timestamp::now();
         if !events.is_empty() && std::mem::take(&mut self.needs_headers) {
-            self.table.row(&["NAMESPACE", "LAST SEEN", "TYPE", "REASON", "OBJECT", "MESSAGE"][first_column..]);
+            self.table.row(
+                &["NAMESPACE", "LAST SEEN", "TYPE", "REASON", "OBJECT", "MESSAGE"][first_column..],
+            );
         }
         for event in events {
             let involved = &event["involvedObject"];
@@ -157,10 +177,19 @@ mod tests {
         let first = "2026-01-01T00:00:00Z";
         let last = "2026-01-01T00:04:50Z";
         let now = "2026-01-01T00:05:00Z".parse().unwrap();
-        assert_eq!(last_seen(&json!({"firstTimestamp": first, "eventTime": null, "count": 1}), now), "5m");
-        assert_eq!(last_seen(&json!({"firstTimestamp": first, "lastTimestamp": last, "count": 3}), now), "10s (x3 over 5m)");
         assert_eq!(
-            last_seen(&json!({"eventTime": first, "series": {"lastObservedTime": last, "count": 2}}), now),
+            last_seen(&json!({"firstTimestamp": first, "eventTime": null, "count": 1}), now),
+            "5m"
+        );
+        assert_eq!(
+            last_seen(&json!({"firstTimestamp": first, "lastTimestamp": last, "count": 3}), now),
+            "10s (x3 over 5m)"
+        );
+        assert_eq!(
+            last_seen(
+                &json!({"eventTime": first, "series": {"lastObservedTime": last, "count": 2}}),
+                now
+            ),
             "10s (x2 over 5m)"
         );
         assert_eq!(last_seen(&json!({}), now), "<unknown>");

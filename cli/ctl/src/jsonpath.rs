@@ -16,16 +16,19 @@ pub struct Template {
 impl Template {
     /// Parses a template such as `{.metadata.name}{"\n"}`.
     pub fn parse(source: &str) -> Result<Self> {
-        let parsed = jsonpath::Template::parse(source).map_err(|error| anyhow!("error parsing jsonpath {source}, {error}"))?;
+        let parsed = jsonpath::Template::parse(source)
+            .map_err(|error| anyhow!("error parsing jsonpath {source}, {error}"))?;
         Ok(Self { source: source.to_owned(), parsed })
     }
 
     /// Parses one expression, whose braces and leading dot are optional.
     pub fn parse_relaxed(source: &str) -> Result<Self> {
-        let path = source.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(source);
+        let path =
+            source.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(source);
         ensure!(
             !path.is_empty() && !path.contains(['{', '}']),
-            "unexpected path string, expected a 'name1.name2' or '.name1.name2' or '{{name1.name2}}' or '{{.name1.name2}}'"
+            "unexpected path string, expected a 'name1.name2' or '.name1.name2' or \
+             '{{name1.name2}}' or '{{.name1.name2}}'"
         );
         Self::parse(&format!("{{.{}}}", path.strip_prefix('.').unwrap_or(path)))
     }
@@ -91,11 +94,20 @@ mod tests {
     fn template_output_matches_kubectl() {
         for (template, expected) in [
             ("names: {.items[*].name}", "names: a b"),
-            (r#"{range .items[*]}{.name}{"\t"}{range .ports[*]}{@},{end}{'\n'}{end}."#, "a\t80,443,\nb\t\n."),
+            (
+                r#"{range .items[*]}{.name}{"\t"}{range .ports[*]}{@},{end}{'\n'}{end}."#,
+                "a\t80,443,\nb\t\n.",
+            ),
             (r"{.items[0].labels.x\.io/y}{$.items[0].labels['x\.io/y']}", "11"),
-            ("{.items[-1].name} {.items[0].ports[1:]} {.items[::2].name} {.items[1,0].name}", "b 443 a b a"),
+            (
+                "{.items[-1].name} {.items[0].ports[1:]} {.items[::2].name} {.items[1,0].name}",
+                "b 443 a b a",
+            ),
             ("{.items[0]['name', 'ports']} {..name} {.items[0].labels.*}", "a [80,443] a b 1"),
-            (r#"{.items[?(@.name=="b")].name}{.items[?(@.ready)].name}{.items[0].ports[?(@ > 80)]}"#, "ba443"),
+            (
+                r#"{.items[?(@.name=="b")].name}{.items[?(@.ready)].name}{.items[0].ports[?(@ > 80)]}"#,
+                "ba443",
+            ),
             ("{.missing.field}", ""),
         ] {
             assert_eq!(render(template).unwrap(), expected, "{template}");
@@ -105,9 +117,18 @@ mod tests {
     #[test]
     fn invalid_templates_are_errors() {
         let nested = "{range .items}".repeat(100);
-        for template in
-            ["{.a", "{.a[}", "{.a[?(@.b}", "{end}", "{name}", "{'a}", r"{'\xé'}", "{.items[2]}", "{.items[::0]}", &nested]
-        {
+        for template in [
+            "{.a",
+            "{.a[}",
+            "{.a[?(@.b}",
+            "{end}",
+            "{name}",
+            "{'a}",
+            r"{'\xé'}",
+            "{.items[2]}",
+            "{.items[::0]}",
+            &nested,
+        ] {
             assert!(render(template).is_err(), "{template}");
         }
         assert!(Template::parse("{.a}").unwrap().render(&json!({}), false).is_err());

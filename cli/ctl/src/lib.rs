@@ -1,10 +1,16 @@
 //! The client commands of `kontiki`: kubectl's syntax, output and exit codes, over the gRPC API.
 //!
-//! [`main`] parses a command line and runs its command in a [`Session`]. A command turns its arguments into [`targets`],
-//! reads or changes the objects, and prints them with [`table`] or [`printers`]. These commands need only a kubeconfig, not root.
+//! [`main`] parses a command line and runs its command in a [`Session`]. A command turns its
+//! arguments into [`targets`], reads or changes the objects, and prints them with [`table`] or
+//! [`printers`]. These commands need only a kubeconfig, not root.
 //!
-//! Invariant: all output goes through [`output`], so that control characters in cluster data never reach a terminal.
-#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they do not escape cluster data; use crate::output")]
+//! Invariant: all output goes through [`output`], so that control characters in cluster data never
+//! reach a terminal.
+#![deny(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "they do not escape cluster data; use crate::output"
+)]
 
 mod api_resources;
 pub mod arguments;
@@ -100,13 +106,19 @@ pub fn is_command(name: &str) -> bool {
 pub fn add_commands(program: clap::Command) -> clap::Command {
     let flags = Connection::augment_args(clap::Command::new("connection"));
     let commands = Command::augment_subcommands(clap::Command::new("commands"));
-    program.subcommands(commands.get_subcommands().map(|command| command.clone().args(flags.get_arguments().cloned())))
+    program.subcommands(
+        commands
+            .get_subcommands()
+            .map(|command| command.clone().args(flags.get_arguments().cloned())),
+    )
 }
 
 /// Runs a command line whose first argument [is a command](is_command) of this crate.
 #[must_use]
 pub fn main(arguments: Vec<OsString>) -> ExitCode {
-    let program = add_commands(clap::Command::new("kontiki").subcommand_required(true).args_override_self(true));
+    let program = add_commands(
+        clap::Command::new("kontiki").subcommand_required(true).args_override_self(true),
+    );
     let name = arguments.get(1).map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     // `diff` reserves the exit code 1 for differences.
     let failure = ExitCode::from(if name == "diff" { 2 } else { 1 });
@@ -129,12 +141,18 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
 }
 
 /// Runs `command` in a new session, and reports its error as kubectl does.
-pub fn with_session(connection: &Connection, command: impl AsyncFnOnce(&Session) -> Result<ExitCode>) -> ExitCode {
+pub fn with_session(
+    connection: &Connection,
+    command: impl AsyncFnOnce(&Session) -> Result<ExitCode>,
+) -> ExitCode {
     exit_code(block_on(async { command(&Session::new(connection)?).await }), ExitCode::FAILURE)
 }
 
 fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the async runtime")?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("start the async runtime")?;
     let result = runtime.block_on(future);
     // A read of standard input cannot be cancelled, and must not delay the exit.
     runtime.shutdown_background();

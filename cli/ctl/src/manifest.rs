@@ -1,6 +1,7 @@
 //! Reads the objects that `-f` names: files, directories and standard input.
 //!
-//! Invariant: all input is parsed before any object is returned, so a syntax error anywhere changes nothing in the cluster.
+//! Invariant: all input is parsed before any object is returned, so a syntax error anywhere changes
+//! nothing in the cluster.
 
 mod documents;
 mod objects;
@@ -35,7 +36,13 @@ const INPUT_MAX: u64 = 256 << 20;
 #[command(about = None, long_about = None)]
 pub struct Files {
     /// Manifest in YAML or JSON: a file, a directory, or - for standard input; repeatable
-    #[arg(short, long, value_name = "PATH", value_delimiter = ',', value_hint = clap::ValueHint::AnyPath)]
+    #[arg(
+        short,
+        long,
+        value_name = "PATH",
+        value_delimiter = ',',
+        value_hint = clap::ValueHint::AnyPath
+    )]
     pub filename: Vec<PathBuf>,
     /// Also read the subdirectories of the directories in --filename
     #[arg(short = 'R', long)]
@@ -57,7 +64,11 @@ pub struct Source {
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let separator = if self.item.is_empty() { "" } else { ", " };
-        write!(f, "{:?} (document {} at line {}{separator}{})", self.file, self.document, self.line, self.item)
+        write!(
+            f,
+            "{:?} (document {} at line {}{separator}{})",
+            self.file, self.document, self.line, self.item
+        )
     }
 }
 
@@ -79,15 +90,23 @@ impl Files {
     /// Reads all objects in `-f` order. The files of a directory are read in name order.
     pub fn read(&self) -> Result<Vec<Manifest>> {
         let is_stdin = |path: &Path| path == Path::new("-");
-        ensure!(self.filename.iter().filter(|path| is_stdin(path)).count() <= 1, "standard input cannot be used more than once");
+        ensure!(
+            self.filename.iter().filter(|path| is_stdin(path)).count() <= 1,
+            "standard input cannot be used more than once"
+        );
         let mut manifests = Vec::new();
         for path in &self.filename {
             if is_stdin(path) {
-                manifests.extend(parse("STDIN", &read_bounded(io::stdin()).context("error reading standard input")?)?);
+                manifests.extend(parse(
+                    "STDIN",
+                    &read_bounded(io::stdin()).context("error reading standard input")?,
+                )?);
                 continue;
             }
             for file in expand(path, self.recursive)? {
-                let bytes = fs::File::open(&file).and_then(read_bounded).with_context(|| format!("error reading {file:?}"))?;
+                let bytes = fs::File::open(&file)
+                    .and_then(read_bounded)
+                    .with_context(|| format!("error reading {file:?}"))?;
                 manifests.extend(parse(&file.to_string_lossy(), &bytes)?);
             }
         }
@@ -107,8 +126,16 @@ impl Files {
 impl Manifest {
     /// The object in the cluster that the manifest names.
     pub async fn target(&self, session: &Session) -> Result<Target> {
-        let resource = session.discovery().await?.for_kind(self.api_version(), self.kind()).ok_or_else(|| self.unknown_kind())?;
-        ensure!(!meta::name(&self.value).is_empty(), "error validating {}: metadata.name is not set", self.source);
+        let resource = session
+            .discovery()
+            .await?
+            .for_kind(self.api_version(), self.kind())
+            .ok_or_else(|| self.unknown_kind())?;
+        ensure!(
+            !meta::name(&self.value).is_empty(),
+            "error validating {}: metadata.name is not set",
+            self.source
+        );
         Ok(Target::named(&resource, self.namespace(session, &resource)?, meta::name(&self.value)))
     }
 
@@ -135,7 +162,8 @@ impl Manifest {
     /// The error for a kind that the server does not serve.
     pub fn unknown_kind(&self) -> anyhow::Error {
         anyhow!(
-            "resource mapping not found for name: {:?} namespace: {:?} from {}: no matches for kind {:?} in version {:?}\n\
+            "resource mapping not found for name: {:?} namespace: {:?} from {}: no matches for \
+             kind {:?} in version {:?}\n\
              ensure CRDs are installed first",
             meta::name(&self.value),
             meta::namespace(&self.value),
@@ -150,8 +178,8 @@ impl Manifest {
             _ if !resource.namespaced => Ok(""),
             "" => Ok(&session.namespace),
             own if session.explicit_namespace && own != session.namespace => bail!(
-                "{}: the namespace from the provided object {own:?} does not match the namespace {:?}. You must pass \
-                 '--namespace={own}' to perform this operation.",
+                "{}: the namespace from the provided object {own:?} does not match the namespace \
+                 {:?}. You must pass '--namespace={own}' to perform this operation.",
                 self.source,
                 session.namespace
             ),
@@ -166,7 +194,12 @@ pub(crate) fn parse(file: &str, bytes: &[u8]) -> Result<Vec<Manifest>> {
     let text = documents::Text::decode(bytes).with_context(|| format!("error parsing {file:?}"))?;
     let mut manifests = Vec::new();
     for (index, document) in text.documents().into_iter().enumerate() {
-        let source = Source { file: file.clone(), document: index + 1, line: document.line, item: String::new() };
+        let source = Source {
+            file: file.clone(),
+            document: index + 1,
+            line: document.line,
+            item: String::new(),
+        };
         let value = text.parse(&document).with_context(|| format!("error parsing {source}"))?;
         objects::flatten(source, value, &mut manifests)?;
     }
@@ -193,14 +226,19 @@ fn expand(path: &Path, recursive: bool) -> Result<Vec<PathBuf>> {
         bail!("-f does not download {name}; pipe it in instead: curl -fsSL URL | kontiki ... -f -");
     }
     match fs::metadata(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => bail!("the path {path:?} does not exist"),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            bail!("the path {path:?} does not exist")
+        }
         Err(error) => bail!("the path {path:?} cannot be accessed: {error}"),
         Ok(metadata) if !metadata.is_dir() => return Ok(vec![path.to_owned()]),
         Ok(_) => {}
     }
     let mut files = Vec::new();
     walk(path, recursive, &mut files)?;
-    ensure!(!files.is_empty(), "error reading [{name}]: recognized file extensions are [.json .yaml .yml]");
+    ensure!(
+        !files.is_empty(),
+        "error reading [{name}]: recognized file extensions are [.json .yaml .yml]"
+    );
     Ok(files)
 }
 
@@ -215,7 +253,10 @@ fn walk(directory: &Path, recursive: bool, files: &mut Vec<PathBuf>) -> Result<(
             if recursive {
                 walk(&path, recursive, files)?;
             }
-        } else if path.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known)) {
+        } else if path
+            .extension()
+            .is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known))
+        {
             files.push(path);
         }
     }

@@ -70,7 +70,8 @@ impl Object {
 
 /// Decodes the `object` field of a response.
 pub fn decode(object: Option<&api::Object>) -> Result<Value> {
-    serde_json::from_slice(&object.context("the server's response has no object")?.json).context("decode the server's response")
+    serde_json::from_slice(&object.context("the server's response has no object")?.json)
+        .context("decode the server's response")
 }
 
 /// The `object` field of a request.

@@ -1,4 +1,5 @@
-//! Standard output and standard error: control characters in cluster data are escaped, and a failed write is an error.
+//! Standard output and standard error: control characters in cluster data are escaped, and a failed
+//! write is an error.
 
 use std::{
     borrow::Cow,
@@ -40,7 +41,8 @@ pub fn data(bytes: &[u8]) -> Result<()> {
     write(&text.replace("\r\n", "\n"))
 }
 
-/// Decodes `incomplete` and `chunk` as UTF-8. A character that the chunk cuts off is left in `incomplete` for the next call.
+/// Decodes `incomplete` and `chunk` as UTF-8. A character that the chunk cuts off is left in
+/// `incomplete` for the next call.
 fn decode_chunk(incomplete: &mut Vec<u8>, chunk: &[u8]) -> String {
     let mut bytes = std::mem::take(incomplete);
     bytes.extend_from_slice(chunk);
@@ -57,7 +59,8 @@ pub fn note(text: impl Display) {
     drop(io::stderr().write_all(escape(&format!("{text}\n")).as_bytes()));
 }
 
-/// Reports on standard error that a list is empty. `namespace` is empty for all namespaces and for a cluster-scoped resource.
+/// Reports on standard error that a list is empty. `namespace` is empty for all namespaces and for
+/// a cluster-scoped resource.
 pub fn no_resources(namespace: &str) {
     match namespace {
         "" => note("No resources found"),
@@ -72,13 +75,15 @@ pub fn warnings(warnings: &[String]) {
     }
 }
 
-/// Whether `error` means that the reader of standard output, such as `head`, has exited. That is not a failure.
+/// Whether `error` means that the reader of standard output, such as `head`, has exited. That is
+/// not a failure.
 #[must_use]
 pub fn is_closed(error: &anyhow::Error) -> bool {
     error.downcast_ref::<StdoutError>().is_some_and(|error| error.0.kind() == ErrorKind::BrokenPipe)
 }
 
-/// Replaces control characters other than newline and tab with visible text. Escape becomes `^[`, as in kubectl.
+/// Replaces control characters other than newline and tab with visible text. Escape becomes `^[`,
+/// as in kubectl.
 #[must_use]
 pub fn escape(text: &str) -> Cow<'_, str> {
     escape_where(text, |character| character.is_control() && !matches!(character, '\n' | '\t'))

@@ -49,7 +49,10 @@ impl Session {
         Ok(Self {
             namespace: namespace.unwrap_or(client.namespace()).to_owned(),
             explicit_namespace: namespace.is_some(),
-            blank_namespace: connection.namespace.as_deref().is_some_and(|name| name.trim().is_empty()),
+            blank_namespace: connection
+                .namespace
+                .as_deref()
+                .is_some_and(|name| name.trim().is_empty()),
             client,
             request_timeout: connection.request_timeout.filter(|timeout| !timeout.is_zero()),
             discovery: OnceCell::new(),
@@ -86,9 +89,14 @@ impl Session {
         for (kind, name) in query.parse()? {
             for resource in self.expand(kind).await? {
                 let is_ambiguous = name.is_some() && resource.namespaced && query.all_namespaces;
-                ensure!(!is_ambiguous, "a resource cannot be retrieved by name across all namespaces");
+                ensure!(
+                    !is_ambiguous,
+                    "a resource cannot be retrieved by name across all namespaces"
+                );
                 // Skip duplicates: `pods,all` includes pods twice.
-                if name.is_none() && targets.iter().any(|earlier: &Target| earlier.resource == resource) {
+                if name.is_none()
+                    && targets.iter().any(|earlier: &Target| earlier.resource == resource)
+                {
                     continue;
                 }
                 targets.push(Target {
@@ -103,15 +111,28 @@ impl Session {
     }
 
     /// Reads one object.
-    pub async fn get(&self, resource: &ResourceType, namespace: &str, name: &str) -> Result<Object> {
-        let request = api::GetRequest { resource: resource.address(namespace), name: name.to_owned(), ..Default::default() };
+    pub async fn get(
+        &self,
+        resource: &ResourceType,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Object> {
+        let request = api::GetRequest {
+            resource: resource.address(namespace),
+            name: name.to_owned(),
+            ..Default::default()
+        };
         Object::decode(resource, &self.client.get(request).await?)
     }
 
     /// Lists the objects of a target. A name that does not exist yields an empty list.
     pub async fn list(&self, target: &Target) -> Result<List> {
         let response = self.client.list_all(target.list_request()).await?;
-        let items = response.items.iter().map(|item| Object::decode(&target.resource, item)).collect::<Result<_>>()?;
+        let items = response
+            .items
+            .iter()
+            .map(|item| Object::decode(&target.resource, item))
+            .collect::<Result<_>>()?;
         Ok(List { items, resource_version: response.resource_version })
     }
 
@@ -123,11 +144,13 @@ impl Session {
         }
     }
 
-    /// Reads several targets concurrently. Returns the objects in target order, and one error per failed target.
+    /// Reads several targets concurrently. Returns the objects in target order, and one error per
+    /// failed target.
     pub async fn fetch_all(&self, targets: &[Target]) -> (Vec<Object>, Vec<anyhow::Error>) {
         let mut objects = Vec::new();
         let mut errors = Vec::new();
-        let mut results = stream::iter(targets).map(|target| self.fetch(target)).buffered(CONCURRENT_READS);
+        let mut results =
+            stream::iter(targets).map(|target| self.fetch(target)).buffered(CONCURRENT_READS);
         while let Some(result) = results.next().await {
             match result {
                 Ok(found) => objects.extend(found),
@@ -142,8 +165,12 @@ impl Session {
         Ok(self.fetch_all(&self.targets(query).await?).await)
     }
 
-    /// Runs a watch until `--request-timeout`, if set, expires. As in kubectl, the timeout is not an error.
-    pub async fn until_request_timeout(&self, watch: impl Future<Output = Result<()>>) -> Result<()> {
+    /// Runs a watch until `--request-timeout`, if set, expires. As in kubectl, the timeout is not
+    /// an error.
+    pub async fn until_request_timeout(
+        &self,
+        watch: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
         match self.request_timeout {
             Some(timeout) => tokio::time::timeout(timeout, watch).await.unwrap_or(Ok(())),
             None => watch.await,

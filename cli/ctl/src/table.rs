@@ -8,7 +8,8 @@ use crate::output;
 const MIN_WIDTH: usize = 6;
 const PADDING: usize = 3;
 
-/// Rows in the layout of `kubectl get`. Columns never shrink, so that the rows of a watch stay aligned.
+/// Rows in the layout of `kubectl get`. Columns never shrink, so that the rows of a watch stay
+/// aligned.
 #[derive(Default)]
 pub struct Table {
     rows: Vec<Vec<String>>,
@@ -18,7 +19,8 @@ pub struct Table {
 impl Table {
     /// Adds a row, and escapes its cells.
     pub fn row(&mut self, cells: impl IntoIterator<Item = impl AsRef<str>>) {
-        let cells: Vec<String> = cells.into_iter().map(|cell| output::escape_cell(cell.as_ref()).into_owned()).collect();
+        let cells: Vec<String> =
+            cells.into_iter().map(|cell| output::escape_cell(cell.as_ref()).into_owned()).collect();
         self.widths.resize(self.widths.len().max(cells.len()), MIN_WIDTH);
         for (width, cell) in self.widths.iter_mut().zip(&cells) {
             *width = (*width).max(cell.chars().count() + PADDING);
@@ -52,7 +54,8 @@ fn push_row(text: &mut String, cells: &[impl AsRef<str>], widths: &[usize]) {
     text.push_str(last.as_ref());
 }
 
-/// Aligns tab-terminated cells. A column extends over consecutive lines that have a tab-terminated cell at its position.
+/// Aligns tab-terminated cells. A column extends over consecutive lines that have a tab-terminated
+/// cell at its position.
 #[must_use]
 pub fn align(text: &str, min_width: usize, padding: usize) -> String {
     let text = output::escape(text);
@@ -63,7 +66,10 @@ pub fn align(text: &str, min_width: usize, padding: usize) -> String {
         let mut start = 0;
         for block in lines.chunk_by(|above, below| has_column(above) == has_column(below)) {
             if has_column(&block[0]) {
-                let width = block.iter().map(|line| line[column].chars().count() + padding).fold(min_width, usize::max);
+                let width = block
+                    .iter()
+                    .map(|line| line[column].chars().count() + padding)
+                    .fold(min_width, usize::max);
                 widths[start..start + block.len()].iter_mut().for_each(|line| line.push(width));
             }
             start += block.len();
@@ -94,6 +100,9 @@ mod tests {
 
     #[test]
     fn a_line_without_a_tab_ends_a_column() {
-        assert_eq!(align("Name:\ta\nLabels:\tb\tc\nSpec:\n  A:\td\n", 0, 2), "Name:    a\nLabels:  b  c\nSpec:\n  A:  d\n");
+        assert_eq!(
+            align("Name:\ta\nLabels:\tb\tc\nSpec:\n  A:\td\n", 0, 2),
+            "Name:    a\nLabels:  b  c\nSpec:\n  A:  d\n"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! kubectl's object arguments: `TYPE NAME...`, `TYPE/NAME...`, `TYPE1,TYPE2`, and the flags that select objects.
+//! kubectl's object arguments: `TYPE NAME...`, `TYPE/NAME...`, `TYPE1,TYPE2`, and the flags that
+//! select objects.
 
 use anyhow::{Result, bail, ensure};
 use kontiki_proto::api;
@@ -17,7 +18,8 @@ pub struct Query {
     pub label_selector: String,
     /// `--field-selector`.
     pub field_selector: String,
-    /// Whether a type without names or selectors means all of its objects; otherwise it is an error.
+    /// Whether a type without names or selectors means all of its objects; otherwise it is an
+    /// error.
     pub all: bool,
     /// `--all-namespaces`.
     pub all_namespaces: bool,
@@ -26,9 +28,15 @@ pub struct Query {
 impl Query {
     /// A query in which a bare name refers to an object of `resource`.
     #[must_use]
-    pub fn default_type(arguments: impl IntoIterator<Item = impl AsRef<str>>, resource: &str) -> Self {
-        let qualify = |name: &str| if name.contains('/') { name.to_owned() } else { format!("{resource}/{name}") };
-        let mut arguments: Vec<String> = arguments.into_iter().map(|argument| qualify(argument.as_ref())).collect();
+    pub fn default_type(
+        arguments: impl IntoIterator<Item = impl AsRef<str>>,
+        resource: &str,
+    ) -> Self {
+        let qualify = |name: &str| {
+            if name.contains('/') { name.to_owned() } else { format!("{resource}/{name}") }
+        };
+        let mut arguments: Vec<String> =
+            arguments.into_iter().map(|argument| qualify(argument.as_ref())).collect();
         if arguments.is_empty() {
             arguments.push(resource.to_owned());
         }
@@ -44,11 +52,19 @@ impl Query {
         if self.arguments.iter().any(|argument| argument.contains('/')) {
             ensure!(
                 first.contains('/'),
-                "there is no need to specify a resource type as a separate argument when passing arguments in resource/name form \
-                 (e.g. 'kontiki get resource/<resource_name>' instead of 'kontiki get resource resource/<resource_name>')"
+                "there is no need to specify a resource type as a separate argument when passing \
+                 arguments in resource/name form (e.g. 'kontiki get resource/<resource_name>' \
+                 instead of 'kontiki get resource resource/<resource_name>')"
             );
-            ensure!(!has_selector, "selectors and the all flag cannot be used when passing resource/name arguments");
-            return self.arguments.iter().map(|argument| split(argument).map(|(kind, name)| (kind, Some(name)))).collect();
+            ensure!(
+                !has_selector,
+                "selectors and the all flag cannot be used when passing resource/name arguments"
+            );
+            return self
+                .arguments
+                .iter()
+                .map(|argument| split(argument).map(|(kind, name)| (kind, Some(name))))
+                .collect();
         }
         let mut types: Vec<&str> = Vec::new();
         for kind in first.split(',').filter(|kind| !kind.is_empty()) {
@@ -58,18 +74,26 @@ impl Query {
         }
         ensure!(!types.is_empty(), "you must specify at least one resource");
         if names.is_empty() {
-            ensure!(self.all || has_selector, "resource(s) were provided, but no name was specified");
+            ensure!(
+                self.all || has_selector,
+                "resource(s) were provided, but no name was specified"
+            );
             return Ok(types.into_iter().map(|kind| (kind, None)).collect());
         }
         ensure!(!has_selector, "name cannot be provided when a selector is specified");
         ensure!(names.iter().all(|name| !name.is_empty()), "resource name may not be empty");
-        Ok(types.into_iter().flat_map(|kind| names.iter().map(move |name| (kind, Some(name.as_str())))).collect())
+        Ok(types
+            .into_iter()
+            .flat_map(|kind| names.iter().map(move |name| (kind, Some(name.as_str()))))
+            .collect())
     }
 }
 
-/// Rejects a blank selector, such as the result of an unset shell variable, because it would select every object.
+/// Rejects a blank selector, such as the result of an unset shell variable, because it would select
+/// every object.
 pub fn refuse_blank(flag: &str, selector: Option<&str>) -> Result<()> {
-    let is_blank = selector.is_some_and(|selector| selector.split(',').all(|term| term.trim().is_empty()));
+    let is_blank =
+        selector.is_some_and(|selector| selector.split(',').all(|term| term.trim().is_empty()));
     ensure!(!is_blank, "{flag} is blank, which would select everything");
     Ok(())
 }
@@ -79,7 +103,10 @@ pub fn split(argument: &str) -> Result<(&str, &str)> {
     let Some((kind, name)) = argument.split_once('/') else {
         bail!("arguments in resource/name form must have a single resource and name");
     };
-    ensure!(!name.contains('/'), "arguments in resource/name form may not have more than one slash");
+    ensure!(
+        !name.contains('/'),
+        "arguments in resource/name form may not have more than one slash"
+    );
     ensure!(
         !kind.is_empty() && !name.is_empty() && !kind.contains(','),
         "arguments in resource/name form must have a single resource and name"
@@ -164,7 +191,11 @@ mod tests {
     use super::*;
 
     fn query(line: &str) -> Query {
-        Query { arguments: line.split_whitespace().map(str::to_owned).collect(), all: true, ..Query::default() }
+        Query {
+            arguments: line.split_whitespace().map(str::to_owned).collect(),
+            all: true,
+            ..Query::default()
+        }
     }
 
     #[test]
@@ -172,7 +203,10 @@ mod tests {
         assert_eq!(query("po,svc,po").parse().unwrap(), [("po", None), ("svc", None)]);
         assert_eq!(query("po,svc a").parse().unwrap(), [("po", Some("a")), ("svc", Some("a"))]);
         assert_eq!(query("po/a svc/b").parse().unwrap(), [("po", Some("a")), ("svc", Some("b"))]);
-        assert_eq!(Query::default_type(["a", "svc/b"], "pods").parse().unwrap(), [("pods", Some("a")), ("svc", Some("b"))]);
+        assert_eq!(
+            Query::default_type(["a", "svc/b"], "pods").parse().unwrap(),
+            [("pods", Some("a")), ("svc", Some("b"))]
+        );
     }
 
     #[test]

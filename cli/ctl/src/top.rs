@@ -48,7 +48,10 @@ pub struct Nodes {
 #[derive(clap::Args, Default)]
 pub struct Pods {
     /// Show only this pod
-    #[arg(conflicts_with_all = ["selector", "field_selector", "all_namespaces"], add = completion::names("pods"))]
+    #[arg(
+        conflicts_with_all = ["selector", "field_selector", "all_namespaces"],
+        add = completion::names("pods")
+    )]
     name: Option<String>,
     #[command(flatten)]
     common: Common,
@@ -93,16 +96,22 @@ struct Usage {
 
 impl Usage {
     fn of(amounts: &Value) -> Self {
-        let [cpu, memory] = ["cpu", "memory"].map(|name| text(&amounts[name]).parse().unwrap_or_default());
+        let [cpu, memory] =
+            ["cpu", "memory"].map(|name| text(&amounts[name]).parse().unwrap_or_default());
         Self { cpu, memory }
     }
 
     fn total(all: impl Iterator<Item = Self>) -> Self {
-        all.fold(Self::default(), |sum, one| Self { cpu: sum.cpu + one.cpu, memory: sum.memory + one.memory })
+        all.fold(Self::default(), |sum, one| Self {
+            cpu: sum.cpu + one.cpu,
+            memory: sum.memory + one.memory,
+        })
     }
 
     fn of_pod(metrics: &Value) -> Self {
-        Self::total(items(&metrics["containers"]).iter().map(|container| Self::of(&container["usage"])))
+        Self::total(
+            items(&metrics["containers"]).iter().map(|container| Self::of(&container["usage"])),
+        )
     }
 
     fn rank(self, by: Option<SortBy>) -> Option<Reverse<Quantity>> {
@@ -117,10 +126,13 @@ impl Usage {
 impl Command {
     /// Prints the table.
     pub async fn run(self, session: &Session) -> Result<()> {
-        let values = |objects: Vec<Object>| objects.into_iter().map(|object| object.value).collect::<Vec<_>>();
+        let values = |objects: Vec<Object>| {
+            objects.into_iter().map(|object| object.value).collect::<Vec<_>>()
+        };
         match self {
             Self::Node(flags) => {
-                let target = flags.common.target(&ResourceType::builtin(&NODES), "", flags.name.clone());
+                let target =
+                    flags.common.target(&ResourceType::builtin(&NODES), "", flags.name.clone());
                 let nodes = values(session.fetch(&target).await?);
                 if nodes.is_empty() {
                     output::no_resources("");
@@ -132,7 +144,11 @@ impl Command {
             }
             Self::Pod(flags) => {
                 let namespace = if flags.all_namespaces { "" } else { &session.namespace };
-                let mut target = flags.common.target(&ResourceType::builtin(&PODS), namespace, flags.name.clone());
+                let mut target = flags.common.target(
+                    &ResourceType::builtin(&PODS),
+                    namespace,
+                    flags.name.clone(),
+                );
                 target.field_selector = flags.field_selector.clone().unwrap_or_default();
                 let metrics = values(session.fetch(&metrics_of(&target)).await?);
                 if metrics.is_empty() {
@@ -148,7 +164,11 @@ impl Command {
 
 impl Common {
     fn target(&self, resource: &ResourceType, namespace: &str, name: Option<String>) -> Target {
-        Target { name, label_selector: self.selector.clone().unwrap_or_default(), ..Target::all(resource, namespace) }
+        Target {
+            name,
+            label_selector: self.selector.clone().unwrap_or_default(),
+            ..Target::all(resource, namespace)
+        }
     }
 }
 
@@ -172,9 +192,12 @@ fn name(object: &Value) -> &str {
 impl Nodes {
     /// Nodes without metrics come last. As in kubectl, the last column is padded too.
     fn table(&self, nodes: &[Value], metrics: &[Value]) -> Table {
-        let usages: HashMap<_, _> = metrics.iter().map(|one| (name(one), Usage::of(&one["usage"]))).collect();
+        let usages: HashMap<_, _> =
+            metrics.iter().map(|one| (name(one), Usage::of(&one["usage"]))).collect();
         let mut rows: Vec<_> = nodes.iter().map(|node| (node, usages.get(name(node)))).collect();
-        rows.sort_by_key(|(node, usage)| (usage.is_none(), usage.map(|usage| usage.rank(self.common.sort_by)), name(node)));
+        rows.sort_by_key(|(node, usage)| {
+            (usage.is_none(), usage.map(|usage| usage.rank(self.common.sort_by)), name(node))
+        });
         let mut table = Table::default();
         if !self.common.no_headers {
             table.row(["NAME", "CPU(cores)", "CPU(%)", "MEMORY(bytes)", "MEMORY(%)", ""]);
@@ -184,13 +207,22 @@ impl Nodes {
                 table.row([name(node), "<unknown>", "<unknown>", "<unknown>", "<unknown>", ""]);
                 continue;
             };
-            let whole = Usage::of(&node["status"][if self.show_capacity { "capacity" } else { "allocatable" }]);
+            let whole = Usage::of(
+                &node["status"][if self.show_capacity { "capacity" } else { "allocatable" }],
+            );
             let percent = |part: Quantity, whole: Quantity| {
                 let percent = (i128::from(part.milli()) * 100).checked_div(whole.milli().into());
                 percent.map_or_else(|| "<unknown>".into(), |percent| format!("{percent}%"))
             };
             let [cpu, memory] = usage.cells();
-            table.row([name(node), &cpu, &percent(usage.cpu, whole.cpu), &memory, &percent(usage.memory, whole.memory), ""]);
+            table.row([
+                name(node),
+                &cpu,
+                &percent(usage.cpu, whole.cpu),
+                &memory,
+                &percent(usage.memory, whole.memory),
+                "",
+            ]);
         }
         table
     }
@@ -199,11 +231,15 @@ impl Nodes {
 impl Pods {
     fn table(&self, metrics: &[Value]) -> Table {
         let by = self.common.sort_by;
-        let mut pods: Vec<_> = metrics.iter().map(|pod| (Usage::of_pod(pod), text(&pod["metadata"]["namespace"]), pod)).collect();
+        let mut pods: Vec<_> = metrics
+            .iter()
+            .map(|pod| (Usage::of_pod(pod), text(&pod["metadata"]["namespace"]), pod))
+            .collect();
         pods.sort_by_key(|&(usage, namespace, pod)| (usage.rank(by), namespace, name(pod)));
         let mut table = Table::default();
         let mut row = |namespace: &str, pod: &str, name: &str, [cpu, memory]: [String; 2]| {
-            let optional = [self.all_namespaces.then_some(namespace), self.containers.then_some(pod)];
+            let optional =
+                [self.all_namespaces.then_some(namespace), self.containers.then_some(pod)];
             table.row(optional.into_iter().flatten().chain([name, &cpu, &memory, ""]));
         };
         if !self.common.no_headers {
@@ -214,8 +250,10 @@ impl Pods {
                 row(namespace, "", name(pod), usage.cells());
                 continue;
             }
-            let mut containers: Vec<_> =
-                items(&pod["containers"]).iter().map(|one| (Usage::of(&one["usage"]), text(&one["name"]))).collect();
+            let mut containers: Vec<_> = items(&pod["containers"])
+                .iter()
+                .map(|one| (Usage::of(&one["usage"]), text(&one["name"])))
+                .collect();
             containers.sort_by_key(|&(usage, container)| (usage.rank(by), container));
             for (usage, container) in containers {
                 row(namespace, name(pod), container, usage.cells());
@@ -236,25 +274,55 @@ mod tests {
     use super::*;
 
     fn words(mut table: Table) -> Vec<String> {
-        table.render().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+        table
+            .render()
+            .lines()
+            .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+            .collect()
     }
 
     #[test]
     fn a_node_without_metrics_is_listed_last() {
-        let node =
-            |name: &str| json!({ "metadata": { "name": name }, "status": { "allocatable": { "cpu": "2", "memory": "1Gi" } } });
-        let metrics = json!({ "metadata": { "name": "b" }, "usage": { "cpu": "499000001n", "memory": "262200Ki" } });
+        let node = |name: &str| {
+            json!({
+                "metadata": { "name": name },
+                "status": { "allocatable": { "cpu": "2", "memory": "1Gi" } },
+            })
+        };
+        let metrics = json!({
+            "metadata": { "name": "b" },
+            "usage": { "cpu": "499000001n", "memory": "262200Ki" },
+        });
         let flags = Nodes { name: None, common: Common::default(), show_capacity: false };
         let rows = words(flags.table(&[node("a"), node("b")], &[metrics]));
-        assert_eq!(rows[1..], ["b 500m 25% 256Mi 25%", "a <unknown> <unknown> <unknown> <unknown>"]);
+        assert_eq!(
+            rows[1..],
+            ["b 500m 25% 256Mi 25%", "a <unknown> <unknown> <unknown> <unknown>"]
+        );
     }
 
     #[test]
     fn pods_are_summed_and_sorted() {
-        let container = |cpu: &str| json!({ "name": "c", "usage": { "cpu": cpu, "memory": "1Mi" } });
-        let pod = |name: &str, containers: Value| json!({ "metadata": { "name": name }, "containers": containers });
-        let pods = [pod("a", json!([container("3m")])), pod("b", json!([container("2m"), container("2m")]))];
-        let flags = Pods { sum: true, common: Common { sort_by: Some(SortBy::Cpu), ..Common::default() }, ..Pods::default() };
-        assert_eq!(words(flags.table(&pods))[1..], ["b 4m 2Mi", "a 3m 1Mi", "________ ________", "7m 3Mi"]);
+        let container =
+            |cpu: &str| json!({ "name": "c", "usage": { "cpu": cpu, "memory": "1Mi" } });
+        let pod = |name: &str, containers: Value| {
+            json!({
+                "metadata": { "name": name },
+                "containers": containers,
+            })
+        };
+        let pods = [
+            pod("a", json!([container("3m")])),
+            pod("b", json!([container("2m"), container("2m")])),
+        ];
+        let flags = Pods {
+            sum: true,
+            common: Common { sort_by: Some(SortBy::Cpu), ..Common::default() },
+            ..Pods::default()
+        };
+        assert_eq!(
+            words(flags.table(&pods))[1..],
+            ["b 4m 2Mi", "a 3m 1Mi", "________ ________", "7m 3Mi"]
+        );
     }
 }

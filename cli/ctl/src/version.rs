@@ -23,7 +23,8 @@ pub struct Arguments {
 pub async fn run(arguments: &Arguments, session: Result<Session>) -> Result<ExitCode> {
     let major = env!("CARGO_PKG_VERSION_MAJOR");
     let minor = env!("CARGO_PKG_VERSION_MINOR");
-    let mut versions = json!({"clientVersion": {"major": major, "minor": minor, "gitVersion": VERSION}});
+    let mut versions =
+        json!({"clientVersion": {"major": major, "minor": minor, "gitVersion": VERSION}});
     let server = if arguments.client { Ok(None) } else { server_version(session).await.map(Some) };
     if let Ok(Some(server)) = &server {
         versions["serverVersion"] = server.clone();
@@ -42,5 +43,6 @@ pub async fn run(arguments: &Arguments, session: Result<Session>) -> Result<Exit
 }
 
 async fn server_version(session: Result<Session>) -> Result<Value> {
-    serde_json::from_str(&session?.discovery().await?.version).context("decode the server's version")
+    serde_json::from_str(&session?.discovery().await?.version)
+        .context("decode the server's version")
 }

@@ -1,7 +1,8 @@
 //! Authorizes the dashboard's HTTP requests by `Host`, `Origin` and secret.
 //!
-//! The token grants full access. The cookie lets a URL without the token be bookmarked. It grants only the static files, because
-//! browsers send a cookie to every port of 127.0.0.1, where other users' programs may listen.
+//! The token grants full access. The cookie lets a URL without the token be bookmarked. It grants
+//! only the static files, because browsers send a cookie to every port of 127.0.0.1, where other
+//! users' programs may listen.
 
 use std::time::{Duration, Instant};
 
@@ -59,7 +60,13 @@ fn parameter<'a>(request: &'a Parts, name: &str) -> Option<&'a str> {
 impl Access {
     pub fn new(port: u16, now: Instant) -> Self {
         let launch_code = Mutex::new(Some(random_secret()));
-        Self { port, token: random_secret(), cookie: random_secret(), launch_code, launch_expiry: now + LAUNCH_LIFETIME }
+        Self {
+            port,
+            token: random_secret(),
+            cookie: random_secret(),
+            launch_code,
+            launch_expiry: now + LAUNCH_LIFETIME,
+        }
     }
 
     pub fn url(&self) -> String {
@@ -67,12 +74,20 @@ impl Access {
     }
 
     pub fn launch_url(&self) -> String {
-        format!("http://127.0.0.1:{}/?launch={}", self.port, self.launch_code.lock().as_deref().unwrap_or_default())
+        format!(
+            "http://127.0.0.1:{}/?launch={}",
+            self.port,
+            self.launch_code.lock().as_deref().unwrap_or_default()
+        )
     }
 
     /// The value of `Set-Cookie`.
     pub fn cookie(&self) -> String {
-        format!("{}{}; Path=/; HttpOnly; SameSite=Strict; Max-Age=31536000", self.cookie_prefix(), self.cookie)
+        format!(
+            "{}{}; Path=/; HttpOnly; SameSite=Strict; Max-Age=31536000",
+            self.cookie_prefix(),
+            self.cookie
+        )
     }
 
     fn cookie_prefix(&self) -> String {
@@ -86,20 +101,34 @@ impl Access {
 
     fn has_cookie(&self, request: &Parts) -> bool {
         let prefix = self.cookie_prefix();
-        let headers = request.headers.get_all(header::COOKIE).into_iter().filter_map(|value| value.to_str().ok());
-        let mut values = headers.flat_map(|text| text.split(';')).filter_map(|pair| pair.trim().strip_prefix(&prefix));
+        let headers = request
+            .headers
+            .get_all(header::COOKIE)
+            .into_iter()
+            .filter_map(|value| value.to_str().ok());
+        let mut values = headers
+            .flat_map(|text| text.split(';'))
+            .filter_map(|pair| pair.trim().strip_prefix(&prefix));
         values.any(|value| is_secret(value, &self.cookie))
     }
 
     /// Admits or refuses a request. A valid launch code is consumed.
     pub fn check(&self, request: &Parts, now: Instant) -> Result<Grant, Refusal> {
-        // Reject any other `Host` to prevent DNS rebinding, where another site resolves its own domain to 127.0.0.1.
-        let host = single(request, header::HOST).filter(|host| self.is_own_host(host) && request.uri.authority().is_none());
-        let host = host.ok_or((StatusCode::FORBIDDEN, "The Host header is not the dashboard's address."))?;
+        // Reject any other `Host` to prevent DNS rebinding, where another site resolves its own
+        // domain to 127.0.0.1.
+        let host = single(request, header::HOST)
+            .filter(|host| self.is_own_host(host) && request.uri.authority().is_none());
+        let host =
+            host.ok_or((StatusCode::FORBIDDEN, "The Host header is not the dashboard's address."))?;
         let is_socket = request.uri.path() == SOCKET_PATH;
-        let has_own_origin = single(request, header::ORIGIN).and_then(|origin| origin.strip_prefix("http://")) == Some(host);
+        let has_own_origin = single(request, header::ORIGIN)
+            .and_then(|origin| origin.strip_prefix("http://"))
+            == Some(host);
         if !has_own_origin && (is_socket || request.headers.contains_key(header::ORIGIN)) {
-            return Err((StatusCode::FORBIDDEN, "The Origin header is not the dashboard's address."));
+            return Err((
+                StatusCode::FORBIDDEN,
+                "The Origin header is not the dashboard's address.",
+            ));
         }
         if request.method != Method::GET {
             return Err((StatusCode::METHOD_NOT_ALLOWED, "Only GET is allowed."));
@@ -107,14 +136,20 @@ impl Access {
         if parameter(request, "token").is_some_and(|token| is_secret(token, &self.token)) {
             return Ok(if is_socket { Grant::Socket } else { Grant::File { set_cookie: true } });
         }
-        let launch = parameter(request, "launch").filter(|_| !is_socket && now < self.launch_expiry);
-        if launch.is_some_and(|given| self.launch_code.lock().take_if(|code| is_secret(given, code)).is_some()) {
+        let launch =
+            parameter(request, "launch").filter(|_| !is_socket && now < self.launch_expiry);
+        if launch.is_some_and(|given| {
+            self.launch_code.lock().take_if(|code| is_secret(given, code)).is_some()
+        }) {
             return Ok(Grant::Launch);
         }
         if !is_socket && self.has_cookie(request) {
             return Ok(Grant::File { set_cookie: false });
         }
-        Err((StatusCode::UNAUTHORIZED, "The token is missing or wrong. Open the address that `kontiki dashboard` printed."))
+        Err((
+            StatusCode::UNAUTHORIZED,
+            "The token is missing or wrong. Open the address that `kontiki dashboard` printed.",
+        ))
     }
 }
 
@@ -127,7 +162,8 @@ mod tests {
         let start = Instant::now();
         let access = Access::new(80, start);
         let path = access.launch_url().replace("http://127.0.0.1:80", "");
-        let (request, ()) = http::Request::get(path).header("host", "127.0.0.1").body(()).unwrap().into_parts();
+        let (request, ()) =
+            http::Request::get(path).header("host", "127.0.0.1").body(()).unwrap().into_parts();
         assert!(access.check(&request, start + LAUNCH_LIFETIME).is_err());
         assert_eq!(access.check(&request, start), Ok(Grant::Launch));
         assert!(access.check(&request, start).is_err());

@@ -1,6 +1,7 @@
 //! The API paths that the page may read: discovery, collections, objects and pod logs.
 //!
-//! Every other subresource is refused, because a GET of `proxy`, `exec`, `attach` or `portforward` reaches beyond the API.
+//! Every other subresource is refused, because a GET of `proxy`, `exec`, `attach` or `portforward`
+//! reaches beyond the API.
 
 use http::uri::PathAndQuery;
 use percent_encoding::percent_decode_str;
@@ -21,22 +22,38 @@ impl TryFrom<String> for ApiPath {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let is_allowed = text.parse::<PathAndQuery>().is_ok_and(|parsed| parsed.as_str() == text && is_readable(parsed.path()));
-        if is_allowed { Ok(Self(text)) } else { Err(format!("the dashboard does not read {text:?}")) }
+        let is_allowed = text
+            .parse::<PathAndQuery>()
+            .is_ok_and(|parsed| parsed.as_str() == text && is_readable(parsed.path()));
+        if is_allowed {
+            Ok(Self(text))
+        } else {
+            Err(format!("the dashboard does not read {text:?}"))
+        }
     }
 }
 
 fn is_readable(path: &str) -> bool {
     let Some(relative) = path.strip_prefix('/') else { return false };
-    let decoded: Vec<_> = relative.split('/').map(|segment| percent_decode_str(segment).decode_utf8_lossy()).collect();
+    let decoded: Vec<_> = relative
+        .split('/')
+        .map(|segment| percent_decode_str(segment).decode_utf8_lossy())
+        .collect();
     let segments: Vec<&str> = decoded.iter().map(|segment| &**segment).collect();
-    if segments.iter().any(|segment| matches!(*segment, "" | "." | "..") || segment.contains(['/', '%'])) {
+    if segments
+        .iter()
+        .any(|segment| matches!(*segment, "" | "." | "..") || segment.contains(['/', '%']))
+    {
         return false;
     }
     match segments[..] {
         ["apis"] | ["api", "v1", "namespaces", _, "pods", _, "log"] => true,
         ["api", "v1", ref rest @ ..] | ["apis", _, _, ref rest @ ..] => {
-            rest.first() != Some(&"proxy") && matches!(rest, [] | [_] | [_, _] | ["namespaces", _, _] | ["namespaces", _, _, _])
+            rest.first() != Some(&"proxy")
+                && matches!(
+                    rest,
+                    [] | [_] | [_, _] | ["namespaces", _, _] | ["namespaces", _, _, _]
+                )
         }
         _ => false,
     }
@@ -74,7 +91,11 @@ mod tests {
             "/apis/%2e%2e/%2e%2e/metrics",
         ];
         for path in allowed.iter().chain(&refused) {
-            assert_eq!(ApiPath::try_from((*path).to_owned()).is_ok(), allowed.contains(path), "{path}");
+            assert_eq!(
+                ApiPath::try_from((*path).to_owned()).is_ok(),
+                allowed.contains(path),
+                "{path}"
+            );
         }
     }
 }

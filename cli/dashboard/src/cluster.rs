@@ -37,7 +37,8 @@ pub struct Cluster {
     pub local: Option<LocalCluster>,
     pub client: Client,
     transport: Arc<Authorized>,
-    /// The kubeconfig's server. `None` for a loopback address, because the other servers are then not directly reachable.
+    /// The kubeconfig's server. `None` for a loopback address, because the other servers are then
+    /// not directly reachable.
     remote_server: Option<String>,
     program: PathBuf,
     kubeconfig: Option<PathBuf>,
@@ -52,7 +53,10 @@ struct Authorized {
 
 #[async_trait]
 impl Transport for Authorized {
-    async fn send(&self, mut request: Request<Bytes>) -> Result<Response<ResponseBody>, kontiki_client::Error> {
+    async fn send(
+        &self,
+        mut request: Request<Bytes>,
+    ) -> Result<Response<ResponseBody>, kontiki_client::Error> {
         request.headers_mut().extend(self.headers.clone());
         match &self.plugin {
             Some(plugin) => plugin.send(&self.https, request).await,
@@ -63,10 +67,16 @@ impl Transport for Authorized {
 
 fn headers(config: &Config) -> Result<HeaderMap> {
     let other = &config.impersonation;
-    let mut pairs = vec![("impersonate-user".to_owned(), other.user.clone()), ("impersonate-uid".to_owned(), other.uid.clone())];
+    let mut pairs = vec![
+        ("impersonate-user".to_owned(), other.user.clone()),
+        ("impersonate-uid".to_owned(), other.uid.clone()),
+    ];
     pairs.extend(other.groups.iter().map(|group| ("impersonate-group".to_owned(), group.clone())));
     for (key, value) in &other.extra {
-        pairs.push((format!("impersonate-extra-{}", utf8_percent_encode(key, NON_ALPHANUMERIC)), value.clone()));
+        pairs.push((
+            format!("impersonate-extra-{}", utf8_percent_encode(key, NON_ALPHANUMERIC)),
+            value.clone(),
+        ));
     }
     if !config.token.is_empty() {
         pairs.push(("authorization".to_owned(), format!("Bearer {}", config.token.trim())));
@@ -74,7 +84,8 @@ fn headers(config: &Config) -> Result<HeaderMap> {
     pairs.push(("user-agent".to_owned(), config.user_agent.clone()));
     let mut headers = HeaderMap::new();
     for (name, value) in pairs.into_iter().filter(|(_, value)| !value.is_empty()) {
-        let mut value = HeaderValue::try_from(value).with_context(|| format!("the kubeconfig's value for {name}"))?;
+        let mut value = HeaderValue::try_from(value)
+            .with_context(|| format!("the kubeconfig's value for {name}"))?;
         value.set_sensitive(true);
         headers.append(HeaderName::try_from(name)?, value);
     }
@@ -85,7 +96,10 @@ impl Cluster {
     /// Reads the kubeconfig without connecting.
     pub fn new(options: &Options) -> Result<Self> {
         let config = Config::load(options.kubeconfig.as_deref(), options.context.as_deref())?;
-        ensure!(config.tls_server_name.is_empty(), "the dashboard does not support the kubeconfig's tls-server-name");
+        ensure!(
+            config.tls_server_name.is_empty(),
+            "the dashboard does not support the kubeconfig's tls-server-name"
+        );
         ensure!(!config.ca_pem.is_empty(), "the kubeconfig's cluster has no certificate-authority");
         let server = config.servers.first().context("the kubeconfig's cluster has no server")?;
         let https = HttpsTransport::new(HttpsConfig {
@@ -95,11 +109,19 @@ impl Cluster {
             identity: config.identity.clone(),
             token_file: config.token_file.clone(),
         })?;
-        let transport = Arc::new(Authorized { https, headers: headers(&config)?, plugin: config.credential_plugin.clone() });
+        let transport = Arc::new(Authorized {
+            https,
+            headers: headers(&config)?,
+            plugin: config.credential_plugin.clone(),
+        });
         let is_plain = config.impersonation.user.is_empty();
         let operator = operator::Cluster::open(options.kubeconfig.as_deref()).ok();
-        if let Some(operator) = operator.filter(|cluster| cluster.url == *server && !cluster.known_servers.is_empty()) {
-            transport.https.set_servers(&[vec![server.clone()], operator.known_servers].concat())?;
+        if let Some(operator) =
+            operator.filter(|cluster| cluster.url == *server && !cluster.known_servers.is_empty())
+        {
+            transport
+                .https
+                .set_servers(&[vec![server.clone()], operator.known_servers].concat())?;
         }
         Ok(Self {
             local: LocalCluster::of_context(&config.context, server).filter(|_| is_plain),
@@ -115,7 +137,8 @@ impl Cluster {
 
     /// Starts a GET and returns its body. An error response becomes a [`Status`].
     pub async fn open(&self, path: &ApiPath, accept: &str) -> Result<ResponseBody> {
-        let request = Request::get(path.as_str()).header(header::ACCEPT, accept).body(Bytes::new())?;
+        let request =
+            Request::get(path.as_str()).header(header::ACCEPT, accept).body(Bytes::new())?;
         let (head, mut body) = self.transport.send(request).await?.into_parts();
         if head.status.is_success() {
             return Ok(body);
@@ -125,26 +148,35 @@ impl Cluster {
             let Some(Ok(frame)) = body.frame().await else { break };
             text.extend(frame.into_data().unwrap_or_default());
         }
-        let message = serde_json::from_slice::<Status>(&text).map_or_else(|_| head.status.to_string(), |status| status.message);
+        let message = serde_json::from_slice::<Status>(&text)
+            .map_or_else(|_| head.status.to_string(), |status| status.message);
         Err(Status::failure(head.status.as_u16(), "", message).into())
     }
 
     /// Reads one JSON response.
     pub async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         let request = self.client.request(Method::GET, path.to_owned(), "", Bytes::new());
-        Ok(serde_json::from_slice(&tokio::time::timeout(READ_TIMEOUT, request).await.context("no API server responds")??)?)
+        Ok(serde_json::from_slice(
+            &tokio::time::timeout(READ_TIMEOUT, request)
+                .await
+                .context("no API server responds")??,
+        )?)
     }
 
     pub async fn members(&self) -> Result<Vec<Member>> {
         self.read(protocol::MEMBERS).await
     }
 
-    /// Periodically refreshes the list of API servers to fail over to, if the user is allowed to list cluster members.
+    /// Periodically refreshes the list of API servers to fail over to, if the user is allowed to
+    /// list cluster members.
     pub async fn discover_servers(&self) {
         let Some(configured) = &self.remote_server else { return };
         loop {
             if let Ok(members) = self.members().await {
-                let voters = members.into_iter().filter(|member| !member.is_learner).map(|member| member.url);
+                let voters = members
+                    .into_iter()
+                    .filter(|member| !member.is_learner)
+                    .map(|member| member.url);
                 let servers: Vec<String> = [configured.clone()].into_iter().chain(voters).collect();
                 // An invalid address leaves the list as it is.
                 drop(self.transport.https.set_servers(&servers));

@@ -1,4 +1,5 @@
-//! The state of the Raft group, and the problems that `kontiki status` reports, as JSON for the page.
+//! The state of the Raft group, and the problems that `kontiki status` reports, as JSON for the
+//! page.
 
 use anyhow::Result;
 use kontiki_api::object::text;
@@ -20,14 +21,19 @@ pub async fn members(cluster: &Cluster) -> Result<Value> {
     Ok(json!({ "term": term, "members": rows }))
 }
 
-/// The problems, each with its remedy, and for a local cluster the state of each node's processes and the ingress ports.
+/// The problems, each with its remedy, and for a local cluster the state of each node's processes
+/// and the ingress ports.
 pub async fn status(cluster: &Cluster) -> Result<Value> {
     let report = match cluster.local.clone() {
         Some(local) => spawn_blocking(move || local.report()).await??,
         None => {
             // The client fails over to the other servers by itself.
             let connect = |_: &str| Ok(cluster.client.clone());
-            let target = status::Target { url: cluster.context.clone(), servers: Vec::new(), connect: &connect };
+            let target = status::Target {
+                url: cluster.context.clone(),
+                servers: Vec::new(),
+                connect: &connect,
+            };
             serde_json::to_value(Box::pin(status::report(&target)).await?)?
         }
     };
@@ -35,6 +41,11 @@ pub async fn status(cluster: &Cluster) -> Result<Value> {
         let text = Problem::describe(text(one, "/message"), text(one, "/remedy"));
         json!({ "kind": one["kind"], "text": text, "objects": one["objects"] })
     };
-    let problems: Vec<_> = report["problems"].as_array().into_iter().flatten().map(problem).collect();
-    Ok(json!({ "problems": problems, "processes": report["processes"], "ingressPorts": report["ingressPorts"] }))
+    let problems: Vec<_> =
+        report["problems"].as_array().into_iter().flatten().map(problem).collect();
+    Ok(json!({
+        "problems": problems,
+        "processes": report["processes"],
+        "ingressPorts": report["ingressPorts"],
+    }))
 }

@@ -1,10 +1,12 @@
-//! The server of `kontiki dashboard`: it serves an embedded page on 127.0.0.1 and connects it to a cluster.
+//! The server of `kontiki dashboard`: it serves an embedded page on 127.0.0.1 and connects it to a
+//! cluster.
 //!
-//! `server` admits a request by the rules of `access` and serves the files in `web/dist`. The page opens one WebSocket, on which
-//! `socket` multiplexes all its `request`s: reads and watches of the API, the cluster's `health`, and `action`s.
+//! `server` admits a request by the rules of `access` and serves the files in `web/dist`. The page
+//! opens one WebSocket, on which `socket` multiplexes all its `request`s: reads and watches of the
+//! API, the cluster's `health`, and `action`s.
 //!
-//! Invariant: the page can only read API objects and logs, and run the listed actions. It cannot send any other request with the
-//! user's credentials.
+//! Invariant: the page can only read API objects and logs, and run the listed actions. It cannot
+//! send any other request with the user's credentials.
 
 mod access;
 mod action;
@@ -59,7 +61,8 @@ impl Dashboard {
             result => result,
         };
         let listener = listener.with_context(|| format!("listen on 127.0.0.1:{port}"))?;
-        let access = Arc::new(Access::new(listener.local_addr()?.port(), std::time::Instant::now()));
+        let access =
+            Arc::new(Access::new(listener.local_addr()?.port(), std::time::Instant::now()));
         Ok(Self { listener, access, cluster })
     }
 
@@ -69,8 +72,8 @@ impl Dashboard {
         self.access.url()
     }
 
-    /// A single-use URL that redirects to [`Self::url`]. Keeps the token off the browser's command line, which other users can
-    /// read.
+    /// A single-use URL that redirects to [`Self::url`]. Keeps the token off the browser's command
+    /// line, which other users can read.
     #[must_use]
     pub fn launch_url(&self) -> String {
         self.access.launch_url()
@@ -78,6 +81,9 @@ impl Dashboard {
 
     /// Serves until the future is dropped.
     pub async fn serve(self) {
-        tokio::join!(self.cluster.discover_servers(), server::run(&self.listener, &self.access, &self.cluster));
+        tokio::join!(
+            self.cluster.discover_servers(),
+            server::run(&self.listener, &self.access, &self.cluster)
+        );
     }
 }

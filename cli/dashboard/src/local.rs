@@ -27,7 +27,8 @@ pub enum Fault {
 #[derive(Clone)]
 pub struct LocalCluster {
     name: String,
-    /// A process with several threads cannot enter a rootless cluster's namespaces, so it runs commands instead.
+    /// A process with several threads cannot enter a rootless cluster's namespaces, so it runs
+    /// commands instead.
     is_rootless: bool,
 }
 
@@ -39,7 +40,8 @@ impl LocalCluster {
         access::check_owner(&paths).ok()?;
         let spec = provision::read_spec(&paths).ok()?;
         let is_rootless = paths.mode() == Mode::Rootless;
-        (server == format!("https://{}", spec.api_endpoint())).then(|| Self { name: name.to_owned(), is_rootless })
+        (server == format!("https://{}", spec.api_endpoint()))
+            .then(|| Self { name: name.to_owned(), is_rootless })
     }
 
     /// The report of `kontiki status -o json`.
@@ -49,7 +51,8 @@ impl LocalCluster {
         }
         // The command fails for an unhealthy cluster too.
         let output = self.run("status", &["--output=json"])?;
-        serde_json::from_slice(&output.stdout).with_context(|| String::from_utf8_lossy(&output.stderr).trim().to_owned())
+        serde_json::from_slice(&output.stdout)
+            .with_context(|| String::from_utf8_lossy(&output.stderr).trim().to_owned())
     }
 
     fn run(&self, subcommand: &str, arguments: &[&str]) -> Result<Output> {

@@ -8,7 +8,9 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use crate::{action::Action, api_path::ApiPath, cluster::Cluster, health, local::Fault, socket::Output, yaml};
+use crate::{
+    action::Action, api_path::ApiPath, cluster::Cluster, health, local::Fault, socket::Output, yaml,
+};
 
 const JSON: &str = "application/json";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
@@ -43,14 +45,20 @@ pub enum Request {
 impl Request {
     pub async fn run(self, cluster: &Arc<Cluster>, output: &Output) -> Result<()> {
         let response = match self {
-            Self::Info => json!({ "context": cluster.context, "namespace": cluster.namespace, "local": cluster.local.is_some() })
-                .to_string(),
+            Self::Info => json!({
+                "context": cluster.context,
+                "namespace": cluster.namespace,
+                "local": cluster.local.is_some(),
+            })
+            .to_string(),
             Self::Get { path, table } => {
                 let mut body = cluster.open(&path, if table { TABLE } else { JSON }).await?;
                 // An empty chunk reports that a watch or a log is open.
                 output.write(&[]).await?;
                 while let Some(frame) = body.frame().await {
-                    if let Ok(chunk) = frame.map_err(|error| anyhow!("the API server's response broke off: {error}"))?.into_data()
+                    if let Ok(chunk) = frame
+                        .map_err(|error| anyhow!("the API server's response broke off: {error}"))?
+                        .into_data()
                     {
                         output.write(&chunk).await?;
                     }
@@ -62,8 +70,9 @@ impl Request {
             Self::Status => health::status(cluster).await?.to_string(),
             Self::Action { action } => return action.run(cluster.command(), output).await,
             Self::Fault { node, fault } => {
-                let local =
-                    cluster.local.clone().context("faults need a local cluster, and a dashboard that runs as its owner")?;
+                let local = cluster.local.clone().context(
+                    "faults need a local cluster, and a dashboard that runs as its owner",
+                )?;
                 return spawn_blocking(move || local.inject(&node, fault)).await?;
             }
         };

@@ -1,6 +1,7 @@
 //! The HTTP server: static files, and the upgrade to the WebSocket.
 //!
-//! Invariant: every response has the security headers, and a request that fails [`Access::check`] gets only an error response.
+//! Invariant: every response has the security headers, and a request that fails [`Access::check`]
+//! gets only an error response.
 
 use std::{
     sync::Arc,
@@ -28,10 +29,12 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// Requires Trusted Types but allows no policy, so the browser rejects every assignment of markup to the DOM.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
-    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
-    trusted-types 'none'";
+/// Requires Trusted Types but allows no policy, so the browser rejects every assignment of markup
+/// to the DOM.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+                                       img-src 'self'; connect-src 'self'; base-uri 'none'; \
+                                       form-action 'none'; frame-ancestors 'none'; \
+                                       require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// Path, media type and content.
 const FILES: [(&str, &str, &[u8]); 5] = [
@@ -55,7 +58,8 @@ pub async fn run(listener: &TcpListener, access: &Arc<Access>, cluster: &Arc<Clu
         drop(stream.set_nodelay(true));
         let access = Arc::clone(access);
         let cluster = Arc::clone(cluster);
-        let service = service_fn(move |request| std::future::ready(respond(request, &access, &cluster)));
+        let service =
+            service_fn(move |request| std::future::ready(respond(request, &access, &cluster)));
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
         let connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
@@ -86,10 +90,14 @@ fn respond(request: Request<Incoming>, access: &Access, cluster: &Arc<Cluster>) 
     let (head, body) = request.into_parts();
     match access.check(&head, Instant::now()) {
         Err((status, text)) => refuse(status, text),
-        Ok(Grant::Launch) => response(StatusCode::SEE_OTHER).header(header::LOCATION, access.url()).body(Full::default()),
+        Ok(Grant::Launch) => response(StatusCode::SEE_OTHER)
+            .header(header::LOCATION, access.url())
+            .body(Full::default()),
         Ok(Grant::Socket) => upgrade(Request::from_parts(head, body), Arc::clone(cluster)),
         Ok(Grant::File { set_cookie }) => {
-            let Some((_, media_type, content)) = FILES.into_iter().find(|(path, ..)| *path == head.uri.path()) else {
+            let Some((_, media_type, content)) =
+                FILES.into_iter().find(|(path, ..)| *path == head.uri.path())
+            else {
                 return refuse(StatusCode::NOT_FOUND, "Not found.");
             };
             let mut builder = response(StatusCode::OK).header(header::CONTENT_TYPE, media_type);
@@ -102,7 +110,11 @@ fn respond(request: Request<Incoming>, access: &Access, cluster: &Arc<Cluster>) 
 }
 
 fn upgrade(request: Request<Incoming>, cluster: Arc<Cluster>) -> HttpResult {
-    let Some(accept) = request.headers().get(header::SEC_WEBSOCKET_KEY).map(|key| derive_accept_key(key.as_bytes())) else {
+    let Some(accept) = request
+        .headers()
+        .get(header::SEC_WEBSOCKET_KEY)
+        .map(|key| derive_accept_key(key.as_bytes()))
+    else {
         return refuse(StatusCode::BAD_REQUEST, "Expected a WebSocket handshake.");
     };
     tokio::spawn(async move {

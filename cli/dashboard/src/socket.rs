@@ -1,7 +1,9 @@
-//! Multiplexes a page's requests on one WebSocket, because a browser opens only six HTTP/1.1 connections to a host.
+//! Multiplexes a page's requests on one WebSocket, because a browser opens only six HTTP/1.1
+//! connections to a host.
 //!
-//! The page sends `{"id": 1, "request": {...}}` to start a [`Request`], and `{"id": 1}` to cancel it. The server sends binary
-//! messages: the ID (four bytes, big-endian), a type byte and a payload. Any number of [`DATA`] messages precede one [`END`].
+//! The page sends `{"id": 1, "request": {...}}` to start a [`Request`], and `{"id": 1}` to cancel
+//! it. The server sends binary messages: the ID (four bytes, big-endian), a type byte and a
+//! payload. Any number of [`DATA`] messages precede one [`END`].
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -32,7 +34,8 @@ const END: u8 = 1;
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of in-flight requests per socket.
 const REQUESTS_MAX: usize = 128;
-/// Capacity of the outgoing message queue. A full queue applies backpressure to reads from the API server.
+/// Capacity of the outgoing message queue. A full queue applies backpressure to reads from the API
+/// server.
 const QUEUE_LENGTH: usize = 64;
 
 #[derive(Deserialize)]
@@ -68,20 +71,26 @@ impl Output {
 
 /// Builds the error payload, with the API server's status code, or 502 for any other failure.
 fn describe(error: &anyhow::Error) -> Value {
-    let from_client = error.downcast_ref::<kontiki_client::Error>().and_then(kontiki_client::Error::status);
-    let code = from_client.or_else(|| error.downcast_ref::<Status>()).map_or(502, |status| status.code);
+    let from_client =
+        error.downcast_ref::<kontiki_client::Error>().and_then(kontiki_client::Error::status);
+    let code =
+        from_client.or_else(|| error.downcast_ref::<Status>()).map_or(502, |status| status.code);
     json!({ "code": code, "message": format!("{error:#}") })
 }
 
 async fn run(request: Value, cluster: &Arc<Cluster>, output: &Output) -> Result<()> {
-    let request = Request::deserialize(request).map_err(|error| Status::bad_request(format!("invalid request: {error}")))?;
+    let request = Request::deserialize(request)
+        .map_err(|error| Status::bad_request(format!("invalid request: {error}")))?;
     Box::pin(request.run(cluster, output)).await
 }
 
 /// Serves a socket until it closes or breaks the protocol, and then cancels its requests.
 pub async fn serve(connection: impl AsyncRead + AsyncWrite + Unpin, cluster: Arc<Cluster>) {
-    let config = WebSocketConfig::default().max_message_size(Some(MESSAGE_BYTES_MAX)).max_frame_size(Some(MESSAGE_BYTES_MAX));
-    let (mut sink, mut source) = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await.split();
+    let config = WebSocketConfig::default()
+        .max_message_size(Some(MESSAGE_BYTES_MAX))
+        .max_frame_size(Some(MESSAGE_BYTES_MAX));
+    let (mut sink, mut source) =
+        WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await.split();
     let (queue, mut queued) = mpsc::channel(QUEUE_LENGTH);
     let write = async {
         while let Some(message) = queued.recv().await {
@@ -105,7 +114,11 @@ pub async fn serve(connection: impl AsyncRead + AsyncWrite + Unpin, cluster: Arc
             let cluster = Arc::clone(&cluster);
             let output = Output { id, queue: queue.clone() };
             if running.len() >= REQUESTS_MAX {
-                output.finish(Err(Status::too_many_requests("too many requests in progress", 1).into())).await;
+                output
+                    .finish(Err(
+                        Status::too_many_requests("too many requests in progress", 1).into()
+                    ))
+                    .await;
                 continue;
             }
             let task = tasks.spawn(async move {

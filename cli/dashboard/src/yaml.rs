@@ -14,9 +14,12 @@ pub fn render(mut object: Value, reveal: bool) -> String {
     if is_secret && reveal {
         decode(&mut object);
     } else if is_secret {
-        // Tools keep copies of the data in annotations, such as kubectl's last applied configuration.
+        // Tools keep copies of the data in annotations, such as kubectl's last applied
+        // configuration.
         for pointer in ["/data", "/metadata/annotations"] {
-            for (_, value) in object.pointer_mut(pointer).and_then(Value::as_object_mut).into_iter().flatten() {
+            for (_, value) in
+                object.pointer_mut(pointer).and_then(Value::as_object_mut).into_iter().flatten()
+            {
                 *value = HIDDEN.into();
             }
         }
@@ -25,9 +28,15 @@ pub fn render(mut object: Value, reveal: bool) -> String {
 }
 
 fn decode(secret: &mut Value) {
-    let Some(Value::Object(data)) = secret.as_object_mut().and_then(|fields| fields.remove("data")) else { return };
+    let Some(Value::Object(data)) = secret.as_object_mut().and_then(|fields| fields.remove("data"))
+    else {
+        return;
+    };
     for (key, value) in data {
-        match value.as_str().and_then(|encoded| String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()) {
+        match value
+            .as_str()
+            .and_then(|encoded| String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok())
+        {
             Some(text) => secret["stringData"][key] = text.into(),
             None => secret["data"][key] = value,
         }

@@ -7,8 +7,10 @@ use std::{
 
 use kontiki_apiserver::{Settings, admission};
 
-/// kube-apiserver 1.36 plugins that are accepted but not implemented, because the features they check are disabled by default.
-const NO_OP_PLUGINS: [&str; 4] = ["ClusterTrustBundleAttest", "JobValidation", "PodGroupProtection", "PodGroupWorkloadExists"];
+/// kube-apiserver 1.36 plugins that are accepted but not implemented, because the features they
+/// check are disabled by default.
+const NO_OP_PLUGINS: [&str; 4] =
+    ["ClusterTrustBundleAttest", "JobValidation", "PodGroupProtection", "PodGroupWorkloadExists"];
 
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(skip)]
@@ -41,25 +43,36 @@ impl Arguments {
     fn validate_plugin_names(&self) -> Vec<String> {
         let plugins = admission::plugins(&admission::Configuration::default());
         let chosen = plugins.iter().filter(|plugin| !plugin.is_mandatory());
-        let known: BTreeSet<&str> = chosen.map(|plugin| plugin.name()).chain(NO_OP_PLUGINS).collect();
+        let known: BTreeSet<&str> =
+            chosen.map(|plugin| plugin.name()).chain(NO_OP_PLUGINS).collect();
         let on = &self.enable_admission_plugins;
         let off = &self.disable_admission_plugins;
         let mut errors = Vec::new();
-        for (flag, names) in [("enable-admission-plugins", on), ("disable-admission-plugins", off)] {
+        for (flag, names) in [("enable-admission-plugins", on), ("disable-admission-plugins", off)]
+        {
             let unknown = names.iter().filter(|name| !known.contains(name.as_str()));
-            errors.extend(unknown.map(|name| format!("--{flag} cannot be honoured: unknown plugin {name:?}")));
+            errors.extend(
+                unknown.map(|name| format!("--{flag} cannot be honoured: unknown plugin {name:?}")),
+            );
         }
         let both = on.iter().filter(|name| off.contains(name));
-        errors.extend(both.map(|name| format!("{name} is in both --enable-admission-plugins and --disable-admission-plugins")));
+        errors.extend(both.map(|name| {
+            format!("{name} is in both --enable-admission-plugins and --disable-admission-plugins")
+        }));
         errors
     }
 
     fn configuration(&self) -> Result<admission::Configuration, String> {
-        let Some(path) = &self.admission_control_config_file else { return Ok(admission::Configuration::default()) };
-        let wrong = |error: &dyn std::fmt::Display| format!("--admission-control-config-file {}: {error}", path.display());
+        let Some(path) = &self.admission_control_config_file else {
+            return Ok(admission::Configuration::default());
+        };
+        let wrong = |error: &dyn std::fmt::Display| {
+            format!("--admission-control-config-file {}: {error}", path.display())
+        };
         let text = std::fs::read(path).map_err(|error| wrong(&error))?;
         // Relative paths are resolved against the configuration file's directory.
         let directory = path.parent().unwrap_or(Path::new("")).to_owned();
-        admission::Configuration::parse(&text, move |file| std::fs::read(directory.join(file))).map_err(|error| wrong(&error))
+        admission::Configuration::parse(&text, move |file| std::fs::read(directory.join(file)))
+            .map_err(|error| wrong(&error))
     }
 }

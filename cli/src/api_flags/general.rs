@@ -11,7 +11,12 @@ const GOAWAY_CHANCE_MAX: f64 = 0.02;
 #[group(skip)]
 pub struct Arguments {
     /// Port range for NodePort Services: FIRST-LAST or FIRST+OFFSET
-    #[arg(long, default_value = "30000-32767", value_parser = NodePorts::parse, env = "KONTIKI_SERVICE_NODE_PORT_RANGE")]
+    #[arg(
+        long,
+        default_value = "30000-32767",
+        value_parser = NodePorts::parse,
+        env = "KONTIKI_SERVICE_NODE_PORT_RANGE"
+    )]
     pub service_node_port_range: NodePorts,
     /// tolerationSeconds of the default toleration for the not-ready taint
     #[arg(long, default_value_t = 300, env = "KONTIKI_DEFAULT_NOT_READY_TOLERATION_SECONDS")]
@@ -26,9 +31,15 @@ pub struct Arguments {
     #[arg(long, default_value_t = 1800, env = "KONTIKI_MIN_REQUEST_TIMEOUT")]
     pub min_request_timeout: u64,
     /// Maximum lifetime of a ServiceAccount token, such as 24h; 0s grants the requested lifetime
-    #[arg(long, default_value = "0s", value_parser = duration, env = "KONTIKI_SERVICE_ACCOUNT_MAX_TOKEN_EXPIRATION")]
+    #[arg(
+        long,
+        default_value = "0s",
+        value_parser = duration,
+        env = "KONTIKI_SERVICE_ACCOUNT_MAX_TOKEN_EXPIRATION"
+    )]
     pub service_account_max_token_expiration: Duration,
-    /// Make pods' tokens valid for a year although they are rotated hourly, for programs that read theirs only once
+    /// Make pods' tokens valid for a year although they are rotated hourly, for programs that read
+    /// theirs only once
     #[arg(
         long,
         num_args = 0..=1,
@@ -38,7 +49,8 @@ pub struct Arguments {
         env = "KONTIKI_SERVICE_ACCOUNT_EXTEND_TOKEN_EXPIRATION"
     )]
     pub service_account_extend_token_expiration: bool,
-    /// Fraction of requests that get an HTTP/2 GOAWAY, which rebalances clients behind a load balancer: 0 to 0.02
+    /// Fraction of requests that get an HTTP/2 GOAWAY, which rebalances clients behind a load
+    /// balancer: 0 to 0.02
     #[arg(long, default_value_t = 0.0, env = "KONTIKI_GOAWAY_CHANCE")]
     pub goaway_chance: f64,
     /// How long Events are retained
@@ -48,7 +60,8 @@ pub struct Arguments {
 
 /// Parses a duration in Go's syntax, such as `1m30s`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    kontiki_store::duration::parse(text).ok_or_else(|| format!("{text:?} is not a duration such as 1m30s"))
+    kontiki_store::duration::parse(text)
+        .ok_or_else(|| format!("{text:?} is not a duration such as 1m30s"))
 }
 
 impl Arguments {
@@ -56,14 +69,19 @@ impl Arguments {
     pub fn apply(self, settings: &mut Settings) -> Result<(), Vec<String>> {
         let mut errors = Vec::new();
         if !(0.0..=GOAWAY_CHANCE_MAX).contains(&self.goaway_chance) {
-            errors.push(format!("--goaway-chance can not be less than 0 or greater than {GOAWAY_CHANCE_MAX}"));
+            errors.push(format!(
+                "--goaway-chance can not be less than 0 or greater than {GOAWAY_CHANCE_MAX}"
+            ));
         }
         if self.request_timeout.is_zero() || self.min_request_timeout == 0 {
             errors.push("--request-timeout and --min-request-timeout can not be 0".to_owned());
         }
         let longest = self.service_account_max_token_expiration.as_secs();
         if longest != 0 && !(3600..=1 << 32).contains(&longest) {
-            errors.push("--service-account-max-token-expiration must be between 1 hour and 2^32 seconds".to_owned());
+            errors.push(
+                "--service-account-max-token-expiration must be between 1 hour and 2^32 seconds"
+                    .to_owned(),
+            );
         }
         settings.node_ports = self.service_node_port_range;
         settings.admission.failing_nodes = Tolerated {
@@ -73,7 +91,8 @@ impl Arguments {
         settings.request_timeout = self.request_timeout;
         settings.watch_life = Duration::from_secs(self.min_request_timeout);
         settings.token_life_max = self.service_account_max_token_expiration;
-        settings.extended_token_life = settings.extended_token_life.filter(|_| self.service_account_extend_token_expiration);
+        settings.extended_token_life =
+            settings.extended_token_life.filter(|_| self.service_account_extend_token_expiration);
         settings.goaway_chance = self.goaway_chance;
         settings.event_ttl = self.event_ttl;
         if errors.is_empty() { Ok(()) } else { Err(errors) }

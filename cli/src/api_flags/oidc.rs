@@ -9,7 +9,8 @@ use crate::path_flags::PublicPath;
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Arguments {
-    /// Path to an AuthenticationConfiguration (apiserver.config.k8s.io/v1): JWT issuers and anonymous access
+    /// Path to an AuthenticationConfiguration (apiserver.config.k8s.io/v1): JWT issuers and
+    /// anonymous access
     #[arg(long, env = "KONTIKI_AUTHENTICATION_CONFIG")]
     pub authentication_config: Option<PathBuf>,
     /// HTTPS URL of the OpenID Connect issuer
@@ -25,7 +26,12 @@ pub struct Arguments {
     #[arg(long, default_value = "sub", env = "KONTIKI_OIDC_USERNAME_CLAIM")]
     pub oidc_username_claim: String,
     /// Prefix for user names; the issuer URL if empty, and none if `-`
-    #[arg(long, default_value = "", allow_hyphen_values = true, env = "KONTIKI_OIDC_USERNAME_PREFIX")]
+    #[arg(
+        long,
+        default_value = "",
+        allow_hyphen_values = true,
+        env = "KONTIKI_OIDC_USERNAME_PREFIX"
+    )]
     pub oidc_username_prefix: String,
     /// Claim that holds the user's groups
     #[arg(long, default_value = "", env = "KONTIKI_OIDC_GROUPS_CLAIM")]
@@ -42,27 +48,41 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Returns the JWT issuers and any anonymous access settings, or every validation error. `own` is the issuer of
-    /// ServiceAccount tokens.
+    /// Returns the JWT issuers and any anonymous access settings, or every validation error. `own`
+    /// is the issuer of ServiceAccount tokens.
     pub fn authentication_config(self, own: &str) -> Result<AuthenticationConfig, Vec<String>> {
         let file = self.authentication_config.clone();
         let issuer = self.issuer()?;
         let Some(path) = file else {
-            return Ok(AuthenticationConfig { issuers: issuer.into_iter().collect(), anonymous: None, file: None });
+            return Ok(AuthenticationConfig {
+                issuers: issuer.into_iter().collect(),
+                anonymous: None,
+                file: None,
+            });
         };
         if issuer.is_some() {
-            return Err(vec!["--authentication-config and --oidc-* flags are mutually exclusive".to_owned()]);
+            return Err(vec![
+                "--authentication-config and --oidc-* flags are mutually exclusive".to_owned(),
+            ]);
         }
-        let wrong = |why: String| vec![format!("--authentication-config {}: {why}", path.display())];
+        let wrong =
+            |why: String| vec![format!("--authentication-config {}: {why}", path.display())];
         let text = std::fs::read(&path).map_err(|error| wrong(error.to_string()))?;
-        let users = AuthenticationConfig::parse(&text, own).map_err(|error| wrong(error.to_string()))?;
-        let file = ConfigurationFile { path, text, own: own.to_owned(), anonymous: users.anonymous.clone() };
+        let users =
+            AuthenticationConfig::parse(&text, own).map_err(|error| wrong(error.to_string()))?;
+        let file = ConfigurationFile {
+            path,
+            text,
+            own: own.to_owned(),
+            anonymous: users.anonymous.clone(),
+        };
         Ok(AuthenticationConfig { file: Some(file), ..users })
     }
 
     fn issuer(self) -> Result<Option<Issuer>, Vec<String>> {
         let authorities = match self.oidc_ca_file.as_ref().map(|path| &path.0) {
-            Some(path) => std::fs::read(path).map_err(|error| vec![format!("--oidc-ca-file {}: {error}", path.display())])?,
+            Some(path) => std::fs::read(path)
+                .map_err(|error| vec![format!("--oidc-ca-file {}: {error}", path.display())])?,
             None => Vec::new(),
         };
         Issuer::of_flags(Settings {

@@ -21,10 +21,20 @@ pub struct Arguments {
     #[arg(long, env = "KONTIKI_AUTHENTICATION_TOKEN_WEBHOOK_CONFIG_FILE")]
     pub authentication_token_webhook_config_file: Option<PathBuf>,
     /// API version of the TokenReviews sent to the token webhook
-    #[arg(long, default_value = "v1beta1", value_parser = ["v1", "v1beta1"], env = "KONTIKI_AUTHENTICATION_TOKEN_WEBHOOK_VERSION")]
+    #[arg(
+        long,
+        default_value = "v1beta1",
+        value_parser = ["v1", "v1beta1"],
+        env = "KONTIKI_AUTHENTICATION_TOKEN_WEBHOOK_VERSION"
+    )]
     pub authentication_token_webhook_version: String,
     /// How long to cache the token webhook's responses
-    #[arg(long, default_value = "2m0s", value_parser = duration, env = "KONTIKI_AUTHENTICATION_TOKEN_WEBHOOK_CACHE_TTL")]
+    #[arg(
+        long,
+        default_value = "2m0s",
+        value_parser = duration,
+        env = "KONTIKI_AUTHENTICATION_TOKEN_WEBHOOK_CACHE_TTL"
+    )]
     pub authentication_token_webhook_cache_ttl: Duration,
     /// Kubeconfig of a webhook that receives audit events
     #[arg(long, requires = "audit_policy", env = "KONTIKI_AUDIT_WEBHOOK_CONFIG_FILE")]
@@ -33,10 +43,20 @@ pub struct Arguments {
     #[arg(long, default_value_t = 400, env = "KONTIKI_AUDIT_WEBHOOK_BATCH_MAX_SIZE")]
     pub audit_webhook_batch_max_size: usize,
     /// Maximum time that an audit event waits for its batch to fill
-    #[arg(long, default_value = "30s", value_parser = duration, env = "KONTIKI_AUDIT_WEBHOOK_BATCH_MAX_WAIT")]
+    #[arg(
+        long,
+        default_value = "30s",
+        value_parser = duration,
+        env = "KONTIKI_AUDIT_WEBHOOK_BATCH_MAX_WAIT"
+    )]
     pub audit_webhook_batch_max_wait: Duration,
     /// Delay before the first retry of a failed audit webhook request
-    #[arg(long, default_value = "10s", value_parser = duration, env = "KONTIKI_AUDIT_WEBHOOK_INITIAL_BACKOFF")]
+    #[arg(
+        long,
+        default_value = "10s",
+        value_parser = duration,
+        env = "KONTIKI_AUDIT_WEBHOOK_INITIAL_BACKOFF"
+    )]
     pub audit_webhook_initial_backoff: Duration,
 }
 
@@ -44,11 +64,16 @@ impl Arguments {
     /// Configures the static token file and the token authentication webhook in `settings`.
     pub fn apply_tokens(&self, settings: &mut Settings) -> Result<(), String> {
         if let Some(path) = &self.token_auth_file {
-            let wrong = |why: &dyn std::fmt::Display| format!("--token-auth-file {}: {why}", path.display());
+            let wrong = |why: &dyn std::fmt::Display| {
+                format!("--token-auth-file {}: {why}", path.display())
+            };
             let text = std::fs::read(path).map_err(|error| wrong(&error))?;
             settings.token_file = TokenFile::parse(&text).map_err(|error| wrong(&error))?;
         }
-        let server = load_kubeconfig("authentication-token-webhook-config-file", &self.authentication_token_webhook_config_file)?;
+        let server = load_kubeconfig(
+            "authentication-token-webhook-config-file",
+            &self.authentication_token_webhook_config_file,
+        )?;
         settings.token_webhook = server.map(|server| token_webhook::Settings {
             server,
             version: self.authentication_token_webhook_version.clone(),
@@ -70,6 +95,8 @@ impl Arguments {
 }
 
 fn load_kubeconfig(flag: &str, path: &Option<PathBuf>) -> Result<Option<Server>, String> {
-    let load = |path: &PathBuf| Server::load(path).map_err(|error| format!("--{flag} {}: {error}", path.display()));
+    let load = |path: &PathBuf| {
+        Server::load(path).map_err(|error| format!("--{flag} {}: {error}", path.display()))
+    };
     path.as_ref().map(load).transpose()
 }

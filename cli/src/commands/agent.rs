@@ -1,4 +1,5 @@
-//! `kontiki agent`: runs a worker node. It either joins with a token or takes its servers and certificates from flags.
+//! `kontiki agent`: runs a worker node. It either joins with a token or takes its servers and
+//! certificates from flags.
 
 use std::{net::Ipv4Addr, path::PathBuf};
 
@@ -37,7 +38,8 @@ pub struct Arguments {
     data_dir: PathBuf,
     #[command(flatten)]
     node: NodeFlags,
-    /// Security settings; hardened makes RuntimeDefault the seccomp profile of containers that have none
+    /// Security settings; hardened makes RuntimeDefault the seccomp profile of containers that have
+    /// none
     #[arg(long, env = "KONTIKI_PROFILE")]
     profile: Option<Profile>,
     /// Service address of the cluster DNS
@@ -49,24 +51,50 @@ pub struct Arguments {
     /// DNS suffix of Services and pods
     #[arg(long, default_value = "cluster.local", env = "KONTIKI_CLUSTER_DOMAIN")]
     cluster_domain: String,
-    /// LoadBalancer addresses inside 127.0.0.0/8 to make reachable from pods, as a CIDR; `kontiki up` sets it for its nodes
+    /// LoadBalancer addresses inside 127.0.0.0/8 to make reachable from pods, as a CIDR;
+    /// `kontiki up` sets it for its nodes
     #[arg(long, value_name = "CIDR", env = "KONTIKI_LOOPBACK_LOAD_BALANCER_CIDR")]
     loopback_load_balancer_cidr: Option<LoopbackRange>,
     /// URLs of the API servers, comma-separated
-    #[arg(long, help_heading = "Without --join", required_unless_present_any = JOIN, conflicts_with_all = JOIN, env = "KONTIKI_SERVERS")]
+    #[arg(
+        long,
+        help_heading = "Without --join",
+        required_unless_present_any = JOIN,
+        conflicts_with_all = JOIN,
+        env = "KONTIKI_SERVERS"
+    )]
     servers: Option<String>,
     /// The cluster's CA certificate
-    #[arg(long, help_heading = "Without --join", required_unless_present_any = JOIN, conflicts_with_all = JOIN, env = "KONTIKI_CA_FILE")]
+    #[arg(
+        long,
+        help_heading = "Without --join",
+        required_unless_present_any = JOIN,
+        conflicts_with_all = JOIN,
+        env = "KONTIKI_CA_FILE"
+    )]
     ca_file: Option<PathBuf>,
     /// The node's client and serving certificate
-    #[arg(long, help_heading = "Without --join", required_unless_present_any = JOIN, conflicts_with_all = JOIN, env = "KONTIKI_CERT_FILE")]
+    #[arg(
+        long,
+        help_heading = "Without --join",
+        required_unless_present_any = JOIN,
+        conflicts_with_all = JOIN,
+        env = "KONTIKI_CERT_FILE"
+    )]
     cert_file: Option<PathBuf>,
     /// Private key for --cert-file
-    #[arg(long, help_heading = "Without --join", required_unless_present_any = JOIN, conflicts_with_all = JOIN, env = "KONTIKI_KEY_FILE")]
+    #[arg(
+        long,
+        help_heading = "Without --join",
+        required_unless_present_any = JOIN,
+        conflicts_with_all = JOIN,
+        env = "KONTIKI_KEY_FILE"
+    )]
     key_file: Option<PathBuf>,
 }
 
-/// Runs the agent until SIGTERM, which leaves containers running, or SIGPWR, which terminates the pods first.
+/// Runs the agent until SIGTERM, which leaves containers running, or SIGPWR, which terminates the
+/// pods first.
 pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
     super::start_logging();
     while run_once(arguments, flags)? == Exit::AddressChanged {}
@@ -75,14 +103,24 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
 
 fn run_once(arguments: &Arguments, flags: &FlagValues) -> Result<Exit> {
     let options = |identity| {
-        let options = arguments.node.options(identity, arguments.data_dir.clone(), arguments.profile, flags.all.clone())?;
-        anyhow::Ok(agent::Options { loopback_load_balancers: arguments.loopback_load_balancer_cidr, ..options })
+        let options = arguments.node.options(
+            identity,
+            arguments.data_dir.clone(),
+            arguments.profile,
+            flags.all.clone(),
+        )?;
+        anyhow::Ok(agent::Options {
+            loopback_load_balancers: arguments.loopback_load_balancer_cidr,
+            ..options
+        })
     };
     super::runtime()?.block_on(async {
         let cancel = super::until_signal()?;
         let machine_stops = until_sigpwr()?;
         let Some(join) = arguments.join.read()? else {
-            return agent::run(options(explicit_identity(arguments)?)?, cancel, machine_stops).await.map(|()| Exit::Stopped);
+            return agent::run(options(explicit_identity(arguments)?)?, cancel, machine_stops)
+                .await
+                .map(|()| Exit::Stopped);
         };
         arguments.node.validate()?;
         let enroll = cluster::agent::enroll(cluster::agent::Options {
@@ -98,7 +136,9 @@ fn run_once(arguments: &Arguments, flags: &FlagValues) -> Result<Exit> {
                 ..Requested::default()
             },
         });
-        let Some(enrolled) = cancel.run_until_cancelled(enroll).await.transpose()? else { return Ok(Exit::Stopped) };
+        let Some(enrolled) = cancel.run_until_cancelled(enroll).await.transpose()? else {
+            return Ok(Exit::Stopped);
+        };
         let options = options(enrolled.identity()?)?;
         Box::pin(enrolled.run(options, cancel, machine_stops)).await
     })
@@ -119,7 +159,12 @@ fn explicit_identity(arguments: &Arguments) -> Result<Identity> {
     Ok(Identity {
         name: arguments.node_name.clone().unwrap_or_default(),
         addresses,
-        servers: arguments.servers.iter().flat_map(|servers| parts(servers)).map(str::to_owned).collect(),
+        servers: arguments
+            .servers
+            .iter()
+            .flat_map(|servers| parts(servers))
+            .map(str::to_owned)
+            .collect(),
         ca: path(&arguments.ca_file),
         certificate: (path(&arguments.cert_file), path(&arguments.key_file)),
         cluster_dns: arguments.cluster_dns,

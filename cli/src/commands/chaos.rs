@@ -19,7 +19,8 @@ use tokio::signal::unix::{SignalKind, signal};
 pub enum Command {
     /// List the scenarios
     List,
-    /// Run a scenario and print a timeline; fail if the cluster does not recover, loses an acknowledged write or exceeds a limit of the file
+    /// Run a scenario and print a timeline; fail if the cluster does not recover, loses an
+    /// acknowledged write or exceeds a limit of the file
     Run(Arguments),
 }
 
@@ -38,8 +39,13 @@ pub struct Arguments {
     /// Seed for the order and targets of the faults; the same seed repeats them [default: random]
     #[arg(long)]
     seed: Option<u64>,
-    /// HTTP URL to request ten times a second during the run, such as a node port of your application; may be repeated
-    #[arg(long, value_name = "URL", value_parser = |text: &str| check_address(text).map_err(|error| format!("{error:#}")))]
+    /// HTTP URL to request ten times a second during the run, such as a node port of your
+    /// application; may be repeated
+    #[arg(
+        long,
+        value_name = "URL",
+        value_parser = |text: &str| check_address(text).map_err(|error| format!("{error:#}"))
+    )]
     probe: Vec<Uri>,
     /// Name of the cluster
     #[arg(long, default_value = "kontiki", env = "KONTIKI_NAME")]
@@ -76,7 +82,11 @@ pub fn run(command: Command) -> Result<ExitCode> {
     } else {
         let seed = arguments.seed.unwrap_or_else(|| u64::from(uuid::Uuid::new_v4().as_fields().0));
         let scenario = arguments.scenario.unwrap_or_default();
-        run::run(runtime.handle(), &Options { cluster, scenario, seed, addresses: arguments.probe }, &cancel)?
+        run::run(
+            runtime.handle(),
+            &Options { cluster, scenario, seed, addresses: arguments.probe },
+            &cancel,
+        )?
     };
     Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

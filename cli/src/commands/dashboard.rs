@@ -15,7 +15,8 @@ pub struct Arguments {
     /// Print the address without opening a browser
     #[arg(long)]
     no_open: bool,
-    /// Path of the kubeconfig [default: $KUBECONFIG, ~/.kube/config or /etc/kontiki/admin.kubeconfig]
+    /// Path of the kubeconfig [default: $KUBECONFIG, ~/.kube/config or
+    /// /etc/kontiki/admin.kubeconfig]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     /// Name of the kubeconfig's context [default: the current one]
@@ -29,13 +30,21 @@ pub fn run(Arguments { port, no_open, kubeconfig, context }: Arguments) -> Resul
     let result = runtime.block_on(async {
         let cancel = super::until_signal()?;
         // This path stays valid when an upgrade replaces the binary.
-        let dashboard = Dashboard::bind(Options { port, kubeconfig, context, program: "/proc/self/exe".into() }).await?;
+        let dashboard = Dashboard::bind(Options {
+            port,
+            kubeconfig,
+            context,
+            program: "/proc/self/exe".into(),
+        })
+        .await?;
         output::line(dashboard.url())?;
         if !no_open {
             let url = dashboard.launch_url();
             tokio::spawn(async move {
                 if let Err(error) = browser::open(&url).await {
-                    eprintln!("kontiki: cannot open a browser: {error:#}; open the address above yourself");
+                    eprintln!(
+                        "kontiki: cannot open a browser: {error:#}; open the address above yourself"
+                    );
                 }
             });
         }

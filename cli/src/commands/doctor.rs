@@ -21,7 +21,12 @@ pub struct Arguments {
     #[arg(long, default_value = "vxlan", value_name = "MODE", env = "KONTIKI_POD_NETWORK")]
     pod_network: kontiki_kubelet::network::routes::Mode,
     /// Pod CIDRs that firewalld must trust, separated by commas
-    #[arg(long, default_value = "10.244.0.0/16", value_delimiter = ',', env = "KONTIKI_CLUSTER_CIDR")]
+    #[arg(
+        long,
+        default_value = "10.244.0.0/16",
+        value_delimiter = ',',
+        env = "KONTIKI_CLUSTER_CIDR"
+    )]
     cluster_cidr: Vec<String>,
     /// Directory on the store's disk, for the fsync measurement
     #[arg(long, default_value = DATA_DIR, env = "KONTIKI_DATA_DIR")]
@@ -63,14 +68,25 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
 fn local_findings() -> Result<Vec<Finding>> {
     // The name only has to be one that no cluster is likely to have.
     let paths = Paths::new("doctor.invalid")?;
-    let finding = |severity, message, remedy| Finding { check: "local cluster", severity, message, remedy };
-    let failure = |Missing { what, remedy }| finding(Severity::Failure, format!("this machine lacks {what}"), Some(remedy));
+    let finding =
+        |severity, message, remedy| Finding { check: "local cluster", severity, message, remedy };
+    let failure = |Missing { what, remedy }| {
+        finding(Severity::Failure, format!("this machine lacks {what}"), Some(remedy))
+    };
     let mut findings: Vec<Finding> = access::missing(&paths).into_iter().map(failure).collect();
     if findings.is_empty() {
-        findings.push(finding(Severity::Ok, format!("can run in the mode {}", paths.mode().name()), None));
+        findings.push(finding(
+            Severity::Ok,
+            format!("can run in the mode {}", paths.mode().name()),
+            None,
+        ));
         for controller in cgroup::unenforced_limits(&paths) {
-            let remedy = "add `Delegate=cpu memory pids` under [Service] with `sudo systemctl edit user@.service`, and reboot";
-            let message = format!("the {controller} cgroup controller is not delegated, so its limits are not enforced");
+            let remedy = "add `Delegate=cpu memory pids` under [Service] with `sudo systemctl \
+                          edit user@.service`, and reboot";
+            let message = format!(
+                "the {controller} cgroup controller is not delegated, so its limits are not \
+                 enforced"
+            );
             findings.push(finding(Severity::Warning, message, Some(remedy.to_owned())));
         }
     }

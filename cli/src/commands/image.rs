@@ -1,4 +1,5 @@
-//! `kontiki image`: imports, lists and removes the images of a local cluster's nodes, or of this machine's agent.
+//! `kontiki image`: imports, lists and removes the images of a local cluster's nodes, or of this
+//! machine's agent.
 
 use std::{
     fs,
@@ -15,7 +16,9 @@ use kontiki_cluster::{
 };
 use kontiki_host::output;
 use kontiki_kubelet::images::{ImageRecord, ImageStore, Import, Progress, Source};
-use kontiki_local::{access, containerd, images, mode::Mode, paths::Paths, provision, spec::Runtime};
+use kontiki_local::{
+    access, containerd, images, mode::Mode, paths::Paths, provision, spec::Runtime,
+};
 use kontiki_node::agent::{endpoint_file, image_directory};
 
 use super::cluster::{backup::size, print_table};
@@ -65,11 +68,18 @@ struct Target {
 }
 
 pub fn run(arguments: Arguments) -> Result<()> {
-    let names = |image: &ImageRecord| if image.tags.is_empty() { "<none>".to_owned() } else { image.tags.join(",") };
-    let (Command::Import { target, .. } | Command::List(target) | Command::Remove { target, .. }) = &arguments.command;
+    let names = |image: &ImageRecord| {
+        if image.tags.is_empty() { "<none>".to_owned() } else { image.tags.join(",") }
+    };
+    let (Command::Import { target, .. } | Command::List(target) | Command::Remove { target, .. }) =
+        &arguments.command;
     if target.data_dir.is_none() {
         let paths = Paths::new(&target.name)?;
-        ensure!(!paths.is_simulated(), "the nodes of cluster {} are simulated, and need no images", target.name);
+        ensure!(
+            !paths.is_simulated(),
+            "the nodes of cluster {} are simulated, and need no images",
+            target.name
+        );
         if paths.mode() == Mode::Rootless {
             access::enter(&target.name)?;
         }
@@ -77,13 +87,21 @@ pub fn run(arguments: Arguments) -> Result<()> {
     match arguments.command {
         Command::Import { file, target, tag } => import(&file, target, tag.as_deref()),
         Command::List(target) => {
-            let pinned = |image: &ImageRecord| if image.is_pinned() { "yes" } else { "no" }.to_owned();
-            let row = |image: &ImageRecord| [names(image), short_id(image), size(image.size), pinned(image)];
-            print_table(["NAME", "ID", "SIZE", "PINNED"], open(&target.name, target.data_dir)?.list()?.iter().map(row))
+            let pinned =
+                |image: &ImageRecord| if image.is_pinned() { "yes" } else { "no" }.to_owned();
+            let row = |image: &ImageRecord| {
+                [names(image), short_id(image), size(image.size), pinned(image)]
+            };
+            print_table(
+                ["NAME", "ID", "SIZE", "PINNED"],
+                open(&target.name, target.data_dir)?.list()?.iter().map(row),
+            )
         }
         Command::Remove { images, target, force } => {
             let removed = open(&target.name, target.data_dir)?.remove(&images, force)?;
-            removed.iter().try_for_each(|image| output::line(format_args!("{} ({}) was removed", names(image), short_id(image))))
+            removed.iter().try_for_each(|image| {
+                output::line(format_args!("{} ({}) was removed", names(image), short_id(image)))
+            })
         }
     }
 }
@@ -98,7 +116,10 @@ fn open(cluster: &str, data_dir: Option<PathBuf>) -> Result<Box<dyn Images>> {
 
 fn import(file: &Path, Target { name, data_dir }: Target, tag: Option<&str>) -> Result<()> {
     let is_stdin = file == Path::new("-");
-    ensure!(!is_stdin || !io::stdin().is_terminal(), "standard input is a terminal; pipe an archive into it or name a file");
+    ensure!(
+        !is_stdin || !io::stdin().is_terminal(),
+        "standard input is a terminal; pipe an archive into it or name a file"
+    );
     let cluster = data_dir.is_none().then(|| Paths::new(&name)).transpose()?;
     let spec = cluster.as_ref().map(provision::read_spec).transpose()?;
     let cluster = cluster.as_ref().zip(spec.as_ref());
@@ -109,7 +130,8 @@ fn import(file: &Path, Target { name, data_dir }: Target, tag: Option<&str>) -> 
         None => data_dir.iter().map(|directory| image_directory(directory)).collect(),
     };
     let open = |directory: &PathBuf| ImageStore::open(directory).map(Arc::new);
-    let stores: Vec<_> = directories.iter().map(open).collect::<Result<_, _>>().context("open the image store")?;
+    let stores: Vec<_> =
+        directories.iter().map(open).collect::<Result<_, _>>().context("open the image store")?;
     let mut stdin = io::stdin();
     let source = if is_stdin { Source::Stream(&mut stdin) } else { Source::Path(file) };
     let meter = Meter::new();
@@ -119,19 +141,33 @@ fn import(file: &Path, Target { name, data_dir }: Target, tag: Option<&str>) -> 
         None => import.run(source).map_err(Into::into),
     };
     meter.clear();
-    let mut imported = imported
-        .with_context(|| if is_stdin { "import standard input".to_owned() } else { format!("import {}", file.display()) })?;
-    let mut targets: Vec<PathBuf> = directories.iter().map(|directory| directory.parent().unwrap_or(directory).into()).collect();
+    let mut imported = imported.with_context(|| {
+        if is_stdin {
+            "import standard input".to_owned()
+        } else {
+            format!("import {}", file.display())
+        }
+    })?;
+    let mut targets: Vec<PathBuf> = directories
+        .iter()
+        .map(|directory| directory.parent().unwrap_or(directory).into())
+        .collect();
     if let Some((paths, spec)) = with_containerd {
         targets.extend(spec.nodes().iter().map(|node| containerd::root(paths, &node.name)));
     } else if let Some((paths, _)) = cluster {
         images::note_imported(paths, imported.images.iter().map(|image| image.id.as_str()))?;
     } else if let Ok(endpoint) = fs::read_to_string(endpoint_file(Path::new(RUN_DIR))) {
-        imported.warnings.push(format!("this machine's agent uses {endpoint}, which does not see images in a data directory"));
+        imported.warnings.push(format!(
+            "this machine's agent uses {endpoint}, which does not see images in a data directory"
+        ));
     }
     for target in &targets {
         for image in &imported.images {
-            let names = if image.tags.is_empty() { std::slice::from_ref(&image.id) } else { &image.tags[..] };
+            let names = if image.tags.is_empty() {
+                std::slice::from_ref(&image.id)
+            } else {
+                &image.tags[..]
+            };
             for name in names {
                 output::line(format_args!("{}: {name}", target.display()))?;
             }
@@ -143,7 +179,8 @@ fn import(file: &Path, Target { name, data_dir }: Target, tag: Option<&str>) -> 
     Ok(())
 }
 
-/// Reports progress on standard error: one updated line on a terminal, a line every few seconds elsewhere.
+/// Reports progress on standard error: one updated line on a terminal, a line every few seconds
+/// elsewhere.
 struct Meter {
     is_terminal: bool,
     last: Mutex<Instant>,
@@ -156,13 +193,17 @@ impl Meter {
 
     fn show(&self, progress: Progress) {
         let period = Duration::from_millis(if self.is_terminal { 200 } else { 3000 });
-        let Some(mut last) = self.last.try_lock().ok().filter(|last| last.elapsed() >= period) else { return };
+        let Some(mut last) = self.last.try_lock().ok().filter(|last| last.elapsed() >= period)
+        else {
+            return;
+        };
         *last = Instant::now();
         let (step, done, total) = match progress {
             Progress::Reading { done, total } => ("reading the archive", done, total),
             Progress::Unpacking { done, total } => ("unpacking layers", done, Some(total)),
         };
-        let total = total.map(|total| format!(" of {}", total.div_ceil(1_000_000))).unwrap_or_default();
+        let total =
+            total.map(|total| format!(" of {}", total.div_ceil(1_000_000))).unwrap_or_default();
         let end = if self.is_terminal { "\x1b[K\r" } else { "\n" };
         // A closed standard error must not fail the import.
         let _ = write!(io::stderr(), "{step}: {}{total} MB{end}", done.div_ceil(1_000_000));

@@ -14,6 +14,10 @@ pub fn run(socket: &Path) -> Result<()> {
     let proxy = kontiki_ingress::start(socket)?;
     crate::allocator::purge_after_delay();
     crate::code_pages::release_periodically();
-    super::build(Builder::new_multi_thread().worker_threads(threads).on_thread_park(crate::allocator::release_free_memory))?
-        .block_on(proxy)
+    super::build(
+        Builder::new_multi_thread()
+            .worker_threads(threads)
+            .on_thread_park(crate::allocator::release_free_memory),
+    )?
+    .block_on(proxy)
 }

@@ -15,7 +15,13 @@ pub struct JoinFlags {
     #[arg(long, value_name = "URL", env = "KONTIKI_JOIN")]
     join: Option<ServerUrl>,
     /// Join token from `kontiki token create`; only the first start needs it
-    #[arg(long, requires = "join", conflicts_with = "token_file", env = "KONTIKI_TOKEN", hide_env_values = true)]
+    #[arg(
+        long,
+        requires = "join",
+        conflicts_with = "token_file",
+        env = "KONTIKI_TOKEN",
+        hide_env_values = true
+    )]
     token: Option<String>,
     /// File that holds the join token, which keeps it out of the process list
     #[arg(long, value_name = "FILE", requires = "join", env = "KONTIKI_TOKEN_FILE")]
@@ -32,13 +38,19 @@ impl JoinFlags {
                 let flag = format!("--token-file {}", path.display());
                 match std::fs::read(path) {
                     // A machine that has already joined does not need the token file.
-                    Err(error) if error.kind() == ErrorKind::NotFound => Err(format!("{flag}: {error}")),
-                    contents => {
-                        Ok(contents.map_err(Into::into).and_then(|text| Token::from_file_contents(&text)).context(flag)?)
+                    Err(error) if error.kind() == ErrorKind::NotFound => {
+                        Err(format!("{flag}: {error}"))
                     }
+                    contents => Ok(contents
+                        .map_err(Into::into)
+                        .and_then(|text| Token::from_file_contents(&text))
+                        .context(flag)?),
                 }
             }
-            (None, None) => Err("--join requires --token or --token-file until this machine has joined".to_owned()),
+            (None, None) => {
+                Err("--join requires --token or --token-file until this machine has joined"
+                    .to_owned())
+            }
         };
         Ok(Some(Join { server, token }))
     }

@@ -18,9 +18,14 @@ pub fn run() -> Result<()> {
     let width = clusters.iter().map(|cluster| cluster.name.len()).fold("NAME".len(), usize::max);
     // Scripts that know only root's clusters expect the port in the last column.
     let shows_modes = clusters.iter().any(|cluster| cluster.mode != Mode::Root);
-    let last_columns = |port: &str, mode: &str| if shows_modes { format!("{port:5}   {mode}") } else { port.to_owned() };
+    let last_columns = |port: &str, mode: &str| {
+        if shows_modes { format!("{port:5}   {mode}") } else { port.to_owned() }
+    };
     let last = last_columns("PORT", "MODE");
-    output::line(format_args!("{:width$}   {:8}   {:7}   {:6}   {last}", "NAME", "STATE", "SERVERS", "AGENTS"))?;
+    output::line(format_args!(
+        "{:width$}   {:8}   {:7}   {:6}   {last}",
+        "NAME", "STATE", "SERVERS", "AGENTS"
+    ))?;
     for Entry { name, mode, state } in clusters {
         match state {
             Ok((spec, running)) => {
@@ -36,7 +41,9 @@ pub fn run() -> Result<()> {
                     last_columns(&spec.port.to_string(), mode.name())
                 ))?;
             }
-            Err(error) => output::line(format_args!("{name:width$}   {:8}   {error:#}", "unknown"))?,
+            Err(error) => {
+                output::line(format_args!("{name:width$}   {:8}   {error:#}", "unknown"))?
+            }
         }
     }
     Ok(())

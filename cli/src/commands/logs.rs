@@ -1,4 +1,5 @@
-//! `kontiki logs`: prints node logs if the argument names a node of a local cluster, and pod logs otherwise.
+//! `kontiki logs`: prints node logs if the argument names a node of a local cluster, and pod logs
+//! otherwise.
 
 use std::{
     fs::File,
@@ -36,7 +37,8 @@ pub struct Arguments {
 #[derive(clap::Args)]
 #[command(next_help_heading = "Node options")]
 struct NodeFlags {
-    /// Print only the log of this process: server, agent or containerd [default: all of the node's processes]
+    /// Print only the log of this process: server, agent or containerd [default: all of the node's
+    /// processes]
     #[arg(long)]
     part: Option<String>,
     /// Name of the cluster
@@ -60,7 +62,8 @@ pub fn run(arguments: &Arguments, given: &FlagValues) -> Result<ExitCode> {
             let has_pod_flags = arguments.logs.has_pod_flags() || arguments.connection.is_set();
             ensure!(
                 !has_pod_flags,
-                "{name} is a node, whose logs take only --follow, --part and --name; for a pod, use pod/{name}"
+                "{name} is a node, whose logs take only --follow, --part and --name; for a pod, \
+                 use pod/{name}"
             );
             match print_node(&paths, &node, arguments) {
                 Err(error) if !output::is_closed(&error) => Err(error),
@@ -68,8 +71,8 @@ pub fn run(arguments: &Arguments, given: &FlagValues) -> Result<ExitCode> {
             }
         }
         Err(error) if node_flags.is_err() => Err(error),
-        // The node lookup can fail because only root can read the state directory. Report that error only if the pod lookup fails
-        // too and the name looks like a node's.
+        // The node lookup can fail because only root can read the state directory. Report that
+        // error only if the pod lookup fails too and the name looks like a node's.
         Err(error) => match print_pods() {
             code if code != ExitCode::SUCCESS && looks_like_node(name) => {
                 Err(error.context(format!("cannot read node {name} either")))
@@ -90,7 +93,10 @@ fn find_node(cluster: &str, name: &str) -> Result<(Paths, Node)> {
 }
 
 fn looks_like_node(name: &str) -> bool {
-    matches!(name.split_once('-'), Some(("server" | "agent", number)) if number.parse::<u8>().is_ok())
+    matches!(
+        name.split_once('-'),
+        Some(("server" | "agent", number)) if number.parse::<u8>().is_ok(),
+    )
 }
 
 /// Prints the logs of a node's processes, one after the other.
@@ -99,11 +105,13 @@ fn print_node(paths: &Paths, node: &Node, arguments: &Arguments) -> Result<()> {
     let has_containerd = provision::read_spec(paths)?.runtime == Runtime::Containerd;
     let mut processes = node.role.processes().to_vec();
     processes.extend(has_containerd.then_some(containerd::PROCESS));
-    let parts: Vec<&str> = processes.iter().copied().filter(|part| only.is_none_or(|only| only == *part)).collect();
+    let parts: Vec<&str> =
+        processes.iter().copied().filter(|part| only.is_none_or(|only| only == *part)).collect();
     if parts.is_empty() {
         bail!("invalid --part: {} runs {}", node.name, processes.join(" and "));
     }
-    let mut files: Vec<LogTail> = parts.iter().map(|part| LogTail::new(paths.node_log(&node.name, part))).collect();
+    let mut files: Vec<LogTail> =
+        parts.iter().map(|part| LogTail::new(paths.node_log(&node.name, part))).collect();
     loop {
         for (file, part) in files.iter_mut().zip(&parts) {
             let text = file.read_appended()?;

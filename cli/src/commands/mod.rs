@@ -1,4 +1,5 @@
-//! One module for each subcommand, with its flags and output, and the process setup that they share.
+//! One module for each subcommand, with its flags and output, and the process setup that they
+//! share.
 
 pub mod agent;
 pub mod apiserver;
@@ -34,14 +35,21 @@ use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-/// Default log filter; `KONTIKI_LOG` overrides it. openraft logs two lines per heartbeat, hundreds of megabytes a day, and logs
-/// an error for any message that arrives after shutdown. rustls warns about every client that sends an IP address as SNI.
-const DEFAULT_LOG_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off,hickory_server=warn,rustls=error";
+/// Default log filter; `KONTIKI_LOG` overrides it. openraft logs two lines per heartbeat, hundreds
+/// of megabytes a day, and logs an error for any message that arrives after shutdown. rustls warns
+/// about every client that sends an IP address as SNI.
+const DEFAULT_LOG_FILTER: &str =
+    "info,openraft=error,openraft::raft::raft_inner=off,hickory_server=warn,rustls=error";
 
 /// Logs to standard error.
 fn start_logging() {
-    let filter = EnvFilter::try_from_env("KONTIKI_LOG").unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG_FILTER));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
+    let filter = EnvFilter::try_from_env("KONTIKI_LOG")
+        .unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG_FILTER));
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_ansi(false)
+        .init();
 }
 
 /// A token that is cancelled by SIGTERM or SIGINT.
@@ -66,17 +74,23 @@ fn runtime() -> Result<Runtime> {
     build(Builder::new_multi_thread().on_thread_park(crate::allocator::release_free_memory))
 }
 
-/// Like `runtime`, with thread scheduling tuned for store and API servers, which process queued requests in batches.
+/// Like `runtime`, with thread scheduling tuned for store and API servers, which process queued
+/// requests in batches.
 fn server_runtime() -> Result<Runtime> {
     let before_rest = || {
         crate::allocator::release_free_memory();
         scheduling::reconsider();
     };
-    build(Builder::new_multi_thread().on_thread_start(scheduling::reconsider).on_thread_park(before_rest))
+    build(
+        Builder::new_multi_thread()
+            .on_thread_start(scheduling::reconsider)
+            .on_thread_park(before_rest),
+    )
 }
 
 fn build(builder: &mut Builder) -> Result<Runtime> {
-    // Unoptimized frames are much larger: the default of 2 MiB overflows before a CEL expression reaches its depth limit.
+    // Unoptimized frames are much larger: the default of 2 MiB overflows before a CEL expression
+    // reaches its depth limit.
     if cfg!(debug_assertions) {
         builder.thread_stack_size(16 << 20);
     }

@@ -1,4 +1,5 @@
-//! The flags that replace parts of a node's built-in network: CNI plugins, and switches for the proxy, policies and DNS.
+//! The flags that replace parts of a node's built-in network: CNI plugins, and switches for the
+//! proxy, policies and DNS.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -11,29 +12,73 @@ use crate::path_flags::PublicPath;
 #[derive(clap::Args)]
 #[group(skip)]
 pub struct NetworkFlags {
-    /// Connect pods with CNI plugins, configured in this directory, such as /etc/cni/net.d [default: the built-in pod network]
+    /// Connect pods with CNI plugins, configured in this directory, such as /etc/cni/net.d
+    /// [default: the built-in pod network]
     #[arg(long, value_name = "DIRECTORY", env = "KONTIKI_CNI_CONF_DIR")]
     cni_conf_dir: Option<PathBuf>,
     /// Directories of the CNI plugins, comma-separated [default: /opt/cni/bin]
     #[arg(long, value_name = "DIRECTORIES", value_delimiter = ',', env = "KONTIKI_CNI_BIN_DIR")]
     cni_bin_dir: Vec<PublicPath>,
     /// Time after which a CNI plugin is killed [default: 1m]
-    #[arg(long, value_name = "DURATION", value_parser = crate::api_flags::general::duration, env = "KONTIKI_CNI_TIMEOUT")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        value_parser = crate::api_flags::general::duration,
+        env = "KONTIKI_CNI_TIMEOUT"
+    )]
     cni_timeout: Option<Duration>,
-    /// Do not publish the built-in pod network in /etc/cni/net.d, and call no plugins that are appended to it
-    #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_DISABLE_CNI_CHAINING")]
+    /// Do not publish the built-in pod network in /etc/cni/net.d, and call no plugins that are
+    /// appended to it
+    #[arg(
+        long,
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        env = "KONTIKI_DISABLE_CNI_CHAINING"
+    )]
     disable_cni_chaining: bool,
     /// Leave Services to kube-proxy or to the CNI network
-    #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_DISABLE_SERVICE_PROXY")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        env = "KONTIKI_DISABLE_SERVICE_PROXY"
+    )]
     disable_service_proxy: bool,
     /// Do not enforce NetworkPolicies
-    #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_DISABLE_NETWORK_POLICY")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        env = "KONTIKI_DISABLE_NETWORK_POLICY"
+    )]
     disable_network_policy: bool,
-    /// Run no DNS server, so that the endpoints of the Service kube-system/kube-dns receive the pods' queries
-    #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_DISABLE_CLUSTER_DNS")]
+    /// Run no DNS server, so that the endpoints of the Service kube-system/kube-dns receive the
+    /// pods' queries
+    #[arg(
+        long,
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        env = "KONTIKI_DISABLE_CLUSTER_DNS"
+    )]
     disable_cluster_dns: bool,
-    /// Keep sending traffic to an unreachable node until it is NotReady, and report no node for failover
-    #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, env = "KONTIKI_DISABLE_FAILURE_DETECTION")]
+    /// Keep sending traffic to an unreachable node until it is NotReady, and report no node for
+    /// failover
+    #[arg(
+        long,
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        env = "KONTIKI_DISABLE_FAILURE_DETECTION"
+    )]
     disable_failure_detection: bool,
 }
 
@@ -51,14 +96,22 @@ impl NetworkFlags {
     pub fn cni(&self) -> Result<Option<cni::Options>> {
         if self.disable_cni_chaining && self.cni_conf_dir.is_none() {
             let is_unset = self.cni_bin_dir.is_empty() && self.cni_timeout.is_none();
-            ensure!(is_unset, "with --disable-cni-chaining, --cni-bin-dir and --cni-timeout require --cni-conf-dir");
+            ensure!(
+                is_unset,
+                "with --disable-cni-chaining, --cni-bin-dir and --cni-timeout require \
+                 --cni-conf-dir"
+            );
             return Ok(None);
         }
         let directory = |flag: &str, path: &PathBuf| {
             ensure!(path.is_dir() || !path.exists(), "{flag} {}: not a directory", path.display());
             std::path::absolute(path).context(flag.to_owned())
         };
-        let mut bin_dirs = self.cni_bin_dir.iter().map(|path| directory("--cni-bin-dir", &path.0)).collect::<Result<Vec<_>>>()?;
+        let mut bin_dirs = self
+            .cni_bin_dir
+            .iter()
+            .map(|path| directory("--cni-bin-dir", &path.0))
+            .collect::<Result<Vec<_>>>()?;
         if bin_dirs.is_empty() {
             bin_dirs = cni::Options::default().bin_dirs;
         }

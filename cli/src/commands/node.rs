@@ -1,5 +1,5 @@
-//! `kontiki node`, which adds, removes and injects faults into nodes of a local cluster, and the internal `node-launch` and `node-init`.
-//! `node out-of-service` works on any cluster.
+//! `kontiki node`, which adds, removes and injects faults into nodes of a local cluster, and the
+//! internal `node-launch` and `node-init`. `node out-of-service` works on any cluster.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -53,14 +53,17 @@ pub struct Init {
 /// Runs as a node's init process.
 pub fn init(arguments: Init, program: &clap::Command) -> Result<ExitCode> {
     let Init { node: Arguments { cluster, node }, cgroup_root } = arguments;
-    let setting_mounts = config_file::mounts_for_environment(program, |name| std::env::var_os(name));
+    let setting_mounts =
+        config_file::mounts_for_environment(program, |name| std::env::var_os(name));
     node_init::run(node_init::Options { cluster, node, cgroup_root, setting_mounts })
 }
 
 /// Runs as the agent of a simulated node.
 pub fn simulate(Arguments { cluster, node }: &Arguments) -> Result<()> {
     super::start_logging();
-    super::runtime()?.block_on(async { Box::pin(kontiki_local::simulated::run(cluster, node, super::until_signal()?)).await })
+    super::runtime()?.block_on(async {
+        Box::pin(kontiki_local::simulated::run(cluster, node, super::until_signal()?)).await
+    })
 }
 
 /// Flags of `kontiki node-containerd`.
@@ -75,7 +78,8 @@ pub struct Containerd {
 
 /// Executes containerd inside a node, or loads the imported images into it.
 pub fn containerd(arguments: &Containerd) -> Result<ExitCode> {
-    let run = if arguments.load_images { containerd::images::load_missing } else { containerd::exec };
+    let run =
+        if arguments.load_images { containerd::images::load_missing } else { containerd::exec };
     run(&Paths::new(&arguments.node.cluster)?, &arguments.node.node).map(|()| ExitCode::SUCCESS)
 }
 
@@ -111,7 +115,8 @@ enum Command {
         #[arg(long, default_value = "agent")]
         role: NewRole,
     },
-    /// Shut a node down and delete it; keeps its volumes' files, names their claims, and refuses to break the quorum
+    /// Shut a node down and delete it; keeps its volumes' files, names their claims, and refuses to
+    /// break the quorum
     Remove {
         #[command(flatten)]
         target: Target,
@@ -129,7 +134,8 @@ enum Command {
     },
     /// Start a node after `stop` or `kill --stay-down`
     Start(Target),
-    /// Kill every process, as in a power cut; the node restarts immediately unless --stay-down is given
+    /// Kill every process, as in a power cut; the node restarts immediately unless --stay-down is
+    /// given
     Kill {
         #[command(flatten)]
         target: Target,
@@ -167,7 +173,8 @@ enum Command {
         /// Put the node back into service
         #[arg(long)]
         undo: bool,
-        /// Path of the kubeconfig [default: $KUBECONFIG, ~/.kube/config or /etc/kontiki/admin.kubeconfig]
+        /// Path of the kubeconfig [default: $KUBECONFIG, ~/.kube/config or
+        /// /etc/kontiki/admin.kubeconfig]
         #[arg(long, value_name = "FILE")]
         kubeconfig: Option<PathBuf>,
         /// Name of the kubeconfig's context [default: that of --name, or else the current one]
@@ -189,33 +196,57 @@ pub fn run(NodeArguments { name: given_name, command }: &NodeArguments) -> Resul
         Command::Remove { target: Target { node }, stop } => {
             let report = membership::remove(name, node, stop.stop_timeout)?;
             output::line(format_args!("{node} was removed"))?;
-            return report.iter().try_for_each(|line| output::line(super::cluster::printable(line)));
+            return report
+                .iter()
+                .try_for_each(|line| output::line(super::cluster::printable(line)));
         }
         Command::Resync(Target { node }) => return membership::resync(name, node),
         Command::OutOfService { target, undo, kubeconfig, context } => {
-            let mut connection = Connection { kubeconfig: kubeconfig.clone(), context: context.clone(), ..Connection::default() };
+            let mut connection = Connection {
+                kubeconfig: kubeconfig.clone(),
+                context: context.clone(),
+                ..Connection::default()
+            };
             if given_name.is_some() && context.is_none() {
                 connection.context = Some(provision::read_spec(&Paths::new(name)?)?.context());
             }
-            return output::line(super::runtime()?.block_on(out_of_service::run(&connection, &target.node, *undo))?);
+            return output::line(super::runtime()?.block_on(out_of_service::run(
+                &connection,
+                &target.node,
+                *undo,
+            ))?);
         }
         Command::Stop { target: Target { node }, stop } => {
             faults::act_within(name, node, Action::Stop, stop.stop_timeout)?;
-            return output::line(format_args!("{node} is stopped; `kontiki node start` or `kontiki up` starts it"));
+            return output::line(format_args!(
+                "{node} is stopped; `kontiki node start` or `kontiki up` starts it"
+            ));
         }
         Command::Start(target) => (target, Action::Start, "is starting"),
-        Command::Kill { target, stay_down: true } => (target, Action::PowerCut, "is powered off until `kontiki node start`"),
-        Command::Kill { target, stay_down: false } => (target, Action::Kill, "was killed and is restarting"),
-        Command::Crash(target) => {
-            (target, Action::Crash, "crashed and its Kontiki processes are restarting; its containers keep running")
+        Command::Kill { target, stay_down: true } => {
+            (target, Action::PowerCut, "is powered off until `kontiki node start`")
         }
+        Command::Kill { target, stay_down: false } => {
+            (target, Action::Kill, "was killed and is restarting")
+        }
+        Command::Crash(target) => (
+            target,
+            Action::Crash,
+            "crashed and its Kontiki processes are restarting; its containers keep running",
+        ),
         Command::Pause(target) => (target, Action::Pause, "is paused until `kontiki node resume`"),
         Command::Resume(target) => (target, Action::Resume, "is running again"),
-        Command::Loss { target, share } => (target, Action::Loss(*share), "loses packets until `kontiki node rejoin`"),
-        Command::Isolate { target, direction: Some(direction) } => {
-            (target, Action::OneWay(*direction), "is isolated in one direction until `kontiki node rejoin`")
+        Command::Loss { target, share } => {
+            (target, Action::Loss(*share), "loses packets until `kontiki node rejoin`")
         }
-        Command::Isolate { target, direction: None } => (target, Action::Isolate, "is isolated until `kontiki node rejoin`"),
+        Command::Isolate { target, direction: Some(direction) } => (
+            target,
+            Action::OneWay(*direction),
+            "is isolated in one direction until `kontiki node rejoin`",
+        ),
+        Command::Isolate { target, direction: None } => {
+            (target, Action::Isolate, "is isolated until `kontiki node rejoin`")
+        }
         Command::Rejoin(target) => (target, Action::Rejoin, "is connected again"),
     };
     faults::act(name, node, action)?;

@@ -20,11 +20,23 @@ pub struct NodeFlags {
     /// The node's IPv4 address, or IPV4,IPV6 for dual-stack; detected in a cluster that was joined
     #[arg(long, env = "KONTIKI_NODE_IP")]
     node_ip: Option<String>,
-    /// Addresses at which outside clients reach the node, comma-separated; LoadBalancer Services use them
-    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = external_ip, env = "KONTIKI_NODE_EXTERNAL_IP")]
+    /// Addresses at which outside clients reach the node, comma-separated; LoadBalancer Services
+    /// use them
+    #[arg(
+        long,
+        value_name = "ADDRESSES",
+        value_delimiter = ',',
+        value_parser = external_ip,
+        env = "KONTIKI_NODE_EXTERNAL_IP"
+    )]
     node_external_ip: Vec<IpAddr>,
     /// Let a cloud controller manager initialize the Node and maintain its addresses
-    #[arg(long, value_parser = ["external"], conflicts_with = "node_external_ip", env = "KONTIKI_CLOUD_PROVIDER")]
+    #[arg(
+        long,
+        value_parser = ["external"],
+        conflicts_with = "node_external_ip",
+        env = "KONTIKI_CLOUD_PROVIDER"
+    )]
     cloud_provider: Option<String>,
     /// Directory for container logs
     #[arg(long, default_value = install::LOG_DIR, env = "KONTIKI_LOG_DIR")]
@@ -32,7 +44,8 @@ pub struct NodeFlags {
     /// Directory for runtime state that must not survive a reboot
     #[arg(long, default_value = install::RUN_DIR, env = "KONTIKI_RUN_DIR")]
     run_dir: PathBuf,
-    /// Socket of a CRI runtime to use instead of the embedded one, such as unix:///run/containerd/containerd.sock
+    /// Socket of a CRI runtime to use instead of the embedded one, such as
+    /// unix:///run/containerd/containerd.sock
     #[arg(long, value_name = "ENDPOINT", env = "KONTIKI_CONTAINER_RUNTIME_ENDPOINT")]
     #[arg(conflicts_with_all = ["registries_file", "image_proxy"])]
     container_runtime_endpoint: Option<Endpoint>,
@@ -45,10 +58,17 @@ pub struct NodeFlags {
     /// Taints to register the node with: KEY=VALUE:EFFECT, comma-separated
     #[arg(long, default_value = "", env = "KONTIKI_REGISTER_WITH_TAINTS")]
     register_with_taints: String,
-    /// Program routes and tunnels to other nodes' pod CIDRs; auto does unless CNI plugins or a CRI runtime own the pod network
-    #[arg(long, default_value = "auto", value_parser = ["auto", "always", "never"], env = "KONTIKI_POD_ROUTES")]
+    /// Program routes and tunnels to other nodes' pod CIDRs; auto does unless CNI plugins or a CRI
+    /// runtime own the pod network
+    #[arg(
+        long,
+        default_value = "auto",
+        value_parser = ["auto", "always", "never"],
+        env = "KONTIKI_POD_ROUTES"
+    )]
     pod_routes: String,
-    /// Run pods whose RuntimeClass has the handler `process`: programs of the node, which can read its file system
+    /// Run pods whose RuntimeClass has the handler `process`: programs of the node, which can read
+    /// its file system
     #[arg(
         long,
         value_name = "BOOL",
@@ -59,8 +79,15 @@ pub struct NodeFlags {
         env = "KONTIKI_ENABLE_PROCESS_RUNTIME"
     )]
     enable_process_runtime: bool,
-    /// Further absolute paths to hide from plain processes, comma-separated; `kontiki up` sets it for its nodes
-    #[arg(long, value_name = "PATHS", value_delimiter = ',', value_parser = hidden_path, env = "KONTIKI_PROCESS_HIDDEN_PATHS")]
+    /// Further absolute paths to hide from plain processes, comma-separated; `kontiki up` sets it
+    /// for its nodes
+    #[arg(
+        long,
+        value_name = "PATHS",
+        value_delimiter = ',',
+        value_parser = hidden_path,
+        env = "KONTIKI_PROCESS_HIDDEN_PATHS"
+    )]
     process_hidden_paths: Vec<String>,
     #[command(flatten)]
     network: NetworkFlags,
@@ -74,12 +101,17 @@ pub struct NodeFlags {
     #[arg(long, env = "KONTIKI_IMAGE_PROXY")]
     image_proxy: Option<String>,
     /// Path to a CredentialProviderConfig, which lists the plugins that supply registry credentials
-    #[arg(long, requires = "image_credential_provider_bin_dir", env = "KONTIKI_IMAGE_CREDENTIAL_PROVIDER_CONFIG")]
+    #[arg(
+        long,
+        requires = "image_credential_provider_bin_dir",
+        env = "KONTIKI_IMAGE_CREDENTIAL_PROVIDER_CONFIG"
+    )]
     image_credential_provider_config: Option<PathBuf>,
     /// Directory of the credential provider plugins
     #[arg(long, env = "KONTIKI_IMAGE_CREDENTIAL_PROVIDER_BIN_DIR")]
     image_credential_provider_bin_dir: Option<PublicPath>,
-    /// The node's resolver configuration [default: the KubeletConfiguration's resolvConf, or /etc/resolv.conf]
+    /// The node's resolver configuration [default: the KubeletConfiguration's resolvConf, or
+    /// /etc/resolv.conf]
     #[arg(long, env = "KONTIKI_RESOLV_CONF")]
     resolv_conf: Option<PublicPath>,
     /// Path to a KubeletConfiguration
@@ -99,7 +131,11 @@ impl NodeFlags {
         taints(&self.register_with_taints)?;
         self.process_hidden_paths()?;
         self.network.cni()?;
-        agent::check_files(self.kubelet_config.as_deref(), self.registries_file.as_deref(), self.credential_providers().as_ref())
+        agent::check_files(
+            self.kubelet_config.as_deref(),
+            self.registries_file.as_deref(),
+            self.credential_providers().as_ref(),
+        )
     }
 
     fn process_hidden_paths(&self) -> Result<Vec<PathBuf>> {
@@ -110,7 +146,9 @@ impl NodeFlags {
     }
 
     fn credential_providers(&self) -> Option<(PathBuf, PathBuf)> {
-        self.image_credential_provider_config.clone().zip(self.image_credential_provider_bin_dir.clone().map(|path| path.0))
+        self.image_credential_provider_config
+            .clone()
+            .zip(self.image_credential_provider_bin_dir.clone().map(|path| path.0))
     }
 
     pub fn options(
@@ -179,16 +217,22 @@ pub fn until_sigpwr() -> Result<CancellationToken> {
     Ok(stops)
 }
 
-/// Validates one value of `--process-hidden-paths`. Returns a `String`, because the path in a `PathBuf` flag's environment
-/// variable is mounted into the nodes of a local cluster.
+/// Validates one value of `--process-hidden-paths`. Returns a `String`, because the path in a
+/// `PathBuf` flag's environment variable is mounted into the nodes of a local cluster.
 fn hidden_path(text: &str) -> Result<String, &'static str> {
     let is_valid = text.starts_with('/') && std::path::Path::new(text).file_name().is_some();
     if is_valid { Ok(text.to_owned()) } else { Err("expected an absolute path other than /") }
 }
 
 fn external_ip(text: &str) -> Result<IpAddr, &'static str> {
-    let is_usable = |address: &IpAddr| !address.is_unspecified() && !address.is_loopback() && !address.is_multicast();
-    text.trim().parse().ok().filter(is_usable).ok_or("expected a unicast IP address other than loopback")
+    let is_usable = |address: &IpAddr| {
+        !address.is_unspecified() && !address.is_loopback() && !address.is_multicast()
+    };
+    text.trim()
+        .parse()
+        .ok()
+        .filter(is_usable)
+        .ok_or("expected a unicast IP address other than loopback")
 }
 
 /// Parses an IPv4 address, optionally followed by an IPv6 address.
@@ -196,7 +240,10 @@ fn node_ips(list: &str) -> Result<Vec<IpAddr>> {
     let addresses: Option<Vec<IpAddr>> = parts(list).map(|address| address.parse().ok()).collect();
     match addresses.as_deref() {
         Some([IpAddr::V4(_)] | [IpAddr::V4(_), IpAddr::V6(_)]) => Ok(addresses.unwrap_or_default()),
-        _ => bail!("--node-ip {list:?}: expected an IPv4 address, optionally followed by an IPv6 address: 10.0.0.1,fd00::1"),
+        _ => bail!(
+            "--node-ip {list:?}: expected an IPv4 address, optionally followed by an IPv6 \
+             address: 10.0.0.1,fd00::1"
+        ),
     }
 }
 
@@ -214,10 +261,13 @@ fn labels(list: &str) -> Result<BTreeMap<String, String>> {
 
 fn taints(list: &str) -> Result<Vec<(String, String, String)>> {
     let taint = |part: &str| {
-        let parsed = part.rsplit_once(':').filter(|(_, effect)| ["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(effect));
+        let parsed = part
+            .rsplit_once(':')
+            .filter(|(_, effect)| ["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(effect));
         let Some((key, effect)) = parsed else {
             bail!(
-                "--register-with-taints {part:?}: expected KEY=VALUE:EFFECT with the effect NoSchedule, PreferNoSchedule or NoExecute"
+                "--register-with-taints {part:?}: expected KEY=VALUE:EFFECT with the effect \
+                 NoSchedule, PreferNoSchedule or NoExecute"
             );
         };
         let (key, value) = key.split_once('=').unwrap_or((key, ""));
@@ -233,10 +283,17 @@ mod tests {
 
     #[test]
     fn parses_labels_and_taints() {
-        assert_eq!(labels("a=,b/c=d").unwrap(), BTreeMap::from([("a".into(), String::new()), ("b/c".into(), "d".into())]));
+        assert_eq!(
+            labels("a=,b/c=d").unwrap(),
+            BTreeMap::from([("a".into(), String::new()), ("b/c".into(), "d".into())])
+        );
         assert!(labels("a").is_err());
         let control_plane = "node-role.kubernetes.io/control-plane=:NoSchedule";
-        let wanted = ("node-role.kubernetes.io/control-plane".to_owned(), String::new(), "NoSchedule".to_owned());
+        let wanted = (
+            "node-role.kubernetes.io/control-plane".to_owned(),
+            String::new(),
+            "NoSchedule".to_owned(),
+        );
         assert_eq!(taints(control_plane).unwrap(), [wanted]);
         assert!(taints("a=b").is_err());
         assert!(taints("a=b:Sometimes").is_err());
@@ -245,7 +302,10 @@ mod tests {
     #[test]
     fn node_ip_takes_ipv4_and_optional_ipv6_address() {
         assert_eq!(node_ips("10.0.0.1").unwrap().len(), 1);
-        assert_eq!(node_ips("10.0.0.1,fd00::1").unwrap(), ["10.0.0.1".parse::<IpAddr>().unwrap(), "fd00::1".parse().unwrap()]);
+        assert_eq!(
+            node_ips("10.0.0.1,fd00::1").unwrap(),
+            ["10.0.0.1".parse::<IpAddr>().unwrap(), "fd00::1".parse().unwrap()]
+        );
         for list in ["", "fd00::1", "10.0.0.1,10.0.0.2", "10.0.0.1,x"] {
             assert!(node_ips(list).unwrap_err().to_string().contains("--node-ip"), "{list}");
         }

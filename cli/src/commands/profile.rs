@@ -5,7 +5,8 @@ use std::path::Path;
 use anyhow::{Result, anyhow, ensure};
 use kontiki_apiserver::{Settings, audit, auth::user::Anonymous};
 
-/// Records who did what, without bodies, which can hold secrets. Omits the periodic requests of an idle cluster.
+/// Records who did what, without bodies, which can hold secrets. Omits the periodic requests of an
+/// idle cluster.
 const AUDIT_POLICY: &str = "
 apiVersion: audit.k8s.io/v1
 kind: Policy
@@ -42,15 +43,20 @@ pub fn audit_policy() -> Result<audit::Policy> {
 
 /// The audit log of a hardened server without an audit backend. It takes at most 1.1 GiB.
 pub fn audit_log() -> audit::FileSettings {
-    audit::FileSettings { files_max: 10, ..audit::FileSettings::new(Path::new(kontiki_node::AUDIT_DIR).join("audit.log")) }
+    audit::FileSettings {
+        files_max: 10,
+        ..audit::FileSettings::new(Path::new(kontiki_node::AUDIT_DIR).join("audit.log"))
+    }
 }
 
-/// Applies the hardened profile to the settings from the other flags, or fails if they contradict it.
+/// Applies the hardened profile to the settings from the other flags, or fails if they contradict
+/// it.
 pub fn harden(settings: &mut Settings, is_anonymous_explicit: bool) -> Result<()> {
     if settings.anonymous == Anonymous::Everywhere {
         ensure!(
             !is_anonymous_explicit,
-            "--profile hardened forbids anonymous access to all paths; --authentication-config can allow it for single ones"
+            "--profile hardened forbids anonymous access to all paths; --authentication-config \
+             can allow it for single ones"
         );
         settings.anonymous = Anonymous::Nowhere;
     }
@@ -59,7 +65,9 @@ pub fn harden(settings: &mut Settings, is_anonymous_explicit: bool) -> Result<()
         "--profile hardened requires PodSecurity, which is in --disable-admission-plugins"
     );
     let restricted = settings.admission.pod_security.restrict();
-    restricted.map_err(|error| anyhow!("--profile hardened contradicts --admission-control-config-file: {error}"))
+    restricted.map_err(|error| {
+        anyhow!("--profile hardened contradicts --admission-control-config-file: {error}")
+    })
 }
 
 #[cfg(test)]
@@ -70,10 +78,15 @@ mod tests {
 
     fn with_pod_security(fields: &str) -> Settings {
         let text = format!(
-            "{{apiVersion: apiserver.config.k8s.io/v1, kind: AdmissionConfiguration, plugins: [{{name: PodSecurity, configuration: \
-             {{apiVersion: pod-security.admission.config.k8s.io/v1, kind: PodSecurityConfiguration, {fields}}}}}]}}"
+            "{{apiVersion: apiserver.config.k8s.io/v1, kind: AdmissionConfiguration, plugins: \
+             [{{name: PodSecurity, configuration: {{apiVersion: \
+             pod-security.admission.config.k8s.io/v1, kind: PodSecurityConfiguration, \
+             {fields}}}}}]}}"
         );
-        Settings { admission: Configuration::parse(text.as_bytes(), |_| Ok(Vec::new())).unwrap(), ..Settings::default() }
+        Settings {
+            admission: Configuration::parse(text.as_bytes(), |_| Ok(Vec::new())).unwrap(),
+            ..Settings::default()
+        }
     }
 
     #[test]
@@ -81,13 +94,18 @@ mod tests {
         let mut settings = Settings { anonymous: Anonymous::Everywhere, ..Settings::default() };
         harden(&mut settings, false).unwrap();
         assert_eq!(settings.anonymous, Anonymous::Nowhere);
-        assert_eq!(settings.admission.pod_security.defaults.enforce.to_string(), "restricted:latest");
+        assert_eq!(
+            settings.admission.pod_security.defaults.enforce.to_string(),
+            "restricted:latest"
+        );
         audit_policy().unwrap();
     }
 
     #[test]
     fn hardened_profile_keeps_explicit_exceptions() {
-        let mut settings = with_pod_security("defaults: {enforce: restricted}, exemptions: {namespaces: [storage]}");
+        let mut settings = with_pod_security(
+            "defaults: {enforce: restricted}, exemptions: {namespaces: [storage]}",
+        );
         settings.anonymous = Anonymous::Paths(vec!["/readyz".to_owned()]);
         harden(&mut settings, true).unwrap();
         assert!(settings.anonymous.admits("/readyz"));
@@ -96,8 +114,20 @@ mod tests {
 
     #[test]
     fn hardened_profile_refuses_contradictions() {
-        assert!(harden(&mut Settings { anonymous: Anonymous::Everywhere, ..Settings::default() }, true).is_err());
-        assert!(harden(&mut Settings { plugins_off: vec!["PodSecurity".to_owned()], ..Settings::default() }, false).is_err());
+        assert!(
+            harden(&mut Settings { anonymous: Anonymous::Everywhere, ..Settings::default() }, true)
+                .is_err()
+        );
+        assert!(
+            harden(
+                &mut Settings {
+                    plugins_off: vec!["PodSecurity".to_owned()],
+                    ..Settings::default()
+                },
+                false
+            )
+            .is_err()
+        );
         for fields in ["defaults: {enforce: privileged}", "exemptions: {namespaces: [storage]}"] {
             assert!(harden(&mut with_pod_security(fields), false).is_err(), "{fields}");
         }

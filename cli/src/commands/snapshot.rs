@@ -1,4 +1,5 @@
-//! `kontiki snapshot`: saves a store to a snapshot file in etcd's format, inspects such a file, and restores a member from it.
+//! `kontiki snapshot`: saves a store to a snapshot file in etcd's format, inspects such a file, and
+//! restores a member from it.
 
 use std::{net::SocketAddr, path::PathBuf};
 
@@ -23,7 +24,8 @@ enum Command {
     Status {
         /// Path of the snapshot file
         file: PathBuf,
-        /// Accept a file without a checksum, such as a copy of `member/snap/db` from etcd's data directory
+        /// Accept a file without a checksum, such as a copy of `member/snap/db` from etcd's data
+        /// directory
         #[arg(long)]
         skip_hash_check: bool,
     },
@@ -63,12 +65,14 @@ struct Restore {
     /// Token that distinguishes clusters with the same peer URLs
     #[arg(long, default_value = "etcd-cluster")]
     initial_cluster_token: String,
-    /// Accept a file without a checksum, such as a copy of `member/snap/db` from etcd's data directory
+    /// Accept a file without a checksum, such as a copy of `member/snap/db` from etcd's data
+    /// directory
     #[arg(long)]
     skip_hash_check: bool,
-    /// Increase the revision by this amount and compact the earlier history. 0 keeps both, which is safe if no client has used
-    /// the store since the snapshot. By default, revisions continue from the current time in microseconds, which is higher than
-    /// any revision that a client has seen, even if the file is restored repeatedly
+    /// Increase the revision by this amount and compact the earlier history. 0 keeps both, which is
+    /// safe if no client has used the store since the snapshot. By default, revisions continue from
+    /// the current time in microseconds, which is higher than any revision that a client has seen,
+    /// even if the file is restored repeatedly
     #[arg(long)]
     bump_revision: Option<u32>,
 }
@@ -76,14 +80,19 @@ struct Restore {
 pub fn run(arguments: Arguments) -> Result<()> {
     match arguments.command {
         Command::Save(save) => {
-            let client = backup::Client { endpoint: save.endpoint, cacert: save.cacert, identity: save.cert.zip(save.key) };
+            let client = backup::Client {
+                endpoint: save.endpoint,
+                cacert: save.cacert,
+                identity: save.cert.zip(save.key),
+            };
             super::runtime()?.block_on(client.save(&save.file)).context("save a snapshot")?;
             output::line(format_args!("Snapshot saved at {}", save.file.display()))?;
             Ok(())
         }
         Command::Restore(restore) => self::restore(restore),
         Command::Status { file, skip_hash_check } => {
-            let found = backup::status(&file, skip_hash_check).with_context(|| format!("inspect {}", file.display()))?;
+            let found = backup::status(&file, skip_hash_check)
+                .with_context(|| format!("inspect {}", file.display()))?;
             output::line(format_args!(
                 "{:x}, {}, {}, {}, {}",
                 found.hash, found.revision, found.total_keys, found.total_size, found.version
@@ -104,15 +113,21 @@ fn restore(arguments: Restore) -> Result<()> {
         };
         options.initial_cluster.push((name.to_owned(), url.to_owned()));
     }
-    let how = backup::RestoreOptions { skip_hash_check: arguments.skip_hash_check, bump_revision: arguments.bump_revision };
-    let begin =
-        backup::restore(&arguments.file, how, &options).with_context(|| format!("restore {}", arguments.file.display()))?;
+    let how = backup::RestoreOptions {
+        skip_hash_check: arguments.skip_hash_check,
+        bump_revision: arguments.bump_revision,
+    };
+    let begin = backup::restore(&arguments.file, how, &options)
+        .with_context(|| format!("restore {}", arguments.file.display()))?;
     output::line(format_args!(
         "restored member {:x} of cluster {:x} in {}",
         begin.member_id,
         begin.cluster_id,
         options.data_dir.display()
     ))?;
-    eprintln!("Access that was revoked after the snapshot was taken works again: repeat those revocations.");
+    eprintln!(
+        "Access that was revoked after the snapshot was taken works again: repeat those \
+         revocations."
+    );
     Ok(())
 }

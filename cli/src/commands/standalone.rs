@@ -1,4 +1,5 @@
-//! `kontiki scheduler` and `kontiki controllers`: run one control-plane component as a separate process.
+//! `kontiki scheduler` and `kontiki controllers`: run one control-plane component as a separate
+//! process.
 
 use std::{net::IpAddr, path::PathBuf};
 
@@ -16,17 +17,28 @@ use crate::config_file::ConfigFlag;
 struct CommonFlags {
     #[command(flatten)]
     _config: ConfigFlag,
-    /// Kubeconfig with the API server and a client certificate or token; read again when they stop working
+    /// Kubeconfig with the API server and a client certificate or token; read again when they stop
+    /// working
     #[arg(long, value_name = "FILE", env = "KONTIKI_KUBECONFIG")]
     kubeconfig: PathBuf,
     /// IP address on which health checks and metrics are served
     #[arg(long, value_name = "ADDRESS", default_value = "0.0.0.0", env = "KONTIKI_BIND_ADDRESS")]
     bind_address: IpAddr,
     /// Serving certificate for health checks and metrics [default: a self-signed one]
-    #[arg(long, value_name = "FILE", requires = "tls_private_key_file", env = "KONTIKI_TLS_CERT_FILE")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "tls_private_key_file",
+        env = "KONTIKI_TLS_CERT_FILE"
+    )]
     tls_cert_file: Option<PathBuf>,
     /// Private key for --tls-cert-file
-    #[arg(long, value_name = "FILE", requires = "tls_cert_file", env = "KONTIKI_TLS_PRIVATE_KEY_FILE")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "tls_cert_file",
+        env = "KONTIKI_TLS_PRIVATE_KEY_FILE"
+    )]
     tls_private_key_file: Option<PathBuf>,
     /// CA certificate that verifies the clients of the metrics; without it they need a bearer token
     #[arg(long, value_name = "FILE", env = "KONTIKI_CLIENT_CA_FILE")]
@@ -41,8 +53,14 @@ impl CommonFlags {
             client_ca: self.client_ca_file.clone(),
         };
         let has_tls_files = endpoints.certificate.is_some() || endpoints.client_ca.is_some();
-        ensure!(port != 0 || !has_tls_files, "--tls-cert-file and --client-ca-file have no effect with --secure-port 0");
-        Ok(standalone::Options { kubeconfig: self.kubeconfig.clone(), endpoints: (port != 0).then_some(endpoints) })
+        ensure!(
+            port != 0 || !has_tls_files,
+            "--tls-cert-file and --client-ca-file have no effect with --secure-port 0"
+        );
+        Ok(standalone::Options {
+            kubeconfig: self.kubeconfig.clone(),
+            endpoints: (port != 0).then_some(endpoints),
+        })
     }
 }
 
@@ -51,7 +69,12 @@ pub struct SchedulerArguments {
     #[command(flatten)]
     common: CommonFlags,
     /// HTTPS port of health checks and metrics; 0 serves none
-    #[arg(long, value_name = "PORT", default_value_t = SCHEDULER_PORT, env = "KONTIKI_SCHEDULER_PORT")]
+    #[arg(
+        long,
+        value_name = "PORT",
+        default_value_t = SCHEDULER_PORT,
+        env = "KONTIKI_SCHEDULER_PORT"
+    )]
     secure_port: u16,
 }
 
@@ -60,18 +83,35 @@ pub struct ControllersArguments {
     #[command(flatten)]
     common: CommonFlags,
     /// HTTPS port of health checks and metrics; 0 serves none
-    #[arg(long, value_name = "PORT", default_value_t = CONTROLLERS_PORT, env = "KONTIKI_CONTROLLERS_PORT")]
+    #[arg(
+        long,
+        value_name = "PORT",
+        default_value_t = CONTROLLERS_PORT,
+        env = "KONTIKI_CONTROLLERS_PORT"
+    )]
     secure_port: u16,
-    /// CA certificate that is published to pods as the cluster's CA [default: that of the kubeconfig]
+    /// CA certificate that is published to pods as the cluster's CA [default: that of the
+    /// kubeconfig]
     #[arg(long, value_name = "FILE", env = "KONTIKI_ROOT_CA_FILE")]
     root_ca_file: Option<PathBuf>,
     /// CA certificate that signs approved CertificateSigningRequests; without it they stay unsigned
-    #[arg(long, value_name = "FILE", requires = "cluster_signing_key_file", env = "KONTIKI_CLUSTER_SIGNING_CERT_FILE")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "cluster_signing_key_file",
+        env = "KONTIKI_CLUSTER_SIGNING_CERT_FILE"
+    )]
     cluster_signing_cert_file: Option<PathBuf>,
     /// Private key for --cluster-signing-cert-file
-    #[arg(long, value_name = "FILE", requires = "cluster_signing_cert_file", env = "KONTIKI_CLUSTER_SIGNING_KEY_FILE")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "cluster_signing_cert_file",
+        env = "KONTIKI_CLUSTER_SIGNING_KEY_FILE"
+    )]
     cluster_signing_key_file: Option<PathBuf>,
-    /// CA certificate that signs kubernetes.io/kubelet-serving requests [default: --cluster-signing-cert-file]
+    /// CA certificate that signs kubernetes.io/kubelet-serving requests [default:
+    /// --cluster-signing-cert-file]
     #[arg(long, value_name = "FILE", requires = "cluster_signing_kubelet_serving_key_file")]
     #[arg(env = "KONTIKI_CLUSTER_SIGNING_KUBELET_SERVING_CERT_FILE")]
     cluster_signing_kubelet_serving_cert_file: Option<PathBuf>,
@@ -92,17 +132,23 @@ pub struct ControllersArguments {
 pub fn run_scheduler(arguments: &SchedulerArguments) -> Result<()> {
     super::start_logging();
     let options = arguments.common.options(arguments.secure_port)?;
-    super::runtime()?.block_on(async { standalone::run_scheduler(options, super::until_signal()?).await })
+    super::runtime()?
+        .block_on(async { standalone::run_scheduler(options, super::until_signal()?).await })
 }
 
 /// Runs the controllers until SIGTERM or SIGINT.
 pub fn run_controllers(arguments: &ControllersArguments) -> Result<()> {
     super::start_logging();
     let options = arguments.common.options(arguments.secure_port)?;
-    let signing_ca = arguments.cluster_signing_cert_file.clone().zip(arguments.cluster_signing_key_file.clone());
-    let mut controllers = arguments.controllers.options(&arguments.cluster_cidr, signing_ca, &arguments.vpa)?;
+    let signing_ca =
+        arguments.cluster_signing_cert_file.clone().zip(arguments.cluster_signing_key_file.clone());
+    let mut controllers =
+        arguments.controllers.options(&arguments.cluster_cidr, signing_ca, &arguments.vpa)?;
     let node_ca = arguments.cluster_signing_kubelet_serving_cert_file.clone();
-    controllers.kubelet_serving_ca = node_ca.zip(arguments.cluster_signing_kubelet_serving_key_file.clone());
+    controllers.kubelet_serving_ca =
+        node_ca.zip(arguments.cluster_signing_kubelet_serving_key_file.clone());
     let root_ca = arguments.root_ca_file.as_deref();
-    super::runtime()?.block_on(async { standalone::run_controllers(options, controllers, root_ca, super::until_signal()?).await })
+    super::runtime()?.block_on(async {
+        standalone::run_controllers(options, controllers, root_ca, super::until_signal()?).await
+    })
 }

@@ -1,4 +1,5 @@
-//! `kontiki status`: reports the health of a local cluster or a cluster on real machines, with a remedy for each problem.
+//! `kontiki status`: reports the health of a local cluster or a cluster on real machines, with a
+//! remedy for each problem.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -20,10 +21,12 @@ pub struct Arguments {
     /// Name of the cluster
     #[arg(long, default_value = "kontiki", env = "KONTIKI_NAME")]
     name: String,
-    /// Kubeconfig of a cluster on real machines. Without a local cluster, $KUBECONFIG or /etc/kontiki/admin.kubeconfig is the default
+    /// Kubeconfig of a cluster on real machines. Without a local cluster, $KUBECONFIG or
+    /// /etc/kontiki/admin.kubeconfig is the default
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// Ask this server instead of the kubeconfig's, with the kubeconfig's credentials: HOST or https://HOST:PORT
+    /// Ask this server instead of the kubeconfig's, with the kubeconfig's credentials: HOST or
+    /// https://HOST:PORT
     #[arg(long, value_name = "URL")]
     server: Option<ServerUrl>,
     /// Print the report in this format
@@ -42,11 +45,14 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<ExitCode> {
 }
 
 fn diagnose(arguments: &Arguments, flags: &FlagValues) -> Result<Report> {
-    let is_local = flags.if_set("name", &()).is_some() || Paths::new(&arguments.name)?.root().try_exists().unwrap_or(true);
+    let is_local = flags.if_set("name", &()).is_some()
+        || Paths::new(&arguments.name)?.root().try_exists().unwrap_or(true);
     let cluster = match (&arguments.kubeconfig, &arguments.server) {
         (None, None) if is_local => None,
         // $KUBECONFIG may be empty, or name a cluster that has nothing to do with Kontiki.
-        (None, None) => find_kubeconfig().and_then(|path| Cluster::open(Some(&path)).ok()).filter(|cluster| cluster.is_kontiki),
+        (None, None) => find_kubeconfig()
+            .and_then(|path| Cluster::open(Some(&path)).ok())
+            .filter(|cluster| cluster.is_kontiki),
         (path, _) => Some(Cluster::open(path.as_deref())?),
     };
     let Some(cluster) = cluster else {
@@ -61,7 +67,8 @@ fn diagnose(arguments: &Arguments, flags: &FlagValues) -> Result<Report> {
     super::runtime()?.block_on(status::report(&Target { url, servers, connect: &connect }))
 }
 
-/// Prints the report as text. Scripts depend on the label format: padded for a local cluster, followed by a colon otherwise.
+/// Prints the report as text. Scripts depend on the label format: padded for a local cluster,
+/// followed by a colon otherwise.
 fn print(report: &Report) -> Result<()> {
     let is_local = !report.processes.is_empty();
     let line = |text: String| output::line(printable(&text));
@@ -74,7 +81,10 @@ fn print(report: &Report) -> Result<()> {
         Verdict::Unhealthy => "unhealthy",
         Verdict::Unknown => "unknown",
         Verdict::Stopped => {
-            return report.problems.iter().try_for_each(|only| line(format!("{}; {}", only.message, only.remedy)));
+            return report
+                .problems
+                .iter()
+                .try_for_each(|only| line(format!("{}; {}", only.message, only.remedy)));
         }
     };
     line(format!("cluster {}: {health}", report.cluster))?;
@@ -85,13 +95,22 @@ fn print(report: &Report) -> Result<()> {
         fact("limits", Some(super::up::unenforced(&report.unenforced_limits)))?;
     }
     if is_local || report.members.is_empty() {
-        fact("servers", report.servers.map(|servers| format!("{} of {} ready", servers.ready, servers.total)))?;
+        fact(
+            "servers",
+            report.servers.map(|servers| format!("{} of {} ready", servers.ready, servers.total)),
+        )?;
     }
     if !report.members.is_empty() && (!is_local || report.nodes.is_none()) {
         print_members(&report.members)?;
     }
     fact("nodes", report.nodes.map(|nodes| format!("{} of {} Ready", nodes.ready, nodes.total)))?;
-    fact("pods", report.pods.as_ref().map(|pods| format!("{} running, {} failing", pods.running, pods.failing)))?;
+    fact(
+        "pods",
+        report
+            .pods
+            .as_ref()
+            .map(|pods| format!("{} running, {} failing", pods.running, pods.failing)),
+    )?;
     for (port, on_host) in &report.ingress_ports {
         let address = match port {
             80 => format!("http://NAME.localhost:{on_host}"),
@@ -108,9 +127,15 @@ fn print(report: &Report) -> Result<()> {
         line(format!("{} {group}", if is_local { "group   " } else { "node group" }))?;
     }
     if report.last_backup.is_some() || !is_local && !report.members.is_empty() {
-        let last = report.last_backup.as_ref().map(|last| format!("{}, by {}, in {}", last.time, last.server, last.location));
+        let last = report
+            .last_backup
+            .as_ref()
+            .map(|last| format!("{}, by {}, in {}", last.time, last.server, last.location));
         let note = if report.backups_scheduled { "" } else { " (the schedule is off)" };
-        fact(if is_local { "backup" } else { "last backup" }, Some(last.unwrap_or_else(|| "none".to_owned()) + note))?;
+        fact(
+            if is_local { "backup" } else { "last backup" },
+            Some(last.unwrap_or_else(|| "none".to_owned()) + note),
+        )?;
     }
     report.problems.iter().try_for_each(|problem| line(format!("  * {problem}")))
 }

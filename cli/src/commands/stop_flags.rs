@@ -7,6 +7,12 @@ use std::time::Duration;
 #[command(about = None, long_about = None)]
 pub struct StopFlags {
     /// Longest wait for the containers of a node that stops, whatever their grace periods
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = super::cluster::duration, env = "KONTIKI_STOP_TIMEOUT")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "5m",
+        value_parser = super::cluster::duration,
+        env = "KONTIKI_STOP_TIMEOUT"
+    )]
     pub stop_timeout: Duration,
 }

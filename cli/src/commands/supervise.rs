@@ -14,5 +14,6 @@ pub struct Arguments {
 /// Runs the supervisor until SIGTERM or SIGINT.
 pub fn run(arguments: &Arguments) -> Result<()> {
     super::start_logging();
-    super::runtime()?.block_on(async { supervisor::run(&arguments.cluster, super::until_signal()?).await })
+    super::runtime()?
+        .block_on(async { supervisor::run(&arguments.cluster, super::until_signal()?).await })
 }

@@ -23,7 +23,8 @@ use kontiki_local::{
 
 use super::{node_flags::SHIM, profile::Profile, stop_flags::StopFlags};
 
-/// Flags of `kontiki up`. For an existing cluster, an omitted flag has the value that the cluster was created with.
+/// Flags of `kontiki up`. For an existing cluster, an omitted flag has the value that the cluster
+/// was created with.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Name of the cluster; an existing one starts with its stored settings [default: kontiki]
@@ -35,10 +36,12 @@ pub struct Arguments {
     /// Number of agents [default: 2]
     #[arg(long, env = "KONTIKI_AGENTS")]
     agents: Option<u8>,
-    /// Turn the cluster autoscaler on: it adds agents for unschedulable pods, up to this total, and removes them when unneeded
+    /// Turn the cluster autoscaler on: it adds agents for unschedulable pods, up to this total, and
+    /// removes them when unneeded
     #[arg(long, value_name = "COUNT", env = "KONTIKI_MAX_AGENTS")]
     max_agents: Option<u8>,
-    /// Container runtime of the nodes; containerd needs containerd, runc or crun, and CNI plugins on this machine [default: embedded]
+    /// Container runtime of the nodes; containerd needs containerd, runc or crun, and CNI plugins
+    /// on this machine [default: embedded]
     #[arg(long, env = "KONTIKI_RUNTIME")]
     runtime: Option<Runtime>,
     /// IP family of nodes, pods and Services: ipv4, or dual for IPv4 and IPv6 [default: ipv4]
@@ -50,10 +53,12 @@ pub struct Arguments {
     /// Registry mirrors and credentials for the nodes, in the format of k3s' registries.yaml
     #[arg(long, value_name = "FILE", env = "KONTIKI_REGISTRIES")]
     registries: Option<PathBuf>,
-    /// Security settings; hardened turns on an audit log, restricted Pod Security and default seccomp, and anonymous access off
+    /// Security settings; hardened turns on an audit log, restricted Pod Security and default
+    /// seccomp, and anonymous access off
     #[arg(long, env = "KONTIKI_PROFILE")]
     profile: Option<Profile>,
-    /// Let the nodes run pods whose RuntimeClass has the handler `process`: programs of the node, without an image
+    /// Let the nodes run pods whose RuntimeClass has the handler `process`: programs of the node,
+    /// without an image
     #[arg(
         long,
         value_name = "BOOL",
@@ -77,8 +82,13 @@ pub struct Arguments {
     enable_gang_scheduling: Option<bool>,
     /// Turn off the built-in Ingress and Gateway controller
     #[arg(
-        long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true",
-        hide_possible_values = true, env = "KONTIKI_DISABLE_INGRESS"
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        hide_possible_values = true,
+        env = "KONTIKI_DISABLE_INGRESS"
     )]
     disable_ingress: Option<bool>,
     /// Replace the pods of a node that has been unreachable this long, such as 5s [default: never]
@@ -98,13 +108,20 @@ pub struct Arguments {
     /// Host port of the API server [default: 6443, or a free one with --simulate-nodes]
     #[arg(long, env = "KONTIKI_PORT")]
     port: Option<u16>,
-    /// Host address of the API server, and besides 127.0.0.1 of the ingress and node ports; 0.0.0.0 for all [default: 127.0.0.1]
+    /// Host address of the API server, and besides 127.0.0.1 of the ingress and node ports; 0.0.0.0
+    /// for all [default: 127.0.0.1]
     #[arg(long, value_name = "ADDRESS", env = "KONTIKI_LISTEN")]
     listen: Option<IpAddr>,
     /// Additional host names and IP addresses for the API's certificate, comma-separated
-    #[arg(long, value_delimiter = ',', value_parser = super::server::tls_san, env = "KONTIKI_TLS_SAN")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_parser = super::server::tls_san,
+        env = "KONTIKI_TLS_SAN"
+    )]
     tls_san: Vec<String>,
-    /// Run real servers with simulated nodes, whose pods become Ready and run nothing; needs no privileges
+    /// Run real servers with simulated nodes, whose pods become Ready and run nothing; needs no
+    /// privileges
     #[arg(long, value_parser = BoolishValueParser::new(), env = "KONTIKI_SIMULATE_NODES")]
     simulate_nodes: bool,
     /// Keep running, and stop the cluster as `down --keep-data` does on SIGTERM or SIGINT
@@ -126,16 +143,22 @@ pub struct Arguments {
     stop: StopFlags,
 }
 
-/// Validates every input, starts the cluster or finds it running, and returns when every node is Ready.
+/// Validates every input, starts the cluster or finds it running, and returns when every node is
+/// Ready.
 pub fn run(arguments: &Arguments) -> Result<()> {
     let mut registries = RegistrySources::default();
-    let file = arguments.kind_config.as_deref().map(|path| read_config(path, &mut registries)).transpose()?;
+    let file = arguments
+        .kind_config
+        .as_deref()
+        .map(|path| read_config(path, &mut registries))
+        .transpose()?;
     if let Some(path) = &arguments.registries {
         for warning in registries.set_file(path)? {
             eprintln!("note: {}: {warning}", path.display());
         }
     }
-    let name = arguments.name.as_deref().or_else(|| file.as_ref()?.name.as_deref()).unwrap_or("kontiki");
+    let name =
+        arguments.name.as_deref().or_else(|| file.as_ref()?.name.as_deref()).unwrap_or("kontiki");
     let paths = select_mode(Paths::new(name)?, arguments)?;
     let creation = access::enter_to_start(&paths)?;
     let spec = inputs::resolve(&paths, request(arguments, file.as_ref()), &registries)?;
@@ -147,7 +170,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     drop(creation);
     print_allocated_ports(&spec)?;
     if paths.is_simulated() {
-        output::line(format_args!("the nodes are simulated, and their pods run nothing; the API is at {}", spec.api_endpoint()))?;
+        output::line(format_args!(
+            "the nodes are simulated, and their pods run nothing; the API is at {}",
+            spec.api_endpoint()
+        ))?;
     }
     let controllers = cgroup::unenforced_limits(&paths);
     if !controllers.is_empty() {
@@ -162,21 +188,30 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 /// Describes the limits of the cgroup controllers that a cluster lacks.
 pub(super) fn unenforced(controllers: &[&str]) -> String {
     format!(
-        "of {} are not enforced, for lack of a delegated controller; `kontiki doctor` has the remedy",
+        "of {} are not enforced, for lack of a delegated controller; `kontiki doctor` has the \
+         remedy",
         controllers.join(" and ")
     )
 }
 
 /// Only `--simulate-nodes` creates a simulated cluster, and an existing cluster keeps its mode.
 fn select_mode(paths: Paths, arguments: &Arguments) -> Result<Paths> {
-    let paths = if paths.spec().exists() { paths } else { paths.for_new_cluster(arguments.simulate_nodes) };
+    let paths =
+        if paths.spec().exists() { paths } else { paths.for_new_cluster(arguments.simulate_nodes) };
     ensure!(
         paths.is_simulated() || !arguments.simulate_nodes,
         "cluster {} has real nodes; choose another --name for --simulate-nodes",
         paths.name()
     );
-    for (flag, is_set) in [("--config", arguments.kind_config.is_some()), ("--registries", arguments.registries.is_some())] {
-        ensure!(!is_set || !paths.is_simulated(), "{flag} needs real nodes, and those of cluster {} are simulated", paths.name());
+    for (flag, is_set) in [
+        ("--config", arguments.kind_config.is_some()),
+        ("--registries", arguments.registries.is_some()),
+    ] {
+        ensure!(
+            !is_set || !paths.is_simulated(),
+            "{flag} needs real nodes, and those of cluster {} are simulated",
+            paths.name()
+        );
     }
     Ok(paths)
 }

@@ -1,4 +1,5 @@
-//! The Vertical Pod Autoscaler's flags. Recommender and updater flags use the upstream names with a `vpa-` prefix.
+//! The Vertical Pod Autoscaler's flags. Recommender and updater flags use the upstream names with a
+//! `vpa-` prefix.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use super::cluster::duration;
 #[derive(clap::Args)]
 #[group(skip)]
 pub struct VpaFlags {
-    /// Turn off the built-in Vertical Pod Autoscaler: its CRDs, admission plugin and controllers. Set it on every server
+    /// Turn off the built-in Vertical Pod Autoscaler: its CRDs, admission plugin and controllers.
+    /// Set it on every server
     #[arg(
         long,
         value_name = "BOOL",
@@ -30,7 +32,13 @@ pub struct VpaFlags {
 #[group(skip)]
 pub struct VpaControllerFlags {
     /// Time between two usage samples
-    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = interval, env = "KONTIKI_VPA_RECOMMENDER_INTERVAL")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "1m",
+        value_parser = interval,
+        env = "KONTIKI_VPA_RECOMMENDER_INTERVAL"
+    )]
     vpa_recommender_interval: Duration,
     /// Fraction of the usage that is added as a safety margin
     #[arg(
@@ -42,10 +50,20 @@ pub struct VpaControllerFlags {
     )]
     vpa_recommendation_margin_fraction: f64,
     /// Minimum CPU recommendation for a pod
-    #[arg(long, value_name = "NUMBER", default_value = "25", env = "KONTIKI_VPA_POD_RECOMMENDATION_MIN_CPU_MILLICORES")]
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        default_value = "25",
+        env = "KONTIKI_VPA_POD_RECOMMENDATION_MIN_CPU_MILLICORES"
+    )]
     vpa_pod_recommendation_min_cpu_millicores: u32,
     /// Minimum memory recommendation for a pod, in MiB
-    #[arg(long, value_name = "NUMBER", default_value = "250", env = "KONTIKI_VPA_POD_RECOMMENDATION_MIN_MEMORY_MB")]
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        default_value = "250",
+        env = "KONTIKI_VPA_POD_RECOMMENDATION_MIN_MEMORY_MB"
+    )]
     vpa_pod_recommendation_min_memory_mb: u32,
     /// Percentile of CPU usage for the target
     #[arg(
@@ -156,7 +174,13 @@ pub struct VpaControllerFlags {
     )]
     vpa_memory_aggregation_interval_count: u32,
     /// Factor by which memory grows after an OOM kill
-    #[arg(long, value_name = "FACTOR", default_value = "1.2", value_parser = factor, env = "KONTIKI_VPA_OOM_BUMP_UP_RATIO")]
+    #[arg(
+        long,
+        value_name = "FACTOR",
+        default_value = "1.2",
+        value_parser = factor,
+        env = "KONTIKI_VPA_OOM_BUMP_UP_RATIO"
+    )]
     vpa_oom_bump_up_ratio: f64,
     /// Minimum increase of memory after an OOM kill
     #[arg(
@@ -168,7 +192,13 @@ pub struct VpaControllerFlags {
     )]
     vpa_oom_min_bump_up_bytes: i64,
     /// Time between two rounds of resizes and evictions
-    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = interval, env = "KONTIKI_VPA_UPDATER_INTERVAL")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "1m",
+        value_parser = interval,
+        env = "KONTIKI_VPA_UPDATER_INTERVAL"
+    )]
     vpa_updater_interval: Duration,
     /// Number of live replicas below which no running pod is evicted
     #[arg(
@@ -180,7 +210,13 @@ pub struct VpaControllerFlags {
     )]
     vpa_min_replicas: u32,
     /// Fraction of a workload's replicas that updates may disrupt at once
-    #[arg(long, value_name = "FRACTION", default_value = "0.5", value_parser = fraction, env = "KONTIKI_VPA_EVICTION_TOLERANCE")]
+    #[arg(
+        long,
+        value_name = "FRACTION",
+        default_value = "0.5",
+        value_parser = fraction,
+        env = "KONTIKI_VPA_EVICTION_TOLERANCE"
+    )]
     vpa_eviction_tolerance: f64,
     /// Age from which a pod is updated although its requests are within the bounds
     #[arg(
@@ -217,8 +253,10 @@ impl VpaFlags {
         let settings = self.controllers.settings();
         for (name, resource) in [("cpu", &settings.cpu), ("memory", &settings.memory)] {
             ensure!(
-                (resource.lower_bound_percentile..=resource.upper_bound_percentile).contains(&resource.target_percentile),
-                "--vpa-target-{name}-percentile must be between --vpa-recommendation-lower-bound-{name}-percentile and \
+                (resource.lower_bound_percentile..=resource.upper_bound_percentile)
+                    .contains(&resource.target_percentile),
+                "--vpa-target-{name}-percentile must be between \
+                 --vpa-recommendation-lower-bound-{name}-percentile and \
                  --vpa-recommendation-upper-bound-{name}-percentile"
             );
         }
@@ -234,7 +272,10 @@ impl VpaFlags {
                 "--disable-vertical-autoscaler conflicts with enabling {VERTICAL_AUTOSCALER}"
             );
         } else {
-            ensure!(!is_listed(&settings.plugins_off), "to disable {VERTICAL_AUTOSCALER}, use --disable-vertical-autoscaler");
+            ensure!(
+                !is_listed(&settings.plugins_off),
+                "to disable {VERTICAL_AUTOSCALER}, use --disable-vertical-autoscaler"
+            );
             settings.plugins_on.push(VERTICAL_AUTOSCALER.to_owned());
         }
         Ok(())
@@ -277,17 +318,28 @@ impl VpaControllerFlags {
 }
 
 fn interval(text: &str) -> Result<Duration, String> {
-    Some(duration(text)?).filter(|interval| *interval >= Duration::from_secs(1)).ok_or_else(|| "expected at least 1s".to_owned())
+    Some(duration(text)?)
+        .filter(|interval| *interval >= Duration::from_secs(1))
+        .ok_or_else(|| "expected at least 1s".to_owned())
 }
 
 fn fraction(text: &str) -> Result<f64, &'static str> {
-    text.parse().ok().filter(|number| (0.0..=1.0).contains(number)).ok_or("expected a number from 0 to 1")
+    text.parse()
+        .ok()
+        .filter(|number| (0.0..=1.0).contains(number))
+        .ok_or("expected a number from 0 to 1")
 }
 
 fn non_negative(text: &str) -> Result<f64, &'static str> {
-    text.parse().ok().filter(|number| (0.0..f64::INFINITY).contains(number)).ok_or("expected a number of at least 0")
+    text.parse()
+        .ok()
+        .filter(|number| (0.0..f64::INFINITY).contains(number))
+        .ok_or("expected a number of at least 0")
 }
 
 fn factor(text: &str) -> Result<f64, &'static str> {
-    text.parse().ok().filter(|number| (1.0..f64::INFINITY).contains(number)).ok_or("expected a number of at least 1")
+    text.parse()
+        .ok()
+        .filter(|number| (1.0..f64::INFINITY).contains(number))
+        .ok_or("expected a number of at least 1")
 }

@@ -1,8 +1,8 @@
 //! Flag tables for the commands that accept etcd's or kube-apiserver's flags.
 //!
-//! Parsing arguments and environment variables with a [`Table`] yields [`Settings`] or a list of all errors. Each flag is either
-//! implemented, accepted because Kontiki's fixed behaviour makes it unnecessary, or rejected with a reason. No flag is silently
-//! ignored.
+//! Parsing arguments and environment variables with a [`Table`] yields [`Settings`] or a list of
+//! all errors. Each flag is either implemented, accepted because Kontiki's fixed behaviour makes it
+//! unnecessary, or rejected with a reason. No flag is silently ignored.
 
 mod settings;
 
@@ -12,8 +12,8 @@ pub use settings::Settings;
 #[cfg(test)]
 pub use settings::is_valid;
 
-/// Returns the process's environment variables. Invalid UTF-8 is converted lossily, so that an unrelated variable causes no
-/// failure.
+/// Returns the process's environment variables. Invalid UTF-8 is converted lossily, so that an
+/// unrelated variable causes no failure.
 pub fn variables() -> BTreeMap<String, String> {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect()
@@ -60,7 +60,13 @@ pub struct Flag {
 }
 
 /// Shorthand constructor for flag tables.
-pub const fn flag(name: &'static str, kind: Kind, default: &'static str, support: Support, help: &'static str) -> Flag {
+pub const fn flag(
+    name: &'static str,
+    kind: Kind,
+    default: &'static str,
+    support: Support,
+    help: &'static str,
+) -> Flag {
     Flag { name, kind, default, support, help }
 }
 
@@ -105,7 +111,10 @@ impl Table {
                     Support::Satisfied(why) => format!("\n    Accepted: {why}."),
                     Support::Refused(why) => format!("\n    Refused: {why}."),
                 };
-                text.push_str(&format!("  --{} '{}'\n    {}.{note}\n", flag.name, flag.default, flag.help));
+                text.push_str(&format!(
+                    "  --{} '{}'\n    {}.{note}\n",
+                    flag.name, flag.default, flag.help
+                ));
             }
             text.push('\n');
         }

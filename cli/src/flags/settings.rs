@@ -1,4 +1,5 @@
-//! Merges arguments, environment variables and the configuration file into one value per flag, or reports all errors.
+//! Merges arguments, environment variables and the configuration file into one value per flag, or
+//! reports all errors.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,17 +20,24 @@ pub struct Settings {
 
 impl Settings {
     /// Parses arguments and environment variables; arguments take precedence.
-    pub fn new(table: &'static Table, arguments: &[String], variables: &BTreeMap<String, String>) -> Result<Self, Vec<String>> {
+    pub fn new(
+        table: &'static Table,
+        arguments: &[String],
+        variables: &BTreeMap<String, String>,
+    ) -> Result<Self, Vec<String>> {
         let mut errors = Vec::new();
         let mut settings = Self { table, given: BTreeMap::new() };
         let mut arguments = arguments.iter();
         let mut seen: BTreeMap<&str, &str> = BTreeMap::new();
         while let Some(argument) = arguments.next() {
-            let Some(bare) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) else {
+            let Some(bare) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-'))
+            else {
                 errors.push(format!("{argument:?} is not a valid flag"));
                 continue;
             };
-            let (name, value) = bare.split_once('=').map_or((bare, None), |(name, value)| (name, Some(value.to_owned())));
+            let (name, value) = bare
+                .split_once('=')
+                .map_or((bare, None), |(name, value)| (name, Some(value.to_owned())));
             let Some(flag) = table.find(name) else {
                 errors.push(format!("{}{name}", table.unknown));
                 continue;
@@ -47,7 +55,9 @@ impl Settings {
             };
             let before = seen.insert(flag.name, name);
             if let Some(before) = before.filter(|before| *before != name) {
-                errors.push(format!("-{before} and -{name} are the same flag: use only one of the names"));
+                errors.push(format!(
+                    "-{before} and -{name} are the same flag: use only one of the names"
+                ));
             }
             let value = match separator(flag.kind).filter(|_| before.is_some()) {
                 Some(separator) => format!("{}{separator}{value}", settings.text(flag.name)),
@@ -58,8 +68,11 @@ impl Settings {
         for (variable, value) in variables {
             let Some(rest) = variable.strip_prefix(table.variables) else { continue };
             let flag = rest.to_lowercase().replace('_', "-");
-            // Unknown variables are not errors, as in etcd. Many images set `ETCD_VERSION` to record their etcd version.
-            let meant = |flag: &&Flag| !value.is_empty() && flag.name != VERSION && !seen.contains_key(flag.name);
+            // Unknown variables are not errors, as in etcd. Many images set `ETCD_VERSION` to
+            // record their etcd version.
+            let meant = |flag: &&Flag| {
+                !value.is_empty() && flag.name != VERSION && !seen.contains_key(flag.name)
+            };
             if let Some(flag) = table.find(&flag).filter(meant) {
                 settings.set(flag, &table.variable(flag.name), value, &mut errors);
             }
@@ -67,8 +80,12 @@ impl Settings {
         if errors.is_empty() { Ok(settings) } else { Err(errors) }
     }
 
-    /// Builds the settings from a configuration file, which replaces all flags and environment variables.
-    pub fn from_file(table: &'static Table, pairs: Vec<(String, String)>) -> Result<Self, Vec<String>> {
+    /// Builds the settings from a configuration file, which replaces all flags and environment
+    /// variables.
+    pub fn from_file(
+        table: &'static Table,
+        pairs: Vec<(String, String)>,
+    ) -> Result<Self, Vec<String>> {
         let mut errors = Vec::new();
         let mut settings = Self { table, given: BTreeMap::new() };
         for (name, value) in pairs {
@@ -87,7 +104,11 @@ impl Settings {
 
     fn set(&mut self, flag: &'static Flag, name: &str, value: &str, errors: &mut Vec<String>) {
         if !is_valid(flag.kind, value) {
-            let again = if matches!(flag.kind, Kind::OneOf(_)) { format!(": invalid value {value:?}") } else { String::new() };
+            let again = if matches!(flag.kind, Kind::OneOf(_)) {
+                format!(": invalid value {value:?}")
+            } else {
+                String::new()
+            };
             errors.push(format!("invalid value {value:?} for flag -{name}{again}"));
             return;
         }
@@ -103,7 +124,10 @@ impl Settings {
 
     /// Every flag with its value.
     pub fn all(&self) -> BTreeMap<String, String> {
-        self.table.flags().map(|flag| (flag.name.to_owned(), self.text(flag.name).to_owned())).collect()
+        self.table
+            .flags()
+            .map(|flag| (flag.name.to_owned(), self.text(flag.name).to_owned()))
+            .collect()
     }
 
     /// Whether the flag was set explicitly.
@@ -203,26 +227,51 @@ mod tests {
                 flag("most", Kind::Number, "128", Honoured, "A number"),
                 flag("interval", Kind::Duration, "2h0m0s", Honoured, "A time"),
                 flag("urls", Kind::List, "http://localhost:2379", Honoured, "Several"),
-                flag("cache", Kind::Bool, "true", Refused("there is always one"), "A switch that stays on"),
-                flag("timeout", Kind::Duration, "1m0s", Refused("it is a minute"), "A time that stays"),
+                flag(
+                    "cache",
+                    Kind::Bool,
+                    "true",
+                    Refused("there is always one"),
+                    "A switch that stays on",
+                ),
+                flag(
+                    "timeout",
+                    Kind::Duration,
+                    "1m0s",
+                    Refused("it is a minute"),
+                    "A time that stays",
+                ),
                 flag("phase", Kind::OneOf(&["first", "last"]), "first", Honoured, "One of a few"),
             ],
         )],
-        former: |name| name.strip_prefix("old-").and_then(|name| TABLE.flags().find(|flag| flag.name == name)),
+        former: |name| {
+            name.strip_prefix("old-").and_then(|name| TABLE.flags().find(|flag| flag.name == name))
+        },
         variables: "TEST_",
         unknown: "unknown flag: --",
     };
 
     fn settings(arguments: &[&str], variables: &[(&str, &str)]) -> Result<Settings, Vec<String>> {
-        let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-        let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        let arguments: Vec<String> =
+            arguments.iter().map(|argument| (*argument).to_owned()).collect();
+        let variables = variables
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect();
         Settings::new(&TABLE, &arguments, &variables)
     }
 
     #[test]
     fn precedence_is_flags_then_environment_then_defaults() {
-        let given = settings(&["--name=a", "-data-dir", "d", "--auto"], &[("TEST_NAME", "b"), ("TEST_MOST", "5")]).unwrap();
-        assert_eq!((given.text("name"), given.text("data-dir"), given.number("most")), ("a", "d", 5));
+        let given = settings(
+            &["--name=a", "-data-dir", "d", "--auto"],
+            &[("TEST_NAME", "b"), ("TEST_MOST", "5")],
+        )
+        .unwrap();
+        assert_eq!(
+            (given.text("name"), given.text("data-dir"), given.number("most")),
+            ("a", "d", 5)
+        );
         assert!(given.is_on("auto"));
         assert_eq!(given.duration("interval"), Duration::from_secs(7200));
         assert_eq!(given.list("urls"), ["http://localhost:2379"]);
@@ -261,15 +310,23 @@ mod tests {
     fn file_sets_flags_and_unknown_keys_are_ignored() {
         let pair = |name: &str, value: &str| vec![(name.to_owned(), value.to_owned())];
         assert_eq!(Settings::from_file(&TABLE, pair("name", "f")).unwrap().text("name"), "f");
-        assert!(Settings::from_file(&TABLE, pair("nothing", "1")).is_ok(), "unknown keys are ignored, as in etcd");
+        assert!(
+            Settings::from_file(&TABLE, pair("nothing", "1")).is_ok(),
+            "unknown keys are ignored, as in etcd"
+        );
     }
 
     #[test]
     fn duration_requires_a_unit_except_in_a_file() {
-        assert_eq!(settings(&["--interval=60"], &[]).unwrap_err(), [r#"invalid value "60" for flag -interval"#]);
+        assert_eq!(
+            settings(&["--interval=60"], &[]).unwrap_err(),
+            [r#"invalid value "60" for flag -interval"#]
+        );
         assert!(settings(&[], &[("TEST_INTERVAL", "60")]).is_err());
         assert!(settings(&["--interval=0"], &[]).unwrap().duration("interval").is_zero());
-        let file = Settings::from_file(&TABLE, vec![("interval".to_owned(), "5000000000".to_owned())]).unwrap();
+        let file =
+            Settings::from_file(&TABLE, vec![("interval".to_owned(), "5000000000".to_owned())])
+                .unwrap();
         assert_eq!(file.duration("interval"), Duration::from_secs(5));
     }
 }

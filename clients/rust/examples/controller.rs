@@ -1,4 +1,5 @@
-//! A small controller: each Deployment with the label `expose=PORT` gets a Service of the same name on that port.
+//! A small controller: each Deployment with the label `expose=PORT` gets a Service of the same name
+//! on that port.
 //!
 //! The Deployment owns its Service, so the garbage collector deletes both together.
 
@@ -23,7 +24,11 @@ async fn main() -> Result<()> {
         println!("servers: {}", client.servers().join(", "));
     }
     let resource = Some(grpc::resource("apps/v1", "deployments", ""));
-    let mut changes = client.list_and_watch(ListRequest { resource, label_selector: "expose".to_owned(), ..Default::default() });
+    let mut changes = client.list_and_watch(ListRequest {
+        resource,
+        label_selector: "expose".to_owned(),
+        ..Default::default()
+    });
 
     // The latest version of each Deployment that has to be reconciled, by UID.
     let mut pending = BTreeMap::new();
@@ -38,7 +43,10 @@ async fn main() -> Result<()> {
         }
         for (uid, deployment) in std::mem::take(&mut pending) {
             if let Err(error) = reconcile(&client, &deployment).await {
-                eprintln!("deployment/{}: {error:#}", deployment.metadata.name.as_deref().unwrap_or_default());
+                eprintln!(
+                    "deployment/{}: {error:#}",
+                    deployment.metadata.name.as_deref().unwrap_or_default()
+                );
                 // Apply is idempotent, so it is safe to repeat even if its result is unknown.
                 if error.downcast_ref().is_some_and(grpc::Error::is_transient) {
                     pending.insert(uid, deployment);
@@ -56,18 +64,30 @@ fn keyed(object: &Object) -> Result<(String, Deployment)> {
 async fn reconcile(client: &Client, deployment: &Deployment) -> Result<()> {
     let metadata = &deployment.metadata;
     let label = metadata.labels.as_ref().and_then(|labels| labels.get("expose"));
-    let port: u16 = label.and_then(|port| port.parse().ok()).context("the label `expose` is not a port number")?;
+    let port: u16 = label
+        .and_then(|port| port.parse().ok())
+        .context("the label `expose` is not a port number")?;
     let selector = deployment.spec.as_ref().and_then(|spec| spec.selector.match_labels.as_ref());
-    let owner = json!({ "apiVersion": "apps/v1", "kind": "Deployment", "name": metadata.name, "uid": metadata.uid });
+    let owner = json!({
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "name": metadata.name,
+        "uid": metadata.uid,
+    });
     // If the request omits `resource`, the server infers it from the object's apiVersion and kind.
     let object = Some(grpc::to_object(&json!({
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": { "name": metadata.name, "namespace": metadata.namespace, "ownerReferences": [owner] },
+        "metadata": {
+            "name": metadata.name,
+            "namespace": metadata.namespace,
+            "ownerReferences": [owner],
+        },
         "spec": { "selector": selector, "ports": [{ "port": port }] },
     }))?);
     let options = Some(WriteOptions { field_manager: "expose".to_owned(), ..Default::default() });
-    let response = client.apply(ApplyRequest { object, options, force: true, ..Default::default() }).await?;
+    let response =
+        client.apply(ApplyRequest { object, options, force: true, ..Default::default() }).await?;
     if response.outcome() != Outcome::Unchanged {
         println!("service/{} has port {port}", metadata.name.as_deref().unwrap_or_default());
     }

@@ -23,11 +23,15 @@ async fn main() -> anyhow::Result<()> {
             },
         },
     }))?);
-    client.create(CreateRequest { resource: deployments.clone(), object, ..Default::default() }).await?;
+    client
+        .create(CreateRequest { resource: deployments.clone(), object, ..Default::default() })
+        .await?;
     println!("created");
 
     let field_selector = "metadata.name=web".to_owned();
-    let mut events = client.watch(WatchRequest { resource: deployments.clone(), field_selector, ..Default::default() }).await?;
+    let mut events = client
+        .watch(WatchRequest { resource: deployments.clone(), field_selector, ..Default::default() })
+        .await?;
     while let Some(event) = events.try_next().await? {
         let deployment: Value = grpc::from_object(&event.object.unwrap_or_default())?;
         let ready = deployment["status"]["readyReplicas"].as_i64().unwrap_or(0);
@@ -37,7 +41,13 @@ async fn main() -> anyhow::Result<()> {
         }
     }
 
-    client.delete(DeleteRequest { resource: deployments, name: "web".to_owned(), ..Default::default() }).await?;
+    client
+        .delete(DeleteRequest {
+            resource: deployments,
+            name: "web".to_owned(),
+            ..Default::default()
+        })
+        .await?;
     println!("deleted");
     Ok(())
 }

@@ -24,7 +24,8 @@ const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
 /// Maximum number of retries after 429 responses.
 const RETRIES_MAX: u32 = 10;
 
-/// A client of one cluster with one identity. Cheap to clone. A response of type `()` is not parsed.
+/// A client of one cluster with one identity. Cheap to clone. A response of type `()` is not
+/// parsed.
 ///
 /// ```no_run
 /// # async fn example(client: kontiki_client::Client) -> Result<(), kontiki_client::Error> {
@@ -47,28 +48,32 @@ impl Client {
         Self { transport, user_agent: user_agent.into(), controller: None, view: "", handoff: None }
     }
 
-    /// Returns a copy of this client whose requests carry a [`ControllerName`]. It shares the transport, and with it the fencing
-    /// of leader election.
+    /// Returns a copy of this client whose requests carry a [`ControllerName`]. It shares the
+    /// transport, and with it the fencing of leader election.
     #[must_use]
     pub fn for_controller(&self, name: &'static str) -> Self {
         Self { controller: Some(ControllerName(name)), ..self.clone() }
     }
 
-    /// Returns a copy of this client whose lists and watches request a reduced view, such as `routing` of Nodes. A server that
-    /// lacks the view returns whole objects.
+    /// Returns a copy of this client whose lists and watches request a reduced view, such as
+    /// `routing` of Nodes. A server that lacks the view returns whole objects.
     #[must_use]
     pub fn with_view(&self, view: &'static str) -> Self {
         Self { view, ..self.clone() }
     }
 
-    /// Returns a client for one list or watch, and the queue in which a server in this process puts the objects.
+    /// Returns a client for one list or watch, and the queue in which a server in this process puts
+    /// the objects.
     pub(crate) fn with_handoff(&self) -> (Self, Handoff) {
         let handoff = Handoff::default();
         (Self { handoff: Some(handoff.clone()), ..self.clone() }, handoff)
     }
 
     /// Returns a copy of this client with its transport wrapped by `transport`.
-    pub(crate) fn over(&self, transport: impl FnOnce(Arc<dyn Transport>) -> Arc<dyn Transport>) -> Self {
+    pub(crate) fn over(
+        &self,
+        transport: impl FnOnce(Arc<dyn Transport>) -> Arc<dyn Transport>,
+    ) -> Self {
         Self { transport: transport(Arc::clone(&self.transport)), ..self.clone() }
     }
 
@@ -78,7 +83,12 @@ impl Client {
     }
 
     /// Reads one object. `namespace` is empty for cluster-scoped resources.
-    pub async fn get<T: DeserializeOwned>(&self, key: ResourceKey, namespace: &str, name: &str) -> Result<T, Error> {
+    pub async fn get<T: DeserializeOwned>(
+        &self,
+        key: ResourceKey,
+        namespace: &str,
+        name: &str,
+    ) -> Result<T, Error> {
         self.decoded(Method::GET, path_of(key, namespace, name)?, "", Bytes::new()).await
     }
 
@@ -174,7 +184,13 @@ impl Client {
     }
 
     /// Deletes an object. Does not wait for its finalizers or grace period.
-    pub async fn delete(&self, key: ResourceKey, namespace: &str, name: &str, options: &DeleteOptions) -> Result<(), Error> {
+    pub async fn delete(
+        &self,
+        key: ResourceKey,
+        namespace: &str,
+        name: &str,
+        options: &DeleteOptions,
+    ) -> Result<(), Error> {
         let path = path_of(key, namespace, name)?;
         let body = encode(&path, options)?;
         self.request(Method::DELETE, path, JSON, body).await.map(drop)
@@ -195,7 +211,12 @@ impl Client {
     }
 
     /// Starts a watch. The stream does not resume; see [`crate::list_watch`] for that.
-    pub async fn watch(&self, key: ResourceKey, namespace: &str, params: &WatchParams) -> Result<WatchStream, Error> {
+    pub async fn watch(
+        &self,
+        key: ResourceKey,
+        namespace: &str,
+        params: &WatchParams,
+    ) -> Result<WatchStream, Error> {
         let path = with_query(collection_of(key, namespace)?, params.query(), self.view);
         let response = self.send(Method::GET, &path, "", Bytes::new()).await?;
         if !response.status().is_success() {
@@ -204,15 +225,35 @@ impl Client {
         Ok(WatchStream::new(path, response.into_body()))
     }
 
-    /// Sends an arbitrary request and returns the body of a successful response. A 429 with `Retry-After` is retried after that
-    /// delay, within the request's deadline.
-    pub async fn request(&self, method: Method, path: String, content_type: &str, body: Bytes) -> Result<Bytes, Error> {
+    /// Sends an arbitrary request and returns the body of a successful response. A 429 with
+    /// `Retry-After` is retried after that delay, within the request's deadline.
+    pub async fn request(
+        &self,
+        method: Method,
+        path: String,
+        content_type: &str,
+        body: Bytes,
+    ) -> Result<Bytes, Error> {
         let deadline = Instant::now() + REQUEST_DEADLINE;
-        let delay = |error: &Error, retries| retry::retry_after(error.status()?).filter(|_| retries < RETRIES_MAX);
-        retry::until(deadline, || self.attempt(&method, &path, content_type, body.clone(), deadline), delay).await
+        let delay = |error: &Error, retries| {
+            retry::retry_after(error.status()?).filter(|_| retries < RETRIES_MAX)
+        };
+        retry::until(
+            deadline,
+            || self.attempt(&method, &path, content_type, body.clone(), deadline),
+            delay,
+        )
+        .await
     }
 
-    async fn attempt(&self, method: &Method, path: &str, content_type: &str, body: Bytes, end: Instant) -> Result<Bytes, Error> {
+    async fn attempt(
+        &self,
+        method: &Method,
+        path: &str,
+        content_type: &str,
+        body: Bytes,
+        end: Instant,
+    ) -> Result<Bytes, Error> {
         let work = async {
             let response = self.send(method.clone(), path, content_type, body).await?;
             if !response.status().is_success() {
@@ -222,7 +263,11 @@ impl Client {
         };
         let began = Instant::now();
         let result = tokio::time::timeout_at(end, work).await;
-        let timeout = |_| Error::Timeout { method: method.to_string(), path: path.to_owned(), deadline: REQUEST_DEADLINE };
+        let timeout = |_| Error::Timeout {
+            method: method.to_string(),
+            path: path.to_owned(),
+            deadline: REQUEST_DEADLINE,
+        };
         let result = result.map_err(timeout).flatten();
         metrics::count_request(method, &result, began.elapsed());
         result
@@ -241,7 +286,8 @@ impl Client {
         {
             return Ok(discarded);
         }
-        serde_json::from_slice(&bytes).map_err(|error| Error::Decode { path, message: error.to_string() })
+        serde_json::from_slice(&bytes)
+            .map_err(|error| Error::Decode { path, message: error.to_string() })
     }
 
     async fn send(
@@ -265,7 +311,9 @@ impl Client {
         if let Some(handoff) = &self.handoff {
             request = request.extension(handoff.clone());
         }
-        let request = request.body(body).map_err(|error| Error::Encode { path: path.to_owned(), message: error.to_string() })?;
+        let request = request
+            .body(body)
+            .map_err(|error| Error::Encode { path: path.to_owned(), message: error.to_string() })?;
         self.transport.send(request).await
     }
 }
@@ -275,8 +323,9 @@ const JSON: &str = "application/json";
 /// Characters that are percent-encoded in a path segment.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':');
 
-/// Percent-encodes a name as a path segment, or returns why it is invalid. Names are untrusted input, as in owner references, and
-/// must not address another path: an empty name would address the collection, and servers treat `%2F` as a slash.
+/// Percent-encodes a name as a path segment, or returns why it is invalid. Names are untrusted
+/// input, as in owner references, and must not address another path: an empty name would address
+/// the collection, and servers treat `%2F` as a slash.
 pub fn path_segment(name: &str) -> Result<Cow<'_, str>, String> {
     if name.contains('/') || matches!(name, "" | "." | "..") {
         return Err(format!("invalid resource name {name:?}"));
@@ -290,7 +339,8 @@ fn segment_of(key: ResourceKey, name: &str) -> Result<Cow<'_, str>, Error> {
 
 /// The path of a collection.
 fn collection_of(key: ResourceKey, namespace: &str) -> Result<String, Error> {
-    let namespace = if namespace.is_empty() { Cow::Borrowed("") } else { segment_of(key, namespace)? };
+    let namespace =
+        if namespace.is_empty() { Cow::Borrowed("") } else { segment_of(key, namespace)? };
     Ok(key.path(&namespace, ""))
 }
 
@@ -322,10 +372,14 @@ async fn collect(path: &str, body: ResponseBody) -> Result<Bytes, Error> {
     }
 }
 
-/// Converts a failed response to an error. If the body is not a Status, one is built from the status code and `Retry-After`.
+/// Converts a failed response to an error. If the body is not a Status, one is built from the
+/// status code and `Retry-After`.
 async fn failure(path: &str, response: http::Response<ResponseBody>) -> Error {
     let code = response.status();
-    let pause = response.headers().get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
+    let pause = response
+        .headers()
+        .get(header::RETRY_AFTER)
+        .and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
     let body = match collect(path, response.into_body()).await {
         Ok(body) => body,
         Err(error) => return error,
@@ -359,7 +413,10 @@ mod tests {
 
     #[async_trait]
     impl Transport for Echo {
-        async fn send(&self, request: Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+        async fn send(
+            &self,
+            request: Request<Bytes>,
+        ) -> Result<http::Response<ResponseBody>, Error> {
             let body = serde_json::to_vec(&request.uri().to_string()).unwrap();
             Ok(http::Response::new(Full::new(Bytes::from(body)).map_err(Into::into).boxed_unsync()))
         }
@@ -368,8 +425,16 @@ mod tests {
     #[tokio::test]
     async fn names_are_escaped_and_path_traversal_is_rejected() {
         let client = Client::new(Arc::new(Echo), "test");
-        for (name, sent) in [("a-b.c:d", "a-b.c:d"), ("a b", "a%20b"), ("a?b#c", "a%3Fb%23c"), ("a%2Flog", "a%252Flog")] {
-            assert_eq!(client.get::<String>(PODS, "n", name).await.unwrap(), format!("/api/v1/namespaces/n/pods/{sent}"));
+        for (name, sent) in [
+            ("a-b.c:d", "a-b.c:d"),
+            ("a b", "a%20b"),
+            ("a?b#c", "a%3Fb%23c"),
+            ("a%2Flog", "a%252Flog"),
+        ] {
+            assert_eq!(
+                client.get::<String>(PODS, "n", name).await.unwrap(),
+                format!("/api/v1/namespaces/n/pods/{sent}")
+            );
         }
         for (namespace, name) in [("n", "a/proxy/admin"), ("n", ".."), ("n/secrets", "a")] {
             let answer = client.get::<String>(PODS, namespace, name).await;
@@ -384,11 +449,14 @@ mod tests {
 
     #[tokio::test]
     async fn delete_with_empty_name_is_rejected() {
-        let answer = Client::new(Arc::new(Echo), "test").delete(PODS, "n", "", &DeleteOptions::default()).await;
+        let answer = Client::new(Arc::new(Echo), "test")
+            .delete(PODS, "n", "", &DeleteOptions::default())
+            .await;
         assert!(matches!(answer, Err(Error::Encode { .. })), "{answer:?}");
     }
 
-    /// Rejects the first `refusals` requests with a 429 whose body is not a Status, as kube-apiserver does.
+    /// Rejects the first `refusals` requests with a 429 whose body is not a Status, as
+    /// kube-apiserver does.
     struct Busy {
         refusals: usize,
         pause: Option<u32>,
@@ -397,12 +465,17 @@ mod tests {
 
     #[async_trait]
     impl Transport for Busy {
-        async fn send(&self, request: Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+        async fn send(
+            &self,
+            request: Request<Bytes>,
+        ) -> Result<http::Response<ResponseBody>, Error> {
             let mut response = Echo.send(request).await?;
             if self.calls.fetch_add(1, Ordering::Relaxed) < self.refusals {
                 *response.status_mut() = http::StatusCode::TOO_MANY_REQUESTS;
                 if let Some(pause) = self.pause {
-                    response.headers_mut().insert(header::RETRY_AFTER, http::HeaderValue::from(pause));
+                    response
+                        .headers_mut()
+                        .insert(header::RETRY_AFTER, http::HeaderValue::from(pause));
                 }
             }
             Ok(response)
@@ -421,7 +494,10 @@ mod tests {
             let began = tokio::time::Instant::now();
             let answer = Client::new(server.clone(), "test").get::<String>(PODS, "n", "p").await;
             let code = answer.err().map(|error| error.status().unwrap().code);
-            assert_eq!((code, server.calls.load(Ordering::Relaxed), began.elapsed().as_secs()), wanted);
+            assert_eq!(
+                (code, server.calls.load(Ordering::Relaxed), began.elapsed().as_secs()),
+                wanted
+            );
         }
     }
 }

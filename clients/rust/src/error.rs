@@ -83,7 +83,8 @@ impl Error {
         self.has_reason("AlreadyExists")
     }
 
-    /// 422 for a patch whose UID does not match: the object was deleted and recreated under the same name.
+    /// 422 for a patch whose UID does not match: the object was deleted and recreated under the
+    /// same name.
     #[must_use]
     pub fn is_replaced(&self) -> bool {
         self.status()
@@ -100,8 +101,8 @@ impl Error {
     /// 403 because the namespace is terminating; retrying cannot succeed.
     #[must_use]
     pub fn is_namespace_terminating(&self) -> bool {
-        self.status()
-            .and_then(|status| status.details.as_ref())
-            .is_some_and(|details| details.causes.iter().any(|cause| cause.reason == "NamespaceTerminating"))
+        self.status().and_then(|status| status.details.as_ref()).is_some_and(|details| {
+            details.causes.iter().any(|cause| cause.reason == "NamespaceTerminating")
+        })
     }
 }

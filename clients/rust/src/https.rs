@@ -1,7 +1,9 @@
-//! The HTTPS transport to one or more API servers. It fails over to the next server when one does not respond.
+//! The HTTPS transport to one or more API servers. It fails over to the next server when one does
+//! not respond.
 //!
-//! A connection keeps the certificates of its handshake. So the first request after a change of the client certificate or the CAs
-//! starts a new pool and ends the watches of the old one, which their callers resume. Other requests in flight finish.
+//! A connection keeps the certificates of its handshake. So the first request after a change of the
+//! client certificate or the CAs starts a new pool and ends the watches of the old one, which their
+//! callers resume. Other requests in flight finish.
 
 use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -35,7 +37,8 @@ use crate::{
 
 /// Timeout of the TCP connect to one server.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
-/// Timeout that includes the TLS handshake: the kernel accepts TCP connections even for a stalled process.
+/// Timeout that includes the TLS handshake: the kernel accepts TCP connections even for a stalled
+/// process.
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 /// Keep-alive interval and timeout; a dead peer is detected after twice this.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
@@ -49,8 +52,8 @@ pub struct HttpsConfig {
     pub servers: Vec<String>,
     /// Trusted CA certificates, in PEM.
     pub authority_pem: String,
-    /// Resolves the client certificate at each handshake: [`identity`] for a static one, or a resolver that reloads it on
-    /// renewal.
+    /// Resolves the client certificate at each handshake: [`identity`] for a static one, or a
+    /// resolver that reloads it on renewal.
     pub identity: Option<Arc<dyn ResolvesClientCert>>,
     /// File with a bearer token. It is read for each request, to pick up rotation.
     pub token_file: Option<PathBuf>,
@@ -61,7 +64,8 @@ type Connecting = <Connector as Service<Uri>>::Future;
 /// A connector bounded by `HANDSHAKE_DEADLINE`.
 type TimeoutConnector = MapFuture<Connector, fn(Connecting) -> Connecting>;
 
-/// A connection pool, and the connector and client certificate that were current when it was created.
+/// A connection pool, and the connector and client certificate that were current when it was
+/// created.
 struct Pool {
     client: Client<TimeoutConnector, Full<Bytes>>,
     connector: Arc<Connector>,
@@ -91,7 +95,11 @@ pub struct HttpsTransport {
 }
 
 impl Pool {
-    fn new(connector: Arc<Connector>, certificate: Option<Arc<CertifiedKey>>, executor: Executor) -> Self {
+    fn new(
+        connector: Arc<Connector>,
+        certificate: Option<Arc<CertifiedKey>>,
+        executor: Executor,
+    ) -> Self {
         let client = Client::builder(executor.clone())
             .timer(TokioTimer::new())
             .pool_timer(TokioTimer::new())
@@ -105,29 +113,42 @@ impl Pool {
 }
 
 /// Returns the client certificate that a new handshake would present.
-fn current_certificate(identity: Option<&Arc<dyn ResolvesClientCert>>) -> Option<Arc<CertifiedKey>> {
+fn current_certificate(
+    identity: Option<&Arc<dyn ResolvesClientCert>>,
+) -> Option<Arc<CertifiedKey>> {
     identity?.resolve(&[], &[])
 }
 
 fn with_handshake_timeout(connecting: Connecting) -> Connecting {
     Box::pin(async move {
         let connected = tokio::time::timeout(HANDSHAKE_DEADLINE, connecting).await;
-        connected.unwrap_or_else(|_| Err(format!("handshake timed out after {HANDSHAKE_DEADLINE:?}").into()))
+        connected.unwrap_or_else(|_| {
+            Err(format!("handshake timed out after {HANDSHAKE_DEADLINE:?}").into())
+        })
     })
 }
 
-fn connector(roots: RootCertStore, identity: Option<&Arc<dyn ResolvesClientCert>>) -> Result<Connector, Error> {
+fn connector(
+    roots: RootCertStore,
+    identity: Option<&Arc<dyn ResolvesClientCert>>,
+) -> Result<Connector, Error> {
     let tls = tls_config(roots, identity).map_err(Error::Configuration)?;
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
     tcp.set_connect_timeout(Some(CONNECT_DEADLINE));
     tcp.set_keepalive(Some(KEEP_ALIVE));
-    Ok(HttpsConnectorBuilder::new().with_tls_config(tls).https_only().enable_all_versions().wrap_connector(tcp))
+    Ok(HttpsConnectorBuilder::new()
+        .with_tls_config(tls)
+        .https_only()
+        .enable_all_versions()
+        .wrap_connector(tcp))
 }
 
 fn is_watch(uri: &Uri) -> bool {
-    uri.query().is_some_and(|query| query.split('&').any(|parameter| matches!(parameter, "watch=true" | "watch=1")))
+    uri.query().is_some_and(|query| {
+        query.split('&').any(|parameter| matches!(parameter, "watch=true" | "watch=1"))
+    })
 }
 
 impl HttpsTransport {
@@ -137,11 +158,13 @@ impl HttpsTransport {
         Self::with_connector(Reloading::fixed(connector(roots, config.identity.as_ref())?), config)
     }
 
-    /// Like [`Self::new`], but trusts the CAs in the file `path` instead of `authority_pem`, and reloads them when it changes.
+    /// Like [`Self::new`], but trusts the CAs in the file `path` instead of `authority_pem`, and
+    /// reloads them when it changes.
     pub fn with_ca_file(config: HttpsConfig, path: PathBuf) -> Result<Self, Error> {
         let identity = config.identity.clone();
         let reloading = Reloading::new(vec![path.clone()], move || -> Result<Connector, Error> {
-            let invalid = |reason: String| Error::Configuration(format!("read {}: {reason}", path.display()));
+            let invalid =
+                |reason: String| Error::Configuration(format!("read {}: {reason}", path.display()));
             let pem = std::fs::read_to_string(&path).map_err(|error| invalid(error.to_string()))?;
             let roots = root_store(&pem).map_err(invalid)?;
             if roots.is_empty() {
@@ -154,9 +177,19 @@ impl HttpsTransport {
 
     fn with_connector(connector: Reloading<Connector>, config: HttpsConfig) -> Result<Self, Error> {
         let servers = Servers::parse(&config.servers)?;
-        let pool = Pool::new(connector.now(), current_certificate(config.identity.as_ref()), Executor::default());
+        let pool = Pool::new(
+            connector.now(),
+            current_certificate(config.identity.as_ref()),
+            Executor::default(),
+        );
         let pool = Mutex::new(Arc::new(pool));
-        Ok(Self { connector, identity: config.identity, pool, servers, token_file: config.token_file })
+        Ok(Self {
+            connector,
+            identity: config.identity,
+            pool,
+            servers,
+            token_file: config.token_file,
+        })
     }
 
     /// Replaces the list of servers. In-flight requests keep the old one.
@@ -165,11 +198,17 @@ impl HttpsTransport {
         Ok(())
     }
 
-    /// Fails over from the servers at these addresses without waiting for a keep-alive timeout, if another server remains. That
-    /// closes all connections, so in-flight requests and watches fail with a transport error.
+    /// Fails over from the servers at these addresses without waiting for a keep-alive timeout, if
+    /// another server remains. That closes all connections, so in-flight requests and watches fail
+    /// with a transport error.
     pub fn disconnect_from(&self, addresses: &BTreeSet<IpAddr>) {
-        if self.servers.skip(|host| host.parse().is_ok_and(|address| addresses.contains(&address))) {
-            let fresh = Pool::new(self.connector.now(), current_certificate(self.identity.as_ref()), Executor::default());
+        if self.servers.skip(|host| host.parse().is_ok_and(|address| addresses.contains(&address)))
+        {
+            let fresh = Pool::new(
+                self.connector.now(),
+                current_certificate(self.identity.as_ref()),
+                Executor::default(),
+            );
             std::mem::replace(&mut *self.pool.lock(), Arc::new(fresh)).executor.0.cancel();
         }
     }
@@ -179,7 +218,8 @@ impl HttpsTransport {
         let mut pool = self.pool.lock();
         let connector = self.connector.now();
         let certificate = current_certificate(self.identity.as_ref());
-        let is_renewed = certificate.as_ref().map(|own| &own.cert) != pool.certificate.as_ref().map(|own| &own.cert);
+        let is_renewed = certificate.as_ref().map(|own| &own.cert)
+            != pool.certificate.as_ref().map(|own| &own.cert);
         if is_renewed || !Arc::ptr_eq(&connector, &pool.connector) {
             pool.outdated.cancel();
             *pool = Arc::new(Pool::new(connector, certificate, pool.executor.clone()));
@@ -187,14 +227,23 @@ impl HttpsTransport {
         Arc::clone(&pool)
     }
 
-    async fn ask(&self, pool: &Pool, head: &Parts, body: &Bytes) -> Result<Response<Incoming>, Error> {
+    async fn ask(
+        &self,
+        pool: &Pool,
+        head: &Parts,
+        body: &Bytes,
+    ) -> Result<Response<Incoming>, Error> {
         let send = |attempt: Request<Bytes>| {
             // An earlier attempt may have failed because the pool was closed.
             let current = pool.executor.0.is_cancelled().then(|| Arc::clone(&self.pool.lock()));
-            let response = current.as_deref().unwrap_or(pool).client.request(attempt.map(Full::new));
+            let response =
+                current.as_deref().unwrap_or(pool).client.request(attempt.map(Full::new));
             async move {
                 // After a connect error, the server cannot have received the request.
-                response.await.map_err(|error| Unanswered { was_sent: !error.is_connect(), message: describe(&error) })
+                response.await.map_err(|error| Unanswered {
+                    was_sent: !error.is_connect(),
+                    message: describe(&error),
+                })
             }
         };
         self.servers.ask(head, body, send).await
@@ -202,9 +251,12 @@ impl HttpsTransport {
 
     async fn authorization(&self) -> Result<Option<HeaderValue>, Error> {
         let Some(path) = &self.token_file else { return Ok(None) };
-        let wrong = |error: &dyn std::fmt::Display| Error::Configuration(format!("token file {}: {error}", path.display()));
+        let wrong = |error: &dyn std::fmt::Display| {
+            Error::Configuration(format!("token file {}: {error}", path.display()))
+        };
         let token = tokio::fs::read_to_string(path).await.map_err(|error| wrong(&error))?;
-        let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim())).map_err(|error| wrong(&error))?;
+        let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
+            .map_err(|error| wrong(&error))?;
         value.set_sensitive(true);
         Ok(Some(value))
     }
@@ -212,10 +264,14 @@ impl HttpsTransport {
 
 /// Builds a static client identity from a PEM certificate chain and private key.
 pub fn identity(certificate: &str, key: &str) -> Result<Arc<dyn ResolvesClientCert>, Error> {
-    let wrong = |what: &str, error: &dyn std::fmt::Display| Error::Configuration(format!("{what}: {error}"));
-    let chain = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<Vec<_>, _>>();
+    let wrong = |what: &str, error: &dyn std::fmt::Display| {
+        Error::Configuration(format!("{what}: {error}"))
+    };
+    let chain =
+        CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<Vec<_>, _>>();
     let chain = chain.map_err(|error| wrong("client certificate", &error))?;
-    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|error| wrong("client key", &error))?;
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
+        .map_err(|error| wrong("client key", &error))?;
     let key = CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider());
     Ok(Arc::new(SingleCertAndKey::from(key.map_err(|error| wrong("client certificate", &error))?)))
 }
@@ -224,16 +280,22 @@ pub(crate) fn root_store(ca_pem: &str) -> Result<RootCertStore, String> {
     let invalid = |error: &dyn std::fmt::Display| format!("certificate authority: {error}");
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
-        roots.add(certificate.map_err(|error| invalid(&error))?).map_err(|error| invalid(&error))?;
+        roots
+            .add(certificate.map_err(|error| invalid(&error))?)
+            .map_err(|error| invalid(&error))?;
     }
     Ok(roots)
 }
 
-pub(crate) fn tls_config(roots: RootCertStore, identity: Option<&Arc<dyn ResolvesClientCert>>) -> Result<ClientConfig, String> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| format!("TLS versions: {error}"))?
-        .with_root_certificates(roots);
+pub(crate) fn tls_config(
+    roots: RootCertStore,
+    identity: Option<&Arc<dyn ResolvesClientCert>>,
+) -> Result<ClientConfig, String> {
+    let builder =
+        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| format!("TLS versions: {error}"))?
+            .with_root_certificates(roots);
     let Some(identity) = identity else { return Ok(builder.with_no_client_auth()) };
     let mut tls = builder.with_client_cert_resolver(Arc::clone(identity));
     // A resumed session would keep its original client certificate after a renewal.
@@ -257,7 +319,8 @@ impl Transport for HttpsTransport {
                 response = self.ask(&pool, &head, &body).await?;
             }
         }
-        let until = (response.status().is_success() && is_watch(&head.uri)).then(|| pool.outdated.clone());
+        let until =
+            (response.status().is_success() && is_watch(&head.uri)).then(|| pool.outdated.clone());
         Ok(response.map(|body| response_body(body, until)))
     }
 }
@@ -266,14 +329,18 @@ impl Transport for HttpsTransport {
 fn response_body(body: Incoming, until: Option<CancellationToken>) -> ResponseBody {
     let body: ResponseBody = body.map_err(Into::into).boxed_unsync();
     match until {
-        Some(token) => StreamBody::new(BodyStream::new(body).take_until(token.cancelled_owned())).boxed_unsync(),
+        Some(token) => StreamBody::new(BodyStream::new(body).take_until(token.cancelled_owned()))
+            .boxed_unsync(),
         None => body,
     }
 }
 
 /// Formats the whole error chain: the outermost error reports only that the connection failed.
 fn describe(error: &dyn std::error::Error) -> String {
-    std::iter::successors(Some(error), |error| (*error).source()).map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    std::iter::successors(Some(error), |error| (*error).source())
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(": ")
 }
 
 #[cfg(test)]
@@ -308,20 +375,28 @@ mod tests {
 
     fn signed(issuer: &Issuer<'_, KeyPair>) -> Arc<CertifiedKey> {
         let key = KeyPair::generate().unwrap();
-        let certificate = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap().signed_by(&key, issuer).unwrap();
+        let certificate = CertificateParams::new(vec!["127.0.0.1".to_owned()])
+            .unwrap()
+            .signed_by(&key, issuer)
+            .unwrap();
         let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
         let provider = rustls::crypto::ring::default_provider();
         Arc::new(CertifiedKey::from_der(vec![certificate.der().clone()], key, &provider).unwrap())
     }
 
-    /// Responds with 200 to clients that presented the current `good` certificate, and with 401 to others. Watches never end.
+    /// Responds with 200 to clients that presented the current `good` certificate, and with 401 to
+    /// others. Watches never end.
     async fn serve(listener: TcpListener, tls: TlsAcceptor, good: Certificate) {
         while let Ok((stream, _)) = listener.accept().await {
             let Ok(stream) = tls.accept(stream).await else { continue };
             let seen = stream.get_ref().1.peer_certificates().unwrap().to_vec();
             let good = Arc::clone(&good);
             let answer = service_fn(move |request: Request<Incoming>| {
-                let status = if good.lock().cert == seen { StatusCode::OK } else { StatusCode::UNAUTHORIZED };
+                let status = if good.lock().cert == seen {
+                    StatusCode::OK
+                } else {
+                    StatusCode::UNAUTHORIZED
+                };
                 let frames = futures::stream::pending::<Result<Frame<Bytes>, Infallible>>();
                 let body = StreamBody::new(frames.take(usize::from(is_watch(request.uri()))));
                 let response = Response::builder().status(status).body(body).unwrap();
@@ -345,9 +420,16 @@ mod tests {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
         roots.add(authority_certificate.der().clone()).unwrap();
-        let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build().unwrap();
-        let tls = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-        let tls = tls.with_client_cert_verifier(clients).with_cert_resolver(Arc::new(SingleCertAndKey::from(server)));
+        let clients =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
+                .build()
+                .unwrap();
+        let tls = rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap();
+        let tls = tls
+            .with_client_cert_verifier(clients)
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(server)));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let good = Arc::new(Mutex::new(Arc::clone(&first)));
@@ -374,10 +456,16 @@ mod tests {
         };
         assert_eq!(ask().await, StatusCode::OK);
         *good.lock() = Arc::clone(&second);
-        assert_eq!(ask().await, StatusCode::UNAUTHORIZED, "the client still has only the old certificate");
+        assert_eq!(
+            ask().await,
+            StatusCode::UNAUTHORIZED,
+            "the client still has only the old certificate"
+        );
         *own.lock() = second;
         assert_eq!(ask().await, StatusCode::OK);
-        assert!(tokio::time::timeout(Duration::from_secs(60), events.frame()).await.unwrap().is_none());
+        assert!(
+            tokio::time::timeout(Duration::from_secs(60), events.frame()).await.unwrap().is_none()
+        );
         std::fs::write(&ca_file, &other_ca).unwrap();
         assert!(watch().await.is_err(), "a connection to a server of a removed CA is not reused");
     }

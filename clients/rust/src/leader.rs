@@ -1,13 +1,15 @@
-//! Leader election with a `Lease`: one of several processes is active, and another takes over when it stops.
+//! Leader election with a `Lease`: one of several processes is active, and another takes over when
+//! it stops.
 //!
-//! A candidate takes over a held Lease only after observing no change for the Lease's duration, measured on its own monotonic
-//! clock. Clocks of different machines are never compared. If renewals fail, the leader stops acting before the Lease expires, so
-//! two leaders never act at once: its client stops sending requests, even for tasks that are still running. If a later renewal
-//! succeeds and no other candidate has led in between, for example after a stall of a few seconds, the leader resumes with its
-//! state intact.
+//! A candidate takes over a held Lease only after observing no change for the Lease's duration,
+//! measured on its own monotonic clock. Clocks of different machines are never compared. If
+//! renewals fail, the leader stops acting before the Lease expires, so two leaders never act at
+//! once: its client stops sending requests, even for tasks that are still running. If a later
+//! renewal succeeds and no other candidate has led in between, for example after a stall of a few
+//! seconds, the leader resumes with its state intact.
 //!
-//! After a slow renewal, the leader requests a longer Lease duration. Otherwise the Lease could expire before the next renewal's
-//! response arrives.
+//! After a slow renewal, the leader requests a longer Lease duration. Otherwise the Lease could
+//! expire before the next renewal's response arrives.
 //! <https://kubernetes.io/docs/concepts/architecture/leases/>
 
 mod options;
@@ -30,14 +32,14 @@ use crate::{client::Client, error::Error};
 struct ObservedLease {
     resource_version: String,
     holder: String,
-    /// The duration recorded in the Lease. It may exceed this candidate's setting, for example if another implementation is the
-    /// leader.
+    /// The duration recorded in the Lease. It may exceed this candidate's setting, for example if
+    /// another implementation is the leader.
     lasts: Duration,
     at: Instant,
 }
 
-/// A Lease to write, and the deadline until which its holder may act. The deadline is computed before the write, so it precedes
-/// the expiry that other candidates compute.
+/// A Lease to write, and the deadline until which its holder may act. The deadline is computed
+/// before the write, so it precedes the expiry that other candidates compute.
 struct Claim {
     lease: Value,
     until: Instant,
@@ -46,8 +48,8 @@ struct Claim {
 /// How long a suspended leader keeps trying to renew. After that, its state is too stale to resume.
 const SUSPENDED_MAX: Duration = Duration::from_secs(15);
 
-/// Runs for election until `cancel` is cancelled. For each term, calls `lead` with a client that works only during that term and
-/// a token that is cancelled when it ends.
+/// Runs for election until `cancel` is cancelled. For each term, calls `lead` with a client that
+/// works only during that term and a token that is cancelled when it ends.
 ///
 /// ```no_run
 /// # use kontiki_client::{Client, leader::{self, LeaderOptions}};
@@ -78,7 +80,8 @@ where
         renewal.spawn(candidate.clone().hold(Arc::clone(&tenure), leading.clone()));
         // A newly spawned task does not start until its parent yields.
         tokio::task::yield_now().await;
-        let client = candidate.client.over(|transport| Arc::new(FencedTransport { transport, tenure }));
+        let client =
+            candidate.client.over(|transport| Arc::new(FencedTransport { transport, tenure }));
         let work = lead(client, leading.clone());
         tokio::pin!(work);
         let ended = tokio::select! {
@@ -122,11 +125,13 @@ impl Candidate {
                 Ok(Err(error)) => tracing::debug!(lease = self.options.name, %error, "campaign"),
                 Err(_) => self.took = limit,
             }
-            tokio::time::sleep(self.options.retry_period.mul_f64(rand::random_range(0.8..1.2))).await;
+            tokio::time::sleep(self.options.retry_period.mul_f64(rand::random_range(0.8..1.2)))
+                .await;
         }
     }
 
-    /// Keeps renewing the Lease. Ends the tenure when another candidate takes it or renewals have failed for too long.
+    /// Keeps renewing the Lease. Ends the tenure when another candidate takes it or renewals have
+    /// failed for too long.
     async fn hold(mut self, tenure: Arc<Tenure>, over: CancellationToken) {
         let _over = over.drop_guard();
         let limit = self.options.attempt_max();
@@ -144,38 +149,45 @@ impl Candidate {
     /// Renews the Lease. Returns false if it was deleted or its holder has changed.
     async fn renew(&mut self, tenure: &Tenure) -> Result<bool, Error> {
         let began = Instant::now();
-        let lease: Value = match self.client.get(LEASES, &self.options.namespace, &self.options.name).await {
-            Err(error) if error.is_not_found() => return Ok(false),
-            lease => lease?,
-        };
+        let lease: Value =
+            match self.client.get(LEASES, &self.options.namespace, &self.options.name).await {
+                Err(error) if error.is_not_found() => return Ok(false),
+                lease => lease?,
+            };
         if lease["spec"]["holderIdentity"] != self.options.identity.as_str() {
             return Ok(false);
         }
         let claim = self.claim(lease, false, began);
-        // Apply an earlier deadline before writing: other candidates may observe the shorter duration before the response
-        // arrives.
+        // Apply an earlier deadline before writing: other candidates may observe the shorter
+        // duration before the response arrives.
         tenure.shorten(claim.until);
         let until = claim.until;
-        // A conflict may come from this candidate's own delayed write. The next attempt checks the holder.
+        // A conflict may come from this candidate's own delayed write. The next attempt checks the
+        // holder.
         self.write(claim, began).await?;
         tenure.renew(until);
         Ok(true)
     }
 
-    /// Acquires or reacquires the Lease. Returns the deadline for acting, or `None` if another candidate holds it.
+    /// Acquires or reacquires the Lease. Returns the deadline for acting, or `None` if another
+    /// candidate holds it.
     async fn try_acquire(&mut self) -> Result<Option<Instant>, Error> {
         let began = Instant::now();
         let namespace = &self.options.namespace;
         let name = &self.options.name;
         let (lease, transition) = match self.client.get::<Value>(LEASES, namespace, name).await {
-            Err(error) if error.is_not_found() => (json!({ "metadata": { "name": name, "namespace": namespace } }), true),
+            Err(error) if error.is_not_found() => {
+                (json!({ "metadata": { "name": name, "namespace": namespace } }), true)
+            }
             lease => {
                 let lease = lease?;
                 self.observe(&lease);
                 let now = Instant::now();
                 let seen = self.seen.as_ref();
                 let ours = seen.is_some_and(|seen| seen.holder == self.options.identity);
-                let free = seen.is_none_or(|seen| seen.holder.is_empty() || now.duration_since(seen.at) >= seen.lasts);
+                let free = seen.is_none_or(|seen| {
+                    seen.holder.is_empty() || now.duration_since(seen.at) >= seen.lasts
+                });
                 if !ours && !free {
                     return Ok(None);
                 }
@@ -192,32 +204,42 @@ impl Candidate {
     async fn write(&mut self, claim: Claim, began: Instant) -> Result<(), Error> {
         let namespace = &self.options.namespace;
         let name = &self.options.name;
-        let written: Result<Value, Error> = if claim.lease["metadata"].get("resourceVersion").is_none() {
-            self.client.create(LEASES, namespace, &claim.lease).await
-        } else {
-            self.client.update(LEASES, namespace, name, &claim.lease).await
-        };
+        let written: Result<Value, Error> =
+            if claim.lease["metadata"].get("resourceVersion").is_none() {
+                self.client.create(LEASES, namespace, &claim.lease).await
+            } else {
+                self.client.update(LEASES, namespace, name, &claim.lease).await
+            };
         self.took = began.elapsed();
         self.observe(&written?);
         Ok(())
     }
 
     fn observe(&mut self, lease: &Value) {
-        let text = |pointer: &str| lease.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
+        let text = |pointer: &str| {
+            lease.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned()
+        };
         let resource_version = text("/metadata/resourceVersion");
         if self.seen.as_ref().is_none_or(|seen| seen.resource_version != resource_version) {
             let lasts = lease.pointer("/spec/leaseDurationSeconds").and_then(Value::as_u64);
             let lasts = lasts.map_or(self.options.lease_duration, Duration::from_secs);
-            self.seen = Some(ObservedLease { resource_version, holder: text("/spec/holderIdentity"), lasts, at: Instant::now() });
+            self.seen = Some(ObservedLease {
+                resource_version,
+                holder: text("/spec/holderIdentity"),
+                lasts,
+                at: Instant::now(),
+            });
         }
     }
 
-    /// Builds a claim to send immediately. `began` is the start of the attempt, whose latency determines the duration.
+    /// Builds a claim to send immediately. `began` is the start of the attempt, whose latency
+    /// determines the duration.
     fn claim(&self, mut lease: Value, transition: bool, began: Instant) -> Claim {
         let lasts = self.options.lasts(self.took.max(began.elapsed()));
         let until = Instant::now() + lasts - self.options.margin();
         let now = micro_time(Timestamp::now());
-        let transitions = lease.pointer("/spec/leaseTransitions").and_then(Value::as_i64).unwrap_or(-1);
+        let transitions =
+            lease.pointer("/spec/leaseTransitions").and_then(Value::as_i64).unwrap_or(-1);
         let acquired = match lease.pointer("/spec/acquireTime") {
             Some(time) if !transition => time.clone(),
             _ => json!(now),
@@ -229,7 +251,9 @@ impl Candidate {
             "leaseDurationSeconds": lasts.as_secs(),
             "acquireTime": acquired,
             "renewTime": now,
-            "leaseTransitions": transitions.max(if transition { -1 } else { 0 }) + i64::from(transition),
+            "leaseTransitions": transitions.max(
+                if transition { -1 } else { 0 }
+            ) + i64::from(transition),
         });
         Claim { lease, until }
     }
@@ -240,7 +264,9 @@ impl Candidate {
         let name = self.options.name.clone();
         let work = async {
             let mut lease: Value = self.client.get(LEASES, &namespace, &name).await?;
-            if lease.pointer("/spec/holderIdentity").and_then(Value::as_str) == Some(&self.options.identity) {
+            if lease.pointer("/spec/holderIdentity").and_then(Value::as_str)
+                == Some(&self.options.identity)
+            {
                 lease["spec"]["holderIdentity"] = json!("");
                 lease["spec"]["leaseDurationSeconds"] = json!(1);
                 self.client.update::<Value>(LEASES, &namespace, &name, &lease).await?;
@@ -273,7 +299,8 @@ mod tests {
     use super::*;
     use crate::transport::{ResponseBody, Transport};
 
-    /// A fake API server with one Lease. It can hang Lease requests or reject the next write with a conflict.
+    /// A fake API server with one Lease. It can hang Lease requests or reject the next write with a
+    /// conflict.
     #[derive(Default)]
     struct OneLease {
         lease: Mutex<Value>,
@@ -285,12 +312,19 @@ mod tests {
 
     #[async_trait]
     impl Transport for OneLease {
-        async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
-            if self.is_unresponsive.load(Ordering::Relaxed) && request.uri().path().contains("/leases/") {
+        async fn send(
+            &self,
+            request: http::Request<Bytes>,
+        ) -> Result<http::Response<ResponseBody>, Error> {
+            if self.is_unresponsive.load(Ordering::Relaxed)
+                && request.uri().path().contains("/leases/")
+            {
                 return std::future::pending().await;
             }
             if !request.body().is_empty() && self.has_newer.swap(false, Ordering::Relaxed) {
-                let body = Full::new(Bytes::from(json!({"kind": "Status", "reason": "Conflict", "code": 409}).to_string()));
+                let body = Full::new(Bytes::from(
+                    json!({"kind": "Status", "reason": "Conflict", "code": 409}).to_string(),
+                ));
                 let mut conflict = http::Response::new(body.map_err(Into::into).boxed_unsync());
                 *conflict.status_mut() = http::StatusCode::CONFLICT;
                 return Ok(conflict);
@@ -300,7 +334,10 @@ mod tests {
             }
             let mut lease = self.lease.lock();
             if let Ok(mut changed) = serde_json::from_slice::<Value>(request.body()) {
-                let version = lease["metadata"]["resourceVersion"].as_str().and_then(|version| version.parse().ok()).unwrap_or(0);
+                let version = lease["metadata"]["resourceVersion"]
+                    .as_str()
+                    .and_then(|version| version.parse().ok())
+                    .unwrap_or(0);
                 changed["metadata"]["resourceVersion"] = json!((version + 1_u64).to_string());
                 *lease = changed;
             }
@@ -322,7 +359,8 @@ mod tests {
             let shared = Arc::clone(&shared);
             let end = end.clone();
             async move {
-                // Wake the runtime's other thread so that it drives the timers, as in a busy server.
+                // Wake the runtime's other thread so that it drives the timers, as in a busy
+                // server.
                 (0..2).for_each(|_| drop(tokio::spawn(async {})));
                 // Simulate CPU-bound work.
                 std::thread::sleep(longer);
@@ -336,8 +374,11 @@ mod tests {
         assert_eq!(*leads.lock(), Some((false, true)));
     }
 
-    /// Starts a candidate. Returns its cancellation token, its task, and a channel that receives the client of each term.
-    fn campaign(api: &Arc<OneLease>) -> (CancellationToken, JoinHandle<()>, mpsc::Receiver<Client>) {
+    /// Starts a candidate. Returns its cancellation token, its task, and a channel that receives
+    /// the client of each term.
+    fn campaign(
+        api: &Arc<OneLease>,
+    ) -> (CancellationToken, JoinHandle<()>, mpsc::Receiver<Client>) {
         let client = Client::new(Arc::clone(api) as Arc<dyn Transport>, "test");
         let cancel = CancellationToken::new();
         let (sender, clients) = mpsc::channel(8);
@@ -345,7 +386,11 @@ mod tests {
             let _ = sender.try_send(client);
             async move { leading.cancelled().await }
         };
-        (cancel.clone(), tokio::spawn(run(client, LeaderOptions::new("test", "a"), cancel, lead)), clients)
+        (
+            cancel.clone(),
+            tokio::spawn(run(client, LeaderOptions::new("test", "a"), cancel, lead)),
+            clients,
+        )
     }
 
     #[tokio::test(start_paused = true)]
@@ -388,8 +433,13 @@ mod tests {
         // The first claim may have expired by the time its response arrives.
         tokio::time::sleep(Duration::from_secs(10)).await;
         for _ in 0..60 {
-            let answer = tokio::time::timeout(Duration::from_millis(1), leader.get::<Value>(PODS, "n", "p")).await;
-            assert!(answer.is_ok_and(|answer| answer.is_ok()), "the leader's request was blocked or failed");
+            let answer =
+                tokio::time::timeout(Duration::from_millis(1), leader.get::<Value>(PODS, "n", "p"))
+                    .await;
+            assert!(
+                answer.is_ok_and(|answer| answer.is_ok()),
+                "the leader's request was blocked or failed"
+            );
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         cancel.cancel();
@@ -409,7 +459,8 @@ mod tests {
             let _ = sender.try_send(());
             std::future::pending::<()>()
         };
-        let running = tokio::spawn(run(client, LeaderOptions::new("test", "a"), cancel.clone(), lead));
+        let running =
+            tokio::spawn(run(client, LeaderOptions::new("test", "a"), cancel.clone(), lead));
         leads.recv().await.unwrap();
         assert!(began.elapsed() >= Duration::from_secs(15));
         cancel.cancel();
@@ -435,14 +486,23 @@ mod tests {
         assert!(leader.get::<Value>(PODS, "n", "p").await.is_ok());
         api.is_unresponsive.store(true, Ordering::Relaxed);
         while leader.get::<Value>(PODS, "n", "p").await.is_ok() {
-            assert!(began.elapsed() <= deadline, "the leader still sends requests after the renew deadline");
+            assert!(
+                began.elapsed() <= deadline,
+                "the leader still sends requests after the renew deadline"
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         tokio::time::sleep(SUSPENDED_MAX + 2 * deadline).await;
         api.is_unresponsive.store(false, Ordering::Relaxed);
         let next = clients.recv().await.unwrap();
-        assert!(next.get::<Value>(PODS, "n", "p").await.is_ok(), "the new term's client sends requests");
-        assert!(leader.get::<Value>(PODS, "n", "p").await.is_err(), "the previous term's client stays fenced");
+        assert!(
+            next.get::<Value>(PODS, "n", "p").await.is_ok(),
+            "the new term's client sends requests"
+        );
+        assert!(
+            leader.get::<Value>(PODS, "n", "p").await.is_err(),
+            "the previous term's client stays fenced"
+        );
         cancel.cancel();
         running.await.unwrap();
     }

@@ -1,13 +1,14 @@
 //! The Kubernetes API client that every component uses.
 //!
-//! It provides typed requests and errors, watches that resume automatically, work queues, leader election and event recording.
-//! [`transport::Transport`] hides whether the API server is remote or in this process.
+//! It provides typed requests and errors, watches that resume automatically, work queues, leader
+//! election and event recording. [`transport::Transport`] hides whether the API server is remote or
+//! in this process.
 //!
-//! Invariant: a [`reflector::Reflector`] never goes back to an older state and never permanently misses a change; each callback
-//! reports the difference from the previously reported state.
+//! Invariant: a [`reflector::Reflector`] never goes back to an older state and never permanently
+//! misses a change; each callback reports the difference from the previously reported state.
 //!
-//! Start at [`client`], then read [`reflector`] and [`queue`], which every controller uses. [`grpc`] is a separate client of the
-//! gRPC API, for external programs.
+//! Start at [`client`], then read [`reflector`] and [`queue`], which every controller uses.
+//! [`grpc`] is a separate client of the gRPC API, for external programs.
 //!
 //! ```no_run
 //! use kontiki_client::{Client, https::HttpsConfig};

@@ -1,8 +1,8 @@
 //! The list-and-watch loop for a collection. It caches nothing.
 //!
-//! Given a resource and selectors, it delivers objects and changes in order to a [`Sink`], which keeps what it needs; a
-//! [`crate::reflector::Reflector`] is a sink that maintains a cache. Invariant: changes that a sink missed while disconnected
-//! are reflected in the next list.
+//! Given a resource and selectors, it delivers objects and changes in order to a [`Sink`], which
+//! keeps what it needs; a [`crate::reflector::Reflector`] is a sink that maintains a cache.
+//! Invariant: changes that a sink missed while disconnected are reflected in the next list.
 
 use std::{ops::Range, time::Duration};
 
@@ -49,9 +49,11 @@ impl Head {
     }
 }
 
-/// Receives objects as JSON. `put` and `delete` return the object's resource version. No method may block.
+/// Receives objects as JSON. `put` and `delete` return the object's resource version. No method may
+/// block.
 pub trait Sink: Send + 'static {
-    /// Starts a full list. Objects that are not put before `end_list` have been deleted. Called again if the list fails.
+    /// Starts a full list. Objects that are not put before `end_list` have been deleted. Called
+    /// again if the list fails.
     fn begin_list(&mut self);
 
     /// Handles a listed, added or modified object.
@@ -81,8 +83,15 @@ pub trait Sink: Send + 'static {
 }
 
 /// Spawns the list-and-watch loop, which runs until `cancel` is cancelled.
-pub fn start(client: Client, key: ResourceKey, options: ReflectorOptions, sink: impl Sink, cancel: CancellationToken) {
-    let mut watcher = Watcher::new(ListWatcher { client, key, options, sink, version: String::new() }, None);
+pub fn start(
+    client: Client,
+    key: ResourceKey,
+    options: ReflectorOptions,
+    sink: impl Sink,
+    cancel: CancellationToken,
+) {
+    let mut watcher =
+        Watcher::new(ListWatcher { client, key, options, sink, version: String::new() }, None);
     // The source passes everything to the sink and never fails, so `next` does not return.
     tokio::spawn(cancel.run_until_cancelled_owned(async move { watcher.next().await }));
 }
@@ -122,7 +131,8 @@ impl<S: Sink> Source for ListWatcher<S> {
         let (client, handoff) = self.client.with_handoff();
         self.sink.begin_list();
         loop {
-            let page: List<Box<RawValue>> = client.list(self.key, &self.options.namespace, &params).await?;
+            let page: List<Box<RawValue>> =
+                client.list(self.key, &self.options.namespace, &params).await?;
             for object in page.items {
                 self.take(object.get().as_bytes(), S::put)?;
             }
@@ -160,7 +170,9 @@ impl<S: Sink> Source for ListWatcher<S> {
         tracing::debug!(resource = self.key.plural, %error, "list or watch failed, retrying");
         match error {
             Error::Transport { .. } | Error::Timeout { .. } => Recovery::Resume,
-            Error::Status(status) if matches!(status.code, 429 | 500 | 503 | 504) => Recovery::Resume,
+            Error::Status(status) if matches!(status.code, 429 | 500 | 503 | 504) => {
+                Recovery::Resume
+            }
             // This includes an undecodable event, which a resumed watch would deliver again.
             _ => Recovery::Relist,
         }
@@ -184,18 +196,22 @@ impl<S: Sink> ListWatcher<S> {
                     }
                 }
                 WatchEvent::Deleted(object) => self.take(&object, S::delete)?,
-                WatchEvent::Bookmark(object) => self.take(&object, |_, object| Ok(Head::of(object)?.resource_version))?,
+                WatchEvent::Bookmark(object) => {
+                    self.take(&object, |_, object| Ok(Head::of(object)?.resource_version))?
+                }
             };
         }
         Ok(())
     }
 
     fn take_shared(&mut self, object: &SharedObject) -> Result<String, Error> {
-        self.sink.put_shared(object).or_else(|error| self.take(&object.encoded.bytes(), |_, _| Err(error)))
+        self.sink
+            .put_shared(object)
+            .or_else(|error| self.take(&object.encoded.bytes(), |_, _| Err(error)))
     }
 
-    /// Passes an object to the sink and returns its resource version. An undecodable object is skipped, because a retry would
-    /// fail again and block the objects after it.
+    /// Passes an object to the sink and returns its resource version. An undecodable object is
+    /// skipped, because a retry would fail again and block the objects after it.
     fn take(
         &mut self,
         bytes: &[u8],
@@ -204,7 +220,12 @@ impl<S: Sink> ListWatcher<S> {
         let resource = self.key.plural;
         deliver(&mut self.sink, bytes).or_else(|error| match Head::of(bytes) {
             Ok(head) => {
-                tracing::warn!(resource, object = %head.key, %error, "skipping an undecodable object; write it again");
+                tracing::warn!(
+                    resource,
+                    object = %head.key,
+                    %error,
+                    "skipping an undecodable object; write it again",
+                );
                 Ok(head.resource_version)
             }
             Err(_) => Err(Error::Decode { path: resource.to_owned(), message: error.to_string() }),
@@ -246,11 +267,19 @@ mod tests {
 
     #[async_trait]
     impl Transport for Broken {
-        async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+        async fn send(
+            &self,
+            request: http::Request<Bytes>,
+        ) -> Result<http::Response<ResponseBody>, Error> {
             let query = request.uri().query().unwrap_or_default();
-            let event = |object: Value| json!({"type": "MODIFIED", "object": object}).to_string() + "\n";
+            let event =
+                |object: Value| json!({"type": "MODIFIED", "object": object}).to_string() + "\n";
             let body = if !query.contains("watch=true") {
-                let items = [object("a", 1, json!(1)), object("b", 2, json!(2)), object("bad", 3, json!("x"))];
+                let items = [
+                    object("a", 1, json!(1)),
+                    object("b", 2, json!(2)),
+                    object("bad", 3, json!("x")),
+                ];
                 json!({"metadata": {"resourceVersion": "3"}, "items": items}).to_string()
             } else if query.contains("resourceVersion=3") {
                 event(object("b", 4, json!("x"))) + &event(object("c", 5, json!(3)))
@@ -271,12 +300,20 @@ mod tests {
         let client = Client::new(server, "test");
         let cancel = CancellationToken::new();
         let (sender, mut changes) = tokio::sync::mpsc::channel(8);
-        let on_change = move |change: &crate::reflector::Change<Number>| drop(sender.try_send(change.key.name.clone()));
-        let numbers = Reflector::start(client, PODS, ReflectorOptions::default(), on_change, cancel.clone());
+        let on_change = move |change: &crate::reflector::Change<Number>| {
+            drop(sender.try_send(change.key.name.clone()))
+        };
+        let numbers =
+            Reflector::start(client, PODS, ReflectorOptions::default(), on_change, cancel.clone());
         let wait = async { while changes.recv().await.is_some_and(|name| name != "c") {} };
         tokio::time::timeout(Duration::from_secs(60), wait).await.unwrap();
-        let known: Vec<_> = numbers.entries().into_iter().map(|(key, number)| (key.name, number.is)).collect();
-        assert_eq!(known, [("a".to_owned(), 1), ("b".to_owned(), 2), ("c".to_owned(), 3)], "b keeps its last decodable state");
+        let known: Vec<_> =
+            numbers.entries().into_iter().map(|(key, number)| (key.name, number.is)).collect();
+        assert_eq!(
+            known,
+            [("a".to_owned(), 1), ("b".to_owned(), 2), ("c".to_owned(), 3)],
+            "b keeps its last decodable state"
+        );
         cancel.cancel();
     }
 
@@ -285,25 +322,34 @@ mod tests {
 
     #[async_trait]
     impl Transport for InProcess {
-        async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+        async fn send(
+            &self,
+            request: http::Request<Bytes>,
+        ) -> Result<http::Response<ResponseBody>, Error> {
             let query = request.uri().query().unwrap_or_default();
             let (body, objects) = if !query.contains("watch=true") {
                 let list = json!({"metadata": {"resourceVersion": "3"}}).to_string();
                 (list, vec![("a", 1, json!(1)), ("b", 2, json!(2)), ("bad", 3, json!("x"))])
             } else if query.contains("resourceVersion=3") {
-                ("{\"type\":\"MODIFIED\",\"object\":null}\n".repeat(2), vec![("b", 4, json!("x")), ("c", 5, json!(3))])
+                (
+                    "{\"type\":\"MODIFIED\",\"object\":null}\n".repeat(2),
+                    vec![("b", 4, json!("x")), ("c", 5, json!(3))],
+                )
             } else {
                 return std::future::pending().await;
             };
             for (name, version, is) in objects {
-                let encoded = kontiki_api::object::Encoded::from_value(&object(name, 0, is), version).unwrap();
+                let encoded =
+                    kontiki_api::object::Encoded::from_value(&object(name, 0, is), version)
+                        .unwrap();
                 request.extensions().get::<Handoff>().unwrap().push("", name, &encoded);
             }
             Ok(http::Response::new(Full::new(Bytes::from(body)).map_err(Into::into).boxed_unsync()))
         }
     }
 
-    /// Each list returns one object, `a`, whose value is the number of lists so far. Every watch gets the same fixed response.
+    /// Each list returns one object, `a`, whose value is the number of lists so far. Every watch
+    /// gets the same fixed response.
     struct Stuck {
         lists: AtomicU32,
         watch: (http::StatusCode, &'static str),
@@ -311,15 +357,23 @@ mod tests {
 
     #[async_trait]
     impl Transport for Stuck {
-        async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+        async fn send(
+            &self,
+            request: http::Request<Bytes>,
+        ) -> Result<http::Response<ResponseBody>, Error> {
             let (code, body) = if request.uri().query().unwrap_or_default().contains("watch=true") {
                 (self.watch.0, self.watch.1.to_owned())
             } else {
                 let lists = self.lists.fetch_add(1, Ordering::Relaxed) + 1;
-                let list = json!({"metadata": {"resourceVersion": "1"}, "items": [object("a", lists, json!(lists))]});
+                let list = json!({
+                    "metadata": {"resourceVersion": "1"},
+                    "items": [object("a", lists, json!(lists))],
+                });
                 (http::StatusCode::OK, list.to_string())
             };
-            let mut response = http::Response::new(Full::new(Bytes::from(body)).map_err(Into::into).boxed_unsync());
+            let mut response = http::Response::new(
+                Full::new(Bytes::from(body)).map_err(Into::into).boxed_unsync(),
+            );
             *response.status_mut() = code;
             Ok(response)
         }
@@ -327,9 +381,16 @@ mod tests {
 
     /// Runs a reflector for a minute and returns the number of lists that it made.
     async fn lists_in_a_minute(code: http::StatusCode, body: &'static str) -> u64 {
-        let client = Client::new(Arc::new(Stuck { lists: AtomicU32::new(0), watch: (code, body) }), "test");
+        let client =
+            Client::new(Arc::new(Stuck { lists: AtomicU32::new(0), watch: (code, body) }), "test");
         let cancel = CancellationToken::new();
-        let cache = Reflector::<Value>::start(client, PODS, ReflectorOptions::default(), |_| {}, cancel.clone());
+        let cache = Reflector::<Value>::start(
+            client,
+            PODS,
+            ReflectorOptions::default(),
+            |_| {},
+            cancel.clone(),
+        );
         tokio::time::sleep(Duration::from_secs(60)).await;
         cancel.cancel();
         cache.get("", "a").unwrap()["is"].as_u64().unwrap()

@@ -1,5 +1,5 @@
-//! Decodes an object's metadata without parsing the JSON after it. API servers write the metadata first, so this skips most of a
-//! pod.
+//! Decodes an object's metadata without parsing the JSON after it. API servers write the metadata
+//! first, so this skips most of a pod.
 
 use std::fmt;
 
@@ -12,7 +12,8 @@ use serde::de::{DeserializeOwned, Deserializer as _, Error, IgnoredAny, MapAcces
 pub fn of<T: DeserializeOwned>(object: &[u8]) -> Result<T, serde_json::Error> {
     let mut found = None;
     // Stopping early makes the parser report an unterminated object, which is ignored.
-    let ended = serde_json::Deserializer::from_str(text(object)?).deserialize_map(UpToMetadata(&mut found));
+    let ended =
+        serde_json::Deserializer::from_str(text(object)?).deserialize_map(UpToMetadata(&mut found));
     found.ok_or_else(|| ended.err().unwrap_or_else(|| Error::missing_field("metadata")))
 }
 
@@ -58,14 +59,23 @@ mod tests {
     use super::*;
 
     fn name(object: &str) -> Result<String, String> {
-        of::<BTreeMap<String, String>>(object.as_bytes()).map(|found| found["name"].clone()).map_err(|error| error.to_string())
+        of::<BTreeMap<String, String>>(object.as_bytes())
+            .map(|found| found["name"].clone())
+            .map_err(|error| error.to_string())
     }
 
     #[test]
     fn top_level_metadata_is_found_at_any_position() {
         assert_eq!(name(r#"{"kind":"Pod","metadata":{"name":"a"},"spec":{}}"#).unwrap(), "a");
-        assert_eq!(name(r#"{"spec":{"metadata":{"name":"inner"}}, "metadata": {"name":"a"} }"#).unwrap(), "a");
-        assert!(name(r#"{"spec":{"metadata":{"name":"inner"}}}"#).unwrap_err().contains("missing field `metadata`"));
+        assert_eq!(
+            name(r#"{"spec":{"metadata":{"name":"inner"}}, "metadata": {"name":"a"} }"#).unwrap(),
+            "a"
+        );
+        assert!(
+            name(r#"{"spec":{"metadata":{"name":"inner"}}}"#)
+                .unwrap_err()
+                .contains("missing field `metadata`")
+        );
         assert!(name(r#"{"metadata":{"name":1}}"#).unwrap_err().contains("invalid type"));
         assert!(name(r#"{"metadata":{"name":"a""#).unwrap_err().contains("EOF"));
         assert!(name("[]").unwrap_err().contains("an object"));

@@ -12,7 +12,9 @@ use parking_lot::Mutex;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric},
-    metrics::{MetricType, counter::Counter, family::Family, gauge::ConstGauge, histogram::Histogram},
+    metrics::{
+        MetricType, counter::Counter, family::Family, gauge::ConstGauge, histogram::Histogram,
+    },
     registry::Registry,
 };
 use tokio::time::Instant;
@@ -38,13 +40,23 @@ fn durations() -> Histogram {
 }
 
 static REQUESTS: LazyLock<Family<RequestLabels, Counter>> = LazyLock::new(Family::default);
-static REQUEST_SECONDS: LazyLock<Durations> = LazyLock::new(|| Durations::new_with_constructor(durations));
-static QUEUES: LazyLock<Mutex<BTreeMap<&'static str, Arc<QueueMetrics>>>> = LazyLock::new(Mutex::default);
+static REQUEST_SECONDS: LazyLock<Durations> =
+    LazyLock::new(|| Durations::new_with_constructor(durations));
+static QUEUES: LazyLock<Mutex<BTreeMap<&'static str, Arc<QueueMetrics>>>> =
+    LazyLock::new(Mutex::default);
 
 /// Registers the request and work queue metrics for `/metrics`.
 pub fn register(registry: &mut Registry) {
-    registry.register("rest_client_requests", "Number of requests to the API server by status code", REQUESTS.clone());
-    registry.register("rest_client_request_duration_seconds", "Request latency in seconds", REQUEST_SECONDS.clone());
+    registry.register(
+        "rest_client_requests",
+        "Number of requests to the API server by status code",
+        REQUESTS.clone(),
+    );
+    registry.register(
+        "rest_client_request_duration_seconds",
+        "Request latency in seconds",
+        REQUEST_SECONDS.clone(),
+    );
     registry.register_collector(Box::new(Queues));
 }
 
@@ -55,7 +67,9 @@ pub(crate) fn count_request<T>(method: &Method, result: &Result<T, Error>, took:
         Err(_) => "<error>".to_owned(),
     };
     REQUESTS.get_or_create(&RequestLabels { code, method: method.to_string() }).inc();
-    REQUEST_SECONDS.get_or_create(&VerbLabels { verb: method.to_string() }).observe(took.as_secs_f64());
+    REQUEST_SECONDS
+        .get_or_create(&VerbLabels { verb: method.to_string() })
+        .observe(took.as_secs_f64());
 }
 
 /// Metrics shared by all work queues with the same name.
@@ -135,12 +149,22 @@ impl Collector for Queues {
         type Part = fn(&QueueMetrics) -> &dyn EncodeMetric;
         let parts: [(&str, &str, Part); 4] = [
             ("workqueue_adds", "Number of keys added to the work queue", |tally| &tally.adds),
-            ("workqueue_retries", "Number of keys requeued after a failure", |tally| &tally.retries),
-            ("workqueue_queue_duration_seconds", "Seconds a key waits in the work queue", |tally| &tally.waits),
-            ("workqueue_work_duration_seconds", "Seconds spent processing a key", |tally| &tally.work),
+            ("workqueue_retries", "Number of keys requeued after a failure", |tally| {
+                &tally.retries
+            }),
+            (
+                "workqueue_queue_duration_seconds",
+                "Seconds a key waits in the work queue",
+                |tally| &tally.waits,
+            ),
+            ("workqueue_work_duration_seconds", "Seconds spent processing a key", |tally| {
+                &tally.work
+            }),
         ];
         for (name, help, part) in parts {
-            let Some(kind) = queues.values().next().map(|tally| part(tally).metric_type()) else { return Ok(()) };
+            let Some(kind) = queues.values().next().map(|tally| part(tally).metric_type()) else {
+                return Ok(());
+            };
             let mut family = encoder.encode_descriptor(name, help, None, kind)?;
             for (queue, tally) in &queues {
                 part(tally).encode(family.encode_family(&[("name", *queue)])?)?;
@@ -149,17 +173,24 @@ impl Collector for Queues {
         type Figure = fn(&QueueGauges) -> f64;
         let metrics: [(&str, &str, Figure); 3] = [
             ("workqueue_depth", "Current depth of the work queue", |now| now.depth as f64),
-            ("workqueue_unfinished_work_seconds", "Seconds of work in progress, summed over all workers", |now| {
-                now.began.iter().map(|began| began.elapsed().as_secs_f64()).sum()
-            }),
-            ("workqueue_longest_running_processor_seconds", "Seconds the longest running worker has spent on its key", |now| {
-                now.began.iter().map(|began| began.elapsed().as_secs_f64()).fold(0.0, f64::max)
-            }),
+            (
+                "workqueue_unfinished_work_seconds",
+                "Seconds of work in progress, summed over all workers",
+                |now| now.began.iter().map(|began| began.elapsed().as_secs_f64()).sum(),
+            ),
+            (
+                "workqueue_longest_running_processor_seconds",
+                "Seconds the longest running worker has spent on its key",
+                |now| {
+                    now.began.iter().map(|began| began.elapsed().as_secs_f64()).fold(0.0, f64::max)
+                },
+            ),
         ];
         for (name, help, figure) in metrics {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for (queue, tally) in &queues {
-                ConstGauge::new(figure(&tally.now.lock())).encode(family.encode_family(&[("name", *queue)])?)?;
+                ConstGauge::new(figure(&tally.now.lock()))
+                    .encode(family.encode_family(&[("name", *queue)])?)?;
             }
         }
         Ok(())

@@ -16,7 +16,8 @@ pub struct ListParams {
     pub limit: u32,
     /// The continue token from the previous page.
     pub continue_token: String,
-    /// Empty for the latest state, `0` for any cached state, otherwise the oldest acceptable version.
+    /// Empty for the latest state, `0` for any cached state, otherwise the oldest acceptable
+    /// version.
     pub resource_version: String,
 }
 
@@ -159,7 +160,8 @@ mod tests {
 
     #[test]
     fn query_escapes_values_and_omits_empty_parameters() {
-        let params = ListParams { label_selector: "app in (a,b)".into(), limit: 5, ..ListParams::default() };
+        let params =
+            ListParams { label_selector: "app in (a,b)".into(), limit: 5, ..ListParams::default() };
         assert_eq!(params.query(), "labelSelector=app%20in%20%28a%2Cb%29&limit=5");
         assert_eq!(ListParams::default().query(), "");
     }

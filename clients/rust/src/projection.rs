@@ -1,4 +1,5 @@
-//! Builds projections from the sections of the watch cache's objects, for informers in the server's process. Not a stable API.
+//! Builds projections from the sections of the watch cache's objects, for informers in the server's
+//! process. Not a stable API.
 
 use std::{
     collections::{BTreeMap, btree_map},
@@ -27,7 +28,9 @@ pub struct Update<'a, T> {
 impl<T> Update<'_, T> {
     /// The previous projection, if this section has not changed.
     pub fn unchanged(&self, name: SectionName) -> Option<&T> {
-        self.previous.filter(|(previous, _)| self.object.shares(previous, name)).map(|(_, projection)| projection)
+        self.previous
+            .filter(|(previous, _)| self.object.shares(previous, name))
+            .map(|(_, projection)| projection)
     }
 
     /// Deserializes one section.
@@ -46,8 +49,13 @@ impl<T> Update<'_, T> {
         self.decode::<Spec>(SectionName::Spec).map(|spec| spec.node_name)
     }
 
-    /// Exchanges `value` for the first of its type that any replica passed. It must depend only on the section's template.
-    pub fn share<V: Clone + Send + Sync + 'static>(&self, name: SectionName, value: V) -> Option<V> {
+    /// Exchanges `value` for the first of its type that any replica passed. It must depend only on
+    /// the section's template.
+    pub fn share<V: Clone + Send + Sync + 'static>(
+        &self,
+        name: SectionName,
+        value: V,
+    ) -> Option<V> {
         Some(Arc::unwrap_or_clone(self.object.section(name)?.view(|_| value)))
     }
 }

@@ -1,7 +1,8 @@
-//! A work queue like client-go's: a key is queued at most once, is never processed by two workers at the same time, and is
-//! requeued with a backoff after a failure.
+//! A work queue like client-go's: a key is queued at most once, is never processed by two workers
+//! at the same time, and is requeued with a backoff after a failure.
 //!
-//! Its size is bounded by the number of distinct keys: adding a key that is already queued has no effect.
+//! Its size is bounded by the number of distinct keys: adding a key that is already queued has no
+//! effect.
 
 use std::{
     cmp::Reverse,
@@ -20,7 +21,8 @@ use crate::metrics::QueueMetrics;
 const RETRY_MIN: Duration = Duration::from_millis(5);
 /// Maximum backoff. An extra retry is harmless for a level-triggered reconciler.
 const RETRY_MAX: Duration = Duration::from_secs(60);
-/// Cap on any delay: times taken from objects can overflow `Instant`. A reconciler that runs early requeues for the remainder.
+/// Cap on any delay: times taken from objects can overflow `Instant`. A reconciler that runs early
+/// requeues for the remainder.
 const DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A deduplicating queue of keys, with delayed and rate-limited adds.
@@ -41,7 +43,8 @@ pub struct WorkQueue<K> {
 
 struct State<K> {
     ready: VecDeque<K>,
-    /// Keys that need processing, with the time they were added. Each is in `ready`, or was added again while being processed.
+    /// Keys that need processing, with the time they were added. Each is in `ready`, or was added
+    /// again while being processed.
     dirty: HashMap<K, Instant>,
     /// Keys being processed, with their start times.
     processing: HashMap<K, Instant>,
@@ -248,7 +251,9 @@ mod tests {
         crate::metrics::register(&mut registry);
         let page = || {
             let mut text = String::new();
-            prometheus_client::encoding::text::encode(&mut text, &registry).map(|()| text).unwrap_or_default()
+            prometheus_client::encoding::text::encode(&mut text, &registry)
+                .map(|()| text)
+                .unwrap_or_default()
         };
         let has = |name: &str, value: &str| {
             let line = format!("workqueue_{name}{{name=\"measured\"}} {value}");

@@ -1,7 +1,7 @@
 //! The reflector: a local cache of a collection, kept up to date by list and watch.
 //!
-//! The cache holds projections: `T` decodes only the fields that its consumer needs. Change callbacks run in order, after the
-//! cache has been updated, and must not block.
+//! The cache holds projections: `T` decodes only the fields that its consumer needs. Change
+//! callbacks run in order, after the cache has been updated, and must not block.
 
 mod checkpoint;
 
@@ -88,13 +88,18 @@ pub struct ReflectorOptions {
 pub struct Reflector<T> {
     cache: Arc<RwLock<Cache<T>>>,
     synced: watch::Receiver<bool>,
-    /// Whether a list from a server has completed. Unlike `synced`, it is not set by restoring a checkpoint.
+    /// Whether a list from a server has completed. Unlike `synced`, it is not set by restoring a
+    /// checkpoint.
     listed: watch::Receiver<bool>,
 }
 
 impl<T> Clone for Reflector<T> {
     fn clone(&self) -> Self {
-        Self { cache: Arc::clone(&self.cache), synced: self.synced.clone(), listed: self.listed.clone() }
+        Self {
+            cache: Arc::clone(&self.cache),
+            synced: self.synced.clone(),
+            listed: self.listed.clone(),
+        }
     }
 }
 
@@ -118,13 +123,23 @@ struct Cache<T> {
 
 impl<T> Cache<T> {
     fn new(index: Index<T>) -> Self {
-        Self { objects: BTreeMap::new(), index, project: |_| None, by_index_key: HashMap::new(), is_watching: false }
+        Self {
+            objects: BTreeMap::new(),
+            index,
+            project: |_| None,
+            by_index_key: HashMap::new(),
+            is_watching: false,
+        }
     }
 
-    /// Inserts an entry, or removes it if `entry` is `None`, and updates the index. Returns the previous object.
+    /// Inserts an entry, or removes it if `entry` is `None`, and updates the index. Returns the
+    /// previous object.
     fn replace(&mut self, key: &ObjectKey, entry: Option<Entry<T>>) -> Option<Arc<T>> {
         let fresh = entry.as_ref().map(|entry| (self.index)(&entry.object)).unwrap_or_default();
-        let shared = self.objects.get_key_value(key).map_or_else(|| Arc::new(key.clone()), |(known, _)| Arc::clone(known));
+        let shared = self
+            .objects
+            .get_key_value(key)
+            .map_or_else(|| Arc::new(key.clone()), |(known, _)| Arc::clone(known));
         let old = match entry {
             Some(entry) => self.objects.insert(Arc::clone(&shared), entry),
             None => self.objects.remove(key),
@@ -168,7 +183,11 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Prepared<T> {
     }
 
     /// Starts the list-and-watch task, which runs until `cancel` is cancelled.
-    pub fn start(self, on_change: impl Fn(&Change<T>) + Send + Sync + 'static, cancel: CancellationToken) {
+    pub fn start(
+        self,
+        on_change: impl Fn(&Change<T>) + Send + Sync + 'static,
+        cancel: CancellationToken,
+    ) {
         let Self { client, key, options, cache, synced } = self;
         let writer = CacheWriter { cache, on_change: Box::new(on_change), synced, listed: None };
         list_watch::start(client, key, options, writer, cancel);
@@ -189,9 +208,15 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
         reflector
     }
 
-    /// Returns an empty cache with the secondary index `index`, and the handle that starts filling it.
+    /// Returns an empty cache with the secondary index `index`, and the handle that starts filling
+    /// it.
     #[must_use]
-    pub fn prepare(client: Client, key: ResourceKey, options: ReflectorOptions, index: Index<T>) -> (Self, Prepared<T>) {
+    pub fn prepare(
+        client: Client,
+        key: ResourceKey,
+        options: ReflectorOptions,
+        index: Index<T>,
+    ) -> (Self, Prepared<T>) {
         let state = Arc::new(RwLock::new(Cache::new(index)));
         let (sender, synced) = watch::channel(false);
         let prepared = Prepared { client, key, options, cache: Arc::clone(&state), synced: sender };
@@ -203,9 +228,20 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     pub fn fixed(objects: impl IntoIterator<Item = (ObjectKey, T)>) -> Self {
         let mut state = Cache { is_watching: true, ..Cache::new(|_| Vec::new()) };
         for (key, object) in objects {
-            state.replace(&key, Some(Entry { object: Arc::new(object), resource_version: String::new(), source: None }));
+            state.replace(
+                &key,
+                Some(Entry {
+                    object: Arc::new(object),
+                    resource_version: String::new(),
+                    source: None,
+                }),
+            );
         }
-        Self { cache: Arc::new(RwLock::new(state)), synced: watch::channel(true).1, listed: watch::channel(true).1 }
+        Self {
+            cache: Arc::new(RwLock::new(state)),
+            synced: watch::channel(true).1,
+            listed: watch::channel(true).1,
+        }
     }
 
     /// Looks up an object in the cache.
@@ -229,7 +265,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     pub fn indexed(&self, word: &str) -> Vec<Arc<T>> {
         let state = self.cache.read();
         let keys = state.by_index_key.get(word).into_iter().flatten();
-        keys.filter_map(|key| state.objects.get(key)).map(|entry| Arc::clone(&entry.object)).collect()
+        keys.filter_map(|key| state.objects.get(key))
+            .map(|entry| Arc::clone(&entry.object))
+            .collect()
     }
 
     /// The number of objects with the index key `word`.
@@ -253,10 +291,16 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
     /// All objects with their keys, in order.
     #[must_use]
     pub fn entries(&self) -> Vec<(ObjectKey, Arc<T>)> {
-        self.cache.read().objects.iter().map(|(key, entry)| (ObjectKey::clone(key), Arc::clone(&entry.object))).collect()
+        self.cache
+            .read()
+            .objects
+            .iter()
+            .map(|(key, entry)| (ObjectKey::clone(key), Arc::clone(&entry.object)))
+            .collect()
     }
 
-    /// Waits until the cache holds the first list. Returns immediately if the reflector has stopped.
+    /// Waits until the cache holds the first list. Returns immediately if the reflector has
+    /// stopped.
     pub async fn synced(&self) {
         let mut synced = self.synced.clone();
         let _ = synced.wait_for(|synced| *synced).await;
@@ -268,7 +312,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Reflector<T> {
         *self.synced.borrow()
     }
 
-    /// Whether the latest watch was established and has not failed or expired. Otherwise the cache may be arbitrarily stale.
+    /// Whether the latest watch was established and has not failed or expired. Otherwise the cache
+    /// may be arbitrarily stale.
     #[doc(hidden)]
     #[must_use]
     pub fn is_watching(&self) -> bool {
@@ -297,13 +342,22 @@ impl<T> CacheWriter<T> {
         source: Option<Box<Encoded>>,
     ) -> Result<String, serde_json::Error> {
         if let (Err(_), Some(listed)) = (&decoded, &mut self.listed)
-            && let Some(Entry { object, resource_version, .. }) = self.cache.read().objects.get(&key)
+            && let Some(Entry { object, resource_version, .. }) =
+                self.cache.read().objects.get(&key)
         {
             // The object is undecodable but still exists, so keep its cached state.
-            let kept = Entry { object: Arc::clone(object), resource_version: resource_version.clone(), source: None };
+            let kept = Entry {
+                object: Arc::clone(object),
+                resource_version: resource_version.clone(),
+                source: None,
+            };
             listed.insert(key.clone(), kept);
         }
-        let entry = Entry { object: Arc::new(decoded?), resource_version: resource_version.clone(), source };
+        let entry = Entry {
+            object: Arc::new(decoded?),
+            resource_version: resource_version.clone(),
+            source,
+        };
         match &mut self.listed {
             Some(listed) => drop(listed.insert(key, entry)),
             None => self.apply(key, Some(entry)),
@@ -336,11 +390,15 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
         let object = &shared.encoded;
         let projected = {
             let cache = self.cache.read();
-            let previous = cache.objects.get(&key).and_then(|entry| Some((entry.source.as_deref()?, &*entry.object)));
+            let previous = cache
+                .objects
+                .get(&key)
+                .and_then(|entry| Some((entry.source.as_deref()?, &*entry.object)));
             (cache.project)(&Update { object, previous })
         };
         let source = projected.is_some().then(|| Box::new(object.clone()));
-        let decoded = projected.map_or_else(|| metadata::text(&object.bytes()).and_then(serde_json::from_str), Ok);
+        let decoded = projected
+            .map_or_else(|| metadata::text(&object.bytes()).and_then(serde_json::from_str), Ok);
         self.store(key, object.resource_version().to_string(), decoded, source)
     }
 
@@ -350,10 +408,11 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
         Ok(resource_version)
     }
 
-    /// Applies a complete list: deletes cached objects that are not in the list, and stores objects that are new or have a
-    /// different resource version.
+    /// Applies a complete list: deletes cached objects that are not in the list, and stores objects
+    /// that are new or have a different resource version.
     ///
-    /// New objects come last, so that a reader who sees a replacement also sees the deletion timestamp of what it replaces.
+    /// New objects come last, so that a reader who sees a replacement also sees the deletion
+    /// timestamp of what it replaces.
     fn end_list(&mut self) {
         let listed = self.listed.take().unwrap_or_default();
         let known: Vec<_> = self.cache.read().objects.keys().cloned().collect();
@@ -365,7 +424,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Sink for CacheWriter<T> {
         let (cached, added): (Vec<_>, Vec<_>) =
             listed.into_iter().partition(|(key, _)| self.cache.read().objects.contains_key(key));
         for (key, entry) in cached.into_iter().chain(added) {
-            let unchanged = self.cache.read().objects.get(&key).is_some_and(|old| old.resource_version == entry.resource_version);
+            let unchanged = self
+                .cache
+                .read()
+                .objects
+                .get(&key)
+                .is_some_and(|old| old.resource_version == entry.resource_version);
             if !unchanged {
                 self.apply(key, Some(entry));
             }
@@ -384,16 +448,25 @@ mod tests {
 
     #[test]
     fn objects_are_found_by_namespace_and_index_key() {
-        let mut state = Cache::new(|value: &u32| vec![if value.is_multiple_of(2) { "even" } else { "odd" }.to_owned()]);
-        let entry = |value: u32| Some(Entry { object: Arc::new(value), resource_version: String::new(), source: None });
-        for (namespace, name, value) in [("a", "x", 1), ("b", "x", 2), ("b", "y", 3), ("c", "x", 4)] {
+        let mut state = Cache::new(|value: &u32| {
+            vec![if value.is_multiple_of(2) { "even" } else { "odd" }.to_owned()]
+        });
+        let entry = |value: u32| {
+            Some(Entry { object: Arc::new(value), resource_version: String::new(), source: None })
+        };
+        for (namespace, name, value) in [("a", "x", 1), ("b", "x", 2), ("b", "y", 3), ("c", "x", 4)]
+        {
             state.replace(&ObjectKey::new(namespace, name), entry(value));
         }
         state.replace(&ObjectKey::new("c", "x"), entry(5));
         state.replace(&ObjectKey::new("a", "x"), None);
-        let reflector =
-            Reflector { cache: Arc::new(RwLock::new(state)), synced: watch::channel(true).1, listed: watch::channel(true).1 };
-        let values = |found: Vec<Arc<u32>>| found.into_iter().map(|value| *value).collect::<Vec<_>>();
+        let reflector = Reflector {
+            cache: Arc::new(RwLock::new(state)),
+            synced: watch::channel(true).1,
+            listed: watch::channel(true).1,
+        };
+        let values =
+            |found: Vec<Arc<u32>>| found.into_iter().map(|value| *value).collect::<Vec<_>>();
         assert_eq!(values(reflector.in_namespace("b")), [2, 3]);
         assert_eq!(values(reflector.indexed("odd")), [3, 5]);
         assert_eq!(values(reflector.indexed("even")), [2]);
@@ -405,13 +478,21 @@ mod tests {
         let (synced, ready) = watch::channel(false);
         let hear = Arc::clone(&received);
         let on_change: OnChange<serde_json::Value> = Box::new(move |change| {
-            let state =
-                |object: &Option<Arc<serde_json::Value>>| object.as_ref().map_or(String::new(), |it| it["is"].to_string());
-            hear.lock().push(format!("{}:{}>{}", change.key, state(&change.old), state(&change.new)));
+            let state = |object: &Option<Arc<serde_json::Value>>| {
+                object.as_ref().map_or(String::new(), |it| it["is"].to_string())
+            };
+            hear.lock().push(format!(
+                "{}:{}>{}",
+                change.key,
+                state(&change.old),
+                state(&change.new)
+            ));
         });
         let mut writer = CacheWriter { cache, on_change, synced, listed: None };
         let object = |name: &str, version: &str, is: u8| {
-            serde_json::json!({"metadata": {"name": name, "resourceVersion": version}, "is": is}).to_string().into_bytes()
+            serde_json::json!({"metadata": {"name": name, "resourceVersion": version}, "is": is})
+                .to_string()
+                .into_bytes()
         };
         writer.begin_list();
         writer.put(&object("lost", "1", 0)).unwrap();

@@ -1,4 +1,5 @@
-//! The request retry loop and the backoff that the REST and gRPC clients share. Each client classifies its own errors.
+//! The request retry loop and the backoff that the REST and gRPC clients share. Each client
+//! classifies its own errors.
 
 use std::time::Duration;
 
@@ -8,8 +9,8 @@ use tokio::time::Instant;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// Repeats `attempt` until it succeeds or the next attempt would start too late. `delay` gets the error and the number of retries
-/// so far, and returns `None` if the error is final.
+/// Repeats `attempt` until it succeeds or the next attempt would start too late. `delay` gets the
+/// error and the number of retries so far, and returns `None` if the error is final.
 pub(crate) async fn until<T, E, F: Future<Output = Result<T, E>>>(
     deadline: Instant,
     attempt: impl Fn() -> F,
@@ -26,7 +27,8 @@ pub(crate) async fn until<T, E, F: Future<Output = Result<T, E>>>(
     }
 }
 
-/// The retry delay of a 429 response, if it has one. Such a request was not processed, so even a write can be retried.
+/// The retry delay of a 429 response, if it has one. Such a request was not processed, so even a
+/// write can be retried.
 pub(crate) fn retry_after(status: &Status) -> Option<Duration> {
     let seconds = status.details.as_ref()?.retry_after_seconds;
     (status.code == 429 && seconds > 0).then(|| Duration::from_secs(seconds.into()))

@@ -1,7 +1,7 @@
 //! Failover between equivalent API servers: which one gets a request, and when to move to the next.
 //!
-//! The caller supplies the request and a function that sends it to an address. Invariant: a server that does not respond, or
-//! responds with 5xx or 429, is tried again only after all the others.
+//! The caller supplies the request and a function that sends it to an address. Invariant: a server
+//! that does not respond, or responds with 5xx or 429, is tried again only after all the others.
 
 use std::{
     future::Future,
@@ -20,7 +20,8 @@ use crate::error::Error;
 
 /// Timeout for the response headers.
 const HEAD_DEADLINE: Duration = Duration::from_secs(35);
-/// After this long without a response, new requests go to the next server. The slow request itself keeps waiting.
+/// After this long without a response, new requests go to the next server. The slow request itself
+/// keeps waiting.
 const FAILOVER_AFTER: Duration = Duration::from_secs(5);
 
 /// The API server addresses, and the index of the current server.
@@ -41,8 +42,11 @@ impl Servers {
     /// Parses a non-empty list of `https://HOST:PORT` URLs.
     pub fn parse(addresses: &[String]) -> Result<Self, Error> {
         let parse = |address: &String| {
-            let parsed = address.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("https"));
-            parsed.ok_or_else(|| Error::Configuration(format!("server {address:?}: expected https://HOST:PORT")))
+            let parsed =
+                address.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("https"));
+            parsed.ok_or_else(|| {
+                Error::Configuration(format!("server {address:?}: expected https://HOST:PORT"))
+            })
         };
         let addresses = addresses.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         if addresses.is_empty() {
@@ -57,24 +61,34 @@ impl Servers {
         let new = other.addresses.into_inner();
         if *addresses != new {
             let current = &addresses[self.current.load(Ordering::Relaxed) % addresses.len()];
-            self.current.store(new.iter().position(|address| address == current).unwrap_or(0), Ordering::Relaxed);
+            self.current.store(
+                new.iter().position(|address| address == current).unwrap_or(0),
+                Ordering::Relaxed,
+            );
             *addresses = new;
         }
     }
 
-    /// Advances to the first server whose host is not dead. Returns true if there is at least one dead and one live server.
+    /// Advances to the first server whose host is not dead. Returns true if there is at least one
+    /// dead and one live server.
     pub fn skip(&self, is_dead: impl Fn(&str) -> bool) -> bool {
         let addresses = self.addresses.read();
         let current = self.current.load(Ordering::Relaxed);
         let is_dead = |server: &Uri| server.host().is_some_and(&is_dead);
-        let next = (current..current + addresses.len()).find(|server| !is_dead(&addresses[server % addresses.len()]));
+        let next = (current..current + addresses.len())
+            .find(|server| !is_dead(&addresses[server % addresses.len()]));
         self.current.store(next.unwrap_or(current), Ordering::Relaxed);
         next.is_some() && addresses.iter().any(is_dead)
     }
 
-    /// Tries the servers in turn until one responds. A write that a server may have received is never resent. A read also fails
-    /// over on 503, which a server returns while it has no quorum.
-    pub async fn ask<B, F>(&self, head: &Parts, body: &Bytes, send: impl Fn(Request<Bytes>) -> F) -> Result<Response<B>, Error>
+    /// Tries the servers in turn until one responds. A write that a server may have received is
+    /// never resent. A read also fails over on 503, which a server returns while it has no quorum.
+    pub async fn ask<B, F>(
+        &self,
+        head: &Parts,
+        body: &Bytes,
+        send: impl Fn(Request<Bytes>) -> F,
+    ) -> Result<Response<B>, Error>
     where
         F: Future<Output = Result<Response<B>, Unanswered>>,
     {
@@ -86,7 +100,9 @@ impl Servers {
         loop {
             let attempt = match with_path(&addresses[server % addresses.len()], &head.uri) {
                 Ok(uri) => attempt(head, uri, body),
-                Err(error) => return Err(Error::Transport { method, path, message: error.to_string() }),
+                Err(error) => {
+                    return Err(Error::Transport { method, path, message: error.to_string() });
+                }
             };
             let Some(answer) = self.wait(server, send(attempt)).await else {
                 return Err(Error::Timeout { method, path, deadline: HEAD_DEADLINE });
@@ -95,7 +111,10 @@ impl Servers {
                 Ok(response) if !is_unavailable(response.status()) => return Ok(response),
                 Ok(response) => {
                     self.advance_past(server);
-                    if server == last || !head.method.is_safe() || response.status() != StatusCode::SERVICE_UNAVAILABLE {
+                    if server == last
+                        || !head.method.is_safe()
+                        || response.status() != StatusCode::SERVICE_UNAVAILABLE
+                    {
                         return Ok(response);
                     }
                 }
@@ -121,13 +140,15 @@ impl Servers {
 
     /// Makes the next server current, unless a concurrent request has already done so.
     fn advance_past(&self, server: usize) {
-        let _ = self.current.compare_exchange(server, server + 1, Ordering::Relaxed, Ordering::Relaxed);
+        let _ =
+            self.current.compare_exchange(server, server + 1, Ordering::Relaxed, Ordering::Relaxed);
     }
 }
 
 fn with_path(server: &Uri, path: &Uri) -> Result<Uri, http::Error> {
     let mut parts = server.clone().into_parts();
-    parts.path_and_query = Some(path.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/")));
+    parts.path_and_query =
+        Some(path.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/")));
     Uri::from_parts(parts).map_err(http::Error::from)
 }
 
@@ -151,16 +172,23 @@ mod tests {
 
     use super::*;
 
-    /// Sends a request to fake servers whose host names select their behaviour. Returns the status code.
+    /// Sends a request to fake servers whose host names select their behaviour. Returns the status
+    /// code.
     async fn ask(servers: &Servers, method: Method) -> Result<u16, Error> {
-        let (head, body) =
-            Request::builder().method(method).uri("/api/v1/nodes?limit=1").body(Bytes::new()).unwrap().into_parts();
+        let (head, body) = Request::builder()
+            .method(method)
+            .uri("/api/v1/nodes?limit=1")
+            .body(Bytes::new())
+            .unwrap()
+            .into_parts();
         let send = |request: Request<Bytes>| async move {
             assert_eq!(request.uri().path_and_query().unwrap(), "/api/v1/nodes?limit=1");
             let status = match request.uri().host().unwrap() {
                 "silent" => return std::future::pending().await,
                 "broken" => return Err(Unanswered { was_sent: true, message: "reset".to_owned() }),
-                "gone" => return Err(Unanswered { was_sent: false, message: "refused".to_owned() }),
+                "gone" => {
+                    return Err(Unanswered { was_sent: false, message: "refused".to_owned() });
+                }
                 "lost" => StatusCode::SERVICE_UNAVAILABLE,
                 _ => StatusCode::OK,
             };
@@ -172,13 +200,17 @@ mod tests {
     }
 
     fn servers(names: &[&str]) -> Servers {
-        Servers::parse(&names.iter().map(|name| format!("https://{name}:6443")).collect::<Vec<_>>()).unwrap()
+        Servers::parse(&names.iter().map(|name| format!("https://{name}:6443")).collect::<Vec<_>>())
+            .unwrap()
     }
 
     #[test]
     fn invalid_server_urls_are_rejected() {
         for address in ["10.0.0.1:6443", "http://10.0.0.1:6443", "https://", "/", ""] {
-            let refused = Servers::parse(&[address.to_owned()]).err().map(|error| error.to_string()).unwrap_or_default();
+            let refused = Servers::parse(&[address.to_owned()])
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default();
             assert!(refused.contains("https://HOST:PORT"), "{address:?}: {refused}");
         }
     }
@@ -186,24 +218,42 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unresponsive_server_is_skipped_after_caller_times_out() {
         let servers = servers(&["silent", "well"]);
-        let given_up = tokio::time::timeout(Duration::from_secs(30), ask(&servers, Method::GET)).await;
+        let given_up =
+            tokio::time::timeout(Duration::from_secs(30), ask(&servers, Method::GET)).await;
         assert!(given_up.is_err());
         assert_eq!(ask(&servers, Method::POST).await.unwrap(), 200);
     }
 
     #[tokio::test]
     async fn status_503_triggers_failover() {
-        assert_eq!(ask(&servers(&["lost", "well"]), Method::GET).await.unwrap(), 200, "a read is retried on the next server");
+        assert_eq!(
+            ask(&servers(&["lost", "well"]), Method::GET).await.unwrap(),
+            200,
+            "a read is retried on the next server"
+        );
         let servers = servers(&["lost", "well"]);
-        assert_eq!(ask(&servers, Method::PATCH).await.unwrap(), 503, "a write returns the 503 without a retry");
+        assert_eq!(
+            ask(&servers, Method::PATCH).await.unwrap(),
+            503,
+            "a write returns the 503 without a retry"
+        );
         assert_eq!(ask(&servers, Method::PATCH).await.unwrap(), 200);
     }
 
     #[tokio::test]
     async fn write_that_may_have_been_received_is_not_resent() {
         assert_eq!(ask(&servers(&["gone", "well"]), Method::POST).await.unwrap(), 200);
-        assert!(ask(&servers(&["broken", "well"]), Method::POST).await.unwrap_err().to_string().contains("reset"));
-        assert_eq!(ask(&servers(&["broken", "lost", "gone", "well"]), Method::GET).await.unwrap(), 200);
+        assert!(
+            ask(&servers(&["broken", "well"]), Method::POST)
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("reset")
+        );
+        assert_eq!(
+            ask(&servers(&["broken", "lost", "gone", "well"]), Method::GET).await.unwrap(),
+            200
+        );
         assert_eq!(ask(&servers(&["lost", "lost"]), Method::GET).await.unwrap(), 503);
     }
 }

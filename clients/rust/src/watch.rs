@@ -29,7 +29,11 @@ impl WatchParams {
     #[must_use]
     pub fn query(&self) -> String {
         let mut query = "watch=true&allowWatchBookmarks=true".to_owned();
-        let timeout = if self.timeout_seconds == 0 { String::new() } else { self.timeout_seconds.to_string() };
+        let timeout = if self.timeout_seconds == 0 {
+            String::new()
+        } else {
+            self.timeout_seconds.to_string()
+        };
         for (name, value) in [
             ("labelSelector", &self.label_selector),
             ("fieldSelector", &self.field_selector),
@@ -63,12 +67,13 @@ struct Frame<'a> {
     object: &'a RawValue,
 }
 
-/// Fast path that splits an event in the API server's exact formatting into type and object. The object is validated later, when
-/// it is decoded. Returns `None` for any other formatting.
+/// Fast path that splits an event in the API server's exact formatting into type and object. The
+/// object is validated later, when it is decoded. Returns `None` for any other formatting.
 fn split_event(line: &[u8]) -> Option<(&str, &[u8])> {
     let rest = line.strip_prefix(br#"{"type":""#)?;
     let end = rest.iter().position(|byte| *byte == b'"')?;
-    let object = rest[end..].strip_prefix(br#"","object":"#)?.trim_ascii_end().strip_suffix(b"}")?;
+    let object =
+        rest[end..].strip_prefix(br#"","object":"#)?.trim_ascii_end().strip_suffix(b"}")?;
     Some((std::str::from_utf8(&rest[..end]).ok()?, object))
 }
 
@@ -85,8 +90,8 @@ impl WatchStream {
         Self { path, body, buffer: BytesMut::new(), scanned: 0 }
     }
 
-    /// The next event; `None` once the server has ended the watch. An `ERROR` event is an error. Cancellation-safe: received
-    /// bytes stay buffered.
+    /// The next event; `None` once the server has ended the watch. An `ERROR` event is an error.
+    /// Cancellation-safe: received bytes stay buffered.
     pub async fn next(&mut self) -> Result<Option<WatchEvent>, Error> {
         loop {
             if let Some(end) = memchr::memchr(b'\n', &self.buffer[self.scanned..]) {
@@ -121,7 +126,8 @@ impl WatchStream {
         let (type_, object) = match split_event(line) {
             Some(parts) => parts,
             None => {
-                let frame: Frame<'_> = serde_json::from_slice(line).map_err(|error| self.broken(&error.to_string()))?;
+                let frame: Frame<'_> = serde_json::from_slice(line)
+                    .map_err(|error| self.broken(&error.to_string()))?;
                 (frame.type_, frame.object.get().as_bytes())
             }
         };
@@ -132,7 +138,8 @@ impl WatchStream {
             "DELETED" => Ok(WatchEvent::Deleted(object)),
             "BOOKMARK" => Ok(WatchEvent::Bookmark(object)),
             "ERROR" => {
-                let status: Status = serde_json::from_slice(&object).map_err(|error| self.broken(&error.to_string()))?;
+                let status: Status = serde_json::from_slice(&object)
+                    .map_err(|error| self.broken(&error.to_string()))?;
                 Err(Error::Status(Box::new(status)))
             }
             other => Err(self.broken(&format!("unknown event type {other:?}"))),
@@ -152,28 +159,42 @@ mod tests {
     use hyper::body::Frame;
 
     fn stream(parts: &'static [&'static str]) -> WatchStream {
-        let frames = futures::stream::iter(parts.iter().map(|part| Ok(Frame::data(Bytes::from_static(part.as_bytes())))));
+        let frames = futures::stream::iter(
+            parts.iter().map(|part| Ok(Frame::data(Bytes::from_static(part.as_bytes())))),
+        );
         WatchStream::new("/x".into(), StreamBody::new(frames).boxed_unsync())
     }
 
     #[tokio::test]
     async fn events_are_parsed_across_chunk_boundaries() {
-        let mut watch =
-            stream(&["{\"type\":\"ADD", "ED\",\"object\":{\"a\":1}}\n{ \"type\": \"BOOKMARK\", \"object\": {}}", "\n"]);
-        assert_eq!(watch.next().await.unwrap(), Some(WatchEvent::Added(Bytes::from_static(b"{\"a\":1}"))));
-        assert_eq!(watch.next().await.unwrap(), Some(WatchEvent::Bookmark(Bytes::from_static(b"{}"))));
+        let mut watch = stream(&[
+            "{\"type\":\"ADD",
+            "ED\",\"object\":{\"a\":1}}\n{ \"type\": \"BOOKMARK\", \"object\": {}}",
+            "\n",
+        ]);
+        assert_eq!(
+            watch.next().await.unwrap(),
+            Some(WatchEvent::Added(Bytes::from_static(b"{\"a\":1}")))
+        );
+        assert_eq!(
+            watch.next().await.unwrap(),
+            Some(WatchEvent::Bookmark(Bytes::from_static(b"{}")))
+        );
         assert_eq!(watch.next().await.unwrap(), None);
     }
 
     #[tokio::test]
     async fn watch_error_event_is_returned_as_status_error() {
-        let mut watch = stream(&["{\"type\":\"ERROR\",\"object\":{\"kind\":\"Status\",\"code\":410,\"reason\":\"Expired\"}}\n"]);
+        let mut watch = stream(&["{\"type\":\"ERROR\",\"object\":{\"kind\":\"Status\",\
+                                  \"code\":410,\"reason\":\"Expired\"}}\n"]);
         assert!(watch.next().await.unwrap_err().is_gone());
     }
 
     #[tokio::test]
     async fn broken_connection_is_a_transport_error_not_a_decode_error() {
-        let frames = futures::stream::iter([Err::<Frame<Bytes>, crate::transport::BodyError>("reset".into())]);
+        let frames = futures::stream::iter([Err::<Frame<Bytes>, crate::transport::BodyError>(
+            "reset".into(),
+        )]);
         let mut watch = WatchStream::new("/x".into(), StreamBody::new(frames).boxed_unsync());
         assert!(matches!(watch.next().await, Err(Error::Transport { .. })));
     }

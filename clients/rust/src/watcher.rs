@@ -1,4 +1,5 @@
-//! The state machine of every REST and gRPC watch: list, watch, resume, and list again, with backoff.
+//! The state machine of every REST and gRPC watch: list, watch, resume, and list again, with
+//! backoff.
 
 use std::{ops::Range, time::Duration};
 
@@ -29,11 +30,14 @@ pub(crate) trait Source {
 
     fn open(&mut self) -> impl Future<Output = Result<Self::Stream, Self::Error>> + Send;
     /// Returns `None` when the server has ended the stream.
-    fn next(&mut self, stream: &mut Self::Stream) -> impl Future<Output = Result<Option<Self::Item>, Self::Error>> + Send;
+    fn next(
+        &mut self,
+        stream: &mut Self::Stream,
+    ) -> impl Future<Output = Result<Option<Self::Item>, Self::Error>> + Send;
     fn recovery(&self, error: &Self::Error) -> Recovery;
 
-    /// Whether a stream that has ended resets the backoff. A successful list never does, because a client without permission to
-    /// watch would then relist in a tight loop.
+    /// Whether a stream that has ended resets the backoff. A successful list never does, because a
+    /// client without permission to watch would then relist in a tight loop.
     fn was_healthy(age: Duration, _has_failed: bool) -> bool {
         age > Duration::from_secs(10)
     }

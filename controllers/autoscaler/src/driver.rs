@@ -1,4 +1,5 @@
-//! The leader's loop: applies watch events, plans, stores the new state, and only then carries out the plan.
+//! The leader's loop: applies watch events, plans, stores the new state, and only then carries out
+//! the plan.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -22,9 +23,11 @@ use crate::{
     storage::Stored,
 };
 
-/// How long events are collected before a pass, so that the pods of one scale-up are planned together.
+/// How long events are collected before a pass, so that the pods of one scale-up are planned
+/// together.
 const BATCH_WINDOW: Duration = Duration::from_millis(100);
-/// The pause after a pass is at least this multiple of its duration, which bounds the CPU time in a large cluster.
+/// The pause after a pass is at least this multiple of its duration, which bounds the CPU time in a
+/// large cluster.
 const PAUSE_FACTOR: u32 = 4;
 /// Maximum time between two passes, which bounds how late an expired deadline is detected.
 const TICK: Duration = Duration::from_secs(1);
@@ -41,8 +44,13 @@ async fn run(options: &Options, leading: &CancellationToken) -> Result<()> {
     let client = &options.client;
     let changed = Arc::new(Notify::new());
     let watcher = Watcher::start(client, &changed, leading);
-    let daemon_sets =
-        Reflector::<DaemonSet>::start(client.clone(), DAEMON_SETS, ReflectorOptions::default(), |_| {}, leading.clone());
+    let daemon_sets = Reflector::<DaemonSet>::start(
+        client.clone(),
+        DAEMON_SETS,
+        ReflectorOptions::default(),
+        |_| {},
+        leading.clone(),
+    );
     let mut stored = loop {
         match Stored::load(client).await {
             Ok(stored) => break stored,
@@ -60,11 +68,13 @@ async fn run(options: &Options, leading: &CancellationToken) -> Result<()> {
         let results = executor.take_results();
         let running = executor.running();
         let are_groups_outdated = executor.are_groups_outdated;
-        // Plan on a blocking thread: simulating thousands of pods must not stall a runtime worker shared with the API server.
+        // Plan on a blocking thread: simulating thousands of pods must not stall a runtime worker
+        // shared with the API server.
         let planned = tokio::task::spawn_blocking(move || {
             let (watcher, planner) = &mut *engine;
             let (cluster, pods) = watcher.update();
-            let nodes: Vec<Arc<Node>> = cluster.nodes().map(|(_, info)| Arc::clone(&info.node)).collect();
+            let nodes: Vec<Arc<Node>> =
+                cluster.nodes().map(|(_, info)| Arc::clone(&info.node)).collect();
             let plan = groups.map(|groups| {
                 let groups = groups.as_ref().as_deref().map_err(String::as_str);
                 let now = Timestamp::now();
@@ -117,6 +127,8 @@ async fn back_off(error: &anyhow::Error) {
 /// A hash of the node fields that can affect group membership.
 fn fingerprint(nodes: &[Arc<Node>]) -> u64 {
     let mut hasher = DefaultHasher::new();
-    nodes.iter().for_each(|node| (&node.metadata.uid, &node.spec.provider_id, &node.metadata.labels).hash(&mut hasher));
+    nodes.iter().for_each(|node| {
+        (&node.metadata.uid, &node.spec.provider_id, &node.metadata.labels).hash(&mut hasher)
+    });
     hasher.finish()
 }

@@ -1,7 +1,8 @@
-//! Executes a plan's actions in background tasks and polls the provider, so that a hung provider never blocks the main loop.
+//! Executes a plan's actions in background tasks and polls the provider, so that a hung provider
+//! never blocks the main loop.
 //!
-//! A provider call keeps running until its deadline even if leadership is lost, because cancelling it could leave a machine
-//! partially created or deleted.
+//! A provider call keeps running until its deadline even if leadership is lost, because cancelling
+//! it could leave a machine partially created or deleted.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -57,7 +58,8 @@ pub struct Executor {
     /// Whether a call has finished since the poll of `groups` began.
     pub are_groups_outdated: bool,
     is_polling: bool,
-    /// Start time and node fingerprint of the last poll. Reset to `None` when a provider call finishes, to force a new poll.
+    /// Start time and node fingerprint of the last poll. Reset to `None` when a provider call
+    /// finishes, to force a new poll.
     last_poll: Option<(Instant, u64)>,
 }
 
@@ -107,7 +109,9 @@ impl Executor {
                 if groups.is_err() {
                     metrics::count(Count::ProviderError);
                 }
-                self.groups = Some(Arc::new(groups.map_err(|error| format!("cannot list the node groups: {error:#}"))));
+                self.groups = Some(Arc::new(
+                    groups.map_err(|error| format!("cannot list the node groups: {error:#}")),
+                ));
                 (self.is_polling, self.are_groups_outdated) = (false, self.last_poll.is_none());
             }
             Finished::Called(result) => {
@@ -118,13 +122,17 @@ impl Executor {
         }
     }
 
-    /// Lists the groups if the scan interval has passed, the nodes have changed or a call has finished.
+    /// Lists the groups if the scan interval has passed, the nodes have changed or a call has
+    /// finished.
     pub fn poll_provider(&mut self, fingerprint: u64, nodes: Vec<Arc<Node>>) {
         let Options { provider, settings, .. } = self.options.clone();
-        let is_due = self.last_poll.is_none_or(|(at, last)| last != fingerprint || at.elapsed() >= settings.scan_interval);
+        let is_due = self
+            .last_poll
+            .is_none_or(|(at, last)| last != fingerprint || at.elapsed() >= settings.scan_interval);
         if is_due && !self.is_polling {
             (self.is_polling, self.last_poll) = (true, Some((Instant::now(), fingerprint)));
-            let groups = spawn(POLL_DEADLINE, async move { provider.groups(&nodes, &settings.group).await });
+            let groups =
+                spawn(POLL_DEADLINE, async move { provider.groups(&nodes, &settings.group).await });
             self.tasks.push(groups.map(Finished::Polled).boxed());
         }
     }
@@ -137,7 +145,12 @@ impl Executor {
                 let name = group.name.clone();
                 let deadline = group.settings.provision_time;
                 let ids = machines.clone();
-                self.call(name, machines, true, spawn(deadline, async move { provider.create(&group, &ids).await }));
+                self.call(
+                    name,
+                    machines,
+                    true,
+                    spawn(deadline, async move { provider.create(&group, &ids).await }),
+                );
             }
             Action::Delete { group, removal } => {
                 let name = group.name.clone();
@@ -153,11 +166,15 @@ impl Executor {
                 let patch = Patch::Merge(json!({ "metadata": { "labels": labels } }));
                 Ok(client.patch::<Value>(NODES, "", &node, None, patch).await.map(drop)?)
             }),
-            Action::Cordon { node } => self.request("cordon", node.clone(), set_draining(client, node, true, true)),
+            Action::Cordon { node } => {
+                self.request("cordon", node.clone(), set_draining(client, node, true, true))
+            }
             Action::Restore { node, cordoned } => {
                 self.request("uncordon", node.clone(), set_draining(client, node, false, cordoned));
             }
-            Action::Evict(pod) => self.request("evict", pod.metadata.uid.clone(), evict(client, pod)),
+            Action::Evict(pod) => {
+                self.request("evict", pod.metadata.uid.clone(), evict(client, pod))
+            }
             Action::Event { object, type_, reason, message } => {
                 if type_ == EventType::Warning {
                     tracing::warn!(object = object.name, reason, "{message}");
@@ -170,17 +187,33 @@ impl Executor {
         }
     }
 
-    fn call(&mut self, group: String, machines: Vec<String>, is_creation: bool, call: BoxFuture<'static, Result<()>>) {
+    fn call(
+        &mut self,
+        group: String,
+        machines: Vec<String>,
+        is_creation: bool,
+        call: BoxFuture<'static, Result<()>>,
+    ) {
         self.running.extend(machines.iter().cloned());
         let finished = move |result: Result<()>| {
-            Finished::Called(CallResult { group, machines, is_creation, error: result.err().map(|error| format!("{error:#}")) })
+            Finished::Called(CallResult {
+                group,
+                machines,
+                is_creation,
+                error: result.err().map(|error| format!("{error:#}")),
+            })
         };
         self.tasks.push(call.map(finished).boxed());
     }
 
-    /// Sends an API request unless an identical request is in flight or was just sent. Plans repeat an action until its effect
-    /// appears in the cache.
-    fn request(&mut self, verb: &'static str, object: String, request: impl Future<Output = Result<()>> + Send + 'static) {
+    /// Sends an API request unless an identical request is in flight or was just sent. Plans repeat
+    /// an action until its effect appears in the cache.
+    fn request(
+        &mut self,
+        verb: &'static str,
+        object: String,
+        request: impl Future<Output = Result<()>> + Send + 'static,
+    ) {
         self.requests.retain(|_, task| !task.is_finished());
         self.requests.entry((verb, object.clone())).or_insert_with(|| {
             tokio::spawn(async move {
@@ -201,19 +234,28 @@ fn spawn<T: Send + 'static>(
 ) -> BoxFuture<'static, Result<T>> {
     let task = tokio::spawn(tokio::time::timeout(deadline, call));
     Box::pin(async move {
-        task.await.context("the provider panicked")?.map_err(|_| anyhow!("the provider did not finish within {deadline:?}"))?
+        task.await
+            .context("the provider panicked")?
+            .map_err(|_| anyhow!("the provider did not finish within {deadline:?}"))?
     })
 }
 
 /// Adds or removes the deletion taint, and sets `spec.unschedulable`.
-async fn set_draining(client: Client, name: String, is_draining: bool, is_cordoned: bool) -> Result<()> {
+async fn set_draining(
+    client: Client,
+    name: String,
+    is_draining: bool,
+    is_cordoned: bool,
+) -> Result<()> {
     let node: Value = client.get(NODES, "", &name).await?;
     let mut taints = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
     taints.retain(|taint| taint["key"] != TO_BE_DELETED);
     if is_draining {
-        taints.push(
-            json!({ "key": TO_BE_DELETED, "value": jiff::Timestamp::now().as_second().to_string(), "effect": "NoSchedule" }),
-        );
+        taints.push(json!({
+            "key": TO_BE_DELETED,
+            "value": jiff::Timestamp::now().as_second().to_string(),
+            "effect": "NoSchedule",
+        }));
     }
     let patch = json!({
         "metadata": { "resourceVersion": node["metadata"]["resourceVersion"] },
@@ -238,7 +280,9 @@ async fn evict(client: Client, pod: Arc<Pod>) -> Result<()> {
     let request = client.create_subresource::<Value>(PODS, namespace, name, "eviction", &eviction);
     match tokio::time::timeout(EVICTION_DEADLINE, request).await {
         Ok(Ok(_)) => metrics::count(Count::Evicted),
-        Ok(Err(error)) if error.status().is_none_or(|status| !matches!(status.code, 404 | 409 | 429)) => {
+        Ok(Err(error))
+            if error.status().is_none_or(|status| !matches!(status.code, 404 | 409 | 429)) =>
+        {
             return Err(error).with_context(|| format!("pod {namespace}/{name}"));
         }
         _ => {}

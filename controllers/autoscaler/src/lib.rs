@@ -1,10 +1,13 @@
-//! The cluster autoscaler: adds nodes for unschedulable pods, and drains and removes nodes that are not needed.
+//! The cluster autoscaler: adds nodes for unschedulable pods, and drains and removes nodes that are
+//! not needed.
 //!
-//! A [`provider`] lists the node groups and creates and deletes their machines. `plan` makes every decision, as a pure function
-//! that simulates scheduling with the scheduler's filters. `driver` runs it on each watch event and carries out its actions.
+//! A [`provider`] lists the node groups and creates and deletes their machines. `plan` makes every
+//! decision, as a pure function that simulates scheduling with the scheduler's filters. `driver`
+//! runs it on each watch event and carries out its actions.
 //!
-//! Invariant: a machine is recorded in the cluster (`state`) before the provider is called to create it, and counts towards
-//! its group's maximum until the provider has confirmed its deletion. A new leader therefore creates nothing twice.
+//! Invariant: a machine is recorded in the cluster (`state`) before the provider is called to
+//! create it, and counts towards its group's maximum until the provider has confirmed its deletion.
+//! A new leader therefore creates nothing twice.
 
 mod driver;
 mod executor;
@@ -29,8 +32,8 @@ pub use self::{
     storage::status,
 };
 
-/// Name of the Lease and event source. It matches the upstream cluster autoscaler's, so the two are never active at the same
-/// time.
+/// Name of the Lease and event source. It matches the upstream cluster autoscaler's, so the two are
+/// never active at the same time.
 const COMPONENT: &str = "cluster-autoscaler";
 /// Name of the autoscaler's identity and role.
 pub const CONTROLLER: &str = "kontiki-cluster-autoscaler";
@@ -48,11 +51,14 @@ pub struct Options {
     pub settings: Settings,
 }
 
-/// Runs leader election, and autoscales the cluster while leading. Returns when `cancel` is cancelled.
+/// Runs leader election, and autoscales the cluster while leading. Returns when `cancel` is
+/// cancelled.
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let lease = leader::LeaderOptions::new(COMPONENT, &options.identity);
-        let lead = |client, leading| Box::pin(driver::lead(Options { client, ..options.clone() }, leading));
+        let lead = |client, leading| {
+            Box::pin(driver::lead(Options { client, ..options.clone() }, leading))
+        };
         leader::run(options.client.clone(), lease, cancel, lead).await;
     })
 }

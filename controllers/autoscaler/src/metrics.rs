@@ -38,14 +38,19 @@ struct Metrics {
 }
 
 static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::default);
-static DURATIONS: LazyLock<Family<Label, Histogram>> = LazyLock::new(|| histograms(|| doubling(0.001, 15)));
+static DURATIONS: LazyLock<Family<Label, Histogram>> =
+    LazyLock::new(|| histograms(|| doubling(0.001, 15)));
 
 /// Adds the autoscaler's metrics to a registry.
 pub fn register(registry: &mut Registry) {
     let registry = registry.sub_registry_with_prefix("cluster_autoscaler");
     let all = &*METRICS;
     for (name, help, gauge) in [
-        ("cluster_safe_to_autoscale", "1 if the cluster is healthy enough for autoscaling", &all.safe_to_autoscale),
+        (
+            "cluster_safe_to_autoscale",
+            "1 if the cluster is healthy enough for autoscaling",
+            &all.safe_to_autoscale,
+        ),
         ("unschedulable_pods_count", "Unschedulable pods", &all.unschedulable_pods),
         ("unneeded_nodes_count", "Nodes that are currently unneeded", &all.unneeded_nodes),
         ("max_nodes_count", "Sum of the maximum sizes of all node groups", &all.max_nodes),
@@ -55,16 +60,40 @@ pub fn register(registry: &mut Registry) {
     registry.register("nodes_count", "Nodes, by state", all.nodes.clone());
     registry.register("node_groups_count", "Node groups", all.groups.clone());
     registry.register("last_activity", "Unix time of the last pass", all.last_activity.clone());
-    registry.register("node_group_min_count", "Minimum size of a node group", all.group_min.clone());
-    registry.register("node_group_max_count", "Maximum size of a node group", all.group_max.clone());
-    registry.register("node_group_target_count", "Target size of a node group", all.group_target.clone());
+    registry.register(
+        "node_group_min_count",
+        "Minimum size of a node group",
+        all.group_min.clone(),
+    );
+    registry.register(
+        "node_group_max_count",
+        "Maximum size of a node group",
+        all.group_max.clone(),
+    );
+    registry.register(
+        "node_group_target_count",
+        "Target size of a node group",
+        all.group_target.clone(),
+    );
     registry.register("errors", "Errors, by type", all.errors.clone());
     registry.register("scaled_up_nodes", "Nodes that were requested", all.scaled_up.clone());
-    registry.register("scaled_down_nodes", "Nodes that were removed, by reason", all.scaled_down.clone());
-    registry.register("failed_scale_ups", "Failed scale-ups, by reason", all.failed_scale_ups.clone());
+    registry.register(
+        "scaled_down_nodes",
+        "Nodes that were removed, by reason",
+        all.scaled_down.clone(),
+    );
+    registry.register(
+        "failed_scale_ups",
+        "Failed scale-ups, by reason",
+        all.failed_scale_ups.clone(),
+    );
     registry.register("evicted_pods", "Pods that were evicted", all.evicted.clone());
     let unregistered = all.unregistered_removed.clone();
-    registry.register("old_unregistered_nodes_removed_count", "Machines that were deleted after failing to start", unregistered);
+    registry.register(
+        "old_unregistered_nodes_removed_count",
+        "Machines that were deleted after failing to start",
+        unregistered,
+    );
     registry.register("function_duration_seconds", "Duration of a pass", DURATIONS.clone());
 }
 
@@ -91,7 +120,9 @@ pub(crate) fn count(count: Count) {
         }
         Count::FailedScaleUp(reason) => increment(&all.failed_scale_ups, "reason", reason),
         Count::Removed(RemovalReason::Empty) => increment(&all.scaled_down, "reason", "empty"),
-        Count::Removed(RemovalReason::Underutilized) => increment(&all.scaled_down, "reason", "underutilized"),
+        Count::Removed(RemovalReason::Underutilized) => {
+            increment(&all.scaled_down, "reason", "underutilized")
+        }
         Count::Removed(RemovalReason::Unready) => increment(&all.scaled_down, "reason", "unready"),
         Count::Removed(RemovalReason::FailedToStart) => all.unregistered_removed.inc(),
         Count::Evicted => {
@@ -122,7 +153,11 @@ fn set_gauges(state: &State, statistics: &Statistics) {
     set(&all.unneeded_nodes, statistics.unneeded_nodes);
     set(&all.max_nodes, state.groups.values().map(|group| group.max_size).sum());
     set(&all.groups.get_or_create(&[("node_group_type", "autoscaled")]), state.groups.len());
-    for (name, nodes) in [("ready", statistics.ready), ("unready", statistics.unready), ("notStarted", statistics.not_started)] {
+    for (name, nodes) in [
+        ("ready", statistics.ready),
+        ("unready", statistics.unready),
+        ("notStarted", statistics.not_started),
+    ] {
         set(&all.nodes.get_or_create(&[("state", name)]), nodes);
     }
     [&all.group_min, &all.group_max, &all.group_target].into_iter().for_each(Family::clear);

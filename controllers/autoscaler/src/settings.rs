@@ -24,7 +24,8 @@ pub struct Settings {
 pub struct GroupSettings {
     /// Requests divided by allocatable, from 0 to 1, below which a node may be removed.
     pub utilization_threshold: f64,
-    /// Replaces `utilization_threshold` on nodes with GPUs, whose utilization is computed from GPU requests only.
+    /// Replaces `utilization_threshold` on nodes with GPUs, whose utilization is computed from GPU
+    /// requests only.
     pub gpu_utilization_threshold: f64,
     /// Whether DaemonSet pods are left out of the utilization.
     pub ignore_daemon_sets_utilization: bool,
@@ -32,7 +33,8 @@ pub struct GroupSettings {
     pub unneeded_time: Duration,
     /// Like `unneeded_time`, for a node that is not Ready.
     pub unready_time: Duration,
-    /// How long a new machine may take to become a Ready node. Also the deadline of the provider's create and delete calls.
+    /// How long a new machine may take to become a Ready node. Also the deadline of the provider's
+    /// create and delete calls.
     pub provision_time: Duration,
 }
 
@@ -62,7 +64,11 @@ impl Settings {
     pub fn local() -> Self {
         let usual = Self::default();
         let half_minute = Duration::from_secs(30);
-        let group = GroupSettings { unneeded_time: half_minute, provision_time: Duration::from_mins(3), ..usual.group };
+        let group = GroupSettings {
+            unneeded_time: half_minute,
+            provision_time: Duration::from_mins(3),
+            ..usual.group
+        };
         Self { delay_after_add: half_minute, initial_backoff: half_minute, group, ..usual }
     }
 }

@@ -1,4 +1,5 @@
-//! The autoscaler's persisted state: machines that are being added or removed, backoffs, and a summary of each group.
+//! The autoscaler's persisted state: machines that are being added or removed, backoffs, and a
+//! summary of each group.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,7 +42,8 @@ pub struct GroupState {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Machine {
-    /// Identifies the record. Unless the provider names its machines itself, it is also the name of the Node.
+    /// Identifies the record. Unless the provider names its machines itself, it is also the name of
+    /// the Node.
     pub id: String,
     /// Name of the Node. For a provider-named machine, `None` until it has registered.
     pub node: Option<String>,
@@ -55,13 +57,15 @@ pub struct Machine {
 #[serde(tag = "phase", rename_all_fields = "camelCase")]
 pub enum Phase {
     Starting {
-        /// False if the autoscaler did not request the machine, but found it in the provider's target size.
+        /// False if the autoscaler did not request the machine, but found it in the provider's
+        /// target size.
         is_requested: bool,
     },
     Draining {
         /// When the node was first seen with the deletion taint.
         tainted: Option<Timestamp>,
-        /// Whether the node was cordoned before the drain. If so, it stays cordoned when the drain is reverted.
+        /// Whether the node was cordoned before the drain. If so, it stays cordoned when the drain
+        /// is reverted.
         was_cordoned: bool,
         reason: RemovalReason,
     },
@@ -98,11 +102,15 @@ impl Backoff {
         self.until.is_some_and(|until| now < until)
     }
 
-    /// Records a failure and starts a backoff. Failures during an active backoff count as the same attempt, and do not extend it.
+    /// Records a failure and starts a backoff. Failures during an active backoff count as the same
+    /// attempt, and do not extend it.
     pub fn fail(&mut self, error: &str, settings: &Settings, now: Timestamp, jitter: f64) {
         error.clone_into(&mut self.error);
         if !self.is_active(now) {
-            let delay = settings.initial_backoff.saturating_mul(1 << self.failures.min(20)).min(settings.max_backoff);
+            let delay = settings
+                .initial_backoff
+                .saturating_mul(1 << self.failures.min(20))
+                .min(settings.max_backoff);
             self.until = now.checked_add(delay.mul_f64(jitter)).ok();
             self.failures = self.failures.saturating_add(1);
         }
@@ -136,7 +144,8 @@ impl Machine {
 impl GroupState {
     /// The number of machines that exist or may exist. `max_size` is compared with this number.
     pub fn size(&self) -> usize {
-        self.nodes.len() + self.machines.iter().filter(|machine| !self.nodes.contains(machine.name())).count()
+        self.nodes.len()
+            + self.machines.iter().filter(|machine| !self.nodes.contains(machine.name())).count()
     }
 
     /// The group's size once all removals have finished. `min_size` is compared with this number.
@@ -152,24 +161,50 @@ impl GroupState {
 impl State {
     /// One line for each group, and the current problems.
     pub fn summary(&self, now: Timestamp) -> (Vec<String>, Vec<String>) {
-        let mut problems: Vec<String> =
-            self.problem.iter().map(|problem| format!("the autoscaler is paused: {problem}")).collect();
+        let mut problems: Vec<String> = self
+            .problem
+            .iter()
+            .map(|problem| format!("the autoscaler is paused: {problem}"))
+            .collect();
         let mut lines = Vec::new();
         for (name, group) in &self.groups {
-            let count = |is: fn(&Machine) -> bool| group.machines.iter().filter(|machine| is(machine)).count();
-            let changes = [(count(Machine::is_starting), "starting"), (count(Machine::is_leaving), "being removed")];
-            let changes = changes.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
-            let parts: Vec<String> = std::iter::once(format!("{} Ready", group.ready)).chain(changes).collect();
-            lines.push(format!("{name}: {} (min {}, max {})", parts.join(", "), group.min_size, group.max_size));
-            problems.extend(group.problem.iter().map(|problem| format!("node group {name}: {problem}")));
+            let count = |is: fn(&Machine) -> bool| {
+                group.machines.iter().filter(|machine| is(machine)).count()
+            };
+            let changes = [
+                (count(Machine::is_starting), "starting"),
+                (count(Machine::is_leaving), "being removed"),
+            ];
+            let changes = changes
+                .iter()
+                .filter(|(count, _)| *count > 0)
+                .map(|(count, what)| format!("{count} {what}"));
+            let parts: Vec<String> =
+                std::iter::once(format!("{} Ready", group.ready)).chain(changes).collect();
+            lines.push(format!(
+                "{name}: {} (min {}, max {})",
+                parts.join(", "),
+                group.min_size,
+                group.max_size
+            ));
+            problems.extend(
+                group.problem.iter().map(|problem| format!("node group {name}: {problem}")),
+            );
             if let Some(until) = group.backoff.until.filter(|until| now < *until) {
-                problems.push(format!("node group {name} is in backoff until {until:.0}: {}", group.backoff.error));
+                problems.push(format!(
+                    "node group {name} is in backoff until {until:.0}: {}",
+                    group.backoff.error
+                ));
             }
             for machine in &group.machines {
                 if let Phase::Deleting { backoff, .. } = &machine.phase
                     && backoff.failures > 0
                 {
-                    problems.push(format!("node group {name}: cannot delete {}: {}", machine.name(), backoff.error));
+                    problems.push(format!(
+                        "node group {name}: cannot delete {}: {}",
+                        machine.name(),
+                        backoff.error
+                    ));
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! Reads and writes the [`State`] in its ConfigMap. Each write is conditional on the version that was read.
+//! Reads and writes the [`State`] in its ConfigMap. Each write is conditional on the version that
+//! was read.
 
 use anyhow::{Context, Result};
 use jiff::Timestamp;
@@ -37,13 +38,14 @@ impl Stored {
             object => object?,
         };
         let state = serde_json::from_str(object["data"]["state"].as_str().unwrap_or_default());
-        let state =
-            state.with_context(|| format!("the ConfigMap {NAME} in {NAMESPACE} is damaged; delete it to start afresh"))?;
+        let state = state.with_context(|| {
+            format!("the ConfigMap {NAME} in {NAMESPACE} is damaged; delete it to start afresh")
+        })?;
         Ok(Self { state, version: version(&object) })
     }
 
-    /// Stores `state`. On a conflict, reloads the ConfigMap and returns whether it equals `state`. After an error, the write may
-    /// or may not have taken effect, and the call is safe to retry.
+    /// Stores `state`. On a conflict, reloads the ConfigMap and returns whether it equals `state`.
+    /// After an error, the write may or may not have taken effect, and the call is safe to retry.
     pub async fn save(&mut self, client: &Client, state: &State) -> Result<bool> {
         if *state == self.state {
             return Ok(true);
@@ -51,7 +53,10 @@ impl Stored {
         let object = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",
-            "metadata": { "name": NAME, "resourceVersion": self.version.clone().unwrap_or_default() },
+            "metadata": {
+                "name": NAME,
+                "resourceVersion": self.version.clone().unwrap_or_default(),
+            },
             "data": { "state": serde_json::to_string_pretty(state)? },
         });
         let written = match self.version {
@@ -60,10 +65,13 @@ impl Stored {
         };
         match written {
             Ok(written) => *self = Self { state: state.clone(), version: version(&written) },
-            Err(error) if error.is_conflict() || error.is_already_exists() => *self = Self::load(client).await?,
+            Err(error) if error.is_conflict() || error.is_already_exists() => {
+                *self = Self::load(client).await?
+            }
             Err(error) => {
                 if error.is_not_found() {
-                    // The ConfigMap was deleted. The next call recreates it from the in-memory state.
+                    // The ConfigMap was deleted. The next call recreates it from the in-memory
+                    // state.
                     self.version = None;
                 }
                 return Err(error.into());
@@ -77,7 +85,8 @@ fn version(object: &Value) -> Option<String> {
     object["metadata"]["resourceVersion"].as_str().map(str::to_owned)
 }
 
-/// For `kontiki status`: a line for each node group, and the autoscaler's problems. Both are empty if no autoscaler runs.
+/// For `kontiki status`: a line for each node group, and the autoscaler's problems. Both are empty
+/// if no autoscaler runs.
 pub async fn status(client: &Client) -> Result<(Vec<String>, Vec<String>)> {
     let lease = match client.get::<Value>(LEASES, NAMESPACE, COMPONENT).await {
         Err(error) if error.is_not_found() => Value::Null,

@@ -1,4 +1,5 @@
-//! Scaling behavior: replica bounds, rate policies and stabilization over past recommendations. No I/O.
+//! Scaling behavior: replica bounds, rate policies and stabilization over past recommendations. No
+//! I/O.
 //!
 //! <https://kubernetes.io/docs/tasks/run-application/horizontal-pod-autoscale/#configurable-scaling-behavior>
 
@@ -13,14 +14,25 @@ const DOWN_WINDOW: i64 = 300;
 /// Reason and message of a condition.
 type Reason = (&'static str, &'static str);
 
-const GROWS_LATER: Reason =
-    ("ScaleUpStabilized", "recent recommendations were lower than current one, applying the lowest recent recommendation");
-const SHRINKS_LATER: Reason =
-    ("ScaleDownStabilized", "recent recommendations were higher than current one, applying the highest recent recommendation");
-const TOO_FAST_UP: Reason = ("ScaleUpLimit", "the desired replica count is increasing faster than the maximum scale rate");
-const TOO_FAST_DOWN: Reason = ("ScaleDownLimit", "the desired replica count is decreasing faster than the maximum scale rate");
-const TOO_MANY: Reason = ("TooManyReplicas", "the desired replica count is more than the maximum replica count");
-const TOO_FEW: Reason = ("TooFewReplicas", "the desired replica count is less than the minimum replica count");
+const GROWS_LATER: Reason = (
+    "ScaleUpStabilized",
+    "recent recommendations were lower than current one, applying the lowest recent recommendation",
+);
+const SHRINKS_LATER: Reason = (
+    "ScaleDownStabilized",
+    "recent recommendations were higher than current one, applying the highest recent \
+     recommendation",
+);
+const TOO_FAST_UP: Reason =
+    ("ScaleUpLimit", "the desired replica count is increasing faster than the maximum scale rate");
+const TOO_FAST_DOWN: Reason = (
+    "ScaleDownLimit",
+    "the desired replica count is decreasing faster than the maximum scale rate",
+);
+const TOO_MANY: Reason =
+    ("TooManyReplicas", "the desired replica count is more than the maximum replica count");
+const TOO_FEW: Reason =
+    ("TooFewReplicas", "the desired replica count is less than the minimum replica count");
 
 /// An HPA's `spec.behavior`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -99,13 +111,17 @@ impl History {
     }
 
     fn change(&self, seconds: i64, now: Timestamp, up: bool) -> i64 {
-        let within = self.changes.iter().filter(|(at, by)| *at > since(now, seconds) && (*by > 0) == up);
+        let within =
+            self.changes.iter().filter(|(at, by)| *at > since(now, seconds) && (*by > 0) == up);
         within.map(|(_, by)| by.abs()).sum()
     }
 
     fn within(&self, seconds: i64, now: Timestamp) -> impl Iterator<Item = i64> {
         let start = since(now, seconds);
-        self.recommendations.iter().filter(move |(at, _)| *at > start).map(|(_, replicas)| *replicas)
+        self.recommendations
+            .iter()
+            .filter(move |(at, _)| *at > start)
+            .map(|(_, replicas)| *replicas)
     }
 
     fn lowest(&self, wanted: i64, seconds: i64, now: Timestamp) -> i64 {
@@ -116,10 +132,18 @@ impl History {
         self.within(seconds, now).fold(wanted, i64::max)
     }
 
-    /// Applies stabilization, rate limits and bounds to the recommendation `wanted`, and records it.
-    pub fn decide(&mut self, current: i64, wanted: i64, bounds: Bounds<'_>, now: Timestamp) -> Decision {
+    /// Applies stabilization, rate limits and bounds to the recommendation `wanted`, and records
+    /// it.
+    pub fn decide(
+        &mut self,
+        current: i64,
+        wanted: i64,
+        bounds: Bounds<'_>,
+        now: Timestamp,
+    ) -> Decision {
         if self.recommendations.is_empty() {
-            // Seed the history with the current count, which a previous leader may have recommended.
+            // Seed the history with the current count, which a previous leader may have
+            // recommended.
             self.note(current, now);
         }
         let (stable, stabilized, (replicas, limited)) = match bounds.behavior {
@@ -134,7 +158,8 @@ impl History {
                     rules.and_then(|rules| rules.stabilization_window_seconds).unwrap_or(default)
                 };
                 let lowest = self.lowest(wanted, window(up, 0), now);
-                let stable = current.max(lowest).min(self.highest(wanted, window(down, DOWN_WINDOW), now));
+                let stable =
+                    current.max(lowest).min(self.highest(wanted, window(down, DOWN_WINDOW), now));
                 let why = if wanted > stable { GROWS_LATER } else { SHRINKS_LATER };
                 (stable, why, self.limit(current, stable, bounds, (up, down), now))
             }
@@ -154,12 +179,20 @@ impl History {
     ) -> (i64, Option<Reason>) {
         if wanted > current {
             let fast = self.ceiling(current, up, now).max(current);
-            let (most, why) = if bounds.max_replicas > fast { (fast, TOO_FAST_UP) } else { (bounds.max_replicas, TOO_MANY) };
+            let (most, why) = if bounds.max_replicas > fast {
+                (fast, TOO_FAST_UP)
+            } else {
+                (bounds.max_replicas, TOO_MANY)
+            };
             return if wanted > most { (most, Some(why)) } else { (wanted, None) };
         }
         if wanted < current {
             let fast = self.floor(current, down, now).min(current);
-            let (least, why) = if bounds.min_replicas < fast { (fast, TOO_FAST_DOWN) } else { (bounds.min_replicas, TOO_FEW) };
+            let (least, why) = if bounds.min_replicas < fast {
+                (fast, TOO_FAST_DOWN)
+            } else {
+                (bounds.min_replicas, TOO_FEW)
+            };
             return if wanted < least { (least, Some(why)) } else { (wanted, None) };
         }
         (wanted, None)
@@ -170,7 +203,8 @@ impl History {
         let policy = |kind: &str, value| Policy { r#type: kind.into(), value, period_seconds: 15 };
         let defaults = [policy("Pods", 4), policy("Percent", 100)];
         let start = |policy: &Policy| {
-            current - self.change(policy.period_seconds, now, true) + self.change(policy.period_seconds, now, false)
+            current - self.change(policy.period_seconds, now, true)
+                + self.change(policy.period_seconds, now, false)
         };
         let allowed = |policy: &Policy| match policy.r#type.as_str() {
             "Pods" => start(policy) + policy.value,
@@ -184,7 +218,8 @@ impl History {
     fn floor(&self, current: i64, rules: Option<&Rules>, now: Timestamp) -> i64 {
         let defaults = [Policy { r#type: "Percent".into(), value: 100, period_seconds: 15 }];
         let start = |policy: &Policy| {
-            current - self.change(policy.period_seconds, now, true) + self.change(policy.period_seconds, now, false)
+            current - self.change(policy.period_seconds, now, true)
+                + self.change(policy.period_seconds, now, false)
         };
         let allowed = |policy: &Policy| match policy.r#type.as_str() {
             "Pods" => start(policy) - policy.value,
@@ -194,10 +229,15 @@ impl History {
     }
 }
 
-/// Applies the bounds when `behavior` is unset. One step may scale up to twice the current count, or to 4.
+/// Applies the bounds when `behavior` is unset. One step may scale up to twice the current count,
+/// or to 4.
 fn limit_without_behavior(current: i64, wanted: i64, bounds: Bounds<'_>) -> (i64, Option<Reason>) {
     let fast = (2 * current).max(4);
-    let (most, why) = if bounds.max_replicas > fast { (fast, TOO_FAST_UP) } else { (bounds.max_replicas, TOO_MANY) };
+    let (most, why) = if bounds.max_replicas > fast {
+        (fast, TOO_FAST_UP)
+    } else {
+        (bounds.max_replicas, TOO_MANY)
+    };
     if wanted < bounds.min_replicas {
         (bounds.min_replicas, Some(TOO_FEW))
     } else if wanted > most {
@@ -208,8 +248,17 @@ fn limit_without_behavior(current: i64, wanted: i64, bounds: Bounds<'_>) -> (i64
 }
 
 /// Returns the replica limit of the policy that `selectPolicy` chooses.
-fn select(rules: Option<&Rules>, defaults: &[Policy], current: i64, allowed: impl Fn(&Policy) -> i64, up: bool) -> i64 {
-    let policies = rules.map(|rules| rules.policies.as_slice()).filter(|policies| !policies.is_empty()).unwrap_or(defaults);
+fn select(
+    rules: Option<&Rules>,
+    defaults: &[Policy],
+    current: i64,
+    allowed: impl Fn(&Policy) -> i64,
+    up: bool,
+) -> i64 {
+    let policies = rules
+        .map(|rules| rules.policies.as_slice())
+        .filter(|policies| !policies.is_empty())
+        .unwrap_or(defaults);
     let choice = rules.and_then(|rules| rules.select_policy.as_deref()).unwrap_or("Max");
     let limits = policies.iter().map(allowed);
     match (choice, up) {
@@ -230,10 +279,20 @@ mod tests {
         Timestamp::from_second(100_000 + second).unwrap()
     }
 
-    fn decide(past: &mut History, behavior: Value, current: i64, wanted: i64, second: i64) -> (i64, &'static str) {
+    fn decide(
+        past: &mut History,
+        behavior: Value,
+        current: i64,
+        wanted: i64,
+        second: i64,
+    ) -> (i64, &'static str) {
         let behavior: Option<Behavior> = serde_json::from_value(behavior).unwrap();
-        let found =
-            past.decide(current, wanted, Bounds { min_replicas: 2, max_replicas: 20, behavior: behavior.as_ref() }, at(second));
+        let found = past.decide(
+            current,
+            wanted,
+            Bounds { min_replicas: 2, max_replicas: 20, behavior: behavior.as_ref() },
+            at(second),
+        );
         (found.replicas, found.limited.or(found.stabilized).map_or("", |(reason, _)| reason))
     }
 
@@ -245,9 +304,20 @@ mod tests {
             (Value::Null, 8, 15, (15, "")),
             (Value::Null, 15, 99, (20, "TooManyReplicas")),
             (json!({}), 2, 15, (6, "ScaleUpLimit")),
-            (json!({"scaleUp": {"policies": [{"type": "Pods", "value": 1, "periodSeconds": 60}]}}), 2, 9, (3, "ScaleUpLimit")),
             (
-                json!({"scaleUp": {"policies": [{"type": "Percent", "value": 10, "periodSeconds": 60}]}}),
+                json!({
+                    "scaleUp": {"policies": [{"type": "Pods", "value": 1, "periodSeconds": 60}]},
+                }),
+                2,
+                9,
+                (3, "ScaleUpLimit"),
+            ),
+            (
+                json!({
+                    "scaleUp": {
+                        "policies": [{"type": "Percent", "value": 10, "periodSeconds": 60}],
+                    },
+                }),
                 5,
                 9,
                 (6, "ScaleUpLimit"),
@@ -271,7 +341,11 @@ mod tests {
         assert_eq!(decide(&mut past, Value::Null, 10, 3, 60), (10, "ScaleDownStabilized"));
         assert_eq!(decide(&mut past, Value::Null, 10, 3, 301), (3, ""));
         assert_eq!(decide(&mut past, Value::Null, 3, 1, 1000), (2, "TooFewReplicas"));
-        let at_once = |policy: Value| json!({"scaleDown": {"stabilizationWindowSeconds": 0, "policies": [policy]}});
+        let at_once = |policy: Value| {
+            json!({
+                "scaleDown": {"stabilizationWindowSeconds": 0, "policies": [policy]},
+            })
+        };
         let two = at_once(json!({"type": "Pods", "value": 2, "periodSeconds": 60}));
         let mut past = History::default();
         assert_eq!(decide(&mut past, two.clone(), 10, 3, 0), (8, "ScaleDownLimit"));
@@ -309,7 +383,10 @@ mod tests {
     #[test]
     fn percent_policies_round_like_upstream() {
         let rule = |value| {
-            Some(Rules { policies: vec![Policy { r#type: "Percent".into(), value, period_seconds: 60 }], ..Rules::default() })
+            Some(Rules {
+                policies: vec![Policy { r#type: "Percent".into(), value, period_seconds: 60 }],
+                ..Rules::default()
+            })
         };
         let behavior = Behavior { scale_up: rule(10), scale_down: rule(80) };
         let bounds = Bounds { min_replicas: 1, max_replicas: 1000, behavior: Some(&behavior) };

@@ -1,8 +1,8 @@
 //! The HorizontalPodAutoscaler controller: scales a workload to match the usage of its pods.
 //!
-//! Reads the autoscaler, its target's scale and pod usage from `metrics.k8s.io`; writes the scale and the autoscaler's status.
-//! [`usage`] computes replicas from usage, [`custom`] from other metrics, [`behavior`] limits the rate of change, and [`sync`]
-//! makes the API calls.
+//! Reads the autoscaler, its target's scale and pod usage from `metrics.k8s.io`; writes the scale
+//! and the autoscaler's status. [`usage`] computes replicas from usage, [`custom`] from other
+//! metrics, [`behavior`] limits the rate of change, and [`sync`] makes the API calls.
 //! <https://kubernetes.io/docs/tasks/run-application/horizontal-pod-autoscale/>
 
 pub mod behavior;
@@ -48,7 +48,8 @@ pub struct AutoscalerSpec {
     pub behavior: Option<Behavior>,
 }
 
-/// Reference to an object in the HPA's namespace: the scale target, or the subject of an `Object` metric.
+/// Reference to an object in the HPA's namespace: the scale target, or the subject of an `Object`
+/// metric.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct TargetReference {

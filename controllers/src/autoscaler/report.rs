@@ -47,12 +47,21 @@ impl Report<'_> {
 
     /// Sets a condition; `holds` is its status.
     pub fn set(&mut self, kind: &str, holds: bool, reason: &str, message: String) {
-        Condition::set(&mut self.conditions, kind, if holds { "True" } else { "False" }, reason, message, self.now);
+        Condition::set(
+            &mut self.conditions,
+            kind,
+            if holds { "True" } else { "False" },
+            reason,
+            message,
+            self.now,
+        );
     }
 
     /// Sets the AbleToScale and ScalingLimited conditions from a decision.
     pub fn apply_decision(&mut self, decision: &Decision) {
-        let (reason, words) = decision.stabilized.unwrap_or(("ReadyForNewScale", "recommended size matches current size"));
+        let (reason, words) = decision
+            .stabilized
+            .unwrap_or(("ReadyForNewScale", "recommended size matches current size"));
         self.set("AbleToScale", true, reason, words.to_owned());
         match decision.limited {
             Some((reason, words)) => self.set("ScalingLimited", true, reason, words.to_owned()),
@@ -80,6 +89,7 @@ impl Report<'_> {
                 want["lastScaleTime"] = json!(second(self.now));
             }
         }
-        write_status(self.context, HORIZONTAL_POD_AUTOSCALERS, meta, &self.autoscaler.status, &want).await
+        write_status(self.context, HORIZONTAL_POD_AUTOSCALERS, meta, &self.autoscaler.status, &want)
+            .await
     }
 }

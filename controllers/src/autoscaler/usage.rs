@@ -9,9 +9,11 @@ use kontiki_api::quantity::Quantity;
 
 use crate::model::{Pod, Resources};
 
-/// CPU initialization period: for this long after a pod starts, its samples may reflect startup load.
+/// CPU initialization period: for this long after a pod starts, its samples may reflect startup
+/// load.
 const INITIALIZATION: SignedDuration = SignedDuration::from_mins(5);
-/// Initial readiness delay: an unready pod whose last transition was this soon after its start counts as never having been ready.
+/// Initial readiness delay: an unready pod whose last transition was this soon after its start
+/// counts as never having been ready.
 const INITIAL_READINESS: SignedDuration = SignedDuration::from_secs(30);
 
 /// A pod's usage over one measurement window.
@@ -74,7 +76,12 @@ struct Groups<'a> {
     ignored: Vec<&'a str>,
 }
 
-fn group<'a>(pods: &'a [Arc<Pod>], samples: &BTreeMap<String, Sample>, resource: &str, now: Timestamp) -> Groups<'a> {
+fn group<'a>(
+    pods: &'a [Arc<Pod>],
+    samples: &BTreeMap<String, Sample>,
+    resource: &str,
+    now: Timestamp,
+) -> Groups<'a> {
     let mut groups = Groups::default();
     for pod in pods {
         let name = pod.metadata.name.as_str();
@@ -83,7 +90,11 @@ fn group<'a>(pods: &'a [Arc<Pod>], samples: &BTreeMap<String, Sample>, resource:
         } else if pod.status.phase == "Pending" {
             groups.unready.push(name);
         } else if let Some(sample) = samples.get(name) {
-            if resource == "cpu" && is_unready(pod, sample, now) { groups.unready.push(name) } else { groups.ready += 1 }
+            if resource == "cpu" && is_unready(pod, sample, now) {
+                groups.unready.push(name)
+            } else {
+                groups.ready += 1
+            }
         } else {
             groups.missing.push(name);
         }
@@ -92,7 +103,9 @@ fn group<'a>(pods: &'a [Arc<Pod>], samples: &BTreeMap<String, Sample>, resource:
 }
 
 fn is_unready(pod: &Pod, sample: &Sample, now: Timestamp) -> bool {
-    let (Some(ready), Some(start)) = (pod.condition("Ready"), pod.status.start_time) else { return true };
+    let (Some(ready), Some(start)) = (pod.condition("Ready"), pod.status.start_time) else {
+        return true;
+    };
     let changed = ready.last_transition_time.unwrap_or(Timestamp::UNIX_EPOCH);
     if now.duration_since(start) < INITIALIZATION {
         // Discard a sample whose window began before the pod was ready.
@@ -103,14 +116,25 @@ fn is_unready(pod: &Pod, sample: &Sample, now: Timestamp) -> bool {
 
 /// A pod's request for a resource, in milli-units.
 fn request(pod: &Pod, resource: Resource<'_>) -> Result<i64, String> {
-    let beside = pod.spec.init_containers.iter().filter(|container| container.restart_policy == "Always");
+    let beside =
+        pod.spec.init_containers.iter().filter(|container| container.restart_policy == "Always");
     let own = pod.spec.containers.iter().chain(beside);
-    let named = own.filter(|container| resource.container.is_none_or(|name| container.name == name));
-    let requested = |resources: &Resources| Some(resources.requests.get(resource.name)?.parse::<Quantity>().ok()?.milli());
+    let named =
+        own.filter(|container| resource.container.is_none_or(|name| container.name == name));
+    let requested = |resources: &Resources| {
+        Some(resources.requests.get(resource.name)?.parse::<Quantity>().ok()?.milli())
+    };
     if resource.container.is_none() && !pod.spec.resources.requests.is_empty() {
-        // If the pod-level requests omit this resource, sum the requests of the containers that set it.
-        let sum = || named.filter_map(|container| requested(&container.resources)).reduce(|sum, one| sum + one);
-        let missing = || format!("missing pod-level request for {} in Pod {}", resource.name, pod.metadata.name);
+        // If the pod-level requests omit this resource, sum the requests of the containers that set
+        // it.
+        let sum = || {
+            named
+                .filter_map(|container| requested(&container.resources))
+                .reduce(|sum, one| sum + one)
+        };
+        let missing = || {
+            format!("missing pod-level request for {} in Pod {}", resource.name, pod.metadata.name)
+        };
         return requested(&pod.spec.resources).or_else(sum).ok_or_else(missing);
     }
     let mut sum = 0;
@@ -125,7 +149,13 @@ fn request(pod: &Pod, resource: Resource<'_>) -> Result<i64, String> {
         };
         sum += milli;
     }
-    let missing = || format!("container {} not found in Pod {}", resource.container.unwrap_or_default(), pod.metadata.name);
+    let missing = || {
+        format!(
+            "container {} not found in Pod {}",
+            resource.container.unwrap_or_default(),
+            pod.metadata.name
+        )
+    };
     is_there.then_some(sum).ok_or_else(missing)
 }
 
@@ -153,21 +183,30 @@ pub fn length(count: usize) -> i64 {
 }
 
 /// Returns the ratio of usage to target, and the current usage.
-fn ratio(samples: &BTreeMap<String, i64>, requests: &BTreeMap<&str, i64>, target: Target) -> Result<(f64, Calculation), String> {
+fn ratio(
+    samples: &BTreeMap<String, i64>,
+    requests: &BTreeMap<&str, i64>,
+    target: Target,
+) -> Result<(f64, Calculation), String> {
     let sum: i64 = samples.values().sum();
     let count = length(samples.len());
     let average = sum / count.max(1);
     match target {
-        Target::Average(wanted) => {
-            Ok((float(average) / float(wanted.max(1)), Calculation { replicas: 0, utilization: None, average }))
-        }
+        Target::Average(wanted) => Ok((
+            float(average) / float(wanted.max(1)),
+            Calculation { replicas: 0, utilization: None, average },
+        )),
         Target::Utilization(wanted) => {
-            let requested: i64 = samples.keys().filter_map(|name| requests.get(name.as_str())).sum();
+            let requested: i64 =
+                samples.keys().filter_map(|name| requests.get(name.as_str())).sum();
             if requested == 0 {
                 return Err("no metrics returned matched known pods".to_owned());
             }
             let utilization = sum * 100 / requested;
-            Ok((float(utilization) / float(wanted.max(1)), Calculation { replicas: 0, utilization: Some(utilization), average }))
+            Ok((
+                float(utilization) / float(wanted.max(1)),
+                Calculation { replicas: 0, utilization: Some(utilization), average },
+            ))
         }
     }
 }
@@ -189,7 +228,8 @@ pub fn replicas(
     let left_out = |name: &str| groups.ignored.contains(&name) || groups.unready.contains(&name);
     let known = |name: &str| pods.iter().any(|pod| pod.metadata.name == name);
     let counted = samples.iter().filter(|(name, _)| known(name) && !left_out(name));
-    let mut used: BTreeMap<String, i64> = counted.map(|(name, sample)| (name.clone(), sample.milli)).collect();
+    let mut used: BTreeMap<String, i64> =
+        counted.map(|(name, sample)| (name.clone(), sample.milli)).collect();
     if used.is_empty() {
         return Err("did not receive metrics for targeted pods (pods might be unready)".to_owned());
     }
@@ -202,13 +242,20 @@ pub fn replicas(
     let (first, answer) = ratio(&used, &requests, target)?;
     let up_with_unready = !groups.unready.is_empty() && first > 1.0;
     if !up_with_unready && groups.missing.is_empty() {
-        let replicas = if tolerances.accept(first) { current } else { ceil(first * float(length(groups.ready))) };
+        let replicas = if tolerances.accept(first) {
+            current
+        } else {
+            ceil(first * float(length(groups.ready)))
+        };
         return Ok(Calculation { replicas, ..answer });
     }
-    // Be conservative about pods without metrics: assume that they are busy for a scale-down and idle for a scale-up.
+    // Be conservative about pods without metrics: assume that they are busy for a scale-down and
+    // idle for a scale-up.
     let busy = |name: &str| match target {
         Target::Average(wanted) => wanted,
-        Target::Utilization(wanted) => requests.get(name).copied().unwrap_or(0) * wanted.max(100) / 100,
+        Target::Utilization(wanted) => {
+            requests.get(name).copied().unwrap_or(0) * wanted.max(100) / 100
+        }
     };
     if first < 1.0 {
         used.extend(groups.missing.iter().map(|name| ((*name).to_owned(), busy(name))));
@@ -239,7 +286,8 @@ mod tests {
         Timestamp::from_second(10_000 + second).unwrap()
     }
 
-    /// Each pod is `usage/request` in millicores. Suffixes: `?` pending, `-` being deleted, `!` not ready, `_` no sample.
+    /// Each pod is `usage/request` in millicores. Suffixes: `?` pending, `-` being deleted, `!` not
+    /// ready, `_` no sample.
     fn decide(texts: &str, target: Target) -> Result<(i64, Option<i64>), String> {
         let mut pods = Vec::new();
         let mut samples = BTreeMap::new();
@@ -248,16 +296,35 @@ mod tests {
             let has = |mark: char| text[body.len()..].contains(mark);
             let (used, requested) = body.split_once('/').unwrap();
             let name = format!("p{number}");
-            let ready =
-                json!([{"type": "Ready", "status": if has('!') { "False" } else { "True" }, "lastTransitionTime": at(1)}]);
+            let ready = json!([{
+                "type": "Ready",
+                "status": if has('!') { "False" } else { "True" },
+                "lastTransitionTime": at(1),
+            }]);
             let pod = json!({
                 "metadata": {"name": name, "deletionTimestamp": has('-').then(|| at(0))},
-                "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": format!("{requested}m")}}}]},
-                "status": {"phase": if has('?') { "Pending" } else { "Running" }, "startTime": at(0), "conditions": ready},
+                "spec": {
+                    "containers": [{
+                        "name": "c",
+                        "resources": {"requests": {"cpu": format!("{requested}m")}},
+                    }],
+                },
+                "status": {
+                    "phase": if has('?') { "Pending" } else { "Running" },
+                    "startTime": at(0),
+                    "conditions": ready,
+                },
             });
             pods.push(Arc::new(serde_json::from_value(pod).unwrap()));
             if !has('_') && !has('?') {
-                samples.insert(name, Sample { milli: used.parse().unwrap(), at: at(590), window: SignedDuration::from_secs(15) });
+                samples.insert(
+                    name,
+                    Sample {
+                        milli: used.parse().unwrap(),
+                        at: at(590),
+                        window: SignedDuration::from_secs(15),
+                    },
+                );
             }
         }
         let resource = Resource { name: "cpu", container: None };
@@ -289,9 +356,14 @@ mod tests {
 
     #[test]
     fn missing_metrics_requests_or_containers_are_errors() {
-        assert!(decide("0/1?", Target::Utilization(50)).unwrap_err().contains("pods might be unready"));
+        assert!(
+            decide("0/1?", Target::Utilization(50)).unwrap_err().contains("pods might be unready")
+        );
         let pod: Arc<Pod> = Arc::new(
-            serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c"}]}})).unwrap(),
+            serde_json::from_value(
+                json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c"}]}}),
+            )
+            .unwrap(),
         );
         assert_eq!(
             request(&pod, Resource { name: "cpu", container: None }).unwrap_err(),
@@ -305,12 +377,20 @@ mod tests {
     fn pod_level_requests_apply_unless_a_container_is_named() {
         let spec = json!({
             "resources": {"requests": {"cpu": "2"}},
-            "containers": [{"name": "c"}, {"name": "d", "resources": {"requests": {"cpu": "500m", "memory": "1Ki"}}}],
+            "containers": [
+                {"name": "c"},
+                {"name": "d", "resources": {"requests": {"cpu": "500m", "memory": "1Ki"}}},
+            ],
         });
-        let pod: Pod = serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap();
+        let pod: Pod =
+            serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap();
         let ask = |name, container| request(&pod, Resource { name, container });
         assert_eq!(ask("cpu", None), Ok(2000));
         assert_eq!(ask("cpu", Some("d")), Ok(500));
-        assert_eq!(ask("memory", None), Ok(1_024_000), "container requests are summed if the pod-level request is missing");
+        assert_eq!(
+            ask("memory", None),
+            Ok(1_024_000),
+            "container requests are summed if the pod-level request is missing"
+        );
     }
 }

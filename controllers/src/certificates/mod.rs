@@ -1,5 +1,5 @@
-//! The CertificateSigningRequest (CSR) controllers: approve kubelet requests that are authorized, sign approved requests with
-//! the cluster CA or the node CA, and delete old requests.
+//! The CertificateSigningRequest (CSR) controllers: approve kubelet requests that are authorized,
+//! sign approved requests with the cluster CA or the node CA, and delete old requests.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/>
 
 mod clean;
@@ -12,7 +12,10 @@ mod subject;
 use std::{sync::Arc, time::Duration};
 
 use jiff::Timestamp;
-use kontiki_api::{object::meta, registry::reviews::SUBJECT_ACCESS_REVIEWS, resources::CERTIFICATE_SIGNING_REQUESTS};
+use kontiki_api::{
+    object::meta, registry::reviews::SUBJECT_ACCESS_REVIEWS,
+    resources::CERTIFICATE_SIGNING_REQUESTS,
+};
 use kontiki_client::{
     Client, DeleteOptions, Error,
     queue::WorkQueue,
@@ -26,7 +29,8 @@ pub use sign::{Signer, SignerError, Signers};
 
 /// Interval at which each CSR is checked for expiry.
 const CLEAN_PERIOD: Duration = Duration::from_secs(600);
-/// Minimum delay before authorization of a kubelet's CSR is retried. The delay grows with the CSR's age.
+/// Minimum delay before authorization of a kubelet's CSR is retried. The delay grows with the CSR's
+/// age.
 const REFUSED_PERIOD_MIN: Duration = Duration::from_secs(1);
 
 /// Starts the CSR controllers.
@@ -37,13 +41,19 @@ pub fn start(
     Box::pin(run(context.options.client.clone(), context.options.signers.clone(), cancel))
 }
 
-/// Approves, signs and deletes CSRs until `cancel` is cancelled. Without a signer, nothing is signed.
+/// Approves, signs and deletes CSRs until `cancel` is cancelled. Without a signer, nothing is
+/// signed.
 async fn run(client: Client, signers: Signers, cancel: CancellationToken) {
     let queue = Arc::new(WorkQueue::new("certificate"));
     let changed = Arc::clone(&queue);
     let on_change = move |change: &Change<Value>| changed.add(change.key.clone());
-    let requests =
-        Reflector::start(client.clone(), CERTIFICATE_SIGNING_REQUESTS, ReflectorOptions::default(), on_change, cancel.clone());
+    let requests = Reflector::start(
+        client.clone(),
+        CERTIFICATE_SIGNING_REQUESTS,
+        ReflectorOptions::default(),
+        on_change,
+        cancel.clone(),
+    );
     requests.synced().await;
     let reconcile = move |key: ObjectKey| {
         let client = client.clone();
@@ -59,12 +69,19 @@ async fn run(client: Client, signers: Signers, cancel: CancellationToken) {
     crate::run::run(queue, "certificate", cancel, reconcile).await;
 }
 
-async fn reconcile(client: &Client, signers: &Signers, object: &Value) -> Result<Option<Duration>, Error> {
+async fn reconcile(
+    client: &Client,
+    signers: &Signers,
+    object: &Value,
+) -> Result<Option<Duration>, Error> {
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
     let now = Timestamp::now();
     if clean::is_old(object, now) {
         let options = DeleteOptions::with_uid(meta::uid(object));
-        return ignore_not_found(client.delete(CERTIFICATE_SIGNING_REQUESTS, "", name, &options).await).map(|()| None);
+        return ignore_not_found(
+            client.delete(CERTIFICATE_SIGNING_REQUESTS, "", name, &options).await,
+        )
+        .map(|()| None);
     }
     if !request::is_decided(object) {
         return approve(client, name, object, now).await.map(Some);
@@ -77,8 +94,16 @@ async fn reconcile(client: &Client, signers: &Signers, object: &Value) -> Result
         match earliest.and_then(|earliest| signer.sign_from(&object, now, earliest)) {
             Ok(certificate) => object["status"]["certificate"] = json!(certificate),
             // The CSR is valid, and a Failed condition would be permanent, so retry instead.
-            Err(error @ SignerError::Expired(_)) => return Err(Error::Configuration(error.to_string())),
-            Err(error) => add_condition(&mut object, "Failed", "SignerValidationFailure", &error.to_string(), now),
+            Err(error @ SignerError::Expired(_)) => {
+                return Err(Error::Configuration(error.to_string()));
+            }
+            Err(error) => add_condition(
+                &mut object,
+                "Failed",
+                "SignerValidationFailure",
+                &error.to_string(),
+                now,
+            ),
         }
         client.update_status::<()>(CERTIFICATE_SIGNING_REQUESTS, "", name, &object).await?;
     }
@@ -86,7 +111,12 @@ async fn reconcile(client: &Client, signers: &Signers, object: &Value) -> Result
 }
 
 /// Approves a kubelet's client CSR if a SubjectAccessReview allows it. Returns the requeue delay.
-async fn approve(client: &Client, name: &str, object: &Value, now: Timestamp) -> Result<Duration, Error> {
+async fn approve(
+    client: &Client,
+    name: &str,
+    object: &Value,
+    now: Timestamp,
+) -> Result<Duration, Error> {
     let Some(permissions) = request::kubelet_permissions(object) else { return Ok(CLEAN_PERIOD) };
     for (subresource, message) in permissions {
         let spec = &object["spec"];
@@ -99,8 +129,11 @@ async fn approve(client: &Client, name: &str, object: &Value, now: Timestamp) ->
                 "groups": spec["groups"].as_array().cloned().unwrap_or_default(),
                 "extra": spec["extra"].as_object().cloned().unwrap_or_default(),
                 "resourceAttributes": {
-                    "group": "certificates.k8s.io", "resource": "certificatesigningrequests", "verb": "create",
-                    "version": "*", "subresource": subresource,
+                    "group": "certificates.k8s.io",
+                    "resource": "certificatesigningrequests",
+                    "verb": "create",
+                    "version": "*",
+                    "subresource": subresource,
                 },
             },
         });
@@ -115,7 +148,9 @@ async fn approve(client: &Client, name: &str, object: &Value, now: Timestamp) ->
     }
     // The ClusterRoleBinding that lets nodes join may be created just after the first CSR.
     let created = meta::text(object, "creationTimestamp").parse().unwrap_or(now);
-    Ok(Duration::try_from(now.duration_since(created)).unwrap_or_default().clamp(REFUSED_PERIOD_MIN, CLEAN_PERIOD))
+    Ok(Duration::try_from(now.duration_since(created))
+        .unwrap_or_default()
+        .clamp(REFUSED_PERIOD_MIN, CLEAN_PERIOD))
 }
 
 fn add_condition(object: &mut Value, kind: &str, reason: &str, message: &str, now: Timestamp) {
@@ -143,11 +178,24 @@ mod tests {
         let mut parameters = CertificateParams::default();
         parameters.distinguished_name.push(DnType::OrganizationName, "system:nodes");
         parameters.distinguished_name.push(DnType::CommonName, "system:node:a");
-        let pem = parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
-        let asking = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": {"name": "a"},
-            "spec": {"request": BASE64_STANDARD.encode(pem), "signerName": request::KUBELET_CLIENT, "username": "stranger",
-                "usages": ["digital signature", "client auth"]}});
+        let pem =
+            parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+        let asking = json!({
+            "apiVersion": "certificates.k8s.io/v1",
+            "kind": "CertificateSigningRequest",
+            "metadata": {"name": "a"},
+            "spec": {
+                "request": BASE64_STANDARD.encode(pem),
+                "signerName": request::KUBELET_CLIENT,
+                "username": "stranger",
+                "usages": ["digital signature", "client auth"],
+            },
+        });
         let reviews = "/apis/authorization.k8s.io/v1/subjectaccessreviews";
-        assert!(testing::requests_within(&[start], [asking], [], Duration::from_secs(10), reviews).await > 1);
+        assert!(
+            testing::requests_within(&[start], [asking], [], Duration::from_secs(10), reviews)
+                .await
+                > 1
+        );
     }
 }

@@ -42,12 +42,15 @@ impl ParsedRequest {
             SanType::IpAddress(_) => "IP",
             _ => "URI",
         };
-        ["DNS", "Email", "IP", "URI"].into_iter().filter(|wanted| self.names.iter().any(|name| kind(name) == *wanted)).collect()
+        ["DNS", "Email", "IP", "URI"]
+            .into_iter()
+            .filter(|wanted| self.names.iter().any(|name| kind(name) == *wanted))
+            .collect()
     }
 }
 
-/// The request's DER, used for both validation and signing. Returns `None` unless there is exactly one PEM block, because parsers
-/// could disagree on which block to use.
+/// The request's DER, used for both validation and signing. Returns `None` unless there is exactly
+/// one PEM block, because parsers could disagree on which block to use.
 pub fn der(object: &Value) -> Option<CertificateSigningRequestDer<'static>> {
     let pem = BASE64_STANDARD.decode(object["spec"]["request"].as_str()?).ok()?;
     let blocks = std::str::from_utf8(&pem).ok()?.matches("-----BEGIN ").count();
@@ -56,11 +59,12 @@ pub fn der(object: &Value) -> Option<CertificateSigningRequestDer<'static>> {
 
 /// Parses a CSR and verifies its signature. The error is the reason for rejecting it.
 pub fn read(der: &CertificateSigningRequestDer<'_>) -> Result<ParsedRequest, &'static str> {
-    let (_, parsed) = X509CertificationRequest::from_der(der).map_err(|_| "asn1: structure error")?;
+    let (_, parsed) =
+        X509CertificationRequest::from_der(der).map_err(|_| "asn1: structure error")?;
     parsed.verify_signature().map_err(|_| "unable to verify certificate request signature")?;
     let subject = &parsed.certification_request_info.subject;
-    // With several common names, an authenticator could use one that was not validated here, and so authenticate a different
-    // user.
+    // With several common names, an authenticator could use one that was not validated here, and so
+    // authenticate a different user.
     if subject.iter_common_name().count() > 1 {
         return Err("the subject must not have more than one common name");
     }
@@ -91,8 +95,12 @@ fn known_name(name: &GeneralName<'_>) -> Result<Option<SanType>, &'static str> {
         GeneralName::RFC822Name(text) => SanType::Rfc822Name(ascii(text)?),
         GeneralName::URI(text) => SanType::URI(ascii(text)?),
         GeneralName::IPAddress(bytes) => {
-            let address = <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-            SanType::IpAddress(address.map_err(|_| "a subject alternative name is not a valid IP address")?)
+            let address = <[u8; 4]>::try_from(bytes)
+                .map(IpAddr::from)
+                .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+            SanType::IpAddress(
+                address.map_err(|_| "a subject alternative name is not a valid IP address")?,
+            )
         }
         _ => return Ok(None),
     }))
@@ -110,10 +118,14 @@ pub fn is_decided(object: &Value) -> bool {
 
 /// Whether the CSR is approved and awaits a certificate from a built-in signer.
 pub fn wants_certificate(object: &Value) -> bool {
-    let signed = object["status"]["certificate"].as_str().is_some_and(|certificate| !certificate.is_empty());
+    let signed =
+        object["status"]["certificate"].as_str().is_some_and(|certificate| !certificate.is_empty());
     let ours = [CLIENT, KUBELET_CLIENT, KUBELET_SERVING, LEGACY];
     let signer = object["spec"]["signerName"].as_str().unwrap_or_default();
-    has_condition(object, &["Approved"]) && !has_condition(object, &["Denied", "Failed"]) && !signed && ours.contains(&signer)
+    has_condition(object, &["Approved"])
+        && !has_condition(object, &["Denied", "Failed"])
+        && !signed
+        && ours.contains(&signer)
 }
 
 pub fn usages(object: &Value) -> Vec<&str> {
@@ -131,7 +143,10 @@ pub fn refuse(object: &Value, parsed: &ParsedRequest) -> Option<String> {
         (!is_node).then(|| "subject common name does not begin with system:node:".to_owned())
     };
     match object["spec"]["signerName"].as_str().unwrap_or_default() {
-        CLIENT => match usages.iter().find(|usage| **usage != "client auth" && !KEY_USAGES.contains(usage)) {
+        CLIENT => match usages
+            .iter()
+            .find(|usage| **usage != "client auth" && !KEY_USAGES.contains(usage))
+        {
             Some(other) => Some(format!("invalid usage for client certificate: {other}")),
             None => (!usages.contains(&"client auth"))
                 .then(|| "missing required usage for client certificate: client auth".to_owned()),
@@ -139,8 +154,14 @@ pub fn refuse(object: &Value, parsed: &ParsedRequest) -> Option<String> {
         KUBELET_CLIENT | KUBELET_SERVING if parsed.organizations != ["system:nodes"] => {
             Some("subject organization is not system:nodes".to_owned())
         }
-        KUBELET_CLIENT => kinds.first().map(not_allowed).or_else(no_node).or_else(|| mismatch(&usages, "client auth")),
-        KUBELET_SERVING if !kinds.iter().any(|kind| is_host(kind)) => Some("DNS or IP subjectAltName is required".to_owned()),
+        KUBELET_CLIENT => kinds
+            .first()
+            .map(not_allowed)
+            .or_else(no_node)
+            .or_else(|| mismatch(&usages, "client auth")),
+        KUBELET_SERVING if !kinds.iter().any(|kind| is_host(kind)) => {
+            Some("DNS or IP subjectAltName is required".to_owned())
+        }
         KUBELET_SERVING => kinds
             .iter()
             .find(|kind| !is_host(kind))
@@ -151,17 +172,20 @@ pub fn refuse(object: &Value, parsed: &ParsedRequest) -> Option<String> {
     }
 }
 
-/// Returns an error unless `usages` are exactly digital signature and `purpose`, plus optionally key encipherment, which only RSA
-/// keys support.
+/// Returns an error unless `usages` are exactly digital signature and `purpose`, plus optionally
+/// key encipherment, which only RSA keys support.
 fn mismatch(usages: &[&str], purpose: &str) -> Option<String> {
     let mut allowed = [KEY_USAGES[0], KEY_USAGES[1], purpose];
     allowed.sort_unstable();
-    let fits = usages.iter().all(|usage| allowed.contains(usage)) && usages.contains(&KEY_USAGES[0]) && usages.contains(&purpose);
+    let fits = usages.iter().all(|usage| allowed.contains(usage))
+        && usages.contains(&KEY_USAGES[0])
+        && usages.contains(&purpose);
     (!fits).then(|| format!("usages did not match [{}]", allowed.join(" ")))
 }
 
-/// Returns the (subresource, approval message) pairs for auto-approving a kubelet's client CSR. The requester needs permission to
-/// create any one of the subresources. `None` if the CSR needs manual approval.
+/// Returns the (subresource, approval message) pairs for auto-approving a kubelet's client CSR. The
+/// requester needs permission to create any one of the subresources. `None` if the CSR needs manual
+/// approval.
 pub fn kubelet_permissions(object: &Value) -> Option<Vec<(&'static str, &'static str)>> {
     if object["spec"]["signerName"] != KUBELET_CLIENT {
         return None;
@@ -172,6 +196,9 @@ pub fn kubelet_permissions(object: &Value) -> Option<Vec<(&'static str, &'static
         let message = "Auto approving self kubelet client certificate after SubjectAccessReview.";
         permissions.push(("selfnodeclient", message));
     }
-    permissions.push(("nodeclient", "Auto approving kubelet client certificate after SubjectAccessReview."));
+    permissions.push((
+        "nodeclient",
+        "Auto approving kubelet client certificate after SubjectAccessReview.",
+    ));
     Some(permissions)
 }

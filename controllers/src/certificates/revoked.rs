@@ -1,4 +1,5 @@
-//! Applies the cluster's revocations to a CSR: one from before a revocation is refused, and a later one is backdated less.
+//! Applies the cluster's revocations to a CSR: one from before a revocation is refused, and a later
+//! one is backdated less.
 
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::{
@@ -11,7 +12,8 @@ use serde_json::Value;
 
 use super::{SignerError, request};
 
-/// How long after the cutoff a server may still have accepted the revoked certificate, with a margin.
+/// How long after the cutoff a server may still have accepted the revoked certificate, with a
+/// margin.
 const PROPAGATION: SignedDuration = SignedDuration::from_secs(10);
 
 /// The revocations that concern a CSR.
@@ -21,21 +23,32 @@ pub struct Revoked {
 }
 
 impl Revoked {
-    /// Reads without a cache, so that a certificate that is requested right after a revocation works.
+    /// Reads without a cache, so that a certificate that is requested right after a revocation
+    /// works.
     pub async fn read(client: &Client, csr: &Value) -> Result<Self, Error> {
-        let subject = request::der(csr).and_then(|der| request::read(&der).ok()).unwrap_or_default().common_name;
+        let subject = request::der(csr)
+            .and_then(|der| request::read(&der).ok())
+            .unwrap_or_default()
+            .common_name;
         let requester = csr["spec"]["username"].as_str().unwrap_or_default();
         Ok(Self { subject: get(client, &subject).await?, requester: get(client, requester).await? })
     }
 
     /// The earliest `notBefore` of the certificate, or the reason for refusing the CSR.
     pub fn earliest_not_before(&self, csr: &Value) -> Result<Option<Timestamp>, SignerError> {
-        let created: Timestamp = meta::text(csr, "creationTimestamp").parse().unwrap_or(Timestamp::UNIX_EPOCH);
-        let margin = if self.subject == self.requester { PROPAGATION } else { SignedDuration::ZERO };
-        match self.subject.iter().chain(&self.requester).find(|one| created.duration_since(one.cutoff) <= margin) {
-            Some(Revocation { user, cutoff }) => {
-                Err(SignerError::Refused(format!("{user} was revoked at {cutoff}, which voids this request; create a new one")))
-            }
+        let created: Timestamp =
+            meta::text(csr, "creationTimestamp").parse().unwrap_or(Timestamp::UNIX_EPOCH);
+        let margin =
+            if self.subject == self.requester { PROPAGATION } else { SignedDuration::ZERO };
+        match self
+            .subject
+            .iter()
+            .chain(&self.requester)
+            .find(|one| created.duration_since(one.cutoff) <= margin)
+        {
+            Some(Revocation { user, cutoff }) => Err(SignerError::Refused(format!(
+                "{user} was revoked at {cutoff}, which voids this request; create a new one"
+            ))),
             None => Ok(self.subject.as_ref().map(Revocation::earliest_not_before)),
         }
     }
@@ -45,7 +58,8 @@ async fn get(client: &Client, user: &str) -> Result<Option<Revocation>, Error> {
     let name = format!("{SECRET_PREFIX}{}", key(user));
     match client.get::<Value>(SECRETS, NAMESPACE, &name).await {
         Ok(secret) if secret["type"] == SECRET_TYPE => {
-            let damaged = || Error::Configuration(format!("the Secret {name} in {NAMESPACE} is damaged"));
+            let damaged =
+                || Error::Configuration(format!("the Secret {name} in {NAMESPACE} is damaged"));
             Revocation::from_secret(&secret).map(Some).ok_or_else(damaged)
         }
         Err(error) if !error.is_not_found() => Err(error),
@@ -74,7 +88,11 @@ mod tests {
         ] {
             let csr = json!({ "metadata": { "creationTimestamp": at(created).to_string() } });
             let revoked = Revoked { subject: carol(subject), requester: carol(requester) };
-            assert_eq!(revoked.earliest_not_before(&csr).ok(), expected, "{subject} {requester} {created}");
+            assert_eq!(
+                revoked.earliest_not_before(&csr).ok(),
+                expected,
+                "{subject} {requester} {created}"
+            );
         }
     }
 }

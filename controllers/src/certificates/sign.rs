@@ -6,7 +6,8 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use jiff::Timestamp;
 use kontiki_host::reload::Reloading;
 use rcgen::{
-    CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SignatureAlgorithm, SigningKey,
+    CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
+    SignatureAlgorithm, SigningKey,
 };
 use serde_json::Value;
 
@@ -51,15 +52,18 @@ pub enum SignerError {
 pub struct Signers {
     /// Signs all requests that `kubelet_serving` does not.
     pub cluster: Option<Arc<Reloading<Signer>>>,
-    /// Signs `kubernetes.io/kubelet-serving` requests. A node chooses their SANs, so with a certificate of the cluster CA it
-    /// could pose as an API server.
+    /// Signs `kubernetes.io/kubelet-serving` requests. A node chooses their SANs, so with a
+    /// certificate of the cluster CA it could pose as an API server.
     pub kubelet_serving: Option<Arc<Reloading<Signer>>>,
 }
 
 impl Signers {
     /// The current CA for a CSR.
     pub(super) fn of(&self, object: &Value) -> Option<Arc<Signer>> {
-        let specific = self.kubelet_serving.as_ref().filter(|_| object["spec"]["signerName"] == request::KUBELET_SERVING);
+        let specific = self
+            .kubelet_serving
+            .as_ref()
+            .filter(|_| object["spec"]["signerName"] == request::KUBELET_SERVING);
         specific.or(self.cluster.as_ref()).map(|signer| signer.now())
     }
 }
@@ -71,7 +75,8 @@ pub struct Signer {
     end: Timestamp,
 }
 
-/// Stands in for the CSR's public key, so that the certificate's key identifier is derived from that key.
+/// Stands in for the CSR's public key, so that the certificate's key identifier is derived from
+/// that key.
 struct PlaceholderKey<'a>(&'a [u8]);
 
 impl PublicKeyData for PlaceholderKey<'_> {
@@ -94,13 +99,19 @@ impl Signer {
         Ok(Self { issuer, end: end_of(certificate.as_bytes()).ok_or(SignerError::Time)? })
     }
 
-    /// Issues the certificate for an approved CSR. Returns base64-encoded PEM, for `status.certificate`.
+    /// Issues the certificate for an approved CSR. Returns base64-encoded PEM, for
+    /// `status.certificate`.
     pub fn sign(&self, object: &Value, now: Timestamp) -> Result<String, SignerError> {
         self.sign_from(object, now, None)
     }
 
     /// Like [`Self::sign`], but does not backdate the certificate beyond `earliest`.
-    pub fn sign_from(&self, object: &Value, now: Timestamp, earliest: Option<Timestamp>) -> Result<String, SignerError> {
+    pub fn sign_from(
+        &self,
+        object: &Value,
+        now: Timestamp,
+        earliest: Option<Timestamp>,
+    ) -> Result<String, SignerError> {
         let der = request::der(object).ok_or(SignerError::NoRequest)?;
         let parsed = request::read(&der).map_err(|why| SignerError::Refused(why.to_owned()))?;
         if let Some(why) = request::refuse(object, &parsed) {
@@ -109,23 +120,34 @@ impl Signer {
         if now >= self.end {
             return Err(SignerError::Expired(self.end));
         }
-        let seconds = object["spec"]["expirationSeconds"].as_i64().unwrap_or(SECONDS_MAX).clamp(SECONDS_MIN, SECONDS_MAX);
-        let start = (now.as_second() - BACKDATE).max(earliest.map_or(i64::MIN, Timestamp::as_second));
-        let end = now.as_second() + if seconds < SECONDS_LONG { seconds } else { seconds - BACKDATE };
-        let time = |second: i64| time::OffsetDateTime::from_unix_timestamp(second).map_err(|_| SignerError::Time);
+        let seconds = object["spec"]["expirationSeconds"]
+            .as_i64()
+            .unwrap_or(SECONDS_MAX)
+            .clamp(SECONDS_MIN, SECONDS_MAX);
+        let start =
+            (now.as_second() - BACKDATE).max(earliest.map_or(i64::MIN, Timestamp::as_second));
+        let end =
+            now.as_second() + if seconds < SECONDS_LONG { seconds } else { seconds - BACKDATE };
+        let time = |second: i64| {
+            time::OffsetDateTime::from_unix_timestamp(second).map_err(|_| SignerError::Time)
+        };
         let usages = request::usages(object);
         let mut parameters = CertificateParams::default();
-        (parameters.not_before, parameters.not_after) = (time(start)?, time(end.min(self.end.as_second()))?);
-        // By default rcgen derives the serial number from the key, which a renewal may reuse (RFC 5280, 4.1.2.2).
+        (parameters.not_before, parameters.not_after) =
+            (time(start)?, time(end.min(self.end.as_second()))?);
+        // By default rcgen derives the serial number from the key, which a renewal may reuse (RFC
+        // 5280, 4.1.2.2).
         parameters.serial_number = Some(uuid::Uuid::new_v4().as_bytes().to_vec().into());
         parameters.is_ca = rcgen::IsCa::ExplicitNoCa;
         parameters.use_authority_key_identifier_extension = true;
         parameters.key_usages = usages.iter().filter_map(|usage| key_usage(usage)).collect();
-        parameters.extended_key_usages = usages.iter().filter_map(|usage| extended_usage(usage)).collect();
+        parameters.extended_key_usages =
+            usages.iter().filter_map(|usage| extended_usage(usage)).collect();
         parameters.subject_alt_names = parsed.names;
         let made = parameters.signed_by(&PlaceholderKey(&parsed.key), &self.issuer)?;
         let sign = |signed: &[u8]| self.issuer.key().sign(signed).ok();
-        let made = subject::replace(made.der(), &parsed.subject, &parsed.key, sign).ok_or(SignerError::Subject)?;
+        let made = subject::replace(made.der(), &parsed.subject, &parsed.key, sign)
+            .ok_or(SignerError::Subject)?;
         Ok(BASE64_STANDARD.encode(pem(&made)))
     }
 }
@@ -134,7 +156,10 @@ impl Signer {
 fn pem(certificate: &[u8]) -> String {
     let letters = BASE64_STANDARD.encode(certificate);
     let lines = letters.as_bytes().chunks(64).map(String::from_utf8_lossy);
-    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.collect::<Vec<_>>().join("\n"))
+    format!(
+        "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
+        lines.collect::<Vec<_>>().join("\n")
+    )
 }
 
 fn key_usage(usage: &str) -> Option<KeyUsagePurpose> {
@@ -199,14 +224,26 @@ mod tests {
     fn asking(subject: &[(DnType, DnValue)]) -> String {
         let mut parameters = CertificateParams::new(Vec::new()).unwrap();
         parameters.distinguished_name = DistinguishedName::new();
-        subject.iter().for_each(|(kind, value)| parameters.distinguished_name.push(kind.clone(), value.clone()));
+        subject.iter().for_each(|(kind, value)| {
+            parameters.distinguished_name.push(kind.clone(), value.clone())
+        });
         parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap()
     }
 
     fn object(signer: &str, name: &str, organization: &str, usages: &[&str]) -> Value {
-        let request =
-            BASE64_STANDARD.encode(asking(&[(DnType::OrganizationName, organization.into()), (DnType::CommonName, name.into())]));
-        json!({"spec": {"request": request, "signerName": signer, "usages": usages, "expirationSeconds": 3600, "username": name}})
+        let request = BASE64_STANDARD.encode(asking(&[
+            (DnType::OrganizationName, organization.into()),
+            (DnType::CommonName, name.into()),
+        ]));
+        json!({
+            "spec": {
+                "request": request,
+                "signerName": signer,
+                "usages": usages,
+                "expirationSeconds": 3600,
+                "username": name,
+            },
+        })
     }
 
     #[test]
@@ -232,7 +269,9 @@ mod tests {
             let (_, made) = x509_parser::pem::parse_x509_pem(&signed).unwrap();
             let (_, authority) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap();
             let authority = authority.parse_x509().unwrap();
-            assert!(made.parse_x509().unwrap().verify_signature(Some(authority.public_key())).is_ok());
+            assert!(
+                made.parse_x509().unwrap().verify_signature(Some(authority.public_key())).is_ok()
+            );
         }
     }
 
@@ -244,13 +283,18 @@ mod tests {
         let authority = parameters.self_signed(&key).unwrap();
         let signer = Signer::from_pem(&authority.pem(), &key.serialize_pem()).unwrap();
         let group = |number: u64| DnType::CustomDnType(vec![2, 5, 4, number]);
-        let subject = [(DnType::OrganizationName, "a".into()), (group(10), "b".into()), (DnType::CommonName, "jane".into())];
+        let subject = [
+            (DnType::OrganizationName, "a".into()),
+            (group(10), "b".into()),
+            (DnType::CommonName, "jane".into()),
+        ];
         let mut csr = object(request::CLIENT, "jane", "a", &["client auth"]);
         csr["spec"]["request"] = json!(BASE64_STANDARD.encode(asking(&subject)));
         let pem = BASE64_STANDARD.decode(signer.sign(&csr, Timestamp::now()).unwrap()).unwrap();
         let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).unwrap();
         let made = pem.parse_x509().unwrap();
-        let groups: Vec<_> = made.subject().iter_organization().map(|group| group.as_str().unwrap()).collect();
+        let groups: Vec<_> =
+            made.subject().iter_organization().map(|group| group.as_str().unwrap()).collect();
         assert_eq!(groups, ["a", "b"]);
         let (_, authority) = x509_parser::parse_x509_certificate(authority.der()).unwrap();
         assert!(made.verify_signature(Some(authority.public_key())).is_ok());
@@ -258,7 +302,8 @@ mod tests {
 
     #[test]
     fn each_signer_enforces_its_subject_san_and_usage_rules() {
-        let refused = |object: &Value| signer().sign(object, Timestamp::UNIX_EPOCH).unwrap_err().to_string();
+        let refused =
+            |object: &Value| signer().sign(object, Timestamp::UNIX_EPOCH).unwrap_err().to_string();
         let server = object(request::CLIENT, "jane", "developers", &["server auth"]);
         assert_eq!(refused(&server), "invalid usage for client certificate: server auth");
         let usages = ["digital signature", "client auth"];
@@ -266,31 +311,55 @@ mod tests {
         assert_eq!(refused(&stranger), "subject organization is not system:nodes");
         let node = object(request::KUBELET_CLIENT, "system:node:a", "system:nodes", &usages);
         assert!(signer().sign(&node, Timestamp::UNIX_EPOCH).is_ok());
-        let permissions: Vec<&str> = request::kubelet_permissions(&node).unwrap().into_iter().map(|(name, _)| name).collect();
+        let permissions: Vec<&str> = request::kubelet_permissions(&node)
+            .unwrap()
+            .into_iter()
+            .map(|(name, _)| name)
+            .collect();
         assert_eq!(permissions, ["selfnodeclient", "nodeclient"]);
         assert_eq!(request::kubelet_permissions(&stranger), None);
-        let of_node = |signer: &str, usages: &[&str]| refused(&object(signer, "system:node:a", "system:nodes", usages));
+        let of_node = |signer: &str, usages: &[&str]| {
+            refused(&object(signer, "system:node:a", "system:nodes", usages))
+        };
         assert_eq!(
             of_node(request::KUBELET_CLIENT, &["client auth"]),
             "usages did not match [client auth digital signature key encipherment]"
         );
-        assert_eq!(of_node(request::KUBELET_SERVING, &usages), "DNS or IP subjectAltName is required");
-        assert_eq!(refused(&by_openssl(request::KUBELET_CLIENT, &usages)), "DNS subjectAltNames are not allowed");
+        assert_eq!(
+            of_node(request::KUBELET_SERVING, &usages),
+            "DNS or IP subjectAltName is required"
+        );
+        assert_eq!(
+            refused(&by_openssl(request::KUBELET_CLIENT, &usages)),
+            "DNS subjectAltNames are not allowed"
+        );
     }
 
-    /// A node's CSR generated by openssl: a P-384 key, a SHA-256 signature, and extensions besides the SANs.
+    /// A node's CSR generated by openssl: a P-384 key, a SHA-256 signature, and extensions besides
+    /// the SANs.
     fn by_openssl(signer: &str, usages: &[&str]) -> Value {
-        json!({"spec": {"request": BASE64_STANDARD.encode(include_str!("request.pem")), "signerName": signer, "usages": usages}})
+        json!({
+            "spec": {
+                "request": BASE64_STANDARD.encode(include_str!("request.pem")),
+                "signerName": signer,
+                "usages": usages,
+            },
+        })
     }
 
     #[test]
     fn certificate_has_requested_key_and_sans_and_a_unique_serial() {
         let signer = signer();
         let object = by_openssl(request::KUBELET_SERVING, &["server auth", "digital signature"]);
-        let made = [(); 2].map(|()| BASE64_STANDARD.decode(signer.sign(&object, Timestamp::now()).unwrap()).unwrap());
+        let made = [(); 2].map(|()| {
+            BASE64_STANDARD.decode(signer.sign(&object, Timestamp::now()).unwrap()).unwrap()
+        });
         let made = made.map(|pem| x509_parser::pem::parse_x509_pem(&pem).unwrap().1);
         let [first, second] = made.each_ref().map(|pem| pem.parse_x509().unwrap());
-        assert_eq!(first.public_key().raw, request::read(&request::der(&object).unwrap()).unwrap().key);
+        assert_eq!(
+            first.public_key().raw,
+            request::read(&request::der(&object).unwrap()).unwrap().key
+        );
         let curve = first.public_key().algorithm.parameters.as_ref().unwrap().as_oid().unwrap();
         assert_eq!(curve.to_id_string(), "1.3.132.0.34");
         assert_eq!(first.subject_alternative_name().unwrap().unwrap().value.general_names.len(), 2);
@@ -304,7 +373,10 @@ mod tests {
         let signer = Signer::from_pem(authority, authority).unwrap();
         let end = end_of(authority.as_bytes()).unwrap();
         let csr = object(request::CLIENT, "jane", "developers", &["client auth"]);
-        assert_eq!(expiry(&signer.sign(&csr, end - jiff::SignedDuration::from_mins(1)).unwrap()), Some(end));
+        assert_eq!(
+            expiry(&signer.sign(&csr, end - jiff::SignedDuration::from_mins(1)).unwrap()),
+            Some(end)
+        );
         assert!(matches!(signer.sign(&csr, end), Err(SignerError::Expired(_))));
     }
 
@@ -320,13 +392,26 @@ mod tests {
         let masters = DnValue::BmpString(BmpString::try_from("system:masters").unwrap());
         let hidden_group = [&node[..], &[(second(10), masters.clone())]].concat();
         let unreadable = [(group, masters), node[1].clone()];
-        let bad = [format!("x{root}{}", asking(&node)), asking(&other_node), asking(&hidden_group), asking(&unreadable)];
+        let bad = [
+            format!("x{root}{}", asking(&node)),
+            asking(&other_node),
+            asking(&hidden_group),
+            asking(&unreadable),
+        ];
         for (number, pem) in bad.iter().enumerate() {
             for signer_name in [request::KUBELET_CLIENT, request::CLIENT] {
-                let mut csr = object(signer_name, "system:node:a", "system:nodes", &["digital signature", "client auth"]);
+                let mut csr = object(
+                    signer_name,
+                    "system:node:a",
+                    "system:nodes",
+                    &["digital signature", "client auth"],
+                );
                 assert!(signer().sign(&csr, Timestamp::UNIX_EPOCH).is_ok());
                 csr["spec"]["request"] = json!(BASE64_STANDARD.encode(pem));
-                assert!(signer().sign(&csr, Timestamp::UNIX_EPOCH).is_err(), "{number} by {signer_name}");
+                assert!(
+                    signer().sign(&csr, Timestamp::UNIX_EPOCH).is_err(),
+                    "{number} by {signer_name}"
+                );
                 assert_eq!(request::kubelet_permissions(&csr), None, "{number}");
             }
         }
@@ -344,7 +429,10 @@ mod tests {
     #[test]
     fn node_ca_signs_only_kubelet_serving_requests() {
         let [cluster, nodes] = [(); 2].map(|()| Arc::new(Reloading::fixed(signer())));
-        let both = Signers { cluster: Some(Arc::clone(&cluster)), kubelet_serving: Some(Arc::clone(&nodes)) };
+        let both = Signers {
+            cluster: Some(Arc::clone(&cluster)),
+            kubelet_serving: Some(Arc::clone(&nodes)),
+        };
         let single = Signers { cluster: Some(Arc::clone(&cluster)), kubelet_serving: None };
         for (signers, name, expected) in [
             (&both, request::KUBELET_SERVING, &nodes),
@@ -352,7 +440,10 @@ mod tests {
             (&both, request::CLIENT, &cluster),
             (&single, request::KUBELET_SERVING, &cluster),
         ] {
-            assert!(Arc::ptr_eq(&signers.of(&by_openssl(name, &[])).unwrap(), &expected.now()), "{name}");
+            assert!(
+                Arc::ptr_eq(&signers.of(&by_openssl(name, &[])).unwrap(), &expected.now()),
+                "{name}"
+            );
         }
     }
 }

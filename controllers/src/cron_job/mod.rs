@@ -1,7 +1,7 @@
 //! The CronJob controller: creates a Job at each scheduled time.
 //!
-//! Reads the CronJob and its Jobs; creates and deletes Jobs and writes the status. [`kontiki_api::cron`] computes the times
-//! and [`plan`] the actions.
+//! Reads the CronJob and its Jobs; creates and deletes Jobs and writes the status.
+//! [`kontiki_api::cron`] computes the times and [`plan`] the actions.
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/>
 
 pub mod plan;
@@ -16,7 +16,9 @@ use kontiki_api::{
     resources::{CRON_JOBS, JOBS},
     time_zone,
 };
-use kontiki_client::{DeleteOptions, Error, PropagationPolicy, events::EventType, reflector::ObjectKey};
+use kontiki_client::{
+    DeleteOptions, Error, PropagationPolicy, events::EventType, reflector::ObjectKey,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -103,14 +105,18 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 }
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
-    let Some(mut cron_job) = context.cron_jobs.get(&key.namespace, &key.name) else { return Ok(None) };
+    let Some(mut cron_job) = context.cron_jobs.get(&key.namespace, &key.name) else {
+        return Ok(None);
+    };
     let mut jobs = indexers::owned(&context.jobs, &cron_job.metadata);
-    let is_listed = |job: &Arc<Job>| cron_job.status.active.iter().any(|active| active.uid == job.metadata.uid);
+    let is_listed =
+        |job: &Arc<Job>| cron_job.status.active.iter().any(|active| active.uid == job.metadata.uid);
     // A Job can reach the cache before the CronJob status that lists it, so read the live CronJob.
     if jobs.iter().any(|job| job.ended().is_none() && !is_listed(job)) {
         match context.client().get::<CronJob>(CRON_JOBS, &key.namespace, &key.name).await {
             Ok(now) if now.metadata.uid == cron_job.metadata.uid => cron_job = Arc::new(now),
-            // The CronJob was recreated and does not own these Jobs. Its watch event will requeue it.
+            // The CronJob was recreated and does not own these Jobs. Its watch event will requeue
+            // it.
             Ok(_) => return Ok(None),
             Err(error) if error.is_not_found() => return Ok(None),
             Err(error) => return Err(error),
@@ -151,15 +157,23 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     }
 }
 
-/// Fetches the active Jobs that are missing from the cache: a status can arrive before the Job that it lists.
-async fn uncached_active_jobs(context: &Context, cron_job: &CronJob, jobs: &[Arc<Job>]) -> Result<Vec<Arc<Job>>, Error> {
+/// Fetches the active Jobs that are missing from the cache: a status can arrive before the Job that
+/// it lists.
+async fn uncached_active_jobs(
+    context: &Context,
+    cron_job: &CronJob,
+    jobs: &[Arc<Job>],
+) -> Result<Vec<Arc<Job>>, Error> {
     let mut found = Vec::new();
     for active in &cron_job.status.active {
         if jobs.iter().any(|job| job.metadata.uid == active.uid) {
             continue;
         }
         match context.client().get::<Job>(JOBS, &cron_job.metadata.namespace, &active.name).await {
-            Ok(job) if job.metadata.uid == active.uid && job.metadata.is_controlled_by(&cron_job.metadata.uid) => {
+            Ok(job)
+                if job.metadata.uid == active.uid
+                    && job.metadata.is_controlled_by(&cron_job.metadata.uid) =>
+            {
                 found.push(Arc::new(job));
             }
             Err(error) if !error.is_not_found() => return Err(error),
@@ -171,16 +185,34 @@ async fn uncached_active_jobs(context: &Context, cron_job: &CronJob, jobs: &[Arc
 
 async fn delete(context: &Context, owner: Owner<'_>, job: &Job) -> Result<(), Error> {
     let meta = &job.metadata;
-    let options = DeleteOptions { propagation_policy: Some(PropagationPolicy::Background), ..DeleteOptions::with_uid(&meta.uid) };
-    match ignore_not_found(context.client().delete(JOBS, &meta.namespace, &meta.name, &options).await) {
+    let options = DeleteOptions {
+        propagation_policy: Some(PropagationPolicy::Background),
+        ..DeleteOptions::with_uid(&meta.uid)
+    };
+    match ignore_not_found(
+        context.client().delete(JOBS, &meta.namespace, &meta.name, &options).await,
+    ) {
         Ok(()) => {
-            owner.record_event(context, EventType::Normal, "SuccessfulDelete", format!("Deleted job {}", meta.name));
+            owner.record_event(
+                context,
+                EventType::Normal,
+                "SuccessfulDelete",
+                format!("Deleted job {}", meta.name),
+            );
             let goes = |now: &Job| now.metadata.is_deleted() || now.metadata.uid != meta.uid;
-            wait_for_cache(|| context.jobs.get(&meta.namespace, &meta.name).is_none_or(|now| goes(&now))).await;
+            wait_for_cache(|| {
+                context.jobs.get(&meta.namespace, &meta.name).is_none_or(|now| goes(&now))
+            })
+            .await;
             Ok(())
         }
         Err(error) => {
-            owner.record_event(context, EventType::Warning, "FailedDelete", format!("Deleted job: {error}"));
+            owner.record_event(
+                context,
+                EventType::Warning,
+                "FailedDelete",
+                format!("Deleted job: {error}"),
+            );
             Err(error)
         }
     }
@@ -189,32 +221,54 @@ async fn delete(context: &Context, owner: Owner<'_>, job: &Job) -> Result<(), Er
 /// Builds the Job for the scheduled time `at`.
 fn body(cron_job: &CronJob, owner: Owner<'_>, at: Timestamp) -> Value {
     let template = &cron_job.spec.job_template;
-    let zone = cron_job.spec.time_zone.as_deref().and_then(time_zone::find).unwrap_or(TimeZone::UTC);
+    let zone =
+        cron_job.spec.time_zone.as_deref().and_then(time_zone::find).unwrap_or(TimeZone::UTC);
     let local = at.to_zoned(zone);
-    let offset = if local.offset().is_zero() { "Z".to_owned() } else { local.strftime("%:z").to_string() };
+    let offset =
+        if local.offset().is_zero() { "Z".to_owned() } else { local.strftime("%:z").to_string() };
     let mut metadata = json!({
         "name": job_name(&cron_job.metadata.name, at),
         "labels": template["metadata"]["labels"],
         "annotations": template["metadata"]["annotations"],
         "ownerReferences": [owner.controller()],
     });
-    metadata["annotations"][SCHEDULED_AT] = json!(format!("{}{offset}", local.strftime("%Y-%m-%dT%H:%M:%S")));
-    json!({ "apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": template["spec"] })
+    metadata["annotations"][SCHEDULED_AT] =
+        json!(format!("{}{offset}", local.strftime("%Y-%m-%dT%H:%M:%S")));
+    json!({
+        "apiVersion": "batch/v1",
+        "kind": "Job",
+        "metadata": metadata,
+        "spec": template["spec"],
+    })
 }
 
-/// Creates the Job for `at`. Returns `None` if it exists and is either in `status.active` or not owned by this CronJob.
-async fn start_job(context: &Context, cron_job: &CronJob, owner: Owner<'_>, at: Timestamp) -> Result<Option<Active>, Error> {
+/// Creates the Job for `at`. Returns `None` if it exists and is either in `status.active` or not
+/// owned by this CronJob.
+async fn start_job(
+    context: &Context,
+    cron_job: &CronJob,
+    owner: Owner<'_>,
+    at: Timestamp,
+) -> Result<Option<Active>, Error> {
     let client = context.client();
     let namespace = &cron_job.metadata.namespace;
     let job: Job = match client.create(JOBS, namespace, &body(cron_job, owner, at)).await {
         Ok(job) => {
             let job: Job = job;
-            metrics::cron_job_started(Duration::try_from(Timestamp::now().duration_since(at)).unwrap_or_default());
-            owner.record_event(context, EventType::Normal, "SuccessfulCreate", format!("Created job {}", job.metadata.name));
+            metrics::cron_job_started(
+                Duration::try_from(Timestamp::now().duration_since(at)).unwrap_or_default(),
+            );
+            owner.record_event(
+                context,
+                EventType::Normal,
+                "SuccessfulCreate",
+                format!("Created job {}", job.metadata.name),
+            );
             job
         }
         Err(error) if error.is_already_exists() => {
-            let job: Job = client.get(JOBS, namespace, &job_name(&cron_job.metadata.name, at)).await?;
+            let job: Job =
+                client.get(JOBS, namespace, &job_name(&cron_job.metadata.name, at)).await?;
             let listed = cron_job.status.active.iter().any(|active| active.uid == job.metadata.uid);
             if listed || !job.metadata.is_controlled_by(&cron_job.metadata.uid) {
                 return Ok(None);
@@ -223,7 +277,12 @@ async fn start_job(context: &Context, cron_job: &CronJob, owner: Owner<'_>, at: 
         }
         Err(error) => {
             if !error.is_namespace_terminating() {
-                owner.record_event(context, EventType::Warning, "FailedCreate", format!("Error creating job: {error}"));
+                owner.record_event(
+                    context,
+                    EventType::Warning,
+                    "FailedCreate",
+                    format!("Error creating job: {error}"),
+                );
             }
             return Err(error);
         }

@@ -40,8 +40,14 @@ struct Due {
     missed: i64,
 }
 
-fn due(job: &CronJob, schedule: &Schedule, now: Timestamp, within_deadline: bool) -> Result<Due, String> {
-    let mut earliest = job.status.last_schedule_time.or(job.metadata.creation_timestamp).unwrap_or(now);
+fn due(
+    job: &CronJob,
+    schedule: &Schedule,
+    now: Timestamp,
+    within_deadline: bool,
+) -> Result<Due, String> {
+    let mut earliest =
+        job.status.last_schedule_time.or(job.metadata.creation_timestamp).unwrap_or(now);
     if let Some(seconds) = job.spec.starting_deadline_seconds.filter(|_| within_deadline) {
         earliest = earliest.max(now.checked_sub(SignedDuration::from_secs(seconds)).unwrap_or(now));
     }
@@ -55,10 +61,12 @@ fn due(job: &CronJob, schedule: &Schedule, now: Timestamp, within_deadline: bool
     if second > now {
         return Ok(Due { earliest, last: Some(first), missed: 0 });
     }
-    // Iterating over a year of missed minutes would be too slow: estimate the count, and resume shortly before `now`.
+    // Iterating over a year of missed minutes would be too slow: estimate the count, and resume
+    // shortly before `now`.
     let between = (second.as_second() - first.as_second()).max(1);
     let missed = (now.as_second() - first.as_second()) / between + 1;
-    let shortly = first.checked_add(SignedDuration::from_secs((missed - 2) * between)).unwrap_or(first);
+    let shortly =
+        first.checked_add(SignedDuration::from_secs((missed - 2) * between)).unwrap_or(first);
     let times = std::iter::successors(schedule.next(shortly), |at| schedule.next(*at));
     let last = times.take_while(|at| *at <= now).last();
     Ok(Due { earliest, last, missed })
@@ -87,7 +95,8 @@ pub fn plan(job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     if job.metadata.is_deleted() || job.spec.suspend {
         return plan;
     }
-    let warn = |plan: &mut Plan, reason, message| plan.events.push((EventType::Warning, reason, message));
+    let warn =
+        |plan: &mut Plan, reason, message| plan.events.push((EventType::Warning, reason, message));
     let text = &job.spec.schedule;
     if let Some(zone) = &job.spec.time_zone
         && let Err(error) = Schedule::parse("@daily", Some(zone))
@@ -97,14 +106,19 @@ pub fn plan(job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     }
     if text.contains("TZ") {
         let words = format!(
-            "CRON_TZ or TZ used in schedule {text:?} is not officially supported, see https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/ for more details"
+            "CRON_TZ or TZ used in schedule {text:?} is not officially supported, see \
+             https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/ for more details"
         );
         warn(&mut plan, "UnsupportedSchedule", words);
     }
     let schedule = match Schedule::parse(text, job.spec.time_zone.as_deref()) {
         Ok(schedule) => schedule,
         Err(error) => {
-            warn(&mut plan, "UnparseableSchedule", format!("unparseable schedule: {text:?} : {error}"));
+            warn(
+                &mut plan,
+                "UnparseableSchedule",
+                format!("unparseable schedule: {text:?} : {error}"),
+            );
             return plan;
         }
     };
@@ -118,27 +132,39 @@ pub fn plan(job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     plan.requeue_after = until_next(job, &schedule, now);
     let Some(at) = due.last else { return plan };
     if due.missed > MISSED_MAX {
-        let words = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
+        let words = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds \
+                     or check clock skew";
         warn(&mut plan, "TooManyMissedTimes", words.to_owned());
     }
-    let late = job.spec.starting_deadline_seconds.is_some_and(|seconds| at.as_second() + seconds < now.as_second());
+    let late = job
+        .spec
+        .starting_deadline_seconds
+        .is_some_and(|seconds| at.as_second() + seconds < now.as_second());
     if late {
-        let words = format!("Missed scheduled time to start a job: {}", at.strftime("%a, %d %b %Y %H:%M:%S UTC"));
+        let words = format!(
+            "Missed scheduled time to start a job: {}",
+            at.strftime("%a, %d %b %Y %H:%M:%S UTC")
+        );
         warn(&mut plan, "MissSchedule", words);
         return plan;
     }
     let name = job_name(&job.metadata.name, at);
-    if plan.status.active.iter().any(|active| active.name == name) || plan.status.last_schedule_time == Some(at) {
+    if plan.status.active.iter().any(|active| active.name == name)
+        || plan.status.last_schedule_time == Some(at)
+    {
         return plan;
     }
     match job.spec.concurrency_policy.as_str() {
         "Forbid" if !plan.status.active.is_empty() => {
-            let words = "Not starting job because prior execution is running and concurrency policy is Forbid".to_owned();
+            let words = "Not starting job because prior execution is running and concurrency \
+                         policy is Forbid"
+                .to_owned();
             plan.events.push((EventType::Normal, "JobAlreadyActive", words));
             return plan;
         }
         "Replace" => {
-            let active = |job: &&Arc<Job>| plan.status.active.iter().any(|one| one.uid == job.metadata.uid);
+            let active =
+                |job: &&Arc<Job>| plan.status.active.iter().any(|one| one.uid == job.metadata.uid);
             plan.replace = jobs.iter().filter(active).cloned().collect();
         }
         _ => {}
@@ -154,7 +180,10 @@ fn prune_active(jobs: &[Arc<Job>], plan: &mut Plan) {
         let listed = plan.status.active.iter().any(|active| active.uid == meta.uid);
         let Some(end) = job.ended() else {
             if !listed {
-                let words = format!("Saw a job that the controller did not create or forgot: {}", meta.name);
+                let words = format!(
+                    "Saw a job that the controller did not create or forgot: {}",
+                    meta.name
+                );
                 plan.events.push((EventType::Warning, "UnexpectedJob", words));
             }
             continue;
@@ -165,24 +194,41 @@ fn prune_active(jobs: &[Arc<Job>], plan: &mut Plan) {
             plan.events.push((EventType::Normal, "SawCompletedJob", words));
         }
         if end.r#type == "Complete" {
-            plan.status.last_successful_time = plan.status.last_successful_time.max(job.status.completion_time);
+            plan.status.last_successful_time =
+                plan.status.last_successful_time.max(job.status.completion_time);
         }
     }
-    let missing: Vec<_> =
-        plan.status.active.iter().filter(|active| !jobs.iter().any(|job| job.metadata.uid == active.uid)).cloned().collect();
+    let missing: Vec<_> = plan
+        .status
+        .active
+        .iter()
+        .filter(|active| !jobs.iter().any(|job| job.metadata.uid == active.uid))
+        .cloned()
+        .collect();
     for active in missing {
         plan.status.active.retain(|one| one.uid != active.uid);
-        plan.events.push((EventType::Normal, "MissingJob", format!("Active job went missing: {}", active.name)));
+        plan.events.push((
+            EventType::Normal,
+            "MissingJob",
+            format!("Active job went missing: {}", active.name),
+        ));
     }
 }
 
 fn surplus(job: &CronJob, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
     let mut gone = Vec::new();
-    for (kind, limit) in [("Complete", job.spec.successful_jobs_history_limit), ("Failed", job.spec.failed_jobs_history_limit)] {
+    for (kind, limit) in [
+        ("Complete", job.spec.successful_jobs_history_limit),
+        ("Failed", job.spec.failed_jobs_history_limit),
+    ] {
         let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { continue };
-        let ended = |job: &&Arc<Job>| job.ended().is_some_and(|end| end.r#type == kind) && !job.metadata.is_deleted();
+        let ended = |job: &&Arc<Job>| {
+            job.ended().is_some_and(|end| end.r#type == kind) && !job.metadata.is_deleted()
+        };
         let mut ended: Vec<_> = jobs.iter().filter(ended).cloned().collect();
-        ended.sort_by_key(|job| (job.status.start_time.is_none(), job.status.start_time, job.metadata.name.clone()));
+        ended.sort_by_key(|job| {
+            (job.status.start_time.is_none(), job.status.start_time, job.metadata.name.clone())
+        });
         let count = ended.len().saturating_sub(limit);
         gone.extend(ended.into_iter().take(count));
     }

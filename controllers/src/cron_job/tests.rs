@@ -9,7 +9,12 @@ fn cron_job(spec: Value, status: Value) -> CronJob {
     for (key, value) in spec.as_object().unwrap() {
         whole[key] = value.clone();
     }
-    let metadata = json!({"name": "c", "namespace": "n", "uid": "c", "creationTimestamp": "2026-01-01T00:01:00Z"});
+    let metadata = json!({
+        "name": "c",
+        "namespace": "n",
+        "uid": "c",
+        "creationTimestamp": "2026-01-01T00:01:00Z",
+    });
     serde_json::from_value(json!({"metadata": metadata, "spec": whole, "status": status})).unwrap()
 }
 
@@ -18,10 +23,19 @@ fn jobs(texts: &str) -> Vec<Arc<Job>> {
     let job = |text: &str| {
         let name = text.trim_end_matches(['+', '!']);
         let kind = if text.ends_with('+') { "Complete" } else { "Failed" };
-        let conditions = if text == name { json!([]) } else { json!([{"type": kind, "status": "True"}]) };
-        let status =
-            json!({"conditions": conditions, "startTime": "2026-01-01T00:00:00Z", "completionTime": "2026-01-01T00:03:00Z"});
-        Arc::new(serde_json::from_value(json!({"metadata": {"name": name, "uid": name}, "status": status})).unwrap())
+        let conditions =
+            if text == name { json!([]) } else { json!([{"type": kind, "status": "True"}]) };
+        let status = json!({
+            "conditions": conditions,
+            "startTime": "2026-01-01T00:00:00Z",
+            "completionTime": "2026-01-01T00:03:00Z",
+        });
+        Arc::new(
+            serde_json::from_value(
+                json!({"metadata": {"name": name, "uid": name}, "status": status}),
+            )
+            .unwrap(),
+        )
     };
     texts.split(' ').filter(|text| !text.is_empty()).map(job).collect()
 }
@@ -31,13 +45,23 @@ fn active(names: &[&str]) -> Value {
     json!({ "active": list })
 }
 
-fn decide(job: &CronJob, existing: &str, now: &str) -> (Option<String>, Vec<&'static str>, Vec<String>, Option<u64>) {
+fn decide(
+    job: &CronJob,
+    existing: &str,
+    now: &str,
+) -> (Option<String>, Vec<&'static str>, Vec<String>, Option<u64>) {
     let plan = plan(job, &jobs(existing), now.parse().unwrap());
-    let names = |jobs: &[Arc<Job>]| jobs.iter().map(|job| job.metadata.name.clone()).collect::<Vec<_>>();
+    let names =
+        |jobs: &[Arc<Job>]| jobs.iter().map(|job| job.metadata.name.clone()).collect::<Vec<_>>();
     let mut gone = names(&plan.replace);
     gone.extend(names(&plan.prune));
     let received = plan.events.iter().map(|(_, reason, _)| *reason).collect();
-    (plan.start.map(|at| at.to_string()), received, gone, plan.requeue_after.map(|again| again.as_secs()))
+    (
+        plan.start.map(|at| at.to_string()),
+        received,
+        gone,
+        plan.requeue_after.map(|again| again.as_secs()),
+    )
 }
 
 #[test]
@@ -45,22 +69,38 @@ fn job_is_started_once_per_scheduled_time() {
     let plain = || cron_job(json!({}), json!({}));
     assert_eq!(decide(&plain(), "", "2026-01-01T00:04:00Z"), (None, vec![], vec![], Some(60)));
     let (start, events, _, again) = decide(&plain(), "", "2026-01-01T00:05:01Z");
-    assert_eq!((start.as_deref(), events, again), (Some("2026-01-01T00:05:00Z"), vec![], Some(299)));
+    assert_eq!(
+        (start.as_deref(), events, again),
+        (Some("2026-01-01T00:05:00Z"), vec![], Some(299))
+    );
     let started = cron_job(json!({}), json!({"lastScheduleTime": "2026-01-01T00:05:00Z"}));
     assert_eq!(decide(&started, "", "2026-01-01T00:05:01Z").0, None);
     let (start, ..) = decide(&started, "", "2026-01-01T00:17:00Z");
-    assert_eq!(start.as_deref(), Some("2026-01-01T00:15:00Z"), "only the most recent missed run is started");
+    assert_eq!(
+        start.as_deref(),
+        Some("2026-01-01T00:15:00Z"),
+        "only the most recent missed run is started"
+    );
     assert_eq!(job_name("c", "2026-01-01T00:05:00Z".parse().unwrap()), "c-29453765");
-    assert_eq!(decide(&cron_job(json!({"suspend": true}), json!({})), "", "2026-01-01T00:06:00Z").0, None);
+    assert_eq!(
+        decide(&cron_job(json!({"suspend": true}), json!({})), "", "2026-01-01T00:06:00Z").0,
+        None
+    );
 }
 
 #[test]
 fn starting_deadline_applies_and_many_missed_starts_are_reported() {
     let late = cron_job(json!({"startingDeadlineSeconds": 30}), json!({}));
-    assert_eq!(decide(&late, "", "2026-01-01T00:05:20Z").0.as_deref(), Some("2026-01-01T00:05:00Z"));
+    assert_eq!(
+        decide(&late, "", "2026-01-01T00:05:20Z").0.as_deref(),
+        Some("2026-01-01T00:05:00Z")
+    );
     assert_eq!(decide(&late, "", "2026-01-01T00:05:50Z").0, None);
     let (start, events, ..) = decide(&cron_job(json!({}), json!({})), "", "2026-02-01T00:02:00Z");
-    assert_eq!((start.as_deref(), events), (Some("2026-02-01T00:00:00Z"), vec!["TooManyMissedTimes"]));
+    assert_eq!(
+        (start.as_deref(), events),
+        (Some("2026-02-01T00:00:00Z"), vec!["TooManyMissedTimes"])
+    );
 }
 
 #[test]
@@ -78,7 +118,10 @@ fn concurrency_policy_allows_forbids_or_replaces_active_jobs() {
 
 #[test]
 fn active_list_is_updated_and_history_is_pruned() {
-    let job = cron_job(json!({"successfulJobsHistoryLimit": 1, "failedJobsHistoryLimit": 0}), active(&["a", "gone"]));
+    let job = cron_job(
+        json!({"successfulJobsHistoryLimit": 1, "failedJobsHistoryLimit": 0}),
+        active(&["a", "gone"]),
+    );
     let (_, events, gone, _) = decide(&job, "a+ b+ c! d", "2026-01-01T00:04:00Z");
     assert_eq!(events, ["SawCompletedJob", "UnexpectedJob", "MissingJob"]);
     assert_eq!(gone, ["a", "c"]);
@@ -98,10 +141,17 @@ fn invalid_schedules_produce_warning_events() {
 #[test]
 fn job_has_scheduled_timestamp_annotation_labels_and_owner() {
     let job = cron_job(
-        json!({"timeZone": "Asia/Tokyo", "jobTemplate": {"metadata": {"labels": {"a": "b"}}, "spec": {"template": {}}}}),
+        json!({
+            "timeZone": "Asia/Tokyo",
+            "jobTemplate": {"metadata": {"labels": {"a": "b"}}, "spec": {"template": {}}},
+        }),
         json!({}),
     );
-    let made = body(&job, Owner { key: CRON_JOBS, meta: &job.metadata }, "2026-01-01T00:05:00Z".parse().unwrap());
+    let made = body(
+        &job,
+        Owner { key: CRON_JOBS, meta: &job.metadata },
+        "2026-01-01T00:05:00Z".parse().unwrap(),
+    );
     assert_eq!(made["metadata"]["annotations"], json!({SCHEDULED_AT: "2026-01-01T09:05:00+09:00"}));
     assert_eq!(
         (&made["metadata"]["labels"], &made["metadata"]["ownerReferences"][0]["kind"]),
@@ -113,9 +163,19 @@ fn job_has_scheduled_timestamp_annotation_labels_and_owner() {
 async fn job_creation_skew_metric_is_recorded() {
     // Six months before the current month.
     let month = (Timestamp::now().to_zoned(TimeZone::UTC).month() + 5) % 12 + 1;
-    let spec = json!({"schedule": format!("0 0 1 {month} *"), "concurrencyPolicy": "Allow", "jobTemplate": {"spec": {}}});
-    let metadata = json!({"name": "yearly", "namespace": "n", "uid": "y", "creationTimestamp": "2025-06-01T00:00:00Z"});
-    let cron_job = json!({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": metadata, "spec": spec});
+    let spec = json!({
+        "schedule": format!("0 0 1 {month} *"),
+        "concurrencyPolicy": "Allow",
+        "jobTemplate": {"spec": {}},
+    });
+    let metadata = json!({
+        "name": "yearly",
+        "namespace": "n",
+        "uid": "y",
+        "creationTimestamp": "2025-06-01T00:00:00Z",
+    });
+    let cron_job =
+        json!({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": metadata, "spec": spec});
     let lines = [
         "cronjob_controller_job_creation_skew_duration_seconds_count 1",
         // The skew exceeds the largest bucket, 512 seconds.
@@ -129,18 +189,45 @@ const A_WHILE: Duration = Duration::from_secs(30);
 
 /// A CronJob that is always due.
 fn due(uid: &str, policy: &str, status: &Value) -> Value {
-    let spec = json!({"schedule": "* * * * *", "concurrencyPolicy": policy, "successfulJobsHistoryLimit": 0,
-        "jobTemplate": {"spec": {}}});
-    let metadata = json!({"name": "c", "namespace": "n", "uid": uid, "creationTimestamp": "2025-06-01T00:00:00Z"});
-    json!({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": metadata, "spec": spec, "status": status})
+    let spec = json!({
+        "schedule": "* * * * *",
+        "concurrencyPolicy": policy,
+        "successfulJobsHistoryLimit": 0,
+        "jobTemplate": {"spec": {}},
+    });
+    let metadata = json!({
+        "name": "c",
+        "namespace": "n",
+        "uid": uid,
+        "creationTimestamp": "2025-06-01T00:00:00Z",
+    });
+    json!({
+        "apiVersion": "batch/v1",
+        "kind": "CronJob",
+        "metadata": metadata,
+        "spec": spec,
+        "status": status,
+    })
 }
 
 /// A Job of the CronJob whose UID is `c`.
 fn child(name: &str, is_complete: bool) -> Value {
-    let owner = json!({"apiVersion": "batch/v1", "kind": "CronJob", "name": "c", "uid": "c", "controller": true});
+    let owner = json!({
+        "apiVersion": "batch/v1",
+        "kind": "CronJob",
+        "name": "c",
+        "uid": "c",
+        "controller": true,
+    });
     let metadata = json!({"name": name, "namespace": "n", "uid": name, "ownerReferences": [owner]});
-    let conditions = json!([{"type": "Complete", "status": if is_complete { "True" } else { "False" }}]);
-    json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "status": {"conditions": conditions}})
+    let conditions =
+        json!([{"type": "Complete", "status": if is_complete { "True" } else { "False" }}]);
+    json!({
+        "apiVersion": "batch/v1",
+        "kind": "Job",
+        "metadata": metadata,
+        "status": {"conditions": conditions},
+    })
 }
 
 /// Rejects Job creation, which would otherwise change the process-wide skew metric.
@@ -155,9 +242,14 @@ fn refusal() -> Value {
 #[tokio::test(start_paused = true)]
 async fn forbid_policy_counts_active_job_missing_from_cache() {
     // A watch from this high resource version delivers no events.
-    let behind = ("/apis/batch/v1/jobs", json!({"metadata": {"resourceVersion": "1000000"}, "items": []}));
+    let behind =
+        ("/apis/batch/v1/jobs", json!({"metadata": {"resourceVersion": "1000000"}, "items": []}));
     let objects = [due("c", "Forbid", &active(&["a"])), child("a", false)];
-    assert_eq!(testing::requests_within(&[start], objects, [behind, no_new_jobs()], A_WHILE, ALL_JOBS).await, 0);
+    assert_eq!(
+        testing::requests_within(&[start], objects, [behind, no_new_jobs()], A_WHILE, ALL_JOBS)
+            .await,
+        0
+    );
     let objects = [due("c", "Forbid", &active(&["a"]))];
     assert!(
         testing::requests_within(&[start], objects, [no_new_jobs()], A_WHILE, ALL_JOBS).await > 0,
@@ -175,7 +267,10 @@ async fn history_pruning_failure_does_not_block_job_creation() {
 #[tokio::test(start_paused = true)]
 async fn recreated_cron_job_does_not_prune_its_predecessors_jobs() {
     let objects = [due("c", "Allow", &json!({})), child("a", true), child("b", false)];
-    let documents = [("/apis/batch/v1/namespaces/n/cronjobs/c", due("anew", "Allow", &json!({}))), no_new_jobs()];
+    let documents = [
+        ("/apis/batch/v1/namespaces/n/cronjobs/c", due("anew", "Allow", &json!({}))),
+        no_new_jobs(),
+    ];
     let path = "/apis/batch/v1/namespaces/n/jobs/a";
     assert_eq!(testing::requests_within(&[start], objects, documents, A_WHILE, path).await, 0);
 }

@@ -1,7 +1,8 @@
 //! The DaemonSet controller: runs one pod on each eligible node.
 //!
-//! Reads the DaemonSet, nodes, its own and orphaned pods, and its ControllerRevisions; creates and deletes pods, maintains the
-//! revision history and writes the status. [`placement`] selects the nodes and [`plan`] the pods to create and delete.
+//! Reads the DaemonSet, nodes, its own and orphaned pods, and its ControllerRevisions; creates and
+//! deletes pods, maintains the revision history and writes the status. [`placement`] selects the
+//! nodes and [`plan`] the pods to create and delete.
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/daemonset/>
 
 pub mod placement;
@@ -81,7 +82,8 @@ impl Failures {
 
     fn record_failure(&self, uid: &str, node: &str, now: Timestamp) {
         let mut failures = self.0.lock();
-        // Entries expire after twice the maximum backoff, which resets the count and bounds the map.
+        // Entries expire after twice the maximum backoff, which resets the count and bounds the
+        // map.
         let old = SignedDuration::try_from(BACKOFF.1 * 2).unwrap_or_default();
         failures.retain(|_, (_, at)| now.duration_since(*at) < old);
         let entry = failures.entry((uid.to_owned(), node.to_owned())).or_insert((0, now));
@@ -96,7 +98,9 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let adopting = Arc::clone(context);
     run::enqueue_owner(&context.pods, &queue, "DaemonSet", move |pod| {
         let sets = adopting.daemon_sets.in_namespace(&pod.namespace);
-        let selects = |set: &&Arc<DaemonSet>| set.spec.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels));
+        let selects = |set: &&Arc<DaemonSet>| {
+            set.spec.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels))
+        };
         sets.iter().filter(selects).map(|set| set.metadata.key()).collect()
     });
     let all = Arc::clone(context);
@@ -104,16 +108,18 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     context.nodes.on_change(move |change| {
         let matters = |node: &Node| (node.metadata.labels.clone(), node.spec.taints.clone());
         if change.old.as_deref().map(matters) != change.new.as_deref().map(matters) {
-            all.daemon_sets
-                .list()
-                .iter()
-                .for_each(|set| wakes.add_after(set.metadata.key(), run::batch_period(all.nodes.count())));
+            all.daemon_sets.list().iter().for_each(|set| {
+                wakes.add_after(set.metadata.key(), run::batch_period(all.nodes.count()))
+            });
         }
     });
     let context = Arc::clone(context);
     let failures = Arc::new(Failures::default());
     Box::pin(async move {
-        run::run(queue, "daemonset", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&failures), key)).await;
+        run::run(queue, "daemonset", cancel, move |key| {
+            reconcile(Arc::clone(&context), Arc::clone(&failures), key)
+        })
+        .await;
     })
 }
 
@@ -142,46 +148,76 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     }
     let wait = context.expectations.wait_of(&set.metadata);
     let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
-    let history =
-        revisions::sync(&context, &context.controller_revisions, owner, selector, &set.spec.template, collisions, REVISION_HASH)
-            .await?;
+    let history = revisions::sync(
+        &context,
+        &context.controller_revisions,
+        owner,
+        selector,
+        &set.spec.template,
+        collisions,
+        REVISION_HASH,
+    )
+    .await?;
     let Some(history) = history else { return Ok(None) };
     let hash = history.update.metadata.label(REVISION_HASH).to_owned();
     let selects = |pod: &Pod| selector.matches(&pod.metadata.labels);
-    let claim = pod_control::claim(&set.metadata, indexers::near(&context.pods, &set.metadata), selects);
+    let claim =
+        pod_control::claim(&set.metadata, indexers::near(&context.pods, &set.metadata), selects);
     let pods = by_node(pod_control::adopt_and_release(&context, owner, PODS, claim, &[]).await?);
     let placement = Placement::of(&set.spec.template);
-    let nodes = context.nodes.list().iter().map(|node| (node.metadata.name.clone(), placement.eligibility(node))).collect();
+    let nodes = context
+        .nodes
+        .list()
+        .iter()
+        .map(|node| (node.metadata.name.clone(), placement.eligibility(node)))
+        .collect();
     let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: &hash };
     let now = Timestamp::now();
     let uid = &set.metadata.uid;
-    let plan = if wait.is_some() { Plan { requeue_after: wait, ..Plan::default() } } else { decide(&seen, &failures, now) };
+    let plan = if wait.is_some() {
+        Plan { requeue_after: wait, ..Plan::default() }
+    } else {
+        decide(&seen, &failures, now)
+    };
     record_ended_pods(&context, owner, &plan);
     for pod in plan.ended.iter().filter(|pod| pod.status.phase == "Failed") {
         failures.record_failure(uid, pod.target_node(), now);
     }
     let acted = act(&context, &set, owner, &plan, &hash).await;
     let pods = by_node(indexers::owned(&context.pods, &set.metadata));
-    let (mut status, later) = status::status(&Observed { pods: &pods, ..seen }, history.collisions, Timestamp::now());
+    let (mut status, later) =
+        status::status(&Observed { pods: &pods, ..seen }, history.collisions, Timestamp::now());
     if wait.is_some() {
         // The counts are current, but this generation's spec has not been acted on.
         status["observedGeneration"] = set.status["observedGeneration"].clone();
     }
     let desired = status["desiredNumberScheduled"].as_i64().unwrap_or(0);
-    let deferred = context.progress.defer(uid, &set.status, &status, desired).filter(|_| acted.is_ok());
+    let deferred =
+        context.progress.defer(uid, &set.status, &status, desired).filter(|_| acted.is_ok());
     if deferred.is_none() && status::differs(&set.status, &status) {
         let meta = &set.metadata;
-        let patch = json!({ "metadata": { "uid": uid, "resourceVersion": meta.resource_version }, "status": status });
-        let written = context.client().patch::<()>(DAEMON_SETS, &key.namespace, &key.name, Some("status"), Patch::Merge(patch));
+        let patch = json!({
+            "metadata": { "uid": uid, "resourceVersion": meta.resource_version },
+            "status": status,
+        });
+        let written = context.client().patch::<()>(
+            DAEMON_SETS,
+            &key.namespace,
+            &key.name,
+            Some("status"),
+            Patch::Merge(patch),
+        );
         run::ignore_not_found(written.await)?;
     }
     acted?;
-    let live: Vec<_> = pods.values().flatten().map(|pod| pod.metadata.label(REVISION_HASH).to_owned()).collect();
+    let live: Vec<_> =
+        pods.values().flatten().map(|pod| pod.metadata.label(REVISION_HASH).to_owned()).collect();
     let live = |one: &revisions::ControllerRevision| {
         let label = one.metadata.label(REVISION_HASH);
         label == hash || live.iter().any(|used| used == label)
     };
-    revisions::truncate(&context, &history, live, set.spec.revision_history_limit.unwrap_or(10)).await?;
+    revisions::truncate(&context, &history, live, set.spec.revision_history_limit.unwrap_or(10))
+        .await?;
     Ok(sooner(plan.requeue_after, sooner(later, deferred)))
 }
 
@@ -204,12 +240,21 @@ fn record_ended_pods(context: &Context, owner: Owner<'_>, plan: &Plan) {
         } else {
             (EventType::Normal, "SucceededDaemonPod", "succeeded", "delete")
         };
-        let message = format!("Found {what} daemon pod {}/{} on node {node}, will try to {verb} it", meta.namespace, meta.name);
+        let message = format!(
+            "Found {what} daemon pod {}/{} on node {node}, will try to {verb} it",
+            meta.namespace, meta.name
+        );
         owner.record_event(context, type_, reason, message);
     }
 }
 
-async fn act(context: &Context, set: &DaemonSet, owner: Owner<'_>, plan: &Plan, hash: &str) -> Result<(), kontiki_client::Error> {
+async fn act(
+    context: &Context,
+    set: &DaemonSet,
+    owner: Owner<'_>,
+    plan: &Plan,
+    hash: &str,
+) -> Result<(), kontiki_client::Error> {
     let pod = |node: &String| {
         let mut pod = from_template(&set.spec.template, owner);
         pod["metadata"]["labels"][REVISION_HASH] = json!(hash);

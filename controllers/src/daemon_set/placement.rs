@@ -27,7 +27,8 @@ const TOLERATED: [(&str, &str); 6] = [
     ("node.kubernetes.io/unschedulable", NO_SCHEDULE),
 ];
 /// The additional taint that `hostNetwork` pods tolerate.
-const TOLERATED_BY_HOST_NETWORK: (&str, &str) = ("node.kubernetes.io/network-unavailable", NO_SCHEDULE);
+const TOLERATED_BY_HOST_NETWORK: (&str, &str) =
+    ("node.kubernetes.io/network-unavailable", NO_SCHEDULE);
 
 fn tolerated(host_network: bool) -> impl Iterator<Item = (&'static str, &'static str)> {
     TOLERATED.into_iter().chain(host_network.then_some(TOLERATED_BY_HOST_NETWORK))
@@ -46,32 +47,45 @@ impl Placement {
     /// Extracts a template's constraints and adds the default DaemonSet tolerations.
     pub fn of(template: &Value) -> Self {
         let spec = &template["spec"];
-        let mut tolerations = Vec::<Toleration>::deserialize(&spec["tolerations"]).unwrap_or_default();
-        tolerations.extend(tolerated(spec["hostNetwork"] == true).map(|(key, effect)| Toleration::exists(key, effect)));
-        let node_name = spec["nodeName"].as_str().filter(|name| !name.is_empty()).map(str::to_owned);
+        let mut tolerations =
+            Vec::<Toleration>::deserialize(&spec["tolerations"]).unwrap_or_default();
+        tolerations.extend(
+            tolerated(spec["hostNetwork"] == true)
+                .map(|(key, effect)| Toleration::exists(key, effect)),
+        );
+        let node_name =
+            spec["nodeName"].as_str().filter(|name| !name.is_empty()).map(str::to_owned);
         Self { node_name, affinity: RequiredNodeAffinity::of(spec), tolerations }
     }
 
     /// Checks a node against the template's node name, affinity and tolerations.
     pub fn eligibility(&self, node: &Node) -> Eligibility {
         let Meta { name, labels, .. } = &node.metadata;
-        if self.node_name.as_ref().is_some_and(|wanted| wanted != name) || !self.affinity.matches(name, labels) {
+        if self.node_name.as_ref().is_some_and(|wanted| wanted != name)
+            || !self.affinity.matches(name, labels)
+        {
             return Eligibility { start: false, stay: false };
         }
         let taints = &node.spec.taints;
         let start = untolerated(taints, &self.tolerations, &[NO_SCHEDULE, NO_EXECUTE]).is_none();
-        Eligibility { start, stay: start || untolerated(taints, &self.tolerations, &[NO_EXECUTE]).is_none() }
+        Eligibility {
+            start,
+            stay: start || untolerated(taints, &self.tolerations, &[NO_EXECUTE]).is_none(),
+        }
     }
 }
 
-/// Adds the default tolerations and pins the pod to `node`. It uses node affinity, so that the scheduler still binds the pod.
+/// Adds the default tolerations and pins the pod to `node`. It uses node affinity, so that the
+/// scheduler still binds the pod.
 pub fn pin_to_node(pod: &mut Value, node: &str) {
     let host_network = pod["spec"]["hostNetwork"] == true;
     let mut tolerations = pod["spec"]["tolerations"].as_array().cloned().unwrap_or_default();
     for (key, effect) in tolerated(host_network) {
         let toleration = json!({ "key": key, "operator": "Exists", "effect": effect });
         // Overwrite a matching toleration: its `tolerationSeconds` would get the pod evicted.
-        let is_alike = |own: &&mut Value| own["key"] == key && own["operator"] == "Exists" && own["effect"] == effect;
+        let is_alike = |own: &&mut Value| {
+            own["key"] == key && own["operator"] == "Exists" && own["effect"] == effect
+        };
         for own in tolerations.iter_mut().filter(is_alike) {
             own.clone_from(&toleration);
         }
@@ -80,7 +94,8 @@ pub fn pin_to_node(pod: &mut Value, node: &str) {
         }
     }
     pod["spec"]["tolerations"] = json!(tolerations);
-    let term = json!({ "matchFields": [{ "key": "metadata.name", "operator": "In", "values": [node] }] });
+    let term =
+        json!({ "matchFields": [{ "key": "metadata.name", "operator": "In", "values": [node] }] });
     pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
         json!({ "nodeSelectorTerms": [term] });
 }
@@ -91,15 +106,27 @@ mod tests {
     use super::*;
 
     fn node(name: &str, taints: Value) -> Node {
-        serde_json::from_value(json!({"metadata": {"name": name, "labels": {"disk": "ssd"}}, "spec": {"taints": taints}}))
-            .unwrap()
+        serde_json::from_value(json!({
+            "metadata": {"name": name, "labels": {"disk": "ssd"}},
+            "spec": {"taints": taints},
+        }))
+        .unwrap()
     }
 
     #[test]
     fn eligibility_depends_on_node_name_labels_affinity_and_taints() {
         let term = |key: &str, value: &str| {
-            let terms = json!([{"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]}]);
-            json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}})
+            let terms =
+                json!([{"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]}]);
+            json!({
+                "affinity": {
+                    "nodeAffinity": {
+                        "requiredDuringSchedulingIgnoredDuringExecution": {
+                            "nodeSelectorTerms": terms,
+                        },
+                    },
+                },
+            })
         };
         let taint = |key: &str, effect: &str| json!([{"key": key, "effect": effect}]);
         let cases = [
@@ -114,18 +141,31 @@ mod tests {
             (json!({}), taint("x", "PreferNoSchedule"), (true, true)),
             (json!({}), taint("node.kubernetes.io/not-ready", "NoExecute"), (true, true)),
             (json!({}), taint("node.kubernetes.io/unschedulable", "NoSchedule"), (true, true)),
-            (json!({}), taint("node.kubernetes.io/network-unavailable", "NoSchedule"), (false, true)),
-            (json!({"hostNetwork": true}), taint("node.kubernetes.io/network-unavailable", "NoSchedule"), (true, true)),
+            (
+                json!({}),
+                taint("node.kubernetes.io/network-unavailable", "NoSchedule"),
+                (false, true),
+            ),
+            (
+                json!({"hostNetwork": true}),
+                taint("node.kubernetes.io/network-unavailable", "NoSchedule"),
+                (true, true),
+            ),
         ];
         for (spec, taints, (start, stay)) in cases {
-            let found = Placement::of(&json!({ "spec": spec })).eligibility(&node("n", taints.clone()));
+            let found =
+                Placement::of(&json!({ "spec": spec })).eligibility(&node("n", taints.clone()));
             assert_eq!(found, Eligibility { start, stay }, "{spec} {taints}");
         }
     }
 
     #[test]
     fn unreachable_toleration_overrides_template_toleration_seconds() {
-        let for_ever = json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute"});
+        let for_ever = json!({
+            "key": "node.kubernetes.io/unreachable",
+            "operator": "Exists",
+            "effect": "NoExecute",
+        });
         let mut for_a_time = for_ever.clone();
         for_a_time["tolerationSeconds"] = json!(300);
         let mut pod = json!({"spec": {"tolerations": [for_a_time]}});
@@ -136,7 +176,17 @@ mod tests {
 
     #[test]
     fn pin_to_node_sets_target_node_and_is_idempotent() {
-        let mut pod = json!({"spec": {"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [{}]}}}}});
+        let mut pod = json!({
+            "spec": {
+                "affinity": {
+                    "nodeAffinity": {
+                        "requiredDuringSchedulingIgnoredDuringExecution": {
+                            "nodeSelectorTerms": [{}],
+                        },
+                    },
+                },
+            },
+        });
         pin_to_node(&mut pod, "n");
         let aimed: crate::model::Pod = serde_json::from_value(pod.clone()).unwrap();
         assert_eq!(aimed.target_node(), "n");

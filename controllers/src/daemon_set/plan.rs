@@ -1,7 +1,8 @@
 //! Decides which of a DaemonSet's pods to create and delete. No I/O.
 //!
-//! [`manage`] keeps one pod on each eligible node; when it has nothing to do, [`roll`] replaces outdated pods.
-//! Invariant: unavailable and surge pods never exceed the limits of the update strategy.
+//! [`manage`] keeps one pod on each eligible node; when it has nothing to do, [`roll`] replaces
+//! outdated pods. Invariant: unavailable and surge pods never exceed the limits of the update
+//! strategy.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -43,7 +44,8 @@ pub struct Observed<'a> {
 
 impl Observed<'_> {
     fn wanted(&self) -> i64 {
-        i64::try_from(self.nodes.values().filter(|eligibility| eligibility.start).count()).unwrap_or(i64::MAX)
+        i64::try_from(self.nodes.values().filter(|eligibility| eligibility.start).count())
+            .unwrap_or(i64::MAX)
     }
 
     /// Resolves `maxSurge` and `maxUnavailable` to pod counts.
@@ -52,13 +54,15 @@ impl Observed<'_> {
         let wanted = self.wanted();
         let surge = scaled_int_or_percent(&rolling["maxSurge"], wanted, true, 0);
         let unavailable = scaled_int_or_percent(&rolling["maxUnavailable"], wanted, true, 1);
-        // If both are zero the rollout cannot progress, so allow one unavailable pod, unless no node is eligible.
+        // If both are zero the rollout cannot progress, so allow one unavailable pod, unless no
+        // node is eligible.
         (surge, if wanted > 0 && surge == 0 && unavailable == 0 { 1 } else { unavailable })
     }
 
     fn surges(&self) -> bool {
         let strategy = &self.set.spec.update_strategy;
-        strategy["type"] == "RollingUpdate" && scaled_int_or_percent(&strategy["rollingUpdate"]["maxSurge"], 1, true, 0) > 0
+        strategy["type"] == "RollingUpdate"
+            && scaled_int_or_percent(&strategy["rollingUpdate"]["maxSurge"], 1, true, 0) > 0
     }
 
     fn is_new(&self, pod: &Pod) -> bool {
@@ -79,11 +83,18 @@ impl Observed<'_> {
 
 /// Sorts scheduled pods before unscheduled ones, then oldest first.
 fn by_age(pods: &mut [Arc<Pod>]) {
-    pods.sort_by_key(|pod| (pod.spec.node_name.is_empty(), pod.metadata.creation_timestamp, pod.metadata.name.clone()));
+    pods.sort_by_key(|pod| {
+        (pod.spec.node_name.is_empty(), pod.metadata.creation_timestamp, pod.metadata.name.clone())
+    });
 }
 
-/// Plans one pod on each eligible node and none elsewhere. `backoff` returns how long to keep a node's failed pod.
-pub fn manage(seen: &Observed<'_>, now: Timestamp, backoff: impl Fn(&str) -> Option<Duration>) -> Plan {
+/// Plans one pod on each eligible node and none elsewhere. `backoff` returns how long to keep a
+/// node's failed pod.
+pub fn manage(
+    seen: &Observed<'_>,
+    now: Timestamp,
+    backoff: impl Fn(&str) -> Option<Duration>,
+) -> Plan {
     let mut plan = Plan::default();
     for (node, eligibility) in seen.nodes {
         let Some(pods) = seen.pods.get(node) else {
@@ -92,7 +103,8 @@ pub fn manage(seen: &Observed<'_>, now: Timestamp, backoff: impl Fn(&str) -> Opt
             }
             continue;
         };
-        let mut living: Vec<_> = pods.iter().filter(|pod| !pod.metadata.is_deleted()).cloned().collect();
+        let mut living: Vec<_> =
+            pods.iter().filter(|pod| !pod.metadata.is_deleted()).cloned().collect();
         if !eligibility.stay {
             plan.delete.append(&mut living);
             continue;
@@ -102,7 +114,9 @@ pub fn manage(seen: &Observed<'_>, now: Timestamp, backoff: impl Fn(&str) -> Opt
                 return true;
             }
             match backoff(node).filter(|_| pod.status.phase == "Failed") {
-                Some(wait) => plan.requeue_after = crate::run::sooner(plan.requeue_after, Some(wait)),
+                Some(wait) => {
+                    plan.requeue_after = crate::run::sooner(plan.requeue_after, Some(wait))
+                }
                 None => {
                     plan.ended.push(Arc::clone(pod));
                     plan.delete.push(Arc::clone(pod));
@@ -113,21 +127,29 @@ pub fn manage(seen: &Observed<'_>, now: Timestamp, backoff: impl Fn(&str) -> Opt
         by_age(&mut living);
         if !seen.surges() {
             plan.delete.extend(living.into_iter().skip(1));
-        } else if living.is_empty() && eligibility.start && pods.iter().all(|pod| pod.metadata.is_deleted()) {
+        } else if living.is_empty()
+            && eligibility.start
+            && pods.iter().all(|pod| pod.metadata.is_deleted())
+        {
             plan.create.push(node.clone());
         } else {
             plan.delete.extend(superfluous(seen, living, now));
         }
     }
     // An unscheduled pod for a deleted node would stay pending forever.
-    let lost = seen.pods.iter().filter(|(node, _)| !seen.nodes.contains_key(*node)).flat_map(|(_, pods)| pods);
+    let lost = seen
+        .pods
+        .iter()
+        .filter(|(node, _)| !seen.nodes.contains_key(*node))
+        .flat_map(|(_, pods)| pods);
     let lost = lost.filter(|pod| pod.spec.node_name.is_empty() && !pod.metadata.is_deleted());
     plan.delete.extend(lost.cloned());
     plan
 }
 
-/// Returns a node's surplus pods when `maxSurge` is enabled. Keeps the oldest up-to-date pod and the oldest outdated pod. If both
-/// exist, the outdated pod is also surplus once it is unready or its replacement is available.
+/// Returns a node's surplus pods when `maxSurge` is enabled. Keeps the oldest up-to-date pod and
+/// the oldest outdated pod. If both exist, the outdated pod is also surplus once it is unready or
+/// its replacement is available.
 fn superfluous(seen: &Observed<'_>, living: Vec<Arc<Pod>>, now: Timestamp) -> Vec<Arc<Pod>> {
     if living.len() <= 1 {
         return Vec::new();
@@ -151,10 +173,18 @@ pub fn roll(seen: &Observed<'_>, now: Timestamp) -> Plan {
     if surge == 0 { replace(seen, unavailable, now) } else { surge_over(seen, surge, now) }
 }
 
-fn nodes_with_pods<'a>(seen: &'a Observed<'_>) -> impl Iterator<Item = (&'a String, &'a [Arc<Pod>])> {
-    let empty = seen.nodes.iter().filter(|(node, eligibility)| eligibility.start && !seen.pods.contains_key(*node));
+fn nodes_with_pods<'a>(
+    seen: &'a Observed<'_>,
+) -> impl Iterator<Item = (&'a String, &'a [Arc<Pod>])> {
+    let empty = seen
+        .nodes
+        .iter()
+        .filter(|(node, eligibility)| eligibility.start && !seen.pods.contains_key(*node));
     let none: &[Arc<Pod>] = &[];
-    seen.pods.iter().map(|(node, pods)| (node, pods.as_slice())).chain(empty.map(move |(node, _)| (node, none)))
+    seen.pods
+        .iter()
+        .map(|(node, pods)| (node, pods.as_slice()))
+        .chain(empty.map(move |(node, _)| (node, none)))
 }
 
 /// Deletes all unavailable old pods, and as many available ones as `maxUnavailable` allows.
@@ -165,7 +195,9 @@ fn replace(seen: &Observed<'_>, allowed: i64, now: Timestamp) -> Plan {
     for (_, pods) in nodes_with_pods(seen) {
         match seen.pair(pods) {
             Some((Some(new), None)) => missing += i64::from(!seen.is_available(new, now)),
-            Some((None, Some(old))) if seen.is_available(old, now) => candidates.push(Arc::clone(old)),
+            Some((None, Some(old))) if seen.is_available(old, now) => {
+                candidates.push(Arc::clone(old))
+            }
             Some((None, Some(old))) => {
                 broken.push(Arc::clone(old));
                 missing += 1;
@@ -200,11 +232,14 @@ fn surge_over(seen: &Observed<'_>, allowed: i64, now: Timestamp) -> Plan {
                 (true, false) => unwanted.push(Arc::clone(old)),
                 (true, true) => candidates.push(node.clone()),
             },
-            (Some(new), Some(old)) if seen.is_available(new, now) => plan.delete.push(Arc::clone(old)),
+            (Some(new), Some(old)) if seen.is_available(new, now) => {
+                plan.delete.push(Arc::clone(old))
+            }
             (Some(_), Some(_)) => surging += 1,
         }
     }
-    // Surge keeps full availability: delete pods on ineligible nodes only while more than the desired number are available.
+    // Surge keeps full availability: delete pods on ineligible nodes only while more than the
+    // desired number are available.
     let spare = usize::try_from(available - seen.wanted()).unwrap_or(0);
     plan.delete.extend(unwanted.into_iter().take(spare));
     let room = usize::try_from(allowed - surging).unwrap_or(0);

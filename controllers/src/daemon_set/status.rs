@@ -31,7 +31,9 @@ pub fn status(seen: &Observed<'_>, collisions: i64, now: Timestamp) -> (Value, O
     for (node, eligibility) in seen.nodes {
         let pods = seen.pods.get(node).map_or(&[][..], Vec::as_slice);
         // Count only the oldest pod of each node.
-        let first = pods.iter().min_by_key(|pod| (pod.spec.node_name.is_empty(), pod.metadata.creation_timestamp));
+        let first = pods
+            .iter()
+            .min_by_key(|pod| (pod.spec.node_name.is_empty(), pod.metadata.creation_timestamp));
         if !eligibility.start {
             misplaced += i64::from(first.is_some());
             continue;
@@ -49,7 +51,13 @@ pub fn status(seen: &Observed<'_>, collisions: i64, now: Timestamp) -> (Value, O
     let mut status = json!({ "observedGeneration": seen.set.metadata.generation });
     for (name, count) in COUNTS.into_iter().zip(counts) {
         // These four fields are required; the other counters are omitted when zero.
-        let always = ["currentNumberScheduled", "numberMisscheduled", "desiredNumberScheduled", "numberReady"].contains(&name);
+        let always = [
+            "currentNumberScheduled",
+            "numberMisscheduled",
+            "desiredNumberScheduled",
+            "numberReady",
+        ]
+        .contains(&name);
         status[name] = if always || count > 0 { json!(count) } else { Value::Null };
     }
     status["collisionCount"] = if collisions > 0 { json!(collisions) } else { Value::Null };

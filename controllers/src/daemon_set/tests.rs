@@ -8,7 +8,10 @@ use super::{placement::Eligibility, plan::*, status::status, *};
 const READY: &str = "2026-01-01T00:00:00Z";
 
 fn set(strategy: Value) -> DaemonSet {
-    serde_json::from_value(json!({"metadata": {"name": "ds", "uid": "ds"}, "spec": {"updateStrategy": strategy}})).unwrap()
+    serde_json::from_value(
+        json!({"metadata": {"name": "ds", "uid": "ds"}, "spec": {"updateStrategy": strategy}}),
+    )
+    .unwrap()
 }
 
 fn rolling(rolling: Value) -> DaemonSet {
@@ -26,7 +29,11 @@ fn pod(text: &str) -> Arc<Pod> {
         "spec": {"nodeName": node},
         "status": {
             "phase": if has('!') { "Failed" } else { "Running" },
-            "conditions": [{"type": "Ready", "status": if has('+') { "True" } else { "False" }, "lastTransitionTime": READY}],
+            "conditions": [{
+                "type": "Ready",
+                "status": if has('+') { "True" } else { "False" },
+                "lastTransitionTime": READY,
+            }],
         },
     });
     if has('-') {
@@ -121,19 +128,30 @@ fn rolling_update_respects_max_unavailable_and_max_surge() {
     let set = set(json!({"type": "OnDelete"}));
     let nodes = nodes("a");
     let pods = pods("p@a:0+");
-    assert_eq!(show(&roll(&Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" }, now())), "+ -");
+    assert_eq!(
+        show(&roll(&Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" }, now())),
+        "+ -"
+    );
 }
 
 #[test]
 fn percentage_limits_delete_no_pod_when_no_node_is_eligible() {
     let nodes = BTreeMap::from([("a".to_owned(), Eligibility { start: false, stay: true })]);
     let surge = json!({"maxSurge": "10%", "maxUnavailable": 0});
-    let cases = [(json!({"maxUnavailable": "10%"}), "p@a:0+"), (surge.clone(), "p@a:0+"), (surge, "p@a:0+ q@a:1")];
+    let cases = [
+        (json!({"maxUnavailable": "10%"}), "p@a:0+"),
+        (surge.clone(), "p@a:0+"),
+        (surge, "p@a:0+ q@a:1"),
+    ];
     for (strategy, existing) in cases {
         let set = rolling(strategy);
         let pods = pods(existing);
         let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
-        assert_eq!([show(&manage(&seen, now(), |_| None)), show(&roll(&seen, now()))], ["+ -", "+ -"], "{existing}");
+        assert_eq!(
+            [show(&manage(&seen, now(), |_| None)), show(&roll(&seen, now()))],
+            ["+ -", "+ -"],
+            "{existing}"
+        );
     }
 }
 
@@ -142,9 +160,13 @@ fn status_counts_scheduled_ready_and_updated_nodes() {
     let set = rolling(json!({}));
     let nodes = nodes("a b c dx");
     let pods = pods("p@a:1+ q@b:0 r@d:1+");
-    let (found, _) = status(&Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" }, 0, now());
+    let (found, _) =
+        status(&Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" }, 0, now());
     let count = |name: &str| found[name].as_i64();
-    assert_eq!((count("desiredNumberScheduled"), count("currentNumberScheduled")), (Some(3), Some(2)));
+    assert_eq!(
+        (count("desiredNumberScheduled"), count("currentNumberScheduled")),
+        (Some(3), Some(2))
+    );
     assert_eq!((count("numberMisscheduled"), count("numberReady")), (Some(1), Some(1)));
     assert_eq!((count("updatedNumberScheduled"), count("numberUnavailable")), (Some(1), Some(2)));
     assert!(status::differs(&Value::Null, &found) && !status::differs(&found, &found));

@@ -1,8 +1,9 @@
-//! The Deployment controller: keeps a ReplicaSet for each pod template, and scales the new one up and the old ones down.
+//! The Deployment controller: keeps a ReplicaSet for each pod template, and scales the new one up
+//! and the old ones down.
 //!
-//! Reads the Deployment, its ReplicaSets and their pods; creates, scales and deletes ReplicaSets and writes the status.
-//! [`rolling`] computes replica counts, [`status`] the conditions, and [`rollout`] makes the API calls. [`rollback`] undoes a
-//! failed rollout if the Deployment opts in.
+//! Reads the Deployment, its ReplicaSets and their pods; creates, scales and deletes ReplicaSets
+//! and writes the status. [`rolling`] computes replica counts, [`status`] the conditions, and
+//! [`rollout`] makes the API calls. [`rollback`] undoes a failed rollout if the Deployment opts in.
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/deployment/>
 
 pub mod rollback;
@@ -47,17 +48,25 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let adopting = Arc::clone(context);
     run::enqueue_owner(&context.replica_sets, &queue, "Deployment", move |set| {
         let deployments = adopting.deployments.in_namespace(&set.namespace);
-        deployments.iter().filter(|one| one.selects(&set.labels)).map(|one| one.metadata.key()).collect()
+        deployments
+            .iter()
+            .filter(|one| one.selects(&set.labels))
+            .map(|one| one.metadata.key())
+            .collect()
     });
     // The Recreate strategy waits for pods to terminate, and automatic rollback counts restarts.
     let all = Arc::clone(context);
     let add = Arc::clone(&queue);
     context.pods.on_change(move |change| {
         let Some(pod) = change.new.as_ref().or(change.old.as_ref()) else { return };
-        let Some(owner) = pod.metadata.controller().filter(|owner| owner.kind == "ReplicaSet") else { return };
+        let Some(owner) = pod.metadata.controller().filter(|owner| owner.kind == "ReplicaSet")
+        else {
+            return;
+        };
         let gone = change.new.is_none() || pod.has_ended();
         let crashes = pod.restarts() > 0;
-        if let Some(set) = all.replica_sets.get(&change.key.namespace, &owner.name).filter(|_| gone || crashes)
+        if let Some(set) =
+            all.replica_sets.get(&change.key.namespace, &owner.name).filter(|_| gone || crashes)
             && let Some(above) = set.metadata.controller()
         {
             add.add(ObjectKey::new(change.key.namespace.clone(), above.name.clone()));
@@ -72,11 +81,17 @@ fn revision(set: &Workload) -> i64 {
 
 fn member(set: &Workload) -> ReplicaCounts {
     let most = set.metadata.annotation(MAXIMUM).parse().unwrap_or(0);
-    ReplicaCounts { replicas: set.spec.replicas, available: set.count("availableReplicas"), max_replicas: most }
+    ReplicaCounts {
+        replicas: set.spec.replicas,
+        available: set.count("availableReplicas"),
+        max_replicas: most,
+    }
 }
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
-    let Some(deployment) = context.deployments.get(&key.namespace, &key.name) else { return Ok(None) };
+    let Some(deployment) = context.deployments.get(&key.namespace, &key.name) else {
+        return Ok(None);
+    };
     let owner = Owner { key: DEPLOYMENTS, meta: &deployment.metadata };
     if deployment.spec.selector.as_ref().is_none_or(Selector::is_empty) {
         let message = "This deployment is selecting all pods. A non-empty selector is required.";
@@ -84,18 +99,22 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         return Ok(None);
     }
     let near = indexers::near(&context.replica_sets, &deployment.metadata);
-    let claim = pod_control::claim(&deployment.metadata, near, |set: &Workload| deployment.selects(&set.metadata.labels));
-    let mut sets = pod_control::adopt_and_release(&context, owner, REPLICA_SETS, claim, &[]).await?;
+    let claim = pod_control::claim(&deployment.metadata, near, |set: &Workload| {
+        deployment.selects(&set.metadata.labels)
+    });
+    let mut sets =
+        pod_control::adopt_and_release(&context, owner, REPLICA_SETS, claim, &[]).await?;
     sets.sort_by_key(|set| (set.metadata.creation_timestamp, set.metadata.name.clone()));
     // If several ReplicaSets match the template, use the oldest.
-    let new = sets.iter().position(|set| template::same(&set.spec.template, &deployment.spec.template));
+    let new =
+        sets.iter().position(|set| template::same(&set.spec.template, &deployment.spec.template));
     let new = new.map(|index| sets.remove(index));
     let mut rollout = Rollout { context: &context, deployment: &deployment, new, old: sets };
     if deployment.metadata.is_deleted() {
         return rollout.report().await;
     }
-    // Record health first: the rollout may scale down a healthy revision, and a client may replace it as soon as the status is
-    // written.
+    // Record health first: the rollout may scale down a healthy revision, and a client may replace
+    // it as soon as the status is written.
     rollout.record_health().await?;
     match rollout.roll().await {
         Err(error) if error.is_namespace_terminating() => return Ok(None),
@@ -114,25 +133,48 @@ mod tests {
     use super::{REVISION, start, template};
     use crate::testing;
 
-    /// A Deployment with two ReplicaSets. The older ReplicaSet matches the Deployment's template, as after a rollback.
+    /// A Deployment with two ReplicaSets. The older ReplicaSet matches the Deployment's template,
+    /// as after a rollback.
     fn rolled_back(extra: &Value) -> Vec<Value> {
         let labels = json!({"app": "web"});
-        let template = |name: &str| json!({"metadata": {"labels": labels}, "spec": {"nodeName": name}});
-        let mut spec = json!({"replicas": 1, "selector": {"matchLabels": labels}, "template": template("a")});
+        let template =
+            |name: &str| json!({"metadata": {"labels": labels}, "spec": {"nodeName": name}});
+        let mut spec =
+            json!({"replicas": 1, "selector": {"matchLabels": labels}, "template": template("a")});
         for (key, value) in extra.as_object().into_iter().flatten() {
             spec[key] = value.clone();
         }
         let meta = json!({"name": "web", "namespace": "n", "uid": "web"});
         let set = |name: &str, revision: &str, replicas: i64| {
-            let owner = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web", "uid": "web", "controller": true});
+            let owner = json!({
+                "apiVersion": "apps/v1",
+                "kind": "Deployment",
+                "name": "web",
+                "uid": "web",
+                "controller": true,
+            });
             let metadata = json!({
-                "name": name, "namespace": "n", "uid": name, "labels": labels, "ownerReferences": [owner],
+                "name": name,
+                "namespace": "n",
+                "uid": name,
+                "labels": labels,
+                "ownerReferences": [owner],
                 "annotations": {REVISION: revision},
             });
-            let spec = json!({"replicas": replicas, "selector": {"matchLabels": labels}, "template": template(name)});
-            json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": metadata, "spec": spec})
+            let spec = json!({
+                "replicas": replicas,
+                "selector": {"matchLabels": labels},
+                "template": template(name),
+            });
+            json!({
+                "apiVersion": "apps/v1",
+                "kind": "ReplicaSet",
+                "metadata": metadata,
+                "spec": spec,
+            })
         };
-        let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": meta, "spec": spec});
+        let deployment =
+            json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": meta, "spec": spec});
         vec![deployment, set("a", "1", 0), set("b", "2", 1)]
     }
 
@@ -140,7 +182,14 @@ mod tests {
     async fn paused_deployment_updates_revision_after_rollback() {
         let objects = rolled_back(&json!({"paused": true}));
         let is_third = |object: &Value| object["metadata"]["annotations"][REVISION] == "3";
-        testing::work_until_changed(&[start], objects, [], ("apps/v1/deployments", "n/web"), is_third).await;
+        testing::work_until_changed(
+            &[start],
+            objects,
+            [],
+            ("apps/v1/deployments", "n/web"),
+            is_third,
+        )
+        .await;
     }
 
     #[tokio::test(start_paused = true)]
@@ -149,7 +198,11 @@ mod tests {
             let deployment = rolled_back(&json!({"replicas": replicas})).swap_remove(0);
             let hash = template::hash(&deployment["spec"]["template"], 0);
             let words = format!("Scaled up replica set web-{hash} from 0 to {replicas}");
-            assert_eq!(testing::records_event(&[start], [deployment], &words).await, is_reported, "{words}");
+            assert_eq!(
+                testing::records_event(&[start], [deployment], &words).await,
+                is_reported,
+                "{words}"
+            );
         }
     }
 
@@ -157,19 +210,40 @@ mod tests {
     async fn replica_set_create_error_is_reported_in_condition() {
         let labels = json!({"app": "web"});
         let template = json!({"metadata": {"labels": labels}});
-        let spec =
-            json!({"replicas": 1, "progressDeadlineSeconds": 600, "selector": {"matchLabels": labels}, "template": template});
+        let spec = json!({
+            "replicas": 1,
+            "progressDeadlineSeconds": 600,
+            "selector": {"matchLabels": labels},
+            "template": template,
+        });
         let metadata = json!({"name": "web", "namespace": "n", "uid": "web"});
-        let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec});
-        let refusal =
-            json!({"kind": "Status", "status": "Failure", "code": 403, "reason": "Forbidden", "message": "exceeded quota"});
+        let deployment = json!({
+            "apiVersion": "apps/v1",
+            "kind": "Deployment",
+            "metadata": metadata,
+            "spec": spec,
+        });
+        let refusal = json!({
+            "kind": "Status",
+            "status": "Failure",
+            "code": 403,
+            "reason": "Forbidden",
+            "message": "exceeded quota",
+        });
         let says_why = |deployment: &Value| {
             let condition = &deployment["status"]["conditions"][0];
             let message = condition["message"].as_str().unwrap_or_default();
             condition["reason"] == "ReplicaSetCreateError" && message.ends_with("exceeded quota")
         };
         let documents = [("/apis/apps/v1/namespaces/n/replicasets", refusal)];
-        testing::work_until_changed(&[start], [deployment], documents, ("apps/v1/deployments", "n/web"), says_why).await;
+        testing::work_until_changed(
+            &[start],
+            [deployment],
+            documents,
+            ("apps/v1/deployments", "n/web"),
+            says_why,
+        )
+        .await;
     }
 
     #[tokio::test(start_paused = true)]
@@ -189,7 +263,11 @@ mod tests {
             objects[1]["status"] = json!({"replicas": counted});
             let time = std::time::Duration::from_secs(3);
             let path = "/apis/apps/v1/namespaces/n/replicasets";
-            assert_eq!(testing::requests_within(&[start], objects, [], time, path).await, made, "{counted}");
+            assert_eq!(
+                testing::requests_within(&[start], objects, [], time, path).await,
+                made,
+                "{counted}"
+            );
         }
     }
 }

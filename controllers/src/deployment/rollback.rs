@@ -1,12 +1,14 @@
-//! Automatic rollback, which a Deployment enables by annotation. This file makes the decisions and does no I/O.
+//! Automatic rollback, which a Deployment enables by annotation. This file makes the decisions and
+//! does no I/O.
 //!
-//! A revision is marked good once it has stayed healthy for the stabilization time. If the current revision fails before that
-//! (while "on probation"), the Deployment is rolled back to the newest good revision. If there is no good revision, the target is
-//! the newest revision that was fully available and has not crashed since.
+//! A revision is marked good once it has stayed healthy for the stabilization time. If the current
+//! revision fails before that (while "on probation"), the Deployment is rolled back to the newest
+//! good revision. If there is no good revision, the target is the newest revision that was fully
+//! available and has not crashed since.
 //!
-//! Invariants: a good revision is never rolled back. A failed revision is not a rollback target unless it later becomes good, and
-//! is never rolled back twice, so the controller cannot flap, even if a tool reapplies the template. All state is stored in the
-//! API objects.
+//! Invariants: a good revision is never rolled back. A failed revision is not a rollback target
+//! unless it later becomes good, and is never rolled back twice, so the controller cannot flap,
+//! even if a tool reapplies the template. All state is stored in the API objects.
 
 mod health;
 mod marks;
@@ -31,8 +33,12 @@ pub const CONDITION: &str = "RolledBack";
 
 /// The revision to roll back to.
 fn target(old: &[Arc<Workload>]) -> Option<&Arc<Workload>> {
-    let is_eligible = |set: &Workload| marks::is_good(set) || (marks::was_available(set) && marks::failed_as(set).is_none());
-    old.iter().filter(|set| is_eligible(set) && !set.metadata.is_deleted()).max_by_key(|set| (marks::is_good(set), revision(set)))
+    let is_eligible = |set: &Workload| {
+        marks::is_good(set) || (marks::was_available(set) && marks::failed_as(set).is_none())
+    };
+    old.iter()
+        .filter(|set| is_eligible(set) && !set.metadata.is_deleted())
+        .max_by_key(|set| (marks::is_good(set), revision(set)))
 }
 
 /// Whether a failure of the current revision would be rolled back at this moment.
@@ -51,12 +57,16 @@ fn failure(
     now: Timestamp,
 ) -> Option<Failure> {
     let deadline = deployment.spec.progress_deadline_seconds;
-    if let Some(failure) = pods.iter().find_map(|pod| health::failure(pod, attempts, settings, deadline, now)) {
+    if let Some(failure) =
+        pods.iter().find_map(|pod| health::failure(pod, attempts, settings, deadline, now))
+    {
         return Some(failure);
     }
     let name = format!("\"{}\"", new.metadata.name);
-    let is_late =
-        deployment.conditions().iter().any(|one| one.reason == "ProgressDeadlineExceeded" && one.message.contains(&name));
+    let is_late = deployment
+        .conditions()
+        .iter()
+        .any(|one| one.reason == "ProgressDeadlineExceeded" && one.message.contains(&name));
     let mut unready = pods.iter().filter(|pod| !pod.is_ready()).peekable();
     let is_node_loss = unready.peek().is_some() && unready.all(|pod| health::is_on_lost_node(pod));
     (is_late && !is_node_loss).then(|| Failure {
@@ -65,19 +75,29 @@ fn failure(
     })
 }
 
-/// Old ReplicaSets that are exempt from `revisionHistoryLimit`: the rollback target, until the current revision is good, and the
-/// most recent failed revision.
-pub fn retained<'a>(deployment: &Workload, new: Option<&Workload>, old: &'a [Arc<Workload>]) -> Vec<&'a Arc<Workload>> {
+/// Old ReplicaSets that are exempt from `revisionHistoryLimit`: the rollback target, until the
+/// current revision is good, and the most recent failed revision.
+pub fn retained<'a>(
+    deployment: &Workload,
+    new: Option<&Workload>,
+    old: &'a [Arc<Workload>],
+) -> Vec<&'a Arc<Workload>> {
     if Settings::parse(&deployment.metadata).0.is_none() {
         return Vec::new();
     }
-    let failed = old.iter().filter(|set| marks::failed_as(set).is_some() && !marks::is_good(set)).max_by_key(|set| revision(set));
+    let failed = old
+        .iter()
+        .filter(|set| marks::failed_as(set).is_some() && !marks::is_good(set))
+        .max_by_key(|set| revision(set));
     target(old).filter(|_| !new.is_some_and(marks::is_good)).into_iter().chain(failed).collect()
 }
 
-/// Whether the [`CONDITION`] is outdated: the failed template was applied again, or the rollout of a later edit is complete.
+/// Whether the [`CONDITION`] is outdated: the failed template was applied again, or the rollout of
+/// a later edit is complete.
 pub fn is_superseded(new: &Workload, sets: &[&Workload], is_complete: bool) -> bool {
-    let is_rollback = sets.iter().any(|set| marks::failed_as(set).is_some_and(|failed| failed == revision(new) - 1));
+    let is_rollback = sets
+        .iter()
+        .any(|set| marks::failed_as(set).is_some_and(|failed| failed == revision(new) - 1));
     !marks::is_good(new) && (marks::is_reapplied(new) || (is_complete && !is_rollback))
 }
 

@@ -1,7 +1,7 @@
 //! Replica counts for a rolling update. No I/O.
 //!
-//! Invariant: no decision raises the number of pods above `replicas + maxSurge` or lowers the number of available pods below
-//! `replicas - maxUnavailable`.
+//! Invariant: no decision raises the number of pods above `replicas + maxSurge` or lowers the
+//! number of available pods below `replicas - maxUnavailable`.
 
 use crate::model::{WorkloadSpec, scaled_int_or_percent};
 
@@ -23,7 +23,8 @@ pub struct ReplicaCounts {
     pub replicas: i64,
     /// `status.availableReplicas`.
     pub available: i64,
-    /// The `max-replicas` annotation: the Deployment's pod limit when this set was last scaled; 0 if unknown.
+    /// The `max-replicas` annotation: the Deployment's pod limit when this set was last scaled; 0
+    /// if unknown.
     pub max_replicas: i64,
 }
 
@@ -37,7 +38,9 @@ impl Bounds {
         let rolling = &spec.strategy["rollingUpdate"];
         let quarter = |up: bool| if up { (replicas + 3) / 4 } else { replicas / 4 };
         let surge = scaled_int_or_percent(&rolling["maxSurge"], replicas, true, quarter(true));
-        let unavailable = scaled_int_or_percent(&rolling["maxUnavailable"], replicas, false, quarter(false)).min(replicas);
+        let unavailable =
+            scaled_int_or_percent(&rolling["maxUnavailable"], replicas, false, quarter(false))
+                .min(replicas);
         // If both were zero, the rollout could not progress.
         let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable };
         Self { replicas, surge, unavailable }
@@ -54,7 +57,8 @@ pub fn new_replicas(bounds: Bounds, new: ReplicaCounts, old: &[ReplicaCounts]) -
     new.replicas + room.min(bounds.replicas - new.replicas)
 }
 
-/// The next replica counts of the old ReplicaSets, in the order of `old`. Unavailable pods are removed first.
+/// The next replica counts of the old ReplicaSets, in the order of `old`. Unavailable pods are
+/// removed first.
 pub fn old_replicas(bounds: Bounds, new: ReplicaCounts, old: &[ReplicaCounts]) -> Vec<i64> {
     let mut replicas: Vec<i64> = old.iter().map(|set| set.replicas).collect();
     let all = new.replicas + replicas.iter().sum::<i64>();
@@ -67,7 +71,8 @@ pub fn old_replicas(bounds: Bounds, new: ReplicaCounts, old: &[ReplicaCounts]) -
         budget -= broken;
     }
     // The status of a ReplicaSet that was just scaled down still counts the pods to be deleted.
-    let available = new.available + old.iter().map(|set| set.available.min(set.replicas)).sum::<i64>();
+    let available =
+        new.available + old.iter().map(|set| set.available.min(set.replicas)).sum::<i64>();
     let mut budget = (available - least).max(0);
     for (set, replicas) in old.iter().zip(&mut replicas) {
         // Only available pods are removed in this step.
@@ -79,7 +84,8 @@ pub fn old_replicas(bounds: Bounds, new: ReplicaCounts, old: &[ReplicaCounts]) -
     replicas
 }
 
-/// Proportional scaling: the replica counts of all ReplicaSets after `spec.replicas` changed during a rollout.
+/// Proportional scaling: the replica counts of all ReplicaSets after `spec.replicas` changed during
+/// a rollout.
 pub fn proportional(bounds: Bounds, sets: &[ReplicaCounts], newest: Option<usize>) -> Vec<i64> {
     let mut replicas: Vec<i64> = sets.iter().map(|set| set.replicas).collect();
     let active: Vec<usize> = (0..sets.len()).filter(|index| sets[*index].replicas > 0).collect();
@@ -90,7 +96,8 @@ pub fn proportional(bounds: Bounds, sets: &[ReplicaCounts], newest: Option<usize
         }
         return replicas;
     }
-    let saturated = |set: ReplicaCounts| set.replicas == bounds.replicas && set.available == bounds.replicas;
+    let saturated =
+        |set: ReplicaCounts| set.replicas == bounds.replicas && set.available == bounds.replicas;
     if let Some(newest) = newest.filter(|newest| saturated(sets[*newest])) {
         let others = replicas.iter_mut().enumerate().filter(|(index, _)| *index != newest);
         others.for_each(|(_, replicas)| *replicas = 0);
@@ -104,7 +111,12 @@ pub fn proportional(bounds: Bounds, sets: &[ReplicaCounts], newest: Option<usize
     }
     // Largest first. On a tie, newer sets scale up first and older sets scale down first.
     let mut order = active;
-    order.sort_by_key(|index| (std::cmp::Reverse(sets[*index].replicas), if change > 0 { sets.len() - index } else { *index }));
+    order.sort_by_key(|index| {
+        (
+            std::cmp::Reverse(sets[*index].replicas),
+            if change > 0 { sets.len() - index } else { *index },
+        )
+    });
     let mut changed = 0;
     for index in &order {
         let set = sets[*index];
@@ -148,8 +160,11 @@ mod tests {
 
     #[test]
     fn surge_rounds_up_and_unavailable_down() {
-        let rolling =
-            |surge: Value, unavailable: Value| json!({"rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}});
+        let rolling = |surge: Value, unavailable: Value| {
+            json!({
+                "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable},
+            })
+        };
         let cases = [
             (10, rolling(json!("25%"), json!("25%")), (3, 2)),
             (3, rolling(json!("25%"), json!("25%")), (1, 0)),
@@ -158,7 +173,11 @@ mod tests {
             (3, json!({}), (1, 0)),
         ];
         for (replicas, strategy, (surge, unavailable)) in cases {
-            assert_eq!(Bounds::of(&spec(replicas, strategy.clone())), Bounds { replicas, surge, unavailable }, "{strategy}");
+            assert_eq!(
+                Bounds::of(&spec(replicas, strategy.clone())),
+                Bounds { replicas, surge, unavailable },
+                "{strategy}"
+            );
         }
     }
 
@@ -176,7 +195,10 @@ mod tests {
         assert_eq!(
             proportional(
                 bounds,
-                &[ReplicaCounts::default(), ReplicaCounts { replicas: 3, available: 3, max_replicas: 5 }],
+                &[
+                    ReplicaCounts::default(),
+                    ReplicaCounts { replicas: 3, available: 3, max_replicas: 5 }
+                ],
                 Some(1)
             ),
             [0, 8]
@@ -184,7 +206,11 @@ mod tests {
         let bounds = Bounds { replicas: 30, surge: 3, unavailable: 2 };
         let old = ReplicaCounts { replicas: 8, available: 8, max_replicas: 13 };
         let new = ReplicaCounts { replicas: 5, available: 0, max_replicas: 13 };
-        assert_eq!(proportional(bounds, &[old, new], Some(1)), [20, 13], "in the middle of a rollout");
+        assert_eq!(
+            proportional(bounds, &[old, new], Some(1)),
+            [20, 13],
+            "in the middle of a rollout"
+        );
         let bounds = Bounds { replicas: 0, ..bounds };
         assert_eq!(proportional(bounds, &[old, new], Some(1)), [0, 0]);
     }

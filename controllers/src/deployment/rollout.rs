@@ -1,4 +1,5 @@
-//! Performs a rollout: creates, reuses, scales and prunes ReplicaSets, and writes the Deployment's status.
+//! Performs a rollout: creates, reuses, scales and prunes ReplicaSets, and writes the Deployment's
+//! status.
 
 use std::{sync::Arc, time::Duration};
 
@@ -39,12 +40,22 @@ fn desired(set: &Workload) -> Option<i64> {
 }
 
 /// Patches a ReplicaSet unless it has changed, and waits until the informer cache has the result.
-pub async fn patch_set(context: &Context, set: &Workload, mut patch: Value) -> Result<Arc<Workload>, Error> {
+pub async fn patch_set(
+    context: &Context,
+    set: &Workload,
+    mut patch: Value,
+) -> Result<Arc<Workload>, Error> {
     let meta = &set.metadata;
     patch["metadata"]["resourceVersion"] = json!(meta.resource_version);
-    let patched = context.client().patch(REPLICA_SETS, &meta.namespace, &meta.name, None, Patch::Merge(patch)).await?;
+    let patched = context
+        .client()
+        .patch(REPLICA_SETS, &meta.namespace, &meta.name, None, Patch::Merge(patch))
+        .await?;
     let moved = |now: &Workload| now.metadata.resource_version != meta.resource_version;
-    wait_for_cache(|| context.replica_sets.get(&meta.namespace, &meta.name).is_none_or(|now| moved(&now))).await;
+    wait_for_cache(|| {
+        context.replica_sets.get(&meta.namespace, &meta.name).is_none_or(|now| moved(&now))
+    })
+    .await;
     Ok(Arc::new(patched))
 }
 
@@ -61,7 +72,8 @@ impl Rollout<'_> {
     pub async fn roll(&mut self) -> Result<(), Error> {
         let bounds = self.bounds();
         if let Some(new) = self.new.clone() {
-            // Sync the revision even while the Deployment is paused or waiting for old pods to terminate.
+            // Sync the revision even while the Deployment is paused or waiting for old pods to
+            // terminate.
             self.sync_new_replica_set(&new, self.next_revision()).await?;
         }
         if self.deployment.spec.paused || self.is_scaled(bounds) {
@@ -77,7 +89,9 @@ impl Rollout<'_> {
         if grown != new.spec.replicas {
             return self.scale(&new, grown, bounds).await;
         }
-        for (set, replicas) in self.old.clone().iter().zip(rolling::old_replicas(bounds, member(&new), &old)) {
+        for (set, replicas) in
+            self.old.clone().iter().zip(rolling::old_replicas(bounds, member(&new), &old))
+        {
             if replicas != set.spec.replicas {
                 self.scale(set, replicas, bounds).await?;
             }
@@ -100,7 +114,9 @@ impl Rollout<'_> {
         let newest = self.new.is_some().then(|| sets.len() - 1);
         let members: Vec<_> = sets.iter().map(|set| member(set)).collect();
         for (set, replicas) in sets.iter().zip(rolling::proportional(bounds, &members, newest)) {
-            if replicas != set.spec.replicas || (set.spec.replicas > 0 && desired(set) != Some(bounds.replicas)) {
+            if replicas != set.spec.replicas
+                || (set.spec.replicas > 0 && desired(set) != Some(bounds.replicas))
+            {
                 self.scale(set, replicas, bounds).await?;
             }
         }
@@ -115,14 +131,18 @@ impl Rollout<'_> {
             self.scale(set, 0, bounds).await?;
             shrunk = true;
         }
-        let alive = |set: &Arc<Workload>| indexers::owned(&self.context.pods, &set.metadata).iter().any(|pod| !pod.has_ended());
+        let alive = |set: &Arc<Workload>| {
+            indexers::owned(&self.context.pods, &set.metadata).iter().any(|pod| !pod.has_ended())
+        };
         // A ReplicaSet's status may count pods that are not in the pod cache yet.
         if shrunk || self.old.iter().any(|set| set.count("replicas") > 0 || alive(set)) {
             return Ok(());
         }
         self.ensure_new(bounds).await?;
         match self.new.clone() {
-            Some(new) if new.spec.replicas != bounds.replicas => self.scale(&new, bounds.replicas, bounds).await,
+            Some(new) if new.spec.replicas != bounds.replicas => {
+                self.scale(&new, bounds.replicas, bounds).await
+            }
             _ => Ok(()),
         }
     }
@@ -134,10 +154,15 @@ impl Rollout<'_> {
 
     /// Creates the ReplicaSet for the current template if it does not exist.
     async fn ensure_new(&mut self, bounds: Bounds) -> Result<(), Error> {
-        if self.new.is_none() { self.create_replica_set(self.next_revision(), bounds).await } else { Ok(()) }
+        if self.new.is_none() {
+            self.create_replica_set(self.next_revision(), bounds).await
+        } else {
+            Ok(())
+        }
     }
 
-    /// Syncs an existing ReplicaSet's revision, annotations and `minReadySeconds` with the Deployment.
+    /// Syncs an existing ReplicaSet's revision, annotations and `minReadySeconds` with the
+    /// Deployment.
     async fn sync_new_replica_set(&mut self, new: &Arc<Workload>, next: i64) -> Result<(), Error> {
         let own = &new.metadata.annotations;
         let mut annotations = template::inherited_annotations(&self.deployment.metadata);
@@ -146,7 +171,11 @@ impl Rollout<'_> {
             annotations.insert(REVISION.to_owned(), next.to_string());
             if number > 0 {
                 let history = new.metadata.annotation(REVISION_HISTORY);
-                let mut history = if history.is_empty() { number.to_string() } else { format!("{history},{number}") };
+                let mut history = if history.is_empty() {
+                    number.to_string()
+                } else {
+                    format!("{history},{number}")
+                };
                 while history.len() > HISTORY_MAX {
                     let Some((_, rest)) = history.split_once(',') else { break };
                     history = rest.to_owned();
@@ -157,7 +186,10 @@ impl Rollout<'_> {
         annotations.retain(|name, value| own.get(name) != Some(value));
         let seconds = self.deployment.spec.min_ready_seconds;
         if !annotations.is_empty() || new.spec.min_ready_seconds != seconds {
-            let patch = json!({ "metadata": { "annotations": annotations }, "spec": { "minReadySeconds": seconds } });
+            let patch = json!({
+                "metadata": { "annotations": annotations },
+                "spec": { "minReadySeconds": seconds },
+            });
             self.new = Some(patch_set(self.context, new, patch).await?);
         }
         self.note_revision(next.max(number)).await
@@ -169,7 +201,14 @@ impl Rollout<'_> {
         let replicas = rolling::new_replicas(bounds, rolling::ReplicaCounts::default(), &old);
         let collisions = self.deployment.count("collisionCount");
         let hash = template::hash(&self.deployment.spec.template, collisions);
-        let body = template::replica_set(self.deployment, &hash, replicas, next, bounds, self.owner().controller());
+        let body = template::replica_set(
+            self.deployment,
+            &hash,
+            replicas,
+            next,
+            bounds,
+            self.owner().controller(),
+        );
         let name = template::name(&meta.name, &hash);
         match self.context.client().create::<Workload>(REPLICA_SETS, &meta.namespace, &body).await {
             Ok(created) => {
@@ -177,16 +216,20 @@ impl Rollout<'_> {
                 if replicas > 0 {
                     self.record_event(format!("Scaled up replica set {name} from 0 to {replicas}"));
                 }
-                wait_for_cache(|| self.context.replica_sets.get(&meta.namespace, &name).is_some()).await;
+                wait_for_cache(|| self.context.replica_sets.get(&meta.namespace, &name).is_some())
+                    .await;
                 self.note_revision(next).await
             }
             Err(error) if error.is_already_exists() => {
-                let found: Workload = self.context.client().get(REPLICA_SETS, &meta.namespace, &name).await?;
+                let found: Workload =
+                    self.context.client().get(REPLICA_SETS, &meta.namespace, &name).await?;
                 let ours = found.metadata.is_controlled_by(&meta.uid);
                 if !(ours && template::same(&found.spec.template, &self.deployment.spec.template)) {
-                    // Hash collision: increment `collisionCount`, so that the retry uses a different hash.
+                    // Hash collision: increment `collisionCount`, so that the retry uses a
+                    // different hash.
                     let want = json!({ "collisionCount": collisions + 1 });
-                    write_status(self.context, DEPLOYMENTS, meta, &self.deployment.status, &want).await?;
+                    write_status(self.context, DEPLOYMENTS, meta, &self.deployment.status, &want)
+                        .await?;
                 }
                 // Retry in either case; without a collision, the cache is merely stale.
                 Err(error)
@@ -194,9 +237,23 @@ impl Rollout<'_> {
             Err(error) => {
                 if !error.is_namespace_terminating() {
                     let words = format!("Failed to create new replica set {name:?}: {error}");
-                    self.owner().record_event(self.context, EventType::Warning, status::CREATE_ERROR, words.as_str());
-                    if let Some(want) = status::refused(self.deployment, &name, words, Timestamp::now()) {
-                        write_status(self.context, DEPLOYMENTS, meta, &self.deployment.status, &want).await?;
+                    self.owner().record_event(
+                        self.context,
+                        EventType::Warning,
+                        status::CREATE_ERROR,
+                        words.as_str(),
+                    );
+                    if let Some(want) =
+                        status::refused(self.deployment, &name, words, Timestamp::now())
+                    {
+                        write_status(
+                            self.context,
+                            DEPLOYMENTS,
+                            meta,
+                            &self.deployment.status,
+                            &want,
+                        )
+                        .await?;
                     }
                 }
                 Err(error)
@@ -209,19 +266,37 @@ impl Rollout<'_> {
         if meta.annotation(REVISION) == number.to_string() {
             return Ok(());
         }
-        // Use the status subresource: changing an annotation on the main resource increments the generation.
-        let patch = Patch::Merge(json!({ "metadata": { "annotations": { REVISION: number.to_string() } } }));
-        self.context.client().patch::<()>(DEPLOYMENTS, &meta.namespace, &meta.name, Some("status"), patch).await
+        // Use the status subresource: changing an annotation on the main resource increments the
+        // generation.
+        let patch = Patch::Merge(
+            json!({ "metadata": { "annotations": { REVISION: number.to_string() } } }),
+        );
+        self.context
+            .client()
+            .patch::<()>(DEPLOYMENTS, &meta.namespace, &meta.name, Some("status"), patch)
+            .await
     }
 
-    async fn scale(&mut self, set: &Arc<Workload>, replicas: i64, bounds: Bounds) -> Result<(), Error> {
+    async fn scale(
+        &mut self,
+        set: &Arc<Workload>,
+        replicas: i64,
+        bounds: Bounds,
+    ) -> Result<(), Error> {
         let before = set.spec.replicas;
-        let annotations = json!({ DESIRED: bounds.replicas.to_string(), MAXIMUM: (bounds.replicas + bounds.surge).to_string() });
-        let patch = json!({ "metadata": { "annotations": annotations }, "spec": { "replicas": replicas } });
+        let annotations = json!({
+            DESIRED: bounds.replicas.to_string(),
+            MAXIMUM: (bounds.replicas + bounds.surge).to_string(),
+        });
+        let patch =
+            json!({ "metadata": { "annotations": annotations }, "spec": { "replicas": replicas } });
         patch_set(self.context, set, patch).await?;
         if replicas != before {
             let direction = if replicas > before { "up" } else { "down" };
-            self.record_event(format!("Scaled {direction} replica set {} from {before} to {replicas}", set.metadata.name));
+            self.record_event(format!(
+                "Scaled {direction} replica set {} from {before} to {replicas}",
+                set.metadata.name
+            ));
         }
         Ok(())
     }
@@ -233,33 +308,61 @@ impl Rollout<'_> {
     /// Writes the status if it has changed. Returns the delay until the progress deadline.
     pub async fn report(&self) -> Result<Option<Duration>, Error> {
         let sets: Vec<_> = self.old.iter().chain(&self.new).map(AsRef::as_ref).collect();
-        let (status, again) = status::build(self.deployment, self.new.as_deref(), &sets, self.bounds(), Timestamp::now());
-        write_status(self.context, DEPLOYMENTS, &self.deployment.metadata, &self.deployment.status, &status).await?;
+        let (status, again) = status::build(
+            self.deployment,
+            self.new.as_deref(),
+            &sets,
+            self.bounds(),
+            Timestamp::now(),
+        );
+        write_status(
+            self.context,
+            DEPLOYMENTS,
+            &self.deployment.metadata,
+            &self.deployment.status,
+            &status,
+        )
+        .await?;
         Ok(again)
     }
 
-    /// Records on each ReplicaSet whether it is a rollback target, if the Deployment has automatic rollback.
+    /// Records on each ReplicaSet whether it is a rollback target, if the Deployment has automatic
+    /// rollback.
     pub async fn record_health(&mut self) -> Result<(), Error> {
         let (settings, errors) = rollback::Settings::parse(&self.deployment.metadata);
         if self.deployment.count("observedGeneration") != self.deployment.metadata.generation {
-            errors
-                .into_iter()
-                .for_each(|error| self.owner().record_event(self.context, EventType::Warning, "InvalidAnnotation", error));
+            errors.into_iter().for_each(|error| {
+                self.owner().record_event(
+                    self.context,
+                    EventType::Warning,
+                    "InvalidAnnotation",
+                    error,
+                )
+            });
         }
         let Some(settings) = settings else { return Ok(()) };
         for set in self.old.iter_mut().chain(&mut self.new) {
             let pods = indexers::owned(&self.context.pods, &set.metadata);
-            if let Some((mark, value)) =
-                rollback::next_mark(set, self.deployment.spec.replicas, &pods, settings, Timestamp::now())
-            {
-                *set =
-                    patch_set(self.context, set, json!({ "metadata": { "annotations": { mark: value.to_string() } } })).await?;
+            if let Some((mark, value)) = rollback::next_mark(
+                set,
+                self.deployment.spec.replicas,
+                &pods,
+                settings,
+                Timestamp::now(),
+            ) {
+                *set = patch_set(
+                    self.context,
+                    set,
+                    json!({ "metadata": { "annotations": { mark: value.to_string() } } }),
+                )
+                .await?;
             }
         }
         Ok(())
     }
 
-    /// Rolls back a failed revision, if the Deployment has automatic rollback. Returns when to check again.
+    /// Rolls back a failed revision, if the Deployment has automatic rollback. Returns when to
+    /// check again.
     pub async fn undo(&self) -> Result<Option<Duration>, Error> {
         let Some(new) = &self.new else { return Ok(None) };
         rollback::reconcile(self.context, self.deployment, new, &self.old).await
@@ -268,11 +371,16 @@ impl Rollout<'_> {
     /// Deletes the oldest empty ReplicaSets beyond `revisionHistoryLimit`.
     pub async fn prune_history(&self) -> Result<(), Error> {
         let Some(limit) = self.deployment.spec.revision_history_limit else { return Ok(()) };
-        let complete = self.new.as_ref().is_some_and(|new| member(new).available >= self.deployment.spec.replicas);
+        let complete = self
+            .new
+            .as_ref()
+            .is_some_and(|new| member(new).available >= self.deployment.spec.replicas);
         if !complete && !self.deployment.spec.paused {
             return Ok(());
         }
-        let empty = |set: &&Arc<Workload>| set.spec.replicas == 0 && set.count("replicas") == 0 && !set.metadata.is_deleted();
+        let empty = |set: &&Arc<Workload>| {
+            set.spec.replicas == 0 && set.count("replicas") == 0 && !set.metadata.is_deleted()
+        };
         let mut old: Vec<_> = self.old.iter().filter(empty).collect();
         let retained = rollback::retained(self.deployment, self.new.as_deref(), &self.old);
         old.retain(|set| !retained.iter().any(|kept| kept.metadata.uid == set.metadata.uid));
@@ -281,7 +389,12 @@ impl Rollout<'_> {
         for set in old.into_iter().take(surplus) {
             let meta = &set.metadata;
             let options = DeleteOptions::with_uid(&meta.uid);
-            ignore_not_found(self.context.client().delete(REPLICA_SETS, &meta.namespace, &meta.name, &options).await)?;
+            ignore_not_found(
+                self.context
+                    .client()
+                    .delete(REPLICA_SETS, &meta.namespace, &meta.name, &options)
+                    .await,
+            )?;
         }
         Ok(())
     }

@@ -11,7 +11,8 @@ use crate::model::{Condition, Workload, second};
 /// Condition and event reason for a failure to create the new ReplicaSet.
 pub const CREATE_ERROR: &str = "ReplicaSetCreateError";
 
-/// Builds a condition. An unchanged condition keeps its timestamps, unless `moved` is set, which refreshes `lastUpdateTime`.
+/// Builds a condition. An unchanged condition keeps its timestamps, unless `moved` is set, which
+/// refreshes `lastUpdateTime`.
 fn dated(
     before: &[Condition],
     kind: &str,
@@ -23,7 +24,9 @@ fn dated(
 ) -> Condition {
     let now = Some(second(now));
     let old = before.iter().find(|condition| condition.r#type == kind);
-    if let Some(old) = old.filter(|old| old.status == status && old.reason == reason && old.message == message && !moved) {
+    if let Some(old) = old.filter(|old| {
+        old.status == status && old.reason == reason && old.message == message && !moved
+    }) {
         return old.clone();
     }
     let since = old.filter(|old| old.status == status).map_or(now, |old| old.last_transition_time);
@@ -56,7 +59,15 @@ pub fn build(
     let before = deployment.conditions();
     let least = bounds.replicas - bounds.unavailable;
     let mut found = vec![if available >= least {
-        dated(&before, "Available", "True", "MinimumReplicasAvailable", "Deployment has minimum availability.".into(), now, false)
+        dated(
+            &before,
+            "Available",
+            "True",
+            "MinimumReplicasAvailable",
+            "Deployment has minimum availability.".into(),
+            now,
+            false,
+        )
     } else {
         let message = "Deployment does not have minimum availability.".into();
         dated(&before, "Available", "False", "MinimumReplicasUnavailable", message, now, false)
@@ -66,20 +77,33 @@ pub fn build(
         || replicas - updated < was("replicas") - was("updatedReplicas")
         || ready > was("readyReplicas")
         || available > was("availableReplicas");
-    let complete = updated == bounds.replicas && replicas == bounds.replicas && available == bounds.replicas;
+    let complete =
+        updated == bounds.replicas && replicas == bounds.replicas && available == bounds.replicas;
     let (progress, again) = progress(deployment, new, &before, complete, progressed, now);
     found.extend(progress);
     // Propagate a ReplicaSet's ReplicaFailure condition, which explains the missing pods.
     let failing = new.into_iter().chain(sets.iter().copied()).find_map(|set| {
-        set.conditions().into_iter().find(|condition| condition.r#type == "ReplicaFailure" && condition.status == "True")
+        set.conditions()
+            .into_iter()
+            .find(|condition| condition.r#type == "ReplicaFailure" && condition.status == "True")
     });
     if let Some(failing) = failing {
-        found.push(dated(&before, "ReplicaFailure", "True", &failing.reason, failing.message, now, false));
+        found.push(dated(
+            &before,
+            "ReplicaFailure",
+            "True",
+            &failing.reason,
+            failing.message,
+            now,
+            false,
+        ));
     }
     let own = ["Available", "Progressing", "ReplicaFailure"];
     let others = before.iter().filter(|condition| !own.contains(&condition.r#type.as_str()));
     let over = new.is_some_and(|new| rollback::is_superseded(new, sets, complete));
-    found.extend(others.filter(|condition| !(over && condition.r#type == rollback::CONDITION)).cloned());
+    found.extend(
+        others.filter(|condition| !(over && condition.r#type == rollback::CONDITION)).cloned(),
+    );
     let status = json!({
         "observedGeneration": deployment.metadata.generation,
         "replicas": optional(replicas),
@@ -101,7 +125,11 @@ fn progress(
     progressed: bool,
     now: Timestamp,
 ) -> (Option<Condition>, Option<Duration>) {
-    let Some(deadline) = deployment.spec.progress_deadline_seconds.filter(|deadline| *deadline < i64::from(i32::MAX)) else {
+    let Some(deadline) = deployment
+        .spec
+        .progress_deadline_seconds
+        .filter(|deadline| *deadline < i64::from(i32::MAX))
+    else {
         return (None, None);
     };
     let old = before.iter().find(|condition| condition.r#type == "Progressing");
@@ -109,7 +137,9 @@ fn progress(
         || format!("Deployment \"{}\"", deployment.metadata.name),
         |new| format!("ReplicaSet \"{}\"", new.metadata.name),
     );
-    let make = |status, reason, message, moved| Some(dated(before, "Progressing", status, reason, message, now, moved));
+    let make = |status, reason, message, moved| {
+        Some(dated(before, "Progressing", status, reason, message, now, moved))
+    };
     if deployment.spec.paused {
         // Pausing does not clear an exceeded deadline.
         if old.is_some_and(|old| old.reason == "ProgressDeadlineExceeded") {
@@ -118,18 +148,33 @@ fn progress(
         return (make("Unknown", "DeploymentPaused", "Deployment is paused".into(), false), None);
     }
     if complete {
-        return (make("True", "NewReplicaSetAvailable", format!("{what} has successfully progressed."), false), None);
+        return (
+            make(
+                "True",
+                "NewReplicaSetAvailable",
+                format!("{what} has successfully progressed."),
+                false,
+            ),
+            None,
+        );
     }
     if old.is_some_and(|old| old.reason == "DeploymentPaused") {
-        return (make("Unknown", "DeploymentResumed", "Deployment is resumed".into(), false), within(deadline));
+        return (
+            make("Unknown", "DeploymentResumed", "Deployment is resumed".into(), false),
+            within(deadline),
+        );
     }
     let done = old.is_some_and(|old| old.reason == "NewReplicaSetAvailable");
     let name = &new.map_or(&deployment.metadata, |new| &new.metadata).name;
     let same_rollout = old.is_some_and(|old| old.message.contains(&format!("\"{name}\"")));
-    // A condition about another ReplicaSet, or about a failed creation, does not apply to this rollout.
-    let begins = old.is_none_or(|old| old.reason == CREATE_ERROR || (old.message.contains('"') && !same_rollout));
+    // A condition about another ReplicaSet, or about a failed creation, does not apply to this
+    // rollout.
+    let begins = old.is_none_or(|old| {
+        old.reason == CREATE_ERROR || (old.message.contains('"') && !same_rollout)
+    });
     if done && (same_rollout || new.is_none()) {
-        // Stay complete during later pod churn, and while a Recreate rollout waits for old pods to terminate.
+        // Stay complete during later pod churn, and while a Recreate rollout waits for old pods to
+        // terminate.
         return (old.cloned(), None);
     }
     if begins {
@@ -138,28 +183,44 @@ fn progress(
             Some(new) if new.metadata.annotations.contains_key(super::REVISION_HISTORY) => {
                 ("FoundNewReplicaSet", format!("Found new replica set \"{}\"", new.metadata.name))
             }
-            Some(new) => ("NewReplicaSetCreated", format!("Created new replica set \"{}\"", new.metadata.name)),
+            Some(new) => (
+                "NewReplicaSetCreated",
+                format!("Created new replica set \"{}\"", new.metadata.name),
+            ),
             None => ("ReplicaSetUpdated", format!("{what} is progressing.")),
         };
         return (make("True", reason, words, true), within(deadline));
     }
     if progressed {
-        return (make("True", "ReplicaSetUpdated", format!("{what} is progressing."), true), within(deadline));
+        return (
+            make("True", "ReplicaSetUpdated", format!("{what} is progressing."), true),
+            within(deadline),
+        );
     }
     let since = old.and_then(|old| old.last_update_time).unwrap_or(now);
     let left = since.as_second() + deadline - now.as_second();
     if left <= 0 {
-        return (make("False", "ProgressDeadlineExceeded", format!("{what} has timed out progressing."), false), None);
+        return (
+            make(
+                "False",
+                "ProgressDeadlineExceeded",
+                format!("{what} has timed out progressing."),
+                false,
+            ),
+            None,
+        );
     }
     (old.cloned(), u64::try_from(left).ok().map(|left| Duration::from_secs(left + 1)))
 }
 
-/// The status patch for a failed ReplicaSet creation. `None` if a failure is already reported for `set`, or there is no progress
-/// deadline.
+/// The status patch for a failed ReplicaSet creation. `None` if a failure is already reported for
+/// `set`, or there is no progress deadline.
 pub fn refused(deployment: &Workload, set: &str, message: String, now: Timestamp) -> Option<Value> {
     deployment.spec.progress_deadline_seconds?;
     let mut conditions = deployment.conditions();
-    let known = conditions.iter().any(|one| one.reason == CREATE_ERROR && one.message.contains(&format!("\"{set}\"")));
+    let known = conditions
+        .iter()
+        .any(|one| one.reason == CREATE_ERROR && one.message.contains(&format!("\"{set}\"")));
     let progressing = dated(&conditions, "Progressing", "False", CREATE_ERROR, message, now, false);
     conditions.retain(|condition| condition.r#type != "Progressing");
     conditions.push(progressing);
@@ -184,8 +245,15 @@ mod tests {
     }
 
     fn set(replicas: i64, available: i64) -> Workload {
-        let status = json!({"replicas": replicas, "readyReplicas": available, "availableReplicas": available});
-        serde_json::from_value(json!({"metadata": {"name": "web-x"}, "spec": {"replicas": 3}, "status": status})).unwrap()
+        let status = json!({
+            "replicas": replicas,
+            "readyReplicas": available,
+            "availableReplicas": available,
+        });
+        serde_json::from_value(
+            json!({"metadata": {"name": "web-x"}, "spec": {"replicas": 3}, "status": status}),
+        )
+        .unwrap()
     }
 
     const BOUNDS: Bounds = Bounds { replicas: 3, surge: 1, unavailable: 0 };
@@ -205,10 +273,16 @@ mod tests {
         assert_eq!(status["conditions"][1]["reason"], "NewReplicaSetCreated");
         let new = set(3, 3);
         let (status, _) = build(&deployment(status), Some(&new), &[&new], BOUNDS, at(11));
-        assert_eq!(status["conditions"][1]["message"], "ReplicaSet \"web-x\" has successfully progressed.");
+        assert_eq!(
+            status["conditions"][1]["message"],
+            "ReplicaSet \"web-x\" has successfully progressed."
+        );
         assert_eq!(status["observedGeneration"], 2);
         let (again, _) = build(&deployment(status.clone()), Some(&new), &[&new], BOUNDS, at(99));
-        assert!(!crate::conditional_write::differs(&status, &again), "the status is stable when only time passes");
+        assert!(
+            !crate::conditional_write::differs(&status, &again),
+            "the status is stable when only time passes"
+        );
     }
 
     #[test]
@@ -217,7 +291,8 @@ mod tests {
         deployment.spec.strategy = json!({"type": "Recreate"});
         for (available, wanted) in [(0, "False"), (2, "False"), (3, "True")] {
             let new = set(3, available);
-            let (status, _) = build(&deployment, Some(&new), &[&new], Bounds::of(&deployment.spec), at(0));
+            let (status, _) =
+                build(&deployment, Some(&new), &[&new], Bounds::of(&deployment.spec), at(0));
             assert_eq!(status["conditions"][0]["status"], wanted, "{available} of 3");
         }
     }
@@ -231,7 +306,10 @@ mod tests {
         let (status, again) = build(&paused, Some(&new), &[&new], BOUNDS, at(601));
         assert_eq!((&status["conditions"][1]["reason"], again), (&json!("DeploymentPaused"), None));
         let (status, again) = build(&deployment(status), Some(&new), &[&new], BOUNDS, at(700));
-        assert_eq!((&status["conditions"][1]["reason"], again), (&json!("DeploymentResumed"), Some(Duration::from_secs(600))));
+        assert_eq!(
+            (&status["conditions"][1]["reason"], again),
+            (&json!("DeploymentResumed"), Some(Duration::from_secs(600)))
+        );
     }
 
     #[test]
@@ -253,8 +331,12 @@ mod tests {
     #[test]
     fn replica_failure_condition_is_propagated() {
         let mut new = set(0, 0);
-        new.status["conditions"] =
-            json!([{"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate", "message": "quota"}]);
+        new.status["conditions"] = json!([{
+            "type": "ReplicaFailure",
+            "status": "True",
+            "reason": "FailedCreate",
+            "message": "quota",
+        }]);
         let (status, _) = build(&deployment(Value::Null), Some(&new), &[&new], BOUNDS, at(0));
         assert_eq!(
             (&status["conditions"][2]["type"], &status["conditions"][2]["message"]),
@@ -265,27 +347,43 @@ mod tests {
     #[test]
     fn new_template_resets_exceeded_progress_deadline() {
         let old = set(3, 0);
-        let reason = |status: &Value| status["conditions"][1]["reason"].as_str().unwrap_or_default().to_owned();
+        let reason = |status: &Value| {
+            status["conditions"][1]["reason"].as_str().unwrap_or_default().to_owned()
+        };
         let (status, _) = build(&deployment(Value::Null), Some(&old), &[&old], BOUNDS, at(0));
         let (failed, _) = build(&deployment(status), Some(&old), &[&old], BOUNDS, at(601));
         assert_eq!(reason(&failed), "ProgressDeadlineExceeded");
         let mut new = set(0, 0);
         new.metadata.name = "web-y".to_owned();
-        let (status, again) = build(&deployment(failed.clone()), Some(&new), &[&old, &new], BOUNDS, at(700));
-        assert_eq!((reason(&status).as_str(), again), ("NewReplicaSetCreated", Some(Duration::from_secs(600))));
+        let (status, again) =
+            build(&deployment(failed.clone()), Some(&new), &[&old, &new], BOUNDS, at(700));
+        assert_eq!(
+            (reason(&status).as_str(), again),
+            ("NewReplicaSetCreated", Some(Duration::from_secs(600)))
+        );
         let (status, _) = build(&deployment(failed), None, &[&old], BOUNDS, at(700));
-        assert_eq!(reason(&status), "ReplicaSetUpdated", "a Recreate rollout has no new ReplicaSet yet");
+        assert_eq!(
+            reason(&status),
+            "ReplicaSetUpdated",
+            "a Recreate rollout has no new ReplicaSet yet"
+        );
     }
 
     #[test]
     fn create_error_is_reported_once_and_cleared_when_replica_set_exists() {
         let words = |why: &str| format!("Failed to create new replica set \"web-x\": {why}");
-        let mut deployment = deployment(json!({"conditions": [{"type": "Available", "status": "True"}]}));
+        let mut deployment =
+            deployment(json!({"conditions": [{"type": "Available", "status": "True"}]}));
         deployment.status = refused(&deployment, "web-x", words("exceeded quota"), at(0)).unwrap();
         let conditions = deployment.conditions();
-        let found: Vec<_> =
-            conditions.iter().map(|one| (one.r#type.as_str(), one.status.as_str(), one.reason.as_str())).collect();
-        assert_eq!(found, [("Available", "True", ""), ("Progressing", "False", "ReplicaSetCreateError")]);
+        let found: Vec<_> = conditions
+            .iter()
+            .map(|one| (one.r#type.as_str(), one.status.as_str(), one.reason.as_str()))
+            .collect();
+        assert_eq!(
+            found,
+            [("Available", "True", ""), ("Progressing", "False", "ReplicaSetCreateError")]
+        );
         assert_eq!(refused(&deployment, "web-x", words("other words"), at(1)), None);
         let new = set(0, 0);
         let (status, _) = build(&deployment, Some(&new), &[&new], BOUNDS, at(2));

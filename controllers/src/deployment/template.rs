@@ -20,18 +20,21 @@ fn bare(template: &Value) -> Value {
     }
     if let Some(metadata) = bare["metadata"].as_object_mut() {
         metadata.retain(|key, value| {
-            key != "creationTimestamp" && !(value.is_object() && value.as_object().is_some_and(serde_json::Map::is_empty))
+            key != "creationTimestamp"
+                && !(value.is_object() && value.as_object().is_some_and(serde_json::Map::is_empty))
         });
     }
     bare
 }
 
-/// Whether two templates are equal, ignoring the hash label, `creationTimestamp` and empty metadata maps.
+/// Whether two templates are equal, ignoring the hash label, `creationTimestamp` and empty metadata
+/// maps.
 pub fn same(left: &Value, right: &Value) -> bool {
     bare(left) == bare(right)
 }
 
-/// Computes the `pod-template-hash`. Each `collisions` count gives a different hash for the same template.
+/// Computes the `pod-template-hash`. Each `collisions` count gives a different hash for the same
+/// template.
 pub fn hash(template: &Value, collisions: i64) -> String {
     let mut hasher = Sha256::new();
     // Map keys are ordered, so equal templates serialize identically.
@@ -40,7 +43,11 @@ pub fn hash(template: &Value, collisions: i64) -> String {
         hasher.update(collisions.to_le_bytes());
     }
     let digest = hasher.finalize();
-    digest.iter().take(LENGTH).map(|byte| char::from(HASH_ALPHABET[usize::from(*byte) % HASH_ALPHABET.len()])).collect()
+    digest
+        .iter()
+        .take(LENGTH)
+        .map(|byte| char::from(HASH_ALPHABET[usize::from(*byte) % HASH_ALPHABET.len()]))
+        .collect()
 }
 
 /// The ReplicaSet's name: the Deployment's name, truncated if necessary, followed by the hash.
@@ -52,12 +59,21 @@ pub fn name(deployment: &str, hash: &str) -> String {
 /// The annotations that ReplicaSets inherit from their Deployment: all except the controller's own.
 pub fn inherited_annotations(meta: &Meta) -> Labels {
     let mut annotations = Labels::clone(&meta.annotations);
-    annotations.retain(|key, _| !key.starts_with("deployment.kubernetes.io/") && !key.starts_with("kontiki.io/"));
+    annotations.retain(|key, _| {
+        !key.starts_with("deployment.kubernetes.io/") && !key.starts_with("kontiki.io/")
+    });
     annotations
 }
 
 /// Builds the ReplicaSet for a Deployment's current template.
-pub fn replica_set(deployment: &Workload, hash: &str, replicas: i64, revision: i64, bounds: Bounds, owner: Value) -> Value {
+pub fn replica_set(
+    deployment: &Workload,
+    hash: &str,
+    replicas: i64,
+    revision: i64,
+    bounds: Bounds,
+    owner: Value,
+) -> Value {
     let meta = &deployment.metadata;
     let mut template = deployment.spec.template.clone();
     template["metadata"]["labels"][HASH] = json!(hash);
@@ -92,11 +108,16 @@ mod tests {
     #[test]
     fn comparison_and_hash_ignore_the_hash_label() {
         let own = json!({"metadata": {"labels": {"app": "a"}}, "spec": {"containers": []}});
-        let hashed =
-            json!({"metadata": {"labels": {"app": "a", HASH: "x"}, "creationTimestamp": null}, "spec": {"containers": []}});
+        let hashed = json!({
+            "metadata": {"labels": {"app": "a", HASH: "x"}, "creationTimestamp": null},
+            "spec": {"containers": []},
+        });
         assert!(same(&own, &hashed));
         assert_eq!(hash(&own, 0), hash(&hashed, 0));
         assert_ne!(hash(&own, 0), hash(&own, 1));
-        assert!(!same(&own, &json!({"metadata": {"labels": {"app": "b"}}, "spec": {"containers": []}})));
+        assert!(!same(
+            &own,
+            &json!({"metadata": {"labels": {"app": "b"}}, "spec": {"containers": []}})
+        ));
     }
 }

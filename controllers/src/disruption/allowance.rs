@@ -23,10 +23,18 @@ pub struct DesiredCounts {
     pub healthy: i64,
 }
 
-/// Computes the expected and desired healthy pod counts. `scale` returns the UID and replica count of a pod's workload.
-pub fn wanted(spec: &BudgetSpec, pods: &[Arc<Pod>], scale: &dyn Fn(&Pod) -> Size) -> Result<DesiredCounts, String> {
+/// Computes the expected and desired healthy pod counts. `scale` returns the UID and replica count
+/// of a pod's workload.
+pub fn wanted(
+    spec: &BudgetSpec,
+    pods: &[Arc<Pod>],
+    scale: &dyn Fn(&Pod) -> Size,
+) -> Result<DesiredCounts, String> {
     if let Some(healthy) = spec.min_available.as_i64() {
-        return Ok(DesiredCounts { expected: i64::try_from(pods.len()).unwrap_or(i64::MAX), healthy });
+        return Ok(DesiredCounts {
+            expected: i64::try_from(pods.len()).unwrap_or(i64::MAX),
+            healthy,
+        });
     }
     if !spec.counts_workloads() {
         // A PDB with neither `minAvailable` nor `maxUnavailable` allows no disruptions.
@@ -45,7 +53,8 @@ pub fn wanted(spec: &BudgetSpec, pods: &[Arc<Pod>], scale: &dyn Fn(&Pod) -> Size
     Ok(DesiredCounts { expected, healthy })
 }
 
-/// Splits `status.disruptedPods`. Returns the evictions still pending, the pods whose eviction timed out, and the requeue delay.
+/// Splits `status.disruptedPods`. Returns the evictions still pending, the pods whose eviction
+/// timed out, and the requeue delay.
 pub fn granted(
     status: &Value,
     pods: &[Arc<Pod>],
@@ -55,8 +64,14 @@ pub fn granted(
     let mut late = Vec::new();
     let mut again = None;
     let listed = status["disruptedPods"].as_object().into_iter().flatten();
-    for (name, at) in listed.filter_map(|(name, at)| Some((name, at.as_str()?.parse::<Timestamp>().ok()?))) {
-        let Some(pod) = pods.iter().find(|pod| pod.metadata.name == *name && !pod.metadata.is_deleted()) else { continue };
+    for (name, at) in
+        listed.filter_map(|(name, at)| Some((name, at.as_str()?.parse::<Timestamp>().ok()?)))
+    {
+        let Some(pod) =
+            pods.iter().find(|pod| pod.metadata.name == *name && !pod.metadata.is_deleted())
+        else {
+            continue;
+        };
         let left = EVICTION_DEADLINE - now.duration_since(at);
         match Duration::try_from(left) {
             Ok(left) if !left.is_zero() => {
@@ -77,15 +92,19 @@ pub fn status(
     granted: &BTreeMap<String, Timestamp>,
     now: Timestamp,
 ) -> Value {
-    let healthy = |pod: &&Arc<Pod>| !pod.metadata.is_deleted() && !granted.contains_key(&pod.metadata.name) && pod.is_ready();
+    let healthy = |pod: &&Arc<Pod>| {
+        !pod.metadata.is_deleted() && !granted.contains_key(&pod.metadata.name) && pod.is_ready()
+    };
     let current = i64::try_from(pods.iter().filter(healthy).count()).unwrap_or(i64::MAX);
     let allowed = if wanted.expected > 0 { (current - wanted.healthy).max(0) } else { 0 };
     let mut found = conditions(&budget.status);
-    let (value, reason) = if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
+    let (value, reason) =
+        if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
     Condition::set(&mut found, "DisruptionAllowed", value, reason, "", now);
     observe(&mut found, budget.metadata.generation);
     let before = budget.status["disruptedPods"].as_object().into_iter().flatten();
-    let mut disrupted: Map<String, Value> = before.map(|(name, _)| (name.clone(), Value::Null)).collect();
+    let mut disrupted: Map<String, Value> =
+        before.map(|(name, _)| (name.clone(), Value::Null)).collect();
     disrupted.extend(granted.iter().map(|(name, at)| (name.clone(), json!(at))));
     json!({
         "observedGeneration": budget.metadata.generation,

@@ -5,14 +5,21 @@ use super::{allowance::DesiredCounts, *};
 use crate::testing;
 
 fn budget(spec: Value, status: Value) -> PodDisruptionBudget {
-    serde_json::from_value(json!({"metadata": {"name": "b", "generation": 3}, "spec": spec, "status": status})).unwrap()
+    serde_json::from_value(
+        json!({"metadata": {"name": "b", "generation": 3}, "spec": spec, "status": status}),
+    )
+    .unwrap()
 }
 
 fn pods(healthy: usize, others: usize) -> Vec<Arc<Pod>> {
     let pod = |(number, ready): (usize, bool)| {
         let ready = json!([{"type": "Ready", "status": if ready { "True" } else { "False" }}]);
         Arc::new(
-            serde_json::from_value(json!({"metadata": {"name": format!("p{number}")}, "status": {"conditions": ready}})).unwrap(),
+            serde_json::from_value(json!({
+                "metadata": {"name": format!("p{number}")},
+                "status": {"conditions": ready},
+            }))
+            .unwrap(),
         )
     };
     (0..healthy + others).map(|number| (number, number < healthy)).map(pod).collect()
@@ -24,7 +31,12 @@ fn decide(spec: Value, healthy: usize, others: usize, replicas: i64) -> (i64, i6
     let wanted = wanted(&budget.spec, &pods, &|_| Ok(Some(("w".to_owned(), replicas)))).unwrap();
     let status = status(&budget, &pods, wanted, &BTreeMap::new(), Timestamp::UNIX_EPOCH);
     let number = |name: &str| status[name].as_i64().unwrap();
-    (number("expectedPods"), number("desiredHealthy"), number("currentHealthy"), number("disruptionsAllowed"))
+    (
+        number("expectedPods"),
+        number("desiredHealthy"),
+        number("currentHealthy"),
+        number("disruptionsAllowed"),
+    )
 }
 
 #[test]
@@ -48,10 +60,16 @@ fn allowed_disruptions_follow_min_available_and_max_unavailable() {
 #[test]
 fn granted_evictions_count_as_disruptions_until_they_time_out() {
     let at = |second: i64| Timestamp::from_second(second).unwrap();
-    let budget = budget(json!({"minAvailable": 1}), json!({"disruptedPods": {"p0": at(100), "p1": at(0), "gone": at(100)}}));
+    let budget = budget(
+        json!({"minAvailable": 1}),
+        json!({"disruptedPods": {"p0": at(100), "p1": at(0), "gone": at(100)}}),
+    );
     let pods = pods(3, 0);
     let (kept, late, again) = granted(&budget.status, &pods, at(130));
-    assert_eq!((kept.len(), late[0].metadata.name.as_str(), again), (1, "p1", Some(Duration::from_secs(90))));
+    assert_eq!(
+        (kept.len(), late[0].metadata.name.as_str(), again),
+        (1, "p1", Some(Duration::from_secs(90)))
+    );
     let found = status(&budget, &pods, DesiredCounts { expected: 3, healthy: 1 }, &kept, at(130));
     assert_eq!((&found["currentHealthy"], &found["disruptionsAllowed"]), (&json!(2), &json!(1)));
     assert_eq!(found["disruptedPods"], json!({"p0": at(100), "p1": null, "gone": null}));
@@ -65,7 +83,11 @@ fn granted_evictions_count_as_disruptions_until_they_time_out() {
 fn unknown_scale_is_an_error_and_expected_pods_excludes_unmanaged_pods() {
     let spec = budget(json!({"maxUnavailable": 1}), json!({})).spec;
     assert!(wanted(&spec, &pods(1, 0), &|_| Err("no".to_owned())).is_err());
-    assert_eq!(wanted(&spec, &pods(1, 0), &|_| Ok(None)).unwrap().expected, 0, "the pod has no controller");
+    assert_eq!(
+        wanted(&spec, &pods(1, 0), &|_| Ok(None)).unwrap().expected,
+        0,
+        "the pod has no controller"
+    );
 }
 
 #[test]
@@ -84,71 +106,166 @@ async fn unmanaged_pods_cause_a_warning_only_if_pdb_needs_workload_scale() {
     let expressions = json!([{"key": "app", "operator": "In", "values": ["web", "api"]}]);
     let selector = json!({"matchLabels": {"app": "web"}, "matchExpressions": expressions});
     let words = unmanaged(&serde_json::from_value(selector.clone()).unwrap());
-    let spelt = "(selector: &LabelSelector{MatchLabels:map[string]string{app: web,},MatchExpressions:\
-                 []LabelSelectorRequirement{LabelSelectorRequirement{Key:app,Operator:In,Values:[web api],},},})";
+    let spelt = "(selector: &LabelSelector{MatchLabels:map[string]string{app: web,},\
+                 MatchExpressions:[]LabelSelectorRequirement{LabelSelectorRequirement{Key:app,\
+                 Operator:In,Values:[web api],},},})";
     assert!(words.contains(spelt), "{words}");
     for (field, is_warned) in [("maxUnavailable", true), ("minAvailable", false)] {
         let metadata = json!({"name": "b", "namespace": "n"});
         let spec = json!({field: 1, "selector": selector});
-        let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata, "spec": spec});
-        assert_eq!(testing::records_event(&[start], [budget, pod.clone()], &words).await, is_warned, "{field}");
+        let budget = json!({
+            "apiVersion": "policy/v1",
+            "kind": "PodDisruptionBudget",
+            "metadata": metadata,
+            "spec": spec,
+        });
+        assert_eq!(
+            testing::records_event(&[start], [budget, pod.clone()], &words).await,
+            is_warned,
+            "{field}"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn pods_of_a_custom_workload_are_counted_by_its_scale() {
     let pod = |name: &str| {
-        let owner = json!({"apiVersion": "example.com/v1", "kind": "CloneSet", "name": "web", "uid": "w", "controller": true});
-        let metadata = json!({"name": name, "namespace": "n", "labels": {"app": "web"}, "ownerReferences": [owner]});
-        let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
+        let owner = json!({
+            "apiVersion": "example.com/v1",
+            "kind": "CloneSet",
+            "name": "web",
+            "uid": "w",
+            "controller": true,
+        });
+        let metadata = json!({
+            "name": name,
+            "namespace": "n",
+            "labels": {"app": "web"},
+            "ownerReferences": [owner],
+        });
+        let status =
+            json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": status})
     };
     let spec = json!({"maxUnavailable": 1, "selector": {"matchLabels": {"app": "web"}}});
     let metadata = json!({"name": "b", "namespace": "n"});
-    let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata, "spec": spec});
+    let budget = json!({
+        "apiVersion": "policy/v1",
+        "kind": "PodDisruptionBudget",
+        "metadata": metadata,
+        "spec": spec,
+    });
     let documents = [
-        ("/apis/example.com/v1", json!({"resources": [{"name": "clonesets", "kind": "CloneSet", "namespaced": true}]})),
-        ("/apis/example.com/v1/namespaces/n/clonesets/web/scale", json!({"metadata": {"uid": "w"}, "spec": {"replicas": 3}})),
+        (
+            "/apis/example.com/v1",
+            json!({"resources": [{"name": "clonesets", "kind": "CloneSet", "namespaced": true}]}),
+        ),
+        (
+            "/apis/example.com/v1/namespaces/n/clonesets/web/scale",
+            json!({"metadata": {"uid": "w"}, "spec": {"replicas": 3}}),
+        ),
     ];
     let objects = [budget, pod("a"), pod("b"), pod("c")];
-    let allows_one = |budget: &Value| budget["status"]["expectedPods"] == 3 && budget["status"]["disruptionsAllowed"] == 1;
-    testing::work_until_changed(&[start], objects, documents, ("policy/v1/poddisruptionbudgets", "n/b"), allows_one).await;
+    let allows_one = |budget: &Value| {
+        budget["status"]["expectedPods"] == 3 && budget["status"]["disruptionsAllowed"] == 1
+    };
+    testing::work_until_changed(
+        &[start],
+        objects,
+        documents,
+        ("policy/v1/poddisruptionbudgets", "n/b"),
+        allows_one,
+    )
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn pdb_sync_fails_if_a_pods_controller_is_missing() {
-    let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "before", "controller": true});
+    let owner = json!({
+        "apiVersion": "apps/v1",
+        "kind": "ReplicaSet",
+        "name": "web",
+        "uid": "before",
+        "controller": true,
+    });
     let metadata = json!({"name": "a", "namespace": "n", "ownerReferences": [owner]});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
     let metadata = json!({"name": "b", "namespace": "n"});
     let spec = json!({"maxUnavailable": 1, "selector": {}});
-    let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata, "spec": spec});
-    let says_why = |budget: &Value| budget["status"]["conditions"][0]["message"] == "found no controllers for pod \"a\"";
+    let budget = json!({
+        "apiVersion": "policy/v1",
+        "kind": "PodDisruptionBudget",
+        "metadata": metadata,
+        "spec": spec,
+    });
+    let says_why = |budget: &Value| {
+        budget["status"]["conditions"][0]["message"] == "found no controllers for pod \"a\""
+    };
     for name in ["web", "other"] {
         let metadata = json!({"name": name, "namespace": "n", "uid": "now"});
-        let set = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": metadata, "spec": {"replicas": 1}});
+        let set = json!({
+            "apiVersion": "apps/v1",
+            "kind": "ReplicaSet",
+            "metadata": metadata,
+            "spec": {"replicas": 1},
+        });
         let objects = [budget.clone(), pod.clone(), set];
-        testing::work_until_changed(&[start], objects, [], ("policy/v1/poddisruptionbudgets", "n/b"), says_why).await;
+        testing::work_until_changed(
+            &[start],
+            objects,
+            [],
+            ("policy/v1/poddisruptionbudgets", "n/b"),
+            says_why,
+        )
+        .await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn terminating_pdb_is_still_reconciled() {
-    let metadata = json!({"name": "b", "namespace": "n", "deletionTimestamp": "2026-01-01T00:00:00Z"});
-    let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata,
-        "spec": {"minAvailable": 2, "selector": {}}, "status": {"disruptionsAllowed": 1}});
-    let allows_none = |budget: &Value| budget["status"]["conditions"][0]["reason"] == "InsufficientPods";
-    testing::work_until_changed(&[start], [budget], [], ("policy/v1/poddisruptionbudgets", "n/b"), allows_none).await;
+    let metadata =
+        json!({"name": "b", "namespace": "n", "deletionTimestamp": "2026-01-01T00:00:00Z"});
+    let budget = json!({
+        "apiVersion": "policy/v1",
+        "kind": "PodDisruptionBudget",
+        "metadata": metadata,
+        "spec": {"minAvailable": 2, "selector": {}},
+        "status": {"disruptionsAllowed": 1},
+    });
+    let allows_none =
+        |budget: &Value| budget["status"]["conditions"][0]["reason"] == "InsufficientPods";
+    testing::work_until_changed(
+        &[start],
+        [budget],
+        [],
+        ("policy/v1/poddisruptionbudgets", "n/b"),
+        allows_none,
+    )
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn owner_name_cannot_inject_a_request_path() {
-    let owner = json!({"apiVersion": "v1", "kind": "Service", "name": "s/proxy/admin?", "uid": "s", "controller": true});
+    let owner = json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "name": "s/proxy/admin?",
+        "uid": "s",
+        "controller": true,
+    });
     let metadata = json!({"name": "a", "namespace": "n", "ownerReferences": [owner]});
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
     let metadata = json!({"name": "b", "namespace": "n"});
     let spec = json!({"maxUnavailable": 1, "selector": {}});
-    let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata, "spec": spec});
+    let budget = json!({
+        "apiVersion": "policy/v1",
+        "kind": "PodDisruptionBudget",
+        "metadata": metadata,
+        "spec": spec,
+    });
     let path = "/api/v1/namespaces/n/services/s/proxy/admin";
-    assert_eq!(testing::requests_within(&[start], [budget, pod], [], Duration::from_secs(1), path).await, 0);
+    assert_eq!(
+        testing::requests_within(&[start], [budget, pod], [], Duration::from_secs(1), path).await,
+        0
+    );
 }

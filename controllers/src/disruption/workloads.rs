@@ -22,20 +22,27 @@ fn has_informer(owner: &OwnerReference) -> bool {
 
 /// Reads the scale subresource of each uncached workload once. Returns the results by UID.
 pub async fn other_sizes(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<String, Size> {
-    let owners = pods.iter().filter_map(|pod| Some((&pod.metadata.namespace, pod.metadata.controller()?)));
-    let others: BTreeMap<_, _> =
-        owners.filter(|(_, owner)| !has_informer(owner)).map(|(namespace, owner)| (&owner.uid, (namespace, owner))).collect();
+    let owners =
+        pods.iter().filter_map(|pod| Some((&pod.metadata.namespace, pod.metadata.controller()?)));
+    let others: BTreeMap<_, _> = owners
+        .filter(|(_, owner)| !has_informer(owner))
+        .map(|(namespace, owner)| (&owner.uid, (namespace, owner)))
+        .collect();
     let mut sizes = BTreeMap::new();
     for (uid, (namespace, owner)) in others {
         let found = async {
-            let resource = discovery::of_kind(context.client(), &owner.api_version, &owner.kind).await?;
+            let resource =
+                discovery::of_kind(context.client(), &owner.api_version, &owner.kind).await?;
             scale::read(context.client(), resource, namespace, &owner.name).await
         };
         let size = match found.await {
-            Ok(scale) => Ok((scale.metadata.uid == *uid).then(|| (uid.clone(), scale.spec.replicas))),
-            Err(error) if error.is_not_found() => {
-                Err(format!("{}.{} does not implement the scale subresource", owner.kind, owner.api_version))
+            Ok(scale) => {
+                Ok((scale.metadata.uid == *uid).then(|| (uid.clone(), scale.spec.replicas)))
             }
+            Err(error) if error.is_not_found() => Err(format!(
+                "{}.{} does not implement the scale subresource",
+                owner.kind, owner.api_version
+            )),
             Err(error) => Err(error.to_string()),
         };
         // One failure makes the total unknown, so stop there.
@@ -55,22 +62,37 @@ pub fn size(context: &Context, others: &BTreeMap<String, Size>, pod: &Pod) -> Si
         cached_size(context, &pod.metadata.namespace, owner)
     } else {
         // `other_sizes` stops at its first error, so use that error for a missing entry.
-        others.get(&owner.uid).or_else(|| others.values().find(|size| size.is_err())).cloned().unwrap_or(Ok(None))?
+        others
+            .get(&owner.uid)
+            .or_else(|| others.values().find(|size| size.is_err()))
+            .cloned()
+            .unwrap_or(Ok(None))?
     };
-    // Ignoring a missing workload would count its pods as healthy but not as expected, allowing too many disruptions.
+    // Ignoring a missing workload would count its pods as healthy but not as expected, allowing too
+    // many disruptions.
     found.map(Some).ok_or_else(|| format!("found no controllers for pod {:?}", pod.metadata.name))
 }
 
-/// UID and replica count of a cached workload; `None` if it was deleted, even if recreated under the same name.
-fn cached_size(context: &Context, namespace: &str, owner: &OwnerReference) -> Option<(String, i64)> {
-    let own = |meta: &Meta, replicas: i64| (meta.uid == owner.uid).then(|| (meta.uid.clone(), replicas));
+/// UID and replica count of a cached workload; `None` if it was deleted, even if recreated under
+/// the same name.
+fn cached_size(
+    context: &Context,
+    namespace: &str,
+    owner: &OwnerReference,
+) -> Option<(String, i64)> {
+    let own =
+        |meta: &Meta, replicas: i64| (meta.uid == owner.uid).then(|| (meta.uid.clone(), replicas));
     match owner.kind.as_str() {
         "ReplicaSet" => {
             let set = context.replica_sets.get(namespace, &owner.name)?;
             let size = own(&set.metadata, set.spec.replicas)?;
             let above = set.metadata.controller().filter(|owner| owner.kind == "Deployment");
-            let above = above
-                .and_then(|owner| context.deployments.get(namespace, &owner.name).filter(|one| one.metadata.uid == owner.uid));
+            let above = above.and_then(|owner| {
+                context
+                    .deployments
+                    .get(namespace, &owner.name)
+                    .filter(|one| one.metadata.uid == owner.uid)
+            });
             Some(above.map_or(size, |one| (one.metadata.uid.clone(), one.spec.replicas)))
         }
         "ReplicationController" => {

@@ -1,6 +1,8 @@
-//! Decides which EndpointSlices to create, update and delete so that they hold the desired endpoints. No I/O.
+//! Decides which EndpointSlices to create, update and delete so that they hold the desired
+//! endpoints. No I/O.
 //!
-//! Invariant: an existing endpoint never moves to another slice, so a change to one pod writes one slice.
+//! Invariant: an existing endpoint never moves to another slice, so a change to one pod writes one
+//! slice.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -35,7 +37,8 @@ pub struct Arrangement {
     pub removed: usize,
 }
 
-/// An endpoint's deduplication key. One address can have several hostnames, and one target several addresses.
+/// An endpoint's deduplication key. One address can have several hostnames, and one target several
+/// addresses.
 pub(super) fn identity(endpoint: &Value) -> String {
     json!([endpoint["addresses"], endpoint["hostname"], endpoint["targetRef"]["uid"]]).to_string()
 }
@@ -44,12 +47,16 @@ pub(super) fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Distributes the endpoints over existing and new slices. Each group must have a distinct address type and port list.
+/// Distributes the endpoints over existing and new slices. Each group must have a distinct address
+/// type and port list.
 pub fn arrange(existing: &[Arc<Slice>], groups: Vec<Group>) -> Arrangement {
     let mut arrangement = Arrangement::default();
-    let mut left: Vec<_> = existing.iter().filter(|slice| !slice.metadata.is_deleted()).cloned().collect();
+    let mut left: Vec<_> =
+        existing.iter().filter(|slice| !slice.metadata.is_deleted()).cloned().collect();
     for group in groups {
-        let fits = |slice: &Arc<Slice>| slice.address_type == group.address_type && list(&slice.ports) == list(&group.ports);
+        let fits = |slice: &Arc<Slice>| {
+            slice.address_type == group.address_type && list(&slice.ports) == list(&group.ports)
+        };
         let (own, others): (Vec<_>, Vec<_>) = left.into_iter().partition(fits);
         left = others;
         let mut wanted: BTreeMap<String, Value> =
@@ -57,14 +64,22 @@ pub fn arrange(existing: &[Arc<Slice>], groups: Vec<Group>) -> Arrangement {
         let mut filled: Vec<_> = own
             .into_iter()
             .map(|slice| {
-                let kept: Vec<_> = list(&slice.endpoints).iter().filter_map(|old| wanted.remove(&identity(old))).collect();
+                let kept: Vec<_> = list(&slice.endpoints)
+                    .iter()
+                    .filter_map(|old| wanted.remove(&identity(old)))
+                    .collect();
                 (slice, kept)
             })
             .collect();
-        arrangement.removed += filled.iter().map(|(slice, kept)| list(&slice.endpoints).len() - kept.len()).sum::<usize>();
+        arrangement.removed += filled
+            .iter()
+            .map(|(slice, kept)| list(&slice.endpoints).len() - kept.len())
+            .sum::<usize>();
         arrangement.added += wanted.len();
         // Add new endpoints first to slices that already need an update.
-        filled.sort_by_key(|(slice, kept)| (list(&slice.endpoints) == kept, std::cmp::Reverse(kept.len())));
+        filled.sort_by_key(|(slice, kept)| {
+            (list(&slice.endpoints) == kept, std::cmp::Reverse(kept.len()))
+        });
         let mut rest: Vec<Value> = wanted.into_values().collect();
         for (_, kept) in &mut filled {
             let room = ENDPOINTS_MAX.saturating_sub(kept.len()).min(rest.len());
@@ -73,10 +88,21 @@ pub fn arrange(existing: &[Arc<Slice>], groups: Vec<Group>) -> Arrangement {
         let some = filled.iter().any(|(_, kept)| !kept.is_empty()) || !rest.is_empty();
         for (slice, kept) in filled {
             // If there are no endpoints, keep exactly one empty placeholder slice.
-            let first = !some && !arrangement.keep.iter().any(|(known, _)| known.address_type == slice.address_type);
-            if kept.is_empty() && !first { arrangement.delete.push(slice) } else { arrangement.keep.push((slice, kept)) }
+            let first = !some
+                && !arrangement
+                    .keep
+                    .iter()
+                    .any(|(known, _)| known.address_type == slice.address_type);
+            if kept.is_empty() && !first {
+                arrangement.delete.push(slice)
+            } else {
+                arrangement.keep.push((slice, kept))
+            }
         }
-        if rest.is_empty() && !some && !arrangement.keep.iter().any(|(slice, _)| slice.address_type == group.address_type) {
+        if rest.is_empty()
+            && !some
+            && !arrangement.keep.iter().any(|(slice, _)| slice.address_type == group.address_type)
+        {
             arrangement.create.push(Group {
                 endpoints: Vec::new(),
                 ports: group.ports.clone(),
@@ -106,21 +132,34 @@ mod tests {
     }
 
     fn group(numbers: impl Iterator<Item = usize>) -> Group {
-        Group { address_type: "IPv4".into(), ports: json!([{"port": 80}]), endpoints: numbers.map(endpoint).collect() }
+        Group {
+            address_type: "IPv4".into(),
+            ports: json!([{"port": 80}]),
+            endpoints: numbers.map(endpoint).collect(),
+        }
     }
 
     fn slice(name: &str, numbers: impl Iterator<Item = usize>) -> Arc<Slice> {
         let group = group(numbers);
-        let slice =
-            json!({"metadata": {"name": name}, "addressType": "IPv4", "ports": group.ports, "endpoints": group.endpoints});
+        let slice = json!({
+            "metadata": {"name": name},
+            "addressType": "IPv4",
+            "ports": group.ports,
+            "endpoints": group.endpoints,
+        });
         Arc::new(serde_json::from_value(slice).unwrap())
     }
 
     fn show(arrangement: &Arrangement) -> String {
-        let keep: Vec<_> =
-            arrangement.keep.iter().map(|(slice, kept)| format!("{}:{}", slice.metadata.name, kept.len())).collect();
-        let create: Vec<_> = arrangement.create.iter().map(|group| group.endpoints.len().to_string()).collect();
-        let delete: Vec<_> = arrangement.delete.iter().map(|slice| slice.metadata.name.clone()).collect();
+        let keep: Vec<_> = arrangement
+            .keep
+            .iter()
+            .map(|(slice, kept)| format!("{}:{}", slice.metadata.name, kept.len()))
+            .collect();
+        let create: Vec<_> =
+            arrangement.create.iter().map(|group| group.endpoints.len().to_string()).collect();
+        let delete: Vec<_> =
+            arrangement.delete.iter().map(|slice| slice.metadata.name.clone()).collect();
         format!("{} +{} -{}", keep.join(","), create.join(","), delete.join(","))
     }
 
@@ -152,8 +191,15 @@ mod tests {
     }
     #[test]
     fn endpoints_sharing_a_target_ref_or_address_are_not_deduplicated() {
-        let endpoint = |address: &str, name: &str| json!({"addresses": [address], "hostname": name, "targetRef": {"uid": "u"}});
-        let endpoints = vec![endpoint("10.0.0.1", "a"), endpoint("10.0.0.1", "b"), endpoint("10.0.0.2", "a")];
+        let endpoint = |address: &str, name: &str| {
+            json!({
+                "addresses": [address],
+                "hostname": name,
+                "targetRef": {"uid": "u"},
+            })
+        };
+        let endpoints =
+            vec![endpoint("10.0.0.1", "a"), endpoint("10.0.0.1", "b"), endpoint("10.0.0.2", "a")];
         let found = arrange(&[], vec![Group { endpoints: endpoints.clone(), ..group(0..0) }]);
         assert_eq!(found.create[0].endpoints, endpoints);
     }

@@ -18,15 +18,25 @@ pub type Nodes<'a> = &'a dyn Fn(&str) -> Option<Arc<Node>>;
 pub fn target(port: &ServicePort, pod: &Pod) -> Option<u16> {
     match &port.target_port {
         Value::String(name) => {
-            let beside = pod.spec.init_containers.iter().filter(|container| container.restart_policy == "Always");
-            let ports = pod.spec.containers.iter().chain(beside).flat_map(|container| &container.ports);
-            let protocol = |own: &str| if own.is_empty() { "TCP".to_owned() } else { own.to_owned() };
-            let mut named = ports.filter(|own| own.name == *name && protocol(&own.protocol) == protocol(&port.protocol));
+            let beside = pod
+                .spec
+                .init_containers
+                .iter()
+                .filter(|container| container.restart_policy == "Always");
+            let ports =
+                pod.spec.containers.iter().chain(beside).flat_map(|container| &container.ports);
+            let protocol =
+                |own: &str| if own.is_empty() { "TCP".to_owned() } else { own.to_owned() };
+            let mut named = ports.filter(|own| {
+                own.name == *name && protocol(&own.protocol) == protocol(&port.protocol)
+            });
             named.next().map(|own| own.container_port)
         }
-        Value::Number(number) => {
-            number.as_u64().and_then(|number| u16::try_from(number).ok()).filter(|number| *number != 0).or(Some(port.port))
-        }
+        Value::Number(number) => number
+            .as_u64()
+            .and_then(|number| u16::try_from(number).ok())
+            .filter(|number| *number != 0)
+            .or(Some(port.port)),
         _ => Some(port.port),
     }
 }
@@ -48,7 +58,12 @@ pub fn target_reference(pod: &Pod) -> Value {
 }
 
 fn endpoint(service: &Service, pod: &Pod, family: &str, nodes: Nodes<'_>) -> Option<Value> {
-    let addresses = pod.status.pod_ips.iter().map(|ip| ip.ip.as_str()).filter(|ip| !ip.is_empty() && address_type(ip) == family);
+    let addresses = pod
+        .status
+        .pod_ips
+        .iter()
+        .map(|ip| ip.ip.as_str())
+        .filter(|ip| !ip.is_empty() && address_type(ip) == family);
     let addresses: Vec<_> = addresses.collect();
     if addresses.is_empty() {
         return None;
@@ -65,15 +80,23 @@ fn endpoint(service: &Service, pod: &Pod, family: &str, nodes: Nodes<'_>) -> Opt
     if !node.is_empty() {
         endpoint["nodeName"] = json!(node);
     }
-    let zone = nodes(node).map(|node| node.metadata.label(ZONE).to_owned()).filter(|zone| !zone.is_empty());
+    let zone = nodes(node)
+        .map(|node| node.metadata.label(ZONE).to_owned())
+        .filter(|zone| !zone.is_empty());
     if let Some(zone) = &zone {
         endpoint["zone"] = json!(zone);
     }
     if !pod.spec.hostname.is_empty() && pod.spec.subdomain == service.metadata.name {
         endpoint["hostname"] = json!(pod.spec.hostname);
     }
-    let distribution = if topology::is_enabled(&service.metadata) { "" } else { service.spec.traffic_distribution.as_str() };
-    let zones = zone.filter(|_| ready && ["PreferClose", "PreferSameZone", "PreferSameNode"].contains(&distribution));
+    let distribution = if topology::is_enabled(&service.metadata) {
+        ""
+    } else {
+        service.spec.traffic_distribution.as_str()
+    };
+    let zones = zone.filter(|_| {
+        ready && ["PreferClose", "PreferSameZone", "PreferSameNode"].contains(&distribution)
+    });
     if let Some(zone) = zones {
         endpoint["hints"]["forZones"] = json!([{ "name": zone }]);
     }
@@ -92,38 +115,51 @@ fn families(service: &Service) -> Vec<&str> {
     service.spec.ip_families.iter().map(String::as_str).collect()
 }
 
-/// A Service's desired endpoints, grouped by address type and ports. `pods` are the pods in its namespace.
+/// A Service's desired endpoints, grouped by address type and ports. `pods` are the pods in its
+/// namespace.
 pub fn wanted(service: &Service, pods: &[Arc<Pod>], nodes: Nodes<'_>) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
     for family in families(service) {
         let before = groups.len();
         for pod in pods.iter().filter(|pod| service.selects(&pod.metadata.labels) && counts(pod)) {
             let Some(endpoint) = endpoint(service, pod, family, nodes) else { continue };
-            let ports: Value = service.spec.ports.iter().filter_map(|port| slice_port(port, pod)).collect();
+            let ports: Value =
+                service.spec.ports.iter().filter_map(|port| slice_port(port, pod)).collect();
             match groups[before..].iter_mut().find(|group| group.ports == ports) {
                 Some(group) => group.endpoints.push(endpoint),
-                None => groups.push(Group { address_type: family.to_owned(), ports, endpoints: vec![endpoint] }),
+                None => groups.push(Group {
+                    address_type: family.to_owned(),
+                    ports,
+                    endpoints: vec![endpoint],
+                }),
             }
         }
         if groups.len() == before {
             // An empty placeholder slice shows that a Service without pods has been reconciled.
-            groups.push(Group { address_type: family.to_owned(), ports: json!([]), endpoints: Vec::new() });
+            groups.push(Group {
+                address_type: family.to_owned(),
+                ports: json!([]),
+                endpoints: Vec::new(),
+            });
         }
     }
     groups
 }
 
 fn slice_port(port: &ServicePort, pod: &Pod) -> Option<Value> {
-    let mut one = json!({ "name": port.name, "protocol": port.protocol, "port": target(port, pod)? });
+    let mut one =
+        json!({ "name": port.name, "protocol": port.protocol, "port": target(port, pod)? });
     if let Some(protocol) = &port.app_protocol {
         one["appProtocol"] = json!(protocol);
     }
     Some(one)
 }
 
-/// The last-change trigger time: the latest readiness transition of a selected pod, or the Service's creation.
+/// The last-change trigger time: the latest readiness transition of a selected pod, or the
+/// Service's creation.
 pub fn triggered(service: &Service, pods: &[Arc<Pod>]) -> Option<Timestamp> {
     let own = pods.iter().filter(|pod| service.selects(&pod.metadata.labels));
-    let changes = own.filter_map(|pod| pod.condition("Ready").and_then(|ready| ready.last_transition_time));
+    let changes =
+        own.filter_map(|pod| pod.condition("Ready").and_then(|ready| ready.last_transition_time));
     changes.chain(service.metadata.creation_timestamp).max()
 }

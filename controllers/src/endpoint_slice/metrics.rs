@@ -28,16 +28,37 @@ static SERVICES: LazyLock<Mutex<HashMap<ObjectKey, [usize; 3]>>> = LazyLock::new
 /// Registers the metrics for `/metrics`.
 pub fn register(registry: &mut Registry) {
     let registry = registry.sub_registry_with_prefix("endpoint_slice_controller");
-    registry.register("endpoints_added_per_sync", "Number of endpoints added per Service sync", ADDED.clone());
-    registry.register("endpoints_removed_per_sync", "Number of endpoints removed per Service sync", REMOVED.clone());
+    registry.register(
+        "endpoints_added_per_sync",
+        "Number of endpoints added per Service sync",
+        ADDED.clone(),
+    );
+    registry.register(
+        "endpoints_removed_per_sync",
+        "Number of endpoints removed per Service sync",
+        REMOVED.clone(),
+    );
     registry.register("changes", "EndpointSlices created, updated and deleted", CHANGES.clone());
     registry.register("syncs", "Number of Service syncs by result", SYNCS.clone());
-    registry.register("endpoints_desired", "Number of desired endpoints across all Services", ENDPOINTS.clone());
-    registry.register("num_endpoint_slices", "Number of EndpointSlices across all Services", SLICES.clone());
-    registry.register("desired_endpoint_slices", "Number of EndpointSlices needed if all were full", SLICES_DESIRED.clone());
+    registry.register(
+        "endpoints_desired",
+        "Number of desired endpoints across all Services",
+        ENDPOINTS.clone(),
+    );
+    registry.register(
+        "num_endpoint_slices",
+        "Number of EndpointSlices across all Services",
+        SLICES.clone(),
+    );
+    registry.register(
+        "desired_endpoint_slices",
+        "Number of EndpointSlices needed if all were full",
+        SLICES_DESIRED.clone(),
+    );
 }
 
-/// The minimum number of slices for these endpoints. A Service without endpoints has one empty slice.
+/// The minimum number of slices for these endpoints. A Service without endpoints has one empty
+/// slice.
 pub(super) fn min_slices(groups: &[Group]) -> usize {
     groups.iter().map(|group| group.endpoints.len().div_ceil(ENDPOINTS_MAX)).sum::<usize>().max(1)
 }
@@ -46,7 +67,10 @@ pub(super) fn min_slices(groups: &[Group]) -> usize {
 pub(super) fn arranged(service: ObjectKey, arrangement: &Arrangement, least: usize) {
     let create = &arrangement.create;
     let keep = &arrangement.keep;
-    let endpoints = create.iter().map(|group| &group.endpoints).chain(keep.iter().map(|(_, endpoints)| endpoints));
+    let endpoints = create
+        .iter()
+        .map(|group| &group.endpoints)
+        .chain(keep.iter().map(|(_, endpoints)| endpoints));
     set(service, Some([endpoints.map(Vec::len).sum(), create.len() + keep.len(), least]));
     ADDED.observe(arrangement.added as f64);
     REMOVED.observe(arrangement.removed as f64);
@@ -71,7 +95,9 @@ fn set(service: ObjectKey, now: Option<[usize; 3]>) {
     };
     let now = now.unwrap_or_default();
     let before = before.unwrap_or_default();
-    for (gauge, (now, before)) in [&ENDPOINTS, &SLICES, &SLICES_DESIRED].into_iter().zip(now.into_iter().zip(before)) {
+    for (gauge, (now, before)) in
+        [&ENDPOINTS, &SLICES, &SLICES_DESIRED].into_iter().zip(now.into_iter().zip(before))
+    {
         gauge.inc_by(now as i64 - before as i64);
     }
 }

@@ -1,7 +1,8 @@
 //! The EndpointSlice controller: publishes the addresses of each Service's pods.
 //!
-//! Reads Services, their pods and the pods' nodes; writes EndpointSlices. [`endpoint`] builds the endpoints and [`arrange`]
-//! distributes them over slices, also for [`crate::endpoint_slice_mirroring`].
+//! Reads Services, their pods and the pods' nodes; writes EndpointSlices. [`endpoint`] builds the
+//! endpoints and [`arrange`] distributes them over slices, also for
+//! [`crate::endpoint_slice_mirroring`].
 //! <https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/>
 
 pub mod arrange;
@@ -15,7 +16,9 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use futures::future::BoxFuture;
 use kontiki_api::resources::{ENDPOINT_SLICES, SERVICES};
-use kontiki_client::{DeleteOptions, Error, Patch, events::EventType, queue::WorkQueue, reflector::ObjectKey};
+use kontiki_client::{
+    DeleteOptions, Error, Patch, events::EventType, queue::WorkQueue, reflector::ObjectKey,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -137,7 +140,13 @@ pub fn on_services_of_pods(
         let project = |pod: &Pod| {
             let meta = &pod.metadata;
             endpoint::counts(pod).then(|| {
-                (meta.labels.clone(), meta.is_deleted(), pod.is_ready(), pod.status.pod_ips.clone(), pod.spec.node_name.clone())
+                (
+                    meta.labels.clone(),
+                    meta.is_deleted(),
+                    pod.is_ready(),
+                    pod.status.pod_ips.clone(),
+                    pod.spec.node_name.clone(),
+                )
             })
         };
         if change.old.as_deref().and_then(project) == change.new.as_deref().and_then(project) {
@@ -156,8 +165,11 @@ fn enqueue_topology_aware(context: &Arc<Context>, queue: &Arc<WorkQueue<ObjectKe
     let all = Arc::clone(context);
     let add = Arc::clone(queue);
     context.nodes.on_change(move |change| {
-        let part =
-            |node: &Option<Arc<Node>>| node.as_deref().and_then(topology::zone_and_cpu).map(|(zone, own)| (zone.to_owned(), own));
+        let part = |node: &Option<Arc<Node>>| {
+            node.as_deref()
+                .and_then(topology::zone_and_cpu)
+                .map(|(zone, own)| (zone.to_owned(), own))
+        };
         if part(&change.old) != part(&change.new) {
             let services = all.services.list();
             services
@@ -168,7 +180,8 @@ fn enqueue_topology_aware(context: &Arc<Context>, queue: &Arc<WorkQueue<ObjectKe
     });
 }
 
-/// Labels for a Service's Endpoints and slices: the Service's own, plus the headless label if it applies.
+/// Labels for a Service's Endpoints and slices: the Service's own, plus the headless label if it
+/// applies.
 pub fn labels(service: &Service) -> Labels {
     let mut labels = Labels::clone(&service.metadata.labels);
     labels.remove(HEADLESS);
@@ -190,21 +203,26 @@ fn has_endpoints(service: &Service) -> bool {
     !spec.selector.is_empty() && spec.r#type != "ExternalName"
 }
 
-/// Partitions slices by whether they reference the UID of `owner`. The second list is left over from a deleted owner with the
-/// same name.
+/// Partitions slices by whether they reference the UID of `owner`. The second list is left over
+/// from a deleted owner with the same name.
 pub fn of_owner(slices: Vec<Arc<Slice>>, owner: &Meta) -> (Vec<Arc<Slice>>, Vec<Arc<Slice>>) {
-    slices.into_iter().partition(|slice| slice.metadata.owner_references.iter().any(|known| known.uid == owner.uid))
+    slices.into_iter().partition(|slice| {
+        slice.metadata.owner_references.iter().any(|known| known.uid == owner.uid)
+    })
 }
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
-    let Some(service) = context.services.get(&key.namespace, &key.name).filter(|service| has_endpoints(service)) else {
+    let Some(service) =
+        context.services.get(&key.namespace, &key.name).filter(|service| has_endpoints(service))
+    else {
         metrics::forget(key);
         return Ok(None);
     };
     let pods = context.pods.candidates(&key.namespace, &service.spec.selector);
     let mut groups = endpoint::wanted(&service, &pods, &|name| context.nodes.get("", name));
     let existing = context.endpoint_slices.of_service(&key.namespace, &key.name);
-    let existing = existing.into_iter().filter(|slice| slice.metadata.label(MANAGED_BY) == MANAGER).collect();
+    let existing =
+        existing.into_iter().filter(|slice| slice.metadata.label(MANAGED_BY) == MANAGER).collect();
     let (existing, others) = of_owner(existing, &service.metadata);
     if topology::is_enabled(&service.metadata) {
         apply_topology_hints(&context, &service, &mut groups, &existing);
@@ -226,7 +244,8 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         annotations.insert(TRIGGERED.to_owned(), at.to_string());
     }
     let owner = Owner { key: SERVICES, meta: &service.metadata };
-    let frame = SliceTemplate { owner, labels, annotations, is_mirror: false, changed: metrics::changed };
+    let frame =
+        SliceTemplate { owner, labels, annotations, is_mirror: false, changed: metrics::changed };
     if let Err(error) = write(&context, &context.endpoint_slices, &frame, arrangement).await {
         if !error.is_namespace_terminating() && !error.is_conflict() {
             let words = format!("Error updating Endpoint Slices for Service {key}: {error}");
@@ -242,11 +261,22 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     Ok(None)
 }
 
-/// Sets zone hints in proportion to each zone's CPU. Records an event when hints become enabled or cannot be set.
-fn apply_topology_hints(context: &Context, service: &Service, groups: &mut [Group], existing: &[Arc<Slice>]) {
+/// Sets zone hints in proportion to each zone's CPU. Records an event when hints become enabled or
+/// cannot be set.
+fn apply_topology_hints(
+    context: &Context,
+    service: &Service,
+    groups: &mut [Group],
+    existing: &[Arc<Slice>],
+) {
     let shares = topology::shares(&context.nodes.list());
     let tell = |type_, reason, words: String| {
-        context.recorder.by("endpoint-slice-controller").event(&reference(&service.metadata, SERVICES), type_, reason, words);
+        context.recorder.by("endpoint-slice-controller").event(
+            &reference(&service.metadata, SERVICES),
+            type_,
+            reason,
+            words,
+        );
     };
     let mut had_hints = !topology::hinted(existing).is_empty();
     let types: BTreeSet<String> = groups.iter().map(|group| group.address_type.clone()).collect();
@@ -254,12 +284,17 @@ fn apply_topology_hints(context: &Context, service: &Service, groups: &mut [Grou
         match topology::hint(groups, &address_type, shares.as_ref(), existing) {
             Ok(()) if had_hints => {}
             Ok(()) => {
-                let words = format!("Topology Aware Hints has been enabled, addressType: {address_type}");
+                let words =
+                    format!("Topology Aware Hints has been enabled, addressType: {address_type}");
                 tell(EventType::Normal, "TopologyAwareHintsEnabled", words);
                 had_hints = true;
             }
             Err(words) => {
-                tell(EventType::Warning, "TopologyAwareHintsDisabled", format!("{words}, addressType: {address_type}"));
+                tell(
+                    EventType::Warning,
+                    "TopologyAwareHintsDisabled",
+                    format!("{words}, addressType: {address_type}"),
+                );
             }
         }
     }
@@ -270,7 +305,8 @@ pub struct SliceTemplate<'a> {
     pub owner: Owner<'a>,
     pub labels: Labels,
     pub annotations: Labels,
-    /// Whether annotations are replaced instead of merged, so that removals from the mirrored Endpoints propagate.
+    /// Whether annotations are replaced instead of merged, so that removals from the mirrored
+    /// Endpoints propagate.
     pub is_mirror: bool,
     /// Called after each slice write with `create`, `update` or `delete`.
     pub changed: fn(&'static str),
@@ -283,8 +319,13 @@ fn same(have: &Value, want: &[Value]) -> bool {
 
 /// Builds the merge patch that turns the map `have` into `want`.
 fn replacing(have: &Labels, want: &Labels) -> Value {
-    let gone = have.keys().filter(|name| !want.contains_key(*name)).map(|name| (name.clone(), Value::Null));
-    gone.chain(want.iter().map(|(name, value)| (name.clone(), json!(value)))).collect::<serde_json::Map<_, _>>().into()
+    let gone = have
+        .keys()
+        .filter(|name| !want.contains_key(*name))
+        .map(|name| (name.clone(), Value::Null));
+    gone.chain(want.iter().map(|(name, value)| (name.clone(), json!(value))))
+        .collect::<serde_json::Map<_, _>>()
+        .into()
 }
 
 /// Creates, updates and deletes slices to match the arrangement. Skips unchanged slices.
@@ -306,26 +347,38 @@ pub async fn write(
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect::<Labels>()
         };
-        let is_annotated = !frame.is_mirror || others(&meta.annotations) == others(&frame.annotations);
+        let is_annotated =
+            !frame.is_mirror || others(&meta.annotations) == others(&frame.annotations);
         if same(&slice.endpoints, &endpoints) && *meta.labels == frame.labels && is_annotated {
             continue;
         }
         let labels = replacing(&meta.labels, &frame.labels);
-        let annotations =
-            if frame.is_mirror { replacing(&meta.annotations, &frame.annotations) } else { json!(frame.annotations) };
+        let annotations = if frame.is_mirror {
+            replacing(&meta.annotations, &frame.annotations)
+        } else {
+            json!(frame.annotations)
+        };
         let patch = json!({
-            "metadata": { "resourceVersion": meta.resource_version, "labels": labels, "annotations": annotations },
+            "metadata": {
+                "resourceVersion": meta.resource_version,
+                "labels": labels,
+                "annotations": annotations,
+            },
             "endpoints": endpoints,
         });
-        let written = client.patch::<Bare>(ENDPOINT_SLICES, namespace, &meta.name, None, Patch::Merge(patch)).await;
+        let written = client
+            .patch::<Bare>(ENDPOINT_SLICES, namespace, &meta.name, None, Patch::Merge(patch))
+            .await;
         match written {
             Ok(slice) => {
                 (frame.changed)("update");
                 let version = slice.metadata.resource_version;
                 let shown = |now: &Slice| {
-                    now.metadata.resource_version != meta.resource_version || now.metadata.resource_version == version
+                    now.metadata.resource_version != meta.resource_version
+                        || now.metadata.resource_version == version
                 };
-                wait_for_cache(|| cache.get(namespace, &meta.name).is_none_or(|now| shown(&now))).await;
+                wait_for_cache(|| cache.get(namespace, &meta.name).is_none_or(|now| shown(&now)))
+                    .await;
             }
             Err(error) => ignore_not_found(Err(error))?,
         }
@@ -336,7 +389,9 @@ pub async fn write(
             "kind": "EndpointSlice",
             "metadata": {
                 "generateName": format!("{}-", frame.owner.meta.name),
-                "labels": frame.labels, "annotations": frame.annotations, "ownerReferences": [frame.owner.controller()],
+                "labels": frame.labels,
+                "annotations": frame.annotations,
+                "ownerReferences": [frame.owner.controller()],
             },
             "addressType": address_type,
             "endpoints": endpoints,
@@ -349,7 +404,11 @@ pub async fn write(
     }
     for slice in arrangement.delete {
         let meta = &slice.metadata;
-        ignore_not_found(client.delete(ENDPOINT_SLICES, namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await)?;
+        ignore_not_found(
+            client
+                .delete(ENDPOINT_SLICES, namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid))
+                .await,
+        )?;
         (frame.changed)("delete");
     }
     Ok(())

@@ -5,27 +5,44 @@ use super::{endpoint::wanted, *};
 use crate::{node_lifecycle::Node, testing};
 
 fn service(extra: Value) -> Service {
-    let mut spec =
-        json!({"selector": {"app": "web"}, "ports": [{"name": "http", "protocol": "TCP", "port": 80, "targetPort": "http"}]});
+    let mut spec = json!({
+        "selector": {"app": "web"},
+        "ports": [{"name": "http", "protocol": "TCP", "port": 80, "targetPort": "http"}],
+    });
     for (key, value) in extra.as_object().unwrap() {
         spec[key] = value.clone();
     }
-    serde_json::from_value(json!({"metadata": {"name": "web", "namespace": "n", "labels": {"a": "b"}}, "spec": spec})).unwrap()
+    serde_json::from_value(
+        json!({"metadata": {"name": "web", "namespace": "n", "labels": {"a": "b"}}, "spec": spec}),
+    )
+    .unwrap()
 }
 
 fn pod(name: &str, port: u16, ready: &str) -> Arc<Pod> {
     Arc::new(
         serde_json::from_value(json!({
             "metadata": {"name": name, "namespace": "n", "uid": name, "labels": {"app": "web"}},
-            "spec": {"nodeName": "x", "containers": [{"ports": [{"name": "http", "containerPort": port}]}]},
-            "status": {"phase": "Running", "podIPs": [{"ip": "10.0.0.1"}, {"ip": "fd00::1"}], "conditions": [{"type": "Ready", "status": ready}]},
+            "spec": {
+                "nodeName": "x",
+                "containers": [{"ports": [{"name": "http", "containerPort": port}]}],
+            },
+            "status": {
+                "phase": "Running",
+                "podIPs": [{"ip": "10.0.0.1"}, {"ip": "fd00::1"}],
+                "conditions": [{"type": "Ready", "status": ready}],
+            },
         }))
         .unwrap(),
     )
 }
 
 fn node(_: &str) -> Option<Arc<Node>> {
-    Some(Arc::new(serde_json::from_value(json!({"metadata": {"labels": {"topology.kubernetes.io/zone": "z"}}})).unwrap()))
+    Some(Arc::new(
+        serde_json::from_value(
+            json!({"metadata": {"labels": {"topology.kubernetes.io/zone": "z"}}}),
+        )
+        .unwrap(),
+    ))
 }
 
 #[test]
@@ -37,7 +54,11 @@ fn endpoint_conditions_reflect_pod_state() {
     assert_eq!((groups.len(), &groups[0].ports[0]["port"]), (1, &json!(8080)));
     let show = |endpoint: &Value| {
         let conditions = &endpoint["conditions"];
-        (conditions["ready"] == true, conditions["serving"] == true, conditions["terminating"] == true)
+        (
+            conditions["ready"] == true,
+            conditions["serving"] == true,
+            conditions["terminating"] == true,
+        )
     };
     let shown: Vec<_> = groups[0].endpoints.iter().map(show).collect();
     assert_eq!(shown, [(true, true, false), (false, false, false), (false, true, true)]);
@@ -54,9 +75,16 @@ fn endpoint_conditions_reflect_pod_state() {
 fn endpoints_are_grouped_by_ports_and_ip_family() {
     let a = pod("a", 8080, "True");
     let b = pod("b", 9090, "True");
-    assert_eq!(wanted(&service(json!({})), &[Arc::clone(&a), b], &node).len(), 2, "different named ports");
+    assert_eq!(
+        wanted(&service(json!({})), &[Arc::clone(&a), b], &node).len(),
+        2,
+        "different named ports"
+    );
     let dual = wanted(&service(json!({"ipFamilies": ["IPv4", "IPv6"]})), &[Arc::clone(&a)], &node);
-    let addresses: Vec<_> = dual.iter().map(|group| (group.address_type.as_str(), &group.endpoints[0]["addresses"][0])).collect();
+    let addresses: Vec<_> = dual
+        .iter()
+        .map(|group| (group.address_type.as_str(), &group.endpoints[0]["addresses"][0]))
+        .collect();
     assert_eq!(addresses, [("IPv4", &json!("10.0.0.1")), ("IPv6", &json!("fd00::1"))]);
     let none = wanted(&service(json!({})), &[], &node);
     assert_eq!((none.len(), none[0].endpoints.len(), &none[0].ports), (1, 0, &json!([])));
@@ -65,12 +93,19 @@ fn endpoints_are_grouped_by_ports_and_ip_family() {
 #[test]
 fn traffic_distribution_sets_hints() {
     let hints = |distribution: &str| {
-        let groups = wanted(&service(json!({"trafficDistribution": distribution})), &[pod("a", 80, "True")], &node);
+        let groups = wanted(
+            &service(json!({"trafficDistribution": distribution})),
+            &[pod("a", 80, "True")],
+            &node,
+        );
         groups[0].endpoints[0]["hints"].clone()
     };
     assert_eq!(hints(""), Value::Null);
     assert_eq!(hints("PreferClose"), json!({"forZones": [{"name": "z"}]}));
-    assert_eq!(hints("PreferSameNode"), json!({"forZones": [{"name": "z"}], "forNodes": [{"name": "x"}]}));
+    assert_eq!(
+        hints("PreferSameNode"),
+        json!({"forZones": [{"name": "z"}], "forNodes": [{"name": "x"}]})
+    );
 }
 
 #[test]
@@ -85,25 +120,54 @@ fn headless_service_slices_get_headless_label() {
 #[tokio::test(start_paused = true)]
 async fn metrics_count_slices_and_endpoints() {
     let service = |name: &str| {
-        let spec = json!({"selector": {"app": name}, "ipFamilies": ["IPv4"], "ports": [{"port": 80, "targetPort": 80, "protocol": "TCP"}]});
-        json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "namespace": "n", "uid": name}, "spec": spec})
+        let spec = json!({
+            "selector": {"app": name},
+            "ipFamilies": ["IPv4"],
+            "ports": [{"port": 80, "targetPort": 80, "protocol": "TCP"}],
+        });
+        json!({
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": {"name": name, "namespace": "n", "uid": name},
+            "spec": spec,
+        })
     };
     let pod = |name: &str, app: &str, address: &str| {
-        let status =
-            json!({"phase": "Running", "podIPs": [{"ip": address}], "conditions": [{"type": "Ready", "status": "True"}]});
+        let status = json!({
+            "phase": "Running",
+            "podIPs": [{"ip": address}],
+            "conditions": [{"type": "Ready", "status": "True"}],
+        });
         let metadata = json!({"name": name, "namespace": "n", "uid": name, "labels": {"app": app}});
-        json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"nodeName": "x"}, "status": status})
+        json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": metadata,
+            "spec": {"nodeName": "x"},
+            "status": status,
+        })
     };
     let slice = |service: &str, owner: &str| {
         let labels = json!({SERVICE_NAME: service, MANAGED_BY: MANAGER});
-        json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
-            "metadata": {"name": format!("{service}-1"), "namespace": "n", "labels": labels, "ownerReferences": [{"uid": owner}]},
+        json!({
+            "apiVersion": "discovery.k8s.io/v1",
+            "kind": "EndpointSlice",
+            "addressType": "IPv4",
+            "metadata": {
+                "name": format!("{service}-1"),
+                "namespace": "n",
+                "labels": labels,
+                "ownerReferences": [{"uid": owner}],
+            },
             "ports": [{"name": "", "port": 80, "protocol": "TCP"}],
-            "endpoints": [{"addresses": ["10.0.0.9"], "targetRef": {"uid": "gone"}}]})
+            "endpoints": [{"addresses": ["10.0.0.9"], "targetRef": {"uid": "gone"}}],
+        })
     };
     let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "x"}});
-    let pods = [pod("a", "old", "10.0.0.1"), pod("b", "new", "10.0.0.2"), pod("c", "new", "10.0.0.3")];
-    // The second slice belongs to an earlier Service with the same name, so it is deleted and replaced.
+    let pods =
+        [pod("a", "old", "10.0.0.1"), pod("b", "new", "10.0.0.2"), pod("c", "new", "10.0.0.3")];
+    // The second slice belongs to an earlier Service with the same name, so it is deleted and
+    // replaced.
     let slices = [slice("old", "old"), slice("new", "before")];
     let objects = [service("old"), service("new"), node].into_iter().chain(slices).chain(pods);
     let lines = [
@@ -125,15 +189,34 @@ async fn metrics_count_slices_and_endpoints() {
 
 #[tokio::test(start_paused = true)]
 async fn terminating_service_drops_stale_endpoints_and_gets_no_new_slices() {
-    let metadata = json!({"name": "web", "namespace": "n", "uid": "web", "deletionTimestamp": "2026-01-01T00:00:00Z"});
-    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {"selector": {"app": "web"}}});
+    let metadata = json!({
+        "name": "web",
+        "namespace": "n",
+        "uid": "web",
+        "deletionTimestamp": "2026-01-01T00:00:00Z",
+    });
+    let service = json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": metadata,
+        "spec": {"selector": {"app": "web"}},
+    });
     let time = std::time::Duration::from_secs(3);
     let path = "/apis/discovery.k8s.io/v1/namespaces/n/endpointslices";
     assert_eq!(testing::requests_within(&[start], [service.clone()], [], time, path).await, 0);
     let labels = json!({SERVICE_NAME: "web", MANAGED_BY: MANAGER});
-    let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
-        "metadata": {"name": "web-1", "namespace": "n", "labels": labels, "ownerReferences": [{"uid": "web"}]},
-        "endpoints": [{"addresses": ["10.0.0.9"]}]});
+    let slice = json!({
+        "apiVersion": "discovery.k8s.io/v1",
+        "kind": "EndpointSlice",
+        "addressType": "IPv4",
+        "metadata": {
+            "name": "web-1",
+            "namespace": "n",
+            "labels": labels,
+            "ownerReferences": [{"uid": "web"}],
+        },
+        "endpoints": [{"addresses": ["10.0.0.9"]}],
+    });
     let is_empty = |slice: &Value| slice["endpoints"][0].is_null();
     let place = ("discovery.k8s.io/v1/endpointslices", "n/web-1");
     testing::work_until_changed(&[start], [service, slice], [], place, is_empty).await;
@@ -141,7 +224,9 @@ async fn terminating_service_drops_stale_endpoints_and_gets_no_new_slices() {
 
 #[test]
 fn only_large_clusters_batch_their_writes() {
-    for (nodes, milliseconds) in [(0, 0), (99, 0), (100, 20), (500, 100), (5000, 1000), (usize::MAX, 1000)] {
+    for (nodes, milliseconds) in
+        [(0, 0), (99, 0), (100, 20), (500, 100), (5000, 1000), (usize::MAX, 1000)]
+    {
         assert_eq!(batch_period(nodes), std::time::Duration::from_millis(milliseconds), "{nodes}");
     }
 }

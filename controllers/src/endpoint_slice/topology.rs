@@ -1,7 +1,8 @@
-//! Topology aware routing: assigns zone hints that keep traffic in its zone unless that would overload an endpoint. No I/O.
+//! Topology aware routing: assigns zone hints that keep traffic in its zone unless that would
+//! overload an endpoint. No I/O.
 //!
-//! Each zone gets endpoints in proportion to its CPUs. Existing hints stay while they are acceptable, so adding a pod writes
-//! one slice.
+//! Each zone gets endpoints in proportion to its CPUs. Existing hints stay while they are
+//! acceptable, so adding a pod writes one slice.
 //! <https://kubernetes.io/docs/concepts/services-networking/topology-aware-routing/>
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -16,10 +17,13 @@ use super::{
 };
 use crate::{model::Meta, node_lifecycle::Node};
 
-/// Annotations that enable topology aware routing. The legacy (pre-1.27) annotation is first because it takes precedence.
-const MODES: [&str; 2] = ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
+/// Annotations that enable topology aware routing. The legacy (pre-1.27) annotation is first
+/// because it takes precedence.
+const MODES: [&str; 2] =
+    ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
 /// Nodes with any of these labels do not count towards their zone's CPU.
-const EXCLUDED: [&str; 2] = ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master"];
+const EXCLUDED: [&str; 2] =
+    ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master"];
 /// The fraction by which an endpoint's load may exceed its even share.
 const OVERLOAD_MAX: f64 = 0.2;
 
@@ -42,7 +46,8 @@ pub fn zone_and_cpu(node: &Node) -> Option<(&str, i64)> {
     (is_ready && !is_excluded).then(|| (node.metadata.label(ZONE), processors()))
 }
 
-/// Each zone's CPU share. `None` if a node lacks a zone or allocatable CPU, or if there are fewer than two zones.
+/// Each zone's CPU share. `None` if a node lacks a zone or allocatable CPU, or if there are fewer
+/// than two zones.
 pub fn shares(nodes: &[Arc<Node>]) -> Option<Shares> {
     let mut zones = BTreeMap::<String, i64>::new();
     for (zone, processors) in nodes.iter().filter_map(|node| zone_and_cpu(node)) {
@@ -52,17 +57,30 @@ pub fn shares(nodes: &[Arc<Node>]) -> Option<Shares> {
         *zones.entry(zone.to_owned()).or_default() += processors;
     }
     let total: i64 = zones.values().sum();
-    (zones.len() > 1).then(|| zones.into_iter().map(|(zone, own)| (zone, own as f64 / total as f64)).collect())
+    (zones.len() > 1)
+        .then(|| zones.into_iter().map(|(zone, own)| (zone, own as f64 / total as f64)).collect())
 }
 
-/// Sets hints on the ready endpoints of one address type. The error is Kubernetes' message for why no hints were set.
-pub fn hint(groups: &mut [Group], address_type: &str, shares: Option<&Shares>, existing: &[Arc<Slice>]) -> Result<(), String> {
+/// Sets hints on the ready endpoints of one address type. The error is Kubernetes' message for why
+/// no hints were set.
+pub fn hint(
+    groups: &mut [Group],
+    address_type: &str,
+    shares: Option<&Shares>,
+    existing: &[Arc<Slice>],
+) -> Result<(), String> {
     let of_type = groups.iter_mut().filter(|group| group.address_type == address_type);
-    let ready = of_type.flat_map(|group| &mut group.endpoints).filter(|endpoint| endpoint["conditions"]["ready"] == true);
+    let ready = of_type
+        .flat_map(|group| &mut group.endpoints)
+        .filter(|endpoint| endpoint["conditions"]["ready"] == true);
     let mut ready: Vec<&mut Value> = ready.collect();
-    let zones: Vec<String> = ready.iter().map(|endpoint| endpoint["zone"].as_str().unwrap_or_default().to_owned()).collect();
+    let zones: Vec<String> = ready
+        .iter()
+        .map(|endpoint| endpoint["zone"].as_str().unwrap_or_default().to_owned())
+        .collect();
     let before = hinted(existing);
-    let before: Vec<Option<&str>> = ready.iter().map(|endpoint| before.get(&identity(endpoint)).copied()).collect();
+    let before: Vec<Option<&str>> =
+        ready.iter().map(|endpoint| before.get(&identity(endpoint)).copied()).collect();
     let served = allot(shares, &zones, &before)?;
     for (endpoint, zone) in ready.iter_mut().zip(served) {
         endpoint["hints"] = json!({ "forZones": [{ "name": zone }] });
@@ -73,21 +91,34 @@ pub fn hint(groups: &mut [Group], address_type: &str, shares: Option<&Shares>, e
 /// The zone that each endpoint is hinted to serve.
 pub fn hinted(slices: &[Arc<Slice>]) -> BTreeMap<String, &str> {
     let endpoints = slices.iter().flat_map(|slice| list(&slice.endpoints));
-    endpoints.filter_map(|endpoint| Some((identity(endpoint), endpoint["hints"]["forZones"][0]["name"].as_str()?))).collect()
+    endpoints
+        .filter_map(|endpoint| {
+            Some((identity(endpoint), endpoint["hints"]["forZones"][0]["name"].as_str()?))
+        })
+        .collect()
 }
 
 /// Assigns each endpoint a zone to serve, given its own zone and its previous hint.
-fn allot<'a>(shares: Option<&'a Shares>, zones: &'a [String], before: &[Option<&'a str>]) -> Result<Vec<&'a str>, String> {
-    let shares = shares.ok_or("Insufficient Node information: allocatable CPU or zone not specified on one or more nodes")?;
+fn allot<'a>(
+    shares: Option<&'a Shares>,
+    zones: &'a [String],
+    before: &[Option<&'a str>],
+) -> Result<Vec<&'a str>, String> {
+    let shares = shares.ok_or(
+        "Insufficient Node information: allocatable CPU or zone not specified on one or more nodes",
+    )?;
     let numbers = format!("({} endpoints, {} zones)", zones.len(), shares.len());
     if shares.len() > zones.len() {
         return Err(format!("Insufficient number of endpoints {numbers}"));
     }
     let total = zones.len() as f64;
-    let least: Counts<'_> =
-        shares.iter().map(|(zone, share)| (zone.as_str(), (share * total / (1.0 + OVERLOAD_MAX)).ceil())).collect();
+    let least: Counts<'_> = shares
+        .iter()
+        .map(|(zone, share)| (zone.as_str(), (share * total / (1.0 + OVERLOAD_MAX)).ceil()))
+        .collect();
     if least.values().sum::<f64>() > total {
-        let words = "Unable to allocate minimum required endpoints to each zone without exceeding overload threshold";
+        let words = "Unable to allocate minimum required endpoints to each zone without exceeding \
+                     overload threshold";
         return Err(format!("{words} {numbers}"));
     }
     if zones.iter().any(String::is_empty) {
@@ -95,12 +126,16 @@ fn allot<'a>(shares: Option<&'a Shares>, zones: &'a [String], before: &[Option<&
     }
     let own = zones.iter().map(String::as_str);
     let known = |zone: &&str| shares.contains_key(*zone);
-    let kept: Vec<&str> = own.clone().zip(before).map(|(own, before)| before.filter(known).unwrap_or(own)).collect();
+    let kept: Vec<&str> =
+        own.clone().zip(before).map(|(own, before)| before.filter(known).unwrap_or(own)).collect();
     let counts = count(&kept);
     if least.iter().all(|(zone, least)| counts.get(zone).is_some_and(|count| count >= least)) {
         return Ok(kept);
     }
-    let wanted = shares.iter().map(|(zone, share)| (zone.as_str(), (share * total).max(least[zone.as_str()]))).collect();
+    let wanted = shares
+        .iter()
+        .map(|(zone, share)| (zone.as_str(), (share * total).max(least[zone.as_str()])))
+        .collect();
     Ok(rebalance(own.collect(), &wanted))
 }
 
@@ -110,13 +145,18 @@ fn count<'a>(served: &[&'a str]) -> Counts<'a> {
     counts
 }
 
-/// Reassigns endpoints from zones with a surplus to zones with a deficit while that improves the balance.
+/// Reassigns endpoints from zones with a surplus to zones with a deficit while that improves the
+/// balance.
 fn rebalance<'a>(mut served: Vec<&'a str>, wanted: &Counts<'a>) -> Vec<&'a str> {
     let mut counts = count(&served);
     loop {
         let lacks = |zone: &str| wanted[zone] - counts.get(zone).copied().unwrap_or_default();
         let by_need = |one: &&&str, other: &&&str| lacks(one).total_cmp(&lacks(other));
-        let (Some(giver), Some(taker)) = (wanted.keys().min_by(by_need), wanted.keys().max_by(by_need)) else { return served };
+        let (Some(giver), Some(taker)) =
+            (wanted.keys().min_by(by_need), wanted.keys().max_by(by_need))
+        else {
+            return served;
+        };
         let spare = -lacks(giver);
         let need = lacks(taker);
         if spare < 0.5 || need < 0.5 || (spare < 1.0 && need < 1.0) {
@@ -136,53 +176,95 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Runs `allot` with one character per endpoint, naming its zone. Zones `a` and `b` have equal CPU, and `c` twice as much.
+    /// Runs `allot` with one character per endpoint, naming its zone. Zones `a` and `b` have equal
+    /// CPU, and `c` twice as much.
     fn served(zones: &str, before: &str) -> Result<String, String> {
-        let shares = Shares::from([("a".to_owned(), 0.25), ("b".to_owned(), 0.25), ("c".to_owned(), 0.5)]);
+        let shares =
+            Shares::from([("a".to_owned(), 0.25), ("b".to_owned(), 0.25), ("c".to_owned(), 0.5)]);
         let word = |letter: char| if letter == '-' { String::new() } else { letter.to_string() };
         let zones: Vec<String> = zones.chars().map(word).collect();
         let before: Vec<String> = before.chars().map(word).collect();
-        let before: Vec<Option<&str>> = (0..zones.len()).map(|index| before.get(index).map(String::as_str)).collect();
-        allot(Some(&shares), &zones, &before.iter().map(|zone| zone.filter(|zone| !zone.is_empty())).collect::<Vec<_>>())
-            .map(|served| served.concat())
+        let before: Vec<Option<&str>> =
+            (0..zones.len()).map(|index| before.get(index).map(String::as_str)).collect();
+        allot(
+            Some(&shares),
+            &zones,
+            &before.iter().map(|zone| zone.filter(|zone| !zone.is_empty())).collect::<Vec<_>>(),
+        )
+        .map(|served| served.concat())
     }
 
     #[test]
     fn zones_get_endpoints_in_proportion_to_cpu() {
         assert_eq!(served("abcc", "").unwrap(), "abcc");
-        assert_eq!(served("aabbbbcc", "").unwrap(), "aaccbbcc", "two endpoints of zone b are reassigned to zone c");
+        assert_eq!(
+            served("aabbbbcc", "").unwrap(),
+            "aaccbbcc",
+            "two endpoints of zone b are reassigned to zone c"
+        );
         let mut spread: Vec<char> = served("aaaaaaaa", "").unwrap().chars().collect();
         spread.sort_unstable();
-        assert_eq!(spread.into_iter().collect::<String>(), "aabbcccc", "endpoints in a single zone are spread over all zones");
+        assert_eq!(
+            spread.into_iter().collect::<String>(),
+            "aabbcccc",
+            "endpoints in a single zone are spread over all zones"
+        );
     }
 
     #[test]
     fn existing_hints_are_kept_unless_a_zone_is_overloaded() {
         assert_eq!(served("aabbbbccc", "aaccbbccc").unwrap(), "aaccbbccc");
         assert_eq!(served("aabbcccc", "aabbbbbb").unwrap(), "aabbcccc");
-        assert_eq!(served("aaabbbcccccc", "aaabbbcccccd").unwrap(), "aaabbbcccccc", "no node is left in zone d");
+        assert_eq!(
+            served("aaabbbcccccc", "aaabbbcccccd").unwrap(),
+            "aaabbbcccccc",
+            "no node is left in zone d"
+        );
     }
 
     #[test]
     fn hints_are_disabled_on_overload_or_missing_zone_data() {
-        assert!(served("ac", "").unwrap_err().starts_with("Insufficient number of endpoints (2 endpoints, 3 zones)"));
+        assert!(
+            served("ac", "")
+                .unwrap_err()
+                .starts_with("Insufficient number of endpoints (2 endpoints, 3 zones)")
+        );
         assert!(served("abc", "").unwrap_err().starts_with("Unable to allocate minimum"));
-        assert!(served("abc-", "").unwrap_err().starts_with("One or more endpoints do not have a zone"));
-        assert!(allot(None, &["a".to_owned()], &[None]).unwrap_err().starts_with("Insufficient Node information"));
+        assert!(
+            served("abc-", "").unwrap_err().starts_with("One or more endpoints do not have a zone")
+        );
+        assert!(
+            allot(None, &["a".to_owned()], &[None])
+                .unwrap_err()
+                .starts_with("Insufficient Node information")
+        );
     }
 
     #[test]
     fn shares_count_only_ready_worker_nodes() {
         let node = |zone: &str, cpu: &str, ready: &str, label: &str| -> Arc<Node> {
             let labels = json!({ ZONE: zone, label: "" });
-            let status = json!({"allocatable": {"cpu": cpu}, "conditions": [{"type": "Ready", "status": ready}]});
-            Arc::new(serde_json::from_value(json!({"metadata": {"labels": labels}, "status": status})).unwrap())
+            let status = json!({
+                "allocatable": {"cpu": cpu},
+                "conditions": [{"type": "Ready", "status": ready}],
+            });
+            Arc::new(
+                serde_json::from_value(json!({"metadata": {"labels": labels}, "status": status}))
+                    .unwrap(),
+            )
         };
         let two = vec![node("a", "1", "True", "x"), node("b", "3", "True", "x")];
-        assert_eq!(shares(&two).unwrap(), Shares::from([("a".to_owned(), 0.25), ("b".to_owned(), 0.75)]));
+        assert_eq!(
+            shares(&two).unwrap(),
+            Shares::from([("a".to_owned(), 0.25), ("b".to_owned(), 0.75)])
+        );
         let with = |other| shares(&[two.clone(), vec![other]].concat());
         assert_eq!(with(node("", "1", "False", "x")), shares(&two), "not ready");
-        assert_eq!(with(node("", "1", "True", EXCLUDED[0])), shares(&two), "control-plane nodes are excluded");
+        assert_eq!(
+            with(node("", "1", "True", EXCLUDED[0])),
+            shares(&two),
+            "control-plane nodes are excluded"
+        );
         assert_eq!(with(node("", "1", "True", "x")), None, "no zone");
         assert_eq!(with(node("c", "0", "True", "x")), None, "a node has no allocatable CPU");
         assert_eq!(shares(&two[..1]), None, "one zone");

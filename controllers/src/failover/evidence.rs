@@ -1,4 +1,5 @@
-//! Decides which nodes are lost, based on peer reports, this server's probes and the node Leases. No I/O.
+//! Decides which nodes are lost, based on peer reports, this server's probes and the node Leases.
+//! No I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,17 +15,19 @@ use crate::node_lifecycle::Node;
 
 /// Consecutive unanswered probes after which this server considers a node unreachable.
 const MISSES_MIN: u32 = 3;
-/// Number of peers (witnesses) that must report a node as unreachable. Lowered to one if only one peer is available.
+/// Number of peers (witnesses) that must report a node as unreachable. Lowered to one if only one
+/// peer is available.
 const WITNESSES: usize = 2;
-/// How long a node counts as alive after renewing its Lease, despite peer reports and failed probes. Kubelets renew every ten
-/// seconds.
+/// How long a node counts as alive after renewing its Lease, despite peer reports and failed
+/// probes. Kubelets renew every ten seconds.
 const RENEWAL_TTL: Duration = Duration::from_secs(20);
 
 /// The result of connecting to a kubelet's port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
     Connected,
-    /// The connection was refused, or failed with a local error. Neither indicates that the node is down.
+    /// The connection was refused, or failed with a local error. Neither indicates that the node is
+    /// down.
     Failed,
     Silent,
 }
@@ -32,9 +35,11 @@ pub enum Probe {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Alive,
-    /// This server's probes get no response, but there are too few missed probes or peer reports to declare the node lost.
+    /// This server's probes get no response, but there are too few missed probes or peer reports to
+    /// declare the node lost.
     Silent,
-    /// Both this server and enough peers cannot reach the node. It has been unreachable for at least this duration.
+    /// Both this server and enough peers cannot reach the node. It has been unreachable for at
+    /// least this duration.
     Lost(Duration),
 }
 
@@ -44,34 +49,41 @@ struct Suspect {
     responded_at: Option<Instant>,
     renewed: Option<Timestamp>,
     renewed_at: Option<Instant>,
-    /// By reporting peer: the seconds for which the node has been unreachable, and when that value was first observed.
+    /// By reporting peer: the seconds for which the node has been unreachable, and when that value
+    /// was first observed.
     reports: BTreeMap<String, (u32, Instant)>,
 }
 
-/// Failure detection state of each suspect: a node that a peer reports as unreachable, or that has the failover taint or
-/// condition.
+/// Failure detection state of each suspect: a node that a peer reports as unreachable, or that has
+/// the failover taint or condition.
 #[derive(Default)]
 pub struct Evidence(BTreeMap<String, Suspect>);
 
-/// Parses a node's report of unreachable peers. `None` if the node has failure detection disabled, or if its Ready condition is
-/// Unknown or missing, so that the report may be stale.
+/// Parses a node's report of unreachable peers. `None` if the node has failure detection disabled,
+/// or if its Ready condition is Unknown or missing, so that the report may be stale.
 pub fn report(node: &Node) -> Option<Report> {
     node.condition("Ready").filter(|ready| ready.status != "Unknown")?;
     serde_json::from_str(node.metadata.annotations.get(REPORT)?).ok()
 }
 
-/// The nodes to probe: every node that is reported or marked as unreachable, and the peers that report them.
+/// The nodes to probe: every node that is reported or marked as unreachable, and the peers that
+/// report them.
 pub fn targets(nodes: &[Arc<Node>]) -> Vec<Arc<Node>> {
     let pairs = |node: &Arc<Node>| {
         let witness = node.metadata.name.clone();
         report(node).into_iter().flatten().flat_map(move |(suspect, _)| [suspect, witness.clone()])
     };
     let names: BTreeSet<String> = nodes.iter().flat_map(pairs).collect();
-    nodes.iter().filter(|node| is_marked(node) || names.contains(&node.metadata.name)).cloned().collect()
+    nodes
+        .iter()
+        .filter(|node| is_marked(node) || names.contains(&node.metadata.name))
+        .cloned()
+        .collect()
 }
 
 impl Evidence {
-    /// Records a round of probes, and returns a verdict for each suspect. `renewed` returns the time in a node's Lease.
+    /// Records a round of probes, and returns a verdict for each suspect. `renewed` returns the
+    /// time in a node's Lease.
     pub fn update(
         &mut self,
         nodes: &[Arc<Node>],
@@ -79,22 +91,35 @@ impl Evidence {
         renewed: impl Fn(&str) -> Option<Timestamp>,
         now: Instant,
     ) -> BTreeMap<String, Verdict> {
-        let mut reports: Vec<_> = nodes.iter().filter_map(|node| Some((&node.metadata.name, report(node)?))).collect();
+        let mut reports: Vec<_> =
+            nodes.iter().filter_map(|node| Some((&node.metadata.name, report(node)?))).collect();
         let detecting: Vec<&String> = reports.iter().map(|(name, _)| *name).collect();
         reports.retain(|(_, report)| !report.is_empty());
-        let reported: BTreeSet<&String> = reports.iter().flat_map(|(_, report)| report.keys()).collect();
+        let reported: BTreeSet<&String> =
+            reports.iter().flat_map(|(_, report)| report.keys()).collect();
         let mut previous = std::mem::take(&mut self.0);
-        for name in
-            nodes.iter().filter(|node| is_marked(node) || reported.contains(&node.metadata.name)).map(|node| &node.metadata.name)
+        for name in nodes
+            .iter()
+            .filter(|node| is_marked(node) || reported.contains(&node.metadata.name))
+            .map(|node| &node.metadata.name)
         {
-            let mut suspect = previous.remove(name).unwrap_or_else(|| Suspect { renewed: renewed(name), ..Suspect::default() });
-            let witnesses = reports.iter().filter_map(|(witness, report)| Some((*witness, (*report.get(name)?)?)));
+            let mut suspect = previous
+                .remove(name)
+                .unwrap_or_else(|| Suspect { renewed: renewed(name), ..Suspect::default() });
+            let witnesses = reports
+                .iter()
+                .filter_map(|(witness, report)| Some((*witness, (*report.get(name)?)?)));
             suspect.record(probes.get(name) == Some(&Probe::Silent), renewed(name), witnesses, now);
             self.0.insert(name.clone(), suspect);
         }
-        let available = detecting.iter().filter(|name| self.0.get(**name).is_none_or(|suspect| suspect.misses < MISSES_MIN));
+        let available = detecting
+            .iter()
+            .filter(|name| self.0.get(**name).is_none_or(|suspect| suspect.misses < MISSES_MIN));
         let needed = available.count().clamp(1, WITNESSES);
-        self.0.iter().map(|(name, suspect)| (name.clone(), suspect.verdict(probes, needed, now))).collect()
+        self.0
+            .iter()
+            .map(|(name, suspect)| (name.clone(), suspect.verdict(probes, needed, now)))
+            .collect()
     }
 }
 
@@ -114,23 +139,34 @@ impl Suspect {
         } else {
             (self.misses, self.responded_at) = (0, Some(now));
         }
-        // Each report is only a lower bound and may arrive late, so keep a peer's earlier report if it implies a longer outage.
+        // Each report is only a lower bound and may arrive late, so keep a peer's earlier report if
+        // it implies a longer outage.
         let longest = |witness: &String, seconds: u32| {
-            let is_better = |known: &(u32, Instant)| known.0 <= seconds && silence(*known, now) >= silence((seconds, now), now);
+            let is_better = |known: &(u32, Instant)| {
+                known.0 <= seconds && silence(*known, now) >= silence((seconds, now), now)
+            };
             self.reports.get(witness).copied().filter(is_better).unwrap_or((seconds, now))
         };
-        self.reports = witnesses.map(|(witness, seconds)| (witness.clone(), longest(witness, seconds))).collect();
+        self.reports = witnesses
+            .map(|(witness, seconds)| (witness.clone(), longest(witness, seconds)))
+            .collect();
     }
 
     fn verdict(&self, probes: &BTreeMap<String, Probe>, witnesses: usize, now: Instant) -> Verdict {
-        // Count only reports from peers that this server can reach. That shows that the peer's agent is running and able to
-        // retract its report, and that this server's own network works.
-        let current = self.reports.iter().filter(|(witness, _)| probes.get(*witness) == Some(&Probe::Connected));
+        // Count only reports from peers that this server can reach. That shows that the peer's
+        // agent is running and able to retract its report, and that this server's own network
+        // works.
+        let current = self
+            .reports
+            .iter()
+            .filter(|(witness, _)| probes.get(*witness) == Some(&Probe::Connected));
         let mut silences: Vec<_> = current.map(|(_, report)| silence(*report, now)).collect();
         silences.sort_unstable();
         match (self.misses, silences.into_iter().nth_back(witnesses - 1)) {
             (0, _) => Verdict::Alive,
-            (MISSES_MIN.., Some(silence)) => Verdict::Lost(self.responded_at.map_or(silence, |at| silence.min(now - at))),
+            (MISSES_MIN.., Some(silence)) => {
+                Verdict::Lost(self.responded_at.map_or(silence, |at| silence.min(now - at)))
+            }
             _ => Verdict::Silent,
         }
     }
@@ -149,13 +185,15 @@ mod tests {
         *,
     };
 
-    /// The verdict on node 0 after four rounds, a second apart. `peers` has each other node's report and probe.
+    /// The verdict on node 0 after four rounds, a second apart. `peers` has each other node's
+    /// report and probe.
     fn verdict(own: [Probe; 4], peers: &[(&Value, Probe)], renews: bool) -> Verdict {
         let empty = json!({});
         let start = Instant::now();
         let mut evidence = Evidence::default();
         let node = |(name, (report, _)): (usize, &(&Value, Probe))| {
-            let metadata = json!({ "name": name.to_string(), "annotations": { REPORT: report.to_string() } });
+            let metadata =
+                json!({ "name": name.to_string(), "annotations": { REPORT: report.to_string() } });
             let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }] });
             serde_json::from_value(json!({ "metadata": metadata, "status": status })).unwrap()
         };
@@ -177,13 +215,29 @@ mod tests {
         let lost = |seconds| Verdict::Lost(Duration::from_secs(seconds));
         let both = [(long, Connected), (short, Connected)];
         assert_eq!(verdict([Silent; 4], &both, false), lost(4));
-        assert_eq!(verdict([Silent; 4], &both[1..], false), lost(4), "one report suffices if there is only one peer");
+        assert_eq!(
+            verdict([Silent; 4], &both[1..], false),
+            lost(4),
+            "one report suffices if there is only one peer"
+        );
         assert_eq!(verdict([Connected, Silent, Silent, Silent], &both, false), lost(3));
         assert_eq!(verdict([Silent, Connected, Silent, Silent], &both, false), Verdict::Silent);
-        assert_eq!(verdict([Failed; 4], &both, false), Verdict::Alive, "a node that refuses connections is alive");
-        assert_eq!(verdict([Silent; 4], &both, true), Verdict::Alive, "a node that renews its Lease is alive");
+        assert_eq!(
+            verdict([Failed; 4], &both, false),
+            Verdict::Alive,
+            "a node that refuses connections is alive"
+        );
+        assert_eq!(
+            verdict([Silent; 4], &both, true),
+            Verdict::Alive,
+            "a node that renews its Lease is alive"
+        );
         for second in [(none, Connected), (doubt, Connected), (short, Failed)] {
-            assert_eq!(verdict([Silent; 4], &[(long, Connected), second], false), Verdict::Silent, "{second:?}");
+            assert_eq!(
+                verdict([Silent; 4], &[(long, Connected), second], false),
+                Verdict::Silent,
+                "{second:?}"
+            );
         }
         assert_eq!(
             verdict([Silent; 4], &[(short, Silent), (short, Silent)], false),

@@ -1,9 +1,10 @@
-//! The failover controller: marks a node as unreachable when neither its peers nor this server can reach it. It then deletes the
-//! node's pods that have failover enabled, so that their controllers replace them.
+//! The failover controller: marks a node as unreachable when neither its peers nor this server can
+//! reach it. It then deletes the node's pods that have failover enabled, so that their controllers
+//! replace them.
 //!
-//! Each agent reports unresponsive peers in an annotation on its own Node. This controller then probes the reported node's
-//! kubelet port, where the kernel responds even if the agent is down. `evidence` decides which nodes are lost, and `policy`
-//! decides which pods fail over.
+//! Each agent reports unresponsive peers in an annotation on its own Node. This controller then
+//! probes the reported node's kubelet port, where the kernel responds even if the agent is down.
+//! `evidence` decides which nodes are lost, and `policy` decides which pods fail over.
 
 mod evidence;
 mod policy;
@@ -43,15 +44,17 @@ use crate::{
 
 context!(Context reads nodes, leases, pods, replica_sets, replication_controllers, deployments, jobs, cron_jobs; events stateful_sets, daemon_sets);
 
-/// The Node annotation with an agent's [`Report`], as JSON. A node without it does not detect failures.
+/// The Node annotation with an agent's [`Report`], as JSON. A node without it does not detect
+/// failures.
 pub const REPORT: &str = "kontiki.io/silent-peers";
-/// Type of the condition set on a lost Node. On recovery, the condition is removed rather than set to False.
+/// Type of the condition set on a lost Node. On recovery, the condition is removed rather than set
+/// to False.
 pub const CONDITION: &str = "Unreachable";
 /// Taint that keeps replacement pods off a lost node, which remains Ready until its Lease expires.
 const TAINT: &str = "kontiki.io/unreachable";
 
-/// Maps each unresponsive peer to the minimum number of seconds for which it has not responded. The value is `None` if the
-/// reporting node suspects that its own network is at fault.
+/// Maps each unresponsive peer to the minimum number of seconds for which it has not responded. The
+/// value is `None` if the reporting node suspects that its own network is at fault.
 pub type Report = BTreeMap<String, Option<u32>>;
 
 /// Interval between probe rounds while any node is suspected, and the timeout of each probe.
@@ -81,11 +84,16 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         }
     });
     let (evidence, limiter, admitted, kept) = Default::default();
-    let mut controller = Failover { context: Arc::clone(context), evidence, limiter, admitted, kept };
+    let mut controller =
+        Failover { context: Arc::clone(context), evidence, limiter, admitted, kept };
     let work = async move {
         loop {
             let end = Instant::now() + ROUND;
-            if controller.round().await { tokio::time::sleep_until(end).await } else { changed.notified().await }
+            if controller.round().await {
+                tokio::time::sleep_until(end).await
+            } else {
+                changed.notified().await
+            }
         }
     };
     Box::pin(async move { cancel.run_until_cancelled(work).await.unwrap_or(()) })
@@ -102,7 +110,8 @@ struct Failover {
 }
 
 impl Failover {
-    /// Probes the suspected nodes and acts on the verdicts. Returns whether another round is needed.
+    /// Probes the suspected nodes and acts on the verdicts. Returns whether another round is
+    /// needed.
     async fn round(&mut self) -> bool {
         let context = Arc::clone(&self.context);
         let nodes = context.nodes.list();
@@ -110,13 +119,18 @@ impl Failover {
         let probes = futures::stream::iter(probes).buffer_unordered(PROBES_MAX).collect().await;
         let renewed = |name: &str| context.leases.get("kube-node-lease", name)?.spec.renew_time;
         let verdicts = self.evidence.update(&nodes, &probes, renewed, Instant::now());
-        self.admitted.retain(|name| verdicts.get(name).is_some_and(|verdict| *verdict != Verdict::Alive));
+        self.admitted
+            .retain(|name| verdicts.get(name).is_some_and(|verdict| *verdict != Verdict::Alive));
         if self.admitted.is_empty() {
             self.kept.clear();
         }
         // Count unresponsive nodes as unhealthy in their zone, even though they are still Ready.
         let silent = verdicts.iter().filter(|(_, verdict)| **verdict != Verdict::Alive);
-        self.limiter.count(&nodes, &silent.map(|(name, _)| name.clone()).collect(), Timestamp::now());
+        self.limiter.count(
+            &nodes,
+            &silent.map(|(name, _)| name.clone()).collect(),
+            Timestamp::now(),
+        );
         for (name, verdict) in &verdicts {
             let result = match (context.nodes.get("", name), verdict) {
                 (Some(node), Verdict::Alive) => self.unmark(&node).await,
@@ -144,20 +158,36 @@ impl Failover {
         let context = Arc::clone(&self.context);
         let name = &node.metadata.name;
         let now = Timestamp::now();
-        let pods = context.pods.on_node(name).into_iter().filter(|pod| !self.kept.contains(&pod.metadata.uid));
-        let mut pods: Vec<_> = pods.filter_map(|pod| Some((workloads::delay(&context, &pod)?, pod))).collect();
+        let pods = context
+            .pods
+            .on_node(name)
+            .into_iter()
+            .filter(|pod| !self.kept.contains(&pod.metadata.uid));
+        let mut pods: Vec<_> =
+            pods.filter_map(|pod| Some((workloads::delay(&context, &pod)?, pod))).collect();
         if !is_tainted(node) && (context.options.failover_after.0.is_some() || !pods.is_empty()) {
             self.set_taint(node, Some(Taint { time_added: Some(second(now)), ..taint() })).await?;
         }
         if node.condition(CONDITION).is_none() {
             let reason = "NodeUnreachable";
             let message = "neither its peers nor the controllers reach it";
-            let condition = json!({ "type": CONDITION, "status": "True", "reason": reason, "message": message, "lastTransitionTime": second(now) });
+            let condition = json!({
+                "type": CONDITION,
+                "status": "True",
+                "reason": reason,
+                "message": message,
+                "lastTransitionTime": second(now),
+            });
             self.patch_condition(node, condition).await?;
-            warn(&context, &reference(&node.metadata, NODES), reason, format!("Node {name}: {message}"));
+            warn(
+                &context,
+                &reference(&node.metadata, NODES),
+                reason,
+                format!("Node {name}: {message}"),
+            );
         }
-        // Delete pods only once the cached Node has the taint. A taint added above is not cached yet, so the scheduler has one
-        // round to observe it.
+        // Delete pods only once the cached Node has the taint. A taint added above is not cached
+        // yet, so the scheduler has one round to observe it.
         pods.retain(|(delay, _)| *delay <= silence && is_tainted(node));
         if pods.is_empty() {
             return Ok(());
@@ -168,9 +198,16 @@ impl Failover {
             let deletions: Vec<_> = pods.iter().map(|(_, pod)| delete(&context, pod)).collect();
             for ((_, pod), result) in pods.iter().zip(futures::future::join_all(deletions).await) {
                 match result {
-                    Ok(is_deleted) => self.kept.extend((!is_deleted).then(|| pod.metadata.uid.clone())),
+                    Ok(is_deleted) => {
+                        self.kept.extend((!is_deleted).then(|| pod.metadata.uid.clone()))
+                    }
                     Err(error) if error.is_conflict() || error.is_not_found() => {}
-                    Err(error) => warn(&context, &reference(&pod.metadata, PODS), "FailoverFailed", error.to_string()),
+                    Err(error) => warn(
+                        &context,
+                        &reference(&pod.metadata, PODS),
+                        "FailoverFailed",
+                        error.to_string(),
+                    ),
                 }
             }
         }
@@ -178,15 +215,27 @@ impl Failover {
     }
 
     async fn set_taint(&self, node: &Node, taint: Option<Taint>) -> Result<(), Error> {
-        let taints: Vec<_> = node.spec.taints.iter().filter(|taint| taint.key != TAINT).chain(&taint).collect();
-        let patch = json!({ "metadata": { "resourceVersion": node.metadata.resource_version }, "spec": { "taints": taints } });
-        self.context.client().patch::<()>(NODES, "", &node.metadata.name, None, Patch::Merge(patch)).await
+        let taints: Vec<_> =
+            node.spec.taints.iter().filter(|taint| taint.key != TAINT).chain(&taint).collect();
+        let patch = json!({
+            "metadata": { "resourceVersion": node.metadata.resource_version },
+            "spec": { "taints": taints },
+        });
+        self.context
+            .client()
+            .patch::<()>(NODES, "", &node.metadata.name, None, Patch::Merge(patch))
+            .await
     }
 
     async fn patch_condition(&self, node: &Node, condition: Value) -> Result<(), Error> {
-        let patch =
-            Patch::Strategic(json!({ "metadata": { "uid": node.metadata.uid }, "status": { "conditions": [condition] } }));
-        self.context.client().patch::<()>(NODES, "", &node.metadata.name, Some("status"), patch).await
+        let patch = Patch::Strategic(json!({
+            "metadata": { "uid": node.metadata.uid },
+            "status": { "conditions": [condition] },
+        }));
+        self.context
+            .client()
+            .patch::<()>(NODES, "", &node.metadata.name, Some("status"), patch)
+            .await
     }
 }
 
@@ -194,30 +243,41 @@ fn warn(context: &Context, object: &ObjectReference, reason: &str, message: Stri
     context.recorder.by("failover-controller").event(object, EventType::Warning, reason, message);
 }
 
-/// Deletes a pod, or returns false if a writable shared volume blocks its failover. The deletion is graceful, so the Pod object
-/// remains until its kubelet has stopped it.
+/// Deletes a pod, or returns false if a writable shared volume blocks its failover. The deletion is
+/// graceful, so the Pod object remains until its kubelet has stopped it.
 async fn delete(context: &Context, pod: &Pod) -> Result<bool, Error> {
     let meta = &pod.metadata;
     let node = &pod.spec.node_name;
     let whole: Value = context.client().get(PODS, &meta.namespace, &meta.name).await?;
     if let Some(volume) = policy::written_volume(&whole["spec"]) {
-        let message =
-            format!("The pod may still write to volume {volume}. If {node} is off, run: kontiki node out-of-service {node}");
+        let message = format!(
+            "The pod may still write to volume {volume}. If {node} is off, run: kontiki node \
+             out-of-service {node}"
+        );
         warn(context, &reference(meta, PODS), "FailoverBlocked", message);
         return Ok(false);
     }
     let message = format!("Deleting the pod, because node {node} is unreachable");
     disruption_target::mark(context, pod, "DeletionByFailover", &message).await?;
-    context.client().delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await?;
+    context
+        .client()
+        .delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid))
+        .await?;
     warn(context, &reference(meta, PODS), "Failover", message);
     Ok(true)
 }
 
 async fn probe(node: Arc<Node>) -> (String, Probe) {
-    let connect = async { TcpStream::connect(node.kubelet_address().ok_or(ErrorKind::InvalidInput)?).await };
-    let result = match tokio::time::timeout(ROUND, connect).await.map(|connected| connected.map_err(|error| error.kind())) {
+    let connect =
+        async { TcpStream::connect(node.kubelet_address().ok_or(ErrorKind::InvalidInput)?).await };
+    let result = match tokio::time::timeout(ROUND, connect)
+        .await
+        .map(|connected| connected.map_err(|error| error.kind()))
+    {
         Ok(Ok(_)) => Probe::Connected,
-        Err(_) | Ok(Err(ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)) => Probe::Silent,
+        Err(_) | Ok(Err(ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)) => {
+            Probe::Silent
+        }
         Ok(Err(_)) => Probe::Failed,
     };
     (node.metadata.name.clone(), result)

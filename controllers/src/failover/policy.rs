@@ -14,16 +14,18 @@ use crate::{
 
 /// The annotation of a pod or a workload that holds a [`Delay`].
 pub const ANNOTATION: &str = "kontiki.io/failover-after";
-/// Controller kinds whose pods never fail over, because they have a stable identity or are tied to their node.
+/// Controller kinds whose pods never fail over, because they have a stable identity or are tied to
+/// their node.
 pub const EXCLUDED_KINDS: [&str; 3] = ["StatefulSet", "DaemonSet", "Node"];
-/// Duration of the default unreachable toleration that admission adds to pods. A pod with a longer toleration is exempt from the
-/// cluster's default failover delay.
+/// Duration of the default unreachable toleration that admission adds to pods. A pod with a longer
+/// toleration is exempt from the cluster's default failover delay.
 const DEFAULT_TOLERATION: Duration = Duration::from_mins(5);
 /// Volume sources that are private to a pod, and therefore not shared with its replacement.
-const PRIVATE_SOURCES: [&str; 7] = ["configMap", "downwardAPI", "emptyDir", "ephemeral", "image", "projected", "secret"];
+const PRIVATE_SOURCES: [&str; 7] =
+    ["configMap", "downwardAPI", "emptyDir", "ephemeral", "image", "projected", "secret"];
 
-/// How long a node must be unreachable before a pod fails over. `None`, written as `never`, disables failover, so only
-/// taint-based eviction applies.
+/// How long a node must be unreachable before a pod fails over. `None`, written as `never`,
+/// disables failover, so only taint-based eviction applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delay(pub Option<Duration>);
 
@@ -31,10 +33,15 @@ impl FromStr for Delay {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let duration = text.trim().parse::<SignedDuration>().ok().filter(|duration| duration.as_secs() >= 1);
+        let duration =
+            text.trim().parse::<SignedDuration>().ok().filter(|duration| duration.as_secs() >= 1);
         let is_valid = duration.is_some() || text.trim() == "never";
         let delay = Self(duration.map(|duration| duration.unsigned_abs()));
-        if is_valid { Ok(delay) } else { Err(format!("{text:?} is neither a duration of at least 1s, such as 5s, nor never")) }
+        if is_valid {
+            Ok(delay)
+        } else {
+            Err(format!("{text:?} is neither a duration of at least 1s, such as 5s, nor never"))
+        }
     }
 }
 
@@ -57,38 +64,54 @@ pub fn annotated(meta: &Meta) -> Option<Delay> {
 pub struct Owners {
     /// The annotation of the pod's controller, or else of that controller's owner.
     pub annotation: Option<Delay>,
-    /// Whether the workload allows a replacement to start while the old pod still runs. The cluster's default delay applies only
-    /// in that case.
+    /// Whether the workload allows a replacement to start while the old pod still runs. The
+    /// cluster's default delay applies only in that case.
     pub allow_overlap: bool,
 }
 
-/// The pod's failover delay, or `None` if it does not fail over. [`written_volume`] checks its volumes separately.
+/// The pod's failover delay, or `None` if it does not fail over. [`written_volume`] checks its
+/// volumes separately.
 pub fn delay(pod: &Pod, owners: &Owners, default: Delay) -> Option<Duration> {
     let tolerations = &pod.spec.tolerations;
-    // Skip a pod that has not started and either bypassed the scheduler or tolerates the failover taint: its replacement could be
-    // placed on the lost node again, in a loop.
-    let avoids_node = pod.condition("PodScheduled").is_some() && !tolerations.iter().any(|one| one.tolerates(&super::taint()));
-    let is_excluded = pod.metadata.controller().is_some_and(|owner| EXCLUDED_KINDS.contains(&owner.kind.as_str()));
+    // Skip a pod that has not started and either bypassed the scheduler or tolerates the failover
+    // taint: its replacement could be placed on the lost node again, in a loop.
+    let avoids_node = pod.condition("PodScheduled").is_some()
+        && !tolerations.iter().any(|one| one.tolerates(&super::taint()));
+    let is_excluded = pod
+        .metadata
+        .controller()
+        .is_some_and(|owner| EXCLUDED_KINDS.contains(&owner.kind.as_str()));
     if !pod.is_active() || is_excluded || (pod.status.start_time.is_none() && !avoids_node) {
         return None;
     }
-    let tolerated = taint_eviction::left(&[Taint::new(UNREACHABLE, NO_EXECUTE)], tolerations, Duration::ZERO);
-    let has_default = owners.allow_overlap && tolerated.is_some_and(|tolerated| tolerated <= DEFAULT_TOLERATION);
+    let tolerated =
+        taint_eviction::left(&[Taint::new(UNREACHABLE, NO_EXECUTE)], tolerations, Duration::ZERO);
+    let has_default =
+        owners.allow_overlap && tolerated.is_some_and(|tolerated| tolerated <= DEFAULT_TOLERATION);
     annotated(&pod.metadata).or(owners.annotation).or(has_default.then_some(default))?.0
 }
 
-/// Returns the name of a shared volume that the pod can write to, where a replacement pod would be a concurrent writer. Unknown
-/// volume sources count as shared.
+/// Returns the name of a shared volume that the pod can write to, where a replacement pod would be
+/// a concurrent writer. Unknown volume sources count as shared.
 pub fn written_volume(spec: &Value) -> Option<&str> {
     fn items(list: &Value) -> impl Iterator<Item = &Value> {
         list.as_array().into_iter().flatten()
     }
-    let containers = || ["containers", "initContainers", "ephemeralContainers"].into_iter().flat_map(|list| items(&spec[list]));
-    let uses = || containers().flat_map(|container| items(&container["volumeMounts"]).chain(items(&container["volumeDevices"])));
+    let containers = || {
+        ["containers", "initContainers", "ephemeralContainers"]
+            .into_iter()
+            .flat_map(|list| items(&spec[list]))
+    };
+    let uses = || {
+        containers().flat_map(|container| {
+            items(&container["volumeMounts"]).chain(items(&container["volumeDevices"]))
+        })
+    };
     let is_written = |volume: &&Value| {
         let mut sources = volume.as_object().into_iter().flatten();
-        !sources.any(|(kind, source)| PRIVATE_SOURCES.contains(&kind.as_str()) || source["readOnly"] == true)
-            && uses().any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true)
+        !sources.any(|(kind, source)| {
+            PRIVATE_SOURCES.contains(&kind.as_str()) || source["readOnly"] == true
+        }) && uses().any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true)
     };
     items(&spec["volumes"]).find(is_written)?["name"].as_str()
 }
@@ -101,10 +124,16 @@ mod tests {
 
     #[test]
     fn delays_round_trip_and_invalid_ones_are_rejected() {
-        for (text, printed) in [("5s", "5s"), ("1m30s", "90s"), ("1.5s", "1.5s"), ("never", "never")] {
+        for (text, printed) in
+            [("5s", "5s"), ("1m30s", "90s"), ("1.5s", "1.5s"), ("never", "never")]
+        {
             assert_eq!(text.parse::<Delay>().unwrap().to_string(), printed);
         }
-        assert!(["", "5", "0s", "-5s", "500ms", "soon"].iter().all(|text| text.parse::<Delay>().is_err()));
+        assert!(
+            ["", "5", "0s", "-5s", "500ms", "soon"]
+                .iter()
+                .all(|text| text.parse::<Delay>().is_err())
+        );
     }
 
     #[test]
@@ -118,15 +147,27 @@ mod tests {
             (json!({}), &none, &bound, Some(5)),
             (json!({}), &none, &json!({}), None),
             (json!({}), &all, &started, None),
-            (json!({}), &json!([{ "operator": "Exists", "tolerationSeconds": 301 }]), &started, None),
+            (
+                json!({}),
+                &json!([{ "operator": "Exists", "tolerationSeconds": 301 }]),
+                &started,
+                None,
+            ),
             (json!({ ANNOTATION: "9s" }), &all, &started, Some(9)),
             (json!({ ANNOTATION: "9s" }), &all, &bound, None),
             (json!({ ANNOTATION: "soon" }), &none, &started, None),
         ] {
-            let pod =
-                json!({ "metadata": { "annotations": annotations }, "spec": { "tolerations": tolerations }, "status": status });
+            let pod = json!({
+                "metadata": { "annotations": annotations },
+                "spec": { "tolerations": tolerations },
+                "status": status,
+            });
             let owners = Owners { annotation: None, allow_overlap: true };
-            let delay = delay(&serde_json::from_value(pod.clone()).unwrap(), &owners, "5s".parse().unwrap());
+            let delay = delay(
+                &serde_json::from_value(pod.clone()).unwrap(),
+                &owners,
+                "5s".parse().unwrap(),
+            );
             assert_eq!(delay, seconds.map(Duration::from_secs), "{pod}");
         }
     }
@@ -143,7 +184,9 @@ mod tests {
         ] {
             let spec = json!({
                 "volumes": [{ "name": "data", source: { "readOnly": is_read_only } }],
-                "initContainers": [{ list: [{ "name": "data", "readOnly": is_mounted_read_only }] }],
+                "initContainers": [{
+                    list: [{ "name": "data", "readOnly": is_mounted_read_only }],
+                }],
             });
             assert_eq!(written_volume(&spec), blocks.then_some("data"), "{spec}");
         }

@@ -1,10 +1,11 @@
-//! Reads the failover annotation of a pod's controllers from the caches, and records warning events for invalid or ineffective
-//! annotations.
+//! Reads the failover annotation of a pod's controllers from the caches, and records warning events
+//! for invalid or ineffective annotations.
 
 use std::{sync::Arc, time::Duration};
 
 use kontiki_api::resources::{
-    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, ResourceKey, STATEFUL_SETS,
+    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
+    ResourceKey, STATEFUL_SETS,
 };
 use kontiki_client::reflector::Change;
 
@@ -24,15 +25,22 @@ pub fn delay(context: &Context, pod: &Pod) -> Option<Duration> {
 
 /// `None` if a controller is not in the cache, or would create the replacement on the same node.
 fn owners(context: &Context, pod: &Meta) -> Option<Owners> {
-    let (Some(owner), namespace) = (pod.controller(), &pod.namespace) else { return Some(Owners::default()) };
+    let (Some(owner), namespace) = (pod.controller(), &pod.namespace) else {
+        return Some(Owners::default());
+    };
     match owner.kind.as_str() {
         "ReplicaSet" => of_replicas(context, &*context.replica_sets.get(namespace, &owner.name)?),
-        "ReplicationController" => of_replicas(context, &context.replication_controllers.get(namespace, &owner.name)?.0),
+        "ReplicationController" => {
+            of_replicas(context, &context.replication_controllers.get(namespace, &owner.name)?.0)
+        }
         "Job" => {
             let job = context.jobs.get(namespace, &owner.name)?;
             let owner = job.metadata.controller().filter(|owner| owner.kind == CRON_JOBS.kind);
             let inherited = || annotated(&context.cron_jobs.get(namespace, &owner?.name)?.metadata);
-            Some(Owners { annotation: annotated(&job.metadata).or_else(inherited), allow_overlap: false })
+            Some(Owners {
+                annotation: annotated(&job.metadata).or_else(inherited),
+                allow_overlap: false,
+            })
         }
         _ => Some(Owners::default()),
     }
@@ -43,7 +51,8 @@ fn of_replicas(context: &Context, set: &Workload) -> Option<Owners> {
         return None;
     }
     let annotation = annotated(&set.metadata);
-    let Some(owner) = set.metadata.controller().filter(|owner| owner.kind == DEPLOYMENTS.kind) else {
+    let Some(owner) = set.metadata.controller().filter(|owner| owner.kind == DEPLOYMENTS.kind)
+    else {
         return Some(Owners { annotation, allow_overlap: set.metadata.controller().is_none() });
     };
     let deployment = context.deployments.get(&set.metadata.namespace, &owner.name)?;
@@ -64,18 +73,32 @@ pub fn warn_of_unusable_annotations(context: &Arc<Context>) {
     context.daemon_sets.on_change(validator(context, DAEMON_SETS));
 }
 
-fn validator<T: Object>(context: &Arc<Context>, resource: ResourceKey) -> impl Fn(&Change<T>) + use<T> {
+fn validator<T: Object>(
+    context: &Arc<Context>,
+    resource: ResourceKey,
+) -> impl Fn(&Change<T>) + use<T> {
     let context = Arc::clone(context);
     move |change| {
-        let previous = change.old.as_ref().and_then(|old| old.metadata().annotations.get(ANNOTATION));
+        let previous =
+            change.old.as_ref().and_then(|old| old.metadata().annotations.get(ANNOTATION));
         let Some(meta) = change.new.as_deref().map(Object::metadata) else { return };
-        let Some(text) = meta.annotations.get(ANNOTATION).filter(|text| Some(*text) != previous) else { return };
-        let is_kind = |kind: &&str| *kind == resource.kind || meta.controller().is_some_and(|owner| owner.kind == *kind);
+        let Some(text) = meta.annotations.get(ANNOTATION).filter(|text| Some(*text) != previous)
+        else {
+            return;
+        };
+        let is_kind = |kind: &&str| {
+            *kind == resource.kind || meta.controller().is_some_and(|owner| owner.kind == *kind)
+        };
         let error = match (text.parse::<Delay>(), EXCLUDED_KINDS.into_iter().find(is_kind)) {
             (Err(error), _) => error,
             (Ok(Delay(Some(_))), Some(kind)) => format!("the pods of a {kind} never fail over"),
             _ => return,
         };
-        super::warn(&context, &reference(meta, resource), "InvalidFailover", format!("Annotation {ANNOTATION}: {error}"));
+        super::warn(
+            &context,
+            &reference(meta, resource),
+            "InvalidFailover",
+            format!("Annotation {ANNOTATION}: {error}"),
+        );
     }
 }

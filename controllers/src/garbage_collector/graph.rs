@@ -1,7 +1,8 @@
 //! The ownership graph of the garbage collector. No I/O.
 //!
-//! Most objects have neither owners nor finalizers. For those the graph records only their existence, in about 50 bytes each.
-//! Invariant: an object is a dependent of exactly the UIDs in its owner references.
+//! Most objects have neither owners nor finalizers. For those the graph records only their
+//! existence, in about 50 bytes each. Invariant: an object is a dependent of exactly the UIDs in
+//! its owner references.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
@@ -45,7 +46,8 @@ fn is_of(key: &ResourceKey, reference: &OwnerReference) -> bool {
     key.kind == reference.kind && key.group == group
 }
 
-/// An object without owners or finalizers. It never needs collecting, but may be the owner of other objects.
+/// An object without owners or finalizers. It never needs collecting, but may be the owner of other
+/// objects.
 struct Plain {
     key: Arc<ResourceKey>,
     /// Hash of its namespace and name.
@@ -76,7 +78,8 @@ pub enum Owner {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Keep,
-    /// Remove the references to these deleted or waiting owners. Another owner keeps the object alive.
+    /// Remove the references to these deleted or waiting owners. Another owner keeps the object
+    /// alive.
     Forget(Vec<String>),
     /// Delete the object.
     Delete {
@@ -99,7 +102,8 @@ pub struct Graph {
     plain: HashMap<u128, Plain>,
     hasher: RandomState,
     dependents: HashMap<String, BTreeSet<String>>,
-    /// Kinds of owners whose deletion was observed, by UID. An entry is kept while a dependent refers to it.
+    /// Kinds of owners whose deletion was observed, by UID. An entry is kept while a dependent
+    /// refers to it.
     tombstones: HashMap<String, Arc<ResourceKey>>,
 }
 
@@ -112,17 +116,19 @@ impl Graph {
         if let Some(known) = self.nodes.get_mut(&meta.uid)
             && known.key == *key
             && !meta.is_deleted()
-            && (&known.meta.owner_references, &known.meta.finalizers) == (&meta.owner_references, &meta.finalizers)
+            && (&known.meta.owner_references, &known.meta.finalizers)
+                == (&meta.owner_references, &meta.finalizers)
             && !known.meta.is_deleted()
         {
             Arc::make_mut(&mut known.meta).resource_version.clone_from(&meta.resource_version);
             return touched;
         }
         if let Some(old) = self.nodes.remove(&meta.uid) {
-            // Enqueue the previous owners: if the object stopped referencing or blocking them, their deletion may be able to
-            // finish.
+            // Enqueue the previous owners: if the object stopped referencing or blocking them,
+            // their deletion may be able to finish.
             touched.extend(old.meta.owner_references.iter().map(|owner| owner.uid.clone()));
-            let is_left = |uid: &&String| meta.owner_references.iter().all(|owner| owner.uid != **uid);
+            let is_left =
+                |uid: &&String| meta.owner_references.iter().all(|owner| owner.uid != **uid);
             self.unlink(&meta.uid, touched.iter().filter(is_left));
         }
         let number = number(&meta.uid);
@@ -138,7 +144,10 @@ impl Graph {
         for owner in &meta.owner_references {
             self.dependents.entry(owner.uid.clone()).or_default().insert(meta.uid.clone());
         }
-        self.nodes.insert(meta.uid.clone(), Node { key: Arc::clone(key), meta: Arc::new(meta.identity()) });
+        self.nodes.insert(
+            meta.uid.clone(),
+            Node { key: Arc::clone(key), meta: Arc::new(meta.identity()) },
+        );
         touched.insert(0, meta.uid.clone());
         touched
     }
@@ -172,7 +181,8 @@ impl Graph {
         touched
     }
 
-    /// Removes an object and leaves a tombstone: if its kind is removed too, the API server cannot confirm the deletion.
+    /// Removes an object and leaves a tombstone: if its kind is removed too, the API server cannot
+    /// confirm the deletion.
     pub fn mark_deleted(&mut self, key: &Arc<ResourceKey>, uid: &str) -> Vec<String> {
         let touched = self.remove(uid);
         if self.dependents.contains_key(uid) {
@@ -183,7 +193,8 @@ impl Graph {
 
     /// Removes all objects of a kind except `uids`. Returns the UIDs to enqueue.
     pub fn keep_only(&mut self, key: &ResourceKey, uids: &HashSet<String>) -> Vec<String> {
-        let nodes = self.nodes.iter().filter(|(_, node)| *node.key == *key).map(|(uid, _)| uid.clone());
+        let nodes =
+            self.nodes.iter().filter(|(_, node)| *node.key == *key).map(|(uid, _)| uid.clone());
         let plain = self.plain.iter().filter(|(_, plain)| *plain.key == *key);
         let plain = plain.map(|(number, _)| uuid::Uuid::from_u128(*number).to_string());
         let gone: Vec<_> = nodes.chain(plain).filter(|uid| !uids.contains(uid)).collect();
@@ -194,10 +205,14 @@ impl Graph {
         self.nodes.get(uid)
     }
 
-    /// UIDs of the objects that have an owner that is not [`Owner::Solid`], or are terminating with finalizers.
+    /// UIDs of the objects that have an owner that is not [`Owner::Solid`], or are terminating with
+    /// finalizers.
     pub fn candidates(&self) -> Vec<String> {
         let concerned = |node: &&Node| {
-            node.meta.owner_references.iter().any(|owner| self.owner(owner, &node.meta) != Owner::Solid)
+            node.meta
+                .owner_references
+                .iter()
+                .any(|owner| self.owner(owner, &node.meta) != Owner::Solid)
                 || (node.meta.is_deleted() && !node.meta.finalizers.is_empty())
         };
         self.nodes.values().filter(concerned).map(|node| node.meta.uid.clone()).collect()
@@ -223,7 +238,8 @@ impl Graph {
         }
     }
 
-    /// Whether the reference matches a tombstone. A namespaced object cannot own a cluster-scoped one.
+    /// Whether the reference matches a tombstone. A namespaced object cannot own a cluster-scoped
+    /// one.
     fn is_known_deleted(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
         let Some(key) = self.tombstones.get(&reference.uid) else { return false };
         is_of(key, reference) && !(key.namespaced && dependent.namespace.is_empty())
@@ -231,15 +247,20 @@ impl Graph {
 
     /// Whether the reference matches an object without owners or finalizers.
     fn is_plain(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
-        let Some(plain) = number(&reference.uid).and_then(|number| self.plain.get(&number)) else { return false };
+        let Some(plain) = number(&reference.uid).and_then(|number| self.plain.get(&number)) else {
+            return false;
+        };
         let namespace = if plain.key.namespaced { dependent.namespace.as_str() } else { "" };
         is_of(&plain.key, reference) && plain.place == self.name_hash(namespace, &reference.name)
     }
 
-    /// Chooses the action for an object. `owners` holds the state of each of its owner references, in order.
+    /// Chooses the action for an object. `owners` holds the state of each of its owner references,
+    /// in order.
     pub fn decide(&self, uid: &str, owners: &[Owner]) -> Verdict {
         let Some(node) = self.nodes.get(uid) else { return Verdict::Keep };
-        let uids = |nodes: &mut dyn Iterator<Item = &Node>| nodes.map(|node| node.meta.uid.clone()).collect::<Vec<_>>();
+        let uids = |nodes: &mut dyn Iterator<Item = &Node>| {
+            nodes.map(|node| node.meta.uid.clone()).collect::<Vec<_>>()
+        };
         if node.meta.is_deleted() {
             if node.meta.has_finalizer(ORPHAN) {
                 return Verdict::Orphan(uids(&mut self.dependents(uid)));
@@ -248,26 +269,37 @@ impl Graph {
                 return Verdict::Keep;
             }
             let blocks = |dependent: &Node| {
-                dependent.meta.owner_references.iter().any(|owner| owner.uid == uid && owner.block_owner_deletion == Some(true))
+                dependent
+                    .meta
+                    .owner_references
+                    .iter()
+                    .any(|owner| owner.uid == uid && owner.block_owner_deletion == Some(true))
             };
             if !self.dependents(uid).any(blocks) {
                 return Verdict::Finish;
             }
-            return Verdict::EnqueueDependents(uids(&mut self.dependents(uid).filter(|dependent| !dependent.waits())));
+            return Verdict::EnqueueDependents(uids(
+                &mut self.dependents(uid).filter(|dependent| !dependent.waits()),
+            ));
         }
-        let of = |state: Owner| node.meta.owner_references.iter().zip(owners).filter(move |(_, owner)| **owner == state);
+        let of = |state: Owner| {
+            node.meta.owner_references.iter().zip(owners).filter(move |(_, owner)| **owner == state)
+        };
         if node.meta.owner_references.is_empty() || of(Owner::Unknown).next().is_some() {
             return Verdict::Keep;
         }
         if of(Owner::Solid).next().is_some() {
-            let others = of(Owner::Gone).chain(of(Owner::Waiting)).map(|(reference, _)| reference.uid.clone());
+            let others = of(Owner::Gone)
+                .chain(of(Owner::Waiting))
+                .map(|(reference, _)| reference.uid.clone());
             let others: Vec<_> = others.collect();
             return if others.is_empty() { Verdict::Keep } else { Verdict::Forget(others) };
         }
         let waiting = of(Owner::Waiting).next().is_some();
         let mut dependents = self.dependents(uid).peekable();
         if waiting && dependents.peek().is_some() {
-            // A dependent that is itself in foreground deletion may be waiting for this object in a cycle.
+            // A dependent that is itself in foreground deletion may be waiting for this object in a
+            // cycle.
             return Verdict::Delete { foreground: true, unblock: dependents.any(Node::waits) };
         }
         Verdict::Delete { foreground: false, unblock: false }
@@ -282,8 +314,8 @@ mod tests {
 
     use super::*;
 
-    /// Parses `name:flags>owner>owner`. Flags: `-` terminating, `f` foreground, `o` orphaning. `^` after an owner sets
-    /// `blockOwnerDeletion`.
+    /// Parses `name:flags>owner>owner`. Flags: `-` terminating, `f` foreground, `o` orphaning. `^`
+    /// after an owner sets `blockOwnerDeletion`.
     fn graph(texts: &str) -> Graph {
         let mut graph = Graph::default();
         for text in texts.split(' ') {
@@ -292,7 +324,13 @@ mod tests {
             let owners: Vec<_> = parts
                 .map(|owner| {
                     let name = owner.trim_end_matches('^');
-                    json!({"apiVersion": "v1", "kind": "ConfigMap", "name": name, "uid": name, "blockOwnerDeletion": owner != name})
+                    json!({
+                        "apiVersion": "v1",
+                        "kind": "ConfigMap",
+                        "name": name,
+                        "uid": name,
+                        "blockOwnerDeletion": owner != name,
+                    })
                 })
                 .collect();
             let finalizers: Vec<_> = [('f', FOREGROUND), ('o', ORPHAN)]
@@ -301,7 +339,14 @@ mod tests {
                 .map(|(_, name)| *name)
                 .collect();
             let deleted = marks.contains('-').then_some("2026-01-01T00:00:00Z");
-            let meta = json!({"name": name, "uid": name, "namespace": "n", "ownerReferences": owners, "finalizers": finalizers, "deletionTimestamp": deleted});
+            let meta = json!({
+                "name": name,
+                "uid": name,
+                "namespace": "n",
+                "ownerReferences": owners,
+                "finalizers": finalizers,
+                "deletionTimestamp": deleted,
+            });
             graph.put(&Arc::new(CONFIG_MAPS), &serde_json::from_value(meta).unwrap());
         }
         graph
@@ -311,7 +356,12 @@ mod tests {
     fn decide(graph: &Graph, uid: &str) -> Verdict {
         let node = graph.get(uid).unwrap();
         let gone = |owner| if owner == Owner::Unknown { Owner::Gone } else { owner };
-        let owners: Vec<_> = node.meta.owner_references.iter().map(|owner| gone(graph.owner(owner, &node.meta))).collect();
+        let owners: Vec<_> = node
+            .meta
+            .owner_references
+            .iter()
+            .map(|owner| gone(graph.owner(owner, &node.meta)))
+            .collect();
         graph.decide(uid, &owners)
     }
 
@@ -346,7 +396,8 @@ mod tests {
         let mut graph = graph("a:-f x:>a^ y:>x");
         assert_eq!(graph.remove("x"), ["a", "y"]);
         assert_eq!(decide(&graph, "a"), Verdict::Finish);
-        let meta: Meta = serde_json::from_value(json!({"name": "y", "uid": "y", "namespace": "n"})).unwrap();
+        let meta: Meta =
+            serde_json::from_value(json!({"name": "y", "uid": "y", "namespace": "n"})).unwrap();
         assert_eq!(graph.put(&Arc::new(CONFIG_MAPS), &meta), ["y", "x"]);
         assert_eq!(decide(&graph, "y"), Verdict::Keep);
         graph.keep_only(&CONFIG_MAPS, &HashSet::new());
@@ -359,9 +410,16 @@ mod tests {
         let reference = graph.get("x").unwrap().meta.owner_references[0].clone();
         let far = Meta { namespace: "m".into(), ..Meta::default() };
         assert_eq!(graph.owner(&reference, &far), Owner::Unknown);
-        graph.put(&Arc::new(NODES), &serde_json::from_value(json!({"name": "a", "uid": "node"})).unwrap());
+        graph.put(
+            &Arc::new(NODES),
+            &serde_json::from_value(json!({"name": "a", "uid": "node"})).unwrap(),
+        );
         let node = OwnerReference { kind: "Node".into(), uid: "node".into(), ..reference };
-        assert_eq!(graph.owner(&node, &far), Owner::Solid, "a cluster-scoped object can own objects in any namespace");
+        assert_eq!(
+            graph.owner(&node, &far),
+            Owner::Solid,
+            "a cluster-scoped object can own objects in any namespace"
+        );
     }
     #[test]
     fn object_without_owners_or_finalizers_resolves_as_owner() {
@@ -370,24 +428,48 @@ mod tests {
         let meta = |value| serde_json::from_value::<Meta>(value).unwrap();
         let owner = meta(json!({"name": "a", "namespace": "n", "uid": uid}));
         let reference = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "a", "uid": uid});
-        let dependent = meta(json!({"name": "x", "namespace": "n", "uid": "x", "ownerReferences": [reference]}));
+        let dependent = meta(
+            json!({"name": "x", "namespace": "n", "uid": "x", "ownerReferences": [reference]}),
+        );
         let mut graph = Graph::default();
-        assert!(graph.put(&key, &owner).is_empty(), "an object without owners or finalizers is not enqueued");
+        assert!(
+            graph.put(&key, &owner).is_empty(),
+            "an object without owners or finalizers is not enqueued"
+        );
         graph.put(&key, &dependent);
-        let state = |graph: &Graph, dependent: &Meta| graph.owner(&dependent.owner_references[0], dependent);
+        let state = |graph: &Graph, dependent: &Meta| {
+            graph.owner(&dependent.owner_references[0], dependent)
+        };
         assert_eq!(state(&graph, &dependent), Owner::Solid);
         let mut other = dependent.clone();
         other.owner_references[0].name = "b".into();
-        assert_eq!(state(&graph, &other), Owner::Unknown, "a reference with a different name does not match");
-        assert_eq!(state(&graph, &Meta { namespace: "m".into(), ..dependent.clone() }), Owner::Unknown);
+        assert_eq!(
+            state(&graph, &other),
+            Owner::Unknown,
+            "a reference with a different name does not match"
+        );
+        assert_eq!(
+            state(&graph, &Meta { namespace: "m".into(), ..dependent.clone() }),
+            Owner::Unknown
+        );
 
         // The owner enters foreground deletion, and is later removed.
-        let waiting = json!({"name": "a", "namespace": "n", "uid": uid, "finalizers": [FOREGROUND], "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        let waiting = json!({
+            "name": "a",
+            "namespace": "n",
+            "uid": uid,
+            "finalizers": [FOREGROUND],
+            "deletionTimestamp": "2026-01-01T00:00:00Z",
+        });
         assert_eq!(graph.put(&key, &meta(waiting)), [uid]);
         assert_eq!(state(&graph, &dependent), Owner::Waiting);
         graph.put(&key, &owner);
         assert_eq!(state(&graph, &dependent), Owner::Solid);
-        assert_eq!(graph.keep_only(&key, &HashSet::from(["x".to_owned()])), ["x"], "the removed owner's dependent is enqueued");
+        assert_eq!(
+            graph.keep_only(&key, &HashSet::from(["x".to_owned()])),
+            ["x"],
+            "the removed owner's dependent is enqueued"
+        );
         assert_eq!(state(&graph, &dependent), Owner::Unknown);
     }
 
@@ -396,9 +478,14 @@ mod tests {
         let key = Arc::new(NODES);
         let mut graph = Graph::default();
         let meta = |value| serde_json::from_value::<Meta>(value).unwrap();
-        let reference = |name: &str| json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": name});
-        let dependent =
-            meta(json!({"name": "x", "namespace": "n", "uid": "x", "ownerReferences": [reference("a"), reference("b")]}));
+        let reference =
+            |name: &str| json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": name});
+        let dependent = meta(json!({
+            "name": "x",
+            "namespace": "n",
+            "uid": "x",
+            "ownerReferences": [reference("a"), reference("b")],
+        }));
         for name in ["a", "b"] {
             graph.put(&key, &meta(json!({"name": name, "uid": name})));
         }
@@ -407,7 +494,8 @@ mod tests {
         graph.keep_only(&key, &HashSet::new());
         // Updating the dependent does not drop the tombstone.
         graph.put(&Arc::new(CONFIG_MAPS), &dependent);
-        let states: Vec<_> = dependent.owner_references.iter().map(|owner| graph.owner(owner, &dependent)).collect();
+        let states: Vec<_> =
+            dependent.owner_references.iter().map(|owner| graph.owner(owner, &dependent)).collect();
         assert_eq!(states, [Owner::Gone, Owner::Unknown]);
         graph.remove("x");
         assert!(graph.tombstones.is_empty(), "the tombstone is dropped with its last dependent");

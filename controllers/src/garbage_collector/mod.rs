@@ -1,7 +1,8 @@
 //! The garbage collector: deletes dependents whose owners are gone.
 //!
-//! Reads the owner references and finalizers of every served kind, including custom resources. Deletes objects, removes owner
-//! references, and removes the finalizer when foreground deletion or orphaning is complete. [`graph`] makes the decisions.
+//! Reads the owner references and finalizers of every served kind, including custom resources.
+//! Deletes objects, removes owner references, and removes the finalizer when foreground deletion or
+//! orphaning is complete. [`graph`] makes the decisions.
 //! <https://kubernetes.io/docs/concepts/architecture/garbage-collection/>
 
 pub mod graph;
@@ -44,7 +45,8 @@ use crate::{
 const DISCOVERY: Duration = Duration::from_secs(30);
 /// Debounce delay between a CRD or APIService change and discovery.
 const SETTLE: Duration = Duration::from_millis(500);
-/// Timeout for discovery and for the initial lists. After it, collection starts with the kinds that have synced.
+/// Timeout for discovery and for the initial lists. After it, collection starts with the kinds that
+/// have synced.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Resync period.
 const SWEEP: Duration = Duration::from_secs(60);
@@ -75,7 +77,8 @@ fn is_collected(served: &Served) -> bool {
     served.can("delete") && served.can("list") && served.can("watch") && !is_event
 }
 
-/// Starts the garbage collector. It declares no informer dependencies, because it must keep working when a kind cannot be listed.
+/// Starts the garbage collector. It declares no informer dependencies, because it must keep working
+/// when a kind cannot be listed.
 pub fn start(context: &Arc<BaseContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let collector = Arc::new(Collector {
         context: Arc::clone(context),
@@ -101,7 +104,8 @@ pub fn start(context: &Arc<BaseContext>, cancel: CancellationToken) -> BoxFuture
         };
         let work = async {
             collector.synced().await;
-            run::run(Arc::clone(&collector.queue), "garbage_collector", cancel.clone(), reconcile).await;
+            run::run(Arc::clone(&collector.queue), "garbage_collector", cancel.clone(), reconcile)
+                .await;
         };
         tokio::select! {
             () = work => {}
@@ -144,7 +148,12 @@ impl Collector {
     }
 
     /// Starts watches for kinds that are not watched yet. Returns whether it started any.
-    fn start_monitors(self: &Arc<Self>, served: &[Served], known: &[ResourceKey], cancel: &CancellationToken) -> bool {
+    fn start_monitors(
+        self: &Arc<Self>,
+        served: &[Served],
+        known: &[ResourceKey],
+        cancel: &CancellationToken,
+    ) -> bool {
         let mut any = false;
         for kind in served.iter().map(|served| served.key).filter(|key| !known.contains(key)) {
             // Watch each kind only once, even if it is served in several versions.
@@ -155,23 +164,35 @@ impl Collector {
             let (sender, synced) = watch::channel(false);
             let sink = GraphSink::new(Arc::downgrade(self), kind, sender);
             let token = cancel.child_token();
-            list_watch::start(self.context.client().clone(), kind, ReflectorOptions::default(), sink, token.clone());
+            list_watch::start(
+                self.context.client().clone(),
+                kind,
+                ReflectorOptions::default(),
+                sink,
+                token.clone(),
+            );
             self.monitors.lock().insert(kind, Monitor { synced, token });
             any = true;
         }
         any
     }
 
-    /// Waits, with a timeout, for all kinds to sync, including custom resources. Otherwise an owner's orphan finalizer could be
-    /// removed before all its dependents are known, and the missed dependents would be deleted.
+    /// Waits, with a timeout, for all kinds to sync, including custom resources. Otherwise an
+    /// owner's orphan finalizer could be removed before all its dependents are known, and the
+    /// missed dependents would be deleted.
     async fn synced(&self) {
         if tokio::time::timeout(SYNC_TIMEOUT, self.discovered.notified()).await.is_err() {
-            tracing::warn!("starting garbage collection although discovery of custom resources has not succeeded");
+            tracing::warn!(
+                "starting garbage collection although discovery of custom resources has not \
+                 succeeded"
+            );
         }
-        let lists: Vec<_> = self.monitors.lock().values().map(|monitor| monitor.synced.clone()).collect();
+        let lists: Vec<_> =
+            self.monitors.lock().values().map(|monitor| monitor.synced.clone()).collect();
         // The wait for a monitor also ends if it is stopped.
-        let all =
-            futures::future::join_all(lists.into_iter().map(async |mut synced| drop(synced.wait_for(|synced| *synced).await)));
+        let all = futures::future::join_all(
+            lists.into_iter().map(async |mut synced| drop(synced.wait_for(|synced| *synced).await)),
+        );
         if tokio::time::timeout(SYNC_TIMEOUT, all).await.is_err() {
             tracing::warn!("starting garbage collection although some resources have not synced");
         }
@@ -183,17 +204,26 @@ impl Collector {
         loop {
             match discovery::added(self.context.client()).await {
                 Ok(added) => {
-                    let found: Vec<_> = added.served.iter().filter(|served| is_collected(served)).cloned().collect();
+                    let found: Vec<_> = added
+                        .served
+                        .iter()
+                        .filter(|served| is_collected(served))
+                        .cloned()
+                        .collect();
                     let mut now: Vec<_> = found.iter().map(|served| served.key).collect();
-                    for key in before.into_iter().filter(|key| !now.contains(key)).collect::<Vec<_>>() {
-                        // Keep watching a kind whose discovery failed: its objects still exist while the aggregated API server is
-                        // unavailable.
+                    for key in
+                        before.into_iter().filter(|key| !now.contains(key)).collect::<Vec<_>>()
+                    {
+                        // Keep watching a kind whose discovery failed: its objects still exist
+                        // while the aggregated API server is unavailable.
                         if added.may_have(&key) { now.push(key) } else { self.forget(key) }
                     }
                     before = now;
-                    // This must follow `forget`, because a removed kind may be served in another version.
+                    // This must follow `forget`, because a removed kind may be served in another
+                    // version.
                     if self.start_monitors(&found, &[], cancel) {
-                        // Dependents whose owners are of a new kind were skipped while that kind was unknown.
+                        // Dependents whose owners are of a new kind were skipped while that kind
+                        // was unknown.
                         self.requeue_all();
                     }
                     self.discovered.notify_one();
@@ -256,9 +286,13 @@ impl Collector {
             }
             Verdict::Orphan(uids) => {
                 let dependents = uids.iter().filter_map(|uid| self.node(uid));
-                let works: Vec<_> =
-                    dependents.map(async |dependent| self.forget_owners(&dependent, &[uid.to_owned()]).await).collect();
-                futures::future::join_all(works).await.into_iter().collect::<Result<(), Error>>()?;
+                let works: Vec<_> = dependents
+                    .map(async |dependent| self.forget_owners(&dependent, &[uid.to_owned()]).await)
+                    .collect();
+                futures::future::join_all(works)
+                    .await
+                    .into_iter()
+                    .collect::<Result<(), Error>>()?;
                 self.release(&node, ORPHAN).await
             }
         }?;
@@ -273,8 +307,8 @@ impl Collector {
         }
         let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
         let kind = self.kinds.lock().get(&(group.to_owned(), owner.kind.clone())).copied();
-        // The owner's kind is not served, but may be served again later. Keep the dependent unless the owner's deletion was
-        // observed.
+        // The owner's kind is not served, but may be served again later. Keep the dependent unless
+        // the owner's deletion was observed.
         let Some(kind) = kind else { return Ok(known) };
         if kind.namespaced && dependent.meta.namespace.is_empty() {
             let words = format!(
@@ -308,7 +342,12 @@ impl Collector {
         // Use preconditions, because its owners may have changed since the decision.
         let judged = only_version(&node.meta.uid, &node.meta.resource_version);
         let options = DeleteOptions { propagation_policy: Some(how), ..judged };
-        ignore_not_found(self.context.client().delete(*node.key, &node.meta.namespace, &node.meta.name, &options).await)
+        ignore_not_found(
+            self.context
+                .client()
+                .delete(*node.key, &node.meta.namespace, &node.meta.name, &options)
+                .await,
+        )
     }
 
     async fn patch(&self, node: &Node, mut metadata: Value) -> Result<(), Error> {
@@ -316,7 +355,12 @@ impl Collector {
         metadata["uid"] = json!(meta.uid);
         metadata["resourceVersion"] = json!(meta.resource_version);
         let patch = Patch::Merge(json!({ "metadata": metadata }));
-        ignore_not_found(self.context.client().patch::<()>(*node.key, &meta.namespace, &meta.name, None, patch).await)
+        ignore_not_found(
+            self.context
+                .client()
+                .patch::<()>(*node.key, &meta.namespace, &meta.name, None, patch)
+                .await,
+        )
     }
 
     async fn release(&self, node: &Node, finalizer: &str) -> Result<(), Error> {
@@ -325,7 +369,8 @@ impl Collector {
     }
 
     async fn forget_owners(&self, node: &Node, uids: &[String]) -> Result<(), Error> {
-        let kept: Vec<_> = node.meta.owner_references.iter().filter(|owner| !uids.contains(&owner.uid)).collect();
+        let kept: Vec<_> =
+            node.meta.owner_references.iter().filter(|owner| !uids.contains(&owner.uid)).collect();
         self.patch(node, json!({ "ownerReferences": kept })).await
     }
 
@@ -347,32 +392,79 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unlistable_kind_does_not_block_collection() {
-        let owner = |name: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "name": name, "uid": name});
-        let owned = json!({"apiVersion": "v1", "kind": "ConfigMap",
-            "metadata": {"name": "owned", "namespace": "n", "ownerReferences": [owner("there"), owner("gone")]}});
-        let there =
-            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "there", "namespace": "n", "uid": "there"}});
-        let failure = json!({"kind": "Status", "code": 500, "reason": "InternalError", "message": "cannot be decrypted"});
-        let is_reported =
-            |object: &Value| object["metadata"]["ownerReferences"].as_array().is_some_and(|owners| owners.len() == 1);
+        let owner = |name: &str| {
+            json!({
+                "apiVersion": "v1",
+                "kind": "ConfigMap",
+                "name": name,
+                "uid": name,
+            })
+        };
+        let owned = json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {
+                "name": "owned",
+                "namespace": "n",
+                "ownerReferences": [owner("there"), owner("gone")],
+            },
+        });
+        let there = json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": "there", "namespace": "n", "uid": "there"},
+        });
+        let failure = json!({
+            "kind": "Status",
+            "code": 500,
+            "reason": "InternalError",
+            "message": "cannot be decrypted",
+        });
+        let is_reported = |object: &Value| {
+            object["metadata"]["ownerReferences"].as_array().is_some_and(|owners| owners.len() == 1)
+        };
         let documents = [("/api/v1/secrets", failure)];
-        testing::work_until_changed(&[start], [owned, there], documents, ("v1/configmaps", "n/owned"), is_reported).await;
+        testing::work_until_changed(
+            &[start],
+            [owned, there],
+            documents,
+            ("v1/configmaps", "n/owned"),
+            is_reported,
+        )
+        .await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn orphaning_waits_for_custom_resources_to_sync() {
-        let metadata =
-            json!({"name": "owner", "namespace": "n", "finalizers": [ORPHAN], "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        let metadata = json!({
+            "name": "owner",
+            "namespace": "n",
+            "finalizers": [ORPHAN],
+            "deletionTimestamp": "2026-01-01T00:00:00Z",
+        });
         let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
-        let widgets = json!({"name": "widgets", "kind": "Widget", "namespaced": true, "verbs": ["delete", "list", "watch"]});
+        let widgets = json!({
+            "name": "widgets",
+            "kind": "Widget",
+            "namespaced": true,
+            "verbs": ["delete", "list", "watch"],
+        });
         let documents = [
-            ("/apis", json!({"groups": [{"name": "example.com", "preferredVersion": {"version": "v1"}}]})),
+            (
+                "/apis",
+                json!({"groups": [{"name": "example.com", "preferredVersion": {"version": "v1"}}]}),
+            ),
             ("/apis/example.com/v1", json!({"resources": [widgets]})),
-            ("/apis/example.com/v1/widgets", json!({"kind": "Status", "code": 500, "reason": "InternalError", "message": "no"})),
+            (
+                "/apis/example.com/v1/widgets",
+                json!({"kind": "Status", "code": 500, "reason": "InternalError", "message": "no"}),
+            ),
         ];
         let path = "/api/v1/namespaces/n/configmaps/owner";
         for (time, is_let_go) in [(SYNC_TIMEOUT / 2, false), (SYNC_TIMEOUT * 2, true)] {
-            let requests = testing::requests_within(&[start], [owner.clone()], documents.clone(), time, path).await;
+            let requests =
+                testing::requests_within(&[start], [owner.clone()], documents.clone(), time, path)
+                    .await;
             assert_eq!(requests > 0, is_let_go, "within {time:?}");
         }
     }

@@ -1,5 +1,5 @@
-//! Updates the ownership graph from a watch of a kind that no shared informer fully covers. Objects are not cached outside the
-//! graph.
+//! Updates the ownership graph from a watch of a kind that no shared informer fully covers. Objects
+//! are not cached outside the graph.
 
 use std::{collections::HashSet, sync::Weak};
 
@@ -14,7 +14,8 @@ use crate::model::Meta;
 pub struct GraphSink {
     collector: Weak<Collector>,
     key: std::sync::Arc<ResourceKey>,
-    /// Whether a list has started before, in which case the graph may hold objects that the next list lacks.
+    /// Whether a list has started before, in which case the graph may hold objects that the next
+    /// list lacks.
     has_begun: bool,
     /// UIDs received in the current relist; `None` during the initial list and between lists.
     listed: Option<HashSet<String>>,

@@ -1,4 +1,5 @@
-//! The annotations of an Ingress: those of ingress-nginx, and the demands of [other controllers'](super::foreign).
+//! The annotations of an Ingress: those of ingress-nginx, and the demands of [other
+//! controllers'](super::foreign).
 //! <https://kubernetes.github.io/ingress-nginx/user-guide/nginx-configuration/annotations/>
 
 use std::net::IpAddr;
@@ -41,23 +42,32 @@ impl Annotations {
     pub fn parse(annotations: &Labels) -> Self {
         let mut parsed = Self::default();
         for (key, value) in annotations {
-            let (Some(name), value) = (key.strip_prefix(NGINX_PREFIX), value.trim()) else { continue };
+            let (Some(name), value) = (key.strip_prefix(NGINX_PREFIX), value.trim()) else {
+                continue;
+            };
             let (reason, cause) = match parsed.set(name, value) {
                 Ok(true) => continue,
                 Ok(false) if !restricts_access(name) || matches!(value, "" | "false" | "off") => {
-                    parsed.warnings.push(("UnsupportedAnnotation", format!("{key} is not supported and has no effect")));
+                    parsed.warnings.push((
+                        "UnsupportedAnnotation",
+                        format!("{key} is not supported and has no effect"),
+                    ));
                     continue;
                 }
-                Ok(false) => ("UnsupportedAnnotation", "may restrict access and is not supported".to_owned()),
+                Ok(false) => {
+                    ("UnsupportedAnnotation", "may restrict access and is not supported".to_owned())
+                }
                 Err(expected) => ("InvalidAnnotation", format!("must be {expected}")),
             };
-            let code = *parsed.refusal.get_or_insert(if restricts_access(name) { 403 } else { 503 });
+            let code =
+                *parsed.refusal.get_or_insert(if restricts_access(name) { 403 } else { 503 });
             parsed.warnings.push((reason, format!("{key} {cause}; all requests get {code}")));
         }
         for (key, value) in annotations {
-            // Charts often set the same target under the shared prefix and under ingress-nginx's, which is honoured.
-            let is_duplicate =
-                key == "ingress.kubernetes.io/rewrite-target" && annotations.get(&format!("nginx.{key}")) == Some(value);
+            // Charts often set the same target under the shared prefix and under ingress-nginx's,
+            // which is honoured.
+            let is_duplicate = key == "ingress.kubernetes.io/rewrite-target"
+                && annotations.get(&format!("nginx.{key}")) == Some(value);
             if !is_duplicate {
                 parsed.set_foreign(key, value);
             }
@@ -68,7 +78,9 @@ impl Annotations {
     fn set_foreign(&mut self, key: &str, value: &str) {
         let Some(demand) = foreign::classify(key, value) else { return };
         match demand {
-            Demand::Nothing => self.warnings.push(("UnsupportedAnnotation", format!("{key} has no effect"))),
+            Demand::Nothing => {
+                self.warnings.push(("UnsupportedAnnotation", format!("{key} has no effect")))
+            }
             Demand::Https => {
                 self.force_ssl_redirect = true;
                 self.https_demand = Some(key.to_owned());
@@ -80,7 +92,10 @@ impl Annotations {
                 }
             }
             Demand::Unsupported => {
-                self.forbid("UnsupportedAnnotation", &format!("{key} may restrict access and is not supported"));
+                self.forbid(
+                    "UnsupportedAnnotation",
+                    &format!("{key} may restrict access and is not supported"),
+                );
             }
         }
     }
@@ -92,7 +107,11 @@ impl Annotations {
 
     /// The error describes a valid value.
     fn set_allowlist(&mut self, value: &str) -> Result<(), &'static str> {
-        let ranges: Vec<_> = value.split(',').map(cidr).collect::<Option<_>>().ok_or("a list of addresses or CIDRs")?;
+        let ranges: Vec<_> = value
+            .split(',')
+            .map(cidr)
+            .collect::<Option<_>>()
+            .ok_or("a list of addresses or CIDRs")?;
         if !self.allowed_sources.is_empty() && self.allowed_sources != ranges {
             return Err("the same as the Ingress's other allowlist");
         }
@@ -104,25 +123,31 @@ impl Annotations {
     fn set(&mut self, name: &str, value: &str) -> Result<bool, &'static str> {
         let lowercase = value.to_ascii_lowercase();
         let flag = || lowercase.parse::<bool>().map_err(|_| "true or false");
-        let timeout = || scaled(&lowercase, &[("s", 1000), ("", 1000)]).ok_or("a number of seconds");
+        let timeout =
+            || scaled(&lowercase, &[("s", 1000), ("", 1000)]).ok_or("a number of seconds");
         match name {
             "use-regex" => self.use_regex = flag()?,
             "ssl-redirect" => self.ssl_redirect = flag()?,
             "force-ssl-redirect" => self.force_ssl_redirect |= flag()?,
-            // The proxy terminates TLS instead, but the backend was never meant to be reached without it.
+            // The proxy terminates TLS instead, but the backend was never meant to be reached
+            // without it.
             "ssl-passthrough" => {
                 self.force_ssl_redirect |= lowercase == "true";
                 return Ok(false);
             }
             "canary" => self.is_canary = flag()?,
             "rewrite-target" if value.is_empty() => {}
-            "rewrite-target" => self.rewrite_target = Some(template(value).ok_or("a path, with no variables but $1 to $9")?),
+            "rewrite-target" => {
+                self.rewrite_target =
+                    Some(template(value).ok_or("a path, with no variables but $1 to $9")?)
+            }
             "proxy-connect-timeout" => self.forward.connect_timeout_ms = Some(timeout()?),
             "proxy-read-timeout" => self.forward.read_timeout_ms = Some(timeout()?),
             "proxy-send-timeout" => self.forward.send_timeout_ms = Some(timeout()?),
             "proxy-body-size" => {
                 let units = [("k", 1 << 10), ("m", 1 << 20), ("g", 1 << 30), ("", 1)];
-                self.forward.max_body_bytes = Some(scaled(&lowercase, &units).ok_or("a size such as 8m")?);
+                self.forward.max_body_bytes =
+                    Some(scaled(&lowercase, &units).ok_or("a size such as 8m")?);
             }
             "backend-protocol" => {
                 self.protocol = Some(match lowercase.as_str() {
@@ -139,7 +164,8 @@ impl Annotations {
         Ok(true)
     }
 
-    /// As in ingress-nginx, a rewrite target makes the path a regular expression, and has no effect if it equals the path.
+    /// As in ingress-nginx, a rewrite target makes the path a regular expression, and has no effect
+    /// if it equals the path.
     pub fn path(&self, path: &IngressPath) -> Result<(Path, Option<Rewrite>), String> {
         let text = if path.path.is_empty() { "/" } else { path.path.as_str() };
         let target = self.rewrite_target.clone().filter(|target| target != text);
@@ -163,17 +189,23 @@ fn restricts_access(name: &str) -> bool {
 }
 
 fn scaled(value: &str, units: &[(&str, u64)]) -> Option<u64> {
-    units.iter().find_map(|&(unit, factor)| value.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor))
+    units.iter().find_map(|&(unit, factor)| {
+        value.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor)
+    })
 }
 
 fn cidr(text: &str) -> Option<String> {
-    let network = text.trim().parse::<IpNet>().or_else(|_| text.trim().parse::<IpAddr>().map(IpNet::from));
+    let network =
+        text.trim().parse::<IpNet>().or_else(|_| text.trim().parse::<IpAddr>().map(IpNet::from));
     Some(network.ok()?.trunc().to_string())
 }
 
 /// Converts `$1` to `${1}`, because the `regex` crate reads `$1a` as one name.
 fn template(target: &str) -> Option<String> {
-    if !target.starts_with(['/', '$']) || target.contains(['?', '#']) || format!("/{target}").parse::<PathAndQuery>().is_err() {
+    if !target.starts_with(['/', '$'])
+        || target.contains(['?', '#'])
+        || format!("/{target}").parse::<PathAndQuery>().is_err()
+    {
         return None;
     }
     let mut parts = target.split('$');

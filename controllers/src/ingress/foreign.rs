@@ -12,7 +12,8 @@ use kontiki_routes::Protocol;
 use super::{annotations::NGINX_PREFIX, view::Problem};
 use crate::{endpoint_slice::ServicePort, model::Labels};
 
-/// The prefixes of annotations that fail closed. Each includes its subdomains, except [`SHARED_DOMAIN`].
+/// The prefixes of annotations that fail closed. Each includes its subdomains, except
+/// [`SHARED_DOMAIN`].
 const STRICT_DOMAINS: [&str; 9] = [
     "traefik.ingress.kubernetes.io",
     "traefik.io",
@@ -26,27 +27,40 @@ const STRICT_DOMAINS: [&str; 9] = [
 ];
 /// The prefix that several controllers accept.
 const SHARED_DOMAIN: &str = "ingress.kubernetes.io";
-/// The prefixes, with their subdomains, of annotations that restrict access only if their name has one of [`RESTRICTING_WORDS`].
-const OTHER_DOMAINS: [&str; 7] =
-    [SHARED_DOMAIN, "nginx.org", "nginx.com", "f5.com", "apisix.apache.org", "ingress.cilium.io", "ingress.pomerium.io"];
-const RESTRICTING_WORDS: &str = "allow auth blacklist blocklist cidrs conditions deny jwt limit-req passthrough plugin policies policy private protect \
-    security snippet waf whitelist";
+/// The prefixes, with their subdomains, of annotations that restrict access only if their name has
+/// one of [`RESTRICTING_WORDS`].
+const OTHER_DOMAINS: [&str; 7] = [
+    SHARED_DOMAIN,
+    "nginx.org",
+    "nginx.com",
+    "f5.com",
+    "apisix.apache.org",
+    "ingress.cilium.io",
+    "ingress.pomerium.io",
+];
+const RESTRICTING_WORDS: &str = "allow auth blacklist blocklist cidrs conditions deny jwt \
+                                 limit-req passthrough plugin policies policy private protect \
+                                 security snippet waf whitelist";
 
-/// Names that affect neither who may send a request nor the use of TLS. A final `*` matches any suffix.
+/// Names that affect neither who may send a request nor the use of TLS. A final `*` matches any
+/// suffix.
 const HARMLESS_NAMES: &str = "\
-    abortonclose affinity agent-check-* app-root backend-check-interval balance balance-algorithm check check-http \
-    check-interval connect-timeout cookie-persistence* cors-* enable-cors forwarded-for health-check-* host-aliases \
-    host-header https-redirect-status-code ingress.class initial-weight load-balance load-balancer-method max-connections \
-    max-pending-requests max-requests max-retries maxconn-server maxqueue-server num-retries path-handling per-try-timeout \
-    pod-maxconn preserve-host priority proxy-body-size proxy-buffer* proxy-connect-timeout proxy-read-timeout \
-    proxy-send-timeout read-timeout redirect-permanent regex-priority request-buffering request-capture* response-buffering \
-    response-timeout retries retry-on router.observability.* router.priority router.rulesyntax service-upstream \
-    service.nativelb service.nodeportlb service.passhostheader service.sticky* session-cookie-* ssl-redirect-code \
-    ssl-redirect-port standalone-backend strip-path tags timeout* tls-cert-namespace tls-maximum-protocol-version \
-    upstream-policy upstream-protocol.* websocket-routes write-timeout disable_cookies hsts-*";
+    abortonclose affinity agent-check-* app-root backend-check-interval balance balance-algorithm \
+    check check-http check-interval connect-timeout cookie-persistence* cors-* enable-cors \
+    forwarded-for health-check-* host-aliases host-header https-redirect-status-code ingress.class \
+    initial-weight load-balance load-balancer-method max-connections max-pending-requests \
+    max-requests max-retries maxconn-server maxqueue-server num-retries path-handling \
+    per-try-timeout pod-maxconn preserve-host priority proxy-body-size proxy-buffer* \
+    proxy-connect-timeout proxy-read-timeout proxy-send-timeout read-timeout redirect-permanent \
+    regex-priority request-buffering request-capture* response-buffering response-timeout retries \
+    retry-on router.observability.* router.priority router.rulesyntax service-upstream \
+    service.nativelb service.nodeportlb service.passhostheader service.sticky* session-cookie-* \
+    ssl-redirect-code ssl-redirect-port standalone-backend strip-path tags timeout* \
+    tls-cert-namespace tls-maximum-protocol-version upstream-policy upstream-protocol.* \
+    websocket-routes write-timeout disable_cookies hsts-*";
 /// What GKE's controller records on an Ingress, under [`SHARED_DOMAIN`].
-const STATUS_NAMES: &str =
-    "backends forwarding-rule https-forwarding-rule https-target-proxy ssl-cert static-ip target-proxy url-map";
+const STATUS_NAMES: &str = "backends forwarding-rule https-forwarding-rule https-target-proxy \
+                            ssl-cert static-ip target-proxy url-map";
 
 /// What an annotation demands of the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,11 +86,16 @@ pub fn classify(key: &str, value: &str) -> Option<Demand> {
     }
     // Early versions of Kong and Traefik have keys without a slash, such as `plugins.konghq.com`.
     let (domain, name) = key.split_once('/').unwrap_or((&key, &key));
-    let is_within = |parent: &&str| domain.strip_suffix(*parent).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
+    let is_within = |parent: &&str| {
+        domain.strip_suffix(*parent).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    };
     if domain == SHARED_DOMAIN && STATUS_NAMES.split(' ').any(|status| status == name) {
         return None;
     }
-    if domain == SHARED_DOMAIN || STRICT_DOMAINS.iter().any(is_within) || key.starts_with("traefik.frontend.") {
+    if domain == SHARED_DOMAIN
+        || STRICT_DOMAINS.iter().any(is_within)
+        || key.starts_with("traefik.frontend.")
+    {
         return Some(classify_name(name, &value));
     }
     if key.starts_with(NGINX_PREFIX) || !OTHER_DOMAINS.iter().any(is_within) {
@@ -84,9 +103,15 @@ pub fn classify(key: &str, value: &str) -> Option<Demand> {
     }
     let is_harmless = name.contains("cors") || name.contains("websocket");
     let is_internal = name == "scheme" && value == "internal";
-    let may_restrict = is_internal || !is_harmless && RESTRICTING_WORDS.split(' ').any(|word| name.contains(word));
+    let may_restrict =
+        is_internal || !is_harmless && RESTRICTING_WORDS.split(' ').any(|word| name.contains(word));
     match classify_name(name, &value) {
-        _ if name == "listen-ports" && value.contains("\"https\"") && !value.contains("\"http\"") => Some(Demand::Https),
+        _ if name == "listen-ports"
+            && value.contains("\"https\"")
+            && !value.contains("\"http\"") =>
+        {
+            Some(Demand::Https)
+        }
         Demand::Https => Some(Demand::Https),
         _ if may_restrict && !is_off(&value) => Some(Demand::Unsupported),
         _ => None,
@@ -98,9 +123,13 @@ fn is_off(value: &str) -> bool {
 }
 
 fn classify_name(name: &str, value: &str) -> Demand {
-    let is_harmless = |pattern: &str| pattern.strip_suffix('*').map_or(name == pattern, |start| name.starts_with(start));
+    let is_harmless = |pattern: &str| {
+        pattern.strip_suffix('*').map_or(name == pattern, |start| name.starts_with(start))
+    };
     match name {
-        "whitelist-source-range" | "allowlist-source-range" | "whitelist" | "allow-list" => Demand::Allowlist,
+        "whitelist-source-range" | "allowlist-source-range" | "whitelist" | "allow-list" => {
+            Demand::Allowlist
+        }
         _ if value.is_empty() || HARMLESS_NAMES.split(' ').any(is_harmless) => Demand::Nothing,
         "ssl-redirect"
         | "force-ssl-redirect"
@@ -117,7 +146,9 @@ fn classify_name(name: &str, value: &str) -> Demand {
         }
         "router.tls.certresolver" => Demand::Https,
         _ if name.starts_with("router.tls.domains.") => Demand::Https,
-        "router.entrypoints" | "frontend-entry-points" | "redirect-entry-point" | "protocols" => classify_entry_points(value),
+        "router.entrypoints" | "frontend-entry-points" | "redirect-entry-point" | "protocols" => {
+            classify_entry_points(value)
+        }
         "service.serversscheme" | "protocol" | "backend-protocol" => match value {
             "http" | "h1" | "ws" => Demand::Nothing,
             "https" | "h1-ssl" | "wss" => Demand::BackendProtocol(Protocol::Http1Tls),
@@ -125,8 +156,12 @@ fn classify_name(name: &str, value: &str) -> Demand {
             "h2-ssl" | "grpcs" => Demand::BackendProtocol(Protocol::Http2Tls),
             _ => Demand::Unsupported,
         },
-        "server-ssl" | "secure-backends" if value == "true" => Demand::BackendProtocol(Protocol::Http1Tls),
-        "server-ssl" | "secure-backends" | "ssl-passthrough" | "hsts" if is_off(value) => Demand::Nothing,
+        "server-ssl" | "secure-backends" if value == "true" => {
+            Demand::BackendProtocol(Protocol::Http1Tls)
+        }
+        "server-ssl" | "secure-backends" | "ssl-passthrough" | "hsts" if is_off(value) => {
+            Demand::Nothing
+        }
         "tls-minimum-protocol-version" if matches!(value, "1.1" | "1.2") => Demand::Nothing,
         "router.pathmatcher" | "rule-type" if value == "pathprefix" => Demand::Nothing,
         // Any other target may confine clients to a part of the backend.
@@ -135,7 +170,8 @@ fn classify_name(name: &str, value: &str) -> Demand {
     }
 }
 
-/// Classifies Traefik's entry points or Kong's protocols. An entry point with another name may have a private address.
+/// Classifies Traefik's entry points or Kong's protocols. An entry point with another name may have
+/// a private address.
 fn classify_entry_points(list: &str) -> Demand {
     let includes = |names: &[&str]| list.split(',').any(|name| names.contains(&name.trim()));
     if includes(&["web", "http", "grpc", "ws"]) {
@@ -150,7 +186,10 @@ fn classify_entry_points(list: &str) -> Demand {
 /// The first annotation that demands something of clients. Only an Ingress can honour one.
 pub fn restriction(annotations: &Labels) -> Option<Problem> {
     let restricts = |(key, value): &(&String, &String)| {
-        matches!(classify(key, value), Some(Demand::Https | Demand::Allowlist | Demand::Unsupported))
+        matches!(
+            classify(key, value),
+            Some(Demand::Https | Demand::Allowlist | Demand::Unsupported)
+        )
     };
     let (key, _) = annotations.iter().find(restricts)?;
     Some(("UnsupportedAnnotation", format!("{key} may restrict access and is not supported")))
@@ -159,11 +198,18 @@ pub fn restriction(annotations: &Labels) -> Option<Problem> {
 /// The protocol that a Service's annotations specify for one of its ports.
 pub fn backend_protocol(annotations: &Labels, port: &ServicePort) -> Option<Protocol> {
     annotations.iter().find_map(|(key, value)| {
-        let lists_port = || value.split(',').map(str::trim).any(|entry| entry == port.name || entry.parse() == Ok(port.port));
+        let lists_port = || {
+            value
+                .split(',')
+                .map(str::trim)
+                .any(|entry| entry == port.name || entry.parse() == Ok(port.port))
+        };
         match (key.strip_prefix("projectcontour.io/upstream-protocol."), classify(key, value)?) {
             (Some("tls"), _) => lists_port().then_some(Protocol::Http1Tls),
             (Some("h2"), _) => lists_port().then_some(Protocol::Http2Tls),
-            (_, Demand::BackendProtocol(protocol @ (Protocol::Http1Tls | Protocol::Http2Tls))) => Some(protocol),
+            (_, Demand::BackendProtocol(protocol @ (Protocol::Http1Tls | Protocol::Http2Tls))) => {
+                Some(protocol)
+            }
             _ => None,
         }
     })

@@ -1,5 +1,5 @@
-//! Compiles GatewayClasses and Gateways, and decides which routes attach to a listener. All Gateways share the nodes' addresses.
-//! <https://gateway-api.sigs.k8s.io/reference/spec/#gateway>
+//! Compiles GatewayClasses and Gateways, and decides which routes attach to a listener. All
+//! Gateways share the nodes' addresses. <https://gateway-api.sigs.k8s.io/reference/spec/#gateway>
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -22,9 +22,18 @@ const ROUTE_KINDS: [&str; 2] = ["HTTPRoute", "GRPCRoute"];
 pub fn compile_class(view: &View<'_>, class: &Object<Class>) -> Plan {
     let mut plan = Plan::new("GatewayClass", class);
     if class.spec.controller == CONTROLLER {
-        let disabled = (!view.is_enabled).then(|| ("Unsupported", "the servers run with --disable-ingress".to_owned()));
-        let problem = disabled.or_else(|| class.spec.parameters.map(|_| unsupported("InvalidParameters", "parametersRef")));
-        plan.status = json!({"conditions": plan.conditions(view, &class.status, &[unless("Accepted", problem.as_ref())])});
+        let disabled = (!view.is_enabled)
+            .then(|| ("Unsupported", "the servers run with --disable-ingress".to_owned()));
+        let problem = disabled.or_else(|| {
+            class.spec.parameters.map(|_| unsupported("InvalidParameters", "parametersRef"))
+        });
+        plan.status = json!({
+            "conditions": plan.conditions(
+                view,
+                &class.status,
+                &[unless("Accepted", problem.as_ref())],
+            ),
+        });
     }
     plan
 }
@@ -35,14 +44,27 @@ fn unsupported(reason: &'static str, what: &str) -> Problem {
 
 impl Gateway {
     fn rejection(&self) -> Option<Problem> {
-        let has_listener_sets = self.allowed_listeners["namespaces"]["from"].as_str().is_some_and(|from| from != "None");
+        let has_listener_sets = self.allowed_listeners["namespaces"]["from"]
+            .as_str()
+            .is_some_and(|from| from != "None");
         let checks = [
-            (self.addresses.iter().any(|address| address["value"].is_string()), "UnsupportedAddress", "spec.addresses"),
-            (self.infrastructure["parametersRef"].is_object(), "InvalidParameters", "spec.infrastructure.parametersRef"),
+            (
+                self.addresses.iter().any(|address| address["value"].is_string()),
+                "UnsupportedAddress",
+                "spec.addresses",
+            ),
+            (
+                self.infrastructure["parametersRef"].is_object(),
+                "InvalidParameters",
+                "spec.infrastructure.parametersRef",
+            ),
             (!self.tls.is_empty(), "Invalid", "spec.tls"),
             (has_listener_sets, "Invalid", "spec.allowedListeners"),
         ];
-        checks.into_iter().find(|(is_set, ..)| *is_set).map(|(_, reason, field)| unsupported(reason, field))
+        checks
+            .into_iter()
+            .find(|(is_set, ..)| *is_set)
+            .map(|(_, reason, field)| unsupported(reason, field))
     }
 }
 
@@ -55,7 +77,8 @@ impl Listener {
         patterns::host(&self.hostname, Host::Subdomains)
     }
 
-    /// What the Gateway must hold to serve the listener. The routes of a listener without a hostname hold their own.
+    /// What the Gateway must hold to serve the listener. The routes of a listener without a
+    /// hostname hold their own.
     pub fn claims(&self) -> Vec<Claim> {
         let name = match self.host() {
             Host::Any => self.has_tls().then_some(Claim::DefaultCertificate(self.port)),
@@ -85,7 +108,12 @@ pub struct ListenerState {
 }
 
 impl ListenerState {
-    pub fn of(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>, listener: &Listener) -> Self {
+    pub fn of(
+        view: &View<'_>,
+        api: &GatewayCaches,
+        gateway: &Object<Gateway>,
+        listener: &Listener,
+    ) -> Self {
         let own = source("Gateway", &gateway.metadata);
         let port = listener.port;
         let tls = listener.has_tls();
@@ -99,10 +127,19 @@ impl ListenerState {
         } else {
             gateway.spec.rejection()
         };
-        let is_mixed = gateway.spec.listeners.iter().any(|other| other.port == port && other.is_http() && other.has_tls() != tls);
-        let older = view.holder(&listener_claim(table::Listener { port, tls: !tls })).filter(|holder| *holder < own);
+        let is_mixed = gateway
+            .spec
+            .listeners
+            .iter()
+            .any(|other| other.port == port && other.is_http() && other.has_tls() != tls);
+        let older = view
+            .holder(&listener_claim(table::Listener { port, tls: !tls }))
+            .filter(|holder| *holder < own);
         let conflict = if let Some(other) = older.as_ref().or(is_mixed.then_some(&own)) {
-            Some(("ProtocolConflict", format!("{} uses port {port} with another protocol", describe(other))))
+            Some((
+                "ProtocolConflict",
+                format!("{} uses port {port} with another protocol", describe(other)),
+            ))
         } else {
             let owner = view.certificate_owner(port, &listener.host(), &own, &[listener.host()]);
             let foreign = owner.filter(|owner| tls && owner.namespace != own.namespace);
@@ -110,10 +147,14 @@ impl ListenerState {
         };
         let key_pair = match listener.tls.certificate_refs.as_slice() {
             _ if !tls => Ok(None),
-            [secret] if secret.group.is_empty() && secret.kind == "Secret" => {
-                view.granted(api, &own, secret).and_then(|namespace| view.key_pair(namespace, &secret.name)).map(Some)
-            }
-            _ => Err(("InvalidCertificateRef", "tls.certificateRefs must name exactly one Secret".to_owned())),
+            [secret] if secret.group.is_empty() && secret.kind == "Secret" => view
+                .granted(api, &own, secret)
+                .and_then(|namespace| view.key_pair(namespace, &secret.name))
+                .map(Some),
+            _ => Err((
+                "InvalidCertificateRef",
+                "tls.certificateRefs must name exactly one Secret".to_owned(),
+            )),
         };
         Self { rejection: rejection.or_else(|| conflict.clone()), conflict, key_pair }
     }
@@ -123,7 +164,8 @@ impl ListenerState {
         let claims = listener.claims();
         if self.problem().is_none() {
             self.rejection = plan.acquire(view, &claims, None).err();
-            self.conflict = self.rejection.clone().filter(|(reason, _)| *reason == "HostnameConflict");
+            self.conflict =
+                self.rejection.clone().filter(|(reason, _)| *reason == "HostnameConflict");
         }
         claims.iter().for_each(|claim| plan.keep(view, claim, None));
     }
@@ -135,12 +177,18 @@ impl ListenerState {
 }
 
 /// The namespace and name of the Gateway that an entry of `parentRefs` refers to.
-pub fn parent_gateway<'a>(route: &'a Object<Route>, parent: &'a Value) -> Option<(&'a str, &'a str)> {
-    let name = parent["name"].as_str().filter(|_| parent["group"] == GATEWAY_GROUP && parent["kind"] == "Gateway")?;
+pub fn parent_gateway<'a>(
+    route: &'a Object<Route>,
+    parent: &'a Value,
+) -> Option<(&'a str, &'a str)> {
+    let name = parent["name"]
+        .as_str()
+        .filter(|_| parent["group"] == GATEWAY_GROUP && parent["kind"] == "Gateway")?;
     Some((parent["namespace"].as_str().unwrap_or(&route.metadata.namespace), name))
 }
 
-/// The listeners to which an entry of `parentRefs` attaches a route, each with a host that it has in common with the route.
+/// The listeners to which an entry of `parentRefs` attaches a route, each with a host that it has
+/// in common with the route.
 pub fn attach<'a>(
     view: &View<'_>,
     gateway: &'a Object<Gateway>,
@@ -171,30 +219,51 @@ pub fn attach<'a>(
         is_allowed && listener.supports(kind)
     });
     if listeners.is_empty() {
-        return Err(("NotAllowedByListeners", format!("no listener allows {kind}s from the namespace {namespace}")));
+        return Err((
+            "NotAllowedByListeners",
+            format!("no listener allows {kind}s from the namespace {namespace}"),
+        ));
     }
     let named = route.spec.hostnames.iter().map(|name| patterns::host(name, Host::Subdomains));
     let hosts: Vec<_> = named.chain(route.spec.hostnames.is_empty().then_some(Host::Any)).collect();
     let mut attached = Vec::new();
     for listener in listeners {
-        attached.extend(hosts.iter().filter_map(|host| Some((listener, patterns::intersection(&listener.host(), host)?))));
+        attached.extend(
+            hosts.iter().filter_map(|host| {
+                Some((listener, patterns::intersection(&listener.host(), host)?))
+            }),
+        );
     }
     if attached.is_empty() {
-        return Err(("NoMatchingListenerHostname", "no listener matches the route's hostnames".to_owned()));
+        return Err((
+            "NoMatchingListenerHostname",
+            "no listener matches the route's hostnames".to_owned(),
+        ));
     }
     Ok(attached)
 }
 
 /// A listener's name for each route that is attached to it.
-fn attachments<'a>(view: &View<'_>, api: &GatewayCaches, gateway: &'a Object<Gateway>) -> Vec<&'a str> {
+fn attachments<'a>(
+    view: &View<'_>,
+    api: &GatewayCaches,
+    gateway: &'a Object<Gateway>,
+) -> Vec<&'a str> {
     view.track("routes", "", "");
     let own = Some((gateway.metadata.namespace.as_str(), gateway.metadata.name.as_str()));
     let mut names = Vec::new();
     for (kind, routes) in ROUTE_KINDS.into_iter().zip([&api.http_routes, &api.grpc_routes]) {
         for route in routes.list() {
-            let parents = route.spec.parent_refs.iter().filter(|parent| parent_gateway(&route, parent) == own);
-            let attached = parents.flat_map(|parent| attach(view, gateway, kind, &route, parent).unwrap_or_default());
-            names.extend(attached.map(|(listener, _)| listener.name.as_str()).collect::<BTreeSet<_>>());
+            let parents = route
+                .spec
+                .parent_refs
+                .iter()
+                .filter(|parent| parent_gateway(&route, parent) == own);
+            let attached = parents
+                .flat_map(|parent| attach(view, gateway, kind, &route, parent).unwrap_or_default());
+            names.extend(
+                attached.map(|(listener, _)| listener.name.as_str()).collect::<BTreeSet<_>>(),
+            );
         }
     }
     names
@@ -202,23 +271,40 @@ fn attachments<'a>(view: &View<'_>, api: &GatewayCaches, gateway: &'a Object<Gat
 
 pub fn compile(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>) -> Plan {
     let mut plan = Plan::new("Gateway", gateway);
-    let problem = match view.get(&api.classes, "GatewayClass", "", &gateway.spec.gateway_class_name) {
-        Some(class) if view.serves(&class.spec) => add_listeners(view, api, gateway, &mut plan).err(),
+    let problem = match view.get(&api.classes, "GatewayClass", "", &gateway.spec.gateway_class_name)
+    {
+        Some(class) if view.serves(&class.spec) => {
+            add_listeners(view, api, gateway, &mut plan).err()
+        }
         Some(class) if class.spec.controller != CONTROLLER => None,
         _ => {
-            gateway.spec.listeners.iter().flat_map(Listener::claims).for_each(|claim| plan.keep(view, &claim, None));
-            view.is_published.then(|| ("Pending", "its GatewayClass is absent or not accepted".to_owned()))
+            gateway
+                .spec
+                .listeners
+                .iter()
+                .flat_map(Listener::claims)
+                .for_each(|claim| plan.keep(view, &claim, None));
+            view.is_published
+                .then(|| ("Pending", "its GatewayClass is absent or not accepted".to_owned()))
         }
     };
     if problem.is_some() {
         let wanted = ["Accepted", "Programmed"].map(|kind| unless(kind, problem.as_ref()));
-        plan.status =
-            json!({"conditions": plan.conditions(view, &gateway.status, &wanted), "addresses": null, "listeners": null});
+        plan.status = json!({
+            "conditions": plan.conditions(view, &gateway.status, &wanted),
+            "addresses": null,
+            "listeners": null,
+        });
     }
     plan
 }
 
-fn add_listeners(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>, plan: &mut Plan) -> Result<(), Problem> {
+fn add_listeners(
+    view: &View<'_>,
+    api: &GatewayCaches,
+    gateway: &Object<Gateway>,
+    plan: &mut Plan,
+) -> Result<(), Problem> {
     let attachments = attachments(view, api, gateway);
     let mut statuses = Vec::new();
     let mut rejected = Vec::new();
@@ -234,34 +320,52 @@ fn add_listeners(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>
             plan.shard.listeners.push(table::Listener { port, tls: listener.has_tls() });
             match state.key_pair.clone()? {
                 Some(KeyPair { chain, key }) => {
-                    plan.add_certificate(view, Certificate { port, hosts: vec![listener.host()], chain, key })?;
+                    plan.add_certificate(
+                        view,
+                        Certificate { port, hosts: vec![listener.host()], chain, key },
+                    )?;
                 }
                 None => plan.add_route(view, table::Route::boundary(port, listener.host()))?,
             }
             let serving = view.addresses(port);
-            let pending =
-                serving.is_empty().then(|| ("Pending", format!("no ready node serves port {port}; see kontiki status")));
+            let pending = serving.is_empty().then(|| {
+                ("Pending", format!("no ready node serves port {port}; see kontiki status"))
+            });
             addresses.extend(serving);
             pending
         };
         rejected.extend(state.rejection.as_ref().map(|_| listener.name.as_str()));
         let mut status = listener_status(view, plan, listener, &state, unprogrammed.as_ref());
-        status["attachedRoutes"] = json!(attachments.iter().filter(|name| **name == listener.name).count());
+        status["attachedRoutes"] =
+            json!(attachments.iter().filter(|name| **name == listener.name).count());
         statuses.push(status);
     }
-    let invalid = (!rejected.is_empty()).then(|| ("ListenersNotValid", format!("invalid listeners: {}", rejected.join(", "))));
+    let invalid = (!rejected.is_empty())
+        .then(|| ("ListenersNotValid", format!("invalid listeners: {}", rejected.join(", "))));
     let invalid = gateway.spec.rejection().or(invalid);
     let unprogrammed = if plan.is_empty() {
         Some(("Invalid", "no listener is valid".to_owned()))
     } else {
-        addresses.is_empty().then(|| ("AddressNotAssigned", "no ready node serves its ports; see kontiki status".to_owned()))
+        addresses.is_empty().then(|| {
+            ("AddressNotAssigned", "no ready node serves its ports; see kontiki status".to_owned())
+        })
     };
-    let wanted = [("Accepted", rejected.len() < statuses.len(), invalid.as_ref()), unless("Programmed", unprogrammed.as_ref())];
-    let entry =
-        |value: &String| json!({"type": if value.parse::<IpAddr>().is_ok() { "IPAddress" } else { "Hostname" }, "value": value});
+    let wanted = [
+        ("Accepted", rejected.len() < statuses.len(), invalid.as_ref()),
+        unless("Programmed", unprogrammed.as_ref()),
+    ];
+    let entry = |value: &String| {
+        json!({
+            "type": if value.parse::<IpAddr>().is_ok() { "IPAddress" } else { "Hostname" },
+            "value": value,
+        })
+    };
     let addresses: Vec<_> = addresses.iter().take(ADDRESSES_MAX).map(entry).collect();
-    plan.status =
-        json!({"conditions": plan.conditions(view, &gateway.status, &wanted), "addresses": addresses, "listeners": statuses});
+    plan.status = json!({
+        "conditions": plan.conditions(view, &gateway.status, &wanted),
+        "addresses": addresses,
+        "listeners": statuses,
+    });
     Ok(())
 }
 
@@ -272,8 +376,14 @@ fn listener_status(
     state: &ListenerState,
     unprogrammed: Option<&Problem>,
 ) -> Value {
-    let unknown = listener.allowed_routes.kinds.iter().find(|allowed| !ROUTE_KINDS.iter().any(|kind| is_kind(allowed, kind)));
-    let unknown = unknown.map(|allowed| unsupported("InvalidRouteKinds", &format!("{}.{}", allowed.kind, allowed.group)));
+    let unknown = listener
+        .allowed_routes
+        .kinds
+        .iter()
+        .find(|allowed| !ROUTE_KINDS.iter().any(|kind| is_kind(allowed, kind)));
+    let unknown = unknown.map(|allowed| {
+        unsupported("InvalidRouteKinds", &format!("{}.{}", allowed.kind, allowed.group))
+    });
     let no_conflict = ("NoConflicts", String::new());
     let wanted = [
         unless("Accepted", state.rejection.as_ref()),
@@ -281,11 +391,17 @@ fn listener_status(
         unless("ResolvedRefs", state.key_pair.as_ref().err().or(unknown.as_ref())),
         ("Conflicted", state.conflict.is_some(), state.conflict.as_ref().or(Some(&no_conflict))),
     ];
-    let old = plan.old_status["listeners"].as_array().into_iter().flatten().find(|old| old["name"] == listener.name);
+    let old = plan.old_status["listeners"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|old| old["name"] == listener.name);
     let kinds = ROUTE_KINDS.into_iter().filter(|kind| listener.supports(kind));
     json!({
         "name": listener.name,
-        "supportedKinds": kinds.map(|kind| json!({"group": GATEWAY_GROUP, "kind": kind})).collect::<Value>(),
+        "supportedKinds": kinds.map(
+            |kind| json!({"group": GATEWAY_GROUP, "kind": kind})
+        ).collect::<Value>(),
         "conditions": plan.conditions(view, old.unwrap_or(&Value::Null), &wanted),
     })
 }

@@ -1,7 +1,7 @@
 //! The index of each object's holdings: those in its published shard, and those of its latest plan.
 //!
-//! A plan's holdings count from the moment of compilation. Otherwise two namespaces could both acquire a name before the watch
-//! delivers the first one's shard.
+//! A plan's holdings count from the moment of compilation. Otherwise two namespaces could both
+//! acquire a name before the watch delivers the first one's shard.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -17,8 +17,9 @@ use kontiki_routes::{Claim, HTTP_PORT, HTTPS_PORT, Holding, Source};
 pub struct Holder {
     pub source: Source,
     pub holding: Holding,
-    /// Set if the holding is inferred from a shard of version 0.3: the conflict keys of its routes and certificates for the name.
-    /// Such a shard also has routes that lost a conflict and were never served.
+    /// Set if the holding is inferred from a shard of version 0.3: the conflict keys of its routes
+    /// and certificates for the name. Such a shard also has routes that lost a conflict and were
+    /// never served.
     pub inferred_from: Option<Vec<String>>,
 }
 
@@ -44,7 +45,11 @@ impl Object {
     }
 
     fn all(&self) -> Holders {
-        self.published.iter().chain(&self.planned).map(|(claim, holder)| (claim.clone(), Arc::clone(holder))).collect()
+        self.published
+            .iter()
+            .chain(&self.planned)
+            .map(|(claim, holder)| (claim.clone(), Arc::clone(holder)))
+            .collect()
     }
 }
 
@@ -93,12 +98,16 @@ impl Holdings {
             self.objects.remove(key);
         }
         let mut changes = Changes { has_object_changed: before != after, ..Changes::default() };
-        let claims: BTreeSet<_> = before.keys().chain(after.keys()).filter(|claim| !is_common(claim)).collect();
+        let claims: BTreeSet<_> =
+            before.keys().chain(after.keys()).filter(|claim| !is_common(claim)).collect();
         for claim in claims.into_iter().filter(|claim| before.get(claim) != after.get(claim)) {
             self.by_claim.entry(claim.clone()).or_default().remove(key);
-            // Another object with the same terms hides the change, so that a host's many objects do not recompile each other.
+            // Another object with the same terms hides the change, so that a host's many objects do
+            // not recompile each other.
             let is_hidden = |changed: &Arc<Holder>| {
-                self.of_claim(claim).any(|other| other.source.namespace == key.namespace && other.holding == changed.holding)
+                self.of_claim(claim).any(|other| {
+                    other.source.namespace == key.namespace && other.holding == changed.holding
+                })
             };
             if !before.get(claim).into_iter().chain(after.get(claim)).all(is_hidden) {
                 changes.claims.push(claim.clone());
@@ -112,8 +121,14 @@ impl Holdings {
         changes
     }
 
-    /// Records the claims that the object holds and does not name. Returns since when that has been so for each.
-    pub fn set_releases(&mut self, key: &ObjectKey, claims: Vec<Claim>, now: Timestamp) -> BTreeMap<Claim, Timestamp> {
+    /// Records the claims that the object holds and does not name. Returns since when that has been
+    /// so for each.
+    pub fn set_releases(
+        &mut self,
+        key: &ObjectKey,
+        claims: Vec<Claim>,
+        now: Timestamp,
+    ) -> BTreeMap<Claim, Timestamp> {
         let Some(object) = self.objects.get_mut(key) else { return BTreeMap::new() };
         let dated = claims.into_iter().map(|claim| {
             let since = object.releases.get(&claim).copied().unwrap_or(now);

@@ -1,5 +1,6 @@
-//! Indexes that keep the cost of a change independent of the table's size: which objects read an input, which shards claim a
-//! match or a server name, which objects hold a host or a port, and which nodes serve a port.
+//! Indexes that keep the cost of a change independent of the table's size: which objects read an
+//! input, which shards claim a match or a server name, which objects hold a host or a port, and
+//! which nodes serve a port.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -11,7 +12,9 @@ use std::{
 use jiff::Timestamp;
 use kontiki_api::names;
 use kontiki_client::reflector::ObjectKey;
-use kontiki_routes::{ADDRESS_ANNOTATION, CONFLICTS_ANNOTATION, Claim, PORTS_ANNOTATION, PortConflict, Source};
+use kontiki_routes::{
+    ADDRESS_ANNOTATION, CONFLICTS_ANNOTATION, Claim, PORTS_ANNOTATION, PortConflict, Source,
+};
 use parking_lot::Mutex;
 
 use super::{
@@ -24,7 +27,8 @@ use crate::{endpoint_slice::Service, node_lifecycle::Node, run::Queue};
 /// The most addresses that a Gateway's status may have.
 pub const ADDRESSES_MAX: usize = 16;
 
-/// Identifies an object of any kind. As an input, an empty name stands for all objects of the kind in the namespace.
+/// Identifies an object of any kind. As an input, an empty name stands for all objects of the kind
+/// in the namespace.
 pub fn key(kind: &str, namespace: &str, name: &str) -> ObjectKey {
     ObjectKey::new(namespace, format!("{kind}/{name}"))
 }
@@ -61,7 +65,8 @@ impl Index {
         }
     }
 
-    /// Makes changes of `input` enqueue `reader`. Call it before the read, so that no change is missed.
+    /// Makes changes of `input` enqueue `reader`. Call it before the read, so that no change is
+    /// missed.
     pub fn track(&self, reader: &ObjectKey, input: ObjectKey) {
         let mut reads = self.reads.lock();
         if reads.by_input.entry(input.clone()).or_default().insert(reader.clone()) {
@@ -72,7 +77,11 @@ impl Index {
     pub fn untrack(&self, reader: &ObjectKey) {
         let mut reads = self.reads.lock();
         for input in reads.by_reader.remove(reader).unwrap_or_default() {
-            if reads.by_input.get_mut(&input).is_some_and(|readers| readers.remove(reader) && readers.is_empty()) {
+            if reads
+                .by_input
+                .get_mut(&input)
+                .is_some_and(|readers| readers.remove(reader) && readers.is_empty())
+            {
                 reads.by_input.remove(&input);
             }
         }
@@ -83,17 +92,25 @@ impl Index {
     }
 
     pub fn changed(&self, kind: &str, namespace: &str, name: &str) {
-        self.readers(&key(kind, namespace, name)).into_iter().for_each(|reader| self.queue.add(reader));
+        self.readers(&key(kind, namespace, name))
+            .into_iter()
+            .for_each(|reader| self.queue.add(reader));
     }
 
     pub fn replace_service(&self, key: &ObjectKey, old: Option<&Service>, new: Option<&Service>) {
         self.changed("Service", &key.namespace, &key.name);
-        for port in old.into_iter().chain(new).flat_map(|service| &service.spec.ports).filter(|port| port.node_port != 0) {
+        for port in old
+            .into_iter()
+            .chain(new)
+            .flat_map(|service| &service.spec.ports)
+            .filter(|port| port.node_port != 0)
+        {
             self.changed("nodePort", "", &port.node_port.to_string());
         }
     }
 
-    /// Enqueues the Gateways, which count their routes. The delay collects changes, because counting reads every route.
+    /// Enqueues the Gateways, which count their routes. The delay collects changes, because
+    /// counting reads every route.
     pub fn routes_changed(&self) {
         self.readers(&key("routes", "", ""))
             .into_iter()
@@ -109,9 +126,12 @@ impl Index {
         self.claims.lock().get(claim).is_some_and(|sources| sources.contains(source))
     }
 
-    /// An inferred holding counts only if its namespace wins one of its conflicts, and so was being served.
+    /// An inferred holding counts only if its namespace wins one of its conflicts, and so was being
+    /// served.
     fn counts(&self, holder: &Holder) -> bool {
-        let wins = |key: &String| self.holder(key).is_some_and(|winner| winner.namespace == holder.source.namespace);
+        let wins = |key: &String| {
+            self.holder(key).is_some_and(|winner| winner.namespace == holder.source.namespace)
+        };
         holder.inferred_from.as_ref().is_none_or(|keys| keys.is_empty() || keys.iter().any(wins))
     }
 
@@ -133,7 +153,12 @@ impl Index {
     }
 
     /// See [`Holdings::set_releases`].
-    pub fn set_releases(&self, object: &ObjectKey, claims: Vec<Claim>, now: Timestamp) -> BTreeMap<Claim, Timestamp> {
+    pub fn set_releases(
+        &self,
+        object: &ObjectKey,
+        claims: Vec<Claim>,
+        now: Timestamp,
+    ) -> BTreeMap<Claim, Timestamp> {
         self.holdings.lock().set_releases(object, claims, now)
     }
 
@@ -147,7 +172,11 @@ impl Index {
 
     pub fn replace_shard(&self, old: Option<&Stored>, new: Option<&Stored>) {
         if let Some(shard) = new.or(old) {
-            self.replace_holdings(&shard.owner(), Stage::Published, new.map(|new| new.holders.clone()).unwrap_or_default());
+            self.replace_holdings(
+                &shard.owner(),
+                Stage::Published,
+                new.map(|new| new.holders.clone()).unwrap_or_default(),
+            );
         }
         let mut claims = self.claims.lock();
         for claim in old.into_iter().chain(new).flat_map(|shard| &shard.claims) {
@@ -156,7 +185,8 @@ impl Index {
             if let Some(old) = old {
                 holders.remove(&old.source);
             }
-            holders.extend(new.filter(|new| new.claims.contains(claim)).map(|new| new.source.clone()));
+            holders
+                .extend(new.filter(|new| new.claims.contains(claim)).map(|new| new.source.clone()));
             if holders.first() != before.as_ref() {
                 self.changed("claim", "", claim);
             }
@@ -176,7 +206,8 @@ impl Index {
     /// Describes the first node on which the proxy does not get the port.
     pub fn port_conflict(&self, port: u16) -> Option<String> {
         let conflicts = self.conflicts.lock();
-        let ((_, node), holder) = conflicts.range((port, String::new())..(port, char::MAX.to_string())).next()?;
+        let ((_, node), holder) =
+            conflicts.range((port, String::new())..(port, char::MAX.to_string())).next()?;
         Some(format!("port {port} is used by {holder} on the node {node}"))
     }
 
@@ -212,16 +243,22 @@ impl Index {
 }
 
 fn conflicts_of(node: &Node) -> BTreeMap<(u16, String), String> {
-    let all: Vec<PortConflict> = serde_json::from_str(node.metadata.annotation(CONFLICTS_ANNOTATION)).unwrap_or_default();
+    let all: Vec<PortConflict> =
+        serde_json::from_str(node.metadata.annotation(CONFLICTS_ANNOTATION)).unwrap_or_default();
     let of_proxy = all.into_iter().filter(|conflict| conflict.namespace.is_none());
-    of_proxy.map(|conflict| ((conflict.port, node.metadata.name.clone()), conflict.holder)).collect()
+    of_proxy
+        .map(|conflict| ((conflict.port, node.metadata.name.clone()), conflict.holder))
+        .collect()
 }
 
 fn served_by(node: &Node) -> Option<BTreeSet<(u16, String)>> {
     let annotation = |name: &str| node.metadata.annotations.get(name).map(String::as_str);
     let ports = annotation(PORTS_ANNOTATION)?.split(',').filter_map(|port| port.parse().ok());
-    node.condition("Ready").filter(|ready| ready.status == "True" && !node.metadata.is_deleted())?;
-    let address = annotation(ADDRESS_ANNOTATION).or_else(|| node.address("ExternalIP")).or_else(|| node.address("InternalIP"))?;
+    node.condition("Ready")
+        .filter(|ready| ready.status == "True" && !node.metadata.is_deleted())?;
+    let address = annotation(ADDRESS_ANNOTATION)
+        .or_else(|| node.address("ExternalIP"))
+        .or_else(|| node.address("InternalIP"))?;
     // One node's invalid address would fail every status write.
     let is_valid = address.parse::<IpAddr>().is_ok() || names::dns_subdomain(address).is_empty();
     is_valid.then(|| ports.map(|port| (port, address.to_owned())).collect())

@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use kontiki_api::records;
 use kontiki_routes::{
-    Action, Certificate, Claim, Forward, HTTP_PORT, HTTPS_PORT, Host, Listener, Path, Redirect, Rewrite, Route,
+    Action, Certificate, Claim, Forward, HTTP_PORT, HTTPS_PORT, Host, Listener, Path, Redirect,
+    Rewrite, Route,
 };
 use serde_json::{Value, json};
 
@@ -26,14 +27,25 @@ pub fn compile(view: &View<'_>, ingress: &Object<Ingress>) -> Plan {
     let mut plan = Plan::new("Ingress", ingress);
     if plan.check(is_served(view, ingress)) == Some(true) {
         let annotations = Annotations::parse(&ingress.metadata.annotations);
-        let result =
-            Compiler { view, plan: &mut plan, annotations, listed: Vec::new(), certified: Vec::new() }.run(&ingress.spec);
+        let result = Compiler {
+            view,
+            plan: &mut plan,
+            annotations,
+            listed: Vec::new(),
+            certified: Vec::new(),
+        }
+        .run(&ingress.spec);
         if plan.check(result).is_some() {
             hold_ports(view, &mut plan, !ingress.spec.tls.is_empty());
         }
     }
-    let entry =
-        |address: String| if address.parse::<IpAddr>().is_ok() { json!({"ip": address}) } else { json!({"hostname": address}) };
+    let entry = |address: String| {
+        if address.parse::<IpAddr>().is_ok() {
+            json!({"ip": address})
+        } else {
+            json!({"hostname": address})
+        }
+    };
     let own: Vec<Value> = view.addresses(HTTP_PORT).into_iter().map(entry).collect();
     let mut current = ingress.status["loadBalancer"]["ingress"].as_array().into_iter().flatten();
     if !plan.is_empty() {
@@ -49,7 +61,8 @@ fn hold_ports(view: &View<'_>, plan: &mut Plan, has_tls: bool) {
     if plan.shard.routes.is_empty() && !plan.refused.is_empty() {
         plan.shard.listeners.clear();
     }
-    let ports: Vec<_> = plan.shard.listeners.iter().map(|listener| Claim::Port(listener.port)).collect();
+    let ports: Vec<_> =
+        plan.shard.listeners.iter().map(|listener| Claim::Port(listener.port)).collect();
     let acquired = plan.acquire(view, &ports, None);
     plan.check(acquired);
     // The port must be free for the routes when their certificate is issued.
@@ -65,14 +78,21 @@ fn is_served(view: &View<'_>, ingress: &Object<Ingress>) -> Result<bool, Problem
         return Ok(false);
     }
     view.track("IngressClass", "", "");
-    let name = ingress.metadata.annotations.get("kubernetes.io/ingress.class").or(ingress.spec.ingress_class_name.as_ref());
-    let is_alone = view.caches.classes.list().iter().all(|class| class.spec.controller == CONTROLLER);
+    let name = ingress
+        .metadata
+        .annotations
+        .get("kubernetes.io/ingress.class")
+        .or(ingress.spec.ingress_class_name.as_ref());
+    let is_alone =
+        view.caches.classes.list().iter().all(|class| class.spec.controller == CONTROLLER);
     let serves_classless = || {
         let system = view.get(&view.caches.namespaces, "Namespace", "", records::NAMESPACE);
         system.is_some_and(|system| system.metadata.annotation(CLASSLESS_ANNOTATION) == "true")
     };
     let cause = match (name, name.and_then(|name| view.caches.classes.get("", name))) {
-        (_, Some(class)) if class.spec.controller == CONTROLLER && !view.serves(&class.spec) => "its class has parameters",
+        (_, Some(class)) if class.spec.controller == CONTROLLER && !view.serves(&class.spec) => {
+            "its class has parameters"
+        }
         (_, Some(class)) => return Ok(view.serves(&class.spec)),
         (Some(name), None) if name == CLASS => return Ok(true),
         (None, _) if is_alone && serves_classless() => return Ok(true),
@@ -80,7 +100,13 @@ fn is_served(view: &View<'_>, ingress: &Object<Ingress>) -> Result<bool, Problem
         (Some(_), None) => "its class does not exist",
         (None, _) => "it has no class",
     };
-    Err(("NotServed", format!("the built-in ingress does not serve it, because {cause}; set spec.ingressClassName to {CLASS}")))
+    Err((
+        "NotServed",
+        format!(
+            "the built-in ingress does not serve it, because {cause}; set spec.ingressClassName \
+             to {CLASS}"
+        ),
+    ))
 }
 
 struct Compiler<'a> {
@@ -98,10 +124,18 @@ impl Compiler<'_> {
         let host = |name: &String| patterns::host(name, Host::OneLabel);
         // As an ordinary Ingress, it could receive all of the host's requests.
         if self.annotations.is_canary {
-            let of_rules = spec.rules.iter().map(|rule| Claim::of_route(HTTP_PORT, &host(&rule.host)));
-            let of_tls = spec.tls.iter().flat_map(|tls| &tls.hosts).map(|name| Claim::of_certificate(HTTPS_PORT, &host(name)));
+            let of_rules =
+                spec.rules.iter().map(|rule| Claim::of_route(HTTP_PORT, &host(&rule.host)));
+            let of_tls = spec
+                .tls
+                .iter()
+                .flat_map(|tls| &tls.hosts)
+                .map(|name| Claim::of_certificate(HTTPS_PORT, &host(name)));
             of_rules.chain(of_tls).for_each(|claim| self.plan.keep(self.view, &claim, None));
-            return Err(("UnsupportedAnnotation", "a canary Ingress is not served; use the weights of an HTTPRoute".to_owned()));
+            return Err((
+                "UnsupportedAnnotation",
+                "a canary Ingress is not served; use the weights of an HTTPRoute".to_owned(),
+            ));
         }
         self.plan.warnings.extend(self.annotations.warnings.drain(..));
         self.plan.shard.listeners.push(Listener { port: HTTP_PORT, tls: false });
@@ -110,9 +144,12 @@ impl Compiler<'_> {
             hosts.insert(Host::Any);
         }
         for tls in &spec.tls {
-            // Naming the rules' hosts lets each namespace present its own copy of a wildcard certificate.
+            // Naming the rules' hosts lets each namespace present its own copy of a wildcard
+            // certificate.
             let mut names: BTreeSet<_> = tls.hosts.iter().map(host).collect();
-            let is_covered = |own: &&Host| names.is_empty() || patterns::covering(own).iter().any(|name| names.contains(name));
+            let is_covered = |own: &&Host| {
+                names.is_empty() || patterns::covering(own).iter().any(|name| names.contains(name))
+            };
             let covered: Vec<_> = hosts.iter().filter(is_covered).cloned().collect();
             names.extend(covered);
             self.add_certificate(&tls.secret_name, names.into_iter().collect())?;
@@ -120,15 +157,18 @@ impl Compiler<'_> {
         if !self.certified.is_empty() {
             self.plan.shard.listeners.push(Listener { port: HTTPS_PORT, tls: true });
         }
-        // A wildcard's rules are repeated for the TLS hosts that it covers, where the hosts' own rules must come first.
+        // A wildcard's rules are repeated for the TLS hosts that it covers, where the hosts' own
+        // rules must come first.
         let mut rules: Vec<_> = spec.rules.iter().collect();
         rules.sort_by_key(|rule| host(&rule.host));
         for rule in rules {
             for path in &rule.http.paths {
-                let parsed = self.annotations.path(path).map_err(|message| ("InvalidPath", message));
+                let parsed =
+                    self.annotations.path(path).map_err(|message| ("InvalidPath", message));
                 let (pattern, action) = match self.plan.check(parsed) {
                     Some((pattern, rewrite)) => (pattern, self.action(&path.backend, rewrite)),
-                    // Dropping the path would hand its requests to a rule that may lack its restrictions.
+                    // Dropping the path would hand its requests to a rule that may lack its
+                    // restrictions.
                     None => (patterns::literal_start(&path.path), Action::Respond(503)),
                 };
                 self.add(&host(&rule.host), pattern, action, !path.path.starts_with(ACME_PATH))?;
@@ -154,15 +194,20 @@ impl Compiler<'_> {
         self.listed.extend_from_slice(&hosts);
         let names_rule_host = hosts.iter().any(|host| matches!(host, Host::Exact(_)));
         hosts.retain(|host| match Claim::of_certificate(HTTPS_PORT, host) {
-            // A copy of another namespace's wildcard certificate serves the Ingress's own hosts, which is no conflict.
-            claim @ Claim::WildcardCertificate(_) if names_rule_host => self.plan.acquire(self.view, &[claim], None).is_ok(),
+            // A copy of another namespace's wildcard certificate serves the Ingress's own hosts,
+            // which is no conflict.
+            claim @ Claim::WildcardCertificate(_) if names_rule_host => {
+                self.plan.acquire(self.view, &[claim], None).is_ok()
+            }
             claim => self.acquire(claim),
         });
         if hosts.is_empty() {
             return Ok(());
         }
         let pair = match secret {
-            "" => Err(("InvalidCertificateRef", "an entry of spec.tls has no secretName".to_owned())),
+            "" => {
+                Err(("InvalidCertificateRef", "an entry of spec.tls has no secretName".to_owned()))
+            }
             name => self.view.key_pair(&self.plan.metadata.namespace, name),
         };
         let Some(KeyPair { chain, key }) = self.plan.check(pair) else { return Ok(()) };
@@ -175,17 +220,35 @@ impl Compiler<'_> {
             return Action::Respond(code);
         }
         let backend = match &backend.service {
-            Some(service) => self.view.backend(&self.plan.metadata.namespace, &service.name, &service.port),
+            Some(service) => {
+                self.view.backend(&self.plan.metadata.namespace, &service.name, &service.port)
+            }
             None => Err(("InvalidKind", "a backend must be a Service".to_owned())),
         };
         let Some(mut backend) = self.plan.check(backend) else { return Action::Respond(503) };
         backend.protocol = self.annotations.protocol.unwrap_or(backend.protocol);
-        Action::Forward(Forward { backends: vec![backend], path, ..self.annotations.forward.clone() })
+        Action::Forward(Forward {
+            backends: vec![backend],
+            path,
+            ..self.annotations.forward.clone()
+        })
     }
 
-    /// Adds a rule for HTTP, and for HTTPS where the certificate belongs to the Ingress's namespace.
-    fn add(&mut self, host: &Host, path: Path, action: Action, may_redirect: bool) -> Result<(), Problem> {
-        let route = Route { path, action, allowed_sources: self.annotations.allowed_sources.clone(), ..Route::default() };
+    /// Adds a rule for HTTP, and for HTTPS where the certificate belongs to the Ingress's
+    /// namespace.
+    fn add(
+        &mut self,
+        host: &Host,
+        path: Path,
+        action: Action,
+        may_redirect: bool,
+    ) -> Result<(), Problem> {
+        let route = Route {
+            path,
+            action,
+            allowed_sources: self.annotations.allowed_sources.clone(),
+            ..Route::default()
+        };
         let narrower = self.listed.iter().filter(|listed| covers(host, listed));
         let names: BTreeSet<_> = narrower.chain([host]).cloned().collect();
         for name in &names {
@@ -193,11 +256,19 @@ impl Compiler<'_> {
                 continue;
             }
             let mut has_tls = self.listed.contains(name);
-            match self.view.certificate_owner(HTTPS_PORT, name, &self.plan.shard.source, &self.certified) {
+            match self.view.certificate_owner(
+                HTTPS_PORT,
+                name,
+                &self.plan.shard.source,
+                &self.certified,
+            ) {
                 Some(owner) if owner.namespace == self.plan.metadata.namespace => {
                     has_tls = true;
                     if self.acquire(Claim::of_route(HTTPS_PORT, name)) {
-                        self.plan.add_route(self.view, Route { port: HTTPS_PORT, host: name.clone(), ..route.clone() })?;
+                        self.plan.add_route(
+                            self.view,
+                            Route { port: HTTPS_PORT, host: name.clone(), ..route.clone() },
+                        )?;
                     }
                 }
                 Some(owner) if has_tls => {
@@ -206,13 +277,22 @@ impl Compiler<'_> {
                 _ => {}
             }
             if let Some(key) = self.annotations.https_demand.as_ref().filter(|_| !has_tls) {
-                let message = format!("{key} demands HTTPS, but {} has no certificate; add spec.tls", patterns::display(name));
+                let message = format!(
+                    "{key} demands HTTPS, but {} has no certificate; add spec.tls",
+                    patterns::display(name)
+                );
                 self.plan.warnings.insert(("MissingCertificate", message));
             }
             let mut plain = Route { port: HTTP_PORT, host: name.clone(), ..route.clone() };
-            if may_redirect && (self.annotations.force_ssl_redirect || (has_tls && self.annotations.ssl_redirect)) {
-                plain.action =
-                    Action::Redirect(Redirect { status: 308, scheme: Some("https".to_owned()), ..Redirect::default() });
+            if may_redirect
+                && (self.annotations.force_ssl_redirect
+                    || (has_tls && self.annotations.ssl_redirect))
+            {
+                plain.action = Action::Redirect(Redirect {
+                    status: 308,
+                    scheme: Some("https".to_owned()),
+                    ..Redirect::default()
+                });
             }
             self.plan.add_route(self.view, plain)?;
         }

@@ -1,11 +1,12 @@
-//! The ingress controller: compiles each Ingress, Gateway, HTTPRoute and GRPCRoute to a shard of the
-//! [routing table](kontiki_routes), publishes it, and writes the object's status and events.
+//! The ingress controller: compiles each Ingress, Gateway, HTTPRoute and GRPCRoute to a shard of
+//! the [routing table](kontiki_routes), publishes it, and writes the object's status and events.
 //!
-//! Compilation (`ingresses`, `gateways`, `routes`) does no IO. It reads caches through a `View`, which records its inputs,
-//! and returns a `Plan`. A shard also records the hosts and ports that its object holds (`ownership`).
+//! Compilation (`ingresses`, `gateways`, `routes`) does no IO. It reads caches through a `View`,
+//! which records its inputs, and returns a `Plan`. A shard also records the hosts and ports that
+//! its object holds (`ownership`).
 //!
-//! Secrets are watched only once an object needs a certificate. A disabled controller serves no class, and
-//! so withdraws what it has published.
+//! Secrets are watched only once an object needs a certificate. A disabled controller serves no
+//! class, and so withdraws what it has published.
 
 mod annotations;
 mod foreign;
@@ -71,7 +72,8 @@ context!(Context reads services, namespaces, nodes);
 pub const CLASS: &str = "kontiki";
 /// The controller name of the classes that it serves.
 pub const CONTROLLER: &str = "kontiki.io/ingress";
-/// If `true` on the namespace `kube-system`, Ingresses without a class are served while no other controller has an IngressClass.
+/// If `true` on the namespace `kube-system`, Ingresses without a class are served while no other
+/// controller has an IngressClass.
 pub const CLASSLESS_ANNOTATION: &str = "kontiki.io/serve-classless-ingresses";
 /// How often an unchanged warning is repeated: well within an event's lifetime of an hour.
 const WARNING_INTERVAL: Duration = Duration::from_mins(25);
@@ -94,9 +96,15 @@ struct Controller {
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let index = Arc::new(Index::new(run::queue("ingress")));
     let [services, namespaces, nodes] = [&index; 3].map(Arc::clone);
-    context.services.on_change(move |change| services.replace_service(&change.key, change.old.as_deref(), change.new.as_deref()));
-    context.namespaces.on_change(move |change| namespaces.changed("Namespace", "", &change.key.name));
-    context.nodes.on_change(move |change| nodes.replace_node(change.old.as_deref(), change.new.as_deref()));
+    context.services.on_change(move |change| {
+        services.replace_service(&change.key, change.old.as_deref(), change.new.as_deref())
+    });
+    context
+        .namespaces
+        .on_change(move |change| namespaces.changed("Namespace", "", &change.key.name));
+    context
+        .nodes
+        .on_change(move |change| nodes.replace_node(change.old.as_deref(), change.new.as_deref()));
     let watches = Watches { client: context.client().clone(), index, cancel: cancel.clone() };
     let work = Box::pin(work(Arc::clone(context), watches));
     Box::pin(async move {
@@ -107,15 +115,24 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 async fn work(context: Arc<Context>, watches: Watches) {
     let Watches { client, index, cancel } = &watches;
     let [of_shards, of_secrets] = [index; 2].map(Arc::clone);
-    let on_shard = move |change: &Change<Stored>| of_shards.replace_shard(change.old.as_deref(), change.new.as_deref());
+    let on_shard = move |change: &Change<Stored>| {
+        of_shards.replace_shard(change.old.as_deref(), change.new.as_deref())
+    };
     let on_secret = move |change: &Change<Secret>| {
         if let (Some(old), Some(new)) = (&change.old, &change.new) {
             new.succeed(old);
         }
         of_secrets.changed("Secret", &change.key.namespace, &change.key.name);
     };
-    let table = ReflectorOptions { namespace: NAMESPACE.into(), field_selector: FIELD_SELECTOR.into(), ..Default::default() };
-    let (secrets, prepared) = Reflector::<Secret>::prepare(client.clone(), SECRETS, ReflectorOptions::default(), |_| Vec::new());
+    let table = ReflectorOptions {
+        namespace: NAMESPACE.into(),
+        field_selector: FIELD_SELECTOR.into(),
+        ..Default::default()
+    };
+    let (secrets, prepared) =
+        Reflector::<Secret>::prepare(client.clone(), SECRETS, ReflectorOptions::default(), |_| {
+            Vec::new()
+        });
     let controller = Arc::new(Controller {
         index: Arc::clone(index),
         caches: Caches {
@@ -169,10 +186,17 @@ fn plan(view: &View<'_>, api: Option<&GatewayCaches>) -> (Plan, bool) {
     let mut plan = compiled.unwrap_or_else(|| {
         let (kind, name) = view.reader.name.split_once('/').unwrap_or_default();
         let namespace = view.reader.namespace.clone();
-        Plan::of_deleted(Source { created: 0, namespace, name: name.to_owned(), kind: kind.to_owned() })
+        Plan::of_deleted(Source {
+            created: 0,
+            namespace,
+            name: name.to_owned(),
+            kind: kind.to_owned(),
+        })
     });
     plan.warnings.extend(view.stale_certificate.take());
-    plan.warnings.extend(plan.shard.listeners.iter().filter_map(|listener| view.port_conflict(listener.port)));
+    plan.warnings.extend(
+        plan.shard.listeners.iter().filter_map(|listener| view.port_conflict(listener.port)),
+    );
     plan.record_holdings(view);
     (plan, exists)
 }
@@ -189,7 +213,8 @@ async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Reconciled {
     if built_in.is_none() && api.is_none() {
         return Ok(None);
     }
-    let resource = built_in.or_else(|| api.as_ref()?.resources.iter().copied().find(|resource| resource.kind == kind));
+    let resource = built_in
+        .or_else(|| api.as_ref()?.resources.iter().copied().find(|resource| resource.kind == kind));
     let record = shard::digest(&key.to_string());
     let stored = controller.shards.get(NAMESPACE, &records::secret_name(RECORD_KIND, &record));
     let (plan, exists) = {
@@ -216,8 +241,12 @@ async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Reconciled {
         index.queue.add_after(key.clone(), RELEASE_DELAY);
     }
     match resource {
-        Some(resource) if exists => controller.apply(&key, resource, plan, &record, stored.as_deref()).await,
-        _ if kind.ends_with("Class") && name == CLASS => controller.create_class(resource).await.map(|()| None),
+        Some(resource) if exists => {
+            controller.apply(&key, resource, plan, &record, stored.as_deref()).await
+        }
+        _ if kind.ends_with("Class") && name == CLASS => {
+            controller.create_class(resource).await.map(|()| None)
+        }
         _ => {
             index.untrack(&key);
             controller.warnings.lock().remove(&key);
@@ -228,11 +257,20 @@ async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Reconciled {
 
 impl Controller {
     async fn create_class(&self, resource: Option<ResourceKey>) -> Result<(), Error> {
-        let Some(resource) = resource.filter(|_| self.context.options.ingress) else { return Ok(()) };
-        let spec =
-            if resource == INGRESS_CLASSES { json!({"controller": CONTROLLER}) } else { json!({"controllerName": CONTROLLER}) };
-        let class =
-            json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": {"name": CLASS}, "spec": spec});
+        let Some(resource) = resource.filter(|_| self.context.options.ingress) else {
+            return Ok(());
+        };
+        let spec = if resource == INGRESS_CLASSES {
+            json!({"controller": CONTROLLER})
+        } else {
+            json!({"controllerName": CONTROLLER})
+        };
+        let class = json!({
+            "apiVersion": resource.api_version(),
+            "kind": resource.kind,
+            "metadata": {"name": CLASS},
+            "spec": spec,
+        });
         self.context.client().create::<Value>(resource, "", &class).await.map(drop)
     }
 
@@ -245,19 +283,28 @@ impl Controller {
         stored: Option<&Stored>,
     ) -> Reconciled {
         let writes = async {
-            let status = write_status(&self.context, resource, &plan.metadata, &plan.old_status, &plan.status);
+            let status = write_status(
+                &self.context,
+                resource,
+                &plan.metadata,
+                &plan.old_status,
+                &plan.status,
+            );
             if !plan.is_empty() {
                 self.publish(&plan, record, stored).await?;
                 return status.await;
             }
-            // The shard shows that the status is this controller's, so it is deleted last. A failed write must not keep it.
+            // The shard shows that the status is this controller's, so it is deleted last. A failed
+            // write must not keep it.
             match status.await {
                 Err(error) if error.is_conflict() => Err(error),
                 written => self.publish(&plan, record, stored).await.and(written),
             }
         };
         let result = Box::pin(writes).await;
-        if let Some(error) = result.as_ref().err().filter(|error| !error.is_conflict() && !error.is_already_exists()) {
+        if let Some(error) =
+            result.as_ref().err().filter(|error| !error.is_conflict() && !error.is_already_exists())
+        {
             plan.warnings.insert(("FailedSync", error.to_string()));
         }
         self.record_warnings(key, resource, &plan);
@@ -265,7 +312,12 @@ impl Controller {
     }
 
     /// Creates, updates or deletes the plan's shard.
-    async fn publish(&self, plan: &Plan, record: &str, stored: Option<&Stored>) -> Result<(), Error> {
+    async fn publish(
+        &self,
+        plan: &Plan,
+        record: &str,
+        stored: Option<&Stored>,
+    ) -> Result<(), Error> {
         let client = self.context.client();
         let name = records::secret_name(RECORD_KIND, record);
         if !plan.has_shard() {
@@ -274,7 +326,8 @@ impl Controller {
             return ignore_not_found(client.delete(SECRETS, NAMESPACE, &name, &options).await);
         }
         let encoded = records::encode(RECORD_KIND, record, &plan.shard);
-        let mut secret = encoded.map_err(|error| Error::Encode { path: name.clone(), message: error.to_string() })?;
+        let mut secret = encoded
+            .map_err(|error| Error::Encode { path: name.clone(), message: error.to_string() })?;
         match stored {
             None => client.create::<Value>(SECRETS, NAMESPACE, &secret).await.map(drop),
             Some(stored) if stored.has_contents_of(&secret) => Ok(()),
@@ -299,9 +352,16 @@ impl Controller {
         for warning in plan.warnings.iter().take(WARNINGS_MAX) {
             let recent = earlier.get(warning).copied().filter(|at| at.elapsed() < WARNING_INTERVAL);
             if recent.is_none() {
-                self.context.recorder.by("ingress-controller").event(&object, EventType::Warning, warning.0, &warning.1);
+                self.context.recorder.by("ingress-controller").event(
+                    &object,
+                    EventType::Warning,
+                    warning.0,
+                    &warning.1,
+                );
             }
-            all.entry(key.clone()).or_default().insert(warning.clone(), recent.unwrap_or_else(Instant::now));
+            all.entry(key.clone())
+                .or_default()
+                .insert(warning.clone(), recent.unwrap_or_else(Instant::now));
         }
     }
 }

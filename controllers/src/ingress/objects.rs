@@ -1,4 +1,5 @@
-//! Projections of Ingress and Gateway API objects. The API server has validated them and applied their defaults.
+//! Projections of Ingress and Gateway API objects. The API server has validated them and applied
+//! their defaults.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,12 @@ pub struct Object<S: Default> {
 
 pub fn source(kind: &str, meta: &Meta) -> Source {
     let created = meta.creation_timestamp.map_or(0, |time| time.as_second());
-    Source { created, namespace: meta.namespace.clone(), name: meta.name.clone(), kind: kind.to_owned() }
+    Source {
+        created,
+        namespace: meta.namespace.clone(),
+        name: meta.name.clone(),
+        kind: kind.to_owned(),
+    }
 }
 
 /// Declares structs whose fields are public, optional, and in camel case in JSON.

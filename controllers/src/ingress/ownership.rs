@@ -1,7 +1,9 @@
-//! Decides whether an object may use a host name, a certificate's name or a port, and records what it holds. Does no IO.
+//! Decides whether an object may use a host name, a certificate's name or a port, and records what
+//! it holds. Does no IO.
 //!
-//! A claim belongs to the namespace that was first served with it. A wildcard includes the names below it that had no owner. A
-//! rule without a host includes no name, or one such rule would exclude all other namespaces from the cluster.
+//! A claim belongs to the namespace that was first served with it. A wildcard includes the names
+//! below it that had no owner. A rule without a host includes no name, or one such rule would
+//! exclude all other namespaces from the cluster.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -17,15 +19,18 @@ use super::{
     view::{Problem, View},
 };
 
-/// On an Ingress, a Gateway or a route: the other namespaces that may use its hosts and ports, separated by commas, or `*`.
+/// On an Ingress, a Gateway or a route: the other namespaces that may use its hosts and ports,
+/// separated by commas, or `*`.
 pub const SHARE_ANNOTATION: &str = "kontiki.io/share-with-namespaces";
-/// On the namespace `kube-system`: an administrator's consent, as `HOST=NAMESPACE` or `:PORT=NAMESPACE`, separated by commas.
+/// On the namespace `kube-system`: an administrator's consent, as `HOST=NAMESPACE` or
+/// `:PORT=NAMESPACE`, separated by commas.
 pub const SHARED_HOSTS_ANNOTATION: &str = "kontiki.io/shared-hosts";
-/// How long an object keeps a claim that it has stopped naming. Its replacement in the same namespace is compiled within this
-/// time, whatever the order of the two changes.
+/// How long an object keeps a claim that it has stopped naming. Its replacement in the same
+/// namespace is compiled within this time, whatever the order of the two changes.
 pub const RELEASE_DELAY: Duration = Duration::from_secs(3);
 
-/// The listener to which a route is attached. Its `allowedRoutes` is its namespace's consent to the use of its own hostname.
+/// The listener to which a route is attached. Its `allowedRoutes` is its namespace's consent to the
+/// use of its own hostname.
 pub struct Attachment<'a> {
     pub namespace: &'a str,
     pub claim: Claim,
@@ -45,7 +50,8 @@ pub fn name_of(claim: &Claim) -> String {
 /// The claims that have the same [name](name_of).
 fn rivals(claim: &Claim) -> Vec<Claim> {
     match claim {
-        Claim::Host(Host::OneLabel(domain) | Host::Subdomains(domain)) | Claim::WildcardCertificate(domain) => vec![
+        Claim::Host(Host::OneLabel(domain) | Host::Subdomains(domain))
+        | Claim::WildcardCertificate(domain) => vec![
             Claim::Host(Host::OneLabel(domain.clone())),
             Claim::Host(Host::Subdomains(domain.clone())),
             Claim::WildcardCertificate(domain.clone()),
@@ -56,7 +62,9 @@ fn rivals(claim: &Claim) -> Vec<Claim> {
 
 /// Whether `held` includes everything that its rival `wanted` does.
 fn includes(held: &Claim, wanted: &Claim) -> bool {
-    held == wanted || matches!(held, Claim::Host(Host::Subdomains(_))) || matches!(wanted, Claim::WildcardCertificate(_))
+    held == wanted
+        || matches!(held, Claim::Host(Host::Subdomains(_)))
+        || matches!(wanted, Claim::WildcardCertificate(_))
 }
 
 fn host_of(claim: &Claim) -> Option<Host> {
@@ -79,14 +87,19 @@ fn enclosing(claim: &Claim) -> Vec<Host> {
 /// Whether the left side of an entry of [`SHARED_HOSTS_ANNOTATION`] names the claim.
 fn is_named_by(claim: &Claim, pattern: &str) -> bool {
     match (claim, host_of(claim)) {
-        (Claim::Port(port), _) => pattern.strip_prefix(':').is_some_and(|number| number.parse() == Ok(*port)),
-        (_, Some(host)) => !pattern.is_empty() && covers(&patterns::host(pattern, Host::Subdomains), &host),
+        (Claim::Port(port), _) => {
+            pattern.strip_prefix(':').is_some_and(|number| number.parse() == Ok(*port))
+        }
+        (_, Some(host)) => {
+            !pattern.is_empty() && covers(&patterns::host(pattern, Host::Subdomains), &host)
+        }
         (_, None) => pattern == "*",
     }
 }
 
 fn refusal(claim: &Claim, holder: &Holder) -> Problem {
-    let reason = if matches!(claim, Claim::Port(_)) { "PortUnavailable" } else { "HostnameConflict" };
+    let reason =
+        if matches!(claim, Claim::Port(_)) { "PortUnavailable" } else { "HostnameConflict" };
     let message = format!(
         "{} is not served: {} belongs to {}, whose annotation {SHARE_ANNOTATION} can share it",
         name_of(claim),
@@ -104,9 +117,19 @@ impl View<'_> {
 
     /// The namespaces that an administrator allows to use the claim.
     fn administrator_consent(&self, claim: &Claim) -> BTreeSet<String> {
-        let Some(system) = self.get(&self.caches.namespaces, "Namespace", "", records::NAMESPACE) else { return BTreeSet::new() };
-        let entries = system.metadata.annotation(SHARED_HOSTS_ANNOTATION).split(',').filter_map(|entry| entry.split_once('='));
-        entries.filter(|(pattern, _)| is_named_by(claim, pattern.trim())).map(|(_, name)| name.trim().to_owned()).collect()
+        let Some(system) = self.get(&self.caches.namespaces, "Namespace", "", records::NAMESPACE)
+        else {
+            return BTreeSet::new();
+        };
+        let entries = system
+            .metadata
+            .annotation(SHARED_HOSTS_ANNOTATION)
+            .split(',')
+            .filter_map(|entry| entry.split_once('='));
+        entries
+            .filter(|(pattern, _)| is_named_by(claim, pattern.trim()))
+            .map(|(_, name)| name.trim().to_owned())
+            .collect()
     }
 
     /// The reader's role if it may use the claim.
@@ -118,14 +141,20 @@ impl View<'_> {
         let allowed = self.administrator_consent(claim);
         let consents = |holder: &&Arc<Holder>| {
             let is_attached = attachment.is_some_and(|listener| {
-                listener.namespace == holder.source.namespace && name_of(&listener.claim) == name_of(&holder.holding.claim)
+                listener.namespace == holder.source.namespace
+                    && name_of(&listener.claim) == name_of(&holder.holding.claim)
             });
-            is_attached || holder.holding.is_shared_with(namespace) || allowed.contains(namespace) || allowed.contains("*")
+            is_attached
+                || holder.holding.is_shared_with(namespace)
+                || allowed.contains(namespace)
+                || allowed.contains("*")
         };
         let all = rivals(claim).into_iter().flat_map(|rival| self.holders(&rival));
-        let (mut own, foreign): (Vec<_>, Vec<_>) = all.partition(|holder| holder.source.namespace == namespace);
+        let (mut own, foreign): (Vec<_>, Vec<_>) =
+            all.partition(|holder| holder.source.namespace == namespace);
         own.retain(|holder| includes(&holder.holding.claim, claim));
-        let owners: Vec<_> = foreign.iter().filter(|holder| holder.holding.role.is_owning()).collect();
+        let owners: Vec<_> =
+            foreign.iter().filter(|holder| holder.holding.role.is_owning()).collect();
         let is_owner = |holder: &Arc<Holder>| match &holder.holding.role {
             Role::Owner => true,
             Role::Guest { of } => owners.iter().all(|owner| owner.source.namespace != *of),
@@ -138,10 +167,15 @@ impl View<'_> {
         if own.is_empty() {
             if let Some(owner) = owners.iter().copied().find(consents) {
                 let is_delegate = owner.holding.role == Role::Delegate;
-                return Ok(if is_delegate { Role::Dependent } else { Role::Guest { of: owner.source.namespace.clone() } });
+                return Ok(if is_delegate {
+                    Role::Dependent
+                } else {
+                    Role::Guest { of: owner.source.namespace.clone() }
+                });
             }
             // Without an owner, a guest is about to become one.
-            let guest = foreign.iter().find(|holder| matches!(holder.holding.role, Role::Guest { .. }));
+            let guest =
+                foreign.iter().find(|holder| matches!(holder.holding.role, Role::Guest { .. }));
             if let Some(holder) = owners.first().copied().or(guest) {
                 return Err(refusal(claim, holder));
             }
@@ -157,7 +191,8 @@ impl View<'_> {
         if wildcards.iter().any(|holder| consents(&holder)) {
             return Ok(Role::Delegate);
         }
-        // An ACME solver's Ingress, for example, joins the route through which its namespace has the name.
+        // An ACME solver's Ingress, for example, joins the route through which its namespace has
+        // the name.
         let has_sibling = own.iter().any(|holder| object_key(&holder.source) != *self.reader);
         if has_sibling { Ok(Role::Dependent) } else { Err(refusal(claim, wildcard)) }
     }
@@ -166,7 +201,8 @@ impl View<'_> {
     fn wildcard_owners(&self, claim: &Claim) -> Vec<Arc<Holder>> {
         let wildcards = enclosing(claim);
         for level in wildcards.chunk_by(|one, other| one.precedence() == other.precedence()) {
-            let mut owners: Vec<_> = level.iter().flat_map(|host| self.holders(&Claim::Host(host.clone()))).collect();
+            let mut owners: Vec<_> =
+                level.iter().flat_map(|host| self.holders(&Claim::Host(host.clone()))).collect();
             owners.retain(|holder| holder.holding.role.is_owning());
             if !owners.is_empty() {
                 return owners;
@@ -179,9 +215,14 @@ impl View<'_> {
     fn check_node_port(&self, port: u16) -> Result<(), Problem> {
         self.track("nodePort", "", &port.to_string());
         let services = self.caches.services.list();
-        let user = services.iter().find(|one| one.spec.ports.iter().any(|own| own.node_port == port && own.protocol == "TCP"));
+        let user = services.iter().find(|one| {
+            one.spec.ports.iter().any(|own| own.node_port == port && own.protocol == "TCP")
+        });
         user.map_or(Ok(()), |user| {
-            Err(("PortUnavailable", format!("port {port} is a node port of Service {}", user.metadata.key())))
+            Err((
+                "PortUnavailable",
+                format!("port {port} is a node port of Service {}", user.metadata.key()),
+            ))
         })
     }
 
@@ -192,20 +233,29 @@ impl View<'_> {
         claims.iter().all(|claim| self.index.held(&object, claim).is_some())
     }
 
-    /// Whether the data plane applies the namespace's less specific certificates to a host that the reader serves.
+    /// Whether the data plane applies the namespace's less specific certificates to a host that the
+    /// reader serves.
     pub fn admits(&self, host: &Host, namespace: &str) -> bool {
         let holders = self.holders(&Claim::Host(host.clone()));
-        holders.iter().any(|holder| holder.source.namespace == namespace || holder.holding.admits(namespace))
+        holders
+            .iter()
+            .any(|holder| holder.source.namespace == namespace || holder.holding.admits(namespace))
     }
 
-    /// The [`Holding::fallbacks`] of the reader for a claim. They are determined once, when an inferred holding is recorded.
+    /// The [`Holding::fallbacks`] of the reader for a claim. They are determined once, when an
+    /// inferred holding is recorded.
     fn fallbacks(&self, claim: &Claim) -> BTreeSet<String> {
         let Some(previous) = self.index.held(self.reader, claim) else { return BTreeSet::new() };
         if previous.inferred_from.is_none() || !matches!(claim, Claim::Host(_)) {
             return previous.holding.fallbacks.clone();
         }
-        let wider = enclosing(claim).into_iter().map(Claim::Host).chain([HTTP_PORT, HTTPS_PORT].map(Claim::CatchAll));
-        let namespaces = wider.flat_map(|claim| self.holders(&claim)).map(|holder| holder.source.namespace.clone());
+        let wider = enclosing(claim)
+            .into_iter()
+            .map(Claim::Host)
+            .chain([HTTP_PORT, HTTPS_PORT].map(Claim::CatchAll));
+        let namespaces = wider
+            .flat_map(|claim| self.holders(&claim))
+            .map(|holder| holder.source.namespace.clone());
         namespaces.filter(|namespace| *namespace != self.reader.namespace).collect()
     }
 }
@@ -216,7 +266,12 @@ pub fn object_key(source: &Source) -> ObjectKey {
 
 impl Plan {
     /// Acquires all of the claims, or none.
-    pub fn acquire(&mut self, view: &View<'_>, claims: &[Claim], attachment: Option<&Attachment<'_>>) -> Result<(), Problem> {
+    pub fn acquire(
+        &mut self,
+        view: &View<'_>,
+        claims: &[Claim],
+        attachment: Option<&Attachment<'_>>,
+    ) -> Result<(), Problem> {
         let mut roles = Vec::new();
         for claim in claims.iter().filter(|claim| !self.holdings.contains_key(claim)) {
             let decision = view.decide(claim, attachment);
@@ -226,8 +281,11 @@ impl Plan {
         for (claim, role) in roles {
             self.hold(view, claim, role);
         }
-        // The Gateway's namespace provides the certificate, and may have to answer an ACME challenge for it.
-        if let Some(listener) = attachment.filter(|listener| listener.namespace != self.metadata.namespace) {
+        // The Gateway's namespace provides the certificate, and may have to answer an ACME
+        // challenge for it.
+        if let Some(listener) =
+            attachment.filter(|listener| listener.namespace != self.metadata.namespace)
+        {
             for claim in claims {
                 if let Some(holding) = self.holdings.get_mut(claim) {
                     holding.shared_with.insert(listener.namespace.to_owned());
@@ -237,7 +295,8 @@ impl Plan {
         Ok(())
     }
 
-    /// Keeps a claim that the object owns and names, but cannot serve at present, as while its certificate is missing.
+    /// Keeps a claim that the object owns and names, but cannot serve at present, as while its
+    /// certificate is missing.
     pub fn keep(&mut self, view: &View<'_>, claim: &Claim, attachment: Option<&Attachment<'_>>) {
         let Some(previous) = view.index.held(view.reader, claim) else { return };
         let has_consent = || view.decide(claim, attachment).is_ok_and(|role| role.is_owning());
@@ -247,13 +306,21 @@ impl Plan {
     }
 
     fn retain(&mut self, view: &View<'_>, previous: &Holding) {
-        if previous.role.is_owning() && !self.holdings.contains_key(&previous.claim) && !self.refused.contains(&previous.claim) {
+        if previous.role.is_owning()
+            && !self.holdings.contains_key(&previous.claim)
+            && !self.refused.contains(&previous.claim)
+        {
             self.hold(view, &previous.claim, previous.role.clone());
         }
     }
 
     fn hold(&mut self, view: &View<'_>, claim: &Claim, role: Role) {
-        let mut holding = Holding { claim: claim.clone(), role, shared_with: BTreeSet::new(), fallbacks: view.fallbacks(claim) };
+        let mut holding = Holding {
+            claim: claim.clone(),
+            role,
+            shared_with: BTreeSet::new(),
+            fallbacks: view.fallbacks(claim),
+        };
         if !is_common(claim) {
             holding.shared_with = view.administrator_consent(claim);
             holding.shared_with.extend(self.shared_with.iter().cloned());
@@ -262,16 +329,21 @@ impl Plan {
         self.holdings.insert(claim.clone(), holding);
     }
 
-    /// Completes the holdings with those that are being released, and records them in the shard and in the index.
+    /// Completes the holdings with those that are being released, and records them in the shard and
+    /// in the index.
     pub fn record_holdings(&mut self, view: &View<'_>) {
         let previous = view.index.held_by(view.reader);
         if self.is_oversized {
             self.holdings.clear();
             previous.keys().for_each(|claim| self.keep(view, claim, None));
         }
-        let unnamed = previous.keys().filter(|claim| !self.holdings.contains_key(claim)).cloned().collect();
+        let unnamed =
+            previous.keys().filter(|claim| !self.holdings.contains_key(claim)).cloned().collect();
         for (claim, since) in view.index.set_releases(view.reader, unnamed, view.now) {
-            if let Some(holder) = previous.get(&claim).filter(|_| view.now.duration_since(since).unsigned_abs() < RELEASE_DELAY) {
+            if let Some(holder) = previous
+                .get(&claim)
+                .filter(|_| view.now.duration_since(since).unsigned_abs() < RELEASE_DELAY)
+            {
                 self.retain(view, &holder.holding);
                 if let Some(holding) = self.holdings.get_mut(&claim) {
                     // The guests stay, and so become the owners.
@@ -283,9 +355,16 @@ impl Plan {
         if !view.is_enabled {
             self.holdings.clear();
         }
-        let holder =
-            |holding: &Holding| Holder { source: self.shard.source.clone(), holding: holding.clone(), inferred_from: None };
-        let holders: Holders = self.holdings.iter().map(|(claim, holding)| (claim.clone(), Arc::new(holder(holding)))).collect();
+        let holder = |holding: &Holding| Holder {
+            source: self.shard.source.clone(),
+            holding: holding.clone(),
+            inferred_from: None,
+        };
+        let holders: Holders = self
+            .holdings
+            .iter()
+            .map(|(claim, holding)| (claim.clone(), Arc::new(holder(holding))))
+            .collect();
         view.index.replace_holdings(view.reader, Stage::Planned, holders);
         self.shard.holdings = Some(self.holdings.values().cloned().collect());
     }

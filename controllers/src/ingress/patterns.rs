@@ -30,7 +30,12 @@ pub fn covers(outer: &Host, inner: &Host) -> bool {
 pub fn covering(host: &Host) -> Vec<Host> {
     let name = display(host);
     let domains = || name.match_indices('.').map(|(dot, _)| name[dot + 1..].to_owned());
-    domains().take(1).map(Host::OneLabel).chain(domains().map(Host::Subdomains)).chain([host.clone(), Host::Any]).collect()
+    domains()
+        .take(1)
+        .map(Host::OneLabel)
+        .chain(domains().map(Host::Subdomains))
+        .chain([host.clone(), Host::Any])
+        .collect()
 }
 
 pub fn intersection(one: &Host, other: &Host) -> Option<Host> {
@@ -47,12 +52,20 @@ pub fn regex(before: &str, expression: &str, after: &str) -> Result<Path, String
     let pattern = format!("{before}(?:{expression}){after}");
     match regex::RegexBuilder::new(&pattern).size_limit(REGEX_SIZE_LIMIT).build() {
         Ok(_) => Ok(Path::Regex { pattern, length: expression.len() }),
-        Err(error) => Err(format!("regular expression {expression:?}: {}", error.to_string().lines().last().unwrap_or_default())),
+        Err(error) => Err(format!(
+            "regular expression {expression:?}: {}",
+            error.to_string().lines().last().unwrap_or_default()
+        )),
     }
 }
 
-/// Stands in for an invalid regular expression: matches the paths that begin with its leading plain characters.
+/// Stands in for an invalid regular expression: matches the paths that begin with its leading plain
+/// characters.
 pub fn literal_start(expression: &str) -> Path {
-    let start: String = expression.chars().take_while(|c| c.is_ascii_alphanumeric() || "/-_".contains(*c)).take(256).collect();
+    let start: String = expression
+        .chars()
+        .take_while(|c| c.is_ascii_alphanumeric() || "/-_".contains(*c))
+        .take(256)
+        .collect();
     Path::Regex { pattern: format!("(?i)^{start}"), length: expression.len() }
 }

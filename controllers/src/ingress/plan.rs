@@ -81,19 +81,29 @@ impl Plan {
         }
         self.is_oversized = true;
         self.shard = Shard { source: self.shard.source.clone(), ..Shard::default() };
-        Err(("TooLarge", "not served: its routes and certificates exceed 1 MB; split it into several objects".to_owned()))
+        Err((
+            "TooLarge",
+            "not served: its routes and certificates exceed 1 MB; split it into several objects"
+                .to_owned(),
+        ))
     }
 
-    /// A route that loses to an older one is added too, so that it takes over without a gap. The caller has acquired its host.
+    /// A route that loses to an older one is added too, so that it takes over without a gap. The
+    /// caller has acquired its host.
     pub fn add_route(&mut self, view: &View<'_>, route: Route) -> Result<(), Problem> {
         self.reserve(&route)?;
         let winner = view.winner(&match_claim(&route), &self.shard.source);
         if winner != self.shard.source && !route.is_boundary() {
             let path = match &route.path {
-                Path::Exact(path) | Path::Prefix(path) | Path::Regex { pattern: path, .. } => path.as_str(),
+                Path::Exact(path) | Path::Prefix(path) | Path::Regex { pattern: path, .. } => {
+                    path.as_str()
+                }
                 Path::Fallback => " (default backend)",
             };
-            self.warnings.insert(("Conflict", format!("{} serves {}{path}", describe(&winner), display(&route.host))));
+            self.warnings.insert((
+                "Conflict",
+                format!("{} serves {}{path}", describe(&winner), display(&route.host)),
+            ));
             // The data plane would prefer the older object.
             if winner > self.shard.source {
                 return Ok(());
@@ -103,13 +113,24 @@ impl Plan {
         Ok(())
     }
 
-    /// Also adds boundaries, without which another namespace's wildcard routes would be served under this certificate.
-    pub fn add_certificate(&mut self, view: &View<'_>, mut certificate: Certificate) -> Result<(), Problem> {
+    /// Also adds boundaries, without which another namespace's wildcard routes would be served
+    /// under this certificate.
+    pub fn add_certificate(
+        &mut self,
+        view: &View<'_>,
+        mut certificate: Certificate,
+    ) -> Result<(), Problem> {
         self.reserve(&certificate)?;
         for host in std::mem::take(&mut certificate.hosts) {
             let winner = view.winner(&name_claim(certificate.port, &host), &self.shard.source);
-            if winner != self.shard.source && view.holder(&certificate_claim(&certificate, &host)).as_ref() != Some(&winner) {
-                let message = format!("{} provides the certificate for {}", describe(&winner), display(&host));
+            if winner != self.shard.source
+                && view.holder(&certificate_claim(&certificate, &host)).as_ref() != Some(&winner)
+            {
+                let message = format!(
+                    "{} provides the certificate for {}",
+                    describe(&winner),
+                    display(&host)
+                );
                 self.warnings.insert(("Conflict", message));
             }
             if winner <= self.shard.source {
@@ -121,26 +142,42 @@ impl Plan {
         Ok(())
     }
 
-    /// Builds Gateway API conditions, each with the problem that contradicts its normal state. Of `old.conditions`,
-    /// the transition times are kept, as are other writers' conditions, whose types have a domain.
-    pub fn conditions(&self, view: &View<'_>, old: &Value, wanted: &[(&str, bool, Option<&Problem>)]) -> Vec<Value> {
+    /// Builds Gateway API conditions, each with the problem that contradicts its normal state. Of
+    /// `old.conditions`, the transition times are kept, as are other writers' conditions, whose
+    /// types have a domain.
+    pub fn conditions(
+        &self,
+        view: &View<'_>,
+        old: &Value,
+        wanted: &[(&str, bool, Option<&Problem>)],
+    ) -> Vec<Value> {
         let old = || old["conditions"].as_array().into_iter().flatten();
         let own = wanted.iter().map(|&(kind, is_true, problem)| {
             let status = if is_true { "True" } else { "False" };
             let same = old().find(|old| old["type"] == kind && old["status"] == status);
-            let since = same.map_or_else(|| json!(second(view.now)), |old| old["lastTransitionTime"].clone());
-            let (reason, message) = problem.map_or((kind, ""), |(reason, message)| (*reason, message.as_str()));
+            let since = same
+                .map_or_else(|| json!(second(view.now)), |old| old["lastTransitionTime"].clone());
+            let (reason, message) =
+                problem.map_or((kind, ""), |(reason, message)| (*reason, message.as_str()));
             json!({
                 "type": kind, "status": status, "reason": reason, "message": message,
                 "observedGeneration": self.metadata.generation, "lastTransitionTime": since,
             })
         });
-        own.chain(old().filter(|old| old["type"].as_str().is_some_and(|kind| kind.contains('/'))).cloned()).collect()
+        own.chain(
+            old()
+                .filter(|old| old["type"].as_str().is_some_and(|kind| kind.contains('/')))
+                .cloned(),
+        )
+        .collect()
     }
 }
 
 /// A condition that is true unless there is a problem.
-pub fn unless<'a>(kind: &'a str, problem: Option<&'a Problem>) -> (&'a str, bool, Option<&'a Problem>) {
+pub fn unless<'a>(
+    kind: &'a str,
+    problem: Option<&'a Problem>,
+) -> (&'a str, bool, Option<&'a Problem>) {
     (kind, problem.is_none(), problem)
 }
 
@@ -149,5 +186,9 @@ pub fn describe(source: &Source) -> String {
 }
 
 pub fn foreign_certificate(host: &Host, owner: &Source) -> String {
-    format!("{} is not served over HTTPS: its certificate belongs to {}, in another namespace", display(host), describe(owner))
+    format!(
+        "{} is not served over HTTPS: its certificate belongs to {}, in another namespace",
+        display(host),
+        describe(owner)
+    )
 }

@@ -1,4 +1,5 @@
-//! Compiles an HTTPRoute or a GRPCRoute: adds its rules to its parents' listeners, and reports the result for each parent.
+//! Compiles an HTTPRoute or a GRPCRoute: adds its rules to its parents' listeners, and reports the
+//! result for each parent.
 
 use std::collections::BTreeSet;
 
@@ -23,8 +24,9 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<
     for parent in &route.spec.parent_refs {
         let Some((namespace, name)) = parent_gateway(route, parent) else { continue };
         let gateway = view.get(&api.gateways, "Gateway", namespace, name);
-        let class =
-            gateway.as_ref().and_then(|gateway| view.get(&api.classes, "GatewayClass", "", &gateway.spec.gateway_class_name));
+        let class = gateway.as_ref().and_then(|gateway| {
+            view.get(&api.classes, "GatewayClass", "", &gateway.spec.gateway_class_name)
+        });
         let Some((gateway, class)) = gateway.zip(class) else {
             keep_named_hosts(view, &mut plan, route);
             continue;
@@ -36,7 +38,8 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<
         let mut refusals = Vec::new();
         for (listener, host) in attached.iter().flatten() {
             let claim = Claim::of_route(listener.port, host);
-            let attachment = Attachment { namespace, claim: Claim::of_route(listener.port, &listener.host()) };
+            let attachment =
+                Attachment { namespace, claim: Claim::of_route(listener.port, &listener.host()) };
             if plan.check(serves(view, api, &gateway, listener, host)) != Some(true) {
                 plan.keep(view, &claim, Some(&attachment));
                 continue;
@@ -53,26 +56,37 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<
         };
         parents.push((parent, rejection));
     }
-    let mut rules =
-        Rules::compile(view, api, &plan.shard.source, if parents.is_empty() { &[] } else { route.spec.rules.as_slice() });
-    if let Some((reason, cause)) = foreign::restriction(&route.metadata.annotations).filter(|_| !parents.is_empty()) {
+    let mut rules = Rules::compile(
+        view,
+        api,
+        &plan.shard.source,
+        if parents.is_empty() { &[] } else { route.spec.rules.as_slice() },
+    );
+    if let Some((reason, cause)) =
+        foreign::restriction(&route.metadata.annotations).filter(|_| !parents.is_empty())
+    {
         rules.routes.iter_mut().for_each(|rule| rule.action = Action::Respond(403));
         plan.warnings.insert((reason, format!("{cause}; all requests get 403")));
     }
     let added = targets.iter().try_for_each(|(port, host)| {
-        rules
-            .routes
-            .iter()
-            .try_for_each(|rule| plan.add_route(view, table::Route { port: *port, host: host.clone(), ..rule.clone() }))
+        rules.routes.iter().try_for_each(|rule| {
+            plan.add_route(view, table::Route { port: *port, host: host.clone(), ..rule.clone() })
+        })
     });
-    let rejection = added.err().or_else(|| rules.unsupported.clone().filter(|_| !rules.has_valid_rule));
+    let rejection =
+        added.err().or_else(|| rules.unsupported.clone().filter(|_| !rules.has_valid_rule));
 
-    // Other controllers' entries keep their contents and their order, so that two controllers do not undo each other's writes.
+    // Other controllers' entries keep their contents and their order, so that two controllers do
+    // not undo each other's writes.
     let mut statuses = route.status["parents"].as_array().cloned().unwrap_or_default();
-    statuses.retain(|old| old["controllerName"] != CONTROLLER || parents.iter().any(|(parent, _)| old["parentRef"] == **parent));
+    statuses.retain(|old| {
+        old["controllerName"] != CONTROLLER
+            || parents.iter().any(|(parent, _)| old["parentRef"] == **parent)
+    });
     for (parent, unattached) in parents {
         let rejection = unattached.as_ref().or(rejection.as_ref());
-        let mut wanted = vec![unless("Accepted", rejection), unless("ResolvedRefs", rules.unresolved.as_ref())];
+        let mut wanted =
+            vec![unless("Accepted", rejection), unless("ResolvedRefs", rules.unresolved.as_ref())];
         if rejection.is_none() && rules.unsupported.is_some() {
             wanted.push(("PartiallyInvalid", true, rules.unsupported.as_ref()));
         }
@@ -81,7 +95,10 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<
             let conditions = plan.conditions(view, old, &wanted);
             json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": conditions})
         };
-        match statuses.iter_mut().find(|old| old["controllerName"] == CONTROLLER && old["parentRef"] == *parent) {
+        match statuses
+            .iter_mut()
+            .find(|old| old["controllerName"] == CONTROLLER && old["parentRef"] == *parent)
+        {
             Some(old) => *old = entry(old),
             None => statuses.push(entry(&Value::Null)),
         }
@@ -90,18 +107,22 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<
     plan
 }
 
-/// A route keeps the hosts that it owns while its Gateway is missing, because another namespace may control the Gateway.
+/// A route keeps the hosts that it owns while its Gateway is missing, because another namespace may
+/// control the Gateway.
 fn keep_named_hosts(view: &View<'_>, plan: &mut Plan, route: &Object<Route>) {
-    let names: Vec<_> = route.spec.hostnames.iter().map(|name| patterns::host(name, Host::Subdomains)).collect();
+    let names: Vec<_> =
+        route.spec.hostnames.iter().map(|name| patterns::host(name, Host::Subdomains)).collect();
     for claim in view.index.held_by(view.reader).into_keys() {
-        let is_named = names.is_empty() || matches!(&claim, Claim::Host(host) if names.iter().any(|name| covers(name, host)));
+        let is_named = names.is_empty()
+            || matches!(&claim, Claim::Host(host) if names.iter().any(|name| covers(name, host)));
         if is_named {
             plan.keep(view, &claim, None);
         }
     }
 }
 
-/// Whether requests for `host` reach this listener: it is served, the most specific one, and presents its namespace's certificate.
+/// Whether requests for `host` reach this listener: it is served, the most specific one, and
+/// presents its namespace's certificate.
 fn serves(
     view: &View<'_>,
     api: &GatewayCaches,
@@ -109,8 +130,13 @@ fn serves(
     listener: &Listener,
     host: &Host,
 ) -> Result<bool, Problem> {
-    let matching = gateway.spec.listeners.iter().filter(|other| other.port == listener.port && covers(&other.host(), host));
-    let is_hidden = matching.map(|other| other.host().precedence()).min() < Some(listener.host().precedence());
+    let matching = gateway
+        .spec
+        .listeners
+        .iter()
+        .filter(|other| other.port == listener.port && covers(&other.host(), host));
+    let is_hidden =
+        matching.map(|other| other.host().precedence()).min() < Some(listener.host().precedence());
     if is_hidden || ListenerState::of(view, api, gateway, listener).problem().is_some() {
         return Ok(false);
     }
@@ -118,8 +144,14 @@ fn serves(
     if !view.is_held_by(&own, &listener.claims()) {
         return Ok(false);
     }
-    match listener.has_tls().then(|| view.certificate_owner(listener.port, host, &own, &[listener.host()])).flatten() {
-        Some(owner) if owner.namespace != own.namespace => Err(("Conflict", foreign_certificate(host, &owner))),
+    match listener
+        .has_tls()
+        .then(|| view.certificate_owner(listener.port, host, &own, &[listener.host()]))
+        .flatten()
+    {
+        Some(owner) if owner.namespace != own.namespace => {
+            Err(("Conflict", foreign_certificate(host, &owner)))
+        }
         _ => Ok(true),
     }
 }

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use http::{HeaderName, HeaderValue, uri::PathAndQuery};
 use kontiki_api::object::text;
-use kontiki_routes::{Action, Backend, Forward, HeaderChanges, Path, Protocol, Redirect, Rewrite, Route, Source};
+use kontiki_routes::{
+    Action, Backend, Forward, HeaderChanges, Path, Protocol, Redirect, Rewrite, Route, Source,
+};
 
 use super::{
     objects::{HeaderModifier, Match, Pair, PathModifier, Port, Reference, Rule},
@@ -39,19 +41,31 @@ impl Rules {
                 backends.push(Backend { weight: reference.weight, ..backend });
             }
             backends.retain(|backend| backend.weight > 0);
-            // An unsupported filter may restrict access, so its rule responds with 500 instead of yielding to another.
+            // An unsupported filter may restrict access, so its rule responds with 500 instead of
+            // yielding to another.
             let (template, mut error) = match behaviour(rule, backends) {
                 Ok(template) => (template, None),
                 Err(message) => (Route::default(), Some(message)),
             };
-            let matches = if rule.matches.is_empty() { everything.as_slice() } else { rule.matches.as_slice() };
-            match matches.iter().map(|one| with_match(one, template.clone())).collect::<Result<Vec<_>, _>>() {
+            let matches = if rule.matches.is_empty() {
+                everything.as_slice()
+            } else {
+                rule.matches.as_slice()
+            };
+            match matches
+                .iter()
+                .map(|one| with_match(one, template.clone()))
+                .collect::<Result<Vec<_>, _>>()
+            {
                 Ok(routes) => compiled.routes.extend(routes),
                 Err(message) => error = Some(message),
             }
             match error {
                 // The specification prescribes the first two words.
-                Some(message) => compiled.unsupported = Some(("UnsupportedValue", format!("Dropped Rule {index}: {message}"))),
+                Some(message) => {
+                    compiled.unsupported =
+                        Some(("UnsupportedValue", format!("Dropped Rule {index}: {message}")))
+                }
                 None => compiled.has_valid_rule = true,
             }
         }
@@ -59,14 +73,24 @@ impl Rules {
     }
 }
 
-fn resolve(view: &View<'_>, api: &GatewayCaches, source: &Source, reference: &Reference) -> Result<Backend, Problem> {
+fn resolve(
+    view: &View<'_>,
+    api: &GatewayCaches,
+    source: &Source,
+    reference: &Reference,
+) -> Result<Backend, Problem> {
     if !reference.group.is_empty() || reference.kind != "Service" {
         return Err(("InvalidKind", format!("the backend {} is not a Service", reference.name)));
     }
     let port = Port { number: reference.port, name: String::new() };
-    let mut backend = view.backend(view.granted(api, source, reference)?, &reference.name, &port)?;
+    let mut backend =
+        view.backend(view.granted(api, source, reference)?, &reference.name, &port)?;
     if source.kind == "GRPCRoute" {
-        backend.protocol = if backend.protocol == Protocol::Http1Tls { Protocol::Http2Tls } else { Protocol::Http2 };
+        backend.protocol = if backend.protocol == Protocol::Http1Tls {
+            Protocol::Http2Tls
+        } else {
+            Protocol::Http2
+        };
     }
     Ok(backend)
 }
@@ -81,10 +105,12 @@ fn behaviour(rule: &Rule, backends: Vec<Backend>) -> Result<Route, String> {
     }
     let mut route = Route::default();
     let mut forward = Forward { backends, ..Forward::default() };
-    // A request reaches a backend once, so `request` and `backendRequest` limit the same time. Zero means no limit.
+    // A request reaches a backend once, so `request` and `backendRequest` limit the same time. Zero
+    // means no limit.
     for timeout in rule.timeouts.values() {
         let duration = kontiki_duration::parse(timeout).map_err(|error| error.to_string())?;
-        let limits = forward.request_timeout_ms.into_iter().chain(u64::try_from(duration.as_millis()).ok());
+        let limits =
+            forward.request_timeout_ms.into_iter().chain(u64::try_from(duration.as_millis()).ok());
         forward.request_timeout_ms = limits.min_by_key(|limit| (*limit == 0, *limit));
         forward.read_timeout_ms = Some(0);
     }
@@ -115,13 +141,20 @@ fn behaviour(rule: &Rule, backends: Vec<Backend>) -> Result<Route, String> {
 }
 
 fn rewrite(path: &PathModifier) -> Result<Option<Rewrite>, String> {
-    let Some(new) = path.replace_full_path.as_deref().or(path.replace_prefix_match.as_deref()) else { return Ok(None) };
+    let Some(new) = path.replace_full_path.as_deref().or(path.replace_prefix_match.as_deref())
+    else {
+        return Ok(None);
+    };
     let new = if new.is_empty() { "/" } else { new };
     if !new.starts_with('/') || new.contains(['?', '#']) || new.parse::<PathAndQuery>().is_err() {
         return Err(format!("{new:?} is not an absolute path"));
     }
     let is_full = path.replace_full_path.is_some();
-    Ok(Some(if is_full { Rewrite::Full(new.to_owned()) } else { Rewrite::Prefix(new.trim_end_matches('/').to_owned()) }))
+    Ok(Some(if is_full {
+        Rewrite::Full(new.to_owned())
+    } else {
+        Rewrite::Prefix(new.trim_end_matches('/').to_owned())
+    }))
 }
 
 fn header_changes(modifier: &HeaderModifier) -> Result<HeaderChanges, String> {
@@ -141,7 +174,8 @@ fn header_changes(modifier: &HeaderModifier) -> Result<HeaderChanges, String> {
 }
 
 fn with_match(one: &Match, template: Route) -> Result<Route, String> {
-    if one.headers.iter().chain(&one.query_params).any(|pair| pair.r#type != "Exact") || one.method["type"] == "RegularExpression"
+    if one.headers.iter().chain(&one.query_params).any(|pair| pair.r#type != "Exact")
+        || one.method["type"] == "RegularExpression"
     {
         return Err("headers, query parameters and methods support only Exact matches".to_owned());
     }
@@ -151,12 +185,20 @@ fn with_match(one: &Match, template: Route) -> Result<Route, String> {
         (Some(path), ..) => patterns::regex("^", &path.value, "$")?,
         (None, service, "") => patterns::prefix(&format!("/{service}")),
         // Ranks between a match of everything and a match of a service.
-        (None, "", method) => Path::Regex { pattern: format!("^/[^/]+/{}$", regex::escape(method)), length: 2 },
+        (None, "", method) => {
+            Path::Regex { pattern: format!("^/[^/]+/{}$", regex::escape(method)), length: 2 }
+        }
         (None, service, method) => Path::Exact(format!("/{service}/{method}")),
     };
     // Of entries with the same name, only the first counts.
     let pairs = |pairs: &[Pair], name: fn(&str) -> String| -> Vec<(String, String)> {
-        pairs.iter().rev().map(|pair| (name(&pair.name), pair.value.clone())).collect::<BTreeMap<_, _>>().into_iter().collect()
+        pairs
+            .iter()
+            .rev()
+            .map(|pair| (name(&pair.name), pair.value.clone()))
+            .collect::<BTreeMap<_, _>>()
+            .into_iter()
+            .collect()
     };
     let headers = pairs(&one.headers, str::to_ascii_lowercase);
     let query = pairs(&one.query_params, str::to_owned);

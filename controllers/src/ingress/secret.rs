@@ -28,9 +28,12 @@ pub struct KeyPair {
 }
 
 impl Secret {
-    /// Remembers the pair that was served, so that replacing the certificate and the key in two writes fails no request.
+    /// Remembers the pair that was served, so that replacing the certificate and the key in two
+    /// writes fails no request.
     pub fn succeed(&self, old: &Self) {
-        if let Some(pair) = old.decoded.get().and_then(|decoded| decoded.as_ref().ok()).or(old.previous.get()) {
+        if let Some(pair) =
+            old.decoded.get().and_then(|decoded| decoded.as_ref().ok()).or(old.previous.get())
+        {
             self.previous.get_or_init(|| pair.clone());
         }
     }
@@ -41,18 +44,27 @@ impl Secret {
 
     /// Returns both in PEM. An error never quotes the Secret's contents.
     pub fn key_pair(&self) -> Result<KeyPair, String> {
-        self.decoded.get_or_init(|| validate(KeyPair { chain: decode(&self.data.chain), key: decode(&self.data.key) })).clone()
+        self.decoded
+            .get_or_init(|| {
+                validate(KeyPair { chain: decode(&self.data.chain), key: decode(&self.data.key) })
+            })
+            .clone()
     }
 }
 
 fn decode(data: &str) -> String {
-    String::from_utf8_lossy(&BASE64_STANDARD.decode(data).unwrap_or_default()).replace('\u{feff}', "")
+    String::from_utf8_lossy(&BASE64_STANDARD.decode(data).unwrap_or_default())
+        .replace('\u{feff}', "")
 }
 
 fn validate(pair: KeyPair) -> Result<KeyPair, String> {
-    let chain = CertificateDer::pem_slice_iter(pair.chain.as_bytes()).collect::<Result<Vec<_>, _>>();
-    let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or("tls.crt is not a PEM certificate")?;
-    let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).map_err(|_| "tls.key is not a PEM private key")?;
-    CertifiedKey::from_der(chain, key, &default_provider()).map_err(|error| format!("unusable key pair: {error}"))?;
+    let chain =
+        CertificateDer::pem_slice_iter(pair.chain.as_bytes()).collect::<Result<Vec<_>, _>>();
+    let chain =
+        chain.ok().filter(|chain| !chain.is_empty()).ok_or("tls.crt is not a PEM certificate")?;
+    let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes())
+        .map_err(|_| "tls.key is not a PEM private key")?;
+    CertifiedKey::from_der(chain, key, &default_provider())
+        .map_err(|error| format!("unusable key pair: {error}"))?;
     Ok(pair)
 }

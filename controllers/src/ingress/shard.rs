@@ -1,4 +1,5 @@
-//! A shard's stored form, and its claims: strings that are equal when two shards compete for the same thing.
+//! A shard's stored form, and its claims: strings that are equal when two shards compete for the
+//! same thing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +11,9 @@ use kontiki_api::{
     records,
 };
 use kontiki_client::reflector::ObjectKey;
-use kontiki_routes::{Certificate, Claim, Holding, Host, Listener, RECORD_KIND, Role, Route, Shard, Source};
+use kontiki_routes::{
+    Certificate, Claim, Holding, Host, Listener, RECORD_KIND, Role, Route, Shard, Source,
+};
 use serde::Deserialize;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -32,11 +35,15 @@ pub struct Stored {
 impl From<Value> for Stored {
     fn from(secret: Value) -> Self {
         let shard: Shard = records::decode(RECORD_KIND, &secret).unwrap_or_default();
-        let mut claims: BTreeSet<_> = shard.routes.iter().filter(|route| !route.is_boundary()).map(match_claim).collect();
+        let mut claims: BTreeSet<_> =
+            shard.routes.iter().filter(|route| !route.is_boundary()).map(match_claim).collect();
         claims.extend(shard.listeners.iter().copied().map(listener_claim));
         for certificate in &shard.certificates {
             for host in &certificate.hosts {
-                claims.extend([name_claim(certificate.port, host), certificate_claim(certificate, host)]);
+                claims.extend([
+                    name_claim(certificate.port, host),
+                    certificate_claim(certificate, host),
+                ]);
             }
         }
         Self {
@@ -52,29 +59,47 @@ impl From<Value> for Stored {
 
 fn holders(shard: &Shard) -> Holders {
     let entry = |holding: Holding, inferred_from| {
-        (holding.claim.clone(), Arc::new(Holder { source: shard.source.clone(), holding, inferred_from }))
+        (
+            holding.claim.clone(),
+            Arc::new(Holder { source: shard.source.clone(), holding, inferred_from }),
+        )
     };
     if let Some(holdings) = &shard.holdings {
         return holdings.iter().map(|holding| entry(holding.clone(), None)).collect();
     }
-    let owned = |claim| Holding { claim, role: Role::Owner, shared_with: BTreeSet::new(), fallbacks: BTreeSet::new() };
-    inferred_claims(shard).into_iter().map(|(claim, keys)| entry(owned(claim), Some(keys))).collect()
+    let owned = |claim| Holding {
+        claim,
+        role: Role::Owner,
+        shared_with: BTreeSet::new(),
+        fallbacks: BTreeSet::new(),
+    };
+    inferred_claims(shard)
+        .into_iter()
+        .map(|(claim, keys)| entry(owned(claim), Some(keys)))
+        .collect()
 }
 
-/// What a shard without holdings uses, each with its conflict keys. All namespaces that are served with a name become its owners.
+/// What a shard without holdings uses, each with its conflict keys. All namespaces that are served
+/// with a name become its owners.
 fn inferred_claims(shard: &Shard) -> BTreeMap<Claim, Vec<String>> {
     let mut claims: BTreeMap<_, Vec<_>> =
         shard.listeners.iter().map(|listener| (Claim::Port(listener.port), Vec::new())).collect();
     for route in &shard.routes {
         if !route.is_boundary() {
-            claims.entry(Claim::of_route(route.port, &route.host)).or_default().push(match_claim(route));
+            claims
+                .entry(Claim::of_route(route.port, &route.host))
+                .or_default()
+                .push(match_claim(route));
         } else if shard.source.kind == "Gateway" && route.host != Host::Any {
             claims.entry(Claim::Host(route.host.clone())).or_default();
         }
     }
     for certificate in &shard.certificates {
         for host in &certificate.hosts {
-            claims.entry(Claim::of_certificate(certificate.port, host)).or_default().push(name_claim(certificate.port, host));
+            claims
+                .entry(Claim::of_certificate(certificate.port, host))
+                .or_default()
+                .push(name_claim(certificate.port, host));
         }
     }
     claims
@@ -96,7 +121,10 @@ pub fn digest(text: &str) -> String {
 }
 
 pub fn match_claim(route: &Route) -> String {
-    digest(&format!("{:?}", (route.port, &route.host, &route.path, &route.method, &route.headers, &route.query)))
+    digest(&format!(
+        "{:?}",
+        (route.port, &route.host, &route.path, &route.method, &route.headers, &route.query)
+    ))
 }
 
 pub fn listener_claim(listener: Listener) -> String {

@@ -1,4 +1,5 @@
-//! The cluster as one object's compilation reads it. Each read is tracked, so that a change recompiles only its readers.
+//! The cluster as one object's compilation reads it. Each read is tracked, so that a change
+//! recompiles only its readers.
 
 use std::{cell::Cell, sync::Arc};
 
@@ -47,7 +48,8 @@ pub struct View<'a> {
     /// Whether the reader has a shard in the table.
     pub is_published: bool,
     pub now: Timestamp,
-    /// Set by a read of the Secrets before their cache has synced. The result of the compilation is then void.
+    /// Set by a read of the Secrets before their cache has synced. The result of the compilation is
+    /// then void.
     pub needs_secrets: Cell<bool>,
     /// Set if an invalid Secret's previous certificate was used.
     pub stale_certificate: Cell<Option<Problem>>,
@@ -58,7 +60,13 @@ impl View<'_> {
         self.index.track(self.reader, key(kind, namespace, name));
     }
 
-    pub fn get<T>(&self, cache: &Reflector<T>, kind: &str, namespace: &str, name: &str) -> Option<Arc<T>>
+    pub fn get<T>(
+        &self,
+        cache: &Reflector<T>,
+        kind: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Option<Arc<T>>
     where
         T: DeserializeOwned + Send + Sync + 'static,
     {
@@ -85,19 +93,37 @@ impl View<'_> {
         self.index.holder(claim)
     }
 
-    /// The object that has `claim` if `own` publishes it too. Age never displaces another namespace that has published it first.
+    /// The object that has `claim` if `own` publishes it too. Age never displaces another namespace
+    /// that has published it first.
     pub fn winner(&self, claim: &str, own: &Source) -> Source {
-        let is_first = |holder: &Source| holder.namespace != own.namespace && !self.index.has_published(claim, own);
-        self.holder(claim).filter(|holder| holder < own || is_first(holder)).unwrap_or_else(|| own.clone())
+        let is_first = |holder: &Source| {
+            holder.namespace != own.namespace && !self.index.has_published(claim, own)
+        };
+        self.holder(claim)
+            .filter(|holder| holder < own || is_first(holder))
+            .unwrap_or_else(|| own.clone())
     }
 
-    /// The object whose certificate is presented for `host`, given that `own` has certificates for `own_hosts`.
-    pub fn certificate_owner(&self, port: u16, host: &Host, own: &Source, own_hosts: &[Host]) -> Option<Source> {
+    /// The object whose certificate is presented for `host`, given that `own` has certificates for
+    /// `own_hosts`.
+    pub fn certificate_owner(
+        &self,
+        port: u16,
+        host: &Host,
+        own: &Source,
+        own_hosts: &[Host],
+    ) -> Option<Source> {
         let candidates = patterns::covering(host).into_iter().filter_map(|pattern| {
             let claim = name_claim(port, &pattern);
-            let source = if own_hosts.contains(&pattern) { self.winner(&claim, own) } else { self.holder(&claim)? };
+            let source = if own_hosts.contains(&pattern) {
+                self.winner(&claim, own)
+            } else {
+                self.holder(&claim)?
+            };
             let is_foreign = source.namespace != own.namespace;
-            let applies = !is_foreign || pattern.precedence() == host.precedence() || self.admits(host, &source.namespace);
+            let applies = !is_foreign
+                || pattern.precedence() == host.precedence()
+                || self.admits(host, &source.namespace);
             applies.then_some((pattern.precedence(), source))
         });
         candidates.min().map(|(_, owner)| owner)
@@ -108,57 +134,93 @@ impl View<'_> {
         if !self.caches.secrets.is_synced() {
             self.needs_secrets.set(true);
         }
-        let problem = |error: &str| ("InvalidCertificateRef", format!("Secret {namespace}/{name}: {error}"));
-        let secret = self.get(&self.caches.secrets, "Secret", namespace, name).ok_or_else(|| problem("not found"))?;
+        let problem =
+            |error: &str| ("InvalidCertificateRef", format!("Secret {namespace}/{name}: {error}"));
+        let secret = self
+            .get(&self.caches.secrets, "Secret", namespace, name)
+            .ok_or_else(|| problem("not found"))?;
         secret.key_pair().or_else(|error| {
             let previous = secret.previous().ok_or_else(|| problem(&error))?;
-            self.stale_certificate.set(Some(problem(&format!("{error}; its previous certificate is served"))));
+            self.stale_certificate
+                .set(Some(problem(&format!("{error}; its previous certificate is served"))));
             Ok(previous)
         })
     }
 
     /// Resolves a Service's port. The protocol is the port's `appProtocol`.
     pub fn backend(&self, namespace: &str, name: &str, port: &Port) -> Result<Backend, Problem> {
-        let problem = |what: &str| ("BackendNotFound", format!("Service {namespace}/{name} {what}"));
-        let service = self.get(&self.caches.services, "Service", namespace, name).ok_or_else(|| problem("does not exist"))?;
+        let problem =
+            |what: &str| ("BackendNotFound", format!("Service {namespace}/{name} {what}"));
+        let service = self
+            .get(&self.caches.services, "Service", namespace, name)
+            .ok_or_else(|| problem("does not exist"))?;
         if service.spec.r#type == "ExternalName" {
-            return Err(problem("has the type ExternalName, which could reach another namespace without a grant"));
+            return Err(problem(
+                "has the type ExternalName, which could reach another namespace without a grant",
+            ));
         }
         if let Some((reason, cause)) = foreign::restriction(&service.metadata.annotations) {
             return Err((reason, format!("Service {namespace}/{name} gets no requests: {cause}")));
         }
         let mut ports = service.spec.ports.iter().filter(|own| own.protocol == "TCP");
-        let Some(found) = ports.find(|own| if port.name.is_empty() { own.port == port.number } else { own.name == port.name })
-        else {
-            let port = if port.name.is_empty() { port.number.to_string() } else { port.name.clone() };
+        let Some(found) = ports.find(|own| {
+            if port.name.is_empty() { own.port == port.number } else { own.name == port.name }
+        }) else {
+            let port =
+                if port.name.is_empty() { port.number.to_string() } else { port.name.clone() };
             return Err(problem(&format!("has no TCP port {port}")));
         };
         let protocol = match found.app_protocol.as_deref() {
             Some("kubernetes.io/h2c" | "grpc") => Protocol::Http2,
             Some("kubernetes.io/wss" | "https") => Protocol::Http1Tls,
-            _ => foreign::backend_protocol(&service.metadata.annotations, found).unwrap_or_default(),
+            _ => {
+                foreign::backend_protocol(&service.metadata.annotations, found).unwrap_or_default()
+            }
         };
         let namespace = namespace.to_owned();
         let name = name.to_owned();
-        let service = Some(ServicePort { namespace, name, port: found.port, port_name: found.name.clone() });
+        let service =
+            Some(ServicePort { namespace, name, port: found.port, port_name: found.name.clone() });
         Ok(Backend { weight: 1, service, protocol })
     }
 
-    /// Returns the namespace of a reference's target, if it is the referrer's own or has a matching ReferenceGrant.
-    pub fn granted<'r>(&self, api: &GatewayCaches, from: &'r Source, to: &'r Reference) -> Result<&'r str, Problem> {
-        let Some(namespace) = to.namespace.as_deref().filter(|namespace| *namespace != from.namespace) else {
+    /// Returns the namespace of a reference's target, if it is the referrer's own or has a matching
+    /// ReferenceGrant.
+    pub fn granted<'r>(
+        &self,
+        api: &GatewayCaches,
+        from: &'r Source,
+        to: &'r Reference,
+    ) -> Result<&'r str, Problem> {
+        let Some(namespace) =
+            to.namespace.as_deref().filter(|namespace| *namespace != from.namespace)
+        else {
             return Ok(&from.namespace);
         };
         let is_from = |one: &Reference| {
-            one.group == GATEWAY_GROUP && one.kind == from.kind && one.namespace.as_ref() == Some(&from.namespace)
+            one.group == GATEWAY_GROUP
+                && one.kind == from.kind
+                && one.namespace.as_ref() == Some(&from.namespace)
         };
-        let is_to =
-            |one: &Reference| one.group == to.group && one.kind == to.kind && (one.name.is_empty() || one.name == to.name);
+        let is_to = |one: &Reference| {
+            one.group == to.group
+                && one.kind == to.kind
+                && (one.name.is_empty() || one.name == to.name)
+        };
         self.track("ReferenceGrant", namespace, "");
         let grants = api.grants.in_namespace(namespace);
-        if grants.iter().any(|grant| grant.spec.from.iter().any(is_from) && grant.spec.to.iter().any(is_to)) {
+        if grants
+            .iter()
+            .any(|grant| grant.spec.from.iter().any(is_from) && grant.spec.to.iter().any(is_to))
+        {
             return Ok(namespace);
         }
-        Err(("RefNotPermitted", format!("no ReferenceGrant in the namespace {namespace} permits the {} {}", to.kind, to.name)))
+        Err((
+            "RefNotPermitted",
+            format!(
+                "no ReferenceGrant in the namespace {namespace} permits the {} {}",
+                to.kind, to.name
+            ),
+        ))
     }
 }

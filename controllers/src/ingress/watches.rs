@@ -34,7 +34,8 @@ pub struct Watches {
 }
 
 impl Watches {
-    /// Enqueues each changed object, and also its readers if its spec changed. Without a resource, the cache stays empty.
+    /// Enqueues each changed object, and also its readers if its spec changed. Without a resource,
+    /// the cache stays empty.
     pub fn objects<S>(&self, resource: Option<ResourceKey>) -> Reflector<Object<S>>
     where
         S: Default + DeserializeOwned + Send + Sync + 'static,
@@ -46,8 +47,11 @@ impl Watches {
             let namespace = &change.key.namespace;
             let name = &change.key.name;
             index.queue.add(key(kind, namespace, name));
-            let version = |one: &Arc<Object<S>>| (one.metadata.uid.clone(), one.metadata.generation);
-            if kind == "IngressClass" || change.old.as_ref().map(version) != change.new.as_ref().map(version) {
+            let version =
+                |one: &Arc<Object<S>>| (one.metadata.uid.clone(), one.metadata.generation);
+            if kind == "IngressClass"
+                || change.old.as_ref().map(version) != change.new.as_ref().map(version)
+            {
                 index.changed(kind, namespace, name);
                 index.changed(kind, namespace, "");
                 if kind.ends_with("Route") {
@@ -55,7 +59,13 @@ impl Watches {
                 }
             }
         };
-        Reflector::start(self.client.clone(), resource, ReflectorOptions::default(), on_change, self.cancel.clone())
+        Reflector::start(
+            self.client.clone(),
+            resource,
+            ReflectorOptions::default(),
+            on_change,
+            self.cancel.clone(),
+        )
     }
 
     /// Keeps `current` set to synced caches of the installed Gateway API kinds. Never returns.
@@ -69,7 +79,13 @@ impl Watches {
         };
         let client = self.client.clone();
         let all = ReflectorOptions::default();
-        let crds = Reflector::start(client, CUSTOM_RESOURCE_DEFINITIONS, all, on_change, self.cancel.clone());
+        let crds = Reflector::start(
+            client,
+            CUSTOM_RESOURCE_DEFINITIONS,
+            all,
+            on_change,
+            self.cancel.clone(),
+        );
         synced(&crds, "CRDs").await;
         loop {
             let watches = Self { cancel: self.cancel.child_token(), ..self.clone() };
@@ -92,9 +108,17 @@ impl Watches {
     async fn gateway_caches(&self, crds: &Reflector<Crd>) -> GatewayCaches {
         let resources = GATEWAY_KINDS.map(|(kind, plural)| {
             let crd = crds.get("", &format!("{plural}.{GATEWAY_GROUP}"))?;
-            let is_served = |name: &&str| crd.spec.versions.iter().any(|version| version.served && version.name == *name);
+            let is_served = |name: &&str| {
+                crd.spec.versions.iter().any(|version| version.served && version.name == *name)
+            };
             let version = ["v1", "v1beta1"].into_iter().find(is_served)?;
-            Some(ResourceKey { group: GATEWAY_GROUP, version, plural, kind, namespaced: kind != "GatewayClass" })
+            Some(ResourceKey {
+                group: GATEWAY_GROUP,
+                version,
+                plural,
+                kind,
+                namespaced: kind != "GatewayClass",
+            })
         });
         let [classes, gateways, http_routes, grpc_routes, grants] = resources;
         let caches = GatewayCaches {
@@ -114,10 +138,14 @@ impl Watches {
     }
 }
 
-/// Waits for a cache's first list. It never returns if the watch stops before that: an empty cache would withdraw routes.
+/// Waits for a cache's first list. It never returns if the watch stops before that: an empty cache
+/// would withdraw routes.
 pub async fn synced<T: DeserializeOwned + Send + Sync + 'static>(cache: &Reflector<T>, kind: &str) {
     while tokio::time::timeout(Duration::from_secs(30), cache.synced()).await.is_err() {
-        tracing::warn!(kind, "the ingress controller cannot list a kind; routes that depend on it are not updated");
+        tracing::warn!(
+            kind,
+            "the ingress controller cannot list a kind; routes that depend on it are not updated"
+        );
     }
     if !cache.is_synced() {
         std::future::pending::<()>().await;

@@ -28,8 +28,12 @@ impl Failures {
     /// Returns the state updated with newly finished pods.
     pub fn after(self, succeeded: &[&Arc<Pod>], failed: &[&Arc<Pod>]) -> Self {
         let success = succeeded.iter().map(|pod| pod.finished_at()).max();
-        let late = failed.iter().map(|pod| pod.finished_at()).filter(|at| success.is_none_or(|success| *at > success));
-        let (count, last) = late.fold((0, None), |(count, last), at| (count + 1, last.max(Some(at))));
+        let late = failed
+            .iter()
+            .map(|pod| pod.finished_at())
+            .filter(|at| success.is_none_or(|success| *at > success));
+        let (count, last) =
+            late.fold((0, None), |(count, last), at| (count + 1, last.max(Some(at))));
         match success {
             Some(_) => Self { count, last },
             None => Self { count: self.count + count, last: last.or(self.last) },
@@ -50,7 +54,9 @@ fn left(count: i64, last: Timestamp, now: Timestamp) -> Option<Duration> {
 
 /// The number of earlier failures of the pod's completion index, as `(counted, ignored)`.
 pub fn index_failures(pod: &Pod) -> (i64, i64) {
-    let number = |name: &str| pod.metadata.annotation(name).parse::<i64>().ok().filter(|number| *number >= 0).unwrap_or(0);
+    let number = |name: &str| {
+        pod.metadata.annotation(name).parse::<i64>().ok().filter(|number| *number >= 0).unwrap_or(0)
+    };
     (number(INDEX_FAILURES), number(INDEX_IGNORED_FAILURES))
 }
 

@@ -16,28 +16,55 @@ fn requested_minimum(job: &Job) -> Option<i64> {
     job_minimum(job.metadata.annotations.get(JOB_ANNOTATION)?)
 }
 
-/// The name of a Job's PodGroup. The UID separates it from the pods of an earlier Job of the same name.
+/// The name of a Job's PodGroup. The UID separates it from the pods of an earlier Job of the same
+/// name.
 pub(super) fn group_name(job: &Job) -> Option<String> {
     requested_minimum(job).map(|_| format!("{}-{:.8}", job.metadata.name, job.metadata.uid))
 }
 
-/// The gang's minimum: at most the number of pods that can still count towards it, which includes the `succeeded` pods that exist.
+/// The gang's minimum: at most the number of pods that can still count towards it, which includes
+/// the `succeeded` pods that exist.
 fn minimum(job: &Job, status: &JobStatus, succeeded: usize) -> Option<i64> {
     let completions = job.spec.completions.unwrap_or(i32::MAX.into());
-    let failed = Indexes::parse(status.failed_indexes.as_deref().unwrap_or_default(), completions).len();
+    let failed =
+        Indexes::parse(status.failed_indexes.as_deref().unwrap_or_default(), completions).len();
     let deleted = (status.succeeded - i64::try_from(succeeded).ok()?).max(0);
-    Some(requested_minimum(job)?.min(job.spec.parallelism).min(completions - failed - deleted).max(1))
+    Some(
+        requested_minimum(job)?
+            .min(job.spec.parallelism)
+            .min(completions - failed - deleted)
+            .max(1),
+    )
 }
 
 /// Keeps the PodGroup up to date while the Job has pods to schedule.
-pub(super) async fn sync(context: &Context, job: &Job, owner: Owner<'_>, pods: &[Arc<Pod>], plan: &Plan) -> Result<(), Error> {
-    let Some(name) = group_name(job).filter(|_| plan.status.active > 0 && !job.metadata.is_deleted()) else { return Ok(()) };
-    let is_scheduling = !plan.create.is_empty() || pods.iter().any(|pod| pod.spec.node_name.is_empty());
+pub(super) async fn sync(
+    context: &Context,
+    job: &Job,
+    owner: Owner<'_>,
+    pods: &[Arc<Pod>],
+    plan: &Plan,
+) -> Result<(), Error> {
+    let Some(name) =
+        group_name(job).filter(|_| plan.status.active > 0 && !job.metadata.is_deleted())
+    else {
+        return Ok(());
+    };
+    let is_scheduling =
+        !plan.create.is_empty() || pods.iter().any(|pod| pod.spec.node_name.is_empty());
     let succeeded = pods.iter().filter(|pod| pod.status.phase == "Succeeded").count();
-    let Some(minimum) = minimum(job, &plan.status, succeeded).filter(|_| is_scheduling) else { return Ok(()) };
+    let Some(minimum) = minimum(job, &plan.status, succeeded).filter(|_| is_scheduling) else {
+        return Ok(());
+    };
     write(context, owner, &name, minimum).await.inspect_err(|error| {
-        let hint = if error.is_not_found() { "; every server needs --enable-gang-scheduling" } else { "" };
-        owner.record_event(context, EventType::Warning, "FailedCreate", format!("Error creating PodGroup {name}: {error}{hint}"));
+        let hint =
+            if error.is_not_found() { "; every server needs --enable-gang-scheduling" } else { "" };
+        owner.record_event(
+            context,
+            EventType::Warning,
+            "FailedCreate",
+            format!("Error creating PodGroup {name}: {error}{hint}"),
+        );
     })
 }
 
@@ -49,7 +76,8 @@ async fn write(context: &Context, owner: Owner<'_>, name: &str, minimum: i64) ->
     match client.get::<Value>(POD_GROUPS, namespace, name).await {
         Ok(group) if group["spec"]["schedulingPolicy"] == policy => return Ok(()),
         Ok(group) if group["metadata"]["ownerReferences"][0] == owner.controller() => {
-            let options = DeleteOptions::with_uid(group["metadata"]["uid"].as_str().unwrap_or_default());
+            let options =
+                DeleteOptions::with_uid(group["metadata"]["uid"].as_str().unwrap_or_default());
             client.delete(POD_GROUPS, namespace, name, &options).await?;
         }
         Err(error) if !error.is_not_found() => return Err(error),
@@ -80,7 +108,11 @@ mod tests {
             ("true", 4, json!({"failedIndexes": "0"}), 0, Some(3)),
         ] {
             let spec = json!({"parallelism": 4, "completions": completions});
-            let job = json!({"metadata": {"annotations": {JOB_ANNOTATION: annotation}}, "spec": spec, "status": status});
+            let job = json!({
+                "metadata": {"annotations": {JOB_ANNOTATION: annotation}},
+                "spec": spec,
+                "status": status,
+            });
             let job: Job = serde_json::from_value(job).unwrap();
             assert_eq!(minimum(&job, &job.status, succeeded), expected, "{job:?}");
         }

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeMap, fmt};
 
-/// A set of indexes, stored as inclusive ranges. Adjacent ranges are merged, so memory use depends only on the number of ranges.
+/// A set of indexes, stored as inclusive ranges. Adjacent ranges are merged, so memory use depends
+/// only on the number of ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes(BTreeMap<i64, i64>);
 
@@ -101,8 +102,16 @@ mod tests {
 
     #[test]
     fn three_or_more_consecutive_indexes_format_as_range() {
-        let cases =
-            [("", ""), ("0", "0"), ("0,1", "0,1"), ("0-1", "0,1"), ("1,2,3,5", "1-3,5"), ("3-9", "3-6"), ("x,2", "2"), ("7", "")];
+        let cases = [
+            ("", ""),
+            ("0", "0"),
+            ("0,1", "0,1"),
+            ("0-1", "0,1"),
+            ("1,2,3,5", "1-3,5"),
+            ("3-9", "3-6"),
+            ("x,2", "2"),
+            ("7", ""),
+        ];
         for (text, wanted) in cases {
             assert_eq!(Indexes::parse(text, 7).to_string(), wanted, "{text}");
         }

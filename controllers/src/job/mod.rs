@@ -1,8 +1,8 @@
 //! The Job controller: runs pods to completion and counts each of them exactly once.
 //!
-//! Reads the Job and its own and orphaned pods; creates and deletes pods, removes their finalizers and writes the status.
-//! [`plan`] makes the decisions, with [`policy`] and [`backoff`]; [`sync`] makes the API calls.
-//! <https://kubernetes.io/docs/concepts/workloads/controllers/job/>
+//! Reads the Job and its own and orphaned pods; creates and deletes pods, removes their finalizers
+//! and writes the status. [`plan`] makes the decisions, with [`policy`] and [`backoff`]; [`sync`]
+//! makes the API calls. <https://kubernetes.io/docs/concepts/workloads/controllers/job/>
 
 pub mod backoff;
 mod gang;
@@ -148,8 +148,9 @@ objects!(Job);
 impl Job {
     /// The `Complete` or `Failed` condition, if the Job has finished.
     pub fn ended(&self) -> Option<&Condition> {
-        let ends =
-            |condition: &&Condition| matches!(condition.r#type.as_str(), "Complete" | "Failed") && condition.status == "True";
+        let ends = |condition: &&Condition| {
+            matches!(condition.r#type.as_str(), "Complete" | "Failed") && condition.status == "True"
+        };
         self.status.conditions.iter().find(ends)
     }
 

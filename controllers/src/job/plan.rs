@@ -1,7 +1,7 @@
 //! Counts a Job's pods and decides which to create and delete. No I/O.
 //!
-//! Invariant: a pod is counted once. Its UID is in `uncountedTerminatedPods` before its finalizer is removed, and moves to a
-//! counter only after that ([`settle`]).
+//! Invariant: a pod is counted once. Its UID is in `uncountedTerminatedPods` before its finalizer
+//! is removed, and moves to a counter only after that ([`settle`]).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -85,8 +85,8 @@ fn is_tracked(pod: &Pod) -> bool {
     pod.metadata.has_finalizer(TRACKING)
 }
 
-/// Whether a pod counts as failed. A terminating pod that has not succeeded counts as failed, unless the Job replaces only fully
-/// terminated pods.
+/// Whether a pod counts as failed. A terminating pod that has not succeeded counts as failed,
+/// unless the Job replaces only fully terminated pods.
 fn has_failed(job: &Job, pod: &Pod) -> bool {
     let deleted = pod.metadata.is_deleted() && pod.status.phase != "Succeeded";
     pod.status.phase == "Failed" || (deleted && !job.spec.replaces_only_failed())
@@ -102,7 +102,8 @@ struct Observed<'a> {
     failed: i64,
     done: Indexes,
     failed_indexes: Option<Indexes>,
-    /// The last failed pod of each index that awaits a replacement pod. The replacement inherits the failed pod's failure count.
+    /// The last failed pod of each index that awaits a replacement pod. The replacement inherits
+    /// the failed pod's failure count.
     predecessors: BTreeMap<i64, Arc<Pod>>,
     now: Timestamp,
 }
@@ -112,7 +113,8 @@ pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) ->
     let mut status = job.status.clone();
     let mut plan = Plan::default();
     let completions = job.spec.completions.unwrap_or(0);
-    let in_range = |pod: &Pod| !job.spec.is_indexed() || index(pod).is_some_and(|index| index < completions);
+    let in_range =
+        |pod: &Pod| !job.spec.is_indexed() || index(pod).is_some_and(|index| index < completions);
     let uncounted = &status.uncounted_terminated_pods;
     let counts = |pod: &&Arc<Pod>| is_tracked(pod) && in_range(pod);
     let new_done: Vec<_> = pods
@@ -134,7 +136,10 @@ pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) ->
     let mut observed = Observed {
         job,
         pods,
-        terminating: len(pods.iter().filter(|pod| pod.metadata.is_deleted() && !pod.has_ended()).count()),
+        terminating: len(pods
+            .iter()
+            .filter(|pod| pod.metadata.is_deleted() && !pod.has_ended())
+            .count()),
         succeeded: status.succeeded + len(new_done.len() + uncounted.succeeded.len()),
         failed: status.failed + len(counted + uncounted.failed.len()),
         active,
@@ -160,8 +165,11 @@ pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) ->
         if plan.end.is_none()
             && let Some(rule) = success(job, completions, &observed.done)
         {
-            plan.end =
-                Some(End { success: true, reason: "SuccessPolicy".into(), message: format!("Matched rules at index {rule}") });
+            plan.end = Some(End {
+                success: true,
+                reason: "SuccessPolicy".into(),
+                message: format!("Matched rules at index {rule}"),
+            });
         }
     }
     let mut left = observed.active.clone();
@@ -198,13 +206,25 @@ pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) ->
     plan
 }
 
-/// Returns the outcome already recorded in an interim condition, or else the reason for failing the Job, if any.
-fn failure(observed: &Observed<'_>, status: &JobStatus, again: &mut Option<Duration>) -> Option<End> {
+/// Returns the outcome already recorded in an interim condition, or else the reason for failing the
+/// Job, if any.
+fn failure(
+    observed: &Observed<'_>,
+    status: &JobStatus,
+    again: &mut Option<Duration>,
+) -> Option<End> {
     let job = observed.job;
     for (kind, success) in [("SuccessCriteriaMet", true), ("FailureTarget", false)] {
-        let found = status.conditions.iter().find(|condition| condition.r#type == kind && condition.status == "True");
+        let found = status
+            .conditions
+            .iter()
+            .find(|condition| condition.r#type == kind && condition.status == "True");
         if let Some(found) = found {
-            return Some(End { success, reason: found.reason.clone(), message: found.message.clone() });
+            return Some(End {
+                success,
+                reason: found.reason.clone(),
+                message: found.message.clone(),
+            });
         }
     }
     let policy = job.spec.pod_failure_policy.as_ref();
@@ -219,10 +239,16 @@ fn failure(observed: &Observed<'_>, status: &JobStatus, again: &mut Option<Durat
     if observed.failed > job.spec.backoff_limit || restarted_too_often(job, observed.pods) {
         return End::failure("BackoffLimitExceeded", "Job has reached the specified backoff limit");
     }
-    if let (Some(seconds), Some(since), false) = (job.spec.active_deadline_seconds, status.start_time, job.spec.suspend) {
-        let left = SignedDuration::from_secs(seconds).saturating_sub(observed.now.duration_since(since));
+    if let (Some(seconds), Some(since), false) =
+        (job.spec.active_deadline_seconds, status.start_time, job.spec.suspend)
+    {
+        let left =
+            SignedDuration::from_secs(seconds).saturating_sub(observed.now.duration_since(since));
         if !left.is_positive() {
-            return End::failure("DeadlineExceeded", "Job was active longer than specified deadline");
+            return End::failure(
+                "DeadlineExceeded",
+                "Job was active longer than specified deadline",
+            );
         }
         *again = sooner(*again, Duration::try_from(left).ok());
     }
@@ -233,19 +259,22 @@ fn restarted_too_often(job: &Job, pods: &[Arc<Pod>]) -> bool {
     if job.spec.template["spec"]["restartPolicy"] != "OnFailure" {
         return false;
     }
-    let running = pods.iter().filter(|pod| matches!(pod.status.phase.as_str(), "Running" | "Pending"));
+    let running =
+        pods.iter().filter(|pod| matches!(pod.status.phase.as_str(), "Running" | "Pending"));
     let restarts: i64 = running.map(|pod| pod.restarts()).sum();
     let limit = job.spec.backoff_limit;
     if limit == 0 { restarts > 0 } else { restarts >= limit }
 }
 
-/// Finds the indexes that have failed permanently, and the failed pods whose replacements inherit their failure count.
+/// Finds the indexes that have failed permanently, and the failed pods whose replacements inherit
+/// their failure count.
 fn by_index(observed: &mut Observed<'_>, status: &JobStatus, end: &mut Option<End>) {
     let job = observed.job;
     let completions = job.spec.completions.unwrap_or(0);
     let limit = job.spec.backoff_limit_per_index.unwrap_or(0);
     let policy = job.spec.pod_failure_policy.as_ref();
-    let mut given_up = Indexes::parse(status.failed_indexes.as_deref().unwrap_or_default(), completions);
+    let mut given_up =
+        Indexes::parse(status.failed_indexes.as_deref().unwrap_or_default(), completions);
     let failed = || {
         let tracked = observed.pods.iter().filter(|pod| is_tracked(pod) && has_failed(job, pod));
         tracked.filter_map(|pod| Some((index(pod).filter(|index| *index < completions)?, pod)))
@@ -260,7 +289,10 @@ fn by_index(observed: &mut Observed<'_>, status: &JobStatus, end: &mut Option<En
     if end.is_none() {
         let all = given_up.len() + observed.done.len() >= completions;
         if job.spec.max_failed_indexes.is_some_and(|most| given_up.len() > most) {
-            *end = End::failure("MaxFailedIndexesExceeded", "Job has exceeded the specified maximal number of failed indexes");
+            *end = End::failure(
+                "MaxFailedIndexesExceeded",
+                "Job has exceeded the specified maximal number of failed indexes",
+            );
         } else if !given_up.is_empty() && all {
             *end = End::failure("FailedIndexes", "Job has failed indexes");
         }
@@ -291,7 +323,9 @@ fn manage(observed: &Observed<'_>, plan: &mut Plan) {
     let wanted = match job.spec.completions {
         None if observed.succeeded > 0 => active,
         None => job.spec.parallelism,
-        Some(completions) => (completions - observed.succeeded).clamp(0, job.spec.parallelism.max(0)),
+        Some(completions) => {
+            (completions - observed.succeeded).clamp(0, job.spec.parallelism.max(0))
+        }
     };
     plan.remove = superfluous(observed, usize::try_from(active - wanted).unwrap_or(0));
     plan.remove.truncate(BURST_MAX);
@@ -314,7 +348,9 @@ fn manage(observed: &Observed<'_>, plan: &mut Plan) {
     }
     for index in vacant(observed).take(missing) {
         let before = observed.predecessors.get(&index);
-        if let Some(wait) = before.filter(|_| per_index).and_then(|pod| backoff::index_wait(pod, observed.now)) {
+        if let Some(wait) =
+            before.filter(|_| per_index).and_then(|pod| backoff::index_wait(pod, observed.now))
+        {
             plan.requeue_after = sooner(plan.requeue_after, Some(wait));
             continue;
         }
@@ -325,9 +361,12 @@ fn manage(observed: &Observed<'_>, plan: &mut Plan) {
 
 /// Indexes that have no pod and have neither succeeded nor failed permanently, in order.
 fn vacant(observed: &Observed<'_>) -> impl Iterator<Item = i64> {
-    let leaves = |pod: &&Arc<Pod>| pod.metadata.is_deleted() && !pod.has_ended() && observed.job.spec.replaces_only_failed();
+    let leaves = |pod: &&Arc<Pod>| {
+        pod.metadata.is_deleted() && !pod.has_ended() && observed.job.spec.replaces_only_failed()
+    };
     let leaving = observed.pods.iter().filter(leaves);
-    let taken: Indexes = observed.active.iter().chain(leaving).filter_map(|pod| index(pod)).collect();
+    let taken: Indexes =
+        observed.active.iter().chain(leaving).filter_map(|pod| index(pod)).collect();
     let given_up = observed.failed_indexes.clone().unwrap_or_default();
     let done = observed.done.clone();
     let absent: Vec<_> = taken
@@ -338,7 +377,8 @@ fn vacant(observed: &Observed<'_>) -> impl Iterator<Item = i64> {
     absent.into_iter()
 }
 
-/// Selects at least `least` active pods to remove. For an indexed Job, every pod with a duplicate or invalid index is selected.
+/// Selects at least `least` active pods to remove. For an indexed Job, every pod with a duplicate
+/// or invalid index is selected.
 fn superfluous(observed: &Observed<'_>, least: usize) -> Vec<Arc<Pod>> {
     let completions = observed.job.spec.completions.unwrap_or(0);
     let mut left = observed.active.clone();
@@ -366,15 +406,27 @@ fn superfluous(observed: &Observed<'_>, least: usize) -> Vec<Arc<Pod>> {
     gone
 }
 
-/// Records finished pods in the status. Returns the pods whose finalizers can then be removed, and whether more may remain.
-fn track(observed: &Observed<'_>, plan: &Plan, status: &mut JobStatus, before: &Indexes) -> (Vec<Arc<Pod>>, bool) {
+/// Records finished pods in the status. Returns the pods whose finalizers can then be removed, and
+/// whether more may remain.
+fn track(
+    observed: &Observed<'_>,
+    plan: &Plan,
+    status: &mut JobStatus,
+    before: &Indexes,
+) -> (Vec<Arc<Pod>>, bool) {
     let job = observed.job;
     let completions = job.spec.completions.unwrap_or(0);
     let policy = job.spec.pod_failure_policy.as_ref();
-    let tracked: Vec<_> = observed.pods.iter().filter(|pod| is_tracked(pod)).map(|pod| pod.metadata.uid.clone()).collect();
+    let tracked: Vec<_> = observed
+        .pods
+        .iter()
+        .filter(|pod| is_tracked(pod))
+        .map(|pod| pod.metadata.uid.clone())
+        .collect();
     settle(status, |uid| tracked.iter().any(|one| one == uid));
     let removed = |pod: &Pod| plan.remove.iter().any(|gone| gone.metadata.uid == pod.metadata.uid);
-    let mut pods: Vec<_> = observed.pods.iter().filter(|pod| is_tracked(pod) && !removed(pod)).collect();
+    let mut pods: Vec<_> =
+        observed.pods.iter().filter(|pod| is_tracked(pod) && !removed(pod)).collect();
     pods.sort_by_key(|pod| index(pod));
     let mut done = before.clone();
     let mut release = Vec::new();
@@ -384,9 +436,12 @@ fn track(observed: &Observed<'_>, plan: &Plan, status: &mut JobStatus, before: &
         let failed = has_failed(job, pod);
         let succeeded = pod.status.phase == "Succeeded";
         let awaited = || {
-            index(pod).and_then(|index| observed.predecessors.get(&index)).is_some_and(|one| one.metadata.uid == pod.metadata.uid)
+            index(pod)
+                .and_then(|index| observed.predecessors.get(&index))
+                .is_some_and(|one| one.metadata.uid == pod.metadata.uid)
         };
-        let may_go = job.metadata.is_deleted() || plan.end.is_some() || succeeded || (failed && !awaited());
+        let may_go =
+            job.metadata.is_deleted() || plan.end.is_some() || succeeded || (failed && !awaited());
         if !may_go {
             continue;
         }
@@ -397,7 +452,9 @@ fn track(observed: &Observed<'_>, plan: &Plan, status: &mut JobStatus, before: &
         if succeeded && !uncounted.failed.contains(uid) {
             match valid.filter(|_| job.spec.is_indexed()) {
                 Some(index) => done.insert(index),
-                None if !job.spec.is_indexed() && !uncounted.succeeded.contains(uid) => uncounted.succeeded.push(uid.clone()),
+                None if !job.spec.is_indexed() && !uncounted.succeeded.contains(uid) => {
+                    uncounted.succeeded.push(uid.clone())
+                }
                 None => {}
             }
         } else if (failed || failed_as_a_whole)
@@ -407,7 +464,8 @@ fn track(observed: &Observed<'_>, plan: &Plan, status: &mut JobStatus, before: &
         {
             uncounted.failed.push(uid.clone());
         }
-        // Completed indexes add no UIDs, but count towards the limit so that a large Job does not starve other Jobs.
+        // Completed indexes add no UIDs, but count towards the limit so that a large Job does not
+        // starve other Jobs.
         let indexes = usize::try_from(done.len() - before.len()).unwrap_or(0);
         if indexes + uncounted.succeeded.len() + uncounted.failed.len() >= UNCOUNTED_MAX {
             more = true;
@@ -422,11 +480,16 @@ fn track(observed: &Observed<'_>, plan: &Plan, status: &mut JobStatus, before: &
     (release, more)
 }
 
-/// Sets the terminal condition of a finishing Job once all pods are counted and none is terminating. Returns whether it did.
+/// Sets the terminal condition of a finishing Job once all pods are counted and none is
+/// terminating. Returns whether it did.
 pub fn finish(status: &mut JobStatus, plan: &Plan, now: Timestamp) -> bool {
     let Some(end) = &plan.end else { return false };
     let uncounted = &status.uncounted_terminated_pods;
-    if plan.more || !uncounted.succeeded.is_empty() || !uncounted.failed.is_empty() || status.terminating.unwrap_or(0) > 0 {
+    if plan.more
+        || !uncounted.succeeded.is_empty()
+        || !uncounted.failed.is_empty()
+        || status.terminating.unwrap_or(0) > 0
+    {
         return false;
     }
     let (_, last) = end.conditions();

@@ -73,9 +73,12 @@ pub enum Verdict {
 
 impl ExitCodes {
     fn find<'a>(&self, pod: &'a Pod) -> Option<(&'a ContainerStatus, i64)> {
-        let statuses = pod.status.container_statuses.iter().chain(&pod.status.init_container_statuses);
-        let named = statuses.filter(|status| self.container_name.as_ref().is_none_or(|name| *name == status.name));
-        let ended = named.filter_map(|status| Some((status, status.state.terminated.as_ref()?.exit_code)));
+        let statuses =
+            pod.status.container_statuses.iter().chain(&pod.status.init_container_statuses);
+        let named = statuses
+            .filter(|status| self.container_name.as_ref().is_none_or(|name| *name == status.name));
+        let ended =
+            named.filter_map(|status| Some((status, status.state.terminated.as_ref()?.exit_code)));
         let holds = |code: i64| match self.operator.as_str() {
             "In" => self.values.contains(&code),
             "NotIn" => !self.values.contains(&code),
@@ -95,14 +98,26 @@ pub fn evaluate(policy: Option<&FailurePolicy>, pod: &Pod) -> Verdict {
         let words = if let Some(codes) = &rule.on_exit_codes {
             codes.find(pod).map(|(container, code)| {
                 let container = &container.name;
-                format!("Container {container} for pod {namespace}/{name} failed with exit code {code} matching {action} rule at index {index}")
+                format!(
+                    "Container {container} for pod {namespace}/{name} failed with exit code \
+                     {code} matching {action} rule at index {index}"
+                )
             })
         } else {
-            let holds =
-                |kind: &str, status: &str| rule.on_pod_conditions.iter().any(|one| one.r#type == kind && one.status == status);
-            let found = pod.status.conditions.iter().find(|condition| holds(&condition.r#type, &condition.status));
+            let holds = |kind: &str, status: &str| {
+                rule.on_pod_conditions.iter().any(|one| one.r#type == kind && one.status == status)
+            };
+            let found = pod
+                .status
+                .conditions
+                .iter()
+                .find(|condition| holds(&condition.r#type, &condition.status));
             found.map(|condition| {
-                format!("Pod {namespace}/{name} has condition {} matching {action} rule at index {index}", condition.r#type)
+                format!(
+                    "Pod {namespace}/{name} has condition {} matching {action} rule at index \
+                     {index}",
+                    condition.r#type
+                )
             })
         };
         let Some(words) = words else { continue };
@@ -125,6 +140,7 @@ pub fn success(job: &Job, completions: i64, succeeded: &Indexes) -> Option<usize
         };
         let wanted = Indexes::parse(indexes, completions);
         let common = wanted.common(succeeded);
-        !wanted.is_empty() && (common == wanted.len() || rule.succeeded_count.is_some_and(|count| common >= count))
+        !wanted.is_empty()
+            && (common == wanted.len() || rule.succeeded_count.is_some_and(|count| common >= count))
     })
 }

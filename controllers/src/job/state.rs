@@ -1,4 +1,5 @@
-//! Per-Job state kept between syncs: failures for the backoff, and the last write, which the cache may not reflect yet.
+//! Per-Job state kept between syncs: failures for the backoff, and the last write, which the cache
+//! may not reflect yet.
 
 use std::collections::HashMap;
 
@@ -27,7 +28,8 @@ fn number(version: &str) -> u64 {
 }
 
 impl JobStates {
-    /// Runs the closure on a Job's state. A Job that was recreated with the same name starts with a fresh state.
+    /// Runs the closure on a Job's state. A Job that was recreated with the same name starts with a
+    /// fresh state.
     fn with<T>(&self, job: &Meta, observed: impl FnOnce(&mut JobState) -> T) -> T {
         let mut all = self.0.lock();
         let known = all.entry(job.key()).or_default();
@@ -55,10 +57,12 @@ impl JobStates {
         });
     }
 
-    /// Whether the cached Job is older than the last status write. Syncing it would repeat finished work.
+    /// Whether the cached Job is older than the last status write. Syncing it would repeat finished
+    /// work.
     pub fn is_ahead_of(&self, job: &Meta) -> bool {
         self.with(job, |known| {
-            known.until.is_some_and(|until| Instant::now() < until) && number(&job.resource_version) < known.version
+            known.until.is_some_and(|until| Instant::now() < until)
+                && number(&job.resource_version) < known.version
         })
     }
 }

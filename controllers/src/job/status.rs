@@ -8,26 +8,38 @@ use crate::model::{Condition, second};
 /// Moves pods whose tracking finalizer is gone from `uncountedTerminatedPods` to the counters.
 pub fn settle(status: &mut JobStatus, is_tracked: impl Fn(&str) -> bool) {
     let uncounted = &mut status.uncounted_terminated_pods;
-    for (list, count) in [(&mut uncounted.succeeded, &mut status.succeeded), (&mut uncounted.failed, &mut status.failed)] {
+    for (list, count) in [
+        (&mut uncounted.succeeded, &mut status.succeeded),
+        (&mut uncounted.failed, &mut status.failed),
+    ] {
         let before = list.len();
         list.retain(|uid| is_tracked(uid));
         *count += i64::try_from(before - list.len()).unwrap_or(0);
     }
 }
 
-/// Updates the Suspended condition and the start time. Returns the condition's new value if it changed.
+/// Updates the Suspended condition and the start time. Returns the condition's new value if it
+/// changed.
 pub fn update_suspended(job: &Job, status: &mut JobStatus, now: Timestamp) -> Option<bool> {
-    let before =
-        status.conditions.iter().find(|condition| condition.r#type == "Suspended").map(|condition| condition.status == "True");
+    let before = status
+        .conditions
+        .iter()
+        .find(|condition| condition.r#type == "Suspended")
+        .map(|condition| condition.status == "True");
     let turned = match (job.spec.suspend, before) {
         (true, None | Some(false)) => true,
         (false, Some(true)) => false,
         _ => return None,
     };
-    let (value, reason, message) =
-        if turned { ("True", "JobSuspended", "Job suspended") } else { ("False", "JobResumed", "Job resumed") };
+    let (value, reason, message) = if turned {
+        ("True", "JobSuspended", "Job suspended")
+    } else {
+        ("False", "JobResumed", "Job resumed")
+    };
     put(&mut status.conditions, "Suspended", reason, message, now);
-    if let Some(condition) = status.conditions.iter_mut().find(|condition| condition.r#type == "Suspended") {
+    if let Some(condition) =
+        status.conditions.iter_mut().find(|condition| condition.r#type == "Suspended")
+    {
         condition.status = value.to_owned();
     }
     status.start_time = (!turned).then(|| second(now));
@@ -35,7 +47,13 @@ pub fn update_suspended(job: &Job, status: &mut JobStatus, now: Timestamp) -> Op
 }
 
 /// Sets a condition of the status to true.
-pub fn put(conditions: &mut Vec<Condition>, kind: &str, reason: &str, message: &str, now: Timestamp) {
+pub fn put(
+    conditions: &mut Vec<Condition>,
+    kind: &str,
+    reason: &str,
+    message: &str,
+    now: Timestamp,
+) {
     conditions.retain(|condition| condition.r#type != kind);
     let now = Some(second(now));
     conditions.push(Condition {

@@ -1,4 +1,5 @@
-//! The Job sync loop: applies a Job's plan through the API, and removes the tracking finalizer from orphaned pods.
+//! The Job sync loop: applies a Job's plan through the API, and removes the tracking finalizer from
+//! orphaned pods.
 
 use std::{sync::Arc, time::Duration};
 
@@ -38,19 +39,29 @@ pub(super) fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
     let adopting = Arc::clone(context);
     run::enqueue_owner(&context.pods, &queue, "Job", move |pod| {
         let jobs = adopting.jobs.in_namespace(&pod.namespace);
-        let selects = |job: &&Arc<Job>| job.spec.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels));
+        let selects = |job: &&Arc<Job>| {
+            job.spec.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels))
+        };
         jobs.iter().filter(selects).map(|job| job.metadata.key()).collect()
     });
     let context = Arc::clone(context);
     let memory = Arc::new(JobStates::default());
     Box::pin(async move {
-        run::run(queue, "job", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&memory), key)).await;
+        run::run(queue, "job", cancel, move |key| {
+            reconcile(Arc::clone(&context), Arc::clone(&memory), key)
+        })
+        .await;
     })
 }
 
 async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey) -> Reconciled {
-    let job = context.jobs.get(&key.namespace, &key.name).filter(|job| job.ended().is_none() && !job.is_foreign());
-    let Some((job, selector)) = job.as_ref().and_then(|job| Some((job, job.spec.selector.as_ref()?))) else {
+    let job = context
+        .jobs
+        .get(&key.namespace, &key.name)
+        .filter(|job| job.ended().is_none() && !job.is_foreign());
+    let Some((job, selector)) =
+        job.as_ref().and_then(|job| Some((job, job.spec.selector.as_ref()?)))
+    else {
         memory.forget(&key);
         return Ok(None);
     };
@@ -59,9 +70,11 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
     }
     let mut sync = metrics::JobSync::begin(job.spec.is_indexed());
     let owner = Owner { key: JOBS, meta: &job.metadata };
-    let claim = pod_control::claim(&job.metadata, indexers::near(&context.pods, &job.metadata), |pod: &Pod| {
-        selector.matches(&pod.metadata.labels)
-    });
+    let claim = pod_control::claim(
+        &job.metadata,
+        indexers::near(&context.pods, &job.metadata),
+        |pod: &Pod| selector.matches(&pod.metadata.labels),
+    );
     let adopted = !claim.adopt.is_empty();
     let pods = pod_control::adopt_and_release(&context, owner, PODS, claim, &[TRACKING]).await?;
     if adopted {
@@ -77,21 +90,33 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
     status.active += stayed - i64::try_from(plan.create.len() - made).unwrap_or(0);
     status.terminating = status.terminating.map(|count| count - stayed);
     let have = serde_json::to_value(&job.status).unwrap_or_default();
-    // Only `ready` can be deferred. The accounting of finished pods is always written before their finalizers are removed.
-    let deferred = context.progress.defer(&job.metadata.uid, &have, &json!(status), status.active).filter(|_| managed.is_ok());
+    // Only `ready` can be deferred. The accounting of finished pods is always written before their
+    // finalizers are removed.
+    let deferred = context
+        .progress
+        .defer(&job.metadata.uid, &have, &json!(status), status.active)
+        .filter(|_| managed.is_ok());
     let version = &job.metadata.resource_version;
-    let version = if deferred.is_some() { version.clone() } else { write(&context, job, &have, &status, version).await? };
+    let version = if deferred.is_some() {
+        version.clone()
+    } else {
+        write(&context, job, &have, &status, version).await?
+    };
     memory.wrote(&job.metadata, &version, plan.failures);
     if let Some(suspended) = plan.suspension_change {
-        let (reason, message) = if suspended { ("Suspended", "Job suspended") } else { ("Resumed", "Job resumed") };
+        let (reason, message) =
+            if suspended { ("Suspended", "Job suspended") } else { ("Resumed", "Job resumed") };
         owner.record_event(&context, EventType::Normal, reason, message);
     }
     let released = release(&context, &plan.release).await;
     let before = status.clone();
-    let is_tracked = |uid: &str| pods.iter().any(|pod| pod.metadata.uid == *uid) && !released.iter().any(|one| one == uid);
+    let is_tracked = |uid: &str| {
+        pods.iter().any(|pod| pod.metadata.uid == *uid) && !released.iter().any(|one| one == uid)
+    };
     settle(&mut status, is_tracked);
     let all_released = stayed == 0 && released.len() == plan.release.len();
-    let ended = managed.is_ok() && all_released && plan::finish(&mut status, &plan, Timestamp::now());
+    let ended =
+        managed.is_ok() && all_released && plan::finish(&mut status, &plan, Timestamp::now());
     if status != before {
         let have = serde_json::to_value(&before).unwrap_or_default();
         let version = write(&context, job, &have, &status, &version).await?;
@@ -99,7 +124,11 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
     }
     let more = |now: i64, before: i64| now.saturating_sub(before);
     let had = &job.status;
-    metrics::job_pods_finished(job.spec.is_indexed(), more(status.succeeded, had.succeeded), more(status.failed, had.failed));
+    metrics::job_pods_finished(
+        job.spec.is_indexed(),
+        more(status.succeeded, had.succeeded),
+        more(status.failed, had.failed),
+    );
     if ended {
         record_finished(&context, job, owner, &plan, &status);
     }
@@ -108,11 +137,20 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
     Ok(if all_released { run::sooner(plan.requeue_after, deferred) } else { Some(RETRY_DELAY) })
 }
 
-async fn write(context: &Context, job: &Job, have: &Value, status: &JobStatus, version: &str) -> Result<String, Error> {
+async fn write(
+    context: &Context,
+    job: &Job,
+    have: &Value,
+    status: &JobStatus,
+    version: &str,
+) -> Result<String, Error> {
     let mut want = serde_json::to_value(status).unwrap_or_default();
     // Omit zero and empty values, except in fields where the API distinguishes them from unset.
     for (name, value) in want.as_object_mut().into_iter().flatten() {
-        let kept = matches!(name.as_str(), "ready" | "terminating" | "failedIndexes" | "uncountedTerminatedPods");
+        let kept = matches!(
+            name.as_str(),
+            "ready" | "terminating" | "failedIndexes" | "uncountedTerminatedPods"
+        );
         let nothing = *value == 0 || *value == "" || value.as_array().is_some_and(Vec::is_empty);
         if nothing && !kept {
             *value = Value::Null;
@@ -124,11 +162,18 @@ async fn write(context: &Context, job: &Job, have: &Value, status: &JobStatus, v
         }
     }
     let meta = crate::model::Meta { resource_version: version.to_owned(), ..job.metadata.clone() };
-    let written = write_status_returning::<crate::model::Bare>(context, JOBS, &meta, have, &want).await?;
+    let written =
+        write_status_returning::<crate::model::Bare>(context, JOBS, &meta, have, &want).await?;
     Ok(written.map_or_else(|| version.to_owned(), |job| job.metadata.resource_version))
 }
 
-fn record_finished(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan, status: &JobStatus) {
+fn record_finished(
+    context: &Context,
+    job: &Job,
+    owner: Owner<'_>,
+    plan: &Plan,
+    status: &JobStatus,
+) {
     let Some(end) = &plan.end else { return };
     metrics::job_finished(job.spec.is_indexed(), end.success, &end.reason);
     if !end.success {
@@ -142,11 +187,18 @@ fn record_finished(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan, 
     owner.record_event(context, EventType::Normal, "Completed", "Job completed");
 }
 
-/// Creates and deletes pods. Returns how many were created, and how many remain because their finalizer could not be removed.
-async fn manage(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan) -> (usize, i64, Result<(), Error>) {
+/// Creates and deletes pods. Returns how many were created, and how many remain because their
+/// finalizer could not be removed.
+async fn manage(
+    context: &Context,
+    job: &Job,
+    owner: Owner<'_>,
+    plan: &Plan,
+) -> (usize, i64, Result<(), Error>) {
     let deleted = pod_control::delete_all(context, &context.pods, owner, &plan.delete).await;
     let released = release(context, &plan.remove).await;
-    let removable: Vec<_> = plan.remove.iter().filter(|pod| released.contains(&pod.metadata.uid)).cloned().collect();
+    let removable: Vec<_> =
+        plan.remove.iter().filter(|pod| released.contains(&pod.metadata.uid)).cloned().collect();
     let removed = pod_control::delete_all(context, &context.pods, owner, &removable).await;
     let pods: Vec<_> = plan.create.iter().map(|seat| body(job, owner, *seat)).collect();
     let (made, created) = pod_control::create_all(context, &context.pods, owner, &pods).await;
@@ -184,7 +236,12 @@ pub(super) fn body(job: &Job, owner: Owner<'_>, seat: NewPod) -> Value {
     pod["spec"]["hostname"] = json!(format!("{}-{index}", job.metadata.name));
     let variable = json!({
         "name": "JOB_COMPLETION_INDEX",
-        "valueFrom": { "fieldRef": { "apiVersion": "v1", "fieldPath": format!("metadata.labels['{COMPLETION_INDEX}']") } },
+        "valueFrom": {
+            "fieldRef": {
+                "apiVersion": "v1",
+                "fieldPath": format!("metadata.labels['{COMPLETION_INDEX}']"),
+            },
+        },
     });
     for list in ["initContainers", "containers"] {
         for container in pod["spec"][list].as_array_mut().into_iter().flatten() {
@@ -204,11 +261,16 @@ pub(super) fn body(job: &Job, owner: Owner<'_>, seat: NewPod) -> Value {
 /// Removes the tracking finalizer from a pod.
 async fn untrack(context: &Context, pod: &Pod) -> Result<(), Error> {
     let meta = &pod.metadata;
-    let patch = Patch::Strategic(json!({ "metadata": { "uid": meta.uid, "$deleteFromPrimitiveList/finalizers": [TRACKING] } }));
-    ignore_not_found(context.client().patch::<()>(PODS, &meta.namespace, &meta.name, None, patch).await)
+    let patch = Patch::Strategic(json!({
+        "metadata": { "uid": meta.uid, "$deleteFromPrimitiveList/finalizers": [TRACKING] },
+    }));
+    ignore_not_found(
+        context.client().patch::<()>(PODS, &meta.namespace, &meta.name, None, patch).await,
+    )
 }
 
-/// Removes the tracking finalizer from pods. Returns the UIDs for which the cache confirms the removal.
+/// Removes the tracking finalizer from pods. Returns the UIDs for which the cache confirms the
+/// removal.
 async fn release(context: &Context, pods: &[Arc<Pod>]) -> Vec<String> {
     let one = async |pod: &Arc<Pod>| {
         let meta = &pod.metadata;
@@ -216,7 +278,8 @@ async fn release(context: &Context, pods: &[Arc<Pod>]) -> Vec<String> {
             tracing::debug!(pod = meta.name, %error, "cannot remove the tracking finalizer");
             return None;
         }
-        let free = |now: &Pod| now.metadata.uid != meta.uid || !now.metadata.has_finalizer(TRACKING);
+        let free =
+            |now: &Pod| now.metadata.uid != meta.uid || !now.metadata.has_finalizer(TRACKING);
         let shown = || context.pods.get(&meta.namespace, &meta.name).is_none_or(|now| free(&now));
         wait_for_cache(shown).await;
         shown().then(|| meta.uid.clone())
@@ -224,7 +287,10 @@ async fn release(context: &Context, pods: &[Arc<Pod>]) -> Vec<String> {
     futures::future::join_all(pods.iter().map(one)).await.into_iter().flatten().collect()
 }
 
-pub(super) fn start_orphans(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub(super) fn start_orphans(
+    context: &Arc<Context>,
+    cancel: CancellationToken,
+) -> BoxFuture<'static, ()> {
     let queue = run::queue("job_orphan_pods");
     let add = Arc::clone(&queue);
     context.pods.on_change(move |change| {
@@ -236,8 +302,14 @@ pub(super) fn start_orphans(context: &Arc<Context>, cancel: CancellationToken) -
     context.jobs.on_change(move |change| {
         let Some(job) = change.old.as_ref().or(change.new.as_ref()) else { return };
         // After a relist, a recreated Job appears as an update with a different UID.
-        if change.new.as_ref().is_none_or(|new| new.ended().is_some() || new.metadata.uid != job.metadata.uid) {
-            indexers::owned(&all.pods, &job.metadata).iter().for_each(|pod| add.add(pod.metadata.key()));
+        if change
+            .new
+            .as_ref()
+            .is_none_or(|new| new.ended().is_some() || new.metadata.uid != job.metadata.uid)
+        {
+            indexers::owned(&all.pods, &job.metadata)
+                .iter()
+                .for_each(|pod| add.add(pod.metadata.key()));
         }
     });
     run::controller(context, &queue, "job_orphan_pods", cancel, reconcile_orphan)
@@ -253,14 +325,20 @@ async fn reconcile_orphan(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         if owner.kind != "Job" || owner.api_version != JOBS.api_version() {
             return Ok(None);
         }
-        let job = match context.jobs.get(&key.namespace, &owner.name).filter(|job| job.metadata.uid == owner.uid) {
+        let job = match context
+            .jobs
+            .get(&key.namespace, &owner.name)
+            .filter(|job| job.metadata.uid == owner.uid)
+        {
             Some(job) => Some(job),
             None => match context.client().get::<Job>(JOBS, &key.namespace, &owner.name).await {
                 Ok(job) => Some(Arc::new(job)),
                 Err(error) => ignore_not_found(Err(error)).map(|()| None)?,
             },
         };
-        if job.is_some_and(|job| job.metadata.uid == owner.uid && (job.ended().is_none() || job.is_foreign())) {
+        if job.is_some_and(|job| {
+            job.metadata.uid == owner.uid && (job.ended().is_none() || job.is_foreign())
+        }) {
             return Ok(None);
         }
     }

@@ -17,22 +17,36 @@ use super::{
 use crate::{model::Pod, pod_control::Owner, testing};
 
 fn job(spec: Value, status: Value) -> Job {
-    serde_json::from_value(json!({"metadata": {"name": "job", "namespace": "n", "uid": "job"}, "spec": spec, "status": status}))
-        .unwrap()
+    serde_json::from_value(json!({
+        "metadata": {"name": "job", "namespace": "n", "uid": "job"},
+        "spec": spec,
+        "status": status,
+    }))
+    .unwrap()
 }
 
-/// Parses a pod from `name` or `name@index` with optional suffixes: `+` succeeded, `!` failed, `-` terminating, `.` already
-/// counted, `xN` exit code N.
+/// Parses a pod from `name` or `name@index` with optional suffixes: `+` succeeded, `!` failed, `-`
+/// terminating, `.` already counted, `xN` exit code N.
 fn pod(text: &str) -> Arc<Pod> {
-    let (head, code) = text.split_once('x').map_or((text, None), |(head, code)| (head, Some(code.parse::<i64>().unwrap())));
+    let (head, code) = text
+        .split_once('x')
+        .map_or((text, None), |(head, code)| (head, Some(code.parse::<i64>().unwrap())));
     let body = head.trim_end_matches(['+', '!', '-', '.']);
     let marks = &head[body.len()..];
     let has = |mark: char| marks.contains(mark);
-    let (name, index) = body.split_once('@').map_or((body, None), |(name, index)| (name, Some(index)));
+    let (name, index) =
+        body.split_once('@').map_or((body, None), |(name, index)| (name, Some(index)));
     let at = "2026-01-01T00:00:00Z";
     let mut pod = json!({
-        "metadata": {"name": name, "namespace": "n", "uid": name, "finalizers": if has('.') { vec![] } else { vec![TRACKING] }},
-        "status": {"phase": if has('+') { "Succeeded" } else if has('!') { "Failed" } else { "Running" }},
+        "metadata": {
+            "name": name,
+            "namespace": "n",
+            "uid": name,
+            "finalizers": if has('.') { vec![] } else { vec![TRACKING] },
+        },
+        "status": {
+            "phase": if has('+') { "Succeeded" } else if has('!') { "Failed" } else { "Running" },
+        },
     });
     if let Some(index) = index {
         pod["metadata"]["annotations"] = json!({COMPLETION_INDEX: index});
@@ -64,12 +78,19 @@ fn names(pods: &[Arc<Pod>]) -> String {
     pods.iter().map(|pod| pod.metadata.name.as_str()).collect::<Vec<_>>().join(",")
 }
 
-/// Formats the created indexes, the deleted, removed and released pods, and the reason why the Job ends.
+/// Formats the created indexes, the deleted, removed and released pods, and the reason why the Job
+/// ends.
 fn show(plan: &Plan) -> String {
     let seat = |seat: &NewPod| seat.index.map_or_else(|| "*".to_owned(), |index| index.to_string());
     let create: Vec<_> = plan.create.iter().map(seat).collect();
     let end = plan.end.as_ref().map_or("", |end| end.reason.as_str());
-    format!("+{} -{} ~{} ={} {end}", create.join(","), names(&plan.delete), names(&plan.remove), names(&plan.release))
+    format!(
+        "+{} -{} ~{} ={} {end}",
+        create.join(","),
+        names(&plan.delete),
+        names(&plan.remove),
+        names(&plan.release)
+    )
 }
 
 #[test]
@@ -90,7 +111,11 @@ fn active_pods_match_parallelism_and_completions() {
         (&suspended, "a b", "+ - ~a,b = "),
     ];
     for (spec, existing, wanted) in cases {
-        assert_eq!(show(&decide(&job(spec.clone(), json!({})), existing)), wanted, "{spec} | {existing}");
+        assert_eq!(
+            show(&decide(&job(spec.clone(), json!({})), existing)),
+            wanted,
+            "{spec} | {existing}"
+        );
     }
 }
 
@@ -106,7 +131,11 @@ fn job_fails_at_backoff_limit_or_deadline() {
         (&timed, started.clone(), "a b", "+ -a,b ~ =a,b DeadlineExceeded"),
     ];
     for (spec, status, existing, wanted) in cases {
-        assert_eq!(show(&decide(&job(spec.clone(), status.clone()), existing)), wanted, "{spec} {status} | {existing}");
+        assert_eq!(
+            show(&decide(&job(spec.clone(), status.clone()), existing)),
+            wanted,
+            "{spec} {status} | {existing}"
+        );
     }
     let plan = plan(&job(timed, started), &pods("a b"), Failures::default(), at(10));
     assert_eq!(plan.requeue_after, Some(Duration::from_secs(20)));
@@ -133,7 +162,11 @@ fn indexed_job_runs_one_pod_per_index_in_ascending_order() {
         (json!({"completedIndexes": "0-2"}), "d@3+", "+ - ~ =d CompletionsReached"),
     ];
     for (status, existing, wanted) in cases {
-        assert_eq!(show(&decide(&job(indexed.clone(), status.clone()), existing)), wanted, "{status} | {existing}");
+        assert_eq!(
+            show(&decide(&job(indexed.clone(), status.clone()), existing)),
+            wanted,
+            "{status} | {existing}"
+        );
     }
     let found = decide(&job(indexed, json!({"completedIndexes": "0"})), "b@1+ c@2");
     assert_eq!((found.status.completed_indexes.as_str(), found.status.succeeded), ("0,1", 2));
@@ -141,15 +174,32 @@ fn indexed_job_runs_one_pod_per_index_in_ascending_order() {
 
 #[test]
 fn backoff_limit_applies_per_index() {
-    let spec =
-        json!({"completions": 2, "parallelism": 2, "completionMode": "Indexed", "backoffLimit": 99, "backoffLimitPerIndex": 1});
+    let spec = json!({
+        "completions": 2,
+        "parallelism": 2,
+        "completionMode": "Indexed",
+        "backoffLimit": 99,
+        "backoffLimitPerIndex": 1,
+    });
     let first = decide(&job(spec.clone(), json!({})), "a@0! b@1+");
-    assert_eq!(show(&first), "+0 - ~ =b ", "the failed pod keeps its finalizer until a replacement inherits its failure count");
+    assert_eq!(
+        show(&first),
+        "+0 - ~ =b ",
+        "the failed pod keeps its finalizer until a replacement inherits its failure count"
+    );
     assert_eq!(first.create[0].failures, Some((1, 0)));
     let mut second = (*pod("c@0!")).clone();
     second.metadata.annotations.insert(backoff::INDEX_FAILURES.to_owned(), "1".to_owned());
-    let second = plan(&job(spec.clone(), json!({"completedIndexes": "1"})), &[Arc::new(second)], Failures::default(), at(60));
-    assert_eq!((show(&second).as_str(), second.status.failed_indexes.as_deref()), ("+ - ~ =c FailedIndexes", Some("0")));
+    let second = plan(
+        &job(spec.clone(), json!({"completedIndexes": "1"})),
+        &[Arc::new(second)],
+        Failures::default(),
+        at(60),
+    );
+    assert_eq!(
+        (show(&second).as_str(), second.status.failed_indexes.as_deref()),
+        ("+ - ~ =c FailedIndexes", Some("0"))
+    );
     let mut capped = spec;
     capped["completions"] = json!(9);
     capped["maxFailedIndexes"] = json!(0);
@@ -159,25 +209,48 @@ fn backoff_limit_applies_per_index() {
 
 #[test]
 fn first_matching_pod_failure_rule_applies() {
-    let rules = json!({"rules": [
-        {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]},
-        {"action": "FailJob", "onExitCodes": {"operator": "In", "values": [42]}},
-        {"action": "FailIndex", "onExitCodes": {"containerName": "c", "operator": "NotIn", "values": [1, 2]}},
-        {"action": "Count", "onExitCodes": {"containerName": "other", "operator": "NotIn", "values": [0]}},
-    ]});
+    let rules = json!({
+        "rules": [
+            {
+                "action": "Ignore",
+                "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}],
+            },
+            {"action": "FailJob", "onExitCodes": {"operator": "In", "values": [42]}},
+            {
+                "action": "FailIndex",
+                "onExitCodes": {"containerName": "c", "operator": "NotIn", "values": [1, 2]},
+            },
+            {
+                "action": "Count",
+                "onExitCodes": {"containerName": "other", "operator": "NotIn", "values": [0]},
+            },
+        ],
+    });
     let policy: FailurePolicy = serde_json::from_value(rules.clone()).unwrap();
-    let words = "Container c for pod n/a failed with exit code 42 matching FailJob rule at index 1".to_owned();
-    let cases = [("a!x42", Verdict::FailJob(words.clone())), ("a!x7", Verdict::FailIndex), ("a!x1", Verdict::Count)];
+    let words = "Container c for pod n/a failed with exit code 42 matching FailJob rule at index 1"
+        .to_owned();
+    let cases = [
+        ("a!x42", Verdict::FailJob(words.clone())),
+        ("a!x7", Verdict::FailIndex),
+        ("a!x1", Verdict::Count),
+    ];
     for (text, wanted) in cases {
         assert_eq!(evaluate(Some(&policy), &pod(text)), wanted, "{text}");
     }
     let mut disrupted = (*pod("a!x42")).clone();
-    disrupted
-        .status
-        .conditions
-        .push(Condition { r#type: "DisruptionTarget".into(), status: "True".into(), ..Condition::default() }.into());
+    disrupted.status.conditions.push(
+        Condition {
+            r#type: "DisruptionTarget".into(),
+            status: "True".into(),
+            ..Condition::default()
+        }
+        .into(),
+    );
     assert_eq!(evaluate(Some(&policy), &disrupted), Verdict::Ignore);
-    let job = job(json!({"completions": 2, "parallelism": 2, "backoffLimit": 0, "podFailurePolicy": rules}), json!({}));
+    let job = job(
+        json!({"completions": 2, "parallelism": 2, "backoffLimit": 0, "podFailurePolicy": rules}),
+        json!({}),
+    );
     let failed = decide(&job, "a!x42 b");
     assert_eq!(show(&failed), "+ -b ~ =a,b PodFailurePolicy");
     assert_eq!(failed.status.conditions[0].r#type, "FailureTarget");
@@ -188,11 +261,24 @@ fn first_matching_pod_failure_rule_applies() {
 
 #[test]
 fn success_policy_completes_job_early() {
-    let with = |rules: Value| json!({"completions": 5, "parallelism": 5, "completionMode": "Indexed", "successPolicy": {"rules": rules}});
+    let with = |rules: Value| {
+        json!({
+            "completions": 5,
+            "parallelism": 5,
+            "completionMode": "Indexed",
+            "successPolicy": {"rules": rules},
+        })
+    };
     let cases = [
         (json!([{"succeededIndexes": "0"}]), Some("Matched rules at index 0")),
-        (json!([{"succeededIndexes": "3"}, {"succeededCount": 2}]), Some("Matched rules at index 1")),
-        (json!([{"succeededIndexes": "0-3", "succeededCount": 2}]), Some("Matched rules at index 0")),
+        (
+            json!([{"succeededIndexes": "3"}, {"succeededCount": 2}]),
+            Some("Matched rules at index 1"),
+        ),
+        (
+            json!([{"succeededIndexes": "0-3", "succeededCount": 2}]),
+            Some("Matched rules at index 0"),
+        ),
         (json!([{"succeededIndexes": "2-4"}]), None),
         (json!([{"succeededCount": 3}]), None),
     ];
@@ -207,16 +293,29 @@ fn pods_are_counted_once_and_job_finishes_after_all_are_counted() {
     let job = job(json!({"completions": 1, "parallelism": 1}), json!({}));
     let found = decide(&job, "a+");
     let mut status = found.status.clone();
-    assert_eq!((status.succeeded, &status.uncounted_terminated_pods.succeeded), (0, &vec!["a".to_owned()]));
-    assert!(!finish(&mut status, &found, at(61)), "the Job must not finish while a pod is uncounted");
+    assert_eq!(
+        (status.succeeded, &status.uncounted_terminated_pods.succeeded),
+        (0, &vec!["a".to_owned()])
+    );
+    assert!(
+        !finish(&mut status, &found, at(61)),
+        "the Job must not finish while a pod is uncounted"
+    );
     settle(&mut status, |_| false);
     assert_eq!(status.succeeded, 1);
     let mut ending = status.clone();
     ending.terminating = Some(1);
-    assert!(!finish(&mut ending, &found, at(61)), "the Job must not finish while a pod is terminating");
+    assert!(
+        !finish(&mut ending, &found, at(61)),
+        "the Job must not finish while a pod is terminating"
+    );
     assert!(finish(&mut status, &found, at(61)));
-    let kinds: Vec<_> = status.conditions.iter().map(|condition| condition.r#type.as_str()).collect();
-    assert_eq!((kinds, status.completion_time), (vec!["SuccessCriteriaMet", "Complete"], Some(at(61))));
+    let kinds: Vec<_> =
+        status.conditions.iter().map(|condition| condition.r#type.as_str()).collect();
+    assert_eq!(
+        (kinds, status.completion_time),
+        (vec!["SuccessCriteriaMet", "Complete"], Some(at(61)))
+    );
     let again = Job { status: JobStatus { conditions: vec![], ..status }, ..job };
     assert_eq!(decide(&again, "a+.").status.succeeded, 1, "a pod must not be counted twice");
 }
@@ -239,7 +338,10 @@ fn large_job_does_not_finish_until_all_pods_are_counted() {
 
 #[test]
 fn indexed_job_counts_at_most_500_pods_per_sync() {
-    let job = job(json!({"completions": 600, "parallelism": 600, "completionMode": "Indexed"}), json!({}));
+    let job = job(
+        json!({"completions": 600, "parallelism": 600, "completionMode": "Indexed"}),
+        json!({}),
+    );
     let names: Vec<_> = (0..600).map(|number| format!("p{number}@{number}+")).collect();
     let first = decide(&job, &names.join(" "));
     let mut status = first.status.clone();
@@ -251,10 +353,17 @@ fn indexed_job_counts_at_most_500_pods_per_sync() {
 
 #[test]
 fn suspension_sets_condition_and_resets_start_time() {
-    let resting = job(json!({"suspend": true, "completions": 1}), json!({"startTime": "2026-01-01T00:00:00Z"}));
+    let resting = job(
+        json!({"suspend": true, "completions": 1}),
+        json!({"startTime": "2026-01-01T00:00:00Z"}),
+    );
     let rests = decide(&resting, "");
     assert_eq!(
-        (rests.suspension_change, rests.status.start_time, rests.status.conditions[0].reason.as_str()),
+        (
+            rests.suspension_change,
+            rests.status.start_time,
+            rests.status.conditions[0].reason.as_str()
+        ),
         (Some(true), None, "JobSuspended")
     );
     let mut woken = resting;
@@ -262,7 +371,11 @@ fn suspension_sets_condition_and_resets_start_time() {
     woken.spec.suspend = false;
     let wakes = decide(&woken, "");
     assert_eq!(
-        (wakes.suspension_change, wakes.status.start_time, wakes.status.conditions[0].status.as_str()),
+        (
+            wakes.suspension_change,
+            wakes.status.start_time,
+            wakes.status.conditions[0].status.as_str()
+        ),
         (Some(false), Some(at(60)), "False")
     );
 }
@@ -285,12 +398,24 @@ fn backoff_doubles_and_resets_on_success() {
 
 #[test]
 fn indexed_pod_gets_index_in_metadata_hostname_and_env() {
-    let template = json!({"metadata": {"labels": {"app": "x"}}, "spec": {"containers": [{"name": "c"}, {"name": "d", "env": [{"name": "A"}]}]}});
-    let job = job(json!({"template": template, "completionMode": "Indexed", "completions": 2}), json!({}));
+    let template = json!({
+        "metadata": {"labels": {"app": "x"}},
+        "spec": {"containers": [{"name": "c"}, {"name": "d", "env": [{"name": "A"}]}]},
+    });
+    let job = job(
+        json!({"template": template, "completionMode": "Indexed", "completions": 2}),
+        json!({}),
+    );
     let owner = Owner { key: JOBS, meta: &job.metadata };
     let made = body(&job, owner, NewPod { index: Some(1), failures: Some((2, 0)) });
-    assert_eq!((&made["metadata"]["generateName"], &made["spec"]["hostname"]), (&json!("job-1-"), &json!("job-1")));
-    assert_eq!(made["metadata"]["annotations"], json!({COMPLETION_INDEX: "1", backoff::INDEX_FAILURES: "2"}));
+    assert_eq!(
+        (&made["metadata"]["generateName"], &made["spec"]["hostname"]),
+        (&json!("job-1-"), &json!("job-1"))
+    );
+    assert_eq!(
+        made["metadata"]["annotations"],
+        json!({COMPLETION_INDEX: "1", backoff::INDEX_FAILURES: "2"})
+    );
     assert_eq!(made["metadata"]["labels"][COMPLETION_INDEX], "1");
     assert_eq!(made["spec"]["containers"][0]["env"][0]["name"], "JOB_COMPLETION_INDEX");
     assert_eq!(made["spec"]["containers"][1]["env"].as_array().unwrap().len(), 2);
@@ -301,13 +426,36 @@ fn indexed_pod_gets_index_in_metadata_hostname_and_env() {
 async fn metrics_count_jobs_and_pods() {
     let job = |name: &str, mode: &str| {
         let selector = json!({"matchLabels": {"job": name}});
-        let spec = json!({"completions": 1, "completionMode": mode, "backoffLimit": 0, "selector": selector, "template": {"metadata": {"labels": {"job": name}}}});
-        json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name, "namespace": "n", "uid": name}, "spec": spec})
+        let spec = json!({
+            "completions": 1,
+            "completionMode": mode,
+            "backoffLimit": 0,
+            "selector": selector,
+            "template": {"metadata": {"labels": {"job": name}}},
+        });
+        json!({
+            "apiVersion": "batch/v1",
+            "kind": "Job",
+            "metadata": {"name": name, "namespace": "n", "uid": name},
+            "spec": spec,
+        })
     };
     let pod = |job: &str, phase: &str| {
-        let owner = json!({"apiVersion": "batch/v1", "kind": "Job", "name": job, "uid": job, "controller": true});
-        let metadata = json!({"name": format!("{job}-1"), "namespace": "n", "labels": {"job": job}, "finalizers": [super::TRACKING],
-            "annotations": {super::COMPLETION_INDEX: "0"}, "ownerReferences": [owner]});
+        let owner = json!({
+            "apiVersion": "batch/v1",
+            "kind": "Job",
+            "name": job,
+            "uid": job,
+            "controller": true,
+        });
+        let metadata = json!({
+            "name": format!("{job}-1"),
+            "namespace": "n",
+            "labels": {"job": job},
+            "finalizers": [super::TRACKING],
+            "annotations": {super::COMPLETION_INDEX: "0"},
+            "ownerReferences": [owner],
+        });
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": {"phase": phase}})
     };
     let objects = [
@@ -318,12 +466,17 @@ async fn metrics_count_jobs_and_pods() {
         job("fresh", "Indexed"),
     ];
     let lines = [
-        "job_controller_jobs_finished_total{completion_mode=\"NonIndexed\",reason=\"CompletionsReached\",result=\"succeeded\"} 1",
-        "job_controller_jobs_finished_total{completion_mode=\"Indexed\",reason=\"BackoffLimitExceeded\",result=\"failed\"} 1",
-        "job_controller_job_pods_finished_total{completion_mode=\"NonIndexed\",result=\"succeeded\"} 1",
+        "job_controller_jobs_finished_total{completion_mode=\"NonIndexed\",\
+         reason=\"CompletionsReached\",result=\"succeeded\"} 1",
+        "job_controller_jobs_finished_total{completion_mode=\"Indexed\",\
+         reason=\"BackoffLimitExceeded\",result=\"failed\"} 1",
+        "job_controller_job_pods_finished_total{completion_mode=\"NonIndexed\",\
+         result=\"succeeded\"} 1",
         "job_controller_job_pods_finished_total{completion_mode=\"Indexed\",result=\"failed\"} 1",
-        "job_controller_job_syncs_total{action=\"pods_created\",completion_mode=\"Indexed\",result=\"success\"} 1",
-        "job_controller_job_sync_duration_seconds_count{action=\"pods_created\",completion_mode=\"Indexed\",result=\"success\"} 1",
+        "job_controller_job_syncs_total{action=\"pods_created\",completion_mode=\"Indexed\",\
+         result=\"success\"} 1",
+        "job_controller_job_sync_duration_seconds_count{action=\"pods_created\",\
+         completion_mode=\"Indexed\",result=\"success\"} 1",
     ];
     testing::work_until_counted(&[super::start], objects, &lines).await;
 }

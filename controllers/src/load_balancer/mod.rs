@@ -1,8 +1,8 @@
-//! The plan of the built-in load balancer, which gives LoadBalancer Services the addresses of the ready nodes. Pure. The store's
-//! leader applies it, in `deploy/cluster`.
+//! The plan of the built-in load balancer, which gives LoadBalancer Services the addresses of the
+//! ready nodes. Pure. The store's leader applies it, in `deploy/cluster`.
 //!
-//! A Service's status, which its users cannot write, records the ports that it was given. It keeps them whatever else it is edited
-//! to request, and the nodes serve no others.
+//! A Service's status, which its users cannot write, records the ports that it was given. It keeps
+//! them whatever else it is edited to request, and the nodes serve no others.
 
 mod objects;
 #[cfg(test)]
@@ -26,9 +26,11 @@ use crate::model::second;
 pub const PORT_IN_USE: &str = "PortInUse";
 const PORT_ERROR: &str = "kontiki.io/PortInUse";
 const SERVED: &str = "served on the nodes' addresses";
-/// Maximum number of nodes whose addresses are published, which bounds the size of a Service in a large cluster.
+/// Maximum number of nodes whose addresses are published, which bounds the size of a Service in a
+/// large cluster.
 const NODES_MAX: usize = 100;
-/// How long a namespace keeps a port that its Service has released, so that it can replace the Service.
+/// How long a namespace keeps a port that its Service has released, so that it can replace the
+/// Service.
 const RELEASE_DELAY: Duration = Duration::from_secs(3);
 
 pub struct Observed<'a> {
@@ -76,7 +78,9 @@ impl Outcome {
         let (ingress, condition) = match self {
             Self::Assigned { ingress, .. } => (json!(ingress), condition("True", "Assigned")),
             Self::Conflict(_) => (Value::Null, condition("False", PORT_IN_USE)),
-            Self::Released => (Value::Null, json!({ "type": LOAD_BALANCER_CONDITION, "$patch": "delete" })),
+            Self::Released => {
+                (Value::Null, json!({ "type": LOAD_BALANCER_CONDITION, "$patch": "delete" }))
+            }
         };
         json!({ "loadBalancer": { "ingress": ingress }, "conditions": [condition] })
     }
@@ -85,7 +89,10 @@ impl Outcome {
         let condition = service.condition()?;
         let message = condition.message.clone();
         Some(if condition.status == "True" {
-            Self::Assigned { ingress: service.ingress().to_vec(), warning: (message != SERVED).then_some(message) }
+            Self::Assigned {
+                ingress: service.ingress().to_vec(),
+                warning: (message != SERVED).then_some(message),
+            }
         } else {
             Self::Conflict(message)
         })
@@ -116,10 +123,18 @@ impl Planner {
         self.grants.values().any(|grant| grant.released.is_some())
     }
 
-    /// The Services whose status must change. Of two that wait for a free port, the older one gets it.
-    pub fn plan(&mut self, observed: &Observed<'_>, now: Timestamp) -> Vec<(Arc<Service>, Outcome)> {
-        let mut services: Vec<_> = observed.services.iter().filter(|service| service.is_handled()).collect();
-        services.sort_by_cached_key(|service| (service.metadata.creation_timestamp, service.metadata.key()));
+    /// The Services whose status must change. Of two that wait for a free port, the older one gets
+    /// it.
+    pub fn plan(
+        &mut self,
+        observed: &Observed<'_>,
+        now: Timestamp,
+    ) -> Vec<(Arc<Service>, Outcome)> {
+        let mut services: Vec<_> =
+            observed.services.iter().filter(|service| service.is_handled()).collect();
+        services.sort_by_cached_key(|service| {
+            (service.metadata.creation_timestamp, service.metadata.key())
+        });
         let mut ports = Ports::new(observed);
         for service in services.iter().filter(|service| service.is_balanced()) {
             ports.renew(service);
@@ -132,7 +147,8 @@ impl Planner {
         }
         let mut plan = Vec::new();
         for service in services {
-            let outcome = if service.is_balanced() { ports.assign(service) } else { Outcome::Released };
+            let outcome =
+                if service.is_balanced() { ports.assign(service) } else { Outcome::Released };
             if Outcome::of(service).as_ref() != Some(&outcome) {
                 plan.push((Arc::clone(service), outcome));
             }
@@ -153,7 +169,11 @@ struct Ports<'a> {
 }
 
 /// Describes the first node's conflict, if there are nodes and all of them have one.
-fn blocker_everywhere<'a>(mut nodes: impl Iterator<Item = &'a Node>, namespace: &str, port: &Port) -> Option<String> {
+fn blocker_everywhere<'a>(
+    mut nodes: impl Iterator<Item = &'a Node>,
+    namespace: &str,
+    port: &Port,
+) -> Option<String> {
     let first = nodes.next()?.blocker(namespace, port)?;
     nodes.all(|node| node.blocker(namespace, port).is_some()).then_some(first)
 }
@@ -163,13 +183,24 @@ impl<'a> Ports<'a> {
         let mut ingress: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for shard in observed.shards {
             for port in &shard.ports {
-                ingress.entry(Port::new("TCP", *port)).or_default().insert(shard.namespace.as_str());
+                ingress
+                    .entry(Port::new("TCP", *port))
+                    .or_default()
+                    .insert(shard.namespace.as_str());
             }
         }
-        let node_ports = observed.services.iter().flat_map(|service| service.node_ports().map(|port| (port, &**service)));
+        let node_ports = observed
+            .services
+            .iter()
+            .flat_map(|service| service.node_ports().map(|port| (port, &**service)));
         Self {
             reserved: observed.reserved,
-            nodes: observed.nodes.iter().map(Arc::as_ref).filter(|node| !node.is_excluded).collect(),
+            nodes: observed
+                .nodes
+                .iter()
+                .map(Arc::as_ref)
+                .filter(|node| !node.is_excluded)
+                .collect(),
             node_ports: node_ports.collect(),
             ingress,
             grants: BTreeMap::new(),
@@ -181,21 +212,29 @@ impl<'a> Ports<'a> {
     }
 
     fn is_reserved(&self, port: &Port) -> bool {
-        self.reserved.iter().any(|(protocol, number)| *protocol == port.protocol && *number == port.port)
+        self.reserved
+            .iter()
+            .any(|(protocol, number)| *protocol == port.protocol && *number == port.port)
     }
 
     /// Keeps a Service's recorded ports, except those that no node has given to it.
     fn renew(&mut self, service: &Service) {
         for port in service.ports().filter(|port| service.was_granted(port)) {
-            let is_blocked = blocker_everywhere(self.nodes.iter().copied(), &service.metadata.namespace, &port).is_some();
+            let is_blocked =
+                blocker_everywhere(self.nodes.iter().copied(), &service.metadata.namespace, &port)
+                    .is_some();
             if !is_blocked && !self.is_reserved(&port) {
-                self.grants.entry(port).or_insert_with(|| Grant { service: service.metadata.key(), released: None });
+                self.grants
+                    .entry(port)
+                    .or_insert_with(|| Grant { service: service.metadata.key(), released: None });
             }
         }
     }
 
     fn is_granted(&self, service: &ObjectKey, port: &Port) -> bool {
-        self.grants.get(port).is_some_and(|grant| grant.service == *service && grant.released.is_none())
+        self.grants
+            .get(port)
+            .is_some_and(|grant| grant.service == *service && grant.released.is_none())
     }
 
     /// Describes what keeps the namespace's Service from getting a further port.
@@ -210,10 +249,16 @@ impl<'a> Ports<'a> {
             // The namespace had the port before the node ports and listeners that wait for it.
             Some(_) => {}
             None => {
-                if let Some(service) = self.node_ports.get(port).filter(|service| service.metadata.namespace != namespace) {
+                if let Some(service) = self
+                    .node_ports
+                    .get(port)
+                    .filter(|service| service.metadata.namespace != namespace)
+                {
                     return Some(format!("the Service {} as a node port", service.metadata.key()));
                 }
-                if let Some(other) = self.ingress.get(port).into_iter().flatten().find(|other| **other != namespace) {
+                if let Some(other) =
+                    self.ingress.get(port).into_iter().flatten().find(|other| **other != namespace)
+                {
                     return Some(format!("the ingress proxy for the namespace {other}"));
                 }
             }
@@ -224,12 +269,15 @@ impl<'a> Ports<'a> {
     /// A Service that has no port yet gets all of its ports or none.
     fn assign(&mut self, service: &Service) -> Outcome {
         let key = service.metadata.key();
-        let (mut granted, requested): (Vec<_>, Vec<_>) = service.ports().partition(|port| self.is_granted(&key, port));
+        let (mut granted, requested): (Vec<_>, Vec<_>) =
+            service.ports().partition(|port| self.is_granted(&key, port));
         let is_served = !granted.is_empty();
         let mut warning = None;
         for port in requested {
             match self.user(&key.namespace, &port) {
-                Some(user) => warning = warning.or_else(|| Some(format!("port {port} is used by {user}"))),
+                Some(user) => {
+                    warning = warning.or_else(|| Some(format!("port {port} is used by {user}")))
+                }
                 None => granted.push(port),
             }
         }
@@ -237,20 +285,33 @@ impl<'a> Ports<'a> {
             return Outcome::Conflict(warning.clone());
         }
         let conflict = |node: &Node| {
-            granted.iter().find_map(|port| Some(format!("port {port} is used by {}", node.blocker(&key.namespace, port)?)))
+            granted.iter().find_map(|port| {
+                Some(format!("port {port} is used by {}", node.blocker(&key.namespace, port)?))
+            })
         };
         let warning = warning.or_else(|| self.ready_nodes().find_map(conflict));
         let nodes = self.ready_nodes().filter(|node| conflict(node).is_none()).take(NODES_MAX);
-        let addresses = nodes.flat_map(|node| &node.addresses).filter(|address| service.has_family_of(**address));
-        let mut ingress: Vec<_> = addresses.map(|address| Ingress { ip: address.to_string(), ports: Vec::new() }).collect();
+        let addresses = nodes
+            .flat_map(|node| &node.addresses)
+            .filter(|address| service.has_family_of(**address));
+        let mut ingress: Vec<_> = addresses
+            .map(|address| Ingress { ip: address.to_string(), ports: Vec::new() })
+            .collect();
         if ingress.is_empty() && is_served {
             // The record must outlast a time without ready nodes.
             ingress.push(Ingress::default());
         }
         if let Some(first) = ingress.first_mut() {
-            let status = |port: Port| PortStatus { error: (!granted.contains(&port)).then(|| PORT_ERROR.to_owned()), port };
+            let status = |port: Port| PortStatus {
+                error: (!granted.contains(&port)).then(|| PORT_ERROR.to_owned()),
+                port,
+            };
             first.ports = service.ports().map(status).collect();
-            self.grants.extend(granted.into_iter().map(|port| (port, Grant { service: key.clone(), released: None })));
+            self.grants.extend(
+                granted
+                    .into_iter()
+                    .map(|port| (port, Grant { service: key.clone(), released: None })),
+            );
         }
         Outcome::Assigned { ingress, warning }
     }

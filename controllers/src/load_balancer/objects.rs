@@ -118,13 +118,16 @@ impl Service {
 
     pub(super) fn node_ports(&self) -> impl Iterator<Item = Port> {
         let ports = self.spec.ports.iter().map(|port| Port::new(&port.protocol, port.node_port));
-        ports.chain([Port::new("TCP", self.spec.health_check_node_port)]).filter(|port| port.port != 0)
+        ports
+            .chain([Port::new("TCP", self.spec.health_check_node_port)])
+            .filter(|port| port.port != 0)
     }
 
     /// Whether the status records that the Service was given the port.
     pub(super) fn was_granted(&self, port: &Port) -> bool {
         self.ingress().first().is_some_and(|first| {
-            first.ports.is_empty() || first.ports.iter().any(|status| status.port == *port && status.error.is_none())
+            first.ports.is_empty()
+                || first.ports.iter().any(|status| status.port == *port && status.error.is_none())
         })
     }
 
@@ -139,7 +142,8 @@ pub struct Node {
     pub(super) name: String,
     pub(super) is_ready: bool,
     pub(super) is_excluded: bool,
-    /// At most one address per IP family, because a node can report any number. An `ExternalIP` precedes an `InternalIP`.
+    /// At most one address per IP family, because a node can report any number. An `ExternalIP`
+    /// precedes an `InternalIP`.
     pub(super) addresses: Vec<IpAddr>,
     conflicts: Vec<PortConflict>,
 }
@@ -167,14 +171,26 @@ struct NodeAddress {
 
 impl From<NodeFields> for Node {
     fn from(NodeFields { metadata, status }: NodeFields) -> Self {
-        let is_true = |kind: &str| status.conditions.iter().any(|one| one.r#type == kind && one.status == "True");
-        let of_type = |kind: &'static str| status.addresses.iter().filter(move |entry| entry.r#type == kind);
-        let all = || of_type("ExternalIP").chain(of_type("InternalIP")).flat_map(|entry| entry.address.parse());
+        let is_true = |kind: &str| {
+            status.conditions.iter().any(|one| one.r#type == kind && one.status == "True")
+        };
+        let of_type =
+            |kind: &'static str| status.addresses.iter().filter(move |entry| entry.r#type == kind);
+        let all = || {
+            of_type("ExternalIP")
+                .chain(of_type("InternalIP"))
+                .flat_map(|entry| entry.address.parse())
+        };
         Self {
             is_ready: is_true("Ready") && !is_true(failover::CONDITION) && !metadata.is_deleted(),
             is_excluded: metadata.labels.contains_key(EXCLUDE_LABEL),
-            addresses: all().find(IpAddr::is_ipv4).into_iter().chain(all().find(IpAddr::is_ipv6)).collect(),
-            conflicts: serde_json::from_str(metadata.annotation(CONFLICTS_ANNOTATION)).unwrap_or_default(),
+            addresses: all()
+                .find(IpAddr::is_ipv4)
+                .into_iter()
+                .chain(all().find(IpAddr::is_ipv6))
+                .collect(),
+            conflicts: serde_json::from_str(metadata.annotation(CONFLICTS_ANNOTATION))
+                .unwrap_or_default(),
             name: metadata.name,
         }
     }
@@ -184,9 +200,14 @@ impl Node {
     /// Describes what keeps the namespace from using the port on this node.
     pub(super) fn blocker(&self, namespace: &str, port: &Port) -> Option<String> {
         let is_for = |conflict: &&PortConflict| {
-            conflict.namespace.as_deref() == Some(namespace) && conflict.port == port.port && conflict.protocol == port.protocol
+            conflict.namespace.as_deref() == Some(namespace)
+                && conflict.port == port.port
+                && conflict.protocol == port.protocol
         };
-        self.conflicts.iter().find(is_for).map(|conflict| format!("{} on the node {}", conflict.holder, self.name))
+        self.conflicts
+            .iter()
+            .find(is_for)
+            .map(|conflict| format!("{} on the node {}", conflict.holder, self.name))
     }
 }
 
@@ -205,7 +226,8 @@ impl Shard {
 
 impl From<Value> for Shard {
     fn from(secret: Value) -> Self {
-        let shard: kontiki_routes::Shard = records::decode(RECORD_KIND, &secret).unwrap_or_default();
+        let shard: kontiki_routes::Shard =
+            records::decode(RECORD_KIND, &secret).unwrap_or_default();
         Self { ports: shard.ports(), namespace: shard.source.namespace }
     }
 }

@@ -15,21 +15,40 @@ struct Cluster {
     now: Timestamp,
 }
 
-fn decoded<'a, T: serde::Deserialize<'a>>(objects: impl IntoIterator<Item = &'a Value>) -> Vec<Arc<T>> {
+fn decoded<'a, T: serde::Deserialize<'a>>(
+    objects: impl IntoIterator<Item = &'a Value>,
+) -> Vec<Arc<T>> {
     objects.into_iter().map(|object| Arc::new(T::deserialize(object).unwrap())).collect()
 }
 
 fn node(ip: &str, ready: &str, blocked_ports: &[u16]) -> Value {
-    let conflict = |port: &u16| json!({"namespace": "a", "protocol": "TCP", "port": port, "holder": "a program"});
+    let conflict = |port: &u16| {
+        json!({
+            "namespace": "a",
+            "protocol": "TCP",
+            "port": port,
+            "holder": "a program",
+        })
+    };
     let conflicts = blocked_ports.iter().map(conflict).collect::<Value>().to_string();
-    let addresses = json!([{"type": "InternalIP", "address": ip}, {"type": "InternalIP", "address": "2001:db8::1"}]);
-    let status = json!({"addresses": addresses, "conditions": [{"type": "Ready", "status": ready}]});
-    json!({"metadata": {"name": ip, "annotations": {CONFLICTS_ANNOTATION: conflicts}}, "status": status})
+    let addresses = json!([
+        {"type": "InternalIP", "address": ip},
+        {"type": "InternalIP", "address": "2001:db8::1"},
+    ]);
+    let status =
+        json!({"addresses": addresses, "conditions": [{"type": "Ready", "status": ready}]});
+    json!({
+        "metadata": {"name": ip, "annotations": {CONFLICTS_ANNOTATION: conflicts}},
+        "status": status,
+    })
 }
 
 impl Cluster {
     fn new() -> Self {
-        Self { nodes: vec![node("192.0.2.1", "True", &[]), node("192.0.2.2", "False", &[])], ..Self::default() }
+        Self {
+            nodes: vec![node("192.0.2.1", "True", &[]), node("192.0.2.2", "False", &[])],
+            ..Self::default()
+        }
     }
 
     /// Creates or edits a LoadBalancer Service, without running the planner.
@@ -38,7 +57,8 @@ impl Cluster {
         let created = Timestamp::from_second(self.services.len().try_into().unwrap()).unwrap();
         let metadata = json!({"namespace": namespace, "name": name, "creationTimestamp": created});
         let service = self.services.entry(id).or_insert_with(|| json!({"metadata": metadata}));
-        let ports: Value = ports.iter().map(|port| json!({"protocol": "TCP", "port": port})).collect();
+        let ports: Value =
+            ports.iter().map(|port| json!({"protocol": "TCP", "port": port})).collect();
         service["spec"] = json!({"type": "LoadBalancer", "ipFamilies": ["IPv4"], "ports": ports});
         service
     }
@@ -56,13 +76,19 @@ impl Cluster {
             let id = service.metadata.key().to_string();
             let mut words = vec![id.clone()];
             if let Outcome::Assigned { ingress, .. } = &outcome {
-                words.extend(ingress.iter().map(|entry| entry.ip.clone()).filter(|ip| !ip.is_empty()));
-                let granted = ingress.iter().flat_map(|entry| &entry.ports).filter(|status| status.error.is_none());
+                words.extend(
+                    ingress.iter().map(|entry| entry.ip.clone()).filter(|ip| !ip.is_empty()),
+                );
+                let granted = ingress
+                    .iter()
+                    .flat_map(|entry| &entry.ports)
+                    .filter(|status| status.error.is_none());
                 words.extend(granted.map(|status| status.port.to_string()));
             }
             words.extend(outcome.warning().map(|warning| format!("({warning})")));
             changes.push(words.join(" "));
-            let status = if outcome == Outcome::Released { json!({}) } else { outcome.status(self.now) };
+            let status =
+                if outcome == Outcome::Released { json!({}) } else { outcome.status(self.now) };
             self.services.get_mut(id.as_str()).unwrap()["status"] = status;
         }
         changes
@@ -73,12 +99,14 @@ impl Cluster {
 fn services_get_ready_node_addresses_unless_their_port_conflicts() {
     let mut cluster = Cluster::new();
     let released = json!({
-        "loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}, "conditions": [{"type": LOAD_BALANCER_CONDITION, "status": "True"}],
+        "loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]},
+        "conditions": [{"type": LOAD_BALANCER_CONDITION, "status": "True"}],
     });
     cluster.put("a/older", &[80]);
     cluster.put("a/api", &[6443, 82]);
     cluster.put("b/upgraded", &[80])["status"] = released.clone();
-    cluster.put("b/foreign", &[81])["status"] = json!({"loadBalancer": {"ingress": [{"ip": "198.51.100.1"}]}});
+    cluster.put("b/foreign", &[81])["status"] =
+        json!({"loadBalancer": {"ingress": [{"ip": "198.51.100.1"}]}});
     let former = cluster.put("b/former", &[81]);
     former["spec"]["type"] = json!("ClusterIP");
     former["status"] = released;
@@ -102,7 +130,10 @@ fn edited_older_service_keeps_its_ports_and_gets_no_other_services() {
     cluster.sync();
     cluster.put("a/older", &[80, 81]);
     cluster.planner = Planner::default();
-    assert_eq!(cluster.sync(), ["a/older 192.0.2.1 81/TCP (port 80/TCP is used by the Service b/web)"]);
+    assert_eq!(
+        cluster.sync(),
+        ["a/older 192.0.2.1 81/TCP (port 80/TCP is used by the Service b/web)"]
+    );
 }
 
 #[test]
@@ -130,8 +161,10 @@ fn namespace_keeps_a_port_without_ready_nodes_and_while_it_replaces_the_service(
 #[test]
 fn other_namespaces_node_ports_and_routes_keep_their_ports() {
     let mut cluster = Cluster::new();
-    let shard =
-        json!({"source": {"created": 0, "namespace": "b", "name": "", "kind": ""}, "listeners": [{"port": 80, "tls": false}]});
+    let shard = json!({
+        "source": {"created": 0, "namespace": "b", "name": "", "kind": ""},
+        "listeners": [{"port": 80, "tls": false}],
+    });
     cluster.shards.push(records::encode(RECORD_KIND, "", &shard).unwrap());
     cluster.put("a/http", &[80]);
     cluster.put("a/high", &[30080]);

@@ -1,4 +1,5 @@
-//! Projections of API objects with only the fields that the controllers read, decoded once per change and shared.
+//! Projections of API objects with only the fields that the controllers read, decoded once per
+//! change and shared.
 
 mod pod;
 mod selector;
@@ -15,7 +16,10 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 pub use self::{
-    pod::{Container, ContainerStatus, Pod, PodIp, PodResourceClaim, PodSpec, PodStatus, Resources, Terminated, Volume},
+    pod::{
+        Container, ContainerStatus, Pod, PodIp, PodResourceClaim, PodSpec, PodStatus, Resources,
+        Terminated, Volume,
+    },
     selector::{Requirement, Selector},
     workload::{ReplicationController, Workload, WorkloadSpec, conditions},
 };
@@ -65,8 +69,11 @@ fn annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Shared<Labe
     Ok(annotations.into())
 }
 
-/// Decodes a list without spare capacity. A growing `Vec` allocates at least four items, and most lists in a pod have one.
-fn exact<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
+/// Decodes a list without spare capacity. A growing `Vec` allocates at least four items, and most
+/// lists in a pod have one.
+fn exact<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
     let mut grown = Vec::<T>::deserialize(deserializer)?;
     // `shrink_to_fit` does not help: the allocator keeps a block that stays at least half full.
     let mut exact = Vec::with_capacity(grown.len());
@@ -74,7 +81,9 @@ fn exact<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Res
     Ok(exact)
 }
 
-fn shared<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Shared<Vec<T>>, D::Error> {
+fn shared<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Shared<Vec<T>>, D::Error> {
     exact::<D, T>(deserializer).map(Shared::from)
 }
 
@@ -88,8 +97,14 @@ pub fn scaled_int_or_percent(value: &Value, total: i64, up: bool, default: i64) 
     if let Some(number) = value.as_i64() {
         return number;
     }
-    let percent = value.as_str().and_then(|text| text.strip_suffix('%')).and_then(|text| text.parse::<i64>().ok());
-    percent.map_or(default, |percent| if up { (percent * total + 99) / 100 } else { percent * total / 100 })
+    let percent = value
+        .as_str()
+        .and_then(|text| text.strip_suffix('%'))
+        .and_then(|text| text.parse::<i64>().ok());
+    percent.map_or(
+        default,
+        |percent| if up { (percent * total + 99) / 100 } else { percent * total / 100 },
+    )
 }
 
 /// An API object with metadata.

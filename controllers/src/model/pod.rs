@@ -206,7 +206,8 @@ pub struct Waiting {
     pub reason: String,
 }
 
-/// The conditions that replicas reported last. Those of replicas that changed in the same second are equal.
+/// The conditions that replicas reported last. Those of replicas that changed in the same second
+/// are equal.
 #[derive(Default)]
 struct RecentConditions(Mutex<VecDeque<Shared<Condition>>>);
 
@@ -235,8 +236,10 @@ impl Object for Pod {
             Some(previous) => previous.metadata.clone(),
             None => {
                 let own: Meta = update.decode(SectionName::Metadata)?;
-                let (labels, annotations, owner_references) =
-                    update.share(SectionName::Metadata, (own.labels, own.annotations, own.owner_references))?;
+                let (labels, annotations, owner_references) = update.share(
+                    SectionName::Metadata,
+                    (own.labels, own.annotations, own.owner_references),
+                )?;
                 Meta { labels, annotations, owner_references, ..own }
             }
         };
@@ -244,8 +247,10 @@ impl Object for Pod {
         let spec = match update.unchanged(SectionName::Spec) {
             Some(previous) => previous.spec.clone(),
             None => {
-                let template =
-                    update.object.section(SectionName::Spec)?.view(|json| serde_json::from_slice::<PodSpec>(json).ok());
+                let template = update
+                    .object
+                    .section(SectionName::Spec)?
+                    .view(|json| serde_json::from_slice::<PodSpec>(json).ok());
                 PodSpec { node_name: update.node_name()?, ..(*template).clone()? }
             }
         };
@@ -253,7 +258,10 @@ impl Object for Pod {
             Some(previous) => previous.status.clone(),
             None => {
                 let mut status: PodStatus = update.decode(SectionName::Status)?;
-                let recent = update.object.section(SectionName::Status)?.view(|_| RecentConditions::default());
+                let recent = update
+                    .object
+                    .section(SectionName::Status)?
+                    .view(|_| RecentConditions::default());
                 recent.share(&mut status.conditions);
                 status
             }
@@ -275,7 +283,8 @@ impl Pod {
     /// When the pod became ready; `None` if it is not ready.
     pub fn ready_since(&self) -> Option<Timestamp> {
         let ready = self.condition("Ready")?;
-        (ready.status == "True").then(|| ready.last_transition_time.unwrap_or(Timestamp::UNIX_EPOCH))
+        (ready.status == "True")
+            .then(|| ready.last_transition_time.unwrap_or(Timestamp::UNIX_EPOCH))
     }
 
     pub fn is_ready(&self) -> bool {
@@ -294,7 +303,8 @@ impl Pod {
 
     /// Whether the pod has been ready for at least `min_ready_seconds`.
     pub fn is_available(&self, min_ready_seconds: i64, now: Timestamp) -> bool {
-        self.ready_since().is_some_and(|since| now.as_second() - since.as_second() >= min_ready_seconds)
+        self.ready_since()
+            .is_some_and(|since| now.as_second() - since.as_second() >= min_ready_seconds)
     }
 
     /// Seconds until a ready pod becomes available; `None` if it is not ready or already available.
@@ -303,16 +313,24 @@ impl Pod {
         u64::try_from(left).ok().filter(|left| *left > 0)
     }
 
-    /// The node that the pod is bound to or, for an unscheduled DaemonSet pod, the node named by its node affinity. Empty if
-    /// there is neither.
+    /// The node that the pod is bound to or, for an unscheduled DaemonSet pod, the node named by
+    /// its node affinity. Empty if there is neither.
     pub fn target_node(&self) -> &str {
         if !self.spec.node_name.is_empty() {
             return &self.spec.node_name;
         }
-        let affinity = self.spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
-        let terms = affinity.and_then(|affinity| affinity.required_during_scheduling_ignored_during_execution.as_ref());
-        let fields = terms.into_iter().flat_map(|terms| &terms.node_selector_terms).flat_map(|term| &term.match_fields);
-        let mut names = fields.filter(|field| field.key == "metadata.name" && field.operator == "In" && field.values.len() == 1);
+        let affinity =
+            self.spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
+        let terms = affinity.and_then(|affinity| {
+            affinity.required_during_scheduling_ignored_during_execution.as_ref()
+        });
+        let fields = terms
+            .into_iter()
+            .flat_map(|terms| &terms.node_selector_terms)
+            .flat_map(|term| &term.match_fields);
+        let mut names = fields.filter(|field| {
+            field.key == "metadata.name" && field.operator == "In" && field.values.len() == 1
+        });
         names.next().map_or("", |field| &field.values[0])
     }
 
@@ -323,17 +341,26 @@ impl Pod {
             (None, Some(_)) => Some(format!("{}-{}", self.metadata.name, volume.name)),
             (None, None) => None,
         };
-        self.spec.volumes.iter().filter_map(name).map(|name| ObjectKey::new(self.metadata.namespace.clone(), name))
+        self.spec
+            .volumes
+            .iter()
+            .filter_map(name)
+            .map(|name| ObjectKey::new(self.metadata.namespace.clone(), name))
     }
 
-    /// The ResourceClaims that the pod uses, including the claim for extended resources. Omits claims that are not generated yet.
+    /// The ResourceClaims that the pod uses, including the claim for extended resources. Omits
+    /// claims that are not generated yet.
     pub fn device_claims(&self) -> impl Iterator<Item = ObjectKey> {
         let made = &self.status.resource_claim_statuses;
         let own = |claim: &PodResourceClaim| match &claim.resource_claim_name {
             Some(name) => Some(name.clone()),
             None => made.iter().find(|made| made.name == claim.name)?.resource_claim_name.clone(),
         };
-        let extended = self.status.extended_resource_claim_status.iter().filter_map(|claim| claim.resource_claim_name.clone());
+        let extended = self
+            .status
+            .extended_resource_claim_status
+            .iter()
+            .filter_map(|claim| claim.resource_claim_name.clone());
         self.spec
             .resource_claims
             .iter()
@@ -342,12 +369,20 @@ impl Pod {
             .map(|name| ObjectKey::new(self.metadata.namespace.clone(), name))
     }
 
-    /// When the last container terminated. Falls back to when the pod became unready, then to when its deletion was requested,
-    /// then to its creation time.
+    /// When the last container terminated. Falls back to when the pod became unready, then to when
+    /// its deletion was requested, then to its creation time.
     pub fn finished_at(&self) -> Timestamp {
-        let beside = self.spec.init_containers.iter().filter(|container| container.restart_policy == "Always");
+        let beside = self
+            .spec
+            .init_containers
+            .iter()
+            .filter(|container| container.restart_policy == "Always");
         let beside: Vec<_> = beside.map(|container| &container.name).collect();
-        let init = self.status.init_container_statuses.iter().filter(|status| beside.contains(&&status.name));
+        let init = self
+            .status
+            .init_container_statuses
+            .iter()
+            .filter(|status| beside.contains(&&status.name));
         let ends = self.status.container_statuses.iter().chain(init).map(|status| {
             let ended = status.state.terminated.as_ref();
             ended.and_then(|ended| ended.finished_at)
@@ -358,15 +393,21 @@ impl Pod {
             ready.last_transition_time
         };
         let deleted = || {
-            let grace = SignedDuration::from_secs(self.metadata.deletion_grace_period_seconds.unwrap_or(0));
+            let grace =
+                SignedDuration::from_secs(self.metadata.deletion_grace_period_seconds.unwrap_or(0));
             self.metadata.deletion_timestamp.and_then(|at| at.checked_sub(grace).ok())
         };
-        latest.or_else(unready).or_else(deleted).or(self.metadata.creation_timestamp).unwrap_or_default()
+        latest
+            .or_else(unready)
+            .or_else(deleted)
+            .or(self.metadata.creation_timestamp)
+            .unwrap_or_default()
     }
 
     /// The total restart count of all containers.
     pub fn restarts(&self) -> i64 {
-        let statuses = self.status.init_container_statuses.iter().chain(&self.status.container_statuses);
+        let statuses =
+            self.status.init_container_statuses.iter().chain(&self.status.container_statuses);
         statuses.map(|status| status.restart_count).sum()
     }
 }
@@ -383,19 +424,34 @@ mod tests {
     fn pod(bits: u16, templates: &mut Templates) -> Encoded {
         let pick = |bit: u16, options: [&'static str; 2]| options[usize::from((bits >> bit) & 1)];
         let pod = json!({
-            "kind": "Pod", "apiVersion": "v1",
+            "kind": "Pod",
+            "apiVersion": "v1",
             "metadata": {
-                "name": pick(0, ["a", "b"]), "uid": pick(0, ["1", "2"]), "namespace": "n", "labels": {"app": pick(1, ["x", "y"])},
-                "ownerReferences": [{"uid": "set", "controller": true}], "creationTimestamp": "2026-01-01T00:00:00Z",
+                "name": pick(0, ["a", "b"]),
+                "uid": pick(0, ["1", "2"]),
+                "namespace": "n",
+                "labels": {"app": pick(1, ["x", "y"])},
+                "ownerReferences": [{"uid": "set", "controller": true}],
+                "creationTimestamp": "2026-01-01T00:00:00Z",
             },
             "spec": {
-                "nodeName": pick(2, ["one", "two"]), "volumes": [{"name": "v", (pick(3, ["emptyDir", "ephemeral"])): {}}],
-                "containers": [{"name": "c", "resources": {"requests": {"cpu": pick(4, ["1", "2"])}}}],
+                "nodeName": pick(2, ["one", "two"]),
+                "volumes": [{"name": "v", (pick(3, ["emptyDir", "ephemeral"])): {}}],
+                "containers": [{
+                    "name": "c",
+                    "resources": {"requests": {"cpu": pick(4, ["1", "2"])}},
+                }],
             },
             "status": {
                 "startTime": pick(5, ["2026-01-01T00:00:01Z", "2026-01-01T00:00:02Z"]),
-                "conditions": [{"type": "PodResizePending", "reason": pick(6, ["Deferred", "Infeasible"])}],
-                "containerStatuses": [{"name": "c", "allocatedResources": {"cpu": pick(7, ["1", "3"])}}],
+                "conditions": [{
+                    "type": "PodResizePending",
+                    "reason": pick(6, ["Deferred", "Infeasible"]),
+                }],
+                "containerStatuses": [{
+                    "name": "c",
+                    "allocatedResources": {"cpu": pick(7, ["1", "3"])},
+                }],
             },
         });
         Encoded::from_value(&pod, bits.into()).unwrap().split(templates, None).unwrap()
@@ -410,7 +466,10 @@ mod tests {
                 let object = pod(bits, &mut templates);
                 let previous = history.last().map(|last| (&last.0, &last.1));
                 let projected = Pod::project(&Update { object: &object, previous }).unwrap();
-                prop_assert_eq!(&projected, &serde_json::from_slice::<Pod>(&object.bytes()).unwrap());
+                prop_assert_eq!(
+                    &projected,
+                    &serde_json::from_slice::<Pod>(&object.bytes()).unwrap(),
+                );
                 history.push((object, projected));
             }
         }
@@ -420,7 +479,12 @@ mod tests {
     fn replicas_on_different_nodes_share_labels_and_specs() {
         let mut templates = Templates::default();
         let objects = [0, 0b101].map(|bits| pod(bits, &mut templates));
-        let [a, b] = objects.each_ref().map(|object| Pod::project(&Update { object, previous: None }).unwrap());
-        assert!(std::ptr::eq(&*a.metadata.labels, &*b.metadata.labels) && std::ptr::eq(&*a.spec.containers, &*b.spec.containers));
+        let [a, b] = objects
+            .each_ref()
+            .map(|object| Pod::project(&Update { object, previous: None }).unwrap());
+        assert!(
+            std::ptr::eq(&*a.metadata.labels, &*b.metadata.labels)
+                && std::ptr::eq(&*a.spec.containers, &*b.spec.containers)
+        );
     }
 }

@@ -43,10 +43,9 @@ impl Selector {
     /// Whether the selector matches an object with these labels.
     pub fn matches(&self, labels: &Labels) -> bool {
         self.match_labels.iter().all(|(key, value)| labels.get(key) == Some(value))
-            && self
-                .match_expressions
-                .iter()
-                .all(|requirement| requirement.holds(labels.get(&requirement.key).map(String::as_str)))
+            && self.match_expressions.iter().all(|requirement| {
+                requirement.holds(labels.get(&requirement.key).map(String::as_str))
+            })
     }
 
     /// Whether the selector has no requirements.
@@ -68,14 +67,26 @@ mod tests {
         let cases = [
             (json!({"matchLabels": {"app": "web"}}), true),
             (json!({"matchLabels": {"app": "db"}}), false),
-            (json!({"matchExpressions": [{"key": "app", "operator": "In", "values": ["web", "x"]}]}), true),
-            (json!({"matchExpressions": [{"key": "app", "operator": "NotIn", "values": ["web"]}]}), false),
+            (
+                json!({
+                    "matchExpressions": [{"key": "app", "operator": "In", "values": ["web", "x"]}],
+                }),
+                true,
+            ),
+            (
+                json!({
+                    "matchExpressions": [{"key": "app", "operator": "NotIn", "values": ["web"]}],
+                }),
+                false,
+            ),
             (json!({"matchExpressions": [{"key": "tier", "operator": "DoesNotExist"}]}), true),
             (json!({"matchExpressions": [{"key": "tier", "operator": "Exists"}]}), false),
             (json!({}), true),
         ];
         for (selector, wanted) in cases {
-            let parsed: Selector = serde_json::from_value::<Value>(selector.clone()).and_then(serde_json::from_value).unwrap();
+            let parsed: Selector = serde_json::from_value::<Value>(selector.clone())
+                .and_then(serde_json::from_value)
+                .unwrap();
             assert_eq!(parsed.matches(&labels), wanted, "{selector}");
         }
     }

@@ -1,4 +1,5 @@
-//! The projection of workloads with interchangeable pods: ReplicaSets, ReplicationControllers and Deployments.
+//! The projection of workloads with interchangeable pods: ReplicaSets, ReplicationControllers and
+//! Deployments.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Deserializer};
@@ -6,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::{Condition, Meta, Object, Selector};
 
-/// A ReplicaSet, ReplicationController or Deployment. The pod template is kept in full, because the controller copies it into the
-/// objects that it creates.
+/// A ReplicaSet, ReplicationController or Deployment. The pod template is kept in full, because the
+/// controller copies it into the objects that it creates.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Workload {
@@ -64,7 +65,9 @@ pub struct ReplicationController(pub Workload);
 impl<'de> Deserialize<'de> for ReplicationController {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut value = Value::deserialize(deserializer)?;
-        if let Some(labels) = value.pointer_mut("/spec/selector").filter(|labels| labels.is_object()) {
+        if let Some(labels) =
+            value.pointer_mut("/spec/selector").filter(|labels| labels.is_object())
+        {
             *labels = json!({ "matchLabels": labels.take() });
         }
         Workload::deserialize(value).map(Self).map_err(serde::de::Error::custom)
@@ -78,15 +81,24 @@ impl Object for ReplicationController {
 }
 
 impl Condition {
-    /// Adds or updates the condition of a type. The transition time changes only if the status does.
-    pub fn set(list: &mut Vec<Self>, kind: &str, status: &str, reason: &str, message: impl Into<String>, now: Timestamp) {
+    /// Adds or updates the condition of a type. The transition time changes only if the status
+    /// does.
+    pub fn set(
+        list: &mut Vec<Self>,
+        kind: &str,
+        status: &str,
+        reason: &str,
+        message: impl Into<String>,
+        now: Timestamp,
+    ) {
         let message = message.into();
         match list.iter_mut().find(|condition| condition.r#type == kind) {
             Some(old) => {
                 if old.status != status {
                     old.last_transition_time = Some(super::second(now));
                 }
-                (old.status, old.reason, old.message) = (status.to_owned(), reason.to_owned(), message);
+                (old.status, old.reason, old.message) =
+                    (status.to_owned(), reason.to_owned(), message);
             }
             None => list.push(Self {
                 r#type: kind.to_owned(),

@@ -25,8 +25,8 @@ const PRESSURES: [(&str, &str); 4] = [
     ("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
 ];
 
-/// A node's last heartbeat. Its age is measured on the local monotonic clock from when it was first observed, because the node's
-/// clock may be skewed and the local wall clock may jump.
+/// A node's last heartbeat. Its age is measured on the local monotonic clock from when it was first
+/// observed, because the node's clock may be skewed and the local wall clock may jump.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
     renewed: Option<Timestamp>,
@@ -51,7 +51,8 @@ impl Heartbeat {
     }
 }
 
-/// Returns the node's conditions with every kubelet-maintained condition set to `Unknown`, or `None` if nothing changes.
+/// Returns the node's conditions with every kubelet-maintained condition set to `Unknown`, or
+/// `None` if nothing changes.
 pub fn unknown(node: &Node, now: Timestamp) -> Option<Vec<Condition>> {
     let mut conditions = node.status.conditions.clone();
     for kind in KEPT_BY_KUBELET {
@@ -79,7 +80,9 @@ pub fn unknown(node: &Node, now: Timestamp) -> Option<Vec<Condition>> {
 
 /// Whether a node has the not-ready or unreachable `NoExecute` taint.
 pub fn has_eviction_taint(node: &Node) -> bool {
-    let unready = |taint: &Taint| taint.effect == NO_EXECUTE && [NOT_READY, UNREACHABLE].contains(&taint.key.as_str());
+    let unready = |taint: &Taint| {
+        taint.effect == NO_EXECUTE && [NOT_READY, UNREACHABLE].contains(&taint.key.as_str())
+    };
     node.spec.taints.iter().any(unready)
 }
 
@@ -94,15 +97,18 @@ pub enum Eviction {
     Ends,
 }
 
-/// The node's desired taints, or `None` if nothing changes. Taints that this controller does not manage are preserved.
+/// The node's desired taints, or `None` if nothing changes. Taints that this controller does not
+/// manage are preserved.
 pub fn taints(node: &Node, eviction: Eviction, now: Timestamp) -> Option<Vec<Taint>> {
-    // A node that has never posted a Ready condition is not treated as unready until its grace period expires.
+    // A node that has never posted a Ready condition is not treated as unready until its grace
+    // period expires.
     let unready = match node.condition("Ready").map(|ready| ready.status.as_str()) {
         None | Some("True") => None,
         Some("Unknown") => Some(UNREACHABLE),
         Some(_) => Some(NOT_READY),
     };
-    let mut wanted: Vec<Taint> = unready.map(|key| Taint::new(key, NO_SCHEDULE)).into_iter().collect();
+    let mut wanted: Vec<Taint> =
+        unready.map(|key| Taint::new(key, NO_SCHEDULE)).into_iter().collect();
     for (kind, key) in PRESSURES {
         if node.condition(kind).is_some_and(|condition| condition.status == "True") {
             wanted.push(Taint::new(key, NO_SCHEDULE));
@@ -112,7 +118,8 @@ pub fn taints(node: &Node, eviction: Eviction, now: Timestamp) -> Option<Vec<Tai
         wanted.push(Taint::new(UNSCHEDULABLE, NO_SCHEDULE));
     }
     if let Some(key) = unready
-        && (eviction == Eviction::Begins || (eviction == Eviction::Stays && has_eviction_taint(node)))
+        && (eviction == Eviction::Begins
+            || (eviction == Eviction::Stays && has_eviction_taint(node)))
     {
         wanted.push(Taint::new(key, NO_EXECUTE));
     }
@@ -122,12 +129,14 @@ pub fn taints(node: &Node, eviction: Eviction, now: Timestamp) -> Option<Vec<Tai
         (taint.effect == NO_SCHEDULE && (pressure || unready || taint.key == UNSCHEDULABLE))
             || (taint.effect == NO_EXECUTE && unready)
     };
-    let mut taints: Vec<_> = node.spec.taints.iter().filter(|taint| !ours(taint)).cloned().collect();
+    let mut taints: Vec<_> =
+        node.spec.taints.iter().filter(|taint| !ours(taint)).cloned().collect();
     for taint in wanted {
         let known = node.spec.taints.iter().find(|known| known.is_like(&taint)).cloned();
         taints.push(known.unwrap_or(Taint { time_added: Some(second(now)), ..taint }));
     }
-    let same = taints.len() == node.spec.taints.len() && taints.iter().all(|taint| node.spec.taints.contains(taint));
+    let same = taints.len() == node.spec.taints.len()
+        && taints.iter().all(|taint| node.spec.taints.contains(taint));
     (!same).then_some(taints)
 }
 
@@ -144,7 +153,8 @@ mod tests {
 
     fn node(ready: &str, spec: Value) -> Node {
         let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
-        serde_json::from_value(json!({"metadata": {"name": "n"}, "spec": spec, "status": status})).unwrap()
+        serde_json::from_value(json!({"metadata": {"name": "n"}, "spec": spec, "status": status}))
+            .unwrap()
     }
 
     fn keys(taints: Option<Vec<Taint>>) -> Vec<String> {
@@ -153,7 +163,10 @@ mod tests {
 
     #[test]
     fn grace_period_expires_without_a_new_heartbeat() {
-        let lease = |second| Lease { spec: super::super::LeaseSpec { renew_time: Some(at(second)) }, ..Lease::default() };
+        let lease = |second| Lease {
+            spec: super::super::LeaseSpec { renew_time: Some(at(second)) },
+            ..Lease::default()
+        };
         let began = Instant::now();
         let after = |seconds| began + Duration::from_secs(seconds);
         let node = node("True", json!({}));
@@ -166,14 +179,27 @@ mod tests {
         );
         let same = Heartbeat::after(Some(first), &node, Some(&lease(5)), after(40));
         assert_eq!(same.grace_left(grace, after(50)), None);
-        assert!(Heartbeat::after(Some(same), &node, Some(&lease(15)), after(50)).grace_left(grace, after(50)).is_some());
+        assert!(
+            Heartbeat::after(Some(same), &node, Some(&lease(15)), after(50))
+                .grace_left(grace, after(50))
+                .is_some()
+        );
     }
 
     #[test]
     fn missed_heartbeats_set_kubelet_conditions_to_unknown() {
         let conditions = unknown(&node("True", json!({})), at(1)).unwrap();
-        let reasons: Vec<_> = conditions.iter().map(|condition| condition.reason.as_str()).collect();
-        assert_eq!(reasons, ["NodeStatusUnknown", "NodeStatusNeverUpdated", "NodeStatusNeverUpdated", "NodeStatusNeverUpdated"]);
+        let reasons: Vec<_> =
+            conditions.iter().map(|condition| condition.reason.as_str()).collect();
+        assert_eq!(
+            reasons,
+            [
+                "NodeStatusUnknown",
+                "NodeStatusNeverUpdated",
+                "NodeStatusNeverUpdated",
+                "NodeStatusNeverUpdated"
+            ]
+        );
         let mut silent = node("Unknown", json!({}));
         silent.status.conditions = conditions;
         assert_eq!(unknown(&silent, at(9)), None);
@@ -181,34 +207,68 @@ mod tests {
 
     #[test]
     fn taints_reflect_conditions() {
-        let unreachable = ["node.kubernetes.io/unreachable:NoSchedule", "node.kubernetes.io/unreachable:NoExecute"];
+        let unreachable = [
+            "node.kubernetes.io/unreachable:NoSchedule",
+            "node.kubernetes.io/unreachable:NoExecute",
+        ];
         assert_eq!(keys(taints(&node("Unknown", json!({})), Eviction::Begins, at(1))), unreachable);
-        assert_eq!(keys(taints(&node("Unknown", json!({})), Eviction::Stays, at(1))), unreachable[..1]);
+        assert_eq!(
+            keys(taints(&node("Unknown", json!({})), Eviction::Stays, at(1))),
+            unreachable[..1]
+        );
         let cordoned = node("True", json!({"unschedulable": true}));
-        assert_eq!(keys(taints(&cordoned, Eviction::Begins, at(1))), ["node.kubernetes.io/unschedulable:NoSchedule"]);
+        assert_eq!(
+            keys(taints(&cordoned, Eviction::Begins, at(1))),
+            ["node.kubernetes.io/unschedulable:NoSchedule"]
+        );
         let mut full = node("True", json!({}));
-        full.status.conditions.push(Condition { r#type: "DiskPressure".into(), status: "True".into(), ..Condition::default() });
-        assert_eq!(keys(taints(&full, Eviction::Begins, at(1))), ["node.kubernetes.io/disk-pressure:NoSchedule"]);
-        let mut mute = node("True", json!({"taints": [{"key": NOT_READY, "effect": "NoSchedule"}]}));
+        full.status.conditions.push(Condition {
+            r#type: "DiskPressure".into(),
+            status: "True".into(),
+            ..Condition::default()
+        });
+        assert_eq!(
+            keys(taints(&full, Eviction::Begins, at(1))),
+            ["node.kubernetes.io/disk-pressure:NoSchedule"]
+        );
+        let mut mute =
+            node("True", json!({"taints": [{"key": NOT_READY, "effect": "NoSchedule"}]}));
         mute.status.conditions.clear();
         assert_eq!(
             keys(taints(&mute, Eviction::Begins, at(1))),
             Vec::<String>::new(),
-            "a node without a Ready condition is not tainted, because it may only be renewing its Lease"
+            "a node without a Ready condition is not tainted, because it may only be renewing its \
+             Lease"
         );
     }
 
     #[test]
     fn recovered_node_loses_only_lifecycle_taints() {
-        let mine = json!([{"key": NOT_READY, "effect": "NoSchedule"}, {"key": "gpu", "effect": "NoSchedule"}]);
-        assert_eq!(keys(taints(&node("True", json!({"taints": mine})), Eviction::Begins, at(1))), ["gpu:NoSchedule"]);
+        let mine = json!([
+            {"key": NOT_READY, "effect": "NoSchedule"},
+            {"key": "gpu", "effect": "NoSchedule"},
+        ]);
         assert_eq!(
-            taints(&node("True", json!({"taints": [{"key": "gpu", "effect": "NoExecute"}]})), Eviction::Begins, at(1)),
+            keys(taints(&node("True", json!({"taints": mine})), Eviction::Begins, at(1))),
+            ["gpu:NoSchedule"]
+        );
+        assert_eq!(
+            taints(
+                &node("True", json!({"taints": [{"key": "gpu", "effect": "NoExecute"}]})),
+                Eviction::Begins,
+                at(1)
+            ),
             None
         );
-        let old = json!([{"key": NOT_READY, "effect": "NoSchedule"}, {"key": NOT_READY, "effect": "NoExecute"}]);
+        let old = json!([
+            {"key": NOT_READY, "effect": "NoSchedule"},
+            {"key": NOT_READY, "effect": "NoExecute"},
+        ]);
         let silent = node("Unknown", json!({"taints": old}));
-        let unreachable = ["node.kubernetes.io/unreachable:NoSchedule", "node.kubernetes.io/unreachable:NoExecute"];
+        let unreachable = [
+            "node.kubernetes.io/unreachable:NoSchedule",
+            "node.kubernetes.io/unreachable:NoExecute",
+        ];
         assert_eq!(keys(taints(&silent, Eviction::Stays, at(1))), unreachable);
         assert_eq!(keys(taints(&silent, Eviction::Ends, at(1))), unreachable[..1]);
     }

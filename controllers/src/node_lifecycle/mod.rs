@@ -1,8 +1,8 @@
-//! The node lifecycle controller: when a node's heartbeats stop, sets its conditions to Unknown, taints it and marks its pods
-//! not ready, which removes them from their Services.
+//! The node lifecycle controller: when a node's heartbeats stop, sets its conditions to Unknown,
+//! taints it and marks its pods not ready, which removes them from their Services.
 //!
-//! Reads nodes, their Leases and their pods. [`health`] decides the conditions and taints, and [`zones`] the eviction rate;
-//! [`crate::taint_eviction`] evicts the pods.
+//! Reads nodes, their Leases and their pods. [`health`] decides the conditions and taints, and
+//! [`zones`] the eviction rate; [`crate::taint_eviction`] evicts the pods.
 //! <https://kubernetes.io/docs/concepts/architecture/nodes/#node-controller>
 
 pub mod health;
@@ -85,7 +85,8 @@ struct Address {
 }
 
 fn kubelet_port<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u16, D::Error> {
-    Ok(u16::deserialize(&Value::deserialize(deserializer)?["kubeletEndpoint"]["Port"]).unwrap_or_default())
+    Ok(u16::deserialize(&Value::deserialize(deserializer)?["kubeletEndpoint"]["Port"])
+        .unwrap_or_default())
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -111,7 +112,11 @@ impl Node {
 
     /// The first address of the given type, such as `InternalIP`.
     pub fn address(&self, kind: &str) -> Option<&str> {
-        self.status.addresses.iter().find(|address| address.r#type == kind).map(|found| found.address.as_str())
+        self.status
+            .addresses
+            .iter()
+            .find(|address| address.r#type == kind)
+            .map(|found| found.address.as_str())
     }
 
     /// The node's internal IP and kubelet port.
@@ -164,11 +169,16 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let queue = run::queue("node_lifecycle");
     run::enqueue_changed(&context.nodes, &queue);
     let add = Arc::clone(&queue);
-    context.leases.on_version(move |lease| add.add(ObjectKey::new("", lease.metadata.name.clone())));
+    context
+        .leases
+        .on_version(move |lease| add.add(ObjectKey::new("", lease.metadata.name.clone())));
     let context = Arc::clone(context);
     let state = Arc::new(State::default());
     Box::pin(async move {
-        run::run(queue, "node_lifecycle", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&state), key)).await;
+        run::run(queue, "node_lifecycle", cancel, move |key| {
+            reconcile(Arc::clone(&context), Arc::clone(&state), key)
+        })
+        .await;
     })
 }
 
@@ -176,7 +186,13 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
     let Some(node) = context.nodes.get("", &key.name) else {
         let known = state.nodes.lock().remove(&key.name);
         if let Some(known) = known {
-            record_event(&context, &key.name, known.uid, "RemovingNode", &format!("Removing Node {} from Controller", key.name));
+            record_event(
+                &context,
+                &key.name,
+                known.uid,
+                "RemovingNode",
+                &format!("Removing Node {} from Controller", key.name),
+            );
         }
         return Ok(None);
     };
@@ -186,8 +202,12 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
         let mut nodes = state.nodes.lock();
         let before = nodes.remove(&key.name);
         let is_new = before.is_none();
-        let heartbeat = Heartbeat::after(before.map(|known| known.heartbeat), &node, lease.as_deref(), tick);
-        nodes.insert(key.name.clone(), NodeState { uid: node.metadata.uid.clone(), heartbeat: heartbeat.clone() });
+        let heartbeat =
+            Heartbeat::after(before.map(|known| known.heartbeat), &node, lease.as_deref(), tick);
+        nodes.insert(
+            key.name.clone(),
+            NodeState { uid: node.metadata.uid.clone(), heartbeat: heartbeat.clone() },
+        );
         (heartbeat, is_new)
     };
     if is_new {
@@ -198,7 +218,10 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
     let client = context.client();
     if let Some(conditions) = grace_left.is_none().then(|| health::unknown(&node, now)).flatten() {
         let version = &node.metadata.resource_version;
-        let patch = json!({ "metadata": { "resourceVersion": version }, "status": { "conditions": conditions } });
+        let patch = json!({
+            "metadata": { "resourceVersion": version },
+            "status": { "conditions": conditions },
+        });
         client.patch::<()>(NODES, "", &key.name, Some("status"), Patch::Merge(patch)).await?;
         let message = format!("Node {} status is now: NodeNotReady", key.name);
         context.recorder.by("node-controller").event(
@@ -212,11 +235,15 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
     // A node without a Ready condition must not use up the eviction rate limit.
     let unready = node.condition("Ready").is_some_and(|ready| ready.status != "True");
     let rates = &context.options.eviction_rates;
-    let eviction =
-        if unready { state.limiter.lock().eviction(rates, &node, || context.nodes.list(), now) } else { Eviction::Ends };
+    let eviction = if unready {
+        state.limiter.lock().eviction(rates, &node, || context.nodes.list(), now)
+    } else {
+        Eviction::Ends
+    };
     if let Some(taints) = health::taints(&node, eviction, now) {
         let version = &node.metadata.resource_version;
-        let patch = json!({ "metadata": { "resourceVersion": version }, "spec": { "taints": taints } });
+        let patch =
+            json!({ "metadata": { "resourceVersion": version }, "spec": { "taints": taints } });
         client.patch::<()>(NODES, "", &key.name, None, Patch::Merge(patch)).await?;
         if eviction == Eviction::Begins {
             crate::metrics::node_evicted(zones::zone(&node));
@@ -240,7 +267,12 @@ fn record_event(context: &Context, name: &str, uid: String, reason: &str, words:
         uid,
         ..Default::default()
     };
-    context.recorder.by("node-controller").event(&node, EventType::Normal, reason, format!("Node {name} event: {words}"));
+    context.recorder.by("node-controller").event(
+        &node,
+        EventType::Normal,
+        reason,
+        format!("Node {name} event: {words}"),
+    );
 }
 
 /// Marks a pod on an unreachable node as not ready, which removes it from its Services.
@@ -251,9 +283,22 @@ async fn not_ready(context: &Context, pod: &Pod, now: Timestamp) -> Result<(), E
         condition.last_transition_time = Some(second(now));
     }
     let meta = &pod.metadata;
-    let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": { "conditions": conditions } });
-    ignore_not_found(context.client().patch::<()>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch)).await)?;
-    context.recorder.by("node-controller").event(&reference(meta, PODS), EventType::Warning, "NodeNotReady", "Node is not ready");
+    let patch = json!({
+        "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version },
+        "status": { "conditions": conditions },
+    });
+    ignore_not_found(
+        context
+            .client()
+            .patch::<()>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch))
+            .await,
+    )?;
+    context.recorder.by("node-controller").event(
+        &reference(meta, PODS),
+        EventType::Warning,
+        "NodeNotReady",
+        "Node is not ready",
+    );
     Ok(())
 }
 
@@ -265,20 +310,41 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn new_node_gets_registered_event() {
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
-        assert!(testing::records_event(&[start], [node], "Node a event: Registered Node a in Controller").await);
+        assert!(
+            testing::records_event(
+                &[start],
+                [node],
+                "Node a event: Registered Node a in Controller"
+            )
+            .await
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn eviction_taints_are_removed_when_no_node_is_ready() {
         let node = |name: &str, taints: Value| {
             let status = json!({"conditions": [{"type": "Ready", "status": "Unknown"}]});
-            json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "spec": {"taints": taints}, "status": status})
+            json!({
+                "apiVersion": "v1",
+                "kind": "Node",
+                "metadata": {"name": name},
+                "spec": {"taints": taints},
+                "status": status,
+            })
         };
         let given_up = json!([{"key": health::UNREACHABLE, "effect": "NoExecute"}]);
         let is_spared = |node: &Value| {
-            node["spec"]["taints"].as_array().is_some_and(|taints| taints.iter().all(|taint| taint["effect"] == "NoSchedule"))
+            node["spec"]["taints"]
+                .as_array()
+                .is_some_and(|taints| taints.iter().all(|taint| taint["effect"] == "NoSchedule"))
         };
-        testing::work_until_changed(&[start], [node("a", given_up), node("b", json!([]))], [], ("v1/nodes", "/a"), is_spared)
-            .await;
+        testing::work_until_changed(
+            &[start],
+            [node("a", given_up), node("b", json!([]))],
+            [],
+            ("v1/nodes", "/a"),
+            is_spared,
+        )
+        .await;
     }
 }

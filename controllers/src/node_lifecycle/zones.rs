@@ -1,7 +1,8 @@
 //! Per-zone rate limits for evicting pods from nodes that are not ready. No I/O.
 //!
-//! If a large fraction of a zone's nodes is not ready, eviction slows down in a large zone and stops in a small zone. It also
-//! stops if no node in the cluster is ready. In these cases a network failure is the more likely cause.
+//! If a large fraction of a zone's nodes is not ready, eviction slows down in a large zone and
+//! stops in a small zone. It also stops if no node in the cluster is ready. In these cases a
+//! network failure is the more likely cause.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -42,7 +43,9 @@ impl Default for Rates {
 
 /// Minimum interval between node evictions; `None` if the rate is not positive.
 fn pause(rate: f64) -> Option<SignedDuration> {
-    Duration::try_from_secs_f64(1.0 / rate).ok().and_then(|pause| SignedDuration::try_from(pause).ok())
+    Duration::try_from_secs_f64(1.0 / rate)
+        .ok()
+        .and_then(|pause| SignedDuration::try_from(pause).ok())
 }
 
 /// Label that excludes a node from the calculation of its zone's health.
@@ -71,10 +74,13 @@ impl Zone {
     /// Minimum interval between node evictions; `None` if eviction is stopped.
     #[allow(clippy::cast_precision_loss)] // Node counts are far below 2^52.
     fn pace(self, rates: &Rates) -> Option<SignedDuration> {
-        let much = self.unready > 2 && self.unready as f64 >= self.nodes as f64 * rates.unhealthy_zone_threshold;
+        let much = self.unready > 2
+            && self.unready as f64 >= self.nodes as f64 * rates.unhealthy_zone_threshold;
         match (self.is_lost(), much) {
             (true, _) | (false, false) => pause(rates.node_eviction_rate),
-            (false, true) if self.nodes > rates.large_cluster_size_threshold => pause(rates.secondary_node_eviction_rate),
+            (false, true) if self.nodes > rates.large_cluster_size_threshold => {
+                pause(rates.secondary_node_eviction_rate)
+            }
             (false, true) => None,
         }
     }
@@ -92,8 +98,8 @@ impl Counts {
     fn of(nodes: &[Arc<Node>], silent: &HashSet<String>, now: Timestamp) -> Self {
         let mut counts = Self { at: now, ..Self::default() };
         for node in nodes {
-            let is_unready =
-                silent.contains(&node.metadata.name) || node.condition("Ready").is_none_or(|ready| ready.status != "True");
+            let is_unready = silent.contains(&node.metadata.name)
+                || node.condition("Ready").is_none_or(|ready| ready.status != "True");
             if is_unready {
                 counts.unready.insert(node.metadata.name.clone());
             }
@@ -125,8 +131,15 @@ pub struct EvictionLimiter {
 }
 
 impl EvictionLimiter {
-    /// Decides whether to evict the pods of a node that is not ready. If no node is ready, evictions in progress stop too.
-    pub fn eviction(&mut self, rates: &Rates, node: &Node, all: impl FnOnce() -> Vec<Arc<Node>>, now: Timestamp) -> Eviction {
+    /// Decides whether to evict the pods of a node that is not ready. If no node is ready,
+    /// evictions in progress stop too.
+    pub fn eviction(
+        &mut self,
+        rates: &Rates,
+        node: &Node,
+        all: impl FnOnce() -> Vec<Arc<Node>>,
+        now: Timestamp,
+    ) -> Eviction {
         if !self.counts.are_fresh_for(node, now) {
             self.count(&all(), &HashSet::new(), now);
         }
@@ -139,8 +152,8 @@ impl EvictionLimiter {
         }
     }
 
-    /// Recomputes the per-zone counts that [`Self::permit`] uses. Nodes named in `silent` count as not ready, regardless of their
-    /// conditions.
+    /// Recomputes the per-zone counts that [`Self::permit`] uses. Nodes named in `silent` count as
+    /// not ready, regardless of their conditions.
     pub fn count(&mut self, nodes: &[Arc<Node>], silent: &HashSet<String>, now: Timestamp) {
         self.counts = Counts::of(nodes, silent, now);
     }
@@ -148,7 +161,10 @@ impl EvictionLimiter {
     /// Returns whether the rate limit of the node's zone allows an eviction, and records it if so.
     pub fn permit(&mut self, rates: &Rates, node: &Node, now: Timestamp) -> bool {
         let name = zone(node);
-        let Some(pace) = self.counts.zones.get(&name).copied().unwrap_or_default().pace(rates) else { return false };
+        let Some(pace) = self.counts.zones.get(&name).copied().unwrap_or_default().pace(rates)
+        else {
+            return false;
+        };
         if self.last.get(&name).is_some_and(|last| now.duration_since(*last) < pace) {
             return false;
         }
@@ -166,7 +182,10 @@ mod tests {
 
     fn nodes(zone: &str, ready: usize, unready: usize) -> Vec<Arc<Node>> {
         let node = |(number, ready): (usize, &str)| {
-            let meta = json!({"name": format!("{zone}-{number}"), "labels": {"topology.kubernetes.io/zone": zone}});
+            let meta = json!({
+                "name": format!("{zone}-{number}"),
+                "labels": {"topology.kubernetes.io/zone": zone},
+            });
             let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
             Arc::new(serde_json::from_value(json!({"metadata": meta, "status": status})).unwrap())
         };
@@ -190,16 +209,28 @@ mod tests {
         let some = nodes("a", 3, 2);
         let found = [9, 18, 19].map(|second| eviction(&mut limiter, &some, second));
         assert_eq!(found, [Eviction::Begins, Eviction::Stays, Eviction::Begins]);
-        assert_eq!(one(&nodes("a", 2, 3)), Eviction::Stays, "eviction stops in a small unhealthy zone");
+        assert_eq!(
+            one(&nodes("a", 2, 3)),
+            Eviction::Stays,
+            "eviction stops in a small unhealthy zone"
+        );
         let large = nodes("a", 20, 40);
         let mut limiter = EvictionLimiter::default();
         let found = [9, 108, 109].map(|second| eviction(&mut limiter, &large, second));
         assert_eq!(found, [Eviction::Begins, Eviction::Stays, Eviction::Begins]);
         let lost: Vec<_> = nodes("b", 1, 0).into_iter().chain(nodes("a", 0, 3)).collect();
-        assert_eq!(one(&lost), Eviction::Begins, "a fully unready zone is evicted if another zone is healthy");
+        assert_eq!(
+            one(&lost),
+            Eviction::Begins,
+            "a fully unready zone is evicted if another zone is healthy"
+        );
         let mut excluded = nodes("a", 2, 3);
         Arc::make_mut(&mut excluded[2]).metadata.labels.insert(EXCLUDED.to_owned(), String::new());
-        assert_eq!(one(&excluded), Eviction::Begins, "two unready nodes out of four do not make the zone unhealthy");
+        assert_eq!(
+            one(&excluded),
+            Eviction::Begins,
+            "two unready nodes out of four do not make the zone unhealthy"
+        );
         let rates = Rates { node_eviction_rate: 0.0, ..Rates::default() };
         let nobody = EvictionLimiter::default().eviction(&rates, &some[4], || some.clone(), at(9));
         assert_eq!(nobody, Eviction::Stays, "a rate of zero disables eviction");

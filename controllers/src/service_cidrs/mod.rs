@@ -1,8 +1,8 @@
 //! The ServiceCIDR controller and the IPAddress repair loop.
 //!
-//! Reads ServiceCIDRs, IPAddresses and Services. Marks each ServiceCIDR ready, and uses a finalizer to block its deletion while
-//! its addresses are in use. `repair.rs` keeps Services and IPAddresses consistent.
-//! <https://kubernetes.io/docs/reference/networking/virtual-ips/#ip-address-objects>
+//! Reads ServiceCIDRs, IPAddresses and Services. Marks each ServiceCIDR ready, and uses a finalizer
+//! to block its deletion while its addresses are in use. `repair.rs` keeps Services and IPAddresses
+//! consistent. <https://kubernetes.io/docs/reference/networking/virtual-ips/#ip-address-objects>
 
 mod repair;
 
@@ -34,7 +34,8 @@ const MANAGED_BY: &str = "ipaddress.kubernetes.io/managed-by";
 const ALLOCATOR: &str = "ipallocator.k8s.io";
 /// Requeue delay for a terminating ServiceCIDR whose addresses are in use.
 const REQUEUE_DELAY: Duration = Duration::from_secs(5);
-/// How long a deleted ServiceCIDR is kept. API servers that have not observed the deletion may still allocate from it.
+/// How long a deleted ServiceCIDR is kept. API servers that have not observed the deletion may
+/// still allocate from it.
 const GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -77,27 +78,42 @@ pub struct Parent {
 
 objects!(ServiceCidr, IpAddress);
 
-/// Whether an address is allocatable in a CIDR, which excludes the network address and the IPv4 broadcast address.
+/// Whether an address is allocatable in a CIDR, which excludes the network address and the IPv4
+/// broadcast address.
 fn contains(network: &str, address: IpAddr) -> bool {
     let Some((base, length)) = network.split_once('/') else { return false };
-    let (Ok(base), Ok(length)) = (base.parse::<IpAddr>(), length.parse::<u32>()) else { return false };
+    let (Ok(base), Ok(length)) = (base.parse::<IpAddr>(), length.parse::<u32>()) else {
+        return false;
+    };
     let bits = |address: IpAddr| match address {
         IpAddr::V4(address) => u128::from(u32::from(address)) << 96,
         IpAddr::V6(address) => u128::from(address),
     };
-    let mask = if length == 0 { 0 } else { u128::MAX.checked_shl(128 - length.min(128)).unwrap_or(u128::MAX) };
+    let mask = if length == 0 {
+        0
+    } else {
+        u128::MAX.checked_shl(128 - length.min(128)).unwrap_or(u128::MAX)
+    };
     let own = bits(address) & !mask;
-    let is_reserved = own == 0 || (address.is_ipv4() && own == bits(Ipv4Addr::BROADCAST.into()) & !mask);
+    let is_reserved =
+        own == 0 || (address.is_ipv4() && own == bits(Ipv4Addr::BROADCAST.into()) & !mask);
     !is_reserved && base.is_ipv4() == address.is_ipv4() && bits(base) & mask == bits(address) & mask
 }
 
-/// Whether a ServiceCIDR can be removed: every Service IP in it is also covered by another ServiceCIDR.
+/// Whether a ServiceCIDR can be removed: every Service IP in it is also covered by another
+/// ServiceCIDR.
 fn is_free(cidr: &ServiceCidr, others: &[Arc<ServiceCidr>], addresses: &[Arc<IpAddress>]) -> bool {
-    let has = |cidr: &ServiceCidr, address: IpAddr| cidr.spec.cidrs.iter().any(|network| contains(network, address));
-    let alive = |other: &&Arc<ServiceCidr>| !other.metadata.is_deleted() && other.metadata.uid != cidr.metadata.uid;
+    let has = |cidr: &ServiceCidr, address: IpAddr| {
+        cidr.spec.cidrs.iter().any(|network| contains(network, address))
+    };
+    let alive = |other: &&Arc<ServiceCidr>| {
+        !other.metadata.is_deleted() && other.metadata.uid != cidr.metadata.uid
+    };
     let given = addresses.iter().filter(|address| address.metadata.label(MANAGED_BY) == ALLOCATOR);
     let mut used = given.filter_map(|address| address.metadata.name.parse().ok());
-    !used.any(|address| has(cidr, address) && !others.iter().filter(alive).any(|other| has(other, address)))
+    !used.any(|address| {
+        has(cidr, address) && !others.iter().filter(alive).any(|other| has(other, address))
+    })
 }
 
 /// The remaining grace period, given the time since deletion.
@@ -126,11 +142,23 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let has = cidr.metadata.has_finalizer(FINALIZER);
     let finalizers = |list: Vec<&str>| {
         let meta = &cidr.metadata;
-        Patch::Merge(json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version, "finalizers": list } }))
+        Patch::Merge(json!({
+            "metadata": {
+                "uid": meta.uid,
+                "resourceVersion": meta.resource_version,
+                "finalizers": list,
+            },
+        }))
     };
     let own: Vec<&str> = cidr.metadata.finalizers.iter().map(String::as_str).collect();
-    let patch =
-        async |list| ignore_not_found(context.client().patch::<()>(SERVICE_CIDRS, "", &key.name, None, finalizers(list)).await);
+    let patch = async |list| {
+        ignore_not_found(
+            context
+                .client()
+                .patch::<()>(SERVICE_CIDRS, "", &key.name, None, finalizers(list))
+                .await,
+        )
+    };
     let mut found = conditions(&cidr.status);
     if let Some(since) = cidr.metadata.deletion_timestamp {
         if !has {
@@ -144,7 +172,8 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             patch(own.into_iter().filter(|name| *name != FINALIZER).collect()).await?;
             return Ok(None);
         }
-        let words = "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR";
+        let words = "There are still IPAddresses referencing the ServiceCIDR, please remove them \
+                     or create a new ServiceCIDR";
         Condition::set(&mut found, "Ready", "False", "Terminating", words, Timestamp::now());
         let want = json!({ "conditions": found });
         write_status(&context, SERVICE_CIDRS, &cidr.metadata, &cidr.status, &want).await?;
@@ -155,8 +184,22 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         patch([own, vec![FINALIZER]].concat()).await?;
         return Ok(None);
     }
-    Condition::set(&mut found, "Ready", "True", "", "Kubernetes Service CIDR is ready", Timestamp::now());
-    write_status(&context, SERVICE_CIDRS, &cidr.metadata, &cidr.status, &json!({ "conditions": found })).await?;
+    Condition::set(
+        &mut found,
+        "Ready",
+        "True",
+        "",
+        "Kubernetes Service CIDR is ready",
+        Timestamp::now(),
+    );
+    write_status(
+        &context,
+        SERVICE_CIDRS,
+        &cidr.metadata,
+        &cidr.status,
+        &json!({ "conditions": found }),
+    )
+    .await?;
     Ok(None)
 }
 
@@ -170,11 +213,15 @@ mod tests {
         if deleted {
             metadata["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         }
-        Arc::new(serde_json::from_value(json!({ "metadata": metadata, "spec": { "cidrs": networks } })).unwrap())
+        Arc::new(
+            serde_json::from_value(json!({ "metadata": metadata, "spec": { "cidrs": networks } }))
+                .unwrap(),
+        )
     }
 
     fn address(name: &str, service: &str) -> Arc<IpAddress> {
-        let spec = json!({ "parentRef": { "resource": "services", "namespace": "n", "name": service } });
+        let spec =
+            json!({ "parentRef": { "resource": "services", "namespace": "n", "name": service } });
         let metadata = json!({ "name": name, "uid": name, "labels": { MANAGED_BY: ALLOCATOR } });
         Arc::new(serde_json::from_value(json!({ "metadata": metadata, "spec": spec })).unwrap())
     }
@@ -215,8 +262,14 @@ mod tests {
 
     #[test]
     fn deleted_service_cidr_is_kept_for_the_grace_period() {
-        for (passed, wanted) in [(-3, Some(10)), (0, Some(10)), (4, Some(6)), (10, None), (60, None)] {
-            assert_eq!(left(SignedDuration::from_secs(passed)), wanted.map(Duration::from_secs), "{passed}");
+        for (passed, wanted) in
+            [(-3, Some(10)), (0, Some(10)), (4, Some(6)), (10, None), (60, None)]
+        {
+            assert_eq!(
+                left(SignedDuration::from_secs(passed)),
+                wanted.map(Duration::from_secs),
+                "{passed}"
+            );
         }
     }
 
@@ -224,9 +277,13 @@ mod tests {
     fn smaller_cidr_does_not_cover_its_network_or_broadcast_address() {
         let going = cidr("a", &["10.96.0.0/16", "fd00::/64"], true);
         let all = [Arc::clone(&going), cidr("b", &["10.96.1.0/24", "fd00::1:0/112"], false)];
-        for (used, wanted) in
-            [("10.96.1.0", false), ("10.96.1.255", false), ("10.96.1.254", true), ("fd00::1:0", false), ("fd00::1:ffff", true)]
-        {
+        for (used, wanted) in [
+            ("10.96.1.0", false),
+            ("10.96.1.255", false),
+            ("10.96.1.254", true),
+            ("fd00::1:0", false),
+            ("fd00::1:ffff", true),
+        ] {
             assert_eq!(is_free(&going, &all, &[address(used, "s")]), wanted, "{used}");
         }
     }

@@ -1,8 +1,8 @@
-//! Compares Services with their IPAddress objects and repairs inconsistencies. An inconsistency that only the user can fix is
-//! reported in an event.
+//! Compares Services with their IPAddress objects and repairs inconsistencies. An inconsistency
+//! that only the user can fix is reported in an event.
 //!
-//! A Service and its IPAddress are written together, so they differ only after an unusual change: an object was edited or deleted
-//! directly, or the store was restored.
+//! A Service and its IPAddress are written together, so they differ only after an unusual change:
+//! an object was edited or deleted directly, or the store was restored.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -20,14 +20,19 @@ use kontiki_client::{
 use serde_json::json;
 
 use super::{ALLOCATOR, IpAddress, MANAGED_BY, ServiceCidr, contains};
-use crate::{endpoint_slice::Service, model::Meta, pod_control::reference, run::ignore_not_found, service_cidrs::Context};
+use crate::{
+    endpoint_slice::Service, model::Meta, pod_control::reference, run::ignore_not_found,
+    service_cidrs::Context,
+};
 
 const FAMILY: &str = "ipaddress.kubernetes.io/ip-family";
 /// Interval between repair passes.
 const PERIOD: Duration = Duration::from_secs(30);
-/// Objects younger than this are skipped, because a Service and its IPAddress reach the caches at different times.
+/// Objects younger than this are skipped, because a Service and its IPAddress reach the caches at
+/// different times.
 const YOUNG_SECONDS: i64 = 10;
-/// Grace period for an IPAddress without a Service. Another API server implementation may still be creating the Service.
+/// Grace period for an IPAddress without a Service. Another API server implementation may still be
+/// creating the Service.
 const ORPHAN_SECONDS: i64 = 60;
 
 /// The action that fixes an inconsistency.
@@ -64,7 +69,8 @@ fn seconds(meta: &Meta, now: Timestamp) -> i64 {
     meta.creation_timestamp.map_or(i64::MAX, |made| now.as_second() - made.as_second())
 }
 
-/// An indexed snapshot of the caches. There may be tens of thousands of objects, too many for linear searches.
+/// An indexed snapshot of the caches. There may be tens of thousands of objects, too many for
+/// linear searches.
 struct Snapshot<'a> {
     services: &'a [Arc<Service>],
     addresses: &'a [Arc<IpAddress>],
@@ -84,10 +90,15 @@ impl<'a> Snapshot<'a> {
         networks: &'a [Arc<ServiceCidr>],
         now: Timestamp,
     ) -> Self {
-        let by_name = addresses.iter().map(|address| (address.metadata.name.as_str(), &**address)).collect();
-        let own = |service: &Service| service.spec.cluster_ips.iter().filter_map(|address| address.parse().ok()).collect();
-        let by_service: HashMap<_, Vec<IpAddr>> =
-            services.iter().map(|one| ((&*one.metadata.namespace, &*one.metadata.name), own(one))).collect();
+        let by_name =
+            addresses.iter().map(|address| (address.metadata.name.as_str(), &**address)).collect();
+        let own = |service: &Service| {
+            service.spec.cluster_ips.iter().filter_map(|address| address.parse().ok()).collect()
+        };
+        let by_service: HashMap<_, Vec<IpAddr>> = services
+            .iter()
+            .map(|one| ((&*one.metadata.namespace, &*one.metadata.name), own(one)))
+            .collect();
         let in_use = by_service.values().flatten().copied().collect();
         Self { services, addresses, networks, now, by_name, by_service, in_use }
     }
@@ -97,7 +108,9 @@ impl<'a> Snapshot<'a> {
             let addresses = service.spec.cluster_ips.iter();
             addresses.filter_map(move |address| self.of_service(service, address))
         });
-        of_services.chain(self.addresses.iter().filter_map(|address| self.of_address(address))).collect()
+        of_services
+            .chain(self.addresses.iter().filter_map(|address| self.of_address(address)))
+            .collect()
     }
 
     /// Checks one cluster IP of a Service.
@@ -116,8 +129,10 @@ impl<'a> Snapshot<'a> {
         };
         let networks = self.networks.iter().flat_map(|network| &network.spec.cidrs);
         if !networks.into_iter().any(|network| contains(network, parsed)) {
-            let words =
-                format!("Cluster IP [{family}]: {address} is not within any configured Service CIDR; please recreate service");
+            let words = format!(
+                "Cluster IP [{family}]: {address} is not within any configured Service CIDR; \
+                 please recreate service"
+            );
             return finding(Some(("ClusterIPOutOfRange", words)), Repair::Nothing);
         }
         let Some(found) = self.by_name.get(address.as_str()) else {
@@ -128,24 +143,29 @@ impl<'a> Snapshot<'a> {
         let recreate = || Repair::Recreate(found.metadata.uid.clone());
         let is_service = parent.group.is_empty() && parent.resource == "services";
         if !is_service || (&parent.namespace, &parent.name) != (&meta.namespace, &meta.name) {
-            let others = self.by_service.get(&(&*parent.namespace, &*parent.name)).filter(|_| is_service);
+            let others =
+                self.by_service.get(&(&*parent.namespace, &*parent.name)).filter(|_| is_service);
             return match others {
                 Some(others) if others.contains(&parsed) => {
-                    let words =
-                        format!("Cluster IP [{family}]:{address} was assigned to multiple services; please recreate service");
+                    let words = format!(
+                        "Cluster IP [{family}]:{address} was assigned to multiple services; \
+                         please recreate service"
+                    );
                     finding(Some(("ClusterIPAlreadyAllocated", words)), Repair::Nothing)
                 }
                 _ => {
                     let namespace = &meta.namespace;
                     let name = &meta.name;
                     let words = format!(
-                        "the ClusterIP [{family}]: {address} for Service {namespace}/{name} has a wrong reference; repairing"
+                        "the ClusterIP [{family}]: {address} for Service {namespace}/{name} has a \
+                         wrong reference; repairing"
                     );
                     finding(Some(("ClusterIPNotAllocated", words)), recreate())
                 }
             };
         }
-        let labelled = found.metadata.label(MANAGED_BY) == ALLOCATOR && found.metadata.label(FAMILY) == family;
+        let labelled =
+            found.metadata.label(MANAGED_BY) == ALLOCATOR && found.metadata.label(FAMILY) == family;
         if labelled { None } else { finding(None, recreate()) }
     }
 
@@ -157,7 +177,8 @@ impl<'a> Snapshot<'a> {
             return None;
         }
         if meta.name.parse().is_ok_and(|address| self.in_use.contains(&address)) {
-            // A Service uses the address. `of_service` checks that the IPAddress refers to the right Service.
+            // A Service uses the address. `of_service` checks that the IPAddress refers to the
+            // right Service.
             return None;
         }
         let name = &meta.name;
@@ -165,13 +186,22 @@ impl<'a> Snapshot<'a> {
         let namespace = &parent.namespace;
         let service = &parent.name;
         let (reason, words, grace) = if !parent.group.is_empty() || parent.resource != "services" {
-            let words = format!("IPAddress {name} appears to have been modified, not referencing a Service: cleaning up");
+            let words = format!(
+                "IPAddress {name} appears to have been modified, not referencing a Service: \
+                 cleaning up"
+            );
             ("IPAddressNotAllocated", words, 0)
         } else if self.by_service.contains_key(&(&**namespace, &**service)) {
-            let words = format!("IPAddress: {name} for Service {namespace}/{service} has a wrong reference; cleaning up");
+            let words = format!(
+                "IPAddress: {name} for Service {namespace}/{service} has a wrong reference; \
+                 cleaning up"
+            );
             ("IPAddressWrongReference", words, YOUNG_SECONDS)
         } else {
-            let words = format!("IPAddress: {name} for Service {namespace}/{service} appears to have leaked: cleaning up");
+            let words = format!(
+                "IPAddress: {name} for Service {namespace}/{service} appears to have leaked: \
+                 cleaning up"
+            );
             ("IPAddressNotAllocated", words, ORPHAN_SECONDS)
         };
         (age >= grace).then(|| Finding {
@@ -191,7 +221,8 @@ pub async fn run(context: Arc<Context>) {
         let services = context.services.list();
         let addresses = context.ip_addresses.list();
         let networks = context.service_cidrs.list();
-        for finding in Snapshot::new(&services, &addresses, &networks, Timestamp::now()).findings() {
+        for finding in Snapshot::new(&services, &addresses, &networks, Timestamp::now()).findings()
+        {
             tracing::warn!(?finding, "IPAddresses and Services are inconsistent");
             if let Some((reason, words)) = &finding.event {
                 context.recorder.by("ipallocator-repair-controller").event(
@@ -211,14 +242,23 @@ pub async fn run(context: Arc<Context>) {
 async fn act(context: &Context, finding: &Finding) -> Result<(), Error> {
     let client = context.client();
     let address = finding.address.as_str();
-    let delete =
-        async |uid: &String| ignore_not_found(client.delete(IP_ADDRESSES, "", address, &DeleteOptions::with_uid(uid)).await);
+    let delete = async |uid: &String| {
+        ignore_not_found(
+            client.delete(IP_ADDRESSES, "", address, &DeleteOptions::with_uid(uid)).await,
+        )
+    };
     let create = async || {
         let (namespace, name) = &finding.service;
         let object = json!({
-            "kind": IP_ADDRESSES.kind, "apiVersion": IP_ADDRESSES.api_version(),
-            "metadata": { "name": address, "labels": { FAMILY: family(address), MANAGED_BY: ALLOCATOR } },
-            "spec": { "parentRef": { "resource": "services", "namespace": namespace, "name": name } },
+            "kind": IP_ADDRESSES.kind,
+            "apiVersion": IP_ADDRESSES.api_version(),
+            "metadata": {
+                "name": address,
+                "labels": { FAMILY: family(address), MANAGED_BY: ALLOCATOR },
+            },
+            "spec": {
+                "parentRef": { "resource": "services", "namespace": namespace, "name": name },
+            },
         });
         client.create::<()>(IP_ADDRESSES, "", &object).await
     };
@@ -241,7 +281,8 @@ mod tests {
     const NOW: &str = "2026-01-01T00:10:00Z";
 
     fn service(name: &str, address: &str) -> Arc<Service> {
-        let metadata = json!({ "name": name, "namespace": "n", "creationTimestamp": "2026-01-01T00:00:00Z" });
+        let metadata =
+            json!({ "name": name, "namespace": "n", "creationTimestamp": "2026-01-01T00:00:00Z" });
         let addresses: Vec<_> = address.split(',').collect();
         let spec = json!({ "clusterIP": addresses[0], "clusterIPs": addresses });
         Arc::new(serde_json::from_value(json!({ "metadata": metadata, "spec": spec })).unwrap())
@@ -249,8 +290,10 @@ mod tests {
 
     fn address_since(name: &str, service: &str, created: &str) -> Arc<IpAddress> {
         let labels = json!({ MANAGED_BY: ALLOCATOR, FAMILY: family(name) });
-        let metadata = json!({ "name": name, "uid": name, "labels": labels, "creationTimestamp": created });
-        let spec = json!({ "parentRef": { "resource": "services", "namespace": "n", "name": service } });
+        let metadata =
+            json!({ "name": name, "uid": name, "labels": labels, "creationTimestamp": created });
+        let spec =
+            json!({ "parentRef": { "resource": "services", "namespace": "n", "name": service } });
         Arc::new(serde_json::from_value(json!({ "metadata": metadata, "spec": spec })).unwrap())
     }
 
@@ -258,27 +301,57 @@ mod tests {
         address_since(name, service, "2026-01-01T00:00:00Z")
     }
 
-    fn found(services: &[Arc<Service>], addresses: &[Arc<IpAddress>]) -> Vec<(String, &'static str, Repair)> {
-        let network = json!({ "metadata": { "name": "kubernetes" }, "spec": { "cidrs": ["10.96.0.0/16", "fd00::/112"] } });
+    fn found(
+        services: &[Arc<Service>],
+        addresses: &[Arc<IpAddress>],
+    ) -> Vec<(String, &'static str, Repair)> {
+        let network = json!({
+            "metadata": { "name": "kubernetes" },
+            "spec": { "cidrs": ["10.96.0.0/16", "fd00::/112"] },
+        });
         let networks = [Arc::new(serde_json::from_value(network).unwrap())];
         let snapshot = Snapshot::new(services, addresses, &networks, NOW.parse().unwrap());
-        let short = |finding: Finding| (finding.address, finding.event.map_or("", |(reason, _)| reason), finding.act);
+        let short = |finding: Finding| {
+            (finding.address, finding.event.map_or("", |(reason, _)| reason), finding.act)
+        };
         snapshot.findings().into_iter().map(short).collect()
     }
 
     #[test]
     fn missing_wrong_and_leaked_ip_addresses_are_repaired() {
-        let services = [service("a", "10.96.0.5"), service("b", "10.96.0.6"), service("headless", "None")];
+        let services =
+            [service("a", "10.96.0.5"), service("b", "10.96.0.6"), service("headless", "None")];
         assert_eq!(found(&services, &[address("10.96.0.5", "a"), address("10.96.0.6", "b")]), []);
         let missing = ("10.96.0.6".to_owned(), "ClusterIPNotAllocated", Repair::Create);
         assert_eq!(found(&services, &[address("10.96.0.5", "a")]), [missing]);
-        let wrong = ("10.96.0.6".to_owned(), "ClusterIPNotAllocated", Repair::Recreate("10.96.0.6".to_owned()));
-        assert_eq!(found(&services, &[address("10.96.0.5", "a"), address("10.96.0.6", "gone")]), [wrong]);
-        let leaked = [address("10.96.0.7", "gone"), address_since("10.96.0.8", "gone", "2026-01-01T00:09:30Z")];
-        let gone = ("10.96.0.7".to_owned(), "IPAddressNotAllocated", Repair::Delete("10.96.0.7".to_owned()));
+        let wrong = (
+            "10.96.0.6".to_owned(),
+            "ClusterIPNotAllocated",
+            Repair::Recreate("10.96.0.6".to_owned()),
+        );
+        assert_eq!(
+            found(&services, &[address("10.96.0.5", "a"), address("10.96.0.6", "gone")]),
+            [wrong]
+        );
+        let leaked = [
+            address("10.96.0.7", "gone"),
+            address_since("10.96.0.8", "gone", "2026-01-01T00:09:30Z"),
+        ];
+        let gone = (
+            "10.96.0.7".to_owned(),
+            "IPAddressNotAllocated",
+            Repair::Delete("10.96.0.7".to_owned()),
+        );
         assert_eq!(found(&[], &leaked), [gone]);
-        let other = ("10.96.0.9".to_owned(), "IPAddressWrongReference", Repair::Delete("10.96.0.9".to_owned()));
-        assert_eq!(found(&services[..1], &[address("10.96.0.5", "a"), address("10.96.0.9", "a")]), [other]);
+        let other = (
+            "10.96.0.9".to_owned(),
+            "IPAddressWrongReference",
+            Repair::Delete("10.96.0.9".to_owned()),
+        );
+        assert_eq!(
+            found(&services[..1], &[address("10.96.0.5", "a"), address("10.96.0.9", "a")]),
+            [other]
+        );
     }
 
     #[test]
@@ -287,13 +360,21 @@ mod tests {
         assert_eq!(found(&dual, &[address("10.96.0.5", "a"), address("fd00::5", "a")]), []);
         let missing = ("fd00::5".to_owned(), "ClusterIPNotAllocated", Repair::Create);
         assert_eq!(found(&dual, &[address("10.96.0.5", "a")]), [missing]);
-        let given_back = ("fd00::5".to_owned(), "IPAddressWrongReference", Repair::Delete("fd00::5".to_owned()));
-        assert_eq!(found(&[service("a", "10.96.0.5")], &[address("10.96.0.5", "a"), address("fd00::5", "a")]), [given_back]);
+        let given_back =
+            ("fd00::5".to_owned(), "IPAddressWrongReference", Repair::Delete("fd00::5".to_owned()));
+        assert_eq!(
+            found(
+                &[service("a", "10.96.0.5")],
+                &[address("10.96.0.5", "a"), address("fd00::5", "a")]
+            ),
+            [given_back]
+        );
     }
 
     #[test]
     fn duplicate_and_out_of_range_cluster_ips_are_only_reported() {
-        let twice = [service("a", "10.96.0.5"), service("b", "10.96.0.5"), service("far", "10.97.0.1")];
+        let twice =
+            [service("a", "10.96.0.5"), service("b", "10.96.0.5"), service("far", "10.97.0.1")];
         let event = [
             ("10.96.0.5".to_owned(), "ClusterIPAlreadyAllocated", Repair::Nothing),
             ("10.97.0.1".to_owned(), "ClusterIPOutOfRange", Repair::Nothing),
@@ -309,16 +390,26 @@ mod tests {
         assert_eq!(found(&[service("a", "10.96.0.5")], &[Arc::new(bare)]), [recreated]);
         let mut moved = IpAddress::clone(&address("10.96.0.6", "a"));
         moved.spec.parent_ref.resource = "gateways".to_owned();
-        let gone = ("10.96.0.6".to_owned(), "IPAddressNotAllocated", Repair::Delete("10.96.0.6".to_owned()));
+        let gone = (
+            "10.96.0.6".to_owned(),
+            "IPAddressNotAllocated",
+            Repair::Delete("10.96.0.6".to_owned()),
+        );
         assert_eq!(found(&[], &[Arc::new(moved)]), [gone]);
     }
     #[test]
     fn repair_scales_to_twenty_thousand_services() {
         let address_of = |number: u32| std::net::Ipv4Addr::from(0x0a60_0000 + number).to_string();
-        let services: Vec<_> = (1..20_001).map(|number| service(&number.to_string(), &address_of(number))).collect();
-        let addresses: Vec<_> = (1..20_001).map(|number| address(&address_of(number), &number.to_string())).collect();
+        let services: Vec<_> =
+            (1..20_001).map(|number| service(&number.to_string(), &address_of(number))).collect();
+        let addresses: Vec<_> =
+            (1..20_001).map(|number| address(&address_of(number), &number.to_string())).collect();
         let began = std::time::Instant::now();
         assert_eq!(found(&services, &addresses), []);
-        assert!(began.elapsed() < Duration::from_secs(60), "pair by pair it takes minutes: {:?}", began.elapsed());
+        assert!(
+            began.elapsed() < Duration::from_secs(60),
+            "pair by pair it takes minutes: {:?}",
+            began.elapsed()
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The PersistentVolumeClaims of a StatefulSet's pods: their names, and their owners under the retention policy. No I/O.
+//! The PersistentVolumeClaims of a StatefulSet's pods: their names, and their owners under the
+//! retention policy. No I/O.
 
 use std::sync::Arc;
 
@@ -26,7 +27,12 @@ pub fn names(set: &StatefulSet, number: i64) -> impl Iterator<Item = (String, &s
 pub fn bodies(set: &StatefulSet, number: i64) -> Vec<(String, Value)> {
     let selected = set.spec.selector.as_ref().map(|selector| &selector.match_labels);
     let body = |(template, (name, _)): (&Value, (String, &str))| {
-        let mut body = json!({ "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": template["metadata"], "spec": template["spec"] });
+        let mut body = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": template["metadata"],
+            "spec": template["spec"],
+        });
         body["metadata"]["name"] = json!(name);
         body["metadata"]["namespace"] = json!(set.metadata.namespace);
         for (key, value) in selected.into_iter().flatten() {
@@ -41,9 +47,16 @@ pub fn bodies(set: &StatefulSet, number: i64) -> Vec<(String, Value)> {
 pub fn mount(set: &StatefulSet, number: i64, pod: &mut Value) {
     let own: Vec<_> = names(set, number).collect();
     let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
-    let others = volumes.filter(|volume| !own.iter().any(|(_, template)| volume["name"] == *template)).cloned();
+    let others = volumes
+        .filter(|volume| !own.iter().any(|(_, template)| volume["name"] == *template))
+        .cloned();
     let others: Vec<Value> = others.collect();
-    let claimed = own.iter().map(|(name, template)| json!({ "name": template, "persistentVolumeClaim": { "claimName": name } }));
+    let claimed = own.iter().map(|(name, template)| {
+        json!({
+            "name": template,
+            "persistentVolumeClaim": { "claimName": name },
+        })
+    });
     let volumes: Vec<Value> = claimed.chain(others).collect();
     if !volumes.is_empty() {
         pod["spec"]["volumes"] = json!(volumes);
@@ -69,7 +82,12 @@ pub enum Obstacle {
 }
 
 /// Finds a PVC that blocks creating the pod of an ordinal.
-pub fn obstacle(set: &StatefulSet, number: i64, claims: Claims<'_>, now: Timestamp) -> Option<Obstacle> {
+pub fn obstacle(
+    set: &StatefulSet,
+    number: i64,
+    claims: Claims<'_>,
+    now: Timestamp,
+) -> Option<Obstacle> {
     let pod = format!("{}-{number}", set.metadata.name);
     let of_a_pod = |owner: &OwnerReference| owner.kind == "Pod" && owner.name == pod;
     let found: Vec<_> = names(set, number).filter_map(|(name, _)| claims(&name)).collect();
@@ -86,7 +104,9 @@ pub fn obstacle(set: &StatefulSet, number: i64, claims: Claims<'_>, now: Timesta
 
 /// Whether any of a pod's PVCs has owners that do not match the retention policy.
 pub fn is_wrong(set: &StatefulSet, pod: &Pod, number: i64, claims: Claims<'_>) -> bool {
-    names(set, number).filter_map(|(name, _)| claims(&name)).any(|claim| owners(set, pod, &claim.metadata).is_some())
+    names(set, number)
+        .filter_map(|(name, _)| claims(&name))
+        .any(|claim| owners(set, pod, &claim.metadata).is_some())
 }
 
 fn is_like(owner: &OwnerReference, kind: &str, meta: &Meta) -> bool {
@@ -104,7 +124,8 @@ fn controller(meta: &Meta, api_version: &str, kind: &str) -> OwnerReference {
     }
 }
 
-/// Whether a PVC under a `Delete` policy has another controller, or is owned by an earlier set or pod with the same name.
+/// Whether a PVC under a `Delete` policy has another controller, or is owned by an earlier set or
+/// pod with the same name.
 pub fn has_other_controller(set: &StatefulSet, pod: &Pod, claim: &Meta) -> bool {
     let is_other = |owner: &OwnerReference| {
         let own = [("StatefulSet", &set.metadata), ("Pod", &pod.metadata)];
@@ -119,16 +140,21 @@ pub fn has_other_controller(set: &StatefulSet, pod: &Pod, claim: &Meta) -> bool 
 pub fn owners(set: &StatefulSet, pod: &Pod, claim: &Meta) -> Option<Vec<OwnerReference>> {
     let set_meta = &set.metadata;
     let pod_meta = &pod.metadata;
-    let ours = |owner: &OwnerReference| is_like(owner, "StatefulSet", set_meta) || is_like(owner, "Pod", pod_meta);
-    let (own, mut others): (Vec<_>, Vec<_>) = claim.owner_references.iter().cloned().partition(ours);
+    let ours = |owner: &OwnerReference| {
+        is_like(owner, "StatefulSet", set_meta) || is_like(owner, "Pod", pod_meta)
+    };
+    let (own, mut others): (Vec<_>, Vec<_>) =
+        claim.owner_references.iter().cloned().partition(ours);
     let stale = |owner: &OwnerReference| owner.uid != set_meta.uid && owner.uid != pod_meta.uid;
     if own.iter().any(stale) {
-        // The PVC belongs to an earlier set or pod with the same name, and will be garbage-collected with that owner.
+        // The PVC belongs to an earlier set or pod with the same name, and will be
+        // garbage-collected with that owner.
         return None;
     }
     let deleted = set.spec.retention("whenDeleted") == "Delete";
     let scaled = set.spec.retention("whenScaled") == "Delete";
-    let condemned = ordinal(&set_meta.name, &pod_meta.name).is_none_or(|number| !set.spec.has(number));
+    let condemned =
+        ordinal(&set_meta.name, &pod_meta.name).is_none_or(|number| !set.spec.has(number));
     if !has_other_controller(set, pod, claim) {
         if scaled && condemned {
             others.push(controller(pod_meta, "v1", "Pod"));
@@ -137,7 +163,8 @@ pub fn owners(set: &StatefulSet, pod: &Pod, claim: &Meta) -> Option<Vec<OwnerRef
         }
     }
     let uids = |owners: &[OwnerReference]| {
-        let mut uids: Vec<_> = owners.iter().map(|owner| (owner.uid.clone(), owner.controller)).collect();
+        let mut uids: Vec<_> =
+            owners.iter().map(|owner| (owner.uid.clone(), owner.controller)).collect();
         uids.sort();
         uids
     };

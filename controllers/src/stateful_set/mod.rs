@@ -1,7 +1,8 @@
 //! The StatefulSet controller: runs pods with stable names and persistent claims.
 //!
-//! Reads the StatefulSet, its own and orphaned pods, its claims and its ControllerRevisions; creates claims, creates and deletes
-//! pods, maintains the revision history and writes the status. [`plan`] makes the decisions.
+//! Reads the StatefulSet, its own and orphaned pods, its claims and its ControllerRevisions;
+//! creates claims, creates and deletes pods, maintains the revision history and writes the status.
+//! [`plan`] makes the decisions.
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/statefulset/>
 
 pub mod claims;
@@ -109,26 +110,50 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if meta.is_deleted() {
         let named = |field: &str| set.status[field].as_str().unwrap_or_default();
         let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
-        report(&context, &set, (named("currentRevision"), named("updateRevision")), collisions, false).await?;
+        report(
+            &context,
+            &set,
+            (named("currentRevision"), named("updateRevision")),
+            collisions,
+            false,
+        )
+        .await?;
         return Ok(None);
     }
     let owner = Owner { key: STATEFUL_SETS, meta };
-    let claim = pod_control::claim(meta, indexers::near(&context.pods, meta), |pod: &Pod| is_member(&set, &pod.metadata));
+    let claim = pod_control::claim(meta, indexers::near(&context.pods, meta), |pod: &Pod| {
+        is_member(&set, &pod.metadata)
+    });
     let pods = pod_control::adopt_and_release(&context, owner, PODS, claim, &[]).await?;
     let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
-    let history =
-        revisions::sync(&context, &context.controller_revisions, owner, selector, &set.spec.template, collisions, HASH_LABEL)
-            .await?;
+    let history = revisions::sync(
+        &context,
+        &context.controller_revisions,
+        owner,
+        selector,
+        &set.spec.template,
+        collisions,
+        HASH_LABEL,
+    )
+    .await?;
     let Some(history) = history else { return Ok(None) };
     let update = history.update.metadata.name.clone();
     let current = set.status["currentRevision"].as_str().and_then(|name| history.named(name));
     let current = current.map_or_else(|| update.clone(), |revision| revision.metadata.name.clone());
     let claims = |name: &str| context.claims.get(&key.namespace, name);
     let now = Timestamp::now();
-    let observed = Observed { set: &set, pods: &pods, current: &current, update: &update, claims: &claims, now };
+    let observed = Observed {
+        set: &set,
+        pods: &pods,
+        current: &current,
+        update: &update,
+        claims: &claims,
+        now,
+    };
     let plan = plan::plan(&observed);
     let acted = act(&context, &set, owner, &history, plan.actions).await;
-    let (status, deferred) = report(&context, &set, (&current, &update), history.collisions, acted.is_ok()).await?;
+    let (status, deferred) =
+        report(&context, &set, (&current, &update), history.collisions, acted.is_ok()).await?;
     let complete = status["currentRevision"] == update;
     match acted {
         Err(error) if error.is_namespace_terminating() => return Ok(None),
@@ -137,13 +162,17 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let pods = indexers::owned(&context.pods, meta);
     let live = |one: &revisions::ControllerRevision| {
         let name = &one.metadata.name;
-        *name == update || (!complete && *name == current) || pods.iter().any(|pod| pod.metadata.label(REVISION_HASH) == name)
+        *name == update
+            || (!complete && *name == current)
+            || pods.iter().any(|pod| pod.metadata.label(REVISION_HASH) == name)
     };
-    revisions::truncate(&context, &history, live, set.spec.revision_history_limit.unwrap_or(10)).await?;
+    revisions::truncate(&context, &history, live, set.spec.revision_history_limit.unwrap_or(10))
+        .await?;
     Ok(run::sooner(plan.again, deferred))
 }
 
-/// Computes the status from the pods, writes it if it changed, and returns it with the delay of a deferred write.
+/// Computes the status from the pods, writes it if it changed, and returns it with the delay of a
+/// deferred write.
 async fn report(
     context: &Context,
     set: &StatefulSet,
@@ -153,12 +182,24 @@ async fn report(
 ) -> Result<(Value, Option<std::time::Duration>), Error> {
     let meta = &set.metadata;
     let pods = indexers::owned(&context.pods, meta);
-    let status = status::status(set, pods.iter().map(AsRef::as_ref), names, collisions, Timestamp::now());
-    let deferred = context.progress.defer(&meta.uid, &set.status, &status, set.spec.replicas).filter(|_| may_defer);
+    let status =
+        status::status(set, pods.iter().map(AsRef::as_ref), names, collisions, Timestamp::now());
+    let deferred = context
+        .progress
+        .defer(&meta.uid, &set.status, &status, set.spec.replicas)
+        .filter(|_| may_defer);
     if deferred.is_none() && status::differs(&set.status, &status) {
-        let patch = json!({ "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version }, "status": status });
-        let written =
-            context.client().patch::<()>(STATEFUL_SETS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch));
+        let patch = json!({
+            "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version },
+            "status": status,
+        });
+        let written = context.client().patch::<()>(
+            STATEFUL_SETS,
+            &meta.namespace,
+            &meta.name,
+            Some("status"),
+            Patch::Merge(patch),
+        );
         ignore_not_found(written.await)?;
     }
     Ok((status, deferred))
@@ -178,7 +219,13 @@ async fn act(
     Ok(())
 }
 
-async fn step(context: &Context, set: &StatefulSet, owner: Owner<'_>, history: &History, action: Action) -> Result<(), Error> {
+async fn step(
+    context: &Context,
+    set: &StatefulSet,
+    owner: Owner<'_>,
+    history: &History,
+    action: Action,
+) -> Result<(), Error> {
     match action {
         Action::Create(number, revision) => {
             let template = history.named(&revision).unwrap_or(&history.update).template();
@@ -186,21 +233,37 @@ async fn step(context: &Context, set: &StatefulSet, owner: Owner<'_>, history: &
         }
         Action::Delete(pod) => delete(context, set, owner, &pod).await,
         Action::Claims(pod) => {
-            let Some(number) = plan::ordinal(&set.metadata.name, &pod.metadata.name) else { return Ok(()) };
+            let Some(number) = plan::ordinal(&set.metadata.name, &pod.metadata.name) else {
+                return Ok(());
+            };
             ensure_claims(context, set, owner, number).await
         }
         Action::Wait(number, claim) => {
             let pod = format!("Pod {}-{number}", set.metadata.name);
-            record_event(context, owner, "Create", &pod, Some(&format!("pvc {claim} is being deleted")));
+            record_event(
+                context,
+                owner,
+                "Create",
+                &pod,
+                Some(&format!("pvc {claim} is being deleted")),
+            );
             Ok(())
         }
         Action::Repair(pod) => {
             let repaired = repair(context, set, owner, &pod).await;
-            // Record no event for a pod that is being scaled down: it is repaired only to update the owner references of its
-            // PVCs.
-            if plan::ordinal(&set.metadata.name, &pod.metadata.name).is_some_and(|number| set.spec.has(number)) {
+            // Record no event for a pod that is being scaled down: it is repaired only to update
+            // the owner references of its PVCs.
+            if plan::ordinal(&set.metadata.name, &pod.metadata.name)
+                .is_some_and(|number| set.spec.has(number))
+            {
                 let failure = repaired.as_ref().err().map(|error| error as &dyn Display);
-                record_event(context, owner, "Update", &format!("Pod {}", pod.metadata.name), failure);
+                record_event(
+                    context,
+                    owner,
+                    "Update",
+                    &format!("Pod {}", pod.metadata.name),
+                    failure,
+                );
             }
             repaired
         }
@@ -208,10 +271,20 @@ async fn step(context: &Context, set: &StatefulSet, owner: Owner<'_>, history: &
 }
 
 /// Builds the pod of an ordinal.
-fn body(set: &StatefulSet, owner: Owner<'_>, number: i64, revision: &str, template: &Value) -> Value {
+fn body(
+    set: &StatefulSet,
+    owner: Owner<'_>,
+    number: i64,
+    revision: &str,
+    template: &Value,
+) -> Value {
     let name = format!("{}-{number}", set.metadata.name);
     let mut pod = from_template(template, owner);
-    let labels = [(POD_NAME, name.clone()), (POD_INDEX, number.to_string()), (REVISION_HASH, revision.to_owned())];
+    let labels = [
+        (POD_NAME, name.clone()),
+        (POD_INDEX, number.to_string()),
+        (REVISION_HASH, revision.to_owned()),
+    ];
     for (label, value) in labels {
         pod["metadata"]["labels"][label] = json!(value);
     }
@@ -224,10 +297,20 @@ fn body(set: &StatefulSet, owner: Owner<'_>, number: i64, revision: &str, templa
     pod
 }
 
-fn record_event(context: &Context, owner: Owner<'_>, verb: &str, what: &str, failure: Option<&dyn Display>) {
+fn record_event(
+    context: &Context,
+    owner: Owner<'_>,
+    verb: &str,
+    what: &str,
+    failure: Option<&dyn Display>,
+) {
     let set = &owner.meta.name;
     let (type_, reason, message) = match failure {
-        None => (EventType::Normal, format!("Successful{verb}"), format!("{verb} {what} in StatefulSet {set} successful")),
+        None => (
+            EventType::Normal,
+            format!("Successful{verb}"),
+            format!("{verb} {what} in StatefulSet {set} successful"),
+        ),
         Some(error) => {
             let message = format!("{verb} {what} in StatefulSet {set} failed error: {error}");
             (EventType::Warning, format!("Failed{verb}"), message)
@@ -263,11 +346,20 @@ async fn create(
     }
 }
 
-async fn delete(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Pod) -> Result<(), Error> {
+async fn delete(
+    context: &Context,
+    set: &StatefulSet,
+    owner: Owner<'_>,
+    pod: &Pod,
+) -> Result<(), Error> {
     let meta = &pod.metadata;
     let what = format!("Pod {}", meta.name);
-    match ignore_not_found(context.client().delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await)
-    {
+    match ignore_not_found(
+        context
+            .client()
+            .delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid))
+            .await,
+    ) {
         Ok(()) => record_event(context, owner, "Delete", &what, None),
         Err(error) => {
             record_event(context, owner, "Delete", &what, Some(&error));
@@ -280,7 +372,12 @@ async fn delete(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Po
     Ok(())
 }
 
-async fn ensure_claims(context: &Context, set: &StatefulSet, owner: Owner<'_>, number: i64) -> Result<(), Error> {
+async fn ensure_claims(
+    context: &Context,
+    set: &StatefulSet,
+    owner: Owner<'_>,
+    number: i64,
+) -> Result<(), Error> {
     let namespace = &set.metadata.namespace;
     for (name, body) in claims::bodies(set, number) {
         if context.claims.get(namespace, &name).is_some() {
@@ -310,7 +407,12 @@ async fn ensure_claims(context: &Context, set: &StatefulSet, owner: Owner<'_>, n
 }
 
 /// Fixes a pod's identity labels and the owner references of its PVCs.
-async fn repair(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Pod) -> Result<(), Error> {
+async fn repair(
+    context: &Context,
+    set: &StatefulSet,
+    owner: Owner<'_>,
+    pod: &Pod,
+) -> Result<(), Error> {
     let client = context.client();
     let meta = &pod.metadata;
     let Some(number) = plan::ordinal(&set.metadata.name, &meta.name) else { return Ok(()) };
@@ -323,23 +425,36 @@ async fn repair(context: &Context, set: &StatefulSet, owner: Owner<'_>, pod: &Po
         let Some(claim) = context.claims.get(&meta.namespace, &name) else { continue };
         if claims::has_other_controller(set, pod, &claim.metadata) {
             let message = format!(
-                "PersistentVolumeClaim {name} has a conflicting OwnerReference that acts as a manging controller, \
-                 the retention policy is ignored for this claim"
+                "PersistentVolumeClaim {name} has a conflicting OwnerReference that acts as a \
+                 manging controller, the retention policy is ignored for this claim"
             );
             owner.record_event(context, EventType::Warning, "ConflictingController", message);
         }
         let Some(owners) = claims::owners(set, pod, &claim.metadata) else { continue };
-        // Do not re-adopt a PVC that a deleted set has just orphaned: it would be garbage-collected.
+        // Do not re-adopt a PVC that a deleted set has just orphaned: it would be
+        // garbage-collected.
         let is_orphan = claim.metadata.controller().is_none();
-        if is_orphan && owners.iter().any(|one| one.uid == set.metadata.uid) && !owner.is_live(context).await? {
+        if is_orphan
+            && owners.iter().any(|one| one.uid == set.metadata.uid)
+            && !owner.is_live(context).await?
+        {
             return Ok(());
         }
         let version = &claim.metadata.resource_version;
-        let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": version, "ownerReferences": owners } }));
-        ignore_not_found(client.patch::<()>(PERSISTENT_VOLUME_CLAIMS, &meta.namespace, &name, None, patch).await)?;
+        let patch = Patch::Merge(
+            json!({ "metadata": { "resourceVersion": version, "ownerReferences": owners } }),
+        );
+        ignore_not_found(
+            client.patch::<()>(PERSISTENT_VOLUME_CLAIMS, &meta.namespace, &name, None, patch).await,
+        )?;
         // Wait for the cache, or the next reconcile would see stale owners.
-        wait_for_cache(|| context.claims.get(&meta.namespace, &name).is_none_or(|now| now.metadata.resource_version != *version))
-            .await;
+        wait_for_cache(|| {
+            context
+                .claims
+                .get(&meta.namespace, &name)
+                .is_none_or(|now| now.metadata.resource_version != *version)
+        })
+        .await;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Decides which of a StatefulSet's pods to create and delete, and in which order. No I/O.
 //!
-//! Invariant: with `OrderedReady` pod management, a pod is created or updated only once all lower ordinals are available, and is
-//! scaled down only after all higher ordinals are gone.
+//! Invariant: with `OrderedReady` pod management, a pod is created or updated only once all lower
+//! ordinals are available, and is scaled down only after all higher ordinals are gone.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -61,7 +61,8 @@ pub struct Observed<'a> {
 /// Parses the ordinal from a pod name; `None` unless the name is `<set>-<ordinal>`.
 pub fn ordinal(set: &str, pod: &str) -> Option<i64> {
     let digits = pod.strip_prefix(set)?.strip_prefix('-')?;
-    let sound = digits.bytes().all(|digit| digit.is_ascii_digit()) && (digits == "0" || !digits.starts_with('0'));
+    let sound = digits.bytes().all(|digit| digit.is_ascii_digit())
+        && (digits == "0" || !digits.starts_with('0'));
     if sound { digits.parse().ok() } else { None }
 }
 
@@ -75,7 +76,8 @@ impl Observed<'_> {
     fn health(&self, pod: &Pod) -> Health {
         Health {
             ending: pod.metadata.is_deleted(),
-            available: pod.status.phase == "Running" && pod.is_available(self.set.spec.min_ready_seconds, self.now),
+            available: pod.status.phase == "Running"
+                && pod.is_available(self.set.spec.min_ready_seconds, self.now),
         }
     }
 
@@ -109,25 +111,36 @@ pub fn plan(seen: &Observed<'_>) -> Plan {
         return plan;
     }
     let range = set.spec.start()..set.spec.start() + set.spec.replicas;
-    let numbered = |pod: &Arc<Pod>| Some((ordinal(&set.metadata.name, &pod.metadata.name)?, Arc::clone(pod)));
+    let numbered =
+        |pod: &Arc<Pod>| Some((ordinal(&set.metadata.name, &pod.metadata.name)?, Arc::clone(pod)));
     let (kept, condemned): (BTreeMap<_, _>, BTreeMap<_, _>) =
         seen.pods.iter().filter_map(numbered).partition(|(number, _)| range.contains(number));
-    // `replicas` may be in the billions, so consider only the existing pods and one burst of missing ordinals.
-    let vacant: Vec<i64> = range.filter(|number| !kept.contains_key(number)).take(BURST_MAX).collect();
-    let mut wanted: BTreeMap<i64, Option<Arc<Pod>>> = kept.into_iter().map(|(number, pod)| (number, Some(pod))).collect();
-    // Skip the rolling update if `vacant` may be truncated: the update must account for every missing pod with a higher ordinal
-    // than the pod that it replaces.
+    // `replicas` may be in the billions, so consider only the existing pods and one burst of
+    // missing ordinals.
+    let vacant: Vec<i64> =
+        range.filter(|number| !kept.contains_key(number)).take(BURST_MAX).collect();
+    let mut wanted: BTreeMap<i64, Option<Arc<Pod>>> =
+        kept.into_iter().map(|(number, pod)| (number, Some(pod))).collect();
+    // Skip the rolling update if `vacant` may be truncated: the update must account for every
+    // missing pod with a higher ordinal than the pod that it replaces.
     let is_complete = vacant.len() < BURST_MAX;
     wanted.extend(vacant.into_iter().map(|number| (number, None)));
-    plan.again =
-        seen.pods.iter().filter_map(|pod| pod.available_in(set.spec.min_ready_seconds, seen.now)).min().map(Duration::from_secs);
+    plan.again = seen
+        .pods
+        .iter()
+        .filter_map(|pod| pod.available_in(set.spec.min_ready_seconds, seen.now))
+        .min()
+        .map(Duration::from_secs);
     let ordered = set.spec.pod_management_policy != "Parallel";
     for (number, pod) in &wanted {
         if plan_ordinal(seen, &mut plan, *number, pod.as_ref()) && ordered {
             return plan;
         }
     }
-    let wrong = condemned.iter().rev().filter(|(number, pod)| claims::is_wrong(set, pod, **number, seen.claims));
+    let wrong = condemned
+        .iter()
+        .rev()
+        .filter(|(number, pod)| claims::is_wrong(set, pod, **number, seen.claims));
     plan.actions.extend(wrong.map(|(_, pod)| Action::Repair(Arc::clone(pod))));
     if scale_down(seen, &mut plan, &wanted, &condemned, ordered) && ordered {
         return plan;
@@ -138,7 +151,8 @@ pub fn plan(seen: &Observed<'_>) -> Plan {
     plan
 }
 
-/// Plans the actions for one ordinal. Returns whether higher ordinals must wait under `OrderedReady`.
+/// Plans the actions for one ordinal. Returns whether higher ordinals must wait under
+/// `OrderedReady`.
 fn plan_ordinal(seen: &Observed<'_>, plan: &mut Plan, number: i64, pod: Option<&Arc<Pod>>) -> bool {
     let Some(pod) = pod else {
         let obstacle = claims::obstacle(seen.set, number, seen.claims, seen.now);
@@ -174,7 +188,8 @@ fn plan_ordinal(seen: &Observed<'_>, plan: &mut Plan, number: i64, pod: Option<&
     !is_well
 }
 
-/// Deletes pods outside the ordinal range, highest first. Returns whether an ordered set must wait for them.
+/// Deletes pods outside the ordinal range, highest first. Returns whether an ordered set must wait
+/// for them.
 fn scale_down(
     seen: &Observed<'_>,
     plan: &mut Plan,
@@ -192,7 +207,8 @@ fn scale_down(
             }
             continue;
         }
-        let waits = ordered && seen.is_unavailable(Some(pod)) && first_ill != Some(&pod.metadata.name);
+        let waits =
+            ordered && seen.is_unavailable(Some(pod)) && first_ill != Some(&pod.metadata.name);
         if !waits {
             plan.actions.push(Action::Delete(Arc::clone(pod)));
         }
@@ -205,19 +221,24 @@ fn scale_down(
 
 /// Deletes outdated pods, from the highest ordinal down to the partition.
 ///
-/// As in Kubernetes 1.36, the highest outdated pod is replaced once all higher ordinals are available, regardless of the state of
-/// lower ordinals. With a `maxUnavailable` above 1, which Kubernetes ignores by default, more pods are replaced at once as long
-/// as the number of unavailable pods in the whole set stays within that limit.
+/// As in Kubernetes 1.36, the highest outdated pod is replaced once all higher ordinals are
+/// available, regardless of the state of lower ordinals. With a `maxUnavailable` above 1, which
+/// Kubernetes ignores by default, more pods are replaced at once as long as the number of
+/// unavailable pods in the whole set stays within that limit.
 fn update(seen: &Observed<'_>, plan: &mut Plan, wanted: &BTreeMap<i64, Option<Arc<Pod>>>) {
     let spec = &seen.set.spec;
     let rolling = &spec.update_strategy["rollingUpdate"];
     let allowed = scaled_int_or_percent(&rolling["maxUnavailable"], spec.replicas, false, 1).max(1);
     let available = wanted.values().filter(|pod| !seen.is_unavailable(pod.as_ref())).count();
     let mut unavailable = spec.replicas - i64::try_from(available).unwrap_or(i64::MAX);
-    let is_outdated =
-        |pod: &&Arc<Pod>| pod.metadata.label(REVISION_HASH) != seen.update && !pod.metadata.is_deleted() && !pod.has_ended();
+    let is_outdated = |pod: &&Arc<Pod>| {
+        pod.metadata.label(REVISION_HASH) != seen.update
+            && !pod.metadata.is_deleted()
+            && !pod.has_ended()
+    };
     let mut in_progress = 0;
-    for (_, pod) in wanted.range(spec.start() + rolling["partition"].as_i64().unwrap_or(0)..).rev() {
+    for (_, pod) in wanted.range(spec.start() + rolling["partition"].as_i64().unwrap_or(0)..).rev()
+    {
         let is_available = !seen.is_unavailable(pod.as_ref());
         let Some(pod) = pod.as_ref().filter(is_outdated) else {
             in_progress += i64::from(!is_available);
@@ -236,15 +257,20 @@ pub fn batches(actions: Vec<Action>, parallel: bool) -> Vec<Vec<Action>> {
     let mut all = Vec::<Vec<Action>>::new();
     let mut size = 1_usize;
     for action in actions {
-        // Deleting a pod garbage-collects the PVCs that it owns, so their owners must be fixed first.
-        let waits =
-            |batch: &[Action]| matches!(action, Action::Delete(_)) && batch.iter().any(|one| matches!(one, Action::Repair(_)));
-        if let Some(batch) = all.last_mut().filter(|batch| batch.len() < size && !waits(batch.as_slice())) {
+        // Deleting a pod garbage-collects the PVCs that it owns, so their owners must be fixed
+        // first.
+        let waits = |batch: &[Action]| {
+            matches!(action, Action::Delete(_))
+                && batch.iter().any(|one| matches!(one, Action::Repair(_)))
+        };
+        if let Some(batch) =
+            all.last_mut().filter(|batch| batch.len() < size && !waits(batch.as_slice()))
+        {
             batch.push(action);
             continue;
         }
-        // Double the batch size (slow start), so that an error that affects every pod, such as an exhausted quota, does not cost
-        // one failed request per pod.
+        // Double the batch size (slow start), so that an error that affects every pod, such as an
+        // exhausted quota, does not cost one failed request per pod.
         if parallel && !all.is_empty() {
             size = BURST_MAX.min(size * 2);
         }

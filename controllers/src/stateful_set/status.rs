@@ -49,9 +49,12 @@ pub fn status<'a>(
     })
 }
 
-/// Whether the desired status differs from the current status. Null, zero and empty strings compare equal.
+/// Whether the desired status differs from the current status. Null, zero and empty strings compare
+/// equal.
 pub fn differs(have: &Value, want: &Value) -> bool {
     let Some(fields) = want.as_object() else { return true };
     let absent = |value: &Value| value.is_null() || *value == 0 || *value == "";
-    fields.iter().any(|(name, value)| have[name] != *value && !(absent(&have[name]) && absent(value)))
+    fields
+        .iter()
+        .any(|(name, value)| have[name] != *value && !(absent(&have[name]) && absent(value)))
 }

@@ -1,4 +1,5 @@
-//! Table tests of StatefulSet plans, claims and status, and tests of the controller against the fake API server.
+//! Table tests of StatefulSet plans, claims and status, and tests of the controller against the
+//! fake API server.
 #![allow(clippy::unwrap_used)]
 
 use super::{plan::*, *};
@@ -8,26 +9,40 @@ const READY: &str = "2026-01-01T00:00:00Z";
 
 fn set(replicas: i64, extra: Value) -> StatefulSet {
     let mut spec = json!({
-        "replicas": replicas, "selector": {"matchLabels": {"app": "web"}}, "podManagementPolicy": "OrderedReady",
+        "replicas": replicas,
+        "selector": {"matchLabels": {"app": "web"}},
+        "podManagementPolicy": "OrderedReady",
         "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}},
     });
     for (key, value) in extra.as_object().unwrap() {
         spec[key] = value.clone();
     }
-    serde_json::from_value(json!({"metadata": {"name": "web", "namespace": "n", "uid": "set"}, "spec": spec})).unwrap()
+    serde_json::from_value(
+        json!({"metadata": {"name": "web", "namespace": "n", "uid": "set"}, "spec": spec}),
+    )
+    .unwrap()
 }
 
-/// Parses a pod from `ordinal:revision` with optional suffixes: `+` ready, `!` failed, `-` terminating, `?` pending.
+/// Parses a pod from `ordinal:revision` with optional suffixes: `+` ready, `!` failed, `-`
+/// terminating, `?` pending.
 fn pod(text: &str) -> Arc<Pod> {
     let body = text.trim_end_matches(['+', '!', '-', '?']);
     let (number, revision) = body.split_once(':').unwrap();
     let has = |mark: char| text.ends_with(mark) || text[body.len()..].contains(mark);
     let name = format!("web-{number}");
     let mut pod = json!({
-        "metadata": {"name": name, "uid": name, "labels": {REVISION_HASH: revision, POD_NAME: name}},
+        "metadata": {
+            "name": name,
+            "uid": name,
+            "labels": {REVISION_HASH: revision, POD_NAME: name},
+        },
         "status": {
             "phase": if has('!') { "Failed" } else if has('?') { "Pending" } else { "Running" },
-            "conditions": [{"type": "Ready", "status": if has('+') { "True" } else { "False" }, "lastTransitionTime": READY}],
+            "conditions": [{
+                "type": "Ready",
+                "status": if has('+') { "True" } else { "False" },
+                "lastTransitionTime": READY,
+            }],
         },
     });
     if has('-') {
@@ -99,7 +114,11 @@ fn parallel_set_scales_without_waiting_for_pod_readiness() {
         (3, "0:a+ 1:a+ 2:b", ""),
     ];
     for (replicas, existing, wanted) in cases {
-        assert_eq!(decide(&set(replicas, parallel.clone()), existing), wanted, "{replicas} | {existing}");
+        assert_eq!(
+            decide(&set(replicas, parallel.clone()), existing),
+            wanted,
+            "{replicas} | {existing}"
+        );
     }
 }
 
@@ -108,7 +127,10 @@ fn claim_owners_of_unhealthy_pods_are_repaired_only_in_parallel_sets() {
     let set = |management: &str| {
         let policy = json!({"whenDeleted": "Delete", "whenScaled": "Retain"});
         let templates = json!([{"metadata": {"name": "data"}, "spec": {}}]);
-        let extra = json!({"podManagementPolicy": management, "persistentVolumeClaimRetentionPolicy": policy});
+        let extra = json!({
+            "podManagementPolicy": management,
+            "persistentVolumeClaimRetentionPolicy": policy,
+        });
         let mut set = set(2, extra);
         set.spec.volume_claim_templates = templates.as_array().unwrap().clone();
         set
@@ -124,7 +146,10 @@ fn claim_owners_of_unhealthy_pods_are_repaired_only_in_parallel_sets() {
 #[test]
 fn huge_replica_count_is_created_in_bursts() {
     assert_eq!(decide(&set(2_000_000_000, json!({})), "0:b+"), "+1:b");
-    let parallel = decide(&set(2_000_000_000, json!({"podManagementPolicy": "Parallel"})), "0:b+ 1999999999:a+");
+    let parallel = decide(
+        &set(2_000_000_000, json!({"podManagementPolicy": "Parallel"})),
+        "0:b+ 1999999999:a+",
+    );
     assert_eq!(parallel.split(' ').count(), crate::pod_control::BURST_MAX);
     assert!(parallel.starts_with("+1:b +2:b ") && parallel.ends_with(" +500:b"), "{parallel}");
 }
@@ -152,9 +177,13 @@ fn rolling_update_proceeds_from_highest_ordinal_down_to_partition() {
 #[test]
 fn parallel_update_waits_only_for_higher_ordinals() {
     let set = set(3, json!({"podManagementPolicy": "Parallel"}));
-    for (existing, wanted) in
-        [("0:b 1:b+ 2:a", "-2"), ("0:b 1:a+ 2:b+", "-1"), ("1:a+ 2:a+", "+0:b -2"), ("0:a 1:a+ 2:b", ""), ("0:a+ 1:a+ 2:a+-", "")]
-    {
+    for (existing, wanted) in [
+        ("0:b 1:b+ 2:a", "-2"),
+        ("0:b 1:a+ 2:b+", "-1"),
+        ("1:a+ 2:a+", "+0:b -2"),
+        ("0:a 1:a+ 2:b", ""),
+        ("0:a+ 1:a+ 2:a+-", ""),
+    ] {
         assert_eq!(decide(&set, existing), wanted, "{existing}");
     }
 }
@@ -163,8 +192,12 @@ fn parallel_update_waits_only_for_higher_ordinals() {
 fn unhealthy_outdated_pods_count_towards_max_unavailable() {
     let strategy = json!({"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 2}});
     let set = set(4, json!({"podManagementPolicy": "Parallel", "updateStrategy": strategy}));
-    let cases =
-        [("0:a+ 1:a+ 2:a+ 3:a+", "-3 -2"), ("0:a 1:a 2:a+ 3:a+", "-3"), ("0:a 1:a+ 2:a+ 3:b", ""), ("0:a 1:a 2:a 3:a", "-3 -2")];
+    let cases = [
+        ("0:a+ 1:a+ 2:a+ 3:a+", "-3 -2"),
+        ("0:a 1:a 2:a+ 3:a+", "-3"),
+        ("0:a 1:a+ 2:a+ 3:b", ""),
+        ("0:a 1:a 2:a 3:a", "-3 -2"),
+    ];
     for (existing, wanted) in cases {
         assert_eq!(decide(&set, existing), wanted, "{existing}");
     }
@@ -181,15 +214,23 @@ fn start_ordinal_applies_and_foreign_pod_names_have_no_ordinal() {
 
 #[test]
 fn claim_owners_match_retention_policy() {
-    let template = json!([{"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"]}}]);
+    let template =
+        json!([{"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"]}}]);
     let policy = |deleted: &str, scaled: &str| {
         let policy = json!({"whenDeleted": deleted, "whenScaled": scaled});
-        set(1, json!({"volumeClaimTemplates": template, "persistentVolumeClaimRetentionPolicy": policy}))
+        set(
+            1,
+            json!({
+                "volumeClaimTemplates": template,
+                "persistentVolumeClaimRetentionPolicy": policy,
+            }),
+        )
     };
     let kept = pod("0:a+");
     let condemned = pod("1:a+");
-    let uids =
-        |owners: Option<Vec<OwnerReference>>| owners.map(|owners| owners.into_iter().map(|owner| owner.uid).collect::<Vec<_>>());
+    let uids = |owners: Option<Vec<OwnerReference>>| {
+        owners.map(|owners| owners.into_iter().map(|owner| owner.uid).collect::<Vec<_>>())
+    };
     let owned = |uids: Vec<&str>| Some(uids.into_iter().map(str::to_owned).collect::<Vec<_>>());
     let bare = Meta::default();
     let cases = [
@@ -208,18 +249,27 @@ fn claim_owners_match_retention_policy() {
             pod.metadata.name
         );
     }
-    let old: Meta =
-        serde_json::from_value(json!({"ownerReferences": [{"kind": "StatefulSet", "name": "web", "uid": "earlier"}]})).unwrap();
+    let old: Meta = serde_json::from_value(
+        json!({"ownerReferences": [{"kind": "StatefulSet", "name": "web", "uid": "earlier"}]}),
+    )
+    .unwrap();
     assert_eq!(
         claims::owners(&policy("Delete", "Retain"), &kept, &old),
         None,
         "a PVC owned by an earlier set with the same name is not adopted"
     );
     let set = policy("Retain", "Delete");
-    let stale =
-        json!({"metadata": {"name": "data-web-0", "ownerReferences": [{"kind": "Pod", "name": "web-0", "uid": "earlier"}]}});
+    let stale = json!({
+        "metadata": {
+            "name": "data-web-0",
+            "ownerReferences": [{"kind": "Pod", "name": "web-0", "uid": "earlier"}],
+        },
+    });
     let stale: Arc<Claim> = Arc::new(serde_json::from_value(stale).unwrap());
-    assert_eq!(claims::obstacle(&set, 0, &|_| Some(Arc::clone(&stale)), now()), Some(claims::Obstacle::Stale));
+    assert_eq!(
+        claims::obstacle(&set, 0, &|_| Some(Arc::clone(&stale)), now()),
+        Some(claims::Obstacle::Stale)
+    );
     assert_eq!(claims::obstacle(&set, 0, &|_| None, now()), None);
 }
 
@@ -227,7 +277,12 @@ fn claim_owners_match_retention_policy() {
 fn terminating_claim_blocks_its_pod_and_events_back_off() {
     let set = set(1, json!({"volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {}}]}));
     let reported = |second: &str| {
-        let claim = json!({"metadata": {"name": "data-web-0", "deletionTimestamp": format!("2026-01-01T00:00:{second}Z")}});
+        let claim = json!({
+            "metadata": {
+                "name": "data-web-0",
+                "deletionTimestamp": format!("2026-01-01T00:00:{second}Z"),
+            },
+        });
         let claim: Arc<Claim> = Arc::new(serde_json::from_value(claim).unwrap());
         decide_with(&set, "", &|_| Some(Arc::clone(&claim)))
     };
@@ -239,22 +294,39 @@ fn terminating_claim_blocks_its_pod_and_events_back_off() {
 
 #[test]
 fn pod_gets_stable_identity_and_claim_volumes() {
-    let set = set(1, json!({"serviceName": "svc", "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {}}]}));
+    let set = set(
+        1,
+        json!({
+            "serviceName": "svc",
+            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {}}],
+        }),
+    );
     let owner = Owner { key: STATEFUL_SETS, meta: &set.metadata };
-    let template =
-        json!({"metadata": {"labels": {"app": "web"}}, "spec": {"volumes": [{"name": "data", "emptyDir": {}}, {"name": "tmp"}]}});
+    let template = json!({
+        "metadata": {"labels": {"app": "web"}},
+        "spec": {"volumes": [{"name": "data", "emptyDir": {}}, {"name": "tmp"}]},
+    });
     let pod = body(&set, owner, 3, "web-abc", &template);
     assert_eq!(
         (&pod["metadata"]["name"], &pod["spec"]["hostname"], &pod["spec"]["subdomain"]),
         (&json!("web-3"), &json!("web-3"), &json!("svc"))
     );
-    assert_eq!(pod["metadata"]["labels"], json!({"app": "web", POD_NAME: "web-3", POD_INDEX: "3", REVISION_HASH: "web-abc"}));
+    assert_eq!(
+        pod["metadata"]["labels"],
+        json!({"app": "web", POD_NAME: "web-3", POD_INDEX: "3", REVISION_HASH: "web-abc"})
+    );
     assert_eq!(
         pod["spec"]["volumes"],
-        json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data-web-3"}}, {"name": "tmp"}])
+        json!([
+            {"name": "data", "persistentVolumeClaim": {"claimName": "data-web-3"}},
+            {"name": "tmp"},
+        ])
     );
     let (name, claim) = claims::bodies(&set, 3).remove(0);
-    assert_eq!((name.as_str(), &claim["metadata"]["labels"]), ("data-web-3", &json!({"app": "web"})));
+    assert_eq!(
+        (name.as_str(), &claim["metadata"]["labels"]),
+        ("data-web-3", &json!({"app": "web"}))
+    );
 }
 
 #[test]
@@ -276,23 +348,45 @@ fn update_revision_becomes_current_revision_when_rollout_completes() {
 
 #[tokio::test(start_paused = true)]
 async fn created_pod_has_generate_name() {
-    let template = json!({"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "a", "image": "i"}]}});
-    let spec = json!({"replicas": 1, "selector": {"matchLabels": {"app": "web"}}, "template": template});
-    let set =
-        json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "web", "namespace": "n"}, "spec": spec});
+    let template = json!({
+        "metadata": {"labels": {"app": "web"}},
+        "spec": {"containers": [{"name": "a", "image": "i"}]},
+    });
+    let spec =
+        json!({"replicas": 1, "selector": {"matchLabels": {"app": "web"}}, "template": template});
+    let set = json!({
+        "apiVersion": "apps/v1",
+        "kind": "StatefulSet",
+        "metadata": {"name": "web", "namespace": "n"},
+        "spec": spec,
+    });
     let is_made = |pod: &Value| pod["metadata"]["generateName"] == "web-";
-    crate::testing::work_until_changed(&[super::start], [set], [], ("v1/pods", "n/web-0"), is_made).await;
+    crate::testing::work_until_changed(&[super::start], [set], [], ("v1/pods", "n/web-0"), is_made)
+        .await;
 }
 
 /// The manifest of a set with `Parallel` pod management.
 fn parallel(replicas: i64) -> Value {
     json!({
-        "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "web", "namespace": "n", "uid": "set"},
+        "apiVersion": "apps/v1",
+        "kind": "StatefulSet",
+        "metadata": {"name": "web", "namespace": "n", "uid": "set"},
         "spec": {
-            "replicas": replicas, "podManagementPolicy": "Parallel", "selector": {"matchLabels": {"app": "web"}},
-            "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "a", "image": "i"}]}},
-            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"]}}],
-            "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Delete", "whenScaled": "Retain"},
+            "replicas": replicas,
+            "podManagementPolicy": "Parallel",
+            "selector": {"matchLabels": {"app": "web"}},
+            "template": {
+                "metadata": {"labels": {"app": "web"}},
+                "spec": {"containers": [{"name": "a", "image": "i"}]},
+            },
+            "volumeClaimTemplates": [{
+                "metadata": {"name": "data"},
+                "spec": {"accessModes": ["ReadWriteOnce"]},
+            }],
+            "persistentVolumeClaimRetentionPolicy": {
+                "whenDeleted": "Delete",
+                "whenScaled": "Retain",
+            },
         },
     })
 }
@@ -300,30 +394,60 @@ fn parallel(replicas: i64) -> Value {
 #[tokio::test(start_paused = true)]
 async fn slow_start_limits_creates_rejected_by_quota() {
     let path = "/api/v1/namespaces/n/pods";
-    let refusal = json!({"kind": "Status", "status": "Failure", "reason": "Forbidden", "message": "exceeded quota", "code": 403});
+    let refusal = json!({
+        "kind": "Status",
+        "status": "Failure",
+        "reason": "Forbidden",
+        "message": "exceeded quota",
+        "code": 403,
+    });
     let second = std::time::Duration::from_secs(1);
-    let tries = crate::testing::requests_within(&[super::start], [parallel(100)], [(path, refusal)], second, path).await;
+    let tries = crate::testing::requests_within(
+        &[super::start],
+        [parallel(100)],
+        [(path, refusal)],
+        second,
+        path,
+    )
+    .await;
     assert!((1..50).contains(&tries), "{tries}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn pod_repair_and_conflicting_claim_controller_record_events() {
     let pod = json!({
-        "apiVersion": "v1", "kind": "Pod",
+        "apiVersion": "v1",
+        "kind": "Pod",
         "metadata": {
-            "name": "web-0", "namespace": "n", "labels": {"app": "web"},
-            "ownerReferences": [{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": "set", "controller": true}],
+            "name": "web-0",
+            "namespace": "n",
+            "labels": {"app": "web"},
+            "ownerReferences": [{
+                "apiVersion": "apps/v1",
+                "kind": "StatefulSet",
+                "name": "web",
+                "uid": "set",
+                "controller": true,
+            }],
         },
         "spec": {"containers": [{"name": "a", "image": "i"}]},
         "status": {"phase": "Running"},
     });
-    let owner = json!({"apiVersion": "example.com/v1", "kind": "Database", "name": "db", "uid": "db", "controller": true});
+    let owner = json!({
+        "apiVersion": "example.com/v1",
+        "kind": "Database",
+        "name": "db",
+        "uid": "db",
+        "controller": true,
+    });
     let claim = json!({
-        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {"accessModes": ["ReadWriteOnce"]},
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "spec": {"accessModes": ["ReadWriteOnce"]},
         "metadata": {"name": "data-web-0", "namespace": "n", "ownerReferences": [owner]},
     });
-    let conflict = "PersistentVolumeClaim data-web-0 has a conflicting OwnerReference that acts as a manging controller, \
-                    the retention policy is ignored for this claim";
+    let conflict = "PersistentVolumeClaim data-web-0 has a conflicting OwnerReference that acts \
+                    as a manging controller, the retention policy is ignored for this claim";
     for words in ["Update Pod web-0 in StatefulSet web successful", conflict] {
         let objects = [parallel(1), pod.clone(), claim.clone()];
         assert!(crate::testing::records_event(&[super::start], objects, words).await, "{words}");
@@ -332,27 +456,54 @@ async fn pod_repair_and_conflicting_claim_controller_record_events() {
 
 /// A ready but outdated pod of the `parallel` set, and a PVC that the pod owns.
 fn pod_with_claim(name: &str) -> [Value; 2] {
-    let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": "set", "controller": true});
+    let set = json!({
+        "apiVersion": "apps/v1",
+        "kind": "StatefulSet",
+        "name": "web",
+        "uid": "set",
+        "controller": true,
+    });
     let pod = json!({
-        "apiVersion": "v1", "kind": "Pod",
+        "apiVersion": "v1",
+        "kind": "Pod",
         "metadata": {
-            "name": name, "namespace": "n", "uid": name, "labels": {"app": "web", POD_NAME: name},
+            "name": name,
+            "namespace": "n",
+            "uid": name,
+            "labels": {"app": "web", POD_NAME: name},
             "ownerReferences": [set],
         },
         "spec": {"containers": [{"name": "a", "image": "i"}]},
-        "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": READY}]},
+        "status": {
+            "phase": "Running",
+            "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": READY}],
+        },
     });
-    let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": name, "controller": true});
+    let owner =
+        json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": name, "controller": true});
     let claim = json!({
-        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {"accessModes": ["ReadWriteOnce"]},
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "spec": {"accessModes": ["ReadWriteOnce"]},
         "metadata": {"name": format!("data-{name}"), "namespace": "n", "ownerReferences": [owner]},
     });
     [pod, claim]
 }
 
 /// Runs the controller on these objects and counts its requests to `path`.
-async fn request_count(objects: Vec<Value>, documents: Vec<(&'static str, Value)>, path: &str) -> usize {
-    crate::testing::requests_within(&[super::start], objects, documents, std::time::Duration::from_secs(20), path).await
+async fn request_count(
+    objects: Vec<Value>,
+    documents: Vec<(&'static str, Value)>,
+    path: &str,
+) -> usize {
+    crate::testing::requests_within(
+        &[super::start],
+        objects,
+        documents,
+        std::time::Duration::from_secs(20),
+        path,
+    )
+    .await
 }
 
 const SET_PATH: &str = "/apis/apps/v1/namespaces/n/statefulsets/web";
@@ -364,8 +515,15 @@ fn deleted(mut set: Value) -> Value {
 
 #[tokio::test(start_paused = true)]
 async fn pod_is_not_replaced_while_it_owns_its_claim() {
-    let objects: Vec<_> = ["web-0", "web-1"].into_iter().flat_map(pod_with_claim).chain([parallel(2)]).collect();
-    let refusal = json!({"kind": "Status", "status": "Failure", "reason": "Conflict", "message": "changed", "code": 409});
+    let objects: Vec<_> =
+        ["web-0", "web-1"].into_iter().flat_map(pod_with_claim).chain([parallel(2)]).collect();
+    let refusal = json!({
+        "kind": "Status",
+        "status": "Failure",
+        "reason": "Conflict",
+        "message": "changed",
+        "code": 409,
+    });
     let refused = vec![("/api/v1/namespaces/n/persistentvolumeclaims/data-web-1", refusal)];
     let path = "/api/v1/namespaces/n/pods/web-1";
     assert_eq!(request_count(objects.clone(), refused, path).await, 0);
@@ -376,7 +534,10 @@ async fn pod_is_not_replaced_while_it_owns_its_claim() {
 async fn deleted_set_gets_no_revision_even_with_stale_cache() {
     let path = "/apis/apps/v1/namespaces/n/controllerrevisions";
     assert_eq!(request_count(vec![deleted(parallel(1))], Vec::new(), path).await, 0);
-    assert_eq!(request_count(vec![parallel(1)], vec![(SET_PATH, deleted(parallel(1)))], path).await, 0);
+    assert_eq!(
+        request_count(vec![parallel(1)], vec![(SET_PATH, deleted(parallel(1)))], path).await,
+        0
+    );
     assert_ne!(request_count(vec![parallel(1)], Vec::new(), path).await, 0);
 }
 
@@ -386,17 +547,34 @@ async fn deleted_set_does_not_adopt_orphaned_claim() {
     kontiki_api::registry::find_kind("apps/v1", "StatefulSet").unwrap().clean(&mut set).unwrap();
     let mut template = set["spec"]["template"].clone();
     template["$patch"] = json!("replace");
-    let owner = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": "set", "controller": true});
+    let owner = json!({
+        "apiVersion": "apps/v1",
+        "kind": "StatefulSet",
+        "name": "web",
+        "uid": "set",
+        "controller": true,
+    });
     let revision = json!({
-        "apiVersion": "apps/v1", "kind": "ControllerRevision", "revision": 1, "data": {"spec": {"template": template}},
-        "metadata": {"name": "web-a", "namespace": "n", "labels": {"app": "web"}, "ownerReferences": [owner]},
+        "apiVersion": "apps/v1",
+        "kind": "ControllerRevision",
+        "revision": 1,
+        "data": {"spec": {"template": template}},
+        "metadata": {
+            "name": "web-a",
+            "namespace": "n",
+            "labels": {"app": "web"},
+            "ownerReferences": [owner],
+        },
     });
     let [mut pod, mut claim] = pod_with_claim("web-0");
     pod["metadata"]["labels"][REVISION_HASH] = json!("web-a");
     claim["metadata"]["ownerReferences"] = json!([]);
     let objects = vec![set, revision, pod, claim];
     let path = "/api/v1/namespaces/n/persistentvolumeclaims/data-web-0";
-    assert_eq!(request_count(objects.clone(), vec![(SET_PATH, deleted(parallel(1)))], path).await, 0);
+    assert_eq!(
+        request_count(objects.clone(), vec![(SET_PATH, deleted(parallel(1)))], path).await,
+        0
+    );
     assert_ne!(request_count(objects, Vec::new(), path).await, 0);
 }
 
@@ -404,14 +582,25 @@ async fn deleted_set_does_not_adopt_orphaned_claim() {
 async fn pod_deletion_waits_for_cache_to_reflect_new_claim_owner() {
     let [pod, mut claim] = pod_with_claim("web-0");
     claim["metadata"]["resourceVersion"] = json!("1");
-    let lagging = vec![("/api/v1/persistentvolumeclaims", crate::testing::frozen(std::slice::from_ref(&claim)))];
+    let lagging = vec![(
+        "/api/v1/persistentvolumeclaims",
+        crate::testing::frozen(std::slice::from_ref(&claim)),
+    )];
     let objects = [claim, pod, parallel(1)];
     let moment = std::time::Duration::from_secs(3);
     let of_claim = "/api/v1/namespaces/n/persistentvolumeclaims/data-web-0";
     let of_pod = "/api/v1/namespaces/n/pods/web-0";
-    for (documents, path, is_enabled) in [(lagging.clone(), of_claim, true), (lagging, of_pod, false), (Vec::new(), of_pod, true)]
+    for (documents, path, is_enabled) in
+        [(lagging.clone(), of_claim, true), (lagging, of_pod, false), (Vec::new(), of_pod, true)]
     {
-        let times = crate::testing::requests_within(&[super::start], objects.clone(), documents, moment, path).await;
+        let times = crate::testing::requests_within(
+            &[super::start],
+            objects.clone(),
+            documents,
+            moment,
+            path,
+        )
+        .await;
         assert_eq!(times > 0, is_enabled, "{path}");
     }
 }

@@ -1,4 +1,5 @@
-//! Limits how many pods of one controller the updater disrupts in a round. PodDisruptionBudgets apply in addition.
+//! Limits how many pods of one controller the updater disrupts in a round. PodDisruptionBudgets
+//! apply in addition.
 
 use super::plan::Pod;
 
@@ -15,7 +16,8 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Counts a controller's active pods. If `replicas` is `None`, the desired replica count is the number of active pods.
+    /// Counts a controller's active pods. If `replicas` is `None`, the desired replica count is the
+    /// number of active pods.
     pub fn new<'a>(pods: impl Iterator<Item = &'a Pod>, replicas: Option<i64>) -> Self {
         let mut budget = Self::default();
         for pod in pods {
@@ -26,8 +28,8 @@ impl Budget {
         Self { replicas: replicas.unwrap_or(budget.live), ..budget }
     }
 
-    /// Whether a pod may be disrupted. `tolerance` is the fraction of replicas that may be down at once, with a minimum of one
-    /// replica.
+    /// Whether a pod may be disrupted. `tolerance` is the fraction of replicas that may be down at
+    /// once, with a minimum of one replica.
     pub fn allows(&self, pod: &Pod, tolerance: f64) -> bool {
         let tolerated = ((self.replicas as f64 * tolerance) as i64).max(1);
         // Pods that are not ready, perhaps for lack of memory, must not block each other's update.
@@ -47,11 +49,16 @@ mod tests {
 
     use super::*;
 
-    /// Counts how many of the pods can be disrupted, in order. `R` is ready, `r` running but not ready, `p` pending.
+    /// Counts how many of the pods can be disrupted, in order. `R` is ready, `r` running but not
+    /// ready, `p` pending.
     fn disrupted(states: &str, replicas: i64) -> usize {
         let pod = |state: char| -> Pod {
-            let ready = json!({"type": "Ready", "status": if state == 'R' { "True" } else { "False" }});
-            let status = json!({"phase": if state == 'p' { "Pending" } else { "Running" }, "conditions": [ready]});
+            let ready =
+                json!({"type": "Ready", "status": if state == 'R' { "True" } else { "False" }});
+            let status = json!({
+                "phase": if state == 'p' { "Pending" } else { "Running" },
+                "conditions": [ready],
+            });
             serde_json::from_value(json!({"status": status})).unwrap()
         };
         let pods: Vec<Pod> = states.chars().map(pod).collect();
@@ -68,7 +75,8 @@ mod tests {
 
     #[test]
     fn at_most_the_tolerated_share_of_replicas_is_down() {
-        for (states, replicas, expected) in [("RRRR", 4, 2), ("RRR", 4, 1), ("R", 1, 1), ("R", 2, 0), ("rr", 2, 1), ("Rpp", 3, 2)]
+        for (states, replicas, expected) in
+            [("RRRR", 4, 2), ("RRR", 4, 1), ("R", 1, 1), ("R", 2, 0), ("rr", 2, 1), ("Rpp", 3, 2)]
         {
             assert_eq!(disrupted(states, replicas), expected, "{states} of {replicas}");
         }

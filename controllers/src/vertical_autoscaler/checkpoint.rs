@@ -1,7 +1,8 @@
-//! Converts a container's history from and to the status of a VerticalPodAutoscalerCheckpoint, in the upstream VPA's format.
+//! Converts a container's history from and to the status of a VerticalPodAutoscalerCheckpoint, in
+//! the upstream VPA's format.
 //!
-//! Unlike upstream, checkpoints also include the memory peaks of the current aggregation intervals, so that a memory increase
-//! after an OOM kill survives a leader change.
+//! Unlike upstream, checkpoints also include the memory peaks of the current aggregation intervals,
+//! so that a memory increase after an OOM kill survives a leader change.
 
 use jiff::Timestamp;
 use kontiki_vpa::amounts::Resource;
@@ -42,13 +43,16 @@ pub fn store(usage: &Usage, settings: &Settings) -> Value {
     })
 }
 
-/// Restores a usage history from the status of a checkpoint. The error describes why the checkpoint is unusable.
+/// Restores a usage history from the status of a checkpoint. The error describes why the checkpoint
+/// is unusable.
 pub fn restore(status: &Value, now: Timestamp) -> Result<Usage, String> {
     let status = Status::deserialize(status).map_err(|error| error.to_string())?;
     if status.version != VERSION {
         return Err(format!("unsupported version {:?}", status.version));
     }
-    let histogram = |stored: &Stored| Histogram::restore(stored).ok_or("a histogram has an unknown bucket or a negative weight");
+    let histogram = |stored: &Stored| {
+        Histogram::restore(stored).ok_or("a histogram has an unknown bucket or a negative weight")
+    };
     let written = status.last_update_time.unwrap_or(now).min(now);
     Ok(Usage {
         cpu: histogram(&status.cpu_histogram)?,

@@ -1,4 +1,5 @@
-//! Estimates requests from a history: a percentile plus a safety margin, between bounds that narrow as the history grows.
+//! Estimates requests from a history: a percentile plus a safety margin, between bounds that narrow
+//! as the history grows.
 
 use kontiki_vpa::{
     amounts::{AMOUNT_MAX, Resource},
@@ -12,16 +13,22 @@ use super::{
 
 const MEBIBYTE: f64 = 1_048_576.0;
 
-/// Computes recommendations for the containers of the current pods or, if there are no pods, for every container in the history.
-/// A resource without any sample gets no recommendation.
+/// Computes recommendations for the containers of the current pods or, if there are no pods, for
+/// every container in the history. A resource without any sample gets no recommendation.
 pub fn recommend(history: &History, spec: &Spec, settings: &Settings) -> Vec<Recommendation> {
     let has_pods = history.values().any(|usage| !usage.instances.is_empty());
-    let containers: Vec<_> = history.iter().filter(|(_, usage)| !has_pods || !usage.instances.is_empty()).collect();
+    let containers: Vec<_> =
+        history.iter().filter(|(_, usage)| !has_pods || !usage.instances.is_empty()).collect();
     let recommend = |(name, usage): &(&String, &Usage)| {
         let policy = spec.policy(name);
-        let mut recommendation = Recommendation { container_name: (*name).clone(), ..Recommendation::default() };
+        let mut recommendation =
+            Recommendation { container_name: (*name).clone(), ..Recommendation::default() };
         for resource in Resource::ALL.into_iter().filter(|resource| policy.controls(*resource)) {
-            let Some([lower, target, upper]) = estimate(usage, resource, containers.len(), settings) else { continue };
+            let Some([lower, target, upper]) =
+                estimate(usage, resource, containers.len(), settings)
+            else {
+                continue;
+            };
             recommendation.uncapped_target[resource] = Some(target);
             recommendation.target[resource] = Some(policy.cap(resource, target));
             recommendation.lower_bound[resource] = Some(policy.cap(resource, lower));
@@ -32,20 +39,32 @@ pub fn recommend(history: &History, spec: &Spec, settings: &Settings) -> Vec<Rec
     containers.iter().filter_map(recommend).collect()
 }
 
-/// Estimates a container's lower bound, target and upper bound. `containers` is the number of containers that share the per-pod
-/// minimum.
-fn estimate(usage: &Usage, resource: Resource, containers: usize, settings: &Settings) -> Option<[i64; 3]> {
+/// Estimates a container's lower bound, target and upper bound. `containers` is the number of
+/// containers that share the per-pod minimum.
+fn estimate(
+    usage: &Usage,
+    resource: Resource,
+    containers: usize,
+    settings: &Settings,
+) -> Option<[i64; 3]> {
     let own = settings.of(resource);
     let histogram = usage.histogram(resource, settings);
     let confidence = confidence(usage, own);
     let estimate = |percentile: f64, factor: f64| {
-        let amount = histogram.percentile(percentile)? * bucket_unit(resource) * (1.0 + settings.margin_fraction) * factor;
+        let amount = histogram.percentile(percentile)?
+            * bucket_unit(resource)
+            * (1.0 + settings.margin_fraction)
+            * factor;
         let amount = amount.max(own.pod_minimum as f64 / containers as f64);
-        let rounded = if resource == Resource::Memory { (amount / MEBIBYTE).ceil() * MEBIBYTE } else { amount };
+        let rounded = if resource == Resource::Memory {
+            (amount / MEBIBYTE).ceil() * MEBIBYTE
+        } else {
+            amount
+        };
         Some((rounded as i64).clamp(1, AMOUNT_MAX))
     };
-    // At zero confidence the lower bound's factor is 0 and the upper bound's is infinite, so a new autoscaler does not disrupt
-    // pods that have plausible requests.
+    // At zero confidence the lower bound's factor is 0 and the upper bound's is infinite, so a new
+    // autoscaler does not disrupt pods that have plausible requests.
     Some([
         estimate(own.lower_bound_percentile, (1.0 + 0.001 / confidence).powi(-2))?,
         estimate(own.target_percentile, 1.0)?,
@@ -53,7 +72,8 @@ fn estimate(usage: &Usage, resource: Resource, containers: usize, settings: &Set
     ])
 }
 
-/// The length of the history as a multiple of `confidence_interval`. Each sample contributes at most one minute.
+/// The length of the history as a multiple of `confidence_interval`. Each sample contributes at
+/// most one minute.
 fn confidence(usage: &Usage, settings: &ResourceSettings) -> f64 {
     let span = usage.span.map_or(0.0, |(first, last)| last.duration_since(first).as_secs_f64());
     span.min(usage.samples as f64 * 60.0).max(0.0) / settings.confidence_interval.as_secs_f64()
@@ -87,7 +107,11 @@ mod tests {
 
     fn run(history: &mut History, minutes: std::ops::Range<i64>, cpu: i64, memory: i64) {
         for at in minutes {
-            observe(history, Observation { sample: Some(Sample { at: minute(at), cpu, memory }), ..container() }, at);
+            observe(
+                history,
+                Observation { sample: Some(Sample { at: minute(at), cpu, memory }), ..container() },
+                at,
+            );
         }
     }
 
@@ -105,24 +129,35 @@ mod tests {
         run(&mut history, 1..DAY + 1, 500, 100 * MI);
         let later = recommended(&history);
         assert_eq!([&later["lowerBound"]["cpu"], &later["upperBound"]["cpu"]], ["586m", "1175m"]);
-        assert_eq!(later["target"], first["target"], "the first day's memory peak still determines the target");
+        assert_eq!(
+            later["target"], first["target"],
+            "the first day's memory peak still determines the target"
+        );
         run(&mut history, DAY + 1..6 * DAY, 50, 100 * MI);
         assert_eq!(recommended(&history)["target"], json!({"cpu": "63m", "memory": "121Mi"}));
     }
 
     #[test]
     fn an_oom_kill_raises_memory_once_even_across_a_checkpoint() {
-        let killed =
-            |at: i64, request: i64| Observation { oom_kill: Some(minute(at)), memory_request: request * MI, ..container() };
+        let killed = |at: i64, request: i64| Observation {
+            oom_kill: Some(minute(at)),
+            memory_request: request * MI,
+            ..container()
+        };
         let mut history = History::new();
         observe(&mut history, killed(0, 50), 0);
         let bumped = json!({"memory": "175Mi"});
         assert_eq!(recommended(&history)["target"], bumped);
         observe(&mut history, killed(1, 175), 1);
-        assert_eq!(recommended(&history)["target"], bumped, "the second kill may predate the resize");
+        assert_eq!(
+            recommended(&history)["target"],
+            bumped,
+            "the second kill may predate the resize"
+        );
 
         let stored = checkpoint::store(&history["main"], &Settings::for_tests());
-        let mut history = History::from([("main".to_owned(), checkpoint::restore(&stored, minute(2)).unwrap())]);
+        let mut history =
+            History::from([("main".to_owned(), checkpoint::restore(&stored, minute(2)).unwrap())]);
         observe(&mut history, killed(1, 175), 2);
         assert_eq!(recommended(&history)["target"], bumped);
         observe(&mut history, killed(3, 175), 3);
@@ -133,12 +168,21 @@ mod tests {
     fn max_allowed_caps_target_and_unused_history_expires() {
         let mut history = History::new();
         run(&mut history, 0..1, 500, 200 * MI);
-        let policy = json!({"containerName": "*", "controlledResources": ["cpu"], "maxAllowed": {"cpu": "300m"}});
-        let spec: Spec = serde_json::from_value(json!({"resourcePolicy": {"containerPolicies": [policy]}})).unwrap();
+        let policy = json!({
+            "containerName": "*",
+            "controlledResources": ["cpu"],
+            "maxAllowed": {"cpu": "300m"},
+        });
+        let spec: Spec =
+            serde_json::from_value(json!({"resourcePolicy": {"containerPolicies": [policy]}}))
+                .unwrap();
         let settings = Settings::for_tests();
         assert!(record(&mut history, &[], &spec, &settings, minute(7 * DAY)).is_empty());
         let capped = json!(recommend(&history, &spec, &settings));
-        assert_eq!([&capped[0]["target"], &capped[0]["uncappedTarget"]], [&json!({"cpu": "300m"}), &json!({"cpu": "587m"})]);
+        assert_eq!(
+            [&capped[0]["target"], &capped[0]["uncappedTarget"]],
+            [&json!({"cpu": "300m"}), &json!({"cpu": "587m"})]
+        );
         assert_eq!(record(&mut history, &[], &spec, &settings, minute(9 * DAY)), ["main"]);
     }
 
@@ -146,21 +190,36 @@ mod tests {
     fn upstream_checkpoint_is_restored_and_invalid_checkpoint_is_rejected() {
         let histogram = |bucket: &str| {
             let weights = json!({"0": 7, bucket: 10_000});
-            json!({"referenceTimestamp": "2027-01-01T00:00:00Z", "totalWeight": 3e9, "bucketWeights": weights})
+            json!({
+                "referenceTimestamp": "2027-01-01T00:00:00Z",
+                "totalWeight": 3e9,
+                "bucketWeights": weights,
+            })
         };
         let status = |version: &str, bucket: &str| {
             let cpu = histogram(bucket);
             let memory = json!({"referenceTimestamp": null});
-            json!({"version": version, "totalSamplesCount": 9, "cpuHistogram": cpu, "memoryHistogram": memory})
+            json!({
+                "version": version,
+                "totalSamplesCount": 9,
+                "cpuHistogram": cpu,
+                "memoryHistogram": memory,
+            })
         };
         let usage = checkpoint::restore(&status("v3", "25"), minute(0)).unwrap();
         assert_eq!(
             checkpoint::store(&usage, &Settings::for_tests())["cpuHistogram"]["bucketWeights"],
             histogram("25")["bucketWeights"]
         );
-        assert_eq!(recommended(&History::from([("main".to_owned(), usage)]))["target"], json!({"cpu": "587m"}));
+        assert_eq!(
+            recommended(&History::from([("main".to_owned(), usage)]))["target"],
+            json!({"cpu": "587m"})
+        );
         for (version, bucket) in [("v2", "25"), ("v3", "176"), ("v3", "-1"), ("v3", "x")] {
-            assert!(checkpoint::restore(&status(version, bucket), minute(0)).is_err(), "{version} {bucket}");
+            assert!(
+                checkpoint::restore(&status(version, bucket), minute(0)).is_err(),
+                "{version} {bucket}"
+            );
         }
     }
 }

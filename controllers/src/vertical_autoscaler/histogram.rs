@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 /// Each bucket is wider than the previous bucket by this factor.
 const GROWTH: f64 = 1.05;
-/// Index of the last bucket. With a first bucket of 10 millicores or 10 MB, the last bucket starts above 1000 cores or 1 TB.
+/// Index of the last bucket. With a first bucket of 10 millicores or 10 MB, the last bucket starts
+/// above 1000 cores or 1 TB.
 const LAST_BUCKET: i32 = 175;
 /// A bucket with less than this share of the total weight is dropped.
 const NEGLIGIBLE: f64 = 1e-9;
@@ -20,7 +21,8 @@ const CHECKPOINT_WEIGHT_MAX: f64 = 10_000.0;
 #[derive(Clone, Debug, Default)]
 pub struct Histogram {
     weights: BTreeMap<i32, f64>,
-    /// The time to which the weights have been decayed: the newest sample's timestamp, truncated to seconds.
+    /// The time to which the weights have been decayed: the newest sample's timestamp, truncated to
+    /// seconds.
     reference: Timestamp,
 }
 
@@ -36,7 +38,9 @@ pub struct Stored {
 impl Histogram {
     /// Adds a sample that has `weight` at time `at`.
     pub fn add(&mut self, value: f64, weight: f64, at: Timestamp, half_life: Duration) {
-        let decay = |from: Timestamp, to: Timestamp| (from.duration_since(to).as_secs_f64() / half_life.as_secs_f64()).exp2();
+        let decay = |from: Timestamp, to: Timestamp| {
+            (from.duration_since(to).as_secs_f64() / half_life.as_secs_f64()).exp2()
+        };
         let at = crate::model::second(at);
         if at > self.reference {
             let factor = decay(self.reference, at);
@@ -53,7 +57,8 @@ impl Histogram {
         self.weights.values().sum()
     }
 
-    /// The upper boundary of the bucket that contains `percentile`, a fraction from 0 to 1. `None` if the histogram is empty.
+    /// The upper boundary of the bucket that contains `percentile`, a fraction from 0 to 1. `None`
+    /// if the histogram is empty.
     pub fn percentile(&self, percentile: f64) -> Option<f64> {
         let threshold = self.total() * percentile;
         let mut sum = 0.0;
@@ -64,11 +69,13 @@ impl Histogram {
         Some((GROWTH.powi((bucket + 1).min(LAST_BUCKET)) - 1.0) / (GROWTH - 1.0))
     }
 
-    /// Converts to the checkpoint format, omitting buckets with less than 1/20,000 of the largest bucket weight.
+    /// Converts to the checkpoint format, omitting buckets with less than 1/20,000 of the largest
+    /// bucket weight.
     pub fn store(&self) -> Stored {
         let heaviest = self.weights.values().copied().fold(0.0, f64::max);
-        let scaled =
-            self.weights.iter().map(|(bucket, weight)| (*bucket, (weight / heaviest * CHECKPOINT_WEIGHT_MAX).round() as u32));
+        let scaled = self.weights.iter().map(|(bucket, weight)| {
+            (*bucket, (weight / heaviest * CHECKPOINT_WEIGHT_MAX).round() as u32)
+        });
         Stored {
             reference_timestamp: Some(self.reference),
             bucket_weights: scaled.filter(|(_, weight)| *weight > 0).collect(),
@@ -78,13 +85,16 @@ impl Histogram {
 
     /// Restores a histogram. `None` if it has an unknown bucket or a negative weight.
     pub fn restore(stored: &Stored) -> Option<Self> {
-        let is_valid =
-            stored.total_weight >= 0.0 && stored.bucket_weights.keys().all(|bucket| (0..=LAST_BUCKET).contains(bucket));
+        let is_valid = stored.total_weight >= 0.0
+            && stored.bucket_weights.keys().all(|bucket| (0..=LAST_BUCKET).contains(bucket));
         let sum: f64 = stored.bucket_weights.values().copied().map(f64::from).sum();
-        let weights =
-            stored.bucket_weights.iter().map(|(bucket, weight)| (*bucket, f64::from(*weight) / sum * stored.total_weight));
+        let weights = stored
+            .bucket_weights
+            .iter()
+            .map(|(bucket, weight)| (*bucket, f64::from(*weight) / sum * stored.total_weight));
         let weights = weights.filter(|(_, weight)| *weight > 0.0).collect();
-        is_valid.then_some(Self { weights, reference: stored.reference_timestamp.unwrap_or_default() })
+        is_valid
+            .then_some(Self { weights, reference: stored.reference_timestamp.unwrap_or_default() })
     }
 }
 
@@ -116,7 +126,10 @@ mod tests {
         for order in [[(100.0, 0), (1.0, 2)], [(1.0, 2), (100.0, 0)]] {
             let mut histogram = Histogram::default();
             order.into_iter().for_each(|(value, at)| histogram.add(value, 1.0, day(at), DAY));
-            assert!(histogram.percentile(0.79).unwrap() < 3.0 && histogram.percentile(0.81).unwrap() > 100.0);
+            assert!(
+                histogram.percentile(0.79).unwrap() < 3.0
+                    && histogram.percentile(0.81).unwrap() > 100.0
+            );
             histogram.add(5.0, 1.0, day(5000), DAY);
             assert_eq!(histogram.weights.len(), 1);
         }

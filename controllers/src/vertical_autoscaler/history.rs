@@ -1,6 +1,8 @@
-//! The usage history of an autoscaler's containers, as a pure function of samples, OOM kills and time.
+//! The usage history of an autoscaler's containers, as a pure function of samples, OOM kills and
+//! time.
 //!
-//! Every CPU sample counts. For memory, each container of each pod contributes its peak in each aggregation interval.
+//! Every CPU sample counts. For memory, each container of each pod contributes its peak in each
+//! aggregation interval.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -12,7 +14,8 @@ use kontiki_vpa::{amounts::Resource, api::Spec};
 
 use super::{Settings, histogram::Histogram};
 
-/// The weight of a CPU sample. It matches the upstream VPA because checkpoints store weights. A memory peak has weight 1.
+/// The weight of a CPU sample. It matches the upstream VPA because checkpoints store weights. A
+/// memory peak has weight 1.
 const CPU_WEIGHT: f64 = 0.1;
 
 /// Usage by container name.
@@ -57,8 +60,8 @@ pub struct Usage {
     pub samples: i64,
     /// When a container with this name was last observed in a pod.
     pub last_seen: Timestamp,
-    /// The time of the checkpoint from which this history was restored. Earlier samples and OOM kills are already included in the
-    /// checkpoint.
+    /// The time of the checkpoint from which this history was restored. Earlier samples and OOM
+    /// kills are already included in the checkpoint.
     pub restored: Timestamp,
     /// Per-pod state of the container, keyed by pod UID.
     pub instances: HashMap<String, Instance>,
@@ -79,8 +82,8 @@ pub struct Instance {
 struct Peak {
     interval_end: Timestamp,
     used: i64,
-    /// The memory estimate derived from OOM kills. It is separate from `used`, so that repeated kills at one size do not
-    /// compound.
+    /// The memory estimate derived from OOM kills. It is separate from `used`, so that repeated
+    /// kills at one size do not compound.
     needed: i64,
 }
 
@@ -92,7 +95,8 @@ pub fn bucket_unit(resource: Resource) -> f64 {
     }
 }
 
-/// Adds one round of observations. Returns the names of the containers whose history has expired and is removed.
+/// Adds one round of observations. Returns the names of the containers whose history has expired
+/// and is removed.
 pub fn record(
     history: &mut History,
     observations: &[Observation],
@@ -104,14 +108,19 @@ pub fn record(
         let usage = history.entry(observation.container.clone()).or_default();
         usage.observe(observation, &settings.with(spec.policy(&observation.container)), now);
     }
-    let present: HashSet<(&str, &str)> = observations.iter().map(|one| (one.container.as_str(), one.pod.as_str())).collect();
+    let present: HashSet<(&str, &str)> =
+        observations.iter().map(|one| (one.container.as_str(), one.pod.as_str())).collect();
     let mut expired = Vec::new();
     history.retain(|name, usage| {
         let settings = settings.with(spec.policy(name));
-        for (_, gone) in usage.instances.extract_if(|pod, _| !present.contains(&(name.as_str(), pod.as_str()))) {
+        for (_, gone) in
+            usage.instances.extract_if(|pod, _| !present.contains(&(name.as_str(), pod.as_str())))
+        {
             gone.peak.into_iter().for_each(|peak| peak.add_to(&mut usage.memory, &settings));
         }
-        let retention = settings.memory_aggregation_interval.saturating_mul(settings.memory_aggregation_interval_count);
+        let retention = settings
+            .memory_aggregation_interval
+            .saturating_mul(settings.memory_aggregation_interval_count);
         let is_kept = now <= later(usage.last_seen, retention);
         if !is_kept {
             expired.push(name.clone());
@@ -129,48 +138,75 @@ impl Usage {
     fn observe(&mut self, observation: &Observation, settings: &Settings, now: Timestamp) {
         self.last_seen = now;
         let instance = self.instances.entry(observation.pod.clone()).or_default();
-        if let Some(sample) = observation.sample.filter(|sample| sample.at > instance.last_sample.max(self.restored)) {
+        if let Some(sample) =
+            observation.sample.filter(|sample| sample.at > instance.last_sample.max(self.restored))
+        {
             instance.last_sample = sample.at;
             // A node's clock can be ahead, and a sample from the future would outweigh all others.
             let at = sample.at.min(now);
-            self.cpu.add(sample.cpu as f64 / bucket_unit(Resource::Cpu), CPU_WEIGHT, at, settings.cpu.half_life);
-            self.span = Some(self.span.map_or((at, at), |(first, last)| (first.min(at), last.max(at))));
+            self.cpu.add(
+                sample.cpu as f64 / bucket_unit(Resource::Cpu),
+                CPU_WEIGHT,
+                at,
+                settings.cpu.half_life,
+            );
+            self.span =
+                Some(self.span.map_or((at, at), |(first, last)| (first.min(at), last.max(at))));
             self.samples = self.samples.saturating_add(1);
             let peak = instance.peak_at(at, &mut self.memory, settings);
             peak.used = peak.used.max(sample.memory);
         }
-        // If the memory request has increased since the previous round, the OOM kill may have happened under the smaller request.
+        // If the memory request has increased since the previous round, the OOM kill may have
+        // happened under the smaller request.
         let previous_request = instance.memory_request.replace(observation.memory_request);
         let request = observation.memory_request.min(previous_request.unwrap_or(i64::MAX));
         let is_new = |at: &Timestamp| *at > instance.last_oom_kill.max(self.restored);
-        if let Some(at) = observation.oom_kill.filter(is_new).filter(|at| later(*at, settings.memory_aggregation_interval) > now)
+        if let Some(at) = observation
+            .oom_kill
+            .filter(is_new)
+            .filter(|at| later(*at, settings.memory_aggregation_interval) > now)
         {
             instance.last_oom_kill = at;
             let peak = instance.peak_at(at.min(now), &mut self.memory, settings);
             let used = request.max(peak.used);
             let bumped = (used as f64 * settings.oom_bump_up_ratio) as i64;
-            peak.needed = peak.needed.max(bumped).max(used.saturating_add(settings.oom_min_bump_up_bytes));
+            peak.needed =
+                peak.needed.max(bumped).max(used.saturating_add(settings.oom_min_bump_up_bytes));
         }
     }
 
-    /// Returns the histogram of a resource. The memory histogram includes the peaks of the current aggregation intervals.
+    /// Returns the histogram of a resource. The memory histogram includes the peaks of the current
+    /// aggregation intervals.
     pub fn histogram(&self, resource: Resource, settings: &Settings) -> Histogram {
         if resource == Resource::Cpu {
             return self.cpu.clone();
         }
         let mut memory = self.memory.clone();
-        self.instances.values().filter_map(|instance| instance.peak).for_each(|peak| peak.add_to(&mut memory, settings));
+        self.instances
+            .values()
+            .filter_map(|instance| instance.peak)
+            .for_each(|peak| peak.add_to(&mut memory, settings));
         memory
     }
 }
 
 impl Instance {
-    /// The peak of the interval that includes `at`. The peak of a completed interval moves to `completed`.
-    fn peak_at(&mut self, at: Timestamp, completed: &mut Histogram, settings: &Settings) -> &mut Peak {
+    /// The peak of the interval that includes `at`. The peak of a completed interval moves to
+    /// `completed`.
+    fn peak_at(
+        &mut self,
+        at: Timestamp,
+        completed: &mut Histogram,
+        settings: &Settings,
+    ) -> &mut Peak {
         if let Some(peak) = self.peak.take_if(|peak| at >= peak.interval_end) {
             peak.add_to(completed, settings);
         }
-        self.peak.get_or_insert(Peak { interval_end: later(at, settings.memory_aggregation_interval), used: 0, needed: 0 })
+        self.peak.get_or_insert(Peak {
+            interval_end: later(at, settings.memory_aggregation_interval),
+            used: 0,
+            needed: 0,
+        })
     }
 }
 

@@ -1,8 +1,10 @@
-//! The recommender and the updater of the Vertical Pod Autoscaler. The API server's admission plugin sizes new pods.
+//! The recommender and the updater of the Vertical Pod Autoscaler. The API server's admission
+//! plugin sizes new pods.
 //!
-//! The recommender records usage from `metrics.k8s.io` (`history`), estimates requests from it (`estimate`), and writes the
-//! autoscaler's status and checkpoints. The updater decides which running pods to resize or evict (`plan`). Both are inactive
-//! while the upstream VPA components are installed (`standby`). Without a VerticalPodAutoscaler, the only cost is one watch.
+//! The recommender records usage from `metrics.k8s.io` (`history`), estimates requests from it
+//! (`estimate`), and writes the autoscaler's status and checkpoints. The updater decides which
+//! running pods to resize or evict (`plan`). Both are inactive while the upstream VPA components
+//! are installed (`standby`). Without a VerticalPodAutoscaler, the only cost is one watch.
 //! <https://kubernetes.io/docs/concepts/workloads/autoscaling/vertical-pod-autoscale/>
 
 mod budget;
@@ -48,7 +50,8 @@ const WARNING_INTERVAL: Duration = Duration::from_mins(30);
 struct Controller {
     context: Arc<Context>,
     settings: Settings,
-    /// Not a shared informer: the CRD can be absent, in which case controllers that wait for the cache to sync would never start.
+    /// Not a shared informer: the CRD can be absent, in which case controllers that wait for the
+    /// cache to sync would never start.
     autoscalers: Reflector<Autoscaler>,
     standby: Arc<Standby>,
     /// Usage by autoscaler, with the autoscaler's UID.
@@ -62,11 +65,18 @@ type Warnings = HashMap<&'static str, (String, Instant)>;
 
 /// Starts the recommender and the updater, unless the autoscaler is disabled.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
-    let Some(settings) = context.options.vertical_autoscaler.clone() else { return Box::pin(async {}) };
-    let [recommendations, updates, marker] = ["vpa_recommender", "vpa_updater", "vpa_standby"].map(run::queue);
+    let Some(settings) = context.options.vertical_autoscaler.clone() else {
+        return Box::pin(async {});
+    };
+    let [recommendations, updates, marker] =
+        ["vpa_recommender", "vpa_updater", "vpa_standby"].map(run::queue);
     let standby = Standby::watch(context, &marker);
-    let (autoscalers, prepared) =
-        Reflector::prepare(context.client().clone(), AUTOSCALERS, ReflectorOptions::default(), crate::indexers::no_keys);
+    let (autoscalers, prepared) = Reflector::prepare(
+        context.client().clone(),
+        AUTOSCALERS,
+        ReflectorOptions::default(),
+        crate::indexers::no_keys,
+    );
     let controller = Arc::new(Controller {
         context: Arc::clone(context),
         settings,
@@ -77,17 +87,25 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         warnings: Mutex::default(),
     });
     let workers = [
-        run::controller(&controller, &recommendations, "vpa_recommender", cancel.clone(), recommender::reconcile),
+        run::controller(
+            &controller,
+            &recommendations,
+            "vpa_recommender",
+            cancel.clone(),
+            recommender::reconcile,
+        ),
         run::controller(&controller, &updates, "vpa_updater", cancel.clone(), updater::reconcile),
         run::controller(&controller, &marker, "vpa_standby", cancel.clone(), standby::reconcile),
     ];
     Box::pin(async move {
         let enqueue = move |change: &Change<Autoscaler>| {
-            let version = |one: &Arc<Autoscaler>| (one.metadata.uid.clone(), one.metadata.generation);
+            let version =
+                |one: &Arc<Autoscaler>| (one.metadata.uid.clone(), one.metadata.generation);
             if change.old.as_ref().map(version) != change.new.as_ref().map(version) {
                 recommendations.add(change.key.clone());
             }
-            // Enqueue only new autoscalers. Afterwards the updater requeues the key at its own interval, which paces evictions.
+            // Enqueue only new autoscalers. Afterwards the updater requeues the key at its own
+            // interval, which paces evictions.
             if change.old.is_none() {
                 updates.add(change.key.clone());
             }
@@ -101,12 +119,15 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 }
 
 impl Controller {
-    /// Records a warning event, unless an identical warning was recorded within `WARNING_INTERVAL`. Repeats would use up the
-    /// autoscaler's event rate limit.
+    /// Records a warning event, unless an identical warning was recorded within `WARNING_INTERVAL`.
+    /// Repeats would use up the autoscaler's event rate limit.
     fn warn(&self, autoscaler: &Autoscaler, reason: &'static str, message: String) {
         let mut all = self.warnings.lock();
         let warnings = all.entry(key(autoscaler)).or_default();
-        if warnings.get(reason).is_none_or(|(last, at)| *last != message || at.elapsed() >= WARNING_INTERVAL) {
+        if warnings
+            .get(reason)
+            .is_none_or(|(last, at)| *last != message || at.elapsed() >= WARNING_INTERVAL)
+        {
             self.context.recorder.by("vertical-pod-autoscaler").event(
                 &reference(autoscaler),
                 EventType::Warning,

@@ -19,8 +19,8 @@ const DEFERRED_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long the kubelet may take to apply a resize before the pod is evicted.
 const IN_PROGRESS_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// The fields of a pod that the updater reads. This is a separate type because the shared pod informer omits resource limits to
-/// save memory.
+/// The fields of a pod that the updater reads. This is a separate type because the shared pod
+/// informer omits resource limits to save memory.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Pod {
@@ -83,8 +83,8 @@ pub struct Update<'a> {
     pub method: Method,
 }
 
-/// Returns the updates that are due. Updates that increase a request come first, and within each group the largest relative
-/// change comes first.
+/// Returns the updates that are due. Updates that increase a request come first, and within each
+/// group the largest relative change comes first.
 pub fn updates<'a>(
     autoscaler: &Autoscaler,
     pods: &'a [Pod],
@@ -93,38 +93,52 @@ pub fn updates<'a>(
     now: Timestamp,
 ) -> Vec<Update<'a>> {
     let policy = &autoscaler.spec.update_policy;
-    let oom_threshold = policy.evict_after_oom_seconds.map(|seconds| Duration::from_secs(seconds.into()));
+    let oom_threshold =
+        policy.evict_after_oom_seconds.map(|seconds| Duration::from_secs(seconds.into()));
     let oom_threshold = oom_threshold.unwrap_or(settings.evict_after_oom_threshold);
     let update = |pod: &'a Pod| {
         let sizes = sizing::sizes(autoscaler, &pod.spec, limit_ranges);
-        let is_old = pod.status.start_time.is_some_and(|start| elapsed(start, now) >= settings.pod_lifetime_threshold);
+        let is_old = pod
+            .status
+            .start_time
+            .is_some_and(|start| elapsed(start, now) >= settings.pod_lifetime_threshold);
         let recreates = matches!(policy.update_mode, UpdateMode::Recreate);
         let needs_update = |size: &Size| {
-            let lacks_memory = size.resource == Resource::Memory && grows(size) && pod.had_early_oom_kill(size, oom_threshold);
+            let lacks_memory = size.resource == Resource::Memory
+                && grows(size)
+                && pod.had_early_oom_kill(size, oom_threshold);
             let has_drifted = is_old
                 && relative_change(std::slice::from_ref(size)) >= settings.pod_update_threshold
                 && (!recreates || size.applies_to_new_pod());
             size.is_change() && (size.is_outside_bounds() || lacks_memory || has_drifted)
         };
         let is_due = sizes.iter().any(needs_update);
-        let is_applied = |size: &Size| if is_due && !recreates { needs_update(size) } else { size.applies_to_new_pod() };
+        let is_applied = |size: &Size| {
+            if is_due && !recreates { needs_update(size) } else { size.applies_to_new_pod() }
+        };
         let is_controlled = !sizes.is_empty();
         let sizes = sizing::select(&pod.spec, &sizes, limit_ranges, is_applied);
-        let method =
-            match policy.update_mode {
-                UpdateMode::Recreate if is_due => Method::Evict,
-                UpdateMode::InPlace | UpdateMode::InPlaceOrRecreate if is_due => {
-                    if sizes.iter().any(|size| pod.restarts_for(size)) { Method::ResizeWithRestart } else { Method::Resize }
+        let method = match policy.update_mode {
+            UpdateMode::Recreate if is_due => Method::Evict,
+            UpdateMode::InPlace | UpdateMode::InPlaceOrRecreate if is_due => {
+                if sizes.iter().any(|size| pod.restarts_for(size)) {
+                    Method::ResizeWithRestart
+                } else {
+                    Method::Resize
                 }
-                UpdateMode::InPlaceOrRecreate if is_controlled && pod.has_failed_resize(now) => Method::Evict,
-                _ => return None,
-            };
+            }
+            UpdateMode::InPlaceOrRecreate if is_controlled && pod.has_failed_resize(now) => {
+                Method::Evict
+            }
+            _ => return None,
+        };
         pod.meets(&policy.eviction_requirements, &sizes).then_some(Update { pod, sizes, method })
     };
     let mut updates: Vec<_> = pods.iter().filter_map(update).collect();
     updates.sort_by(|one, other| {
         let by_growth = other.grows().cmp(&one.grows());
-        by_growth.then_with(|| relative_change(&other.sizes).total_cmp(&relative_change(&one.sizes)))
+        by_growth
+            .then_with(|| relative_change(&other.sizes).total_cmp(&relative_change(&one.sizes)))
     });
     updates
 }
@@ -144,8 +158,9 @@ fn grows(size: &Size) -> bool {
 fn relative_change(sizes: &[Size]) -> f64 {
     let of_resource = |resource: Resource| {
         let own = sizes.iter().filter(|size| size.resource == resource);
-        let (current, new) =
-            own.fold((0.0, 0.0), |(current, new), size| (current + size.current.unwrap_or(0) as f64, new + size.request as f64));
+        let (current, new) = own.fold((0.0, 0.0), |(current, new), size| {
+            (current + size.current.unwrap_or(0) as f64, new + size.request as f64)
+        });
         f64::abs(new - current) / f64::max(current, 1.0)
     };
     Resource::ALL.into_iter().map(of_resource).sum()
@@ -177,45 +192,62 @@ impl Pod {
     }
 
     fn had_early_oom_kill(&self, size: &Size, threshold: Duration) -> bool {
-        let states = self.status_of(size).into_iter().flat_map(|status| [&status.state, &status.last_state]);
-        let kills = states.filter_map(|state| state.terminated.as_ref()).filter(|exit| exit.reason == "OOMKilled");
-        kills.filter_map(|exit| exit.started_at.zip(exit.finished_at)).any(|(start, end)| elapsed(start, end) < threshold)
+        let states =
+            self.status_of(size).into_iter().flat_map(|status| [&status.state, &status.last_state]);
+        let kills = states
+            .filter_map(|state| state.terminated.as_ref())
+            .filter(|exit| exit.reason == "OOMKilled");
+        kills
+            .filter_map(|exit| exit.started_at.zip(exit.finished_at))
+            .any(|(start, end)| elapsed(start, end) < threshold)
     }
 
     fn restarts_for(&self, size: &Size) -> bool {
         let mut policies = self.spec.containers[size.container].resize_policy.iter();
         size.current != Some(size.request)
-            && policies
-                .any(|policy| policy["resourceName"] == size.resource.name() && policy["restartPolicy"] == "RestartContainer")
+            && policies.any(|policy| {
+                policy["resourceName"] == size.resource.name()
+                    && policy["restartPolicy"] == "RestartContainer"
+            })
     }
 
     fn has_failed_resize(&self, now: Timestamp) -> bool {
-        self.status.conditions.iter().filter(|condition| condition.status == "True").any(|condition| {
-            let age = condition.last_transition_time.map_or(Duration::ZERO, |since| elapsed(since, now));
-            match (condition.r#type.as_str(), condition.reason.as_str()) {
-                ("PodResizePending", "Infeasible") | ("PodResizeInProgress", "Error") => true,
-                ("PodResizePending", _) => age > DEFERRED_TIMEOUT,
-                ("PodResizeInProgress", _) => age > IN_PROGRESS_TIMEOUT,
-                _ => false,
-            }
-        })
+        self.status.conditions.iter().filter(|condition| condition.status == "True").any(
+            |condition| {
+                let age = condition
+                    .last_transition_time
+                    .map_or(Duration::ZERO, |since| elapsed(since, now));
+                match (condition.r#type.as_str(), condition.reason.as_str()) {
+                    ("PodResizePending", "Infeasible") | ("PodResizeInProgress", "Error") => true,
+                    ("PodResizePending", _) => age > DEFERRED_TIMEOUT,
+                    ("PodResizeInProgress", _) => age > IN_PROGRESS_TIMEOUT,
+                    _ => false,
+                }
+            },
+        )
     }
 
-    /// Whether at least one container meets all eviction requirements. Requests are read from the container status if present,
-    /// because after a failed resize the spec does not show the requests in effect.
+    /// Whether at least one container meets all eviction requirements. Requests are read from the
+    /// container status if present, because after a failed resize the spec does not show the
+    /// requests in effect.
     fn meets(&self, requirements: &[EvictionRequirement], sizes: &[Size]) -> bool {
         let holds = |requirement: &EvictionRequirement, size: &Size| {
-            let actual = self.status_of(size).and_then(|status| status.resources.requests[size.resource]).or(size.current);
+            let actual = self
+                .status_of(size)
+                .and_then(|status| status.resources.requests[size.resource])
+                .or(size.current);
             let has_direction = match requirement.change_requirement {
                 ChangeRequirement::TargetHigherThanRequests => size.request > actual.unwrap_or(0),
-                ChangeRequirement::TargetLowerThanRequests => actual.is_none_or(|actual| size.request < actual),
+                ChangeRequirement::TargetLowerThanRequests => {
+                    actual.is_none_or(|actual| size.request < actual)
+                }
             };
             has_direction && requirement.resources.iter().any(|name| name == size.resource.name())
         };
         (0..self.spec.containers.len()).any(|container| {
-            requirements
-                .iter()
-                .all(|requirement| sizes.iter().any(|size| size.container == container && holds(requirement, size)))
+            requirements.iter().all(|requirement| {
+                sizes.iter().any(|size| size.container == container && holds(requirement, size))
+            })
         })
     }
 }
@@ -228,16 +260,40 @@ mod tests {
 
     const NOW: &str = "2027-01-02T00:00:00Z";
 
-    /// The update method chosen for a pod that requests `memory`, given a recommendation of 200Mi with bounds of 100Mi and 400Mi.
-    fn method(update_policy: &Value, memory: &str, restart: &str, status: &Value) -> Option<Method> {
-        let [lower, target, upper] = ["100Mi", "200Mi", "400Mi"].map(|memory| json!({"memory": memory}));
-        let recommendation = json!({"containerName": "a", "lowerBound": lower, "target": target, "upperBound": upper});
+    /// The update method chosen for a pod that requests `memory`, given a recommendation of 200Mi
+    /// with bounds of 100Mi and 400Mi.
+    fn method(
+        update_policy: &Value,
+        memory: &str,
+        restart: &str,
+        status: &Value,
+    ) -> Option<Method> {
+        let [lower, target, upper] =
+            ["100Mi", "200Mi", "400Mi"].map(|memory| json!({"memory": memory}));
+        let recommendation = json!({
+            "containerName": "a",
+            "lowerBound": lower,
+            "target": target,
+            "upperBound": upper,
+        });
         let recommended = json!({"recommendation": {"containerRecommendations": [recommendation]}});
-        let autoscaler = serde_json::from_value(json!({"spec": {"updatePolicy": update_policy}, "status": recommended})).unwrap();
+        let autoscaler = serde_json::from_value(
+            json!({"spec": {"updatePolicy": update_policy}, "status": recommended}),
+        )
+        .unwrap();
         let policy = json!([{"resourceName": "memory", "restartPolicy": restart}]);
-        let container = json!({"name": "a", "resources": {"requests": {"memory": memory}}, "resizePolicy": policy});
-        let pods = [serde_json::from_value(json!({"spec": {"containers": [container]}, "status": status})).unwrap()];
-        updates(&autoscaler, &pods, &[], &Settings::for_tests(), NOW.parse().unwrap()).first().map(|update| update.method)
+        let container = json!({
+            "name": "a",
+            "resources": {"requests": {"memory": memory}},
+            "resizePolicy": policy,
+        });
+        let pods = [serde_json::from_value(
+            json!({"spec": {"containers": [container]}, "status": status}),
+        )
+        .unwrap()];
+        updates(&autoscaler, &pods, &[], &Settings::for_tests(), NOW.parse().unwrap())
+            .first()
+            .map(|update| update.method)
     }
 
     #[test]
@@ -260,7 +316,11 @@ mod tests {
             ("190Mi", &late, false),
             ("210Mi", &early, false),
         ] {
-            assert_eq!(method(&json!({}), memory, "", status), is_due.then_some(Method::Evict), "{memory} {status}");
+            assert_eq!(
+                method(&json!({}), memory, "", status),
+                is_due.then_some(Method::Evict),
+                "{memory} {status}"
+            );
         }
     }
 
@@ -268,24 +328,55 @@ mod tests {
     fn update_mode_and_eviction_requirements_select_resize_or_eviction() {
         let mode = |mode: &str| json!({"updateMode": mode});
         let pending = |reason: &str, since: &str| {
-            let condition = json!({"type": "PodResizePending", "status": "True", "reason": reason, "lastTransitionTime": since});
+            let condition = json!({
+                "type": "PodResizePending",
+                "status": "True",
+                "reason": reason,
+                "lastTransitionTime": since,
+            });
             json!({"conditions": [condition]})
         };
-        let only_up =
-            json!({"evictionRequirements": [{"resources": ["memory"], "changeRequirement": "TargetHigherThanRequests"}]});
+        let only_up = json!({
+            "evictionRequirements": [{
+                "resources": ["memory"],
+                "changeRequirement": "TargetHigherThanRequests",
+            }],
+        });
         for (policy, memory, restart, status, expected) in [
             (mode("Off"), "50Mi", "", json!({}), None),
             (mode("Initial"), "50Mi", "", json!({}), None),
             (mode("InPlaceOrRecreate"), "50Mi", "NotRequired", json!({}), Some(Method::Resize)),
-            (mode("InPlaceOrRecreate"), "50Mi", "RestartContainer", json!({}), Some(Method::ResizeWithRestart)),
-            (mode("InPlaceOrRecreate"), "200Mi", "", pending("Infeasible", NOW), Some(Method::Evict)),
+            (
+                mode("InPlaceOrRecreate"),
+                "50Mi",
+                "RestartContainer",
+                json!({}),
+                Some(Method::ResizeWithRestart),
+            ),
+            (
+                mode("InPlaceOrRecreate"),
+                "200Mi",
+                "",
+                pending("Infeasible", NOW),
+                Some(Method::Evict),
+            ),
             (mode("InPlaceOrRecreate"), "200Mi", "", pending("Deferred", NOW), None),
-            (mode("InPlaceOrRecreate"), "200Mi", "", pending("Deferred", "2027-01-01T23:50:00Z"), Some(Method::Evict)),
+            (
+                mode("InPlaceOrRecreate"),
+                "200Mi",
+                "",
+                pending("Deferred", "2027-01-01T23:50:00Z"),
+                Some(Method::Evict),
+            ),
             (mode("InPlace"), "200Mi", "", pending("Infeasible", NOW), None),
             (only_up.clone(), "50Mi", "", json!({}), Some(Method::Evict)),
             (only_up, "500Mi", "", json!({}), None),
         ] {
-            assert_eq!(method(&policy, memory, restart, &status), expected, "{policy} {memory} {status}");
+            assert_eq!(
+                method(&policy, memory, restart, &status),
+                expected,
+                "{policy} {memory} {status}"
+            );
         }
     }
 
@@ -293,15 +384,27 @@ mod tests {
     fn memory_update_does_not_lower_cpu_request_that_is_within_bounds() {
         let target = json!({"cpu": "25m", "memory": "250Mi"});
         let upper = json!({"cpu": "9", "memory": "9Gi"});
-        let recommendation = json!({"containerName": "a", "lowerBound": target, "target": target, "upperBound": upper});
+        let recommendation = json!({
+            "containerName": "a",
+            "lowerBound": target,
+            "target": target,
+            "upperBound": upper,
+        });
         let status = json!({"recommendation": {"containerRecommendations": [recommendation]}});
-        let container = json!({"name": "a", "resources": {"requests": {"cpu": "500m", "memory": "64Mi"}}});
+        let container =
+            json!({"name": "a", "resources": {"requests": {"cpu": "500m", "memory": "64Mi"}}});
         let pods = [serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap()];
         for mode in ["InPlaceOrRecreate", "Recreate"] {
-            let autoscaler = json!({"spec": {"updatePolicy": {"updateMode": mode}}, "status": status});
+            let autoscaler =
+                json!({"spec": {"updatePolicy": {"updateMode": mode}}, "status": status});
             let autoscaler = serde_json::from_value(autoscaler).unwrap();
-            let updates = updates(&autoscaler, &pods, &[], &Settings::for_tests(), NOW.parse().unwrap());
-            assert_eq!(updates[0].sizes.iter().map(|size| size.resource).collect::<Vec<_>>(), [Resource::Memory], "{mode}");
+            let updates =
+                updates(&autoscaler, &pods, &[], &Settings::for_tests(), NOW.parse().unwrap());
+            assert_eq!(
+                updates[0].sizes.iter().map(|size| size.resource).collect::<Vec<_>>(),
+                [Resource::Memory],
+                "{mode}"
+            );
         }
     }
 }

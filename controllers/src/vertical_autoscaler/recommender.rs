@@ -1,4 +1,5 @@
-//! The recommender's loop: samples the usage of an autoscaler's pods, then writes its checkpoints and its status.
+//! The recommender's loop: samples the usage of an autoscaler's pods, then writes its checkpoints
+//! and its status.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -26,9 +27,15 @@ use crate::{
     run::{Reconciled, ignore_not_found},
 };
 
-const POD_METRICS: ResourceKey =
-    ResourceKey { group: "metrics.k8s.io", version: "v1beta1", plural: "pods", kind: "PodMetrics", namespaced: true };
-/// The type of the condition, and the reason of the event, that report a conflict with a HorizontalPodAutoscaler.
+const POD_METRICS: ResourceKey = ResourceKey {
+    group: "metrics.k8s.io",
+    version: "v1beta1",
+    plural: "pods",
+    kind: "PodMetrics",
+    namespaced: true,
+};
+/// The type of the condition, and the reason of the event, that report a conflict with a
+/// HorizontalPodAutoscaler.
 const CONFLICT: &str = "HorizontalAutoscalerConflict";
 
 #[derive(Deserialize)]
@@ -74,7 +81,8 @@ pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Re
         controller.histories.lock().remove(&key);
         return Ok(Some(settings.recommender_interval));
     }
-    if controller.histories.lock().get(&key).is_none_or(|(uid, _)| *uid != autoscaler.metadata.uid) {
+    if controller.histories.lock().get(&key).is_none_or(|(uid, _)| *uid != autoscaler.metadata.uid)
+    {
         let history = read_checkpoints(&controller, &autoscaler).await?;
         controller.histories.lock().insert(key.clone(), (autoscaler.metadata.uid.clone(), history));
     }
@@ -86,11 +94,15 @@ pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Re
     let now = Timestamp::now();
     let (recommendations, checkpoints) = {
         let mut histories = controller.histories.lock();
-        let Some((_, history)) = histories.get_mut(&key) else { return Ok(Some(settings.recommender_interval)) };
+        let Some((_, history)) = histories.get_mut(&key) else {
+            return Ok(Some(settings.recommender_interval));
+        };
         let expired = history::record(history, &observations, spec, settings, now);
         let observed = history.iter().filter(|(_, usage)| !usage.instances.is_empty());
-        let stored = observed.map(|(name, usage)| (name.clone(), Some(checkpoint::store(usage, settings))));
-        let checkpoints: Vec<_> = stored.chain(expired.into_iter().map(|name| (name, None))).collect();
+        let stored =
+            observed.map(|(name, usage)| (name.clone(), Some(checkpoint::store(usage, settings))));
+        let checkpoints: Vec<_> =
+            stored.chain(expired.into_iter().map(|name| (name, None))).collect();
         (estimate::recommend(history, spec, settings), checkpoints)
     };
     for (container, status) in checkpoints {
@@ -103,7 +115,11 @@ pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Re
         }
     }
     if let Err(error) = &metrics {
-        controller.warn(&autoscaler, "FailedGetMetrics", format!("Cannot read pod metrics: {error}"));
+        controller.warn(
+            &autoscaler,
+            "FailedGetMetrics",
+            format!("Cannot read pod metrics: {error}"),
+        );
     }
     let status = status(&autoscaler, &recommendations, !pods.is_empty(), conflict, now);
     let metadata = autoscaler.metadata.clone();
@@ -118,7 +134,11 @@ pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Re
     Ok(Some(settings.recommender_interval))
 }
 
-async fn read_metrics(controller: &Controller, namespace: &str, pods: &[Arc<Pod>]) -> Result<Vec<PodMetrics>, Error> {
+async fn read_metrics(
+    controller: &Controller,
+    namespace: &str,
+    pods: &[Arc<Pod>],
+) -> Result<Vec<PodMetrics>, Error> {
     if !pods.iter().any(|pod| pod.status.phase == "Running") {
         return Ok(Vec::new());
     }
@@ -127,27 +147,45 @@ async fn read_metrics(controller: &Controller, namespace: &str, pods: &[Arc<Pod>
 }
 
 fn observations(pods: &[Arc<Pod>], metrics: &[PodMetrics]) -> Vec<Observation> {
-    let metrics: HashMap<&str, &PodMetrics> = metrics.iter().map(|pod| (pod.metadata.name.as_str(), pod)).collect();
+    let metrics: HashMap<&str, &PodMetrics> =
+        metrics.iter().map(|pod| (pod.metadata.name.as_str(), pod)).collect();
     let observe = |pod: &Pod, container: &Container| {
         let sample = metrics.get(pod.metadata.name.as_str()).and_then(|pod| {
             let usage = pod.containers.iter().find(|metrics| metrics.name == container.name)?.usage;
-            Some(Sample { at: pod.timestamp, cpu: usage[Resource::Cpu]?, memory: usage[Resource::Memory]? })
+            Some(Sample {
+                at: pod.timestamp,
+                cpu: usage[Resource::Cpu]?,
+                memory: usage[Resource::Memory]?,
+            })
         });
-        let statuses = pod.status.container_statuses.iter().filter(|status| status.name == container.name);
-        let exits = statuses.flat_map(|status| status.state.terminated.iter().chain(status.last_state.terminated.as_deref()));
-        let request = container.resources.requests.get("memory").and_then(|request| Resource::Memory.parse(&json!(request)));
+        let statuses =
+            pod.status.container_statuses.iter().filter(|status| status.name == container.name);
+        let exits = statuses.flat_map(|status| {
+            status.state.terminated.iter().chain(status.last_state.terminated.as_deref())
+        });
+        let request = container
+            .resources
+            .requests
+            .get("memory")
+            .and_then(|request| Resource::Memory.parse(&json!(request)));
         Observation {
             pod: pod.metadata.uid.clone(),
             container: container.name.clone(),
             memory_request: request.unwrap_or(0),
-            oom_kill: exits.filter(|exit| exit.reason == "OOMKilled").filter_map(|exit| exit.finished_at).max(),
+            oom_kill: exits
+                .filter(|exit| exit.reason == "OOMKilled")
+                .filter_map(|exit| exit.finished_at)
+                .max(),
             sample,
         }
     };
-    pods.iter().flat_map(|pod| pod.spec.containers.iter().map(|container| observe(pod, container))).collect()
+    pods.iter()
+        .flat_map(|pod| pod.spec.containers.iter().map(|container| observe(pod, container)))
+        .collect()
 }
 
-/// Describes a HorizontalPodAutoscaler that scales the same workload on a resource whose requests this autoscaler changes.
+/// Describes a HorizontalPodAutoscaler that scales the same workload on a resource whose requests
+/// this autoscaler changes.
 fn conflict(controller: &Controller, autoscaler: &Autoscaler) -> Option<String> {
     let spec = &autoscaler.spec;
     let target = &autoscaler.spec.target_ref;
@@ -156,18 +194,28 @@ fn conflict(controller: &Controller, autoscaler: &Autoscaler) -> Option<String> 
     }
     let recommendations = autoscaler.recommendations();
     let is_scaled = |container: &str, resource: &str| {
-        let own = recommendations.iter().filter(|one| container.is_empty() || one.container_name == container);
+        let own = recommendations
+            .iter()
+            .filter(|one| container.is_empty() || one.container_name == container);
         own.flat_map(|one| one.target.entries()).any(|(scaled, _)| scaled.name() == resource)
     };
-    controller.context.autoscalers.in_namespace(&autoscaler.metadata.namespace).iter().find_map(|horizontal| {
-        let name = &horizontal.metadata.name;
-        let other = &horizontal.spec.scale_target_ref;
-        let metrics = horizontal.spec.metrics.iter().filter(|_| other.kind == target.kind && other.name == target.name);
-        let mut metrics = metrics.filter_map(|metric| metric.resource.as_ref().or(metric.container_resource.as_ref()));
-        let resource = &metrics.find(|metric| is_scaled(&metric.container, &metric.name))?.name;
-        let advice = "remove it from that autoscaler's metrics or from controlledResources";
-        Some(format!("HorizontalPodAutoscaler {name} also scales on {resource}; {advice}"))
-    })
+    controller.context.autoscalers.in_namespace(&autoscaler.metadata.namespace).iter().find_map(
+        |horizontal| {
+            let name = &horizontal.metadata.name;
+            let other = &horizontal.spec.scale_target_ref;
+            let metrics = horizontal
+                .spec
+                .metrics
+                .iter()
+                .filter(|_| other.kind == target.kind && other.name == target.name);
+            let mut metrics = metrics.filter_map(|metric| {
+                metric.resource.as_ref().or(metric.container_resource.as_ref())
+            });
+            let resource = &metrics.find(|metric| is_scaled(&metric.container, &metric.name))?.name;
+            let advice = "remove it from that autoscaler's metrics or from controlledResources";
+            Some(format!("HorizontalPodAutoscaler {name} also scales on {resource}; {advice}"))
+        },
+    )
 }
 
 fn status(
@@ -177,39 +225,55 @@ fn status(
     conflict: Option<String>,
     now: Timestamp,
 ) -> Value {
-    let errors: Vec<String> = validation::validate(&autoscaler.spec).iter().map(ToString::to_string).collect();
+    let errors: Vec<String> =
+        validation::validate(&autoscaler.spec).iter().map(ToString::to_string).collect();
     let target = &autoscaler.spec.target_ref;
-    let no_pods = (!has_pods).then(|| format!("No pods are controlled by {} {}", target.kind, target.name));
+    let no_pods =
+        (!has_pods).then(|| format!("No pods are controlled by {} {}", target.kind, target.name));
     let (provided, reason, message) = match (recommendations.is_empty(), &no_pods) {
         (false, _) => ("True", "", ""),
         (true, Some(message)) => ("False", "NoPodsMatched", message.as_str()),
-        (true, None) => ("False", "NoSamples", "No usage of a controlled resource has been observed yet"),
+        (true, None) => {
+            ("False", "NoSamples", "No usage of a controlled resource has been observed yet")
+        }
     };
     let mut list = conditions(&autoscaler.status);
     Condition::set(&mut list, "RecommendationProvided", provided, reason, message, now);
-    let invalid = (!errors.is_empty()).then(|| format!("Recommendations are not applied: {}", errors.join("; ")));
-    for (kind, message) in [("NoPodsMatched", no_pods), ("ConfigUnsupported", invalid), (CONFLICT, conflict)] {
+    let invalid = (!errors.is_empty())
+        .then(|| format!("Recommendations are not applied: {}", errors.join("; ")));
+    for (kind, message) in
+        [("NoPodsMatched", no_pods), ("ConfigUnsupported", invalid), (CONFLICT, conflict)]
+    {
         match message {
             Some(message) => Condition::set(&mut list, kind, "True", kind, message, now),
             None => list.retain(|condition| condition.r#type != kind),
         }
     }
-    let recommendation = (!recommendations.is_empty()).then(|| json!({ "containerRecommendations": recommendations }));
+    let recommendation = (!recommendations.is_empty())
+        .then(|| json!({ "containerRecommendations": recommendations }));
     json!({ "recommendation": recommendation, "conditions": list })
 }
 
-async fn read_checkpoints(controller: &Controller, autoscaler: &Autoscaler) -> Result<History, Error> {
+async fn read_checkpoints(
+    controller: &Controller,
+    autoscaler: &Autoscaler,
+) -> Result<History, Error> {
     let mut history = History::new();
     let metadata = &autoscaler.metadata;
     let now = Timestamp::now();
     let restore = |stored: Checkpoint| {
-        // The garbage collector is about to delete the checkpoints of a previous autoscaler of this name.
-        let is_stale = stored.metadata.owner_references.iter().any(|owner| owner.uid != metadata.uid);
+        // The garbage collector is about to delete the checkpoints of a previous autoscaler of this
+        // name.
+        let is_stale =
+            stored.metadata.owner_references.iter().any(|owner| owner.uid != metadata.uid);
         if stored.spec["vpaObjectName"] != metadata.name || is_stale {
             return;
         }
         match checkpoint::restore(&stored.status, now) {
-            Ok(usage) => drop(history.insert(stored.spec["containerName"].as_str().unwrap_or_default().to_owned(), usage)),
+            Ok(usage) => drop(history.insert(
+                stored.spec["containerName"].as_str().unwrap_or_default().to_owned(),
+                usage,
+            )),
             Err(error) => {
                 controller.warn(
                     autoscaler,
@@ -219,8 +283,18 @@ async fn read_checkpoints(controller: &Controller, autoscaler: &Autoscaler) -> R
             }
         }
     };
-    // NotFound means that the checkpoint CRD is absent. Ignore it here, because a failed checkpoint write records a warning.
-    ignore_not_found(pagination::each(controller.context.client(), CHECKPOINTS, &metadata.namespace, "", restore).await)?;
+    // NotFound means that the checkpoint CRD is absent. Ignore it here, because a failed checkpoint
+    // write records a warning.
+    ignore_not_found(
+        pagination::each(
+            controller.context.client(),
+            CHECKPOINTS,
+            &metadata.namespace,
+            "",
+            restore,
+        )
+        .await,
+    )?;
     Ok(history)
 }
 
@@ -236,18 +310,30 @@ async fn write_checkpoint(
     let namespace = &metadata.namespace;
     let name = format!("{}-{container}", metadata.name);
     let Some(status) = status else {
-        return ignore_not_found(client.delete(CHECKPOINTS, namespace, &name, &DeleteOptions::default()).await);
+        return ignore_not_found(
+            client.delete(CHECKPOINTS, namespace, &name, &DeleteOptions::default()).await,
+        );
     };
     let api_version = AUTOSCALERS.api_version();
-    let owners = json!([{ "apiVersion": api_version, "kind": AUTOSCALERS.kind, "name": metadata.name, "uid": metadata.uid }]);
+    let owners = json!([{
+        "apiVersion": api_version,
+        "kind": AUTOSCALERS.kind,
+        "name": metadata.name,
+        "uid": metadata.uid,
+    }]);
     let spec = json!({ "vpaObjectName": metadata.name, "containerName": container });
     let fields = [("/metadata/ownerReferences", &owners), ("/spec", &spec), ("/status", &status)];
-    let patch = json!(fields.map(|(path, value)| json!({ "op": "add", "path": path, "value": value })));
+    let patch =
+        json!(fields.map(|(path, value)| json!({ "op": "add", "path": path, "value": value })));
     match client.patch::<()>(CHECKPOINTS, namespace, &name, None, Patch::Json(patch)).await {
         Err(error) if error.is_not_found() => {
             let metadata = json!({ "name": name, "ownerReferences": owners });
             let object = json!({
-                "apiVersion": api_version, "kind": CHECKPOINTS.kind, "metadata": metadata, "spec": spec, "status": status,
+                "apiVersion": api_version,
+                "kind": CHECKPOINTS.kind,
+                "metadata": metadata,
+                "spec": spec,
+                "status": status,
             });
             client.create::<()>(CHECKPOINTS, namespace, &object).await
         }

@@ -7,7 +7,8 @@ use kontiki_vpa::{
     api::ContainerPolicy,
 };
 
-/// The settings of the Vertical Pod Autoscaler. Durations must not be zero unless their description allows it.
+/// The settings of the Vertical Pod Autoscaler. Durations must not be zero unless their description
+/// allows it.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Time between two usage samples, and between two checkpoints.
@@ -20,7 +21,8 @@ pub struct Settings {
     pub margin_fraction: f64,
     /// A container contributes one memory sample for each interval of this length: its peak.
     pub memory_aggregation_interval: Duration,
-    /// A container's history is dropped once the container has not appeared in any pod for this many aggregation intervals.
+    /// A container's history is dropped once the container has not appeared in any pod for this
+    /// many aggregation intervals.
     pub memory_aggregation_interval_count: u32,
     /// Factor by which memory grows after an OOM kill.
     pub oom_bump_up_ratio: f64,
@@ -32,7 +34,8 @@ pub struct Settings {
     pub min_replicas: i64,
     /// Fraction of a workload's replicas that updates may disrupt at once.
     pub eviction_tolerance: f64,
-    /// Minimum pod age for an update of requests that are within the recommended bounds; may be zero.
+    /// Minimum pod age for an update of requests that are within the recommended bounds; may be
+    /// zero.
     pub pod_lifetime_threshold: Duration,
     /// Minimum relative change for an update of requests that are within the recommended bounds.
     pub pod_update_threshold: f64,
@@ -52,7 +55,8 @@ pub struct ResourceSettings {
     pub pod_minimum: i64,
     /// Time in which a sample loses half of its weight.
     pub half_life: Duration,
-    /// The history length at which the upper bound has narrowed to twice the estimate at `upper_bound_percentile`.
+    /// The history length at which the upper bound has narrowed to twice the estimate at
+    /// `upper_bound_percentile`.
     pub confidence_interval: Duration,
 }
 
@@ -66,19 +70,27 @@ impl Settings {
 
     /// Returns a copy of the settings with the overrides from a container's policy applied.
     pub(super) fn with(&self, policy: &ContainerPolicy) -> Self {
-        let interval = policy.memory_aggregation_interval_seconds.map(|seconds| Duration::from_secs(seconds.max(1).into()));
-        let count = policy.memory_aggregation_interval_count.map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+        let interval = policy
+            .memory_aggregation_interval_seconds
+            .map(|seconds| Duration::from_secs(seconds.max(1).into()));
+        let count = policy
+            .memory_aggregation_interval_count
+            .map(|count| u32::try_from(count).unwrap_or(u32::MAX));
         let ratio = quantity(&policy.oom_bump_up_ratio).map(|ratio| ratio.milli() as f64 / 1000.0);
         Self {
             memory_aggregation_interval: interval.unwrap_or(self.memory_aggregation_interval),
-            memory_aggregation_interval_count: count.unwrap_or(self.memory_aggregation_interval_count),
+            memory_aggregation_interval_count: count
+                .unwrap_or(self.memory_aggregation_interval_count),
             oom_bump_up_ratio: ratio.unwrap_or(self.oom_bump_up_ratio),
-            oom_min_bump_up_bytes: Resource::Memory.parse(&policy.oom_min_bump_up).unwrap_or(self.oom_min_bump_up_bytes),
+            oom_min_bump_up_bytes: Resource::Memory
+                .parse(&policy.oom_min_bump_up)
+                .unwrap_or(self.oom_min_bump_up_bytes),
             ..self.clone()
         }
     }
 
-    /// The upstream VPA's defaults, except that the per-pod minimums are too low to affect any estimate.
+    /// The upstream VPA's defaults, except that the per-pod minimums are too low to affect any
+    /// estimate.
     #[cfg(test)]
     pub(super) fn for_tests() -> Self {
         let day = Duration::from_hours(24);

@@ -1,7 +1,7 @@
 //! Suspends the built-in autoscaler while a Deployment runs a component of the upstream VPA.
 //!
-//! The recommender and the updater read the standby state from this module. The admission plugin reads it from a ConfigMap, which
-//! this module maintains.
+//! The recommender and the updater read the standby state from this module. The admission plugin
+//! reads it from a ConfigMap, which this module maintains.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -25,8 +25,8 @@ const IMAGES: [&str; 3] = [RECOMMENDER, "vpa-updater", "vpa-admission-controller
 pub struct Standby(Mutex<BTreeSet<ObjectKey>>);
 
 impl Standby {
-    /// Tracks the upstream VPA Deployments, and enqueues a sync of the standby ConfigMap at startup and whenever that set
-    /// changes.
+    /// Tracks the upstream VPA Deployments, and enqueues a sync of the standby ConfigMap at startup
+    /// and whenever that set changes.
     pub fn watch(context: &Context, queue: &Queue) -> Arc<Self> {
         let standby = Arc::new(Self::default());
         queue.add(ObjectKey::default());
@@ -35,7 +35,11 @@ impl Standby {
         context.deployments.on_change(move |change| {
             let is_component = change.new.as_deref().is_some_and(is_upstream_component);
             let mut deployments = state.0.lock();
-            let is_changed = if is_component { deployments.insert(change.key.clone()) } else { deployments.remove(&change.key) };
+            let is_changed = if is_component {
+                deployments.insert(change.key.clone())
+            } else {
+                deployments.remove(&change.key)
+            };
             if is_changed {
                 queue.add(ObjectKey::default());
             }
@@ -46,26 +50,39 @@ impl Standby {
     /// The reason why the built-in autoscaler is suspended; `None` if it is active.
     pub fn reason(&self) -> Option<String> {
         let deployment = self.0.lock().first()?.to_string();
-        Some(format!("The built-in Vertical Pod Autoscaler is suspended, because Deployment {deployment} runs upstream's"))
+        Some(format!(
+            "The built-in Vertical Pod Autoscaler is suspended, because Deployment {deployment} \
+             runs upstream's"
+        ))
     }
 }
 
-/// Whether a Deployment runs an upstream VPA component. A recommender with a non-default `--recommender-name` does not count,
-/// because it serves only the autoscalers that select it.
+/// Whether a Deployment runs an upstream VPA component. A recommender with a non-default
+/// `--recommender-name` does not count, because it serves only the autoscalers that select it.
 fn is_upstream_component(deployment: &Workload) -> bool {
-    let mut containers = deployment.spec.template["spec"]["containers"].as_array().into_iter().flatten();
+    let mut containers =
+        deployment.spec.template["spec"]["containers"].as_array().into_iter().flatten();
     let is_component = |container: &Value| {
-        let repository = container["image"].as_str().unwrap_or_default().rsplit('/').next().unwrap_or_default();
+        let repository =
+            container["image"].as_str().unwrap_or_default().rsplit('/').next().unwrap_or_default();
         let image = IMAGES.into_iter().find(|image| repository.starts_with(image));
-        image.is_some_and(|image| image != RECOMMENDER || recommender_name(container).is_none_or(|name| name == "default"))
+        image.is_some_and(|image| {
+            image != RECOMMENDER || recommender_name(container).is_none_or(|name| name == "default")
+        })
     };
     deployment.spec.replicas > 0 && containers.any(is_component)
 }
 
 fn recommender_name(container: &Value) -> Option<&str> {
-    let words =
-        ["command", "args"].into_iter().filter_map(|field| container[field].as_array()).flatten().filter_map(Value::as_str);
-    words.flat_map(|word| word.splitn(2, '=')).skip_while(|word| word.trim_start_matches('-') != "recommender-name").nth(1)
+    let words = ["command", "args"]
+        .into_iter()
+        .filter_map(|field| container[field].as_array())
+        .flatten()
+        .filter_map(Value::as_str);
+    words
+        .flat_map(|word| word.splitn(2, '='))
+        .skip_while(|word| word.trim_start_matches('-') != "recommender-name")
+        .nth(1)
 }
 
 /// Creates, updates or deletes the standby ConfigMap.
@@ -78,12 +95,19 @@ pub(super) async fn reconcile(controller: Arc<Controller>, _: ObjectKey) -> Reco
     };
     let Some(reason) = controller.standby.reason() else {
         if current.is_some() {
-            ignore_not_found(client.delete(CONFIG_MAPS, namespace, name, &DeleteOptions::default()).await)?;
+            ignore_not_found(
+                client.delete(CONFIG_MAPS, namespace, name, &DeleteOptions::default()).await,
+            )?;
             tracing::info!("the built-in Vertical Pod Autoscaler resumes");
         }
         return Ok(None);
     };
-    let wanted = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name }, "data": { "reason": reason } });
+    let wanted = json!({
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": { "name": name },
+        "data": { "reason": reason },
+    });
     match current {
         None => {
             client.create::<()>(CONFIG_MAPS, namespace, &wanted).await?;
@@ -113,7 +137,10 @@ mod tests {
             ("vpa-updater/nginx", json!([]), 1, false),
         ] {
             let template = json!({"spec": {"containers": [{"image": image, "args": arguments}]}});
-            let deployment = serde_json::from_value(json!({"spec": {"replicas": replicas, "template": template}})).unwrap();
+            let deployment = serde_json::from_value(
+                json!({"spec": {"replicas": replicas, "template": template}}),
+            )
+            .unwrap();
             assert_eq!(is_upstream_component(&deployment), expected, "{image} {arguments}");
         }
     }

@@ -1,6 +1,8 @@
-//! The updater's loop: resizes and evicts the pods that the plan selects, within disruption budgets and quotas.
+//! The updater's loop: resizes and evicts the pods that the plan selects, within disruption budgets
+//! and quotas.
 //!
-//! Invariant: a pod is evicted only if its replacement can be expected to get the recommended resources.
+//! Invariant: a pod is evicted only if its replacement can be expected to get the recommended
+//! resources.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -30,12 +32,12 @@ use super::{
 };
 use crate::run::Reconciled;
 
-/// How long evictions pause after a replacement pod did not get the recommended resources. The pause ends early if the
-/// recommendation or the autoscaler's spec changes.
+/// How long evictions pause after a replacement pod did not get the recommended resources. The
+/// pause ends early if the recommendation or the autoscaler's spec changes.
 const EVICTION_PAUSE: Duration = Duration::from_hours(1);
 
-/// An autoscaler's most recent eviction. The updater uses it to detect that replacement pods do not get the recommended
-/// resources.
+/// An autoscaler's most recent eviction. The updater uses it to detect that replacement pods do not
+/// get the recommended resources.
 pub struct LastEviction {
     at: Instant,
     /// The autoscaler's generation and recommended targets at the time of the eviction.
@@ -45,7 +47,10 @@ pub struct LastEviction {
 }
 
 fn recommendation(autoscaler: &Autoscaler) -> (i64, Vec<Amounts>) {
-    (autoscaler.metadata.generation, autoscaler.recommendations().iter().map(|one| one.target).collect())
+    (
+        autoscaler.metadata.generation,
+        autoscaler.recommendations().iter().map(|one| one.target).collect(),
+    )
 }
 
 /// Runs one round for one autoscaler.
@@ -56,10 +61,15 @@ pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Re
     };
     let settings = &controller.settings;
     let client = controller.context.client();
-    let is_updating = !matches!(autoscaler.spec.update_policy.update_mode, UpdateMode::Off | UpdateMode::Initial);
-    if is_updating && controller.standby.reason().is_none() && validation::validate(&autoscaler.spec).is_empty() {
+    let is_updating =
+        !matches!(autoscaler.spec.update_policy.update_mode, UpdateMode::Off | UpdateMode::Initial);
+    if is_updating
+        && controller.standby.reason().is_none()
+        && validation::validate(&autoscaler.spec).is_empty()
+    {
         let pods = controlled_pods(&controller, &autoscaler).await?;
-        let limit_ranges = client.list::<Value>(LIMIT_RANGES, &key.namespace, &ListParams::default()).await?.items;
+        let limit_ranges =
+            client.list::<Value>(LIMIT_RANGES, &key.namespace, &ListParams::default()).await?.items;
         let updates = plan::updates(&autoscaler, &pods, &limit_ranges, settings, Timestamp::now());
         let mut round = Round {
             controller: &controller,
@@ -73,34 +83,50 @@ pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Re
         };
         for update in &updates {
             match round.apply(update).await {
-                Err(error) if error.is_not_found() || error.is_conflict() || error.is_replaced() => {}
-                Err(error) => round.warn("FailedUpdate", format!("Cannot update Pod {}: {error}", update.pod.metadata.name)),
+                Err(error)
+                    if error.is_not_found() || error.is_conflict() || error.is_replaced() => {}
+                Err(error) => round.warn(
+                    "FailedUpdate",
+                    format!("Cannot update Pod {}: {error}", update.pod.metadata.name),
+                ),
                 Ok(()) => {}
             }
         }
-        round.warnings.into_iter().for_each(|(reason, message)| controller.warn(&autoscaler, reason, message));
+        round
+            .warnings
+            .into_iter()
+            .for_each(|(reason, message)| controller.warn(&autoscaler, reason, message));
     }
     Ok(Some(settings.updater_interval))
 }
 
-/// The active pods of this autoscaler's target, excluding pods that an older autoscaler controls. Bypasses the cache, so that the
-/// previous round's evictions are reflected.
-async fn controlled_pods(controller: &Controller, autoscaler: &Autoscaler) -> Result<Vec<Pod>, Error> {
+/// The active pods of this autoscaler's target, excluding pods that an older autoscaler controls.
+/// Bypasses the cache, so that the previous round's evictions are reflected.
+async fn controlled_pods(
+    controller: &Controller,
+    autoscaler: &Autoscaler,
+) -> Result<Vec<Pod>, Error> {
     let context = &controller.context;
     let metadata = &autoscaler.metadata;
     let cached = pods::of_target(context, autoscaler);
     if cached.is_empty() {
         return Ok(Vec::new());
     }
-    let params = ListParams { label_selector: pods::common_labels(&cached), ..ListParams::default() };
+    let params =
+        ListParams { label_selector: pods::common_labels(&cached), ..ListParams::default() };
     let mut listed = context.client().list::<Pod>(PODS, &metadata.namespace, &params).await?.items;
     let all = controller.autoscalers.in_namespace(&metadata.namespace);
     listed.retain(|pod| {
         let owners = pods::owners(context, &pod.metadata);
-        let Some(chosen) = target::controlling(all.iter().map(Arc::as_ref), &owners) else { return false };
+        let Some(chosen) = target::controlling(all.iter().map(Arc::as_ref), &owners) else {
+            return false;
+        };
         let is_own = chosen.metadata.uid == metadata.uid;
         if !is_own && autoscaler.spec.target_ref.is_among(&owners) {
-            let message = format!("The older VerticalPodAutoscaler {} controls the same pods", chosen.metadata.name);
+            let message = format!(
+                "The older VerticalPodAutoscaler {} controls the same pods",
+                chosen.metadata.name
+            );
             controller.warn(autoscaler, "TargetConflict", message);
         }
         is_own && pod.is_active()
@@ -108,15 +134,23 @@ async fn controlled_pods(controller: &Controller, autoscaler: &Autoscaler) -> Re
     Ok(listed)
 }
 
-/// The name of a pod that was admitted after the last eviction and already needs an update, although the recommendation has not
-/// changed.
-fn unsized_replacement(controller: &Controller, autoscaler: &Autoscaler, updates: &[Update<'_>]) -> Option<String> {
+/// The name of a pod that was admitted after the last eviction and already needs an update,
+/// although the recommendation has not changed.
+fn unsized_replacement(
+    controller: &Controller,
+    autoscaler: &Autoscaler,
+    updates: &[Update<'_>],
+) -> Option<String> {
     let evictions = controller.evictions.lock();
     let last = evictions.get(&super::key(autoscaler))?;
     if last.at.elapsed() >= EVICTION_PAUSE || last.recommendation != recommendation(autoscaler) {
         return None;
     }
-    updates.iter().map(|update| &update.pod.metadata).find(|pod| !last.pods.contains(&pod.uid)).map(|pod| pod.name.clone())
+    updates
+        .iter()
+        .map(|update| &update.pod.metadata)
+        .find(|pod| !last.pods.contains(&pod.uid))
+        .map(|pod| pod.name.clone())
 }
 
 /// The state of one round of updates.
@@ -126,8 +160,8 @@ struct Round<'a> {
     pods: &'a [Pod],
     /// Disruption budgets, keyed by the UID of the pods' controller.
     budgets: HashMap<String, Budget>,
-    /// The namespace's ResourceQuotas, loaded on first use and charged for the replacement of each evicted pod whose requests
-    /// grow.
+    /// The namespace's ResourceQuotas, loaded on first use and charged for the replacement of each
+    /// evicted pod whose requests grow.
     quotas: Option<Vec<Value>>,
     has_restarted: bool,
     unsized_replacement: Option<String>,
@@ -143,28 +177,48 @@ impl Round<'_> {
         }
         let restarts = update.method == Method::ResizeWithRestart;
         if restarts {
-            // A dry-run eviction checks the PodDisruptionBudget without consuming it, so only one restart is allowed per round.
+            // A dry-run eviction checks the PodDisruptionBudget without consuming it, so only one
+            // restart is allowed per round.
             if self.has_restarted || !self.may_disrupt(pod) {
                 return Ok(());
             }
             self.request_eviction(pod, &["All"]).await?;
         }
-        let containers: Vec<Value> = pod.spec.containers.iter().map(|container| json!({ "name": container.name })).collect();
-        let mut patch = json!({ "metadata": { "uid": pod.metadata.uid }, "spec": { "containers": containers } });
+        let containers: Vec<Value> =
+            pod.spec.containers.iter().map(|container| json!({ "name": container.name })).collect();
+        let mut patch = json!({
+            "metadata": { "uid": pod.metadata.uid },
+            "spec": { "containers": containers },
+        });
         sizing::apply(&mut patch, &update.sizes);
         let client = self.controller.context.client();
         let metadata = &pod.metadata;
-        match client.patch::<()>(PODS, &metadata.namespace, &metadata.name, Some("resize"), Patch::Strategic(patch)).await {
+        match client
+            .patch::<()>(
+                PODS,
+                &metadata.namespace,
+                &metadata.name,
+                Some("resize"),
+                Patch::Strategic(patch),
+            )
+            .await
+        {
             Ok(_) => {
                 if restarts {
                     self.has_restarted = true;
                     self.budget(pod).spend(pod);
                 }
-                self.record(&pod_reference(pod), "InPlaceResizedByVPA", "Pod was resized in place by VPA Updater.".to_owned());
+                self.record(
+                    &pod_reference(pod),
+                    "InPlaceResizedByVPA",
+                    "Pod was resized in place by VPA Updater.".to_owned(),
+                );
                 Ok(())
             }
             Err(error)
-                if self.autoscaler.spec.update_policy.update_mode == UpdateMode::InPlaceOrRecreate && is_infeasible(&error) =>
+                if self.autoscaler.spec.update_policy.update_mode
+                    == UpdateMode::InPlaceOrRecreate
+                    && is_infeasible(&error) =>
             {
                 self.evict(update).await
             }
@@ -176,8 +230,14 @@ impl Round<'_> {
         let pod = update.pod;
         let name = &update.pod.metadata.name;
         if let Some(replacement) = self.unsized_replacement.clone() {
-            let causes = "check the VerticalPodAutoscaler admission plugin, mutating webhooks and quotas";
-            self.warn("EvictionsPaused", format!("The new Pod {replacement} did not get the recommended resources; {causes}"));
+            let causes =
+                "check the VerticalPodAutoscaler admission plugin, mutating webhooks and quotas";
+            self.warn(
+                "EvictionsPaused",
+                format!(
+                    "The new Pod {replacement} did not get the recommended resources; {causes}"
+                ),
+            );
             return Ok(());
         }
         if !self.may_disrupt(pod) {
@@ -186,17 +246,34 @@ impl Round<'_> {
         if update.grows()
             && let Err(reason) = self.charge_replacement(update).await?
         {
-            self.warn("ExceededQuota", format!("Pod {name} is not evicted, because its replacement would be rejected: {reason}"));
+            self.warn(
+                "ExceededQuota",
+                format!(
+                    "Pod {name} is not evicted, because its replacement would be rejected: {reason}"
+                ),
+            );
             return Ok(());
         }
         self.request_eviction(pod, &[]).await?;
         self.budget(pod).spend(pod);
         let pods = self.pods.iter().map(|pod| pod.metadata.uid.clone()).collect();
-        let last = LastEviction { at: Instant::now(), recommendation: recommendation(self.autoscaler), pods };
+        let last = LastEviction {
+            at: Instant::now(),
+            recommendation: recommendation(self.autoscaler),
+            pods,
+        };
         self.controller.evictions.lock().insert(super::key(self.autoscaler), last);
         let purpose = "to apply resource recommendation.";
-        self.record(&pod_reference(pod), "EvictedByVPA", format!("Pod was evicted by VPA Updater {purpose}"));
-        self.record(&super::reference(self.autoscaler), "EvictedPod", format!("VPA Updater evicted Pod {name} {purpose}"));
+        self.record(
+            &pod_reference(pod),
+            "EvictedByVPA",
+            format!("Pod was evicted by VPA Updater {purpose}"),
+        );
+        self.record(
+            &super::reference(self.autoscaler),
+            "EvictedPod",
+            format!("VPA Updater evicted Pod {name} {purpose}"),
+        );
         Ok(())
     }
 
@@ -207,18 +284,36 @@ impl Round<'_> {
             "deleteOptions": { "preconditions": { "uid": metadata.uid }, "dryRun": dry_run },
         });
         let client = self.controller.context.client();
-        client.create_subresource::<()>(PODS, &metadata.namespace, &metadata.name, "eviction", &eviction).await
+        client
+            .create_subresource::<()>(
+                PODS,
+                &metadata.namespace,
+                &metadata.name,
+                "eviction",
+                &eviction,
+            )
+            .await
     }
 
-    /// Charges the quotas for the replacement pod's full resources, because the evicted pod still counts towards quota until it
-    /// has terminated.
-    async fn charge_replacement(&mut self, update: &Update<'_>) -> Result<Result<(), String>, Error> {
+    /// Charges the quotas for the replacement pod's full resources, because the evicted pod still
+    /// counts towards quota until it has terminated.
+    async fn charge_replacement(
+        &mut self,
+        update: &Update<'_>,
+    ) -> Result<Result<(), String>, Error> {
         let client = self.controller.context.client();
         let metadata = &update.pod.metadata;
         if self.quotas.is_none() {
-            self.quotas = Some(client.list(RESOURCE_QUOTAS, &metadata.namespace, &ListParams::default()).await?.items);
+            self.quotas = Some(
+                client
+                    .list(RESOURCE_QUOTAS, &metadata.namespace, &ListParams::default())
+                    .await?
+                    .items,
+            );
         }
-        let Some(quotas) = self.quotas.as_mut().filter(|quotas| !quotas.is_empty()) else { return Ok(Ok(())) };
+        let Some(quotas) = self.quotas.as_mut().filter(|quotas| !quotas.is_empty()) else {
+            return Ok(Ok(()));
+        };
         let mut pod: Value = client.get(PODS, &metadata.namespace, &metadata.name).await?;
         if pod["metadata"]["uid"] != metadata.uid {
             // The pod was recreated, so the eviction will fail its UID precondition.
@@ -232,12 +327,15 @@ impl Round<'_> {
     fn may_disrupt(&mut self, pod: &Pod) -> bool {
         let budget = *self.budget(pod);
         let settings = &self.controller.settings;
-        let required = self.autoscaler.spec.update_policy.min_replicas.unwrap_or(settings.min_replicas);
+        let required =
+            self.autoscaler.spec.update_policy.min_replicas.unwrap_or(settings.min_replicas);
         if pod.is_running() && budget.live < required {
             let name = &pod.metadata.name;
             let live = budget.live;
-            let message =
-                format!("Pod {name} is not updated: {live} replicas are live, but updatePolicy.minReplicas is {required}");
+            let message = format!(
+                "Pod {name} is not updated: {live} replicas are live, but \
+                 updatePolicy.minReplicas is {required}"
+            );
             self.warn("TooFewReplicas", message);
             return false;
         }
@@ -257,16 +355,23 @@ impl Round<'_> {
     }
 
     fn record(&self, object: &ObjectReference, reason: &str, message: String) {
-        self.controller.context.recorder.by("vpa-updater").event(object, EventType::Normal, reason, message);
+        self.controller.context.recorder.by("vpa-updater").event(
+            object,
+            EventType::Normal,
+            reason,
+            message,
+        );
     }
 }
 
-/// Whether a resize was rejected for a reason that does not apply to a recreated pod, such as a change of QoS class or
-/// insufficient node capacity.
+/// Whether a resize was rejected for a reason that does not apply to a recreated pod, such as a
+/// change of QoS class or insufficient node capacity.
 fn is_infeasible(error: &Error) -> bool {
     let Some(status) = error.status().filter(|_| !error.is_replaced()) else { return false };
     let mut causes = status.details.iter().flat_map(|details| &details.causes);
-    status.code == 422 || causes.any(|cause| matches!(cause.reason.as_str(), "NodeCapacity" | "UnsupportedPlatform"))
+    status.code == 422
+        || causes
+            .any(|cause| matches!(cause.reason.as_str(), "NodeCapacity" | "UnsupportedPlatform"))
 }
 
 fn pod_reference(pod: &Pod) -> ObjectReference {

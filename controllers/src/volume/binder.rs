@@ -1,7 +1,7 @@
 //! The PersistentVolume binder: binds claims to volumes and maintains the phases of both.
 //!
-//! Reads claims, volumes and StorageClasses; writes the binding to both objects and records events for pending claims.
-//! <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>
+//! Reads claims, volumes and StorageClasses; writes the binding to both objects and records events
+//! for pending claims. <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -14,7 +14,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Claim, Volume,
-    binding::{BIND_COMPLETED, BOUND_BY_CONTROLLER, ClaimStep, VolumeStep, affects_claim, claim_step, quantity, volume_step},
+    binding::{
+        BIND_COMPLETED, BOUND_BY_CONTROLLER, ClaimStep, VolumeStep, affects_claim, claim_step,
+        quantity, volume_step,
+    },
 };
 use crate::{
     conditional_write::write_status,
@@ -28,7 +31,8 @@ context!(Context reads claims, volumes, storage_classes, pods);
 context!(VolumeContext reads volumes, claims);
 
 /// Annotations that assign a claim to an external provisioner.
-pub const PROVISIONER: [&str; 2] = ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
+pub const PROVISIONER: [&str; 2] =
+    ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
 
 /// Requeue delay for a pending claim that may have lost a volume to a concurrent bind.
 const REQUEUE_DELAY: Duration = Duration::from_secs(60);
@@ -39,17 +43,21 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     run::enqueue_changed(&context.claims, &queue);
     let all = Arc::clone(context);
     let add = Arc::clone(&queue);
-    // Enqueue only the claims that this volume could satisfy, because thousands of unrelated claims may be pending.
+    // Enqueue only the claims that this volume could satisfy, because thousands of unrelated claims
+    // may be pending.
     context.volumes.on_version(move |volume| match &volume.spec.claim_ref {
         Some(claim) => add.add(ObjectKey::new(claim.namespace.clone(), claim.name.clone())),
         None => {
             let claims = all.claims.list();
             let classes = all.storage_classes.list();
-            // Matching on `volumeName` also selects a Lost claim, which is bound again if its volume reappears.
+            // Matching on `volumeName` also selects a Lost claim, which is bound again if its
+            // volume reappears.
             let waits = |claim: &&Arc<Claim>| {
-                claim.spec.volume_name == volume.metadata.name || !claim.metadata.annotations.contains_key(BIND_COMPLETED)
+                claim.spec.volume_name == volume.metadata.name
+                    || !claim.metadata.annotations.contains_key(BIND_COMPLETED)
             };
-            let waiting = claims.iter().filter(waits).filter(|claim| affects_claim(volume, claim, &classes));
+            let waiting =
+                claims.iter().filter(waits).filter(|claim| affects_claim(volume, claim, &classes));
             waiting.for_each(|claim| add.add(claim.metadata.key()));
         }
     });
@@ -58,17 +66,25 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     context.storage_classes.on_version(move |class| {
         let claims = all.claims.list();
         // Also enqueue claims without a class, because the changed class may be their default.
-        let concerns =
-            |claim: &&Arc<Claim>| claim.spec.storage_class_name.as_ref().is_none_or(|name| *name == class.metadata.name);
+        let concerns = |claim: &&Arc<Claim>| {
+            claim.spec.storage_class_name.as_ref().is_none_or(|name| *name == class.metadata.name)
+        };
         let concerned = claims.iter().filter(concerns);
         concerned.for_each(|claim| add.add(claim.metadata.key()));
     });
     let all = Arc::clone(context);
     context.claims.on_change(move |change| {
-        if let Some(claim) = change.new.as_ref().filter(|claim| requests_expansion(claim, change.old.as_deref())) {
+        if let Some(claim) =
+            change.new.as_ref().filter(|claim| requests_expansion(claim, change.old.as_deref()))
+        {
             let words = "waiting for an external controller to expand this PVC".to_owned();
             let object = reference(&claim.metadata, PERSISTENT_VOLUME_CLAIMS);
-            all.recorder.by("volume_expand").event(&object, EventType::Normal, "ExternalExpanding", words);
+            all.recorder.by("volume_expand").event(
+                &object,
+                EventType::Normal,
+                "ExternalExpanding",
+                words,
+            );
         }
     });
     let all = Arc::clone(context);
@@ -76,9 +92,12 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     // A `WaitForFirstConsumer` claim gets an event that names its unscheduled pods.
     context.pods.on_change(move |change| {
         let waits = |claim: &ObjectKey| {
-            all.claims.get(&claim.namespace, &claim.name).is_some_and(|claim| claim.spec.volume_name.is_empty())
+            all.claims
+                .get(&claim.namespace, &claim.name)
+                .is_some_and(|claim| claim.spec.volume_name.is_empty())
         };
-        let first = change.new.iter().filter(|pod| change.old.is_none() && pod.spec.node_name.is_empty());
+        let first =
+            change.new.iter().filter(|pod| change.old.is_none() && pod.spec.node_name.is_empty());
         first.flat_map(|pod| pod.claims()).filter(waits).for_each(|claim| add.add(claim));
     });
     let context = Arc::clone(context);
@@ -106,25 +125,36 @@ impl Drop for Hold<'_> {
     }
 }
 
-/// Chooses a claim's next step and reserves the volume to bind. Without the reservation, concurrent claims would all choose the
-/// same volume. Also returns whether any volume was skipped as reserved.
-fn decide<'a>(context: &Context, claim: &Claim, taken: &'a Taken) -> (ClaimStep, Option<Hold<'a>>, bool) {
+/// Chooses a claim's next step and reserves the volume to bind. Without the reservation, concurrent
+/// claims would all choose the same volume. Also returns whether any volume was skipped as
+/// reserved.
+fn decide<'a>(
+    context: &Context,
+    claim: &Claim,
+    taken: &'a Taken,
+) -> (ClaimStep, Option<Hold<'a>>, bool) {
     let mut held = taken.lock();
     let is_free = |volume: &Arc<Volume>| {
         let name = &volume.metadata.name;
         volume.spec.claim_ref.is_some() || *name == claim.spec.volume_name || !held.contains(name)
     };
-    let (volumes, of_others): (Vec<_>, Vec<_>) = context.volumes.list().into_iter().partition(is_free);
+    let (volumes, of_others): (Vec<_>, Vec<_>) =
+        context.volumes.list().into_iter().partition(is_free);
     let step = claim_step(claim, &volumes, &context.storage_classes.list());
     let hold = match &step {
-        ClaimStep::Bind(name) if held.insert(name.clone()) => Some(Hold { taken, volume: name.clone() }),
+        ClaimStep::Bind(name) if held.insert(name.clone()) => {
+            Some(Hold { taken, volume: name.clone() })
+        }
         _ => None,
     };
     (step, hold, !of_others.is_empty())
 }
 
 /// Starts the controller that maintains PV phases.
-pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn start_volumes(
+    context: &Arc<VolumeContext>,
+    cancel: CancellationToken,
+) -> BoxFuture<'static, ()> {
     let queue = run::queue("persistentvolume_phase");
     run::enqueue_changed(&context.volumes, &queue);
     let all = Arc::clone(context);
@@ -139,18 +169,22 @@ pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) ->
     run::controller(context, &queue, "persistentvolume_phase", cancel, reconcile_volume)
 }
 
-/// Whether a bound claim's request has just grown beyond its capacity. The driver's external resizer expands the volume.
+/// Whether a bound claim's request has just grown beyond its capacity. The driver's external
+/// resizer expands the volume.
 fn requests_expansion(claim: &Claim, before: Option<&Claim>) -> bool {
     let requested = |claim: &Claim| quantity(&claim.spec.resources["requests"]);
     let has_grown = before.is_none_or(|before| requested(claim) > requested(before));
-    claim.status["phase"] == "Bound" && has_grown && requested(claim) > quantity(&claim.status["capacity"])
+    claim.status["phase"] == "Bound"
+        && has_grown
+        && requested(claim) > quantity(&claim.status["capacity"])
 }
 
 async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKey) -> Reconciled {
     let Some(claim) = context.claims.get(&key.namespace, &key.name) else { return Ok(None) };
     let (step, _hold, others_hold) = decide(&context, &claim, &taken);
     // A volume that was reserved for another claim may become free again.
-    let waits = matches!(step, ClaimStep::Pending(..) | ClaimStep::Warn(..) | ClaimStep::Provision(_));
+    let waits =
+        matches!(step, ClaimStep::Pending(..) | ClaimStep::Warn(..) | ClaimStep::Provision(_));
     let again = (waits && others_hold).then_some(REQUEUE_DELAY);
     let tell = |type_, reason: &str, message: String| {
         context.recorder.by("persistentvolume-controller").event(
@@ -169,7 +203,9 @@ async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKe
         }
         ClaimStep::Pending(reason, message) => {
             unbound(&context, &claim, "Pending").await?;
-            match waiting_for(&context.pods.with_claim(&claim.metadata)).filter(|_| reason == "WaitForFirstConsumer") {
+            match waiting_for(&context.pods.with_claim(&claim.metadata))
+                .filter(|_| reason == "WaitForFirstConsumer")
+            {
                 Some(message) => tell(EventType::Normal, "WaitForPodScheduled", message),
                 None => tell(EventType::Normal, reason, message),
             }
@@ -179,31 +215,52 @@ async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKe
             tell(EventType::Warning, reason, message);
         }
         ClaimStep::Classify(class) => {
-            let meta = json!({ "uid": claim.metadata.uid, "resourceVersion": claim.metadata.resource_version });
-            let patch = Patch::Merge(json!({ "metadata": meta, "spec": { "storageClassName": class } }));
-            let written = context.client().patch::<()>(PERSISTENT_VOLUME_CLAIMS, &key.namespace, &key.name, None, patch);
+            let meta = json!({
+                "uid": claim.metadata.uid,
+                "resourceVersion": claim.metadata.resource_version,
+            });
+            let patch =
+                Patch::Merge(json!({ "metadata": meta, "spec": { "storageClassName": class } }));
+            let written = context.client().patch::<()>(
+                PERSISTENT_VOLUME_CLAIMS,
+                &key.namespace,
+                &key.name,
+                None,
+                patch,
+            );
             ignore_not_found(written.await)?;
         }
         ClaimStep::Provision(provisioner) => {
             unbound(&context, &claim, "Pending").await?;
-            let known = PROVISIONER.iter().all(|name| claim.metadata.annotation(name) == provisioner);
+            let known =
+                PROVISIONER.iter().all(|name| claim.metadata.annotation(name) == provisioner);
             if !known {
                 let annotations: Value = PROVISIONER
                     .iter()
                     .map(|name| ((*name).to_owned(), json!(provisioner)))
                     .collect::<serde_json::Map<_, _>>()
                     .into();
-                let patch = Patch::Merge(json!({ "metadata": { "uid": claim.metadata.uid, "annotations": annotations } }));
+                let patch = Patch::Merge(json!({
+                    "metadata": { "uid": claim.metadata.uid, "annotations": annotations },
+                }));
                 ignore_not_found(
                     context
                         .client()
-                        .patch::<()>(PERSISTENT_VOLUME_CLAIMS, &key.namespace, &key.name, None, patch)
+                        .patch::<()>(
+                            PERSISTENT_VOLUME_CLAIMS,
+                            &key.namespace,
+                            &key.name,
+                            None,
+                            patch,
+                        )
                         .await
                         .map(drop),
                 )?;
             }
             let message = format!(
-                "Waiting for a volume to be created either by the external provisioner '{provisioner}' or manually by the system administrator. If volume creation is delayed, please verify that the provisioner is running and correctly registered."
+                "Waiting for a volume to be created either by the external provisioner \
+                 '{provisioner}' or manually by the system administrator. If volume creation is \
+                 delayed, please verify that the provisioner is running and correctly registered."
             );
             tell(EventType::Normal, "ExternalProvisioning", message);
         }
@@ -219,8 +276,11 @@ async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKe
 
 /// An event message that names the claim's unscheduled pods; `None` if there are none.
 fn waiting_for(pods: &[Arc<Pod>]) -> Option<String> {
-    let waits = |pod: &&Arc<Pod>| pod.spec.node_name.is_empty() && !pod.has_ended() && !pod.metadata.is_deleted();
-    let mut names: Vec<&str> = pods.iter().filter(waits).map(|pod| pod.metadata.name.as_str()).collect();
+    let waits = |pod: &&Arc<Pod>| {
+        pod.spec.node_name.is_empty() && !pod.has_ended() && !pod.metadata.is_deleted()
+    };
+    let mut names: Vec<&str> =
+        pods.iter().filter(waits).map(|pod| pod.metadata.name.as_str()).collect();
     names.sort_unstable();
     let pods = if names.len() == 1 { "pod" } else { "pods" };
     (!names.is_empty()).then(|| format!("waiting for {pods} {} to be scheduled", names.join(",")))
@@ -228,7 +288,12 @@ fn waiting_for(pods: &[Arc<Pod>]) -> Option<String> {
 
 /// Sets a claim's phase and clears the status fields that come from a bound volume.
 async fn unbound(context: &Context, claim: &Claim, phase: &str) -> Result<(), Error> {
-    let want = json!({ "phase": phase, "accessModes": null, "capacity": null, "currentVolumeAttributesClassName": null });
+    let want = json!({
+        "phase": phase,
+        "accessModes": null,
+        "capacity": null,
+        "currentVolumeAttributesClassName": null,
+    });
     write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &want).await
 }
 
@@ -240,31 +305,44 @@ async fn bind(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), E
     let held = volume.spec.claim_ref.as_ref();
     if held.is_none_or(|held| held.uid != meta.uid) {
         let claim_ref = json!({
-            "kind": "PersistentVolumeClaim", "apiVersion": "v1", "namespace": meta.namespace, "name": meta.name,
-            "uid": meta.uid, "resourceVersion": meta.resource_version,
+            "kind": "PersistentVolumeClaim",
+            "apiVersion": "v1",
+            "namespace": meta.namespace,
+            "name": meta.name,
+            "uid": meta.uid,
+            "resourceVersion": meta.resource_version,
         });
-        let mut patch =
-            json!({ "metadata": { "resourceVersion": volume.metadata.resource_version }, "spec": { "claimRef": claim_ref } });
+        let mut patch = json!({
+            "metadata": { "resourceVersion": volume.metadata.resource_version },
+            "spec": { "claimRef": claim_ref },
+        });
         if held.is_none() {
             patch["metadata"]["annotations"] = json!({ BOUND_BY_CONTROLLER: "yes" });
         }
-        let bound: Volume = client.patch(PERSISTENT_VOLUMES, "", name, None, Patch::Merge(patch)).await?;
+        let bound: Volume =
+            client.patch(PERSISTENT_VOLUMES, "", name, None, Patch::Merge(patch)).await?;
         let version = bound.metadata.resource_version;
         let shown = |now: &Volume| {
-            now.metadata.resource_version == version || now.spec.claim_ref.as_ref().is_some_and(|held| held.uid == meta.uid)
+            now.metadata.resource_version == version
+                || now.spec.claim_ref.as_ref().is_some_and(|held| held.uid == meta.uid)
         };
         wait_for_cache(|| context.volumes.get("", name).is_none_or(|now| shown(&now))).await;
     }
     let mut fresh = claim.clone();
     if claim.spec.volume_name != *name || !meta.annotations.contains_key(BIND_COMPLETED) {
         let mut patch = json!({
-            "metadata": { "resourceVersion": meta.resource_version, "annotations": { BIND_COMPLETED: "yes" } },
+            "metadata": {
+                "resourceVersion": meta.resource_version,
+                "annotations": { BIND_COMPLETED: "yes" },
+            },
             "spec": { "volumeName": name },
         });
         if claim.spec.volume_name.is_empty() {
             patch["metadata"]["annotations"][BOUND_BY_CONTROLLER] = json!("yes");
         }
-        fresh = client.patch(PERSISTENT_VOLUME_CLAIMS, &meta.namespace, &meta.name, None, Patch::Merge(patch)).await?;
+        fresh = client
+            .patch(PERSISTENT_VOLUME_CLAIMS, &meta.namespace, &meta.name, None, Patch::Merge(patch))
+            .await?;
     }
     let mut want = json!({ "phase": "Bound", "accessModes": volume.spec.access_modes });
     if fresh.status["phase"] != "Bound" {
@@ -280,10 +358,16 @@ async fn bind(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), E
 async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconciled {
     let Some(volume) = context.volumes.get("", &key.name) else { return Ok(None) };
     let claim = match &volume.spec.claim_ref {
-        // The claim cache may be ahead of or behind the volume cache, so confirm a missing claim with a GET.
-        Some(held) if !held.uid.is_empty() => match context.claims.get(&held.namespace, &held.name) {
+        // The claim cache may be ahead of or behind the volume cache, so confirm a missing claim
+        // with a GET.
+        Some(held) if !held.uid.is_empty() => match context.claims.get(&held.namespace, &held.name)
+        {
             Some(claim) if claim.metadata.uid == held.uid => Some(claim),
-            _ => match context.client().get::<Claim>(PERSISTENT_VOLUME_CLAIMS, &held.namespace, &held.name).await {
+            _ => match context
+                .client()
+                .get::<Claim>(PERSISTENT_VOLUME_CLAIMS, &held.namespace, &held.name)
+                .await
+            {
                 Ok(claim) => Some(Arc::new(claim)),
                 Err(error) => ignore_not_found(Err(error)).map(|()| None)?,
             },
@@ -294,8 +378,13 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
         VolumeStep::Keep => {}
         VolumeStep::Phase(phase, why) => {
             let message = why.as_ref().map(|(_, message)| message.clone());
-            let want = json!({ "phase": phase, "message": message, "reason": why.as_ref().map(|(reason, _)| *reason) });
-            write_status(&context, PERSISTENT_VOLUMES, &volume.metadata, &volume.status, &want).await?;
+            let want = json!({
+                "phase": phase,
+                "message": message,
+                "reason": why.as_ref().map(|(reason, _)| *reason),
+            });
+            write_status(&context, PERSISTENT_VOLUMES, &volume.metadata, &volume.status, &want)
+                .await?;
             if let Some((reason, message)) = why {
                 context.recorder.by("persistentvolume-controller").event(
                     &reference(&volume.metadata, PERSISTENT_VOLUMES),
@@ -309,10 +398,18 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
             // A volume that the user pre-bound stays reserved for the claim.
             let by_hand = !volume.metadata.annotations.contains_key(BOUND_BY_CONTROLLER);
             let patch = json!({
-                "metadata": { "resourceVersion": volume.metadata.resource_version, "annotations": { BOUND_BY_CONTROLLER: null } },
+                "metadata": {
+                    "resourceVersion": volume.metadata.resource_version,
+                    "annotations": { BOUND_BY_CONTROLLER: null },
+                },
                 "spec": { "claimRef": if by_hand { json!({ "uid": null }) } else { Value::Null } },
             });
-            ignore_not_found(context.client().patch::<()>(PERSISTENT_VOLUMES, "", &key.name, None, Patch::Merge(patch)).await)?;
+            ignore_not_found(
+                context
+                    .client()
+                    .patch::<()>(PERSISTENT_VOLUMES, "", &key.name, None, Patch::Merge(patch))
+                    .await,
+            )?;
         }
     }
     Ok(None)
@@ -325,12 +422,24 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn claim_without_class_gets_default_class_and_provisioner() {
-        let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "provisioner": "example.com/disk",
-            "metadata": {"name": "fast", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}}});
-        let claim =
-            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "c", "namespace": "n"}, "spec": {}});
+        let class = json!({
+            "apiVersion": "storage.k8s.io/v1",
+            "kind": "StorageClass",
+            "provisioner": "example.com/disk",
+            "metadata": {
+                "name": "fast",
+                "annotations": {"storageclass.kubernetes.io/is-default-class": "true"},
+            },
+        });
+        let claim = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": {"name": "c", "namespace": "n"},
+            "spec": {},
+        });
         let is_provided_for = |claim: &Value| {
-            claim["spec"]["storageClassName"] == "fast" && claim["metadata"]["annotations"][PROVISIONER[0]] == "example.com/disk"
+            claim["spec"]["storageClassName"] == "fast"
+                && claim["metadata"]["annotations"][PROVISIONER[0]] == "example.com/disk"
         };
         let claims = ("v1/persistentvolumeclaims", "n/c");
         testing::work_until_changed(&[start], [claim, class], [], claims, is_provided_for).await;
@@ -338,23 +447,68 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bound_claim_reports_volume_attributes_class() {
-        let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"}, "status": {"phase": "Available"},
-            "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "volumeAttributesClassName": "gold"}});
-        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "c", "namespace": "n"},
-            "spec": {"storageClassName": "", "volumeAttributesClassName": "gold"}, "status": {"phase": "Pending"}});
-        let says =
-            |claim: &Value| claim["status"]["phase"] == "Bound" && claim["status"]["currentVolumeAttributesClassName"] == "gold";
-        testing::work_until_changed(&[start], [claim, volume], [], ("v1/persistentvolumeclaims", "n/c"), says).await;
+        let volume = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolume",
+            "metadata": {"name": "v"},
+            "status": {"phase": "Available"},
+            "spec": {
+                "capacity": {"storage": "1Gi"},
+                "accessModes": ["ReadWriteOnce"],
+                "volumeAttributesClassName": "gold",
+            },
+        });
+        let claim = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": {"name": "c", "namespace": "n"},
+            "spec": {"storageClassName": "", "volumeAttributesClassName": "gold"},
+            "status": {"phase": "Pending"},
+        });
+        let says = |claim: &Value| {
+            claim["status"]["phase"] == "Bound"
+                && claim["status"]["currentVolumeAttributesClassName"] == "gold"
+        };
+        testing::work_until_changed(
+            &[start],
+            [claim, volume],
+            [],
+            ("v1/persistentvolumeclaims", "n/c"),
+            says,
+        )
+        .await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_claims_bind_to_different_volumes() {
         let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}});
-        let volume = |name: &str| json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "status": {"phase": "Available"}, "spec": spec});
-        let claim = |name: &str| json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name, "namespace": "n"}, "spec": {"storageClassName": ""}});
+        let volume = |name: &str| {
+            json!({
+                "apiVersion": "v1",
+                "kind": "PersistentVolume",
+                "metadata": {"name": name},
+                "status": {"phase": "Available"},
+                "spec": spec,
+            })
+        };
+        let claim = |name: &str| {
+            json!({
+                "apiVersion": "v1",
+                "kind": "PersistentVolumeClaim",
+                "metadata": {"name": name, "namespace": "n"},
+                "spec": {"storageClassName": ""},
+            })
+        };
         let objects = [volume("first"), volume("second"), claim("a"), claim("b")];
         let is_taken = |volume: &Value| volume["spec"]["claimRef"].is_object();
-        testing::work_until_changed(&[start], objects, [], ("v1/persistentvolumes", "/second"), is_taken).await;
+        testing::work_until_changed(
+            &[start],
+            objects,
+            [],
+            ("v1/persistentvolumes", "/second"),
+            is_taken,
+        )
+        .await;
     }
 
     #[tokio::test(start_paused = true)]
@@ -362,36 +516,78 @@ mod tests {
         fn restore(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
             let context = Arc::clone(context);
             Box::pin(async move {
-                wait_for_cache(|| context.claims.get("n", "c").is_some_and(|claim| claim.status["phase"] == "Lost")).await;
-                let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"},
-                    "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"]}});
-                assert!(context.client().create::<Value>(PERSISTENT_VOLUMES, "", &volume).await.is_ok());
+                wait_for_cache(|| {
+                    context
+                        .claims
+                        .get("n", "c")
+                        .is_some_and(|claim| claim.status["phase"] == "Lost")
+                })
+                .await;
+                let volume = json!({
+                    "apiVersion": "v1",
+                    "kind": "PersistentVolume",
+                    "metadata": {"name": "v"},
+                    "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"]},
+                });
+                assert!(
+                    context.client().create::<Value>(PERSISTENT_VOLUMES, "", &volume).await.is_ok()
+                );
             })
         }
         const BOTH: &[run::Start<Context>] = &[start, restore];
-        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {"volumeName": "v"},
-            "metadata": {"name": "c", "namespace": "n", "annotations": {BIND_COMPLETED: "yes"}}});
+        let claim = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "spec": {"volumeName": "v"},
+            "metadata": {"name": "c", "namespace": "n", "annotations": {BIND_COMPLETED: "yes"}},
+        });
         let is_bound = |claim: &Value| claim["status"]["phase"] == "Bound";
-        testing::work_until_changed(BOTH, [claim], [], ("v1/persistentvolumeclaims", "n/c"), is_bound).await;
+        testing::work_until_changed(
+            BOTH,
+            [claim],
+            [],
+            ("v1/persistentvolumeclaims", "n/c"),
+            is_bound,
+        )
+        .await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn pre_bound_volume_stays_reserved_when_claim_binds_elsewhere() {
         let held = json!({"namespace": "n", "name": "c", "uid": "u"});
-        let volume =
-            json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"}, "spec": {"claimRef": held}});
-        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "c", "namespace": "n", "uid": "u"},
-            "spec": {"volumeName": "w"}});
+        let volume = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolume",
+            "metadata": {"name": "v"},
+            "spec": {"claimRef": held},
+        });
+        let claim = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": {"name": "c", "namespace": "n", "uid": "u"},
+            "spec": {"volumeName": "w"},
+        });
         let is_kept = |volume: &Value| {
-            volume["spec"]["claimRef"] == json!({"namespace": "n", "name": "c"}) && volume["status"]["phase"] == "Available"
+            volume["spec"]["claimRef"] == json!({"namespace": "n", "name": "c"})
+                && volume["status"]["phase"] == "Available"
         };
-        testing::work_until_changed(&[start_volumes], [claim, volume], [], ("v1/persistentvolumes", "/v"), is_kept).await;
+        testing::work_until_changed(
+            &[start_volumes],
+            [claim, volume],
+            [],
+            ("v1/persistentvolumes", "/v"),
+            is_kept,
+        )
+        .await;
     }
 
     #[test]
     fn expansion_is_detected_only_when_request_grows_beyond_capacity() {
         let claim = |requested: &str, has: &str| {
-            let claim = json!({"spec": {"resources": {"requests": {"storage": requested}}}, "status": {"phase": "Bound", "capacity": {"storage": has}}});
+            let claim = json!({
+                "spec": {"resources": {"requests": {"storage": requested}}},
+                "status": {"phase": "Bound", "capacity": {"storage": has}},
+            });
             serde_json::from_value::<Claim>(claim).unwrap_or_default()
         };
         assert!(requests_expansion(&claim("2Gi", "1Gi"), Some(&claim("1Gi", "1Gi"))));
@@ -409,7 +605,13 @@ mod tests {
             Arc::new(serde_json::from_value(pod).unwrap_or_default())
         };
         assert_eq!(waiting_for(&[pod("there", "x")]), None);
-        assert_eq!(waiting_for(&[pod("a", "")]).as_deref(), Some("waiting for pod a to be scheduled"));
-        assert_eq!(waiting_for(&[pod("b", ""), pod("a", "")]).as_deref(), Some("waiting for pods a,b to be scheduled"));
+        assert_eq!(
+            waiting_for(&[pod("a", "")]).as_deref(),
+            Some("waiting for pod a to be scheduled")
+        );
+        assert_eq!(
+            waiting_for(&[pod("b", ""), pod("a", "")]).as_deref(),
+            Some("waiting for pods a,b to be scheduled")
+        );
     }
 }

@@ -30,18 +30,29 @@ impl fmt::Display for DataSource {
 pub enum Refusal {
     #[error("the data source {0} is in another namespace, which is not supported")]
     OtherNamespace(DataSource),
-    #[error("its provisioner cannot copy the data source {0}; use the class of a CSI driver, or a claim without a data source")]
+    #[error(
+        "its provisioner cannot copy the data source {0}; use the class of a CSI driver, or a \
+         claim without a data source"
+    )]
     CannotCopy(DataSource),
 }
 
-/// Returns `None` if the claim has no data source, or if the class's external provisioner is responsible for it.
+/// Returns `None` if the claim has no data source, or if the class's external provisioner is
+/// responsible for it.
 pub fn refusal(claim: &Claim, class: &StorageClass) -> Option<Refusal> {
     let source = claim.spec.data_source_ref.as_ref()?;
-    // A provisioner that does not know the field would ignore the source, or use an object of that name in the claim's namespace.
-    if source.namespace.as_ref().is_some_and(|namespace| !namespace.is_empty() && *namespace != claim.metadata.namespace) {
+    // A provisioner that does not know the field would ignore the source, or use an object of that
+    // name in the claim's namespace.
+    if source
+        .namespace
+        .as_ref()
+        .is_some_and(|namespace| !namespace.is_empty() && *namespace != claim.metadata.namespace)
+    {
         return Some(Refusal::OtherNamespace(source.clone()));
     }
-    [local::NAME, NO_PROVISIONER].contains(&class.provisioner.as_str()).then(|| Refusal::CannotCopy(source.clone()))
+    [local::NAME, NO_PROVISIONER]
+        .contains(&class.provisioner.as_str())
+        .then(|| Refusal::CannotCopy(source.clone()))
 }
 
 #[cfg(test)]
@@ -53,16 +64,19 @@ mod tests {
     use super::*;
     use crate::volume::binding::{ClaimStep, claim_step};
 
-    /// The step for a clone of a claim in `namespace`, while a volume with `claim_ref` is available. An empty `provisioner`
-    /// stands for no class.
+    /// The step for a clone of a claim in `namespace`, while a volume with `claim_ref` is
+    /// available. An empty `provisioner` stands for no class.
     fn step(provisioner: &str, namespace: &str, claim_ref: &Value) -> ClaimStep {
         let class_name = if provisioner.is_empty() { "" } else { "fast" };
-        let source = json!({"kind": "PersistentVolumeClaim", "name": "original", "namespace": namespace});
+        let source =
+            json!({"kind": "PersistentVolumeClaim", "name": "original", "namespace": namespace});
         let claim = json!({
-            "metadata": {"name": "clone", "namespace": "n"}, "spec": {"storageClassName": class_name, "dataSourceRef": source},
+            "metadata": {"name": "clone", "namespace": "n"},
+            "spec": {"storageClassName": class_name, "dataSourceRef": source},
         });
         let volume = json!({
-            "metadata": {"name": "v"}, "spec": {"storageClassName": class_name, "claimRef": claim_ref},
+            "metadata": {"name": "v"},
+            "spec": {"storageClassName": class_name, "claimRef": claim_ref},
             "status": {"phase": "Available"},
         });
         let class = json!({"metadata": {"name": "fast"}, "provisioner": provisioner});
@@ -73,16 +87,25 @@ mod tests {
 
     #[test]
     fn claim_with_unsupported_data_source_stays_pending_with_a_warning() {
-        for (provisioner, namespace) in [(local::NAME, ""), (NO_PROVISIONER, ""), ("", ""), ("example.com/disk", "other")] {
+        for (provisioner, namespace) in
+            [(local::NAME, ""), (NO_PROVISIONER, ""), ("", ""), ("example.com/disk", "other")]
+        {
             let step = step(provisioner, namespace, &Value::Null);
-            let names_source = |message: &str| message.contains("PersistentVolumeClaim \"original\"");
-            assert!(matches!(&step, ClaimStep::Warn(_, message) if names_source(message)), "{provisioner}: {step:?}");
+            let names_source =
+                |message: &str| message.contains("PersistentVolumeClaim \"original\"");
+            assert!(
+                matches!(&step, ClaimStep::Warn(_, message) if names_source(message)),
+                "{provisioner}: {step:?}"
+            );
         }
     }
 
     #[test]
     fn claim_with_data_source_gets_only_a_volume_created_for_it() {
-        assert_eq!(step("example.com/disk", "", &Value::Null), ClaimStep::Provision("example.com/disk".to_owned()));
+        assert_eq!(
+            step("example.com/disk", "", &Value::Null),
+            ClaimStep::Provision("example.com/disk".to_owned())
+        );
         let populated = json!({"namespace": "n", "name": "clone"});
         assert_eq!(step(local::NAME, "", &populated), ClaimStep::Bind("v".to_owned()));
     }

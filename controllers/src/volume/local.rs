@@ -1,7 +1,8 @@
-//! The local provisioner: a volume is a directory on a node, created once the claim's pod has a node and deleted with the claim.
+//! The local provisioner: a volume is a directory on a node, created once the claim's pod has a
+//! node and deleted with the claim.
 //!
-//! Reads claims that wait for this provisioner, and its released volumes. Creates and deletes PersistentVolumes, and calls the
-//! node's kubelet to create and remove the directories.
+//! Reads claims that wait for this provisioner, and its released volumes. Creates and deletes
+//! PersistentVolumes, and calls the node's kubelet to create and remove the directories.
 //! <https://kubernetes.io/docs/concepts/storage/dynamic-provisioning/>
 
 use std::sync::Arc;
@@ -52,13 +53,19 @@ pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
 }
 
 /// Starts the controller that deletes released volumes.
-pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn start_volumes(
+    context: &Arc<VolumeContext>,
+    cancel: CancellationToken,
+) -> BoxFuture<'static, ()> {
     let queue = run::queue("local_volume_deleter");
     run::enqueue_changed(&context.volumes, &queue);
     let all = Arc::clone(context);
     let add = Arc::clone(&queue);
     context.claims.on_version(move |claim| {
-        all.volumes.for_claim(&claim.metadata).iter().for_each(|volume| add.add(volume.metadata.key()));
+        all.volumes
+            .for_claim(&claim.metadata)
+            .iter()
+            .for_each(|volume| add.add(volume.metadata.key()));
     });
     run::controller(context, &queue, "local_volume_deleter", cancel, reconcile_volume)
 }
@@ -67,11 +74,17 @@ pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) ->
 fn volume_for(claim: &Claim, class: &StorageClass, node: &Node) -> Result<Value, String> {
     let meta = &claim.metadata;
     let spec = &claim.spec;
-    if let Some(mode) = spec.access_modes.iter().find(|mode| !ACCESS_MODES.contains(&mode.as_str())) {
-        return Err(format!("a local directory cannot be mounted {mode}, only {}", ACCESS_MODES.join(" or ")));
+    if let Some(mode) = spec.access_modes.iter().find(|mode| !ACCESS_MODES.contains(&mode.as_str()))
+    {
+        return Err(format!(
+            "a local directory cannot be mounted {mode}, only {}",
+            ACCESS_MODES.join(" or ")
+        ));
     }
     if spec.volume_mode == "Block" {
-        return Err("a local directory is not a block device: volumeMode must be Filesystem".to_owned());
+        return Err(
+            "a local directory is not a block device: volumeMode must be Filesystem".to_owned()
+        );
     }
     if spec.selector.is_some() {
         return Err("claim Selector is not supported".to_owned());
@@ -79,7 +92,11 @@ fn volume_for(claim: &Claim, class: &StorageClass, node: &Node) -> Result<Value,
     if let Some(refusal) = data_source::refusal(claim, class) {
         return Err(refusal.to_string());
     }
-    let host = if node.metadata.label(HOST).is_empty() { &node.metadata.name } else { node.metadata.label(HOST) };
+    let host = if node.metadata.label(HOST).is_empty() {
+        &node.metadata.name
+    } else {
+        node.metadata.label(HOST)
+    };
     let here = json!({ "key": HOST, "operator": "In", "values": [host] });
     Ok(json!({
         "apiVersion": "v1",
@@ -93,10 +110,15 @@ fn volume_for(claim: &Claim, class: &StorageClass, node: &Node) -> Result<Value,
             "accessModes": spec.access_modes,
             "capacity": { "storage": spec.resources["requests"]["storage"] },
             "claimRef": {
-                "apiVersion": "v1", "kind": "PersistentVolumeClaim",
-                "namespace": meta.namespace, "name": meta.name, "uid": meta.uid,
+                "apiVersion": "v1",
+                "kind": "PersistentVolumeClaim",
+                "namespace": meta.namespace,
+                "name": meta.name,
+                "uid": meta.uid,
             },
-            "nodeAffinity": { "required": { "nodeSelectorTerms": [{ "matchExpressions": [here] }] } },
+            "nodeAffinity": {
+                "required": { "nodeSelectorTerms": [{ "matchExpressions": [here] }] },
+            },
             "persistentVolumeReclaimPolicy": class.reclaim_policy,
             "storageClassName": class.metadata.name,
             "volumeMode": "Filesystem",
@@ -104,17 +126,25 @@ fn volume_for(claim: &Claim, class: &StorageClass, node: &Node) -> Result<Value,
     }))
 }
 
-/// The new capacity if a claim requests an expansion. Nothing needs resizing, because a directory is limited only by its disk.
+/// The new capacity if a claim requests an expansion. Nothing needs resizing, because a directory
+/// is limited only by its disk.
 fn grown(claim: &Claim, volume: &Volume) -> Option<Value> {
     let wanted = &claim.spec.resources["requests"];
-    let is_ours = volume.metadata.annotation(PROVISIONED_BY) == NAME && claim.status["phase"] == "Bound";
-    (is_ours && quantity(wanted) > quantity(&claim.status["capacity"])).then(|| json!({ "storage": wanted["storage"] }))
+    let is_ours =
+        volume.metadata.annotation(PROVISIONED_BY) == NAME && claim.status["phase"] == "Bound";
+    (is_ours && quantity(wanted) > quantity(&claim.status["capacity"]))
+        .then(|| json!({ "storage": wanted["storage"] }))
 }
 
 async fn grow(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), Error> {
     let Some(capacity) = grown(claim, volume) else { return Ok(()) };
-    let patch = Patch::Merge(json!({ "metadata": { "uid": volume.metadata.uid }, "spec": { "capacity": capacity } }));
-    context.client().patch::<()>(PERSISTENT_VOLUMES, "", &volume.metadata.name, None, patch).await?;
+    let patch = Patch::Merge(
+        json!({ "metadata": { "uid": volume.metadata.uid }, "spec": { "capacity": capacity } }),
+    );
+    context
+        .client()
+        .patch::<()>(PERSISTENT_VOLUMES, "", &volume.metadata.name, None, patch)
+        .await?;
     let want = json!({ "capacity": capacity });
     write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &want).await
 }
@@ -126,9 +156,18 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     }
     let meta = &claim.metadata;
     let name = format!("pvc-{}", claim.metadata.uid);
-    let is_waiting = meta.annotation(PROVISIONER[0]) == NAME && claim.spec.volume_name.is_empty() && !meta.is_deleted();
-    let class = claim.spec.storage_class_name.as_deref().and_then(|class| context.storage_classes.get("", class));
-    let Some(class) = class.filter(|_| is_waiting && context.volumes.get("", &name).is_none()) else { return Ok(None) };
+    let is_waiting = meta.annotation(PROVISIONER[0]) == NAME
+        && claim.spec.volume_name.is_empty()
+        && !meta.is_deleted();
+    let class = claim
+        .spec
+        .storage_class_name
+        .as_deref()
+        .and_then(|class| context.storage_classes.get("", class));
+    let Some(class) = class.filter(|_| is_waiting && context.volumes.get("", &name).is_none())
+    else {
+        return Ok(None);
+    };
     let tell = |type_, reason: &str, words: String| {
         context.recorder.by("persistentvolume-controller").event(
             &reference(meta, PERSISTENT_VOLUME_CLAIMS),
@@ -138,15 +177,23 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         );
     };
     let fail = |error: &str| {
-        let words = format!("failed to provision volume with StorageClass \"{}\": {error}", class.metadata.name);
+        let words = format!(
+            "failed to provision volume with StorageClass \"{}\": {error}",
+            class.metadata.name
+        );
         tell(EventType::Warning, "ProvisioningFailed", words);
     };
     if !meta.annotations.contains_key(SELECTED_NODE) {
-        fail("a local directory is created on the pod's node: the StorageClass needs volumeBindingMode WaitForFirstConsumer");
+        fail(
+            "a local directory is created on the pod's node: the StorageClass needs \
+             volumeBindingMode WaitForFirstConsumer",
+        );
         return Ok(None);
     }
     let node = context.nodes.get("", meta.annotation(SELECTED_NODE));
-    let Some(node) = node.filter(|node| node.condition("Ready").is_some_and(|ready| ready.status == "True")) else {
+    let Some(node) =
+        node.filter(|node| node.condition("Ready").is_some_and(|ready| ready.status == "True"))
+    else {
         fail(&format!("node {:?} is not ready", meta.annotation(SELECTED_NODE)));
         return refuse_node(&context, &claim).await;
     };
@@ -157,12 +204,17 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             return Ok(None);
         }
     };
-    tell(EventType::Normal, "Provisioning", format!("External provisioner is provisioning volume for claim \"{key}\""));
+    tell(
+        EventType::Normal,
+        "Provisioning",
+        format!("External provisioner is provisioning volume for claim \"{key}\""),
+    );
     let path = match create_directory(&context, &node, &name).await {
         Ok(path) => path,
         Err(error) => {
             fail(&error.to_string());
-            // If the node returned an error, reschedule: another node may succeed. If it was unreachable, retry.
+            // If the node returned an error, reschedule: another node may succeed. If it was
+            // unreachable, retry.
             let answers = error.status().is_some_and(|status| status.code != 503);
             return if answers { refuse_node(&context, &claim).await } else { Err(error) };
         }
@@ -177,15 +229,27 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     }
     // Wait for the PV to reach the cache, or the next reconcile would provision the volume again.
     wait_for_cache(|| context.volumes.get("", &name).is_some()).await;
-    tell(EventType::Normal, "ProvisioningSucceeded", format!("Successfully provisioned volume {name}"));
+    tell(
+        EventType::Normal,
+        "ProvisioningSucceeded",
+        format!("Successfully provisioned volume {name}"),
+    );
     Ok(None)
 }
 
 /// Removes the selected-node annotation, so that the scheduler chooses a node again.
 async fn refuse_node(context: &Context, claim: &Claim) -> Reconciled {
     let meta = &claim.metadata;
-    let patch = Patch::Merge(json!({ "metadata": { "uid": meta.uid, "annotations": { SELECTED_NODE: null } } }));
-    let patched = context.client().patch::<()>(PERSISTENT_VOLUME_CLAIMS, &meta.namespace, &meta.name, None, patch);
+    let patch = Patch::Merge(
+        json!({ "metadata": { "uid": meta.uid, "annotations": { SELECTED_NODE: null } } }),
+    );
+    let patched = context.client().patch::<()>(
+        PERSISTENT_VOLUME_CLAIMS,
+        &meta.namespace,
+        &meta.name,
+        None,
+        patch,
+    );
     ignore_not_found(patched.await).map(|()| None)
 }
 
@@ -196,7 +260,8 @@ async fn create_directory(context: &Context, node: &Node, volume: &str) -> Resul
     }
     let path = directory_url(&node.metadata.name, volume);
     let answer = context.client().request(Method::POST, path.clone(), "", Bytes::new()).await?;
-    let made: Value = serde_json::from_slice(&answer).map_err(|error| Error::Decode { path, message: error.to_string() })?;
+    let made: Value = serde_json::from_slice(&answer)
+        .map_err(|error| Error::Decode { path, message: error.to_string() })?;
     Ok(made["path"].clone())
 }
 
@@ -216,7 +281,8 @@ enum Step {
     Keep,
     /// Delete the PV: it is released and its reclaim policy is `Delete`.
     Delete,
-    /// The PV is terminating and unbound. Delete its directory unless it is retained, then remove the finalizer.
+    /// The PV is terminating and unbound. Delete its directory unless it is retained, then remove
+    /// the finalizer.
     Finalize { directory_url: bool },
 }
 
@@ -227,17 +293,26 @@ fn step(volume: &Volume) -> Step {
     match meta.is_deleted() {
         _ if meta.annotation(PROVISIONED_BY) != NAME => Step::Keep,
         false if is_passing && phase == "Released" => Step::Delete,
-        true if phase != "Bound" && meta.has_finalizer(FINALIZER) => Step::Finalize { directory_url: is_passing },
+        true if phase != "Bound" && meta.has_finalizer(FINALIZER) => {
+            Step::Finalize { directory_url: is_passing }
+        }
         _ => Step::Keep,
     }
 }
 
-/// Whether a volume's claim is deleted or bound elsewhere. The phase is not enough: it stays `Released` briefly after the volume
-/// is freed or reassigned.
+/// Whether a volume's claim is deleted or bound elsewhere. The phase is not enough: it stays
+/// `Released` briefly after the volume is freed or reassigned.
 fn is_released(context: &VolumeContext, volume: &Volume) -> bool {
-    let Some(held) = volume.spec.claim_ref.as_ref().filter(|held| !held.uid.is_empty()) else { return false };
-    let claim = context.claims.get(&held.namespace, &held.name).filter(|claim| claim.metadata.uid == held.uid);
-    claim.is_none_or(|claim| !claim.spec.volume_name.is_empty() && claim.spec.volume_name != volume.metadata.name)
+    let Some(held) = volume.spec.claim_ref.as_ref().filter(|held| !held.uid.is_empty()) else {
+        return false;
+    };
+    let claim = context
+        .claims
+        .get(&held.namespace, &held.name)
+        .filter(|claim| claim.metadata.uid == held.uid);
+    claim.is_none_or(|claim| {
+        !claim.spec.volume_name.is_empty() && claim.spec.volume_name != volume.metadata.name
+    })
 }
 
 async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconciled {
@@ -249,13 +324,18 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
         Step::Delete => {
             // Use preconditions, because the reclaim policy may just have changed to `Retain`.
             let options = only_version(&meta.uid, &meta.resource_version);
-            ignore_not_found(context.client().delete(PERSISTENT_VOLUMES, "", &key.name, &options).await).map(|()| None)
+            ignore_not_found(
+                context.client().delete(PERSISTENT_VOLUMES, "", &key.name, &options).await,
+            )
+            .map(|()| None)
         }
         Step::Finalize { directory_url } => {
             if directory_url {
                 delete_directory(&context, &volume).await?;
             }
-            write(&context, PERSISTENT_VOLUMES, meta, protect(meta, FINALIZER, false)).await.map(|()| None)
+            write(&context, PERSISTENT_VOLUMES, meta, protect(meta, FINALIZER, false))
+                .await
+                .map(|()| None)
         }
     }
 }
@@ -267,7 +347,10 @@ async fn delete_directory(context: &VolumeContext, volume: &Volume) -> Result<()
         // The node has left the cluster or is simulated, so there is no directory to delete.
         return Ok(());
     }
-    let response = context.client().request(Method::DELETE, directory_url(node, &meta.name), "", Bytes::new()).await;
+    let response = context
+        .client()
+        .request(Method::DELETE, directory_url(node, &meta.name), "", Bytes::new())
+        .await;
     response.map(drop).inspect_err(|error| {
         let words = format!("cannot delete the directory on node {node}, will retry: {error}");
         context.recorder.by("persistentvolume-controller").event(
@@ -287,28 +370,61 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn failed_directory_creation_clears_selected_node() {
-        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
-        let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "local"}, "provisioner": NAME});
+        let node = json!({
+            "apiVersion": "v1",
+            "kind": "Node",
+            "metadata": {"name": "a"},
+            "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+        });
+        let class = json!({
+            "apiVersion": "storage.k8s.io/v1",
+            "kind": "StorageClass",
+            "metadata": {"name": "local"},
+            "provisioner": NAME,
+        });
         let annotations = json!({PROVISIONER[0]: NAME, SELECTED_NODE: "a"});
-        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "c", "namespace": "n", "uid": "u", "annotations": annotations},
-            "spec": {"storageClassName": "local", "accessModes": ["ReadWriteOnce"]}});
+        let claim = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": {"name": "c", "namespace": "n", "uid": "u", "annotations": annotations},
+            "spec": {"storageClassName": "local", "accessModes": ["ReadWriteOnce"]},
+        });
         let full = json!({"kind": "Status", "code": 500, "message": "no space left on device"});
         let documents = [("/api/v1/nodes/a/proxy/localVolumes/pvc-u", full)];
         let is_free = |claim: &Value| claim["metadata"]["annotations"].get(SELECTED_NODE).is_none();
         let claims = ("v1/persistentvolumeclaims", "n/c");
-        testing::work_until_changed(&[start_claims], [node, class, claim], documents, claims, is_free).await;
+        testing::work_until_changed(
+            &[start_claims],
+            [node, class, claim],
+            documents,
+            claims,
+            is_free,
+        )
+        .await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn released_volume_reassigned_to_another_claim_is_not_deleted() {
         let is_deleted = async |held: Value| {
-            let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "status": {"phase": "Released"},
+            let volume = json!({
+                "apiVersion": "v1",
+                "kind": "PersistentVolume",
+                "status": {"phase": "Released"},
                 "metadata": {"name": "v", "annotations": {PROVISIONED_BY: NAME}},
-                "spec": {"persistentVolumeReclaimPolicy": "Delete", "claimRef": held}});
+                "spec": {"persistentVolumeReclaimPolicy": "Delete", "claimRef": held},
+            });
             let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {},
                 "metadata": {"name": "c", "namespace": "n", "uid": "new"}});
             let time = std::time::Duration::from_secs(1);
-            testing::requests_within(&[start_volumes], [volume, claim], [], time, "/api/v1/persistentvolumes/v").await > 0
+            testing::requests_within(
+                &[start_volumes],
+                [volume, claim],
+                [],
+                time,
+                "/api/v1/persistentvolumes/v",
+            )
+            .await
+                > 0
         };
         assert!(is_deleted(json!({"namespace": "n", "name": "c", "uid": "old"})).await);
         assert!(!is_deleted(json!({"namespace": "n", "name": "c", "uid": "new"})).await);
@@ -317,27 +433,50 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn volume_is_deleted_with_resource_version_precondition() {
-        let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "status": {"phase": "Released"},
+        let volume = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolume",
+            "status": {"phase": "Released"},
             "metadata": {"name": "v", "uid": "u", "annotations": {PROVISIONED_BY: NAME}},
-            "spec": {"persistentVolumeReclaimPolicy": "Delete", "claimRef": {"namespace": "n", "name": "c", "uid": "old"}}});
-        let options = testing::first_sent(&[start_volumes], [volume], "DELETE /api/v1/persistentvolumes/v").await;
+            "spec": {
+                "persistentVolumeReclaimPolicy": "Delete",
+                "claimRef": {"namespace": "n", "name": "c", "uid": "old"},
+            },
+        });
+        let options =
+            testing::first_sent(&[start_volumes], [volume], "DELETE /api/v1/persistentvolumes/v")
+                .await;
         assert_eq!(options["preconditions"], json!({"uid": "u", "resourceVersion": "1"}));
     }
 
     fn made(extra: &Value) -> Result<Value, String> {
-        let mut spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+        let mut spec = json!({
+            "accessModes": ["ReadWriteOnce"],
+            "resources": {"requests": {"storage": "1Gi"}},
+        });
         spec.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
         let claim = json!({"metadata": {"name": "c", "namespace": "n", "uid": "u"}, "spec": spec});
-        let class = json!({"metadata": {"name": "standard"}, "provisioner": NAME, "reclaimPolicy": "Delete"});
+        let class = json!({
+            "metadata": {"name": "standard"},
+            "provisioner": NAME,
+            "reclaimPolicy": "Delete",
+        });
         let node = json!({"metadata": {"name": "a", "labels": {HOST: "a.example"}}});
         let decode = serde_json::from_value::<Claim>(claim).unwrap();
-        volume_for(&decode, &serde_json::from_value(class).unwrap(), &serde_json::from_value(node).unwrap())
+        volume_for(
+            &decode,
+            &serde_json::from_value(class).unwrap(),
+            &serde_json::from_value(node).unwrap(),
+        )
     }
 
     #[test]
     fn provisioned_volume_is_pre_bound_and_pinned_to_its_node() {
         let volume = made(&json!({})).unwrap();
-        assert_eq!((&volume["metadata"]["name"], &volume["spec"]["claimRef"]["uid"]), (&json!("pvc-u"), &json!("u")));
+        assert_eq!(
+            (&volume["metadata"]["name"], &volume["spec"]["claimRef"]["uid"]),
+            (&json!("pvc-u"), &json!("u"))
+        );
         let terms = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
         assert_eq!(terms[0]["matchExpressions"][0]["values"], json!(["a.example"]));
         assert_eq!(volume["spec"]["capacity"]["storage"], "1Gi");
@@ -354,10 +493,15 @@ mod tests {
     fn a_volume_grows_with_its_claim() {
         let claim = |wanted: &str| -> Claim {
             let spec = json!({"resources": {"requests": {"storage": wanted}}});
-            serde_json::from_value(json!({"spec": spec, "status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}})).unwrap()
+            serde_json::from_value(
+                json!({"spec": spec, "status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}}),
+            )
+            .unwrap()
         };
-        let volume =
-            |by: &str| -> Volume { serde_json::from_value(json!({"metadata": {"annotations": {PROVISIONED_BY: by}}})).unwrap() };
+        let volume = |by: &str| -> Volume {
+            serde_json::from_value(json!({"metadata": {"annotations": {PROVISIONED_BY: by}}}))
+                .unwrap()
+        };
         assert_eq!(grown(&claim("2Gi"), &volume(NAME)), Some(json!({"storage": "2Gi"})));
         assert_eq!(grown(&claim("1024Mi"), &volume(NAME)), None);
         assert_eq!(grown(&claim("2Gi"), &volume("example.com/disk")), None);
@@ -368,17 +512,33 @@ mod tests {
         let volume = |phase: &str, policy: &str, deleted: bool| -> Volume {
             let at = deleted.then_some("2026-01-01T00:00:00Z");
             let meta = json!({
-                "name": "v", "annotations": {PROVISIONED_BY: NAME}, "finalizers": [FINALIZER], "deletionTimestamp": at,
+                "name": "v",
+                "annotations": {PROVISIONED_BY: NAME},
+                "finalizers": [FINALIZER],
+                "deletionTimestamp": at,
             });
             let spec = json!({"persistentVolumeReclaimPolicy": policy});
-            serde_json::from_value(json!({"metadata": meta, "spec": spec, "status": {"phase": phase}})).unwrap()
+            serde_json::from_value(
+                json!({"metadata": meta, "spec": spec, "status": {"phase": phase}}),
+            )
+            .unwrap()
         };
         assert_eq!(step(&volume("Released", "Delete", false)), Step::Delete);
         assert_eq!(step(&volume("Released", "Retain", false)), Step::Keep);
         assert_eq!(step(&volume("Bound", "Delete", false)), Step::Keep);
-        assert_eq!(step(&volume("Bound", "Delete", true)), Step::Keep, "a volume that is still bound keeps its directory");
-        assert_eq!(step(&volume("Released", "Delete", true)), Step::Finalize { directory_url: true });
-        assert_eq!(step(&volume("Released", "Retain", true)), Step::Finalize { directory_url: false });
+        assert_eq!(
+            step(&volume("Bound", "Delete", true)),
+            Step::Keep,
+            "a volume that is still bound keeps its directory"
+        );
+        assert_eq!(
+            step(&volume("Released", "Delete", true)),
+            Step::Finalize { directory_url: true }
+        );
+        assert_eq!(
+            step(&volume("Released", "Retain", true)),
+            Step::Finalize { directory_url: false }
+        );
         let mut others = volume("Released", "Delete", false);
         others.metadata.annotations.clear();
         assert_eq!(step(&others), Step::Keep);

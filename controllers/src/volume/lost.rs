@@ -1,4 +1,5 @@
-//! Sets the `VolumeLost` condition of a claim while its volume's node, or its directory on that node, is gone.
+//! Sets the `VolumeLost` condition of a claim while its volume's node, or its directory on that
+//! node, is gone.
 //!
 //! It deletes nothing, because the node may return with its data.
 
@@ -28,10 +29,11 @@ use crate::{
 
 context!(Context reads claims, volumes, nodes);
 
-/// How often a volume's directory is checked. Polling is needed because a disk can be replaced without any change to the Node
-/// object.
+/// How often a volume's directory is checked. Polling is needed because a disk can be replaced
+/// without any change to the Node object.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Retry delay when a Ready node does not respond, for example after a restore while its kubelet is still starting.
+/// Retry delay when a Ready node does not respond, for example after a restore while its kubelet is
+/// still starting.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -46,9 +48,17 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             return;
         }
         let Some(node) = change.new.as_ref().or(change.old.as_ref()) else { return };
-        // Enqueue only the local provisioner's volumes, which keeps this scan cheap. The periodic check covers all other volumes.
-        let is_on_node = |volume: &Arc<Volume>| volume.metadata.annotation(NODE_ANNOTATION) == node.metadata.name;
-        shared.volumes.list().into_iter().filter(is_on_node).for_each(|volume| add.add(volume.metadata.key()));
+        // Enqueue only the local provisioner's volumes, which keeps this scan cheap. The periodic
+        // check covers all other volumes.
+        let is_on_node = |volume: &Arc<Volume>| {
+            volume.metadata.annotation(NODE_ANNOTATION) == node.metadata.name
+        };
+        shared
+            .volumes
+            .list()
+            .into_iter()
+            .filter(is_on_node)
+            .for_each(|volume| add.add(volume.metadata.key()));
     });
     run::controller(context, &queue, "lost_volume", cancel, reconcile)
 }
@@ -59,21 +69,36 @@ fn is_ready(node: &Node) -> bool {
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let Some(volume) = context.volumes.get("", &key.name) else { return Ok(None) };
-    let provisioned_on = Some(volume.metadata.annotation(NODE_ANNOTATION)).filter(|node| !node.is_empty());
-    let placement = Placement::new(&volume.spec.node_affinity, volume.spec.local.is_object(), provisioned_on);
-    let Some((placement, bound)) = placement.zip(volume.spec.claim_ref.as_ref()) else { return Ok(None) };
+    let provisioned_on =
+        Some(volume.metadata.annotation(NODE_ANNOTATION)).filter(|node| !node.is_empty());
+    let placement =
+        Placement::new(&volume.spec.node_affinity, volume.spec.local.is_object(), provisioned_on);
+    let Some((placement, bound)) = placement.zip(volume.spec.claim_ref.as_ref()) else {
+        return Ok(None);
+    };
     let again = Some(CHECK_INTERVAL);
-    let Some(claim) = context.claims.get(&bound.namespace, &bound.name).filter(|claim| claim.metadata.uid == bound.uid) else {
+    let Some(claim) = context
+        .claims
+        .get(&bound.namespace, &bound.name)
+        .filter(|claim| claim.metadata.uid == bound.uid)
+    else {
         return Ok(again);
     };
-    let is_included = |node: &Arc<Node>| placement.includes(&node.metadata.name, &node.metadata.labels);
+    let is_included =
+        |node: &Arc<Node>| placement.includes(&node.metadata.name, &node.metadata.labels);
     let loss = match provisioned_on.and_then(|name| context.nodes.get("", name)) {
         Some(node) => {
             let Some(exists) = directory_exists(&context, &node, &key.name).await else {
                 return Ok(if is_ready(&node) { Some(RETRY_INTERVAL) } else { again });
             };
             (!exists).then(|| {
-                ("DirectoryGone", format!("the directory of volume {} is missing on node {}", key.name, node.metadata.name))
+                (
+                    "DirectoryGone",
+                    format!(
+                        "the directory of volume {} is missing on node {}",
+                        key.name, node.metadata.name
+                    ),
+                )
             })
         }
         None if context.nodes.list().iter().any(is_included) => None,
@@ -82,31 +107,56 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     set_condition(&context, &claim, loss).await.map(|()| again)
 }
 
-/// Queries the kubelet for a volume's directory. Returns `None` if the node is not ready, or the kubelet does not respond or is
-/// too old to serve the endpoint.
+/// Queries the kubelet for a volume's directory. Returns `None` if the node is not ready, or the
+/// kubelet does not respond or is too old to serve the endpoint.
 async fn directory_exists(context: &Context, node: &Node, volume: &str) -> Option<bool> {
     if !is_ready(node) {
         return None;
     }
-    let request = context.client().request(Method::GET, local::directory_url(&node.metadata.name, volume), "", Bytes::new());
-    serde_json::from_slice::<Value>(&tokio::time::timeout(CHECK_TIMEOUT, request).await.ok()?.ok()?).ok()?["exists"].as_bool()
+    let request = context.client().request(
+        Method::GET,
+        local::directory_url(&node.metadata.name, volume),
+        "",
+        Bytes::new(),
+    );
+    serde_json::from_slice::<Value>(&tokio::time::timeout(CHECK_TIMEOUT, request).await.ok()?.ok()?)
+        .ok()?["exists"]
+        .as_bool()
 }
 
-/// Sets the `VolumeLost` condition to the reason and message in `loss`, or removes the condition if `loss` is `None`.
-async fn set_condition(context: &Context, claim: &Claim, loss: Option<(&'static str, String)>) -> Result<(), Error> {
+/// Sets the `VolumeLost` condition to the reason and message in `loss`, or removes the condition if
+/// `loss` is `None`.
+async fn set_condition(
+    context: &Context,
+    claim: &Claim,
+    loss: Option<(&'static str, String)>,
+) -> Result<(), Error> {
     let mut conditions = claim.status["conditions"].as_array().cloned().unwrap_or_default();
-    let previous = conditions.extract_if(.., |condition| condition["type"] == LOST_CONDITION).last().unwrap_or_default();
+    let previous = conditions
+        .extract_if(.., |condition| condition["type"] == LOST_CONDITION)
+        .last()
+        .unwrap_or_default();
     if previous["reason"].as_str() == loss.as_ref().map(|(reason, _)| *reason) {
         return Ok(());
     }
     if let Some((reason, message)) = loss {
         let now = meta::time(Timestamp::now());
-        conditions.push(
-            json!({ "type": LOST_CONDITION, "status": "True", "reason": reason, "message": message, "lastTransitionTime": now }),
-        );
+        conditions.push(json!({
+            "type": LOST_CONDITION,
+            "status": "True",
+            "reason": reason,
+            "message": message,
+            "lastTransitionTime": now,
+        }));
         let object = reference(&claim.metadata, PERSISTENT_VOLUME_CLAIMS);
-        context.recorder.by("persistentvolume-controller").event(&object, EventType::Warning, LOST_CONDITION, message);
+        context.recorder.by("persistentvolume-controller").event(
+            &object,
+            EventType::Warning,
+            LOST_CONDITION,
+            message,
+        );
     }
-    let wanted = json!({ "conditions": Some(conditions).filter(|conditions| !conditions.is_empty()) });
+    let wanted =
+        json!({ "conditions": Some(conditions).filter(|conditions| !conditions.is_empty()) });
     write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &wanted).await
 }

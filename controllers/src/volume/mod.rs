@@ -1,8 +1,9 @@
 //! Controllers for PersistentVolumes, PersistentVolumeClaims and StorageClasses.
 //!
-//! They read volumes, claims, classes and pods. [`binding`] matches claims with volumes and [`binder`] applies the result;
-//! [`protection`] blocks the deletion of objects in use; [`local`] provisions volumes as directories on nodes;
-//! [`lost`] reports volumes whose data is gone; and [`attachment`] attaches CSI volumes to nodes.
+//! They read volumes, claims, classes and pods. [`binding`] matches claims with volumes and
+//! [`binder`] applies the result; [`protection`] blocks the deletion of objects in use; [`local`]
+//! provisions volumes as directories on nodes; [`lost`] reports volumes whose data is gone; and
+//! [`attachment`] attaches CSI volumes to nodes.
 
 pub mod attachment;
 pub mod binder;
@@ -89,7 +90,8 @@ pub struct ClaimSpec {
     /// `Filesystem` or `Block`.
     pub volume_mode: String,
     pub volume_attributes_class_name: Option<String>,
-    /// The object whose data the volume must start with. The API server copies `dataSource` to this field.
+    /// The object whose data the volume must start with. The API server copies `dataSource` to this
+    /// field.
     pub data_source_ref: Option<DataSource>,
 }
 

@@ -1,12 +1,14 @@
-//! Protection finalizers for claims, volumes and VolumeAttributesClasses that are in use, and the controller that creates the
-//! claims of generic ephemeral volumes.
+//! Protection finalizers for claims, volumes and VolumeAttributesClasses that are in use, and the
+//! controller that creates the claims of generic ephemeral volumes.
 //!
 //! <https://kubernetes.io/docs/concepts/storage/persistent-volumes/#storage-object-in-use-protection>
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures::future::{BoxFuture, join_all};
-use kontiki_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, ResourceKey, VOLUME_ATTRIBUTES_CLASSES};
+use kontiki_api::resources::{
+    PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, ResourceKey, VOLUME_ATTRIBUTES_CLASSES,
+};
 use kontiki_client::{Error, ListParams, Patch, events::EventType, reflector::ObjectKey};
 use serde::Deserialize;
 use serde_json::json;
@@ -29,8 +31,8 @@ const VOLUME: &str = "kubernetes.io/pv-protection";
 const CLASS: &str = "kubernetes.io/vac-protection";
 /// Maximum number of concurrent claim updates.
 const WRITES_MAX: usize = 32;
-/// Requeue delay for a claim used by a pod that is not in the cache. The informer may never deliver an event for such a pod's
-/// deletion.
+/// Requeue delay for a claim used by a pod that is not in the cache. The informer may never deliver
+/// an event for such a pod's deletion.
 const REQUEUE_DELAY: Duration = Duration::from_secs(10);
 
 /// An object's desired finalizers; `None` if they need no change.
@@ -47,8 +49,8 @@ pub fn protect(meta: &Meta, finalizer: &str, in_use: bool) -> Option<Vec<String>
     })
 }
 
-/// The pod fields that determine claim usage. Decoding only these keeps a malformed field elsewhere from blocking every claim in
-/// the namespace.
+/// The pod fields that determine claim usage. Decoding only these keeps a malformed field elsewhere
+/// from blocking every claim in the namespace.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct User {
@@ -73,27 +75,32 @@ impl From<User> for Pod {
 
 /// Whether a pod that names a claim still needs it.
 fn holds(pod: &Pod, claim: &Meta) -> bool {
-    let is_shut_down = pod.metadata.is_deleted() && pod.metadata.deletion_grace_period_seconds == Some(0);
+    let is_shut_down =
+        pod.metadata.is_deleted() && pod.metadata.deletion_grace_period_seconds == Some(0);
     let needs_it = if claim.is_controlled_by(&pod.metadata.uid) {
-        // A pod that is shut down does not protect its own ephemeral claim, or foreground deletion of the pod would deadlock.
+        // A pod that is shut down does not protect its own ephemeral claim, or foreground deletion
+        // of the pod would deadlock.
         !is_shut_down
     } else {
-        // Count only explicit PVC references. A recreated pod with an ephemeral volume is waiting for its predecessor's claim to
-        // be deleted, and must not block that.
-        let mut named = pod.spec.volumes.iter().filter_map(|volume| volume.persistent_volume_claim.as_ref());
+        // Count only explicit PVC references. A recreated pod with an ephemeral volume is waiting
+        // for its predecessor's claim to be deleted, and must not block that.
+        let mut named =
+            pod.spec.volumes.iter().filter_map(|volume| volume.persistent_volume_claim.as_ref());
         named.any(|source| source.claim_name == claim.name)
     };
     // An unscheduled pod cannot start with a terminating claim.
     !pod.spec.node_name.is_empty() && needs_it
 }
 
-/// Starts PVC protection. It reconciles a namespace at a time, so that its claims share one pod list request.
+/// Starts PVC protection. It reconciles a namespace at a time, so that its claims share one pod
+/// list request.
 pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("pvc_protection");
     let wants_work = |claim: &Claim| protect(&claim.metadata, CLAIM, false).is_some();
     let of = |namespace: &str| ObjectKey::new(namespace, "");
     let add = Arc::clone(&queue);
-    // Check only the new version, or every removed claim would trigger another sync of its namespace.
+    // Check only the new version, or every removed claim would trigger another sync of its
+    // namespace.
     context.claims.on_change(move |change| {
         if let Some(claim) = change.new.as_ref().filter(|claim| wants_work(claim)) {
             add.add(of(&claim.metadata.namespace));
@@ -102,7 +109,8 @@ pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
     let all = Arc::clone(context);
     let add = Arc::clone(&queue);
     context.pods.on_version(move |pod| {
-        let mut claims = pod.claims().filter_map(|claim| all.claims.get(&claim.namespace, &claim.name));
+        let mut claims =
+            pod.claims().filter_map(|claim| all.claims.get(&claim.namespace, &claim.name));
         if claims.any(|claim| wants_work(&claim)) {
             add.add(of(&pod.metadata.namespace));
         }
@@ -115,60 +123,101 @@ async fn reconcile_claims(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let mut again = None;
     for claim in context.claims.in_namespace(&key.namespace) {
         let meta = &claim.metadata;
-        let in_use = meta.is_deleted() && context.pods.with_claim(meta).iter().any(|pod| holds(pod, meta));
+        let in_use =
+            meta.is_deleted() && context.pods.with_claim(meta).iter().any(|pod| holds(pod, meta));
         changes.extend(protect(meta, CLAIM, in_use).map(|finalizers| (claim, finalizers)));
     }
     if changes.iter().any(|(claim, _)| claim.metadata.is_deleted()) {
-        // Bypass the cache: overlooking a newly scheduled pod would allow its claim, and so its data, to be deleted.
-        let pods = context.client().list::<User>(PODS, &key.namespace, &ListParams::default()).await?.items;
+        // Bypass the cache: overlooking a newly scheduled pod would allow its claim, and so its
+        // data, to be deleted.
+        let pods = context
+            .client()
+            .list::<User>(PODS, &key.namespace, &ListParams::default())
+            .await?
+            .items;
         let pods: Vec<Pod> = pods.into_iter().map(Pod::from).collect();
         let mut users: HashMap<ObjectKey, Vec<&Pod>> = HashMap::new();
-        pods.iter().for_each(|pod| pod.claims().for_each(|claim| users.entry(claim).or_default().push(pod)));
+        pods.iter().for_each(|pod| {
+            pod.claims().for_each(|claim| users.entry(claim).or_default().push(pod))
+        });
         let all = changes.len();
         changes.retain(|(claim, _)| {
             let meta = &claim.metadata;
-            !meta.is_deleted() || !users.get(&meta.key()).is_some_and(|pods| pods.iter().any(|pod| holds(pod, meta)))
+            !meta.is_deleted()
+                || !users
+                    .get(&meta.key())
+                    .is_some_and(|pods| pods.iter().any(|pod| holds(pod, meta)))
         });
         again = (changes.len() < all).then_some(REQUEUE_DELAY);
     }
     let mut result = Ok(again);
     for part in changes.chunks(WRITES_MAX) {
-        let writes = part
-            .iter()
-            .map(|(claim, finalizers)| write(&context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, Some(finalizers.clone())));
+        let writes = part.iter().map(|(claim, finalizers)| {
+            write(&context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, Some(finalizers.clone()))
+        });
         // A failed write does not block the others.
-        join_all(writes).await.into_iter().filter_map(Result::err).for_each(|error| result = Err(error));
+        join_all(writes)
+            .await
+            .into_iter()
+            .filter_map(Result::err)
+            .for_each(|error| result = Err(error));
     }
     result
 }
 
 /// Starts PV protection.
-pub fn start_volumes(context: &Arc<VolumeContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn start_volumes(
+    context: &Arc<VolumeContext>,
+    cancel: CancellationToken,
+) -> BoxFuture<'static, ()> {
     let queue = run::queue("pv_protection");
     run::enqueue_changed(&context.volumes, &queue);
     run::controller(context, &queue, "pv_protection", cancel, |context, key| async move {
         let Some(volume) = context.volumes.get("", &key.name) else { return Ok(None) };
         let in_use = volume.status["phase"] == "Bound";
-        write(&context, PERSISTENT_VOLUMES, &volume.metadata, protect(&volume.metadata, VOLUME, in_use)).await.map(|()| None)
+        write(
+            &context,
+            PERSISTENT_VOLUMES,
+            &volume.metadata,
+            protect(&volume.metadata, VOLUME, in_use),
+        )
+        .await
+        .map(|()| None)
     })
 }
 
 /// Starts VolumeAttributesClass protection.
-pub fn start_classes(context: &Arc<ClassContext>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn start_classes(
+    context: &Arc<ClassContext>,
+    cancel: CancellationToken,
+) -> BoxFuture<'static, ()> {
     let queue = run::queue("volumeattributesclass_protection");
     run::enqueue_changed(&context.attributes_classes, &queue);
     let add = Arc::clone(&queue);
-    context.claims.on_version(move |claim| classes_of_claim(claim).for_each(|class| add.add(ObjectKey::new("", class))));
+    context.claims.on_version(move |claim| {
+        classes_of_claim(claim).for_each(|class| add.add(ObjectKey::new("", class)))
+    });
     let add = Arc::clone(&queue);
-    context
-        .volumes
-        .on_version(move |volume| class_of_volume(volume).into_iter().for_each(|class| add.add(ObjectKey::new("", class))));
-    run::controller(context, &queue, "volumeattributesclass_protection", cancel, |context, key| async move {
-        let Some(class) = context.attributes_classes.get("", &key.name) else { return Ok(None) };
-        let meta = &class.metadata;
-        let in_use = meta.is_deleted() && is_class_used(&key.name, &context.claims.list(), &context.volumes.list());
-        write(&context, VOLUME_ATTRIBUTES_CLASSES, meta, protect(meta, CLASS, in_use)).await.map(|()| None)
-    })
+    context.volumes.on_version(move |volume| {
+        class_of_volume(volume).into_iter().for_each(|class| add.add(ObjectKey::new("", class)))
+    });
+    run::controller(
+        context,
+        &queue,
+        "volumeattributesclass_protection",
+        cancel,
+        |context, key| async move {
+            let Some(class) = context.attributes_classes.get("", &key.name) else {
+                return Ok(None);
+            };
+            let meta = &class.metadata;
+            let in_use = meta.is_deleted()
+                && is_class_used(&key.name, &context.claims.list(), &context.volumes.list());
+            write(&context, VOLUME_ATTRIBUTES_CLASSES, meta, protect(meta, CLASS, in_use))
+                .await
+                .map(|()| None)
+        },
+    )
 }
 
 fn is_class_used(name: &str, claims: &[Arc<Claim>], volumes: &[Arc<Volume>]) -> bool {
@@ -178,9 +227,19 @@ fn is_class_used(name: &str, claims: &[Arc<Claim>], volumes: &[Arc<Volume>]) -> 
 
 /// A claim's requested, current and target VolumeAttributesClasses.
 fn classes_of_claim(claim: &Claim) -> impl Iterator<Item = &str> {
-    let of_status = ["/currentVolumeAttributesClassName", "/modifyVolumeStatus/targetVolumeAttributesClassName"];
-    let of_status = of_status.into_iter().filter_map(|pointer| claim.status.pointer(pointer)?.as_str());
-    claim.spec.volume_attributes_class_name.as_deref().into_iter().chain(of_status).filter(|name| !name.is_empty())
+    let of_status = [
+        "/currentVolumeAttributesClassName",
+        "/modifyVolumeStatus/targetVolumeAttributesClassName",
+    ];
+    let of_status =
+        of_status.into_iter().filter_map(|pointer| claim.status.pointer(pointer)?.as_str());
+    claim
+        .spec
+        .volume_attributes_class_name
+        .as_deref()
+        .into_iter()
+        .chain(of_status)
+        .filter(|name| !name.is_empty())
 }
 
 fn class_of_volume(volume: &Volume) -> Option<&str> {
@@ -188,23 +247,37 @@ fn class_of_volume(volume: &Volume) -> Option<&str> {
 }
 
 /// Replaces an object's finalizers. Does nothing if `finalizers` is `None`.
-pub async fn write(context: &BaseContext, key: ResourceKey, meta: &Meta, finalizers: Option<Vec<String>>) -> Result<(), Error> {
+pub async fn write(
+    context: &BaseContext,
+    key: ResourceKey,
+    meta: &Meta,
+    finalizers: Option<Vec<String>>,
+) -> Result<(), Error> {
     let Some(finalizers) = finalizers else { return Ok(()) };
-    let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": meta.resource_version, "finalizers": finalizers } }));
-    ignore_not_found(context.client().patch::<()>(key, &meta.namespace, &meta.name, None, patch).await)
+    let patch = Patch::Merge(json!({
+        "metadata": { "resourceVersion": meta.resource_version, "finalizers": finalizers },
+    }));
+    ignore_not_found(
+        context.client().patch::<()>(key, &meta.namespace, &meta.name, None, patch).await,
+    )
 }
 
 /// Starts the controller that creates PVCs for generic ephemeral volumes.
-pub fn start_ephemeral(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn start_ephemeral(
+    context: &Arc<Context>,
+    cancel: CancellationToken,
+) -> BoxFuture<'static, ()> {
     let queue = run::queue("ephemeral_volume");
     let add = Arc::clone(&queue);
     context.pods.on_change(move |change| {
-        let asking = |pod: &&Arc<Pod>| pod.spec.volumes.iter().any(|volume| volume.ephemeral.is_some());
+        let asking =
+            |pod: &&Arc<Pod>| pod.spec.volumes.iter().any(|volume| volume.ephemeral.is_some());
         change.new.iter().filter(asking).for_each(|pod| add.add(pod.metadata.key()));
     });
     let all = Arc::clone(context);
     let add = Arc::clone(&queue);
-    // A deleted claim may have to be recreated for its pod, or may have freed a name that a pod needs.
+    // A deleted claim may have to be recreated for its pod, or may have freed a name that a pod
+    // needs.
     context.claims.on_change(move |change| {
         if let Some(claim) = change.old.as_ref().filter(|_| change.new.is_none()) {
             all.pods.with_claim(&claim.metadata).iter().for_each(|pod| add.add(pod.metadata.key()));
@@ -214,26 +287,44 @@ pub fn start_ephemeral(context: &Arc<Context>, cancel: CancellationToken) -> Box
 }
 
 async fn reconcile_ephemeral(context: Arc<Context>, key: ObjectKey) -> Reconciled {
-    let Some(pod) = context.pods.get(&key.namespace, &key.name).filter(|pod| !pod.metadata.is_deleted()) else { return Ok(None) };
+    let Some(pod) =
+        context.pods.get(&key.namespace, &key.name).filter(|pod| !pod.metadata.is_deleted())
+    else {
+        return Ok(None);
+    };
     let owner = Owner { key: PODS, meta: &pod.metadata };
-    let requested =
-        pod.spec.volumes.iter().filter_map(|volume| Some((volume, &volume.ephemeral.as_ref()?.volume_claim_template)));
+    let requested = pod
+        .spec
+        .volumes
+        .iter()
+        .filter_map(|volume| Some((volume, &volume.ephemeral.as_ref()?.volume_claim_template)));
     for (volume, template) in requested {
         let name = format!("{}-{}", key.name, volume.name);
         let warn = |why: String| {
             let words = format!("ephemeral volume {}: {why}", volume.name);
-            context.recorder.by("ephemeral_volume").event(&owner.reference(), EventType::Warning, "FailedBinding", words);
+            context.recorder.by("ephemeral_volume").event(
+                &owner.reference(),
+                EventType::Warning,
+                "FailedBinding",
+                words,
+            );
         };
         if let Some(claim) = context.claims.get(&key.namespace, &name) {
             if !claim.metadata.is_controlled_by(&pod.metadata.uid) {
-                warn(format!("PVC {} was not created for pod {key} (pod is not owner)", claim.metadata.key()));
+                warn(format!(
+                    "PVC {} was not created for pod {key} (pod is not owner)",
+                    claim.metadata.key()
+                ));
             }
             continue;
         }
         let body = json!({
-            "apiVersion": "v1", "kind": "PersistentVolumeClaim",
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
             "metadata": {
-                "name": name, "labels": template["metadata"]["labels"], "annotations": template["metadata"]["annotations"],
+                "name": name,
+                "labels": template["metadata"]["labels"],
+                "annotations": template["metadata"]["annotations"],
                 "ownerReferences": [owner.controller()],
             },
             "spec": template["spec"],
@@ -269,17 +360,35 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn claim_stays_protected_for_pod_missing_from_cache() {
-        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {}, "metadata": {
-            "name": "c", "namespace": "n", "finalizers": [CLAIM], "deletionTimestamp": "2026-01-01T00:00:00Z",
-        }});
+        let claim = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "spec": {},
+            "metadata": {
+                "name": "c",
+                "namespace": "n",
+                "finalizers": [CLAIM],
+                "deletionTimestamp": "2026-01-01T00:00:00Z",
+            },
+        });
         let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
         let written = async |node: &str| {
-            let pod = json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {"nodeName": node, "volumes": volumes}});
-            let unreadable = json!({"metadata": {"name": "q", "namespace": "n"}, "spec": {"containers": "none"}});
-            let pods = [("/api/v1/namespaces/n/pods", json!({"metadata": {}, "items": [unreadable, pod]}))];
+            let pod = json!({
+                "metadata": {"name": "p", "namespace": "n"},
+                "spec": {"nodeName": node, "volumes": volumes},
+            });
+            let unreadable = json!({
+                "metadata": {"name": "q", "namespace": "n"},
+                "spec": {"containers": "none"},
+            });
+            let pods = [(
+                "/api/v1/namespaces/n/pods",
+                json!({"metadata": {}, "items": [unreadable, pod]}),
+            )];
             let claim = [claim.clone()];
             let path = "/api/v1/namespaces/n/persistentvolumeclaims/c";
-            testing::requests_within(&[start_claims], claim, pods, Duration::from_secs(1), path).await
+            testing::requests_within(&[start_claims], claim, pods, Duration::from_secs(1), path)
+                .await
         };
         assert_eq!(written("x").await, 0);
         assert_eq!(written("").await, 1);
@@ -289,13 +398,22 @@ mod tests {
     fn ephemeral_claim_is_unprotected_once_its_pod_is_shut_down() {
         let pod = |meta: Value, node: &str| {
             let spec = json!({"nodeName": node, "volumes": [{"name": "data", "ephemeral": {}}]});
-            serde_json::from_value::<Pod>(json!({"metadata": meta, "spec": spec})).unwrap_or_default()
+            serde_json::from_value::<Pod>(json!({"metadata": meta, "spec": spec}))
+                .unwrap_or_default()
         };
         let claim = |owner: &str| {
             let owner = json!([{"kind": "Pod", "name": "p", "uid": owner, "controller": true}]);
-            serde_json::from_value::<Meta>(json!({"name": "p-data", "ownerReferences": owner})).unwrap_or_default()
+            serde_json::from_value::<Meta>(json!({"name": "p-data", "ownerReferences": owner}))
+                .unwrap_or_default()
         };
-        let ending = |grace: i64| json!({"name": "p", "uid": "u", "deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": grace});
+        let ending = |grace: i64| {
+            json!({
+                "name": "p",
+                "uid": "u",
+                "deletionTimestamp": "2026-01-01T00:00:00Z",
+                "deletionGracePeriodSeconds": grace,
+            })
+        };
         let cases = [
             (pod(json!({"name": "p", "uid": "u"}), "x"), "u", true),
             (pod(json!({"name": "p", "uid": "u"}), ""), "u", false),
@@ -306,17 +424,37 @@ mod tests {
         for (pod, owner, wanted) in cases {
             assert_eq!(holds(&pod, &claim(owner)), wanted, "{:?} {owner}", pod.metadata);
         }
-        let spec = json!({"nodeName": "x", "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "p-data"}}]});
-        let guest = serde_json::from_value::<Pod>(json!({"metadata": ending(0), "spec": spec})).unwrap_or_default();
-        assert!(holds(&guest, &claim("other")), "a pod that references another pod's claim by name protects that claim");
+        let spec = json!({
+            "nodeName": "x",
+            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "p-data"}}],
+        });
+        let guest = serde_json::from_value::<Pod>(json!({"metadata": ending(0), "spec": spec}))
+            .unwrap_or_default();
+        assert!(
+            holds(&guest, &claim("other")),
+            "a pod that references another pod's claim by name protects that claim"
+        );
     }
 
     /// A pod with an ephemeral volume, and the claim of an earlier pod with the same name.
     fn recreated_pod() -> [Value; 2] {
-        let template = json!({"metadata": {"labels": {"a": "b"}, "annotations": {"a": "b"}}, "spec": {"volumeMode": "Block"}});
-        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n", "uid": "new"},
-            "spec": {"volumes": [{"name": "v", "ephemeral": {"volumeClaimTemplate": template}}]}});
-        let owners = json!([{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "old", "controller": true}]);
+        let template = json!({
+            "metadata": {"labels": {"a": "b"}, "annotations": {"a": "b"}},
+            "spec": {"volumeMode": "Block"},
+        });
+        let pod = json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": "p", "namespace": "n", "uid": "new"},
+            "spec": {"volumes": [{"name": "v", "ephemeral": {"volumeClaimTemplate": template}}]},
+        });
+        let owners = json!([{
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "name": "p",
+            "uid": "old",
+            "controller": true,
+        }]);
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {},
             "metadata": {"name": "p-v", "namespace": "n", "ownerReferences": owners}});
         [pod, claim]
@@ -334,24 +472,43 @@ mod tests {
             let context = Arc::clone(context);
             Box::pin(async move {
                 let options = kontiki_client::DeleteOptions::default();
-                assert!(context.client().delete(PERSISTENT_VOLUME_CLAIMS, "n", "p-v", &options).await.is_ok());
+                assert!(
+                    context
+                        .client()
+                        .delete(PERSISTENT_VOLUME_CLAIMS, "n", "p-v", &options)
+                        .await
+                        .is_ok()
+                );
             })
         }
         const BOTH: &[run::Start<Context>] = &[start_ephemeral, collect];
         let is_own = |claim: &Value| claim["metadata"]["ownerReferences"][0]["uid"] == "new";
-        testing::work_until_changed(BOTH, recreated_pod(), [], ("v1/persistentvolumeclaims", "n/p-v"), is_own).await;
+        testing::work_until_changed(
+            BOTH,
+            recreated_pod(),
+            [],
+            ("v1/persistentvolumeclaims", "n/p-v"),
+            is_own,
+        )
+        .await;
     }
 
     #[test]
     fn attributes_class_is_in_use_while_a_claim_or_volume_references_it() {
-        let claim = |value| vec![Arc::new(serde_json::from_value::<Claim>(value).unwrap_or_default())];
+        let claim =
+            |value| vec![Arc::new(serde_json::from_value::<Claim>(value).unwrap_or_default())];
         let volume = |class| {
             vec![Arc::new(
-                serde_json::from_value::<Volume>(json!({"spec": {"volumeAttributesClassName": class}})).unwrap_or_default(),
+                serde_json::from_value::<Volume>(
+                    json!({"spec": {"volumeAttributesClassName": class}}),
+                )
+                .unwrap_or_default(),
             )]
         };
-        let wanted =
-            claim(json!({"spec": {"volumeAttributesClassName": "fast"}, "status": {"currentVolumeAttributesClassName": "slow"}}));
+        let wanted = claim(json!({
+            "spec": {"volumeAttributesClassName": "fast"},
+            "status": {"currentVolumeAttributesClassName": "slow"},
+        }));
         assert!(is_class_used("fast", &wanted, &[]) && is_class_used("slow", &wanted, &[]));
         assert!(is_class_used("fast", &[], &volume("fast")));
         assert!(!is_class_used("fast", &claim(json!({})), &volume("slow")));

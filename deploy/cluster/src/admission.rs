@@ -1,4 +1,5 @@
-//! Validates a joining machine's token, addresses and name. Does no I/O; error messages are shown to the user.
+//! Validates a joining machine's token, addresses and name. Does no I/O; error messages are shown
+//! to the user.
 
 use std::net::IpAddr;
 
@@ -25,7 +26,8 @@ pub fn check_token(token: &TokenRecord, role: Role, now: Timestamp) -> Result<()
     Ok(())
 }
 
-/// Returns the state of a one-time token after `node` has used it. The same machine may reuse the token to retry its join.
+/// Returns the state of a one-time token after `node` has used it. The same machine may reuse the
+/// token to retry its join.
 pub fn use_once(token: &OneTime, node: &NodeIdentity) -> Result<OneTime> {
     let used = OneTime { node: Some(node.name.clone()), used_by: Some(token::hash(&node.secret)) };
     ensure!(
@@ -38,10 +40,18 @@ pub fn use_once(token: &OneTime, node: &NodeIdentity) -> Result<OneTime> {
     Ok(used)
 }
 
-/// Validates the IP SANs that a node requests. `of_servers` are the addresses at which clients expect an API server.
-pub fn check_addresses(addresses: &[IpAddr], of_servers: &[IpAddr], settings: &Settings) -> Result<()> {
+/// Validates the IP SANs that a node requests. `of_servers` are the addresses at which clients
+/// expect an API server.
+pub fn check_addresses(
+    addresses: &[IpAddr],
+    of_servers: &[IpAddr],
+    settings: &Settings,
+) -> Result<()> {
     if settings.loopback_only {
-        ensure!(matches!(addresses, [address] if address.is_loopback()), "this cluster has only loopback addresses");
+        ensure!(
+            matches!(addresses, [address] if address.is_loopback()),
+            "this cluster has only loopback addresses"
+        );
         return Ok(());
     }
     ensure!(
@@ -49,8 +59,12 @@ pub fn check_addresses(addresses: &[IpAddr], of_servers: &[IpAddr], settings: &S
         "a node needs one IPv4 address, and may have one IPv6 address"
     );
     for address in addresses.iter().map(IpAddr::to_canonical) {
-        ensure!(!address.is_loopback() && !address.is_unspecified(), "other machines cannot reach the address {address}");
-        let is_reserved = of_servers.contains(&address) || settings.vip.is_some_and(|vip| address == vip);
+        ensure!(
+            !address.is_loopback() && !address.is_unspecified(),
+            "other machines cannot reach the address {address}"
+        );
+        let is_reserved =
+            of_servers.contains(&address) || settings.vip.is_some_and(|vip| address == vip);
         ensure!(!is_reserved, "the address {address} belongs to the cluster's servers");
         settings.check_address(address)?;
     }
@@ -65,58 +79,78 @@ pub struct Owners<'a> {
 }
 
 /// Checks that the requested node name is available to this machine.
-pub fn check_name(node: &NodeIdentity, role: Role, owners: &Owners<'_>, now: Timestamp) -> Result<()> {
+pub fn check_name(
+    node: &NodeIdentity,
+    role: Role,
+    owners: &Owners<'_>,
+    now: Timestamp,
+) -> Result<()> {
     let name = &node.name;
     let address = node.addresses[0];
     if role == Role::Server && replaced_member(name, address, owners.members)?.is_some() {
         return Ok(());
     }
-    // Match only unnamed members by address: a member has no name until it has started. A named member at the record's address
-    // may be a different server, for example after a restore.
-    let is_member =
-        |record: &NodeRecord| owners.members.iter().any(|member| member.name.is_empty() && member.peer.ip() == record.address);
+    // Match only unnamed members by address: a member has no name until it has started. A named
+    // member at the record's address may be a different server, for example after a restore.
+    let is_member = |record: &NodeRecord| {
+        owners
+            .members
+            .iter()
+            .any(|member| member.name.is_empty() && member.peer.ip() == record.address)
+    };
     let is_free = match owners.record {
         _ if owners.members.iter().any(|member| member.name == *name) => false,
-        Some(record) if record.role == role && record.secret_hash == token::hash(&node.secret) => true,
-        // A new server may take over a former server's name. This grants no extra access, because every server holds all the
-        // keys.
+        Some(record) if record.role == role && record.secret_hash == token::hash(&node.secret) => {
+            true
+        }
+        // A new server may take over a former server's name. This grants no extra access, because
+        // every server holds all the keys.
         Some(record) if record.role == Role::Server && role == Role::Server => {
             let has_run = record.expires.is_some();
-            !is_member(record) && (has_run || record.address == address || now.duration_since(record.joined) > RESERVATION)
+            !is_member(record)
+                && (has_run
+                    || record.address == address
+                    || now.duration_since(record.joined) > RESERVATION)
         }
         Some(record) => !owners.node_exists && now.duration_since(record.joined) > RESERVATION,
         None => !owners.node_exists,
     };
     ensure!(
         is_free,
-        "the name {name} belongs to another machine; choose another with --node-name, or if that machine is gone, \
-         free the name with `kubectl delete node {name}`"
+        "the name {name} belongs to another machine; choose another with --node-name, or if that \
+         machine is gone, free the name with `kubectl delete node {name}`"
     );
     Ok(())
 }
 
 /// Checks that an agent still owns its name.
 pub fn check_renewal(record: &NodeRecord, node_exists: bool, now: Timestamp) -> Result<()> {
-    let is_known = record.role == Role::Agent && (node_exists || now.duration_since(record.joined) <= RESERVATION);
+    let is_known = record.role == Role::Agent
+        && (node_exists || now.duration_since(record.joined) <= RESERVATION);
     ensure!(is_known, "the Node {} was deleted; join again with a valid token", record.name);
     Ok(())
 }
 
-/// Finds the member that a joining server replaces: the member at the same address whose name is the same or not set yet. The
-/// caller checks that this member is not running.
-pub fn replaced_member<'a>(name: &str, address: IpAddr, members: &'a [Member]) -> Result<Option<&'a Member>> {
+/// Finds the member that a joining server replaces: the member at the same address whose name is
+/// the same or not set yet. The caller checks that this member is not running.
+pub fn replaced_member<'a>(
+    name: &str,
+    address: IpAddr,
+    members: &'a [Member],
+) -> Result<Option<&'a Member>> {
     let mut replaced = None;
     for member in members {
         let other = &member.name;
         let at = member.peer.ip();
         match (other == name, at == address) {
             (true, false) => bail!(
-                "the name {name} belongs to the server at {at}; choose another with --node-name, or if that server is gone, \
-                 run `kontiki member remove {name}`"
+                "the name {name} belongs to the server at {at}; choose another with --node-name, \
+                 or if that server is gone, run `kontiki member remove {name}`"
             ),
             (false, true) if !other.is_empty() => {
                 bail!(
-                    "the address {at} belongs to the server {other}; if that server is gone, run `kontiki member remove {other}`"
+                    "the address {at} belongs to the server {other}; if that server is gone, run \
+                     `kontiki member remove {other}`"
                 )
             }
             (_, true) => replaced = Some(member),
@@ -141,7 +175,15 @@ mod tests {
     fn record(role: Role, last: u8) -> NodeRecord {
         let name = "a".to_owned();
         let secret_hash = token::hash("owner");
-        NodeRecord { name, role, address: ip(last), joined: at(0), expires: None, rotation: String::new(), secret_hash }
+        NodeRecord {
+            name,
+            role,
+            address: ip(last),
+            joined: at(0),
+            expires: None,
+            rotation: String::new(),
+            secret_hash,
+        }
     }
 
     fn member(name: &str, last: u8) -> Member {
@@ -165,7 +207,10 @@ mod tests {
         };
         let used = use_once(&OneTime::default(), &machine("a", "first")).unwrap();
         assert!(use_once(&used, &machine("a", "first")).unwrap() == used);
-        assert!(use_once(&used, &machine("a", "second")).is_err() && use_once(&used, &machine("b", "first")).is_err());
+        assert!(
+            use_once(&used, &machine("a", "second")).is_err()
+                && use_once(&used, &machine("b", "first")).is_err()
+        );
     }
 
     #[test]
@@ -184,21 +229,102 @@ mod tests {
             ("another agent's, for a server", Server, "new", Some(&agent), true, vec![], 9, false),
             ("reserved", Agent, "new", Some(&agent), false, vec![], 1, false),
             ("a deleted Node's", Agent, "new", Some(&agent), false, vec![], 9, true),
-            ("a server's that has no Node", Agent, "new", None, false, vec![member("a", 1)], 9, false),
-            ("a server's elsewhere", Server, "new", Some(&server), true, vec![member("a", 2)], 9, false),
+            (
+                "a server's that has no Node",
+                Agent,
+                "new",
+                None,
+                false,
+                vec![member("a", 1)],
+                9,
+                false,
+            ),
+            (
+                "a server's elsewhere",
+                Server,
+                "new",
+                Some(&server),
+                true,
+                vec![member("a", 2)],
+                9,
+                false,
+            ),
             ("a joining server's", Server, "new", Some(&joining), false, vec![], 0, false),
-            ("a joining server's at its own address", Server, "new", Some(&lost), false, vec![], 0, true),
+            (
+                "a joining server's at its own address",
+                Server,
+                "new",
+                Some(&lost),
+                false,
+                vec![],
+                0,
+                true,
+            ),
             ("a learner's", Server, "new", Some(&joining), false, vec![member("", 2)], 9, false),
-            ("its own before it lost its disk", Server, "new", Some(&server), true, vec![member("a", 1)], 9, true),
-            ("a former server's", Server, "new", Some(&server), true, vec![member("b", 3)], 0, true),
-            ("a former server's whose address is reused", Server, "new", Some(&server), true, vec![member("b", 2)], 0, true),
-            ("a former server's, for an agent", Agent, "new", Some(&server), true, vec![], 9, false),
-            ("another server's address", Server, "new", None, false, vec![member("b", 1)], 0, false),
+            (
+                "its own before it lost its disk",
+                Server,
+                "new",
+                Some(&server),
+                true,
+                vec![member("a", 1)],
+                9,
+                true,
+            ),
+            (
+                "a former server's",
+                Server,
+                "new",
+                Some(&server),
+                true,
+                vec![member("b", 3)],
+                0,
+                true,
+            ),
+            (
+                "a former server's whose address is reused",
+                Server,
+                "new",
+                Some(&server),
+                true,
+                vec![member("b", 2)],
+                0,
+                true,
+            ),
+            (
+                "a former server's, for an agent",
+                Agent,
+                "new",
+                Some(&server),
+                true,
+                vec![],
+                9,
+                false,
+            ),
+            (
+                "another server's address",
+                Server,
+                "new",
+                None,
+                false,
+                vec![member("b", 1)],
+                0,
+                false,
+            ),
         ];
         for (case, role, secret, record, node_exists, members, minute, expected) in cases {
-            let node =
-                NodeIdentity { name: "a".into(), secret: secret.into(), addresses: vec![ip(1)], public_key: String::new() };
-            let result = check_name(&node, role, &Owners { record, node_exists, members: &members }, at(minute));
+            let node = NodeIdentity {
+                name: "a".into(),
+                secret: secret.into(),
+                addresses: vec![ip(1)],
+                public_key: String::new(),
+            };
+            let result = check_name(
+                &node,
+                role,
+                &Owners { record, node_exists, members: &members },
+                at(minute),
+            );
             assert_eq!(result.is_ok(), expected, "{case}: {result:?}");
         }
     }
@@ -206,13 +332,20 @@ mod tests {
     #[test]
     fn reserved_and_invalid_node_addresses_are_rejected() {
         let check = |list: &str| {
-            let addresses: Vec<IpAddr> = list.split_whitespace().map(|address| address.parse().unwrap()).collect();
+            let addresses: Vec<IpAddr> =
+                list.split_whitespace().map(|address| address.parse().unwrap()).collect();
             check_addresses(&addresses, &[ip(1)], &settings::example())
         };
         check("192.0.2.2 2001:db8::2").unwrap();
-        for list in
-            ["", "192.0.2.1", "192.0.2.100", "10.43.0.1", "127.0.0.1", "192.0.2.2 ::ffff:192.0.2.1", "192.0.2.2 192.0.2.3"]
-        {
+        for list in [
+            "",
+            "192.0.2.1",
+            "192.0.2.100",
+            "10.43.0.1",
+            "127.0.0.1",
+            "192.0.2.2 ::ffff:192.0.2.1",
+            "192.0.2.2 192.0.2.3",
+        ] {
             assert!(check(list).is_err(), "{list}");
         }
     }

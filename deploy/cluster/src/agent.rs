@@ -1,4 +1,5 @@
-//! An agent that joins with a token, discovers the cluster's servers and renews its own certificate.
+//! An agent that joins with a token, discovers the cluster's servers and renews its own
+//! certificate.
 
 use std::{
     fs::File,
@@ -65,7 +66,8 @@ impl Options {
     /// Names only the state file, because the data directory also holds the node's volumes.
     fn rejoin_hint(&self) -> String {
         format!(
-            "to join again and keep its volumes, stop the agent, delete {} and start it with a new token",
+            "to join again and keep its volumes, stop the agent, delete {} and start it with a \
+             new token",
             self.data_dir.join("node.json").display()
         )
     }
@@ -127,9 +129,11 @@ pub struct Enrolled {
     addresses: Vec<IpAddr>,
     _lock: File,
     ca_hint: watch::Sender<ca_rotation::agent::Hint>,
-    /// Serializes renewals, so that a delayed certificate from a former CA cannot replace a newer one.
+    /// Serializes renewals, so that a delayed certificate from a former CA cannot replace a newer
+    /// one.
     renewing: tokio::sync::Mutex<()>,
-    /// Whether, at the last check, the `--join` URL served the current epoch and no voter was directly reachable.
+    /// Whether, at the last check, the `--join` URL served the current epoch and no voter was
+    /// directly reachable.
     needs_join_url: AtomicBool,
     /// Whether a server has refused the node's certificate since the last renewal.
     is_refused: AtomicBool,
@@ -145,7 +149,9 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
     let local = machine::local_addresses()?;
     let addresses = match &stored {
         _ if !options.addresses.is_empty() => options.addresses.clone(),
-        Some(state) if state.addresses.iter().all(|address| local.contains(address)) => state.addresses.clone(),
+        Some(state) if state.addresses.iter().all(|address| local.contains(address)) => {
+            state.addresses.clone()
+        }
         _ => vec![machine::default_address(options.join.server.resolve().await, "--node-ip")?],
     };
     let state = match stored {
@@ -176,15 +182,34 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
 }
 
 /// A request for a certificate, and the private key for it.
-fn identity(options: &Options, name: String, addresses: &[IpAddr]) -> Result<(NodeIdentity, String)> {
+fn identity(
+    options: &Options,
+    name: String,
+    addresses: &[IpAddr],
+) -> Result<(NodeIdentity, String)> {
     let (key, public_key) = certificates::generate_key()?;
-    Ok((NodeIdentity { name, secret: state::node_secret(&options.data_dir)?, addresses: addresses.to_vec(), public_key }, key))
+    Ok((
+        NodeIdentity {
+            name,
+            secret: state::node_secret(&options.data_dir)?,
+            addresses: addresses.to_vec(),
+            public_key,
+        },
+        key,
+    ))
 }
 
-async fn join(options: &Options, pki: &std::path::Path, name: String, addresses: &[IpAddr]) -> Result<State> {
+async fn join(
+    options: &Options,
+    pki: &std::path::Path,
+    name: String,
+    addresses: &[IpAddr],
+) -> Result<State> {
     let (node, key) = identity(options, name.clone(), addresses)?;
-    let (_, info, response) = options.join.send(Role::Agent, node, options.requested.clone()).await?;
-    let Issued { certificate, rotation } = response.issued.context("the server issued no certificate")?;
+    let (_, info, response) =
+        options.join.send(Role::Agent, node, options.requested.clone()).await?;
+    let Issued { certificate, rotation } =
+        response.issued.context("the server issued no certificate")?;
     write_atomically(&pki.join("ca.crt"), info.ca.as_bytes(), PUBLIC)?;
     certificates::write(pki, CERTIFICATE, &Pair { certificate, key })?;
     let mut state = State::new(name, addresses.to_vec(), response.settings, Phase::Member);
@@ -201,15 +226,21 @@ impl Enrolled {
         Identity::new(state, &self.pki, self.server_urls())
     }
 
-    /// The known servers, followed by the `--join` URL, which may be a load balancer. After a reset or restore, the `--join` URL
-    /// may point to a former server, so it is then included only if `needs_join_url` is set or no server is known.
+    /// The known servers, followed by the `--join` URL, which may be a load balancer. After a reset
+    /// or restore, the `--join` URL may point to a former server, so it is then included only if
+    /// `needs_join_url` is set or no server is known.
     fn servers(&self) -> Vec<ServerUrl> {
         let state = self.state.get();
-        let mut servers: Vec<_> = state.servers.iter().map(|address| ServerUrl::new(*address, state.settings.api_port)).collect();
+        let mut servers: Vec<_> = state
+            .servers
+            .iter()
+            .map(|address| ServerUrl::new(*address, state.settings.api_port))
+            .collect();
         // Agents start with different servers, to spread their connections.
         let first = state.name.bytes().map(usize::from).sum::<usize>().checked_rem(servers.len());
         servers.rotate_left(first.unwrap_or(0));
-        let is_usable = state.epoch == 0 || servers.is_empty() || self.needs_join_url.load(Ordering::Relaxed);
+        let is_usable =
+            state.epoch == 0 || servers.is_empty() || self.needs_join_url.load(Ordering::Relaxed);
         if is_usable && !servers.contains(&self.options.join.server) {
             servers.push(self.options.join.server.clone());
         }
@@ -220,7 +251,8 @@ impl Enrolled {
         self.servers().iter().map(ServerUrl::to_string).collect()
     }
 
-    /// Runs the agent as [`agent::run`] does, and keeps its server list, its certificate and the host's firewall current.
+    /// Runs the agent as [`agent::run`] does, and keeps its server list, its certificate and the
+    /// host's firewall current.
     pub async fn run(
         self,
         mut options: agent::Options,
@@ -230,7 +262,8 @@ impl Enrolled {
         options.reserved.servers.extend(self.state.get().settings.vip.map(IpAddr::V4));
         agent::warn_if_rotation_is_ignored(&options, true);
         let transport = agent::connect(&options)?;
-        let _firewall = AbortOnDropHandle::new(tokio::spawn(firewall::run(options.cluster_cidr.clone())));
+        let _firewall =
+            AbortOnDropHandle::new(tokio::spawn(firewall::run(options.cluster_cidr.clone())));
         let (rotation_sender, rotation) = watch::channel(None);
         let (renewal_sender, renewal) = watch::channel(None);
         let stop = cancel.child_token();
@@ -261,46 +294,69 @@ impl Enrolled {
         })
     }
 
-    /// Waits until the auto-detected node address has been missing for several checks and a server is reachable from a different
-    /// address.
+    /// Waits until the auto-detected node address has been missing for several checks and a server
+    /// is reachable from a different address.
     async fn wait_for_new_address(&self) {
         let mut misses = 0;
         while misses < ADDRESS_MISSES_MAX || !self.reaches_a_server().await {
             sleep_with_jitter(ADDRESS_INTERVAL).await;
-            misses = if self.options.addresses.is_empty() && !kontiki_node::preflight::has_address(self.addresses[0]) {
+            misses = if self.options.addresses.is_empty()
+                && !kontiki_node::preflight::has_address(self.addresses[0])
+            {
                 misses + 1
             } else {
                 0
             };
         }
-        tracing::warn!(former = %self.addresses[0], "the machine's address has changed; restarting the agent");
+        tracing::warn!(
+            former = %self.addresses[0],
+            "the machine's address has changed; restarting the agent",
+        );
     }
 
-    async fn follow_cluster(&self, transport: Arc<HttpsTransport>, rotation: watch::Sender<Option<String>>) {
+    async fn follow_cluster(
+        &self,
+        transport: Arc<HttpsTransport>,
+        rotation: watch::Sender<Option<String>>,
+    ) {
         let client = Client::new(transport.clone(), &client::user_agent("kubelet"));
         let mut known = String::new();
         loop {
             let path = format!("{}?known={known}", protocol::INFO);
             let poll = async {
                 let response = client.request(http::Method::GET, path, "", Bytes::new()).await;
-                if response.as_ref().is_err_and(|error| error.status().is_some_and(|status| status.code == 401)) {
+                if response
+                    .as_ref()
+                    .is_err_and(|error| error.status().is_some_and(|status| status.code == 401))
+                {
                     self.is_refused.store(true, Ordering::Relaxed);
                 }
-                let Some(info) = serde_json::from_slice::<Option<Info>>(&response?)? else { return Ok(LONG_POLL_PAUSE) };
+                let Some(info) = serde_json::from_slice::<Option<Info>>(&response?)? else {
+                    return Ok(LONG_POLL_PAUSE);
+                };
                 known.clone_from(&info.digest);
                 self.adopt(info, &rotation).map(|()| POLL_INTERVAL)
             };
-            // Log at debug level only, because the kubelet already reports an unreachable API server.
-            let polled = poll.await.inspect_err(|error| tracing::debug!("cannot update the list of servers: {error:#}"));
+            // Log at debug level only, because the kubelet already reports an unreachable API
+            // server.
+            let polled = poll.await.inspect_err(|error| {
+                tracing::debug!("cannot update the list of servers: {error:#}")
+            });
             if polled.as_ref().is_err_and(|error| format!("{error:#}").contains("UnknownIssuer")) {
-                tracing::warn!("this machine does not trust the servers' CA; {}", self.options.rejoin_hint());
+                tracing::warn!(
+                    "this machine does not trust the servers' CA; {}",
+                    self.options.rejoin_hint()
+                );
             }
             let is_unsettled = polled.is_err() || self.needs_join_url.load(Ordering::Relaxed);
             if is_unsettled {
                 known.clear();
             }
             if is_unsettled && self.state.get().epoch > 0 {
-                self.needs_join_url.store(self.check_join_url(&rotation).await.unwrap_or(false), Ordering::Relaxed);
+                self.needs_join_url.store(
+                    self.check_join_url(&rotation).await.unwrap_or(false),
+                    Ordering::Relaxed,
+                );
             }
             if let Err(error) = transport.set_servers(&self.server_urls()) {
                 tracing::warn!("cannot update the list of servers: {error}");
@@ -313,7 +369,10 @@ impl Enrolled {
     fn adopt(&self, info: Info, rotation: &watch::Sender<Option<String>>) -> Result<()> {
         let is_current = info.epoch >= self.state.get().epoch;
         if !is_current {
-            tracing::warn!(servers = ?info.servers, "refusing a server that belongs to the cluster from before a reset or restore");
+            tracing::warn!(
+                servers = ?info.servers,
+                "refusing a server that belongs to the cluster from before a reset or restore",
+            );
         }
         ensure!(is_current && !info.servers.is_empty(), "the server's member list is outdated");
         self.state.update(|state| (state.servers, state.epoch) = (info.servers, info.epoch))?;
@@ -323,8 +382,8 @@ impl Enrolled {
         Ok(())
     }
 
-    /// Fetches the list of voters from the `--join` URL. Returns true if no voter is directly reachable, so that the URL is
-    /// needed.
+    /// Fetches the list of voters from the `--join` URL. Returns true if no voter is directly
+    /// reachable, so that the URL is needed.
     async fn check_join_url(&self, rotation: &watch::Sender<Option<String>>) -> Result<bool> {
         let tls = join_client::trusting(&files::read_text(&self.pki.join("ca.crt"))?)?;
         self.adopt(join_client::info(&self.options.join.server, &tls).await?, rotation)?;
@@ -333,7 +392,10 @@ impl Enrolled {
 
     async fn reaches_a_server(&self) -> bool {
         let state = self.state.get();
-        let probes = state.servers.iter().map(|server| is_listening((*server, state.settings.api_port).into()));
+        let probes = state
+            .servers
+            .iter()
+            .map(|server| is_listening((*server, state.settings.api_port).into()));
         futures::future::join_all(probes).await.contains(&true)
     }
 
@@ -347,16 +409,26 @@ impl Enrolled {
             let state = self.state.get();
             // A lagging server may report an outdated rotation, so renew at most once per report.
             let is_rotated = rotation.has_changed().unwrap_or(false)
-                && rotation.borrow_and_update().as_ref().is_some_and(|rotation| *rotation != state.rotation);
-            let has_failed = self.is_refused.swap(false, Ordering::Relaxed) || failure.borrow().is_some();
+                && rotation
+                    .borrow_and_update()
+                    .as_ref()
+                    .is_some_and(|rotation| *rotation != state.rotation);
+            let has_failed =
+                self.is_refused.swap(false, Ordering::Relaxed) || failure.borrow().is_some();
             if is_rotated || has_failed || self.is_due() || state.addresses != self.addresses {
                 let (next, error) = match self.renew(state.name).await {
                     Ok(()) if self.is_due() => (
                         CLOCK_BACKOFF,
-                        Some("the new certificate is already due for renewal; check this machine's clock".to_owned()),
+                        Some(
+                            "the new certificate is already due for renewal; check this machine's \
+                             clock"
+                                .to_owned(),
+                        ),
                     ),
                     Ok(()) => (RENEWAL_INTERVAL, None),
-                    Err(error) => (RENEWAL_BACKOFF_MAX.min(interval * 2), Some(format!("{error:#}"))),
+                    Err(error) => {
+                        (RENEWAL_BACKOFF_MAX.min(interval * 2), Some(format!("{error:#}")))
+                    }
                 };
                 if let Some(error) = &error {
                     tracing::warn!("cannot renew the node's certificate: {error}");
@@ -387,7 +459,10 @@ impl Enrolled {
                     rotation
                 }
                 Err(CallError::Refused(reason)) if self.options.join.token.is_ok() => {
-                    join(&self.options, &self.pki, name, &self.addresses).await.context(reason)?.rotation
+                    join(&self.options, &self.pki, name, &self.addresses)
+                        .await
+                        .context(reason)?
+                        .rotation
                 }
                 Err(CallError::Refused(reason)) => {
                     refusal = Some(anyhow!("{server}: {reason}"));
@@ -399,7 +474,9 @@ impl Enrolled {
                 }
             };
             tracing::info!("renewed the node's certificate");
-            return self.state.update(|state| (state.rotation, state.addresses) = (rotation, self.addresses.clone()));
+            return self.state.update(|state| {
+                (state.rotation, state.addresses) = (rotation, self.addresses.clone())
+            });
         }
         Err(refusal.unwrap_or(last_error))
     }

@@ -26,7 +26,10 @@ pub struct Validity {
 
 impl Validity {
     pub fn starting(now: Timestamp, lifetime: Duration) -> Result<Self> {
-        Ok(Self { not_before: now.checked_sub(CLOCK_SKEW_MAX)?, not_after: now.checked_add(lifetime)? })
+        Ok(Self {
+            not_before: now.checked_sub(CLOCK_SKEW_MAX)?,
+            not_after: now.checked_add(lifetime)?,
+        })
     }
 
     /// Reads the validity of the first certificate in a PEM file.
@@ -34,8 +37,12 @@ impl Validity {
         let parse = |text: &[u8]| {
             let (_, pem) = x509_parser::pem::parse_x509_pem(text).ok()?;
             let validity = pem.parse_x509().ok()?.validity().clone();
-            let time = |time: x509_parser::time::ASN1Time| Timestamp::from_second(time.timestamp()).ok();
-            Some(Self { not_before: time(validity.not_before)?, not_after: time(validity.not_after)? })
+            let time =
+                |time: x509_parser::time::ASN1Time| Timestamp::from_second(time.timestamp()).ok();
+            Some(Self {
+                not_before: time(validity.not_before)?,
+                not_after: time(validity.not_after)?,
+            })
         };
         parse(&read(path)?).with_context(|| format!("{} is not a certificate", path.display()))
     }
@@ -85,7 +92,11 @@ pub fn paths(pki: &Path, name: &str) -> files::Pair {
 }
 
 pub fn write(pki: &Path, name: &str, pair: &Pair) -> Result<()> {
-    write_atomically(&path(pki, name), format!("{}{}", pair.certificate, pair.key).as_bytes(), SECRET)
+    write_atomically(
+        &path(pki, name),
+        format!("{}{}", pair.certificate, pair.key).as_bytes(),
+        SECRET,
+    )
 }
 
 #[cfg(test)]
@@ -96,7 +107,9 @@ mod tests {
     fn a_certificate_is_renewed_after_two_thirds_of_its_lifetime() {
         let at = |second: i64| Timestamp::from_second(1_800_000_000 + second).unwrap();
         let validity = Validity::starting(at(0), Duration::from_secs(90)).unwrap();
-        for (second, expected) in [(-301, true), (-1, false), (59, false), (60, true), (1_000_000, true)] {
+        for (second, expected) in
+            [(-301, true), (-1, false), (59, false), (60, true), (1_000_000, true)]
+        {
             assert_eq!(validity.needs_renewal(at(second)), expected, "{second}");
         }
     }

@@ -1,4 +1,5 @@
-//! Readmits, releases and eventually forgets expelled nodes. The API server expels a node when it deletes its Node.
+//! Readmits, releases and eventually forgets expelled nodes. The API server expels a node when it
+//! deletes its Node.
 
 use anyhow::{Context, Result, ensure};
 use jiff::{SignedDuration, Timestamp};
@@ -39,23 +40,26 @@ pub fn applies_to(expulsion: &Expulsion, secret: &str) -> bool {
 /// The message that an expelled agent logs.
 pub fn explain(expulsion: &Expulsion) -> String {
     format!(
-        "the Node {} was deleted at {:.0}; to join again, restart the agent with a new token from `kontiki token create`, or in \
-         a local cluster run `kontiki up`",
+        "the Node {} was deleted at {:.0}; to join again, restart the agent with a new token from \
+         `kontiki token create`, or in a local cluster run `kontiki up`",
         expulsion.name, expulsion.time
     )
 }
 
-/// Checks that a token that was created at the store revision `created` admits the machine under an expelled node's name.
+/// Checks that a token that was created at the store revision `created` admits the machine under an
+/// expelled node's name.
 pub fn check_token(expulsion: &Expulsion, secret: &str, created: i64) -> Result<()> {
     ensure!(
         created > expulsion.revision || (expulsion.is_released && !applies_to(expulsion, secret)),
-        "the token is older than the deletion of the Node {}; create a new one with `kontiki token create`",
+        "the token is older than the deletion of the Node {}; create a new one with `kontiki \
+         token create`",
         expulsion.name
     );
     Ok(())
 }
 
-/// Fails while a Node waits for its finalizers. A machine that took its name would be expelled with it.
+/// Fails while a Node waits for its finalizers. A machine that took its name would be expelled with
+/// it.
 pub fn check_not_terminating(node: &Value) -> Result<()> {
     ensure!(
         !meta::is_deleting(node),
@@ -74,37 +78,54 @@ pub async fn find_node(client: &Client, name: &str) -> Result<Option<Value>> {
     }
 }
 
-/// Whether the node's certificates have expired, and no token is left that must not readmit it. `oldest_token` is a revision.
+/// Whether the node's certificates have expired, and no token is left that must not readmit it.
+/// `oldest_token` is a revision.
 fn is_obsolete(expulsion: &Expulsion, oldest_token: i64, now: Timestamp) -> bool {
-    now.duration_since(expulsion.time) > RETENTION && (expulsion.is_released || oldest_token > expulsion.revision)
+    now.duration_since(expulsion.time) > RETENTION
+        && (expulsion.is_released || oldest_token > expulsion.revision)
 }
 
-/// The store revision that created a token; 0 if it is gone. Its resourceVersion would also change with each re-encryption.
+/// The store revision that created a token; 0 if it is gone. Its resourceVersion would also change
+/// with each re-encryption.
 pub async fn token_revision(running: &Running, id: &str) -> Result<i64> {
     let key = Storage::record_key(TokenRecord::KIND, id).map_err(anyhow::Error::msg)?;
-    let found = running.store.range(RangeRequest { key: key.into(), ..RangeRequest::default() }).await?;
+    let found =
+        running.store.range(RangeRequest { key: key.into(), ..RangeRequest::default() }).await?;
     Ok(found.kvs.first().map_or(0, |pair| pair.create_revision))
 }
 
-/// Expels the owner of a name, unless the deletion of its Node has done so, and lets other machines take the name with any token.
+/// Expels the owner of a name, unless the deletion of its Node has done so, and lets other machines
+/// take the name with any token.
 pub async fn release(client: &Client, name: &str) -> Result<()> {
     let owner = records::get::<NodeRecord>(client, name).await?;
     let (stored, version) = records::get::<Expulsion>(client, name).await?.unzip();
     let Some((owner, _)) = owner else {
         let Some(stored) = stored else { return Ok(()) };
-        return records::put(client, &Expulsion { is_released: true, ..stored }, version.as_deref()).await;
+        return records::put(
+            client,
+            &Expulsion { is_released: true, ..stored },
+            version.as_deref(),
+        )
+        .await;
     };
-    let list = client.list::<Value>(NODES, "", &ListParams { limit: 1, ..ListParams::default() }).await?;
+    let list =
+        client.list::<Value>(NODES, "", &ListParams { limit: 1, ..ListParams::default() }).await?;
     let revision = list.metadata.resource_version.parse().context("read the store's revision")?;
-    let expulsion =
-        Expulsion { name: owner.name, time: Timestamp::now(), revision, secret_hash: owner.secret_hash, is_released: true };
+    let expulsion = Expulsion {
+        name: owner.name,
+        time: Timestamp::now(),
+        revision,
+        secret_hash: owner.secret_hash,
+        is_released: true,
+    };
     records::put(client, &expulsion, version.as_deref()).await?;
     revocation::revoke(client, &certificates::node_user(name), Timestamp::now()).await?;
     // Delete the record last, so that a retry repeats all steps.
     records::delete::<NodeRecord>(client, name).await.map(drop)
 }
 
-/// Deletes the revocations of expelled nodes whose certificates have expired, and obsolete expulsions.
+/// Deletes the revocations of expelled nodes whose certificates have expired, and obsolete
+/// expulsions.
 pub async fn prune(running: &Running, now: Timestamp) -> Result<()> {
     let client = &running.client;
     let mut old = records::list::<Expulsion>(client).await?;
@@ -139,7 +160,13 @@ mod tests {
     use super::*;
 
     fn expulsion(is_released: bool) -> Expulsion {
-        Expulsion { name: "a".into(), time: Timestamp::UNIX_EPOCH, revision: 10, secret_hash: token::hash("own"), is_released }
+        Expulsion {
+            name: "a".into(),
+            time: Timestamp::UNIX_EPOCH,
+            revision: 10,
+            secret_hash: token::hash("own"),
+            is_released,
+        }
     }
 
     #[test]
@@ -163,7 +190,12 @@ mod tests {
     fn an_expulsion_outlives_the_certificates_and_older_tokens() {
         let expiry = Timestamp::UNIX_EPOCH + crate::server::CERTIFICATE_LIFETIME_MAX;
         let later = expiry + SignedDuration::from_hours(48);
-        assert!(!is_obsolete(&expulsion(true), 11, expiry) && !is_obsolete(&expulsion(false), 10, later));
-        assert!(is_obsolete(&expulsion(true), 10, later) && is_obsolete(&expulsion(false), 11, later));
+        assert!(
+            !is_obsolete(&expulsion(true), 11, expiry)
+                && !is_obsolete(&expulsion(false), 10, later)
+        );
+        assert!(
+            is_obsolete(&expulsion(true), 10, later) && is_obsolete(&expulsion(false), 11, later)
+        );
     }
 }

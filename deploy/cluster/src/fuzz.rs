@@ -5,9 +5,13 @@ use std::{path::Path, sync::LazyLock, time::SystemTime};
 use anyhow::{Context, Result};
 use kontiki_pki::Authority;
 
-use crate::{admission, backup::archive, certificates, keys, machine, protocol::JoinRequest, settings::Settings};
+use crate::{
+    admission, backup::archive, certificates, keys, machine, protocol::JoinRequest,
+    settings::Settings,
+};
 
-/// Decodes and validates a join request as if its token were valid, and signs its key with a throwaway CA.
+/// Decodes and validates a join request as if its token were valid, and signs its key with a
+/// throwaway CA.
 pub fn join(body: &[u8], settings: &Settings) -> Result<()> {
     static CA: LazyLock<Option<Authority>> = LazyLock::new(|| Authority::generate("fuzz").ok());
     let request: JoinRequest = serde_json::from_slice(body)?;
@@ -21,7 +25,8 @@ pub fn join(body: &[u8], settings: &Settings) -> Result<()> {
     CA.as_ref().context("generate a CA")?.issue(&leaf, &node.public_key, now, now).map(drop)
 }
 
-/// Reads the decrypted and decompressed contents of a backup, and writes its snapshot and keys to `directory`.
+/// Reads the decrypted and decompressed contents of a backup, and writes its snapshot and keys to
+/// `directory`.
 pub fn backup(contents: &[u8], directory: &Path) -> Result<()> {
     let manifest = archive::read_contents(contents, &directory.join("snapshot"))?;
     manifest.settings.cluster_dns()?;

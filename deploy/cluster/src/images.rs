@@ -15,7 +15,8 @@ use serde_json::Value;
 use crate::{agent::CERTIFICATE, certificates, protocol, state::State};
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of hexadecimal digits in a short image ID, which `kontiki image list` shows and which is accepted in place of a name.
+/// Number of hexadecimal digits in a short image ID, which `kontiki image list` shows and which is
+/// accepted in place of a name.
 const SHORT_ID: usize = 12;
 
 /// An image's ID, abbreviated.
@@ -49,16 +50,23 @@ pub trait Images {
         Ok(images)
     }
 
-    /// Removes the named images and returns them. Nothing is removed if any name is unknown, if an image selected by tag has
-    /// another tag that is not in `names`, or if an image is in use and `force` is not set.
+    /// Removes the named images and returns them. Nothing is removed if any name is unknown, if an
+    /// image selected by tag has another tag that is not in `names`, or if an image is in use and
+    /// `force` is not set.
     fn remove(&self, names: &[String], force: bool) -> Result<Vec<ImageRecord>> {
         let images = select(self.list()?, names)?;
         if !force {
-            let pods = self.pods().context("cannot check whether pods use the images, which --force skips")?;
+            let pods = self
+                .pods()
+                .context("cannot check whether pods use the images, which --force skips")?;
             for image in &images {
                 if let Some(pod) = pods.iter().find(|pod| uses(pod, image)) {
                     let name = image.tags.first().unwrap_or(&image.id);
-                    bail!("pod {}/{} uses {name}; delete the pod first", meta::namespace(pod), meta::name(pod));
+                    bail!(
+                        "pod {}/{} uses {name}; delete the pod first",
+                        meta::namespace(pod),
+                        meta::name(pod)
+                    );
                 }
             }
         }
@@ -75,8 +83,15 @@ pub struct AgentImages {
 
 impl AgentImages {
     pub fn open(data_dir: PathBuf) -> Result<Self> {
-        ensure!(image_directory(&data_dir).try_exists()?, "{} has no image store", data_dir.display());
-        Ok(Self { store: ImageStore::open(&image_directory(&data_dir)).context("open the image store")?, data_dir })
+        ensure!(
+            image_directory(&data_dir).try_exists()?,
+            "{} has no image store",
+            data_dir.display()
+        );
+        Ok(Self {
+            store: ImageStore::open(&image_directory(&data_dir)).context("open the image store")?,
+            data_dir,
+        })
     }
 }
 
@@ -101,14 +116,22 @@ pub async fn list_pods(client: Client, field_selector: String) -> Result<Vec<Val
     Ok(tokio::time::timeout(LIST_TIMEOUT, client.list(PODS, "", &parameters)).await??.items)
 }
 
-/// Returns a client that uses the node's own certificate, and the node's name. On a server, both are read from the `server`
-/// directory next to the agent's directory.
+/// Returns a client that uses the node's own certificate, and the node's name. On a server, both
+/// are read from the `server` directory next to the agent's directory.
 pub(crate) fn node_client(data_dir: &Path) -> Result<(Client, String)> {
-    let directory = if State::read(data_dir)?.is_some() { data_dir.to_owned() } else { data_dir.join("../server") };
+    let directory = if State::read(data_dir)?.is_some() {
+        data_dir.to_owned()
+    } else {
+        data_dir.join("../server")
+    };
     let state = State::read(&directory)?.context("the agent has not joined with a token")?;
     let pki = directory.join("pki");
     let config = HttpsConfig {
-        servers: state.servers.iter().map(|server| protocol::url(*server, state.settings.api_port)).collect(),
+        servers: state
+            .servers
+            .iter()
+            .map(|server| protocol::url(*server, state.settings.api_port))
+            .collect(),
         authority_pem: files::read_text(&pki.join("ca.crt"))?,
         identity: Some(files::reloading_certificate(&certificates::paths(&pki, CERTIFICATE))?),
         token_file: None,
@@ -127,14 +150,18 @@ fn select(mut images: Vec<ImageRecord>, names: &[String]) -> Result<Vec<ImageRec
         for tag in &image.tags {
             let tagged = ImageRecord { tags: vec![tag.clone()], ..ImageRecord::default() };
             let is_named = names.iter().any(|name| tagged.is_named(name));
-            ensure!(is_named, "the image is also called {tag}; give all of its names, or its ID {}", short_id(image));
+            ensure!(
+                is_named,
+                "the image is also called {tag}; give all of its names, or its ID {}",
+                short_id(image)
+            );
         }
     }
     Ok(images)
 }
 
-/// Whether a pod that has not terminated uses an image. The image IDs in the status are checked too, because an import may have
-/// moved a running container's tag to another image.
+/// Whether a pod that has not terminated uses an image. The image IDs in the status are checked
+/// too, because an import may have moved a running container's tag to another image.
 fn uses(pod: &Value, image: &ImageRecord) -> bool {
     let places = [
         ("/spec/containers", "/image"),
@@ -148,5 +175,6 @@ fn uses(pod: &Value, image: &ImageRecord) -> bool {
         let items = pod.pointer(list).and_then(Value::as_array).into_iter().flatten();
         items.filter_map(|item| item.pointer(field)?.as_str()).any(|name| image.is_named(name))
     };
-    !matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")) && places.into_iter().any(names_image)
+    !matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
+        && places.into_iter().any(names_image)
 }

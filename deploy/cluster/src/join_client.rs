@@ -1,4 +1,5 @@
-//! The client of the routes that need no Kubernetes identity. It authenticates the cluster before it sends a secret.
+//! The client of the routes that need no Kubernetes identity. It authenticates the cluster before
+//! it sends a secret.
 
 use std::{fmt, net::IpAddr, str::FromStr, sync::Arc, time::Duration};
 
@@ -33,7 +34,8 @@ pub(super) const BUSY_DEADLINE: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// The host and port of a server's API: `https://HOST:PORT`, in which the scheme and the port are optional.
+/// The host and port of a server's API: `https://HOST:PORT`, in which the scheme and the port are
+/// optional.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerUrl {
     /// An IPv6 address is in brackets.
@@ -43,7 +45,10 @@ pub struct ServerUrl {
 
 impl ServerUrl {
     pub(super) fn new(address: IpAddr, port: u16) -> Self {
-        Self { host: if address.is_ipv6() { format!("[{address}]") } else { address.to_string() }, port }
+        Self {
+            host: if address.is_ipv6() { format!("[{address}]") } else { address.to_string() },
+            port,
+        }
     }
 
     fn bare_host(&self) -> &str {
@@ -52,7 +57,10 @@ impl ServerUrl {
 
     /// The server's first IPv4 address, if its name resolves.
     pub(super) async fn resolve(&self) -> Option<IpAddr> {
-        let lookup = tokio::time::timeout(REQUEST_TIMEOUT, tokio::net::lookup_host((self.bare_host(), self.port)));
+        let lookup = tokio::time::timeout(
+            REQUEST_TIMEOUT,
+            tokio::net::lookup_host((self.bare_host(), self.port)),
+        );
         lookup.await.ok()?.ok()?.map(|address| address.ip()).find(IpAddr::is_ipv4)
     }
 }
@@ -65,9 +73,12 @@ impl FromStr for ServerUrl {
         let uri: Uri = text.trim().parse().map_err(|_| EXPECTED)?;
         let host = uri.host().filter(|host| !host.is_empty()).ok_or(EXPECTED)?;
         let server = Self { host: host.to_owned(), port: uri.port_u16().unwrap_or(DEFAULT_PORT) };
-        let is_plain =
-            uri.authority().is_some_and(|authority| *authority == host || *authority == *format!("{host}:{}", server.port));
-        let is_valid = is_plain && matches!(uri.scheme_str(), None | Some("https")) && matches!(uri.path(), "" | "/");
+        let is_plain = uri.authority().is_some_and(|authority| {
+            *authority == host || *authority == *format!("{host}:{}", server.port)
+        });
+        let is_valid = is_plain
+            && matches!(uri.scheme_str(), None | Some("https"))
+            && matches!(uri.path(), "" | "/");
         if is_valid { Ok(server) } else { Err(EXPECTED) }
     }
 }
@@ -83,14 +94,18 @@ impl fmt::Display for ServerUrl {
 pub struct Join {
     /// Any server of the cluster.
     pub server: ServerUrl,
-    /// A token for this machine's role, or the reason why none is available. A token is required only on the first start.
+    /// A token for this machine's role, or the reason why none is available. A token is required
+    /// only on the first start.
     pub token: Result<Token, String>,
 }
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CallError {
-    #[error("cannot reach the server: {0}; check that it is running and that no firewall blocks its port")]
+    #[error(
+        "cannot reach the server: {0}; check that it is running and that no firewall blocks its \
+         port"
+    )]
     Unreachable(String),
     #[error("the server is not ready: {0}")]
     Busy(String),
@@ -104,36 +119,56 @@ pub(super) enum CallError {
 }
 
 impl Join {
-    /// Fails if the token does not pin `ca`, the CA that this machine stores in `directory`, or one of its predecessors.
-    pub(super) fn check_same_cluster(&self, ca: &str, directory: &std::path::Path, remedy: &str) -> Result<()> {
+    /// Fails if the token does not pin `ca`, the CA that this machine stores in `directory`, or one
+    /// of its predecessors.
+    pub(super) fn check_same_cluster(
+        &self,
+        ca: &str,
+        directory: &std::path::Path,
+        remedy: &str,
+    ) -> Result<()> {
         ensure!(
             self.token
                 .as_ref()
                 .ok()
-                .is_none_or(|token| token.pins(ca) || crate::ca_rotation::files::was_pinned(directory, token)),
-            "this machine belongs to another cluster than the token's, or has missed a rotation of its CAs; {remedy}"
+                .is_none_or(|token| token.pins(ca)
+                    || crate::ca_rotation::files::was_pinned(directory, token)),
+            "this machine belongs to another cluster than the token's, or has missed a rotation \
+             of its CAs; {remedy}"
         );
         Ok(())
     }
 
-    /// Verifies the server against the token, then sends the join request for `node`. Returns the token and the server's
-    /// responses.
-    pub(super) async fn send(&self, role: Role, node: NodeIdentity, settings: Requested) -> Result<(&Token, Info, JoinResponse)> {
+    /// Verifies the server against the token, then sends the join request for `node`. Returns the
+    /// token and the server's responses.
+    pub(super) async fn send(
+        &self,
+        role: Role,
+        node: NodeIdentity,
+        settings: Requested,
+    ) -> Result<(&Token, Info, JoinResponse)> {
         let server = &self.server;
         let token = self.token.as_ref().map_err(|reason| anyhow!("{reason}"))?;
         tracing::info!(%server, name = %node.name, "joining the cluster");
         let join = async {
-            // This connection is unverified; the CA in the response is checked against the token's pin.
+            // This connection is unverified; the CA in the response is checked against the token's
+            // pin.
             let unverified = tls::config(Trust::Anyone, None).map_err(anyhow::Error::msg)?;
             let claimed: Info = retry(|| call(server, &unverified, protocol::INFO, None)).await?;
             ensure!(
                 token.pins(&claimed.ca),
-                "the token is for another cluster, or is older than the last `kontiki cert rotate-ca`: the server's CA is not \
-                 the one that it pins"
+                "the token is for another cluster, or is older than the last `kontiki cert \
+                 rotate-ca`: the server's CA is not the one that it pins"
             );
             check_clock(claimed.time, Timestamp::now())?;
             let tls = trusting(&claimed.ca)?;
-            let request = serde_json::to_vec(&JoinRequest { token_id: token.id(), proof: token.proof(), role, node, settings })?;
+            let request = serde_json::to_vec(&JoinRequest {
+                token_id: token.id(),
+                proof: token.proof(),
+                role,
+                node,
+                settings,
+            })?;
             let response = retry(|| call(server, &tls, protocol::JOIN, Some(&request))).await?;
             Ok((token, retry(|| call(server, &tls, protocol::INFO, None)).await?, response))
         };
@@ -146,7 +181,8 @@ fn check_clock(server: Timestamp, own: Timestamp) -> Result<()> {
     if skew.abs() > CLOCK_SKEW_MAX {
         let direction = if skew.is_negative() { "behind" } else { "ahead of" };
         bail!(
-            "this machine's clock is {} minutes {direction} the server's ({server:.0}); synchronize both clocks, for example with NTP",
+            "this machine's clock is {} minutes {direction} the server's ({server:.0}); \
+             synchronize both clocks, for example with NTP",
             skew.abs().as_mins()
         );
     }
@@ -154,24 +190,33 @@ fn check_clock(server: Timestamp, own: Timestamp) -> Result<()> {
 }
 
 pub(super) fn trusting(ca: &str) -> Result<Arc<ClientConfig>> {
-    tls::config(Trust::Authorities(ca.as_bytes()), None).map_err(|error| anyhow!("the cluster's CA: {error}"))
+    tls::config(Trust::Authorities(ca.as_bytes()), None)
+        .map_err(|error| anyhow!("the cluster's CA: {error}"))
 }
 
 pub(super) async fn info(server: &ServerUrl, tls: &Arc<ClientConfig>) -> Result<Info, CallError> {
     call(server, tls, protocol::INFO, None).await
 }
 
-pub(super) async fn renew(server: &ServerUrl, tls: &Arc<ClientConfig>, node: &NodeIdentity) -> Result<Issued, CallError> {
+pub(super) async fn renew(
+    server: &ServerUrl,
+    tls: &Arc<ClientConfig>,
+    node: &NodeIdentity,
+) -> Result<Issued, CallError> {
     let request = serde_json::to_vec(node).map_err(|error| CallError::Failed(error.to_string()))?;
     call(server, tls, protocol::RENEW, Some(&request)).await
 }
 
-async fn retry<T, F: Future<Output = Result<T, CallError>>>(attempt: impl Fn() -> F) -> Result<T, CallError> {
+async fn retry<T, F: Future<Output = Result<T, CallError>>>(
+    attempt: impl Fn() -> F,
+) -> Result<T, CallError> {
     let start = Instant::now();
     let mut logged = String::new();
     loop {
         let error = match attempt().await {
-            Err(error @ CallError::Unreachable(_)) if start.elapsed() < UNREACHABLE_DEADLINE => error.to_string(),
+            Err(error @ CallError::Unreachable(_)) if start.elapsed() < UNREACHABLE_DEADLINE => {
+                error.to_string()
+            }
             Err(error @ CallError::Busy(_)) if start.elapsed() < BUSY_DEADLINE => error.to_string(),
             result => return result,
         };
@@ -190,21 +235,36 @@ async fn call<T: DeserializeOwned>(
     path: &str,
     request: Option<&[u8]>,
 ) -> Result<T, CallError> {
-    let connect = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((server.bare_host(), server.port))).await;
+    let connect = tokio::time::timeout(
+        CONNECT_TIMEOUT,
+        TcpStream::connect((server.bare_host(), server.port)),
+    )
+    .await;
     let stream = connect.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
     let stream = stream.map_err(|error| CallError::Unreachable(error.to_string()))?;
-    let exchange = tokio::time::timeout(REQUEST_TIMEOUT, exchange(stream, server, tls, path, request)).await;
-    let (status, body) = exchange.map_err(|_| CallError::Busy(format!("no response within {REQUEST_TIMEOUT:?}")))??;
-    // Replace control characters, because the message may come from a server that has not been verified yet.
+    let exchange =
+        tokio::time::timeout(REQUEST_TIMEOUT, exchange(stream, server, tls, path, request)).await;
+    let (status, body) = exchange
+        .map_err(|_| CallError::Busy(format!("no response within {REQUEST_TIMEOUT:?}")))??;
+    // Replace control characters, because the message may come from a server that has not been
+    // verified yet.
     let message = || {
-        serde_json::from_slice::<Status>(&body).map_or(status.to_string(), |status| status.message.replace(char::is_control, " "))
+        serde_json::from_slice::<Status>(&body)
+            .map_or(status.to_string(), |status| status.message.replace(char::is_control, " "))
     };
-    let foreign = || CallError::Failed("it is not a Kontiki server that was started with --cluster-init or --join".to_owned());
+    let foreign = || {
+        CallError::Failed(
+            "it is not a Kontiki server that was started with --cluster-init or --join".to_owned(),
+        )
+    };
     match status {
         StatusCode::OK => serde_json::from_slice(&body).map_err(|_| foreign()),
-        _ if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => Err(CallError::Busy(message())),
+        _ if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
+            Err(CallError::Busy(message()))
+        }
         StatusCode::UNAUTHORIZED => Err(CallError::Failed(
-            "the server refuses anonymous requests: it must be upgraded, or was not started with --cluster-init or --join"
+            "the server refuses anonymous requests: it must be upgraded, or was not started with \
+             --cluster-init or --join"
                 .to_owned(),
         )),
         _ if request.is_none() => Err(foreign()),
@@ -221,28 +281,37 @@ async fn exchange(
 ) -> Result<(StatusCode, Bytes), CallError> {
     let failed = |error: &dyn fmt::Display| CallError::Failed(error.to_string());
     let broken = |error: &dyn fmt::Display| CallError::Unreachable(error.to_string());
-    let name = ServerName::try_from(server.bare_host().to_owned()).map_err(|error| failed(&error))?;
-    let stream = tokio_rustls::TlsConnector::from(Arc::clone(tls)).connect(name, stream).await.map_err(|error| {
-        match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+    let name =
+        ServerName::try_from(server.bare_host().to_owned()).map_err(|error| failed(&error))?;
+    let stream = tokio_rustls::TlsConnector::from(Arc::clone(tls))
+        .connect(name, stream)
+        .await
+        .map_err(|error| match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => {
-                failed(&format!("the server's certificate is not valid for {0}; start it with --tls-san {0}", server.bare_host()))
-            }
+            )) => failed(&format!(
+                "the server's certificate is not valid for {0}; start it with --tls-san {0}",
+                server.bare_host()
+            )),
             Some(error) => CallError::Untrusted(error.to_string()),
             None => broken(&error),
-        }
-    })?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| broken(&error))?;
+        })?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(|error| broken(&error))?;
     let _connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
-    let mut builder = Request::get(path).header(header::HOST, format!("{}:{}", server.host, server.port));
+    let mut builder =
+        Request::get(path).header(header::HOST, format!("{}:{}", server.host, server.port));
     if let Some(request) = request {
-        builder = builder.method(Method::POST).header(protocol::REQUEST_HEADER, BASE64_STANDARD.encode(request));
+        builder = builder
+            .method(Method::POST)
+            .header(protocol::REQUEST_HEADER, BASE64_STANDARD.encode(request));
     }
     let request = builder.body(Empty::<Bytes>::new()).map_err(|error| failed(&error))?;
-    let (head, body) = sender.send_request(request).await.map_err(|error| broken(&error))?.into_parts();
-    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|error| broken(&error))?;
+    let (head, body) =
+        sender.send_request(request).await.map_err(|error| broken(&error))?.into_parts();
+    let body =
+        Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|error| broken(&error))?;
     Ok((head.status, body.to_bytes()))
 }
 
@@ -252,10 +321,26 @@ mod tests {
 
     #[test]
     fn server_url_scheme_and_port_are_optional() {
-        for text in ["https://cp.test:6443", "https://cp.test:6443/", "https://cp.test", "cp.test:6443", " cp.test "] {
-            assert_eq!(text.parse::<ServerUrl>().unwrap().to_string(), "https://cp.test:6443", "{text}");
+        for text in [
+            "https://cp.test:6443",
+            "https://cp.test:6443/",
+            "https://cp.test",
+            "cp.test:6443",
+            " cp.test ",
+        ] {
+            assert_eq!(
+                text.parse::<ServerUrl>().unwrap().to_string(),
+                "https://cp.test:6443",
+                "{text}"
+            );
         }
-        for text in ["", "http://cp.test", "https://cp.test/api", "https://cp.test:99999", "https://user@cp.test"] {
+        for text in [
+            "",
+            "http://cp.test",
+            "https://cp.test/api",
+            "https://cp.test:99999",
+            "https://user@cp.test",
+        ] {
             assert!(text.parse::<ServerUrl>().is_err(), "{text}");
         }
     }
@@ -264,7 +349,17 @@ mod tests {
     fn clock_skew_error_states_amount_and_direction() {
         let at = |minute: i64| Timestamp::from_second(1_800_000_000 + minute * 60).unwrap();
         check_clock(at(0), at(5)).unwrap();
-        assert!(check_clock(at(0), at(6)).unwrap_err().to_string().contains("clock is 6 minutes ahead of the server's"));
-        assert!(check_clock(at(90), at(0)).unwrap_err().to_string().contains("clock is 90 minutes behind the server's"));
+        assert!(
+            check_clock(at(0), at(6))
+                .unwrap_err()
+                .to_string()
+                .contains("clock is 6 minutes ahead of the server's")
+        );
+        assert!(
+            check_clock(at(90), at(0))
+                .unwrap_err()
+                .to_string()
+                .contains("clock is 90 minutes behind the server's")
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The keys that all servers share: four CAs, the ServiceAccount signing key and the encryption key.
+//! The keys that all servers share: four CAs, the ServiceAccount signing key and the encryption
+//! key.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -9,17 +10,24 @@ use kontiki_pki::Authority;
 
 /// The CA that signs API server and user certificates. It is the only CA that clients trust.
 pub const CA: &str = "ca";
-/// Signs node certificates. A node chooses its IP SANs, so a separate CA keeps it from impersonating an API server.
+/// Signs node certificates. A node chooses its IP SANs, so a separate CA keeps it from
+/// impersonating an API server.
 pub const NODE_CA: &str = "node-ca";
-/// Signs the store members' certificates, so that node and user certificates give no access to the store.
+/// Signs the store members' certificates, so that node and user certificates give no access to the
+/// store.
 pub const STORE_CA: &str = "store-ca";
 /// Signs the client certificate for aggregated API servers.
 pub const FRONT_PROXY_CA: &str = "front-proxy-ca";
-/// During a rotation, the former [`CA`], which signs the API's certificate until the operator confirms.
+/// During a rotation, the former [`CA`], which signs the API's certificate until the operator
+/// confirms.
 pub const SERVING_CA: &str = "serving-ca";
 /// The file stem and the common name of each CA.
-pub const AUTHORITIES: [(&str, &str); 4] =
-    [(CA, "kubernetes"), (NODE_CA, "kontiki-nodes"), (STORE_CA, "kontiki-store"), (FRONT_PROXY_CA, "front-proxy-ca")];
+pub const AUTHORITIES: [(&str, &str); 4] = [
+    (CA, "kubernetes"),
+    (NODE_CA, "kontiki-nodes"),
+    (STORE_CA, "kontiki-store"),
+    (FRONT_PROXY_CA, "front-proxy-ca"),
+];
 /// Further keys that verify ServiceAccount tokens.
 pub const SERVICE_ACCOUNT_PUBLIC: &str = "service-account.rotation.pub";
 /// The hashes with which tokens pinned the cluster's earlier CAs, one per line.
@@ -54,7 +62,10 @@ pub fn first_certificate(bundle: &str) -> &str {
 
 /// The CA that signs the API's certificate.
 pub fn serving_ca(pki: &Path) -> Result<Authority> {
-    Authority::read(pki, if pki.join(format!("{SERVING_CA}.key")).exists() { SERVING_CA } else { CA })
+    Authority::read(
+        pki,
+        if pki.join(format!("{SERVING_CA}.key")).exists() { SERVING_CA } else { CA },
+    )
 }
 
 /// Creates the keys that `pki` lacks.
@@ -63,10 +74,18 @@ pub fn generate(pki: &Path) -> Result<()> {
         Authority::read_or_generate(pki, name, common_name)?;
     }
     if !pki.join(SERVICE_ACCOUNT_KEY).exists() {
-        write_atomically(&pki.join(SERVICE_ACCOUNT_KEY), kontiki_pki::service_account_key()?.0.as_bytes(), SECRET)?;
+        write_atomically(
+            &pki.join(SERVICE_ACCOUNT_KEY),
+            kontiki_pki::service_account_key()?.0.as_bytes(),
+            SECRET,
+        )?;
     }
     if !pki.join(ENCRYPTION).exists() {
-        write_atomically(&pki.join(ENCRYPTION), kontiki_pki::encryption_configuration()?.as_bytes(), SECRET)?;
+        write_atomically(
+            &pki.join(ENCRYPTION),
+            kontiki_pki::encryption_configuration()?.as_bytes(),
+            SECRET,
+        )?;
     }
     Ok(())
 }
@@ -82,22 +101,28 @@ pub fn export(pki: &Path) -> Result<Vec<u8>> {
     export_with(pki, &[])
 }
 
-/// Like [`export`], but reads each file named in `replaced` from the given path instead of from `pki`.
+/// Like [`export`], but reads each file named in `replaced` from the given path instead of from
+/// `pki`.
 pub fn export_with(pki: &Path, replaced: &[(&str, &Path)]) -> Result<Vec<u8>> {
     let read = |name: &str| match replaced.iter().find(|(replaced, _)| *replaced == name) {
         Some((_, path)) => read_text(path),
         None => read_text(&pki.join(name)),
     };
-    let names = FILES.into_iter().chain(OPTIONAL_FILES.into_iter().filter(|name| pki.join(name).exists()));
+    let names =
+        FILES.into_iter().chain(OPTIONAL_FILES.into_iter().filter(|name| pki.join(name).exists()));
     let files = names.map(|name| Ok((name, read(name)?))).collect::<Result<BTreeMap<_, _>>>()?;
     Ok(serde_json::to_vec(&files)?)
 }
 
 /// Writes a bundle from [`export`] to `pki`.
 pub fn import(pki: &Path, bundle: &[u8]) -> Result<()> {
-    let files: BTreeMap<String, String> = serde_json::from_slice(bundle).context("decode the cluster's keys")?;
-    for name in FILES.into_iter().chain(OPTIONAL_FILES.into_iter().filter(|name| files.contains_key(*name))) {
-        let contents = files.get(name).with_context(|| format!("the cluster's keys lack {name}"))?;
+    let files: BTreeMap<String, String> =
+        serde_json::from_slice(bundle).context("decode the cluster's keys")?;
+    for name in
+        FILES.into_iter().chain(OPTIONAL_FILES.into_iter().filter(|name| files.contains_key(*name)))
+    {
+        let contents =
+            files.get(name).with_context(|| format!("the cluster's keys lack {name}"))?;
         write_atomically(&pki.join(name), contents.as_bytes(), mode(name))?;
     }
     Ok(())

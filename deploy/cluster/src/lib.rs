@@ -1,10 +1,11 @@
 //! Cluster bootstrap with `--cluster-init` and `--join`, and the operation of such clusters.
 //!
-//! The first [`server`] creates the cluster's keys. Other servers and [`agent`]s present a [`token`] to the `routes` that every
-//! server adds to its API port. An agent receives a node certificate; a server receives the keys and signs its own certificates.
-//! Each machine stores its membership in its `state` file, and the cluster keeps its `records` in Secrets. [`operator`] holds the
-//! commands that act on a running cluster, and [`status`] diagnoses it.
-//! [`install`] runs a server or an agent as a systemd service, and [`doctor`] checks a machine for that use.
+//! The first [`server`] creates the cluster's keys. Other servers and [`agent`]s present a
+//! [`token`] to the `routes` that every server adds to its API port. An agent receives a node
+//! certificate; a server receives the keys and signs its own certificates. Each machine stores its
+//! membership in its `state` file, and the cluster keeps its `records` in Secrets. [`operator`]
+//! holds the commands that act on a running cluster, and [`status`] diagnoses it. [`install`] runs
+//! a server or an agent as a systemd service, and [`doctor`] checks a machine for that use.
 
 mod admission;
 pub mod agent;

@@ -1,4 +1,5 @@
-//! The machine that a server or an agent runs on: its default name and address, and the checks before it joins.
+//! The machine that a server or an agent runs on: its default name and address, and the checks
+//! before it joins.
 
 use std::{
     fs::{File, TryLockError},
@@ -20,20 +21,28 @@ const DEFAULT_ROUTE_PROBE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 pub(super) fn name(requested: Option<&str>) -> Result<String> {
     let name = match requested {
         Some(name) => name.to_owned(),
-        None => nix::unistd::gethostname().context("read the host name")?.to_string_lossy().to_lowercase(),
+        None => nix::unistd::gethostname()
+            .context("read the host name")?
+            .to_string_lossy()
+            .to_lowercase(),
     };
     check_name(&name)?;
     Ok(name)
 }
 
 pub(super) fn check_name(name: &str) -> Result<()> {
-    let is_valid = name.len() <= NAME_LENGTH_MAX && kontiki_api::names::dns_subdomain(name).is_empty();
-    ensure!(is_valid, "{name:?} is not a valid node name: use up to {NAME_LENGTH_MAX} lower-case letters, digits, `-` and `.`");
+    let is_valid =
+        name.len() <= NAME_LENGTH_MAX && kontiki_api::names::dns_subdomain(name).is_empty();
+    ensure!(
+        is_valid,
+        "{name:?} is not a valid node name: use up to {NAME_LENGTH_MAX} lower-case letters, \
+         digits, `-` and `.`"
+    );
     Ok(())
 }
 
-/// Detects the machine's IPv4 address. Tries the source address of the route to `peer`, then the source address of the default
-/// route, then the machine's only non-loopback address.
+/// Detects the machine's IPv4 address. Tries the source address of the route to `peer`, then the
+/// source address of the default route, then the machine's only non-loopback address.
 pub(super) fn default_address(peer: Option<IpAddr>, flag: &str) -> Result<IpAddr> {
     // Connecting a UDP socket selects a route and sends nothing.
     let source = |target: IpAddr| {
@@ -44,7 +53,11 @@ pub(super) fn default_address(peer: Option<IpAddr>, flag: &str) -> Result<IpAddr
     if let Some(address) = peer.and_then(source).or_else(|| source(DEFAULT_ROUTE_PROBE)) {
         return Ok(address);
     }
-    match local_addresses()?.into_iter().filter(|address| address.is_ipv4() && !address.is_loopback()).collect::<Vec<_>>()[..] {
+    match local_addresses()?
+        .into_iter()
+        .filter(|address| address.is_ipv4() && !address.is_loopback())
+        .collect::<Vec<_>>()[..]
+    {
         [address] => Ok(address),
         _ => bail!("this machine has no default route, so its address is unknown: set {flag}"),
     }
@@ -56,9 +69,14 @@ pub(super) fn has_address(address: IpAddr) -> Result<bool> {
 }
 
 pub(super) fn local_addresses() -> Result<Vec<IpAddr>> {
-    let addresses = getifaddrs().context("list the network interfaces")?.filter_map(|interface| interface.address);
+    let addresses = getifaddrs()
+        .context("list the network interfaces")?
+        .filter_map(|interface| interface.address);
     let ip = |address: nix::sys::socket::SockaddrStorage| {
-        address.as_sockaddr_in().map(|v4| v4.ip().into()).or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
+        address
+            .as_sockaddr_in()
+            .map(|v4| v4.ip().into())
+            .or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
     };
     Ok(addresses.filter_map(ip).collect())
 }
@@ -72,7 +90,8 @@ pub(super) fn check_can_run_pods() -> Result<()> {
     preflight::check()
 }
 
-/// Checks that each `(address, TCP port, purpose)` can be bound. The error lists every port that cannot.
+/// Checks that each `(address, TCP port, purpose)` can be bound. The error lists every port that
+/// cannot.
 pub(super) fn check_ports(ports: &[(IpAddr, u16, &str)]) -> Result<()> {
     let describe = |&(address, port, purpose): &(IpAddr, u16, &str)| {
         Some(format!("{address}:{port} ({purpose}): {}", TcpListener::bind((address, port)).err()?))
@@ -90,7 +109,11 @@ pub(super) fn lock_directory(directory: &Path) -> Result<File> {
     let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => bail!("another kontiki process is using {}; stop it first", directory.display()),
-        Err(TryLockError::Error(error)) => Err(error).with_context(|| format!("lock {}", path.display())),
+        Err(TryLockError::WouldBlock) => {
+            bail!("another kontiki process is using {}; stop it first", directory.display())
+        }
+        Err(TryLockError::Error(error)) => {
+            Err(error).with_context(|| format!("lock {}", path.display()))
+        }
     }
 }

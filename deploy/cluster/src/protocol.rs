@@ -1,7 +1,8 @@
 //! The paths and JSON messages below `/kontiki/v1/` on a server's API port.
 //!
-//! [`INFO`], [`JOIN`] and [`RENEW`] need no Kubernetes identity. They take their request from the [`REQUEST_HEADER`], because
-//! a server reads no body from a client that is not authorized. The other paths are authorized as non-resource URLs.
+//! [`INFO`], [`JOIN`] and [`RENEW`] need no Kubernetes identity. They take their request from the
+//! [`REQUEST_HEADER`], because a server reads no body from a client that is not authorized. The
+//! other paths are authorized as non-resource URLs.
 
 use std::{
     collections::BTreeSet,
@@ -21,21 +22,24 @@ pub const INFO: &str = "/kontiki/v1/info";
 pub const JOIN: &str = "/kontiki/v1/join";
 /// `POST`: takes a [`NodeIdentity`] and returns an [`Issued`] certificate.
 pub const RENEW: &str = "/kontiki/v1/renew";
-/// `GET`: lists the [`Member`]s. `POST`: takes an [`AddMember`] and returns [`MemberAdded`]. `DELETE` with `/NAME` or `/ID`
-/// appended: removes that member and its Node, and can be repeated.
+/// `GET`: lists the [`Member`]s. `POST`: takes an [`AddMember`] and returns [`MemberAdded`].
+/// `DELETE` with `/NAME` or `/ID` appended: removes that member and its Node, and can be repeated.
 pub const MEMBERS: &str = "/kontiki/v1/members";
-/// `POST` with `?member=ID`: makes that quarantined member set its data aside and join again, and returns the [`Member`].
+/// `POST` with `?member=ID`: makes that quarantined member set its data aside and join again, and
+/// returns the [`Member`].
 pub const RESYNC: &str = "/kontiki/v1/resync";
-/// `GET`: returns the latest [`KeyRotation`]. `POST`: starts a rotation unless one is in progress, and returns the current
-/// rotation.
+/// `GET`: returns the latest [`KeyRotation`]. `POST`: starts a rotation unless one is in progress,
+/// and returns the current rotation.
 pub const KEY_ROTATION: &str = "/kontiki/v1/key-rotation";
-/// `GET`: returns the latest [`crate::ca_rotation::CaRotation`]. `POST`: first starts one unless one is in progress or, with
-/// `?confirm=ID`, confirms that one.
+/// `GET`: returns the latest [`crate::ca_rotation::CaRotation`]. `POST`: first starts one unless
+/// one is in progress or, with `?confirm=ID`, confirms that one.
 pub const CA_ROTATION: &str = "/kontiki/v1/ca-rotation";
-/// `POST`, for any authenticated node: acknowledges the step in `?done=`, and returns the agent's next step or `null`.
+/// `POST`, for any authenticated node: acknowledges the step in `?done=`, and returns the agent's
+/// next step or `null`.
 pub const CA_ROTATION_AGENT: &str = "/kontiki/v1/ca-rotation/agent";
-/// `GET`: returns a [`backup::Listing`] for each server, or only for the responding server with `?local=true`. `POST`: requests a
-/// backup on the responding server, or on `?server=NAME`, and returns a [`backup::Ticket`].
+/// `GET`: returns a [`backup::Listing`] for each server, or only for the responding server with
+/// `?local=true`. `POST`: requests a backup on the responding server, or on `?server=NAME`, and
+/// returns a [`backup::Ticket`].
 pub const BACKUPS: &str = "/kontiki/v1/backups";
 /// `GET`: [`ServerStatus`].
 pub const STATUS: &str = "/kontiki/v1/status";
@@ -68,7 +72,10 @@ impl FromStr for Role {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        [Self::Agent, Self::Server].into_iter().find(|role| role.to_string() == text).ok_or("expected agent or server")
+        [Self::Agent, Self::Server]
+            .into_iter()
+            .find(|role| role.to_string() == text)
+            .ok_or("expected agent or server")
     }
 }
 
@@ -79,7 +86,8 @@ pub struct Info {
     pub ca: String,
     /// The server's clock.
     pub time: Timestamp,
-    /// Increases with each reset and restore. A server with a lower epoch is not part of the current cluster.
+    /// Increases with each reset and restore. A server with a lower epoch is not part of the
+    /// current cluster.
     pub epoch: u64,
     /// Addresses of the voting members.
     pub servers: Vec<IpAddr>,
@@ -88,8 +96,8 @@ pub struct Info {
     /// Identifies the stage of a rotation of the CAs, while one is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_step: Option<String>,
-    /// Changes with every field except `ca` and `time`. A node that sends it as `known=` makes a long poll, whose response is
-    /// `null`. Empty from a server that does not support that.
+    /// Changes with every field except `ca` and `time`. A node that sends it as `known=` makes a
+    /// long poll, whose response is `null`. Empty from a server that does not support that.
     #[serde(default)]
     pub digest: String,
 }
@@ -99,7 +107,8 @@ pub struct Info {
 pub struct NodeIdentity {
     /// Name of the node.
     pub name: String,
-    /// A random value that the node stores. It proves ownership of the name, even after the certificate has expired.
+    /// A random value that the node stores. It proves ownership of the name, even after the
+    /// certificate has expired.
     pub secret: String,
     /// The node's addresses, the primary one first.
     pub addresses: Vec<IpAddr>,

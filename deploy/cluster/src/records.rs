@@ -1,6 +1,7 @@
 //! Token, node and rotation records, each stored as JSON in a Secret in `kube-system`.
 //!
-//! Only cluster administrators can write a record, but any reader of Secrets can read it, so it must not hold a credential.
+//! Only cluster administrators can write a record, but any reader of Secrets can read it, so it
+//! must not hold a credential.
 
 use std::net::IpAddr;
 
@@ -41,9 +42,11 @@ pub struct TokenRecord {
 /// The state of a one-time token.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OneTime {
-    /// The only node name that may join with the token. Set when the token is created for a specific node, or else on first use.
+    /// The only node name that may join with the token. Set when the token is created for a
+    /// specific node, or else on first use.
     pub node: Option<String>,
-    /// Hash of the node secret of the machine that used the token. Only that machine may use the token again, to retry its join.
+    /// Hash of the node secret of the machine that used the token. Only that machine may use the
+    /// token again, to retry its join.
     pub(super) used_by: Option<String>,
 }
 
@@ -62,7 +65,8 @@ impl Record for TokenRecord {
     }
 }
 
-/// The owner of a node name, and the state of its certificates. The API server reads `role` and `secret_hash` to expel a node.
+/// The owner of a node name, and the state of its certificates. The API server reads `role` and
+/// `secret_hash` to expel a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
     /// Name of the node.
@@ -72,7 +76,8 @@ pub struct NodeRecord {
     pub address: IpAddr,
     /// When the machine claimed the name.
     pub joined: Timestamp,
-    /// When the node's newest certificates expire. `None` for a joining server that has not signed its own certificates yet.
+    /// When the node's newest certificates expire. `None` for a joining server that has not signed
+    /// its own certificates yet.
     pub expires: Option<Timestamp>,
     /// ID of the rotation request that the node's certificates satisfy.
     pub rotation: String,
@@ -101,7 +106,10 @@ impl Record for Rotation {
 
 /// The ID of the latest [`Rotation`]; empty if there was none.
 pub async fn rotation(client: &Client) -> Result<String> {
-    Ok(get::<Rotation>(client, "certificates").await?.map(|(rotation, _)| rotation.id).unwrap_or_default())
+    Ok(get::<Rotation>(client, "certificates")
+        .await?
+        .map(|(rotation, _)| rotation.id)
+        .unwrap_or_default())
 }
 
 fn secret_name<R: Record>(key: &str) -> String {
@@ -109,8 +117,9 @@ fn secret_name<R: Record>(key: &str) -> String {
 }
 
 fn decode<R: Record>(secret: &Value) -> Result<R> {
-    stored::decode(R::KIND, secret)
-        .with_context(|| format!("the Secret {} in {NAMESPACE} is damaged", secret["metadata"]["name"]))
+    stored::decode(R::KIND, secret).with_context(|| {
+        format!("the Secret {} in {NAMESPACE} is damaged", secret["metadata"]["name"])
+    })
 }
 
 /// Returns a record and its resourceVersion.
@@ -119,17 +128,24 @@ pub async fn get<R: Record>(client: &Client, key: &str) -> Result<Option<(R, Str
         Err(error) if error.is_not_found() => Ok(None),
         secret => {
             let secret = secret?;
-            Ok(Some((decode(&secret)?, secret["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned())))
+            Ok(Some((
+                decode(&secret)?,
+                secret["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned(),
+            )))
         }
     }
 }
 
 pub async fn list<R: Record>(client: &Client) -> Result<Vec<R>> {
-    let params = ListParams { field_selector: format!("type={}", stored::secret_type(R::KIND)), ..ListParams::default() };
+    let params = ListParams {
+        field_selector: format!("type={}", stored::secret_type(R::KIND)),
+        ..ListParams::default()
+    };
     client.list::<Value>(SECRETS, NAMESPACE, &params).await?.items.iter().map(decode).collect()
 }
 
-/// Creates a record, or updates it if `replaces` holds its current resourceVersion. Fails on a write conflict.
+/// Creates a record, or updates it if `replaces` holds its current resourceVersion. Fails on a
+/// write conflict.
 pub async fn put<R: Record>(client: &Client, record: &R, replaces: Option<&str>) -> Result<()> {
     let name = secret_name::<R>(record.key());
     let mut secret = stored::encode(R::KIND, record.key(), record)?;
@@ -155,7 +171,8 @@ pub async fn delete_version<R: Record>(client: &Client, key: &str, version: Stri
 
 /// Returns whether the record existed.
 pub async fn delete<R: Record>(client: &Client, key: &str) -> Result<bool> {
-    match client.delete(SECRETS, NAMESPACE, &secret_name::<R>(key), &DeleteOptions::default()).await {
+    match client.delete(SECRETS, NAMESPACE, &secret_name::<R>(key), &DeleteOptions::default()).await
+    {
         Err(error) if error.is_not_found() => Ok(false),
         deleted => Ok(deleted.map(|()| true)?),
     }

@@ -1,8 +1,10 @@
-//! Makes the removal of a server all-or-nothing. It has two steps that cannot share a transaction: the store removes the member,
-//! and then the server's certificates are revoked and its Node is deleted.
+//! Makes the removal of a server all-or-nothing. It has two steps that cannot share a transaction:
+//! the store removes the member, and then the server's certificates are revoked and its Node is
+//! deleted.
 //!
-//! A [`Removal`] is stored before the first step. It has no effect while its member exists. Once the member is gone, the server
-//! that handles the request takes the second step, or else the leader does.
+//! A [`Removal`] is stored before the first step. It has no effect while its member exists. Once
+//! the member is gone, the server that handles the request takes the second step, or else the
+//! leader does.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -25,11 +27,13 @@ use crate::{
     server::Running,
 };
 
-/// Followed by `MEMBER_ID/ATTEMPT`. Each attempt has its own key, so that a refused one does not withdraw a concurrent one.
+/// Followed by `MEMBER_ID/ATTEMPT`. Each attempt has its own key, so that a refused one does not
+/// withdraw a concurrent one.
 const PENDING: &str = "/kontiki/members/removing/";
 /// Followed by the member ID. These entries let a repeated command succeed.
 const COMPLETED: &str = "/kontiki/members/removed/";
-/// The leader completes a removal that is due at two consecutive checks, which leaves the handling server time to do so.
+/// The leader completes a removal that is due at two consecutive checks, which leaves the handling
+/// server time to do so.
 const INTERVAL: Duration = Duration::from_secs(3);
 
 /// The removal of one member.
@@ -45,7 +49,8 @@ impl Removal {
     pub async fn begin(&self, store: &dyn Kv) -> Result<String> {
         let key = format!("{PENDING}{:x}/{:x}", self.member.id, rand::random::<u64>());
         match write(store, &key, serde_json::to_vec(self)?).await {
-            // Removing a member may be the repair for a store that refuses writes. The command can be repeated afterwards.
+            // Removing a member may be the repair for a store that refuses writes. The command can
+            // be repeated afterwards.
             Ok(()) | Err(Error::NoSpace | Error::Corrupt) => Ok(key),
             Err(error) => Err(error).context("record the removal"),
         }
@@ -57,7 +62,9 @@ impl Removal {
         // A member that never started has no name, no certificate in use and no Node.
         if !name.is_empty() {
             let owner = records::get::<NodeRecord>(&running.client, name).await?;
-            if !self.is_name_reused(owner.map(|(record, _)| record.joined), &routes::of_store(running)) {
+            if !self
+                .is_name_reused(owner.map(|(record, _)| record.joined), &routes::of_store(running))
+            {
                 expulsion::release(&running.client, name).await?;
                 match running.client.delete(NODES, "", name, &DeleteOptions::default()).await {
                     Err(error) if !error.is_not_found() => return Err(error.into()),
@@ -65,23 +72,30 @@ impl Removal {
                 }
             }
         }
-        match write(&running.store, &format!("{COMPLETED}{id:x}"), serde_json::to_vec(self)?).await {
+        match write(&running.store, &format!("{COMPLETED}{id:x}"), serde_json::to_vec(self)?).await
+        {
             // Without this entry, a repeated command reports that there is no such member.
             Ok(()) | Err(Error::NoSpace) => {}
             Err(error) => return Err(error.into()),
         }
         let attempts = format!("{PENDING}{id:x}/");
-        let request = pb::DeleteRangeRequest { range_end: range_end(&attempts), key: attempts.into(), ..Default::default() };
+        let request = pb::DeleteRangeRequest {
+            range_end: range_end(&attempts),
+            key: attempts.into(),
+            ..Default::default()
+        };
         Ok(running.store.delete_range(request).await.map(drop)?)
     }
 
-    /// Whether a machine has joined under the member's name since, and so owns the Node. `joined` is from the name's current record.
+    /// Whether a machine has joined under the member's name since, and so owns the Node. `joined`
+    /// is from the name's current record.
     fn is_name_reused(&self, joined: Option<Timestamp>, members: &[Member]) -> bool {
         let is_successor = |other: &Member| match other.name.as_str() {
             "" => other.peer.ip() == self.member.peer.ip(),
             name => name == self.member.name,
         };
-        self.joined.zip(joined).is_some_and(|(removed, current)| removed != current) || members.iter().any(is_successor)
+        self.joined.zip(joined).is_some_and(|(removed, current)| removed != current)
+            || members.iter().any(is_successor)
     }
 }
 
@@ -93,7 +107,9 @@ async fn write(store: &dyn Kv, key: &str, value: Vec<u8>) -> Result<(), Error> {
 /// Deletes an attempt that the store has refused.
 pub async fn withdraw(store: &dyn Kv, key: String) {
     // An entry that remains has no effect while its member exists.
-    drop(store.delete_range(pb::DeleteRangeRequest { key: key.into(), ..Default::default() }).await);
+    drop(
+        store.delete_range(pb::DeleteRangeRequest { key: key.into(), ..Default::default() }).await,
+    );
 }
 
 /// The removals whose member is gone, but whose second step is not done.
@@ -110,10 +126,17 @@ pub async fn completed(running: &Running) -> Result<Vec<Removal>> {
 
 /// Reads this member's own state, from which its member list comes too.
 async fn read(store: &dyn Kv, prefix: &'static str) -> Result<Vec<Removal>> {
-    let request = pb::RangeRequest { key: prefix.into(), range_end: range_end(prefix), serializable: true, ..Default::default() };
+    let request = pb::RangeRequest {
+        key: prefix.into(),
+        range_end: range_end(prefix),
+        serializable: true,
+        ..Default::default()
+    };
     let pairs = store.range(request).await?.kvs;
     let removals = pairs.iter().map(|pair| serde_json::from_slice(&pair.value));
-    removals.collect::<Result<_, _>>().with_context(|| format!("an entry below {prefix} is damaged"))
+    removals
+        .collect::<Result<_, _>>()
+        .with_context(|| format!("an entry below {prefix} is damaged"))
 }
 
 /// On the leader, completes the removals that were interrupted. Never returns.
@@ -122,7 +145,8 @@ pub async fn run(running: Arc<Running>) {
     loop {
         sleep_with_jitter(INTERVAL).await;
         // A store that cannot be read is reported as a problem of its own.
-        let removals = if running.is_leader() { due(&running).await.unwrap_or_default() } else { Vec::new() };
+        let removals =
+            if running.is_leader() { due(&running).await.unwrap_or_default() } else { Vec::new() };
         let mut problems = Vec::new();
         for removal in &removals {
             if !previous.contains(&removal.member.id) {
@@ -132,8 +156,8 @@ pub async fn run(running: Arc<Running>) {
             match removal.complete(&running).await {
                 Ok(()) => tracing::info!(%name, "completed the removal of a server"),
                 Err(error) => problems.push(format!(
-                    "the server {name} was removed, but not yet its Node: {error:#}; fix the cause, then run `kontiki member \
-                     remove {name}`"
+                    "the server {name} was removed, but not yet its Node: {error:#}; fix the \
+                     cause, then run `kontiki member remove {name}`"
                 )),
             }
         }
@@ -148,7 +172,14 @@ mod tests {
 
     fn member(name: &str, last: u8) -> Member {
         let peer = ([192, 0, 2, last], 2380).into();
-        Member { id: last.into(), name: name.to_owned(), peer, url: String::new(), is_learner: false, status: None }
+        Member {
+            id: last.into(),
+            name: name.to_owned(),
+            peer,
+            url: String::new(),
+            is_learner: false,
+            status: None,
+        }
     }
 
     #[test]
@@ -162,7 +193,11 @@ mod tests {
             (Some(Timestamp::MIN), member("a", 2), true),
             (Some(Timestamp::MIN), member("", 1), true),
         ] {
-            assert_eq!(removal.is_name_reused(joined, std::slice::from_ref(&other)), expected, "{joined:?} {other:?}");
+            assert_eq!(
+                removal.is_name_reused(joined, std::slice::from_ref(&other)),
+                expected,
+                "{joined:?} {other:?}"
+            );
         }
     }
 }

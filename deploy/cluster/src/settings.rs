@@ -1,4 +1,5 @@
-//! Cluster-wide settings: the first server chooses them, and every other machine receives them when it joins.
+//! Cluster-wide settings: the first server chooses them, and every other machine receives them when
+//! it joins.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -24,12 +25,14 @@ pub struct Settings {
     pub vip: Option<Ipv4Addr>,
     /// Whether LoadBalancer Services get the nodes' addresses.
     pub load_balancer: bool,
-    /// Whether the servers share one machine, each on its own loopback address, as in a cluster with simulated nodes.
+    /// Whether the servers share one machine, each on its own loopback address, as in a cluster
+    /// with simulated nodes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub loopback_only: bool,
 }
 
-/// The immutable settings that are set explicitly on the command line. A field is `None` if its flag is not given.
+/// The immutable settings that are set explicitly on the command line. A field is `None` if its
+/// flag is not given.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Requested {
     /// `--cluster-cidr`.
@@ -45,7 +48,8 @@ pub struct Requested {
 }
 
 impl Settings {
-    /// Where the API of the server at `address` listens. On a machine of its own, it is also reachable at the VIP and 127.0.0.1.
+    /// Where the API of the server at `address` listens. On a machine of its own, it is also
+    /// reachable at the VIP and 127.0.0.1.
     #[must_use]
     pub fn listen_address(&self, address: IpAddr) -> IpAddr {
         if self.loopback_only { address } else { Ipv4Addr::UNSPECIFIED.into() }
@@ -64,23 +68,40 @@ impl Settings {
     fn service_address(&self, offset: u128) -> Result<Ipv4Addr> {
         match cidrs(&self.service_cidr).next().and_then(|cidr| cidr.address(offset)) {
             Some(IpAddr::V4(address)) => Ok(address),
-            _ => bail!("--service-cluster-ip-range {}: must start with an IPv4 CIDR of 16 addresses or more", self.service_cidr),
+            _ => bail!(
+                "--service-cluster-ip-range {}: must start with an IPv4 CIDR of 16 addresses or \
+                 more",
+                self.service_cidr
+            ),
         }
     }
 
     /// Fails if a machine's address is inside the pod or Service CIDRs.
     pub fn check_address(&self, address: IpAddr) -> Result<()> {
-        for (flag, list) in [("--cluster-cidr", &self.cluster_cidr), ("--service-cluster-ip-range", &self.service_cidr)] {
-            ensure!(cidrs(list).all(|cidr| cidr.place(address).is_none()), "the address {address} is inside {flag} {list}");
+        for (flag, list) in [
+            ("--cluster-cidr", &self.cluster_cidr),
+            ("--service-cluster-ip-range", &self.service_cidr),
+        ] {
+            ensure!(
+                cidrs(list).all(|cidr| cidr.place(address).is_none()),
+                "the address {address} is inside {flag} {list}"
+            );
         }
         Ok(())
     }
 
     /// Fails if a flag differs from the cluster's setting.
     pub fn check(&self, requested: &Requested) -> Result<()> {
-        fn same<T: PartialEq + std::fmt::Display>(flag: &str, requested: Option<&T>, actual: &T) -> Result<()> {
+        fn same<T: PartialEq + std::fmt::Display>(
+            flag: &str,
+            requested: Option<&T>,
+            actual: &T,
+        ) -> Result<()> {
             match requested.filter(|requested| *requested != actual) {
-                Some(requested) => bail!("--{flag} is {requested}, but the cluster was created with {actual}; omit the flag"),
+                Some(requested) => bail!(
+                    "--{flag} is {requested}, but the cluster was created with {actual}; omit the \
+                     flag"
+                ),
                 None => Ok(()),
             }
         }
@@ -88,7 +109,11 @@ impl Settings {
         same("service-cluster-ip-range", requested.service_cidr.as_ref(), &self.service_cidr)?;
         same("cluster-domain", requested.cluster_domain.as_ref(), &self.cluster_domain)?;
         same("secure-port", requested.api_port.as_ref(), &self.api_port)?;
-        same("cluster-dns", requested.cluster_dns.as_ref(), &self.cluster_dns().context("find the cluster DNS")?)
+        same(
+            "cluster-dns",
+            requested.cluster_dns.as_ref(),
+            &self.cluster_dns().context("find the cluster DNS")?,
+        )
     }
 }
 
@@ -116,8 +141,19 @@ mod tests {
     #[test]
     fn conflicting_flag_is_named_in_the_error() {
         let settings = example();
-        settings.check(&Requested { cluster_dns: Some(Ipv4Addr::new(10, 43, 0, 10)), ..Requested::default() }).unwrap();
-        let error = settings.check(&Requested { cluster_domain: Some("corp".to_owned()), ..Requested::default() }).unwrap_err();
-        assert_eq!(error.to_string(), "--cluster-domain is corp, but the cluster was created with cluster.local; omit the flag");
+        settings
+            .check(&Requested {
+                cluster_dns: Some(Ipv4Addr::new(10, 43, 0, 10)),
+                ..Requested::default()
+            })
+            .unwrap();
+        let error = settings
+            .check(&Requested { cluster_domain: Some("corp".to_owned()), ..Requested::default() })
+            .unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "--cluster-domain is corp, but the cluster was created with cluster.local; omit the \
+             flag"
+        );
     }
 }

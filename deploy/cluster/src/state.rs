@@ -1,4 +1,5 @@
-//! `node.json`: a machine's persistent identity and cluster state. It is first written when the machine has been accepted.
+//! `node.json`: a machine's persistent identity and cluster state. It is first written when the
+//! machine has been accepted.
 
 use std::{
     fs,
@@ -33,8 +34,8 @@ pub struct State {
     pub rotation: String,
     /// The membership phase. Only meaningful for a server.
     pub phase: Phase,
-    /// The `--pod-network` value that this server last applied or joined with. The cluster's setting is updated only if the flag
-    /// differs from this value.
+    /// The `--pod-network` value that this server last applied or joined with. The cluster's
+    /// setting is updated only if the flag differs from this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_network: Option<kontiki_kubelet::network::routes::Mode>,
 }
@@ -75,8 +76,13 @@ impl State {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             text => text.with_context(|| format!("read {}", path.display()))?,
         };
-        let state: Self = serde_json::from_slice(&text).with_context(|| format!("{} is damaged", path.display()))?;
-        ensure!(state.version == VERSION, "{} was written by a newer version of Kontiki", path.display());
+        let state: Self = serde_json::from_slice(&text)
+            .with_context(|| format!("{} is damaged", path.display()))?;
+        ensure!(
+            state.version == VERSION,
+            "{} was written by a newer version of Kontiki",
+            path.display()
+        );
         ensure!(!state.addresses.is_empty(), "{} is damaged: it has no address", path.display());
         Ok(Some(state))
     }
@@ -94,7 +100,9 @@ impl State {
     /// Fails if `requested` differs from the name with which the machine joined.
     pub fn check_name(&self, requested: Option<&str>) -> Result<()> {
         match requested {
-            Some(name) if name != self.name => bail!("this machine joined its cluster as {} and cannot become {name}", self.name),
+            Some(name) if name != self.name => {
+                bail!("this machine joined its cluster as {} and cannot become {name}", self.name)
+            }
             _ => Ok(()),
         }
     }
@@ -135,8 +143,8 @@ fn write(path: &Path, state: &State) -> Result<()> {
     write_atomically(path, &serde_json::to_vec_pretty(state)?, SECRET)
 }
 
-/// Reads or creates the machine's [`protocol::NodeIdentity::secret`]. It is stored before it is sent, so that a join whose
-/// response was lost can be repeated.
+/// Reads or creates the machine's [`protocol::NodeIdentity::secret`]. It is stored before it is
+/// sent, so that a join whose response was lost can be repeated.
 pub fn node_secret(directory: &Path) -> Result<String> {
     let path = directory.join(SECRET_FILE);
     if !path.exists() {

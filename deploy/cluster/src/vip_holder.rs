@@ -1,4 +1,5 @@
-//! Finds out whether another machine holds the control-plane VIP, and whether it belongs to this cluster.
+//! Finds out whether another machine holds the control-plane VIP, and whether it belongs to this
+//! cluster.
 
 use std::{
     io::ErrorKind,
@@ -23,7 +24,8 @@ const TIMEOUT: Duration = Duration::from_millis(1200);
 pub(super) enum Holder {
     /// No other machine responds at the address.
     Absent,
-    /// A server of this cluster, including a former member from an older epoch, which must release the VIP.
+    /// A server of this cluster, including a former member from an older epoch, which must release
+    /// the VIP.
     ThisCluster,
     /// A server of another cluster.
     OtherCluster,
@@ -37,7 +39,9 @@ pub(super) async fn is_taken(vip: Ipv4Addr, port: u16) -> bool {
         return false;
     }
     let connected = timeout(TIMEOUT, TcpStream::connect((vip, port))).await;
-    connected.is_ok_and(|result| result.err().is_none_or(|error| error.kind() == ErrorKind::ConnectionRefused))
+    connected.is_ok_and(|result| {
+        result.err().is_none_or(|error| error.kind() == ErrorKind::ConnectionRefused)
+    })
 }
 
 pub(super) async fn probe(server: &Enrolled, vip: Ipv4Addr) -> Holder {
@@ -45,18 +49,26 @@ pub(super) async fn probe(server: &Enrolled, vip: Ipv4Addr) -> Holder {
     if !is_taken(vip, state.settings.api_port).await {
         return Holder::Absent;
     }
-    let Ok(tls) = server.ca_certificate().and_then(|ca| join_client::trusting(&ca)) else { return Holder::Unidentified };
-    match timeout(TIMEOUT, join_client::info(&ServerUrl::new(vip.into(), state.settings.api_port), &tls)).await {
+    let Ok(tls) = server.ca_certificate().and_then(|ca| join_client::trusting(&ca)) else {
+        return Holder::Unidentified;
+    };
+    match timeout(
+        TIMEOUT,
+        join_client::info(&ServerUrl::new(vip.into(), state.settings.api_port), &tls),
+    )
+    .await
+    {
         Ok(Ok(info)) => identify(&info, state.epoch, state.address()),
         Ok(Err(CallError::Untrusted(_))) => Holder::OtherCluster,
-        // The TLS handshake showed a certificate from this cluster's CA, although the request failed.
+        // The TLS handshake showed a certificate from this cluster's CA, although the request
+        // failed.
         Ok(Err(CallError::Failed(_))) => Holder::ThisCluster,
         _ => Holder::Unidentified,
     }
 }
 
-/// Classifies the VIP holder. With equal epochs the member list decides, because two servers that were reset separately have the
-/// same CA and epoch.
+/// Classifies the VIP holder. With equal epochs the member list decides, because two servers that
+/// were reset separately have the same CA and epoch.
 fn identify(info: &Info, own_epoch: u64, own_address: IpAddr) -> Holder {
     if info.epoch < own_epoch || info.epoch == own_epoch && info.servers.contains(&own_address) {
         Holder::ThisCluster

@@ -1,4 +1,5 @@
-//! Gives a command the privileges that it needs for a local cluster, or explains why the caller cannot have them.
+//! Gives a command the privileges that it needs for a local cluster, or explains why the caller
+//! cannot have them.
 
 use std::{fs, os::unix::fs::MetadataExt};
 
@@ -21,14 +22,22 @@ use crate::{
 pub fn check_owner(paths: &Paths) -> Result<()> {
     let name = paths.name();
     if paths.mode() == Mode::Root {
-        ensure!(mode::user().is_none(), "cluster {name} belongs to root: run this command with sudo, or choose another --name");
+        ensure!(
+            mode::user().is_none(),
+            "cluster {name} belongs to root: run this command with sudo, or choose another --name"
+        );
     } else if let Ok(file) = fs::metadata(paths.mode_file()) {
-        ensure!(file.uid() == geteuid().as_raw(), "cluster {name} belongs to the user {}: run this command as them", file.uid());
+        ensure!(
+            file.uid() == geteuid().as_raw(),
+            "cluster {name} belongs to the user {}: run this command as them",
+            file.uid()
+        );
     }
     Ok(())
 }
 
-/// Prepares this process, which must have one thread, to operate on a cluster. Does nothing if there is no such cluster.
+/// Prepares this process, which must have one thread, to operate on a cluster. Does nothing if
+/// there is no such cluster.
 pub fn enter(cluster: &str) -> Result<()> {
     let paths = Paths::new(cluster)?;
     if paths.root().exists() { enter_or_create(&paths) } else { Ok(()) }
@@ -47,7 +56,9 @@ pub fn missing(paths: &Paths) -> Vec<Missing> {
         Mode::Simulated => return Vec::new(),
         Mode::Rootless => rootless::missing(paths),
         Mode::Root => {
-            let cgroups = preflight::missing_cgroups().into_iter().filter(|_| !preflight::tolerates_missing_controllers());
+            let cgroups = preflight::missing_cgroups()
+                .into_iter()
+                .filter(|_| !preflight::tolerates_missing_controllers());
             preflight::missing_capabilities().into_iter().chain(cgroups).collect()
         }
     };
@@ -56,8 +67,9 @@ pub fn missing(paths: &Paths) -> Vec<Missing> {
     missing
 }
 
-/// Checks the machine, and prepares this process to start the cluster. The caller keeps the result until the supervisor runs, so
-/// that a concurrent `up` joins these namespaces instead of creating others.
+/// Checks the machine, and prepares this process to start the cluster. The caller keeps the result
+/// until the supervisor runs, so that a concurrent `up` joins these namespaces instead of creating
+/// others.
 pub fn enter_to_start(paths: &Paths) -> Result<Option<Lock>> {
     check_owner(paths)?;
     if paths.is_simulated() {
@@ -66,10 +78,18 @@ pub fn enter_to_start(paths: &Paths) -> Result<Option<Lock>> {
     if supervisor::running(paths)?.is_none()
         && let Err(error) = preflight::report(&missing(paths))
     {
-        let as_root = if paths.mode() == Mode::Rootless { "`sudo kontiki up` runs a cluster as root. " } else { "" };
-        bail!("{error}\n{as_root}`kontiki up --simulate-nodes` needs none of this, but its pods run nothing");
+        let as_root = if paths.mode() == Mode::Rootless {
+            "`sudo kontiki up` runs a cluster as root. "
+        } else {
+            ""
+        };
+        bail!(
+            "{error}\n\
+             {as_root}`kontiki up --simulate-nodes` needs none of this, but its pods run nothing"
+        );
     }
-    let lock = (paths.mode() == Mode::Rootless).then(|| lock::take_for_namespaces(paths)).transpose()?;
+    let lock =
+        (paths.mode() == Mode::Rootless).then(|| lock::take_for_namespaces(paths)).transpose()?;
     enter_or_create(paths)?;
     preflight::check()?;
     if paths.mode() == Mode::Root && Manager::of(paths).is_none() {

@@ -13,11 +13,14 @@ pub(super) fn apply(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     create_storage_class(paths, spec)
 }
 
-/// Whether the NodeRestriction admission plugin may forbid a kubelet to set this label on its own node.
+/// Whether the NodeRestriction admission plugin may forbid a kubelet to set this label on its own
+/// node.
 /// <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/#noderestriction>
 pub(super) fn needs_administrator(label: &str) -> bool {
     let Some((prefix, _)) = label.split_once('/') else { return false };
-    let within = |domain: &str| prefix.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
+    let within = |domain: &str| {
+        prefix.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    };
     let is_allowed = within("node.kubernetes.io")
         || within("kubelet.kubernetes.io")
         || matches!(
@@ -31,17 +34,20 @@ pub(super) fn needs_administrator(label: &str) -> bool {
     (within("kubernetes.io") || within("k8s.io")) && !is_allowed
 }
 
-/// Adds the node labels that kubelets are not allowed to set at registration. An existing label keeps its value, which the user
-/// may have changed.
+/// Adds the node labels that kubelets are not allowed to set at registration. An existing label
+/// keeps its value, which the user may have changed.
 pub(super) fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let client = services::client(paths, spec)?;
     let spec = spec.clone();
     let labelled = link::reach(paths, async move || {
         for object in client.list::<Value>(NODES, "", &ListParams::default()).await?.items {
             let metadata = &object["metadata"];
-            let Some(node) = metadata["name"].as_str().and_then(|name| spec.node(name)) else { continue };
+            let Some(node) = metadata["name"].as_str().and_then(|name| spec.node(name)) else {
+                continue;
+            };
             let mut missing = spec.labels(&node);
-            missing.retain(|key, _| needs_administrator(key) && metadata["labels"].get(key).is_none());
+            missing
+                .retain(|key, _| needs_administrator(key) && metadata["labels"].get(key).is_none());
             if !missing.is_empty() {
                 let patch = Patch::Merge(json!({ "metadata": { "labels": missing } }));
                 client.patch::<Value>(NODES, "", &node.name, None, patch).await?;
@@ -52,13 +58,14 @@ pub(super) fn label_nodes(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     labelled.context("label the nodes")
 }
 
-/// Creates the default StorageClass unless the cluster already has a class. As in kind and minikube, it is named `standard` and
-/// provisions directories on the pod's node.
+/// Creates the default StorageClass unless the cluster already has a class. As in kind and
+/// minikube, it is named `standard` and provisions directories on the pod's node.
 fn create_storage_class(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let client = services::client(paths, spec)?;
     let class = kontiki_cluster::default_storage_class();
     let offered = link::reach(paths, async move || {
-        if client.list::<Value>(STORAGE_CLASSES, "", &ListParams::default()).await?.items.is_empty() {
+        if client.list::<Value>(STORAGE_CLASSES, "", &ListParams::default()).await?.items.is_empty()
+        {
             match client.create::<Value>(STORAGE_CLASSES, "", &class).await {
                 // A concurrent `up` of the same cluster may have created it.
                 Err(error) if !error.is_already_exists() => return Err(error.into()),

@@ -1,8 +1,10 @@
-//! The channel between the cluster autoscaler, which runs in a server node, and the supervisor, which can add and remove nodes.
+//! The channel between the cluster autoscaler, which runs in a server node, and the supervisor,
+//! which can add and remove nodes.
 //!
-//! The supervisor listens on a Unix socket in each server's directory. Only root on that node can connect: the socket is neither
-//! reachable over the network nor visible to other nodes. A connection carries one JSON request and one response. The supervisor
-//! itself enforces `--max-agents`, and removes only agents that the autoscaler added.
+//! The supervisor listens on a Unix socket in each server's directory. Only root on that node can
+//! connect: the socket is neither reachable over the network nor visible to other nodes. A
+//! connection carries one JSON request and one response. The supervisor itself enforces
+//! `--max-agents`, and removes only agents that the autoscaler added.
 
 use std::{
     collections::HashMap,
@@ -40,7 +42,12 @@ fn agents(spec: ClusterSpec) -> Agents {
     Agents {
         min: spec.agents,
         max: spec.max_agents.unwrap_or(spec.agents),
-        names: spec.nodes().into_iter().filter(|node| node.role == Role::Agent).map(|node| node.name).collect(),
+        names: spec
+            .nodes()
+            .into_iter()
+            .filter(|node| node.role == Role::Agent)
+            .map(|node| node.name)
+            .collect(),
         free: spec.free_agents().into_iter().map(|node| node.name).collect(),
         model: node_name(if spec.agents == 0 { Role::Server } else { Role::Agent }, 1),
         autoscaled: spec.autoscaled,
@@ -49,7 +56,8 @@ fn agents(spec: ClusterSpec) -> Agents {
 
 struct Service {
     paths: Paths,
-    /// Serializes changes, so that concurrent requests do not time out waiting for the cluster lock.
+    /// Serializes changes, so that concurrent requests do not time out waiting for the cluster
+    /// lock.
     changing: Mutex<()>,
 }
 
@@ -59,11 +67,15 @@ pub(super) async fn serve(paths: Paths, mut specs: watch::Receiver<ClusterSpec>)
     let mut listeners = HashMap::new();
     loop {
         let spec = specs.borrow_and_update().clone();
-        let servers: Vec<Node> = spec.server_nodes().into_iter().filter(|_| spec.max_agents.is_some()).collect();
+        let servers: Vec<Node> =
+            spec.server_nodes().into_iter().filter(|_| spec.max_agents.is_some()).collect();
         listeners.retain(|name: &String, _| servers.iter().any(|server| server.name == *name));
         for Node { name, .. } in servers {
-            let listen = |name: &String| listen(Arc::clone(&service), service.paths.autoscaler_socket(name));
-            listeners.entry(name).or_insert_with_key(|name| AbortOnDropHandle::new(tokio::spawn(listen(name))));
+            let listen =
+                |name: &String| listen(Arc::clone(&service), service.paths.autoscaler_socket(name));
+            listeners
+                .entry(name)
+                .or_insert_with_key(|name| AbortOnDropHandle::new(tokio::spawn(listen(name))));
         }
         if specs.changed().await.is_err() {
             return;
@@ -75,14 +87,24 @@ async fn listen(service: Arc<Service>, socket: PathBuf) {
     let mut connections = JoinSet::new();
     loop {
         if let Err(error) = accept(&service, &socket, &mut connections).await {
-            tracing::error!("cannot serve the cluster autoscaler on {}: {error:#}", socket.display());
+            tracing::error!(
+                "cannot serve the cluster autoscaler on {}: {error:#}",
+                socket.display()
+            );
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn accept(service: &Arc<Service>, socket: &Path, connections: &mut JoinSet<()>) -> Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(socket.parent().context("no directory")?)?;
+async fn accept(
+    service: &Arc<Service>,
+    socket: &Path,
+    connections: &mut JoinSet<()>,
+) -> Result<()> {
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(socket.parent().context("no directory")?)?;
     remove_if_exists(socket)?;
     let (address, _directory) = short_address(socket)?;
     let listener = UnixListener::bind(address)?;
@@ -110,17 +132,21 @@ impl Service {
             Request::Add { name, token } => {
                 self.change(move || membership::add_autoscaled(&cluster, &name, &token)).await?;
             }
-            Request::Remove { name } => self.change(move || membership::remove_autoscaled(&cluster, &name)).await?,
+            Request::Remove { name } => {
+                self.change(move || membership::remove_autoscaled(&cluster, &name)).await?
+            }
         }
         Ok(agents(provision::read_spec(&self.paths)?))
     }
 
-    /// Runs a change on a detached thread. The change may be waiting for the cluster lock while `kontiki down` holds it, and must
-    /// not delay the supervisor's exit.
+    /// Runs a change on a detached thread. The change may be waiting for the cluster lock while
+    /// `kontiki down` holds it, and must not delay the supervisor's exit.
     async fn change(&self, change: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
         let _changing = self.changing.lock().await;
         let (sender, result) = oneshot::channel();
-        std::thread::Builder::new().name("autoscaling".to_owned()).spawn(move || drop(sender.send(change())))?;
+        std::thread::Builder::new()
+            .name("autoscaling".to_owned())
+            .spawn(move || drop(sender.send(change())))?;
         result.await.context("the change panicked")?
     }
 }

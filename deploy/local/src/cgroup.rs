@@ -1,8 +1,9 @@
 //! The cgroups of a local cluster, used to place its processes and to find all of them later.
 //!
-//! A cluster's cgroup is its systemd scope ([`systemd`]), or `kontiki/CLUSTER` on a host without systemd. Each node has a child
-//! cgroup, which contains `system` for the node's own processes and sibling cgroups for its pods. Killing every process in a
-//! node's cgroup kills the whole node, even if some processes have been reparented.
+//! A cluster's cgroup is its systemd scope ([`systemd`]), or `kontiki/CLUSTER` on a host without
+//! systemd. Each node has a child cgroup, which contains `system` for the node's own processes and
+//! sibling cgroups for its pods. Killing every process in a node's cgroup kills the whole node,
+//! even if some processes have been reparented.
 
 use std::{
     collections::BTreeSet,
@@ -30,9 +31,9 @@ pub(super) const MOUNT_POINT: &str = "/sys/fs/cgroup";
 /// How long killed processes may take to exit.
 const KILL_DEADLINE: Duration = Duration::from_secs(15);
 
-/// `cpu.shares` of the cgroup v1 parent of all clusters. It competes with every thread in the root cgroup, each with a weight
-/// of 1024. At the default of 1024, store members get too little CPU time to elect a leader while the host is busy, for example
-/// with a build.
+/// `cpu.shares` of the cgroup v1 parent of all clusters. It competes with every thread in the root
+/// cgroup, each with a weight of 1024. At the default of 1024, store members get too little CPU
+/// time to elect a leader while the host is busy, for example with a build.
 const CPU_SHARES: &str = "16384";
 
 /// The cgroup v2 controllers that nodes use.
@@ -64,13 +65,15 @@ impl Hierarchies {
         found
     }
 
-    /// The cgroup v2 mount point on a pure v2 host. `None` on a hybrid host, where the v2 hierarchy has no controllers.
+    /// The cgroup v2 mount point on a pure v2 host. `None` on a hybrid host, where the v2 hierarchy
+    /// has no controllers.
     #[must_use]
     pub fn unified(&self) -> Option<&Path> {
         self.v2.as_deref().filter(|_| self.v1.is_empty())
     }
 
-    /// All mount points, including the v2 hierarchy of a hybrid host, in which runc also creates cgroups.
+    /// All mount points, including the v2 hierarchy of a hybrid host, in which runc also creates
+    /// cgroups.
     fn all(&self) -> impl Iterator<Item = &Path> {
         self.v1.iter().chain(&self.v2).map(PathBuf::as_path)
     }
@@ -86,7 +89,8 @@ impl Hierarchies {
 pub struct Cgroup {
     /// The cluster's systemd scope, relative to a hierarchy's root.
     scope: Option<PathBuf>,
-    /// The cluster's cgroup on a host without systemd. Version 0.1.0 starts nodes in this cgroup even on systemd hosts.
+    /// The cluster's cgroup on a host without systemd. Version 0.1.0 starts nodes in this cgroup
+    /// even on systemd hosts.
     unmanaged: PathBuf,
     /// The path of this cgroup relative to the cluster's cgroup.
     below: PathBuf,
@@ -149,7 +153,8 @@ impl Cgroup {
             for file in ["cpuset.cpus", "cpuset.mems"] {
                 if fs::read_to_string(cgroup.join(file)).is_ok_and(|own| own.trim().is_empty()) {
                     let source = parent.join(file);
-                    let inherited = fs::read_to_string(&source).with_context(|| format!("read {}", source.display()))?;
+                    let inherited = fs::read_to_string(&source)
+                        .with_context(|| format!("read {}", source.display()))?;
                     write(&cgroup.join(file), &inherited)?;
                 }
             }
@@ -160,27 +165,33 @@ impl Cgroup {
     fn enter_v2(&self, root: &Path) -> Result<()> {
         let cgroup = root.join(self.path());
         create(&cgroup)?;
-        // Join the leaf cgroup first, because an ancestor that still contains this process cannot enable controllers for its
-        // children.
+        // Join the leaf cgroup first, because an ancestor that still contains this process cannot
+        // enable controllers for its children.
         join(&cgroup)?;
         // Everything above a delegated scope belongs to systemd.
         let top = self.scope.as_ref().map_or_else(|| root.to_owned(), |scope| root.join(scope));
-        let ancestors: Vec<&Path> = cgroup.ancestors().skip(1).take_while(|ancestor| ancestor.starts_with(&top)).collect();
+        let ancestors: Vec<&Path> =
+            cgroup.ancestors().skip(1).take_while(|ancestor| ancestor.starts_with(&top)).collect();
         for ancestor in ancestors.into_iter().rev() {
             for controller in CONTROLLERS {
-                // Ignore errors, because not every host has every controller. The kubelet reports any limit that it then cannot
-                // set.
-                let _ = fs::write(ancestor.join("cgroup.subtree_control"), format!("+{controller}"));
+                // Ignore errors, because not every host has every controller. The kubelet reports
+                // any limit that it then cannot set.
+                let _ =
+                    fs::write(ancestor.join("cgroup.subtree_control"), format!("+{controller}"));
             }
         }
         Ok(())
     }
 
-    /// The cgroup's candidate directories: its systemd and non-systemd locations in every hierarchy.
+    /// The cgroup's candidate directories: its systemd and non-systemd locations in every
+    /// hierarchy.
     fn directories(&self) -> Result<Vec<PathBuf>> {
         let hierarchies = Hierarchies::mounted()?;
         let clusters = || self.scope.iter().chain([&self.unmanaged]);
-        Ok(hierarchies.all().flat_map(|root| clusters().map(|cluster| root.join(cluster).join(&self.below))).collect())
+        Ok(hierarchies
+            .all()
+            .flat_map(|root| clusters().map(|cluster| root.join(cluster).join(&self.below)))
+            .collect())
     }
 
     /// The processes in the cgroup and its descendants.
@@ -188,13 +199,16 @@ impl Cgroup {
         Ok(processes(&self.directories()?))
     }
 
-    /// The processes in all children of the cgroup except `excluded`, in any hierarchy. They may be in `excluded` too, because a
-    /// container stays in its parent process's cgroup in the hierarchies that its runtime does not manage.
+    /// The processes in all children of the cgroup except `excluded`, in any hierarchy. They may be
+    /// in `excluded` too, because a container stays in its parent process's cgroup in the
+    /// hierarchies that its runtime does not manage.
     pub fn processes_beside(&self, excluded: &Self) -> Result<BTreeSet<i32>> {
         let excluded = excluded.directories()?;
         let entries = self.directories()?.into_iter().flat_map(fs::read_dir).flatten().flatten();
-        let children: Vec<PathBuf> =
-            entries.map(|entry| entry.path()).filter(|path| path.is_dir() && !excluded.contains(path)).collect();
+        let children: Vec<PathBuf> = entries
+            .map(|entry| entry.path())
+            .filter(|path| path.is_dir() && !excluded.contains(path))
+            .collect();
         Ok(processes(&children))
     }
 
@@ -230,17 +244,29 @@ pub(super) fn kill_all(list: impl Fn() -> BTreeSet<i32>, owner: &Path) -> Result
     }
 }
 
-/// The controllers that a cluster lacks, and without which it does not enforce the pods' limits of that resource.
+/// The controllers that a cluster lacks, and without which it does not enforce the pods' limits of
+/// that resource.
 pub fn unenforced_limits(paths: &Paths) -> Vec<&'static str> {
     let Some(manager) = Manager::of(paths).filter(|manager| *manager != Manager::System) else {
         let hierarchies = cgroups::Hierarchies::detect("/").ok().filter(|_| !paths.is_simulated());
-        return hierarchies.iter().flat_map(|all| all.missing_controllers()).map(|missing| missing.name).collect();
+        return hierarchies
+            .iter()
+            .flat_map(|all| all.missing_controllers())
+            .map(|missing| missing.name)
+            .collect();
     };
-    let listed = fs::read_to_string(Path::new(MOUNT_POINT).join(manager.cgroup()).join("cgroup.controllers")).unwrap_or_default();
-    REQUIRED_CONTROLLERS.into_iter().filter(|name| listed.split_whitespace().all(|delegated| delegated != *name)).collect()
+    let listed = fs::read_to_string(
+        Path::new(MOUNT_POINT).join(manager.cgroup()).join("cgroup.controllers"),
+    )
+    .unwrap_or_default();
+    REQUIRED_CONTROLLERS
+        .into_iter()
+        .filter(|name| listed.split_whitespace().all(|delegated| delegated != *name))
+        .collect()
 }
 
-/// Moves the supervisor into its cgroup in the cluster's scope, so that it outlives the login session that started it.
+/// Moves the supervisor into its cgroup in the cluster's scope, so that it outlives the login
+/// session that started it.
 pub(super) fn enter_as_supervisor(paths: &Paths) -> Result<()> {
     let cgroup = Cgroup::cluster(paths).child("supervisor");
     let Some(scope) = &cgroup.scope else { return Ok(()) };
@@ -258,11 +284,13 @@ pub(super) fn enter_as_supervisor(paths: &Paths) -> Result<()> {
 /// Whether the cluster's systemd scope has processes, and therefore exists.
 pub(super) fn is_scope_populated(manager: Manager, paths: &Paths) -> Result<bool> {
     let scope = manager.scope_cgroup(paths.name());
-    let directories: Vec<PathBuf> = Hierarchies::mounted()?.roots().map(|root| root.join(&scope)).collect();
+    let directories: Vec<PathBuf> =
+        Hierarchies::mounted()?.roots().map(|root| root.join(&scope)).collect();
     Ok(!processes(&directories).is_empty())
 }
 
-/// Kills every process of a cluster and removes its cgroups and its scope. The caller must not run in that cluster.
+/// Kills every process of a cluster and removes its cgroups and its scope. The caller must not run
+/// in that cluster.
 pub(super) fn remove_cluster(paths: &Paths) -> Result<()> {
     let cluster = Cgroup::cluster(paths);
     cluster.destroy()?;
@@ -272,7 +300,8 @@ pub(super) fn remove_cluster(paths: &Paths) -> Result<()> {
         None => {}
     }
     for root in Hierarchies::mounted()?.all() {
-        // Remove the parent cgroup of all clusters. This fails harmlessly while another cluster uses it.
+        // Remove the parent cgroup of all clusters. This fails harmlessly while another cluster
+        // uses it.
         let _ = root.join(&cluster.unmanaged).parent().map(fs::remove_dir);
     }
     Ok(())
@@ -295,14 +324,18 @@ fn processes(directories: &[PathBuf]) -> BTreeSet<i32> {
     for directory in directories {
         walk(directory, &mut |cgroup| {
             let text = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
-            // A process outside this PID namespace is listed as 0, which `kill` would interpret as the caller's process group.
-            found.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0));
+            // A process outside this PID namespace is listed as 0, which `kill` would interpret as
+            // the caller's process group.
+            found.extend(
+                text.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0),
+            );
         });
     }
     found
 }
 
-/// Removes a cgroup, retrying until `deadline` because a cgroup stays busy briefly after its last process has exited.
+/// Removes a cgroup, retrying until `deadline` because a cgroup stays busy briefly after its last
+/// process has exited.
 fn remove_cgroup(group: &Path, deadline: Instant) -> Result<()> {
     loop {
         match fs::remove_dir(group) {
@@ -335,7 +368,11 @@ mod tests {
     use super::*;
 
     fn system(scope: Option<&str>) -> Cgroup {
-        Cgroup { scope: scope.map(PathBuf::from), unmanaged: "kontiki/dev".into(), below: "server-1/system".into() }
+        Cgroup {
+            scope: scope.map(PathBuf::from),
+            unmanaged: "kontiki/dev".into(),
+            below: "server-1/system".into(),
+        }
     }
 
     #[test]
@@ -361,19 +398,26 @@ mod tests {
     fn nothing_is_written_above_a_delegated_scope() {
         let root = tempfile::tempdir().unwrap();
         system(Some("system.slice/dev.scope")).enter_v2(root.path()).unwrap();
-        let is_written = |cgroup: &str| root.path().join(cgroup).join("cgroup.subtree_control").exists();
-        let cgroups = ["", "system.slice", "system.slice/dev.scope", "system.slice/dev.scope/server-1"];
+        let is_written =
+            |cgroup: &str| root.path().join(cgroup).join("cgroup.subtree_control").exists();
+        let cgroups =
+            ["", "system.slice", "system.slice/dev.scope", "system.slice/dev.scope/server-1"];
         assert_eq!(cgroups.map(is_written), [false, false, true, true]);
     }
 
     #[test]
     fn hybrid_host_uses_cgroup_v1() {
         let parse = |table: &str| Hierarchies::among(mount_table::parse(table.as_bytes()));
-        let hybrid =
-            parse("2 1 0:2 / /sys/fs/cgroup/cpu rw - cgroup x cpu\n3 1 0:3 / /sys/fs/cgroup/unified rw - cgroup2 x rw\n");
+        let hybrid = parse(
+            "2 1 0:2 / /sys/fs/cgroup/cpu rw - cgroup x cpu\n\
+             3 1 0:3 / /sys/fs/cgroup/unified rw - cgroup2 x rw\n",
+        );
         assert_eq!(hybrid.roots().collect::<Vec<_>>(), [Path::new("/sys/fs/cgroup/cpu")]);
         assert_eq!(hybrid.unified(), None);
-        let unified = parse("2 1 0:2 / /sys/fs/cgroup rw - cgroup2 x rw\n3 1 0:2 / /run/cilium/cgroupv2 rw - cgroup2 x rw\n");
+        let unified = parse(
+            "2 1 0:2 / /sys/fs/cgroup rw - cgroup2 x rw\n\
+             3 1 0:2 / /run/cilium/cgroupv2 rw - cgroup2 x rw\n",
+        );
         assert_eq!(unified.roots().collect::<Vec<_>>(), [Path::new("/sys/fs/cgroup")]);
     }
 }

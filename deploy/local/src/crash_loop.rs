@@ -1,7 +1,8 @@
 //! Detects a node process that keeps failing, and passes its error to `kontiki up`.
 //!
-//! The parent of the process (the supervisor or the node's init) counts consecutive failures and writes a report into
-//! the node's directory. `kontiki up` clears the reports when it starts and stops waiting when one appears.
+//! The parent of the process (the supervisor or the node's init) counts consecutive failures and
+//! writes a report into the node's directory. `kontiki up` clears the reports when it starts and
+//! stops waiting when one appears.
 
 use std::{
     fs::{self, File},
@@ -21,7 +22,8 @@ use crate::{
     spec::{ClusterSpec, Node},
 };
 
-/// Initial and maximum restart delay. The maximum also bounds how long `up` takes to detect a crash loop.
+/// Initial and maximum restart delay. The maximum also bounds how long `up` takes to detect a crash
+/// loop.
 const RESTART_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
 /// If a process ran for at least this long, its restart delay and failure count are reset.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
@@ -47,7 +49,10 @@ impl Backoff {
         if ran_for >= STABLE_AFTER {
             *self = Self::default();
         }
-        let delay = RESTART_DELAY.0.saturating_mul(2_u32.saturating_pow(self.restarts)).min(RESTART_DELAY.1);
+        let delay = RESTART_DELAY
+            .0
+            .saturating_mul(2_u32.saturating_pow(self.restarts))
+            .min(RESTART_DELAY.1);
         self.restarts = self.restarts.saturating_add(1);
         self.failures = if failed { self.failures.saturating_add(1) } else { 0 };
         delay
@@ -58,7 +63,8 @@ impl Backoff {
     }
 }
 
-/// Whether a process failed by itself, rather than being stopped or killed by `kontiki node` or a user.
+/// Whether a process failed by itself, rather than being stopped or killed by `kontiki node` or a
+/// user.
 pub(super) fn is_failure(status: ExitStatus) -> bool {
     let signal = status.signal().or_else(|| status.code().map(|code| code - 128));
     !status.success() && !matches!(signal, Some(SIGKILL | SIGTERM))
@@ -66,7 +72,11 @@ pub(super) fn is_failure(status: ExitStatus) -> bool {
 
 /// Reports that `process` of a node keeps failing with `error`.
 pub(super) fn report(paths: &Paths, node: &str, process: &str, error: &str) -> Result<()> {
-    write_atomically(&paths.crash_loop(node), format!("{process} of node {node} keeps exiting: {error}").as_bytes(), PUBLIC)
+    write_atomically(
+        &paths.crash_loop(node),
+        format!("{process} of node {node} keeps exiting: {error}").as_bytes(),
+        PUBLIC,
+    )
 }
 
 /// Removes all crash loop reports, because their causes may have been fixed.
@@ -87,12 +97,15 @@ pub(super) fn log_end(log: &Path) -> u64 {
     fs::metadata(log).map_or(0, |metadata| metadata.len())
 }
 
-/// The fatal error that a process logged after offset `from`. Falls back to its exit status and last log lines.
+/// The fatal error that a process logged after offset `from`. Falls back to its exit status and
+/// last log lines.
 pub(super) fn logged_error(log: &Path, from: u64, status: ExitStatus) -> String {
     let mut tail = Vec::new();
     let start = from.max(log_end(log).saturating_sub(TAIL_BYTES));
     // Ignore an unreadable log: the exit status is still reported.
-    let _ = File::open(log).and_then(|mut file| file.seek(SeekFrom::Start(start)).and_then(|_| file.read_to_end(&mut tail)));
+    let _ = File::open(log).and_then(|mut file| {
+        file.seek(SeekFrom::Start(start)).and_then(|_| file.read_to_end(&mut tail))
+    });
     error_in(&String::from_utf8_lossy(&tail), status)
 }
 
@@ -100,7 +113,9 @@ fn error_in(output: &str, status: ExitStatus) -> String {
     let lines: Vec<&str> = output.lines().filter(|line| !line.trim().is_empty()).collect();
     match lines.iter().rposition(|line| line.starts_with(ERROR_PREFIX)) {
         Some(at) => lines[at..].join("\n").split_off(ERROR_PREFIX.len()),
-        None => [&[status.to_string().as_str()], &lines[lines.len().saturating_sub(TAIL_LINES)..]].concat().join("\n  "),
+        None => [&[status.to_string().as_str()], &lines[lines.len().saturating_sub(TAIL_LINES)..]]
+            .concat()
+            .join("\n  "),
     }
 }
 
@@ -118,7 +133,10 @@ mod tests {
     fn restart_delay_doubles_and_resets_after_a_stable_run() {
         let mut backoff = Backoff::default();
         let delays: Vec<Duration> = (0..100).map(|_| backoff.exited(AT_ONCE, true)).collect();
-        assert_eq!([delays[0], delays[1], delays[99]], [RESTART_DELAY.0, RESTART_DELAY.0 * 2, RESTART_DELAY.1]);
+        assert_eq!(
+            [delays[0], delays[1], delays[99]],
+            [RESTART_DELAY.0, RESTART_DELAY.0 * 2, RESTART_DELAY.1]
+        );
         assert!(backoff.is_crash_loop());
         assert_eq!(backoff.exited(STABLE_AFTER, true), RESTART_DELAY.0);
         assert!(!backoff.is_crash_loop());
@@ -127,19 +145,34 @@ mod tests {
     #[test]
     fn repeated_kills_are_not_a_crash_loop() {
         let mut backoff = Backoff::default();
-        for status in [ExitStatus::from_raw(SIGKILL), exit(128 + SIGKILL), ExitStatus::from_raw(SIGTERM), exit(0)] {
+        for status in [
+            ExitStatus::from_raw(SIGKILL),
+            exit(128 + SIGKILL),
+            ExitStatus::from_raw(SIGTERM),
+            exit(0),
+        ] {
             for _ in 0..FAILURES {
                 backoff.exited(AT_ONCE, is_failure(status));
             }
             assert!(!backoff.is_crash_loop(), "{status}");
         }
-        assert!([exit(1), exit(101), ExitStatus::from_raw(nix::libc::SIGSEGV)].into_iter().all(is_failure));
+        assert!(
+            [exit(1), exit(101), ExitStatus::from_raw(nix::libc::SIGSEGV)]
+                .into_iter()
+                .all(is_failure)
+        );
     }
 
     #[test]
     fn reported_error_is_fatal_message_or_falls_back_to_log_tail() {
-        assert_eq!(error_in("INFO started\nkontiki: read /x: gone\n  twice\n", exit(1)), "read /x: gone\n  twice");
-        assert_eq!(error_in("error: unexpected argument\n\n", exit(2)), "exit status: 2\n  error: unexpected argument");
+        assert_eq!(
+            error_in("INFO started\nkontiki: read /x: gone\n  twice\n", exit(1)),
+            "read /x: gone\n  twice"
+        );
+        assert_eq!(
+            error_in("error: unexpected argument\n\n", exit(2)),
+            "exit status: 2\n  error: unexpected argument"
+        );
         assert_eq!(error_in("", exit(1)), "exit status: 1");
     }
 }

@@ -1,4 +1,5 @@
-//! The client certificates in a local cluster's `pki` directory. The administrator's can be revoked; the supervisor's cannot.
+//! The client certificates in a local cluster's `pki` directory. The administrator's can be
+//! revoked; the supervisor's cannot.
 
 use std::sync::Arc;
 
@@ -11,8 +12,8 @@ use rustls::client::ResolvesClientCert;
 
 use crate::{join, lock, paths::Paths, spec::ClusterSpec};
 
-/// The certificate with which the supervisor and the commands reach the API. A cluster that was last started by a release without
-/// revocations has only the administrator's.
+/// The certificate with which the supervisor and the commands reach the API. A cluster that was
+/// last started by a release without revocations has only the administrator's.
 pub(crate) fn supervisor(paths: &Paths) -> Result<Arc<dyn ResolvesClientCert>> {
     let pki = paths.pki();
     let stem = pki.join(if pki.join("supervisor.key").exists() { "supervisor" } else { "admin" });
@@ -29,8 +30,11 @@ pub(crate) fn replace_revoked_administrator(paths: &Paths, spec: &ClusterSpec) -
     let Some(earliest) = earliest else { return Ok(()) };
     let _lock = lock::take(paths)?;
     let pki = paths.pki();
-    if let Some(pair) = revocation::reissue_admin(&pki.join("admin.crt"), &Authority::read(&pki, "ca")?, earliest)? {
-        // After an interruption, a missing key is generated again, whereas a mismatched one would be kept.
+    if let Some(pair) =
+        revocation::reissue_admin(&pki.join("admin.crt"), &Authority::read(&pki, "ca")?, earliest)?
+    {
+        // After an interruption, a missing key is generated again, whereas a mismatched one would
+        // be kept.
         remove_if_exists(&pki.join("admin.key"))?;
         pair.write(&pki, "admin")?;
     }

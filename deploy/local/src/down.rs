@@ -61,7 +61,8 @@ pub fn run(name: &str, data: Data) -> Result<Outcome> {
 fn remove(paths: &Paths, data: Data) -> Result<Outcome> {
     let _lock = lock::take(paths)?;
     name_conflict::check(paths)?;
-    let exists = paths.parts().iter().any(|part| part.exists()) || !ProcessSet::cluster(paths).processes()?.is_empty();
+    let exists = paths.parts().iter().any(|part| part.exists())
+        || !ProcessSet::cluster(paths).processes()?.is_empty();
     let _agents = match data {
         Data::Keep { stop_timeout } => shutdown::stop_all_containers(paths, stop_timeout)?,
         Data::Delete => Vec::new(),
@@ -74,21 +75,26 @@ fn remove(paths: &Paths, data: Data) -> Result<Outcome> {
     }
     link::remove(&paths.link())?;
     node_root::clean_host(paths);
-    let context = provision::read_spec(paths).map_or_else(|_| format!("kontiki-{}", paths.name()), |spec| spec.context());
+    let context = provision::read_spec(paths)
+        .map_or_else(|_| format!("kontiki-{}", paths.name()), |spec| spec.context());
     kubeconfig::remove_from(&kubeconfig::default_path()?, &context)?;
     match (exists, data) {
         (false, _) => Ok(Outcome::NotFound),
-        (true, Data::Keep { .. }) => shutdown::sync(paths).map(|()| Outcome::DataKept(paths.root().to_path_buf())),
+        (true, Data::Keep { .. }) => {
+            shutdown::sync(paths).map(|()| Outcome::DataKept(paths.root().to_path_buf()))
+        }
         (true, Data::Delete) => remove_data(paths),
     }
 }
 
-/// Removes the directories that all clusters share, if they are empty. Removing a directory that is in use fails harmlessly.
+/// Removes the directories that all clusters share, if they are empty. Removing a directory that is
+/// in use fails harmlessly.
 fn remove_shared_directories(paths: &Paths) {
     if paths.root().parent() == Some(Path::new(DEFAULT_STATE)) {
         let _ = Path::new(DEFAULT_STATE).ancestors().take(2).try_for_each(fs::remove_dir);
     }
-    // Remove the network namespace directory if it is empty. `ip netns add` or the next `up` recreates and remounts it.
+    // Remove the network namespace directory if it is empty. `ip netns add` or the next `up`
+    // recreates and remounts it.
     if paths.mode() == Mode::Root
         && let Some(namespaces) = paths.link().parent()
         && fs::read_dir(namespaces).is_ok_and(|mut entries| entries.next().is_none())
@@ -98,8 +104,8 @@ fn remove_shared_directories(paths: &Paths) {
     }
 }
 
-/// Sends SIGTERM, then SIGKILL. A surviving supervisor would keep the ports, and could not be found once its lock file is
-/// deleted.
+/// Sends SIGTERM, then SIGKILL. A surviving supervisor would keep the ports, and could not be found
+/// once its lock file is deleted.
 fn stop_supervisor(paths: &Paths, deadline: Duration) -> Result<()> {
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         if let Some(pid) = supervisor::running(paths)? {
@@ -110,14 +116,15 @@ fn stop_supervisor(paths: &Paths, deadline: Duration) -> Result<()> {
     Ok(())
 }
 
-/// Removes the cluster's files, then its directory if it is empty. The state directory is configurable, so a directory with the
-/// cluster's name may also contain the user's own files.
+/// Removes the cluster's files, then its directory if it is empty. The state directory is
+/// configurable, so a directory with the cluster's name may also contain the user's own files.
 fn remove_data(paths: &Paths) -> Result<Outcome> {
     for node in salvage::entries(&paths.nodes())? {
         salvage::backups(paths, &node.file_name().to_string_lossy())?;
     }
     for part in paths.parts() {
-        let removed = if part.is_dir() { fs::remove_dir_all(&part) } else { fs::remove_file(&part) };
+        let removed =
+            if part.is_dir() { fs::remove_dir_all(&part) } else { fs::remove_file(&part) };
         if let Err(error) = removed
             && error.kind() != ErrorKind::NotFound
         {
@@ -125,7 +132,9 @@ fn remove_data(paths: &Paths) -> Result<Outcome> {
         }
     }
     Ok(match fs::remove_dir(paths.root()) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Outcome::DirectoryKept(paths.root().to_path_buf(), error),
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Outcome::DirectoryKept(paths.root().to_path_buf(), error)
+        }
         _ => Outcome::Removed,
     })
 }
@@ -152,7 +161,12 @@ mod tests {
         let spec = ClusterSpec::new("c", 1, 0, 1);
         provision::provision(&paths, &spec, None, &lock::take(&paths).unwrap()).unwrap();
         let mine = paths.root().join("notes");
-        for file in [paths.supervisor_lock(), paths.supervisor_log(), paths.created_mount_points(), mine.clone()] {
+        for file in [
+            paths.supervisor_lock(),
+            paths.supervisor_log(),
+            paths.created_mount_points(),
+            mine.clone(),
+        ] {
             fs::write(file, "x").unwrap();
         }
         assert!(matches!(remove_data(&paths).unwrap(), Outcome::DirectoryKept(..)));
@@ -177,10 +191,19 @@ mod tests {
         let paths = Paths::below(directory.path(), "c").unwrap();
         fs::create_dir(paths.root()).unwrap();
         let script = "trap '' TERM; echo; read line";
-        let mut deaf = Command::new("sh").args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut deaf = Command::new("sh")
+            .args(["-c", script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         deaf.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
         fs::write(paths.supervisor_lock(), deaf.id().to_string()).unwrap();
-        let _held = Flock::lock(File::open(paths.supervisor_lock()).unwrap(), FlockArg::LockExclusiveNonblock).unwrap();
+        let _held = Flock::lock(
+            File::open(paths.supervisor_lock()).unwrap(),
+            FlockArg::LockExclusiveNonblock,
+        )
+        .unwrap();
         stop_supervisor(&paths, Duration::ZERO).unwrap();
         assert_eq!(deaf.wait().unwrap().signal(), Some(Signal::SIGKILL as i32));
     }

@@ -1,7 +1,7 @@
 //! Faults that users inject into the nodes of a local cluster to test their own workloads.
 //!
-//! A fault is a signal to the node's processes, a marker file that the supervisor reads, or nftables rules in the node's network
-//! namespace. The host's configuration does not change.
+//! A fault is a signal to the node's processes, a marker file that the supervisor reads, or
+//! nftables rules in the node's network namespace. The host's configuration does not change.
 
 use std::{
     fmt,
@@ -34,7 +34,8 @@ use crate::{
     spec::Node,
 };
 
-/// Timeout for a node's own processes to exit, in addition to the kubelet's shutdown. The node is then killed.
+/// Timeout for a node's own processes to exit, in addition to the kubelet's shutdown. The node is
+/// then killed.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(20);
 /// Name of the nftables table for network faults.
@@ -108,7 +109,8 @@ pub enum Action {
     OneWay(Direction),
     /// This percentage of inbound packets is dropped at random.
     Loss(Percent),
-    /// Ends the node's network fault. A node has at most one network fault, because each new fault replaces the previous one.
+    /// Ends the node's network fault. A node has at most one network fault, because each new fault
+    /// replaces the previous one.
     Rejoin,
 }
 
@@ -137,7 +139,8 @@ pub fn act_within(cluster: &str, node: &str, action: Action, stop_timeout: Durat
         Action::Isolate => in_network(&paths, &node, rules("drop", "drop")),
         Action::OneWay(Direction::Inbound) => in_network(&paths, &node, rules("drop", "accept")),
         Action::OneWay(Direction::Outbound) => in_network(&paths, &node, rules("accept", "drop")),
-        // Drop only inbound packets: an outbound drop returns an error to the sending process, unlike real packet loss.
+        // Drop only inbound packets: an outbound drop returns an error to the sending process,
+        // unlike real packet loss.
         Action::Loss(share) => in_network(&paths, &node, rules(&random_drop(share), "accept")),
         Action::Rejoin => in_network(&paths, &node, without_rules()),
     }
@@ -216,11 +219,14 @@ pub(super) fn network_namespace(paths: &Paths, node: &Node) -> Result<PathBuf> {
     Ok(format!("/proc/{}/ns/net", init(paths, node)?).into())
 }
 
-/// Whether `node` currently avoids `peer` for new connections, for example during flap damping after earlier faults.
+/// Whether `node` currently avoids `peer` for new connections, for example during flap damping
+/// after earlier faults.
 pub(super) fn avoids(paths: &Paths, node: &Node, peer: &str) -> Result<bool> {
-    let text = fs::read(format!("/proc/{}/root/run/kontiki/{AVOIDED_FILE}", init(paths, node)?)).unwrap_or_default();
-    Ok(serde_json::from_slice::<serde_json::Value>(&text)
-        .is_ok_and(|avoided| avoided["names"].as_array().is_some_and(|names| names.contains(&peer.into()))))
+    let text = fs::read(format!("/proc/{}/root/run/kontiki/{AVOIDED_FILE}", init(paths, node)?))
+        .unwrap_or_default();
+    Ok(serde_json::from_slice::<serde_json::Value>(&text).is_ok_and(|avoided| {
+        avoided["names"].as_array().is_some_and(|names| names.contains(&peer.into()))
+    }))
 }
 
 fn init(paths: &Paths, node: &Node) -> Result<i32> {
@@ -239,7 +245,10 @@ pub(super) fn send(pid: i32, signal: Signal) -> Result<()> {
 pub(super) fn own_processes(paths: &Paths, node: &Node, subcommands: &[&str]) -> Result<Vec<i32>> {
     let is_ours = |pid: &i32| {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        let subcommand = line.split('\0').nth(1).map(|word| if word == simulated::SUBCOMMAND { "agent" } else { word });
+        let subcommand = line
+            .split('\0')
+            .nth(1)
+            .map(|word| if word == simulated::SUBCOMMAND { "agent" } else { word });
         subcommand.is_some_and(|word| subcommands.contains(&word))
     };
     Ok(ProcessSet::system(paths, &node.name).processes()?.into_iter().filter(is_ours).collect())
@@ -266,8 +275,8 @@ fn without_rules() -> String {
     format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n")
 }
 
-/// An nftables statement that drops packets at random. It uses `numgen` because many kernels lack netem. 100% is a special case,
-/// because nft rejects a bound that equals the modulus.
+/// An nftables statement that drops packets at random. It uses `numgen` because many kernels lack
+/// netem. 100% is a special case, because nft rejects a bound that equals the modulus.
 fn random_drop(share: Percent) -> String {
     match share.0 {
         Percent::WHOLE => "drop".to_owned(),
@@ -275,10 +284,14 @@ fn random_drop(share: Percent) -> String {
     }
 }
 
-/// An nftables script that applies the `inbound` and `outbound` statements to the node's link interface.
+/// An nftables script that applies the `inbound` and `outbound` statements to the node's link
+/// interface.
 fn rules(inbound: &str, outbound: &str) -> String {
     let chain = |name: &str, hook: &str, priority: i32, interface: &str, statement: &str| {
-        format!("chain {name} {{ type filter hook {hook} priority {priority}; {interface} \"{INTERFACE}\" {statement}; }}\n")
+        format!(
+            "chain {name} {{ type filter hook {hook} priority {priority}; {interface} \
+             \"{INTERFACE}\" {statement}; }}\n"
+        )
     };
     let inbound = chain("inbound", "prerouting", -400, "iifname", inbound);
     let outbound = chain("outbound", "postrouting", 400, "oifname", outbound);
@@ -287,12 +300,18 @@ fn rules(inbound: &str, outbound: &str) -> String {
 
 fn in_network(paths: &Paths, node: &Node, rules: String) -> Result<()> {
     if paths.is_simulated() {
-        bail!("cluster {} has simulated nodes, which share this machine's network; use `kontiki node pause`", paths.name());
+        bail!(
+            "cluster {} has simulated nodes, which share this machine's network; use `kontiki \
+             node pause`",
+            paths.name()
+        );
     }
     let namespace = network_namespace(paths, node)?;
     on_thread(move || {
-        let namespace = File::open(&namespace).with_context(|| format!("open {}", namespace.display()))?;
-        setns(&namespace, CloneFlags::CLONE_NEWNET).context("enter the node's network namespace")?;
+        let namespace =
+            File::open(&namespace).with_context(|| format!("open {}", namespace.display()))?;
+        setns(&namespace, CloneFlags::CLONE_NEWNET)
+            .context("enter the node's network namespace")?;
         host_ports::apply(&rules)
     })
 }
@@ -313,7 +332,13 @@ mod tests {
     #[test]
     fn isolation_drops_inbound_and_outbound_packets() {
         let rules = rules("drop", "drop");
-        assert!(rules.contains("hook prerouting") && rules.contains("iifname \"eth0\" drop"), "{rules}");
-        assert!(rules.contains("hook postrouting") && rules.contains("oifname \"eth0\" drop"), "{rules}");
+        assert!(
+            rules.contains("hook prerouting") && rules.contains("iifname \"eth0\" drop"),
+            "{rules}"
+        );
+        assert!(
+            rules.contains("hook postrouting") && rules.contains("oifname \"eth0\" drop"),
+            "{rules}"
+        );
     }
 }

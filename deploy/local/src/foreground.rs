@@ -1,4 +1,5 @@
-//! `kontiki up --foreground`: stays with a running cluster, and stops it in order on a signal. It can be a container's PID 1.
+//! `kontiki up --foreground`: stays with a running cluster, and stops it in order on a signal. It
+//! can be a container's PID 1.
 
 use std::{os::fd::AsFd, time::Duration};
 
@@ -28,14 +29,19 @@ const POLL: u16 = 500;
 pub struct Foreground(SignalFd);
 
 impl Foreground {
-    /// Call it before the cluster starts and before any thread does. A signal during the start then takes effect after it.
+    /// Call it before the cluster starts and before any thread does. A signal during the start then
+    /// takes effect after it.
     pub fn new() -> Result<Self> {
         let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
         signals.thread_block().context("block signals")?;
-        Ok(Self(SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC).context("open a signalfd")?))
+        Ok(Self(
+            SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
+                .context("open a signalfd")?,
+        ))
     }
 
-    /// Returns once the cluster has stopped, by a signal or by `kontiki down`. Fails if its supervisor has exited otherwise.
+    /// Returns once the cluster has stopped, by a signal or by `kontiki down`. Fails if its
+    /// supervisor has exited otherwise.
     pub fn run(&self, paths: &Paths, stop_timeout: Duration) -> Result<()> {
         let stop = || down::run(paths.name(), Data::Keep { stop_timeout }).map(drop);
         loop {
@@ -46,7 +52,9 @@ impl Foreground {
             if self.0.read_signal().context("read a signal")?.is_some() {
                 return stop();
             }
-            while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok_and(|status| status != WaitStatus::StillAlive) {}
+            while waitpid(None, Some(WaitPidFlag::WNOHANG))
+                .is_ok_and(|status| status != WaitStatus::StillAlive)
+            {}
             if supervisor::running(paths)?.is_some() {
                 continue;
             }
@@ -60,7 +68,10 @@ impl Foreground {
             }
             drop(lock);
             stop()?;
-            bail!("the supervisor has exited, so the cluster was stopped; see {}", paths.supervisor_log().display());
+            bail!(
+                "the supervisor has exited, so the cluster was stopped; see {}",
+                paths.supervisor_log().display()
+            );
         }
     }
 }

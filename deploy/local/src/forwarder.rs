@@ -1,8 +1,10 @@
-//! Forwards host ports into the cluster: the API port to a server whose `/readyz` returns 200, and Service ports to a node.
+//! Forwards host ports into the cluster: the API port to a server whose `/readyz` returns 200, and
+//! Service ports to a node.
 //!
-//! The listeners are in the host's network namespace, while connections into the cluster are opened on one thread that has
-//! entered the link namespace. A socket stays in the namespace in which it was created, so accepted connections are passed
-//! to that thread as they are. API connections are passed on from there to the server's own process.
+//! The listeners are in the host's network namespace, while connections into the cluster are opened
+//! on one thread that has entered the link namespace. A socket stays in the namespace in which it
+//! was created, so accepted connections are passed to that thread as they are. API connections are
+//! passed on from there to the server's own process.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr},
@@ -53,8 +55,8 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 const HEAD_START: Duration = Duration::from_millis(20);
 /// How long a client waits while no server is ready before its connection is closed.
 const READY_DEADLINE: Duration = Duration::from_secs(10);
-/// How long a server may be unready, while another is ready, before its connections are closed. Its clients then reconnect to a
-/// ready server instead of hanging on a paused or partitioned one.
+/// How long a server may be unready, while another is ready, before its connections are closed. Its
+/// clients then reconnect to a ready server instead of hanging on a paused or partitioned one.
 const LOST_AFTER: Duration = Duration::from_secs(2);
 /// Capacity of the channels that pass accepted connections and UDP listeners to the link thread.
 const PENDING_MAX: usize = 256;
@@ -94,7 +96,8 @@ impl Forwarder {
     }
 }
 
-/// Listens with a large backlog. Rust's default of 128 overflows when a few hundred clients connect at once.
+/// Listens with a large backlog. Rust's default of 128 overflows when a few hundred clients connect
+/// at once.
 fn listen_at(address: SocketAddr) -> std::io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
@@ -102,13 +105,15 @@ fn listen_at(address: SocketAddr) -> std::io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// The addresses besides 127.0.0.1 on which `--listen` publishes ports. A wildcard is expanded, because a listener on it would
-/// exclude those on the LoadBalancer addresses.
+/// The addresses besides 127.0.0.1 on which `--listen` publishes ports. A wildcard is expanded,
+/// because a listener on it would exclude those on the LoadBalancer addresses.
 fn public_addresses(listen: Option<IpAddr>) -> Vec<IpAddr> {
     let mut addresses: Vec<IpAddr> = listen.into_iter().collect();
     if listen.is_some_and(|address| address.is_unspecified()) {
         let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
-        addresses = interfaces.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip().into())).collect();
+        addresses = interfaces
+            .filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip().into()))
+            .collect();
     }
     addresses.retain(|address| *address != Ipv4Addr::LOCALHOST);
     addresses
@@ -127,7 +132,9 @@ pub fn listen(spec: &ClusterSpec) -> Result<Listeners> {
         std::io::ErrorKind::AddrNotAvailable => {
             anyhow!("this machine lacks the address {}: set --listen to another", address.ip())
         }
-        _ => anyhow!(error).context(format!("listen on {address}: choose another port with --port")),
+        _ => {
+            anyhow!(error).context(format!("listen on {address}: choose another port with --port"))
+        }
     })?;
     let mut listeners = Listeners { tcp: vec![(api, Target::Api)], udp: Vec::new() };
     // Only the initial nodes have port mappings. A node that is removed and added again keeps them.
@@ -135,11 +142,19 @@ pub fn listen(spec: &ClusterSpec) -> Result<Listeners> {
         for port in spec.extras(&node.name).ports {
             let address = SocketAddr::from((port.listen, port.host));
             let target = SocketAddr::from((node.address, port.node));
-            let context = || format!("listen on {address}{} for {}", if port.udp { " (UDP)" } else { "" }, node.name);
+            let context = || {
+                format!(
+                    "listen on {address}{} for {}",
+                    if port.udp { " (UDP)" } else { "" },
+                    node.name
+                )
+            };
             if port.udp {
                 listeners.udp.push((datagrams::bind(address).with_context(context)?, target));
             } else {
-                listeners.tcp.push((listen_at(address).with_context(context)?, Target::Node(target)));
+                listeners
+                    .tcp
+                    .push((listen_at(address).with_context(context)?, Target::Node(target)));
             }
         }
     }
@@ -147,16 +162,37 @@ pub fn listen(spec: &ClusterSpec) -> Result<Listeners> {
 }
 
 /// Starts forwarding.
-pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<ClusterSpec>, cancel: &CancellationToken) -> Forwarder {
+pub fn start(
+    listeners: Listeners,
+    paths: &Paths,
+    specs: watch::Receiver<ClusterSpec>,
+    cancel: &CancellationToken,
+) -> Forwarder {
     let (sender, receiver) = mpsc::channel(PENDING_MAX);
     let (doors_sender, doors) = mpsc::channel(PENDING_MAX);
-    let mapped = listeners.udp.into_iter().map(|(socket, node)| UdpListener::to_node(socket, node, cancel.clone())).collect();
+    let mapped = listeners
+        .udp
+        .into_iter()
+        .map(|(socket, node)| UdpListener::to_node(socket, node, cancel.clone()))
+        .collect();
     let (entrances_sender, entrances) = watch::channel(ForwardedPorts::default());
     let (served_sender, served) = watch::channel(ingress::Served::new());
     let public = public_addresses(specs.borrow().listen);
-    let ingress = tokio::spawn(ingress::listen(paths.clone(), public.clone(), served.clone(), entrances.clone(), sender.clone()));
-    let channels = service_ports::LinkChannels { connections: sender.clone(), udp_listeners: doors_sender };
-    let service_ports = tokio::spawn(service_ports::listen(paths.clone(), entrances.clone(), channels, cancel.clone()));
+    let ingress = tokio::spawn(ingress::listen(
+        paths.clone(),
+        public.clone(),
+        served.clone(),
+        entrances.clone(),
+        sender.clone(),
+    ));
+    let channels =
+        service_ports::LinkChannels { connections: sender.clone(), udp_listeners: doors_sender };
+    let service_ports = tokio::spawn(service_ports::listen(
+        paths.clone(),
+        entrances.clone(),
+        channels,
+        cancel.clone(),
+    ));
     let spec = specs.borrow().clone();
     let paths = paths.clone();
     let stop = cancel.clone();
@@ -168,8 +204,14 @@ pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<Cluster
             let members = backends::follow(&paths, specs, places_sender, &transport);
             let members = async { stop.run_until_cancelled(members).await.unwrap_or(Ok(())) };
             let nodes = ingress::watch_nodes(client.clone(), served_sender, stop.clone());
-            let follow =
-                services::watch_services(&paths, client, Range { api_port: spec.port }, &public, entrances_sender, stop.clone());
+            let follow = services::watch_services(
+                &paths,
+                client,
+                Range { api_port: spec.port },
+                &public,
+                entrances_sender,
+                stop.clone(),
+            );
             let follow = async {
                 // No Service of a simulated cluster responds, so none gets a port of the host.
                 if !paths.is_simulated() {
@@ -177,22 +219,30 @@ pub fn start(listeners: Listeners, paths: &Paths, specs: watch::Receiver<Cluster
                 }
                 anyhow::Ok(())
             };
-            let datagrams = datagrams::serve(mapped, doors, places.clone(), entrances.clone(), stop.clone());
-            let connections = connect_all(&paths, &places, receiver, entrances, served, stop.clone());
+            let datagrams =
+                datagrams::serve(mapped, doors, places.clone(), entrances.clone(), stop.clone());
+            let connections =
+                connect_all(&paths, &places, receiver, entrances, served, stop.clone());
             tokio::try_join!(connections, datagrams, follow, members).map(|_| ())
         });
         if let Err(error) = result {
             tracing::error!("forwarder: {error:#}");
         }
     });
-    let begin = |(listener, target)| tokio::spawn(accept(listener, target, sender.clone(), cancel.clone()));
+    let begin =
+        |(listener, target)| tokio::spawn(accept(listener, target, sender.clone(), cancel.clone()));
     let mut tasks: Vec<_> = listeners.tcp.into_iter().map(begin).collect();
     tasks.extend([link, ingress, service_ports]);
     Forwarder { tasks }
 }
 
 /// Accepts connections in the host's network namespace.
-async fn accept(listener: TcpListener, target: Target, sender: mpsc::Sender<Accepted>, cancel: CancellationToken) {
+async fn accept(
+    listener: TcpListener,
+    target: Target,
+    sender: mpsc::Sender<Accepted>,
+    cancel: CancellationToken,
+) {
     loop {
         let accepted = tokio::select! {
             () = cancel.cancelled() => return,
@@ -228,7 +278,9 @@ async fn connect_all(
     let probes = probe_all(Probe::new(paths)?, places, ready_sender, cancel.clone());
     let connections = async {
         let mut turn = 0_usize;
-        while let Some(accepted) = tokio::select! { next = receiver.recv() => next, () = cancel.cancelled() => None } {
+        while let Some(accepted) =
+            tokio::select! { next = receiver.recv() => next, () = cancel.cancelled() => None }
+        {
             turn = turn.wrapping_add(1);
             let is_spread = match accepted.target {
                 Target::NodePort(port) => entrances.borrow().spread.contains(&port),
@@ -247,14 +299,27 @@ async fn connect_all(
     Ok(())
 }
 
-/// Probes all servers periodically. The probes run concurrently, so that their timeouts do not add up.
-async fn probe_all(probe: Probe, places: &CurrentBackends, ready: watch::Sender<Ready>, cancel: CancellationToken) {
+/// Probes all servers periodically. The probes run concurrently, so that their timeouts do not add
+/// up.
+async fn probe_all(
+    probe: Probe,
+    places: &CurrentBackends,
+    ready: watch::Sender<Ready>,
+    cancel: CancellationToken,
+) {
     loop {
         let current = Arc::clone(&places.borrow());
         let servers = &current.servers;
-        let answers = servers.iter().map(|server| probe.is_ready(SocketAddr::from((*server, current.api_port))));
+        let answers = servers
+            .iter()
+            .map(|server| probe.is_ready(SocketAddr::from((*server, current.api_port))));
         let answers = futures::future::join_all(answers).await;
-        let now: Vec<_> = servers.iter().zip(answers).filter(|(_, is_ready)| *is_ready).map(|(server, _)| *server).collect();
+        let now: Vec<_> = servers
+            .iter()
+            .zip(answers)
+            .filter(|(_, is_ready)| *is_ready)
+            .map(|(server, _)| *server)
+            .collect();
         ready.send_if_modified(|before| {
             let changed = before.0 != now;
             if changed {
@@ -270,7 +335,12 @@ async fn probe_all(probe: Probe, places: &CurrentBackends, ready: watch::Sender<
     }
 }
 
-async fn forward(accepted: Accepted, ready: watch::Receiver<Ready>, places: Arc<Backends>, turn: usize) {
+async fn forward(
+    accepted: Accepted,
+    ready: watch::Receiver<Ready>,
+    places: Arc<Backends>,
+    turn: usize,
+) {
     let Accepted { stream, target } = accepted;
     let candidates = match target {
         Target::Api => return forward_to_server(stream, ready, &places, turn).await,
@@ -283,7 +353,12 @@ async fn forward(accepted: Accepted, ready: watch::Receiver<Ready>, places: Arc<
 }
 
 /// Hands an API connection over to a ready server, and closes it if that server is lost.
-async fn forward_to_server(client: std::net::TcpStream, mut ready: watch::Receiver<Ready>, places: &Backends, turn: usize) {
+async fn forward_to_server(
+    client: std::net::TcpStream,
+    mut ready: watch::Receiver<Ready>,
+    places: &Backends,
+    turn: usize,
+) {
     let wait = ready.wait_for(|ready| !ready.0.is_empty());
     let mut servers = match tokio::time::timeout(READY_DEADLINE, wait).await {
         Ok(Ok(ready)) => ready.0.clone(),
@@ -293,7 +368,9 @@ async fn forward_to_server(client: std::net::TcpStream, mut ready: watch::Receiv
     servers.rotate_left(first);
     for server in &servers {
         let Some(socket) = places.handover.get(server) else { continue };
-        if let Ok(Ok(given)) = tokio::time::timeout(CONNECT_DEADLINE, Handover::send(&client, socket)).await {
+        if let Ok(Ok(given)) =
+            tokio::time::timeout(CONNECT_DEADLINE, Handover::send(&client, socket)).await
+        {
             tokio::select! {
                 () = given.closed() => {}
                 () = lost(Some(IpAddr::from(*server)), ready) => {
@@ -305,7 +382,10 @@ async fn forward_to_server(client: std::net::TcpStream, mut ready: watch::Receiv
         }
     }
     // No server accepted the handover; fall back to proxying over TCP.
-    let Some(far) = connect_first(servers.into_iter().map(|server| SocketAddr::from((server, places.api_port))).collect()).await
+    let Some(far) = connect_first(
+        servers.into_iter().map(|server| SocketAddr::from((server, places.api_port))).collect(),
+    )
+    .await
     else {
         return;
     };
@@ -316,8 +396,8 @@ async fn forward_to_server(client: std::net::TcpStream, mut ready: watch::Receiv
     }
 }
 
-/// Returns the first successful connection. Attempts overlap, because with `externalTrafficPolicy: Local` a node without an
-/// endpoint silently drops packets.
+/// Returns the first successful connection. Attempts overlap, because with
+/// `externalTrafficPolicy: Local` a node without an endpoint silently drops packets.
 async fn connect_first(candidates: Vec<SocketAddr>) -> Option<TcpStream> {
     let tries = candidates.into_iter().zip(0_u32..).map(|(candidate, number)| async move {
         tokio::time::sleep(HEAD_START * number).await;
@@ -343,7 +423,9 @@ async fn proxy(client: std::net::TcpStream, mut far: TcpStream) {
 
 /// Completes once `server` has been unready for [`LOST_AFTER`] while another server is ready.
 async fn lost(server: Option<IpAddr>, mut ready: watch::Receiver<Ready>) {
-    let is_elsewhere = |ready: &Ready| !ready.0.is_empty() && !ready.0.iter().any(|one| Some(IpAddr::from(*one)) == server);
+    let is_elsewhere = |ready: &Ready| {
+        !ready.0.is_empty() && !ready.0.iter().any(|one| Some(IpAddr::from(*one)) == server)
+    };
     while ready.wait_for(is_elsewhere).await.is_ok() {
         let back = ready.wait_for(|ready| !is_elsewhere(ready));
         match tokio::time::timeout(LOST_AFTER, back).await {
@@ -369,7 +451,10 @@ mod tests {
         let open = listen_at((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let candidates = [&closed, &open].map(|listener| listener.local_addr().unwrap());
         drop(closed);
-        assert_eq!(connect_first(candidates.to_vec()).await.unwrap().peer_addr().unwrap(), candidates[1]);
+        assert_eq!(
+            connect_first(candidates.to_vec()).await.unwrap().peer_addr().unwrap(),
+            candidates[1]
+        );
         drop(open);
         assert!(connect_first(candidates.to_vec()).await.is_none());
     }
@@ -378,7 +463,9 @@ mod tests {
     async fn server_is_lost_only_if_it_stays_unready_while_another_is_ready() {
         let (sender, ready) = watch::channel(Ready(SERVERS.to_vec()));
         let mut ending = tokio::spawn(lost(Some(SERVERS[0].into()), ready));
-        let still = async |ending: &mut JoinHandle<()>| tokio::time::timeout(LOST_AFTER * 3 / 4, ending).await.is_err();
+        let still = async |ending: &mut JoinHandle<()>| {
+            tokio::time::timeout(LOST_AFTER * 3 / 4, ending).await.is_err()
+        };
         assert!(still(&mut ending).await && still(&mut ending).await);
         sender.send_replace(Ready(vec![]));
         assert!(still(&mut ending).await && still(&mut ending).await, "no other server is ready");

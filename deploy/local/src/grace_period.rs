@@ -9,8 +9,8 @@ use crate::paths::Paths;
 /// Extra time for the kubelet to report the final status of its pods and its node.
 const MARGIN: Duration = Duration::from_secs(8);
 
-/// Total shutdown time for a node's pods and kubelet. Zero if the kubelet configuration is invalid, because the kubelet cannot
-/// start with it.
+/// Total shutdown time for a node's pods and kubelet. Zero if the kubelet configuration is invalid,
+/// because the kubelet cannot start with it.
 pub fn shutdown_grace(paths: &Paths, node: &str) -> Duration {
     let text = fs::read_to_string(paths.kubelet_config(node)).unwrap_or_default();
     from_settings(&text)
@@ -29,7 +29,9 @@ fn periods_in(text: &str) -> Vec<shutdown::Period> {
 }
 
 fn from_settings(text: &str) -> Duration {
-    let Ok(Configuration { shutdown: periods, .. }) = Configuration::parse(text) else { return Duration::ZERO };
+    let Ok(Configuration { shutdown: periods, .. }) = Configuration::parse(text) else {
+        return Duration::ZERO;
+    };
     shutdown::total(&periods) + shutdown::WITHDRAWAL_MAX * periods.len().max(1) as u32 + MARGIN
 }
 
@@ -42,13 +44,19 @@ mod tests {
         for text in ["", "[", "shutdownGracePeriod: 20s\nshutdownGracePeriodCriticalPods: 5s"] {
             assert_eq!(periods_in(text), [], "{text}");
         }
-        assert_eq!(shutdown::total(&periods_in("shutdownGracePeriod: 20s")), Duration::from_secs(20));
+        assert_eq!(
+            shutdown::total(&periods_in("shutdownGracePeriod: 20s")),
+            Duration::from_secs(20)
+        );
     }
 
     #[test]
     fn shutdown_grace_includes_endpoint_withdrawal_and_pod_termination() {
         assert_eq!(from_settings(""), shutdown::WITHDRAWAL_MAX + MARGIN);
         assert_eq!(from_settings("shutdownGracePeriod: some"), Duration::ZERO);
-        assert_eq!(from_settings("shutdownGracePeriod: 20s"), Duration::from_secs(20) + 2 * shutdown::WITHDRAWAL_MAX + MARGIN);
+        assert_eq!(
+            from_settings("shutdownGracePeriod: 20s"),
+            Duration::from_secs(20) + 2 * shutdown::WITHDRAWAL_MAX + MARGIN
+        );
     }
 }

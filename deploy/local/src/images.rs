@@ -39,11 +39,13 @@ pub fn note_imported<'a>(paths: &Paths, ids: impl Iterator<Item = &'a str>) -> R
     }
     let mut list = open_log(&path)?;
     let written = list.write_all(lines.as_bytes()).and_then(|()| list.sync_all());
-    written.and_then(|()| fs::File::open(paths.layers())?.sync_all()).with_context(|| format!("write {}", path.display()))
+    written
+        .and_then(|()| fs::File::open(paths.layers())?.sync_all())
+        .with_context(|| format!("write {}", path.display()))
 }
 
-/// Copies the imported images that existing nodes still have to a new node. Pulled images are not copied, because they may be
-/// private.
+/// Copies the imported images that existing nodes still have to a new node. Pulled images are not
+/// copied, because they may be private.
 pub(super) fn copy_imported(paths: &Paths, spec: &ClusterSpec, node: &Node) -> Result<()> {
     let copy = || {
         ImageStore::share_layers(&store(paths, node), &paths.layers())?;
@@ -67,11 +69,15 @@ pub(super) fn copy_imported(paths: &Paths, spec: &ClusterSpec, node: &Node) -> R
 
 /// Removes the images of a stopped node, which frees the layers that no other node uses.
 pub(super) fn release(paths: &Paths, node: &Node) -> Result<()> {
-    let release = |store: ImageStore| store.list().iter().try_for_each(|image| store.remove(&image.id));
-    ImageStore::open(&store(paths, node)).and_then(release).with_context(|| format!("remove the images of {}", node.name))
+    let release =
+        |store: ImageStore| store.list().iter().try_for_each(|image| store.remove(&image.id));
+    ImageStore::open(&store(paths, node))
+        .and_then(release)
+        .with_context(|| format!("remove the images of {}", node.name))
 }
 
-/// Creates [`Paths::layers`] and configures every node to store new layers there. Idempotent, and safe while the nodes run.
+/// Creates [`Paths::layers`] and configures every node to store new layers there. Idempotent, and
+/// safe while the nodes run.
 pub fn share_layers(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let share = |store: &PathBuf| ImageStore::share_layers(store, &paths.layers());
     stores(paths, spec).iter().try_for_each(share).context("share image layers between the nodes")
@@ -87,7 +93,10 @@ impl ClusterImages {
     }
 
     fn stores(&self) -> Result<Vec<ImageStore>> {
-        stores(&self.0, &self.1).iter().map(|directory| ImageStore::open(directory).context("open the image store")).collect()
+        stores(&self.0, &self.1)
+            .iter()
+            .map(|directory| ImageStore::open(directory).context("open the image store"))
+            .collect()
     }
 }
 
@@ -96,7 +105,12 @@ impl Images for ClusterImages {
         if self.1.runtime == Runtime::Containerd {
             return containerd::images::list(&self.0);
         }
-        Ok(self.stores()?.iter().flat_map(ImageStore::list).map(|image| ImageRecord::clone(&image)).collect())
+        Ok(self
+            .stores()?
+            .iter()
+            .flat_map(ImageStore::list)
+            .map(|image| ImageRecord::clone(&image))
+            .collect())
     }
 
     fn delete(&self, id: &str) -> Result<()> {
@@ -107,6 +121,8 @@ impl Images for ClusterImages {
     }
 
     fn pods(&self) -> Result<Vec<serde_json::Value>> {
-        processes::query(&processes::observe(self.0.name())?, async |client| list_pods(client, String::new()).await)
+        processes::query(&processes::observe(self.0.name())?, async |client| {
+            list_pods(client, String::new()).await
+        })
     }
 }

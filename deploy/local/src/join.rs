@@ -1,6 +1,8 @@
-//! How the nodes of a local cluster become members: the first server runs with `--cluster-init`, and the others with `--join`.
+//! How the nodes of a local cluster become members: the first server runs with `--cluster-init`,
+//! and the others with `--join`.
 //!
-//! All nodes boot at once. A node's init delays starting each process until its join token or certificate exists.
+//! All nodes boot at once. A node's init delays starting each process until its join token or
+//! certificate exists.
 
 use std::{fs, path::PathBuf, time::Duration};
 
@@ -14,7 +16,8 @@ use crate::{
     spec::{ClusterSpec, Formation, Node, Role},
 };
 
-/// Lifetime of a join token. Tokens are normally deleted after use, so this matters only if the issuing command is interrupted.
+/// Lifetime of a join token. Tokens are normally deleted after use, so this matters only if the
+/// issuing command is interrupted.
 pub const TOKEN_TTL: Duration = Duration::from_hours(1);
 
 /// Runs an operation in the link namespace, with a server's admin kubeconfig.
@@ -27,7 +30,8 @@ pub(super) fn operate<T: Send + 'static>(
     link::reach(paths, async move || operation(Cluster::open(Some(&kubeconfig))?).await)
 }
 
-/// The directory that holds a node's `node.json` and `pki`: `server` on a server node, and `agent` on an agent node.
+/// The directory that holds a node's `node.json` and `pki`: `server` on a server node, and `agent`
+/// on an agent node.
 pub(super) fn state_directory(paths: &Paths, node: &Node) -> PathBuf {
     paths.node(&node.name).join(if node.role == Role::Server { "server" } else { "agent" })
 }
@@ -48,11 +52,12 @@ fn is_simulated_agent(paths: &Paths, node: &Node) -> bool {
 
 /// The server through which `node` joins, or `None` if `node` creates the cluster.
 ///
-/// If the first server's state was wiped and another server is still a member, the first server also joins, so that it does not
-/// create a second cluster.
+/// If the first server's state was wiped and another server is still a member, the first server
+/// also joins, so that it does not create a second cluster.
 pub(super) fn entry_server(paths: &Paths, spec: &ClusterSpec, node: &Node) -> Option<Node> {
     let servers = spec.server_nodes();
-    let mut members: Vec<&Node> = servers.iter().filter(|server| has_joined(paths, server)).collect();
+    let mut members: Vec<&Node> =
+        servers.iter().filter(|server| has_joined(paths, server)).collect();
     if members.is_empty() {
         members.extend(servers.first());
     }
@@ -72,12 +77,20 @@ fn needs_token(paths: &Paths, spec: &ClusterSpec, node: &Node) -> bool {
 }
 
 /// Whether the credentials that a node's `server` or `agent` process needs to start exist.
-pub(super) fn has_credentials(paths: &Paths, spec: &ClusterSpec, node: &Node, process: &str) -> bool {
+pub(super) fn has_credentials(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    node: &Node,
+    process: &str,
+) -> bool {
     match (spec.formation, node.role, process) {
         (Formation::Explicit, ..) => true,
         (Formation::Join, Role::Server, "agent") => kubelet_certificate(paths, node).exists(),
-        // `entry_server` cannot be used here, because this runs inside a node, which cannot read other nodes' directories.
-        (Formation::Join, ..) => has_joined(paths, node) || has_token(paths, node) || has_seeded_keys(paths, node),
+        // `entry_server` cannot be used here, because this runs inside a node, which cannot read
+        // other nodes' directories.
+        (Formation::Join, ..) => {
+            has_joined(paths, node) || has_token(paths, node) || has_seeded_keys(paths, node)
+        }
     }
 }
 
@@ -88,38 +101,58 @@ fn has_seeded_keys(paths: &Paths, node: &Node) -> bool {
 
 /// The nodes of a role that wait for a token.
 pub(super) fn without_token(paths: &Paths, spec: &ClusterSpec, role: Role) -> Vec<Node> {
-    spec.nodes().into_iter().filter(|node| node.role == role && needs_token(paths, spec, node)).collect()
+    spec.nodes()
+        .into_iter()
+        .filter(|node| node.role == role && needs_token(paths, spec, node))
+        .collect()
 }
 
-/// Creates a join token on `server`, which must be ready, and writes it to each of `nodes`. All of `nodes` must have the same
-/// role.
+/// Creates a join token on `server`, which must be ready, and writes it to each of `nodes`. All of
+/// `nodes` must have the same role.
 pub(super) fn issue_token(paths: &Paths, server: &Node, nodes: Vec<Node>) -> Result<()> {
     let Some(role) = nodes.first().map(|node| node.role) else { return Ok(()) };
     let role = if role == Role::Server { protocol::Role::Server } else { protocol::Role::Agent };
-    let token = operate(paths, server, async move |cluster| cluster.create_token(role, Some(TOKEN_TTL)).await);
+    let token = operate(paths, server, async move |cluster| {
+        cluster.create_token(role, Some(TOKEN_TTL)).await
+    });
     let token = token.context("create a join token")?.to_string();
-    nodes.into_iter().try_for_each(|node| write_atomically(&paths.token(&node.name), token.as_bytes(), SECRET))
+    nodes
+        .into_iter()
+        .try_for_each(|node| write_atomically(&paths.token(&node.name), token.as_bytes(), SECRET))
 }
 
 /// Deletes the tokens with which `nodes` have joined.
 pub(super) fn delete_tokens(paths: &Paths, server: &Node, nodes: &[Node]) -> Result<()> {
     let files: Vec<PathBuf> = nodes.iter().map(|node| paths.token(&node.name)).collect();
-    let mut tokens: Vec<String> = files.iter().filter_map(|file| fs::read_to_string(file).ok()).collect();
+    let mut tokens: Vec<String> =
+        files.iter().filter_map(|file| fs::read_to_string(file).ok()).collect();
     tokens.dedup();
     for token in tokens {
-        operate(paths, server, async move |cluster| cluster.discard_token(&token).await).context("delete a join token")?;
+        operate(paths, server, async move |cluster| cluster.discard_token(&token).await)
+            .context("delete a join token")?;
     }
     files.iter().try_for_each(|file| remove_if_exists(file))
 }
 
-/// Records each agent among `nodes` as the owner of its node name, which readmits it if its Node was deleted. After a restore,
-/// the cluster's records may be missing or stale.
-pub(super) fn assign_names(paths: &Paths, spec: &ClusterSpec, server: &Node, nodes: Vec<Node>) -> Result<()> {
+/// Records each agent among `nodes` as the owner of its node name, which readmits it if its Node
+/// was deleted. After a restore, the cluster's records may be missing or stale.
+pub(super) fn assign_names(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    server: &Node,
+    nodes: Vec<Node>,
+) -> Result<()> {
     // Skip an agent that has a token but has not joined yet: it claims its own name when it joins.
-    let is_settled = |node: &Node| node.role == Role::Agent && (has_joined(paths, node) || !has_token(paths, node));
-    for agent in nodes.into_iter().filter(|node| spec.formation == Formation::Join && !paths.is_simulated() && is_settled(node)) {
+    let is_settled = |node: &Node| {
+        node.role == Role::Agent && (has_joined(paths, node) || !has_token(paths, node))
+    };
+    for agent in nodes.into_iter().filter(|node| {
+        spec.formation == Formation::Join && !paths.is_simulated() && is_settled(node)
+    }) {
         let directory = state_directory(paths, &agent);
-        operate(paths, server, async move |cluster| cluster.assign_name(&agent.name, agent.address.into(), &directory).await)?;
+        operate(paths, server, async move |cluster| {
+            cluster.assign_name(&agent.name, agent.address.into(), &directory).await
+        })?;
     }
     Ok(())
 }

@@ -4,7 +4,8 @@
 //! - It is translated.
 //! - It matches the built-in behaviour and is accepted.
 //! - It does not affect the cluster's behaviour and is ignored with a note.
-//! - It would change behaviour but is unsupported, and is rejected. All rejections are reported together.
+//! - It would change behaviour but is unsupported, and is rejected. All rejections are reported
+//!   together.
 //!
 //! <https://kind.sigs.k8s.io/docs/user/configuration/>
 
@@ -56,7 +57,8 @@ pub struct KindCluster {
     pub extras: BTreeMap<String, Extras>,
     /// Cluster-wide settings.
     pub settings: Settings,
-    /// Registry settings in the format of k3s' `registries.yaml`, by node name. TLS files are named by their paths on the host.
+    /// Registry settings in the format of k3s' `registries.yaml`, by node name. TLS files are named
+    /// by their paths on the host.
     pub registries: BTreeMap<String, Value>,
     /// One line for each setting that is accepted without effect.
     pub notes: Vec<String>,
@@ -97,19 +99,23 @@ struct Translated {
     documents: Documents,
 }
 
-/// Translates a kind configuration file. As in kind, a file without `nodes` describes a single server. Also reads the registry
-/// files that `extraMounts` provide.
+/// Translates a kind configuration file. As in kind, a file without `nodes` describes a single
+/// server. Also reads the registry files that `extraMounts` provide.
 pub fn parse(text: &str) -> Result<KindCluster> {
     let mut file: File = yaml::single_document(text)?;
     let kind = file.kind.take().unwrap_or_default();
     let api_version = file.api_version.take().unwrap_or_default();
     ensure!(
         kind == "Cluster" && api_version == API_VERSION,
-        "kind {kind:?}, apiVersion {api_version:?}: expected kind Cluster and apiVersion {API_VERSION}"
+        "kind {kind:?}, apiVersion {api_version:?}: expected kind Cluster and apiVersion \
+         {API_VERSION}"
     );
     let mut report = Report::default();
     report.unknown_fields("", &file.others);
-    let mut wanted = KindCluster { name: file.name.take().filter(|name| !name.is_empty()), ..KindCluster::default() };
+    let mut wanted = KindCluster {
+        name: file.name.take().filter(|name| !name.is_empty()),
+        ..KindCluster::default()
+    };
     features::gates("featureGates", &file.feature_gates, &mut report);
     features::runtime_config("runtimeConfig", &file.runtime_config, &mut report);
     networking::translate(&file.networking.take().unwrap_or_default(), &mut wanted, &mut report);
@@ -152,9 +158,19 @@ fn nodes(file: &mut File, wanted: &mut KindCluster, report: &mut Report) -> Vec<
         }
         *count += 1;
         let mut documents = shared.clone();
-        documents.patch(&format!("{field}."), &node.kubeadm_config_patches, &node.kubeadm_json_patches, report);
+        documents.patch(
+            &format!("{field}."),
+            &node.kubeadm_config_patches,
+            &node.kubeadm_json_patches,
+            report,
+        );
         documents.note_unused(&shared, role == Role::Server && *count == 1, &field, report);
-        nodes.push(Translated { name: node_name(role, *count), role, extras: node::translate(node, &field, report), documents });
+        nodes.push(Translated {
+            name: node_name(role, *count),
+            role,
+            extras: node::translate(node, &field, report),
+            documents,
+        });
     }
     if wanted.servers == 0 {
         report.refuse("nodes", "at least one needs the role control-plane");
@@ -164,7 +180,8 @@ fn nodes(file: &mut File, wanted: &mut KindCluster, report: &mut Report) -> Vec<
     nodes
 }
 
-/// Translates the kubeadm documents. As with kubeadm, the first server's documents configure the cluster and every kubelet.
+/// Translates the kubeadm documents. As with kubeadm, the first server's documents configure the
+/// cluster and every kubelet.
 fn kubeadm(nodes: &mut [Translated], wanted: &mut KindCluster, report: &mut Report) {
     let Some(first) = nodes.first().map(|node| node.documents.clone()) else { return };
     cluster_configuration::translate(&first.cluster, nodes, wanted, report);
@@ -172,9 +189,19 @@ fn kubeadm(nodes: &mut [Translated], wanted: &mut KindCluster, report: &mut Repo
     for (index, node) in nodes.iter_mut().enumerate() {
         let mut configuration = first.kubelet.clone();
         json_patch::merge(&mut configuration, &node.documents.own_kubelet);
-        let (kind, document) =
-            if index == 0 { (patches::INIT, &node.documents.init) } else { (patches::JOIN, &node.documents.join) };
-        registration::translate(kind, document, &mut node.extras, &mut wanted.settings, &mut configuration, report);
+        let (kind, document) = if index == 0 {
+            (patches::INIT, &node.documents.init)
+        } else {
+            (patches::JOIN, &node.documents.join)
+        };
+        registration::translate(
+            kind,
+            document,
+            &mut node.extras,
+            &mut wanted.settings,
+            &mut configuration,
+            report,
+        );
         node.extras.schedulable &= node.role == Role::Server;
         kubelet::translate(&configuration, &wanted.settings, &mut node.extras, report);
     }

@@ -1,6 +1,7 @@
 //! Adds a local cluster to the user's kubeconfig file (`up`) and removes it (`down`).
 //!
-//! Other entries, the file's owner and symbolic links to it are preserved. [`kontiki_api::kubeconfig`] has the format.
+//! Other entries, the file's owner and symbolic links to it are preserved.
+//! [`kontiki_api::kubeconfig`] has the format.
 //! <https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeconfig/>
 
 use std::{
@@ -33,13 +34,15 @@ pub struct Access<'a> {
     pub user: &'a Pair,
 }
 
-/// The file that kubectl would write to: the first entry of `$KUBECONFIG`, or else `~/.kube/config`.
+/// The file that kubectl would write to: the first entry of `$KUBECONFIG`, or else
+/// `~/.kube/config`.
 pub fn default_path() -> Result<PathBuf> {
     let listed = std::env::var_os("KUBECONFIG").unwrap_or_default();
     if let Some(first) = std::env::split_paths(&listed).find(|path| !path.as_os_str().is_empty()) {
         return Ok(first);
     }
-    let home = std::env::var_os("HOME").context("neither KUBECONFIG nor HOME is set: set KUBECONFIG to the path of a file")?;
+    let home = std::env::var_os("HOME")
+        .context("neither KUBECONFIG nor HOME is set: set KUBECONFIG to the path of a file")?;
     Ok(PathBuf::from(home).join(".kube").join("config"))
 }
 
@@ -58,14 +61,18 @@ pub fn merge_into(path: &Path, access: &Access<'_>) -> Result<()> {
     })
 }
 
-/// Removes a cluster's entries. A file without them is not rewritten, and a missing file is not created.
+/// Removes a cluster's entries. A file without them is not rewritten, and a missing file is not
+/// created.
 pub fn remove_from(path: &Path, context: &str) -> Result<()> {
     change_existing(path, |config| config.remove(context))
 }
 
-/// Replaces the CA and the client certificate in a cluster's entries, if the file has them. Keeps the current context.
+/// Replaces the CA and the client certificate in a cluster's entries, if the file has them. Keeps
+/// the current context.
 pub(crate) fn refresh(path: &Path, context: &str, ca: &str, user: &Pair) -> Result<()> {
-    change_existing(path, |config| config.replace_certificates(context, ca, &user.certificate, &user.kubeconfig_key()))
+    change_existing(path, |config| {
+        config.replace_certificates(context, ca, &user.certificate, &user.kubeconfig_key())
+    })
 }
 
 /// Like [`change`], but neither locks nor creates anything if `edit` has no effect.
@@ -82,12 +89,19 @@ fn change_existing(path: &Path, edit: impl Fn(&mut Document)) -> Result<()> {
     })
 }
 
-fn change(path: &Path, deadline: Duration, change: impl FnOnce(&mut Document) -> Result<()>) -> Result<()> {
+fn change(
+    path: &Path,
+    deadline: Duration,
+    change: impl FnOnce(&mut Document) -> Result<()>,
+) -> Result<()> {
     // Write to the target of a symlink, so that the link is preserved.
-    let file = fs::canonicalize(path).or_else(|_| std::path::absolute(path)).context("find the kubeconfig")?;
+    let file = fs::canonicalize(path)
+        .or_else(|_| std::path::absolute(path))
+        .context("find the kubeconfig")?;
     let owner = owner(&file);
     let directory = file.parent().context("the kubeconfig path is not a file")?;
-    create_directory_for(directory, owner).with_context(|| format!("create {}", directory.display()))?;
+    create_directory_for(directory, owner)
+        .with_context(|| format!("create {}", directory.display()))?;
     let _lock = Lock::take(path, deadline)?;
     let before = read(&file)?;
     let mut after = before.clone();
@@ -103,13 +117,18 @@ fn change(path: &Path, deadline: Duration, change: impl FnOnce(&mut Document) ->
     write_for(owner, &file, text.as_bytes(), SECRET)
 }
 
-/// The file's owner. A new file belongs to the user who invoked sudo, so that their kubectl can read it.
+/// The file's owner. A new file belongs to the user who invoked sudo, so that their kubectl can
+/// read it.
 fn owner(file: &Path) -> Owner {
     // After `sudo -u USER`, these variables name someone else.
-    let number = |name: &str| std::env::var(name).ok().filter(|_| crate::mode::user().is_none())?.parse().ok();
+    let number = |name: &str| {
+        std::env::var(name).ok().filter(|_| crate::mode::user().is_none())?.parse().ok()
+    };
     match fs::metadata(file) {
         Ok(found) => (found.uid(), found.gid()),
-        Err(_) => number("SUDO_UID").zip(number("SUDO_GID")).unwrap_or_else(|| (geteuid().as_raw(), getegid().as_raw())),
+        Err(_) => number("SUDO_UID")
+            .zip(number("SUDO_GID"))
+            .unwrap_or_else(|| (geteuid().as_raw(), getegid().as_raw())),
     }
 }
 
@@ -144,15 +163,21 @@ mod tests {
     use super::*;
 
     fn access(pair: &Pair) -> Access<'_> {
-        Access { context: "kontiki-dev", server: "https://127.0.0.1:6443", authority: "ca", user: pair }
+        Access {
+            context: "kontiki-dev",
+            server: "https://127.0.0.1:6443",
+            authority: "ca",
+            user: pair,
+        }
     }
 
     #[test]
     fn down_removes_only_what_up_added() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config");
-        let theirs = "{apiVersion: v1, kind: Config, current-context: '', preferences: {colors: true}, \
-            clusters: [{name: work}], contexts: [{name: work}], users: [{name: work, user: {exec: {command: login}}}]}";
+        let theirs = "{apiVersion: v1, kind: Config, current-context: '', preferences: {colors: \
+                      true}, clusters: [{name: work}], contexts: [{name: work}], users: [{name: \
+                      work, user: {exec: {command: login}}}]}";
         fs::write(&path, theirs).unwrap();
         merge_into(&path, &access(&Pair { certificate: "crt".into(), key: "key".into() })).unwrap();
         let (cluster, _) = Kubeconfig::parse(&fs::read(&path).unwrap()).unwrap().resolve().unwrap();
@@ -203,7 +228,10 @@ mod tests {
                 });
             }
         });
-        assert_eq!(Kubeconfig::parse(&fs::read(&path).unwrap()).unwrap().contexts.len(), names.len());
+        assert_eq!(
+            Kubeconfig::parse(&fs::read(&path).unwrap()).unwrap().contexts.len(),
+            names.len()
+        );
         fs::write(directory.path().join("new/config.lock"), "").unwrap();
         let refused = change(&path, Duration::ZERO, |_| Ok(())).unwrap_err().to_string();
         assert!(refused.contains("config.lock exists"), "{refused}");
@@ -219,7 +247,11 @@ mod tests {
                 scope.spawn(|| {
                     for round in 0..200 {
                         start.wait();
-                        create_directory_for(&directory.path().join(format!("{round}/kube")), owner).unwrap();
+                        create_directory_for(
+                            &directory.path().join(format!("{round}/kube")),
+                            owner,
+                        )
+                        .unwrap();
                     }
                 });
             }
@@ -240,7 +272,8 @@ mod tests {
     fn refresh_changes_only_the_certificates_of_existing_entries() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config");
-        let [old, new] = ["old", "new"].map(|text| Pair { certificate: text.into(), key: text.into() });
+        let [old, new] =
+            ["old", "new"].map(|text| Pair { certificate: text.into(), key: text.into() });
         refresh(&path, "kontiki-dev", "new", &new).unwrap();
         assert!(!path.exists());
         merge_into(&path, &access(&old)).unwrap();

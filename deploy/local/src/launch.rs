@@ -1,7 +1,9 @@
-//! The launcher between the supervisor and a node's init. While it is still single-threaded, it joins the node's cgroup and
-//! creates the node's namespaces. It then starts the init as their first process.
+//! The launcher between the supervisor and a node's init. While it is still single-threaded, it
+//! joins the node's cgroup and creates the node's namespaces. It then starts the init as their
+//! first process.
 //!
-//! It remains the init's parent and exits with the init's exit code, so that the supervisor can wait for a direct child.
+//! It remains the init's parent and exits with the init's exit code, so that the supervisor can
+//! wait for a direct child.
 
 use std::{
     os::unix::process::ExitStatusExt,
@@ -22,11 +24,14 @@ use crate::{
 /// Path for re-executing this binary. Falls back to `/proc/self/exe` if the file has been replaced.
 #[must_use]
 pub fn this_program() -> PathBuf {
-    std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into())
+    std::env::current_exe()
+        .ok()
+        .filter(|path| path.exists())
+        .unwrap_or_else(|| "/proc/self/exe".into())
 }
 
-/// Runs a node until its init exits. Must be called before any thread is started. `open_files` overrides the soft `RLIMIT_NOFILE`
-/// that the node's processes inherit.
+/// Runs a node until its init exits. Must be called before any thread is started. `open_files`
+/// overrides the soft `RLIMIT_NOFILE` that the node's processes inherit.
 pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCode> {
     open_files.map_or(Ok(()), open_files::lower).context("set the node's open file limit")?;
     let paths = Paths::new(cluster)?;
@@ -36,8 +41,11 @@ pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCod
         .args(cgroup_root.map(|root| format!("--cgroup-root={}", root.display())))
         .spawn()
         .context("start the node's init")?;
-    if let Err(error) = write_atomically(&paths.init_pid(node), init.id().to_string().as_bytes(), PUBLIC) {
-        // Without a PID file the init cannot be found, and the next launch would kill its containers.
+    if let Err(error) =
+        write_atomically(&paths.init_pid(node), init.id().to_string().as_bytes(), PUBLIC)
+    {
+        // Without a PID file the init cannot be found, and the next launch would kill its
+        // containers.
         init.kill().and_then(|()| init.wait()).context("kill the node's init")?;
         return Err(error);
     }
@@ -46,12 +54,13 @@ pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCod
     Ok(ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)))
 }
 
-/// Enters the node's cgroup and creates its namespaces. Returns the path of that cgroup as the node sees it.
+/// Enters the node's cgroup and creates its namespaces. Returns the path of that cgroup as the node
+/// sees it.
 fn isolate(paths: &Paths, node: &str) -> Result<PathBuf> {
     let mut cgroup_root = Cgroup::node(paths, node).path();
     if Hierarchies::mounted()?.unified().is_some() {
-        // The kubelet and libcontainer enable controllers from the root cgroup down, so make the node's cgroup the root of a new
-        // cgroup namespace.
+        // The kubelet and libcontainer enable controllers from the root cgroup down, so make the
+        // node's cgroup the root of a new cgroup namespace.
         Cgroup::node(paths, node).enter()?;
         unshare(CloneFlags::CLONE_NEWCGROUP).context("create the node's cgroup namespace")?;
         cgroup_root = PathBuf::from("/");

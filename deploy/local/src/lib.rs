@@ -1,25 +1,30 @@
 //! A highly available cluster on one machine, without a container engine.
 //!
-//! A cluster ([`crate::spec`]) runs as one supervisor process and, for each node, an init that runs the node's processes
-//! in its own namespaces. The nodes are connected in one more network namespace, the link. The host only gets listeners on
-//! 127.0.0.1.
+//! A cluster ([`crate::spec`]) runs as one supervisor process and, for each node, an init that runs
+//! the node's processes in its own namespaces. The nodes are connected in one more network
+//! namespace, the link. The host only gets listeners on 127.0.0.1.
 //!
-//! [`up`] writes keys and settings ([`provision`]) and starts the [`supervisor`]. The supervisor creates the [`link`] and starts
-//! each node through [`launch`] (joins the node's [`cgroup`], creates its namespaces) and [`node_init`] (PID 1: mounts, address,
-//! processes). The [`forwarder`] proxies 127.0.0.1 to a ready server, and [`egress`] carries outbound traffic.
+//! [`up`] writes keys and settings ([`provision`]) and starts the [`supervisor`]. The supervisor
+//! creates the [`link`] and starts each node through [`launch`] (joins the node's [`cgroup`],
+//! creates its namespaces) and [`node_init`] (PID 1: mounts, address, processes). The [`forwarder`]
+//! proxies 127.0.0.1 to a ready server, and [`egress`] carries outbound traffic.
 //!
-//! A cluster has a [`mode`]. [`access`] prepares a command for it: [`rootless`] enters an ordinary user's namespaces, and a
-//! [`simulated`] cluster has neither namespaces nor cgroups.
+//! A cluster has a [`mode`]. [`access`] prepares a command for it: [`rootless`] enters an ordinary
+//! user's namespaces, and a [`simulated`] cluster has neither namespaces nor cgroups.
 //!
-//! Nodes [`join`] with tokens, as real machines do, and [`membership`] adds and removes them later, also for
-//! the cluster autoscaler ([`autoscaling`]).
+//! Nodes [`join`] with tokens, as real machines do, and [`membership`] adds and removes them later,
+//! also for the cluster autoscaler ([`autoscaling`]).
 //!
-//! [`faults`] stops, kills and isolates single nodes, and [`chaos`] runs scenarios of such faults. Before an orderly stop,
-//! [`shutdown`] stops a node's containers. [`upgrade`] replaces the
-//! processes of another build. [`processes`] observes the nodes from the host, and [`restore`] installs a backup. [`down`] finds and
-//! removes everything by the cluster's name, without any recorded state: everything that a cluster creates on the host
-//! (processes, cgroups, the link namespace, files) is named after it.
-#![deny(clippy::print_stdout, reason = "it panics when the reader has exited; use kontiki_host::output")]
+//! [`faults`] stops, kills and isolates single nodes, and [`chaos`] runs scenarios of such faults.
+//! Before an orderly stop, [`shutdown`] stops a node's containers. [`upgrade`] replaces the
+//! processes of another build. [`processes`] observes the nodes from the host, and [`restore`]
+//! installs a backup. [`down`] finds and removes everything by the cluster's name, without any
+//! recorded state: everything that a cluster creates on the host (processes, cgroups, the link
+//! namespace, files) is named after it.
+#![deny(
+    clippy::print_stdout,
+    reason = "it panics when the reader has exited; use kontiki_host::output"
+)]
 
 pub mod access;
 mod addons;

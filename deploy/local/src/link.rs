@@ -1,7 +1,8 @@
-//! The link: the network between a local cluster's nodes, which is a bridge in its own network namespace.
+//! The link: the network between a local cluster's nodes, which is a bridge in its own network
+//! namespace.
 //!
-//! Code that needs a socket or an interface on the link runs on a thread that has entered this namespace ([`inside`]). The rest
-//! of the process stays in the host's network namespace.
+//! Code that needs a socket or an interface on the link runs on a thread that has entered this
+//! namespace ([`inside`]). The rest of the process stays in the host's network namespace.
 
 use std::{
     fs::{self, File},
@@ -12,7 +13,9 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 pub use kontiki_kubelet::network::namespace::inside;
-use kontiki_kubelet::network::namespace::{add_address, find, index_of, on_thread, set_default_route, set_up, with_netlink};
+use kontiki_kubelet::network::namespace::{
+    add_address, find, index_of, on_thread, set_default_route, set_up, with_netlink,
+};
 use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
     sched::{CloneFlags, unshare},
@@ -33,26 +36,38 @@ pub const INTERFACE: &str = "eth0";
 /// The kernel's limit on the length of an interface name.
 const INTERFACE_NAME_MAX: usize = 15;
 
-/// ARP and NDP retransmission interval in milliseconds; the kernel's default is 1000. Nodes that start together send their first
-/// request before the neighbour is up, and packets are queued until a retry succeeds.
+/// ARP and NDP retransmission interval in milliseconds; the kernel's default is 1000. Nodes that
+/// start together send their first request before the neighbour is up, and packets are queued until
+/// a retry succeeds.
 const NEIGHBOUR_RETRY: &str = "50";
 
-/// Shortens the neighbour retransmission interval of an interface in this thread's namespace. A failure, for example in a
-/// container with read-only sysctls, is only logged because it merely slows down startup.
+/// Shortens the neighbour retransmission interval of an interface in this thread's namespace. A
+/// failure, for example in a container with read-only sysctls, is only logged because it merely
+/// slows down startup.
 fn shorten_neighbour_retry(interface: &str, ip_family: IpFamily) {
     for address in ip_family.on_link(LINK_ADDRESS) {
         let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
         let setting = format!("/proc/sys/net/{family}/neigh/{interface}/retrans_time_ms");
         if let Err(error) = fs::write(&setting, NEIGHBOUR_RETRY) {
-            tracing::info!(setting, %error, "cannot shorten the ARP retry; nodes may take a second longer to connect");
+            tracing::info!(
+                setting,
+                %error,
+                "cannot shorten the ARP retry; nodes may take a second longer to connect",
+            );
         }
     }
 }
 
-/// Runs `work` where it reaches the cluster's nodes: in the link namespace, or for a simulated cluster on the host. Blocks.
-pub fn reach<T: Send + 'static>(paths: &Paths, work: impl AsyncFnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+/// Runs `work` where it reaches the cluster's nodes: in the link namespace, or for a simulated
+/// cluster on the host. Blocks.
+pub fn reach<T: Send + 'static>(
+    paths: &Paths,
+    work: impl AsyncFnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
     if paths.is_simulated() {
-        on_thread(move || tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work()))
+        on_thread(move || {
+            tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work())
+        })
     } else {
         inside(&paths.link(), async move |_| work().await)
     }
@@ -66,7 +81,10 @@ pub fn is_up(paths: &Paths) -> bool {
 /// Checks that the kernel supports the IP family.
 pub fn check(ip_family: IpFamily) -> Result<()> {
     if ip_family == IpFamily::Dual && !Path::new("/proc/net/if_inet6").exists() {
-        bail!("--ip-family dual: this machine's kernel was started without IPv6 (ipv6.disable=1); use ipv4");
+        bail!(
+            "--ip-family dual: this machine's kernel was started without IPv6 (ipv6.disable=1); \
+             use ipv4"
+        );
     }
     Ok(())
 }
@@ -80,13 +98,16 @@ pub fn create(path: &Path, ip_family: IpFamily) -> Result<()> {
         if index_of(&handle, BRIDGE).await.is_ok() {
             return Ok(());
         }
-        // Without a fixed MAC address, the bridge adopts the address of one of its ports, and drops pending neighbour entries
-        // whenever that address changes.
-        let bridge = LinkBridge::new(BRIDGE).address(hardware_address(LINK_ADDRESS).to_vec()).up().build();
+        // Without a fixed MAC address, the bridge adopts the address of one of its ports, and drops
+        // pending neighbour entries whenever that address changes.
+        let bridge =
+            LinkBridge::new(BRIDGE).address(hardware_address(LINK_ADDRESS).to_vec()).up().build();
         handle.link().add(bridge).execute().await.context("create the bridge")?;
         let bridge = index_of(&handle, BRIDGE).await?;
         for address in ip_family.on_link(LINK_ADDRESS) {
-            add_address(&handle, bridge, address, prefix_length(address)).await.context("give the bridge its address")?;
+            add_address(&handle, bridge, address, prefix_length(address))
+                .await
+                .context("give the bridge its address")?;
         }
         shorten_neighbour_retry(BRIDGE, ip_family);
         set_up(&handle, "lo").await
@@ -110,16 +131,18 @@ pub fn remove(path: &Path) -> Result<()> {
     }
 }
 
-/// Whether the link namespace is mounted at `path`. Uses `statfs`, because the mount table also lists shadowed mounts.
+/// Whether the link namespace is mounted at `path`. Uses `statfs`, because the mount table also
+/// lists shadowed mounts.
 pub fn is_pinned(path: &Path) -> bool {
     statfs(path).is_ok_and(|found| found.filesystem_type() == NSFS_MAGIC)
 }
 
-/// Makes the network namespace directory a shared mount point. Otherwise a later `ip netns add` would bind-mount the directory
-/// over itself and shadow the namespaces pinned in it.
+/// Makes the network namespace directory a shared mount point. Otherwise a later `ip netns add`
+/// would bind-mount the directory over itself and shadow the namespaces pinned in it.
 fn share(directory: &Path) -> Result<()> {
     let nothing = None::<&str>;
-    let shared = || mount(nothing, directory, nothing, MsFlags::MS_SHARED | MsFlags::MS_REC, nothing);
+    let shared =
+        || mount(nothing, directory, nothing, MsFlags::MS_SHARED | MsFlags::MS_REC, nothing);
     if shared().is_ok() {
         return Ok(());
     }
@@ -149,8 +172,8 @@ fn prefix_length(address: IpAddr) -> u8 {
     if address.is_ipv4() { LINK_PREFIX_LENGTH } else { LINK_PREFIX_LENGTH_V6 }
 }
 
-/// A locally administered MAC address derived from the IP address. It is stable across restarts, because stale ARP entries would
-/// make the node unreachable for half a minute.
+/// A locally administered MAC address derived from the IP address. It is stable across restarts,
+/// because stale ARP entries would make the node unreachable for half a minute.
 fn hardware_address(address: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = address.octets();
     [0x02, 0x00, a, b, c, d]
@@ -167,7 +190,12 @@ pub fn detach(path: &Path, node: &str) -> Result<()> {
     inside(path, async move |handle| {
         let Some(port) = find(&handle, &name).await? else { return Ok(()) };
         let port = LinkUnspec::new_with_index(port).nocontroller().build();
-        handle.link().set(port).execute().await.with_context(|| format!("detach {name} from the bridge"))
+        handle
+            .link()
+            .set(port)
+            .execute()
+            .await
+            .with_context(|| format!("detach {name} from the bridge"))
     })
 }
 
@@ -175,15 +203,22 @@ pub fn detach(path: &Path, node: &str) -> Result<()> {
 pub fn attach(path: &Path, node: &str, address: Ipv4Addr, ip_family: IpFamily) -> Result<()> {
     let own = File::open("/proc/self/ns/net").context("open this network namespace")?;
     let name = port_name(node);
-    // Nodes start concurrently, so the peer interface needs a unique name until it is moved into the node.
+    // Nodes start concurrently, so the peer interface needs a unique name until it is moved into
+    // the node.
     let far_name = format!("to-{:08x}", u32::from(address));
     inside(path, async move |handle| {
-        // Delete the interface from the node's previous run, which may still exist because the kernel removes it asynchronously.
+        // Delete the interface from the node's previous run, which may still exist because the
+        // kernel removes it asynchronously.
         if let Ok(left) = index_of(&handle, &name).await {
             drop(handle.link().del(left).execute().await);
         }
         let pair = LinkVeth::new(&name, &far_name).build();
-        handle.link().add(pair).execute().await.with_context(|| format!("create interface {name}"))?;
+        handle
+            .link()
+            .add(pair)
+            .execute()
+            .await
+            .with_context(|| format!("create interface {name}"))?;
         let bridge = index_of(&handle, BRIDGE).await?;
         let near = index_of(&handle, &name).await?;
         let far = index_of(&handle, &far_name).await?;
@@ -200,7 +235,9 @@ pub fn attach(path: &Path, node: &str, address: Ipv4Addr, ip_family: IpFamily) -
         with_netlink(async |handle| {
             let interface = index_of(&handle, INTERFACE).await?;
             for address in ip_family.on_link(address) {
-                add_address(&handle, interface, address, prefix_length(address)).await.context("give the node its address")?;
+                add_address(&handle, interface, address, prefix_length(address))
+                    .await
+                    .context("give the node its address")?;
             }
             shorten_neighbour_retry(INTERFACE, ip_family);
             set_up(&handle, INTERFACE).await?;

@@ -30,7 +30,9 @@ pub fn clusters() -> Result<Vec<Entry>> {
             Err(error) if error.kind() == ErrorKind::NotFound || position > 0 => continue,
             entries => entries.with_context(|| format!("read {}", root.display()))?,
         };
-        let paths = entries.flatten().filter_map(|entry| Paths::below(root, entry.file_name().to_str()?).ok());
+        let paths = entries
+            .flatten()
+            .filter_map(|entry| Paths::below(root, entry.file_name().to_str()?).ok());
         clusters.extend(paths.filter(|paths| paths.spec().exists()).map(|paths| entry(&paths)));
     }
     clusters.sort_by(|left, right| left.name.cmp(&right.name));
@@ -52,5 +54,11 @@ fn is_running(paths: &Paths, node: &Node) -> bool {
     }
     let init = fs::read_to_string(paths.init_pid(&node.name)).unwrap_or_default();
     let line = fs::read_to_string(format!("/proc/{}/cmdline", init.trim())).unwrap_or_default();
-    line.split('\0').skip(1).take(5).eq(["node-init", "--cluster", paths.name(), "--node", &node.name])
+    line.split('\0').skip(1).take(5).eq([
+        "node-init",
+        "--cluster",
+        paths.name(),
+        "--node",
+        &node.name,
+    ])
 }

@@ -1,4 +1,5 @@
-//! A per-cluster lock that serializes `kontiki up` and `kontiki down`, which write and remove the same files.
+//! A per-cluster lock that serializes `kontiki up` and `kontiki down`, which write and remove the
+//! same files.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -14,7 +15,8 @@ use nix::fcntl::{Flock, FlockArg};
 
 use crate::paths::Paths;
 
-/// Timeout for acquiring the lock. The holder may be waiting for a supervisor and its nodes to stop.
+/// Timeout for acquiring the lock. The holder may be waiting for a supervisor and its nodes to
+/// stop.
 const DEADLINE: Duration = Duration::from_secs(60);
 /// Retry interval.
 const POLL: Duration = Duration::from_millis(20);
@@ -50,19 +52,27 @@ fn take_file(path: PathBuf, deadline: Duration) -> Result<Lock> {
     loop {
         create_directory(directory)?;
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
-        // Retry if a concurrent `down` of another cluster has just removed the empty state directory.
-        if file.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) && Instant::now() < end {
+        // Retry if a concurrent `down` of another cluster has just removed the empty state
+        // directory.
+        if file.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound)
+            && Instant::now() < end
+        {
             continue;
         }
         let file = file.with_context(|| format!("open {}", path.display()))?;
-        // The previous holder unlinks the lock file, so check that the path still refers to the file that was locked.
+        // The previous holder unlinks the lock file, so check that the path still refers to the
+        // file that was locked.
         if let Ok(file) = Flock::lock(file, FlockArg::LockExclusiveNonblock)
             && is_at(&file, &path)
         {
             return Ok(Lock { path, _file: file });
         }
         if Instant::now() > end {
-            bail!("timed out waiting for another `kontiki up` or `kontiki down` of this cluster, which holds {}", path.display());
+            bail!(
+                "timed out waiting for another `kontiki up` or `kontiki down` of this cluster, \
+                 which holds {}",
+                path.display()
+            );
         }
         std::thread::sleep(POLL);
     }
@@ -70,7 +80,10 @@ fn take_file(path: PathBuf, deadline: Duration) -> Result<Lock> {
 
 fn is_at(file: &File, path: &Path) -> bool {
     let number = |found: fs::Metadata| (found.dev(), found.ino());
-    file.metadata().map(number).ok().is_some_and(|own| fs::metadata(path).map(number).is_ok_and(|there| there == own))
+    file.metadata()
+        .map(number)
+        .ok()
+        .is_some_and(|own| fs::metadata(path).map(number).is_ok_and(|there| there == own))
 }
 
 impl Drop for Lock {

@@ -1,4 +1,5 @@
-//! Adds, removes and resyncs the nodes of a running local cluster. The supervisor picks up the changed spec.
+//! Adds, removes and resyncs the nodes of a running local cluster. The supervisor picks up the
+//! changed spec.
 
 use std::{
     fs,
@@ -54,7 +55,8 @@ pub fn add(cluster: &str, role: Role) -> Result<Node> {
     add_node(change, spec, node, None)
 }
 
-/// Like [`add`], but for an agent that the cluster autoscaler requested. The agent joins with `token`.
+/// Like [`add`], but for an agent that the cluster autoscaler requested. The agent joins with
+/// `token`.
 pub(super) fn add_autoscaled(cluster: &str, name: &str, token: &str) -> Result<()> {
     let change = Change::begin(cluster)?;
     let (spec, node) = change.spec.with_autoscaled_agent(name)?;
@@ -71,7 +73,12 @@ pub(super) fn remove_autoscaled(cluster: &str, name: &str) -> Result<()> {
         .map_or(Ok(()), |node| change.remove(&node, Volumes::Refuse, shutdown::TIMEOUT).map(drop))
 }
 
-fn add_node(mut change: Change, spec: ClusterSpec, node: Node, token: Option<&str>) -> Result<Node> {
+fn add_node(
+    mut change: Change,
+    spec: ClusterSpec,
+    node: Node,
+    token: Option<&str>,
+) -> Result<Node> {
     let server = change.ready_server(&node)?;
     change.remove_files(&node)?;
     images::copy_imported(&change.paths, &change.spec, &node)?;
@@ -81,29 +88,40 @@ fn add_node(mut change: Change, spec: ClusterSpec, node: Node, token: Option<&st
     Err(match change.remove(&node, Volumes::Refuse, shutdown::TIMEOUT) {
         Ok(_) => error.context(format!("{} was not added", node.name)),
         Err(cleanup) => {
-            anyhow!("{error:#}\n{0} could not be removed again: {cleanup:#}; run `kontiki node remove {0}`", node.name)
+            anyhow!(
+                "{error:#}\n\
+                 {0} could not be removed again: {cleanup:#}; run `kontiki node remove {0}`",
+                node.name
+            )
         }
     })
 }
 
-/// Shuts a node down and deletes it with its files. An interrupted removal can be completed by running it again. Returns messages
-/// that report where the node's volumes and backups were preserved.
+/// Shuts a node down and deletes it with its files. An interrupted removal can be completed by
+/// running it again. Returns messages that report where the node's volumes and backups were
+/// preserved.
 pub fn remove(cluster: &str, node: &str, stop_timeout: Duration) -> Result<Vec<String>> {
     let change = Change::begin(cluster)?;
     change.remove(&change.spec.find_node(node)?, Volumes::Salvage, stop_timeout)
 }
 
-/// Makes a server whose data has diverged set it aside and copy the cluster's state, and waits until the server is ready.
+/// Makes a server whose data has diverged set it aside and copy the cluster's state, and waits
+/// until the server is ready.
 pub fn resync(cluster: &str, node: &str) -> Result<()> {
     let Change { paths, spec, lock: _lock } = Change::begin(cluster)?;
     let node = spec.find_node(node)?;
     ensure!(node.role == Role::Server, "{} is not a server", node.name);
-    ensure!(spec.formation == Formation::Join, "cluster {cluster} has fixed members; restore it from a snapshot");
-    let others: Vec<Node> = spec.server_nodes().into_iter().filter(|server| *server != node).collect();
+    ensure!(
+        spec.formation == Formation::Join,
+        "cluster {cluster} has fixed members; restore it from a snapshot"
+    );
+    let others: Vec<Node> =
+        spec.server_nodes().into_iter().filter(|server| *server != node).collect();
     ensure!(!others.is_empty(), "{} is the only server", node.name);
     let waiter = Waiter::new(&paths, &spec, Vec::new())?;
     let name = node.name.clone();
-    let resync = async move |cluster: Cluster| cluster.resync_member(&name, |line| output::line(line)).await;
+    let resync =
+        async move |cluster: Cluster| cluster.resync_member(&name, |line| output::line(line)).await;
     join::operate(&paths, &waiter.any_server(&others)?, resync)?;
     waiter.servers(&[node])
 }
@@ -127,26 +145,38 @@ pub fn readmit(cluster: &str, node: &str) -> Result<()> {
 impl Change {
     fn begin(cluster: &str) -> Result<Self> {
         let paths = Paths::new(cluster)?;
-        // Check that the cluster exists first, because taking the lock would create the state directory.
+        // Check that the cluster exists first, because taking the lock would create the state
+        // directory.
         provision::read_spec(&paths)?;
         let lock = lock::take(&paths)?;
         name_conflict::check(&paths)?;
         let is_running = supervisor::running(&paths)?.is_some();
-        ensure!(is_running, "cluster {cluster} is not running; `kontiki up --name {cluster}` starts it");
+        ensure!(
+            is_running,
+            "cluster {cluster} is not running; `kontiki up --name {cluster}` starts it"
+        );
         Ok(Self { spec: provision::read_spec(&paths)?, paths, lock })
     }
 
     /// A ready server other than `node`.
     fn ready_server(&self, node: &Node) -> Result<Node> {
-        let others: Vec<Node> = self.spec.server_nodes().into_iter().filter(|server| server != node).collect();
+        let others: Vec<Node> =
+            self.spec.server_nodes().into_iter().filter(|server| server != node).collect();
         let ready = Waiter::new(&self.paths, &self.spec, Vec::new())?.ready_server(&others)?;
-        ready.with_context(|| format!("no other server is ready; `kontiki status --name {}` shows why", self.spec.name))
+        ready.with_context(|| {
+            format!(
+                "no other server is ready; `kontiki status --name {}` shows why",
+                self.spec.name
+            )
+        })
     }
 
     fn admit(&self, node: &Node, server: &Node, token: Option<&str>) -> Result<()> {
         let nodes = vec![node.clone()];
         match token {
-            Some(token) => write_atomically(&self.paths.token(&node.name), token.as_bytes(), SECRET)?,
+            Some(token) => {
+                write_atomically(&self.paths.token(&node.name), token.as_bytes(), SECRET)?
+            }
             None => join::issue_token(&self.paths, server, nodes.clone())?,
         }
         let waiter = Waiter::new(&self.paths, &self.spec, nodes.clone())?;
@@ -164,40 +194,62 @@ impl Change {
         let server = self.ready_server(node)?;
         let name = node.name.clone();
         let address = node.address.into();
-        let volumes = join::operate(paths, &server, async move |cluster| cluster.volumes_on(&name).await)?;
+        let volumes =
+            join::operate(paths, &server, async move |cluster| cluster.volumes_on(&name).await)?;
         if policy == Volumes::Refuse
-            && let Some(volume) = volumes.iter().find(|volume| salvage::has_volume(paths, &node.name, volume))
+            && let Some(volume) =
+                volumes.iter().find(|volume| salvage::has_volume(paths, &node.name, volume))
         {
             bail!("it holds {volume}");
         }
         if node.role == Role::Server {
             self.wait_for_server_discovery(&remaining)?;
-            join::operate(paths, &server, async move |cluster| cluster.remove_member_at(address).await)?;
+            join::operate(paths, &server, async move |cluster| {
+                cluster.remove_member_at(address).await
+            })?;
         }
-        fs::create_dir_all(paths.node(&node.name)).with_context(|| format!("create the directory of {}", node.name))?;
+        fs::create_dir_all(paths.node(&node.name))
+            .with_context(|| format!("create the directory of {}", node.name))?;
         faults::stop(paths, node, Reason::Maintenance, stop_timeout)?;
         ProcessSet::node(paths, &node.name).destroy()?;
         let name = node.name.clone();
-        let released = join::operate(paths, &server, async move |cluster| cluster.release_name(&name).await);
-        released.with_context(|| format!("{} is stopped, but its Node was not deleted; run the command again", node.name))?;
+        let released =
+            join::operate(paths, &server, async move |cluster| cluster.release_name(&name).await);
+        released.with_context(|| {
+            format!("{} is stopped, but its Node was not deleted; run the command again", node.name)
+        })?;
         let mut report = salvage::volumes(paths, &node.name, &volumes)?;
-        report.extend(salvage::backups(paths, &node.name)?.map(|kept| format!("its backups are kept in {}", kept.display())));
+        report.extend(
+            salvage::backups(paths, &node.name)?
+                .map(|kept| format!("its backups are kept in {}", kept.display())),
+        );
         provision::remove_node(paths, &remaining, lock)?;
         self.remove_files(node).map(|()| report)
     }
 
-    /// Waits until every running agent has discovered at least one remaining server. Otherwise the agent would be disconnected
-    /// until its next start.
+    /// Waits until every running agent has discovered at least one remaining server. Otherwise the
+    /// agent would be disconnected until its next start.
     fn wait_for_server_discovery(&self, remaining: &ClusterSpec) -> Result<()> {
-        let servers: Vec<IpAddr> = remaining.server_nodes().iter().map(|server| server.address.into()).collect();
+        let servers: Vec<IpAddr> =
+            remaining.server_nodes().iter().map(|server| server.address.into()).collect();
         let end = Instant::now() + LEARN_DEADLINE;
-        for agent in remaining.nodes().iter().filter(|node| node.role == Role::Agent && !self.paths.is_simulated()) {
+        for agent in remaining
+            .nodes()
+            .iter()
+            .filter(|node| node.role == Role::Agent && !self.paths.is_simulated())
+        {
             while faults::running(&self.paths, agent).is_some() {
-                let known = kontiki_cluster::operator::nodes::known_servers(&join::state_directory(&self.paths, agent))?;
+                let known = kontiki_cluster::operator::nodes::known_servers(
+                    &join::state_directory(&self.paths, agent),
+                )?;
                 if known.iter().any(|server| servers.contains(server)) {
                     break;
                 }
-                ensure!(Instant::now() < end, "{} knows none of the other servers; stop it, or repair it first", agent.name);
+                ensure!(
+                    Instant::now() < end,
+                    "{} knows none of the other servers; stop it, or repair it first",
+                    agent.name
+                );
                 std::thread::sleep(POLL);
             }
         }

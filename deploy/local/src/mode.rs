@@ -4,7 +4,8 @@ use std::{fs, path::Path, sync::LazyLock};
 
 use nix::unistd::geteuid;
 
-/// The environment variable that passes the user's ID to the processes of a rootless cluster, which see themselves as root.
+/// The environment variable that passes the user's ID to the processes of a rootless cluster, which
+/// see themselves as root.
 pub(crate) const USER_VARIABLE: &str = "KONTIKI_ROOTLESS_UID";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +40,8 @@ impl Mode {
     }
 }
 
-/// The ordinary user for whom this process works, or `None` for root. The first call must precede entering a user namespace.
+/// The ordinary user for whom this process works, or `None` for root. The first call must precede
+/// entering a user namespace.
 pub(crate) fn user() -> Option<u32> {
     static USER: LazyLock<Option<u32>> = LazyLock::new(|| match geteuid().as_raw() {
         0 => std::env::var(USER_VARIABLE).ok()?.parse().ok(),

@@ -1,7 +1,9 @@
-//! Detects a running cluster of the same name in another state directory. Only one cluster of a given name can run at a time.
+//! Detects a running cluster of the same name in another state directory. Only one cluster of a
+//! given name can run at a time.
 //!
-//! A cluster's cgroup, link namespace and kubectl context depend only on its name. The state directory that owns them is read
-//! from the environment of the cluster's processes, because a record in a file could be stale.
+//! A cluster's cgroup, link namespace and kubectl context depend only on its name. The state
+//! directory that owns them is read from the environment of the cluster's processes, because a
+//! record in a file could be stale.
 
 use std::{
     collections::BTreeSet,
@@ -17,15 +19,18 @@ use crate::{
     process_set, provision, supervisor,
 };
 
-/// Fails if a cluster of this name is running from another state directory. Succeeds if both are running, so that they can still
-/// be stopped.
+/// Fails if a cluster of this name is running from another state directory. Succeeds if both are
+/// running, so that they can still be stopped.
 pub fn check(paths: &Paths) -> Result<()> {
     let name = paths.name();
     for directory in state_directories(name) {
         let other = Paths::below(&directory, name)?;
         if other.root() != paths.root() && runs(&other) && !runs(paths) {
             let directory = directory.display();
-            bail!("cluster {name} is running from another state directory: set {STATE}={directory}, or choose another --name");
+            bail!(
+                "cluster {name} is running from another state directory: set {STATE}={directory}, \
+                 or choose another --name"
+            );
         }
     }
     Ok(())
@@ -37,8 +42,9 @@ fn state_directories(name: &str) -> BTreeSet<PathBuf> {
     processes.filter_map(|process| state_directory_of(&process.path(), name)).collect()
 }
 
-/// The state directory in a process's environment, if the process belongs to cluster `name`. The supervisor and each node's
-/// launcher and init are recognized by the command line `kontiki COMMAND --cluster NAME`.
+/// The state directory in a process's environment, if the process belongs to cluster `name`. The
+/// supervisor and each node's launcher and init are recognized by the command line
+/// `kontiki COMMAND --cluster NAME`.
 fn state_directory_of(process: &Path, name: &str) -> Option<PathBuf> {
     let line = fs::read_to_string(process.join("cmdline")).ok()?;
     if !line.split('\0').skip(2).take(2).eq(["--cluster", name]) {
@@ -47,11 +53,12 @@ fn state_directory_of(process: &Path, name: &str) -> Option<PathBuf> {
     process_set::variable(process, STATE)
 }
 
-/// Whether a cluster is running according to its own files. If its directory is gone, its leftover processes do not count as a
-/// conflict.
+/// Whether a cluster is running according to its own files. If its directory is gone, its leftover
+/// processes do not count as a conflict.
 fn runs(paths: &Paths) -> bool {
     let nodes = provision::read_spec(paths).map(|spec| spec.nodes()).unwrap_or_default();
-    matches!(supervisor::running(paths), Ok(Some(_))) || nodes.iter().any(|node| faults::running(paths, node).is_some())
+    matches!(supervisor::running(paths), Ok(Some(_)))
+        || nodes.iter().any(|node| faults::running(paths, node).is_some())
 }
 
 #[cfg(test)]
@@ -68,8 +75,8 @@ pub mod tests {
 
     use super::*;
 
-    /// Calls `look` with two clusters of the same name: the first has a running supervisor, and the second is in an empty state
-    /// directory.
+    /// Calls `look` with two clusters of the same name: the first has a running supervisor, and the
+    /// second is in an empty state directory.
     pub fn with_name_conflict(look: impl FnOnce(&Paths, &Paths)) {
         let name = format!("c{}", rand::random::<u32>());
         let first = tempfile::tempdir().unwrap();
@@ -78,7 +85,10 @@ pub mod tests {
         fs::create_dir(running.root()).unwrap();
         fs::write(first.path().join("supervise"), "echo; read line").unwrap();
         let mut command = Command::new("sh");
-        command.args(["supervise", "--cluster", running.name()]).env(STATE, first.path()).current_dir(first.path());
+        command
+            .args(["supervise", "--cluster", running.name()])
+            .env(STATE, first.path())
+            .current_dir(first.path());
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
         let _held = hold(&running, child.id());

@@ -1,7 +1,8 @@
-//! PID 1 of a node: sets up its network and file system, then starts, reaps and restarts its processes.
+//! PID 1 of a node: sets up its network and file system, then starts, reaps and restarts its
+//! processes.
 //!
-//! Killing it simulates a power cut: the kernel kills every process in its PID namespace, including containers, and the node's
-//! mounts and interfaces are removed when the last one exits.
+//! Killing it simulates a power cut: the kernel kills every process in its PID namespace, including
+//! containers, and the node's mounts and interfaces are removed when the last one exits.
 
 use std::{
     fs,
@@ -42,17 +43,19 @@ use crate::{
 const STOP_GRACE: Duration = Duration::from_secs(5);
 /// How often the init checks whether a process's token or certificate has arrived.
 const CREDENTIALS_POLL: Duration = Duration::from_millis(10);
-/// Environment variables that are removed because they would override a node's settings. For `kontiki up`, `KONTIKI_SERVERS`
-/// means the number of servers.
-const HIDDEN_VARIABLES: [&str; 4] = ["KONTIKI_SERVERS", "KONTIKI_CLUSTER_INIT", "KONTIKI_JOIN", "KONTIKI_TOKEN"];
-/// An environment variable of a node's processes. It marks their output as a log file, which must not receive a secret.
+/// Environment variables that are removed because they would override a node's settings. For
+/// `kontiki up`, `KONTIKI_SERVERS` means the number of servers.
+const HIDDEN_VARIABLES: [&str; 4] =
+    ["KONTIKI_SERVERS", "KONTIKI_CLUSTER_INIT", "KONTIKI_JOIN", "KONTIKI_TOKEN"];
+/// An environment variable of a node's processes. It marks their output as a log file, which must
+/// not receive a secret.
 pub const OUTPUT_IS_LOG: &str = "KONTIKI_OUTPUT_IS_LOG";
 /// The process that runs the pods.
 const AGENT: &str = "agent";
 /// The additional processes of a node that runs containerd.
 const CONTAINERD: [&str; 2] = [containerd::PROCESS, containerd::IMPORT_PROCESS];
-/// A symlink to the running binary, which is not otherwise present in the node's file system. The symlink's file name becomes the
-/// process name.
+/// A symlink to the running binary, which is not otherwise present in the node's file system. The
+/// symlink's file name becomes the process name.
 const PROGRAM: &str = "/run/kontiki-init/kontiki";
 
 /// The init's settings that are not in the cluster's spec.
@@ -62,9 +65,11 @@ pub struct Options {
     pub cluster: String,
     /// Name of the node.
     pub node: String,
-    /// The node's cgroup path as seen inside the node. If `None`, the agent uses `cgroup-root` from its configuration file.
+    /// The node's cgroup path as seen inside the node. If `None`, the agent uses `cgroup-root` from
+    /// its configuration file.
     pub cgroup_root: Option<String>,
-    /// Mounts of the host files and directories that are named by settings in environment variables.
+    /// Mounts of the host files and directories that are named by settings in environment
+    /// variables.
     pub setting_mounts: Vec<Mount>,
 }
 
@@ -122,7 +127,8 @@ pub fn run(options: Options) -> Result<ExitCode> {
         signals.add(signal);
     }
     signals.thread_block().context("block signals")?;
-    let signals = SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC).context("open a signalfd")?;
+    let signals = SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
+        .context("open a signalfd")?;
     supervise(&machine, &signals)
 }
 
@@ -130,14 +136,19 @@ fn prepare(machine: &Machine, setting_mounts: &[Mount]) -> Result<()> {
     let Machine { paths, spec, node, .. } = machine;
     link::attach(&paths.link(), &node.name, node.address, spec.ip_family)?;
     sethostname(&node.name).context("set the host name")?;
-    let enable = |setting: &str| fs::write(setting, "1").with_context(|| format!("write {setting}"));
+    let enable =
+        |setting: &str| fs::write(setting, "1").with_context(|| format!("write {setting}"));
     enable("/proc/sys/net/ipv4/ip_forward")?;
     if spec.ip_family == IpFamily::Dual {
         enable("/proc/sys/net/ipv6/conf/all/forwarding")?;
     }
     egress::prepare_node(spec)?;
     let containerd = NodeSetup::open(paths, spec)?;
-    let mounts: Vec<Mount> = setting_mounts.iter().chain(containerd.iter().flat_map(|setup| &setup.mounts)).cloned().collect();
+    let mounts: Vec<Mount> = setting_mounts
+        .iter()
+        .chain(containerd.iter().flat_map(|setup| &setup.mounts))
+        .cloned()
+        .collect();
     node_root::enter(paths, spec, &node.name, &mounts)?;
     containerd.map_or(Ok(()), |setup| setup.apply(spec))?;
     Path::new(PROGRAM).parent().map_or(Ok(()), create_directory)?;
@@ -161,12 +172,17 @@ fn supervise(machine: &Machine, signals: &SignalFd) -> Result<ExitCode> {
     let mut stage = Stage::Up;
     loop {
         let now = Instant::now();
-        let runs =
-            |name: Option<&str>| parts.iter().any(|part| part.child.is_some() && name.is_none_or(|name| part.name == name));
+        let runs = |name: Option<&str>| {
+            parts
+                .iter()
+                .any(|part| part.child.is_some() && name.is_none_or(|name| part.name == name))
+        };
         match stage {
             Stage::Up => {
                 let is_importing = parts.iter().any(|part| part.name == containerd::IMPORT_PROCESS);
-                for part in parts.iter_mut().filter(|part| part.start_at.is_some_and(|at| at <= now)) {
+                for part in
+                    parts.iter_mut().filter(|part| part.start_at.is_some_and(|at| at <= now))
+                {
                     start(part, machine, is_importing, now);
                 }
             }
@@ -180,9 +196,11 @@ fn supervise(machine: &Machine, signals: &SignalFd) -> Result<ExitCode> {
         wait(signals, &parts, stage)?;
         while let Some(signal) = signals.read_signal().context("read a signal")? {
             if signal.ssi_signo != Signal::SIGCHLD as u32 && stage == Stage::Up {
-                let agent: Vec<&NodeProcess> = parts.iter().filter(|part| part.name == AGENT).collect();
+                let agent: Vec<&NodeProcess> =
+                    parts.iter().filter(|part| part.name == AGENT).collect();
                 signal_all(agent, Signal::SIGPWR);
-                stage = Stage::Pods(Instant::now() + grace_period::shutdown_grace(paths, &node.name));
+                stage =
+                    Stage::Pods(Instant::now() + grace_period::shutdown_grace(paths, &node.name));
             }
         }
         reap(&mut parts, machine)?;
@@ -210,10 +228,14 @@ fn wait(signals: &SignalFd, parts: &[NodeProcess], stage: Stage) -> Result<()> {
     }
 }
 
-/// Starts a process or schedules a retry. Never fails, because an exit of the init would kill every container.
+/// Starts a process or schedules a retry. Never fails, because an exit of the init would kill every
+/// container.
 fn start(part: &mut NodeProcess, machine: &Machine, is_importing: bool, now: Instant) {
-    let has_credentials = || join::has_credentials(&machine.paths, &machine.spec, &machine.node, part.name);
-    if (part.name == AGENT && is_importing) || !(CONTAINERD.contains(&part.name) || has_credentials()) {
+    let has_credentials =
+        || join::has_credentials(&machine.paths, &machine.spec, &machine.node, part.name);
+    if (part.name == AGENT && is_importing)
+        || !(CONTAINERD.contains(&part.name) || has_credentials())
+    {
         part.start_at = Some(now + CREDENTIALS_POLL);
         return;
     }
@@ -235,7 +257,8 @@ fn spawn(name: &str, machine: &Machine) -> Result<Child> {
     let Machine { paths, spec, node, cgroup_root } = machine;
     let log = open_log(&paths.node_log(&node.name, name))?;
     let errors = log.try_clone().context("duplicate the log's file descriptor")?;
-    let mut command = Command::new(if paths.is_simulated() { this_program() } else { PROGRAM.into() });
+    let mut command =
+        Command::new(if paths.is_simulated() { this_program() } else { PROGRAM.into() });
     if !paths.is_simulated() {
         egress::configure_process(spec, name, &mut command);
     }
@@ -248,10 +271,18 @@ fn spawn(name: &str, machine: &Machine) -> Result<Child> {
     } else if name == AGENT && paths.is_simulated() {
         command.args([simulated::SUBCOMMAND, "--cluster", paths.name(), "--node", &node.name]);
     } else {
-        command.arg(name).arg("--config").arg(paths.node_etc(&node.name).join(format!("{name}.yaml")));
+        command
+            .arg(name)
+            .arg("--config")
+            .arg(paths.node_etc(&node.name).join(format!("{name}.yaml")));
     }
     command
-        .args(cgroup_root.iter().filter(|_| name == AGENT).map(|root| format!("--cgroup-root={root}")))
+        .args(
+            cgroup_root
+                .iter()
+                .filter(|_| name == AGENT)
+                .map(|root| format!("--cgroup-root={root}")),
+        )
         // `TMPDIR` names a host directory, which may not exist in the node.
         .env_remove("TMPDIR")
         .env(OUTPUT_IS_LOG, "1")
@@ -277,24 +308,36 @@ fn reap(parts: &mut Vec<NodeProcess>, machine: &Machine) -> Result<()> {
             WaitStatus::Signaled(pid, signal, _) => (pid, ExitStatus::from_raw(signal as i32)),
             _ => continue,
         };
-        // Never restart the image import: it logs any image that fails to load, and such a failure must not prevent the node from
-        // starting.
-        parts.retain(|part| part.name != containerd::IMPORT_PROCESS || part.child.as_ref().map(pid_of) != Some(pid));
-        if let Some(part) = parts.iter_mut().find(|part| part.child.as_ref().map(pid_of) == Some(pid)) {
+        // Never restart the image import: it logs any image that fails to load, and such a failure
+        // must not prevent the node from starting.
+        parts.retain(|part| {
+            part.name != containerd::IMPORT_PROCESS || part.child.as_ref().map(pid_of) != Some(pid)
+        });
+        if let Some(part) =
+            parts.iter_mut().find(|part| part.child.as_ref().map(pid_of) == Some(pid))
+        {
             eprintln!("{} exited: {ended:?}", part.name);
             let log = machine.paths.node_log(&machine.node.name, part.name);
-            let error = crash_loop::is_failure(status).then(|| crash_loop::logged_error(&log, part.log_start, status));
+            let error = crash_loop::is_failure(status)
+                .then(|| crash_loop::logged_error(&log, part.log_start, status));
             schedule_restart(part, machine, error);
         }
     }
 }
 
-/// Schedules a restart with backoff and reports a crash loop. `error` is `None` if the exit was not a failure.
+/// Schedules a restart with backoff and reports a crash loop. `error` is `None` if the exit was not
+/// a failure.
 fn schedule_restart(part: &mut NodeProcess, machine: &Machine, error: Option<String>) {
     part.child = None;
-    part.start_at = Some(Instant::now() + part.backoff.exited(part.started.elapsed(), error.is_some()));
+    part.start_at =
+        Some(Instant::now() + part.backoff.exited(part.started.elapsed(), error.is_some()));
     if let Some(error) = error.filter(|_| part.backoff.is_crash_loop())
-        && let Err(error) = crash_loop::report(&machine.paths, &machine.node.name, &format!("the {}", part.name), &error)
+        && let Err(error) = crash_loop::report(
+            &machine.paths,
+            &machine.node.name,
+            &format!("the {}", part.name),
+            &error,
+        )
     {
         eprintln!("{error:#}");
     }

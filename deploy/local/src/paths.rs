@@ -26,10 +26,13 @@ pub fn state_root() -> Result<PathBuf> {
     state_root_of(std::env::var_os(STATE))
 }
 
-/// Returns an absolute path, because the supervisor and the nodes have a different working directory than the user.
+/// Returns an absolute path, because the supervisor and the nodes have a different working
+/// directory than the user.
 fn state_root_of(variable: Option<OsString>) -> Result<PathBuf> {
     match variable.filter(|path| !path.is_empty()) {
-        Some(path) => std::path::absolute(&path).with_context(|| format!("{STATE} {}", path.display())),
+        Some(path) => {
+            std::path::absolute(&path).with_context(|| format!("{STATE} {}", path.display()))
+        }
         None if mode::user().is_some() => user_state_root(),
         None => Ok(DEFAULT_STATE.into()),
     }
@@ -37,14 +40,19 @@ fn state_root_of(variable: Option<OsString>) -> Result<PathBuf> {
 
 /// A cluster holds volumes, so it is data in the sense of the XDG Base Directory Specification.
 fn user_state_root() -> Result<PathBuf> {
-    let absolute = |variable: &str| std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
+    let absolute = |variable: &str| {
+        std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
+    };
     let data = absolute("XDG_DATA_HOME").or_else(|| Some(absolute("HOME")?.join(".local/share")));
     Ok(data
-        .with_context(|| format!("neither XDG_DATA_HOME nor HOME is set: set {STATE} to a directory"))?
+        .with_context(|| {
+            format!("neither XDG_DATA_HOME nor HOME is set: set {STATE} to a directory")
+        })?
         .join("kontiki/clusters"))
 }
 
-/// The directories in which a cluster is looked up: the caller's, and for an ordinary user then root's.
+/// The directories in which a cluster is looked up: the caller's, and for an ordinary user then
+/// root's.
 pub fn state_roots() -> Result<Vec<PathBuf>> {
     let is_default = std::env::var_os(STATE).is_none_or(|path| path.is_empty());
     let of_root = (is_default && mode::user().is_some()).then(|| DEFAULT_STATE.into());
@@ -60,10 +68,13 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// Fails for an invalid cluster name. An empty name or `..` would resolve to unrelated files, which `kontiki down` would
-    /// delete.
+    /// Fails for an invalid cluster name. An empty name or `..` would resolve to unrelated files,
+    /// which `kontiki down` would delete.
     pub fn new(name: &str) -> Result<Self> {
-        let mut found = state_roots()?.iter().map(|directory| Self::below(directory, name)).collect::<Result<Vec<_>>>()?;
+        let mut found = state_roots()?
+            .iter()
+            .map(|directory| Self::below(directory, name))
+            .collect::<Result<Vec<_>>>()?;
         let existing = found.iter().position(|paths| paths.spec().exists());
         Ok(found.swap_remove(existing.unwrap_or(0)))
     }
@@ -124,7 +135,8 @@ impl Paths {
         &self.root
     }
 
-    /// The entries of the cluster's directory in deletion order: derived files before their sources.
+    /// The entries of the cluster's directory in deletion order: derived files before their
+    /// sources.
     #[must_use]
     pub fn parts(&self) -> [PathBuf; 15] {
         [
@@ -176,7 +188,8 @@ impl Paths {
         self.root.join("kept")
     }
 
-    /// The backups of removed servers. It is outside the cluster's directory, under a name that no cluster can have.
+    /// The backups of removed servers. It is outside the cluster's directory, under a name that no
+    /// cluster can have.
     #[must_use]
     pub fn kept_backups(&self) -> PathBuf {
         self.root.with_file_name(format!("{}_backups", self.name))
@@ -259,7 +272,8 @@ impl Paths {
         self.node_etc(node).join("token")
     }
 
-    /// The admin kubeconfig that a server writes. Its address is reachable only in the link namespace.
+    /// The admin kubeconfig that a server writes. Its address is reachable only in the link
+    /// namespace.
     #[must_use]
     pub fn admin_kubeconfig(&self, server: &str) -> PathBuf {
         self.node_etc(server).join("admin.kubeconfig")
@@ -295,10 +309,12 @@ impl Paths {
         self.node(node).join(format!("{part}.log"))
     }
 
-    /// Unix socket on which a server receives connections accepted on the host; `None` if the path would be too long.
+    /// Unix socket on which a server receives connections accepted on the host; `None` if the path
+    /// would be too long.
     #[must_use]
     pub fn handover(&self, node: &str) -> Option<PathBuf> {
-        Some(self.node(node).join("api.sock")).filter(|path| path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX)
+        Some(self.node(node).join("api.sock"))
+            .filter(|path| path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX)
     }
 
     /// Socket on which the supervisor serves a server's cluster autoscaler.

@@ -1,4 +1,5 @@
-//! A PID file that its process keeps locked, so that a stale file never names a process that has reused the PID.
+//! A PID file that its process keeps locked, so that a stale file never names a process that has
+//! reused the PID.
 
 use std::{
     fs::{File, OpenOptions},
@@ -16,22 +17,26 @@ pub fn owner(path: &Path) -> Result<Option<i32>> {
     };
     let mut text = String::new();
     file.read_to_string(&mut text).with_context(|| format!("read {}", path.display()))?;
-    // Test with a shared lock. An exclusive lock would make a concurrent check conclude that the process is running and return
-    // a stale, possibly reused PID.
+    // Test with a shared lock. An exclusive lock would make a concurrent check conclude that the
+    // process is running and return a stale, possibly reused PID.
     match Flock::lock(file, FlockArg::LockSharedNonblock) {
         Ok(_) => Ok(None),
         Err(_) => Ok(text.trim().parse().ok()),
     }
 }
 
-/// Makes this process the file's owner for as long as the lock lives. `None` if another process owns it.
+/// Makes this process the file's owner for as long as the lock lives. `None` if another process
+/// owns it.
 pub fn take(path: &Path) -> Result<Option<Flock<File>>> {
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
     let file = file.with_context(|| format!("open {}", path.display()))?;
     let Ok(mut lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else {
         return Ok(None);
     };
-    let written = lock.set_len(0).and_then(|()| lock.rewind()).and_then(|()| write!(lock, "{}", std::process::id()));
+    let written = lock
+        .set_len(0)
+        .and_then(|()| lock.rewind())
+        .and_then(|()| write!(lock, "{}", std::process::id()));
     written.with_context(|| format!("write {}", path.display()))?;
     Ok(Some(lock))
 }
@@ -48,7 +53,8 @@ mod tests {
         let held = take(&path).unwrap();
         assert_eq!(owner(&path).unwrap(), i32::try_from(std::process::id()).ok());
         drop(held);
-        let _shared = Flock::lock(File::open(&path).unwrap(), FlockArg::LockSharedNonblock).unwrap();
+        let _shared =
+            Flock::lock(File::open(&path).unwrap(), FlockArg::LockSharedNonblock).unwrap();
         assert_eq!(owner(&path).unwrap(), None);
     }
 }

@@ -1,5 +1,5 @@
-//! Finds the processes of a local cluster or of one of its nodes: by their cgroup, or in a simulated cluster, which has none, by a
-//! variable in their environment.
+//! Finds the processes of a local cluster or of one of its nodes: by their cgroup, or in a
+//! simulated cluster, which has none, by a variable in their environment.
 
 use std::{
     collections::BTreeSet,
@@ -27,17 +27,29 @@ pub enum ProcessSet {
 
 impl ProcessSet {
     pub fn cluster(paths: &Paths) -> Self {
-        if paths.is_simulated() { Self::Marked(paths.nodes()) } else { Self::Cgroup(Cgroup::cluster(paths)) }
+        if paths.is_simulated() {
+            Self::Marked(paths.nodes())
+        } else {
+            Self::Cgroup(Cgroup::cluster(paths))
+        }
     }
 
     /// A node's own processes and its pods.
     pub fn node(paths: &Paths, node: &str) -> Self {
-        if paths.is_simulated() { Self::Marked(paths.node(node)) } else { Self::Cgroup(Cgroup::node(paths, node)) }
+        if paths.is_simulated() {
+            Self::Marked(paths.node(node))
+        } else {
+            Self::Cgroup(Cgroup::node(paths, node))
+        }
     }
 
     /// A node's own processes.
     pub fn system(paths: &Paths, node: &str) -> Self {
-        if paths.is_simulated() { Self::Marked(paths.node(node)) } else { Self::Cgroup(Cgroup::system(paths, node)) }
+        if paths.is_simulated() {
+            Self::Marked(paths.node(node))
+        } else {
+            Self::Cgroup(Cgroup::system(paths, node))
+        }
     }
 
     pub fn processes(&self) -> Result<BTreeSet<i32>> {
@@ -49,7 +61,9 @@ impl ProcessSet {
 
     pub fn contains(&self, pid: i32) -> bool {
         match self {
-            Self::Cgroup(cgroup) => cgroup.processes().is_ok_and(|processes| processes.contains(&pid)),
+            Self::Cgroup(cgroup) => {
+                cgroup.processes().is_ok_and(|processes| processes.contains(&pid))
+            }
             Self::Marked(directory) => is_marked(pid, directory),
         }
     }
@@ -70,13 +84,16 @@ fn marked(directory: &Path) -> BTreeSet<i32> {
 }
 
 fn is_marked(pid: i32, directory: &Path) -> bool {
-    variable(Path::new(&format!("/proc/{pid}")), NODE_VARIABLE).is_some_and(|node| node.starts_with(directory))
+    variable(Path::new(&format!("/proc/{pid}")), NODE_VARIABLE)
+        .is_some_and(|node| node.starts_with(directory))
 }
 
 /// A path in the initial environment of the process with this `/proc` directory.
 pub(super) fn variable(process: &Path, name: &str) -> Option<PathBuf> {
     let environment = fs::read(process.join("environ")).ok()?;
     let start = format!("{name}=");
-    let value = environment.split(|byte| *byte == 0).find_map(|variable| variable.strip_prefix(start.as_bytes()))?;
+    let value = environment
+        .split(|byte| *byte == 0)
+        .find_map(|variable| variable.strip_prefix(start.as_bytes()))?;
     Some(PathBuf::from(OsStr::from_bytes(value)))
 }

@@ -1,4 +1,5 @@
-//! The state of a local cluster as observed from the host: the nodes' processes, and the servers' readiness.
+//! The state of a local cluster as observed from the host: the nodes' processes, and the servers'
+//! readiness.
 
 use anyhow::Result;
 use kontiki_client::Client;
@@ -25,7 +26,8 @@ pub fn observe(cluster: &str) -> Result<Processes> {
         api_ready: false,
         cannot_decrypt: false,
     };
-    let mut nodes: Vec<_> = provision::read_spec(&paths)?.nodes().into_iter().map(observe).collect();
+    let mut nodes: Vec<_> =
+        provision::read_spec(&paths)?.nodes().into_iter().map(observe).collect();
     if link::is_up(&paths) {
         let probe = Probe::new(&paths)?;
         nodes = link::reach(&paths, async move || {
@@ -33,20 +35,31 @@ pub fn observe(cluster: &str) -> Result<Processes> {
             let probes = servers.map(async |server| {
                 let Some(address) = server.api else { return };
                 server.api_ready = probe.is_ready(address).await;
-                server.cannot_decrypt = !server.api_ready && probe.fails_only_to_decrypt(address).await;
+                server.cannot_decrypt =
+                    !server.api_ready && probe.fails_only_to_decrypt(address).await;
             });
             futures::future::join_all(probes).await;
             Ok(nodes)
         })?;
     }
-    Ok(Processes { name: cluster.to_owned(), supervised: supervisor::running(&paths)?.is_some(), nodes })
+    Ok(Processes {
+        name: cluster.to_owned(),
+        supervised: supervisor::running(&paths)?.is_some(),
+        nodes,
+    })
 }
 
 /// Runs `read` with an admin client that connects to the ready servers. Blocks.
-pub fn query<T: Send + 'static>(host: &Processes, read: impl AsyncFnOnce(Client) -> Result<T> + Send + 'static) -> Result<T> {
+pub fn query<T: Send + 'static>(
+    host: &Processes,
+    read: impl AsyncFnOnce(Client) -> Result<T> + Send + 'static,
+) -> Result<T> {
     let paths = Paths::new(&host.name)?;
-    let ready: Vec<_> =
-        host.servers().filter(|server| server.api_ready).filter_map(|server| Some(format!("https://{}", server.api?))).collect();
+    let ready: Vec<_> = host
+        .servers()
+        .filter(|server| server.api_ready)
+        .filter_map(|server| Some(format!("https://{}", server.api?)))
+        .collect();
     anyhow::ensure!(!ready.is_empty(), "no API server responds");
     let client = services::client_of(&paths, ready)?;
     link::reach(&paths, async move || read(client).await)

@@ -39,13 +39,22 @@ pub fn read_spec(paths: &Paths) -> Result<ClusterSpec> {
     serde_json::from_slice(&text).with_context(|| format!("{} is corrupt", path.display()))
 }
 
-/// Writes everything that the nodes of `spec` need. Returns the administrator's certificate and key, and the CA certificate. If
-/// `registries` is `None`, the nodes keep their registry settings. Existing keys are reused, and the lock prevents concurrent
-/// callers from generating a mismatched set of keys.
-pub fn provision(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>, held: &Lock) -> Result<(Pair, String)> {
+/// Writes everything that the nodes of `spec` need. Returns the administrator's certificate and
+/// key, and the CA certificate. If `registries` is `None`, the nodes keep their registry settings.
+/// Existing keys are reused, and the lock prevents concurrent callers from generating a mismatched
+/// set of keys.
+pub fn provision(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    registries: Option<&RegistrySources>,
+    held: &Lock,
+) -> Result<(Pair, String)> {
     if let Some(stored) = inputs::stored_spec(paths)? {
         inputs::check_existing(paths, &stored, spec)?;
-        ensure!(stored.nodes() == spec.nodes(), "a node was added or removed meanwhile; run `kontiki up` again");
+        ensure!(
+            stored.nodes() == spec.nodes(),
+            "a node was added or removed meanwhile; run `kontiki up` again"
+        );
     } else {
         remove_leftovers(paths, spec)?;
         write_mode(paths)?;
@@ -67,12 +76,22 @@ fn sync_keys(paths: &Paths, spec: &ClusterSpec, held: &Lock) -> Result<Keys> {
     Ok(keys)
 }
 
-/// Writes the files of a new `node` that joins through `server`, then updates the other nodes' files and the spec.
-pub(super) fn add_node(paths: &Paths, spec: &ClusterSpec, node: &Node, server: &Node, held: &Lock) -> Result<()> {
+/// Writes the files of a new `node` that joins through `server`, then updates the other nodes'
+/// files and the spec.
+pub(super) fn add_node(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    node: &Node,
+    server: &Node,
+    held: &Lock,
+) -> Result<()> {
     let keys = sync_keys(paths, spec, held)?;
     provision_node(paths, spec, node, Some(server), &keys)?;
     let sibling = spec.nodes().into_iter().find(|other| other.role == node.role && other != node);
-    registries::copy(&paths.node_etc(&sibling.as_ref().unwrap_or(server).name), &paths.node_etc(&node.name))?;
+    registries::copy(
+        &paths.node_etc(&sibling.as_ref().unwrap_or(server).name),
+        &paths.node_etc(&node.name),
+    )?;
     update_nodes(paths, spec, Some(node), held)
 }
 
@@ -81,8 +100,14 @@ pub(super) fn remove_node(paths: &Paths, spec: &ClusterSpec, held: &Lock) -> Res
     update_nodes(paths, spec, None, held)
 }
 
-/// Rewrites each node's files that list other nodes, then writes the spec. A node picks up the changes at its next start.
-pub(super) fn update_nodes(paths: &Paths, spec: &ClusterSpec, except: Option<&Node>, held: &Lock) -> Result<()> {
+/// Rewrites each node's files that list other nodes, then writes the spec. A node picks up the
+/// changes at its next start.
+pub(super) fn update_nodes(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    except: Option<&Node>,
+    held: &Lock,
+) -> Result<()> {
     let keys = sync_keys(paths, spec, held)?;
     for node in spec.nodes().iter().filter(|node| Some(*node) != except) {
         provision_node(paths, spec, node, join::entry_server(paths, spec, node).as_ref(), &keys)?;
@@ -95,18 +120,24 @@ pub(super) fn write_mode(paths: &Paths) -> Result<()> {
         Mode::Root => remove_if_exists(&paths.mode_file()),
         mode => {
             write_atomically(&paths.mode_file(), mode.name().as_bytes(), PUBLIC)?;
-            // Other users list root's clusters, but have no use for the logs and settings of an ordinary user's.
+            // Other users list root's clusters, but have no use for the logs and settings of an
+            // ordinary user's.
             let private = fs::Permissions::from_mode(0o700);
-            fs::set_permissions(paths.root(), private).with_context(|| format!("set the mode of {}", paths.root().display()))
+            fs::set_permissions(paths.root(), private)
+                .with_context(|| format!("set the mode of {}", paths.root().display()))
         }
     }
 }
 
-/// Removes the write-once files of a cluster that never started: they may be derived from another configuration.
+/// Removes the write-once files of a cluster that never started: they may be derived from another
+/// configuration.
 fn remove_leftovers(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     for node in spec.nodes() {
         let etc = paths.node_etc(&node.name);
-        for path in [paths.kubelet_config(&node.name), etc.join("apiserver.key")].into_iter().chain(registries::files(&etc)) {
+        for path in [paths.kubelet_config(&node.name), etc.join("apiserver.key")]
+            .into_iter()
+            .chain(registries::files(&etc))
+        {
             if path.exists() {
                 fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
             }
@@ -115,7 +146,13 @@ fn remove_leftovers(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     Ok(())
 }
 
-fn provision_node(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&Node>, keys: &Keys) -> Result<()> {
+fn provision_node(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    node: &Node,
+    entry: Option<&Node>,
+    keys: &Keys,
+) -> Result<()> {
     let etc = paths.node_etc(&node.name);
     write_atomically(&etc.join("ca.crt"), keys.cluster.certificate().as_bytes(), PUBLIC)?;
     write_atomically(&etc.join("hosts"), hosts(spec).as_bytes(), PUBLIC)?;
@@ -129,7 +166,10 @@ fn provision_node(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<
         write_atomically(&kubelet_config, settings.as_bytes(), PUBLIC)?;
     }
     if node.role == crate::spec::Role::Agent {
-        kontiki_cluster::ca_rotation::repair_agent_trust(&join::state_directory(paths, node), keys.cluster.certificate())?;
+        kontiki_cluster::ca_rotation::repair_agent_trust(
+            &join::state_directory(paths, node),
+            keys.cluster.certificate(),
+        )?;
     }
     let identity = match spec.formation {
         Formation::Explicit => explicit::provision(paths, spec, node, keys)?,
@@ -144,10 +184,13 @@ fn provision_node(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<
     write_yaml(&etc.join("server.yaml"), &settings::server(paths, spec, node, server))
 }
 
-/// Creates the directory of an audit log below the node's `/var/log`, which the API server does not create.
+/// Creates the directory of an audit log below the node's `/var/log`, which the API server does not
+/// create.
 fn create_audit_directory(paths: &Paths, spec: &ClusterSpec, node: &Node) -> Result<()> {
     let log = spec.settings.server_flags.get("audit-log-path").map(Path::new);
-    let Some(below) = log.and_then(|log| log.parent()?.strip_prefix("/var/log").ok()) else { return Ok(()) };
+    let Some(below) = log.and_then(|log| log.parent()?.strip_prefix("/var/log").ok()) else {
+        return Ok(());
+    };
     let directory = paths.pod_logs(&node.name).join(below);
     fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))
 }
@@ -158,7 +201,11 @@ fn hosts(spec: &ClusterSpec) -> String {
 }
 
 fn write_spec(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
-    write_atomically(&paths.spec(), serde_json::to_string_pretty(&serde_json::to_value(spec)?)?.as_bytes(), PUBLIC)
+    write_atomically(
+        &paths.spec(),
+        serde_json::to_string_pretty(&serde_json::to_value(spec)?)?.as_bytes(),
+        PUBLIC,
+    )
 }
 
 fn write_yaml(path: &Path, value: &Value) -> Result<()> {
@@ -174,7 +221,8 @@ mod tests {
     #[test]
     fn missing_cluster_error_names_the_cluster() {
         let directory = tempfile::tempdir().unwrap();
-        let refused = read_spec(&Paths::below(directory.path(), "mine").unwrap()).unwrap_err().to_string();
+        let refused =
+            read_spec(&Paths::below(directory.path(), "mine").unwrap()).unwrap_err().to_string();
         assert!(refused.contains("there is no cluster mine"), "{refused}");
     }
 

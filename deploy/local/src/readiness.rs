@@ -36,9 +36,14 @@ pub struct Waiter {
 impl Waiter {
     pub fn new(paths: &Paths, spec: &ClusterSpec, watched: Vec<Node>) -> Result<Self> {
         let end = Instant::now() + DEADLINE;
-        // Wait for the mount, because the namespace file is created shortly before the namespace is bind-mounted on it.
+        // Wait for the mount, because the namespace file is created shortly before the namespace is
+        // bind-mounted on it.
         while !link::is_up(paths) {
-            ensure!(Instant::now() < end, "the supervisor did not start; see {}", paths.supervisor_log().display());
+            ensure!(
+                Instant::now() < end,
+                "the supervisor did not start; see {}",
+                paths.supervisor_log().display()
+            );
             std::thread::sleep(POLL);
         }
         let progress = ProgressBar::new(0).with_finish(ProgressFinish::AndClear);
@@ -60,29 +65,42 @@ impl Waiter {
     pub fn any_server(&self, servers: &[Node]) -> Result<Node> {
         let ready = self.poll_servers(servers, 1)?.into_iter().next();
         ready.with_context(|| {
-            format!("no server was ready after {DEADLINE:?}; see their logs in {}", self.paths.nodes().display())
+            format!(
+                "no server was ready after {DEADLINE:?}; see their logs in {}",
+                self.paths.nodes().display()
+            )
         })
     }
 
     /// Waits until all of `servers` are ready.
     pub fn servers(&self, servers: &[Node]) -> Result<()> {
-        self.require_all(self.poll_servers(servers, servers.len())?.len(), servers.len(), "servers were ready")
+        self.require_all(
+            self.poll_servers(servers, servers.len())?.len(),
+            servers.len(),
+            "servers were ready",
+        )
     }
 
-    /// Waits until all of `nodes` are Ready. With `disableDefaultCNI`, a node that reports `NetworkPluginNotReady` also counts,
-    /// because the user installs the CNI plugin later.
+    /// Waits until all of `nodes` are Ready. With `disableDefaultCNI`, a node that reports
+    /// `NetworkPluginNotReady` also counts, because the user installs the CNI plugin later.
     pub fn nodes(&self, nodes: &[Node]) -> Result<()> {
         let client = services::client(&self.paths, &self.spec)?;
         let kubelet_port = self.spec.ports().kubelet;
         let needs_network = !self.spec.settings.disable_default_cni;
         let ready = self.poll("nodes Ready", nodes, nodes.len(), async move |nodes| {
             // A server that is starting may refuse the request.
-            let listed = client.list::<Value>(NODES, "", &ListParams::default()).await.map(|list| list.items).unwrap_or_default();
-            let ready: BTreeSet<&str> = listed.iter().filter_map(|node| name_if_ready(node, needs_network)).collect();
-            // Also check that the kubelet is listening: after a cluster restart, the Ready condition may be left over from the
-            // previous run.
-            let checks =
-                nodes.iter().map(async |node| ready.contains(node.name.as_str()) && has_kubelet(node, kubelet_port).await);
+            let listed = client
+                .list::<Value>(NODES, "", &ListParams::default())
+                .await
+                .map(|list| list.items)
+                .unwrap_or_default();
+            let ready: BTreeSet<&str> =
+                listed.iter().filter_map(|node| name_if_ready(node, needs_network)).collect();
+            // Also check that the kubelet is listening: after a cluster restart, the Ready
+            // condition may be left over from the previous run.
+            let checks = nodes.iter().map(async |node| {
+                ready.contains(node.name.as_str()) && has_kubelet(node, kubelet_port).await
+            });
             futures::future::join_all(checks).await
         })?;
         self.require_all(ready.len(), nodes.len(), "nodes were Ready")
@@ -90,7 +108,10 @@ impl Waiter {
 
     fn require_all(&self, ready: usize, count: usize, what: &str) -> Result<()> {
         if ready < count {
-            bail!("{ready} of {count} {what} after {DEADLINE:?}; see their logs in {}", self.paths.nodes().display());
+            bail!(
+                "{ready} of {count} {what} after {DEADLINE:?}; see their logs in {}",
+                self.paths.nodes().display()
+            );
         }
         Ok(())
     }
@@ -103,8 +124,9 @@ impl Waiter {
         })
     }
 
-    /// Runs `check` repeatedly in the link namespace until `needed` nodes pass or [`DEADLINE`] expires. Returns the nodes that
-    /// passed the last check. Fails as soon as a watched node reports a crash loop or is quarantined.
+    /// Runs `check` repeatedly in the link namespace until `needed` nodes pass or [`DEADLINE`]
+    /// expires. Returns the nodes that passed the last check. Fails as soon as a watched node
+    /// reports a crash loop or is quarantined.
     fn poll(
         &self,
         what: &'static str,
@@ -124,7 +146,10 @@ impl Waiter {
             let poll = async {
                 loop {
                     let results = nodes.iter().zip(check(&nodes).await);
-                    passed = results.filter(|(_, is_ready)| *is_ready).map(|(node, _)| node.clone()).collect();
+                    passed = results
+                        .filter(|(_, is_ready)| *is_ready)
+                        .map(|(node, _)| node.clone())
+                        .collect();
                     progress.set_position(passed.len() as u64);
                     if passed.len() >= needed {
                         return;
@@ -154,9 +179,13 @@ impl Waiter {
 
 /// Fails if one of `nodes` has stopped serving because its data has diverged.
 fn check_quarantine(paths: &Paths, nodes: &[Node]) -> Result<()> {
-    match nodes.iter().find(|node| kontiki_cluster::server::is_quarantined(&paths.store(&node.name))) {
+    match nodes
+        .iter()
+        .find(|node| kontiki_cluster::server::is_quarantined(&paths.store(&node.name)))
+    {
         Some(Node { name, .. }) => bail!(
-            "{name} holds other data than the majority; run `kontiki node resync {name} --name {}`, then this command again",
+            "{name} holds other data than the majority; run `kontiki node resync {name} --name \
+             {}`, then this command again",
             paths.name()
         ),
         None => Ok(()),
@@ -164,8 +193,12 @@ fn check_quarantine(paths: &Paths, nodes: &[Node]) -> Result<()> {
 }
 
 fn name_if_ready(node: &Value, needs_network: bool) -> Option<&str> {
-    let ready = node["status"]["conditions"].as_array()?.iter().find(|condition| condition["type"] == "Ready")?;
-    let lacks_network = ready["message"].as_str().is_some_and(|message| message.contains("NetworkPluginNotReady"));
+    let ready = node["status"]["conditions"]
+        .as_array()?
+        .iter()
+        .find(|condition| condition["type"] == "Ready")?;
+    let lacks_network =
+        ready["message"].as_str().is_some_and(|message| message.contains("NetworkPluginNotReady"));
     let is_ready = ready["status"] == "True" || (lacks_network && !needs_network);
     node["metadata"]["name"].as_str().filter(|_| is_ready)
 }

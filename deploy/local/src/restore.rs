@@ -1,5 +1,5 @@
-//! Installs a restored backup as the first server of a stopped or new local cluster. The other servers join it at the next
-//! `kontiki up`.
+//! Installs a restored backup as the first server of a stopped or new local cluster. The other
+//! servers join it at the next `kontiki up`.
 
 use std::{
     fs,
@@ -29,13 +29,19 @@ fn marker(paths: &Paths) -> PathBuf {
     paths.kept().join("restore-in-progress")
 }
 
-/// Fails if a restore was interrupted, because starting in that state could create an empty cluster.
+/// Fails if a restore was interrupted, because starting in that state could create an empty
+/// cluster.
 pub(super) fn check_finished(paths: &Paths) -> Result<()> {
-    ensure!(!marker(paths).exists(), "a restore of cluster {} was interrupted; run `kontiki backup restore` again", paths.name());
+    ensure!(
+        !marker(paths).exists(),
+        "a restore of cluster {} was interrupted; run `kontiki backup restore` again",
+        paths.name()
+    );
     Ok(())
 }
 
-/// Restores a backup into a stopped or new local cluster. Also returns the directory with its servers' previous data.
+/// Restores a backup into a stopped or new local cluster. Also returns the directory with its
+/// servers' previous data.
 pub async fn run(
     cluster: &str,
     backup: Location,
@@ -67,17 +73,27 @@ impl Target {
     /// Fails if the cluster is running.
     pub fn open(name: &str) -> Result<Self> {
         let paths = Paths::new(name)?;
-        ensure!(!paths.is_simulated(), "cluster {name} has simulated nodes; restore the backup under another name");
+        ensure!(
+            !paths.is_simulated(),
+            "cluster {name} has simulated nodes; restore the backup under another name"
+        );
         let lock = lock::take(&paths)?;
         name_conflict::check(&paths)?;
-        let spec = if paths.spec().exists() { provision::read_spec(&paths)? } else { ClusterSpec::new(name, 1, 0, API_PORT) };
+        let spec = if paths.spec().exists() {
+            provision::read_spec(&paths)?
+        } else {
+            ClusterSpec::new(name, 1, 0, API_PORT)
+        };
         ensure!(
             spec.formation == Formation::Join,
             "cluster {name} has fixed members; restore into a new cluster, or use a snapshot"
         );
-        let is_stopped =
-            supervisor::running(&paths)?.is_none() && spec.nodes().iter().all(|node| faults::running(&paths, node).is_none());
-        ensure!(is_stopped, "cluster {name} is running; stop it with `kontiki down --keep-data --name {name}`");
+        let is_stopped = supervisor::running(&paths)?.is_none()
+            && spec.nodes().iter().all(|node| faults::running(&paths, node).is_none());
+        ensure!(
+            is_stopped,
+            "cluster {name} is running; stop it with `kontiki down --keep-data --name {name}`"
+        );
         let target = Self { paths, servers: spec.server_nodes(), _lock: lock };
         target.remove_staging();
         Ok(target)
@@ -95,7 +111,8 @@ impl Target {
         self.paths.kept().join("restore.tmp")
     }
 
-    /// Moves the staged server into place. Returns the directory with the servers' previous data, if they had any.
+    /// Moves the staged server into place. Returns the directory with the servers' previous data,
+    /// if they had any.
     pub fn install(&self) -> Result<Option<PathBuf>> {
         let paths = &self.paths;
         let staging = self.staging();
@@ -105,7 +122,8 @@ impl Target {
             ca == read_text(&keys.join("node-ca.crt"))?,
             "this is not the backup of a local cluster; restore it without --local"
         );
-        let of_servers = self.servers.iter().map(|server| join::state_directory(paths, server).join("pki"));
+        let of_servers =
+            self.servers.iter().map(|server| join::state_directory(paths, server).join("pki"));
         ensure!(
             !paths.pki().join("ca.crt").exists()
                 || marker(paths).exists()
@@ -139,8 +157,8 @@ impl Target {
         Ok(previous.exists().then_some(previous))
     }
 
-    /// Removes the staging directory, and the cluster's directory if that leaves it empty. Errors are ignored; the next restore
-    /// reports any leftover path.
+    /// Removes the staging directory, and the cluster's directory if that leaves it empty. Errors
+    /// are ignored; the next restore reports any leftover path.
     fn remove_staging(&self) {
         drop(fs::remove_dir_all(self.staging()));
         drop(fs::remove_dir(self.paths.kept()).and_then(|()| fs::remove_dir(self.paths.root())));
@@ -154,12 +172,15 @@ impl Drop for Target {
 }
 
 fn copy_keys(from: &Path, to: &Path) -> Result<()> {
-    let copy = |name: &str, mode| write_atomically(&to.join(name), read_text(&from.join(name))?.as_bytes(), mode);
+    let copy = |name: &str, mode| {
+        write_atomically(&to.join(name), read_text(&from.join(name))?.as_bytes(), mode)
+    };
     for ca in ["ca", "store-ca", "front-proxy-ca"] {
         copy(&format!("{ca}.crt"), PUBLIC)?;
         copy(&format!("{ca}.key"), SECRET)?;
     }
-    let key = rcgen::KeyPair::from_pem(&read_text(&from.join("service-account.key"))?).context("parse the ServiceAccount key")?;
+    let key = rcgen::KeyPair::from_pem(&read_text(&from.join("service-account.key"))?)
+        .context("parse the ServiceAccount key")?;
     write_atomically(&to.join("service-account.pub"), key.public_key_pem().as_bytes(), PUBLIC)?;
     copy("service-account.key", SECRET)?;
     copy("encryption.yaml", SECRET)

@@ -19,13 +19,19 @@ use crate::{mode::Mode, paths::Paths};
 /// The entries of a directory; none if it does not exist.
 pub(super) fn entries(directory: &Path) -> Result<Vec<fs::DirEntry>> {
     match fs::read_dir(directory).and_then(Iterator::collect) {
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(Vec::new()),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            Ok(Vec::new())
+        }
         entries => entries.with_context(|| format!("read {}", directory.display())),
     }
 }
 
 fn create_private(directory: &Path) -> Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(directory).with_context(|| format!("create {}", directory.display()))
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+        .with_context(|| format!("create {}", directory.display()))
 }
 
 /// Returns a timestamped directory path for the files that one command preserves.
@@ -37,7 +43,8 @@ pub(super) fn new_directory(paths: &Paths, label: &str) -> PathBuf {
 pub(super) fn move_into(path: &Path, directory: &Path) -> Result<()> {
     let Some(name) = path.file_name().filter(|_| path.exists()) else { return Ok(()) };
     create_private(directory)?;
-    fs::rename(path, directory.join(name)).with_context(|| format!("move {} to {}", path.display(), directory.display()))?;
+    fs::rename(path, directory.join(name))
+        .with_context(|| format!("move {} to {}", path.display(), directory.display()))?;
     // The caller reports the new location, and may delete the old one's parent.
     sync_file_system(directory)
 }
@@ -51,8 +58,8 @@ pub(super) fn has_volume(paths: &Paths, node: &str, volume: &NodeVolume) -> bool
     volume_directory(paths, node).join(&volume.name).exists()
 }
 
-/// Moves all of a node's volume directories to `kept`, even if they have no PersistentVolume. Returns messages that report the
-/// new location of each of `volumes`.
+/// Moves all of a node's volume directories to `kept`, even if they have no PersistentVolume.
+/// Returns messages that report the new location of each of `volumes`.
 pub(super) fn volumes(paths: &Paths, node: &str, volumes: &[NodeVolume]) -> Result<Vec<String>> {
     let kept = new_directory(paths, node);
     let directories = entries(&volume_directory(paths, node))?;
@@ -61,11 +68,17 @@ pub(super) fn volumes(paths: &Paths, node: &str, volumes: &[NodeVolume]) -> Resu
     for volume in volumes {
         let directory = kept.join(&volume.name);
         if directory.exists() {
-            lines.push(format!("{volume} has lost its node; its files are kept in {}", directory.display()));
+            lines.push(format!(
+                "{volume} has lost its node; its files are kept in {}",
+                directory.display()
+            ));
         } else {
             // Another provisioner's data may be anywhere in the node's file system.
             move_into(&paths.node_file_system(node), &kept)?;
-            lines.push(format!("{volume} has lost its node, whose file system is kept in {}", kept.display()));
+            lines.push(format!(
+                "{volume} has lost its node, whose file system is kept in {}",
+                kept.display()
+            ));
         }
     }
     if volumes.is_empty() && !directories.is_empty() {
@@ -73,14 +86,16 @@ pub(super) fn volumes(paths: &Paths, node: &str, volumes: &[NodeVolume]) -> Resu
     }
     if paths.mode() == Mode::Rootless && !lines.is_empty() {
         lines.push(
-            "`unshare --map-auto --map-root-user` starts a shell that can read the files of all users of its pods".to_owned(),
+            "`unshare --map-auto --map-root-user` starts a shell that can read the files of all \
+             users of its pods"
+                .to_owned(),
         );
     }
     Ok(lines)
 }
 
-/// Copies a server's backups, each with its secret, to a directory that outlives the cluster. Returns that directory, or `None`
-/// if there were no backups.
+/// Copies a server's backups, each with its secret, to a directory that outlives the cluster.
+/// Returns that directory, or `None` if there were no backups.
 pub(super) fn backups(paths: &Paths, node: &str) -> Result<Option<PathBuf>> {
     let kept = paths.kept_backups();
     let mut backups = entries(&paths.node(node).join("backups"))?;
@@ -90,8 +105,15 @@ pub(super) fn backups(paths: &Paths, node: &str) -> Result<Option<PathBuf>> {
     for backup in &backups {
         create_private(&kept)?;
         let copy = kept.join(backup.file_name());
-        if let Some(secret) = secrets.iter().find(|secret| secrets.len() == 1 || secret::decrypts(secret, &backup.path())) {
-            write_atomically(&copy.with_extension("secret"), &kontiki_node::files::read(secret)?, SECRET)?;
+        if let Some(secret) = secrets
+            .iter()
+            .find(|secret| secrets.len() == 1 || secret::decrypts(secret, &backup.path()))
+        {
+            write_atomically(
+                &copy.with_extension("secret"),
+                &kontiki_node::files::read(secret)?,
+                SECRET,
+            )?;
         }
         fs::copy(backup.path(), &copy).with_context(|| format!("write {}", copy.display()))?;
     }

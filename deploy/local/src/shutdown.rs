@@ -1,7 +1,8 @@
 //! Stops the containers of a node gracefully, before the node itself is stopped.
 //!
-//! The command does this itself, through the node's runtime, so it needs no quorum and works on the nodes of every release. The
-//! agent must not restart the containers meanwhile. It is suspended through its socket, or frozen if it has none.
+//! The command does this itself, through the node's runtime, so it needs no quorum and works on the
+//! nodes of every release. The agent must not restart the containers meanwhile. It is suspended
+//! through its socket, or frozen if it has none.
 
 use std::{
     fs::File,
@@ -32,7 +33,8 @@ use crate::{
     spec::{self, Node},
 };
 
-/// How long the pods' processes get after SIGTERM if their runtime does not respond. It is a pod's default grace period.
+/// How long the pods' processes get after SIGTERM if their runtime does not respond. It is a pod's
+/// default grace period.
 const FALLBACK_GRACE: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(100);
 
@@ -62,22 +64,36 @@ fn report(node: &Node, message: &str) {
     let _ = writeln!(std::io::stderr(), "{}: {message}", node.name);
 }
 
-/// Stops the containers of all nodes concurrently. The caller keeps the result until it has killed the nodes.
+/// Stops the containers of all nodes concurrently. The caller keeps the result until it has killed
+/// the nodes.
 pub(super) fn stop_all_containers(paths: &Paths, timeout: Duration) -> Result<Vec<Agent>> {
     // Without a spec, no node has been started.
     let Ok(spec) = provision::read_spec(paths) else { return Ok(Vec::new()) };
     let nodes = spec.nodes();
     std::thread::scope(|scope| {
-        let spawn = |node| scope.spawn(move || stop_containers(paths, node, Reason::ClusterStops, timeout));
+        let spawn =
+            |node| scope.spawn(move || stop_containers(paths, node, Reason::ClusterStops, timeout));
         let threads: Vec<_> = nodes.iter().map(spawn).collect();
-        threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a node's shutdown panicked"))?).collect()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().map_err(|_| anyhow!("a node's shutdown panicked"))?)
+            .collect()
     })
 }
 
-/// Gives each container of a node its `preStop` hook, its stop signal and its grace period, within `timeout`.
-pub(super) fn stop_containers(paths: &Paths, node: &Node, reason: Reason, timeout: Duration) -> Result<Agent> {
-    let Some(init) = faults::running(paths, node).filter(|_| !paths.is_simulated()) else { return Ok(Agent::Absent) };
-    // This check also protects the host's own agent: an init sees the host's /run until it has set up the node.
+/// Gives each container of a node its `preStop` hook, its stop signal and its grace period, within
+/// `timeout`.
+pub(super) fn stop_containers(
+    paths: &Paths,
+    node: &Node,
+    reason: Reason,
+    timeout: Duration,
+) -> Result<Agent> {
+    let Some(init) = faults::running(paths, node).filter(|_| !paths.is_simulated()) else {
+        return Ok(Agent::Absent);
+    };
+    // This check also protects the host's own agent: an init sees the host's /run until it has set
+    // up the node.
     if agents(paths, node)?.is_empty() && pod_processes(paths, node)?.is_empty() {
         return Ok(Agent::Absent);
     }
@@ -99,12 +115,16 @@ pub(super) fn stop_containers(paths: &Paths, node: &Node, reason: Reason, timeou
     if let (Agent::Suspended(session), Reason::Maintenance) = (&mut agent, reason)
         && let Err(error) = session.send(Request::Release)
     {
-        report(node, &format!("warning: its pods are replaced only once they are evicted: {error}"));
+        report(
+            node,
+            &format!("warning: its pods are replaced only once they are evicted: {error}"),
+        );
     }
     Ok(agent)
 }
 
-/// Lets the init of a frozen node shut down. The agent is killed, because it would report the containers' exits as results.
+/// Lets the init of a frozen node shut down. The agent is killed, because it would report the
+/// containers' exits as results.
 pub(super) fn thaw(paths: &Paths, node: &Node) -> Result<()> {
     let Some(init) = faults::running(paths, node) else { return Ok(()) };
     agents(paths, node)?.into_iter().try_for_each(|pid| faults::send(pid, Signal::SIGKILL))?;
@@ -123,7 +143,8 @@ fn agents(paths: &Paths, node: &Node) -> Result<Vec<i32>> {
 }
 
 fn pod_processes(paths: &Paths, node: &Node) -> Result<Vec<i32>> {
-    let pods = Cgroup::node(paths, &node.name).processes_beside(&Cgroup::system(paths, &node.name))?;
+    let pods =
+        Cgroup::node(paths, &node.name).processes_beside(&Cgroup::system(paths, &node.name))?;
     Ok(pods.into_iter().collect())
 }
 
@@ -154,14 +175,16 @@ fn freeze(paths: &Paths, node: &Node, init: i32) -> Result<()> {
     resume(paths, node, &frozen)
 }
 
-/// Reads a node's pods from any server, and removes them from their Services in place of the frozen agent.
+/// Reads a node's pods from any server, and removes them from their Services in place of the frozen
+/// agent.
 fn read_pods(paths: &Paths, node: &Node, reason: Reason) -> Result<ApiPods> {
     let servers = provision::read_spec(paths)?.server_nodes();
     let client = |server: &Node| services::client_of(paths, vec![server.api_server()]);
     let clients = servers.iter().map(client).collect::<Result<Vec<_>>>()?;
     let name = node.name.clone();
     link::inside(&paths.link(), async move |_| {
-        let (client, pods) = shutdown::list_pods(&clients, &name).await.context("no server responds")?;
+        let (client, pods) =
+            shutdown::list_pods(&clients, &name).await.context("no server responds")?;
         if reason != Reason::ClusterStops {
             shutdown::withdraw_for_kubelet(client, &pods).await;
         }
@@ -169,8 +192,15 @@ fn read_pods(paths: &Paths, node: &Node, reason: Reason) -> Result<ApiPods> {
     })
 }
 
-/// `run_root` is the node's /run. The hooks run in the node's network namespace, which has the routes to its pods.
-fn terminate(paths: &Paths, node: &Node, run_root: PathBuf, api_pods: ApiPods, timeout: Duration) -> Result<()> {
+/// `run_root` is the node's /run. The hooks run in the node's network namespace, which has the
+/// routes to its pods.
+fn terminate(
+    paths: &Paths,
+    node: &Node,
+    run_root: PathBuf,
+    api_pods: ApiPods,
+    timeout: Duration,
+) -> Result<()> {
     let uses_containerd = provision::read_spec(paths)?.runtime == spec::Runtime::Containerd;
     let periods = grace_period::configured_periods(paths, &node.name);
     let kubelet_root = paths.kubelet(&node.name);
@@ -199,7 +229,9 @@ fn terminate(paths: &Paths, node: &Node, run_root: PathBuf, api_pods: ApiPods, t
 
 fn signal_pods(paths: &Paths, node: &Node, grace: Duration) -> Result<()> {
     let start = Instant::now();
-    pod_processes(paths, node)?.into_iter().try_for_each(|pid| faults::send(pid, Signal::SIGTERM))?;
+    pod_processes(paths, node)?
+        .into_iter()
+        .try_for_each(|pid| faults::send(pid, Signal::SIGTERM))?;
     while start.elapsed() < grace && !pod_processes(paths, node)?.is_empty() {
         std::thread::sleep(POLL);
     }

@@ -1,4 +1,5 @@
-//! The specification of a local cluster. Node names, addresses and per-process settings are derived from it, without I/O.
+//! The specification of a local cluster. Node names, addresses and per-process settings are derived
+//! from it, without I/O.
 
 pub mod kubelet;
 mod loopback;
@@ -39,18 +40,20 @@ pub const API_PORT: u16 = 6443;
 pub const STORE_CLIENT_PORT: u16 = 2379;
 /// Port of the store for its peers.
 pub const STORE_PEER_PORT: u16 = 2380;
-/// First three octets of the addresses on the link between the nodes. The link has its own network namespace, so they cannot
-/// conflict with the host's addresses.
+/// First three octets of the addresses on the link between the nodes. The link has its own network
+/// namespace, so they cannot conflict with the host's addresses.
 pub const LINK_PREFIX: [u8; 3] = [10, 89, 0];
 /// Length of the link's network prefix.
 pub const LINK_PREFIX_LENGTH: u8 = 24;
 /// Address of the link namespace itself, where the forwarder connects from.
 pub const LINK_ADDRESS: Ipv4Addr = Ipv4Addr::new(LINK_PREFIX[0], LINK_PREFIX[1], LINK_PREFIX[2], 1);
-/// The link's IPv6 network in dual-stack clusters. A node's host part is the last octet of its IPv4 address.
+/// The link's IPv6 network in dual-stack clusters. A node's host part is the last octet of its IPv4
+/// address.
 pub const LINK_NETWORK_V6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x10, 0x89, 0, 0, 0, 0, 0);
 /// Prefix length of [`LINK_NETWORK_V6`].
 pub const LINK_PREFIX_LENGTH_V6: u8 = 64;
-/// Address of the `kubernetes` Service in the default Service CIDR; see [`ClusterSpec::kubernetes_service`].
+/// Address of the `kubernetes` Service in the default Service CIDR; see
+/// [`ClusterSpec::kubernetes_service`].
 pub const KUBERNETES_SERVICE: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 1);
 /// Default CIDR of Services.
 pub const SERVICE_CIDR: &str = "10.96.0.0/16";
@@ -64,8 +67,8 @@ pub const POD_CIDR_V6: &str = "fd00:10:244::/56";
 pub const CLUSTER_DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 /// The CNI configuration directory on a node, used with containerd or `disableDefaultCNI`.
 pub const CNI_CONF_DIR: &str = "/etc/cni/net.d";
-/// CNI plugin directories: the node's own directory, then the directory of Debian's plugin package, which is visible in nodes if
-/// it exists on the host.
+/// CNI plugin directories: the node's own directory, then the directory of Debian's plugin package,
+/// which is visible in nodes if it exists on the host.
 pub const CNI_BIN_DIRS: [&str; 2] = ["/opt/cni/bin", "/usr/lib/cni"];
 /// Port of the kubelet on every node.
 pub const KUBELET_PORT: u16 = 10250;
@@ -96,7 +99,8 @@ impl IpFamily {
     #[must_use]
     pub fn on_link(self, address: Ipv4Addr) -> Vec<IpAddr> {
         let last = u128::from(address.octets()[3]);
-        let second = (self == Self::Dual).then(|| Ipv6Addr::from(u128::from(LINK_NETWORK_V6) | last));
+        let second =
+            (self == Self::Dual).then(|| Ipv6Addr::from(u128::from(LINK_NETWORK_V6) | last));
         [IpAddr::V4(address)].into_iter().chain(second.map(IpAddr::V6)).collect()
     }
 }
@@ -117,8 +121,8 @@ impl FromStr for IpFamily {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// A control-plane node, which runs the store, API server, controllers, scheduler and an agent. By default it has the
-    /// control-plane taint, except in a single-node cluster.
+    /// A control-plane node, which runs the store, API server, controllers, scheduler and an agent.
+    /// By default it has the control-plane taint, except in a single-node cluster.
     Server,
     /// A worker node.
     Agent,
@@ -169,15 +173,20 @@ pub struct Mount {
     /// Mount point in the node.
     pub to: PathBuf,
     pub read_only: bool,
-    /// Whether later host mounts below the source path propagate into the node (kind's `HostToContainer`).
+    /// Whether later host mounts below the source path propagate into the node (kind's
+    /// `HostToContainer`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub receives_mounts: bool,
 }
 
-/// Maps `path` in a node to the host path that backs it, using the innermost matching mount. `None` if no mount contains `path`.
+/// Maps `path` in a node to the host path that backs it, using the innermost matching mount. `None`
+/// if no mount contains `path`.
 #[must_use]
 pub fn host_path(mounts: &[Mount], path: &Path) -> Option<PathBuf> {
-    let mount = mounts.iter().filter(|mount| path.starts_with(&mount.to)).max_by_key(|mount| mount.to.components().count())?;
+    let mount = mounts
+        .iter()
+        .filter(|mount| path.starts_with(&mount.to))
+        .max_by_key(|mount| mount.to.components().count())?;
     Some(mount.from.components().chain(path.strip_prefix(&mount.to).ok()?.components()).collect())
 }
 
@@ -185,7 +194,8 @@ pub fn host_path(mounts: &[Mount], path: &Path) -> Option<PathBuf> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeRoot {
-    /// Shared with the host. Clusters created by 0.1.0 use this, because their `hostPath` data is stored there.
+    /// Shared with the host. Clusters created by 0.1.0 use this, because their `hostPath` data is
+    /// stored there.
     #[default]
     Host,
     /// A separate root for each node, removed with the cluster.
@@ -196,8 +206,8 @@ pub enum NodeRoot {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Formation {
-    /// `kontiki up` signs the nodes' certificates and configures a static member list. Used for clusters created by 0.1.0 or from
-    /// restored stores.
+    /// `kontiki up` signs the nodes' certificates and configures a static member list. Used for
+    /// clusters created by 0.1.0 or from restored stores.
     #[default]
     Explicit,
     /// Nodes use `--cluster-init` and `--join`, as real machines do.
@@ -215,7 +225,8 @@ pub struct PortMapping {
     /// UDP instead of TCP.
     #[serde(default, skip_serializing_if = "is_default")]
     pub udp: bool,
-    /// Whether the host port is chosen automatically. `host` is 0 until the cluster is created, and fixed from then on.
+    /// Whether the host port is chosen automatically. `host` is 0 until the cluster is created, and
+    /// fixed from then on.
     #[serde(default, skip_serializing_if = "is_default")]
     pub any_host_port: bool,
 }
@@ -285,7 +296,8 @@ pub struct ClusterSpec {
     pub disable_failure_detection: Option<bool>,
     /// Port of the host that is forwarded to a ready API server.
     pub port: u16,
-    /// The host address of the API, and besides 127.0.0.1 of the ingress and the Services. It replaces [`Settings::api_address`].
+    /// The host address of the API, and besides 127.0.0.1 of the ingress and the Services. It
+    /// replaces [`Settings::api_address`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen: Option<IpAddr>,
     /// Set in a simulated cluster.
@@ -319,12 +331,18 @@ pub fn node_name(role: Role, number: u8) -> String {
     }
 }
 
-/// Validates a cluster name, which is used in paths and cgroup names. The error describes the allowed format.
+/// Validates a cluster name, which is used in paths and cgroup names. The error describes the
+/// allowed format.
 pub fn check_name(name: &str) -> Result<(), String> {
     let legal = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '.';
-    if name.is_empty() || name.len() > NAME_MAX || !name.chars().all(legal) || name.starts_with(['-', '.']) {
+    if name.is_empty()
+        || name.len() > NAME_MAX
+        || !name.chars().all(legal)
+        || name.starts_with(['-', '.'])
+    {
         return Err(format!(
-            "--name {name:?}: use 1 to {NAME_MAX} lower-case letters, digits, dashes and dots, starting with a letter or digit"
+            "--name {name:?}: use 1 to {NAME_MAX} lower-case letters, digits, dashes and dots, \
+             starting with a letter or digit"
         ));
     }
     Ok(())
@@ -401,7 +419,8 @@ impl ClusterSpec {
         (self.servers, self.agents) == (1, 0)
     }
 
-    /// Taints that a node registers with, each `KEY=VALUE:EFFECT`. As in kind, a single node never has the control-plane taint.
+    /// Taints that a node registers with, each `KEY=VALUE:EFFECT`. As in kind, a single node never
+    /// has the control-plane taint.
     #[must_use]
     pub fn taints(&self, node: &Node) -> Vec<String> {
         let Extras { mut taints, schedulable, .. } = self.extras(&node.name);
@@ -414,14 +433,17 @@ impl ClusterSpec {
         taints
     }
 
-    /// A node's configured labels and role labels. Excludes the labels that its kubelet derives from the machine.
+    /// A node's configured labels and role labels. Excludes the labels that its kubelet derives
+    /// from the machine.
     #[must_use]
     pub fn labels(&self, node: &Node) -> BTreeMap<String, String> {
         let mut labels = self.extras(&node.name).labels;
         if node.role == Role::Server {
             labels.entry(CONTROL_PLANE.to_owned()).or_default();
             if !self.is_single_node() {
-                labels.entry("node.kubernetes.io/exclude-from-external-load-balancers".to_owned()).or_default();
+                labels
+                    .entry("node.kubernetes.io/exclude-from-external-load-balancers".to_owned())
+                    .or_default();
             }
         }
         labels
@@ -438,7 +460,10 @@ impl ClusterSpec {
         }
         if let Some(max) = self.max_agents {
             if !(self.agents..=AGENTS_MAX).contains(&max) {
-                errors.push(format!("--max-agents {max}: must be {} (the number of --agents) to {AGENTS_MAX}", self.agents));
+                errors.push(format!(
+                    "--max-agents {max}: must be {} (the number of --agents) to {AGENTS_MAX}",
+                    self.agents
+                ));
             }
             if self.formation != Formation::Join {
                 errors.push("--max-agents: the nodes of this cluster are fixed".to_owned());

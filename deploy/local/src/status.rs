@@ -1,4 +1,5 @@
-//! Observes a local cluster from its link namespace, with the supervisor's certificate. Every function blocks.
+//! Observes a local cluster from its link namespace, with the supervisor's certificate. Every
+//! function blocks.
 
 use std::collections::BTreeMap;
 
@@ -19,12 +20,16 @@ pub fn report(name: &str) -> Result<Report> {
     let host = processes::observe(name)?;
     let paths = Paths::new(name)?;
     let mode = Some(paths.mode().name());
-    let unenforced_limits = if host.supervised { crate::cgroup::unenforced_limits(&paths) } else { Vec::new() };
+    let unenforced_limits =
+        if host.supervised { crate::cgroup::unenforced_limits(&paths) } else { Vec::new() };
     let ingress_ports = if host.supervised { ingress::host_ports(&paths) } else { BTreeMap::new() };
-    let closed_ports = if host.supervised { service_ports::closed_ports(&paths) } else { Vec::new() };
-    let mut running: Vec<_> = host.servers().filter(|server| server.process == Process::Running).collect();
+    let closed_ports =
+        if host.supervised { service_ports::closed_ports(&paths) } else { Vec::new() };
+    let mut running: Vec<_> =
+        host.servers().filter(|server| server.process == Process::Running).collect();
     running.sort_by_key(|server| !server.api_ready);
-    let servers: Vec<String> = running.iter().filter_map(|server| Some(format!("https://{}", server.api?))).collect();
+    let servers: Vec<String> =
+        running.iter().filter_map(|server| Some(format!("https://{}", server.api?))).collect();
     let mut observed = match servers.first().cloned().filter(|_| link::is_up(&paths)) {
         None => Observed::default(),
         Some(url) => link::reach(&paths.clone(), async move || {
@@ -33,7 +38,13 @@ pub fn report(name: &str) -> Result<Report> {
         })?,
     };
     observed.host = Some(host);
-    Ok(Report { ingress_ports, closed_ports, mode, unenforced_limits, ..status::diagnose(&observed, Timestamp::now()) })
+    Ok(Report {
+        ingress_ports,
+        closed_ports,
+        mode,
+        unenforced_limits,
+        ..status::diagnose(&observed, Timestamp::now())
+    })
 }
 
 pub fn is_healthy(name: &str) -> Result<bool> {
@@ -42,10 +53,15 @@ pub fn is_healthy(name: &str) -> Result<bool> {
 
 /// The server that leads the Raft cluster, if there is one.
 pub fn leader(name: &str) -> Result<Option<String>> {
-    Ok(report(name)?.members.into_iter().find(|member| member.state == "leader").map(|member| member.name))
+    Ok(report(name)?
+        .members
+        .into_iter()
+        .find(|member| member.state == "leader")
+        .map(|member| member.name))
 }
 
-/// Samples the state for the timeline of `kontiki chaos run`. Does not wait for unresponsive members.
+/// Samples the state for the timeline of `kontiki chaos run`. Does not wait for unresponsive
+/// members.
 pub fn sample(name: &str) -> Result<timeline::Observed> {
     let host = processes::observe(name)?;
     let api = processes::query(&host, async |client| status::sample(&client).await);

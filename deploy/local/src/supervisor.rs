@@ -1,5 +1,5 @@
-//! The only process of a local cluster that runs outside its nodes. It creates the link namespace, starts and restarts the
-//! nodes, and forwards ports of 127.0.0.1 to them.
+//! The only process of a local cluster that runs outside its nodes. It creates the link namespace,
+//! starts and restarts the nodes, and forwards ports of 127.0.0.1 to them.
 //!
 //! Nodes outlive it: if it is killed, the next supervisor adopts the running nodes.
 
@@ -48,13 +48,16 @@ const START_DEADLINE: u16 = 30_000;
 /// The line that the supervisor prints when it is ready.
 const READY: &str = "ready";
 
-/// Starts a supervisor that outlives this process, and waits until it is ready. On failure, returns the error from its log.
+/// Starts a supervisor that outlives this process, and waits until it is ready. On failure, returns
+/// the error from its log.
 pub fn start(paths: &Paths, name: &str) -> Result<()> {
     let log_path = paths.supervisor_log();
     let log = open_log(&log_path)?;
     let log_start = crash_loop::log_end(&log_path);
     let mut command = match Manager::of(paths) {
-        Some(manager) if cgroup::is_scope_populated(manager, paths)? => manager.run_beside_scope(&this_program()),
+        Some(manager) if cgroup::is_scope_populated(manager, paths)? => {
+            manager.run_beside_scope(&this_program())
+        }
         Some(manager) => {
             manager.stop_scope(name)?;
             manager.run_in_scope(name, &this_program())
@@ -74,7 +77,10 @@ pub fn start(paths: &Paths, name: &str) -> Result<()> {
         .spawn()
         .with_context(|| format!("start the supervisor with {}", program.display()))?;
     let output = child.stdout.take().context("the supervisor's standard output is not piped")?;
-    let received = poll(&mut [PollFd::new(output.as_fd(), PollFlags::POLLIN)], PollTimeout::from(START_DEADLINE));
+    let received = poll(
+        &mut [PollFd::new(output.as_fd(), PollFlags::POLLIN)],
+        PollTimeout::from(START_DEADLINE),
+    );
     let mut printed = String::new();
     if received.context("wait for the supervisor")? > 0 {
         BufReader::new(output).read_line(&mut printed).context("read the supervisor's output")?;
@@ -88,7 +94,8 @@ pub fn start(paths: &Paths, name: &str) -> Result<()> {
     bail!(crash_loop::logged_error(&log_path, log_start, status))
 }
 
-/// Reports readiness to the parent process, which may have exited, then redirects stdout to the log.
+/// Reports readiness to the parent process, which may have exited, then redirects stdout to the
+/// log.
 fn announce() -> Result<()> {
     let _ = writeln!(std::io::stdout(), "{READY}");
     dup2_stdout(std::io::stderr()).context("redirect standard output to the log")
@@ -114,8 +121,10 @@ pub fn run<'a>(name: &'a str, cancel: CancellationToken) -> BoxFuture<'a, Result
 
 async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     let paths = Paths::new(name)?;
-    let _lock = pid_file::take(&paths.supervisor_lock())?.context("another supervisor of this cluster is running")?;
-    // Detach from the terminal of `kontiki up`. Fails only if this process is already a process group leader.
+    let _lock = pid_file::take(&paths.supervisor_lock())?
+        .context("another supervisor of this cluster is running")?;
+    // Detach from the terminal of `kontiki up`. Fails only if this process is already a process
+    // group leader.
     let _ = setsid();
     cgroup::enter_as_supervisor(&paths)?;
     let spec = provision::read_spec(&paths)?;
@@ -124,15 +133,25 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     if !paths.is_simulated() {
         let link = paths.link();
         let ip_family = spec.ip_family;
-        tokio::task::spawn_blocking(move || link::create(&link, ip_family)).await.context("create the link namespace")??;
+        tokio::task::spawn_blocking(move || link::create(&link, ip_family))
+            .await
+            .context("create the link namespace")??;
     }
     let current = watch::Sender::new(spec.clone());
     let forwarder = forwarder::start(listeners, &paths, current.subscribe(), &cancel);
-    let egress = if paths.is_simulated() { None } else { Some(egress::start(&paths, &spec, &cancel).await?) };
+    let egress = if paths.is_simulated() {
+        None
+    } else {
+        Some(egress::start(&paths, &spec, &cancel).await?)
+    };
     if paths.mode() == Mode::Rootless {
         rootless::start_holder(&paths).inspect_err(|_| cancel.cancel())?;
     }
-    tokio::spawn(cancel.clone().run_until_cancelled_owned(autoscaling::serve(paths.clone(), current.subscribe())));
+    tokio::spawn(
+        cancel
+            .clone()
+            .run_until_cancelled_owned(autoscaling::serve(paths.clone(), current.subscribe())),
+    );
     announce()?;
     run_nodes(&paths, &current, &cancel).await;
     let spec = current.borrow().clone();
@@ -148,9 +167,13 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
     .context("remove the link namespace")?
 }
 
-/// Runs the spec's nodes until `cancel` fires. Polls the spec for changes made by `kontiki node add|remove` and publishes them on
-/// `current`.
-async fn run_nodes(paths: &Paths, current: &watch::Sender<ClusterSpec>, cancel: &CancellationToken) {
+/// Runs the spec's nodes until `cancel` fires. Polls the spec for changes made by
+/// `kontiki node add|remove` and publishes them on `current`.
+async fn run_nodes(
+    paths: &Paths,
+    current: &watch::Sender<ClusterSpec>,
+    cancel: &CancellationToken,
+) {
     let mut tasks: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
     let mut has_failed = false;
     let mut synced = Vec::new();
@@ -158,14 +181,17 @@ async fn run_nodes(paths: &Paths, current: &watch::Sender<ClusterSpec>, cancel: 
         tasks.retain(|_, task| !task.is_finished());
         let nodes = current.borrow().nodes();
         for node in nodes {
-            tasks.entry(node.name.clone()).or_insert_with(|| tokio::spawn(run_node(paths.clone(), node, cancel.clone())));
+            tasks
+                .entry(node.name.clone())
+                .or_insert_with(|| tokio::spawn(run_node(paths.clone(), node, cancel.clone())));
         }
         if cancel.run_until_cancelled(tokio::time::sleep(NODE_POLL)).await.is_none() {
             break;
         }
         if let Ok(spec) = provision::read_spec(paths) {
-            let failure =
-                provision::encryption::collect(paths, &spec).and(provision::rotation::sync(paths, &spec, &mut synced)).err();
+            let failure = provision::encryption::collect(paths, &spec)
+                .and(provision::rotation::sync(paths, &spec, &mut synced))
+                .err();
             if !std::mem::replace(&mut has_failed, failure.is_some())
                 && let Some(error) = failure
             {
@@ -187,8 +213,8 @@ async fn run_node(paths: Paths, node: Node, cancel: CancellationToken) {
             cancel.run_until_cancelled(tokio::time::sleep(NODE_POLL)).await;
             continue;
         }
-        // Read the spec after checking the stop marker. Node removal updates the spec before it deletes the marker, so this order
-        // never restarts a removed node.
+        // Read the spec after checking the stop marker. Node removal updates the spec before it
+        // deletes the marker, so this order never restarts a removed node.
         if provision::read_spec(&paths).is_ok_and(|spec| spec.node(&node.name).is_none()) {
             return;
         }
@@ -198,7 +224,8 @@ async fn run_node(paths: Paths, node: Node, cancel: CancellationToken) {
         if let Err(error) = ran {
             tracing::error!(node = %node.name, "{error:#}");
             if backoff.is_crash_loop()
-                && let Err(error) = crash_loop::report(&paths, &node.name, "the init", &format!("{error:#}"))
+                && let Err(error) =
+                    crash_loop::report(&paths, &node.name, "the init", &format!("{error:#}"))
             {
                 tracing::error!(node = %node.name, "{error:#}");
             }
@@ -225,10 +252,17 @@ async fn adopt_running_node(paths: &Paths, node: &Node, cancel: &CancellationTok
     }
 }
 
-async fn run_node_once(paths: &Paths, cluster: &str, node: &Node, cancel: &CancellationToken) -> Result<()> {
+async fn run_node_once(
+    paths: &Paths,
+    cluster: &str,
+    node: &Node,
+    cancel: &CancellationToken,
+) -> Result<()> {
     let processes = ProcessSet::node(paths, &node.name);
     // Remove the containers and cgroups that a dead node may have left, as a reboot would.
-    tokio::task::spawn_blocking(move || processes.destroy()).await.context("clean up the node")??;
+    tokio::task::spawn_blocking(move || processes.destroy())
+        .await
+        .context("clean up the node")??;
     create_directory(&paths.node(&node.name))?;
     let log_path = paths.node_log(&node.name, "init");
     let log = open_log(&log_path)?;

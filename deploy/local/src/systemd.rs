@@ -1,8 +1,8 @@
 //! The transient, delegated scope unit in which a local cluster runs on a host with systemd.
 //!
-//! systemd owns the cgroup tree and may modify any part of it that is not delegated, for example on `daemon-reload`. The scope is
-//! not part of a login session, so the cluster keeps running after the user logs out.
-//! <https://systemd.io/CGROUP_DELEGATION/>
+//! systemd owns the cgroup tree and may modify any part of it that is not delegated, for example on
+//! `daemon-reload`. The scope is not part of a login session, so the cluster keeps running after
+//! the user logs out. <https://systemd.io/CGROUP_DELEGATION/>
 
 use std::{
     path::{Path, PathBuf},
@@ -35,7 +35,8 @@ impl Manager {
             // As `sd_booted(3)` determines it.
             Mode::Root => Path::new("/run/systemd/system").is_dir().then_some(Self::System),
             Mode::Rootless => {
-                let user = mode::user().filter(|user| runtime_directory(*user).join("systemd/private").exists())?;
+                let user = mode::user()
+                    .filter(|user| runtime_directory(*user).join("systemd/private").exists())?;
                 Hierarchies::mounted().ok()?.unified().map(|_| Self::User(user))
             }
             Mode::Simulated => None,
@@ -70,19 +71,29 @@ impl Manager {
         command
     }
 
-    /// A command that creates a cluster's scope and then executes `program` in it, with the same PID and environment.
+    /// A command that creates a cluster's scope and then executes `program` in it, with the same
+    /// PID and environment.
     pub fn run_in_scope(self, cluster: &str, program: &Path) -> Command {
         let mut command = self.command("systemd-run");
         command
-            .args(["--scope", "--quiet", "--collect", "--slice", self.slice(), "--unit", &scope(cluster)])
+            .args([
+                "--scope",
+                "--quiet",
+                "--collect",
+                "--slice",
+                self.slice(),
+                "--unit",
+                &scope(cluster),
+            ])
             .args(["--description", &format!("Kontiki cluster {cluster}")])
             .args(["--property", "Delegate=yes", "--property", "TasksMax=infinity", "--"])
             .arg(program);
         command
     }
 
-    /// A command that executes `program` where it may move itself into an existing scope. A user can move a process only between
-    /// cgroups of their own instance, and a login session is outside it.
+    /// A command that executes `program` where it may move itself into an existing scope. A user
+    /// can move a process only between cgroups of their own instance, and a login session is
+    /// outside it.
     pub fn run_beside_scope(self, program: &Path) -> Command {
         if self == Self::System {
             return Command::new(program);
@@ -92,11 +103,16 @@ impl Manager {
         command
     }
 
-    /// Stops a cluster's scope if it exists. systemd garbage-collects an empty scope, but not necessarily before the next `up`
-    /// needs its name.
+    /// Stops a cluster's scope if it exists. systemd garbage-collects an empty scope, but not
+    /// necessarily before the next `up` needs its name.
     pub fn stop_scope(self, cluster: &str) -> Result<()> {
         let scope = scope(cluster);
-        let output = self.command("systemctl").args(["stop", &scope]).stdin(Stdio::null()).output().context("run systemctl")?;
+        let output = self
+            .command("systemctl")
+            .args(["stop", &scope])
+            .stdin(Stdio::null())
+            .output()
+            .context("run systemctl")?;
         if !output.status.success() && output.status.code() != Some(NO_SUCH_UNIT) {
             bail!("systemctl stop {scope}: {}", String::from_utf8_lossy(&output.stderr).trim());
         }
@@ -108,7 +124,8 @@ fn scope(cluster: &str) -> String {
     format!("kontiki-{cluster}.scope")
 }
 
-/// `XDG_RUNTIME_DIR` as systemd-logind sets it. The variable itself is missing after `su` or `sudo -u`.
+/// `XDG_RUNTIME_DIR` as systemd-logind sets it. The variable itself is missing after `su` or
+/// `sudo -u`.
 fn runtime_directory(user: u32) -> PathBuf {
     format!("/run/user/{user}").into()
 }

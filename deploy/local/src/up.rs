@@ -22,8 +22,9 @@ use crate::{
     supervisor, upgrade,
 };
 
-/// Starts the cluster unless it is running. Returns when all servers and nodes are ready and run this version.
-/// `stop_timeout` limits the wait for the containers of each node that an upgrade restarts. `shim` is the shim's executable.
+/// Starts the cluster unless it is running. Returns when all servers and nodes are ready and run
+/// this version. `stop_timeout` limits the wait for the containers of each node that an upgrade
+/// restarts. `shim` is the shim's executable.
 pub fn run(
     paths: &Paths,
     spec: &ClusterSpec,
@@ -39,9 +40,12 @@ pub fn run(
     kubeconfig::check(&config)?;
     let is_new = !paths.root().exists();
     let began = Instant::now();
-    let summary = match start(paths, spec, registries, shim).and_then(|()| wait(paths, spec, began, is_new, stop_timeout)) {
+    let summary = match start(paths, spec, registries, shim)
+        .and_then(|()| wait(paths, spec, began, is_new, stop_timeout))
+    {
         Ok(summary) => summary,
-        // Remove the new cluster: it holds no data yet, and its supervisor would keep the settings that made it fail.
+        // Remove the new cluster: it holds no data yet, and its supervisor would keep the settings
+        // that made it fail.
         Err(error) if is_new && crash_loop::check(paths, &spec.nodes()).is_err() => {
             return Err(match down::run(&spec.name, down::Data::Delete) {
                 Ok(_) => error,
@@ -55,44 +59,72 @@ pub fn run(
     for line in summary {
         output::line(format_args!("cluster {}: {line}", spec.name))?;
     }
-    output::line(format_args!("kubectl's current context is {} in {}", spec.context(), config.display()))?;
+    output::line(format_args!(
+        "kubectl's current context is {} in {}",
+        spec.context(),
+        config.display()
+    ))?;
     Ok(())
 }
 
 fn write_kubeconfig(paths: &Paths, spec: &ClusterSpec, config: &Path) -> Result<()> {
-    // A CA rotation may be in progress. The supervisor applies it to `pki` and the kubeconfig under the same lock.
+    // A CA rotation may be in progress. The supervisor applies it to `pki` and the kubeconfig under
+    // the same lock.
     let _lock = lock::take(paths)?;
     let administrator = Pair::read(&paths.pki(), "admin")?;
     let authority = read_text(&paths.pki().join("ca.crt"))?;
     let context = spec.context();
     let server = format!("https://{}", spec.api_endpoint());
-    kubeconfig::merge_into(config, &Access { context: &context, server: &server, authority: &authority, user: &administrator })
+    kubeconfig::merge_into(
+        config,
+        &Access { context: &context, server: &server, authority: &authority, user: &administrator },
+    )
 }
 
-/// Adds to the error of a failed start what is left running, if anything, and how to reach and stop it.
+/// Adds to the error of a failed start what is left running, if anything, and how to reach and stop
+/// it.
 fn with_running_parts(error: anyhow::Error, paths: &Paths, spec: &ClusterSpec) -> anyhow::Error {
-    let nodes = spec.nodes().into_iter().filter(|node| faults::running(paths, node).is_some()).map(|node| node.name);
-    let supervisor = supervisor::running(paths).ok().flatten().map(|_| format!("its supervisor at {}", spec.api_endpoint()));
+    let nodes = spec
+        .nodes()
+        .into_iter()
+        .filter(|node| faults::running(paths, node).is_some())
+        .map(|node| node.name);
+    let supervisor = supervisor::running(paths)
+        .ok()
+        .flatten()
+        .map(|_| format!("its supervisor at {}", spec.api_endpoint()));
     let parts: Vec<String> = supervisor.into_iter().chain(nodes).collect();
     if parts.is_empty() {
         return error;
     }
     let name = &spec.name;
     anyhow!(
-        "{error:#}\nstill running of cluster {name}: {}. `kontiki status --name {name}` diagnoses it, `kontiki up --name {name}` \
-         tries again, and `kontiki down --keep-data --name {name}` stops it",
+        "{error:#}\n\
+         still running of cluster {name}: {}. `kontiki status --name {name}` diagnoses it, \
+         `kontiki up --name {name}` tries again, and `kontiki down --keep-data --name {name}` \
+         stops it",
         parts.join(", ")
     )
 }
 
 /// Waits until the cluster is usable and runs this version; returns the lines of a summary.
-fn wait(paths: &Paths, spec: &ClusterSpec, began: Instant, is_new: bool, stop_timeout: Duration) -> Result<Vec<String>> {
+fn wait(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    began: Instant,
+    is_new: bool,
+    stop_timeout: Duration,
+) -> Result<Vec<String>> {
     let nodes = spec.nodes();
     let servers = spec.server_nodes();
     let waiter = Waiter::new(paths, spec, nodes.clone())?;
     let admit = |role| {
         let joining = join::without_token(paths, spec, role);
-        if joining.is_empty() { Ok(()) } else { join::issue_token(paths, &waiter.any_server(&servers)?, joining) }
+        if joining.is_empty() {
+            Ok(())
+        } else {
+            join::issue_token(paths, &waiter.any_server(&servers)?, joining)
+        }
     };
     admit(Role::Server)?;
     waiter.servers(&servers)?;
@@ -100,7 +132,8 @@ fn wait(paths: &Paths, spec: &ClusterSpec, began: Instant, is_new: bool, stop_ti
     if !is_new {
         // Take the lock, because a concurrent `kontiki up` may also be assigning names.
         let _lock = lock::take(paths)?;
-        join::assign_names(paths, spec, &waiter.any_server(&servers)?, nodes.clone()).context("record the agents' names")?;
+        join::assign_names(paths, spec, &waiter.any_server(&servers)?, nodes.clone())
+            .context("record the agents' names")?;
     }
     // Agents join last, so that they receive the full server list.
     admit(Role::Agent)?;
@@ -120,16 +153,24 @@ fn wait(paths: &Paths, spec: &ClusterSpec, began: Instant, is_new: bool, stop_ti
         format!("{} nodes {state} after {:.1} s", nodes.len(), began.elapsed().as_secs_f32()),
     ];
     if spec.settings.disable_default_cni {
-        summary.push("disableDefaultCNI is set, so a node is NotReady until it has a CNI network".to_owned());
+        summary.push(
+            "disableDefaultCNI is set, so a node is NotReady until it has a CNI network".to_owned(),
+        );
     }
     if replaced > 0 {
-        summary.push(format!("{replaced} nodes ran another version and were restarted with this one"));
+        summary
+            .push(format!("{replaced} nodes ran another version and were restarted with this one"));
     }
     Ok(summary)
 }
 
 /// Provisions the nodes and starts the supervisor.
-fn start(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>, shim: &[u8]) -> Result<()> {
+fn start(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    registries: Option<&RegistrySources>,
+    shim: &[u8],
+) -> Result<()> {
     let lock = lock::take(paths)?;
     name_conflict::check(paths)?;
     let is_new = !paths.spec().exists();
@@ -145,8 +186,10 @@ fn start(paths: &Paths, spec: &ClusterSpec, registries: Option<&RegistrySources>
         && let Err(error) = supervisor::start(paths, &spec.name)
     {
         if is_new {
-            // The cluster never ran, so let the next attempt use a different port or different nodes.
-            fs::remove_file(paths.spec()).with_context(|| format!("remove {}", paths.spec().display()))?;
+            // The cluster never ran, so let the next attempt use a different port or different
+            // nodes.
+            fs::remove_file(paths.spec())
+                .with_context(|| format!("remove {}", paths.spec().display()))?;
         }
         return Err(error);
     }

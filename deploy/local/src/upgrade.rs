@@ -1,7 +1,8 @@
 //! Rolling upgrade of a running cluster from another build to this binary, keeping its data.
 //!
-//! The supervisor is replaced first, then one node at a time, servers before agents. Each node shuts down gracefully and
-//! restarts, as for an operating system update. Invariant: a node is stopped only when all others are ready again.
+//! The supervisor is replaced first, then one node at a time, servers before agents. Each node
+//! shuts down gracefully and restarts, as for an operating system update. Invariant: a node is
+//! stopped only when all others are ready again.
 
 use std::{
     fs::File,
@@ -25,7 +26,8 @@ use crate::{
 /// Timeout for a killed supervisor to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Kills a supervisor of another build. Uses SIGKILL, because a graceful shutdown would also stop the nodes.
+/// Kills a supervisor of another build. Uses SIGKILL, because a graceful shutdown would also stop
+/// the nodes.
 pub(super) fn kill_other_supervisor(paths: &Paths) -> Result<()> {
     let Some(pid) = supervisor::running(paths)? else { return Ok(()) };
     if !runs_this_program(pid) {
@@ -33,13 +35,14 @@ pub(super) fn kill_other_supervisor(paths: &Paths) -> Result<()> {
     } else if Path::new(&format!("/proc/{pid}/exe")).exists() {
         return Ok(());
     }
-    // The supervisor is exiting. It can still hold its lock after `/proc/PID/exe` has disappeared, so wait until the lock is
-    // released.
+    // The supervisor is exiting. It can still hold its lock after `/proc/PID/exe` has disappeared,
+    // so wait until the lock is released.
     supervisor::wait_until_gone(paths, EXIT_TIMEOUT);
     Ok(())
 }
 
-/// Restarts the nodes that run another build and returns their number. `wait` returns once the whole cluster is ready.
+/// Restarts the nodes that run another build and returns their number. `wait` returns once the
+/// whole cluster is ready.
 pub(super) fn replace_other_nodes(
     paths: &Paths,
     spec: &ClusterSpec,
@@ -60,8 +63,8 @@ pub(super) fn replace_other_nodes(
     Ok(replaced)
 }
 
-/// Whether a process's executable has the same contents as the current executable, regardless of its path. `true` if the process
-/// has exited.
+/// Whether a process's executable has the same contents as the current executable, regardless of
+/// its path. `true` if the process has exited.
 fn runs_this_program(pid: i32) -> bool {
     is_same(Path::new(&format!("/proc/{pid}/exe")), Path::new("/proc/self/exe")).unwrap_or(true)
 }

@@ -1,6 +1,7 @@
 //! API clients of the built-in components.
 //!
-//! The in-process transport skips TLS and HTTP framing; authorization and admission are the same as over the network.
+//! The in-process transport skips TLS and HTTP framing; authorization and admission are the same as
+//! over the network.
 
 use std::sync::Arc;
 
@@ -23,14 +24,19 @@ struct InProcess {
 
 #[async_trait]
 impl Transport for InProcess {
-    async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+    async fn send(
+        &self,
+        request: http::Request<Bytes>,
+    ) -> Result<http::Response<ResponseBody>, Error> {
         let user = match request.extensions().get::<ControllerName>().copied() {
             None => Arc::clone(&self.user),
-            Some(ControllerName(name)) => controllers::user(name).ok_or_else(|| Error::Transport {
-                method: request.method().to_string(),
-                path: request.uri().path().to_owned(),
-                message: format!("controller request denied: {name} has no role"),
-            })?,
+            Some(ControllerName(name)) => {
+                controllers::user(name).ok_or_else(|| Error::Transport {
+                    method: request.method().to_string(),
+                    path: request.uri().path().to_owned(),
+                    message: format!("controller request denied: {name} has no role"),
+                })?
+            }
         };
         Ok(self.server.call(user, request).await)
     }
@@ -43,7 +49,10 @@ pub fn user_agent(component: &str) -> String {
 
 /// A client of the API server in this process, as `user`.
 pub fn in_process(server: &Handle, user: &str) -> Client {
-    let transport = InProcess { server: server.clone(), user: UserInfo::authenticated(user, Vec::<String>::new()).into() };
+    let transport = InProcess {
+        server: server.clone(),
+        user: UserInfo::authenticated(user, Vec::<String>::new()).into(),
+    };
     Client::new(Arc::new(transport), &user_agent(user.trim_start_matches("system:")))
 }
 
@@ -59,8 +68,12 @@ mod tests {
 
     #[test]
     fn every_controller_has_an_identity() {
-        for name in kontiki_controllers::names().into_iter().chain([kontiki_autoscaler::CONTROLLER]) {
-            assert!(controllers::user(name).is_some(), "add {name} to apiserver/src/auth/controllers/roles.txt");
+        for name in kontiki_controllers::names().into_iter().chain([kontiki_autoscaler::CONTROLLER])
+        {
+            assert!(
+                controllers::user(name).is_some(),
+                "add {name} to apiserver/src/auth/controllers/roles.txt"
+            );
         }
         assert!(controllers::user("default").is_none());
     }

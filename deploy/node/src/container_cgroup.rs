@@ -24,13 +24,19 @@ const CONTAINER_MARKERS: [&str; 2] = ["/.dockerenv", "/run/.containerenv"];
 const DEADLINE: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The cgroup of the container that this process runs in, relative to the mount point. It is empty unless the container is in the
-/// host's cgroup namespace. The first call decides, so it must precede any change of that namespace.
+/// The cgroup of the container that this process runs in, relative to the mount point. It is empty
+/// unless the container is in the host's cgroup namespace. The first call decides, so it must
+/// precede any change of that namespace.
 pub fn path() -> &'static Path {
     static PATH: LazyLock<PathBuf> = LazyLock::new(|| {
         let is_container = CONTAINER_MARKERS.iter().any(|marker| Path::new(marker).exists());
-        let of_init = fs::read_to_string("/proc/1/cgroup").ok().filter(|_| is_container).and_then(|text| parse(&text));
-        of_init.filter(|path| Path::new(MOUNT_POINT).join(path).join("cgroup.controllers").exists()).unwrap_or_default()
+        let of_init = fs::read_to_string("/proc/1/cgroup")
+            .ok()
+            .filter(|_| is_container)
+            .and_then(|text| parse(&text));
+        of_init
+            .filter(|path| Path::new(MOUNT_POINT).join(path).join("cgroup.controllers").exists())
+            .unwrap_or_default()
     });
     &PATH
 }
@@ -42,8 +48,8 @@ fn parse(text: &str) -> Option<PathBuf> {
     (!path.starts_with("..")).then(|| path.to_owned())
 }
 
-/// Moves the processes of a cgroup into a child, and enables its controllers. Does nothing in a cgroup without processes, in the
-/// host's root cgroup and under cgroup v1.
+/// Moves the processes of a cgroup into a child, and enables its controllers. Does nothing in a
+/// cgroup without processes, in the host's root cgroup and under cgroup v1.
 pub fn vacate(cgroup: &Path) -> Result<()> {
     let directory = Path::new(MOUNT_POINT).join(cgroup);
     if !directory.join("cgroup.type").exists() || processes(&directory).is_empty() {
@@ -51,14 +57,22 @@ pub fn vacate(cgroup: &Path) -> Result<()> {
     }
     create_directory(&directory.join(LEAF))?;
     let available = fs::read_to_string(directory.join("cgroup.controllers")).unwrap_or_default();
-    let request: Vec<String> = available.split_whitespace().map(|controller| format!("+{controller}")).collect();
-    // Until the controllers are enabled, a fork or a `docker exec` can add a process. Afterwards the kernel refuses that.
+    let request: Vec<String> =
+        available.split_whitespace().map(|controller| format!("+{controller}")).collect();
+    // Until the controllers are enabled, a fork or a `docker exec` can add a process. Afterwards
+    // the kernel refuses that.
     let deadline = Instant::now() + DEADLINE;
     loop {
         move_to_leaf(&directory)?;
         match fs::write(directory.join("cgroup.subtree_control"), request.join(" ")) {
-            Err(error) if error.kind() == ErrorKind::ResourceBusy && Instant::now() < deadline => thread::sleep(RETRY_INTERVAL),
-            enabled => return enabled.with_context(|| format!("enable the controllers of the cgroup {}", directory.display())),
+            Err(error) if error.kind() == ErrorKind::ResourceBusy && Instant::now() < deadline => {
+                thread::sleep(RETRY_INTERVAL)
+            }
+            enabled => {
+                return enabled.with_context(|| {
+                    format!("enable the controllers of the cgroup {}", directory.display())
+                });
+            }
         }
     }
 }
@@ -73,7 +87,9 @@ fn move_to_leaf(directory: &Path) -> Result<()> {
     for pid in processes(directory) {
         match fs::write(directory.join(LEAF).join("cgroup.procs"), &pid) {
             Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {}
-            moved => moved.with_context(|| format!("move process {pid} out of the cgroup {}", directory.display()))?,
+            moved => moved.with_context(|| {
+                format!("move process {pid} out of the cgroup {}", directory.display())
+            })?,
         }
     }
     Ok(())
@@ -85,7 +101,8 @@ mod tests {
 
     #[test]
     fn container_cgroup_is_the_same_after_its_processes_have_moved() {
-        for text in ["0::/system.slice/docker-1.scope\n", "0::/system.slice/docker-1.scope/init\n"] {
+        for text in ["0::/system.slice/docker-1.scope\n", "0::/system.slice/docker-1.scope/init\n"]
+        {
             assert_eq!(parse(text), Some("system.slice/docker-1.scope".into()));
         }
         assert_eq!(parse("0::/init\n"), Some(PathBuf::new()));

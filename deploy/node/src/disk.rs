@@ -8,13 +8,14 @@ const AMPLE_BYTES: u64 = 10 << 30;
 /// Describes the file system of `directory` if it is nearly full.
 pub fn shortage(directory: &Path) -> Option<String> {
     let stats = nix::sys::statvfs::statvfs(directory).ok()?;
-    let bytes = [stats.blocks_available(), stats.blocks()].map(|blocks| blocks.saturating_mul(stats.fragment_size()));
+    let bytes = [stats.blocks_available(), stats.blocks()]
+        .map(|blocks| blocks.saturating_mul(stats.fragment_size()));
     let free = describe(bytes, [stats.files_available(), stats.files()])?;
     Some(format!("the disk of {} is nearly full ({free})", directory.display()))
 }
 
-/// Describes a shortage of space or inodes. Each argument is `[free, total]`. Percentages are whole numbers, so that the Node's
-/// condition does not change with every write.
+/// Describes a shortage of space or inodes. Each argument is `[free, total]`. Percentages are whole
+/// numbers, so that the Node's condition does not change with every write.
 fn describe(bytes: [u64; 2], inodes: [u64; 2]) -> Option<String> {
     let percent = |[free, total]: [u64; 2]| (u128::from(free) * 100).checked_div(total.into());
     match (percent(bytes), percent(inodes)) {

@@ -35,19 +35,29 @@ pub(crate) fn reloading_ca(path: &Path) -> Result<Reloading<String>> {
     let path = path.to_owned();
     Reloading::new(vec![path.clone()], move || -> Result<String> {
         let pem = read_text(&path)?;
-        ensure!(pem.contains("-----END CERTIFICATE-----"), "{} holds no PEM certificate", path.display());
+        ensure!(
+            pem.contains("-----END CERTIFICATE-----"),
+            "{} holds no PEM certificate",
+            path.display()
+        );
         Ok(pem)
     })
 }
 
-/// Restricts a data directory to its owner: it holds the cluster's objects or the containers' files.
+/// Restricts a data directory to its owner: it holds the cluster's objects or the containers'
+/// files.
 pub fn restrict(directory: &Path) {
     if let Err(error) = fs::set_permissions(directory, fs::Permissions::from_mode(0o700)) {
-        tracing::warn!(directory = %directory.display(), %error, "cannot restrict the data directory; other users may read it");
+        tracing::warn!(
+            directory = %directory.display(),
+            %error,
+            "cannot restrict the data directory; other users may read it",
+        );
     }
 }
 
-/// Flushes the whole file system that contains `path`, which makes a tree of new or moved files durable.
+/// Flushes the whole file system that contains `path`, which makes a tree of new or moved files
+/// durable.
 pub fn sync_file_system(path: &Path) -> Result<()> {
     let synced = std::fs::File::open(path).and_then(|file| Ok(nix::unistd::syncfs(file)?));
     synced.with_context(|| format!("sync the file system of {}", path.display()))

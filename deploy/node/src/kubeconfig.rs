@@ -47,22 +47,43 @@ impl CurrentContext {
         let kubeconfig = Kubeconfig::parse(text)?;
         let (cluster, user) = kubeconfig.resolve()?;
         let name = kubeconfig.current_context;
-        let is_plain = !cluster.insecure_skip_tls_verify && cluster.proxy_url.is_empty() && cluster.tls_server_name.is_empty();
-        ensure!(is_plain, "this command does not support insecure-skip-tls-verify, proxy-url or tls-server-name");
-        let ca = cluster.ca_certificates(&read)?.context("the cluster has no certificate-authority")?;
-        let authorization = user.authorization(&read)?.map(HeaderValue::try_from).transpose().context("invalid token")?;
+        let is_plain = !cluster.insecure_skip_tls_verify
+            && cluster.proxy_url.is_empty()
+            && cluster.tls_server_name.is_empty();
+        ensure!(
+            is_plain,
+            "this command does not support insecure-skip-tls-verify, proxy-url or tls-server-name"
+        );
+        let ca =
+            cluster.ca_certificates(&read)?.context("the cluster has no certificate-authority")?;
+        let authorization = user
+            .authorization(&read)?
+            .map(HeaderValue::try_from)
+            .transpose()
+            .context("invalid token")?;
         let identity = match (user.certificate(&read)?, user.key(&read)?) {
-            (Some(certificate), Some(key)) => Some(https::identity(&String::from_utf8(certificate)?, &String::from_utf8(key)?)?),
+            (Some(certificate), Some(key)) => {
+                Some(https::identity(&String::from_utf8(certificate)?, &String::from_utf8(key)?)?)
+            }
             _ => None,
         };
-        let config = HttpsConfig { servers: Vec::new(), authority_pem: String::from_utf8(ca)?, identity, token_file: None };
+        let config = HttpsConfig {
+            servers: Vec::new(),
+            authority_pem: String::from_utf8(ca)?,
+            identity,
+            token_file: None,
+        };
         Ok(Self { name, url: cluster.server, config, authorization, plugin: None })
     }
 
     /// A new connection to `servers`, with the context's credentials.
     pub(crate) fn transport(&self, servers: Vec<String>) -> Result<Arc<dyn Transport>> {
         let inner = HttpsTransport::new(HttpsConfig { servers, ..self.config.clone() })?;
-        Ok(Arc::new(Authorized { inner, header: self.authorization.clone(), plugin: self.plugin.clone() }))
+        Ok(Arc::new(Authorized {
+            inner,
+            header: self.authorization.clone(),
+            plugin: self.plugin.clone(),
+        }))
     }
 
     pub fn client(&self, servers: Vec<String>) -> Result<Client> {
@@ -79,8 +100,13 @@ struct Authorized {
 
 #[async_trait]
 impl Transport for Authorized {
-    async fn send(&self, mut request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, kontiki_client::Error> {
-        request.headers_mut().extend(self.header.clone().map(|value| (http::header::AUTHORIZATION, value)));
+    async fn send(
+        &self,
+        mut request: http::Request<Bytes>,
+    ) -> Result<http::Response<ResponseBody>, kontiki_client::Error> {
+        request
+            .headers_mut()
+            .extend(self.header.clone().map(|value| (http::header::AUTHORIZATION, value)));
         match &self.plugin {
             Some(plugin) => plugin.send(&self.inner, request).await,
             None => self.inner.send(request).await,

@@ -1,8 +1,9 @@
 //! Assembles Kontiki's components into the programs that a machine runs.
 //!
-//! [`server`], [`agent`] and [`api_server`] each have plain `Options` and a `run` that serves until its token is cancelled.
-//! [`standalone`] runs the scheduler or the controllers without a server.
-//! The caller owns the process: arguments, signals, logging, the Tokio runtime and the rustls crypto provider.
+//! [`server`], [`agent`] and [`api_server`] each have plain `Options` and a `run` that serves until
+//! its token is cancelled. [`standalone`] runs the scheduler or the controllers without a server.
+//! The caller owns the process: arguments, signals, logging, the Tokio runtime and the rustls
+//! crypto provider.
 
 pub mod agent;
 pub mod api_server;
@@ -23,7 +24,8 @@ pub const DATA_DIR: &str = "/var/lib/kontiki";
 /// Directory of the audit log of `--profile hardened`.
 pub const AUDIT_DIR: &str = "/var/log/kontiki";
 
-/// Sleeps for `interval` with ±25% jitter, so that machines that started together do not poll together.
+/// Sleeps for `interval` with ±25% jitter, so that machines that started together do not poll
+/// together.
 pub async fn sleep_with_jitter(interval: Duration) {
     tokio::time::sleep(interval.mul_f64(rand::random_range(0.75..1.25))).await;
 }

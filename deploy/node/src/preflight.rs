@@ -1,4 +1,5 @@
-//! Checks that the host can run a node or a local cluster, and loads the kernel modules that it needs.
+//! Checks that the host can run a node or a local cluster, and loads the kernel modules that it
+//! needs.
 
 use std::{
     fs,
@@ -13,8 +14,10 @@ use kontiki_kubelet::{cgroups::Hierarchies, user_namespace};
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, statfs};
 
 /// Programs that a node runs, with the Debian and the RHEL package of each.
-const PROGRAMS: [(&str, &str, &str); 2] = [("nft", "nftables", "nftables"), ("ip", "iproute2", "iproute")];
-/// The modules that [`check`] loads. The kernel loads others, such as those of nftables expressions, on first use.
+const PROGRAMS: [(&str, &str, &str); 2] =
+    [("nft", "nftables", "nftables"), ("ip", "iproute2", "iproute")];
+/// The modules that [`check`] loads. The kernel loads others, such as those of nftables
+/// expressions, on first use.
 pub const MODULES: [&str; 5] = ["overlay", "bridge", "veth", "nf_tables", "nf_conntrack"];
 /// The capabilities for nftables and interfaces, and for namespaces and mounts, with their bits.
 const CAPABILITIES: [(&str, u32); 2] = [("CAP_NET_ADMIN", 12), ("CAP_SYS_ADMIN", 21)];
@@ -34,44 +37,68 @@ pub fn check() -> Result<()> {
     let mut missing = missing_programs();
     let file_systems = fs::read_to_string("/proc/filesystems").unwrap_or_default();
     // In a user namespace modprobe fails, and the kernel loads the module at the first mount.
-    if !file_systems.lines().any(|line| line.ends_with("\toverlay")) && !user_namespace::is_inside() {
-        missing.push(Missing { what: "the kernel's overlay file system".to_owned(), remedy: modprobe_output });
+    if !file_systems.lines().any(|line| line.ends_with("\toverlay")) && !user_namespace::is_inside()
+    {
+        missing.push(Missing {
+            what: "the kernel's overlay file system".to_owned(),
+            remedy: modprobe_output,
+        });
     }
     missing.extend(missing_cgroups().into_iter().filter(|_| !tolerates_missing_controllers()));
     report(&missing)?;
     crate::container_cgroup::vacate(Path::new(""))
 }
 
-/// Whether a node runs without some cgroup controllers. In a user namespace it has only those that an administrator delegates.
+/// Whether a node runs without some cgroup controllers. In a user namespace it has only those that
+/// an administrator delegates.
 #[must_use]
 pub fn tolerates_missing_controllers() -> bool {
     user_namespace::is_inside() && Hierarchies::detect("/").is_ok()
 }
 
-/// The capabilities that a node needs and this process lacks, as root does in a container that is not privileged.
+/// The capabilities that a node needs and this process lacks, as root does in a container that is
+/// not privileged.
 #[must_use]
 pub fn missing_capabilities() -> Vec<Missing> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
-    let absent = CAPABILITIES.into_iter().filter(|(_, bit)| mask.is_some_and(|mask| mask & (1 << bit) == 0));
-    let remedy = "start the container with --privileged, or do not restrict the service's capabilities";
-    absent.map(|(name, _)| Missing { what: format!("the capability {name}"), remedy: remedy.to_owned() }).collect()
+    let mask = status
+        .lines()
+        .find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
+    let absent =
+        CAPABILITIES.into_iter().filter(|(_, bit)| mask.is_some_and(|mask| mask & (1 << bit) == 0));
+    let remedy =
+        "start the container with --privileged, or do not restrict the service's capabilities";
+    absent
+        .map(|(name, _)| Missing {
+            what: format!("the capability {name}"),
+            remedy: remedy.to_owned(),
+        })
+        .collect()
 }
 
-/// A file system for `directory` that can hold containers' writable layers, unless it has one. The directory need not exist.
+/// A file system for `directory` that can hold containers' writable layers, unless it has one. The
+/// directory need not exist.
 #[must_use]
 pub fn missing_file_system(directory: &Path) -> Option<Missing> {
     let file_system = directory.ancestors().find_map(|ancestor| statfs(ancestor).ok())?;
     (file_system.filesystem_type() == OVERLAYFS_SUPER_MAGIC).then(|| Missing {
-        what: format!("a file system other than overlayfs for the containers' files in {}", directory.display()),
+        what: format!(
+            "a file system other than overlayfs for the containers' files in {}",
+            directory.display()
+        ),
         remedy: "mount a volume or a disk there, as with `docker run --volume`".to_owned(),
     })
 }
 
 /// Fails unless `missing` is empty.
 pub fn report(missing: &[Missing]) -> Result<()> {
-    let lines: Vec<String> = missing.iter().map(|Missing { what, remedy }| format!("{what} ({remedy})")).collect();
-    if lines.is_empty() { Ok(()) } else { bail!("this machine lacks:\n  - {}", lines.join("\n  - ")) }
+    let lines: Vec<String> =
+        missing.iter().map(|Missing { what, remedy }| format!("{what} ({remedy})")).collect();
+    if lines.is_empty() {
+        Ok(())
+    } else {
+        bail!("this machine lacks:\n  - {}", lines.join("\n  - "))
+    }
 }
 
 /// The programs that a node runs and that are not in [`search_path`].
@@ -82,7 +109,9 @@ pub fn missing_programs() -> Vec<Missing> {
         .filter(|(program, ..)| !environment::has_program(program))
         .map(|(program, debian, rhel)| Missing {
             what: format!("the program {program}"),
-            remedy: format!("Debian and Ubuntu: apt-get install {debian}; RHEL: dnf install {rhel}"),
+            remedy: format!(
+                "Debian and Ubuntu: apt-get install {debian}; RHEL: dnf install {rhel}"
+            ),
         })
         .collect()
 }
@@ -96,25 +125,39 @@ pub fn missing_cgroups() -> Vec<Missing> {
     };
     let controllers = hierarchies.missing_controllers().into_iter();
     controllers
-        .map(|missing| Missing { what: format!("the {} cgroup controller", missing.name), remedy: missing.remedy })
+        .map(|missing| Missing {
+            what: format!("the {} cgroup controller", missing.name),
+            remedy: missing.remedy,
+        })
         .collect()
 }
 
-/// Loads the modules that are not in `/sys/module`, and returns modprobe's error output. A modprobe failure is not fatal, because
-/// a built-in module may be absent from `/sys/module` and the host may not have modprobe.
+/// Loads the modules that are not in `/sys/module`, and returns modprobe's error output. A modprobe
+/// failure is not fatal, because a built-in module may be absent from `/sys/module` and the host
+/// may not have modprobe.
 fn load_modules() -> String {
-    let unlisted: Vec<&str> = MODULES.into_iter().filter(|module| !Path::new("/sys/module").join(module).exists()).collect();
+    let unlisted: Vec<&str> = MODULES
+        .into_iter()
+        .filter(|module| !Path::new("/sys/module").join(module).exists())
+        .collect();
     if unlisted.is_empty() {
         return String::new();
     }
-    match environment::command("modprobe").arg("-a").args(unlisted).env("PATH", search_path()).stdin(Stdio::null()).output() {
+    match environment::command("modprobe")
+        .arg("-a")
+        .args(unlisted)
+        .env("PATH", search_path())
+        .stdin(Stdio::null())
+        .output()
+    {
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; "),
         Err(error) => format!("run modprobe: {error}"),
     }
 }
 
-/// Whether the machine has `address`. Cheaper than listing the interfaces on a node with many pods. Returns `true` if the check is
-/// inconclusive.
+/// Whether the machine has `address`. Cheaper than listing the interfaces on a node with many pods.
+/// Returns `true` if the check is inconclusive.
 pub fn has_address(address: IpAddr) -> bool {
-    !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
+    !UdpSocket::bind((address, 0))
+        .is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
 }

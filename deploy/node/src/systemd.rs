@@ -1,5 +1,5 @@
-//! Readiness notification for systemd units of `Type=notify`, which the units of etcd and kube-apiserver use.
-//! Without it systemd times out the start and kills the service.
+//! Readiness notification for systemd units of `Type=notify`, which the units of etcd and
+//! kube-apiserver use. Without it systemd times out the start and kills the service.
 
 use std::ffi::OsStr;
 use std::os::linux::net::SocketAddrExt;
@@ -50,7 +50,8 @@ mod tests {
         notify(path.as_os_str()).unwrap();
         assert_eq!(received(&systemd), "READY=1");
         let name = format!("@{}", path.display());
-        let systemd = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name[1..]).unwrap()).unwrap();
+        let systemd =
+            UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name[1..]).unwrap()).unwrap();
         notify(OsStr::new(&name)).unwrap();
         assert_eq!(received(&systemd), "READY=1");
     }

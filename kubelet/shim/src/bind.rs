@@ -1,7 +1,8 @@
-//! Filesystem setup that libcontainer does not do. libcontainer runs it as a hook after all other mounts.
+//! Filesystem setup that libcontainer does not do. libcontainer runs it as a hook after all other
+//! mounts.
 //!
-//! libcontainer creates files in a container's /dev, which must not happen in the host's /dev; it does not set propagation on
-//! individual mounts; and it does not create the working directory.
+//! libcontainer creates files in a container's /dev, which must not happen in the host's /dev; it
+//! does not set propagation on individual mounts; and it does not create the working directory.
 
 use std::{
     fs::File,
@@ -19,23 +20,33 @@ use nix::{
 
 /// Bind-mounts a directory. `arguments` are the source, the target and the mount propagation.
 pub fn run(arguments: &[String]) -> anyhow::Result<()> {
-    let [source, target, propagation] = arguments else { bail!("usage: kontiki-shim --bind SOURCE TARGET PROPAGATION") };
+    let [source, target, propagation] = arguments else {
+        bail!("usage: kontiki-shim --bind SOURCE TARGET PROPAGATION")
+    };
     let nothing = None::<&str>;
-    mount(Some(Path::new(source)), Path::new(target), nothing, MsFlags::MS_BIND | MsFlags::MS_REC, nothing)
-        .with_context(|| format!("bind {source} to {target}"))?;
+    mount(
+        Some(Path::new(source)),
+        Path::new(target),
+        nothing,
+        MsFlags::MS_BIND | MsFlags::MS_REC,
+        nothing,
+    )
+    .with_context(|| format!("bind {source} to {target}"))?;
     set_propagation(Path::new(target), propagation)
 }
 
-/// Sets the propagation of a container's mount. `arguments` are the container's root, the path inside it, and the propagation.
-/// Symbolic links resolve within the root.
+/// Sets the propagation of a container's mount. `arguments` are the container's root, the path
+/// inside it, and the propagation. Symbolic links resolve within the root.
 pub fn propagate(arguments: &[String]) -> anyhow::Result<()> {
-    let [root, path, propagation] = arguments else { bail!("usage: kontiki-shim --propagate ROOT PATH PROPAGATION") };
+    let [root, path, propagation] = arguments else {
+        bail!("usage: kontiki-shim --propagate ROOT PATH PROPAGATION")
+    };
     let found = find(Path::new(root), path).with_context(|| format!("find {path}"))?;
     set_propagation(&at(&found), propagation).with_context(|| path.clone())
 }
 
-/// Creates a directory and its missing parents in a container, including in its volumes. `arguments` are the container's root and
-/// the path inside it.
+/// Creates a directory and its missing parents in a container, including in its volumes.
+/// `arguments` are the container's root and the path inside it.
 pub fn create_directory(arguments: &[String]) -> anyhow::Result<()> {
     let [root, path] = arguments else { bail!("usage: kontiki-shim --make-folder ROOT PATH") };
     let root = Path::new(root);
@@ -57,7 +68,9 @@ pub fn create_directory(arguments: &[String]) -> anyhow::Result<()> {
 
 /// Opens `path`, resolving it as if `root` were the root directory.
 fn find(root: &Path, path: impl AsRef<Path>) -> anyhow::Result<OwnedFd> {
-    let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_IN_ROOT);
+    let how = OpenHow::new()
+        .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
+        .resolve(ResolveFlag::RESOLVE_IN_ROOT);
     Ok(openat2(&File::open(root)?, path.as_ref(), how)?)
 }
 
@@ -102,11 +115,17 @@ mod tests {
         symlink("/volume", root.join("work")).unwrap();
         symlink("/none", root.join("broken")).unwrap();
         let make = |path: &str| create_directory(&[root.display().to_string(), path.to_owned()]);
-        for (path, found) in [("/work/a/b", "volume/a/b"), ("/../x", "x"), ("/work", "volume"), ("/new/../y", "y")] {
+        for (path, found) in
+            [("/work/a/b", "volume/a/b"), ("/../x", "x"), ("/work", "volume"), ("/new/../y", "y")]
+        {
             make(path).unwrap();
             assert!(root.join(found).is_dir(), "{path}");
         }
         assert!(make("/broken/a").is_err());
-        assert_eq!(fs::read_dir(place.path()).unwrap().count(), 1, "an entry was created outside the root");
+        assert_eq!(
+            fs::read_dir(place.path()).unwrap().count(),
+            1,
+            "an entry was created outside the root"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The console socket: libcontainer creates a terminal inside the container, and the new process sends its file descriptor here.
+//! The console socket: libcontainer creates a terminal inside the container, and the new process
+//! sends its file descriptor here.
 
 use std::{
     fs, io,
@@ -34,14 +35,17 @@ impl Console {
         self.path.clone()
     }
 
-    /// Receives the terminal without blocking. Call it after the container is created, when the message is already queued.
+    /// Receives the terminal without blocking. Call it after the container is created, when the
+    /// message is already queued.
     pub fn terminal(&self) -> io::Result<OwnedFd> {
         self.listener.set_nonblocking(true)?;
         let (stream, _): (UnixStream, _) = self.listener.accept()?;
         stream.set_nonblocking(true)?;
         let mut descriptors = Vec::new();
         frame::receive(&stream, &mut Vec::new(), &mut descriptors)?;
-        descriptors.pop().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no terminal descriptor was received"))
+        descriptors.pop().ok_or_else(|| {
+            io::Error::new(io::ErrorKind::InvalidData, "no terminal descriptor was received")
+        })
     }
 }
 

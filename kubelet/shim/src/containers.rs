@@ -1,7 +1,7 @@
 //! The lifecycle of this pod's containers, from start to exit.
 //!
-//! Turns container output and process exits into log entries and status files. A container's status file reports its exit only
-//! after all its output is in the log.
+//! Turns container output and process exits into log entries and status files. A container's status
+//! file reports its exit only after all its output is in the log.
 
 use std::{
     collections::BTreeMap,
@@ -53,10 +53,18 @@ impl Containers {
         let log = open_log(&request.log_path)?;
         let launched = launch::launch(&request)?;
         let started_at = status::nanoseconds(Timestamp::now());
-        let status =
-            ContainerStatus { id: request.id.clone(), pid: launched.pid.as_raw(), started_at, ..ContainerStatus::default() };
+        let status = ContainerStatus {
+            id: request.id.clone(),
+            pid: launched.pid.as_raw(),
+            started_at,
+            ..ContainerStatus::default()
+        };
         write_status(&request.status_path, &status, false);
-        let outputs = launched.outputs.into_iter().map(|(stream, source)| Output::new(stream, source, request.tty)).collect();
+        let outputs = launched
+            .outputs
+            .into_iter()
+            .map(|(stream, source)| Output::new(stream, source, request.tty))
+            .collect();
         let container = Container {
             status,
             bundle: request.bundle,
@@ -98,29 +106,42 @@ impl Containers {
 
     /// A container's OCI bundle directory, if it is running.
     pub fn running_bundle(&self, id: &str) -> Option<PathBuf> {
-        self.0.get(id).filter(|container| container.status.pid > 0).map(|container| container.bundle.clone())
+        self.0
+            .get(id)
+            .filter(|container| container.status.pid > 0)
+            .map(|container| container.bundle.clone())
     }
 
-    /// Starts copying stdout and stderr to two pipes. Returns the container's stdin or terminal, if it has one.
+    /// Starts copying stdout and stderr to two pipes. Returns the container's stdin or terminal, if
+    /// it has one.
     pub fn attach(&mut self, id: &str, pipes: Vec<OwnedFd>) -> Result<Option<OwnedFd>, String> {
         let container = self.0.get_mut(id).filter(|container| container.status.pid > 0);
-        let Some(container) = container else { return Err(format!("container {id} is not running")) };
+        let Some(container) = container else {
+            return Err(format!("container {id} is not running"));
+        };
         for (stream, pipe) in ["stdout", "stderr"].into_iter().zip(pipes) {
             launch::set_nonblocking(&pipe).map_err(|errno| format!("cannot attach: {errno}"))?;
-            if let Some(output) = container.outputs.iter_mut().find(|output| output.stream() == stream) {
+            if let Some(output) =
+                container.outputs.iter_mut().find(|output| output.stream() == stream)
+            {
                 output.attach(pipe);
             }
         }
         let terminal = || container.outputs.first().and_then(Output::terminal);
         let input = container.stdin.as_ref().map(AsFd::as_fd).or_else(terminal);
-        input.map(|input| input.try_clone_to_owned()).transpose().map_err(|error| format!("cannot attach: {error}"))
+        input
+            .map(|input| input.try_clone_to_owned())
+            .transpose()
+            .map_err(|error| format!("cannot attach: {error}"))
     }
 
-    /// Reopens the log file after rotation, creating it if needed. Until that succeeds, output goes to the old file, so no line
-    /// is lost.
+    /// Reopens the log file after rotation, creating it if needed. Until that succeeds, output goes
+    /// to the old file, so no line is lost.
     pub fn reopen_log(&mut self, id: &str) -> Result<(), String> {
         let container = self.0.get_mut(id).filter(|container| container.status.pid > 0);
-        let Some(container) = container else { return Err(format!("container {id} is not running")) };
+        let Some(container) = container else {
+            return Err(format!("container {id} is not running"));
+        };
         container.log = open_log(&container.log_path)?;
         Ok(())
     }
@@ -169,7 +190,8 @@ impl Containers {
 
     /// Records the exit and returns the final status, if the process was a container's init.
     pub fn exited(&mut self, end: ProcessExit) -> Option<ContainerStatus> {
-        let container = self.0.values_mut().find(|container| container.status.pid == end.pid.as_raw())?;
+        let container =
+            self.0.values_mut().find(|container| container.status.pid == end.pid.as_raw())?;
         if let (true, Some(group)) = (container.shares_processes, &container.memory_cgroup) {
             kill_cgroup(group);
         }
@@ -193,7 +215,8 @@ fn kill_cgroup(group: &Path) {
 
 fn open_log(path: &Path) -> Result<File, String> {
     let made = path.parent().map_or(Ok(()), fs::create_dir_all);
-    let opened = made.and_then(|()| File::options().append(true).create(true).mode(LOG_MODE).open(path));
+    let opened =
+        made.and_then(|()| File::options().append(true).create(true).mode(LOG_MODE).open(path));
     opened.map_err(|error| format!("cannot open {}: {error}", path.display()))
 }
 
@@ -210,7 +233,8 @@ mod tests {
 
     use super::*;
 
-    /// Writes before the rename, between the rename and the reopen, and afterwards, with a partial line pending at each step.
+    /// Writes before the rename, between the rename and the reopen, and afterwards, with a partial
+    /// line pending at each step.
     #[test]
     fn log_rotation_loses_no_lines() {
         let directory = tempfile::tempdir().unwrap();
@@ -245,7 +269,10 @@ mod tests {
             let text = fs::read_to_string(path).unwrap();
             text.lines().filter_map(|line| line.split(' ').nth(3).map(str::to_owned)).collect()
         };
-        assert_eq!((lines(&old), lines(&log_path)), (vec!["one".into(), "two".into(), "three".into()], vec!["four".into()]));
+        assert_eq!(
+            (lines(&old), lines(&log_path)),
+            (vec!["one".into(), "two".into(), "three".into()], vec!["four".into()])
+        );
         assert!(containers.reopen_log("other").is_err());
     }
 

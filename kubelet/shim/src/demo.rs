@@ -1,4 +1,5 @@
-//! The program of the built-in demo image. It is the shim under the name `demo`, so that the binary needs to embed nothing else.
+//! The program of the built-in demo image. It is the shim under the name `demo`, so that the binary
+//! needs to embed nothing else.
 
 use std::{
     fs::{self, File},
@@ -36,17 +37,26 @@ pub fn run(arguments: &[String]) -> Result<()> {
 
 /// Serves until SIGTERM or SIGINT.
 fn serve() -> Result<()> {
-    ensure!(std::env::var_os("CRASH").is_none_or(|value| value.is_empty()), "crashing, because the variable CRASH is set");
+    ensure!(
+        std::env::var_os("CRASH").is_none_or(|value| value.is_empty()),
+        "crashing, because the variable CRASH is set"
+    );
     // The kernel discards a signal for PID 1 unless it is handled or blocked.
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
     signals.thread_block()?;
-    let addresses = [SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT)), SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT))];
-    let listener = TcpListener::bind(addresses.as_slice()).with_context(|| format!("listen on port {PORT}"))?;
+    let addresses = [
+        SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT)),
+        SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT)),
+    ];
+    let listener = TcpListener::bind(addresses.as_slice())
+        .with_context(|| format!("listen on port {PORT}"))?;
     println!("listening on port {PORT}");
     for _ in 0..WORKERS {
         let listener = listener.try_clone()?;
         // A failed connection concerns only its client.
-        thread::spawn(move || listener.incoming().flatten().for_each(|stream| drop(respond(&stream))));
+        thread::spawn(move || {
+            listener.incoming().flatten().for_each(|stream| drop(respond(&stream)))
+        });
     }
     signals.wait()?;
     Ok(())
@@ -64,14 +74,22 @@ fn respond(mut stream: &TcpStream) -> io::Result<()> {
     let (status, body) = match path {
         "/count" => match increment(Path::new(DATA)) {
             Ok(count) => ("200 OK", format!("{count} from {pod}\n")),
-            Err(error) => ("500 Internal Server Error", format!("cannot count in {DATA}: {error:#}\n")),
+            Err(error) => {
+                ("500 Internal Server Error", format!("cannot count in {DATA}: {error:#}\n"))
+            }
         },
         "/crash" => ("200 OK", format!("{pod} crashes\n")),
         _ => ("200 OK", format!("Hello from {pod}\n")),
     };
     let length = body.len();
-    let response =
-        format!("HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}");
+    let response = format!(
+        "HTTP/1.1 {status}\r\n\
+         Content-Type: text/plain\r\n\
+         Content-Length: {length}\r\n\
+         Connection: close\r\n\
+         \r\n\
+         {body}"
+    );
     let written = stream.write_all(response.as_bytes());
     if path == "/crash" {
         eprintln!("crashing, because /crash was requested");

@@ -1,7 +1,7 @@
 //! Executes a command in a running container.
 //!
-//! Takes the command, the container's bundle and the file descriptors of its streams; returns the process and its terminal, if
-//! it has one.
+//! Takes the command, the container's bundle and the file descriptors of its streams; returns the
+//! process and its terminal, if it has one.
 
 use std::{
     error::Error,
@@ -27,7 +27,11 @@ use crate::{
 const PROCESS: &str = "exec.json";
 
 /// Starts a command. The error message is shown to the user.
-pub fn exec(request: &ExecProcess, bundle: &Path, descriptors: Vec<OwnedFd>) -> Result<(Pid, Option<OwnedFd>), String> {
+pub fn exec(
+    request: &ExecProcess,
+    bundle: &Path,
+    descriptors: Vec<OwnedFd>,
+) -> Result<(Pid, Option<OwnedFd>), String> {
     let mark = report::mark();
     let started = build(request, bundle, descriptors);
     sandbox::reset_oom_score();
@@ -45,8 +49,9 @@ fn build(
     let identity = Identity::take(&config["linux"]["namespaces"], &mut process)?;
     fs::write(PROCESS, serde_json::to_vec(&process)?)?;
     let executor = ShimExecutor { filter: seccomp::of_bundle(&config)?, identity };
-    let builder =
-        ContainerBuilder::new(request.id.clone(), SyscallType::default()).with_executor(executor).with_root_path(STATE)?;
+    let builder = ContainerBuilder::new(request.id.clone(), SyscallType::default())
+        .with_executor(executor)
+        .with_root_path(STATE)?;
     if request.tty {
         let console = Console::bind()?;
         let builder = builder.with_console_socket(Some(console.path()));
@@ -54,8 +59,10 @@ fn build(
         return Ok((Pid::from_raw(pid.as_raw()), Some(console.terminal()?)));
     }
     let mut descriptors = descriptors.into_iter();
-    let input = if request.stdin { descriptors.next() } else { Some(File::open("/dev/null")?.into()) };
-    let (Some(input), Some(output), Some(errors)) = (input, descriptors.next(), descriptors.next()) else {
+    let input =
+        if request.stdin { descriptors.next() } else { Some(File::open("/dev/null")?.into()) };
+    let (Some(input), Some(output), Some(errors)) = (input, descriptors.next(), descriptors.next())
+    else {
         return Err("file descriptors are missing".into());
     };
     let builder = builder.with_stdin(input).with_stdout(output).with_stderr(errors);
@@ -66,7 +73,8 @@ fn build(
 /// The terminal type for commands with a TTY. Clients' terminals support at least xterm.
 const TERMINAL: &str = "TERM=xterm";
 
-/// The container's process spec with the command replaced. It keeps the user, environment and capabilities.
+/// The container's process spec with the command replaced. It keeps the user, environment and
+/// capabilities.
 fn process(config: &Value, request: &ExecProcess) -> Value {
     let mut process = config.get("process").cloned().unwrap_or_else(|| json!({}));
     if let Some(fields) = process.as_object_mut() {
@@ -74,7 +82,8 @@ fn process(config: &Value, request: &ExecProcess) -> Value {
         fields.insert("terminal".into(), json!(request.tty));
         if request.tty {
             let known = fields.get("env").and_then(Value::as_array).cloned().unwrap_or_default();
-            let is_other = |entry: &Value| !entry.as_str().is_some_and(|entry| entry.starts_with("TERM="));
+            let is_other =
+                |entry: &Value| !entry.as_str().is_some_and(|entry| entry.starts_with("TERM="));
             let environment = known.into_iter().filter(is_other).chain([json!(TERMINAL)]);
             fields.insert("env".into(), environment.collect());
         }
@@ -82,7 +91,8 @@ fn process(config: &Value, request: &ExecProcess) -> Value {
     process
 }
 
-/// Removes the socket that libcontainer leaves for each command; exec probes would otherwise fill the directory.
+/// Removes the socket that libcontainer leaves for each command; exec probes would otherwise fill
+/// the directory.
 fn clean(id: &str) {
     let Ok(entries) = fs::read_dir(Path::new(STATE).join(id)) else {
         return;
@@ -104,10 +114,14 @@ mod tests {
         let config = json!({"process": {"env": ["TERM=dumb", "A=1"], "cwd": "/w"}});
         let with = |tty| {
             let command = vec!["top".to_owned()];
-            let request = ExecProcess { id: "c".into(), command, stdin: false, tty, kill_on_close: true };
+            let request =
+                ExecProcess { id: "c".into(), command, stdin: false, tty, kill_on_close: true };
             process(&config, &request)
         };
         assert_eq!(with(false)["env"], json!(["TERM=dumb", "A=1"]));
-        assert_eq!(with(true), json!({"env": ["A=1", "TERM=xterm"], "cwd": "/w", "args": ["top"], "terminal": true}));
+        assert_eq!(
+            with(true),
+            json!({"env": ["A=1", "TERM=xterm"], "cwd": "/w", "args": ["top"], "terminal": true})
+        );
     }
 }

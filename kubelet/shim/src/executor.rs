@@ -1,6 +1,8 @@
-//! The final steps in a container process: find the executable, reset signals, install the seccomp filter and call `exec`.
+//! The final steps in a container process: find the executable, reset signals, install the seccomp
+//! filter and call `exec`.
 //!
-//! Takes the OCI process and does not return on success. Error messages match those of other container runtimes.
+//! Takes the OCI process and does not return on success. Error messages match those of other
+//! container runtimes.
 
 use std::{
     convert::Infallible,
@@ -26,7 +28,8 @@ use crate::{seccomp::Filter, users::Identity};
 pub struct ShimExecutor {
     /// The seccomp filter to install before `exec`.
     pub filter: Option<Filter>,
-    /// The user namespace and credentials to switch to before `exec`, when libcontainer does not do so.
+    /// The user namespace and credentials to switch to before `exec`, when libcontainer does not do
+    /// so.
     pub identity: Option<Identity>,
 }
 
@@ -34,10 +37,18 @@ impl Executor for ShimExecutor {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
         inherit_default_signals();
         if let Some(identity) = &self.identity {
-            let refused = |error| ExecutorError::Execution(format!("cannot enter the pod's user namespace: {error:#}").into());
+            let refused = |error| {
+                ExecutorError::Execution(
+                    format!("cannot enter the pod's user namespace: {error:#}").into(),
+                )
+            };
             identity.assume(self.filter.as_ref()).map_err(refused)?;
         } else if let Some(filter) = &self.filter {
-            let refused = |errno| ExecutorError::Execution(format!("cannot install the seccomp filter: {errno}").into());
+            let refused = |errno| {
+                ExecutorError::Execution(
+                    format!("cannot install the seccomp filter: {errno}").into(),
+                )
+            };
             filter.install().map_err(refused)?;
         }
         match exec_program(spec) {
@@ -49,10 +60,15 @@ impl Executor for ShimExecutor {
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
         let process = spec.process().as_ref();
         let arguments = process.and_then(|process| process.args().as_ref());
-        let program = arguments.and_then(|arguments| arguments.first()).map(String::as_str).unwrap_or_default();
+        let program = arguments
+            .and_then(|arguments| arguments.first())
+            .map(String::as_str)
+            .unwrap_or_default();
         let environment = process.and_then(|process| process.env().as_ref());
         let path = environment
-            .and_then(|environment| environment.iter().find_map(|entry| entry.strip_prefix("PATH=")))
+            .and_then(|environment| {
+                environment.iter().find_map(|entry| entry.strip_prefix("PATH="))
+            })
             .unwrap_or_default();
         find(program, path).map(drop).map_err(ExecutorValidationError::ArgValidationError)
     }
@@ -72,11 +88,14 @@ fn find(program: &str, path: &str) -> Result<PathBuf, String> {
     if program.is_empty() {
         return Err(not_found());
     }
-    path.split(':').find_map(|directory| runnable(&Path::new(directory).join(program)).ok()).ok_or_else(not_found)
+    path.split(':')
+        .find_map(|directory| runnable(&Path::new(directory).join(program)).ok())
+        .ok_or_else(not_found)
 }
 
 fn runnable(path: &Path) -> Result<PathBuf, Errno> {
-    let metadata = std::fs::metadata(path).map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or(0)))?;
+    let metadata = std::fs::metadata(path)
+        .map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or(0)))?;
     if metadata.is_dir() {
         return Err(Errno::EACCES);
     }
@@ -84,27 +103,31 @@ fn runnable(path: &Path) -> Result<PathBuf, Errno> {
     Ok(path.to_owned())
 }
 
-/// Resets the signal mask and dispositions. The shim blocks SIGCHLD for its signalfd, Rust ignores SIGPIPE, and a shell's
-/// background jobs ignore SIGINT and SIGQUIT. The container would inherit that state, and a shell cannot trap a signal that was
-/// ignored when it started.
+/// Resets the signal mask and dispositions. The shim blocks SIGCHLD for its signalfd, Rust ignores
+/// SIGPIPE, and a shell's background jobs ignore SIGINT and SIGQUIT. The container would inherit
+/// that state, and a shell cannot trap a signal that was ignored when it started.
 #[allow(unsafe_code)]
 fn inherit_default_signals() {
     // No call can fail with these arguments.
     let _ = sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None);
-    for caught in Signal::iterator().filter(|caught| !matches!(caught, Signal::SIGKILL | Signal::SIGSTOP)) {
-        // SAFETY: this sets the default disposition and installs no handler; the process is single-threaded and about to `exec`.
-        // The standard library has no safe wrapper.
+    for caught in
+        Signal::iterator().filter(|caught| !matches!(caught, Signal::SIGKILL | Signal::SIGSTOP))
+    {
+        // SAFETY: this sets the default disposition and installs no handler; the process is
+        // single-threaded and about to `exec`. The standard library has no safe wrapper.
         let _ = unsafe { signal(caught, SigHandler::SigDfl) };
     }
 }
 
-/// Sorts environment variables into the order of the OCI spec. libcontainer sets them in random order, which affects programs
-/// that print or hash them.
+/// Sorts environment variables into the order of the OCI spec. libcontainer sets them in random
+/// order, which affects programs that print or hash them.
 fn ordered(wanted: &[String], all: impl Iterator<Item = (OsString, OsString)>) -> Vec<OsString> {
     let name = |entry: &String| entry.split('=').next().unwrap_or_default().to_owned();
     let names: Vec<String> = wanted.iter().map(name).collect();
     let mut all: Vec<_> = all.collect();
-    all.sort_by_key(|(name, _)| names.iter().position(|wanted| name.to_str() == Some(wanted)).unwrap_or(names.len()));
+    all.sort_by_key(|(name, _)| {
+        names.iter().position(|wanted| name.to_str() == Some(wanted)).unwrap_or(names.len())
+    });
     let entry = |(mut name, value): (OsString, OsString)| {
         name.push("=");
         name.push(value);
@@ -118,7 +141,9 @@ fn exec_program(spec: &Spec) -> Result<Infallible, Box<dyn std::error::Error + S
     let process = spec.process().as_ref();
     let arguments = process.and_then(|process| process.args().clone()).unwrap_or_default();
     let wanted = process.and_then(|process| process.env().clone()).unwrap_or_default();
-    let environment = ordered(&wanted, std::env::vars_os()).into_iter().map(|entry| CString::new(entry.into_vec()));
+    let environment = ordered(&wanted, std::env::vars_os())
+        .into_iter()
+        .map(|entry| CString::new(entry.into_vec()));
     let environment = environment.collect::<Result<Vec<_>, _>>()?;
     let arguments = arguments.into_iter().map(CString::new).collect::<Result<Vec<_>, _>>()?;
     let program = arguments.first().ok_or("no command")?;
@@ -141,7 +166,11 @@ mod tests {
     fn lookup_error_states_why_program_cannot_run() {
         let cases = [
             ("sh", "/usr/bin:/bin", None),
-            ("no-such-program", "/usr/bin", Some("exec: \"no-such-program\": executable file not found in $PATH")),
+            (
+                "no-such-program",
+                "/usr/bin",
+                Some("exec: \"no-such-program\": executable file not found in $PATH"),
+            ),
             ("/no/such", "", Some("exec: \"/no/such\": stat /no/such: no such file or directory")),
             ("/usr", "", Some("exec: \"/usr\": permission denied")),
             ("", "/bin", Some("exec: \"\": executable file not found in $PATH")),

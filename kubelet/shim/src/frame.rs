@@ -1,4 +1,5 @@
-//! Framing for the shim's socket: a four-byte little-endian length, then JSON. File descriptors are sent with the first byte.
+//! Framing for the shim's socket: a four-byte little-endian length, then JSON. File descriptors are
+//! sent with the first byte.
 //!
 //! A frame longer than [`FRAME_BYTES_MAX`] is rejected before any memory is allocated for it.
 
@@ -47,9 +48,13 @@ pub fn decode<T: DeserializeOwned>(buffer: &mut Vec<u8>) -> io::Result<Option<T>
     Ok(Some(value))
 }
 
-/// Retries `call` on `EINTR`. The kernel does not restart calls on a socket with a timeout, and SIGCHLD is frequent. Each retry
-/// resets the socket's timeout, so the total time is checked against `deadline`.
-pub fn uninterrupted<T>(deadline: Option<Duration>, mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+/// Retries `call` on `EINTR`. The kernel does not restart calls on a socket with a timeout, and
+/// SIGCHLD is frequent. Each retry resets the socket's timeout, so the total time is checked
+/// against `deadline`.
+pub fn uninterrupted<T>(
+    deadline: Option<Duration>,
+    mut call: impl FnMut() -> io::Result<T>,
+) -> io::Result<T> {
     let begin = Instant::now();
     loop {
         match call() {
@@ -69,7 +74,15 @@ pub fn send<T: Serialize>(stream: &UnixStream, value: &T, descriptors: &[RawFd])
     let control: &[ControlMessage<'_>] = if descriptors.is_empty() { &[] } else { &rights };
     let deadline = stream.write_timeout()?;
     let some = |bytes: &[u8], control: &[ControlMessage<'_>]| {
-        let sent = || sendmsg::<UnixAddr>(stream.as_raw_fd(), &[IoSlice::new(bytes)], control, MsgFlags::MSG_NOSIGNAL, None);
+        let sent = || {
+            sendmsg::<UnixAddr>(
+                stream.as_raw_fd(),
+                &[IoSlice::new(bytes)],
+                control,
+                MsgFlags::MSG_NOSIGNAL,
+                None,
+            )
+        };
         uninterrupted(deadline, || Ok(sent()?))
     };
     let mut rest = &bytes[some(&bytes, control)?..];
@@ -80,15 +93,28 @@ pub fn send<T: Serialize>(stream: &UnixStream, value: &T, descriptors: &[RawFd])
 }
 
 /// Reads the available bytes into `buffer`, and descriptors into `descriptors`. Returns 0 at EOF.
-pub fn receive(stream: &UnixStream, buffer: &mut Vec<u8>, descriptors: &mut Vec<OwnedFd>) -> io::Result<usize> {
+pub fn receive(
+    stream: &UnixStream,
+    buffer: &mut Vec<u8>,
+    descriptors: &mut Vec<OwnedFd>,
+) -> io::Result<usize> {
     uninterrupted(stream.read_timeout()?, || receive_once(stream, buffer, descriptors))
 }
 
-fn receive_once(stream: &UnixStream, buffer: &mut Vec<u8>, descriptors: &mut Vec<OwnedFd>) -> io::Result<usize> {
+fn receive_once(
+    stream: &UnixStream,
+    buffer: &mut Vec<u8>,
+    descriptors: &mut Vec<OwnedFd>,
+) -> io::Result<usize> {
     let mut chunk = [0_u8; 4096];
     let mut control = nix::cmsg_space!([RawFd; DESCRIPTORS_MAX]);
     let mut slices = [IoSliceMut::new(&mut chunk)];
-    let message = recvmsg::<UnixAddr>(stream.as_raw_fd(), &mut slices, Some(&mut control), MsgFlags::MSG_CMSG_CLOEXEC)?;
+    let message = recvmsg::<UnixAddr>(
+        stream.as_raw_fd(),
+        &mut slices,
+        Some(&mut control),
+        MsgFlags::MSG_CMSG_CLOEXEC,
+    )?;
     for part in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(received) = part {
             for descriptor in received {
@@ -102,7 +128,11 @@ fn receive_once(stream: &UnixStream, buffer: &mut Vec<u8>, descriptors: &mut Vec
 }
 
 /// Reads one value and its descriptors from a blocking stream. Any further bytes stay in `buffer`.
-pub fn read<T: DeserializeOwned>(stream: &UnixStream, buffer: &mut Vec<u8>, descriptors: &mut Vec<OwnedFd>) -> io::Result<T> {
+pub fn read<T: DeserializeOwned>(
+    stream: &UnixStream,
+    buffer: &mut Vec<u8>,
+    descriptors: &mut Vec<OwnedFd>,
+) -> io::Result<T> {
     loop {
         if let Some(value) = decode(buffer)? {
             return Ok(value);
@@ -116,8 +146,8 @@ pub fn read<T: DeserializeOwned>(stream: &UnixStream, buffer: &mut Vec<u8>, desc
 /// Takes ownership of a descriptor that was just received through `SCM_RIGHTS`.
 #[allow(unsafe_code)]
 fn adopt(descriptor: RawFd) -> OwnedFd {
-    // SAFETY: the number comes from SCM_RIGHTS of a message received in this call, so it is open, belongs to
-    // this process and has no other owner.
+    // SAFETY: the number comes from SCM_RIGHTS of a message received in this call, so it is open,
+    // belongs to this process and has no other owner.
     unsafe { OwnedFd::from_raw_fd(descriptor) }
 }
 
@@ -145,7 +175,10 @@ mod tests {
         assert!(decode::<Request>(&mut buffer).unwrap().is_none());
         buffer.push(bytes[bytes.len() - 1]);
         buffer.push(7);
-        assert!(matches!(decode::<Request>(&mut buffer).unwrap(), Some(Request::Kill { signal: 15, .. })));
+        assert!(matches!(
+            decode::<Request>(&mut buffer).unwrap(),
+            Some(Request::Kill { signal: 15, .. })
+        ));
         assert_eq!(buffer, [7]);
     }
 
@@ -155,17 +188,21 @@ mod tests {
         assert!(decode::<Request>(&mut buffer).is_err());
     }
 
-    /// Sends many signals to a thread that is blocked in a read with a timeout, before the frame arrives.
+    /// Sends many signals to a thread that is blocked in a read with a timeout, before the frame
+    /// arrives.
     #[test]
     #[allow(unsafe_code)]
     fn read_with_timeout_retries_after_signals() {
         extern "C" fn ignore(_: i32) {}
-        let action = SigAction::new(SigHandler::Handler(ignore), SaFlags::SA_RESTART, SigSet::empty());
+        let action =
+            SigAction::new(SigHandler::Handler(ignore), SaFlags::SA_RESTART, SigSet::empty());
         // SAFETY: the handler does nothing.
         unsafe { sigaction(Signal::SIGUSR1, &action) }.unwrap();
         let (left, right) = UnixStream::pair().unwrap();
         right.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        let reader = std::thread::spawn(move || read::<Request>(&right, &mut Vec::new(), &mut Vec::new()).map(drop));
+        let reader = std::thread::spawn(move || {
+            read::<Request>(&right, &mut Vec::new(), &mut Vec::new()).map(drop)
+        });
         for _ in 0..10_000 {
             // SAFETY: the thread has not been joined, so its ID is still valid.
             unsafe { libc::pthread_kill(reader.as_pthread_t(), libc::SIGUSR1) };
@@ -188,7 +225,10 @@ mod tests {
         let mut file = tempfile::tempfile().unwrap();
         send(&left, &Request::State, &[file.as_raw_fd()]).unwrap();
         let mut descriptors = Vec::new();
-        assert!(matches!(read::<Request>(&right, &mut Vec::new(), &mut descriptors).unwrap(), Request::State));
+        assert!(matches!(
+            read::<Request>(&right, &mut Vec::new(), &mut descriptors).unwrap(),
+            Request::State
+        ));
         let mut received = File::from(descriptors.pop().unwrap());
         received.write_all(b"through").unwrap();
         let mut text = String::new();

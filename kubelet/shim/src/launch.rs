@@ -58,8 +58,9 @@ fn build(request: &StartContainer) -> Result<Launched, Box<dyn Error + Send + Sy
     remove_state(&request.id);
     let config: Value = serde_json::from_slice(&fs::read(request.bundle.join("config.json"))?)?;
     let executor = ShimExecutor { filter: seccomp::of_bundle(&config)?, identity: None };
-    let builder =
-        ContainerBuilder::new(request.id.clone(), SyscallType::default()).with_executor(executor).with_root_path(STATE)?;
+    let builder = ContainerBuilder::new(request.id.clone(), SyscallType::default())
+        .with_executor(executor)
+        .with_root_path(STATE)?;
     if request.tty {
         let console = Console::bind()?;
         let builder = builder.with_console_socket(Some(console.path()));
@@ -75,7 +76,8 @@ fn build(request: &StartContainer) -> Result<Launched, Box<dyn Error + Send + Sy
     let (input_reader, input) = input(request.stdin)?;
     set_nonblocking(&output)?;
     set_nonblocking(&errors)?;
-    let builder = builder.with_stdin(input_reader).with_stdout(output_writer).with_stderr(errors_writer);
+    let builder =
+        builder.with_stdin(input_reader).with_stdout(output_writer).with_stderr(errors_writer);
     let mut container = builder.as_init(&request.bundle).with_systemd(false).build()?;
     let pid = first_process(&container)?;
     container.start().map_err(|error| abandon(pid, error.into()))?;
@@ -108,8 +110,8 @@ pub fn set_nonblocking(descriptor: &OwnedFd) -> nix::Result<()> {
     fcntl(descriptor, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map(drop)
 }
 
-/// Formats an error with its causes. Appends the first line that the cloned child logged after offset `mark`, because the error
-/// lacks that detail.
+/// Formats an error with its causes. Appends the first line that the cloned child logged after
+/// offset `mark`, because the error lacks that detail.
 pub fn explain(error: &(dyn Error + 'static), mark: u64) -> String {
     let mut message = error.to_string();
     let mut cause = error.source();

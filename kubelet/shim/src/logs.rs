@@ -1,7 +1,7 @@
 //! Container logs in CRI format: `2026-01-02T03:04:05.000000000Z stdout F line`.
 //!
-//! Splits the bytes of one stream into full lines, tagged `F`, and partial chunks of lines longer than [`CHUNK_BYTES_MAX`],
-//! tagged `P`. Every byte is preserved, in order.
+//! Splits the bytes of one stream into full lines, tagged `F`, and partial chunks of lines longer
+//! than [`CHUNK_BYTES_MAX`], tagged `P`. Every byte is preserved, in order.
 
 use jiff::Timestamp;
 
@@ -75,8 +75,10 @@ mod tests {
             framer.push(chunk.as_bytes(), now, &mut entries);
         }
         framer.finish(now, &mut entries);
-        let expected: String =
-            expected.iter().map(|(tag, text)| format!("1970-01-01T00:00:00.000000000Z stdout {tag} {text}\n")).collect();
+        let expected: String = expected
+            .iter()
+            .map(|(tag, text)| format!("1970-01-01T00:00:00.000000000Z stdout {tag} {text}\n"))
+            .collect();
         assert_eq!(String::from_utf8_lossy(&entries), expected);
     }
 

@@ -1,10 +1,11 @@
 //! The shim: one process per pod, the parent of its containers.
 //!
-//! It reads its settings from the sandbox directory and serves requests on `shim.sock` there. It runs the containers, writes
-//! their logs in CRI format, and writes a status file for each that is on disk once the container has exited.
-//! Invariants: it is single-threaded, because libcontainer keeps running Rust code after `clone`; only this process reaps; and it
-//! holds the pod's network, IPC and UTS namespaces, so they live exactly as long as it does.
-//! It outlives the kubelet, which reconnects through the socket.
+//! It reads its settings from the sandbox directory and serves requests on `shim.sock` there. It
+//! runs the containers, writes their logs in CRI format, and writes a status file for each that is
+//! on disk once the container has exited. Invariants: it is single-threaded, because libcontainer
+//! keeps running Rust code after `clone`; only this process reaps; and it holds the pod's network,
+//! IPC and UTS namespaces, so they live exactly as long as it does. It outlives the kubelet, which
+//! reconnects through the socket.
 
 mod bind;
 mod console;
@@ -46,7 +47,9 @@ fn main() -> ExitCode {
 fn run() -> anyhow::Result<()> {
     let mut arguments = std::env::args_os();
     if arguments.next().is_some_and(|program| Path::new(&program).ends_with("demo")) {
-        return demo::run(&arguments.map(|word| word.to_string_lossy().into_owned()).collect::<Vec<_>>());
+        return demo::run(
+            &arguments.map(|word| word.to_string_lossy().into_owned()).collect::<Vec<_>>(),
+        );
     }
     let first = arguments.next().context("usage: kontiki-shim SANDBOX_DIRECTORY")?;
     let rest: Vec<String> = arguments.map(|word| word.to_string_lossy().into_owned()).collect();
@@ -58,7 +61,8 @@ fn run() -> anyhow::Result<()> {
         _ => {}
     }
     let directory = PathBuf::from(first);
-    std::env::set_current_dir(&directory).with_context(|| format!("cannot enter {}", directory.display()))?;
+    std::env::set_current_dir(&directory)
+        .with_context(|| format!("cannot enter {}", directory.display()))?;
     report::install();
     let pause = sandbox::enter()?;
     let mut server = server::Server::bind(pause)?;

@@ -1,6 +1,7 @@
 //! Copies one output stream of a container to its log and to attached clients.
 //!
-//! A slow client applies backpressure to the stream, as a terminal does: no output is lost, and at most one chunk is buffered.
+//! A slow client applies backpressure to the stream, as a terminal does: no output is lost, and at
+//! most one chunk is buffered.
 
 use std::{
     fs::File,
@@ -18,8 +19,8 @@ use crate::logs::{CHUNK_BYTES_MAX, Framer};
 
 /// Default buffer capacity of a pipe or terminal.
 const DEFAULT_PIPE_BYTES: usize = 64 * 1024;
-/// Size to which a client's pipe is enlarged for the final, non-blocking flush. It is the kernel's limit for unprivileged
-/// processes, and exceeds the container's pipe plus one chunk.
+/// Size to which a client's pipe is enlarged for the final, non-blocking flush. It is the kernel's
+/// limit for unprivileged processes, and exceeds the container's pipe plus one chunk.
 const FINAL_PIPE_BYTES: i32 = 1 << 20;
 
 /// A container's stdout, stderr or terminal.
@@ -61,7 +62,12 @@ enum Progress {
 impl Output {
     /// `source` must be non-blocking; `stream` is `stdout` or `stderr`.
     pub fn new(stream: &'static str, source: OwnedFd, is_terminal: bool) -> Self {
-        Self { source: source.into(), framer: Framer::new(stream), is_terminal, clients: Vec::new() }
+        Self {
+            source: source.into(),
+            framer: Framer::new(stream),
+            is_terminal,
+            clients: Vec::new(),
+        }
     }
 
     /// The stream's name.
@@ -79,10 +85,13 @@ impl Output {
         self.clients.push(Client { pipe: pipe.into(), rest: Vec::new() });
     }
 
-    /// The descriptor and event to poll: a slow client becoming writable, or else the source becoming readable.
+    /// The descriptor and event to poll: a slow client becoming writable, or else the source
+    /// becoming readable.
     pub fn awaited(&self) -> (BorrowedFd<'_>, PollFlags) {
         let slow = self.clients.iter().find(|client| !client.rest.is_empty());
-        slow.map_or((self.source.as_fd(), PollFlags::POLLIN), |client| (client.pipe.as_fd(), PollFlags::POLLOUT))
+        slow.map_or((self.source.as_fd(), PollFlags::POLLIN), |client| {
+            (client.pipe.as_fd(), PollFlags::POLLOUT)
+        })
     }
 
     /// Copies one chunk; returns false at EOF.
@@ -94,14 +103,17 @@ impl Output {
         !matches!(self.read(log), Progress::Ended)
     }
 
-    /// Drains the stream without blocking. Other processes may still be writing, so it reads no more than the stream's capacity.
+    /// Drains the stream without blocking. Other processes may still be writing, so it reads no
+    /// more than the stream's capacity.
     pub fn finish(mut self, log: &mut File) {
         for client in &mut self.clients {
             // If this fails, the client may miss the last output.
             let _ = fcntl(&client.pipe, FcntlArg::F_SETPIPE_SZ(FINAL_PIPE_BYTES));
             client.write();
         }
-        let held = fcntl(&self.source, FcntlArg::F_GETPIPE_SZ).ok().and_then(|bytes| usize::try_from(bytes).ok());
+        let held = fcntl(&self.source, FcntlArg::F_GETPIPE_SZ)
+            .ok()
+            .and_then(|bytes| usize::try_from(bytes).ok());
         let mut left = held.unwrap_or(DEFAULT_PIPE_BYTES);
         while left > 0
             && let Progress::Read(read) = self.read(log)
@@ -172,7 +184,11 @@ mod tests {
 
     fn wait(output: &Output) -> PollFlags {
         let (descriptor, flags) = output.awaited();
-        assert_eq!(poll(&mut [PollFd::new(descriptor, flags)], PollTimeout::from(30_000_u16)), Ok(1), "poll timed out");
+        assert_eq!(
+            poll(&mut [PollFd::new(descriptor, flags)], PollTimeout::from(30_000_u16)),
+            Ok(1),
+            "poll timed out"
+        );
         flags
     }
 

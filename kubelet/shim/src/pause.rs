@@ -1,7 +1,7 @@
 //! The pause process: PID 1 of a pod with a shared process namespace. It reaps orphaned processes.
 //!
-//! It starts in the requested new namespaces and lives as long as the shim.
-//! Invariant: a container that can ptrace the pause process gains no access to the node's files or privileges.
+//! It starts in the requested new namespaces and lives as long as the shim. Invariant: a container
+//! that can ptrace the pause process gains no access to the node's files or privileges.
 
 use std::{fs::File, io::Read};
 
@@ -14,7 +14,9 @@ use nix::{
         prctl,
         signal::{SigSet, SigmaskHow, Signal, sigprocmask},
     },
-    unistd::{Gid, Pid, Uid, chdir, dup2_stderr, dup2_stdout, pivot_root, setgroups, setresgid, setresuid},
+    unistd::{
+        Gid, Pid, Uid, chdir, dup2_stderr, dup2_stdout, pivot_root, setgroups, setresgid, setresuid,
+    },
 };
 
 use crate::processes;
@@ -24,15 +26,24 @@ const STACK_BYTES: usize = 256 * 1024;
 /// A UID and GID that owns no files and is mapped in every pod's user namespace.
 const NOBODY: u32 = 65_535;
 
-/// Starts the pause process and returns its PID in the shim's namespace. With a new user namespace, the process waits for a byte
-/// on `users`, which signals that the ID maps are written, and then becomes root of that namespace.
+/// Starts the pause process and returns its PID in the shim's namespace. With a new user namespace,
+/// the process waits for a byte on `users`, which signals that the ID maps are written, and then
+/// becomes root of that namespace.
 #[allow(unsafe_code)]
 pub fn start(namespaces: CloneFlags, mut users: Option<File>) -> Result<Pid, Errno> {
     let mut stack = vec![0; STACK_BYTES];
-    // SAFETY: without CLONE_VM the child has its own copy of this process's memory and of the stack, so neither outlives its
-    // owner; this process is single-threaded, so the child inherits no lock held by another thread; the callback never returns
-    // into the parent's code. No safe API creates a process in a new PID namespace without a second fork.
-    unsafe { clone(Box::new(|| wait(users.as_mut())), &mut stack, namespaces, Some(Signal::SIGCHLD as i32)) }
+    // SAFETY: without CLONE_VM the child has its own copy of this process's memory and of the
+    // stack, so neither outlives its owner; this process is single-threaded, so the child inherits
+    // no lock held by another thread; the callback never returns into the parent's code. No safe
+    // API creates a process in a new PID namespace without a second fork.
+    unsafe {
+        clone(
+            Box::new(|| wait(users.as_mut())),
+            &mut stack,
+            namespaces,
+            Some(Signal::SIGCHLD as i32),
+        )
+    }
 }
 
 /// Reaps orphans until the parent exits.
@@ -40,7 +51,8 @@ fn wait(users: Option<&mut File>) -> isize {
     if prctl::set_pdeathsig(Signal::SIGKILL).is_err() {
         return 1;
     }
-    // Until this switch the process has the host's root UID, which the pod's processes must not gain access to.
+    // Until this switch the process has the host's root UID, which the pod's processes must not
+    // gain access to.
     if users.is_some_and(|users| become_root(users).is_err()) {
         return 1;
     }
@@ -122,10 +134,18 @@ mod tests {
     fn pause_process_has_empty_root_and_no_capabilities() {
         const ALONE: &str = "KONTIKI_TEST_ALONE";
         if std::env::var_os(ALONE).is_none() {
-            // Re-run this test in its own process: as in the shim, no other thread may hold a lock during `clone`.
+            // Re-run this test in its own process: as in the shim, no other thread may hold a lock
+            // during `clone`.
             let name = "pause::tests::pause_process_has_empty_root_and_no_capabilities";
             let mut alone = Command::new(std::env::current_exe().unwrap());
-            return assert!(alone.args(["--ignored", "--exact", name]).env(ALONE, "1").status().unwrap().success());
+            return assert!(
+                alone
+                    .args(["--ignored", "--exact", name])
+                    .env(ALONE, "1")
+                    .status()
+                    .unwrap()
+                    .success()
+            );
         }
         let process = start(CloneFlags::CLONE_NEWPID, None).unwrap();
         let directory = std::path::Path::new("/proc").join(process.to_string());

@@ -1,5 +1,6 @@
-//! Sends signals and reaps processes using raw signal numbers. nix does not support real-time signals: if a process is killed by
-//! such a signal, its `waitpid` reaps the process but returns an error.
+//! Sends signals and reaps processes using raw signal numbers. nix does not support real-time
+//! signals: if a process is killed by such a signal, its `waitpid` reaps the process but returns an
+//! error.
 
 use nix::{errno::Errno, libc, unistd::Pid};
 
@@ -50,8 +51,8 @@ mod tests {
 
     use super::*;
 
-    /// Uses one signal that nix supports and one that it does not. No other test of this crate may have child processes: they
-    /// would be reaped here.
+    /// Uses one signal that nix supports and one that it does not. No other test of this crate may
+    /// have child processes: they would be reaped here.
     #[test]
     fn real_time_signals_are_sent_and_reported() {
         for number in [15, 37] {

@@ -1,7 +1,8 @@
 //! Requests, replies, and the files that a shim reads and writes.
 //!
-//! A connection carries one request at a time. [`Request::Exec`] gets two replies, when the command starts and when it exits;
-//! [`Request::Watch`] is followed by events until either side disconnects.
+//! A connection carries one request at a time. [`Request::Exec`] gets two replies, when the command
+//! starts and when it exits; [`Request::Watch`] is followed by events until either side
+//! disconnects.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -35,7 +36,8 @@ pub struct Settings {
     /// Whether the pod's containers share a PID namespace.
     #[serde(default)]
     pub share_processes: bool,
-    /// The host UID and GID of the pod's root, the first of [`USERS_OF_A_POD`] consecutive IDs; `None` without a user namespace.
+    /// The host UID and GID of the pod's root, the first of [`USERS_OF_A_POD`] consecutive IDs;
+    /// `None` without a user namespace.
     #[serde(default)]
     pub first_user: Option<u32>,
 }
@@ -53,10 +55,11 @@ pub enum Request {
         /// Signal number.
         signal: i32,
     },
-    /// Run a command in a container. The request carries descriptors for stdin (optional), stdout and stderr. With a TTY it
-    /// carries none, and the reply carries the terminal's.
+    /// Run a command in a container. The request carries descriptors for stdin (optional), stdout
+    /// and stderr. With a TTY it carries none, and the reply carries the terminal's.
     Exec(ExecProcess),
-    /// Copy a container's stdout and stderr to two pipes that the request carries. The reply carries its stdin or terminal.
+    /// Copy a container's stdout and stderr to two pipes that the request carries. The reply
+    /// carries its stdin or terminal.
     Attach {
         /// Container ID.
         id: String,
@@ -101,7 +104,8 @@ pub struct StartContainer {
     pub tty: bool,
     /// Whether standard input stays open.
     pub stdin: bool,
-    /// Whether the container shares a PID namespace, so that its other processes survive the exit of its init.
+    /// Whether the container shares a PID namespace, so that its other processes survive the exit
+    /// of its init.
     #[serde(default)]
     pub shares_processes: bool,
 }

@@ -1,7 +1,8 @@
 //! Captures libcontainer's error logs for the user.
 //!
-//! Most are logged by the cloned child, whose returned errors lose their causes. The lines are appended to `shim.log`, and the
-//! first line logged during a failed operation is added to its error reply.
+//! Most are logged by the cloned child, whose returned errors lose their causes. The lines are
+//! appended to `shim.log`, and the first line logged during a failed operation is added to its
+//! error reply.
 
 use std::{
     fmt::{Debug, Write as _},
@@ -18,7 +19,8 @@ use tracing::{
 
 /// The error log, relative to the sandbox directory. The kubelet redirects the shim's stderr to it.
 pub const LOG: &str = "shim.log";
-/// Size above which the log is truncated. It is on tmpfs, and a probe that cannot run appends to it for the pod's lifetime.
+/// Size above which the log is truncated. It is on tmpfs, and a probe that cannot run appends to it
+/// for the pod's lifetime.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
 /// Appends each error event to the log as one line.
@@ -50,7 +52,8 @@ impl Subscriber for ErrorLines {
     fn event(&self, event: &Event<'_>) {
         let mut line = Line::default();
         event.record(&mut line);
-        // The child's stderr is already the container's, so write to the file that the parent opened.
+        // The child's stderr is already the container's, so write to the file that the parent
+        // opened.
         append(&format!("{}{}\n", line.message, line.fields));
     }
 
@@ -77,7 +80,8 @@ impl Visit for Line {
 }
 
 thread_local! {
-    /// Opened before the first clone, because the path is unreachable after the child has changed its root.
+    /// Opened before the first clone, because the path is unreachable after the child has changed
+    /// its root.
     static SINK: Option<File> = File::options().append(true).create(true).open(LOG).ok();
 }
 

@@ -1,6 +1,7 @@
 //! Turns this process into the pod's sandbox.
 //!
-//! Following the settings file, it creates a session and namespaces, sets the host name, and becomes the subreaper for orphans.
+//! Following the settings file, it creates a session and namespaces, sets the host name, and
+//! becomes the subreaper for orphans.
 
 use std::{
     fs,
@@ -22,38 +23,44 @@ use crate::{pause, users};
 /// The shim's `oom_score_adj`, so that the OOM killer picks containers first.
 const OOM_SCORE: &str = "-998";
 
-/// Sysctls that allow unprivileged low ports and ping in a pod's network namespace, as in other runtimes. In a user namespace the
-/// kernel rejects a range with unmapped groups, so the smaller one stays.
+/// Sysctls that allow unprivileged low ports and ping in a pod's network namespace, as in other
+/// runtimes. In a user namespace the kernel rejects a range with unmapped groups, so the smaller
+/// one stays.
 const UNPRIVILEGED_SYSCTLS: [(&str, &str); 3] = [
     ("net.ipv4.ip_unprivileged_port_start", "0"),
     ("net.ipv4.ping_group_range", "0 65535"),
     ("net.ipv4.ping_group_range", "0 2147483647"),
 ];
 
-/// Leaves the kubelet's session and enters the pod's namespaces. Returns the pause process if the containers share a PID
-/// namespace.
+/// Leaves the kubelet's session and enters the pod's namespaces. Returns the pause process if the
+/// containers share a PID namespace.
 pub fn enter() -> anyhow::Result<Option<Pid>> {
     let text = fs::read(SETTINGS).context("cannot read the settings")?;
     let settings: Settings = serde_json::from_slice(&text).context("cannot parse the settings")?;
     // Fails only if this process is already a process group leader.
     let _ = setsid();
     nix::sys::prctl::set_child_subreaper(true).context("cannot become subreaper")?;
-    let mut namespaces = if settings.host_ipc { CloneFlags::empty() } else { CloneFlags::CLONE_NEWIPC };
+    let mut namespaces =
+        if settings.host_ipc { CloneFlags::empty() } else { CloneFlags::CLONE_NEWIPC };
     if !settings.host_network {
         namespaces |= CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWUTS;
     }
-    // Containers must not inherit the kubelet's supplementary groups. Not permitted in some nested containers.
+    // Containers must not inherit the kubelet's supplementary groups. Not permitted in some nested
+    // containers.
     let _ = setgroups(&[]);
     reset_oom_score();
     leave_batch_policy();
     let pause = match settings.first_user {
-        Some(first) => {
-            users::enter(first, namespaces, settings.share_processes).context("cannot create the pod's user namespace")?
-        }
+        Some(first) => users::enter(first, namespaces, settings.share_processes)
+            .context("cannot create the pod's user namespace")?,
         None => {
             unshare(namespaces).context("cannot create the pod's namespaces")?;
             let start = || pause::start(CloneFlags::CLONE_NEWPID, None);
-            settings.share_processes.then(start).transpose().context("cannot create the pod's PID namespace")?
+            settings
+                .share_processes
+                .then(start)
+                .transpose()
+                .context("cannot create the pod's PID namespace")?
         }
     };
     if !settings.host_network {
@@ -69,8 +76,8 @@ pub fn enter() -> anyhow::Result<Option<Pid>> {
     Ok(pause)
 }
 
-/// Bind-mounts a namespace to a file in the sandbox directory. Containers join it through that file, because they cannot access
-/// the `/proc` entry of its process.
+/// Bind-mounts a namespace to a file in the sandbox directory. Containers join it through that
+/// file, because they cannot access the `/proc` entry of its process.
 pub fn pin_namespace(namespace: &Path, file: &str) -> anyhow::Result<()> {
     fs::File::create(file)?;
     let nothing = None::<&str>;
@@ -91,24 +98,26 @@ fn set_sysctl(name: &str, value: &str) -> anyhow::Result<()> {
     fs::write(&path, value).with_context(|| format!("cannot set sysctl {name}"))
 }
 
-/// The path of a sysctl; `None` if it would escape /proc/sys. If the first separator is a dot, a slash stands for a dot
-/// (sysctl.d(5)).
+/// The path of a sysctl; `None` if it would escape /proc/sys. If the first separator is a dot, a
+/// slash stands for a dot (sysctl.d(5)).
 fn sysctl_path(name: &str) -> Option<PathBuf> {
     let has_slashes = name.matches(['.', '/']).next() == Some("/");
-    let swapped = || name.split('.').map(|part| part.replace('/', ".")).collect::<Vec<_>>().join("/");
+    let swapped =
+        || name.split('.').map(|part| part.replace('/', ".")).collect::<Vec<_>>().join("/");
     let relative = if has_slashes { name.to_owned() } else { swapped() };
     let sound = relative.split('/').all(|part| !part.is_empty() && part != "." && part != "..");
     sound.then(|| Path::new("/proc/sys").join(relative))
 }
 
-/// Restores the shim's OOM score. libcontainer sets a container's score on this process for the child to inherit.
+/// Restores the shim's OOM score. libcontainer sets a container's score on this process for the
+/// child to inherit.
 pub fn reset_oom_score() {
     // Not permitted in some nested containers; the shim then has no OOM protection.
     let _ = fs::write("/proc/self/oom_score_adj", OOM_SCORE);
 }
 
-/// Resets `SCHED_BATCH`, which containers would inherit. A kubelet in a server's process may start shims from threads with that
-/// policy.
+/// Resets `SCHED_BATCH`, which containers would inherit. A kubelet in a server's process may start
+/// shims from threads with that policy.
 #[allow(unsafe_code)]
 fn leave_batch_policy() {
     // SAFETY: both calls take integers, and an all-zero `sched_param` is valid.
@@ -144,7 +153,10 @@ mod tests {
             ["ip_unprivileged_port_start", "ping_group_range"]
                 .map(|name| fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).unwrap())
         });
-        let found = found.join().unwrap().map(|value| value.split_whitespace().collect::<Vec<_>>().join(" "));
+        let found = found
+            .join()
+            .unwrap()
+            .map(|value| value.split_whitespace().collect::<Vec<_>>().join(" "));
         assert_eq!(found, ["0", "0 2147483647"]);
     }
 

@@ -1,6 +1,7 @@
 //! The shim's event loop: the socket, process exits and container output.
 //!
-//! It accepts connections only from root. Socket and pipe I/O is non-blocking; containers and commands are started synchronously.
+//! It accepts connections only from root. Socket and pipe I/O is non-blocking; containers and
+//! commands are started synchronously.
 
 use std::{
     collections::BTreeMap,
@@ -76,7 +77,8 @@ impl Server {
         let mut children = SigSet::empty();
         children.add(Signal::SIGCHLD);
         sigprocmask(SigmaskHow::SIG_BLOCK, Some(&children), None)?;
-        let signals = SignalFd::with_flags(&children, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+        let signals =
+            SignalFd::with_flags(&children, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
         // Remove a stale socket. The kubelet never runs two shims for one sandbox.
         let _ = fs::remove_file(SOCKET);
         let mask = umask(Mode::from_bits_truncate(0o177));
@@ -94,7 +96,8 @@ impl Server {
         })
     }
 
-    /// Serves until a shutdown is requested or the pause process exits, and all containers have exited.
+    /// Serves until a shutdown is requested or the pause process exits, and all containers have
+    /// exited.
     pub fn serve(&mut self) -> anyhow::Result<()> {
         while !self.ending || self.containers.any_running() {
             for (source, closed) in self.wait()? {
@@ -111,11 +114,14 @@ impl Server {
         Ok(())
     }
 
-    /// Polls all sources. Outputs are returned in reverse order, so that removing one does not shift the indices of the rest.
+    /// Polls all sources. Outputs are returned in reverse order, so that removing one does not
+    /// shift the indices of the rest.
     fn wait(&self) -> anyhow::Result<Vec<(Source, bool)>> {
         let mut sources = vec![Source::Listener, Source::Signals];
-        let mut polled =
-            vec![PollFd::new(self.listener.as_fd(), PollFlags::POLLIN), PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
+        let mut polled = vec![
+            PollFd::new(self.listener.as_fd(), PollFlags::POLLIN),
+            PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
+        ];
         for (number, connection) in &self.connections {
             sources.push(Source::Connection(*number));
             polled.push(PollFd::new(connection.stream.as_fd(), PollFlags::POLLIN));
@@ -130,7 +136,10 @@ impl Server {
             Ok(_) | Err(nix::errno::Errno::EINTR) => {}
             Err(errno) => return Err(errno).context("poll failed"),
         }
-        let ready = polled.iter().map(|entry| entry.revents().unwrap_or(PollFlags::empty())).collect::<Vec<_>>();
+        let ready = polled
+            .iter()
+            .map(|entry| entry.revents().unwrap_or(PollFlags::empty()))
+            .collect::<Vec<_>>();
         Ok(sources
             .into_iter()
             .zip(ready)
@@ -144,10 +153,19 @@ impl Server {
             return;
         };
         let trusted = getsockopt(&stream, PeerCredentials).is_ok_and(|peer| peer.uid() == 0);
-        if !trusted || self.connections.len() >= CONNECTIONS_MAX || stream.set_nonblocking(true).is_err() {
+        if !trusted
+            || self.connections.len() >= CONNECTIONS_MAX
+            || stream.set_nonblocking(true).is_err()
+        {
             return;
         }
-        let connection = Connection { stream, buffer: Vec::new(), descriptors: Vec::new(), watching: false, command: None };
+        let connection = Connection {
+            stream,
+            buffer: Vec::new(),
+            descriptors: Vec::new(),
+            watching: false,
+            command: None,
+        };
         self.connections.insert(self.next_connection, connection);
         self.next_connection += 1;
     }
@@ -157,7 +175,8 @@ impl Server {
         let Some(connection) = self.connections.get_mut(&number) else {
             return;
         };
-        let read = frame::receive(&connection.stream, &mut connection.buffer, &mut connection.descriptors);
+        let read =
+            frame::receive(&connection.stream, &mut connection.buffer, &mut connection.descriptors);
         let ended = match read {
             Ok(0) => true,
             Ok(_) => false,
@@ -214,7 +233,11 @@ impl Server {
                 Ok(())
             }
         };
-        self.reply(number, &outcome.map_or_else(|message| Reply::Failed { message }, |()| Reply::Done), &[]);
+        self.reply(
+            number,
+            &outcome.map_or_else(|message| Reply::Failed { message }, |()| Reply::Done),
+            &[],
+        );
     }
 
     fn exec(&mut self, number: u64, process: &ExecProcess) {
@@ -278,18 +301,21 @@ impl Server {
     }
 
     fn notify_watchers(&mut self, reply: &Reply) {
-        let watchers: Vec<u64> =
-            self.connections.iter().filter(|(_, connection)| connection.watching).map(|(number, _)| *number).collect();
+        let watchers: Vec<u64> = self
+            .connections
+            .iter()
+            .filter(|(_, connection)| connection.watching)
+            .map(|(number, _)| *number)
+            .collect();
         for number in watchers {
             self.reply(number, reply, &[]);
         }
     }
 
     fn command_ended(&mut self, pid: Pid, code: i32) {
-        let waiting = self
-            .connections
-            .iter_mut()
-            .find(|(_, connection)| connection.command.as_ref().is_some_and(|command| command.pid == pid));
+        let waiting = self.connections.iter_mut().find(|(_, connection)| {
+            connection.command.as_ref().is_some_and(|command| command.pid == pid)
+        });
         let Some((number, connection)) = waiting else {
             return;
         };

@@ -1,7 +1,8 @@
-//! Holds the DNS server's sockets while the agent restarts, so that the kernel queues queries instead of rejecting them.
+//! Holds the DNS server's sockets while the agent restarts, so that the kernel queues queries
+//! instead of rejecting them.
 //!
-//! This process inherits a listening Unix socket as stdin, and the two DNS sockets as stdout and stderr. It sends both DNS
-//! sockets to each client.
+//! This process inherits a listening Unix socket as stdin, and the two DNS sockets as stdout and
+//! stderr. It sends both DNS sockets to each client.
 
 use std::{
     io::{self, IoSlice, Read},
@@ -24,7 +25,8 @@ pub fn run() -> io::Result<()> {
     nix::sys::prctl::set_name(c"kontiki-sockets")?;
     let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     let sockets = [io::stdout().as_raw_fd(), io::stderr().as_raw_fd()];
-    while poll(&mut [PollFd::new(listener.as_fd(), PollFlags::POLLIN)], HOLD_MILLISECONDS) != Ok(0) {
+    while poll(&mut [PollFd::new(listener.as_fd(), PollFlags::POLLIN)], HOLD_MILLISECONDS) != Ok(0)
+    {
         let (mut agent, _) = listener.accept()?;
         // A send error means that the agent has died; the restarted agent will connect again.
         let _ = sendmsg::<()>(

@@ -1,6 +1,7 @@
 //! Determines and persists a container's exit status.
 //!
-//! Converts the result of wait(2) and the memory cgroup's OOM count to Kubernetes' terms, in a file that survives a power loss.
+//! Converts the result of wait(2) and the memory cgroup's OOM count to Kubernetes' terms, in a file
+//! that survives a power loss.
 
 use std::{
     fs::{self, File},
@@ -39,7 +40,10 @@ pub fn oom_kills(cgroup: &Path) -> u64 {
 }
 
 fn parse_oom_kills(text: &str) -> u64 {
-    text.lines().find_map(|line| line.strip_prefix("oom_kill ")).and_then(|count| count.trim().parse().ok()).unwrap_or(0)
+    text.lines()
+        .find_map(|line| line.strip_prefix("oom_kill "))
+        .and_then(|count| count.trim().parse().ok())
+        .unwrap_or(0)
 }
 
 /// Replaces the status file; with `durable` it is on disk when this returns.
@@ -75,14 +79,20 @@ mod tests {
         for ((code, signal, kills), (exit_code, reason)) in cases {
             let mut status = ContainerStatus { pid: 7, ..ContainerStatus::default() };
             end(&mut status, code, signal, kills, Timestamp::UNIX_EPOCH);
-            assert_eq!((status.exit_code, status.reason.as_str(), status.pid), (exit_code, reason, 0));
+            assert_eq!(
+                (status.exit_code, status.reason.as_str(), status.pid),
+                (exit_code, reason, 0)
+            );
         }
     }
 
     #[test]
     fn oom_kill_count_is_parsed_for_cgroup_v1_and_v2() {
         assert_eq!(parse_oom_kills("oom_kill_disable 0\nunder_oom 0\noom_kill 3\n"), 3);
-        assert_eq!(parse_oom_kills("low 0\nhigh 0\nmax 9\noom 1\noom_kill 1\noom_group_kill 0\n"), 1);
+        assert_eq!(
+            parse_oom_kills("low 0\nhigh 0\nmax 9\noom 1\noom_kill 1\noom_group_kill 0\n"),
+            1
+        );
         assert_eq!(parse_oom_kills(""), 0);
     }
 
@@ -92,6 +102,9 @@ mod tests {
         let path = directory.path().join("status.json");
         let status = ContainerStatus { id: "c".into(), exit_code: 2, ..ContainerStatus::default() };
         write(&path, &status, true).unwrap();
-        assert_eq!(serde_json::from_slice::<ContainerStatus>(&fs::read(&path).unwrap()).unwrap(), status);
+        assert_eq!(
+            serde_json::from_slice::<ContainerStatus>(&fs::read(&path).unwrap()).unwrap(),
+            status
+        );
     }
 }

@@ -1,8 +1,9 @@
 //! User namespaces for pods: root in the pod's containers is unprivileged on the node.
 //!
-//! Given the pod's first host UID, creates namespaces owned by a user namespace that maps only the pod's range. The shim joins
-//! them but remains root on the node, because it performs privileged operations. libcontainer moves containers into the user
-//! namespace, but not exec commands; this module moves each command just before `exec`.
+//! Given the pod's first host UID, creates namespaces owned by a user namespace that maps only the
+//! pod's range. The shim joins them but remains root on the node, because it performs privileged
+//! operations. libcontainer moves containers into the user namespace, but not exec commands; this
+//! module moves each command just before `exec`.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/user-namespaces/>
 
@@ -28,20 +29,27 @@ use serde_json::{Value, json};
 
 use crate::{pause, sandbox, seccomp::Filter};
 
-/// Creates the namespaces and joins the network, UTS and IPC ones. With `share_processes`, also creates a PID namespace and
-/// returns its pause process.
-pub fn enter(first: u32, namespaces: CloneFlags, share_processes: bool) -> anyhow::Result<Option<Pid>> {
+/// Creates the namespaces and joins the network, UTS and IPC ones. With `share_processes`, also
+/// creates a PID namespace and returns its pause process.
+pub fn enter(
+    first: u32,
+    namespaces: CloneFlags,
+    share_processes: bool,
+) -> anyhow::Result<Option<Pid>> {
     let (reader, writer) = pipe()?;
     let mut made = namespaces | CloneFlags::CLONE_NEWUSER;
     made.set(CloneFlags::CLONE_NEWPID, share_processes);
     let process = pause::start(made, Some(reader.into()))?;
     let directory = Path::new("/proc").join(process.to_string());
     for map in ["uid_map", "gid_map"] {
-        fs::write(directory.join(map), format!("0 {first} {USERS_OF_A_POD}")).with_context(|| format!("cannot write {map}"))?;
+        fs::write(directory.join(map), format!("0 {first} {USERS_OF_A_POD}"))
+            .with_context(|| format!("cannot write {map}"))?;
     }
-    for (name, namespace) in
-        [("net", CloneFlags::CLONE_NEWNET), ("uts", CloneFlags::CLONE_NEWUTS), ("ipc", CloneFlags::CLONE_NEWIPC)]
-    {
+    for (name, namespace) in [
+        ("net", CloneFlags::CLONE_NEWNET),
+        ("uts", CloneFlags::CLONE_NEWUTS),
+        ("ipc", CloneFlags::CLONE_NEWIPC),
+    ] {
         if namespaces.contains(namespace) {
             setns(File::open(directory.join("ns").join(name))?, namespace)
                 .with_context(|| format!("cannot enter the {name} namespace"))?;
@@ -70,37 +78,49 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Extracts the credentials from `process`, and replaces them with those needed to enter the user namespace. `None` if the
-    /// pod has no user namespace.
+    /// Extracts the credentials from `process`, and replaces them with those needed to enter the
+    /// user namespace. `None` if the pod has no user namespace.
     pub fn take(namespaces: &Value, process: &mut Value) -> io::Result<Option<Self>> {
         let is_users = |namespace: &Value| namespace["type"] == "user";
         if !namespaces.as_array().is_some_and(|namespaces| namespaces.iter().any(is_users)) {
             return Ok(None);
         }
-        let id = |value: &Value| value.as_u64().and_then(|id| u32::try_from(id).ok()).unwrap_or_default();
+        let id = |value: &Value| {
+            value.as_u64().and_then(|id| u32::try_from(id).ok()).unwrap_or_default()
+        };
         let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
         let held = &process["capabilities"];
         let identity = Self {
             namespace: Arc::new(File::open(USERS)?),
             user: Uid::from_raw(id(&process["user"]["uid"])),
             group: Gid::from_raw(id(&process["user"]["gid"])),
-            groups: list(&process["user"]["additionalGids"]).iter().map(|group| Gid::from_raw(id(group))).collect(),
-            bounding: list(&held["bounding"]).iter().filter_map(Value::as_str).map(str::to_owned).collect(),
+            groups: list(&process["user"]["additionalGids"])
+                .iter()
+                .map(|group| Gid::from_raw(id(group)))
+                .collect(),
+            bounding: list(&held["bounding"])
+                .iter()
+                .filter_map(Value::as_str)
+                .map(str::to_owned)
+                .collect(),
             no_new_privileges: process["noNewPrivileges"] == true,
         };
         let needed = ["CAP_SYS_ADMIN", "CAP_DAC_OVERRIDE"];
-        process["capabilities"] = json!({"bounding": needed, "effective": needed, "permitted": needed});
+        process["capabilities"] =
+            json!({"bounding": needed, "effective": needed, "permitted": needed});
         process["user"] = json!({"uid": 0, "gid": 0});
         process["noNewPrivileges"] = json!(false);
         Ok(Some(identity))
     }
 
-    /// Enters the user namespace, switches to these credentials and installs `filter`. The kernel accepts a filter only from the
-    /// namespace's root or with `no_new_privs`, which determines the order.
+    /// Enters the user namespace, switches to these credentials and installs `filter`. The kernel
+    /// accepts a filter only from the namespace's root or with `no_new_privs`, which determines the
+    /// order.
     pub fn assume(&self, filter: Option<&Filter>) -> anyhow::Result<()> {
         setns(&*self.namespace, CloneFlags::CLONE_NEWUSER)?;
         let given = caps::read(None, CapSet::Bounding)?;
-        let lost = given.into_iter().filter(|capability| !self.bounding.contains(&capability.to_string()));
+        let lost =
+            given.into_iter().filter(|capability| !self.bounding.contains(&capability.to_string()));
         for capability in lost {
             caps::drop(None, CapSet::Bounding, capability)?;
         }

@@ -15,17 +15,32 @@ pub struct Machine<'a> {
 /// The status of a healthy node.
 #[must_use]
 pub fn status(machine: &Machine<'_>, now: &str) -> Value {
-    let resources = json!({"cpu": "32", "memory": "128Gi", "ephemeral-storage": "500Gi", "pods": machine.pods_max.to_string()});
+    let resources = json!({
+        "cpu": "32",
+        "memory": "128Gi",
+        "ephemeral-storage": "500Gi",
+        "pods": machine.pods_max.to_string(),
+    });
     json!({
         "capacity": resources,
         "allocatable": resources,
         "conditions": conditions(now, now),
-        "addresses": [{"type": "InternalIP", "address": machine.address}, {"type": "Hostname", "address": machine.name}],
+        "addresses": [
+            {"type": "InternalIP", "address": machine.address},
+            {"type": "Hostname", "address": machine.name},
+        ],
         "daemonEndpoints": {"kubeletEndpoint": {"Port": machine.kubelet_port}},
         "nodeInfo": {
-            "machineID": machine.id, "systemUUID": machine.id, "bootID": machine.id, "kernelVersion": "6.1.0",
-            "osImage": "simulated", "containerRuntimeVersion": "simulated://1", "kubeletVersion": "v1.36.0+simulated",
-            "kubeProxyVersion": "", "operatingSystem": "linux", "architecture": "amd64",
+            "machineID": machine.id,
+            "systemUUID": machine.id,
+            "bootID": machine.id,
+            "kernelVersion": "6.1.0",
+            "osImage": "simulated",
+            "containerRuntimeVersion": "simulated://1",
+            "kubeletVersion": "v1.36.0+simulated",
+            "kubeProxyVersion": "",
+            "operatingSystem": "linux",
+            "architecture": "amd64",
         },
     })
 }
@@ -40,7 +55,12 @@ pub fn conditions(since: &str, now: &str) -> Value {
         })
     };
     let all = [
-        ("MemoryPressure", "False", "KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
+        (
+            "MemoryPressure",
+            "False",
+            "KubeletHasSufficientMemory",
+            "kubelet has sufficient memory available",
+        ),
         ("DiskPressure", "False", "KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
         ("PIDPressure", "False", "KubeletHasSufficientPID", "kubelet has sufficient PID available"),
         ("Ready", "True", "KubeletReady", "kubelet is posting ready status"),
@@ -54,7 +74,14 @@ pub fn lease(name: &str, uid: &str, duration_seconds: u64, renew_time: &str) -> 
     json!({
         "apiVersion": "coordination.k8s.io/v1",
         "kind": "Lease",
-        "metadata": {"name": name, "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid}]},
-        "spec": {"holderIdentity": name, "leaseDurationSeconds": duration_seconds, "renewTime": renew_time},
+        "metadata": {
+            "name": name,
+            "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid}],
+        },
+        "spec": {
+            "holderIdentity": name,
+            "leaseDurationSeconds": duration_seconds,
+            "renewTime": renew_time,
+        },
     })
 }

@@ -1,4 +1,5 @@
-//! The stages of a simulated pod, and the status patch that Kontiki's kubelet sends for each (`kubelet/src/pods/reporter.rs`).
+//! The stages of a simulated pod, and the status patch that Kontiki's kubelet sends for each
+//! (`kubelet/src/pods/reporter.rs`).
 
 use serde_json::{Value, json};
 
@@ -54,33 +55,50 @@ pub fn patch(pod: &Facts<'_>, stage: Stage, now: &str) -> Value {
     let unready: Vec<&str> = pod.containers.iter().map(|container| container.name).collect();
     let unready = format!("containers with unready status: [{}]", unready.join(" "));
     let (phase, reason, message) = match stage {
-        Stage::Bound | Stage::Creating => ("Pending", Some("ContainersNotReady"), Some(unready.as_str())),
+        Stage::Bound | Stage::Creating => {
+            ("Pending", Some("ContainersNotReady"), Some(unready.as_str()))
+        }
         Stage::Running => ("Running", None, None),
         Stage::Stopped | Stage::Deleted => ("Succeeded", Some("PodCompleted"), None),
     };
-    let names = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
+    let names =
+        ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
     let reported = names.map(|name| {
         let is_constant = matches!(name, "Initialized" | "PodScheduled");
         let is_explained = name.ends_with("Ready");
         json!({
-            "type": name, "status": if is_constant || stage == Stage::Running { "True" } else { "False" },
-            "lastProbeTime": null, "lastTransitionTime": if is_constant { pod.start_time } else { now },
+            "type": name,
+            "status": if is_constant || stage == Stage::Running { "True" } else { "False" },
+            "lastProbeTime": null,
+            "lastTransitionTime": if is_constant { pod.start_time } else { now },
             "observedGeneration": pod.generation,
-            "reason": reason.filter(|_| is_explained), "message": message.filter(|_| is_explained),
+            "reason": reason.filter(|_| is_explained),
+            "message": message.filter(|_| is_explained),
         })
     });
     let removed = ["PodResizePending", "PodResizeInProgress", "AllContainersRestarting"];
-    let conditions: Value = reported.into_iter().chain(removed.map(|name| json!({"type": name, "$patch": "delete"}))).collect();
-    let containers: Value = pod.containers.iter().map(|spec| container(pod, spec, stage, now)).collect();
+    let conditions: Value = reported
+        .into_iter()
+        .chain(removed.map(|name| json!({"type": name, "$patch": "delete"})))
+        .collect();
+    let containers: Value =
+        pod.containers.iter().map(|spec| container(pod, spec, stage, now)).collect();
     let mut status = json!({
-        "phase": phase, "qosClass": pod.qos_class, "startTime": pod.start_time, "observedGeneration": pod.generation,
-        "conditions": conditions, "$setElementOrder/conditions": names.map(|name| json!({"type": name})),
-        "hostIP": pod.host_ip, "hostIPs": [{"ip": pod.host_ip}, {"$patch": "replace"}],
-        "allocatedResources": pod.requests, "resources": {"requests": pod.requests},
+        "phase": phase,
+        "qosClass": pod.qos_class,
+        "startTime": pod.start_time,
+        "observedGeneration": pod.generation,
+        "conditions": conditions,
+        "$setElementOrder/conditions": names.map(|name| json!({"type": name})),
+        "hostIP": pod.host_ip,
+        "hostIPs": [{"ip": pod.host_ip}, {"$patch": "replace"}],
+        "allocatedResources": pod.requests,
+        "resources": {"requests": pod.requests},
         "containerStatuses": containers,
     });
     if !pod.init_containers.is_empty() {
-        status["initContainerStatuses"] = pod.init_containers.iter().map(|spec| init_container(pod, spec, stage, now)).collect();
+        status["initContainerStatuses"] =
+            pod.init_containers.iter().map(|spec| init_container(pod, spec, stage, now)).collect();
     }
     if stage != Stage::Creating {
         status["podIP"] = pod.pod_ip.into();
@@ -102,8 +120,14 @@ fn container(pod: &Facts<'_>, spec: &Container<'_>, stage: Stage, now: &str) -> 
     let is_running = stage == Stage::Running;
     let id = format!("simulated://{}", pod.uid);
     let mut status = json!({
-        "name": spec.name, "image": spec.image, "imageID": "", "ready": is_running, "started": is_running, "restartCount": 0,
-        "state": {"waiting": {"reason": "ContainerCreating"}}, "lastState": {},
+        "name": spec.name,
+        "image": spec.image,
+        "imageID": "",
+        "ready": is_running,
+        "started": is_running,
+        "restartCount": 0,
+        "state": {"waiting": {"reason": "ContainerCreating"}},
+        "lastState": {},
     });
     if let Some(volume) = pod.token_volume {
         status["volumeMounts"] = json!([{
@@ -115,7 +139,13 @@ fn container(pod: &Facts<'_>, spec: &Container<'_>, stage: Stage, now: &str) -> 
         Stage::Bound | Stage::Creating => return status,
         Stage::Running => json!({"running": {"startedAt": now}}),
         Stage::Stopped | Stage::Deleted => json!({
-            "terminated": {"exitCode": 0, "reason": "Completed", "startedAt": pod.start_time, "finishedAt": now, "containerID": id},
+            "terminated": {
+                "exitCode": 0,
+                "reason": "Completed",
+                "startedAt": pod.start_time,
+                "finishedAt": now,
+                "containerID": id,
+            },
         }),
     };
     status["containerID"] = id.into();
@@ -133,7 +163,8 @@ mod tests {
     #[test]
     fn a_pod_is_reported_as_stopped_before_it_is_deleted() {
         let path = |from: Stage, is_terminating| {
-            std::iter::successors(from.next(is_terminating), |stage| stage.next(is_terminating)).collect::<Vec<_>>()
+            std::iter::successors(from.next(is_terminating), |stage| stage.next(is_terminating))
+                .collect::<Vec<_>>()
         };
         assert_eq!(path(Stage::Bound, false), [Stage::Creating, Stage::Running]);
         for stage in [Stage::Bound, Stage::Creating, Stage::Running] {

@@ -1,7 +1,7 @@
 //! Creates anonymous volumes, with the files of the image or of a retained layer.
 //!
-//! Invariants: a volume's directory appears complete or not at all. Nothing is written outside the pod volume, although other
-//! pods can change it during the copy.
+//! Invariants: a volume's directory appears complete or not at all. Nothing is written outside the
+//! pod volume, although other pods can change it during the copy.
 
 use std::{
     fs::{self, File, Permissions},
@@ -47,24 +47,35 @@ pub struct Seed {
 impl Seed {
     /// Blocks.
     pub fn run(&self) -> Result<()> {
-        let upper = self.retained.as_ref().map(|retained| retained.join("upper")).filter(|upper| upper.is_dir());
+        let upper = self
+            .retained
+            .as_ref()
+            .map(|retained| retained.join("upper"))
+            .filter(|upper| upper.is_dir());
         let layers: Vec<PathBuf> = self.layers.iter().flatten().cloned().chain(upper).collect();
         if !layers.is_empty() {
             embedded::mount_read_only(&layers, &self.mount_point)?;
         }
         let create = |volume: &AnonymousVolume| {
-            self.create(volume).with_context(|| format!("create the anonymous volume /{}", volume.path.display()))
+            self.create(volume)
+                .with_context(|| format!("create the anonymous volume /{}", volume.path.display()))
         };
         let created = self.volumes.iter().try_for_each(create);
         // A mount that remains is removed with the pod's directory.
         let _ = umount2(&self.mount_point, MntFlags::MNT_DETACH);
         created?;
-        self.retained.as_deref().map_or(Ok(()), walk::remove).context("remove the layer of the replaced pod")
+        self.retained
+            .as_deref()
+            .map_or(Ok(()), walk::remove)
+            .context("remove the layer of the replaced pod")
     }
 
     /// The directory to copy, if any.
     fn source(&self, volume: &AnonymousVolume) -> Result<Option<PathBuf>> {
-        let earlier = self.retained.as_ref().map(|retained| retained.join("volumes").join(directory_name(&volume.path)));
+        let earlier = self
+            .retained
+            .as_ref()
+            .map(|retained| retained.join("volumes").join(directory_name(&volume.path)));
         if let Some(earlier) = earlier.filter(|earlier| earlier.is_dir()) {
             return Ok(Some(earlier));
         }
@@ -85,14 +96,15 @@ impl Seed {
         // Without the image's files, the owner that the container expects is unknown.
         let empty_mode = if self.layers.is_some() { 0o755 } else { 0o777 };
         let confined = || {
-            // Symbolic links in the pod volume resolve below the thread's root. The source stays reachable as its working
-            // directory.
+            // Symbolic links in the pod volume resolve below the thread's root. The source stays
+            // reachable as its working directory.
             unshare(CloneFlags::CLONE_FS)?;
             chroot(&self.storage)?;
             source.as_ref().map(fchdir).transpose()?;
             publish(source.is_some().then_some(Path::new(".")), &target, empty_mode)
         };
-        Ok(std::thread::scope(|scope| scope.spawn(confined).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
+        Ok(std::thread::scope(|scope| scope.spawn(confined).join())
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
     }
 }
 
@@ -104,7 +116,8 @@ fn publish(source: Option<&Path>, target: &Path, empty_mode: u32) -> io::Result<
     }
     match source {
         Some(source) => tree::duplicate(source, &staging, Files::Copy)?,
-        None => fs::create_dir(&staging).and_then(|()| fs::set_permissions(&staging, Permissions::from_mode(empty_mode)))?,
+        None => fs::create_dir(&staging)
+            .and_then(|()| fs::set_permissions(&staging, Permissions::from_mode(empty_mode)))?,
     }
     syncfs(File::open("/")?)?;
     fs::rename(&staging, target)?;
@@ -129,7 +142,10 @@ mod tests {
         Seed {
             storage: directory.join("storage"),
             slot: 0,
-            volumes: paths.iter().map(|path| AnonymousVolume { path: path.into(), ..AnonymousVolume::default() }).collect(),
+            volumes: paths
+                .iter()
+                .map(|path| AnonymousVolume { path: path.into(), ..AnonymousVolume::default() })
+                .collect(),
             layers: Some(vec![directory.join("image")]),
             retained: None,
             mount_point: directory.join("mount"),
@@ -141,12 +157,21 @@ mod tests {
     fn predecessors_data_takes_precedence_over_the_image() {
         let directory = tempfile::tempdir().unwrap();
         let retained = directory.path().join("retained");
-        write(retained.join("volumes").join(directory_name("data".as_ref())).join("file"), "volume");
+        write(
+            retained.join("volumes").join(directory_name("data".as_ref())).join("file"),
+            "volume",
+        );
         write(retained.join("upper/cache/added"), "layer");
-        let seed = Seed { retained: Some(retained.clone()), ..seed(directory.path(), &["data", "cache"]) };
+        let seed =
+            Seed { retained: Some(retained.clone()), ..seed(directory.path(), &["data", "cache"]) };
         seed.run().unwrap();
-        let read = |volume: usize, file| fs::read_to_string(seed.storage.join(sub_path(0, &seed.volumes[volume])).join(file));
-        assert_eq!([read(0, "file"), read(1, "file"), read(1, "added")].map(Result::unwrap), ["volume", "image", "layer"]);
+        let read = |volume: usize, file| {
+            fs::read_to_string(seed.storage.join(sub_path(0, &seed.volumes[volume])).join(file))
+        };
+        assert_eq!(
+            [read(0, "file"), read(1, "file"), read(1, "added")].map(Result::unwrap),
+            ["volume", "image", "layer"]
+        );
         assert!(!retained.exists());
     }
 

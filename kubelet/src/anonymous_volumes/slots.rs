@@ -1,4 +1,5 @@
-//! Gives each replica that shares a claim its own numbered directory. A replacement gets the number that the replaced pod had.
+//! Gives each replica that shares a claim its own numbered directory. A replacement gets the number
+//! that the replaced pod had.
 
 use std::{fs, io, path::Path};
 

@@ -1,7 +1,7 @@
 //! The node's effective capacity, which may be less than the machine's.
 //!
-//! It is derived from the CPU affinity, the cgroup limits from the node's cgroup up to the root, /proc/meminfo and the file
-//! system.
+//! It is derived from the CPU affinity, the cgroup limits from the node's cgroup up to the root,
+//! /proc/meminfo and the file system.
 
 use std::{
     fs,
@@ -38,7 +38,10 @@ struct Bounds {
 /// Reads this node's capacity. `storage` is its data directory, and `pods` its pod limit.
 pub fn capacity(hierarchies: &Hierarchies, storage: &Path, pods: u64) -> Capacity {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let bounds = groups(hierarchies).iter().map(|group| read_bounds(group)).fold(Bounds::default(), narrower);
+    let bounds = groups(hierarchies)
+        .iter()
+        .map(|group| read_bounds(group))
+        .fold(Bounds::default(), narrower);
     let online = affinity() * 1000;
     // Preallocated huge pages are not available for memory requests.
     let set_aside = memory_field(&meminfo, "Hugetlb:").unwrap_or(0);
@@ -47,32 +50,39 @@ pub fn capacity(hierarchies: &Hierarchies, storage: &Path, pods: u64) -> Capacit
         cpu_millis: bounds.cpu_millis.map_or(online, |bound| bound.min(online)).max(1),
         memory_bytes: bounds.memory_bytes.unwrap_or(u64::MAX).min(memory),
         pods,
-        ephemeral_storage_bytes: statvfs(storage).map_or(0, |stat| stat.blocks() * stat.fragment_size()),
+        ephemeral_storage_bytes: statvfs(storage)
+            .map_or(0, |stat| stat.blocks() * stat.fragment_size()),
     }
 }
 
-/// Bytes of memory available to this node: the minimum of `MemAvailable` and the headroom of each enclosing cgroup.
+/// Bytes of memory available to this node: the minimum of `MemAvailable` and the headroom of each
+/// enclosing cgroup.
 pub fn available_memory(hierarchies: &Hierarchies) -> Option<u64> {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let left = groups(hierarchies).into_iter().filter_map(|group| memory_left(&group));
     left.chain(memory_field(&meminfo, "MemAvailable:")).min()
 }
 
-/// Headroom below a cgroup's memory limit, counting inactive file cache as free; `None` without a limit.
+/// Headroom below a cgroup's memory limit, counting inactive file cache as free; `None` without a
+/// limit.
 fn memory_left(group: &Path) -> Option<u64> {
     let read = |file: &str| fs::read_to_string(group.join(file)).ok();
     let number = |file: &str| read(file)?.trim().parse::<u64>().ok();
     let limit = read_bounds(group).memory_bytes?;
     let used = number("memory.usage_in_bytes").or_else(|| number("memory.current"))?;
     let stat = read("memory.stat").unwrap_or_default();
-    let field = |name: &str| stat.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
+    let field = |name: &str| {
+        stat.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
+    };
     let droppable = field("total_inactive_file ").or_else(|| field("inactive_file ")).unwrap_or(0);
     Some(limit.saturating_sub(used.saturating_sub(droppable)))
 }
 
 /// The cgroups of the node and of this process, with their ancestors.
 fn groups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
-    let of_node = ["cpu", "cpuset", "memory"].into_iter().filter_map(|controller| hierarchies.folder(controller, ""));
+    let of_node = ["cpu", "cpuset", "memory"]
+        .into_iter()
+        .filter_map(|controller| hierarchies.folder(controller, ""));
     let directories = of_node.chain(own_cgroups(hierarchies)).collect::<Vec<_>>();
     let around = |directory: &PathBuf| {
         let groups = directory.ancestors().take_while(|group| *group != Path::new("/sys/fs"));
@@ -89,7 +99,9 @@ fn own_cgroups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
         let mut fields = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
         let first = controllers.split(',').next().unwrap_or_default();
-        groups.extend(hierarchies.mount_point(first).map(|mount| mount.join(path.trim_start_matches('/'))));
+        groups.extend(
+            hierarchies.mount_point(first).map(|mount| mount.join(path.trim_start_matches('/'))),
+        );
     }
     groups
 }
@@ -101,7 +113,8 @@ fn affinity() -> u64 {
 
 /// Bytes of the machine's swap space.
 pub fn swap_space() -> u64 {
-    memory_field(&fs::read_to_string("/proc/meminfo").unwrap_or_default(), "SwapTotal:").unwrap_or(0)
+    memory_field(&fs::read_to_string("/proc/meminfo").unwrap_or_default(), "SwapTotal:")
+        .unwrap_or(0)
 }
 
 /// A field of /proc/meminfo in bytes.
@@ -112,9 +125,11 @@ fn memory_field(meminfo: &str, name: &str) -> Option<u64> {
 
 fn read_bounds(group: &Path) -> Bounds {
     let read = |file: &str| fs::read_to_string(group.join(file)).unwrap_or_default();
-    let quota_v1 = quota(&format!("{} {}", read("cpu.cfs_quota_us").trim(), read("cpu.cfs_period_us").trim()));
+    let quota_v1 =
+        quota(&format!("{} {}", read("cpu.cfs_quota_us").trim(), read("cpu.cfs_period_us").trim()));
     let cpus = ["cpuset.cpus.effective", "cpuset.effective_cpus"].map(|file| cpu_list(&read(file)));
-    let memory = ["memory.limit_in_bytes", "memory.max"].map(|file| read(file).trim().parse::<u64>().ok());
+    let memory =
+        ["memory.limit_in_bytes", "memory.max"].map(|file| read(file).trim().parse::<u64>().ok());
     Bounds {
         cpu_millis: [quota_v1, quota(&read("cpu.max"))].into_iter().chain(cpus).flatten().min(),
         memory_bytes: memory.into_iter().flatten().min(),
@@ -143,7 +158,10 @@ fn cpu_list(text: &str) -> Option<u64> {
 
 fn narrower(left: Bounds, right: Bounds) -> Bounds {
     let least = |left: Option<u64>, right: Option<u64>| left.into_iter().chain(right).min();
-    Bounds { cpu_millis: least(left.cpu_millis, right.cpu_millis), memory_bytes: least(left.memory_bytes, right.memory_bytes) }
+    Bounds {
+        cpu_millis: least(left.cpu_millis, right.cpu_millis),
+        memory_bytes: least(left.memory_bytes, right.memory_bytes),
+    }
 }
 
 #[cfg(test)]
@@ -158,23 +176,34 @@ mod tests {
         assert_eq!(quota("-1 100000"), None);
         assert_eq!(cpu_list("0-3,8\n"), Some(5000));
         assert_eq!(cpu_list(""), None);
-        assert_eq!(memory_field("MemTotal:  2048 kB\nMemFree: 1 kB\n", "MemTotal:"), Some(2_097_152));
+        assert_eq!(
+            memory_field("MemTotal:  2048 kB\nMemFree: 1 kB\n", "MemTotal:"),
+            Some(2_097_152)
+        );
     }
 
     #[test]
     fn limits_and_headroom_are_read_from_cgroup_v1_and_v2() {
         let directory = tempfile::tempdir().unwrap();
-        let write = |file: &str, value: &str| fs::write(directory.path().join(file), value).unwrap();
+        let write =
+            |file: &str, value: &str| fs::write(directory.path().join(file), value).unwrap();
         assert_eq!(read_bounds(directory.path()), Bounds::default());
         write("memory.max", "max\n");
         write("cpu.max", "50000 100000\n");
-        assert_eq!(read_bounds(directory.path()), Bounds { cpu_millis: Some(500), memory_bytes: None });
+        assert_eq!(
+            read_bounds(directory.path()),
+            Bounds { cpu_millis: Some(500), memory_bytes: None }
+        );
         write("memory.limit_in_bytes", "1073741824\n");
         write("cpuset.effective_cpus", "1\n");
         assert_eq!(read_bounds(directory.path()).memory_bytes, Some(1_073_741_824));
         assert_eq!(memory_left(directory.path()), None);
         write("memory.usage_in_bytes", "1073741824\n");
         write("memory.stat", "inactive_file 1\ntotal_inactive_file 1000\n");
-        assert_eq!(memory_left(directory.path()), Some(1000), "inactive file cache counts as free memory");
+        assert_eq!(
+            memory_left(directory.path()),
+            Some(1000),
+            "inactive file cache counts as free memory"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Detailed cgroup stats beyond the totals: the open files of its processes, and I/O per block device.
+//! Detailed cgroup stats beyond the totals: the open files of its processes, and I/O per block
+//! device.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -15,10 +16,13 @@ impl Hierarchies {
     /// Collects a cgroup's limits and its process, file descriptor and disk I/O stats.
     pub fn details(&self, path: &str) -> CgroupDetails {
         let read = |controller: &str, file: &str| self.read(controller, path, file);
-        let cpu =
-            |file: &str, word: usize| read("cpu", file).split_whitespace().nth(word).and_then(|word| word.parse::<u64>().ok());
+        let cpu = |file: &str, word: usize| {
+            read("cpu", file).split_whitespace().nth(word).and_then(|word| word.parse::<u64>().ok())
+        };
         let (cpu_quota, cpu_period, cpu_shares) = match self.version() {
-            Version::V1 => (cpu("cpu.cfs_quota_us", 0), cpu("cpu.cfs_period_us", 0), cpu("cpu.shares", 0)),
+            Version::V1 => {
+                (cpu("cpu.cfs_quota_us", 0), cpu("cpu.cfs_period_us", 0), cpu("cpu.shares", 0))
+            }
             Version::V2 => (cpu("cpu.max", 0), cpu("cpu.max", 1), cpu("cpu.weight", 0).map(shares)),
         };
         let processes = self.read("cpu", path, "cgroup.procs");
@@ -29,7 +33,8 @@ impl Hierarchies {
         let mut sockets = 0;
         for process in processes.lines().take(PROCESSES_MAX) {
             // The process may have exited already.
-            for file in fs::read_dir(directory(process).join("fd")).into_iter().flatten().flatten() {
+            for file in fs::read_dir(directory(process).join("fd")).into_iter().flatten().flatten()
+            {
                 open_files += 1;
                 let to = fs::read_link(file.path()).unwrap_or_default();
                 sockets += u64::from(to.to_string_lossy().starts_with("socket:"));
@@ -64,8 +69,12 @@ fn shares(weight: u64) -> u64 {
 
 fn disks(version: Version, read: impl Fn(&str, &str) -> String) -> Vec<DiskUsage> {
     let [bytes, operations] = match version {
-        Version::V1 => ["io_service_bytes", "io_serviced"]
-            .map(|name| counters(&read("blkio", &format!("blkio.throttle.{name}_recursive")), ["Read ", "Write "])),
+        Version::V1 => ["io_service_bytes", "io_serviced"].map(|name| {
+            counters(
+                &read("blkio", &format!("blkio.throttle.{name}_recursive")),
+                ["Read ", "Write "],
+            )
+        }),
         Version::V2 => {
             let text = read("io", "io.stat");
             [["rbytes=", "wbytes="], ["rios=", "wios="]].map(|keys| counters(&text, keys))
@@ -73,22 +82,28 @@ fn disks(version: Version, read: impl Fn(&str, &str) -> String) -> Vec<DiskUsage
     };
     let usage = |(number, bytes): ((u32, u32), [u64; 2])| {
         let operations = operations.get(&number).copied().unwrap_or_default();
-        let transfer = |index: usize| Transfer { bytes: bytes[index], operations: operations[index] };
+        let transfer =
+            |index: usize| Transfer { bytes: bytes[index], operations: operations[index] };
         DiskUsage { device: device_name(number), number, read: transfer(0), written: transfer(1) }
     };
     bytes.into_iter().map(usage).collect()
 }
 
-/// Sums the read and write counters, whose keys are `words`, per device. A line is `8:0 Read 12` or `8:0 rbytes=12 wbytes=3`.
+/// Sums the read and write counters, whose keys are `words`, per device. A line is `8:0 Read 12` or
+/// `8:0 rbytes=12 wbytes=3`.
 fn counters(text: &str, words: [&str; 2]) -> BTreeMap<(u32, u32), [u64; 2]> {
     let mut disks = BTreeMap::<(u32, u32), [u64; 2]>::new();
     for line in text.lines() {
         let Some((device, rest)) = line.split_once(' ') else { continue };
-        let Some((Ok(major), Ok(minor))) = device.split_once(':').map(|(major, minor)| (major.parse(), minor.parse())) else {
+        let Some((Ok(major), Ok(minor))) =
+            device.split_once(':').map(|(major, minor)| (major.parse(), minor.parse()))
+        else {
             continue;
         };
         for (sum, word) in disks.entry((major, minor)).or_default().iter_mut().zip(words) {
-            let bytes = rest.split_once(word).and_then(|(_, rest)| rest.split(' ').next()?.parse::<u64>().ok());
+            let bytes = rest
+                .split_once(word)
+                .and_then(|(_, rest)| rest.split(' ').next()?.parse::<u64>().ok());
             *sum += bytes.unwrap_or(0);
         }
     }
@@ -103,19 +118,35 @@ mod tests {
     fn disk_stats_match_between_cgroup_v1_and_v2() {
         let read = |_: &str, file: &str| {
             String::from(match file {
-                "io.stat" => "4095:1 rbytes=10 wbytes=20 rios=2 wios=3\n4095:7 rbytes=1 wbytes=0 rios=1 wios=0\n",
-                "blkio.throttle.io_serviced_recursive" => "4095:1 Read 2\n4095:1 Write 3\n4095:7 Read 1\nTotal 6\n",
+                "io.stat" => {
+                    "4095:1 rbytes=10 wbytes=20 rios=2 wios=3\n\
+                     4095:7 rbytes=1 wbytes=0 rios=1 wios=0\n"
+                }
+                "blkio.throttle.io_serviced_recursive" => {
+                    "4095:1 Read 2\n4095:1 Write 3\n4095:7 Read 1\nTotal 6\n"
+                }
                 _ => "4095:1 Read 10\n4095:1 Write 20\n4095:1 Total 30\n4095:7 Read 1\nTotal 31\n",
             })
         };
         let found = disks(Version::V1, read);
         assert_eq!(found, disks(Version::V2, read));
-        assert_eq!((found[0].written, found[1].device.as_str()), (Transfer { bytes: 20, operations: 3 }, "4095:7"));
+        assert_eq!(
+            (found[0].written, found[1].device.as_str()),
+            (Transfer { bytes: 20, operations: 3 }, "4095:7")
+        );
     }
 
     #[test]
     fn open_files_max_is_the_soft_limit() {
-        let line = |soft: &str| format!("Limit  Soft Limit  Hard Limit  Units\nMax open files            {soft}  4096  files\n");
-        assert_eq!((open_files_max(&line("1024")), open_files_max(&line("unlimited"))), (Some(1024), None));
+        let line = |soft: &str| {
+            format!(
+                "Limit  Soft Limit  Hard Limit  Units\n\
+                 Max open files            {soft}  4096  files\n"
+            )
+        };
+        assert_eq!(
+            (open_files_max(&line("1024")), open_files_max(&line("unlimited"))),
+            (Some(1024), None)
+        );
     }
 }

@@ -1,7 +1,9 @@
-//! Device access control under cgroup v2, which has no interface file for it and uses an eBPF program instead.
+//! Device access control under cgroup v2, which has no interface file for it and uses an eBPF
+//! program instead.
 //!
-//! Rules in the syntax of the v1 device controller, such as `c 1:3 rwm`, are compiled to a program ([`program`], pure) that stays
-//! attached for the lifetime of the cgroup. Without it, root in a container could create device nodes for the node's disks.
+//! Rules in the syntax of the v1 device controller, such as `c 1:3 rwm`, are compiled to a program
+//! ([`program`], pure) that stays attached for the lifetime of the cgroup. Without it, root in a
+//! container could create device nodes for the node's disks.
 //!
 //! <https://docs.kernel.org/admin-guide/cgroup-v2.html#device-controller>
 
@@ -33,7 +35,8 @@ const MOVE: u8 = 0xb7;
 const JUMP_UNLESS: u8 = 0x55;
 const JUMP_UNLESS_REGISTER: u8 = 0x5d;
 const EXIT: u8 = 0x95;
-/// Registers: the return value, the context pointer (later scratch), and the fields of the access request.
+/// Registers: the return value, the context pointer (later scratch), and the fields of the access
+/// request.
 const RETURN_VALUE: u8 = 0;
 const CONTEXT: u8 = 1;
 const KIND: u8 = 2;
@@ -48,7 +51,8 @@ fn instruction(code: u8, to: u8, from: u8, offset: i16, number: i32) -> [u8; 8] 
     [code, registers, offset[0], offset[1], number[0], number[1], number[2], number[3]]
 }
 
-/// Parses a rule into device type, access mask, major and minor number. A number is `None` for the wildcard.
+/// Parses a rule into device type, access mask, major and minor number. A number is `None` for the
+/// wildcard.
 fn parse(rule: &str) -> Option<(i32, i32, Option<i32>, Option<i32>)> {
     let mut words = rule.split(' ');
     let kind = if words.next()? == "b" { 1 } else { 2 };
@@ -73,9 +77,12 @@ fn program<'a>(rules: impl Iterator<Item = &'a str>) -> Vec<[u8; 8]> {
         instruction(LOAD_WORD, MINOR, CONTEXT, 8, 0),
     ];
     for (kind, access, major, minor) in rules.filter_map(parse) {
-        let numbers = [(MAJOR, major), (MINOR, minor)].into_iter().filter_map(|(register, number)| Some((register, number?)));
+        let numbers = [(MAJOR, major), (MINOR, minor)]
+            .into_iter()
+            .filter_map(|(register, number)| Some((register, number?)));
         let numbers: Vec<_> = numbers.collect();
-        // Jump offset to the next rule: three instructions for the access check, one per device number, and two to return.
+        // Jump offset to the next rule: three instructions for the access check, one per device
+        // number, and two to return.
         let mut left = 5 + i16::try_from(numbers.len()).unwrap_or_default();
         program.push(instruction(JUMP_UNLESS, KIND, 0, left, kind));
         program.push(instruction(MOVE_REGISTER, CONTEXT, ACCESS, 0, 0));
@@ -119,13 +126,18 @@ struct Attach {
 pub fn restrict<'a>(group: &Path, rules: impl Iterator<Item = &'a str>) -> io::Result<()> {
     match attach(&File::open(group)?, &program(rules)) {
         // Root in a user namespace cannot create device nodes anyway.
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !is_initial_user_namespace() => Ok(()),
+        Err(error)
+            if error.kind() == io::ErrorKind::PermissionDenied && !is_initial_user_namespace() =>
+        {
+            Ok(())
+        }
         result => result,
     }
 }
 
 fn is_initial_user_namespace() -> bool {
-    fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| map.trim_end().ends_with(" 4294967295"))
+    fs::read_to_string("/proc/self/uid_map")
+        .is_ok_and(|map| map.trim_end().ends_with(" 4294967295"))
 }
 
 fn attach(group: &File, program: &[[u8; 8]]) -> io::Result<()> {
@@ -138,15 +150,19 @@ fn attach(group: &File, program: &[[u8; 8]]) -> io::Result<()> {
         ..Load::default()
     };
     let loaded = match call(LOAD, &load) {
-        // Before Linux 5.11, programs count against `RLIMIT_MEMLOCK`, whose default suffices for only a dozen containers.
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && raise_memlock_limit() => call(LOAD, &load),
+        // Before Linux 5.11, programs count against `RLIMIT_MEMLOCK`, whose default suffices for
+        // only a dozen containers.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && raise_memlock_limit() => {
+            call(LOAD, &load)
+        }
         loaded => loaded,
     };
     let loaded = descriptor(loaded?);
     let number = |descriptor: i32| u32::try_from(descriptor).map_err(io::Error::other);
     let target = number(group.as_raw_fd())?;
     let program = number(loaded.as_raw_fd())?;
-    call(ATTACH, &Attach { target, program, attach_type: CGROUP_DEVICE, flags: ALLOW_MULTI }).map(drop)
+    call(ATTACH, &Attach { target, program, attach_type: CGROUP_DEVICE, flags: ALLOW_MULTI })
+        .map(drop)
 }
 
 /// Removes this process's `RLIMIT_MEMLOCK`; returns whether that succeeded.
@@ -156,10 +172,17 @@ fn raise_memlock_limit() -> bool {
 
 #[allow(unsafe_code)]
 fn call<T>(command: c_long, attributes: &T) -> io::Result<i32> {
-    // SAFETY: the kernel reads `size_of::<T>()` bytes of the attributes, and through them a program and a license string that
-    // outlive the call. It writes nothing, because no log is requested. Neither nix nor rustix wraps this call.
-    let result = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_ref(attributes), size_of::<T>()) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { i32::try_from(result).map_err(io::Error::other) }
+    // SAFETY: the kernel reads `size_of::<T>()` bytes of the attributes, and through them a program
+    // and a license string that outlive the call. It writes nothing, because no log is requested.
+    // Neither nix nor rustix wraps this call.
+    let result = unsafe {
+        libc::syscall(libc::SYS_bpf, command, std::ptr::from_ref(attributes), size_of::<T>())
+    };
+    if result < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        i32::try_from(result).map_err(io::Error::other)
+    }
 }
 
 #[allow(unsafe_code)]
@@ -197,7 +220,8 @@ mod tests {
                 let script = format!("echo $$ > {}/cgroup.procs && {what}", group.display());
                 Command::new("sh").args(["-c", &script]).output().unwrap().status.success()
             };
-            let found = [": < /dev/null", ": > /dev/zero", ": < /dev/zero", ": < /dev/urandom"].map(may);
+            let found =
+                [": < /dev/null", ": > /dev/zero", ": < /dev/zero", ": < /dev/urandom"].map(may);
             fs::remove_dir(&group).unwrap();
             nix::mount::umount(place.path()).unwrap();
             found

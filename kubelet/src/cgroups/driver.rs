@@ -1,7 +1,8 @@
-//! The two cgroup drivers: `cgroupfs` creates directories, and `systemd` creates slices so that systemd preserves their limits.
+//! The two cgroup drivers: `cgroupfs` creates directories, and `systemd` creates slices so that
+//! systemd preserves their limits.
 //!
-//! A cgroup has the same name under both drivers, such as `kubepods/burstable/podUID`, but a different path. All functions except
-//! `name` and [`CgroupDriver::path`] block.
+//! A cgroup has the same name under both drivers, such as `kubepods/burstable/podUID`, but a
+//! different path. All functions except `name` and [`CgroupDriver::path`] block.
 //!
 //! <https://kubernetes.io/docs/setup/production-environment/container-runtimes/#cgroup-drivers>
 
@@ -37,8 +38,14 @@ impl CgroupDriver {
     /// Fails if the node cannot use the driver.
     pub(crate) fn check(self, hierarchies: &Hierarchies) -> Result<()> {
         if self == Self::Systemd {
-            ensure!(slices::is_booted(), "the cgroup driver is systemd, but this machine does not run systemd");
-            ensure!(hierarchies.absolute("") == Path::new("/"), "the cgroup driver systemd cannot be used with --cgroup-root");
+            ensure!(
+                slices::is_booted(),
+                "the cgroup driver is systemd, but this machine does not run systemd"
+            );
+            ensure!(
+                hierarchies.absolute("") == Path::new("/"),
+                "the cgroup driver systemd cannot be used with --cgroup-root"
+            );
         }
         Ok(())
     }
@@ -52,17 +59,28 @@ impl CgroupDriver {
     }
 
     /// Creates a cgroup if it does not exist, and applies the limits that are set in `resources`.
-    pub(crate) fn create(self, hierarchies: &Hierarchies, name: &str, resources: &Resources) -> Result<()> {
+    pub(crate) fn create(
+        self,
+        hierarchies: &Hierarchies,
+        name: &str,
+        resources: &Resources,
+    ) -> Result<()> {
         if self == Self::Systemd {
             slices::start(name, hierarchies.version(), resources)?;
         }
-        // Write the files directly under both drivers: systemd applies properties asynchronously, reports no errors, and does not
-        // manage every controller.
-        Ok(hierarchies.create(&self.path(name), &table::limits(hierarchies.version(), resources))?)
+        // Write the files directly under both drivers: systemd applies properties asynchronously,
+        // reports no errors, and does not manage every controller.
+        Ok(hierarchies
+            .create(&self.path(name), &table::limits(hierarchies.version(), resources))?)
     }
 
     /// Replaces the CPU and memory limits of a cgroup.
-    pub(crate) fn update(self, hierarchies: &Hierarchies, name: &str, resources: &Resources) -> Result<()> {
+    pub(crate) fn update(
+        self,
+        hierarchies: &Hierarchies,
+        name: &str,
+        resources: &Resources,
+    ) -> Result<()> {
         hierarchies.apply(&self.path(name), &table::update(hierarchies.version(), resources))?;
         if self == Self::Systemd {
             slices::set_limits(name, hierarchies.version(), &table::replacing(resources))?;
@@ -70,10 +88,18 @@ impl CgroupDriver {
         Ok(())
     }
 
-    /// Like [`Self::create`], but fails after setting the other limits if more memory is in use than the new limit allows.
-    pub(crate) fn limit_parent(self, hierarchies: &Hierarchies, name: &str, resources: Resources) -> Result<()> {
-        // Skip a memory limit below current usage: cgroup v1 would reject it, and v2 would OOM-kill pods until usage fits.
-        let in_use = i64::try_from(hierarchies.usage(&self.path(name)).memory_working_set).unwrap_or(i64::MAX);
+    /// Like [`Self::create`], but fails after setting the other limits if more memory is in use
+    /// than the new limit allows.
+    pub(crate) fn limit_parent(
+        self,
+        hierarchies: &Hierarchies,
+        name: &str,
+        resources: Resources,
+    ) -> Result<()> {
+        // Skip a memory limit below current usage: cgroup v1 would reject it, and v2 would OOM-kill
+        // pods until usage fits.
+        let in_use = i64::try_from(hierarchies.usage(&self.path(name)).memory_working_set)
+            .unwrap_or(i64::MAX);
         let memory_limit = resources.memory_limit.filter(|limit| *limit >= in_use);
         let is_complete = memory_limit == resources.memory_limit;
         self.create(hierarchies, name, &Resources { memory_limit, ..resources })?;

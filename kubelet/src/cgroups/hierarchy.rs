@@ -1,7 +1,7 @@
 //! Creates, limits, measures, empties and removes cgroups.
 //!
-//! Paths are relative to the node's root cgroup, such as `kubepods/burstable/pod<uid>`, and map to directories in the mounted
-//! hierarchies. Removing a cgroup kills its processes.
+//! Paths are relative to the node's root cgroup, such as `kubepods/burstable/pod<uid>`, and map to
+//! directories in the mounted hierarchies. Removing a cgroup kills its processes.
 
 use std::{
     fs, io,
@@ -61,7 +61,10 @@ impl Hierarchies {
 
     /// A cgroup's creation time, approximated by its mtime, in nanoseconds since the epoch.
     pub fn created_at(&self, path: &str) -> i64 {
-        let times = self.folders(path).into_iter().filter_map(|(_, directory)| fs::metadata(directory).ok());
+        let times = self
+            .folders(path)
+            .into_iter()
+            .filter_map(|(_, directory)| fs::metadata(directory).ok());
         times.map(|directory| directory.mtime().saturating_mul(1_000_000_000)).min().unwrap_or(0)
     }
 
@@ -82,24 +85,33 @@ impl Hierarchies {
 
     /// Where the hierarchy of `controller` is mounted.
     pub fn mount_point(&self, controller: &str) -> Option<&Path> {
-        let hierarchy = self
-            .mounted
-            .iter()
-            .find(|hierarchy| self.version == Version::V2 || hierarchy.controllers.iter().any(|mounted| mounted == controller))?;
+        let hierarchy = self.mounted.iter().find(|hierarchy| {
+            self.version == Version::V2
+                || hierarchy.controllers.iter().any(|mounted| mounted == controller)
+        })?;
         Some(&hierarchy.mount_point)
     }
 
     /// Each hierarchy's mount point and the cgroup's directory in it.
     pub fn folders(&self, path: &str) -> Vec<(PathBuf, PathBuf)> {
-        self.mounted.iter().map(|hierarchy| (hierarchy.mount_point.clone(), self.below(hierarchy, path))).collect()
+        self.mounted
+            .iter()
+            .map(|hierarchy| (hierarchy.mount_point.clone(), self.below(hierarchy, path)))
+            .collect()
     }
 
-    /// The cgroup's directory by hierarchy name. Co-mounted controllers, such as `cpu,cpuacct`, are also listed individually.
+    /// The cgroup's directory by hierarchy name. Co-mounted controllers, such as `cpu,cpuacct`, are
+    /// also listed individually.
     pub fn named(&self, path: &str) -> Vec<(String, PathBuf)> {
         let mut named = Vec::new();
         for hierarchy in &self.mounted {
             let directory = self.below(hierarchy, path);
-            let name = hierarchy.mount_point.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            let name = hierarchy
+                .mount_point
+                .file_name()
+                .unwrap_or_default()
+                .to_string_lossy()
+                .into_owned();
             if name.contains(',') {
                 named.extend(name.split(',').map(|part| (part.to_owned(), directory.clone())));
             }
@@ -133,17 +145,23 @@ impl Hierarchies {
     fn write_settings(&self, path: &str, settings: &[Setting]) -> io::Result<()> {
         for setting in settings {
             let Some(directory) = self.folder(setting.controller, path) else {
-                tracing::debug!(controller = setting.controller, "controller is not mounted; its limit is not enforced");
+                tracing::debug!(
+                    controller = setting.controller,
+                    "controller is not mounted; its limit is not enforced"
+                );
                 continue;
             };
             let file = directory.join(setting.file);
-            // A user may have been delegated only some controllers. `kontiki up` and `status` report the others.
-            let is_optional = setting.is_optional || user_namespace::is_inside() && !self.has_controller(setting.controller);
+            // A user may have been delegated only some controllers. `kontiki up` and `status`
+            // report the others.
+            let is_optional = setting.is_optional
+                || user_namespace::is_inside() && !self.has_controller(setting.controller);
             if is_optional && !file.exists() {
                 continue;
             }
             fs::write(&file, &setting.value).map_err(|error| {
-                let message = format!("cannot write {:?} to {}: {error}", setting.value, file.display());
+                let message =
+                    format!("cannot write {:?} to {}: {error}", setting.value, file.display());
                 io::Error::new(error.kind(), message)
             })?;
         }
@@ -162,7 +180,8 @@ impl Hierarchies {
         }
     }
 
-    /// Removes a cgroup and its descendants, killing their processes. Succeeds if it does not exist.
+    /// Removes a cgroup and its descendants, killing their processes. Succeeds if it does not
+    /// exist.
     pub fn remove(&self, path: &str) -> io::Result<()> {
         let _timer = metrics::time_cgroup_operation("destroy");
         let deadline = Instant::now() + REMOVE_DEADLINE;
@@ -183,12 +202,18 @@ impl Hierarchies {
     }
 }
 
-/// Creates one cgroup directory. A new cpuset is empty and accepts no process, so it gets its parent's CPUs and memory nodes.
+/// Creates one cgroup directory. A new cpuset is empty and accepts no process, so it gets its
+/// parent's CPUs and memory nodes.
 fn make(directory: &Path, hierarchy: &Hierarchy) -> io::Result<()> {
     match fs::create_dir(directory) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
-        Err(error) => return Err(io::Error::new(error.kind(), format!("cannot create {}: {error}", directory.display()))),
+        Err(error) => {
+            return Err(io::Error::new(
+                error.kind(),
+                format!("cannot create {}: {error}", directory.display()),
+            ));
+        }
     }
     if hierarchy.controllers.iter().any(|controller| controller == "cpuset") {
         for file in ["cpuset.cpus", "cpuset.mems"] {
@@ -203,7 +228,8 @@ fn make(directory: &Path, hierarchy: &Hierarchy) -> io::Result<()> {
     Ok(())
 }
 
-/// Enables controllers for a v2 cgroup's children, one per write, so that a missing controller does not fail the others.
+/// Enables controllers for a v2 cgroup's children, one per write, so that a missing controller does
+/// not fail the others.
 fn enable_controllers(directory: &Path) {
     for controller in ["cpu", "cpuset", "memory", "pids", "io", "hugetlb"] {
         // Fails if the cgroup has processes of its own; writing the limit then reports the error.
@@ -241,10 +267,15 @@ fn remove_tree(directory: &Path) -> io::Result<()> {
 
 fn children(directory: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
-    entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()).collect()
+    entries
+        .flatten()
+        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+        .map(|entry| entry.path())
+        .collect()
 }
 
-/// Parses a process's unified (v2) or memory (v1) cgroup from `/proc/PID/cgroup`; `None` for the root cgroup.
+/// Parses a process's unified (v2) or memory (v1) cgroup from `/proc/PID/cgroup`; `None` for the
+/// root cgroup.
 fn own_cgroup(text: &str, version: Version) -> Option<PathBuf> {
     let is_meant = |controllers: &str| match version {
         Version::V1 => controllers.split(',').any(|controller| controller == "memory"),
@@ -256,14 +287,20 @@ fn own_cgroup(text: &str, version: Version) -> Option<PathBuf> {
     (!group.is_empty()).then(|| PathBuf::from(group))
 }
 
-/// Selects the hierarchies among `mounts`. In hybrid mode the v2 hierarchy has no controllers and is ignored.
+/// Selects the hierarchies among `mounts`. In hybrid mode the v2 hierarchy has no controllers and
+/// is ignored.
 fn find_hierarchies(mounts: Vec<MountInfo>) -> (Version, Vec<Hierarchy>) {
     let mut v1: Vec<Hierarchy> = Vec::new();
     let mut v2: Vec<Hierarchy> = Vec::new();
     for MountInfo { point: mount_point, fs_type: kind, super_options, .. } in mounts {
-        let controllers: Vec<String> =
-            super_options.split(',').filter(|option| CONTROLLERS.contains(option)).map(str::to_owned).collect();
-        let known = |hierarchies: &[Hierarchy]| hierarchies.iter().any(|known| known.controllers == controllers);
+        let controllers: Vec<String> = super_options
+            .split(',')
+            .filter(|option| CONTROLLERS.contains(option))
+            .map(str::to_owned)
+            .collect();
+        let known = |hierarchies: &[Hierarchy]| {
+            hierarchies.iter().any(|known| known.controllers == controllers)
+        };
         if kind == "cgroup" && !controllers.is_empty() && !known(&v1) {
             v1.push(Hierarchy { controllers, mount_point });
         } else if kind == "cgroup2" && v2.is_empty() {
@@ -274,8 +311,20 @@ fn find_hierarchies(mounts: Vec<MountInfo>) -> (Version, Vec<Hierarchy>) {
 }
 
 /// v1 controllers that a container joins.
-const CONTROLLERS: [&str; 12] =
-    ["cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "blkio", "pids", "hugetlb", "net_cls", "net_prio", "perf_event"];
+const CONTROLLERS: [&str; 12] = [
+    "cpu",
+    "cpuacct",
+    "cpuset",
+    "memory",
+    "devices",
+    "freezer",
+    "blkio",
+    "pids",
+    "hugetlb",
+    "net_cls",
+    "net_prio",
+    "perf_event",
+];
 
 #[cfg(test)]
 mod tests {
@@ -297,9 +346,13 @@ mod tests {
     fn mounted_hierarchies_are_found_once() {
         let (version, mounted) = parse_mounts(V1);
         assert_eq!(version, Version::V1);
-        let points: Vec<_> = mounted.iter().map(|hierarchy| hierarchy.mount_point.to_string_lossy().into_owned()).collect();
+        let points: Vec<_> = mounted
+            .iter()
+            .map(|hierarchy| hierarchy.mount_point.to_string_lossy().into_owned())
+            .collect();
         assert_eq!(points, ["/sys/fs/cgroup/cpu,cpuacct", "/sys/fs/cgroup/memory"]);
-        let (version, mounted) = parse_mounts("30 24 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw,nsdelegate\n");
+        let (version, mounted) =
+            parse_mounts("30 24 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw,nsdelegate\n");
         assert_eq!((version, mounted.len()), (Version::V2, 1));
     }
 
@@ -313,13 +366,18 @@ mod tests {
         assert_eq!(missing(V1), ["pids"]);
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join("cgroup.controllers"), "cpuset io pids\n").unwrap();
-        assert_eq!(missing(&format!("30 24 0:26 / {} rw - cgroup2 cgroup2 rw", root.path().display())), ["cpu", "memory"]);
+        assert_eq!(
+            missing(&format!("30 24 0:26 / {} rw - cgroup2 cgroup2 rw", root.path().display())),
+            ["cpu", "memory"]
+        );
     }
 
     #[test]
     fn own_cgroup_is_parsed_and_is_none_for_the_root() {
         let first = "9:name=systemd:/user\n4:cpu,memory:/system.slice/kontiki.service\n0::/\n";
-        let group = |text, version| own_cgroup(text, version).map(|group| group.to_string_lossy().into_owned());
+        let group = |text, version| {
+            own_cgroup(text, version).map(|group| group.to_string_lossy().into_owned())
+        };
         assert_eq!(group(first, Version::V1).as_deref(), Some("system.slice/kontiki.service"));
         assert_eq!(group("0::/a/b:c\n", Version::V2).as_deref(), Some("a/b:c"));
         assert_eq!(group("0::/\n", Version::V2), None);
@@ -329,11 +387,20 @@ mod tests {
     fn cgroup_directories_are_below_the_node_root() {
         let (version, mounted) = parse_mounts(V1);
         let hierarchies = Hierarchies { version, mounted, root: "kontiki/dev/server-1".into() };
-        let directory = hierarchies.folder("cpuacct", "kubepods/pod1").map(|path| path.to_string_lossy().into_owned());
-        assert_eq!(directory.as_deref(), Some("/sys/fs/cgroup/cpu,cpuacct/kontiki/dev/server-1/kubepods/pod1"));
-        let named: Vec<_> = hierarchies.named("kubepods").into_iter().map(|(name, _)| name).collect();
+        let directory = hierarchies
+            .folder("cpuacct", "kubepods/pod1")
+            .map(|path| path.to_string_lossy().into_owned());
+        assert_eq!(
+            directory.as_deref(),
+            Some("/sys/fs/cgroup/cpu,cpuacct/kontiki/dev/server-1/kubepods/pod1")
+        );
+        let named: Vec<_> =
+            hierarchies.named("kubepods").into_iter().map(|(name, _)| name).collect();
         assert_eq!(named, ["cpu", "cpuacct", "cpu,cpuacct", "memory"]);
         assert_eq!(hierarchies.folder("pids", "kubepods"), None);
-        assert_eq!(hierarchies.absolute("/kubepods/"), PathBuf::from("/kontiki/dev/server-1/kubepods"));
+        assert_eq!(
+            hierarchies.absolute("/kubepods/"),
+            PathBuf::from("/kontiki/dev/server-1/kubepods")
+        );
     }
 }

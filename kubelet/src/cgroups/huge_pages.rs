@@ -1,4 +1,5 @@
-//! Huge pages: the pools that are preallocated on the machine, and the limits of the pods that request them.
+//! Huge pages: the pools that are preallocated on the machine, and the limits of the pods that
+//! request them.
 //!
 //! <https://kubernetes.io/docs/tasks/manage-hugepages/scheduling-hugepages/>
 
@@ -19,7 +20,11 @@ fn read(directory: &Path) -> Pages {
     let one = |entry: fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
         let kibibytes = name.strip_prefix(PREFIX)?.strip_suffix("kB")?.parse::<u64>().ok()?;
-        let count = fs::read_to_string(entry.path().join("nr_hugepages")).ok()?.trim().parse::<u64>().ok()?;
+        let count = fs::read_to_string(entry.path().join("nr_hugepages"))
+            .ok()?
+            .trim()
+            .parse::<u64>()
+            .ok()?;
         Some((kibibytes * 1024, kibibytes * 1024 * count))
     };
     fs::read_dir(directory).into_iter().flatten().flatten().filter_map(one).collect()
@@ -27,8 +32,10 @@ fn read(directory: &Path) -> Pages {
 
 /// Formats a size in its largest whole unit (K, M or G), followed by the suffix `end`.
 fn format_size(size: u64, end: &str) -> String {
-    let (unit, letter) =
-        [(1 << 30, 'G'), (1 << 20, 'M')].into_iter().find(|(unit, _)| size.is_multiple_of(*unit)).unwrap_or((1024, 'K'));
+    let (unit, letter) = [(1 << 30, 'G'), (1 << 20, 'M')]
+        .into_iter()
+        .find(|(unit, _)| size.is_multiple_of(*unit))
+        .unwrap_or((1024, 'K'));
     format!("{}{letter}{end}", size / unit)
 }
 
@@ -43,7 +50,8 @@ pub fn cgroup_name(size: u64) -> String {
 }
 
 impl Hierarchies {
-    /// Sets a cgroup's limit for each of the node's huge page pools. Sizes missing from `wanted` get a limit of zero.
+    /// Sets a cgroup's limit for each of the node's huge page pools. Sizes missing from `wanted`
+    /// get a limit of zero.
     pub fn limit_pages(&self, path: &str, wanted: &Pages) -> io::Result<()> {
         let file = if self.version() == Version::V1 { "limit_in_bytes" } else { "max" };
         let Some(directory) = self.folder("hugetlb", path) else { return Ok(()) };
@@ -66,12 +74,18 @@ mod tests {
     #[test]
     fn preallocated_pools_are_read_from_sysfs() {
         let directory = tempfile::tempdir().unwrap();
-        for (name, count) in [("hugepages-2048kB", "3\n"), ("hugepages-1048576kB", "0\n"), ("hugepages-64kB", "1\n")] {
+        for (name, count) in
+            [("hugepages-2048kB", "3\n"), ("hugepages-1048576kB", "0\n"), ("hugepages-64kB", "1\n")]
+        {
             fs::create_dir(directory.path().join(name)).unwrap();
             fs::write(directory.path().join(name).join("nr_hugepages"), count).unwrap();
         }
-        let found: Vec<_> = read(directory.path()).into_iter().map(|(size, bytes)| (resource(size), bytes)).collect();
-        let wanted = [("hugepages-64Ki", 64 << 10), ("hugepages-2Mi", 6 << 20), ("hugepages-1Gi", 0)];
+        let found: Vec<_> = read(directory.path())
+            .into_iter()
+            .map(|(size, bytes)| (resource(size), bytes))
+            .collect();
+        let wanted =
+            [("hugepages-64Ki", 64 << 10), ("hugepages-2Mi", 6 << 20), ("hugepages-1Gi", 0)];
         assert_eq!(found, wanted.map(|(name, bytes)| (name.to_owned(), bytes)));
         assert_eq!(
             [2 << 20, 1 << 30].map(|size| format_size(size, "B")),

@@ -12,7 +12,9 @@ pub fn read(text: &str) -> Option<Pressure> {
 }
 
 fn stall(fields: &str) -> Option<Stall> {
-    let field = |name: &str| fields.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
+    let field = |name: &str| {
+        fields.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
+    };
     let average = |name: &str| {
         let (whole, hundredths) = field(name)?.split_once('.')?;
         Some(whole.parse::<u32>().ok()?.checked_mul(100)? + hundredths.parse::<u32>().ok()?)
@@ -29,11 +31,15 @@ mod tests {
 
     #[test]
     fn psi_file_is_parsed() {
-        let text = "some avg10=36.00 avg60=39.48 avg300=0.07 total=7438\nfull avg10=0.00 avg60=0.00 avg300=0.00 total=3\n";
+        let text = "some avg10=36.00 avg60=39.48 avg300=0.07 total=7438\n\
+                    full avg10=0.00 avg60=0.00 avg300=0.00 total=3\n";
         let found = read(text).unwrap_or_default();
         assert_eq!(found.some, Stall { microseconds: 7438, averages: [3600, 3948, 7] });
         assert_eq!(found.full.microseconds, 3);
-        assert_eq!(read(text.lines().next().unwrap_or_default()).map(|found| found.full), Some(Stall::default()));
+        assert_eq!(
+            read(text.lines().next().unwrap_or_default()).map(|found| found.full),
+            Some(Stall::default())
+        );
         assert_eq!(read(""), None);
         assert_eq!(read("some avg10=x avg60=1.00 avg300=1.00 total=1"), None);
     }

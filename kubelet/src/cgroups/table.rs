@@ -1,4 +1,5 @@
-//! Maps resource limits to cgroup files and values, with one table for cgroup v1 and one for v2. Pure.
+//! Maps resource limits to cgroup files and values, with one table for cgroup v1 and one for v2.
+//! Pure.
 //!
 //! Settings are returned in the order in which they must be written.
 
@@ -34,8 +35,8 @@ impl Setting {
 /// Default period of the CPU quota, in microseconds.
 pub(super) const CPU_PERIOD: u64 = 100_000;
 
-/// Default device rules, in the syntax of the v1 device controller: `mknod` of any device, but access only to null, zero, full,
-/// random, urandom, tty, console, ptmx and pts.
+/// Default device rules, in the syntax of the v1 device controller: `mknod` of any device, but
+/// access only to null, zero, full, random, urandom, tty, console, ptmx and pts.
 const DEVICES: [&str; 11] = [
     "c *:* m",
     "b *:* m",
@@ -53,14 +54,19 @@ const DEVICES: [&str; 11] = [
 /// The settings that enforce the limits in `resources`.
 pub fn limits(version: Version, resources: &Resources) -> Vec<Setting> {
     let mut settings = Vec::new();
-    let mut set = |controller, file, value: String| settings.push(Setting::new(controller, file, value));
+    let mut set =
+        |controller, file, value: String| settings.push(Setting::new(controller, file, value));
     match version {
         Version::V1 => {
             if let Some(shares) = resources.cpu_shares {
                 set("cpu", "cpu.shares", shares.max(2).to_string());
             }
             if let Some(quota) = resources.cpu_quota {
-                set("cpu", "cpu.cfs_period_us", resources.cpu_period.unwrap_or(CPU_PERIOD).to_string());
+                set(
+                    "cpu",
+                    "cpu.cfs_period_us",
+                    resources.cpu_period.unwrap_or(CPU_PERIOD).to_string(),
+                );
                 set("cpu", "cpu.cfs_quota_us", quota.to_string());
             }
             if let Some(limit) = resources.memory_limit {
@@ -87,7 +93,9 @@ pub fn limits(version: Version, resources: &Resources) -> Vec<Setting> {
         }
     }
     settings.extend(resources.cpus.clone().map(cpuset));
-    settings.extend(resources.memory_nodes.clone().map(|nodes| Setting::new("cpuset", "cpuset.mems", nodes)));
+    settings.extend(
+        resources.memory_nodes.clone().map(|nodes| Setting::new("cpuset", "cpuset.mems", nodes)),
+    );
     settings
 }
 
@@ -96,12 +104,14 @@ pub fn cpuset(cpus: String) -> Setting {
     Setting::new("cpuset", "cpuset.cpus", cpus)
 }
 
-/// The settings that update an existing cgroup. Absent CPU and memory limits are explicitly reset to unlimited.
+/// The settings that update an existing cgroup. Absent CPU and memory limits are explicitly reset
+/// to unlimited.
 pub fn update(version: Version, resources: &Resources) -> Vec<Setting> {
     limits(version, &replacing(resources))
 }
 
-/// Prepares `resources` for an update: absent CPU and memory limits become -1 (unlimited), and the PID limit is omitted.
+/// Prepares `resources` for an update: absent CPU and memory limits become -1 (unlimited), and the
+/// PID limit is omitted.
 pub(super) fn replacing(resources: &Resources) -> Resources {
     Resources {
         cpu_quota: Some(resources.cpu_quota.unwrap_or(-1)),
@@ -111,19 +121,29 @@ pub(super) fn replacing(resources: &Resources) -> Resources {
     }
 }
 
-/// Container-only settings. Under v1: the device rules, including `own` ones such as `b 8:0 rwm`. Under v2: group OOM kill and
-/// the swap limit.
-pub fn container(version: Version, allows_all_devices: bool, own: &[String], resources: &Resources) -> Vec<Setting> {
+/// Container-only settings. Under v1: the device rules, including `own` ones such as `b 8:0 rwm`.
+/// Under v2: group OOM kill and the swap limit.
+pub fn container(
+    version: Version,
+    allows_all_devices: bool,
+    own: &[String],
+    resources: &Resources,
+) -> Vec<Setting> {
     match version {
         Version::V1 if allows_all_devices => Vec::new(),
         Version::V1 => {
             let allow = |value: &str| Setting::new("devices", "devices.allow", value);
-            std::iter::once(Setting::new("devices", "devices.deny", "a")).chain(devices(own).map(allow)).collect()
+            std::iter::once(Setting::new("devices", "devices.deny", "a"))
+                .chain(devices(own).map(allow))
+                .collect()
         }
         Version::V2 => {
             let swap = Setting::new("memory", "memory.swap.max", resources.swap_limit.to_string());
             let dies_whole = if resources.is_killed_singly { "0" } else { "1" };
-            vec![Setting::new("memory", "memory.oom.group", dies_whole), Setting { is_optional: true, ..swap }]
+            vec![
+                Setting::new("memory", "memory.oom.group", dies_whole),
+                Setting { is_optional: true, ..swap },
+            ]
         }
     }
 }
@@ -204,19 +224,35 @@ mod tests {
     #[test]
     fn unlimited_cpu_quota_is_written_in_v1_and_v2_syntax() {
         let resources = Resources { cpu_quota: Some(-1), ..Resources::default() };
-        check(Version::V1, &resources, &["cpu/cpu.cfs_period_us = 100000", "cpu/cpu.cfs_quota_us = -1"]);
+        check(
+            Version::V1,
+            &resources,
+            &["cpu/cpu.cfs_period_us = 100000", "cpu/cpu.cfs_quota_us = -1"],
+        );
         check(Version::V2, &resources, &["cpu/cpu.max = max 100000"]);
     }
 
     #[test]
     fn update_resets_absent_limits() {
         let lines = |version| {
-            let settings = update(version, &Resources { cpu_shares: Some(25), ..Resources::default() });
-            settings.into_iter().map(|setting| format!("{} = {}", setting.file, setting.value)).collect::<Vec<_>>()
+            let settings =
+                update(version, &Resources { cpu_shares: Some(25), ..Resources::default() });
+            settings
+                .into_iter()
+                .map(|setting| format!("{} = {}", setting.file, setting.value))
+                .collect::<Vec<_>>()
         };
-        let v1 = ["cpu.shares = 25", "cpu.cfs_period_us = 100000", "cpu.cfs_quota_us = -1", "memory.limit_in_bytes = -1"];
+        let v1 = [
+            "cpu.shares = 25",
+            "cpu.cfs_period_us = 100000",
+            "cpu.cfs_quota_us = -1",
+            "memory.limit_in_bytes = -1",
+        ];
         assert_eq!(lines(Version::V1), v1);
-        assert_eq!(lines(Version::V2), ["cpu.weight = 1", "cpu.max = max 100000", "memory.max = max"]);
+        assert_eq!(
+            lines(Version::V2),
+            ["cpu.weight = 1", "cpu.max = max 100000", "memory.max = max"]
+        );
     }
 
     #[test]
@@ -226,11 +262,20 @@ mod tests {
 
     #[test]
     fn container_settings_cover_devices_oom_group_and_swap() {
-        let settings = container(Version::V1, false, &["b 8:0 rwm".to_owned()], &Resources::default());
-        assert_eq!((settings[0].value.as_str(), settings[settings.len() - 1].value.as_str()), ("a", "b 8:0 rwm"));
+        let settings =
+            container(Version::V1, false, &["b 8:0 rwm".to_owned()], &Resources::default());
+        assert_eq!(
+            (settings[0].value.as_str(), settings[settings.len() - 1].value.as_str()),
+            ("a", "b 8:0 rwm")
+        );
         assert!(container(Version::V1, true, &[], &Resources::default()).is_empty());
-        let values = |resources: &Resources| container(Version::V2, false, &[], resources).into_iter().map(|one| one.value);
-        assert!(values(&Resources::default()).eq(["1", "0"]), "group OOM kill is on and swap is off by default");
+        let values = |resources: &Resources| {
+            container(Version::V2, false, &[], resources).into_iter().map(|one| one.value)
+        };
+        assert!(
+            values(&Resources::default()).eq(["1", "0"]),
+            "group OOM kill is on and swap is off by default"
+        );
         let other = Resources { swap_limit: 4096, is_killed_singly: true, ..Resources::default() };
         assert!(values(&other).eq(["0", "4096"]));
     }

@@ -1,4 +1,5 @@
-//! Reads a cgroup's resource usage under cgroup v1 and v2. Values that cannot be read are zero or absent.
+//! Reads a cgroup's resource usage under cgroup v1 and v2. Values that cannot be read are zero or
+//! absent.
 
 use std::fs;
 
@@ -17,7 +18,9 @@ impl Hierarchies {
 
     /// Reads a cgroup interface file; empty if it cannot be read.
     pub(super) fn read(&self, controller: &str, path: &str, file: &str) -> String {
-        self.folder(controller, path).and_then(|directory| fs::read_to_string(directory.join(file)).ok()).unwrap_or_default()
+        self.folder(controller, path)
+            .and_then(|directory| fs::read_to_string(directory.join(file)).ok())
+            .unwrap_or_default()
     }
 }
 
@@ -58,7 +61,8 @@ fn usage_v2(read: impl Fn(&str, &str) -> String) -> Usage {
     let memory = read("memory", "memory.stat");
     let cpu = read("cpu", "cpu.stat");
     // The root cgroup has no `memory.current`, so fall back to `anon + file`, as cAdvisor does.
-    let all = parse_limit(&read("memory", "memory.current")).unwrap_or_else(|| field(&memory, "anon") + field(&memory, "file"));
+    let all = parse_limit(&read("memory", "memory.current"))
+        .unwrap_or_else(|| field(&memory, "anon") + field(&memory, "file"));
     let pressure = |controller, file| pressure::read(&read(controller, file));
     Usage {
         cpu_nanoseconds: field(&cpu, "usage_usec") * 1000,
@@ -110,7 +114,9 @@ mod tests {
 
     #[test]
     fn v2_root_cgroup_memory_usage_is_derived_from_memory_stat() {
-        let usage = usage_v2(|_, file| if file == "memory.stat" { "anon 5\nfile 7\ninactive_file 2\n" } else { "" }.to_owned());
+        let usage = usage_v2(|_, file| {
+            if file == "memory.stat" { "anon 5\nfile 7\ninactive_file 2\n" } else { "" }.to_owned()
+        });
         assert_eq!((usage.memory_usage, usage.memory_working_set), (12, 10));
     }
 
@@ -139,7 +145,12 @@ mod tests {
                 "memory.peak" => "15\n",
                 "memory.events" => "low 0\nhigh 0\nmax 4\noom 9\noom_kill 6\noom_group_kill 0\n",
                 "cpu.stat" => {
-                    "usage_usec 3\nuser_usec 20000\nsystem_usec 10000\nnr_periods 4\nnr_throttled 2\nthrottled_usec 9\n"
+                    "usage_usec 3\n\
+                     user_usec 20000\n\
+                     system_usec 10000\n\
+                     nr_periods 4\n\
+                     nr_throttled 2\n\
+                     throttled_usec 9\n"
                 }
                 _ => "",
             };
@@ -148,6 +159,10 @@ mod tests {
         assert_eq!(usage, same);
         assert_eq!(usage.memory_working_set, 10);
         assert_eq!((usage.oom_kills, usage.memory_limit, usage.limit_hits), (6, Some(40960), 4));
-        assert_eq!((parse_limit("max\n"), parse_limit("9223372036854771712\n")), (None, None), "unlimited values parse as None");
+        assert_eq!(
+            (parse_limit("max\n"), parse_limit("9223372036854771712\n")),
+            (None, None),
+            "unlimited values parse as None"
+        );
     }
 }

@@ -1,8 +1,8 @@
 //! `KubeletConfiguration` fields whose behaviour is fixed in this kubelet. Pure.
 //!
-//! A file written by kubeadm or by a running kubelet lists every field, most with their defaults. Such a file is accepted: a
-//! field that this kubelet does not implement may be empty or have the value that matches its behaviour. Any other value is
-//! rejected with the field's name.
+//! A file written by kubeadm or by a running kubelet lists every field, most with their defaults.
+//! Such a file is accepted: a field that this kubelet does not implement may be empty or have the
+//! value that matches its behaviour. Any other value is rejected with the field's name.
 
 use std::time::Duration;
 
@@ -78,7 +78,8 @@ const FIXED_FIELDS: &[(&str, &[&str])] = &[
     ("registerWithTaints", &[]),
     ("registryBurst", &["10", "0"]),
     ("registryPullQPS", &["5"]),
-    // kubeadm always sets this field. It has no effect: renewal depends on how the node obtained its certificate.
+    // kubeadm always sets this field. It has no effect: renewal depends on how the node obtained
+    // its certificate.
     ("rotateCertificates", &["false", "true"]),
     ("runOnce", &["false"]),
     ("runtimeRequestTimeout", &["2m0s"]),
@@ -100,16 +101,19 @@ const FIXED_FIELDS: &[(&str, &[&str])] = &[
     ("volumePluginDir", &["/usr/libexec/kubernetes/kubelet-plugins/volume/exec/"]),
     ("volumeStatsAggPeriod", &["1m0s"]),
 ];
-/// Any value is accepted: the kubelet uses only AEAD ciphers with forward secrecy, which such lists are meant to enforce.
+/// Any value is accepted: the kubelet uses only AEAD ciphers with forward secrecy, which such lists
+/// are meant to enforce.
 const CIPHERS: &str = "tlsCipherSuites";
 /// The fixed fields whose value is a list.
 const LISTS: [&str; 1] = ["enforceNodeAllocatable"];
 
-/// The fixed fields with their values, as a running kubelet reports them. Fields without a value are omitted.
+/// The fixed fields with their values, as a running kubelet reports them. Fields without a value
+/// are omitted.
 pub fn fixed_values() -> serde_json::Map<String, serde_json::Value> {
     let mut fields = serde_json::json!({});
     for (path, values) in FIXED_FIELDS {
-        let value = values.first().and_then(|text| serde_norway::from_str::<serde_json::Value>(text).ok());
+        let value =
+            values.first().and_then(|text| serde_norway::from_str::<serde_json::Value>(text).ok());
         let Some(value) = value else { continue };
         let place = path.split('.').fold(&mut fields, |place, name| &mut place[name]);
         *place = if LISTS.contains(path) { serde_json::json!([value]) } else { value };
@@ -117,7 +121,8 @@ pub fn fixed_values() -> serde_json::Map<String, serde_json::Value> {
     fields.as_object_mut().map(std::mem::take).unwrap_or_default()
 }
 
-/// Returns an error message for each unknown field or unsupported value. `obeyed` are the fields that are parsed elsewhere.
+/// Returns an error message for each unknown field or unsupported value. `obeyed` are the fields
+/// that are parsed elsewhere.
 pub fn unsupported_fields(file: &Mapping, obeyed: &Mapping) -> Vec<String> {
     let mut found = Vec::new();
     check_fields("", file, Some(obeyed), &mut found);
@@ -129,15 +134,26 @@ fn check_fields(group: &str, fields: &Mapping, obeyed: Option<&Mapping>, found: 
         let path = format!("{group}{}", format_value(name));
         let inside = obeyed.and_then(|obeyed| obeyed.get(name));
         let is_group = inside.and_then(Value::as_mapping).is_some_and(|inside| !inside.is_empty())
-            || FIXED_FIELDS.iter().any(|(known, _)| known.strip_prefix(path.as_str()).is_some_and(|rest| rest.starts_with('.')));
+            || FIXED_FIELDS.iter().any(|(known, _)| {
+                known.strip_prefix(path.as_str()).is_some_and(|rest| rest.starts_with('.'))
+            });
         let why = match (value, FIXED_FIELDS.iter().find(|(known, _)| *known == path)) {
             (Value::Mapping(fields), _) if is_group => {
-                check_fields(&format!("{path}."), fields, inside.and_then(Value::as_mapping), found);
+                check_fields(
+                    &format!("{path}."),
+                    fields,
+                    inside.and_then(Value::as_mapping),
+                    found,
+                );
                 continue;
             }
             (Value::Null, _) if is_group => continue,
             _ if inside.is_some() || path == CIPHERS => continue,
-            (_, Some((_, settled))) if is_unset(value) || settled.iter().any(|settled| is_same(value, settled)) => continue,
+            (_, Some((_, settled)))
+                if is_unset(value) || settled.iter().any(|settled| is_same(value, settled)) =>
+            {
+                continue;
+            }
             (_, Some((_, [only, ..]))) => format!("this kubelet supports only {only}"),
             (_, Some(_)) => "this kubelet does not support this field".to_owned(),
             (_, None) => "unknown field".to_owned(),
@@ -154,8 +170,8 @@ fn format_value(value: &Value) -> String {
     }
 }
 
-/// Whether a value is unset. Go's `omitempty` does not omit structs, so a zero duration means the default, as an empty string
-/// does.
+/// Whether a value is unset. Go's `omitempty` does not omit structs, so a zero duration means the
+/// default, as an empty string does.
 fn is_unset(value: &Value) -> bool {
     match value {
         Value::Null => true,

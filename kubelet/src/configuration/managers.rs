@@ -1,4 +1,5 @@
-//! Configuration fields of the CPU, memory and topology managers: exclusive resources and their NUMA alignment.
+//! Configuration fields of the CPU, memory and topology managers: exclusive resources and their
+//! NUMA alignment.
 
 use std::collections::BTreeMap;
 
@@ -29,8 +30,12 @@ const POLICIES: [(&str, Policy); 4] = [
 ];
 
 /// Unsupported CPU manager policy options. Only `false` is accepted.
-const UNSUPPORTED_CPU_OPTIONS: [&str; 4] =
-    ["distribute-cpus-across-numa", "align-by-socket", "distribute-cpus-across-cores", "prefer-align-cpus-by-uncorecache"];
+const UNSUPPORTED_CPU_OPTIONS: [&str; 4] = [
+    "distribute-cpus-across-numa",
+    "align-by-socket",
+    "distribute-cpus-across-cores",
+    "prefer-align-cpus-by-uncorecache",
+];
 
 /// Parses a boolean like Go's `strconv.ParseBool`.
 fn parse_bool(text: &str) -> Option<bool> {
@@ -49,7 +54,8 @@ impl Policy {
 }
 
 impl Configuration {
-    /// Applies and validates the managers' fields. The reservations and eviction thresholds must be read first.
+    /// Applies and validates the managers' fields. The reservations and eviction thresholds must be
+    /// read first.
     pub(super) fn read_placement(&mut self, file: &File, errors: &mut ValidationErrors) {
         if let Some(list) = file.reserved_system_cpus.as_ref().filter(|list| !list.is_empty()) {
             let reserved = topology::parse(list);
@@ -58,13 +64,15 @@ impl Configuration {
             }
             // `reservedSystemCPUs` overrides the CPU of `kubeReserved` and `systemReserved`.
             let [kubelet, system] = &mut self.reserved;
-            (kubelet.cpu_millis, system.cpu_millis) = (u64::try_from(reserved.len()).unwrap_or(0) * 1000, 0);
+            (kubelet.cpu_millis, system.cpu_millis) =
+                (u64::try_from(reserved.len()).unwrap_or(0) * 1000, 0);
             self.cpu_policy.reserved = Some(reserved);
         }
         match file.cpu_manager_policy.as_deref().unwrap_or_default() {
             "" | "none" => {}
             "static" if self.reserved.iter().all(|reserved| reserved.cpu_millis == 0) => {
-                let why = "the static policy requires systemReserved.cpu + kubeReserved.cpu to be greater than zero";
+                let why = "the static policy requires systemReserved.cpu + kubeReserved.cpu to be \
+                           greater than zero";
                 errors.add("cpuManagerPolicy", "static", why);
             }
             "static" => self.cpu_policy.is_exclusive = true,
@@ -77,14 +85,22 @@ impl Configuration {
                 ("full-pcpus-only", Some(is_on)) => self.cpu_policy.has_whole_cores = is_on,
                 ("strict-cpu-reservation", Some(is_on)) => self.cpu_policy.is_strict = is_on,
                 (other, Some(false)) if UNSUPPORTED_CPU_OPTIONS.contains(&other) => {}
-                _ => errors.add(&field, text, "this kubelet supports only full-pcpus-only and strict-cpu-reservation"),
+                _ => errors.add(
+                    &field,
+                    text,
+                    "this kubelet supports only full-pcpus-only and strict-cpu-reservation",
+                ),
             }
         }
         self.read_rules(file, errors);
         match file.memory_manager_policy.as_deref().unwrap_or_default() {
             "" | "None" if file.reserved_memory.is_empty() => {}
             "" | "None" => {
-                errors.add("reservedMemory", file.reserved_memory.len(), "requires memoryManagerPolicy: Static");
+                errors.add(
+                    "reservedMemory",
+                    file.reserved_memory.len(),
+                    "requires memoryManagerPolicy: Static",
+                );
             }
             "Static" => self.memory_of_nodes = Some(self.reserved_memory(file, errors)),
             other => errors.add("memoryManagerPolicy", other, "must be None or Static"),
@@ -92,10 +108,18 @@ impl Configuration {
     }
 
     fn read_rules(&mut self, file: &File, errors: &mut ValidationErrors) {
-        let policy = file.topology_manager_policy.as_deref().filter(|policy| !policy.is_empty()).unwrap_or("none");
+        let policy = file
+            .topology_manager_policy
+            .as_deref()
+            .filter(|policy| !policy.is_empty())
+            .unwrap_or("none");
         match POLICIES.iter().find(|(name, _)| *name == policy) {
             Some((_, policy)) => self.placement.policy = *policy,
-            None => errors.add("topologyManagerPolicy", policy, "must be none, best-effort, restricted or single-numa-node"),
+            None => errors.add(
+                "topologyManagerPolicy",
+                policy,
+                "must be none, best-effort, restricted or single-numa-node",
+            ),
         }
         match file.topology_manager_scope.as_deref().unwrap_or_default() {
             "" | "container" => {}
@@ -118,19 +142,31 @@ impl Configuration {
         }
     }
 
-    /// Reserved bytes by NUMA node. The total must equal the reservations plus the hard eviction threshold.
-    fn reserved_memory(&self, file: &File, errors: &mut ValidationErrors) -> BTreeMap<u32, Amounts> {
+    /// Reserved bytes by NUMA node. The total must equal the reservations plus the hard eviction
+    /// threshold.
+    fn reserved_memory(
+        &self,
+        file: &File,
+        errors: &mut ValidationErrors,
+    ) -> BTreeMap<u32, Amounts> {
         let mut nodes = BTreeMap::<u32, Amounts>::new();
         let mut total = 0;
         for one in &file.reserved_memory {
             for (kind, text) in &one.limits {
-                let bytes = text.parse::<Quantity>().ok().and_then(|amount| u64::try_from(amount.whole()).ok());
+                let bytes = text
+                    .parse::<Quantity>()
+                    .ok()
+                    .and_then(|amount| u64::try_from(amount.whole()).ok());
                 match bytes.filter(|_| kind == "memory") {
                     Some(bytes) => {
                         total += bytes;
                         nodes.entry(one.numa_node).or_default().insert(kind.clone(), bytes);
                     }
-                    None => errors.add(&format!("reservedMemory[{kind}]"), text, "must be a quantity of memory"),
+                    None => errors.add(
+                        &format!("reservedMemory[{kind}]"),
+                        text,
+                        "must be a quantity of memory",
+                    ),
                 }
             }
         }
@@ -142,8 +178,10 @@ impl Configuration {
             None => Some(kept),
         };
         if let Some(wanted) = wanted.filter(|wanted| *wanted != total) {
-            let why =
-                format!("must be {wanted} bytes of memory in total: the sum of kubeReserved, systemReserved and evictionHard");
+            let why = format!(
+                "must be {wanted} bytes of memory in total: the sum of kubeReserved, \
+                 systemReserved and evictionHard"
+            );
             errors.add("reservedMemory", total, &why);
         }
         nodes

@@ -7,21 +7,29 @@ fn validation_errors(text: &str) -> String {
 
 #[test]
 fn seccomp_default_in_the_file_overrides_the_profile() {
-    let is_on = |text: &str| Configuration::parse_with_seccomp_default(text, true).unwrap().seccomp_default;
+    let is_on =
+        |text: &str| Configuration::parse_with_seccomp_default(text, true).unwrap().seccomp_default;
     assert!(is_on("") && is_on("maxPods: 5") && !is_on("seccompDefault: false"));
 }
 
 #[test]
 fn empty_file_yields_the_defaults() {
-    for text in ["", "{}", "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n"] {
+    for text in
+        ["", "{}", "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n"]
+    {
         assert_eq!(Configuration::parse(text).ok(), Some(Configuration::default()), "{text}");
     }
 }
 
 #[test]
 fn log_seccomp_and_shutdown_settings_are_parsed() {
-    let text = "containerLogMaxSize: 1Mi\ncontainerLogMaxFiles: 3\ncontainerLogMonitorInterval: 1m30s\nseccompDefault: true\nenableSystemLogQuery: true\n\
-                shutdownGracePeriod: 30s\nshutdownGracePeriodCriticalPods: 10s\n";
+    let text = "containerLogMaxSize: 1Mi\n\
+                containerLogMaxFiles: 3\n\
+                containerLogMonitorInterval: 1m30s\n\
+                seccompDefault: true\n\
+                enableSystemLogQuery: true\n\
+                shutdownGracePeriod: 30s\n\
+                shutdownGracePeriodCriticalPods: 10s\n";
     let read = Configuration::parse(text).unwrap_or_default();
     assert_eq!(read.logs, Policy { bytes_max: Some(1 << 20), files_max: 3 });
     assert_eq!(read.logs_period, Duration::from_secs(90));
@@ -37,70 +45,128 @@ fn hard_eviction_thresholds_replace_the_defaults_unless_merged() {
     let hard = |text: &str| Configuration::parse(text).unwrap_or_default().eviction.hard;
     assert_eq!(hard("").len(), 5);
     assert_eq!(hard("evictionHard: {memory.available: 1Gi, nodefs.available: 0%}").len(), 1);
-    let merged = hard("mergeDefaultEvictionSettings: true\nevictionHard: {memory.available: 1Gi, nodefs.available: 0%}");
-    assert_eq!((merged.len(), merged.get(&Signal::Memory)), (4, Some(&ThresholdValue::Amount(1 << 30))));
-    assert!(validation_errors("evictionHard: {memory.available: lots}").contains("evictionHard[memory.available] \"lots\""));
-    assert!(validation_errors("imageGCHighThresholdPercent: 70").contains("imageGCLowThresholdPercent"));
+    let merged = hard(
+        "mergeDefaultEvictionSettings: true\n\
+         evictionHard: {memory.available: 1Gi, nodefs.available: 0%}",
+    );
+    assert_eq!(
+        (merged.len(), merged.get(&Signal::Memory)),
+        (4, Some(&ThresholdValue::Amount(1 << 30)))
+    );
+    assert!(
+        validation_errors("evictionHard: {memory.available: lots}")
+            .contains("evictionHard[memory.available] \"lots\"")
+    );
+    assert!(
+        validation_errors("imageGCHighThresholdPercent: 70").contains("imageGCLowThresholdPercent")
+    );
 }
 
 #[test]
 fn soft_eviction_threshold_requires_a_grace_period() {
-    let soft = "evictionSoft: {memory.available: 1Gi}\nevictionMinimumReclaim: {memory.available: 0Mi, nodefs.available: 1Gi}\n\
+    let soft = "evictionSoft: {memory.available: 1Gi}\n\
+                evictionMinimumReclaim: {memory.available: 0Mi, nodefs.available: 1Gi}\n\
                 evictionMaxPodGracePeriod: 60\n";
-    let read = Configuration::parse(&format!("{soft}evictionSoftGracePeriod: {{memory.available: 1m30s}}")).unwrap_or_default();
+    let read = Configuration::parse(&format!(
+        "{soft}evictionSoftGracePeriod: {{memory.available: 1m30s}}"
+    ))
+    .unwrap_or_default();
     let eviction = read.eviction;
-    assert_eq!(eviction.soft, [(Signal::Memory, (ThresholdValue::Amount(1 << 30), Duration::from_secs(90)))].into());
+    assert_eq!(
+        eviction.soft,
+        [(Signal::Memory, (ThresholdValue::Amount(1 << 30), Duration::from_secs(90)))].into()
+    );
     assert_eq!(eviction.reclaim, [(Signal::NodeFs, ThresholdValue::Amount(1 << 30))].into());
     assert_eq!((eviction.grace_max.as_secs(), eviction.hard.len()), (60, 5));
     let alone = validation_errors(soft);
     assert!(
-        alone.contains("evictionSoft[memory.available] \"1Gi\": evictionSoftGracePeriod must also specify this signal"),
+        alone.contains(
+            "evictionSoft[memory.available] \"1Gi\": evictionSoftGracePeriod must also specify \
+             this signal"
+        ),
         "{alone}"
     );
 }
 
 #[test]
 fn reserved_resources_and_pod_limits_are_parsed() {
-    let read = Configuration::parse("maxPods: 20\npodPidsLimit: 100\nkubeReserved: {cpu: 100m}\nsystemReserved: {memory: 1Ki}");
+    let read = Configuration::parse(
+        "maxPods: 20\npodPidsLimit: 100\nkubeReserved: {cpu: 100m}\nsystemReserved: {memory: 1Ki}",
+    );
     let read = read.unwrap_or_default();
     assert_eq!((read.pods_max, read.pod_pids_max), (20, Some(100)));
-    assert_eq!(read.reserved.map(|reserved| (reserved.cpu_millis, reserved.memory_bytes)), [(100, 0), (0, 1024)]);
+    assert_eq!(
+        read.reserved.map(|reserved| (reserved.cpu_millis, reserved.memory_bytes)),
+        [(100, 0), (0, 1024)]
+    );
     assert!(validation_errors("systemReserved: {pid: 1}").contains("systemReserved[pid]"));
     assert!(
         validation_errors("cpuManagerPolicy: static").contains("greater than zero"),
         "the static policy requires a CPU reservation"
     );
     assert!(
-        Configuration::parse("cpuManagerPolicy: static\nkubeReserved: {cpu: 1}").is_ok_and(|read| read.cpu_policy.is_exclusive)
+        Configuration::parse("cpuManagerPolicy: static\nkubeReserved: {cpu: 1}")
+            .is_ok_and(|read| read.cpu_policy.is_exclusive)
     );
 }
 
 #[test]
 fn cpu_memory_and_topology_manager_settings_are_parsed() {
     let read = Configuration::parse(
-        "cpuManagerPolicy: static\ncpuManagerPolicyOptions: {full-pcpus-only: \"true\", align-by-socket: \"false\"}\n\
-         reservedSystemCPUs: 0,4-5\nkubeReserved: {cpu: 1, memory: 900Mi}\nevictionHard: {memory.available: 100Mi}\n\
-         topologyManagerPolicy: restricted\ntopologyManagerScope: pod\n\
+        "cpuManagerPolicy: static\n\
+         cpuManagerPolicyOptions: {full-pcpus-only: \"true\", align-by-socket: \"false\"}\n\
+         reservedSystemCPUs: 0,4-5\n\
+         kubeReserved: {cpu: 1, memory: 900Mi}\n\
+         evictionHard: {memory.available: 100Mi}\n\
+         topologyManagerPolicy: restricted\n\
+         topologyManagerScope: pod\n\
          topologyManagerPolicyOptions: {max-allowable-numa-nodes: \"16\"}\n\
-         memoryManagerPolicy: Static\nreservedMemory: [{numaNode: 1, limits: {memory: 1000Mi}}]\n",
+         memoryManagerPolicy: Static\n\
+         reservedMemory: [{numaNode: 1, limits: {memory: 1000Mi}}]\n",
     );
     let read = read.unwrap_or_default();
     let reserved = Some([0, 4, 5].into());
-    assert_eq!(read.cpu_policy, cpu_manager::Policy { is_exclusive: true, has_whole_cores: true, is_strict: false, reserved });
+    assert_eq!(
+        read.cpu_policy,
+        cpu_manager::Policy {
+            is_exclusive: true,
+            has_whole_cores: true,
+            is_strict: false,
+            reserved
+        }
+    );
     assert_eq!(read.reserved[0].cpu_millis, 3000, "reservedSystemCPUs overrides kubeReserved.cpu");
-    assert_eq!((read.placement.policy.name(), read.placement.is_per_pod, read.placement.nodes_max), ("restricted", true, 16));
-    assert_eq!(read.memory_of_nodes, Some([(1, [("memory".to_owned(), 1000 << 20)].into())].into()));
-    assert!(validation_errors("cpuManagerPolicyOptions: {align-by-socket: \"true\"}").contains("supports only full-pcpus-only"));
-    let read = Configuration::parse("memorySwap: {swapBehavior: LimitedSwap}\nsingleProcessOOMKill: true").unwrap_or_default();
+    assert_eq!(
+        (read.placement.policy.name(), read.placement.is_per_pod, read.placement.nodes_max),
+        ("restricted", true, 16)
+    );
+    assert_eq!(
+        read.memory_of_nodes,
+        Some([(1, [("memory".to_owned(), 1000 << 20)].into())].into())
+    );
+    assert!(
+        validation_errors("cpuManagerPolicyOptions: {align-by-socket: \"true\"}")
+            .contains("supports only full-pcpus-only")
+    );
+    let read =
+        Configuration::parse("memorySwap: {swapBehavior: LimitedSwap}\nsingleProcessOOMKill: true")
+            .unwrap_or_default();
     assert!(read.limited_swap && read.kills_singly);
-    assert!(Configuration::parse("memorySwap: {swapBehavior: NoSwap}").is_ok_and(|read| !read.limited_swap));
+    assert!(
+        Configuration::parse("memorySwap: {swapBehavior: NoSwap}")
+            .is_ok_and(|read| !read.limited_swap)
+    );
     assert!(validation_errors("topologyManagerPolicy: near").contains("must be none, best-effort"));
-    assert!(validation_errors("memoryManagerPolicy: Static").contains("reservedMemory 0: must be 104857600 bytes"));
+    assert!(
+        validation_errors("memoryManagerPolicy: Static")
+            .contains("reservedMemory 0: must be 104857600 bytes")
+    );
 }
 
 #[test]
 fn shutdown_grace_periods_are_sorted_by_priority() {
-    let text = "shutdownGracePeriodByPodPriority:\n- {priority: 100, shutdownGracePeriodSeconds: 1}\n\
+    let text = "shutdownGracePeriodByPodPriority:\n\
+                - {priority: 100, shutdownGracePeriodSeconds: 1}\n\
                 - {priority: 0, shutdownGracePeriodSeconds: 2}\n";
     let read = Configuration::parse(text).unwrap_or_default();
     assert_eq!(read.shutdown.iter().map(|period| period.priority).collect::<Vec<_>>(), [0, 100]);
@@ -108,13 +174,24 @@ fn shutdown_grace_periods_are_sorted_by_priority() {
 
 #[test]
 fn validation_errors_are_aggregated_and_name_unknown_fields() {
-    let messages = validation_errors("containerLogMaxSize: much\ncontainerLogMaxFiles: 1\nshutdownGracePeriod: soon\nkind: Pod");
-    for part in ["containerLogMaxSize \"much\"", "containerLogMaxFiles 1", "shutdownGracePeriod \"soon\"", "kind \"Pod\""] {
+    let messages = validation_errors(
+        "containerLogMaxSize: much\ncontainerLogMaxFiles: 1\nshutdownGracePeriod: soon\nkind: Pod",
+    );
+    for part in [
+        "containerLogMaxSize \"much\"",
+        "containerLogMaxFiles 1",
+        "shutdownGracePeriod \"soon\"",
+        "kind \"Pod\"",
+    ] {
         assert!(messages.contains(part), "{part}: {messages}");
     }
-    assert!(validation_errors("shutdownGracePeriod: 5s\nshutdownGracePeriodCriticalPods: 6s").contains("at most"));
-    let unknown =
-        Configuration::parse("memoryReservationPolicy: TieredReservation").map_err(|error| format!("{:?}", error)).err();
+    assert!(
+        validation_errors("shutdownGracePeriod: 5s\nshutdownGracePeriodCriticalPods: 6s")
+            .contains("at most")
+    );
+    let unknown = Configuration::parse("memoryReservationPolicy: TieredReservation")
+        .map_err(|error| format!("{:?}", error))
+        .err();
     assert!(unknown.is_some_and(|error| error.contains("memoryReservationPolicy")));
 }
 
@@ -162,9 +239,15 @@ volumeStatsAggPeriod: 0s
     assert_eq!(validation_errors(text), "");
     let read = Configuration::parse(text).unwrap_or_default();
     let default = Configuration::default();
-    assert_eq!((read.eviction.transition, read.images.age_min), (default.eviction.transition, default.images.age_min));
+    assert_eq!(
+        (read.eviction.transition, read.images.age_min),
+        (default.eviction.transition, default.images.age_min)
+    );
     assert_eq!(read.client_ca, Some("/etc/kubernetes/pki/ca.crt".into()));
-    assert_eq!(read.dns_servers, ["10.96.0.10".parse::<IpAddr>().unwrap_or(IpAddr::from([0, 0, 0, 0]))]);
+    assert_eq!(
+        read.dns_servers,
+        ["10.96.0.10".parse::<IpAddr>().unwrap_or(IpAddr::from([0, 0, 0, 0]))]
+    );
 }
 
 #[test]
@@ -193,7 +276,10 @@ tlsCipherSuites: [TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_ECDSA_WITH_AE
 #[test]
 fn unsupported_settings_are_rejected_with_their_field_path() {
     let messages = validation_errors(
-        "authentication: {anonymous: {enabled: true}}\ncpuCFSQuota: false\nsyncFrequence: 1s\nlogging: {colour: red}",
+        "authentication: {anonymous: {enabled: true}}\n\
+         cpuCFSQuota: false\n\
+         syncFrequence: 1s\n\
+         logging: {colour: red}",
     );
     for part in [
         "authentication.anonymous.enabled \"true\": this kubelet supports only false",
@@ -208,35 +294,54 @@ fn unsupported_settings_are_rejected_with_their_field_path() {
 #[test]
 fn parallel_image_pull_limit_is_configurable() {
     let most = |text: &str| Configuration::parse(text).unwrap_or_default().pulls_max;
-    assert_eq!((most(""), most("serializeImagePulls: false"), most("serializeImagePulls: true")), (5, 5, 1));
+    assert_eq!(
+        (most(""), most("serializeImagePulls: false"), most("serializeImagePulls: true")),
+        (5, 5, 1)
+    );
     assert_eq!(most("serializeImagePulls: false\nmaxParallelImagePulls: 9"), 9);
     assert!(validation_errors("maxParallelImagePulls: 0").contains("must be a positive number"));
     assert!(
-        validation_errors("serializeImagePulls: true\nmaxParallelImagePulls: 2").contains("unless serializeImagePulls is false")
+        validation_errors("serializeImagePulls: true\nmaxParallelImagePulls: 2")
+            .contains("unless serializeImagePulls is false")
     );
 }
 
 #[test]
 fn maximum_restart_backoff_is_configurable() {
-    let longest = |text: &str| Configuration::parse(text).unwrap_or_default().restart_wait_max.as_secs();
-    assert_eq!((longest(""), longest("crashLoopBackOff: {maxContainerRestartPeriod: 5s}")), (300, 5));
-    assert!(validation_errors("crashLoopBackOff: {maxContainerRestartPeriod: 10m}").contains("between 1s and 300s"));
+    let longest =
+        |text: &str| Configuration::parse(text).unwrap_or_default().restart_wait_max.as_secs();
+    assert_eq!(
+        (longest(""), longest("crashLoopBackOff: {maxContainerRestartPeriod: 5s}")),
+        (300, 5)
+    );
+    assert!(
+        validation_errors("crashLoopBackOff: {maxContainerRestartPeriod: 10m}")
+            .contains("between 1s and 300s")
+    );
 }
 
 #[test]
 fn feature_gates_are_accepted_only_with_their_fixed_values() {
     assert_eq!(
-        validation_errors("featureGates: {RotateKubeletServerCertificate: true, GracefulNodeShutdown: true, AllAlpha: false}"),
+        validation_errors(
+            "featureGates: {RotateKubeletServerCertificate: true, GracefulNodeShutdown: true, \
+             AllAlpha: false}"
+        ),
         ""
     );
     let refused = validation_errors("featureGates: {EventedPLEG: true, Nothing: true}");
-    assert!(refused.contains("featureGates[EventedPLEG] true: always disabled in this kubelet"), "{refused}");
+    assert!(
+        refused.contains("featureGates[EventedPLEG] true: always disabled in this kubelet"),
+        "{refused}"
+    );
     assert!(refused.contains("featureGates[Nothing] true: unrecognized feature gate"), "{refused}");
 }
 
 #[test]
 fn configuration_is_parsed_as_yaml_1_1() {
-    let read = Configuration::parse("seccompDefault: yes\nfailSwapOn: off\n<<: {maxPods: 1_000}\n---\n").unwrap();
+    let read =
+        Configuration::parse("seccompDefault: yes\nfailSwapOn: off\n<<: {maxPods: 1_000}\n---\n")
+            .unwrap();
     assert_eq!((read.seccomp_default, read.pods_max), (true, 1000));
     let error = anyhow::Error::from(Configuration::parse("maxPods: many").unwrap_err());
     assert!(format!("{error:#}").contains("maxPods: invalid type"), "{error:#}");

@@ -1,9 +1,9 @@
 //! CPU manager: assigns exclusive CPUs to containers under `cpuManagerPolicy: static`.
 //!
-//! At admission, a container of a Guaranteed pod that requests whole CPUs gets CPUs that no other pod runs on. All other
-//! containers share the rest. [`topology`] describes which CPUs are close to each other.
-//! Invariant: a CPU is assigned to one container at a time, also across kubelet restarts. Reserved CPUs are never assigned
-//! exclusively.
+//! At admission, a container of a Guaranteed pod that requests whole CPUs gets CPUs that no other
+//! pod runs on. All other containers share the rest. [`topology`] describes which CPUs are close to
+//! each other. Invariant: a CPU is assigned to one container at a time, also across kubelet
+//! restarts. Reserved CPUs are never assigned exclusively.
 //!
 //! <https://kubernetes.io/docs/tasks/administer-cluster/cpu-management-policies/#static-policy>
 
@@ -30,7 +30,8 @@ const FILE: &str = "processors.json";
 pub struct Policy {
     /// Static policy: containers of Guaranteed pods that request whole CPUs get exclusive CPUs.
     pub is_exclusive: bool,
-    /// `full-pcpus-only`: allocate whole physical cores, so that no other container runs on the sibling threads.
+    /// `full-pcpus-only`: allocate whole physical cores, so that no other container runs on the
+    /// sibling threads.
     pub has_whole_cores: bool,
     /// `strict-cpu-reservation`: exclude the reserved CPUs from the shared pool.
     pub is_strict: bool,
@@ -54,27 +55,42 @@ pub struct CpuManager {
 }
 
 impl CpuManager {
-    /// Creates the manager for the NUMA nodes in `machine`, restoring the assignments from the checkpoint file.
+    /// Creates the manager for the NUMA nodes in `machine`, restoring the assignments from the
+    /// checkpoint file.
     pub fn new(options: &Options, machine: &[Node]) -> Self {
         let policy = options.configuration.cpu_policy.clone();
         let all = if policy.is_exclusive { topology::read(machine) } else { Vec::new() };
         let file = options.root.join(FILE);
-        let held = if policy.is_exclusive { disk::read(&file) } else { Ok(None) }.unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot read the CPU assignments; restart the pods that have exclusive CPUs");
-            None
-        });
-        let count: u64 = options.configuration.reserved.iter().map(|reserved| reserved.cpu_millis).sum();
+        let held = if policy.is_exclusive { disk::read(&file) } else { Ok(None) }.unwrap_or_else(
+            |error| {
+                tracing::error!(
+                    %error,
+                    "cannot read the CPU assignments; restart the pods that have exclusive CPUs",
+                );
+                None
+            },
+        );
+        let count: u64 =
+            options.configuration.reserved.iter().map(|reserved| reserved.cpu_millis).sum();
         let count = usize::try_from(count.div_ceil(1000)).unwrap_or(usize::MAX);
-        let reserved = policy.reserved.clone().or_else(|| topology::choose(&all, &ids(&all), count));
+        let reserved =
+            policy.reserved.clone().or_else(|| topology::choose(&all, &ids(&all), count));
         let reserved = reserved.unwrap_or_else(|| ids(&all));
         let runtime = Arc::clone(&options.runtime);
         Self { runtime, file, policy, all, reserved, held: Mutex::new(held.unwrap_or_default()) }
     }
 
     /// The total number of exclusive CPUs that `containers` need.
-    pub fn wanted<'a>(&self, pod: &Pod, containers: impl Iterator<Item = &'a ContainerSpec>) -> usize {
-        // Count only app containers and sidecars; ordinary init containers exit before the app containers start.
-        let lasting = containers.filter(|spec| model::list_of(pod, &spec.name) == "containers" || model::is_sidecar(spec));
+    pub fn wanted<'a>(
+        &self,
+        pod: &Pod,
+        containers: impl Iterator<Item = &'a ContainerSpec>,
+    ) -> usize {
+        // Count only app containers and sidecars; ordinary init containers exit before the app
+        // containers start.
+        let lasting = containers.filter(|spec| {
+            model::list_of(pod, &spec.name) == "containers" || model::is_sidecar(spec)
+        });
         if self.all.is_empty() { 0 } else { lasting.filter_map(|spec| wanted(pod, spec)).sum() }
     }
 
@@ -82,13 +98,24 @@ impl CpuManager {
     pub fn hints(&self, count: usize) -> Hints {
         let free = self.free(&self.held.lock());
         let ids = ids(&self.all);
-        let of = |nodes: Nodes, set: &Set| u64::try_from(self.on(nodes, set).len()).unwrap_or(u64::MAX);
+        let of =
+            |nodes: Nodes, set: &Set| u64::try_from(self.on(nodes, set).len()).unwrap_or(u64::MAX);
         let nodes = self.all.iter().fold(0, |nodes, cpu| nodes | bit(cpu.node));
-        hints(nodes, u64::try_from(count).unwrap_or(u64::MAX), |nodes| of(nodes, &ids), |nodes| of(nodes, &free))
+        hints(
+            nodes,
+            u64::try_from(count).unwrap_or(u64::MAX),
+            |nodes| of(nodes, &ids),
+            |nodes| of(nodes, &free),
+        )
     }
 
     /// Assigns exclusive CPUs to a container, preferring the NUMA nodes in `near`.
-    pub fn allocate(&self, pod: &Pod, spec: &ContainerSpec, near: Option<Nodes>) -> Result<(), AdmissionError> {
+    pub fn allocate(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+        near: Option<Nodes>,
+    ) -> Result<(), AdmissionError> {
         let count = self.wanted(pod, std::iter::once(spec));
         if count == 0 || !self.own(model::uid(pod), &spec.name).is_empty() {
             return Ok(());
@@ -96,27 +123,36 @@ impl CpuManager {
         let mut held = self.held.lock();
         let free = self.free(&held);
         let threads = topology::threads(&self.all);
-        let unaligned =
-            |message: String| AdmissionError { reason: "SMTAlignmentError", message: format!("SMT Alignment Error: {message}") };
+        let unaligned = |message: String| AdmissionError {
+            reason: "SMTAlignmentError",
+            message: format!("SMT Alignment Error: {message}"),
+        };
         if self.policy.has_whole_cores && !count.is_multiple_of(threads) {
-            return Err(unaligned(format!("requested {count} cpus not multiple cpus per core = {threads}")));
+            return Err(unaligned(format!(
+                "requested {count} cpus not multiple cpus per core = {threads}"
+            )));
         }
         if self.policy.has_whole_cores && free.len() < count {
             let available = free.len();
             return Err(unaligned(format!(
-                "not enough free physical CPUs: available physical CPUs = {available}, requested CPUs = {count}, \
-                 CPUs per core = {threads}"
+                "not enough free physical CPUs: available physical CPUs = {available}, requested \
+                 CPUs = {count}, CPUs per core = {threads}"
             )));
         }
         let close = near.map_or_else(|| free.clone(), |near| self.on(near, &free));
         let rest: Set = free.difference(&close).copied().collect();
         let own = match topology::choose(&self.all, &close, count) {
             Some(own) => Some(own),
-            None => topology::choose(&self.all, &rest, count - close.len()).map(|rest| &close | &rest),
+            None => {
+                topology::choose(&self.all, &rest, count - close.len()).map(|rest| &close | &rest)
+            }
         };
         let own = own.ok_or_else(|| {
             let available = free.len();
-            format!("not enough cpus available to satisfy request: requested={count}, available={available}")
+            format!(
+                "not enough cpus available to satisfy request: requested={count}, \
+                 available={available}"
+            )
         })?;
         held.entry(model::uid(pod).to_owned()).or_default().insert(spec.name.clone(), own);
         Ok(())
@@ -166,7 +202,8 @@ impl CpuManager {
         }
     }
 
-    /// Releases the CPUs of pods for which `is_there` is false, and updates the cpusets of running containers.
+    /// Releases the CPUs of pods for which `is_there` is false, and updates the cpusets of running
+    /// containers.
     pub async fn keep(&self, is_there: impl Fn(&str) -> bool) {
         if !self.all.is_empty() {
             self.held.lock().retain(|pod, _| is_there(pod));
@@ -174,7 +211,8 @@ impl CpuManager {
         }
     }
 
-    /// Updates the cpuset of a container that was started with `given`, if its assignment has changed since.
+    /// Updates the cpuset of a container that was started with `given`, if its assignment has
+    /// changed since.
     pub async fn settle(&self, id: &str, pod: &str, container: &str, given: Option<&str>) {
         if let Some(now) = self.of(pod, container).filter(|now| Some(now.as_str()) != given) {
             self.pin(id, &now).await;
@@ -200,7 +238,11 @@ impl CpuManager {
             tracing::error!(%error, "cannot save the CPU assignments");
         }
         for container in self.runtime.list_containers().await.unwrap_or_default() {
-            let pod = container.labels.get("io.kubernetes.pod.uid").map(String::as_str).unwrap_or_default();
+            let pod = container
+                .labels
+                .get("io.kubernetes.pod.uid")
+                .map(String::as_str)
+                .unwrap_or_default();
             if container.state == ContainerState::Running
                 && let Some(cpus) = self.of(pod, &container.name)
             {
@@ -224,9 +266,9 @@ fn ids(all: &[Cpu]) -> Set {
 /// The number of exclusive CPUs that a container qualifies for.
 fn wanted(pod: &Pod, spec: &ContainerSpec) -> Option<usize> {
     let resources = spec.resources.as_ref().filter(|_| qos_class(pod) == "Guaranteed")?;
-    let amount = |list: &Option<BTreeMap<String, k8s_openapi::apimachinery::pkg::api::resource::Quantity>>| {
-        list.as_ref()?.get("cpu")?.0.parse::<Quantity>().ok()
-    };
+    let amount = |list: &Option<
+        BTreeMap<String, k8s_openapi::apimachinery::pkg::api::resource::Quantity>,
+    >| { list.as_ref()?.get("cpu")?.0.parse::<Quantity>().ok() };
     let millis = amount(&resources.requests).or_else(|| amount(&resources.limits))?.milli();
     usize::try_from(millis / 1000).ok().filter(|count| *count > 0 && millis % 1000 == 0)
 }
@@ -241,13 +283,21 @@ mod tests {
     #[test]
     fn only_guaranteed_pods_with_integer_requests_get_exclusive_cpus() {
         let pod = |cpu: &str, memory: &str| -> Pod {
-            let resources = json!({"requests": {"cpu": cpu, "memory": "1Mi"}, "limits": {"cpu": cpu, "memory": memory}});
+            let resources = json!({
+                "requests": {"cpu": cpu, "memory": "1Mi"},
+                "limits": {"cpu": cpu, "memory": memory},
+            });
             let spec = json!({"containers": [{"name": "a", "resources": resources}]});
-            serde_json::from_value(json!({"metadata": {"uid": "u"}, "spec": spec, "status": {}})).unwrap()
+            serde_json::from_value(json!({"metadata": {"uid": "u"}, "spec": spec, "status": {}}))
+                .unwrap()
         };
         let wants = |pod: &Pod| wanted(pod, &model::containers(pod)[0]);
         assert_eq!(wants(&pod("2", "1Mi")), Some(2));
-        assert_eq!(wants(&pod("1500m", "1Mi")), None, "a fractional CPU request uses the shared pool");
+        assert_eq!(
+            wants(&pod("1500m", "1Mi")),
+            None,
+            "a fractional CPU request uses the shared pool"
+        );
         assert_eq!(wants(&pod("2", "2Mi")), None, "the pod is Burstable");
     }
 }

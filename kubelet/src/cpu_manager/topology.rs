@@ -20,12 +20,15 @@ pub struct Cpu {
     pub node: u32,
 }
 
-/// Reads the CPUs that this process may run on. A CPU without topology information counts as a separate core.
+/// Reads the CPUs that this process may run on. A CPU without topology information counts as a
+/// separate core.
 pub fn read(machine: &[Node]) -> Vec<Cpu> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let allowed = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap_or_default();
+    let allowed =
+        status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap_or_default();
     let place = |id: u32, what: &str| {
-        let text = fs::read_to_string(format!("/sys/devices/system/cpu/cpu{id}/topology/{what}")).ok()?;
+        let text =
+            fs::read_to_string(format!("/sys/devices/system/cpu/cpu{id}/topology/{what}")).ok()?;
         text.trim().parse().ok()
     };
     let cpu = |id| Cpu {
@@ -54,7 +57,9 @@ pub fn list(set: &Set) -> String {
             _ => ranges.push((*id, *id)),
         }
     }
-    let text = |(first, last): (u32, u32)| if first == last { first.to_string() } else { format!("{first}-{last}") };
+    let text = |(first, last): (u32, u32)| {
+        if first == last { first.to_string() } else { format!("{first}-{last}") }
+    };
     ranges.into_iter().map(text).collect::<Vec<_>>().join(",")
 }
 
@@ -66,31 +71,40 @@ pub fn threads(all: &[Cpu]) -> usize {
 
 /// The free CPUs whose sibling threads are all free too.
 pub fn whole_cores(all: &[Cpu], free: &Set) -> Set {
-    let is_whole = |core| all.iter().filter(|cpu| cpu.core == core).all(|cpu| free.contains(&cpu.id));
+    let is_whole =
+        |core| all.iter().filter(|cpu| cpu.core == core).all(|cpu| free.contains(&cpu.id));
     all.iter().filter(|cpu| is_whole(cpu.core)).map(|cpu| cpu.id).collect()
 }
 
-/// Chooses `count` free CPUs: whole sockets, then whole NUMA nodes, then whole cores, then threads of partly used cores, to
-/// minimize interference between containers. Returns `None` if too few are free.
+/// Chooses `count` free CPUs: whole sockets, then whole NUMA nodes, then whole cores, then threads
+/// of partly used cores, to minimize interference between containers. Returns `None` if too few are
+/// free.
 pub fn choose(all: &[Cpu], free: &Set, count: usize) -> Option<Set> {
     if free.len() < count {
         return None;
     }
     let mut chosen = Set::new();
     type Group = (u32, Option<u32>);
-    let groups: [fn(&Cpu) -> Group; 3] = [|cpu| (cpu.core.0, None), |cpu| (cpu.node, None), |cpu| (cpu.core.0, Some(cpu.core.1))];
+    let groups: [fn(&Cpu) -> Group; 3] =
+        [|cpu| (cpu.core.0, None), |cpu| (cpu.node, None), |cpu| (cpu.core.0, Some(cpu.core.1))];
     for group in groups {
         let mut members: BTreeMap<_, Set> = BTreeMap::new();
         for cpu in all {
             members.entry(group(cpu)).or_default().insert(cpu.id);
         }
-        for whole in members.into_values().filter(|members| members.iter().all(|id| free.contains(id))) {
+        for whole in
+            members.into_values().filter(|members| members.iter().all(|id| free.contains(id)))
+        {
             if whole.len() <= count - chosen.len() && whole.is_disjoint(&chosen) {
                 chosen.extend(whole);
             }
         }
     }
-    let left = |core| all.iter().filter(|cpu| cpu.core == core && free.contains(&cpu.id) && !chosen.contains(&cpu.id)).count();
+    let left = |core| {
+        all.iter()
+            .filter(|cpu| cpu.core == core && free.contains(&cpu.id) && !chosen.contains(&cpu.id))
+            .count()
+    };
     let mut single: Vec<_> = all
         .iter()
         .filter(|cpu| free.contains(&cpu.id) && !chosen.contains(&cpu.id))
@@ -115,17 +129,29 @@ mod tests {
     #[test]
     fn allocation_prefers_whole_sockets_and_cores() {
         // Two sockets, each with two cores of two threads. CPUs 0 and 4 are sibling threads.
-        let all: Vec<Cpu> = (0..8).map(|id| Cpu { id, core: (id % 4 / 2, id % 2), node: id % 4 / 2 }).collect();
+        let all: Vec<Cpu> =
+            (0..8).map(|id| Cpu { id, core: (id % 4 / 2, id % 2), node: id % 4 / 2 }).collect();
         let choose = |free: &str, count| choose(&all, &parse(free), count).map(|set| list(&set));
         assert_eq!(choose("0-7", 4).as_deref(), Some("0-1,4-5"), "takes a whole socket");
-        assert_eq!(choose("1-7", 2).as_deref(), Some("1,5"), "prefers a whole core to a partly used core");
-        assert_eq!(choose("1-7", 1).as_deref(), Some("4"), "takes the free thread of a partly used core");
+        assert_eq!(
+            choose("1-7", 2).as_deref(),
+            Some("1,5"),
+            "prefers a whole core to a partly used core"
+        );
+        assert_eq!(
+            choose("1-7", 1).as_deref(),
+            Some("4"),
+            "takes the free thread of a partly used core"
+        );
         assert_eq!(
             choose("1-7", 5).as_deref(),
             Some("2-4,6-7"),
             "takes a whole socket plus the free thread of a partly used core"
         );
         assert_eq!(choose("1-3", 4), None);
-        assert_eq!((threads(&all), list(&whole_cores(&all, &parse("1-6")))), (2, "1-2,5-6".to_owned()));
+        assert_eq!(
+            (threads(&all), list(&whole_cores(&all, &parse("1-6")))),
+            (2, "1-2,5-6".to_owned())
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Refreshes a driver's volume attach limit, which can change, at the interval that its CSIDriver specifies.
+//! Refreshes a driver's volume attach limit, which can change, at the interval that its CSIDriver
+//! specifies.
 //!
 //! <https://kubernetes.io/docs/concepts/storage/storage-limits/>
 
@@ -22,19 +23,25 @@ pub async fn run(csi: &Csi) {
         for (name, driver) in drivers {
             let since = last_queried.entry(name.clone()).or_insert_with(Instant::now);
             // A failed read is retried on the next tick.
-            let period = csi.spec(&name).await.map_or(0, |spec| spec.node_allocatable_update_period_seconds);
+            let period =
+                csi.spec(&name).await.map_or(0, |spec| spec.node_allocatable_update_period_seconds);
             if !is_due(period, since.elapsed()) {
                 continue;
             }
             *since = Instant::now();
             if let Err(error) = recount(csi, &name, &driver).await {
-                tracing::warn!(driver = name, error, "cannot update the node's volume attach limit");
+                tracing::warn!(
+                    driver = name,
+                    error,
+                    "cannot update the node's volume attach limit"
+                );
             }
         }
     }
 }
 
-/// Whether a refresh is due. `period` is in seconds; 0 disables it. Ticks are inexact, so a refresh may be half a tick early.
+/// Whether a refresh is due. `period` is in seconds; 0 disables it. Ticks are inexact, so a refresh
+/// may be half a tick early.
 fn is_due(period: u64, since: Duration) -> bool {
     period > 0 && since + STEP / 2 >= Duration::from_secs(period)
 }
@@ -42,7 +49,9 @@ fn is_due(period: u64, since: Duration) -> bool {
 /// Queries the driver's current attach limit and writes it to the CSINode.
 pub async fn recount(csi: &Csi, name: &str, driver: &Driver) -> Result<(), String> {
     let info = driver.describe_node().await?;
-    node_objects::update(&csi.client, &csi.node, name, &info).await.map_err(|error| error.to_string())
+    node_objects::update(&csi.client, &csi.node, name, &info)
+        .await
+        .map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -52,6 +61,9 @@ mod tests {
     #[test]
     fn attach_limit_is_refreshed_at_the_configured_period() {
         let due = |period, since| is_due(period, Duration::from_secs(since));
-        assert_eq!([due(0, 1000), due(10, 10), due(30, 20), due(30, 29)], [false, true, false, true]);
+        assert_eq!(
+            [due(0, 1000), due(10, 10), due(30, 20), due(30, 29)],
+            [false, true, false, true]
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Waits until a volume is attached to the node. A controller requests the attachment from the driver and records it in the
-//! node's status.
+//! Waits until a volume is attached to the node. A controller requests the attachment from the
+//! driver and records it in the node's status.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -52,21 +52,34 @@ impl Csi {
                 own.changed().await;
             }
         };
-        tokio::time::timeout(DEADLINE, is_there).await.map_err(|_| "context deadline exceeded".to_owned())
+        tokio::time::timeout(DEADLINE, is_there)
+            .await
+            .map_err(|_| "context deadline exceeded".to_owned())
     }
 
     /// Whether the attachment failed because the node has reached the driver's attach limit.
     pub(super) async fn is_exhausted(&self, wanted: &VolumeSpec) -> bool {
-        let found = self.client.get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &wanted.attachment(&self.node)).await;
-        found.is_ok_and(|attachment| attachment.status.attach_error.error_code == Some(i32::from(Code::ResourceExhausted)))
+        let found = self
+            .client
+            .get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &wanted.attachment(&self.node))
+            .await;
+        found.is_ok_and(|attachment| {
+            attachment.status.attach_error.error_code == Some(i32::from(Code::ResourceExhausted))
+        })
     }
 
-    /// Marks the volume as in use, so that the attach/detach controller does not detach it. Returns the attachment's publish
-    /// context.
-    pub(super) async fn keep_attached(&self, wanted: &VolumeSpec) -> Result<HashMap<String, String>, String> {
+    /// Marks the volume as in use, so that the attach/detach controller does not detach it. Returns
+    /// the attachment's publish context.
+    pub(super) async fn keep_attached(
+        &self,
+        wanted: &VolumeSpec,
+    ) -> Result<HashMap<String, String>, String> {
         self.health.use_volume(&wanted.unique_name(), true);
         self.health.until_reported(REPORT_TIMEOUT).await;
-        let found = self.client.get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &wanted.attachment(&self.node)).await;
+        let found = self
+            .client
+            .get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &wanted.attachment(&self.node))
+            .await;
         let attachment = found.map_err(|error| error.to_string())?;
         if attachment.metadata.deletion_timestamp.is_some() {
             return Err("volume attachment is being deleted".to_owned());

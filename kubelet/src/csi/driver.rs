@@ -4,8 +4,9 @@ use std::{path::Path, time::Duration};
 
 use kontiki_proto::{
     csi::{
-        NodeExpandVolumeRequest, NodeGetCapabilitiesRequest, NodeGetInfoRequest, NodeGetInfoResponse, NodeGetVolumeStatsRequest,
-        NodeGetVolumeStatsResponse, NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest,
+        NodeExpandVolumeRequest, NodeGetCapabilitiesRequest, NodeGetInfoRequest,
+        NodeGetInfoResponse, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse,
+        NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest,
         NodeUnstageVolumeRequest,
         node_client::NodeClient,
         node_service_capability::{Type, rpc},
@@ -20,12 +21,16 @@ const DEADLINE: Duration = Duration::from_secs(120);
 /// Timeout for info and capability calls, which block the registration of other drivers.
 const INFO_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether the error is non-final: the operation may still be in progress, or may never have reached the driver.
+/// Whether the error is non-final: the operation may still be in progress, or may never have
+/// reached the driver.
 pub fn may_still_work(status: &Status) -> bool {
     use Code::{Aborted, Cancelled, DeadlineExceeded, ResourceExhausted, Unavailable};
     // A status with a source is a transport error, not a response from the driver.
     std::error::Error::source(status).is_some()
-        || matches!(status.code(), Cancelled | DeadlineExceeded | Unavailable | ResourceExhausted | Aborted)
+        || matches!(
+            status.code(),
+            Cancelled | DeadlineExceeded | Unavailable | ResourceExhausted | Aborted
+        )
 }
 
 /// A driver that has registered.
@@ -49,19 +54,30 @@ impl Driver {
     pub async fn connect(endpoint: &Path) -> Result<(Self, NodeGetInfoResponse), String> {
         let mut node = NodeClient::new(plugin::channel(endpoint));
         let words = |status| plugin::error_message(&status);
-        let info = plugin::within(INFO_TIMEOUT, node.node_get_info(NodeGetInfoRequest {})).await.map_err(words)?;
+        let info = plugin::within(INFO_TIMEOUT, node.node_get_info(NodeGetInfoRequest {}))
+            .await
+            .map_err(words)?;
         if info.node_id.is_empty() {
-            return Err("error adding CSI driver node info: driverNodeID must not be empty".to_owned());
+            return Err(
+                "error adding CSI driver node info: driverNodeID must not be empty".to_owned()
+            );
         }
         let response =
-            plugin::within(INFO_TIMEOUT, node.node_get_capabilities(NodeGetCapabilitiesRequest {})).await.map_err(words)?;
-        let capabilities = response.capabilities.into_iter().filter_map(|one| one.r#type.map(|Type::Rpc(rpc)| rpc.r#type()));
+            plugin::within(INFO_TIMEOUT, node.node_get_capabilities(NodeGetCapabilitiesRequest {}))
+                .await
+                .map_err(words)?;
+        let capabilities = response
+            .capabilities
+            .into_iter()
+            .filter_map(|one| one.r#type.map(|Type::Rpc(rpc)| rpc.r#type()));
         Ok((Self { capabilities: capabilities.collect(), node }, info))
     }
 
     /// Calls `NodeGetInfo`.
     pub async fn describe_node(&self) -> Result<NodeGetInfoResponse, String> {
-        let response = plugin::within(INFO_TIMEOUT, self.node.clone().node_get_info(NodeGetInfoRequest {})).await;
+        let response =
+            plugin::within(INFO_TIMEOUT, self.node.clone().node_get_info(NodeGetInfoRequest {}))
+                .await;
         response.map_err(|status| plugin::error_message(&status))
     }
 
@@ -71,17 +87,23 @@ impl Driver {
     }
 
     /// Queries a volume's usage and health.
-    pub async fn stats(&self, request: NodeGetVolumeStatsRequest) -> Result<NodeGetVolumeStatsResponse, String> {
-        let response = plugin::within(DEADLINE, self.node.clone().node_get_volume_stats(request)).await;
+    pub async fn stats(
+        &self,
+        request: NodeGetVolumeStatsRequest,
+    ) -> Result<NodeGetVolumeStatsResponse, String> {
+        let response =
+            plugin::within(DEADLINE, self.node.clone().node_get_volume_stats(request)).await;
         response.map_err(|status| plugin::error_message(&status))
     }
 
-    /// Expands a file system to fill its volume. Returns the gRPC status because error handling depends on the code.
+    /// Expands a file system to fill its volume. Returns the gRPC status because error handling
+    /// depends on the code.
     pub async fn expand(&self, request: NodeExpandVolumeRequest) -> Result<(), Status> {
         plugin::within(DEADLINE, self.node.clone().node_expand_volume(request)).await.map(drop)
     }
 
-    /// Stages a volume on the node. Returns the gRPC status because the code determines whether it must be unstaged.
+    /// Stages a volume on the node. Returns the gRPC status because the code determines whether it
+    /// must be unstaged.
     pub async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), Status> {
         plugin::within(DEADLINE, self.node.clone().node_stage_volume(request)).await.map(drop)
     }

@@ -1,4 +1,5 @@
-//! Node-side volume expansion: grows the file system when the PVC reports a pending resize or is smaller than its volume.
+//! Node-side volume expansion: grows the file system when the PVC reports a pending resize or is
+//! smaller than its volume.
 //!
 //! <https://kubernetes.io/docs/concepts/storage/persistent-volumes/#expanding-persistent-volumes-claims>
 
@@ -39,23 +40,37 @@ pub struct PendingExpansion {
     pub conditions: Vec<Value>,
 }
 
-/// Returns the pending expansion of a PVC, if any. Always `None` for a read-only mount (`is_read`), because a read-only file
-/// system cannot be expanded.
-pub fn growth(claim: &PersistentVolumeClaim, volume: &PersistentVolume, is_read: bool) -> Option<PendingExpansion> {
+/// Returns the pending expansion of a PVC, if any. Always `None` for a read-only mount (`is_read`),
+/// because a read-only file system cannot be expanded.
+pub fn growth(
+    claim: &PersistentVolumeClaim,
+    volume: &PersistentVolume,
+    is_read: bool,
+) -> Option<PendingExpansion> {
     let status = claim.status.as_ref().filter(|_| !is_read)?;
     let conditions = status.conditions.as_deref().unwrap_or_default();
-    let storage = |list: &Option<BTreeMap<String, QuantityText>>| Some(list.as_ref()?.get("storage")?.0.clone());
+    let storage = |list: &Option<BTreeMap<String, QuantityText>>| {
+        Some(list.as_ref()?.get("storage")?.0.clone())
+    };
     let capacity = storage(&volume.spec.as_ref()?.capacity)?;
     let allocated = storage(&status.allocated_resources);
     let is_larger = || {
         let own = storage(&status.capacity)?.parse::<Quantity>().ok()?;
         Some(own < capacity.parse().ok()?)
     };
-    let is_requested = match status.allocated_resource_statuses.as_ref().and_then(|statuses| statuses.get("storage")) {
-        Some(resize_status) => resize_status == "NodeResizePending" || resize_status == "NodeResizeInProgress",
+    let is_requested = match status
+        .allocated_resource_statuses
+        .as_ref()
+        .and_then(|statuses| statuses.get("storage"))
+    {
+        Some(resize_status) => {
+            resize_status == "NodeResizePending" || resize_status == "NodeResizeInProgress"
+        }
         // No controller records the resize status, so compare the sizes.
         None if allocated.is_none() => is_larger() == Some(true),
-        None => conditions.iter().any(|condition| condition.type_ == PENDING && condition.status == "True"),
+        None => conditions
+            .iter()
+            .any(|condition| condition.type_ == PENDING && condition.status == "True"),
     };
     is_requested.then(|| PendingExpansion {
         namespace: claim.metadata.namespace.clone().unwrap_or_default(),
@@ -71,8 +86,14 @@ impl PendingExpansion {
         self.patch_status(client, self.finished()).await
     }
 
-    /// Records a failure in the PVC's status. An infeasible expansion is not retried until a different size is requested.
-    pub async fn fail(&self, client: &Client, error: &str, is_infeasible: bool) -> Result<(), String> {
+    /// Records a failure in the PVC's status. An infeasible expansion is not retried until a
+    /// different size is requested.
+    pub async fn fail(
+        &self,
+        client: &Client,
+        error: &str,
+        is_infeasible: bool,
+    ) -> Result<(), String> {
         match self.failed(error, is_infeasible, Timestamp::now()) {
             Some(status) => self.patch_status(client, status).await,
             None => Ok(()),
@@ -80,20 +101,31 @@ impl PendingExpansion {
     }
 
     fn finished(&self) -> Value {
-        let is_other = |condition: &&Value| !CONDITIONS.iter().any(|known| condition["type"] == **known);
+        let is_other =
+            |condition: &&Value| !CONDITIONS.iter().any(|known| condition["type"] == **known);
         let conditions: Vec<_> = self.conditions.iter().filter(is_other).collect();
-        json!({ "capacity": { "storage": self.capacity }, "conditions": conditions, "allocatedResourceStatuses": null })
+        json!({
+            "capacity": { "storage": self.capacity },
+            "conditions": conditions,
+            "allocatedResourceStatuses": null,
+        })
     }
 
     /// The status patch for a failure, or `None` if the PVC already reports it.
     fn failed(&self, error: &str, is_infeasible: bool, now: Timestamp) -> Option<Value> {
         let message = format!("failed to expand pvc with {error}");
-        let is_known = |condition: &Value| condition["type"] == FAILED && condition["message"] == message;
+        let is_known =
+            |condition: &Value| condition["type"] == FAILED && condition["message"] == message;
         if !is_infeasible && self.conditions.iter().any(is_known) {
             return None;
         }
         let since = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-        let failed = json!({"type": FAILED, "status": "True", "lastTransitionTime": since, "message": message});
+        let failed = json!({
+            "type": FAILED,
+            "status": "True",
+            "lastTransitionTime": since,
+            "message": message,
+        });
         let others = self.conditions.iter().filter(|condition| condition["type"] != FAILED);
         let conditions: Vec<_> = others.chain([&failed]).collect();
         let mut status = json!({ "conditions": conditions });
@@ -105,16 +137,32 @@ impl PendingExpansion {
 
     async fn patch_status(&self, client: &Client, status: Value) -> Result<(), String> {
         let patch = Patch::Merge(json!({ "status": status }));
-        let result = client.patch::<Value>(PERSISTENT_VOLUME_CLAIMS, &self.namespace, &self.claim, Some("status"), patch).await;
+        let result = client
+            .patch::<Value>(
+                PERSISTENT_VOLUME_CLAIMS,
+                &self.namespace,
+                &self.claim,
+                Some("status"),
+                patch,
+            )
+            .await;
         result.map(drop).map_err(|error| error.to_string())
     }
 }
 
 impl Csi {
     /// Expands the file system and records the outcome in the PVC's status.
-    pub(super) async fn expand(&self, passage: &MountOperation<'_>, growth: &PendingExpansion) -> Result<(), String> {
+    pub(super) async fn expand(
+        &self,
+        passage: &MountOperation<'_>,
+        growth: &PendingExpansion,
+    ) -> Result<(), String> {
         if passage.driver.can(rpc::Type::ExpandVolume) {
-            let required_bytes = growth.capacity.parse::<Quantity>().map(|quantity| quantity.whole()).unwrap_or_default();
+            let required_bytes = growth
+                .capacity
+                .parse::<Quantity>()
+                .map(|quantity| quantity.whole())
+                .unwrap_or_default();
             let request = NodeExpandVolumeRequest {
                 volume_id: passage.wanted.handle.clone(),
                 volume_path: text(&passage.target),
@@ -124,8 +172,14 @@ impl Csi {
                 secrets: self.secret(passage.wanted.expand_secret.as_ref()).await?,
             };
             if let Err(status) = passage.driver.expand(request).await {
-                let error = format!("Expander.NodeExpand failed to expand the volume : {}", plugin::error_message(&status));
-                let is_infeasible = matches!(status.code(), Code::InvalidArgument | Code::OutOfRange | Code::NotFound);
+                let error = format!(
+                    "Expander.NodeExpand failed to expand the volume : {}",
+                    plugin::error_message(&status)
+                );
+                let is_infeasible = matches!(
+                    status.code(),
+                    Code::InvalidArgument | Code::OutOfRange | Code::NotFound
+                );
                 if !may_still_work(&status) {
                     growth.fail(&self.client, &error, is_infeasible).await?;
                 }
@@ -143,7 +197,8 @@ mod tests {
     use super::*;
 
     fn asked(status: Value) -> Option<PendingExpansion> {
-        let volume = serde_json::from_value(json!({"spec": {"capacity": {"storage": "2Gi"}}})).unwrap();
+        let volume =
+            serde_json::from_value(json!({"spec": {"capacity": {"storage": "2Gi"}}})).unwrap();
         let claim = json!({"metadata": {"name": "c", "namespace": "n"}, "status": status});
         let claim = serde_json::from_value(claim).unwrap();
         assert_eq!(growth(&claim, &volume, true), None, "a read-only volume is not expanded");
@@ -158,27 +213,43 @@ mod tests {
             let capacity = json!({"storage": "1Gi"});
             let allocated = json!({"storage": "1500Mi"});
             let statuses = json!({"storage": resize_status});
-            asked(json!({"capacity": capacity, "allocatedResources": allocated, "allocatedResourceStatuses": statuses}))
+            asked(json!({
+                "capacity": capacity,
+                "allocatedResources": allocated,
+                "allocatedResourceStatuses": statuses,
+            }))
         };
-        assert_eq!((with("ControllerResizeInProgress"), with("NodeResizeInfeasible")), (None, None));
+        assert_eq!(
+            (with("ControllerResizeInProgress"), with("NodeResizeInfeasible")),
+            (None, None)
+        );
         let expansion = with("NodeResizePending").unwrap();
         assert_eq!((expansion.claim.as_str(), expansion.capacity.as_str()), ("c", "1500Mi"));
     }
 
     #[test]
     fn expansion_outcome_is_recorded_in_pvc_status() {
-        let conditions = json!([{"type": PENDING, "status": "True"}, {"type": "Other", "status": "True"}]);
-        let mut growth = asked(json!({"capacity": {"storage": "1Gi"}, "conditions": conditions})).unwrap();
+        let conditions =
+            json!([{"type": PENDING, "status": "True"}, {"type": "Other", "status": "True"}]);
+        let mut growth =
+            asked(json!({"capacity": {"storage": "1Gi"}, "conditions": conditions})).unwrap();
         let kinds = |status: &Value| -> Vec<String> {
             let conditions = status["conditions"].as_array().unwrap();
-            conditions.iter().map(|condition| condition["type"].as_str().unwrap().to_owned()).collect()
+            conditions
+                .iter()
+                .map(|condition| condition["type"].as_str().unwrap().to_owned())
+                .collect()
         };
         assert_eq!(kinds(&growth.finished()), ["Other"]);
         let failed = growth.failed("no", false, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(kinds(&failed), [PENDING, "Other", FAILED]);
         assert_eq!(failed.get("allocatedResourceStatuses"), None);
         growth.conditions = failed["conditions"].as_array().unwrap().clone();
-        assert_eq!(growth.failed("no", false, Timestamp::UNIX_EPOCH), None, "an unchanged failure is not reported again");
+        assert_eq!(
+            growth.failed("no", false, Timestamp::UNIX_EPOCH),
+            None,
+            "an unchanged failure is not reported again"
+        );
         let never = growth.failed("no", true, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(never["allocatedResourceStatuses"]["storage"], "NodeResizeInfeasible");
     }

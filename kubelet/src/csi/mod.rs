@@ -1,8 +1,9 @@
 //! Container Storage Interface (CSI) volumes.
 //!
-//! Mounts pods' volumes through drivers that register as kubelet plugins, and publishes the node's drivers in the API.
-//! [`volume_spec`] builds the request parameters, [`records`] holds the state on disk, and [`registration`] registers drivers.
-//! Invariant: a volume stays attached and staged until no pod on the node has a record of it.
+//! Mounts pods' volumes through drivers that register as kubelet plugins, and publishes the node's
+//! drivers in the API. [`volume_spec`] builds the request parameters, [`records`] holds the state
+//! on disk, and [`registration`] registers drivers. Invariant: a volume stays attached and staged
+//! until no pod on the node has a record of it.
 //!
 //! <https://kubernetes-csi.github.io/docs/>
 
@@ -28,7 +29,9 @@ use std::{
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_api::resources::{CSI_DRIVERS, SECRETS};
 use kontiki_client::Client;
-use kontiki_proto::csi::{NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, node_service_capability::rpc};
+use kontiki_proto::csi::{
+    NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, node_service_capability::rpc,
+};
 use parking_lot::Mutex;
 use serde::Deserialize;
 
@@ -62,11 +65,14 @@ pub struct Csi {
     health: NodeHealth,
     own: OwnNode,
     drivers: Mutex<BTreeMap<String, Driver>>,
-    /// Serializes driver calls per volume: a terminating pod and a starting pod may use the same one.
+    /// Serializes driver calls per volume: a terminating pod and a starting pod may use the same
+    /// one.
     locks: KeyLocks,
-    /// Staging state by unique volume name. No entry while the outcome of a driver call is uncertain.
+    /// Staging state by unique volume name. No entry while the outcome of a driver call is
+    /// uncertain.
     staged: Mutex<HashMap<String, Staging>>,
-    /// Target paths published since the kubelet started, each with the driver's `requiresRepublish` setting.
+    /// Target paths published since the kubelet started, each with the driver's `requiresRepublish`
+    /// setting.
     published: Mutex<HashMap<PathBuf, bool>>,
     /// UIDs of pods with a volume that exceeds the node's attach limit.
     beyond_limit: Mutex<BTreeSet<String>>,
@@ -114,14 +120,17 @@ impl Csi {
         }
     }
 
-    /// Whether the last volume that the pod waited for exceeded the node's attach limit. Clears the flag.
+    /// Whether the last volume that the pod waited for exceeded the node's attach limit. Clears the
+    /// flag.
     pub fn was_beyond_limit(&self, uid: &str) -> bool {
         self.beyond_limit.lock().remove(uid)
     }
 
     fn driver(&self, name: &str) -> Result<Driver, String> {
         let known = self.drivers.lock().get(name).cloned();
-        known.ok_or_else(|| format!("driver name {name} not found in the list of registered CSI drivers"))
+        known.ok_or_else(|| {
+            format!("driver name {name} not found in the list of registered CSI drivers")
+        })
     }
 
     fn record(&self, wanted: &VolumeSpec, is_attached: bool) -> Record {
@@ -147,56 +156,81 @@ impl Csi {
     async fn secret(&self, name: Option<&SecretName>) -> Result<HashMap<String, String>, String> {
         let Some((namespace, name)) = name else { return Ok(HashMap::new()) };
         let found: Result<serde_json::Value, _> = self.client.get(SECRETS, namespace, name).await;
-        let secret = found.map_err(|error| format!("fetching the driver's secret {namespace}/{name} failed: {error}"))?;
-        let text = |(key, value): (String, Vec<u8>)| (key, String::from_utf8_lossy(&value).into_owned());
+        let secret = found.map_err(|error| {
+            format!("fetching the driver's secret {namespace}/{name} failed: {error}")
+        })?;
+        let text =
+            |(key, value): (String, Vec<u8>)| (key, String::from_utf8_lossy(&value).into_owned());
         Ok(volumes::secret_bytes(&secret).into_iter().map(text).collect())
     }
 
     /// The pod's ServiceAccount tokens, as a JSON object keyed by audience.
-    async fn tokens(&self, access: &Access<'_>, pod: &Pod, spec: &DriverSpec) -> Result<String, String> {
+    async fn tokens(
+        &self,
+        access: &Access<'_>,
+        pod: &Pod,
+        spec: &DriverSpec,
+    ) -> Result<String, String> {
         let mut tokens = serde_json::Map::new();
         for request in &spec.token_requests {
-            let token = volumes::token(access, pod, &request.audience, request.expiration_seconds).await?;
-            let entry = serde_json::json!({ "token": token.text, "expirationTimestamp": token.expires });
+            let token =
+                volumes::token(access, pod, &request.audience, request.expiration_seconds).await?;
+            let entry =
+                serde_json::json!({ "token": token.text, "expirationTimestamp": token.expires });
             tokens.insert(request.audience.clone(), entry);
         }
         Ok(serde_json::Value::Object(tokens).to_string())
     }
 
-    /// Unpublishes a pod's volumes and unstages any that no other pod uses. Retries unpublishing indefinitely, because another
-    /// node may be waiting for the volumes.
+    /// Unpublishes a pod's volumes and unstages any that no other pod uses. Retries unpublishing
+    /// indefinitely, because another node may be waiting for the volumes.
     pub async fn unmount_all(&self, volumes: &Path) {
         let own = records::of_pod(volumes);
         let mut pause = RETRY.0;
         loop {
             let unpublished = self.unpublish(volumes).await;
             // Unstage the unpublished volumes even if others failed to unpublish.
-            self.unstage_unused(|volume| own.iter().any(|(_, own)| own.is_same_volume(volume))).await;
+            self.unstage_unused(|volume| own.iter().any(|(_, own)| own.is_same_volume(volume)))
+                .await;
             let Err(error) = unpublished else { return };
-            tracing::warn!(volumes = %volumes.display(), error, "cannot unpublish a volume; retrying");
+            tracing::warn!(
+                volumes = %volumes.display(),
+                error,
+                "cannot unpublish a volume; retrying",
+            );
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(RETRY.1);
         }
     }
 
-    /// Unpublishes a pod's volumes concurrently, so that a missing or unresponsive driver does not block the others.
+    /// Unpublishes a pod's volumes concurrently, so that a missing or unresponsive driver does not
+    /// block the others.
     async fn unpublish(&self, volumes: &Path) -> Result<(), String> {
         let one = async |(place, record): (PathBuf, Record)| {
             let _turn = self.locks.lock(&record.unique_name()).await;
             let target = place.join(MOUNT);
-            let request = NodeUnpublishVolumeRequest { volume_id: record.volume_handle.clone(), target_path: text(&target) };
+            let request = NodeUnpublishVolumeRequest {
+                volume_id: record.volume_handle.clone(),
+                target_path: text(&target),
+            };
             self.driver(&record.driver_name)?.unpublish(request).await?;
-            records::remove(&place, MOUNT).map_err(|error| format!("remove {}: {error}", place.display()))?;
+            records::remove(&place, MOUNT)
+                .map_err(|error| format!("remove {}: {error}", place.display()))?;
             self.published.lock().remove(&target);
             Ok(())
         };
-        futures::future::join_all(records::of_pod(volumes).into_iter().map(one)).await.into_iter().collect()
+        futures::future::join_all(records::of_pod(volumes).into_iter().map(one))
+            .await
+            .into_iter()
+            .collect()
     }
 
-    /// Unstages the volumes that match `is_meant` and that no pod on the node uses. Failures are only logged: the volume stays
-    /// attached and is retried later.
+    /// Unstages the volumes that match `is_meant` and that no pod on the node uses. Failures are
+    /// only logged: the volume stays attached and is retried later.
     async fn unstage_unused(&self, is_meant: impl Fn(&Record) -> bool) {
-        for (place, record) in records::staged(&self.root).into_iter().filter(|(_, record)| is_meant(record)) {
+        for (place, record) in
+            records::staged(&self.root).into_iter().filter(|(_, record)| is_meant(record))
+        {
             if let Err(error) = self.unstage(&place, &record).await {
                 tracing::debug!(volume = record.name, error, "cannot unstage an unused volume yet");
             }
@@ -213,9 +247,15 @@ impl Csi {
         let staging = self.staged.lock().remove(&name);
         if staging != Some(Staging::Refused) && driver.can(rpc::Type::StageUnstageVolume) {
             let staging_target_path = text(&place.join(GLOBAL_MOUNT));
-            driver.unstage(NodeUnstageVolumeRequest { volume_id: record.volume_handle.clone(), staging_target_path }).await?;
+            driver
+                .unstage(NodeUnstageVolumeRequest {
+                    volume_id: record.volume_handle.clone(),
+                    staging_target_path,
+                })
+                .await?;
         }
-        records::remove(place, GLOBAL_MOUNT).map_err(|error| format!("remove {}: {error}", place.display()))?;
+        records::remove(place, GLOBAL_MOUNT)
+            .map_err(|error| format!("remove {}: {error}", place.display()))?;
         self.health.use_volume(&name, false);
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Mounts a CSI volume for a pod: waits for the attachment, writes the records, then stages and publishes the volume.
+//! Mounts a CSI volume for a pod: waits for the attachment, writes the records, then stages and
+//! publishes the volume.
 
 use std::{
     collections::HashMap,
@@ -7,7 +8,10 @@ use std::{
 
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_proto::{
-    csi::{NodePublishVolumeRequest, NodeStageVolumeRequest, VolumeCapability, node_service_capability::rpc},
+    csi::{
+        NodePublishVolumeRequest, NodeStageVolumeRequest, VolumeCapability,
+        node_service_capability::rpc,
+    },
     plugin,
 };
 
@@ -41,7 +45,8 @@ pub struct MountOperation<'a> {
 }
 
 impl Csi {
-    /// Mounts a volume under the pod's `volumes` directory. Returns the path to mount into its containers.
+    /// Mounts a volume under the pod's `volumes` directory. Returns the path to mount into its
+    /// containers.
     pub async fn mount(
         &self,
         access: &Access<'_>,
@@ -54,7 +59,11 @@ impl Csi {
         match self.try_mount(access, pod, wanted, &place, target.clone()).await {
             Err(error) if !access.is_refresh && self.published.lock().contains_key(&target) => {
                 // A starting container can use the existing mount.
-                tracing::debug!(volume = wanted.name, %error, "cannot republish a volume; keeping the existing mount");
+                tracing::debug!(
+                    volume = wanted.name,
+                    %error,
+                    "cannot republish a volume; keeping the existing mount",
+                );
             }
             done => done?,
         }
@@ -84,7 +93,11 @@ impl Csi {
                 self.beyond_limit.lock().insert(model::uid(pod).to_owned());
                 // Update the limit before the scheduler places another pod here.
                 if let Err(error) = attach_limit::recount(self, &wanted.driver, &driver).await {
-                    tracing::warn!(driver = wanted.driver, error, "cannot update the node's volume attach limit");
+                    tracing::warn!(
+                        driver = wanted.driver,
+                        error,
+                        "cannot update the node's volume attach limit"
+                    );
                 }
             }
             return Err(Step::Attach.failed(late));
@@ -94,7 +107,8 @@ impl Csi {
         let is_republished = self.published.lock().get(&target).copied();
         let staging = records::staging(&self.root, &wanted.driver, &wanted.handle);
         self.write_records(wanted, is_attached, place, &staging)?;
-        let context = if is_attached { self.keep_attached(wanted).await } else { Ok(HashMap::new()) };
+        let context =
+            if is_attached { self.keep_attached(wanted).await } else { Ok(HashMap::new()) };
         let publish_context = context.map_err(|error| Step::Confirm.failed(error))?;
         let is_staged = !wanted.is_ephemeral && driver.can(rpc::Type::StageUnstageVolume);
         let group = volumes::group(pod).filter(|_| driver.can(rpc::Type::VolumeMountGroup));
@@ -124,15 +138,26 @@ impl Csi {
         Ok(())
     }
 
-    /// Writes the records. Must precede the driver calls, because an unrecorded volume would never be cleaned up.
-    fn write_records(&self, wanted: &VolumeSpec, is_attached: bool, place: &Path, staging: &Path) -> Result<(), String> {
+    /// Writes the records. Must precede the driver calls, because an unrecorded volume would never
+    /// be cleaned up.
+    fn write_records(
+        &self,
+        wanted: &VolumeSpec,
+        is_attached: bool,
+        place: &Path,
+        staging: &Path,
+    ) -> Result<(), String> {
         let record = self.record(wanted, is_attached);
         let places = [Some(place), Some(staging).filter(|_| !wanted.is_ephemeral)];
-        let mut written = places.into_iter().flatten().map(|place| (place, records::write(place, &record)));
-        written.try_for_each(|(place, written)| written.map_err(|error| format!("write {}: {error}", place.display())))
+        let mut written =
+            places.into_iter().flatten().map(|place| (place, records::write(place, &record)));
+        written.try_for_each(|(place, written)| {
+            written.map_err(|error| format!("write {}: {error}", place.display()))
+        })
     }
 
-    /// Records the outcome of a stage call. A failure does not clear `Inherited`, because the volume may already be staged.
+    /// Records the outcome of a stage call. A failure does not clear `Inherited`, because the
+    /// volume may already be staged.
     fn set_staging(&self, volume: &str, staging: Option<Staging>) {
         let mut staged = self.staged.lock();
         if staging != Some(Staging::Done) && staged.get(volume) == Some(&Staging::Inherited) {
@@ -152,7 +177,8 @@ impl Csi {
             return Ok(());
         }
         let directory = &passage.staging;
-        std::fs::create_dir_all(directory).map_err(|error| format!("create {directory}: {error}"))?;
+        std::fs::create_dir_all(directory)
+            .map_err(|error| format!("create {directory}: {error}"))?;
         let request = NodeStageVolumeRequest {
             volume_id: passage.wanted.handle.clone(),
             publish_context: passage.publish_context.clone(),
@@ -171,14 +197,23 @@ impl Csi {
         done.map_err(|status| plugin::error_message(&status))
     }
 
-    async fn publish(&self, access: &Access<'_>, pod: &Pod, passage: &MountOperation<'_>) -> Result<(), String> {
+    async fn publish(
+        &self,
+        access: &Access<'_>,
+        pod: &Pod,
+        passage: &MountOperation<'_>,
+    ) -> Result<(), String> {
         let MountOperation { wanted, spec, .. } = passage;
         let mut secrets = self.secret(wanted.publish_secret.as_ref()).await?;
         let mut volume_context = wanted.attributes.clone();
         volume_context.extend(wanted.pod_information(pod, spec));
         if !spec.token_requests.is_empty() {
             let tokens = self.tokens(access, pod, spec).await?;
-            let into = if spec.service_account_token_in_secrets { &mut secrets } else { &mut volume_context };
+            let into = if spec.service_account_token_in_secrets {
+                &mut secrets
+            } else {
+                &mut volume_context
+            };
             into.insert(TOKENS.to_owned(), tokens);
         }
         let request = NodePublishVolumeRequest {
@@ -198,7 +233,8 @@ impl Csi {
 impl MountOperation<'_> {
     /// Applies the pod's `fsGroup` to the files, unless the driver does so itself.
     async fn apply_fs_group(&self, pod: &Pod) -> Result<(), String> {
-        let is_ours = self.wanted.applies_fs_group(&self.spec) && !self.driver.can(rpc::Type::VolumeMountGroup);
+        let is_ours = self.wanted.applies_fs_group(&self.spec)
+            && !self.driver.can(rpc::Type::VolumeMountGroup);
         match volumes::group(pod).filter(|_| is_ours) {
             Some(group) => volumes::apply_fs_group(&self.target, group, pod).await,
             None => Ok(()),

@@ -1,4 +1,5 @@
-//! Publishes the node's CSI drivers in the API: the CSINode object, and an annotation and labels on the Node.
+//! Publishes the node's CSI drivers in the API: the CSINode object, and an annotation and labels on
+//! the Node.
 //!
 //! <https://kubernetes.io/docs/reference/kubernetes-api/config-and-storage-resources/csi-node-v1/>
 
@@ -17,7 +18,8 @@ const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 /// Ensures that the node's CSINode exists. Every node has one, even without drivers.
 pub async fn ensure(client: &Client, node: &str) -> Result<(), Error> {
     let own: Value = client.get(NODES, "", node).await?;
-    let owner = json!({ "apiVersion": "v1", "kind": "Node", "name": node, "uid": own["metadata"]["uid"] });
+    let owner =
+        json!({ "apiVersion": "v1", "kind": "Node", "name": node, "uid": own["metadata"]["uid"] });
     let object = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "CSINode",
         "metadata": { "name": node, "ownerReferences": [owner] }, "spec": { "drivers": [] },
@@ -29,7 +31,9 @@ pub async fn ensure(client: &Client, node: &str) -> Result<(), Error> {
     }
     let found: Value = client.get(CSI_NODES, "", node).await?;
     let owners = found["metadata"]["ownerReferences"].as_array();
-    if owners.is_some_and(|owners| owners.iter().any(|owner| owner["uid"] == own["metadata"]["uid"])) {
+    if owners
+        .is_some_and(|owners| owners.iter().any(|owner| owner["uid"] == own["metadata"]["uid"]))
+    {
         return Ok(());
     }
     // The CSINode is owned by a deleted Node of the same name and would be garbage collected.
@@ -43,13 +47,16 @@ fn entry(driver: &str, info: &NodeGetInfoResponse) -> Value {
     keys.sort();
     let limit = Some(info.max_volumes_per_node).filter(|limit| *limit > 0);
     json!({
-        "name": driver, "nodeID": info.node_id, "topologyKeys": Some(keys).filter(|keys| !keys.is_empty()),
+        "name": driver,
+        "nodeID": info.node_id,
+        "topologyKeys": Some(keys).filter(|keys| !keys.is_empty()),
         "allocatable": limit.map(|limit| json!({ "count": limit })),
     })
 }
 
 fn segments(info: &NodeGetInfoResponse) -> &HashMap<String, String> {
-    static NOWHERE: std::sync::LazyLock<HashMap<String, String>> = std::sync::LazyLock::new(HashMap::new);
+    static NOWHERE: std::sync::LazyLock<HashMap<String, String>> =
+        std::sync::LazyLock::new(HashMap::new);
     info.accessible_topology.as_ref().map_or(&NOWHERE, |topology| &topology.segments)
 }
 
@@ -65,7 +72,12 @@ fn node_ids(node: &Value, driver: &str, id: Option<&str>) -> Value {
 }
 
 /// Adds a driver to the Node and the CSINode.
-pub async fn install(client: &Client, node: &str, driver: &str, info: &NodeGetInfoResponse) -> Result<(), String> {
+pub async fn install(
+    client: &Client,
+    node: &str,
+    driver: &str,
+    info: &NodeGetInfoResponse,
+) -> Result<(), String> {
     let words = |error: Error| error.to_string();
     describe(client, node, driver, Some(info)).await?;
     ensure(client, node).await.map_err(words)?;
@@ -78,13 +90,24 @@ pub async fn install(client: &Client, node: &str, driver: &str, info: &NodeGetIn
 }
 
 /// Writes a driver's node info to the CSINode.
-pub async fn update(client: &Client, node: &str, driver: &str, info: &NodeGetInfoResponse) -> Result<(), Error> {
+pub async fn update(
+    client: &Client,
+    node: &str,
+    driver: &str,
+    info: &NodeGetInfoResponse,
+) -> Result<(), Error> {
     let entry = Patch::Strategic(json!({ "spec": { "drivers": [entry(driver, info)] } }));
     client.patch::<Value>(CSI_NODES, "", node, None, entry).await.map(drop)
 }
 
-/// Writes a driver's node ID and topology labels to the Node, or removes the ID if `info` is `None`. Retries on conflicts.
-async fn describe(client: &Client, node: &str, driver: &str, info: Option<&NodeGetInfoResponse>) -> Result<(), String> {
+/// Writes a driver's node ID and topology labels to the Node, or removes the ID if `info` is
+/// `None`. Retries on conflicts.
+async fn describe(
+    client: &Client,
+    node: &str,
+    driver: &str,
+    info: Option<&NodeGetInfoResponse>,
+) -> Result<(), String> {
     for left in (0..ATTEMPTS).rev() {
         let own: Value = client.get(NODES, "", node).await.map_err(|error| error.to_string())?;
         let segments = info.map(segments);
@@ -94,15 +117,23 @@ async fn describe(client: &Client, node: &str, driver: &str, info: Option<&NodeG
                 let reported = format!("{key:?}:{value:?}");
                 let existing = format!("{key:?}:{label:?}");
                 return Err(format!(
-                    "detected topology value collision: driver reported {reported} but existing label is {existing}"
+                    "detected topology value collision: driver reported {reported} but existing \
+                     label is {existing}"
                 ));
             }
         }
-        let annotations = json!({ NODE_IDS: node_ids(&own, driver, info.map(|info| info.node_id.as_str())) });
+        let annotations =
+            json!({ NODE_IDS: node_ids(&own, driver, info.map(|info| info.node_id.as_str())) });
         let version = &own["metadata"]["resourceVersion"];
-        let metadata =
-            json!({ "resourceVersion": version, "annotations": annotations, "labels": segments.cloned().unwrap_or_default() });
-        match client.patch::<Value>(NODES, "", node, None, Patch::Merge(json!({ "metadata": metadata }))).await {
+        let metadata = json!({
+            "resourceVersion": version,
+            "annotations": annotations,
+            "labels": segments.cloned().unwrap_or_default(),
+        });
+        match client
+            .patch::<Value>(NODES, "", node, None, Patch::Merge(json!({ "metadata": metadata })))
+            .await
+        {
             Err(error) if error.is_conflict() && left > 0 => {}
             done => return done.map(drop).map_err(|error| error.to_string()),
         }
@@ -111,7 +142,9 @@ async fn describe(client: &Client, node: &str, driver: &str, info: Option<&NodeG
 }
 
 async fn remove(client: &Client, node: &str, driver: &str) -> Result<(), Error> {
-    let gone = Patch::Strategic(json!({ "spec": { "drivers": [{ "$patch": "delete", "name": driver }] } }));
+    let gone = Patch::Strategic(
+        json!({ "spec": { "drivers": [{ "$patch": "delete", "name": driver }] } }),
+    );
     client.patch::<Value>(CSI_NODES, "", node, None, gone).await.map(drop)
 }
 
@@ -130,11 +163,22 @@ mod tests {
     #[test]
     fn csinode_entry_has_topology_keys_and_attach_limit() {
         let topology = Topology { segments: HashMap::from([("zone".to_owned(), "a".to_owned())]) };
-        let info =
-            NodeGetInfoResponse { node_id: "i-1".to_owned(), max_volumes_per_node: 9, accessible_topology: Some(topology) };
-        let wanted = json!({"name": "d", "nodeID": "i-1", "topologyKeys": ["zone"], "allocatable": {"count": 9}});
+        let info = NodeGetInfoResponse {
+            node_id: "i-1".to_owned(),
+            max_volumes_per_node: 9,
+            accessible_topology: Some(topology),
+        };
+        let wanted = json!({
+            "name": "d",
+            "nodeID": "i-1",
+            "topologyKeys": ["zone"],
+            "allocatable": {"count": 9},
+        });
         assert_eq!(entry("d", &info), wanted);
-        let bare = entry("d", &NodeGetInfoResponse { node_id: "i".to_owned(), ..NodeGetInfoResponse::default() });
+        let bare = entry(
+            "d",
+            &NodeGetInfoResponse { node_id: "i".to_owned(), ..NodeGetInfoResponse::default() },
+        );
         assert_eq!((&bare["topologyKeys"], &bare["allocatable"]), (&Value::Null, &Value::Null));
     }
 

@@ -1,5 +1,5 @@
-//! The record stored next to each CSI volume on the node's disk. It is sufficient to unmount the volume after a kubelet restart
-//! or crash. The files are the same as those that Kubernetes writes.
+//! The record stored next to each CSI volume on the node's disk. It is sufficient to unmount the
+//! volume after a kubelet restart or crash. The files are the same as those that Kubernetes writes.
 
 use std::{
     fs, io,
@@ -68,7 +68,8 @@ pub fn write(place: &Path, record: &Record) -> io::Result<()> {
     disk::replace(&place.join(FILE), record)
 }
 
-/// Removes a volume's directory, including the mount point `mount`. A non-empty directory is kept and returns an error.
+/// Removes a volume's directory, including the mount point `mount`. A non-empty directory is kept
+/// and returns an error.
 pub fn remove(place: &Path, mount: &str) -> io::Result<()> {
     let gone = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -106,7 +107,10 @@ pub fn staged(root: &Path) -> Vec<(PathBuf, Record)> {
 
 /// Records of all pods.
 pub fn all(root: &Path) -> Vec<Record> {
-    below(&root.join("pods")).flat_map(|pod| of_pod(&pod.join("volumes"))).map(|(_, record)| record).collect()
+    below(&root.join("pods"))
+        .flat_map(|pod| of_pod(&pod.join("volumes")))
+        .map(|(_, record)| record)
+        .collect()
 }
 
 #[cfg(test)]
@@ -117,8 +121,10 @@ mod tests {
     #[test]
     fn record_persists_until_its_volume_is_removed() {
         let root = tempfile::tempdir().unwrap();
-        let record = |handle: &str| Record { volume_handle: handle.to_owned(), ..Record::default() };
-        let places = ["a", "b"].map(|pod| place(&root.path().join("pods").join(pod).join("volumes"), "pv"));
+        let record =
+            |handle: &str| Record { volume_handle: handle.to_owned(), ..Record::default() };
+        let places =
+            ["a", "b"].map(|pod| place(&root.path().join("pods").join(pod).join("volumes"), "pv"));
         places.iter().for_each(|place| write(place, &record("h")).unwrap());
         assert_eq!(all(root.path()), [record("h"), record("h")]);
         fs::create_dir(places[0].join("mount")).unwrap();

@@ -16,7 +16,8 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 
 /// Creates the CSINode, then unstages unused volumes and refreshes attach limits until cancelled.
 pub async fn run(csi: Arc<Csi>, cancel: CancellationToken) {
-    // Covers volumes that failed to unstage when their last pod terminated, or that a previous kubelet process left.
+    // Covers volumes that failed to unstage when their last pod terminated, or that a previous
+    // kubelet process left.
     let sweep = async {
         announce(&csi).await;
         loop {
@@ -31,8 +32,8 @@ pub async fn run(csi: Arc<Csi>, cancel: CancellationToken) {
     }
 }
 
-/// Creates the CSINode, retrying until it succeeds. Even a node without drivers has one, so that clients can see the empty driver
-/// list.
+/// Creates the CSINode, retrying until it succeeds. Even a node without drivers has one, so that
+/// clients can see the empty driver list.
 async fn announce(csi: &Csi) {
     // The Node is being registered concurrently and may not exist yet.
     let mut pause = RETRY.0;
@@ -47,7 +48,8 @@ async fn announce(csi: &Csi) {
 fn refusal(info: &PluginInfo) -> Option<String> {
     let speaks = |version: &String| version.trim_start_matches('v').starts_with("1.");
     let versions = info.supported_versions.join(", ");
-    (!info.supported_versions.iter().any(speaks)).then(|| format!("none of the driver's versions {versions} is 1.x"))
+    (!info.supported_versions.iter().any(speaks))
+        .then(|| format!("none of the driver's versions {versions} is 1.x"))
 }
 
 #[async_trait]
@@ -81,7 +83,10 @@ mod tests {
 
     #[test]
     fn driver_with_unsupported_version_is_rejected() {
-        let info = |version: &str| PluginInfo { supported_versions: vec![version.to_owned()], ..PluginInfo::default() };
+        let info = |version: &str| PluginInfo {
+            supported_versions: vec![version.to_owned()],
+            ..PluginInfo::default()
+        };
         assert_eq!(refusal(&info("1.0.0")), None);
         assert!(refusal(&info("0.3.0")).is_some());
     }

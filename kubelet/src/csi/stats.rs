@@ -3,7 +3,8 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use kontiki_proto::csi::{
-    NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse, VolumeUsage, node_service_capability::rpc, volume_usage::Unit,
+    NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse, VolumeUsage,
+    node_service_capability::rpc, volume_usage::Unit,
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -51,30 +52,45 @@ pub struct VolumeStats {
 }
 
 impl Csi {
-    /// Queries the driver of the volume at `target`. Returns empty stats for a non-CSI volume or if the driver provides none.
+    /// Queries the driver of the volume at `target`. Returns empty stats for a non-CSI volume or if
+    /// the driver provides none.
     async fn measure(&self, target: &Path) -> VolumeStats {
-        let Some(record) = target.parent().and_then(records::read) else { return VolumeStats::default() };
+        let Some(record) = target.parent().and_then(records::read) else {
+            return VolumeStats::default();
+        };
         let Ok(driver) = self.driver(&record.driver_name) else { return VolumeStats::default() };
         if !driver.can(rpc::Type::GetVolumeStats) {
             return VolumeStats::default();
         }
-        let staging = records::staging(&self.root, &record.driver_name, &record.volume_handle).join(GLOBAL_MOUNT);
+        let staging = records::staging(&self.root, &record.driver_name, &record.volume_handle)
+            .join(GLOBAL_MOUNT);
         let request = NodeGetVolumeStatsRequest {
             volume_id: record.volume_handle,
             volume_path: text(target),
-            staging_target_path: if driver.can(rpc::Type::StageUnstageVolume) { text(&staging) } else { String::new() },
+            staging_target_path: if driver.can(rpc::Type::StageUnstageVolume) {
+                text(&staging)
+            } else {
+                String::new()
+            },
         };
         match driver.stats(request).await {
             Ok(response) => stats_from_response(&response, driver.can(rpc::Type::VolumeCondition)),
             Err(error) => {
-                tracing::debug!(volume = record.name, error, "cannot get volume stats from the CSI driver");
+                tracing::debug!(
+                    volume = record.name,
+                    error,
+                    "cannot get volume stats from the CSI driver"
+                );
                 VolumeStats::default()
             }
         }
     }
 }
 
-fn stats_from_response(response: &NodeGetVolumeStatsResponse, knows_condition: bool) -> VolumeStats {
+fn stats_from_response(
+    response: &NodeGetVolumeStatsResponse,
+    knows_condition: bool,
+) -> VolumeStats {
     let of = |unit: Unit| response.usage.iter().find(|usage| usage.unit() == unit);
     let amount = |value: i64| u64::try_from(value).unwrap_or(0);
     let room = |bytes: &VolumeUsage| FileSystem {
@@ -84,7 +100,10 @@ fn stats_from_response(response: &NodeGetVolumeStatsResponse, knows_condition: b
         inodes_free: of(Unit::Inodes).map_or(0, |inodes| amount(inodes.available)),
     };
     let condition = response.volume_condition.as_ref().filter(|_| knows_condition);
-    VolumeStats { room: of(Unit::Bytes).map(room), is_abnormal: condition.map(|condition| condition.abnormal) }
+    VolumeStats {
+        room: of(Unit::Bytes).map(room),
+        is_abnormal: condition.map(|condition| condition.abnormal),
+    }
 }
 
 #[cfg(test)]
@@ -95,18 +114,30 @@ mod tests {
 
     #[test]
     fn driver_response_is_converted_to_usage_and_condition() {
-        let usage = |unit: Unit, total, available| VolumeUsage { unit: unit.into(), total, available, used: total - available };
+        let usage = |unit: Unit, total, available| VolumeUsage {
+            unit: unit.into(),
+            total,
+            available,
+            used: total - available,
+        };
         let response = NodeGetVolumeStatsResponse {
             usage: vec![usage(Unit::Inodes, 10, 4), usage(Unit::Bytes, 100, 30)],
             volume_condition: Some(VolumeCondition { abnormal: true, message: "slow".to_owned() }),
         };
-        let room = FileSystem { capacity_bytes: 100, available_bytes: 30, inodes: 10, inodes_free: 4 };
-        assert_eq!(stats_from_response(&response, true), VolumeStats { room: Some(room), is_abnormal: Some(true) });
+        let room =
+            FileSystem { capacity_bytes: 100, available_bytes: 30, inodes: 10, inodes_free: 4 };
+        assert_eq!(
+            stats_from_response(&response, true),
+            VolumeStats { room: Some(room), is_abnormal: Some(true) }
+        );
         assert_eq!(
             stats_from_response(&response, false).is_abnormal,
             None,
             "the condition is ignored without the VOLUME_CONDITION capability"
         );
-        assert_eq!(stats_from_response(&NodeGetVolumeStatsResponse::default(), true), VolumeStats::default());
+        assert_eq!(
+            stats_from_response(&NodeGetVolumeStatsResponse::default(), true),
+            VolumeStats::default()
+        );
     }
 }

@@ -10,10 +10,11 @@ use std::{
 use k8s_openapi::api::core::v1::Volume;
 use kontiki_api::resources::VOLUME_ATTACHMENTS;
 use kontiki_proto::csi::{
-    NodeExpandVolumeRequest, NodeExpandVolumeResponse, NodeGetCapabilitiesRequest, NodeGetCapabilitiesResponse,
-    NodeGetInfoRequest, NodeGetInfoResponse, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse, NodePublishVolumeRequest,
-    NodePublishVolumeResponse, NodeServiceCapability, NodeStageVolumeRequest, NodeStageVolumeResponse,
-    NodeUnpublishVolumeResponse, NodeUnstageVolumeResponse,
+    NodeExpandVolumeRequest, NodeExpandVolumeResponse, NodeGetCapabilitiesRequest,
+    NodeGetCapabilitiesResponse, NodeGetInfoRequest, NodeGetInfoResponse,
+    NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse, NodePublishVolumeRequest,
+    NodePublishVolumeResponse, NodeServiceCapability, NodeStageVolumeRequest,
+    NodeStageVolumeResponse, NodeUnpublishVolumeResponse, NodeUnstageVolumeResponse,
     node_server::{Node, NodeServer},
     node_service_capability,
 };
@@ -58,9 +59,15 @@ impl Node for MockDriver {
         Ok(Response::new(NodeUnpublishVolumeResponse {}))
     }
 
-    async fn node_stage_volume(&self, _: Request<NodeStageVolumeRequest>) -> Result<Response<NodeStageVolumeResponse>, Status> {
+    async fn node_stage_volume(
+        &self,
+        _: Request<NodeStageVolumeRequest>,
+    ) -> Result<Response<NodeStageVolumeResponse>, Status> {
         self.calls.lock().push("stage");
-        self.refusal.lock().clone().map_or_else(|| Ok(Response::new(NodeStageVolumeResponse {})), Err)
+        self.refusal
+            .lock()
+            .clone()
+            .map_or_else(|| Ok(Response::new(NodeStageVolumeResponse {})), Err)
     }
 
     async fn node_unstage_volume(
@@ -90,12 +97,19 @@ impl Node for MockDriver {
         _: Request<NodeGetCapabilitiesRequest>,
     ) -> Result<Response<NodeGetCapabilitiesResponse>, Status> {
         let stages = node_service_capability::Rpc { r#type: rpc::Type::StageUnstageVolume.into() };
-        let capability = NodeServiceCapability { r#type: Some(node_service_capability::Type::Rpc(stages)) };
+        let capability =
+            NodeServiceCapability { r#type: Some(node_service_capability::Type::Rpc(stages)) };
         Ok(Response::new(NodeGetCapabilitiesResponse { capabilities: vec![capability] }))
     }
 
-    async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> Result<Response<NodeGetInfoResponse>, Status> {
-        Ok(Response::new(NodeGetInfoResponse { node_id: "n".to_owned(), ..NodeGetInfoResponse::default() }))
+    async fn node_get_info(
+        &self,
+        _: Request<NodeGetInfoRequest>,
+    ) -> Result<Response<NodeGetInfoResponse>, Status> {
+        Ok(Response::new(NodeGetInfoResponse {
+            node_id: "n".to_owned(),
+            ..NodeGetInfoResponse::default()
+        }))
     }
 }
 
@@ -119,9 +133,15 @@ impl Csi {
 
 /// A node with the driver `folders`.
 async fn node(root: &Path, driver: &MockDriver, spec: &serde_json::Value) -> Csi {
-    let csi = Csi::without_drivers(&testing::client(&[(CSI_DRIVERS, "", "folders", json!({ "spec": spec }))]), root);
+    let csi = Csi::without_drivers(
+        &testing::client(&[(CSI_DRIVERS, "", "folders", json!({ "spec": spec }))]),
+        root,
+    );
     let socket = root.join("socket");
-    testing::serve(&socket, tonic::transport::Server::builder().add_service(NodeServer::new(driver.clone())));
+    testing::serve(
+        &socket,
+        tonic::transport::Server::builder().add_service(NodeServer::new(driver.clone())),
+    );
     let (met, _) = Driver::connect(&socket).await.unwrap();
     csi.drivers.lock().insert("folders".to_owned(), met);
     csi
@@ -134,12 +154,18 @@ async fn missing_driver_does_not_block_cleanup_of_other_volumes() {
     let volumes = root.path().join("pods/u/volumes");
     let place = |driver: &str| records::place(&volumes, driver);
     for driver in ["a-gone", "folders"] {
-        let record = Record { driver_name: driver.into(), volume_handle: driver.into(), ..Record::default() };
+        let record = Record {
+            driver_name: driver.into(),
+            volume_handle: driver.into(),
+            ..Record::default()
+        };
         records::write(&place(driver), &record).unwrap();
         records::write(&records::staging(root.path(), driver, driver), &record).unwrap();
         fs::create_dir(place(driver).join(MOUNT)).unwrap();
     }
-    let is_left = |driver: &str| records::staged(root.path()).iter().any(|(_, record)| record.driver_name == driver);
+    let is_left = |driver: &str| {
+        records::staged(root.path()).iter().any(|(_, record)| record.driver_name == driver)
+    };
     let other_is_back = async {
         while place("folders").exists() || is_left("folders") {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -157,11 +183,19 @@ async fn missing_driver_does_not_block_cleanup_of_other_volumes() {
 async fn republish_applies_fs_group_and_keeps_the_mount_on_failure() {
     let root = tempfile::tempdir().unwrap();
     let driver = MockDriver::default();
-    let spec = json!({"volumeLifecycleModes": ["Ephemeral"], "fsGroupPolicy": "File", "requiresRepublish": true});
+    let spec = json!({
+        "volumeLifecycleModes": ["Ephemeral"],
+        "fsGroupPolicy": "File",
+        "requiresRepublish": true,
+    });
     let csi = node(root.path(), &driver, &spec).await;
     let group = nix::unistd::getgid().as_raw();
-    let pod: Pod = serde_json::from_value(json!({"spec": {"containers": [], "securityContext": {"fsGroup": group}}})).unwrap();
-    let volume: Volume = serde_json::from_value(json!({"name": "v", "csi": {"driver": "folders"}})).unwrap();
+    let pod: Pod = serde_json::from_value(
+        json!({"spec": {"containers": [], "securityContext": {"fsGroup": group}}}),
+    )
+    .unwrap();
+    let volume: Volume =
+        serde_json::from_value(json!({"name": "v", "csi": {"driver": "folders"}})).unwrap();
     let wanted = VolumeSpec::inline(&pod, &volume).unwrap();
     let client = csi.client.clone();
     let tokens = Tokens::default();
@@ -177,7 +211,11 @@ async fn republish_applies_fs_group_and_keeps_the_mount_on_failure() {
     };
     for is_refresh in [false, true] {
         let target = mount(is_refresh).await.unwrap();
-        assert_eq!(target.join("file").metadata().unwrap().permissions().mode() & 0o777, 0o660, "refresh: {is_refresh}");
+        assert_eq!(
+            target.join("file").metadata().unwrap().permissions().mode() & 0o777,
+            0o660,
+            "refresh: {is_refresh}"
+        );
     }
     driver.is_broken.store(true, Ordering::Relaxed);
     assert!(mount(true).await.unwrap_err().to_string().contains("broken"));
@@ -191,12 +229,20 @@ async fn republish_applies_fs_group_and_keeps_the_mount_on_failure() {
 async fn exceeded_attach_limit_is_detected_from_the_attach_error() {
     let root = tempfile::tempdir().unwrap();
     let source = json!({"driver": "folders", "volumeHandle": "h"});
-    let volume = serde_json::from_value(json!({"metadata": {"name": "v"}, "spec": {"csi": source}})).unwrap();
+    let volume =
+        serde_json::from_value(json!({"metadata": {"name": "v"}, "spec": {"csi": source}}))
+            .unwrap();
     let wanted = VolumeSpec::persistent(&volume, false).unwrap();
-    for (error, expected) in [(json!({"errorCode": 8}), true), (json!({"errorCode": 5}), false), (json!({}), false)] {
+    for (error, expected) in
+        [(json!({"errorCode": 8}), true), (json!({"errorCode": 5}), false), (json!({}), false)]
+    {
         let attachment = json!({"status": {"attachError": error}});
-        let client = testing::client(&[(VOLUME_ATTACHMENTS, "", &wanted.attachment("n"), attachment)]);
-        assert_eq!(Csi::without_drivers(&client, root.path()).is_exhausted(&wanted).await, expected);
+        let client =
+            testing::client(&[(VOLUME_ATTACHMENTS, "", &wanted.attachment("n"), attachment)]);
+        assert_eq!(
+            Csi::without_drivers(&client, root.path()).is_exhausted(&wanted).await,
+            expected
+        );
     }
 }
 
@@ -207,7 +253,9 @@ async fn volume_is_staged_once_and_unstaged_except_after_a_final_error() {
     let spec = json!({"volumeLifecycleModes": ["Persistent"], "attachRequired": false});
     let csi = node(root.path(), &driver, &spec).await;
     let source = json!({"driver": "folders", "volumeHandle": "h"});
-    let volume = serde_json::from_value(json!({"metadata": {"name": "v"}, "spec": {"csi": source}})).unwrap();
+    let volume =
+        serde_json::from_value(json!({"metadata": {"name": "v"}, "spec": {"csi": source}}))
+            .unwrap();
     let wanted = VolumeSpec::persistent(&volume, false).unwrap();
     let client = csi.client.clone();
     let tokens = Tokens::default();
@@ -229,9 +277,10 @@ async fn volume_is_staged_once_and_unstaged_except_after_a_final_error() {
     assert_eq!(requests(), ["stage"], "the volume stays staged while another pod uses it");
     csi.unmount_all(&volumes("b")).await;
     assert_eq!(requests(), ["unstage"]);
-    for (refusal, expected) in
-        [(Status::invalid_argument("never"), &["stage"][..]), (Status::deadline_exceeded("later"), &["stage", "unstage"])]
-    {
+    for (refusal, expected) in [
+        (Status::invalid_argument("never"), &["stage"][..]),
+        (Status::deadline_exceeded("later"), &["stage", "unstage"]),
+    ] {
         *driver.refusal.lock() = Some(refusal);
         mount("c").await.unwrap_err();
         csi.unmount_all(&volumes("c")).await;

@@ -61,8 +61,8 @@ pub struct DriverSpec {
     pub attach_required: Option<bool>,
     /// Whether the driver receives pod information in the volume context.
     pub pod_info_on_mount: bool,
-    /// Supported modes: `Persistent`, `Ephemeral` (inline) or both. The API server defaults it, so it is empty only if there is
-    /// no CSIDriver.
+    /// Supported modes: `Persistent`, `Ephemeral` (inline) or both. The API server defaults it, so
+    /// it is empty only if there is no CSIDriver.
     pub volume_lifecycle_modes: Vec<String>,
     /// `ReadWriteOnceWithFSType`, `File` or `None`.
     pub fs_group_policy: String,
@@ -87,7 +87,10 @@ pub struct TokenRequest {
 
 fn named(reference: Option<&SecretReference>) -> Option<SecretName> {
     let reference = reference?;
-    Some((reference.namespace.clone().unwrap_or_default(), reference.name.clone().unwrap_or_default()))
+    Some((
+        reference.namespace.clone().unwrap_or_default(),
+        reference.name.clone().unwrap_or_default(),
+    ))
 }
 
 impl VolumeSpec {
@@ -119,13 +122,17 @@ impl VolumeSpec {
         let secret = source.node_publish_secret_ref.as_ref();
         Some(Self {
             driver: source.driver.clone(),
-            handle: format!("csi-{}", hex::encode(Sha256::digest(format!("{}{}", model::uid(pod), volume.name)))),
+            handle: format!(
+                "csi-{}",
+                hex::encode(Sha256::digest(format!("{}{}", model::uid(pod), volume.name)))
+            ),
             name: volume.name.clone(),
             fs_type: source.fs_type.clone().unwrap_or_default(),
             attributes: source.volume_attributes.clone().unwrap_or_default().into_iter().collect(),
             read_only: source.read_only.unwrap_or(false),
             is_ephemeral: true,
-            publish_secret: secret.map(|secret| (model::namespace(pod).to_owned(), secret.name.clone())),
+            publish_secret: secret
+                .map(|secret| (model::namespace(pod).to_owned(), secret.name.clone())),
             ..Self::default()
         })
     }
@@ -135,19 +142,24 @@ impl VolumeSpec {
         if self.is_ephemeral { "Ephemeral" } else { "Persistent" }
     }
 
-    /// Returns an error message if the driver does not support the volume's lifecycle mode. Inline volumes are opt-in, because no
-    /// administrator reviews their attributes.
+    /// Returns an error message if the driver does not support the volume's lifecycle mode. Inline
+    /// volumes are opt-in, because no administrator reviews their attributes.
     pub fn refusal(&self, spec: &DriverSpec) -> Option<String> {
         let mode = self.lifecycle_mode();
         let driver = &self.driver;
         let modes = &spec.volume_lifecycle_modes;
-        let is_allowed = if modes.is_empty() { !self.is_ephemeral } else { modes.iter().any(|allowed| allowed == mode) };
+        let is_allowed = if modes.is_empty() {
+            !self.is_ephemeral
+        } else {
+            modes.iter().any(|allowed| allowed == mode)
+        };
         let reason = if modes.is_empty() {
             "no CSIDriver object".to_owned()
         } else {
             format!("only supports [\"{}\"]", modes.join("\" \""))
         };
-        (!is_allowed).then(|| format!("volume mode \"{mode}\" not supported by driver {driver} ({reason})"))
+        (!is_allowed)
+            .then(|| format!("volume mode \"{mode}\" not supported by driver {driver} ({reason})"))
     }
 
     /// The error for a driver that is not registered.
@@ -178,16 +190,23 @@ impl VolumeSpec {
             mount_flags: self.mount_options.clone(),
             volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
         };
-        let access = if self.is_block { AccessType::Block(BlockVolume {}) } else { AccessType::Mount(files()) };
+        let access = if self.is_block {
+            AccessType::Block(BlockVolume {})
+        } else {
+            AccessType::Mount(files())
+        };
         VolumeCapability {
-            access_mode: Some(AccessMode { mode: mode(self.access_modes.first(), tells_pods_apart).into() }),
+            access_mode: Some(AccessMode {
+                mode: mode(self.access_modes.first(), tells_pods_apart).into(),
+            }),
             access_type: Some(access),
         }
     }
 
     /// Whether the kubelet applies the pod's `fsGroup` to the volume.
     pub fn applies_fs_group(&self, spec: &DriverSpec) -> bool {
-        let is_once = self.is_ephemeral || self.access_modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
+        let is_once = self.is_ephemeral
+            || self.access_modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
         match spec.fs_group_policy.as_str() {
             _ if self.read_only || self.is_block => false,
             "None" => false,
@@ -201,7 +220,11 @@ impl VolumeSpec {
         if !spec.pod_info_on_mount {
             return HashMap::new();
         }
-        let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref()).unwrap_or_default();
+        let account = pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.service_account_name.as_deref())
+            .unwrap_or_default();
         let fields = [
             ("pod.name", model::name(pod)),
             ("pod.namespace", model::namespace(pod)),
@@ -209,11 +232,15 @@ impl VolumeSpec {
             ("serviceAccount.name", account),
             ("ephemeral", if self.is_ephemeral { "true" } else { "false" }),
         ];
-        fields.into_iter().map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value.to_owned())).collect()
+        fields
+            .into_iter()
+            .map(|(key, value)| (format!("csi.storage.k8s.io/{key}"), value.to_owned()))
+            .collect()
     }
 }
 
-/// Maps an access mode to CSI. Drivers with `SINGLE_NODE_MULTI_WRITER` support two additional modes.
+/// Maps an access mode to CSI. Drivers with `SINGLE_NODE_MULTI_WRITER` support two additional
+/// modes.
 fn mode(access_mode: Option<&String>, tells_pods_apart: bool) -> Mode {
     match (access_mode.map_or("ReadWriteOnce", String::as_str), tells_pods_apart) {
         ("ReadWriteMany", _) => Mode::MultiNodeMultiWriter,
@@ -233,7 +260,10 @@ mod tests {
 
     fn pod() -> Pod {
         let metadata = json!({"name": "p", "namespace": "n", "uid": "u"});
-        serde_json::from_value(json!({"metadata": metadata, "spec": {"containers": [], "serviceAccountName": "a"}})).unwrap()
+        serde_json::from_value(
+            json!({"metadata": metadata, "spec": {"containers": [], "serviceAccountName": "a"}}),
+        )
+        .unwrap()
     }
 
     #[test]
@@ -242,17 +272,27 @@ mod tests {
             "driver": "d", "volumeHandle": "h", "fsType": "ext4", "volumeAttributes": {"k": "v"},
             "nodeStageSecretRef": {"name": "s", "namespace": "m"},
         });
-        let spec = json!({"csi": source, "accessModes": ["ReadWriteOnce"], "mountOptions": ["noatime"]});
-        let volume = serde_json::from_value(json!({"metadata": {"name": "pv"}, "spec": spec})).unwrap();
+        let spec =
+            json!({"csi": source, "accessModes": ["ReadWriteOnce"], "mountOptions": ["noatime"]});
+        let volume =
+            serde_json::from_value(json!({"metadata": {"name": "pv"}, "spec": spec})).unwrap();
         let wanted = VolumeSpec::persistent(&volume, true).unwrap();
-        assert_eq!((wanted.name.as_str(), wanted.unique_name().as_str()), ("pv", "kubernetes.io/csi/d^h"));
+        assert_eq!(
+            (wanted.name.as_str(), wanted.unique_name().as_str()),
+            ("pv", "kubernetes.io/csi/d^h")
+        );
         assert_eq!(wanted.stage_secret, Some(("m".to_owned(), "s".to_owned())));
         assert!(wanted.read_only && !wanted.is_ephemeral && wanted.attributes["k"] == "v");
-        let inline = json!({"name": "v", "csi": {"driver": "d", "nodePublishSecretRef": {"name": "s"}}});
+        let inline =
+            json!({"name": "v", "csi": {"driver": "d", "nodePublishSecretRef": {"name": "s"}}});
         let wanted = VolumeSpec::inline(&pod(), &serde_json::from_value(inline).unwrap()).unwrap();
         assert_eq!(wanted.publish_secret, Some(("n".to_owned(), "s".to_owned())));
         // `printf uv | sha256sum`
-        assert!(wanted.is_ephemeral && wanted.handle == "csi-e6184ce10e266134fdcfa401e8f1a95005bcd4f18d16b62b757323e2833fe9a9");
+        assert!(
+            wanted.is_ephemeral
+                && wanted.handle
+                    == "csi-e6184ce10e266134fdcfa401e8f1a95005bcd4f18d16b62b757323e2833fe9a9"
+        );
         let path = serde_json::from_value(json!({"spec": {"hostPath": {"path": "/a"}}})).unwrap();
         assert_eq!(VolumeSpec::persistent(&path, false), None);
     }
@@ -269,7 +309,10 @@ mod tests {
 
     #[test]
     fn fs_group_is_applied_according_to_the_driver_policy() {
-        let spec = |policy: &str| DriverSpec { fs_group_policy: policy.to_owned(), ..DriverSpec::default() };
+        let spec = |policy: &str| DriverSpec {
+            fs_group_policy: policy.to_owned(),
+            ..DriverSpec::default()
+        };
         let with = |fs_type: &str, mode: &str, read_only| VolumeSpec {
             fs_type: fs_type.to_owned(),
             access_modes: vec![mode.to_owned()],
@@ -284,7 +327,11 @@ mod tests {
             ("File", "", "ReadWriteMany", true, false),
             ("None", "ext4", "ReadWriteOnce", false, false),
         ] {
-            assert_eq!(with(fs_type, mode, read_only).applies_fs_group(&spec(policy)), given, "{policy} {fs_type} {mode}");
+            assert_eq!(
+                with(fs_type, mode, read_only).applies_fs_group(&spec(policy)),
+                given,
+                "{policy} {fs_type} {mode}"
+            );
         }
     }
 
@@ -293,14 +340,21 @@ mod tests {
         let refusal = |modes: &[&str], is_ephemeral| {
             let volume_lifecycle_modes = modes.iter().map(|mode| (*mode).to_owned()).collect();
             let wanted = VolumeSpec { driver: "d".into(), is_ephemeral, ..VolumeSpec::default() };
-            wanted.refusal(&DriverSpec { volume_lifecycle_modes, ..DriverSpec::default() }).unwrap_or_default()
+            wanted
+                .refusal(&DriverSpec { volume_lifecycle_modes, ..DriverSpec::default() })
+                .unwrap_or_default()
         };
-        for (modes, is_ephemeral) in [(&[][..], false), (&["Persistent"], false), (&["Persistent", "Ephemeral"], true)] {
+        for (modes, is_ephemeral) in
+            [(&[][..], false), (&["Persistent"], false), (&["Persistent", "Ephemeral"], true)]
+        {
             assert_eq!(refusal(modes, is_ephemeral), "", "{modes:?}");
         }
         let words = "volume mode \"Ephemeral\" not supported by driver d";
         assert_eq!(refusal(&[], true), format!("{words} (no CSIDriver object)"));
-        assert_eq!(refusal(&["Persistent"], true), format!("{words} (only supports [\"Persistent\"])"));
+        assert_eq!(
+            refusal(&["Persistent"], true),
+            format!("{words} (only supports [\"Persistent\"])")
+        );
         assert!(refusal(&["Ephemeral"], false).contains("\"Persistent\" not supported"));
     }
 
@@ -308,9 +362,15 @@ mod tests {
     fn pod_info_is_passed_only_with_pod_info_on_mount() {
         let wanted = VolumeSpec { is_ephemeral: true, ..VolumeSpec::default() };
         assert!(wanted.pod_information(&pod(), &DriverSpec::default()).is_empty());
-        let fields = wanted.pod_information(&pod(), &DriverSpec { pod_info_on_mount: true, ..DriverSpec::default() });
+        let fields = wanted.pod_information(
+            &pod(),
+            &DriverSpec { pod_info_on_mount: true, ..DriverSpec::default() },
+        );
         assert_eq!(
-            (fields["csi.storage.k8s.io/pod.uid"].as_str(), fields["csi.storage.k8s.io/ephemeral"].as_str()),
+            (
+                fields["csi.storage.k8s.io/pod.uid"].as_str(),
+                fields["csi.storage.k8s.io/ephemeral"].as_str()
+            ),
             ("u", "true")
         );
     }
@@ -318,7 +378,10 @@ mod tests {
     #[test]
     fn fs_group_applies_to_inline_volumes_with_an_fs_type() {
         let is_given = |fs_type: &str| {
-            let volume = serde_json::from_value(json!({"name": "v", "csi": {"driver": "d", "fsType": fs_type}})).unwrap();
+            let volume = serde_json::from_value(
+                json!({"name": "v", "csi": {"driver": "d", "fsType": fs_type}}),
+            )
+            .unwrap();
             VolumeSpec::inline(&pod(), &volume).unwrap().applies_fs_group(&DriverSpec::default())
         };
         assert!(is_given("ext4") && !is_given(""));

@@ -1,9 +1,9 @@
 //! Device plugins: GPUs, network cards and other vendor devices for containers.
 //!
-//! Plugins register at a socket in `device-plugins`, and containers request their resources, such as `nvidia.com/gpu`. This
-//! module reports the node's device capacity and returns the container settings needed to use the devices. [`inventory`]
-//! allocates devices, [`records`] holds the state on disk, [`registration`] watches plugins, and [`pod_resources`] serves the
-//! PodResources API.
+//! Plugins register at a socket in `device-plugins`, and containers request their resources, such
+//! as `nvidia.com/gpu`. This module reports the node's device capacity and returns the container
+//! settings needed to use the devices. [`inventory`] allocates devices, [`records`] holds the state
+//! on disk, [`registration`] watches plugins, and [`pod_resources`] serves the PodResources API.
 //! Invariant: a device is allocated to one container at a time, even across kubelet restarts.
 //!
 //! <https://kubernetes.io/docs/concepts/extend-kubernetes/compute-storage-net/device-plugins/>
@@ -23,8 +23,9 @@ use std::{
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 use kontiki_proto::{
     deviceplugin::{
-        AllocateRequest, ContainerAllocateRequest, ContainerAllocateResponse, ContainerPreferredAllocationRequest,
-        DevicePluginOptions, PreStartContainerRequest, PreferredAllocationRequest, device_plugin_client::DevicePluginClient,
+        AllocateRequest, ContainerAllocateRequest, ContainerAllocateResponse,
+        ContainerPreferredAllocationRequest, DevicePluginOptions, PreStartContainerRequest,
+        PreferredAllocationRequest, device_plugin_client::DevicePluginClient,
     },
     plugin,
 };
@@ -64,7 +65,8 @@ pub struct DevicePlugins {
     plugins: Mutex<BTreeMap<String, Plugin>>,
     /// The number of registrations so far.
     registered: AtomicU64,
-    /// Serializes allocations, because the plugin is called between choosing devices and recording them.
+    /// Serializes allocations, because the plugin is called between choosing devices and recording
+    /// them.
     allocation_lock: tokio::sync::Mutex<()>,
     /// Notified when a device is added, is removed or changes health.
     changed: Notify,
@@ -77,7 +79,10 @@ impl DevicePlugins {
     pub fn new(options: &Options, health: &NodeHealth, cancel: &CancellationToken) -> Arc<Self> {
         let directory = options.root.join(FOLDER);
         let inventory = records::read(&directory).unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot read the device allocations; restart the pods that use devices");
+            tracing::error!(
+                %error,
+                "cannot read the device allocations; restart the pods that use devices",
+            );
             Inventory::default()
         });
         Arc::new(Self {
@@ -97,18 +102,31 @@ impl DevicePlugins {
         self.inventory.lock().topology_hints(pod, containers)
     }
 
-    /// Calls `PreStartContainer` where required, and returns the `Allocate` responses for the container's devices.
-    pub async fn start(&self, pod: &Pod, spec: &ContainerSpec) -> Result<Vec<ContainerAllocateResponse>, String> {
+    /// Calls `PreStartContainer` where required, and returns the `Allocate` responses for the
+    /// container's devices.
+    pub async fn start(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+    ) -> Result<Vec<ContainerAllocateResponse>, String> {
         // An admitted pod already has its devices. If its checkpoint was lost, allocate new ones.
         self.allocate(pod, spec, None).await?;
         let held = self.inventory.lock().held_by(model::uid(pod), &spec.name);
         for one in &held {
-            let Some(plugin) = self.plugin(&one.resource).filter(|plugin| plugin.options.pre_start_required) else { continue };
-            let request = PreStartContainerRequest { device_ids: one.devices.iter().cloned().collect() };
+            let Some(plugin) =
+                self.plugin(&one.resource).filter(|plugin| plugin.options.pre_start_required)
+            else {
+                continue;
+            };
+            let request =
+                PreStartContainerRequest { device_ids: one.devices.iter().cloned().collect() };
             let mut client = plugin.client;
             let last_reported = plugin::within(DEADLINE, client.pre_start_container(request)).await;
             last_reported.map_err(|status| {
-                format!("device plugin PreStartContainer rpc failed with err: {}", plugin::error_message(&status))
+                format!(
+                    "device plugin PreStartContainer rpc failed with err: {}",
+                    plugin::error_message(&status)
+                )
             })?;
         }
         Ok(held.into_iter().map(|one| one.needs).collect())
@@ -149,7 +167,12 @@ impl DevicePlugins {
     }
 
     /// Allocates a container's devices, preferring the NUMA nodes in `near`.
-    pub async fn allocate(&self, pod: &Pod, spec: &ContainerSpec, near: Option<Nodes>) -> Result<(), String> {
+    pub async fn allocate(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+        near: Option<Nodes>,
+    ) -> Result<(), String> {
         if self.inventory.lock().wants(pod, spec).is_empty() {
             return Ok(());
         }
@@ -157,10 +180,18 @@ impl DevicePlugins {
         let wants = self.inventory.lock().wants(pod, spec);
         for (resource, amount) in wants {
             let choice = self.inventory.lock().choose(pod, spec, &resource, amount, near)?;
-            let plugin = self.plugin(&resource).ok_or_else(|| format!("no device plugin is registered for {resource}"))?;
+            let plugin = self
+                .plugin(&resource)
+                .ok_or_else(|| format!("no device plugin is registered for {resource}"))?;
             let devices = preferred(&plugin, choice, amount).await?;
             let needs = needs(&plugin, &devices).await?;
-            let held = Allocation { pod: model::uid(pod).to_owned(), container: spec.name.clone(), resource, devices, needs };
+            let held = Allocation {
+                pod: model::uid(pod).to_owned(),
+                container: spec.name.clone(),
+                resource,
+                devices,
+                needs,
+            };
             self.inventory.lock().hold(held);
             self.record();
         }
@@ -185,7 +216,11 @@ impl DevicePlugins {
 }
 
 /// Picks `amount` devices from the candidates, honoring the plugin's preferred allocation.
-async fn preferred(plugin: &Plugin, choice: Choice, amount: usize) -> Result<BTreeSet<String>, String> {
+async fn preferred(
+    plugin: &Plugin,
+    choice: Choice,
+    amount: usize,
+) -> Result<BTreeSet<String>, String> {
     let Choice { kept, free } = choice;
     let mut preference = Vec::new();
     if plugin.options.get_preferred_allocation_available && kept.len() < amount {
@@ -198,9 +233,13 @@ async fn preferred(plugin: &Plugin, choice: Choice, amount: usize) -> Result<BTr
         let mut client = plugin.client.clone();
         let answer = plugin::within(DEADLINE, client.get_preferred_allocation(request)).await;
         let answer = answer.map_err(|status| {
-            format!("device plugin GetPreferredAllocation rpc failed with err: {}", plugin::error_message(&status))
+            format!(
+                "device plugin GetPreferredAllocation rpc failed with err: {}",
+                plugin::error_message(&status)
+            )
         })?;
-        preference = answer.container_responses.into_iter().flat_map(|one| one.device_ids).collect();
+        preference =
+            answer.container_responses.into_iter().flat_map(|one| one.device_ids).collect();
     }
     // Ignore preferred devices that are not available.
     let preferred_free = preference.into_iter().filter(|device| free.contains(device));
@@ -215,10 +254,21 @@ async fn preferred(plugin: &Plugin, choice: Choice, amount: usize) -> Result<BTr
 }
 
 /// Calls `Allocate`, which returns the container settings needed to use the devices.
-async fn needs(plugin: &Plugin, devices: &BTreeSet<String>) -> Result<ContainerAllocateResponse, String> {
+async fn needs(
+    plugin: &Plugin,
+    devices: &BTreeSet<String>,
+) -> Result<ContainerAllocateResponse, String> {
     let request = ContainerAllocateRequest { device_ids: devices.iter().cloned().collect() };
     let mut client = plugin.client.clone();
-    let answer = plugin::within(DEADLINE, client.allocate(AllocateRequest { container_requests: vec![request] })).await;
+    let answer = plugin::within(
+        DEADLINE,
+        client.allocate(AllocateRequest { container_requests: vec![request] }),
+    )
+    .await;
     let answer = answer.map_err(|status| plugin::error_message(&status))?;
-    answer.container_responses.into_iter().next().ok_or_else(|| "no containers return in allocation response".to_owned())
+    answer
+        .container_responses
+        .into_iter()
+        .next()
+        .ok_or_else(|| "no containers return in allocation response".to_owned())
 }

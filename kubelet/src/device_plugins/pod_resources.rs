@@ -1,4 +1,5 @@
-//! The PodResources API: reports the node's devices and CPUs and their allocations to local clients such as metrics exporters.
+//! The PodResources API: reports the node's devices and CPUs and their allocations to local clients
+//! such as metrics exporters.
 //!
 //! <https://kubernetes.io/docs/concepts/extend-kubernetes/compute-storage-net/device-plugins/#monitoring-device-plugin-resources>
 
@@ -8,8 +9,9 @@ use async_trait::async_trait;
 use futures::stream;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 use kontiki_proto::podresources::{
-    AllocatableResourcesRequest, AllocatableResourcesResponse, ContainerDevices, ContainerResources, GetPodResourcesRequest,
-    GetPodResourcesResponse, ListPodResourcesRequest, ListPodResourcesResponse, NumaNode, PodResources, TopologyInfo,
+    AllocatableResourcesRequest, AllocatableResourcesResponse, ContainerDevices,
+    ContainerResources, GetPodResourcesRequest, GetPodResourcesResponse, ListPodResourcesRequest,
+    ListPodResourcesResponse, NumaNode, PodResources, TopologyInfo,
     pod_resources_lister_server::{PodResourcesLister, PodResourcesListerServer},
 };
 use tokio::net::UnixListener;
@@ -38,7 +40,9 @@ pub async fn run(directory: PathBuf, pods: Pods, drivers: Drivers, cancel: Cance
     }));
     let lister = PodResourcesListerServer::new(Lister { pods, drivers });
     let server = tonic::transport::Server::builder().add_service(lister);
-    if let Err(error) = server.serve_with_incoming_shutdown(incoming, cancel.cancelled_owned()).await {
+    if let Err(error) =
+        server.serve_with_incoming_shutdown(incoming, cancel.cancelled_owned()).await
+    {
         tracing::error!(%error, "the PodResources API stopped");
     }
 }
@@ -57,7 +61,11 @@ struct Lister {
 }
 
 /// The devices of a resource that match `is_meant`, grouped by NUMA affinity.
-fn grouped(inventory: &Inventory, resource: &str, is_meant: impl Fn(&str) -> bool) -> Vec<ContainerDevices> {
+fn grouped(
+    inventory: &Inventory,
+    resource: &str,
+    is_meant: impl Fn(&str) -> bool,
+) -> Vec<ContainerDevices> {
     let known = inventory.resources.get(resource).map(Vec::as_slice).unwrap_or_default();
     let near = |device: &kontiki_proto::deviceplugin::Device| -> Vec<i64> {
         device.topology.iter().flat_map(|topology| &topology.nodes).map(|node| node.id).collect()
@@ -66,10 +74,14 @@ fn grouped(inventory: &Inventory, resource: &str, is_meant: impl Fn(&str) -> boo
     let places: BTreeSet<Vec<i64>> = meant.iter().map(|device| near(device)).collect();
     let group = |nodes: Vec<i64>| ContainerDevices {
         resource_name: resource.to_owned(),
-        device_ids: meant.iter().filter(|device| near(device) == nodes).map(|device| device.id.clone()).collect(),
-        topology: Some(nodes)
-            .filter(|nodes| !nodes.is_empty())
-            .map(|nodes| TopologyInfo { nodes: nodes.into_iter().map(|id| NumaNode { id }).collect() }),
+        device_ids: meant
+            .iter()
+            .filter(|device| near(device) == nodes)
+            .map(|device| device.id.clone())
+            .collect(),
+        topology: Some(nodes).filter(|nodes| !nodes.is_empty()).map(|nodes| TopologyInfo {
+            nodes: nodes.into_iter().map(|id| NumaNode { id }).collect(),
+        }),
     };
     places.into_iter().map(group).collect()
 }
@@ -80,11 +92,18 @@ fn of_pod(inventory: &Inventory, drivers: &Drivers, pod: &Pod) -> PodResources {
     let container = |spec: &ContainerSpec| {
         let name = &spec.name;
         let held = inventory.held_by(model::uid(pod), name);
-        let devices = held.iter().flat_map(|held| grouped(inventory, &held.resource, |id| held.devices.contains(id)));
+        let devices = held
+            .iter()
+            .flat_map(|held| grouped(inventory, &held.resource, |id| held.devices.contains(id)));
         ContainerResources {
             name: name.clone(),
             devices: devices.collect(),
-            cpu_ids: drivers.cpu_manager.own(model::uid(pod), name).into_iter().map(i64::from).collect(),
+            cpu_ids: drivers
+                .cpu_manager
+                .own(model::uid(pod), name)
+                .into_iter()
+                .map(i64::from)
+                .collect(),
             memory: drivers.memory.held_by(model::uid(pod), name),
             dynamic_resources: drivers.claims.held_by(pod, spec),
         }
@@ -98,7 +117,10 @@ fn of_pod(inventory: &Inventory, drivers: &Drivers, pod: &Pod) -> PodResources {
 
 #[async_trait]
 impl PodResourcesLister for Lister {
-    async fn list(&self, _: Request<ListPodResourcesRequest>) -> Result<Response<ListPodResourcesResponse>, Status> {
+    async fn list(
+        &self,
+        _: Request<ListPodResourcesRequest>,
+    ) -> Result<Response<ListPodResourcesResponse>, Status> {
         metrics::pod_resources_request("list", false);
         let inventory = self.drivers.devices.inventory.lock();
         let active = |pod: &Arc<Pod>| !model::is_over(pod);
@@ -114,16 +136,29 @@ impl PodResourcesLister for Lister {
     ) -> Result<Response<AllocatableResourcesResponse>, Status> {
         metrics::pod_resources_request("get_allocatable", false);
         let inventory = self.drivers.devices.inventory.lock();
-        let devices = inventory.resources.keys().flat_map(|resource| grouped(&inventory, resource, |_| true)).collect();
+        let devices = inventory
+            .resources
+            .keys()
+            .flat_map(|resource| grouped(&inventory, resource, |_| true))
+            .collect();
         let cpu_ids = self.drivers.cpu_manager.allocatable().into_iter().map(i64::from).collect();
-        Ok(Response::new(AllocatableResourcesResponse { devices, cpu_ids, memory: self.drivers.memory.allocatable() }))
+        Ok(Response::new(AllocatableResourcesResponse {
+            devices,
+            cpu_ids,
+            memory: self.drivers.memory.allocatable(),
+        }))
     }
 
-    async fn get(&self, request: Request<GetPodResourcesRequest>) -> Result<Response<GetPodResourcesResponse>, Status> {
+    async fn get(
+        &self,
+        request: Request<GetPodResourcesRequest>,
+    ) -> Result<Response<GetPodResourcesResponse>, Status> {
         let GetPodResourcesRequest { pod_name, pod_namespace } = request.into_inner();
         let pod = self.pods.get(&pod_namespace, &pod_name);
         metrics::pod_resources_request("get", pod.is_none());
-        let pod = pod.ok_or_else(|| Status::not_found(format!("pod {pod_name} in namespace {pod_namespace} not found")))?;
+        let pod = pod.ok_or_else(|| {
+            Status::not_found(format!("pod {pod_name} in namespace {pod_namespace} not found"))
+        })?;
         let found = of_pod(&self.drivers.devices.inventory.lock(), &self.drivers, &pod);
         Ok(Response::new(GetPodResourcesResponse { pod_resources: Some(found) }))
     }
@@ -142,10 +177,19 @@ mod tests {
             health: "Healthy".to_owned(),
             topology: node.map(|id| TopologyInfo { nodes: vec![NumaNode { id }] }),
         };
-        let devices = vec![device("a", Some(0)), device("b", Some(1)), device("c", Some(0)), device("d", None)];
-        let inventory = Inventory { resources: [("x.com/y".to_owned(), devices)].into(), held: Vec::new() };
+        let devices = vec![
+            device("a", Some(0)),
+            device("b", Some(1)),
+            device("c", Some(0)),
+            device("d", None),
+        ];
+        let inventory =
+            Inventory { resources: [("x.com/y".to_owned(), devices)].into(), held: Vec::new() };
         let found = grouped(&inventory, "x.com/y", |id| id != "b");
-        let found: Vec<_> = found.iter().map(|group| (group.device_ids.join(","), group.topology.is_some())).collect();
+        let found: Vec<_> = found
+            .iter()
+            .map(|group| (group.device_ids.join(","), group.topology.is_some()))
+            .collect();
         assert_eq!(found, [("d".to_owned(), false), ("a,c".to_owned(), true)]);
     }
 }

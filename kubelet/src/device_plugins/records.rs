@@ -14,7 +14,8 @@ const FILE: &str = "allocations.json";
 
 #[derive(Default, Serialize, Deserialize)]
 struct Records {
-    /// Names of resources that plugins have advertised, so that requests for them still require a plugin after a restart.
+    /// Names of resources that plugins have advertised, so that requests for them still require a
+    /// plugin after a restart.
     resources: Vec<String>,
     held: Vec<Record>,
 }
@@ -34,7 +35,8 @@ pub fn read(directory: &Path) -> io::Result<Inventory> {
     let Records { resources, held } = disk::read(&directory.join(FILE))?.unwrap_or_default();
     let held = held.into_iter().map(|record| {
         let needs = BASE64_STANDARD.decode(record.needs).map_err(io::Error::other)?;
-        let needs = ContainerAllocateResponse::decode(needs.as_slice()).map_err(io::Error::other)?;
+        let needs =
+            ContainerAllocateResponse::decode(needs.as_slice()).map_err(io::Error::other)?;
         let Record { pod, container, resource, devices, .. } = record;
         Ok(Allocation { pod, container, resource, devices: devices.into_iter().collect(), needs })
     });
@@ -52,7 +54,10 @@ pub fn write(directory: &Path, inventory: &Inventory) -> io::Result<()> {
         needs: BASE64_STANDARD.encode(held.needs.encode_to_vec()),
     };
     let held = inventory.held.iter().map(record).collect();
-    disk::replace(&directory.join(FILE), &Records { resources: inventory.resources.keys().cloned().collect(), held })
+    disk::replace(
+        &directory.join(FILE),
+        &Records { resources: inventory.resources.keys().cloned().collect(), held },
+    )
 }
 
 #[cfg(test)]
@@ -64,11 +69,20 @@ mod tests {
     fn checkpoint_round_trips_allocations() {
         let directory = tempfile::tempdir().unwrap();
         assert!(read(directory.path()).unwrap().held.is_empty());
-        let needs = ContainerAllocateResponse { envs: [("A".to_owned(), "1".to_owned())].into(), ..Default::default() };
+        let needs = ContainerAllocateResponse {
+            envs: [("A".to_owned(), "1".to_owned())].into(),
+            ..Default::default()
+        };
         let pod = "1".to_owned();
         let container = "main".to_owned();
         let resource = "example.com/gpu".to_owned();
-        let held = Allocation { pod, container, resource: resource.clone(), devices: ["a".to_owned()].into(), needs };
+        let held = Allocation {
+            pod,
+            container,
+            resource: resource.clone(),
+            devices: ["a".to_owned()].into(),
+            needs,
+        };
         let inventory = Inventory { resources: [(resource, Vec::new())].into(), held: vec![held] };
         write(directory.path(), &inventory).unwrap();
         let found = read(directory.path()).unwrap();

@@ -30,7 +30,8 @@ use crate::plugins::PluginHandler;
 const SOCKET: &str = "kubelet.sock";
 /// The API version that plugins must support.
 const VERSION: &str = "v1beta1";
-/// How long a resource stays in the node's capacity after its plugin disconnects, to allow for a restart.
+/// How long a resource stays in the node's capacity after its plugin disconnects, to allow for a
+/// restart.
 const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
 /// Retry delay, before jitter, for a plugin that is not serving yet.
@@ -41,7 +42,10 @@ pub async fn run(plugins: Arc<DevicePlugins>, cancel: CancellationToken) {
     let listener = match listen(&plugins.directory) {
         Ok(listener) => listener,
         Err(error) => {
-            return tracing::error!(%error, "cannot start the device plugin registration server; pods get no plugin devices");
+            return tracing::error!(
+                %error,
+                "cannot start the device plugin registration server; pods get no plugin devices",
+            );
         }
     };
     // Report zero capacity for checkpointed resources until their plugins re-register.
@@ -52,14 +56,19 @@ pub async fn run(plugins: Arc<DevicePlugins>, cancel: CancellationToken) {
     }));
     let service = RegistrationServer::new(RegistrationService(plugins));
     let server = tonic::transport::Server::builder().add_service(service);
-    if let Err(error) = server.serve_with_incoming_shutdown(incoming, cancel.cancelled_owned()).await {
+    if let Err(error) =
+        server.serve_with_incoming_shutdown(incoming, cancel.cancelled_owned()).await
+    {
         tracing::error!(%error, "the device plugin registration server stopped");
     }
 }
 
 /// Binds the socket. First removes all existing sockets, which signals plugins to recreate theirs.
 fn listen(directory: &Path) -> io::Result<UnixListener> {
-    for entry in fs::read_dir(directory)?.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_socket())) {
+    for entry in fs::read_dir(directory)?
+        .flatten()
+        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_socket()))
+    {
         fs::remove_file(entry.path())?;
     }
     UnixListener::bind(directory.join(SOCKET))
@@ -71,10 +80,14 @@ struct RegistrationService(Arc<DevicePlugins>);
 fn refusal(versions: &[String], name: &str) -> Option<String> {
     if !versions.iter().any(|version| version == VERSION) {
         let versions = versions.join(", ");
-        return Some(format!("requested API version {versions:?} is not supported by kubelet. Supported version is {VERSION:?}"));
+        return Some(format!(
+            "requested API version {versions:?} is not supported by kubelet. Supported version is \
+             {VERSION:?}"
+        ));
     }
     let prefix = name.split_once('/').map(|(domain, _)| domain).filter(|domain| !domain.is_empty());
-    let is_own = prefix.is_none_or(|domain| domain == "kubernetes.io" || domain.ends_with(".kubernetes.io"));
+    let is_own =
+        prefix.is_none_or(|domain| domain == "kubernetes.io" || domain.ends_with(".kubernetes.io"));
     let is_extended = !is_own && !name.starts_with("requests.");
     (!is_extended).then(|| format!("the ResourceName {name:?} is invalid"))
 }
@@ -84,7 +97,11 @@ impl Registration for RegistrationService {
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<Empty>, Status> {
         let RegisterRequest { version, endpoint, resource_name, .. } = request.into_inner();
         if let Some(refusal) = refusal(&[version], &resource_name) {
-            tracing::warn!(resource = resource_name, error = refusal, "a device plugin cannot register");
+            tracing::warn!(
+                resource = resource_name,
+                error = refusal,
+                "a device plugin cannot register"
+            );
             return Err(Status::unknown(refusal));
         }
         let endpoint = self.0.directory.join(endpoint);
@@ -116,8 +133,11 @@ impl PluginHandler for DevicePlugins {
     }
 }
 
-/// Fetches a plugin's options. Retries on `Unavailable`, because a plugin may register while its server is still starting.
-async fn options(client: &mut DevicePluginClient<Channel>) -> Result<Response<DevicePluginOptions>, Status> {
+/// Fetches a plugin's options. Retries on `Unavailable`, because a plugin may register while its
+/// server is still starting.
+async fn options(
+    client: &mut DevicePluginClient<Channel>,
+) -> Result<Response<DevicePluginOptions>, Status> {
     loop {
         match client.get_device_plugin_options(Empty {}).await {
             Err(status) if status.code() == Code::Unavailable => {
@@ -133,8 +153,9 @@ impl DevicePlugins {
     async fn connect(self: Arc<Self>, resource: String, endpoint: &Path) -> Result<(), String> {
         let mut client = DevicePluginClient::new(plugin::channel(endpoint));
         let options = plugin::within(DEADLINE, options(&mut client)).await;
-        let options =
-            options.map_err(|status| format!("failed to get device plugin options: {}", plugin::error_message(&status)))?;
+        let options = options.map_err(|status| {
+            format!("failed to get device plugin options: {}", plugin::error_message(&status))
+        })?;
         tokio::spawn(async move {
             tokio::select! {
                 () = self.watch_devices(resource, options, client) => {}
@@ -144,8 +165,14 @@ impl DevicePlugins {
         Ok(())
     }
 
-    /// Mirrors a plugin's `ListAndWatch` stream into the inventory, and marks the devices unhealthy when it ends.
-    async fn watch_devices(&self, resource: String, options: DevicePluginOptions, mut client: DevicePluginClient<Channel>) {
+    /// Mirrors a plugin's `ListAndWatch` stream into the inventory, and marks the devices unhealthy
+    /// when it ends.
+    async fn watch_devices(
+        &self,
+        resource: String,
+        options: DevicePluginOptions,
+        mut client: DevicePluginClient<Channel>,
+    ) {
         let number = self.registered.fetch_add(1, Ordering::Relaxed);
         let plugin = Plugin { client: client.clone(), options, number };
         self.plugins.lock().insert(resource.clone(), plugin);
@@ -154,10 +181,15 @@ impl DevicePlugins {
         self.notify();
         // No timeout: some plugins discover their devices before they respond.
         let response = client.list_and_watch(Empty {}).await.inspect_err(|status| {
-            tracing::warn!(resource, error = plugin::error_message(status), "cannot list the devices of a device plugin");
+            tracing::warn!(
+                resource,
+                error = plugin::error_message(status),
+                "cannot list the devices of a device plugin"
+            );
         });
         let mut devices = stream::iter(response.map(Response::into_inner)).flatten();
-        let is_newest = || self.plugins.lock().get(&resource).is_some_and(|plugin| plugin.number == number);
+        let is_newest =
+            || self.plugins.lock().get(&resource).is_some_and(|plugin| plugin.number == number);
         tracing::info!(resource, "a device plugin has registered");
         while let Some(Ok(list)) = devices.next().await {
             if !is_newest() {
@@ -195,7 +227,10 @@ mod tests {
         assert_eq!(with("v1beta1", "nvidia.com/gpu"), None);
         assert!(with("v1alpha", "nvidia.com/gpu").unwrap().contains("is not supported by kubelet"));
         for name in ["gpu", "kubernetes.io/gpu", "x.kubernetes.io/gpu", "requests.a.com/gpu"] {
-            assert_eq!(with("v1beta1", name).unwrap(), format!("the ResourceName {name:?} is invalid"));
+            assert_eq!(
+                with("v1beta1", name).unwrap(),
+                format!("the ResourceName {name:?} is invalid")
+            );
         }
     }
 }

@@ -8,7 +8,10 @@ use std::{
 
 use kontiki_proto::{
     dra::{
-        v1::{Claim, NodePrepareResourcesRequest, NodeUnprepareResourcesRequest, dra_plugin_client::DraPluginClient as V1},
+        v1::{
+            Claim, NodePrepareResourcesRequest, NodeUnprepareResourcesRequest,
+            dra_plugin_client::DraPluginClient as V1,
+        },
         v1beta1::dra_plugin_client::DraPluginClient as V1Beta1,
     },
     plugin,
@@ -49,19 +52,35 @@ impl Driver {
             Client::V1Beta1(V1Beta1::new(channel.clone()))
         } else {
             let all = versions.join(", ");
-            return Err(format!("none of the DRA gRPC services in supported versions {all} are supported"));
+            return Err(format!(
+                "none of the DRA gRPC services in supported versions {all} are supported"
+            ));
         };
-        Ok(Self { endpoint: endpoint.to_owned(), channel, gone: CancellationToken::new(), client: way })
+        Ok(Self {
+            endpoint: endpoint.to_owned(),
+            channel,
+            gone: CancellationToken::new(),
+            client: way,
+        })
     }
 
     /// Calls `NodePrepareResources`. Returns the devices or the error for each claim UID.
-    pub async fn prepare(&self, claims: &[Claim]) -> Result<BTreeMap<String, Result<Vec<Device>, String>>, String> {
+    pub async fn prepare(
+        &self,
+        claims: &[Claim],
+    ) -> Result<BTreeMap<String, Result<Vec<Device>, String>>, String> {
         let request = NodePrepareResourcesRequest { claims: claims.to_vec() };
         let answer = match self.client.clone() {
-            Client::V1(mut client) => plugin::within(DEADLINE, client.node_prepare_resources(request)).await,
-            Client::V1Beta1(mut client) => plugin::within(DEADLINE, client.node_prepare_resources(request)).await,
+            Client::V1(mut client) => {
+                plugin::within(DEADLINE, client.node_prepare_resources(request)).await
+            }
+            Client::V1Beta1(mut client) => {
+                plugin::within(DEADLINE, client.node_prepare_resources(request)).await
+            }
         };
-        let answer = answer.map_err(|status| format!("NodePrepareResources: {}", plugin::error_message(&status)))?;
+        let answer = answer.map_err(|status| {
+            format!("NodePrepareResources: {}", plugin::error_message(&status))
+        })?;
         let device = |device: kontiki_proto::dra::v1::Device| Device {
             requests: device.request_names,
             cdi: device.cdi_device_ids,
@@ -80,14 +99,26 @@ impl Driver {
     pub async fn unprepare(&self, claim: &Claim) -> Result<(), String> {
         let request = NodeUnprepareResourcesRequest { claims: vec![claim.clone()] };
         let answer = match self.client.clone() {
-            Client::V1(mut client) => plugin::within(DEADLINE, client.node_unprepare_resources(request)).await,
-            Client::V1Beta1(mut client) => plugin::within(DEADLINE, client.node_unprepare_resources(request)).await,
+            Client::V1(mut client) => {
+                plugin::within(DEADLINE, client.node_unprepare_resources(request)).await
+            }
+            Client::V1Beta1(mut client) => {
+                plugin::within(DEADLINE, client.node_unprepare_resources(request)).await
+            }
         };
-        let mut answer = answer.map_err(|status| format!("NodeUnprepareResources: {}", plugin::error_message(&status)))?;
+        let mut answer = answer.map_err(|status| {
+            format!("NodeUnprepareResources: {}", plugin::error_message(&status))
+        })?;
         match answer.claims.remove(&claim.uid) {
             Some(done) if done.error.is_empty() => Ok(()),
-            Some(done) => Err(format!("NodeUnprepareResources failed for ResourceClaim {}: {}", claim.name, done.error)),
-            None => Err(format!("NodeUnprepareResources returned no result for ResourceClaim {}", claim.name)),
+            Some(done) => Err(format!(
+                "NodeUnprepareResources failed for ResourceClaim {}: {}",
+                claim.name, done.error
+            )),
+            None => Err(format!(
+                "NodeUnprepareResources returned no result for ResourceClaim {}",
+                claim.name
+            )),
         }
     }
 }
@@ -100,7 +131,8 @@ mod tests {
     async fn newest_supported_api_version_is_used() {
         let with = |versions: &[&str]| {
             let versions: Vec<_> = versions.iter().map(|version| (*version).to_owned()).collect();
-            Driver::new(Path::new("/none"), &versions).map(|driver| matches!(driver.client, Client::V1(_)))
+            Driver::new(Path::new("/none"), &versions)
+                .map(|driver| matches!(driver.client, Client::V1(_)))
         };
         assert_eq!(with(&["v1beta1.DRAPlugin", "v1.DRAPlugin"]), Ok(true));
         assert_eq!(with(&["v1beta1.DRAPlugin"]), Ok(false));

@@ -1,7 +1,7 @@
 //! Health of claimed devices, as reported by their DRA drivers.
 //!
-//! Drivers stream health updates while the kubelet is connected. A device's health is unknown once its driver has not reported it
-//! for some time.
+//! Drivers stream health updates while the kubelet is connected. A device's health is unknown once
+//! its driver has not reported it for some time.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/#device-health-monitoring>
 
@@ -13,7 +13,8 @@ use std::{
 };
 
 use kontiki_proto::dra::health::{
-    DeviceHealth, HealthStatus, NodeWatchResourcesRequest, dra_resource_health_client::DraResourceHealthClient,
+    DeviceHealth, HealthStatus, NodeWatchResourcesRequest,
+    dra_resource_health_client::DraResourceHealthClient,
 };
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
@@ -53,14 +54,24 @@ impl Health {
         self.changed.notified().await;
     }
 
-    /// A device's health and message, from the latest report by any of `endpoints`. `Unknown` if it is missing or expired.
-    pub fn of(&self, endpoints: &[PathBuf], pool: &str, name: &str, now: Instant) -> (&'static str, Option<String>) {
+    /// A device's health and message, from the latest report by any of `endpoints`. `Unknown` if it
+    /// is missing or expired.
+    pub fn of(
+        &self,
+        endpoints: &[PathBuf],
+        pool: &str,
+        name: &str,
+        now: Instant,
+    ) -> (&'static str, Option<String>) {
         let known = self.reports.lock();
         let device = (pool.to_owned(), name.to_owned());
         let words = endpoints.iter().filter_map(|endpoint| known.get(endpoint)?.get(&device));
-        let newest = words.max_by_key(|(_, at)| *at).filter(|(word, at)| now.saturating_duration_since(*at) <= word.good_for);
-        newest
-            .map_or(("Unknown", None), |(word, _)| (word.state, Some(word.message.clone()).filter(|message| !message.is_empty())))
+        let newest = words
+            .max_by_key(|(_, at)| *at)
+            .filter(|(word, at)| now.saturating_duration_since(*at) <= word.good_for);
+        newest.map_or(("Unknown", None), |(word, _)| {
+            (word.state, Some(word.message.clone()).filter(|message| !message.is_empty()))
+        })
     }
 
     /// Discards a driver's reports.
@@ -87,7 +98,8 @@ impl Health {
 
     async fn receive_reports(&self, driver: &Driver) -> Result<(), Status> {
         let mut client = DraResourceHealthClient::new(driver.channel.clone());
-        let mut words = client.node_watch_resources(NodeWatchResourcesRequest {}).await?.into_inner();
+        let mut words =
+            client.node_watch_resources(NodeWatchResourcesRequest {}).await?.into_inner();
         while let Some(response) = words.message().await? {
             self.take(&driver.endpoint, response.devices, Instant::now());
         }
@@ -106,7 +118,9 @@ fn parse_report(device_health: &DeviceHealth) -> Report {
         message.truncate(message.floor_char_boundary(MESSAGE_MAX - 3));
         message.push_str("...");
     }
-    let seconds = u64::try_from(device_health.health_check_timeout_seconds).ok().filter(|seconds| *seconds > 0);
+    let seconds = u64::try_from(device_health.health_check_timeout_seconds)
+        .ok()
+        .filter(|seconds| *seconds > 0);
     Report { state, message, good_for: seconds.map_or(GOOD_FOR, Duration::from_secs) }
 }
 
@@ -116,8 +130,8 @@ impl Claims {
         self.health.changed().await;
     }
 
-    /// Receives a driver's health reports, reconnecting indefinitely. Returns if the driver does not implement the health
-    /// service.
+    /// Receives a driver's health reports, reconnecting indefinitely. Returns if the driver does
+    /// not implement the health service.
     pub(super) async fn listen(self: Arc<Self>, driver: Driver) {
         loop {
             let received = self.health.receive_reports(&driver).await;
@@ -142,7 +156,10 @@ mod tests {
         let driver = PathBuf::from("/d");
         let began = Instant::now();
         let device_health = |name: &str, state: HealthStatus, seconds: i64| DeviceHealth {
-            device: Some(DeviceIdentifier { pool_name: "p".to_owned(), device_name: name.to_owned() }),
+            device: Some(DeviceIdentifier {
+                pool_name: "p".to_owned(),
+                device_name: name.to_owned(),
+            }),
             health: state.into(),
             health_check_timeout_seconds: seconds,
             message: "hot".to_owned(),
@@ -150,11 +167,15 @@ mod tests {
         };
         health.take(
             &driver,
-            vec![device_health("a", HealthStatus::Unhealthy, 0), device_health("b", HealthStatus::Healthy, 60)],
+            vec![
+                device_health("a", HealthStatus::Unhealthy, 0),
+                device_health("b", HealthStatus::Healthy, 60),
+            ],
             began,
         );
-        let state =
-            |name: &str, second: u64| health.of(std::slice::from_ref(&driver), "p", name, began + Duration::from_secs(second));
+        let state = |name: &str, second: u64| {
+            health.of(std::slice::from_ref(&driver), "p", name, began + Duration::from_secs(second))
+        };
         assert_eq!(state("a", 30), ("Unhealthy", Some("hot".to_owned())));
         assert_eq!((state("a", 31), state("b", 31).0), (("Unknown", None), "Healthy"));
         assert_eq!(state("c", 0), ("Unknown", None), "its health was never reported");
@@ -164,7 +185,8 @@ mod tests {
 
     #[test]
     fn long_message_is_truncated_at_a_character_boundary() {
-        let device_health = DeviceHealth { message: "ä".repeat(MESSAGE_MAX), ..DeviceHealth::default() };
+        let device_health =
+            DeviceHealth { message: "ä".repeat(MESSAGE_MAX), ..DeviceHealth::default() };
         let message = parse_report(&device_health).message;
         assert!(message.len() <= MESSAGE_MAX && message.ends_with("ä..."), "{message}");
     }

@@ -1,8 +1,9 @@
 //! Dynamic resource allocation (DRA): the devices that pods claim.
 //!
-//! Prepares the ResourceClaims that the scheduler allocated, through drivers that register as kubelet plugins, and returns the
-//! CDI device names for the runtime. [`records`] holds the state on disk, and [`driver`] calls the drivers.
-//! Invariant: a claim is unprepared before the last pod that uses it is reported to the API as terminated.
+//! Prepares the ResourceClaims that the scheduler allocated, through drivers that register as
+//! kubelet plugins, and returns the CDI device names for the runtime. [`records`] holds the state
+//! on disk, and [`driver`] calls the drivers. Invariant: a claim is unprepared before the last pod
+//! that uses it is reported to the API as terminated.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
@@ -45,7 +46,8 @@ pub struct Claims {
     client: Client,
     node: String,
     directory: PathBuf,
-    /// Registered instances by driver name. During a rolling update a driver has two instances, and the newer one is used.
+    /// Registered instances by driver name. During a rolling update a driver has two instances, and
+    /// the newer one is used.
     drivers: Mutex<BTreeMap<String, Vec<Driver>>>,
     /// Prepared claims by claim UID.
     prepared: Mutex<BTreeMap<String, Prepared>>,
@@ -60,7 +62,10 @@ impl Claims {
     /// Starts with no drivers and restores the prepared claims from the checkpoint.
     pub fn new(options: &Options, cancel: &CancellationToken) -> Arc<Self> {
         let prepared = records::read(&options.root).unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot read the prepared ResourceClaims; they will be prepared again");
+            tracing::error!(
+                %error,
+                "cannot read the prepared ResourceClaims; they will be prepared again",
+            );
             BTreeMap::new()
         });
         Arc::new(Self {
@@ -99,9 +104,11 @@ impl Claims {
             let mut prepared = self.driver(&driver)?.prepare(&claims).await?;
             for claim in claims {
                 let devices = prepared.remove(&claim.uid);
-                let devices = devices.unwrap_or_else(|| Err("the driver returned no result for it".to_owned()));
-                let devices =
-                    devices.map_err(|error| format!("NodePrepareResources failed for ResourceClaim {}: {error}", claim.name))?;
+                let devices = devices
+                    .unwrap_or_else(|| Err("the driver returned no result for it".to_owned()));
+                let devices = devices.map_err(|error| {
+                    format!("NodePrepareResources failed for ResourceClaim {}: {error}", claim.name)
+                })?;
                 if let Some(known) = self.prepared.lock().get_mut(&claim.uid) {
                     known.needs_prepare.remove(&driver);
                     known.drivers.insert(driver.clone(), Some(devices));
@@ -114,7 +121,9 @@ impl Claims {
 
     /// Whether a claim is prepared for a pod.
     fn is_ready(&self, pod: &Pod, name: &str) -> bool {
-        let is_it = |claim: &Prepared| claim.has_name(model::namespace(pod), name) && claim.pods.contains(model::uid(pod));
+        let is_it = |claim: &Prepared| {
+            claim.has_name(model::namespace(pod), name) && claim.pods.contains(model::uid(pod))
+        };
         self.prepared.lock().values().any(|claim| is_it(claim) && claim.left().next().is_none())
     }
 
@@ -123,23 +132,32 @@ impl Claims {
         self.prepared.lock().get(uid).into_iter().flat_map(Prepared::left).cloned().collect()
     }
 
-    /// Checks that the pod may use the claim, and records the pod as a consumer of the claim in the checkpoint.
+    /// Checks that the pod may use the claim, and records the pod as a consumer of the claim in the
+    /// checkpoint.
     async fn note(&self, pod: &Pod, name: &str) -> Result<ClaimName, String> {
         let namespace = model::namespace(pod);
         let fetched: Result<Value, _> = self.client.get(RESOURCE_CLAIMS, namespace, name).await;
-        let claim = fetched.map_err(|error| format!("fetch ResourceClaim {namespace}/{name}: {error}"))?;
+        let claim =
+            fetched.map_err(|error| format!("fetch ResourceClaim {namespace}/{name}: {error}"))?;
         let uid = claim["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
         let drivers = usable(&claim, pod)?;
-        // Fail before checkpointing, so that a driver that was never called does not have to unprepare the claim.
+        // Fail before checkpointing, so that a driver that was never called does not have to
+        // unprepare the claim.
         drivers.iter().try_for_each(|driver| self.driver(driver).map(drop))?;
         {
             let mut prepared = self.prepared.lock();
-            if let Some((old, _)) = prepared.iter().find(|(other, known)| **other != uid && known.has_name(namespace, name)) {
+            if let Some((old, _)) = prepared
+                .iter()
+                .find(|(other, known)| **other != uid && known.has_name(namespace, name))
+            {
                 // Containers may still be using the old claim.
-                let why = format!("old ResourceClaim with same name {name} and different UID {old} still exists");
+                let why = format!(
+                    "old ResourceClaim with same name {name} and different UID {old} still exists"
+                );
                 return Err(format!("{why} (previous pod force-deleted?!)"));
             }
-            let known = prepared.entry(uid.clone()).or_insert_with(|| Prepared::new(namespace, name));
+            let known =
+                prepared.entry(uid.clone()).or_insert_with(|| Prepared::new(namespace, name));
             known.pods.insert(model::uid(pod).to_owned());
             for driver in drivers {
                 known.drivers.entry(driver).or_default();
@@ -158,9 +176,12 @@ impl Claims {
         let prepared = self.prepared.lock();
         let mut needs = BTreeSet::new();
         for (name, request) in wanted {
-            let claim = prepared.values().find(|claim| claim.has_name(model::namespace(pod), &name));
-            let devices = claim.into_iter().flat_map(|claim| claim.drivers.values().flatten().flatten());
-            let meant = devices.filter(|device| request.as_ref().is_none_or(|request| device.is_for(request)));
+            let claim =
+                prepared.values().find(|claim| claim.has_name(model::namespace(pod), &name));
+            let devices =
+                claim.into_iter().flat_map(|claim| claim.drivers.values().flatten().flatten());
+            let meant = devices
+                .filter(|device| request.as_ref().is_none_or(|request| device.is_for(request)));
             needs.extend(meant.flat_map(|device| device.cdi.iter().cloned()));
         }
         Ok(needs.into_iter().collect())
@@ -189,7 +210,8 @@ impl Claims {
     }
 
     async fn try_release(&self, is_there: impl Fn(&str) -> bool) -> Result<(), String> {
-        let concerned = |claim: &Prepared| claim.pods.is_empty() || !claim.pods.iter().all(|pod| is_there(pod));
+        let concerned =
+            |claim: &Prepared| claim.pods.is_empty() || !claim.pods.iter().all(|pod| is_there(pod));
         let claims: Vec<ClaimName> = {
             let prepared = self.prepared.lock();
             let name = |(uid, claim): (&String, &Prepared)| ClaimName {
@@ -204,7 +226,11 @@ impl Claims {
         futures::future::join_all(given_back).await.into_iter().collect()
     }
 
-    async fn unprepare(&self, claim: &ClaimName, is_there: impl Fn(&str) -> bool) -> Result<(), String> {
+    async fn unprepare(
+        &self,
+        claim: &ClaimName,
+        is_there: impl Fn(&str) -> bool,
+    ) -> Result<(), String> {
         let _turn = self.locks.lock(&format!("{}/{}", claim.namespace, claim.name)).await;
         let drivers: Vec<String> = {
             let mut prepared = self.prepared.lock();
@@ -239,17 +265,25 @@ impl Claims {
     }
 }
 
-/// Maps the claim names in the pod's spec to ResourceClaim names. A template may yield no ResourceClaim.
+/// Maps the claim names in the pod's spec to ResourceClaim names. A template may yield no
+/// ResourceClaim.
 fn claim_names(pod: &Pod) -> Result<BTreeMap<String, String>, String> {
-    let claims = pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default();
-    let made = pod.status.as_ref().and_then(|status| status.resource_claim_statuses.as_deref()).unwrap_or_default();
+    let claims =
+        pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default();
+    let made = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.resource_claim_statuses.as_deref())
+        .unwrap_or_default();
     let mut names = BTreeMap::new();
     for claim in claims {
         let name = match &claim.resource_claim_name {
             Some(name) => Some(name.clone()),
             None => {
                 let made = made.iter().find(|made| made.name == claim.name);
-                let made = made.ok_or_else(|| format!("pod \"{}\": ResourceClaim not created yet", model::describe(pod)))?;
+                let made = made.ok_or_else(|| {
+                    format!("pod \"{}\": ResourceClaim not created yet", model::describe(pod))
+                })?;
                 made.resource_claim_name.clone()
             }
         };
@@ -266,11 +300,19 @@ fn extended_claim(pod: &Pod) -> Option<&String> {
 
 /// The claims that a container uses, as claim name and request name. `None` selects all requests.
 fn wanted(pod: &Pod, spec: &ContainerSpec) -> Result<Vec<(String, Option<String>)>, String> {
-    let named = spec.resources.as_ref().and_then(|resources| resources.claims.as_deref()).unwrap_or_default();
+    let named = spec
+        .resources
+        .as_ref()
+        .and_then(|resources| resources.claims.as_deref())
+        .unwrap_or_default();
     let mut wanted = Vec::new();
     if !named.is_empty() {
         let names = claim_names(pod)?;
-        wanted.extend(named.iter().filter_map(|one| Some((names.get(&one.name)?.clone(), one.request.clone()))));
+        wanted.extend(
+            named
+                .iter()
+                .filter_map(|one| Some((names.get(&one.name)?.clone(), one.request.clone()))),
+        );
     }
     if let Some(name) = extended_claim(pod) {
         let own = model::extended_requests(pod, &spec.name);
@@ -279,7 +321,8 @@ fn wanted(pod: &Pod, spec: &ContainerSpec) -> Result<Vec<(String, Option<String>
     Ok(wanted)
 }
 
-/// The drivers of a claim's devices. Fails if the claim is not allocated or not reserved for the pod.
+/// The drivers of a claim's devices. Fails if the claim is not allocated or not reserved for the
+/// pod.
 fn usable(claim: &Value, pod: &Pod) -> Result<BTreeSet<String>, String> {
     let name = claim["metadata"]["name"].as_str().unwrap_or_default();
     let status = &claim["status"];
@@ -288,10 +331,18 @@ fn usable(claim: &Value, pod: &Pod) -> Result<BTreeSet<String>, String> {
     }
     let users = status["reservedFor"].as_array();
     if !users.is_some_and(|users| users.iter().any(|user| user["uid"] == model::uid(pod))) {
-        return Err(format!("pod {} is not allowed to use ResourceClaim {name}", model::describe(pod)));
+        return Err(format!(
+            "pod {} is not allowed to use ResourceClaim {name}",
+            model::describe(pod)
+        ));
     }
     let results = status["allocation"]["devices"]["results"].as_array();
-    Ok(results.into_iter().flatten().filter_map(|result| result["driver"].as_str()).map(str::to_owned).collect())
+    Ok(results
+        .into_iter()
+        .flatten()
+        .filter_map(|result| result["driver"].as_str())
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Removes the driver at `endpoint` from the list and cancels its health stream.
@@ -313,7 +364,8 @@ impl PluginHandler for Claims {
 
     async fn take(self: Arc<Self>, endpoint: &Path, info: &PluginInfo) -> Result<(), String> {
         let driver = Driver::new(endpoint, &info.supported_versions)?;
-        let listen = driver.gone.clone().run_until_cancelled_owned(Arc::clone(&self).listen(driver.clone()));
+        let listen =
+            driver.gone.clone().run_until_cancelled_owned(Arc::clone(&self).listen(driver.clone()));
         tokio::spawn(self.cancel.clone().run_until_cancelled_owned(listen));
         let mut drivers = self.drivers.lock();
         let known = drivers.entry(info.name.clone()).or_default();

@@ -21,7 +21,8 @@ pub struct Prepared {
     pub pods: BTreeSet<String>,
     /// Devices by driver. `None` until the driver has prepared the claim.
     pub drivers: BTreeMap<String, Option<Vec<Device>>>,
-    /// Drivers that must prepare the claim again, because a node reboot may have discarded their state.
+    /// Drivers that must prepare the claim again, because a node reboot may have discarded their
+    /// state.
     #[serde(skip)]
     pub needs_prepare: BTreeSet<String>,
 }
@@ -53,14 +54,17 @@ impl Prepared {
 
     /// The drivers that have not prepared the claim yet.
     pub fn left(&self) -> impl Iterator<Item = &String> {
-        let is_left =
-            |(driver, devices): &(&String, &Option<Vec<Device>>)| devices.is_none() || self.needs_prepare.contains(*driver);
+        let is_left = |(driver, devices): &(&String, &Option<Vec<Device>>)| {
+            devices.is_none() || self.needs_prepare.contains(*driver)
+        };
         self.drivers.iter().filter(is_left).map(|(driver, _)| driver)
     }
 
     /// The claim's devices, each with its driver's name.
     pub fn devices(&self) -> impl Iterator<Item = (&String, &Device)> {
-        self.drivers.iter().flat_map(|(driver, devices)| devices.iter().flatten().map(move |device| (driver, device)))
+        self.drivers.iter().flat_map(|(driver, devices)| {
+            devices.iter().flatten().map(move |device| (driver, device))
+        })
     }
 }
 
@@ -74,8 +78,10 @@ impl Device {
 
 /// Reads the checkpoint, if any, and marks every claim to be prepared again.
 pub fn read(directory: &Path) -> io::Result<BTreeMap<String, Prepared>> {
-    let mut all: BTreeMap<String, Prepared> = disk::read(&directory.join(FILE))?.unwrap_or_default();
-    all.values_mut().for_each(|claim| claim.needs_prepare = claim.drivers.keys().cloned().collect());
+    let mut all: BTreeMap<String, Prepared> =
+        disk::read(&directory.join(FILE))?.unwrap_or_default();
+    all.values_mut()
+        .for_each(|claim| claim.needs_prepare = claim.drivers.keys().cloned().collect());
     Ok(all)
 }
 
@@ -95,7 +101,10 @@ mod tests {
         assert!(read(directory.path()).unwrap().is_empty());
         let mut claim = Prepared::new("n", "c");
         claim.pods.insert("1".to_owned());
-        claim.drivers.insert("a".to_owned(), Some(vec![Device { cdi: vec!["a/b=c".into()], ..Device::default() }]));
+        claim.drivers.insert(
+            "a".to_owned(),
+            Some(vec![Device { cdi: vec!["a/b=c".into()], ..Device::default() }]),
+        );
         claim.drivers.insert("b".to_owned(), None);
         write(directory.path(), &BTreeMap::from([("u".to_owned(), claim.clone())])).unwrap();
         assert!(claim.left().eq(["b"]), "driver a has already prepared the claim");
@@ -109,7 +118,11 @@ mod tests {
             let requests = requests.iter().map(|one| (*one).to_owned()).collect();
             Device { requests, ..Device::default() }
         };
-        assert!(device(&[]).is_for("a") && device(&["b", "a"]).is_for("a") && device(&["a/small"]).is_for("a"));
+        assert!(
+            device(&[]).is_for("a")
+                && device(&["b", "a"]).is_for("a")
+                && device(&["a/small"]).is_for("a")
+        );
         assert!(!device(&["ab"]).is_for("a"));
     }
 }

@@ -1,4 +1,5 @@
-//! Deletes a DRA driver's ResourceSlices for this node when the driver is gone, which only the kubelet can detect.
+//! Deletes a DRA driver's ResourceSlices for this node when the driver is gone, which only the
+//! kubelet can detect.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +15,8 @@ const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Delay before retrying a failed API request.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Deletes the ResourceSlices of drivers that do not re-register after kubelet startup. Stops when cancelled.
+/// Deletes the ResourceSlices of drivers that do not re-register after kubelet startup. Stops when
+/// cancelled.
 pub async fn run(claims: Arc<Claims>, cancel: CancellationToken) {
     tokio::select! {
         () = claims.remove_slices(None) => {}
@@ -23,7 +25,8 @@ pub async fn run(claims: Arc<Claims>, cancel: CancellationToken) {
 }
 
 impl Claims {
-    /// Deletes the ResourceSlices of `driver` (all drivers if `None`) unless it re-registers within the grace period.
+    /// Deletes the ResourceSlices of `driver` (all drivers if `None`) unless it re-registers within
+    /// the grace period.
     pub(super) async fn remove_slices(&self, driver: Option<&str>) {
         tokio::time::sleep(GRACE_PERIOD).await;
         while let Err(error) = self.try_remove_slices(driver).await {
@@ -33,7 +36,10 @@ impl Claims {
     }
 
     async fn try_remove_slices(&self, driver: Option<&str>) -> Result<(), Error> {
-        let own = ListParams { field_selector: format!("spec.nodeName={}", self.node), ..ListParams::default() };
+        let own = ListParams {
+            field_selector: format!("spec.nodeName={}", self.node),
+            ..ListParams::default()
+        };
         let slices = self.client.list::<Value>(RESOURCE_SLICES, "", &own).await?;
         for slice in slices.items {
             let of = slice["spec"]["driver"].as_str().unwrap_or_default();

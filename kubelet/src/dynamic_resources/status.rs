@@ -21,23 +21,30 @@ impl Claims {
         let prepared = self.prepared.lock();
         for container in status["containerStatuses"].as_array_mut().into_iter().flatten() {
             let spec = model::container(pod, container["name"].as_str().unwrap_or_default());
-            let claims = spec.as_ref().and_then(|spec| spec.resources.as_ref()?.claims.as_deref()).unwrap_or_default();
+            let claims = spec
+                .as_ref()
+                .and_then(|spec| spec.resources.as_ref()?.claims.as_deref())
+                .unwrap_or_default();
             for one in claims {
-                let claim = names.get(&one.name).and_then(|name| find(prepared.values(), pod, name));
+                let claim =
+                    names.get(&one.name).and_then(|name| find(prepared.values(), pod, name));
                 let request = one.request.as_deref();
                 let devices = claim.into_iter().flat_map(Prepared::devices);
-                let meant = devices.filter(|(_, device)| request.is_none_or(|request| device.is_for(request)));
+                let meant = devices
+                    .filter(|(_, device)| request.is_none_or(|request| device.is_for(request)));
                 let mut resources: Vec<Value> = Vec::new();
                 for reported in meant.map(|(driver, device)| self.state_of(driver, device)) {
                     // Several devices may share a CDI ID.
-                    if !resources.iter().any(|known| known["resourceID"] == reported["resourceID"]) {
+                    if !resources.iter().any(|known| known["resourceID"] == reported["resourceID"])
+                    {
                         resources.push(reported);
                     }
                 }
                 if resources.is_empty() {
                     continue;
                 }
-                let name = request.map_or_else(|| one.name.clone(), |request| format!("{}/{request}", one.name));
+                let name = request
+                    .map_or_else(|| one.name.clone(), |request| format!("{}/{request}", one.name));
                 let reported = json!({ "name": format!("claim:{name}"), "resources": resources });
                 match container["allocatedResourcesStatus"].as_array_mut() {
                     Some(others) => others.push(reported),
@@ -48,10 +55,21 @@ impl Claims {
     }
 
     fn state_of(&self, driver: &str, device: &Device) -> Value {
-        let endpoints: Vec<PathBuf> =
-            self.drivers.lock().get(driver).into_iter().flatten().map(|driver| driver.endpoint.clone()).collect();
-        let (state, message) = self.health.of(&endpoints, &device.pool, &device.name, Instant::now());
-        let id = device.cdi.first().cloned().unwrap_or_else(|| format!("{driver}/{}/{}", device.pool, device.name));
+        let endpoints: Vec<PathBuf> = self
+            .drivers
+            .lock()
+            .get(driver)
+            .into_iter()
+            .flatten()
+            .map(|driver| driver.endpoint.clone())
+            .collect();
+        let (state, message) =
+            self.health.of(&endpoints, &device.pool, &device.name, Instant::now());
+        let id = device
+            .cdi
+            .first()
+            .cloned()
+            .unwrap_or_else(|| format!("{driver}/{}/{}", device.pool, device.name));
         let mut reported = json!({ "resourceID": id, "health": state });
         if let Some(message) = message {
             reported["message"] = message.into();
@@ -62,7 +80,8 @@ impl Claims {
     /// Claims that a container uses, with all their devices.
     pub fn held_by(&self, pod: &Pod, spec: &ContainerSpec) -> Vec<DynamicResource> {
         let prepared = self.prepared.lock();
-        let mut names: Vec<String> = wanted(pod, spec).unwrap_or_default().into_iter().map(|(name, _)| name).collect();
+        let mut names: Vec<String> =
+            wanted(pod, spec).unwrap_or_default().into_iter().map(|(name, _)| name).collect();
         names.sort();
         names.dedup();
         let device = |(driver, device): (&String, &Device)| ClaimResource {
@@ -82,6 +101,10 @@ impl Claims {
     }
 }
 
-fn find<'a>(mut all: impl Iterator<Item = &'a Prepared>, pod: &Pod, name: &str) -> Option<&'a Prepared> {
+fn find<'a>(
+    mut all: impl Iterator<Item = &'a Prepared>,
+    pod: &Pod,
+    name: &str,
+) -> Option<&'a Prepared> {
     all.find(|claim| claim.has_name(model::namespace(pod), name))
 }

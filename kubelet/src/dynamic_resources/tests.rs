@@ -4,8 +4,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use kontiki_proto::dra::v1::{
-    self, NodePrepareResourceResponse, NodePrepareResourcesRequest, NodePrepareResourcesResponse, NodeUnprepareResourcesRequest,
-    NodeUnprepareResourcesResponse,
+    self, NodePrepareResourceResponse, NodePrepareResourcesRequest, NodePrepareResourcesResponse,
+    NodeUnprepareResourcesRequest, NodeUnprepareResourcesResponse,
     dra_plugin_server::{DraPlugin, DraPluginServer},
 };
 use serde_json::json;
@@ -15,8 +15,12 @@ use super::*;
 use crate::testing;
 
 fn pod(spec: &Value, status: &Value) -> Pod {
-    serde_json::from_value(json!({"metadata": {"name": "p", "namespace": "n", "uid": "1"}, "spec": spec, "status": status}))
-        .unwrap()
+    serde_json::from_value(json!({
+        "metadata": {"name": "p", "namespace": "n", "uid": "1"},
+        "spec": spec,
+        "status": status,
+    }))
+    .unwrap()
 }
 
 #[test]
@@ -28,34 +32,60 @@ fn template_claim_names_are_resolved_from_pod_status() {
     ]);
     let spec = json!({"containers": [], "resourceClaims": claims});
     assert!(claim_names(&pod(&spec, &json!({}))).unwrap_err().contains("not created yet"));
-    let made = json!({"resourceClaimStatuses": [{"name": "own", "resourceClaimName": "p-own-x"}, {"name": "none"}]});
+    let made = json!({
+        "resourceClaimStatuses": [
+            {"name": "own", "resourceClaimName": "p-own-x"},
+            {"name": "none"},
+        ],
+    });
     let names = claim_names(&pod(&spec, &made)).unwrap();
-    assert_eq!(names, [("own", "p-own-x"), ("shared", "s")].map(|(one, other)| (one.into(), other.into())).into());
+    assert_eq!(
+        names,
+        [("own", "p-own-x"), ("shared", "s")].map(|(one, other)| (one.into(), other.into())).into()
+    );
 }
 
 #[test]
 fn container_uses_its_named_claims_and_extended_resource_claim() {
-    let container = |name: &str, claims: Value| json!({"name": name, "resources": {"claims": claims}});
-    let containers =
-        json!([container("a", json!([{"name": "own", "request": "r"}, {"name": "own"}])), container("b", json!([]))]);
-    let spec = json!({"containers": containers, "resourceClaims": [{"name": "own", "resourceClaimName": "s"}]});
-    let mapping =
-        |container: &str, request: &str| json!({"containerName": container, "resourceName": "x.com/a", "requestName": request});
+    let container =
+        |name: &str, claims: Value| json!({"name": name, "resources": {"claims": claims}});
+    let containers = json!([
+        container("a", json!([{"name": "own", "request": "r"}, {"name": "own"}])),
+        container("b", json!([]))
+    ]);
+    let spec = json!({
+        "containers": containers,
+        "resourceClaims": [{"name": "own", "resourceClaimName": "s"}],
+    });
+    let mapping = |container: &str, request: &str| {
+        json!({
+            "containerName": container,
+            "resourceName": "x.com/a",
+            "requestName": request,
+        })
+    };
     let mappings = [mapping("a", "0"), mapping("b", "0"), mapping("b", "1")];
     let extended = json!({"resourceClaimName": "e", "requestMappings": mappings});
     let pod = pod(&spec, &json!({"extendedResourceClaimStatus": extended}));
     let uses = |number: usize| {
         let wanted = wanted(&pod, &model::containers(&pod)[number]).unwrap();
-        wanted.into_iter().map(|(claim, request)| format!("{claim}/{}", request.unwrap_or_default())).collect::<Vec<_>>()
+        wanted
+            .into_iter()
+            .map(|(claim, request)| format!("{claim}/{}", request.unwrap_or_default()))
+            .collect::<Vec<_>>()
     };
-    assert_eq!((uses(0), uses(1)), (vec!["s/r".into(), "s/".into(), "e/0".into()], vec!["e/0".into(), "e/1".into()]));
+    assert_eq!(
+        (uses(0), uses(1)),
+        (vec!["s/r".into(), "s/".into(), "e/0".into()], vec!["e/0".into(), "e/1".into()])
+    );
 }
 
 #[test]
 fn claim_must_be_allocated_and_reserved_for_the_pod() {
     let pod = pod(&json!({"containers": []}), &json!({}));
     let claim = |status: Value| json!({"metadata": {"name": "c"}, "status": status});
-    let results = json!({"devices": {"results": [{"driver": "a"}, {"driver": "b"}, {"driver": "a"}]}});
+    let results =
+        json!({"devices": {"results": [{"driver": "a"}, {"driver": "b"}, {"driver": "a"}]}});
     assert_eq!(usable(&claim(json!({})), &pod).unwrap_err(), "ResourceClaim c is not allocated");
     let other = claim(json!({"allocation": results, "reservedFor": [{"uid": "2"}]}));
     assert!(usable(&other, &pod).unwrap_err().contains("is not allowed to use ResourceClaim c"));
@@ -74,9 +104,18 @@ impl DraPlugin for Counts {
     ) -> Result<Response<NodePrepareResourcesResponse>, Status> {
         let call = self.0.fetch_add(1, Ordering::Relaxed);
         let cdi_device_ids = vec![format!("a/b={call}")];
-        let device = v1::Device { cdi_device_ids, device_name: "gpu".to_owned(), ..v1::Device::default() };
-        let ready = NodePrepareResourceResponse { devices: vec![device], ..NodePrepareResourceResponse::default() };
-        let claims = request.into_inner().claims.into_iter().map(|claim| (claim.uid, ready.clone())).collect();
+        let device =
+            v1::Device { cdi_device_ids, device_name: "gpu".to_owned(), ..v1::Device::default() };
+        let ready = NodePrepareResourceResponse {
+            devices: vec![device],
+            ..NodePrepareResourceResponse::default()
+        };
+        let claims = request
+            .into_inner()
+            .claims
+            .into_iter()
+            .map(|claim| (claim.uid, ready.clone()))
+            .collect();
         Ok(Response::new(NodePrepareResourcesResponse { claims }))
     }
 
@@ -94,7 +133,10 @@ fn of_driver(client: &Client, root: &Path, socket: &Path) -> Claims {
         client: client.clone(),
         node: "n".to_owned(),
         directory: root.to_owned(),
-        drivers: Mutex::new([("d".to_owned(), vec![Driver::new(socket, &["v1.DRAPlugin".to_owned()]).unwrap()])].into()),
+        drivers: Mutex::new(
+            [("d".to_owned(), vec![Driver::new(socket, &["v1.DRAPlugin".to_owned()]).unwrap()])]
+                .into(),
+        ),
         prepared: Mutex::new(records::read(root).unwrap()),
         health: Health::default(),
         locks: KeyLocks::default(),
@@ -108,10 +150,18 @@ async fn prepare_fails_while_an_old_claim_with_the_same_name_exists() {
     let results = json!({"devices": {"results": [{"driver": "d"}]}});
     let status = json!({"allocation": results, "reservedFor": [{"uid": "1"}]});
     let claim = json!({"metadata": {"name": "c", "uid": "new"}, "status": status});
-    let claims = of_driver(&testing::client(&[(RESOURCE_CLAIMS, "n", "c", claim)]), root.path(), &root.path().join("socket"));
+    let claims = of_driver(
+        &testing::client(&[(RESOURCE_CLAIMS, "n", "c", claim)]),
+        root.path(),
+        &root.path().join("socket"),
+    );
     claims.prepared.lock().insert("old".to_owned(), Prepared::new("n", "c"));
-    let pod = pod(&json!({"containers": [], "resourceClaims": [{"name": "gpu", "resourceClaimName": "c"}]}), &json!({}));
-    let expected = "old ResourceClaim with same name c and different UID old still exists (previous pod force-deleted?!)";
+    let pod = pod(
+        &json!({"containers": [], "resourceClaims": [{"name": "gpu", "resourceClaimName": "c"}]}),
+        &json!({}),
+    );
+    let expected = "old ResourceClaim with same name c and different UID old still exists \
+                    (previous pod force-deleted?!)";
     assert_eq!(claims.prepare(&pod).await.unwrap_err(), expected);
 }
 
@@ -119,13 +169,23 @@ async fn prepare_fails_while_an_old_claim_with_the_same_name_exists() {
 async fn claim_is_prepared_again_after_kubelet_restart() {
     let root = tempfile::tempdir().unwrap();
     let socket = root.path().join("socket");
-    testing::serve(&socket, tonic::transport::Server::builder().add_service(DraPluginServer::new(Counts(AtomicUsize::new(0)))));
+    testing::serve(
+        &socket,
+        tonic::transport::Server::builder()
+            .add_service(DraPluginServer::new(Counts(AtomicUsize::new(0)))),
+    );
     let results = json!({"devices": {"results": [{"driver": "d"}]}});
     let status = json!({"allocation": results, "reservedFor": [{"uid": "1"}]});
     let claim = json!({"metadata": {"name": "c", "uid": "u"}, "status": status});
     let client = testing::client(&[(RESOURCE_CLAIMS, "n", "c", claim)]);
     let containers = json!([{"name": "a", "resources": {"claims": [{"name": "gpu"}]}}]);
-    let pod = pod(&json!({"containers": containers, "resourceClaims": [{"name": "gpu", "resourceClaimName": "c"}]}), &json!({}));
+    let pod = pod(
+        &json!({
+            "containers": containers,
+            "resourceClaims": [{"name": "gpu", "resourceClaimName": "c"}],
+        }),
+        &json!({}),
+    );
     for start in 0..2 {
         let claims = of_driver(&client, root.path(), &socket);
         assert_eq!(claims.has("1"), start > 0);
@@ -133,9 +193,14 @@ async fn claim_is_prepared_again_after_kubelet_restart() {
         let named = || -> Vec<String> {
             let held = claims.held_by(&pod, container);
             let devices = held.iter().flat_map(|claim| &claim.claim_resources);
-            devices.map(|one| format!("{} {} {}", one.driver_name, one.device_name, one.cdi_devices[0].name)).collect()
+            devices
+                .map(|one| {
+                    format!("{} {} {}", one.driver_name, one.device_name, one.cdi_devices[0].name)
+                })
+                .collect()
         };
-        // After a restart, checkpointed devices are reported even before the claim is prepared again.
+        // After a restart, checkpointed devices are reported even before the claim is prepared
+        // again.
         assert_eq!(named(), if start > 0 { vec!["d gpu a/b=0".to_owned()] } else { Vec::new() });
         for _ in 0..2 {
             claims.prepare(&pod).await.unwrap();

@@ -1,4 +1,5 @@
-//! Finds pods that exceed their ephemeral storage limits, regardless of the node's free space. Pure.
+//! Finds pods that exceed their ephemeral storage limits, regardless of the node's free space.
+//! Pure.
 //!
 //! <https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/#resource-emphemeralstorage-consumption>
 
@@ -12,7 +13,8 @@ const RESOURCE: &str = "ephemeral-storage";
 
 fn positive(text: Option<&QuantityText>) -> Option<(u64, &str)> {
     let text = text?.0.as_str();
-    let amount = text.parse::<Quantity>().ok().and_then(|amount| u64::try_from(amount.whole()).ok());
+    let amount =
+        text.parse::<Quantity>().ok().and_then(|amount| u64::try_from(amount.whole()).ok());
     amount.filter(|amount| *amount > 0).map(|amount| (amount, text))
 }
 
@@ -44,20 +46,37 @@ pub fn has_limits(pod: &Pod) -> bool {
     folders(pod).next().is_some() || total(pod).is_some_and(|limit| limit.whole() > 0)
 }
 
-/// If the pod exceeds a limit, returns the signal name for metrics and the Kubernetes eviction message.
+/// If the pod exceeds a limit, returns the signal name for metrics and the Kubernetes eviction
+/// message.
 pub fn exceeded(one: &PodUse) -> Option<(&'static str, String)> {
-    let used = |volume: &str| one.empty_dirs.iter().find(|(name, _)| name == volume).map_or(0, |(_, used)| *used);
-    if let Some((volume, _, limit)) = folders(&one.pod).find(|(volume, limit, _)| used(volume) > *limit) {
-        return Some(("emptydirfs.limit", format!("Usage of EmptyDir volume {volume:?} exceeds the limit {limit:?}. ")));
+    let used = |volume: &str| {
+        one.empty_dirs.iter().find(|(name, _)| name == volume).map_or(0, |(_, used)| *used)
+    };
+    if let Some((volume, _, limit)) =
+        folders(&one.pod).find(|(volume, limit, _)| used(volume) > *limit)
+    {
+        return Some((
+            "emptydirfs.limit",
+            format!("Usage of EmptyDir volume {volume:?} exceeds the limit {limit:?}. "),
+        ));
     }
-    if let Some(limit) = total(&one.pod).filter(|limit| i128::from(one.disk.0) > i128::from(limit.whole())) {
+    if let Some(limit) =
+        total(&one.pod).filter(|limit| i128::from(one.disk.0) > i128::from(limit.whole()))
+    {
         let limit = limit.to_binary();
-        let message = format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. ");
+        let message = format!(
+            "Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "
+        );
         return Some(("ephemeralpodfs.limit", message));
     }
-    let written = |name: &str| one.containers.iter().find(|container| container.name == name).map_or(0, |own| own.disk);
+    let written = |name: &str| {
+        one.containers.iter().find(|container| container.name == name).map_or(0, |own| own.disk)
+    };
     let (name, _, limit) = containers(&one.pod).find(|(name, limit, _)| written(name) > *limit)?;
-    Some(("ephemeralcontainerfs.limit", format!("Container {name} exceeded its local ephemeral storage limit {limit:?}. ")))
+    Some((
+        "ephemeralcontainerfs.limit",
+        format!("Container {name} exceeded its local ephemeral storage limit {limit:?}. "),
+    ))
 }
 
 #[cfg(test)]
@@ -73,8 +92,14 @@ mod tests {
     fn check(directory: u64, container: u64, other: u64, expected: Option<(&str, &str)>) {
         let limits = |amount: &str| json!({"limits": {"ephemeral-storage": amount}});
         let spec = json!({
-            "containers": [{"name": "a", "resources": limits("1Mi")}, {"name": "b", "resources": limits("3Mi")}],
-            "volumes": [{"name": "cache", "emptyDir": {"sizeLimit": "2Mi"}}, {"name": "free", "emptyDir": {}}],
+            "containers": [
+                {"name": "a", "resources": limits("1Mi")},
+                {"name": "b", "resources": limits("3Mi")},
+            ],
+            "volumes": [
+                {"name": "cache", "emptyDir": {"sizeLimit": "2Mi"}},
+                {"name": "free", "emptyDir": {}},
+            ],
         });
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
         assert!(has_limits(&pod));
@@ -86,7 +111,10 @@ mod tests {
             empty_dirs: vec![("cache".into(), directory), ("free".into(), 1 << 40)],
             ..PodUse::default()
         };
-        assert_eq!(exceeded(&one).as_ref().map(|(signal, message)| (*signal, message.as_str())), expected);
+        assert_eq!(
+            exceeded(&one).as_ref().map(|(signal, message)| (*signal, message.as_str())),
+            expected
+        );
     }
 
     #[test]
@@ -103,7 +131,11 @@ mod tests {
 
     #[test]
     fn sidecar_limit_counts_toward_the_pod_limit() {
-        let sidecar = json!({"name": "s", "restartPolicy": "Always", "resources": {"limits": {"ephemeral-storage": "1Mi"}}});
+        let sidecar = json!({
+            "name": "s",
+            "restartPolicy": "Always",
+            "resources": {"limits": {"ephemeral-storage": "1Mi"}},
+        });
         let spec = json!({"initContainers": [sidecar], "containers": [{"name": "a"}]});
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
         assert!(has_limits(&pod));

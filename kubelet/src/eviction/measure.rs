@@ -24,16 +24,23 @@ pub async fn node(options: &Options) -> Measures {
     let own = tokio::task::spawn_blocking(move || (disk::file_system(&root), processes())).await;
     let (node_fs, processes) = own.unwrap_or_default();
     let mut measures = Measures::new();
-    let mut add = |signal, available, capacity| measures.insert(signal, Measure { available, capacity });
+    let mut add =
+        |signal, available, capacity| measures.insert(signal, Measure { available, capacity });
     if let Some(available) = stats.memory_available {
         add(Signal::Memory, available, capacity);
     }
     // Matches the memory limit of the parent cgroup of all pods.
-    let of_pods = allocatable(&options.capacity, &options.configuration.reserved, &Thresholds::new()).memory_bytes;
+    let of_pods =
+        allocatable(&options.capacity, &options.configuration.reserved, &Thresholds::new())
+            .memory_bytes;
     add(Signal::PodMemory, of_pods.saturating_sub(stats.pods.memory_working_set), of_pods);
-    let of = |room: &FileSystem| ((room.available_bytes, room.capacity_bytes), (room.inodes_free, room.inodes));
-    let file_systems =
-        [(Signal::NodeFs, Signal::NodeFsInodes, &node_fs), (Signal::ImageFs, Signal::ImageFsInodes, &stats.file_system)];
+    let of = |room: &FileSystem| {
+        ((room.available_bytes, room.capacity_bytes), (room.inodes_free, room.inodes))
+    };
+    let file_systems = [
+        (Signal::NodeFs, Signal::NodeFsInodes, &node_fs),
+        (Signal::ImageFs, Signal::ImageFsInodes, &stats.file_system),
+    ];
     for (bytes, inodes, room) in file_systems {
         let (in_bytes, in_inodes) = of(room);
         add(bytes, in_bytes.0, in_bytes.1);
@@ -65,20 +72,38 @@ pub async fn pod(options: &Options, pod: Arc<Pod>) -> Option<PodUse> {
     let mut ready = sandboxes.into_iter().filter(|sandbox| sandbox.state == SandboxState::Ready);
     let sandbox = ready.find(|sandbox| sandbox.pod_uid == model::uid(&pod))?;
     let stats = options.cgroups.sandbox_stats(&sandbox.id).await.ok()?;
-    let mut one = PodUse { memory: stats.usage.memory_working_set, processes: stats.usage.processes, ..PodUse::default() };
-    for container in runtime.list_containers().await.ok()?.into_iter().filter(|container| container.sandbox_id == sandbox.id) {
+    let mut one = PodUse {
+        memory: stats.usage.memory_working_set,
+        processes: stats.usage.processes,
+        ..PodUse::default()
+    };
+    for container in runtime
+        .list_containers()
+        .await
+        .ok()?
+        .into_iter()
+        .filter(|container| container.sandbox_id == sandbox.id)
+    {
         let Ok(stats) = options.cgroups.container_stats(&container.id).await else { continue };
         let memory = stats.usage.memory_working_set;
         one.disk = (one.disk.0 + stats.written_bytes, one.disk.1 + stats.written_inodes);
         match one.containers.iter_mut().find(|known| known.name == container.name) {
             // Another instance of the same container, whose writable layer still uses disk.
-            Some(known) => (known.memory, known.disk) = (known.memory.max(memory), known.disk + stats.written_bytes),
-            None => one.containers.push(ContainerUse { name: container.name, memory, disk: stats.written_bytes }),
+            Some(known) => {
+                (known.memory, known.disk) =
+                    (known.memory.max(memory), known.disk + stats.written_bytes)
+            }
+            None => one.containers.push(ContainerUse {
+                name: container.name,
+                memory,
+                disk: stats.written_bytes,
+            }),
         }
     }
     for container in &mut one.containers {
         // Includes the logs of previous instances.
-        let (bytes, inodes) = dir_size::of(config::log_directory(options, &pod).join(&container.name)).await;
+        let (bytes, inodes) =
+            dir_size::of(config::log_directory(options, &pod).join(&container.name)).await;
         container.disk += bytes;
         one.disk = (one.disk.0 + bytes, one.disk.1 + inodes);
     }

@@ -1,8 +1,10 @@
-//! Eviction manager: evicts pods before the node runs out of memory or disk, and when they exceed their storage limits.
+//! Eviction manager: evicts pods before the node runs out of memory or disk, and when they exceed
+//! their storage limits.
 //!
-//! Every ten seconds it measures the node and its pods, sets the node's pressure conditions ([`pressure`], pure), reclaims the
-//! leftovers of terminated pods and unused images, and evicts at most one pod at a time ([`rank`] and [`limits`], pure). A signal
-//! that cannot be measured never causes pressure.
+//! Every ten seconds it measures the node and its pods, sets the node's pressure conditions
+//! ([`pressure`], pure), reclaims the leftovers of terminated pods and unused images, and evicts at
+//! most one pod at a time ([`rank`] and [`limits`], pure). A signal that cannot be measured never
+//! causes pressure.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/>
 
@@ -71,20 +73,28 @@ impl Manager<'_> {
     /// Evaluates the thresholds and limits once. Returns the evicted pod, if any.
     async fn synchronize(&self, seen: &mut ThresholdState) -> Option<PodUse> {
         let policy = &self.options.configuration.eviction;
-        let (pressures, short) = seen.evaluate(policy, &measure::node(self.options).await, Timestamp::now());
+        let (pressures, short) =
+            seen.evaluate(policy, &measure::node(self.options).await, Timestamp::now());
         self.health.set_pressures(pressures);
         if let Some(evicted) = self.beyond_limits().await {
             return Some(evicted);
         }
         let worst = short.first()?;
         let text = format!("Attempting to reclaim {}", worst.signal.resource());
-        self.recorder.event(&node::reference(&self.options.node_name), EventType::Warning, "EvictionThresholdMet", text);
+        self.recorder.event(
+            &node::reference(&self.options.node_name),
+            EventType::Warning,
+            "EvictionThresholdMet",
+            text,
+        );
         if worst.signal.pressure() == Pressure::Disk {
             // Clean up terminated pods first, so that their images become unused.
             self.pods.clear_ended(self.options).await;
             self.images.free(self.options, self.pods, u64::MAX).await;
             let left = policy.shortages(&measure::node(self.options).await);
-            if !left.iter().any(|shortage| (shortage.signal, shortage.is_soft) == (worst.signal, worst.is_soft)) {
+            if !left.iter().any(|shortage| {
+                (shortage.signal, shortage.is_soft) == (worst.signal, worst.is_soft)
+            }) {
                 return None;
             }
         }
@@ -112,30 +122,51 @@ impl Manager<'_> {
             candidates.extend(measure::pod(self.options, pod).await);
         }
         rank::rank(&mut candidates, shortage.signal);
-        let longest = if shortage.is_soft { self.options.configuration.eviction.grace_max } else { GRACE };
+        let longest =
+            if shortage.is_soft { self.options.configuration.eviction.grace_max } else { GRACE };
         let grace = |one: &PodUse| {
             let own = Duration::from_secs(model::grace_seconds(&one.pod).unsigned_abs());
             own.min(longest).max(GRACE)
         };
-        let evicted = candidates.into_iter().find(|one| self.evict(one, rank::eviction_message(shortage, one), grace(one), true));
+        let evicted = candidates
+            .into_iter()
+            .find(|one| self.evict(one, rank::eviction_message(shortage, one), grace(one), true));
         if evicted.is_some() {
             metrics::evicted(shortage.signal.name());
         } else {
-            tracing::warn!(resource = shortage.signal.resource(), "an eviction threshold is met, but no pod can be evicted");
+            tracing::warn!(
+                resource = shortage.signal.resource(),
+                "an eviction threshold is met, but no pod can be evicted"
+            );
         }
         evicted
     }
 
     /// Evicts a pod unless it is critical. Returns whether it was evicted.
-    fn evict(&self, one: &PodUse, error_text: (String, BTreeMap<String, String>), grace: Duration, is_disruption: bool) -> bool {
+    fn evict(
+        &self,
+        one: &PodUse,
+        error_text: (String, BTreeMap<String, String>),
+        grace: Duration,
+        is_disruption: bool,
+    ) -> bool {
         let (message, annotations) = error_text;
         if rank::is_critical(&one.pod) {
             return false;
         }
         tracing::warn!(pod = model::describe(&one.pod), message, "evicting a pod");
-        self.recorder.annotated(&model::reference(&one.pod, None), EventType::Warning, "Evicted", message.clone(), annotations);
+        self.recorder.annotated(
+            &model::reference(&one.pod, None),
+            EventType::Warning,
+            "Evicted",
+            message.clone(),
+            annotations,
+        );
         let reason = "Evicted".to_owned();
-        self.pods.end(model::uid(&one.pod), Termination { reason, message, refused: false, grace: Some(grace), is_disruption });
+        self.pods.end(
+            model::uid(&one.pod),
+            Termination { reason, message, refused: false, grace: Some(grace), is_disruption },
+        );
         true
     }
 

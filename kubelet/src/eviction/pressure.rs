@@ -1,5 +1,5 @@
-//! Evaluates eviction thresholds. Pure: from the settings, the measurements and the time, it computes the pressure conditions and
-//! the shortages that require an eviction.
+//! Evaluates eviction thresholds. Pure: from the settings, the measurements and the time, it
+//! computes the pressure conditions and the shortages that require an eviction.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/#eviction-thresholds>
 
@@ -20,7 +20,8 @@ pub struct Policy {
     pub hard: Thresholds,
     /// Soft thresholds, each with its grace period.
     pub soft: BTreeMap<Signal, (ThresholdValue, Duration)>,
-    /// `evictionMinimumReclaim`: the headroom above a threshold that is required before evictions stop.
+    /// `evictionMinimumReclaim`: the headroom above a threshold that is required before evictions
+    /// stop.
     pub reclaim: Thresholds,
     /// Maximum termination grace period for a soft eviction.
     pub grace_max: Duration,
@@ -48,9 +49,15 @@ impl Policy {
     }
 
     /// Like `shortages`, but adds the minimum reclaim to the `unresolved` thresholds.
-    fn shortages_beyond(&self, measures: &Measures, unresolved: &BTreeSet<Threshold>) -> Vec<Shortage> {
-        // The node's memory threshold also applies to allocatable memory. Otherwise the OOM killer would pick the victim.
-        let of_pods = self.hard.get(&Signal::Memory).filter(|_| !self.hard.contains_key(&Signal::PodMemory));
+    fn shortages_beyond(
+        &self,
+        measures: &Measures,
+        unresolved: &BTreeSet<Threshold>,
+    ) -> Vec<Shortage> {
+        // The node's memory threshold also applies to allocatable memory. Otherwise the OOM killer
+        // would pick the victim.
+        let of_pods =
+            self.hard.get(&Signal::Memory).filter(|_| !self.hard.contains_key(&Signal::PodMemory));
         let of_pods = of_pods.map(|least| (Signal::PodMemory, false, *least));
         let hard = self.hard.iter().map(|(signal, least)| (*signal, false, *least)).chain(of_pods);
         let soft = self.soft.iter().map(|(signal, (least, _))| (*signal, true, *least));
@@ -90,17 +97,29 @@ pub struct ThresholdState {
 }
 
 impl ThresholdState {
-    /// Returns the pressure conditions, held for the transition period to prevent flapping, and the shortages that require
-    /// eviction.
-    pub fn evaluate(&mut self, policy: &Policy, measures: &Measures, now: Timestamp) -> (BTreeSet<Pressure>, Vec<Shortage>) {
-        let passed = |since: &Timestamp| Duration::try_from(now.duration_since(*since)).unwrap_or_default();
+    /// Returns the pressure conditions, held for the transition period to prevent flapping, and the
+    /// shortages that require eviction.
+    pub fn evaluate(
+        &mut self,
+        policy: &Policy,
+        measures: &Measures,
+        now: Timestamp,
+    ) -> (BTreeSet<Pressure>, Vec<Shortage>) {
+        let passed =
+            |since: &Timestamp| Duration::try_from(now.duration_since(*since)).unwrap_or_default();
         let mut met = policy.shortages_beyond(measures, &self.unresolved);
         self.pressures.extend(met.iter().map(|shortage| (shortage.signal.pressure(), now)));
         self.pressures.retain(|_, at| passed(at) <= policy.transition);
         let thresholds = met.iter().map(|shortage| (shortage.signal, shortage.is_soft));
-        self.since = thresholds.map(|threshold| (threshold, self.since.get(&threshold).copied().unwrap_or(now))).collect();
-        self.unresolved =
-            self.since.iter().filter(|(one, since)| passed(since) >= policy.grace_period(**one)).map(|(one, _)| *one).collect();
+        self.since = thresholds
+            .map(|threshold| (threshold, self.since.get(&threshold).copied().unwrap_or(now)))
+            .collect();
+        self.unresolved = self
+            .since
+            .iter()
+            .filter(|(one, since)| passed(since) >= policy.grace_period(**one))
+            .map(|(one, _)| *one)
+            .collect();
         met.retain(|shortage| self.unresolved.contains(&(shortage.signal, shortage.is_soft)));
         (self.pressures.keys().copied().collect(), met)
     }
@@ -112,7 +131,11 @@ mod tests {
 
     fn policy() -> Policy {
         Policy {
-            hard: [(Signal::Memory, ThresholdValue::Amount(100)), (Signal::NodeFs, ThresholdValue::Part(100_000))].into(),
+            hard: [
+                (Signal::Memory, ThresholdValue::Amount(100)),
+                (Signal::NodeFs, ThresholdValue::Part(100_000)),
+            ]
+            .into(),
             soft: [(Signal::Memory, (ThresholdValue::Amount(200), Duration::from_secs(30)))].into(),
             reclaim: [(Signal::Memory, ThresholdValue::Amount(50))].into(),
             grace_max: Duration::ZERO,
@@ -133,9 +156,17 @@ mod tests {
     fn threshold_is_met_when_available_is_below_it() {
         assert!(policy().shortages(&measures(200, 100)).is_empty());
         let describe = |measures: &Measures| -> Vec<_> {
-            policy().shortages(measures).iter().map(|one| (one.signal, one.is_soft, one.least, one.available)).collect()
+            policy()
+                .shortages(measures)
+                .iter()
+                .map(|one| (one.signal, one.is_soft, one.least, one.available))
+                .collect()
         };
-        let wanted = [(Signal::Memory, false, 100, 99), (Signal::Memory, true, 200, 99), (Signal::NodeFs, false, 100, 99)];
+        let wanted = [
+            (Signal::Memory, false, 100, 99),
+            (Signal::Memory, true, 200, 99),
+            (Signal::NodeFs, false, 100, 99),
+        ];
         assert_eq!(describe(&measures(99, 99)), wanted);
         let unmeasured = Measures::from([(Signal::Memory, Measure { available: 0, capacity: 0 })]);
         assert!(describe(&unmeasured).is_empty(), "an unmeasured signal causes no shortage");
@@ -148,13 +179,17 @@ mod tests {
             (Signal::PodMemory, Measure { available: 99, capacity: 500 }),
         ]);
         let found = policy().shortages(&measures);
-        assert_eq!(found, [Shortage { signal: Signal::PodMemory, is_soft: false, least: 100, available: 99 }]);
+        assert_eq!(
+            found,
+            [Shortage { signal: Signal::PodMemory, is_soft: false, least: 100, available: 99 }]
+        );
     }
 
     #[test]
     fn pressure_condition_persists_for_the_transition_period() {
         let mut seen = ThresholdState::default();
-        let mut pressures = |disk, second| seen.evaluate(&policy(), &measures(900, disk), at(second)).0;
+        let mut pressures =
+            |disk, second| seen.evaluate(&policy(), &measures(900, disk), at(second)).0;
         assert!(pressures(900, 0).is_empty());
         assert_eq!(pressures(1, 10), BTreeSet::from([Pressure::Disk]));
         assert_eq!(pressures(900, 70), BTreeSet::from([Pressure::Disk]));
@@ -166,7 +201,11 @@ mod tests {
         let mut seen = ThresholdState::default();
         let mut due = |memory, second| -> Vec<_> {
             let (pressures, due) = seen.evaluate(&policy(), &measures(memory, 900), at(second));
-            assert_eq!(pressures, BTreeSet::from([Pressure::Memory]), "the pressure condition is set without a grace period");
+            assert_eq!(
+                pressures,
+                BTreeSet::from([Pressure::Memory]),
+                "the pressure condition is set without a grace period"
+            );
             due.iter().map(|shortage| shortage.is_soft).collect()
         };
         assert!(due(150, 0).is_empty());

@@ -39,8 +39,8 @@ fn requested(pod: &Pod, resource: &str) -> u64 {
     requests.get(resource).and_then(|amount| u64::try_from(amount.whole()).ok()).unwrap_or(0)
 }
 
-/// Sorts pods in eviction order: those that exceed their request first, then by lowest priority, then by largest usage above the
-/// request.
+/// Sorts pods in eviction order: those that exceed their request first, then by lowest priority,
+/// then by largest usage above the request.
 pub fn rank(pods: &mut [PodUse], signal: Signal) {
     pods.sort_by_cached_key(|one| {
         let priority = one.pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
@@ -62,7 +62,11 @@ pub fn rank(pods: &mut [PodUse], signal: Signal) {
 pub fn is_critical(pod: &Pod) -> bool {
     const CRITICAL_PRIORITY: i32 = 2_000_000_000;
     model::is_static(pod)
-        || pod.spec.as_ref().and_then(|spec| spec.priority).is_some_and(|priority| priority >= CRITICAL_PRIORITY)
+        || pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.priority)
+            .is_some_and(|priority| priority >= CRITICAL_PRIORITY)
 }
 
 fn bytes(amount: u64) -> String {
@@ -78,18 +82,27 @@ pub fn eviction_message(shortage: &Shortage, one: &PodUse) -> (String, BTreeMap<
     };
     let least = written(shortage.least);
     let available = written(shortage.available);
-    let mut message = format!("The node was low on resource: {resource}. Threshold quantity: {least}, available: {available}. ");
+    let mut message = format!(
+        "The node was low on resource: {resource}. Threshold quantity: {least}, available: \
+         {available}. "
+    );
     let mut blame = |who: &str, used: &str, request: &str| {
-        message += &format!("{who} was using {used}, request is {request}, has larger consumption of {resource}. ");
+        message += &format!(
+            "{who} was using {used}, request is {request}, has larger consumption of {resource}. "
+        );
     };
     let mut annotations = BTreeMap::from([("starved_resource".to_owned(), resource.to_owned())]);
     let spec = one.pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
-    let request = spec.and_then(|own| own.requests.as_ref()?.get(resource)).filter(|_| resource == "memory");
+    let request =
+        spec.and_then(|own| own.requests.as_ref()?.get(resource)).filter(|_| resource == "memory");
     if let Some(request) = request {
         let name = model::name(&one.pod);
         let used = bytes(one.memory);
         blame(&format!("Pod {name}"), &used, &request.0);
-        annotations.extend([("offending_pod".to_owned(), name.to_owned()), ("offending_pod_usage".to_owned(), used)]);
+        annotations.extend([
+            ("offending_pod".to_owned(), name.to_owned()),
+            ("offending_pod_usage".to_owned(), used),
+        ]);
     }
     let mut names = Vec::new();
     let mut amounts = Vec::new();
@@ -101,8 +114,14 @@ pub fn eviction_message(shortage: &Shortage, one: &PodUse) -> (String, BTreeMap<
         };
         let spec = model::container(&one.pod, &container.name);
         let requests = spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
-        let request = requests.and_then(|requests| requests.get(resource)).map_or("0", |request| request.0.as_str());
-        let least = request.parse::<Quantity>().ok().and_then(|request| u64::try_from(request.whole()).ok()).unwrap_or(0);
+        let request = requests
+            .and_then(|requests| requests.get(resource))
+            .map_or("0", |request| request.0.as_str());
+        let least = request
+            .parse::<Quantity>()
+            .ok()
+            .and_then(|request| u64::try_from(request.whole()).ok())
+            .unwrap_or(0);
         if used > least {
             let used = bytes(used);
             blame(&format!("Container {}", container.name), &used, request);
@@ -110,7 +129,10 @@ pub fn eviction_message(shortage: &Shortage, one: &PodUse) -> (String, BTreeMap<
             amounts.push(used);
         }
     }
-    let offending = [("offending_containers", names.join(",")), ("offending_containers_usage", amounts.join(","))];
+    let offending = [
+        ("offending_containers", names.join(",")),
+        ("offending_containers_usage", amounts.join(",")),
+    ];
     annotations.extend(offending.map(|(name, value)| (name.to_owned(), value)));
     (message, annotations)
 }
@@ -124,10 +146,19 @@ mod tests {
 
     fn one(name: &str, priority: i32, request: &str, memory: u64) -> PodUse {
         let resources = json!({"requests": {"memory": request, "ephemeral-storage": request}});
-        let spec = json!({"priority": priority, "containers": [{"name": "c", "resources": resources}]});
-        let pod = serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap();
+        let spec =
+            json!({"priority": priority, "containers": [{"name": "c", "resources": resources}]});
+        let pod =
+            serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap();
         let containers = vec![ContainerUse { name: "c".into(), memory, disk: memory }];
-        PodUse { pod: Arc::new(pod), memory, disk: (memory, 0), processes: memory, containers, ..PodUse::default() }
+        PodUse {
+            pod: Arc::new(pod),
+            memory,
+            disk: (memory, 0),
+            processes: memory,
+            containers,
+            ..PodUse::default()
+        }
     }
 
     fn order(mut pods: Vec<PodUse>, signal: Signal) -> Vec<String> {
@@ -150,14 +181,19 @@ mod tests {
             let wanted = ["far-above", "above", "above-important", "unimportant-within", "within"];
             assert_eq!(order(pods(), signal), wanted, "{signal:?}");
         }
-        assert_eq!(order(pods(), Signal::Pid), ["unimportant-within", "far-above", "within", "above", "above-important"]);
+        assert_eq!(
+            order(pods(), Signal::Pid),
+            ["unimportant-within", "far-above", "within", "above", "above-important"]
+        );
     }
 
     #[test]
     fn static_pod_annotations_do_not_make_an_api_pod_critical() {
-        let is_critical =
-            |metadata: serde_json::Value| is_critical(&serde_json::from_value(json!({"metadata": metadata})).unwrap());
-        let annotations = json!({"kubernetes.io/config.hash": "1", "kubernetes.io/config.source": "file"});
+        let is_critical = |metadata: serde_json::Value| {
+            is_critical(&serde_json::from_value(json!({"metadata": metadata})).unwrap())
+        };
+        let annotations =
+            json!({"kubernetes.io/config.hash": "1", "kubernetes.io/config.source": "file"});
         assert!(is_critical(json!({"annotations": annotations})), "a static pod is critical");
         assert!(
             !is_critical(json!({"annotations": annotations, "resourceVersion": "7"})),
@@ -167,22 +203,37 @@ mod tests {
 
     #[test]
     fn eviction_message_names_the_resource_and_offending_containers() {
-        let shortage = |signal| Shortage { signal, is_soft: false, least: 100 << 20, available: 52_429_000 };
+        let shortage =
+            |signal| Shortage { signal, is_soft: false, least: 100 << 20, available: 52_429_000 };
         let message = |signal, one: &PodUse| eviction_message(&shortage(signal), one).0;
-        let (error_text, annotations) = eviction_message(&shortage(Signal::Memory), &one("a", 0, "1Mi", 3 << 20));
-        let wanted = "The node was low on resource: memory. Threshold quantity: 100Mi, available: 52429000. \
-                      Container c was using 3Mi, request is 1Mi, has larger consumption of memory. ";
+        let (error_text, annotations) =
+            eviction_message(&shortage(Signal::Memory), &one("a", 0, "1Mi", 3 << 20));
+        let wanted = "The node was low on resource: memory. Threshold quantity: 100Mi, available: \
+                      52429000. Container c was using 3Mi, request is 1Mi, has larger consumption \
+                      of memory. ";
         assert_eq!(error_text, wanted);
-        let wanted = [("offending_containers", "c"), ("offending_containers_usage", "3Mi"), ("starved_resource", "memory")];
-        assert!(annotations.iter().map(|(name, value)| (name.as_str(), value.as_str())).eq(wanted), "{annotations:?}");
+        let wanted = [
+            ("offending_containers", "c"),
+            ("offending_containers_usage", "3Mi"),
+            ("starved_resource", "memory"),
+        ];
+        assert!(
+            annotations.iter().map(|(name, value)| (name.as_str(), value.as_str())).eq(wanted),
+            "{annotations:?}"
+        );
         assert!(!message(Signal::NodeFs, &one("a", 0, "4Mi", 3 << 20)).contains("Container"));
-        assert!(message(Signal::Pid, &one("a", 0, "0", 1)).starts_with("The node was low on resource: pids. "));
+        assert!(
+            message(Signal::Pid, &one("a", 0, "0", 1))
+                .starts_with("The node was low on resource: pids. ")
+        );
         let mut whole = one("a", 0, "4Mi", 3 << 20);
         let spec = Arc::make_mut(&mut whole.pod).spec.as_mut().unwrap();
-        spec.resources = Some(serde_json::from_value(json!({"requests": {"memory": "5Mi"}})).unwrap());
+        spec.resources =
+            Some(serde_json::from_value(json!({"requests": {"memory": "5Mi"}})).unwrap());
         assert!(
-            message(Signal::PodMemory, &whole)
-                .ends_with("Pod a was using 3Mi, request is 5Mi, has larger consumption of memory. ")
+            message(Signal::PodMemory, &whole).ends_with(
+                "Pod a was using 3Mi, request is 5Mi, has larger consumption of memory. "
+            )
         );
     }
 

@@ -57,7 +57,9 @@ impl Signal {
     pub fn pressure(self) -> Pressure {
         match self {
             Self::Memory | Self::PodMemory => Pressure::Memory,
-            Self::NodeFs | Self::NodeFsInodes | Self::ImageFs | Self::ImageFsInodes => Pressure::Disk,
+            Self::NodeFs | Self::NodeFsInodes | Self::ImageFs | Self::ImageFsInodes => {
+                Pressure::Disk
+            }
             Self::Pid => Pressure::Pid,
         }
     }
@@ -97,7 +99,8 @@ impl ThresholdValue {
         match self {
             Self::Amount(amount) => amount,
             Self::Part(millionths) => {
-                u64::try_from(u128::from(capacity) * u128::from(millionths) / 1_000_000).unwrap_or(u64::MAX)
+                u64::try_from(u128::from(capacity) * u128::from(millionths) / 1_000_000)
+                    .unwrap_or(u64::MAX)
             }
         }
     }
@@ -114,10 +117,22 @@ pub fn parse(signal: &str, text: &str) -> Result<(Signal, Option<ThresholdValue>
         let percent = part.parse::<f64>().ok().filter(|percent| (0.0..=100.0).contains(percent));
         let percent = percent.ok_or("a percentage must be between 0% and 100%")?;
         let millionths = (percent * 10_000.0).round() as u32;
-        return Ok((*signal, (millionths > 0 && millionths < 1_000_000).then_some(ThresholdValue::Part(millionths))));
+        return Ok((
+            *signal,
+            (millionths > 0 && millionths < 1_000_000).then_some(ThresholdValue::Part(millionths)),
+        ));
     }
-    let amount = text.parse::<Quantity>().ok().and_then(|amount| u64::try_from(amount.whole()).ok()).filter(|amount| *amount > 0);
-    Ok((*signal, Some(ThresholdValue::Amount(amount.ok_or("a threshold must be a positive quantity or a percentage")?))))
+    let amount = text
+        .parse::<Quantity>()
+        .ok()
+        .and_then(|amount| u64::try_from(amount.whole()).ok())
+        .filter(|amount| *amount > 0);
+    Ok((
+        *signal,
+        Some(ThresholdValue::Amount(
+            amount.ok_or("a threshold must be a positive quantity or a percentage")?,
+        )),
+    ))
 }
 
 /// An observation of one signal.
@@ -145,11 +160,22 @@ mod tests {
     #[test]
     fn thresholds_parse_as_quantities_or_percentages() {
         assert_eq!(defaults().len(), DEFAULTS.len());
-        assert_eq!(parse("memory.available", "100Mi"), Ok((Signal::Memory, Some(ThresholdValue::Amount(100 << 20)))));
-        assert_eq!(parse("nodefs.available", "12.5%"), Ok((Signal::NodeFs, Some(ThresholdValue::Part(125_000)))));
+        assert_eq!(
+            parse("memory.available", "100Mi"),
+            Ok((Signal::Memory, Some(ThresholdValue::Amount(100 << 20))))
+        );
+        assert_eq!(
+            parse("nodefs.available", "12.5%"),
+            Ok((Signal::NodeFs, Some(ThresholdValue::Part(125_000))))
+        );
         assert_eq!(parse("imagefs.available", "0%"), Ok((Signal::ImageFs, None)));
         assert_eq!(parse("imagefs.available", "100%"), Ok((Signal::ImageFs, None)));
-        for (signal, text) in [("disk", "1"), ("memory.available", "-1"), ("memory.available", "0"), ("pid.available", "101%")] {
+        for (signal, text) in [
+            ("disk", "1"),
+            ("memory.available", "-1"),
+            ("memory.available", "0"),
+            ("pid.available", "101%"),
+        ] {
             assert!(parse(signal, text).is_err(), "{signal} {text}");
         }
         assert_eq!(ThresholdValue::Part(100_000).of(1000), 100);

@@ -1,7 +1,8 @@
 //! Tracks which pods may use an image that is already on the node.
 //!
-//! An image that was pulled anonymously or imported is available to every pod. An image that was pulled with credentials is
-//! available to pods with matching credentials; any other pod must pull it again, so that the registry authorizes it.
+//! An image that was pulled anonymously or imported is available to every pod. An image that was
+//! pulled with credentials is available to pods with matching credentials; any other pod must pull
+//! it again, so that the registry authorizes it.
 //!
 //! <https://kubernetes.io/docs/concepts/containers/images/#ensureimagepullcredentialverification>
 
@@ -33,7 +34,8 @@ impl Credential {
     pub fn new(secret: &str, auth: &RegistryAuth) -> Self {
         // The length prefix makes the boundary between username and password unambiguous.
         let mut text = format!("{}:{}{}", auth.username.len(), auth.username, auth.password);
-        // Hashes are persisted, so the hash input must stay the same for credentials that have no token.
+        // Hashes are persisted, so the hash input must stay the same for credentials that have no
+        // token.
         if !auth.identity_token.is_empty() || !auth.registry_token.is_empty() {
             text = format!("tokens {:?} {:?} {text}", auth.identity_token, auth.registry_token);
         }
@@ -53,7 +55,8 @@ struct Users {
     credentials: BTreeSet<Credential>,
 }
 
-/// Pull records. An image without a record is available to all pods, unless verification is required.
+/// Pull records. An image without a record is available to all pods, unless verification is
+/// required.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Records {
     /// By image ID, then by name without the tag.
@@ -64,14 +67,16 @@ struct Records {
 }
 
 impl Records {
-    /// Whether a pod with `credentials` for the image's registry may use the image. A name without a pull record is open to all
-    /// pods, unless the name is empty (a reference by ID) and the image has records under other names. If `proof` is set or the
-    /// records were lost, a matching pull record is always required.
+    /// Whether a pod with `credentials` for the image's registry may use the image. A name without
+    /// a pull record is open to all pods, unless the name is empty (a reference by ID) and the
+    /// image has records under other names. If `proof` is set or the records were lost, a matching
+    /// pull record is always required.
     fn allow(&self, name: &str, id: &str, credentials: &[Credential], proof: bool) -> bool {
         let proof = proof || self.are_lost;
         let Some(names) = self.pulled.get(id) else { return !proof };
         names.get(name).map_or(!proof && !name.is_empty(), |users| {
-            let knows = |own: &Credential| users.credentials.iter().any(|known| known.is_as_good_as(own));
+            let knows =
+                |own: &Credential| users.credentials.iter().any(|known| known.is_as_good_as(own));
             users.anybody || credentials.iter().any(knows)
         })
     }
@@ -80,7 +85,8 @@ impl Records {
         // An unlisted image is available to all pods, unless verification is required.
         let is_listed = self.pulled.get(id).is_some_and(|names| names.contains_key(name));
         if with.is_some() || is_listed || proof || self.are_lost {
-            let users = self.pulled.entry(id.to_owned()).or_default().entry(name.to_owned()).or_default();
+            let users =
+                self.pulled.entry(id.to_owned()).or_default().entry(name.to_owned()).or_default();
             users.anybody |= with.is_none();
             users.credentials.extend(with);
         }
@@ -97,12 +103,17 @@ pub struct ImageAccess {
 }
 
 impl ImageAccess {
-    /// Loads the records from `directory`. If they are corrupt, pods must pull each image again, because private images would
-    /// otherwise become available to all.
+    /// Loads the records from `directory`. If they are corrupt, pods must pull each image again,
+    /// because private images would otherwise become available to all.
     pub fn open(directory: &Path, verification: Verification) -> io::Result<Self> {
         let file = directory.join(FILE);
         let records = match disk::read(&file) {
-            Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) => {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
+                ) =>
+            {
                 tracing::error!(
                     file = %file.display(), %error,
                     "the image access records are corrupt, so pods must pull their images again; \
@@ -122,15 +133,23 @@ impl ImageAccess {
 
     /// Whether a pod with these credentials may use an image.
     pub fn allow(&self, name: &str, id: &str, credentials: &[Credential]) -> bool {
-        self.verification.trusts(name) || self.records.lock().allow(name, id, credentials, self.verification.wants_proof())
+        self.verification.trusts(name)
+            || self.records.lock().allow(name, id, credentials, self.verification.wants_proof())
     }
 
-    /// Records a pull with credentials. Must be called before the image becomes visible, so that a pod without credentials can
-    /// never use it.
-    pub fn record_authenticated_pull(&self, name: &str, id: &str, with: Credential) -> io::Result<()> {
+    /// Records a pull with credentials. Must be called before the image becomes visible, so that a
+    /// pod without credentials can never use it.
+    pub fn record_authenticated_pull(
+        &self,
+        name: &str,
+        id: &str,
+        with: Credential,
+    ) -> io::Result<()> {
         let mut coming = self.coming.lock();
         coming.insert(id.to_owned());
-        self.change(|records| records.arrived(name, id, Some(with), self.verification.wants_proof()))
+        self.change(|records| {
+            records.arrived(name, id, Some(with), self.verification.wants_proof())
+        })
     }
 
     pub fn record_anonymous_pull(&self, name: &str, id: &str) -> io::Result<()> {
@@ -189,10 +208,17 @@ mod tests {
         access.record_authenticated_pull(NAME, "1", credential("a", "x")).unwrap();
         let access = open(&directory).unwrap();
         assert!(!access.is_for_all(NAME, "1"));
-        for (own, may) in [(credential("a", "renewed"), true), (credential("b", "x"), true), (credential("b", "y"), false)] {
+        for (own, may) in [
+            (credential("a", "renewed"), true),
+            (credential("b", "x"), true),
+            (credential("b", "y"), false),
+        ] {
             assert_eq!(access.allow(NAME, "1", std::slice::from_ref(&own)), may, "{own:?}");
         }
-        assert!(access.is_for_all("example.com/public", "1"), "a name that was never pulled with credentials stays public");
+        assert!(
+            access.is_for_all("example.com/public", "1"),
+            "a name that was never pulled with credentials stays public"
+        );
         assert!(!access.is_for_all("", "1"), "a reference by image ID does not bypass the check");
         access.record_anonymous_pull(NAME, "1").unwrap();
         assert!(access.is_for_all(NAME, "1"), "the registry allows anonymous pulls");
@@ -203,18 +229,32 @@ mod tests {
 
     #[test]
     fn tokens_distinguish_credentials() {
-        let identity = |token: &str| RegistryAuth { identity_token: token.into(), ..RegistryAuth::login("u", "") };
+        let identity = |token: &str| RegistryAuth {
+            identity_token: token.into(),
+            ..RegistryAuth::login("u", "")
+        };
         let bearer = RegistryAuth { registry_token: "x".into(), ..RegistryAuth::login("u", "") };
         let known = Credential::new("a", &identity("x"));
         assert!(known.is_as_good_as(&Credential::new("b", &identity("x"))));
-        assert!([identity("y"), identity(""), bearer].iter().all(|other| !known.is_as_good_as(&Credential::new("b", other))));
-        assert_eq!(credential("a", "x").hash, hex::encode(Sha256::digest("1:ux")), "the format of stored hashes");
+        assert!(
+            [identity("y"), identity(""), bearer]
+                .iter()
+                .all(|other| !known.is_as_good_as(&Credential::new("b", other)))
+        );
+        assert_eq!(
+            credential("a", "x").hash,
+            hex::encode(Sha256::digest("1:ux")),
+            "the format of stored hashes"
+        );
     }
 
     #[test]
     fn image_stays_private_if_the_kubelet_exits_during_its_pull() {
         let directory = tempfile::tempdir().unwrap();
-        open(&directory).unwrap().record_authenticated_pull(NAME, "1", credential("a", "x")).unwrap();
+        open(&directory)
+            .unwrap()
+            .record_authenticated_pull(NAME, "1", credential("a", "x"))
+            .unwrap();
         let access = open(&directory).unwrap();
         assert!(!access.is_for_all(NAME, "1") && access.is_for_all("example.com/other", "2"));
     }

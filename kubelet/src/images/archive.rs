@@ -54,9 +54,11 @@ pub enum Archive {
     Tar {
         /// Regular files by path.
         files: BTreeMap<PathBuf, Member>,
-        /// Targets of symbolic and hard links by path. `docker save` and podman use links for repeated layers.
+        /// Targets of symbolic and hard links by path. `docker save` and podman use links for
+        /// repeated layers.
         links: BTreeMap<PathBuf, PathBuf>,
-        /// The top-level directory if all files share one, as after `tar cf image.tar layout`; otherwise empty.
+        /// The top-level directory if all files share one, as after `tar cf image.tar layout`;
+        /// otherwise empty.
         prefix: PathBuf,
     },
 }
@@ -73,18 +75,29 @@ impl Archive {
         };
         let mut files = BTreeMap::<PathBuf, Member>::new();
         let mut links = BTreeMap::new();
-        for (number, entry) in tar::Archive::new(file).entries_with_seek().map_err(damaged)?.enumerate() {
+        for (number, entry) in
+            tar::Archive::new(file).entries_with_seek().map_err(damaged)?.enumerate()
+        {
             if number >= ENTRIES_MAX {
-                return Err(invalid(format!("not an image archive: it has more than {ENTRIES_MAX} entries")));
+                return Err(invalid(format!(
+                    "not an image archive: it has more than {ENTRIES_MAX} entries"
+                )));
             }
             let entry = entry.map_err(damaged)?;
             let name = tree::clean(&entry.path()?);
             let kind = entry.header().entry_type();
             let target = entry.link_name()?.unwrap_or_default().into_owned();
             if kind.is_file() {
-                let member = Member { file: path.to_owned(), offset: entry.raw_file_position(), size: entry.size() };
+                let member = Member {
+                    file: path.to_owned(),
+                    offset: entry.raw_file_position(),
+                    size: entry.size(),
+                };
                 if member.offset.saturating_add(member.size) > length {
-                    return Err(invalid(format!("the tar archive is truncated in {}", name.display())));
+                    return Err(invalid(format!(
+                        "the tar archive is truncated in {}",
+                        name.display()
+                    )));
                 }
                 files.insert(name, member);
             } else if kind.is_symlink() {
@@ -93,23 +106,30 @@ impl Archive {
                 links.insert(name, Path::new("/").join(target));
             }
         }
-        let first = files.keys().next().and_then(|name| name.parent()?.iter().next()).map(PathBuf::from);
-        let prefix = first.filter(|first| files.keys().all(|name| name.starts_with(first))).unwrap_or_default();
+        let first =
+            files.keys().next().and_then(|name| name.parent()?.iter().next()).map(PathBuf::from);
+        let prefix = first
+            .filter(|first| files.keys().all(|name| name.starts_with(first)))
+            .unwrap_or_default();
         Ok(Self::Tar { files, links, prefix })
     }
 
-    /// Finds a file by name. In a tar file, links resolve within the archive; in a directory, they may point outside it.
+    /// Finds a file by name. In a tar file, links resolve within the archive; in a directory, they
+    /// may point outside it.
     pub fn member(&self, name: &str) -> Option<Member> {
         match self {
             Self::Directory(root) => {
-                // Symlinks in a user-supplied directory are trusted: Bazel and Nix link to blobs outside the layout.
+                // Symlinks in a user-supplied directory are trusted: Bazel and Nix link to blobs
+                // outside the layout.
                 let file = root.join(tree::clean(Path::new(name)));
                 let size = file.metadata().ok().filter(std::fs::Metadata::is_file)?.len();
                 Some(Member { file, offset: 0, size })
             }
             Self::Tar { files, links, prefix } => {
                 let name = prefix.join(tree::clean(Path::new(name)));
-                files.get(&tree::resolve_with(&name, |path| links.get(path).cloned()).ok()?).cloned()
+                files
+                    .get(&tree::resolve_with(&name, |path| links.get(path).cloned()).ok()?)
+                    .cloned()
             }
         }
     }
@@ -128,7 +148,9 @@ impl Archive {
     /// Whether the archive appears to be an exported container file system instead of an image.
     pub fn is_root_file_system(&self) -> bool {
         let Self::Tar { files, .. } = self else { return false };
-        files.keys().any(|name| [".dockerenv", "bin", "etc", "usr"].iter().any(|top| name.starts_with(top)))
+        files
+            .keys()
+            .any(|name| [".dockerenv", "bin", "etc", "usr"].iter().any(|top| name.starts_with(top)))
     }
 }
 

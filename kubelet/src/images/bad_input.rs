@@ -12,7 +12,8 @@ fn xz_dictionary_size_is_limited() {
             dictionary_and_checksum,
             "01000078000000008316dc8c00011501a96334609042990d010000000001595a",
         ];
-        compression::decompress(io::Cursor::new(hex::decode(parts.concat()).unwrap())).and_then(io::read_to_string)
+        compression::decompress(io::Cursor::new(hex::decode(parts.concat()).unwrap()))
+            .and_then(io::read_to_string)
     };
     assert_eq!(read("00000000372797d6").unwrap(), "x", "4 KiB");
     assert!(read("240000005e1fc7f9").is_err(), "1 GiB");

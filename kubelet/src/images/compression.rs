@@ -25,7 +25,8 @@ pub fn head(source: &mut impl Read) -> io::Result<Vec<u8>> {
     Ok(head)
 }
 
-/// Decompresses a stream according to its first bytes. Concatenated compressed streams are read as one.
+/// Decompresses a stream according to its first bytes. Concatenated compressed streams are read as
+/// one.
 pub fn decompress<'a>(mut source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let head = head(&mut source)?;
     let source = BufReader::with_capacity(1 << 17, io::Cursor::new(head.clone()).chain(source));
@@ -34,9 +35,14 @@ pub fn decompress<'a>(mut source: impl Read + 'a) -> io::Result<Box<dyn Read + '
         _ if is_tar_header(&head) => Box::new(source),
         [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(source)),
         // A regular or skippable Zstandard frame.
-        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Box::new(Frames::new(source)),
-        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Box::new(lzma_rust2::XzReader::new_mem_limit(source, true, XZ_MEMORY_KIB_MAX)),
-        // bzip2 is unsupported because `deny.toml` does not allow the licence of its maintained decoder.
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
+            Box::new(Frames::new(source))
+        }
+        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => {
+            Box::new(lzma_rust2::XzReader::new_mem_limit(source, true, XZ_MEMORY_KIB_MAX))
+        }
+        // bzip2 is unsupported because `deny.toml` does not allow the licence of its maintained
+        // decoder.
         [b'B', b'Z', b'h', b'1'..=b'9', ..] => {
             return Err(invalid("bzip2 is not supported: decompress the file with bunzip2 first"));
         }
@@ -56,7 +62,11 @@ pub fn unpack(packed: impl Read, wanted: &str, into: &Path) -> io::Result<Unpack
     io::copy(&mut source, &mut io::sink())?;
     drop(source);
     let digest = format!("sha256:{}", hex::encode(hasher.finalize()));
-    if digest == wanted { Ok(unpacked) } else { Err(invalid(format!("digest mismatch: the contents are {digest}"))) }
+    if digest == wanted {
+        Ok(unpacked)
+    } else {
+        Err(invalid(format!("digest mismatch: the contents are {digest}")))
+    }
 }
 
 /// Wraps a stream so that `observer` sees each chunk that is read.

@@ -30,7 +30,12 @@ impl ImageConfig {
         let config = field(&value, "config");
         let text = |name: &str| field(config, name).as_str().unwrap_or_default().to_owned();
         let list = |name: &str| -> Vec<String> {
-            field(config, name).as_array().into_iter().flatten().filter_map(|item| item.as_str().map(str::to_owned)).collect()
+            field(config, name)
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(|item| item.as_str().map(str::to_owned))
+                .collect()
         };
         Ok(Self {
             env: list("Env"),
@@ -39,34 +44,52 @@ impl ImageConfig {
             working_dir: text("WorkingDir"),
             user: text("User"),
             stop_signal: text("StopSignal"),
-            volumes: field(config, "Volumes").as_object().into_iter().flatten().map(|(path, _)| path.clone()).collect(),
+            volumes: field(config, "Volumes")
+                .as_object()
+                .into_iter()
+                .flatten()
+                .map(|(path, _)| path.clone())
+                .collect(),
         })
     }
 }
 
 /// A field of an object, or null. Keys match case-insensitively, as in Go.
 pub fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
-    let any_case = || object.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value);
+    let any_case = || {
+        object
+            .as_object()?
+            .iter()
+            .find(|(key, _)| key.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value)
+    };
     object.get(name).or_else(any_case).unwrap_or(&Value::Null)
 }
 
-/// The image's diff IDs (digests of the uncompressed layers), lowest first. Through them, the configuration's digest covers the
-/// whole image.
+/// The image's diff IDs (digests of the uncompressed layers), lowest first. Through them, the
+/// configuration's digest covers the whole image.
 ///
 /// # Errors
 /// The configuration is invalid or does not list exactly `wanted` SHA-256 digests.
 pub fn layers(bytes: &[u8], wanted: usize) -> Result<Vec<String>, String> {
     let value: Value = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
-    let listed: Vec<String> = serde_json::from_value(field(field(&value, "rootfs"), "diff_ids").clone()).unwrap_or_default();
+    let listed: Vec<String> =
+        serde_json::from_value(field(field(&value, "rootfs"), "diff_ids").clone())
+            .unwrap_or_default();
     if listed.len() != wanted {
-        return Err(format!("it has {wanted} layers, and its configuration lists {}", listed.len()));
+        return Err(format!(
+            "it has {wanted} layers, and its configuration lists {}",
+            listed.len()
+        ));
     }
     let is_digest = |digest: &&String| {
         let digits = digest.strip_prefix("sha256:").unwrap_or_default();
         digits.len() == 64 && digits.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
     };
     match listed.iter().find(|digest| !is_digest(digest)) {
-        Some(wrong) => Err(format!("its configuration lists a layer {wrong:?}, which is not a digest")),
+        Some(wrong) => {
+            Err(format!("its configuration lists a layer {wrong:?}, which is not a digest"))
+        }
         None => Ok(listed),
     }
 }
@@ -82,7 +105,9 @@ mod tests {
         let config = ImageConfig::parse(text).unwrap();
         assert_eq!((config.env.len(), config.cmd.len(), config.entrypoint.len()), (1, 1, 0));
         assert_eq!((config.user.as_str(), config.stop_signal.as_str()), ("nginx", "SIGQUIT"));
-        let config = ImageConfig::parse(br#"{"Config":{"cmd":["x"],"Volumes":{"/data":{}},"Env":null}}"#).unwrap();
+        let config =
+            ImageConfig::parse(br#"{"Config":{"cmd":["x"],"Volumes":{"/data":{}},"Env":null}}"#)
+                .unwrap();
         assert_eq!((config.cmd, config.volumes), (vec!["x".to_owned()], vec!["/data".to_owned()]));
         assert_eq!(ImageConfig::parse(br#"{"config":null}"#).unwrap(), ImageConfig::default());
     }
@@ -90,7 +115,8 @@ mod tests {
     #[test]
     fn diff_ids_must_be_valid_digests_and_match_the_layer_count() {
         let digest = format!("sha256:{}", "0a".repeat(32));
-        let config = |digest: &str| format!(r#"{{"rootfs":{{"diff_ids":["{digest}"]}}}}"#).into_bytes();
+        let config =
+            |digest: &str| format!(r#"{{"rootfs":{{"diff_ids":["{digest}"]}}}}"#).into_bytes();
         assert_eq!(layers(&config(&digest), 1), Ok(vec![digest.clone()]));
         assert!(layers(&config(&digest), 2).is_err() && layers(b"{}", 1).is_err());
         for wrong in ["sha256:../../x", "", &digest.to_uppercase(), &format!("{digest}/../../x")] {

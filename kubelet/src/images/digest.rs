@@ -15,7 +15,11 @@ pub enum Hasher {
 impl Hasher {
     /// Creates a hasher with the same algorithm as `digest`. Defaults to SHA-256.
     pub fn like(digest: &str) -> Self {
-        if digest.starts_with("sha512:") { Self::Sha512(Sha512::new()) } else { Self::Sha256(Sha256::new()) }
+        if digest.starts_with("sha512:") {
+            Self::Sha512(Sha512::new())
+        } else {
+            Self::Sha256(Sha256::new())
+        }
     }
 
     pub fn update(&mut self, bytes: &[u8]) {

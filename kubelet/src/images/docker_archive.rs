@@ -28,7 +28,8 @@ impl<W: Write> Writer<W> {
 
     /// Adds the image's configuration and names, and returns the output.
     pub fn finish(mut self, config: &[u8], names: &[String]) -> io::Result<W> {
-        let manifest = json!([{ "Config": CONFIG, "RepoTags": names, "Layers": self.layers }]).to_string();
+        let manifest =
+            json!([{ "Config": CONFIG, "RepoTags": names, "Layers": self.layers }]).to_string();
         for (name, contents) in [(CONFIG, config), ("manifest.json", manifest.as_bytes())] {
             append(&mut self.archive, name, 0o644, contents.len() as u64, contents)?;
         }
@@ -45,7 +46,13 @@ pub fn executable_layer(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
     layer.into_inner()
 }
 
-fn append(archive: &mut tar::Builder<impl Write>, name: &str, mode: u32, size: u64, contents: impl Read) -> io::Result<()> {
+fn append(
+    archive: &mut tar::Builder<impl Write>,
+    name: &str,
+    mode: u32,
+    size: u64,
+    contents: impl Read,
+) -> io::Result<()> {
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(tar::EntryType::Regular);
     header.set_mode(mode);

@@ -1,6 +1,8 @@
-//! Image garbage collection: removes unused images when the disk fills up, least recently used first.
+//! Image garbage collection: removes unused images when the disk fills up, least recently used
+//! first.
 //!
-//! [`choose`] (pure) selects the images to remove, given their usage timestamps and the number of bytes to free.
+//! [`choose`] (pure) selects the images to remove, given their usage timestamps and the number of
+//! bytes to free.
 //!
 //! <https://kubernetes.io/docs/concepts/architecture/garbage-collection/#container-image-garbage-collection>
 
@@ -30,7 +32,8 @@ pub struct Policy {
     pub high: u8,
     /// Disk usage percentage at which collection stops.
     pub low: u8,
-    /// Minimum age for removal. Newer images are kept, because their containers may be about to start.
+    /// Minimum age for removal. Newer images are kept, because their containers may be about to
+    /// start.
     pub age_min: Duration,
     /// Images unused for this long are removed regardless of disk usage.
     pub age_max: Option<Duration>,
@@ -51,7 +54,13 @@ pub struct Collector {
 
 impl Collector {
     /// Runs garbage collection periodically until cancelled.
-    pub async fn run(&self, options: &Options, pods: &Handle, recorder: &Recorder, cancel: CancellationToken) {
+    pub async fn run(
+        &self,
+        options: &Options,
+        pods: &Handle,
+        recorder: &Recorder,
+        cancel: CancellationToken,
+    ) {
         let policy = options.configuration.images;
         let mut period = tokio::time::interval(PERIOD);
         loop {
@@ -65,7 +74,12 @@ impl Collector {
                 if freed < bytes {
                     let message = failure_message(room.capacity_bytes, room.available_bytes, freed);
                     tracing::warn!(wanted = bytes, message);
-                    recorder.event(&node::reference(&options.node_name), EventType::Warning, "FreeDiskSpaceFailed", &message);
+                    recorder.event(
+                        &node::reference(&options.node_name),
+                        EventType::Warning,
+                        "FreeDiskSpaceFailed",
+                        &message,
+                    );
                 }
             } else if policy.high < 100 || policy.age_max.is_some() {
                 let now = Timestamp::now();
@@ -80,7 +94,8 @@ impl Collector {
     pub async fn free(&self, options: &Options, pods: &Handle, bytes: u64) -> u64 {
         let now = Timestamp::now();
         let images = self.detect_images(options, pods, now).await;
-        let chosen = choose(&images, &self.known.lock(), options.configuration.images.age_min, bytes, now);
+        let chosen =
+            choose(&images, &self.known.lock(), options.configuration.images.age_min, bytes, now);
         remove(options, pods, chosen).await
     }
 
@@ -94,14 +109,22 @@ impl Collector {
     }
 }
 
-/// IDs of the images that containers or active pods reference, or `None` if the runtime does not respond.
+/// IDs of the images that containers or active pods reference, or `None` if the runtime does not
+/// respond.
 async fn used(options: &Options, pods: &Handle) -> Option<BTreeSet<String>> {
     let containers = options.runtime.list_containers().await.ok()?;
-    let mut names: BTreeSet<String> = containers.into_iter().map(|container| container.image).collect();
+    let mut names: BTreeSet<String> =
+        containers.into_iter().map(|container| container.image).collect();
     for pod in pods.active() {
-        let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
+        let volumes =
+            pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
         names.extend(volumes.iter().filter_map(|volume| volume.image.as_ref()?.reference.clone()));
-        names.extend(model::containers(&pod).iter().chain(model::init_containers(&pod)).filter_map(|spec| spec.image.clone()));
+        names.extend(
+            model::containers(&pod)
+                .iter()
+                .chain(model::init_containers(&pod))
+                .filter_map(|spec| spec.image.clone()),
+        );
     }
     let mut used = BTreeSet::new();
     for name in names {
@@ -114,8 +137,13 @@ async fn used(options: &Options, pods: &Handle) -> Option<BTreeSet<String>> {
 async fn remove(options: &Options, pods: &Handle, chosen: Vec<(String, u64)>) -> u64 {
     let mut freed = 0;
     for (id, size) in chosen {
-        // Removing large images is slow, so recheck for pods and imports that arrived in the meantime.
-        let is_unpinned = options.images.image_status(&id).await.is_ok_and(|image| image.is_some_and(|image| !image.pinned));
+        // Removing large images is slow, so recheck for pods and imports that arrived in the
+        // meantime.
+        let is_unpinned = options
+            .images
+            .image_status(&id)
+            .await
+            .is_ok_and(|image| image.is_some_and(|image| !image.pinned));
         if !is_unpinned || used(options, pods).await.is_none_or(|used| used.contains(&id)) {
             continue;
         }
@@ -130,11 +158,18 @@ async fn remove(options: &Options, pods: &Handle, chosen: Vec<(String, u64)>) ->
     freed
 }
 
-fn note(known: &mut BTreeMap<String, Known>, images: &[Image], used: &BTreeSet<String>, now: Timestamp) {
+fn note(
+    known: &mut BTreeMap<String, Known>,
+    images: &[Image],
+    used: &BTreeSet<String>,
+    now: Timestamp,
+) {
     known.retain(|id, _| images.iter().any(|image| image.id == *id));
     for image in images {
         // Images that were never used are removed first.
-        let entry = known.entry(image.id.clone()).or_insert(Known { first: now, last_used: Timestamp::MIN });
+        let entry = known
+            .entry(image.id.clone())
+            .or_insert(Known { first: now, last_used: Timestamp::MIN });
         if used.contains(&image.id) {
             entry.last_used = now;
         }
@@ -159,9 +194,9 @@ fn failure_message(capacity: u64, available: u64, freed: u64) -> String {
         },
     );
     format!(
-        "Insufficient free disk space on the node's image filesystem ({}% of {size} used). Failed to free sufficient space by \
-         deleting unused images (freed {freed} bytes). Investigate disk usage, as it could be used by active images, logs, \
-         volumes, or other data.",
+        "Insufficient free disk space on the node's image filesystem ({}% of {size} used). Failed \
+         to free sufficient space by deleting unused images (freed {freed} bytes). Investigate \
+         disk usage, as it could be used by active images, logs, volumes, or other data.",
         used_part(capacity, available).unwrap_or_default()
     )
 }
@@ -173,10 +208,19 @@ fn excess(policy: Policy, capacity: u64, available: u64) -> Option<u64> {
     (policy.high < 100 && used >= u64::from(policy.high)).then(|| wanted.saturating_sub(available))
 }
 
-/// IDs and sizes of images unused for longer than `age`, counted from their last use or first detection.
-fn expired(images: &[Image], known: &BTreeMap<String, Known>, age: Duration, now: Timestamp) -> Vec<(String, u64)> {
-    let unused = |known: &Known| Duration::try_from(now.duration_since(known.last_used.max(known.first))).unwrap_or_default();
-    let old = images.iter().filter(|image| known.get(&image.id).is_some_and(|known| unused(known) > age));
+/// IDs and sizes of images unused for longer than `age`, counted from their last use or first
+/// detection.
+fn expired(
+    images: &[Image],
+    known: &BTreeMap<String, Known>,
+    age: Duration,
+    now: Timestamp,
+) -> Vec<(String, u64)> {
+    let unused = |known: &Known| {
+        Duration::try_from(now.duration_since(known.last_used.max(known.first))).unwrap_or_default()
+    };
+    let old =
+        images.iter().filter(|image| known.get(&image.id).is_some_and(|known| unused(known) > age));
     old.map(|image| (image.id.clone(), image.size)).collect()
 }
 
@@ -188,8 +232,10 @@ fn choose(
     bytes: u64,
     now: Timestamp,
 ) -> Vec<(String, u64)> {
-    let age = |known: &Known| Duration::try_from(now.duration_since(known.first)).unwrap_or_default();
-    let mut free: Vec<(&Known, &Image)> = images.iter().filter_map(|image| Some((known.get(&image.id)?, image))).collect();
+    let age =
+        |known: &Known| Duration::try_from(now.duration_since(known.first)).unwrap_or_default();
+    let mut free: Vec<(&Known, &Image)> =
+        images.iter().filter_map(|image| Some((known.get(&image.id)?, image))).collect();
     free.retain(|(known, _)| known.last_used < now && age(known) >= age_min);
     free.sort_by_key(|(known, _)| (known.last_used, known.first));
     let mut freed = 0;
@@ -217,7 +263,10 @@ mod tests {
         assert_eq!(excess(Policy { high: 100, ..policy }, 1000, 0), None);
         assert_eq!(excess(policy, 0, 0), None);
         let message = failure_message(100 << 30, 5 << 30, 7);
-        assert!(message.contains("(95% of 100.0 GiB used)") && message.contains("(freed 7 bytes)"), "{message}");
+        assert!(
+            message.contains("(95% of 100.0 GiB used)") && message.contains("(freed 7 bytes)"),
+            "{message}"
+        );
         assert!(failure_message(1500 << 10, 0, 0).contains("(100% of 1.5 MiB used)"));
     }
 
@@ -237,7 +286,11 @@ mod tests {
         assert_eq!(chosen(u64::MAX), ["never", "long-ago", "lately"]);
         assert_eq!(chosen(11), ["never", "long-ago"]);
         assert!(chosen(0).is_empty());
-        let expired = |seconds| expired(&images, &known, Duration::from_secs(seconds), at(200)).into_iter().map(|(id, _)| id);
+        let expired = |seconds| {
+            expired(&images, &known, Duration::from_secs(seconds), at(200))
+                .into_iter()
+                .map(|(id, _)| id)
+        };
         assert_eq!(
             expired(150).collect::<Vec<_>>(),
             ["long-ago", "never"],

@@ -74,32 +74,47 @@ pub struct Import<'a> {
 }
 
 impl Import<'_> {
-    /// Imports every image. Records are written only after all layers of all images are unpacked and verified.
+    /// Imports every image. Records are written only after all layers of all images are unpacked
+    /// and verified.
     pub fn run(&self, source: Source<'_>) -> io::Result<Imported> {
         let Some(first) = self.stores.first() else { return Ok(Imported::default()) };
         let spool = first.staging().new_path();
         let (images, imported) = self.read(source, &spool)?;
         let mut arrivals = Vec::new();
         for store in self.stores {
-            let digests = |image: &Image| image.layers.iter().map(|layer| layer.digest.clone()).collect();
-            let of_store: Vec<_> = images.iter().map(|image| Ingest::new(store, digests(image))).collect();
-            self.unpack(images.iter().zip(&of_store).filter(|(image, _)| store.find_complete(&image.id).is_none()))?;
+            let digests =
+                |image: &Image| image.layers.iter().map(|layer| layer.digest.clone()).collect();
+            let of_store: Vec<_> =
+                images.iter().map(|image| Ingest::new(store, digests(image))).collect();
+            self.unpack(
+                images
+                    .iter()
+                    .zip(&of_store)
+                    .filter(|(image, _)| store.find_complete(&image.id).is_none()),
+            )?;
             arrivals.push(of_store);
         }
         in_parallel(arrivals.iter().collect(), self.stores.len(), |of_store| {
-            of_store.iter().zip(&imported.images).try_for_each(|(ingest, record)| ingest.finish(record.clone()).map(drop))
+            of_store
+                .iter()
+                .zip(&imported.images)
+                .try_for_each(|(ingest, record)| ingest.finish(record.clone()).map(drop))
         })?;
         Ok(imported)
     }
 
-    /// Converts every image to a Docker archive, the format that containerd imports, instead of storing it. The image at index n
-    /// of the result is written to `n.tar` in `directory`. The caller removes the directory.
+    /// Converts every image to a Docker archive, the format that containerd imports, instead of
+    /// storing it. The image at index n of the result is written to `n.tar` in `directory`. The
+    /// caller removes the directory.
     pub fn convert(&self, source: Source<'_>, directory: &Path) -> io::Result<Imported> {
         let (images, imported) = self.read(source, &directory.join("spool"))?;
         for (number, (image, record)) in images.iter().zip(&imported.images).enumerate() {
             let path = directory.join(format!("{number}.tar"));
             let mut archive = docker_archive::Writer::new(File::create(&path).map_err(at(&path))?);
-            let members = image.layers.iter().map(|layer| layer.member.as_ref().ok_or_else(|| missing(&layer.name)));
+            let members = image
+                .layers
+                .iter()
+                .map(|layer| layer.member.as_ref().ok_or_else(|| missing(&layer.name)));
             let members = members.collect::<io::Result<Vec<_>>>()?;
             let mut done = 0;
             let total = members.iter().map(|member| member.size).sum();
@@ -110,11 +125,18 @@ impl Import<'_> {
                 });
                 archive.add_layer(member.size, contents).map_err(at(&path))?;
             }
-            // Using the ID as a digest pins the image. It also gives an unnamed image a name, which containerd requires.
-            let repository = record.digests.first().and_then(|name| name.split('@').next()).unwrap_or("import");
+            // Using the ID as a digest pins the image. It also gives an unnamed image a name, which
+            // containerd requires.
+            let repository =
+                record.digests.first().and_then(|name| name.split('@').next()).unwrap_or("import");
             let mut names = record.digests.clone();
-            names.extend(Some(format!("{repository}@{}", record.id)).filter(|pin| !record.digests.contains(pin)));
-            archive.finish(&image.config, &[record.tags.clone(), names].concat()).map_err(at(&path))?;
+            names.extend(
+                Some(format!("{repository}@{}", record.id))
+                    .filter(|pin| !record.digests.contains(pin)),
+            );
+            archive
+                .finish(&image.config, &[record.tags.clone(), names].concat())
+                .map_err(at(&path))?;
         }
         Ok(imported)
     }
@@ -126,8 +148,8 @@ impl Import<'_> {
         Ok(import.read(Source::Path(archive), Path::new(""))?.1.images)
     }
 
-    /// Lists an archive's images and builds their records. A compressed or streamed archive is first copied to `spool`, which the
-    /// returned layers then refer to.
+    /// Lists an archive's images and builds their records. A compressed or streamed archive is
+    /// first copied to `spool`, which the returned layers then refer to.
     fn read(&self, source: Source<'_>, spool: &Path) -> io::Result<(Vec<Image>, Imported)> {
         if let Some(tag) = self.tag.filter(|tag| name::parse(tag).is_err()) {
             return Err(invalid(format!("--tag {tag:?} is not a valid image name")));
@@ -135,7 +157,10 @@ impl Import<'_> {
         let mut images = merge_duplicates(layout::images(&self.open(source, spool)?)?);
         if let Some(tag) = self.tag {
             let [image] = &mut images[..] else {
-                return Err(invalid(format!("--tag needs an archive with one image, and this one has {}", images.len())));
+                return Err(invalid(format!(
+                    "--tag needs an archive with one image, and this one has {}",
+                    images.len()
+                )));
             };
             image.names.push(tag.to_owned());
         }
@@ -155,8 +180,13 @@ impl Import<'_> {
         };
         let mut file = File::open(path).map_err(at(path))?;
         let head = compression::head(&mut file).map_err(at(path))?;
-        let size = file.metadata().ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len());
-        if size.is_some() && is_tar_header(&head) { Archive::tar(path) } else { self.spool(head.chain(file), size, spool) }
+        let size =
+            file.metadata().ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len());
+        if size.is_some() && is_tar_header(&head) {
+            Archive::tar(path)
+        } else {
+            self.spool(head.chain(file), size, spool)
+        }
     }
 
     fn spool(&self, source: impl Read, total: Option<u64>, spool: &Path) -> io::Result<Archive> {
@@ -174,7 +204,9 @@ impl Import<'_> {
             return Err(invalid("not an image archive: it is empty"));
         }
         if !is_tar_header(&head) {
-            return Err(invalid("not an image archive: expected a tar file, uncompressed or in gzip, zstd or xz"));
+            return Err(invalid(
+                "not an image archive: expected a tar file, uncompressed or in gzip, zstd or xz",
+            ));
         }
         let mut tar = head.chain(tar);
         let mut buffer = vec![0; 1 << 17];
@@ -199,7 +231,11 @@ impl Import<'_> {
         }
         let mut jobs = Vec::new();
         for (ingest, layer) in needed {
-            jobs.push((ingest, &layer.digest, layer.member.as_ref().ok_or_else(|| missing(&layer.name))?));
+            jobs.push((
+                ingest,
+                &layer.digest,
+                layer.member.as_ref().ok_or_else(|| missing(&layer.name))?,
+            ));
         }
         // `in_parallel` takes jobs from the end, so the largest layer starts first.
         jobs.sort_by_key(|(_, _, member)| member.size);
@@ -216,13 +252,23 @@ impl Import<'_> {
 }
 
 /// Runs jobs from last to first on up to `threads` threads. No job starts after one has failed.
-fn in_parallel<T: Send>(jobs: Vec<T>, threads: usize, run: impl Fn(T) -> io::Result<()> + Sync) -> io::Result<()> {
+fn in_parallel<T: Send>(
+    jobs: Vec<T>,
+    threads: usize,
+    run: impl Fn(T) -> io::Result<()> + Sync,
+) -> io::Result<()> {
     let threads = threads.min(jobs.len());
     let jobs = Mutex::new(jobs);
-    let work = || std::iter::from_fn(|| jobs.lock().pop()).try_for_each(&run).inspect_err(|_| jobs.lock().clear());
+    let work = || {
+        std::iter::from_fn(|| jobs.lock().pop())
+            .try_for_each(&run)
+            .inspect_err(|_| jobs.lock().clear())
+    };
     thread::scope(|scope| {
         let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
-        workers.into_iter().try_for_each(|worker| worker.join().unwrap_or_else(|panic| resume_unwind(panic)))
+        workers
+            .into_iter()
+            .try_for_each(|worker| worker.join().unwrap_or_else(|panic| resume_unwind(panic)))
     })
 }
 
@@ -250,7 +296,8 @@ fn record(image: &Image, warnings: &mut Vec<String>) -> io::Result<ImageRecord> 
     };
     let bare_tag = image.bare_tag.as_ref().filter(|_| image.names.is_empty());
     // A Docker archive has no manifest digest, so use the image ID instead.
-    let digests = if image.digests.is_empty() { std::slice::from_ref(&image.id) } else { &image.digests[..] };
+    let digests =
+        if image.digests.is_empty() { std::slice::from_ref(&image.id) } else { &image.digests[..] };
     let add = |list: &mut Vec<String>, item: String| {
         if !list.contains(&item) {
             list.push(item);
@@ -271,17 +318,21 @@ fn record(image: &Image, warnings: &mut Vec<String>) -> io::Result<ImageRecord> 
     }
     let shown = record.tags.first().or(record.digests.first()).unwrap_or(&record.id);
     if record.digests.is_empty() {
-        warnings.push(format!("image {shown} has no name; import it with --tag NAME to give it one"));
-    } else if let Some(tag) = bare_tag {
         warnings
-            .push(format!("the archive names an image only {tag:?}, so it is {shown}; use --tag NAME to give it a full name"));
+            .push(format!("image {shown} has no name; import it with --tag NAME to give it one"));
+    } else if let Some(tag) = bare_tag {
+        warnings.push(format!(
+            "the archive names an image only {tag:?}, so it is {shown}; use --tag NAME to give it \
+             a full name"
+        ));
     }
     if !image.platform.is_native() {
         let platform = &image.platform;
         let native = Platform::native_architecture();
         warnings.push(format!(
-            "image {shown} is for the platform {platform}, but this machine's architecture is linux/{native}: \
-             its containers fail with \"exec format error\" unless an emulator is installed"
+            "image {shown} is for the platform {platform}, but this machine's architecture is \
+             linux/{native}: its containers fail with \"exec format error\" unless an emulator is \
+             installed"
         ));
     }
     Ok(record)

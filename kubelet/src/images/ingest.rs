@@ -1,4 +1,5 @@
-//! An image being pulled or imported. A lease protects its layers from garbage collection while the image has no record yet.
+//! An image being pulled or imported. A lease protects its layers from garbage collection while the
+//! image has no record yet.
 //!
 //! Invariant: a record is written only after all of its layers are on disk.
 
@@ -20,7 +21,8 @@ use super::{
     tree::at,
 };
 
-/// An image being added. On drop, its layers are deleted unless an image or another ingest uses them.
+/// An image being added. On drop, its layers are deleted unless an image or another ingest uses
+/// them.
 pub struct Ingest {
     store: Arc<ImageStore>,
     /// Digests of the uncompressed layers, lowest first.
@@ -37,7 +39,10 @@ impl Ingest {
     }
 
     fn pool(&self) -> io::Result<&Pool> {
-        self.lease.as_ref().map(Lease::pool).map_err(|error| io::Error::new(error.kind(), error.to_string()))
+        self.lease
+            .as_ref()
+            .map(Lease::pool)
+            .map_err(|error| io::Error::new(error.kind(), error.to_string()))
     }
 
     /// Whether a layer is already unpacked, for any image of any store in the pool.
@@ -55,7 +60,9 @@ impl Ingest {
 
     /// Like [`Self::unpack`], from a stream.
     pub fn unpack_stream(&self, layer: &str, packed: impl Read) -> io::Result<()> {
-        self.pool()?.unpack(layer, packed).map_err(|error| io::Error::new(error.kind(), format!("layer {layer}: {error}")))
+        self.pool()?
+            .unpack(layer, packed)
+            .map_err(|error| io::Error::new(error.kind(), format!("layer {layer}: {error}")))
     }
 
     /// Records the image, once all its layers are unpacked. Fills in its size and layers.
@@ -67,7 +74,11 @@ impl Ingest {
         let places = layer_variant::resolve_layers(pool, &self.layers)?;
         pool.sync()?;
         let distinct: BTreeSet<&String> = self.layers.iter().collect();
-        let size = distinct.into_iter().filter_map(|layer| Unpacked::of(&pool.layer(layer))).map(|layer| layer.size).sum();
+        let size = distinct
+            .into_iter()
+            .filter_map(|layer| Unpacked::of(&pool.layer(layer)))
+            .map(|layer| layer.size)
+            .sum();
         let _alone = self.store.lock()?;
         match self.store.name(&image)? {
             Some(known) => Ok(known),
@@ -78,7 +89,10 @@ impl Ingest {
 
 impl Drop for Ingest {
     fn drop(&mut self) {
-        let Ok(lease) = std::mem::replace(&mut self.lease, Err(io::ErrorKind::NotFound.into())) else { return };
+        let Ok(lease) = std::mem::replace(&mut self.lease, Err(io::ErrorKind::NotFound.into()))
+        else {
+            return;
+        };
         let store = Arc::clone(&self.store);
         let release = move || {
             drop(lease);
@@ -94,7 +108,8 @@ impl Drop for Ingest {
     }
 }
 
-/// Keeps only the topmost occurrence of each layer. It shadows the lower ones, and overlayfs rejects duplicates.
+/// Keeps only the topmost occurrence of each layer. It shadows the lower ones, and overlayfs
+/// rejects duplicates.
 fn highest(layers: &[String]) -> Vec<String> {
     let is_last = |(number, layer): &(usize, &String)| !layers[number + 1..].contains(layer);
     layers.iter().enumerate().filter(is_last).map(|(_, layer)| layer.clone()).collect()
@@ -118,7 +133,10 @@ mod tests {
     impl Node {
         fn new() -> Self {
             let directory = tempfile::tempdir().unwrap();
-            Self { store: Arc::new(ImageStore::open(&directory.path().join("images")).unwrap()), directory }
+            Self {
+                store: Arc::new(ImageStore::open(&directory.path().join("images")).unwrap()),
+                directory,
+            }
         }
 
         /// Creates a layer that contains `file`. Returns its digest and the path of its tar file.
@@ -130,14 +148,18 @@ mod tests {
         }
 
         fn image(&self, id: &str, layers: &[&(String, PathBuf)]) -> ImageRecord {
-            let ingest = Ingest::new(&self.store, layers.iter().map(|(layer, _)| layer.clone()).collect());
+            let ingest =
+                Ingest::new(&self.store, layers.iter().map(|(layer, _)| layer.clone()).collect());
             layers.iter().for_each(|(layer, packed)| ingest.unpack(layer, packed).unwrap());
             ImageRecord::clone(&ingest.finish(record(id)).unwrap())
         }
 
         /// The number of entries in the layer and staging directories.
         fn left(&self) -> usize {
-            let directories = [self.directory.path().join("images/layers"), self.store.staging().folder().to_owned()];
+            let directories = [
+                self.directory.path().join("images/layers"),
+                self.store.staging().folder().to_owned(),
+            ];
             directories.iter().map(|directory| fs::read_dir(directory).unwrap().count()).sum()
         }
     }
@@ -154,7 +176,10 @@ mod tests {
         let second = node.layer("second");
         let ingest = Ingest::new(&node.store, vec![first.0.clone(), second.0.clone()]);
         ingest.unpack(&first.0, &first.1).unwrap();
-        assert!(ingest.unpack(&second.0, &first.1).is_err(), "the contents do not match the layer digest");
+        assert!(
+            ingest.unpack(&second.0, &first.1).is_err(),
+            "the contents do not match the layer digest"
+        );
         assert!(ingest.has(&first.0) && !ingest.has(&second.0));
         assert!(ingest.finish(record("i")).is_err() && node.store.list().is_empty());
         let later = Arc::new(ImageStore::open(node.store.root()).unwrap());
@@ -172,7 +197,8 @@ mod tests {
         let shared = node.layer("shared");
         let new = node.layer("new");
         node.image("1", &[&shared, &old]);
-        let arrivals = ["2", "3"].map(|_| Ingest::new(&node.store, vec![shared.0.clone(), new.0.clone()]));
+        let arrivals =
+            ["2", "3"].map(|_| Ingest::new(&node.store, vec![shared.0.clone(), new.0.clone()]));
         node.store.remove("1").unwrap();
         assert!(arrivals[0].has(&shared.0) && !arrivals[0].has(&old.0));
         let [second, third] = arrivals;
@@ -196,7 +222,11 @@ mod tests {
         let first = node.layer("first");
         let second = node.layer("second");
         let before = node.image("1", &[&first, &second, &first]);
-        assert_eq!(before.layers, [&*second.0, &*first.0], "repeated layers are deduplicated for overlayfs");
+        assert_eq!(
+            before.layers,
+            [&*second.0, &*first.0],
+            "repeated layers are deduplicated for overlayfs"
+        );
         let named = ImageRecord { tags: vec!["docker.io/library/x:1".to_owned()], ..record("1") };
         let again = Ingest::new(&node.store, vec![second.0]).finish(named.clone()).unwrap();
         assert_eq!((&again.layers, &again.tags), (&before.layers, &named.tags));

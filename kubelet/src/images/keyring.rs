@@ -1,19 +1,24 @@
 //! Matches registry credentials to images. Pure.
 //!
-//! Patterns have the form used by Docker configuration files and credential providers, such as `*.example.com:5000/team`.
+//! Patterns have the form used by Docker configuration files and credential providers, such as
+//! `*.example.com:5000/team`.
 //!
 //! <https://kubernetes.io/docs/concepts/containers/images/#config-json>
 
 /// Docker Hub's name in client configuration files, and its name in image references.
 const DOCKER: (&str, &str) = ("index.docker.io", "docker.io");
 
-/// Whether `repository`, a full image name without a tag, matches the pattern `place`. Wildcards match within a host label, and
-/// the path matches as a prefix.
+/// Whether `repository`, a full image name without a tag, matches the pattern `place`. Wildcards
+/// match within a host label, and the path matches as a prefix.
 pub fn matches_pattern(place: &str, repository: &str) -> bool {
     let place = place.trim_start_matches("https://").trim_start_matches("http://");
     let (host, path) = place.split_once('/').unwrap_or((place, ""));
     // The registry API version is not part of the name.
-    let path = ["v1/", "v2/"].iter().find_map(|version| path.strip_prefix(version)).unwrap_or(path).trim_start_matches('/');
+    let path = ["v1/", "v2/"]
+        .iter()
+        .find_map(|version| path.strip_prefix(version))
+        .unwrap_or(path)
+        .trim_start_matches('/');
     let (own_host, own_path) = repository.split_once('/').unwrap_or((repository, ""));
     own_path.starts_with(path) && is_host(if host == DOCKER.0 { DOCKER.1 } else { host }, own_host)
 }
@@ -24,16 +29,21 @@ fn is_host(pattern: &str, host: &str) -> bool {
         return pattern == host;
     }
     let port = |host: &str| host.rsplit_once(':').map(|(_, port)| port.to_owned());
-    let labels = |host: &'_ str| host.split(':').next().unwrap_or_default().split('.').map(str::to_owned).collect::<Vec<_>>();
+    let labels = |host: &'_ str| {
+        host.split(':').next().unwrap_or_default().split('.').map(str::to_owned).collect::<Vec<_>>()
+    };
     let patterns = labels(pattern);
     let own = labels(host);
     port(pattern) == port(host)
         && patterns.len() == own.len()
-        && patterns.iter().zip(&own).all(|(pattern, own)| glob_matches(pattern.as_bytes(), own.as_bytes()))
+        && patterns
+            .iter()
+            .zip(&own)
+            .all(|(pattern, own)| glob_matches(pattern.as_bytes(), own.as_bytes()))
 }
 
-/// Glob match: `*` matches any sequence and `?` one character. Patterns come from untrusted Secrets, so backtracking is limited
-/// to the last `*`.
+/// Glob match: `*` matches any sequence and `?` one character. Patterns come from untrusted
+/// Secrets, so backtracking is limited to the last `*`.
 fn glob_matches(pattern: &[u8], text: &[u8]) -> bool {
     let mut at = 0;
     let mut read = 0;
@@ -45,7 +55,9 @@ fn glob_matches(pattern: &[u8], text: &[u8]) -> bool {
                 at += 1;
                 star = Some((at, read));
             }
-            (Some(byte), _) if byte == b'?' || byte == text[read] => (at, read) = (at + 1, read + 1),
+            (Some(byte), _) if byte == b'?' || byte == text[read] => {
+                (at, read) = (at + 1, read + 1)
+            }
             (_, Some((behind, end))) => {
                 (at, read) = (behind, end + 1);
                 star = Some((at, read));
@@ -87,7 +99,10 @@ mod tests {
     #[test]
     fn many_wildcards_do_not_cause_exponential_backtracking() {
         let stars = "*".repeat(1 << 19);
-        assert!(matches_pattern(&format!("{stars}.io"), "quay.io/a") && !matches_pattern(&format!("{stars}x.io"), "quay.io/a"));
+        assert!(
+            matches_pattern(&format!("{stars}.io"), "quay.io/a")
+                && !matches_pattern(&format!("{stars}x.io"), "quay.io/a")
+        );
         let place = "*a".repeat(30);
         let host = "a".repeat(60);
         assert!(!matches_pattern(&format!("{place}b.io"), &format!("{host}.io/a")));

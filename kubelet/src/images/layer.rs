@@ -1,4 +1,5 @@
-//! Unpacks a layer's tar stream into a directory for overlayfs, with the semantics of containerd's `archive.Apply`.
+//! Unpacks a layer's tar stream into a directory for overlayfs, with the semantics of containerd's
+//! `archive.Apply`.
 //!
 //! Whiteouts become character devices 0/0 and opaque directories:
 //! <https://github.com/opencontainers/image-spec/blob/main/layer.md>.
@@ -67,11 +68,18 @@ impl Unpacked {
         Some(unpacked)
     }
 
-    /// Writes the size, then a line for each implied directory, then a NUL and a JSON pair for each link.
+    /// Writes the size, then a line for each implied directory, then a NUL and a JSON pair for each
+    /// link.
     pub fn write(&self, file: &Path) -> io::Result<()> {
-        // Paths that are not UTF-8 or contain a newline are skipped; such a directory keeps the default owner and mode.
-        let implied = self.implied.iter().filter_map(|path| path.to_str()).filter(|path| !path.contains('\n'));
-        let mut lines: Vec<String> = std::iter::once(self.size.to_string()).chain(implied.map(str::to_owned)).collect();
+        // Paths that are not UTF-8 or contain a newline are skipped; such a directory keeps the
+        // default owner and mode.
+        let implied = self
+            .implied
+            .iter()
+            .filter_map(|path| path.to_str())
+            .filter(|path| !path.contains('\n'));
+        let mut lines: Vec<String> =
+            std::iter::once(self.size.to_string()).chain(implied.map(str::to_owned)).collect();
         for link in &self.links {
             lines.push(format!("\0{}", serde_json::to_string(link)?));
         }
@@ -79,7 +87,8 @@ impl Unpacked {
     }
 }
 
-/// A reader that copies the bytes it reads into `headers` while that is `Some`. Fails above [`HEADER_BYTES_MAX`].
+/// A reader that copies the bytes it reads into `headers` while that is `Some`. Fails above
+/// [`HEADER_BYTES_MAX`].
 struct HeaderRecorder<'a, R> {
     source: R,
     headers: &'a RefCell<Option<Vec<u8>>>,
@@ -98,20 +107,24 @@ impl<R: Read> Read for HeaderRecorder<'_, R> {
     }
 }
 
-/// Unpacks into `target`, which is empty or missing. The caller detects truncation by the stream's digest.
+/// Unpacks into `target`, which is empty or missing. The caller detects truncation by the stream's
+/// digest.
 pub fn unpack(tar: impl Read, target: &Path) -> io::Result<Unpacked> {
     fs::create_dir_all(target)
         .and_then(|()| fs::set_permissions(target, PermissionsExt::from_mode(0o755)))
         .map_err(at(target))?;
     let headers = RefCell::new(Some(Vec::new()));
-    // Go accepts a stream that ends without the last file's padding, and some builders rely on that.
+    // Go accepts a stream that ends without the last file's padding, and some builders rely on
+    // that.
     let padded = tar.chain(io::repeat(0).take(2 * BLOCK as u64));
     let mut archive = tar::Archive::new(HeaderRecorder { source: padded, headers: &headers });
     let mut writer = Writer { root: target.to_owned(), ..Writer::default() };
     for entry in archive.entries()? {
         let mut entry = entry?;
         let records = Records::parse(&headers.take().unwrap_or_default());
-        let name = records.get("GNU.sparse.name").map_or_else(|| entry.path_bytes().into_owned(), <[u8]>::to_vec);
+        let name = records
+            .get("GNU.sparse.name")
+            .map_or_else(|| entry.path_bytes().into_owned(), <[u8]>::to_vec);
         let path = tree::clean(Path::new(OsStr::from_bytes(&name)));
         let kind = match entry.header().entry_type() {
             EntryType::Regular if name.ends_with(b"/") => EntryType::Directory,
@@ -142,7 +155,13 @@ struct Writer {
 }
 
 impl Writer {
-    fn add(&mut self, path: &Path, kind: EntryType, entry: &mut tar::Entry<'_, impl Read>, records: &Records) -> io::Result<()> {
+    fn add(
+        &mut self,
+        path: &Path,
+        kind: EntryType,
+        entry: &mut tar::Entry<'_, impl Read>,
+        records: &Records,
+    ) -> io::Result<()> {
         // The entry of the root directory is ignored.
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
         let parent = tree::resolve(&self.root, parent)?;
@@ -156,7 +175,12 @@ impl Writer {
         let path = parent.join(name);
         let file = self.root.join(&path);
         let attributes = attributes(entry.header(), records)?;
-        let link_target = || entry.link_name()?.map(|to| to.into_owned()).ok_or_else(|| invalid("the link has no target"));
+        let link_target = || {
+            entry
+                .link_name()?
+                .map(|to| to.into_owned())
+                .ok_or_else(|| invalid("the link has no target"))
+        };
         match kind {
             EntryType::Directory => {
                 self.create_directory(&path)?;
@@ -177,23 +201,46 @@ impl Writer {
                 self.remove(&path)?;
                 mknod(&file, SFlag::S_IFIFO, Mode::empty(), 0)?;
             }
-            // Only the initial user namespace can create devices. A container gets those that it needs in its own /dev.
-            EntryType::Char | EntryType::Block if user_namespace::is_inside() => return self.remove(&path),
+            // Only the initial user namespace can create devices. A container gets those that it
+            // needs in its own /dev.
+            EntryType::Char | EntryType::Block if user_namespace::is_inside() => {
+                return self.remove(&path);
+            }
             EntryType::Char | EntryType::Block => {
                 self.remove(&path)?;
-                let number = |field: io::Result<Option<u32>>| u64::from(field.ok().flatten().unwrap_or(0));
-                let device = makedev(number(entry.header().device_major()), number(entry.header().device_minor()));
-                mknod(&file, if kind == EntryType::Char { SFlag::S_IFCHR } else { SFlag::S_IFBLK }, Mode::empty(), device)?;
+                let number =
+                    |field: io::Result<Option<u32>>| u64::from(field.ok().flatten().unwrap_or(0));
+                let device = makedev(
+                    number(entry.header().device_major()),
+                    number(entry.header().device_minor()),
+                );
+                mknod(
+                    &file,
+                    if kind == EntryType::Char { SFlag::S_IFCHR } else { SFlag::S_IFBLK },
+                    Mode::empty(),
+                    device,
+                )?;
             }
-            other => return Err(invalid(format!("unsupported tar entry type {:?}", char::from(other.as_byte())))),
+            other => {
+                return Err(invalid(format!(
+                    "unsupported tar entry type {:?}",
+                    char::from(other.as_byte())
+                )));
+            }
         }
         attributes.apply(&file)
     }
 
     fn create_parents(&mut self, parent: &Path) -> io::Result<()> {
-        let missing: Vec<&Path> = parent.ancestors().take_while(|path| !self.root.join(path).is_dir()).collect();
+        let missing: Vec<&Path> =
+            parent.ancestors().take_while(|path| !self.root.join(path).is_dir()).collect();
         for path in missing.into_iter().rev() {
-            if self.root.join(path).symlink_metadata().is_ok_and(|metadata| !tree::is_whiteout(&metadata)) {
+            if self
+                .root
+                .join(path)
+                .symlink_metadata()
+                .is_ok_and(|metadata| !tree::is_whiteout(&metadata))
+            {
                 return Err(invalid(format!("{} is not a directory", path.display())));
             }
             if !self.create_directory(path)? {
@@ -203,7 +250,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Keeps an existing directory and replaces anything else. Returns whether it replaced a whiteout.
+    /// Keeps an existing directory and replaces anything else. Returns whether it replaced a
+    /// whiteout.
     fn create_directory(&mut self, path: &Path) -> io::Result<bool> {
         let directory = self.root.join(path);
         let existing = directory.symlink_metadata().ok();
@@ -270,7 +318,11 @@ impl Writer {
         for (path, time) in &self.times {
             tree::set_modified(&self.root.join(path), *time).map_err(at(path))?;
         }
-        Ok(Unpacked { size: self.size, implied: self.implied.into_iter().collect(), links: self.links.into_iter().collect() })
+        Ok(Unpacked {
+            size: self.size,
+            implied: self.implied.into_iter().collect(),
+            links: self.links.into_iter().collect(),
+        })
     }
 }
 
@@ -311,12 +363,17 @@ mod tests {
         for (path, contents) in entries {
             let mut header = tar::Header::new_gnu();
             header.set_mode(if contents.is_some() { 0o644 } else { 0o755 });
-            header.set_entry_type(if contents.is_some() { tar::EntryType::Regular } else { tar::EntryType::Directory });
+            header.set_entry_type(if contents.is_some() {
+                tar::EntryType::Regular
+            } else {
+                tar::EntryType::Directory
+            });
             header.set_uid(0);
             header.set_gid(0);
             header.set_mtime(0);
             header.set_size(contents.map_or(0, |contents| contents.len() as u64));
-            // Write the name directly, as a malicious archive would: the builder rejects unsafe paths.
+            // Write the name directly, as a malicious archive would: the builder rejects unsafe
+            // paths.
             let name = path.as_bytes();
             header.as_mut_bytes()[..name.len()].copy_from_slice(name);
             header.set_cksum();
@@ -329,9 +386,17 @@ mod tests {
     #[ignore = "needs root"]
     fn files_and_directories_are_unpacked() {
         let directory = tempfile::tempdir().unwrap();
-        let entries = [("./etc/", None), ("etc/passwd", Some("root")), ("usr/bin/tool", Some("")), ("usr/bin/other", Some(""))];
+        let entries = [
+            ("./etc/", None),
+            ("etc/passwd", Some("root")),
+            ("usr/bin/tool", Some("")),
+            ("usr/bin/other", Some("")),
+        ];
         let unpacked = unpack(&layer(&entries)[..], directory.path()).unwrap();
-        assert_eq!(unpacked, Unpacked { size: 4, implied: vec!["usr".into(), "usr/bin".into()], links: Vec::new() });
+        assert_eq!(
+            unpacked,
+            Unpacked { size: 4, implied: vec!["usr".into(), "usr/bin".into()], links: Vec::new() }
+        );
         let place = directory.path().join("etc");
         unpacked.write(&Unpacked::file(&place)).unwrap();
         assert_eq!(Unpacked::of(&place), Some(unpacked));
@@ -343,8 +408,20 @@ mod tests {
     fn whiteouts_are_converted_to_overlayfs_format() {
         use std::os::unix::fs::FileTypeExt;
         let directory = tempfile::tempdir().unwrap();
-        unpack(&layer(&[("a/.wh.gone", Some("")), ("b/.wh..wh..opq", Some(""))])[..], directory.path()).unwrap();
-        assert!(directory.path().join("a/gone").symlink_metadata().unwrap().file_type().is_char_device());
+        unpack(
+            &layer(&[("a/.wh.gone", Some("")), ("b/.wh..wh..opq", Some(""))])[..],
+            directory.path(),
+        )
+        .unwrap();
+        assert!(
+            directory
+                .path()
+                .join("a/gone")
+                .symlink_metadata()
+                .unwrap()
+                .file_type()
+                .is_char_device()
+        );
         let opaque = xattr::get(directory.path().join("b"), "trusted.overlay.opaque");
         // Not every file system keeps trusted attributes.
         assert_eq!(opaque.unwrap_or(Some(b"y".to_vec())), Some(b"y".to_vec()));
@@ -357,7 +434,8 @@ mod tests {
         let target = directory.path().join("layer");
         fs::write(directory.path().join("x"), "outside").unwrap();
         let linked = |to: &str| {
-            let mut archive = tar::Builder::new(layer(&[("usr/a", Some("a")), ("usr/b", Some("old"))]));
+            let mut archive =
+                tar::Builder::new(layer(&[("usr/a", Some("a")), ("usr/b", Some("old"))]));
             // Strip the two end-of-archive blocks.
             let length = archive.get_ref().len() - 1024;
             archive.get_mut().truncate(length);
@@ -393,10 +471,14 @@ mod tests {
         long.set_entry_type(tar::EntryType::GNULongName);
         long.set_size(1 << 40);
         long.set_cksum();
-        let error = unpack(long.as_bytes().chain(io::repeat(b'a')), directory.path()).unwrap_err().to_string();
+        let error = unpack(long.as_bytes().chain(io::repeat(b'a')), directory.path())
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("exceed"), "{error}");
         let big = "x".repeat(3 << 20);
-        let unpacked = unpack(&layer(&[("big", Some(&big)), ("small", Some(""))])[..], directory.path()).unwrap();
+        let unpacked =
+            unpack(&layer(&[("big", Some(&big)), ("small", Some(""))])[..], directory.path())
+                .unwrap();
         assert_eq!(unpacked.size, 3 << 20, "the limit does not apply to file contents");
     }
 
@@ -405,7 +487,11 @@ mod tests {
     fn paths_and_symlinks_cannot_escape_the_layer_root() {
         let directory = tempfile::tempdir().unwrap();
         let target = directory.path().join("layer");
-        let layer = Tar::new().file("../above", b"x").symlink("lib", "/usr/lib").file("lib/a", b"a").symlink("up", "../..");
+        let layer = Tar::new()
+            .file("../above", b"x")
+            .symlink("lib", "/usr/lib")
+            .file("lib/a", b"a")
+            .symlink("up", "../..");
         let unpacked = unpack(&layer.file("up/b", b"b").finish()[..], &target).unwrap();
         assert!(["above", "usr/lib/a", "b"].iter().all(|path| target.join(path).is_file()));
         assert_eq!(unpacked.implied, ["usr", "usr/lib"].map(PathBuf::from));
@@ -417,7 +503,11 @@ mod tests {
     #[ignore = "needs root"]
     fn a_later_entry_replaces_an_earlier_one_of_any_type() {
         let directory = tempfile::tempdir().unwrap();
-        let layer = Tar::new().file("a/inner", b"").file("a", b"file").file("b", b"").directory("b", 0o700, 0);
+        let layer = Tar::new()
+            .file("a/inner", b"")
+            .file("a", b"file")
+            .file("b", b"")
+            .directory("b", 0o700, 0);
         let mut layer = layer.symlink("c", "a").file("c", b"own").finish();
         // Some builders omit the padding of the last file and the end-of-archive blocks.
         layer.truncate(layer.len() - 1024 - 509);
@@ -434,14 +524,23 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stat = |name: &str| directory.path().join(name).symlink_metadata().unwrap();
         let xattr = |path: &str, name: &str| xattr::get(directory.path().join(path), name).unwrap();
-        // The bit mask of CAP_DAC_OVERRIDE and CAP_FOWNER is 0x0a, so this PAX value contains a newline.
+        // The bit mask of CAP_DAC_OVERRIDE and CAP_FOWNER is 0x0a, so this PAX value contains a
+        // newline.
         let capability = [&[1, 0, 0, 2, b'\n'][..], &[0; 15]].concat();
         let sparse = [&b"1\n4\n2\n"[..], &[0; 506], b"hi"].concat();
         let layer = Tar::new()
             .directory("./", 0o700, 5)
-            .pax(&[("SCHILY.xattr.user.note", b"x"), ("SCHILY.xattr.trusted.overlay.opaque", b"y"), ("mtime", b"7.5")])
+            .pax(&[
+                ("SCHILY.xattr.user.note", b"x"),
+                ("SCHILY.xattr.trusted.overlay.opaque", b"y"),
+                ("mtime", b"7.5"),
+            ])
             .directory("home", 0o2750, 1000)
-            .pax(&[("SCHILY.xattr.security.capability", &capability), ("SCHILY.xattr.com.apple.x", b"1"), ("uid", b"3000000")])
+            .pax(&[
+                ("SCHILY.xattr.security.capability", &capability),
+                ("SCHILY.xattr.com.apple.x", b"1"),
+                ("uid", b"3000000"),
+            ])
             .file("home/tool", b"")
             .special("pipe", tar::EntryType::Fifo)
             .special("null", tar::EntryType::Char)
@@ -454,15 +553,24 @@ mod tests {
         unpack(&layer.finish()[..], directory.path()).unwrap();
         assert_eq!((stat("").mode() & 0o7777, stat("").uid()), (0o755, 0));
         let home = stat("home");
-        assert_eq!((home.mode() & 0o7777, home.uid(), home.mtime(), home.mtime_nsec()), (0o2750, 1000, 7, 500_000_000));
-        assert_eq!((xattr("home", "user.note"), xattr("home", opaque_xattr())), (Some(b"x".to_vec()), None));
+        assert_eq!(
+            (home.mode() & 0o7777, home.uid(), home.mtime(), home.mtime_nsec()),
+            (0o2750, 1000, 7, 500_000_000)
+        );
+        assert_eq!(
+            (xattr("home", "user.note"), xattr("home", opaque_xattr())),
+            (Some(b"x".to_vec()), None)
+        );
         assert_eq!(xattr("home/tool", "security.capability"), Some(capability));
         assert_eq!((stat("home/tool").uid(), stat("home/tool").mtime()), (3_000_000, 0));
         assert!(stat("pipe").file_type().is_fifo() && stat("null").file_type().is_char_device());
         assert_eq!(stat("null").rdev(), makedev(1, 3));
         assert_eq!(fs::read(directory.path().join("sparse")).unwrap(), b"\0\0\0\0hi\0\0");
         for name in ["first", "second"] {
-            assert!(xattr(name, opaque_xattr()).is_some() && stat(&format!("{name}/new")).is_file(), "{name}");
+            assert!(
+                xattr(name, opaque_xattr()).is_some() && stat(&format!("{name}/new")).is_file(),
+                "{name}"
+            );
         }
     }
 }

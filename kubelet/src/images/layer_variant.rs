@@ -1,9 +1,10 @@
 //! Adapts a layer whose contents depend on the layers below it.
 //!
-//! Each layer is unpacked independently. A parent directory without a tar entry refers to the same path in the lower layers: on
-//! Debian, `bin/tool` must go to `usr/bin`, and `tmp/file` must leave `/tmp` world-writable. A hard link may also target a lower
-//! layer's file. Such a layer gets a variant: a second directory that hard-links the same files at their resolved paths.
-//! Invariant: an image's symbolic links are never resolved against the node's file system.
+//! Each layer is unpacked independently. A parent directory without a tar entry refers to the same
+//! path in the lower layers: on Debian, `bin/tool` must go to `usr/bin`, and `tmp/file` must leave
+//! `/tmp` world-writable. A hard link may also target a lower layer's file. Such a layer gets a
+//! variant: a second directory that hard-links the same files at their resolved paths. Invariant:
+//! an image's symbolic links are never resolved against the node's file system.
 
 use std::{
     collections::BTreeSet,
@@ -28,17 +29,26 @@ pub fn origin(name: &str) -> &str {
     name.split_once(CHANGED).map_or(name, |(digest, _)| digest)
 }
 
-/// Returns the names of the directories to stack for an image's layers, lowest first, creating layer variants where needed. The
-/// caller must hold a lease on the layers.
+/// Returns the names of the directories to stack for an image's layers, lowest first, creating
+/// layer variants where needed. The caller must hold a lease on the layers.
 pub fn resolve_layers(pool: &Pool, digests: &[String]) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     let mut below = Vec::new();
     for digest in digests {
         let layer = pool.layer(digest);
-        let missing = || io::Error::new(io::ErrorKind::NotFound, format!("layer {} is missing", layer.display()));
+        let missing = || {
+            io::Error::new(io::ErrorKind::NotFound, format!("layer {} is missing", layer.display()))
+        };
         let unpacked = Unpacked::of(&layer).ok_or_else(missing)?;
-        let changes = Changes { links: link_sources(&below, &unpacked.links)?, ..changes(&below, &unpacked.implied)? };
-        let name = if changes.is_empty() { digest.clone() } else { format!("{digest}{CHANGED}{}", changes.name()) };
+        let changes = Changes {
+            links: link_sources(&below, &unpacked.links)?,
+            ..changes(&below, &unpacked.implied)?
+        };
+        let name = if changes.is_empty() {
+            digest.clone()
+        } else {
+            format!("{digest}{CHANGED}{}", changes.name())
+        };
         if !pool.layer(&name).is_dir() {
             let staged = pool.staging().new_path();
             changes.make(&layer, &staged).map_err(at(&layer))?;
@@ -51,12 +61,19 @@ pub fn resolve_layers(pool: &Pool, digests: &[String]) -> io::Result<Vec<String>
 }
 
 /// Resolves the target of each hard link to the host path of the file in a lower layer.
-fn link_sources(below: &[PathBuf], links: &[(PathBuf, PathBuf)]) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+fn link_sources(
+    below: &[PathBuf],
+    links: &[(PathBuf, PathBuf)],
+) -> io::Result<Vec<(PathBuf, PathBuf)>> {
     let source = |(path, target): &(PathBuf, PathBuf)| {
         let parent = find(below, target.parent().unwrap_or(target))?.path;
         match lookup(below, &parent.join(target.file_name().unwrap_or_default())) {
             Some((file, metadata)) if !metadata.is_dir() => Ok((path.clone(), file)),
-            _ => Err(invalid(format!("{} is a hard link to {}, which no layer contains", path.display(), target.display()))),
+            _ => Err(invalid(format!(
+                "{} is a hard link to {}, which no layer contains",
+                path.display(),
+                target.display()
+            ))),
         }
     };
     links.iter().map(source).collect()
@@ -71,7 +88,8 @@ struct Found {
     directory: Option<PathBuf>,
 }
 
-/// The file that overlayfs would show at `path`. The parent components of `path` must not be symbolic links.
+/// The file that overlayfs would show at `path`. The parent components of `path` must not be
+/// symbolic links.
 fn lookup(below: &[PathBuf], path: &Path) -> Option<(PathBuf, fs::Metadata)> {
     for layer in below.iter().rev() {
         let mut file = layer.clone();
@@ -98,7 +116,9 @@ fn lookup(below: &[PathBuf], path: &Path) -> Option<(PathBuf, fs::Metadata)> {
 /// Resolves a path in a stack of layers, lowest first.
 fn find(below: &[PathBuf], path: &Path) -> io::Result<Found> {
     let path = tree::resolve_with(path, |prefix| fs::read_link(lookup(below, prefix)?.0).ok())?;
-    let directory = lookup(below, &path).filter(|(_, metadata)| metadata.is_dir()).map(|(directory, _)| directory);
+    let directory = lookup(below, &path)
+        .filter(|(_, metadata)| metadata.is_dir())
+        .map(|(directory, _)| directory);
     Ok(Found { path, directory })
 }
 
@@ -113,13 +133,16 @@ struct Changes {
     links: Vec<(PathBuf, PathBuf)>,
 }
 
-/// Computes the changes needed to stack a layer with the `implied` directories on `below` (lowest first).
+/// Computes the changes needed to stack a layer with the `implied` directories on `below` (lowest
+/// first).
 fn changes(below: &[PathBuf], implied: &[PathBuf]) -> io::Result<Changes> {
     let mut changes = Changes::default();
     let mut directories = BTreeSet::new();
     let is_implied: BTreeSet<&Path> = implied.iter().map(PathBuf::as_path).collect();
-    let replaces_link =
-        |parent: &Path| !is_implied.contains(parent) && lookup(below, parent).is_some_and(|(_, metadata)| metadata.is_symlink());
+    let replaces_link = |parent: &Path| {
+        !is_implied.contains(parent)
+            && lookup(below, parent).is_some_and(|(_, metadata)| metadata.is_symlink())
+    };
     // A directory with an entry of its own replaces a lower layer's symbolic link.
     for directory in implied.iter().filter(|directory| !directory.ancestors().any(replaces_link)) {
         let found = find(below, directory)?;
@@ -158,7 +181,9 @@ impl Changes {
             fs::hard_link(source, inside(target, path)?).map_err(at(path))?;
         }
         // Revalidate on every use, because the moves can relocate symlinks.
-        let own = |directory: &Path| inside(target, directory).ok().filter(|directory| directory.is_dir());
+        let own = |directory: &Path| {
+            inside(target, directory).ok().filter(|directory| directory.is_dir())
+        };
         for (from, to) in &self.moved {
             let Some(from) = own(from) else { continue };
             let to = inside(target, to)?;
@@ -179,7 +204,9 @@ fn merge(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let there = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() && there.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+        if entry.file_type()?.is_dir()
+            && there.symlink_metadata().is_ok_and(|metadata| metadata.is_dir())
+        {
             merge(&entry.path(), &there)?;
         } else {
             fs::rename(entry.path(), there)?;
@@ -198,7 +225,8 @@ mod tests {
     #[test]
     fn files_are_moved_to_the_targets_of_lower_layer_symlinks() {
         let directory = tempfile::tempdir().unwrap();
-        let [base, layer, fitted] = ["base", "layer", "fitted"].map(|name| directory.path().join(name));
+        let [base, layer, fitted] =
+            ["base", "layer", "fitted"].map(|name| directory.path().join(name));
         fs::create_dir_all(base.join("usr/bin")).unwrap();
         symlink("usr/bin", base.join("bin")).unwrap();
         symlink("/bin", base.join("sbin")).unwrap();
@@ -218,7 +246,8 @@ mod tests {
     #[test]
     fn implied_directories_inherit_the_lower_layer_mode() {
         let directory = tempfile::tempdir().unwrap();
-        let [base, layer, fitted] = ["base", "layer", "fitted"].map(|name| directory.path().join(name));
+        let [base, layer, fitted] =
+            ["base", "layer", "fitted"].map(|name| directory.path().join(name));
         for at in [&base, &layer] {
             fs::create_dir_all(at.join("tmp")).unwrap();
         }
@@ -245,7 +274,8 @@ mod tests {
     fn layer_symlinks_cannot_create_files_on_the_host() {
         for link in ["usr", "usr/bin", "usr/bin/deep"] {
             let directory = tempfile::tempdir().unwrap();
-            let [base, layer, fitted, node] = ["base", "layer", "fitted", "node"].map(|name| directory.path().join(name));
+            let [base, layer, fitted, node] =
+                ["base", "layer", "fitted", "node"].map(|name| directory.path().join(name));
             for at in [&base, &node, &layer.join("bin/deep")] {
                 fs::create_dir_all(at).unwrap();
             }
@@ -253,7 +283,10 @@ mod tests {
             fs::write(layer.join("bin/deep/tool"), "").unwrap();
             fs::create_dir_all(layer.join(link).parent().unwrap()).unwrap();
             symlink(&node, layer.join(link)).unwrap();
-            assert!(changes(&[base], &["bin".into()]).unwrap().make(&layer, &fitted).is_err(), "{link}");
+            assert!(
+                changes(&[base], &["bin".into()]).unwrap().make(&layer, &fitted).is_err(),
+                "{link}"
+            );
             assert_eq!(fs::read_dir(&node).unwrap().count(), 0, "{link}");
         }
     }
@@ -261,7 +294,8 @@ mod tests {
     #[test]
     fn layer_symlinks_cannot_move_modify_or_read_host_files() {
         let directory = tempfile::tempdir().unwrap();
-        let [base, layer, fitted, node] = ["base", "layer", "fitted", "node"].map(|name| directory.path().join(name));
+        let [base, layer, fitted, node] =
+            ["base", "layer", "fitted", "node"].map(|name| directory.path().join(name));
         for at in [base.join("out/open"), layer.clone(), node.join("open"), node.join("data")] {
             fs::create_dir_all(at).unwrap();
         }

@@ -17,7 +17,8 @@ use super::{
     tree::invalid,
 };
 
-/// Maximum number of descriptors visited in one archive. Nested indexes can make the count grow exponentially.
+/// Maximum number of descriptors visited in one archive. Nested indexes can make the count grow
+/// exponentially.
 const DESCRIPTORS_MAX: usize = 10_000;
 /// Maximum nesting depth of indexes.
 const DEPTH_MAX: usize = 8;
@@ -62,11 +63,12 @@ impl Platform {
     /// Whether this machine can run the platform without emulation.
     pub fn is_native(&self) -> bool {
         let [os, architecture, _] = &self.0;
-        matches!(os.as_str(), "" | "linux") && ["", Self::native_architecture()].contains(&go_architecture(architecture))
+        matches!(os.as_str(), "" | "linux")
+            && ["", Self::native_architecture()].contains(&go_architecture(architecture))
     }
 
-    /// Sort key for platform selection; lower is better. The baseline variant is preferred because it runs on every CPU of the
-    /// architecture.
+    /// Sort key for platform selection; lower is better. The baseline variant is preferred because
+    /// it runs on every CPU of the architecture.
     fn rank(&self) -> (bool, bool, bool) {
         (!self.is_native(), self.0[0] != "linux", !matches!(self.0[2].as_str(), "" | "v1" | "v8"))
     }
@@ -86,9 +88,11 @@ fn go_architecture(name: &str) -> &str {
     }
 }
 
-/// The images to import: for each name, the platform that suits this machine best. An image may occur once for each of its names.
+/// The images to import: for each name, the platform that suits this machine best. An image may
+/// occur once for each of its names.
 pub fn images(archive: &Archive) -> io::Result<Vec<Image>> {
-    let document = |name: &str| archive.member(name).map(|_| parse(name, &archive.read(name)?)).transpose();
+    let document =
+        |name: &str| archive.member(name).map(|_| parse(name, &archive.read(name)?)).transpose();
     let index = document("index.json")?;
     let manifest = document("manifest.json")?;
     if index.is_none() && manifest.is_none() {
@@ -113,16 +117,19 @@ pub fn images(archive: &Archive) -> io::Result<Vec<Image>> {
 
 fn unknown_format(archive: &Archive) -> &'static str {
     if archive.member("repositories").is_some() {
-        "the archive has the format of Docker before 1.10, without manifest.json; save the image with a current version"
+        "the archive has the format of Docker before 1.10, without manifest.json; save the image \
+         with a current version"
     } else if archive.is_root_file_system() {
         "not an image archive but a file system, such as `docker export` writes; use `docker save`"
     } else {
-        "not an image archive: it contains neither index.json (OCI layout) nor manifest.json (docker save)"
+        "not an image archive: it contains neither index.json (OCI layout) nor manifest.json \
+         (docker save)"
     }
 }
 
-/// Keeps the best candidate for each name. An unnamed candidate is dropped in favour of a better image with the same bare tag
-/// that comes from the same index, or that is unnamed and has a preferred platform.
+/// Keeps the best candidate for each name. An unnamed candidate is dropped in favour of a better
+/// image with the same bare tag that comes from the same index, or that is unnamed and has a
+/// preferred platform.
 fn select(mut candidates: Vec<Image>) -> Vec<Image> {
     let is_complete = |image: &Image| image.layers.iter().all(|layer| layer.member.is_some());
     candidates.sort_by_key(|image| (!is_complete(image), image.platform.rank()));
@@ -131,9 +138,13 @@ fn select(mut candidates: Vec<Image>) -> Vec<Image> {
         let is_named = !image.names.is_empty();
         image.names.retain(|name| selected.iter().all(|better| !better.names.contains(name)));
         let supersedes = |better: &Image| {
-            let same_index = image.digests.len() > 1 && image.digests.first() == better.digests.first();
-            let other_platform = better.names.is_empty() && better.platform.rank() < image.platform.rank();
-            better.id != image.id && better.bare_tag == image.bare_tag && (same_index || other_platform)
+            let same_index =
+                image.digests.len() > 1 && image.digests.first() == better.digests.first();
+            let other_platform =
+                better.names.is_empty() && better.platform.rank() < image.platform.rank();
+            better.id != image.id
+                && better.bare_tag == image.bare_tag
+                && (same_index || other_platform)
         };
         if if is_named { !image.names.is_empty() } else { !selected.iter().any(supersedes) } {
             selected.push(image);
@@ -145,8 +156,8 @@ fn select(mut candidates: Vec<Image>) -> Vec<Image> {
 struct Reader<'a> {
     archive: &'a Archive,
     visited: usize,
-    /// The error for the first missing manifest or configuration. It is deferred because a single-platform export keeps the index
-    /// that lists all platforms.
+    /// The error for the first missing manifest or configuration. It is deferred because a
+    /// single-platform export keeps the index that lists all platforms.
     absent: Option<io::Error>,
 }
 
@@ -158,14 +169,20 @@ impl Reader<'_> {
         for entry in items(&index["manifests"]) {
             let earlier = self.absent.take();
             let group = self.descriptor(entry, &[])?;
-            if let (true, Some(error), Some(name)) = (group.is_empty(), &self.absent, annotated_name(entry)) {
-                incomplete.push((name, io::Error::new(error.kind(), format!("image {name}: {error}"))));
+            if let (true, Some(error), Some(name)) =
+                (group.is_empty(), &self.absent, annotated_name(entry))
+            {
+                incomplete
+                    .push((name, io::Error::new(error.kind(), format!("image {name}: {error}"))));
             }
             self.absent = earlier.or(self.absent.take());
             groups.push(group);
         }
         let has = |name: &str| {
-            groups.iter().flatten().any(|image| image.names.iter().chain(&image.bare_tag).any(|known| known == name))
+            groups
+                .iter()
+                .flatten()
+                .any(|image| image.names.iter().chain(&image.bare_tag).any(|known| known == name))
         };
         match incomplete.into_iter().find(|(name, _)| !has(name)) {
             Some((_, error)) if self.archive.member("manifest.json").is_none() => Err(error),
@@ -178,8 +195,8 @@ impl Reader<'_> {
         if self.visited > DESCRIPTORS_MAX || parents.len() > DEPTH_MAX {
             return Err(invalid("the archive's indexes are too large or nested too deeply"));
         }
-        let is_attestation =
-            descriptor["platform"]["os"] == "unknown" || descriptor["annotations"]["vnd.docker.reference.type"].is_string();
+        let is_attestation = descriptor["platform"]["os"] == "unknown"
+            || descriptor["annotations"]["vnd.docker.reference.type"].is_string();
         if is_attestation {
             return Ok(Vec::new());
         }
@@ -187,7 +204,8 @@ impl Reader<'_> {
         let digests = [parents, &[text(&descriptor["digest"]).to_owned()]].concat();
         let mut images = self.document(&parse(text(&descriptor["digest"]), &bytes)?, &digests)?;
         if let Some(name) = annotated_name(descriptor) {
-            let is_full = name.contains(['/', ':']) || descriptor["annotations"]["io.containerd.image.name"] == name;
+            let is_full = name.contains(['/', ':'])
+                || descriptor["annotations"]["io.containerd.image.name"] == name;
             for image in &mut images {
                 if is_full {
                     image.names = vec![name.to_owned()];
@@ -199,7 +217,8 @@ impl Reader<'_> {
         Ok(images)
     }
 
-    /// Returns the candidate images in an index or manifest. The last element of `digests` is the digest of `document`.
+    /// Returns the candidate images in an index or manifest. The last element of `digests` is the
+    /// digest of `document`.
     fn document(&mut self, document: &Value, digests: &[String]) -> io::Result<Vec<Image>> {
         if document["schemaVersion"] == 1 {
             return Err(invalid("Docker schema 1 manifests are not supported"));
@@ -210,11 +229,14 @@ impl Reader<'_> {
         }
         // Signatures, SBOMs and Helm charts have other media types.
         let has_type = |descriptor: &Value, parts: &[&str]| {
-            descriptor["mediaType"].as_str().is_none_or(|kind| parts.iter().any(|part| kind.contains(part)))
+            descriptor["mediaType"]
+                .as_str()
+                .is_none_or(|kind| parts.iter().any(|part| kind.contains(part)))
         };
         let is_image = document["config"].is_object()
             && has_type(&document["config"], &["image.config", "container.image", "octet-stream"])
-            && items(&document["layers"]).all(|layer| has_type(layer, &["image.layer", "image.rootfs"]));
+            && items(&document["layers"])
+                .all(|layer| has_type(layer, &["image.layer", "image.rootfs"]));
         if !is_image {
             return Ok(Vec::new());
         }
@@ -223,19 +245,35 @@ impl Reader<'_> {
         Ok(vec![Image { digests: digests.to_vec(), ..self.image(config, layers)? }])
     }
 
-    /// Adds the entries of a Docker `manifest.json`. For images that the OCI layout also describes, adds only the tags.
+    /// Adds the entries of a Docker `manifest.json`. For images that the OCI layout also describes,
+    /// adds only the tags.
     fn add_docker_images(&self, entries: &[Value], groups: &mut Vec<Vec<Image>>) -> io::Result<()> {
         for entry in entries {
-            let config = field(entry, "Config").as_str().ok_or_else(|| invalid("manifest.json: an entry has no Config"))?;
-            let strings = |key: &str| items(field(entry, key)).map(|item| text(item).to_owned()).collect::<Vec<_>>();
-            let mut image = Image { names: strings("RepoTags"), ..self.image(self.archive.read(config)?, strings("Layers"))? };
-            let same: Vec<_> = groups.iter_mut().filter(|group| group.iter().any(|known| known.id == image.id)).collect();
-            let is_readable = |known: &Image| known.id == image.id && known.layers.iter().all(|layer| layer.member.is_some());
+            let config = field(entry, "Config")
+                .as_str()
+                .ok_or_else(|| invalid("manifest.json: an entry has no Config"))?;
+            let strings = |key: &str| {
+                items(field(entry, key)).map(|item| text(item).to_owned()).collect::<Vec<_>>()
+            };
+            let mut image = Image {
+                names: strings("RepoTags"),
+                ..self.image(self.archive.read(config)?, strings("Layers"))?
+            };
+            let same: Vec<_> = groups
+                .iter_mut()
+                .filter(|group| group.iter().any(|known| known.id == image.id))
+                .collect();
+            let is_readable = |known: &Image| {
+                known.id == image.id && known.layers.iter().all(|layer| layer.member.is_some())
+            };
             let is_described = same.iter().any(|group| group.iter().any(is_readable));
             if let Some(group) = same.into_iter().next() {
                 // The tags apply to every platform of the index.
                 group.iter_mut().for_each(|known| known.names.extend(image.names.iter().cloned()));
-                image.digests = group.iter().find(|known| known.id == image.id).map_or(Vec::new(), |known| known.digests.clone());
+                image.digests = group
+                    .iter()
+                    .find(|known| known.id == image.id)
+                    .map_or(Vec::new(), |known| known.digests.clone());
             }
             if !is_described {
                 groups.push(vec![image]);
@@ -247,11 +285,25 @@ impl Reader<'_> {
     fn image(&self, config: Vec<u8>, layers: Vec<String>) -> io::Result<Image> {
         let id = digest("", &config);
         let document = parse(&format!("the configuration {id}"), &config)?;
-        let digests = config::layers(&config, layers.len()).map_err(|error| invalid(format!("image {id}: {error}")))?;
-        let layers =
-            digests.into_iter().zip(layers).map(|(digest, name)| Layer { digest, member: self.archive.member(&name), name });
-        let platform = Platform(["os", "architecture", "variant"].map(|key| text(field(&document, key)).to_lowercase()));
-        Ok(Image { id, config, names: Vec::new(), bare_tag: None, digests: Vec::new(), layers: layers.collect(), platform })
+        let digests = config::layers(&config, layers.len())
+            .map_err(|error| invalid(format!("image {id}: {error}")))?;
+        let layers = digests.into_iter().zip(layers).map(|(digest, name)| Layer {
+            digest,
+            member: self.archive.member(&name),
+            name,
+        });
+        let platform = Platform(
+            ["os", "architecture", "variant"].map(|key| text(field(&document, key)).to_lowercase()),
+        );
+        Ok(Image {
+            id,
+            config,
+            names: Vec::new(),
+            bare_tag: None,
+            digests: Vec::new(),
+            layers: layers.collect(),
+            platform,
+        })
     }
 
     /// The name of a blob's file in a layout, or in the `dir:` format.
@@ -291,7 +343,8 @@ fn digest(like: &str, bytes: &[u8]) -> String {
 }
 
 fn parse(name: &str, bytes: &[u8]) -> io::Result<Value> {
-    serde_json::from_slice(bytes).map_err(|error| invalid(format!("{name} is not valid JSON: {error}")))
+    serde_json::from_slice(bytes)
+        .map_err(|error| invalid(format!("{name} is not valid JSON: {error}")))
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

@@ -1,10 +1,12 @@
-//! The node's image store: image records, and layers that are unpacked once and shared by all containers.
+//! The node's image store: image records, and layers that are unpacked once and shared by all
+//! containers.
 //!
-//! Images come from registries ([`pull`]) or archives. The store returns an image's configuration and its layer directories,
-//! lowest first. Everything is stored in one directory: `images/<id>.json`, `layers/<digest>/`, and in `downloads/` one staging
-//! directory per active process. The stores of a local cluster keep their layers in one shared directory ([`pool`]).
-//! Invariant: a record is written only after all its layers are on disk, so an image is either complete or absent, even after a
-//! crash ([`ingest`]).
+//! Images come from registries ([`pull`]) or archives. The store returns an image's configuration
+//! and its layer directories, lowest first. Everything is stored in one directory:
+//! `images/<id>.json`, `layers/<digest>/`, and in `downloads/` one staging directory per active
+//! process. The stores of a local cluster keep their layers in one shared directory ([`pool`]).
+//! Invariant: a record is written only after all its layers are on disk, so an image is either
+//! complete or absent, even after a crash ([`ingest`]).
 
 pub mod access;
 mod archive;

@@ -1,4 +1,5 @@
-//! Parses and normalizes image references as Docker does: `nginx` is `docker.io/library/nginx:latest`.
+//! Parses and normalizes image references as Docker does: `nginx` is
+//! `docker.io/library/nginx:latest`.
 
 use oci_client::Reference;
 
@@ -8,19 +9,25 @@ use crate::runtime::RuntimeError;
 pub fn parse(image: &str) -> Result<Reference, RuntimeError> {
     let invalid = |reason: String| {
         RuntimeError::InvalidImageName(format!(
-            "Failed to apply default image tag \"{image}\": couldn't parse image name \"{image}\": {reason}"
+            "Failed to apply default image tag \"{image}\": couldn't parse image name \
+             \"{image}\": {reason}"
         ))
     };
-    let lower_case = image.split('@').next().unwrap_or_default().rsplit('/').next().unwrap_or_default();
+    let lower_case =
+        image.split('@').next().unwrap_or_default().rsplit('/').next().unwrap_or_default();
     let repository = lower_case.split(':').next().unwrap_or_default();
     if repository.chars().any(|c| c.is_ascii_uppercase()) {
-        return Err(invalid(format!("invalid reference format: repository name ({repository}) must be lowercase")));
+        return Err(invalid(format!(
+            "invalid reference format: repository name ({repository}) must be lowercase"
+        )));
     }
-    let reference = if image.starts_with('[') { parse_with_ipv6_registry(image) } else { image.parse().ok() };
+    let reference =
+        if image.starts_with('[') { parse_with_ipv6_registry(image) } else { image.parse().ok() };
     reference.ok_or_else(|| invalid("invalid reference format".to_owned()))
 }
 
-/// Parses a reference with an IPv6 registry such as `[::1]:5000`, which `Reference`'s parser rejects.
+/// Parses a reference with an IPv6 registry such as `[::1]:5000`, which `Reference`'s parser
+/// rejects.
 fn parse_with_ipv6_registry(image: &str) -> Option<Reference> {
     let (address, rest) = image.strip_prefix('[')?.split_once(']')?;
     address.parse::<std::net::Ipv6Addr>().ok().filter(|_| rest.starts_with([':', '/']))?;
@@ -29,7 +36,9 @@ fn parse_with_ipv6_registry(image: &str) -> Option<Reference> {
     let repository = parsed.repository().to_owned();
     let tag = parsed.tag().map(str::to_owned);
     Some(match (tag, parsed.digest().map(str::to_owned)) {
-        (Some(tag), Some(digest)) => Reference::with_tag_and_digest(registry, repository, tag, digest),
+        (Some(tag), Some(digest)) => {
+            Reference::with_tag_and_digest(registry, repository, tag, digest)
+        }
         (None, Some(digest)) => Reference::with_digest(registry, repository, digest),
         (tag, None) => Reference::with_tag(registry, repository, tag?),
     })
@@ -69,7 +78,10 @@ mod tests {
     #[test]
     fn invalid_reference_is_rejected_with_the_kubernetes_message() {
         let error = parse("UPPER").unwrap_err().to_string();
-        assert!(error.contains("couldn't parse image name \"UPPER\": invalid reference format"), "{error}");
+        assert!(
+            error.contains("couldn't parse image name \"UPPER\": invalid reference format"),
+            "{error}"
+        );
         assert!(parse("a b").is_err());
     }
 }

@@ -24,8 +24,8 @@ const REGIONS_MAX: u64 = 1 << 20;
 pub struct Records(Vec<(Vec<u8>, Vec<u8>)>);
 
 impl Records {
-    /// Parses an entry's PAX records. `headers` holds all bytes from the end of the previous entry's data to the start of this
-    /// entry's data.
+    /// Parses an entry's PAX records. `headers` holds all bytes from the end of the previous
+    /// entry's data to the start of this entry's data.
     pub fn parse(headers: &[u8]) -> Self {
         let mut rest = &headers[headers.len() % BLOCK..];
         while let Some((block, data)) = rest.split_at_checked(BLOCK) {
@@ -59,10 +59,16 @@ impl Records {
         Some(Timespec { tv_sec: seconds.parse().ok()?, tv_nsec: nanoseconds.into() })
     }
 
-    /// Extended attributes, except `trusted.*` and `user.overlay.*`: those would let an image control overlayfs.
+    /// Extended attributes, except `trusted.*` and `user.overlay.*`: those would let an image
+    /// control overlayfs.
     pub fn xattrs(&self) -> Vec<(OsString, Vec<u8>)> {
-        let all = self.0.iter().filter_map(|(key, value)| Some((key.strip_prefix(b"SCHILY.xattr.")?, value)));
-        let allowed = all.filter(|(name, _)| !name.starts_with(b"trusted.") && !name.starts_with(b"user.overlay."));
+        let all = self
+            .0
+            .iter()
+            .filter_map(|(key, value)| Some((key.strip_prefix(b"SCHILY.xattr.")?, value)));
+        let allowed = all.filter(|(name, _)| {
+            !name.starts_with(b"trusted.") && !name.starts_with(b"user.overlay.")
+        });
         allowed.map(|(name, value)| (OsStr::from_bytes(name).to_owned(), value.clone())).collect()
     }
 
@@ -76,7 +82,8 @@ impl Records {
             io::copy(&mut contents, &mut buffered)?;
             return io::Write::flush(&mut buffered);
         };
-        // Format 1.0: the number of regions, then the offset and length of each, padded to a block; then their data.
+        // Format 1.0: the number of regions, then the offset and length of each, padded to a block;
+        // then their data.
         let mut contents = BufReader::new(contents);
         let mut map_bytes = 0;
         let mut number = || -> io::Result<u64> {
@@ -84,8 +91,11 @@ impl Records {
             map_bytes += contents.by_ref().take(24).read_line(&mut line)?;
             line.trim_end().parse().map_err(|_| invalid("invalid sparse map"))
         };
-        let count = Some(number()?).filter(|count| *count <= REGIONS_MAX).ok_or_else(|| invalid("sparse map is too long"))?;
-        let regions = (0..count).map(|_| Ok((number()?, number()?))).collect::<io::Result<Vec<_>>>()?;
+        let count = Some(number()?)
+            .filter(|count| *count <= REGIONS_MAX)
+            .ok_or_else(|| invalid("sparse map is too long"))?;
+        let regions =
+            (0..count).map(|_| Ok((number()?, number()?))).collect::<io::Result<Vec<_>>>()?;
         contents.read_exact(&mut [0; BLOCK][..map_bytes.next_multiple_of(BLOCK) - map_bytes])?;
         for (offset, length) in regions {
             file.seek(SeekFrom::Start(offset))?;
@@ -98,7 +108,8 @@ impl Records {
 /// Consumes `LENGTH KEY=VALUE\n`, where the length covers the whole record.
 fn next_record(body: &mut &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     let space = body.iter().position(|byte| *byte == b' ')?;
-    let (record, rest) = body.split_at_checked(str::from_utf8(&body[..space]).ok()?.parse().ok()?)?;
+    let (record, rest) =
+        body.split_at_checked(str::from_utf8(&body[..space]).ok()?.parse().ok()?)?;
     let pair = record.get(space + 1..)?.strip_suffix(b"\n")?;
     let equals = pair.iter().position(|byte| *byte == b'=')?;
     *body = rest;

@@ -7,9 +7,10 @@
 //! | `downloads/<process>/` | A process's staging directory, with its leases |
 //! | `locks/<name>` | Locked while the layer is being unpacked |
 //!
-//! A layer is deleted once it is neither referenced nor leased by a running process. Processes coordinate only through `flock`,
-//! which works across PID namespaces and is released on exit. A layer is usable as soon as it is unpacked, but is referenced only
-//! after [`Pool::sync`]. A layer left incomplete by a power failure is therefore unreferenced, and the sweep before the pool's
+//! A layer is deleted once it is neither referenced nor leased by a running process. Processes
+//! coordinate only through `flock`, which works across PID namespaces and is released on exit. A
+//! layer is usable as soon as it is unpacked, but is referenced only after [`Pool::sync`]. A layer
+//! left incomplete by a power failure is therefore unreferenced, and the sweep before the pool's
 //! first use removes it.
 
 use std::{
@@ -32,7 +33,8 @@ use super::{
 
 /// Extension of lease files.
 const LEASE: &str = "lease";
-/// How long to wait for another process that makes no progress unpacking a layer, for example because its node is paused.
+/// How long to wait for another process that makes no progress unpacking a layer, for example
+/// because its node is paused.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One process's handle to a pool.
@@ -103,7 +105,13 @@ impl Pool {
     /// Unpacks a leased layer, or waits for another thread or process that is already doing so.
     pub fn unpack(&self, layer: &str, packed: impl Read) -> io::Result<()> {
         let path = self.root.join("locks").join(file_name(layer));
-        let lock = File::options().read(true).write(true).create(true).truncate(false).open(&path).map_err(at(&path))?;
+        let lock = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&path)
+            .map_err(at(&path))?;
         self.wait_for_turn(layer, &lock, STALL_TIMEOUT).map_err(at(&path))?;
         if self.has(layer) {
             return Ok(());
@@ -111,8 +119,8 @@ impl Pool {
         let mut position = 0_u64;
         let packed = compression::observe(packed, |bytes| {
             position += bytes.len() as u64;
-            // Publish progress to waiting processes. If the write fails, a waiter times out and unpacks the layer too, which is
-            // harmless.
+            // Publish progress to waiting processes. If the write fails, a waiter times out and
+            // unpacks the layer too, which is harmless.
             let _ = lock.write_at(&position.to_le_bytes(), 0);
         });
         let [directory, metadata] = [(); 2].map(|()| self.staging.new_path());
@@ -125,8 +133,8 @@ impl Pool {
         self.publish(layer, &directory)
     }
 
-    /// Waits until the lock is acquired, the layer exists, or the progress counter that the lock holder writes to `lock` is
-    /// unchanged for `stall_timeout`.
+    /// Waits until the lock is acquired, the layer exists, or the progress counter that the lock
+    /// holder writes to `lock` is unchanged for `stall_timeout`.
     fn wait_for_turn(&self, layer: &str, lock: &File, stall_timeout: Duration) -> io::Result<()> {
         let mut last = [0; 8];
         let mut since = Instant::now();
@@ -144,14 +152,17 @@ impl Pool {
     /// Moves a complete directory from the staging directory into the pool, unless the name exists.
     pub fn publish(&self, name: &str, staged: &Path) -> io::Result<()> {
         let layer = self.layer(name);
-        // Check for an existing layer under the lock: `rename` would replace an empty layer directory, which may be mounted.
+        // Check for an existing layer under the lock: `rename` would replace an empty layer
+        // directory, which may be mounted.
         let _lock = self.lock()?;
         if layer.is_dir() { Ok(()) } else { fs::rename(staged, &layer).map_err(at(&layer)) }
     }
 
     /// Makes all layers durable.
     pub fn sync(&self) -> io::Result<()> {
-        File::open(&self.root).and_then(|root| Ok(nix::unistd::syncfs(root)?)).map_err(at(&self.root))
+        File::open(&self.root)
+            .and_then(|root| Ok(nix::unistd::syncfs(root)?))
+            .map_err(at(&self.root))
     }
 
     /// Durably replaces a store's references. The caller holds a lease on the layers that it adds.
@@ -173,19 +184,25 @@ impl Pool {
         replace().map_err(at(&file))
     }
 
-    /// Removes the layers that are not leased, referenced or in `keep`, and the staging directories of exited processes. Their
-    /// files are deleted when the result is dropped.
+    /// Removes the layers that are not leased, referenced or in `keep`, and the staging directories
+    /// of exited processes. Their files are deleted when the result is dropped.
     pub fn sweep(&self, keep: &BTreeSet<String>) -> io::Result<Vec<StagedPath>> {
         let mut garbage = Vec::new();
         let mut leased = BTreeSet::new();
         let _lock = self.lock()?;
         // Leases are read before references, because a reference is written before its lease ends.
         for staging in list(&self.root.join("downloads"))? {
-            if File::open(&staging).and_then(|directory| staging::try_lock(&directory)).unwrap_or(false) {
+            if File::open(&staging)
+                .and_then(|directory| staging::try_lock(&directory))
+                .unwrap_or(false)
+            {
                 garbage.push(self.staging.discard(&staging)?);
                 continue;
             }
-            for file in list(&staging)?.iter().filter(|file| file.extension().is_some_and(|extension| extension == LEASE)) {
+            for file in list(&staging)?
+                .iter()
+                .filter(|file| file.extension().is_some_and(|extension| extension == LEASE))
+            {
                 read_names(file, &mut leased)?;
             }
         }
@@ -211,15 +228,17 @@ pub fn file_name(name: &str) -> String {
 /// The entries of a directory; none if it was removed.
 fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
-    let listed =
-        fs::read_dir(directory).and_then(|mut entries| entries.try_for_each(|entry| entry.map(|entry| paths.push(entry.path()))));
+    let listed = fs::read_dir(directory).and_then(|mut entries| {
+        entries.try_for_each(|entry| entry.map(|entry| paths.push(entry.path())))
+    });
     ignore_not_found(listed).map_err(at(directory))?;
     Ok(paths)
 }
 
 /// Adds the layers that a lease or reference file lists, as file names.
 fn read_names(file: &Path, names: &mut BTreeSet<String>) -> io::Result<()> {
-    ignore_not_found(fs::read_to_string(file).map(|text| names.extend(text.lines().map(file_name)))).map_err(at(file))
+    ignore_not_found(fs::read_to_string(file).map(|text| names.extend(text.lines().map(file_name))))
+        .map_err(at(file))
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
-//! Pulls an image into the store: its manifest, its configuration, and the layers that the store does not have.
+//! Pulls an image into the store: its manifest, its configuration, and the layers that the store
+//! does not have.
 //!
-//! Pulls of the same reference run one after another, and concurrent pulls from one registry download a shared layer once.
+//! Pulls of the same reference run one after another, and concurrent pulls from one registry
+//! download a shared layer once.
 
 mod sources;
 #[cfg(test)]
@@ -27,10 +29,11 @@ use crate::{
 
 /// Default number of concurrent image pulls, matching the kubelet's default `registryPullQPS`.
 pub const PULLS_AT_ONCE: usize = 5;
-/// Maximum number of concurrent downloads per pull; containerd's default `max_concurrent_downloads`.
+/// Maximum number of concurrent downloads per pull; containerd's default
+/// `max_concurrent_downloads`.
 const DOWNLOADS_MAX: usize = 3;
-/// Maximum number of layers that one pull downloads or unpacks concurrently. Bounds the thread count and the disk space used by
-/// compressed layers.
+/// Maximum number of layers that one pull downloads or unpacks concurrently. Bounds the thread
+/// count and the disk space used by compressed layers.
 const LAYERS_IN_PROGRESS_MAX: usize = 5;
 const CONFIG_BYTES_MAX: u64 = 4 << 20;
 
@@ -42,7 +45,8 @@ enum PullError {
     Failed(String),
 }
 
-/// Called with an image's ID before the image becomes visible in the store. An error cancels the pull.
+/// Called with an image's ID before the image becomes visible in the store. An error cancels the
+/// pull.
 pub type Found<'a> = dyn Fn(&str) -> io::Result<()> + Sync + 'a;
 
 /// Pulls images into a store.
@@ -64,9 +68,15 @@ struct Pull<'a> {
 }
 
 impl Puller {
-    /// `proxy` is the URL of an HTTP proxy for all requests, except to the hosts in `NO_PROXY`. Without it, `HTTPS_PROXY`
-    /// and `HTTP_PROXY` apply. At most `pulls_max` images are pulled concurrently.
-    pub fn new(store: Arc<ImageStore>, registries: Registries, proxy: Option<String>, pulls_max: usize) -> Self {
+    /// `proxy` is the URL of an HTTP proxy for all requests, except to the hosts in `NO_PROXY`.
+    /// Without it, `HTTPS_PROXY` and `HTTP_PROXY` apply. At most `pulls_max` images are pulled
+    /// concurrently.
+    pub fn new(
+        store: Arc<ImageStore>,
+        registries: Registries,
+        proxy: Option<String>,
+        pulls_max: usize,
+    ) -> Self {
         registries.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         Self {
             store,
@@ -78,8 +88,8 @@ impl Puller {
         }
     }
 
-    /// Pulls an image. Contacts the registry even if the store has the image, because the tag may have moved or the credentials
-    /// may be invalid.
+    /// Pulls an image. Contacts the registry even if the store has the image, because the tag may
+    /// have moved or the credentials may be invalid.
     pub async fn pull(
         &self,
         image: &str,
@@ -90,7 +100,9 @@ impl Puller {
         let whole = reference.whole();
         let _exclusive = self.references.lock(&whole).await;
         let pulled = Box::pin(self.pull_reference(&reference, auth, found)).await;
-        pulled.map_err(|error| RuntimeError::ImagePull(format!("failed to pull and unpack image \"{whole}\": {error}")))
+        pulled.map_err(|error| {
+            RuntimeError::ImagePull(format!("failed to pull and unpack image \"{whole}\": {error}"))
+        })
     }
 
     async fn pull_reference(
@@ -101,7 +113,10 @@ impl Puller {
     ) -> Result<Arc<ImageRecord>, PullError> {
         let _permit = self.pulls.acquire().await.map_err(io::Error::other)?;
         let mut sources = Sources::new(reference, auth, &self.registries, &self.proxies);
-        let stored = self.store.find(&reference.whole()).filter(|image| self.store.find_complete(&image.id).is_some());
+        let stored = self
+            .store
+            .find(&reference.whole())
+            .filter(|image| self.store.find_complete(&image.id).is_some());
         let manifest = match sources.resolve(reference, stored.as_ref()).await? {
             Resolved::Manifest(manifest) => manifest,
             Resolved::Unchanged(image) => {
@@ -114,47 +129,70 @@ impl Puller {
         let pull = Pull { reference, sources, ingest, downloads: Semaphore::new(DOWNLOADS_MAX) };
         if self.store.find_complete(&image.id).is_none() {
             let mut seen = BTreeSet::new();
-            let distinct: Vec<usize> = (0..layers.len()).filter(|index| seen.insert(&layers[*index])).collect();
-            let fetch = |index: usize| self.fetch_layer(&pull, &manifest.layers[index], &layers[index]);
-            stream::iter(distinct).map(Ok).try_for_each_concurrent(LAYERS_IN_PROGRESS_MAX, fetch).await?;
+            let distinct: Vec<usize> =
+                (0..layers.len()).filter(|index| seen.insert(&layers[*index])).collect();
+            let fetch =
+                |index: usize| self.fetch_layer(&pull, &manifest.layers[index], &layers[index]);
+            stream::iter(distinct)
+                .map(Ok)
+                .try_for_each_concurrent(LAYERS_IN_PROGRESS_MAX, fetch)
+                .await?;
         }
         // From here on the image is stored even if the caller cancels the pull.
         found(&image.id)?;
         let ingest = pull.ingest;
-        Ok(tokio::task::spawn_blocking(move || ingest.finish(image)).await.map_err(io::Error::other)??)
+        Ok(tokio::task::spawn_blocking(move || ingest.finish(image))
+            .await
+            .map_err(io::Error::other)??)
     }
 
-    /// Downloads and unpacks a layer unless the store has it. `layer` is the digest of its uncompressed contents.
-    async fn fetch_layer(&self, pull: &Pull<'_>, blob: &Descriptor, layer: &str) -> Result<(), PullError> {
-        // Lock per registry, so that a stalled registry cannot block pulls of the same layer from other registries.
+    /// Downloads and unpacks a layer unless the store has it. `layer` is the digest of its
+    /// uncompressed contents.
+    async fn fetch_layer(
+        &self,
+        pull: &Pull<'_>,
+        blob: &Descriptor,
+        layer: &str,
+    ) -> Result<(), PullError> {
+        // Lock per registry, so that a stalled registry cannot block pulls of the same layer from
+        // other registries.
         let _exclusive = self.layers.lock(&format!("{} {layer}", pull.reference.registry())).await;
         if pull.ingest.has(layer) {
             return Ok(());
         }
         let file = self.store.staging().new_path();
         let permit = pull.downloads.acquire().await.map_err(io::Error::other)?;
-        // Create the file synchronously: an async create could complete after a cancelled pull has cleaned up, leaking the file.
+        // Create the file synchronously: an async create could complete after a cancelled pull has
+        // cleaned up, leaking the file.
         let create = || std::fs::File::create(&*file).map(tokio::fs::File::from_std);
         pull.sources.download(blob, create).await.map_err(|error| match error {
-            PullError::Io(error) => PullError::Failed(format!("cannot write {}: {error}", file.display())),
+            PullError::Io(error) => {
+                PullError::Failed(format!("cannot write {}: {error}", file.display()))
+            }
             other => other,
         })?;
         drop(permit);
         let ingest = Arc::clone(&pull.ingest);
         let digest = layer.to_owned();
-        let unpacked = tokio::task::spawn_blocking(move || ingest.unpack(&digest, &file)).await.map_err(io::Error::other)?;
-        unpacked.map_err(|error| PullError::Failed(format!("failed to extract layer {layer}: {error}")))
+        let unpacked = tokio::task::spawn_blocking(move || ingest.unpack(&digest, &file))
+            .await
+            .map_err(io::Error::other)?;
+        unpacked
+            .map_err(|error| PullError::Failed(format!("failed to extract layer {layer}: {error}")))
     }
 }
 
-/// Fetches an image's configuration. Returns its record, and the digests of its uncompressed layers.
+/// Fetches an image's configuration. Returns its record, and the digests of its uncompressed
+/// layers.
 async fn describe(
     reference: &Reference,
     manifest: &Manifest,
     sources: &Sources<'_>,
 ) -> Result<(ImageRecord, Vec<String>), PullError> {
     if manifest.config.size > CONFIG_BYTES_MAX {
-        return Err(PullError::Failed(format!("its configuration has more than {CONFIG_BYTES_MAX} bytes")));
+        return Err(PullError::Failed(format!(
+            "its configuration has more than {CONFIG_BYTES_MAX} bytes"
+        )));
     }
     let config = sources.download(&manifest.config, || Ok(Vec::new())).await?;
     let layers = config::layers(&config, manifest.layers.len()).map_err(PullError::Failed)?;
@@ -164,7 +202,8 @@ async fn describe(
         origin: super::Origin::Pulled,
         tags: name::tagged(reference).into_iter().collect(),
         digests: manifest.digests.iter().map(|digest| format!("{repository}@{digest}")).collect(),
-        config: ImageConfig::parse(&config).map_err(|error| PullError::Failed(error.to_string()))?,
+        config: ImageConfig::parse(&config)
+            .map_err(|error| PullError::Failed(error.to_string()))?,
         ..ImageRecord::default()
     };
     Ok((image, layers))

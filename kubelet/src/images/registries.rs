@@ -1,7 +1,8 @@
-//! Registry configuration in the format of k3s' `registries.yaml`: mirrors, rewrites, credentials and TLS.
+//! Registry configuration in the format of k3s' `registries.yaml`: mirrors, rewrites, credentials
+//! and TLS.
 //!
-//! Maps an image reference to the endpoints that are tried in order, the registry's own endpoint last.
-//! <https://docs.k3s.io/installation/private-registry>
+//! Maps an image reference to the endpoints that are tried in order, the registry's own endpoint
+//! last. <https://docs.k3s.io/installation/private-registry>
 
 mod address;
 mod bundle;
@@ -58,7 +59,8 @@ impl HostConfig {
     }
 }
 
-/// Why a configuration is rejected. Each message includes its cause, and none includes a credential.
+/// Why a configuration is rejected. Each message includes its cause, and none includes a
+/// credential.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistriesError {
     /// The file is missing, unreadable or not text.
@@ -93,20 +95,27 @@ pub(super) struct Endpoint {
 impl Registries {
     /// Reads and validates a file. Relative paths in it are resolved against its directory.
     pub fn read(path: &Path) -> Result<Self, RegistriesError> {
-        let text = std::fs::read(path).and_then(yaml::decode).map_err(|error| RegistriesError::Read(path.to_owned(), error))?;
+        let text = std::fs::read(path)
+            .and_then(yaml::decode)
+            .map_err(|error| RegistriesError::Read(path.to_owned(), error))?;
         let parsed = Self::parse(&text, path.parent().unwrap_or(Path::new("")));
-        let mut registries = parsed.map_err(|error| RegistriesError::File(path.to_owned(), Box::new(error)))?;
-        registries.warnings.iter_mut().for_each(|warning| *warning = format!("{}: {warning}", path.display()));
+        let mut registries =
+            parsed.map_err(|error| RegistriesError::File(path.to_owned(), Box::new(error)))?;
+        registries
+            .warnings
+            .iter_mut()
+            .for_each(|warning| *warning = format!("{}: {warning}", path.display()));
         Ok(registries)
     }
 
-    /// Validates a configuration and loads its TLS files. Relative paths are resolved against `directory`.
+    /// Validates a configuration and loads its TLS files. Relative paths are resolved against
+    /// `directory`.
     pub fn parse(text: &str, directory: &Path) -> Result<Self, RegistriesError> {
         file::parse(&yaml::documents(text).map_err(RegistriesError::Syntax)?, directory)
     }
 
-    /// Merges `other` into this configuration. On conflict, `other` replaces a registry's whole mirror entry; a host's `auth` and
-    /// `tls` are replaced independently.
+    /// Merges `other` into this configuration. On conflict, `other` replaces a registry's whole
+    /// mirror entry; a host's `auth` and `tls` are replaced independently.
     pub fn merge(&mut self, other: Self) {
         self.mirrors.extend(other.mirrors);
         for (host, config) in other.configs {
@@ -124,24 +133,34 @@ impl Registries {
     /// The endpoints of an image, in the order in which they are tried.
     pub(super) fn endpoints(&self, image: &Reference) -> Vec<Endpoint> {
         let registry = image.registry().to_ascii_lowercase();
-        let mirror = address::aliases(&registry).into_iter().chain([WILDCARD]).find_map(|name| self.mirrors.get(name));
+        let mirror = address::aliases(&registry)
+            .into_iter()
+            .chain([WILDCARD])
+            .find_map(|name| self.mirrors.get(name));
         let default = Address::of_registry(&registry);
         let mut endpoints: Vec<Endpoint> = Vec::new();
         for address in mirror.into_iter().flat_map(|mirror| &mirror.endpoints).chain(&default) {
             let own = default.as_ref().filter(|default| default.is_same(address));
-            let rewrites = mirror.filter(|_| own.is_none()).map_or(&[][..], |mirror| &mirror.rewrites);
-            let config = self.host_config(&address.root).or_else(|| self.configs.get(WILDCARD).cloned()).unwrap_or_default();
+            let rewrites =
+                mirror.filter(|_| own.is_none()).map_or(&[][..], |mirror| &mirror.rewrites);
+            let config = self
+                .host_config(&address.root)
+                .or_else(|| self.configs.get(WILDCARD).cloned())
+                .unwrap_or_default();
             let alternate = own.unwrap_or(address).alternate.clone();
             for root in address.roots() {
                 let endpoint = Endpoint {
                     root,
                     alternate: alternate.clone(),
                     repository: rewrite::apply(rewrites, image.repository()),
-                    namespace: (!address::aliases(&registry).contains(&&*address.host)).then(|| image.registry().to_owned()),
+                    namespace: (!address::aliases(&registry).contains(&&*address.host))
+                        .then(|| image.registry().to_owned()),
                     auth: address.auth.clone().or_else(|| config.auth.clone()),
                     tls: config.tls.clone(),
                 };
-                if !endpoints.iter().any(|earlier| earlier.root == endpoint.root && earlier.repository == endpoint.repository) {
+                if !endpoints.iter().any(|earlier| {
+                    earlier.root == endpoint.root && earlier.repository == endpoint.repository
+                }) {
                     endpoints.push(endpoint);
                 }
             }
@@ -149,7 +168,8 @@ impl Registries {
         endpoints
     }
 
-    /// The entry that names a URL's host, with or without the scheme's default port. The wildcard is not considered.
+    /// The entry that names a URL's host, with or without the scheme's default port. The wildcard
+    /// is not considered.
     pub(super) fn host_config(&self, url: &Url) -> Option<HostConfig> {
         let host = url.host_str()?;
         let with_port = format!("{host}:{}", url.port_or_known_default()?);
@@ -159,7 +179,8 @@ impl Registries {
     }
 }
 
-/// Compares configurations by the output of `bundle`, so TLS files are compared by contents and warnings are ignored.
+/// Compares configurations by the output of `bundle`, so TLS files are compared by contents and
+/// warnings are ignored.
 impl PartialEq for Registries {
     fn eq(&self, other: &Self) -> bool {
         self.bundle(Path::new("")) == other.bundle(Path::new(""))

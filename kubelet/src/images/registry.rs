@@ -1,8 +1,10 @@
-//! Client for one endpoint of a registry: builds requests, handles authentication challenges and follows redirects.
+//! Client for one endpoint of a registry: builds requests, handles authentication challenges and
+//! follows redirects.
 //!
-//! Any user who can create pods can choose the registry, and all pods share the node's memory and disk, so every response has a
-//! size limit. Credentials are stored per origin and are not forwarded on a cross-origin redirect, except for an endpoint's
-//! upgrade to HTTPS or a loopback registry's alternate scheme.
+//! Any user who can create pods can choose the registry, and all pods share the node's memory and
+//! disk, so every response has a size limit. Credentials are stored per origin and are not
+//! forwarded on a cross-origin redirect, except for an endpoint's upgrade to HTTPS or a loopback
+//! registry's alternate scheme.
 //! <https://github.com/opencontainers/distribution-spec/blob/main/spec.md>
 
 mod auth;
@@ -43,8 +45,8 @@ pub use self::{
 use super::registries::{Endpoint, Registries};
 use crate::runtime::RegistryAuth;
 
-/// Maximum number of authentication challenges handled per request. A second challenge is handled only if the registry rejects a
-/// token reused from a concurrent request.
+/// Maximum number of authentication challenges handled per request. A second challenge is handled
+/// only if the registry rejects a token reused from a concurrent request.
 const CHALLENGES_MAX: usize = 4;
 
 /// A repository at one endpoint, for the duration of one pull.
@@ -67,7 +69,13 @@ impl<'a> Registry<'a> {
     ) -> Self {
         endpoint.auth = credentials.cloned().or(endpoint.auth);
         let transport = Transport::new(&endpoint, registries, proxies);
-        Self { endpoint, registries, transport, root: OnceLock::new(), authorizers: Mutex::default() }
+        Self {
+            endpoint,
+            registries,
+            transport,
+            root: OnceLock::new(),
+            authorizers: Mutex::default(),
+        }
     }
 
     /// Root of the endpoint's API.
@@ -75,18 +83,27 @@ impl<'a> Registry<'a> {
         self.root.get().unwrap_or(&self.endpoint.root)
     }
 
-    /// Enables retries of server errors and failed connections. They are off by default, because falling back to the next
-    /// endpoint is faster.
+    /// Enables retries of server errors and failed connections. They are off by default, because
+    /// falling back to the next endpoint is faster.
     pub fn prefer_retries(&self) {
         self.transport.prefer_retries();
     }
 
     /// Requests `REPOSITORY/kind/name`. Any status other than 2xx is an error.
-    async fn request(&self, method: Method, kind: &str, name: &str, headers: HeaderMap) -> Result<Response, RegistryError> {
+    async fn request(
+        &self,
+        method: Method,
+        kind: &str,
+        name: &str,
+        headers: HeaderMap,
+    ) -> Result<Response, RegistryError> {
         let request = |root: &Url| {
             let mut url = root.clone();
             if let Ok(mut path) = url.path_segments_mut() {
-                path.extend(self.endpoint.repository.split('/').filter(|segment| !segment.is_empty())).extend([kind, name]);
+                path.extend(
+                    self.endpoint.repository.split('/').filter(|segment| !segment.is_empty()),
+                )
+                .extend([kind, name]);
             }
             if let Some(namespace) = &self.endpoint.namespace {
                 url.query_pairs_mut().append_pair("ns", namespace);
@@ -95,13 +112,17 @@ impl<'a> Registry<'a> {
         };
         let result = self.follow(request(self.root())).await;
         match (result, self.endpoint.alternate.as_ref().filter(|_| self.root.get().is_none())) {
-            (Err(first), Some(alternate)) if first.may_be_wrong_scheme() => match self.follow(request(alternate)).await {
-                Err(second) if second.may_be_wrong_scheme() => Err(RegistryError::Transport(format!("{first}; {second}"))),
-                result => {
-                    self.root.get_or_init(|| alternate.clone());
-                    result
+            (Err(first), Some(alternate)) if first.may_be_wrong_scheme() => {
+                match self.follow(request(alternate)).await {
+                    Err(second) if second.may_be_wrong_scheme() => {
+                        Err(RegistryError::Transport(format!("{first}; {second}")))
+                    }
+                    result => {
+                        self.root.get_or_init(|| alternate.clone());
+                        result
+                    }
                 }
-            },
+            }
             (result, _) => {
                 self.root.get_or_init(|| self.endpoint.root.clone());
                 result
@@ -122,19 +143,27 @@ impl<'a> Registry<'a> {
         Err(RegistryError::too_many_redirects(&request.url))
     }
 
-    /// Sends a request with the `Authorization` header for its origin. On a challenge, authenticates if possible and resends the
-    /// request.
+    /// Sends a request with the `Authorization` header for its origin. On a challenge,
+    /// authenticates if possible and resends the request.
     async fn send_authorized(&self, request: &Request) -> Result<Response, RegistryError> {
         let authorizer = self.authorizer(&request.url);
         let mut sent = authorizer.header(&self.transport).await?;
         let mut response = self.transport.send(&request.authorized(sent.clone())).await?;
-        let may_be_hidden = matches!(response.status(), StatusCode::FORBIDDEN | StatusCode::NOT_FOUND);
-        if may_be_hidden && sent.is_none() && self.endpoint.auth.is_some() && self.is_own(&request.url) {
+        let may_be_hidden =
+            matches!(response.status(), StatusCode::FORBIDDEN | StatusCode::NOT_FOUND);
+        if may_be_hidden
+            && sent.is_none()
+            && self.endpoint.auth.is_some()
+            && self.is_own(&request.url)
+        {
             return Ok(self.send_after_probe(request, &authorizer).await.unwrap_or(response));
         }
         for _ in 0..CHALLENGES_MAX {
             let Some(challenge) = Challenge::of(&response) else { break };
-            let Some(answer) = authorizer.answer(&self.transport, challenge, sent.as_ref()).await? else { break };
+            let Some(answer) = authorizer.answer(&self.transport, challenge, sent.as_ref()).await?
+            else {
+                break;
+            };
             sent = Some(answer.header);
             response = self.transport.send(&request.authorized(sent.clone())).await?;
             if answer.is_fresh {
@@ -144,10 +173,16 @@ impl<'a> Registry<'a> {
         Ok(response)
     }
 
-    /// Fetches a challenge from the API root and resends the request with credentials. Some registries return 403 or 404 to
-    /// anonymous clients for private repositories, and send a challenge only at the root.
-    async fn send_after_probe(&self, request: &Request, authorizer: &Authorizer) -> Option<Response> {
-        let probe = Request::get(request.url.join(&format!("{}/", self.endpoint.root.path())).ok()?);
+    /// Fetches a challenge from the API root and resends the request with credentials. Some
+    /// registries return 403 or 404 to anonymous clients for private repositories, and send a
+    /// challenge only at the root.
+    async fn send_after_probe(
+        &self,
+        request: &Request,
+        authorizer: &Authorizer,
+    ) -> Option<Response> {
+        let probe =
+            Request::get(request.url.join(&format!("{}/", self.endpoint.root.path())).ok()?);
         let challenge = Challenge::of(&self.transport.send(&probe).await.ok()?)?;
         let answer = authorizer.answer(&self.transport, challenge, None).await.ok()??;
         let response = self.transport.send(&request.authorized(Some(answer.header))).await.ok()?;
@@ -157,19 +192,32 @@ impl<'a> Registry<'a> {
     /// Whether a URL belongs to the endpoint: it has the same origin, or is its upgrade to HTTPS.
     fn is_own(&self, url: &Url) -> bool {
         [&self.endpoint.root].into_iter().chain(&self.endpoint.alternate).any(|root| {
-            root.host() == url.host() && root.port() == url.port() && (root.scheme() == url.scheme() || url.scheme() == "https")
+            root.host() == url.host()
+                && root.port() == url.port()
+                && (root.scheme() == url.scheme() || url.scheme() == "https")
         })
     }
 
-    /// Returns the authorizer for a URL's origin. A redirect target outside the endpoint gets only credentials configured for its
-    /// exact host, not the wildcard entry.
+    /// Returns the authorizer for a URL's origin. A redirect target outside the endpoint gets only
+    /// credentials configured for its exact host, not the wildcard entry.
     fn authorizer(&self, url: &Url) -> Arc<Authorizer> {
         let create = || {
             let configured = || self.registries.host_config(url)?.auth;
-            let credentials = if self.is_own(url) { self.endpoint.auth.clone() } else { configured() };
-            // For a root such as `/v2/project`, the registry sees the project as part of the repository.
-            let prefix = self.endpoint.root.path().split_once("/v2/").map(|(_, prefix)| format!("{prefix}/"));
-            let scope = format!("repository:{}{}:pull", prefix.unwrap_or_default(), self.endpoint.repository);
+            let credentials =
+                if self.is_own(url) { self.endpoint.auth.clone() } else { configured() };
+            // For a root such as `/v2/project`, the registry sees the project as part of the
+            // repository.
+            let prefix = self
+                .endpoint
+                .root
+                .path()
+                .split_once("/v2/")
+                .map(|(_, prefix)| format!("{prefix}/"));
+            let scope = format!(
+                "repository:{}{}:pull",
+                prefix.unwrap_or_default(),
+                self.endpoint.repository
+            );
             Arc::new(Authorizer::new(credentials, scope))
         };
         Arc::clone(self.authorizers.lock().entry(url.origin()).or_insert_with(create))

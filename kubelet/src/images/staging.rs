@@ -1,6 +1,7 @@
 //! A staging directory for one process's incomplete downloads, layers and records.
 //!
-//! The process holds a lock on it, which distinguishes it from the directories of processes that have exited.
+//! The process holds a lock on it, which distinguishes it from the directories of processes that
+//! have exited.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -15,13 +16,17 @@ use super::tree::at;
 /// Timeout for locks that are normally held for milliseconds.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Locks a directory against other threads and processes until the result is dropped. Not reentrant.
+/// Locks a directory against other threads and processes until the result is dropped. Not
+/// reentrant.
 pub fn lock(directory: &Path) -> io::Result<File> {
     let file = File::open(directory).map_err(at(directory))?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
     while !try_lock(&file).map_err(at(directory))? {
         if Instant::now() > deadline {
-            return Err(at(directory)(io::Error::new(io::ErrorKind::TimedOut, "locked by another process")));
+            return Err(at(directory)(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "locked by another process",
+            )));
         }
         std::thread::sleep(Duration::from_millis(rand::random_range(1..10)));
     }
@@ -47,7 +52,8 @@ impl StagingDir {
     /// Creates a staging directory in `all`.
     pub fn open(all: &Path) -> io::Result<Self> {
         fs::create_dir_all(all).map_err(at(all))?;
-        // Lock the parent directory, so that a sweep cannot delete the new directory as abandoned before it is locked.
+        // Lock the parent directory, so that a sweep cannot delete the new directory as abandoned
+        // before it is locked.
         let _all = lock(all)?;
         let directory = all.join(uuid::Uuid::new_v4().to_string());
         fs::create_dir(&directory).map_err(at(&directory))?;
@@ -63,7 +69,8 @@ impl StagingDir {
         StagedPath(self.directory.join(uuid::Uuid::new_v4().to_string()))
     }
 
-    /// Moves a file or directory into the staging directory. It is deleted when the result is dropped.
+    /// Moves a file or directory into the staging directory. It is deleted when the result is
+    /// dropped.
     pub fn discard(&self, path: &Path) -> io::Result<StagedPath> {
         let away = self.new_path();
         ignore_not_found(fs::rename(path, &*away)).map_err(at(path))?;
@@ -78,8 +85,8 @@ impl Drop for StagingDir {
     }
 }
 
-/// An incomplete file or directory. It is deleted on drop unless it was moved, which cleans up after failed or cancelled
-/// downloads.
+/// An incomplete file or directory. It is deleted on drop unless it was moved, which cleans up
+/// after failed or cancelled downloads.
 pub struct StagedPath(PathBuf);
 
 impl Deref for StagedPath {
@@ -93,7 +100,11 @@ impl Deref for StagedPath {
 impl Drop for StagedPath {
     fn drop(&mut self) {
         if let Err(error) = remove(&self.0) {
-            tracing::warn!(path = %self.0.display(), %error, "cannot remove a staged download; it remains until the next start");
+            tracing::warn!(
+                path = %self.0.display(),
+                %error,
+                "cannot remove a staged download; it remains until the next start",
+            );
         }
     }
 }

@@ -45,7 +45,8 @@ pub struct ImageRecord {
     pub digests: Vec<String>,
     /// Total size of the unpacked layers, in bytes.
     pub size: u64,
-    /// Layer names, lowest first. They never change while the image exists, because containers mount them.
+    /// Layer names, lowest first. They never change while the image exists, because containers
+    /// mount them.
     pub layers: Vec<String>,
     pub config: ImageConfig,
     #[serde(default)]
@@ -79,7 +80,8 @@ impl ImageRecord {
 
 fn name_matcher(image: &str) -> Option<impl Fn(&ImageRecord) -> bool> {
     let reference = name::parse(image).ok()?;
-    let digest = reference.digest().map(|digest| format!("{}@{digest}", name::repository(&reference)));
+    let digest =
+        reference.digest().map(|digest| format!("{}@{digest}", name::repository(&reference)));
     let tag = name::tagged(&reference);
     Some(move |record: &ImageRecord| {
         digest.as_ref().is_some_and(|digest| record.digests.contains(digest))
@@ -90,7 +92,8 @@ fn name_matcher(image: &str) -> Option<impl Fn(&ImageRecord) -> bool> {
 /// The images of one node. Another process may add to the same directory (`kontiki image import`).
 pub struct ImageStore {
     root: PathBuf,
-    /// The store's private layer pool in `root`. With sharing enabled, it holds only the layers added before sharing began.
+    /// The store's private layer pool in `root`. With sharing enabled, it holds only the layers
+    /// added before sharing began.
     own: Arc<Pool>,
     /// The shared pool, and this store's name in it.
     shared: OnceLock<(Arc<Pool>, String)>,
@@ -110,27 +113,37 @@ impl ImageStore {
         let images = root.join("images");
         fs::create_dir_all(&images).map_err(at(&images))?;
         let own = Arc::new(Pool::open(root)?);
-        let store = Self { root: root.to_owned(), own, shared: OnceLock::new(), known: Mutex::default() };
+        let store =
+            Self { root: root.to_owned(), own, shared: OnceLock::new(), known: Mutex::default() };
         store.collect_layers()?;
         Ok(store)
     }
 
-    /// Makes the store at `root` keep new layers in `shared`, together with other stores. Idempotent, and safe while the store
-    /// is in use: its existing layers stay where they are until their images are removed.
+    /// Makes the store at `root` keep new layers in `shared`, together with other stores.
+    /// Idempotent, and safe while the store is in use: its existing layers stay where they are
+    /// until their images are removed.
     pub fn share_layers(root: &Path, shared: &Path) -> io::Result<()> {
         fs::create_dir_all(root).map_err(at(root))?;
         // Restrict access to the owner, because layers contain setuid programs.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(shared).map_err(at(shared))?;
         let file = root.join(SHARING);
         let current: Option<Sharing> = disk::read(&file).map_err(at(&file))?;
-        // Derive the member name from the path, so that a recreated store overwrites the deleted store's references.
-        let derived = hex::encode(&Sha256::digest(std::path::absolute(root)?.as_os_str().as_encoded_bytes())[..16]);
+        // Derive the member name from the path, so that a recreated store overwrites the deleted
+        // store's references.
+        let derived = hex::encode(
+            &Sha256::digest(std::path::absolute(root)?.as_os_str().as_encoded_bytes())[..16],
+        );
         let member = current.as_ref().map_or(derived, |current| current.member.clone());
         let sharing = Sharing { path: std::path::absolute(shared)?, member };
-        if current.as_ref() == Some(&sharing) { Ok(()) } else { disk::replace(&file, &sharing).map_err(at(&file)) }
+        if current.as_ref() == Some(&sharing) {
+            Ok(())
+        } else {
+            disk::replace(&file, &sharing).map_err(at(&file))
+        }
     }
 
-    /// The shared pool, if any. It is opened lazily, because [`Self::share_layers`] may be called while the store is open.
+    /// The shared pool, if any. It is opened lazily, because [`Self::share_layers`] may be called
+    /// while the store is open.
     fn shared(&self) -> io::Result<Option<&(Arc<Pool>, String)>> {
         let file = self.root.join(SHARING);
         if self.shared.get().is_none()
@@ -149,7 +162,8 @@ impl ImageStore {
         Ok(Arc::clone(self.shared()?.map_or(&self.own, |(pool, _)| pool)))
     }
 
-    /// Reloads the records if the directory has changed, for example because another process wrote to it.
+    /// Reloads the records if the directory has changed, for example because another process wrote
+    /// to it.
     fn refresh(&self, known: &mut Known) -> io::Result<()> {
         let directory = self.root.join("images");
         let changed = fs::metadata(&directory).map_err(at(&directory))?.modified()?;
@@ -159,7 +173,9 @@ impl ImageStore {
         known.images.clear();
         for entry in fs::read_dir(&directory).map_err(at(&directory))? {
             let file = entry.map_err(at(&directory))?.path();
-            let Some(record) = disk::read::<ImageRecord>(&file).map_err(at(&file))? else { continue };
+            let Some(record) = disk::read::<ImageRecord>(&file).map_err(at(&file))? else {
+                continue;
+            };
             known.images.insert(record.id.clone(), Arc::new(record));
         }
         known.as_of = Some(changed);
@@ -174,8 +190,8 @@ impl ImageStore {
         known
     }
 
-    /// Takes the store's exclusive lock on records and layers, across threads and processes. Not reentrant; hold it for seconds
-    /// at most.
+    /// Takes the store's exclusive lock on records and layers, across threads and processes. Not
+    /// reentrant; hold it for seconds at most.
     pub(super) fn lock(&self) -> io::Result<File> {
         let layers = staging::lock(&self.root.join("layers"))?;
         // Invalidate the cache: the directory's mtime misses changes within one clock tick.
@@ -193,7 +209,8 @@ impl ImageStore {
         self.own.staging()
     }
 
-    /// The directory of a layer, in the private pool if it exists there and otherwise in the shared pool.
+    /// The directory of a layer, in the private pool if it exists there and otherwise in the shared
+    /// pool.
     pub fn layer(&self, name: &str) -> PathBuf {
         let own = self.own.layer(name);
         match self.shared() {
@@ -223,8 +240,8 @@ impl ImageStore {
         record.layers.iter().all(|layer| self.layer(layer).is_dir()).then_some(record)
     }
 
-    /// Adds the names of `image` to the stored image with the same ID. Returns `None` if that is missing or incomplete. The
-    /// caller must hold the [`lock`](Self::alone) lock.
+    /// Adds the names of `image` to the stored image with the same ID. Returns `None` if that is
+    /// missing or incomplete. The caller must hold the [`lock`](Self::alone) lock.
     pub(super) fn name(&self, image: &ImageRecord) -> io::Result<Option<Arc<ImageRecord>>> {
         let Some(there) = self.find_complete(&image.id) else { return Ok(None) };
         // Use the new configuration, because the stored record may lack some of its fields.
@@ -235,11 +252,12 @@ impl ImageStore {
         if named == *there { Ok(Some(there)) } else { self.insert(named).map(Some) }
     }
 
-    /// Adds an image whose layers are already stored, and removes its tags from other images. The caller must hold the
-    /// [`lock`](Self::alone) lock.
+    /// Adds an image whose layers are already stored, and removes its tags from other images. The
+    /// caller must hold the [`lock`](Self::alone) lock.
     pub(super) fn insert(&self, mut record: ImageRecord) -> io::Result<Arc<ImageRecord>> {
         let images = self.records()?;
-        // Write the references before the record, so that another store cannot delete a recorded image's layers.
+        // Write the references before the record, so that another store cannot delete a recorded
+        // image's layers.
         self.write_references(images.values().map(Arc::as_ref).chain([&record]))?;
         if let Some(before) = images.get(&record.id) {
             merge(&mut record.tags, &before.tags);
@@ -247,8 +265,9 @@ impl ImageStore {
             record.origin = record.origin.max(before.origin);
         }
         let record = Arc::new(record);
-        let robbed =
-            images.values().filter(|other| other.id != record.id && other.tags.iter().any(|tag| record.tags.contains(tag)));
+        let robbed = images.values().filter(|other| {
+            other.id != record.id && other.tags.iter().any(|tag| record.tags.contains(tag))
+        });
         let robbed = robbed.map(|other| {
             let mut other = ImageRecord::clone(other);
             other.tags.retain(|tag| !record.tags.contains(tag));
@@ -261,7 +280,8 @@ impl ImageStore {
         Ok(record)
     }
 
-    /// Adds an image from another store in the same layer pool. Returns false if any of its layers is missing.
+    /// Adds an image from another store in the same layer pool. Returns false if any of its layers
+    /// is missing.
     pub fn adopt(&self, image: &ImageRecord) -> io::Result<bool> {
         let layers: Vec<String> = with_origins(image.layers.iter()).into_iter().collect();
         let _lease = self.pool()?.lease(&layers)?;
@@ -278,7 +298,8 @@ impl ImageStore {
         let Some(record) = self.find(image) else { return Ok(()) };
         let file = self.path(&record.id);
         ignore_not_found(fs::remove_file(&file)).map_err(at(&file))?;
-        // Sync the removal before deleting layers, so that a power failure cannot restore a record without its layers.
+        // Sync the removal before deleting layers, so that a power failure cannot restore a record
+        // without its layers.
         disk::sync_parent(&file).map_err(at(&file))?;
         drop(alone);
         self.collect_layers()
@@ -296,7 +317,8 @@ impl ImageStore {
         self.shared()?.map_or(Ok(()), |(pool, _)| pool.sweep(&BTreeSet::new()).map(drop))
     }
 
-    /// Rereads all records. Read errors are returned, because an incomplete list would cause layers in use to be deleted.
+    /// Rereads all records. Read errors are returned, because an incomplete list would cause layers
+    /// in use to be deleted.
     fn records(&self) -> io::Result<BTreeMap<String, Arc<ImageRecord>>> {
         let mut known = self.known.lock();
         known.as_of = None;
@@ -305,9 +327,13 @@ impl ImageStore {
     }
 
     /// Records in the shared pool which of its layers `images` use.
-    fn write_references<'a>(&self, images: impl Iterator<Item = &'a ImageRecord>) -> io::Result<()> {
+    fn write_references<'a>(
+        &self,
+        images: impl Iterator<Item = &'a ImageRecord>,
+    ) -> io::Result<()> {
         let Some((pool, member)) = self.shared()? else { return Ok(()) };
-        let layers = images.flat_map(|image| &image.layers).filter(|layer| !self.own.layer(layer).is_dir());
+        let layers =
+            images.flat_map(|image| &image.layers).filter(|layer| !self.own.layer(layer).is_dir());
         pool.set_references(member, &with_origins(layers))
     }
 
@@ -318,7 +344,8 @@ impl ImageStore {
     fn write(&self, record: &ImageRecord) -> io::Result<()> {
         let temporary = self.staging().new_path();
         let bytes = serde_json::to_vec(record)?;
-        let written = File::create(&*temporary).and_then(|mut file| file.write_all(&bytes).and_then(|()| file.sync_all()));
+        let written = File::create(&*temporary)
+            .and_then(|mut file| file.write_all(&bytes).and_then(|()| file.sync_all()));
         let path = self.path(&record.id);
         written.and_then(|()| fs::rename(&*temporary, &path)).map_err(at(&path))?;
         disk::sync_parent(&path).map_err(at(&path))
@@ -371,12 +398,17 @@ mod tests {
         for layer in ["sha256:l1", "sha256:l2", "sha256:l3"] {
             fs::create_dir_all(store.layer(layer)).unwrap();
         }
-        store.insert(record("sha256:a", "docker.io/library/x:1", &["sha256:l1", "sha256:l2"])).unwrap();
-        store.insert(record("sha256:b", "docker.io/library/x:1", &["sha256:l1", "sha256:l3"])).unwrap();
+        store
+            .insert(record("sha256:a", "docker.io/library/x:1", &["sha256:l1", "sha256:l2"]))
+            .unwrap();
+        store
+            .insert(record("sha256:b", "docker.io/library/x:1", &["sha256:l1", "sha256:l3"]))
+            .unwrap();
         assert_eq!(store.find("x:1").unwrap().id, "sha256:b");
         assert!(store.find("sha256:a").unwrap().tags.is_empty());
         store.remove("sha256:a").unwrap();
-        let there = ["sha256:l1", "sha256:l2", "sha256:l3"].map(|layer| store.layer(layer).exists());
+        let there =
+            ["sha256:l1", "sha256:l2", "sha256:l3"].map(|layer| store.layer(layer).exists());
         assert_eq!(there, [true, false, true]);
     }
 
@@ -386,7 +418,9 @@ mod tests {
         let store = Arc::new(ImageStore::open(directory.path()).unwrap());
         let packed = store.staging().new_path();
         fs::write(&*packed, b"\x1f\x8b is how gzip begins").unwrap();
-        assert!(Ingest::new(&store, vec!["sha256:a".to_owned()]).unpack("sha256:a", &packed).is_err());
+        assert!(
+            Ingest::new(&store, vec!["sha256:a".to_owned()]).unpack("sha256:a", &packed).is_err()
+        );
         drop(packed);
         assert_eq!(fs::read_dir(store.staging().folder()).unwrap().count(), 0);
     }
@@ -397,8 +431,13 @@ mod tests {
         let store = ImageStore::open(directory.path()).unwrap();
         let image = record("sha256:a", "docker.io/library/a:1", &[]);
         assert!(store.insert(image.clone()).unwrap().is_pinned());
-        for (origin, is_pinned) in [(Origin::Pulled, false), (Origin::Imported, true), (Origin::Pulled, true)] {
-            assert_eq!(store.name(&ImageRecord { origin, ..image.clone() }).unwrap().unwrap().is_pinned(), is_pinned);
+        for (origin, is_pinned) in
+            [(Origin::Pulled, false), (Origin::Imported, true), (Origin::Pulled, true)]
+        {
+            assert_eq!(
+                store.name(&ImageRecord { origin, ..image.clone() }).unwrap().unwrap().is_pinned(),
+                is_pinned
+            );
         }
     }
 }

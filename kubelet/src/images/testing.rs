@@ -27,7 +27,10 @@ pub fn digest(bytes: &[u8]) -> String {
 /// The configuration of an image with these layers.
 pub fn config(command: &str, layers: &[&[u8]]) -> Vec<u8> {
     let layers: Vec<String> = layers.iter().map(|layer| digest(layer)).collect();
-    serde_json::to_vec(&serde_json::json!({"config": {"Cmd": [command]}, "rootfs": {"diff_ids": layers}})).unwrap()
+    serde_json::to_vec(
+        &serde_json::json!({"config": {"Cmd": [command]}, "rootfs": {"diff_ids": layers}}),
+    )
+    .unwrap()
 }
 
 /// A tar stream with entries of any type. Names are written as given, without normalisation.
@@ -38,7 +41,13 @@ impl Tar {
         Self(tar::Builder::new(Vec::new()))
     }
 
-    fn add(mut self, name: &str, kind: tar::EntryType, contents: &[u8], edit: impl FnOnce(&mut tar::Header)) -> Self {
+    fn add(
+        mut self,
+        name: &str,
+        kind: tar::EntryType,
+        contents: &[u8],
+        edit: impl FnOnce(&mut tar::Header),
+    ) -> Self {
         let mut header = tar::Header::new_ustar();
         header.as_mut_bytes()[..name.len()].copy_from_slice(name.as_bytes());
         header.set_entry_type(kind);
@@ -62,16 +71,22 @@ impl Tar {
     }
 
     pub fn symlink(self, name: &str, target: &str) -> Self {
-        self.add(name, tar::EntryType::Symlink, b"", |header| header.set_link_name_literal(target).unwrap())
+        self.add(name, tar::EntryType::Symlink, b"", |header| {
+            header.set_link_name_literal(target).unwrap()
+        })
     }
 
     pub fn hard_link(self, name: &str, target: &str) -> Self {
-        self.add(name, tar::EntryType::Link, b"", |header| header.set_link_name_literal(target).unwrap())
+        self.add(name, tar::EntryType::Link, b"", |header| {
+            header.set_link_name_literal(target).unwrap()
+        })
     }
 
     /// A FIFO, or the device 1/3.
     pub fn special(self, name: &str, kind: tar::EntryType) -> Self {
-        self.add(name, kind, b"", |header| header.set_device_major(1).and_then(|()| header.set_device_minor(3)).unwrap())
+        self.add(name, kind, b"", |header| {
+            header.set_device_major(1).and_then(|()| header.set_device_minor(3)).unwrap()
+        })
     }
 
     /// PAX records for the next entry.

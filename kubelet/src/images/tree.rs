@@ -1,6 +1,7 @@
 //! Operations on a directory tree that holds an image's files.
 //!
-//! Invariant: symbolic links in the tree are resolved relative to its root and never followed on the node.
+//! Invariant: symbolic links in the tree are resolved relative to its root and never followed on
+//! the node.
 
 use std::{
     collections::HashMap,
@@ -19,8 +20,8 @@ use crate::user_namespace;
 /// Maximum number of symbolic links followed in one path, as in the kernel.
 const LINKS_MAX: usize = 40;
 
-/// The extended attribute that makes overlayfs hide the same directory of lower layers. In a user namespace, overlays are mounted
-/// with `userxattr`.
+/// The extended attribute that makes overlayfs hide the same directory of lower layers. In a user
+/// namespace, overlays are mounted with `userxattr`.
 pub fn opaque_xattr() -> &'static str {
     if user_namespace::is_inside() { "user.overlay.opaque" } else { "trusted.overlay.opaque" }
 }
@@ -48,10 +49,16 @@ pub fn clean(path: &Path) -> PathBuf {
     cleaned
 }
 
-/// Resolves the symbolic links in `path`, which need not exist. `read_link` and the result use paths relative to the root.
-pub fn resolve_with(path: &Path, read_link: impl Fn(&Path) -> Option<PathBuf>) -> io::Result<PathBuf> {
+/// Resolves the symbolic links in `path`, which need not exist. `read_link` and the result use
+/// paths relative to the root.
+pub fn resolve_with(
+    path: &Path,
+    read_link: impl Fn(&Path) -> Option<PathBuf>,
+) -> io::Result<PathBuf> {
     let reversed = |path: &Path| -> Vec<OsString> {
-        let steps = path.components().filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir));
+        let steps = path
+            .components()
+            .filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir));
         steps.rev().map(|part| part.as_os_str().to_owned()).collect()
     };
     let mut remaining = reversed(path);
@@ -81,7 +88,8 @@ pub fn resolve_with(path: &Path, read_link: impl Fn(&Path) -> Option<PathBuf>) -
     Ok(resolved)
 }
 
-/// Resolves `path` as a process with the root directory `root` would. The result is relative to `root`.
+/// Resolves `path` as a process with the root directory `root` would. The result is relative to
+/// `root`.
 pub fn resolve(root: &Path, path: &Path) -> io::Result<PathBuf> {
     resolve_with(path, |prefix| fs::read_link(root.join(prefix)).ok())
 }
@@ -93,7 +101,9 @@ pub fn is_whiteout(metadata: &Metadata) -> bool {
 
 /// Creates a directory with mode 0755, regardless of the umask.
 pub fn create_directory(path: &Path) -> io::Result<()> {
-    fs::create_dir(path).and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o755))).map_err(at(path))
+    fs::create_dir(path)
+        .and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o755)))
+        .map_err(at(path))
 }
 
 /// A file's metadata.
@@ -111,7 +121,9 @@ pub struct Attributes {
 impl Attributes {
     fn read(path: &Path, metadata: &Metadata) -> io::Result<Self> {
         let mut xattrs = Vec::new();
-        for name in xattr::list(path).into_iter().flatten().filter(|name| name != "security.selinux") {
+        for name in
+            xattr::list(path).into_iter().flatten().filter(|name| name != "security.selinux")
+        {
             xattrs.extend(xattr::get(path, &name)?.map(|value| (name, value)));
         }
         Ok(Self {
@@ -122,12 +134,15 @@ impl Attributes {
         })
     }
 
-    /// Applies the attributes to a file. Skips extended attributes that the file or its file system does not support.
+    /// Applies the attributes to a file. Skips extended attributes that the file or its file system
+    /// does not support.
     pub fn apply(&self, path: &Path) -> io::Result<()> {
         // Change the owner first, because `chown` clears the setuid bit and file capabilities.
         let (user, group) = self.owner;
         lchown(path, Some(user), Some(group)).map_err(|error| match error.raw_os_error() {
-            Some(nix::libc::EINVAL) => invalid(format!("the owner {user}:{group} is outside the IDs of this user namespace")),
+            Some(nix::libc::EINVAL) => invalid(format!(
+                "the owner {user}:{group} is outside the IDs of this user namespace"
+            )),
             _ => error,
         })?;
         for (name, value) in &self.xattrs {
@@ -136,7 +151,12 @@ impl Attributes {
             match error.raw_os_error() {
                 Some(nix::libc::ENOTSUP) => {}
                 Some(nix::libc::EPERM) if is_user => {}
-                _ => return Err(io::Error::new(error.kind(), format!("set the attribute {}: {error}", name.display()))),
+                _ => {
+                    return Err(io::Error::new(
+                        error.kind(),
+                        format!("set the attribute {}: {error}", name.display()),
+                    ));
+                }
             }
         }
         if let Some(mode) = self.mode {
@@ -148,7 +168,12 @@ impl Attributes {
 
 /// Sets the modification and access time, without following a symbolic link.
 pub fn set_modified(path: &Path, time: Timespec) -> io::Result<()> {
-    Ok(utimensat(CWD, path, &Timestamps { last_access: time, last_modification: time }, AtFlags::SYMLINK_NOFOLLOW)?)
+    Ok(utimensat(
+        CWD,
+        path,
+        &Timestamps { last_access: time, last_modification: time },
+        AtFlags::SYMLINK_NOFOLLOW,
+    )?)
 }
 
 /// How [`duplicate`] treats files other than directories.
@@ -197,7 +222,12 @@ fn copy_file(from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {
         // Never open an existing file: in a volume, another process may have put a device there.
         io::copy(&mut fs::File::open(from)?, &mut fs::File::create_new(to)?)?;
     } else {
-        mknod(to, SFlag::from_bits_truncate(metadata.mode() & SFlag::S_IFMT.bits()), Mode::empty(), metadata.rdev())?;
+        mknod(
+            to,
+            SFlag::from_bits_truncate(metadata.mode() & SFlag::S_IFMT.bits()),
+            Mode::empty(),
+            metadata.rdev(),
+        )?;
     }
     Attributes::read(from, metadata)?.apply(to)
 }

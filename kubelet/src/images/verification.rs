@@ -1,4 +1,5 @@
-//! `imagePullCredentialsVerificationPolicy`: the images for which a pod must prove that it could pull them itself.
+//! `imagePullCredentialsVerificationPolicy`: the images for which a pod must prove that it could
+//! pull them itself.
 //!
 //! <https://kubernetes.io/docs/concepts/containers/images/#ensureimagepullcredentialverification>
 
@@ -12,7 +13,8 @@ pub enum Verification {
     /// Verifies images that the kubelet pulled. Preloaded images are available to all pods.
     #[default]
     Pulled,
-    /// Verifies all images except those listed: names without a tag, or prefixes that end in a slash.
+    /// Verifies all images except those listed: names without a tag, or prefixes that end in a
+    /// slash.
     AllBut(Vec<String>),
     /// Verifies all images, including preloaded ones.
     All,
@@ -24,13 +26,19 @@ impl Verification {
         let wrong = |why: String| ("preloadedImagesVerificationAllowlist", why);
         let policy = match policy {
             Some("NeverVerifyAllowlistedImages") => {
-                return listed.iter().map(|pattern| read(pattern)).collect::<Result<_, _>>().map(Self::AllBut).map_err(wrong);
+                return listed
+                    .iter()
+                    .map(|pattern| read(pattern))
+                    .collect::<Result<_, _>>()
+                    .map(Self::AllBut)
+                    .map_err(wrong);
             }
             None | Some("" | "NeverVerifyPreloadedImages") => Self::Pulled,
             Some("NeverVerify") => Self::Never,
             Some("AlwaysVerify") => Self::All,
             Some(_) => {
-                let known = "must be NeverVerify, NeverVerifyPreloadedImages, NeverVerifyAllowlistedImages or AlwaysVerify";
+                let known = "must be NeverVerify, NeverVerifyPreloadedImages, \
+                             NeverVerifyAllowlistedImages or AlwaysVerify";
                 return Err(("imagePullCredentialsVerificationPolicy", known.to_owned()));
             }
         };
@@ -54,7 +62,9 @@ impl Verification {
     /// Whether the image `name` (without a tag) is exempt from verification.
     #[must_use]
     pub fn trusts(&self, name: &str) -> bool {
-        let matches = |listed: &String| name == listed || listed.ends_with('/') && name.starts_with(listed.as_str());
+        let matches = |listed: &String| {
+            name == listed || listed.ends_with('/') && name.starts_with(listed.as_str())
+        };
         match self {
             Self::Never => true,
             Self::Pulled | Self::All => false,
@@ -71,9 +81,14 @@ impl Verification {
 
 /// Converts an allowlist pattern to a normalized name or prefix.
 fn read(pattern: &str) -> Result<String, String> {
-    if let Some(beginning) = pattern.strip_suffix('*').filter(|beginning| beginning.ends_with('/')) {
+    if let Some(beginning) = pattern.strip_suffix('*').filter(|beginning| beginning.ends_with('/'))
+    {
         let is_wrong = beginning.len() == 1 || beginning.contains(['*', ' ']);
-        return if is_wrong { Err(format!("{pattern:?} names no registry")) } else { Ok(beginning.to_owned()) };
+        return if is_wrong {
+            Err(format!("{pattern:?} names no registry"))
+        } else {
+            Ok(beginning.to_owned())
+        };
     }
     let reference = name::parse(pattern).map_err(|error| error.to_string())?;
     if pattern.rsplit('/').next().is_some_and(|last| last.contains([':', '@'])) {
@@ -89,12 +104,19 @@ mod tests {
     #[test]
     fn allowlist_matches_image_names_and_prefixes() {
         let read = |policy: &str, listed: &[&str]| {
-            Verification::read(Some(policy), &listed.iter().map(|pattern| (*pattern).to_owned()).collect::<Vec<_>>())
+            Verification::read(
+                Some(policy),
+                &listed.iter().map(|pattern| (*pattern).to_owned()).collect::<Vec<_>>(),
+            )
         };
-        let listed = read("NeverVerifyAllowlistedImages", &["nginx", "example.com/base/*"]).unwrap_or_default();
-        for (name, trusted) in
-            [("docker.io/library/nginx", true), ("example.com/base/a", true), ("example.com/other", false), ("", false)]
-        {
+        let listed = read("NeverVerifyAllowlistedImages", &["nginx", "example.com/base/*"])
+            .unwrap_or_default();
+        for (name, trusted) in [
+            ("docker.io/library/nginx", true),
+            ("example.com/base/a", true),
+            ("example.com/other", false),
+            ("", false),
+        ] {
             assert_eq!(listed.trusts(name), trusted, "{name}");
         }
         assert_eq!(Verification::read(None, &[]), Ok(Verification::Pulled));

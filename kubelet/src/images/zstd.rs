@@ -26,7 +26,10 @@ impl<R: BufRead> Frames<R> {
         while !self.source.fill_buf()?.is_empty() {
             match self.decoder.reset(&mut self.source) {
                 Ok(()) => return Ok(true),
-                Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame { length, .. })) => {
+                Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
+                    length,
+                    ..
+                })) => {
                     let length = u64::from(length);
                     if io::copy(&mut self.source.by_ref().take(length), &mut io::sink())? < length {
                         return Err(ErrorKind::UnexpectedEof.into());
@@ -71,7 +74,9 @@ mod tests {
     #[test]
     fn concatenated_frames_are_read_and_skippable_frames_are_ignored() {
         let parts = [b"one ".repeat(100_000), b"two".to_vec()];
-        let [first, second] = parts.each_ref().map(|part| compress_to_vec(part.as_slice(), CompressionLevel::Fastest));
+        let [first, second] = parts
+            .each_ref()
+            .map(|part| compress_to_vec(part.as_slice(), CompressionLevel::Fastest));
         let skipped = [&0x184d_2a50_u32.to_le_bytes()[..], &3_u32.to_le_bytes(), b"abc"].concat();
         let whole = [skipped.as_slice(), &first, &skipped, &second, &skipped].concat();
         assert!(read(&whole).is_ok_and(|content| content == parts.concat()));

@@ -1,9 +1,11 @@
-//! Container log rotation: continues a large log in a new file, and compresses and deletes old files.
+//! Container log rotation: continues a large log in a new file, and compresses and deletes old
+//! files.
 //!
-//! Running containers are checked every ten seconds by default. `0.log` is renamed to `0.log.<time>` and the shim opens a new
-//! `0.log`. Older files are compressed to `0.log.<time>.gz`, and files beyond the configured number are removed ([`retention`],
-//! pure).
-//! Invariant: no line is lost. The shim keeps writing to the renamed file until it has opened the new one.
+//! Running containers are checked every ten seconds by default. `0.log` is renamed to
+//! `0.log.<time>` and the shim opens a new `0.log`. Older files are compressed to
+//! `0.log.<time>.gz`, and files beyond the configured number are removed ([`retention`], pure).
+//! Invariant: no line is lost. The shim keeps writing to the renamed file until it has opened the
+//! new one.
 //!
 //! <https://kubernetes.io/docs/concepts/cluster-administration/logging/#log-rotation>
 
@@ -48,21 +50,36 @@ pub async fn run(options: Options, cancel: CancellationToken) {
             () = cancel.cancelled() => return,
         }
         let containers = options.runtime.list_containers().await.unwrap_or_default();
-        for container in containers.iter().filter(|container| container.state == ContainerState::Running) {
-            if let Err(error) = rotate_if_needed(&options, container, bytes_max, policy.files_max).await {
-                tracing::warn!(container = container.id, error = format!("{error:#}"), "cannot rotate a log; retrying");
+        for container in
+            containers.iter().filter(|container| container.state == ContainerState::Running)
+        {
+            if let Err(error) =
+                rotate_if_needed(&options, container, bytes_max, policy.files_max).await
+            {
+                tracing::warn!(
+                    container = container.id,
+                    error = format!("{error:#}"),
+                    "cannot rotate a log; retrying"
+                );
             }
         }
     }
 }
 
-async fn rotate_if_needed(options: &Options, container: &Container, bytes_max: u64, files_max: usize) -> anyhow::Result<()> {
+async fn rotate_if_needed(
+    options: &Options,
+    container: &Container,
+    bytes_max: u64,
+    files_max: usize,
+) -> anyhow::Result<()> {
     let log = container.log_path.clone();
     match tokio::fs::metadata(&log).await {
         Ok(metadata) if metadata.len() < bytes_max => return Ok(()),
         Ok(_) => {}
         // The kubelet exited between renaming and reopening the log, or the file was deleted.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(options.runtime.reopen_log(&container.id).await?),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Ok(options.runtime.reopen_log(&container.id).await?);
+        }
         Err(error) => return Err(error.into()),
     }
     let path = log.clone();
@@ -93,7 +110,9 @@ fn prune(log: &Path, files_max: usize) -> io::Result<()> {
 
 /// Lists a log's rotated files.
 fn rotated_files(log: &Path) -> io::Result<Vec<PathBuf>> {
-    let (Some(directory), Some(name)) = (log.parent(), log.file_name()) else { return Ok(Vec::new()) };
+    let (Some(directory), Some(name)) = (log.parent(), log.file_name()) else {
+        return Ok(Vec::new());
+    };
     let prefix = format!("{}.", name.to_string_lossy());
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
@@ -105,13 +124,19 @@ fn rotated_files(log: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Compresses a file atomically, so that readers never see a partial archive. The archive gets the original's permissions.
+/// Compresses a file atomically, so that readers never see a partial archive. The archive gets the
+/// original's permissions.
 fn pack(path: &Path) -> io::Result<()> {
     let with = |suffix: &str| PathBuf::from(format!("{}{suffix}", path.display()));
     let half = with(retention::TEMP_SUFFIX);
     let whole = with(retention::GZIP_SUFFIX);
     let mut plain = File::open(path)?;
-    let packed = File::options().write(true).create(true).truncate(true).mode(plain.metadata()?.mode()).open(&half)?;
+    let packed = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(plain.metadata()?.mode())
+        .open(&half)?;
     let mut encoder = GzEncoder::new(packed, Compression::default());
     io::copy(&mut plain, &mut encoder)?;
     encoder.finish()?;
@@ -134,14 +159,18 @@ pub fn remove(log: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the logs of attempts older than `attempt - 1` and returns their paths. They would otherwise leak if the runtime has
-/// lost those containers. Blocks.
+/// Removes the logs of attempts older than `attempt - 1` and returns their paths. They would
+/// otherwise leak if the runtime has lost those containers. Blocks.
 pub fn remove_outlived(directory: &Path, attempt: u32) -> io::Result<BTreeSet<PathBuf>> {
     let mut outlived = BTreeSet::new();
     for entry in fs::read_dir(directory)? {
         let name = entry?.file_name();
         let number = name.to_str().and_then(|name| name.split_once(".log")?.0.parse::<u32>().ok());
-        outlived.extend(number.filter(|number| *number + 1 < attempt).map(|number| directory.join(format!("{number}.log"))));
+        outlived.extend(
+            number
+                .filter(|number| *number + 1 < attempt)
+                .map(|number| directory.join(format!("{number}.log"))),
+        );
     }
     outlived.iter().try_for_each(|log| remove(log))?;
     Ok(outlived)
@@ -157,7 +186,9 @@ mod tests {
     use super::*;
 
     fn names(directory: &Path) -> Vec<String> {
-        let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned());
+        let entries = fs::read_dir(directory)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned());
         let mut names: Vec<_> = entries.collect();
         names.sort();
         names
@@ -170,12 +201,18 @@ mod tests {
         for name in ["0.log", "0.log.1", "0.log.2", "0.log.3", "0.log.4.tmp", "10.log"] {
             fs::write(directory.path().join(name), name).unwrap();
         }
-        fs::set_permissions(directory.path().join("0.log.3"), fs::Permissions::from_mode(0o600)).unwrap();
+        fs::set_permissions(directory.path().join("0.log.3"), fs::Permissions::from_mode(0o600))
+            .unwrap();
         prune(&log, 4).unwrap();
-        assert_eq!(fs::metadata(directory.path().join("0.log.3.gz")).unwrap().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(directory.path().join("0.log.3.gz")).unwrap().mode() & 0o777,
+            0o600
+        );
         assert_eq!(names(directory.path()), ["0.log", "0.log.2.gz", "0.log.3.gz", "10.log"]);
         let mut text = String::new();
-        GzDecoder::new(File::open(directory.path().join("0.log.3.gz")).unwrap()).read_to_string(&mut text).unwrap();
+        GzDecoder::new(File::open(directory.path().join("0.log.3.gz")).unwrap())
+            .read_to_string(&mut text)
+            .unwrap();
         assert_eq!(text, "0.log.3");
         remove(&log).unwrap();
         assert_eq!(names(directory.path()), ["10.log"]);

@@ -22,13 +22,16 @@ pub fn rotated(log: &Path, now: Timestamp) -> PathBuf {
     PathBuf::from(format!("{}.{}", log.display(), now.strftime("%Y%m%d-%H%M%S")))
 }
 
-/// Plans the cleanup before a rotation, so that at most `files_max` files remain after it: the new log, the previous one
-/// (uncompressed, because it may still have readers), and compressed older ones.
+/// Plans the cleanup before a rotation, so that at most `files_max` files remain after it: the new
+/// log, the previous one (uncompressed, because it may still have readers), and compressed older
+/// ones.
 pub fn tidy(there: &[PathBuf], files_max: usize) -> Vec<Step> {
-    let ends = |path: &Path, end: &str| path.as_os_str().as_encoded_bytes().ends_with(end.as_bytes());
+    let ends =
+        |path: &Path, end: &str| path.as_os_str().as_encoded_bytes().ends_with(end.as_bytes());
     let packed = |path: &Path| PathBuf::from(format!("{}{GZIP_SUFFIX}", path.display()));
-    let (mut used, unused): (Vec<&PathBuf>, Vec<&PathBuf>) =
-        there.iter().partition(|path| !ends(path, TEMP_SUFFIX) && (ends(path, GZIP_SUFFIX) || !there.contains(&packed(path))));
+    let (mut used, unused): (Vec<&PathBuf>, Vec<&PathBuf>) = there.iter().partition(|path| {
+        !ends(path, TEMP_SUFFIX) && (ends(path, GZIP_SUFFIX) || !there.contains(&packed(path)))
+    });
     used.sort();
     let excess = used.len().saturating_sub(files_max.saturating_sub(2));
     let gone = unused.into_iter().chain(used.iter().copied().take(excess));
@@ -69,7 +72,11 @@ mod tests {
 
     #[test]
     fn rotated_name_has_a_sortable_timestamp() {
-        let at = |text: &str| text.parse::<Timestamp>().map(|now| rotated(Path::new("/l/0.log"), now)).unwrap_or_default();
+        let at = |text: &str| {
+            text.parse::<Timestamp>()
+                .map(|now| rotated(Path::new("/l/0.log"), now))
+                .unwrap_or_default()
+        };
         assert_eq!(at("2026-01-02T03:04:05Z"), Path::new("/l/0.log.20260102-030405"));
     }
 }

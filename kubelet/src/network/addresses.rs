@@ -1,7 +1,7 @@
 //! Allocates pod IP addresses from the node's pod CIDR. Pure.
 //!
-//! Allocation is round-robin, starting after the last allocated address. The set of used addresses is rebuilt from the sandboxes
-//! on disk, so no address leaks if the kubelet crashes.
+//! Allocation is round-robin, starting after the last allocated address. The set of used addresses
+//! is rebuilt from the sandboxes on disk, so no address leaks if the kubelet crashes.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -18,8 +18,9 @@ impl PodRange {
         Cidr::parse(text).filter(|range| range.prefix() > 0 && range.host_bits() >= 2).map(Self)
     }
 
-    /// The next free address after `last`, wrapping around, so that a released address is reused as late as possible. The network
-    /// address, the first host address and the last address are never allocated.
+    /// The next free address after `last`, wrapping around, so that a released address is reused as
+    /// late as possible. The network address, the first host address and the last address are never
+    /// allocated.
     #[must_use]
     fn next(&self, is_taken: impl Fn(&IpAddr) -> bool, last: &[IpAddr]) -> Option<IpAddr> {
         let size = 1_u128 << self.0.host_bits();
@@ -60,7 +61,8 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// Allocates one address from each range to a sandbox. Returns `None` if any range is exhausted.
+    /// Allocates one address from each range to a sandbox. Returns `None` if any range is
+    /// exhausted.
     pub fn take(&mut self, ranges: &[PodRange], sandbox: &str) -> Option<Vec<IpAddr>> {
         let given: Vec<IpAddr> = ranges
             .iter()
@@ -76,8 +78,8 @@ impl Addresses {
         self.owners.extend(addresses.iter().map(|address| (*address, sandbox.to_owned())));
     }
 
-    /// Releases the addresses that the sandbox still owns. They are first released when it stops, so they may have been
-    /// reassigned by the time it is removed.
+    /// Releases the addresses that the sandbox still owns. They are first released when it stops,
+    /// so they may have been reassigned by the time it is removed.
     pub fn release(&mut self, addresses: impl Iterator<Item = IpAddr>, sandbox: &str) {
         for address in addresses {
             if self.owners.get(&address).is_some_and(|owner| owner == sandbox) {
@@ -110,13 +112,18 @@ mod tests {
             assert_eq!(addresses.take(&range, "next"), Some(vec![second]));
             // The previous owner releases the address again when it is removed.
             addresses.release([second].into_iter(), "s1");
-            assert_eq!(addresses.take(&range, "third"), None, "the address still belongs to its new owner");
+            assert_eq!(
+                addresses.take(&range, "third"),
+                None,
+                "the address still belongs to its new owner"
+            );
         }
     }
 
     #[test]
     fn allocation_continues_after_the_last_address() {
-        let [first, second] = ["10.244.1.0/24", "fd00:1::/64"].map(|range| PodRange::parse(range).unwrap());
+        let [first, second] =
+            ["10.244.1.0/24", "fd00:1::/64"].map(|range| PodRange::parse(range).unwrap());
         for (last, next) in [("10.244.1.9", "10.244.1.10"), ("10.244.1.254", "10.244.1.2")] {
             let last = ["fd00:1::7", last].map(|address| address.parse().unwrap());
             assert_eq!(first.next(|_| false, &last), Some(next.parse().unwrap()));

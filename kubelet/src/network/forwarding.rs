@@ -1,5 +1,5 @@
-//! Enables IP forwarding under `/proc/sys/net` for the node's address families. Most systems disable it by default, and without
-//! it pods cannot reach anything beyond their node.
+//! Enables IP forwarding under `/proc/sys/net` for the node's address families. Most systems
+//! disable it by default, and without it pods cannot reach anything beyond their node.
 
 use std::{fs, io, net::IpAddr, path::Path};
 
@@ -15,13 +15,16 @@ pub fn allow(settings: &Path, addresses: &[IpAddr]) -> io::Result<()> {
         let interfaces = settings.join("ipv6/conf");
         for interface in fs::read_dir(&interfaces)? {
             let interface = interface?;
-            // Pods must not become the node's default router. Skip their interfaces, and `default`, which new interfaces inherit.
-            if interface.file_name() == "default" || interface.file_name().to_string_lossy().starts_with("veth") {
+            // Pods must not become the node's default router. Skip their interfaces, and `default`,
+            // which new interfaces inherit.
+            if interface.file_name() == "default"
+                || interface.file_name().to_string_lossy().starts_with("veth")
+            {
                 continue;
             }
             let advertised = interface.path().join("accept_ra");
-            // With forwarding on, the kernel ignores router advertisements unless `accept_ra` is 2, so the node would lose its
-            // default route.
+            // With forwarding on, the kernel ignores router advertisements unless `accept_ra` is 2,
+            // so the node would lose its default route.
             if fs::read_to_string(&advertised).is_ok_and(|value| value.trim() == "1") {
                 set(&advertised, "2")?;
             }
@@ -33,7 +36,11 @@ pub fn allow(settings: &Path, addresses: &[IpAddr]) -> io::Result<()> {
 
 /// Writes a sysctl only if it differs, so that a correct value needs no write permission.
 fn set(file: &Path, value: &str) -> io::Result<()> {
-    if fs::read_to_string(file).is_ok_and(|now| now.trim() == value) { Ok(()) } else { fs::write(file, value) }
+    if fs::read_to_string(file).is_ok_and(|now| now.trim() == value) {
+        Ok(())
+    } else {
+        fs::write(file, value)
+    }
 }
 
 #[cfg(test)]
@@ -57,10 +64,18 @@ mod tests {
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(file, format!("{value}\n")).unwrap();
         }
-        let now = || files.map(|(file, _)| fs::read_to_string(settings.path().join(file)).unwrap().trim().to_owned());
+        let now = || {
+            files.map(|(file, _)| {
+                fs::read_to_string(settings.path().join(file)).unwrap().trim().to_owned()
+            })
+        };
         allow(settings.path(), &["10.0.0.1".parse().unwrap()]).unwrap();
         assert_eq!(now(), ["1", "0", "1", "0", "1", "1"]);
         allow(settings.path(), &["10.0.0.1".parse().unwrap(), "fd00::1".parse().unwrap()]).unwrap();
-        assert_eq!(now(), ["1", "1", "2", "0", "1", "1"], "accept_ra is raised only on uplinks, not on pod interfaces");
+        assert_eq!(
+            now(),
+            ["1", "1", "2", "0", "1", "1"],
+            "accept_ra is raised only on uplinks, not on pod interfaces"
+        );
     }
 }

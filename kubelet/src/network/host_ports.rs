@@ -1,8 +1,9 @@
 //! `hostPort`: forwards ports of the node to pods.
 //!
-//! The ports of all sandboxes become one nftables table per address family, replaced as a whole in one transaction. Traffic to
-//! any of the node's own addresses is forwarded, whether it comes from outside or from the node. That includes 127.0.0.1 but not
-//! ::1, which the kernel confines to the loopback interface.
+//! The ports of all sandboxes become one nftables table per address family, replaced as a whole in
+//! one transaction. Traffic to any of the node's own addresses is forwarded, whether it comes from
+//! outside or from the node. That includes 127.0.0.1 but not ::1, which the kernel confines to the
+//! loopback interface.
 
 use std::{
     collections::BTreeSet,
@@ -27,15 +28,17 @@ const TABLE: &str = "kontiki-host-ports";
 pub struct HostPort {
     /// `tcp`, `udp` or `sctp`.
     pub protocol: String,
-    /// `hostIP`. `None` matches all node addresses, and an unspecified address matches all of its family.
+    /// `hostIP`. `None` matches all node addresses, and an unspecified address matches all of its
+    /// family.
     pub address: Option<IpAddr>,
     pub host_port: u16,
     /// The container port.
     pub pod_port: u16,
 }
 
-/// Builds the nftables ruleset for `ports`, each paired with a pod IP. The IPv6 table is included only with `has_v6`. Excludes
-/// `cluster_dns`, which is a local address on every node. Traffic to `load_balancers` is left to the service proxy. Pure.
+/// Builds the nftables ruleset for `ports`, each paired with a pod IP. The IPv6 table is included
+/// only with `has_v6`. Excludes `cluster_dns`, which is a local address on every node. Traffic to
+/// `load_balancers` is left to the service proxy. Pure.
 pub fn ruleset(
     ports: &[(IpAddr, HostPort)],
     has_v6: bool,
@@ -43,15 +46,22 @@ pub fn ruleset(
     load_balancers: Option<LoopbackRange>,
 ) -> String {
     let except = load_balancers.map(|range| format!(" ip daddr != {range}")).unwrap_or_default();
-    let second = if has_v6 { table("ip6", ports, "fib daddr type local ip6 daddr != ::1", "") } else { String::new() };
-    table("ip", ports, &format!("fib daddr type local ip daddr != {cluster_dns}{except}"), &except) + &second
+    let second = if has_v6 {
+        table("ip6", ports, "fib daddr type local ip6 daddr != ::1", "")
+    } else {
+        String::new()
+    };
+    table("ip", ports, &format!("fib daddr type local ip daddr != {cluster_dns}{except}"), &except)
+        + &second
 }
 
-/// Builds the table for one IP family, skipping mappings of the other. `except` is a match that exempts loopback addresses from
-/// being dropped.
+/// Builds the table for one IP family, skipping mappings of the other. `except` is a match that
+/// exempts loopback addresses from being dropped.
 fn table(ip: &str, ports: &[(IpAddr, HostPort)], to_node: &str, except: &str) -> String {
     let is_ours = |address: &IpAddr| address.is_ipv4() == (ip == "ip");
-    let ours = |(pod, port): &&(IpAddr, HostPort)| is_ours(pod) && port.address.as_ref().is_none_or(is_ours);
+    let ours = |(pod, port): &&(IpAddr, HostPort)| {
+        is_ours(pod) && port.address.as_ref().is_none_or(is_ours)
+    };
     let mut sorted: Vec<_> = ports.iter().filter(ours).collect();
     // Rules for a specific address precede wildcard rules.
     let one = |port: &HostPort| port.address.filter(|address| !address.is_unspecified());
@@ -61,10 +71,14 @@ fn table(ip: &str, ports: &[(IpAddr, HostPort)], to_node: &str, except: &str) ->
     if ports.is_empty() || (sorted.is_empty() && ip != "ip") {
         return text;
     }
-    // Replies to 127.0.0.1 may arrive on a pod's interface (see [`allow_loopback`]), but they are addressed to the gateway until
-    // conntrack reverses the NAT. Drop packets addressed directly to loopback, which would reach node-local services.
+    // Replies to 127.0.0.1 may arrive on a pod's interface (see [`allow_loopback`]), but they are
+    // addressed to the gateway until conntrack reverses the NAT. Drop packets addressed directly to
+    // loopback, which would reach node-local services.
     let (from_loopback, to_loopback) = if ip == "ip" {
-        ("ct status dnat ip saddr 127.0.0.0/8 masquerade", format!("iifname != lo ip daddr 127.0.0.0/8{except} drop"))
+        (
+            "ct status dnat ip saddr 127.0.0.0/8 masquerade",
+            format!("iifname != lo ip daddr 127.0.0.0/8{except} drop"),
+        )
     } else {
         ("", String::new())
     };
@@ -75,30 +89,50 @@ fn table(ip: &str, ports: &[(IpAddr, HostPort)], to_node: &str, except: &str) ->
         let HostPort { protocol, host_port, pod_port, .. } = port;
         let address = one(port).map(|address| format!("{ip} daddr {address} ")).unwrap_or_default();
         // Writing to a String cannot fail.
-        let _ = writeln!(rules, "    {address}{protocol} dport {host_port} dnat to {}", SocketAddr::new(*pod, *pod_port));
+        let _ = writeln!(
+            rules,
+            "    {address}{protocol} dport {host_port} dnat to {}",
+            SocketAddr::new(*pod, *pod_port)
+        );
     }
     // Masquerade hairpin traffic from a pod to its own host port.
     let pods = Vec::from_iter(pods).join(", ");
-    let to_itself =
-        if pods.is_empty() { pods } else { format!("ct status dnat {ip} saddr . {ip} daddr {{ {pods} }} masquerade") };
+    let to_itself = if pods.is_empty() {
+        pods
+    } else {
+        format!("ct status dnat {ip} saddr . {ip} daddr {{ {pods} }} masquerade")
+    };
     let _ = write!(
         text,
-        "table {ip} {TABLE} {{\n  chain ports {{\n{rules}  }}\n\
-         \x20 chain foreign {{\n    type filter hook prerouting priority -300; policy accept;\n    {to_loopback}\n  }}\n\
-         \x20 chain incoming {{\n    type nat hook prerouting priority -105; policy accept;\n    {to_node} jump ports\n  }}\n\
-         \x20 chain own {{\n    type nat hook output priority -105; policy accept;\n    {to_node} jump ports\n  }}\n\
+        "table {ip} {TABLE} {{\n  chain ports {{\n\
+         {rules}  }}\n\
+         \x20 chain foreign {{\n    type filter hook prerouting priority -300; policy accept;\n    \
+         {to_loopback}\n  }}\n\
+         \x20 chain incoming {{\n    type nat hook prerouting priority -105; policy accept;\n    \
+         {to_node} jump ports\n  }}\n\
+         \x20 chain own {{\n    type nat hook output priority -105; policy accept;\n    {to_node} \
+         jump ports\n  }}\n\
          \x20 chain leaving {{\n    type nat hook postrouting priority 95; policy accept;\n\
-         \x20   {from_loopback}\n    {to_itself}\n  }}\n}}\n"
+         \x20   {from_loopback}\n    {to_itself}\n  }}\n\
+         }}\n"
     );
     text
 }
 
-/// Drops packets to 127.0.0.0/8 that arrive from outside the node, except those to `load_balancers`. CNI's `portmap` enables
-/// `route_localnet`, which would expose the node's loopback services to pods. Blocks.
+/// Drops packets to 127.0.0.0/8 that arrive from outside the node, except those to
+/// `load_balancers`. CNI's `portmap` enables `route_localnet`, which would expose the node's
+/// loopback services to pods. Blocks.
 pub fn protect_loopback(load_balancers: Option<LoopbackRange>) -> Result<()> {
     let except = load_balancers.map(|range| format!(" ip daddr != {range}")).unwrap_or_default();
-    let chain = format!("type filter hook prerouting priority -300; iifname != lo ip daddr 127.0.0.0/8{except} drop;");
-    apply(&format!("table ip {TABLE}\ndelete table ip {TABLE}\ntable ip {TABLE} {{ chain foreign {{ {chain} }}; }}\n"))
+    let chain = format!(
+        "type filter hook prerouting priority -300; iifname != lo ip daddr 127.0.0.0/8{except} \
+         drop;"
+    );
+    apply(&format!(
+        "table ip {TABLE}\n\
+         delete table ip {TABLE}\n\
+         table ip {TABLE} {{ chain foreign {{ {chain} }}; }}\n"
+    ))
 }
 
 fn nft() -> std::process::Command {
@@ -126,8 +160,8 @@ pub fn apply(ruleset: &str) -> Result<()> {
     Ok(())
 }
 
-/// Whether the rules are installed and have not been flushed. Checks the IPv4 table, which exists whenever any host port is
-/// mapped. Blocks.
+/// Whether the rules are installed and have not been flushed. Checks the IPv4 table, which exists
+/// whenever any host port is mapped. Blocks.
 pub fn is_installed() -> Result<bool> {
     has_rule(["ip", TABLE, "incoming"], "jump ports")
 }
@@ -144,11 +178,13 @@ pub const IPV4_TABLE: [&str; 2] = ["ip", TABLE];
 pub fn apply_with_digest(table: [&str; 2], ruleset: &str) -> Result<()> {
     let table = table.join(" ");
     let digest = hex::encode(Sha256::digest(ruleset));
-    apply(&format!("{ruleset}add chain {table} digest\nadd rule {table} digest return comment \"{digest}\"\n"))
+    apply(&format!(
+        "{ruleset}add chain {table} digest\nadd rule {table} digest return comment \"{digest}\"\n"
+    ))
 }
 
-/// Whether the digest stored in `table` matches `ruleset`. Detects a stale copy that a firewall manager saved and restored.
-/// Blocks.
+/// Whether the digest stored in `table` matches `ruleset`. Detects a stale copy that a firewall
+/// manager saved and restored. Blocks.
 pub fn is_current([family, name]: [&str; 2], ruleset: &str) -> Result<bool> {
     has_rule([family, name, "digest"], &hex::encode(Sha256::digest(ruleset)))
 }
@@ -163,8 +199,8 @@ fn has_rule(chain: [&str; 3], text: &str) -> Result<bool> {
     Ok(String::from_utf8_lossy(&output.stdout).contains(text))
 }
 
-/// Allows replies to 127.0.0.1 on a pod's interface. The table must be installed, or the pod can reach the node's loopback
-/// services.
+/// Allows replies to 127.0.0.1 on a pod's interface. The table must be installed, or the pod can
+/// reach the node's loopback services.
 pub fn allow_loopback(host_interface: &str) -> Result<()> {
     let file = format!("/proc/sys/net/ipv4/conf/{host_interface}/route_localnet");
     fs::write(&file, "1").with_context(|| format!("write {file}"))
@@ -182,18 +218,26 @@ mod tests {
 
     fn port(protocol: &str, address: Option<&str>, host_port: u16) -> (IpAddr, HostPort) {
         let address = address.map(|address| address.parse().unwrap());
-        ("10.244.1.2".parse().unwrap(), HostPort { protocol: protocol.into(), address, host_port, pod_port: 80 })
+        (
+            "10.244.1.2".parse().unwrap(),
+            HostPort { protocol: protocol.into(), address, host_port, pod_port: 80 },
+        )
     }
 
     #[test]
     fn rules_for_a_specific_host_ip_precede_wildcard_rules() {
         let text = ruleset(
-            &[port("tcp", None, 8080), port("udp", Some("127.0.0.1"), 53), port("tcp", Some("10.0.0.1"), 8080)],
+            &[
+                port("tcp", None, 8080),
+                port("udp", Some("127.0.0.1"), 53),
+                port("tcp", Some("10.0.0.1"), 8080),
+            ],
             false,
             DNS,
             None,
         );
-        let rules: Vec<_> = text.lines().map(str::trim).filter(|line| line.contains("dnat to")).collect();
+        let rules: Vec<_> =
+            text.lines().map(str::trim).filter(|line| line.contains("dnat to")).collect();
         assert_eq!(
             rules,
             [
@@ -203,8 +247,15 @@ mod tests {
             ]
         );
         assert!(text.contains("saddr . ip daddr { 10.244.1.2 . 10.244.1.2 } masquerade"), "{text}");
-        assert_eq!(text.matches("type local ip daddr != 10.96.0.10 jump ports").count(), 2, "{text}");
-        assert_eq!(ruleset(&[], false, DNS, None), "table ip kontiki-host-ports\ndelete table ip kontiki-host-ports\n");
+        assert_eq!(
+            text.matches("type local ip daddr != 10.96.0.10 jump ports").count(),
+            2,
+            "{text}"
+        );
+        assert_eq!(
+            ruleset(&[], false, DNS, None),
+            "table ip kontiki-host-ports\ndelete table ip kontiki-host-ports\n"
+        );
     }
 
     /// A host port mapped to both addresses of a dual-stack pod.
@@ -215,9 +266,14 @@ mod tests {
 
     #[test]
     fn host_port_maps_to_the_pod_ip_of_the_same_family() {
-        let ports = [dual("tcp", None, 8080), dual("tcp", Some("fd00::1"), 81), dual("udp", Some("0.0.0.0"), 53)];
+        let ports = [
+            dual("tcp", None, 8080),
+            dual("tcp", Some("fd00::1"), 81),
+            dual("udp", Some("0.0.0.0"), 53),
+        ];
         let text = ruleset(&ports.concat(), true, DNS, None);
-        let rules: Vec<_> = text.lines().map(str::trim).filter(|line| line.contains("dnat to")).collect();
+        let rules: Vec<_> =
+            text.lines().map(str::trim).filter(|line| line.contains("dnat to")).collect();
         let wanted = [
             "tcp dport 8080 dnat to 10.244.1.2:80",
             "udp dport 53 dnat to 10.244.1.2:80",
@@ -233,9 +289,18 @@ mod tests {
     fn nft_accepts_the_ruleset() {
         let of_v6 = ruleset(&dual("tcp", Some("fd00::1"), 81), true, DNS, None);
         assert!(of_v6.contains("iifname != lo ip daddr 127.0.0.0/8 drop"), "{of_v6}");
-        let text = of_v6 + &ruleset(&[dual("tcp", None, 8080), dual("udp", Some("127.0.0.1"), 53)].concat(), true, DNS, None);
-        let started =
-            Command::new("unshare").args(["--net", "nft", "-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let text = of_v6
+            + &ruleset(
+                &[dual("tcp", None, 8080), dual("udp", Some("127.0.0.1"), 53)].concat(),
+                true,
+                DNS,
+                None,
+            );
+        let started = Command::new("unshare")
+            .args(["--net", "nft", "-f", "-"])
+            .stdin(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn();
         let mut child = started.unwrap();
         child.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
         let output = child.wait_with_output().unwrap();
@@ -257,7 +322,8 @@ mod tests {
         });
     }
 
-    /// Sends a datagram to the node's loopback from the pod and then from the node, then connects to the host port on loopback.
+    /// Sends a datagram to the node's loopback from the pod and then from the node, then connects
+    /// to the host port on loopback.
     const SPEAK: &str = r#"
 import ctypes, os, socket, struct, sys
 pod, hardware = sys.argv[1:]
@@ -287,10 +353,17 @@ print(heard.recvfrom(9)[1][0], listener.accept()[1][0])"#;
             apply(&ruleset(&[port("tcp", None, 8080)], false, DNS, None))?;
             allow_loopback("veth0123")?;
             let link = run("ip -oneline link show veth0123");
-            let hardware = link.split("link/ether ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
-            let spoken = Command::new("python3").args(["-c", SPEAK, &pod.to_string(), hardware]).output()?;
+            let hardware =
+                link.split("link/ether ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
+            let spoken =
+                Command::new("python3").args(["-c", SPEAK, &pod.to_string(), hardware]).output()?;
             let printed = String::from_utf8_lossy(&spoken.stdout).trim().to_owned();
-            assert_eq!(printed, "127.0.0.1 169.254.1.1", "{}", String::from_utf8_lossy(&spoken.stderr));
+            assert_eq!(
+                printed,
+                "127.0.0.1 169.254.1.1",
+                "{}",
+                String::from_utf8_lossy(&spoken.stderr)
+            );
             Ok(())
         });
     }

@@ -1,8 +1,9 @@
 //! Routes for the LoadBalancer addresses that a local cluster assigns from 127.0.0.0/8.
 //!
-//! Without a route, packets to such an address go to the sender's own loopback interface. These routes deliver them to the
-//! service proxy, whose DNAT runs before the node's routing decision. The node's interfaces therefore need no `route_localnet`,
-//! and pods cannot reach the node's loopback services.
+//! Without a route, packets to such an address go to the sender's own loopback interface. These
+//! routes deliver them to the service proxy, whose DNAT runs before the node's routing decision.
+//! The node's interfaces therefore need no `route_localnet`, and pods cannot reach the node's
+//! loopback services.
 
 use std::{
     fmt, fs,
@@ -23,13 +24,15 @@ use super::{
     pod::INTERFACE,
 };
 
-/// The `local` routing table, which holds the route for 127.0.0.0/8. The kernel consults it first, so a more specific route must
-/// be in the same table.
+/// The `local` routing table, which holds the route for 127.0.0.0/8. The kernel consults it first,
+/// so a more specific route must be in the same table.
 const LOCAL_TABLE: u32 = 255;
-/// Interval for reinstalling the node's route, which the kernel deletes if the node's address is removed.
+/// Interval for reinstalling the node's route, which the kernel deletes if the node's address is
+/// removed.
 const RESYNC_PERIOD: Duration = Duration::from_secs(30);
 
-/// A range inside 127.0.0.0/8 that leaves out 127.0.0.0/24, where localhost and local resolvers listen.
+/// A range inside 127.0.0.0/8 that leaves out 127.0.0.0/24, where localhost and local resolvers
+/// listen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoopbackRange {
     cidr: Cidr,
@@ -42,7 +45,9 @@ impl FromStr for LoopbackRange {
     fn from_str(text: &str) -> Result<Self, String> {
         let cidr = Cidr::parse(text).ok_or("expected a CIDR such as 127.25.43.0/24")?;
         match cidr.network() {
-            IpAddr::V4(network) if network.is_loopback() && network.octets()[1..3] != [0, 0] => Ok(Self { cidr, network }),
+            IpAddr::V4(network) if network.is_loopback() && network.octets()[1..3] != [0, 0] => {
+                Ok(Self { cidr, network })
+            }
             _ => Err("the range must be inside 127.0.0.0/8 and outside 127.0.0.0/24".to_owned()),
         }
     }
@@ -62,45 +67,74 @@ impl LoopbackRange {
     }
 
     fn route(self, interface: u32) -> RouteMessageBuilder<Ipv4Addr> {
-        let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(self.network, self.cidr.prefix());
+        let route = RouteMessageBuilder::<Ipv4Addr>::new()
+            .destination_prefix(self.network, self.cidr.prefix());
         route.output_interface(interface).table_id(LOCAL_TABLE)
     }
 
-    /// Routes the range to a pod's gateway. The calling thread and `handle` must be in the pod's network namespace.
-    pub(super) async fn route_from_pod(self, handle: &Handle, interface: &str, gateway: Ipv4Addr) -> Result<()> {
+    /// Routes the range to a pod's gateway. The calling thread and `handle` must be in the pod's
+    /// network namespace.
+    pub(super) async fn route_from_pod(
+        self,
+        handle: &Handle,
+        interface: &str,
+        gateway: Ipv4Addr,
+    ) -> Result<()> {
         let sysctl = format!("/proc/sys/net/ipv4/conf/{interface}/route_localnet");
         fs::write(&sysctl, "1").with_context(|| format!("write {sysctl}"))?;
         let route = self.route(index_of(handle, interface).await?).gateway(gateway).build();
-        handle.route().add(route).replace().execute().await.with_context(|| format!("add the route to {self}"))
+        handle
+            .route()
+            .add(route)
+            .replace()
+            .execute()
+            .await
+            .with_context(|| format!("add the route to {self}"))
     }
 
-    /// Routes the range to the default gateway of a pod that a CRI runtime has connected. `pid` is a process of the pod. Blocks.
+    /// Routes the range to the default gateway of a pod that a CRI runtime has connected. `pid` is
+    /// a process of the pod. Blocks.
     pub(crate) fn route_from_process(self, pid: u32) -> Result<()> {
-        let routes = fs::read_to_string(format!("/proc/{pid}/net/route")).context("read the pod's routes")?;
+        let routes = fs::read_to_string(format!("/proc/{pid}/net/route"))
+            .context("read the pod's routes")?;
         let gateway = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-            [INTERFACE, "00000000", gateway, ..] => Some(Ipv4Addr::from(u32::from_str_radix(gateway, 16).ok()?.to_ne_bytes())),
+            [INTERFACE, "00000000", gateway, ..] => {
+                Some(Ipv4Addr::from(u32::from_str_radix(gateway, 16).ok()?.to_ne_bytes()))
+            }
             _ => None,
         };
         let gateway = routes.lines().find_map(gateway).context("the pod has no default route")?;
         let namespace = format!("/proc/{pid}/ns/net");
-        inside(namespace.as_ref(), async move |handle| self.route_from_pod(&handle, INTERFACE, gateway).await)
+        inside(namespace.as_ref(), async move |handle| {
+            self.route_from_pod(&handle, INTERFACE, gateway).await
+        })
     }
 
-    /// Maintains a route that uses the node's address as the source of traffic from the node and its `hostNetwork` pods to the
-    /// range. Packets with the default source, 127.0.0.1, could not leave the loopback interface after DNAT. Never returns.
+    /// Maintains a route that uses the node's address as the source of traffic from the node and
+    /// its `hostNetwork` pods to the range. Packets with the default source, 127.0.0.1, could not
+    /// leave the loopback interface after DNAT. Never returns.
     pub async fn route_from_node(self, node_address: Ipv4Addr) {
         let mut last_error = None;
         loop {
             let set = move || {
                 with_netlink(async move |handle| {
-                    let route = self.route(index_of(&handle, "lo").await?).pref_source(node_address);
+                    let route =
+                        self.route(index_of(&handle, "lo").await?).pref_source(node_address);
                     let route = route.kind(RouteType::Local).scope(RouteScope::Host).build();
                     Ok(handle.route().add(route).replace().execute().await?)
                 })
             };
-            let error = tokio::task::spawn_blocking(set).await.ok().and_then(Result::err).map(|error| format!("{error:#}"));
+            let error = tokio::task::spawn_blocking(set)
+                .await
+                .ok()
+                .and_then(Result::err)
+                .map(|error| format!("{error:#}"));
             if error.is_some() && error != last_error {
-                tracing::warn!(range = %self, error, "cannot route LoadBalancer addresses from the node; retrying");
+                tracing::warn!(
+                    range = %self,
+                    error,
+                    "cannot route LoadBalancer addresses from the node; retrying",
+                );
             }
             last_error = error;
             tokio::time::sleep(RESYNC_PERIOD).await;
@@ -117,7 +151,16 @@ mod tests {
         for text in ["127.25.43.0/24", "127.0.80.0/24", "127.128.0.0/9"] {
             assert_eq!(text.parse::<LoopbackRange>().unwrap().to_string(), text);
         }
-        for text in ["", "127.25.43.0", "127.0.0.0/8", "127.0.0.53/32", "127.0.1.0/23", "127.1.0.0/7", "10.0.0.0/24", "::1/128"] {
+        for text in [
+            "",
+            "127.25.43.0",
+            "127.0.0.0/8",
+            "127.0.0.53/32",
+            "127.0.1.0/23",
+            "127.1.0.0/7",
+            "10.0.0.0/24",
+            "::1/128",
+        ] {
             assert!(text.parse::<LoopbackRange>().is_err(), "{text}");
         }
     }

@@ -1,4 +1,5 @@
-//! Runs code inside a network namespace on a dedicated thread, leaving the rest of the process in its own namespace.
+//! Runs code inside a network namespace on a dedicated thread, leaving the rest of the process in
+//! its own namespace.
 
 use std::{
     fs::File,
@@ -14,29 +15,37 @@ use rtnetlink::{
     packet_route::{address::AddressHeaderFlags, link::LinkAttribute},
 };
 
-/// Runs `work` inside the network namespace at `path`, with an async runtime and a netlink connection that
-/// belong to that namespace. Blocks.
+/// Runs `work` inside the network namespace at `path`, with an async runtime and a netlink
+/// connection that belong to that namespace. Blocks.
 pub fn inside<T, F>(path: &Path, work: F) -> Result<T>
 where
     T: Send + 'static,
     F: AsyncFnOnce(Handle) -> Result<T> + Send + 'static,
 {
-    let namespace = File::open(path).with_context(|| format!("open network namespace {}", path.display()))?;
+    let namespace =
+        File::open(path).with_context(|| format!("open network namespace {}", path.display()))?;
     on_thread(move || {
         setns(&namespace, CloneFlags::CLONE_NEWNET).context("enter the network namespace")?;
         with_netlink(work)
     })
 }
 
-/// Runs blocking work on a temporary thread, so that per-thread state such as the namespace does not leak.
-pub fn on_thread<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    let thread = std::thread::Builder::new().name("netns".into()).spawn(work).context("start a thread")?;
+/// Runs blocking work on a temporary thread, so that per-thread state such as the namespace does
+/// not leak.
+pub fn on_thread<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let thread =
+        std::thread::Builder::new().name("netns".into()).spawn(work).context("start a thread")?;
     thread.join().map_err(|_| anyhow!("the network namespace thread panicked"))?
 }
 
 /// Runs `work` with a netlink connection of the calling thread's namespace. Blocks.
 pub fn with_netlink<T, F: AsyncFnOnce(Handle) -> Result<T>>(work: F) -> Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start a runtime")?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("start a runtime")?;
     runtime.block_on(async {
         let (connection, handle, _) = rtnetlink::new_connection().context("open netlink")?;
         let connection = tokio::spawn(connection);
@@ -64,7 +73,9 @@ pub async fn find(handle: &Handle, name: &str) -> Result<Option<u32>> {
     let mut links = handle.link().get().match_name(name.to_owned()).execute();
     match links.try_next().await {
         Ok(link) => Ok(link.map(|link| link.header.index)),
-        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -nix::libc::ENODEV => Ok(None),
+        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -nix::libc::ENODEV => {
+            Ok(None)
+        }
         Err(error) => Err(error).with_context(|| format!("look up interface {name}")),
     }
 }
@@ -76,13 +87,16 @@ pub async fn mtu_of(handle: &Handle, addresses: &[IpAddr]) -> Result<u32> {
     use futures::TryStreamExt;
     let Some(address) = addresses.first() else { return Ok(ETHERNET_MTU) };
     let mut owners = pin!(handle.address().get().set_address_filter(*address).execute());
-    let Some(owner) = owners.try_next().await.context("find the node's interface")? else { return Ok(ETHERNET_MTU) };
+    let Some(owner) = owners.try_next().await.context("find the node's interface")? else {
+        return Ok(ETHERNET_MTU);
+    };
     let mut links = pin!(handle.link().get().match_index(owner.header.index).execute());
     let link = links.try_next().await.context("look up the node's interface")?;
-    let mtu = link.into_iter().flat_map(|link| link.attributes).find_map(|attribute| match attribute {
-        LinkAttribute::Mtu(mtu) => Some(mtu),
-        _ => None,
-    });
+    let mtu =
+        link.into_iter().flat_map(|link| link.attributes).find_map(|attribute| match attribute {
+            LinkAttribute::Mtu(mtu) => Some(mtu),
+            _ => None,
+        });
     // Ignore the loopback MTU, which is too large for other interfaces.
     Ok(mtu.filter(|mtu| *mtu <= u16::MAX.into()).unwrap_or(ETHERNET_MTU))
 }
@@ -90,15 +104,21 @@ pub async fn mtu_of(handle: &Handle, addresses: &[IpAddr]) -> Result<u32> {
 /// Sets the default route of the gateway's family.
 pub async fn set_default_route(handle: &Handle, interface: u32, gateway: IpAddr) -> Result<()> {
     let route = match gateway {
-        IpAddr::V4(gateway) => RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).output_interface(interface).build(),
-        IpAddr::V6(gateway) => RouteMessageBuilder::<Ipv6Addr>::new().gateway(gateway).output_interface(interface).build(),
+        IpAddr::V4(gateway) => RouteMessageBuilder::<Ipv4Addr>::new()
+            .gateway(gateway)
+            .output_interface(interface)
+            .build(),
+        IpAddr::V6(gateway) => RouteMessageBuilder::<Ipv6Addr>::new()
+            .gateway(gateway)
+            .output_interface(interface)
+            .build(),
     };
     let set = handle.route().add(route).replace().execute().await;
     set.with_context(|| format!("set the default route via {gateway}"))
 }
 
-/// Adds an address to an interface. The caller guarantees that it is unique, so IPv6 duplicate address detection and its
-/// one-second delay are skipped.
+/// Adds an address to an interface. The caller guarantees that it is unique, so IPv6 duplicate
+/// address detection and its one-second delay are skipped.
 pub async fn add_address(handle: &Handle, index: u32, address: IpAddr, prefix: u8) -> Result<()> {
     let mut request = handle.address().add(index, address, prefix).replace();
     if address.is_ipv6() {

@@ -12,12 +12,16 @@ use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder, packet_route::route::
 
 use super::{
     load_balancers::LoopbackRange,
-    namespace::{add_address, find, index_of, inside, mtu_of, on_thread, set_default_route, set_up, with_netlink},
+    namespace::{
+        add_address, find, index_of, inside, mtu_of, on_thread, set_default_route, set_up,
+        with_netlink,
+    },
 };
 
-/// The link-local gateway address of every pod, per IP family. It is assigned to each host-side interface and visible only on
-/// that link.
-const GATEWAYS: (Ipv4Addr, Ipv6Addr) = (Ipv4Addr::new(169, 254, 1, 1), Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
+/// The link-local gateway address of every pod, per IP family. It is assigned to each host-side
+/// interface and visible only on that link.
+const GATEWAYS: (Ipv4Addr, Ipv6Addr) =
+    (Ipv4Addr::new(169, 254, 1, 1), Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
 /// Name of the interface inside the pod.
 pub const INTERFACE: &str = "eth0";
 
@@ -51,7 +55,8 @@ fn whole(address: IpAddr) -> u8 {
 /// An on-link route to a single address.
 fn on_link(address: IpAddr, interface: u32) -> Result<RouteMessageBuilder<IpAddr>> {
     let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, whole(address));
-    let route = route.with_context(|| format!("build the route to {address}"))?.output_interface(interface);
+    let route =
+        route.with_context(|| format!("build the route to {address}"))?.output_interface(interface);
     // IPv6 routes have no scope.
     Ok(if address.is_ipv4() { route.scope(RouteScope::Link) } else { route })
 }
@@ -78,10 +83,14 @@ pub fn connect(connection: Connection) -> Result<()> {
             set_default_route(&handle, index, gateway).await?;
         }
         // The pod is usable without this route, which needs a writable /proc/sys.
-        if let Some(range) = connection.load_balancers.filter(|_| connection.addresses.iter().any(IpAddr::is_ipv4))
+        if let Some(range) =
+            connection.load_balancers.filter(|_| connection.addresses.iter().any(IpAddr::is_ipv4))
             && let Err(error) = range.route_from_pod(&handle, INTERFACE, GATEWAYS.0).await
         {
-            tracing::warn!(error = format!("{error:#}"), "a pod cannot reach LoadBalancer addresses");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "a pod cannot reach LoadBalancer addresses"
+            );
         }
         Ok(())
     })
@@ -90,23 +99,37 @@ pub fn connect(connection: Connection) -> Result<()> {
 async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Result<()> {
     let name = &connection.host_interface;
     if let Some(index) = find(handle, name).await? {
-        handle.link().del(index).execute().await.with_context(|| format!("remove the old {name}"))?;
+        handle
+            .link()
+            .del(index)
+            .execute()
+            .await
+            .with_context(|| format!("remove the old {name}"))?;
     }
-    let namespace = File::open(&connection.namespace).context("open the pod's network namespace")?;
-    // The peer gets a temporary name, to avoid a collision with a node interface before it is moved.
+    let namespace =
+        File::open(&connection.namespace).context("open the pod's network namespace")?;
+    // The peer gets a temporary name, to avoid a collision with a node interface before it is
+    // moved.
     let far = format!("p{}", &name[4..]);
     // Packets larger than the node's MTU are silently lost wherever ICMP is blocked.
     let mtu = match connection.mtu {
         Some(mtu) => mtu,
         None => mtu_of(handle, &connection.node_addresses).await?,
     };
-    handle.link().add(LinkVeth::new(name, &far).mtu(mtu).build()).execute().await.with_context(|| format!("create {name}"))?;
-    let moved = LinkUnspec::new_with_index(index_of(handle, &far).await?).name(INTERFACE.to_owned()).mtu(mtu);
+    handle
+        .link()
+        .add(LinkVeth::new(name, &far).mtu(mtu).build())
+        .execute()
+        .await
+        .with_context(|| format!("create {name}"))?;
+    let moved = LinkUnspec::new_with_index(index_of(handle, &far).await?)
+        .name(INTERFACE.to_owned())
+        .mtu(mtu);
     let moved = moved.setns_by_fd(namespace.as_raw_fd()).build();
     handle.link().set(moved).execute().await.context("move the interface into the pod")?;
     let index = index_of(handle, name).await?;
-    // Prevent source spoofing, which would bypass NetworkPolicies. Not permitted in some nested containers; IPv6 has no
-    // equivalent.
+    // Prevent source spoofing, which would bypass NetworkPolicies. Not permitted in some nested
+    // containers; IPv6 has no equivalent.
     let _ = fs::write(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"), "1");
     // A pod that sent router advertisements could capture the node's outbound traffic.
     let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{name}/accept_ra"), "0");
@@ -117,12 +140,19 @@ async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Re
     add_routes(handle, index, &connection.addresses, &connection.node_addresses).await
 }
 
-/// Adds the routes to a pod, with the node's address as the source. While that address is missing, for example during a change,
-/// the source is the gateway address.
-async fn add_routes(handle: &rtnetlink::Handle, interface: u32, addresses: &[IpAddr], node_addresses: &[IpAddr]) -> Result<()> {
+/// Adds the routes to a pod, with the node's address as the source. While that address is missing,
+/// for example during a change, the source is the gateway address.
+async fn add_routes(
+    handle: &rtnetlink::Handle,
+    interface: u32,
+    addresses: &[IpAddr],
+    node_addresses: &[IpAddr],
+) -> Result<()> {
     for address in addresses {
         if let Some(node) = node_addresses.iter().find(|node| node.is_ipv4() == address.is_ipv4()) {
-            let route = on_link(*address, interface)?.pref_source(*node).context("set the route's source address")?;
+            let route = on_link(*address, interface)?
+                .pref_source(*node)
+                .context("set the route's source address")?;
             if handle.route().add(route.build()).replace().execute().await.is_ok() {
                 continue;
             }
@@ -133,8 +163,12 @@ async fn add_routes(handle: &rtnetlink::Handle, interface: u32, addresses: &[IpA
     Ok(())
 }
 
-/// Restores the routes to the given sandboxes' addresses. A route that fails does not affect the other sandboxes. Blocks.
-pub fn restore_routes(sandboxes: Vec<(String, Vec<IpAddr>)>, node_addresses: Vec<IpAddr>) -> Result<()> {
+/// Restores the routes to the given sandboxes' addresses. A route that fails does not affect the
+/// other sandboxes. Blocks.
+pub fn restore_routes(
+    sandboxes: Vec<(String, Vec<IpAddr>)>,
+    node_addresses: Vec<IpAddr>,
+) -> Result<()> {
     on_thread(move || {
         with_netlink(async move |handle| {
             let mut done = Ok(());
@@ -158,7 +192,11 @@ pub fn disconnect(host_interface: String) -> Result<()> {
         with_netlink(async move |handle| match find(&handle, &host_interface).await? {
             Some(index) => match handle.link().del(index).execute().await {
                 // Already deleted along with the pod's namespace.
-                Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -nix::libc::ENODEV => Ok(()),
+                Err(rtnetlink::Error::NetlinkError(error))
+                    if error.raw_code() == -nix::libc::ENODEV =>
+                {
+                    Ok(())
+                }
                 other => other.with_context(|| format!("remove {host_interface}")),
             },
             None => Ok(()),
@@ -185,14 +223,18 @@ pub(super) mod tests {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Runs `look` in the network namespace of a simulated node with one pod, passing the pod's PID. Requires root.
+    /// Runs `look` in the network namespace of a simulated node with one pod, passing the pod's
+    /// PID. Requires root.
     pub fn at_a_node(look: impl FnOnce(u32) -> Result<()> + Send + 'static) {
         // The network namespace is destroyed when the thread exits.
         on_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
-            run("ip link add near type veth peer name far; ip link set near mtu 1400 up; ip address add 10.0.0.1/24 dev near");
-            let mut pod =
-                Command::new("unshare").args(["--net", "sh", "-c", "echo; exec sleep 60"]).stdout(Stdio::piped()).spawn()?;
+            run("ip link add near type veth peer name far; ip link set near mtu 1400 up; ip \
+                 address add 10.0.0.1/24 dev near");
+            let mut pod = Command::new("unshare")
+                .args(["--net", "sh", "-c", "echo; exec sleep 60"])
+                .stdout(Stdio::piped())
+                .spawn()?;
             BufReader::new(pod.stdout.take().unwrap()).read_line(&mut String::new())?;
             connect(Connection {
                 host_interface: "veth0123".to_owned(),
@@ -215,8 +257,12 @@ pub(super) mod tests {
     fn pod_inherits_the_node_mtu() {
         at_a_node(|pod| {
             let inside = run(&format!("nsenter --net=/proc/{pod}/ns/net ip link show eth0"));
-            let output = run("cat /proc/sys/net/ipv6/conf/veth0123/accept_ra 2> /dev/null || echo 0");
-            assert!(inside.contains("mtu 1400") && run("ip link show veth0123").contains("mtu 1400"), "{inside}");
+            let output =
+                run("cat /proc/sys/net/ipv6/conf/veth0123/accept_ra 2> /dev/null || echo 0");
+            assert!(
+                inside.contains("mtu 1400") && run("ip link show veth0123").contains("mtu 1400"),
+                "{inside}"
+            );
             assert_eq!(output.trim(), "0", "the pod is no router of the node");
             Ok(())
         });

@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-/// Resolver limits: nameservers, search domains, and the length of one domain and of the whole search list.
+/// Resolver limits: nameservers, search domains, and the length of one domain and of the whole
+/// search list.
 const SERVERS_MAX: usize = 3;
 const SEARCHES_MAX: usize = 32;
 const SEARCH_DOMAIN_LEN_MAX: usize = 253;
@@ -20,8 +21,8 @@ pub struct ResolvConf {
 }
 
 impl ResolvConf {
-    /// Parses the node's file. The last `search` line wins. The root domain (`.`) is dropped, because it makes all lookups fail
-    /// with the resolvers of some images.
+    /// Parses the node's file. The last `search` line wins. The root domain (`.`) is dropped,
+    /// because it makes all lookups fail with the resolvers of some images.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         let mut found = Self::default();
@@ -30,7 +31,9 @@ impl ResolvConf {
             match words.next() {
                 Some("nameserver") => found.servers.extend(words.next().map(str::to_owned)),
                 Some("search") => {
-                    let domains = words.map(|domain| domain.trim_end_matches('.')).filter(|domain| !domain.is_empty());
+                    let domains = words
+                        .map(|domain| domain.trim_end_matches('.'))
+                        .filter(|domain| !domain.is_empty());
                     found.searches = domains.map(str::to_owned).collect();
                 }
                 Some("options") => found.options.extend(words.map(str::to_owned)),
@@ -44,7 +47,9 @@ impl ResolvConf {
     fn fitting(&self) -> (Vec<&str>, Vec<&str>) {
         let mut searches: Vec<&str> = once(&self.searches).take(SEARCHES_MAX).collect();
         searches.retain(|domain| domain.len() <= SEARCH_DOMAIN_LEN_MAX);
-        while searches.iter().map(|domain| domain.len() + 1).sum::<usize>() > SEARCH_LIST_LEN_MAX + 1 {
+        while searches.iter().map(|domain| domain.len() + 1).sum::<usize>()
+            > SEARCH_LIST_LEN_MAX + 1
+        {
             searches.pop();
         }
         (searches, once(&self.servers).take(SERVERS_MAX).collect())
@@ -56,11 +61,13 @@ impl ResolvConf {
         let (searches, servers) = self.fitting();
         let mut warnings = Vec::new();
         if once(&self.servers).count() > servers.len() {
-            let what = "Nameserver limits were exceeded, some nameservers have been omitted, the applied nameserver line is";
+            let what = "Nameserver limits were exceeded, some nameservers have been omitted, the \
+                        applied nameserver line is";
             warnings.push(format!("{what}: {}", servers.join(" ")));
         }
         if once(&self.searches).count() > searches.len() {
-            let what = "Search Line limits were exceeded, some search paths have been omitted, the applied search line is";
+            let what = "Search Line limits were exceeded, some search paths have been omitted, \
+                        the applied search line is";
             warnings.push(format!("{what}: {}", searches.join(" ")));
         }
         warnings
@@ -69,7 +76,8 @@ impl ResolvConf {
     /// Whether there are nameservers and all are loopback addresses, which pods cannot reach.
     #[must_use]
     pub fn is_loopback_only(&self) -> bool {
-        let is_own = |server: &String| server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
+        let is_own =
+            |server: &String| server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
         !self.servers.is_empty() && self.servers.iter().all(is_own)
     }
 }
@@ -91,7 +99,11 @@ impl std::fmt::Display for ResolvConf {
 
 /// Removes duplicates, keeping the first occurrence.
 fn once(words: &[String]) -> impl Iterator<Item = &str> {
-    words.iter().enumerate().filter(|(index, word)| !words[..*index].contains(word)).map(|(_, word)| word.as_str())
+    words
+        .iter()
+        .enumerate()
+        .filter(|(index, word)| !words[..*index].contains(word))
+        .map(|(_, word)| word.as_str())
 }
 
 #[cfg(test)]
@@ -100,21 +112,41 @@ mod tests {
 
     #[test]
     fn systemd_resolved_stub_is_detected_as_loopback_only() {
-        let own = ResolvConf::parse("# by systemd\nnameserver 127.0.0.53\noptions edns0 trust-ad\nsearch .\n");
+        let own = ResolvConf::parse(
+            "# by systemd\nnameserver 127.0.0.53\noptions edns0 trust-ad\nsearch .\n",
+        );
         assert!(own.is_loopback_only() && own.searches.is_empty());
-        let others =
-            ResolvConf::parse("search old.example\n\tnameserver 10.0.0.2 # one\nnameserver ::1\nsearch a.example. b.example");
+        let others = ResolvConf::parse(
+            "search old.example\n\
+             \tnameserver 10.0.0.2 # one\n\
+             nameserver ::1\n\
+             search a.example. b.example",
+        );
         assert!(!others.is_loopback_only());
-        assert_eq!((others.servers.len(), others.searches.join(" ")), (2, "a.example b.example".to_owned()));
+        assert_eq!(
+            (others.servers.len(), others.searches.join(" ")),
+            (2, "a.example b.example".to_owned())
+        );
         assert!(!ResolvConf::parse("").is_loopback_only());
     }
 
     #[test]
     fn output_is_deduplicated_and_truncated_to_resolver_limits() {
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        let mut file = ResolvConf { servers: words("1 2 1 3 4"), searches: words("a b a ."), options: words("ndots:5") };
-        assert_eq!(file.to_string(), "search a b .\nnameserver 1\nnameserver 2\nnameserver 3\noptions ndots:5\n");
-        assert!(file.omissions()[0].ends_with("the applied nameserver line is: 1 2 3"), "{:?}", file.omissions());
+        let mut file = ResolvConf {
+            servers: words("1 2 1 3 4"),
+            searches: words("a b a ."),
+            options: words("ndots:5"),
+        };
+        assert_eq!(
+            file.to_string(),
+            "search a b .\nnameserver 1\nnameserver 2\nnameserver 3\noptions ndots:5\n"
+        );
+        assert!(
+            file.omissions()[0].ends_with("the applied nameserver line is: 1 2 3"),
+            "{:?}",
+            file.omissions()
+        );
         assert_eq!(file.omissions().len(), 1);
         file.searches = (0..40).map(|number| format!("{number:0100}")).collect();
         assert_eq!(file.to_string().lines().next().map(str::len), Some("search".len() + 20 * 101));

@@ -1,5 +1,5 @@
-//! Reads the kernel's IPv4 routing table. Removing an address from the node, even briefly, also deletes the IPv4 routes that
-//! depend on it; IPv6 routes remain.
+//! Reads the kernel's IPv4 routing table. Removing an address from the node, even briefly, also
+//! deletes the IPv4 routes that depend on it; IPv6 routes remain.
 
 use std::{
     collections::BTreeSet,
@@ -38,13 +38,19 @@ mod tests {
     #[test]
     fn proc_net_route_is_parsed() {
         let word = |bytes: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(bytes));
-        let line =
-            |interface: &str, address, mask| format!("{interface}\t{}\t0\t1\t0\t0\t0\t{}\t0\t0\t0\n", word(address), word(mask));
-        let text = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n".to_owned()
-            + &line("eth0", [0; 4], [0; 4])
-            + &line("*", [10, 244, 1, 0], [255, 255, 255, 0])
-            + &line("veth0", [10, 244, 1, 2], [255; 4]);
-        let found: Vec<_> = ranges(&text).into_iter().map(|(address, prefix)| format!("{address}/{prefix}")).collect();
+        let line = |interface: &str, address, mask| {
+            format!("{interface}\t{}\t0\t1\t0\t0\t0\t{}\t0\t0\t0\n", word(address), word(mask))
+        };
+        let text =
+            "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n"
+                .to_owned()
+                + &line("eth0", [0; 4], [0; 4])
+                + &line("*", [10, 244, 1, 0], [255, 255, 255, 0])
+                + &line("veth0", [10, 244, 1, 2], [255; 4]);
+        let found: Vec<_> = ranges(&text)
+            .into_iter()
+            .map(|(address, prefix)| format!("{address}/{prefix}"))
+            .collect();
         assert_eq!(found, ["0.0.0.0/0", "10.244.1.0/24", "10.244.1.2/32"]);
     }
 }

@@ -8,11 +8,15 @@ use crate::runtime::{Network, Traffic};
 pub fn parse_counters<'a>(text: &'a str) -> BTreeMap<&'a str, Network> {
     let one = |line: &'a str| {
         let (name, numbers) = line.split_once(':')?;
-        let numbers: Vec<u64> = numbers.split_whitespace().filter_map(|number| number.parse().ok()).collect();
+        let numbers: Vec<u64> =
+            numbers.split_whitespace().filter_map(|number| number.parse().ok()).collect();
         let traffic = |from: usize| match numbers.get(from..from + 4)? {
-            [bytes, packets, errors, dropped] => {
-                Some(Traffic { bytes: *bytes, packets: *packets, errors: *errors, dropped: *dropped })
-            }
+            [bytes, packets, errors, dropped] => Some(Traffic {
+                bytes: *bytes,
+                packets: *packets,
+                errors: *errors,
+                dropped: *dropped,
+            }),
             _ => None,
         };
         Some((name.trim(), Network { received: traffic(0)?, sent: traffic(8)? }))
@@ -22,7 +26,10 @@ pub fn parse_counters<'a>(text: &'a str) -> BTreeMap<&'a str, Network> {
 
 /// Like [`parse_counters`], without the loopback and the interfaces of pods.
 pub fn of_node(text: &str) -> Vec<(&str, Network)> {
-    parse_counters(text).into_iter().filter(|(name, _)| *name != "lo" && !name.starts_with("veth")).collect()
+    parse_counters(text)
+        .into_iter()
+        .filter(|(name, _)| *name != "lo" && !name.starts_with("veth"))
+        .collect()
 }
 
 #[cfg(test)]
@@ -31,7 +38,8 @@ mod tests {
 
     #[test]
     fn proc_net_dev_is_parsed() {
-        let text = "Inter-|   Receive\n face |bytes\n    lo: 1 2 3 0 0 0 0 0 4 5 6 0 0 0 0 0\n  eth0: 100 9 1 3 0 0 0 0 200 8 2 4 0 0 0 0\n";
+        let text = "Inter-|   Receive\n face |bytes\n    lo: 1 2 3 0 0 0 0 0 4 5 6 0 0 0 0 0\n  \
+                    eth0: 100 9 1 3 0 0 0 0 200 8 2 4 0 0 0 0\n";
         let received = Traffic { bytes: 100, packets: 9, errors: 1, dropped: 3 };
         let sent = Traffic { bytes: 200, packets: 8, errors: 2, dropped: 4 };
         let found = parse_counters(text);

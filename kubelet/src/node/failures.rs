@@ -1,6 +1,7 @@
 //! Chooses the log level for failures of a retried API request.
 //!
-//! An agent may start at the same time as the API servers, so its first requests can fail even in a healthy cluster.
+//! An agent may start at the same time as the API servers, so its first requests can fail even in a
+//! healthy cluster.
 
 use std::time::{Duration, Instant};
 
@@ -31,10 +32,12 @@ impl Failures {
         Self { message, grace, first_failure: None, last_warning: None }
     }
 
-    /// Logs a failure. Rejected requests and failures beyond the grace period produce rate-limited warnings. Otherwise the first
-    /// failure is logged at info level and later failures at debug level.
+    /// Logs a failure. Rejected requests and failures beyond the grace period produce rate-limited
+    /// warnings. Otherwise the first failure is logged at info level and later failures at debug
+    /// level.
     pub fn log(&mut self, error: &Error) {
-        let is_rejected = error.status().is_some_and(|status| matches!(status.code, 400 | 401 | 403 | 422));
+        let is_rejected =
+            error.status().is_some_and(|status| matches!(status.code, 400 | 401 | 403 | 422));
         match self.record(is_rejected, Instant::now()) {
             Level::Debug => tracing::debug!(%error, "{}; retrying", self.message),
             Level::Info => tracing::info!(cause = %error, "waiting for the API server"),
@@ -50,7 +53,9 @@ impl Failures {
     fn record(&mut self, is_rejected: bool, now: Instant) -> Level {
         let is_first = self.first_failure.is_none();
         let persists = now.duration_since(*self.first_failure.get_or_insert(now)) >= self.grace;
-        if (is_rejected || persists) && self.last_warning.is_none_or(|last| now.duration_since(last) >= WARNING_INTERVAL) {
+        if (is_rejected || persists)
+            && self.last_warning.is_none_or(|last| now.duration_since(last) >= WARNING_INTERVAL)
+        {
             self.last_warning = Some(now);
             return Level::Warn;
         }
@@ -64,13 +69,19 @@ mod tests {
 
     fn levels(failures: &mut Failures, is_rejected: bool, seconds: &[u64]) -> Vec<Level> {
         let start = Instant::now();
-        seconds.iter().map(|seconds| failures.record(is_rejected, start + Duration::from_secs(*seconds))).collect()
+        seconds
+            .iter()
+            .map(|seconds| failures.record(is_rejected, start + Duration::from_secs(*seconds)))
+            .collect()
     }
 
     #[test]
     fn only_a_lasting_failure_or_a_rejection_is_a_warning() {
         let mut failures = Failures::new("cannot register the node", Duration::from_secs(20));
-        assert_eq!(levels(&mut failures, false, &[0, 1, 19, 20, 27, 50]), [Info, Debug, Debug, Warn, Debug, Warn]);
+        assert_eq!(
+            levels(&mut failures, false, &[0, 1, 19, 20, 27, 50]),
+            [Info, Debug, Debug, Warn, Debug, Warn]
+        );
         failures.reset();
         assert_eq!(levels(&mut failures, false, &[60, 61]), [Info, Debug]);
         failures.reset();

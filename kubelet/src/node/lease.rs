@@ -41,19 +41,28 @@ async fn renew_once(client: &Client, name: &str) -> Result<(), Error> {
     let patch = Patch::Merge(json!({ "spec": { "renewTime": renew_time } }));
     match client.patch::<Value>(LEASES, NAMESPACE, name, None, patch).await {
         Err(error) if error.is_not_found() => {
-            // Fetch the current UID: the Node may have been recreated, and a Lease owned by the old one would be garbage
-            // collected immediately.
+            // Fetch the current UID: the Node may have been recreated, and a Lease owned by the old
+            // one would be garbage collected immediately.
             let node = match client.get::<Value>(NODES, "", name).await {
                 // No heartbeat is needed until the node has re-registered.
                 Err(error) if error.is_not_found() => return Ok(()),
                 other => other?,
             };
-            let owners = json!([{ "apiVersion": "v1", "kind": "Node", "name": name, "uid": node["metadata"]["uid"] }]);
+            let owners = json!([{
+                "apiVersion": "v1",
+                "kind": "Node",
+                "name": name,
+                "uid": node["metadata"]["uid"],
+            }]);
             let lease = json!({
                 "apiVersion": "coordination.k8s.io/v1",
                 "kind": "Lease",
                 "metadata": { "name": name, "namespace": NAMESPACE, "ownerReferences": owners },
-                "spec": { "holderIdentity": name, "leaseDurationSeconds": DURATION_SECONDS, "renewTime": renew_time },
+                "spec": {
+                    "holderIdentity": name,
+                    "leaseDurationSeconds": DURATION_SECONDS,
+                    "renewTime": renew_time,
+                },
             });
             client.create::<Value>(LEASES, NAMESPACE, &lease).await.map(drop)
         }
@@ -87,7 +96,12 @@ mod tests {
             if request.method() == Method::PATCH {
                 return (
                     StatusCode::NOT_FOUND,
-                    json!({"kind": "Status", "status": "Failure", "reason": "NotFound", "code": 404}),
+                    json!({
+                        "kind": "Status",
+                        "status": "Failure",
+                        "reason": "NotFound",
+                        "code": 404,
+                    }),
                 );
             }
             if request.method() == Method::POST {

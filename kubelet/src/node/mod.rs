@@ -1,8 +1,8 @@
 //! Registers the node, renews its Lease and reports its status.
 //!
-//! Creates the Node object from the machine's properties and the runtime's readiness. The status is patched when it changes, when
-//! another writer has overwritten it, and every five minutes. The Lease is renewed every ten seconds. Notable changes are
-//! recorded as events.
+//! Creates the Node object from the machine's properties and the runtime's readiness. The status is
+//! patched when it changes, when another writer has overwritten it, and every five minutes. The
+//! Lease is renewed every ten seconds. Notable changes are recorded as events.
 //!
 //! <https://kubernetes.io/docs/concepts/architecture/nodes/#node-heartbeats>
 
@@ -41,13 +41,20 @@ const IMAGES_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(7));
 /// How long registration may fail before a warning: the API servers may be starting too.
 const REGISTRATION_GRACE: Duration = Duration::from_secs(20);
-/// How long status and Lease updates may fail before a warning: enough for an election, and well within the Lease's duration.
+/// How long status and Lease updates may fail before a warning: enough for an election, and well
+/// within the Lease's duration.
 const HEARTBEAT_GRACE: Duration = Duration::from_secs(5);
 
 /// The node's object reference for events. As in Kubernetes, the UID is set to the name.
 pub fn reference(node_name: &str) -> ObjectReference {
     let name = node_name.to_owned();
-    ObjectReference { api_version: "v1".into(), kind: "Node".into(), uid: name.clone(), name, ..ObjectReference::default() }
+    ObjectReference {
+        api_version: "v1".into(),
+        kind: "Node".into(),
+        uid: name.clone(),
+        name,
+        ..ObjectReference::default()
+    }
 }
 
 /// Records events about the node.
@@ -62,12 +69,18 @@ impl NodeEvents<'_> {
     }
 
     fn record_status(&self, reason: &str) {
-        self.record(EventType::Normal, reason, &format!("Node {} status is now: {reason}", self.options.node_name));
+        self.record(
+            EventType::Normal,
+            reason,
+            &format!("Node {} status is now: {reason}", self.options.node_name),
+        );
     }
 
     /// Records an event for each system OOM kill.
     async fn record_system_ooms(&self) {
-        let watched = oom_watcher::watch(|message| self.record(EventType::Warning, "SystemOOM", message)).await;
+        let watched =
+            oom_watcher::watch(|message| self.record(EventType::Warning, "SystemOOM", message))
+                .await;
         if let Err(error) = watched {
             tracing::debug!(%error, "cannot watch for system OOM kills");
         }
@@ -75,21 +88,33 @@ impl NodeEvents<'_> {
 
     /// Records a reboot event if the boot ID stored in `node` differs from `boot`.
     fn record_reboot(&self, node: &Value, boot: &str) {
-        let before = node.pointer("/status/nodeInfo/bootID").and_then(Value::as_str).unwrap_or_default();
+        let before =
+            node.pointer("/status/nodeInfo/bootID").and_then(Value::as_str).unwrap_or_default();
         if !before.is_empty() && before != boot {
-            let message = format!("Node {} has been rebooted, boot id: {boot}", self.options.node_name);
+            let message =
+                format!("Node {} has been rebooted, boot id: {boot}", self.options.node_name);
             self.record(EventType::Warning, "Rebooted", &message);
         }
     }
 }
 
 /// Registers the node, then renews its Lease and reports its status until cancelled.
-pub async fn run(options: Options, health: NodeHealth, own: OwnNode, recorder: &Recorder, cancel: CancellationToken) {
+pub async fn run(
+    options: Options,
+    health: NodeHealth,
+    own: OwnNode,
+    recorder: &Recorder,
+    cancel: CancellationToken,
+) {
     let events = NodeEvents { options: &options, recorder };
     events.record(EventType::Normal, "Starting", "Starting kubelet.");
     let work = async {
         let conditions = register(&events).await;
-        tokio::join!(lease::renew(&options), report(&events, &health, own, conditions), events.record_system_ooms());
+        tokio::join!(
+            lease::renew(&options),
+            report(&events, &health, own, conditions),
+            events.record_system_ooms()
+        );
     };
     tokio::select! {
         () = work => {}
@@ -121,18 +146,25 @@ async fn try_register(events: &NodeEvents<'_>) -> Result<Conditions, Error> {
     match options.client.create::<Value>(NODES, "", &node).await {
         Ok(_) => Ok(Conditions::default()),
         Err(error) if error.is_already_exists() => {
-            // Preserve the spec and status, which users and controllers may have changed, and reapply only the metadata.
+            // Preserve the spec and status, which users and controllers may have changed, and
+            // reapply only the metadata.
             if let Some(spec) = node.as_object_mut() {
                 spec.remove("spec");
                 spec.remove("status");
             }
-            let found: Value = options.client.patch(NODES, "", &options.node_name, None, patch(node)).await?;
-            if options.external_ips.is_empty() && found["metadata"]["annotations"][object::EXTERNAL_IP_ANNOTATION].is_string() {
+            let found: Value =
+                options.client.patch(NODES, "", &options.node_name, None, patch(node)).await?;
+            if options.external_ips.is_empty()
+                && found["metadata"]["annotations"][object::EXTERNAL_IP_ANNOTATION].is_string()
+            {
                 let removal = serde_json::json!({
                     "metadata": { "annotations": { object::EXTERNAL_IP_ANNOTATION: null } },
                     "status": { "addresses": [{ "type": "ExternalIP", "$patch": "delete" }] },
                 });
-                options.client.patch::<Value>(NODES, "", &options.node_name, Some("status"), patch(removal)).await?;
+                options
+                    .client
+                    .patch::<Value>(NODES, "", &options.node_name, Some("status"), patch(removal))
+                    .await?;
             }
             events.record_reboot(&found, &object::boot_id());
             Ok(Conditions::of(&found))
@@ -141,7 +173,12 @@ async fn try_register(events: &NodeEvents<'_>) -> Result<Conditions, Error> {
     }
 }
 
-async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnNode, mut conditions: Conditions) {
+async fn report(
+    events: &NodeEvents<'_>,
+    node_health: &NodeHealth,
+    mut own: OwnNode,
+    mut conditions: Conditions,
+) {
     let options = events.options;
     let mut health = node_health.subscribe();
     let mut sent: Option<(Value, tokio::time::Instant)> = None;
@@ -153,22 +190,32 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
     let mut failures = Failures::new("cannot report the node's status", HEARTBEAT_GRACE);
     loop {
         // A runtime that is down or hung must not block the status update that reports its failure.
-        if let Ok(Ok(listed)) = tokio::time::timeout(IMAGES_TIMEOUT, options.images.list_images()).await {
+        if let Ok(Ok(listed)) =
+            tokio::time::timeout(IMAGES_TIMEOUT, options.images.list_images()).await
+        {
             images = listed;
         }
         let now = Timestamp::now();
         let reported = health.borrow_and_update().clone();
         let seen = own.now();
-        let is_overwritten = seen.is_since(reported_in) && conditions.discard_overwritten(&seen.status.conditions);
-        conditions.observe(&reported, now).into_iter().for_each(|reason| events.record_status(reason));
+        let is_overwritten =
+            seen.is_since(reported_in) && conditions.discard_overwritten(&seen.status.conditions);
+        conditions
+            .observe(&reported, now)
+            .into_iter()
+            .for_each(|reason| events.record_status(reason));
         if std::mem::replace(&mut is_closed, seen.spec.unschedulable) != seen.spec.unschedulable {
             events.record_status(if is_closed { "NodeNotSchedulable" } else { "NodeSchedulable" });
         }
         let wanted = status(options, &images, &conditions, None);
-        let is_old = |(before, at): &(Value, tokio::time::Instant)| *before != wanted || at.elapsed() >= REPORT_PERIOD;
-        // Restore the labels at most once per `STATUS_CHECK_PERIOD`, in case another client keeps overwriting them.
+        let is_old = |(before, at): &(Value, tokio::time::Instant)| {
+            *before != wanted || at.elapsed() >= REPORT_PERIOD
+        };
+        // Restore the labels at most once per `STATUS_CHECK_PERIOD`, in case another client keeps
+        // overwriting them.
         let is_rested = sent.as_ref().is_none_or(|(_, at)| at.elapsed() >= STATUS_CHECK_PERIOD);
-        let is_relabelled = is_rested && seen.is_since(reported_in) && !seen.has_labels(&lasting_labels());
+        let is_relabelled =
+            is_rested && seen.is_since(reported_in) && !seen.has_labels(&lasting_labels());
         let due = is_overwritten || is_relabelled || sent.as_ref().is_none_or(is_old);
         let mut wait = STATUS_CHECK_PERIOD;
         if due {
@@ -178,10 +225,16 @@ async fn report(events: &NodeEvents<'_>, node_health: &NodeHealth, mut own: OwnN
                 body["metadata"]["labels"] = lasting_labels().into_iter().collect();
             }
             let body = patch(body);
-            match options.client.patch::<Value>(NODES, "", &options.node_name, Some("status"), body).await {
+            match options
+                .client
+                .patch::<Value>(NODES, "", &options.node_name, Some("status"), body)
+                .await
+            {
                 Ok(node) => {
-                    reported_in =
-                        node["metadata"]["resourceVersion"].as_str().and_then(|own| own.parse().ok()).unwrap_or_default();
+                    reported_in = node["metadata"]["resourceVersion"]
+                        .as_str()
+                        .and_then(|own| own.parse().ok())
+                        .unwrap_or_default();
                     sent = Some((wanted, tokio::time::Instant::now()));
                     node_health.mark_reported(reported);
                     failures.reset();

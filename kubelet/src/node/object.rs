@@ -1,4 +1,5 @@
-//! Builds the Node object from the machine's properties. Pure, except that it reads /proc, /sys and /etc.
+//! Builds the Node object from the machine's properties. Pure, except that it reads /proc, /sys and
+//! /etc.
 
 use std::{collections::BTreeMap, fs, net::IpAddr};
 
@@ -21,7 +22,8 @@ const IMAGES_MAX: usize = 50;
 /// Kubernetes' attach/detach controller attaches volumes only to nodes with this annotation.
 const ATTACHED_BY_CONTROLLER: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
-/// Marks a Node whose external addresses were set by a kubelet flag, so that removing the flag also removes the addresses.
+/// Marks a Node whose external addresses were set by a kubelet flag, so that removing the flag also
+/// removes the addresses.
 pub(super) const EXTERNAL_IP_ANNOTATION: &str = "kontiki.io/external-ip";
 /// The addresses that a cloud controller manager should prefer.
 const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";
@@ -63,7 +65,11 @@ impl Conditions {
     pub fn of(node: &Value) -> Self {
         let mut found = Self::default();
         for condition in node["status"]["conditions"].as_array().into_iter().flatten() {
-            let (Some(kind), Some(at)) = (condition["type"].as_str(), condition["lastTransitionTime"].as_str()) else { continue };
+            let (Some(kind), Some(at)) =
+                (condition["type"].as_str(), condition["lastTransitionTime"].as_str())
+            else {
+                continue;
+            };
             // `Unknown` is set by a controller for an unresponsive node, never by the kubelet.
             if condition["status"] != "Unknown" {
                 found.since.insert(kind.to_owned(), (condition["status"] == "True", at.to_owned()));
@@ -72,11 +78,14 @@ impl Conditions {
         found
     }
 
-    /// Discards conditions that another writer, such as the node lifecycle controller, has overwritten, so that the next
-    /// observation counts as a transition. Returns whether there were any.
+    /// Discards conditions that another writer, such as the node lifecycle controller, has
+    /// overwritten, so that the next observation counts as a transition. Returns whether there were
+    /// any.
     pub fn discard_overwritten(&mut self, reported: &[Condition]) -> bool {
         let before = self.since.len();
-        self.since.retain(|kind, (state, _)| reported.iter().all(|one| one.kind != *kind || one.status == word(*state)));
+        self.since.retain(|kind, (state, _)| {
+            reported.iter().all(|one| one.kind != *kind || one.status == word(*state))
+        });
         self.since.len() != before
     }
 
@@ -90,7 +99,10 @@ impl Conditions {
             if before != Some(state) {
                 self.since.insert(kind.to_owned(), (state, time(now)));
                 // A new node is expected to start as NotReady, so that needs no event.
-                events.extend(reason(kind, state).filter(|reason| *reason != "NodeNotReady" || before.is_some()));
+                events.extend(
+                    reason(kind, state)
+                        .filter(|reason| *reason != "NodeNotReady" || before.is_some()),
+                );
             }
         }
         events
@@ -98,7 +110,9 @@ impl Conditions {
 
     /// The type, status, reason and message of each condition.
     fn all(&self) -> [(&'static str, bool, &'static str, &str); 4] {
-        let pressure = |pressure: Pressure, well: (&'static str, &'static str), ill: (&'static str, &'static str)| {
+        let pressure = |pressure: Pressure,
+                        well: (&'static str, &'static str),
+                        ill: (&'static str, &'static str)| {
             let is_ill = self.health.pressures.contains(&pressure);
             let (reason, message) = if is_ill { ill } else { well };
             (pressure.condition(), is_ill, reason, message)
@@ -144,9 +158,11 @@ impl Conditions {
 }
 
 /// `status.declaredFeatures`, which the scheduler and the API server rely on. Sorted.
-const DECLARED_FEATURES: [&str; 3] = [features::RESIZE_WHOLE, features::RESIZE_INIT, features::RESTART_ALL];
+const DECLARED_FEATURES: [&str; 3] =
+    [features::RESIZE_WHOLE, features::RESIZE_INIT, features::RESTART_ALL];
 
-/// Labels that the kubelet restores if they are changed, because scheduling and image compatibility depend on them.
+/// Labels that the kubelet restores if they are changed, because scheduling and image compatibility
+/// depend on them.
 pub fn lasting_labels() -> [(&'static str, &'static str); 2] {
     [("kubernetes.io/os", "linux"), ("kubernetes.io/arch", architecture())]
 }
@@ -173,7 +189,11 @@ pub fn describe(options: &Options) -> Value {
     let mut node = json!({
         "apiVersion": "v1",
         "kind": "Node",
-        "metadata": { "name": options.node_name, "labels": labels, "annotations": { ATTACHED_BY_CONTROLLER: "true" } },
+        "metadata": {
+            "name": options.node_name,
+            "labels": labels,
+            "annotations": { ATTACHED_BY_CONTROLLER: "true" },
+        },
         "spec": {},
     });
     node["metadata"]["annotations"][kontiki_api::revocation::NODE_ANNOTATION] = json!("true");
@@ -183,7 +203,9 @@ pub fn describe(options: &Options) -> Value {
     if let Some(id) = &options.configuration.provider_id {
         node["spec"]["providerID"] = json!(id);
     }
-    let list = |addresses: &[IpAddr]| json!(addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(","));
+    let list = |addresses: &[IpAddr]| {
+        json!(addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(","))
+    };
     if !options.external_ips.is_empty() {
         node["metadata"]["annotations"][EXTERNAL_IP_ANNOTATION] = list(&options.external_ips);
     }
@@ -201,15 +223,24 @@ pub fn describe(options: &Options) -> Value {
 }
 
 fn addresses(options: &Options) -> Value {
-    let internal = options.node_ips.iter().map(|address| json!({ "type": "InternalIP", "address": address }));
-    let external = options.external_ips.iter().map(|address| json!({ "type": "ExternalIP", "address": address }));
-    internal.chain(external).chain([json!({ "type": "Hostname", "address": options.node_name })]).collect()
+    let internal =
+        options.node_ips.iter().map(|address| json!({ "type": "InternalIP", "address": address }));
+    let external = options
+        .external_ips
+        .iter()
+        .map(|address| json!({ "type": "ExternalIP", "address": address }));
+    internal
+        .chain(external)
+        .chain([json!({ "type": "Hostname", "address": options.node_name })])
+        .collect()
 }
 
 /// Converts capacity or allocatable amounts to a resource list.
 fn amounts(capacity: &Capacity) -> Value {
     json!({
-        "cpu": Quantity::from_milli(i64::try_from(capacity.cpu_millis).unwrap_or(i64::MAX)).to_string(),
+        "cpu": Quantity::from_milli(
+            i64::try_from(capacity.cpu_millis).unwrap_or(i64::MAX)
+        ).to_string(),
         "memory": format!("{}Ki", capacity.memory_bytes / 1024),
         "ephemeral-storage": format!("{}Ki", capacity.ephemeral_storage_bytes / 1024),
         "pods": capacity.pods.to_string(),
@@ -217,12 +248,18 @@ fn amounts(capacity: &Capacity) -> Value {
 }
 
 /// Builds the full node status. Without `now`, heartbeat times are omitted.
-pub fn status(options: &Options, images: &[Image], conditions: &Conditions, now: Option<Timestamp>) -> Value {
+pub fn status(
+    options: &Options,
+    images: &[Image],
+    conditions: &Conditions,
+    now: Option<Timestamp>,
+) -> Value {
     let mut capacity = amounts(&options.capacity);
     let mut allocatable = amounts(&options.allocatable());
     for (size, all) in &*huge_pages::OF_NODE {
         let all = if *all > 0 { format!("{}Ki", all / 1024) } else { "0".to_owned() };
-        (capacity[huge_pages::resource(*size)], allocatable[huge_pages::resource(*size)]) = (json!(all), json!(all));
+        (capacity[huge_pages::resource(*size)], allocatable[huge_pages::resource(*size)]) =
+            (json!(all), json!(all));
     }
     for (resource, (all, usable)) in &conditions.health.devices {
         capacity[resource] = json!(all.to_string());
@@ -237,7 +274,8 @@ pub fn status(options: &Options, images: &[Image], conditions: &Conditions, now:
     let runtime = &conditions.health.runtime;
     let handler = |handler: &RuntimeHandler| {
         let features = json!({
-            "recursiveReadOnlyMounts": handler.recursive_read_only_mounts, "userNamespaces": handler.user_namespaces,
+            "recursiveReadOnlyMounts": handler.recursive_read_only_mounts,
+            "userNamespaces": handler.user_namespaces,
         });
         json!({ "name": handler.name, "features": features })
     };
@@ -261,11 +299,13 @@ pub fn status(options: &Options, images: &[Image], conditions: &Conditions, now:
     status
 }
 
-/// Wraps `node` in a strategic merge patch. Addresses are merged by type, which would collapse two of the same type, so a list
-/// with several IP addresses is replaced as a whole.
+/// Wraps `node` in a strategic merge patch. Addresses are merged by type, which would collapse two
+/// of the same type, so a list with several IP addresses is replaced as a whole.
 pub fn patch(mut node: Value) -> Patch {
     let addresses = node.pointer_mut("/status/addresses").and_then(Value::as_array_mut);
-    if let Some(addresses) = addresses.filter(|addresses| addresses.iter().filter(|one| one["type"] != "Hostname").count() > 1) {
+    if let Some(addresses) = addresses
+        .filter(|addresses| addresses.iter().filter(|one| one["type"] != "Hostname").count() > 1)
+    {
         addresses.push(json!({ "$patch": "replace" }));
     }
     Patch::Strategic(node)
@@ -281,17 +321,26 @@ fn architecture() -> &'static str {
 
 /// The kernel's boot ID.
 pub fn boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|text| text.trim().to_owned()).unwrap_or_default()
+    fs::read_to_string("/proc/sys/kernel/random/boot_id")
+        .map(|text| text.trim().to_owned())
+        .unwrap_or_default()
 }
 
 /// The Node's `status.nodeInfo`.
 pub(crate) fn node_info(options: &Options) -> Value {
-    let read = |path: &str| fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
+    let read = |path: &str| {
+        fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default()
+    };
     let system = read("/etc/os-release");
     let machine = read("/etc/machine-id");
     // Not all firmware provides a system UUID.
     let uuid = Some(read("/sys/class/dmi/id/product_uuid")).filter(|uuid| !uuid.is_empty());
-    let name = system.lines().find_map(|line| line.strip_prefix("PRETTY_NAME=")).unwrap_or("Linux").trim_matches('"').to_owned();
+    let name = system
+        .lines()
+        .find_map(|line| line.strip_prefix("PRETTY_NAME="))
+        .unwrap_or("Linux")
+        .trim_matches('"')
+        .to_owned();
     let mut info = json!({
         "systemUUID": uuid.as_ref().unwrap_or(&machine),
         "machineID": machine,
@@ -324,8 +373,8 @@ mod tests {
         let first = ["NodeHasSufficientMemory", "NodeHasNoDiskPressure", "NodeHasSufficientPID"];
         health.runtime.network_not_ready = Some(NotReady::network("no CIDR"));
         assert_eq!(conditions.observe(&health, at(1)), first);
-        let message = "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady \
-                       message:Network plugin returns error: no CIDR";
+        let message = "container runtime network not ready: NetworkReady=false \
+                       reason:NetworkPluginNotReady message:Network plugin returns error: no CIDR";
         assert_eq!(conditions.list(None)[3]["message"], message);
         health.runtime.network_not_ready = None;
         assert_eq!(conditions.observe(&health, at(5)), ["NodeReady"]);
@@ -339,8 +388,14 @@ mod tests {
         health.shutting_down = true;
         assert_eq!(conditions.observe(&health, at(20)), ["NodeHasDiskPressure", "NodeNotReady"]);
         let list = conditions.list(None);
-        assert_eq!((list[1]["status"].as_str(), list[1]["reason"].as_str()), (Some("True"), Some("KubeletHasDiskPressure")));
-        assert_eq!((list[3]["status"].as_str(), list[3]["message"].as_str()), (Some("False"), Some("node is shutting down")));
+        assert_eq!(
+            (list[1]["status"].as_str(), list[1]["reason"].as_str()),
+            (Some("True"), Some("KubeletHasDiskPressure"))
+        );
+        assert_eq!(
+            (list[3]["status"].as_str(), list[3]["message"].as_str()),
+            (Some("False"), Some("node is shutting down"))
+        );
         assert_eq!(list[3]["lastTransitionTime"], "1970-01-01T00:00:20Z");
     }
 
@@ -348,26 +403,48 @@ mod tests {
     fn a_patch_replaces_addresses_that_have_the_same_type() {
         let patched = |types: &[&str]| {
             let list: Vec<Value> = types.iter().map(|kind| json!({ "type": kind })).collect();
-            let Patch::Strategic(body) = patch(json!({ "status": { "addresses": list } })) else { return Value::Null };
+            let Patch::Strategic(body) = patch(json!({ "status": { "addresses": list } })) else {
+                return Value::Null;
+            };
             body["status"]["addresses"][types.len()].clone()
         };
         assert_eq!(patched(&["InternalIP", "Hostname"]), Value::Null);
-        assert_eq!(patched(&["InternalIP", "InternalIP", "Hostname"]), json!({ "$patch": "replace" }));
+        assert_eq!(
+            patched(&["InternalIP", "InternalIP", "Hostname"]),
+            json!({ "$patch": "replace" })
+        );
     }
 
     #[test]
     fn recovery_from_unknown_counts_as_a_transition() {
-        let node = json!({"status": {"conditions": [
-            {"type": "Ready", "status": "Unknown", "lastTransitionTime": "2026-01-01T00:00:00Z"},
-            {"type": "DiskPressure", "status": "False", "lastTransitionTime": "2026-01-01T00:00:00Z"},
-        ]}});
+        let node = json!({
+            "status": {
+                "conditions": [
+                    {
+                        "type": "Ready",
+                        "status": "Unknown",
+                        "lastTransitionTime": "2026-01-01T00:00:00Z",
+                    },
+                    {
+                        "type": "DiskPressure",
+                        "status": "False",
+                        "lastTransitionTime": "2026-01-01T00:00:00Z",
+                    },
+                ],
+            },
+        });
         let mut conditions = Conditions::of(&node);
         conditions.observe(&Health::default(), Timestamp::UNIX_EPOCH);
         let list = conditions.list(None);
         assert_eq!(list[3]["lastTransitionTime"], "1970-01-01T00:00:00Z");
         assert_eq!(list[1]["lastTransitionTime"], "2026-01-01T00:00:00Z");
-        let reported = |status: &str| [Condition { kind: "DiskPressure".to_owned(), status: status.to_owned() }];
-        assert!(!conditions.discard_overwritten(&reported("False")) && conditions.discard_overwritten(&reported("Unknown")));
+        let reported = |status: &str| {
+            [Condition { kind: "DiskPressure".to_owned(), status: status.to_owned() }]
+        };
+        assert!(
+            !conditions.discard_overwritten(&reported("False"))
+                && conditions.discard_overwritten(&reported("Unknown"))
+        );
         conditions.observe(&Health::default(), Timestamp::UNIX_EPOCH);
         assert_eq!(conditions.list(None)[1]["lastTransitionTime"], "1970-01-01T00:00:00Z");
     }

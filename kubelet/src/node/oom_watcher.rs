@@ -1,6 +1,6 @@
-//! System OOM watcher: reads new kernel log messages and produces an event message for each process killed because the whole
-//! machine ran out of memory. Kills at a pod's own limit appear in the pod's status, but system-wide kills would otherwise go
-//! unreported.
+//! System OOM watcher: reads new kernel log messages and produces an event message for each process
+//! killed because the whole machine ran out of memory. Kills at a pod's own limit appear in the
+//! pod's status, but system-wide kills would otherwise go unreported.
 
 use std::{
     fs::File,
@@ -18,7 +18,8 @@ const PERIOD: Duration = Duration::from_secs(5);
 /// Maximum size of a record.
 const MESSAGE_BYTES_MAX: usize = 8192;
 
-/// Calls `tell` for each system OOM kill. Returns only if the kernel log is unreadable, as in a container.
+/// Calls `tell` for each system OOM kill. Returns only if the kernel log is unreadable, as in a
+/// container.
 pub async fn watch(tell: impl Fn(&str)) -> io::Result<()> {
     let mut file = File::options().read(true).custom_flags(O_NONBLOCK).open(MESSAGES)?;
     file.seek(SeekFrom::End(0))?;
@@ -34,14 +35,15 @@ pub async fn watch(tell: impl Fn(&str)) -> io::Result<()> {
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => tokio::time::sleep(PERIOD).await,
             // `EPIPE` means that records were overwritten before they were read.
-            Err(error) if [ErrorKind::BrokenPipe, ErrorKind::Interrupted].contains(&error.kind()) => {}
+            Err(error)
+                if [ErrorKind::BrokenPipe, ErrorKind::Interrupted].contains(&error.kind()) => {}
             Err(error) => return Err(error),
         }
     }
 }
 
-/// The event message for a record (`metadata;message`) of a system OOM kill. Cgroup OOM kills have a different prefix and are
-/// ignored.
+/// The event message for a record (`metadata;message`) of a system OOM kill. Cgroup OOM kills have
+/// a different prefix and are ignored.
 fn victim(record: &[u8]) -> Option<String> {
     let record = String::from_utf8_lossy(record);
     let (_, message) = record.split_once(';')?;
@@ -56,13 +58,18 @@ mod tests {
 
     #[test]
     fn only_system_oom_kills_are_reported() {
-        let victim_of = |message: &str| victim(format!("3,1042,77023301,-;{message}\n SUBSYSTEM=memory\n").as_bytes());
+        let victim_of = |message: &str| {
+            victim(format!("3,1042,77023301,-;{message}\n SUBSYSTEM=memory\n").as_bytes())
+        };
         let rest = "total-vm:4kB, anon-rss:4kB, UID:0 pgtables:4kB oom_score_adj:0";
         assert_eq!(
             victim_of(&format!("Out of memory: Killed process 4242 (a (b)) {rest}")).as_deref(),
             Some("System OOM encountered, victim process: a (b), pid: 4242")
         );
-        assert_eq!(victim_of(&format!("Memory cgroup out of memory: Killed process 4242 (a) {rest}")), None);
+        assert_eq!(
+            victim_of(&format!("Memory cgroup out of memory: Killed process 4242 (a) {rest}")),
+            None
+        );
         assert_eq!(victim_of("eth0: link up"), None);
     }
 }

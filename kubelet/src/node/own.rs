@@ -71,8 +71,10 @@ impl OwnNode {
     #[must_use]
     pub fn watch(options: &Options, cancel: &CancellationToken) -> Self {
         let (sender, receiver) = watch::channel(Arc::default());
-        let own =
-            ReflectorOptions { field_selector: format!("metadata.name={}", options.node_name), ..ReflectorOptions::default() };
+        let own = ReflectorOptions {
+            field_selector: format!("metadata.name={}", options.node_name),
+            ..ReflectorOptions::default()
+        };
         let on_change = move |change: &kontiki_client::reflector::Change<Node>| {
             sender.send_replace(change.new.clone().unwrap_or_default());
         };
@@ -111,7 +113,9 @@ impl Node {
     /// Whether the Node has all of these labels with these values.
     #[must_use]
     pub fn has_labels(&self, labels: &[(&str, &str)]) -> bool {
-        labels.iter().all(|(name, value)| self.metadata.labels.get(*name).is_some_and(|own| own == value))
+        labels
+            .iter()
+            .all(|(name, value)| self.metadata.labels.get(*name).is_some_and(|own| own == value))
     }
 
     /// Whether the Node's resource version is at least `version`.
@@ -128,7 +132,10 @@ mod tests {
     #[test]
     fn changed_or_removed_label_is_detected() {
         let node = |labels: &[(&str, &str)]| {
-            let labels = labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+            let labels = labels
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                .collect();
             Node { metadata: Metadata { labels, ..Metadata::default() }, ..Node::default() }
         };
         let wanted = [("a", "1"), ("b", "2")];

@@ -36,13 +36,23 @@ pub(super) struct NotStarted {
 
 impl From<super::pull::NoImage> for NotStarted {
     fn from(error: super::pull::NoImage) -> Self {
-        Self { reason: error.reason.to_owned(), message: error.message, waiting: Some(error.waiting), retry_after: None }
+        Self {
+            reason: error.reason.to_owned(),
+            message: error.message,
+            waiting: Some(error.waiting),
+            retry_after: None,
+        }
     }
 }
 
 impl NotStarted {
     pub(super) fn new(reason: &str, message: impl Into<String>) -> Self {
-        Self { reason: reason.to_owned(), message: message.into(), waiting: None, retry_after: None }
+        Self {
+            reason: reason.to_owned(),
+            message: message.into(),
+            waiting: None,
+            retry_after: None,
+        }
     }
 }
 
@@ -50,7 +60,9 @@ impl Worker {
     /// Runs all container stops concurrently, then the other actions in order.
     pub(super) async fn act(&self, pod: &Pod, actions: &[Action], observed: &Observed) {
         let ended = Ended::default();
-        let stops = actions.iter().filter_map(|action| if let Action::Stop(stop) = action { Some(stop) } else { None });
+        let stops = actions
+            .iter()
+            .filter_map(|action| if let Action::Stop(stop) = action { Some(stop) } else { None });
         futures::future::join_all(stops.map(|stop| self.stop(pod, stop, observed, &ended))).await;
         for action in actions {
             self.one(pod, action, observed).await;
@@ -69,8 +81,12 @@ impl Worker {
             Action::Resize { containers } => return self.resize(pod, containers, observed).await,
             // Handled by `act`.
             Action::Stop(_) => return,
-            Action::StopSandbox { id } => return self.record_teardown(pod, id, runtime.stop_sandbox(id).await),
-            Action::RemoveSandbox { id } => return self.record_teardown(pod, id, runtime.remove_sandbox(id).await),
+            Action::StopSandbox { id } => {
+                return self.record_teardown(pod, id, runtime.stop_sandbox(id).await);
+            }
+            Action::RemoveSandbox { id } => {
+                return self.record_teardown(pod, id, runtime.remove_sandbox(id).await);
+            }
             Action::Remove { id } => {
                 let removed = runtime.remove_container(id).await;
                 if removed.is_ok() {
@@ -80,7 +96,12 @@ impl Worker {
             }
         };
         if let Err(error) = done {
-            tracing::warn!(pod = model::describe(pod), ?action, %error, "a pod action failed; retrying");
+            tracing::warn!(
+                pod = model::describe(pod),
+                ?action,
+                %error,
+                "a pod action failed; retrying",
+            );
             // An immediate retry would fail again.
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -91,11 +112,25 @@ impl Worker {
             self.memory.lock().teardown.record_success(id);
             return;
         };
-        let failures = self.memory.lock().teardown.record_failure(Timestamp::now(), rand::random_range(0.75..1.0));
+        let failures = self
+            .memory
+            .lock()
+            .teardown
+            .record_failure(Timestamp::now(), rand::random_range(0.75..1.0));
         // A lasting failure must not flood the log and the pod's events.
         if failures == 1 || failures.is_multiple_of(12) {
-            tracing::warn!(pod = model::describe(pod), sandbox = id, %error, "cannot tear down a pod sandbox; retrying");
-            self.event(pod, EventType::Warning, "FailedKillPod", &format!("error killing pod: {error}"));
+            tracing::warn!(
+                pod = model::describe(pod),
+                sandbox = id,
+                %error,
+                "cannot tear down a pod sandbox; retrying",
+            );
+            self.event(
+                pod,
+                EventType::Warning,
+                "FailedKillPod",
+                &format!("error killing pod: {error}"),
+            );
         }
     }
 
@@ -104,7 +139,12 @@ impl Worker {
             && let Some(error) = self.options.runtime.status().await.network_error()
         {
             let message = format!("network is not ready: {error}");
-            let is_repeated = self.memory.lock().failures.get("").is_some_and(|failure| failure.message == message);
+            let is_repeated = self
+                .memory
+                .lock()
+                .failures
+                .get("")
+                .is_some_and(|failure| failure.message == message);
             if !is_repeated {
                 self.event(pod, EventType::Warning, NO_NETWORK, &message);
             }
@@ -128,10 +168,14 @@ impl Worker {
             Ok(()) => self.runtime_handler(pod).await,
             Err(error) => Err(error.to_string()),
         };
-        let made = match handler.and_then(|handler| config::sandbox(&self.options, pod, attempt, handler)) {
+        let made = match handler
+            .and_then(|handler| config::sandbox(&self.options, pod, attempt, handler))
+        {
             Ok(sandbox) => {
                 let runtime = Arc::clone(&self.options.runtime);
-                self.make(async move { runtime.run_sandbox(sandbox).await }).await.map_err(|error| error.to_string())
+                self.make(async move { runtime.run_sandbox(sandbox).await })
+                    .await
+                    .map_err(|error| error.to_string())
             }
             Err(error) => Err(error),
         };
@@ -144,27 +188,41 @@ impl Worker {
                 let message = format!("Failed to create pod sandbox: {error}");
                 self.event(pod, EventType::Warning, "FailedCreatePodSandBox", &message);
                 let retry_after = Some(Duration::from_secs(2));
-                self.fail("", "", NotStarted { retry_after, ..NotStarted::new("FailedCreatePodSandBox", message) });
+                self.fail(
+                    "",
+                    "",
+                    NotStarted {
+                        retry_after,
+                        ..NotStarted::new("FailedCreatePodSandBox", message)
+                    },
+                );
             }
         }
     }
 
-    /// Runs a runtime create call in a separate task, so that it completes even if pod deletion cancels the caller. Only fully
-    /// created objects can be listed and removed.
+    /// Runs a runtime create call in a separate task, so that it completes even if pod deletion
+    /// cancels the caller. Only fully created objects can be listed and removed.
     pub(super) async fn make(
         &self,
         work: impl Future<Output = Result<String, RuntimeError>> + Send + 'static,
     ) -> Result<String, RuntimeError> {
-        let failed = |error: tokio::task::JoinError| RuntimeError::Failed { operation: "make", message: error.to_string() };
+        let failed = |error: tokio::task::JoinError| RuntimeError::Failed {
+            operation: "make",
+            message: error.to_string(),
+        };
         self.pending_creates.spawn(work).await.map_err(failed)?
     }
 
-    /// The handler of the pod's RuntimeClass. A failed lookup is an error, so that a pod never runs with weaker isolation than it
-    /// requested.
+    /// The handler of the pod's RuntimeClass. A failed lookup is an error, so that a pod never runs
+    /// with weaker isolation than it requested.
     async fn runtime_handler(&self, pod: &Pod) -> Result<String, String> {
-        let Some(name) = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref()) else { return Ok(String::new()) };
+        let Some(name) = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref())
+        else {
+            return Ok(String::new());
+        };
         let class: Result<Value, _> = self.options.client.get(RUNTIME_CLASSES, "", name).await;
-        let class = class.map_err(|error| format!("failed to get RuntimeClass {name:?}: {error}"))?;
+        let class =
+            class.map_err(|error| format!("failed to get RuntimeClass {name:?}: {error}"))?;
         Ok(class["handler"].as_str().unwrap_or_default().to_owned())
     }
 
@@ -176,13 +234,24 @@ impl Worker {
         let wait = error.retry_after.unwrap_or_else(|| match error.reason.as_str() {
             NO_NETWORK => NETWORK_RETRY,
             "ErrImagePull" => back_off::after(times, back_off::LONGEST),
-            // A fixed delay: the missing dependency may appear at any time, and a retry puts no load on a registry.
+            // A fixed delay: the missing dependency may appear at any time, and a retry puts no
+            // load on a registry.
             _ => back_off::RETRY,
         });
-        let retry_at = Timestamp::now().checked_add(SignedDuration::try_from(wait).unwrap_or_default()).unwrap_or(Timestamp::MAX);
-        let waiting = error.waiting.unwrap_or_else(|| (error.reason.clone(), error.message.clone()));
+        let retry_at = Timestamp::now()
+            .checked_add(SignedDuration::try_from(wait).unwrap_or_default())
+            .unwrap_or(Timestamp::MAX);
+        let waiting =
+            error.waiting.unwrap_or_else(|| (error.reason.clone(), error.message.clone()));
         let image = image.to_owned();
-        let failure = Failure { image, reason: error.reason, message: error.message, retry_at, times, waiting };
+        let failure = Failure {
+            image,
+            reason: error.reason,
+            message: error.message,
+            retry_at,
+            times,
+            waiting,
+        };
         memory.failures.insert(name.to_owned(), failure);
     }
 
@@ -195,7 +264,8 @@ impl Worker {
                 memory.count_restart(pod, &spec, observed);
             }
             Err(error) => {
-                // An error with its own delay is a wait, which must not count as a failed start at each poll.
+                // An error with its own delay is a wait, which must not count as a failed start at
+                // each poll.
                 if error.retry_after.is_none() {
                     self.pods.started.count_container(pod, name, true);
                 }
@@ -213,11 +283,15 @@ impl Worker {
 
     /// Deletes the log of a removed container, because clients cannot request it after the removal.
     async fn remove_log(&self, pod: &Pod, observed: &Observed, id: &str) {
-        let Some(container) = observed.containers.iter().find(|container| container.id == id) else { return };
+        let Some(container) = observed.containers.iter().find(|container| container.id == id)
+        else {
+            return;
+        };
         let log = container.log_path.clone();
         let links = log_links::folder(&self.options.logs);
         let unlinked = log_links::remove(&links, pod, &container.name, id);
-        let removed = tokio::task::spawn_blocking(move || crate::log_rotation::remove(&log).and(unlinked));
+        let removed =
+            tokio::task::spawn_blocking(move || crate::log_rotation::remove(&log).and(unlinked));
         if let Ok(Err(error)) = removed.await {
             tracing::warn!(container = id, %error, "cannot remove the log of a removed container");
         }

@@ -39,18 +39,23 @@ const SAFE_SYSCTLS: [&str; 12] = [
 /// The prefix of rejection reasons for insufficient resources, as in `OutOfcpu`.
 pub const INSUFFICIENT_RESOURCE_PREFIX: &str = "OutOf";
 
-/// UIDs of pods that have entered admission and were not rejected. Each pod is checked only against pods that entered before it.
-/// Otherwise, a batch of pods that together exceed the node's capacity would all be rejected.
+/// UIDs of pods that have entered admission and were not rejected. Each pod is checked only against
+/// pods that entered before it. Otherwise, a batch of pods that together exceed the node's capacity
+/// would all be rejected.
 #[derive(Default)]
 pub struct Entered(HashSet<String>);
 
 impl Entered {
-    /// Records that `pod` has entered admission. Returns the other non-terminated pods in `all` that have entered or started.
+    /// Records that `pod` has entered admission. Returns the other non-terminated pods in `all`
+    /// that have entered or started.
     pub fn enter(&mut self, pod: &Pod, mut all: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
         self.0.retain(|uid| all.iter().any(|there| model::uid(there) == uid));
         self.0.insert(model::uid(pod).to_owned());
-        let has_place = |other: &Pod| self.0.contains(model::uid(other)) || model::start_time(other).is_some();
-        all.retain(|other| model::uid(other) != model::uid(pod) && has_place(other) && !model::is_over(other));
+        let has_place =
+            |other: &Pod| self.0.contains(model::uid(other)) || model::start_time(other).is_some();
+        all.retain(|other| {
+            model::uid(other) != model::uid(pod) && has_place(other) && !model::is_over(other)
+        });
         all
     }
 
@@ -61,27 +66,57 @@ impl Entered {
 }
 
 fn refusal(reason: &str, message: impl Into<String>) -> Option<Termination> {
-    Some(Termination { reason: reason.to_owned(), message: message.into(), refused: true, ..Termination::default() })
+    Some(Termination {
+        reason: reason.to_owned(),
+        message: message.into(),
+        refused: true,
+        ..Termination::default()
+    })
 }
 
 /// The rejection for a pod whose devices, CPUs or memory cannot be allocated.
 pub fn lacking(lack: AdmissionError) -> Termination {
-    Termination { reason: lack.reason.to_owned(), message: lack.message, refused: true, ..Termination::default() }
+    Termination {
+        reason: lack.reason.to_owned(),
+        message: lack.message,
+        refused: true,
+        ..Termination::default()
+    }
 }
 
 /// The rejection for a critical pod if preemption cannot free enough of the `missing` resources.
 pub fn without_victims(missing: &str) -> Termination {
-    let why = format!("error finding a set of pods to preempt: no set of running pods found to reclaim resources: {missing}");
-    let message = format!("Unexpected error while attempting to recover from admission failure: preemption: {why}");
-    Termination { reason: "UnexpectedAdmissionError".to_owned(), message, refused: true, ..Termination::default() }
+    let why = format!(
+        "error finding a set of pods to preempt: no set of running pods found to reclaim \
+         resources: {missing}"
+    );
+    let message = format!(
+        "Unexpected error while attempting to recover from admission failure: preemption: {why}"
+    );
+    Termination {
+        reason: "UnexpectedAdmissionError".to_owned(),
+        message,
+        refused: true,
+        ..Termination::default()
+    }
 }
 
 /// The rejection for a pod whose volumes exceed their driver's attach limit.
 pub fn beyond_attachments(volumes: &[&str]) -> Termination {
     let all = volumes.join(" ");
-    let lists = format!("unmounted volumes=[{all}], unattached volumes=[{all}], failed to process volumes=[]");
-    let message = format!("Node has reached its volume attachment limit, rejecting pod. {lists}: context deadline exceeded");
-    Termination { reason: "VolumeAttachmentLimitExceeded".to_owned(), message, refused: true, ..Termination::default() }
+    let lists = format!(
+        "unmounted volumes=[{all}], unattached volumes=[{all}], failed to process volumes=[]"
+    );
+    let message = format!(
+        "Node has reached its volume attachment limit, rejecting pod. {lists}: context deadline \
+         exceeded"
+    );
+    Termination {
+        reason: "VolumeAttachmentLimitExceeded".to_owned(),
+        message,
+        refused: true,
+        ..Termination::default()
+    }
 }
 
 /// The pod's ports that set `hostPort`.
@@ -92,7 +127,8 @@ fn host_ports(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
 /// Whether two host ports conflict.
 fn collide(one: &ContainerPort, other: &ContainerPort) -> bool {
     let protocol = |port: &ContainerPort| port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
-    let every = |address: &Option<String>| matches!(address.as_deref(), None | Some("" | "0.0.0.0"));
+    let every =
+        |address: &Option<String>| matches!(address.as_deref(), None | Some("" | "0.0.0.0"));
     one.host_port == other.host_port
         && protocol(one) == protocol(other)
         && (every(&one.host_ip) || every(&other.host_ip) || one.host_ip == other.host_ip)
@@ -106,7 +142,8 @@ pub fn refuse_for_health(pod: &Pod, health: &Health) -> Option<Termination> {
     if health.pressures.is_empty() || is_critical(pod) {
         return None;
     }
-    // Memory pressure alone rejects only BestEffort pods without a toleration, which would be evicted first.
+    // Memory pressure alone rejects only BestEffort pods without a toleration, which would be
+    // evicted first.
     let only_memory = health.pressures.iter().eq([&Pressure::Memory]);
     let taint = Taint::new("node.kubernetes.io/memory-pressure", NO_SCHEDULE);
     let tolerates = || tolerations(pod).iter().any(|toleration| toleration.tolerates(&taint));
@@ -117,8 +154,8 @@ pub fn refuse_for_health(pod: &Pod, health: &Health) -> Option<Termination> {
     refusal("Evicted", format!("The node had condition: [{}]. ", conditions.join(" ")))
 }
 
-/// Rejects a pod that sets sysctls in a host namespace, or unsafe ones that are not in `allowed`. A trailing `*`, as in `net.*`,
-/// matches by prefix.
+/// Rejects a pod that sets sysctls in a host namespace, or unsafe ones that are not in `allowed`. A
+/// trailing `*`, as in `net.*`, matches by prefix.
 pub fn refuse_for_sysctls(pod: &Pod, allowed: &[String]) -> Option<Termination> {
     let spec = pod.spec.as_ref()?;
     for sysctl in spec.security_context.as_ref()?.sysctls.iter().flatten() {
@@ -130,7 +167,10 @@ pub fn refuse_for_sysctls(pod: &Pod, allowed: &[String]) -> Option<Termination> 
         let shared = (name.starts_with("net.") && model::host_network(pod))
             || (name.starts_with("kernel.") && spec.host_ipc == Some(true));
         if shared || !(SAFE_SYSCTLS.contains(&name.as_str()) || allowed.iter().any(fits)) {
-            return refusal("SysctlForbidden", format!("forbidden sysctl: {:?} not allowlisted", sysctl.name));
+            return refusal(
+                "SysctlForbidden",
+                format!("forbidden sysctl: {:?} not allowlisted", sysctl.name),
+            );
         }
     }
     None
@@ -144,27 +184,48 @@ pub fn refuse_for_apparmor(pod: &Pod, is_enabled: impl FnOnce() -> bool) -> Opti
     if is_wanted && !is_enabled() { refusal("AppArmor", message) } else { None }
 }
 
-/// Checks a pod's OS, the pod limit, resource requests and host ports. `others` are the node's other active pods.
-pub fn refuse(pod: &Pod, room: &NodeResources, others: &[Arc<Pod>], pods_max: u64) -> Option<Termination> {
+/// Checks a pod's OS, the pod limit, resource requests and host ports. `others` are the node's
+/// other active pods.
+pub fn refuse(
+    pod: &Pod,
+    room: &NodeResources,
+    others: &[Arc<Pod>],
+    pods_max: u64,
+) -> Option<Termination> {
     let pods_here = u64::try_from(others.len()).unwrap_or(u64::MAX);
     let spec = pod.spec.as_ref()?;
     if spec.os.as_ref().is_some_and(|system| system.name != "linux") {
-        return refusal("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS");
+        return refusal(
+            "PodOSNotSupported",
+            "Failed to admit pod as the OS field doesn't match node OS",
+        );
     }
     let label = pod.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/os"));
     if label.is_some_and(|system| system != "linux") {
-        let message = "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
+        let message =
+            "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
         return refusal("PodOSSelectorNodeLabelDoesNotMatch", message);
     }
     if pods_here >= pods_max {
-        let message = format!("Node didn't have enough resource: pods, requested: 1, used: {pods_here}, capacity: {pods_max}");
+        let message = format!(
+            "Node didn't have enough resource: pods, requested: 1, used: {pods_here}, capacity: \
+             {pods_max}"
+        );
         return refusal(&format!("{INSUFFICIENT_RESOURCE_PREFIX}pods"), message);
     }
     let Amount { cpu, memory } = resize::requested(pod);
-    let list = [("cpu", cpu, room.used.cpu, room.allocatable.cpu), ("memory", memory, room.used.memory, room.allocatable.memory)];
-    let scarce = list.into_iter().find(|(_, wanted, used, all)| *wanted > 0 && used.saturating_add(*wanted) > *all);
+    let list = [
+        ("cpu", cpu, room.used.cpu, room.allocatable.cpu),
+        ("memory", memory, room.used.memory, room.allocatable.memory),
+    ];
+    let scarce = list
+        .into_iter()
+        .find(|(_, wanted, used, all)| *wanted > 0 && used.saturating_add(*wanted) > *all);
     let Some((name, wanted, used, all)) = scarce else { return refuse_for_ports(pod, others) };
-    let message = format!("Node didn't have enough resource: {name}, requested: {wanted}, used: {used}, capacity: {all}");
+    let message = format!(
+        "Node didn't have enough resource: {name}, requested: {wanted}, used: {used}, capacity: \
+         {all}"
+    );
     refusal(&format!("{INSUFFICIENT_RESOURCE_PREFIX}{name}"), message)
 }
 
@@ -172,7 +233,8 @@ pub fn refuse(pod: &Pod, room: &NodeResources, others: &[Arc<Pod>], pods_max: u6
 pub fn refuse_for_ports(pod: &Pod, others: &[Arc<Pod>]) -> Option<Termination> {
     let taken: Vec<&ContainerPort> = others.iter().flat_map(|other| host_ports(other)).collect();
     let collides = host_ports(pod).any(|port| taken.iter().any(|other| collide(port, other)));
-    let why = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
+    let why =
+        "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
     if collides { refusal("NodePorts", why) } else { None }
 }
 
@@ -209,17 +271,26 @@ mod tests {
         ];
         for (pod, here, wanted) in cases {
             let others: Vec<_> = (0..here).map(|_| Arc::new(Pod::default())).collect();
-            assert_eq!(refuse(&pod, &room, &others, 110).map(|ended| ended.reason).as_deref(), wanted, "{:?}", pod.spec);
+            assert_eq!(
+                refuse(&pod, &room, &others, 110).map(|ended| ended.reason).as_deref(),
+                wanted,
+                "{:?}",
+                pod.spec
+            );
         }
     }
 
     #[test]
     fn apparmor_profile_requires_apparmor_on_the_node() {
         let refused = |of_pod: &str, own: &str, is_enabled: bool| {
-            let profile = |kind: &str| if kind.is_empty() { json!({}) } else { json!({"appArmorProfile": {"type": kind}}) };
+            let profile = |kind: &str| {
+                if kind.is_empty() { json!({}) } else { json!({"appArmorProfile": {"type": kind}}) }
+            };
             let containers = json!([{"name": "a", "securityContext": profile(own)}]);
-            let pod = json!({"spec": {"securityContext": profile(of_pod), "containers": containers}});
-            refuse_for_apparmor(&serde_json::from_value(pod).unwrap(), || is_enabled).map(|ended| ended.reason)
+            let pod =
+                json!({"spec": {"securityContext": profile(of_pod), "containers": containers}});
+            refuse_for_apparmor(&serde_json::from_value(pod).unwrap(), || is_enabled)
+                .map(|ended| ended.reason)
         };
         for (of_pod, own, is_refused) in [
             ("", "", false),
@@ -228,7 +299,11 @@ mod tests {
             ("RuntimeDefault", "Unconfined", false),
             ("", "Localhost", true),
         ] {
-            assert_eq!(refused(of_pod, own, false), is_refused.then(|| "AppArmor".to_owned()), "{of_pod} {own}");
+            assert_eq!(
+                refused(of_pod, own, false),
+                is_refused.then(|| "AppArmor".to_owned()),
+                "{of_pod} {own}"
+            );
             assert_eq!(refused(of_pod, own, true), None);
         }
     }
@@ -237,39 +312,69 @@ mod tests {
     fn only_safe_and_allowlisted_sysctls_are_admitted() {
         let refused = |sysctl: &str, host_network: bool, allowed: &[String]| {
             let security = json!({"sysctls": [{"name": sysctl, "value": "1"}]});
-            let spec = json!({"hostNetwork": host_network, "securityContext": security, "containers": []});
-            refuse_for_sysctls(&serde_json::from_value(json!({"spec": spec})).unwrap(), allowed).is_some()
+            let spec =
+                json!({"hostNetwork": host_network, "securityContext": security, "containers": []});
+            refuse_for_sysctls(&serde_json::from_value(json!({"spec": spec})).unwrap(), allowed)
+                .is_some()
         };
-        assert!(!refused("kernel/shm_rmid_forced", false, &[]) && !refused("net.ipv4.tcp_syncookies", false, &[]));
-        assert!(refused("net.ipv4.tcp_syncookies", true, &[]) && refused("kernel.msgmax", false, &[]));
+        assert!(
+            !refused("kernel/shm_rmid_forced", false, &[])
+                && !refused("net.ipv4.tcp_syncookies", false, &[])
+        );
+        assert!(
+            refused("net.ipv4.tcp_syncookies", true, &[]) && refused("kernel.msgmax", false, &[])
+        );
         let allowed = ["kernel.msg*".to_owned(), "net.core.somaxconn".to_owned()];
-        assert!(!refused("kernel.msgmax", false, &allowed) && !refused("net.core.somaxconn", false, &allowed));
-        assert!(refused("kernel.sem", false, &allowed) && refused("net.core.somaxconn", true, &allowed));
+        assert!(
+            !refused("kernel.msgmax", false, &allowed)
+                && !refused("net.core.somaxconn", false, &allowed)
+        );
+        assert!(
+            refused("kernel.sem", false, &allowed) && refused("net.core.somaxconn", true, &allowed)
+        );
     }
 
     #[test]
     fn node_pressure_restricts_admission_and_shutdown_rejects_all_pods() {
-        let pod = |spec: serde_json::Value| serde_json::from_value::<Pod>(json!({"spec": spec})).unwrap();
+        let pod =
+            |spec: serde_json::Value| serde_json::from_value::<Pod>(json!({"spec": spec})).unwrap();
         let plain = pod(json!({"containers": [{"name": "a"}]}));
-        let asking = pod(json!({"containers": [{"name": "a", "resources": {"requests": {"memory": "1Mi"}}}]}));
+        let asking = pod(
+            json!({"containers": [{"name": "a", "resources": {"requests": {"memory": "1Mi"}}}]}),
+        );
         let critical = pod(json!({"priority": 2_000_000_000, "containers": [{"name": "a"}]}));
-        let tolerations = json!([{"key": "node.kubernetes.io/memory-pressure", "operator": "Exists"}]);
+        let tolerations =
+            json!([{"key": "node.kubernetes.io/memory-pressure", "operator": "Exists"}]);
         let tolerating = pod(json!({"containers": [{"name": "a"}], "tolerations": tolerations}));
         let reason = |pod: &Pod, pressures: &[Pressure], shutting_down| {
-            let health = Health { shutting_down, pressures: pressures.iter().copied().collect(), ..Health::default() };
+            let health = Health {
+                shutting_down,
+                pressures: pressures.iter().copied().collect(),
+                ..Health::default()
+            };
             refuse_for_health(pod, &health).map(|ended| ended.reason)
         };
         let evicted = Some("Evicted".to_owned());
-        for (pod, memory, disk) in
-            [(&plain, &evicted, &evicted), (&asking, &None, &evicted), (&critical, &None, &None), (&tolerating, &None, &evicted)]
-        {
-            assert_eq!((&reason(pod, &[Pressure::Memory], false), &reason(pod, &[Pressure::Disk], false)), (memory, disk));
+        for (pod, memory, disk) in [
+            (&plain, &evicted, &evicted),
+            (&asking, &None, &evicted),
+            (&critical, &None, &None),
+            (&tolerating, &None, &evicted),
+        ] {
+            assert_eq!(
+                (&reason(pod, &[Pressure::Memory], false), &reason(pod, &[Pressure::Disk], false)),
+                (memory, disk)
+            );
             assert_eq!(reason(pod, &[], false), None);
             assert_eq!(reason(pod, &[], true).as_deref(), Some("NodeShutdown"));
         }
-        let both = Health { pressures: [Pressure::Disk, Pressure::Memory].into(), ..Health::default() };
+        let both =
+            Health { pressures: [Pressure::Disk, Pressure::Memory].into(), ..Health::default() };
         let error_text = refuse_for_health(&asking, &both).map(|ended| ended.message);
-        assert_eq!(error_text.as_deref(), Some("The node had condition: [MemoryPressure DiskPressure]. "));
+        assert_eq!(
+            error_text.as_deref(),
+            Some("The node had condition: [MemoryPressure DiskPressure]. ")
+        );
     }
 
     #[test]
@@ -278,8 +383,12 @@ mod tests {
             let spec = json!({"containers": [{"name": "a", "ports": [port]}]});
             serde_json::from_value::<Pod>(json!({"spec": spec})).unwrap()
         };
-        let room = NodeResources { allocatable: Amount { cpu: 1000, memory: 1 << 30 }, ..NodeResources::default() };
-        let others = [Arc::new(with(json!({"containerPort": 80, "hostPort": 8080, "hostIP": "10.0.0.1"})))];
+        let room = NodeResources {
+            allocatable: Amount { cpu: 1000, memory: 1 << 30 },
+            ..NodeResources::default()
+        };
+        let others =
+            [Arc::new(with(json!({"containerPort": 80, "hostPort": 8080, "hostIP": "10.0.0.1"})))];
         for (port, refused) in [
             (json!({"containerPort": 1, "hostPort": 8080}), true),
             (json!({"containerPort": 1, "hostPort": 8080, "hostIP": "10.0.0.2"}), false),
@@ -293,7 +402,8 @@ mod tests {
 
     #[test]
     fn init_container_host_ports_conflict_only_for_sidecars() {
-        let pod = |spec: serde_json::Value| serde_json::from_value::<Pod>(json!({"spec": spec})).unwrap();
+        let pod =
+            |spec: serde_json::Value| serde_json::from_value::<Pod>(json!({"spec": spec})).unwrap();
         let ports = json!([{"containerPort": 80, "hostPort": 8080}]);
         let others = [Arc::new(pod(json!({"containers": [{"name": "a", "ports": ports}]})))];
         for (policy, is_refused) in [(None, false), (Some("Always"), true)] {
@@ -306,14 +416,17 @@ mod tests {
     #[test]
     fn concurrent_pods_are_admitted_in_order_while_they_fit() {
         let pod = |uid: &str, status: serde_json::Value| {
-            let pod = json!({"metadata": {"uid": uid}, "spec": {"containers": []}, "status": status});
+            let pod =
+                json!({"metadata": {"uid": uid}, "spec": {"containers": []}, "status": status});
             Arc::new(serde_json::from_value::<Pod>(pod).unwrap())
         };
         let begun = |phase: &str| json!({"phase": phase, "startTime": "2026-01-01T00:00:00Z"});
         let [a, b, c] = ["a", "b", "c"].map(|uid| pod(uid, json!({"phase": "Pending"})));
         let mut all = vec![pod("runs", begun("Running")), pod("over", begun("Failed"))];
         all.extend([&a, &b, &c].map(Arc::clone));
-        let reason = |others: &[Arc<Pod>]| refuse(&a, &NodeResources::default(), others, 2).map(|ended| ended.reason);
+        let reason = |others: &[Arc<Pod>]| {
+            refuse(&a, &NodeResources::default(), others, 2).map(|ended| ended.reason)
+        };
         let mut entered = Entered::default();
         assert_eq!(reason(&entered.enter(&a, all.clone())), None);
         assert_eq!(reason(&entered.enter(&b, all.clone())).as_deref(), Some("OutOfpods"));

@@ -1,4 +1,5 @@
-//! Prepares a container's [anonymous volumes](crate::anonymous_volumes), and turns them into `subPath` mounts.
+//! Prepares a container's [anonymous volumes](crate::anonymous_volumes), and turns them into
+//! `subPath` mounts.
 
 use std::{path::Path, time::Duration};
 
@@ -28,7 +29,8 @@ use crate::{
 };
 
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
-/// Mean interval between checks while a terminating pod holds the slot. The wait ends with that pod's grace period.
+/// Mean interval between checks while a terminating pod holds the slot. The wait ends with that
+/// pod's grace period.
 const SLOT_POLL: Duration = Duration::from_millis(250);
 /// Interval at which unused retained layers are removed.
 const RETENTION_PERIOD: Duration = Duration::from_secs(3600);
@@ -36,9 +38,15 @@ const RETENTION_PERIOD: Duration = Duration::from_secs(3600);
 /// Held from reading the slots of other pods until the chosen one is recorded.
 static SLOT_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
-/// Passes the layers that the node's pods need to the runtime. Must run once the pods are known, and before any of them starts.
+/// Passes the layers that the node's pods need to the runtime. Must run once the pods are known,
+/// and before any of them starts.
 pub(super) async fn retain_layers(options: &Options, pods: &Pods) {
-    options.runtime.retain_layers(pods.list().iter().flat_map(|pod| anonymous_volumes::retained_layers(pod)).collect()).await;
+    options
+        .runtime
+        .retain_layers(
+            pods.list().iter().flat_map(|pod| anonymous_volumes::retained_layers(pod)).collect(),
+        )
+        .await;
 }
 
 /// Repeats [`retain_layers`]. Never returns.
@@ -50,7 +58,8 @@ pub(super) async fn maintain_layers(options: Options, pods: Pods) {
 }
 
 impl Worker {
-    /// Determines once whether a Compose pod from 0.3.0 has image volumes. The next sync repeats a failed attempt.
+    /// Determines once whether a Compose pod from 0.3.0 has image volumes. The next sync repeats a
+    /// failed attempt.
     pub(super) async fn inspect_legacy_image(&self, pod: &Pod, observed: &Observed) {
         let Some(spec) = anonymous_volumes::legacy_container(pod) else { return };
         let Some(container) = observed.newest(&spec.name) else { return };
@@ -58,11 +67,13 @@ impl Worker {
             return;
         }
         if let Ok(declared) = self.options.images.declared_volumes(&container.image_ref).await {
-            self.memory.lock().has_image_volumes = Some(!Request::default().volumes(spec, &declared).is_empty());
+            self.memory.lock().has_image_volumes =
+                Some(!Request::default().volumes(spec, &declared).is_empty());
         }
     }
 
-    /// Returns the container's spec with the mounts of its anonymous volumes, or `None` if its pod requests none.
+    /// Returns the container's spec with the mounts of its anonymous volumes, or `None` if its pod
+    /// requests none.
     pub(super) async fn with_anonymous_volumes(
         &self,
         pod: &Pod,
@@ -71,23 +82,48 @@ impl Worker {
         directories: &VolumePaths,
     ) -> Result<Option<ContainerSpec>, NotStarted> {
         // Containers that a user or a webhook has added to the pod follow Kubernetes' rules.
-        let is_service = model::containers(pod).first().is_some_and(|first| first.name == spec.name);
-        let (Some(request), Some(image), true) = (Request::of(pod), image, is_service) else { return Ok(None) };
+        let is_service =
+            model::containers(pod).first().is_some_and(|first| first.name == spec.name);
+        let (Some(request), Some(image), true) = (Request::of(pod), image, is_service) else {
+            return Ok(None);
+        };
         let failed = |error: anyhow::Error| {
-            self.container_event(pod, spec, EventType::Warning, "Failed", &format!("Error: {error:#}"));
+            self.container_event(
+                pod,
+                spec,
+                EventType::Warning,
+                "Failed",
+                &format!("Error: {error:#}"),
+            );
             NotStarted::new("CreateContainerConfigError", format!("{error:#}"))
         };
-        let request = request.with_context(|| format!("invalid annotation {}", anonymous_volumes::ANNOTATION)).map_err(failed)?;
-        let declared = self.options.images.declared_volumes(image).await.context("read the image's volumes").map_err(failed)?;
+        let request = request
+            .with_context(|| format!("invalid annotation {}", anonymous_volumes::ANNOTATION))
+            .map_err(failed)?;
+        let declared = self
+            .options
+            .images
+            .declared_volumes(image)
+            .await
+            .context("read the image's volumes")
+            .map_err(failed)?;
         let volumes = request.volumes(spec, &declared);
         let mut mounts = spec.volume_mounts.clone().unwrap_or_default();
-        let is_replaced =
-            |mount: &VolumeMount| volumes.iter().any(|volume| volume.path == tree::clean(mount.mount_path.as_ref()));
+        let is_replaced = |mount: &VolumeMount| {
+            volumes.iter().any(|volume| volume.path == tree::clean(mount.mount_path.as_ref()))
+        };
         mounts.retain(|mount| mount.name != VOLUME && !is_replaced(mount));
         if let Some(first) = volumes.first() {
-            let message = format!("the volume /{} has no storage; `kontiki compose up` adds it", first.path.display());
-            let storage = directories.get(VOLUME).ok_or_else(|| NotStarted::new(REQUIRED, message))?;
-            let slot = self.create_missing(pod, &request, &volumes, image, storage).await.map_err(failed)?;
+            let message = format!(
+                "the volume /{} has no storage; `kontiki compose up` adds it",
+                first.path.display()
+            );
+            let storage =
+                directories.get(VOLUME).ok_or_else(|| NotStarted::new(REQUIRED, message))?;
+            let slot = self
+                .create_missing(pod, &request, &volumes, image, storage)
+                .await
+                .map_err(failed)?;
             mounts.extend(volumes.iter().map(|volume| VolumeMount {
                 name: VOLUME.to_owned(),
                 mount_path: format!("/{}", volume.path.display()),
@@ -108,7 +144,8 @@ impl Worker {
         image: &str,
         storage: &Path,
     ) -> Result<usize> {
-        let claim = anonymous_volumes::storage(pod).and_then(|volume| volume.persistent_volume_claim.as_ref());
+        let claim = anonymous_volumes::storage(pod)
+            .and_then(|volume| volume.persistent_volume_claim.as_ref());
         let (slot, predecessors) = match claim {
             Some(claim) => {
                 let slot = self.slot(pod, &claim.claim_name, &request.predecessors).await?;
@@ -117,7 +154,9 @@ impl Worker {
             }
             None => (0, request.predecessors.as_slice()),
         };
-        let is_missing = |volume: &&AnonymousVolume| storage.join(seed::sub_path(slot, volume)).symlink_metadata().is_err();
+        let is_missing = |volume: &&AnonymousVolume| {
+            storage.join(seed::sub_path(slot, volume)).symlink_metadata().is_err()
+        };
         let volumes: Vec<_> = volumes.iter().filter(is_missing).cloned().collect();
         if volumes.is_empty() {
             return Ok(slot);
@@ -125,16 +164,19 @@ impl Worker {
         let mut retained = None;
         for uid in predecessors {
             if retained.is_none() && self.holder(uid).await? == Holder::Gone {
-                retained = anonymous_volumes::layer_key(pod, uid).and_then(|key| self.options.runtime.retained_layer(&key));
+                retained = anonymous_volumes::layer_key(pod, uid)
+                    .and_then(|key| self.options.runtime.retained_layer(&key));
             }
         }
         let layers = self.options.images.layers(image).await?;
         if layers.is_none() {
-            let message = "The container runtime does not expose the image's files, so new anonymous volumes are empty";
+            let message = "The container runtime does not expose the image's files, so new \
+                           anonymous volumes are empty";
             self.event(pod, EventType::Warning, "VolumeNotSeeded", message);
         }
         let mount_point = volumes::pod_folder(&self.options.root, pod).join("image");
-        let seed = Seed { storage: storage.to_owned(), slot, volumes, layers, retained, mount_point };
+        let seed =
+            Seed { storage: storage.to_owned(), slot, volumes, layers, retained, mount_point };
         // Tracked, so that a deletion of the pod does not release its volume during the copy.
         self.pending_creates.spawn_blocking(move || seed.run()).await??;
         Ok(slot)
@@ -163,25 +205,35 @@ impl Worker {
         }
     }
 
-    /// Makes the ReplicaSet remove the replica with the highest slot first, so that a service that shrinks keeps its first data.
+    /// Makes the ReplicaSet remove the replica with the highest slot first, so that a service that
+    /// shrinks keeps its first data.
     async fn rank_for_deletion(&self, pod: &Pod, slot: usize) -> Result<()> {
         if slot == 0 || annotation(pod, DELETION_COST).is_some() {
             return Ok(());
         }
         // A node may change a pod's annotations only with its status.
-        let patch =
-            Patch::Merge(json!({"metadata": {"uid": model::uid(pod), "annotations": {DELETION_COST: format!("-{slot}")}}}));
-        let patched =
-            self.options.client.patch::<Value>(PODS, model::namespace(pod), model::name(pod), Some("status"), patch).await;
+        let patch = Patch::Merge(json!({
+            "metadata": {
+                "uid": model::uid(pod),
+                "annotations": {DELETION_COST: format!("-{slot}")},
+            },
+        }));
+        let patched = self
+            .options
+            .client
+            .patch::<Value>(PODS, model::namespace(pod), model::name(pod), Some("status"), patch)
+            .await;
         patched.map(drop).context("record the replica's number")
     }
 
     async fn holder(&self, uid: &str) -> Result<Holder> {
-        if self.handle.active().iter().any(|pod| model::uid(pod) == uid && !model::is_deleted(pod)) {
+        if self.handle.active().iter().any(|pod| model::uid(pod) == uid && !model::is_deleted(pod))
+        {
             return Ok(Holder::Active);
         }
         let (_, containers) = self.options.runtime.pod_state(uid).await?;
-        let is_running = containers.iter().any(|container| container.state == ContainerState::Running);
+        let is_running =
+            containers.iter().any(|container| container.state == ContainerState::Running);
         Ok(if is_running { Holder::Terminating } else { Holder::Gone })
     }
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 const FIRST: Duration = Duration::from_secs(10);
 /// The default maximum backoff.
 pub const LONGEST: Duration = Duration::from_secs(300);
-/// The backoff resets after a container has run this long: twice the maximum backoff, as in Kubernetes.
+/// The backoff resets after a container has run this long: twice the maximum backoff, as in
+/// Kubernetes.
 pub const LONG_RUN: Duration = Duration::from_secs(600);
 
 /// Delay before retrying a start that failed because of a missing dependency.

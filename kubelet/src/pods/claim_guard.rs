@@ -1,8 +1,9 @@
 //! Keeps a pod from starting on a writable claim that a terminating pod still uses.
 //!
-//! The control plane replaces a pod as soon as it is deleted or evicted, and cannot know whether its processes have exited, least
-//! of all after a partition or a forced deletion. Access modes do not help, because both pods are on one node.
-//! Invariant: if the runtime's state is unknown, the pod waits.
+//! The control plane replaces a pod as soon as it is deleted or evicted, and cannot know whether
+//! its processes have exited, least of all after a partition or a forced deletion. Access modes do
+//! not help, because both pods are on one node. Invariant: if the runtime's state is unknown, the
+//! pod waits.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -31,17 +32,29 @@ const RETRY: Duration = Duration::from_millis(500);
 #[derive(Debug, thiserror::Error)]
 enum Busy {
     /// Includes the UID, because a StatefulSet's pod has the name of the pod that it replaces.
-    #[error("waiting for the terminating pod {pod} ({uid}) to stop using persistentvolumeclaim {claim:?}")]
+    #[error(
+        "waiting for the terminating pod {pod} ({uid}) to stop using persistentvolumeclaim \
+         {claim:?}"
+    )]
     Claim { claim: String, pod: String, uid: String },
-    #[error("waiting for a terminating pod of another namespace to stop using the volume of persistentvolumeclaim {claim:?}")]
+    #[error(
+        "waiting for a terminating pod of another namespace to stop using the volume of \
+         persistentvolumeclaim {claim:?}"
+    )]
     Volume { claim: String },
     #[error("cannot check whether a terminating pod uses the pod's volumes: {0}")]
     Unknown(#[from] RuntimeError),
 }
 
 impl Worker {
-    /// Fails if the container must wait for a terminating pod. With an empty `storage`, claims are compared only by name.
-    pub(super) async fn check_claims(&self, pod: &Pod, spec: &ContainerSpec, storage: &StorageIds) -> Result<(), NotStarted> {
+    /// Fails if the container must wait for a terminating pod. With an empty `storage`, claims are
+    /// compared only by name.
+    pub(super) async fn check_claims(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+        storage: &StorageIds,
+    ) -> Result<(), NotStarted> {
         let has_run = |name: &str| self.memory.lock().next_attempts.contains_key(name);
         let claims = claim_users::required(pod, &spec.name, has_run, storage);
         if claims.is_empty() {
@@ -49,7 +62,8 @@ impl Worker {
         }
         let Err(busy) = self.ensure_free(pod, &claims).await else { return Ok(()) };
         let message = busy.to_string();
-        let is_reported = self.memory.lock().failures.values().any(|failure| failure.message == message);
+        let is_reported =
+            self.memory.lock().failures.values().any(|failure| failure.message == message);
         if !is_reported {
             self.event(pod, EventType::Warning, REASON, &message);
         }
@@ -59,23 +73,32 @@ impl Worker {
 
     async fn ensure_free(&self, pod: &Pod, claims: &[ClaimUse]) -> Result<(), Busy> {
         let runtime = &self.options.runtime;
-        // List the pods first: a pod that is terminating by now creates no container that the later lists could miss.
+        // List the pods first: a pod that is terminating by now creates no container that the later
+        // lists could miss.
         let pods = self.pods.list();
         let mut owners = HashMap::new();
         for other in &pods {
-            let owner = if self.handle.is_terminating(other) { Owner::Terminating(other) } else { Owner::Active };
+            let owner = if self.handle.is_terminating(other) {
+                Owner::Terminating(other)
+            } else {
+                Owner::Active
+            };
             owners.insert(model::uid(other), owner);
         }
         let sandboxes = runtime.list_sandboxes().await?;
         let containers = runtime.list_containers().await?;
         let is_live = |conflict: &Conflict<'_>| {
             // A start that is in flight completes even if its pod is deleted.
-            let may_start = conflict.container.state == ContainerState::Created && conflict.sandbox.state == SandboxState::Ready;
+            let may_start = conflict.container.state == ContainerState::Created
+                && conflict.sandbox.state == SandboxState::Ready;
             may_start || runtime.has_processes(conflict.container)
         };
         let conflicts = claim_users::conflicts(pod, claims, &owners, &sandboxes, &containers);
         // Choose by UID, so that the message does not change between checks.
-        let first = conflicts.into_iter().filter(is_live).min_by_key(|conflict| (&conflict.sandbox.pod_uid, conflict.claim));
+        let first = conflicts
+            .into_iter()
+            .filter(is_live)
+            .min_by_key(|conflict| (&conflict.sandbox.pod_uid, conflict.claim));
         let Some(Conflict { claim, sandbox, .. }) = first else { return Ok(()) };
         let claim = claim.to_owned();
         if sandbox.pod_namespace == model::namespace(pod) {

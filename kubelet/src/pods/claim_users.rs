@@ -1,6 +1,8 @@
-//! Finds the containers of terminating pods that use a claim to which a starting pod would write. Pure.
+//! Finds the containers of terminating pods that use a claim to which a starting pod would write.
+//! Pure.
 //!
-//! Each container has a label that lists its claims. The runtime stores it, so it outlives both the Pod object and the kubelet.
+//! Each container has a label that lists its claims. The runtime stores it, so it outlives both the
+//! Pod object and the kubelet.
 
 use std::collections::HashMap;
 
@@ -24,7 +26,8 @@ const KEY_BYTES: usize = 8;
 #[derive(Debug)]
 pub struct ClaimUse {
     pub name: String,
-    /// Hashes of the claim's name and, if known, of its storage. The second matches a volume that was bound to another claim.
+    /// Hashes of the claim's name and, if known, of its storage. The second matches a volume that
+    /// was bound to another claim.
     keys: Vec<String>,
     is_writable: bool,
 }
@@ -49,7 +52,8 @@ fn key(text: &str) -> String {
 }
 
 fn claims_of(pod: &Pod, spec: &ContainerSpec, storage: &StorageIds) -> Vec<ClaimUse> {
-    let pod_volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
+    let pod_volumes =
+        pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let claim_use = |(volume_name, is_read_only): (&String, bool)| {
         let volume = pod_volumes.iter().find(|volume| volume.name == *volume_name)?;
         let name = volumes::claim_name(pod, volume)?;
@@ -57,34 +61,48 @@ fn claims_of(pod: &Pod, spec: &ContainerSpec, storage: &StorageIds) -> Vec<Claim
         keys.extend(storage.get(volume_name).map(|id| key(id)));
         Some(ClaimUse { name, keys, is_writable: !is_read_only && !volumes::is_only_read(volume) })
     };
-    let mounts = spec.volume_mounts.iter().flatten().map(|mount| (&mount.name, mount.read_only == Some(true)));
+    let mounts = spec
+        .volume_mounts
+        .iter()
+        .flatten()
+        .map(|mount| (&mount.name, mount.read_only == Some(true)));
     let devices = spec.volume_devices.iter().flatten().map(|device| (&device.name, false));
     mounts.chain(devices).filter_map(claim_use).collect()
 }
 
 /// The value of a new container's [`LABEL`]; `None` if it has too many claims for a label.
 pub fn label(pod: &Pod, spec: &ContainerSpec, storage: &StorageIds) -> Option<String> {
-    let mut keys: Vec<String> = claims_of(pod, spec, storage).into_iter().flat_map(|claim| claim.keys).collect();
+    let mut keys: Vec<String> =
+        claims_of(pod, spec, storage).into_iter().flat_map(|claim| claim.keys).collect();
     keys.sort_unstable();
     keys.dedup();
     Some(keys.join(",")).filter(|value| value.len() <= LABEL_BYTES_MAX)
 }
 
-/// The claims that must be free of terminating pods before the container `starting` starts: those to which any container of the
-/// pod that has not run yet can write.
+/// The claims that must be free of terminating pods before the container `starting` starts: those
+/// to which any container of the pod that has not run yet can write.
 ///
-/// A restart needs none. Its container ran while the other pod was active, so the two share the claim on purpose.
-pub fn required(pod: &Pod, starting: &str, has_run: impl Fn(&str) -> bool, storage: &StorageIds) -> Vec<ClaimUse> {
+/// A restart needs none. Its container ran while the other pod was active, so the two share the
+/// claim on purpose.
+pub fn required(
+    pod: &Pod,
+    starting: &str,
+    has_run: impl Fn(&str) -> bool,
+    storage: &StorageIds,
+) -> Vec<ClaimUse> {
     if has_run(starting) {
         return Vec::new();
     }
-    let ephemeral: Vec<_> = model::ephemeral_containers(pod).iter().map(model::as_container).collect();
+    let ephemeral: Vec<_> =
+        model::ephemeral_containers(pod).iter().map(model::as_container).collect();
     let all = model::init_containers(pod).iter().chain(model::containers(pod)).chain(&ephemeral);
-    let claims = all.filter(|spec| !has_run(&spec.name)).flat_map(|spec| claims_of(pod, spec, storage));
+    let claims =
+        all.filter(|spec| !has_run(&spec.name)).flat_map(|spec| claims_of(pod, spec, storage));
     claims.filter(|claim| claim.is_writable).collect()
 }
 
-/// Returns the containers of terminating and removed pods, other than `pod`, that use one of `claims`. `owners` is keyed by UID.
+/// Returns the containers of terminating and removed pods, other than `pod`, that use one of
+/// `claims`. `owners` is keyed by UID.
 pub fn conflicts<'a>(
     pod: &Pod,
     claims: &'a [ClaimUse],
@@ -93,7 +111,8 @@ pub fn conflicts<'a>(
     containers: &'a [Container],
 ) -> Vec<Conflict<'a>> {
     let others = sandboxes.iter().filter(|sandbox| sandbox.pod_uid != model::uid(pod));
-    let others: HashMap<&str, &Sandbox> = others.map(|sandbox| (sandbox.id.as_str(), sandbox)).collect();
+    let others: HashMap<&str, &Sandbox> =
+        others.map(|sandbox| (sandbox.id.as_str(), sandbox)).collect();
     let conflict = |container: &'a Container| {
         let sandbox = *others.get(container.sandbox_id.as_str())?;
         let owner = match owners.get(sandbox.pod_uid.as_str()) {
@@ -102,7 +121,9 @@ pub fn conflicts<'a>(
             None => None,
         };
         let claim = match used_keys(container, owner) {
-            Some(used) => claims.iter().find(|claim| claim.keys.iter().any(|key| used.contains(key)))?,
+            Some(used) => {
+                claims.iter().find(|claim| claim.keys.iter().any(|key| used.contains(key)))?
+            }
             // Nothing is known about the container, so it may use any claim of its namespace.
             None => claims.first().filter(|_| sandbox.pod_namespace == model::namespace(pod))?,
         };
@@ -111,14 +132,20 @@ pub fn conflicts<'a>(
     containers.iter().filter_map(conflict).collect()
 }
 
-/// The keys of a container's claims. Kontiki 0.3.0 and older set no label, so the pod's spec is the fallback.
+/// The keys of a container's claims. Kontiki 0.3.0 and older set no label, so the pod's spec is the
+/// fallback.
 fn used_keys(container: &Container, owner: Option<&Pod>) -> Option<Vec<String>> {
     if let Some(label) = container.labels.get(LABEL) {
         return Some(label.split(',').map(str::to_owned).collect());
     }
     let owner = owner?;
     let spec = model::container(owner, &container.name)?;
-    Some(claims_of(owner, &spec, &StorageIds::new()).into_iter().flat_map(|claim| claim.keys).collect())
+    Some(
+        claims_of(owner, &spec, &StorageIds::new())
+            .into_iter()
+            .flat_map(|claim| claim.keys)
+            .collect(),
+    )
 }
 
 #[cfg(test)]
@@ -138,7 +165,10 @@ mod tests {
             "metadata": {"namespace": namespace, "name": "db-0", "uid": uid},
             "spec": {
                 "initContainers": [{"name": "init"}],
-                "containers": [{"name": "main", "volumeMounts": [{"name": "v", "mountPath": "/data"}]}],
+                "containers": [{
+                    "name": "main",
+                    "volumeMounts": [{"name": "v", "mountPath": "/data"}],
+                }],
                 "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": claim}}],
             },
         })
@@ -148,8 +178,8 @@ mod tests {
         StorageIds::from([("v".to_owned(), id.to_owned())])
     }
 
-    /// Whether a new pod on the claim `n/data`, which is stored in `disk`, conflicts with the main container of `old`. That
-    /// container has a label if `old_storage` is set.
+    /// Whether a new pod on the claim `n/data`, which is stored in `disk`, conflicts with the main
+    /// container of `old`. That container has a label if `old_storage` is set.
     fn has_conflict(old: &Pod, owner: Option<Owner<'_>>, old_storage: Option<&str>) -> bool {
         let sandboxes = [Sandbox {
             id: "s".to_owned(),
@@ -176,7 +206,10 @@ mod tests {
         assert!(!has_conflict(&old, Some(Owner::Active), Some("disk")));
         assert!(has_conflict(&old, Some(Owner::Terminating(&old)), Some("disk")));
         assert!(has_conflict(&old, None, Some("disk")));
-        assert!(!has_conflict(&pod("n", "new", "data"), None, Some("disk")), "a pod does not wait for itself");
+        assert!(
+            !has_conflict(&pod("n", "new", "data"), None, Some("disk")),
+            "a pod does not wait for itself"
+        );
     }
 
     #[test]
@@ -200,7 +233,8 @@ mod tests {
     fn only_first_starts_in_a_pod_that_can_write_require_the_claim() {
         let requires = |manifest: &Value, starting: &str, have_run: &[&str]| {
             let pod: Pod = serde_json::from_value(manifest.clone()).unwrap();
-            !required(&pod, starting, |name| have_run.contains(&name), &StorageIds::new()).is_empty()
+            !required(&pod, starting, |name| have_run.contains(&name), &StorageIds::new())
+                .is_empty()
         };
         let writer = manifest("n", "new", "data");
         assert!(requires(&writer, "init", &[]));
@@ -208,13 +242,16 @@ mod tests {
         assert!(!requires(&writer, "main", &["init", "main"]));
         assert!(!requires(&writer, "debugger", &["init", "main"]));
 
-        for pointer in ["/spec/containers/0/volumeMounts/0", "/spec/volumes/0/persistentVolumeClaim"] {
+        for pointer in
+            ["/spec/containers/0/volumeMounts/0", "/spec/volumes/0/persistentVolumeClaim"]
+        {
             let mut reader = writer.clone();
             reader.pointer_mut(pointer).unwrap()["readOnly"] = true.into();
             assert!(!requires(&reader, "main", &[]), "{pointer}");
         }
         let mut block = writer;
-        block["spec"]["containers"] = json!([{"name": "main", "volumeDevices": [{"name": "v", "devicePath": "/dev/x"}]}]);
+        block["spec"]["containers"] =
+            json!([{"name": "main", "volumeDevices": [{"name": "v", "devicePath": "/dev/x"}]}]);
         assert!(requires(&block, "main", &[]));
     }
 }

@@ -1,4 +1,5 @@
-//! Cleans up a pod whose containers are gone: releases its resources on the node, then deletes it from the API.
+//! Cleans up a pod whose containers are gone: releases its resources on the node, then deletes it
+//! from the API.
 
 use std::time::Duration;
 
@@ -13,14 +14,22 @@ use super::{
 use crate::{Options, runtime::SandboxState, volumes};
 
 impl Handle {
-    /// Removes the containers and logs of terminated pods to reclaim disk space. Their final status is already in the API.
+    /// Removes the containers and logs of terminated pods to reclaim disk space. Their final status
+    /// is already in the API.
     pub async fn clear_ended(&self, options: &Options) {
         let over = self.over();
         let sandboxes = options.runtime.list_sandboxes().await.unwrap_or_default();
-        for sandbox in sandboxes.into_iter().filter(|sandbox| sandbox.state != SandboxState::Ready) {
-            let Some(pod) = over.iter().find(|pod| model::uid(pod) == sandbox.pod_uid) else { continue };
+        for sandbox in sandboxes.into_iter().filter(|sandbox| sandbox.state != SandboxState::Ready)
+        {
+            let Some(pod) = over.iter().find(|pod| model::uid(pod) == sandbox.pod_uid) else {
+                continue;
+            };
             if let Err(error) = options.runtime.remove_sandbox(&sandbox.id).await {
-                tracing::warn!(pod = model::describe(pod), %error, "cannot remove the containers of a terminated pod");
+                tracing::warn!(
+                    pod = model::describe(pod),
+                    %error,
+                    "cannot remove the containers of a terminated pod",
+                );
                 continue;
             }
             remove_logs(options, pod).await;
@@ -41,8 +50,8 @@ async fn remove_logs(options: &Options, pod: &Pod) {
 }
 
 impl Worker {
-    /// Releases the volumes of a pod with no running containers. Other nodes may be waiting for them, and this node may need the
-    /// space.
+    /// Releases the volumes of a pod with no running containers. Other nodes may be waiting for
+    /// them, and this node may need the space.
     pub(super) async fn release_volumes(&self, pod: &Pod) {
         self.pods.forget_claims(model::uid(pod));
         let directory = volumes::pod_folder(&self.options.root, pod);
@@ -57,20 +66,36 @@ impl Worker {
         self.drivers.release(pod).await;
         self.release_volumes(pod).await;
         let directory = volumes::pod_folder(&self.options.root, pod);
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || volumes::remove(&directory)).await {
+        if let Ok(Err(error)) =
+            tokio::task::spawn_blocking(move || volumes::remove(&directory)).await
+        {
             tracing::warn!(pod = model::describe(pod), %error, "cannot remove the pod's directory");
         }
         remove_logs(&self.options, pod).await;
         if desired.removed {
             return;
         }
-        let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::with_uid(model::uid(pod)) };
+        let options = DeleteOptions {
+            grace_period_seconds: Some(0),
+            ..DeleteOptions::with_uid(model::uid(pod))
+        };
         let mut pause = Duration::from_millis(50);
         loop {
-            match self.options.client.delete(PODS, model::namespace(pod), model::name(pod), &options).await {
+            match self
+                .options
+                .client
+                .delete(PODS, model::namespace(pod), model::name(pod), &options)
+                .await
+            {
                 Ok(()) => return,
                 Err(error) if error.is_not_found() || error.is_conflict() => return,
-                Err(error) => tracing::warn!(pod = model::describe(pod), %error, "cannot delete the pod; retrying"),
+                Err(error) => {
+                    tracing::warn!(
+                        pod = model::describe(pod),
+                        %error,
+                        "cannot delete the pod; retrying",
+                    )
+                }
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(Duration::from_secs(10));

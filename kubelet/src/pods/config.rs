@@ -6,7 +6,10 @@ use std::{
 };
 
 use k8s_openapi::{
-    api::core::v1::{AppArmorProfile, Container as ContainerSpec, ContainerPort, Pod, ResourceRequirements, SeccompProfile},
+    api::core::v1::{
+        AppArmorProfile, Container as ContainerSpec, ContainerPort, Pod, ResourceRequirements,
+        SeccompProfile,
+    },
     apimachinery::pkg::api::resource::Quantity as QuantityText,
 };
 use kontiki_api::quantity::Quantity;
@@ -19,7 +22,10 @@ use crate::{
     Options, anonymous_volumes,
     cgroups::huge_pages::{PREFIX, Pages},
     network::host_ports::HostPort,
-    runtime::{ContainerConfig, Device, Mount, Processes, RETAINED_LAYER, Resources, SandboxConfig, Seccomp},
+    runtime::{
+        ContainerConfig, Device, Mount, Processes, RETAINED_LAYER, Resources, SandboxConfig,
+        Seccomp,
+    },
 };
 
 /// The container label that records the spec's image at creation time.
@@ -28,8 +34,8 @@ pub const IMAGE: &str = "io.kontiki.container.image";
 /// The CFS period, in microseconds.
 const CPU_PERIOD: u64 = 100_000;
 
-/// The largest valid UID. Larger values include `(uid_t) -1`, which the kernel treats as "unchanged", leaving the process as
-/// root.
+/// The largest valid UID. Larger values include `(uid_t) -1`, which the kernel treats as
+/// "unchanged", leaving the process as root.
 const USER_MAX: i64 = 2_147_483_647;
 
 /// `Guaranteed`, `Burstable` or `BestEffort`.
@@ -62,7 +68,12 @@ pub fn log_path(container: &str, attempt: u32) -> PathBuf {
 }
 
 /// Builds the sandbox configuration. `runtime_handler` comes from the pod's RuntimeClass.
-pub fn sandbox(options: &Options, pod: &Pod, attempt: u32, runtime_handler: String) -> Result<SandboxConfig, String> {
+pub fn sandbox(
+    options: &Options,
+    pod: &Pod,
+    attempt: u32,
+    runtime_handler: String,
+) -> Result<SandboxConfig, String> {
     let security = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     let sysctls = security.and_then(|security| security.sysctls.as_deref()).unwrap_or_default();
     Ok(SandboxConfig {
@@ -80,7 +91,10 @@ pub fn sandbox(options: &Options, pod: &Pod, attempt: u32, runtime_handler: Stri
         log_directory: log_directory(options, pod),
         cgroup_parent: cgroup(pod),
         sysctls: sysctls.iter().map(|sysctl| (sysctl.name.clone(), sysctl.value.clone())).collect(),
-        resources: Resources { pids_limit: options.configuration.pod_pids_max, ..pod_resources(pod) },
+        resources: Resources {
+            pids_limit: options.configuration.pod_pids_max,
+            ..pod_resources(pod)
+        },
         host_ipc: pod.spec.as_ref().and_then(|spec| spec.host_ipc).unwrap_or(false),
         share_processes: processes(pod) == Processes::Pod,
         own_users: pod.spec.as_ref().is_some_and(|spec| spec.host_users == Some(false)),
@@ -90,7 +104,10 @@ pub fn sandbox(options: &Options, pod: &Pod, attempt: u32, runtime_handler: Stri
 }
 
 fn has_privileged_container(pod: &Pod) -> bool {
-    let regular = model::containers(pod).iter().chain(model::init_containers(pod)).map(|spec| &spec.security_context);
+    let regular = model::containers(pod)
+        .iter()
+        .chain(model::init_containers(pod))
+        .map(|spec| &spec.security_context);
     let ephemeral = model::ephemeral_containers(pod).iter().map(|spec| &spec.security_context);
     regular.chain(ephemeral).flatten().any(|context| context.privileged == Some(true))
 }
@@ -118,7 +135,11 @@ pub fn processes(pod: &Pod) -> Processes {
     if spec.and_then(|spec| spec.host_pid).unwrap_or(false) {
         return Processes::Node;
     }
-    if spec.and_then(|spec| spec.share_process_namespace).unwrap_or(false) { Processes::Pod } else { Processes::Own }
+    if spec.and_then(|spec| spec.share_process_namespace).unwrap_or(false) {
+        Processes::Pod
+    } else {
+        Processes::Own
+    }
 }
 
 fn amount(list: &Option<BTreeMap<String, QuantityText>>, name: &str) -> Option<Quantity> {
@@ -139,7 +160,8 @@ fn quota(limit: Quantity) -> i64 {
     (limit.milli().saturating_mul(i64::try_from(CPU_PERIOD).unwrap_or(0)) / 1000).max(1000)
 }
 
-/// The limits of the pod's cgroup: the pod-level limits, or the sum of the container limits if every container has one.
+/// The limits of the pod's cgroup: the pod-level limits, or the sum of the container limits if
+/// every container has one.
 pub fn pod_resources(pod: &Pod) -> Resources {
     let spec = sized(pod);
     let requests = kontiki_api::kinds::pod::resources::pod_requests(&spec);
@@ -158,7 +180,9 @@ pub fn pod_resources(pod: &Pod) -> Resources {
 /// Extracts the huge page limits, keyed by page size in bytes.
 fn pages<'a>(limits: impl Iterator<Item = (&'a String, Quantity)>) -> Pages {
     let bytes = |amount: Quantity| u64::try_from(amount.whole()).ok();
-    let one = |(name, limit): (&String, Quantity)| Some((bytes(name.strip_prefix(PREFIX)?.parse().ok()?)?, bytes(limit)?));
+    let one = |(name, limit): (&String, Quantity)| {
+        Some((bytes(name.strip_prefix(PREFIX)?.parse().ok()?)?, bytes(limit)?))
+    };
     limits.filter_map(one).collect()
 }
 
@@ -168,14 +192,21 @@ pub fn pod_level_limit(pod: &Pod, name: &str) -> Option<Quantity> {
 }
 
 /// A container's cgroup settings. A missing limit defaults to the pod-level limit.
-pub fn resources(pod: &Pod, requirements: Option<&ResourceRequirements>, memory_capacity: u64) -> Resources {
+pub fn resources(
+    pod: &Pod,
+    requirements: Option<&ResourceRequirements>,
+    memory_capacity: u64,
+) -> Resources {
     let empty = ResourceRequirements::default();
     let own = requirements.unwrap_or(&empty);
     let limit = |name: &str| amount(&own.limits, name).or_else(|| pod_level_limit(pod, name));
     let cpu_limit = limit("cpu");
     let of_pod = pod_level(pod).limits;
     let all = [&of_pod, &own.limits].into_iter();
-    let is_critical = pod.spec.as_ref().is_some_and(|spec| spec.priority_class_name.as_deref() == Some("system-node-critical"));
+    let is_critical = pod
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.priority_class_name.as_deref() == Some("system-node-critical"));
     // Node-critical pods are OOM-killed last, regardless of their requests.
     let class = if is_critical { "Guaranteed" } else { qos_class(pod) };
     Resources {
@@ -185,25 +216,35 @@ pub fn resources(pod: &Pod, requirements: Option<&ResourceRequirements>, memory_
         cpu_period: cpu_limit.map(|_| CPU_PERIOD),
         memory_limit: limit("memory").map(|limit| limit.whole()),
         oom_score_adj: Some(oom_score(class, memory_share(pod, own), memory_capacity)),
-        pages: pages(all.flat_map(|list| list.iter().flatten()).filter_map(|(name, limit)| Some((name, limit.0.parse().ok()?)))),
+        pages: pages(
+            all.flat_map(|list| list.iter().flatten())
+                .filter_map(|(name, limit)| Some((name, limit.0.parse().ok()?))),
+        ),
         ..Resources::default()
     }
 }
 
-/// The container's `oom_score_adj`. A sidecar's is capped at the highest score of the regular containers.
+/// The container's `oom_score_adj`. A sidecar's is capped at the highest score of the regular
+/// containers.
 fn oom_score_of(pod: &Pod, spec: &ContainerSpec, memory_capacity: u64) -> Option<i32> {
-    let score = |spec: &ContainerSpec| resources(pod, spec.resources.as_ref(), memory_capacity).oom_score_adj;
-    let is_beside = model::is_sidecar(spec) && model::init_containers(pod).iter().any(|init| init.name == spec.name);
+    let score = |spec: &ContainerSpec| {
+        resources(pod, spec.resources.as_ref(), memory_capacity).oom_score_adj
+    };
+    let is_beside = model::is_sidecar(spec)
+        && model::init_containers(pod).iter().any(|init| init.name == spec.name);
     let others = model::containers(pod).iter().filter(|_| is_beside).filter_map(score);
     score(spec).into_iter().chain(others.max()).min()
 }
 
-/// The container's memory request, plus an equal share of the pod-level request that exceeds the containers' total.
+/// The container's memory request, plus an equal share of the pod-level request that exceeds the
+/// containers' total.
 fn memory_share(pod: &Pod, own: &ResourceRequirements) -> Option<Quantity> {
     let own = amount(&own.requests, "memory");
     let Some(whole) = amount(&pod_level(pod).requests, "memory") else { return own };
     let spec = sized(pod);
-    let named = kontiki_api::kinds::pod::resources::of_containers(&spec, "requests").get("memory").map_or(0, |all| all.whole());
+    let named = kontiki_api::kinds::pod::resources::of_containers(&spec, "requests")
+        .get("memory")
+        .map_or(0, |all| all.whole());
     let containers = model::containers(pod).len() + model::init_containers(pod).len();
     let share = (whole.whole() - named) / i64::try_from(containers.max(1)).unwrap_or(1);
     Some(Quantity::from_whole(own.map_or(0, Quantity::whole) + share))
@@ -215,7 +256,8 @@ fn oom_score(class: &str, request: Option<Quantity>, memory_capacity: u64) -> i3
         "Guaranteed" => -997,
         "BestEffort" => 1000,
         _ => {
-            let request = request.and_then(|request| u64::try_from(request.whole()).ok()).unwrap_or(0);
+            let request =
+                request.and_then(|request| u64::try_from(request.whole()).ok()).unwrap_or(0);
             let part = 1000 * u128::from(request) / u128::from(memory_capacity.max(1));
             1000 - i32::try_from(part).unwrap_or(1000).clamp(1, 998)
         }
@@ -257,7 +299,8 @@ fn seccomp_of(profile: Option<&SeccompProfile>, by_default: bool, directory: &Pa
     }
 }
 
-/// The AppArmor profile to enforce: the container's, else the pod's. `None` if unset or `Unconfined`.
+/// The AppArmor profile to enforce: the container's, else the pod's. `None` if unset or
+/// `Unconfined`.
 pub fn apparmor<'a>(pod: &'a Pod, spec: &'a ContainerSpec) -> Option<&'a AppArmorProfile> {
     requested_apparmor(pod, spec).filter(|profile| profile.type_ != "Unconfined")
 }
@@ -272,7 +315,8 @@ fn requested_apparmor<'a>(pod: &'a Pod, spec: &'a ContainerSpec) -> Option<&'a A
 pub fn root_refusal(pod: &Pod, spec: &ContainerSpec, image_user: &str) -> Option<String> {
     let security = spec.security_context.as_ref();
     let of_pod = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
-    let non_root = security.and_then(|own| own.run_as_non_root).or(of_pod.and_then(|own| own.run_as_non_root));
+    let non_root =
+        security.and_then(|own| own.run_as_non_root).or(of_pod.and_then(|own| own.run_as_non_root));
     if non_root != Some(true) {
         return None;
     }
@@ -287,12 +331,18 @@ pub fn root_refusal(pod: &Pod, spec: &ContainerSpec, image_user: &str) -> Option
         Ok(0) => Some(format!("container has runAsNonRoot and image will run as root {place}")),
         Ok(1..=USER_MAX) => None,
         Ok(uid) => {
-            let words = format!("container has runAsNonRoot and image has an invalid user id ({uid}). (Must be 1-({USER_MAX}))");
+            let words = format!(
+                "container has runAsNonRoot and image has an invalid user id ({uid}). (Must be \
+                 1-({USER_MAX}))"
+            );
             Some(format!("{words}: must be between 0 and {USER_MAX}, inclusive {place}"))
         }
-        Err(_) if user.is_empty() => Some(format!("container has runAsNonRoot and image will run as root {place}")),
+        Err(_) if user.is_empty() => {
+            Some(format!("container has runAsNonRoot and image will run as root {place}"))
+        }
         Err(_) => {
-            let words = format!("container has runAsNonRoot and image has non-numeric user ({user})");
+            let words =
+                format!("container has runAsNonRoot and image has non-numeric user ({user})");
             Some(format!("{words}, cannot verify user is non-root {place}"))
         }
     }
@@ -301,10 +351,15 @@ pub fn root_refusal(pod: &Pod, spec: &ContainerSpec, image_user: &str) -> Option
 /// Builds the container configuration.
 pub fn container(pod: &Pod, spec: &ContainerSpec, parts: Parts) -> ContainerConfig {
     let security = spec.security_context.clone().unwrap_or_default();
-    let pod_security = pod.spec.as_ref().and_then(|spec| spec.security_context.clone()).unwrap_or_default();
+    let pod_security =
+        pod.spec.as_ref().and_then(|spec| spec.security_context.clone()).unwrap_or_default();
     let capabilities = security.capabilities.unwrap_or_default();
     let expand = |words: &Option<Vec<String>>| -> Vec<String> {
-        words.iter().flatten().map(|word| super::environment::expand(word, &parts.environment)).collect()
+        words
+            .iter()
+            .flatten()
+            .map(|word| super::environment::expand(word, &parts.environment))
+            .collect()
     };
     let labels = [
         ("io.kubernetes.pod.name", model::name(pod)),
@@ -313,7 +368,8 @@ pub fn container(pod: &Pod, spec: &ContainerSpec, parts: Parts) -> ContainerConf
         ("io.kubernetes.container.name", &spec.name),
         (IMAGE, spec.image.as_deref().unwrap_or_default()),
     ];
-    let is_legacy = anonymous_volumes::legacy_container(pod).is_some_and(|legacy| legacy.name == spec.name);
+    let is_legacy =
+        anonymous_volumes::legacy_container(pod).is_some_and(|legacy| legacy.name == spec.name);
     let layer_key = anonymous_volumes::layer_key(pod, model::uid(pod)).filter(|_| is_legacy);
     let labels = labels.into_iter().chain(layer_key.as_deref().map(|key| (RETAINED_LAYER, key)));
     let stop_signal = spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.stop_signal.clone());
@@ -346,9 +402,12 @@ pub fn container(pod: &Pod, spec: &ContainerSpec, parts: Parts) -> ContainerConf
         unmasked_proc: security.proc_mount.as_deref() == Some("Unmasked"),
         merge_image_groups: pod_security.supplemental_groups_policy.as_deref() != Some("Strict"),
         seccomp: parts.seccomp,
-        apparmor: apparmor(pod, spec).and_then(|profile| profile.localhost_profile.clone()).unwrap_or_default(),
+        apparmor: apparmor(pod, spec)
+            .and_then(|profile| profile.localhost_profile.clone())
+            .unwrap_or_default(),
         apparmor_requested: apparmor(pod, spec).is_some(),
-        apparmor_unconfined: requested_apparmor(pod, spec).is_some_and(|profile| profile.type_ == "Unconfined"),
+        apparmor_unconfined: requested_apparmor(pod, spec)
+            .is_some_and(|profile| profile.type_ == "Unconfined"),
         stop_signal: stop_signal.unwrap_or_default(),
         image: parts.image,
         env: parts.environment,
@@ -368,15 +427,24 @@ mod tests {
 
     fn pod(resources: serde_json::Value) -> Pod {
         let spec = json!({"containers": [{"name": "a", "resources": resources}]});
-        serde_json::from_value(json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "spec": spec})).unwrap()
+        serde_json::from_value(
+            json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "spec": spec}),
+        )
+        .unwrap()
     }
 
     #[test]
     fn requests_and_limits_convert_to_cgroup_settings() {
-        let pod = pod(json!({"requests": {"cpu": "250m", "memory": "64Mi"}, "limits": {"cpu": "500m", "memory": "128Mi"}}));
+        let pod = pod(json!({
+            "requests": {"cpu": "250m", "memory": "64Mi"},
+            "limits": {"cpu": "500m", "memory": "128Mi"},
+        }));
         let own = model::containers(&pod)[0].resources.as_ref();
         let found = resources(&pod, own, 1 << 30);
-        assert_eq!((found.cpu_shares, found.cpu_quota, found.memory_limit), (Some(256), Some(50_000), Some(128 << 20)));
+        assert_eq!(
+            (found.cpu_shares, found.cpu_quota, found.memory_limit),
+            (Some(256), Some(50_000), Some(128 << 20))
+        );
         assert_eq!(found.oom_score_adj, Some(1000 - 62));
         assert_eq!(cgroup(&pod), "kubepods/burstable/podu");
         assert_eq!(pod_resources(&pod).cpu_quota, Some(50_000));
@@ -386,7 +454,10 @@ mod tests {
     fn run_as_non_root_is_enforced() {
         let pod = |security: serde_json::Value| -> Pod {
             let spec = json!({"containers": [{"name": "a", "securityContext": security}]});
-            serde_json::from_value(json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "spec": spec})).unwrap()
+            serde_json::from_value(
+                json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "spec": spec}),
+            )
+            .unwrap()
         };
         let refusal = |security, user: &str| {
             let pod = pod(security);
@@ -395,12 +466,23 @@ mod tests {
         let must_not = json!({"runAsNonRoot": true});
         assert_eq!(refusal(json!({}), ""), None);
         assert_eq!(refusal(must_not.clone(), "1000:0"), None);
-        let wanted = "container has runAsNonRoot and image will run as root (pod: \"p_n(u)\", container: a)";
+        let wanted =
+            "container has runAsNonRoot and image will run as root (pod: \"p_n(u)\", container: a)";
         assert_eq!(refusal(must_not.clone(), "").as_deref(), Some(wanted));
         assert_eq!(refusal(must_not.clone(), "2147483647"), None);
-        assert!(refusal(must_not.clone(), "4294967295").unwrap().contains("image has an invalid user id (4294967295)"));
-        assert!(refusal(must_not, "nginx").unwrap().contains("non-numeric user (nginx), cannot verify"));
-        assert!(refusal(json!({"runAsNonRoot": true, "runAsUser": 0}), "5").unwrap().starts_with("container's runAsUser breaks"));
+        assert!(
+            refusal(must_not.clone(), "4294967295")
+                .unwrap()
+                .contains("image has an invalid user id (4294967295)")
+        );
+        assert!(
+            refusal(must_not, "nginx").unwrap().contains("non-numeric user (nginx), cannot verify")
+        );
+        assert!(
+            refusal(json!({"runAsNonRoot": true, "runAsUser": 0}), "5")
+                .unwrap()
+                .starts_with("container's runAsUser breaks")
+        );
     }
 
     #[test]
@@ -412,10 +494,16 @@ mod tests {
             });
             seccomp_of(profile.as_ref(), by_default, Path::new("/k/seccomp"))
         };
-        assert_eq!(of(Some(("Localhost", "a/b.json")), false), Seccomp::Localhost("/k/seccomp/a/b.json".into()));
+        assert_eq!(
+            of(Some(("Localhost", "a/b.json")), false),
+            Seccomp::Localhost("/k/seccomp/a/b.json".into())
+        );
         assert_eq!(of(Some(("RuntimeDefault", "")), false), Seccomp::RuntimeDefault);
         assert_eq!(of(Some(("Unconfined", "")), true), Seccomp::Unconfined);
-        assert_eq!((of(None, false), of(None, true)), (Seccomp::Unconfined, Seccomp::RuntimeDefault));
+        assert_eq!(
+            (of(None, false), of(None, true)),
+            (Seccomp::Unconfined, Seccomp::RuntimeDefault)
+        );
     }
 
     #[test]
@@ -424,7 +512,10 @@ mod tests {
         let asking = pod(json!({"limits": limits}));
         let own = model::containers(&asking)[0].resources.as_ref();
         let wanted = Pages::from([(2 << 20, 8 << 20), (1 << 30, 1 << 30)]);
-        assert_eq!((&resources(&asking, own, 1 << 30).pages, &pod_resources(&asking).pages), (&wanted, &wanted));
+        assert_eq!(
+            (&resources(&asking, own, 1 << 30).pages, &pod_resources(&asking).pages),
+            (&wanted, &wanted)
+        );
         assert!(pod_resources(&pod(json!({}))).pages.is_empty());
     }
 
@@ -437,11 +528,18 @@ mod tests {
                 {"name": "beside", "restartPolicy": "Always", "resources": requests("1Mi")},
                 {"name": "first", "resources": requests("1Mi")},
             ],
-            "containers": [{"name": "a", "resources": requests("128Mi")}, {"name": "b", "resources": requests("256Mi")}],
+            "containers": [
+                {"name": "a", "resources": requests("128Mi")},
+                {"name": "b", "resources": requests("256Mi")},
+            ],
         });
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
-        let score = |name: &str| oom_score_of(&pod, &model::container(&pod, name).unwrap(), 1 << 30);
-        assert_eq!(["beside", "first", "a", "b"].map(score), [Some(875), Some(999), Some(875), Some(750)]);
+        let score =
+            |name: &str| oom_score_of(&pod, &model::container(&pod, name).unwrap(), 1 << 30);
+        assert_eq!(
+            ["beside", "first", "a", "b"].map(score),
+            [Some(875), Some(999), Some(875), Some(750)]
+        );
         assert_eq!(resources(&pod, None, 1 << 30).cpu_shares, Some(102));
     }
 
@@ -454,7 +552,10 @@ mod tests {
     fn best_effort_pod_gets_minimum_shares_and_maximum_oom_score() {
         let pod = pod(json!({}));
         let found = resources(&pod, None, 1 << 30);
-        assert_eq!((found.cpu_shares, found.cpu_quota, found.oom_score_adj), (Some(2), None, Some(1000)));
+        assert_eq!(
+            (found.cpu_shares, found.cpu_quota, found.oom_score_adj),
+            (Some(2), None, Some(1000))
+        );
         assert_eq!(cgroup(&pod), "kubepods/besteffort/podu");
     }
 }

@@ -1,4 +1,5 @@
-//! Counters for `/metrics` of the pods and containers started and terminated since the kubelet started, under Kubernetes' names.
+//! Counters for `/metrics` of the pods and containers started and terminated since the kubelet
+//! started, under Kubernetes' names.
 
 use std::collections::BTreeMap;
 
@@ -60,10 +61,15 @@ impl Started {
         }
     }
 
-    /// Counts a container termination, unless `finished_at` (nanoseconds since the epoch) precedes the kubelet's start.
+    /// Counts a container termination, unless `finished_at` (nanoseconds since the epoch) precedes
+    /// the kubelet's start.
     pub fn count_end(&self, pod: &Pod, name: &str, exit_code: i32, finished_at: i64) {
         if !self.is_older(finished_at) {
-            let key = Key { metric: "terminated_containers_total", kind: kind(pod, name), exit_code: Some(exit_code) };
+            let key = Key {
+                metric: "terminated_containers_total",
+                kind: kind(pod, name),
+                exit_code: Some(exit_code),
+            };
             *self.counts.lock().entry(key).or_default() += 1;
         }
     }
@@ -100,7 +106,11 @@ mod tests {
 
     #[test]
     fn pods_and_containers_are_counted_by_their_kind() {
-        let spec = json!({"hostUsers": false, "initContainers": [{"name": "i"}], "containers": [{"name": "c"}]});
+        let spec = json!({
+            "hostUsers": false,
+            "initContainers": [{"name": "i"}],
+            "containers": [{"name": "c"}],
+        });
         let pod: Pod = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
         let started = Started::default();
         started.count_pod(&pod, false);
@@ -115,10 +125,17 @@ mod tests {
             ("started_user_namespaced_pods_total", "", 1),
         ];
         let list = started.list();
-        assert_eq!(list.iter().map(|(key, count)| (key.metric, key.kind, *count)).collect::<Vec<_>>(), wanted);
+        assert_eq!(
+            list.iter().map(|(key, count)| (key.metric, key.kind, *count)).collect::<Vec<_>>(),
+            wanted
+        );
         started.count_end(&pod, "c", 139, i64::MAX);
         started.count_end(&pod, "c", 139, 1);
-        let key = Key { metric: "terminated_containers_total", kind: "container", exit_code: Some(139) };
-        assert!(started.list().contains(&(key, 1)), "terminations before the kubelet started are not counted");
+        let key =
+            Key { metric: "terminated_containers_total", kind: "container", exit_code: Some(139) };
+        assert!(
+            started.list().contains(&(key, 1)),
+            "terminations before the kubelet started are not counted"
+        );
     }
 }

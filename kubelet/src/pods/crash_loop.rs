@@ -1,4 +1,5 @@
-//! CrashLoopBackOff: the delay before a container restarts, which grows each time it exits early. Pure.
+//! CrashLoopBackOff: the delay before a container restarts, which grows each time it exits early.
+//! Pure.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#container-restarts>
 
@@ -27,14 +28,22 @@ fn ran_long(container: &Container) -> bool {
 /// Whether the container's image or resources have changed, which resets the backoff.
 fn is_changed(pod: &Pod, spec: &ContainerSpec, newest: &Container, memory: &WorkerState) -> bool {
     let wanted = resize::effective(pod, &spec.resources.clone().unwrap_or_default());
-    is_outdated(spec, newest) || memory.actuated.get(&newest.id).is_some_and(|has| !resize::alike(has, &wanted))
+    is_outdated(spec, newest)
+        || memory.actuated.get(&newest.id).is_some_and(|has| !resize::alike(has, &wanted))
 }
 
 /// The restart delay, measured from the container's exit.
-pub fn wait(pod: &Pod, spec: &ContainerSpec, newest: &Container, observed: &Observed, memory: &WorkerState) -> Duration {
+pub fn wait(
+    pod: &Pod,
+    spec: &ContainerSpec,
+    newest: &Container,
+    observed: &Observed,
+    memory: &WorkerState,
+) -> Duration {
     let longest = memory.restart_wait_max.unwrap_or(back_off::LONGEST);
     let wait = back_off::after(memory.restarts.get(&spec.name).copied().unwrap_or(0), longest);
-    // For a kubelet-initiated restart, skip the backoff if that much time has already passed since the previous instance exited.
+    // For a kubelet-initiated restart, skip the backoff if that much time has already passed since
+    // the previous instance exited.
     let has_waited = |before: &Container| between(before.finished_at, newest.finished_at) >= wait;
     let is_free = if memory.replaced.contains(&newest.id) {
         observed.before_newest(&spec.name).is_none_or(has_waited)
@@ -71,7 +80,8 @@ mod tests {
         serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap()
     }
 
-    /// Simulates container runs, given as start and end times in seconds. Returns the backoff after each.
+    /// Simulates container runs, given as start and end times in seconds. Returns the backoff after
+    /// each.
     fn waits(runs: &[(i64, i64)], is_replaced: bool) -> Vec<u64> {
         let pod = pod("1");
         let mut memory = WorkerState::default();
@@ -93,7 +103,11 @@ mod tests {
         let soon = [(1, 2), (3, 4), (15, 16), (40, 41)];
         assert_eq!(waits(&soon, false), [0, 10, 20, 40]);
         let late = [(1, 2), (3, 4), (15, 616), (617, 618), (700, 701)];
-        assert_eq!(waits(&late, false), [0, 10, 0, 10, 20], "a run longer than ten minutes resets the backoff");
+        assert_eq!(
+            waits(&late, false),
+            [0, 10, 0, 10, 20],
+            "a run longer than ten minutes resets the backoff"
+        );
         assert_eq!(
             waits(&[(0, 1_700_000_000), (0, 1_700_000_001)], false),
             [0, 10],
@@ -103,7 +117,10 @@ mod tests {
 
     #[test]
     fn kubelet_initiated_restarts_back_off_only_when_frequent() {
-        assert_eq!(waits(&[(1, 31), (31, 61), (61, 91), (91, 121), (121, 151)], true), [0, 0, 0, 0, 40]);
+        assert_eq!(
+            waits(&[(1, 31), (31, 61), (61, 91), (91, 121), (121, 151)], true),
+            [0, 0, 0, 0, 40]
+        );
         assert_eq!(waits(&[(1, 4), (4, 7), (7, 10)], true), [0, 0, 10]);
     }
 
@@ -111,12 +128,15 @@ mod tests {
     fn resource_change_resets_the_backoff() {
         let before = pod("1");
         let after = pod("2");
-        let mut memory = WorkerState { restarts: [("a".to_owned(), 5)].into(), ..WorkerState::default() };
+        let mut memory =
+            WorkerState { restarts: [("a".to_owned(), 5)].into(), ..WorkerState::default() };
         let run = ended("a", 5, SECOND, 2 * SECOND);
         let observed = Observed { containers: vec![run.clone()], ..Observed::default() };
         let resources = model::containers(&before)[0].resources.clone().unwrap();
         memory.actuated.insert(run.id.clone(), resize::effective(&before, &resources));
-        let wait = |pod: &Pod, memory: &WorkerState| wait(pod, &model::containers(pod)[0], &run, &observed, memory).as_secs();
+        let wait = |pod: &Pod, memory: &WorkerState| {
+            wait(pod, &model::containers(pod)[0], &run, &observed, memory).as_secs()
+        };
         assert_eq!((wait(&before, &memory), wait(&after, &memory)), (160, 0));
         memory.count_restart(&after, &model::containers(&after)[0], &observed);
         assert_eq!(memory.restarts["a"], 1);

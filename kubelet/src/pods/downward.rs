@@ -34,7 +34,9 @@ impl Amounts {
     /// Overrides the defaults with the pod-level limits, where set.
     pub fn of(&self, pod: &Pod) -> Self {
         let own = |(name, node): (&&'static str, &i128)| {
-            let limit = config::pod_level_limit(pod, name).map(|limit| i128::from(limit.milli())).filter(|limit| *limit > 0);
+            let limit = config::pod_level_limit(pod, name)
+                .map(|limit| i128::from(limit.milli()))
+                .filter(|limit| *limit > 0);
             (*name, limit.unwrap_or(*node))
         };
         Self(self.0.iter().map(own).collect())
@@ -45,16 +47,25 @@ impl Amounts {
 pub fn field_value(pod: &Pod, path: &str) -> Result<String, String> {
     let metadata = &pod.metadata;
     let spec = pod.spec.as_ref();
-    let subscript = |prefix: &str| path.strip_prefix(prefix).and_then(|rest| rest.strip_suffix("']"));
+    let subscript =
+        |prefix: &str| path.strip_prefix(prefix).and_then(|rest| rest.strip_suffix("']"));
     let lines = |entries: &Option<BTreeMap<String, String>>| {
         let lines = entries.iter().flatten().map(|(key, value)| format!("{key}={}", quoted(value)));
         lines.collect::<Vec<_>>().join("\n")
     };
     if let Some(key) = subscript("metadata.labels['") {
-        return Ok(metadata.labels.as_ref().and_then(|labels| labels.get(key).cloned()).unwrap_or_default());
+        return Ok(metadata
+            .labels
+            .as_ref()
+            .and_then(|labels| labels.get(key).cloned())
+            .unwrap_or_default());
     }
     if let Some(key) = subscript("metadata.annotations['") {
-        return Ok(metadata.annotations.as_ref().and_then(|annotations| annotations.get(key).cloned()).unwrap_or_default());
+        return Ok(metadata
+            .annotations
+            .as_ref()
+            .and_then(|annotations| annotations.get(key).cloned())
+            .unwrap_or_default());
     }
     Ok(match path {
         "metadata.name" => model::name(pod).to_owned(),
@@ -63,7 +74,9 @@ pub fn field_value(pod: &Pod, path: &str) -> Result<String, String> {
         "metadata.labels" => lines(&metadata.labels),
         "metadata.annotations" => lines(&metadata.annotations),
         "spec.nodeName" => spec.and_then(|spec| spec.node_name.clone()).unwrap_or_default(),
-        "spec.serviceAccountName" => spec.and_then(|spec| spec.service_account_name.clone()).unwrap_or_default(),
+        "spec.serviceAccountName" => {
+            spec.and_then(|spec| spec.service_account_name.clone()).unwrap_or_default()
+        }
         _ => return Err(format!("unsupported fieldPath: {path}")),
     })
 }
@@ -101,15 +114,28 @@ fn is_shown(character: char) -> bool {
     matches!(character, ' '..='~') || format!("a{character}").escape_debug().count() == 2
 }
 
-/// A request or limit in units of the divisor, rounded up. A missing limit defaults to the value in `most`.
-pub fn amount(container: &ContainerSpec, resource: &str, divisor: Option<&str>, most: &Amounts) -> Result<String, String> {
-    let (list, name) = resource.split_once('.').ok_or_else(|| format!("unsupported container resource : {resource}"))?;
+/// A request or limit in units of the divisor, rounded up. A missing limit defaults to the value in
+/// `most`.
+pub fn amount(
+    container: &ContainerSpec,
+    resource: &str,
+    divisor: Option<&str>,
+    most: &Amounts,
+) -> Result<String, String> {
+    let (list, name) = resource
+        .split_once('.')
+        .ok_or_else(|| format!("unsupported container resource : {resource}"))?;
     let is_limit = list == "limits";
-    let own = container.resources.as_ref().and_then(|own| if is_limit { own.limits.as_ref() } else { own.requests.as_ref() });
+    let own = container
+        .resources
+        .as_ref()
+        .and_then(|own| if is_limit { own.limits.as_ref() } else { own.requests.as_ref() });
     let amount = own.and_then(|own| own.get(name)).and_then(|text| text.0.parse::<Quantity>().ok());
     let own = amount.map(|amount| i128::from(amount.milli())).filter(|amount| *amount != 0);
     let milli = own.or_else(|| most.0.get(name).copied().filter(|_| is_limit)).unwrap_or(0);
-    let divisor = divisor.filter(|divisor| !matches!(*divisor, "" | "0")).and_then(|text| text.parse::<Quantity>().ok());
+    let divisor = divisor
+        .filter(|divisor| !matches!(*divisor, "" | "0"))
+        .and_then(|text| text.parse::<Quantity>().ok());
     let divisor = divisor.map_or(1000, |divisor| i128::from(divisor.milli())).max(1);
     Ok(((milli + divisor - 1) / divisor).to_string())
 }
@@ -123,9 +149,17 @@ mod tests {
 
     #[test]
     fn resource_values_are_scaled_by_the_divisor() {
-        let node = Capacity { cpu_millis: 4000, memory_bytes: 1 << 30, pods: 110, ephemeral_storage_bytes: 5 << 30 };
+        let node = Capacity {
+            cpu_millis: 4000,
+            memory_bytes: 1 << 30,
+            pods: 110,
+            ephemeral_storage_bytes: 5 << 30,
+        };
         let resources = json!({"limits": {"cpu": "1500m"}, "requests": {"memory": "64Mi"}});
-        let spec = json!({"containers": [{"name": "a", "resources": resources}], "resources": {"limits": {"memory": "256Mi"}}});
+        let spec = json!({
+            "containers": [{"name": "a", "resources": resources}],
+            "resources": {"limits": {"memory": "256Mi"}},
+        });
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
         let value = |resource: &str, divisor: &str, most: &Amounts| {
             amount(&model::containers(&pod)[0], resource, Some(divisor), most).unwrap()
@@ -148,7 +182,8 @@ mod tests {
     fn annotations_are_quoted_with_go_escapes() {
         let text = "{\"a\": 'b'}\n\t\u{1b}\u{200d}\u{e0001}";
         let annotations = json!({"json": text, "name": "Zo\u{65}\u{308} \u{2764}\u{fe0f}"});
-        let pod: Pod = serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
+        let pod: Pod =
+            serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
         let wanted = r#"json="{\"a\": 'b'}\n\t\x1b\u200d\U000e0001""#;
         let name = "name=\"Zo\u{65}\u{308} \u{2764}\u{fe0f}\"";
         assert_eq!(field_value(&pod, "metadata.annotations").unwrap(), format!("{wanted}\n{name}"));

@@ -12,7 +12,9 @@ use crate::{
     device_plugins::DevicePlugins,
     dynamic_resources::Claims,
     runtime::{Device, Mount},
-    topology_manager::{AdmissionError, Hints, Nodes, Policy, TopologyManager, memory::MemoryManager},
+    topology_manager::{
+        AdmissionError, Hints, Nodes, Policy, TopologyManager, memory::MemoryManager,
+    },
 };
 
 /// The prefix of annotations in which older plugins list CDI devices.
@@ -62,7 +64,8 @@ impl Drivers {
     async fn place(&self, pod: &Pod) -> Result<(), AdmissionError> {
         let all = || model::init_containers(pod).iter().chain(model::containers(pod));
         let together = self.placement.rules.is_per_pod;
-        let of_pod = if together { self.merge_hints(pod, &all().collect::<Vec<_>>())? } else { None };
+        let of_pod =
+            if together { self.merge_hints(pod, &all().collect::<Vec<_>>())? } else { None };
         for spec in all() {
             let near = if together { of_pod } else { self.merge_hints(pod, &[spec])? };
             self.devices.allocate(pod, spec, near).await?;
@@ -73,7 +76,11 @@ impl Drivers {
     }
 
     /// Merges the containers' topology hints into one NUMA affinity.
-    fn merge_hints(&self, pod: &Pod, containers: &[&ContainerSpec]) -> Result<Option<Nodes>, AdmissionError> {
+    fn merge_hints(
+        &self,
+        pod: &Pod,
+        containers: &[&ContainerSpec],
+    ) -> Result<Option<Nodes>, AdmissionError> {
         if self.placement.rules.policy == Policy::None {
             return Ok(None);
         }
@@ -89,7 +96,10 @@ impl Drivers {
     pub async fn give(&self, pod: &Pod, spec: &ContainerSpec) -> Result<ContainerEdits, String> {
         let mut given = ContainerEdits::default();
         // Box these large futures to keep each pod's worker small.
-        Box::pin(self.devices.start(pod, spec)).await?.into_iter().for_each(|needs| given.add(needs));
+        Box::pin(self.devices.start(pod, spec))
+            .await?
+            .into_iter()
+            .for_each(|needs| given.add(needs));
         Box::pin(self.claims.prepare(pod)).await?;
         given.cdi_devices.extend(self.claims.needs(pod, spec)?);
         Ok(given)
@@ -98,7 +108,10 @@ impl Drivers {
     /// Whether a pod holds resources that must be released.
     pub fn hold(&self, pod: &Pod) -> bool {
         let uid = model::uid(pod);
-        self.devices.has(uid) || self.claims.has(uid) || self.cpu_manager.has(uid) || self.memory.has(uid)
+        self.devices.has(uid)
+            || self.claims.has(uid)
+            || self.cpu_manager.has(uid)
+            || self.memory.has(uid)
     }
 
     /// Releases the resources of a pod whose containers have terminated.
@@ -126,9 +139,12 @@ impl ContainerEdits {
             container_path: Some(device.container_path.into()),
             permissions: device.permissions,
         }));
-        let annotated = needs.annotations.into_iter().filter(|(key, _)| key.starts_with(CDI_ANNOTATIONS));
-        let annotated = annotated.flat_map(|(_, names)| names.split(',').map(str::to_owned).collect::<Vec<_>>());
-        self.cdi_devices.extend(needs.cdi_devices.into_iter().map(|device| device.name).chain(annotated));
+        let annotated =
+            needs.annotations.into_iter().filter(|(key, _)| key.starts_with(CDI_ANNOTATIONS));
+        let annotated = annotated
+            .flat_map(|(_, names)| names.split(',').map(str::to_owned).collect::<Vec<_>>());
+        self.cdi_devices
+            .extend(needs.cdi_devices.into_iter().map(|device| device.name).chain(annotated));
     }
 }
 
@@ -144,14 +160,22 @@ mod tests {
         let mut given = ContainerEdits::default();
         given.add(ContainerAllocateResponse {
             envs: [pair("B", "2"), pair("A", "1")].into(),
-            devices: vec![DeviceSpec { container_path: "/dev/x".into(), host_path: "/dev/y".into(), permissions: "r".into() }],
+            devices: vec![DeviceSpec {
+                container_path: "/dev/x".into(),
+                host_path: "/dev/y".into(),
+                permissions: "r".into(),
+            }],
             annotations: [pair("cdi.k8s.io/gpu", "a/b=0,a/b=1"), pair("other", "c")].into(),
             cdi_devices: vec![CdiDevice { name: "a/b=2".into() }],
             ..ContainerAllocateResponse::default()
         });
         assert_eq!(given.environment, [pair("A", "1"), pair("B", "2")]);
         assert_eq!(given.cdi_devices, ["a/b=2", "a/b=0", "a/b=1"]);
-        let device = Device { host_path: "/dev/y".into(), container_path: Some("/dev/x".into()), permissions: "r".into() };
+        let device = Device {
+            host_path: "/dev/y".into(),
+            container_path: Some("/dev/x".into()),
+            permissions: "r".into(),
+        };
         assert_eq!(given.devices, [device]);
     }
 }

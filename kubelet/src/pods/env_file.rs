@@ -1,6 +1,7 @@
 //! `fileKeyRef`: environment variables from files that the pod's own containers have written.
 //!
-//! Reads the value of a key from a path in a volume. The file is untrusted: it may be of any type, or a link to anywhere.
+//! Reads the value of a key from a path in a volume. The file is untrusted: it may be of any type,
+//! or a link to anywhere.
 //!
 //! <https://kubernetes.io/docs/tasks/inject-data-application/define-environment-variable-via-file/>
 
@@ -8,7 +9,8 @@ use std::path::Path;
 
 use crate::disk;
 
-/// Reads the file as UTF-8. It must be inside the volume and be a regular file, because a FIFO could block forever.
+/// Reads the file as UTF-8. It must be inside the volume and be a regular file, because a FIFO
+/// could block forever.
 pub fn read(volume: &Path, path: &str) -> Option<String> {
     String::from_utf8(disk::read_inside(volume, path)?).ok()
 }
@@ -41,7 +43,9 @@ pub fn value(text: &str, key: &str) -> Result<Option<String>, String> {
         if !value.starts_with('\'') {
             return Err(error("value must be enclosed in single quotes"));
         }
-        let (value, after) = here[name.len() + "='".len()..].split_once('\'').ok_or_else(|| error("unclosed single quote"))?;
+        let (value, after) = here[name.len() + "='".len()..]
+            .split_once('\'')
+            .ok_or_else(|| error("unclosed single quote"))?;
         let (end, after) = after.split_once('\n').unwrap_or((after, ""));
         if !end.trim().is_empty() && !end.trim().starts_with('#') {
             return Err(error("unexpected content after closing quote"));
@@ -64,10 +68,18 @@ mod tests {
     #[test]
     fn values_are_single_quoted_and_may_span_lines() {
         let text = "# colours\n\n A='blue' # sea\nB='one\ntwo'\nC= 'x'\nD=''\n";
-        for (key, wanted) in [("A", Some("blue")), ("B", Some("one\ntwo")), ("C", None), ("D", Some("")), ("E", None)] {
+        for (key, wanted) in [
+            ("A", Some("blue")),
+            ("B", Some("one\ntwo")),
+            ("C", None),
+            ("D", Some("")),
+            ("E", None),
+        ] {
             assert_eq!(value(text, key).unwrap().as_deref(), wanted, "{key}");
         }
-        for (text, line) in [("A", 1), ("\nA ='x'", 2), ("A='1'\nB=2", 2), ("A='x", 1), ("A='x\n' y", 1)] {
+        for (text, line) in
+            [("A", 1), ("\nA ='x'", 2), ("A='1'\nB=2", 2), ("A='x", 1), ("A='x\n' y", 1)]
+        {
             assert!(value(text, "Z").unwrap_err().contains(&format!("at line {line}:")), "{text}");
         }
     }
@@ -82,7 +94,13 @@ mod tests {
         symlink("../secret", volume.join("out")).unwrap();
         symlink("/file", volume.join("in")).unwrap();
         nix::unistd::mkfifo(&volume.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
-        for (path, wanted) in [("file", Some("said")), ("in", Some("said")), ("out", None), ("pipe", None), ("none", None)] {
+        for (path, wanted) in [
+            ("file", Some("said")),
+            ("in", Some("said")),
+            ("out", None),
+            ("pipe", None),
+            ("none", None),
+        ] {
             assert_eq!(read(&volume, path).as_deref(), wanted, "{path}");
         }
     }

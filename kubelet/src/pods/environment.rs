@@ -65,7 +65,11 @@ pub struct ServicePort {
 
 /// The Service discovery environment variables, named as in Kubernetes.
 /// <https://kubernetes.io/docs/tutorials/services/connect-applications-service/#environment-variables>
-pub fn services<'a>(all: impl Iterator<Item = &'a Service>, namespace: &str, links: bool) -> Vec<(String, String)> {
+pub fn services<'a>(
+    all: impl Iterator<Item = &'a Service>,
+    namespace: &str,
+    links: bool,
+) -> Vec<(String, String)> {
     let mut chosen: BTreeMap<&str, &Service> = BTreeMap::new();
     for service in all.filter(|service| !matches!(service.spec.cluster_ip.as_str(), "" | "None")) {
         let metadata = &service.metadata;
@@ -85,10 +89,14 @@ pub fn services<'a>(all: impl Iterator<Item = &'a Service>, namespace: &str, lin
         set(format!("{prefix}_SERVICE_HOST"), address.clone());
         set(format!("{prefix}_SERVICE_PORT"), first.port.to_string());
         for port in service.spec.ports.iter().filter(|port| !port.name.is_empty()) {
-            set(format!("{prefix}_SERVICE_PORT_{}", port.name.to_uppercase().replace('-', "_")), port.port.to_string());
+            set(
+                format!("{prefix}_SERVICE_PORT_{}", port.name.to_uppercase().replace('-', "_")),
+                port.port.to_string(),
+            );
         }
         let host = if address.contains(':') { format!("[{address}]") } else { address.clone() };
-        let url = |port: &ServicePort| format!("{}://{host}:{}", port.protocol.to_lowercase(), port.port);
+        let url =
+            |port: &ServicePort| format!("{}://{host}:{}", port.protocol.to_lowercase(), port.port);
         set(format!("{prefix}_PORT"), url(first));
         for port in &service.spec.ports {
             let stem = format!("{prefix}_PORT_{}_{}", port.port, port.protocol.to_uppercase());
@@ -116,7 +124,8 @@ pub fn references(spec: &ContainerSpec) -> (Vec<String>, Vec<String>) {
         secrets.extend(from.secret_ref.as_ref().map(|reference| reference.name.clone()));
     }
     for source in spec.env.iter().flatten().filter_map(|variable| variable.value_from.as_ref()) {
-        config_maps.extend(source.config_map_key_ref.as_ref().map(|reference| reference.name.clone()));
+        config_maps
+            .extend(source.config_map_key_ref.as_ref().map(|reference| reference.name.clone()));
         secrets.extend(source.secret_key_ref.as_ref().map(|reference| reference.name.clone()));
     }
     (config_maps, secrets)
@@ -124,7 +133,11 @@ pub fn references(spec: &ContainerSpec) -> (Vec<String>, Vec<String>) {
 
 /// Volumes and paths of the files that a container's environment needs.
 pub fn files(spec: &ContainerSpec) -> impl Iterator<Item = (&str, &str)> {
-    let sources = spec.env.iter().flatten().filter_map(|variable| variable.value_from.as_ref()?.file_key_ref.as_ref());
+    let sources = spec
+        .env
+        .iter()
+        .flatten()
+        .filter_map(|variable| variable.value_from.as_ref()?.file_key_ref.as_ref());
     sources.map(|file| (file.volume_name.as_str(), file.path.as_str()))
 }
 
@@ -140,14 +153,21 @@ pub fn build(
     for from in spec.env_from.iter().flatten() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
         let (found, what, name, optional) = if let Some(reference) = &from.config_map_ref {
-            (sources.config_maps.get(&reference.name), "configmap", &reference.name, reference.optional)
+            (
+                sources.config_maps.get(&reference.name),
+                "configmap",
+                &reference.name,
+                reference.optional,
+            )
         } else if let Some(reference) = &from.secret_ref {
             (sources.secrets.get(&reference.name), "secret", &reference.name, reference.optional)
         } else {
             continue;
         };
         match found {
-            Some(entries) => entries.iter().for_each(|(key, value)| set(&mut own, format!("{prefix}{key}"), value.clone())),
+            Some(entries) => entries
+                .iter()
+                .for_each(|(key, value)| set(&mut own, format!("{prefix}{key}"), value.clone())),
             None if optional == Some(true) => {}
             None => return Err(format!("{what} \"{name}\" not found")),
         }
@@ -155,7 +175,8 @@ pub fn build(
     for variable in spec.env.iter().flatten() {
         let value = match &variable.value_from {
             None => {
-                let known = |name: &str| value_of(name, &own).or_else(|| value_of(name, &environment));
+                let known =
+                    |name: &str| value_of(name, &own).or_else(|| value_of(name, &environment));
                 Some(expand_by(variable.value.as_deref().unwrap_or_default(), known))
             }
             Some(source) => from_source(pod, spec, source, sources)?,
@@ -182,7 +203,12 @@ fn texts(addresses: Option<&[IpAddr]>) -> String {
     addresses.unwrap_or_default().iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-fn from_source(pod: &Pod, spec: &ContainerSpec, source: &EnvVarSource, sources: &Sources) -> Result<Option<String>, String> {
+fn from_source(
+    pod: &Pod,
+    spec: &ContainerSpec,
+    source: &EnvVarSource,
+    sources: &Sources,
+) -> Result<Option<String>, String> {
     if let Some(field) = &source.field_ref {
         return match field.field_path.as_str() {
             "status.podIP" => Ok(Some(texts(sources.pod_ips.get(..1)))),
@@ -196,22 +222,45 @@ fn from_source(pod: &Pod, spec: &ContainerSpec, source: &EnvVarSource, sources: 
         let other = resource.container_name.as_deref().and_then(|name| model::container(pod, name));
         let container = other.as_deref().unwrap_or(spec);
         let divisor = resource.divisor.as_ref().map(|divisor| divisor.0.as_str());
-        return downward::amount(container, &resource.resource, divisor, &sources.allocatable.of(pod)).map(Some);
+        return downward::amount(
+            container,
+            &resource.resource,
+            divisor,
+            &sources.allocatable.of(pod),
+        )
+        .map(Some);
     }
     if let Some(file) = &source.file_key_ref {
         let text = sources.files.get(&(file.volume_name.clone(), file.path.clone()));
-        let value = text.map(|text| env_file::value(text, &file.key)).transpose()?.flatten().filter(|value| !value.is_empty());
+        let value = text
+            .map(|text| env_file::value(text, &file.key))
+            .transpose()?
+            .flatten()
+            .filter(|value| !value.is_empty());
         return match value {
-            None if file.optional != Some(true) => {
-                Err(format!("environment variable key {:?} not found in file {:?}", file.key, file.path))
-            }
+            None if file.optional != Some(true) => Err(format!(
+                "environment variable key {:?} not found in file {:?}",
+                file.key, file.path
+            )),
             value => Ok(value),
         };
     }
     let (entries, key, what, name, optional) = if let Some(reference) = &source.config_map_key_ref {
-        (sources.config_maps.get(&reference.name), &reference.key, "configmap", &reference.name, reference.optional)
+        (
+            sources.config_maps.get(&reference.name),
+            &reference.key,
+            "configmap",
+            &reference.name,
+            reference.optional,
+        )
     } else if let Some(reference) = &source.secret_key_ref {
-        (sources.secrets.get(&reference.name), &reference.key, "secret", &reference.name, reference.optional)
+        (
+            sources.secrets.get(&reference.name),
+            &reference.key,
+            "secret",
+            &reference.name,
+            reference.optional,
+        )
     } else {
         return Ok(None);
     };
@@ -220,7 +269,9 @@ fn from_source(pod: &Pod, spec: &ContainerSpec, source: &EnvVarSource, sources: 
         (Some(Some(value)), _) => Ok(Some(value.clone())),
         (_, Some(true)) => Ok(None),
         (None, _) => Err(format!("{what} \"{name}\" not found")),
-        (Some(None), _) => Err(format!("couldn't find key {key} in {kind} {}/{name}", model::namespace(pod))),
+        (Some(None), _) => {
+            Err(format!("couldn't find key {key} in {kind} {}/{name}", model::namespace(pod)))
+        }
     }
 }
 
@@ -229,7 +280,8 @@ pub fn value_of<'a>(name: &str, variables: &'a [(String, String)]) -> Option<&'a
     variables.iter().rev().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
 }
 
-/// Replaces `$(NAME)` with the variable's value. `$$` is a literal dollar sign, and unknown references are left unchanged.
+/// Replaces `$(NAME)` with the variable's value. `$$` is a literal dollar sign, and unknown
+/// references are left unchanged.
 pub fn expand(text: &str, variables: &[(String, String)]) -> String {
     expand_by(text, |name| value_of(name, variables))
 }
@@ -244,7 +296,9 @@ pub fn expand_by<'a>(text: &str, mut value: impl FnMut(&str) -> Option<&'a str>)
         if let Some(after) = rest.strip_prefix('$') {
             expanded.push('$');
             rest = after;
-        } else if let Some((name, after)) = rest.strip_prefix('(').and_then(|inner| inner.split_once(')')) {
+        } else if let Some((name, after)) =
+            rest.strip_prefix('(').and_then(|inner| inner.split_once(')'))
+        {
             match value(name) {
                 Some(value) => expanded.push_str(value),
                 None => expanded.push_str(&format!("$({name})")),
@@ -267,7 +321,14 @@ mod tests {
     #[test]
     fn references_are_expanded_as_kubernetes_does() {
         let variables = [("A".to_owned(), "1".to_owned())];
-        let cases = [("$(A)", "1"), ("$$(A)", "$(A)"), ("$(B)", "$(B)"), ("x$", "x$"), ("$(A", "$(A"), ("$A $(A)!", "$A 1!")];
+        let cases = [
+            ("$(A)", "1"),
+            ("$$(A)", "$(A)"),
+            ("$(B)", "$(B)"),
+            ("x$", "x$"),
+            ("$(A", "$(A"),
+            ("$A $(A)!", "$A 1!"),
+        ];
         for (text, wanted) in cases {
             assert_eq!(expand(text, &variables), wanted, "{text}");
         }
@@ -275,22 +336,32 @@ mod tests {
 
     fn pod(container: serde_json::Value) -> Pod {
         let metadata = json!({"name": "p", "namespace": "n", "labels": {"app": "web"}});
-        serde_json::from_value(json!({"metadata": metadata, "spec": {"containers": [container]}})).unwrap()
+        serde_json::from_value(json!({"metadata": metadata, "spec": {"containers": [container]}}))
+            .unwrap()
     }
 
     #[test]
     fn value_sources_are_resolved_and_missing_ones_are_errors() {
-        let pod = pod(json!({"name": "a", "env": [
-            {"name": "X", "value": "$(Y)"}, {"name": "Y", "valueFrom": {"configMapKeyRef": {"name": "c", "key": "k"}}},
-            {"name": "Z", "value": "<$(Y)>"}, {"name": "L", "valueFrom": {"fieldRef": {"fieldPath": "metadata.labels['app']"}}},
-        ]}));
+        let pod = pod(json!({
+            "name": "a",
+            "env": [
+                {"name": "X", "value": "$(Y)"},
+                {"name": "Y", "valueFrom": {"configMapKeyRef": {"name": "c", "key": "k"}}},
+                {"name": "Z", "value": "<$(Y)>"},
+                {"name": "L", "valueFrom": {"fieldRef": {"fieldPath": "metadata.labels['app']"}}},
+            ],
+        }));
         let spec = &model::containers(&pod)[0];
         let mut sources = Sources::default();
         assert_eq!(build(&pod, spec, vec![], &sources).unwrap_err(), "configmap \"c\" not found");
         sources.config_maps.insert("c".into(), BTreeMap::new());
-        assert_eq!(build(&pod, spec, vec![], &sources).unwrap_err(), "couldn't find key k in ConfigMap n/c");
+        assert_eq!(
+            build(&pod, spec, vec![], &sources).unwrap_err(),
+            "couldn't find key k in ConfigMap n/c"
+        );
         sources.config_maps.insert("c".into(), BTreeMap::from([("k".into(), "v".into())]));
-        let found: BTreeMap<_, _> = build(&pod, spec, vec![], &sources).unwrap().into_iter().collect();
+        let found: BTreeMap<_, _> =
+            build(&pod, spec, vec![], &sources).unwrap().into_iter().collect();
         assert_eq!(
             (found["X"].as_str(), found["Y"].as_str(), found["Z"].as_str(), found["L"].as_str()),
             ("$(Y)", "v", "<v>", "web")
@@ -321,7 +392,11 @@ mod tests {
         assert_eq!(services(all.iter(), "n", false).len(), 8);
         let mut six = service("n", "six");
         six.spec.cluster_ip = "fd00::9".into();
-        let found: BTreeMap<_, _> = services(std::iter::once(&six), "n", true).into_iter().collect();
-        assert_eq!((found["SIX_PORT"].as_str(), found["SIX_PORT_80_TCP_ADDR"].as_str()), ("tcp://[fd00::9]:80", "fd00::9"));
+        let found: BTreeMap<_, _> =
+            services(std::iter::once(&six), "n", true).into_iter().collect();
+        assert_eq!(
+            (found["SIX_PORT"].as_str(), found["SIX_PORT_80_TCP_ADDR"].as_str()),
+            ("tcp://[fd00::9]:80", "fd00::9")
+        );
     }
 }

@@ -25,7 +25,8 @@ pub struct Handle {
     ended: Arc<Mutex<HashMap<String, Termination>>>,
     /// UIDs of pods that are reported as not ready because the node is shutting down.
     withdrawn: Arc<Mutex<HashSet<String>>>,
-    /// UIDs of pods that their workers are stopping for good, as after `activeDeadlineSeconds`. The API shows that only afterwards.
+    /// UIDs of pods that their workers are stopping for good, as after `activeDeadlineSeconds`. The
+    /// API shows that only afterwards.
     stopping: Arc<Mutex<HashSet<String>>>,
     is_suspended: Arc<AtomicBool>,
     changed: Arc<Notify>,
@@ -71,8 +72,8 @@ impl Handle {
         self.changed.notify_one();
     }
 
-    /// Stops the workers from acting and reporting, for the rest of the kubelet's life. Pods that [`Self::end`] terminates are
-    /// exempt.
+    /// Stops the workers from acting and reporting, for the rest of the kubelet's life. Pods that
+    /// [`Self::end`] terminates are exempt.
     pub fn suspend(&self) {
         self.is_suspended.store(true, Ordering::SeqCst);
     }
@@ -88,8 +89,10 @@ impl Handle {
     /// Whether the pod is terminal in the API or has been removed from it.
     pub fn is_over(&self, pod: &Pod) -> bool {
         let (_, api) = self.pods.both();
-        let named =
-            |known: &&Arc<Pod>| model::namespace(known) == model::namespace(pod) && model::name(known) == model::name(pod);
+        let named = |known: &&Arc<Pod>| {
+            model::namespace(known) == model::namespace(pod)
+                && model::name(known) == model::name(pod)
+        };
         // A static pod appears in the API under its mirror pod's UID.
         let same = |known: &Pod| model::is_static(pod) || model::uid(known) == model::uid(pod);
         api.iter().find(named).is_none_or(|known| !same(known) || model::is_over(known))
@@ -113,7 +116,10 @@ impl Handle {
     /// Whether the pod is deleted, evicted or finished. It may still have processes.
     pub(super) fn is_terminating(&self, pod: &Pod) -> bool {
         let uid = model::uid(pod);
-        model::is_deleted(pod) || model::is_over(pod) || self.ended(uid).is_some() || self.stopping.lock().contains(uid)
+        model::is_deleted(pod)
+            || model::is_over(pod)
+            || self.ended(uid).is_some()
+            || self.stopping.lock().contains(uid)
     }
 
     /// Drops the termination requests of pods for which `is_there` is false.

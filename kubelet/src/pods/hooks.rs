@@ -16,13 +16,27 @@ use crate::{
 const HOOK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The waiting message for a container whose hook failed.
-pub(super) fn failure(pod: &Pod, spec: &ContainerSpec, handler: &LifecycleHandler, error: &str) -> String {
+pub(super) fn failure(
+    pod: &Pod,
+    spec: &ContainerSpec,
+    handler: &LifecycleHandler,
+    error: &str,
+) -> String {
     let hook = match (&handler.exec, &handler.http_get) {
-        (Some(exec), _) => format!("Exec lifecycle hook ([{}])", exec.command.as_deref().unwrap_or_default().join(" ")),
-        (None, Some(get)) => format!("HTTP lifecycle hook ({})", get.path.as_deref().unwrap_or_default()),
+        (Some(exec), _) => format!(
+            "Exec lifecycle hook ([{}])",
+            exec.command.as_deref().unwrap_or_default().join(" ")
+        ),
+        (None, Some(get)) => {
+            format!("HTTP lifecycle hook ({})", get.path.as_deref().unwrap_or_default())
+        }
         (None, None) => "Lifecycle hook".to_owned(),
     };
-    format!("{hook} for Container {:?} in Pod {:?} failed - error: {error}", spec.name, model::describe(pod))
+    format!(
+        "{hook} for Container {:?} in Pod {:?} failed - error: {error}",
+        spec.name,
+        model::describe(pod)
+    )
 }
 
 impl Worker {
@@ -36,7 +50,10 @@ impl Worker {
         timeout: Option<Duration>,
     ) -> Result<(), String> {
         let timeout = timeout.unwrap_or(HOOK_TIMEOUT);
-        run(spec, address, handler, timeout, |command| self.options.runtime.exec_sync(id, command, timeout)).await
+        run(spec, address, handler, timeout, |command| {
+            self.options.runtime.exec_sync(id, command, timeout)
+        })
+        .await
     }
 }
 
@@ -49,15 +66,23 @@ pub async fn run<F: Future<Output = Result<ExecResult, RuntimeError>>>(
     exec: impl FnOnce(Vec<String>) -> F,
 ) -> Result<(), String> {
     if let Some(action) = &handler.exec {
-        let result = exec(action.command.clone().unwrap_or_default()).await.map_err(|error| error.to_string())?;
+        let result = exec(action.command.clone().unwrap_or_default())
+            .await
+            .map_err(|error| error.to_string())?;
         return if result.exit_code == 0 {
             Ok(())
         } else {
-            Err(format!("command exited with {}: {}", result.exit_code, String::from_utf8_lossy(&result.stderr)))
+            Err(format!(
+                "command exited with {}: {}",
+                result.exit_code,
+                String::from_utf8_lossy(&result.stderr)
+            ))
         };
     }
     if let Some(get) = &handler.http_get {
-        return tokio::time::timeout(timeout, http_get(spec, address, get)).await.map_err(|_| "timed out".to_owned())?;
+        return tokio::time::timeout(timeout, http_get(spec, address, get))
+            .await
+            .map_err(|_| "timed out".to_owned())?;
     }
     if let Some(sleep) = &handler.sleep {
         let wanted = Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0));

@@ -1,6 +1,8 @@
-//! Starts a container in a pod's sandbox: prepares its dependencies, builds its configuration and calls the runtime.
+//! Starts a container in a pod's sandbox: prepares its dependencies, builds its configuration and
+//! calls the runtime.
 //!
-//! The slowest steps come first: network policies, volumes and the image. Device plugins and drivers are called only after those.
+//! The slowest steps come first: network policies, volumes and the image. Device plugins and
+//! drivers are called only after those.
 
 use std::{
     collections::BTreeMap,
@@ -31,7 +33,10 @@ use super::{
 use crate::{
     cgroups::swap_space,
     log_rotation,
-    runtime::{ContainerConfig, ContainerState, Device, ImageVolume, Mount, Processes, Resources, RuntimeError},
+    runtime::{
+        ContainerConfig, ContainerState, Device, ImageVolume, Mount, Processes, Resources,
+        RuntimeError,
+    },
     volumes::{self, Access, Prepared, StorageIds, VolumePaths},
 };
 
@@ -69,13 +74,24 @@ impl Worker {
         };
         // Check again, because a pull can take minutes and the claims' storage is known only now.
         self.check_claims(pod, spec, &around.storage).await?;
-        let anonymous = Box::pin(self.with_anonymous_volumes(pod, spec, image.as_deref(), &around.directories)).await?;
+        let anonymous =
+            Box::pin(self.with_anonymous_volumes(pod, spec, image.as_deref(), &around.directories))
+                .await?;
         let spec = anonymous.as_ref().unwrap_or(spec);
         let processes = processes(pod, &spec.name, observed);
-        let config = self.build_config(pod, spec, around, image, attempt, processes).await.map_err(|message| {
-            self.container_event(pod, spec, EventType::Warning, "Failed", &format!("Error: {message}"));
-            NotStarted::new("CreateContainerConfigError", message)
-        })?;
+        let config = self
+            .build_config(pod, spec, around, image, attempt, processes)
+            .await
+            .map_err(|message| {
+                self.container_event(
+                    pod,
+                    spec,
+                    EventType::Warning,
+                    "Failed",
+                    &format!("Error: {message}"),
+                );
+                NotStarted::new("CreateContainerConfigError", message)
+            })?;
         let log = config::log_directory(&self.options, pod).join(&config.log_path);
         let cpus = config.resources.cpus.clone();
         if let Err(error) = self.raise_pod_limits(pod, sandbox).await {
@@ -94,15 +110,20 @@ impl Worker {
         Ok(())
     }
 
-    /// Waits for the pod's NetworkPolicies, mounts its volumes and fetches the environment's sources.
+    /// Waits for the pod's NetworkPolicies, mounts its volumes and fetches the environment's
+    /// sources.
     async fn prepare_dependencies(
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
         addresses: Vec<IpAddr>,
     ) -> Result<Dependencies, NotStarted> {
-        if !model::host_network(pod) && !addresses.is_empty() && !(self.options.isolate)(pod, &addresses).await {
-            let message = "network is not ready: the node has not applied the pod's network policies yet";
+        if !model::host_network(pod)
+            && !addresses.is_empty()
+            && !(self.options.isolate)(pod, &addresses).await
+        {
+            let message =
+                "network is not ready: the node has not applied the pod's network policies yet";
             self.event(pod, EventType::Warning, NO_NETWORK, message);
             return Err(NotStarted {
                 waiting: Some(("ContainerCreating".into(), message.into())),
@@ -112,25 +133,35 @@ impl Worker {
         let mut sources = self.sources(pod, spec, addresses.clone()).await?;
         let directory = volumes::folder(&self.options.root, pod);
         let access = self.access(false);
-        let Prepared { mut directories, storage, errors } = volumes::prepare(&access, pod, &directory, &sources).await;
-        errors.iter().for_each(|(reason, message)| self.event(pod, EventType::Warning, reason, message));
+        let Prepared { mut directories, storage, errors } =
+            volumes::prepare(&access, pod, &directory, &sources).await;
+        errors
+            .iter()
+            .for_each(|(reason, message)| self.event(pod, EventType::Warning, reason, message));
         if let Some((_, message)) = errors.into_iter().next() {
             if self.drivers.csi.was_beyond_limit(model::uid(pod)) {
-                self.reject(pod, admission::beyond_attachments(&volumes::missing(pod, &directories)));
+                self.reject(
+                    pod,
+                    admission::beyond_attachments(&volumes::missing(pod, &directories)),
+                );
             }
             return Err(NotStarted::new("ContainerCreating", message));
         }
         for (volume, path) in environment::files(spec) {
-            let text = directories.get(volume).and_then(|directory| env_file::read(directory, path));
+            let text =
+                directories.get(volume).and_then(|directory| env_file::read(directory, path));
             sources.files.extend(text.map(|text| ((volume.to_owned(), path.to_owned()), text)));
         }
-        self.pods.set_claim_directories(model::uid(pod), volumes::claim_directories(pod, &directories, &self.drivers.csi));
+        self.pods.set_claim_directories(
+            model::uid(pod),
+            volumes::claim_directories(pod, &directories, &self.drivers.csi),
+        );
         let image_volumes = self.image_volumes(pod, &directory, &mut directories).await?;
         Ok(Dependencies { addresses, sources, directories, storage, image_volumes })
     }
 
-    /// Builds the container's configuration, or fails with the Kubernetes error message. `image` is `None` if the sandbox runs
-    /// plain processes instead of containers.
+    /// Builds the container's configuration, or fails with the Kubernetes error message. `image` is
+    /// `None` if the sandbox runs plain processes instead of containers.
     async fn build_config(
         &self,
         pod: &Pod,
@@ -142,7 +173,9 @@ impl Worker {
     ) -> Result<ContainerConfig, String> {
         let Dependencies { addresses, sources, directories, storage, image_volumes } = around;
         let status = match &image {
-            Some(image) => self.options.images.image_status(image).await.map_err(|error| error.to_string())?,
+            Some(image) => {
+                self.options.images.image_status(image).await.map_err(|error| error.to_string())?
+            }
             None => None,
         };
         let user = status.map(|image| image.user).unwrap_or_default();
@@ -152,8 +185,21 @@ impl Worker {
         let given = self.drivers.give(pod, spec).await?;
         let own = self.environment(pod, spec, &sources)?;
         let environment: Vec<_> = given.environment.into_iter().chain(own).collect();
-        let (own, image_mounts) = mounts::split(spec, &image_volumes, self.has_recursive_read_only_mounts(), &environment)?;
-        let mut seen = mounts::mounts(&self.options, pod, &own, attempt, &directories, &environment, &addresses)?;
+        let (own, image_mounts) = mounts::split(
+            spec,
+            &image_volumes,
+            self.has_recursive_read_only_mounts(),
+            &environment,
+        )?;
+        let mut seen = mounts::mounts(
+            &self.options,
+            pod,
+            &own,
+            attempt,
+            &directories,
+            &environment,
+            &addresses,
+        )?;
         let blocks = mounts::devices(pod, spec, &directories)?;
         let shown = |block: &Mount| {
             let permissions = if block.read_only { "r" } else { "" }.to_owned();
@@ -173,18 +219,23 @@ impl Worker {
             seccomp: config::seccomp(&self.options, pod, spec),
         };
         let mut config = ContainerConfig { image_mounts, ..config::container(pod, spec, parts) };
-        config.labels.extend(claim_users::label(pod, spec, &storage).map(|value| (claim_users::LABEL.to_owned(), value)));
+        config.labels.extend(
+            claim_users::label(pod, spec, &storage)
+                .map(|value| (claim_users::LABEL.to_owned(), value)),
+        );
         self.add_limits(pod, spec, &mut config.resources);
         Ok(config)
     }
 
-    /// Adds the resource settings that come from the node: cpuset, NUMA nodes, OOM kill mode and swap.
+    /// Adds the resource settings that come from the node: cpuset, NUMA nodes, OOM kill mode and
+    /// swap.
     fn add_limits(&self, pod: &Pod, spec: &ContainerSpec, resources: &mut Resources) {
         resources.cpus = self.drivers.cpu_manager.of(model::uid(pod), &spec.name);
         resources.memory_nodes = self.drivers.memory.of(model::uid(pod), &spec.name);
         resources.is_killed_singly = self.options.configuration.kills_singly;
         if self.options.configuration.limited_swap {
-            resources.swap_limit = limits::swap(pod, spec, self.options.capacity.memory_bytes, swap_space());
+            resources.swap_limit =
+                limits::swap(pod, spec, self.options.capacity.memory_bytes, swap_space());
         }
     }
 
@@ -198,47 +249,80 @@ impl Worker {
     ) -> Result<String, NotStarted> {
         let runtime = Arc::clone(&self.options.runtime);
         let place = sandbox.to_owned();
-        // The attempt and handler are placeholders: the runtime already has the real values for this sandbox.
+        // The attempt and handler are placeholders: the runtime already has the real values for
+        // this sandbox.
         let sandbox = config::sandbox(&self.options, pod, 0, String::new());
-        let sandbox = sandbox.map_err(|message| NotStarted::new("CreateContainerConfigError", message))?;
-        let made = self.make(async move { runtime.create_container(&place, config, sandbox).await }).await;
+        let sandbox =
+            sandbox.map_err(|message| NotStarted::new("CreateContainerConfigError", message))?;
+        let made =
+            self.make(async move { runtime.create_container(&place, config, sandbox).await }).await;
         let id = made.map_err(|error| {
             let message = error_message(error);
-            self.container_event(pod, spec, EventType::Warning, "Failed", &format!("Error: {message}"));
+            self.container_event(
+                pod,
+                spec,
+                EventType::Warning,
+                "Failed",
+                &format!("Error: {message}"),
+            );
             NotStarted::new("CreateContainerError", message)
         })?;
         self.container_event(pod, spec, EventType::Normal, "Created", "Container created");
         Ok(id)
     }
 
-    /// Starts a created container. On failure it remains as terminated with `StartError`, and the restart policy applies.
+    /// Starts a created container. On failure it remains as terminated with `StartError`, and the
+    /// restart policy applies.
     async fn launch(&self, pod: &Pod, spec: &ContainerSpec, id: &str) -> bool {
         let runtime = Arc::clone(&self.options.runtime);
         let starting = id.to_owned();
-        let started = self.make(async move { runtime.start_container(&starting).await.map(|()| starting) }).await;
+        let started = self
+            .make(async move { runtime.start_container(&starting).await.map(|()| starting) })
+            .await;
         self.pods.started.count_container(pod, &spec.name, started.is_err());
         let Err(error) = started else { return true };
-        self.container_event(pod, spec, EventType::Warning, "Failed", &format!("Error: {}", error_message(error)));
+        self.container_event(
+            pod,
+            spec,
+            EventType::Warning,
+            "Failed",
+            &format!("Error: {}", error_message(error)),
+        );
         false
     }
 
     /// Links a running container's log for log collectors, and removes the logs of old attempts.
-    async fn keep_logs(&self, pod: &Pod, spec: &ContainerSpec, id: &str, log: PathBuf, attempt: u32) {
+    async fn keep_logs(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+        id: &str,
+        log: PathBuf,
+        attempt: u32,
+    ) {
         let links = log_links::folder(&self.options.logs);
         if let Err(error) = log_links::make(&links, pod, &spec.name, id, &log) {
-            tracing::warn!(pod = model::describe(pod), %error, "cannot link a container's log; log collectors may miss it");
+            tracing::warn!(
+                pod = model::describe(pod),
+                %error,
+                "cannot link a container's log; log collectors may miss it",
+            );
         }
         let remove = move || {
             let outlived = log_rotation::remove_outlived(log.parent().unwrap_or(&log), attempt)?;
             log_links::remove_to(&links, &outlived)
         };
         if let Ok(Err(error)) = tokio::task::spawn_blocking(remove).await {
-            tracing::warn!(pod = model::describe(pod), %error, "cannot remove old logs; they remain until pod deletion");
+            tracing::warn!(
+                pod = model::describe(pod),
+                %error,
+                "cannot remove old logs; they remain until pod deletion",
+            );
         }
     }
 
-    /// Pulls and mounts the pod's image volumes. Returns the image IDs, by volume name, of the volumes that the runtime mounts
-    /// itself.
+    /// Pulls and mounts the pod's image volumes. Returns the image IDs, by volume name, of the
+    /// volumes that the runtime mounts itself.
     async fn image_volumes(
         &self,
         pod: &Pod,
@@ -246,31 +330,51 @@ impl Worker {
         directories: &mut VolumePaths,
     ) -> Result<BTreeMap<String, String>, NotStarted> {
         let mut left_to_runtime = BTreeMap::new();
-        for volume in pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default() {
+        for volume in pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default()
+        {
             let Some(source) = &volume.image else { continue };
             let reference = source.reference.as_deref().unwrap_or_default();
             let at = directory.join("kubernetes.io~image").join(&volume.name);
-            let image = self.image_named(pod, None, reference, source.pull_policy.as_deref()).await.map_err(NotStarted::from)?;
+            let image = self
+                .image_named(pod, None, reference, source.pull_policy.as_deref())
+                .await
+                .map_err(NotStarted::from)?;
             let mounted = self.options.images.mount_image(&image, &at).await.map_err(|error| {
-                let message = format!("MountVolume.SetUp failed for volume \"{}\" : {error}", volume.name);
+                let message =
+                    format!("MountVolume.SetUp failed for volume \"{}\" : {error}", volume.name);
                 self.event(pod, EventType::Warning, "FailedMount", &message);
                 NotStarted::new("ContainerCreating", message)
             })?;
             match mounted {
                 ImageVolume::MountedOnNode => drop(directories.insert(volume.name.clone(), at)),
-                ImageVolume::MountedByRuntime => drop(left_to_runtime.insert(volume.name.clone(), image)),
+                ImageVolume::MountedByRuntime => {
+                    drop(left_to_runtime.insert(volume.name.clone(), image))
+                }
             }
         }
         Ok(left_to_runtime)
     }
 
     async fn after_start(&self, pod: &Pod, spec: &ContainerSpec, id: &str, observed: &Observed) {
-        let Some(handler) = spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref()) else { return };
+        let Some(handler) =
+            spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref())
+        else {
+            return;
+        };
         let Some(address) = self.address(pod, observed) else { return };
         if let Err(error) = self.hook(spec, id, address, handler, None).await {
             tracing::debug!(pod = model::describe(pod), error, "the postStart hook failed");
-            self.container_event(pod, spec, EventType::Warning, "FailedPostStartHook", "PostStartHook failed");
-            self.memory.lock().failed_hooks.insert(id.to_owned(), hooks::failure(pod, spec, handler, &error));
+            self.container_event(
+                pod,
+                spec,
+                EventType::Warning,
+                "FailedPostStartHook",
+                "PostStartHook failed",
+            );
+            self.memory
+                .lock()
+                .failed_hooks
+                .insert(id.to_owned(), hooks::failure(pod, spec, handler, &error));
             let stop = Stop {
                 id: id.to_owned(),
                 container: spec.name.clone(),
@@ -282,35 +386,62 @@ impl Worker {
         }
     }
 
-    fn environment(&self, pod: &Pod, spec: &ContainerSpec, sources: &Sources) -> Result<Vec<(String, String)>, String> {
+    fn environment(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+        sources: &Sources,
+    ) -> Result<Vec<(String, String)>, String> {
         let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
         let all = self.services.list();
-        let services = environment::services(all.iter().map(AsRef::as_ref), model::namespace(pod), links);
+        let services =
+            environment::services(all.iter().map(AsRef::as_ref), model::namespace(pod), links);
         environment::build(pod, spec, services, sources)
     }
 
     /// The environment sources that need no API request.
     fn known(&self, pod_ips: Vec<IpAddr>) -> Sources {
         let allocatable = self.options.allocatable().into();
-        Sources { pod_ips, host_ips: self.options.node_ips.clone(), allocatable, ..Sources::default() }
+        Sources {
+            pod_ips,
+            host_ips: self.options.node_ips.clone(),
+            allocatable,
+            ..Sources::default()
+        }
     }
 
-    /// Fetches the ConfigMaps and Secrets that the environment references. Missing ones are reported later; other API errors fail
-    /// here.
-    async fn sources(&self, pod: &Pod, spec: &ContainerSpec, pod_ips: Vec<IpAddr>) -> Result<Sources, NotStarted> {
+    /// Fetches the ConfigMaps and Secrets that the environment references. Missing ones are
+    /// reported later; other API errors fail here.
+    async fn sources(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+        pod_ips: Vec<IpAddr>,
+    ) -> Result<Sources, NotStarted> {
         let mut sources = self.known(pod_ips);
         let (config_maps, secrets) = environment::references(spec);
         for (kind, names) in [(CONFIG_MAPS, config_maps), (SECRETS, secrets)] {
             for name in names {
-                let found: Result<Value, _> = self.options.client.get(kind, model::namespace(pod), &name).await;
+                let found: Result<Value, _> =
+                    self.options.client.get(kind, model::namespace(pod), &name).await;
                 let object = match found {
                     Ok(object) => object,
                     Err(error) if error.is_not_found() => continue,
-                    Err(error) => return Err(NotStarted::new("CreateContainerConfigError", error.to_string())),
+                    Err(error) => {
+                        return Err(NotStarted::new(
+                            "CreateContainerConfigError",
+                            error.to_string(),
+                        ));
+                    }
                 };
                 if kind == SECRETS {
-                    let text = |(key, value): (String, Vec<u8>)| (key, String::from_utf8_lossy(&value).into_owned());
-                    sources.secrets.insert(name, volumes::secret_bytes(&object).into_iter().map(text).collect());
+                    let text = |(key, value): (String, Vec<u8>)| {
+                        (key, String::from_utf8_lossy(&value).into_owned())
+                    };
+                    sources.secrets.insert(
+                        name,
+                        volumes::secret_bytes(&object).into_iter().map(text).collect(),
+                    );
                 } else {
                     sources.config_maps.insert(name, environment::texts_of(&object));
                 }
@@ -320,7 +451,13 @@ impl Worker {
     }
 
     pub(super) fn access(&self, is_refresh: bool) -> Access<'_> {
-        Access { client: &self.options.client, tokens: &self.tokens, objects: &self.objects, csi: &self.drivers.csi, is_refresh }
+        Access {
+            client: &self.options.client,
+            tokens: &self.tokens,
+            objects: &self.objects,
+            csi: &self.drivers.csi,
+            is_refresh,
+        }
     }
 
     /// Brings the volumes of a running pod up to date.
@@ -329,9 +466,15 @@ impl Worker {
         let sources = self.known(self.addresses(pod, &observed));
         let access = self.access(true);
         let directory = volumes::folder(&self.options.root, pod);
-        let Prepared { directories, errors, .. } = volumes::prepare(&access, pod, &directory, &sources).await;
-        self.pods.set_claim_directories(model::uid(pod), volumes::claim_directories(pod, &directories, &self.drivers.csi));
-        errors.iter().for_each(|(reason, message)| self.event(pod, EventType::Warning, reason, message));
+        let Prepared { directories, errors, .. } =
+            volumes::prepare(&access, pod, &directory, &sources).await;
+        self.pods.set_claim_directories(
+            model::uid(pod),
+            volumes::claim_directories(pod, &directories, &self.drivers.csi),
+        );
+        errors
+            .iter()
+            .for_each(|(reason, message)| self.event(pod, EventType::Warning, reason, message));
     }
 }
 
@@ -346,9 +489,14 @@ fn error_message(error: RuntimeError) -> String {
 /// A container's PID namespace mode. An ephemeral container joins its target's namespace.
 fn processes(pod: &Pod, name: &str, observed: &Observed) -> Processes {
     let own = config::processes(pod);
-    let ephemeral = model::ephemeral_containers(pod).iter().find(|container| container.name == name);
-    let target = ephemeral.and_then(|container| container.target_container_name.as_deref()).filter(|name| !name.is_empty());
-    let target = target.and_then(|target| observed.newest(target)).filter(|target| target.state == ContainerState::Running);
+    let ephemeral =
+        model::ephemeral_containers(pod).iter().find(|container| container.name == name);
+    let target = ephemeral
+        .and_then(|container| container.target_container_name.as_deref())
+        .filter(|name| !name.is_empty());
+    let target = target
+        .and_then(|target| observed.newest(target))
+        .filter(|target| target.state == ContainerState::Running);
     match target {
         Some(target) if own == Processes::Own => Processes::Of(target.id.clone()),
         _ => own,

@@ -1,4 +1,5 @@
-//! Applies an in-place resize: writes the new limits of a running pod and its containers to their cgroups.
+//! Applies an in-place resize: writes the new limits of a running pod and its containers to their
+//! cgroups.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,8 +18,8 @@ use super::{
 };
 use crate::{eviction::rank::is_critical, runtime::RuntimeError};
 
-/// A container's swap limit in bytes under `LimitedSwap`, proportional to its requested share of the node's memory. Zero if its
-/// request equals its limit.
+/// A container's swap limit in bytes under `LimitedSwap`, proportional to its requested share of
+/// the node's memory. Zero if its request equals its limit.
 /// <https://kubernetes.io/docs/concepts/cluster-administration/swap-memory-management/>
 pub fn swap(pod: &Pod, spec: &ContainerSpec, memory: u64, swap: u64) -> u64 {
     let amount = |list: Option<&BTreeMap<String, QuantityText>>| {
@@ -27,7 +28,8 @@ pub fn swap(pod: &Pod, spec: &ContainerSpec, memory: u64, swap: u64) -> u64 {
     };
     let own = spec.resources.as_ref();
     let limit = amount(own.and_then(|own| own.limits.as_ref()));
-    let request = amount(own.and_then(|own| own.requests.as_ref())).filter(|request| Some(*request) != limit);
+    let request =
+        amount(own.and_then(|own| own.requests.as_ref())).filter(|request| Some(*request) != limit);
     if config::qos_class(pod) != "Burstable" || is_critical(pod) {
         return 0;
     }
@@ -42,9 +44,13 @@ impl Worker {
         self.memory.lock().actuated.insert(id.to_owned(), resize::effective(pod, &own));
     }
 
-    /// Updates the pod's cgroup to the allocated limits if they differ. The pod's limits cannot be lower than the limits of its
-    /// running containers.
-    pub(super) async fn raise_pod_limits(&self, pod: &Pod, sandbox: &str) -> Result<(), RuntimeError> {
+    /// Updates the pod's cgroup to the allocated limits if they differ. The pod's limits cannot be
+    /// lower than the limits of its running containers.
+    pub(super) async fn raise_pod_limits(
+        &self,
+        pod: &Pod,
+        sandbox: &str,
+    ) -> Result<(), RuntimeError> {
         let limits = config::pod_resources(pod);
         if self.memory.lock().group_limits.as_ref() != Some(&limits) {
             self.options.cgroups.update_sandbox(sandbox, limits.clone()).await?;
@@ -54,13 +60,23 @@ impl Worker {
     }
 
     /// Writes new limits to the cgroups of a running pod.
-    pub(super) async fn resize(&self, pod: &Pod, containers: &[(String, String)], observed: &Observed) {
-        let sandbox = observed.sandboxes.last().map(|sandbox| sandbox.id.clone()).unwrap_or_default();
+    pub(super) async fn resize(
+        &self,
+        pod: &Pod,
+        containers: &[(String, String)],
+        observed: &Observed,
+    ) {
+        let sandbox =
+            observed.sandboxes.last().map(|sandbox| sandbox.id.clone()).unwrap_or_default();
         let done = match self.check_memory_usage(pod, containers, &sandbox).await {
             Some(why) => Err(why),
-            None => self.write_limits(pod, containers, &sandbox).await.map_err(|error| error.to_string()),
+            None => self
+                .write_limits(pod, containers, &sandbox)
+                .await
+                .map_err(|error| error.to_string()),
         };
-        let before = std::mem::replace(&mut self.memory.lock().resize_error, done.as_ref().err().cloned());
+        let before =
+            std::mem::replace(&mut self.memory.lock().resize_error, done.as_ref().err().cloned());
         match done {
             Ok(()) => {
                 let message = format!("Pod resize completed: {}", resize::summary(pod, None));
@@ -75,19 +91,30 @@ impl Worker {
                         &format!("Pod resize error: {}", resize::summary(pod, Some(&error))),
                     );
                 }
-                tracing::debug!(pod = model::describe(pod), error, "cannot update the limits; retrying");
+                tracing::debug!(
+                    pod = model::describe(pod),
+                    error,
+                    "cannot update the limits; retrying"
+                );
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
     }
 
-    async fn write_limits(&self, pod: &Pod, containers: &[(String, String)], sandbox: &str) -> Result<(), RuntimeError> {
-        // Update the pod's cgroup first. If that fails, as it can below a container's limit, retry after the containers.
+    async fn write_limits(
+        &self,
+        pod: &Pod,
+        containers: &[(String, String)],
+        sandbox: &str,
+    ) -> Result<(), RuntimeError> {
+        // Update the pod's cgroup first. If that fails, as it can below a container's limit, retry
+        // after the containers.
         let grown = self.raise_pod_limits(pod, sandbox).await;
         let mut done = Ok(());
         for (id, name) in containers {
             let Some(spec) = model::container(pod, name) else { continue };
-            let mut limits = config::resources(pod, spec.resources.as_ref(), self.options.capacity.memory_bytes);
+            let mut limits =
+                config::resources(pod, spec.resources.as_ref(), self.options.capacity.memory_bytes);
             limits.oom_score_adj = None;
             match self.options.runtime.update_container(id, limits).await {
                 Ok(()) => self.note_limits(pod, &spec, id),
@@ -100,9 +127,14 @@ impl Worker {
         done
     }
 
-    /// Returns an error message if a new memory limit is at or below the working set, which would cause OOM kills. Reclaimable
-    /// cache does not count.
-    async fn check_memory_usage(&self, pod: &Pod, containers: &[(String, String)], sandbox: &str) -> Option<String> {
+    /// Returns an error message if a new memory limit is at or below the working set, which would
+    /// cause OOM kills. Reclaimable cache does not count.
+    async fn check_memory_usage(
+        &self,
+        pod: &Pod,
+        containers: &[(String, String)],
+        sandbox: &str,
+    ) -> Option<String> {
         let cgroups = &self.options.cgroups;
         let mut refused = Vec::new();
         let has = self.memory.lock().group_limits.as_ref().and_then(|limits| limits.memory_limit);
@@ -115,14 +147,22 @@ impl Worker {
         }
         for (id, name) in containers {
             let Some(spec) = model::container(pod, name) else { continue };
-            let Some(limit) = config::resources(pod, spec.resources.as_ref(), 0).memory_limit else { continue };
+            let Some(limit) = config::resources(pod, spec.resources.as_ref(), 0).memory_limit
+            else {
+                continue;
+            };
             if let Ok(stats) = cgroups.container_stats(id).await
-                && let Some(why) = resize::is_in_use(&format!("container {name:?}"), limit, stats.usage.memory_working_set)
+                && let Some(why) = resize::is_in_use(
+                    &format!("container {name:?}"),
+                    limit,
+                    stats.usage.memory_working_set,
+                )
             {
                 refused.push(why);
             }
         }
-        (!refused.is_empty()).then(|| format!("cannot decrease memory limits: [{}]", refused.join(", ")))
+        (!refused.is_empty())
+            .then(|| format!("cannot decrease memory limits: [{}]", refused.join(", ")))
     }
 }
 
@@ -136,7 +176,10 @@ mod tests {
     #[test]
     fn swap_limit_is_proportional_to_the_memory_request() {
         let allowed = |resources: serde_json::Value, priority: i32| {
-            let spec = json!({"priority": priority, "containers": [{"name": "a", "resources": resources}]});
+            let spec = json!({
+                "priority": priority,
+                "containers": [{"name": "a", "resources": resources}],
+            });
             let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
             swap(&pod, &model::containers(&pod)[0], 8 << 30, 4 << 30)
         };

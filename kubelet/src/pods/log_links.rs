@@ -1,4 +1,5 @@
-//! Symbolic links to container logs, `/var/log/containers/POD_NAMESPACE_CONTAINER-ID.log`, where log collectors look by default.
+//! Symbolic links to container logs, `/var/log/containers/POD_NAMESPACE_CONTAINER-ID.log`, where
+//! log collectors look by default.
 //!
 //! A link is created when a container starts and removed with its log.
 //!
@@ -44,7 +45,8 @@ pub fn remove(directory: &Path, pod: &Pod, container: &str, id: &str) -> io::Res
     unlink(&link(directory, pod, container, id))
 }
 
-/// Removes a link unless it is gone already: the workers of all pods sweep the same directory concurrently.
+/// Removes a link unless it is gone already: the workers of all pods sweep the same directory
+/// concurrently.
 fn unlink(link: &Path) -> io::Result<()> {
     match fs::remove_file(link) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(with_path(link, &error)),
@@ -78,10 +80,12 @@ pub fn remove_to(directory: &Path, logs: &BTreeSet<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes links whose target directory is gone. The log file itself may be briefly missing during rotation.
+/// Removes links whose target directory is gone. The log file itself may be briefly missing during
+/// rotation.
 pub fn sweep(directory: &Path) -> io::Result<()> {
     for path in list(directory)? {
-        let is_lost = fs::read_link(&path).is_ok_and(|log| log.parent().is_some_and(|directory| !directory.exists()));
+        let is_lost = fs::read_link(&path)
+            .is_ok_and(|log| log.parent().is_some_and(|directory| !directory.exists()));
         if is_lost {
             unlink(&path)?;
         }
@@ -100,7 +104,11 @@ mod tests {
     fn concurrent_sweeps_tolerate_links_that_are_already_gone() {
         let directory = tempfile::tempdir().unwrap();
         for number in 0..2000 {
-            symlink(directory.path().join("deleted/0.log"), directory.path().join(format!("{number}.log"))).unwrap();
+            symlink(
+                directory.path().join("deleted/0.log"),
+                directory.path().join(format!("{number}.log")),
+            )
+            .unwrap();
         }
         std::thread::scope(|scope| {
             for _ in 0..8 {
@@ -108,31 +116,47 @@ mod tests {
             }
         });
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
-        remove_to(&directory.path().join("missing"), &BTreeSet::from([PathBuf::from("0.log")])).unwrap();
+        remove_to(&directory.path().join("missing"), &BTreeSet::from([PathBuf::from("0.log")]))
+            .unwrap();
     }
 
     #[test]
     fn link_survives_rotation_and_is_removed_with_its_log() {
         let place = tempfile::tempdir().unwrap();
         let directory = folder(&place.path().join("pods"));
-        let pod: Pod = serde_json::from_value(json!({"metadata": {"name": "web", "namespace": "shop"}})).unwrap();
-        let log = |container: &str| place.path().join("pods/shop_web_u").join(container).join("0.log");
+        let pod: Pod =
+            serde_json::from_value(json!({"metadata": {"name": "web", "namespace": "shop"}}))
+                .unwrap();
+        let log =
+            |container: &str| place.path().join("pods/shop_web_u").join(container).join("0.log");
         for name in ["a", "b", "c"] {
             fs::create_dir_all(log(name).parent().unwrap()).unwrap();
             fs::write(log(name), name).unwrap();
             make(&directory, &pod, name, "123", &log(name)).unwrap();
             make(&directory, &pod, name, "123", &log(name)).unwrap();
         }
-        assert_eq!(fs::read_to_string(place.path().join("containers/web_shop_a-123.log")).unwrap(), "a");
+        assert_eq!(
+            fs::read_to_string(place.path().join("containers/web_shop_a-123.log")).unwrap(),
+            "a"
+        );
         fs::remove_file(log("a")).unwrap();
         fs::remove_dir_all(log("b").parent().unwrap()).unwrap();
         remove(&directory, &pod, "c", "123").unwrap();
         remove(&directory, &pod, "c", "123").unwrap();
         sweep(&directory).unwrap();
-        let left: Vec<_> = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-        assert_eq!(left, ["web_shop_a-123.log"], "the link is kept because its log may be rotating");
+        let left: Vec<_> =
+            fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        assert_eq!(
+            left,
+            ["web_shop_a-123.log"],
+            "the link is kept because its log may be rotating"
+        );
         remove_to(&directory, &BTreeSet::from([log("a")])).unwrap();
-        assert_eq!(fs::read_dir(&directory).unwrap().count(), 0, "the link to a deleted log is removed");
+        assert_eq!(
+            fs::read_dir(&directory).unwrap().count(),
+            0,
+            "the link to a deleted log is removed"
+        );
         let long = link(&directory, &pod, &"x".repeat(250), "123");
         assert_eq!(long.file_name().unwrap().len(), 255);
     }

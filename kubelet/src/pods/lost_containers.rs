@@ -1,4 +1,5 @@
-//! Containers that are in the pod's status but that the runtime has lost, for example after a power-off. Pure.
+//! Containers that are in the pod's status but that the runtime has lost, for example after a
+//! power-off. Pure.
 
 use jiff::Timestamp;
 use k8s_openapi::{
@@ -15,7 +16,8 @@ pub fn runtime_id(api_id: &str) -> Option<&str> {
 }
 
 impl Observed {
-    /// Adds lost containers from the pod's status, so that they do not run again if the restart policy forbids it.
+    /// Adds lost containers from the pod's status, so that they do not run again if the restart
+    /// policy forbids it.
     ///
     /// Terminal pods are skipped, because their containers are removed deliberately.
     #[must_use]
@@ -24,8 +26,16 @@ impl Observed {
         if model::is_over(pod) {
             return self;
         }
-        let all = [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
-        let lost = all.into_iter().flatten().flatten().filter(|status| self.newest(&status.name).is_none());
+        let all = [
+            &status.container_statuses,
+            &status.init_container_statuses,
+            &status.ephemeral_container_statuses,
+        ];
+        let lost = all
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter(|status| self.newest(&status.name).is_none());
         let lost: Vec<_> = lost.filter_map(last_seen).collect();
         self.containers.extend(lost);
         self
@@ -33,25 +43,39 @@ impl Observed {
 }
 
 impl WorkerState {
-    /// Records when each lost container was first found missing. Its actual exit time is unknown, so this time is reported as
-    /// `finishedAt`.
+    /// Records when each lost container was first found missing. Its actual exit time is unknown,
+    /// so this time is reported as `finishedAt`.
     pub fn note_losses(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) {
         let lists = pod.status.iter().flat_map(|status| {
-            [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses]
+            [
+                &status.container_statuses,
+                &status.init_container_statuses,
+                &status.ephemeral_container_statuses,
+            ]
         });
         let statuses: Vec<&ContainerStatus> = lists.flatten().flatten().collect();
-        let has_id = |api_id: &Option<String>, id: &str| api_id.as_deref().and_then(runtime_id) == Some(id);
+        let has_id =
+            |api_id: &Option<String>, id: &str| api_id.as_deref().and_then(runtime_id) == Some(id);
         // The API may still show a container as running after its replacement has started.
         self.lost_at.retain(|id, _| {
             observed.containers.iter().any(|container| container.id == *id)
                 || statuses.iter().any(|status| has_id(&status.container_id, id))
         });
-        for lost in observed.containers.iter().filter(|container| container.state == ContainerState::Unknown) {
+        for lost in observed
+            .containers
+            .iter()
+            .filter(|container| container.state == ContainerState::Unknown)
+        {
             // Keep a time that was reported before the kubelet restarted.
-            let states = statuses.iter().flat_map(|status| [&status.state, &status.last_state]).flatten();
-            let end = states.filter_map(|state| state.terminated.as_ref()).find(|end| has_id(&end.container_id, &lost.id));
+            let states =
+                statuses.iter().flat_map(|status| [&status.state, &status.last_state]).flatten();
+            let end = states
+                .filter_map(|state| state.terminated.as_ref())
+                .find(|end| has_id(&end.container_id, &lost.id));
             let reported = end.and_then(|end| end.finished_at.clone());
-            self.lost_at.entry(lost.id.clone()).or_insert(nanoseconds(Some(&reported.unwrap_or(Time(now)))).max(lost.started_at));
+            self.lost_at
+                .entry(lost.id.clone())
+                .or_insert(nanoseconds(Some(&reported.unwrap_or(Time(now)))).max(lost.started_at));
         }
     }
 }
@@ -62,7 +86,9 @@ pub fn last_seen(status: &ContainerStatus) -> Option<Container> {
     let states = [&status.state, &status.last_state].into_iter().flatten();
     let mut ends = states.clone().filter_map(|state| state.terminated.as_ref());
     let end = ends.find(|end| end.container_id.as_deref() == status.container_id.as_deref());
-    let running = states.filter_map(|state| state.running.as_ref()).find_map(|running| running.started_at.as_ref());
+    let running = states
+        .filter_map(|state| state.running.as_ref())
+        .find_map(|running| running.started_at.as_ref());
     let started_at = nanoseconds(end.and_then(|end| end.started_at.as_ref()).or(running));
     let lost = ContainerStateTerminated::default();
     let reported = end.unwrap_or(&lost);

@@ -44,8 +44,8 @@ use crate::{
 const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 /// Interval between checks for sandboxes that belong to no pod.
 const ORPHAN_PERIOD: Duration = Duration::from_secs(5);
-/// How long static pods wait at startup for the API server, which provides their previous status and the Services for their
-/// environment variables.
+/// How long static pods wait at startup for the API server, which provides their previous status
+/// and the Services for their environment variables.
 const STATIC_POD_DELAY: Duration = Duration::from_secs(3);
 
 /// Keeps a worker for each pod.
@@ -77,13 +77,17 @@ struct Running {
 impl Running {
     /// Whether cleanup is complete for a deleted pod that a finalizer keeps in the API.
     fn is_done_with(&self, pod: &Arc<Pod>) -> bool {
-        model::is_deleted(pod) && self.is_gone.load(Ordering::Acquire) && Arc::ptr_eq(&self.desired.borrow().pod, pod)
+        model::is_deleted(pod)
+            && self.is_gone.load(Ordering::Acquire)
+            && Arc::ptr_eq(&self.desired.borrow().pod, pod)
     }
 
     /// Whether the worker is still running for a pod with the same namespace and name.
     fn has_name_of(&self, pod: &Pod) -> bool {
         let own = &self.desired.borrow().pod;
-        !self.task.is_finished() && model::namespace(own) == model::namespace(pod) && model::name(own) == model::name(pod)
+        !self.task.is_finished()
+            && model::namespace(own) == model::namespace(pod)
+            && model::name(own) == model::name(pod)
     }
 }
 
@@ -106,10 +110,15 @@ impl Manager {
             move || listeners.iter().for_each(|listener| listener.notify_one())
         };
         let notify = ring.clone();
-        let ours = ReflectorOptions { field_selector: format!("spec.nodeName={}", options.node_name), ..Default::default() };
-        let api = Reflector::start(options.client.clone(), PODS, ours, move |_| notify(), cancel.clone());
+        let ours = ReflectorOptions {
+            field_selector: format!("spec.nodeName={}", options.node_name),
+            ..Default::default()
+        };
+        let api =
+            Reflector::start(options.client.clone(), PODS, ours, move |_| notify(), cancel.clone());
         let directory = options.configuration.static_pods.clone();
-        let statics = static_pods::start(directory, options.node_name.clone(), ring, cancel.clone());
+        let statics =
+            static_pods::start(directory, options.node_name.clone(), ring, cancel.clone());
         let pods = Pods::new(api, statics, mirrors);
         let all = ReflectorOptions::default();
         let services = Reflector::start(options.client.clone(), SERVICES, all, |_| {}, cancel);
@@ -147,11 +156,15 @@ impl Manager {
         let mut workers: HashMap<String, Running> = HashMap::new();
         let mut events = self.options.runtime.events();
         let synced = async || tokio::join!(self.pods.synced(), self.services.synced());
-        if cancel.run_until_cancelled(tokio::time::timeout(STATIC_POD_DELAY, synced())).await.is_none() {
+        if cancel
+            .run_until_cancelled(tokio::time::timeout(STATIC_POD_DELAY, synced()))
+            .await
+            .is_none()
+        {
             return;
         }
-        // Stays `None` until the initial pod list arrives from the API server. Before that, every existing sandbox would appear
-        // orphaned.
+        // Stays `None` until the initial pod list arrives from the API server. Before that, every
+        // existing sandbox would appear orphaned.
         let mut orphan_removal = None;
         let mut orphan_check = tokio::time::interval(ORPHAN_PERIOD);
         let mut credentials = stamps(&self.options.credential_files);
@@ -161,10 +174,17 @@ impl Manager {
                 anonymous::retain_layers(&self.options, &self.pods).await;
                 let layers = anonymous::maintain_layers(self.options.clone(), self.pods.clone());
                 tokio::spawn(cancel.clone().run_until_cancelled_owned(layers));
-                orphan_removal =
-                    Some(tokio::spawn(remove_orphans(self.options.clone(), self.drivers.clone(), self.pods.clone())));
-                let tiers =
-                    qos_cgroups::keep(self.options.clone(), self.pods.clone(), Arc::clone(&self.sizes), self.recorder.clone());
+                orphan_removal = Some(tokio::spawn(remove_orphans(
+                    self.options.clone(),
+                    self.drivers.clone(),
+                    self.pods.clone(),
+                )));
+                let tiers = qos_cgroups::keep(
+                    self.options.clone(),
+                    self.pods.clone(),
+                    Arc::clone(&self.sizes),
+                    self.recorder.clone(),
+                );
                 tokio::spawn(cancel.clone().run_until_cancelled_owned(tiers));
                 self.health.has_pods.send_replace(true);
             }
@@ -186,8 +206,8 @@ impl Manager {
                     workers.keys().filter(have).for_each(|uid| workers[uid].wake.notify_one());
                 }
                 _ = orphan_check.tick() => if orphan_removal.as_ref().is_some_and(|task| task.is_finished()) {
-                    // Orphans can remain after a failed removal, or appear if the runtime finishes creating a sandbox after the
-                    // call was cancelled.
+                    // Orphans can remain after a failed removal, or appear if the runtime finishes
+                    // creating a sandbox after the call was cancelled.
                     let mut orphans = self.options.runtime.list_sandboxes().await.unwrap_or_default();
                     orphans.retain(|sandbox| !workers.contains_key(&sandbox.pod_uid));
                     if !orphans.is_empty() {
@@ -209,8 +229,14 @@ impl Manager {
         }
     }
 
-    /// Sends each worker its current pod, and starts workers for new pods. Until `is_synced`, only static pods run.
-    fn assign(&self, workers: &mut HashMap<String, Running>, is_synced: bool, cancel: &CancellationToken) {
+    /// Sends each worker its current pod, and starts workers for new pods. Until `is_synced`, only
+    /// static pods run.
+    fn assign(
+        &self,
+        workers: &mut HashMap<String, Running>,
+        is_synced: bool,
+        cancel: &CancellationToken,
+    ) {
         let mut pods = self.pods.list();
         pods.retain(|pod| is_synced || model::is_static(pod));
         for pod in &pods {
@@ -224,10 +250,13 @@ impl Manager {
                     }
                 }
                 Some(worker) if worker.is_done_with(pod) => {}
-                // A changed manifest yields a new pod with the same name, which waits for the old one to terminate.
-                _ if model::is_static(pod) && workers.values().any(|worker| worker.has_name_of(pod)) => {}
+                // A changed manifest yields a new pod with the same name, which waits for the old
+                // one to terminate.
+                _ if model::is_static(pod)
+                    && workers.values().any(|worker| worker.has_name_of(pod)) => {}
                 _ => {
-                    workers.insert(uid.to_owned(), self.start_worker(Arc::clone(pod), ended, cancel));
+                    workers
+                        .insert(uid.to_owned(), self.start_worker(Arc::clone(pod), ended, cancel));
                 }
             }
         }
@@ -237,12 +266,19 @@ impl Manager {
         workers.retain(|uid, worker| !worker.task.is_finished() || is_there(uid));
         for (uid, worker) in workers.iter() {
             if !is_there(uid) {
-                worker.desired.send_if_modified(|desired| !std::mem::replace(&mut desired.removed, true));
+                worker
+                    .desired
+                    .send_if_modified(|desired| !std::mem::replace(&mut desired.removed, true));
             }
         }
     }
 
-    fn start_worker(&self, pod: Arc<Pod>, ended: Option<Termination>, cancel: &CancellationToken) -> Running {
+    fn start_worker(
+        &self,
+        pod: Arc<Pod>,
+        ended: Option<Termination>,
+        cancel: &CancellationToken,
+    ) -> Running {
         let (desired, receiver) = watch::channel(Desired { pod, removed: false, ended });
         let wake = Arc::new(Notify::new());
         let shared = Shared {
@@ -275,10 +311,13 @@ fn update(desired: &mut Desired, pod: &Arc<Pod>, ended: Option<Termination>) -> 
     changed
 }
 
-/// Cleans up pods that were deleted while the kubelet was down: first their sandboxes, then their volumes.
+/// Cleans up pods that were deleted while the kubelet was down: first their sandboxes, then their
+/// volumes.
 async fn remove_orphans(options: Options, drivers: Drivers, pods: Pods) {
-    // List resources before pods, so that a pod that arrives in between is not mistaken for an orphan.
-    let directories: Vec<_> = std::fs::read_dir(options.root.join("pods")).into_iter().flatten().flatten().collect();
+    // List resources before pods, so that a pod that arrives in between is not mistaken for an
+    // orphan.
+    let directories: Vec<_> =
+        std::fs::read_dir(options.root.join("pods")).into_iter().flatten().flatten().collect();
     let sandboxes = retry_runtime(|| options.runtime.list_sandboxes()).await;
     let known = pods.list();
     remove_sandboxes(&options.runtime, &sandboxes, &known).await;
@@ -298,7 +337,8 @@ async fn release_orphaned_resources(
     drivers.claims.keep(is_known).await;
     drivers.memory.keep(is_known);
     drivers.cpu_manager.keep(is_known).await;
-    let is_left = |directory: &std::fs::DirEntry| !directory.file_name().to_str().is_some_and(is_known);
+    let is_left =
+        |directory: &std::fs::DirEntry| !directory.file_name().to_str().is_some_and(is_known);
     let left = directories.into_iter().filter(is_left).map(|directory| {
         let drivers = &drivers;
         let logs = options.logs.clone();
@@ -312,35 +352,61 @@ async fn release_orphaned_resources(
             };
             let removed = tokio::task::spawn_blocking(remove).await;
             if let Ok(Err(error)) = removed {
-                tracing::warn!(%error, "cannot remove an orphaned pod directory; it remains until the next start");
+                tracing::warn!(
+                    %error,
+                    "cannot remove an orphaned pod directory; it remains until the next start",
+                );
             }
         }
     });
     futures::future::join_all(left).await;
 }
 
-/// Removes the logs of the pod with the directory `directory`. Other logs may share the `logs` directory.
+/// Removes the logs of the pod with the directory `directory`. Other logs may share the `logs`
+/// directory.
 fn remove_logs(logs: &Path, directory: &Path) -> std::io::Result<()> {
     let uid = directory.file_name().unwrap_or_default().to_string_lossy();
-    let is_its = |entry: &std::fs::DirEntry| entry.file_name().to_string_lossy().rsplit('_').next() == Some(&*uid);
+    let is_its = |entry: &std::fs::DirEntry| {
+        entry.file_name().to_string_lossy().rsplit('_').next() == Some(&*uid)
+    };
     let mut own = std::fs::read_dir(logs).into_iter().flatten().flatten().filter(is_its);
     own.try_for_each(|entry| std::fs::remove_dir_all(entry.path()))
 }
 
-async fn remove_sandboxes(runtime: &Arc<dyn RuntimeService>, sandboxes: &[Sandbox], known: &[Arc<Pod>]) {
+async fn remove_sandboxes(
+    runtime: &Arc<dyn RuntimeService>,
+    sandboxes: &[Sandbox],
+    known: &[Arc<Pod>],
+) {
     let containers = runtime.list_containers().await.unwrap_or_default();
-    for sandbox in sandboxes.iter().filter(|sandbox| !known.iter().any(|pod| model::uid(pod) == sandbox.pod_uid)) {
+    for sandbox in sandboxes
+        .iter()
+        .filter(|sandbox| !known.iter().any(|pod| model::uid(pod) == sandbox.pod_uid))
+    {
         let inside = containers.iter().filter(|container| container.sandbox_id == sandbox.id);
-        futures::future::join_all(inside.map(|container| runtime.stop_container(&container.id, ORPHAN_GRACE))).await;
+        futures::future::join_all(
+            inside.map(|container| runtime.stop_container(&container.id, ORPHAN_GRACE)),
+        )
+        .await;
         let removed = async {
             runtime.stop_sandbox(&sandbox.id).await?;
             runtime.remove_sandbox(&sandbox.id).await
         };
         match removed.await {
             Ok(()) => {
-                tracing::info!(pod = sandbox.pod_name, namespace = sandbox.pod_namespace, "removed an orphaned pod sandbox");
+                tracing::info!(
+                    pod = sandbox.pod_name,
+                    namespace = sandbox.pod_namespace,
+                    "removed an orphaned pod sandbox"
+                );
             }
-            Err(error) => tracing::warn!(pod = sandbox.pod_name, %error, "cannot remove an orphaned pod sandbox; retrying"),
+            Err(error) => {
+                tracing::warn!(
+                    pod = sandbox.pod_name,
+                    %error,
+                    "cannot remove an orphaned pod sandbox; retrying",
+                )
+            }
         }
     }
 }
@@ -352,12 +418,23 @@ mod tests {
 
     #[tokio::test]
     async fn deleted_pod_held_by_a_finalizer_is_cleaned_up_once() {
-        let deleted = serde_json::json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
-        let [pod, other] = [(); 2].map(|()| Arc::new(serde_json::from_value::<Pod>(deleted.clone()).unwrap()));
-        let desired = watch::channel(Desired { pod: Arc::clone(&pod), removed: false, ended: None }).0;
+        let deleted =
+            serde_json::json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
+        let [pod, other] =
+            [(); 2].map(|()| Arc::new(serde_json::from_value::<Pod>(deleted.clone()).unwrap()));
+        let desired =
+            watch::channel(Desired { pod: Arc::clone(&pod), removed: false, ended: None }).0;
         let is_gone = Arc::new(AtomicBool::new(false));
-        let worker = Running { desired, wake: Arc::default(), task: tokio::spawn(async {}), is_gone: Arc::clone(&is_gone) };
-        assert!(!worker.is_done_with(&pod), "a worker that exits before cleanup completes must be replaced");
+        let worker = Running {
+            desired,
+            wake: Arc::default(),
+            task: tokio::spawn(async {}),
+            is_gone: Arc::clone(&is_gone),
+        };
+        assert!(
+            !worker.is_done_with(&pod),
+            "a worker that exits before cleanup completes must be replaced"
+        );
         is_gone.store(true, Ordering::Release);
         assert!(worker.is_done_with(&pod) && !worker.is_done_with(&other));
     }
@@ -366,8 +443,11 @@ mod tests {
     fn static_pod_terminates_if_its_manifest_was_removed_and_restored() {
         let pod = |seen: &str, version: Option<&str>| {
             let annotations = serde_json::json!({static_pods::HASH: "1", SEEN: seen});
-            let metadata = serde_json::json!({"annotations": annotations, "resourceVersion": version});
-            Arc::new(serde_json::from_value::<Pod>(serde_json::json!({"metadata": metadata})).unwrap())
+            let metadata =
+                serde_json::json!({"annotations": annotations, "resourceVersion": version});
+            Arc::new(
+                serde_json::from_value::<Pod>(serde_json::json!({"metadata": metadata})).unwrap(),
+            )
         };
         let check = |version, seen: &str, expected: bool| {
             let mut desired = Desired { pod: pod("1", version), removed: false, ended: None };

@@ -1,8 +1,9 @@
 //! Pod lifecycle on this node: one worker per pod, from binding until cleanup is complete.
 //!
-//! From the API's pods, the runtime's state and probe results, workers produce sandboxes, containers, statuses and events. A
-//! worker observes, plans ([`plan`], pure), acts, reports ([`status`], pure) and waits for the next event.
-//! Invariant: a pod is deleted from the API only after all its containers are gone.
+//! From the API's pods, the runtime's state and probe results, workers produce sandboxes,
+//! containers, statuses and events. A worker observes, plans ([`plan`], pure), acts, reports
+//! ([`status`], pure) and waits for the next event. Invariant: a pod is deleted from the API only
+//! after all its containers are gone.
 
 mod actions;
 mod admission;

@@ -8,7 +8,8 @@ use std::{
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    Container as ContainerSpec, ContainerExtendedResourceRequest, ContainerPort, EphemeralContainer, Pod, ResourceRequirements,
+    Container as ContainerSpec, ContainerExtendedResourceRequest, ContainerPort,
+    EphemeralContainer, Pod, ResourceRequirements,
 };
 use kontiki_client::events::ObjectReference;
 
@@ -30,7 +31,11 @@ pub struct Observed {
 impl WorkerState {
     /// Advances `next_attempts` past the observed containers.
     pub fn count_runs(&mut self, observed: &Observed) {
-        for container in observed.containers.iter().filter(|container| container.state != ContainerState::Created) {
+        for container in observed
+            .containers
+            .iter()
+            .filter(|container| container.state != ContainerState::Created)
+        {
             let next = self.next_attempts.entry(container.name.clone()).or_insert(0);
             *next = (*next).max(container.attempt + 1);
         }
@@ -61,13 +66,19 @@ impl WorkerState {
 impl Observed {
     /// The latest instance of the named container.
     pub fn newest(&self, name: &str) -> Option<&Container> {
-        self.containers.iter().filter(|container| container.name == name).max_by_key(|container| container.attempt)
+        self.containers
+            .iter()
+            .filter(|container| container.name == name)
+            .max_by_key(|container| container.attempt)
     }
 
     /// The previous instance of the named container.
     pub fn before_newest(&self, name: &str) -> Option<&Container> {
         let newest = self.newest(name)?.attempt;
-        let older = self.containers.iter().filter(|container| container.name == name && container.attempt < newest);
+        let older = self
+            .containers
+            .iter()
+            .filter(|container| container.name == name && container.attempt < newest);
         older.max_by_key(|container| container.attempt)
     }
 }
@@ -88,7 +99,8 @@ pub struct Failure {
     pub waiting: (String, String),
 }
 
-/// The cause of a kubelet-initiated termination or rejection. The pod's containers may still be running.
+/// The cause of a kubelet-initiated termination or rejection. The pod's containers may still be
+/// running.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Termination {
     /// The Kubernetes reason, such as `DeadlineExceeded`.
@@ -98,13 +110,14 @@ pub struct Termination {
     pub refused: bool,
     /// An upper bound on the pod's termination grace period.
     pub grace: Option<Duration>,
-    /// Whether this is a disruption caused by the node, which controllers may count differently from a failure.
+    /// Whether this is a disruption caused by the node, which controllers may count differently
+    /// from a failure.
     pub is_disruption: bool,
 }
 
 impl Termination {
-    /// Whether the containers' exit codes determine the final phase. A pod that was rejected or exceeded its deadline always
-    /// fails.
+    /// Whether the containers' exit codes determine the final phase. A pod that was rejected or
+    /// exceeded its deadline always fails.
     pub fn may_succeed(&self) -> bool {
         !self.refused && self.grace.is_some()
     }
@@ -123,10 +136,11 @@ pub struct WorkerState {
     pub restarts: BTreeMap<String, u32>,
     /// The maximum restart backoff, if configured.
     pub restart_wait_max: Option<Duration>,
-    /// Each container's next attempt number, initialized from the API and updated from the runtime, so that restart counts
-    /// survive the loss of containers in a power-off.
+    /// Each container's next attempt number, initialized from the API and updated from the runtime,
+    /// so that restart counts survive the loss of containers in a power-off.
     pub next_attempts: BTreeMap<String, u32>,
-    /// When each exit that triggered `RestartAllContainers` was observed, by container ID; in nanoseconds since the epoch.
+    /// When each exit that triggered `RestartAllContainers` was observed, by container ID; in
+    /// nanoseconds since the epoch.
     pub restart_all_at: BTreeMap<String, i64>,
     /// When containers were found to be lost, by container ID; in nanoseconds since the epoch.
     pub lost_at: BTreeMap<String, i64>,
@@ -138,7 +152,8 @@ pub struct WorkerState {
     pub messages: BTreeMap<String, String>,
     /// `postStart` hook errors, by the ID of the container that was stopped as a result.
     pub failed_hooks: BTreeMap<String, String>,
-    /// IDs of containers that the kubelet stopped in order to restart them. Their exit codes do not indicate success or failure.
+    /// IDs of containers that the kubelet stopped in order to restart them. Their exit codes do not
+    /// indicate success or failure.
     pub replaced: BTreeSet<String>,
     /// When the kubelet first observed the pod.
     pub start_time: Option<Timestamp>,
@@ -146,15 +161,18 @@ pub struct WorkerState {
     pub is_new: bool,
     /// The resources allocated to the pod.
     pub allocation: Allocation,
-    /// The resources applied to each running container's cgroup, including pod-level limits, by container ID.
+    /// The resources applied to each running container's cgroup, including pod-level limits, by
+    /// container ID.
     pub actuated: BTreeMap<String, ResourceRequirements>,
     /// The limits applied to the pod's cgroup, if known.
     pub group_limits: Option<Resources>,
     /// The error from the last attempt to actuate a resize.
     pub resize_error: Option<String>,
-    /// IDs of the containers that an abandoned shutdown has left running. The kubelet exits then, so they are read only once.
+    /// IDs of the containers that an abandoned shutdown has left running. The kubelet exits then,
+    /// so they are read only once.
     pub half_stopped: Option<BTreeSet<String>>,
-    /// Whether the container of a Compose pod from 0.3.0 has a volume that only its image declares. `None` for other pods.
+    /// Whether the container of a Compose pod from 0.3.0 has a volume that only its image declares.
+    /// `None` for other pods.
     pub has_image_volumes: Option<bool>,
 }
 
@@ -205,13 +223,18 @@ pub fn is_sidecar(container: &ContainerSpec) -> bool {
 
 /// The ports of regular containers and sidecars. Other init containers are excluded.
 pub fn ports(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
-    let lasting = containers(pod).iter().chain(init_containers(pod).iter().filter(|init| is_sidecar(init)));
+    let lasting =
+        containers(pod).iter().chain(init_containers(pod).iter().filter(|init| is_sidecar(init)));
     lasting.flat_map(|container| container.ports.iter().flatten())
 }
 
 /// A container's requests in the pod's extended resource claim.
-pub fn extended_requests<'a>(pod: &'a Pod, container: &str) -> impl Iterator<Item = &'a ContainerExtendedResourceRequest> {
-    let claim = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
+pub fn extended_requests<'a>(
+    pod: &'a Pod,
+    container: &str,
+) -> impl Iterator<Item = &'a ContainerExtendedResourceRequest> {
+    let claim =
+        pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
     let mappings = claim.into_iter().flat_map(|claim| &claim.request_mappings);
     mappings.filter(move |mapping| mapping.container_name == container)
 }
@@ -228,9 +251,12 @@ pub fn as_container(ephemeral: &EphemeralContainer) -> ContainerSpec {
 
 /// Finds a regular, init or ephemeral container by name.
 pub fn container<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, ContainerSpec>> {
-    let lasting = containers(pod).iter().chain(init_containers(pod)).find(|container| container.name == name);
+    let lasting =
+        containers(pod).iter().chain(init_containers(pod)).find(|container| container.name == name);
     let ephemeral = || ephemeral_containers(pod).iter().find(|container| container.name == name);
-    lasting.map(Cow::Borrowed).or_else(|| ephemeral().map(|container| Cow::Owned(as_container(container))))
+    lasting
+        .map(Cow::Borrowed)
+        .or_else(|| ephemeral().map(|container| Cow::Owned(as_container(container))))
 }
 
 /// The name of the pod spec field that lists the container.
@@ -254,9 +280,12 @@ pub fn host_network(pod: &Pod) -> bool {
     pod.spec.as_ref().and_then(|spec| spec.host_network).unwrap_or(false)
 }
 
-/// Whether this is a static pod. A pod from the API has a resource version and never qualifies, regardless of its annotations.
+/// Whether this is a static pod. A pod from the API has a resource version and never qualifies,
+/// regardless of its annotations.
 pub fn is_static(pod: &Pod) -> bool {
-    pod.metadata.resource_version.is_none() && annotation(pod, HASH).is_some() && annotation(pod, MIRROR).is_none()
+    pod.metadata.resource_version.is_none()
+        && annotation(pod, HASH).is_some()
+        && annotation(pod, MIRROR).is_none()
 }
 
 /// Whether the pod has a deletion timestamp.

@@ -25,14 +25,22 @@ const TERMINATION_LOG: &str = "/dev/termination-log";
 
 /// The host file that holds a container's termination message.
 pub fn message_file(options: &Options, pod: &Pod, container: &str, attempt: u32) -> PathBuf {
-    volumes::pod_folder(&options.root, pod).join("containers").join(container).join(attempt.to_string())
+    volumes::pod_folder(&options.root, pod)
+        .join("containers")
+        .join(container)
+        .join(attempt.to_string())
 }
 
-/// The mount's `subPath` or expanded `subPathExpr`. An unset or empty variable is an error, because it would expose more of the
-/// volume than intended.
-fn sub_path_of(mount: &VolumeMount, environment: &[(String, String)]) -> Result<Option<String>, String> {
+/// The mount's `subPath` or expanded `subPathExpr`. An unset or empty variable is an error, because
+/// it would expose more of the volume than intended.
+fn sub_path_of(
+    mount: &VolumeMount,
+    environment: &[(String, String)],
+) -> Result<Option<String>, String> {
     let expression = mount.sub_path_expr.as_deref().filter(|expression| !expression.is_empty());
-    let Some(expression) = expression else { return Ok(mount.sub_path.clone().filter(|path| !path.is_empty())) };
+    let Some(expression) = expression else {
+        return Ok(mount.sub_path.clone().filter(|path| !path.is_empty()));
+    };
     let mut missing = BTreeSet::new();
     let path = expand_by(expression, |name| {
         let value = value_of(name, environment).filter(|value| !value.is_empty());
@@ -62,8 +70,9 @@ pub fn is_recursive_read_only(mount: &VolumeMount, is_supported: bool) -> bool {
     }
 }
 
-/// Splits a container's volume mounts between the kubelet and the runtime. `image_volumes` maps volume names to the IDs of images
-/// that the runtime mounts itself. Returns the container spec without those mounts, and the image mounts.
+/// Splits a container's volume mounts between the kubelet and the runtime. `image_volumes` maps
+/// volume names to the IDs of images that the runtime mounts itself. Returns the container spec
+/// without those mounts, and the image mounts.
 pub fn split(
     spec: &ContainerSpec,
     image_volumes: &BTreeMap<String, String>,
@@ -75,9 +84,14 @@ pub fn split(
     for mount in spec.volume_mounts.iter().flatten() {
         if let Some(image) = image_volumes.get(&mount.name) {
             let sub_path = sub_path_of(mount, environment)?.unwrap_or_default();
-            images.push(ImageMount { image: image.clone(), sub_path, container_path: Path::new("/").join(&mount.mount_path) });
+            images.push(ImageMount {
+                image: image.clone(),
+                sub_path,
+                container_path: Path::new("/").join(&mount.mount_path),
+            });
         } else {
-            let recursive_read_only = is_recursive_read_only(mount, has_recursive_read_only).then(|| "Enabled".to_owned());
+            let recursive_read_only = is_recursive_read_only(mount, has_recursive_read_only)
+                .then(|| "Enabled".to_owned());
             own.push(VolumeMount { recursive_read_only, ..mount.clone() });
         }
     }
@@ -101,16 +115,28 @@ fn volume(pod: &Pod, mount: &VolumeMount, host_path: PathBuf) -> Mount {
     }
 }
 
-/// The host and container paths of a container's raw block volumes. Anything but a block device is rejected, because a directory
-/// could contain arbitrary user-created device nodes.
-pub fn devices(pod: &Pod, spec: &ContainerSpec, directories: &VolumePaths) -> Result<Vec<Mount>, String> {
+/// The host and container paths of a container's raw block volumes. Anything but a block device is
+/// rejected, because a directory could contain arbitrary user-created device nodes.
+pub fn devices(
+    pod: &Pod,
+    spec: &ContainerSpec,
+    directories: &VolumePaths,
+) -> Result<Vec<Mount>, String> {
     let device = |device: &VolumeDevice| {
-        let host_path = directories.get(&device.name).ok_or_else(|| format!("volume {} is not available", device.name))?.clone();
+        let host_path = directories
+            .get(&device.name)
+            .ok_or_else(|| format!("volume {} is not available", device.name))?
+            .clone();
         if !fs::metadata(&host_path).is_ok_and(|metadata| metadata.file_type().is_block_device()) {
             return Err(format!("volume {} is not a block device", device.name));
         }
         let read_only = is_read_only(pod, &device.name);
-        Ok(Mount { host_path, container_path: PathBuf::from(&device.device_path), read_only, ..Mount::default() })
+        Ok(Mount {
+            host_path,
+            container_path: PathBuf::from(&device.device_path),
+            read_only,
+            ..Mount::default()
+        })
     };
     spec.volume_devices.iter().flatten().map(device).collect()
 }
@@ -128,10 +154,16 @@ pub fn mounts(
     let mut mounts = Vec::new();
     let own = volumes::pod_folder(&options.root, pod);
     for (number, mount) in spec.volume_mounts.iter().flatten().enumerate() {
-        let directory = directories.get(&mount.name).ok_or_else(|| format!("volume {} is not mounted", mount.name))?;
+        let directory = directories
+            .get(&mount.name)
+            .ok_or_else(|| format!("volume {} is not mounted", mount.name))?;
         let mut seen = directory.clone();
         if let Some(part) = sub_path_of(mount, environment)? {
-            seen = own.join(sub_path::FOLDER).join(&mount.name).join(&spec.name).join(number.to_string());
+            seen = own
+                .join(sub_path::FOLDER)
+                .join(&mount.name)
+                .join(&spec.name)
+                .join(number.to_string());
             sub_path::mount_sub_path(directory, &part, &seen)?;
         }
         mounts.push(volume(pod, mount, seen));
@@ -139,16 +171,31 @@ pub fn mounts(
     fs::create_dir_all(&own).map_err(|error| error.to_string())?;
     let file = |name: &str, contents: String| -> Result<PathBuf, String> {
         let path = own.join(name);
-        fs::write(&path, contents).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        fs::write(&path, contents)
+            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
         Ok(path)
     };
     let node_hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
     // As in Kubernetes, /etc/hosts stays writable even with a read-only root file system.
-    let is_root_read = spec.security_context.as_ref().and_then(|context| context.read_only_root_filesystem) == Some(true);
+    let is_root_read =
+        spec.security_context.as_ref().and_then(|context| context.read_only_root_filesystem)
+            == Some(true);
     let mut managed = vec![
-        ("/etc/resolv.conf", file("resolv.conf", names::resolv_conf(options, pod).to_string())?, is_root_read),
-        ("/etc/hostname", file("hostname", names::kernel_hostname(options, pod)? + "\n")?, is_root_read),
-        ("/etc/hosts", file("etc-hosts", names::hosts(options, pod, addresses, &node_hosts))?, false),
+        (
+            "/etc/resolv.conf",
+            file("resolv.conf", names::resolv_conf(options, pod).to_string())?,
+            is_root_read,
+        ),
+        (
+            "/etc/hostname",
+            file("hostname", names::kernel_hostname(options, pod)? + "\n")?,
+            is_root_read,
+        ),
+        (
+            "/etc/hosts",
+            file("etc-hosts", names::hosts(options, pod, addresses, &node_hosts))?,
+            false,
+        ),
     ];
     let message = message_file(options, pod, &spec.name, attempt);
     let parent = message.parent().unwrap_or(&own);
@@ -160,7 +207,12 @@ pub fn mounts(
     managed.push((at.unwrap_or(TERMINATION_LOG), message, false));
     for (at, host_path, read_only) in managed {
         if !mounts.iter().any(|mount| mount.container_path.as_os_str() == at) {
-            mounts.push(Mount { host_path, container_path: at.into(), read_only, ..Mount::default() });
+            mounts.push(Mount {
+                host_path,
+                container_path: at.into(),
+                read_only,
+                ..Mount::default()
+            });
         }
     }
     Ok(mounts)
@@ -176,18 +228,31 @@ mod tests {
     #[test]
     fn directory_is_rejected_as_a_block_volume() {
         let spec = ContainerSpec {
-            volume_devices: Some(vec![VolumeDevice { name: "v".into(), device_path: "/dev/x".into() }]),
+            volume_devices: Some(vec![VolumeDevice {
+                name: "v".into(),
+                device_path: "/dev/x".into(),
+            }]),
             ..ContainerSpec::default()
         };
         let directories = VolumePaths::from([("v".to_owned(), PathBuf::from("/dev"))]);
-        assert_eq!(devices(&Pod::default(), &spec, &directories), Err("volume v is not a block device".to_owned()));
+        assert_eq!(
+            devices(&Pod::default(), &spec, &directories),
+            Err("volume v is not a block device".to_owned())
+        );
     }
 
     #[test]
     fn sub_path_expr_expands_variables_and_rejects_missing_ones() {
-        let environment = [("POD", "web"), ("NONE", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let mount = |expression: &str| VolumeMount { sub_path_expr: Some(expression.to_owned()), ..VolumeMount::default() };
-        assert_eq!(sub_path_of(&mount("$(POD)/logs"), &environment).unwrap().as_deref(), Some("web/logs"));
+        let environment =
+            [("POD", "web"), ("NONE", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let mount = |expression: &str| VolumeMount {
+            sub_path_expr: Some(expression.to_owned()),
+            ..VolumeMount::default()
+        };
+        assert_eq!(
+            sub_path_of(&mount("$(POD)/logs"), &environment).unwrap().as_deref(),
+            Some("web/logs")
+        );
         let why = "missing value for NONE, OTHER".to_owned();
         assert_eq!(
             sub_path_of(&mount("$(OTHER)$(POD)$(NONE)"), &environment),
@@ -199,17 +264,28 @@ mod tests {
     #[test]
     fn read_only_volumes_are_always_mounted_read_only() {
         let volumes = json!([
-            {"name": "config", "configMap": {"name": "c"}}, {"name": "secret", "secret": {"secretName": "s"}},
-            {"name": "api", "projected": {}}, {"name": "labels", "downwardAPI": {}},
+            {"name": "config", "configMap": {"name": "c"}},
+            {"name": "secret", "secret": {"secretName": "s"}},
+            {"name": "api", "projected": {}},
+            {"name": "labels", "downwardAPI": {}},
             {"name": "read", "persistentVolumeClaim": {"claimName": "c", "readOnly": true}},
             {"name": "share", "csi": {"driver": "d", "readOnly": true}},
-            {"name": "claim", "persistentVolumeClaim": {"claimName": "c"}}, {"name": "empty", "emptyDir": {}},
-            {"name": "path", "hostPath": {"path": "/a"}}, {"name": "own", "csi": {"driver": "d"}},
+            {"name": "claim", "persistentVolumeClaim": {"claimName": "c"}},
+            {"name": "empty", "emptyDir": {}},
+            {"name": "path", "hostPath": {"path": "/a"}},
+            {"name": "own", "csi": {"driver": "d"}},
         ]);
-        let pod: Pod = serde_json::from_value(json!({"spec": {"containers": [], "volumes": volumes}})).unwrap();
+        let pod: Pod =
+            serde_json::from_value(json!({"spec": {"containers": [], "volumes": volumes}}))
+                .unwrap();
         let seen = |name: &str, read_only: Option<bool>| {
             let recursive_read_only = Some("Enabled".to_owned());
-            let mount = VolumeMount { name: name.to_owned(), read_only, recursive_read_only, ..VolumeMount::default() };
+            let mount = VolumeMount {
+                name: name.to_owned(),
+                read_only,
+                recursive_read_only,
+                ..VolumeMount::default()
+            };
             let seen = volume(&pod, &mount, "/v".into());
             (seen.read_only, seen.recursive_read_only)
         };
@@ -217,7 +293,11 @@ mod tests {
             assert_eq!(seen(name, Some(false)), (true, false), "{name}");
         }
         for name in ["claim", "empty", "path", "own"] {
-            assert_eq!((seen(name, None), seen(name, Some(true))), ((false, false), (true, true)), "{name}");
+            assert_eq!(
+                (seen(name, None), seen(name, Some(true))),
+                ((false, false), (true, true)),
+                "{name}"
+            );
         }
     }
 }

@@ -16,7 +16,10 @@ pub fn hostname(options: &Options, pod: &Pod) -> String {
     if model::host_network(pod) {
         return options.node_name.clone();
     }
-    let own = [spec.and_then(|spec| spec.hostname_override.as_ref()), spec.and_then(|spec| spec.hostname.as_ref())];
+    let own = [
+        spec.and_then(|spec| spec.hostname_override.as_ref()),
+        spec.and_then(|spec| spec.hostname.as_ref()),
+    ];
     let own = own.into_iter().flatten().find(|name| !name.is_empty());
     let mut name = own.map_or_else(|| model::name(pod), String::as_str).to_owned();
     // The maximum length of a DNS label, which also fits the kernel's limit.
@@ -32,15 +35,21 @@ fn full_name(options: &Options, pod: &Pod) -> Option<String> {
     }
     let subdomain = spec.subdomain.as_deref().filter(|name| !name.is_empty())?;
     let namespace = model::namespace(pod);
-    Some(format!("{}.{subdomain}.{namespace}.svc.{}", hostname(options, pod), options.cluster_domain))
+    Some(format!(
+        "{}.{subdomain}.{namespace}.svc.{}",
+        hostname(options, pod),
+        options.cluster_domain
+    ))
 }
 
-/// The hostname to set in the kernel. With `setHostnameAsFQDN` it is the FQDN, which fails if too long. A `hostNetwork` pod uses
-/// the node's name.
+/// The hostname to set in the kernel. With `setHostnameAsFQDN` it is the FQDN, which fails if too
+/// long. A `hostNetwork` pod uses the node's name.
 pub fn kernel_hostname(options: &Options, pod: &Pod) -> Result<String, String> {
     let is_wanted = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn).unwrap_or(false);
     let full = is_wanted && !model::host_network(pod);
-    full_name(options, pod).filter(|_| full).map_or_else(|| Ok(hostname(options, pod)), short_enough)
+    full_name(options, pod)
+        .filter(|_| full)
+        .map_or_else(|| Ok(hostname(options, pod)), short_enough)
 }
 
 /// Checks that an FQDN fits the kernel's hostname limit.
@@ -50,7 +59,9 @@ fn short_enough(name: String) -> Result<String, String> {
     if length <= most {
         return Ok(name);
     }
-    let what = format!("FQDN {name} is too long ({most} characters is the max, {length} characters requested)");
+    let what = format!(
+        "FQDN {name} is too long ({most} characters is the max, {length} characters requested)"
+    );
     Err(format!("failed to construct FQDN from pod hostname and cluster domain, {what}"))
 }
 
@@ -68,7 +79,11 @@ pub fn resolv_conf(options: &Options, pod: &Pod) -> ResolvConf {
         ("ClusterFirst" | "ClusterFirstWithHostNet", resolvers @ [_, ..]) => {
             let domain = &options.cluster_domain;
             file.servers = resolvers.iter().map(ToString::to_string).collect();
-            let own = [format!("{}.svc.{domain}", model::namespace(pod)), format!("svc.{domain}"), domain.clone()];
+            let own = [
+                format!("{}.svc.{domain}", model::namespace(pod)),
+                format!("svc.{domain}"),
+                domain.clone(),
+            ];
             file.searches.splice(0..0, own);
             file.options = vec!["ndots:5".to_owned()];
         }
@@ -80,7 +95,9 @@ pub fn resolv_conf(options: &Options, pod: &Pod) -> ResolvConf {
         for option in own.options.iter().flatten() {
             let name = option.name.clone().unwrap_or_default();
             file.options.retain(|known| known.split(':').next() != Some(name.as_str()));
-            file.options.push(option.value.as_ref().map_or(name.clone(), |value| format!("{name}:{value}")));
+            file.options.push(
+                option.value.as_ref().map_or(name.clone(), |value| format!("{name}:{value}")),
+            );
         }
     }
     file
@@ -91,20 +108,31 @@ pub fn hosts(options: &Options, pod: &Pod, addresses: &[IpAddr], node_hosts: &st
     let mut text = if model::host_network(pod) {
         format!("# Kubernetes-managed hosts file (host network).\n{node_hosts}")
     } else {
-        let mut text = "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
-                        fe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n"
+        let mut text = "# Kubernetes-managed hosts file.\n\
+                        127.0.0.1\tlocalhost\n\
+                        ::1\tlocalhost ip6-localhost ip6-loopback\n\
+                        fe00::0\tip6-localnet\n\
+                        fe00::0\tip6-mcastprefix\n\
+                        fe00::1\tip6-allnodes\n\
+                        fe00::2\tip6-allrouters\n"
             .to_owned();
         let hostname = hostname(options, pod);
-        let names = full_name(options, pod).map_or_else(|| hostname.clone(), |full| format!("{full}\t{hostname}"));
+        let names = full_name(options, pod)
+            .map_or_else(|| hostname.clone(), |full| format!("{full}\t{hostname}"));
         addresses.iter().for_each(|address| text += &format!("{address}\t{names}\n"));
         text
     };
-    let aliases = pod.spec.as_ref().and_then(|spec| spec.host_aliases.as_deref()).unwrap_or_default();
+    let aliases =
+        pod.spec.as_ref().and_then(|spec| spec.host_aliases.as_deref()).unwrap_or_default();
     if !aliases.is_empty() {
         text += "\n# Entries added by HostAliases.\n";
     }
     for alias in aliases {
-        text += &format!("{}\t{}\n", alias.ip, alias.hostnames.as_deref().unwrap_or_default().join("\t"));
+        text += &format!(
+            "{}\t{}\n",
+            alias.ip,
+            alias.hostnames.as_deref().unwrap_or_default().join("\t")
+        );
     }
     text
 }
@@ -118,6 +146,9 @@ mod tests {
     fn fqdn_longer_than_64_characters_is_rejected() {
         assert_eq!(short_enough("a".repeat(64)), Ok("a".repeat(64)));
         let refused = short_enough("a".repeat(65)).unwrap_err();
-        assert!(refused.ends_with("is too long (64 characters is the max, 65 characters requested)"), "{refused}");
+        assert!(
+            refused.ends_with("is too long (64 characters is the max, 65 characters requested)"),
+            "{refused}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Computes the next actions for a pod from its spec, the runtime's state, the worker's state and the time. Pure.
+//! Computes the next actions for a pod from its spec, the runtime's state, the worker's state and
+//! the time. Pure.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/>
 
@@ -77,7 +78,13 @@ impl Plan {
 }
 
 /// Plans the next actions. `removed` means that the pod has been removed from the API.
-pub fn plan(pod: &Pod, removed: bool, observed: &Observed, memory: &WorkerState, now: Timestamp) -> Plan {
+pub fn plan(
+    pod: &Pod,
+    removed: bool,
+    observed: &Observed,
+    memory: &WorkerState,
+    now: Timestamp,
+) -> Plan {
     let mut plan = Plan::default();
     if removed || model::is_deleted(pod) {
         take_down(pod, removed, observed, memory, &mut plan);
@@ -87,7 +94,9 @@ pub fn plan(pod: &Pod, removed: bool, observed: &Observed, memory: &WorkerState,
         run(pod, observed, memory, now, &mut plan);
     }
     if let Some(at) = memory.teardown.retry_at.filter(|at| *at > now) {
-        plan.actions.retain(|action| !matches!(action, Action::StopSandbox { .. } | Action::RemoveSandbox { .. }));
+        plan.actions.retain(|action| {
+            !matches!(action, Action::StopSandbox { .. } | Action::RemoveSandbox { .. })
+        });
         plan.wake_at(at);
     }
     plan
@@ -98,20 +107,28 @@ pub fn is_over(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timest
     if model::is_over(pod) {
         return true;
     }
-    let has_begun = observed.containers.iter().any(|container| container.state != ContainerState::Created);
-    if has_begun && !may_restart(pod) && !observed.sandboxes.iter().any(|sandbox| sandbox.state == SandboxState::Ready) {
+    let has_begun =
+        observed.containers.iter().any(|container| container.state != ContainerState::Created);
+    if has_begun
+        && !may_restart(pod)
+        && !observed.sandboxes.iter().any(|sandbox| sandbox.state == SandboxState::Ready)
+    {
         // The sandbox is gone, and the restart policy does not allow a new one.
         return true;
     }
     let round = Round::of(pod, observed, memory, now);
-    let newest = |container: &ContainerSpec| observed.newest(&container.name).filter(|newest| round.has(newest));
+    let newest = |container: &ContainerSpec| {
+        observed.newest(&container.name).filter(|newest| round.has(newest))
+    };
     let done = |container: &ContainerSpec| {
         let newest = newest(container);
         newest.is_some_and(|newest| has_ended(newest) && !restarts(pod, container, newest, memory))
     };
     let init_failed = model::init_containers(pod).iter().any(|container| {
         let newest = newest(container);
-        let failed = |newest: &Container| has_ended(newest) && newest.exit_code != 0 && !restarts(pod, container, newest, memory);
+        let failed = |newest: &Container| {
+            has_ended(newest) && newest.exit_code != 0 && !restarts(pod, container, newest, memory)
+        };
         !is_sidecar(container) && newest.is_some_and(failed)
     });
     init_failed || model::containers(pod).iter().all(done)
@@ -138,8 +155,8 @@ fn last_grace(pod: &Pod, memory: &WorkerState) -> Duration {
 
 /// Plans the teardown of a deleted pod, removing all its containers and sandboxes.
 fn take_down(pod: &Pod, removed: bool, observed: &Observed, memory: &WorkerState, plan: &mut Plan) {
-    // A pod that left the API without a deletion timestamp was force-deleted. A static pod whose manifest was removed terminates
-    // gracefully.
+    // A pod that left the API without a deletion timestamp was force-deleted. A static pod whose
+    // manifest was removed terminates gracefully.
     let grace = if removed && !model::is_deleted(pod) && !model::is_static(pod) {
         Duration::from_secs(1)
     } else {
@@ -161,7 +178,8 @@ fn take_down(pod: &Pod, removed: bool, observed: &Observed, memory: &WorkerState
 
 /// Stops the containers and sandboxes of a finished pod. Its logs are kept.
 fn end(pod: &Pod, observed: &Observed, memory: &WorkerState, plan: &mut Plan) {
-    plan.actions.extend(stops::all(pod, observed, last_grace(pod, memory)).into_iter().map(Action::Stop));
+    plan.actions
+        .extend(stops::all(pod, observed, last_grace(pod, memory)).into_iter().map(Action::Stop));
     if !plan.actions.is_empty() {
         return;
     }
@@ -169,7 +187,11 @@ fn end(pod: &Pod, observed: &Observed, memory: &WorkerState, plan: &mut Plan) {
 }
 
 /// Stops the sandboxes that may still have processes or addresses.
-fn stop_sandboxes<'a>(sandboxes: impl Iterator<Item = &'a Sandbox>, memory: &WorkerState, plan: &mut Plan) {
+fn stop_sandboxes<'a>(
+    sandboxes: impl Iterator<Item = &'a Sandbox>,
+    memory: &WorkerState,
+    plan: &mut Plan,
+) {
     let pending = sandboxes.filter(|sandbox| memory.teardown.needs_stop(sandbox));
     plan.actions.extend(pending.map(|sandbox| Action::StopSandbox { id: sandbox.id.clone() }));
 }
@@ -189,16 +211,23 @@ fn run(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp, pla
         plan.wake_at(at);
     }
     let round = Round::of(pod, observed, memory, now);
-    let running = observed.containers.iter().filter(|container| container.state == ContainerState::Running);
-    let past: Vec<_> = running.filter(|container| !is_ephemeral(pod, container) && !round.has(container)).collect();
+    let running =
+        observed.containers.iter().filter(|container| container.state == ContainerState::Running);
+    let past: Vec<_> = running
+        .filter(|container| !is_ephemeral(pod, container) && !round.has(container))
+        .collect();
     if !past.is_empty() {
-        plan.actions
-            .extend(past.into_iter().map(|container| stop(container, Duration::ZERO, RESTART_ALL_MESSAGE.to_owned(), false)));
+        plan.actions.extend(past.into_iter().map(|container| {
+            stop(container, Duration::ZERO, RESTART_ALL_MESSAGE.to_owned(), false)
+        }));
         return;
     }
     for ephemeral in model::ephemeral_containers(pod) {
         // Ephemeral containers are never restarted.
-        if observed.newest(&ephemeral.name).is_none_or(|newest| newest.state == ContainerState::Created) {
+        if observed
+            .newest(&ephemeral.name)
+            .is_none_or(|newest| newest.state == ContainerState::Created)
+        {
             begin(pod, &model::as_container(ephemeral), sandbox, observed, memory, now, plan);
         }
     }
@@ -209,7 +238,8 @@ fn run(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp, pla
     }
     let containers = std::mem::take(&mut plan.resized);
     // A change to the pod's cgroup alone waits until no other action is pending.
-    let is_other = memory.group_limits.as_ref().is_some_and(|has| *has != config::pod_resources(pod));
+    let is_other =
+        memory.group_limits.as_ref().is_some_and(|has| *has != config::pod_resources(pod));
     if !containers.is_empty() || is_other && plan.actions.is_empty() {
         plan.actions.push(Action::Resize { containers });
     }
@@ -225,27 +255,39 @@ pub fn deadline(pod: &Pod, memory: &WorkerState) -> Option<Timestamp> {
     memory.start_time?.checked_add(jiff::SignedDuration::from_secs(seconds)).ok()
 }
 
-fn replace_sandbox(newest: Option<&Sandbox>, observed: &Observed, memory: &WorkerState, now: Timestamp, plan: &mut Plan) {
+fn replace_sandbox(
+    newest: Option<&Sandbox>,
+    observed: &Observed,
+    memory: &WorkerState,
+    now: Timestamp,
+    plan: &mut Plan,
+) {
     // Plan nothing during the backoff, because a worker syncs again immediately after any action.
     if let Some(failure) = memory.failures.get("").filter(|failure| failure.retry_at > now) {
         plan.wake_at(failure.retry_at);
         return;
     }
-    // Tear down the old sandboxes before creating a new one. Otherwise each attempt would consume another IP address.
+    // Tear down the old sandboxes before creating a new one. Otherwise each attempt would consume
+    // another IP address.
     stop_sandboxes(observed.sandboxes.iter(), memory, plan);
     if !plan.actions.is_empty() {
         return;
     }
-    plan.actions.push(Action::RunSandbox { attempt: newest.map_or(0, |sandbox| sandbox.attempt + 1) });
+    plan.actions
+        .push(Action::RunSandbox { attempt: newest.map_or(0, |sandbox| sandbox.attempt + 1) });
     // Keep the latest sandbox for its containers' states and logs.
-    let old = observed.sandboxes.iter().filter(|sandbox| newest.is_some_and(|newest| sandbox.id != newest.id));
+    let old = observed
+        .sandboxes
+        .iter()
+        .filter(|sandbox| newest.is_some_and(|newest| sandbox.id != newest.id));
     plan.actions.extend(old.map(|sandbox| Action::RemoveSandbox { id: sandbox.id.clone() }));
 }
 
 /// Removes all but the last two instances of each container.
 fn remove_old(pod: &Pod, observed: &Observed, plan: &mut Plan) {
     for spec in model::containers(pod).iter().chain(model::init_containers(pod)) {
-        let mut same: Vec<_> = observed.containers.iter().filter(|container| container.name == spec.name).collect();
+        let mut same: Vec<_> =
+            observed.containers.iter().filter(|container| container.name == spec.name).collect();
         same.sort_by_key(|container| std::cmp::Reverse(container.attempt));
         let old = same.into_iter().skip(2).filter(|container| has_ended(container));
         plan.actions.extend(old.map(|container| Action::Remove { id: container.id.clone() }));
@@ -253,12 +295,22 @@ fn remove_old(pod: &Pod, observed: &Observed, plan: &mut Plan) {
 }
 
 /// Advances the init containers. Returns whether the regular containers may start.
-fn start_init(pod: &Pod, sandbox: &Sandbox, observed: &Observed, memory: &WorkerState, now: Timestamp, plan: &mut Plan) -> bool {
+fn start_init(
+    pod: &Pod,
+    sandbox: &Sandbox,
+    observed: &Observed,
+    memory: &WorkerState,
+    now: Timestamp,
+    plan: &mut Plan,
+) -> bool {
     let round = Round::of(pod, observed, memory, now);
-    let here = |name: &str| observed.newest(name).filter(|newest| newest.sandbox_id == sandbox.id && round.has(newest));
-    // If a later container has started, treat earlier init containers as completed and earlier sidecars as started, even if they
-    // have since been removed or are in backoff.
-    let is_initialized = model::containers(pod).iter().any(|container| here(&container.name).is_some());
+    let here = |name: &str| {
+        observed.newest(name).filter(|newest| newest.sandbox_id == sandbox.id && round.has(newest))
+    };
+    // If a later container has started, treat earlier init containers as completed and earlier
+    // sidecars as started, even if they have since been removed or are in backoff.
+    let is_initialized =
+        model::containers(pod).iter().any(|container| here(&container.name).is_some());
     let specs = model::init_containers(pod);
     let latest = specs.iter().rposition(|spec| here(&spec.name).is_some());
     for (at, spec) in specs.iter().enumerate() {
@@ -268,7 +320,8 @@ fn start_init(pod: &Pod, sandbox: &Sandbox, observed: &Observed, memory: &Worker
             keep(pod, spec, sandbox, observed, memory, now, plan);
             let started = newest.is_some_and(|newest| {
                 newest.state == ContainerState::Running
-                    && (spec.startup_probe.is_none() || verdicts(memory, newest).started == Some(true))
+                    && (spec.startup_probe.is_none()
+                        || verdicts(memory, newest).started == Some(true))
             });
             if !started && !done_before {
                 return false;
@@ -279,7 +332,10 @@ fn start_init(pod: &Pod, sandbox: &Sandbox, observed: &Observed, memory: &Worker
             continue;
         }
         match newest {
-            Some(newest) if has_ended(newest) && newest.exit_code == 0 && !memory.replaced.contains(&newest.id) => {}
+            Some(newest)
+                if has_ended(newest)
+                    && newest.exit_code == 0
+                    && !memory.replaced.contains(&newest.id) => {}
             Some(newest) if newest.state == ContainerState::Running => {
                 fit(pod, spec, newest, memory, plan);
                 return false;
@@ -315,7 +371,9 @@ fn keep(
         (false, false) => format!("Container {} {why}", spec.name),
     };
     match observed.newest(&spec.name).filter(|newest| round.has(newest)) {
-        Some(newest) if newest.state == ContainerState::Running && newest.sandbox_id == sandbox.id => {
+        Some(newest)
+            if newest.state == ContainerState::Running && newest.sandbox_id == sandbox.id =>
+        {
             if is_outdated(spec, newest) {
                 let message = words("definition changed", true);
                 plan.actions.push(stop(newest, grace(pod), message, true));
@@ -344,20 +402,29 @@ fn keep(
                 fit(pod, spec, newest, memory, plan);
             }
         }
-        Some(newest) if has_ended(newest) && !is_sidecar(spec) && !restarts(pod, spec, newest, memory) => {}
+        Some(newest)
+            if has_ended(newest) && !is_sidecar(spec) && !restarts(pod, spec, newest, memory) => {}
         _ => begin(pod, spec, sandbox, observed, memory, now, plan),
     }
 }
 
-/// Whether the spec's image has changed since the container was created. False for a container without the image label.
+/// Whether the spec's image has changed since the container was created. False for a container
+/// without the image label.
 pub fn is_outdated(spec: &ContainerSpec, container: &Container) -> bool {
-    container.labels.get(config::IMAGE).is_some_and(|image| *image != spec.image.as_deref().unwrap_or_default())
+    container
+        .labels
+        .get(config::IMAGE)
+        .is_some_and(|image| *image != spec.image.as_deref().unwrap_or_default())
 }
 
-/// Plans a resize or restart if a running container's actuated resources differ from its allocation.
+/// Plans a resize or restart if a running container's actuated resources differ from its
+/// allocation.
 fn fit(pod: &Pod, spec: &ContainerSpec, newest: &Container, memory: &WorkerState, plan: &mut Plan) {
     let wanted = resize::effective(pod, &spec.resources.clone().unwrap_or_default());
-    let Some(has) = memory.actuated.get(&newest.id).filter(|has| !resize::alike(has, &wanted)) else { return };
+    let Some(has) = memory.actuated.get(&newest.id).filter(|has| !resize::alike(has, &wanted))
+    else {
+        return;
+    };
     if resize::needs_restart(spec, has, &wanted) {
         let message = format!("Container {} resize requires restart", spec.name);
         plan.actions.push(stop(newest, grace(pod), message, true));
@@ -378,7 +445,9 @@ fn begin(
 ) {
     let name = &spec.name;
     let image = spec.image.as_deref().unwrap_or_default();
-    if let Some(failure) = memory.failures.get(name).filter(|failure| failure.retry_at > now && failure.image == image) {
+    if let Some(failure) =
+        memory.failures.get(name).filter(|failure| failure.retry_at > now && failure.image == image)
+    {
         plan.waiting.insert(name.clone(), failure.waiting.clone());
         plan.wake_at(failure.retry_at);
         return;
@@ -386,7 +455,9 @@ fn begin(
     let newest = observed.newest(name);
     // With `RestartAllContainers`, only the container that triggered the restart backs off.
     let round = Round::of(pod, observed, memory, now);
-    let waits = |newest: &&Container| has_ended(newest) && (round.has(newest) || triggers_restart_all(spec, newest));
+    let waits = |newest: &&Container| {
+        has_ended(newest) && (round.has(newest) || triggers_restart_all(spec, newest))
+    };
     if let Some(newest) = newest.filter(|newest| newest.sandbox_id == sandbox.id).filter(waits) {
         let wait = crash_loop::wait(pod, spec, newest, observed, memory);
         let ended = Timestamp::from_nanosecond(i128::from(newest.finished_at)).unwrap_or(now);
@@ -403,14 +474,18 @@ fn begin(
         }
     }
     if let Some(unstarted) = newest.filter(|newest| newest.state == ContainerState::Created) {
-        // The kubelet exited between creating and starting this container. It may have started anyway, so remove it before
-        // creating the next one.
+        // The kubelet exited between creating and starting this container. It may have started
+        // anyway, so remove it before creating the next one.
         plan.actions.push(Action::Remove { id: unstarted.id.clone() });
         return;
     }
     let seen = newest.map(|newest| newest.attempt + 1);
     let attempt = seen.max(memory.next_attempts.get(name).copied()).unwrap_or(0);
-    plan.actions.push(Action::Start { sandbox: sandbox.id.clone(), container: name.clone(), attempt });
+    plan.actions.push(Action::Start {
+        sandbox: sandbox.id.clone(),
+        container: name.clone(),
+        attempt,
+    });
 }
 
 #[cfg(test)]

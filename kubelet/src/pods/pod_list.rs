@@ -1,6 +1,7 @@
 //! The pods of this node from all sources: those bound through the API, and static pods.
 //!
-//! A static pod is listed under its own UID, with the status of its mirror pod. Mirror pods are not listed.
+//! A static pod is listed under its own UID, with the status of its mirror pod. Mirror pods are not
+//! listed.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -20,7 +21,8 @@ use crate::{
 pub struct Pods {
     api: Reflector<Pod>,
     statics: StaticPods,
-    /// Static pods merged with their status, by UID. Cached so that an unchanged pod keeps the same `Arc`.
+    /// Static pods merged with their status, by UID. Cached so that an unchanged pod keeps the same
+    /// `Arc`.
     shown: Arc<Mutex<HashMap<String, Shown>>>,
     /// Notified on pod changes, to sync the mirror pods.
     changed: Arc<Notify>,
@@ -95,7 +97,8 @@ impl Pods {
         self.api.get(namespace, name).filter(|pod| annotation(pod, MIRROR).is_none())
     }
 
-    /// Records that a pod has entered admission. Returns the other pods that count against the node's capacity.
+    /// Records that a pod has entered admission. Returns the other pods that count against the
+    /// node's capacity.
     pub(super) fn enter(&self, pod: &Pod) -> Vec<Arc<Pod>> {
         // List under the lock, because an older list could miss pods that have entered since.
         let mut entered = self.entered.lock();
@@ -123,9 +126,14 @@ impl Pods {
         self.claims.lock().get(uid).cloned().unwrap_or_default()
     }
 
-    /// The pod's UID in the API. For a static pod it is the mirror pod's UID, or `None` if there is no mirror pod.
+    /// The pod's UID in the API. For a static pod it is the mirror pod's UID, or `None` if there is
+    /// no mirror pod.
     pub fn api_uid(&self, namespace: &str, name: &str, uid: &str) -> Option<String> {
-        let own = self.statics.borrow().as_ref().and_then(|all| all.iter().find(|own| model::uid(own) == uid).cloned());
+        let own = self
+            .statics
+            .borrow()
+            .as_ref()
+            .and_then(|all| all.iter().find(|own| model::uid(own) == uid).cloned());
         let Some(own) = own else { return Some(uid.to_owned()) };
         let mirror = self.api.get(namespace, name).filter(|pod| is_mirror_of(pod, &own))?;
         Some(model::uid(&mirror).to_owned())
@@ -133,7 +141,9 @@ impl Pods {
 }
 
 fn mirror_of(api: &[Arc<Pod>], own: &Pod) -> Option<Arc<Pod>> {
-    let named = |pod: &&Arc<Pod>| model::namespace(pod) == model::namespace(own) && model::name(pod) == model::name(own);
+    let named = |pod: &&Arc<Pod>| {
+        model::namespace(pod) == model::namespace(own) && model::name(pod) == model::name(own)
+    };
     api.iter().find(named).filter(|pod| is_mirror_of(pod, own)).cloned()
 }
 
@@ -143,15 +153,18 @@ fn show(shown: &mut HashMap<String, Shown>, own: &Arc<Pod>, mirror: Option<Arc<P
         (left, right) => left.is_none() && right.is_none(),
     };
     let uid = model::uid(own);
-    if let Some(known) = shown.get(uid).filter(|known| Arc::ptr_eq(&known.own, own) && same(&known.mirror, &mirror)) {
+    if let Some(known) =
+        shown.get(uid).filter(|known| Arc::ptr_eq(&known.own, own) && same(&known.mirror, &mirror))
+    {
         return Arc::clone(&known.both);
     }
-    let mut status = mirror.as_ref().map_or_else(|| own.status.clone(), |mirror| mirror.status.clone());
+    let mut status =
+        mirror.as_ref().map_or_else(|| own.status.clone(), |mirror| mirror.status.clone());
     if let Some(status) = &mut status
         && matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))
     {
-        // Ignore the mirror pod's terminal phase: a static pod's phase comes from its containers, so that it runs again after a
-        // reboot.
+        // Ignore the mirror pod's terminal phase: a static pod's phase comes from its containers,
+        // so that it runs again after a reboot.
         status.phase = own.status.as_ref().and_then(|status| status.phase.clone());
     }
     let both = Arc::new(Pod { status, ..Pod::clone(own) });
@@ -170,8 +183,16 @@ mod tests {
     #[test]
     fn a_static_pod_has_its_mirrors_status_and_its_own_uid() {
         let pod = |annotation: &str, uid: &str, phase: &str| -> Arc<Pod> {
-            let metadata = json!({"name": "a", "namespace": "d", "uid": uid, "annotations": {annotation: "1"}});
-            Arc::new(serde_json::from_value(json!({"metadata": metadata, "status": {"phase": phase}})).unwrap())
+            let metadata = json!({
+                "name": "a",
+                "namespace": "d",
+                "uid": uid,
+                "annotations": {annotation: "1"},
+            });
+            Arc::new(
+                serde_json::from_value(json!({"metadata": metadata, "status": {"phase": phase}}))
+                    .unwrap(),
+            )
         };
         let own = pod(HASH, "1", "Pending");
         let mirror = pod(MIRROR, "u", "Running");
@@ -179,7 +200,10 @@ mod tests {
         let found = mirror_of(&[Arc::clone(&mirror)], &own);
         let first = show(&mut shown, &own, found.clone());
         assert_eq!((model::uid(&first), model::phase(&first)), ("1", "Running"));
-        assert!(Arc::ptr_eq(&first, &show(&mut shown, &own, found)), "an unchanged pod keeps the same Arc");
+        assert!(
+            Arc::ptr_eq(&first, &show(&mut shown, &own, found)),
+            "an unchanged pod keeps the same Arc"
+        );
         assert_eq!(model::phase(&show(&mut shown, &own, None)), "Pending");
         let over = show(&mut shown, &own, Some(pod(MIRROR, "u", "Failed")));
         assert_eq!(model::phase(&over), "Pending", "the mirror pod's terminal phase is ignored");

@@ -41,7 +41,9 @@ impl Shortfall {
     fn of(pod: &Pod, room: &NodeResources, others: usize, pods_max: u64) -> Self {
         let whole = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
         let [cpu, memory, one] = left_by(pod);
-        let beyond = |wanted: i64, used: i64, all: i64| if wanted > 0 { (wanted.saturating_add(used) - all).max(0) } else { 0 };
+        let beyond = |wanted: i64, used: i64, all: i64| {
+            if wanted > 0 { (wanted.saturating_add(used) - all).max(0) } else { 0 }
+        };
         Self([
             beyond(cpu, room.used.cpu, room.allocatable.cpu),
             beyond(memory, room.used.memory, room.allocatable.memory),
@@ -61,22 +63,26 @@ impl Shortfall {
         self.0 == [0; 3]
     }
 
-    /// Scores the shortfall that remains after preempting `pod`: the sum of the squared remaining fractions, each in millionths.
+    /// Scores the shortfall that remains after preempting `pod`: the sum of the squared remaining
+    /// fractions, each in millionths.
     fn distance(self, pod: &Arc<Pod>) -> i128 {
         let still = self.without([pod]);
-        let part = |(still, all): (i64, i64)| i128::from(still) * 1_000_000 / i128::from(all.max(1));
+        let part =
+            |(still, all): (i64, i64)| i128::from(still) * 1_000_000 / i128::from(all.max(1));
         still.0.into_iter().zip(self.0).map(part).map(|part| part * part).sum()
     }
 
     fn describe(self) -> String {
-        let named = ["cpu", "memory", "pods"].into_iter().zip(self.0).filter(|(_, amount)| *amount > 0);
-        let all: String = named.map(|(name, amount)| format!("(res: {name}, q: {amount}), ")).collect();
+        let named =
+            ["cpu", "memory", "pods"].into_iter().zip(self.0).filter(|(_, amount)| *amount > 0);
+        let all: String =
+            named.map(|(name, amount)| format!("(res: {name}, q: {amount}), ")).collect();
         format!("[{all}]")
     }
 }
 
-/// Selects victims greedily until the shortfall is covered or no pods remain. Prefers the pod that covers the most, then the
-/// smallest.
+/// Selects victims greedily until the shortfall is covered or no pods remain. Prefers the pod that
+/// covers the most, then the smallest.
 fn take(mut pods: Vec<Arc<Pod>>, mut lack: Shortfall) -> Vec<Arc<Pod>> {
     let mut taken = Vec::new();
     while !lack.is_none() {
@@ -84,7 +90,11 @@ fn take(mut pods: Vec<Arc<Pod>>, mut lack: Shortfall) -> Vec<Arc<Pod>> {
             let [cpu, memory, _] = left_by(pod);
             (memory, cpu)
         };
-        let nearest = pods.iter().enumerate().min_by_key(|(_, pod)| (lack.distance(pod), size(pod))).map(|(at, _)| at);
+        let nearest = pods
+            .iter()
+            .enumerate()
+            .min_by_key(|(_, pod)| (lack.distance(pod), size(pod)))
+            .map(|(at, _)| at);
         let Some(at) = nearest else { break };
         let pod = pods.swap_remove(at);
         lack = lack.without([&pod]);
@@ -100,7 +110,8 @@ fn can_preempt(pod: &Pod, other: &Pod) -> bool {
     is_critical(pod) && !is_critical(other) || matters_more
 }
 
-/// Selects the victims. If all eligible pods are not enough, returns the remaining shortfall as the error.
+/// Selects the victims. If all eligible pods are not enough, returns the remaining shortfall as the
+/// error.
 fn victims(pod: &Pod, others: &[Arc<Pod>], lack: Shortfall) -> Result<Vec<Arc<Pod>>, Shortfall> {
     let of = |class: &str| -> Vec<Arc<Pod>> {
         let less = others.iter().filter(|other| can_preempt(pod, other));
@@ -120,7 +131,8 @@ fn victims(pod: &Pod, others: &[Arc<Pod>], lack: Shortfall) -> Result<Vec<Arc<Po
 }
 
 impl Worker {
-    /// Preempts pods for a critical pod and waits for them to terminate. Returns a rejection if preemption cannot admit the pod.
+    /// Preempts pods for a critical pod and waits for them to terminate. Returns a rejection if
+    /// preemption cannot admit the pod.
     pub(super) async fn preempt(
         &self,
         pod: &Pod,
@@ -145,7 +157,13 @@ impl Worker {
             let message = MESSAGE.to_owned();
             self.handle.end(
                 model::uid(victim),
-                Termination { reason, message, refused: false, grace: Some(grace), is_disruption: true },
+                Termination {
+                    reason,
+                    message,
+                    refused: false,
+                    grace: Some(grace),
+                    is_disruption: true,
+                },
             );
         }
         let gone = async {
@@ -154,7 +172,11 @@ impl Worker {
             }
         };
         // A victim that is slow to terminate must not block the critical pod.
-        until_terminating(desired, tokio::time::timeout((longest + longest / 2).max(GONE_DEADLINE), gone)).await;
+        until_terminating(
+            desired,
+            tokio::time::timeout((longest + longest / 2).max(GONE_DEADLINE), gone),
+        )
+        .await;
         None
     }
 }
@@ -177,7 +199,12 @@ mod tests {
 
     const CRITICAL: i32 = 2_000_001_000;
 
-    fn pod(name: &str, priority: i32, requests: serde_json::Value, limits: serde_json::Value) -> Arc<Pod> {
+    fn pod(
+        name: &str,
+        priority: i32,
+        requests: serde_json::Value,
+        limits: serde_json::Value,
+    ) -> Arc<Pod> {
         let container = json!({"name": "a", "resources": {"requests": requests, "limits": limits}});
         let spec = json!({"priority": priority, "containers": [container]});
         Arc::new(serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap())
@@ -202,31 +229,51 @@ mod tests {
             let found = victims(&cpu("new", CRITICAL, "1"), &others, lack)?;
             Ok(found.iter().map(|pod| model::name(pod).to_owned()).collect())
         };
-        let words =
-            |names: &[&str]| -> Result<Vec<String>, Shortfall> { Ok(names.iter().map(|name| (*name).to_owned()).collect()) };
+        let words = |names: &[&str]| -> Result<Vec<String>, Shortfall> {
+            Ok(names.iter().map(|name| (*name).to_owned()).collect())
+        };
         assert_eq!(names(Shortfall([250, 0, 0])), words(&["fitting"]));
         assert_eq!(names(Shortfall([1200, 0, 0])), words(&["large", "fitting"]));
-        assert_eq!(names(Shortfall([1500, 0, 0])), words(&["large", "small", "promised"]), "Guaranteed pods are preempted last");
+        assert_eq!(
+            names(Shortfall([1500, 0, 0])),
+            words(&["large", "small", "promised"]),
+            "Guaranteed pods are preempted last"
+        );
         assert_eq!(names(Shortfall([0, 0, 1])), words(&["idle"]));
-        assert_eq!(names(Shortfall([2000, 0, 0])).map_err(Shortfall::describe), Err("[(res: cpu, q: 200), ]".to_owned()));
+        assert_eq!(
+            names(Shortfall([2000, 0, 0])).map_err(Shortfall::describe),
+            Err("[(res: cpu, q: 200), ]".to_owned())
+        );
     }
 
     #[test]
     fn shortfall_counts_only_requested_resources() {
         let amount = |cpu, memory| resize::Amount { cpu, memory };
-        let room = NodeResources { allocatable: amount(1000, 100), used: amount(900, 200), ..NodeResources::default() };
-        assert_eq!(Shortfall::of(&cpu("a", 0, "300m"), &room, 110, 110), Shortfall([200, 0, 1]), "the pod requests no memory");
+        let room = NodeResources {
+            allocatable: amount(1000, 100),
+            used: amount(900, 200),
+            ..NodeResources::default()
+        };
+        assert_eq!(
+            Shortfall::of(&cpu("a", 0, "300m"), &room, 110, 110),
+            Shortfall([200, 0, 1]),
+            "the pod requests no memory"
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn deleted_pod_stops_waiting_for_its_victims() {
-        let (sender, mut desired) = watch::channel(Desired { pod: cpu("new", CRITICAL, "1"), removed: false, ended: None });
+        let (sender, mut desired) =
+            watch::channel(Desired { pod: cpu("new", CRITICAL, "1"), removed: false, ended: None });
         let hour = Duration::from_secs(3600);
         let began = tokio::time::Instant::now();
         let delete = async {
             tokio::time::sleep(Duration::from_secs(5)).await;
-            let deleted = json!({"metadata": {"name": "new", "deletionTimestamp": "2026-01-01T00:00:00Z"}});
-            sender.send_modify(|desired| desired.pod = Arc::new(serde_json::from_value(deleted).unwrap()));
+            let deleted =
+                json!({"metadata": {"name": "new", "deletionTimestamp": "2026-01-01T00:00:00Z"}});
+            sender.send_modify(|desired| {
+                desired.pod = Arc::new(serde_json::from_value(deleted).unwrap())
+            });
         };
         tokio::join!(until_terminating(&mut desired, tokio::time::sleep(hour)), delete);
         assert!(began.elapsed() < hour);

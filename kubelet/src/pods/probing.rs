@@ -1,4 +1,5 @@
-//! Starts and stops the probes of a pod's containers together with the containers, and collects their results.
+//! Starts and stops the probes of a pod's containers together with the containers, and collects
+//! their results.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -38,12 +39,17 @@ impl Drop for Prober {
 impl Worker {
     /// Starts and stops probers so that each running container has one.
     pub(super) fn keep_probing(&self, pod: &Pod, observed: &Observed) {
-        let running: Vec<_> = observed.containers.iter().filter(|container| container.state == ContainerState::Running).collect();
+        let running: Vec<_> = observed
+            .containers
+            .iter()
+            .filter(|container| container.state == ContainerState::Running)
+            .collect();
         let mut probers = self.probers.lock();
         probers.retain(|id, _| running.iter().any(|container| container.id == *id));
         if model::is_deleted(pod) || self.memory.lock().ended.is_some() {
-            // Stop liveness and startup probes, because a restart would only disrupt a terminating pod. Readiness probes
-            // continue, so that the pod can still signal that traffic should stop.
+            // Stop liveness and startup probes, because a restart would only disrupt a terminating
+            // pod. Readiness probes continue, so that the pod can still signal that traffic should
+            // stop.
             probers.values().for_each(|prober| prober.is_ending.cancel());
             return;
         }
@@ -54,16 +60,28 @@ impl Worker {
             {
                 let known = known(pod, &container.id);
                 self.memory.lock().verdicts.entry(container.id.clone()).or_insert(known);
-                probers.insert(container.id.clone(), self.start_probes(pod, &spec, container, address, known));
+                probers.insert(
+                    container.id.clone(),
+                    self.start_probes(pod, &spec, container, address, known),
+                );
             }
         }
     }
 
-    fn start_probes(&self, pod: &Pod, spec: &ContainerSpec, container: &Container, address: IpAddr, known: Verdicts) -> Prober {
+    fn start_probes(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+        container: &Container,
+        address: IpAddr,
+        known: Verdicts,
+    ) -> Prober {
         let is_started = spec.startup_probe.is_none() || known.started == Some(true);
         let (started, has_started) = watch::channel(is_started);
         let now = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
-        let age = Duration::from_nanos(u64::try_from(now.saturating_sub(container.started_at)).unwrap_or(0));
+        let age = Duration::from_nanos(
+            u64::try_from(now.saturating_sub(container.started_at)).unwrap_or(0),
+        );
         let labels = Probed {
             container: container.name.clone(),
             namespace: model::namespace(pod).to_owned(),
@@ -87,15 +105,30 @@ impl Worker {
                 spec: Arc::clone(&spec),
             };
             let tell = self.probe_callback(pod, &spec, &container.id, prober.labels.clone());
-            let wait = probes::first_wait(probe, age, self.pods.started.is_older(container.started_at));
+            let wait =
+                probes::first_wait(probe, age, self.pods.started.is_older(container.started_at));
             let cancel = if kind == Kind::Readiness { &prober.cancel } else { &prober.is_ending };
-            tokio::spawn(probes::run(kind, probe.clone(), wait, asker, has_started.clone(), tell, cancel.clone()));
+            tokio::spawn(probes::run(
+                kind,
+                probe.clone(),
+                wait,
+                asker,
+                has_started.clone(),
+                tell,
+                cancel.clone(),
+            ));
         }
         prober
     }
 
     /// Builds the callback for probe events. It must not keep the worker alive.
-    fn probe_callback(&self, pod: &Pod, spec: &ContainerSpec, id: &str, labels: Probed) -> probes::Callback {
+    fn probe_callback(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+        id: &str,
+        labels: Probed,
+    ) -> probes::Callback {
         let recorder = self.recorder.clone();
         let object = model::reference(pod, Some(spec));
         let wake = Arc::clone(&self.wake);
@@ -104,16 +137,32 @@ impl Worker {
         Arc::new(move |kind, new_event| match new_event {
             ProbeEvent::Attempt(is_good, took) => {
                 let result = if is_good { "successful" } else { "failed" };
-                metrics::probed(&Probed { probe_type: kind.title(), result, ..labels.clone() }, took);
+                metrics::probed(
+                    &Probed { probe_type: kind.title(), result, ..labels.clone() },
+                    took,
+                );
             }
             ProbeEvent::Failure(message) => {
-                recorder.event(&object, EventType::Warning, "Unhealthy", format!("{} probe failed: {message}", kind.title()));
+                recorder.event(
+                    &object,
+                    EventType::Warning,
+                    "Unhealthy",
+                    format!("{} probe failed: {message}", kind.title()),
+                );
             }
             ProbeEvent::Warning(message) => {
-                recorder.event(&object, EventType::Warning, "ProbeWarning", format!("{} probe warning: {message}", kind.title()));
+                recorder.event(
+                    &object,
+                    EventType::Warning,
+                    "ProbeWarning",
+                    format!("{} probe warning: {message}", kind.title()),
+                );
             }
             ProbeEvent::Errored(message) => {
-                let text = format!("{} probe errored and resulted in unknown state: {message}", kind.title());
+                let text = format!(
+                    "{} probe errored and resulted in unknown state: {message}",
+                    kind.title()
+                );
                 recorder.event(&object, EventType::Warning, "Unhealthy", text);
             }
             ProbeEvent::Verdict(verdict) => {
@@ -143,14 +192,22 @@ impl Worker {
     }
 }
 
-/// A running container's probe results from before a kubelet restart, taken from the pod's status. They apply until a probe
-/// overrides them.
+/// A running container's probe results from before a kubelet restart, taken from the pod's status.
+/// They apply until a probe overrides them.
 fn known(pod: &Pod, id: &str) -> Verdicts {
     let Some(status) = &pod.status else { return Verdicts::default() };
-    let all = [&status.container_statuses, &status.init_container_statuses].into_iter().flatten().flatten();
-    let same = |status: &&ContainerStatus| status.container_id.as_deref().and_then(runtime_id) == Some(id);
+    let all = [&status.container_statuses, &status.init_container_statuses]
+        .into_iter()
+        .flatten()
+        .flatten();
+    let same =
+        |status: &&ContainerStatus| status.container_id.as_deref().and_then(runtime_id) == Some(id);
     let Some(status) = all.into_iter().find(same) else { return Verdicts::default() };
-    Verdicts { started: status.started.filter(|started| *started), ready: Some(status.ready).filter(|ready| *ready), live: None }
+    Verdicts {
+        started: status.started.filter(|started| *started),
+        ready: Some(status.ready).filter(|ready| *ready),
+        live: None,
+    }
 }
 
 #[cfg(test)]
@@ -162,12 +219,24 @@ mod tests {
 
     #[test]
     fn container_stays_ready_across_a_kubelet_restart() {
-        let status = json!({"containerStatuses": [{
-            "name": "a", "containerID": "kontiki://x", "ready": true, "started": true, "restartCount": 0, "image": "", "imageID": "",
-        }]});
+        let status = json!({
+            "containerStatuses": [{
+                "name": "a",
+                "containerID": "kontiki://x",
+                "ready": true,
+                "started": true,
+                "restartCount": 0,
+                "image": "",
+                "imageID": "",
+            }],
+        });
         let pod: Pod = serde_json::from_value(json!({"metadata": {}, "status": status})).unwrap();
         let verdicts = Verdicts { started: Some(true), ready: Some(true), live: None };
         assert_eq!(known(&pod, "x"), verdicts);
-        assert_eq!(known(&pod, "y"), Verdicts::default(), "a different container ID inherits no probe results");
+        assert_eq!(
+            known(&pod, "y"),
+            Verdicts::default(),
+            "a different container ID inherits no probe results"
+        );
     }
 }

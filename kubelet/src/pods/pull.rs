@@ -37,7 +37,8 @@ pub struct NoImage {
     pub waiting: (String, String),
 }
 
-/// Strips the pull error from a waiting message, leaving the part that names the container's or volume's image.
+/// Strips the pull error from a waiting message, leaving the part that names the container's or
+/// volume's image.
 pub fn awaited(message: &str) -> &str {
     message.split_once(": ErrImagePull").map_or(message, |(awaited, _)| awaited)
 }
@@ -52,7 +53,8 @@ pub fn format_duration(duration: Duration) -> String {
 }
 
 fn policy<'a>(image: &str, own: Option<&'a str>) -> &'a str {
-    let latest = image.ends_with(":latest") || !image.rsplit('/').next().unwrap_or_default().contains([':', '@']);
+    let latest = image.ends_with(":latest")
+        || !image.rsplit('/').next().unwrap_or_default().contains([':', '@']);
     own.unwrap_or(if latest { "Always" } else { "IfNotPresent" })
 }
 
@@ -63,7 +65,8 @@ impl Worker {
         self.image_named(pod, Some(spec), image, spec.image_pull_policy.as_deref()).await
     }
 
-    /// Returns an image's ID, pulling it if necessary. Events refer to the container `spec`, or to the pod if it is `None`.
+    /// Returns an image's ID, pulling it if necessary. Events refer to the container `spec`, or to
+    /// the pod if it is `None`.
     pub(super) async fn image_named(
         &self,
         pod: &Pod,
@@ -93,57 +96,90 @@ impl Worker {
         if let Some(here) = here.filter(|_| policy != "Always")
             && self.may_use(pod, image, &name, &here.id).await
         {
-            let message = format!("Container image \"{image}\" already present on machine and can be accessed by the pod");
+            let message = format!(
+                "Container image \"{image}\" already present on machine and can be accessed by \
+                 the pod"
+            );
             tell(EventType::Normal, "Pulled", &message);
             return Ok(here.id);
         }
         if policy == "Never" {
-            let message = format!("Container image \"{image}\" is not present with pull policy of Never");
+            let message =
+                format!("Container image \"{image}\" is not present with pull policy of Never");
             tell(EventType::Warning, "ErrImageNeverPull", &message);
             tell(EventType::Warning, "Failed", "Error: ErrImageNeverPull");
-            return Err(NoImage { reason: "ErrImageNeverPull", waiting: ("ErrImageNeverPull".into(), message.clone()), message });
+            return Err(NoImage {
+                reason: "ErrImageNeverPull",
+                waiting: ("ErrImageNeverPull".into(), message.clone()),
+                message,
+            });
         }
         tell(EventType::Normal, "Pulling", &format!("Pulling image \"{image}\""));
         let began = Instant::now();
         match self.pull(pod, image, &name).await {
             Ok(id) => {
                 let duration = began.elapsed();
-                let size = self.options.images.image_status(image).await.ok().flatten().map_or(0, |image| image.size);
+                let size = self
+                    .options
+                    .images
+                    .image_status(image)
+                    .await
+                    .ok()
+                    .flatten()
+                    .map_or(0, |image| image.size);
                 metrics::image_pulled(size, duration);
                 let took = format_duration(duration);
                 let message = format!(
-                    "Successfully pulled image \"{image}\" in {took} ({took} including waiting). Image size: {size} bytes."
+                    "Successfully pulled image \"{image}\" in {took} ({took} including waiting). \
+                     Image size: {size} bytes."
                 );
                 tell(EventType::Normal, "Pulled", &message);
                 Ok(id)
             }
             Err(error) => {
                 let message = error.to_string();
-                tell(EventType::Warning, "Failed", &format!("Failed to pull image \"{image}\": {message}"));
+                tell(
+                    EventType::Warning,
+                    "Failed",
+                    &format!("Failed to pull image \"{image}\": {message}"),
+                );
                 tell(EventType::Warning, "Failed", "Error: ErrImagePull");
-                let waiting = format!("Back-off pulling image \"{image}\": ErrImagePull: {message}");
-                let reason = if matches!(error, RuntimeError::InvalidImageName(_)) { "InvalidImageName" } else { "ErrImagePull" };
+                let waiting =
+                    format!("Back-off pulling image \"{image}\": ErrImagePull: {message}");
+                let reason = if matches!(error, RuntimeError::InvalidImageName(_)) {
+                    "InvalidImageName"
+                } else {
+                    "ErrImagePull"
+                };
                 Err(NoImage { reason, message, waiting: ("ImagePullBackOff".to_owned(), waiting) })
             }
         }
     }
 
-    /// Whether a pod may use an image that is already on the node. If not, the image is treated as absent.
+    /// Whether a pod may use an image that is already on the node. If not, the image is treated as
+    /// absent.
     async fn may_use(&self, pod: &Pod, image: &str, name: &str, id: &str) -> bool {
         // A CRI runtime also resolves a prefix of the ID, with or without the algorithm.
-        let is_by_id = id.trim_start_matches("sha256:").starts_with(image.trim_start_matches("sha256:"));
+        let is_by_id =
+            id.trim_start_matches("sha256:").starts_with(image.trim_start_matches("sha256:"));
         let name = if is_by_id { "" } else { name };
         if self.images.is_for_all(name, id) {
             return true;
         }
-        let own: Vec<_> = self.credentials(pod, image).await.into_iter().map(|(_, credential)| credential).collect();
+        let own: Vec<_> = self
+            .credentials(pod, image)
+            .await
+            .into_iter()
+            .map(|(_, credential)| credential)
+            .collect();
         self.images.allow(name, id, &own)
     }
 
     /// Pulls with each of the pod's credentials, then with the node's.
     async fn pull(&self, pod: &Pod, image: &str, name: &str) -> Result<String, RuntimeError> {
         let unwritten = |error: io::Error| format!("cannot save the image access records: {error}");
-        let sandbox = config::sandbox(&self.options, pod, 0, String::new()).map_err(RuntimeError::ImagePull)?;
+        let sandbox = config::sandbox(&self.options, pod, 0, String::new())
+            .map_err(RuntimeError::ImagePull)?;
         let mut first = None;
         for (auth, credential) in self.credentials(pod, image).await {
             let found = |id: &str| {
@@ -158,15 +194,29 @@ impl Worker {
                 Err(error) => drop(first.get_or_insert(error)),
             }
         }
-        let id = self.pull_for_all(pod, image, name, &sandbox).await.map_err(|error| first.unwrap_or(error))?;
-        self.images.record_anonymous_pull(name, &id).map_err(|error| RuntimeError::ImagePull(unwritten(error)))?;
+        let id = self
+            .pull_for_all(pod, image, name, &sandbox)
+            .await
+            .map_err(|error| first.unwrap_or(error))?;
+        self.images
+            .record_anonymous_pull(name, &id)
+            .map_err(|error| RuntimeError::ImagePull(unwritten(error)))?;
         Ok(id)
     }
 
-    /// Pulls with the node's credentials, then anonymously. Such an image is available to all pods on the node.
-    async fn pull_for_all(&self, pod: &Pod, image: &str, name: &str, sandbox: &SandboxConfig) -> Result<String, RuntimeError> {
+    /// Pulls with the node's credentials, then anonymously. Such an image is available to all pods
+    /// on the node.
+    async fn pull_for_all(
+        &self,
+        pod: &Pod,
+        image: &str,
+        name: &str,
+        sandbox: &SandboxConfig,
+    ) -> Result<String, RuntimeError> {
         for auth in self.options.image_credentials.credentials(name, account(pod).is_some()).await {
-            if let Ok(id) = self.options.images.pull_image(image, Some(&auth), sandbox, &|_| Ok(())).await {
+            if let Ok(id) =
+                self.options.images.pull_image(image, Some(&auth), sandbox, &|_| Ok(())).await
+            {
                 return Ok(id);
             }
         }
@@ -175,21 +225,30 @@ impl Worker {
 
     /// Prunes the access records of removed images.
     async fn forget_images(&self) {
-        // Read the records first, so that an image pulled in between is not mistaken for a removed one.
+        // Read the records first, so that an image pulled in between is not mistaken for a removed
+        // one.
         let known = self.images.private();
         let Ok(images) = self.options.images.list_images().await else { return };
-        if let Err(error) = self.images.forget(&known, |id| images.iter().any(|image| image.id == id)) {
+        if let Err(error) =
+            self.images.forget(&known, |id| images.iter().any(|image| image.id == id))
+        {
             tracing::debug!(%error, "cannot prune the access records of removed images yet");
         }
     }
 
-    /// The pod's credentials for an image, from its `imagePullSecrets` and from credential providers that use its ServiceAccount.
+    /// The pod's credentials for an image, from its `imagePullSecrets` and from credential
+    /// providers that use its ServiceAccount.
     async fn credentials(&self, pod: &Pod, image: &str) -> Vec<(RegistryAuth, Credential)> {
-        let secrets = pod.spec.as_ref().and_then(|spec| spec.image_pull_secrets.as_deref()).unwrap_or_default();
+        let secrets = pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.image_pull_secrets.as_deref())
+            .unwrap_or_default();
         let mut found = Vec::new();
         let mut missing = Vec::new();
         for reference in secrets.iter().filter(|reference| !reference.name.is_empty()) {
-            let secret: Result<Value, _> = self.options.client.get(SECRETS, model::namespace(pod), &reference.name).await;
+            let secret: Result<Value, _> =
+                self.options.client.get(SECRETS, model::namespace(pod), &reference.name).await;
             let Ok(secret) = secret else {
                 missing.push(reference.name.as_str());
                 continue;
@@ -202,13 +261,22 @@ impl Worker {
         if !missing.is_empty() {
             // No error: the image may be public.
             let why = "attempting to pull the image may not succeed.";
-            let message = format!("Unable to retrieve some image pull secrets ({}); {why}", missing.join(", "));
+            let message = format!(
+                "Unable to retrieve some image pull secrets ({}); {why}",
+                missing.join(", ")
+            );
             self.event(pod, EventType::Warning, "FailedToRetrieveImagePullSecret", &message);
         }
         if let (Some(account), Ok(reference)) = (account(pod), name::parse(image)) {
             let owner = Owner { worker: self, pod, account };
-            let given = self.options.image_credentials.credentials_of(&name::repository(&reference), &owner).await;
-            found.extend(given.into_iter().map(|(auth, uid)| (auth.clone(), Credential::new(&uid, &auth))));
+            let given = self
+                .options
+                .image_credentials
+                .credentials_of(&name::repository(&reference), &owner)
+                .await;
+            found.extend(
+                given.into_iter().map(|(auth, uid)| (auth.clone(), Credential::new(&uid, &auth))),
+            );
         }
         found
     }
@@ -230,22 +298,30 @@ struct Owner<'a> {
 impl providers::Owner for Owner<'_> {
     async fn account(&self) -> Result<Account, String> {
         let namespace = model::namespace(self.pod);
-        let found: ServiceAccount =
-            self.worker.options.client.get(SERVICE_ACCOUNTS, namespace, self.account).await.map_err(|error| error.to_string())?;
+        let found: ServiceAccount = self
+            .worker
+            .options
+            .client
+            .get(SERVICE_ACCOUNTS, namespace, self.account)
+            .await
+            .map_err(|error| error.to_string())?;
         let uid = found.metadata.uid.unwrap_or_default();
         let annotations = found.metadata.annotations.unwrap_or_default();
         Ok(Account { name: format!("{namespace}/{}", self.account), uid, annotations })
     }
 
     async fn token(&self, audience: &str) -> Result<String, String> {
-        let token = crate::volumes::token(&self.worker.access(false), self.pod, audience, None).await;
+        let token =
+            crate::volumes::token(&self.worker.access(false), self.pod, audience, None).await;
         token.map(|token| token.text)
     }
 }
 
-/// The credentials that match an image in a Secret's `.dockerconfigjson` or legacy `.dockercfg` entry.
+/// The credentials that match an image in a Secret's `.dockerconfigjson` or legacy `.dockercfg`
+/// entry.
 fn credentials_in(key: &str, config: &[u8], image: &str) -> Vec<RegistryAuth> {
-    let repository = name::parse(image).map(|reference| name::repository(&reference)).unwrap_or_default();
+    let repository =
+        name::parse(image).map(|reference| name::repository(&reference)).unwrap_or_default();
     let config: Value = serde_json::from_slice(config).unwrap_or_default();
     let all = match key {
         ".dockerconfigjson" => &config["auths"],
@@ -253,18 +329,28 @@ fn credentials_in(key: &str, config: &[u8], image: &str) -> Vec<RegistryAuth> {
         _ => return Vec::new(),
     };
     // Reverse lexical order puts more specific patterns first.
-    let entries = all.as_object().into_iter().flatten().collect::<BTreeMap<_, _>>().into_iter().rev();
+    let entries =
+        all.as_object().into_iter().flatten().collect::<BTreeMap<_, _>>().into_iter().rev();
     let parse = |entry: &Value| {
         let field = |key: &str| entry[key].as_str().unwrap_or_default().to_owned();
         let (username, password) = match (field("username"), field("password")) {
-            (username, password) if !username.is_empty() && !password.is_empty() => (username, password),
+            (username, password) if !username.is_empty() && !password.is_empty() => {
+                (username, password)
+            }
             incomplete => RegistryAuth::decode_login(&field("auth")).unwrap_or(incomplete),
         };
-        let auth =
-            RegistryAuth { username, password, identity_token: field("identitytoken"), registry_token: field("registrytoken") };
+        let auth = RegistryAuth {
+            username,
+            password,
+            identity_token: field("identitytoken"),
+            registry_token: field("registrytoken"),
+        };
         (auth != RegistryAuth::default()).then_some(auth)
     };
-    entries.filter(|(place, _)| matches_pattern(place, &repository)).filter_map(|(_, entry)| parse(entry)).collect()
+    entries
+        .filter(|(place, _)| matches_pattern(place, &repository))
+        .filter_map(|(_, entry)| parse(entry))
+        .collect()
 }
 
 #[cfg(test)]
@@ -273,9 +359,12 @@ mod tests {
 
     #[test]
     fn default_pull_policy_depends_on_the_tag() {
-        for (image, wanted) in
-            [("nginx", "Always"), ("nginx:latest", "Always"), ("nginx:1.21", "IfNotPresent"), ("r:5000/nginx", "Always")]
-        {
+        for (image, wanted) in [
+            ("nginx", "Always"),
+            ("nginx:latest", "Always"),
+            ("nginx:1.21", "IfNotPresent"),
+            ("r:5000/nginx", "Always"),
+        ] {
             assert_eq!(policy(image, None), wanted, "{image}");
         }
     }
@@ -283,15 +372,21 @@ mod tests {
     #[test]
     fn pull_secret_credentials_are_matched_by_registry() {
         const JSON: &str = ".dockerconfigjson";
-        let config =
-            br#"{"auths": {"https://index.docker.io/v1/": {"auth": "bWU6cHc="}, "quay.io": {"username": "u", "password": "p"}}}"#;
+        let config = br#"{"auths": {"https://index.docker.io/v1/": {"auth": "bWU6cHc="}, "quay.io": {"username": "u", "password": "p"}}}"#;
         assert_eq!(credentials_in(JSON, config, "nginx")[0].password, "pw");
         assert_eq!(credentials_in(JSON, config, "quay.io/a/b")[0].username, "u");
         assert!(credentials_in(JSON, config, "ghcr.io/a").is_empty());
-        let teams =
-            br#"{"auths": {"quay.io": {"username": "all", "password": "p"}, "quay.io/a": {"username": "a", "password": "p"}}}"#;
-        let names = |image| credentials_in(JSON, teams, image).into_iter().map(|auth| auth.username).collect::<Vec<_>>();
-        assert_eq!((names("quay.io/a/b"), names("quay.io/b")), (vec!["a".to_owned(), "all".to_owned()], vec!["all".to_owned()]));
+        let teams = br#"{"auths": {"quay.io": {"username": "all", "password": "p"}, "quay.io/a": {"username": "a", "password": "p"}}}"#;
+        let names = |image| {
+            credentials_in(JSON, teams, image)
+                .into_iter()
+                .map(|auth| auth.username)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(
+            (names("quay.io/a/b"), names("quay.io/b")),
+            (vec!["a".to_owned(), "all".to_owned()], vec!["all".to_owned()])
+        );
         let old = br#"{"quay.io": {"auth": "bWU6cHc="}}"#;
         assert_eq!(credentials_in(".dockercfg", old, "quay.io/a")[0].username, "me");
         assert!(credentials_in("other", old, "quay.io/a").is_empty());
@@ -299,9 +394,14 @@ mod tests {
 
     #[test]
     fn pull_secrets_can_hold_tokens() {
-        let entry = |entry: &str| credentials_in(".dockercfg", format!(r#"{{"r.test": {entry}}}"#).as_bytes(), "r.test/a");
+        let entry = |entry: &str| {
+            credentials_in(".dockercfg", format!(r#"{{"r.test": {entry}}}"#).as_bytes(), "r.test/a")
+        };
         let identity = RegistryAuth { identity_token: "t".into(), ..RegistryAuth::login("me", "") };
-        assert_eq!(entry(r#"{"username": "", "password": "", "auth": "bWU6", "identitytoken": "t"}"#), [identity]);
+        assert_eq!(
+            entry(r#"{"username": "", "password": "", "auth": "bWU6", "identitytoken": "t"}"#),
+            [identity]
+        );
         assert_eq!(entry(r#"{"identitytoken": "t"}"#)[0].identity_token, "t");
         assert_eq!(entry(r#"{"registrytoken": "t"}"#)[0].registry_token, "t");
         assert_eq!(entry(r#"{"auth": "bWU6cHc"}"#), [RegistryAuth::login("me", "pw")]);

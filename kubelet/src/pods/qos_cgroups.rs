@@ -1,7 +1,7 @@
 //! Sets the weights and limits of the QoS cgroups, the parents of the pods' cgroups.
 //!
-//! The Burstable cgroup's CPU weight is the sum of its pods' requests. The BestEffort cgroup has the minimum weight regardless of
-//! its pod count, so its pods share only otherwise unused CPU.
+//! The Burstable cgroup's CPU weight is the sum of its pods' requests. The BestEffort cgroup has
+//! the minimum weight regardless of its pod count, so its pods share only otherwise unused CPU.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-qos/>
 
@@ -28,16 +28,23 @@ const RETRY: Duration = Duration::from_secs(60);
 fn resources<'a>(room: &Capacity, pods: impl Iterator<Item = &'a Arc<Pod>>) -> [Resources; 3] {
     let burstable = pods.filter(|pod| config::qos_class(pod) == "Burstable");
     let wanted = burstable.map(|pod| resize::requested(pod).cpu).fold(0, i64::saturating_add);
-    let weight = |millis| Resources { cpu_shares: Some(config::weight(millis)), ..Resources::default() };
+    let weight =
+        |millis| Resources { cpu_shares: Some(config::weight(millis)), ..Resources::default() };
     let memory_limit = i64::try_from(room.memory_bytes).ok().filter(|bytes| *bytes > 0);
-    let all = Resources { memory_limit, ..weight(i64::try_from(room.cpu_millis).unwrap_or(i64::MAX)) };
+    let all =
+        Resources { memory_limit, ..weight(i64::try_from(room.cpu_millis).unwrap_or(i64::MAX)) };
     [all, weight(wanted), weight(0)]
 }
 
 /// Updates the QoS cgroups whenever `changed` is notified. Never returns.
 pub async fn keep(options: Options, pods: Pods, changed: Arc<Notify>, recorder: Recorder) {
-    // Do not subtract the eviction thresholds, so that pods are evicted before they reach the cgroup limit.
-    let room = crate::allocatable::allocatable(&options.capacity, &options.configuration.reserved, &Default::default());
+    // Do not subtract the eviction thresholds, so that pods are evicted before they reach the
+    // cgroup limit.
+    let room = crate::allocatable::allocatable(
+        &options.capacity,
+        &options.configuration.reserved,
+        &Default::default(),
+    );
     let mut given = None;
     let mut is_reported = false;
     loop {
@@ -47,7 +54,11 @@ pub async fn keep(options: Options, pods: Pods, changed: Arc<Notify>, recorder: 
             let mut has_all = true;
             for (group, resources) in GROUPS.into_iter().zip(&wanted) {
                 if let Err(error) = options.cgroups.limit_group(group, resources.clone()).await {
-                    tracing::debug!(cgroup = group, %error, "cannot set the limits of a QoS cgroup yet");
+                    tracing::debug!(
+                        cgroup = group,
+                        %error,
+                        "cannot set the limits of a QoS cgroup yet",
+                    );
                     has_all = false;
                 }
             }
@@ -55,7 +66,12 @@ pub async fn keep(options: Options, pods: Pods, changed: Arc<Notify>, recorder: 
             if has_all && !std::mem::replace(&mut is_reported, true) {
                 let node = node::reference(&options.node_name);
                 let kind = EventType::Normal;
-                recorder.event(&node, kind, "NodeAllocatableEnforced", "Updated Node Allocatable limit across pods");
+                recorder.event(
+                    &node,
+                    kind,
+                    "NodeAllocatableEnforced",
+                    "Updated Node Allocatable limit across pods",
+                );
             }
         }
         tokio::time::sleep(MIN_SYNC_INTERVAL).await;
@@ -75,8 +91,12 @@ mod tests {
     #[test]
     fn qos_cgroup_shares_match_requests_and_best_effort_gets_the_minimum() {
         let pod = |requests: serde_json::Value, limits: serde_json::Value| {
-            let container = json!({"name": "a", "resources": {"requests": requests, "limits": limits}});
-            Arc::new(serde_json::from_value::<Pod>(json!({"spec": {"containers": [container]}})).unwrap())
+            let container =
+                json!({"name": "a", "resources": {"requests": requests, "limits": limits}});
+            Arc::new(
+                serde_json::from_value::<Pod>(json!({"spec": {"containers": [container]}}))
+                    .unwrap(),
+            )
         };
         let whole = json!({"cpu": "2", "memory": "1Gi"});
         let pods = [
@@ -85,9 +105,17 @@ mod tests {
             pod(whole.clone(), whole),
             pod(json!({}), json!({})),
         ];
-        let room = Capacity { cpu_millis: 4000, memory_bytes: 1 << 30, pods: 110, ephemeral_storage_bytes: 0 };
+        let room = Capacity {
+            cpu_millis: 4000,
+            memory_bytes: 1 << 30,
+            pods: 110,
+            ephemeral_storage_bytes: 0,
+        };
         let found = resources(&room, pods.iter());
-        assert_eq!(found.each_ref().map(|group| group.cpu_shares), [Some(4096), Some(1024), Some(2)]);
+        assert_eq!(
+            found.each_ref().map(|group| group.cpu_shares),
+            [Some(4096), Some(1024), Some(2)]
+        );
         assert_eq!(found.each_ref().map(|group| group.memory_limit), [Some(1 << 30), None, None]);
     }
 }

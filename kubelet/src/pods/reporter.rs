@@ -33,45 +33,58 @@ pub struct Target {
     pub again: Arc<AtomicBool>,
 }
 
-/// Whether `object` contains everything in `status`. Additional fields belong to other writers and are ignored.
+/// Whether `object` contains everything in `status`. Additional fields belong to other writers and
+/// are ignored.
 pub fn covers(object: &Value, status: &Value) -> bool {
     match (object, status) {
         (_, Value::Null) => true,
-        (Value::Object(object), Value::Object(status)) => status.iter().all(|(name, value)| match object.get(name) {
-            Some(Value::Array(all)) if name == "conditions" => has_conditions(all, value),
-            Some(own) => covers(own, value),
-            None => value.is_null() || matches!(value, Value::Object(fields) if fields.is_empty()),
-        }),
+        (Value::Object(object), Value::Object(status)) => {
+            status.iter().all(|(name, value)| match object.get(name) {
+                Some(Value::Array(all)) if name == "conditions" => has_conditions(all, value),
+                Some(own) => covers(own, value),
+                None => {
+                    value.is_null() || matches!(value, Value::Object(fields) if fields.is_empty())
+                }
+            })
+        }
         (Value::Array(object), Value::Array(status)) => {
-            object.len() == status.len() && object.iter().zip(status).all(|(own, value)| covers(own, value))
+            object.len() == status.len()
+                && object.iter().zip(status).all(|(own, value)| covers(own, value))
         }
         _ => object == status,
     }
 }
 
-/// Whether the kubelet's conditions in `all` match those in `reported`, ignoring order and other writers' conditions.
+/// Whether the kubelet's conditions in `all` match those in `reported`, ignoring order and other
+/// writers' conditions.
 fn has_conditions(all: &[Value], reported: &Value) -> bool {
     let reported = reported.as_array().map(Vec::as_slice).unwrap_or_default();
-    let of = |list: &[Value], kind: &Value| list.iter().find(|condition| condition["type"] == *kind).cloned();
+    let of = |list: &[Value], kind: &Value| {
+        list.iter().find(|condition| condition["type"] == *kind).cloned()
+    };
     let is_stale = |condition: &Value| {
         owned(false).any(|kind| condition["type"] == kind)
             && !reported.iter().any(|reported| reported["type"] == condition["type"])
     };
-    let is_there = |reported: &Value| of(all, &reported["type"]).is_some_and(|there| covers(&there, reported));
+    let is_there =
+        |reported: &Value| of(all, &reported["type"]).is_some_and(|there| covers(&there, reported));
     reported.iter().all(is_there) && !all.iter().any(is_stale)
 }
 
-/// Builds the strategic merge patch for a status. It preserves conditions that other clients write concurrently.
+/// Builds the strategic merge patch for a status. It preserves conditions that other clients write
+/// concurrently.
 fn patch(uid: &str, is_static: bool, mut status: Value) -> Value {
     if let Some(conditions) = status.get_mut("conditions").and_then(Value::as_array_mut) {
-        let order: Vec<Value> = conditions.iter().map(|condition| json!({ "type": condition["type"] })).collect();
+        let order: Vec<Value> =
+            conditions.iter().map(|condition| json!({ "type": condition["type"] })).collect();
         for condition in conditions.iter_mut().filter_map(Value::as_object_mut) {
             // Clear these explicitly, or the merge would keep stale values.
             for words in ["reason", "message"] {
                 condition.entry(words).or_insert(Value::Null);
             }
         }
-        let gone = owned(is_static).filter(|kind| !order.iter().any(|reported| reported["type"] == **kind));
+        let gone = owned(is_static)
+            .filter(|kind| !order.iter().any(|reported| reported["type"] == **kind));
         conditions.extend(gone.map(|kind| json!({ "type": kind, "$patch": "delete" })));
         status["$setElementOrder/conditions"] = Value::Array(order);
     }
@@ -91,8 +104,10 @@ pub async fn run(target: Target, mut statuses: watch::Receiver<Value>, sent: wat
         let status = statuses.borrow_and_update().clone();
         let again = target.again.swap(false, Ordering::AcqRel);
         if !status.is_null() && (again || *sent.borrow() != status) {
-            let Some(uid) = target.pods.api_uid(&target.namespace, &target.name, &target.uid) else {
-                // A static pod without a mirror pod. Creating the mirror pod triggers another report.
+            let Some(uid) = target.pods.api_uid(&target.namespace, &target.name, &target.uid)
+            else {
+                // A static pod without a mirror pod. Creating the mirror pod triggers another
+                // report.
                 sent.send_replace(status);
                 if statuses.changed().await.is_err() {
                     return;
@@ -100,17 +115,27 @@ pub async fn run(target: Target, mut statuses: watch::Receiver<Value>, sent: wat
                 continue;
             };
             let patch = Patch::Strategic(patch(&uid, uid != target.uid, status.clone()));
-            match target.client.patch::<()>(PODS, &target.namespace, &target.name, Some("status"), patch).await {
+            match target
+                .client
+                .patch::<()>(PODS, &target.namespace, &target.name, Some("status"), patch)
+                .await
+            {
                 Ok(_) => {
                     sent.send_replace(status);
                     pause = RETRY.0;
                 }
                 // The pod was deleted or replaced, so there is nothing to update.
-                Err(error) if error.is_not_found() || error.is_conflict() || error.is_replaced() => {
+                Err(error)
+                    if error.is_not_found() || error.is_conflict() || error.is_replaced() =>
+                {
                     sent.send_replace(status);
                 }
                 Err(error) => {
-                    tracing::warn!(pod = target.name, %error, "cannot report a pod's status; retrying");
+                    tracing::warn!(
+                        pod = target.name,
+                        %error,
+                        "cannot report a pod's status; retrying",
+                    );
                     let jitter = rand::rng().random_range(0.75..1.25);
                     tokio::time::sleep(pause.mul_f64(jitter)).await;
                     pause = (pause * 2).min(RETRY.1);
@@ -131,33 +156,56 @@ mod tests {
 
     #[test]
     fn external_status_changes_are_detected() {
-        let sent = json!({"phase": "Running", "conditions": [{"type": "Ready", "lastProbeTime": null}], "lastState": {}});
-        let shown = json!({"phase": "Running", "conditions": [{"type": "Ready"}], "qosClass": "Burstable"});
+        let sent = json!({
+            "phase": "Running",
+            "conditions": [{"type": "Ready", "lastProbeTime": null}],
+            "lastState": {},
+        });
+        let shown =
+            json!({"phase": "Running", "conditions": [{"type": "Ready"}], "qosClass": "Burstable"});
         assert!(covers(&shown, &sent));
         assert!(!covers(&json!({"phase": "Failed", "conditions": [{"type": "Ready"}]}), &sent));
         assert!(!covers(&json!({"phase": "Running", "conditions": []}), &sent));
         assert!(!covers(&json!({"conditions": [{"type": "Ready"}]}), &sent));
-        let with = |kind: &str| json!({"phase": "Running", "conditions": [{"type": kind}, {"type": "Ready"}]});
-        assert!(covers(&with("example.com/gate"), &sent) && !covers(&with("PodResizePending"), &sent));
+        let with = |kind: &str| {
+            json!({
+                "phase": "Running",
+                "conditions": [{"type": kind}, {"type": "Ready"}],
+            })
+        };
+        assert!(
+            covers(&with("example.com/gate"), &sent) && !covers(&with("PodResizePending"), &sent)
+        );
     }
 
     #[test]
     fn status_patch_preserves_other_writers_conditions() {
         let type_ = kontiki_api::registry::of(&PODS).unwrap().type_().unwrap();
         let condition = |kind: &str, status: &str| json!({"type": kind, "status": status});
-        let conditions =
-            [("PodScheduled", "True"), ("example.com/gate", "True"), ("PodResizePending", "True"), ("DisruptionTarget", "True")];
-        let mut conditions: Vec<Value> = conditions.iter().map(|(kind, status)| condition(kind, status)).collect();
-        (conditions[0]["reason"], conditions[0]["message"]) = (json!("Unschedulable"), json!("no node"));
-        let pod = json!({"metadata": {"uid": "u"}, "status": {"conditions": conditions, "podIPs": [{"ip": "10.0.0.1"}]}});
+        let conditions = [
+            ("PodScheduled", "True"),
+            ("example.com/gate", "True"),
+            ("PodResizePending", "True"),
+            ("DisruptionTarget", "True"),
+        ];
+        let mut conditions: Vec<Value> =
+            conditions.iter().map(|(kind, status)| condition(kind, status)).collect();
+        (conditions[0]["reason"], conditions[0]["message"]) =
+            (json!("Unschedulable"), json!("no node"));
+        let pod = json!({
+            "metadata": {"uid": "u"},
+            "status": {"conditions": conditions, "podIPs": [{"ip": "10.0.0.1"}]},
+        });
         let reported = json!({
-            "conditions": [condition("Ready", "False"), condition("PodScheduled", "True")], "podIPs": [{"ip": "10.0.0.2"}],
+            "conditions": [condition("Ready", "False"), condition("PodScheduled", "True")],
+            "podIPs": [{"ip": "10.0.0.2"}],
         });
         let patched = |is_static: bool| {
             let patch = patch("u", is_static, reported.clone());
             let patched = kontiki_api::patch::strategic_merge(pod.clone(), patch, type_).unwrap();
             let conditions = patched["status"]["conditions"].as_array().unwrap().clone();
-            let mut kinds: Vec<String> = conditions.iter().map(|one| one["type"].as_str().unwrap().to_owned()).collect();
+            let mut kinds: Vec<String> =
+                conditions.iter().map(|one| one["type"].as_str().unwrap().to_owned()).collect();
             kinds.sort_unstable();
             assert_eq!(patched["status"]["podIPs"], json!([{"ip": "10.0.0.2"}]));
             let scheduled = conditions.iter().find(|one| one["type"] == "PodScheduled").unwrap();
@@ -167,7 +215,10 @@ mod tests {
             );
             kinds
         };
-        assert_eq!(patched(false), ["DisruptionTarget", "PodScheduled", "Ready", "example.com/gate"]);
+        assert_eq!(
+            patched(false),
+            ["DisruptionTarget", "PodScheduled", "Ready", "example.com/gate"]
+        );
         assert_eq!(patched(true), ["PodScheduled", "Ready", "example.com/gate"]);
     }
 }

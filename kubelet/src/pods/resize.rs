@@ -1,7 +1,8 @@
 //! In-place pod resize: the desired, allocated and actuated resources of a running pod. Pure.
 //!
-//! The desired resources (`spec`) are allocated when the node has capacity for them. An allocation is actuated by writing the
-//! limits to the containers' cgroups or, if the container's resize policy requires it, by a restart.
+//! The desired resources (`spec`) are allocated when the node has capacity for them. An allocation
+//! is actuated by writing the limits to the containers' cgroups or, if the container's resize
+//! policy requires it, by a restart.
 //!
 //! <https://kubernetes.io/docs/tasks/configure-pod-container/resize-container-resources/>
 
@@ -23,7 +24,8 @@ use super::model;
 /// The resources allocated to a pod.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Allocation {
-    /// Resources by container name. A container without an entry uses its spec. Pod-level resources are under [`POD_LEVEL`].
+    /// Resources by container name. A container without an entry uses its spec. Pod-level resources
+    /// are under [`POD_LEVEL`].
     pub containers: BTreeMap<String, ResourceRequirements>,
     /// Set while a requested resize cannot be allocated.
     pub pending: Option<Pending>,
@@ -59,12 +61,16 @@ pub struct NodeResources {
     pub cpu_is_fixed: bool,
 }
 
-/// The fields of the pod spec that [`resources`] needs, as JSON. The rest is omitted because it can be large, and each status
-/// computation calls this several times.
+/// The fields of the pod spec that [`resources`] needs, as JSON. The rest is omitted because it can
+/// be large, and each status computation calls this several times.
 pub fn sized(pod: &Pod) -> Value {
     let Some(spec) = &pod.spec else { return Value::Null };
-    let container =
-        |container: &ContainerSpec| json!({"resources": container.resources, "restartPolicy": container.restart_policy});
+    let container = |container: &ContainerSpec| {
+        json!({
+            "resources": container.resources,
+            "restartPolicy": container.restart_policy,
+        })
+    };
     let containers = |list: &[ContainerSpec]| list.iter().map(container).collect::<Vec<_>>();
     json!({
         "containers": containers(&spec.containers),
@@ -84,7 +90,8 @@ pub fn requested(pod: &Pod) -> Amount {
 
 /// A summary of the containers' resources, for resize events.
 pub fn summary(pod: &Pod, error: Option<&str>) -> Value {
-    let container = |container: &ContainerSpec| json!({"name": container.name, "resources": own(container)});
+    let container =
+        |container: &ContainerSpec| json!({"name": container.name, "resources": own(container)});
     let mut summary = json!({
         "containers": model::containers(pod).iter().map(container).collect::<Vec<_>>(),
         "generation": pod.metadata.generation,
@@ -111,14 +118,20 @@ impl Allocation {
     /// Restores the allocation from the pod's status after a kubelet restart.
     pub fn known(pod: &Pod) -> Self {
         let status = pod.status.as_ref();
-        let statuses = status
-            .into_iter()
-            .flat_map(|status| status.container_statuses.iter().chain(&status.init_container_statuses).flatten());
+        let statuses = status.into_iter().flat_map(|status| {
+            status.container_statuses.iter().chain(&status.init_container_statuses).flatten()
+        });
         let given = |status: &ContainerStatus| {
-            let requests = status.allocated_resources.clone().filter(|requests| !requests.is_empty());
+            let requests =
+                status.allocated_resources.clone().filter(|requests| !requests.is_empty());
             let limits = status.resources.as_ref().and_then(|resources| resources.limits.clone());
             let any = requests.is_some() || status.resources.is_some();
-            any.then(|| (status.name.clone(), ResourceRequirements { requests, limits, ..ResourceRequirements::default() }))
+            any.then(|| {
+                (
+                    status.name.clone(),
+                    ResourceRequirements { requests, limits, ..ResourceRequirements::default() },
+                )
+            })
         };
         let whole = status
             .and_then(|status| status.resources.as_ref())
@@ -134,11 +147,15 @@ impl Allocation {
         other.containers.iter().any(is_other)
     }
 
-    /// Allocates the spec's resources if they fit on the node. `room` is called only if they differ from the current allocation.
+    /// Allocates the spec's resources if they fit on the node. `room` is called only if they differ
+    /// from the current allocation.
     pub fn grant(&self, pod: &Pod, room: impl FnOnce() -> NodeResources) -> Self {
         let desired = specs(pod).map(|spec| (spec.name.clone(), own(spec)));
-        let desired: BTreeMap<_, _> = desired.chain([(POD_LEVEL.to_owned(), pod_level(pod))]).collect();
-        let same = desired.iter().all(|(name, wanted)| self.containers.get(name).is_none_or(|given| alike(given, wanted)));
+        let desired: BTreeMap<_, _> =
+            desired.chain([(POD_LEVEL.to_owned(), pod_level(pod))]).collect();
+        let same = desired.iter().all(|(name, wanted)| {
+            self.containers.get(name).is_none_or(|given| alike(given, wanted))
+        });
         if self.containers.is_empty() || same {
             return Self { containers: desired, pending: None };
         }
@@ -149,19 +166,32 @@ impl Allocation {
             ("cpu", wanted.cpu, before.cpu, room.used.cpu, room.allocatable.cpu),
             ("memory", wanted.memory, before.memory, room.used.memory, room.allocatable.memory),
         ];
-        let refused = |reason, message| Self { containers: self.containers.clone(), pending: Some(Pending { reason, message }) };
+        let refused = |reason, message| Self {
+            containers: self.containers.clone(),
+            pending: Some(Pending { reason, message }),
+        };
         if room.cpu_is_fixed && wanted.cpu != before.cpu {
-            let message = "Resize is infeasible for Guaranteed Pods alongside CPU Manager policy \"static\"";
+            let message =
+                "Resize is infeasible for Guaranteed Pods alongside CPU Manager policy \"static\"";
             return refused("Infeasible", message.to_owned());
         }
-        if let Some((name, wanted, .., all)) = list.iter().find(|(_, wanted, _, _, all)| wanted > all) {
-            let message = format!("Node didn't have enough capacity: {name}, requested: {wanted}, capacity: {all}");
+        if let Some((name, wanted, .., all)) =
+            list.iter().find(|(_, wanted, _, _, all)| wanted > all)
+        {
+            let message = format!(
+                "Node didn't have enough capacity: {name}, requested: {wanted}, capacity: {all}"
+            );
             return refused("Infeasible", message);
         }
         // An increase must fit alongside the other pods. A decrease always fits.
-        let short = list.iter().find(|(_, wanted, before, used, all)| wanted > before && used + wanted > *all);
+        let short = list
+            .iter()
+            .find(|(_, wanted, before, used, all)| wanted > before && used + wanted > *all);
         if let Some((name, wanted, _, used, all)) = short {
-            let message = format!("Node didn't have enough resource: {name}, requested: {wanted}, used: {used}, capacity: {all}");
+            let message = format!(
+                "Node didn't have enough resource: {name}, requested: {wanted}, used: {used}, \
+                 capacity: {all}"
+            );
             return refused("Deferred", message);
         }
         Self { containers: desired, pending: None }
@@ -172,11 +202,14 @@ impl Allocation {
         let mut pod = pod.clone();
         let Some(spec) = pod.spec.as_mut() else { return pod };
         if let Some(given) = self.containers.get(POD_LEVEL) {
-            spec.resources = Some(given.clone()).filter(|given| given.limits.is_some() || given.requests.is_some());
+            spec.resources = Some(given.clone())
+                .filter(|given| given.limits.is_some() || given.requests.is_some());
         }
-        for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
+        for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten())
+        {
             if let Some(given) = self.containers.get(&container.name) {
-                let claims = container.resources.as_ref().and_then(|resources| resources.claims.clone());
+                let claims =
+                    container.resources.as_ref().and_then(|resources| resources.claims.clone());
                 container.resources = Some(ResourceRequirements { claims, ..given.clone() });
             }
         }
@@ -189,11 +222,12 @@ pub fn pod_level(pod: &Pod) -> ResourceRequirements {
     pod.spec.as_ref().and_then(|spec| spec.resources.clone()).unwrap_or_default()
 }
 
-/// The spec's pod-level resources, with their amounts taken from the status. The status also has totals derived from the
-/// containers, which are ignored.
+/// The spec's pod-level resources, with their amounts taken from the status. The status also has
+/// totals derived from the containers, which are ignored.
 fn known_whole(pod: &Pod, reported: &ResourceRequirements) -> ResourceRequirements {
     let own = pod_level(pod);
-    let known = |own: Option<BTreeMap<String, QuantityText>>, reported: &Option<BTreeMap<String, QuantityText>>| {
+    let known = |own: Option<BTreeMap<String, QuantityText>>,
+                 reported: &Option<BTreeMap<String, QuantityText>>| {
         let mut own = own?;
         for (name, amount) in &mut own {
             if let Some(reported) = reported.as_ref().and_then(|reported| reported.get(name)) {
@@ -209,7 +243,8 @@ fn known_whole(pod: &Pod, reported: &ResourceRequirements) -> ResourceRequiremen
     }
 }
 
-/// The pod's `status.resources`: its pod-level resources, and the totals derived from its containers.
+/// The pod's `status.resources`: its pod-level resources, and the totals derived from its
+/// containers.
 pub fn status_resources(pod: &Pod) -> ResourceRequirements {
     let spec = sized(pod);
     let text = |amounts: Amounts| {
@@ -230,15 +265,21 @@ pub fn status_resources(pod: &Pod) -> ResourceRequirements {
 
 /// Whether any quantity of this resource has a binary suffix, in which case totals use one too.
 fn is_binary(pod: &Pod, name: &str) -> bool {
-    let mut written = specs(pod).map(own).chain([pod_level(pod)]).flat_map(|resources| [resources.requests, resources.limits]);
-    written.any(|list| list.is_some_and(|list| list.get(name).is_some_and(|amount| amount.0.ends_with('i'))))
+    let mut written = specs(pod)
+        .map(own)
+        .chain([pod_level(pod)])
+        .flat_map(|resources| [resources.requests, resources.limits]);
+    written.any(|list| {
+        list.is_some_and(|list| list.get(name).is_some_and(|amount| amount.0.ends_with('i')))
+    })
 }
 
-/// Whether the pod's cgroup has a CPU or memory limit: a pod-level limit, or the sum of the container limits if every container
-/// has one.
+/// Whether the pod's cgroup has a CPU or memory limit: a pod-level limit, or the sum of the
+/// container limits if every container has one.
 pub fn is_limited(pod: &Pod, name: &str) -> bool {
     matches!(name, "cpu" | "memory")
-        && (amount(&pod_level(pod).limits, name).is_some() || specs(pod).all(|spec| amount(&own(spec).limits, name).is_some()))
+        && (amount(&pod_level(pod).limits, name).is_some()
+            || specs(pod).all(|spec| amount(&own(spec).limits, name).is_some()))
 }
 
 /// The resources for a container's cgroup. A missing limit defaults to the pod-level limit.
@@ -252,10 +293,13 @@ pub fn effective(pod: &Pod, own: &ResourceRequirements) -> ResourceRequirements 
     ResourceRequirements { limits: Some(limits), ..own.clone() }
 }
 
-/// The actuated resources without inherited pod-level limits, which are reported on the pod instead.
+/// The actuated resources without inherited pod-level limits, which are reported on the pod
+/// instead.
 pub fn own_part(has: &ResourceRequirements, given: &ResourceRequirements) -> ResourceRequirements {
     let named = |name: &String| given.limits.as_ref().is_some_and(|given| given.contains_key(name));
-    let limits = has.limits.clone().map(|limits| limits.into_iter().filter(|(name, _)| named(name)).collect::<BTreeMap<_, _>>());
+    let limits = has.limits.clone().map(|limits| {
+        limits.into_iter().filter(|(name, _)| named(name)).collect::<BTreeMap<_, _>>()
+    });
     ResourceRequirements { limits: limits.filter(|limits| !limits.is_empty()), ..has.clone() }
 }
 
@@ -264,13 +308,17 @@ fn amount(list: &Option<BTreeMap<String, QuantityText>>, name: &str) -> Option<Q
 }
 
 fn differs(left: &ResourceRequirements, right: &ResourceRequirements, name: &str) -> bool {
-    amount(&left.requests, name) != amount(&right.requests, name) || amount(&left.limits, name) != amount(&right.limits, name)
+    amount(&left.requests, name) != amount(&right.requests, name)
+        || amount(&left.limits, name) != amount(&right.limits, name)
 }
 
-/// Returns an error message if `usage` is at or above the new memory limit. `whose` names the pod or container.
+/// Returns an error message if `usage` is at or above the new memory limit. `whose` names the pod
+/// or container.
 pub fn is_in_use(whose: &str, limit: i64, usage: u64) -> Option<String> {
     let is_low = u64::try_from(limit).is_ok_and(|limit| usage >= limit);
-    is_low.then(|| format!("attempting to set {whose} memory limit ({limit}) below current usage ({usage})"))
+    is_low.then(|| {
+        format!("attempting to set {whose} memory limit ({limit}) below current usage ({usage})")
+    })
 }
 
 /// Whether the CPU and memory quantities are equal, regardless of notation.
@@ -279,10 +327,16 @@ pub fn alike(left: &ResourceRequirements, right: &ResourceRequirements) -> bool 
 }
 
 /// Whether the container's resize policy requires a restart for the change.
-pub fn needs_restart(spec: &ContainerSpec, from: &ResourceRequirements, to: &ResourceRequirements) -> bool {
+pub fn needs_restart(
+    spec: &ContainerSpec,
+    from: &ResourceRequirements,
+    to: &ResourceRequirements,
+) -> bool {
     let restarts = |name: &str| {
         let policies = spec.resize_policy.as_deref().unwrap_or_default();
-        policies.iter().any(|policy| policy.resource_name == name && policy.restart_policy == "RestartContainer")
+        policies.iter().any(|policy| {
+            policy.resource_name == name && policy.restart_policy == "RestartContainer"
+        })
     };
     ["cpu", "memory"].iter().any(|name| differs(from, to, name) && restarts(name))
 }
@@ -312,14 +366,25 @@ mod tests {
     fn resize_is_allocated_only_if_it_fits() {
         let first = Allocation::default().grant(&pod("500m", "NotRequired"), || room(1000, 0));
         assert!(first.containers.contains_key("a"));
-        let cases = [("800m", 1000, 100, None), ("1200m", 1000, 0, Some("Infeasible")), ("900m", 1000, 200, Some("Deferred"))];
+        let cases = [
+            ("800m", 1000, 100, None),
+            ("1200m", 1000, 0, Some("Infeasible")),
+            ("900m", 1000, 200, Some("Deferred")),
+        ];
         for (cpu, all, used, reason) in cases {
             let next = first.grant(&pod(cpu, "NotRequired"), || room(all, used));
             assert_eq!(next.pending.as_ref().map(|pending| pending.reason), reason, "{cpu}");
             assert_eq!(next.containers == first.containers, reason.is_some(), "{cpu}");
         }
-        let fixed = first.grant(&pod("100m", "NotRequired"), || NodeResources { cpu_is_fixed: true, ..room(1000, 0) });
-        assert_eq!(fixed.pending.map(|pending| pending.reason), Some("Infeasible"), "the container has exclusive CPUs");
+        let fixed = first.grant(&pod("100m", "NotRequired"), || NodeResources {
+            cpu_is_fixed: true,
+            ..room(1000, 0)
+        });
+        assert_eq!(
+            fixed.pending.map(|pending| pending.reason),
+            Some("Infeasible"),
+            "the container has exclusive CPUs"
+        );
         let less = first.grant(&pod("100m", "NotRequired"), || room(1000, 5000));
         assert_eq!(less.pending, None, "a decrease always fits");
         assert_eq!(requested(&less.apply(&pod("9", "NotRequired"))).cpu, 100);
@@ -328,10 +393,19 @@ mod tests {
     #[test]
     fn allocation_is_restored_from_status() {
         let mut running = pod("2", "NotRequired");
-        running.status = serde_json::from_value(json!({"containerStatuses": [
-            {"name": "a", "allocatedResources": {"cpu": "1"}, "resources": {"requests": {"cpu": "1"}}, "image": "", "imageID": "",
-             "ready": true, "restartCount": 0},
-        ]}))
+        running.status = serde_json::from_value(json!({
+            "containerStatuses": [
+                {
+                    "name": "a",
+                    "allocatedResources": {"cpu": "1"},
+                    "resources": {"requests": {"cpu": "1"}},
+                    "image": "",
+                    "imageID": "",
+                    "ready": true,
+                    "restartCount": 0,
+                },
+            ],
+        }))
         .unwrap();
         assert_eq!(requested(&Allocation::known(&running).apply(&running)).cpu, 1000);
     }
@@ -357,16 +431,27 @@ mod tests {
             "a container without a limit inherits the pod-level limit"
         );
         assert_eq!(own_part(&has, &own), own);
-        given.status = serde_json::from_value(json!({"resources": status_resources(&given)})).unwrap();
+        given.status =
+            serde_json::from_value(json!({"resources": status_resources(&given)})).unwrap();
         given.spec.as_mut().unwrap().resources = with("800m").spec.unwrap().resources;
-        assert_eq!(requested(&Allocation::known(&given).apply(&given)).cpu, 500, "the allocation is restored from the status");
+        assert_eq!(
+            requested(&Allocation::known(&given).apply(&given)).cpu,
+            500,
+            "the allocation is restored from the status"
+        );
     }
 
     #[test]
     fn totals_keep_the_suffix_style_of_their_parts() {
         for (parts, sum) in [(["1536Mi", "512Mi"], "2Gi"), (["1G", "500M"], "1500M")] {
-            let container = |amount: &str| json!({"name": amount, "resources": {"requests": {"memory": amount}}});
-            let pod = serde_json::from_value(json!({"spec": {"containers": parts.map(container)}})).unwrap();
+            let container = |amount: &str| {
+                json!({
+                    "name": amount,
+                    "resources": {"requests": {"memory": amount}},
+                })
+            };
+            let pod = serde_json::from_value(json!({"spec": {"containers": parts.map(container)}}))
+                .unwrap();
             assert_eq!(status_resources(&pod).requests.unwrap()["memory"].0, sum);
         }
     }
@@ -374,11 +459,17 @@ mod tests {
     #[test]
     fn resize_policy_determines_whether_a_restart_is_needed() {
         let resources = |cpu: &str| own(&model::containers(&pod(cpu, "NotRequired"))[0]);
-        for (policy, to, wanted) in
-            [("NotRequired", "2", false), ("RestartContainer", "2", true), ("RestartContainer", "1000m", false)]
-        {
+        for (policy, to, wanted) in [
+            ("NotRequired", "2", false),
+            ("RestartContainer", "2", true),
+            ("RestartContainer", "1000m", false),
+        ] {
             let pod = pod("1", policy);
-            assert_eq!(needs_restart(&model::containers(&pod)[0], &resources("1"), &resources(to)), wanted, "{policy} {to}");
+            assert_eq!(
+                needs_restart(&model::containers(&pod)[0], &resources("1"), &resources(to)),
+                wanted,
+                "{policy} {to}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Restart policies and rules: whether a container's exit restarts that container or all containers of its pod. Pure.
+//! Restart policies and rules: whether a container's exit restarts that container or all containers
+//! of its pod. Pure.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#container-restart-rules>
 
@@ -34,9 +35,14 @@ pub fn survives_probes(pod: &Pod, spec: &ContainerSpec) -> bool {
     policy(pod, spec) != "Never"
 }
 
-/// Whether an exited container restarts. Checks, in order: whether it was stopped for a restart, its restart rules, its restart
-/// policy, and the pod's policy.
-pub fn restarts(pod: &Pod, spec: &ContainerSpec, container: &Container, memory: &WorkerState) -> bool {
+/// Whether an exited container restarts. Checks, in order: whether it was stopped for a restart,
+/// its restart rules, its restart policy, and the pod's policy.
+pub fn restarts(
+    pod: &Pod,
+    spec: &ContainerSpec,
+    container: &Container,
+    memory: &WorkerState,
+) -> bool {
     if memory.replaced.contains(&container.id) || action(spec, container).is_some() {
         return true;
     }
@@ -47,12 +53,19 @@ pub fn restarts(pod: &Pod, spec: &ContainerSpec, container: &Container, memory: 
     }
 }
 
-/// Whether any container of the pod can ever restart. A sidecar's policy is ignored, since sidecars only support the other
-/// containers.
+/// Whether any container of the pod can ever restart. A sidecar's policy is ignored, since sidecars
+/// only support the other containers.
 pub fn may_restart(pod: &Pod) -> bool {
-    let own = |spec: &ContainerSpec| spec.restart_policy.as_deref().is_some_and(|policy| policy != "Never");
-    let mut working = model::init_containers(pod).iter().filter(|spec| !model::is_sidecar(spec)).chain(model::containers(pod));
-    model::restart_policy(pod) != "Never" || working.any(own) || all(pod).any(|spec| spec.restart_policy_rules.is_some())
+    let own = |spec: &ContainerSpec| {
+        spec.restart_policy.as_deref().is_some_and(|policy| policy != "Never")
+    };
+    let mut working = model::init_containers(pod)
+        .iter()
+        .filter(|spec| !model::is_sidecar(spec))
+        .chain(model::containers(pod));
+    model::restart_policy(pod) != "Never"
+        || working.any(own)
+        || all(pod).any(|spec| spec.restart_policy_rules.is_some())
 }
 
 fn all(pod: &Pod) -> impl Iterator<Item = &ContainerSpec> {
@@ -61,7 +74,9 @@ fn all(pod: &Pod) -> impl Iterator<Item = &ContainerSpec> {
 
 /// Whether the pod has a `RestartAllContainers` rule.
 pub fn has_restart_all_rule(pod: &Pod) -> bool {
-    all(pod).flat_map(|spec| spec.restart_policy_rules.iter().flatten()).any(|rule| rule.action == ALL)
+    all(pod)
+        .flat_map(|spec| spec.restart_policy_rules.iter().flatten())
+        .any(|rule| rule.action == ALL)
 }
 
 /// Whether the container's exit triggers `RestartAllContainers`.
@@ -78,36 +93,47 @@ fn ends<'a>(pod: &'a Pod, observed: &'a Observed) -> impl Iterator<Item = &'a Co
 }
 
 impl WorkerState {
-    /// Records when each exit that triggers `RestartAllContainers` was observed. All containers started by then belong to the
-    /// previous round, even those started after the exit. A newer instance of the container means that its exit was already
-    /// handled.
+    /// Records when each exit that triggers `RestartAllContainers` was observed. All containers
+    /// started by then belong to the previous round, even those started after the exit. A newer
+    /// instance of the container means that its exit was already handled.
     pub fn record_restart_all_exits(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) {
-        self.restart_all_at.retain(|id, _| observed.containers.iter().any(|container| container.id == *id));
+        self.restart_all_at
+            .retain(|id, _| observed.containers.iter().any(|container| container.id == *id));
         for end in ends(pod, observed) {
             let is_newest = observed.newest(&end.name).is_some_and(|newest| newest.id == end.id);
-            let noticed = if is_newest { now.as_nanosecond().try_into().unwrap_or(i64::MAX) } else { end.finished_at };
+            let noticed = if is_newest {
+                now.as_nanosecond().try_into().unwrap_or(i64::MAX)
+            } else {
+                end.finished_at
+            };
             self.restart_all_at.entry(end.id.clone()).or_insert(noticed);
         }
     }
 }
 
 impl WorkerState {
-    /// Recovers pending restarts after a kubelet restart: the containers whose status is `CrashLoopBackOff`.
+    /// Recovers pending restarts after a kubelet restart: the containers whose status is
+    /// `CrashLoopBackOff`.
     pub fn restore_pending_restarts(&mut self, pod: &Pod) {
         let Some(status) = &pod.status else { return };
         let is_waiting = |status: &&ContainerStatus| {
             let waiting = status.state.as_ref().and_then(|state| state.waiting.as_ref());
             waiting.is_some_and(|waiting| waiting.reason.as_deref() == Some("CrashLoopBackOff"))
         };
-        let all = [&status.container_statuses, &status.init_container_statuses].into_iter().flatten().flatten();
-        let ends = all.filter(is_waiting).filter_map(|status| status.last_state.as_ref()?.terminated.as_ref());
+        let all = [&status.container_statuses, &status.init_container_statuses]
+            .into_iter()
+            .flatten()
+            .flatten();
+        let ends = all
+            .filter(is_waiting)
+            .filter_map(|status| status.last_state.as_ref()?.terminated.as_ref());
         let ids = ends.filter_map(|end| runtime_id(end.container_id.as_deref()?));
         self.replaced.extend(ids.map(str::to_owned));
     }
 }
 
-/// The current round of a pod's containers. A `RestartAllContainers` rule starts a new round, restarting all of them in place and
-/// in order.
+/// The current round of a pod's containers. A `RestartAllContainers` rule starts a new round,
+/// restarting all of them in place and in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Round {
     /// Nanoseconds since the epoch; 0 is the first round.
@@ -117,20 +143,25 @@ pub struct Round {
 impl Round {
     /// Derives the round from the runtime's and the worker's state.
     pub fn of(pod: &Pod, observed: &Observed, memory: &WorkerState, now: Timestamp) -> Self {
-        let noticed = ends(pod, observed).filter_map(|end| memory.restart_all_at.get(&end.id).copied());
-        // Ignore future times: after the clock steps back, newly started containers would never count as part of the round.
+        let noticed =
+            ends(pod, observed).filter_map(|end| memory.restart_all_at.get(&end.id).copied());
+        // Ignore future times: after the clock steps back, newly started containers would never
+        // count as part of the round.
         let since = noticed.filter(|noticed| i128::from(*noticed) <= now.as_nanosecond()).max();
         Self { since: since.unwrap_or(0) }
     }
 
     /// Whether the container was started, or failed to start, in this round.
     pub fn has(self, container: &Container) -> bool {
-        let began = if container.started_at > 0 { container.started_at } else { container.created_at };
+        let began =
+            if container.started_at > 0 { container.started_at } else { container.created_at };
         began >= self.since || container.state == ContainerState::Created
     }
 
     /// Whether any container of the previous round has yet to restart.
     pub fn is_beginning(self, pod: &Pod, observed: &Observed) -> bool {
-        self.since > 0 && all(pod).any(|spec| observed.newest(&spec.name).is_some_and(|newest| !self.has(newest)))
+        self.since > 0
+            && all(pod)
+                .any(|spec| observed.newest(&spec.name).is_some_and(|newest| !self.has(newest)))
     }
 }

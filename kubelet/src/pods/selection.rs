@@ -13,18 +13,26 @@ use kontiki_api::{
 use super::model::{self, Termination};
 use crate::node::own::Node;
 
-/// Returns a rejection if the node does not match the pod's selector or affinity, or has an untolerated `NoExecute` taint.
+/// Returns a rejection if the node does not match the pod's selector or affinity, or has an
+/// untolerated `NoExecute` taint.
 pub fn refuse(pod: &Pod, node: &Node) -> Option<Termination> {
     let is_selected = required(pod).matches(&node.metadata.name, &node.metadata.labels);
     let (predicate, why) = if !is_selected {
         ("NodeAffinity", "node(s) didn't match Pod's node affinity/selector")
-    } else if !model::is_static(pod) && untolerated(&node.spec.taints, &tolerations(pod), &[NO_EXECUTE]).is_some() {
+    } else if !model::is_static(pod)
+        && untolerated(&node.spec.taints, &tolerations(pod), &[NO_EXECUTE]).is_some()
+    {
         ("TaintToleration", "node(s) had taints that the pod didn't tolerate")
     } else {
         return None;
     };
     let message = format!("Predicate {predicate} failed: {why}");
-    Some(Termination { reason: predicate.to_owned(), message, refused: true, ..Termination::default() })
+    Some(Termination {
+        reason: predicate.to_owned(),
+        message,
+        refused: true,
+        ..Termination::default()
+    })
 }
 
 /// The pod's node selector and required node affinity.
@@ -35,7 +43,8 @@ fn required(pod: &Pod) -> RequiredNodeAffinity {
 }
 
 pub fn tolerations(pod: &Pod) -> Vec<Toleration> {
-    let declared = pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default();
+    let declared =
+        pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default();
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
     let read = |one: &k8s_openapi::api::core::v1::Toleration| Toleration {
         key: text(&one.key),
@@ -56,7 +65,9 @@ mod tests {
 
     fn reason(spec: Value, taints: &Value) -> Option<String> {
         let metadata = json!({"name": "n", "labels": {"disk": "ssd"}});
-        let node: Node = serde_json::from_value(json!({"metadata": metadata, "spec": {"taints": taints}})).unwrap();
+        let node: Node =
+            serde_json::from_value(json!({"metadata": metadata, "spec": {"taints": taints}}))
+                .unwrap();
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
         refuse(&pod, &node).map(|ended| ended.reason)
     }
@@ -64,8 +75,12 @@ mod tests {
     #[test]
     fn pod_is_admitted_only_if_node_matches_selector_and_affinity() {
         let named = |name: &str| {
-            let terms = json!([{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [name]}]}]);
-            let required = json!({"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}});
+            let terms = json!([{
+                "matchFields": [{"key": "metadata.name", "operator": "In", "values": [name]}],
+            }]);
+            let required = json!({
+                "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms},
+            });
             json!({"containers": [], "affinity": {"nodeAffinity": required}})
         };
         let refused = Some("NodeAffinity".to_owned());
@@ -98,7 +113,11 @@ mod tests {
             (json!({"key": "k", "operator": "Exists", "effect": "NoSchedule"}), false),
         ] {
             let wanted = refused.clone().filter(|_| !is_taken);
-            assert_eq!(reason(tolerating(toleration.clone()), &taint("NoExecute")), wanted, "{toleration}");
+            assert_eq!(
+                reason(tolerating(toleration.clone()), &taint("NoExecute")),
+                wanted,
+                "{toleration}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Computes a pod's status from its spec, the runtime's state, the worker's state and the plan. Pure.
+//! Computes a pod's status from its spec, the runtime's state, the worker's state and the plan.
+//! Pure.
 //!
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#pod-phase>
 
@@ -7,7 +8,9 @@ mod conditions;
 use std::{collections::BTreeMap, net::IpAddr};
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Container as ContainerSpec, ContainerStateTerminated, Pod, VolumeMount};
+use k8s_openapi::api::core::v1::{
+    Container as ContainerSpec, ContainerStateTerminated, Pod, VolumeMount,
+};
 use serde_json::{Value, json};
 
 pub use self::conditions::owned;
@@ -58,20 +61,26 @@ impl Input<'_> {
 
     fn is_started(&self, spec: &ContainerSpec) -> bool {
         self.newest(&spec.name).is_some_and(|newest| {
-            let verdict = self.memory.verdicts.get(&newest.id).and_then(|verdicts| verdicts.started);
-            newest.state == ContainerState::Running && (spec.startup_probe.is_none() || verdict == Some(true))
+            let verdict =
+                self.memory.verdicts.get(&newest.id).and_then(|verdicts| verdicts.started);
+            newest.state == ContainerState::Running
+                && (spec.startup_probe.is_none() || verdict == Some(true))
         })
     }
 
     fn is_ready(&self, spec: &ContainerSpec) -> bool {
-        let verdict =
-            self.newest(&spec.name).and_then(|newest| self.memory.verdicts.get(&newest.id)).and_then(|found| found.ready);
+        let verdict = self
+            .newest(&spec.name)
+            .and_then(|newest| self.memory.verdicts.get(&newest.id))
+            .and_then(|found| found.ready);
         self.is_started(spec) && (spec.readiness_probe.is_none() || verdict == Some(true))
     }
 
     fn has_succeeded(&self, spec: &ContainerSpec) -> bool {
-        let succeeded = |newest: &Container| newest.state == ContainerState::Exited && newest.exit_code == 0;
-        self.newest(&spec.name).is_some_and(|newest| succeeded(newest) && !self.memory.replaced.contains(&newest.id))
+        let succeeded =
+            |newest: &Container| newest.state == ContainerState::Exited && newest.exit_code == 0;
+        self.newest(&spec.name)
+            .is_some_and(|newest| succeeded(newest) && !self.memory.replaced.contains(&newest.id))
     }
 
     /// Whether the containers after this init container may start.
@@ -80,7 +89,8 @@ impl Input<'_> {
     }
 
     fn is_initialized(&self) -> bool {
-        let started = model::containers(self.pod).iter().any(|spec| self.newest(&spec.name).is_some());
+        let started =
+            model::containers(self.pod).iter().any(|spec| self.newest(&spec.name).is_some());
         started || model::init_containers(self.pod).iter().all(|spec| self.is_init_complete(spec))
     }
 
@@ -88,8 +98,8 @@ impl Input<'_> {
         self.observed.containers.iter().any(|container| container.state == ContainerState::Running)
     }
 
-    /// Whether a non-static pod is terminating and has no running containers. No container restarts in that state, regardless of
-    /// the restart policy.
+    /// Whether a non-static pod is terminating and has no running containers. No container restarts
+    /// in that state, regardless of the restart policy.
     fn is_last(&self) -> bool {
         let is_ended = model::is_deleted(self.pod) || self.memory.ended.is_some();
         is_ended && !model::is_static(self.pod) && !self.is_running()
@@ -102,7 +112,8 @@ impl Input<'_> {
             "Succeeded" => return "Succeeded",
             _ => {}
         }
-        let is_over = || self.is_last() || plan::is_over(self.pod, self.observed, self.memory, self.now);
+        let is_over =
+            || self.is_last() || plan::is_over(self.pod, self.observed, self.memory, self.now);
         match &self.memory.ended {
             _ if self.is_running() => self.progress(),
             // A pod that exits cleanly on graceful termination has succeeded.
@@ -113,37 +124,57 @@ impl Input<'_> {
         }
     }
 
-    /// The phase of a non-terminal pod. It returns to `Pending` while init containers rerun, for example after a node reboot.
+    /// The phase of a non-terminal pod. It returns to `Pending` while init containers rerun, for
+    /// example after a node reboot.
     fn progress(&self) -> &'static str {
-        let begun = |spec: &ContainerSpec| self.newest(&spec.name).is_some_and(|newest| newest.state != ContainerState::Created);
-        let runs = |spec: &ContainerSpec| self.newest(&spec.name).is_some_and(|newest| newest.state == ContainerState::Running);
-        let initializes = model::init_containers(self.pod).iter().any(|spec| !is_sidecar(spec) && runs(spec));
-        if model::containers(self.pod).iter().all(begun) && !initializes { "Running" } else { "Pending" }
+        let begun = |spec: &ContainerSpec| {
+            self.newest(&spec.name).is_some_and(|newest| newest.state != ContainerState::Created)
+        };
+        let runs = |spec: &ContainerSpec| {
+            self.newest(&spec.name).is_some_and(|newest| newest.state == ContainerState::Running)
+        };
+        let initializes =
+            model::init_containers(self.pod).iter().any(|spec| !is_sidecar(spec) && runs(spec));
+        if model::containers(self.pod).iter().all(begun) && !initializes {
+            "Running"
+        } else {
+            "Pending"
+        }
     }
 
     /// The phase of a terminated pod.
     fn outcome(&self) -> &'static str {
-        let has_not_failed = |spec: &ContainerSpec| self.newest(&spec.name).is_none_or(|newest| newest.exit_code == 0);
-        let init_ok = model::init_containers(self.pod).iter().all(|spec| is_sidecar(spec) || has_not_failed(spec));
+        let has_not_failed = |spec: &ContainerSpec| {
+            self.newest(&spec.name).is_none_or(|newest| newest.exit_code == 0)
+        };
+        let init_ok = model::init_containers(self.pod)
+            .iter()
+            .all(|spec| is_sidecar(spec) || has_not_failed(spec));
         let all = model::containers(self.pod).iter().all(|spec| self.has_succeeded(spec));
         if all && init_ok { "Succeeded" } else { "Failed" }
     }
 
-    /// The state of a container that never started. Once the pod terminates, it is reported as lost if it was due to start.
+    /// The state of a container that never started. Once the pod terminates, it is reported as lost
+    /// if it was due to start.
     fn absent(&self, spec: &ContainerSpec, initial: &str) -> Value {
         let init = model::init_containers(self.pod);
         let has_turn = match init.iter().position(|init| init.name == spec.name) {
-            Some(at) => at == 0 || init.iter().skip(at).any(|later| self.newest(&later.name).is_some()),
+            Some(at) => {
+                at == 0 || init.iter().skip(at).any(|later| self.newest(&later.name).is_some())
+            }
             None => model::list_of(self.pod, &spec.name) == "containers" && self.is_initialized(),
         };
         if has_turn && self.is_last() {
-            return json!({ "terminated": { "exitCode": LOST_CODE, "reason": LOST, "message": LOST_MESSAGE } });
+            return json!({
+                "terminated": { "exitCode": LOST_CODE, "reason": LOST, "message": LOST_MESSAGE },
+            });
         }
         json!({ "waiting": { "reason": initial } })
     }
 
     fn container_status(&self, spec: &ContainerSpec, initial: &str) -> Value {
-        let newest = self.newest(&spec.name).filter(|newest| newest.state != ContainerState::Created);
+        let newest =
+            self.newest(&spec.name).filter(|newest| newest.state != ContainerState::Created);
         let waiting = self.waiting.get(&spec.name);
         let mut state = self.absent(spec, initial);
         let mut last = json!({});
@@ -152,21 +183,31 @@ impl Input<'_> {
             last = newest.map_or(json!({}), |newest| self.terminated(newest));
         } else if let Some(newest) = newest {
             state = match newest.state {
-                ContainerState::Running => json!({ "running": { "startedAt": time_of(newest.started_at) } }),
+                ContainerState::Running => {
+                    json!({ "running": { "startedAt": time_of(newest.started_at) } })
+                }
                 _ => self.terminated(newest),
             };
-            let before = self.observed.before_newest(&spec.name).map(|before| self.terminated(before));
+            let before =
+                self.observed.before_newest(&spec.name).map(|before| self.terminated(before));
             last = before.or_else(|| self.reported_last_state(newest)).unwrap_or(json!({}));
         }
-        let known = self.memory.next_attempts.get(&spec.name).map_or(0, |next| next.saturating_sub(1));
+        let known =
+            self.memory.next_attempts.get(&spec.name).map_or(0, |next| next.saturating_sub(1));
         let started = self.is_started(spec);
         let ephemeral = model::list_of(self.pod, &spec.name) == "ephemeralContainers";
-        let finished_init = !is_sidecar(spec) && model::init_containers(self.pod).iter().any(|init| init.name == spec.name);
+        let finished_init = !is_sidecar(spec)
+            && model::init_containers(self.pod).iter().any(|init| init.name == spec.name);
         let mut status = json!({
             "name": spec.name,
-            "image": newest.map_or_else(|| spec.image.clone().unwrap_or_default(), |newest| image_name(spec, newest)),
+            "image": newest.map_or_else(
+                || spec.image.clone().unwrap_or_default(),
+                |newest| image_name(spec, newest),
+            ),
             "imageID": newest.map_or("", |newest| newest.image_ref.as_str()),
-            "ready": if finished_init { self.has_succeeded(spec) } else { !ephemeral && self.is_ready(spec) },
+            "ready": if finished_init { self.has_succeeded(spec) } else {
+                !ephemeral && self.is_ready(spec)
+            },
             "restartCount": newest.map_or(known, |newest| newest.attempt),
             "started": (!ephemeral).then_some(started),
             "state": state,
@@ -175,7 +216,8 @@ impl Input<'_> {
         if let Some(newest) = newest {
             status["containerID"] = json!(self.container_id(newest));
             if let Some(user) = &newest.user {
-                let linux = json!({ "uid": user.uid, "gid": user.gid, "supplementalGroups": user.groups });
+                let linux =
+                    json!({ "uid": user.uid, "gid": user.gid, "supplementalGroups": user.groups });
                 status["user"] = json!({ "linux": linux });
             }
         }
@@ -185,18 +227,22 @@ impl Input<'_> {
             self.resources(spec, newest, &mut status);
         }
         let mounts = spec.volume_mounts.iter().flatten();
-        let mounts: Vec<_> = mounts.map(|mount| volume_mount(mount, self.has_recursive_read_only_mounts)).collect();
+        let mounts: Vec<_> =
+            mounts.map(|mount| volume_mount(mount, self.has_recursive_read_only_mounts)).collect();
         if !mounts.is_empty() {
             status["volumeMounts"] = json!(mounts);
         }
         status
     }
 
-    /// The previous container instance's termination state, taken from the API status. Used if the runtime has lost that
-    /// instance, for example after a power loss.
+    /// The previous container instance's termination state, taken from the API status. Used if the
+    /// runtime has lost that instance, for example after a power loss.
     fn reported_last_state(&self, newest: &Container) -> Option<Value> {
         let status = self.pod.status.as_ref()?;
-        let all = [&status.container_statuses, &status.init_container_statuses].into_iter().flatten().flatten();
+        let all = [&status.container_statuses, &status.init_container_statuses]
+            .into_iter()
+            .flatten()
+            .flatten();
         let known = all.into_iter().find(|known| known.name == newest.name)?;
         // During restart backoff, `lastState` held this instance's own termination.
         let own = self.container_id(newest);
@@ -204,15 +250,16 @@ impl Input<'_> {
         match lost_containers::last_seen(known) {
             Some(mut before) if before.id != newest.id => {
                 if before.state == ContainerState::Unknown {
-                    // Use the new instance's creation time as an upper bound for the finish time, in case a kubelet restart
-                    // discarded the recorded time of the loss.
+                    // Use the new instance's creation time as an upper bound for the finish time,
+                    // in case a kubelet restart discarded the recorded time of the loss.
                     before.finished_at = before.finished_at.max(newest.created_at);
                 }
                 Some(self.terminated(&before))
             }
             _ => {
                 let last = known.last_state.as_ref();
-                last.filter(|last| last.terminated.as_ref().is_some_and(is_another)).map(|last| json!(last))
+                last.filter(|last| last.terminated.as_ref().is_some_and(is_another))
+                    .map(|last| json!(last))
             }
         }
     }
@@ -223,7 +270,9 @@ impl Input<'_> {
         let running = newest.filter(|newest| newest.state == ContainerState::Running);
         let has = running.and_then(|newest| self.memory.actuated.get(&newest.id)).zip(given);
         let has = has.map(|(has, given)| resize::own_part(has, given)).or_else(|| given.cloned());
-        if let Some(requests) = given.and_then(|given| given.requests.as_ref()).filter(|requests| !requests.is_empty()) {
+        if let Some(requests) =
+            given.and_then(|given| given.requests.as_ref()).filter(|requests| !requests.is_empty())
+        {
             status["allocatedResources"] = json!(requests);
         }
         status["resources"] = has.map_or_else(|| json!({}), |has| json!(has));
@@ -285,7 +334,8 @@ impl Input<'_> {
         let has_init = !model::init_containers(self.pod).is_empty();
         let initial = if has_init { "PodInitializing" } else { "ContainerCreating" };
         let statuses = |specs: &[ContainerSpec], initial: &str| -> Vec<Value> {
-            let mut list: Vec<_> = specs.iter().map(|spec| self.container_status(spec, initial)).collect();
+            let mut list: Vec<_> =
+                specs.iter().map(|spec| self.container_status(spec, initial)).collect();
             list.sort_by(|left, right| left["name"].as_str().cmp(&right["name"].as_str()));
             list
         };
@@ -300,7 +350,8 @@ impl Input<'_> {
         if has_init {
             let specs = model::init_containers(self.pod);
             // Not sorted: the order of init containers is significant.
-            status["initContainerStatuses"] = specs.iter().map(|spec| self.container_status(spec, initial)).collect();
+            status["initContainerStatuses"] =
+                specs.iter().map(|spec| self.container_status(spec, initial)).collect();
         }
         let ephemeral = model::ephemeral_containers(self.pod);
         if !ephemeral.is_empty() {
@@ -359,12 +410,14 @@ fn volume_mount(mount: &VolumeMount, has_recursive_read_only: bool) -> Value {
     status
 }
 
-/// The container's image name as other runtimes report it: fully qualified, with a tag. For a plain process the image is only a
-/// label and is returned unchanged.
+/// The container's image name as other runtimes report it: fully qualified, with a tag. For a plain
+/// process the image is only a label and is returned unchanged.
 fn image_name(spec: &ContainerSpec, container: &Container) -> String {
     let named = container.labels.get(config::IMAGE).or(spec.image.as_ref());
     let wanted = named.unwrap_or(&container.image);
-    let reference = crate::images::name::parse(wanted).ok().filter(|_| container.image_ref != crate::runtime::PROCESS_HANDLER);
+    let reference = crate::images::name::parse(wanted)
+        .ok()
+        .filter(|_| container.image_ref != crate::runtime::PROCESS_HANDLER);
     reference.map_or_else(|| wanted.to_owned(), |reference| reference.whole())
 }
 

@@ -28,11 +28,26 @@ impl Worker {
             let Some(spec) = model::container(pod, name) else { continue };
             let spec = spec.as_ref();
             if reason == "CrashLoopBackOff" {
-                let text = format!("Back-off restarting failed container {name} in pod {}", model::describe(pod));
+                let text = format!(
+                    "Back-off restarting failed container {name} in pod {}",
+                    model::describe(pod)
+                );
                 self.container_event(pod, spec, EventType::Warning, "BackOff", &text);
             } else if reason == "ImagePullBackOff" {
-                self.container_event(pod, spec, EventType::Normal, "BackOff", pull::awaited(message));
-                self.container_event(pod, spec, EventType::Warning, "Failed", "Error: ImagePullBackOff");
+                self.container_event(
+                    pod,
+                    spec,
+                    EventType::Normal,
+                    "BackOff",
+                    pull::awaited(message),
+                );
+                self.container_event(
+                    pod,
+                    spec,
+                    EventType::Warning,
+                    "Failed",
+                    "Error: ImagePullBackOff",
+                );
             }
         }
     }
@@ -47,7 +62,8 @@ impl Worker {
         status: &watch::Sender<Value>,
     ) {
         // Keep a reported terminal status: it cannot be recomputed once the containers are removed.
-        let was_reported = model::is_deleted(pod) && status.borrow()["phase"].as_str().is_some_and(is_terminal);
+        let was_reported =
+            model::is_deleted(pod) && status.borrow()["phase"].as_str().is_some_and(is_terminal);
         if observed.sandboxes.is_empty() && (was_reported || model::is_over(pod)) {
             return;
         }
@@ -56,9 +72,15 @@ impl Worker {
             let Action::Start { container, .. } = action else { continue };
             // Keep the reported waiting reason until the next start attempt completes.
             let reported = reported_waiting_reason(&status.borrow(), container);
-            waits.extend(reported.or_else(|| unstarted(observed, memory, container)).map(|reason| (container.clone(), reason)));
+            waits.extend(
+                reported
+                    .or_else(|| unstarted(observed, memory, container))
+                    .map(|reason| (container.clone(), reason)),
+            );
         }
-        for (name, failure) in memory.failures.iter().filter(|(name, _)| !name.is_empty() && !model::is_deleted(pod)) {
+        for (name, failure) in
+            memory.failures.iter().filter(|(name, _)| !name.is_empty() && !model::is_deleted(pod))
+        {
             let fresh = failure.retry_at > Timestamp::now();
             if fresh && failure.times <= 1 {
                 // After a first failure, report the failure itself instead of the backoff.
@@ -90,17 +112,25 @@ impl Worker {
 }
 
 /// The waiting reason and message of a container whose start or `postStart` hook failed.
-fn unstarted(observed: &Observed, memory: &WorkerState, container: &str) -> Option<(String, String)> {
-    let newest = observed.newest(container).filter(|newest| newest.state == ContainerState::Exited)?;
+fn unstarted(
+    observed: &Observed,
+    memory: &WorkerState,
+    container: &str,
+) -> Option<(String, String)> {
+    let newest =
+        observed.newest(container).filter(|newest| newest.state == ContainerState::Exited)?;
     if let Some(message) = memory.failed_hooks.get(&newest.id) {
         return Some(("PostStartHookError".to_owned(), message.clone()));
     }
-    (newest.reason == "StartError").then(|| ("RunContainerError".to_owned(), newest.message.clone()))
+    (newest.reason == "StartError")
+        .then(|| ("RunContainerError".to_owned(), newest.message.clone()))
 }
 
-/// A container's waiting reason and message in `status`. `None` for the initial reasons, which have no message.
+/// A container's waiting reason and message in `status`. `None` for the initial reasons, which have
+/// no message.
 fn reported_waiting_reason(status: &Value, container: &str) -> Option<(String, String)> {
-    let lists = ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"].into_iter();
+    let lists =
+        ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"].into_iter();
     let mut all = lists.filter_map(|list| status[list].as_array()).flatten();
     let waiting = &all.find(|status| status["name"] == container)?["state"]["waiting"];
     Some((waiting["reason"].as_str()?.to_owned(), waiting["message"].as_str()?.to_owned()))
@@ -142,18 +172,28 @@ mod tests {
     #[test]
     fn retried_container_keeps_reported_waiting_reason() {
         let reported = |waiting: Value| {
-            let status = json!({"containerStatuses": [{"name": "a", "state": {"waiting": waiting}}]});
+            let status =
+                json!({"containerStatuses": [{"name": "a", "state": {"waiting": waiting}}]});
             reported_waiting_reason(&status, "a")
         };
         let reason = "CreateContainerConfigError";
         let message = "secret \"nope\" not found";
-        assert_eq!(reported(json!({"reason": reason, "message": message})), Some((reason.to_owned(), message.to_owned())));
+        assert_eq!(
+            reported(json!({"reason": reason, "message": message})),
+            Some((reason.to_owned(), message.to_owned()))
+        );
         assert_eq!(
             reported(json!({"reason": "ContainerCreating"})),
             None,
             "the initial reason does not indicate a failed attempt"
         );
-        assert_eq!(reported_waiting_reason(&json!({"containerStatuses": [{"name": "a", "state": {"running": {}}}]}), "a"), None);
+        assert_eq!(
+            reported_waiting_reason(
+                &json!({"containerStatuses": [{"name": "a", "state": {"running": {}}}]}),
+                "a"
+            ),
+            None
+        );
         assert_eq!(reported_waiting_reason(&Value::Null, "a"), None);
     }
 }

@@ -17,8 +17,8 @@ use super::{
 
 /// Minimum time a container gets after its stop signal, even if the grace period is used up.
 pub const GRACE_MIN: Duration = Duration::from_secs(2);
-/// A `preStop` hook normally exits with its container. A hook that is still running this long after the grace period is
-/// abandoned.
+/// A `preStop` hook normally exits with its container. A hook that is still running this long after
+/// the grace period is abandoned.
 const HOOK_END: Duration = Duration::from_secs(60);
 
 /// Delay after a failed stop.
@@ -45,7 +45,8 @@ impl Ended {
 }
 
 impl Worker {
-    /// Stops a container and waits for it to exit. `ended` tracks the containers being stopped with it.
+    /// Stops a container and waits for it to exit. `ended` tracks the containers being stopped with
+    /// it.
     pub(super) async fn stop(&self, pod: &Pod, stop: &Stop, observed: &Observed, ended: &Ended) {
         let Stop { id, container: name, grace, message, after, restarts: will_restart } = stop;
         if *will_restart {
@@ -53,14 +54,23 @@ impl Worker {
         }
         let began = Instant::now();
         if let Some(spec) = model::container(pod, name) {
-            let message = if message.is_empty() { format!("Stopping container {name}") } else { message.clone() };
+            let message = if message.is_empty() {
+                format!("Stopping container {name}")
+            } else {
+                message.clone()
+            };
             self.container_event(pod, &spec, EventType::Normal, "Killing", &message);
         }
         let end = async {
             ended.wait(after, grace.saturating_sub(began.elapsed())).await;
             let left = grace.saturating_sub(began.elapsed()).max(GRACE_MIN);
             if let Err(error) = self.options.runtime.stop_container(id, left).await {
-                tracing::warn!(pod = model::describe(pod), container = name, %error, "cannot stop a container");
+                tracing::warn!(
+                    pod = model::describe(pod),
+                    container = name,
+                    %error,
+                    "cannot stop a container",
+                );
                 // Wait before returning, because the worker retries the stop immediately.
                 tokio::time::sleep(RETRY).await;
             }
@@ -71,18 +81,32 @@ impl Worker {
 
     /// Runs the container's `preStop` hook.
     async fn before_stop(&self, pod: &Pod, stop: &Stop, observed: &Observed) {
-        let Some(spec) = model::container(pod, &stop.container).filter(|_| !stop.grace.is_zero()) else { return };
+        let Some(spec) = model::container(pod, &stop.container).filter(|_| !stop.grace.is_zero())
+        else {
+            return;
+        };
         let handler = spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref());
         let (Some(handler), Some(address)) = (handler, self.address(pod, observed)) else { return };
         let longest = stop.grace + HOOK_END;
         if self.hook(&spec, &stop.id, address, handler, Some(longest)).await.is_err() {
-            self.container_event(pod, &spec, EventType::Warning, "FailedPreStopHook", "PreStopHook failed");
+            self.container_event(
+                pod,
+                &spec,
+                EventType::Warning,
+                "FailedPreStopHook",
+                "PreStopHook failed",
+            );
         }
     }
 }
 
-/// Runs `end` once `hook` completes or `longest` elapses. An unfinished hook keeps running until `end` completes.
-pub async fn end_after(hook: impl Future<Output = ()>, longest: Duration, end: impl Future<Output = ()>) {
+/// Runs `end` once `hook` completes or `longest` elapses. An unfinished hook keeps running until
+/// `end` completes.
+pub async fn end_after(
+    hook: impl Future<Output = ()>,
+    longest: Duration,
+    end: impl Future<Output = ()>,
+) {
     tokio::pin!(hook);
     let is_done = tokio::time::timeout(longest, &mut hook).await.is_ok();
     let rest = async {

@@ -1,7 +1,8 @@
 //! The sync loop of a pod's worker: observe, plan, act, report, wait.
 //!
-//! It reacts to API updates, runtime events and probe results, and reconciles the pod until its cleanup is complete.
-//! Invariant: deleting a pod or shortening its grace period never waits for the actions of a sync in progress.
+//! It reacts to API updates, runtime events and probe results, and reconciles the pod until its
+//! cleanup is complete. Invariant: deleting a pod or shortening its grace period never waits for
+//! the actions of a sync in progress.
 
 use std::{
     collections::BTreeSet,
@@ -45,8 +46,8 @@ struct SyncState {
     volumes: Volumes,
 }
 
-/// State of the periodic volume refresh. It runs in the background, since drivers may take minutes and must not block pod
-/// updates.
+/// State of the periodic volume refresh. It runs in the background, since drivers may take minutes
+/// and must not block pod updates.
 struct Volumes {
     refresh: JoinSet<()>,
     refreshed: Instant,
@@ -57,8 +58,18 @@ struct Volumes {
 }
 
 impl SyncState {
-    fn new(seen: Arc<Pod>, status: watch::Sender<Value>, sent: watch::Receiver<Value>, again: Arc<AtomicBool>) -> Self {
-        let volumes = Volumes { refresh: JoinSet::new(), refreshed: Instant::now(), is_due: false, are_released: false };
+    fn new(
+        seen: Arc<Pod>,
+        status: watch::Sender<Value>,
+        sent: watch::Receiver<Value>,
+        again: Arc<AtomicBool>,
+    ) -> Self {
+        let volumes = Volumes {
+            refresh: JoinSet::new(),
+            refreshed: Instant::now(),
+            is_due: false,
+            are_released: false,
+        };
         Self { seen, status, sent, again, operation: "create", volumes }
     }
 
@@ -71,8 +82,8 @@ impl SyncState {
         }
     }
 
-    /// Waits until the final status is written, so that watchers see it before the deletion, or until the pod is removed from the
-    /// API.
+    /// Waits until the final status is written, so that watchers see it before the deletion, or
+    /// until the pod is removed from the API.
     async fn wait_until_reported(&mut self, desired: &mut watch::Receiver<Desired>) {
         let last = self.status.borrow().clone();
         let wait = async { drop(self.sent.wait_for(|sent| *sent == last || last.is_null()).await) };
@@ -84,12 +95,23 @@ impl SyncState {
 }
 
 impl Worker {
-    /// Runs until the pod is fully cleaned up or `cancel` fires. Cancellation leaves the containers running.
-    pub(super) async fn run(self: Arc<Self>, mut desired: watch::Receiver<Desired>, cancel: CancellationToken) {
+    /// Runs until the pod is fully cleaned up or `cancel` fires. Cancellation leaves the containers
+    /// running.
+    pub(super) async fn run(
+        self: Arc<Self>,
+        mut desired: watch::Receiver<Desired>,
+        cancel: CancellationToken,
+    ) {
         let first = desired.borrow().pod.clone();
         self.restore_state(&first);
-        if let Err(error) = checkpoint::write(&self.options.root, &first, self.options.node_ips.first()) {
-            tracing::warn!(pod = model::describe(&first), %error, "cannot store a pod's grace period and hooks for a shutdown");
+        if let Err(error) =
+            checkpoint::write(&self.options.root, &first, self.options.node_ips.first())
+        {
+            tracing::warn!(
+                pod = model::describe(&first),
+                %error,
+                "cannot store a pod's grace period and hooks for a shutdown",
+            );
         }
         self.admit(&first, &mut desired).await;
         let target = reporter::Target {
@@ -115,7 +137,8 @@ impl Worker {
         reporter.abort();
     }
 
-    /// Restores the worker's state from the API object, in case the pod ran before a kubelet restart.
+    /// Restores the worker's state from the API object, in case the pod ran before a kubelet
+    /// restart.
     fn restore_state(&self, pod: &Pod) {
         let mut memory = self.memory.lock();
         memory.is_new = model::start_time(pod).is_none();
@@ -143,7 +166,8 @@ impl Worker {
             state.seen = Arc::clone(&now.pod);
             let began = Instant::now();
             let plan = self.sync_once(&now, &mut desired, &state.status).await;
-            let operation = if edited { "update" } else { std::mem::replace(&mut state.operation, "sync") };
+            let operation =
+                if edited { "update" } else { std::mem::replace(&mut state.operation, "sync") };
             metrics::worked(operation, began.elapsed());
             let Some(plan) = plan else { continue };
             if plan.gone {
@@ -173,14 +197,18 @@ impl Worker {
         let is_over = model::is_over(&now.pod);
         if is_over && !std::mem::replace(&mut volumes.are_released, true) {
             volumes.refresh.shutdown().await;
-            // Release in the background, so that a slow driver does not block the handling of a deletion.
+            // Release in the background, so that a slow driver does not block the handling of a
+            // deletion.
             let worker = Arc::clone(self);
             let pod = Arc::clone(&now.pod);
             tokio::spawn(async move { worker.release_volumes(&pod).await });
         }
         while volumes.refresh.try_join_next().is_some() {}
         volumes.is_due |= volumes.refreshed.elapsed() >= RESYNC;
-        let is_wanted = !is_over && !now.removed && !model::is_deleted(&now.pod) && crate::volumes::changes(&now.pod);
+        let is_wanted = !is_over
+            && !now.removed
+            && !model::is_deleted(&now.pod)
+            && crate::volumes::changes(&now.pod);
         if volumes.is_due && is_wanted && volumes.refresh.is_empty() {
             (volumes.is_due, volumes.refreshed) = (false, Instant::now());
             let worker = Arc::clone(self);
@@ -207,12 +235,14 @@ impl Worker {
             tokio::select! {
                 plan = &mut step => break plan,
                 changed = desired.changed() => match changed {
-                    // A deletion does not wait for an image pull, and a shorter grace period applies immediately.
+                    // A deletion does not wait for an image pull, and a shorter grace period
+                    // applies immediately.
                     Ok(()) if is_urgent(now, &desired.borrow()) => return None,
                     Ok(()) => has_changes = true,
                     Err(_) => break step.await,
                 },
-                // Containers may take minutes to stop, and their readiness must still be reported so that traffic drains.
+                // Containers may take minutes to stop, and their readiness must still be reported
+                // so that traffic drains.
                 () = self.wake.notified(), if model::is_deleted(&now.pod) || now.ended.is_some() => {
                     has_changes = true;
                     self.observe_and_plan(now, status).await;
@@ -229,7 +259,9 @@ impl Worker {
 
 /// Whether the pod's labels, annotations or spec changed.
 fn is_edited(before: &Pod, after: &Pod) -> bool {
-    let parts = |pod: &Pod| (pod.metadata.labels.clone(), pod.metadata.annotations.clone(), pod.metadata.generation);
+    let parts = |pod: &Pod| {
+        (pod.metadata.labels.clone(), pod.metadata.annotations.clone(), pod.metadata.generation)
+    };
     parts(before) != parts(after)
 }
 
@@ -248,5 +280,6 @@ fn is_urgent(before: &Desired, after: &Desired) -> bool {
 }
 
 fn wait_until(at: Timestamp) -> Duration {
-    Duration::try_from(at.duration_since(Timestamp::now())).unwrap_or_default() + Duration::from_millis(1)
+    Duration::try_from(at.duration_since(Timestamp::now())).unwrap_or_default()
+        + Duration::from_millis(1)
 }

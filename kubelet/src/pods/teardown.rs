@@ -1,7 +1,9 @@
-//! Tracks which sandboxes of a pod have been torn down, and the backoff after a failed teardown. Pure.
+//! Tracks which sandboxes of a pod have been torn down, and the backoff after a failed teardown.
+//! Pure.
 //!
-//! CRI reports a sandbox as not ready whether or not it still holds its addresses. Only a successful stop proves that they were
-//! released, so a restarted kubelet stops each such sandbox once more.
+//! CRI reports a sandbox as not ready whether or not it still holds its addresses. Only a
+//! successful stop proves that they were released, so a restarted kubelet stops each such sandbox
+//! once more.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -37,7 +39,8 @@ impl Teardown {
 
     /// Starts a backoff, scaled by `jitter`, and returns the number of consecutive failures.
     pub fn record_failure(&mut self, now: Timestamp, jitter: f64) -> u32 {
-        let backoff = BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(self.failures)).min(BACKOFF_MAX);
+        let backoff =
+            BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(self.failures)).min(BACKOFF_MAX);
         self.retry_at = now.checked_add(backoff.mul_f64(jitter)).ok();
         self.failures = self.failures.saturating_add(1);
         self.failures

@@ -25,15 +25,25 @@ const LOG_FALLBACK_MAX: (usize, usize) = (80, 2048);
 impl Worker {
     /// Reads the messages of containers that have exited since the last sync.
     pub(super) fn read_messages(&self, pod: &Pod, observed: &Observed) {
-        let has_files = |container: &&Container| container.state == ContainerState::Exited && !container.sandbox_id.is_empty();
+        let has_files = |container: &&Container| {
+            container.state == ContainerState::Exited && !container.sandbox_id.is_empty()
+        };
         for container in observed.containers.iter().filter(has_files) {
             if self.memory.lock().messages.contains_key(&container.id) {
                 continue;
             }
             let Some(spec) = model::container(pod, &container.name) else { continue };
             let file = mounts::message_file(&self.options, pod, &container.name, container.attempt);
-            self.pods.started.count_end(pod, &container.name, container.exit_code, container.finished_at);
-            self.memory.lock().messages.insert(container.id.clone(), message(&file, &spec, container));
+            self.pods.started.count_end(
+                pod,
+                &container.name,
+                container.exit_code,
+                container.finished_at,
+            );
+            self.memory
+                .lock()
+                .messages
+                .insert(container.id.clone(), message(&file, &spec, container));
         }
     }
 }
@@ -43,7 +53,11 @@ fn message(file: &Path, spec: &ContainerSpec, container: &Container) -> String {
     let left = beginning(file).unwrap_or_default();
     let from_logs = spec.termination_message_policy.as_deref() == Some("FallbackToLogsOnError");
     if left.is_empty() && from_logs && container.exit_code != 0 {
-        return crate::server::last_lines(&container.log_path, LOG_FALLBACK_MAX.0, LOG_FALLBACK_MAX.1);
+        return crate::server::last_lines(
+            &container.log_path,
+            LOG_FALLBACK_MAX.0,
+            LOG_FALLBACK_MAX.1,
+        );
     }
     String::from_utf8_lossy(&left).into_owned()
 }

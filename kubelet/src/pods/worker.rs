@@ -46,13 +46,17 @@ use crate::{
 const RUNTIME_RETRY: Duration = Duration::from_millis(500);
 
 /// Repeats a call until the runtime responds. The node's Ready condition reports the outage.
-pub(super) async fn retry_runtime<T, F: Future<Output = Result<T, RuntimeError>>>(call: impl Fn() -> F) -> T {
+pub(super) async fn retry_runtime<T, F: Future<Output = Result<T, RuntimeError>>>(
+    call: impl Fn() -> F,
+) -> T {
     let mut attempts = 0_u32;
     loop {
         attempts += 1;
         match call().await {
             Ok(response) => return response,
-            Err(error) if attempts.is_multiple_of(120) => tracing::warn!(%error, "still waiting for the container runtime"),
+            Err(error) if attempts.is_multiple_of(120) => {
+                tracing::warn!(%error, "still waiting for the container runtime")
+            }
             Err(error) => tracing::debug!(%error, "waiting for the container runtime"),
         }
         tokio::time::sleep(RUNTIME_RETRY.mul_f64(0.5 + rand::random::<f64>())).await;
@@ -119,7 +123,8 @@ pub struct Worker {
     pub(super) probers: Mutex<HashMap<String, Prober>>,
     /// Probe results that no sync has consumed yet.
     pub(super) probe_results: Arc<Mutex<Vec<(String, Kind, bool)>>>,
-    /// In-flight creations in the runtime. They complete even if their sync is cancelled, and `observe` waits for them.
+    /// In-flight creations in the runtime. They complete even if their sync is cancelled, and
+    /// `observe` waits for them.
     pub(super) pending_creates: TaskTracker,
     /// The last waiting message handled for events, by container name.
     pub(super) reported_waits: Mutex<HashMap<String, String>>,
@@ -129,7 +134,18 @@ pub struct Worker {
 
 impl Worker {
     pub(super) fn new(shared: Shared, recorder: Recorder, wake: Arc<Notify>) -> Self {
-        let Shared { options, services, tokens, pods, objects, health, own, drivers, images, handle } = shared;
+        let Shared {
+            options,
+            services,
+            tokens,
+            pods,
+            objects,
+            health,
+            own,
+            drivers,
+            images,
+            handle,
+        } = shared;
         let user = Subscriber { wake: Arc::clone(&wake), ..Subscriber::default() };
         let making = TaskTracker::new();
         // A closed tracker still accepts tasks, and `wait` requires it to be closed.
@@ -158,18 +174,22 @@ impl Worker {
     }
 
     /// Observes the pod, reports its status and plans the next actions.
-    pub(super) async fn observe_and_plan(&self, desired: &Desired, status: &watch::Sender<Value>) -> (Pod, Observed, Plan) {
+    pub(super) async fn observe_and_plan(
+        &self,
+        desired: &Desired,
+        status: &watch::Sender<Value>,
+    ) -> (Pod, Observed, Plan) {
         let mut observed = self.observe(model::uid(&desired.pod)).await.recall(&desired.pod);
-        // This check follows the observation, so that it covers every exit that the shutdown causes.
+        // This check follows the observation, so that it covers every exit that the shutdown
+        // causes.
         if self.handle.is_suspended() && desired.ended.is_none() {
             self.probers.lock().clear();
             return (Pod::clone(&desired.pod), observed, Plan::default());
         }
         interrupted::apply(&self.options.root, &desired.pod, &mut observed);
-        self.memory
-            .lock()
-            .half_stopped
-            .get_or_insert_with(|| interrupted::still_running(&self.options.root, &desired.pod, &observed));
+        self.memory.lock().half_stopped.get_or_insert_with(|| {
+            interrupted::still_running(&self.options.root, &desired.pod, &observed)
+        });
         let pod = self.allocate(&desired.pod, &observed);
         let now = Timestamp::now();
         self.collect_probe_results();
@@ -189,7 +209,10 @@ impl Worker {
             memory.note_losses(&pod, &observed, now);
             memory.clone()
         };
-        self.handle.set_stopping(model::uid(&pod), memory.ended.is_some() || plan::is_over(&pod, &observed, &memory, now));
+        self.handle.set_stopping(
+            model::uid(&pod),
+            memory.ended.is_some() || plan::is_over(&pod, &observed, &memory, now),
+        );
         let plan = plan::plan(&pod, desired.removed, &observed, &memory, now);
         let input = Input {
             pod: &pod,
@@ -202,31 +225,40 @@ impl Worker {
             now,
         };
         if is_terminal(input.phase()) && self.drivers.hold(&pod) {
-            // Release devices first: once the terminal phase is visible, they may be allocated to other pods.
+            // Release devices first: once the terminal phase is visible, they may be allocated to
+            // other pods.
             let mut plan = Plan::default();
             plan.actions.push(Action::ReleaseResources);
             return (pod, observed, plan);
         }
         if input.phase() == "Running" && std::mem::take(&mut self.memory.lock().is_new) {
-            let since = |at: Option<Timestamp>| Duration::try_from(now.duration_since(at.unwrap_or(now))).unwrap_or_default();
+            let since = |at: Option<Timestamp>| {
+                Duration::try_from(now.duration_since(at.unwrap_or(now))).unwrap_or_default()
+            };
             let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
             metrics::pod_started(since(memory.start_time), since(created));
         }
         self.record_waiting_events(&pod, &plan);
-        // As in Kubernetes, a stop and restart appear as one step: the intermediate state is not reported.
-        let is_replaced = |name: &str| observed.newest(name).is_some_and(|ended| memory.replaced.contains(&ended.id));
-        let is_between =
-            plan.actions.iter().any(|action| matches!(action, Action::Start { container, .. } if is_replaced(container)));
+        // As in Kubernetes, a stop and restart appear as one step: the intermediate state is not
+        // reported.
+        let is_replaced = |name: &str| {
+            observed.newest(name).is_some_and(|ended| memory.replaced.contains(&ended.id))
+        };
+        let is_between = plan.actions.iter().any(
+            |action| matches!(action, Action::Start { container, .. } if is_replaced(container)),
+        );
         if !desired.removed && !is_between {
             self.report(&pod, &observed, &memory, &plan, status);
         }
         (pod, observed, plan)
     }
 
-    /// The pod's state in the runtime. Waits while the runtime is down: acting on a guess could start the pod twice.
+    /// The pod's state in the runtime. Waits while the runtime is down: acting on a guess could
+    /// start the pod twice.
     pub(super) async fn observe(&self, uid: &str) -> Observed {
         self.pending_creates.wait().await;
-        let (mut sandboxes, containers) = retry_runtime(|| self.options.runtime.pod_state(uid)).await;
+        let (mut sandboxes, containers) =
+            retry_runtime(|| self.options.runtime.pod_state(uid)).await;
         sandboxes.sort_by_key(|sandbox| sandbox.attempt);
         Observed { sandboxes, containers }
     }
@@ -242,11 +274,17 @@ impl Worker {
 
     fn check_deadline(&self, pod: &Pod, now: Timestamp) {
         let mut memory = self.memory.lock();
-        if plan::deadline(pod, &memory).is_some_and(|deadline| deadline <= now) && memory.ended.is_none() {
-            let message = "Pod was active on the node longer than the specified deadline".to_owned();
+        if plan::deadline(pod, &memory).is_some_and(|deadline| deadline <= now)
+            && memory.ended.is_none()
+        {
+            let message =
+                "Pod was active on the node longer than the specified deadline".to_owned();
             self.event(pod, EventType::Normal, "DeadlineExceeded", &message);
-            memory.ended =
-                Some(model::Termination { reason: "DeadlineExceeded".to_owned(), message, ..model::Termination::default() });
+            memory.ended = Some(model::Termination {
+                reason: "DeadlineExceeded".to_owned(),
+                message,
+                ..model::Termination::default()
+            });
         }
     }
 
@@ -260,7 +298,8 @@ impl Worker {
         if model::host_network(pod) {
             return self.options.node_ips.clone();
         }
-        let ips = observed.sandboxes.last().map(|sandbox| sandbox.ips.as_slice()).unwrap_or_default();
+        let ips =
+            observed.sandboxes.last().map(|sandbox| sandbox.ips.as_slice()).unwrap_or_default();
         ips.iter().filter_map(|ip| ip.parse().ok()).collect()
     }
 
@@ -268,7 +307,14 @@ impl Worker {
         self.recorder.event(&model::reference(pod, None), kind, reason, message);
     }
 
-    pub(super) fn container_event(&self, pod: &Pod, spec: &ContainerSpec, kind: EventType, reason: &str, message: &str) {
+    pub(super) fn container_event(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+        kind: EventType,
+        reason: &str,
+        message: &str,
+    ) {
         self.recorder.event(&model::reference(pod, Some(spec)), kind, reason, message);
     }
 }

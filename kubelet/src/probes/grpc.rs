@@ -1,4 +1,5 @@
-//! A minimal `grpc.health.v1.Health/Check` client directly on HTTP/2. The request and the response have one field each.
+//! A minimal `grpc.health.v1.Health/Check` client directly on HTTP/2. The request and the response
+//! have one field each.
 //!
 //! <https://github.com/grpc/grpc/blob/master/doc/health-checking.md>
 
@@ -60,11 +61,16 @@ fn status(mut frame: Bytes) -> Option<u64> {
 /// Performs one health check. The error is the message for the event.
 pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Result<(), String> {
     let unreachable = |error: &dyn std::fmt::Display| {
-        format!("timeout: failed to connect service {:?} within {}s: {error}", address.to_string(), timeout.as_secs())
+        format!(
+            "timeout: failed to connect service {:?} within {}s: {error}",
+            address.to_string(),
+            timeout.as_secs()
+        )
     };
     let stream = TcpStream::connect(address).await.map_err(|error| unreachable(&error))?;
-    let (mut sender, connection) =
-        http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(|error| unreachable(&error))?;
+    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
+        .await
+        .map_err(|error| unreachable(&error))?;
     let connection = tokio::spawn(connection);
     let sent_request = async {
         let request = Request::post(format!("http://{address}/grpc.health.v1.Health/Check"))
@@ -73,10 +79,14 @@ pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Res
             .header("user-agent", "kube-probe/1.36")
             .body(Full::new(request(service)))
             .map_err(|error| error.to_string())?;
-        let response = sender.send_request(request).await.map_err(|error| format!("error: health rpc probe failed: {error}"))?;
+        let response = sender
+            .send_request(request)
+            .await
+            .map_err(|error| format!("error: health rpc probe failed: {error}"))?;
         let (head, body) = response.into_parts();
         let collected = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-        let collected = collected.map_err(|error| format!("error: health rpc probe failed: {error}"))?;
+        let collected =
+            collected.map_err(|error| format!("error: health rpc probe failed: {error}"))?;
         let trailers = collected.trailers().cloned().unwrap_or_default();
         verdict(&head.headers, &trailers, collected.to_bytes(), service)
     };
@@ -85,20 +95,41 @@ pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Res
     verdict
 }
 
-fn verdict(headers: &HeaderMap, trailers: &HeaderMap, body: Bytes, service: &str) -> Result<(), String> {
-    let of = |name: &str| trailers.get(name).or(headers.get(name)).and_then(|value| value.to_str().ok()).unwrap_or_default();
+fn verdict(
+    headers: &HeaderMap,
+    trailers: &HeaderMap,
+    body: Bytes,
+    service: &str,
+) -> Result<(), String> {
+    let of = |name: &str| {
+        trailers
+            .get(name)
+            .or(headers.get(name))
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default()
+    };
     match of("grpc-status") {
         "0" => {}
-        "12" => return Err("error: this server does not implement the grpc health protocol (grpc.health.v1.Health)".to_owned()),
+        "12" => {
+            return Err("error: this server does not implement the grpc health protocol \
+                        (grpc.health.v1.Health)"
+                .to_owned());
+        }
         code => {
             let message = of("grpc-message");
-            return Err(format!("error: health rpc probe failed: rpc error: code = {code} desc = {message}"));
+            return Err(format!(
+                "error: health rpc probe failed: rpc error: code = {code} desc = {message}"
+            ));
         }
     }
     match status(body) {
         Some(SERVING) => Ok(()),
         Some(other) => {
-            let name = usize::try_from(other).ok().and_then(|other| STATUSES.get(other)).copied().unwrap_or("UNKNOWN");
+            let name = usize::try_from(other)
+                .ok()
+                .and_then(|other| STATUSES.get(other))
+                .copied()
+                .unwrap_or("UNKNOWN");
             Err(format!("service unhealthy (responded with {name:?})"))
         }
         None => Err(format!("error: health rpc probe failed: malformed response for {service:?}")),
@@ -124,13 +155,19 @@ mod tests {
 
     #[test]
     fn result_depends_on_grpc_status_and_serving_status() {
-        let headers = |code: &str| HeaderMap::from_iter([("grpc-status".parse().unwrap(), code.parse().unwrap())]);
+        let headers = |code: &str| {
+            HeaderMap::from_iter([("grpc-status".parse().unwrap(), code.parse().unwrap())])
+        };
         let none = HeaderMap::new();
         let body = |status: &'static [u8]| Bytes::from_static(status);
         assert_eq!(verdict(&none, &headers("0"), body(b"\0\0\0\0\x02\x08\x01"), ""), Ok(()));
         let sick = verdict(&none, &headers("0"), body(b"\0\0\0\0\x02\x08\x02"), "").unwrap_err();
         assert_eq!(sick, "service unhealthy (responded with \"NOT_SERVING\")");
-        assert!(verdict(&headers("12"), &none, Bytes::new(), "").unwrap_err().contains("does not implement"));
+        assert!(
+            verdict(&headers("12"), &none, Bytes::new(), "")
+                .unwrap_err()
+                .contains("does not implement")
+        );
         assert!(verdict(&headers("5"), &none, Bytes::new(), "x").unwrap_err().contains("code = 5"));
     }
 }

@@ -1,6 +1,7 @@
 //! HTTP requests of probes and lifecycle hooks.
 //!
-//! Only redirects to the same host are followed, because another host's response does not reflect the container's health.
+//! Only redirects to the same host are followed, because another host's response does not reflect
+//! the container's health.
 //!
 //! <https://kubernetes.io/docs/tasks/configure-pod-container/configure-liveness-readiness-startup-probes/#http-probes>
 
@@ -38,7 +39,8 @@ pub struct Response {
 pub async fn get(url: &str, headers: &[HTTPHeader]) -> Result<Response, String> {
     let mut at = Url::parse(url).map_err(|error| format!("Get \"{url}\": {error}"))?;
     for _ in 0..=REDIRECTS_MAX {
-        let answer = get_once(&at, headers).await.map_err(|error| format!("Get \"{at}\": {error}"))?;
+        let answer =
+            get_once(&at, headers).await.map_err(|error| format!("Get \"{at}\": {error}"))?;
         match next(&at, &answer) {
             Some(next) => at = next,
             None => return Ok(answer),
@@ -60,13 +62,20 @@ async fn get_once(url: &Url, headers: &[HTTPHeader]) -> Result<Response, String>
     let address = host.trim_matches(['[', ']']);
     let stream = TcpStream::connect((address, port)).await.map_err(|error| {
         let refused = error.kind() == std::io::ErrorKind::ConnectionRefused;
-        let words = if refused { "connect: connection refused".to_owned() } else { error.to_string() };
+        let words =
+            if refused { "connect: connection refused".to_owned() } else { error.to_string() };
         format!("dial tcp {host}:{port}: {words}")
     })?;
-    let path = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
+    let path = url
+        .query()
+        .map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
     let mut request = Request::get(path).header("connection", "close");
     let given = |name: &str| headers.iter().any(|header| header.name.eq_ignore_ascii_case(name));
-    let usual = [("host", format!("{host}:{port}")), ("user-agent", "kube-probe/1.36".into()), ("accept", "*/*".into())];
+    let usual = [
+        ("host", format!("{host}:{port}")),
+        ("user-agent", "kube-probe/1.36".into()),
+        ("accept", "*/*".into()),
+    ];
     for (name, value) in usual.into_iter().filter(|(name, _)| !given(name)) {
         request = request.header(name, value);
     }
@@ -80,7 +89,10 @@ async fn get_once(url: &Url, headers: &[HTTPHeader]) -> Result<Response, String>
     let name = ServerName::try_from(address.to_owned()).map_err(|error| error.to_string())?;
     let stream = connector().connect(name, stream).await.map_err(|error| {
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-        let is_http = matches!(cause, Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)));
+        let is_http = matches!(
+            cause,
+            Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType))
+        );
         if is_http { NO_TLS.to_owned() } else { error.to_string() }
     })?;
     send(stream, request).await
@@ -90,26 +102,36 @@ async fn send<S>(stream: S, request: Request<Empty<Bytes>>) -> Result<Response, 
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
 {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
+    let (mut sender, connection) =
+        http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
     let connection = tokio::spawn(connection);
     let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
     let status = response.status().as_u16();
-    let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()).map(str::to_owned);
+    let location =
+        response.headers().get(LOCATION).and_then(|value| value.to_str().ok()).map(str::to_owned);
     // The body does not affect the result, but some servers log an error if it is not read.
-    let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await.map(|body| body.to_bytes()).unwrap_or_default();
+    let body = Limited::new(response.into_body(), BODY_BYTES_MAX)
+        .collect()
+        .await
+        .map(|body| body.to_bytes())
+        .unwrap_or_default();
     connection.abort();
     Ok(Response { status, body, location })
 }
 
 fn connector() -> TlsConnector {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().map(|builder| {
-        let verifier = Arc::new(AnyCertificate);
-        builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()
-    });
+    let config = rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map(|builder| {
+            let verifier = Arc::new(AnyCertificate);
+            builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()
+        });
     // The provider supports the default versions, so the fallback is never used.
     let config = config.unwrap_or_else(|_| {
-        rustls::ClientConfig::builder().with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth()
+        rustls::ClientConfig::builder()
+            .with_root_certificates(rustls::RootCertStore::empty())
+            .with_no_client_auth()
     });
     TlsConnector::from(Arc::new(config))
 }
@@ -149,7 +171,9 @@ impl ServerCertVerifier for AnyCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        rustls::crypto::ring::default_provider().signature_verification_algorithms.supported_schemes()
+        rustls::crypto::ring::default_provider()
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 
@@ -162,11 +186,15 @@ mod tests {
     fn only_same_host_redirects_are_followed() {
         let at = Url::parse("http://10.0.0.1:8080/redirect?loc=x").unwrap();
         let lead = |status, location: &str| {
-            let answer = Response { status, body: Bytes::new(), location: Some(location.to_owned()) };
+            let answer =
+                Response { status, body: Bytes::new(), location: Some(location.to_owned()) };
             next(&at, &answer).map(String::from)
         };
         assert_eq!(lead(302, "/healthz").as_deref(), Some("http://10.0.0.1:8080/healthz"));
         assert_eq!(lead(302, "http://10.0.0.1:81/").as_deref(), Some("http://10.0.0.1:81/"));
-        assert_eq!((lead(302, "http://0.0.0.0/"), lead(200, "/healthz"), lead(304, "/healthz")), (None, None, None));
+        assert_eq!(
+            (lead(302, "http://0.0.0.0/"), lead(200, "/healthz"), lead(304, "/healthz")),
+            (None, None, None)
+        );
     }
 }

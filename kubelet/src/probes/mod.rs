@@ -1,6 +1,7 @@
 //! Runs a container's probes at their periods and applies their success and failure thresholds.
 //!
-//! Keeps a result for each of liveness, readiness and startup, and invokes a callback when one changes.
+//! Keeps a result for each of liveness, readiness and startup, and invokes a callback when one
+//! changes.
 //!
 //! <https://kubernetes.io/docs/concepts/configuration/liveness-readiness-startup-probes/>
 
@@ -67,9 +68,14 @@ struct Count {
 impl Count {
     /// Records one attempt, and returns the result if its threshold is reached.
     fn take(&mut self, success: bool, probe: &Probe) -> Option<bool> {
-        self.times = if self.times > 0 && self.last == success { self.times.saturating_add(1) } else { 1 };
+        self.times =
+            if self.times > 0 && self.last == success { self.times.saturating_add(1) } else { 1 };
         self.last = success;
-        let threshold = if success { probe.success_threshold.unwrap_or(1) } else { probe.failure_threshold.unwrap_or(3) };
+        let threshold = if success {
+            probe.success_threshold.unwrap_or(1)
+        } else {
+            probe.failure_threshold.unwrap_or(3)
+        };
         (self.times >= threshold).then_some(success)
     }
 }
@@ -99,8 +105,8 @@ fn period(probe: &Probe) -> Duration {
     seconds(probe.period_seconds.filter(|period| *period > 0), 10)
 }
 
-/// The delay before the first probe of a container that has run for `age`. It is jittered for containers that predate the
-/// kubelet's start, so that they are not all probed at once.
+/// The delay before the first probe of a container that has run for `age`. It is jittered for
+/// containers that predate the kubelet's start, so that they are not all probed at once.
 pub fn first_wait(probe: &Probe, age: Duration, is_older: bool) -> Duration {
     let part = if is_older { rand::rng().random_range(0.0..1.0) } else { 0.0 };
     seconds(probe.initial_delay_seconds, 0).saturating_sub(age).max(period(probe).mul_f64(part))
@@ -109,9 +115,12 @@ pub fn first_wait(probe: &Probe, age: Duration, is_older: bool) -> Duration {
 /// Delays after the initial readiness attempts on a newly started container.
 const EARLY: [Duration; 2] = [Duration::from_millis(250), Duration::from_millis(750)];
 
-/// Probes the readiness of a newly started container, whose server may not be listening yet. Failures are retried quickly and not
-/// reported, since the next regular attempt is a full period away.
-async fn early<F: Future<Output = (Outcome, Duration)>>(ask: impl Fn() -> F) -> Option<(Outcome, Duration)> {
+/// Probes the readiness of a newly started container, whose server may not be listening yet.
+/// Failures are retried quickly and not reported, since the next regular attempt is a full period
+/// away.
+async fn early<F: Future<Output = (Outcome, Duration)>>(
+    ask: impl Fn() -> F,
+) -> Option<(Outcome, Duration)> {
     for pause in EARLY {
         let answer = ask().await;
         if matches!(answer.0, Outcome::Success | Outcome::Warning(_)) {
@@ -122,7 +131,8 @@ async fn early<F: Future<Output = (Outcome, Duration)>>(ask: impl Fn() -> F) -> 
     None
 }
 
-/// Probes periodically, starting after `wait`, until `cancel`. Liveness and readiness probes also wait for `started`.
+/// Probes periodically, starting after `wait`, until `cancel`. Liveness and readiness probes also
+/// wait for `started`.
 pub async fn run(
     kind: Kind,
     probe: Probe,
@@ -196,7 +206,8 @@ mod tests {
 
     #[test]
     fn thresholds_count_consecutive_results() {
-        let probe = Probe { failure_threshold: Some(3), success_threshold: Some(2), ..Probe::default() };
+        let probe =
+            Probe { failure_threshold: Some(3), success_threshold: Some(2), ..Probe::default() };
         let mut count = Count::default();
         let answers = [false, false, true, false, false, false, true, true];
         let verdicts: Vec<_> = answers.iter().map(|answer| count.take(*answer, &probe)).collect();
@@ -209,12 +220,23 @@ mod tests {
         let listens_after = |millis: u64| {
             move || async move {
                 let is_there = began.elapsed() >= Duration::from_millis(millis);
-                let outcome = if is_there { Outcome::Success } else { Outcome::Failure("connection refused".to_owned()) };
+                let outcome = if is_there {
+                    Outcome::Success
+                } else {
+                    Outcome::Failure("connection refused".to_owned())
+                };
                 (outcome, Duration::from_millis(5))
             }
         };
-        assert_eq!(early(listens_after(100)).await, Some((Outcome::Success, Duration::from_millis(5))));
+        assert_eq!(
+            early(listens_after(100)).await,
+            Some((Outcome::Success, Duration::from_millis(5)))
+        );
         assert!(began.elapsed() < Duration::from_secs(1));
-        assert_eq!(early(listens_after(60_000)).await, None, "the regular probe takes over after the early attempts fail");
+        assert_eq!(
+            early(listens_after(60_000)).await,
+            None,
+            "the regular probe takes over after the early attempts fail"
+        );
     }
 }

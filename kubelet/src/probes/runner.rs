@@ -3,7 +3,10 @@
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use k8s_openapi::{
-    api::core::v1::{Container as ContainerSpec, ExecAction, GRPCAction, HTTPGetAction, HTTPHeader, Probe, TCPSocketAction},
+    api::core::v1::{
+        Container as ContainerSpec, ExecAction, GRPCAction, HTTPGetAction, HTTPHeader, Probe,
+        TCPSocketAction,
+    },
     apimachinery::pkg::util::intstr::IntOrString,
 };
 use tokio::net::TcpStream;
@@ -22,7 +25,8 @@ pub enum Outcome {
     Warning(String),
     /// Holds the event message.
     Failure(String),
-    /// The probe could not be run, which counts as neither success nor failure; holds the event message.
+    /// The probe could not be run, which counts as neither success nor failure; holds the event
+    /// message.
     Errored(String),
 }
 
@@ -59,7 +63,11 @@ impl ProbeRunner {
         if let Some(action) = &probe.exec {
             return self.exec(action, timeout).await;
         }
-        let port = probe.http_get.as_ref().map(|action| &action.port).or(probe.tcp_socket.as_ref().map(|action| &action.port));
+        let port = probe
+            .http_get
+            .as_ref()
+            .map(|action| &action.port)
+            .or(probe.tcp_socket.as_ref().map(|action| &action.port));
         if let Some(Err(error)) = port.map(|port| number(&self.spec, port)) {
             return Outcome::Errored(error);
         }
@@ -85,11 +93,18 @@ impl ProbeRunner {
     fn timed_out(&self, probe: &Probe, timeout: Duration) -> String {
         if let Some(action) = &probe.http_get {
             let url = self.url(action).unwrap_or_default();
-            return format!("Get \"{url}\": context deadline exceeded (Client.Timeout exceeded while awaiting headers)");
+            return format!(
+                "Get \"{url}\": context deadline exceeded (Client.Timeout exceeded while awaiting \
+                 headers)"
+            );
         }
         match &probe.tcp_socket {
-            Some(action) => format!("dial tcp {}: i/o timeout", self.tcp_address(action).unwrap_or_default()),
-            None => format!("timeout: health rpc did not complete within {}", format_duration(timeout)),
+            Some(action) => {
+                format!("dial tcp {}: i/o timeout", self.tcp_address(action).unwrap_or_default())
+            }
+            None => {
+                format!("timeout: health rpc did not complete within {}", format_duration(timeout))
+            }
         }
     }
 
@@ -113,7 +128,9 @@ impl ProbeRunner {
 
     /// Returns a warning for a 3xx response, which still counts as a success.
     async fn http(&self, action: &HTTPGetAction) -> Result<Option<String>, String> {
-        let answer = http::get(&self.url(action)?, action.http_headers.as_deref().unwrap_or_default()).await?;
+        let answer =
+            http::get(&self.url(action)?, action.http_headers.as_deref().unwrap_or_default())
+                .await?;
         match answer.status {
             200..300 => Ok(None),
             300..400 => {
@@ -129,23 +146,28 @@ impl ProbeRunner {
         let connected = TcpStream::connect(&place).await;
         connected.map(drop).map_err(|error| {
             let refused = error.kind() == std::io::ErrorKind::ConnectionRefused;
-            let words = if refused { "connect: connection refused".to_owned() } else { error.to_string() };
+            let words =
+                if refused { "connect: connection refused".to_owned() } else { error.to_string() };
             format!("dial tcp {place}: {words}")
         })
     }
 
     /// Calls the gRPC health service.
     async fn grpc(&self, action: &GRPCAction, timeout: Duration) -> Result<(), String> {
-        let address = (self.address, u16::try_from(action.port).map_err(|error| error.to_string())?);
-        super::grpc::check(address.into(), action.service.as_deref().unwrap_or_default(), timeout).await
+        let address =
+            (self.address, u16::try_from(action.port).map_err(|error| error.to_string())?);
+        super::grpc::check(address.into(), action.service.as_deref().unwrap_or_default(), timeout)
+            .await
     }
 }
 
-/// The probe's command, with `$(VAR)` references expanded from the spec's literal `env` values only.
+/// The probe's command, with `$(VAR)` references expanded from the spec's literal `env` values
+/// only.
 fn command(spec: &ContainerSpec, action: &ExecAction) -> Vec<String> {
     let variables = spec.env.iter().flatten();
-    let variables: Vec<_> =
-        variables.map(|variable| (variable.name.clone(), variable.value.clone().unwrap_or_default())).collect();
+    let variables: Vec<_> = variables
+        .map(|variable| (variable.name.clone(), variable.value.clone().unwrap_or_default()))
+        .collect();
     action.command.iter().flatten().map(|word| expand(word, &variables)).collect()
 }
 
@@ -158,9 +180,10 @@ fn exec_outcome(command: &str, result: Result<ExecResult, RuntimeError>) -> Outc
             output.truncate(OUTPUT_BYTES_MAX);
             Outcome::Failure(String::from_utf8_lossy(&output).into_owned())
         }
-        Err(RuntimeError::Timeout(after)) => {
-            Outcome::Failure(format!("command timed out: {command:?} timed out after {}", format_duration(after)))
-        }
+        Err(RuntimeError::Timeout(after)) => Outcome::Failure(format!(
+            "command timed out: {command:?} timed out after {}",
+            format_duration(after)
+        )),
         Err(error) => Outcome::Errored(error.to_string()),
     }
 }
@@ -171,7 +194,10 @@ fn number(spec: &ContainerSpec, port: &IntOrString) -> Result<u16, String> {
         IntOrString::Int(number) => *number,
         IntOrString::String(name) => {
             let ports = spec.ports.as_deref().unwrap_or_default();
-            let named = ports.iter().find(|port| port.name.as_ref() == Some(name)).map(|port| port.container_port);
+            let named = ports
+                .iter()
+                .find(|port| port.name.as_ref() == Some(name))
+                .map(|port| port.container_port);
             let number = named.map_or_else(|| name.parse(), Ok);
             number.map_err(|_| format!("strconv.Atoi: parsing {name:?}: invalid syntax"))?
         }
@@ -190,15 +216,23 @@ fn url(spec: &ContainerSpec, pod: IpAddr, action: &HTTPGetAction) -> Result<Stri
     let scheme = action.scheme.as_deref().unwrap_or("HTTP").to_lowercase();
     let path = action.path.as_deref().unwrap_or("/");
     let slash = if path.starts_with('/') { "" } else { "/" };
-    Ok(format!("{scheme}://{}{slash}{path}", address(action.host.as_ref(), pod, number(spec, &action.port)?)))
+    Ok(format!(
+        "{scheme}://{}{slash}{path}",
+        address(action.host.as_ref(), pod, number(spec, &action.port)?)
+    ))
 }
 
 /// Sends a GET for a lifecycle hook; any response counts as a success.
 pub async fn get(spec: &ContainerSpec, pod: IpAddr, action: &HTTPGetAction) -> Result<(), String> {
-    get_with_http_fallback(&url(spec, pod, action)?, action.http_headers.as_deref().unwrap_or_default()).await
+    get_with_http_fallback(
+        &url(spec, pod, action)?,
+        action.http_headers.as_deref().unwrap_or_default(),
+    )
+    .await
 }
 
-/// Sends a GET and ignores the status. If the server lacks TLS, retries over plain HTTP without the `Authorization` header.
+/// Sends a GET and ignores the status. If the server lacks TLS, retries over plain HTTP without the
+/// `Authorization` header.
 async fn get_with_http_fallback(url: &str, headers: &[HTTPHeader]) -> Result<(), String> {
     let result = http::get(url, headers).await.map(drop);
     let has_no_tls = result.as_ref().is_err_and(|error| error.ends_with(http::NO_TLS));
@@ -237,26 +271,38 @@ mod tests {
     #[test]
     fn exec_command_expands_literal_env_variables() {
         let spec = json!({"name": "a", "env": [{"name": "FILE", "value": "/ready"}]});
-        let action = ExecAction { command: Some(["cat", "$(FILE)", "$(OTHER)"].map(str::to_owned).into()) };
-        assert_eq!(command(&serde_json::from_value(spec).unwrap(), &action), ["cat", "/ready", "$(OTHER)"]);
+        let action =
+            ExecAction { command: Some(["cat", "$(FILE)", "$(OTHER)"].map(str::to_owned).into()) };
+        assert_eq!(
+            command(&serde_json::from_value(spec).unwrap(), &action),
+            ["cat", "/ready", "$(OTHER)"]
+        );
     }
 
     #[test]
     fn runtime_error_is_not_a_probe_failure() {
-        let ended = |exit_code| Ok(ExecResult { exit_code, stderr: b"no".to_vec(), ..ExecResult::default() });
+        let ended = |exit_code| {
+            Ok(ExecResult { exit_code, stderr: b"no".to_vec(), ..ExecResult::default() })
+        };
         assert_eq!(
             (exec_outcome("x", ended(0)), exec_outcome("x", ended(1))),
             (Outcome::Success, Outcome::Failure("no".to_owned()))
         );
         let late = "command timed out: \"cat /x\" timed out after 1s".to_owned();
-        assert_eq!(exec_outcome("cat /x", Err(RuntimeError::Timeout(Duration::from_secs(1)))), Outcome::Failure(late));
+        assert_eq!(
+            exec_outcome("cat /x", Err(RuntimeError::Timeout(Duration::from_secs(1)))),
+            Outcome::Failure(late)
+        );
         let lost = Err(RuntimeError::Failed { operation: "exec", message: "no shim".to_owned() });
         assert_eq!(exec_outcome("x", lost), Outcome::Errored("exec: no shim".to_owned()));
     }
 
     #[test]
     fn ports_are_resolved_and_addresses_are_formatted() {
-        let spec = serde_json::from_value(json!({"name": "a", "ports": [{"name": "web", "containerPort": 80}]})).unwrap();
+        let spec = serde_json::from_value(
+            json!({"name": "a", "ports": [{"name": "web", "containerPort": 80}]}),
+        )
+        .unwrap();
         let port = |name: &str| number(&spec, &IntOrString::String(name.to_owned()));
         assert_eq!((port("web"), port("81")), (Ok(80), Ok(81)));
         assert_eq!(port("none"), Err("strconv.Atoi: parsing \"none\": invalid syntax".to_owned()));
@@ -270,8 +316,15 @@ mod tests {
     async fn http_hook_succeeds_on_any_response() {
         let port = refusing().await;
         for scheme in ["http", "https"] {
-            assert_eq!(get_with_http_fallback(&format!("{scheme}://127.0.0.1:{port}/"), &[]).await, Ok(()), "{scheme}");
+            assert_eq!(
+                get_with_http_fallback(&format!("{scheme}://127.0.0.1:{port}/"), &[]).await,
+                Ok(()),
+                "{scheme}"
+            );
         }
-        assert!(get_with_http_fallback("http://127.0.0.1:1/", &[]).await.is_err(), "the port is closed");
+        assert!(
+            get_with_http_fallback("http://127.0.0.1:1/", &[]).await.is_err(),
+            "the port is closed"
+        );
     }
 }

@@ -10,9 +10,10 @@ use async_trait::async_trait;
 use tokio::{sync::broadcast, time::Instant};
 
 use super::{
-    CgroupDetails, CgroupManager, Container, ContainerConfig, ContainerStats, ExecRequest, ExecResult, ExecSession, Image,
-    ImageService, ImageVolume, NodeStats, PortStream, RegistryAuth, Resources, RetainedLayer, RuntimeError, RuntimeService,
-    RuntimeStatus, Sandbox, SandboxConfig, SandboxStats,
+    CgroupDetails, CgroupManager, Container, ContainerConfig, ContainerStats, ExecRequest,
+    ExecResult, ExecSession, Image, ImageService, ImageVolume, NodeStats, PortStream, RegistryAuth,
+    Resources, RetainedLayer, RuntimeError, RuntimeService, RuntimeStatus, Sandbox, SandboxConfig,
+    SandboxStats,
 };
 use crate::{cgroups::CgroupDriver, images::Found, metrics};
 
@@ -20,7 +21,10 @@ use crate::{cgroups::CgroupDriver, images::Found, metrics};
 pub struct Instrumented<S: ?Sized>(pub Arc<S>);
 
 /// Records metrics for `work`. `name` is the operation's label in Kubernetes' kubelet.
-async fn timed<T>(name: &'static str, work: impl Future<Output = Result<T, RuntimeError>>) -> Result<T, RuntimeError> {
+async fn timed<T>(
+    name: &'static str,
+    work: impl Future<Output = Result<T, RuntimeError>>,
+) -> Result<T, RuntimeError> {
     let began = Instant::now();
     let result = work.await;
     metrics::runtime_operation(name, result.is_err(), began.elapsed());
@@ -98,7 +102,12 @@ impl RuntimeService for Instrumented<dyn RuntimeService> {
         timed("reopen_container_log", self.0.reopen_log(id)).await
     }
 
-    async fn exec_sync(&self, id: &str, command: Vec<String>, timeout: Duration) -> Result<ExecResult, RuntimeError> {
+    async fn exec_sync(
+        &self,
+        id: &str,
+        command: Vec<String>,
+        timeout: Duration,
+    ) -> Result<ExecResult, RuntimeError> {
         timed("exec_sync", self.0.exec_sync(id, command, timeout)).await
     }
 
@@ -110,7 +119,11 @@ impl RuntimeService for Instrumented<dyn RuntimeService> {
         timed("attach", self.0.attach(id, stdin, tty)).await
     }
 
-    async fn connect(&self, sandbox_id: &str, port: u16) -> Result<Box<dyn PortStream>, RuntimeError> {
+    async fn connect(
+        &self,
+        sandbox_id: &str,
+        port: u16,
+    ) -> Result<Box<dyn PortStream>, RuntimeError> {
         timed("port_forward", self.0.connect(sandbox_id, port)).await
     }
 

@@ -1,9 +1,10 @@
 //! The interface between the kubelet and the container runtime, modelled on CRI v1.
 //!
-//! [`RuntimeService`] manages sandboxes and containers, [`ImageService`] images, and [`CgroupManager`] the cgroups and stats that
-//! the kubelet is responsible for. A restarted kubelet rediscovers its pods with [`RuntimeService::list_sandboxes`] and
-//! [`RuntimeService::list_containers`]. Every operation is idempotent: stopping a stopped object or removing a missing one
-//! succeeds.
+//! [`RuntimeService`] manages sandboxes and containers, [`ImageService`] images, and
+//! [`CgroupManager`] the cgroups and stats that the kubelet is responsible for. A restarted kubelet
+//! rediscovers its pods with [`RuntimeService::list_sandboxes`] and
+//! [`RuntimeService::list_containers`]. Every operation is idempotent: stopping a stopped object or
+//! removing a missing one succeeds.
 
 pub mod cri;
 pub mod embedded;
@@ -27,14 +28,15 @@ pub use self::{
     seccomp::Seccomp,
     services::{CgroupManager, ImageMount, ImageService, ImageVolume, PortStream, RuntimeService},
     stats::{
-        CgroupDetails, ContainerStats, DiskUsage, FileSystem, Network, NodeStats, Pressure, Pressures, SandboxStats, Stall,
-        Throttling, Traffic, Transfer, Usage,
+        CgroupDetails, ContainerStats, DiskUsage, FileSystem, Network, NodeStats, Pressure,
+        Pressures, SandboxStats, Stall, Throttling, Traffic, Transfer, Usage,
     },
     status::{NotReady, RuntimeHandler, RuntimeStatus},
 };
 use crate::cgroups::huge_pages::Pages;
 
-/// The RuntimeClass handler that runs programs of the node instead of images. Also the `image_ref` of such a container.
+/// The RuntimeClass handler that runs programs of the node instead of images. Also the `image_ref`
+/// of such a container.
 pub const PROCESS_HANDLER: &str = "process";
 
 /// The error of a runtime operation.
@@ -49,7 +51,8 @@ pub enum RuntimeError {
     /// The image reference cannot be parsed (`InvalidImageName`).
     #[error("{0}")]
     InvalidImageName(String),
-    /// The container could not be created (`CreateContainerError`) or started (`RunContainerError`).
+    /// The container could not be created (`CreateContainerError`) or started
+    /// (`RunContainerError`).
     #[error("{operation}: {message}")]
     Failed {
         /// The failed operation, such as `create container`.
@@ -232,14 +235,16 @@ pub struct ContainerConfig {
     pub processes: Processes,
     /// Disables the masked and read-only paths in /proc (`procMount: Unmasked`).
     pub unmasked_proc: bool,
-    /// Whether the user's groups from the image's /etc/group are added (`supplementalGroupsPolicy: Merge`).
+    /// Whether the user's groups from the image's /etc/group are added
+    /// (`supplementalGroupsPolicy: Merge`).
     pub merge_image_groups: bool,
     pub seccomp: Seccomp,
     /// Name of an AppArmor profile loaded on the node; empty for the runtime's default.
     pub apparmor: String,
     /// Whether the container opts out of the runtime's default AppArmor profile.
     pub apparmor_unconfined: bool,
-    /// Whether the pod spec requests `RuntimeDefault` or `Localhost`, rather than leaving the profile unset.
+    /// Whether the pod spec requests `RuntimeDefault` or `Localhost`, rather than leaving the
+    /// profile unset.
     pub apparmor_requested: bool,
     /// Signal for graceful termination; defaults to the image's stop signal if empty.
     pub stop_signal: String,
@@ -369,7 +374,8 @@ pub struct ExecSession {
     pub resize: Option<mpsc::Sender<(u16, u16)>>,
     /// Resolves to the exit code.
     pub exit: oneshot::Receiver<Result<i32, RuntimeError>>,
-    /// Whether the session ends when the client closes its input. The container's stdin stays open for the next client.
+    /// Whether the session ends when the client closes its input. The container's stdin stays open
+    /// for the next client.
     pub ends_with_input: bool,
 }
 

@@ -23,16 +23,22 @@ impl RegistryAuth {
         Self { username: username.into(), password: password.into(), ..Self::default() }
     }
 
-    /// Decodes an `auth` field, the base64 of `username:password`. Padding and line breaks are optional.
+    /// Decodes an `auth` field, the base64 of `username:password`. Padding and line breaks are
+    /// optional.
     pub fn decode_login(encoded: &str) -> Option<(String, String)> {
         let encoded: String = encoded.split_whitespace().collect();
-        let text = String::from_utf8(BASE64_STANDARD_NO_PAD.decode(encoded.trim_end_matches('=')).ok()?).ok()?;
+        let text =
+            String::from_utf8(BASE64_STANDARD_NO_PAD.decode(encoded.trim_end_matches('=')).ok()?)
+                .ok()?;
         text.split_once(':').map(|(username, password)| (username.to_owned(), password.to_owned()))
     }
 }
 
 impl fmt::Debug for RegistryAuth {
     fn fmt(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
-        formatter.debug_struct("RegistryAuth").field("username", &self.username).finish_non_exhaustive()
+        formatter
+            .debug_struct("RegistryAuth")
+            .field("username", &self.username)
+            .finish_non_exhaustive()
     }
 }

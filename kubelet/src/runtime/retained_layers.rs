@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-/// The container label with the key of the retained layer that the container uses instead of a new one.
+/// The container label with the key of the retained layer that the container uses instead of a new
+/// one.
 pub const RETAINED_LAYER: &str = "io.kontiki.container.retained-layer";
 
 /// A writable layer that a pod needs.

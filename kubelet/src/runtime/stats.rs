@@ -174,7 +174,8 @@ pub struct NodeStats {
     pub pods: Usage,
     /// Creation time of the pods' parent cgroup, in nanoseconds since the epoch.
     pub pods_since: i64,
-    /// Usage and creation time of the cgroup that the kubelet and the runtime run in, if they have one.
+    /// Usage and creation time of the cgroup that the kubelet and the runtime run in, if they have
+    /// one.
     pub system: Option<(Usage, i64)>,
     /// CPU time and memory of everything on the node.
     pub node: Usage,

@@ -1,4 +1,5 @@
-//! The runtime's readiness and features, shaped like the response of CRI's `Status`, and the loop that polls them.
+//! The runtime's readiness and features, shaped like the response of CRI's `Status`, and the loop
+//! that polls them.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use crate::health::NodeHealth;
 
 /// Interval between polls.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Interval between polls while a runtime that has just started is not ready, so that the node becomes ready without delay.
+/// Interval between polls while a runtime that has just started is not ready, so that the node
+/// becomes ready without delay.
 const STARTUP_PERIOD: Duration = Duration::from_millis(25);
 /// How long [`STARTUP_PERIOD`] applies.
 const STARTUP: Duration = Duration::from_secs(20);
@@ -26,7 +28,10 @@ pub struct NotReady {
 impl NotReady {
     /// Builds the `NetworkPluginNotReady` reason, with the same message as containerd.
     pub fn network(cause: impl std::fmt::Display) -> Self {
-        Self { reason: "NetworkPluginNotReady".to_owned(), message: format!("Network plugin returns error: {cause}") }
+        Self {
+            reason: "NetworkPluginNotReady".to_owned(),
+            message: format!("Network plugin returns error: {cause}"),
+        }
     }
 }
 
@@ -57,19 +62,29 @@ pub struct RuntimeStatus {
 impl RuntimeStatus {
     /// Whether the default handler supports `recursiveReadOnly`.
     pub fn has_recursive_read_only_mounts(&self) -> bool {
-        self.handlers.iter().any(|handler| handler.name.is_empty() && handler.recursive_read_only_mounts)
+        self.handlers
+            .iter()
+            .any(|handler| handler.name.is_empty() && handler.recursive_read_only_mounts)
     }
 
-    /// Returns the upstream kubelet's error message if the network is not ready. Only `hostNetwork` pods can start in that state.
+    /// Returns the upstream kubelet's error message if the network is not ready. Only `hostNetwork`
+    /// pods can start in that state.
     pub fn network_error(&self) -> Option<String> {
         let NotReady { reason, message } = self.network_not_ready.as_ref()?;
-        Some(format!("container runtime network not ready: NetworkReady=false reason:{reason} message:{message}"))
+        Some(format!(
+            "container runtime network not ready: NetworkReady=false reason:{reason} \
+             message:{message}"
+        ))
     }
 
     /// Returns the upstream kubelet's error message if the runtime or its network is not ready.
     pub fn error(&self) -> Option<String> {
-        let Some(NotReady { reason, message }) = &self.runtime_not_ready else { return self.network_error() };
-        Some(format!("container runtime is down: RuntimeReady=false reason:{reason} message:{message}"))
+        let Some(NotReady { reason, message }) = &self.runtime_not_ready else {
+            return self.network_error();
+        };
+        Some(format!(
+            "container runtime is down: RuntimeReady=false reason:{reason} message:{message}"
+        ))
     }
 }
 

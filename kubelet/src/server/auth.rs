@@ -1,4 +1,5 @@
-//! Authenticates requests by client certificate or token, and delegates their authorization to the API server.
+//! Authenticates requests by client certificate or token, and delegates their authorization to the
+//! API server.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/kubelet-authn-authz/>
 
@@ -23,7 +24,8 @@ const UNVERIFIED_MAX: Duration = Duration::from_secs(30);
 
 /// Common name of the API servers' client certificate.
 const API_SERVER: &str = "kube-apiserver-kubelet-client";
-/// The superuser group. Its members are allowed without a review, even while the API server is unavailable.
+/// The superuser group. Its members are allowed without a review, even while the API server is
+/// unavailable.
 const MASTERS: &str = "system:masters";
 const AUTHENTICATED: &str = "system:authenticated";
 
@@ -101,7 +103,15 @@ fn unknown() -> Refusal {
 }
 
 pub fn token(headers: &HeaderMap) -> Option<String> {
-    Some(headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")?.trim().to_owned())
+    Some(
+        headers
+            .get(header::AUTHORIZATION)?
+            .to_str()
+            .ok()?
+            .strip_prefix("Bearer ")?
+            .trim()
+            .to_owned(),
+    )
 }
 
 impl Authorizer {
@@ -109,8 +119,15 @@ impl Authorizer {
         Self { client, node: node.to_owned(), known: Mutex::default() }
     }
 
-    /// Authenticates and authorizes a request. The bearer token is used only without a client certificate.
-    pub async fn admit(&self, shown: Option<&Subject>, method: &Method, path: &str, headers: &HeaderMap) -> Result<(), Refusal> {
+    /// Authenticates and authorizes a request. The bearer token is used only without a client
+    /// certificate.
+    pub async fn admit(
+        &self,
+        shown: Option<&Subject>,
+        method: &Method,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Result<(), Refusal> {
         let credential = match shown {
             Some(subject) if subject.is_master() => return Ok(()),
             Some(subject) => Credential::Certificate(subject.clone()),
@@ -138,7 +155,8 @@ impl Authorizer {
         answer
     }
 
-    /// Waits until a token is invalid or cannot be verified, and then forgets the decisions about it.
+    /// Waits until a token is invalid or cannot be verified, and then forgets the decisions about
+    /// it.
     pub async fn invalidated(&self, token: String) {
         let credential = Credential::Token(token);
         let mut deadline = tokio::time::Instant::now() + UNVERIFIED_MAX;
@@ -160,45 +178,64 @@ impl Authorizer {
     async fn user(&self, credential: &Credential) -> Result<Option<Value>, Error> {
         match credential {
             Credential::Certificate(Subject { name, groups }) => {
-                let groups: Vec<&str> = groups.iter().map(String::as_str).chain([AUTHENTICATED]).collect();
+                let groups: Vec<&str> =
+                    groups.iter().map(String::as_str).chain([AUTHENTICATED]).collect();
                 Ok(Some(json!({ "username": name, "groups": groups })))
             }
             Credential::Token(token) => {
-                let review =
-                    json!({ "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": { "token": token } });
-                let known = self.post("/apis/authentication.k8s.io/v1/tokenreviews", &review).await?;
-                Ok((known["status"]["authenticated"] == true).then(|| known["status"]["user"].clone()))
+                let review = json!({
+                    "apiVersion": "authentication.k8s.io/v1",
+                    "kind": "TokenReview",
+                    "spec": { "token": token },
+                });
+                let known =
+                    self.post("/apis/authentication.k8s.io/v1/tokenreviews", &review).await?;
+                Ok((known["status"]["authenticated"] == true)
+                    .then(|| known["status"]["user"].clone()))
             }
         }
     }
 
-    async fn review(&self, (credential, verb, subresources): &AccessRequest) -> Result<Result<(), Refusal>, Error> {
+    async fn review(
+        &self,
+        (credential, verb, subresources): &AccessRequest,
+    ) -> Result<Result<(), Refusal>, Error> {
         let Some(user) = self.user(credential).await? else { return Ok(Err(unknown())) };
         for subresource in *subresources {
             let review = json!({
                 "apiVersion": "authorization.k8s.io/v1",
                 "kind": "SubjectAccessReview",
                 "spec": {
-                    "user": user["username"], "uid": user["uid"], "groups": user["groups"], "extra": user["extra"],
+                    "user": user["username"],
+                    "uid": user["uid"],
+                    "groups": user["groups"],
+                    "extra": user["extra"],
                     "resourceAttributes": {
-                        "verb": verb, "version": "v1", "resource": "nodes", "subresource": subresource, "name": self.node,
+                        "verb": verb,
+                        "version": "v1",
+                        "resource": "nodes",
+                        "subresource": subresource,
+                        "name": self.node,
                     },
                 },
             });
-            let decided = self.post("/apis/authorization.k8s.io/v1/subjectaccessreviews", &review).await?;
+            let decided =
+                self.post("/apis/authorization.k8s.io/v1/subjectaccessreviews", &review).await?;
             if decided["status"]["allowed"] == true {
                 return Ok(Ok(()));
             }
         }
         let name = user["username"].as_str().unwrap_or_default();
         let all = subresources.join(" ");
-        let words = format!("Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{all}])");
+        let words =
+            format!("Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{all}])");
         Ok(Err((StatusCode::FORBIDDEN, words)))
     }
 
     async fn post(&self, path: &str, body: &Value) -> Result<Value, Error> {
         let body = body.to_string().into();
-        let answer = self.client.request(Method::POST, path.to_owned(), "application/json", body).await?;
+        let answer =
+            self.client.request(Method::POST, path.to_owned(), "application/json", body).await?;
         // An unparsable response denies access.
         Ok(serde_json::from_slice(&answer).unwrap_or_default())
     }
@@ -221,7 +258,10 @@ mod tests {
 
     #[async_trait]
     impl Transport for Monitors {
-        async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+        async fn send(
+            &self,
+            request: http::Request<Bytes>,
+        ) -> Result<http::Response<ResponseBody>, Error> {
             let review: Value = serde_json::from_slice(request.body()).unwrap();
             let spec = &review["spec"];
             let allowed = spec["groups"] == json!(["monitors", "system:authenticated"])
@@ -247,7 +287,10 @@ mod tests {
             let answer = authorizer.admit(Some(&subject), &Method::GET, path, &headers).await;
             assert_eq!(answer.err().map(|(code, _)| code), refusal, "{name} of {group} at {path}");
         }
-        assert_eq!(authorizer.admit(None, &Method::GET, "/metrics", &headers).await, Err(unknown()));
+        assert_eq!(
+            authorizer.admit(None, &Method::GET, "/metrics", &headers).await,
+            Err(unknown())
+        );
     }
 
     /// A fake API server that responds to every TokenReview with this HTTP code and verdict.
@@ -255,9 +298,15 @@ mod tests {
 
     #[async_trait]
     impl Transport for Reviews {
-        async fn send(&self, _: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+        async fn send(
+            &self,
+            _: http::Request<Bytes>,
+        ) -> Result<http::Response<ResponseBody>, Error> {
             let body = Bytes::from(json!({"status": {"authenticated": self.1}}).to_string());
-            Ok(http::Response::builder().status(self.0).body(Full::new(body).map_err(Into::into).boxed_unsync()).unwrap())
+            Ok(http::Response::builder()
+                .status(self.0)
+                .body(Full::new(body).map_err(Into::into).boxed_unsync())
+                .unwrap())
         }
     }
 
@@ -271,7 +320,9 @@ mod tests {
         ] {
             let authorizer = Authorizer::new(Client::new(Arc::new(reviews), "test"), "a");
             assert_eq!(
-                tokio::time::timeout(within, authorizer.invalidated("token".to_owned())).await.is_ok(),
+                tokio::time::timeout(within, authorizer.invalidated("token".to_owned()))
+                    .await
+                    .is_ok(),
                 ends,
                 "{within:?}"
             );

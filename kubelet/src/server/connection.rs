@@ -25,7 +25,8 @@ use super::Body;
 
 /// Connections without a request for this long are closed, as in Kubernetes' kubelet.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// TCP keepalive idle time, probe interval and probe count. A peer that loses power never closes its connection.
+/// TCP keepalive idle time, probe interval and probe count. A peer that loses power never closes
+/// its connection.
 const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(15), Duration::from_secs(15), 9);
 
 /// Enables `TCP_NODELAY` for small responses, and keepalive to detect dead clients.
@@ -64,7 +65,10 @@ impl hyper::body::Body for Counted {
     type Data = Bytes;
     type Error = std::io::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
         Pin::new(&mut self.body).poll_frame(context)
     }
 
@@ -87,7 +91,9 @@ where
     let service = service_fn(|request| {
         let under_way = InFlight::begin(&count);
         let answer = answer(request);
-        async move { Ok::<_, Infallible>(answer.await.map(|body| Counted { body, _under_way: under_way })) }
+        async move {
+            Ok::<_, Infallible>(answer.await.map(|body| Counted { body, _under_way: under_way }))
+        }
     });
     let builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
     tokio::select! {
@@ -119,7 +125,8 @@ mod tests {
     use super::*;
     use crate::server::text;
 
-    /// Sends `says` and returns everything received until the connection closes. Panics after an hour.
+    /// Sends `says` and returns everything received until the connection closes. Panics after an
+    /// hour.
     async fn exchange(says: &[u8]) -> String {
         let (near, mut far) = tokio::io::duplex(4096);
         let slow = |_| async {

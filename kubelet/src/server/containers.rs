@@ -13,13 +13,25 @@ use crate::{
     runtime::{Container, ContainerState},
 };
 
-/// Returns the newest started container with this name or, if `previous` is set, the container in the status's `lastState`.
-/// During restart backoff both are the same container.
-pub fn choose(pod: &Pod, name: &str, previous: bool, containers: Vec<Container>) -> Option<Container> {
+/// Returns the newest started container with this name or, if `previous` is set, the container in
+/// the status's `lastState`. During restart backoff both are the same container.
+pub fn choose(
+    pod: &Pod,
+    name: &str,
+    previous: bool,
+    containers: Vec<Container>,
+) -> Option<Container> {
     let is_ours = |container: &Container| {
-        container.name == name && container.labels.get("io.kubernetes.pod.uid").is_some_and(|own| own == model::uid(pod))
+        container.name == name
+            && container
+                .labels
+                .get("io.kubernetes.pod.uid")
+                .is_some_and(|own| own == model::uid(pod))
     };
-    let mut ours = containers.into_iter().filter(is_ours).filter(|container| container.state != ContainerState::Created);
+    let mut ours = containers
+        .into_iter()
+        .filter(is_ours)
+        .filter(|container| container.state != ContainerState::Created);
     if previous {
         let last = last_ended(pod, name)?;
         return ours.find(|container| container.id == last);
@@ -27,8 +39,8 @@ pub fn choose(pod: &Pod, name: &str, previous: bool, containers: Vec<Container>)
     ours.max_by_key(|container| container.attempt)
 }
 
-/// Like `choose`, but reconstructs the container and its log path from the pod's status. A power loss removes containers from the
-/// runtime, but their logs remain.
+/// Like `choose`, but reconstructs the container and its log path from the pod's status. A power
+/// loss removes containers from the runtime, but their logs remain.
 pub fn lost(pod: &Pod, name: &str, previous: bool, logs: &Path) -> Option<Container> {
     let newest = last_seen(status(pod, name)?)?;
     let is_newest = !previous || last_ended(pod, name)? == newest.id;
@@ -44,7 +56,11 @@ fn last_ended<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
 
 fn status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
     let status = pod.status.as_ref()?;
-    let lists = [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
+    let lists = [
+        &status.container_statuses,
+        &status.init_container_statuses,
+        &status.ephemeral_container_statuses,
+    ];
     lists.into_iter().flatten().flatten().find(|status| status.name == name)
 }
 
@@ -99,26 +115,50 @@ mod tests {
     fn log_path_of_lost_container_is_derived_from_status() {
         let log = |state: Value, last: Value, previous| {
             let status = json!({
-                "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 3, "containerID": "kontiki://b",
-                "state": state, "lastState": last,
+                "name": "c",
+                "image": "",
+                "imageID": "",
+                "ready": false,
+                "restartCount": 3,
+                "containerID": "kontiki://b",
+                "state": state,
+                "lastState": last,
             });
             let pod = json!({"metadata": {"name": "p"}, "status": {"containerStatuses": [status]}});
-            lost(&serde_json::from_value(pod).unwrap(), "c", previous, "/l".as_ref()).map(|container| container.log_path)
+            lost(&serde_json::from_value(pod).unwrap(), "c", previous, "/l".as_ref())
+                .map(|container| container.log_path)
         };
-        let ended = |id: &str| json!({"terminated": {"exitCode": 137, "containerID": format!("kontiki://{id}")}});
+        let ended = |id: &str| {
+            json!({
+                "terminated": {"exitCode": 137, "containerID": format!("kontiki://{id}")},
+            })
+        };
         let path = |attempt: u32| Some(std::path::PathBuf::from(format!("/l/c/{attempt}.log")));
         assert_eq!(log(ended("b"), json!({}), false), path(3));
         assert_eq!(log(ended("b"), json!({}), true), None);
         assert_eq!(log(json!({"running": {}}), ended("a"), true), path(2));
-        assert_eq!(log(json!({"waiting": {}}), ended("b"), true), path(3), "the container has not restarted yet");
+        assert_eq!(
+            log(json!({"waiting": {}}), ended("b"), true),
+            path(3),
+            "the container has not restarted yet"
+        );
     }
 
     /// Asserts which containers are chosen for a status, without and with `previous`.
     fn check(status: Value, containers: &[Container], newest: &str, previous: Option<&str>) {
-        let pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "status": {"containerStatuses": [status]}});
+        let pod = json!({
+            "metadata": {"name": "p", "namespace": "n", "uid": "u"},
+            "status": {"containerStatuses": [status]},
+        });
         let pod: Pod = serde_json::from_value(pod).unwrap();
-        let of = |previous| choose(&pod, "c", previous, containers.to_vec()).map(|container| container.id);
-        assert_eq!((of(false).as_deref(), of(true).as_deref()), (Some(newest), previous), "{status}");
+        let of = |previous| {
+            choose(&pod, "c", previous, containers.to_vec()).map(|container| container.id)
+        };
+        assert_eq!(
+            (of(false).as_deref(), of(true).as_deref()),
+            (Some(newest), previous),
+            "{status}"
+        );
     }
 
     #[test]
@@ -128,10 +168,21 @@ mod tests {
             absence(&serde_json::from_value(pod).unwrap(), "c")
         };
         let in_state = |state: Value| {
-            words(json!([{"name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0, "state": state}]))
+            words(json!([{
+                "name": "c",
+                "image": "",
+                "imageID": "",
+                "ready": false,
+                "restartCount": 0,
+                "state": state,
+            }]))
         };
         let container = "container \"c\" in pod \"p\" is";
-        assert_eq!(words(json!([])), format!("{container} not available"), "pod rejected by kubelet admission");
+        assert_eq!(
+            words(json!([])),
+            format!("{container} not available"),
+            "pod rejected by kubelet admission"
+        );
         assert_eq!(
             in_state(json!({"terminated": {"exitCode": 137}})),
             format!("{container} terminated"),
@@ -142,21 +193,43 @@ mod tests {
             ("ErrImagePull", "image can't be pulled"),
             ("ImagePullBackOff", "trying and failing to pull image"),
         ] {
-            assert_eq!(in_state(json!({"waiting": {"reason": reason}})), format!("{container} waiting to start: {expected}"));
+            assert_eq!(
+                in_state(json!({"waiting": {"reason": reason}})),
+                format!("{container} waiting to start: {expected}")
+            );
         }
     }
 
     #[test]
     fn previous_container_is_taken_from_last_state() {
-        let status = |state: Value, last: Value| json!({"name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0, "state": state, "lastState": last});
-        let ended = |id: &str| json!({"terminated": {"exitCode": 1, "containerID": format!("kontiki://{id}")}});
+        let status = |state: Value, last: Value| {
+            json!({
+                "name": "c",
+                "image": "",
+                "imageID": "",
+                "ready": false,
+                "restartCount": 0,
+                "state": state,
+                "lastState": last,
+            })
+        };
+        let ended = |id: &str| {
+            json!({
+                "terminated": {"exitCode": 1, "containerID": format!("kontiki://{id}")},
+            })
+        };
         let crashed = || json!({"waiting": {"reason": "CrashLoopBackOff"}});
         let first = container("a", 0, ContainerState::Exited);
         let second = container("b", 1, ContainerState::Exited);
         let running = container("b", 1, ContainerState::Running);
         check(status(crashed(), ended("a")), std::slice::from_ref(&first), "a", Some("a"));
         check(status(crashed(), ended("b")), &[first.clone(), second], "b", Some("b"));
-        check(status(json!({"running": {}}), ended("a")), &[first, running.clone()], "b", Some("a"));
+        check(
+            status(json!({"running": {}}), ended("a")),
+            &[first, running.clone()],
+            "b",
+            Some("a"),
+        );
         check(status(json!({"running": {}}), json!({})), &[running], "b", None);
     }
 }

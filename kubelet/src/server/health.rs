@@ -11,9 +11,10 @@ static CHECKED: AtomicU64 = AtomicU64::new(0);
 pub fn answer(below: &[&str], is_verbose: bool) -> Option<String> {
     CHECKED.fetch_add(1, Ordering::Relaxed);
     match below {
-        [] if is_verbose => {
-            Some(CHECKS.iter().map(|name| format!("[+]{name} ok\n")).collect::<String>() + "healthz check passed\n")
-        }
+        [] if is_verbose => Some(
+            CHECKS.iter().map(|name| format!("[+]{name} ok\n")).collect::<String>()
+                + "healthz check passed\n",
+        ),
         [] => Some("ok".to_owned()),
         [name] if CHECKS.contains(name) => Some("ok".to_owned()),
         _ => None,
@@ -24,14 +25,22 @@ pub fn answer(below: &[&str], is_verbose: bool) -> Option<String> {
 /// <https://kubernetes.io/docs/reference/instrumentation/slis/>
 pub fn slis() -> String {
     let checked = CHECKED.load(Ordering::Relaxed);
-    let now = CHECKS.map(|name| format!("kubernetes_healthcheck{{name=\"{name}\",type=\"healthz\"}} 1\n"));
-    let all = CHECKS
-        .map(|name| format!("kubernetes_healthchecks_total{{name=\"{name}\",status=\"success\",type=\"healthz\"}} {checked}\n"));
+    let now = CHECKS
+        .map(|name| format!("kubernetes_healthcheck{{name=\"{name}\",type=\"healthz\"}} 1\n"));
+    let all = CHECKS.map(|name| {
+        format!(
+            "kubernetes_healthchecks_total{{name=\"{name}\",status=\"success\",type=\"healthz\"}} \
+             {checked}\n"
+        )
+    });
     format!(
-        "# HELP kubernetes_healthcheck [STABLE] This metric records the result of a single healthcheck.\n\
-         # TYPE kubernetes_healthcheck gauge\n{}\
-         # HELP kubernetes_healthchecks_total [STABLE] This metric records the results of all healthcheck.\n\
-         # TYPE kubernetes_healthchecks_total counter\n{}",
+        "# HELP kubernetes_healthcheck [STABLE] This metric records the result of a single \
+         healthcheck.\n\
+         # TYPE kubernetes_healthcheck gauge\n\
+         {}# HELP kubernetes_healthchecks_total [STABLE] This metric records the results of all \
+         healthcheck.\n\
+         # TYPE kubernetes_healthchecks_total counter\n\
+         {}",
         now.concat(),
         all.concat()
     )
@@ -44,8 +53,14 @@ mod tests {
     #[test]
     fn healthz_reports_all_checks_as_passing() {
         let verbose = "[+]ping ok\n[+]log ok\n[+]syncloop ok\nhealthz check passed\n";
-        assert_eq!((answer(&[], false).as_deref(), answer(&[], true).as_deref()), (Some("ok"), Some(verbose)));
-        assert_eq!((answer(&["syncloop"], false).as_deref(), answer(&["other"], false)), (Some("ok"), None));
+        assert_eq!(
+            (answer(&[], false).as_deref(), answer(&[], true).as_deref()),
+            (Some("ok"), Some(verbose))
+        );
+        assert_eq!(
+            (answer(&["syncloop"], false).as_deref(), answer(&["other"], false)),
+            (Some("ok"), None)
+        );
         assert!(slis().contains("\nkubernetes_healthcheck{name=\"ping\",type=\"healthz\"} 1\n"));
     }
 }

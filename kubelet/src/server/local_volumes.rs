@@ -1,5 +1,5 @@
-//! `/localVolumes/NAME`: directories on this node that back PVCs. POST creates one and returns its path, DELETE removes it,
-//! and GET reports whether it exists.
+//! `/localVolumes/NAME`: directories on this node that back PVCs. POST creates one and returns its
+//! path, DELETE removes it, and GET reports whether it exists.
 
 use std::io;
 
@@ -12,7 +12,10 @@ use crate::{Options, volumes::local};
 /// Handles a request for the named volume's directory.
 pub async fn answer(options: &Options, method: &Method, name: &str) -> Response<Body> {
     if let Some(reason) = names::dns_subdomain(name).first() {
-        return text(StatusCode::BAD_REQUEST, format!("{name:?} is not a valid volume name: {reason}"));
+        return text(
+            StatusCode::BAD_REQUEST,
+            format!("{name:?} is not a valid volume name: {reason}"),
+        );
     }
     let root = options.root.clone();
     let volume = name.to_owned();
@@ -20,7 +23,11 @@ pub async fn answer(options: &Options, method: &Method, name: &str) -> Response<
     let is_read = *method == Method::GET;
     let work = move || {
         if is_read {
-            return root.join(local::DIRECTORY).join(volume).try_exists().map(|exists| serde_json::json!({ "exists": exists }));
+            return root
+                .join(local::DIRECTORY)
+                .join(volume)
+                .try_exists()
+                .map(|exists| serde_json::json!({ "exists": exists }));
         }
         if is_deleted {
             return local::mark_deleted(&root, &volume).map(|()| serde_json::json!({}));
@@ -31,5 +38,8 @@ pub async fn answer(options: &Options, method: &Method, name: &str) -> Response<
     if is_deleted {
         local::sweep_in_background(options.root.clone());
     }
-    done.map_or_else(|error| text(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()), |answer| json(&answer))
+    done.map_or_else(
+        |error| text(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+        |answer| json(&answer),
+    )
 }

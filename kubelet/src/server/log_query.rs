@@ -1,7 +1,8 @@
 //! `/logs/?query=NAME`: the logs of the node's services, by name.
 //!
-//! Returns the services' journald entries, or else their files in the node's log directory, concatenated. Requires
-//! `enableSystemLogQuery`, because an authorized caller can read the logs of the whole node.
+//! Returns the services' journald entries, or else their files in the node's log directory,
+//! concatenated. Requires `enableSystemLogQuery`, because an authorized caller can read the logs of
+//! the whole node.
 //!
 //! <https://kubernetes.io/docs/concepts/cluster-administration/system-logs/#log-query>
 
@@ -47,7 +48,10 @@ fn refuse(code: StatusCode, errors: &[FieldError]) -> Result<(), Refusal> {
     match errors {
         [] => Ok(()),
         [one] => Err((code, format!("{one}\n"))),
-        many => Err((code, format!("[{}]\n", many.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")))),
+        many => Err((
+            code,
+            format!("[{}]\n", many.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
+        )),
     }
 }
 
@@ -89,7 +93,8 @@ impl LogQuery {
     }
 
     fn has_options(&self) -> bool {
-        let bare = Self { services: self.services.clone(), files: self.files.clone(), ..Self::default() };
+        let bare =
+            Self { services: self.services.clone(), files: self.files.clone(), ..Self::default() };
         *self != bare
     }
 
@@ -115,7 +120,9 @@ impl LogQuery {
             (0, _) => {}
             (_, 1..) => invalid("query", json!(self.files), "cannot specify a file and service"),
             (2.., 0) => invalid("query", json!(self.files), "cannot specify more than one file"),
-            (_, 0) if self.has_options() => invalid("query", json!(self.files), "cannot specify file with options"),
+            (_, 0) if self.has_options() => {
+                invalid("query", json!(self.files), "cannot specify file with options")
+            }
             (_, 0) => {}
         }
         if self.since.zip(self.until).is_some_and(|(since, until)| since > until) {
@@ -135,7 +142,8 @@ impl LogQuery {
 
     /// The arguments for `journalctl`.
     fn arguments(&self) -> Vec<String> {
-        let mut arguments = vec!["--utc".to_owned(), "--no-pager".to_owned(), "--output=short-precise".to_owned()];
+        let mut arguments =
+            vec!["--utc".to_owned(), "--no-pager".to_owned(), "--output=short-precise".to_owned()];
         let time = |time: Timestamp| time.strftime("%Y-%m-%d %H:%M:%S").to_string();
         arguments.extend(self.since.map(|since| format!("--since={}", time(since))));
         arguments.extend(self.until.map(|until| format!("--until={}", time(until))));
@@ -163,32 +171,47 @@ pub async fn answer(directory: &Path, path: &str, query: &Query) -> Option<Respo
         return Some(text(code, message));
     }
     if let Some(file) = wanted.files.first() {
-        return Some(system_logs::answer(directory, &format!("/logs/{}", file.replace('\\', "/").trim_matches('/'))).await);
+        return Some(
+            system_logs::answer(
+                directory,
+                &format!("/logs/{}", file.replace('\\', "/").trim_matches('/')),
+            )
+            .await,
+        );
     }
     Some(of_services(directory, &wanted).await)
 }
 
 async fn of_services(directory: &Path, wanted: &LogQuery) -> Response<Body> {
     let known = known_to_journald().await;
-    let in_files: Vec<&String> = wanted.services.iter().filter(|name| !known.contains(&format!("{name}.service"))).collect();
+    let in_files: Vec<&String> =
+        wanted.services.iter().filter(|name| !known.contains(&format!("{name}.service"))).collect();
     if in_files.is_empty() {
         return match from_journald(wanted) {
             Ok(reader) => stream(reader),
-            Err(error) => text(StatusCode::OK, format!("\nerror: journal output not available: {error}\n")),
+            Err(error) => {
+                text(StatusCode::OK, format!("\nerror: journal output not available: {error}\n"))
+            }
         };
     }
     if wanted.has_options() {
         let names = in_files.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(" ");
-        let message =
-            format!("\noptions present and query resolved to log files for [{names}]\ntry without specifying options\n");
+        let message = format!(
+            "\n\
+             options present and query resolved to log files for [{names}]\n\
+             try without specifying options\n"
+        );
         return text(StatusCode::OK, message);
     }
     let mut all: Reader = Box::new(tokio::io::empty());
     for name in in_files {
-        all = match file_of(directory, name).await {
-            Some(file) => Box::new(all.chain(file)),
-            None => Box::new(all.chain(std::io::Cursor::new(format!("\nlog not found for {name}\n").into_bytes()))),
-        };
+        all =
+            match file_of(directory, name).await {
+                Some(file) => Box::new(all.chain(file)),
+                None => Box::new(all.chain(std::io::Cursor::new(
+                    format!("\nlog not found for {name}\n").into_bytes(),
+                ))),
+            };
     }
     stream(all)
 }
@@ -207,17 +230,25 @@ async fn file_of(directory: &Path, name: &str) -> Option<File> {
 
 /// The units that have journal entries, one per line; empty without journald.
 async fn known_to_journald() -> String {
-    let printed =
-        kontiki_host::environment::async_command("journalctl").args(["--field", "_SYSTEMD_UNIT"]).kill_on_drop(true).output();
+    let printed = kontiki_host::environment::async_command("journalctl")
+        .args(["--field", "_SYSTEMD_UNIT"])
+        .kill_on_drop(true)
+        .output();
     match timeout(JOURNALD_TIMEOUT, printed).await {
-        Ok(Ok(listing)) if listing.status.success() => String::from_utf8_lossy(&listing.stdout).into_owned(),
+        Ok(Ok(listing)) if listing.status.success() => {
+            String::from_utf8_lossy(&listing.stdout).into_owned()
+        }
         _ => String::new(),
     }
 }
 
 fn from_journald(wanted: &LogQuery) -> std::io::Result<Reader> {
     let mut command = kontiki_host::environment::async_command("journalctl");
-    command.args(wanted.arguments()).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    command
+        .args(wanted.arguments())
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
     let mut child = command.spawn()?;
     let output = child.stdout.take().ok_or(std::io::ErrorKind::BrokenPipe)?;
     // Reap the child, which exits when its output is complete or the pipe is closed.
@@ -235,7 +266,11 @@ mod tests {
     async fn ask(directory: &Path, path: &str, pairs: &[(&str, &str)]) -> Option<(u16, String)> {
         let answer = answer(directory, path, &query(pairs)).await?;
         let code = answer.status().as_u16();
-        Some((code, String::from_utf8(answer.into_body().collect().await.unwrap().to_bytes().to_vec()).unwrap()))
+        Some((
+            code,
+            String::from_utf8(answer.into_body().collect().await.unwrap().to_bytes().to_vec())
+                .unwrap(),
+        ))
     }
 
     #[tokio::test]
@@ -246,8 +281,14 @@ mod tests {
         std::fs::write(place.path().join("kontiki-b/kontiki-b.log"), "b said\n").unwrap();
         let ask = async |pairs: &[(&str, &str)]| ask(place.path(), "/logs/", pairs).await;
         let both = [("query", "kontiki-a"), ("query", "kontiki-b"), ("query", "kontiki-c")];
-        assert_eq!(ask(&both).await.unwrap(), (200, "a said\nb said\n\nlog not found for kontiki-c\n".to_owned()));
-        assert_eq!(ask(&[("query", "/kontiki-a.log")]).await.unwrap(), (200, "a said\n".to_owned()));
+        assert_eq!(
+            ask(&both).await.unwrap(),
+            (200, "a said\nb said\n\nlog not found for kontiki-c\n".to_owned())
+        );
+        assert_eq!(
+            ask(&[("query", "/kontiki-a.log")]).await.unwrap(),
+            (200, "a said\n".to_owned())
+        );
         assert_eq!(ask(&[]).await, None, "a request without parameters is not a log query");
         let (code, body) = ask(&[("query", "kontiki-a"), ("tailLines", "1")]).await.unwrap();
         assert!(code == 200 && body.contains("try without specifying options"), "{body}");
@@ -258,7 +299,11 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         for (pairs, code, part) in [
             (&[("query", " ")][..], 400, "query cannot be empty"),
-            (&[("query", "a"), ("sinceTime", "now")], 400, "sinceTime: Invalid value: \"now\": invalid time format"),
+            (
+                &[("query", "a"), ("sinceTime", "now")],
+                400,
+                "sinceTime: Invalid value: \"now\": invalid time format",
+            ),
             (&[("query", "a;b")], 406, "unsupported characters"),
             (&[("query", "a"), ("query", "/b")], 406, "cannot specify a file and service"),
             (&[("query", "/b"), ("boot", "0")], 406, "cannot specify file with options"),
@@ -273,11 +318,18 @@ mod tests {
 
     #[test]
     fn all_options_are_passed_to_journalctl() {
-        let pairs = [("query", "a"), ("sinceTime", "2026-01-02T03:04:05Z"), ("tailLines", "5"), ("pattern", "x"), ("boot", "-1")];
+        let pairs = [
+            ("query", "a"),
+            ("sinceTime", "2026-01-02T03:04:05Z"),
+            ("tailLines", "5"),
+            ("pattern", "x"),
+            ("boot", "-1"),
+        ];
         let wanted = LogQuery::parse(&query(&pairs)).unwrap();
         assert_eq!(
             wanted.arguments()[3..],
-            ["--since=2026-01-02 03:04:05", "--lines=5", "--unit=a", "--grep=x", "--boot=-1"].map(str::to_owned)
+            ["--since=2026-01-02 03:04:05", "--lines=5", "--unit=a", "--grep=x", "--boot=-1"]
+                .map(str::to_owned)
         );
     }
 }

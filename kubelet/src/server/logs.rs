@@ -35,13 +35,17 @@ impl LogOptions {
     fn parse(query: &Query, now: Timestamp) -> Result<Self, String> {
         let number = |name: &str| match query.get(name) {
             None | Some("") => Ok(None),
-            Some(value) => value.parse::<i64>().map(Some).map_err(|_| format!("invalid {name}: {value:?}")),
+            Some(value) => {
+                value.parse::<i64>().map(Some).map_err(|_| format!("invalid {name}: {value:?}"))
+            }
         };
-        let since_seconds =
-            number("sinceSeconds")?.and_then(|seconds| now.checked_sub(jiff::SignedDuration::from_secs(seconds)).ok());
+        let since_seconds = number("sinceSeconds")?
+            .and_then(|seconds| now.checked_sub(jiff::SignedDuration::from_secs(seconds)).ok());
         let since_time = match query.get("sinceTime") {
             None | Some("") => None,
-            Some(value) => Some(value.parse::<Timestamp>().map_err(|_| format!("invalid sinceTime: {value:?}"))?),
+            Some(value) => Some(
+                value.parse::<Timestamp>().map_err(|_| format!("invalid sinceTime: {value:?}"))?,
+            ),
         };
         Ok(Self {
             follow: query.is(&["follow"]),
@@ -70,12 +74,14 @@ impl Printer {
     /// Appends one entry, skipping it if malformed.
     fn entry(&mut self, entry: &[u8], out: &mut Vec<u8>) {
         let mut fields = entry.splitn(4, |byte| *byte == b' ');
-        let (Some(time), Some(_), Some(tag), Some(contents)) = (fields.next(), fields.next(), fields.next(), fields.next())
+        let (Some(time), Some(_), Some(tag), Some(contents)) =
+            (fields.next(), fields.next(), fields.next(), fields.next())
         else {
             return;
         };
         if let Some(since) = self.wanted.since {
-            let written = std::str::from_utf8(time).ok().and_then(|time| time.parse::<Timestamp>().ok());
+            let written =
+                std::str::from_utf8(time).ok().and_then(|time| time.parse::<Timestamp>().ok());
             if written.is_none_or(|written| written < since) {
                 return;
             }
@@ -99,15 +105,23 @@ impl Printer {
 }
 
 /// Streams a container's log as the response.
-pub fn answer(runtime: &Arc<dyn RuntimeService>, container: Container, query: &Query) -> Response<Body> {
+pub fn answer(
+    runtime: &Arc<dyn RuntimeService>,
+    container: Container,
+    query: &Query,
+) -> Response<Body> {
     let wanted = match LogOptions::parse(query, Timestamp::now()) {
         Ok(wanted) => wanted,
         Err(message) => return text(StatusCode::BAD_REQUEST, message),
     };
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     tokio::spawn(send(Arc::clone(runtime), container, wanted, sender));
-    let chunks = stream::unfold(receiver, async |mut receiver| receiver.recv().await.map(|chunk| (chunk, receiver)));
-    let body = StreamBody::new(futures::StreamExt::map(chunks, |chunk: io::Result<Bytes>| chunk.map(Frame::data)));
+    let chunks = stream::unfold(receiver, async |mut receiver| {
+        receiver.recv().await.map(|chunk| (chunk, receiver))
+    });
+    let body = StreamBody::new(futures::StreamExt::map(chunks, |chunk: io::Result<Bytes>| {
+        chunk.map(Frame::data)
+    }));
     let mut response = Response::new(body.boxed_unsync());
     response.headers_mut().insert("content-type", http::HeaderValue::from_static("text/plain"));
     response
@@ -145,7 +159,9 @@ async fn send(
                 printer.entry(entry.strip_suffix(b"\n").unwrap_or(entry), &mut out);
             }
             rest.drain(..whole);
-            if !out.is_empty() && sender.send(Ok(Bytes::from(out))).await.is_err() || printer.left == 0 {
+            if !out.is_empty() && sender.send(Ok(Bytes::from(out))).await.is_err()
+                || printer.left == 0
+            {
                 return;
             }
         }
@@ -161,14 +177,19 @@ async fn send(
 
 async fn has_ended(runtime: &Arc<dyn RuntimeService>, id: &str) -> bool {
     let containers = runtime.list_containers().await.unwrap_or_default();
-    containers.iter().find(|container| container.id == id).is_none_or(|container| container.state != ContainerState::Running)
+    containers
+        .iter()
+        .find(|container| container.id == id)
+        .is_none_or(|container| container.state != ContainerState::Running)
 }
 
 /// The tail of a log for a termination message, limited to `lines` and `bytes`.
 pub fn last_lines(path: &Path, lines: usize, bytes: usize) -> String {
     let read = || -> io::Result<Vec<u8>> {
         let end = tail::end_of(&mut std::fs::File::open(path)?)?;
-        let offset = usize::try_from(tail::offset(&mut io::Cursor::new(&end), end.len() as u64, lines)?).unwrap_or(0);
+        let offset =
+            usize::try_from(tail::offset(&mut io::Cursor::new(&end), end.len() as u64, lines)?)
+                .unwrap_or(0);
         let mut printer = Printer::new(LogOptions::default());
         let mut out = Vec::new();
         end[offset..].split(|byte| *byte == b'\n').for_each(|entry| printer.entry(entry, &mut out));
@@ -194,7 +215,9 @@ mod tests {
 
     fn show_of(log: &str, query: &Query) -> String {
         let wanted = LogOptions::parse(query, "2026-01-01T00:00:04Z".parse().unwrap()).unwrap();
-        let offset = wanted.tail.map_or(0, |lines| tail::offset(&mut io::Cursor::new(log), log.len() as u64, lines).unwrap());
+        let offset = wanted.tail.map_or(0, |lines| {
+            tail::offset(&mut io::Cursor::new(log), log.len() as u64, lines).unwrap()
+        });
         let mut printer = Printer::new(wanted);
         let mut out = Vec::new();
         log.as_bytes()[usize::try_from(offset).unwrap()..]
@@ -212,7 +235,10 @@ mod tests {
         assert_eq!(show(&query(&[("sinceTime", "2026-01-01T00:00:03Z")])), "three\n");
         assert_eq!(show(&query(&[("sinceSeconds", "1")])), "three\n");
         assert_eq!(show(&query(&[("limitBytes", "5")])), "one\nt");
-        assert!(show(&query(&[("timestamps", "true"), ("tailLines", "1")])).starts_with("2026-01-01T00:00:03.000000000Z three"));
+        assert!(
+            show(&query(&[("timestamps", "true"), ("tailLines", "1")]))
+                .starts_with("2026-01-01T00:00:03.000000000Z three")
+        );
         let unfinished = format!("{LOG}2026-01-01T00:00:04.000000000Z stdout P four\n");
         assert_eq!(show_of(&unfinished, &query(&[("tailLines", "1")])), "four");
         assert_eq!(show_of(&unfinished, &query(&[("tailLines", "2")])), "three\nfour");

@@ -1,8 +1,9 @@
 //! The kubelet's API on port 10250: logs, exec, port forwarding, stats and health.
 //!
-//! API servers and other clients authenticate with a client certificate of the cluster or a token, and the API server authorizes
-//! them ([`auth`]). The API serves container and node logs, streaming sessions ([`streams`]), and pod and node stats ([`stats`]).
-//! Unauthenticated and unauthorized requests are rejected before any lookup.
+//! API servers and other clients authenticate with a client certificate of the cluster or a token,
+//! and the API server authorizes them ([`auth`]). The API serves container and node logs, streaming
+//! sessions ([`streams`]), and pod and node stats ([`stats`]). Unauthenticated and unauthorized
+//! requests are rejected before any lookup.
 
 mod auth;
 mod connection;
@@ -51,14 +52,25 @@ use crate::{
 
 /// Limit on concurrent TLS handshakes.
 const HANDSHAKES_MAX: usize = 512;
-/// Limit on concurrent connections. Clients with an API server or `system:masters` certificate are exempt.
+/// Limit on concurrent connections. Clients with an API server or `system:masters` certificate are
+/// exempt.
 const UNTRUSTED_CONNECTIONS_MAX: usize = 256;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a `/run` command.
 const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The paths listed by `/statusz`.
-const PATHS: [&str; 9] = ["/configz", "/flagz", "/healthz", "/logs", "/metrics", "/pods", "/runningpods", "/stats", "/statusz"];
+const PATHS: [&str; 9] = [
+    "/configz",
+    "/flagz",
+    "/healthz",
+    "/logs",
+    "/metrics",
+    "/pods",
+    "/runningpods",
+    "/stats",
+    "/statusz",
+];
 
 type Body = UnsyncBoxBody<Bytes, std::io::Error>;
 
@@ -88,10 +100,13 @@ struct Shared {
 
 /// Builds a plain text response.
 fn text(status: StatusCode, message: impl Into<String>) -> Response<Body> {
-    let body = Full::new(Bytes::from(message.into())).map_err(|never| match never {}).boxed_unsync();
+    let body =
+        Full::new(Bytes::from(message.into())).map_err(|never| match never {}).boxed_unsync();
     let mut response = Response::new(body);
     *response.status_mut() = status;
-    response.headers_mut().insert("content-type", http::HeaderValue::from_static("text/plain; charset=utf-8"));
+    response
+        .headers_mut()
+        .insert("content-type", http::HeaderValue::from_static("text/plain; charset=utf-8"));
     response
 }
 
@@ -102,7 +117,9 @@ fn no_container(name: &str) -> Response<Body> {
 
 fn json(value: &serde_json::Value) -> Response<Body> {
     let mut response = text(StatusCode::OK, value.to_string());
-    response.headers_mut().insert("content-type", http::HeaderValue::from_static("application/json"));
+    response
+        .headers_mut()
+        .insert("content-type", http::HeaderValue::from_static("application/json"));
     response
 }
 
@@ -111,7 +128,8 @@ impl Server {
     pub fn bind(options: &Options, pods: Pods) -> Result<Self, Error> {
         let unreadable = |source| Error::Revocations { path: options.revocations.clone(), source };
         let revoked = revocations::read(&options.revocations).map_err(unreadable)?;
-        let trust = tls::Trust::new(options.client_ca.clone(), Arc::clone(&options.certificate), revoked)?;
+        let trust =
+            tls::Trust::new(options.client_ca.clone(), Arc::clone(&options.certificate), revoked)?;
         let listen = |source| Error::Listen { address: options.listen, source };
         let listener = std::net::TcpListener::bind(options.listen).map_err(listen)?;
         listener.set_nonblocking(true).map_err(listen)?;
@@ -148,7 +166,9 @@ impl Server {
             Ok(listener) => listener,
             Err(error) => return tracing::error!(%error, "cannot serve the kubelet's API"),
         };
-        tokio::spawn(cancel.clone().run_until_cancelled_owned(follow_trust(Arc::clone(&self.shared))));
+        tokio::spawn(
+            cancel.clone().run_until_cancelled_owned(follow_trust(Arc::clone(&self.shared))),
+        );
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         loop {
             let accepted = tokio::select! {
@@ -174,18 +194,28 @@ impl Server {
 async fn follow_trust(shared: Arc<Shared>) {
     let Shared { options, trust, .. } = &*shared;
     let save_error = &options.health.revocations_error;
-    let mut following = Box::pin(revocations::follow(&options.client, &options.revocations, &trust.revocations, save_error));
+    let mut following = Box::pin(revocations::follow(
+        &options.client,
+        &options.revocations,
+        &trust.revocations,
+        save_error,
+    ));
     while tokio::time::timeout(reload::POLL, &mut following).await.is_err() {
         trust.refresh();
     }
 }
 
-async fn connect(shared: Arc<Shared>, stream: TcpStream, handshake: OwnedSemaphorePermit) -> Result<(), String> {
+async fn connect(
+    shared: Arc<Shared>,
+    stream: TcpStream,
+    handshake: OwnedSemaphorePermit,
+) -> Result<(), String> {
     connection::prepare(&stream).map_err(|error| error.to_string())?;
     let current = shared.trust.refresh();
     let shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, current.acceptor.accept(stream)).await;
     drop(handshake);
-    let stream = shaken.map_err(|_| "TLS handshake timed out")?.map_err(|error| error.to_string())?;
+    let stream =
+        shaken.map_err(|_| "TLS handshake timed out")?.map_err(|error| error.to_string())?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
     let (subject, withdrawn) = shared.trust.identify(chain, current);
     let (token_streams, must_close) = token_streams::TokenStreams::new();
@@ -199,7 +229,12 @@ async fn connect(shared: Arc<Shared>, stream: TcpStream, handshake: OwnedSemapho
     let _room = if has_room {
         None
     } else {
-        Some(shared.untrusted_connections.try_acquire().map_err(|_| "too many untrusted connections")?)
+        Some(
+            shared
+                .untrusted_connections
+                .try_acquire()
+                .map_err(|_| "too many untrusted connections")?,
+        )
     };
     let answer = |request: Request<Incoming>| {
         let shared = Arc::clone(&shared);
@@ -210,7 +245,8 @@ async fn connect(shared: Arc<Shared>, stream: TcpStream, handshake: OwnedSemapho
             let token = auth::token(request.headers()).filter(|_| subject.is_none());
             let mut answer = shared.handle(request, subject.as_ref()).await;
             if let Some(token) = token {
-                answer = token_streams.limit(answer, Box::pin(async move { shared.auth.invalidated(token).await }));
+                answer = token_streams
+                    .limit(answer, Box::pin(async move { shared.auth.invalidated(token).await }));
             }
             // hyper strips the body of a HEAD response only for HTTP/1.
             if is_head {
@@ -245,19 +281,28 @@ impl Query {
 }
 
 impl Shared {
-    async fn handle(&self, request: Request<Incoming>, subject: Option<&auth::Subject>) -> Response<Body> {
+    async fn handle(
+        &self,
+        request: Request<Incoming>,
+        subject: Option<&auth::Subject>,
+    ) -> Response<Body> {
         let path = request.uri().path().to_owned();
         let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
-        if let Err(refusal) = self.auth.admit(subject, request.method(), &path, request.headers()).await {
+        if let Err(refusal) =
+            self.auth.admit(subject, request.method(), &path, request.headers()).await
+        {
             return text(refusal.0, refusal.1);
         }
         let query = Query::of(&request);
-        let method = if request.method() == Method::HEAD { Method::GET } else { request.method().clone() };
+        let method =
+            if request.method() == Method::HEAD { Method::GET } else { request.method().clone() };
         match (&method, parts.as_slice()) {
-            (&Method::GET, ["healthz", below @ ..]) => match health::answer(below, query.get("verbose").is_some()) {
-                Some(answer) => text(StatusCode::OK, answer),
-                None => text(StatusCode::NOT_FOUND, "404 page not found\n"),
-            },
+            (&Method::GET, ["healthz", below @ ..]) => {
+                match health::answer(below, query.get("verbose").is_some()) {
+                    Some(answer) => text(StatusCode::OK, answer),
+                    None => text(StatusCode::NOT_FOUND, "404 page not found\n"),
+                }
+            }
             (&Method::GET, ["pods"]) => self.list(),
             (&Method::GET, ["containerLogs", namespace, pod, container]) => {
                 match self.container(namespace, pod, container, query.is(&["previous"])).await {
@@ -275,19 +320,24 @@ impl Shared {
                 match self.running(namespace, pod, container).await {
                     Some(found) => self.attach(found, &query, request),
                     None => {
-                        let message = format!("container {container} not found in pod {pod}_{namespace}");
+                        let message =
+                            format!("container {container} not found in pod {pod}_{namespace}");
                         text(StatusCode::INTERNAL_SERVER_ERROR, message)
                     }
                 }
             }
-            (&Method::POST, ["run", namespace, pod, container]) => match self.running(namespace, pod, container).await {
-                Some(found) => self.run(&found, &query).await,
-                None => no_container(container),
-            },
-            (&Method::GET | &Method::POST, ["portForward", namespace, pod]) => match self.sandbox(namespace, pod).await {
-                Ok(target) => streams::port_forward::answer(target, &query, request),
-                Err(refusal) => refusal,
-            },
+            (&Method::POST, ["run", namespace, pod, container]) => {
+                match self.running(namespace, pod, container).await {
+                    Some(found) => self.run(&found, &query).await,
+                    None => no_container(container),
+                }
+            }
+            (&Method::GET | &Method::POST, ["portForward", namespace, pod]) => {
+                match self.sandbox(namespace, pod).await {
+                    Ok(target) => streams::port_forward::answer(target, &query, request),
+                    Err(refusal) => refusal,
+                }
+            }
             (&Method::GET, ["runningpods"]) => self.list(),
             (&Method::GET | &Method::POST | &Method::DELETE, ["localVolumes", name]) => {
                 local_volumes::answer(&self.options, request.method(), name).await
@@ -295,11 +345,19 @@ impl Shared {
             (&Method::GET, ["logs", ..]) => self.system_logs(&path, &query).await,
             (&Method::GET, ["statusz" | "flagz"]) => self.about(&request),
             (&Method::GET, ["configz"]) => json(&stats::configuration(&self.options)),
-            (&Method::GET, ["stats", "summary"]) => json(&stats::summary(&self.options, &self.pods, &self.rates).await),
-            (&Method::GET, ["metrics", "resource"]) => stats::text(&stats::resource(&self.options, &self.pods).await),
-            (&Method::GET, ["metrics", "cadvisor"]) => stats::text(&stats::cadvisor(&self.options, &self.pods).await),
+            (&Method::GET, ["stats", "summary"]) => {
+                json(&stats::summary(&self.options, &self.pods, &self.rates).await)
+            }
+            (&Method::GET, ["metrics", "resource"]) => {
+                stats::text(&stats::resource(&self.options, &self.pods).await)
+            }
+            (&Method::GET, ["metrics", "cadvisor"]) => {
+                stats::text(&stats::cadvisor(&self.options, &self.pods).await)
+            }
             (&Method::GET, ["metrics", "slis"]) => stats::text(&health::slis()),
-            (&Method::GET, ["metrics", "probes"]) => stats::text(&kontiki_metrics::text(&self.probes).unwrap_or_default()),
+            (&Method::GET, ["metrics", "probes"]) => {
+                stats::text(&kontiki_metrics::text(&self.probes).unwrap_or_default())
+            }
             (&Method::GET, ["metrics"]) => {
                 let counted = kontiki_metrics::text(&self.counted).unwrap_or_default();
                 stats::text(&(stats::kubelet(&self.options, &self.pods).await + &counted))
@@ -315,7 +373,11 @@ impl Shared {
         if !configuration.system_logs {
             return text(StatusCode::METHOD_NOT_ALLOWED, "logs endpoint is disabled.\n");
         }
-        let answer = if configuration.log_query { log_query::answer(directory, path, query).await } else { None };
+        let answer = if configuration.log_query {
+            log_query::answer(directory, path, query).await
+        } else {
+            None
+        };
         match answer {
             Some(answer) => answer,
             None => system_logs::answer(directory, path).await,
@@ -324,7 +386,11 @@ impl Shared {
 
     /// Serves `/statusz` and `/flagz`.
     fn about(&self, request: &Request<Incoming>) -> Response<Body> {
-        let accept = request.headers().get(http::header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let accept = request
+            .headers()
+            .get(http::header::ACCEPT)
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default();
         let version = GIT_VERSION.trim_start_matches('v');
         let component = Component { name: "kubelet", started: self.started, version };
         let page = match request.uri().path().trim_matches('/') {
@@ -336,16 +402,33 @@ impl Shared {
             Err(status) => return text(StatusCode::NOT_ACCEPTABLE, status.message),
         };
         let mut response = text(StatusCode::OK, page.body);
-        response.headers_mut().insert("content-type", http::HeaderValue::from_static(page.media_type));
+        response
+            .headers_mut()
+            .insert("content-type", http::HeaderValue::from_static(page.media_type));
         response
     }
 
     fn list(&self) -> Response<Body> {
-        let items: Vec<_> = self.pods.list().iter().filter_map(|pod| serde_json::to_value(pod.as_ref()).ok()).collect();
-        json(&serde_json::json!({ "kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items }))
+        let items: Vec<_> = self
+            .pods
+            .list()
+            .iter()
+            .filter_map(|pod| serde_json::to_value(pod.as_ref()).ok())
+            .collect();
+        json(&serde_json::json!({
+            "kind": "PodList",
+            "apiVersion": "v1",
+            "metadata": {},
+            "items": items,
+        }))
     }
 
-    fn exec(&self, container: Container, query: &Query, request: Request<Incoming>) -> Response<Body> {
+    fn exec(
+        &self,
+        container: Container,
+        query: &Query,
+        request: Request<Incoming>,
+    ) -> Response<Body> {
         let command = query.all("command");
         if command.is_empty() {
             return text(StatusCode::BAD_REQUEST, "you must specify at least 1 of command");
@@ -357,7 +440,12 @@ impl Shared {
         streams::answer(wanted, request, Box::new(|| Box::pin(begin)))
     }
 
-    fn attach(&self, container: Container, query: &Query, request: Request<Incoming>) -> Response<Body> {
+    fn attach(
+        &self,
+        container: Container,
+        query: &Query,
+        request: Request<Incoming>,
+    ) -> Response<Body> {
         let wanted = streams::StreamOptions::of(query);
         let runtime = Arc::clone(&self.runtime);
         let begin = async move { runtime.attach(&container.id, wanted.stdin, wanted.tty).await };
@@ -366,7 +454,11 @@ impl Shared {
 
     /// Runs a command synchronously and returns only its output.
     async fn run(&self, container: &Container, query: &Query) -> Response<Body> {
-        let command = query.all("cmd").iter().flat_map(|cmd| cmd.split(' ').map(str::to_owned).collect::<Vec<_>>()).collect();
+        let command = query
+            .all("cmd")
+            .iter()
+            .flat_map(|cmd| cmd.split(' ').map(str::to_owned).collect::<Vec<_>>())
+            .collect();
         match self.runtime.exec_sync(&container.id, command, RUN_TIMEOUT).await {
             Ok(result) => {
                 let output = [result.stdout, result.stderr].concat();
@@ -377,12 +469,23 @@ impl Shared {
     }
 
     /// The pod's ready sandbox, as a port forwarding target.
-    async fn sandbox(&self, namespace: &str, pod: &str) -> Result<streams::port_forward::Target, Response<Body>> {
-        let absent = || text(StatusCode::INTERNAL_SERVER_ERROR, format!("pod not found (\"{pod}_{namespace}\")"));
+    async fn sandbox(
+        &self,
+        namespace: &str,
+        pod: &str,
+    ) -> Result<streams::port_forward::Target, Response<Body>> {
+        let absent = || {
+            text(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                format!("pod not found (\"{pod}_{namespace}\")"),
+            )
+        };
         let known = self.pods.get(namespace, pod).ok_or_else(absent)?;
         let uid = model::uid(&known).to_owned();
         let sandboxes = self.runtime.list_sandboxes().await.unwrap_or_default();
-        let ready = sandboxes.into_iter().find(|sandbox| sandbox.pod_uid == uid && sandbox.state == SandboxState::Ready);
+        let ready = sandboxes
+            .into_iter()
+            .find(|sandbox| sandbox.pod_uid == uid && sandbox.state == SandboxState::Ready);
         let sandbox = ready.ok_or_else(absent)?;
         let runtime = Arc::clone(&self.runtime);
         Ok(streams::port_forward::Target { runtime, sandbox: sandbox.id, pod: pod.to_owned(), uid })
@@ -392,22 +495,33 @@ impl Shared {
     async fn running(&self, namespace: &str, pod: &str, name: &str) -> Option<Container> {
         let found = self.pods.get(namespace, pod)?;
         let containers = self.runtime.list_containers().await.unwrap_or_default();
-        containers::choose(&found, name, false, containers).filter(|container| container.state == ContainerState::Running)
+        containers::choose(&found, name, false, containers)
+            .filter(|container| container.state == ContainerState::Running)
     }
 
     /// The newest or previous container with this name. Error messages match Kubernetes.
-    async fn container(&self, namespace: &str, pod: &str, name: &str, previous: bool) -> Result<Container, Response<Body>> {
+    async fn container(
+        &self,
+        namespace: &str,
+        pod: &str,
+        name: &str,
+        previous: bool,
+    ) -> Result<Container, Response<Body>> {
         let Some(found) = self.pods.get(namespace, pod) else {
             return Err(text(StatusCode::NOT_FOUND, format!("pods \"{pod}\" not found")));
         };
         if model::container(&found, name).is_none() {
-            return Err(text(StatusCode::BAD_REQUEST, format!("container {name} is not valid for pod {pod}")));
+            return Err(text(
+                StatusCode::BAD_REQUEST,
+                format!("container {name} is not valid for pod {pod}"),
+            ));
         }
         let containers = self.runtime.list_containers().await.unwrap_or_default();
         if let Some(container) = containers::choose(&found, name, previous, containers) {
             return Ok(container);
         }
-        if let Some(lost) = containers::lost(&found, name, previous, &config::log_directory(&self.options, &found))
+        if let Some(lost) =
+            containers::lost(&found, name, previous, &config::log_directory(&self.options, &found))
             && tokio::fs::try_exists(&lost.log_path).await.unwrap_or(false)
         {
             return Ok(lost);

@@ -1,4 +1,5 @@
-//! Follows the cluster's list of revoked client certificates by long polling, and keeps it on disk for the next start.
+//! Follows the cluster's list of revoked client certificates by long polling, and keeps it on disk
+//! for the next start.
 
 use std::{io::ErrorKind, path::Path, time::Duration};
 
@@ -12,7 +13,8 @@ use tokio::sync::watch;
 /// Pause between two polls, and the first backoff.
 const PAUSE: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Maximum backoff while the server refuses the route: it is an older version, or its cluster has no revocations.
+/// Maximum backoff while the server refuses the route: it is an older version, or its cluster has
+/// no revocations.
 const REFUSED_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Reads the saved list. A missing file is an empty list.
@@ -24,7 +26,12 @@ pub fn read(file: &Path) -> std::io::Result<Revocations> {
 }
 
 /// Keeps `list` and `file` up to date, and sets `save_error` while the file is not. Never returns.
-pub async fn follow(client: &Client, file: &Path, list: &watch::Sender<Revocations>, save_error: &watch::Sender<Option<String>>) {
+pub async fn follow(
+    client: &Client,
+    file: &Path,
+    list: &watch::Sender<Revocations>,
+    save_error: &watch::Sender<Option<String>>,
+) {
     let mut pause = PAUSE;
     let mut is_saved = true;
     loop {
@@ -37,7 +44,9 @@ pub async fn follow(client: &Client, file: &Path, list: &watch::Sender<Revocatio
                 is_saved = false;
                 PAUSE
             }
-            Err(error) if error.status().is_none_or(|status| status.code >= 500) => (pause * 2).min(BACKOFF_MAX),
+            Err(error) if error.status().is_none_or(|status| status.code >= 500) => {
+                (pause * 2).min(BACKOFF_MAX)
+            }
             _ => (pause * 2).min(REFUSED_BACKOFF_MAX),
         };
         if !is_saved {

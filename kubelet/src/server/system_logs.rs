@@ -1,7 +1,7 @@
 //! `/logs/`: serves the files in the node's log directory, and directory listings with links.
 //!
-//! Nothing outside the directory is served. Otherwise a pod that can write there could use a symbolic link to expose files that
-//! only root may read.
+//! Nothing outside the directory is served. Otherwise a pod that can write there could use a
+//! symbolic link to expose files that only root may read.
 
 use std::{
     io,
@@ -24,9 +24,19 @@ use super::{Body, text};
 /// Size of each read.
 const CHUNK_BYTES: usize = 64 << 10;
 /// Characters that are percent-encoded in links.
-const RESERVED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'#').add(b'%').add(b'&').add(b':').add(b'<').add(b'>').add(b'?');
+const RESERVED: &AsciiSet = &CONTROLS
+    .add(b' ')
+    .add(b'"')
+    .add(b'#')
+    .add(b'%')
+    .add(b'&')
+    .add(b':')
+    .add(b'<')
+    .add(b'>')
+    .add(b'?');
 
-/// The directory to serve: the parent of `pod_logs` if that is named `pods`, otherwise `pod_logs` itself.
+/// The directory to serve: the parent of `pod_logs` if that is named `pods`, otherwise `pod_logs`
+/// itself.
 pub fn folder(pod_logs: &Path) -> &Path {
     let is_usual = pod_logs.file_name().is_some_and(|name| name == "pods");
     pod_logs.parent().filter(|_| is_usual).unwrap_or(pod_logs)
@@ -36,7 +46,9 @@ pub fn folder(pod_logs: &Path) -> &Path {
 pub async fn answer(directory: &Path, path: &str) -> Response<Body> {
     let found = match find(directory, path).await {
         Ok(found) => found,
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return text(StatusCode::FORBIDDEN, "403 Forbidden\n"),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            return text(StatusCode::FORBIDDEN, "403 Forbidden\n");
+        }
         Err(_) => return text(StatusCode::NOT_FOUND, "404 page not found\n"),
     };
     let is_directory = found.is_dir();
@@ -55,7 +67,9 @@ pub async fn answer(directory: &Path, path: &str) -> Response<Body> {
 }
 
 async fn find(directory: &Path, path: &str) -> io::Result<PathBuf> {
-    let place = percent_decode_str(path.strip_prefix("/logs").unwrap_or(path)).decode_utf8_lossy().into_owned();
+    let place = percent_decode_str(path.strip_prefix("/logs").unwrap_or(path))
+        .decode_utf8_lossy()
+        .into_owned();
     inside(directory, place.trim_matches('/')).await
 }
 
@@ -79,9 +93,12 @@ async fn list(directory: &Path) -> io::Result<Response<Body>> {
         let place = utf8_percent_encode(name, RESERVED);
         format!("<a href=\"{place}\">{shown}</a>\n")
     };
-    let page = format!("<!doctype html>\n<pre>\n{}</pre>\n", names.iter().map(link).collect::<String>());
+    let page =
+        format!("<!doctype html>\n<pre>\n{}</pre>\n", names.iter().map(link).collect::<String>());
     let mut response = text(StatusCode::OK, page);
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
     Ok(response)
 }
 
@@ -121,7 +138,15 @@ mod tests {
         let directory = folder(&logs.join("pods")).to_owned();
         assert_eq!(directory, logs);
         for (path, code, body) in [
-            ("/logs/", 200, "<!doctype html>\n<pre>\n<a href=\"link\">link</a>\n<a href=\"pods/\">pods/</a>\n</pre>\n"),
+            (
+                "/logs/",
+                200,
+                "<!doctype html>\n\
+                 <pre>\n\
+                 <a href=\"link\">link</a>\n\
+                 <a href=\"pods/\">pods/</a>\n\
+                 </pre>\n",
+            ),
             ("/logs/pods/", 200, "<!doctype html>\n<pre>\n<a href=\"a%20b/\">a b/</a>\n</pre>\n"),
             ("/logs/pods/a%20b/0.log", 200, "said"),
             ("/logs/pods", 301, ""),

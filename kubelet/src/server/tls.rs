@@ -51,17 +51,19 @@ pub struct Tls {
 impl Tls {
     /// Client certificates are optional, since clients may use a token.
     fn load(client_ca: &Path, certificate: Certificate) -> Result<Self, Error> {
-        let wrong = |error: &dyn std::fmt::Display| Error::Tls(format!("{}: {error}", client_ca.display()));
+        let wrong =
+            |error: &dyn std::fmt::Display| Error::Tls(format!("{}: {error}", client_ca.display()));
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
         let pem = std::fs::read(client_ca).map_err(|error| wrong(&error))?;
         for ca in CertificateDer::pem_slice_iter(&pem) {
             roots.add(ca.map_err(|error| wrong(&error))?).map_err(|error| wrong(&error))?;
         }
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
-            .allow_unauthenticated()
-            .build()
-            .map_err(|error| wrong(&error))?;
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
+                .allow_unauthenticated()
+                .build()
+                .map_err(|error| wrong(&error))?;
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
             .map_err(|error| wrong(&error))?
@@ -80,12 +82,23 @@ pub struct Trust {
 }
 
 impl Trust {
-    pub fn new(client_ca: PathBuf, certificate: Certificate, revocations: Revocations) -> Result<Self, Error> {
-        let file = Reloading::new(vec![client_ca.clone()], move || Tls::load(&client_ca, Arc::clone(&certificate)))?;
-        Ok(Self { current: watch::Sender::new(file.now()), file, revocations: watch::Sender::new(revocations) })
+    pub fn new(
+        client_ca: PathBuf,
+        certificate: Certificate,
+        revocations: Revocations,
+    ) -> Result<Self, Error> {
+        let file = Reloading::new(vec![client_ca.clone()], move || {
+            Tls::load(&client_ca, Arc::clone(&certificate))
+        })?;
+        Ok(Self {
+            current: watch::Sender::new(file.now()),
+            file,
+            revocations: watch::Sender::new(revocations),
+        })
     }
 
-    /// Reloads the client CA file if it has changed, and returns the configuration for a new connection.
+    /// Reloads the client CA file if it has changed, and returns the configuration for a new
+    /// connection.
     pub fn refresh(&self) -> Arc<Tls> {
         self.current.send_if_modified(|current| {
             let previous = std::mem::replace(current, self.file.now());
@@ -94,8 +107,9 @@ impl Trust {
         Arc::clone(&self.current.borrow())
     }
 
-    /// Takes a chain from a handshake with `verified_by`. Returns its subject, unless it is revoked, and a future that
-    /// completes when the chain expires, that subject is revoked or its CA is removed.
+    /// Takes a chain from a handshake with `verified_by`. Returns its subject, unless it is
+    /// revoked, and a future that completes when the chain expires, that subject is revoked or its
+    /// CA is removed.
     pub fn identify(
         &self,
         chain: Vec<CertificateDer<'static>>,
@@ -104,14 +118,19 @@ impl Trust {
         let mut tls = self.current.subscribe();
         let mut revocations = self.revocations.subscribe();
         let presented = chain.first().and_then(subject);
-        let valid = presented.filter(|(subject, not_before)| !revocations.borrow().is_revoked(&subject.name, *not_before));
-        let Some((subject, not_before)) = valid else { return (None, Box::pin(std::future::pending())) };
+        let valid = presented.filter(|(subject, not_before)| {
+            !revocations.borrow().is_revoked(&subject.name, *not_before)
+        });
+        let Some((subject, not_before)) = valid else {
+            return (None, Box::pin(std::future::pending()));
+        };
         let name = subject.name.clone();
         let connected = UnixTime::now();
         let expiry = expiry(&chain, Timestamp::now());
         let withdrawn = async move {
             let is_untrusted = |tls: &Arc<Tls>| {
-                !Arc::ptr_eq(tls, &verified_by) && tls.verifier.verify_client_cert(&chain[0], &chain[1..], connected).is_err()
+                !Arc::ptr_eq(tls, &verified_by)
+                    && tls.verifier.verify_client_cert(&chain[0], &chain[1..], connected).is_err()
             };
             tokio::select! {
                 () = sleep_until(expiry) => {}
@@ -123,7 +142,8 @@ impl Trust {
     }
 }
 
-/// The earliest `notAfter` of a verified chain. An issuer that had already expired is not part of the verified path.
+/// The earliest `notAfter` of a verified chain. An issuer that had already expired is not part of
+/// the verified path.
 fn expiry(chain: &[CertificateDer<'_>], now: Timestamp) -> Timestamp {
     let not_after = |certificate: &CertificateDer<'_>| {
         let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
@@ -143,9 +163,22 @@ async fn sleep_until(time: Timestamp) {
 fn subject(leaf: &CertificateDer<'_>) -> Option<(Subject, Timestamp)> {
     let (_, certificate) = X509Certificate::from_der(leaf).ok()?;
     let subject = certificate.subject();
-    let name = subject.iter_common_name().next()?.as_str().ok().filter(|name| !name.is_empty())?.to_owned();
-    let groups = subject.iter_organization().filter_map(|group| group.as_str().ok()).map(str::to_owned).collect();
-    Some((Subject { name, groups }, Timestamp::from_second(certificate.validity().not_before.timestamp()).ok()?))
+    let name = subject
+        .iter_common_name()
+        .next()?
+        .as_str()
+        .ok()
+        .filter(|name| !name.is_empty())?
+        .to_owned();
+    let groups = subject
+        .iter_organization()
+        .filter_map(|group| group.as_str().ok())
+        .map(str::to_owned)
+        .collect();
+    Some((
+        Subject { name, groups },
+        Timestamp::from_second(certificate.validity().not_before.timestamp()).ok()?,
+    ))
 }
 
 #[cfg(test)]
@@ -172,7 +205,8 @@ mod tests {
         let path = directory.path().join("ca.crt");
         let write = |pem: &str| write_atomically(&path, pem.as_bytes(), PUBLIC).unwrap();
         write(&old);
-        let unused: Certificate = Arc::new(|| -> Arc<CertifiedKey> { unreachable!("the test performs no handshake") });
+        let unused: Certificate =
+            Arc::new(|| -> Arc<CertifiedKey> { unreachable!("the test performs no handshake") });
         let trust = Trust::new(path.clone(), unused, Revocations::default()).unwrap();
         let connect = |user: &str| {
             let mut parameters = CertificateParams::default();
@@ -186,7 +220,9 @@ mod tests {
         let (_, carol) = connect("carol");
         let (_, mut dave) = connect("dave");
         assert!(connect("expired").1.now_or_never().is_some());
-        trust.revocations.send_modify(|list| list.insert(Revocation::new("carol", None, Timestamp::now())));
+        trust
+            .revocations
+            .send_modify(|list| list.insert(Revocation::new("carol", None, Timestamp::now())));
         assert!(carol.now_or_never().is_some());
         assert!(connect("carol").0.is_none() && connect("dave").0.is_some());
         for (pem, ends) in [(format!("{old}{new}"), false), (new, true)] {

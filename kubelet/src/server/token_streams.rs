@@ -1,4 +1,5 @@
-//! Ends a stream that a bearer token opened when the token becomes invalid. Other requests on its connection continue.
+//! Ends a stream that a bearer token opened when the token becomes invalid. Other requests on its
+//! connection continue.
 
 use std::{
     io,
@@ -25,7 +26,8 @@ pub struct TokenStreams {
 }
 
 impl TokenStreams {
-    /// Also returns a future that completes when the connection must be closed, because it was upgraded with an invalid token.
+    /// Also returns a future that completes when the connection must be closed, because it was
+    /// upgraded with an invalid token.
     pub fn new() -> (Self, impl Future<Output = ()> + Send) {
         // A connection is upgraded at most once.
         let (upgraded, mut receiver) = mpsc::channel::<Invalidated>(1);
@@ -44,7 +46,11 @@ impl TokenStreams {
             return response;
         }
         let is_buffered = response.body().size_hint().exact().is_some();
-        if is_buffered { response } else { response.map(|body| Limited { body, invalidated: Some(invalidated) }.boxed_unsync()) }
+        if is_buffered {
+            response
+        } else {
+            response.map(|body| Limited { body, invalidated: Some(invalidated) }.boxed_unsync())
+        }
     }
 }
 
@@ -58,10 +64,15 @@ impl hyper::body::Body for Limited {
     type Data = Bytes;
     type Error = io::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         self.invalidated.take_if(|invalidated| invalidated.poll_unpin(context).is_ready());
         if self.invalidated.is_none() {
-            return Poll::Ready(Some(Err(io::Error::other("the token that opened this stream is not valid any more"))));
+            return Poll::Ready(Some(Err(io::Error::other(
+                "the token that opened this stream is not valid any more",
+            ))));
         }
         Pin::new(&mut self.body).poll_frame(context)
     }

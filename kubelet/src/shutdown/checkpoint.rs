@@ -1,5 +1,5 @@
-//! The fields of a pod that decide how its containers are stopped, stored in the pod's directory. With them, a command stops
-//! the pod without an API server or a kubelet.
+//! The fields of a pod that decide how its containers are stopped, stored in the pod's directory.
+//! With them, a command stops the pod without an API server or a kubelet.
 
 use std::{
     fs, io,

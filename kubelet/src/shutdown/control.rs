@@ -1,7 +1,9 @@
-//! The Unix socket through which a command suspends the kubelet before it stops the node's containers.
+//! The Unix socket through which a command suspends the kubelet before it stops the node's
+//! containers.
 //!
-//! A request is one byte, which the kubelet echoes when it is done. The agent's DNS server and proxy keep serving the
-//! terminating pods. When the command disconnects, the kubelet exits, so an interrupted command leaves a node that restarts.
+//! A request is one byte, which the kubelet echoes when it is done. The agent's DNS server and
+//! proxy keep serving the terminating pods. When the command disconnects, the kubelet exits, so an
+//! interrupted command leaves a node that restarts.
 
 use std::{
     fs,
@@ -74,7 +76,9 @@ impl<'a> Listener<'a> {
     async fn accept_root(&self) -> UnixStream {
         loop {
             match self.socket.accept().await {
-                Ok((stream, _)) if stream.peer_cred().is_ok_and(|peer| peer.uid() == 0) => return stream,
+                Ok((stream, _)) if stream.peer_cred().is_ok_and(|peer| peer.uid() == 0) => {
+                    return stream;
+                }
                 _ => tokio::time::sleep(POLL_PERIOD).await,
             }
         }
@@ -93,7 +97,10 @@ pub async fn serve(options: &Options, health: &NodeHealth, pods: &Handle, record
     let listener = match Listener::bind(&options.shutdown_socket) {
         Ok(listener) => listener,
         Err(error) => {
-            tracing::warn!(%error, "cannot listen for shutdown requests; pods will terminate without DNS");
+            tracing::warn!(
+                %error,
+                "cannot listen for shutdown requests; pods will terminate without DNS",
+            );
             return std::future::pending().await;
         }
     };
@@ -102,7 +109,9 @@ pub async fn serve(options: &Options, health: &NodeHealth, pods: &Handle, record
         let mut stream = listener.accept_root().await;
         while let Ok(byte) = stream.read_u8().await {
             let known = [Request::Withdraw, Request::Suspend, Request::Release];
-            let Some(request) = known.into_iter().find(|request| *request as u8 == byte) else { break };
+            let Some(request) = known.into_iter().find(|request| *request as u8 == byte) else {
+                break;
+            };
             tracing::info!(?request, "a command is shutting the node down");
             has_begun = true;
             match request {

@@ -1,7 +1,8 @@
 //! Records the containers that a shutdown begins to stop.
 //!
-//! Many programs exit with code 0 on their stop signal. Without the record, the kubelet would report such a Job as succeeded. And
-//! if the shutdown is abandoned, a container that its `preStop` hook has drained would stay out of service.
+//! Many programs exit with code 0 on their stop signal. Without the record, the kubelet would
+//! report such a Job as succeeded. And if the shutdown is abandoned, a container that its `preStop`
+//! hook has drained would stay out of service.
 
 use std::{
     collections::BTreeSet,
@@ -21,7 +22,8 @@ use crate::{
 /// The exit code of a process that SIGTERM has ended.
 const EXIT_CODE: i32 = 143;
 const REASON: &str = "NodeShutdown";
-const MESSAGE: &str = "The node's shutdown interrupted the container, which then exited with code 0.";
+const MESSAGE: &str =
+    "The node's shutdown interrupted the container, which then exited with code 0.";
 
 /// The file with the ID of the last interrupted instance of a container.
 fn file(kubelet_root: &Path, pod: &Pod, container: &Container) -> PathBuf {
@@ -33,30 +35,42 @@ fn runs_to_completion(pod: &Pod, name: &str) -> bool {
     let own_policy = model::container(pod, name).and_then(|spec| spec.restart_policy.clone());
     match own_policy {
         Some(policy) => policy != "Always",
-        None => model::restart_policy(pod) != "Always" || model::list_of(pod, name) == "initContainers",
+        None => {
+            model::restart_policy(pod) != "Always" || model::list_of(pod, name) == "initContainers"
+        }
     }
 }
 
-/// Durably records a running container as interrupted. Must precede its `preStop` hook and its stop signal.
+/// Durably records a running container as interrupted. Must precede its `preStop` hook and its stop
+/// signal.
 pub(super) fn record(kubelet_root: &Path, pod: &Pod, container: &Container) -> io::Result<()> {
     disk::replace(&file(kubelet_root, pod, container), &container.id)
 }
 
 fn is_recorded(kubelet_root: &Path, pod: &Pod, container: &Container) -> bool {
-    disk::read::<String>(&file(kubelet_root, pod, container)).is_ok_and(|id| id.as_ref() == Some(&container.id))
+    disk::read::<String>(&file(kubelet_root, pod, container))
+        .is_ok_and(|id| id.as_ref() == Some(&container.id))
 }
 
 /// The IDs of the containers that an abandoned shutdown has left running.
 pub fn still_running(kubelet_root: &Path, pod: &Pod, observed: &Observed) -> BTreeSet<String> {
-    let running = observed.containers.iter().filter(|container| container.state == ContainerState::Running);
-    running.filter(|container| is_recorded(kubelet_root, pod, container)).map(|container| container.id.clone()).collect()
+    let running =
+        observed.containers.iter().filter(|container| container.state == ContainerState::Running);
+    running
+        .filter(|container| is_recorded(kubelet_root, pod, container))
+        .map(|container| container.id.clone())
+        .collect()
 }
 
-/// Turns the successful exit of each interrupted container into a failure, to which the restart policy then applies.
+/// Turns the successful exit of each interrupted container into a failure, to which the restart
+/// policy then applies.
 pub fn apply(kubelet_root: &Path, pod: &Pod, observed: &mut Observed) {
     for container in &mut observed.containers {
         let has_succeeded = container.state == ContainerState::Exited && container.exit_code == 0;
-        if has_succeeded && runs_to_completion(pod, &container.name) && is_recorded(kubelet_root, pod, container) {
+        if has_succeeded
+            && runs_to_completion(pod, &container.name)
+            && is_recorded(kubelet_root, pod, container)
+        {
             container.exit_code = EXIT_CODE;
             container.reason = REASON.to_owned();
             container.message = MESSAGE.to_owned();
@@ -73,7 +87,11 @@ mod tests {
 
     fn completed(name: &str, id: &str) -> Container {
         let id = format!("kontiki://{id}");
-        let status = json!({"name": name, "containerID": id, "state": {"terminated": {"exitCode": 0, "containerID": id}}});
+        let status = json!({
+            "name": name,
+            "containerID": id,
+            "state": {"terminated": {"exitCode": 0, "containerID": id}},
+        });
         last_seen(&serde_json::from_value(status).unwrap()).unwrap()
     }
 
@@ -87,15 +105,21 @@ mod tests {
             ("Never", "sidecar", 0),
         ] {
             let init = json!([{"name": "init"}, {"name": "sidecar", "restartPolicy": "Always"}]);
-            let spec = json!({"restartPolicy": policy, "initContainers": init, "containers": [{"name": "main"}]});
-            let pod: Pod = serde_json::from_value(json!({"metadata": {"uid": "u"}, "spec": spec})).unwrap();
+            let spec = json!({
+                "restartPolicy": policy,
+                "initContainers": init,
+                "containers": [{"name": "main"}],
+            });
+            let pod: Pod =
+                serde_json::from_value(json!({"metadata": {"uid": "u"}, "spec": spec})).unwrap();
             let root = tempfile::tempdir().unwrap();
             std::fs::create_dir_all(pod_directory(root.path(), "u")).unwrap();
             record(root.path(), &pod, &completed(name, "stopped")).unwrap();
             let containers = vec![completed(name, "stopped"), completed(name, "next")];
             let mut observed = Observed { containers, ..Observed::default() };
             apply(root.path(), &pod, &mut observed);
-            let codes: Vec<i32> = observed.containers.iter().map(|container| container.exit_code).collect();
+            let codes: Vec<i32> =
+                observed.containers.iter().map(|container| container.exit_code).collect();
             assert_eq!(codes, [exit_code, 0], "{policy} {name}");
         }
     }

@@ -1,13 +1,16 @@
-//! Stops a node's pods before the node goes down. SIGTERM only stops the kubelet and does not affect pods.
+//! Stops a node's pods before the node goes down. SIGTERM only stops the kubelet and does not
+//! affect pods.
 //!
-//! A command such as `kontiki down --keep-data` suspends the kubelet ([`control`]) and stops the containers itself
-//! ([`Termination`]). The pods restart after the next boot.
+//! A command such as `kontiki down --keep-data` suspends the kubelet ([`control`]) and stops the
+//! containers itself ([`Termination`]). The pods restart after the next boot.
 //!
-//! SIGPWR starts Kubernetes' graceful node shutdown ([`run`]). The node reports that it is shutting down and admits no more pods.
-//! Pods are removed from their Services' endpoints, terminated in priority order ([`plan`], pure) with a grace period, and marked
-//! Failed. If no grace periods are configured, pods are only removed from the endpoints.
+//! SIGPWR starts Kubernetes' graceful node shutdown ([`run`]). The node reports that it is shutting
+//! down and admits no more pods. Pods are removed from their Services' endpoints, terminated in
+//! priority order ([`plan`], pure) with a grace period, and marked Failed. If no grace periods are
+//! configured, pods are only removed from the endpoints.
 //!
-//! Invariant: a container that a shutdown stops has not succeeded, whatever its exit code ([`interrupted`]).
+//! Invariant: a container that a shutdown stops has not succeeded, whatever its exit code
+//! ([`interrupted`]).
 //!
 //! <https://kubernetes.io/docs/concepts/cluster-administration/node-shutdown/#graceful-node-shutdown>
 
@@ -42,7 +45,8 @@ use crate::{
     runtime::{Container, ContainerState},
 };
 
-/// Time allowed for an exchange with the API server, such as status updates after a group's grace period.
+/// Time allowed for an exchange with the API server, such as status updates after a group's grace
+/// period.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a command waits for a server to list the pods.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,18 +58,25 @@ const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.
 /// The pods of one node, as a server lists them.
 pub type ApiPods = Vec<Pod>;
 
-/// Lists a node's pods through the first of `clients` that responds, and returns that client too. It reads the server's cache,
-/// which needs no quorum.
+/// Lists a node's pods through the first of `clients` that responds, and returns that client too.
+/// It reads the server's cache, which needs no quorum.
 pub async fn list_pods<'a>(clients: &'a [Client], node: &str) -> Option<(&'a Client, ApiPods)> {
     if clients.is_empty() {
         return None;
     }
     let field_selector = format!("spec.nodeName={node}");
-    let parameters = &ListParams { field_selector, resource_version: "0".to_owned(), ..ListParams::default() };
-    let list =
-        |client: &'a Client| Box::pin(async move { client.list(PODS, "", parameters).await.map(|pods| (client, pods.items)) });
+    let parameters =
+        &ListParams { field_selector, resource_version: "0".to_owned(), ..ListParams::default() };
+    let list = |client: &'a Client| {
+        Box::pin(
+            async move { client.list(PODS, "", parameters).await.map(|pods| (client, pods.items)) },
+        )
+    };
     let (listed, _) =
-        tokio::time::timeout(LIST_TIMEOUT, futures::future::select_ok(clients.iter().map(list))).await.ok()?.ok()?;
+        tokio::time::timeout(LIST_TIMEOUT, futures::future::select_ok(clients.iter().map(list)))
+            .await
+            .ok()?
+            .ok()?;
     Some(listed)
 }
 
@@ -79,14 +90,25 @@ pub async fn run(options: &Options, health: &NodeHealth, pods: &Handle, recorder
     }
     announce(options, health, recorder);
     if tokio::time::timeout(REPORT_TIMEOUT, pods.synced()).await.is_err() {
-        tracing::warn!("cannot list pods from an API server; shutting down without terminating them gracefully");
+        tracing::warn!(
+            "cannot list pods from an API server; shutting down without terminating them gracefully"
+        );
     }
     if periods.is_empty() {
         withdraw::run(&options.client, pods, pods.active()).await;
     }
     for group in groups(periods, &pods.active()) {
-        withdraw::run(&options.client, pods, group.pods.iter().map(|(pod, _)| pod).cloned().collect()).await;
-        tracing::info!(pods = group.pods.len(), grace = ?group.grace, "terminating pods for node shutdown");
+        withdraw::run(
+            &options.client,
+            pods,
+            group.pods.iter().map(|(pod, _)| pod).cloned().collect(),
+        )
+        .await;
+        tracing::info!(
+            pods = group.pods.len(),
+            grace = ?group.grace,
+            "terminating pods for node shutdown",
+        );
         end_pods(options, pods, &group.pods, group.grace).await;
     }
     health.until_reported(REPORT_TIMEOUT).await;
@@ -101,11 +123,18 @@ fn announce(options: &Options, health: &NodeHealth, recorder: &Recorder) {
 /// Reports the replaceable pods as terminated. Their containers have been stopped.
 async fn release(options: &Options, health: &NodeHealth, pods: &Handle) {
     let replaceable = pods.active().into_iter().filter(|pod| is_replaceable(pod));
-    end_pods(options, pods, &replaceable.map(|pod| (pod, Duration::ZERO)).collect::<Vec<_>>(), REPORT_TIMEOUT).await;
+    end_pods(
+        options,
+        pods,
+        &replaceable.map(|pod| (pod, Duration::ZERO)).collect::<Vec<_>>(),
+        REPORT_TIMEOUT,
+    )
+    .await;
     health.until_reported(REPORT_TIMEOUT).await;
 }
 
-/// Whether a controller can replace the pod on another node, without the loss of a volume that is meant to last.
+/// Whether a controller can replace the pod on another node, without the loss of a volume that is
+/// meant to last.
 fn is_replaceable(pod: &Pod) -> bool {
     let mut owners = pod.metadata.owner_references.iter().flatten();
     !model::is_static(pod)
@@ -114,11 +143,20 @@ fn is_replaceable(pod: &Pod) -> bool {
 }
 
 /// Terminates each pod with its grace period, and waits for up to `longest` and the status reports.
-async fn end_pods(options: &Options, handle: &Handle, pods: &[(Arc<Pod>, Duration)], longest: Duration) {
+async fn end_pods(
+    options: &Options,
+    handle: &Handle,
+    pods: &[(Arc<Pod>, Duration)],
+    longest: Duration,
+) {
     for (pod, grace) in pods {
         for container in running_containers(options, pod).await {
             if let Err(error) = interrupted::record(&options.root, pod, &container) {
-                tracing::warn!(pod = model::describe(pod), %error, "cannot record that a container is interrupted");
+                tracing::warn!(
+                    pod = model::describe(pod),
+                    %error,
+                    "cannot record that a container is interrupted",
+                );
             }
         }
         let ended = model::Termination {

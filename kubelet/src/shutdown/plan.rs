@@ -18,14 +18,20 @@ pub struct Period {
 }
 
 /// Every pod gets its own grace period, and critical pods terminate last.
-pub(super) static UNLIMITED: [Period; 2] =
-    [Period { priority: 0, grace: Duration::MAX }, Period { priority: CRITICAL_PRIORITY, grace: Duration::MAX }];
+pub(super) static UNLIMITED: [Period; 2] = [
+    Period { priority: 0, grace: Duration::MAX },
+    Period { priority: CRITICAL_PRIORITY, grace: Duration::MAX },
+];
 
-/// Converts `shutdownGracePeriod` and `shutdownGracePeriodCriticalPods` to periods. The former includes the latter.
+/// Converts `shutdownGracePeriod` and `shutdownGracePeriodCriticalPods` to periods. The former
+/// includes the latter.
 pub fn periods(all: Duration, critical: Duration) -> Vec<Period> {
     match all.checked_sub(critical) {
         Some(others) if !all.is_zero() => {
-            vec![Period { priority: 0, grace: others }, Period { priority: CRITICAL_PRIORITY, grace: critical }]
+            vec![
+                Period { priority: 0, grace: others },
+                Period { priority: CRITICAL_PRIORITY, grace: critical },
+            ]
         }
         _ => Vec::new(),
     }
@@ -45,9 +51,11 @@ pub struct Group {
     pub pods: Vec<(Arc<Pod>, Duration)>,
 }
 
-/// The groups in termination order, omitting empty ones. Pods below the lowest priority join the first group.
+/// The groups in termination order, omitting empty ones. Pods below the lowest priority join the
+/// first group.
 pub fn groups(periods: &[Period], pods: &[Arc<Pod>]) -> Vec<Group> {
-    let mut groups: Vec<Group> = periods.iter().map(|period| Group { grace: period.grace, pods: Vec::new() }).collect();
+    let mut groups: Vec<Group> =
+        periods.iter().map(|period| Group { grace: period.grace, pods: Vec::new() }).collect();
     for pod in pods {
         let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
         let above = periods.partition_point(|period| period.priority <= priority);
@@ -67,20 +75,31 @@ mod tests {
     use super::*;
 
     fn pod(name: &str, priority: i32, grace: i64) -> Arc<Pod> {
-        let spec = json!({"containers": [], "priority": priority, "terminationGracePeriodSeconds": grace});
+        let spec =
+            json!({"containers": [], "priority": priority, "terminationGracePeriodSeconds": grace});
         Arc::new(serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap())
     }
 
     fn summarize(groups: &[Group]) -> Vec<String> {
-        let one = |(pod, grace): &(Arc<Pod>, Duration)| format!("{}:{}", model::name(pod), grace.as_secs());
-        groups.iter().map(|group| group.pods.iter().map(one).collect::<Vec<_>>().join(" ")).collect()
+        let one = |(pod, grace): &(Arc<Pod>, Duration)| {
+            format!("{}:{}", model::name(pod), grace.as_secs())
+        };
+        groups
+            .iter()
+            .map(|group| group.pods.iter().map(one).collect::<Vec<_>>().join(" "))
+            .collect()
     }
 
     #[test]
     fn critical_pods_terminate_last_and_grace_is_capped_by_group() {
         let periods = periods(Duration::from_secs(30), Duration::from_secs(10));
         assert_eq!(total(&periods), Duration::from_secs(30));
-        let pods = [pod("critical", CRITICAL_PRIORITY + 1000, 30), pod("slow", 0, 3600), pod("quick", 5, 1), pod("low", -7, 2)];
+        let pods = [
+            pod("critical", CRITICAL_PRIORITY + 1000, 30),
+            pod("slow", 0, 3600),
+            pod("quick", 5, 1),
+            pod("low", -7, 2),
+        ];
         assert_eq!(summarize(&groups(&periods, &pods)), ["slow:20 quick:1 low:2", "critical:10"]);
         assert_eq!(summarize(&groups(&periods, &pods[..1])), ["critical:10"]);
         assert!(groups(&[], &pods).is_empty());
@@ -90,7 +109,13 @@ mod tests {
     fn pod_gets_highest_period_not_above_its_priority() {
         let period = |priority, seconds| Period { priority, grace: Duration::from_secs(seconds) };
         let periods = [period(0, 60), period(1000, 50), period(10_000, 40)];
-        let pods = [pod("a", 999, 100), pod("b", 1000, 100), pod("c", 9999, 100), pod("d", 10_000, 100), pod("e", 20_000, 100)];
+        let pods = [
+            pod("a", 999, 100),
+            pod("b", 1000, 100),
+            pod("c", 9999, 100),
+            pod("d", 10_000, 100),
+            pod("e", 20_000, 100),
+        ];
         assert_eq!(summarize(&groups(&periods, &pods)), ["a:60", "b:50 c:50", "d:40 e:40"]);
     }
 

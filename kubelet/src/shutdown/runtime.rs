@@ -44,13 +44,19 @@ impl Runtime {
     pub(super) async fn observe(&self) -> Result<Observed, RuntimeError> {
         match self {
             Self::Embedded(runtime) => runtime.observe().await,
-            Self::Cri(runtime) => {
-                Ok(Observed { containers: runtime.list_containers().await?, sandboxes: runtime.list_sandboxes().await? })
-            }
+            Self::Cri(runtime) => Ok(Observed {
+                containers: runtime.list_containers().await?,
+                sandboxes: runtime.list_sandboxes().await?,
+            }),
         }
     }
 
-    pub(super) async fn exec(&self, id: &str, command: Vec<String>, timeout: Duration) -> Result<ExecResult, RuntimeError> {
+    pub(super) async fn exec(
+        &self,
+        id: &str,
+        command: Vec<String>,
+        timeout: Duration,
+    ) -> Result<ExecResult, RuntimeError> {
         match self {
             Self::Embedded(runtime) => runtime.exec(id, command, timeout).await,
             Self::Cri(runtime) => runtime.exec_sync(id, command, timeout).await,

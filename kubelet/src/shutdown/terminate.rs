@@ -1,7 +1,8 @@
-//! Stops all containers of a node from outside its kubelet, which must be suspended, frozen or gone.
+//! Stops all containers of a node from outside its kubelet, which must be suspended, frozen or
+//! gone.
 //!
-//! Each container gets its `preStop` hook, its stop signal and its pod's grace period. Sidecars follow their pod's other
-//! containers, and critical pods follow all others.
+//! Each container gets its `preStop` hook, its stop signal and its pod's grace period. Sidecars
+//! follow their pod's other containers, and critical pods follow all others.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,14 +35,16 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 const PROGRESS_PERIOD: Duration = Duration::from_secs(5);
 /// Maximum number of pods that a progress message names.
 const NAMED_PODS_MAX: usize = 3;
-/// A start that was in flight when the kubelet was suspended adds a container, which the next round stops.
+/// A start that was in flight when the kubelet was suspended adds a container, which the next round
+/// stops.
 const ROUNDS_MAX: usize = 3;
 
 /// The termination of a node's pods.
 pub struct Termination<'a> {
     pub runtime: &'a Runtime,
     pub kubelet_root: &'a Path,
-    /// Pods from the API, for those without a checkpoint. A pod that is in neither gets 30 seconds and no hook.
+    /// Pods from the API, for those without a checkpoint. A pod that is in neither gets 30 seconds
+    /// and no hook.
     pub api_pods: &'a [Pod],
     /// The order and the limits that the kubelet's configuration sets, if any.
     pub periods: &'a [plan::Period],
@@ -56,7 +59,8 @@ fn display_name(pod: &Pod) -> String {
 }
 
 impl Termination<'_> {
-    /// Returns once no container runs. After an error for one container, the others are still stopped.
+    /// Returns once no container runs. After an error for one container, the others are still
+    /// stopped.
     pub async fn run(&self) -> Result<(), RuntimeError> {
         let start = Instant::now();
         let periods = if self.periods.is_empty() { &plan::UNLIMITED } else { self.periods };
@@ -64,13 +68,17 @@ impl Termination<'_> {
         let mut result = Ok(());
         for _ in 0..ROUNDS_MAX {
             let mut node = self.runtime.observe().await?;
-            node.containers
-                .retain(|container| container.state == ContainerState::Running && handled.insert(container.id.clone()));
+            node.containers.retain(|container| {
+                container.state == ContainerState::Running && handled.insert(container.id.clone())
+            });
             let running = by_pod(&node);
             if running.is_empty() {
                 break;
             }
-            let pods: Vec<_> = running.values().map(|observed| Arc::new(self.pod(&observed.sandboxes[0]))).collect();
+            let pods: Vec<_> = running
+                .values()
+                .map(|observed| Arc::new(self.pod(&observed.sandboxes[0])))
+                .collect();
             for mut group in plan::groups(periods, &pods) {
                 let remaining = self.timeout.saturating_sub(start.elapsed());
                 group.pods.iter_mut().for_each(|(_, grace)| *grace = remaining.min(*grace));
@@ -82,8 +90,11 @@ impl Termination<'_> {
 
     fn pod(&self, sandbox: &Sandbox) -> Pod {
         // Match by name, because a static pod's mirror has another UID.
-        let is_same = |pod: &&Pod| model::name(pod) == sandbox.pod_name && model::namespace(pod) == sandbox.pod_namespace;
-        let known = checkpoint::read(self.kubelet_root, &sandbox.pod_uid).or_else(|| self.api_pods.iter().find(is_same).cloned());
+        let is_same = |pod: &&Pod| {
+            model::name(pod) == sandbox.pod_name && model::namespace(pod) == sandbox.pod_namespace
+        };
+        let known = checkpoint::read(self.kubelet_root, &sandbox.pod_uid)
+            .or_else(|| self.api_pods.iter().find(is_same).cloned());
         // An unknown pod may be a Job's, so its containers are recorded as interrupted.
         let unknown = PodSpec { restart_policy: Some("Never".to_owned()), ..PodSpec::default() };
         let mut pod = known.unwrap_or_else(|| Pod { spec: Some(unknown), ..Pod::default() });
@@ -93,10 +104,19 @@ impl Termination<'_> {
         pod
     }
 
-    async fn stop_group(&self, group: &plan::Group, running: &BTreeMap<&str, Observed>) -> Result<(), RuntimeError> {
+    async fn stop_group(
+        &self,
+        group: &plan::Group,
+        running: &BTreeMap<&str, Observed>,
+    ) -> Result<(), RuntimeError> {
         let start = Instant::now();
-        let waiting: Mutex<BTreeMap<String, Duration>> =
-            Mutex::new(group.pods.iter().map(|(pod, grace)| (display_name(pod), GRACE_MIN.max(*grace))).collect());
+        let waiting: Mutex<BTreeMap<String, Duration>> = Mutex::new(
+            group
+                .pods
+                .iter()
+                .map(|(pod, grace)| (display_name(pod), GRACE_MIN.max(*grace)))
+                .collect(),
+        );
         let stop = async |pod: &Pod, grace: Duration| {
             let result = self.stop_pod(pod, &running[model::uid(pod)], grace).await;
             waiting.lock().remove(&display_name(pod));
@@ -116,18 +136,35 @@ impl Termination<'_> {
         }
     }
 
-    async fn stop_pod(&self, pod: &Pod, observed: &Observed, grace: Duration) -> Result<(), RuntimeError> {
+    async fn stop_pod(
+        &self,
+        pod: &Pod,
+        observed: &Observed,
+        grace: Duration,
+    ) -> Result<(), RuntimeError> {
         for container in &observed.containers {
             if let Err(error) = interrupted::record(self.kubelet_root, pod, container) {
-                (self.progress)(&format!("warning: {} may be reported as succeeded: {error}", display_name(pod)));
+                (self.progress)(&format!(
+                    "warning: {} may be reported as succeeded: {error}",
+                    display_name(pod)
+                ));
             }
         }
         let ended = Ended::default();
         let stops = stops::all(pod, observed, grace);
-        join_all(stops.iter().map(|stop| self.stop_container(pod, observed, stop, &ended))).await.into_iter().collect()
+        join_all(stops.iter().map(|stop| self.stop_container(pod, observed, stop, &ended)))
+            .await
+            .into_iter()
+            .collect()
     }
 
-    async fn stop_container(&self, pod: &Pod, observed: &Observed, stop: &Stop, ended: &Ended) -> Result<(), RuntimeError> {
+    async fn stop_container(
+        &self,
+        pod: &Pod,
+        observed: &Observed,
+        stop: &Stop,
+        ended: &Ended,
+    ) -> Result<(), RuntimeError> {
         let start = Instant::now();
         let mut result = Ok(());
         let signal = async {
@@ -152,13 +189,21 @@ impl Termination<'_> {
 
     async fn pre_stop(&self, pod: &Pod, observed: &Observed, stop: &Stop) {
         let Some(spec) = model::container(pod, &stop.container) else { return };
-        let Some(handler) = spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref()) else { return };
+        let Some(handler) =
+            spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref())
+        else {
+            return;
+        };
         let timeout = stop.grace.saturating_add(KILL_TIMEOUT);
         let exec = |command| self.runtime.exec(&stop.id, command, timeout);
-        if let Err(error) = hooks::run(&spec, address(pod, observed), handler, timeout, exec).await {
+        if let Err(error) = hooks::run(&spec, address(pod, observed), handler, timeout, exec).await
+        {
             let container = format!("container {} of {}", stop.container, display_name(pod));
             // The error contains the hook's output, which must not control the terminal.
-            (self.progress)(&format!("warning: the preStop hook of {container} failed: {}", error.trim().escape_debug()));
+            (self.progress)(&format!(
+                "warning: the preStop hook of {container} failed: {}",
+                error.trim().escape_debug()
+            ));
         }
     }
 }
@@ -167,7 +212,11 @@ impl Termination<'_> {
 fn by_pod(node: &Observed) -> BTreeMap<&str, Observed> {
     let mut pods = BTreeMap::<&str, Observed>::new();
     for container in &node.containers {
-        let Some(sandbox) = node.sandboxes.iter().find(|sandbox| sandbox.id == container.sandbox_id) else { continue };
+        let Some(sandbox) =
+            node.sandboxes.iter().find(|sandbox| sandbox.id == container.sandbox_id)
+        else {
+            continue;
+        };
         let new = || Observed { sandboxes: vec![sandbox.clone()], containers: Vec::new() };
         pods.entry(&sandbox.pod_uid).or_insert_with(new).containers.push(container.clone());
     }
@@ -183,7 +232,8 @@ fn address(pod: &Pod, observed: &Observed) -> IpAddr {
 
 /// `waiting` holds the grace period of each pod that still runs.
 fn describe_wait(waiting: &BTreeMap<String, Duration>, elapsed: Duration) -> String {
-    let mut names = waiting.keys().take(NAMED_PODS_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
+    let mut names =
+        waiting.keys().take(NAMED_PODS_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
     if waiting.len() > NAMED_PODS_MAX {
         names = format!("{names} and {} more", waiting.len() - NAMED_PODS_MAX);
     }
@@ -197,8 +247,13 @@ mod tests {
 
     #[test]
     fn progress_names_a_few_pods_and_the_longest_remaining_time() {
-        let waiting = (1..=5).map(|number| (format!("shop/db-{number}"), Duration::from_secs(number * 10))).collect();
+        let waiting = (1..=5)
+            .map(|number| (format!("shop/db-{number}"), Duration::from_secs(number * 10)))
+            .collect();
         let message = describe_wait(&waiting, Duration::from_millis(5100));
-        assert_eq!(message, "waiting up to 45 s for shop/db-1, shop/db-2, shop/db-3 and 2 more to stop");
+        assert_eq!(
+            message,
+            "waiting up to 45 s for shop/db-1, shop/db-2, shop/db-3 and 2 more to stop"
+        );
     }
 }

@@ -11,7 +11,8 @@ use crate::pods::{Handle, model};
 
 /// Timeout for the EndpointSlices to be updated. Long enough for a controller failover.
 const SLICES_TIMEOUT: Duration = Duration::from_secs(7);
-/// Delay after the EndpointSlice update, so that all proxies can apply it and in-flight requests can finish.
+/// Delay after the EndpointSlice update, so that all proxies can apply it and in-flight requests
+/// can finish.
 const SETTLE: Duration = Duration::from_secs(2);
 /// The maximum time needed to remove one group of pods from their Services.
 pub const WITHDRAWAL_MAX: Duration = SLICES_TIMEOUT.saturating_add(SETTLE);
@@ -21,13 +22,26 @@ pub async fn run(client: &Client, handle: &Handle, pods: Vec<Arc<Pod>>) {
     wait(client, pods.iter().map(|pod| (model::namespace(pod), model::name(pod))).collect()).await;
 }
 
-/// Like [`run`], for a command that acts in place of a frozen kubelet. The kubelet restores the conditions when it starts.
+/// Like [`run`], for a command that acts in place of a frozen kubelet. The kubelet restores the
+/// conditions when it starts.
 pub async fn withdraw_for_kubelet(client: &Client, pods: &[Pod]) {
     let active = || pods.iter().filter(|pod| !model::is_over(pod));
-    let condition = json!({"type": "Ready", "status": "False", "reason": "NodeShutdown", "message": "the node is shutting down"});
+    let condition = json!({
+        "type": "Ready",
+        "status": "False",
+        "reason": "NodeShutdown",
+        "message": "the node is shutting down",
+    });
     let patches = active().map(|pod| {
-        let patch = json!({"metadata": {"uid": model::uid(pod)}, "status": {"conditions": [condition]}});
-        client.patch::<()>(PODS, model::namespace(pod), model::name(pod), Some("status"), Patch::Strategic(patch))
+        let patch =
+            json!({"metadata": {"uid": model::uid(pod)}, "status": {"conditions": [condition]}});
+        client.patch::<()>(
+            PODS,
+            model::namespace(pod),
+            model::name(pod),
+            Some("status"),
+            Patch::Strategic(patch),
+        )
     });
     // Without a quorum the patches fail, and no Service can change anyway.
     if tokio::time::timeout(SLICES_TIMEOUT, futures::future::join_all(patches)).await.is_ok() {
@@ -40,14 +54,25 @@ async fn wait(client: &Client, names: BTreeSet<(&str, &str)>) {
     let mut has_endpoints = false;
     let unlisted = async {
         for namespace in names.iter().map(|(namespace, _)| *namespace).collect::<BTreeSet<_>>() {
-            let is_own =
-                |endpoint: &&Value| endpoint["targetRef"]["name"].as_str().is_some_and(|pod| names.contains(&(namespace, pod)));
+            let is_own = |endpoint: &&Value| {
+                endpoint["targetRef"]["name"]
+                    .as_str()
+                    .is_some_and(|pod| names.contains(&(namespace, pod)))
+            };
             loop {
-                if let Ok(slices) = client.list::<Value>(ENDPOINT_SLICES, namespace, &ListParams::default()).await {
-                    let own: Vec<_> =
-                        slices.items.iter().filter_map(|slice| slice["endpoints"].as_array()).flatten().filter(is_own).collect();
+                if let Ok(slices) =
+                    client.list::<Value>(ENDPOINT_SLICES, namespace, &ListParams::default()).await
+                {
+                    let own: Vec<_> = slices
+                        .items
+                        .iter()
+                        .filter_map(|slice| slice["endpoints"].as_array())
+                        .flatten()
+                        .filter(is_own)
+                        .collect();
                     has_endpoints |= !own.is_empty();
-                    // Check `serving`, because `ready` stays true in a Service with `publishNotReadyAddresses`.
+                    // Check `serving`, because `ready` stays true in a Service with
+                    // `publishNotReadyAddresses`.
                     if own.iter().all(|endpoint| endpoint["conditions"]["serving"] == false) {
                         break;
                     }

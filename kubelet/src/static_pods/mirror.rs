@@ -1,7 +1,7 @@
 //! Mirror pods: the API objects that represent static pods.
 //!
-//! Compares the static pods with this node's pods in the API, and creates and deletes mirror pods ([`plan`], pure) until each
-//! static pod has a matching one and no others remain.
+//! Compares the static pods with this node's pods in the API, and creates and deletes mirror pods
+//! ([`plan`], pure) until each static pod has a matching one and no others remain.
 
 use std::{sync::Arc, time::Duration};
 
@@ -33,8 +33,9 @@ pub fn is_mirror_of(pod: &Pod, of: &Pod) -> bool {
     annotation(pod, MIRROR).is_some_and(|hash| annotation(of, HASH) == Some(hash))
 }
 
-/// Plans the creation and deletion of mirror pods. `is_there` reports whether the static pod with a given UID still has a
-/// sandbox. An outdated mirror pod is kept until that sandbox is gone, unless it is marked for deletion.
+/// Plans the creation and deletion of mirror pods. `is_there` reports whether the static pod with a
+/// given UID still has a sandbox. An outdated mirror pod is kept until that sandbox is gone, unless
+/// it is marked for deletion.
 fn plan(statics: &[Arc<Pod>], api: &[Arc<Pod>], is_there: impl Fn(&str) -> bool) -> Vec<Step> {
     let name = |pod: &Pod| (model::namespace(pod).to_owned(), model::name(pod).to_owned());
     let stale = |pod: &&Arc<Pod>| {
@@ -79,7 +80,10 @@ async fn act(options: &Options, step: &Step) -> Result<(), Error> {
     let client = &options.client;
     match step {
         Step::Delete(pod) => {
-            let wanted = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::with_uid(model::uid(pod)) };
+            let wanted = DeleteOptions {
+                grace_period_seconds: Some(0),
+                ..DeleteOptions::with_uid(model::uid(pod))
+            };
             match client.delete(PODS, model::namespace(pod), model::name(pod), &wanted).await {
                 Err(error) if error.is_not_found() || error.is_conflict() => Ok(()),
                 other => other,
@@ -107,7 +111,8 @@ fn mirror(pod: &Pod, node: &Value) -> Value {
     mirror["metadata"]["annotations"][MIRROR] = json!(annotation(pod, HASH));
     let name = &node["metadata"]["name"];
     let uid = &node["metadata"]["uid"];
-    let owner = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid, "controller": true});
+    let owner =
+        json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid, "controller": true});
     mirror["metadata"]["ownerReferences"] = json!([owner]);
     mirror
 }
@@ -118,7 +123,12 @@ mod tests {
     use super::*;
 
     fn pod(name: &str, annotations: Value, deleted: bool) -> Arc<Pod> {
-        let mut metadata = json!({"name": name, "namespace": "d", "uid": format!("{name}-uid"), "annotations": annotations});
+        let mut metadata = json!({
+            "name": name,
+            "namespace": "d",
+            "uid": format!("{name}-uid"),
+            "annotations": annotations,
+        });
         if deleted {
             metadata["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         }
@@ -126,9 +136,11 @@ mod tests {
     }
 
     fn check(statics: &[(&str, &str)], api: &[(&str, Option<&str>, bool)], expected: &[&str]) {
-        let statics: Vec<_> = statics.iter().map(|(name, hash)| pod(name, json!({HASH: hash}), false)).collect();
+        let statics: Vec<_> =
+            statics.iter().map(|(name, hash)| pod(name, json!({HASH: hash}), false)).collect();
         let of = |mirror: &Option<&str>| mirror.map_or(json!({}), |hash| json!({MIRROR: hash}));
-        let api: Vec<_> = api.iter().map(|(name, mirror, deleted)| pod(name, of(mirror), *deleted)).collect();
+        let api: Vec<_> =
+            api.iter().map(|(name, mirror, deleted)| pod(name, of(mirror), *deleted)).collect();
         let steps = plan(&statics, &api, |uid| uid == "ending");
         let words = steps.iter().map(|step| match step {
             Step::Create(pod) => format!("create {}", model::name(pod)),
@@ -155,6 +167,9 @@ mod tests {
         let mirror = mirror(&pod("a", json!({HASH: "1"}), false), &node);
         assert_eq!(mirror["metadata"]["annotations"][MIRROR], "1");
         assert_eq!(mirror["metadata"]["ownerReferences"][0]["uid"], "node-uid");
-        assert!(mirror["metadata"].get("uid").is_none(), "the API server assigns the mirror pod's UID");
+        assert!(
+            mirror["metadata"].get("uid").is_none(),
+            "the API server assigns the mirror pod's UID"
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! Static pods: defined by manifest files in a directory on the node, independently of the API.
 //!
-//! The kubelet runs them like pods from the API ([`crate::pods::Pods`] lists both) and creates for each a mirror pod owned by the
-//! node ([`mirror`]). A changed file is a different pod, because the UID is a hash of its contents.
+//! The kubelet runs them like pods from the API ([`crate::pods::Pods`] lists both) and creates for
+//! each a mirror pod owned by the node ([`mirror`]). A changed file is a different pod, because the
+//! UID is a hash of its contents.
 //!
 //! <https://kubernetes.io/docs/tasks/configure-pod-container/static-pod/>
 
@@ -37,7 +38,8 @@ pub const MIRROR: &str = "kubernetes.io/config.mirror";
 
 /// Poll interval of the directory. Files are read only after a change.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Files changed more recently than this are reread, because a second write within one clock tick leaves the ctime unchanged.
+/// Files changed more recently than this are reread, because a second write within one clock tick
+/// leaves the ctime unchanged.
 const SETTLED: Duration = Duration::from_secs(2);
 /// Larger files are ignored.
 const BYTES_MAX: u64 = 10 << 20;
@@ -49,7 +51,8 @@ pub fn annotation<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
     pod.metadata.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
-/// Starts polling a manifest directory or a single manifest file. With `None` there are no static pods.
+/// Starts polling a manifest directory or a single manifest file. With `None` there are no static
+/// pods.
 pub fn start(
     dir: Option<PathBuf>,
     node_name: String,
@@ -61,7 +64,8 @@ pub fn start(
         let Some(dir) = dir else {
             sender.send_replace(Some(Arc::default()));
             changed();
-            // Keep the sender alive, so that receivers do not mistake the closed channel for a change.
+            // Keep the sender alive, so that receivers do not mistake the closed channel for a
+            // change.
             return cancel.cancelled().await;
         };
         let removals = Arc::new(Removals::new());
@@ -79,22 +83,34 @@ pub fn start(
                 let removed = removals.take(&looked);
                 files(&looked).map(|files| (files, removed))
             };
-            let (files, removed) = match tokio::task::spawn_blocking(look).await.map_err(io::Error::other).flatten() {
-                Ok(found) => found,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => (Files::new(), BTreeSet::new()),
-                Err(error) => {
-                    // Keep the current pods running.
-                    tracing::warn!(directory = %dir.display(), %error, "cannot read the static pod directory");
-                    continue;
-                }
-            };
-            if sender.borrow().is_some() && removed.is_empty() && files == known && is_settled(&files, SystemTime::now()) {
+            let (files, removed) =
+                match tokio::task::spawn_blocking(look).await.map_err(io::Error::other).flatten() {
+                    Ok(found) => found,
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                        (Files::new(), BTreeSet::new())
+                    }
+                    Err(error) => {
+                        // Keep the current pods running.
+                        tracing::warn!(
+                            directory = %dir.display(),
+                            %error,
+                            "cannot read the static pod directory",
+                        );
+                        continue;
+                    }
+                };
+            if sender.borrow().is_some()
+                && removed.is_empty()
+                && files == known
+                && is_settled(&files, SystemTime::now())
+            {
                 continue;
             }
             note(&mut since, &files, &removed, Timestamp::now());
             let paths = since.clone();
             let node = node_name.clone();
-            let pods = tokio::task::spawn_blocking(move || pods(&paths, &node)).await.unwrap_or_default();
+            let pods =
+                tokio::task::spawn_blocking(move || pods(&paths, &node)).await.unwrap_or_default();
             known = files;
             let publish = |last_reported: &mut Option<Arc<Vec<Arc<Pod>>>>| {
                 let is_changed = last_reported.as_deref() != Some(&pods);
@@ -115,8 +131,8 @@ type Files = BTreeMap<PathBuf, Fingerprint>;
 /// When each file was first seen.
 type FirstSeen = BTreeMap<PathBuf, Timestamp>;
 
-/// Updates the first-seen times. A file that was removed and recreated counts as new even if its contents are unchanged, so its
-/// pod restarts.
+/// Updates the first-seen times. A file that was removed and recreated counts as new even if its
+/// contents are unchanged, so its pod restarts.
 fn note(since: &mut FirstSeen, files: &Files, removed: &BTreeSet<OsString>, now: Timestamp) {
     let is_removed = |path: &Path| path.file_name().is_some_and(|name| removed.contains(name));
     since.retain(|path, _| files.contains_key(path) && !is_removed(path));
@@ -141,8 +157,8 @@ fn is_settled(files: &Files, now: SystemTime) -> bool {
     files.values().all(|seen| seen.changed.0 < limit)
 }
 
-/// Lists the manifests: `place` itself, or the files in that directory. Hidden files are skipped, since they may be partially
-/// written.
+/// Lists the manifests: `place` itself, or the files in that directory. Hidden files are skipped,
+/// since they may be partially written.
 fn files(place: &Path) -> io::Result<Files> {
     let paths = if fs::metadata(place)?.is_file() {
         vec![place.to_owned()]
@@ -153,10 +169,15 @@ fn files(place: &Path) -> io::Result<Files> {
     };
     let mut found = Files::new();
     for path in paths {
-        let Some(metadata) = fs::metadata(&path).ok().filter(fs::Metadata::is_file) else { continue };
+        let Some(metadata) = fs::metadata(&path).ok().filter(fs::Metadata::is_file) else {
+            continue;
+        };
         if metadata.len() <= BYTES_MAX {
             let changed = (metadata.ctime(), metadata.ctime_nsec());
-            found.insert(path, Fingerprint { inode: metadata.ino(), changed, length: metadata.len() });
+            found.insert(
+                path,
+                Fingerprint { inode: metadata.ino(), changed, length: metadata.len() },
+            );
         }
     }
     Ok(found)
@@ -174,7 +195,9 @@ fn pods(paths: &FirstSeen, node_name: &str) -> Vec<Arc<Pod>> {
                     pods.push(Arc::new(pod));
                 }
             }
-            Err(error) => tracing::warn!(path = %path.display(), error, "invalid static pod manifest"),
+            Err(error) => {
+                tracing::warn!(path = %path.display(), error, "invalid static pod manifest")
+            }
         }
     }
     pods
@@ -186,7 +209,10 @@ mod tests {
     use super::*;
 
     fn text(name: &str) -> String {
-        format!("{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{containers: [{{name: c, image: i}}]}}}}")
+        format!(
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{containers: \
+             [{{name: c, image: i}}]}}}}"
+        )
     }
 
     #[test]
@@ -201,8 +227,10 @@ mod tests {
         fs::create_dir(directory.path().join("f")).unwrap();
         let found = files(directory.path()).unwrap();
         assert_eq!(found.len(), 4);
-        let paths: FirstSeen = found.into_keys().map(|path| (path, Timestamp::UNIX_EPOCH)).collect();
-        let names: Vec<_> = pods(&paths, "n").iter().map(|pod| pod.metadata.name.clone().unwrap()).collect();
+        let paths: FirstSeen =
+            found.into_keys().map(|path| (path, Timestamp::UNIX_EPOCH)).collect();
+        let names: Vec<_> =
+            pods(&paths, "n").iter().map(|pod| pod.metadata.name.clone().unwrap()).collect();
         assert_eq!(names, ["a-n", "b-n"]);
     }
 
@@ -224,7 +252,12 @@ mod tests {
         let mut since = FirstSeen::new();
         let mut look = |second| {
             let removed = removals.take(directory.path());
-            note(&mut since, &files(directory.path()).unwrap(), &removed, Timestamp::from_second(second).unwrap());
+            note(
+                &mut since,
+                &files(directory.path()).unwrap(),
+                &removed,
+                Timestamp::from_second(second).unwrap(),
+            );
             [&path, &other].map(|path| since[path].as_second())
         };
         assert_eq!(look(1), [1, 1]);
@@ -254,7 +287,8 @@ mod tests {
     fn recently_changed_file_is_not_settled() {
         let seen = Fingerprint { inode: 1, changed: (1000, 0), length: 1 };
         let files = Files::from([(PathBuf::from("a"), seen)]);
-        let at = |seconds| is_settled(&files, SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
+        let at =
+            |seconds| is_settled(&files, SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
         assert_eq!([at(1000), at(1002), at(1003)], [false, false, true]);
         assert!(is_settled(&Files::new(), SystemTime::UNIX_EPOCH));
     }

@@ -15,27 +15,40 @@ use super::{HASH, SEEN, SOURCE};
 /// Parses a manifest into a pod of this node. `seen` is when the file was first seen.
 pub fn read(text: &[u8], path: &Path, node_name: &str, seen: Timestamp) -> Result<Pod, String> {
     let complete = |pod| complete(pod, path, node_name, seen);
-    let pod = kontiki_yaml::from_slice(text).map_err(|error| format!("couldn't parse as pod({error})")).and_then(complete);
-    // Fall back to YAML 1.2, where `yes` is a string. Earlier Kontiki releases parse manifests that way, and their static pods
-    // must survive an upgrade.
-    pod.or_else(|error| serde_norway::from_slice(text).ok().and_then(|pod| complete(pod).ok()).ok_or(error))
+    let pod = kontiki_yaml::from_slice(text)
+        .map_err(|error| format!("couldn't parse as pod({error})"))
+        .and_then(complete);
+    // Fall back to YAML 1.2, where `yes` is a string. Earlier Kontiki releases parse manifests that
+    // way, and their static pods must survive an upgrade.
+    pod.or_else(|error| {
+        serde_norway::from_slice(text).ok().and_then(|pod| complete(pod).ok()).ok_or(error)
+    })
 }
 
 /// Defaults and validates a decoded manifest.
 fn complete(mut pod: Value, path: &Path, node_name: &str, seen: Timestamp) -> Result<Pod, String> {
     if pod["kind"] != "Pod" || pod["apiVersion"] != "v1" {
-        return Err(format!("couldn't parse as pod(it is a {} of {})", pod["kind"], pod["apiVersion"]));
+        return Err(format!(
+            "couldn't parse as pod(it is a {} of {})",
+            pod["kind"], pod["apiVersion"]
+        ));
     }
     // Type-check the fields, which the code below relies on.
     let resource = registry::of(&PODS).ok_or("the Pod resource is not registered")?;
-    resource.clean(&mut pod).map_err(|status| format!("couldn't parse as pod({})", status.message))?;
+    resource
+        .clean(&mut pod)
+        .map_err(|status| format!("couldn't parse as pod({})", status.message))?;
     let name = pod["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     if name.is_empty() {
         return Err("invalid pod: name is needed for the pod".to_owned());
     }
-    let uid = pod["metadata"]["uid"].as_str().map_or_else(|| hash(&pod, path, node_name), str::to_owned);
-    let namespace =
-        pod["metadata"]["namespace"].as_str().filter(|namespace| !namespace.is_empty()).unwrap_or("default").to_owned();
+    let uid =
+        pod["metadata"]["uid"].as_str().map_or_else(|| hash(&pod, path, node_name), str::to_owned);
+    let namespace = pod["metadata"]["namespace"]
+        .as_str()
+        .filter(|namespace| !namespace.is_empty())
+        .unwrap_or("default")
+        .to_owned();
     let metadata = &mut pod["metadata"];
     metadata["name"] = json!(format!("{name}-{}", node_name.to_lowercase()));
     metadata["namespace"] = json!(namespace);
@@ -43,7 +56,8 @@ fn complete(mut pod: Value, path: &Path, node_name: &str, seen: Timestamp) -> Re
     metadata["annotations"][HASH] = json!(uid);
     metadata["annotations"][SOURCE] = json!("file");
     metadata["annotations"][SEEN] = json!(seen.to_string());
-    // A manifest copied from the API has a `resourceVersion`, which would mark the pod as non-static.
+    // A manifest copied from the API has a `resourceVersion`, which would mark the pod as
+    // non-static.
     metadata.as_object_mut().and_then(|fields| fields.remove("resourceVersion"));
     pod["spec"]["nodeName"] = json!(node_name);
     tolerate_all(&mut pod["spec"]);
@@ -97,7 +111,9 @@ fn reference(pod: &Value) -> Option<&'static str> {
         (&volumes, "podCertificate", "podcertificates"),
     ];
     let is_set = |value: &Value| !value.is_null() && *value != "" && *value != json!([]);
-    let found = references.iter().find(|(places, field, _)| places.iter().any(|place| is_set(&place[*field])));
+    let found = references
+        .iter()
+        .find(|(places, field, _)| places.iter().any(|place| is_set(&place[*field])));
     found.map(|(_, _, reference_kind)| *reference_kind)
 }
 
@@ -112,7 +128,9 @@ fn sources(volume: &Value) -> impl Iterator<Item = &Value> {
 
 /// A container's `valueFrom` and `envFrom` sources.
 fn variables(container: &Value) -> impl Iterator<Item = &Value> {
-    items(&container["env"]).map(|variable| &variable["valueFrom"]).chain(items(&container["envFrom"]))
+    items(&container["env"])
+        .map(|variable| &variable["valueFrom"])
+        .chain(items(&container["envFrom"]))
 }
 
 /// Applies the API server's defaults and validation, so that it will accept the mirror pod.
@@ -123,7 +141,10 @@ fn check(pod: &mut Value) -> Result<(), String> {
     if errors.is_empty() {
         return Ok(());
     }
-    Err(format!("invalid pod: {}", errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")))
+    Err(format!(
+        "invalid pod: {}",
+        errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    ))
 }
 
 #[cfg(test)]
@@ -131,8 +152,10 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const TEXT: &str =
-        "apiVersion: v1\nkind: Pod\nmetadata: {name: web, labels: {a: b}}\nspec:\n  containers:\n  - {name: c, image: nginx}\n";
+    const TEXT: &str = "apiVersion: v1\n\
+                        kind: Pod\n\
+                        metadata: {name: web, labels: {a: b}}\n\
+                        spec:\n  containers:\n  - {name: c, image: nginx}\n";
 
     fn of(text: &str) -> Result<Pod, String> {
         read(text.as_bytes(), Path::new("/manifests/web.yaml"), "node-1", Timestamp::UNIX_EPOCH)
@@ -142,10 +165,16 @@ mod tests {
     fn manifest_is_bound_to_node_and_defaulted() {
         let pod = of(TEXT).unwrap();
         let metadata = &pod.metadata;
-        assert_eq!((metadata.name.as_deref(), metadata.namespace.as_deref()), (Some("web-node-1"), Some("default")));
+        assert_eq!(
+            (metadata.name.as_deref(), metadata.namespace.as_deref()),
+            (Some("web-node-1"), Some("default"))
+        );
         assert_eq!(metadata.annotations.as_ref().unwrap()[HASH], *metadata.uid.as_ref().unwrap());
         let spec = pod.spec.unwrap();
-        assert_eq!((spec.node_name.as_deref(), spec.restart_policy.as_deref()), (Some("node-1"), Some("Always")));
+        assert_eq!(
+            (spec.node_name.as_deref(), spec.restart_policy.as_deref()),
+            (Some("node-1"), Some("Always"))
+        );
         assert_eq!(spec.containers[0].image_pull_policy.as_deref(), Some("Always"));
         assert_eq!(spec.tolerations.unwrap()[0].effect.as_deref(), Some("NoExecute"));
     }
@@ -158,7 +187,10 @@ mod tests {
         assert_ne!(uid(TEXT), uid(&TEXT.replace("nginx", "nginx:2")));
         assert_eq!(uid(TEXT).len(), 32);
         let copied = of(&TEXT.replace("{name: web", "{resourceVersion: \"7\", name: web")).unwrap();
-        assert!(crate::pods::model::is_static(&copied), "a manifest with a resourceVersion is still a static pod");
+        assert!(
+            crate::pods::model::is_static(&copied),
+            "a manifest with a resourceVersion is still a static pod"
+        );
     }
 
     #[test]
@@ -168,7 +200,10 @@ mod tests {
             ("[", "couldn't parse"),
             ("apiVersion: v1\nkind: Pod\nmetadata: [x]", "couldn't parse"),
             ("apiVersion: v1\nkind: Pod\nspec: {}", "name is needed"),
-            ("apiVersion: v1\nkind: Pod\nmetadata: {name: a}\nspec: {containers: []}", "spec.containers: Required value"),
+            (
+                "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\nspec: {containers: []}",
+                "spec.containers: Required value",
+            ),
         ];
         for (text, wanted) in cases {
             let error = of(text).unwrap_err();
@@ -178,19 +213,27 @@ mod tests {
         assert!(with("  serviceAccountName: s\n").ends_with("serviceaccounts"));
         assert!(with("  imagePullSecrets: [{name: s}]\n").ends_with("secrets"));
         assert!(with("  volumes: [{name: v, secret: {secretName: s}}]\n").ends_with("secrets"));
-        assert!(with("  volumes: [{name: v, csi: {driver: d}}]\n").ends_with("csidrivers (via CSI volumes)"));
-        let projected = |source: &str| format!("{TEXT}  volumes: [{{name: v, projected: {{sources: [{source}]}}}}]\n");
+        assert!(
+            with("  volumes: [{name: v, csi: {driver: d}}]\n")
+                .ends_with("csidrivers (via CSI volumes)")
+        );
+        let projected = |source: &str| {
+            format!("{TEXT}  volumes: [{{name: v, projected: {{sources: [{source}]}}}}]\n")
+        };
         let error = of(&projected("{serviceAccountToken: {path: p}}")).unwrap_err();
         assert!(error.ends_with("serviceaccounts (via projected volumes)"), "{error}");
         let own = "{downwardAPI: {items: [{path: p, fieldRef: {fieldPath: metadata.name}}]}}";
         assert!(of(&projected(own)).is_ok(), "downward API volumes are allowed");
-        let environment = TEXT.replace("image: nginx", "image: nginx, envFrom: [{configMapRef: {name: m}}]");
+        let environment =
+            TEXT.replace("image: nginx", "image: nginx, envFrom: [{configMapRef: {name: m}}]");
         assert!(of(&environment).unwrap_err().ends_with("configmaps"));
     }
 
     #[test]
     fn manifests_are_parsed_as_yaml_1_1() {
-        let fields = "  <<: {hostNetwork: yes}\n  volumes: [{name: v, downwardAPI: {defaultMode: 0600}}]\n---\n";
+        let fields = "  <<: {hostNetwork: yes}\n  volumes: [{name: v, downwardAPI: {defaultMode: \
+                      0600}}]\n\
+                      ---\n";
         let spec = json!(of(&format!("{TEXT}{fields}")).unwrap().spec);
         assert_eq!(spec["hostNetwork"], true);
         assert_eq!(spec["volumes"][0]["downwardAPI"]["defaultMode"], 0o600);

@@ -1,4 +1,5 @@
-//! Uses the kernel's notifications to report the names of files removed from a directory, even if they have since been recreated.
+//! Uses the kernel's notifications to report the names of files removed from a directory, even if
+//! they have since been recreated.
 
 use std::{
     collections::BTreeSet,
@@ -14,12 +15,14 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 pub struct Removals(Option<OwnedFd>);
 
 impl Removals {
-    /// If the inotify limit is reached, no removals are reported. Polling then detects only files that are still missing.
+    /// If the inotify limit is reached, no removals are reported. Polling then detects only files
+    /// that are still missing.
     pub fn new() -> Self {
         Self(inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok())
     }
 
-    /// Names of the files deleted or moved away since the last call. The first call starts the watch.
+    /// Names of the files deleted or moved away since the last call. The first call starts the
+    /// watch.
     pub fn take(&self, directory: &Path) -> BTreeSet<OsString> {
         let mut names = BTreeSet::new();
         let Some(notes) = &self.0 else { return names };
@@ -31,7 +34,9 @@ impl Removals {
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut events = inotify::Reader::new(notes, &mut buffer);
         while let Ok(event) = events.next() {
-            names.extend(event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()).to_owned()));
+            names.extend(
+                event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()).to_owned()),
+            );
         }
         names
     }

@@ -1,8 +1,9 @@
 //! Memory manager: binds containers' memory to NUMA nodes under `memoryManagerPolicy: Static`.
 //!
-//! At admission, a container of a Guaranteed pod gets its memory and huge pages from the fewest NUMA nodes that have enough free.
-//! All other containers may use any NUMA node.
-//! Invariant: NUMA nodes that one container uses as a set are not assigned individually or as part of a different set.
+//! At admission, a container of a Guaranteed pod gets its memory and huge pages from the fewest
+//! NUMA nodes that have enough free. All other containers may use any NUMA node.
+//! Invariant: NUMA nodes that one container uses as a set are not assigned individually or as part
+//! of a different set.
 //!
 //! <https://kubernetes.io/docs/tasks/administer-cluster/memory-manager/>
 
@@ -50,34 +51,70 @@ pub struct MemoryManager {
 }
 
 impl MemoryManager {
-    /// Creates the manager and loads its checkpoint. `reserved` is the system's memory per NUMA node; `None` disables pinning.
+    /// Creates the manager and loads its checkpoint. `reserved` is the system's memory per NUMA
+    /// node; `None` disables pinning.
     pub fn new(root: &Path, machine: &[Node], reserved: Option<&BTreeMap<u32, Amounts>>) -> Self {
         let file = root.join(FILE);
-        let Some(reserved) = reserved else { return Self { file, nodes: BTreeMap::new(), held: Mutex::default() } };
+        let Some(reserved) = reserved else {
+            return Self { file, nodes: BTreeMap::new(), held: Mutex::default() };
+        };
         let left = |node: &Node| {
-            let kept = |kind: &String| reserved.get(&node.id).and_then(|kept| kept.get(kind)).copied().unwrap_or(0);
-            (node.id, node.amounts.iter().map(|(kind, all)| (kind.clone(), all.saturating_sub(kept(kind)))).collect())
+            let kept = |kind: &String| {
+                reserved.get(&node.id).and_then(|kept| kept.get(kind)).copied().unwrap_or(0)
+            };
+            (
+                node.id,
+                node.amounts
+                    .iter()
+                    .map(|(kind, all)| (kind.clone(), all.saturating_sub(kept(kind))))
+                    .collect(),
+            )
         };
         let held = disk::read(&file).unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot read the memory assignments; restart the pods that have pinned memory");
+            tracing::error!(
+                %error,
+                "cannot read the memory assignments; restart the pods that have pinned memory",
+            );
             None
         });
-        Self { file, nodes: machine.iter().map(left).collect(), held: Mutex::new(held.unwrap_or_default()) }
+        Self {
+            file,
+            nodes: machine.iter().map(left).collect(),
+            held: Mutex::new(held.unwrap_or_default()),
+        }
     }
 
-    /// The containers' total memory and huge page requests that must be pinned; empty if pinning does not apply.
-    pub fn wanted<'a>(&self, pod: &Pod, containers: impl Iterator<Item = &'a ContainerSpec>) -> Amounts {
+    /// The containers' total memory and huge page requests that must be pinned; empty if pinning
+    /// does not apply.
+    pub fn wanted<'a>(
+        &self,
+        pod: &Pod,
+        containers: impl Iterator<Item = &'a ContainerSpec>,
+    ) -> Amounts {
         let mut wanted = Amounts::new();
         if self.nodes.is_empty() || qos_class(pod) != "Guaranteed" {
             return wanted;
         }
-        // Regular init containers are not counted, because they exit before the app containers start.
-        for spec in containers.filter(|spec| model::list_of(pod, &spec.name) == "containers" || model::is_sidecar(spec)) {
+        // Regular init containers are not counted, because they exit before the app containers
+        // start.
+        for spec in containers.filter(|spec| {
+            model::list_of(pod, &spec.name) == "containers" || model::is_sidecar(spec)
+        }) {
             let resources = spec.resources.as_ref();
-            let all = [resources.and_then(|own| own.limits.as_ref()), resources.and_then(|own| own.requests.as_ref())];
+            let all = [
+                resources.and_then(|own| own.limits.as_ref()),
+                resources.and_then(|own| own.requests.as_ref()),
+            ];
             let requested: BTreeMap<_, _> = all.into_iter().flatten().flatten().collect();
-            for (kind, amount) in requested.into_iter().filter(|(kind, _)| *kind == MEMORY || kind.starts_with("hugepages-")) {
-                let bytes = amount.0.parse::<Quantity>().ok().and_then(|amount| u64::try_from(amount.whole()).ok());
+            for (kind, amount) in requested
+                .into_iter()
+                .filter(|(kind, _)| *kind == MEMORY || kind.starts_with("hugepages-"))
+            {
+                let bytes = amount
+                    .0
+                    .parse::<Quantity>()
+                    .ok()
+                    .and_then(|amount| u64::try_from(amount.whole()).ok());
                 *wanted.entry(kind.clone()).or_default() += bytes.unwrap_or(0);
             }
         }
@@ -89,22 +126,33 @@ impl MemoryManager {
     pub fn hints(&self, wanted: &Amounts) -> Hints {
         let held = self.held.lock();
         let blocks = || held.values().flat_map(BTreeMap::values);
-        let all =
-            |nodes: Nodes, kind: &String| -> u64 { numbers(nodes).filter_map(|node| self.nodes.get(&node)?.get(kind)).sum() };
+        let all = |nodes: Nodes, kind: &String| -> u64 {
+            numbers(nodes).filter_map(|node| self.nodes.get(&node)?.get(kind)).sum()
+        };
         let has = |nodes| u64::from(wanted.iter().all(|(kind, bytes)| all(nodes, kind) >= *bytes));
         let has_left = |nodes| {
             let taken = |kind: &String| -> u64 {
-                blocks().filter(|block| block.nodes == nodes).filter_map(|block| block.amounts.get(kind)).sum()
+                blocks()
+                    .filter(|block| block.nodes == nodes)
+                    .filter_map(|block| block.amounts.get(kind))
+                    .sum()
             };
             let is_free = blocks().all(|block| block.nodes == nodes || block.nodes & nodes == 0);
-            let is_enough = |(kind, bytes): (&String, &u64)| all(nodes, kind).saturating_sub(taken(kind)) >= *bytes;
+            let is_enough = |(kind, bytes): (&String, &u64)| {
+                all(nodes, kind).saturating_sub(taken(kind)) >= *bytes
+            };
             u64::from(is_free && wanted.iter().all(is_enough))
         };
         hints(self.nodes.keys().copied().map(bit).fold(0, |all, node| all | node), 1, has, has_left)
     }
 
     /// Assigns memory to a container, preferring the NUMA nodes in `near`.
-    pub fn allocate(&self, pod: &Pod, spec: &ContainerSpec, near: Option<Nodes>) -> Result<(), AdmissionError> {
+    pub fn allocate(
+        &self,
+        pod: &Pod,
+        spec: &ContainerSpec,
+        near: Option<Nodes>,
+    ) -> Result<(), AdmissionError> {
         let amounts = self.wanted(pod, std::iter::once(spec));
         if amounts.is_empty() || self.of(model::uid(pod), &spec.name).is_some() {
             return Ok(());
@@ -112,10 +160,15 @@ impl MemoryManager {
         let near = near.unwrap_or(0);
         // Prefer the topology manager's set, then its supersets, then the smallest set.
         let nodes = self.hints(&amounts).into_iter().map(|(nodes, _)| nodes);
-        let nodes = nodes.min_by_key(|nodes| (*nodes != near, nodes & near != near, nodes.count_ones(), *nodes));
-        let nodes = nodes.ok_or_else(|| "[memorymanager] failed to find the default preferred hint".to_owned())?;
+        let nodes = nodes
+            .min_by_key(|nodes| (*nodes != near, nodes & near != near, nodes.count_ones(), *nodes));
+        let nodes = nodes.ok_or_else(|| {
+            "[memorymanager] failed to find the default preferred hint".to_owned()
+        })?;
         let mut held = self.held.lock();
-        held.entry(model::uid(pod).to_owned()).or_default().insert(spec.name.clone(), Block { nodes, amounts });
+        held.entry(model::uid(pod).to_owned())
+            .or_default()
+            .insert(spec.name.clone(), Block { nodes, amounts });
         self.record(&held);
         Ok(())
     }
@@ -138,7 +191,10 @@ impl MemoryManager {
 
     /// The allocatable memory, for the PodResources API.
     pub fn allocatable(&self) -> Vec<ContainerMemory> {
-        self.nodes.iter().flat_map(|(node, amounts)| container_memory(bit(*node), amounts)).collect()
+        self.nodes
+            .iter()
+            .flat_map(|(node, amounts)| container_memory(bit(*node), amounts))
+            .collect()
     }
 
     /// Releases the assignments of a terminated pod.
@@ -188,22 +244,36 @@ mod tests {
     #[test]
     fn memory_is_assigned_from_minimal_non_overlapping_numa_sets() {
         let root = tempfile::tempdir().unwrap();
-        let node = |id| Node { id, amounts: [(MEMORY.to_owned(), 10 << 20)].into(), ..Node::default() };
+        let node =
+            |id| Node { id, amounts: [(MEMORY.to_owned(), 10 << 20)].into(), ..Node::default() };
         let machine: Vec<Node> = (0..3).map(node).collect();
         let reserved = [(0, [(MEMORY.to_owned(), 4 << 20)].into())].into();
         let memory = MemoryManager::new(root.path(), &machine, Some(&reserved));
         let pod = |uid: &str, amount: &str| -> Pod {
-            let resources = json!({"limits": {"cpu": "1", "memory": amount}, "requests": {"cpu": "1", "memory": amount}});
+            let resources = json!({
+                "limits": {"cpu": "1", "memory": amount},
+                "requests": {"cpu": "1", "memory": amount},
+            });
             let spec = json!({"containers": [{"name": "a", "resources": resources}]});
             serde_json::from_value(json!({"metadata": {"uid": uid}, "spec": spec})).unwrap()
         };
         let give = |uid: &str, amount: &str, near| {
             let pod = pod(uid, amount);
-            memory.allocate(&pod, &model::containers(&pod)[0], near).map(|()| memory.of(uid, "a").unwrap())
+            memory
+                .allocate(&pod, &model::containers(&pod)[0], near)
+                .map(|()| memory.of(uid, "a").unwrap())
         };
         assert_eq!(give("1", "5Mi", None).unwrap(), "0");
-        assert_eq!(give("2", "5Mi", Some(0b100)).unwrap(), "2", "the topology manager's NUMA node is preferred");
-        assert_eq!(give("3", "5Mi", Some(0b1)).unwrap(), "1", "the preferred NUMA node has too little free memory");
+        assert_eq!(
+            give("2", "5Mi", Some(0b100)).unwrap(),
+            "2",
+            "the topology manager's NUMA node is preferred"
+        );
+        assert_eq!(
+            give("3", "5Mi", Some(0b1)).unwrap(),
+            "1",
+            "the preferred NUMA node has too little free memory"
+        );
         assert!(
             give("4", "12Mi", None).unwrap_err().message.contains("failed to find"),
             "every NUMA node has a single-node allocation"
@@ -211,13 +281,23 @@ mod tests {
         memory.release("3");
         memory.release("2");
         assert_eq!(give("4", "12Mi", None).unwrap(), "1-2");
-        assert_eq!(give("5", "6Mi", None).unwrap(), "1-2", "NUMA nodes in use as a set cannot be assigned individually");
+        assert_eq!(
+            give("5", "6Mi", None).unwrap(),
+            "1-2",
+            "NUMA nodes in use as a set cannot be assigned individually"
+        );
         assert!(give("6", "3Mi", None).is_err());
         let next = MemoryManager::new(root.path(), &machine, Some(&reserved));
-        assert_eq!((next.of("4", "a").as_deref(), next.held_by("4", "a")[0].size), (Some("1-2"), 12 << 20));
+        assert_eq!(
+            (next.of("4", "a").as_deref(), next.held_by("4", "a")[0].size),
+            (Some("1-2"), 12 << 20)
+        );
         assert_eq!(next.allocatable()[0].size, 6 << 20);
         let free = MemoryManager::new(root.path(), &machine, None);
         let pod = pod("7", "1Mi");
-        assert!(free.wanted(&pod, model::containers(&pod).iter()).is_empty(), "the memory manager is disabled");
+        assert!(
+            free.wanted(&pod, model::containers(&pod).iter()).is_empty(),
+            "the memory manager is disabled"
+        );
     }
 }

@@ -1,8 +1,10 @@
-//! Topology manager: aligns a container's devices, CPUs and memory on NUMA nodes according to `topologyManagerPolicy`.
+//! Topology manager: aligns a container's devices, CPUs and memory on NUMA nodes according to
+//! `topologyManagerPolicy`.
 //!
-//! Each requested resource provides hints: the sets of NUMA nodes that have enough of it ([`hints`]). The result is the set that
-//! best suits all of them, if there is one. [`numa`] describes the machine, and [`memory`] tracks memory assignments.
-//! Invariant: pods are admitted one at a time, so resources that are free when a set is chosen are still free when they are
+//! Each requested resource provides hints: the sets of NUMA nodes that have enough of it
+//! ([`hints`]). The result is the set that best suits all of them, if there is one. [`numa`]
+//! describes the machine, and [`memory`] tracks memory assignments. Invariant: pods are admitted
+//! one at a time, so resources that are free when a set is chosen are still free when they are
 //! allocated.
 //!
 //! <https://kubernetes.io/docs/tasks/administer-cluster/topology-manager/>
@@ -19,8 +21,8 @@ use self::numa::Node;
 /// A bitmask of NUMA nodes.
 pub type Nodes = u64;
 
-/// The sets of NUMA nodes that have enough of a resource, each with a flag that marks it as preferred (of minimal size). Empty if
-/// no set has enough.
+/// The sets of NUMA nodes that have enough of a resource, each with a flag that marks it as
+/// preferred (of minimal size). Empty if no set has enough.
 pub type Hints = Vec<(Nodes, bool)>;
 
 /// The bitmask of a single NUMA node.
@@ -33,13 +35,23 @@ pub fn numbers(nodes: Nodes) -> impl Iterator<Item = u32> {
     (0..Nodes::BITS).filter(move |node| nodes & bit(*node) != 0)
 }
 
-/// Computes the hints for `amount`. `all` and `free` return the total and the available amount of a set of NUMA nodes.
-pub fn hints(nodes: Nodes, amount: u64, all: impl Fn(Nodes) -> u64, free: impl Fn(Nodes) -> u64) -> Hints {
+/// Computes the hints for `amount`. `all` and `free` return the total and the available amount of a
+/// set of NUMA nodes.
+pub fn hints(
+    nodes: Nodes,
+    amount: u64,
+    all: impl Fn(Nodes) -> u64,
+    free: impl Fn(Nodes) -> u64,
+) -> Hints {
     let first = Some(nodes).filter(|nodes| *nodes != 0);
-    let combinations = || successors(first, move |last| Some((last - 1) & nodes).filter(|next| *next != 0));
+    let combinations =
+        || successors(first, move |last| Some((last - 1) & nodes).filter(|next| *next != 0));
     let least = combinations().filter(|nodes| all(*nodes) >= amount).map(u64::count_ones).min();
     let least = least.unwrap_or(nodes.count_ones());
-    combinations().filter(|nodes| free(*nodes) >= amount).map(|nodes| (nodes, nodes.count_ones() == least)).collect()
+    combinations()
+        .filter(|nodes| free(*nodes) >= amount)
+        .map(|nodes| (nodes, nodes.count_ones() == least))
+        .collect()
 }
 
 /// A failure to allocate a pod's resources at admission.
@@ -53,7 +65,10 @@ pub struct AdmissionError {
 
 impl From<String> for AdmissionError {
     fn from(why: String) -> Self {
-        Self { reason: "UnexpectedAdmissionError", message: format!("Allocate failed due to {why}, which is unexpected") }
+        Self {
+            reason: "UnexpectedAdmissionError",
+            message: format!("Allocate failed due to {why}, which is unexpected"),
+        }
     }
 }
 
@@ -65,7 +80,8 @@ pub enum Policy {
     None,
     /// Aligns as well as possible, and always admits the pod.
     BestEffort,
-    /// Admits the pod only if it fits on the minimum number of NUMA nodes that it would need on an idle machine.
+    /// Admits the pod only if it fits on the minimum number of NUMA nodes that it would need on an
+    /// idle machine.
     Restricted,
     /// Requires a single NUMA node.
     SingleNode,
@@ -77,7 +93,8 @@ pub struct Rules {
     pub policy: Policy,
     /// Whether the scope of alignment is the pod instead of each container.
     pub is_per_pod: bool,
-    /// `prefer-closest-numa-nodes`: among sets of equal size, prefer the one with the smallest distances.
+    /// `prefer-closest-numa-nodes`: among sets of equal size, prefer the one with the smallest
+    /// distances.
     pub prefers_near: bool,
     /// Maximum number of NUMA nodes, since the number of sets grows exponentially.
     pub nodes_max: usize,
@@ -100,7 +117,10 @@ impl TopologyManager {
     /// Fails if a policy is set and the machine has more than `rules.nodes_max` NUMA nodes.
     pub fn new(rules: Rules, machine: Vec<Node>) -> Result<Self, String> {
         if rules.policy != Policy::None && machine.len() > rules.nodes_max {
-            return Err(format!("unsupported on machines with more than {} NUMA Nodes", rules.nodes_max));
+            return Err(format!(
+                "unsupported on machines with more than {} NUMA Nodes",
+                rules.nodes_max
+            ));
         }
         Ok(Self { rules, machine, turn: Mutex::default() })
     }
@@ -110,14 +130,17 @@ impl TopologyManager {
         if self.rules.policy == Policy::None { None } else { Some(self.turn.lock().await) }
     }
 
-    /// Merges the hints of all resources into one set of NUMA nodes; `None` if there is no affinity.
+    /// Merges the hints of all resources into one set of NUMA nodes; `None` if there is no
+    /// affinity.
     pub fn merge_hints(&self, all_hints: &[Hints]) -> Result<Option<Nodes>, AdmissionError> {
         let is_single = self.rules.policy == Policy::SingleNode;
         if self.rules.policy == Policy::None || all_hints.is_empty() {
             return Ok(None);
         }
         let best = |hints: &Hints| -> BTreeSet<Nodes> {
-            let best = hints.iter().filter(|(nodes, is_small)| *is_small && (!is_single || nodes.count_ones() == 1));
+            let best = hints
+                .iter()
+                .filter(|(nodes, is_small)| *is_small && (!is_single || nodes.count_ones() == 1));
             best.map(|(nodes, _)| *nodes).collect()
         };
         let common = all_hints.iter().map(best).reduce(|all, own| &all & &own).unwrap_or_default();
@@ -131,8 +154,8 @@ impl TopologyManager {
         }
     }
 
-    /// The best-effort fallback when no preferred set is common to all hints. Picks a set whose size is close to the number of
-    /// NUMA nodes that the most demanding resource needs.
+    /// The best-effort fallback when no preferred set is common to all hints. Picks a set whose
+    /// size is close to the number of NUMA nodes that the most demanding resource needs.
     fn compromise(&self, all_hints: &[Hints]) -> Option<Nodes> {
         let all_hints = || all_hints.iter().filter(|hints| !hints.is_empty());
         let least = |hints: &Hints| hints.iter().map(|(nodes, _)| nodes.count_ones()).min();
@@ -151,7 +174,8 @@ impl TopologyManager {
     fn width(&self, nodes: Nodes) -> (u32, u64, Nodes) {
         let applies = self.rules.prefers_near && self.rules.policy != Policy::SingleNode;
         let meant = || self.machine.iter().filter(|node| applies && nodes & bit(node.id) != 0);
-        let distance = |from: &Node| -> u64 { meant().filter_map(|to| from.distances.get(&to.id)).sum() };
+        let distance =
+            |from: &Node| -> u64 { meant().filter_map(|to| from.distances.get(&to.id)).sum() };
         (nodes.count_ones(), meant().map(distance).sum(), nodes)
     }
 }
@@ -180,13 +204,22 @@ mod tests {
                 .collect()
         };
         let node = |id| Node { id, distances: distances(id), ..Node::default() };
-        TopologyManager::new(Rules { policy, prefers_near, ..Rules::default() }, (0..4).map(node).collect()).unwrap()
+        TopologyManager::new(
+            Rules { policy, prefers_near, ..Rules::default() },
+            (0..4).map(node).collect(),
+        )
+        .unwrap()
     }
 
-    /// Builds hints for `amount`, where every NUMA node has capacity `all` and node `i` has `free[i]` available.
+    /// Builds hints for `amount`, where every NUMA node has capacity `all` and node `i` has
+    /// `free[i]` available.
     fn of(amount: u64, all: u64, free: [u64; 4]) -> Hints {
         let count = |nodes: Nodes, has: [u64; 4]| -> u64 {
-            (0..).zip(has).filter(|(node, _)| nodes & bit(*node) != 0).map(|(_, amount)| amount).sum()
+            (0..)
+                .zip(has)
+                .filter(|(node, _)| nodes & bit(*node) != 0)
+                .map(|(_, amount)| amount)
+                .sum()
         };
         hints(0b1111, amount, |nodes| count(nodes, [all; 4]), |nodes| count(nodes, free))
     }
@@ -203,14 +236,22 @@ mod tests {
             );
         }
         assert_eq!(placement(Policy::None, false).merge_hints(&[processors]), Ok(None));
-        assert_eq!(placement(Policy::SingleNode, false).merge_hints(&[]), Ok(None), "without hints there is no NUMA affinity");
+        assert_eq!(
+            placement(Policy::SingleNode, false).merge_hints(&[]),
+            Ok(None),
+            "without hints there is no NUMA affinity"
+        );
     }
 
     #[test]
     fn unalignable_resources_are_rejected_by_strict_policies() {
         let apart = [of(2, 4, [4, 0, 0, 0]), of(1, 1, [0, 1, 0, 0])];
         for policy in [Policy::Restricted, Policy::SingleNode] {
-            assert_eq!(placement(policy, false).merge_hints(&apart).unwrap_err().reason, "TopologyAffinityError", "{policy:?}");
+            assert_eq!(
+                placement(policy, false).merge_hints(&apart).unwrap_err().reason,
+                "TopologyAffinityError",
+                "{policy:?}"
+            );
         }
         let chosen = placement(Policy::BestEffort, false).merge_hints(&apart).unwrap().unwrap();
         assert_eq!(chosen.count_ones(), 1, "best-effort falls back to a single NUMA node");
@@ -221,7 +262,11 @@ mod tests {
             "the request exceeds one NUMA node's capacity"
         );
         assert!(placement(Policy::SingleNode, false).merge_hints(&wide).is_err());
-        assert_eq!(placement(Policy::Restricted, true).merge_hints(&wide), Ok(Some(0b110)), "adjacent NUMA nodes are preferred");
+        assert_eq!(
+            placement(Policy::Restricted, true).merge_hints(&wide),
+            Ok(Some(0b110)),
+            "adjacent NUMA nodes are preferred"
+        );
     }
 
     #[test]

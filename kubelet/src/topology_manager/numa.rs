@@ -29,19 +29,25 @@ pub struct Node {
 
 /// Reads the online NUMA nodes; empty if the kernel reports none.
 pub fn read(directory: &Path) -> Vec<Node> {
-    let numbers = topology::parse(&fs::read_to_string(directory.join("online")).unwrap_or_default());
+    let numbers =
+        topology::parse(&fs::read_to_string(directory.join("online")).unwrap_or_default());
     numbers.iter().map(|id| one(&directory.join(format!("node{id}")), *id, &numbers)).collect()
 }
 
 fn one(directory: &Path, id: u32, all: &BTreeSet<u32>) -> Node {
     let read = |file: &str| fs::read_to_string(directory.join(file)).unwrap_or_default();
     let distances = read("distance");
-    let distances = all.iter().copied().zip(distances.split_whitespace().filter_map(|distance| distance.parse().ok()));
+    let distances = all
+        .iter()
+        .copied()
+        .zip(distances.split_whitespace().filter_map(|distance| distance.parse().ok()));
     let mut amounts = huge_pages(directory);
     let set_aside: u64 = amounts.values().sum();
     // `Node 0 MemTotal:       24681188 kB`
     let meminfo = read("meminfo");
-    let total = meminfo.lines().find_map(|line| line.split_once("MemTotal:")?.1.split_whitespace().next()?.parse::<u64>().ok());
+    let total = meminfo.lines().find_map(|line| {
+        line.split_once("MemTotal:")?.1.split_whitespace().next()?.parse::<u64>().ok()
+    });
     amounts.insert("memory".to_owned(), (total.unwrap_or(0) << 10).saturating_sub(set_aside));
     Node { id, cpus: topology::parse(&read("cpulist")), distances: distances.collect(), amounts }
 }
@@ -50,9 +56,16 @@ fn huge_pages(directory: &Path) -> Amounts {
     let sizes = fs::read_dir(directory.join("hugepages")).into_iter().flatten().flatten();
     let amount = |size: fs::DirEntry| {
         let name = size.file_name();
-        let bytes = name.to_str()?.strip_prefix("hugepages-")?.strip_suffix("kB")?.parse::<u64>().ok()? << 10;
-        let pages = fs::read_to_string(size.path().join("nr_hugepages")).ok()?.trim().parse::<u64>().ok()?;
-        let kind = format!("hugepages-{}", Quantity::from_whole(i64::try_from(bytes).ok()?).to_binary());
+        let bytes =
+            name.to_str()?.strip_prefix("hugepages-")?.strip_suffix("kB")?.parse::<u64>().ok()?
+                << 10;
+        let pages = fs::read_to_string(size.path().join("nr_hugepages"))
+            .ok()?
+            .trim()
+            .parse::<u64>()
+            .ok()?;
+        let kind =
+            format!("hugepages-{}", Quantity::from_whole(i64::try_from(bytes).ok()?).to_binary());
         Some((kind, bytes.saturating_mul(pages)))
     };
     sizes.filter_map(amount).collect()
@@ -78,7 +91,8 @@ mod tests {
         write("node2/hugepages/hugepages-2048kB/nr_hugepages", "3\n");
         let found = read(directory.path());
         assert_eq!(found.iter().map(|node| node.id).collect::<Vec<_>>(), [0, 2]);
-        let amounts = [("hugepages-2Mi".to_owned(), 6 << 20), ("memory".to_owned(), 4 << 20)].into();
+        let amounts =
+            [("hugepages-2Mi".to_owned(), 6 << 20), ("memory".to_owned(), 4 << 20)].into();
         let distances = [(0, 21), (2, 10)].into();
         assert_eq!(found[1], Node { id: 2, cpus: [4, 5, 8].into(), distances, amounts });
         assert!(read(Path::new("/none")).is_empty());

@@ -26,17 +26,20 @@ pub struct Entry {
 /// Files by their path within the volume.
 pub type Entries = BTreeMap<String, Entry>;
 
-/// Replaces the directory's files with `entries`, unless they already match. Files are owned by `group`, if given.
+/// Replaces the directory's files with `entries`, unless they already match. Files are owned by
+/// `group`, if given.
 pub fn write(directory: &Path, entries: &Entries, group: Option<u32>) -> io::Result<()> {
-    let entries = entries.iter().map(|(path, entry)| normalize(path).map(|path| (path, entry.clone())));
+    let entries =
+        entries.iter().map(|(path, entry)| normalize(path).map(|path| (path, entry.clone())));
     let entries = &entries.collect::<io::Result<Entries>>()?;
     fs::create_dir_all(directory)?;
     fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?;
-    // The `..data` link may have been tampered with. Use its target, and later delete it, only if this writer could have created
-    // it.
+    // The `..data` link may have been tampered with. Use its target, and later delete it, only if
+    // this writer could have created it.
     let old = fs::read_link(directory.join(DATA)).ok().filter(|old| is_own(old));
     if old.is_some() && is_current(directory, entries, group) {
-        // The kubelet may have crashed between swapping `..data` and creating the user-visible links.
+        // The kubelet may have crashed between swapping `..data` and creating the user-visible
+        // links.
         return link_names(directory, entries);
     }
     let name = format!("..{}", uuid::Uuid::new_v4());
@@ -67,21 +70,29 @@ pub fn is_filled(directory: &Path) -> bool {
     directory.join(DATA).exists()
 }
 
-/// Whether a link target has the form that [`write`] creates: a sibling with the reserved `..` prefix.
+/// Whether a link target has the form that [`write`] creates: a sibling with the reserved `..`
+/// prefix.
 fn is_own(target: &Path) -> bool {
     let mut parts = target.components();
-    let is_hidden = matches!(parts.next(), Some(Component::Normal(name)) if name.as_encoded_bytes().starts_with(b".."));
+    let is_hidden = matches!(
+        parts.next(),
+        Some(Component::Normal(name)) if name.as_encoded_bytes().starts_with(b".."),
+    );
     is_hidden && parts.next().is_none()
 }
 
-/// Removes `.` and empty components. Rejects a path that is empty, absolute, contains `..` or has the reserved `..` prefix.
+/// Removes `.` and empty components. Rejects a path that is empty, absolute, contains `..` or has
+/// the reserved `..` prefix.
 fn normalize(path: &str) -> io::Result<String> {
     let names: Vec<&str> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
     let is_below = !path.starts_with('/') && !names.contains(&"..");
     if is_below && names.first().is_some_and(|first| !first.starts_with("..")) {
         return Ok(names.join("/"));
     }
-    Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{path:?} must be a relative path without '..'")))
+    Err(io::Error::new(
+        io::ErrorKind::InvalidInput,
+        format!("{path:?} must be a relative path without '..'"),
+    ))
 }
 
 fn file_mode(entry: &Entry, group: Option<u32>) -> u32 {
@@ -93,9 +104,12 @@ fn is_current(directory: &Path, entries: &Entries, group: Option<u32>) -> bool {
     let same = |path: &String, entry: &Entry| {
         let file = data.join(path);
         let mode = fs::metadata(&file).map(|metadata| metadata.permissions().mode() & 0o7777);
-        mode.is_ok_and(|mode| mode == file_mode(entry, group)) && fs::read(&file).is_ok_and(|read| read == entry.contents)
+        mode.is_ok_and(|mode| mode == file_mode(entry, group))
+            && fs::read(&file).is_ok_and(|read| read == entry.contents)
     };
-    data.exists() && count(&data) == entries.len() && entries.iter().all(|(path, entry)| same(path, entry))
+    data.exists()
+        && count(&data) == entries.len()
+        && entries.iter().all(|(path, entry)| same(path, entry))
 }
 
 fn count(directory: &Path) -> usize {
@@ -130,7 +144,8 @@ mod tests {
     use super::*;
 
     fn entries(list: &[(&str, &str)]) -> Entries {
-        let entry = |text: &str| Entry { contents: text.as_bytes().to_vec(), mode: 0o644, owner: None };
+        let entry =
+            |text: &str| Entry { contents: text.as_bytes().to_vec(), mode: 0o644, owner: None };
         list.iter().map(|(path, text)| ((*path).to_owned(), entry(text))).collect()
     }
 
@@ -142,7 +157,11 @@ mod tests {
         assert_eq!(fs::read_to_string(path.join("d/b")).unwrap(), "2");
         let before = fs::read_link(path.join(DATA)).unwrap();
         write(path, &entries(&[("a", "1"), ("d/b", "2")]), None).unwrap();
-        assert_eq!(fs::read_link(path.join(DATA)).unwrap(), before, "unchanged contents are not rewritten");
+        assert_eq!(
+            fs::read_link(path.join(DATA)).unwrap(),
+            before,
+            "unchanged contents are not rewritten"
+        );
         write(path, &entries(&[("c", "3")]), None).unwrap();
         assert!(!path.join("a").exists() && !path.join(&before).exists());
         assert_eq!(fs::read_to_string(path.join("c")).unwrap(), "3");
@@ -176,7 +195,10 @@ mod tests {
     fn redundant_path_components_are_normalized() {
         let directory = tempfile::tempdir().unwrap();
         write(directory.path(), &entries(&[("./a", "1"), ("d//./b/", "2")]), None).unwrap();
-        assert_eq!(["a", "d/b"].map(|path| fs::read_to_string(directory.path().join(path)).unwrap()), ["1", "2"]);
+        assert_eq!(
+            ["a", "d/b"].map(|path| fs::read_to_string(directory.path().join(path)).unwrap()),
+            ["1", "2"]
+        );
     }
 
     #[test]

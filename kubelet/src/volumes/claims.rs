@@ -1,4 +1,5 @@
-//! Sets up a PersistentVolumeClaim from the source of its PersistentVolume: a path on the node, an NFS server or a CSI driver.
+//! Sets up a PersistentVolumeClaim from the source of its PersistentVolume: a path on the node, an
+//! NFS server or a CSI driver.
 
 use std::path::{Path, PathBuf};
 
@@ -46,7 +47,8 @@ pub struct NodeVolume {
     /// The `hostPath` type; empty if unset.
     pub kind: String,
     pub read_only: bool,
-    /// The `fsType` for formatting an empty device. Set only for `local` volumes in Filesystem mode.
+    /// The `fsType` for formatting an empty device. Set only for `local` volumes in Filesystem
+    /// mode.
     pub file_system: Option<String>,
     /// The pending expansion of a `local` volume's PVC.
     pub growth: Option<PendingExpansion>,
@@ -68,7 +70,8 @@ fn refusal(pod: &Pod, volume: &Volume, claim: &PersistentVolumeClaim) -> Option<
     let metadata = &claim.metadata;
     let namespace = model::namespace(pod);
     let name = metadata.name.as_deref().unwrap_or_default();
-    let is_protected = metadata.finalizers.iter().flatten().any(|finalizer| finalizer == PROTECTION);
+    let is_protected =
+        metadata.finalizers.iter().flatten().any(|finalizer| finalizer == PROTECTION);
     if metadata.deletion_timestamp.is_some() && !is_protected {
         return Some(format!("error processing PVC {namespace}/{name}: PVC is being deleted"));
     }
@@ -76,17 +79,22 @@ fn refusal(pod: &Pod, volume: &Volume, claim: &PersistentVolumeClaim) -> Option<
     let is_own = owners.any(|owner| owner.controller == Some(true) && owner.uid == model::uid(pod));
     let owner = format!("{namespace}/{}", model::name(pod));
     // Different pairs of pod and volume names can yield the same PVC name.
-    (volume.ephemeral.is_some() && !is_own)
-        .then(|| format!("PVC {namespace}/{name} was not created for pod {owner} (pod is not owner)"))
+    (volume.ephemeral.is_some() && !is_own).then(|| {
+        format!("PVC {namespace}/{name} was not created for pod {owner} (pod is not owner)")
+    })
 }
 
-/// Returns an error message if a container's use of the volume contradicts its `volumeMode`. Passing a directory as a device
-/// would expose every device node in it.
+/// Returns an error message if a container's use of the volume contradicts its `volumeMode`.
+/// Passing a directory as a device would expose every device node in it.
 fn misuse(pod: &Pod, name: &str, mode: &str) -> Option<String> {
     let later: Vec<_> = model::ephemeral_containers(pod).iter().map(model::as_container).collect();
     let all = || model::containers(pod).iter().chain(model::init_containers(pod)).chain(&later);
-    let as_files = all().flat_map(|container| container.volume_mounts.iter().flatten()).any(|mount| mount.name == name);
-    let as_device = all().flat_map(|container| container.volume_devices.iter().flatten()).any(|device| device.name == name);
+    let as_files = all()
+        .flat_map(|container| container.volume_mounts.iter().flatten())
+        .any(|mount| mount.name == name);
+    let as_device = all()
+        .flat_map(|container| container.volume_devices.iter().flatten())
+        .any(|device| device.name == name);
     let place = match mode {
         "Block" if as_files => "volumeMounts",
         "Filesystem" if as_device => "volumeDevices",
@@ -110,36 +118,57 @@ pub async fn set_up(
             let mounted = access.csi.mount(access, pod, wanted, directory).await;
             mounted.map_err(|fault| fault.of(&wanted.name, wanted.is_block))?
         }
-        VolumeSource::Server(export) => {
-            export.set_up(directory).await.map_err(|error| VolumeError::from(error).of(&export.name, false))?
-        }
+        VolumeSource::Server(export) => export
+            .set_up(directory)
+            .await
+            .map_err(|error| VolumeError::from(error).of(&export.name, false))?,
         VolumeSource::Node(found) => {
-            let shown = node::set_up(pod, &volume.name, found, directory, access.is_refresh, access.client).await;
+            let shown =
+                node::set_up(pod, &volume.name, found, directory, access.is_refresh, access.client)
+                    .await;
             shown.map_err(|fault| fault.of(&found.name, found.kind == BLOCK_DEVICE))?
         }
     };
     Ok((path, source.storage_id()))
 }
 
-/// Resolves a pod's volume through its PVC to the PV's source. `is_read` is set if the pod uses it read-only.
-async fn find(client: &Client, pod: &Pod, of_pod: &Volume, claim: &str, is_read: bool) -> Result<VolumeSource, String> {
+/// Resolves a pod's volume through its PVC to the PV's source. `is_read` is set if the pod uses it
+/// read-only.
+async fn find(
+    client: &Client,
+    pod: &Pod,
+    of_pod: &Volume,
+    claim: &str,
+    is_read: bool,
+) -> Result<VolumeSource, String> {
     let namespace = model::namespace(pod);
     let failed = |why: String| format!("error processing PVC {namespace}/{claim}: {why}");
-    let found: Result<PersistentVolumeClaim, _> = client.get(PERSISTENT_VOLUME_CLAIMS, namespace, claim).await;
-    let found = found.map_err(|error| failed(format!("failed to fetch PVC from API server: {error}")))?;
+    let found: Result<PersistentVolumeClaim, _> =
+        client.get(PERSISTENT_VOLUME_CLAIMS, namespace, claim).await;
+    let found =
+        found.map_err(|error| failed(format!("failed to fetch PVC from API server: {error}")))?;
     if let Some(refusal) = refusal(pod, of_pod, &found) {
         return Err(refusal);
     }
     let bound = found.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
-    let name = found.spec.as_ref().and_then(|spec| spec.volume_name.clone()).filter(|name| bound && !name.is_empty());
+    let name = found
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.volume_name.clone())
+        .filter(|name| bound && !name.is_empty());
     let name = name.ok_or_else(|| failed("PVC is not bound".to_owned()))?;
     let volume: Result<PersistentVolume, _> = client.get(PERSISTENT_VOLUMES, "", &name).await;
-    let volume = volume.map_err(|error| failed(format!("failed to fetch PV {name} from API server: {error}")))?;
+    let volume = volume
+        .map_err(|error| failed(format!("failed to fetch PV {name} from API server: {error}")))?;
     let spec = volume.spec.as_ref();
-    let kept_for = spec.and_then(|spec| spec.claim_ref.as_ref()?.uid.as_deref()).unwrap_or_default();
+    let kept_for =
+        spec.and_then(|spec| spec.claim_ref.as_ref()?.uid.as_deref()).unwrap_or_default();
     let own = found.metadata.uid.as_deref().unwrap_or_default();
     if kept_for != own {
-        let words = format!("found PV object {name} but its pv.Spec.ClaimRef.UID {kept_for} does not point to claim.UID {own}");
+        let words = format!(
+            "found PV object {name} but its pv.Spec.ClaimRef.UID {kept_for} does not point to \
+             claim.UID {own}"
+        );
         return Err(failed(words));
     }
     let mode = spec.and_then(|spec| spec.volume_mode.as_deref()).unwrap_or("Filesystem");
@@ -153,7 +182,11 @@ async fn find(client: &Client, pod: &Pod, of_pod: &Volume, claim: &str, is_read:
     }
 }
 
-fn place(volume: &PersistentVolume, growth: Option<PendingExpansion>, is_read: bool) -> Result<VolumeSource, String> {
+fn place(
+    volume: &PersistentVolume,
+    growth: Option<PendingExpansion>,
+    is_read: bool,
+) -> Result<VolumeSource, String> {
     let spec = volume.spec.as_ref().ok_or("the PersistentVolume has no spec")?;
     let modes = spec.access_modes.as_deref().unwrap_or_default();
     let name = volume.metadata.name.clone().unwrap_or_default();
@@ -161,7 +194,14 @@ fn place(volume: &PersistentVolume, growth: Option<PendingExpansion>, is_read: b
     if let Some(host) = &spec.host_path {
         let path = host.path.clone();
         let kind = host.type_.clone().unwrap_or_default();
-        return Ok(VolumeSource::Node(NodeVolume { name, path, kind, read_only, file_system: None, growth: None }));
+        return Ok(VolumeSource::Node(NodeVolume {
+            name,
+            path,
+            kind,
+            read_only,
+            file_system: None,
+            growth: None,
+        }));
     }
     let is_block = spec.volume_mode.as_deref() == Some("Block");
     if let Some(export) = Export::persistent(volume, is_read).filter(|_| !is_block) {
@@ -170,7 +210,14 @@ fn place(volume: &PersistentVolume, growth: Option<PendingExpansion>, is_read: b
     if let Some(local) = &spec.local {
         let kind = if is_block { BLOCK_DEVICE } else { "Directory" }.to_owned();
         let file_system = (!is_block).then(|| local.fs_type.clone().unwrap_or_default());
-        return Ok(VolumeSource::Node(NodeVolume { name, path: local.path.clone(), kind, read_only, file_system, growth }));
+        return Ok(VolumeSource::Node(NodeVolume {
+            name,
+            path: local.path.clone(),
+            kind,
+            read_only,
+            file_system,
+            growth,
+        }));
     }
     Err("no volume plugin matched".to_owned())
 }
@@ -188,27 +235,66 @@ mod tests {
             "name": "a", "volumeMounts": [{"name": "files", "mountPath": "/a"}],
             "volumeDevices": [{"name": "disk", "devicePath": "/b"}],
         });
-        let pod: Pod = serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap();
-        assert_eq!((misuse(&pod, "files", "Filesystem"), misuse(&pod, "disk", "Block")), (None, None));
+        let pod: Pod =
+            serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap();
+        assert_eq!(
+            (misuse(&pod, "files", "Filesystem"), misuse(&pod, "disk", "Block")),
+            (None, None)
+        );
         let words = |name: &str, mode: &str| misuse(&pod, name, mode).unwrap();
-        assert_eq!(words("disk", "Filesystem"), "volume disk has volumeMode Filesystem, but is specified in volumeDevices");
-        assert_eq!(words("files", "Block"), "volume files has volumeMode Block, but is specified in volumeMounts");
+        assert_eq!(
+            words("disk", "Filesystem"),
+            "volume disk has volumeMode Filesystem, but is specified in volumeDevices"
+        );
+        assert_eq!(
+            words("files", "Block"),
+            "volume files has volumeMode Block, but is specified in volumeMounts"
+        );
     }
 
     #[test]
     fn foreign_ephemeral_or_unprotected_deleted_pvc_is_rejected() {
-        let pod = serde_json::from_value(json!({"metadata": {"name": "p", "namespace": "n", "uid": "1"}})).unwrap();
+        let pod = serde_json::from_value(
+            json!({"metadata": {"name": "p", "namespace": "n", "uid": "1"}}),
+        )
+        .unwrap();
         let refused = |own: bool, metadata: serde_json::Value| {
             let volume = Volume { ephemeral: own.then(Default::default), ..Volume::default() };
             refusal(&pod, &volume, &serde_json::from_value(json!({"metadata": metadata})).unwrap())
         };
-        let owned = |uid: &str| json!({"name": "p-v", "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid, "controller": true}]});
+        let owned = |uid: &str| {
+            json!({
+                "name": "p-v",
+                "ownerReferences": [{
+                    "apiVersion": "v1",
+                    "kind": "Pod",
+                    "name": "p",
+                    "uid": uid,
+                    "controller": true,
+                }],
+            })
+        };
         assert_eq!((refused(true, owned("1")), refused(false, owned("2"))), (None, None));
-        assert_eq!(refused(true, owned("2")).unwrap(), "PVC n/p-v was not created for pod n/p (pod is not owner)");
-        let going =
-            |finalizers: &[&str]| json!({"name": "c", "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": finalizers});
-        assert_eq!(refused(false, going(&[PROTECTION])), None, "a deleted PVC is usable while it has the protection finalizer");
-        assert_eq!(refused(false, going(&[])).unwrap(), "error processing PVC n/c: PVC is being deleted");
+        assert_eq!(
+            refused(true, owned("2")).unwrap(),
+            "PVC n/p-v was not created for pod n/p (pod is not owner)"
+        );
+        let going = |finalizers: &[&str]| {
+            json!({
+                "name": "c",
+                "deletionTimestamp": "2026-01-01T00:00:00Z",
+                "finalizers": finalizers,
+            })
+        };
+        assert_eq!(
+            refused(false, going(&[PROTECTION])),
+            None,
+            "a deleted PVC is usable while it has the protection finalizer"
+        );
+        assert_eq!(
+            refused(false, going(&[])).unwrap(),
+            "error processing PVC n/c: PVC is being deleted"
+        );
     }
 
     #[test]
@@ -224,12 +310,29 @@ mod tests {
             let file_system = file_system.map(str::to_owned);
             assert_eq!(
                 place(&volume(source), None, false).unwrap(),
-                VolumeSource::Node(NodeVolume { name: "v".to_owned(), path, kind, read_only: true, file_system, growth: None })
+                VolumeSource::Node(NodeVolume {
+                    name: "v".to_owned(),
+                    path,
+                    kind,
+                    read_only: true,
+                    file_system,
+                    growth: None
+                })
             );
         };
-        on_node(json!({"hostPath": {"path": "/data", "type": "DirectoryOrCreate"}}), "/data", "DirectoryOrCreate", None);
+        on_node(
+            json!({"hostPath": {"path": "/data", "type": "DirectoryOrCreate"}}),
+            "/data",
+            "DirectoryOrCreate",
+            None,
+        );
         on_node(json!({"local": {"path": "/disk"}}), "/disk", "Directory", Some(""));
-        on_node(json!({"local": {"path": "/dev/x"}, "volumeMode": "Block"}), "/dev/x", "BlockDevice", None);
+        on_node(
+            json!({"local": {"path": "/dev/x"}, "volumeMode": "Block"}),
+            "/dev/x",
+            "BlockDevice",
+            None,
+        );
         let shared = json!({"nfs": {"server": "s", "path": "/"}});
         assert!(matches!(place(&volume(shared.clone()), None, true), Ok(VolumeSource::Server(_))));
         let mut device = shared;

@@ -1,8 +1,11 @@
-//! The contents of volumes that come from the API: ConfigMap, Secret, downward API, projected and tokens.
+//! The contents of volumes that come from the API: ConfigMap, Secret, downward API, projected and
+//! tokens.
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Container, DownwardAPIVolumeFile, KeyToPath, Pod, Volume, VolumeProjection};
+use k8s_openapi::api::core::v1::{
+    Container, DownwardAPIVolumeFile, KeyToPath, Pod, Volume, VolumeProjection,
+};
 use kontiki_api::resources::{CONFIG_MAPS, ResourceKey, SECRETS};
 
 use super::{
@@ -23,7 +26,8 @@ fn mode(own: Option<i32>, default: Option<i32>) -> u32 {
     u32::try_from(own.or(default).unwrap_or(DEFAULT_MODE)).unwrap_or(0o644)
 }
 
-/// The plugin name in the directory path of a volume that the kubelet populates; `None` for other volumes.
+/// The plugin name in the directory path of a volume that the kubelet populates; `None` for other
+/// volumes.
 pub fn kind(volume: &Volume) -> Option<&'static str> {
     match volume {
         Volume { config_map: Some(_), .. } => Some("configmap"),
@@ -35,23 +39,43 @@ pub fn kind(volume: &Volume) -> Option<&'static str> {
 }
 
 /// Computes the files of a ConfigMap, Secret, downward API or projected volume.
-pub async fn files(access: &Access<'_>, pod: &Pod, volume: &Volume, sources: &Sources) -> Result<Entries, String> {
+pub async fn files(
+    access: &Access<'_>,
+    pod: &Pod,
+    volume: &Volume,
+    sources: &Sources,
+) -> Result<Entries, String> {
     if let Some(source) = &volume.config_map {
-        let keys = Keys { items: source.items.as_deref(), mode: source.default_mode, optional: source.optional == Some(true) };
+        let keys = Keys {
+            items: source.items.as_deref(),
+            mode: source.default_mode,
+            optional: source.optional == Some(true),
+        };
         return object(access, pod, CONFIG_MAPS, &source.name, keys).await;
     }
     if let Some(source) = &volume.secret {
         let name = source.secret_name.as_deref().unwrap_or_default();
-        let keys = Keys { items: source.items.as_deref(), mode: source.default_mode, optional: source.optional == Some(true) };
+        let keys = Keys {
+            items: source.items.as_deref(),
+            mode: source.default_mode,
+            optional: source.optional == Some(true),
+        };
         return object(access, pod, SECRETS, name, keys).await;
     }
     if let Some(source) = &volume.downward_api {
-        return downward(pod, source.items.as_deref().unwrap_or_default(), source.default_mode, sources);
+        return downward(
+            pod,
+            source.items.as_deref().unwrap_or_default(),
+            source.default_mode,
+            sources,
+        );
     }
     let mut entries = Entries::new();
     if let Some(source) = &volume.projected {
         // The API server empties a source whose feature gate is disabled.
-        for part in source.sources.iter().flatten().filter(|part| **part != VolumeProjection::default()) {
+        for part in
+            source.sources.iter().flatten().filter(|part| **part != VolumeProjection::default())
+        {
             entries.extend(projection(access, pod, part, source.default_mode, sources).await?);
         }
     }
@@ -64,7 +88,13 @@ struct Keys<'a> {
     optional: bool,
 }
 
-async fn object(access: &Access<'_>, pod: &Pod, kind: ResourceKey, name: &str, keys: Keys<'_>) -> Result<Entries, String> {
+async fn object(
+    access: &Access<'_>,
+    pod: &Pod,
+    kind: ResourceKey,
+    name: &str,
+    keys: Keys<'_>,
+) -> Result<Entries, String> {
     let what = if kind == SECRETS { "secret" } else { "configmap" };
     let reference = (kind, model::namespace(pod).to_owned(), name.to_owned());
     let data = match access.objects.contents(&reference, access.is_refresh).await {
@@ -74,38 +104,54 @@ async fn object(access: &Access<'_>, pod: &Pod, kind: ResourceKey, name: &str, k
         Err(error) => return Err(error.to_string()),
     };
     let Some(items) = keys.items.filter(|items| !items.is_empty()) else {
-        let entry = |(key, contents)| (key, Entry { contents, mode: mode(None, keys.mode), owner: None });
+        let entry =
+            |(key, contents)| (key, Entry { contents, mode: mode(None, keys.mode), owner: None });
         return Ok(data.into_iter().map(entry).collect());
     };
     let mut entries = Entries::new();
     for item in items {
         match data.get(&item.key) {
             Some(contents) => {
-                let entry = Entry { contents: contents.clone(), mode: mode(item.mode, keys.mode), owner: None };
+                let entry = Entry {
+                    contents: contents.clone(),
+                    mode: mode(item.mode, keys.mode),
+                    owner: None,
+                };
                 entries.insert(item.path.clone(), entry);
             }
             None if keys.optional => {}
-            None if what == "configmap" => return Err(format!("configmap references non-existent config key: {}", item.key)),
+            None if what == "configmap" => {
+                return Err(format!("configmap references non-existent config key: {}", item.key));
+            }
             None => return Err(format!("references non-existent {what} key: {}", item.key)),
         }
     }
     Ok(entries)
 }
 
-fn downward(pod: &Pod, items: &[DownwardAPIVolumeFile], default: Option<i32>, sources: &Sources) -> Result<Entries, String> {
+fn downward(
+    pod: &Pod,
+    items: &[DownwardAPIVolumeFile],
+    default: Option<i32>,
+    sources: &Sources,
+) -> Result<Entries, String> {
     let mut entries = Entries::new();
     for item in items {
         let text = if let Some(field) = &item.field_ref {
             field_value(pod, &field.field_path)?
         } else if let Some(resource) = &item.resource_field_ref {
             let name = resource.container_name.as_deref().unwrap_or_default();
-            let container = model::container(pod, name).ok_or_else(|| format!("container {name} not found"))?;
+            let container =
+                model::container(pod, name).ok_or_else(|| format!("container {name} not found"))?;
             let divisor = resource.divisor.as_ref().map(|divisor| divisor.0.as_str());
             amount(&container, &resource.resource, divisor, &sources.allocatable)?
         } else {
             String::new()
         };
-        entries.insert(item.path.clone(), Entry { contents: text.into_bytes(), mode: mode(item.mode, default), owner: None });
+        entries.insert(
+            item.path.clone(),
+            Entry { contents: text.into_bytes(), mode: mode(item.mode, default), owner: None },
+        );
     }
     Ok(entries)
 }
@@ -118,11 +164,19 @@ async fn projection(
     sources: &Sources,
 ) -> Result<Entries, String> {
     if let Some(source) = &part.config_map {
-        let keys = Keys { items: source.items.as_deref(), mode: default, optional: source.optional == Some(true) };
+        let keys = Keys {
+            items: source.items.as_deref(),
+            mode: default,
+            optional: source.optional == Some(true),
+        };
         return object(access, pod, CONFIG_MAPS, &source.name, keys).await;
     }
     if let Some(source) = &part.secret {
-        let keys = Keys { items: source.items.as_deref(), mode: default, optional: source.optional == Some(true) };
+        let keys = Keys {
+            items: source.items.as_deref(),
+            mode: default,
+            optional: source.optional == Some(true),
+        };
         return object(access, pod, SECRETS, &source.name, keys).await;
     }
     if let Some(source) = &part.downward_api {
@@ -130,12 +184,16 @@ async fn projection(
     }
     if let Some(source) = &part.service_account_token {
         let audience = source.audience.as_deref().unwrap_or_default();
-        let contents = token(access, pod, audience, source.expiration_seconds).await?.text.into_bytes();
+        let contents =
+            token(access, pod, audience, source.expiration_seconds).await?.text.into_bytes();
         return Ok(Entries::from([(source.path.clone(), token_file(pod, contents, default))]));
     }
     if let Some(source) = &part.cluster_trust_bundle {
         return if source.optional == Some(true) {
-            Ok(Entries::from([(source.path.clone(), Entry { contents: Vec::new(), mode: mode(None, default), owner: None })]))
+            Ok(Entries::from([(
+                source.path.clone(),
+                Entry { contents: Vec::new(), mode: mode(None, default), owner: None },
+            )]))
         } else {
             Err("no ClusterTrustBundle matches the projection".to_owned())
         };
@@ -155,7 +213,9 @@ fn only_user(pod: &Pod) -> Option<u32> {
     let spec = pod.spec.as_ref()?;
     let of_pod = spec.security_context.as_ref().and_then(|security| security.run_as_user);
     let of_containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let own = |container: &Container| container.security_context.as_ref().and_then(|security| security.run_as_user);
+    let own = |container: &Container| {
+        container.security_context.as_ref().and_then(|security| security.run_as_user)
+    };
     let mut users = of_containers.map(|container| own(container).or(of_pod));
     let first = users.next()??;
     users.all(|user| user == Some(first)).then_some(u32::try_from(first).ok()?)
@@ -173,12 +233,24 @@ mod tests {
         for (of_pod, containers, mode, owner) in [
             (json!({}), json!([{"name": "a"}]), 0o644, None),
             (json!({"runAsUser": 1000}), json!([{"name": "a"}, {"name": "b"}]), 0o600, Some(1000)),
-            (json!({"runAsUser": 1000}), json!([{"name": "a"}, {"name": "b", "securityContext": {"runAsUser": 7}}]), 0o644, None),
-            (json!({}), json!([{"name": "a", "securityContext": {"runAsUser": 7}}]), 0o600, Some(7)),
+            (
+                json!({"runAsUser": 1000}),
+                json!([{"name": "a"}, {"name": "b", "securityContext": {"runAsUser": 7}}]),
+                0o644,
+                None,
+            ),
+            (
+                json!({}),
+                json!([{"name": "a", "securityContext": {"runAsUser": 7}}]),
+                0o600,
+                Some(7),
+            ),
             (json!({"fsGroup": 20}), json!([{"name": "a"}]), 0o600, None),
         ] {
-            let pod: Pod =
-                serde_json::from_value(json!({"spec": {"securityContext": of_pod, "containers": containers}})).unwrap();
+            let pod: Pod = serde_json::from_value(
+                json!({"spec": {"securityContext": of_pod, "containers": containers}}),
+            )
+            .unwrap();
             let file = token_file(&pod, Vec::new(), None);
             assert_eq!((file.mode, file.owner), (mode, owner), "{pod:?}");
         }

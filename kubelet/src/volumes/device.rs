@@ -1,4 +1,5 @@
-//! Local volumes on block devices: formatted if they have no file system, and mounted for each pod that uses them.
+//! Local volumes on block devices: formatted if they have no file system, and mounted for each pod
+//! that uses them.
 //!
 //! <https://kubernetes.io/docs/concepts/storage/volumes/#local>
 
@@ -23,13 +24,26 @@ pub fn is_block_device(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_block_device())
 }
 
-/// Mounts a device in a pod's directory, formatting it if empty. It stays mounted until the directory is removed.
-pub async fn format_and_mount(device: PathBuf, at: PathBuf, file_system: String, read_only: bool) -> Result<(), String> {
-    let shown = tokio::task::spawn_blocking(move || format_and_mount_blocking(&device, &at, &file_system, read_only));
+/// Mounts a device in a pod's directory, formatting it if empty. It stays mounted until the
+/// directory is removed.
+pub async fn format_and_mount(
+    device: PathBuf,
+    at: PathBuf,
+    file_system: String,
+    read_only: bool,
+) -> Result<(), String> {
+    let shown = tokio::task::spawn_blocking(move || {
+        format_and_mount_blocking(&device, &at, &file_system, read_only)
+    });
     shown.await.map_err(|error| error.to_string())?
 }
 
-fn format_and_mount_blocking(device: &Path, at: &Path, wanted: &str, read_only: bool) -> Result<(), String> {
+fn format_and_mount_blocking(
+    device: &Path,
+    at: &Path,
+    wanted: &str,
+    read_only: bool,
+) -> Result<(), String> {
     fs::create_dir_all(at).map_err(|error| error.to_string())?;
     if memory::is_mounted(at) {
         return Ok(());
@@ -37,20 +51,26 @@ fn format_and_mount_blocking(device: &Path, at: &Path, wanted: &str, read_only: 
     let shown = device.display();
     let kind = match kind(device)? {
         Some(kind) => kind,
-        None if read_only => return Err(format!("cannot mount unformatted disk {shown} as it is read only")),
+        None if read_only => {
+            return Err(format!("cannot mount unformatted disk {shown} as it is read only"));
+        }
         None => {
             let kind = if wanted.is_empty() { DEFAULT_FS_TYPE } else { wanted };
             // `-F` skips the confirmation prompt, since blkid found the device empty.
             let options: &[&str] = if kind.starts_with("ext") { &["-F", "-m0"] } else { &[] };
             let made = run(&format!("mkfs.{kind}"), options, device)?;
             if !made.status.success() {
-                return Err(format!("cannot format {shown}: {}", String::from_utf8_lossy(&made.stderr).trim()));
+                return Err(format!(
+                    "cannot format {shown}: {}",
+                    String::from_utf8_lossy(&made.stderr).trim()
+                ));
             }
             kind.to_owned()
         }
     };
     let flags = if read_only { MsFlags::MS_RDONLY } else { MsFlags::empty() };
-    mount(Some(device), at, Some(kind.as_str()), flags, None::<&str>).map_err(|error| format!("cannot mount {shown}: {error}"))
+    mount(Some(device), at, Some(kind.as_str()), flags, None::<&str>)
+        .map_err(|error| format!("cannot mount {shown}: {error}"))
 }
 
 /// Expands the mounted file system to the size of its device.
@@ -65,10 +85,21 @@ fn grow_now(device: &Path, mounted_at: &Path) -> Result<(), String> {
         "ext2" | "ext3" | "ext4" => ("resize2fs", &[], device),
         "xfs" => ("xfs_growfs", &["-d"], mounted_at),
         "btrfs" => ("btrfs", &["filesystem", "resize", "max"], mounted_at),
-        _ => return Err(format!("resize of format {kind} is not supported for device {}", device.display())),
+        _ => {
+            return Err(format!(
+                "resize of format {kind} is not supported for device {}",
+                device.display()
+            ));
+        }
     };
     let grown = run(program, options, target)?;
-    let words = || format!("resize of device {} failed: {}", device.display(), String::from_utf8_lossy(&grown.stderr).trim());
+    let words = || {
+        format!(
+            "resize of device {} failed: {}",
+            device.display(),
+            String::from_utf8_lossy(&grown.stderr).trim()
+        )
+    };
     if grown.status.success() { Ok(()) } else { Err(words()) }
 }
 
@@ -79,7 +110,9 @@ fn kind(device: &Path) -> Result<Option<String>, String> {
 
 fn run(program: &str, options: &[&str], device: &Path) -> Result<Output, String> {
     let output = kontiki_host::environment::command(program).args(options).arg(device).output();
-    output.map_err(|error| format!("cannot run {program}, which this volume needs on the node: {error}"))
+    output.map_err(|error| {
+        format!("cannot run {program}, which this volume needs on the node: {error}")
+    })
 }
 
 /// Parses the file system type from blkid's output; `None` if the device is empty.
@@ -88,11 +121,18 @@ fn found(output: &Output) -> Result<Option<String>, String> {
         return Ok(None);
     }
     let text = String::from_utf8_lossy(&output.stdout);
-    let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=').map(str::to_owned));
+    let value = |name: &str| {
+        text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=').map(str::to_owned))
+    };
     match (value("TYPE"), value("PTTYPE")) {
         (Some(kind), _) => Ok(Some(kind)),
-        (None, Some(table)) => Err(format!("the device has a partition table ({table}) and no file system")),
-        (None, None) => Err(format!("blkid cannot read the device: {}", String::from_utf8_lossy(&output.stderr).trim())),
+        (None, Some(table)) => {
+            Err(format!("the device has a partition table ({table}) and no file system"))
+        }
+        (None, None) => Err(format!(
+            "blkid cannot read the device: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        )),
     }
 }
 

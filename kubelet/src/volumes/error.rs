@@ -55,20 +55,40 @@ impl VolumeError {
     /// The event's reason and message. `own` is the volume's name in the pod spec.
     pub fn event(&self, own: &str) -> (&'static str, String) {
         let Self { message, .. } = self;
-        let unmounted = format!("Unable to attach or mount volumes: unmounted volumes=[{own}], unattached volumes=");
+        let unmounted = format!(
+            "Unable to attach or mount volumes: unmounted volumes=[{own}], unattached volumes="
+        );
         let (of_files, of_device) = match self.step {
-            Step::Find => return ("FailedMount", format!("{unmounted}[], failed to process volumes=[{own}]: {message}")),
-            Step::Attach => return ("FailedMount", format!("{unmounted}[{own}], failed to process volumes=[]: {message}")),
+            Step::Find => {
+                return (
+                    "FailedMount",
+                    format!("{unmounted}[], failed to process volumes=[{own}]: {message}"),
+                );
+            }
+            Step::Attach => {
+                return (
+                    "FailedMount",
+                    format!("{unmounted}[{own}], failed to process volumes=[]: {message}"),
+                );
+            }
             Step::Confirm => ("MountVolume.WaitForAttach failed", "MapVolume.WaitForAttach failed"),
-            Step::Open => ("MountVolume.NewMounter initialization failed", "MapVolume.EvalHostSymlinks failed"),
+            Step::Open => (
+                "MountVolume.NewMounter initialization failed",
+                "MapVolume.EvalHostSymlinks failed",
+            ),
             Step::Stage => ("MountVolume.MountDevice failed", "MapVolume.SetUpDevice failed"),
             Step::Publish => ("MountVolume.SetUp failed", "MapVolume.MapPodDevice failed"),
-            Step::Expand => {
-                ("MountVolume.Setup failed while expanding volume", "MapVolume.MarkVolumeAsMounted failed while expanding volume")
-            }
+            Step::Expand => (
+                "MountVolume.Setup failed while expanding volume",
+                "MapVolume.MarkVolumeAsMounted failed while expanding volume",
+            ),
         };
-        let (reason, words) = if self.is_block { ("FailedMapVolume", of_device) } else { ("FailedMount", of_files) };
-        (reason, format!("{words} for volume \"{}\" : {message}", self.volume.as_deref().unwrap_or(own)))
+        let (reason, words) =
+            if self.is_block { ("FailedMapVolume", of_device) } else { ("FailedMount", of_files) };
+        (
+            reason,
+            format!("{words} for volume \"{}\" : {message}", self.volume.as_deref().unwrap_or(own)),
+        )
     }
 }
 
@@ -82,7 +102,11 @@ mod tests {
             assert_eq!(fault.event("data"), (reason, message.to_owned()));
         };
         let because = || "why".to_owned();
-        check(because().into(), "FailedMount", "MountVolume.SetUp failed for volume \"data\" : why");
+        check(
+            because().into(),
+            "FailedMount",
+            "MountVolume.SetUp failed for volume \"data\" : why",
+        );
         check(
             Step::Stage.failed(because()).of("pv", false),
             "FailedMount",
@@ -93,8 +117,13 @@ mod tests {
             "FailedMapVolume",
             "MapVolume.SetUpDevice failed for volume \"pv\" : why",
         );
-        let waited = "Unable to attach or mount volumes: unmounted volumes=[data], unattached volumes=";
-        check(Step::Find.failed(because()), "FailedMount", &format!("{waited}[], failed to process volumes=[data]: why"));
+        let waited =
+            "Unable to attach or mount volumes: unmounted volumes=[data], unattached volumes=";
+        check(
+            Step::Find.failed(because()),
+            "FailedMount",
+            &format!("{waited}[], failed to process volumes=[data]: why"),
+        );
         check(
             Step::Attach.failed(because()).of("pv", true),
             "FailedMount",

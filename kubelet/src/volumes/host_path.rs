@@ -36,7 +36,11 @@ pub fn host_path(path: &str, kind: &str) -> Result<PathBuf, String> {
         "BlockDevice" => (is(|metadata| metadata.file_type().is_block_device()), "block device"),
         _ => (false, "known type"),
     };
-    if fits { Ok(path_buf) } else { Err(format!("hostPath type check failed: {path} is not a {words}")) }
+    if fits {
+        Ok(path_buf)
+    } else {
+        Err(format!("hostPath type check failed: {path} is not a {words}"))
+    }
 }
 
 #[cfg(test)]
@@ -52,7 +56,13 @@ mod tests {
         assert!(host_path(&path("f"), "FileOrCreate").unwrap().is_file());
         assert!(host_path(&path("d"), "DirectoryOrCreate").unwrap().is_dir());
         assert!(host_path(&path("any"), "").unwrap().is_dir());
-        for (name, kind) in [("f", "Directory"), ("d", "File"), ("f", "Socket"), ("d", "BlockDevice"), ("f", "Nonsense")] {
+        for (name, kind) in [
+            ("f", "Directory"),
+            ("d", "File"),
+            ("f", "Socket"),
+            ("d", "BlockDevice"),
+            ("f", "Nonsense"),
+        ] {
             assert!(host_path(&path(name), kind).is_err(), "{name} {kind}");
         }
     }

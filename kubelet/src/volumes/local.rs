@@ -1,6 +1,8 @@
-//! Directories on this node that back PVCs. The volume provisioner creates and deletes them through the kubelet's API.
+//! Directories on this node that back PVCs. The volume provisioner creates and deletes them through
+//! the kubelet's API.
 //!
-//! Invariant: a deleted directory disappears from its path immediately; its files are removed afterwards.
+//! Invariant: a deleted directory disappears from its path immediately; its files are removed
+//! afterwards.
 
 use std::{
     fs, io,
@@ -15,14 +17,16 @@ pub const DIRECTORY: &str = "local-volumes";
 /// Name prefix of a directory that is being deleted. No valid object name has it.
 const DELETED: &str = ".deleted-";
 
-/// Creates a world-writable volume directory, as other local path provisioners do. An existing one is left unchanged.
+/// Creates a world-writable volume directory, as other local path provisioners do. An existing one
+/// is left unchanged.
 pub fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
     let path = std::path::absolute(root)?.join(DIRECTORY).join(name);
     if !path.is_dir() {
         fs::create_dir_all(&path)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o777))?;
     }
-    // The provisioner creates the PersistentVolume next, and no pod could start if a power failure lost its directory.
+    // The provisioner creates the PersistentVolume next, and no pod could start if a power failure
+    // lost its directory.
     path.ancestors().take(3).try_for_each(|directory| fs::File::open(directory)?.sync_all())?;
     Ok(path)
 }
@@ -40,7 +44,11 @@ pub fn mark_deleted(root: &Path, name: &str) -> io::Result<()> {
 pub fn sweep_in_background(root: PathBuf) {
     tokio::task::spawn_blocking(move || {
         if let Err(error) = sweep(&root) {
-            tracing::warn!(%error, "cannot remove the files of deleted volumes; retrying at the next start or volume deletion");
+            tracing::warn!(
+                %error,
+                "cannot remove the files of deleted volumes; retrying at the next start or volume \
+                 deletion",
+            );
         }
     });
 }
@@ -69,7 +77,9 @@ mod tests {
     fn directory_is_preserved_until_deleted() {
         let root = tempfile::tempdir().unwrap();
         let path = make(root.path(), "pvc-1").unwrap();
-        assert!(path.is_absolute() && path.metadata().unwrap().permissions().mode() & 0o7777 == 0o777);
+        assert!(
+            path.is_absolute() && path.metadata().unwrap().permissions().mode() & 0o7777 == 0o777
+        );
         fs::set_permissions(&path, fs::Permissions::from_mode(0o770)).unwrap();
         fs::write(path.join("file"), "x").unwrap();
         assert_eq!(make(root.path(), "pvc-1").unwrap(), path);
@@ -83,7 +93,10 @@ mod tests {
         assert!(!path.exists() && other.exists());
         mark_deleted(root.path(), "pvc-1").unwrap();
         sweep(root.path()).unwrap();
-        let left: Vec<_> = fs::read_dir(root.path().join(DIRECTORY)).unwrap().map(|entry| entry.unwrap().path()).collect();
+        let left: Vec<_> = fs::read_dir(root.path().join(DIRECTORY))
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+            .collect();
         assert_eq!(left, [other]);
     }
 }

@@ -24,7 +24,8 @@ pub struct ManagedDir {
     pub is_secret: bool,
     /// The `fsGroup` that owns the files.
     pub group: Option<u32>,
-    /// Mount points of nested volumes, which cannot be created once the volume is mounted read-only.
+    /// Mount points of nested volumes, which cannot be created once the volume is mounted
+    /// read-only.
     pub inner: BTreeSet<PathBuf>,
 }
 
@@ -36,11 +37,17 @@ pub fn fill(directory: &ManagedDir, entries: &Entries) -> io::Result<()> {
     // A container start can race with a volume refresh. Closing the descriptor releases the lock.
     let turn = File::open(outer)?;
     rustix::fs::flock(&turn, rustix::fs::FlockOperation::LockExclusive)?;
-    // Do not shadow a directory that a previous kubelet populated on disk: running containers use it.
+    // Do not shadow a directory that a previous kubelet populated on disk: running containers use
+    // it.
     if directory.is_secret && !atomic::is_filled(path) {
         memory::make(path, 0o755, 0)?;
     }
-    for place in directory.inner.iter().map(|inner| path.join(inner)).filter(|place| place.symlink_metadata().is_err()) {
+    for place in directory
+        .inner
+        .iter()
+        .map(|inner| path.join(inner))
+        .filter(|place| place.symlink_metadata().is_err())
+    {
         fs::create_dir_all(place)?;
     }
     atomic::write(path, entries, directory.group)
@@ -51,9 +58,12 @@ pub fn inner(pod: &Pod, volume: &str) -> BTreeSet<PathBuf> {
     let mut found = BTreeSet::new();
     let containers = model::containers(pod).iter().chain(model::init_containers(pod));
     let mounts = containers.map(|container| container.volume_mounts.as_deref());
-    let later = model::ephemeral_containers(pod).iter().map(|container| container.volume_mounts.as_deref());
+    let later =
+        model::ephemeral_containers(pod).iter().map(|container| container.volume_mounts.as_deref());
     for mounts in mounts.chain(later).flatten() {
-        let place = |mount: &VolumeMount| Path::new("/").join(&mount.mount_path).components().collect::<PathBuf>();
+        let place = |mount: &VolumeMount| {
+            Path::new("/").join(&mount.mount_path).components().collect::<PathBuf>()
+        };
         let places: BTreeSet<PathBuf> = mounts.iter().map(place).collect();
         for own in mounts.iter().filter(|mount| mount.name == volume).map(place) {
             let mut last: Option<&PathBuf> = None;
@@ -86,8 +96,19 @@ mod tests {
             list.iter().map(|(name, path)| json!({"name": name, "mountPath": path})).collect()
         };
         let containers = json!([
-            {"name": "a", "volumeMounts": mounts(&[("v", "/etc/app"), ("w", "/etc/app/more/"), ("x", "/etc/app/more/x"), ("y", "/etc/app-2")])},
-            {"name": "b", "volumeMounts": mounts(&[("v", "/v"), ("w", "/v/other"), ("x", "/v/../up")])},
+            {
+                "name": "a",
+                "volumeMounts": mounts(&[
+                    ("v", "/etc/app"),
+                    ("w", "/etc/app/more/"),
+                    ("x", "/etc/app/more/x"),
+                    ("y", "/etc/app-2"),
+                ]),
+            },
+            {
+                "name": "b",
+                "volumeMounts": mounts(&[("v", "/v"), ("w", "/v/other"), ("x", "/v/../up")]),
+            },
         ]);
         let pod: Pod = serde_json::from_value(json!({"spec": {"containers": containers}})).unwrap();
         assert_eq!(inner(&pod, "v"), ["more", "other"].map(PathBuf::from).into());
@@ -113,13 +134,19 @@ mod tests {
             fill(&directory, &files("1")).unwrap();
             fill(&directory, &files("2")).unwrap();
             assert_eq!(fs::read_to_string(directory.path.join("key")).unwrap(), "2");
-            assert!(memory::is_mounted(&directory.path) == is_secret && directory.path.join("inner").is_dir());
+            assert!(
+                memory::is_mounted(&directory.path) == is_secret
+                    && directory.path.join("inner").is_dir()
+            );
         }
         // A previous kubelet wrote this volume to disk, and containers use it.
         let before = directory("before", true);
         atomic::write(&before.path, &files("1"), None).unwrap();
         fill(&before, &files("2")).unwrap();
-        assert!(!memory::is_mounted(&before.path) && fs::read_to_string(before.path.join("key")).unwrap() == "2");
+        assert!(
+            !memory::is_mounted(&before.path)
+                && fs::read_to_string(before.path.join("key")).unwrap() == "2"
+        );
         super::super::remove(place.path()).unwrap();
     }
 }

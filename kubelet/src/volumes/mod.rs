@@ -1,12 +1,14 @@
 //! Pod volumes: directories on the node that are mounted into containers.
 //!
-//! Prepares a directory for each volume from the ConfigMaps, Secrets, tokens and PVCs that it references, and keeps it up to
-//! date. CSI volumes come from [`crate::csi`]. The files of an API object change atomically, as in Kubernetes: a new directory is
-//! written next to the old one and the `..data` link is swapped.
+//! Prepares a directory for each volume from the ConfigMaps, Secrets, tokens and PVCs that it
+//! references, and keeps it up to date. CSI volumes come from [`crate::csi`]. The files of an API
+//! object change atomically, as in Kubernetes: a new directory is written next to the old one and
+//! the `..data` link is swapped.
 //!
-//! Invariant: volume contents are untrusted, because containers can modify them while the kubelet accesses them as root. The
-//! kubelet never follows a symbolic link out of a volume, and never waits on an operation that a container can prolong
-//! indefinitely. See [`crate::walk`] and [`sub_path`].
+//! Invariant: volume contents are untrusted, because containers can modify them while the kubelet
+//! accesses them as root. The kubelet never follows a symbolic link out of a volume, and never
+//! waits on an operation that a container can prolong indefinitely. See [`crate::walk`] and
+//! [`sub_path`].
 
 mod atomic;
 mod claims;
@@ -69,7 +71,8 @@ pub struct Access<'a> {
 /// Host paths by volume name.
 pub type VolumePaths = BTreeMap<String, PathBuf>;
 
-/// Identifiers of the storage behind a pod's PVCs, by volume name. Two PersistentVolumes with the same source have the same one.
+/// Identifiers of the storage behind a pod's PVCs, by volume name. Two PersistentVolumes with the
+/// same source have the same one.
 pub type StorageIds = BTreeMap<String, String>;
 
 /// The result of setting up a pod's volumes.
@@ -102,7 +105,13 @@ pub fn claim_directories(pod: &Pod, directories: &VolumePaths, csi: &Arc<Csi>) -
         let claim = claims::claim_name(pod, volume)?;
         let path = directories.get(&volume.name)?.clone();
         let driver = Arc::new(StatsCache::new(csi));
-        Some(ClaimMount { volume: volume.name.clone(), claim, path, is_query_in_flight: Arc::default(), driver })
+        Some(ClaimMount {
+            volume: volume.name.clone(),
+            claim,
+            path,
+            is_query_in_flight: Arc::default(),
+            driver,
+        })
     };
     volumes.iter().filter_map(directory).collect()
 }
@@ -110,23 +119,34 @@ pub fn claim_directories(pod: &Pod, directories: &VolumePaths, csi: &Arc<Csi>) -
 /// Reason and message of the event for a volume failure.
 pub type VolumeEvent = (&'static str, String);
 
-/// Sets up or refreshes a pod's volumes under `directory`. One failure does not block the other volumes.
-pub async fn prepare(access: &Access<'_>, pod: &Pod, directory: &Path, sources: &Sources) -> Prepared {
+/// Sets up or refreshes a pod's volumes under `directory`. One failure does not block the other
+/// volumes.
+pub async fn prepare(
+    access: &Access<'_>,
+    pod: &Pod,
+    directory: &Path,
+    sources: &Sources,
+) -> Prepared {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let make = async |volume: &Volume| {
         let began = Instant::now();
         let made = match claims::claim_name(pod, volume) {
-            Some(claim) => claims::set_up(access, pod, volume, &claim, directory).await.map(|(path, id)| (path, Some(id))),
+            Some(claim) => claims::set_up(access, pod, volume, &claim, directory)
+                .await
+                .map(|(path, id)| (path, Some(id))),
             None => one(access, pod, volume, directory, sources).await.map(|path| (path, None)),
         };
         if !access.is_refresh {
             metrics::mounted(&plugin_name(volume), made.is_err(), began.elapsed());
         }
-        made.map(|(path, id)| (volume.name.clone(), path, id)).map_err(|fault| fault.event(&volume.name))
+        made.map(|(path, id)| (volume.name.clone(), path, id))
+            .map_err(|fault| fault.event(&volume.name))
     };
     // Skip image volumes, which the runtime mounts, and volumes that no container uses.
     let used = used(pod);
-    let wanted = volumes.iter().filter(|volume| volume.image.is_none() && used.contains(volume.name.as_str()));
+    let wanted = volumes
+        .iter()
+        .filter(|volume| volume.image.is_none() && used.contains(volume.name.as_str()));
     let made = futures::future::join_all(wanted.map(make)).await;
     let mut prepared = Prepared::default();
     for one in made {
@@ -146,7 +166,8 @@ pub fn missing<'a>(pod: &'a Pod, directories: &VolumePaths) -> Vec<&'a str> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let used = used(pod);
     // Image volumes are mounted later.
-    let names = volumes.iter().filter(|volume| volume.image.is_none()).map(|volume| volume.name.as_str());
+    let names =
+        volumes.iter().filter(|volume| volume.image.is_none()).map(|volume| volume.name.as_str());
     names.filter(|name| used.contains(name) && !directories.contains_key(*name)).collect()
 }
 
@@ -155,7 +176,8 @@ fn used(pod: &Pod) -> BTreeSet<&str> {
     let lasting = model::containers(pod).iter().chain(model::init_containers(pod));
     let lasting = lasting.map(|container| (&container.volume_mounts, &container.volume_devices));
     let ephemeral = model::ephemeral_containers(pod).iter();
-    let ephemeral = ephemeral.map(|container| (&container.volume_mounts, &container.volume_devices));
+    let ephemeral =
+        ephemeral.map(|container| (&container.volume_mounts, &container.volume_devices));
     let mut used = BTreeSet::new();
     for (mounts, devices) in lasting.chain(ephemeral) {
         used.extend(mounts.iter().flatten().map(|mount| mount.name.as_str()));
@@ -211,11 +233,13 @@ async fn one(
         if !access.is_refresh {
             let page = huge_page(pod, empty.medium.as_deref().unwrap_or_default())?;
             let most = memory::size_limit(pod, empty, sources);
-            empty_dir(&path, empty, page, most, ownership::group(pod)).map_err(|error| error.to_string())?;
+            empty_dir(&path, empty, page, most, ownership::group(pod))
+                .map_err(|error| error.to_string())?;
         }
         return Ok(path);
     }
-    let kind = contents::kind(volume).ok_or_else(|| "this kind of volume is not supported on this node".to_owned())?;
+    let kind = contents::kind(volume)
+        .ok_or_else(|| "this kind of volume is not supported on this node".to_owned())?;
     let path = directory.join(format!("kubernetes.io~{kind}")).join(&volume.name);
     let files = match contents::files(access, pod, volume, sources).await {
         Err(error) if !access.is_refresh && atomic::is_filled(&path) => {
@@ -232,7 +256,12 @@ async fn one(
     };
     let is_secret = matches!(kind, "secret" | "projected");
     let inner = managed_dir::inner(pod, &volume.name);
-    let target = managed_dir::ManagedDir { path: path.clone(), is_secret, group: ownership::group(pod), inner };
+    let target = managed_dir::ManagedDir {
+        path: path.clone(),
+        is_secret,
+        group: ownership::group(pod),
+        inner,
+    };
     let written = tokio::task::spawn_blocking(move || managed_dir::fill(&target, &files)).await;
     written.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     Ok(path)
@@ -247,20 +276,26 @@ pub fn group(pod: &Pod) -> Option<u32> {
 pub async fn apply_fs_group(path: &Path, group: u32, pod: &Pod) -> Result<(), String> {
     let target = path.to_owned();
     let only_on_mismatch = ownership::only_on_mismatch(pod);
-    let given = tokio::task::spawn_blocking(move || ownership::apply(&target, group, only_on_mismatch)).await;
+    let given =
+        tokio::task::spawn_blocking(move || ownership::apply(&target, group, only_on_mismatch))
+            .await;
     given.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
-/// Returns the page size of a `HugePages` medium: the size in `HugePages-<size>`, or else the only size that the pod requests.
-/// `None` for other media.
+/// Returns the page size of a `HugePages` medium: the size in `HugePages-<size>`, or else the only
+/// size that the pod requests. `None` for other media.
 fn huge_page(pod: &Pod, medium: &str) -> Result<Option<u64>, String> {
     let Some(size) = medium.strip_prefix("HugePages") else { return Ok(None) };
     let pages = config::pod_resources(pod).pages;
-    let own = size.strip_prefix('-').and_then(|size| u64::try_from(size.parse::<Quantity>().ok()?.whole()).ok());
+    let own = size
+        .strip_prefix('-')
+        .and_then(|size| u64::try_from(size.parse::<Quantity>().ok()?.whole()).ok());
     let mut wanted = pages.into_keys().filter(|size| own.is_none_or(|own| own == *size));
     match (wanted.next(), wanted.next()) {
         (Some(size), None) => Ok(Some(size)),
-        _ => Err(format!("a pod with the medium {medium} must request huge pages of exactly one matching size")),
+        _ => Err(format!(
+            "a pod with the medium {medium} must request huge pages of exactly one matching size"
+        )),
     }
 }
 
@@ -272,7 +307,8 @@ fn empty_dir(
     group: Option<u32>,
 ) -> std::io::Result<()> {
     let is_in_memory = source.medium.as_deref() == Some("Memory");
-    let is_there = if is_in_memory || page.is_some() { memory::is_mounted(path) } else { path.exists() };
+    let is_there =
+        if is_in_memory || page.is_some() { memory::is_mounted(path) } else { path.exists() };
     if is_there {
         return Ok(());
     }
@@ -296,8 +332,8 @@ pub async fn tear_down(csi: &Csi, pod: &Path) -> std::io::Result<()> {
     };
     let entries = fs::read_dir(&own).into_iter().flatten().flatten();
     let others = entries.filter(|entry| entry.file_name() != csi::FOLDER).map(|entry| entry.path());
-    // Remove subPath mounts first, since they keep CSI volumes busy. Other volumes must not wait for a driver that may never
-    // return.
+    // Remove subPath mounts first, since they keep CSI volumes busy. Other volumes must not wait
+    // for a driver that may never return.
     let first = removed(std::iter::once(pod.join(sub_path::FOLDER)).chain(others).collect()).await;
     csi.unmount_all(&own).await;
     first.and(removed(vec![own]).await)
@@ -313,18 +349,26 @@ pub fn remove(directory: &Path) -> std::io::Result<()> {
     for at in mount_table::points_below(&directory)? {
         let is_part = at.components().any(|name| name.as_os_str() == sub_path::FOLDER);
         // The mount may already have been detached with its parent.
-        let _ = if is_part { sub_path::unmount(&at) } else { umount2(&at, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) };
+        let _ = if is_part {
+            sub_path::unmount(&at)
+        } else {
+            umount2(&at, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)
+        };
     }
     walk::remove(&directory)
 }
 
-/// Whether the pod has volumes that need refreshing, because they are backed by API objects or a CSI driver may need to republish
-/// them.
+/// Whether the pod has volumes that need refreshing, because they are backed by API objects or a
+/// CSI driver may need to republish them.
 pub fn changes(pod: &Pod) -> bool {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     volumes.iter().any(|volume| {
-        let is_filled = volume.config_map.is_some() || volume.secret.is_some() || volume.projected.is_some();
-        is_filled || volume.downward_api.is_some() || volume.csi.is_some() || claims::claim_name(pod, volume).is_some()
+        let is_filled =
+            volume.config_map.is_some() || volume.secret.is_some() || volume.projected.is_some();
+        is_filled
+            || volume.downward_api.is_some()
+            || volume.csi.is_some()
+            || claims::claim_name(pod, volume).is_some()
     })
 }
 
@@ -368,7 +412,14 @@ mod tests {
         empty_dir(&path, &EmptyDirVolumeSource::default(), None, 0, None).unwrap();
         assert_eq!(path.metadata().unwrap().mode() & 0o7777, 0o777);
         let path = directory.path().join("g");
-        empty_dir(&path, &EmptyDirVolumeSource::default(), None, 0, Some(nix::unistd::getgid().as_raw())).unwrap();
+        empty_dir(
+            &path,
+            &EmptyDirVolumeSource::default(),
+            None,
+            0,
+            Some(nix::unistd::getgid().as_raw()),
+        )
+        .unwrap();
         assert_eq!(path.metadata().unwrap().mode() & 0o7777, 0o2777);
     }
 
@@ -376,7 +427,10 @@ mod tests {
     fn huge_page_size_must_match_pod_request() {
         let page = |medium: &str, limits: serde_json::Value| {
             let containers = json!([{"name": "a", "resources": {"limits": limits}}]);
-            huge_page(&serde_json::from_value(json!({"spec": {"containers": containers}})).unwrap(), medium)
+            huge_page(
+                &serde_json::from_value(json!({"spec": {"containers": containers}})).unwrap(),
+                medium,
+            )
         };
         let small = json!({"hugepages-2Mi": "4Mi"});
         let both = json!({"hugepages-2Mi": "4Mi", "hugepages-1Gi": "1Gi"});
@@ -403,8 +457,11 @@ mod tests {
             is_refresh: false,
         };
         let volumes = json!([{"name": "trust", "projected": {"sources": [{}]}}]);
-        let containers = json!([{"name": "a", "volumeMounts": [{"name": "trust", "mountPath": "/a"}]}]);
-        let pod: Pod = serde_json::from_value(json!({"spec": {"containers": containers, "volumes": volumes}})).unwrap();
+        let containers =
+            json!([{"name": "a", "volumeMounts": [{"name": "trust", "mountPath": "/a"}]}]);
+        let pod: Pod =
+            serde_json::from_value(json!({"spec": {"containers": containers, "volumes": volumes}}))
+                .unwrap();
         assert!(prepare(&access, &pod, root.path(), &Sources::default()).await.errors.is_empty());
     }
 
@@ -414,30 +471,51 @@ mod tests {
         let volumes = json!([
             {"name": "gone", "configMap": {"name": "c"}},
             {"name": "spare", "configMap": {"name": "never"}},
-            {"name": "labels", "downwardAPI": {"items": [{"path": "colour", "fieldRef": {"fieldPath": "metadata.labels['colour']"}}]}},
+            {
+                "name": "labels",
+                "downwardAPI": {
+                    "items": [{
+                        "path": "colour",
+                        "fieldRef": {"fieldPath": "metadata.labels['colour']"},
+                    }],
+                },
+            },
         ]);
         let pod = |colour: &str| -> Pod {
             let metadata = json!({"namespace": "n", "labels": {"colour": colour}});
             let mounts = ["gone", "labels"].map(|name| json!({"name": name, "mountPath": "/"}));
-            let spec = json!({"containers": [{"name": "a", "volumeMounts": mounts}], "volumes": volumes});
+            let spec =
+                json!({"containers": [{"name": "a", "volumeMounts": mounts}], "volumes": volumes});
             serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
         };
         let tokens = Tokens::default();
         let prepare = async |client: &Client, colour: &str, is_refresh| {
             let csi = Csi::without_drivers(client, root.path());
-            let access =
-                Access { client, tokens: &tokens, objects: &objects::Objects::new(client.clone()), csi: &csi, is_refresh };
+            let access = Access {
+                client,
+                tokens: &tokens,
+                objects: &objects::Objects::new(client.clone()),
+                csi: &csi,
+                is_refresh,
+            };
             prepare(&access, &pod(colour), root.path(), &Sources::default()).await
         };
         let there = testing::client(&[(CONFIG_MAPS, "n", "c", json!({"data": {"key": "1"}}))]);
         let gone = testing::client(&[]);
         let errors = prepare(&gone, "red", false).await.errors;
-        let expected = "MountVolume.SetUp failed for volume \"gone\" : configmap \"c\" not found".to_owned();
+        let expected =
+            "MountVolume.SetUp failed for volume \"gone\" : configmap \"c\" not found".to_owned();
         assert_eq!(errors, [("FailedMount", expected)]);
         assert!(prepare(&there, "red", false).await.errors.is_empty());
         let Prepared { directories, errors, .. } = prepare(&gone, "blue", true).await;
-        assert_eq!((errors.len(), fs::read_to_string(directories["labels"].join("colour")).unwrap()), (1, "blue".to_owned()));
+        assert_eq!(
+            (errors.len(), fs::read_to_string(directories["labels"].join("colour")).unwrap()),
+            (1, "blue".to_owned())
+        );
         let Prepared { directories, errors, .. } = prepare(&gone, "blue", false).await;
-        assert_eq!((errors.len(), fs::read_to_string(directories["gone"].join("key")).unwrap()), (0, "1".to_owned()));
+        assert_eq!(
+            (errors.len(), fs::read_to_string(directories["gone"].join("key")).unwrap()),
+            (0, "1".to_owned())
+        );
     }
 }

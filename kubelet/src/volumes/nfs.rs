@@ -1,6 +1,8 @@
-//! NFS volumes, mounted for each pod that uses them with the node's `mount` command, which handles the protocol.
+//! NFS volumes, mounted for each pod that uses them with the node's `mount` command, which handles
+//! the protocol.
 //!
-//! Invariant: this module never accesses a volume's contents, because an unresponsive server would block it.
+//! Invariant: this module never accesses a volume's contents, because an unresponsive server would
+//! block it.
 //!
 //! <https://kubernetes.io/docs/concepts/storage/volumes/#nfs>
 
@@ -46,19 +48,26 @@ impl Export {
         let spec = volume.spec.as_ref()?;
         let name = volume.metadata.name.as_deref();
         let options = spec.mount_options.as_deref();
-        Some(Self::new(name.unwrap_or_default(), spec.nfs.as_ref()?, options.unwrap_or_default(), read_only))
+        Some(Self::new(
+            name.unwrap_or_default(),
+            spec.nfs.as_ref()?,
+            options.unwrap_or_default(),
+            read_only,
+        ))
     }
 
     fn new(name: &str, source: &NFSVolumeSource, options: &[String], read_only: bool) -> Self {
         let NFSVolumeSource { server, path, .. } = source;
-        let server = if server.parse::<Ipv6Addr>().is_ok() { format!("[{server}]") } else { server.clone() };
+        let server =
+            if server.parse::<Ipv6Addr>().is_ok() { format!("[{server}]") } else { server.clone() };
         let named = options.iter().map(String::as_str).filter(|option| !option.is_empty());
         let options: BTreeSet<&str> = named.chain(read_only.then_some("ro")).collect();
         let options = options.into_iter().collect::<Vec<_>>().join(",");
         Self { name: name.to_owned(), source: format!("{server}:{path}"), options }
     }
 
-    /// Mounts the export under a pod's `volumes` directory. It stays mounted until the directory is removed.
+    /// Mounts the export under a pod's `volumes` directory. It stays mounted until the directory is
+    /// removed.
     pub async fn set_up(&self, volumes: &Path) -> Result<PathBuf, String> {
         let words = |error: io::Error| error.to_string();
         let directory = volumes.join(FOLDER);
@@ -82,7 +91,9 @@ impl Export {
         program.args(self.kind()).arg("--").arg(&self.source).arg(at).kill_on_drop(true);
         let late = |_| format!("mount of {} timed out", self.source);
         let ended = timeout(DEADLINE, program.output()).await.map_err(late)?;
-        let ended = ended.map_err(|error| format!("cannot run mount, which this volume needs on the node: {error}"))?;
+        let ended = ended.map_err(|error| {
+            format!("cannot run mount, which this volume needs on the node: {error}")
+        })?;
         if ended.status.success() { Ok(()) } else { Err(self.failure(at, &ended)) }
     }
 
@@ -93,9 +104,13 @@ impl Export {
     }
 
     fn failure(&self, at: &Path, ended: &Output) -> String {
-        let output = [&ended.stdout, &ended.stderr].map(|text| String::from_utf8_lossy(text)).concat();
+        let output =
+            [&ended.stdout, &ended.stderr].map(|text| String::from_utf8_lossy(text)).concat();
         format!(
-            "mount failed: exit status {}\nMounting command: mount\nMounting arguments: {} {} {}\nOutput: {output}",
+            "mount failed: exit status {}\n\
+             Mounting command: mount\n\
+             Mounting arguments: {} {} {}\n\
+             Output: {output}",
             ended.status.code().unwrap_or(-1),
             self.kind().join(" "),
             self.source,
@@ -116,14 +131,27 @@ mod tests {
     #[test]
     fn mount_arguments_match_volume_spec() {
         let inline = |nfs: serde_json::Value| {
-            let export = Export::inline(&serde_json::from_value(json!({"name": "v", "nfs": nfs})).unwrap()).unwrap();
+            let export =
+                Export::inline(&serde_json::from_value(json!({"name": "v", "nfs": nfs})).unwrap())
+                    .unwrap();
             format!("{} {}", export.kind().join(" "), export.source)
         };
-        assert_eq!(inline(json!({"server": "files.example", "path": "/a"})), "-t nfs files.example:/a");
-        assert_eq!(inline(json!({"server": "fd00::1", "path": "/", "readOnly": true})), "-t nfs -o ro [fd00::1]:/");
-        let spec = json!({"nfs": {"server": "s", "path": "/b"}, "mountOptions": ["nfsvers=4.1", "", "hard", "hard"]});
-        let volume = serde_json::from_value(json!({"metadata": {"name": "pv"}, "spec": spec})).unwrap();
-        let [written, read] = [false, true].map(|read_only| Export::persistent(&volume, read_only).unwrap());
+        assert_eq!(
+            inline(json!({"server": "files.example", "path": "/a"})),
+            "-t nfs files.example:/a"
+        );
+        assert_eq!(
+            inline(json!({"server": "fd00::1", "path": "/", "readOnly": true})),
+            "-t nfs -o ro [fd00::1]:/"
+        );
+        let spec = json!({
+            "nfs": {"server": "s", "path": "/b"},
+            "mountOptions": ["nfsvers=4.1", "", "hard", "hard"],
+        });
+        let volume =
+            serde_json::from_value(json!({"metadata": {"name": "pv"}, "spec": spec})).unwrap();
+        let [written, read] =
+            [false, true].map(|read_only| Export::persistent(&volume, read_only).unwrap());
         assert_eq!((written.name.as_str(), written.options.as_str()), ("pv", "hard,nfsvers=4.1"));
         assert_eq!(read.options, "hard,nfsvers=4.1,ro");
         assert_eq!(Export::inline(&Volume::default()), None);
@@ -131,8 +159,13 @@ mod tests {
 
     #[test]
     fn mount_error_includes_command_and_output() {
-        let export = Export { name: "v".to_owned(), source: "s:/a".to_owned(), options: "ro".to_owned() };
-        let ended = Output { status: ExitStatus::from_raw(32 << 8), stdout: Vec::new(), stderr: b"no route".to_vec() };
+        let export =
+            Export { name: "v".to_owned(), source: "s:/a".to_owned(), options: "ro".to_owned() };
+        let ended = Output {
+            status: ExitStatus::from_raw(32 << 8),
+            stdout: Vec::new(),
+            stderr: b"no route".to_vec(),
+        };
         let words = "mount failed: exit status 32\nMounting command: mount\n\
                      Mounting arguments: -t nfs -o ro s:/a /at\nOutput: no route";
         assert_eq!(export.failure(Path::new("/at"), &ended), words);

@@ -1,7 +1,8 @@
 //! PVCs whose volume is located on the node itself.
 //!
-//! Several pods may use one local volume. Only the first pod's `fsGroup` is applied to the files, before that pod's containers
-//! start. To detect other users of a volume, each pod's directory holds a marker symlink to every local volume that the pod uses.
+//! Several pods may use one local volume. Only the first pod's `fsGroup` is applied to the files,
+//! before that pod's containers start. To detect other users of a volume, each pod's directory
+//! holds a marker symlink to every local volume that the pod uses.
 
 use std::{
     fs, io,
@@ -23,11 +24,13 @@ use super::{
 
 /// The local volume subdirectory of a pod's volumes directory.
 const FOLDER: &str = "kubernetes.io~local-volume";
-/// Suffixes of the marker link during and after the `fsGroup` change. Volume names cannot contain dots.
+/// Suffixes of the marker link during and after the `fsGroup` change. Volume names cannot contain
+/// dots.
 const BEGUN: &str = ".begun";
 const USED: &str = ".used";
 
-/// Sets up a PV as the pod's volume `name`, unless `is_refresh` is set, and performs any pending expansion.
+/// Sets up a PV as the pod's volume `name`, unless `is_refresh` is set, and performs any pending
+/// expansion.
 pub async fn set_up(
     pod: &Pod,
     name: &str,
@@ -41,7 +44,13 @@ pub async fn set_up(
     Ok(path)
 }
 
-async fn place(pod: &Pod, name: &str, volume: &NodeVolume, volumes: &Path, is_refresh: bool) -> Result<PathBuf, VolumeError> {
+async fn place(
+    pod: &Pod,
+    name: &str,
+    volume: &NodeVolume,
+    volumes: &Path,
+    is_refresh: bool,
+) -> Result<PathBuf, VolumeError> {
     let source = PathBuf::from(&volume.path);
     let path = match &volume.file_system {
         Some(_) if device::is_block_device(&source) => volumes.join(FOLDER).join(name),
@@ -50,11 +59,19 @@ async fn place(pod: &Pod, name: &str, volume: &NodeVolume, volumes: &Path, is_re
     if is_refresh {
         return Ok(path);
     }
-    let Some(file_system) = &volume.file_system else { return Ok(host_path(&volume.path, &volume.kind)?) };
+    let Some(file_system) = &volume.file_system else {
+        return Ok(host_path(&volume.path, &volume.kind)?);
+    };
     if path == source {
         check_directory(&source).map_err(|error| Step::Open.failed(error))?;
     } else {
-        device::format_and_mount(source.clone(), path.clone(), file_system.clone(), volume.read_only).await?;
+        device::format_and_mount(
+            source.clone(),
+            path.clone(),
+            file_system.clone(),
+            volume.read_only,
+        )
+        .await?;
     }
     let words = |error: io::Error| error.to_string();
     if let Some(is_first) = begin(volumes, name, &source).map_err(words)? {
@@ -71,12 +88,15 @@ fn check_directory(path: &Path) -> Result<(), String> {
     match fs::metadata(path) {
         Ok(found) if found.is_dir() => Ok(()),
         Ok(_) => Err("only directory and block device are supported".to_owned()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!("path {path:?} does not exist")),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(format!("path {path:?} does not exist"))
+        }
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// Completes a pending PVC expansion, resizing the file system of a device. Directories need no resizing.
+/// Completes a pending PVC expansion, resizing the file system of a device. Directories need no
+/// resizing.
 async fn grow(client: &Client, volume: &NodeVolume, shown: &Path) -> Result<(), String> {
     let Some(growth) = volume.growth.as_ref().filter(|_| !volume.read_only) else { return Ok(()) };
     let source = PathBuf::from(&volume.path);
@@ -90,17 +110,23 @@ async fn grow(client: &Client, volume: &NodeVolume, shown: &Path) -> Result<(), 
     growth.finish(client).await
 }
 
-/// Records that a pod starts using a volume, and returns whether no other pod uses it. `None` if this pod has already set it up.
+/// Records that a pod starts using a volume, and returns whether no other pod uses it. `None` if
+/// this pod has already set it up.
 fn begin(volumes: &Path, name: &str, source: &Path) -> io::Result<Option<bool>> {
     let own = volumes.join(FOLDER);
     if own.join(format!("{name}{USED}")).symlink_metadata().is_ok() {
         return Ok(None);
     }
-    let below = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    let below = |directory: &Path| {
+        fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+    };
     let pods = volumes.ancestors().nth(2).unwrap_or(volumes);
-    let others = below(pods).map(|pod| pod.join("volumes").join(FOLDER)).filter(|directory| *directory != own);
-    let is_first =
-        !others.flat_map(|directory| below(&directory)).any(|link| fs::read_link(link).is_ok_and(|used| used == source));
+    let others = below(pods)
+        .map(|pod| pod.join("volumes").join(FOLDER))
+        .filter(|directory| *directory != own);
+    let is_first = !others
+        .flat_map(|directory| below(&directory))
+        .any(|link| fs::read_link(link).is_ok_and(|used| used == source));
     fs::create_dir_all(&own)?;
     match symlink(source, own.join(format!("{name}{BEGUN}"))) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -130,8 +156,10 @@ mod tests {
         fs::create_dir(&disk).unwrap();
         fs::write(&file, "").unwrap();
         let group = nix::unistd::getgid().as_raw();
-        let pod: Pod =
-            serde_json::from_value(json!({"spec": {"containers": [], "securityContext": {"fsGroup": group}}})).unwrap();
+        let pod: Pod = serde_json::from_value(
+            json!({"spec": {"containers": [], "securityContext": {"fsGroup": group}}}),
+        )
+        .unwrap();
         let volume = |file_system: Option<&str>| NodeVolume {
             name: "pv".to_owned(),
             path: disk.to_string_lossy().into_owned(),
@@ -143,18 +171,28 @@ mod tests {
         let volumes = |pod: &str| root.path().join("pods").join(pod).join("volumes");
         let shown = async |uid: &str, file_system| {
             fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
-            assert_eq!(place(&pod, "data", &volume(file_system), &volumes(uid), false).await.unwrap(), disk);
+            assert_eq!(
+                place(&pod, "data", &volume(file_system), &volumes(uid), false).await.unwrap(),
+                disk
+            );
             file.metadata().unwrap().permissions().mode() & 0o777
         };
         assert_eq!(shown("0", None).await, 0o600, "a hostPath keeps its permissions");
         assert_eq!(shown("1", Some("")).await, 0o660);
         assert_eq!(shown("1", Some("")).await, 0o600, "fsGroup is not reapplied for the same pod");
-        assert_eq!(shown("2", Some("")).await, 0o600, "fsGroup is not applied while another pod uses the volume");
+        assert_eq!(
+            shown("2", Some("")).await,
+            0o600,
+            "fsGroup is not applied while another pod uses the volume"
+        );
         fs::remove_dir_all(root.path().join("pods")).unwrap();
         assert_eq!(shown("3", Some("")).await, 0o660);
         fs::remove_dir_all(&disk).unwrap();
         let fault = place(&pod, "data", &volume(Some("")), &volumes("4"), false).await.unwrap_err();
-        let expected = format!("MountVolume.NewMounter initialization failed for volume \"data\" : path {disk:?} does not exist");
+        let expected = format!(
+            "MountVolume.NewMounter initialization failed for volume \"data\" : path {disk:?} \
+             does not exist"
+        );
         assert_eq!(fault.event("data").1, expected);
     }
 }

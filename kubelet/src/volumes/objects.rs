@@ -1,7 +1,8 @@
 //! Watches the ConfigMaps and Secrets that pods reference, and notifies the pod workers of changes.
 //!
-//! Each object is watched by name, because a node is only authorized to read the objects that its pods reference. Object contents
-//! are fetched on demand, and reused for refreshes while the watch is open and shows the same version.
+//! Each object is watched by name, because a node is only authorized to read the objects that its
+//! pods reference. Object contents are fetched on demand, and reused for refreshes while the watch
+//! is open and shows the same version.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -111,24 +112,38 @@ impl Objects {
         }
     }
 
-    /// Makes every subscribed pod refresh its volumes. The default token volume subscribes to `kube-root-ca.crt`.
+    /// Makes every subscribed pod refresh its volumes. The default token volume subscribes to
+    /// `kube-root-ca.crt`.
     pub fn notify_all(&self) {
         for watch in self.followed.lock().values() {
             watch.users.lock().values().for_each(Subscriber::notify);
         }
     }
 
-    /// An object's contents. A watch can lag, so only a refresh relies on it; a starting pod gets the latest version.
-    pub async fn contents(&self, reference: &Reference, is_refresh: bool) -> Result<Contents, Error> {
+    /// An object's contents. A watch can lag, so only a refresh relies on it; a starting pod gets
+    /// the latest version.
+    pub async fn contents(
+        &self,
+        reference: &Reference,
+        is_refresh: bool,
+    ) -> Result<Contents, Error> {
         if is_refresh && let Some(contents) = self.unchanged(reference) {
             return Ok(contents);
         }
         let (key, namespace, name) = reference;
         let found = self.client.get::<Value>(*key, namespace, name).await;
-        let found = found.map(|object| (meta::resource_version(&object).to_owned(), bytes_of(&object, *key == SECRETS)));
+        let found = found.map(|object| {
+            (meta::resource_version(&object).to_owned(), bytes_of(&object, *key == SECRETS))
+        });
         if let Some(watch) = self.followed.lock().get_mut(reference) {
-            let size = |contents: &Contents| contents.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-            watch.fetched = found.as_ref().ok().filter(|(_, contents)| size(contents) <= CACHED_BYTES_MAX).cloned();
+            let size = |contents: &Contents| {
+                contents.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>()
+            };
+            watch.fetched = found
+                .as_ref()
+                .ok()
+                .filter(|(_, contents)| size(contents) <= CACHED_BYTES_MAX)
+                .cloned();
         }
         found.map(|(_, contents)| contents)
     }
@@ -138,7 +153,8 @@ impl Objects {
         let (_, namespace, name) = reference;
         let watch = followed.get(reference).filter(|watch| watch.latest.is_watching())?;
         let (version, contents) = watch.fetched.as_ref()?;
-        (watch.latest.get(namespace, name)?.metadata.resource_version == *version).then(|| contents.clone())
+        (watch.latest.get(namespace, name)?.metadata.resource_version == *version)
+            .then(|| contents.clone())
     }
 
     fn start(&self, (key, namespace, name): &Reference) -> Watch {
@@ -153,7 +169,8 @@ impl Objects {
         let on_change = move |_: &kontiki_client::reflector::Change<Versioned>| {
             shared.lock().values().for_each(Subscriber::notify);
         };
-        let latest = Reflector::start(self.client.clone(), *key, options, on_change, cancel.clone());
+        let latest =
+            Reflector::start(self.client.clone(), *key, options, on_change, cancel.clone());
         Watch { users, latest, fetched: None, cancel }
     }
 }
@@ -186,7 +203,8 @@ pub fn references(pod: &Pod) -> BTreeSet<Reference> {
         if let Some(source) = &volume.secret {
             add(SECRETS, source.secret_name.as_deref().unwrap_or_default());
         }
-        for part in volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten()) {
+        for part in volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten())
+        {
             if let Some(source) = &part.config_map {
                 add(CONFIG_MAPS, &source.name);
             }
@@ -223,7 +241,12 @@ mod tests {
 
     #[tokio::test]
     async fn refresh_reuses_contents_only_while_the_watch_shows_their_version() {
-        let object = |version: &str| json!({"metadata": {"resourceVersion": version}, "data": {"key": version}});
+        let object = |version: &str| {
+            json!({
+                "metadata": {"resourceVersion": version},
+                "data": {"key": version},
+            })
+        };
         let serving = |version| testing::client(&[(CONFIG_MAPS, "n", "c", object(version))]);
         let mut objects = Objects::new(serving("1"));
         let reference = (CONFIG_MAPS, "n".to_owned(), "c".to_owned());
@@ -236,13 +259,21 @@ mod tests {
             ("3", "2", true, "3", "a lagging watch does not revert the volume"),
         ] {
             objects.client = serving(stored);
-            let watched = Reflector::fixed([(ObjectKey::new("n", "c"), serde_json::from_value(object(watched)).unwrap())]);
+            let watched = Reflector::fixed([(
+                ObjectKey::new("n", "c"),
+                serde_json::from_value(object(watched)).unwrap(),
+            )]);
             objects.followed.lock().get_mut(&reference).unwrap().latest = watched;
-            assert_eq!(objects.contents(&reference, is_refresh).await.unwrap()["key"], expected.as_bytes(), "{why}");
+            assert_eq!(
+                objects.contents(&reference, is_refresh).await.unwrap()["key"],
+                expected.as_bytes(),
+                "{why}"
+            );
         }
     }
 
-    /// Serves one ConfigMap, and watches without events. Once `overloaded` is cancelled, it ends and rejects all watches.
+    /// Serves one ConfigMap, and watches without events. Once `overloaded` is cancelled, it ends
+    /// and rejects all watches.
     #[derive(Default)]
     struct Server {
         version: Mutex<u8>,
@@ -261,10 +292,19 @@ mod tests {
             } else if request.uri().query().unwrap().contains("watch=true") {
                 self.watch_requested.notify_one();
                 if !self.overloaded.is_cancelled() {
-                    let events = stream::pending().take_until(self.overloaded.clone().cancelled_owned());
+                    let events =
+                        stream::pending().take_until(self.overloaded.clone().cancelled_owned());
                     return Ok(Response::new(ResponseBody::new(StreamBody::new(events.map(Ok)))));
                 }
-                (429, json!({"kind": "Status", "status": "Failure", "reason": "TooManyRequests", "code": 429}))
+                (
+                    429,
+                    json!({
+                        "kind": "Status",
+                        "status": "Failure",
+                        "reason": "TooManyRequests",
+                        "code": 429,
+                    }),
+                )
             } else {
                 (200, json!({"metadata": {"resourceVersion": version}, "items": [object]}))
             };
@@ -278,8 +318,13 @@ mod tests {
         let server = Arc::new(Server::default());
         let objects = Objects::new(Client::new(Arc::<Server>::clone(&server), "test"));
         let reference = (CONFIG_MAPS, "n".to_owned(), "c".to_owned());
-        let refresh = async || objects.contents(&reference, true).await.unwrap().remove("key").unwrap();
-        let next_watch = async || tokio::time::timeout(Duration::from_secs(30), server.watch_requested.notified()).await.unwrap();
+        let refresh =
+            async || objects.contents(&reference, true).await.unwrap().remove("key").unwrap();
+        let next_watch = async || {
+            tokio::time::timeout(Duration::from_secs(30), server.watch_requested.notified())
+                .await
+                .unwrap()
+        };
         objects.follow("pod", &[reference.clone()].into(), &Subscriber::default());
         next_watch().await;
         assert_eq!(refresh().await, b"0");
@@ -292,15 +337,27 @@ mod tests {
 
     #[test]
     fn references_cover_volumes_projections_and_env() {
-        let pod: Pod = serde_json::from_value(json!({"metadata": {"namespace": "n"}, "spec": {
-            "volumes": [
-                {"name": "a", "configMap": {"name": "c"}}, {"name": "b", "secret": {"secretName": "s"}},
-                {"name": "p", "projected": {"sources": [{"configMap": {"name": "d"}}, {"secret": {"name": "s"}}]}},
-            ],
-            "containers": [{"name": "x", "envFrom": [{"configMapRef": {"name": "e"}}]}],
-        }}))
+        let pod: Pod = serde_json::from_value(json!({
+            "metadata": {"namespace": "n"},
+            "spec": {
+                "volumes": [
+                    {"name": "a", "configMap": {"name": "c"}},
+                    {"name": "b", "secret": {"secretName": "s"}},
+                    {
+                        "name": "p",
+                        "projected": {
+                            "sources": [{"configMap": {"name": "d"}}, {"secret": {"name": "s"}}],
+                        },
+                    },
+                ],
+                "containers": [{"name": "x", "envFrom": [{"configMapRef": {"name": "e"}}]}],
+            },
+        }))
         .unwrap();
-        let names: Vec<_> = references(&pod).into_iter().map(|(key, _, name)| format!("{}/{name}", key.plural)).collect();
+        let names: Vec<_> = references(&pod)
+            .into_iter()
+            .map(|(key, _, name)| format!("{}/{name}", key.plural))
+            .collect();
         assert_eq!(names, ["configmaps/c", "configmaps/d", "configmaps/e", "secrets/s"]);
     }
 }

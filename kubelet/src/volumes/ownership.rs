@@ -35,7 +35,8 @@ pub fn group(pod: &Pod) -> Option<u32> {
 /// Whether `fsGroupChangePolicy` is `OnRootMismatch`.
 pub fn only_on_mismatch(pod: &Pod) -> bool {
     let security = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
-    security.and_then(|security| security.fs_group_change_policy.as_deref()) == Some("OnRootMismatch")
+    security.and_then(|security| security.fs_group_change_policy.as_deref())
+        == Some("OnRootMismatch")
 }
 
 /// Adds the `fsGroup` permission bits to a mode.
@@ -58,14 +59,16 @@ pub fn apply(path: &Path, group: u32, only_on_mismatch: bool) -> io::Result<()> 
     one(CWD, path, OFlags::empty(), group)
 }
 
-/// Changes one file through a descriptor, because another pod using the volume could replace it with a symlink.
+/// Changes one file through a descriptor, because another pod using the volume could replace it
+/// with a symlink.
 fn one(directory: BorrowedFd<'_>, name: impl Arg, follow: OFlags, group: u32) -> io::Result<()> {
-    let held = match openat(directory, name, OFlags::PATH | OFlags::CLOEXEC | follow, Mode::empty()) {
+    let held = match openat(directory, name, OFlags::PATH | OFlags::CLOEXEC | follow, Mode::empty())
+    {
         Err(Errno::NOENT) => return Ok(()),
         held => held?,
     };
-    // This fails on NFS servers with root squashing and on snapshots within a volume. Ignore the error, since the pod may still
-    // be able to use the file.
+    // This fails on NFS servers with root squashing and on snapshots within a volume. Ignore the
+    // error, since the pod may still be able to use the file.
     if let Err(error) = change(&held, group) {
         tracing::debug!(group, %error, "cannot apply fsGroup to a file of a volume");
     }
@@ -80,7 +83,10 @@ fn change(held: &OwnedFd, group: u32) -> io::Result<()> {
         return Ok(());
     }
     let mode = mode(stat.st_mode & 0o7777, kind == FileType::Directory, false);
-    fs::set_permissions(format!("/proc/self/fd/{}", held.as_raw_fd()), fs::Permissions::from_mode(mode))
+    fs::set_permissions(
+        format!("/proc/self/fd/{}", held.as_raw_fd()),
+        fs::Permissions::from_mode(mode),
+    )
 }
 
 #[cfg(test)]
@@ -101,7 +107,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("a")).unwrap();
         fs::write(directory.path().join("a/b"), "").unwrap();
-        fs::set_permissions(directory.path().join("a/b"), fs::Permissions::from_mode(0o600)).unwrap();
+        fs::set_permissions(directory.path().join("a/b"), fs::Permissions::from_mode(0o600))
+            .unwrap();
         let other = tempfile::NamedTempFile::new().unwrap();
         std::os::unix::fs::symlink(other.path(), directory.path().join("a/link")).unwrap();
         let group = nix::unistd::getgid().as_raw();

@@ -1,8 +1,8 @@
 //! `subPath` mounts.
 //!
-//! Invariant: a container gets a path inside the volume, whatever symbolic links the volume contains and however they change
-//! concurrently. The resolved path is held by file descriptor and bind-mounted at a location that no container can reach, and the
-//! runtime receives that location.
+//! Invariant: a container gets a path inside the volume, whatever symbolic links the volume
+//! contains and however they change concurrently. The resolved path is held by file descriptor and
+//! bind-mounted at a location that no container can reach, and the runtime receives that location.
 
 use std::{
     fs::{self, File},
@@ -23,8 +23,8 @@ use rustix::{
 /// The pod's subdirectory for subPath bind mounts, named as in Kubernetes.
 pub const FOLDER: &str = "volume-subpaths";
 
-/// Bind-mounts a subPath of a volume at `at`, replacing any previous mount. Missing directories are created with the volume's
-/// mode.
+/// Bind-mounts a subPath of a volume at `at`, replacing any previous mount. Missing directories are
+/// created with the volume's mode.
 pub fn mount_sub_path(volume: &Path, part: &str, at: &Path) -> Result<(), String> {
     let wanted = Path::new(part);
     if wanted.is_absolute() {
@@ -35,16 +35,33 @@ pub fn mount_sub_path(volume: &Path, part: &str, at: &Path) -> Result<(), String
     }
     open(volume, wanted).and_then(|found| bind(&found, at)).map_err(|error| {
         // Keep the cause out of the message, since it could reveal host paths to the pod's owner.
-        tracing::debug!(volume = %volume.display(), sub_path = part, %error, "cannot mount a subPath");
-        format!("failed to prepare subPath {part:?}: it cannot be created, or resolves outside the volume")
+        tracing::debug!(
+            volume = %volume.display(),
+            sub_path = part,
+            %error,
+            "cannot mount a subPath",
+        );
+        format!(
+            "failed to prepare subPath {part:?}: it cannot be created, or resolves outside the \
+             volume"
+        )
     })
 }
 
 fn open(volume: &Path, part: &Path) -> io::Result<OwnedFd> {
     let whole = volume.canonicalize()?;
     let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let root = openat2(CWD, &whole, flags | OFlags::DIRECTORY, Mode::empty(), ResolveFlags::empty())?;
-    let inside = |path: &Path| openat2(&root, path, flags, Mode::empty(), ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS);
+    let root =
+        openat2(CWD, &whole, flags | OFlags::DIRECTORY, Mode::empty(), ResolveFlags::empty())?;
+    let inside = |path: &Path| {
+        openat2(
+            &root,
+            path,
+            flags,
+            Mode::empty(),
+            ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS,
+        )
+    };
     let mode = Mode::from_raw_mode(fstat(&root)?.st_mode & 0o7777);
     let mut at = PathBuf::from(".");
     for name in part.components().filter(|component| matches!(component, Component::Normal(_))) {
@@ -54,11 +71,20 @@ fn open(volume: &Path, part: &Path) -> io::Result<OwnedFd> {
             made => {
                 made?;
                 let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                fchmod(openat2(&directory, name.as_os_str(), flags, Mode::empty(), ResolveFlags::empty())?, mode)?;
+                fchmod(
+                    openat2(
+                        &directory,
+                        name.as_os_str(),
+                        flags,
+                        Mode::empty(),
+                        ResolveFlags::empty(),
+                    )?,
+                    mode,
+                )?;
             }
         }
-        // Resolve symlinks, including absolute ones. If they change afterwards, `RESOLVE_BENEATH` still confines the path to the
-        // volume.
+        // Resolve symlinks, including absolute ones. If they change afterwards, `RESOLVE_BENEATH`
+        // still confines the path to the volume.
         let real = whole.join(&at).join(name).canonicalize()?;
         at = Path::new(".").join(real.strip_prefix(&whole).map_err(io::Error::other)?);
     }
@@ -81,7 +107,8 @@ fn bind(found: &OwnedFd, at: &Path) -> io::Result<()> {
     Ok(move_mount(tree, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 
-/// Removes a previous container's mount at `at`. A container that is still running keeps its own mount.
+/// Removes a previous container's mount at `at`. A container that is still running keeps its own
+/// mount.
 fn remove_mount_point(at: &Path) -> io::Result<()> {
     loop {
         match unmount(at) {
@@ -100,7 +127,8 @@ fn remove_mount_point(at: &Path) -> io::Result<()> {
 /// Lazily unmounts a subPath mount.
 pub fn unmount(at: &Path) -> nix::Result<()> {
     // Make the mount private first, or unmounting its submounts would propagate to the volume.
-    let _ = mount(None::<&str>, at, None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>);
+    let _ =
+        mount(None::<&str>, at, None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>);
     umount2(at, MntFlags::MNT_DETACH)
 }
 
@@ -128,11 +156,15 @@ mod tests {
         assert_eq!(volume.join("a/b").metadata().unwrap().permissions().mode() & 0o7777, 0o1777);
         fs::write(volume.join("a/file"), "").unwrap();
         fs::create_dir(directory.path().join("beside")).unwrap();
-        for (link, to) in [("out", "/"), ("beside", "../beside"), ("in", "a/../a"), ("none", "gone")] {
+        for (link, to) in
+            [("out", "/"), ("beside", "../beside"), ("in", "a/../a"), ("none", "gone")]
+        {
             symlink(to, volume.join(link)).unwrap();
         }
         symlink(volume.join("a"), volume.join("whole")).unwrap();
-        for (part, end) in [("in/b", "v/a/b"), ("whole/file", "v/a/file"), (".", "v"), ("in/new", "v/a/new")] {
+        for (part, end) in
+            [("in/b", "v/a/b"), ("whole/file", "v/a/file"), (".", "v"), ("in/new", "v/a/new")]
+        {
             assert!(open(part).unwrap().ends_with(end), "{part}");
         }
         for part in ["out", "out/tmp", "beside", "beside/x", "none", "a/file/x"] {
@@ -157,7 +189,8 @@ mod tests {
         fs::rename(volume.join("part"), volume.join("before")).unwrap();
         symlink("/", volume.join("part")).unwrap();
         assert_eq!(fs::read_to_string(at.join("own")).unwrap(), "own");
-        // On a container restart the mount is replaced, and the previously mounted files stay intact.
+        // On a container restart the mount is replaced, and the previously mounted files stay
+        // intact.
         mount_sub_path(&volume, "file", &at).unwrap();
         assert_eq!(fs::read_to_string(&at).unwrap(), "a file");
         super::super::remove(&directory.path().join(FOLDER)).unwrap();

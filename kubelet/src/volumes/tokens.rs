@@ -58,13 +58,27 @@ impl Tokens {
         let mut tokens = self.0.lock();
         tokens.retain(|_, kept| kept.ends_at > now);
         // Renew at 80% of the lifetime, as Kubernetes does.
-        tokens.insert(key, CachedToken { token, renewed_at: now + (life * 4 / 5).min(USED_MAX), ends_at: now + life });
+        tokens.insert(
+            key,
+            CachedToken {
+                token,
+                renewed_at: now + (life * 4 / 5).min(USED_MAX),
+                ends_at: now + life,
+            },
+        );
     }
 }
 
-/// Returns a ServiceAccount token bound to the pod, renewing it when due. An empty audience means the API server.
-pub async fn token(access: &Access<'_>, pod: &Pod, audience: &str, seconds: Option<i64>) -> Result<Token, String> {
-    let audiences: Vec<&str> = Some(audience).into_iter().filter(|audience| !audience.is_empty()).collect();
+/// Returns a ServiceAccount token bound to the pod, renewing it when due. An empty audience means
+/// the API server.
+pub async fn token(
+    access: &Access<'_>,
+    pod: &Pod,
+    audience: &str,
+    seconds: Option<i64>,
+) -> Result<Token, String> {
+    let audiences: Vec<&str> =
+        Some(audience).into_iter().filter(|audience| !audience.is_empty()).collect();
     let seconds = seconds.unwrap_or(DEFAULT_EXPIRATION_SECONDS);
     let key = format!("{} {audiences:?} {seconds}", model::uid(pod));
     if let Some(known) = access.tokens.fresh(&key, Instant::now()) {
@@ -76,30 +90,55 @@ pub async fn token(access: &Access<'_>, pod: &Pod, audience: &str, seconds: Opti
             Ok(token)
         }
         Err(error) => {
-            let known = access.tokens.valid(&key, Instant::now()).ok_or_else(|| format!("failed to fetch token: {error}"))?;
-            tracing::warn!(pod = model::describe(pod), error, "cannot renew the pod's token yet; the current one is still valid");
+            let known = access
+                .tokens
+                .valid(&key, Instant::now())
+                .ok_or_else(|| format!("failed to fetch token: {error}"))?;
+            tracing::warn!(
+                pod = model::describe(pod),
+                error,
+                "cannot renew the pod's token yet; the current one is still valid"
+            );
             Ok(known)
         }
     }
 }
 
-async fn request(access: &Access<'_>, pod: &Pod, audiences: &[&str], seconds: i64) -> Result<(Token, Duration), String> {
-    let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref()).unwrap_or("default");
+async fn request(
+    access: &Access<'_>,
+    pod: &Pod,
+    audiences: &[&str],
+    seconds: i64,
+) -> Result<(Token, Duration), String> {
+    let account = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.service_account_name.as_deref())
+        .unwrap_or("default");
     let request = json!({
         "apiVersion": "authentication.k8s.io/v1",
         "kind": "TokenRequest",
         "spec": {
             "audiences": audiences,
             "expirationSeconds": seconds,
-            "boundObjectRef": { "apiVersion": "v1", "kind": "Pod", "name": model::name(pod), "uid": model::uid(pod) },
+            "boundObjectRef": {
+                "apiVersion": "v1",
+                "kind": "Pod",
+                "name": model::name(pod),
+                "uid": model::uid(pod),
+            },
         },
     });
-    let made: Result<Value, _> =
-        access.client.create_subresource(SERVICE_ACCOUNTS, model::namespace(pod), account, "token", &request).await;
-    read(&made.map_err(|error| error.to_string())?, seconds).ok_or_else(|| "the response contains no token".to_owned())
+    let made: Result<Value, _> = access
+        .client
+        .create_subresource(SERVICE_ACCOUNTS, model::namespace(pod), account, "token", &request)
+        .await;
+    read(&made.map_err(|error| error.to_string())?, seconds)
+        .ok_or_else(|| "the response contains no token".to_owned())
 }
 
-/// Extracts the token and its lifetime from a response. The API server may grant less than was requested.
+/// Extracts the token and its lifetime from a response. The API server may grant less than was
+/// requested.
 fn read(answer: &Value, requested_seconds: i64) -> Option<(Token, Duration)> {
     let text = answer["status"]["token"].as_str()?.to_owned();
     let expires = answer["status"]["expirationTimestamp"].as_str().unwrap_or_default().to_owned();
@@ -114,15 +153,24 @@ mod tests {
 
     #[test]
     fn token_renewal_is_based_on_granted_lifetime() {
-        let answer = json!({"spec": {"expirationSeconds": 3600}, "status": {"token": "t", "expirationTimestamp": "then"}});
+        let answer = json!({
+            "spec": {"expirationSeconds": 3600},
+            "status": {"token": "t", "expirationTimestamp": "then"},
+        });
         let (token, life) = read(&answer, 86_400).unwrap();
         assert_eq!(read(&json!({}), 600), None);
         let tokens = Tokens::default();
         let began = Instant::now();
         tokens.keep("a".into(), token.clone(), life, began);
         let after = |seconds| began + Duration::from_secs(seconds);
-        assert_eq!((tokens.fresh("a", after(2879)), tokens.fresh("a", after(2880))), (Some(token.clone()), None));
-        assert_eq!((tokens.valid("a", after(3599)), tokens.valid("a", after(3600))), (Some(token.clone()), None));
+        assert_eq!(
+            (tokens.fresh("a", after(2879)), tokens.fresh("a", after(2880))),
+            (Some(token.clone()), None)
+        );
+        assert_eq!(
+            (tokens.valid("a", after(3599)), tokens.valid("a", after(3600))),
+            (Some(token.clone()), None)
+        );
         tokens.keep("long".into(), token, Duration::from_secs(10 * 86_400), began);
         assert_eq!(tokens.fresh("long", began + USED_MAX), None);
     }

@@ -1,5 +1,5 @@
-//! Names of a CSI volume while it is attached to a node. The attach/detach controller and the kubelet, which waits for the
-//! attachment, must derive the same names.
+//! Names of a CSI volume while it is attached to a node. The attach/detach controller and the
+//! kubelet, which waits for the attachment, must derive the same names.
 
 use sha2::{Digest, Sha256};
 
@@ -15,7 +15,8 @@ pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
     format!("csi-{}", hex::encode(Sha256::digest(format!("{handle}{driver}{node}"))))
 }
 
-/// Whether a name has the format of `attachment_name`. VolumeAttachments with other names are managed by users.
+/// Whether a name has the format of `attachment_name`. VolumeAttachments with other names are
+/// managed by users.
 #[must_use]
 pub fn is_attachment_name(name: &str) -> bool {
     let digest = name.strip_prefix("csi-").unwrap_or_default();
@@ -29,7 +30,10 @@ mod tests {
     #[test]
     fn volume_and_attachment_names_match_kubernetes() {
         assert_eq!(volume_name("d.example", "h"), "kubernetes.io/csi/d.example^h");
-        assert!(is_attachment_name(&attachment_name("d.example", "h", "n")) && !is_attachment_name("csi-mine"));
+        assert!(
+            is_attachment_name(&attachment_name("d.example", "h", "n"))
+                && !is_attachment_name("csi-mine")
+        );
         // `printf 'hd.examplen' | sha256sum`
         assert_eq!(
             attachment_name("d.example", "h", "n"),

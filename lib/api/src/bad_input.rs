@@ -1,5 +1,5 @@
-//! Tests with malformed and oversized input: no decoder panics or runs for long, and each rejects the input with a Status or an
-//! error message.
+//! Tests with malformed and oversized input: no decoder panics or runs for long, and each rejects
+//! the input with a Status or an error message.
 #![allow(clippy::unwrap_used)]
 
 use proptest::prelude::*;
@@ -48,14 +48,27 @@ fn any_json() -> impl Strategy<Value = Value> {
         prop_oneof![
             proptest::collection::vec(inner.clone(), 0..4).prop_map(Value::from),
             proptest::collection::vec((name.clone(), inner), 0..5).prop_map(|members| {
-                Value::Object(members.into_iter().map(|(name, value)| (name.to_owned(), value)).collect::<Map<_, _>>())
+                Value::Object(
+                    members
+                        .into_iter()
+                        .map(|(name, value)| (name.to_owned(), value))
+                        .collect::<Map<_, _>>(),
+                )
             }),
         ]
     })
 }
 
 fn any_operation() -> impl Strategy<Value = Value> {
-    let verb = prop_oneof![Just("add"), Just("remove"), Just("replace"), Just("move"), Just("copy"), Just("test"), Just("?")];
+    let verb = prop_oneof![
+        Just("add"),
+        Just("remove"),
+        Just("replace"),
+        Just("move"),
+        Just("copy"),
+        Just("test"),
+        Just("?")
+    ];
     let path = prop_oneof![
         Just("/spec"),
         Just("/spec/containers/0"),
@@ -65,8 +78,9 @@ fn any_operation() -> impl Strategy<Value = Value> {
         Just("/~2"),
         Just("/a/99999999999")
     ];
-    (verb, path.clone(), path, any_json())
-        .prop_map(|(op, path, from, value)| json!({"op": op, "path": path, "from": from, "value": value}))
+    (verb, path.clone(), path, any_json()).prop_map(
+        |(op, path, from, value)| json!({"op": op, "path": path, "from": from, "value": value}),
+    )
 }
 
 proptest! {
@@ -92,13 +106,21 @@ proptest! {
     fn parsed_label_selectors_round_trip(keys in proptest::collection::vec("[a-z(),=!<> ]{0,8}", 0..6)) {
         let text = keys.join(",");
         if let Ok(selector) = LabelSelector::parse(&text) {
-            prop_assert_eq!(LabelSelector::parse(&selector.to_string()).unwrap().to_string(), selector.to_string());
+            prop_assert_eq!(
+                LabelSelector::parse(&selector.to_string()).unwrap().to_string(),
+                selector.to_string(),
+            );
         }
     }
 
     #[test]
     fn arbitrary_objects_and_patches_do_not_panic(object in any_json(), patch in any_json(), operations in proptest::collection::vec(any_operation(), 0..6)) {
-        let object = json!({"kind": "Pod", "apiVersion": "v1", "spec": object["spec"], "metadata": object["metadata"]});
+        let object = json!({
+            "kind": "Pod",
+            "apiVersion": "v1",
+            "spec": object["spec"],
+            "metadata": object["metadata"],
+        });
         let type_ = pods().type_().unwrap();
         let _ = decode::decode(object.to_string().as_bytes(), Expected::of(pods()).unwrap(), FieldValidation::Warn);
         for (kind, body) in [
@@ -117,7 +139,12 @@ proptest! {
     #[test]
     fn arbitrary_apply_configurations_do_not_panic(live in any_json(), config in any_json()) {
         use crate::managed::{Application, OneVersion, Owned, Writer, apply};
-        let pod = |value: &Value| json!({"kind": "Pod", "apiVersion": "v1", "spec": value["spec"], "metadata": {"name": "x"}});
+        let pod = |value: &Value| json!({
+            "kind": "Pod",
+            "apiVersion": "v1",
+            "spec": value["spec"],
+            "metadata": {"name": "x"},
+        });
         let live = pod(&live);
         let config = pod(&config);
         let none = FieldSet::default();
@@ -130,7 +157,8 @@ proptest! {
 
 /// This thread's CPU time in nanoseconds, which excludes other load on the machine.
 fn thread_cpu_time() -> u64 {
-    // Yield so that the scheduler updates the counter, which otherwise lags by up to a few milliseconds.
+    // Yield so that the scheduler updates the counter, which otherwise lags by up to a few
+    // milliseconds.
     std::thread::yield_now();
     let all = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     all.split(' ').next().unwrap().parse().unwrap()
@@ -145,7 +173,9 @@ const LONG: [Long; 9] = [
     ("objects in lists", |depth| nested("{\"a\":[", "]}", depth), read_deep),
     ("many fields", many_fields, |body| {
         let expected = Expected::of(pods()).unwrap();
-        assert!(decode::decode(body, expected, FieldValidation::Warn).unwrap().warnings.len() <= 100);
+        assert!(
+            decode::decode(body, expected, FieldValidation::Warn).unwrap().warnings.len() <= 100
+        );
     }),
     (
         "a long selector",
@@ -159,7 +189,8 @@ const LONG: [Long; 9] = [
     }),
     ("many keys that are retained", retained_keys, |body| {
         let pod = json!({"metadata": {"labels": {"a": "b"}}});
-        let patched = pods().patch(PatchType::Strategic, &pod, body, FieldValidation::Ignore).unwrap();
+        let patched =
+            pods().patch(PatchType::Strategic, &pod, body, FieldValidation::Ignore).unwrap();
         assert!(patched.object["metadata"]["labels"].get("a").is_none());
     }),
     ("many owners", many_owners, |body| {
@@ -172,13 +203,23 @@ const LONG: [Long; 9] = [
         let owned = managed::Owned::of(pods().type_().unwrap());
         let config = serde_json::from_slice::<Value>(body).unwrap();
         let ignored = &FieldSet::default();
-        let application = managed::Application { config: &config, writer: WRITER, kind: "Pod", force: false, ignored };
+        let application = managed::Application {
+            config: &config,
+            writer: WRITER,
+            kind: "Pod",
+            force: false,
+            ignored,
+        };
         assert!(managed::apply(&owned, &managed::OneVersion(&owned), None, &application).is_ok());
     }),
 ];
 
-const WRITER: managed::Writer<'static> =
-    managed::Writer { manager: "m", api_version: "v1", subresource: "", now: jiff::Timestamp::UNIX_EPOCH };
+const WRITER: managed::Writer<'static> = managed::Writer {
+    manager: "m",
+    api_version: "v1",
+    subresource: "",
+    now: jiff::Timestamp::UNIX_EPOCH,
+};
 
 fn retained_keys(count: usize) -> Vec<u8> {
     let names: Vec<String> = (0..count / 2).map(|number| format!("k{number}")).collect();
@@ -191,15 +232,26 @@ fn many_owners(count: usize) -> Vec<u8> {
     let owner = |number: usize| {
         let manager = number.to_string();
         let fields = json!({"f:status": {}});
-        json!({"manager": manager, "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1", "fieldsV1": fields})
+        json!({
+            "manager": manager,
+            "operation": "Update",
+            "apiVersion": "v1",
+            "fieldsType": "FieldsV1",
+            "fieldsV1": fields,
+        })
     };
-    json!({"metadata": {"managedFields": (0..count / 5).map(owner).collect::<Value>()}}).to_string().into_bytes()
+    json!({"metadata": {"managedFields": (0..count / 5).map(owner).collect::<Value>()}})
+        .to_string()
+        .into_bytes()
 }
 
 fn long_name(count: usize) -> Vec<u8> {
-    let env: Value = (0..count / 10).map(|number| json!({"name": number.to_string(), "value": "v"})).collect();
+    let env: Value =
+        (0..count / 10).map(|number| json!({"name": number.to_string(), "value": "v"})).collect();
     let container = json!({"name": "a".repeat(40 * count), "env": env});
-    json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [container]}}).to_string().into_bytes()
+    json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [container]}})
+        .to_string()
+        .into_bytes()
 }
 
 fn nested(open: &str, close: &str, depth: usize) -> Vec<u8> {
@@ -231,16 +283,21 @@ fn messages(depth: usize) -> Vec<u8> {
 
 fn read_deep(body: &[u8]) {
     // The value of an unknown field is skipped, regardless of its depth.
-    if let Err(status) = decode::decode(body, Expected::of(pods()).unwrap(), FieldValidation::Warn) {
+    if let Err(status) = decode::decode(body, Expected::of(pods()).unwrap(), FieldValidation::Warn)
+    {
         assert_eq!(status.code, 400);
     }
     let type_ = pods().type_().unwrap();
     for kind in [PatchType::Strategic, PatchType::Merge, PatchType::Json] {
-        assert_eq!(patch::apply(kind, &json!({}), body, type_, FieldValidation::Warn).unwrap_err().code, 400);
+        assert_eq!(
+            patch::apply(kind, &json!({}), body, type_, FieldValidation::Warn).unwrap_err().code,
+            400
+        );
     }
 }
 
-/// A 16 times larger input should take about 16 times as long; a quadratic algorithm would take 256 times as long.
+/// A 16 times larger input should take about 16 times as long; a quadratic algorithm would take 256
+/// times as long.
 #[test]
 fn cpu_time_scales_linearly_with_input_depth_and_length() {
     const MANY: usize = 100_000;

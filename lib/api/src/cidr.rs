@@ -1,4 +1,5 @@
-//! Parsing and validation of the CIDRs and IP addresses that several kinds contain, following Kubernetes' rules.
+//! Parsing and validation of the CIDRs and IP addresses that several kinds contain, following
+//! Kubernetes' rules.
 
 use std::{
     fmt,
@@ -7,15 +8,16 @@ use std::{
 
 use crate::check::{At, Errors};
 
-/// The error messages specific to strict validation. Values that an object already has are exempt, because they may predate these
-/// rules.
+/// The error messages specific to strict validation. Values that an object already has are exempt,
+/// because they may predate these rules.
 const STRICT_ERRORS: [&str; 3] = [
     "must not have leading 0s in IP or prefix length",
     "must not have an IPv4-mapped IPv6 address",
     "must not have bits set beyond the prefix length",
 ];
 
-/// An address range. `Display` prints the canonical network address, regardless of how the input was written.
+/// An address range. `Display` prints the canonical network address, regardless of how the input
+/// was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cidr {
     address: IpAddr,
@@ -23,11 +25,15 @@ pub struct Cidr {
 }
 
 impl Cidr {
-    /// Parses `10.0.0.0/8`. Also accepts `010.0.0.0/08`, which objects that predate strict validation may contain.
+    /// Parses `10.0.0.0/8`. Also accepts `010.0.0.0/08`, which objects that predate strict
+    /// validation may contain.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (address, length) = text.split_once('/')?;
-        let cidr = Self { address: decimal(address).or_else(|| address.parse().ok())?, length: number(length)? };
+        let cidr = Self {
+            address: decimal(address).or_else(|| address.parse().ok())?,
+            length: number(length)?,
+        };
         (cidr.length <= cidr.width()).then_some(cidr)
     }
 
@@ -68,14 +74,16 @@ impl Cidr {
     #[must_use]
     pub fn address(self, place: u128) -> Option<IpAddr> {
         let is_inside = self.host_bits() == 128 || place >> self.host_bits() == 0;
-        is_inside.then(|| self.with_bits((self.bits() & self.mask()) | (place << (128 - self.width()))))
+        is_inside
+            .then(|| self.with_bits((self.bits() & self.mask()) | (place << (128 - self.width()))))
     }
 
     /// The offset of an address; `None` if it is out of range.
     #[must_use]
     pub fn place(self, address: IpAddr) -> Option<u128> {
         let other = Self { address, length: self.length };
-        let is_inside = self.is_v6() == address.is_ipv6() && (self.bits() ^ other.bits()) & self.mask() == 0;
+        let is_inside =
+            self.is_v6() == address.is_ipv6() && (self.bits() ^ other.bits()) & self.mask() == 0;
         is_inside.then(|| (other.bits() & !self.mask()) >> (128 - self.width()))
     }
 
@@ -95,7 +103,9 @@ impl Cidr {
     /// Whether `other` is a strict subset of this range.
     #[must_use]
     pub fn strictly_contains(self, other: Self) -> bool {
-        self.is_v6() == other.is_v6() && self.length < other.length && (self.bits() ^ other.bits()) & self.mask() == 0
+        self.is_v6() == other.is_v6()
+            && self.length < other.length
+            && (self.bits() ^ other.bits()) & self.mask() == 0
     }
 
     /// Whether all host bits are zero.
@@ -137,11 +147,14 @@ pub fn cidr_error(text: &str) -> Option<&'static str> {
     }
 }
 
-/// The strict validation error for an IP address, if any. Forms that parsers interpret differently are rejected.
+/// The strict validation error for an IP address, if any. Forms that parsers interpret differently
+/// are rejected.
 #[must_use]
 pub fn address_error(text: &str) -> Option<&'static str> {
     match text.parse::<IpAddr>() {
-        Ok(IpAddr::V6(address)) if address.to_ipv4_mapped().is_some() => Some("must not be an IPv4-mapped IPv6 address"),
+        Ok(IpAddr::V6(address)) if address.to_ipv4_mapped().is_some() => {
+            Some("must not be an IPv4-mapped IPv6 address")
+        }
         Ok(_) => None,
         Err(_) if decimal(text).is_some() => Some("must not have leading 0s"),
         Err(_) => Some("must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"),
@@ -156,18 +169,23 @@ pub(crate) fn check_address(at: &At<'_>, errors: &mut Errors) {
 /// Drops the strict validation errors for CIDRs that the old object already had.
 pub fn ratchet<'a>(errors: &mut Errors, had: impl Iterator<Item = &'a str>) {
     let had: Vec<String> = had.map(|text| format!("{text:?}")).collect();
-    errors.retain(|error| !STRICT_ERRORS.contains(&error.detail.as_str()) || !had.contains(&error.value));
+    errors.retain(|error| {
+        !STRICT_ERRORS.contains(&error.detail.as_str()) || !had.contains(&error.value)
+    });
 }
 
 /// Like `address_error`, but also requires the canonical form.
 #[must_use]
 pub fn canonical_address_error(text: &str) -> Option<String> {
-    let other = || text.parse::<IpAddr>().ok().map(|address| address.to_string()).filter(|usual| usual != text);
+    let other = || {
+        text.parse::<IpAddr>().ok().map(|address| address.to_string()).filter(|usual| usual != text)
+    };
     let is_odd = || other().map(|usual| format!("must be in canonical form ({usual:?})"));
     address_error(text).map(str::to_owned).or_else(is_odd)
 }
 
-/// Validates a CIDR field. A parsable CIDR is returned even if strict validation fails, so that it can be compared with others.
+/// Validates a CIDR field. A parsable CIDR is returned even if strict validation fails, so that it
+/// can be compared with others.
 pub(crate) fn check(at: &At<'_>, errors: &mut Errors) -> Option<Cidr> {
     if let Some(error) = cidr_error(at.text()) {
         at.invalid(error, errors);
@@ -186,18 +204,26 @@ mod tests {
         assert!(cidr("10.0.0.0/8").strictly_contains(cidr("10.1.0.0/16")));
         assert!(!cidr("10.0.0.0/8").strictly_contains(cidr("10.0.0.0/8")));
         assert!(!cidr("10.0.0.0/8").strictly_contains(cidr("11.0.0.0/16")));
-        assert!(cidr("::/0").strictly_contains(cidr("fd00::/8")) && !cidr("::/0").strictly_contains(cidr("10.0.0.0/8")));
+        assert!(
+            cidr("::/0").strictly_contains(cidr("fd00::/8"))
+                && !cidr("::/0").strictly_contains(cidr("10.0.0.0/8"))
+        );
         assert!(cidr("10.0.0.0/8").is_network() && !cidr("10.0.0.1/8").is_network());
         assert!(Cidr::parse("10.0.0.0/33").is_none() && Cidr::parse("10.0.0.0").is_none());
     }
 
     #[test]
     fn addresses_and_offsets_round_trip() {
-        for (range, place, address) in [("10.244.0.0/16", 258, "10.244.1.2"), ("fd00:1::/64", 0x1_0002, "fd00:1::1:2")] {
+        for (range, place, address) in
+            [("10.244.0.0/16", 258, "10.244.1.2"), ("fd00:1::/64", 0x1_0002, "fd00:1::1:2")]
+        {
             let range = Cidr::parse(range).unwrap();
             let address = address.parse().unwrap();
             assert_eq!((range.address(place), range.place(address)), (Some(address), Some(place)));
-            assert_eq!((range.address(1 << range.host_bits()), range.place("::1".parse().unwrap())), (None, None));
+            assert_eq!(
+                (range.address(1 << range.host_bits()), range.place("::1".parse().unwrap())),
+                (None, None)
+            );
         }
     }
 
@@ -211,14 +237,21 @@ mod tests {
         ] {
             assert_eq!(Cidr::parse(text).unwrap().to_string(), network);
         }
-        assert!(["10.0.0.0/+8", "10.0.0/8", "10.0.0.0.0/8", "10.0.0.0/"].iter().all(|text| Cidr::parse(text).is_none()));
+        assert!(
+            ["10.0.0.0/+8", "10.0.0/8", "10.0.0.0.0/8", "10.0.0.0/"]
+                .iter()
+                .all(|text| Cidr::parse(text).is_none())
+        );
     }
 
     #[test]
     fn strict_validation_rejects_ambiguous_addresses() {
-        for (text, word) in
-            [("10.0.0.010", "leading 0s"), ("::ffff:10.0.0.1", "mapped"), ("10.0.0", "valid IP"), ("", "valid IP")]
-        {
+        for (text, word) in [
+            ("10.0.0.010", "leading 0s"),
+            ("::ffff:10.0.0.1", "mapped"),
+            ("10.0.0", "valid IP"),
+            ("", "valid IP"),
+        ] {
             assert!(address_error(text).unwrap().contains(word), "{text}");
         }
         assert_eq!((address_error("10.0.0.1"), address_error("2001:DB8::1")), (None, None));
@@ -226,9 +259,12 @@ mod tests {
 
     #[test]
     fn strict_validation_rejects_ambiguous_cidrs() {
-        for (text, word) in
-            [("10.0.0.0/08", "leading"), ("010.0.0.0/8", "leading"), ("::ffff:10.0.0.0/104", "mapped"), ("10.0.0.1/8", "bits")]
-        {
+        for (text, word) in [
+            ("10.0.0.0/08", "leading"),
+            ("010.0.0.0/8", "leading"),
+            ("::ffff:10.0.0.0/104", "mapped"),
+            ("10.0.0.1/8", "bits"),
+        ] {
             assert!(cidr_error(text).unwrap().contains(word), "{text}");
         }
         assert_eq!((cidr_error("10.0.0.0/8"), cidr_error("2001:DB8::/32")), (None, None));

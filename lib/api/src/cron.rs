@@ -1,5 +1,6 @@
-//! Cron schedules in the syntax that Kubernetes accepts: five fields, names, ranges, steps, descriptors such as `@daily` and
-//! `@every`, and a time zone. Errors have the messages of the cron library that Kubernetes uses.
+//! Cron schedules in the syntax that Kubernetes accepts: five fields, names, ranges, steps,
+//! descriptors such as `@daily` and `@every`, and a time zone. Errors have the messages of the cron
+//! library that Kubernetes uses.
 //!
 //! A time that daylight saving skips does not fire; a time that it repeats fires twice.
 
@@ -39,7 +40,8 @@ struct Range {
     names: &'static [&'static str],
 }
 
-const MONTHS: &[&str] = &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
+const MONTHS: &[&str] =
+    &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const DAYS: &[&str] = &["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 const RANGES: [Range; 5] = [
     Range { min: 0, max: 59, names: &[] },
@@ -49,7 +51,8 @@ const RANGES: [Range; 5] = [
     Range { min: 0, max: 6, names: DAYS },
 ];
 
-/// Parses one of the parts between commas: `*`, `3`, `mon-fri`, `*/15`. Returns its bit set and whether it is a wildcard.
+/// Parses one of the parts between commas: `*`, `3`, `mon-fri`, `*/15`. Returns its bit set and
+/// whether it is a wildcard.
 fn parse_part(part: &str, range: &Range) -> Result<(u64, bool), String> {
     let mut slashed = part.split('/');
     let limits: Vec<&str> = slashed.next().unwrap_or_default().split('-').collect();
@@ -80,7 +83,10 @@ fn parse_part(part: &str, range: &Range) -> Result<(u64, bool), String> {
         Err(format!("step of range should be a positive number: {part}"))
     } else {
         let values = (first..=last).step_by(usize::try_from(step).unwrap_or(usize::MAX));
-        Ok((values.fold(0, |bits, value| bits | (1 << value)), step == 1 && matches!(limits[..], ["*" | "?", ..])))
+        Ok((
+            values.fold(0, |bits, value| bits | (1 << value)),
+            step == 1 && matches!(limits[..], ["*" | "?", ..]),
+        ))
     }
 }
 
@@ -93,11 +99,15 @@ fn number(text: &str, range: &Range) -> Result<i64, String> {
 }
 
 fn integer(text: &str) -> Result<i64, String> {
-    let invalid = |why: &str| format!("failed to parse int from {text}: strconv.Atoi: parsing {text:?}: {why}");
+    let invalid = |why: &str| {
+        format!("failed to parse int from {text}: strconv.Atoi: parsing {text:?}: {why}")
+    };
     match text.parse::<i64>() {
         Ok(number) if number < 0 => Err(format!("negative number ({number}) not allowed: {text}")),
         Ok(number) => Ok(number),
-        Err(error) if matches!(error.kind(), IntErrorKind::PosOverflow | IntErrorKind::NegOverflow) => {
+        Err(error)
+            if matches!(error.kind(), IntErrorKind::PosOverflow | IntErrorKind::NegOverflow) =>
+        {
             Err(invalid("value out of range"))
         }
         Err(_) => Err(invalid("invalid syntax")),
@@ -106,14 +116,17 @@ fn integer(text: &str) -> Result<i64, String> {
 
 /// Parses the duration after `@every` and truncates it to seconds. The minimum is one second.
 fn interval(text: &str) -> Result<Duration, String> {
-    let nanos = kontiki_duration::parse_nanos(text)
-        .map_err(|error| format!("failed to parse duration @every {text}: time: {error} {text:?}"))?;
+    let nanos = kontiki_duration::parse_nanos(text).map_err(|error| {
+        format!("failed to parse duration @every {text}: time: {error} {text:?}")
+    })?;
     Ok(Duration::from_secs((nanos / 1_000_000_000).max(1).unsigned_abs()))
 }
 
 /// Splits off the time zone of a `TZ=` or `CRON_TZ=` prefix.
 fn split_zone(text: &str) -> (Option<&str>, &str) {
-    let Some(rest) = text.strip_prefix("TZ=").or_else(|| text.strip_prefix("CRON_TZ=")) else { return (None, text) };
+    let Some(rest) = text.strip_prefix("TZ=").or_else(|| text.strip_prefix("CRON_TZ=")) else {
+        return (None, text);
+    };
     rest.split_once(' ').map_or((None, ""), |(zone, rest)| (Some(zone), rest.trim()))
 }
 
@@ -126,7 +139,8 @@ impl Schedule {
     /// Parses a schedule; `zone` is the CronJob's `spec.timeZone`.
     pub fn parse(text: &str, zone: Option<&str>) -> Result<Self, String> {
         let (prefix, text) = split_zone(text.trim());
-        let unknown = |name: &str| format!("provided bad location {name}: unknown time zone {name}");
+        let unknown =
+            |name: &str| format!("provided bad location {name}: unknown time zone {name}");
         let zone = match prefix.or(zone) {
             None | Some("" | "UTC") => TimeZone::UTC,
             Some(name) => time_zone::find(name).ok_or_else(|| unknown(name))?,
@@ -143,13 +157,19 @@ impl Schedule {
             "@hourly" => "0 * * * *",
             _ => match text.strip_prefix("@every ") {
                 Some(every) => return Ok(Self::Every(interval(every)?)),
-                None if text.starts_with('@') => return Err(format!("unrecognized descriptor: {text}")),
+                None if text.starts_with('@') => {
+                    return Err(format!("unrecognized descriptor: {text}"));
+                }
                 None => text,
             },
         };
         let fields: Vec<_> = fields.split_whitespace().collect();
         if fields.len() != RANGES.len() {
-            return Err(format!("expected exactly 5 fields, found {}: [{}]", fields.len(), fields.join(" ")));
+            return Err(format!(
+                "expected exactly 5 fields, found {}: [{}]",
+                fields.len(),
+                fields.join(" ")
+            ));
         }
         let mut parsed = [(0, false); 5];
         for ((field, range), (bits, any)) in fields.iter().zip(&RANGES).zip(&mut parsed) {
@@ -159,8 +179,19 @@ impl Schedule {
                 *any |= is_wildcard;
             }
         }
-        let [(minutes, _), (hours, _), (days, any_day), (months, _), (weekdays, any_weekday)] = parsed;
-        Ok(Self::Clock(Box::new(Fields { minutes, hours, days, months, weekdays, any_day: (any_day, any_weekday) }), zone))
+        let [(minutes, _), (hours, _), (days, any_day), (months, _), (weekdays, any_weekday)] =
+            parsed;
+        Ok(Self::Clock(
+            Box::new(Fields {
+                minutes,
+                hours,
+                days,
+                months,
+                weekdays,
+                any_day: (any_day, any_weekday),
+            }),
+            zone,
+        ))
     }
 
     /// The next scheduled time after `after`, if any.
@@ -262,7 +293,10 @@ mod tests {
 
     #[test]
     fn schedules_honour_time_zones_and_daylight_saving() {
-        assert_eq!(times("0 9 * * *", Some("Asia/Tokyo"), "2026-01-01T00:00:00Z", 1), ["2026-01-02T00:00:00Z"]);
+        assert_eq!(
+            times("0 9 * * *", Some("Asia/Tokyo"), "2026-01-01T00:00:00Z", 1),
+            ["2026-01-02T00:00:00Z"]
+        );
         let berlin = Some("Europe/Berlin");
         assert_eq!(
             times("30 2 * * *", berlin, "2026-03-28T12:00:00Z", 1),
@@ -271,7 +305,10 @@ mod tests {
         );
         let twice = ["2026-10-25T00:30:00Z", "2026-10-25T01:30:00Z", "2026-10-26T01:30:00Z"];
         assert_eq!(times("30 2 * * *", berlin, "2026-10-24T12:00:00Z", 3), twice);
-        assert_eq!(times("TZ=Asia/Tokyo 0 9 * * *", None, "2026-01-01T00:00:00Z", 1), ["2026-01-02T00:00:00Z"]);
+        assert_eq!(
+            times("TZ=Asia/Tokyo 0 9 * * *", None, "2026-01-01T00:00:00Z", 1),
+            ["2026-01-02T00:00:00Z"]
+        );
     }
 
     #[test]
@@ -302,11 +339,18 @@ mod tests {
             ("* * * *", "expected exactly 5 fields, found 4: [* * * *]"),
             ("60 * * * *", "end of range (60) above maximum (59): 60"),
             ("* * 0 * *", "beginning of range (0) below minimum (1): 0"),
-            ("x * * * *", "failed to parse int from x: strconv.Atoi: parsing \"x\": invalid syntax"),
+            (
+                "x * * * *",
+                "failed to parse int from x: strconv.Atoi: parsing \"x\": invalid syntax",
+            ),
             ("@often", "unrecognized descriptor: @often"),
             ("@every .h", "failed to parse duration @every .h: time: invalid duration \".h\""),
             ("@every 5", "failed to parse duration @every 5: time: missing unit in duration \"5\""),
-            ("@every 1h 5m", "failed to parse duration @every 1h 5m: time: unknown unit \"h \" in duration \"1h 5m\""),
+            (
+                "@every 1h 5m",
+                "failed to parse duration @every 1h 5m: time: unknown unit \"h \" in duration \
+                 \"1h 5m\"",
+            ),
             ("*/-5 * * * *", "negative number (-5) not allowed: -5"),
             ("5000000000 * * * *", "end of range (5000000000) above maximum (59): 5000000000"),
             ("1-2-3 * * * *", "too many hyphens: 1-2-3"),

@@ -7,7 +7,9 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-use kontiki_cel::{Budget, Environment, EvalError, Extent, Host, Key, Program, Sizes, Type, TypeTable, Value};
+use kontiki_cel::{
+    Budget, Environment, EvalError, Extent, Host, Key, Program, Sizes, Type, TypeTable, Value,
+};
 use serde::Deserialize;
 
 use crate::cel::{CompileError, compile};
@@ -55,7 +57,8 @@ static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
     Environment::new(Arc::new(table)).with(DEVICE, Type::object(DEVICE)).with_bindings()
 });
 
-/// Size bounds for cost estimation: the lengths of the driver name and of attribute values, and the number of map entries.
+/// Size bounds for cost estimation: the lengths of the driver name and of attribute values, and the
+/// number of map entries.
 static EXTENT: LazyLock<Extent> = LazyLock::new(|| {
     let sized = |size: u64| Extent { size, ..Extent::default() };
     let map = |items: Extent| Extent { items: Some(Box::new(items)), ..sized(32) };
@@ -65,7 +68,10 @@ static EXTENT: LazyLock<Extent> = LazyLock::new(|| {
         ("attributes", map(Extent { has_named_items: true, ..map(sized(64)) })),
         ("capacity", map(map(sized(0)))),
     ];
-    let device = Extent { fields: fields.map(|(name, extent)| (name.to_owned(), extent)).into(), ..Extent::default() };
+    let device = Extent {
+        fields: fields.map(|(name, extent)| (name.to_owned(), extent)).into(),
+        ..Extent::default()
+    };
     Extent { fields: [(DEVICE.to_owned(), device)].into(), ..Extent::default() }
 });
 
@@ -107,7 +113,9 @@ impl Selector {
         *spent += budget.spent();
         match answer {
             Ok(Value::Bool(answer)) => Ok(answer),
-            Ok(other) => Err(format!("CEL runtime error: expected a bool, got {}", other.type_name())),
+            Ok(other) => {
+                Err(format!("CEL runtime error: expected a bool, got {}", other.type_name()))
+            }
             Err(error) => Err(format!("CEL runtime error: {error}")),
         }
     }
@@ -115,8 +123,14 @@ impl Selector {
 
 impl Device<'_> {
     fn value(&self) -> Value {
-        let attributes = self.attributes.iter().filter_map(|(name, attribute)| Some((name.as_str(), attribute.value()?)));
-        let capacity = self.capacity.iter().filter_map(|(name, amount)| Some((*name, Value::quantity(amount)?)));
+        let attributes = self
+            .attributes
+            .iter()
+            .filter_map(|(name, attribute)| Some((name.as_str(), attribute.value()?)));
+        let capacity = self
+            .capacity
+            .iter()
+            .filter_map(|(name, amount)| Some((*name, Value::quantity(amount)?)));
         Value::map(BTreeMap::from([
             (Key::text("driver"), Value::text(self.driver)),
             (Key::text("allowMultipleAllocations"), Value::Bool(self.is_shared)),
@@ -134,7 +148,8 @@ impl Attribute {
     }
 }
 
-/// Attributes or capacities grouped by domain. Indexing an unknown domain yields an empty map instead of an error.
+/// Attributes or capacities grouped by domain. Indexing an unknown domain yields an empty map
+/// instead of an error.
 #[derive(Debug)]
 struct Domains(BTreeMap<Key, BTreeMap<Key, Value>>);
 
@@ -176,9 +191,13 @@ mod tests {
     #[test]
     fn selector_matches_on_driver_attributes_and_capacity() {
         let known = json!({
-            "model": {"string": "a100"}, "example.com/numa": {"int": 1}, "fast": {"bool": true}, "version": {"version": "1.2.3"},
+            "model": {"string": "a100"},
+            "example.com/numa": {"int": 1},
+            "fast": {"bool": true},
+            "version": {"version": "1.2.3"},
         });
-        let attributes: BTreeMap<String, Attribute> = serde_json::from_value(known).unwrap_or_default();
+        let attributes: BTreeMap<String, Attribute> =
+            serde_json::from_value(known).unwrap_or_default();
         let device = Device {
             driver: "gpu.example.com",
             is_shared: false,
@@ -187,16 +206,30 @@ mod tests {
         };
         for (expression, expected) in [
             ("device.driver == 'gpu.example.com'", Ok(true)),
-            ("device.attributes['gpu.example.com'].model == 'a100' && device.attributes['example.com'].numa == 1", Ok(true)),
+            (
+                "device.attributes['gpu.example.com'].model == 'a100' && \
+                 device.attributes['example.com'].numa == 1",
+                Ok(true),
+            ),
             ("device.attributes['gpu.example.com'].fast", Ok(true)),
             ("device.attributes['gpu.example.com'].version.isLessThan(semver('1.2.0'))", Ok(false)),
-            ("device.capacity['gpu.example.com'].memory.compareTo(quantity('40Gi')) >= 0", Ok(true)),
+            (
+                "device.capacity['gpu.example.com'].memory.compareTo(quantity('40Gi')) >= 0",
+                Ok(true),
+            ),
             ("has(device.attributes['other.com'].model)", Ok(false)),
             ("'other.com' in device.attributes", Ok(false)),
             ("'model' in device.attributes['gpu.example.com']", Ok(true)),
-            ("device.attributes['other.com'].model == 'x'", Err("CEL runtime error: no such key: model".to_owned())),
+            (
+                "device.attributes['other.com'].model == 'x'",
+                Err("CEL runtime error: no such key: model".to_owned()),
+            ),
         ] {
-            assert_eq!(Selector::new(expression).matches(&device, &mut 0), expected, "{expression}");
+            assert_eq!(
+                Selector::new(expression).matches(&device, &mut 0),
+                expected,
+                "{expression}"
+            );
         }
         assert!(Selector::new("device.driver").compile_error().is_some());
         assert!(
@@ -223,9 +256,21 @@ mod tests {
         }
         for (expression, is_too_complex) in [
             ("device.attributes.exists_one(x, x == 'gpu.example.com')", false),
-            ("device.attributes['gpu.example.com'].exists(x, x.startsWith('a') || x in ['b', 'c'])", false),
-            ("device.attributes['a.com'].model.lowerAscii().contains('x') || 'm' in device.capacity['a.com']", false),
-            ("device.attributes['a.com'].models.split(',').exists(x, x.trim().matches('^[a-z]+$') && x.size() > 2)", true),
+            (
+                "device.attributes['gpu.example.com'].exists(x, x.startsWith('a') || x in ['b', \
+                 'c'])",
+                false,
+            ),
+            (
+                "device.attributes['a.com'].model.lowerAscii().contains('x') || 'm' in \
+                 device.capacity['a.com']",
+                false,
+            ),
+            (
+                "device.attributes['a.com'].models.split(',').exists(x, \
+                 x.trim().matches('^[a-z]+$') && x.size() > 2)",
+                true,
+            ),
             ("lists.range(8).exists(x, device.attributes['a.com'].numa == x)", false),
             ("device.capacity['a.com'].memory.compareTo(quantity('1Gi')) >= 0", false),
             ("lists.range(100000).distinct().size() > 0", true),

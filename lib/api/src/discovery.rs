@@ -1,7 +1,8 @@
 //! Discovery: the served groups, versions and resources.
 //!
-//! The documents are generated from the registry, in the legacy form (one document for each group and version) and in the
-//! aggregated form (two documents in total), which clients request since 1.26.
+//! The documents are generated from the registry, in the legacy form (one document for each group
+//! and version) and in the aggregated form (two documents in total), which clients request since
+//! 1.26.
 //!
 //! <https://kubernetes.io/docs/concepts/overview/kubernetes-api/#discovery-api>
 
@@ -39,15 +40,16 @@ pub fn api_group_list(served: Served<'_>) -> Value {
 /// `/apis/GROUP`; `None` for a group that is not served.
 #[must_use]
 pub fn api_group(served: Served<'_>, group: &str) -> Option<Value> {
-    let known = group_names(served).into_iter().find(|known| *known == group && !known.is_empty())?;
+    let known =
+        group_names(served).into_iter().find(|known| *known == group && !known.is_empty())?;
     let mut document = group_entry(served, known);
     document["kind"] = "APIGroup".into();
     document["apiVersion"] = "v1".into();
     Some(document)
 }
 
-/// `/api/v1` or `/apis/GROUP/VERSION`. Fields are serialized in the same order as in Kubernetes, because scripts match substrings
-/// of the response.
+/// `/api/v1` or `/apis/GROUP/VERSION`. Fields are serialized in the same order as in Kubernetes,
+/// because scripts match substrings of the response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ResourceList {
@@ -84,13 +86,19 @@ pub fn api_resource_list(served: Served<'_>, group: &str, version: &str) -> Opti
     let mut resources = Vec::new();
     for resource in resources_of(served, group, version) {
         resources.push(resource_entry(resource));
-        resources.extend(resource.subresources.iter().map(|part| subresource_entry(resource, part)));
+        resources
+            .extend(resource.subresources.iter().map(|part| subresource_entry(resource, part)));
     }
     if resources.is_empty() {
         return None;
     }
     let api_version = if group.is_empty() { "" } else { "v1" };
-    Some(ResourceList { kind: "APIResourceList", api_version, group_version: group_version(group, version), resources })
+    Some(ResourceList {
+        kind: "APIResourceList",
+        api_version,
+        group_version: group_version(group, version),
+        resources,
+    })
 }
 
 /// `/api` (`core`) or `/apis` in the aggregated form, in one of [`AGGREGATED_VERSIONS`].
@@ -106,7 +114,8 @@ pub fn aggregated(served: Served<'_>, core: bool, form: &str) -> Value {
     })
 }
 
-/// Hashes a document. The quoted hash is its `ETag`: clients send it in `If-None-Match` and get 304 if nothing changed.
+/// Hashes a document. The quoted hash is its `ETag`: clients send it in `If-None-Match` and get 304
+/// if nothing changed.
 #[must_use]
 pub fn hash(document: &[u8]) -> String {
     Sha512::digest(document).iter().map(|byte| format!("{byte:02X}")).collect()
@@ -114,17 +123,28 @@ pub fn hash(document: &[u8]) -> String {
 
 /// Group names in discovery order.
 fn group_names(served: Served<'_>) -> Vec<&'static str> {
-    let mut groups: Vec<_> = registry::group_versions_of(served).into_iter().map(|(group, _)| group).collect();
+    let mut groups: Vec<_> =
+        registry::group_versions_of(served).into_iter().map(|(group, _)| group).collect();
     groups.dedup();
     groups
 }
 
 fn versions_of(served: Served<'_>, group: &str) -> impl Iterator<Item = &'static str> {
-    registry::group_versions_of(served).into_iter().filter(move |(known, _)| *known == group).map(|(_, version)| version)
+    registry::group_versions_of(served)
+        .into_iter()
+        .filter(move |(known, _)| *known == group)
+        .map(|(_, version)| version)
 }
 
-fn resources_of<'a>(served: Served<'a>, group: &'a str, version: &'a str) -> impl Iterator<Item = &'static Resource> + 'a {
-    served.iter().copied().filter(move |resource| resource.key.group == group && resource.key.version == version)
+fn resources_of<'a>(
+    served: Served<'a>,
+    group: &'a str,
+    version: &'a str,
+) -> impl Iterator<Item = &'static Resource> + 'a {
+    served
+        .iter()
+        .copied()
+        .filter(move |resource| resource.key.group == group && resource.key.version == version)
 }
 
 fn group_version(group: &str, version: &str) -> String {
@@ -132,7 +152,12 @@ fn group_version(group: &str, version: &str) -> String {
 }
 
 fn group_entry(served: Served<'_>, group: &'static str) -> Value {
-    let entry = |version: &str| json!({ "groupVersion": group_version(group, version), "version": version });
+    let entry = |version: &str| {
+        json!({
+            "groupVersion": group_version(group, version),
+            "version": version,
+        })
+    };
     let versions: Vec<Value> = versions_of(served, group).map(entry).collect();
     json!({ "name": group, "versions": versions, "preferredVersion": versions.first() })
 }
@@ -143,20 +168,29 @@ fn set_if_non_empty(entry: &mut Value, field: &str, words: &[&str]) {
     }
 }
 
-/// Hash that lets clients compare a resource's storage version between servers. Empty if there is no served storage version.
+/// Hash that lets clients compare a resource's storage version between servers. Empty if there is
+/// no served storage version.
 fn storage_version_hash(resource: &Resource) -> String {
     let key = resource.stored_as;
     let version = match resource.strategy.custom() {
-        Some(served) => served.definition.storage_version().filter(|version| version.served).map(|version| version.name.clone()),
+        Some(served) => served
+            .definition
+            .storage_version()
+            .filter(|version| version.served)
+            .map(|version| version.name.clone()),
         None => resource.is_stored().then(|| key.version.to_owned()),
     };
-    let hash = |version| BASE64_STANDARD.encode(&Sha256::digest(format!("{}/{version}/{}", key.group, key.kind))[..8]);
+    let hash = |version| {
+        BASE64_STANDARD
+            .encode(&Sha256::digest(format!("{}/{version}/{}", key.group, key.kind))[..8])
+    };
     version.map(hash).unwrap_or_default()
 }
 
 /// The supported verbs. A terminating CRD allows only reads and deletes.
 fn verbs(resource: &Resource) -> &'static [&'static str] {
-    let is_going = resource.strategy.custom().is_some_and(|served| served.definition.is_terminating);
+    let is_going =
+        resource.strategy.custom().is_some_and(|served| served.definition.is_terminating);
     if is_going { &["delete", "deletecollection", "get", "list", "watch"] } else { resource.verbs }
 }
 
@@ -193,7 +227,8 @@ fn subresource_entry(resource: &Resource, part: &Subresource) -> ResourceEntry {
 
 fn aggregated_group(served: Served<'_>, group: &'static str) -> Value {
     let version_entry = |version: &'static str| {
-        let resources: Value = resources_of(served, group, version).map(aggregated_resource).collect();
+        let resources: Value =
+            resources_of(served, group, version).map(aggregated_resource).collect();
         json!({ "version": version, "freshness": "Current", "resources": resources })
     };
     let versions: Value = versions_of(served, group).map(version_entry).collect();
@@ -205,7 +240,8 @@ fn aggregated_group(served: Served<'_>, group: &'static str) -> Value {
 }
 
 fn aggregated_resource(resource: &Resource) -> Value {
-    // For built-in resources, Kubernetes leaves group and version empty if they equal those of the enclosing entry.
+    // For built-in resources, Kubernetes leaves group and version empty if they equal those of the
+    // enclosing entry.
     let own = resource.strategy.custom().map(|_| (resource.key.group, resource.key.version));
     let kind = |kind: &str, other: Option<(&str, &str)>| {
         let (group, version) = other.or(own).unwrap_or_default();
@@ -242,7 +278,9 @@ mod tests {
     use crate::{custom::definition::Definition, reference, registry::custom::Entries};
 
     fn is_stable(version: &Value) -> bool {
-        version["version"].as_str().is_some_and(|version| !version.contains("alpha") && !version.contains("beta"))
+        version["version"]
+            .as_str()
+            .is_some_and(|version| !version.contains("alpha") && !version.contains("beta"))
     }
 
     fn sorted(mut list: Value, key: &str) -> Value {
@@ -256,7 +294,10 @@ mod tests {
     #[ignore = "needs the Kubernetes reference documents"]
     fn documents_match_the_kubernetes_reference() {
         for (group, version) in registry::group_versions() {
-            let mut ours = serde_json::to_value(api_resource_list(&registry::with_custom(&[]), group, version).unwrap()).unwrap();
+            let mut ours = serde_json::to_value(
+                api_resource_list(&registry::with_custom(&[]), group, version).unwrap(),
+            )
+            .unwrap();
             let file = match group {
                 "" => "api__v1.json".to_owned(),
                 group => format!("apis__{group}__{version}.json"),
@@ -267,7 +308,9 @@ mod tests {
                 for entry in document["resources"].as_array_mut().unwrap() {
                     // v1.36 still stores these as v1beta1, which we do not serve.
                     let name = entry["name"].as_str().unwrap();
-                    if name.starts_with("mutatingadmissionpolic") || name == "customresourcedefinitions" {
+                    if name.starts_with("mutatingadmissionpolic")
+                        || name == "customresourcedefinitions"
+                    {
                         entry.as_object_mut().unwrap().remove("storageVersionHash");
                     }
                 }
@@ -283,9 +326,14 @@ mod tests {
 
     #[test]
     fn fields_are_serialized_in_kubernetes_order() {
-        let text = serde_json::to_string(&api_resource_list(&registry::with_custom(&[]), "", "v1")).unwrap();
+        let text = serde_json::to_string(&api_resource_list(&registry::with_custom(&[]), "", "v1"))
+            .unwrap();
         let begin = r#"{"name":"configmaps","singularName":"configmap","namespaced":true,"kind":"ConfigMap","verbs":["create","#;
-        assert!(text.contains(begin) && text.contains(r#"],"shortNames":["cm"],"storageVersionHash":""#), "{text}");
+        assert!(
+            text.contains(begin)
+                && text.contains(r#"],"shortNames":["cm"],"storageVersionHash":""#),
+            "{text}"
+        );
     }
 
     #[test]
@@ -304,7 +352,8 @@ mod tests {
                     version["resources"] = sorted(version["resources"].take(), "resource");
                     for resource in version["resources"].as_array_mut().unwrap() {
                         if resource.get("subresources").is_some() {
-                            resource["subresources"] = sorted(resource["subresources"].take(), "subresource");
+                            resource["subresources"] =
+                                sorted(resource["subresources"].take(), "subresource");
                         }
                     }
                 }
@@ -313,7 +362,9 @@ mod tests {
         };
         let ours = in_order(ours);
         let theirs = in_order(theirs);
-        for (ours, theirs) in ours["items"].as_array().unwrap().iter().zip(theirs["items"].as_array().unwrap()) {
+        for (ours, theirs) in
+            ours["items"].as_array().unwrap().iter().zip(theirs["items"].as_array().unwrap())
+        {
             assert_eq!(ours, theirs);
         }
         assert_eq!(ours, theirs);
@@ -322,18 +373,42 @@ mod tests {
     #[test]
     fn custom_resource_discovery_matches_kubernetes() {
         let version = |name: &str, storage: bool| {
-            json!({"name": name, "served": true, "storage": storage,
-                "subresources": {"status": {}, "scale": {"specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size"}}})
+            json!({
+                "name": name,
+                "served": true,
+                "storage": storage,
+                "subresources": {
+                    "status": {},
+                    "scale": {
+                        "specReplicasPath": ".spec.size",
+                        "statusReplicasPath": ".status.size",
+                    },
+                },
+            })
         };
         let definition = |is_going: &str| {
-            json!({"spec": {"group": "g", "scope": "Cluster", "names": {"plural": "foos", "singular": "foo", "kind": "Foo"},
-                    "versions": [version("v1", true), version("v1beta1", false)]},
-                "status": {"conditions": [{"type": "Terminating", "status": is_going}]}})
+            json!({
+                "spec": {
+                    "group": "g",
+                    "scope": "Cluster",
+                    "names": {"plural": "foos", "singular": "foo", "kind": "Foo"},
+                    "versions": [version("v1", true), version("v1beta1", false)],
+                },
+                "status": {"conditions": [{"type": "Terminating", "status": is_going}]},
+            })
         };
         let entries = Entries::default();
-        let served = registry::with_custom(&entries.of(&Arc::new(Definition::parse(&definition("False")))));
-        let of = |version: &str| serde_json::to_value(api_resource_list(&served, "g", version).unwrap()).unwrap();
-        let names: Vec<Value> = of("v1")["resources"].as_array().unwrap().iter().map(|entry| entry["name"].clone()).collect();
+        let served =
+            registry::with_custom(&entries.of(&Arc::new(Definition::parse(&definition("False")))));
+        let of = |version: &str| {
+            serde_json::to_value(api_resource_list(&served, "g", version).unwrap()).unwrap()
+        };
+        let names: Vec<Value> = of("v1")["resources"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|entry| entry["name"].clone())
+            .collect();
         assert_eq!(names, ["foos", "foos/status", "foos/scale"]);
         let hash = |version: &str| of(version)["resources"][0]["storageVersionHash"].clone();
         assert_eq!(hash("v1beta1"), hash("v1"), "both are stored as v1");
@@ -342,29 +417,52 @@ mod tests {
             aggregated(&served, false, "v2")["items"].as_array().unwrap().last().unwrap()["versions"][1]["resources"][0].clone()
         };
         let own = json!({"group": "g", "version": "v1beta1", "kind": "Foo"});
-        assert_eq!((&discovered()["responseKind"], &discovered()["subresources"][0]["responseKind"]), (&own, &own));
+        assert_eq!(
+            (&discovered()["responseKind"], &discovered()["subresources"][0]["responseKind"]),
+            (&own, &own)
+        );
         assert_eq!(
             discovered()["subresources"][1]["responseKind"],
             json!({"group": "autoscaling", "version": "v1", "kind": "Scale"})
         );
         assert_eq!(
             discovered()["verbs"],
-            json!(["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"])
+            json!([
+                "delete",
+                "deletecollection",
+                "get",
+                "list",
+                "patch",
+                "create",
+                "update",
+                "watch"
+            ])
         );
         entries.of(&Arc::new(Definition::parse(&definition("True"))));
-        assert_eq!(discovered()["verbs"], json!(["delete", "deletecollection", "get", "list", "watch"]));
+        assert_eq!(
+            discovered()["verbs"],
+            json!(["delete", "deletecollection", "get", "list", "watch"])
+        );
     }
 
     #[test]
     fn groups_are_listed_once_and_core_separately() {
         let groups = api_group_list(&registry::with_custom(&[]));
-        let names: Vec<_> = groups["groups"].as_array().unwrap().iter().map(|group| group["name"].as_str().unwrap()).collect();
+        let names: Vec<_> = groups["groups"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|group| group["name"].as_str().unwrap())
+            .collect();
         let mut distinct = names.clone();
         distinct.sort_unstable();
         distinct.dedup();
         assert_eq!(distinct.len(), names.len());
         assert!(!names.contains(&""));
-        assert_eq!(aggregated(&registry::with_custom(&[]), true, "v2")["items"].as_array().unwrap().len(), 1);
+        assert_eq!(
+            aggregated(&registry::with_custom(&[]), true, "v2")["items"].as_array().unwrap().len(),
+            1
+        );
         assert!(
             api_group(&registry::with_custom(&[]), "").is_none()
                 && api_group(&registry::with_custom(&[]), "x").is_none()

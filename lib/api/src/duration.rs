@@ -2,7 +2,8 @@
 
 use jiff::Timestamp;
 
-/// Formats like client-go's `HumanDuration`: `5s`, `3m4s`, `17m`, `2h5m`, `4d`. -1 gives `0s`; anything lower gives `<invalid>`.
+/// Formats like client-go's `HumanDuration`: `5s`, `3m4s`, `17m`, `2h5m`, `4d`. -1 gives `0s`;
+/// anything lower gives `<invalid>`.
 #[must_use]
 pub fn human_seconds(seconds: i64) -> String {
     if seconds < -1 {
@@ -12,7 +13,11 @@ pub fn human_seconds(seconds: i64) -> String {
     let minutes = seconds / 60;
     let hours = seconds / 3600;
     let pair = |large: i64, unit: &str, small: i64, small_unit: &str| {
-        if small == 0 { format!("{large}{unit}") } else { format!("{large}{unit}{small}{small_unit}") }
+        if small == 0 {
+            format!("{large}{unit}")
+        } else {
+            format!("{large}{unit}{small}{small_unit}")
+        }
     };
     match (minutes, hours) {
         (0 | 1, _) => format!("{seconds}s"),
@@ -27,7 +32,8 @@ pub fn human_seconds(seconds: i64) -> String {
     }
 }
 
-/// Formats the time elapsed since an RFC 3339 timestamp, or returns `<unknown>` if `text` does not parse.
+/// Formats the time elapsed since an RFC 3339 timestamp, or returns `<unknown>` if `text` does not
+/// parse.
 #[must_use]
 pub fn since(text: &str, now: Timestamp) -> String {
     match text.parse::<Timestamp>() {

@@ -68,7 +68,8 @@ pub struct FieldError {
     pub type_: ErrorType,
     /// Path of the field, such as `spec.containers[0].name`.
     pub field: String,
-    /// The value as Kubernetes prints it, with strings quoted. Empty if the message omits the value.
+    /// The value as Kubernetes prints it, with strings quoted. Empty if the message omits the
+    /// value.
     pub value: String,
     /// Explanation of the error; may be empty.
     pub detail: String,
@@ -78,24 +79,50 @@ impl FieldError {
     /// A required value is missing.
     #[must_use]
     pub fn required(field: impl Into<String>, detail: impl Into<String>) -> Self {
-        Self { type_: ErrorType::Required, field: field.into(), value: String::new(), detail: detail.into() }
+        Self {
+            type_: ErrorType::Required,
+            field: field.into(),
+            value: String::new(),
+            detail: detail.into(),
+        }
     }
 
     /// A value that breaks a rule.
     #[must_use]
-    pub fn invalid(field: impl Into<String>, value: &serde_json::Value, detail: impl Into<String>) -> Self {
-        Self { type_: ErrorType::Invalid, field: field.into(), value: print(value), detail: detail.into() }
+    pub fn invalid(
+        field: impl Into<String>,
+        value: &serde_json::Value,
+        detail: impl Into<String>,
+    ) -> Self {
+        Self {
+            type_: ErrorType::Invalid,
+            field: field.into(),
+            value: print(value),
+            detail: detail.into(),
+        }
     }
 
     /// Like `invalid`, for a struct that Kubernetes prints as its internal type: see [`internal`].
     #[must_use]
-    pub fn invalid_as(shape: &str, field: impl Into<String>, value: &serde_json::Value, detail: impl Into<String>) -> Self {
-        Self { value: internal::quote(shape, value), ..Self::invalid(field, &serde_json::Value::Null, detail) }
+    pub fn invalid_as(
+        shape: &str,
+        field: impl Into<String>,
+        value: &serde_json::Value,
+        detail: impl Into<String>,
+    ) -> Self {
+        Self {
+            value: internal::quote(shape, value),
+            ..Self::invalid(field, &serde_json::Value::Null, detail)
+        }
     }
 
     /// A value outside the list of supported ones.
     #[must_use]
-    pub fn not_supported(field: impl Into<String>, value: &serde_json::Value, supported: &[&str]) -> Self {
+    pub fn not_supported(
+        field: impl Into<String>,
+        value: &serde_json::Value,
+        supported: &[&str],
+    ) -> Self {
         let list = supported.iter().map(|item| format!("{item:?}")).collect::<Vec<_>>().join(", ");
         Self {
             type_: ErrorType::NotSupported,
@@ -108,13 +135,23 @@ impl FieldError {
     /// A value that may not be set here.
     #[must_use]
     pub fn forbidden(field: impl Into<String>, detail: impl Into<String>) -> Self {
-        Self { type_: ErrorType::Forbidden, field: field.into(), value: String::new(), detail: detail.into() }
+        Self {
+            type_: ErrorType::Forbidden,
+            field: field.into(),
+            value: String::new(),
+            detail: detail.into(),
+        }
     }
 
     /// A value that occurs twice.
     #[must_use]
     pub fn duplicate(field: impl Into<String>, value: &serde_json::Value) -> Self {
-        Self { type_: ErrorType::Duplicate, field: field.into(), value: print(value), detail: String::new() }
+        Self {
+            type_: ErrorType::Duplicate,
+            field: field.into(),
+            value: print(value),
+            detail: String::new(),
+        }
     }
 
     /// A string longer than `limit` bytes.
@@ -124,7 +161,10 @@ impl FieldError {
             type_: ErrorType::TooLong,
             field: field.into(),
             value: String::new(),
-            detail: format!("may not be more than {limit} {}", if limit == 1 { "byte" } else { "bytes" }),
+            detail: format!(
+                "may not be more than {limit} {}",
+                if limit == 1 { "byte" } else { "bytes" }
+            ),
         }
     }
 

@@ -1,4 +1,5 @@
-//! The alpha features of this process. Like the registry and the schema table that they affect, they are fixed at first use.
+//! The alpha features of this process. Like the registry and the schema table that they affect,
+//! they are fixed at first use.
 
 use std::sync::OnceLock;
 

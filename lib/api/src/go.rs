@@ -1,4 +1,5 @@
-//! Formats values as Go prints them, for error messages that quote a patch or an applied configuration.
+//! Formats values as Go prints them, for error messages that quote a patch or an applied
+//! configuration.
 
 use serde_json::Value;
 

@@ -1,8 +1,9 @@
 //! The kubeconfig file format: data model, parsing, context resolution and editing.
 //!
-//! [`Kubeconfig`] has the fields that Kontiki uses and ignores the others. [`Document`] edits a file that belongs to the user,
-//! and therefore keeps every field and does not validate the entries that it leaves alone. This module does no I/O: the caller
-//! supplies a function that reads the files which a kubeconfig refers to.
+//! [`Kubeconfig`] has the fields that Kontiki uses and ignores the others. [`Document`] edits a
+//! file that belongs to the user, and therefore keeps every field and does not validate the entries
+//! that it leaves alone. This module does no I/O: the caller supplies a function that reads the
+//! files which a kubeconfig refers to.
 //! <https://kubernetes.io/docs/reference/config-api/kubeconfig.v1/>
 
 use std::{fmt, io, path::Path};
@@ -158,16 +159,29 @@ impl Kubeconfig {
     /// The context that `current-context` names, if it is defined.
     #[must_use]
     pub fn context(&self) -> Option<&Context> {
-        self.contexts.iter().find(|named| named.name == self.current_context).map(|named| &named.context)
+        self.contexts
+            .iter()
+            .find(|named| named.name == self.current_context)
+            .map(|named| &named.context)
     }
 
-    /// Returns the cluster and the user of the current context. If there is no current context, returns the first cluster and the
-    /// first user. An undefined user resolves to empty credentials.
+    /// Returns the cluster and the user of the current context. If there is no current context,
+    /// returns the first cluster and the first user. An undefined user resolves to empty
+    /// credentials.
     pub fn resolve(&self) -> Result<(Cluster, User), Error> {
         let context = self.context();
-        let cluster = self.clusters.iter().find(|named| context.is_none_or(|context| named.name == context.cluster));
-        let user = self.users.iter().find(|named| context.is_none_or(|context| named.name == context.user));
-        Ok((cluster.ok_or(Error::NoCluster)?.cluster.clone(), user.map(|named| named.user.clone()).unwrap_or_default()))
+        let cluster = self
+            .clusters
+            .iter()
+            .find(|named| context.is_none_or(|context| named.name == context.cluster));
+        let user = self
+            .users
+            .iter()
+            .find(|named| context.is_none_or(|context| named.name == context.user));
+        Ok((
+            cluster.ok_or(Error::NoCluster)?.cluster.clone(),
+            user.map(|named| named.user.clone()).unwrap_or_default(),
+        ))
     }
 }
 
@@ -175,7 +189,11 @@ impl Cluster {
     /// A server whose certificate is verified with the given CA certificates, which are embedded.
     #[must_use]
     pub fn new(server: &str, ca_pem: &str) -> Self {
-        Self { server: server.to_owned(), certificate_authority_data: BASE64_STANDARD.encode(ca_pem), ..Self::default() }
+        Self {
+            server: server.to_owned(),
+            certificate_authority_data: BASE64_STANDARD.encode(ca_pem),
+            ..Self::default()
+        }
     }
 
     /// The CA certificates as PEM, if any are configured.
@@ -207,7 +225,10 @@ impl User {
         };
         Ok(match (token.as_str(), self.username.as_str()) {
             ("", "") => None,
-            ("", name) => Some(format!("Basic {}", BASE64_STANDARD.encode(format!("{name}:{}", self.password)))),
+            ("", name) => Some(format!(
+                "Basic {}",
+                BASE64_STANDARD.encode(format!("{name}:{}", self.password))
+            )),
             (token, _) => Some(format!("Bearer {token}")),
         })
     }
@@ -227,7 +248,9 @@ impl User {
 fn data_or_file(data: &str, path: &str, read: ReadFile<'_>) -> Result<Option<Vec<u8>>, Error> {
     match (data, path) {
         ("", "") => Ok(None),
-        ("", path) => read(Path::new(path)).map(Some).map_err(|error| Error::Read { path: path.to_owned(), error }),
+        ("", path) => read(Path::new(path))
+            .map(Some)
+            .map_err(|error| Error::Read { path: path.to_owned(), error }),
         (data, _) => Ok(Some(BASE64_STANDARD.decode(data)?)),
     }
 }
@@ -245,7 +268,11 @@ impl fmt::Debug for Document {
 impl Document {
     /// Parses YAML or JSON. Blank text is an empty kubeconfig.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        Ok(Self(if text.trim().is_empty() { json!({}) } else { kontiki_yaml::from_slice(text.as_bytes())? }))
+        Ok(Self(if text.trim().is_empty() {
+            json!({})
+        } else {
+            kontiki_yaml::from_slice(text.as_bytes())?
+        }))
     }
 
     /// Serializes the document, quoting the strings that kubectl would read as another type.
@@ -254,7 +281,8 @@ impl Document {
         kontiki_yaml::encode(&self.0)
     }
 
-    /// Adds or replaces a cluster, a user and a context that are all called `name`, and makes that context the current one.
+    /// Adds or replaces a cluster, a user and a context that are all called `name`, and makes that
+    /// context the current one.
     pub fn insert(&mut self, name: &str, cluster: Cluster, user: User) -> Result<(), Error> {
         if !self.0.is_object() {
             return Err(Error::NotAMap);
@@ -270,7 +298,8 @@ impl Document {
         Ok(())
     }
 
-    /// Removes the cluster, the user and the context called `name`, and clears `current-context` if it is that context.
+    /// Removes the cluster, the user and the context called `name`, and clears `current-context` if
+    /// it is that context.
     pub fn remove(&mut self, name: &str) {
         for list in ["clusters", "users", "contexts"] {
             if let Some(entries) = self.0.get_mut(list).and_then(Value::as_array_mut) {
@@ -282,15 +311,26 @@ impl Document {
         }
     }
 
-    /// Replaces the embedded CA, client certificate and key of the cluster and the user called `name`. Adds no field or entry.
-    pub fn replace_certificates(&mut self, name: &str, ca_pem: &str, certificate_pem: &str, key_pem: &str) {
+    /// Replaces the embedded CA, client certificate and key of the cluster and the user called
+    /// `name`. Adds no field or entry.
+    pub fn replace_certificates(
+        &mut self,
+        name: &str,
+        ca_pem: &str,
+        certificate_pem: &str,
+        key_pem: &str,
+    ) {
         for (list, field, pem) in [
             ("clusters", "/cluster/certificate-authority-data", ca_pem),
             ("users", "/user/client-certificate-data", certificate_pem),
             ("users", "/user/client-key-data", key_pem),
         ] {
-            let mut entries = self.0.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
-            if let Some(data) = entries.find(|entry| entry["name"] == name).and_then(|entry| entry.pointer_mut(field)) {
+            let mut entries =
+                self.0.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
+            if let Some(data) = entries
+                .find(|entry| entry["name"] == name)
+                .and_then(|entry| entry.pointer_mut(field))
+            {
                 *data = json!(BASE64_STANDARD.encode(pem));
             }
         }
@@ -311,7 +351,11 @@ mod tests {
     use super::*;
 
     fn insert(document: &mut Document) -> Result<(), Error> {
-        document.insert("dev", Cluster::new("https://127.0.0.1:6443", "ca"), User::with_certificate("crt", "key"))
+        document.insert(
+            "dev",
+            Cluster::new("https://127.0.0.1:6443", "ca"),
+            User::with_certificate("crt", "key"),
+        )
     }
 
     fn not_found(_: &Path) -> io::Result<Vec<u8>> {
@@ -330,7 +374,10 @@ contexts:
 clusters: [{{name: one, cluster: {{server: first}}}}, {{name: two, cluster: {{server: second}}}}]
 users: [{{name: a, user: {{token: A}}}}, {{name: b, user: {{token: 123, exec: {{command: x}}}}}}]"
             );
-            Kubeconfig::parse(text.as_bytes()).unwrap().resolve().map(|(cluster, user)| [cluster.server, user.token])
+            Kubeconfig::parse(text.as_bytes())
+                .unwrap()
+                .resolve()
+                .map(|(cluster, user)| [cluster.server, user.token])
         };
         assert_eq!(resolve("second").unwrap(), ["second", "123"]);
         assert_eq!(resolve("anonymous").unwrap(), ["second", ""]);
@@ -340,8 +387,15 @@ users: [{{name: a, user: {{token: A}}}}, {{name: b, user: {{token: 123, exec: {{
 
     #[test]
     fn a_token_file_overrides_the_token() {
-        let user = |token: &str| User { token: token.to_owned(), token_file: "t".to_owned(), ..User::default() };
-        assert_eq!(user("old").authorization(&|_| Ok(b"new\n".to_vec())).unwrap().unwrap(), "Bearer new");
+        let user = |token: &str| User {
+            token: token.to_owned(),
+            token_file: "t".to_owned(),
+            ..User::default()
+        };
+        assert_eq!(
+            user("old").authorization(&|_| Ok(b"new\n".to_vec())).unwrap().unwrap(),
+            "Bearer new"
+        );
         assert_eq!(user("old").authorization(&not_found).unwrap().unwrap(), "Bearer old");
         assert!(user("").authorization(&not_found).is_err());
     }
@@ -349,10 +403,19 @@ users: [{{name: a, user: {{token: A}}}}, {{name: b, user: {{token: 123, exec: {{
     #[test]
     fn editing_keeps_other_entries_and_unknown_fields() {
         let original = json!({
-            "apiVersion": "v1", "kind": "Config", "preferences": { "colors": true }, "current-context": "work",
-            "clusters": [{ "name": "work", "cluster": { "server": "https://work", "proxy-url": "", "extensions": [{}] } }],
+            "apiVersion": "v1",
+            "kind": "Config",
+            "preferences": { "colors": true },
+            "current-context": "work",
+            "clusters": [{
+                "name": "work",
+                "cluster": { "server": "https://work", "proxy-url": "", "extensions": [{}] },
+            }],
             "contexts": [{ "name": "work", "context": { "namespace": "shop" }, "note": null }],
-            "users": [{ "name": "work", "user": { "exec": { "command": "login", "env": null }, "password": 123 } }],
+            "users": [{
+                "name": "work",
+                "user": { "exec": { "command": "login", "env": null }, "password": 123 },
+            }],
         });
         let mut once = Document::parse(&original.to_string()).unwrap();
         insert(&mut once).unwrap();
@@ -371,12 +434,24 @@ users: [{{name: a, user: {{token: A}}}}, {{name: b, user: {{token: 123, exec: {{
         for text in ["", "clusters: null\nusers: null\ncontexts: null\n"] {
             let mut document = Document::parse(text).unwrap();
             insert(&mut document).unwrap();
-            let cluster = json!({ "server": "https://127.0.0.1:6443", "certificate-authority-data": "Y2E=" });
+            let cluster =
+                json!({ "server": "https://127.0.0.1:6443", "certificate-authority-data": "Y2E=" });
             assert_eq!(document.0["clusters"], json!([{ "name": "dev", "cluster": cluster }]));
-            assert_eq!(document.0["users"][0]["user"], json!({ "client-certificate-data": "Y3J0", "client-key-data": "a2V5" }));
-            let (cluster, user) = Kubeconfig::parse(document.to_yaml().as_bytes()).unwrap().resolve().unwrap();
-            let decoded = [cluster.ca_certificates(&not_found), user.certificate(&not_found), user.key(&not_found)];
-            assert_eq!(decoded.map(|pem| String::from_utf8(pem.unwrap().unwrap()).unwrap()), ["ca", "crt", "key"]);
+            assert_eq!(
+                document.0["users"][0]["user"],
+                json!({ "client-certificate-data": "Y3J0", "client-key-data": "a2V5" })
+            );
+            let (cluster, user) =
+                Kubeconfig::parse(document.to_yaml().as_bytes()).unwrap().resolve().unwrap();
+            let decoded = [
+                cluster.ca_certificates(&not_found),
+                user.certificate(&not_found),
+                user.key(&not_found),
+            ];
+            assert_eq!(
+                decoded.map(|pem| String::from_utf8(pem.unwrap().unwrap()).unwrap()),
+                ["ca", "crt", "key"]
+            );
         }
     }
 
@@ -388,7 +463,11 @@ users: [{{name: a, user: {{token: A}}}}, {{name: b, user: {{token: 123, exec: {{
     #[test]
     fn kubeconfigs_are_read_and_written_as_yaml_1_1() {
         let text = "clusters: [{name: 'no', cluster: {insecure-skip-tls-verify: yes}}]";
-        assert!(Kubeconfig::parse(text.as_bytes()).unwrap().clusters[0].cluster.insecure_skip_tls_verify);
+        assert!(
+            Kubeconfig::parse(text.as_bytes()).unwrap().clusters[0]
+                .cluster
+                .insecure_skip_tls_verify
+        );
         let written = Document::parse(text).unwrap().to_yaml();
         assert!(written.contains("name: \"no\"") && written.contains("verify: true"), "{written}");
     }

@@ -1,19 +1,22 @@
 //! The Kubernetes object model.
 //!
-//! Takes decoded objects, patches, selectors and options, and produces objects that are ready to be stored, field errors, tables,
-//! and discovery and OpenAPI documents. The crate is pure: no I/O, no async and no clock (the time is an argument). It does not
-//! depend on the network or the store.
+//! Takes decoded objects, patches, selectors and options, and produces objects that are ready to be
+//! stored, field errors, tables, and discovery and OpenAPI documents. The crate is pure: no I/O, no
+//! async and no clock (the time is an argument). It does not depend on the network or the store.
 //!
-//! Start at [`resources`] (resource names), [`strategy`] (kind-specific behavior) and the registry, which joins the two.
+//! Start at [`resources`] (resource names), [`strategy`] (kind-specific behavior) and the registry,
+//! which joins the two.
 //!
 //! # Layers
 //!
 //! A module uses only the modules listed before it. A test reads this list and checks the imports.
 //!
-//! 1. Values and schemas: `version`, `path`, `pointer`, `names`, `quantity`, `duration`, `time_zone`, `go`, `internal`, `field`,
-//!    `gates`, `status`, `resources`, `schema`, `attachment`, `taint`, `cron`, `jsonpath`, `kubeconfig`.
-//! 2. Objects of any kind, and validation helpers: `strategy`, `object`, `selector`, `check`, `cidr`, `cel`, `device_selector`,
-//!    `node_selector`, `node_volume`, `records`, `revocation`, `zpages`.
+//! 1. Values and schemas: `version`, `path`, `pointer`, `names`, `quantity`, `duration`,
+//!    `time_zone`, `go`, `internal`, `field`, `gates`, `status`, `resources`, `schema`,
+//!    `attachment`, `taint`, `cron`, `jsonpath`, `kubeconfig`.
+//! 2. Objects of any kind, and validation helpers: `strategy`, `object`, `selector`, `check`,
+//!    `cidr`, `cel`, `device_selector`, `node_selector`, `node_volume`, `records`, `revocation`,
+//!    `zpages`.
 //! 3. Encodings and updates: `decode`, `protobuf`, `managed`, `patch`.
 //! 4. Kinds: `custom`, `kinds`, `conversion`, `quota`.
 //! 5. The served resources: `registry`.

@@ -12,8 +12,9 @@ pub fn dns_subdomain(name: &str) -> Vec<String> {
     let mut errors = too_long(name, DNS_SUBDOMAIN_MAX);
     if !name.split('.').all(is_dns_label) {
         errors.push(
-            "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end \
-             with an alphanumeric character (e.g. 'example.com', regex used for validation is \
+            "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, \
+             '-' or '.', and must start and end with an alphanumeric character (e.g. \
+             'example.com', regex used for validation is \
              '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')"
                 .into(),
         );
@@ -28,13 +29,17 @@ pub fn dns_subdomain_with_underscores(name: &str) -> Vec<String> {
     let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let is_label = |label: &str| {
         let label = label.strip_prefix('_').unwrap_or(label).as_bytes();
-        let ends = label.first().zip(label.last()).is_some_and(|(first, last)| inner(*first) && inner(*last));
+        let ends = label
+            .first()
+            .zip(label.last())
+            .is_some_and(|(first, last)| inner(*first) && inner(*last));
         ends && label.iter().all(|byte| inner(*byte) || matches!(byte, b'-' | b'_'))
     };
     if !name.split('.').all(is_label) {
         errors.push(
-            "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '_', '-' or '.', and must start and end \
-             with an alphanumeric character (e.g. 'example.com', regex used for validation is \
+            "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, \
+             '_', '-' or '.', and must start and end with an alphanumeric character (e.g. \
+             'example.com', regex used for validation is \
              '_?[a-z0-9]([-_a-z0-9]*[a-z0-9])?(\\._?[a-z0-9]([-_a-z0-9]*[a-z0-9])?)*')"
                 .into(),
         );
@@ -50,8 +55,9 @@ pub fn dns_label(name: &str) -> Vec<String> {
         errors.push("must not contain dots".into());
     } else if !is_dns_label(name) {
         errors.push(
-            "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an \
-             alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')"
+            "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or \
+             '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or \
+             '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')"
                 .into(),
         );
     }
@@ -64,8 +70,9 @@ pub fn dns_1035_label(name: &str) -> Vec<String> {
     let mut errors = too_long(name, DNS_LABEL_MAX);
     if !(is_dns_label(name) && name.starts_with(|c: char| c.is_ascii_lowercase())) {
         errors.push(
-            "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic character, and end \
-             with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for validation is '[a-z]([-a-z0-9]*[a-z0-9])?')"
+            "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start \
+             with an alphabetic character, and end with an alphanumeric character (e.g. \
+             'my-name',  or 'abc-123', regex used for validation is '[a-z]([-a-z0-9]*[a-z0-9])?')"
                 .into(),
         );
     }
@@ -93,9 +100,10 @@ pub fn wildcard_dns_subdomain(name: &str) -> Vec<String> {
     let mut errors = too_long(name, DNS_SUBDOMAIN_MAX);
     if !name.strip_prefix("*.").is_some_and(|rest| rest.split('.').all(is_dns_label)) {
         errors.push(
-            "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS subdomain, which must consist of lower case \
-             alphanumeric characters, '-' or '.' and end with an alphanumeric character (e.g. '*.example.com', regex used for \
-             validation is '\\*\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')"
+            "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS \
+             subdomain, which must consist of lower case alphanumeric characters, '-' or '.' and \
+             end with an alphanumeric character (e.g. '*.example.com', regex used for validation \
+             is '\\*\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')"
                 .into(),
         );
     }
@@ -110,8 +118,13 @@ pub fn port_name(name: &str) -> Vec<String> {
     if name.len() > LENGTH_MAX {
         errors.push(format!("must be no more than {LENGTH_MAX} characters"));
     }
-    if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-') {
-        errors.push("must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)".into());
+    if name.is_empty()
+        || !name
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
+    {
+        errors
+            .push("must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)".into());
     }
     if !name.bytes().any(|byte| byte.is_ascii_lowercase()) {
         errors.push("must contain at least one letter (a-z)".into());
@@ -132,16 +145,20 @@ pub fn qualified_name(key: &str) -> Vec<String> {
     let name = match key.split_once('/') {
         None => key,
         Some((_, name)) if name.contains('/') => {
-            let detail = "a valid label key must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an \
-                alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is \
-                '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]') with an optional DNS subdomain prefix and '/' (e.g. 'example.com/MyName')";
+            let detail = "a valid label key must consist of alphanumeric characters, '-', '_' or \
+                          '.', and must start and end with an alphanumeric character (e.g. \
+                          'MyName',  or 'my.name',  or '123-abc', regex used for validation is \
+                          '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]') with an optional DNS \
+                          subdomain prefix and '/' (e.g. 'example.com/MyName')";
             return vec![detail.to_owned()];
         }
         Some((prefix, name)) => {
             if prefix.is_empty() {
                 errors.push("prefix part must be non-empty".into());
             } else {
-                errors.extend(dns_subdomain(prefix).into_iter().map(|reason| format!("prefix part {reason}")));
+                errors.extend(
+                    dns_subdomain(prefix).into_iter().map(|reason| format!("prefix part {reason}")),
+                );
             }
             name
         }
@@ -153,9 +170,9 @@ pub fn qualified_name(key: &str) -> Vec<String> {
     }
     if !is_qualified(name) {
         errors.push(
-            "name part must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character \
-             (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is \
-             '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')"
+            "name part must consist of alphanumeric characters, '-', '_' or '.', and must start \
+             and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', \
+             regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')"
                 .into(),
         );
     }
@@ -170,8 +187,9 @@ pub fn label_value(value: &str) -> Vec<String> {
     }
     if !value.is_empty() && !is_qualified(value) {
         errors.push(
-            "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with \
-             an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is \
+            "a valid label must be an empty string or consist of alphanumeric characters, '-', \
+             '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  \
+             or 'my_value',  or '12345', regex used for validation is \
              '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')"
                 .into(),
         );
@@ -182,10 +200,17 @@ pub fn label_value(value: &str) -> Vec<String> {
 #[must_use]
 pub fn c_identifier(name: &str) -> Vec<String> {
     let letter = |byte: u8| byte.is_ascii_alphabetic() || byte == b'_';
-    if name.bytes().next().is_some_and(letter) && name.bytes().all(|byte| letter(byte) || byte.is_ascii_digit()) {
+    if name.bytes().next().is_some_and(letter)
+        && name.bytes().all(|byte| letter(byte) || byte.is_ascii_digit())
+    {
         return Vec::new();
     }
-    vec!["a valid C identifier must start with alphabetic character or '_', followed by a string of alphanumeric characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex used for validation is '[A-Za-z_][A-Za-z0-9_]*')".to_owned()]
+    vec![
+        "a valid C identifier must start with alphabetic character or '_', followed by a string \
+         of alphanumeric characters or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', regex \
+         used for validation is '[A-Za-z_][A-Za-z0-9_]*')"
+            .to_owned(),
+    ]
 }
 
 /// An environment variable name: any printable ASCII characters except `=`.
@@ -194,7 +219,11 @@ pub fn environment_variable(name: &str) -> Vec<String> {
     if !name.contains('=') && name.bytes().all(|byte| (0x20..0x7f).contains(&byte)) {
         return Vec::new();
     }
-    vec!["a valid environment variable name must consist only of printable ASCII characters other than '='".to_owned()]
+    vec![
+        "a valid environment variable name must consist only of printable ASCII characters other \
+         than '='"
+            .to_owned(),
+    ]
 }
 
 /// Name of an HTTP header (RFC 9110 section 5.1 allows more).
@@ -204,8 +233,8 @@ pub fn http_header(name: &str) -> Vec<String> {
         return Vec::new();
     }
     vec![
-        "a valid HTTP header must consist of alphanumeric characters or '-' (e.g. 'X-Header-Name', regex used for validation is \
-         '[-A-Za-z0-9]+')"
+        "a valid HTTP header must consist of alphanumeric characters or '-' (e.g. \
+         'X-Header-Name', regex used for validation is '[-A-Za-z0-9]+')"
             .to_owned(),
     ]
 }
@@ -217,10 +246,15 @@ pub fn config_map_key(key: &str) -> Vec<String> {
     if key.len() > DNS_SUBDOMAIN_MAX {
         errors.push(format!("must be no more than {DNS_SUBDOMAIN_MAX} characters"));
     }
-    if key.is_empty() || !key.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.')) {
+    if key.is_empty()
+        || !key
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'))
+    {
         errors.push(
-            "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or 'KEY_NAME',  or \
-             'key-name', regex used for validation is '[-._a-zA-Z0-9]+')"
+            "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. \
+             'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is \
+             '[-._a-zA-Z0-9]+')"
                 .into(),
         );
     }
@@ -233,7 +267,11 @@ pub fn config_map_key(key: &str) -> Vec<String> {
 }
 
 fn too_long(name: &str, limit: usize) -> Vec<String> {
-    if name.len() > limit { vec![format!("must be no more than {limit} characters")] } else { Vec::new() }
+    if name.len() > limit {
+        vec![format!("must be no more than {limit} characters")]
+    } else {
+        Vec::new()
+    }
 }
 
 fn is_dns_label(label: &str) -> bool {

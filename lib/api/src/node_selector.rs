@@ -1,5 +1,5 @@
-//! Matches nodes against a node selector, or against a pod's `nodeSelector` and required node affinity. A selector is parsed once
-//! and matched many times.
+//! Matches nodes against a node selector, or against a pod's `nodeSelector` and required node
+//! affinity. A selector is parsed once and matched many times.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/assign-pod-node/>
 
@@ -27,7 +27,9 @@ impl NodeSelectorTerm {
     /// Parses a term. One invalid requirement makes the term match no nodes.
     #[must_use]
     pub fn parse(term: &Value) -> Self {
-        let read = |name: &str| -> Option<Vec<Requirement>> { list(&term[name]).map(requirement).collect() };
+        let read = |name: &str| -> Option<Vec<Requirement>> {
+            list(&term[name]).map(requirement).collect()
+        };
         let labels = read("matchExpressions");
         let fields = read("matchFields");
         let unknown = labels.is_none() || fields.is_none();
@@ -44,11 +46,13 @@ impl NodeSelectorTerm {
             && LabelSelector::matches_all(&self.fields, &Field { name })
     }
 
-    /// The node names that the term is restricted to, or `None` if it is unrestricted. Empty if the name requirements contradict
-    /// each other.
+    /// The node names that the term is restricted to, or `None` if it is unrestricted. Empty if the
+    /// name requirements contradict each other.
     fn names(&self) -> Option<BTreeSet<&str>> {
         let bound = self.fields.iter().filter_map(|field| match field {
-            Requirement::In(key, values) if key == NAME => Some(values.iter().map(String::as_str).collect()),
+            Requirement::In(key, values) if key == NAME => {
+                Some(values.iter().map(String::as_str).collect())
+            }
             _ => None,
         });
         bound.reduce(|names: BTreeSet<&str>, others| names.intersection(&others).copied().collect())
@@ -117,9 +121,11 @@ impl RequiredNodeAffinity {
     /// Parses the constraints from a pod spec.
     #[must_use]
     pub fn of(spec: &Value) -> Self {
-        let wanted =
-            |(key, value): (&String, &Value)| Requirement::In(key.clone(), vec![value.as_str().unwrap_or_default().to_owned()]);
-        let affinity = spec.at("/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution");
+        let wanted = |(key, value): (&String, &Value)| {
+            Requirement::In(key.clone(), vec![value.as_str().unwrap_or_default().to_owned()])
+        };
+        let affinity =
+            spec.at("/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution");
         Self {
             labels: spec["nodeSelector"].as_object().into_iter().flatten().map(wanted).collect(),
             affinity: affinity.and_then(NodeSelector::parse),
@@ -151,19 +157,33 @@ mod tests {
     use super::*;
 
     fn labels() -> BTreeMap<String, String> {
-        [("disk", "ssd"), ("cores", "8")].map(|(key, value)| (key.to_owned(), value.to_owned())).into()
+        [("disk", "ssd"), ("cores", "8")]
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .into()
     }
 
     fn affinity(terms: &Value) -> Value {
-        json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}})
+        json!({
+            "affinity": {
+                "nodeAffinity": {
+                    "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms},
+                },
+            },
+        })
     }
 
     #[test]
     fn node_selector_and_affinity_match_labels_and_names() {
         let label = |key: &str, operator: &str, values: &[&str]| {
-            affinity(&json!([{"matchExpressions": [{"key": key, "operator": operator, "values": values}]}]))
+            affinity(&json!([{
+                "matchExpressions": [{"key": key, "operator": operator, "values": values}],
+            }]))
         };
-        let named = |name: &str| affinity(&json!([{}, {"matchFields": [{"key": NAME, "operator": "In", "values": [name]}]}]));
+        let named = |name: &str| {
+            affinity(
+                &json!([{}, {"matchFields": [{"key": NAME, "operator": "In", "values": [name]}]}]),
+            )
+        };
         for (spec, is_met) in [
             (json!({}), true),
             (json!({"nodeSelector": {"disk": "ssd"}}), true),
@@ -189,9 +209,15 @@ mod tests {
 
     #[test]
     fn candidate_names_are_returned_only_if_every_term_restricts_names() {
-        let term = |names: &[&str]| json!({"matchFields": [{"key": NAME, "operator": "In", "values": names}]});
+        let term = |names: &[&str]| {
+            json!({
+                "matchFields": [{"key": NAME, "operator": "In", "values": names}],
+            })
+        };
         let free = json!({"matchExpressions": [{"key": "disk", "operator": "Exists"}]});
-        let both = json!({"matchFields": [term(&["a"])["matchFields"][0], term(&["b"])["matchFields"][0]]});
+        let both = json!({
+            "matchFields": [term(&["a"])["matchFields"][0], term(&["b"])["matchFields"][0]],
+        });
         for (terms, names) in [
             (json!([term(&["a"]), term(&["b"])]), Some(vec!["a", "b"])),
             (json!([term(&["a"]), free]), None),

@@ -1,6 +1,7 @@
 //! The current position of a traversal, formatted as in error messages: `spec.ports[0].name`.
 //!
-//! Segments are stored on the traversal's stack and are formatted only when a message needs them, which is rare.
+//! Segments are stored on the traversal's stack and are formatted only when a message needs them,
+//! which is rare.
 
 use std::fmt;
 

@@ -1,7 +1,7 @@
 //! Access to parts of a decoded object by JSON pointer (RFC 6901).
 //!
-//! `Value::pointer` copies each segment twice to unescape it, and defaulting and validation resolve hundreds of segments per
-//! write.
+//! `Value::pointer` copies each segment twice to unescape it, and defaulting and validation resolve
+//! hundreds of segments per write.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,8 @@ use serde_json::Value;
 
 /// JSON pointer lookup that allocates only for pointers with escapes.
 pub trait Pointer {
-    /// Returns the value at a pointer such as `/spec/containers/0`. The empty pointer selects the root.
+    /// Returns the value at a pointer such as `/spec/containers/0`. The empty pointer selects the
+    /// root.
     fn at(&self, pointer: &str) -> Option<&Value>;
 
     /// Mutable version of `at`.
@@ -36,7 +37,13 @@ impl Pointer for Value {
 fn steps(pointer: &str) -> Option<impl Iterator<Item = Cow<'_, str>>> {
     let has_escapes = pointer.contains('~');
     let mut steps = pointer.split('/');
-    let unescaped = move |step| if has_escapes { str::replace(step, "~1", "/").replace("~0", "~").into() } else { step.into() };
+    let unescaped = move |step| {
+        if has_escapes {
+            str::replace(step, "~1", "/").replace("~0", "~").into()
+        } else {
+            step.into()
+        }
+    };
     (steps.next() == Some("")).then(|| steps.map(unescaped))
 }
 
@@ -54,11 +61,14 @@ pub fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
 /// Returns the value at a dot-separated path such as `spec.nodeName`, or null if it is absent.
 #[must_use]
 pub fn field<'a>(object: &'a Value, path: &str) -> &'a Value {
-    // Most validation lookups have one segment and find nothing, so setting up `split` would cost more than the lookup.
+    // Most validation lookups have one segment and find nothing, so setting up `split` would cost
+    // more than the lookup.
     let mut outer = object;
     let mut rest = path;
     while let Value::Object(members) = outer {
-        let Some(dot) = rest.bytes().position(|byte| byte == b'.') else { return members.get(rest).unwrap_or(&Value::Null) };
+        let Some(dot) = rest.bytes().position(|byte| byte == b'.') else {
+            return members.get(rest).unwrap_or(&Value::Null);
+        };
         (outer, rest) = (members.get(&rest[..dot]).unwrap_or(&Value::Null), &rest[dot + 1..]);
     }
     &Value::Null
@@ -94,7 +104,11 @@ mod tests {
     proptest! {
         #[test]
         fn pointer_lookup_matches_serde_json(pointer in "a?(/(a|b|0|1|01|\\+1|~0|~1|~01|)){0,3}") {
-            let mut value = json!({"a": [{"b": 1}, {"": 2}], "b": {"0": 3, "~": 4, "/": 5, "~1": 6}, "": {"a": null}});
+            let mut value = json!({
+                "a": [{"b": 1}, {"": 2}],
+                "b": {"0": 3, "~": 4, "/": 5, "~1": 6},
+                "": {"a": null},
+            });
             let expected = value.pointer(&pointer).cloned();
             prop_assert_eq!(value.at(&pointer), expected.as_ref());
             prop_assert_eq!(value.at_mut(&pointer).cloned(), expected);

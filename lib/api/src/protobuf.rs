@@ -1,9 +1,9 @@
 //! Decodes Kubernetes' protobuf encoding of objects into JSON.
 //!
-//! The input begins with `k8s\0` and holds a `runtime.Unknown`, whose type meta names the kind and whose raw bytes are the
-//! object. Fields are identified by the numbers in the schema table. Values that a JSON encoder would omit (zero values of
-//! non-pointer fields) are omitted here too. The input is untrusted: lengths are checked before use, and nesting depth is
-//! limited.
+//! The input begins with `k8s\0` and holds a `runtime.Unknown`, whose type meta names the kind and
+//! whose raw bytes are the object. Fields are identified by the numbers in the schema table. Values
+//! that a JSON encoder would omit (zero values of non-pointer fields) are omitted here too. The
+//! input is untrusted: lengths are checked before use, and nesting depth is limited.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::SignedDuration;
@@ -62,9 +62,17 @@ pub fn decode(bytes: &[u8]) -> Result<Value, ProtobufError> {
     decode_stored(bytes, |_, _| None)
 }
 
-/// Like `decode`, for stored objects. `older` resolves the types of removed API versions by version and kind.
-pub fn decode_stored(bytes: &[u8], older: impl Fn(&str, &str) -> Option<&'static Type>) -> Result<Value, ProtobufError> {
-    let unknown = bytes.strip_prefix(MAGIC).ok_or(if bytes.is_empty() { ProtobufError::Empty } else { ProtobufError::Magic })?;
+/// Like `decode`, for stored objects. `older` resolves the types of removed API versions by version
+/// and kind.
+pub fn decode_stored(
+    bytes: &[u8],
+    older: impl Fn(&str, &str) -> Option<&'static Type>,
+) -> Result<Value, ProtobufError> {
+    let unknown = bytes.strip_prefix(MAGIC).ok_or(if bytes.is_empty() {
+        ProtobufError::Empty
+    } else {
+        ProtobufError::Magic
+    })?;
     let type_meta = FieldReader::bytes_of(unknown, 1)?;
     let api_version = text(FieldReader::bytes_of(type_meta, 1)?)?;
     let kind = text(FieldReader::bytes_of(type_meta, 2)?)?;
@@ -79,22 +87,31 @@ pub fn decode_stored(bytes: &[u8], older: impl Fn(&str, &str) -> Option<&'static
     Ok(Value::Object(object))
 }
 
-/// Looks up a kind's type. Falls back to `meta/v1`, whose request option types are shared by all groups.
+/// Looks up a kind's type. Falls back to `meta/v1`, whose request option types are shared by all
+/// groups.
 fn type_of(api_version: &str, kind: &str) -> Option<&'static Type> {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     let own = schema::find(&schema::type_name(group, version, kind));
     own.or_else(|| schema::find(&format!("io.k8s.apimachinery.pkg.apis.meta.v1.{kind}")))
 }
 
-/// Decodes a message into `object`. `within` holds the field numbers of the enclosing messages that are inlined in JSON.
-fn message(of: &Type, within: &[u32], bytes: &[u8], object: &mut Map<String, Value>, depth: usize) -> Result<(), ProtobufError> {
+/// Decodes a message into `object`. `within` holds the field numbers of the enclosing messages that
+/// are inlined in JSON.
+fn message(
+    of: &Type,
+    within: &[u32],
+    bytes: &[u8],
+    object: &mut Map<String, Value>,
+    depth: usize,
+) -> Result<(), ProtobufError> {
     if depth > DEPTH_MAX {
         return Err(ProtobufError::Illegal("nesting".to_owned()));
     }
     let mut parts = FieldReader(bytes);
     while let Some((number, wire)) = parts.next()? {
         let is_there = |field: &&Field| {
-            field.numbers.get(within.len()) == Some(&number) && field.numbers.iter().zip(within).all(|(own, outer)| own == outer)
+            field.numbers.get(within.len()) == Some(&number)
+                && field.numbers.iter().zip(within).all(|(own, outer)| own == outer)
         };
         let Some(field) = of.fields.iter().find(is_there) else { continue };
         if field.numbers.len() == within.len() + 1 {
@@ -106,7 +123,12 @@ fn message(of: &Type, within: &[u32], bytes: &[u8], object: &mut Map<String, Val
     Ok(())
 }
 
-fn field_value(field: &Field, wire: &Wire<'_>, object: &mut Map<String, Value>, depth: usize) -> Result<(), ProtobufError> {
+fn field_value(
+    field: &Field,
+    wire: &Wire<'_>,
+    object: &mut Map<String, Value>,
+    depth: usize,
+) -> Result<(), ProtobufError> {
     let illegal = || ProtobufError::Illegal(field.name.to_owned());
     match &field.shape {
         Shape::List(item) => {
@@ -121,7 +143,9 @@ fn field_value(field: &Field, wire: &Wire<'_>, object: &mut Map<String, Value>, 
             let value = match item.as_ref() {
                 // A protobuf map value cannot be repeated, so the list is wrapped in a message.
                 Shape::List(inner) => list_in_message(inner, bytes, depth)?,
-                other => value_of(field, other, &Wire::Bytes(bytes), depth)?.unwrap_or_else(|| json!("")),
+                other => {
+                    value_of(field, other, &Wire::Bytes(bytes), depth)?.unwrap_or_else(|| json!(""))
+                }
             };
             let map = object.entry(field.name).or_insert_with(|| json!({}));
             map.as_object_mut().ok_or_else(illegal)?.insert(key, value);
@@ -149,9 +173,16 @@ fn list_in_message(item: &Shape, bytes: &[u8], depth: usize) -> Result<Value, Pr
 }
 
 /// Decodes a field's value or one of its items, including the union types of CRD schemas.
-fn value_of(field: &Field, shape: &Shape, wire: &Wire<'_>, depth: usize) -> Result<Option<Value>, ProtobufError> {
+fn value_of(
+    field: &Field,
+    shape: &Shape,
+    wire: &Wire<'_>,
+    depth: usize,
+) -> Result<Option<Value>, ProtobufError> {
     match (shape, wire) {
-        (Shape::Any, Wire::Bytes(bytes)) if let Some(alternative) = alternatives::Alternative::of(field.any) => {
+        (Shape::Any, Wire::Bytes(bytes))
+            if let Some(alternative) = alternatives::Alternative::of(field.any) =>
+        {
             alternative.decode(bytes, depth).map(Some)
         }
         _ => value(shape, wire, depth),
@@ -178,11 +209,17 @@ fn value(shape: &Shape, wire: &Wire<'_>, depth: usize) -> Result<Option<Value>, 
         }
         (Shape::Scalar(Scalar::String), Wire::Bytes(bytes)) => text(bytes)?.into(),
         (Shape::Scalar(Scalar::Bytes), Wire::Bytes(bytes)) => STANDARD.encode(bytes).into(),
-        (Shape::Scalar(Scalar::Quantity), Wire::Bytes(bytes)) => text(FieldReader::bytes_of(bytes, 1)?)?.into(),
+        (Shape::Scalar(Scalar::Quantity), Wire::Bytes(bytes)) => {
+            text(FieldReader::bytes_of(bytes, 1)?)?.into()
+        }
         (Shape::Scalar(Scalar::IntOrString), Wire::Bytes(bytes)) => int_or_string(bytes)?,
-        (Shape::Scalar(scalar @ (Scalar::Time | Scalar::MicroTime)), Wire::Bytes(bytes)) => return time(*scalar, bytes),
+        (Shape::Scalar(scalar @ (Scalar::Time | Scalar::MicroTime)), Wire::Bytes(bytes)) => {
+            return time(*scalar, bytes);
+        }
         // Negative int32 values are sign-extended to 64 bits on the wire.
-        (Shape::Scalar(Scalar::Int32 | Scalar::Int64), Wire::Number(number)) => json!(number.cast_signed()),
+        (Shape::Scalar(Scalar::Int32 | Scalar::Int64), Wire::Number(number)) => {
+            json!(number.cast_signed())
+        }
         (Shape::Scalar(Scalar::Boolean), Wire::Number(number)) => json!(*number != 0),
         (Shape::Scalar(Scalar::Double), Wire::Number(number)) => json!(f64::from_bits(*number)),
         _ => return Err(illegal("a field")),
@@ -212,17 +249,22 @@ fn time(scalar: Scalar, bytes: &[u8]) -> Result<Option<Value>, ProtobufError> {
     while let Some((field, wire)) = parts.next()? {
         match (field, wire) {
             (1, Wire::Number(value)) => seconds = value.cast_signed(),
-            (2, Wire::Number(value)) => nanoseconds = i32::try_from(value.cast_signed()).unwrap_or(0),
+            (2, Wire::Number(value)) => {
+                nanoseconds = i32::try_from(value.cast_signed()).unwrap_or(0)
+            }
             _ => {}
         }
     }
-    // Go writes both fields of the epoch, so only an empty message is an unset time. Its zero time is the start of year 1.
+    // Go writes both fields of the epoch, so only an empty message is an unset time. Its zero time
+    // is the start of year 1.
     if bytes.is_empty() || seconds <= -62_135_596_800 {
         return Ok(None);
     }
-    let at = Instant::from_second(seconds).and_then(|time| time.plus(SignedDuration::from_nanos(nanoseconds.into())));
+    let at = Instant::from_second(seconds)
+        .and_then(|time| time.plus(SignedDuration::from_nanos(nanoseconds.into())));
     let at = at.ok_or_else(|| ProtobufError::Illegal("a time".to_owned()))?.utc();
-    let format = if scalar == Scalar::MicroTime { "%Y-%m-%dT%H:%M:%S.%6fZ" } else { "%Y-%m-%dT%H:%M:%SZ" };
+    let format =
+        if scalar == Scalar::MicroTime { "%Y-%m-%dT%H:%M:%S.%6fZ" } else { "%Y-%m-%dT%H:%M:%SZ" };
     Ok(Some(at.strftime(format).to_string().into()))
 }
 
@@ -247,8 +289,12 @@ mod tests {
         let metadata = bytes(1, &[bytes(1, b"settings"), bytes(8, b"")].concat());
         let entry = bytes(2, &[bytes(1, b"color"), bytes(2, b"blue")].concat());
         let object = decode(&envelope("v1", "ConfigMap", &[metadata, entry].concat())).unwrap();
-        let wanted =
-            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "settings"}, "data": {"color": "blue"}});
+        let wanted = json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": "settings"},
+            "data": {"color": "blue"},
+        });
         assert_eq!(object, wanted);
     }
 
@@ -263,7 +309,8 @@ mod tests {
     #[test]
     fn zero_values_are_kept_for_pointer_fields_only() {
         // Deployment.spec is field 2; replicas is 1, paused is 7.
-        let object = decode(&envelope("apps/v1", "Deployment", &bytes(2, &[1 << 3, 0, 7 << 3, 0]))).unwrap();
+        let object =
+            decode(&envelope("apps/v1", "Deployment", &bytes(2, &[1 << 3, 0, 7 << 3, 0]))).unwrap();
         assert_eq!(object["spec"], json!({"replicas": 0}));
         // strategy.rollingUpdate.maxUnavailable, as Go encodes a zero IntOrString.
         let none = bytes(1, &[1 << 3, 0, 2 << 3, 0, 3 << 3 | 2, 0]);
@@ -278,7 +325,9 @@ mod tests {
         // A Lease's creationTimestamp is a Time; acquireTime (3) and renewTime (4) are MicroTimes.
         let metadata = bytes(1, &bytes(8, &epoch));
         let spec = bytes(2, &[bytes(3, &epoch), bytes(4, b"")].concat());
-        let object = decode(&envelope("coordination.k8s.io/v1", "Lease", &[metadata, spec].concat())).unwrap();
+        let object =
+            decode(&envelope("coordination.k8s.io/v1", "Lease", &[metadata, spec].concat()))
+                .unwrap();
         assert_eq!(object["metadata"], json!({"creationTimestamp": "1970-01-01T00:00:00Z"}));
         assert_eq!(object["spec"], json!({"acquireTime": "1970-01-01T00:00:00.000000Z"}));
     }
@@ -286,7 +335,10 @@ mod tests {
     #[test]
     fn bad_magic_unknown_kind_and_truncated_input_are_rejected() {
         assert_eq!(decode(b"{}"), Err(ProtobufError::Magic));
-        assert_eq!(decode(&envelope("v1", "Nothing", b"")), Err(ProtobufError::Kind("v1".into(), "Nothing".into())));
+        assert_eq!(
+            decode(&envelope("v1", "Nothing", b"")),
+            Err(ProtobufError::Kind("v1".into(), "Nothing".into()))
+        );
         assert_eq!(decode(b"k8s\0\x0a\xff"), Err(ProtobufError::Truncated));
     }
 

@@ -13,7 +13,10 @@ use std::{
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
     /// The string does not match the quantity syntax.
-    #[error("quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'")]
+    #[error(
+        "quantities must match the regular expression \
+         '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"
+    )]
     Format,
     /// The suffix is invalid, or the number has too many digits.
     #[error("unable to parse quantity's suffix")]
@@ -52,8 +55,8 @@ impl Quantity {
         clamp(ceiling(self.nano, NANO))
     }
 
-    /// Formats with the largest binary suffix that gives an integer. Falls back to decimal for fractions and magnitudes below
-    /// 1024.
+    /// Formats with the largest binary suffix that gives an integer. Falls back to decimal for
+    /// fractions and magnitudes below 1024.
     #[must_use]
     pub fn to_binary(self) -> String {
         const SUFFIXES: [&str; 7] = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
@@ -171,7 +174,8 @@ fn scale(suffix: &str) -> Result<(i128, i32), QuantityError> {
         "Pi" => (1 << 50, 0),
         "Ei" => (1 << 60, 0),
         other => {
-            let exponent = other.strip_prefix(['e', 'E']).and_then(|exponent| exponent.parse().ok());
+            let exponent =
+                other.strip_prefix(['e', 'E']).and_then(|exponent| exponent.parse().ok());
             (1, exponent.ok_or_else(|| refuse_suffix(other))?)
         }
     })
@@ -181,11 +185,15 @@ fn scale(suffix: &str) -> Result<(i128, i32), QuantityError> {
 fn refuse_suffix(suffix: &str) -> QuantityError {
     let exponent = suffix.trim_start_matches(|letter| "eEinumkKMGTP".contains(letter));
     let exponent = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
-    if exponent.bytes().all(|digit| digit.is_ascii_digit()) { QuantityError::Suffix } else { QuantityError::Format }
+    if exponent.bytes().all(|digit| digit.is_ascii_digit()) {
+        QuantityError::Suffix
+    } else {
+        QuantityError::Format
+    }
 }
 
-/// Returns the canonical string that Kubernetes stores: the same value in its original format (binary, decimal or exponent), with
-/// the largest suffix that gives an integer.
+/// Returns the canonical string that Kubernetes stores: the same value in its original format
+/// (binary, decimal or exponent), with the largest suffix that gives an integer.
 pub fn canonical(text: &str) -> Result<String, QuantityError> {
     let quantity: Quantity = text.parse()?;
     if text.ends_with('i') {
@@ -229,9 +237,15 @@ mod tests {
 
     #[test]
     fn quantities_are_parsed_exactly() {
-        for (text, milli) in
-            [("500m", 500), ("0.5", 500), ("1", 1000), ("1k", 1_000_000), (".1", 100), ("1e3", 1_000_000), ("100u", 1)]
-        {
+        for (text, milli) in [
+            ("500m", 500),
+            ("0.5", 500),
+            ("1", 1000),
+            ("1k", 1_000_000),
+            (".1", 100),
+            ("1e3", 1_000_000),
+            ("100u", 1),
+        ] {
             assert_eq!(text.parse::<Quantity>().unwrap().milli(), milli, "{text}");
         }
         assert_eq!("512Mi".parse::<Quantity>().unwrap().whole(), 512 << 20);
@@ -243,7 +257,9 @@ mod tests {
 
     #[test]
     fn extreme_exponents_saturate_and_zero_stays_zero() {
-        for (text, whole) in [("1e2147483647", i64::MAX), ("0.0000000001e-2147483648", 1), ("0e40", 0)] {
+        for (text, whole) in
+            [("1e2147483647", i64::MAX), ("0.0000000001e-2147483648", 1), ("0e40", 0)]
+        {
             assert_eq!(text.parse::<Quantity>().unwrap().whole(), whole, "{text}");
         }
     }

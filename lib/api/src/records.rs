@@ -1,5 +1,5 @@
-//! The stored form of Kontiki's own records, such as join tokens: JSON in a Secret in `kube-system` that is named
-//! `kontiki-KIND-KEY` and has the type `kontiki.io/KIND`.
+//! The stored form of Kontiki's own records, such as join tokens: JSON in a Secret in `kube-system`
+//! that is named `kontiki-KIND-KEY` and has the type `kontiki.io/KIND`.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use jiff::Timestamp;
@@ -13,17 +13,20 @@ pub const NAMESPACE: &str = "kube-system";
 pub const NODE: &str = "node";
 /// The kind of an [`Expulsion`], whose key is the node name.
 pub const EXPULSION: &str = "expulsion";
-/// Annotation on a Node whose agent joined with a token. Such an agent needs its [`NODE`] record to renew its certificate.
+/// Annotation on a Node whose agent joined with a token. Such an agent needs its [`NODE`] record to
+/// renew its certificate.
 pub const JOINED_ANNOTATION: &str = "kontiki.io/joined";
 const NAME_PREFIX: &str = "kontiki-";
 const TYPE_PREFIX: &str = "kontiki.io/";
 
-/// The latest deletion of a joined node. The node is expelled while its name has this record and no [`NODE`] record.
+/// The latest deletion of a joined node. The node is expelled while its name has this record and no
+/// [`NODE`] record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expulsion {
     pub name: String,
     pub time: Timestamp,
-    /// The store's revision at the deletion. It orders the deletion and the creation of join tokens without comparing clocks.
+    /// The store's revision at the deletion. It orders the deletion and the creation of join tokens
+    /// without comparing clocks.
     pub revision: i64,
     /// Hash of the machine's node secret; empty if the cluster had no record of the machine.
     pub secret_hash: String,
@@ -59,9 +62,11 @@ pub fn encode(kind: &str, key: &str, record: &impl Serialize) -> Result<Value, s
     }))
 }
 
-/// Returns `None` if the Secret is damaged or has another type, which would hide it from a list of the kind's records.
+/// Returns `None` if the Secret is damaged or has another type, which would hide it from a list of
+/// the kind's records.
 #[must_use]
 pub fn decode<R: DeserializeOwned>(kind: &str, secret: &Value) -> Option<R> {
-    let data = secret["data"]["record"].as_str().filter(|_| text(secret, "/type") == secret_type(kind))?;
+    let data =
+        secret["data"]["record"].as_str().filter(|_| text(secret, "/type") == secret_type(kind))?;
     serde_json::from_slice(&BASE64_STANDARD.decode(data).ok()?).ok()
 }

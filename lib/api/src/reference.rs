@@ -1,16 +1,20 @@
-//! Reference documents served by Kubernetes v1.36, for tests that compare Kontiki's tables with them.
+//! Reference documents served by Kubernetes v1.36, for tests that compare Kontiki's tables with
+//! them.
 //!
-//! The documents are not in the repository, so these tests are ignored by default. `make check` runs them if
-//! `KONTIKI_KUBERNETES_REFERENCE` points to an existing directory; see CONTRIBUTING.md.
+//! The documents are not in the repository, so these tests are ignored by default. `make check`
+//! runs them if `KONTIKI_KUBERNETES_REFERENCE` points to an existing directory; see
+//! CONTRIBUTING.md.
 
 use std::path::Path;
 
 use serde_json::Value;
 
 fn read(part: &str, file: &str) -> Value {
-    let directory = std::env::var_os("KONTIKI_KUBERNETES_REFERENCE").expect("KONTIKI_KUBERNETES_REFERENCE is not set");
+    let directory = std::env::var_os("KONTIKI_KUBERNETES_REFERENCE")
+        .expect("KONTIKI_KUBERNETES_REFERENCE is not set");
     let path = Path::new(&directory).join(part).join(file);
-    let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    let text = std::fs::read_to_string(&path)
+        .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 

@@ -1,6 +1,7 @@
 //! Names of the built-in resources, shared by all components.
 //!
-//! A [`ResourceKey`] has what a client needs to build a URL path. Strategies and schemas are in the registry.
+//! A [`ResourceKey`] has what a client needs to build a URL path. Strategies and schemas are in the
+//! registry.
 
 /// Identifies a resource by group, version, plural, kind and scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -17,14 +18,24 @@ pub struct ResourceKey {
 }
 
 impl ResourceKey {
-    const fn new(group: &'static str, version: &'static str, plural: &'static str, kind: &'static str, namespaced: bool) -> Self {
+    const fn new(
+        group: &'static str,
+        version: &'static str,
+        plural: &'static str,
+        kind: &'static str,
+        namespaced: bool,
+    ) -> Self {
         Self { group, version, plural, kind, namespaced }
     }
 
     /// `v1` or `group/v1`, as objects carry it in `apiVersion`.
     #[must_use]
     pub fn api_version(&self) -> String {
-        if self.group.is_empty() { self.version.to_owned() } else { format!("{}/{}", self.group, self.version) }
+        if self.group.is_empty() {
+            self.version.to_owned()
+        } else {
+            format!("{}/{}", self.group, self.version)
+        }
     }
 
     /// Returns the URL path of a collection or object. An empty `namespace` or `name` is omitted.
@@ -35,7 +46,9 @@ impl ResourceKey {
         } else {
             format!("/apis/{}/{}", self.group, self.version)
         };
-        for part in [if namespace.is_empty() { "" } else { "namespaces" }, namespace, self.plural, name] {
+        for part in
+            [if namespace.is_empty() { "" } else { "namespaces" }, namespace, self.plural, name]
+        {
             if !part.is_empty() {
                 path.push('/');
                 path.push_str(part);

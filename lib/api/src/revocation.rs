@@ -1,7 +1,8 @@
 //! Revocation of client certificates by subject and time of issue.
 //!
-//! A revoked user has a cutoff, in whole seconds. A certificate with that common name is revoked unless its `notBefore` is after
-//! the cutoff, so an issuer must not backdate a new certificate beyond [`Revocation::earliest_not_before`].
+//! A revoked user has a cutoff, in whole seconds. A certificate with that common name is revoked
+//! unless its `notBefore` is after the cutoff, so an issuer must not backdate a new certificate
+//! beyond [`Revocation::earliest_not_before`].
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-/// The route that returns the [`Revocations`]. If `?known=` has their digest, it returns `null` after a change or a timeout.
+/// The route that returns the [`Revocations`]. If `?known=` has their digest, it returns `null`
+/// after a change or a timeout.
 pub const PATH: &str = "/kontiki/v1/revocations";
 /// Annotation on a Node whose kubelet enforces revocations.
 pub const NODE_ANNOTATION: &str = "kontiki.io/enforces-revocations";
@@ -40,11 +42,15 @@ pub struct Revocation {
 }
 
 impl Revocation {
-    /// Covers all certificates issued until `now`, including those issued after `previous` if the clock was set back since.
+    /// Covers all certificates issued until `now`, including those issued after `previous` if the
+    /// clock was set back since.
     #[must_use]
     pub fn new(user: &str, previous: Option<&Self>, now: Timestamp) -> Self {
         let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
-        Self { user: user.to_owned(), cutoff: previous.map_or(now, |previous| previous.earliest_not_before().max(now)) }
+        Self {
+            user: user.to_owned(),
+            cutoff: previous.map_or(now, |previous| previous.earliest_not_before().max(now)),
+        }
     }
 
     /// Returns `None` if the Secret is damaged.

@@ -86,12 +86,16 @@ impl LabelSelector {
     #[must_use]
     pub fn from_value(value: &Value) -> Self {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let equal = |(key, value): (&String, &Value)| Requirement::In(key.clone(), vec![text(value)]);
-        let structured =
-            value.get("matchLabels").is_some_and(Value::is_object) || value.get("matchExpressions").is_some_and(Value::is_array);
+        let equal =
+            |(key, value): (&String, &Value)| Requirement::In(key.clone(), vec![text(value)]);
+        let structured = value.get("matchLabels").is_some_and(Value::is_object)
+            || value.get("matchExpressions").is_some_and(Value::is_array);
         let plain = if structured { value.get("matchLabels") } else { Some(value) };
-        let mut requirements: Vec<_> = plain.and_then(Value::as_object).into_iter().flatten().map(equal).collect();
-        for expression in value.get("matchExpressions").and_then(Value::as_array).into_iter().flatten() {
+        let mut requirements: Vec<_> =
+            plain.and_then(Value::as_object).into_iter().flatten().map(equal).collect();
+        for expression in
+            value.get("matchExpressions").and_then(Value::as_array).into_iter().flatten()
+        {
             let key = text(&expression["key"]);
             let values = expression["values"].as_array().into_iter().flatten().map(text).collect();
             requirements.push(match expression["operator"].as_str() {
@@ -158,25 +162,39 @@ impl fmt::Display for LabelSelector {
 }
 
 fn in_order(values: &[String]) -> String {
-    values.iter().map(String::as_str).collect::<std::collections::BTreeSet<_>>().into_iter().collect::<Vec<_>>().join(",")
+    values
+        .iter()
+        .map(String::as_str)
+        .collect::<std::collections::BTreeSet<_>>()
+        .into_iter()
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
-/// Formats a `LabelSelector` like Go's `String()` method, for the messages and columns that use that form.
+/// Formats a `LabelSelector` like Go's `String()` method, for the messages and columns that use
+/// that form.
 #[must_use]
 pub fn quoted(selector: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let labels = selector["matchLabels"].as_object().into_iter().flatten();
     let labels: BTreeMap<_, _> = labels.map(|(key, value)| (key, text(value))).collect();
-    let labels: String = labels.into_iter().map(|(key, value)| format!("{key}: {value},")).collect();
+    let labels: String =
+        labels.into_iter().map(|(key, value)| format!("{key}: {value},")).collect();
     let requirement = |one: &Value| {
-        let values: Vec<String> = one["values"].as_array().into_iter().flatten().map(text).collect();
+        let values: Vec<String> =
+            one["values"].as_array().into_iter().flatten().map(text).collect();
         let key = text(&one["key"]);
         let operator = text(&one["operator"]);
-        format!("LabelSelectorRequirement{{Key:{key},Operator:{operator},Values:[{}],}},", values.join(" "))
+        format!(
+            "LabelSelectorRequirement{{Key:{key},Operator:{operator},Values:[{}],}},",
+            values.join(" ")
+        )
     };
-    let requirements: String = selector["matchExpressions"].as_array().into_iter().flatten().map(requirement).collect();
+    let requirements: String =
+        selector["matchExpressions"].as_array().into_iter().flatten().map(requirement).collect();
     format!(
-        "&LabelSelector{{MatchLabels:map[string]string{{{labels}}},MatchExpressions:[]LabelSelectorRequirement{{{requirements}}},}}"
+        "&LabelSelector{{MatchLabels:map[string]string{{{labels}}},\
+         MatchExpressions:[]LabelSelectorRequirement{{{requirements}}},}}"
     )
 }
 
@@ -187,7 +205,10 @@ mod tests {
     use serde_json::json;
 
     fn labels(text: &str) -> BTreeMap<String, String> {
-        text.split(',').filter_map(|pair| pair.split_once('=')).map(|(k, v)| (k.into(), v.into())).collect()
+        text.split(',')
+            .filter_map(|pair| pair.split_once('='))
+            .map(|(k, v)| (k.into(), v.into()))
+            .collect()
     }
 
     #[test]
@@ -205,7 +226,11 @@ mod tests {
             ("a<5", "a=6", false),
             ("", "a=1", true),
         ] {
-            assert_eq!(LabelSelector::parse(selector).unwrap().matches(&labels(set)), expected, "{selector} {set}");
+            assert_eq!(
+                LabelSelector::parse(selector).unwrap().matches(&labels(set)),
+                expected,
+                "{selector} {set}"
+            );
         }
     }
 
@@ -214,7 +239,8 @@ mod tests {
         let plain = LabelSelector::from_value(&json!({"app": "nginx"}));
         let structured = LabelSelector::from_value(&json!({"matchLabels": {"app": "nginx"}}));
         assert_eq!(plain, structured);
-        let expression = json!({"matchExpressions": [{"key": "app", "operator": "NotIn", "values": ["nginx"]}]});
+        let expression =
+            json!({"matchExpressions": [{"key": "app", "operator": "NotIn", "values": ["nginx"]}]});
         assert!(!LabelSelector::from_value(&expression).matches(&labels("app=nginx")));
     }
 }

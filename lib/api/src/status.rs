@@ -84,7 +84,12 @@ fn qualified(group: &str, resource: &str) -> String {
 }
 
 fn details(group: &str, kind: &str, name: &str) -> Option<StatusDetails> {
-    Some(StatusDetails { group: group.to_owned(), kind: kind.to_owned(), name: name.to_owned(), ..StatusDetails::default() })
+    Some(StatusDetails {
+        group: group.to_owned(),
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        ..StatusDetails::default()
+    })
 }
 
 impl Status {
@@ -128,7 +133,8 @@ impl Status {
     /// 404: no such path.
     #[must_use]
     pub fn no_such_path() -> Self {
-        let mut status = Self::failure(404, "NotFound", "the server could not find the requested resource");
+        let mut status =
+            Self::failure(404, "NotFound", "the server could not find the requested resource");
         status.details = Some(StatusDetails::default());
         status
     }
@@ -144,7 +150,8 @@ impl Status {
     #[must_use]
     pub fn of_generated_name(mut self) -> Self {
         if self.reason == "AlreadyExists" {
-            self.message.push_str(", the server was not able to generate a unique name for the object");
+            self.message
+                .push_str(", the server was not able to generate a unique name for the object");
             if let Some(details) = &mut self.details {
                 details.retry_after_seconds = 1;
             }
@@ -155,14 +162,18 @@ impl Status {
     /// 409: the request conflicts with the object's state.
     #[must_use]
     pub fn conflict(group: &str, resource: &str, name: &str, why: &str) -> Self {
-        let message = format!("Operation cannot be fulfilled on {} {name:?}: {why}", qualified(group, resource));
+        let message = format!(
+            "Operation cannot be fulfilled on {} {name:?}: {why}",
+            qualified(group, resource)
+        );
         Self::failure(409, "Conflict", message).about(group, resource, name)
     }
 
     /// 409: the object changed since it was read.
     #[must_use]
     pub fn modified(group: &str, resource: &str, name: &str) -> Self {
-        let why = "the object has been modified; please apply your changes to the latest version and try again";
+        let why = "the object has been modified; please apply your changes to the latest version \
+                   and try again";
         Self::conflict(group, resource, name, why)
     }
 
@@ -171,7 +182,11 @@ impl Status {
     pub fn invalid(group: &str, kind: &str, name: &str, errors: &[FieldError]) -> Self {
         // Deduplicate errors in the message.
         let mut seen = std::collections::HashSet::new();
-        let texts: Vec<String> = errors.iter().map(ToString::to_string).filter(|text| seen.insert(text.clone())).collect();
+        let texts: Vec<String> = errors
+            .iter()
+            .map(ToString::to_string)
+            .filter(|text| seen.insert(text.clone()))
+            .collect();
         let list = match texts.as_slice() {
             [] => String::new(),
             [one] => format!(": {one}"),
@@ -219,8 +234,11 @@ impl Status {
     /// 405: the method is not allowed on this path.
     #[must_use]
     pub fn method_not_allowed() -> Self {
-        let mut status =
-            Self::failure(405, "MethodNotAllowed", "the server does not allow this method on the requested resource");
+        let mut status = Self::failure(
+            405,
+            "MethodNotAllowed",
+            "the server does not allow this method on the requested resource",
+        );
         status.details = Some(StatusDetails::default());
         status
     }
@@ -228,22 +246,28 @@ impl Status {
     /// 405: the resource exists but does not support the verb.
     #[must_use]
     pub fn method_not_supported(group: &str, resource: &str, verb: &str) -> Self {
-        let message = format!("{verb} is not supported on resources of kind {:?}", qualified(group, resource));
+        let message = format!(
+            "{verb} is not supported on resources of kind {:?}",
+            qualified(group, resource)
+        );
         Self::failure(405, "MethodNotAllowed", message).about(group, resource, "")
     }
 
     /// 406: no encoding that the client accepts.
     #[must_use]
     pub fn not_acceptable(accepted: &[&str]) -> Self {
-        let message = format!("only the following media types are accepted: {}", accepted.join(", "));
+        let message =
+            format!("only the following media types are accepted: {}", accepted.join(", "));
         Self::failure(406, "NotAcceptable", message)
     }
 
     /// 415: the request's media type is not supported.
     #[must_use]
     pub fn unsupported_media_type(accepted: &[&str]) -> Self {
-        let message =
-            format!("the body of the request was in an unknown format - accepted media types include: {}", accepted.join(", "));
+        let message = format!(
+            "the body of the request was in an unknown format - accepted media types include: {}",
+            accepted.join(", ")
+        );
         Self::failure(415, "UnsupportedMediaType", message)
     }
 
@@ -256,7 +280,11 @@ impl Status {
     /// 413: the body is too large.
     #[must_use]
     pub fn request_entity_too_large(limit: usize) -> Self {
-        Self::failure(413, "RequestEntityTooLarge", format!("Request entity too large: limit is {limit}"))
+        Self::failure(
+            413,
+            "RequestEntityTooLarge",
+            format!("Request entity too large: limit is {limit}"),
+        )
     }
 
     /// 429: too many requests at once.
@@ -278,7 +306,8 @@ impl Status {
     /// 504: the server has not seen the resource version yet.
     #[must_use]
     pub fn resource_version_too_large(wanted: i64, current: i64) -> Self {
-        let mut status = Self::timeout(format!("Too large resource version: {wanted}, current: {current}"), 1);
+        let mut status =
+            Self::timeout(format!("Too large resource version: {wanted}, current: {current}"), 1);
         if let Some(details) = &mut status.details {
             details.causes.push(StatusCause {
                 reason: "ResourceVersionTooLarge".into(),
@@ -299,7 +328,8 @@ impl Status {
     #[must_use]
     pub fn internal_error(message: impl Into<String>) -> Self {
         let message = message.into();
-        let mut status = Self::failure(500, "InternalError", format!("Internal error occurred: {message}"));
+        let mut status =
+            Self::failure(500, "InternalError", format!("Internal error occurred: {message}"));
         let cause = StatusCause { message, ..StatusCause::default() };
         status.details = Some(StatusDetails { causes: vec![cause], ..StatusDetails::default() });
         status
@@ -315,7 +345,8 @@ impl Status {
     /// Adds a cause, such as `NamespaceTerminating`.
     #[must_use]
     pub fn with_cause(mut self, reason: &str, message: impl Into<String>, field: &str) -> Self {
-        let cause = StatusCause { reason: reason.into(), message: message.into(), field: field.into() };
+        let cause =
+            StatusCause { reason: reason.into(), message: message.into(), field: field.into() };
         self.details.get_or_insert_default().causes.push(cause);
         self
     }
@@ -336,21 +367,30 @@ mod tests {
 
     #[test]
     fn messages_match_kubernetes() {
-        let replicas = FieldError::invalid("spec.replicas", &json!(-1), "must be greater than or equal to 0");
+        let replicas =
+            FieldError::invalid("spec.replicas", &json!(-1), "must be greater than or equal to 0");
         let cases = [
             (Status::not_found("", "pods", "x"), "pods \"x\" not found"),
             (Status::not_found("apps", "deployments", "x"), "deployments.apps \"x\" not found"),
             (
                 Status::invalid("apps", "Deployment", "x", std::slice::from_ref(&replicas)),
-                "Deployment.apps \"x\" is invalid: spec.replicas: Invalid value: -1: must be greater than or equal to 0",
+                "Deployment.apps \"x\" is invalid: spec.replicas: Invalid value: -1: must be \
+                 greater than or equal to 0",
             ),
             (
-                Status::invalid("", "Pod", "x", &[FieldError::required("spec.containers", ""), replicas]),
-                "Pod \"x\" is invalid: [spec.containers: Required value, spec.replicas: Invalid value: -1: must be greater than or equal to 0]",
+                Status::invalid(
+                    "",
+                    "Pod",
+                    "x",
+                    &[FieldError::required("spec.containers", ""), replicas],
+                ),
+                "Pod \"x\" is invalid: [spec.containers: Required value, spec.replicas: Invalid \
+                 value: -1: must be greater than or equal to 0]",
             ),
             (
                 Status::modified("", "pods", "x"),
-                "Operation cannot be fulfilled on pods \"x\": the object has been modified; please apply your changes to the latest version and try again",
+                "Operation cannot be fulfilled on pods \"x\": the object has been modified; \
+                 please apply your changes to the latest version and try again",
             ),
         ];
         for (status, message) in cases {

@@ -1,8 +1,9 @@
 //! Kind-specific behavior: the interface between the registry and `kinds/`.
 //!
-//! A strategy takes a decoded object (and the old object on an update) and returns the object to store, or the field errors that
-//! reject it. Every method is a pure function of its arguments, which include the time. Schema-driven work (unknown fields, list
-//! types, patches) uses the schema table instead; a strategy contains only what the table cannot express.
+//! A strategy takes a decoded object (and the old object on an update) and returns the object to
+//! store, or the field errors that reject it. Every method is a pure function of its arguments,
+//! which include the time. Schema-driven work (unknown fields, list types, patches) uses the schema
+//! table instead; a strategy contains only what the table cannot express.
 
 use std::any::Any;
 
@@ -25,10 +26,16 @@ pub struct Column {
     pub description: &'static str,
 }
 
-/// Metadata that a status update cannot change. The UID is not listed because it is a precondition: the update must fail if the
-/// name belongs to a different object.
-const SYSTEM_METADATA: [&str; 6] =
-    ["name", "namespace", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "generation"];
+/// Metadata that a status update cannot change. The UID is not listed because it is a precondition:
+/// the update must fail if the name belongs to a different object.
+const SYSTEM_METADATA: [&str; 6] = [
+    "name",
+    "namespace",
+    "creationTimestamp",
+    "deletionTimestamp",
+    "deletionGracePeriodSeconds",
+    "generation",
+];
 /// User-editable metadata, preserved by kinds whose status updates cannot change any metadata.
 pub const USERS_METADATA: &[&str] = &["labels", "annotations", "finalizers", "ownerReferences"];
 
@@ -54,8 +61,9 @@ pub trait Strategy: Any + Send + Sync + 'static {
     /// Validates an update, including immutable fields.
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError>;
 
-    /// Like [`Strategy::validate_update`], but ignores errors that the old object already had (ratcheting). An object that
-    /// predates a rule must stay updatable, if only to remove its finalizers.
+    /// Like [`Strategy::validate_update`], but ignores errors that the old object already had
+    /// (ratcheting). An object that predates a rule must stay updatable, if only to remove its
+    /// finalizers.
     fn validate_change(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = self.validate_update(new, old);
         if !errors.is_empty() && !self.is_custom() {
@@ -65,13 +73,14 @@ pub trait Strategy: Any + Send + Sync + 'static {
         errors
     }
 
-    /// Additional metadata fields that an update through `/status` may not change. Empty for most kinds.
+    /// Additional metadata fields that an update through `/status` may not change. Empty for most
+    /// kinds.
     fn metadata_kept_by_status(&self) -> &'static [&'static str] {
         &[]
     }
 
-    /// Restores the fields that an update through `/status` may not change. Only the status and the metadata that the server does
-    /// not manage can change.
+    /// Restores the fields that an update through `/status` may not change. Only the status and the
+    /// metadata that the server does not manage can change.
     fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
         let metadata = new["metadata"].take();
         if let Some((new, old)) = new.as_object_mut().zip(old.as_object()) {
@@ -81,7 +90,9 @@ pub trait Strategy: Any + Send + Sync + 'static {
                 new.entry(name).or_insert_with(|| value.clone());
             }
         }
-        let Value::Object(mut metadata) = metadata else { return new["metadata"].clone_from(&old["metadata"]) };
+        let Value::Object(mut metadata) = metadata else {
+            return new["metadata"].clone_from(&old["metadata"]);
+        };
         for field in SYSTEM_METADATA.iter().chain(self.metadata_kept_by_status()) {
             match old["metadata"].get(field) {
                 Some(value) => metadata.insert((*field).to_owned(), value.clone()),
@@ -126,8 +137,8 @@ pub trait Strategy: Any + Send + Sync + 'static {
         crate::names::dns_subdomain(name)
     }
 
-    /// Returns the deletion grace period, or `None` if objects of this kind are deleted immediately. `requested` comes from
-    /// DeleteOptions.
+    /// Returns the deletion grace period, or `None` if objects of this kind are deleted
+    /// immediately. `requested` comes from DeleteOptions.
     fn grace_period_seconds(&self, _object: &Value, _requested: Option<i64>) -> Option<i64> {
         None
     }
@@ -137,7 +148,8 @@ pub trait Strategy: Any + Send + Sync + 'static {
         &[]
     }
 
-    /// Paths that [`Strategy::field_value`] reads. Only these paths are decoded before it is called.
+    /// Paths that [`Strategy::field_value`] reads. Only these paths are decoded before it is
+    /// called.
     fn selected_parts(&self) -> &'static [&'static str] {
         self.selectable_fields()
     }
@@ -153,7 +165,8 @@ pub trait Strategy: Any + Send + Sync + 'static {
     /// One row: as many cells as there are [`Strategy::columns`].
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value>;
 
-    /// Paths that a table row reads, for kinds with many large objects. Only these are decoded; `None` means no restriction.
+    /// Paths that a table row reads, for kinds with many large objects. Only these are decoded;
+    /// `None` means no restriction.
     fn shown_parts(&self) -> Option<&'static [&'static str]> {
         None
     }
@@ -168,7 +181,8 @@ pub trait Strategy: Any + Send + Sync + 'static {
         None
     }
 
-    /// Extra validation for writes through this API version only. Both objects are in the storage version.
+    /// Extra validation for writes through this API version only. Both objects are in the storage
+    /// version.
     fn validate_version(&self, _new: &Value, _old: Option<&Value>) -> Vec<FieldError> {
         Vec::new()
     }
@@ -179,8 +193,8 @@ pub trait Strategy: Any + Send + Sync + 'static {
     }
 }
 
-/// Returns the value at a path such as `spec.type` as the string that field selectors compare. An absent field yields the empty
-/// string.
+/// Returns the value at a path such as `spec.type` as the string that field selectors compare. An
+/// absent field yields the empty string.
 pub(crate) fn selected_text(object: &Value, path: &str) -> String {
     match crate::pointer::field(object, path) {
         Value::String(text) => text.clone(),

@@ -1,7 +1,8 @@
 //! `Table`: server-side printing of lists for kubectl.
 //!
-//! Takes decoded objects, the time and how much of each object to include in its row, and returns a `meta.k8s.io` `Table`. The
-//! kind's strategy supplies the columns and cells; the rest is the same for all kinds.
+//! Takes decoded objects, the time and how much of each object to include in its row, and returns a
+//! `meta.k8s.io` `Table`. The kind's strategy supplies the columns and cells; the rest is the same
+//! for all kinds.
 //!
 //! <https://kubernetes.io/docs/reference/using-api/api-concepts/#receiving-resources-as-tables>
 
@@ -59,21 +60,32 @@ fn definitions(columns: &[Column]) -> Value {
     definitions.collect()
 }
 
-/// Builds one row. `group_version` is the version that the client requested, such as `meta.k8s.io/v1`.
+/// Builds one row. `group_version` is the version that the client requested, such as
+/// `meta.k8s.io/v1`.
 #[must_use]
-pub fn row(resource: &Resource, object: &Value, now: Timestamp, include: IncludeObject, group_version: &str) -> Value {
+pub fn row(
+    resource: &Resource,
+    object: &Value,
+    now: Timestamp,
+    include: IncludeObject,
+    group_version: &str,
+) -> Value {
     let object_of_row = match include {
         IncludeObject::None => Value::Null,
         IncludeObject::Metadata => partial_object_metadata(object, group_version),
         IncludeObject::Object => resource.to_served(object.clone()),
     };
     let strategy = resource.stored().strategy;
-    let mut row = Map::from_iter([("cells".into(), strategy.cells(object, now).into()), ("object".into(), object_of_row)]);
+    let mut row = Map::from_iter([
+        ("cells".into(), strategy.cells(object, now).into()),
+        ("object".into(), object_of_row),
+    ]);
     row.extend(strategy.row_conditions(object).map(|conditions| ("conditions".into(), conditions)));
     row.into()
 }
 
-/// Builds a table with the given list `metadata`. In a watch, only the first event's table has columns.
+/// Builds a table with the given list `metadata`. In a watch, only the first event's table has
+/// columns.
 #[must_use]
 pub fn table<'a>(
     resource: &Resource,
@@ -86,7 +98,10 @@ pub fn table<'a>(
     let mut items: Vec<&Value> = items.collect();
     let strategy = resource.stored().strategy;
     items.sort_by_key(|object| strategy.row_rank(object));
-    let rows: Value = items.into_iter().map(|object| row(resource, object, now, include, group_version)).collect();
+    let rows: Value = items
+        .into_iter()
+        .map(|object| row(resource, object, now, include, group_version))
+        .collect();
     json!({
         "kind": "Table",
         "apiVersion": group_version,
@@ -98,7 +113,13 @@ pub fn table<'a>(
 
 /// Builds a one-row table for a subresource object, such as a `Scale`.
 #[must_use]
-pub fn of_part(columns: &[Column], cells: Vec<Value>, object: &Value, include: IncludeObject, group_version: &str) -> Value {
+pub fn of_part(
+    columns: &[Column],
+    cells: Vec<Value>,
+    object: &Value,
+    include: IncludeObject,
+    group_version: &str,
+) -> Value {
     let object_of_row = match include {
         IncludeObject::None => Value::Null,
         IncludeObject::Metadata => partial_object_metadata(object, group_version),
@@ -126,11 +147,19 @@ mod tests {
 
     #[test]
     fn rows_have_a_cell_for_each_column() {
-        let object = json!({"kind": "X", "metadata": {"name": "a", "creationTimestamp": "2026-01-01T00:00:00Z"}, "spec": {}});
+        let object = json!({
+            "kind": "X",
+            "metadata": {"name": "a", "creationTimestamp": "2026-01-01T00:00:00Z"},
+            "spec": {},
+        });
         let now: Timestamp = "2026-01-01T00:05:12Z".parse().unwrap();
         for resource in registry::all().iter().filter(|resource| resource.is_stored()) {
             let row = row(resource, &object, now, IncludeObject::None, "meta.k8s.io/v1");
-            assert_eq!(row["cells"].as_array().unwrap().len(), resource.stored().strategy.columns().len(), "{resource:?}");
+            assert_eq!(
+                row["cells"].as_array().unwrap().len(),
+                resource.stored().strategy.columns().len(),
+                "{resource:?}"
+            );
             assert_eq!(row["object"], Value::Null);
         }
     }
@@ -138,10 +167,27 @@ mod tests {
     #[test]
     fn flow_schema_rows_are_sorted_by_matching_precedence() {
         let schemas = registry::of(&resources::FLOW_SCHEMAS).unwrap();
-        let named = |name: &str, rank: i64| json!({"metadata": {"name": name}, "spec": {"matchingPrecedence": rank}});
+        let named = |name: &str, rank: i64| {
+            json!({
+                "metadata": {"name": name},
+                "spec": {"matchingPrecedence": rank},
+            })
+        };
         let objects = [named("a", 9000), named("b", 1), named("c", 9000), named("d", 100)];
-        let table = table(schemas, "v1", Map::new(), objects.iter(), Timestamp::UNIX_EPOCH, IncludeObject::None);
-        let names: Vec<_> = table["rows"].as_array().unwrap().iter().map(|row| row["cells"][0].as_str().unwrap()).collect();
+        let table = table(
+            schemas,
+            "v1",
+            Map::new(),
+            objects.iter(),
+            Timestamp::UNIX_EPOCH,
+            IncludeObject::None,
+        );
+        let names: Vec<_> = table["rows"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|row| row["cells"][0].as_str().unwrap())
+            .collect();
         assert_eq!(names, ["b", "d", "a", "c"]);
     }
 
@@ -152,13 +198,24 @@ mod tests {
         let mut metadata = Map::new();
         metadata.insert("resourceVersion".into(), "7".into());
         let include = IncludeObject::parse("").unwrap();
-        let table = table(pods, "meta.k8s.io/v1", metadata, [&pod].into_iter(), Timestamp::UNIX_EPOCH, include);
+        let table = table(
+            pods,
+            "meta.k8s.io/v1",
+            metadata,
+            [&pod].into_iter(),
+            Timestamp::UNIX_EPOCH,
+            include,
+        );
         assert_eq!(table["kind"], "Table");
         assert_eq!(table["metadata"]["resourceVersion"], "7");
         assert_eq!(table["columnDefinitions"][0]["format"], "name");
         assert_eq!(
             table["rows"][0]["object"],
-            json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": {"name": "a"}})
+            json!({
+                "kind": "PartialObjectMetadata",
+                "apiVersion": "meta.k8s.io/v1",
+                "metadata": {"name": "a"},
+            })
         );
         assert_eq!(IncludeObject::parse("All"), None);
     }

@@ -59,7 +59,12 @@ impl Toleration {
     /// Creates a toleration for any value of `key`.
     #[must_use]
     pub fn exists(key: &str, effect: &str) -> Self {
-        Self { key: key.to_owned(), operator: "Exists".to_owned(), effect: effect.to_owned(), ..Self::default() }
+        Self {
+            key: key.to_owned(),
+            operator: "Exists".to_owned(),
+            effect: effect.to_owned(),
+            ..Self::default()
+        }
     }
 
     #[must_use]
@@ -76,9 +81,16 @@ impl Toleration {
 
 /// Returns the first untolerated taint that has one of `effects`.
 #[must_use]
-pub fn untolerated<'a>(taints: &'a [Taint], tolerations: &[Toleration], effects: &[&str]) -> Option<&'a Taint> {
+pub fn untolerated<'a>(
+    taints: &'a [Taint],
+    tolerations: &[Toleration],
+    effects: &[&str],
+) -> Option<&'a Taint> {
     let counts = |taint: &&Taint| effects.contains(&taint.effect.as_str());
-    taints.iter().filter(counts).find(|taint| !tolerations.iter().any(|toleration| toleration.tolerates(taint)))
+    taints
+        .iter()
+        .filter(counts)
+        .find(|taint| !tolerations.iter().any(|toleration| toleration.tolerates(taint)))
 }
 
 #[cfg(test)]

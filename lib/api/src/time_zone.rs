@@ -2,7 +2,8 @@
 
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
-/// Looks up a zone in the system database, then in the bundled one: some systems lack legacy names such as `US/Pacific`.
+/// Looks up a zone in the system database, then in the bundled one: some systems lack legacy names
+/// such as `US/Pacific`.
 #[must_use]
 pub fn find(name: &str) -> Option<TimeZone> {
     TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)).ok()

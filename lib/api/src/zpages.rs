@@ -1,7 +1,7 @@
 //! `/statusz` and `/flagz`: a component's debugging endpoints.
 //!
-//! Renders information about the component as plain text or as a `config.k8s.io` object, depending on the request's `Accept`
-//! header.
+//! Renders information about the component as plain text or as a `config.k8s.io` object, depending
+//! on the request's `Accept` header.
 //!
 //! <https://kubernetes.io/docs/reference/instrumentation/zpages/>
 
@@ -16,7 +16,8 @@ use crate::{object::meta, status::Status};
 const OFFERED: [&str; 3] = ["application/json", "application/yaml", "text/plain"];
 /// First segments of API paths, which `/statusz` omits from its list of debugging paths.
 const API_PATH_PREFIXES: [&str; 5] = [".well-known", "api", "apis", "openapi", "openid"];
-const WARNING: &str = "This endpoint is not meant to be machine parseable, has no formatting compatibility guarantees and is for debugging purposes only.";
+const WARNING: &str = "This endpoint is not meant to be machine parseable, has no formatting \
+                       compatibility guarantees and is for debugging purposes only.";
 
 /// The component that serves the endpoints.
 #[derive(Clone, Copy, Debug)]
@@ -36,11 +37,17 @@ pub struct Page {
     pub warning: Option<String>,
 }
 
-/// Renders `/statusz`: the component's name, version and uptime, and the debugging endpoints among `paths`.
+/// Renders `/statusz`: the component's name, version and uptime, and the debugging endpoints among
+/// `paths`.
 ///
 /// # Errors
 /// 406 if the client accepts none of the supported formats.
-pub fn statusz(component: Component<'_>, paths: &[&str], now: Timestamp, accept: &str) -> Result<Page, Status> {
+pub fn statusz(
+    component: Component<'_>,
+    paths: &[&str],
+    now: Timestamp,
+    accept: &str,
+) -> Result<Page, Status> {
     let seconds = now.duration_since(component.started).as_secs().max(0);
     let paths: BTreeSet<&str> = paths.iter().filter_map(|path| path.split('/').nth(1)).collect();
     let paths: Vec<String> = paths
@@ -49,9 +56,14 @@ pub fn statusz(component: Component<'_>, paths: &[&str], now: Timestamp, accept:
         .map(|part| format!("/{part}"))
         .collect();
     let lines = || {
-        let up = format!("{} hr {:02} min {:02} sec", seconds / 3600, seconds / 60 % 60, seconds % 60);
+        let up =
+            format!("{} hr {:02} min {:02} sec", seconds / 3600, seconds / 60 % 60, seconds % 60);
         let started = component.started.strftime("%a %b %e %H:%M:%S UTC %Y");
-        format!("Started: {started}\nUp: {up}\nBinary version: {}\nPaths: {}\n", component.version, paths.join(" "))
+        format!(
+            "Started: {started}\nUp: {up}\nBinary version: {}\nPaths: {}\n",
+            component.version,
+            paths.join(" ")
+        )
     };
     let fields = || {
         json!({
@@ -69,7 +81,11 @@ pub fn statusz(component: Component<'_>, paths: &[&str], now: Timestamp, accept:
 ///
 /// # Errors
 /// 406 if the client accepts none of the supported formats.
-pub fn flagz(component: Component<'_>, flags: &BTreeMap<String, String>, accept: &str) -> Result<Page, Status> {
+pub fn flagz(
+    component: Component<'_>,
+    flags: &BTreeMap<String, String>,
+    accept: &str,
+) -> Result<Page, Status> {
     let lines = || flags.iter().map(|(name, value)| format!("{name}={value}\n")).collect();
     page(component, "Flagz", accept, lines, || json!({ "flags": flags }))
 }
@@ -92,9 +108,16 @@ fn page(
             object["kind"] = kind.into();
             object["apiVersion"] = format!("config.k8s.io/{version}").into();
             object["metadata"] = json!({ "name": component.name });
-            let body = if is_yaml { serde_norway::to_string(&object).unwrap_or_default() } else { object.to_string() };
-            let warning = (version == "v1alpha1")
-                .then(|| format!("This version of the {name} endpoint is deprecated. Please use a newer version."));
+            let body = if is_yaml {
+                serde_norway::to_string(&object).unwrap_or_default()
+            } else {
+                object.to_string()
+            };
+            let warning = (version == "v1alpha1").then(|| {
+                format!(
+                    "This version of the {name} endpoint is deprecated. Please use a newer version."
+                )
+            });
             Ok(Page { media_type: OFFERED[usize::from(is_yaml)], body, warning })
         }
     }
@@ -104,7 +127,8 @@ fn page(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     Text,
-    /// Requires an explicit kind and version: `application/json;as=Statusz;v=v1beta1;g=config.k8s.io`.
+    /// Requires an explicit kind and version:
+    /// `application/json;as=Statusz;v=v1beta1;g=config.k8s.io`.
     Object {
         version: &'static str,
         is_yaml: bool,
@@ -120,14 +144,17 @@ impl Form {
         accept.split(',').find_map(|entry| {
             let mut parts = entry.split(';').map(str::trim);
             let media = parts.next().unwrap_or_default();
-            let parameters: BTreeMap<&str, &str> = parts.filter_map(|part| part.split_once('=')).collect();
+            let parameters: BTreeMap<&str, &str> =
+                parts.filter_map(|part| part.split_once('=')).collect();
             let requested = ["as", "g", "v"].map(|name| parameters.get(name).copied());
             match (media, requested) {
                 ("text/plain" | "text/*" | "*/*", [None, None, None]) => Some(Self::Text),
-                ("application/json" | "application/yaml", [Some(wanted), Some("config.k8s.io"), Some(version)])
-                    if wanted == kind =>
-                {
-                    let version = ["v1beta1", "v1alpha1"].into_iter().find(|known| *known == version)?;
+                (
+                    "application/json" | "application/yaml",
+                    [Some(wanted), Some("config.k8s.io"), Some(version)],
+                ) if wanted == kind => {
+                    let version =
+                        ["v1beta1", "v1alpha1"].into_iter().find(|known| *known == version)?;
                     Some(Self::Object { version, is_yaml: media.ends_with("yaml") })
                 }
                 _ => None,
@@ -153,25 +180,38 @@ mod tests {
         let paths = ["/metrics/slis", "/api/v1", "/healthz", "/metrics"];
         let text = statusz(component(), &paths, now, "text/html, */*;q=0.8").unwrap();
         assert!(text.body.starts_with("\nkubelet statusz\nWarning: "), "{}", text.body);
-        assert!(text.body.contains("\nStarted: Sun Mar  1 10:00:00 UTC 2026\nUp: 1 hr 02 min 03 sec\n"), "{}", text.body);
+        assert!(
+            text.body.contains("\nStarted: Sun Mar  1 10:00:00 UTC 2026\nUp: 1 hr 02 min 03 sec\n"),
+            "{}",
+            text.body
+        );
         assert!(text.body.ends_with("Paths: /healthz /metrics\n"), "{}", text.body);
         let wanted = "application/json;v=v1beta1;g=config.k8s.io;as=Statusz";
         let page = statusz(component(), &paths, now, wanted).unwrap();
         let object: Value = serde_json::from_str(&page.body).unwrap();
         assert_eq!((page.media_type, page.warning), ("application/json", None));
         assert_eq!(object["apiVersion"], "config.k8s.io/v1beta1");
-        assert_eq!((&object["startTime"], &object["uptimeSeconds"]), (&json!(STARTED), &json!(3723)));
+        assert_eq!(
+            (&object["startTime"], &object["uptimeSeconds"]),
+            (&json!(STARTED), &json!(3723))
+        );
         assert_eq!(object["paths"], json!(["/healthz", "/metrics"]));
     }
 
     #[test]
     fn structured_response_requires_kind_and_version_in_accept() {
         let flags = BTreeMap::from([("port".to_owned(), "1".to_owned())]);
-        let former = flagz(component(), &flags, "application/yaml;as=Flagz;g=config.k8s.io;v=v1alpha1").unwrap();
+        let former =
+            flagz(component(), &flags, "application/yaml;as=Flagz;g=config.k8s.io;v=v1alpha1")
+                .unwrap();
         assert!(former.body.contains("flags:\n  port: '1'\n"), "{}", former.body);
         assert!(former.warning.unwrap().contains("flagz endpoint is deprecated"));
         assert!(flagz(component(), &flags, "").unwrap().body.ends_with("\n\nport=1\n"));
-        for accept in ["application/json", "application/json;as=Statusz;g=config.k8s.io;v=v1beta1", "image/png"] {
+        for accept in [
+            "application/json",
+            "application/json;as=Statusz;g=config.k8s.io;v=v1beta1",
+            "image/png",
+        ] {
             assert_eq!(flagz(component(), &flags, accept).unwrap_err().code, 406, "{accept}");
         }
     }

@@ -2,8 +2,8 @@
 
 use crate::{error::Issue, value::Value};
 
-/// Maximum nesting depth, as in cel-go. It bounds the recursion of tree walks. Each link in a chain of operators or field
-/// selections adds one level.
+/// Maximum nesting depth, as in cel-go. It bounds the recursion of tree walks. Each link in a chain
+/// of operators or field selections adds one level.
 const DEPTH_MAX: usize = 250;
 
 /// An expression and its source position.
@@ -34,7 +34,8 @@ pub enum Kind {
         index: Box<Expr>,
         optional: bool,
     },
-    /// `function(arguments)` and `target.function(arguments)`; operators too, under names such as `_+_`.
+    /// `function(arguments)` and `target.function(arguments)`; operators too, under names such as
+    /// `_+_`.
     Call {
         target: Option<Box<Expr>>,
         function: String,
@@ -93,8 +94,8 @@ pub struct Loop {
     pub kind: LoopKind,
     /// The list or map to iterate over.
     pub range: Expr,
-    /// First loop variable. On its own, it is the list item or map key. If there is a second variable, it is the list index or
-    /// map key.
+    /// First loop variable. On its own, it is the list item or map key. If there is a second
+    /// variable, it is the list index or map key.
     pub first: String,
     /// Second variable: the item or value.
     pub second: Option<String>,
@@ -113,14 +114,18 @@ impl Expr {
             false
         });
         if depth > DEPTH_MAX {
-            return Err(Issue { at, message: format!("expression recursion limit exceeded: {DEPTH_MAX}") });
+            return Err(Issue {
+                at,
+                message: format!("expression recursion limit exceeded: {DEPTH_MAX}"),
+            });
         }
         Ok(Self { at, kind, depth })
     }
 
     /// Whether the expression refers to a variable, by its full name or its first part.
     pub fn uses(&self, name: &str) -> bool {
-        matches!(&self.kind, Kind::Ident(known) if known == name) || self.kind.any_part(&mut |part| part.uses(name))
+        matches!(&self.kind, Kind::Ident(known) if known == name)
+            || self.kind.any_part(&mut |part| part.uses(name))
     }
 }
 
@@ -131,11 +136,15 @@ impl Kind {
             Self::Literal(_) | Self::Ident(_) => false,
             Self::Select { operand, .. } => holds(operand),
             Self::Index { operand, index, .. } => holds(operand) || holds(index),
-            Self::Call { target, arguments, .. } => target.iter().any(|target| holds(target)) || arguments.iter().any(holds),
+            Self::Call { target, arguments, .. } => {
+                target.iter().any(|target| holds(target)) || arguments.iter().any(holds)
+            }
             Self::List(items) => items.iter().any(|(item, _)| holds(item)),
             Self::Map(entries) => entries.iter().any(|(key, value, _)| holds(key) || holds(value)),
             Self::Object { fields, .. } => fields.iter().any(|(_, value, _)| holds(value)),
-            Self::Loop(one) => holds(&one.range) || holds(&one.body) || one.filter.iter().any(holds),
+            Self::Loop(one) => {
+                holds(&one.range) || holds(&one.body) || one.filter.iter().any(holds)
+            }
             Self::Bind { value, body, .. } => holds(value) || holds(body),
             Self::OptionalMap { operand, body, .. } => holds(operand) || holds(body),
         }

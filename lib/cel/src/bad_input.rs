@@ -16,14 +16,20 @@ fn run(source: &str) -> String {
 
 #[test]
 fn extreme_quantities_do_not_overflow() {
-    assert_eq!(run("isQuantity('1e2147483647') || isQuantity('0.0000000001e-2147483648')"), "false");
+    assert_eq!(
+        run("isQuantity('1e2147483647') || isQuantity('0.0000000001e-2147483648')"),
+        "false"
+    );
     assert_eq!(run(&format!("quantity('{}e-47') == quantity('2n')", i128::MAX)), "true");
 }
 
 #[test]
 fn time_zone_offset_out_of_range_is_an_error() {
     for zone in ["1193047:00", "-2147483648:00", "0:2147483647"] {
-        assert_eq!(run(&format!("timestamp(0).getHours('{zone}')")), format!("unknown time zone {zone}"));
+        assert_eq!(
+            run(&format!("timestamp(0).getHours('{zone}')")),
+            format!("unknown time zone {zone}")
+        );
     }
     assert_eq!(run("timestamp(0).getHours('-02:30')"), "21");
 }
@@ -46,7 +52,8 @@ fn integers_that_round_to_the_same_double_are_sorted() {
 
 #[test]
 fn exponentially_large_or_deep_values_exceed_the_cost_limit() {
-    let doubled = |times| run(&format!("[1]{}.flatten(99).size()", ".map(a, [a, a])".repeat(times)));
+    let doubled =
+        |times| run(&format!("[1]{}.flatten(99).size()", ".map(a, [a, a])".repeat(times)));
     assert_eq!(doubled(10), "1024");
     assert_eq!(doubled(22), EvalError::CostExceeded.to_string());
     let nest = format!(".map(a, dyn({}a{}))", "[".repeat(20), "]".repeat(20));

@@ -44,7 +44,13 @@ impl fmt::Display for Issues {
             let line = before.matches('\n').count() + 1;
             let column = before.rsplit('\n').next().unwrap_or_default().chars().count();
             let text = self.text.lines().nth(line - 1).unwrap_or_default();
-            write!(formatter, "ERROR: <input>:{line}:{}: {}\n | {text}\n | {}^", column + 1, issue.message, ".".repeat(column))?;
+            write!(
+                formatter,
+                "ERROR: <input>:{line}:{}: {}\n | {text}\n | {}^",
+                column + 1,
+                issue.message,
+                ".".repeat(column)
+            )?;
         }
         Ok(())
     }

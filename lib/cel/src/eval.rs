@@ -1,7 +1,7 @@
 //! The evaluator: computes the value of an expression from its variables.
 //!
-//! Errors propagate as values until an operator needs the operand: `true || x` is true even if `x` fails. Every step is charged
-//! to a [`Budget`].
+//! Errors propagate as values until an operator needs the operand: `true || x` is true even if `x`
+//! fails. Every step is charged to a [`Budget`].
 
 mod accumulator;
 mod expansion;
@@ -68,8 +68,14 @@ impl Budget {
     }
 }
 
-pub fn evaluate(expression: &Expr, zeros: &Zeros, variables: &dyn Variables, budget: &mut Budget) -> Result {
-    Evaluation { variables, zeros, scope: Vec::new(), patterns: Patterns::default(), budget }.value(expression)
+pub fn evaluate(
+    expression: &Expr,
+    zeros: &Zeros,
+    variables: &dyn Variables,
+    budget: &mut Budget,
+) -> Result {
+    Evaluation { variables, zeros, scope: Vec::new(), patterns: Patterns::default(), budget }
+        .value(expression)
 }
 
 struct Evaluation<'a> {
@@ -92,7 +98,8 @@ fn invalid_index(index: &Value) -> EvalError {
     })
 }
 
-/// Whether an error aborts the evaluation. Other errors can still be absorbed by a logical operator.
+/// Whether an error aborts the evaluation. Other errors can still be absorbed by a logical
+/// operator.
 fn is_fatal(error: &EvalError) -> bool {
     *error == EvalError::CostExceeded
 }
@@ -106,27 +113,37 @@ impl Evaluation<'_> {
         self.variables.get(name).or_else(type_)
     }
 
-    /// Recurses up to 250 levels deep. Each kind of expression has its own function, to keep this stack frame small.
+    /// Recurses up to 250 levels deep. Each kind of expression has its own function, to keep this
+    /// stack frame small.
     fn value(&mut self, expression: &Expr) -> Result {
         match &expression.kind {
             Kind::Literal(value) => Ok(value.clone()),
             Kind::Ident(name) => self.named(name),
-            Kind::Select { operand, field, test, optional } => self.select(expression, operand, field, *test, *optional),
+            Kind::Select { operand, field, test, optional } => {
+                self.select(expression, operand, field, *test, *optional)
+            }
             Kind::Index { operand, index, optional } => self.index(operand, index, *optional),
-            Kind::Call { target: Some(target), function, arguments } => self.member(expression, target, function, arguments),
-            Kind::Call { target: None, function, arguments } => self.call(expression, function, arguments),
+            Kind::Call { target: Some(target), function, arguments } => {
+                self.member(expression, target, function, arguments)
+            }
+            Kind::Call { target: None, function, arguments } => {
+                self.call(expression, function, arguments)
+            }
             Kind::List(items) => self.list(items),
             Kind::Map(entries) => self.map(entries),
             Kind::Object { fields, .. } => self.object(fields),
             Kind::Loop(one) => self.loop_(one),
             Kind::Bind { name, value, body } => self.bind(name, value, body),
-            Kind::OptionalMap { operand, name, body, flat } => self.optional_map(operand, name, body, *flat),
+            Kind::OptionalMap { operand, name, body, flat } => {
+                self.optional_map(operand, name, body, *flat)
+            }
         }
     }
 
     fn named(&mut self, name: &str) -> Result {
         self.budget.spend(1)?;
-        self.variable(name).unwrap_or_else(|| Err(EvalError::new(format!("no such attribute(s): {name}"))))
+        self.variable(name)
+            .unwrap_or_else(|| Err(EvalError::new(format!("no such attribute(s): {name}"))))
     }
 
     fn list(&mut self, items: &[(Expr, bool)]) -> Result {
@@ -188,8 +205,13 @@ impl Evaluation<'_> {
         Ok(values)
     }
 
-    /// Evaluates an element of a list, map or object literal. Returns `None` for an optional (`?x`) element that has no value.
-    fn element(&mut self, expression: &Expr, optional: bool) -> std::result::Result<Option<Value>, EvalError> {
+    /// Evaluates an element of a list, map or object literal. Returns `None` for an optional (`?x`)
+    /// element that has no value.
+    fn element(
+        &mut self,
+        expression: &Expr,
+        optional: bool,
+    ) -> std::result::Result<Option<Value>, EvalError> {
         let value = self.value(expression)?;
         match (optional, value) {
             (false, value) => Ok(Some(value)),
@@ -206,7 +228,14 @@ impl Evaluation<'_> {
         value
     }
 
-    fn select(&mut self, expression: &Expr, operand: &Expr, field: &str, test: bool, optional: bool) -> Result {
+    fn select(
+        &mut self,
+        expression: &Expr,
+        operand: &Expr,
+        field: &str,
+        test: bool,
+        optional: bool,
+    ) -> Result {
         if let Some(value) = qualified_name(expression).and_then(|name| self.variable(&name)) {
             return value;
         }
@@ -219,12 +248,16 @@ impl Evaluation<'_> {
         };
         let hosted;
         let found = match &operand {
-            Value::Map(entries) => entries.get(&Key::text(field)).or_else(|| entries.get(&Key::text(&names::unescape(field)))),
+            Value::Map(entries) => entries
+                .get(&Key::text(field))
+                .or_else(|| entries.get(&Key::text(&names::unescape(field)))),
             Value::Host(host) => {
                 hosted = host.entry(&Key::text(field));
                 hosted.as_ref()
             }
-            Value::List(_) => return Err(EvalError::new("unsupported index type 'string' in list")),
+            Value::List(_) => {
+                return Err(EvalError::new("unsupported index type 'string' in list"));
+            }
             // On a type without fields, the field counts as missing.
             _ => None,
         };
@@ -255,7 +288,9 @@ impl Evaluation<'_> {
                 let found = index.as_key().and_then(|key| entries.get(&key)).cloned();
                 found.ok_or_else(|| no_such_key(&index))
             }
-            Value::Host(host) => index.as_key().and_then(|key| host.entry(&key)).ok_or_else(|| no_such_key(&index)),
+            Value::Host(host) => {
+                index.as_key().and_then(|key| host.entry(&key)).ok_or_else(|| no_such_key(&index))
+            }
             _ => Err(no_such_key(&index)),
         };
         if optional { Ok(Value::Optional(found.ok().map(Box::new))) } else { found }
@@ -270,13 +305,21 @@ impl Evaluation<'_> {
         }
         let values = self.values(arguments)?;
         match values.as_slice() {
-            [left, right] if function.starts_with(['_', '@']) => self.operate(function, left, right),
+            [left, right] if function.starts_with(['_', '@']) => {
+                self.operate(function, left, right)
+            }
             values => self.function(expression, function, None, values),
         }
     }
 
     /// Evaluates a call to a member function or a namespaced global function.
-    fn member(&mut self, expression: &Expr, target: &Expr, function: &str, arguments: &[Expr]) -> Result {
+    fn member(
+        &mut self,
+        expression: &Expr,
+        target: &Expr,
+        function: &str,
+        arguments: &[Expr],
+    ) -> Result {
         if let Some(name) = qualified_name(target).map(|prefix| format!("{prefix}.{function}"))
             && signatures::is_global(&name)
         {
@@ -284,7 +327,8 @@ impl Evaluation<'_> {
             return self.function(expression, &name, None, &values);
         }
         let target = self.value(target)?;
-        if let (Value::Optional(inner), "or" | "orValue", [other]) = (&target, function, arguments) {
+        if let (Value::Optional(inner), "or" | "orValue", [other]) = (&target, function, arguments)
+        {
             return match inner {
                 Some(value) if function == "orValue" => Ok(value.as_ref().clone()),
                 Some(_) => Ok(target),
@@ -295,9 +339,19 @@ impl Evaluation<'_> {
         self.function(expression, function, Some(&target), &values)
     }
 
-    fn function(&mut self, expression: &Expr, function: &str, target: Option<&Value>, arguments: &[Value]) -> Result {
+    fn function(
+        &mut self,
+        expression: &Expr,
+        function: &str,
+        target: Option<&Value>,
+        arguments: &[Value],
+    ) -> Result {
         let value = functions::call(function, target, arguments, &mut self.patterns, self.budget)?;
-        let zero = if matches!(value, Value::Int(0)) { self.zeros.get(&address(expression)) } else { None };
+        let zero = if matches!(value, Value::Int(0)) {
+            self.zeros.get(&address(expression))
+        } else {
+            None
+        };
         Ok(zero.cloned().unwrap_or(value))
     }
 
@@ -328,14 +382,19 @@ impl Evaluation<'_> {
             "_/_" => operators::divide(left, right),
             "_%_" => operators::remainder(left, right),
             "@in" => {
-                self.budget.spend(if matches!(right, Value::List(_)) { right.size() } else { 1 })?;
+                self.budget.spend(if matches!(right, Value::List(_)) {
+                    right.size()
+                } else {
+                    1
+                })?;
                 operators::contains(left, right)
             }
             _ => Err(EvalError::no_such_overload()),
         }
     }
 
-    /// Evaluates `&&` or `||`. An operand that determines the result suppresses an error in the other.
+    /// Evaluates `&&` or `||`. An operand that determines the result suppresses an error in the
+    /// other.
     fn logic(&mut self, left: &Expr, right: &Expr, decisive: bool) -> Result {
         self.budget.spend(1)?;
         let first = self.value(left);
@@ -358,8 +417,12 @@ impl Evaluation<'_> {
         let range = self.value(&one.range)?;
         // Iterate lazily, because cost is charged per item and the loop may exit at the first one.
         let items: Box<dyn Iterator<Item = (Value, Value)>> = match &range {
-            Value::List(items) => Box::new(items.iter().enumerate().map(|(at, item)| (Value::Int(at as i64), item.clone()))),
-            Value::Map(entries) => Box::new(entries.iter().map(|(key, value)| (key.to_value(), value.clone()))),
+            Value::List(items) => Box::new(
+                items.iter().enumerate().map(|(at, item)| (Value::Int(at as i64), item.clone())),
+            ),
+            Value::Map(entries) => {
+                Box::new(entries.iter().map(|(key, value)| (key.to_value(), value.clone())))
+            }
             _ => return Err(EvalError::no_such_overload()),
         };
         let is_map = matches!(range, Value::Map(_));

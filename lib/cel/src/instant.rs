@@ -1,7 +1,7 @@
 //! Timestamps with the nanosecond precision and the range of `google.protobuf.Timestamp`.
 //!
-//! `jiff::Timestamp` is not used because its range ends about one day before the end of the year 9999, and the last second of
-//! that year is commonly used to mean "never".
+//! `jiff::Timestamp` is not used because its range ends about one day before the end of the year
+//! 9999, and the last second of that year is commonly used to mean "never".
 
 use std::fmt;
 
@@ -39,7 +39,11 @@ impl Instant {
     /// Converts from Unix seconds. Returns `None` if out of range.
     #[must_use]
     pub fn from_second(second: i64) -> Option<Self> {
-        EPOCH.checked_add(SignedDuration::from_secs(second)).ok().map(Self).filter(|time| *time >= FIRST)
+        EPOCH
+            .checked_add(SignedDuration::from_secs(second))
+            .ok()
+            .map(Self)
+            .filter(|time| *time >= FIRST)
     }
 
     /// Returns Unix seconds, rounded down.
@@ -58,7 +62,11 @@ impl Instant {
     #[must_use]
     pub fn in_zone(self, zone: &TimeZone) -> DateTime {
         // Outside jiff's timestamp range, use the offset at the nearest supported instant.
-        let nearest = Offset::UTC.to_timestamp(self.0).unwrap_or(if self.0 < EPOCH { Timestamp::MIN } else { Timestamp::MAX });
+        let nearest = Offset::UTC.to_timestamp(self.0).unwrap_or(if self.0 < EPOCH {
+            Timestamp::MIN
+        } else {
+            Timestamp::MAX
+        });
         self.0.checked_add(seconds(zone.to_offset(nearest))).unwrap_or(self.0)
     }
 
@@ -108,18 +116,28 @@ mod tests {
         assert_eq!((never.to_string().as_str(), offset), ("9999-12-31T23:59:59Z", Offset::UTC));
         assert_eq!(never.as_second(), 253_402_300_799);
         assert_eq!(Instant::from_second(253_402_300_799), Some(never));
-        assert_eq!((never.plus(SignedDuration::from_secs(1)), Instant::from_second(253_402_300_800)), (None, None));
+        assert_eq!(
+            (never.plus(SignedDuration::from_secs(1)), Instant::from_second(253_402_300_800)),
+            (None, None)
+        );
         assert_eq!(never.in_zone(&TimeZone::fixed(Offset::constant(-2))).hour(), 21);
     }
 
     #[test]
     fn timestamps_round_trip_with_their_offset() {
-        for text in ["2026-01-02T03:04:05.5+02:00", "2026-01-02T03:04:05-05:30", "0001-01-01T00:00:00Z", "1969-12-31T23:59:59.5Z"]
-        {
+        for text in [
+            "2026-01-02T03:04:05.5+02:00",
+            "2026-01-02T03:04:05-05:30",
+            "0001-01-01T00:00:00Z",
+            "1969-12-31T23:59:59.5Z",
+        ] {
             let (moment, offset) = Instant::parse(text).unwrap();
             assert_eq!(moment.written(offset), text);
         }
         assert_eq!(Instant::parse("1969-12-31T23:59:59.5Z").unwrap().0.as_second(), -1);
-        assert_eq!((Instant::parse("2026-01-02"), Instant::parse("2026-01-02T03:04:05")), (None, None));
+        assert_eq!(
+            (Instant::parse("2026-01-02"), Instant::parse("2026-01-02T03:04:05")),
+            (None, None)
+        );
     }
 }

@@ -26,13 +26,15 @@ pub fn from_json(json: &Json, type_: &Type, types: &dyn Types) -> Value {
             (None, Some(value)) if *type_ == Type::Int => Value::Int(value as i64),
             (None, value) => Value::Double(value.unwrap_or_default()),
         },
-        (Json::String(text), Type::Timestamp) => time::parse(text).unwrap_or_else(|| Value::text(text)),
+        (Json::String(text), Type::Timestamp) => {
+            time::parse(text).unwrap_or_else(|| Value::text(text))
+        }
         (Json::String(text), Type::Duration) => {
             time::parse_duration_in_words(text).map_or_else(|| Value::text(text), Value::Duration)
         }
-        (Json::String(text), Type::Bytes) => {
-            BASE64_STANDARD.decode(text).map_or_else(|_| Value::text(text), |bytes| Value::Bytes(bytes.into()))
-        }
+        (Json::String(text), Type::Bytes) => BASE64_STANDARD
+            .decode(text)
+            .map_or_else(|_| Value::text(text), |bytes| Value::Bytes(bytes.into())),
         (Json::String(text), _) => Value::text(text),
         (Json::Array(items), type_) => {
             let (item, list_type) = match type_ {
@@ -74,14 +76,18 @@ pub fn to_json(value: &Value) -> Option<Json> {
         Value::Bytes(bytes) => Json::from(BASE64_STANDARD.encode(bytes)),
         Value::List(items) => Json::Array(items.iter().map(to_json).collect::<Option<_>>()?),
         Value::Map(entries) => {
-            let member = |(key, value): (&Key, &Value)| Some((key.to_value().to_string(), to_json(value)?));
+            let member =
+                |(key, value): (&Key, &Value)| Some((key.to_value().to_string(), to_json(value)?));
             Json::Object(entries.iter().map(member).collect::<Option<_>>()?)
         }
         Value::Duration(duration) => Json::from(duration_text(*duration)),
         Value::Optional(Some(value)) => to_json(value)?,
-        Value::Timestamp(..) | Value::Quantity(_) | Value::Ip(_) | Value::Cidr(..) | Value::Url(_) | Value::Semver(_) => {
-            Json::from(value.to_string())
-        }
+        Value::Timestamp(..)
+        | Value::Quantity(_)
+        | Value::Ip(_)
+        | Value::Cidr(..)
+        | Value::Url(_)
+        | Value::Semver(_) => Json::from(value.to_string()),
         Value::Type(_) | Value::Format(_) | Value::Host(_) => return None,
     })
 }

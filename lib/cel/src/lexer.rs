@@ -42,8 +42,8 @@ impl Token {
 }
 
 const SIGNS: [&str; 28] = [
-    "&&", "||", "==", "!=", "<=", ">=", ".?", "[?", "<", ">", "+", "-", "*", "/", "%", "!", "?", ":", ".", ",", "(", ")", "[",
-    "]", "{", "}", "=", "|",
+    "&&", "||", "==", "!=", "<=", ">=", ".?", "[?", "<", ">", "+", "-", "*", "/", "%", "!", "?",
+    ":", ".", ",", "(", ")", "[", "]", "{", "}", "=", "|",
 ];
 
 /// Tokenizes `source`. The last token is always `End`.
@@ -98,7 +98,8 @@ impl<'a> Lexer<'a> {
             return self.number();
         }
         if first.is_ascii_alphabetic() || first == '_' {
-            let length = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
+            let length =
+                rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
             self.at += length;
             return Ok(match &rest[..length] {
                 "true" => Token::Literal(Value::Bool(true)),
@@ -115,13 +116,17 @@ impl<'a> Lexer<'a> {
         match SIGNS.iter().find(|sign| rest.starts_with(**sign)) {
             Some(&("=" | "|")) => {
                 let shown: String = rest.chars().take(2).collect();
-                Err(self.issue(self.at, format!("Syntax error: token recognition error at: '{shown}'")))
+                Err(self
+                    .issue(self.at, format!("Syntax error: token recognition error at: '{shown}'")))
             }
             Some(sign) => {
                 self.at += sign.len();
                 Ok(Token::Sign(sign))
             }
-            None => Err(self.issue(self.at, format!("Syntax error: token recognition error at: '{first}'"))),
+            None => {
+                Err(self
+                    .issue(self.at, format!("Syntax error: token recognition error at: '{first}'")))
+            }
         }
     }
 
@@ -132,11 +137,14 @@ impl<'a> Lexer<'a> {
         if let Some(digits) = rest.strip_prefix("0x").or_else(|| rest.strip_prefix("0X")) {
             let length = digits.find(|c: char| !c.is_ascii_hexdigit()).unwrap_or(digits.len());
             self.at += 2 + length;
-            let value = u64::from_str_radix(&digits[..length], 16).map_err(|_| invalid(self, "int"))?;
+            let value =
+                u64::from_str_radix(&digits[..length], 16).map_err(|_| invalid(self, "int"))?;
             return self.integer(value);
         }
         let bytes = rest.as_bytes();
-        let digits = |from: usize| from + bytes[from..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+        let digits = |from: usize| {
+            from + bytes[from..].iter().take_while(|byte| byte.is_ascii_digit()).count()
+        };
         let mut end = digits(0);
         let mut is_double = false;
         if bytes.get(end) == Some(&b'.') && bytes.get(end + 1).is_some_and(u8::is_ascii_digit) {
@@ -153,7 +161,9 @@ impl<'a> Lexer<'a> {
         self.at += end;
         if is_double {
             let number = rest[..end].parse().ok().filter(|number: &f64| number.is_finite());
-            return number.map(|number| Token::Literal(Value::Double(number))).ok_or_else(|| invalid(self, "double"));
+            return number
+                .map(|number| Token::Literal(Value::Double(number)))
+                .ok_or_else(|| invalid(self, "double"));
         }
         let value = rest[..end].parse::<u64>().map_err(|_| invalid(self, "int"))?;
         self.integer(value)
@@ -176,10 +186,16 @@ impl<'a> Lexer<'a> {
     fn string(&mut self, prefix: usize, raw: bool, bytes: bool) -> Result<Token, Issue> {
         let at = self.at;
         let literal = self.rest();
-        let unterminated = || Issue { at, message: format!("Syntax error: token recognition error at: '{literal}'") };
+        let unterminated = || Issue {
+            at,
+            message: format!("Syntax error: token recognition error at: '{literal}'"),
+        };
         self.at += prefix;
         let rest = self.rest();
-        let quote = ["\"\"\"", "'''", "\"", "'"].into_iter().find(|quote| rest.starts_with(quote)).unwrap_or("\"");
+        let quote = ["\"\"\"", "'''", "\"", "'"]
+            .into_iter()
+            .find(|quote| rest.starts_with(quote))
+            .unwrap_or("\"");
         let mut letters = rest[quote.len()..].char_indices();
         let mut plain: Vec<u8> = Vec::new();
         loop {
@@ -204,12 +220,14 @@ impl<'a> Lexer<'a> {
         if bytes {
             return Ok(Token::Literal(Value::Bytes(plain.into())));
         }
-        let text = String::from_utf8(plain).map_err(|_| Issue { at, message: "invalid string literal".to_owned() })?;
+        let text = String::from_utf8(plain)
+            .map_err(|_| Issue { at, message: "invalid string literal".to_owned() })?;
         Ok(Token::Literal(Value::String(Arc::from(text))))
     }
 }
 
-/// If a string literal starts here, returns its prefix length and whether the prefix has `r` (raw) and `b` (bytes).
+/// If a string literal starts here, returns its prefix length and whether the prefix has `r` (raw)
+/// and `b` (bytes).
 fn string_prefix(rest: &str) -> Option<(usize, bool, bool)> {
     let quoted = |text: &str| text.starts_with(['"', '\'']);
     let mut letters = rest.char_indices();
@@ -267,5 +285,9 @@ fn escape(letters: &mut std::str::CharIndices<'_>, bytes: bool) -> Option<Escape
 }
 
 fn code(value: u32, bytes: bool) -> Option<Escaped> {
-    if bytes { u8::try_from(value).ok().map(Escaped::Byte) } else { char::from_u32(value).map(Escaped::Letter) }
+    if bytes {
+        u8::try_from(value).ok().map(Escaped::Byte)
+    } else {
+        char::from_u32(value).map(Escaped::Letter)
+    }
 }

@@ -1,12 +1,13 @@
 //! The Common Expression Language (CEL) as Kubernetes uses it.
 //!
-//! An expression and the types of its variables are compiled into a checked [`Program`]. Evaluating it with values for the
-//! variables returns a [`Value`] or an error, within a cost limit. The crate is pure: no I/O and no clock, and the host passes in
-//! its extensions, such as an authorizer. It does not depend on Kubernetes objects: the caller that has a schema supplies the
-//! fields of each type ([`Types`]).
+//! An expression and the types of its variables are compiled into a checked [`Program`]. Evaluating
+//! it with values for the variables returns a [`Value`] or an error, within a cost limit. The crate
+//! is pure: no I/O and no clock, and the host passes in its extensions, such as an authorizer. It
+//! does not depend on Kubernetes objects: the caller that has a schema supplies the fields of each
+//! type ([`Types`]).
 //!
-//! The parser and evaluator are implemented here because the `cel` crate's evaluator supports neither optional values nor types,
-//! and its parser depends on an ANTLR runtime.
+//! The parser and evaluator are implemented here because the `cel` crate's evaluator supports
+//! neither optional values nor types, and its parser depends on an ANTLR runtime.
 //!
 //! Start at [`Program`].
 

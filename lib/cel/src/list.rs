@@ -59,11 +59,13 @@ impl List {
             return is_same;
         }
         let places = self.places();
-        other.iter().all(|item| places.get(&self.identity(item)).is_some_and(|at| equal(&self[*at], item)))
+        other
+            .iter()
+            .all(|item| places.get(&self.identity(item)).is_some_and(|at| equal(&self[*at], item)))
     }
 
-    /// Concatenates two lists. Set and map lists are merged: an item in both keeps its position in `self` and takes its value
-    /// from `other`.
+    /// Concatenates two lists. Set and map lists are merged: an item in both keeps its position in
+    /// `self` and takes its value from `other`.
     pub(crate) fn plus(&self, other: &Self) -> Self {
         let mut items = self.items.clone();
         if self.type_ == ListType::Atomic {
@@ -91,9 +93,10 @@ impl List {
     fn identity(&self, item: &Value) -> String {
         let whole = |item: &Value| to_json(item).unwrap_or_default();
         let identity = match (&self.type_, item) {
-            (ListType::Map(keys), Value::Map(fields)) => {
-                keys.iter().map(|key| fields.get(&Key::text(key)).map(whole).unwrap_or_default()).collect::<Json>()
-            }
+            (ListType::Map(keys), Value::Map(fields)) => keys
+                .iter()
+                .map(|key| fields.get(&Key::text(key)).map(whole).unwrap_or_default())
+                .collect::<Json>(),
             _ => whole(item),
         };
         identity.to_string()

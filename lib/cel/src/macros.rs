@@ -7,7 +7,12 @@ use crate::{
 };
 
 /// Builds a call node, or expands the call if it matches a macro.
-pub fn call(at: usize, target: Option<Expr>, function: String, arguments: Vec<Expr>) -> Result<Expr, Issue> {
+pub fn call(
+    at: usize,
+    target: Option<Expr>,
+    function: String,
+    arguments: Vec<Expr>,
+) -> Result<Expr, Issue> {
     let Some(target) = target else {
         if function == "has" && arguments.len() == 1 {
             return has(at, arguments);
@@ -18,7 +23,10 @@ pub fn call(at: usize, target: Option<Expr>, function: String, arguments: Vec<Ex
         let flat = function == "optFlatMap";
         let [variable, body] = take(arguments, at)?;
         let name = identifier(&variable)?;
-        return Expr::new(at, Kind::OptionalMap { operand: Box::new(target), name, body: Box::new(body), flat });
+        return Expr::new(
+            at,
+            Kind::OptionalMap { operand: Box::new(target), name, body: Box::new(body), flat },
+        );
     }
     let shape = (function.as_str(), arguments.len());
     let kind = match shape {
@@ -30,13 +38,20 @@ pub fn call(at: usize, target: Option<Expr>, function: String, arguments: Vec<Ex
         ("transformMap", 3 | 4) => LoopKind::TransformMap,
         ("transformMapEntry", 3 | 4) => LoopKind::TransformMapEntry,
         ("sortBy", 2) => LoopKind::SortBy,
-        _ => return Expr::new(at, Kind::Call { target: Some(Box::new(target)), function, arguments }),
+        _ => {
+            return Expr::new(
+                at,
+                Kind::Call { target: Some(Box::new(target)), function, arguments },
+            );
+        }
     };
     // The arguments are one or two loop variables, an optional filter, and the body.
-    let two = matches!(shape, ("all" | "exists" | "exists_one" | "existsOne", 3)) || function.starts_with("transform");
+    let two = matches!(shape, ("all" | "exists" | "exists_one" | "existsOne", 3))
+        || function.starts_with("transform");
     let variables = if two { 2 } else { 1 };
     let mut arguments = arguments.into_iter();
-    let mut next = || arguments.next().ok_or_else(|| Issue { at, message: "argument is missing".to_owned() });
+    let mut next =
+        || arguments.next().ok_or_else(|| Issue { at, message: "argument is missing".to_owned() });
     let first = identifier(&next()?)?;
     let second = if two { Some(identifier(&next()?)?) } else { None };
     let filter = if shape.1 == variables + 2 { Some(next()?) } else { None };
@@ -67,14 +82,18 @@ fn has(at: usize, arguments: Vec<Expr>) -> Result<Expr, Issue> {
 
 /// Whether a call is the `cel.bind` macro.
 pub fn is_bind(target: &Expr, function: &str, arguments: &[Expr]) -> bool {
-    function == "bind" && arguments.len() == 3 && matches!(&target.kind, Kind::Ident(name) if name == "cel")
+    function == "bind"
+        && arguments.len() == 3
+        && matches!(&target.kind, Kind::Ident(name) if name == "cel")
 }
 
 /// Expands `cel.bind`.
 pub fn bind(at: usize, arguments: Vec<Expr>) -> Result<Expr, Issue> {
     let [variable, value, body] = take(arguments, at)?;
     let name = qualified_name(&variable).filter(|name| !name.contains('.'));
-    let name = name
-        .ok_or_else(|| Issue { at: variable.at, message: "cel.bind() variable names must be simple identifiers".to_owned() })?;
+    let name = name.ok_or_else(|| Issue {
+        at: variable.at,
+        message: "cel.bind() variable names must be simple identifiers".to_owned(),
+    })?;
     Expr::new(at, Kind::Bind { name, value: Box::new(value), body: Box::new(body) })
 }

@@ -3,7 +3,8 @@
 //! <https://github.com/google/cel-spec/blob/master/doc/langdef.md#syntax>
 
 /// Escape sequences for property names.
-const ESCAPES: [(&str, &str); 4] = [("__", "__underscores__"), (".", "__dot__"), ("-", "__dash__"), ("/", "__slash__")];
+const ESCAPES: [(&str, &str); 4] =
+    [("__", "__underscores__"), (".", "__dot__"), ("-", "__dash__"), ("/", "__slash__")];
 /// CEL keywords.
 const KEYWORDS: [&str; 4] = ["true", "false", "null", "in"];
 /// Reserved words, which cannot be used as identifiers.
@@ -55,10 +56,14 @@ pub fn escape(name: &str) -> Option<String> {
     if is_keyword(name) {
         return Some(format!("__{name}__"));
     }
-    if !begins(name) || !name.chars().all(|letter| is_plain(letter) || matches!(letter, '.' | '-' | '/')) {
+    if !begins(name)
+        || !name.chars().all(|letter| is_plain(letter) || matches!(letter, '.' | '-' | '/'))
+    {
         return None;
     }
-    Some(ESCAPES.iter().fold(name.to_owned(), |name, (plain, escaped)| name.replace(plain, escaped)))
+    Some(
+        ESCAPES.iter().fold(name.to_owned(), |name, (plain, escaped)| name.replace(plain, escaped)),
+    )
 }
 
 /// Returns the escaped name of a field if it is a reserved word.
@@ -100,8 +105,15 @@ mod tests {
 
     #[test]
     fn keywords_and_malformed_names_are_not_identifiers() {
-        for (name, is) in [("a", true), ("_b2", true), ("2", false), ("a-b", false), ("", false), ("in", false), ("loop", false)]
-        {
+        for (name, is) in [
+            ("a", true),
+            ("_b2", true),
+            ("2", false),
+            ("a-b", false),
+            ("", false),
+            ("in", false),
+            ("loop", false),
+        ] {
             assert_eq!(is_identifier(name), is, "{name}");
         }
     }

@@ -29,7 +29,8 @@ pub fn equal(left: &Value, right: &Value) -> bool {
         (Value::Type(left), Value::Type(right)) => left == right,
         (Value::List(left), Value::List(right)) => left.equals(right),
         (Value::Map(left), Value::Map(right)) => {
-            let same = |(key, value): (_, &Value)| right.get(key).is_some_and(|other| equal(value, other));
+            let same =
+                |(key, value): (_, &Value)| right.get(key).is_some_and(|other| equal(value, other));
             left.len() == right.len() && left.iter().all(same)
         }
         (Value::Optional(left), Value::Optional(right)) => match (left, right) {
@@ -57,7 +58,9 @@ pub fn compare(left: &Value, right: &Value) -> Option<Ordering> {
         (Value::Uint(left), Value::Int(right)) => Some(i128::from(*left).cmp(&i128::from(*right))),
         (Value::Int(left), Value::Double(right)) => (*left as f64).partial_cmp(right),
         (Value::Uint(left), Value::Double(right)) => (*left as f64).partial_cmp(right),
-        (Value::Double(_), Value::Int(_) | Value::Uint(_)) => compare(right, left).map(Ordering::reverse),
+        (Value::Double(_), Value::Int(_) | Value::Uint(_)) => {
+            compare(right, left).map(Ordering::reverse)
+        }
         (Value::String(left), Value::String(right)) => Some(left.cmp(right)),
         (Value::Bytes(left), Value::Bytes(right)) => Some(left.cmp(right)),
         (Value::Timestamp(left, _), Value::Timestamp(right, _)) => Some(left.cmp(right)),
@@ -71,18 +74,25 @@ pub fn compare(left: &Value, right: &Value) -> Option<Ordering> {
 /// `left + right`.
 pub fn add(left: &Value, right: &Value) -> Result {
     match (left, right) {
-        (Value::Int(left), Value::Int(right)) => left.checked_add(*right).map(Value::Int).ok_or_else(|| overflow("integer")),
+        (Value::Int(left), Value::Int(right)) => {
+            left.checked_add(*right).map(Value::Int).ok_or_else(|| overflow("integer"))
+        }
         (Value::Uint(left), Value::Uint(right)) => {
             left.checked_add(*right).map(Value::Uint).ok_or_else(|| overflow("unsigned integer"))
         }
         (Value::Double(left), Value::Double(right)) => Ok(Value::Double(left + right)),
-        (Value::String(left), Value::String(right)) => Ok(Value::String(Arc::from(format!("{left}{right}")))),
-        (Value::Bytes(left), Value::Bytes(right)) => Ok(Value::Bytes([&left[..], &right[..]].concat().into())),
+        (Value::String(left), Value::String(right)) => {
+            Ok(Value::String(Arc::from(format!("{left}{right}"))))
+        }
+        (Value::Bytes(left), Value::Bytes(right)) => {
+            Ok(Value::Bytes([&left[..], &right[..]].concat().into()))
+        }
         (Value::List(left), Value::List(right)) => Ok(Value::List(Arc::new(left.plus(right)))),
         (Value::Timestamp(time, offset), Value::Duration(duration))
-        | (Value::Duration(duration), Value::Timestamp(time, offset)) => {
-            time.plus(*duration).map(|time| Value::Timestamp(time, *offset)).ok_or_else(|| overflow("timestamp"))
-        }
+        | (Value::Duration(duration), Value::Timestamp(time, offset)) => time
+            .plus(*duration)
+            .map(|time| Value::Timestamp(time, *offset))
+            .ok_or_else(|| overflow("timestamp")),
         (Value::Duration(left), Value::Duration(right)) => duration(left.checked_add(*right)),
         _ => Err(EvalError::no_such_overload()),
     }
@@ -91,15 +101,20 @@ pub fn add(left: &Value, right: &Value) -> Result {
 /// `left - right`.
 pub fn subtract(left: &Value, right: &Value) -> Result {
     match (left, right) {
-        (Value::Int(left), Value::Int(right)) => left.checked_sub(*right).map(Value::Int).ok_or_else(|| overflow("integer")),
+        (Value::Int(left), Value::Int(right)) => {
+            left.checked_sub(*right).map(Value::Int).ok_or_else(|| overflow("integer"))
+        }
         (Value::Uint(left), Value::Uint(right)) => {
             left.checked_sub(*right).map(Value::Uint).ok_or_else(|| overflow("unsigned integer"))
         }
         (Value::Double(left), Value::Double(right)) => Ok(Value::Double(left - right)),
-        (Value::Timestamp(left, _), Value::Timestamp(right, _)) => duration(Some(left.since(*right))),
-        (Value::Timestamp(time, offset), Value::Duration(duration)) => {
-            time.plus(-*duration).map(|time| Value::Timestamp(time, *offset)).ok_or_else(|| overflow("timestamp"))
+        (Value::Timestamp(left, _), Value::Timestamp(right, _)) => {
+            duration(Some(left.since(*right)))
         }
+        (Value::Timestamp(time, offset), Value::Duration(duration)) => time
+            .plus(-*duration)
+            .map(|time| Value::Timestamp(time, *offset))
+            .ok_or_else(|| overflow("timestamp")),
         (Value::Duration(left), Value::Duration(right)) => duration(left.checked_sub(*right)),
         _ => Err(EvalError::no_such_overload()),
     }
@@ -108,7 +123,9 @@ pub fn subtract(left: &Value, right: &Value) -> Result {
 /// `left * right`.
 pub fn multiply(left: &Value, right: &Value) -> Result {
     match (left, right) {
-        (Value::Int(left), Value::Int(right)) => left.checked_mul(*right).map(Value::Int).ok_or_else(|| overflow("integer")),
+        (Value::Int(left), Value::Int(right)) => {
+            left.checked_mul(*right).map(Value::Int).ok_or_else(|| overflow("integer"))
+        }
         (Value::Uint(left), Value::Uint(right)) => {
             left.checked_mul(*right).map(Value::Uint).ok_or_else(|| overflow("unsigned integer"))
         }
@@ -122,7 +139,9 @@ pub fn divide(left: &Value, right: &Value) -> Result {
     let zero = || EvalError::new("division by zero");
     match (left, right) {
         (Value::Int(_), Value::Int(0)) | (Value::Uint(_), Value::Uint(0)) => Err(zero()),
-        (Value::Int(left), Value::Int(right)) => left.checked_div(*right).map(Value::Int).ok_or_else(|| overflow("integer")),
+        (Value::Int(left), Value::Int(right)) => {
+            left.checked_div(*right).map(Value::Int).ok_or_else(|| overflow("integer"))
+        }
         (Value::Uint(left), Value::Uint(right)) => Ok(Value::Uint(left / right)),
         (Value::Double(left), Value::Double(right)) => Ok(Value::Double(left / right)),
         _ => Err(EvalError::no_such_overload()),
@@ -132,8 +151,12 @@ pub fn divide(left: &Value, right: &Value) -> Result {
 /// `left % right`.
 pub fn remainder(left: &Value, right: &Value) -> Result {
     match (left, right) {
-        (Value::Int(_), Value::Int(0)) | (Value::Uint(_), Value::Uint(0)) => Err(EvalError::new("modulus by zero")),
-        (Value::Int(left), Value::Int(right)) => left.checked_rem(*right).map(Value::Int).ok_or_else(|| overflow("integer")),
+        (Value::Int(_), Value::Int(0)) | (Value::Uint(_), Value::Uint(0)) => {
+            Err(EvalError::new("modulus by zero"))
+        }
+        (Value::Int(left), Value::Int(right)) => {
+            left.checked_rem(*right).map(Value::Int).ok_or_else(|| overflow("integer"))
+        }
         (Value::Uint(left), Value::Uint(right)) => Ok(Value::Uint(left % right)),
         _ => Err(EvalError::no_such_overload()),
     }
@@ -152,14 +175,16 @@ pub fn negate(value: &Value) -> Result {
 pub fn contains(item: &Value, container: &Value) -> Result {
     match container {
         Value::List(items) => Ok(Value::Bool(items.iter().any(|other| equal(item, other)))),
-        Value::Map(entries) => Ok(Value::Bool(item.as_key().is_some_and(|key| entries.contains_key(&key)))),
+        Value::Map(entries) => {
+            Ok(Value::Bool(item.as_key().is_some_and(|key| entries.contains_key(&key))))
+        }
         Value::Host(host) => Ok(Value::Bool(item.as_key().is_some_and(|key| host.contains(&key)))),
         _ => Err(EvalError::no_such_overload()),
     }
 }
 
-/// A total order of comparable values, without which sorting may panic. [`compare`] is none: two different integers can both
-/// equal the same double.
+/// A total order of comparable values, without which sorting may panic. [`compare`] is none: two
+/// different integers can both equal the same double.
 #[must_use]
 pub fn sort_order(left: &Value, right: &Value) -> Ordering {
     let is_double = |value: &Value| matches!(value, Value::Double(_));

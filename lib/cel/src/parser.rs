@@ -14,7 +14,15 @@ use crate::{
 const DEPTH_MAX: usize = 250;
 /// Binary operators and their function names, from lowest to highest precedence.
 const OPERATORS: [&[(&str, &str)]; 3] = [
-    &[("==", "_==_"), ("!=", "_!=_"), ("<=", "_<=_"), (">=", "_>=_"), ("<", "_<_"), (">", "_>_"), ("in", "@in")],
+    &[
+        ("==", "_==_"),
+        ("!=", "_!=_"),
+        ("<=", "_<=_"),
+        (">=", "_>=_"),
+        ("<", "_<_"),
+        (">", "_>_"),
+        ("in", "@in"),
+    ],
     &[("+", "_+_"), ("-", "_-_")],
     &[("*", "_*_"), ("/", "_/_"), ("%", "_%_")],
 ];
@@ -62,24 +70,33 @@ impl Parser {
     }
 
     fn expect(&mut self, sign: &'static str) -> Result<(), Issue> {
-        if self.accept(sign) { Ok(()) } else { Err(self.unexpected(&self.peek().clone(), &format!("'{sign}'"))) }
+        if self.accept(sign) {
+            Ok(())
+        } else {
+            Err(self.unexpected(&self.peek().clone(), &format!("'{sign}'")))
+        }
     }
 
     fn unexpected(&self, token: &Token, expected: &str) -> Issue {
-        // cel-go's ANTLR parser reports "extraneous" if the expected token follows the unexpected one.
+        // cel-go's ANTLR parser reports "extraneous" if the expected token follows the unexpected
+        // one.
         let is_last = self.next + 2 == self.tokens.len();
         let kind = if expected == "<EOF>" && is_last { "extraneous" } else { "mismatched" };
         let message = format!("Syntax error: {kind} input '{}' expecting {expected}", token.text());
         Issue { at: self.at(), message }
     }
 
-    /// Enters a bracket or unary operator. Each level uses stack space, so the functions on the recursive path are kept small.
+    /// Enters a bracket or unary operator. Each level uses stack space, so the functions on the
+    /// recursive path are kept small.
     fn nest(&mut self) -> Result<(), Issue> {
         self.depth += 1;
         if self.depth <= DEPTH_MAX {
             return Ok(());
         }
-        Err(Issue { at: self.at(), message: format!("expression recursion limit exceeded: {DEPTH_MAX}") })
+        Err(Issue {
+            at: self.at(),
+            message: format!("expression recursion limit exceeded: {DEPTH_MAX}"),
+        })
     }
 
     fn expression(&mut self) -> Result<Expr, Issue> {
@@ -104,16 +121,29 @@ impl Parser {
     /// Terms joined by `||`.
     fn either(&mut self) -> Result<Expr, Issue> {
         let first = self.both()?;
-        if matches!(self.peek(), Token::Sign("||")) { self.joined(first, "||", Self::both) } else { Ok(first) }
+        if matches!(self.peek(), Token::Sign("||")) {
+            self.joined(first, "||", Self::both)
+        } else {
+            Ok(first)
+        }
     }
 
     /// Terms joined by `&&`.
     fn both(&mut self) -> Result<Expr, Issue> {
         let first = self.binary(0)?;
-        if matches!(self.peek(), Token::Sign("&&")) { self.joined(first, "&&", |parser| parser.binary(0)) } else { Ok(first) }
+        if matches!(self.peek(), Token::Sign("&&")) {
+            self.joined(first, "&&", |parser| parser.binary(0))
+        } else {
+            Ok(first)
+        }
     }
 
-    fn joined(&mut self, first: Expr, sign: &'static str, term: fn(&mut Self) -> Result<Expr, Issue>) -> Result<Expr, Issue> {
+    fn joined(
+        &mut self,
+        first: Expr,
+        sign: &'static str,
+        term: fn(&mut Self) -> Result<Expr, Issue>,
+    ) -> Result<Expr, Issue> {
         let mut more = Vec::new();
         loop {
             let at = self.at();
@@ -137,12 +167,20 @@ impl Parser {
     fn operator(&self, least: usize) -> Option<(usize, &'static str)> {
         let Token::Sign(sign) = self.peek() else { return None };
         let of_level = |(level, operators): (usize, &&[(&str, &'static str)])| {
-            operators.iter().find(|(known, _)| known == sign).map(|(_, function)| (level, *function))
+            operators
+                .iter()
+                .find(|(known, _)| known == sign)
+                .map(|(_, function)| (level, *function))
         };
         OPERATORS.iter().enumerate().skip(least).find_map(of_level)
     }
 
-    fn operation(&mut self, left: Expr, level: usize, function: &'static str) -> Result<Expr, Issue> {
+    fn operation(
+        &mut self,
+        left: Expr,
+        level: usize,
+        function: &'static str,
+    ) -> Result<Expr, Issue> {
         let at = self.at();
         self.take();
         let right = self.binary(level + 1)?;
@@ -289,11 +327,14 @@ impl Parser {
         let at = self.at();
         match self.take() {
             // The lexer's token for 2^63, which is valid only after a minus sign.
-            Token::Literal(Value::Int(i64::MIN)) => Err(Issue { at, message: "invalid int literal".to_owned() }),
+            Token::Literal(Value::Int(i64::MIN)) => {
+                Err(Issue { at, message: "invalid int literal".to_owned() })
+            }
             Token::Literal(value) => Expr::new(at, Kind::Literal(value)),
             Token::Sign(open @ ("[" | "[?")) => self.list(at, open == "[?"),
             Token::Sign("{") => self.map(at),
-            // A leading dot selects the root scope. It has no effect, because no CEL container is set.
+            // A leading dot selects the root scope. It has no effect, because no CEL container is
+            // set.
             Token::Sign(".") => {
                 let name = self.field()?;
                 self.named(at, name)
@@ -301,7 +342,8 @@ impl Parser {
             Token::Ident(name) => self.named(at, name),
             other => {
                 self.next -= usize::from(!matches!(other, Token::End));
-                let expected = "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}";
+                let expected = "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', \
+                                NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}";
                 Err(self.unexpected(&other, expected))
             }
         }
@@ -353,19 +395,26 @@ fn call(at: usize, function: &str, arguments: Vec<Expr>) -> Result<Expr, Issue> 
     Expr::new(at, Kind::Call { target: None, function: function.to_owned(), arguments })
 }
 
-/// Joins terms into a balanced tree, since there may be thousands. `more` pairs each term with the position of the preceding
-/// operator.
+/// Joins terms into a balanced tree, since there may be thousands. `more` pairs each term with the
+/// position of the preceding operator.
 fn balanced(function: &str, first: Expr, mut more: Vec<(usize, Expr)>) -> Result<Expr, Issue> {
     let mut after = more.split_off(more.len() / 2).into_iter();
     let Some((at, middle)) = after.next() else { return Ok(first) };
-    call(at, function, vec![balanced(function, first, more)?, balanced(function, middle, after.collect())?])
+    call(
+        at,
+        function,
+        vec![balanced(function, first, more)?, balanced(function, middle, after.collect())?],
+    )
 }
 
-/// Returns the dotted name of an expression that consists only of field selections, such as `a.b.c`.
+/// Returns the dotted name of an expression that consists only of field selections, such as
+/// `a.b.c`.
 pub fn qualified_name(expression: &Expr) -> Option<String> {
     match &expression.kind {
         Kind::Ident(name) => Some(name.clone()),
-        Kind::Select { operand, field, test: false, optional: false } => Some(format!("{}.{field}", qualified_name(operand)?)),
+        Kind::Select { operand, field, test: false, optional: false } => {
+            Some(format!("{}.{field}", qualified_name(operand)?))
+        }
         _ => None,
     }
 }

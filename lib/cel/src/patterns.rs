@@ -1,7 +1,8 @@
 //! Caches of compiled regular expressions, because compiling takes longer than most searches.
 //!
-//! Each evaluation has its own cache, since a loop uses the same pattern in every iteration. A shared cache holds the most
-//! recently used patterns, since rules use the same patterns for every object.
+//! Each evaluation has its own cache, since a loop uses the same pattern in every iteration. A
+//! shared cache holds the most recently used patterns, since rules use the same patterns for every
+//! object.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -55,7 +56,9 @@ pub fn check(expression: &Expr) -> Result<(), String> {
         return Err(error.to_string());
     }
     match target.as_deref().into_iter().chain(arguments).nth(1).map(|argument| &argument.kind) {
-        Some(Kind::Literal(Value::String(pattern))) if matches!(function.as_str(), "matches" | "find" | "findAll") => {
+        Some(Kind::Literal(Value::String(pattern)))
+            if matches!(function.as_str(), "matches" | "find" | "findAll") =>
+        {
             compile_expression(pattern).map(drop)
         }
         _ => Ok(()),
@@ -101,14 +104,20 @@ mod tests {
         for (source, expected) in [
             ("s.find(')') == ''", Err("unexpected ): `)`")),
             ("l.all(x, s.findAll('(', 1) == [])", Err("missing closing ): `(`")),
-            ("matches(s, 'a**') || s.find('*') == ''", Err("invalid nested repetition operator: `**`")),
+            (
+                "matches(s, 'a**') || s.find('*') == ''",
+                Err("invalid nested repetition operator: `**`"),
+            ),
             ("s.find(x) == '' && s.contains('(')", Ok(())),
         ] {
             let expected = expected.map_err(|expected| format!("error parsing regexp: {expected}"));
             assert_eq!(Program::parse(source).unwrap().instantiate(), expected, "{source}");
         }
         for (source, expected) in [
-            ("l.all(x, x > int('0x10'))", Err("type conversion error from 'string' to 'int'".to_owned())),
+            (
+                "l.all(x, x > int('0x10'))",
+                Err("type conversion error from 'string' to 'int'".to_owned()),
+            ),
             ("uint(-1) == 1u", Err("unsigned integer overflow".to_owned())),
             ("int(s) == int('10')", Ok(())),
         ] {

@@ -70,7 +70,9 @@ impl Program {
         // Nodes are identified by address, so the tree must not move after this.
         let expression = Arc::new(Self::read(source, environment.binds)?);
         match check::check(&expression, &environment.variables, environment.types.as_ref()) {
-            Ok(checked) => Ok(Self { expression, type_: checked.type_, zeros: checked.zeros.into() }),
+            Ok(checked) => {
+                Ok(Self { expression, type_: checked.type_, zeros: checked.zeros.into() })
+            }
             Err(issues) => Err(Issues::new(source, issues)),
         }
     }
@@ -89,7 +91,8 @@ impl Program {
         parser::parse(source, binds).map_err(|issue| Issues::new(source, vec![issue]))
     }
 
-    /// Validates constant patterns and conversions, as Kubernetes does in its final step, program instantiation.
+    /// Validates constant patterns and conversions, as Kubernetes does in its final step, program
+    /// instantiation.
     ///
     /// # Errors
     /// Returns Go's message for the first invalid constant.
@@ -112,12 +115,21 @@ impl Program {
     /// Estimates the worst-case evaluation cost for variables bounded by `sizes`.
     #[must_use]
     pub fn cost(&self, environment: &Environment, sizes: Sizes<'_>) -> u64 {
-        let checked = check::check(&self.expression, &environment.variables, environment.types.as_ref());
-        cost::estimate(&self.expression, &checked.map(Checked::into_parts).unwrap_or_default(), sizes)
+        let checked =
+            check::check(&self.expression, &environment.variables, environment.types.as_ref());
+        cost::estimate(
+            &self.expression,
+            &checked.map(Checked::into_parts).unwrap_or_default(),
+            sizes,
+        )
     }
 
     /// Evaluates the expression, charging its cost to `budget`.
-    pub fn evaluate(&self, variables: &dyn Variables, budget: &mut Budget) -> Result<Value, EvalError> {
+    pub fn evaluate(
+        &self,
+        variables: &dyn Variables,
+        budget: &mut Budget,
+    ) -> Result<Value, EvalError> {
         eval::evaluate(&self.expression, &self.zeros, variables, budget)
     }
 }
@@ -138,13 +150,21 @@ mod tests {
             ("labels", Type::map(Type::String)),
         ];
         table.insert("spec", spec.map(|(name, type_)| (name.to_owned(), type_)).into());
-        table.insert("self", [("spec".to_owned(), Type::object("spec")), ("__namespace__".to_owned(), Type::String)].into());
+        table.insert(
+            "self",
+            [("spec".to_owned(), Type::object("spec")), ("__namespace__".to_owned(), Type::String)]
+                .into(),
+        );
         Environment::new(Arc::new(table)).with("self", Type::object("self")).with_bindings()
     }
 
     fn check(source: &str, expected: serde_json::Value) {
-        let program = Program::compile(source, &environment()).unwrap_or_else(|issues| panic!("{issues}"));
-        let object = json!({"namespace": "n", "spec": {"replicas": 3, "name": "web", "tags": ["b", "a"], "labels": {"k": "v"}}});
+        let program =
+            Program::compile(source, &environment()).unwrap_or_else(|issues| panic!("{issues}"));
+        let object = json!({
+            "namespace": "n",
+            "spec": {"replicas": 3, "name": "web", "tags": ["b", "a"], "labels": {"k": "v"}},
+        });
         let value = from_json(&object, &Type::Dyn, &NoTypes);
         let variables = BTreeMap::from([("self".to_owned(), value)]);
         let value = program.evaluate(&variables, &mut Budget::new(100_000));
@@ -171,7 +191,10 @@ mod tests {
         check("has(self.namespace) && self.namespace == self.__namespace__", json!(true));
         check("dyn(1) == 1.0 && 2u > 1", json!(true));
         check("\"a\\u00e9\\n\" + r'\\n'", json!("aé\n\\n"));
-        check("type(1) == int && type(ip('::1')) == net.IP && type(cidr('::/0')) == net.CIDR", json!(true));
+        check(
+            "type(1) == int && type(ip('::1')) == net.IP && type(cidr('::/0')) == net.CIDR",
+            json!(true),
+        );
         check("b'abc' == bytes('abc')", json!(true));
     }
 
@@ -204,23 +227,45 @@ mod tests {
         check("[3, 1].isSorted() || [1, 3].sum() == 4", json!(true));
         check("quantity('1Gi').isGreaterThan(quantity('1G'))", json!(true));
         check("url('https://a.example:80/x?y=1').getHost()", json!("a.example:80"));
-        check("ip('10.0.0.1').family() == 4 && cidr('10.0.0.0/8').containsIP('10.1.2.3')", json!(true));
-        check("isIP('x') || isCIDR('1.2.3.4') || isQuantity('x') || isURL('x') || isSemver('1')", json!(false));
+        check(
+            "ip('10.0.0.1').family() == 4 && cidr('10.0.0.0/8').containsIP('10.1.2.3')",
+            json!(true),
+        );
+        check(
+            "isIP('x') || isCIDR('1.2.3.4') || isQuantity('x') || isURL('x') || isSemver('1')",
+            json!(false),
+        );
         check("semver('1.2.3').isLessThan(semver('1.10.0'))", json!(true));
         check("format.dns1123Label().validate('a').hasValue()", json!(false));
-        let rule = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an \
-                    alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
+        let rule = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters \
+                    or '-', and must start and end with an alphanumeric character (e.g. \
+                    'my-name',  or '123-abc', regex used for validation is \
+                    '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
         check("format.dns1123Label().validate('a b').value()", json!([rule]));
         check("sets.contains([1, 2], [2]) && sets.equivalent([1, 1], [1])", json!(true));
         check("optional.of(1).value() + optional.none().orValue(2)", json!(3));
         check("{'a': 1}[?'b'].orValue(7)", json!(7));
         check("self.?spec.?name.hasValue()", json!(true));
         check("[?optional.none(), 2]", json!([2]));
-        check("duration('1h30m').getMinutes() == 90 && timestamp('2026-01-02T03:04:05Z').getFullYear() == 2026", json!(true));
-        check("timestamp('2026-01-02T00:00:00Z') + duration('24h') == timestamp('2026-01-03T00:00:00Z')", json!(true));
+        check(
+            "duration('1h30m').getMinutes() == 90 && \
+             timestamp('2026-01-02T03:04:05Z').getFullYear() == 2026",
+            json!(true),
+        );
+        check(
+            "timestamp('2026-01-02T00:00:00Z') + duration('24h') == \
+             timestamp('2026-01-03T00:00:00Z')",
+            json!(true),
+        );
         check("timestamp('2026-01-02T03:04:05.5+02:00')", json!("2026-01-02T03:04:05.5+02:00"));
-        check("string(timestamp('2026-01-02T03:04:05-05:30') + duration('1h'))", json!("2026-01-02T04:04:05-05:30"));
-        check("timestamp('2026-01-02T03:04:05+02:00') == timestamp('2026-01-02T01:04:05Z')", json!(true));
+        check(
+            "string(timestamp('2026-01-02T03:04:05-05:30') + duration('1h'))",
+            json!("2026-01-02T04:04:05-05:30"),
+        );
+        check(
+            "timestamp('2026-01-02T03:04:05+02:00') == timestamp('2026-01-02T01:04:05Z')",
+            json!(true),
+        );
         check(
             "timestamp(self.spec.name + ' 2026')",
             json!({"error": "type conversion error from 'string' to 'google.protobuf.Timestamp'"}),
@@ -230,17 +275,25 @@ mod tests {
     }
 
     fn refuse(source: &str, expected: &str) {
-        let issues = Program::compile(source, &environment()).map(|program| program.type_().to_string()).unwrap_err();
+        let issues = Program::compile(source, &environment())
+            .map(|program| program.type_().to_string())
+            .unwrap_err();
         assert_eq!(issues.issues[0].message, expected, "{source}");
     }
 
     #[test]
     fn fields_of_null_and_scalar_values_are_absent() {
         check("[dyn(null), dyn({'f': 1})].all(x, !has(x.f) || x.f == 1)", json!(true));
-        check("dyn(null).?f.hasValue() || dyn(1)[?'f'].hasValue() || has(dyn('a').f)", json!(false));
+        check(
+            "dyn(null).?f.hasValue() || dyn(1)[?'f'].hasValue() || has(dyn('a').f)",
+            json!(false),
+        );
         let fails = |source: &str| {
             let program = Program::compile(source, &environment()).unwrap();
-            program.evaluate(&BTreeMap::new(), &mut Budget::new(Budget::PER_CALL)).unwrap_err().to_string()
+            program
+                .evaluate(&BTreeMap::new(), &mut Budget::new(Budget::PER_CALL))
+                .unwrap_err()
+                .to_string()
         };
         assert_eq!(fails("dyn(null).f == 1"), "no such key: f");
         assert_eq!(fails("has(dyn([1]).f)"), "unsupported index type 'string' in list");
@@ -249,7 +302,9 @@ mod tests {
 
     #[test]
     fn only_macros_enabled_in_kubernetes_are_available() {
-        let issues = Program::compile("cel.bind(x, 2, x * x)", &Environment::new(Arc::new(NoTypes))).unwrap_err();
+        let issues =
+            Program::compile("cel.bind(x, 2, x * x)", &Environment::new(Arc::new(NoTypes)))
+                .unwrap_err();
         assert_eq!(issues.issues[0].message, "undeclared reference to 'cel' (in container '')");
         refuse("[1].existsOne(x, x == 1)", "undeclared reference to 'existsOne' (in container '')");
         check("[1].existsOne(i, x, i == 0 && x == 1)", json!(true));
@@ -259,16 +314,23 @@ mod tests {
     fn compile_errors_match_cel_go() {
         refuse("self.z == 100", "undefined field 'z'");
         refuse("nothing", "undeclared reference to 'nothing' (in container '')");
-        refuse("self.spec.replicas > '1'", "found no matching overload for '_>_' applied to '(int, string)'");
+        refuse(
+            "self.spec.replicas > '1'",
+            "found no matching overload for '_>_' applied to '(int, string)'",
+        );
         refuse("'a' + 1", "found no matching overload for '_+_' applied to '(string, int)'");
         refuse("self = 42", "Syntax error: token recognition error at: '= '");
         refuse("[1].all(x, x)", "expected type 'bool' but found 'int'");
         refuse(
             "1 +",
-            "Syntax error: mismatched input '<EOF>' expecting {'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}",
+            "Syntax error: mismatched input '<EOF>' expecting {'[', '{', '(', '.', '-', '!', \
+             'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}",
         );
         let issues = Program::compile("self.z", &environment()).unwrap_err();
-        assert_eq!(issues.to_string(), "ERROR: <input>:1:5: undefined field 'z'\n | self.z\n | ....^");
+        assert_eq!(
+            issues.to_string(),
+            "ERROR: <input>:1:5: undefined field 'z'\n | self.z\n | ....^"
+        );
         assert!(Program::compile(&"(".repeat(10_000), &environment()).is_err());
         assert!(Program::compile(&"!".repeat(10_000), &environment()).is_err());
     }
@@ -276,15 +338,28 @@ mod tests {
     #[test]
     fn long_operator_chains_are_rejected_without_stack_overflow() {
         let chains = |length: usize| {
-            let nested = (0..length / 100).fold("1".to_owned(), |inner, _| format!("({inner}{})", " + 1".repeat(100)));
-            ["1".to_owned() + &" + 1".repeat(length), "{}".to_owned() + &".a".repeat(length), nested]
+            let nested = (0..length / 100)
+                .fold("1".to_owned(), |inner, _| format!("({inner}{})", " + 1".repeat(100)));
+            [
+                "1".to_owned() + &" + 1".repeat(length),
+                "{}".to_owned() + &".a".repeat(length),
+                nested,
+            ]
         };
         let brackets = "(".repeat(249) + "1" + &")".repeat(249);
         for source in chains(250).iter().chain(&chains(200)).chain([&brackets]) {
-            let program = Program::compile(source, &environment()).unwrap_or_else(|issues| panic!("{issues}"));
-            assert!(program.cost(&environment(), Sizes::Same(&crate::Extent::default())) > 0 || *source == brackets, "{source}");
+            let program = Program::compile(source, &environment())
+                .unwrap_or_else(|issues| panic!("{issues}"));
+            assert!(
+                program.cost(&environment(), Sizes::Same(&crate::Extent::default())) > 0
+                    || *source == brackets,
+                "{source}"
+            );
             let value = program.evaluate(&BTreeMap::new(), &mut Budget::new(Budget::PER_CALL));
-            assert!(matches!(value, Ok(Value::Int(1..)) | Err(EvalError::Failed(_))), "{source}: {value:?}");
+            assert!(
+                matches!(value, Ok(Value::Int(1..)) | Err(EvalError::Failed(_))),
+                "{source}: {value:?}"
+            );
         }
         for source in chains(300).iter().chain(&chains(5_000)) {
             refuse(source, "expression recursion limit exceeded: 250");
@@ -295,30 +370,41 @@ mod tests {
 
     #[test]
     fn evaluation_fails_when_budget_is_exceeded() {
-        let source = "[1,2,3,4,5,6,7,8].all(x, [1,2,3,4,5,6,7,8].all(y, [1,2,3,4,5,6,7,8].all(z, x + y + z > 0)))";
+        let source = "[1,2,3,4,5,6,7,8].all(x, [1,2,3,4,5,6,7,8].all(y, [1,2,3,4,5,6,7,8].all(z, \
+                      x + y + z > 0)))";
         let program = Program::compile(source, &environment()).unwrap();
         let variables: BTreeMap<String, Value> = BTreeMap::new();
-        assert_eq!(program.evaluate(&variables, &mut Budget::new(1000)).unwrap_err(), EvalError::CostExceeded);
+        assert_eq!(
+            program.evaluate(&variables, &mut Budget::new(1000)).unwrap_err(),
+            EvalError::CostExceeded
+        );
         assert!(program.evaluate(&variables, &mut Budget::new(100_000)).is_ok());
     }
 
     #[test]
     fn call_cost_is_charged_before_execution() {
-        let list = format!("[{}]", (0..1000).map(|item| item.to_string()).collect::<Vec<_>>().join(","));
+        let list =
+            format!("[{}]", (0..1000).map(|item| item.to_string()).collect::<Vec<_>>().join(","));
         let spent = |source: &str| {
             let variables: BTreeMap<String, Value> = BTreeMap::new();
             let mut budget = Budget::new(Budget::PER_OBJECT);
-            let answer = Program::compile(source, &environment()).unwrap().evaluate(&variables, &mut budget);
+            let answer =
+                Program::compile(source, &environment()).unwrap().evaluate(&variables, &mut budget);
             (budget.spent(), answer.err())
         };
-        for source in [format!("{list}.distinct().size() == 1000"), format!("sets.equivalent({list}, {list})")] {
+        for source in [
+            format!("{list}.distinct().size() == 1000"),
+            format!("sets.equivalent({list}, {list})"),
+        ] {
             let (spent, error) = spent(&source);
             assert!(spent >= 1_000_000 && error.is_none(), "{spent} {error:?}");
         }
         for source in [
             "lists.range(100000).distinct().size() > 0",
-            "cel.bind(a, lists.range(99999).map(x, 'aaaaaaaaaa').join('b'), a.replace('a', a).size() > 0)",
-            "cel.bind(a, lists.range(99999).map(x, 'aaaaaaaaaa').join('b'), lists.range(9999).map(x, a).join().size() > 0)",
+            "cel.bind(a, lists.range(99999).map(x, 'aaaaaaaaaa').join('b'), a.replace('a', \
+             a).size() > 0)",
+            "cel.bind(a, lists.range(99999).map(x, 'aaaaaaaaaa').join('b'), \
+             lists.range(9999).map(x, a).join().size() > 0)",
         ] {
             assert_eq!(spent(source).1, Some(EvalError::CostExceeded), "{source}");
         }
@@ -330,17 +416,28 @@ mod tests {
 
     #[test]
     fn loop_that_exits_early_does_not_copy_its_range() {
-        let program = Program::compile("l.all(x, l.exists(y, true))", &environment().with("l", Type::list(Type::Int))).unwrap();
-        let variables = BTreeMap::from([("l".to_owned(), Value::list(vec![Value::Int(1); 50_000]))]);
+        let program = Program::compile(
+            "l.all(x, l.exists(y, true))",
+            &environment().with("l", Type::list(Type::Int)),
+        )
+        .unwrap();
+        let variables =
+            BTreeMap::from([("l".to_owned(), Value::list(vec![Value::Int(1); 50_000]))]);
         let begun = std::time::Instant::now();
-        assert!(matches!(program.evaluate(&variables, &mut Budget::new(Budget::PER_OBJECT)), Ok(Value::Bool(true))));
+        assert!(matches!(
+            program.evaluate(&variables, &mut Budget::new(Budget::PER_OBJECT)),
+            Ok(Value::Bool(true))
+        ));
         // Copying the list once per item would take minutes.
         assert!(begun.elapsed().as_secs() < 30, "{:?}", begun.elapsed());
     }
 
     #[test]
     fn numbers_strings_and_times_behave_as_in_go() {
-        check("[1e6, 1e-5, 123456.5, 1.0 / 0.0].map(x, string(x))", json!(["1e+06", "1e-05", "123456.5", "+Inf"]));
+        check(
+            "[1e6, 1e-5, 123456.5, 1.0 / 0.0].map(x, string(x))",
+            json!(["1e+06", "1e-05", "123456.5", "+Inf"]),
+        );
         check("'%.3e'.format([12345.678])", json!("1.234568×10⁰⁴"));
         check(
             "['abc'.split('', 2), 'abc'.split(''), 'abc'.split('', 9)]",
@@ -349,7 +446,10 @@ mod tests {
         check("{'a': 1, 'a': 2}", json!({"a": 2}));
         check("timestamp('9999-12-31T23:59:59Z') > timestamp('2026-01-01T00:00:00Z')", json!(true));
         check("timestamp('2026-02-28T23:00:00Z').getHours('')", json!(23));
-        check("duration('9223372036s') + duration('9223372036s')", json!({"error": "integer overflow"}));
+        check(
+            "duration('9223372036s') + duration('9223372036s')",
+            json!({"error": "integer overflow"}),
+        );
         check("isCIDR('10.0.0.0/08') || isSemver('1.2.3-01')", json!(false));
         refuse("1e400", "invalid double literal");
         refuse("self.`spec`", "unsupported syntax: '`'");
@@ -372,10 +472,17 @@ mod tests {
 
     #[test]
     fn string_indexes_count_code_points() {
-        check("['éaéa'.indexOf('a'), 'éaéa'.indexOf('a', 2), 'éa'.indexOf('x'), 'éa'.indexOf('', 2)]", json!([1, 3, -1, 2]));
-        check("['abc'.indexOf('c', 9), 'abc'.lastIndexOf('a', 3), 'abc'.lastIndexOf('a', 2)]", json!([-1, -1, 0]));
         check(
-            "['éaéa'.lastIndexOf('a'), 'éaéa'.lastIndexOf('a', 2), 'éa'.lastIndexOf(''), 'aaa'.lastIndexOf('aa', 0)]",
+            "['éaéa'.indexOf('a'), 'éaéa'.indexOf('a', 2), 'éa'.indexOf('x'), 'éa'.indexOf('', 2)]",
+            json!([1, 3, -1, 2]),
+        );
+        check(
+            "['abc'.indexOf('c', 9), 'abc'.lastIndexOf('a', 3), 'abc'.lastIndexOf('a', 2)]",
+            json!([-1, -1, 0]),
+        );
+        check(
+            "['éaéa'.lastIndexOf('a'), 'éaéa'.lastIndexOf('a', 2), 'éa'.lastIndexOf(''), \
+             'aaa'.lastIndexOf('aa', 0)]",
             json!([3, 1, 2, 0]),
         );
     }

@@ -17,7 +17,9 @@ impl Quantity {
     /// Parses a quantity. Returns `None` if it is invalid or out of range.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let digits = text.find(|c: char| !c.is_ascii_digit() && !matches!(c, '.' | '+' | '-')).unwrap_or(text.len());
+        let digits = text
+            .find(|c: char| !c.is_ascii_digit() && !matches!(c, '.' | '+' | '-'))
+            .unwrap_or(text.len());
         let (number, suffix) = text.split_at(digits);
         let (binary, exponent) = match suffix {
             "" => (0, 0),
@@ -43,11 +45,15 @@ impl Quantity {
             None => (1, number.strip_prefix('+').unwrap_or(number)),
         };
         let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
-        if whole.is_empty() && fraction.is_empty() || fraction.contains(['.', '+', '-']) || whole.contains(['+', '-']) {
+        if whole.is_empty() && fraction.is_empty()
+            || fraction.contains(['.', '+', '-'])
+            || whole.contains(['+', '-'])
+        {
             return None;
         }
         let mantissa: i128 = format!("{whole}{fraction}").parse().ok()?;
-        let shift = (i32::try_from(SCALE).ok()? - i32::try_from(fraction.len()).ok()?).checked_add(exponent)?;
+        let shift = (i32::try_from(SCALE).ok()? - i32::try_from(fraction.len()).ok()?)
+            .checked_add(exponent)?;
         let scaled = mantissa.checked_mul(1i128 << binary)?;
         let nanos = if shift >= 0 {
             scaled.checked_mul(10i128.checked_pow(shift.unsigned_abs())?)?

@@ -1,6 +1,8 @@
-//! Translates regular expressions from RE2 syntax, which Kubernetes users write, to the syntax of the regex engine.
+//! Translates regular expressions from RE2 syntax, which Kubernetes users write, to the syntax of
+//! the regex engine.
 //!
-//! Takes a pattern as Go's `regexp` accepts it and returns the compiled expression, or Go's error message.
+//! Takes a pattern as Go's `regexp` accepts it and returns the compiled expression, or Go's error
+//! message.
 //!
 //! <https://github.com/google/re2/wiki/Syntax>
 
@@ -12,7 +14,8 @@ use crate::nfa::Nfa;
 
 /// Maximum count of a single repetition.
 const REPEAT_MAX: u32 = 1000;
-/// Compiled size limit for the `regex` crate, which keeps compilation to milliseconds. Larger expressions use the code point NFA.
+/// Compiled size limit for the `regex` crate, which keeps compilation to milliseconds. Larger
+/// expressions use the code point NFA.
 const ENGINE_BYTES_MAX: usize = 256 << 10;
 /// DFA cache limit per expression and thread. A crafted pattern and input can fill it completely.
 const SEARCH_BYTES_MAX: usize = 256 << 10;
@@ -41,7 +44,9 @@ impl Expression {
     #[must_use]
     pub fn find<'t>(&self, text: &'t str, most: usize) -> Vec<&'t str> {
         match &*self.0 {
-            Engine::Bytes(regex) => regex.find_iter(text).take(most).map(|found| found.as_str()).collect(),
+            Engine::Bytes(regex) => {
+                regex.find_iter(text).take(most).map(|found| found.as_str()).collect()
+            }
             Engine::Nfa(nfa) => nfa.find_each(text).take(most).collect(),
         }
     }
@@ -61,11 +66,19 @@ impl Expression {
 /// # Errors
 /// Returns Go's error message if the pattern is invalid.
 pub fn compile_expression(pattern: &str) -> Result<Expression, String> {
-    let mut translation =
-        Translation { rest: pattern, out: String::with_capacity(pattern.len() + 8), open: 0, is_repeatable: false };
+    let mut translation = Translation {
+        rest: pattern,
+        out: String::with_capacity(pattern.len() + 8),
+        open: 0,
+        is_repeatable: false,
+    };
     let describe = |problem: String| format!("error parsing regexp: {problem}");
     translation.run(pattern).map_err(describe)?;
-    match RegexBuilder::new(&translation.out).size_limit(ENGINE_BYTES_MAX).dfa_size_limit(SEARCH_BYTES_MAX).build() {
+    match RegexBuilder::new(&translation.out)
+        .size_limit(ENGINE_BYTES_MAX)
+        .dfa_size_limit(SEARCH_BYTES_MAX)
+        .build()
+    {
         Ok(regex) => Ok(Expression(Arc::new(Engine::Bytes(regex)))),
         Err(regex::Error::CompiledTooBig(_)) => {
             let nfa = Nfa::compile(&translation.out).map_err(describe)?;
@@ -95,7 +108,9 @@ impl<'a> Translation<'a> {
             match letter {
                 '(' => self.open_group()?,
                 ')' => {
-                    let Some(open) = self.open.checked_sub(1) else { return Err(syntax_error("unexpected )", pattern)) };
+                    let Some(open) = self.open.checked_sub(1) else {
+                        return Err(syntax_error("unexpected )", pattern));
+                    };
                     (self.open, self.is_repeatable) = (open, true);
                     self.copy(1);
                 }
@@ -135,7 +150,8 @@ impl<'a> Translation<'a> {
         self.is_repeatable = true;
     }
 
-    /// Copies a repetition operator of `length` bytes and its optional lazy `?`. Rejects a second operator after it.
+    /// Copies a repetition operator of `length` bytes and its optional lazy `?`. Rejects a second
+    /// operator after it.
     fn repeat(&mut self, before: &str, length: usize) -> Result<(), String> {
         if !self.is_repeatable {
             return Err(syntax_error("missing argument to repetition operator", &before[..length]));
@@ -150,16 +166,25 @@ impl<'a> Translation<'a> {
             _ => 0,
         };
         let end = before.len() - self.rest.len() + next;
-        if next > 0 { Err(syntax_error("invalid nested repetition operator", &before[..end])) } else { Ok(()) }
+        if next > 0 {
+            Err(syntax_error("invalid nested repetition operator", &before[..end]))
+        } else {
+            Ok(())
+        }
     }
 
     fn open_group(&mut self) -> Result<(), String> {
         let length = match self.rest.strip_prefix("(?") {
             None => 1,
             Some(named) if named.starts_with("P<") || named.starts_with('<') => {
-                let length = self.rest.find('>').ok_or_else(|| syntax_error("invalid named capture", self.rest))?;
+                let length = self
+                    .rest
+                    .find('>')
+                    .ok_or_else(|| syntax_error("invalid named capture", self.rest))?;
                 let name = &self.rest[self.rest.find('<').unwrap_or_default() + 1..length];
-                if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
+                if name.is_empty()
+                    || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+                {
                     return Err(syntax_error("invalid named capture", &self.rest[..=length]));
                 }
                 length + 1
@@ -168,7 +193,10 @@ impl<'a> Translation<'a> {
                 let end = flags.find(|flag| !"imsU-".contains(flag)).unwrap_or(flags.len());
                 if !flags[end..].starts_with([':', ')']) {
                     let shown = flags[end..].chars().next().map_or(0, char::len_utf8);
-                    return Err(syntax_error("invalid or unsupported Perl syntax", &self.rest[..2 + end + shown]));
+                    return Err(syntax_error(
+                        "invalid or unsupported Perl syntax",
+                        &self.rest[..2 + end + shown],
+                    ));
                 }
                 if flags[end..].starts_with(')') {
                     self.copy(2 + end + 1);
@@ -214,7 +242,8 @@ impl<'a> Translation<'a> {
         Ok(())
     }
 
-    /// Translates a bracketed class. Each character is escaped, because the engine supports class operators that RE2 lacks.
+    /// Translates a bracketed class. Each character is escaped, because the engine supports class
+    /// operators that RE2 lacks.
     fn class(&mut self) -> Result<(), String> {
         let all = self.rest;
         let mut rest = &all[1..];
@@ -246,7 +275,10 @@ impl<'a> Translation<'a> {
                     high = end;
                 }
                 if high < low {
-                    return Err(syntax_error("invalid character class range", &from[..from.len() - rest.len()]));
+                    return Err(syntax_error(
+                        "invalid character class range",
+                        &from[..from.len() - rest.len()],
+                    ));
                 }
                 self.out.push_str(&regex::escape(low.encode_utf8(&mut [0; 4])));
                 if high > low {
@@ -262,7 +294,8 @@ impl<'a> Translation<'a> {
     }
 }
 
-/// Parses `{2}`, `{2,}` or `{2,5}` into its length and counts. Anything else in braces is literal text.
+/// Parses `{2}`, `{2,}` or `{2,5}` into its length and counts. Anything else in braces is literal
+/// text.
 fn counted(text: &str) -> Option<(usize, RangeInclusive<u32>)> {
     let end = text.find('}')?;
     let inside = &text[1..end];
@@ -278,7 +311,8 @@ fn counted(text: &str) -> Option<(usize, RangeInclusive<u32>)> {
     Some((end + 1, counts))
 }
 
-/// Translates an ASCII-only Perl class such as `\d`, or a Unicode class such as `\p{Greek}`. Also returns the escape's length.
+/// Translates an ASCII-only Perl class such as `\d`, or a Unicode class such as `\p{Greek}`. Also
+/// returns the escape's length.
 fn escaped_class(text: &str) -> Result<Option<(String, usize)>, String> {
     let mut letters = text.chars();
     let (Some('\\'), Some(letter)) = (letters.next(), letters.next()) else { return Ok(None) };
@@ -295,7 +329,8 @@ fn escaped_class(text: &str) -> Result<Option<(String, usize)>, String> {
                 Some(name) => Some(2 + name.len_utf8()),
                 None => None,
             };
-            let length = length.ok_or_else(|| syntax_error("invalid character class range", text))?;
+            let length =
+                length.ok_or_else(|| syntax_error("invalid character class range", text))?;
             let class = &text[..length];
             let is_known = Regex::new(&class.replace("{^", "{")).is_ok();
             return match (class.strip_prefix(r"\p{^"), class.strip_prefix(r"\P{^")) {
@@ -322,9 +357,13 @@ fn class_char(text: &str) -> Result<(char, usize), String> {
 /// Decodes an escape sequence into its character and source length.
 fn escaped_char(text: &str) -> Result<(char, usize), String> {
     let escaped = &text[1..];
-    let Some(letter) = escaped.chars().next() else { return Err("trailing backslash at end of expression: ``".into()) };
+    let Some(letter) = escaped.chars().next() else {
+        return Err("trailing backslash at end of expression: ``".into());
+    };
     let invalid = || syntax_error("invalid escape sequence", &text[..1 + letter.len_utf8()]);
-    let code = |digits: &str, radix: u32| u32::from_str_radix(digits, radix).ok().and_then(char::from_u32).ok_or_else(invalid);
+    let code = |digits: &str, radix: u32| {
+        u32::from_str_radix(digits, radix).ok().and_then(char::from_u32).ok_or_else(invalid)
+    };
     let is_octal = |byte: &u8| (b'0'..=b'7').contains(byte);
     let simple = match letter {
         'a' => '\x07',
@@ -376,7 +415,8 @@ mod tests {
             (r"\bfoo\b", "a foo", "afoo"),
             (r"^[\]\-a\\]+$", r"]-a\", "b"),
         ] {
-            let expression = compile_expression(pattern).unwrap_or_else(|error| panic!("{pattern}: {error}"));
+            let expression =
+                compile_expression(pattern).unwrap_or_else(|error| panic!("{pattern}: {error}"));
             assert!(expression.is_match(fits), "{pattern} should match {fits}");
             assert!(!expression.is_match(fails), "{pattern} should not match {fails}");
         }
@@ -410,7 +450,11 @@ mod tests {
             ("a\\", "trailing backslash at end of expression: ``"),
             (r"\p{Nothing}", r"invalid character class range: `\p{Nothing}`"),
         ] {
-            assert_eq!(compile_expression(pattern).map(drop), Err(format!("error parsing regexp: {expected}")), "{pattern}");
+            assert_eq!(
+                compile_expression(pattern).map(drop),
+                Err(format!("error parsing regexp: {expected}")),
+                "{pattern}"
+            );
         }
     }
 }

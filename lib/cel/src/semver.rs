@@ -23,11 +23,15 @@ impl Semver {
     pub fn parse(text: &str, lenient: bool) -> Option<Self> {
         let text = if lenient { text.strip_prefix('v').unwrap_or(text) } else { text };
         let (text, build) = text.split_once('+').unwrap_or((text, ""));
-        let (numbers, pre) = text.split_once('-').map_or((text, None), |(numbers, pre)| (numbers, Some(pre)));
+        let (numbers, pre) =
+            text.split_once('-').map_or((text, None), |(numbers, pre)| (numbers, Some(pre)));
         let mut parts: Vec<u64> = Vec::new();
         for part in numbers.split('.') {
             let zeros = part.len() > 1 && part.starts_with('0');
-            if part.is_empty() || zeros && !lenient || !part.bytes().all(|byte| byte.is_ascii_digit()) {
+            if part.is_empty()
+                || zeros && !lenient
+                || !part.bytes().all(|byte| byte.is_ascii_digit())
+            {
                 return None;
             }
             parts.push(part.parse().ok()?);
@@ -36,10 +40,19 @@ impl Semver {
             parts.resize(parts.len().max(3), 0);
         }
         let [major, minor, patch] = parts.try_into().ok()?;
-        let pre: Vec<String> = pre.map(|pre| pre.split('.').map(str::to_owned).collect()).unwrap_or_default();
-        let plain = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        let is_padded = |part: &str| part.len() > 1 && part.starts_with('0') && part.bytes().all(|byte| byte.is_ascii_digit());
-        let fits = pre.iter().all(|part| plain(part) && !is_padded(part)) && (build.is_empty() || build.split('.').all(plain));
+        let pre: Vec<String> =
+            pre.map(|pre| pre.split('.').map(str::to_owned).collect()).unwrap_or_default();
+        let plain = |part: &str| {
+            !part.is_empty()
+                && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+        };
+        let is_padded = |part: &str| {
+            part.len() > 1
+                && part.starts_with('0')
+                && part.bytes().all(|byte| byte.is_ascii_digit())
+        };
+        let fits = pre.iter().all(|part| plain(part) && !is_padded(part))
+            && (build.is_empty() || build.split('.').all(plain));
         fits.then(|| Self { major, minor, patch, pre, build: build.to_owned() })
     }
 
@@ -47,11 +60,13 @@ impl Semver {
     #[must_use]
     pub fn compare(&self, other: &Self) -> Ordering {
         let numbers = |version: &Self| (version.major, version.minor, version.patch);
-        numbers(self).cmp(&numbers(other)).then_with(|| match (self.pre.is_empty(), other.pre.is_empty()) {
-            (true, true) => Ordering::Equal,
-            (true, false) => Ordering::Greater,
-            (false, true) => Ordering::Less,
-            (false, false) => self.compare_pre(other),
+        numbers(self).cmp(&numbers(other)).then_with(|| {
+            match (self.pre.is_empty(), other.pre.is_empty()) {
+                (true, true) => Ordering::Equal,
+                (true, false) => Ordering::Greater,
+                (false, true) => Ordering::Less,
+                (false, false) => self.compare_pre(other),
+            }
         })
     }
 

@@ -1,7 +1,8 @@
 //! Function signatures, one per line in `signatures.txt`.
 //!
-//! `function(arguments) result` is a global function, and `type.function(arguments) result` is a method. A name such as
-//! `sets.contains`, whose prefix is not a type, is also a global function. `A` and `B` are type parameters.
+//! `function(arguments) result` is a global function, and `type.function(arguments) result` is a
+//! method. A name such as `sets.contains`, whose prefix is not a type, is also a global function.
+//! `A` and `B` are type parameters.
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -17,7 +18,8 @@ pub struct Signature {
 }
 
 /// Namespaces of global functions.
-const NAMESPACES: [&str; 8] = ["strings", "sets", "lists", "optional", "format", "ip", "jsonpatch", "math"];
+const NAMESPACES: [&str; 8] =
+    ["strings", "sets", "lists", "optional", "format", "ip", "jsonpatch", "math"];
 
 static TABLE: LazyLock<HashMap<&'static str, Vec<Signature>>> = LazyLock::new(|| {
     let mut table: HashMap<&'static str, Vec<Signature>> = HashMap::new();
@@ -32,7 +34,8 @@ static TABLE: LazyLock<HashMap<&'static str, Vec<Signature>>> = LazyLock::new(||
     table
 });
 
-/// Returns all overloads of a function. Methods are keyed by simple name, global functions by qualified name.
+/// Returns all overloads of a function. Methods are keyed by simple name, global functions by
+/// qualified name.
 #[must_use]
 pub fn of(function: &str) -> &'static [Signature] {
     TABLE.get(function).map_or(&[], Vec::as_slice)

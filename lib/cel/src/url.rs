@@ -1,4 +1,5 @@
-//! URL parsing as in Kubernetes: components are kept as written, without normalization or removal of default ports.
+//! URL parsing as in Kubernetes: components are kept as written, without normalization or removal
+//! of default ports.
 //!
 //! Follows RFC 3986 with Go's deviations from it.
 //!
@@ -93,10 +94,13 @@ impl Url {
     /// The host without the port and without the brackets of an IPv6 address.
     #[must_use]
     pub fn hostname(&self) -> &str {
-        let name = self.host.strip_suffix(self.port()).map_or(self.host.as_str(), |name| match self.port() {
-            "" => name,
-            _ => name.strip_suffix(':').unwrap_or(name),
-        });
+        let name =
+            self.host.strip_suffix(self.port()).map_or(self.host.as_str(), |name| {
+                match self.port() {
+                    "" => name,
+                    _ => name.strip_suffix(':').unwrap_or(name),
+                }
+            });
         name.strip_prefix('[').and_then(|name| name.strip_suffix(']')).unwrap_or(name)
     }
 
@@ -147,10 +151,16 @@ fn host(authority: &str) -> Result<String, String> {
         Some(rest) => rest.rsplit_once(']').map(|(_, port)| port).ok_or("missing ']' in host")?,
         None => host.rfind(':').map_or("", |at| &host[at..]),
     };
-    if !port.is_empty() && !port.strip_prefix(':').is_some_and(|port| port.bytes().all(|digit| digit.is_ascii_digit())) {
+    if !port.is_empty()
+        && !port
+            .strip_prefix(':')
+            .is_some_and(|port| port.bytes().all(|digit| digit.is_ascii_digit()))
+    {
         return Err(format!("invalid port {port:?} after host"));
     }
-    let is_foreign = |letter: &char| letter.is_ascii() && !letter.is_ascii_alphanumeric() && !IN_HOST.contains(*letter);
+    let is_foreign = |letter: &char| {
+        letter.is_ascii() && !letter.is_ascii_alphanumeric() && !IN_HOST.contains(*letter)
+    };
     match host.chars().find(is_foreign) {
         Some(letter) => Err(format!("invalid character {:?} in host name", letter.to_string())),
         None => Ok(host.to_owned()),
@@ -174,11 +184,17 @@ mod tests {
     #[test]
     fn url_components_are_not_normalized() {
         let parts = |text: &str| {
-            Url::parse(text)
-                .map(|url| [url.scheme(), url.host(), url.hostname(), url.port(), url.path()].map(str::to_owned).join("|"))
+            Url::parse(text).map(|url| {
+                [url.scheme(), url.host(), url.hostname(), url.port(), url.path()]
+                    .map(str::to_owned)
+                    .join("|")
+            })
         };
         let fine = [
-            ("https://user@Example.com:443/a/../b c?x=1#y", "https|Example.com:443|Example.com|443|/a/../b%20c"),
+            (
+                "https://user@Example.com:443/a/../b c?x=1#y",
+                "https|Example.com:443|Example.com|443|/a/../b%20c",
+            ),
             ("http://[::1]:80", "http|[::1]:80|::1|80|"),
             ("http://", "http||||"),
             ("OCI://a.b/c%2Fd", "oci|a.b|a.b||/c%2Fd"),
@@ -206,8 +222,17 @@ mod tests {
 
     #[test]
     fn query_parameter_can_have_multiple_values() {
-        let query = Url::parse("https://a/?k=a&k=b+c&l&m=1;n=2&o=%zz").map(|url| url.query()).unwrap_or_default();
-        let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-        assert_eq!(query, BTreeMap::from([("k".to_owned(), words(&["a", "b c"])), ("l".to_owned(), words(&[""]))]));
+        let query = Url::parse("https://a/?k=a&k=b+c&l&m=1;n=2&o=%zz")
+            .map(|url| url.query())
+            .unwrap_or_default();
+        let words =
+            |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+        assert_eq!(
+            query,
+            BTreeMap::from([
+                ("k".to_owned(), words(&["a", "b c"])),
+                ("l".to_owned(), words(&[""]))
+            ])
+        );
     }
 }

@@ -164,7 +164,9 @@ impl Value {
             Self::Bool(value) => Key::Bool(*value),
             Self::Int(value) => Key::Int(*value),
             Self::Uint(value) => Key::Int(i64::try_from(*value).ok()?),
-            Self::Double(value) if value.fract() == 0.0 && value.abs() < 9e15 => Key::Int(*value as i64),
+            Self::Double(value) if value.fract() == 0.0 && value.abs() < 9e15 => {
+                Key::Int(*value as i64)
+            }
             Self::String(text) => Key::String(Arc::clone(text)),
             _ => return None,
         })
@@ -215,7 +217,12 @@ impl fmt::Display for Value {
             Self::Map(entries) => {
                 formatter.write_str("{")?;
                 for (index, (key, value)) in entries.iter().enumerate() {
-                    write!(formatter, "{}{}: {value}", if index == 0 { "" } else { ", " }, key.to_value())?;
+                    write!(
+                        formatter,
+                        "{}{}: {value}",
+                        if index == 0 { "" } else { ", " },
+                        key.to_value()
+                    )?;
                 }
                 formatter.write_str("}")
             }
@@ -231,10 +238,16 @@ impl fmt::Display for Value {
 fn double_text(value: f64) -> String {
     let text = format!("{value:e}");
     let Some((digits, power)) = text.split_once('e') else {
-        return if value.is_nan() { "NaN".to_owned() } else { format!("{}Inf", if value < 0.0 { '-' } else { '+' }) };
+        return if value.is_nan() {
+            "NaN".to_owned()
+        } else {
+            format!("{}Inf", if value < 0.0 { '-' } else { '+' })
+        };
     };
     match power.parse::<i32>() {
-        Ok(power) if !(-4..6).contains(&power) => format!("{digits}e{}{:02}", if power < 0 { '-' } else { '+' }, power.abs()),
+        Ok(power) if !(-4..6).contains(&power) => {
+            format!("{digits}e{}{:02}", if power < 0 { '-' } else { '+' }, power.abs())
+        }
         _ => value.to_string(),
     }
 }

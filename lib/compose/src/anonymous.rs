@@ -1,7 +1,8 @@
 //! A service's anonymous volumes: those that its file lists, and each `VOLUME` of its image.
 //!
-//! Only a node knows the image, and a claim would tie every service to one node. A workload therefore starts with only an
-//! annotation. If its container needs storage, the kubelet holds it back with [`STORAGE_REQUIRED`], and `up` adds the storage.
+//! Only a node knows the image, and a claim would tie every service to one node. A workload
+//! therefore starts with only an annotation. If its container needs storage, the kubelet holds it
+//! back with [`STORAGE_REQUIRED`], and `up` adds the storage.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -13,17 +14,20 @@ use crate::{
 
 /// The pod annotation with a [`Request`] as JSON, which the kubelet reads.
 const ANNOTATION: &str = "compose.kontiki.io/anonymous-volumes";
-/// Name of the pod volume that holds all anonymous volumes. The kubelet replaces its mount with theirs.
+/// Name of the pod volume that holds all anonymous volumes. The kubelet replaces its mount with
+/// theirs.
 const VOLUME: &str = "anonymous-volumes";
 /// The waiting reason of a container whose pod lacks that volume.
 pub const STORAGE_REQUIRED: &str = "AnonymousVolumesRequired";
-/// The condition of a pod from 0.3.0 with which its node reports whether the image declares a volume that the pod does not mount.
+/// The condition of a pod from 0.3.0 with which its node reports whether the image declares a
+/// volume that the pod does not mount.
 pub const IMAGE_VOLUMES_CONDITION: &str = "compose.kontiki.io/ImageVolumes";
 /// Label of a claim with anonymous volumes: [`ATTACHED`] or [`DETACHED`].
 pub const CLAIM_LABEL: &str = "compose.kontiki.io/anonymous";
 /// The service uses the claim.
 pub const ATTACHED: &str = "attached";
-/// The claim's service has been through `down`. As in Docker, the next `up` starts with new anonymous volumes.
+/// The claim's service has been through `down`. As in Docker, the next `up` starts with new
+/// anonymous volumes.
 pub const DETACHED: &str = "detached";
 /// Makes the provisioner create a claim's volume on a given node.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -79,7 +83,8 @@ impl Handover {
 /// Whether a workload has storage for anonymous volumes.
 #[must_use]
 pub fn has_storage(workload: &Value) -> bool {
-    let mut volumes = workload["spec"]["template"]["spec"]["volumes"].as_array().into_iter().flatten();
+    let mut volumes =
+        workload["spec"]["template"]["spec"]["volumes"].as_array().into_iter().flatten();
     volumes.any(|volume| volume["name"] == VOLUME)
 }
 
@@ -89,16 +94,21 @@ impl Service {
     pub fn workload_with(&self, storage: &Storage, handover: &Handover) -> Value {
         let mut workload = self.workload.clone();
         let request = json!(Request { paths: &self.anonymous_volumes, handover });
-        workload["spec"]["template"]["metadata"]["annotations"][ANNOTATION] = request.to_string().into();
-        // The digest covers only what the file says, so that `convert` agrees with it. `up` recreates a Job when it adds storage.
+        workload["spec"]["template"]["metadata"]["annotations"][ANNOTATION] =
+            request.to_string().into();
+        // The digest covers only what the file says, so that `convert` agrees with it. `up`
+        // recreates a Job when it adds storage.
         if workload["kind"] == "Job" && !self.anonymous_volumes.is_empty() {
-            workload["metadata"]["annotations"][IMMUTABLE_ANNOTATION] = digest(&workload["spec"]).into();
+            workload["metadata"]["annotations"][IMMUTABLE_ANNOTATION] =
+                digest(&workload["spec"]).into();
         }
         let template = &mut workload["spec"]["template"];
         let volume = match storage {
             Storage::None => None,
             Storage::Pod => Some(json!({"name": VOLUME, "emptyDir": {}})),
-            Storage::Claim(name) => Some(json!({"name": VOLUME, "persistentVolumeClaim": {"claimName": name}})),
+            Storage::Claim(name) => {
+                Some(json!({"name": VOLUME, "persistentVolumeClaim": {"claimName": name}}))
+            }
         };
         if let Some(volume) = volume {
             push(&mut template["spec"]["volumes"], volume);
@@ -108,7 +118,8 @@ impl Service {
         workload
     }
 
-    /// The name of the service's claim with this number. It has a dot, which the claim of no named volume has.
+    /// The name of the service's claim with this number. It has a dot, which the claim of no named
+    /// volume has.
     #[must_use]
     pub fn claim_name(&self, number: u32) -> String {
         format!("{}.anonymous-{number}", object_name(&self.name))
@@ -118,12 +129,20 @@ impl Service {
     #[must_use]
     pub fn claim(&self, name: &str, handover: &Handover) -> Value {
         let own = &self.workload["metadata"];
-        let labels =
-            json!({PROJECT_LABEL: own["labels"][PROJECT_LABEL], SERVICE_LABEL: object_name(&self.name), CLAIM_LABEL: ATTACHED});
+        let labels = json!({
+            PROJECT_LABEL: own["labels"][PROJECT_LABEL],
+            SERVICE_LABEL: object_name(&self.name),
+            CLAIM_LABEL: ATTACHED,
+        });
         let mut metadata = json!({"name": name, "namespace": own["namespace"], "labels": labels});
         if let Some(node) = &handover.node {
             metadata["annotations"][SELECTED_NODE] = node.as_str().into();
         }
-        json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": crate::mounts::claim_spec()})
+        json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": metadata,
+            "spec": crate::mounts::claim_spec(),
+        })
     }
 }

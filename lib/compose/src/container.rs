@@ -13,8 +13,10 @@ use crate::{
 /// Docker's default for a health check's interval and timeout.
 const HEALTH_SECONDS: i32 = 30;
 /// The sysctls below `net.ipv4.` that every kubelet allows.
-const SAFE_SYSCTLS: &str = "ip_local_port_range ip_local_reserved_ports ip_unprivileged_port_start ping_group_range tcp_fin_timeout \
-    tcp_keepalive_intvl tcp_keepalive_probes tcp_keepalive_time tcp_rmem tcp_syncookies tcp_wmem";
+const SAFE_SYSCTLS: &str = "ip_local_port_range ip_local_reserved_ports \
+                            ip_unprivileged_port_start ping_group_range tcp_fin_timeout \
+                            tcp_keepalive_intvl tcp_keepalive_probes tcp_keepalive_time tcp_rmem \
+                            tcp_syncookies tcp_wmem";
 
 impl Builder<'_> {
     pub fn add_container(&mut self) {
@@ -30,8 +32,11 @@ impl Builder<'_> {
         } else if command.is_none() && arguments.as_ref().is_some_and(Vec::is_empty) {
             service.ignore("command", "set `entrypoint` to drop the image's command");
         }
-        let variables: Value =
-            self.environment().iter().map(|(name, value)| json!({"name": name, "value": literal(value)})).collect();
+        let variables: Value = self
+            .environment()
+            .iter()
+            .map(|(name, value)| json!({"name": name, "value": literal(value)}))
+            .collect();
         self.container = json!({
             "name": object_name(self.name),
             "command": command,
@@ -43,7 +48,10 @@ impl Builder<'_> {
             "resources": resources(service),
             "securityContext": security(service),
         });
-        self.pod["metadata"] = json!({"labels": self.labels(), "annotations": annotations(service, "labels annotations")});
+        self.pod["metadata"] = json!({
+            "labels": self.labels(),
+            "annotations": annotations(service, "labels annotations"),
+        });
         self.pod["spec"] = json!({
             "automountServiceAccountToken": false,
             // Variables such as DB_PORT=tcp://... would collide with the application's own.
@@ -61,16 +69,26 @@ impl Builder<'_> {
     pub fn add_image(&mut self) -> Option<String> {
         let build = self.service.get("build");
         let image = self.service.get("image");
-        let policy = match self.service.get("pull_policy").one_of(&["always", "missing", "if_not_present", "never", "build"]) {
+        let policy = match self.service.get("pull_policy").one_of(&[
+            "always",
+            "missing",
+            "if_not_present",
+            "never",
+            "build",
+        ]) {
             Some("always") => "Always",
             Some("never" | "build") => "Never",
             None if build.is_set() => "Never",
             _ => "IfNotPresent",
         };
         let image = if build.is_set() { image } else { image.required() };
-        let is_valid = |name: &str| name.split([':', '/']).all(|part| !part.is_empty() && !part.contains(char::is_whitespace));
+        let is_valid = |name: &str| {
+            name.split([':', '/'])
+                .all(|part| !part.is_empty() && !part.contains(char::is_whitespace))
+        };
         let name = image.parse("an image name", |name| is_valid(name).then(|| name.to_owned()));
-        let name = name.unwrap_or_else(|| format!("{}-{}", self.project.name, self.name.to_ascii_lowercase()));
+        let name = name
+            .unwrap_or_else(|| format!("{}-{}", self.project.name, self.name.to_ascii_lowercase()));
         self.service.ignore("build", &format!("Kontiki builds no images, and runs {name}"));
         self.container["image"] = name.as_str().into();
         self.container["imagePullPolicy"] = policy.into();
@@ -96,7 +114,8 @@ impl Builder<'_> {
                 && let Some(bytes) = file.check(project::read(files, &path))
             {
                 file.check(
-                    dotenv::parse(&bytes, is_raw, &visible, &mut found, file.report).with_context(|| path.display().to_string()),
+                    dotenv::parse(&bytes, is_raw, &visible, &mut found, file.report)
+                        .with_context(|| path.display().to_string()),
                 );
             }
         }
@@ -108,12 +127,16 @@ impl Builder<'_> {
     fn add_health_check(&mut self) {
         let check = self.service.get("healthcheck");
         let test = check.get("test");
-        let words = test.value.as_str().map_or_else(|| test.texts(), |script| vec!["CMD-SHELL", script]);
+        let words =
+            test.value.as_str().map_or_else(|| test.texts(), |script| vec!["CMD-SHELL", script]);
         let is_disabled = check.get("disable").is_true() || words.first() == Some(&"NONE");
         if is_disabled || words.is_empty() {
             check.skip();
             if self.is_awaited(Condition::Healthy) || (check.is_set() && !is_disabled) {
-                check.warn("without a `test`, the service is healthy once it runs; an image's HEALTHCHECK has no effect");
+                check.warn(
+                    "without a `test`, the service is healthy once it runs; an image's \
+                     HEALTHCHECK has no effect",
+                );
             }
             return;
         }
@@ -121,7 +144,8 @@ impl Builder<'_> {
             ["CMD", _, ..] => &[],
             ["CMD-SHELL", _, ..] => &["/bin/sh", "-c"],
             _ => {
-                check.refuse("`test` must be a string, or a list of CMD or CMD-SHELL and a command");
+                check
+                    .refuse("`test` must be a string, or a list of CMD or CMD-SHELL and a command");
                 return;
             }
         };
@@ -129,28 +153,45 @@ impl Builder<'_> {
         let seconds = |key: &str| check.get(key).seconds().filter(|seconds| *seconds > 0);
         let interval = seconds("interval").unwrap_or(HEALTH_SECONDS);
         let timeout = seconds("timeout").unwrap_or(HEALTH_SECONDS);
-        let probe = |period: i32, failures: i32| json!({"exec": {"command": command}, "periodSeconds": period, "timeoutSeconds": timeout, "failureThreshold": failures});
-        // A container is never killed before its first success: a database may be initializing or recovering its volume.
-        self.container["startupProbe"] = probe(seconds("start_interval").unwrap_or(interval.min(5)), i32::MAX);
-        self.container["livenessProbe"] = probe(interval, check.get("retries").count().filter(|count| *count > 0).unwrap_or(3));
+        let probe = |period: i32, failures: i32| {
+            json!({
+                "exec": {"command": command},
+                "periodSeconds": period,
+                "timeoutSeconds": timeout,
+                "failureThreshold": failures,
+            })
+        };
+        // A container is never killed before its first success: a database may be initializing or
+        // recovering its volume.
+        self.container["startupProbe"] =
+            probe(seconds("start_interval").unwrap_or(interval.min(5)), i32::MAX);
+        self.container["livenessProbe"] =
+            probe(interval, check.get("retries").count().filter(|count| *count > 0).unwrap_or(3));
         self.container["livenessProbe"]["initialDelaySeconds"] = seconds("start_period").into();
     }
 }
 
 /// Protects text from the kubelet's expansion of `$(NAME)` and `$$`.
 fn literal(text: &str) -> String {
-    if text.contains("$(") || text.contains("$$") { text.replace('$', "$$") } else { text.to_owned() }
+    if text.contains("$(") || text.contains("$$") {
+        text.replace('$', "$$")
+    } else {
+        text.to_owned()
+    }
 }
 
 fn words(field: &Field<'_>) -> Option<Vec<String>> {
     match field.value {
         Value::Null => None,
-        Value::String(line) => Some(field.check(split(line))?.iter().map(String::as_str).map(literal).collect()),
+        Value::String(line) => {
+            Some(field.check(split(line))?.iter().map(String::as_str).map(literal).collect())
+        }
         _ => Some(field.texts().into_iter().map(literal).collect()),
     }
 }
 
-/// Splits a command line as Compose does. Unlike in a shell, `#` starts no comment, and `\n` and `\t` are control characters.
+/// Splits a command line as Compose does. Unlike in a shell, `#` starts no comment, and `\n` and
+/// `\t` are control characters.
 fn split(line: &str) -> Result<Vec<String>> {
     let mut words = Vec::new();
     let mut word = None::<String>;
@@ -159,17 +200,23 @@ fn split(line: &str) -> Result<Vec<String>> {
     while let Some(character) = characters.next() {
         match (quote, character) {
             (None | Some('"'), '\\') => {
-                word.get_or_insert_default().push(match characters.next().context("ends in a backslash")? {
-                    'n' => '\n',
-                    't' => '\t',
-                    other => other,
-                });
+                word.get_or_insert_default().push(
+                    match characters.next().context("ends in a backslash")? {
+                        'n' => '\n',
+                        't' => '\t',
+                        other => other,
+                    },
+                );
             }
             (None, ' ' | '\t' | '\r' | '\n') => words.extend(word.take()),
             (None, '"' | '\'') => quote = Some(character),
             // Compose silently drops the rest of the line.
-            (None, ';' | '&' | '|' | '<' | '>') => bail!("{character} needs a shell: write sh -c '...', or quote it"),
-            (Some(open), _) if open == character => (quote, word) = (None, Some(word.unwrap_or_default())),
+            (None, ';' | '&' | '|' | '<' | '>') => {
+                bail!("{character} needs a shell: write sh -c '...', or quote it")
+            }
+            (Some(open), _) if open == character => {
+                (quote, word) = (None, Some(word.unwrap_or_default()))
+            }
             _ => word.get_or_insert_default().push(character),
         }
     }
@@ -180,14 +227,21 @@ fn split(line: &str) -> Result<Vec<String>> {
 
 fn resources(service: &Field<'_>) -> Value {
     let cpus = |path: &str| {
-        let count =
-            service.get(path).parse("a number of CPUs", |text| text.parse::<f64>().ok().filter(|n| (0.0..1e6).contains(n)));
-        count.filter(|count| *count > 0.0).map(|count| format!("{}m", (count * 1000.0).round().max(1.0)))
+        let count = service.get(path).parse("a number of CPUs", |text| {
+            text.parse::<f64>().ok().filter(|n| (0.0..1e6).contains(n))
+        });
+        count
+            .filter(|count| *count > 0.0)
+            .map(|count| format!("{}m", (count * 1000.0).round().max(1.0)))
     };
     let size = |path: &str| service.get(path).size();
     let mut resources = json!({});
     for (name, limit, request) in [
-        ("cpu", cpus("deploy.resources.limits.cpus").or(cpus("cpus")), cpus("deploy.resources.reservations.cpus")),
+        (
+            "cpu",
+            cpus("deploy.resources.limits.cpus").or(cpus("cpus")),
+            cpus("deploy.resources.reservations.cpus"),
+        ),
         (
             "memory",
             size("deploy.resources.limits.memory").or(size("mem_limit")),
@@ -206,12 +260,19 @@ fn id(text: &str) -> Option<u32> {
 }
 
 fn security(service: &Field<'_>) -> Value {
-    let user = service.get("user").parse("a numeric UID or UID:GID, as in the image's /etc/passwd", |text| {
-        text.splitn(2, ':').map(id).collect::<Option<Vec<u32>>>()
-    });
+    let user = service
+        .get("user")
+        .parse("a numeric UID or UID:GID, as in the image's /etc/passwd", |text| {
+            text.splitn(2, ':').map(id).collect::<Option<Vec<u32>>>()
+        });
     let user = user.unwrap_or_default();
     let capabilities = |key: &str| -> Vec<String> {
-        service.get(key).texts().iter().map(|name| name.to_ascii_uppercase().trim_start_matches("CAP_").to_owned()).collect()
+        service
+            .get(key)
+            .texts()
+            .iter()
+            .map(|name| name.to_ascii_uppercase().trim_start_matches("CAP_").to_owned())
+            .collect()
     };
     let mut context = json!({
         "runAsUser": user.first(),
@@ -225,24 +286,36 @@ fn security(service: &Field<'_>) -> Value {
     for option in service.get("security_opt").items() {
         let text = option.text().unwrap_or_default();
         match text.split_once([':', '=']).unwrap_or((text, "true")) {
-            ("no-new-privileges", value @ ("true" | "false")) => context["allowPrivilegeEscalation"] = (value == "false").into(),
+            ("no-new-privileges", value @ ("true" | "false")) => {
+                context["allowPrivilegeEscalation"] = (value == "false").into()
+            }
             ("seccomp", "unconfined") => context["seccompProfile"]["type"] = "Unconfined".into(),
             ("apparmor", "unconfined") => context["appArmorProfile"]["type"] = "Unconfined".into(),
-            ("apparmor", name) => context["appArmorProfile"] = json!({"type": "Localhost", "localhostProfile": name}),
+            ("apparmor", name) => {
+                context["appArmorProfile"] = json!({"type": "Localhost", "localhostProfile": name})
+            }
             ("label", _) => option.warn("has no effect: SELinux is not supported"),
-            _ => option.refuse("expected no-new-privileges, seccomp=unconfined or apparmor=PROFILE"),
+            _ => {
+                option.refuse("expected no-new-privileges, seccomp=unconfined or apparmor=PROFILE")
+            }
         }
     }
     context
 }
 
 fn pod_security(service: &Field<'_>) -> Value {
-    let groups: Vec<u32> = service.get("group_add").items().iter().filter_map(|group| group.parse("a numeric GID", id)).collect();
+    let groups: Vec<u32> = service
+        .get("group_add")
+        .items()
+        .iter()
+        .filter_map(|group| group.parse("a numeric GID", id))
+        .collect();
     let mut context = json!({"supplementalGroups": groups});
     for (name, value) in service.get("sysctls").entries() {
         if !SAFE_SYSCTLS.split(' ').any(|safe| name.strip_prefix("net.ipv4.") == Some(safe)) {
             value.refuse(
-                "needs allowedUnsafeSysctls on the nodes; remove it, and add it to the output of `kontiki compose convert`",
+                "needs allowedUnsafeSysctls on the nodes; remove it, and add it to the output of \
+                 `kontiki compose convert`",
             );
         }
         push(&mut context["sysctls"], json!({"name": name, "value": value.required().text()}));

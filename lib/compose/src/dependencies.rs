@@ -36,18 +36,24 @@ pub fn order<'a>(services: &Field<'a>, profiles: &[String]) -> Vec<Enabled<'a>> 
     let mut enabled = services.entries();
     enabled.retain(|(_, service)| {
         let own = service.get("profiles").texts();
-        own.is_empty() || profiles.iter().any(|profile| profile == "*" || own.contains(&profile.as_str()))
+        own.is_empty()
+            || profiles.iter().any(|profile| profile == "*" || own.contains(&profile.as_str()))
     });
     if enabled.is_empty() {
         services.refuse("no service is defined, or enabled by --profile");
     }
     let names: Vec<&str> = enabled.iter().map(|(name, _)| *name).collect();
-    let mut waiting: Vec<Enabled<'a>> =
-        enabled.into_iter().map(|(name, field)| Enabled { name, dependencies: dependencies(&field, &names), field }).collect();
+    let mut waiting: Vec<Enabled<'a>> = enabled
+        .into_iter()
+        .map(|(name, field)| Enabled { name, dependencies: dependencies(&field, &names), field })
+        .collect();
     let mut ordered: Vec<Enabled<'a>> = Vec::new();
     while !waiting.is_empty() {
-        let is_met = |dependency: &Dependency| ordered.iter().any(|earlier| earlier.name == dependency.service);
-        let next: Vec<_> = waiting.extract_if(.., |service| service.dependencies.iter().all(is_met)).collect();
+        let is_met = |dependency: &Dependency| {
+            ordered.iter().any(|earlier| earlier.name == dependency.service)
+        };
+        let next: Vec<_> =
+            waiting.extract_if(.., |service| service.dependencies.iter().all(is_met)).collect();
         if next.is_empty() {
             let names: Vec<&str> = waiting.iter().map(|service| service.name).collect();
             services.refuse(format!("depends_on has a cycle among {}", names.join(", ")));
@@ -60,7 +66,12 @@ pub fn order<'a>(services: &Field<'a>, profiles: &[String]) -> Vec<Enabled<'a>> 
 
 /// The pairs of a service and its alias in `links`.
 pub fn links<'a>(service: &Field<'a>) -> Vec<(&'a str, &'a str)> {
-    service.get("links").texts().into_iter().map(|link| link.split_once(':').unwrap_or((link, link))).collect()
+    service
+        .get("links")
+        .texts()
+        .into_iter()
+        .map(|link| link.split_once(':').unwrap_or((link, link)))
+        .collect()
 }
 
 fn dependencies(service: &Field<'_>, enabled: &[&str]) -> Vec<Dependency> {
@@ -68,12 +79,15 @@ fn dependencies(service: &Field<'_>, enabled: &[&str]) -> Vec<Dependency> {
     let linked = links(service).into_iter().map(|(name, _)| (name, declared.entry(name)));
     let mut found = Vec::new();
     for (name, entry) in linked.chain(declared.entries()).collect::<BTreeMap<_, _>>() {
-        let condition =
-            match entry.get("condition").one_of(&["service_started", "service_healthy", "service_completed_successfully"]) {
-                Some("service_healthy") => Condition::Healthy,
-                Some("service_completed_successfully") => Condition::Completed,
-                _ => Condition::Started,
-            };
+        let condition = match entry.get("condition").one_of(&[
+            "service_started",
+            "service_healthy",
+            "service_completed_successfully",
+        ]) {
+            Some("service_healthy") => Condition::Healthy,
+            Some("service_completed_successfully") => Condition::Completed,
+            _ => Condition::Started,
+        };
         let is_required = entry.get("required").flag().unwrap_or(true);
         let restarts = entry.get("restart").is_true();
         if enabled.contains(&name) {

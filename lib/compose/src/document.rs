@@ -1,4 +1,5 @@
-//! Turns a YAML 1.2 document into interpolated JSON. Every scalar becomes a string, because a variable can stand for any of them.
+//! Turns a YAML 1.2 document into interpolated JSON. Every scalar becomes a string, because a
+//! variable can stand for any of them.
 
 use anyhow::{Context, Error, Result, bail, ensure};
 use serde::Deserialize;
@@ -11,7 +12,8 @@ use crate::{dotenv, interpolation::Scope};
 pub fn parse(bytes: &[u8]) -> Result<Vec<Yaml>> {
     let text = dotenv::decode(bytes)?;
     let text = kontiki_yaml::prepare(text.as_bytes()).map_err(Error::msg)?;
-    let mut documents = Deserializer::from_slice(&text).map(Yaml::deserialize).collect::<Result<Vec<_>, _>>()?;
+    let mut documents =
+        Deserializer::from_slice(&text).map(Yaml::deserialize).collect::<Result<Vec<_>, _>>()?;
     documents.retain(|document| !document.is_null());
     ensure!(documents.iter().all(Yaml::is_mapping), "expected a mapping with the key `services`");
     Ok(documents)
@@ -27,17 +29,27 @@ pub fn scalar(node: &Yaml) -> Option<String> {
     }
 }
 
-/// Converts the node at `path`. Adds the paths that have the tag `!reset` or `!override` to `replaced`.
-pub fn resolve(node: &Yaml, path: &[String], scope: Scope<'_>, replaced: &mut Vec<Vec<String>>) -> Result<Value> {
+/// Converts the node at `path`. Adds the paths that have the tag `!reset` or `!override` to
+/// `replaced`.
+pub fn resolve(
+    node: &Yaml,
+    path: &[String],
+    scope: Scope<'_>,
+    replaced: &mut Vec<Vec<String>>,
+) -> Result<Value> {
     let below = |key: &str| [path, &[key.to_owned()]].concat();
     Ok(match node {
         Yaml::Sequence(items) => {
-            let item = |(index, item): (usize, &Yaml)| resolve(item, &below(&index.to_string()), scope, replaced);
+            let item = |(index, item): (usize, &Yaml)| {
+                resolve(item, &below(&index.to_string()), scope, replaced)
+            };
             Value::Array(items.iter().enumerate().map(item).collect::<Result<_>>()?)
         }
         Yaml::Mapping(entries) => {
             let mut map = Map::new();
-            let bases = entries.get("<<").map(|bases| bases.as_sequence().map_or(std::slice::from_ref(bases), Vec::as_slice));
+            let bases = entries.get("<<").map(|bases| {
+                bases.as_sequence().map_or(std::slice::from_ref(bases), Vec::as_slice)
+            });
             for base in bases.unwrap_or_default().iter().rev() {
                 let Value::Object(base) = resolve(base, path, scope, replaced)? else {
                     bail!("{}: << needs a mapping or a list of mappings", path.join("."));
@@ -45,7 +57,8 @@ pub fn resolve(node: &Yaml, path: &[String], scope: Scope<'_>, replaced: &mut Ve
                 map.extend(base);
             }
             for (key, value) in entries.iter().filter(|(key, _)| key.as_str() != Some("<<")) {
-                let key = scalar(key).with_context(|| format!("{}: a key must be a string", path.join(".")))?;
+                let key = scalar(key)
+                    .with_context(|| format!("{}: a key must be a string", path.join(".")))?;
                 let path = below(&key);
                 if matches!(value, Yaml::Tagged(tagged) if tagged.tag == "reset") {
                     map.remove(&key);
@@ -57,14 +70,28 @@ pub fn resolve(node: &Yaml, path: &[String], scope: Scope<'_>, replaced: &mut Ve
             Value::Object(map)
         }
         Yaml::Tagged(tagged) => {
-            ensure!(tagged.tag == "override", "{}: unexpected YAML tag; quote a value that starts with !", path.join("."));
+            ensure!(
+                tagged.tag == "override",
+                "{}: unexpected YAML tag; quote a value that starts with !",
+                path.join(".")
+            );
             replaced.push(path.to_vec());
             resolve(&tagged.value, path, scope, replaced)?
         }
-        // A file mode that is a string is octal, whereas YAML has already evaluated a number such as 0o440.
-        Yaml::Number(number) if matches!(path, [_, _, list, _, key] if key == "mode" && list != "ports") => {
+        // A file mode that is a string is octal, whereas YAML has already evaluated a number such
+        // as 0o440.
+        Yaml::Number(number)
+            if matches!(
+                path,
+                [_, _, list, _, key] if key == "mode" && list != "ports",
+            ) =>
+        {
             number.as_u64().map_or_else(|| number.to_string(), |mode| format!("{mode:o}")).into()
         }
-        _ => scalar(node).map(|text| scope.expand(&text)).transpose().with_context(|| path.join("."))?.into(),
+        _ => scalar(node)
+            .map(|text| scope.expand(&text))
+            .transpose()
+            .with_context(|| path.join("."))?
+            .into(),
     })
 }

@@ -1,4 +1,5 @@
-//! Parses `.env` and the files of `env_file`. Errors name a line but not its contents, which may be secret.
+//! Parses `.env` and the files of `env_file`. Errors name a line but not its contents, which may be
+//! secret.
 
 use anyhow::{Context, Error, Result, bail, ensure};
 
@@ -7,11 +8,21 @@ use crate::{Variables, field::Report, interpolation::Scope};
 /// Decodes UTF-8 or UTF-16, without a byte order mark and with line feeds only.
 pub fn decode(bytes: &[u8]) -> Result<String> {
     let bytes = kontiki_yaml::to_utf8(bytes).map_err(Error::msg)?;
-    Ok(str::from_utf8(&bytes).context("the file is not in UTF-8")?.replace("\r\n", "\n").replace('\r', "\n"))
+    Ok(str::from_utf8(&bytes)
+        .context("the file is not in UTF-8")?
+        .replace("\r\n", "\n")
+        .replace('\r', "\n"))
 }
 
-/// Adds a file's variables to `found`. Values can refer to `outer` and to `found`. A raw file has no quoting or interpolation.
-pub fn parse(bytes: &[u8], is_raw: bool, outer: &Variables, found: &mut Variables, report: &Report) -> Result<()> {
+/// Adds a file's variables to `found`. Values can refer to `outer` and to `found`. A raw file has
+/// no quoting or interpolation.
+pub fn parse(
+    bytes: &[u8],
+    is_raw: bool,
+    outer: &Variables,
+    found: &mut Variables,
+    report: &Report,
+) -> Result<()> {
     let text = decode(bytes)?;
     let mut rest = text.trim_start();
     while !rest.is_empty() {
@@ -32,10 +43,20 @@ fn statement(rest: &mut &str, is_raw: bool, scope: Scope<'_>) -> Result<Option<(
     if line.starts_with('#') {
         return Ok(None);
     }
-    let (name, value) = line.split_once(['=', ':']).map_or((line, None), |(name, value)| (name, Some(value)));
-    let name = name.strip_prefix("export").filter(|name| name.starts_with([' ', '\t'])).unwrap_or(name).trim();
-    ensure!(!name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "_.-[]".contains(c)), "expected NAME=VALUE");
-    let Some(raw) = value else { return Ok(scope.get(name).map(|value| (name.to_owned(), value.to_owned()))) };
+    let (name, value) =
+        line.split_once(['=', ':']).map_or((line, None), |(name, value)| (name, Some(value)));
+    let name = name
+        .strip_prefix("export")
+        .filter(|name| name.starts_with([' ', '\t']))
+        .unwrap_or(name)
+        .trim();
+    ensure!(
+        !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "_.-[]".contains(c)),
+        "expected NAME=VALUE"
+    );
+    let Some(raw) = value else {
+        return Ok(scope.get(name).map(|value| (name.to_owned(), value.to_owned())));
+    };
     let value = raw.trim_start();
     let value = match value.chars().next() {
         _ if is_raw => raw.to_owned(),

@@ -1,4 +1,5 @@
-//! Typed access to the merged files. A malformed value records an error and reads as absent, so one run reports all errors.
+//! Typed access to the merged files. A malformed value records an error and reads as absent, so one
+//! run reports all errors.
 
 use std::{
     cell::RefCell,
@@ -97,7 +98,9 @@ impl<'a> Field<'a> {
 
     /// Refuses the space-separated `paths`.
     pub fn forbid(&self, paths: &str, remedy: &str) {
-        self.present(paths).iter().for_each(|field| field.refuse(format!("is not supported: {remedy}")));
+        self.present(paths)
+            .iter()
+            .for_each(|field| field.refuse(format!("is not supported: {remedy}")));
     }
 
     /// Refuses every key below this value that was not read, except extensions.
@@ -108,7 +111,9 @@ impl<'a> Field<'a> {
         if self.value.is_array() {
             self.items().iter().for_each(Self::refuse_unread);
         }
-        for (key, value) in self.value.as_object().into_iter().flatten().filter(|(key, _)| !key.starts_with("x-")) {
+        for (key, value) in
+            self.value.as_object().into_iter().flatten().filter(|(key, _)| !key.starts_with("x-"))
+        {
             let is_read = self.report.read.borrow().contains(&ptr::from_ref(value));
             if is_read {
                 self.entry(key).refuse_unread();
@@ -126,14 +131,19 @@ impl<'a> Field<'a> {
     fn typed<T>(&self, expected: &str, convert: impl FnOnce(&'a Value) -> Option<T>) -> Option<T> {
         let converted = convert(self.value);
         if converted.is_none() && self.is_set() {
-            let found = self.value.as_str().map(|text| format!(", found {text:?}")).unwrap_or_default();
+            let found =
+                self.value.as_str().map(|text| format!(", found {text:?}")).unwrap_or_default();
             self.refuse(format!("expected {expected}{found}"));
         }
         converted
     }
 
     pub fn entries(&self) -> Vec<(&'a str, Self)> {
-        self.typed("a mapping", Value::as_object).into_iter().flatten().map(|(key, _)| (key.as_str(), self.entry(key))).collect()
+        self.typed("a mapping", Value::as_object)
+            .into_iter()
+            .flatten()
+            .map(|(key, _)| (key.as_str(), self.entry(key)))
+            .collect()
     }
 
     pub fn items(&self) -> Vec<Self> {
@@ -194,5 +204,9 @@ pub fn quantity(text: &str) -> Option<String> {
     let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == unit)?;
     let number = number.trim().parse::<f64>().ok().filter(|number| *number >= 0.0)?;
     let bytes = (number * (1_u64 << (10 * power)) as f64) as u64;
-    Some(if bytes > 0 && bytes.is_multiple_of(1 << 20) { format!("{}Mi", bytes >> 20) } else { bytes.to_string() })
+    Some(if bytes > 0 && bytes.is_multiple_of(1 << 20) {
+        format!("{}Mi", bytes >> 20)
+    } else {
+        bytes.to_string()
+    })
 }

@@ -1,4 +1,5 @@
-//! Substitutes `$NAME` and `${NAME}`, with the operators `-`, `+` and `?` and their forms with a colon.
+//! Substitutes `$NAME` and `${NAME}`, with the operators `-`, `+` and `?` and their forms with a
+//! colon.
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -40,12 +41,16 @@ impl<'a> Scope<'a> {
 
     fn evaluate(self, expression: &str) -> Result<String> {
         let (name, operation) = split_name(expression);
-        let value = self.get(name).filter(|value| !(value.is_empty() && operation.starts_with(':')));
-        let invalid = || format!("invalid interpolation ${{{expression}}}; write $$ for a literal $");
+        let value =
+            self.get(name).filter(|value| !(value.is_empty() && operation.starts_with(':')));
+        let invalid =
+            || format!("invalid interpolation ${{{expression}}}; write $$ for a literal $");
         ensure!(!name.is_empty(), invalid());
         if operation.is_empty() {
             if value.is_none() {
-                self.report.warn(format!("the variable {name} is not set, and is replaced with an empty string"));
+                self.report.warn(format!(
+                    "the variable {name} is not set, and is replaced with an empty string"
+                ));
             }
             return Ok(value.unwrap_or_default().to_owned());
         }
@@ -53,15 +58,18 @@ impl<'a> Scope<'a> {
             (Some(("-" | "?", _)), Some(value)) => Ok(value.to_owned()),
             (Some(("-", word)), None) | (Some(("+", word)), Some(_)) => self.expand(word),
             (Some(("+", _)), None) => Ok(String::new()),
-            (Some(("?", word)), None) => bail!("the required variable {name} has no value: {}", self.expand(word)?),
+            (Some(("?", word)), None) => {
+                bail!("the required variable {name} has no value: {}", self.expand(word)?)
+            }
             _ => bail!(invalid()),
         }
     }
 }
 
 fn split_name(text: &str) -> (&str, &str) {
-    let is_part =
-        |(index, byte): &(usize, u8)| *byte == b'_' || byte.is_ascii_alphabetic() || (*index > 0 && byte.is_ascii_digit());
+    let is_part = |(index, byte): &(usize, u8)| {
+        *byte == b'_' || byte.is_ascii_alphabetic() || (*index > 0 && byte.is_ascii_digit())
+    };
     text.split_at(text.bytes().enumerate().take_while(is_part).count())
 }
 

@@ -1,6 +1,8 @@
-//! Reads Compose files as `docker compose config` does, and converts them to Kubernetes objects. All IO goes through [`Files`].
+//! Reads Compose files as `docker compose config` does, and converts them to Kubernetes objects.
+//! All IO goes through [`Files`].
 //!
-//! Invariant: every key of an enabled service is converted, or causes a warning or an error. `field` records which keys were read.
+//! Invariant: every key of an enabled service is converted, or causes a warning or an error.
+//! `field` records which keys were read.
 //!
 //! <https://github.com/compose-spec/compose-spec/blob/main/spec.md>
 
@@ -33,9 +35,11 @@ pub use crate::{
 
 /// Label of every object of a project, except its Namespace.
 pub const PROJECT_LABEL: &str = "compose.kontiki.io/project";
-/// Label with the [`object_name`] of the service that an object belongs to. The claims of named volumes belong to none.
+/// Label with the [`object_name`] of the service that an object belongs to. The claims of named
+/// volumes belong to none.
 pub const SERVICE_LABEL: &str = "compose.kontiki.io/service";
-/// Annotation with a digest of the fields that cannot be updated. If it differs, the object must be recreated.
+/// Annotation with a digest of the fields that cannot be updated. If it differs, the object must be
+/// recreated.
 pub const IMMUTABLE_ANNOTATION: &str = "compose.kontiki.io/immutable-fields";
 /// Largest file, or total size of a mounted directory, in bytes. It is the limit of a Secret.
 pub const BYTES_MAX: usize = 1 << 20;

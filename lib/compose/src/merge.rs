@@ -1,11 +1,14 @@
-//! Expands the short forms of a document and merges it into the earlier ones. Malformed values are left for the conversion to report.
+//! Expands the short forms of a document and merges it into the earlier ones. Malformed values are
+//! left for the conversion to report.
 
 use serde_json::{Map, Value, json};
 
 /// Merges `document` into `model`, after removing the `replaced` paths from it.
 pub fn add(model: &mut Value, mut document: Value, replaced: &[Vec<String>]) {
     for (key, parents) in replaced.iter().filter_map(|path| path.split_last()) {
-        if let Some(Value::Object(parent)) = parents.iter().try_fold(&mut *model, |value, key| value.get_mut(key)) {
+        if let Some(Value::Object(parent)) =
+            parents.iter().try_fold(&mut *model, |value, key| value.get_mut(key))
+        {
             parent.remove(key);
         }
     }
@@ -18,19 +21,27 @@ pub fn add(model: &mut Value, mut document: Value, replaced: &[Vec<String>]) {
 fn merge(base: &mut Value, other: Value, path: &[&str]) {
     let is_atomic = matches!(
         path,
-        ["services", _, "command" | "entrypoint"] | ["services", _, "healthcheck", "test"] | ["services", _, "environment", _]
+        ["services", _, "command" | "entrypoint"]
+            | ["services", _, "healthcheck", "test"]
+            | ["services", _, "environment", _]
     );
     match (base, other) {
         (base, other) if is_atomic => *base = other,
         (_, Value::Null) => {}
         (Value::Object(base), Value::Object(other)) => {
             for (key, value) in other {
-                merge(base.entry(key.as_str()).or_insert(Value::Null), value, &[path, &[key.as_str()]].concat());
+                merge(
+                    base.entry(key.as_str()).or_insert(Value::Null),
+                    value,
+                    &[path, &[key.as_str()]].concat(),
+                );
             }
         }
         (Value::Array(base), Value::Array(other)) => {
             let is_mount = matches!(path, ["services", _, "volumes" | "configs" | "secrets"]);
-            base.retain(|old| !other.iter().any(|new| new == old || (is_mount && new["target"] == old["target"])));
+            base.retain(|old| {
+                !other.iter().any(|new| new == old || (is_mount && new["target"] == old["target"]))
+            });
             base.extend(other);
         }
         (base, other) => *base = other,
@@ -39,20 +50,30 @@ fn merge(base: &mut Value, other: Value, path: &[&str]) {
 
 fn expand(service: &mut Value) {
     for (key, value) in service.as_object_mut().into_iter().flatten() {
-        if value.is_string() && matches!(key.as_str(), "env_file" | "dns" | "dns_search" | "tmpfs") {
+        if value.is_string() && matches!(key.as_str(), "env_file" | "dns" | "dns_search" | "tmpfs")
+        {
             *value = Value::Array(vec![value.take()]);
         }
         match key.as_str() {
-            "environment" | "labels" | "annotations" | "sysctls" | "networks" => to_mapping(value, &Value::Null),
-            "depends_on" => to_mapping(value, &json!({"condition": "service_started", "required": "true"})),
+            "environment" | "labels" | "annotations" | "sysctls" | "networks" => {
+                to_mapping(value, &Value::Null)
+            }
+            "depends_on" => {
+                to_mapping(value, &json!({"condition": "service_started", "required": "true"}))
+            }
             "deploy" => expand(value),
             "env_file" => to_long_form(value, |path| json!({"path": path})),
             "volumes" => to_long_form(value, volume),
             "configs" => grants(value, ""),
             "secrets" => grants(value, "/run/secrets"),
             "extra_hosts" => {
-                let entry = |(name, address): (&String, &Value)| Some(format!("{name}={}", address.as_str()?));
-                if let Some(list) = value.as_object().and_then(|hosts| hosts.iter().map(entry).collect::<Option<Value>>()) {
+                let entry = |(name, address): (&String, &Value)| {
+                    Some(format!("{name}={}", address.as_str()?))
+                };
+                if let Some(list) = value
+                    .as_object()
+                    .and_then(|hosts| hosts.iter().map(entry).collect::<Option<Value>>())
+                {
                     *value = list;
                 }
             }
@@ -65,9 +86,13 @@ fn expand(service: &mut Value) {
 fn to_mapping(list: &mut Value, default: &Value) {
     let entry = |item: &Value| {
         let item = item.as_str()?;
-        Some(item.split_once('=').map_or((item.to_owned(), default.clone()), |(key, value)| (key.to_owned(), value.into())))
+        Some(item.split_once('=').map_or((item.to_owned(), default.clone()), |(key, value)| {
+            (key.to_owned(), value.into())
+        }))
     };
-    if let Some(map) = list.as_array().and_then(|items| items.iter().map(entry).collect::<Option<Map<_, _>>>()) {
+    if let Some(map) =
+        list.as_array().and_then(|items| items.iter().map(entry).collect::<Option<Map<_, _>>>())
+    {
         *list = Value::Object(map);
     }
 }
@@ -84,7 +109,11 @@ fn to_long_form(list: &mut Value, convert: fn(&str) -> Value) {
 fn grants(list: &mut Value, directory: &str) {
     to_long_form(list, |source| json!({"source": source}));
     for item in list.as_array_mut().into_iter().flatten() {
-        if let Some(target) = item["target"].as_str().or(item["source"].as_str()).filter(|target| !target.starts_with('/')) {
+        if let Some(target) = item["target"]
+            .as_str()
+            .or(item["source"].as_str())
+            .filter(|target| !target.starts_with('/'))
+        {
             item["target"] = format!("{directory}/{target}").into();
         }
     }
@@ -92,7 +121,9 @@ fn grants(list: &mut Value, directory: &str) {
 
 /// Expands `[SOURCE:]TARGET[:OPTIONS]`.
 fn volume(short: &str) -> Value {
-    let Some((source, rest)) = short.split_once(':') else { return json!({"type": "volume", "target": short}) };
+    let Some((source, rest)) = short.split_once(':') else {
+        return json!({"type": "volume", "target": short});
+    };
     let (target, options) = rest.split_once(':').unwrap_or((rest, "rw"));
     let kind = if source.starts_with(['.', '/', '~']) { "bind" } else { "volume" };
     let mut long = json!({"type": kind, "source": source, "target": target.trim_end_matches('/')});

@@ -1,6 +1,7 @@
 //! A service's volumes, bind mounts, configs and secrets.
 //!
-//! Copied files are in objects named by their contents, so a change rolls the service out, and a rollback finds the old files.
+//! Copied files are in objects named by their contents, so a change rolls the service out, and a
+//! rollback finds the old files.
 
 use anyhow::Context;
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -18,14 +19,18 @@ const KEY: &str = "content";
 const SHARING_LABEL: &str = "compose.kontiki.io/shares-volumes";
 /// Directories whose copy would be useless.
 const LIVE_DIRECTORIES: [&str; 5] = ["/proc", "/sys", "/dev", "/var/log", "/var/lib/docker"];
-const HOST_PATH: &str = "remove it, and add a hostPath volume to the output of `kontiki compose convert`";
+const HOST_PATH: &str =
+    "remove it, and add a hostPath volume to the output of `kontiki compose convert`";
 
 impl<'a> Builder<'a> {
     pub fn add_mounts(&mut self) {
         let service = self.service;
         for entry in service.get("volumes").items() {
             entry.ignore("bind consistency", "files are copied into the cluster");
-            let mut mount = json!({"mountPath": target(&entry), "readOnly": entry.get("read_only").is_true().then_some(true)});
+            let mut mount = json!({
+                "mountPath": target(&entry),
+                "readOnly": entry.get("read_only").is_true().then_some(true),
+            });
             let source = match entry.get("type").required().one_of(&["volume", "bind", "tmpfs"]) {
                 Some("volume") => self.volume(&entry, &mut mount),
                 Some("bind") => self.bind(&entry, &mut mount),
@@ -68,7 +73,8 @@ impl<'a> Builder<'a> {
     }
 
     fn mount(&mut self, mut source: Value, mut mount: Value) {
-        // A pod lists a claim once, however often it is mounted. Each temporary directory is a volume of its own.
+        // A pod lists a claim once, however often it is mounted. Each temporary directory is a
+        // volume of its own.
         let identity = if source["emptyDir"].is_null() { &source } else { &mount };
         source["name"] = format!("volume-{}", digest(identity)).into();
         mount["name"] = source["name"].clone();
@@ -98,9 +104,13 @@ impl<'a> Builder<'a> {
             entry.forbid("volume.subpath", "name the volume");
             let path = mount["mountPath"].as_str().unwrap_or_default().to_owned();
             let read_only = mount["readOnly"] == true;
-            self.anonymous_volumes.push(anonymous::Volume { path, read_only, no_copy: no_copy == Some(true) });
-            // The kubelet replaces this mount. It keeps the path writable under a kubelet of 0.3.0, and that release's pods
-            // unchanged.
+            self.anonymous_volumes.push(anonymous::Volume {
+                path,
+                read_only,
+                no_copy: no_copy == Some(true),
+            });
+            // The kubelet replaces this mount. It keeps the path writable under a kubelet of 0.3.0,
+            // and that release's pods unchanged.
             return self.service.get("read_only").is_true().then(|| json!({"emptyDir": {}}));
         }
         if no_copy == Some(false) {
@@ -110,10 +120,14 @@ impl<'a> Builder<'a> {
         let (given, is_external) = identify(key, &definition);
         let name = object_name(given);
         let others = self.root.get("volumes").entries();
-        let collides =
-            others.iter().map(|(key, other)| identify(key, other).0).any(|other| other != given && object_name(other) == name);
+        let collides = others
+            .iter()
+            .map(|(key, other)| identify(key, other).0)
+            .any(|other| other != given && object_name(other) == name);
         if collides || !is_dns_label(&name) {
-            definition.refuse(format!("its claim's name {name:?} is invalid, or also that of another volume; rename it"));
+            definition.refuse(format!(
+                "its claim's name {name:?} is invalid, or also that of another volume; rename it"
+            ));
         }
         let remedy = "create a PersistentVolumeClaim for that storage, and set `external: true`";
         definition.forbid("driver_opts", remedy);
@@ -131,13 +145,19 @@ impl<'a> Builder<'a> {
         Some(json!({"persistentVolumeClaim": {"claimName": name}}))
     }
 
-    /// Keeps the services that share volumes on one node. A pod cannot mount the local volumes of two nodes.
+    /// Keeps the services that share volumes on one node. A pod cannot mount the local volumes of
+    /// two nodes.
     fn colocate(&mut self, volume: &str) {
         let others = self.all.iter().filter(|other| other.name != self.name);
-        if others.flat_map(|other| other.field.get("volumes").items()).any(|entry| entry.value["source"] == volume) {
+        if others
+            .flat_map(|other| other.field.get("volumes").items())
+            .any(|entry| entry.value["source"] == volume)
+        {
             self.pod["metadata"]["labels"][SHARING_LABEL] = "true".into();
-            let term =
-                json!({"labelSelector": {"matchLabels": {SHARING_LABEL: "true"}}, "topologyKey": "kubernetes.io/hostname"});
+            let term = json!({
+                "labelSelector": {"matchLabels": {SHARING_LABEL: "true"}},
+                "topologyKey": "kubernetes.io/hostname",
+            });
             self.pod["spec"]["affinity"]["podAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"] =
                 json!([{"weight": 100, "podAffinityTerm": term}]);
         }
@@ -149,10 +169,16 @@ impl<'a> Builder<'a> {
         let path = self.project.path(source);
         let refusal = if path.ends_with("docker.sock") {
             Some("a cluster has no Docker engine; remove the mount or the service".to_owned())
-        } else if source.is_empty() || path.parent().is_none() || LIVE_DIRECTORIES.iter().any(|live| path.starts_with(live)) {
+        } else if source.is_empty()
+            || path.parent().is_none()
+            || LIVE_DIRECTORIES.iter().any(|live| path.starts_with(live))
+        {
             Some(format!("{source:?} cannot be copied into the cluster; {HOST_PATH}"))
         } else if mount["readOnly"].is_null() {
-            Some(format!("the bind mount of {source} is writable; add :ro to copy it into the cluster, or use a named volume"))
+            Some(format!(
+                "the bind mount of {source} is writable; add :ro to copy it into the cluster, or \
+                 use a named volume"
+            ))
         } else {
             None
         };
@@ -160,15 +186,23 @@ impl<'a> Builder<'a> {
             entry.refuse(refusal);
             return None;
         }
-        let context = || format!("cannot copy {} (use a named volume, or put it in the image)", path.display());
+        let context = || {
+            format!("cannot copy {} (use a named volume, or put it in the image)", path.display())
+        };
         let mut data = json!({});
         let mut items = Vec::new();
-        for (index, file) in entry.check(self.project.files.tree(&path).with_context(context))?.iter().enumerate() {
+        for (index, file) in
+            entry.check(self.project.files.tree(&path).with_context(context))?.iter().enumerate()
+        {
             let key = format!("file-{index}");
             let mode = if file.is_executable { 0o555 } else { 0o444 };
             data[&key] = STANDARD.encode(&file.contents).into();
             mount["subPath"] = file.path.is_empty().then_some(KEY).into();
-            items.push(json!({"key": key, "path": mount["subPath"].as_str().unwrap_or(&file.path), "mode": mode}));
+            items.push(json!({
+                "key": key,
+                "path": mount["subPath"].as_str().unwrap_or(&file.path),
+                "mode": mode,
+            }));
         }
         Some(json!({"secret": {"secretName": self.store("Secret", "data", data), "items": items}}))
     }
@@ -184,9 +218,13 @@ impl<'a> Builder<'a> {
 
     /// The volume of a config or a secret.
     fn grant(&mut self, entry: &Field<'a>, section: &str, kind: &str) -> Option<Value> {
-        let mut mode = entry.get("mode").parse("an octal mode such as 0440", file_mode).unwrap_or(0o444);
+        let mut mode =
+            entry.get("mode").parse("an octal mode such as 0440", file_mode).unwrap_or(0o444);
         if entry.present("uid gid").iter().any(|id| id.text() != Some("0")) {
-            entry.ignore("uid gid", "the file belongs to root, and every user in the container can read it");
+            entry.ignore(
+                "uid gid",
+                "the file belongs to root, and every user in the container can read it",
+            );
             mode |= 0o444;
         }
         let (key, definition) = self.definition(entry, section)?;
@@ -205,9 +243,13 @@ impl<'a> Builder<'a> {
             ([_], false) => {
                 let bytes = self.contents(&definition)?;
                 match (kind, str::from_utf8(&bytes)) {
-                    ("Secret", _) => self.store(kind, "data", json!({KEY: STANDARD.encode(&bytes)})),
+                    ("Secret", _) => {
+                        self.store(kind, "data", json!({KEY: STANDARD.encode(&bytes)}))
+                    }
                     (_, Ok(text)) => self.store(kind, "data", json!({KEY: text})),
-                    (_, Err(_)) => self.store(kind, "binaryData", json!({KEY: STANDARD.encode(&bytes)})),
+                    (_, Err(_)) => {
+                        self.store(kind, "binaryData", json!({KEY: STANDARD.encode(&bytes)}))
+                    }
                 }
             }
             _ => {
@@ -215,7 +257,8 @@ impl<'a> Builder<'a> {
                 return None;
             }
         };
-        let (source, field) = if kind == "Secret" { ("secret", "secretName") } else { ("configMap", "name") };
+        let (source, field) =
+            if kind == "Secret" { ("secret", "secretName") } else { ("configMap", "name") };
         Some(json!({source: {field: name, "items": [{"key": KEY, "path": KEY, "mode": mode}]}}))
     }
 
@@ -223,7 +266,9 @@ impl<'a> Builder<'a> {
         if let Some(path) = definition.get("file").text() {
             return definition.check(project::read(self.project.files, &self.project.path(path)));
         }
-        let variable = definition.get("environment").parse("a variable that is set", |name| self.project.variables.get(name));
+        let variable = definition
+            .get("environment")
+            .parse("a variable that is set", |name| self.project.variables.get(name));
         variable.map(String::as_str).or(definition.get("content").text()).map(Vec::from)
     }
 }
@@ -236,11 +281,18 @@ pub fn claim_spec() -> Value {
 fn identify<'a>(key: &'a str, definition: &Field<'a>) -> (&'a str, bool) {
     let name = definition.get("name").text().unwrap_or(key);
     let external = definition.get("external");
-    if external.value.is_object() { (external.get("name").text().unwrap_or(name), true) } else { (name, external.is_true()) }
+    if external.value.is_object() {
+        (external.get("name").text().unwrap_or(name), true)
+    } else {
+        (name, external.is_true())
+    }
 }
 
 fn target<'a>(entry: &Field<'a>) -> Option<&'a str> {
-    entry.get("target").required().parse("an absolute path", |path| path.starts_with('/').then_some(path))
+    entry
+        .get("target")
+        .required()
+        .parse("an absolute path", |path| path.starts_with('/').then_some(path))
 }
 
 fn memory(size: Option<String>) -> Value {

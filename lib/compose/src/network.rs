@@ -31,7 +31,12 @@ struct Port {
 impl Port {
     fn at(&self, port: u16) -> Value {
         let name = format!("{}-{port}", self.protocol);
-        json!({"name": name, "port": port, "targetPort": self.target, "protocol": self.protocol.to_ascii_uppercase()})
+        json!({
+            "name": name,
+            "port": port,
+            "targetPort": self.target,
+            "protocol": self.protocol.to_ascii_uppercase(),
+        })
     }
 }
 
@@ -40,7 +45,9 @@ impl<'a> Builder<'a> {
         let service = self.service;
         let pod = &mut self.pod["spec"];
         if service.get("network_mode").one_of(&["bridge", "default", "host"]) == Some("host") {
-            service.get("network_mode").warn("the host is the node; to reach a local cluster from this machine, use `ports`");
+            service.get("network_mode").warn(
+                "the host is the node; to reach a local cluster from this machine, use `ports`",
+            );
             service.ignore("hostname", "the container has the node's name");
             pod["hostNetwork"] = true.into();
             pod["dnsPolicy"] = "ClusterFirstWithHostNet".into();
@@ -51,16 +58,22 @@ impl<'a> Builder<'a> {
                 None => service.ignore("hostname", "it is not a valid host name"),
             }
         }
-        service.ignore("dns", "the cluster DNS resolves all names; configure its upstreamNameservers");
+        service
+            .ignore("dns", "the cluster DNS resolves all names; configure its upstreamNameservers");
         pod["dnsConfig"]["searches"] = service.get("dns_search").texts().into();
         for option in service.get("dns_opt").texts() {
             let mut parts = option.splitn(2, ':');
-            push(&mut pod["dnsConfig"]["options"], json!({"name": parts.next(), "value": parts.next()}));
+            push(
+                &mut pod["dnsConfig"]["options"],
+                json!({"name": parts.next(), "value": parts.next()}),
+            );
         }
         let mut hosts = Vec::new();
         for entry in service.get("extra_hosts").items() {
             if entry.text().is_some_and(|text| text.ends_with("host-gateway")) {
-                entry.warn("has no effect: in a local cluster, the host is always host.docker.internal");
+                entry.warn(
+                    "has no effect: in a local cluster, the host is always host.docker.internal",
+                );
                 continue;
             }
             hosts.extend(entry.parse("NAME=ADDRESS", |text| {
@@ -75,7 +88,8 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Adds a Service for each name, and up to two for the published ports. Returns whether a port is meant for loopback only.
+    /// Adds a Service for each name, and up to two for the published ports. Returns whether a port
+    /// is meant for loopback only.
     pub fn add_services(&mut self, workload: &Value, claimed: &mut Claimed) -> bool {
         let name = object_name(self.name);
         let field = self.service.get("ports");
@@ -85,12 +99,16 @@ impl<'a> Builder<'a> {
         let mut chosen = Vec::new();
         for port in &published {
             match port.published {
-                Some(number) if claimed.ports.insert((number, port.protocol.clone())) => fixed.push(port.at(number)),
+                Some(number) if claimed.ports.insert((number, port.protocol.clone())) => {
+                    fixed.push(port.at(number))
+                }
                 Some(number) => field.refuse(format!("port {number} is published twice")),
                 None => chosen.push(port.at(port.target)),
             }
         }
-        for (suffix, kind, ports) in [("published", "LoadBalancer", fixed), ("ephemeral", "NodePort", chosen)] {
+        for (suffix, kind, ports) in
+            [("published", "LoadBalancer", fixed), ("ephemeral", "NodePort", chosen)]
+        {
             if ports.is_empty() {
                 continue;
             }
@@ -98,11 +116,16 @@ impl<'a> Builder<'a> {
             if !claimed.names.insert(format!("{name}-{suffix}")) {
                 field.refuse(format!("another service has the name {name}-{suffix}; rename it"));
             }
-            object["metadata"]["annotations"]["kontiki.io/localhost"] = (kind == "LoadBalancer").then_some("true").into();
+            object["metadata"]["annotations"]["kontiki.io/localhost"] =
+                (kind == "LoadBalancer").then_some("true").into();
             object["spec"] = json!({"type": kind, "selector": self.labels(), "ports": ports});
             self.objects.push(object);
         }
-        let targets = published.into_iter().chain(exposed).map(|port| Port { published: None, ..port }).collect();
+        let targets = published
+            .into_iter()
+            .chain(exposed)
+            .map(|port| Port { published: None, ..port })
+            .collect();
         self.add_names(workload, &targets, claimed);
         needs_loopback
     }
@@ -125,10 +148,15 @@ impl<'a> Builder<'a> {
         let mut names = BTreeSet::from([object_name(self.name)]);
         for alias in self.aliases() {
             let name = object_name(alias);
-            if !alias.contains('.') && is_dns_label(&name) && (names.contains(&name) || claimed.names.insert(name.clone())) {
+            if !alias.contains('.')
+                && is_dns_label(&name)
+                && (names.contains(&name) || claimed.names.insert(name.clone()))
+            {
                 names.insert(name);
             } else {
-                self.service.warn(format!("{alias:?} does not resolve to it: the name is taken, or not a single DNS label"));
+                self.service.warn(format!(
+                    "{alias:?} does not resolve to it: the name is taken, or not a single DNS label"
+                ));
             }
         }
         for name in names {
@@ -140,13 +168,24 @@ impl<'a> Builder<'a> {
     }
 
     fn aliases(&self) -> Vec<&'a str> {
-        let mut aliases: Vec<&str> = self.service.present("container_name hostname").iter().filter_map(Field::text).collect();
+        let mut aliases: Vec<&str> = self
+            .service
+            .present("container_name hostname")
+            .iter()
+            .filter_map(Field::text)
+            .collect();
         for (name, network) in self.service.get("networks").entries() {
             if name != "default" && self.root.value["networks"].get(name).is_none() {
                 network.refuse("is not defined in the top-level `networks`");
             }
-            network.forbid("ipv4_address ipv6_address link_local_ips", "remove it, and connect by the service's name");
-            network.ignore("driver_opts gw_priority interface_name mac_address priority", "a pod has one interface");
+            network.forbid(
+                "ipv4_address ipv6_address link_local_ips",
+                "remove it, and connect by the service's name",
+            );
+            network.ignore(
+                "driver_opts gw_priority interface_name mac_address priority",
+                "a pod has one interface",
+            );
             aliases.extend(network.get("aliases").texts());
         }
         let links = self.all.iter().flat_map(|other| dependencies::links(&other.field));
@@ -179,7 +218,9 @@ fn ports(list: &Field<'_>) -> (BTreeSet<Port>, bool) {
         if address(host).is_some_and(|ip| ip.is_loopback()) {
             needs_loopback = true;
         } else if !host.is_empty() && !address(host).is_some_and(|ip| ip.is_unspecified()) {
-            entry.refuse(format!("a port cannot be limited to the address {host}; remove the address"));
+            entry.refuse(format!(
+                "a port cannot be limited to the address {host}; remove the address"
+            ));
         }
         ports.extend(entry.check(pair(target, published, protocol)).unwrap_or_default());
     }
@@ -188,22 +229,34 @@ fn ports(list: &Field<'_>) -> (BTreeSet<Port>, bool) {
 
 /// Pairs two ranges. A single target takes the first port of a published range.
 fn pair(target: &str, published: &str, protocol: &str) -> Result<Vec<Port>> {
-    let protocol = if protocol.is_empty() { "tcp".to_owned() } else { protocol.to_ascii_lowercase() };
+    let protocol =
+        if protocol.is_empty() { "tcp".to_owned() } else { protocol.to_ascii_lowercase() };
     ensure!(matches!(protocol.as_str(), "tcp" | "udp" | "sctp"), "unknown protocol {protocol:?}");
     let targets = range(target)?;
-    ensure!(targets.len() <= RANGE_MAX, "a range has at most {RANGE_MAX} ports; use `network_mode: host`");
+    ensure!(
+        targets.len() <= RANGE_MAX,
+        "a range has at most {RANGE_MAX} ports; use `network_mode: host`"
+    );
     let mut published = if matches!(published, "" | "0") { None } else { Some(range(published)?) };
     ensure!(
         targets.len() == 1 || published.as_ref().is_none_or(|range| range.len() == targets.len()),
         "the ranges differ in length"
     );
-    let port = |target| Port { published: published.as_mut().and_then(Iterator::next), target, protocol: protocol.clone() };
+    let port = |target| Port {
+        published: published.as_mut().and_then(Iterator::next),
+        target,
+        protocol: protocol.clone(),
+    };
     Ok(targets.map(port).collect())
 }
 
 fn range(text: &str) -> Result<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let bounds = first.parse::<u16>().ok().zip(last.parse::<u16>().ok()).filter(|(first, last)| (1..=*last).contains(first));
+    let bounds = first
+        .parse::<u16>()
+        .ok()
+        .zip(last.parse::<u16>().ok())
+        .filter(|(first, last)| (1..=*last).contains(first));
     bounds
         .map(|(first, last)| first..=last)
         .with_context(|| format!("expected a port from 1 to 65535 or a range, found {text:?}"))

@@ -41,7 +41,8 @@ pub struct Service {
     pub workload: Value,
     /// Those of the file. The image may declare more.
     pub anonymous_volumes: Vec<anonymous::Volume>,
-    /// The setting, if any, that rules out one claim for the anonymous volumes of all the service's pods.
+    /// The setting, if any, that rules out one claim for the anonymous volumes of all the service's
+    /// pods.
     pub claim_obstacle: Option<&'static str>,
     pub dependencies: Vec<Dependency>,
     /// The state in which the service is up.
@@ -59,11 +60,16 @@ impl Project<'_> {
         let root = Field::root(&model, &self.report);
         unsupported::check_top_level(&root);
         let mut plan = Plan {
-            namespace: json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}),
+            namespace: json!({
+                "apiVersion": "v1",
+                "kind": "Namespace",
+                "metadata": {"name": namespace},
+            }),
             defined: object_names(&root.get("services")),
             ..Plan::default()
         };
-        let mut claimed = Claimed { names: plan.defined.iter().cloned().collect(), ports: BTreeSet::new() };
+        let mut claimed =
+            Claimed { names: plan.defined.iter().cloned().collect(), ports: BTreeSet::new() };
         let all = dependencies::order(&root.get("services"), &self.profiles);
         for enabled in &all {
             let mut builder = Builder {
@@ -79,7 +85,8 @@ impl Project<'_> {
                 external: Vec::new(),
                 anonymous_volumes: Vec::new(),
             };
-            let service = convert(&mut builder, &enabled.dependencies, &plan.services, &mut claimed);
+            let service =
+                convert(&mut builder, &enabled.dependencies, &plan.services, &mut claimed);
             plan.services.push(service);
             plan.external.extend(builder.external);
             for mut object in builder.objects {
@@ -90,21 +97,35 @@ impl Project<'_> {
             }
         }
         let errors = Vec::from_iter(self.report.errors.take());
-        ensure!(errors.is_empty(), "the project {} cannot be converted:\n  {}", self.name, errors.join("\n  "));
+        ensure!(
+            errors.is_empty(),
+            "the project {} cannot be converted:\n  {}",
+            self.name,
+            errors.join("\n  ")
+        );
         plan.warnings = self.report.warnings.take();
         Ok(plan)
     }
 }
 
-fn convert(builder: &mut Builder<'_>, dependencies: &[Dependency], earlier: &[Service], claimed: &mut Claimed) -> Service {
+fn convert(
+    builder: &mut Builder<'_>,
+    dependencies: &[Dependency],
+    earlier: &[Service],
+    claimed: &mut Claimed,
+) -> Service {
     builder.add_container();
     let built_image = builder.add_image();
     builder.add_mounts();
     builder.add_resolver();
-    let followed = earlier.iter().filter(|other| dependencies.iter().any(|on| on.restarts && on.service == other.name));
-    let templates: Vec<&Value> = followed.map(|other| &other.workload["spec"]["template"]).collect();
+    let followed = earlier
+        .iter()
+        .filter(|other| dependencies.iter().any(|on| on.restarts && on.service == other.name));
+    let templates: Vec<&Value> =
+        followed.map(|other| &other.workload["spec"]["template"]).collect();
     if !templates.is_empty() {
-        builder.pod["metadata"]["annotations"]["compose.kontiki.io/dependencies"] = digest(&json!(templates)).into();
+        builder.pod["metadata"]["annotations"]["compose.kontiki.io/dependencies"] =
+            digest(&json!(templates)).into();
     }
     let (workload, goal) = builder.workload();
     let needs_loopback = builder.add_services(&workload, claimed);
@@ -126,7 +147,9 @@ fn object_names(services: &Field<'_>) -> Vec<String> {
     for (key, service) in services.entries() {
         let name = object_name(key);
         if !is_dns_label(&name) || name.len() > NAME_MAX {
-            service.refuse(format!("a name has up to {NAME_MAX} letters and digits, with - or _ between them"));
+            service.refuse(format!(
+                "a name has up to {NAME_MAX} letters and digits, with - or _ between them"
+            ));
         } else if names.contains(&name) {
             service.refuse(format!("another service also becomes {name}; rename one"));
         } else if key.contains('.') {

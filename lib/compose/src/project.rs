@@ -11,9 +11,14 @@ use serde_json::{Value, json};
 use crate::{Files, Variables, document, dotenv, field::Report, interpolation::Scope, merge};
 
 /// In order of preference.
-const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
-const OVERRIDES: [&str; 4] =
-    ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
+const FILES: [&str; 4] =
+    ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const OVERRIDES: [&str; 4] = [
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
 
 /// The command line and its environment. An empty field has Compose's default.
 #[derive(Default)]
@@ -27,7 +32,8 @@ pub struct Options {
     pub name: Option<String>,
 }
 
-/// Files that are parsed, but not interpolated or validated, so that a project with errors can be taken down.
+/// Files that are parsed, but not interpolated or validated, so that a project with errors can be
+/// taken down.
 pub struct Project<'a> {
     pub name: String,
     pub(crate) files: &'a dyn Files,
@@ -57,34 +63,55 @@ impl<'a> Project<'a> {
         }
         let mut documents = Vec::new();
         for path in paths {
-            let source = if path == Path::new("-") { path.clone() } else { options.directory.join(&path) };
-            let parsed = document::parse(&read(files, &source)?).with_context(|| path.display().to_string())?;
+            let source =
+                if path == Path::new("-") { path.clone() } else { options.directory.join(&path) };
+            let parsed = document::parse(&read(files, &source)?)
+                .with_context(|| path.display().to_string())?;
             documents.extend(parsed.into_iter().map(|document| (path.clone(), document)));
         }
-        let name = match options.name.as_ref().or(variables.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty())) {
+        let name = match options
+            .name
+            .as_ref()
+            .or(variables.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty()))
+        {
             Some(name) => name.clone(),
             None => {
-                let name = match documents.iter().rev().find_map(|(_, root)| document::scalar(root.get("name")?)) {
-                    Some(name) => Scope { sets: &[&variables], report: &report }.expand(&name).context("name")?,
-                    None => directory.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+                let name = match documents
+                    .iter()
+                    .rev()
+                    .find_map(|(_, root)| document::scalar(root.get("name")?))
+                {
+                    Some(name) => Scope { sets: &[&variables], report: &report }
+                        .expand(&name)
+                        .context("name")?,
+                    None => {
+                        directory.file_name().unwrap_or_default().to_string_lossy().into_owned()
+                    }
                 };
-                name.to_lowercase().replace(|c| !is_name_character(c), "").trim_matches(['-', '_']).to_owned()
+                name.to_lowercase()
+                    .replace(|c| !is_name_character(c), "")
+                    .trim_matches(['-', '_'])
+                    .to_owned()
             }
         };
         Self::check_name(&name)?;
         variables.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
-        let profiles = match variables.get("COMPOSE_PROFILES").filter(|_| options.profiles.is_empty()) {
-            Some(list) => list.split(',').map(|profile| profile.trim().to_owned()).collect(),
-            None => options.profiles.clone(),
-        };
+        let profiles =
+            match variables.get("COMPOSE_PROFILES").filter(|_| options.profiles.is_empty()) {
+                Some(list) => list.split(',').map(|profile| profile.trim().to_owned()).collect(),
+                None => options.profiles.clone(),
+            };
         Ok(Self { name, files, variables, profiles, report, directory, documents })
     }
 
     /// Fails unless `name` is valid for both a Compose project and a label.
     pub fn check_name(name: &str) -> Result<()> {
         ensure!(
-            (1..=63).contains(&name.len()) && name.chars().all(is_name_character) && name.trim_matches(['-', '_']) == name,
-            "invalid project name {name:?}: pass -p with up to 63 lowercase letters and digits, with - or _ between them"
+            (1..=63).contains(&name.len())
+                && name.chars().all(is_name_character)
+                && name.trim_matches(['-', '_']) == name,
+            "invalid project name {name:?}: pass -p with up to 63 lowercase letters and digits, \
+             with - or _ between them"
         );
         Ok(())
     }
@@ -95,7 +122,8 @@ impl<'a> Project<'a> {
         let scope = Scope { sets: &[&self.variables], report: &self.report };
         for (path, root) in &self.documents {
             let mut replaced = Vec::new();
-            let resolved = document::resolve(root, &[], scope, &mut replaced).with_context(|| path.display().to_string())?;
+            let resolved = document::resolve(root, &[], scope, &mut replaced)
+                .with_context(|| path.display().to_string())?;
             merge::add(&mut model, resolved, &replaced);
         }
         Ok(model)
@@ -132,12 +160,16 @@ pub fn read(files: &dyn Files, path: &Path) -> Result<Vec<u8>> {
 
 /// A directory does not count: `.env` is also a common name for Python's virtual environments.
 pub fn exists(files: &dyn Files, path: &Path) -> bool {
-    !files.read(path).is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory))
+    !files
+        .read(path)
+        .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory))
 }
 
 fn discover(start: &Path, files: &dyn Files) -> Option<Vec<PathBuf>> {
     start.ancestors().find_map(|directory| {
-        let first = |names: [&str; 4]| names.into_iter().map(|name| directory.join(name)).find(|path| exists(files, path));
+        let first = |names: [&str; 4]| {
+            names.into_iter().map(|name| directory.join(name)).find(|path| exists(files, path))
+        };
         Some([first(FILES)?].into_iter().chain(first(OVERRIDES)).collect())
     })
 }
@@ -150,10 +182,12 @@ fn read_variables(
     variables: &mut Variables,
     report: &Report,
 ) -> Result<()> {
-    let default = Some(directory.join(".env")).filter(|path| options.env_files.is_empty() && exists(files, path));
+    let default = Some(directory.join(".env"))
+        .filter(|path| options.env_files.is_empty() && exists(files, path));
     let mut found = Variables::new();
     for path in options.env_files.iter().map(|path| options.directory.join(path)).chain(default) {
-        dotenv::parse(&read(files, &path)?, false, variables, &mut found, report).with_context(|| path.display().to_string())?;
+        dotenv::parse(&read(files, &path)?, false, variables, &mut found, report)
+            .with_context(|| path.display().to_string())?;
     }
     found.append(variables);
     *variables = found;

@@ -3,7 +3,10 @@
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::{Condition, PROJECT_LABEL, Project, SERVICE_LABEL, anonymous, dependencies::Enabled, field::Field};
+use crate::{
+    Condition, PROJECT_LABEL, Project, SERVICE_LABEL, anonymous, dependencies::Enabled,
+    field::Field,
+};
 
 /// The Kubernetes name for a project, service or volume.
 #[must_use]
@@ -12,7 +15,8 @@ pub fn object_name(name: &str) -> String {
 }
 
 pub fn is_dns_label(name: &str) -> bool {
-    let has_valid_characters = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+    let has_valid_characters =
+        name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
     has_valid_characters && (1..=63).contains(&name.len()) && name.trim_matches('-') == name
 }
 
@@ -84,6 +88,9 @@ impl Builder<'_> {
 
     /// Whether another service waits for this one to meet `condition`.
     pub fn is_awaited(&self, condition: Condition) -> bool {
-        self.all.iter().flat_map(|other| &other.dependencies).any(|on| on.service == self.name && on.condition == condition)
+        self.all
+            .iter()
+            .flat_map(|other| &other.dependencies)
+            .any(|on| on.service == self.name && on.condition == condition)
     }
 }

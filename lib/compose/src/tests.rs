@@ -23,14 +23,22 @@ impl Files for Memory<'_> {
 }
 
 fn convert(files: &[(&str, &str)]) -> Result<Plan, String> {
-    let environment = [("SET", "shell"), ("EMPTY", "")].map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    let environment = [("SET", "shell"), ("EMPTY", "")]
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .into();
     let options = Options { directory: DIRECTORY.into(), environment, ..Options::default() };
-    Project::load(&options, &Memory(files)).and_then(|project| project.plan("n")).map_err(|error| format!("{error:#}"))
+    Project::load(&options, &Memory(files))
+        .and_then(|project| project.plan("n"))
+        .map_err(|error| format!("{error:#}"))
 }
 
 /// Converts one service with `keys`, in YAML's flow style.
 fn service(keys: &str) -> Result<Plan, String> {
-    let file = format!("services: {{web: {{image: a, {keys}}}}}\nvolumes: {{data: null}}\nsecrets: {{key: {{file: file}}}}");
+    let file = format!(
+        "services: {{web: {{image: a, {keys}}}}}\n\
+         volumes: {{data: null}}\n\
+         secrets: {{key: {{file: file}}}}"
+    );
     convert(&[("compose.yaml", &file), ("file", "text")])
 }
 
@@ -39,7 +47,12 @@ fn container(plan: &Plan) -> &Value {
 }
 
 fn environment(plan: &Plan) -> Value {
-    container(plan)["env"].as_array().unwrap().iter().map(|one| (one["name"].as_str().unwrap(), one["value"].clone())).collect()
+    container(plan)["env"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|one| (one["name"].as_str().unwrap(), one["value"].clone()))
+        .collect()
 }
 
 fn column(list: &Value, key: &str) -> Value {
@@ -56,20 +69,40 @@ fn variables_are_interpolated_and_hidden_from_the_kubelet() {
         ("$$(A) $$$$", "$$(A) $$$$"),
         ("$COMPOSE_PROJECT_NAME", "myshop"),
     ] {
-        assert_eq!(environment(&service(&format!("environment: {{A: '{text}'}}")).unwrap())["A"], expected);
+        assert_eq!(
+            environment(&service(&format!("environment: {{A: '{text}'}}")).unwrap())["A"],
+            expected
+        );
     }
 }
 
 #[test]
 fn env_files_have_composes_syntax_and_precedence_with_any_line_ending() {
-    let compose = "services:\n  a:\n    image: a\n    env_file: [a.env, {path: absent, required: false}]\n    \
-                   environment: {SET: null, GONE: null, OWN: no}\n";
-    let file = "# comment\nexport A = 1 # one\nB='$A\\n'\nC=\"$A\\t\\$A\n\\\"\" # two\nD: a#b\nDOT\nOWN=file\nGONE=file\n";
+    let compose = "services:\n  a:\n    image: a\n    env_file: [a.env, {path: absent, required: \
+                   false}]\n    environment: {SET: null, GONE: null, OWN: no}\n";
+    let file = "# comment\n\
+                export A = 1 # one\n\
+                B='$A\\n'\n\
+                C=\"$A\\t\\$A\n\
+                \\\"\" # two\n\
+                D: a#b\n\
+                DOT\n\
+                OWN=file\n\
+                GONE=file\n";
     for (mark, ending) in [("", "\n"), ("\u{feff}", "\r\n")] {
-        let [compose, file, dot] =
-            [compose, file, "SET=dot\nDOT=$SET\n"].map(|text| format!("{mark}{}", text.replace('\n', ending)));
-        let plan = convert(&[("compose.yaml", &compose), ("a.env", &file), (".env", &dot)]).unwrap();
-        let expected = json!({"A": "1", "B": "$A\\n", "C": "1\t$A\n\"", "D": "a#b", "DOT": "shell", "OWN": "no", "SET": "shell"});
+        let [compose, file, dot] = [compose, file, "SET=dot\nDOT=$SET\n"]
+            .map(|text| format!("{mark}{}", text.replace('\n', ending)));
+        let plan =
+            convert(&[("compose.yaml", &compose), ("a.env", &file), (".env", &dot)]).unwrap();
+        let expected = json!({
+            "A": "1",
+            "B": "$A\\n",
+            "C": "1\t$A\n\"",
+            "D": "a#b",
+            "DOT": "shell",
+            "OWN": "no",
+            "SET": "shell",
+        });
         assert_eq!(environment(&plan), expected);
     }
     let error = convert(&[("compose.yaml", compose), ("a.env", "A=1\nB='secret")]).unwrap_err();
@@ -78,10 +111,12 @@ fn env_files_have_composes_syntax_and_precedence_with_any_line_ending() {
 
 #[test]
 fn override_file_merges_by_key_and_by_mount_target() {
-    let base = "x-base: &base {image: old, tty: true}\nvolumes: {data: null}\nservices: {a: {image: new, <<: *base, \
-                command: [a], environment: [A=1, B=1], volumes: ['./x:/x'], cap_add: [A], cap_drop: [A]}}";
-    let other = "services: {a: {command: [b], environment: {B: 2}, volumes: ['data:/x'], tty: !reset null, cap_add: [B], \
-                 cap_drop: !override [B]}}";
+    let base = "x-base: &base {image: old, tty: true}\n\
+                volumes: {data: null}\n\
+                services: {a: {image: new, <<: *base, command: [a], environment: [A=1, B=1], \
+                volumes: ['./x:/x'], cap_add: [A], cap_drop: [A]}}";
+    let other = "services: {a: {command: [b], environment: {B: 2}, volumes: ['data:/x'], tty: \
+                 !reset null, cap_add: [B], cap_drop: !override [B]}}";
     let plan = convert(&[("compose.yaml", base), ("compose.override.yaml", other)]).unwrap();
     let found = container(&plan);
     assert_eq!(json!([found["image"], found["args"], found["tty"]]), json!(["new", ["b"], null]));
@@ -92,37 +127,78 @@ fn override_file_merges_by_key_and_by_mount_target() {
 
 #[test]
 fn enabled_services_follow_their_dependencies() {
-    let file = "services:\n  a: {image: a, depends_on: {b: {condition: service_completed_successfully}}}\n  \
-                b: {image: a, links: ['my_db:sql']}\n  my_db: {image: a, profiles: [db]}\n  off: {profiles: [off], gpus: all}";
+    let file = "services:\n  a: {image: a, depends_on: {b: {condition: \
+                service_completed_successfully}}}\n  b: {image: a, links: ['my_db:sql']}\n  my_db: \
+                {image: a, profiles: [db]}\n  off: {profiles: [off], gpus: all}";
     assert!(convert(&[("compose.yaml", file)]).unwrap_err().contains("my_db: no such service"));
     let plan = convert(&[("compose.yaml", file), (".env", "COMPOSE_PROFILES=db")]).unwrap();
-    let order: Vec<_> = plan.services.iter().map(|service| (service.name.as_str(), service.goal)).collect();
-    assert_eq!(order, [("my_db", Condition::Healthy), ("b", Condition::Completed), ("a", Condition::Healthy)]);
-    assert_eq!(column(&column(&plan.objects.into(), "metadata"), "name"), json!(["my-db", "sql", "b", "a"]));
+    let order: Vec<_> =
+        plan.services.iter().map(|service| (service.name.as_str(), service.goal)).collect();
+    assert_eq!(
+        order,
+        [("my_db", Condition::Healthy), ("b", Condition::Completed), ("a", Condition::Healthy)]
+    );
+    assert_eq!(
+        column(&column(&plan.objects.into(), "metadata"), "name"),
+        json!(["my-db", "sql", "b", "a"])
+    );
 }
 
 #[test]
 fn keys_become_fields_of_the_workload() {
     for (keys, path, expected) in [
-        (r#"command: 'a "b c" #d e\ f ""'"#, "CONTAINER/args", json!(["a", "b c", "#d", "e f", ""])),
+        (
+            r#"command: 'a "b c" #d e\ f ""'"#,
+            "CONTAINER/args",
+            json!(["a", "b c", "#d", "e f", ""]),
+        ),
         ("entrypoint: [], command: a", "CONTAINER/command", json!(["a"])),
-        ("healthcheck: {test: a}", "CONTAINER/livenessProbe/exec/command", json!(["/bin/sh", "-c", "a"])),
-        ("mem_limit: 1.5gb", "CONTAINER/resources", json!({"limits": {"memory": "1536Mi"}, "requests": {"memory": "0"}})),
+        (
+            "healthcheck: {test: a}",
+            "CONTAINER/livenessProbe/exec/command",
+            json!(["/bin/sh", "-c", "a"]),
+        ),
+        (
+            "mem_limit: 1.5gb",
+            "CONTAINER/resources",
+            json!({"limits": {"memory": "1536Mi"}, "requests": {"memory": "0"}}),
+        ),
         ("user: '7:8'", "CONTAINER/securityContext/runAsGroup", json!(8)),
         ("build: .", "CONTAINER/imagePullPolicy", json!("Never")),
         ("secrets: [key]", "CONTAINER/volumeMounts/0/mountPath", json!("/run/secrets/key")),
         ("secrets: [{source: key, mode: 0440}]", "POD/volumes/0/secret/items/0/mode", json!(0o440)),
-        ("secrets: [{source: key, mode: 0o440}]", "POD/volumes/0/secret/items/0/mode", json!(0o440)),
-        ("extra_hosts: {a: '::1', b: '::1'}", "POD/hostAliases", json!([{"ip": "::1", "hostnames": ["a", "b"]}])),
+        (
+            "secrets: [{source: key, mode: 0o440}]",
+            "POD/volumes/0/secret/items/0/mode",
+            json!(0o440),
+        ),
+        (
+            "extra_hosts: {a: '::1', b: '::1'}",
+            "POD/hostAliases",
+            json!([{"ip": "::1", "hostnames": ["a", "b"]}]),
+        ),
         ("restart: no", "POD/restartPolicy", json!("Never")),
         ("restart: 'on-failure:3', deploy: {mode: replicated-job}", "/spec/backoffLimit", json!(3)),
         ("volumes: ['data:/a']", "/spec/strategy/type", json!("Recreate")),
-        ("deploy: {update_config: {order: start-first}}", "/spec/strategy/rollingUpdate/maxUnavailable", json!(0)),
+        (
+            "deploy: {update_config: {order: start-first}}",
+            "/spec/strategy/rollingUpdate/maxUnavailable",
+            json!(0),
+        ),
         ("deploy: {mode: global}", "/kind", json!("DaemonSet")),
-        ("deploy: {placement: {constraints: [node.role == manager]}}", "POD/tolerations/0/effect", json!("NoSchedule")),
+        (
+            "deploy: {placement: {constraints: [node.role == manager]}}",
+            "POD/tolerations/0/effect",
+            json!("NoSchedule"),
+        ),
     ] {
-        let path = path.replace("CONTAINER", "POD/containers/0").replace("POD", "/spec/template/spec");
-        assert_eq!(service(keys).unwrap().services[0].workload.pointer(&path), Some(&expected), "{keys}");
+        let path =
+            path.replace("CONTAINER", "POD/containers/0").replace("POD", "/spec/template/spec");
+        assert_eq!(
+            service(keys).unwrap().services[0].workload.pointer(&path),
+            Some(&expected),
+            "{keys}"
+        );
     }
 }
 
@@ -137,32 +213,47 @@ fn anonymous_volumes_get_a_claim_unless_the_pods_cannot_share_one() {
     ] {
         let plan = service(&format!("volumes: [/cache], {keys}")).unwrap();
         let web = &plan.services[0];
-        assert_eq!((web.claim_obstacle, web.anonymous_volumes[0].path.as_str()), (obstacle, "/cache"), "{keys}");
+        assert_eq!(
+            (web.claim_obstacle, web.anonymous_volumes[0].path.as_str()),
+            (obstacle, "/cache"),
+            "{keys}"
+        );
         assert!(plan.warnings.is_empty());
     }
 }
 
 #[test]
 fn ports_are_published_in_every_syntax() {
-    let plan = service("ports: ['81-82:91-92', '[::1]:53:54/udp', 7, {target: 5, published: 6}]").unwrap();
+    let plan =
+        service("ports: ['81-82:91-92', '[::1]:53:54/udp', 7, {target: 5, published: 6}]").unwrap();
     let [fixed, chosen, name] = [0, 1, 2].map(|index| &plan.objects[index]["spec"]);
     assert_eq!(column(&fixed["ports"], "name"), json!(["tcp-6", "udp-53", "tcp-81", "tcp-82"]));
     assert_eq!(column(&fixed["ports"], "targetPort"), json!([5, 54, 91, 92]));
-    assert_eq!(json!([chosen["type"], name["clusterIP"], plan.services[0].needs_loopback]), json!(["NodePort", "None", true]));
+    assert_eq!(
+        json!([chosen["type"], name["clusterIP"], plan.services[0].needs_loopback]),
+        json!(["NodePort", "None", true])
+    );
 }
 
 #[test]
 fn changed_file_updates_its_service_and_those_that_restart_with_it() {
-    let file = "services: {a: {image: a, volumes: ['./f:/f:ro']}, b: {image: a, depends_on: {a: {restart: true}}}, \
-                c: {image: a, depends_on: [a]}}";
-    let [old, new] = ["old", "new"].map(|text| convert(&[("compose.yaml", file), ("f", text)]).unwrap().services);
-    assert_eq!([0, 1, 2].map(|index| old[index].workload == new[index].workload), [false, false, true]);
+    let file = "services: {a: {image: a, volumes: ['./f:/f:ro']}, b: {image: a, depends_on: {a: \
+                {restart: true}}}, c: {image: a, depends_on: [a]}}";
+    let [old, new] = ["old", "new"]
+        .map(|text| convert(&[("compose.yaml", file), ("f", text)]).unwrap().services);
+    assert_eq!(
+        [0, 1, 2].map(|index| old[index].workload == new[index].workload),
+        [false, false, true]
+    );
 }
 
 #[test]
 fn every_other_key_is_reported_or_refused() {
     let warnings = service("ulimits: {nofile: 1}, x-note: {a: b}").unwrap().warnings;
-    assert_eq!(Vec::from_iter(warnings), ["services.web.ulimits: has no effect: the node's limits apply"]);
+    assert_eq!(
+        Vec::from_iter(warnings),
+        ["services.web.ulimits: has no effect: the node's limits apply"]
+    );
     for (keys, expected) in [
         ("deploy: {resources: {limit: 1}}", "services.web.deploy.resources.limit: unknown key"),
         ("ports: [{target: 1, publish: 2}]", "ports[0].publish: unknown key"),
@@ -175,7 +266,10 @@ fn every_other_key_is_reported_or_refused() {
         ("depends_on: [web]", "cycle"),
         ("command: a && b", "needs a shell"),
         ("user: postgres", "numeric UID"),
-        ("user: '${EMPTY:?set it}'", "services.web.user: the required variable EMPTY has no value: set it"),
+        (
+            "user: '${EMPTY:?set it}'",
+            "services.web.user: the required variable EMPTY has no value: set it",
+        ),
         ("user: '${A'", "closing brace"),
         ("user: '${}'", "invalid interpolation"),
         ("image: b", "duplicate"),

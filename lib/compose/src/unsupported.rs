@@ -11,10 +11,22 @@ const IGNORED: &[(&str, &str)] = &[
     ("pull_refresh_after", "use `pull_policy: always`"),
     ("stop_signal", "the image's STOPSIGNAL applies"),
     ("domainname mac_address", "the pod network assigns it"),
-    ("ulimits pids_limit deploy.resources.limits.pids storage_opt blkio_config", "the node's limits apply"),
-    ("cpu_count cpu_percent cpu_shares cpu_quota cpu_period cpu_rt_period cpu_rt_runtime cpuset", "use `cpus`"),
-    ("mem_swappiness memswap_limit oom_kill_disable oom_score_adj", "the kubelet derives it from the memory settings"),
-    ("cgroup cgroup_parent isolation userns_mode uts", "the kubelet sets up cgroups and namespaces"),
+    (
+        "ulimits pids_limit deploy.resources.limits.pids storage_opt blkio_config",
+        "the node's limits apply",
+    ),
+    (
+        "cpu_count cpu_percent cpu_shares cpu_quota cpu_period cpu_rt_period cpu_rt_runtime cpuset",
+        "use `cpus`",
+    ),
+    (
+        "mem_swappiness memswap_limit oom_kill_disable oom_score_adj",
+        "the kubelet derives it from the memory settings",
+    ),
+    (
+        "cgroup cgroup_parent isolation userns_mode uts",
+        "the kubelet sets up cgroups and namespaces",
+    ),
     ("deploy.restart_policy.delay deploy.restart_policy.window", "restarts back off exponentially"),
     ("deploy.rollback_config", "a rollback follows update_config"),
     ("deploy.update_config.max_failure_ratio", "one failing replica fails an update"),
@@ -26,11 +38,16 @@ const REFUSED: &[(&str, &str)] = &[
     ("volumes_from", "mount the same named volumes in both services"),
     ("external_links", "connect to SERVICE.NAMESPACE"),
     ("label_file", "use `labels`"),
-    ("pre_start post_start pre_stop", "use an entrypoint script, or depend on a service that runs to completion"),
+    (
+        "pre_start post_start pre_stop",
+        "use an entrypoint script, or depend on a service that runs to completion",
+    ),
     ("credential_spec models provider use_api_socket", "it needs Docker's engine; remove it"),
     (
-        "devices device_cgroup_rules gpus deploy.resources.reservations.devices deploy.resources.reservations.generic_resources",
-        "remove it, and request the device from a device plugin in the output of `kontiki compose convert`",
+        "devices device_cgroup_rules gpus deploy.resources.reservations.devices \
+         deploy.resources.reservations.generic_resources",
+        "remove it, and request the device from a device plugin in the output of `kontiki compose \
+         convert`",
     ),
 ];
 
@@ -45,7 +62,11 @@ pub fn check_service(service: &Field<'_>) {
 pub fn check_top_level(root: &Field<'_>) {
     root.present("name services volumes configs secrets").iter().for_each(Field::skip);
     root.ignore("version", "it is obsolete");
-    root.ignore("networks", "all services share the pod network and can reach the outside; isolate them with NetworkPolicies");
+    root.ignore(
+        "networks",
+        "all services share the pod network and can reach the outside; isolate them with \
+         NetworkPolicies",
+    );
     root.forbid("include", "pass each file with -f");
     root.forbid("models", "run the model as a service");
     root.refuse_unread();

@@ -1,4 +1,5 @@
-//! Chooses a service's workload from `restart` and `deploy`, with its update strategy and placement.
+//! Chooses a service's workload from `restart` and `deploy`, with its update strategy and
+//! placement.
 
 use serde_json::{Value, json};
 
@@ -27,12 +28,15 @@ impl Builder<'_> {
         let name = object_name(self.name);
         let restart = restart(self.service);
         let mode = deploy.get("mode").one_of(&["replicated", "global", "replicated-job"]);
-        let replicas = deploy.get("replicas").count().or(self.service.get("scale").count()).unwrap_or(1);
+        let replicas =
+            deploy.get("replicas").count().or(self.service.get("scale").count()).unwrap_or(1);
         let is_global = mode == Some("global");
         let completes = mode == Some("replicated-job") || self.is_awaited(Condition::Completed);
         let is_job = completes || restart == Some(Restart::Never);
         if is_global && (is_job || self.has_claims()) {
-            deploy.get("mode").refuse("a global service must keep running, and cannot have named volumes; use `replicas`");
+            deploy.get("mode").refuse(
+                "a global service must keep running, and cannot have named volumes; use `replicas`",
+            );
         }
         self.add_placement(&deploy.get("placement"), is_global);
         let mut workload = match (is_job, is_global) {
@@ -49,10 +53,14 @@ impl Builder<'_> {
                 Some(_) => ("OnFailure", i32::MAX),
             };
             self.pod["spec"]["restartPolicy"] = policy.into();
-            workload["spec"] = json!({"completions": replicas, "parallelism": replicas, "backoffLimit": retries});
+            workload["spec"] =
+                json!({"completions": replicas, "parallelism": replicas, "backoffLimit": retries});
         } else {
             if matches!(restart, Some(Restart::OnFailure(_))) {
-                self.service.warn("is restarted after every exit; for a task that ends, set `deploy.mode: replicated-job`");
+                self.service.warn(
+                    "is restarted after every exit; for a task that ends, set `deploy.mode: \
+                     replicated-job`",
+                );
             }
             workload["spec"]["selector"]["matchLabels"] = self.labels();
             self.add_strategy(&mut workload, (!is_global).then_some(replicas));
@@ -61,25 +69,33 @@ impl Builder<'_> {
         workload["spec"]["template"] = self.pod.take();
         prune(&mut workload);
         if is_job {
-            workload["metadata"]["annotations"][IMMUTABLE_ANNOTATION] = digest(&workload["spec"]).into();
+            workload["metadata"]["annotations"][IMMUTABLE_ANNOTATION] =
+                digest(&workload["spec"]).into();
         }
         (workload, if completes { Condition::Completed } else { Condition::Healthy })
     }
 
     fn has_claims(&self) -> bool {
-        self.objects.iter().chain(&self.external).any(|object| object["kind"] == "PersistentVolumeClaim")
+        self.objects
+            .iter()
+            .chain(&self.external)
+            .any(|object| object["kind"] == "PersistentVolumeClaim")
     }
 
     /// `replicas` is `None` for a DaemonSet.
     fn add_strategy(&self, workload: &mut Value, replicas: Option<i32>) {
         let update = self.service.get("deploy.update_config");
-        let starts_first = update.get("order").one_of(&["stop-first", "start-first"]) == Some("start-first");
+        let starts_first =
+            update.get("order").one_of(&["stop-first", "start-first"]) == Some("start-first");
         let step = match update.get("parallelism").count().unwrap_or(1) {
             0 => json!("100%"),
             count => json!(count),
         };
         let (surge, unavailable) = if starts_first { (step, json!(0)) } else { (json!(0), step) };
-        let rolling = json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}});
+        let rolling = json!({
+            "type": "RollingUpdate",
+            "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable},
+        });
         workload["spec"]["minReadySeconds"] = update.get("delay").seconds().into();
         let Some(replicas) = replicas else {
             self.service.ignore("scale deploy.replicas", "a global service runs once on each node");
@@ -88,8 +104,10 @@ impl Builder<'_> {
             return;
         };
         workload["spec"]["replicas"] = replicas.into();
-        // Only Recreate waits until the old container has exited, so that a volume never has a second writer.
-        workload["spec"]["strategy"] = if replicas <= 1 && !starts_first { json!({"type": "Recreate"}) } else { rolling };
+        // Only Recreate waits until the old container has exited, so that a volume never has a
+        // second writer.
+        workload["spec"]["strategy"] =
+            if replicas <= 1 && !starts_first { json!({"type": "Recreate"}) } else { rolling };
         match update.get("failure_action").one_of(&["pause", "continue", "rollback"]) {
             Some("rollback") => {
                 let annotations = &mut workload["metadata"]["annotations"];
@@ -105,34 +123,53 @@ impl Builder<'_> {
     fn add_placement(&mut self, placement: &Field<'_>, is_global: bool) {
         let selector = json!({"matchLabels": self.labels()});
         let pod = &mut self.pod["spec"];
-        let expected = "node.role, node.hostname, node.platform.os, node.platform.arch or node.labels.KEY, with == or !=";
-        let rules: Vec<Value> =
-            placement.get("constraints").items().iter().filter_map(|rule| rule.parse(expected, constraint)).collect();
+        let expected = "node.role, node.hostname, node.platform.os, node.platform.arch or \
+                        node.labels.KEY, with == or !=";
+        let rules: Vec<Value> = placement
+            .get("constraints")
+            .items()
+            .iter()
+            .filter_map(|rule| rule.parse(expected, constraint))
+            .collect();
         // Swarm runs services on managers too.
         if is_global
-            || rules.iter().any(|rule| rule["operator"] == "Exists" || (rule["key"] == HOSTNAME && rule["operator"] == "In"))
+            || rules.iter().any(|rule| {
+                rule["operator"] == "Exists"
+                    || (rule["key"] == HOSTNAME && rule["operator"] == "In")
+            })
         {
-            pod["tolerations"] = json!([{"key": CONTROL_PLANE, "operator": "Exists", "effect": "NoSchedule"}]);
+            pod["tolerations"] =
+                json!([{"key": CONTROL_PLANE, "operator": "Exists", "effect": "NoSchedule"}]);
         }
         if !rules.is_empty() {
-            pod["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"] = json!([{"matchExpressions": rules}]);
+            pod["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"] =
+                json!([{"matchExpressions": rules}]);
         }
         for preference in placement.get("preferences").items() {
             let key = preference.get("spread").required().parse("node.labels.KEY", node_label);
-            let spread =
-                json!({"topologyKey": key, "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway", "labelSelector": selector});
+            let spread = json!({
+                "topologyKey": key,
+                "maxSkew": 1,
+                "whenUnsatisfiable": "ScheduleAnyway",
+                "labelSelector": selector,
+            });
             push(&mut pod["topologySpreadConstraints"], spread);
         }
         match placement.get("max_replicas_per_node").count() {
             Some(1) => {
-                pod["affinity"]["podAntiAffinity"][REQUIRED] = json!([{"labelSelector": selector, "topologyKey": HOSTNAME}]);
+                pod["affinity"]["podAntiAffinity"][REQUIRED] =
+                    json!([{"labelSelector": selector, "topologyKey": HOSTNAME}]);
             }
-            _ => placement.ignore("max_replicas_per_node", "only 1 is enforced; the scheduler spreads replicas over the nodes"),
+            _ => placement.ignore(
+                "max_replicas_per_node",
+                "only 1 is enforced; the scheduler spreads replicas over the nodes",
+            ),
         }
     }
 }
 
-/// The setting that makes a workload's pods run on several nodes, or beside the pods that they replace.
+/// The setting that makes a workload's pods run on several nodes, or beside the pods that they
+/// replace.
 pub fn claim_obstacle(workload: &Value) -> Option<&'static str> {
     let spec = &workload["spec"];
     if workload["kind"] == "DaemonSet" {
@@ -148,12 +185,17 @@ pub fn claim_obstacle(workload: &Value) -> Option<&'static str> {
 
 /// `deploy.restart_policy` takes precedence over `restart`.
 fn restart(service: &Field<'_>) -> Option<Restart> {
-    let short = service.get("restart").parse("no, always, unless-stopped or on-failure[:N]", |text| match text {
-        "no" => Some(Restart::Never),
-        "always" | "unless-stopped" => Some(Restart::Always),
-        "on-failure" => Some(Restart::OnFailure(None)),
-        _ => Some(Restart::OnFailure(Some(text.strip_prefix("on-failure:")?.parse().ok()?))),
-    });
+    let short =
+        service.get("restart").parse("no, always, unless-stopped or on-failure[:N]", |text| {
+            match text {
+                "no" => Some(Restart::Never),
+                "always" | "unless-stopped" => Some(Restart::Always),
+                "on-failure" => Some(Restart::OnFailure(None)),
+                _ => {
+                    Some(Restart::OnFailure(Some(text.strip_prefix("on-failure:")?.parse().ok()?)))
+                }
+            }
+        });
     let policy = service.get("deploy.restart_policy");
     let attempts = policy.get("max_attempts").count().filter(|attempts| *attempts > 0);
     match (policy.get("condition").one_of(&["none", "on-failure", "any"]), attempts) {

@@ -15,7 +15,8 @@ pub enum Error {
     UnknownUnit(String),
 }
 
-/// Parses a duration without a sign, such as a timeout. It is rounded to nanoseconds and may exceed Go's limit of 292 years.
+/// Parses a duration without a sign, such as a timeout. It is rounded to nanoseconds and may exceed
+/// Go's limit of 292 years.
 pub fn parse(text: &str) -> Result<Duration, Error> {
     let mut seconds = 0.0;
     for (number, unit) in terms(text)? {
@@ -24,12 +25,14 @@ pub fn parse(text: &str) -> Result<Duration, Error> {
     Duration::try_from_secs_f64(seconds).map_err(|_| Error::Overflow)
 }
 
-/// Parses a duration with an optional sign and truncates it to nanoseconds, like Go's `time.ParseDuration`.
+/// Parses a duration with an optional sign and truncates it to nanoseconds, like Go's
+/// `time.ParseDuration`.
 pub fn parse_nanos(text: &str) -> Result<i64, Error> {
     let mut nanos: i128 = 0;
     for (number, mut unit) in terms(text.strip_prefix(['+', '-']).unwrap_or(text))? {
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| Error::Overflow)? };
+        let whole: u64 =
+            if whole.is_empty() { 0 } else { whole.parse().map_err(|_| Error::Overflow)? };
         let mut term = i128::from(whole) * unit;
         for digit in fraction.chars() {
             unit /= 10;
@@ -46,7 +49,8 @@ fn terms(text: &str) -> Result<Vec<(&str, i128)>, Error> {
     let mut rest = if text == "0" { "0s" } else { text };
     let mut terms = Vec::new();
     while !rest.is_empty() || terms.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|character| !is_numeric(character)).unwrap_or(rest.len()));
+        let (number, after) =
+            rest.split_at(rest.find(|character| !is_numeric(character)).unwrap_or(rest.len()));
         let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));
         let unit = match unit {
             _ if number.trim_start_matches('.').is_empty() => return Err(Error::Invalid),
@@ -71,7 +75,9 @@ mod tests {
 
     #[test]
     fn units_are_summed() {
-        for (text, millis) in [("0", 0), ("300ms", 300), ("1h30m", 5_400_000), ("1.5h", 5_400_000), ("1m.5s", 60_500)] {
+        for (text, millis) in
+            [("0", 0), ("300ms", 300), ("1h30m", 5_400_000), ("1.5h", 5_400_000), ("1m.5s", 60_500)]
+        {
             assert_eq!(parse(text), Ok(Duration::from_millis(millis)), "{text}");
             assert_eq!(parse_nanos(&format!("-{text}")), Ok(millis as i64 * -1_000_000), "{text}");
         }

@@ -1,7 +1,8 @@
-//! Decides which of a server's or agent's environment variables reach its child processes and its TLS clients.
+//! Decides which of a server's or agent's environment variables reach its child processes and its
+//! TLS clients.
 //!
-//! Invariant: every child process of a server or an agent comes from [`command`] or [`async_command`]. A repository check
-//! enforces that.
+//! Invariant: every child process of a server or an agent comes from [`command`] or
+//! [`async_command`]. A repository check enforces that.
 
 use std::{
     env,
@@ -16,12 +17,15 @@ use rustls_native_certs::CertificateResult;
 /// The AWS tools' variable for a CA bundle.
 pub const AWS_CA_BUNDLE: &str = "AWS_CA_BUNDLE";
 const SSL_CERT_FILE: &str = "SSL_CERT_FILE";
-/// `AWS_*` variables that the backups do not read. They let an operator give child processes credentials of their own.
-const AWS_PROFILE_VARIABLES: [&str; 3] = ["AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"];
+/// `AWS_*` variables that the backups do not read. They let an operator give child processes
+/// credentials of their own.
+const AWS_PROFILE_VARIABLES: [&str; 3] =
+    ["AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"];
 /// Where Linux distributions store the system's CA certificates.
 const SYSTEM_CA_DIRECTORIES: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
 
-/// Searched after `PATH`, which has no `sbin` directories for an ordinary user or after a plain `su`.
+/// Searched after `PATH`, which has no `sbin` directories for an ordinary user or after a plain
+/// `su`.
 const SYSTEM_PATH: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
 static BACKUP_VARIABLES: OnceLock<BackupVariables> = OnceLock::new();
@@ -33,7 +37,8 @@ pub enum BackupVariables {
     None,
     /// `AWS_*`.
     Aws,
-    /// `AWS_*` and `SSL_CERT_FILE`, which names the S3 server's CA if that has no setting of its own.
+    /// `AWS_*` and `SSL_CERT_FILE`, which names the S3 server's CA if that has no setting of its
+    /// own.
     AwsAndSslCertFile,
 }
 
@@ -50,15 +55,18 @@ impl BackupVariables {
         }
     }
 
-    /// Applies to the whole process. A server calls this before it starts a child process or a TLS client.
+    /// Applies to the whole process. A server calls this before it starts a child process or a TLS
+    /// client.
     pub fn reserve(self) {
         BACKUP_VARIABLES.get_or_init(|| self);
     }
 
-    /// Without [`Self::reserve`], the server's flags are read from the environment, which the processes of a local cluster share.
+    /// Without [`Self::reserve`], the server's flags are read from the environment, which the
+    /// processes of a local cluster share.
     fn current() -> Self {
         BACKUP_VARIABLES.get().copied().unwrap_or_else(|| {
-            let uses_s3 = env::var("KONTIKI_BACKUP_LOCATION").is_ok_and(|location| location.starts_with("s3://"));
+            let uses_s3 = env::var("KONTIKI_BACKUP_LOCATION")
+                .is_ok_and(|location| location.starts_with("s3://"));
             Self::new(uses_s3, is_set("KONTIKI_BACKUP_S3_CA_FILE"))
         })
     }
@@ -80,12 +88,13 @@ fn is_set(name: &str) -> bool {
 /// Whether child processes must not inherit a variable.
 fn is_private(name: &OsStr, backups: BackupVariables) -> bool {
     let name = name.to_string_lossy();
-    // Kontiki's own settings include the join token. With `NOTIFY_SOCKET`, a child would report to systemd as the service.
+    // Kontiki's own settings include the join token. With `NOTIFY_SOCKET`, a child would report to
+    // systemd as the service.
     name.starts_with("KONTIKI_") || name == "NOTIFY_SOCKET" || backups.contains(&name)
 }
 
-/// A command that inherits this process's environment, except for Kontiki's settings and those of the backups. The caller can
-/// still set any variable.
+/// A command that inherits this process's environment, except for Kontiki's settings and those of
+/// the backups. The caller can still set any variable.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let backups = BackupVariables::current();
     let mut command = Command::new(program);
@@ -103,7 +112,8 @@ pub fn async_command(program: impl AsRef<OsStr>) -> tokio::process::Command {
 /// The `PATH` for system programs such as `nft`.
 #[must_use]
 pub fn search_path() -> OsString {
-    // Joining cannot fail: each directory is a constant or was split from `PATH`, so none contains the separator.
+    // Joining cannot fail: each directory is a constant or was split from `PATH`, so none contains
+    // the separator.
     env::join_paths(search_directories()).unwrap_or_default()
 }
 
@@ -114,20 +124,26 @@ pub fn has_program(name: &str) -> bool {
 }
 
 fn search_directories() -> impl Iterator<Item = PathBuf> {
-    let inherited: Vec<PathBuf> = env::split_paths(&env::var_os("PATH").unwrap_or_default()).collect();
-    inherited.into_iter().filter(|directory| directory.is_absolute()).chain(SYSTEM_PATH.map(PathBuf::from))
+    let inherited: Vec<PathBuf> =
+        env::split_paths(&env::var_os("PATH").unwrap_or_default()).collect();
+    inherited
+        .into_iter()
+        .filter(|directory| directory.is_absolute())
+        .chain(SYSTEM_PATH.map(PathBuf::from))
 }
 
 /// Loads the CAs that clients of registries, OIDC issuers, webhooks and proxies trust by default.
 ///
-/// `SSL_CERT_FILE` normally replaces the system's CAs. If it may be meant for S3 alone, it adds to them instead: it cannot be
-/// ignored, because the same file may also hold the CA of a registry.
+/// `SSL_CERT_FILE` normally replaces the system's CAs. If it may be meant for S3 alone, it adds to
+/// them instead: it cannot be ignored, because the same file may also hold the CA of a registry.
 #[must_use]
 pub fn trusted_cas() -> CertificateResult {
     let mut loaded = rustls_native_certs::load_native_certs();
     if BackupVariables::current() == BackupVariables::AwsAndSslCertFile {
         for directory in SYSTEM_CA_DIRECTORIES.map(Path::new) {
-            loaded.certs.extend(rustls_native_certs::load_certs_from_paths(None, Some(directory)).certs);
+            loaded
+                .certs
+                .extend(rustls_native_certs::load_certs_from_paths(None, Some(directory)).certs);
         }
     }
     loaded
@@ -139,13 +155,18 @@ mod tests {
 
     #[test]
     fn children_inherit_neither_own_settings_nor_those_of_backups() {
-        let all = "PATH HTTPS_PROXY KONTIKI_TOKEN NOTIFY_SOCKET AWS_PROFILE AWS_SECRET_ACCESS_KEY AWS_CA_BUNDLE SSL_CERT_FILE";
+        let all = "PATH HTTPS_PROXY KONTIKI_TOKEN NOTIFY_SOCKET AWS_PROFILE AWS_SECRET_ACCESS_KEY \
+                   AWS_CA_BUNDLE SSL_CERT_FILE";
         for (backups, expected) in [
-            (BackupVariables::None, "PATH HTTPS_PROXY AWS_PROFILE AWS_SECRET_ACCESS_KEY AWS_CA_BUNDLE SSL_CERT_FILE"),
+            (
+                BackupVariables::None,
+                "PATH HTTPS_PROXY AWS_PROFILE AWS_SECRET_ACCESS_KEY AWS_CA_BUNDLE SSL_CERT_FILE",
+            ),
             (BackupVariables::Aws, "PATH HTTPS_PROXY AWS_PROFILE SSL_CERT_FILE"),
             (BackupVariables::AwsAndSslCertFile, "PATH HTTPS_PROXY AWS_PROFILE"),
         ] {
-            let inherited: Vec<&str> = all.split(' ').filter(|name| !is_private(OsStr::new(name), backups)).collect();
+            let inherited: Vec<&str> =
+                all.split(' ').filter(|name| !is_private(OsStr::new(name), backups)).collect();
             assert_eq!(inherited.join(" "), expected, "{backups:?}");
         }
     }

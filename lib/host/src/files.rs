@@ -1,4 +1,5 @@
-//! File helpers, including atomic writes: a reader sees the old contents or the new, never a partial file.
+//! File helpers, including atomic writes: a reader sees the old contents or the new, never a
+//! partial file.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -9,9 +10,9 @@ use std::{
 
 use anyhow::{Context, Result};
 
-/// Writes `contents` to `path` with `mode` by syncing and renaming a temporary file, creating missing directories. An unchanged
-/// file is not replaced: a running node may have it bind-mounted, and once the source file is unlinked, that mount cannot be
-/// bind-mounted into pods.
+/// Writes `contents` to `path` with `mode` by syncing and renaming a temporary file, creating
+/// missing directories. An unchanged file is not replaced: a running node may have it bind-mounted,
+/// and once the source file is unlinked, that mount cannot be bind-mounted into pods.
 pub fn write_atomically(path: &Path, contents: &[u8], mode: u32) -> Result<()> {
     write(path, contents, mode, None)
 }
@@ -33,9 +34,11 @@ fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<Owner>) -> Resul
     create_directory(directory)?;
     let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
     let write = || -> std::io::Result<()> {
-        // The directory may be user-writable, so root must not follow a symlink here. If the removal fails, so does `create_new`.
+        // The directory may be user-writable, so root must not follow a symlink here. If the
+        // removal fails, so does `create_new`.
         let _ = fs::remove_file(&temporary);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+        let mut file =
+            OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
         if let Some((user, group)) = owner {
             fchown(&file, Some(user), Some(group))?;
         }
@@ -43,14 +46,16 @@ fn write(path: &Path, contents: &[u8], mode: u32, owner: Option<Owner>) -> Resul
         file.sync_all()?;
         fs::rename(&temporary, path)?;
         // A new directory survives a power cut only once its parent is synced too.
-        let mut changed = directory.ancestors().take(missing + 1).map(|changed| Path::new(".").join(changed));
+        let mut changed =
+            directory.ancestors().take(missing + 1).map(|changed| Path::new(".").join(changed));
         changed.try_for_each(|changed| File::open(changed)?.sync_all())
     };
     write().with_context(|| format!("write {}", path.display()))
 }
 
 fn is_unchanged(path: &Path, contents: &[u8], mode: u32) -> bool {
-    let same_mode = fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 0o7777 == mode);
+    let same_mode =
+        fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 0o7777 == mode);
     same_mode && fs::read(path).is_ok_and(|found| found == contents)
 }
 
@@ -71,7 +76,11 @@ pub fn create_directory(path: &Path) -> Result<()> {
 
 /// Opens a log file for appending, creating it if necessary.
 pub fn open_log(path: &Path) -> Result<File> {
-    OpenOptions::new().create(true).append(true).open(path).with_context(|| format!("open {}", path.display()))
+    OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(path)
+        .with_context(|| format!("open {}", path.display()))
 }
 
 /// Mode of files that hold keys.
@@ -113,7 +122,11 @@ mod tests {
         let path = directory.path().join("config");
         let other = directory.path().join("other");
         fs::write(&other, "somebody else's").unwrap();
-        std::os::unix::fs::symlink(&other, directory.path().join(format!("config.{}.tmp", std::process::id()))).unwrap();
+        std::os::unix::fs::symlink(
+            &other,
+            directory.path().join(format!("config.{}.tmp", std::process::id())),
+        )
+        .unwrap();
         write_atomically(&path, b"key", SECRET).unwrap();
         assert_eq!(fs::read_to_string(&other).unwrap(), "somebody else's");
         assert_eq!(fs::read_to_string(&path).unwrap(), "key");

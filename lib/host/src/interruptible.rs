@@ -1,4 +1,5 @@
-//! A stream that can be ended from outside, even after an HTTP upgrade has moved it to another task.
+//! A stream that can be ended from outside, even after an HTTP upgrade has moved it to another
+//! task.
 
 use std::{
     io::{ErrorKind, IoSlice, Result},
@@ -72,18 +73,31 @@ impl<S> Drop for Interruptible<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Interruptible<S> {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<Result<()>> {
         self.get_mut().poll_io(READER, context, |stream, context| stream.poll_read(context, buffer))
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Interruptible<S> {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<Result<usize>> {
         self.get_mut().poll_io(WRITER, context, |stream, context| stream.poll_write(context, bytes))
     }
 
-    fn poll_write_vectored(self: Pin<&mut Self>, context: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<Result<usize>> {
-        self.get_mut().poll_io(WRITER, context, |stream, context| stream.poll_write_vectored(context, slices))
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<Result<usize>> {
+        self.get_mut()
+            .poll_io(WRITER, context, |stream, context| stream.poll_write_vectored(context, slices))
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {

@@ -28,11 +28,18 @@ impl Lock {
         loop {
             match OpenOptions::new().write(true).create_new(true).mode(0o000).open(&path) {
                 Ok(_) => return Ok(Self(path)),
-                Err(error) if error.kind() == ErrorKind::AlreadyExists && Instant::now() < end => std::thread::sleep(POLL),
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                    bail!("{} exists: remove it unless kubectl is modifying the kubeconfig", path.display())
+                Err(error) if error.kind() == ErrorKind::AlreadyExists && Instant::now() < end => {
+                    std::thread::sleep(POLL)
                 }
-                Err(error) => return Err(error).with_context(|| format!("create {}", path.display())),
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                    bail!(
+                        "{} exists: remove it unless kubectl is modifying the kubeconfig",
+                        path.display()
+                    )
+                }
+                Err(error) => {
+                    return Err(error).with_context(|| format!("create {}", path.display()));
+                }
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Matches hosts against `NO_PROXY`, with the semantics of Go's `httpproxy` package, which containerd uses. No I/O.
+//! Matches hosts against `NO_PROXY`, with the semantics of Go's `httpproxy` package, which
+//! containerd uses. No I/O.
 
 use std::net::IpAddr;
 
@@ -27,7 +28,9 @@ impl NoProxy {
     /// Entries are separated by commas or white space.
     pub fn parse(text: &str) -> Self {
         let mut parsed = Self::default();
-        for entry in text.split(|c: char| c == ',' || c.is_whitespace()).filter(|entry| !entry.is_empty()) {
+        for entry in
+            text.split(|c: char| c == ',' || c.is_whitespace()).filter(|entry| !entry.is_empty())
+        {
             match rule(&entry.to_ascii_lowercase()) {
                 Some(rule) => parsed.rules.push(rule),
                 None => parsed.invalid.push(entry.to_owned()),
@@ -51,13 +54,19 @@ impl NoProxy {
     pub fn matches(&self, host: &str, port: u16) -> bool {
         let host = &host.trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase();
         let address = host.parse::<IpAddr>().ok();
-        let is_below = |domain: &str| address.is_none() && host.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'));
-        self.rules.iter().filter(|(_, only)| only.is_none_or(|only| only == port)).any(|(pattern, _)| match pattern {
-            Pattern::Any => true,
-            Pattern::Network(network) => address.is_some_and(|ip| network.contains(&ip) || network.contains(&ip.to_canonical())),
-            Pattern::Domain(domain) => host == domain || is_below(domain),
-            Pattern::Subdomains(domain) => is_below(domain),
-        })
+        let is_below = |domain: &str| {
+            address.is_none() && host.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'))
+        };
+        self.rules.iter().filter(|(_, only)| only.is_none_or(|only| only == port)).any(
+            |(pattern, _)| match pattern {
+                Pattern::Any => true,
+                Pattern::Network(network) => address.is_some_and(|ip| {
+                    network.contains(&ip) || network.contains(&ip.to_canonical())
+                }),
+                Pattern::Domain(domain) => host == domain || is_below(domain),
+                Pattern::Subdomains(domain) => is_below(domain),
+            },
+        )
     }
 }
 
@@ -73,13 +82,18 @@ fn pattern(text: &str) -> Option<Pattern> {
     if text == "*" {
         return Some(Pattern::Any);
     }
-    if let Ok(network) = text.parse().or_else(|_| text.trim_matches(['[', ']']).parse::<IpAddr>().map(IpNet::from)) {
+    if let Ok(network) =
+        text.parse().or_else(|_| text.trim_matches(['[', ']']).parse::<IpAddr>().map(IpNet::from))
+    {
         return Some(Pattern::Network(network));
     }
     let parent = text.strip_prefix("*.").or_else(|| text.strip_prefix('.'));
     let domain = parent.unwrap_or(text).trim_end_matches('.').to_owned();
-    let is_name = !domain.is_empty() && domain.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-    is_name.then(|| if parent.is_some() { Pattern::Subdomains(domain) } else { Pattern::Domain(domain) })
+    let is_name = !domain.is_empty()
+        && domain.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    is_name.then(|| {
+        if parent.is_some() { Pattern::Subdomains(domain) } else { Pattern::Domain(domain) }
+    })
 }
 
 #[cfg(test)]
@@ -94,18 +108,41 @@ mod tests {
             ("Corp.Test", "corp.test a.b.corp.test", "mycorp.test test"),
             (".a.test,*.b.test", "x.a.test x.b.test", "a.test b.test"),
             ("a.test:443,b.test:5000", "a.test x.a.test", "b.test"),
-            (" 192.0.2.1 ,,192.0.2.2:443,192.0.2.3:80", "192.0.2.1 192.0.2.2", "192.0.2.3 192.0.2.11"),
-            ("192.0.2.9/24,2001:db8::/32", "192.0.2.200 2001:db8::1", "198.51.100.1 2001:db9::1 a.test"),
-            ("2001:db8::1,[2001:db8::2]:443,[2001:db8::3]:80", "2001:db8::1 2001:db8::2", "2001:db8::3"),
+            (
+                " 192.0.2.1 ,,192.0.2.2:443,192.0.2.3:80",
+                "192.0.2.1 192.0.2.2",
+                "192.0.2.3 192.0.2.11",
+            ),
+            (
+                "192.0.2.9/24,2001:db8::/32",
+                "192.0.2.200 2001:db8::1",
+                "198.51.100.1 2001:db9::1 a.test",
+            ),
+            (
+                "2001:db8::1,[2001:db8::2]:443,[2001:db8::3]:80",
+                "2001:db8::1 2001:db8::2",
+                "2001:db8::3",
+            ),
             ("a.test.,b.test", "a.test. X.B.test.", ""),
-            ("::ffff:192.0.2.1,192.0.2.2", "[::ffff:192.0.2.1] ::ffff:192.0.2.2", "::ffff:192.0.2.3"),
+            (
+                "::ffff:192.0.2.1,192.0.2.2",
+                "[::ffff:192.0.2.1] ::ffff:192.0.2.2",
+                "::ffff:192.0.2.3",
+            ),
             (".1", "", "192.0.2.1"),
         ] {
             let no_proxy = NoProxy::parse(list);
             assert!(no_proxy.invalid.is_empty(), "{list}");
-            bypassed.split_whitespace().for_each(|host| assert!(no_proxy.matches(host, 443), "{list}: {host}"));
-            proxied.split_whitespace().for_each(|host| assert!(!no_proxy.matches(host, 443), "{list}: {host}"));
+            bypassed
+                .split_whitespace()
+                .for_each(|host| assert!(no_proxy.matches(host, 443), "{list}: {host}"));
+            proxied
+                .split_whitespace()
+                .for_each(|host| assert!(!no_proxy.matches(host, 443), "{list}: {host}"));
         }
-        assert_eq!(NoProxy::parse("192.168.*,a.test,10.0.0.0/33,<local>").invalid, ["192.168.*", "10.0.0.0/33", "<local>"]);
+        assert_eq!(
+            NoProxy::parse("192.168.*,a.test,10.0.0.0/33,<local>").invalid,
+            ["192.168.*", "10.0.0.0/33", "<local>"]
+        );
     }
 }

@@ -7,7 +7,8 @@ use std::{
 
 use anyhow::Result;
 
-/// A failed write to standard output. The wrapper type distinguishes it from the same I/O error on a socket.
+/// A failed write to standard output. The wrapper type distinguishes it from the same I/O error on
+/// a socket.
 #[derive(Debug, thiserror::Error)]
 #[error("write to standard output")]
 struct StdoutError(#[source] io::Error);
@@ -23,7 +24,8 @@ pub fn line(text: impl Display) -> Result<()> {
     write(format!("{text}\n"))
 }
 
-/// Whether `error` means that the reader of standard output, such as `head`, has exited. That is not a failure.
+/// Whether `error` means that the reader of standard output, such as `head`, has exited. That is
+/// not a failure.
 #[must_use]
 pub fn is_closed(error: &anyhow::Error) -> bool {
     error.downcast_ref::<StdoutError>().is_some_and(|error| error.0.kind() == ErrorKind::BrokenPipe)
@@ -35,7 +37,9 @@ mod tests {
 
     #[test]
     fn is_closed_matches_only_broken_pipe_on_stdout() {
-        let on_stdout = |kind: ErrorKind| anyhow::Error::new(StdoutError(kind.into())).context("print the status");
+        let on_stdout = |kind: ErrorKind| {
+            anyhow::Error::new(StdoutError(kind.into())).context("print the status")
+        };
         assert!(is_closed(&on_stdout(ErrorKind::BrokenPipe)));
         assert!(!is_closed(&on_stdout(ErrorKind::StorageFull)));
         assert!(!is_closed(&io::Error::from(ErrorKind::BrokenPipe).into()));

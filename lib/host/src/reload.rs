@@ -1,4 +1,5 @@
-//! A value that is loaded from files, and loaded again when they change. Certificates, CA bundles and keys rotate through it.
+//! A value that is loaded from files, and loaded again when they change. Certificates, CA bundles
+//! and keys rotate through it.
 
 use std::{
     fmt, fs,
@@ -25,8 +26,9 @@ pub fn stamp(path: &Path) -> Option<Stamp> {
     Some((file.dev(), file.ino(), file.len(), file.mtime(), file.mtime_nsec()))
 }
 
-/// The last value that loaded successfully. It is kept while the files are invalid, for example while a certificate has been
-/// replaced and its key has not. Each load yields a new `Arc`, so [`Arc::ptr_eq`] detects a reload.
+/// The last value that loaded successfully. It is kept while the files are invalid, for example
+/// while a certificate has been replaced and its key has not. Each load yields a new `Arc`, so
+/// [`Arc::ptr_eq`] detects a reload.
 pub struct Reloading<T> {
     paths: Vec<PathBuf>,
     load: Box<dyn Fn() -> anyhow::Result<T> + Send + Sync>,
@@ -37,7 +39,8 @@ struct Loaded<T> {
     value: Arc<T>,
     /// The files' stamps before the last load attempt.
     stamps: Vec<Option<Stamp>>,
-    /// A failed load is retried, because its cause may be transient, such as a lack of file descriptors.
+    /// A failed load is retried, because its cause may be transient, such as a lack of file
+    /// descriptors.
     has_failed: bool,
     checked: Instant,
 }
@@ -55,7 +58,8 @@ pub fn stamps(paths: &[PathBuf]) -> Vec<Option<Stamp>> {
 }
 
 impl<T: 'static> Reloading<T> {
-    /// Calls `load`, and again whenever one of `paths` is changed, created or removed. Fails if the first call does.
+    /// Calls `load`, and again whenever one of `paths` is changed, created or removed. Fails if the
+    /// first call does.
     pub fn new<E: Into<anyhow::Error> + 'static>(
         paths: Vec<PathBuf>,
         load: impl Fn() -> Result<T, E> + Send + Sync + 'static,
@@ -69,7 +73,11 @@ impl<T: 'static> Reloading<T> {
     /// A value that comes from no file.
     pub fn fixed(value: T) -> Self {
         let last = Mutex::new(Loaded::new(value, Vec::new()));
-        Self { paths: Vec::new(), load: Box::new(|| Err(anyhow::anyhow!("there is no file to load"))), last }
+        Self {
+            paths: Vec::new(),
+            load: Box::new(|| Err(anyhow::anyhow!("there is no file to load"))),
+            last,
+        }
     }
 
     /// The current value, at the cost of one `stat` for each file.
@@ -103,7 +111,11 @@ impl<T: 'static> Reloading<T> {
             }
             Err(error) if stamps != last.stamps => {
                 let error = format!("{error:#}");
-                tracing::warn!(files = ?self.paths, error, "cannot load the changed files; keeping their previous contents");
+                tracing::warn!(
+                    files = ?self.paths,
+                    error,
+                    "cannot load the changed files; keeping their previous contents",
+                );
                 (last.stamps, last.has_failed) = (stamps, true);
             }
             Err(_) => {}
@@ -127,8 +139,11 @@ mod tests {
     fn valid_change_is_loaded_and_invalid_change_keeps_the_last_value() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("number");
-        let open =
-            |file: PathBuf| Reloading::new(vec![file.clone()], move || anyhow::Ok(fs::read_to_string(&file)?.parse::<u32>()?));
+        let open = |file: PathBuf| {
+            Reloading::new(vec![file.clone()], move || {
+                anyhow::Ok(fs::read_to_string(&file)?.parse::<u32>()?)
+            })
+        };
         assert!(open(path.clone()).is_err());
         fs::write(&path, "1").unwrap();
         let number = open(path.clone()).unwrap();

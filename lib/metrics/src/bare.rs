@@ -1,4 +1,5 @@
-//! Counters without the `_total` suffix, for the few Kubernetes metrics that predate that convention.
+//! Counters without the `_total` suffix, for the few Kubernetes metrics that predate that
+//! convention.
 
 use std::fmt::Error;
 

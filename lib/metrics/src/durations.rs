@@ -1,4 +1,5 @@
-//! Latency histograms for hot paths. Unlike with prometheus-client's histograms, threads record without blocking each other.
+//! Latency histograms for hot paths. Unlike with prometheus-client's histograms, threads record
+//! without blocking each other.
 
 use std::fmt::Error;
 use std::sync::Arc;
@@ -26,18 +27,24 @@ fn nanoseconds(duration: Duration) -> u64 {
 }
 
 impl Durations {
-    /// Creates a histogram with `count` exponential buckets, starting at `first` with a factor of 2.
+    /// Creates a histogram with `count` exponential buckets, starting at `first` with a factor
+    /// of 2.
     #[must_use]
     pub fn doubling(first: Duration, count: u16) -> Self {
         let counts = (0..=count).map(|_| AtomicU64::new(0)).collect();
-        Self(Arc::new(Shared { first: nanoseconds(first).max(1), counts, nanoseconds: AtomicU64::new(0) }))
+        Self(Arc::new(Shared {
+            first: nanoseconds(first).max(1),
+            counts,
+            nanoseconds: AtomicU64::new(0),
+        }))
     }
 
     pub fn observe(&self, duration: Duration) {
         let shared = &*self.0;
         let taken = nanoseconds(duration);
         // The bucket index is the number of doublings from the first bound to the duration.
-        let doublings = taken.div_ceil(shared.first).max(1).next_power_of_two().trailing_zeros() as usize;
+        let doublings =
+            taken.div_ceil(shared.first).max(1).next_power_of_two().trailing_zeros() as usize;
         if let Some(count) = shared.counts.get(doublings.min(shared.counts.len() - 1)) {
             count.fetch_add(1, Ordering::Relaxed);
         }
@@ -60,7 +67,12 @@ impl EncodeMetric for Durations {
             *bound = f64::INFINITY;
         }
         let count = buckets.iter().map(|(_, count)| count).sum();
-        encoder.encode_histogram::<NoLabelSet>(seconds(shared.nanoseconds.load(Ordering::Relaxed)), count, &buckets, None)
+        encoder.encode_histogram::<NoLabelSet>(
+            seconds(shared.nanoseconds.load(Ordering::Relaxed)),
+            count,
+            &buckets,
+            None,
+        )
     }
 
     fn metric_type(&self) -> MetricType {

@@ -36,13 +36,18 @@ mod tests {
         let mut registry = Registry::default();
         registry.register("seconds", "Seconds", histogram);
         let page = crate::text(&registry).unwrap_or_default();
-        let bound = |line: &str| Some(line.strip_prefix("seconds_bucket{le=\"")?.split_once('"')?.0.to_owned());
+        let bound = |line: &str| {
+            Some(line.strip_prefix("seconds_bucket{le=\"")?.split_once('"')?.0.to_owned())
+        };
         page.lines().filter_map(bound).collect()
     }
 
     #[test]
     fn bucket_bounds_are_encoded_as_decimals() {
-        assert_eq!(bounds(doubling(0.001, 5)), ["0.001", "0.002", "0.004", "0.008", "0.016", "+Inf"]);
+        assert_eq!(
+            bounds(doubling(0.001, 5)),
+            ["0.001", "0.002", "0.004", "0.008", "0.016", "+Inf"]
+        );
         assert_eq!(bounds(usual())[..3], ["0.005", "0.01", "0.025"]);
         assert_eq!(bounds(usual())[8..], ["2.5", "5.0", "10.0", "+Inf"]);
     }

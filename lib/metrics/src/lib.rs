@@ -1,7 +1,7 @@
 //! Metrics in the form that Kubernetes and etcd components serve.
 //!
-//! Encodes registries in the Prometheus text format, and provides the process metrics and the histogram and counter types that
-//! several crates share.
+//! Encodes registries in the Prometheus text format, and provides the process metrics and the
+//! histogram and counter types that several crates share.
 
 mod bare;
 mod durations;

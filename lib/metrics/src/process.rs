@@ -1,5 +1,5 @@
-//! The standard process metrics of Prometheus client libraries: memory, CPU time and file descriptors.
-//! <https://prometheus.io/docs/instrumenting/writing_clientlibs/#process-metrics>
+//! The standard process metrics of Prometheus client libraries: memory, CPU time and file
+//! descriptors. <https://prometheus.io/docs/instrumenting/writing_clientlibs/#process-metrics>
 
 use std::fmt::Error;
 use std::fs;
@@ -24,7 +24,8 @@ pub fn register(registry: &mut Registry) {
 #[derive(Debug)]
 struct Process;
 
-/// Field indexes in `/proc/self/stat`, counted from the first field after the command name, which may contain spaces.
+/// Field indexes in `/proc/self/stat`, counted from the first field after the command name, which
+/// may contain spaces.
 const USER_TIME: usize = 11;
 const SYSTEM_TIME: usize = 12;
 const START_TIME: usize = 19;
@@ -43,10 +44,16 @@ struct Stats {
 impl Stats {
     /// Parses the contents of `/proc/self/stat` and, for the boot time, `/proc/stat`.
     fn read(own: &str, machine: &str, ticks: f64, page_bytes: f64) -> Option<Self> {
-        let fields: Vec<f64> =
-            own.rsplit_once(')')?.1.split_whitespace().map(|field| field.parse().unwrap_or_default()).collect();
+        let fields: Vec<f64> = own
+            .rsplit_once(')')?
+            .1
+            .split_whitespace()
+            .map(|field| field.parse().unwrap_or_default())
+            .collect();
         let field = |position: usize| fields.get(position).copied();
-        let began = machine.lines().find_map(|line| line.strip_prefix("btime ")?.trim().parse::<f64>().ok())?;
+        let began = machine
+            .lines()
+            .find_map(|line| line.strip_prefix("btime ")?.trim().parse::<f64>().ok())?;
         Some(Self {
             cpu_seconds: (field(USER_TIME)? + field(SYSTEM_TIME)?) / ticks,
             start_time_seconds: began + field(START_TIME)? / ticks,
@@ -59,18 +66,27 @@ impl Stats {
         let of_system = |name| sysconf(name).ok().flatten().map(|value| value as f64);
         let own = fs::read_to_string("/proc/self/stat").ok()?;
         let machine = fs::read_to_string("/proc/stat").ok()?;
-        Self::read(&own, &machine, of_system(SysconfVar::CLK_TCK)?, of_system(SysconfVar::PAGE_SIZE)?)
+        Self::read(
+            &own,
+            &machine,
+            of_system(SysconfVar::CLK_TCK)?,
+            of_system(SysconfVar::PAGE_SIZE)?,
+        )
     }
 }
 
-/// Parses IP bytes received and sent from `/proc/self/net/netstat`. As in the Go client, they cover the whole network namespace.
+/// Parses IP bytes received and sent from `/proc/self/net/netstat`. As in the Go client, they cover
+/// the whole network namespace.
 fn network_bytes(netstat: &str) -> (f64, f64) {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let names = lines.next().unwrap_or_default();
     let values = lines.next().unwrap_or_default();
     let value = |wanted: &str| {
         let mut fields = names.split_whitespace().zip(values.split_whitespace());
-        fields.find(|(name, _)| *name == wanted).and_then(|(_, value)| value.parse().ok()).unwrap_or_default()
+        fields
+            .find(|(name, _)| *name == wanted)
+            .and_then(|(_, value)| value.parse().ok())
+            .unwrap_or_default()
     };
     (value("InOctets"), value("OutOctets"))
 }
@@ -78,23 +94,49 @@ fn network_bytes(netstat: &str) -> (f64, f64) {
 impl Collector for Process {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let stats = Stats::now().unwrap_or_default();
-        let (received, sent) = network_bytes(&fs::read_to_string("/proc/self/net/netstat").unwrap_or_default());
+        let (received, sent) =
+            network_bytes(&fs::read_to_string("/proc/self/net/netstat").unwrap_or_default());
         for (name, help, value) in [
             ("process_cpu_seconds", "Total CPU time in seconds", stats.cpu_seconds),
-            ("process_network_receive_bytes", "IP bytes received in the process's network namespace", received),
-            ("process_network_transmit_bytes", "IP bytes sent from the process's network namespace", sent),
+            (
+                "process_network_receive_bytes",
+                "IP bytes received in the process's network namespace",
+                received,
+            ),
+            (
+                "process_network_transmit_bytes",
+                "IP bytes sent from the process's network namespace",
+                sent,
+            ),
         ] {
             let counter = ConstCounter::new(value);
-            counter.encode(encoder.encode_descriptor(name, help, None, counter.metric_type())?)?;
+            counter.encode(encoder.encode_descriptor(
+                name,
+                help,
+                None,
+                counter.metric_type(),
+            )?)?;
         }
         let open = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as f64;
         let limit = |resource| getrlimit(resource).map_or(0, |(soft, _)| soft) as f64;
         let most = limit(Resource::RLIMIT_NOFILE);
         for (name, help, value) in [
-            ("process_start_time_seconds", "Process start time in seconds since the Unix epoch", stats.start_time_seconds),
+            (
+                "process_start_time_seconds",
+                "Process start time in seconds since the Unix epoch",
+                stats.start_time_seconds,
+            ),
             ("process_virtual_memory_bytes", "Virtual memory size in bytes", stats.virtual_bytes),
-            ("process_virtual_memory_max_bytes", "Maximum virtual memory size in bytes", limit(Resource::RLIMIT_AS)),
-            ("process_resident_memory_bytes", "Resident memory size in bytes", stats.resident_bytes),
+            (
+                "process_virtual_memory_max_bytes",
+                "Maximum virtual memory size in bytes",
+                limit(Resource::RLIMIT_AS),
+            ),
+            (
+                "process_resident_memory_bytes",
+                "Resident memory size in bytes",
+                stats.resident_bytes,
+            ),
             ("process_open_fds", "Number of open file descriptors", open),
             ("process_max_fds", "Maximum number of open file descriptors", most),
             // etcd's names for `process_open_fds` and `process_max_fds`.
@@ -114,7 +156,8 @@ mod tests {
 
     #[test]
     fn process_stats_are_parsed_from_proc_stat() {
-        let own = "7 (a (b) c) S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 9 0 1000 4096000 300 1844 1 1";
+        let own = "7 (a (b) c) S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 9 0 1000 4096000 \
+                   300 1844 1 1";
         let stats = Stats::read(own, "cpu 1 2 3\nbtime 1700000000\n", 100.0, 4096.0);
         let expected = Stats {
             cpu_seconds: 3.0,
@@ -128,7 +171,8 @@ mod tests {
 
     #[test]
     fn network_bytes_are_parsed_by_column_name() {
-        let netstat = "TcpExt: InOctets\nTcpExt: 1\nIpExt: InNoRoutes InOctets OutOctets\nIpExt: 0 25 200\n";
+        let netstat =
+            "TcpExt: InOctets\nTcpExt: 1\nIpExt: InNoRoutes InOctets OutOctets\nIpExt: 0 25 200\n";
         assert_eq!(network_bytes(netstat), (25.0, 200.0));
         assert_eq!(network_bytes(""), (0.0, 0.0));
     }
@@ -138,7 +182,12 @@ mod tests {
         let mut registry = Registry::default();
         register(&mut registry);
         let text = crate::text(&registry).expect("a page");
-        for name in ["process_cpu_seconds_total ", "process_resident_memory_bytes ", "process_open_fds ", "go_threads "] {
+        for name in [
+            "process_cpu_seconds_total ",
+            "process_resident_memory_bytes ",
+            "process_open_fds ",
+            "go_threads ",
+        ] {
             assert!(text.lines().any(|line| line.starts_with(name)), "{name} is missing in {text}");
         }
     }

@@ -1,8 +1,10 @@
-//! The Go runtime metrics that dashboards for etcd, Kubernetes and other Go programs query: tasks, threads and memory.
+//! The Go runtime metrics that dashboards for etcd, Kubernetes and other Go programs query: tasks,
+//! threads and memory.
 //! <https://pkg.go.dev/github.com/prometheus/client_golang/prometheus/collectors#NewGoCollector>
 //!
-//! The names are Go's and the values are the closest equivalents: async tasks for goroutines, and for the heap the process's
-//! anonymous memory as the kernel counts it, including thread stacks. There is no garbage collector.
+//! The names are Go's and the values are the closest equivalents: async tasks for goroutines, and
+//! for the heap the process's anonymous memory as the kernel counts it, including thread stacks.
+//! There is no garbage collector.
 
 use std::fmt::Error;
 use std::fs;
@@ -28,8 +30,8 @@ pub struct Tasks {
 
 static TASKS: OnceLock<fn() -> Tasks> = OnceLock::new();
 
-/// Sets the function that provides task statistics. Call it from `main`; only the first call has an effect. Without it, the
-/// counts are zero.
+/// Sets the function that provides task statistics. Call it from `main`; only the first call has an
+/// effect. Without it, the counts are zero.
 pub fn count_tasks_by(count: fn() -> Tasks) {
     TASKS.get_or_init(|| count);
 }
@@ -78,25 +80,36 @@ impl ProcessStatus {
     fn read(status: &str) -> Self {
         let number = |name: &str| {
             let rest = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-            rest.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok()).unwrap_or_default()
+            rest.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok())
+                .unwrap_or_default()
         };
         Self { threads: number("Threads"), bytes: (number("RssAnon") + number("VmSwap")) * 1024 }
     }
 }
 
-fn gauge(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: f64) -> Result<(), Error> {
+fn gauge(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    value: f64,
+) -> Result<(), Error> {
     ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)
 }
 
 impl Collector for Runtime {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
-        let held = ProcessStatus::read(&fs::read_to_string("/proc/self/status").unwrap_or_default());
+        let held =
+            ProcessStatus::read(&fs::read_to_string("/proc/self/status").unwrap_or_default());
         let tasks = TASKS.get().map_or_else(Tasks::default, |count| count());
         let bytes = held.bytes as f64;
         for (name, help, value) in [
             ("go_goroutines", "Number of live async tasks", tasks.alive as f64),
             ("go_threads", "Number of OS threads", held.threads as f64),
-            ("go_sched_gomaxprocs_threads", "Number of worker threads that run tasks", tasks.workers as f64),
+            (
+                "go_sched_gomaxprocs_threads",
+                "Number of worker threads that run tasks",
+                tasks.workers as f64,
+            ),
             ("go_memstats_alloc_bytes", "Anonymous memory of the process in bytes", bytes),
             ("go_memstats_heap_alloc_bytes", "Anonymous memory of the process in bytes", bytes),
             ("go_memstats_heap_inuse_bytes", "Anonymous memory of the process in bytes", bytes),
@@ -111,14 +124,25 @@ impl Collector for Runtime {
             gauge(&mut encoder, name, help, 0.0)?;
         }
         for (name, help) in ZERO_COUNTERS {
-            ConstCounter::new(0_u64).encode(encoder.encode_descriptor(name, help, None, MetricType::Counter)?)?;
+            ConstCounter::new(0_u64).encode(encoder.encode_descriptor(
+                name,
+                help,
+                None,
+                MetricType::Counter,
+            )?)?;
         }
         let help = "Always 0: there is no garbage collector";
-        let mut pauses = encoder.encode_descriptor("go_gc_duration_seconds", help, None, MetricType::Gauge)?;
+        let mut pauses =
+            encoder.encode_descriptor("go_gc_duration_seconds", help, None, MetricType::Gauge)?;
         for quantile in ["0", "0.25", "0.5", "0.75", "1"] {
             ConstGauge::new(0_i64).encode(pauses.encode_family(&[("quantile", quantile)])?)?;
         }
-        let mut version = encoder.encode_descriptor("go_info", "Placeholder: there is no Go runtime", None, MetricType::Gauge)?;
+        let mut version = encoder.encode_descriptor(
+            "go_info",
+            "Placeholder: there is no Go runtime",
+            None,
+            MetricType::Gauge,
+        )?;
         ConstGauge::new(1_i64).encode(version.encode_family(&[("version", GO_VERSION)])?)
     }
 }
@@ -132,7 +156,12 @@ mod tests {
 
     #[test]
     fn memory_usage_excludes_file_backed_pages() {
-        let status = "Name:\ta\nVmRSS:\t  900 kB\nRssAnon:\t     300 kB\nRssFile:\t 600 kB\nVmSwap:\t  20 kB\nThreads:\t7\n";
+        let status = "Name:\ta\n\
+                      VmRSS:\t  900 kB\n\
+                      RssAnon:\t     300 kB\n\
+                      RssFile:\t 600 kB\n\
+                      VmSwap:\t  20 kB\n\
+                      Threads:\t7\n";
         assert_eq!(ProcessStatus::read(status), ProcessStatus { threads: 7, bytes: 320 * 1024 });
         assert_eq!(ProcessStatus::read(""), ProcessStatus::default());
     }
@@ -145,7 +174,8 @@ mod tests {
         let page = crate::text(&registry).unwrap();
         for line in ["go_goroutines 12", "go_sched_gomaxprocs_threads 3"] {
             assert!(
-                page.lines().any(|reported| reported.strip_suffix(".0").unwrap_or(reported) == line),
+                page.lines()
+                    .any(|reported| reported.strip_suffix(".0").unwrap_or(reported) == line),
                 "{line} is not in\n{page}"
             );
         }

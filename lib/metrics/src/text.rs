@@ -1,4 +1,5 @@
-//! The Prometheus text format, which every scraper reads. prometheus-client writes OpenMetrics, which differs in a few lines.
+//! The Prometheus text format, which every scraper reads. prometheus-client writes OpenMetrics,
+//! which differs in a few lines.
 //! <https://prometheus.io/docs/instrumenting/exposition_formats/#text-based-format>
 
 use std::fmt::Error;
@@ -15,9 +16,9 @@ pub fn text(registry: &Registry) -> Result<String, Error> {
     Ok(plain(&open))
 }
 
-/// Converts OpenMetrics to the Prometheus text format. In OpenMetrics, a counter's `HELP` and `TYPE` lines omit the `_total`
-/// suffix that its samples have. In the output, these lines use the same name as the samples, which has no suffix only for a
-/// [`BareCounter`](crate::BareCounter).
+/// Converts OpenMetrics to the Prometheus text format. In OpenMetrics, a counter's `HELP` and
+/// `TYPE` lines omit the `_total` suffix that its samples have. In the output, these lines use the
+/// same name as the samples, which has no suffix only for a [`BareCounter`](crate::BareCounter).
 fn plain(open: &str) -> String {
     let mut text = String::with_capacity(open.len());
     let mut help = None;
@@ -25,10 +26,16 @@ fn plain(open: &str) -> String {
     while let Some(line) = lines.next() {
         if let Some(rest) = line.strip_prefix("# HELP ") {
             help = rest.split_once(' ');
-        } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' ')) {
-            let is_bare = |sample: &&str| sample.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
+        } else if let Some((name, kind)) =
+            line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' '))
+        {
+            let is_bare = |sample: &&str| {
+                sample.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']))
+            };
             let (ending, kind) = match kind {
-                "counter" => (if lines.peek().is_some_and(is_bare) { "" } else { "_total" }, "counter"),
+                "counter" => {
+                    (if lines.peek().is_some_and(is_bare) { "" } else { "_total" }, "counter")
+                }
                 "info" => ("_info", "gauge"),
                 "unknown" => ("", "untyped"),
                 kind => ("", kind),
@@ -61,9 +68,15 @@ mod tests {
         changes.get_or_create(&[("operation", "create")]).inc();
         registry.register("changes", "Changes", changes);
         registry.register("depth", "Depth", Gauge::<i64>::default());
-        let page = "# HELP requests_total Requests.\n# TYPE requests_total counter\nrequests_total 1\n\
-                    # HELP changes Changes.\n# TYPE changes counter\nchanges{operation=\"create\"} 1\n\
-                    # HELP depth Depth.\n# TYPE depth gauge\ndepth 0\n";
+        let page = "# HELP requests_total Requests.\n\
+                    # TYPE requests_total counter\n\
+                    requests_total 1\n\
+                    # HELP changes Changes.\n\
+                    # TYPE changes counter\n\
+                    changes{operation=\"create\"} 1\n\
+                    # HELP depth Depth.\n\
+                    # TYPE depth gauge\n\
+                    depth 0\n";
         assert_eq!(text(&registry).as_deref(), Ok(page));
     }
 }

@@ -1,8 +1,9 @@
 //! A cluster's keys and certificates.
 //!
-//! There are three CAs: one for the API servers and the nodes; one for the store's members and clients, so that a node's
-//! certificate gives no access to the store; and the front-proxy CA, for requests to aggregated API servers. As Kubernetes
-//! expects, a leaf certificate has the user in its common name and the groups in its organization:
+//! There are three CAs: one for the API servers and the nodes; one for the store's members and
+//! clients, so that a node's certificate gives no access to the store; and the front-proxy CA, for
+//! requests to aggregated API servers. As Kubernetes expects, a leaf certificate has the user in
+//! its common name and the groups in its organization:
 //! <https://kubernetes.io/docs/setup/best-practices/certificates/>.
 
 mod sec1;
@@ -13,8 +14,8 @@ use anyhow::{Context, Result};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use kontiki_host::files::{PUBLIC, SECRET, write_atomically};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PublicKeyData, SanType, SubjectPublicKeyInfo, date_time_ymd,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SubjectPublicKeyInfo, date_time_ymd,
 };
 use serde_json::json;
 
@@ -28,7 +29,8 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// The key for a kubeconfig. An EC key is converted to SEC 1, because the fabric8 Java client reads any PKCS #8 key as RSA.
+    /// The key for a kubeconfig. An EC key is converted to SEC 1, because the fabric8 Java client
+    /// reads any PKCS #8 key as RSA.
     #[must_use]
     pub fn kubeconfig_key(&self) -> String {
         sec1::from_pkcs8(&self.key).unwrap_or_else(|| self.key.clone())
@@ -36,7 +38,11 @@ impl Pair {
 
     /// Writes `NAME.crt` and `NAME.key`.
     pub fn write(&self, directory: &Path, name: &str) -> Result<()> {
-        write_atomically(&directory.join(format!("{name}.crt")), self.certificate.as_bytes(), PUBLIC)?;
+        write_atomically(
+            &directory.join(format!("{name}.crt")),
+            self.certificate.as_bytes(),
+            PUBLIC,
+        )?;
         write_atomically(&directory.join(format!("{name}.key")), self.key.as_bytes(), SECRET)
     }
 
@@ -75,7 +81,11 @@ impl Authority {
         let key = KeyPair::generate().context("generate a CA key")?;
         let mut parameters = parameters(common_name, &[])?;
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
+        parameters.key_usages = vec![
+            KeyUsagePurpose::KeyCertSign,
+            KeyUsagePurpose::CrlSign,
+            KeyUsagePurpose::DigitalSignature,
+        ];
         let certificate = parameters.self_signed(&key).context("sign a CA certificate")?;
         let pair = Pair { certificate: certificate.pem(), key: key.serialize_pem() };
         Ok(Self { issuer: Issuer::new(parameters, key), pair })
@@ -84,9 +94,12 @@ impl Authority {
     /// Reads `NAME.crt` and `NAME.key`.
     pub fn read(directory: &Path, name: &str) -> Result<Self> {
         let pair = Pair::read(directory, name)?;
-        let invalid = |extension: &str| format!("parse {}", directory.join(format!("{name}.{extension}")).display());
+        let invalid = |extension: &str| {
+            format!("parse {}", directory.join(format!("{name}.{extension}")).display())
+        };
         let key = KeyPair::from_pem(&pair.key).with_context(|| invalid("key"))?;
-        let issuer = Issuer::from_ca_cert_pem(&pair.certificate, key).with_context(|| invalid("crt"))?;
+        let issuer =
+            Issuer::from_ca_cert_pem(&pair.certificate, key).with_context(|| invalid("crt"))?;
         Ok(Self { pair, issuer })
     }
 
@@ -112,49 +125,74 @@ impl Authority {
         &self.pair.key
     }
 
-    /// Generates a key and a client certificate. With SANs, the certificate is also valid for server authentication.
+    /// Generates a key and a client certificate. With SANs, the certificate is also valid for
+    /// server authentication.
     pub fn sign(&self, leaf: &Leaf<'_>) -> Result<Pair> {
         let key = KeyPair::generate().context("generate a key")?;
-        let certificate = self.sign_leaf(leaf, &key, parameters(leaf.common_name, leaf.organizations)?)?;
+        let certificate =
+            self.sign_leaf(leaf, &key, parameters(leaf.common_name, leaf.organizations)?)?;
         Ok(Pair { certificate, key: key.serialize_pem() })
     }
 
-    /// Signs a certificate like [`Self::sign`], but for a given public key and period. The key and the result are PEM.
-    pub fn issue(&self, leaf: &Leaf<'_>, public_key: &str, not_before: SystemTime, not_after: SystemTime) -> Result<String> {
+    /// Signs a certificate like [`Self::sign`], but for a given public key and period. The key and
+    /// the result are PEM.
+    pub fn issue(
+        &self,
+        leaf: &Leaf<'_>,
+        public_key: &str,
+        not_before: SystemTime,
+        not_after: SystemTime,
+    ) -> Result<String> {
         let key = SubjectPublicKeyInfo::from_pem(public_key).context("parse the public key")?;
         let mut parameters = parameters(leaf.common_name, leaf.organizations)?;
         (parameters.not_before, parameters.not_after) = (not_before.into(), not_after.into());
         self.sign_leaf(leaf, &key, parameters)
     }
 
-    fn sign_leaf(&self, leaf: &Leaf<'_>, key: &impl PublicKeyData, mut parameters: CertificateParams) -> Result<String> {
+    fn sign_leaf(
+        &self,
+        leaf: &Leaf<'_>,
+        key: &impl PublicKeyData,
+        mut parameters: CertificateParams,
+    ) -> Result<String> {
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if !(leaf.dns_names.is_empty() && leaf.addresses.is_empty()) {
             parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         for name in leaf.dns_names {
-            let name = name.as_str().try_into().with_context(|| format!("invalid DNS name {name} for a certificate"))?;
+            let name = name
+                .as_str()
+                .try_into()
+                .with_context(|| format!("invalid DNS name {name} for a certificate"))?;
             parameters.subject_alt_names.push(SanType::DnsName(name));
         }
-        parameters.subject_alt_names.extend(leaf.addresses.iter().map(|address| SanType::IpAddress(*address)));
+        parameters
+            .subject_alt_names
+            .extend(leaf.addresses.iter().map(|address| SanType::IpAddress(*address)));
         parameters.use_authority_key_identifier_extension = true;
-        let certificate =
-            parameters.signed_by(key, &self.issuer).with_context(|| format!("sign a certificate for {}", leaf.common_name))?;
+        let certificate = parameters
+            .signed_by(key, &self.issuer)
+            .with_context(|| format!("sign a certificate for {}", leaf.common_name))?;
         Ok(certificate.pem())
     }
 }
 
-/// Generates a signing key for ServiceAccount tokens. Returns the private (PKCS #8) and the public key as PEM.
+/// Generates a signing key for ServiceAccount tokens. Returns the private (PKCS #8) and the public
+/// key as PEM.
 pub fn service_account_key() -> Result<(String, String)> {
     let key = KeyPair::generate().context("generate the ServiceAccount signing key")?;
     Ok((key.serialize_pem(), key.public_key_pem()))
 }
 
-/// An EncryptionConfiguration, as YAML, that encrypts Secrets with a new key and still reads unencrypted ones.
+/// An EncryptionConfiguration, as YAML, that encrypts Secrets with a new key and still reads
+/// unencrypted ones.
 pub fn encryption_configuration() -> Result<String> {
     let secret = BASE64_STANDARD.encode(rand::random::<[u8; 32]>());
-    let providers = json!([{ "aesgcm": { "keys": [{ "name": "key1", "secret": secret }] } }, { "identity": {} }]);
+    let providers = json!([
+        { "aesgcm": { "keys": [{ "name": "key1", "secret": secret }] } },
+        { "identity": {} },
+    ]);
     let configuration = json!({
         "apiVersion": "apiserver.config.k8s.io/v1",
         "kind": "EncryptionConfiguration",
@@ -171,7 +209,8 @@ fn parameters(common_name: &str, organizations: &[&str]) -> Result<CertificatePa
     }
     name.push(DnType::CommonName, common_name);
     parameters.distinguished_name = name;
-    // A wide validity period tolerates clock skew. These certificates are replaced by rotation, not on expiry.
+    // A wide validity period tolerates clock skew. These certificates are replaced by rotation, not
+    // on expiry.
     parameters.not_before = date_time_ymd(2024, 1, 1);
     parameters.not_after = date_time_ymd(2044, 1, 1);
     Ok(parameters)

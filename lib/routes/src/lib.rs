@@ -2,23 +2,27 @@
 //!
 //! # From the controller to the nodes
 //!
-//! The table is the union of its [`Shard`]s, one for each Ingress, Gateway, HTTPRoute or GRPCRoute. A shard is a cluster record of
-//! the kind [`RECORD_KIND`]: JSON in the key `record` of a Secret in `kube-system`. A node may list and watch the Secrets there with
-//! exactly [`FIELD_SELECTOR`]; a server without ingress support responds with 403. Each shard is replaced atomically, and shards
-//! arrive in any order. While no shard has a listener, no data plane runs. Agents resolve Services to endpoints themselves.
+//! The table is the union of its [`Shard`]s, one for each Ingress, Gateway, HTTPRoute or GRPCRoute.
+//! A shard is a cluster record of the kind [`RECORD_KIND`]: JSON in the key `record` of a Secret in
+//! `kube-system`. A node may list and watch the Secrets there with exactly [`FIELD_SELECTOR`]; a
+//! server without ingress support responds with 403. Each shard is replaced atomically, and shards
+//! arrive in any order. While no shard has a listener, no data plane runs. Agents resolve Services
+//! to endpoints themselves.
 //!
 //! # From the nodes to the controller
 //!
-//! An agent reports what it serves in [`PORTS_ANNOTATION`] and [`ADDRESS_ANNOTATION`]. The objects' statuses derive from them.
+//! An agent reports what it serves in [`PORTS_ANNOTATION`] and [`ADDRESS_ANNOTATION`]. The objects'
+//! statuses derive from them.
 //!
 //! # Matching
 //!
-//! Of the routes that match a request's port, host, path, method, headers and query, the one with the least
-//! [`Route::precedence`] handles it. If there is none, the response is 404. Of the certificates that match a connection's port and
-//! server name, the one with the least `(Host::precedence, Source)` is presented. The controller has already checked all grants.
+//! Of the routes that match a request's port, host, path, method, headers and query, the one with
+//! the least [`Route::precedence`] handles it. If there is none, the response is 404. Of the
+//! certificates that match a connection's port and server name, the one with the least
+//! `(Host::precedence, Source)` is presented. The controller has already checked all grants.
 //!
-//! If the most specific [`Claim::Host`] for a name belongs to one namespace, less specific routes and certificates of another match
-//! that name only if a holding [admits](Holding::admits) them.
+//! If the most specific [`Claim::Host`] for a name belongs to one namespace, less specific routes
+//! and certificates of another match that name only if a holding [admits](Holding::admits) them.
 
 mod ownership;
 mod ports;
@@ -36,10 +40,12 @@ pub const RECORD_KIND: &str = "routes";
 pub const SECRET_TYPE: &str = "kontiki.io/routes";
 pub const FIELD_SELECTOR: &str = "type=kontiki.io/routes";
 
-/// Node annotation: the listener ports that the node serves, such as `80,443`. Absent while it serves none.
+/// Node annotation: the listener ports that the node serves, such as `80,443`. Absent while it
+/// serves none.
 pub const PORTS_ANNOTATION: &str = "kontiki.io/ingress-ports";
-/// Optional Node annotation: the IP address or DNS name at which clients reach those ports, such as `localhost` in a local cluster.
-/// The default is the Node's external address, or else its internal one.
+/// Optional Node annotation: the IP address or DNS name at which clients reach those ports, such as
+/// `localhost` in a local cluster. The default is the Node's external address, or else its internal
+/// one.
 pub const ADDRESS_ANNOTATION: &str = "kontiki.io/ingress-address";
 
 /// The port of Ingresses without TLS. No listener on it has TLS.
@@ -78,7 +84,8 @@ impl Shard {
     }
 }
 
-/// The object that a shard was compiled from. Among objects that may use a host, the lesser one is older and wins a conflict.
+/// The object that a shard was compiled from. Among objects that may use a host, the lesser one is
+/// older and wins a conflict.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Source {
     /// Creation time in Unix seconds.
@@ -88,7 +95,8 @@ pub struct Source {
     pub kind: String,
 }
 
-/// A port to serve. Many shards may name it; if they disagree about `tls` during a change, TLS wins.
+/// A port to serve. Many shards may name it; if they disagree about `tls` during a change, TLS
+/// wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Listener {
     pub port: u16,
@@ -108,11 +116,16 @@ pub struct Certificate {
 
 impl std::fmt::Debug for Certificate {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Certificate").field("port", &self.port).field("hosts", &self.hosts).finish_non_exhaustive()
+        formatter
+            .debug_struct("Certificate")
+            .field("port", &self.port)
+            .field("hosts", &self.hosts)
+            .finish_non_exhaustive()
     }
 }
 
-/// A pattern for a lowercase host name without a port. The wildcards hold the domain: `example.com` for `*.example.com`.
+/// A pattern for a lowercase host name without a port. The wildcards hold the domain: `example.com`
+/// for `*.example.com`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Host {
     Exact(String),
@@ -127,7 +140,9 @@ pub enum Host {
 impl Host {
     #[must_use]
     pub fn matches(&self, name: &str) -> bool {
-        let labels = |domain: &str| name.strip_suffix(domain)?.strip_suffix('.').filter(|labels| !labels.is_empty());
+        let labels = |domain: &str| {
+            name.strip_suffix(domain)?.strip_suffix('.').filter(|labels| !labels.is_empty())
+        };
         match self {
             Self::Exact(exact) => name == exact,
             Self::OneLabel(domain) => labels(domain).is_some_and(|labels| !labels.contains('.')),
@@ -156,7 +171,8 @@ pub struct Route {
     pub method: Option<String>,
     /// Lowercase names with exact values, all required.
     pub headers: Vec<(String, String)>,
-    /// Names with exact, decoded values, all required. Only the first value of a repeated parameter counts.
+    /// Names with exact, decoded values, all required. Only the first value of a repeated parameter
+    /// counts.
     pub query: Vec<(String, String)>,
     /// CIDRs. If there are any, other clients get 403.
     pub allowed_sources: Vec<String>,
@@ -166,7 +182,8 @@ pub struct Route {
 }
 
 impl Route {
-    /// A route that ranks last for its host, and keeps requests from the routes of less specific hosts.
+    /// A route that ranks last for its host, and keeps requests from the routes of less specific
+    /// hosts.
     #[must_use]
     pub fn boundary(port: u16, host: Host) -> Self {
         Self { port, host, action: Action::Respond(404), ..Self::default() }
@@ -177,7 +194,8 @@ impl Route {
         self.path == Path::Fallback && self.action == Action::Respond(404)
     }
 
-    /// Sort key, with the source of the route's shard. Among equal routes, the first in the shard wins.
+    /// Sort key, with the source of the route's shard. Among equal routes, the first in the shard
+    /// wins.
     #[must_use]
     pub fn precedence<'a>(&self, source: &'a Source) -> impl Ord + use<'a> {
         let path = match &self.path {
@@ -194,9 +212,11 @@ impl Route {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Path {
     Exact(String),
-    /// Whole segments: `/a` matches `/a`, `/a/` and `/a/b`, but not `/ab`. Only `/` ends with a slash.
+    /// Whole segments: `/a` matches `/a`, `/a/` and `/a/b`, but not `/ab`. Only `/` ends with a
+    /// slash.
     Prefix(String),
-    /// A pattern for the `regex` crate, with its anchors and flags. It ranks like a prefix of `length` bytes.
+    /// A pattern for the `regex` crate, with its anchors and flags. It ranks like a prefix of
+    /// `length` bytes.
     Regex {
         pattern: String,
         length: usize,
@@ -253,7 +273,8 @@ pub struct Forward {
 pub struct Backend {
     /// Relative share of the requests; never 0.
     pub weight: u32,
-    /// `None` for an invalid reference, whose share is treated as `Action::Respond(500)`. A Service without endpoints gives 503.
+    /// `None` for an invalid reference, whose share is treated as `Action::Respond(500)`. A Service
+    /// without endpoints gives 503.
     pub service: Option<ServicePort>,
     pub protocol: Protocol,
 }
@@ -282,13 +303,16 @@ pub enum Protocol {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rewrite {
     Full(String),
-    /// Replaces the segments that [`Path::Prefix`] matched. It does not end with a slash and may be empty; an empty result is `/`.
+    /// Replaces the segments that [`Path::Prefix`] matched. It does not end with a slash and may be
+    /// empty; an empty result is `/`.
     Prefix(String),
-    /// The whole path, for `regex::Captures::expand` with the groups of [`Path::Regex`]. A result without a leading slash gets one.
+    /// The whole path, for `regex::Captures::expand` with the groups of [`Path::Regex`]. A result
+    /// without a leading slash gets one.
     Template(String),
 }
 
-/// A part that is `None` is the request's, except that a `scheme` without a `port` means the scheme's default port.
+/// A part that is `None` is the request's, except that a `scheme` without a `port` means the
+/// scheme's default port.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Redirect {

@@ -1,6 +1,7 @@
 //! The record of which namespace owns a host name, a certificate's name or a listener's port.
 //!
-//! An object's [`Holding`]s are stored in its shard, so one write publishes a route and records its owner.
+//! An object's [`Holding`]s are stored in its shard, so one write publishes a route and records its
+//! owner.
 
 use std::collections::BTreeSet;
 
@@ -13,13 +14,15 @@ use crate::Host;
 pub enum Claim {
     /// The requests and TLS handshakes for a name or a wildcard, on all ports. Never [`Host::Any`].
     Host(Host),
-    /// The certificate for `*.DOMAIN`. Unlike [`Claim::Host`], it leaves the domain's names to other namespaces.
+    /// The certificate for `*.DOMAIN`. Unlike [`Claim::Host`], it leaves the domain's names to
+    /// other namespaces.
     WildcardCertificate(String),
     /// A port's requests for the names that have no owner.
     CatchAll(u16),
     /// A port's certificate for the names that have no other.
     DefaultCertificate(u16),
-    /// A listener's port. All namespaces share [`HTTP_PORT`](crate::HTTP_PORT) and [`HTTPS_PORT`](crate::HTTPS_PORT).
+    /// A listener's port. All namespaces share [`HTTP_PORT`](crate::HTTP_PORT) and
+    /// [`HTTPS_PORT`](crate::HTTPS_PORT).
     Port(u16),
 }
 
@@ -35,7 +38,9 @@ impl Claim {
     pub fn of_certificate(port: u16, host: &Host) -> Self {
         match host {
             Host::Exact(_) => Self::Host(host.clone()),
-            Host::OneLabel(domain) | Host::Subdomains(domain) => Self::WildcardCertificate(domain.clone()),
+            Host::OneLabel(domain) | Host::Subdomains(domain) => {
+                Self::WildcardCertificate(domain.clone())
+            }
             Host::Any => Self::DefaultCertificate(port),
         }
     }
@@ -47,7 +52,8 @@ pub enum Role {
     Owner,
     /// Owns a name within another namespace's wildcard, for as long as that namespace consents.
     Delegate,
-    /// Has the consent of the owner, which is the namespace `of`. Becomes an owner if that namespace releases the claim.
+    /// Has the consent of the owner, which is the namespace `of`. Becomes an owner if that
+    /// namespace releases the claim.
     Guest {
         of: String,
     },
@@ -70,7 +76,8 @@ pub struct Holding {
     /// The namespaces that may also use the claim. `*` stands for all.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub shared_with: BTreeSet<String>,
-    /// The namespaces whose wildcards and catch-all routes applied to the name before its owner was recorded.
+    /// The namespaces whose wildcards and catch-all routes applied to the name before its owner was
+    /// recorded.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub fallbacks: BTreeSet<String>,
 }

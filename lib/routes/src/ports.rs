@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The condition of a Service that the built-in load balancer manages. Such a Service is served only on the ports that its first
-/// `status.loadBalancer.ingress` entry lists without an error. Version 0.3 lists none, which stands for all.
+/// The condition of a Service that the built-in load balancer manages. Such a Service is served
+/// only on the ports that its first `status.loadBalancer.ingress` entry lists without an error.
+/// Version 0.3 lists none, which stands for all.
 pub const LOAD_BALANCER_CONDITION: &str = "kontiki.io/NodeAddresses";
 /// Node annotation: a JSON list of [`PortConflict`]s. Absent while there are none.
 pub const CONFLICTS_ANNOTATION: &str = "kontiki.io/port-conflicts";

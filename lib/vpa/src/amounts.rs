@@ -99,7 +99,9 @@ impl<'de> Deserialize<'de> for Amounts {
 
 impl Serialize for Amounts {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.entries().map(|(resource, amount)| (resource.name(), resource.format(amount))))
+        serializer.collect_map(
+            self.entries().map(|(resource, amount)| (resource.name(), resource.format(amount))),
+        )
     }
 }
 
@@ -112,7 +114,10 @@ mod tests {
     #[test]
     fn numeric_and_string_quantities_serialize_in_canonical_form() {
         for (list, written) in [
-            (json!({"cpu": 2, "memory": "1024Mi", "pods": 1}), json!({"cpu": "2", "memory": "1Gi"})),
+            (
+                json!({"cpu": 2, "memory": "1024Mi", "pods": 1}),
+                json!({"cpu": "2", "memory": "1Gi"}),
+            ),
             (json!({"cpu": "0.0001", "memory": 1_000_000}), json!({"cpu": "1m", "memory": "1M"})),
             (json!({"memory": "1e99"}), json!({"memory": "1Pi"})),
             (Value::Null, json!({})),

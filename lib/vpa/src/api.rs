@@ -38,8 +38,8 @@ pub struct Spec {
     pub update_policy: UpdatePolicy,
     /// Constraints on recommendations.
     pub resource_policy: ResourcePolicy,
-    /// The recommender that is responsible for this autoscaler: at most one entry, of which only the name is used. An empty list
-    /// selects the default recommender.
+    /// The recommender that is responsible for this autoscaler: at most one entry, of which only
+    /// the name is used. An empty list selects the default recommender.
     pub recommenders: Vec<Reference>,
     /// Not supported; decoded so that validation can reject it.
     pub startup_boost: Option<Value>,
@@ -86,8 +86,8 @@ pub enum UpdateMode {
     InPlace,
 }
 
-/// A precondition for updating a pod. It is met if, for at least one of `resources`, the recommended target differs from the
-/// current request in the given direction.
+/// A precondition for updating a pod. It is met if, for at least one of `resources`, the
+/// recommended target differs from the current request in the given direction.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EvictionRequirement {
@@ -135,7 +135,8 @@ pub struct ContainerPolicy {
     pub oom_min_bump_up: Value,
     /// Overrides the length of the intervals whose memory peaks are recorded.
     pub memory_aggregation_interval_seconds: Option<u32>,
-    /// Overrides the number of memory aggregation intervals for which an unused usage history is kept.
+    /// Overrides the number of memory aggregation intervals for which an unused usage history is
+    /// kept.
     pub memory_aggregation_interval_count: Option<u64>,
     /// Not supported; decoded so that validation can reject it.
     pub startup_boost: Option<Value>,
@@ -159,7 +160,8 @@ pub struct Recommendation {
 impl Autoscaler {
     /// The recommendations in the status.
     pub fn recommendations(&self) -> Vec<Recommendation> {
-        Vec::deserialize(&self.status["recommendation"]["containerRecommendations"]).unwrap_or_default()
+        Vec::deserialize(&self.status["recommendation"]["containerRecommendations"])
+            .unwrap_or_default()
     }
 }
 
@@ -167,7 +169,12 @@ impl Spec {
     /// The policy that applies to a container.
     pub fn policy(&self, container: &str) -> &ContainerPolicy {
         static DEFAULT: LazyLock<ContainerPolicy> = LazyLock::new(ContainerPolicy::default);
-        let named = |name: &str| self.resource_policy.container_policies.iter().find(|policy| policy.container_name == name);
+        let named = |name: &str| {
+            self.resource_policy
+                .container_policies
+                .iter()
+                .find(|policy| policy.container_name == name)
+        };
         named(container).or_else(|| named("*")).unwrap_or_else(|| &*DEFAULT)
     }
 

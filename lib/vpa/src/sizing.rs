@@ -1,6 +1,8 @@
-//! Computes a pod's requests and limits from a recommendation, within the resource policy and the LimitRanges.
+//! Computes a pod's requests and limits from a recommendation, within the resource policy and the
+//! LimitRanges.
 //!
-//! Invariant: the result satisfies the LimitRanges. A resource is left unchanged if no values that satisfy them are found.
+//! Invariant: the result satisfies the LimitRanges. A resource is left unchanged if no values that
+//! satisfy them are found.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -52,7 +54,8 @@ struct LimitRangeItem {
     max_limit_request_ratio: Value,
 }
 
-/// The combined (strictest) constraints on one resource from all LimitRange items of one type, `Container` or `Pod`.
+/// The combined (strictest) constraints on one resource from all LimitRange items of one type,
+/// `Container` or `Pod`.
 struct Range {
     min: i64,
     max: i64,
@@ -62,10 +65,15 @@ struct Range {
 
 impl Range {
     fn new(limit_ranges: &[Value], kind: &str, resource: Resource) -> Self {
-        let items = limit_ranges.iter().filter_map(|range| range["spec"]["limits"].as_array()).flatten();
-        let items: Vec<_> =
-            items.filter_map(|item| LimitRangeItem::deserialize(item).ok()).filter(|item| item.r#type == kind).collect();
-        let ratio = |item: &LimitRangeItem| Some(quantity(&item.max_limit_request_ratio[resource.name()])?.milli());
+        let items =
+            limit_ranges.iter().filter_map(|range| range["spec"]["limits"].as_array()).flatten();
+        let items: Vec<_> = items
+            .filter_map(|item| LimitRangeItem::deserialize(item).ok())
+            .filter(|item| item.r#type == kind)
+            .collect();
+        let ratio = |item: &LimitRangeItem| {
+            Some(quantity(&item.max_limit_request_ratio[resource.name()])?.milli())
+        };
         Self {
             min: items.iter().filter_map(|item| item.min[resource]).max().unwrap_or(0),
             max: items.iter().filter_map(|item| item.max[resource]).min().unwrap_or(AMOUNT_MAX),
@@ -104,15 +112,15 @@ impl Size {
         self.current.is_none_or(|current| !self.bounds.contains(&current))
     }
 
-    /// Whether this size is applied to a new pod. A request within the bounds is not lowered, because with a short usage history
-    /// the target mostly reflects the idle period after startup.
+    /// Whether this size is applied to a new pod. A request within the bounds is not lowered,
+    /// because with a short usage history the target mostly reflects the idle period after startup.
     pub fn applies_to_new_pod(&self) -> bool {
         !self.has_bounds || self.is_outside_bounds() || Some(self.request) >= self.current
     }
 
-    /// Whether the request changes by more than a rounding error: 1% or 2 units, whichever is larger. Limits are rounded when
-    /// they are scaled, so the size computed for an already scaled pod can differ by this much from the size computed for its
-    /// template.
+    /// Whether the request changes by more than a rounding error: 1% or 2 units, whichever is
+    /// larger. Limits are rounded when they are scaled, so the size computed for an already scaled
+    /// pod can differ by this much from the size computed for its template.
     pub fn is_change(&self) -> bool {
         self.current.is_none_or(|current| (self.request - current).abs() > (current / 100).max(2))
     }
@@ -126,11 +134,15 @@ pub fn sizes(autoscaler: &Autoscaler, pod: &PodSpec, limit_ranges: &[Value]) -> 
     let recommendations = autoscaler.recommendations();
     let mut all = Vec::new();
     for resource in Resource::ALL {
-        let [container_range, pod_range] = ["Container", "Pod"].map(|kind| Range::new(limit_ranges, kind, resource));
-        // All targets are multiplied by `factor`, a (numerator, denominator) pair, to fit the pod-level LimitRange.
+        let [container_range, pod_range] =
+            ["Container", "Pod"].map(|kind| Range::new(limit_ranges, kind, resource));
+        // All targets are multiplied by `factor`, a (numerator, denominator) pair, to fit the
+        // pod-level LimitRange.
         let size = |(index, container): (usize, &Container), factor: (i64, i64)| {
-            let policy = Some(autoscaler.spec.policy(&container.name)).filter(|policy| policy.controls(resource))?;
-            let recommendation = recommendations.iter().find(|one| one.container_name == container.name)?;
+            let policy = Some(autoscaler.spec.policy(&container.name))
+                .filter(|policy| policy.controls(resource))?;
+            let recommendation =
+                recommendations.iter().find(|one| one.container_name == container.name)?;
             let current = container.resources.requests[resource];
             let limit = container.resources.limits[resource];
             let limit = limit.filter(|limit| *limit > 0);
@@ -142,14 +154,18 @@ pub fn sizes(autoscaler: &Autoscaler, pod: &PodSpec, limit_ranges: &[Value]) -> 
                 max = scale(max, base, limit);
             } else if let Some(limit) = limit {
                 max = limit;
-                min = min.max(container_range.ratio.map_or(0, |ratio| scale(limit * 1000 - 1, 1, ratio) + 1));
+                min = min.max(
+                    container_range.ratio.map_or(0, |ratio| scale(limit * 1000 - 1, 1, ratio) + 1),
+                );
             }
             let cap = |amount: i64| policy.cap(resource, amount).max(min).min(max);
             let request = cap(scale(cap(recommendation.target[resource]?), factor.0, factor.1));
             let lower = recommendation.lower_bound[resource].map_or(0, cap).min(request);
             let upper = recommendation.upper_bound[resource].map_or(AMOUNT_MAX, cap).max(request);
             let limit = scaled_limit.map(|limit| scale(request, limit, base).max(request));
-            let has_bounds = recommendation.lower_bound[resource].or(recommendation.upper_bound[resource]).is_some();
+            let has_bounds = recommendation.lower_bound[resource]
+                .or(recommendation.upper_bound[resource])
+                .is_some();
             (min <= max).then_some(Size {
                 container: index,
                 resource,
@@ -160,7 +176,13 @@ pub fn sizes(autoscaler: &Autoscaler, pod: &PodSpec, limit_ranges: &[Value]) -> 
                 has_bounds,
             })
         };
-        let with_factor = |factor| pod.containers.iter().enumerate().filter_map(|one| size(one, factor)).collect::<Vec<_>>();
+        let with_factor = |factor| {
+            pod.containers
+                .iter()
+                .enumerate()
+                .filter_map(|one| size(one, factor))
+                .collect::<Vec<_>>()
+        };
         let mut sizes = with_factor((1, 1));
         let (requests, limits) = totals(pod, resource, &sizes);
         if limits.max(requests) > pod_range.max {
@@ -180,14 +202,23 @@ pub fn sizes(autoscaler: &Autoscaler, pod: &PodSpec, limit_ranges: &[Value]) -> 
     all
 }
 
-/// Returns the sizes for which `is_wanted` is true. If applying only these sizes would violate the pod-level LimitRange of a
-/// resource, returns the sizes of all containers for that resource.
-pub fn select(pod: &PodSpec, sizes: &[Size], limit_ranges: &[Value], is_wanted: impl Fn(&Size) -> bool) -> Vec<Size> {
+/// Returns the sizes for which `is_wanted` is true. If applying only these sizes would violate the
+/// pod-level LimitRange of a resource, returns the sizes of all containers for that resource.
+pub fn select(
+    pod: &PodSpec,
+    sizes: &[Size],
+    limit_ranges: &[Value],
+    is_wanted: impl Fn(&Size) -> bool,
+) -> Vec<Size> {
     let of_resource = |resource: Resource| {
         let all = sizes.iter().filter(|size| size.resource == resource);
         let wanted: Vec<Size> = all.clone().filter(|size| is_wanted(size)).cloned().collect();
         let (requests, limits) = totals(pod, resource, &wanted);
-        if Range::new(limit_ranges, "Pod", resource).allows(requests, limits) { wanted } else { all.cloned().collect() }
+        if Range::new(limit_ranges, "Pod", resource).allows(requests, limits) {
+            wanted
+        } else {
+            all.cloned().collect()
+        }
     };
     Resource::ALL.into_iter().flat_map(of_resource).collect()
 }
@@ -204,11 +235,19 @@ fn totals(pod: &PodSpec, resource: Resource, sizes: &[Size]) -> (i64, i64) {
                 sidecars = sidecars.saturating_add(amount(container));
             }
         }
-        let resized = |index: usize| sizes.iter().find(|size| size.container == index).and_then(new);
-        let running = pod.containers.iter().enumerate().map(|(index, one)| resized(index).unwrap_or_else(|| amount(one)));
+        let resized =
+            |index: usize| sizes.iter().find(|size| size.container == index).and_then(new);
+        let running = pod
+            .containers
+            .iter()
+            .enumerate()
+            .map(|(index, one)| resized(index).unwrap_or_else(|| amount(one)));
         running.fold(sidecars, i64::saturating_add).max(peak)
     };
-    (total(|resources| resources.requests, |size| Some(size.request)), total(|resources| resources.limits, |size| size.limit))
+    (
+        total(|resources| resources.requests, |size| Some(size.request)),
+        total(|resources| resources.limits, |size| size.limit),
+    )
 }
 
 /// Writes sizes into `spec.containers` of a pod, or of a patch that lists the pod's containers.
@@ -226,21 +265,40 @@ pub fn apply(pod: &mut Value, sizes: &[Size]) {
 mod tests {
     use super::*;
 
-    /// The CPU of containers `a` and `b` as `request/limit`, when 400m is recommended for `a` and 200m for `b`.
+    /// The CPU of containers `a` and `b` as `request/limit`, when 400m is recommended for `a` and
+    /// 200m for `b`.
     fn sized(resources: &Value, mut policy: Value, limit_range: &Value) -> String {
         policy["containerName"] = json!("*");
-        let recommend = |name: &str, cpu: &str| json!({"containerName": name, "target": {"cpu": cpu}});
-        let status = json!({"recommendation": {"containerRecommendations": [recommend("a", "400m"), recommend("b", "200m")]}});
-        let autoscaler = json!({"spec": {"resourcePolicy": {"containerPolicies": [policy]}}, "status": status});
+        let recommend =
+            |name: &str, cpu: &str| json!({"containerName": name, "target": {"cpu": cpu}});
+        let status = json!({
+            "recommendation": {
+                "containerRecommendations": [recommend("a", "400m"), recommend("b", "200m")],
+            },
+        });
+        let autoscaler =
+            json!({"spec": {"resourcePolicy": {"containerPolicies": [policy]}}, "status": status});
         let autoscaler = Autoscaler::deserialize(&autoscaler).unwrap();
-        let mut pod =
-            json!({"spec": {"containers": [{"name": "a", "resources": resources}, {"name": "b", "resources": resources}]}});
+        let mut pod = json!({
+            "spec": {
+                "containers": [
+                    {"name": "a", "resources": resources},
+                    {"name": "b", "resources": resources},
+                ],
+            },
+        });
         let ranges = [json!({"spec": {"limits": [limit_range]}})];
-        let sizes_of = |pod: &Value| sizes(&autoscaler, &PodSpec::deserialize(&pod["spec"]).unwrap(), &ranges);
+        let sizes_of =
+            |pod: &Value| sizes(&autoscaler, &PodSpec::deserialize(&pod["spec"]).unwrap(), &ranges);
         let first = sizes_of(&pod);
         apply(&mut pod, &first);
-        assert!(!sizes_of(&pod).iter().any(Size::is_change), "a scaled pod would be updated again: {pod}");
-        let cpu = |index: usize, field: &str| pod["spec"]["containers"][index]["resources"][field]["cpu"].as_str().unwrap_or("-");
+        assert!(
+            !sizes_of(&pod).iter().any(Size::is_change),
+            "a scaled pod would be updated again: {pod}"
+        );
+        let cpu = |index: usize, field: &str| {
+            pod["spec"]["containers"][index]["resources"][field]["cpu"].as_str().unwrap_or("-")
+        };
         [0, 1].map(|index| format!("{}/{}", cpu(index, "requests"), cpu(index, "limits"))).join(" ")
     }
 
@@ -251,19 +309,39 @@ mod tests {
         let requests_only = json!({"controlledValues": "RequestsOnly"});
         for (policy, limit_range, expected) in [
             (json!({}), json!({}), "400m/1200m 200m/600m"),
-            (json!({"minAllowed": {"cpu": "250m"}, "maxAllowed": {"cpu": "300m"}}), json!({}), "300m/900m 250m/750m"),
+            (
+                json!({"minAllowed": {"cpu": "250m"}, "maxAllowed": {"cpu": "300m"}}),
+                json!({}),
+                "300m/900m 250m/750m",
+            ),
             (json!({"mode": "Off"}), json!({}), "100m/300m 100m/300m"),
             (json!({"controlledResources": ["memory"]}), json!({}), "100m/300m 100m/300m"),
             (requests_only.clone(), json!({}), "300m/300m 200m/300m"),
-            (requests_only, range("Container", "maxLimitRequestRatio", "1100m"), "300m/300m 273m/300m"),
+            (
+                requests_only,
+                range("Container", "maxLimitRequestRatio", "1100m"),
+                "300m/300m 273m/300m",
+            ),
             (json!({}), range("Container", "max", "1"), "333m/999m 200m/600m"),
-            (json!({"minAllowed": {"cpu": "2"}}), range("Container", "max", "600m"), "200m/600m 200m/600m"),
+            (
+                json!({"minAllowed": {"cpu": "2"}}),
+                range("Container", "max", "600m"),
+                "200m/600m 200m/600m",
+            ),
             (json!({}), range("Container", "min", "300m"), "400m/1200m 300m/900m"),
             (json!({}), range("Pod", "max", "900m"), "200m/600m 100m/300m"),
             (json!({}), range("Pod", "min", "1"), "667m/2001m 333m/999m"),
-            (json!({"minAllowed": {"cpu": "200m"}}), range("Pod", "max", "900m"), "100m/300m 100m/300m"),
+            (
+                json!({"minAllowed": {"cpu": "200m"}}),
+                range("Pod", "max", "900m"),
+                "100m/300m 100m/300m",
+            ),
         ] {
-            assert_eq!(sized(&resources, policy.clone(), &limit_range), expected, "{policy} {limit_range}");
+            assert_eq!(
+                sized(&resources, policy.clone(), &limit_range),
+                expected,
+                "{policy} {limit_range}"
+            );
         }
         assert_eq!(sized(&json!({}), json!({}), &json!({})), "400m/- 200m/-");
     }

@@ -1,4 +1,5 @@
-//! YAML, converted to JSON as kube-apiserver and kubectl convert it (sigs.k8s.io/yaml over go-yaml v2). Alias expansion is bounded.
+//! YAML, converted to JSON as kube-apiserver and kubectl convert it (sigs.k8s.io/yaml over go-yaml
+//! v2). Alias expansion is bounded.
 
 mod depth;
 mod node;
@@ -40,7 +41,8 @@ pub fn unmarshal_error(repeated: &[String]) -> String {
     format!("yaml: unmarshal errors:\n  {}", repeated.join("\n  "))
 }
 
-/// Decodes the first document of a YAML or JSON body and ignores the remaining documents. An empty document decodes to null.
+/// Decodes the first document of a YAML or JSON body and ignores the remaining documents. An empty
+/// document decodes to null.
 ///
 /// # Errors
 /// The syntax is invalid, or the document exceeds the nesting or alias expansion limit.
@@ -57,7 +59,9 @@ pub fn decode(body: &[u8]) -> Result<Document, String> {
     rewrite::unescape_apostrophes(&mut source.text)?;
     rewrite::rename_redefined_anchors(&mut source.text)?;
     let parse = |pass: &Pass<'_>| parse_first(&source.text, Node(pass));
-    let line = |error: &serde_norway::Error| error.location().map_or(0, |at| at.line().saturating_sub(source.added_lines));
+    let line = |error: &serde_norway::Error| {
+        error.location().map_or(0, |at| at.line().saturating_sub(source.added_lines))
+    };
     let message = |error: serde_norway::Error| match error.to_string().split_once(" at line ") {
         Some((problem, _)) => format!("yaml: line {}: {problem}", line(&error)),
         None => format!("yaml: {error}"),
@@ -68,11 +72,14 @@ pub fn decode(body: &[u8]) -> Result<Document, String> {
         pass = pass.again(None);
         value = parse(&pass).map_err(message)?;
     }
-    let repeated = locate_duplicates(&pass, |again| parse(again).err().map(|error| (line(&error), error.to_string())));
+    let repeated = locate_duplicates(&pass, |again| {
+        parse(again).err().map(|error| (line(&error), error.to_string()))
+    });
     Ok(Document { value, repeated })
 }
 
-/// Makes serde_norway read the syntax of a UTF-8 document as go-yaml does, for a caller that needs YAML 1.2 values.
+/// Makes serde_norway read the syntax of a UTF-8 document as go-yaml does, for a caller that needs
+/// YAML 1.2 values.
 ///
 /// # Errors
 /// The document exceeds the nesting limit, or needs too many rewrites.
@@ -97,22 +104,32 @@ fn decode_json(text: &[u8]) -> Option<Document> {
     };
     let pass = Pass::new(text);
     let value = parse(&pass).ok()?;
-    let repeated = locate_duplicates(&pass, |again| parse(again).err().map(|error| (error.line(), error.to_string())));
+    let repeated = locate_duplicates(&pass, |again| {
+        parse(again).err().map(|error| (error.line(), error.to_string()))
+    });
     Some(Document { value, repeated })
 }
 
 /// Parses as far as the end of the first document.
-fn parse_first<'de, S: DeserializeSeed<'de>>(text: &'de [u8], seed: S) -> Result<S::Value, serde_norway::Error> {
-    serde_norway::Deserializer::from_slice(text)
-        .next()
-        .map_or_else(|| Err(serde_norway::Error::custom("no document")), |first| seed.deserialize(first))
+fn parse_first<'de, S: DeserializeSeed<'de>>(
+    text: &'de [u8],
+    seed: S,
+) -> Result<S::Value, serde_norway::Error> {
+    serde_norway::Deserializer::from_slice(text).next().map_or_else(
+        || Err(serde_norway::Error::custom("no document")),
+        |first| seed.deserialize(first),
+    )
 }
 
-/// Returns messages with line numbers for the duplicate keys that `pass` counted. The parsers report positions only in errors, so
-/// the document is reparsed for each duplicate: `fail` runs a pass that fails at that duplicate, and returns the error's line and
-/// message.
-fn locate_duplicates(pass: &Pass<'_>, fail: impl Fn(&Pass<'_>) -> Option<(usize, String)>) -> Vec<String> {
-    let count = pass.duplicates().min(REPEATED_MAX).min(1 + READ_AGAIN_MAX / pass.text.len().max(1));
+/// Returns messages with line numbers for the duplicate keys that `pass` counted. The parsers
+/// report positions only in errors, so the document is reparsed for each duplicate: `fail` runs a
+/// pass that fails at that duplicate, and returns the error's line and message.
+fn locate_duplicates(
+    pass: &Pass<'_>,
+    fail: impl Fn(&Pass<'_>) -> Option<(usize, String)>,
+) -> Vec<String> {
+    let count =
+        pass.duplicates().min(REPEATED_MAX).min(1 + READ_AGAIN_MAX / pass.text.len().max(1));
     let describe = |(line, error): (usize, String)| {
         let key = error.get(error.find("key \"")?..error.find(ALREADY_SET)?)?;
         Some(format!("line {line}: {key}{ALREADY_SET}"))
@@ -135,7 +152,11 @@ mod tests {
             r#" {"a": [1, "x", null, true, 1.5], "80": {"b": {}}}"#,
             "{a: [1, x, ~, true, 1.5], 80: {b: {}}}",
         ] {
-            assert_eq!(decode(text.as_bytes()).unwrap(), Document { value: wanted.clone(), repeated: Vec::new() }, "{text}");
+            assert_eq!(
+                decode(text.as_bytes()).unwrap(),
+                Document { value: wanted.clone(), repeated: Vec::new() },
+                "{text}"
+            );
         }
         assert!(decode(b"a: [").is_err());
         assert!(decode(b"a: b: c").is_err());
@@ -143,17 +164,25 @@ mod tests {
 
     #[test]
     fn unquoted_scalars_follow_yaml_1_1() {
-        let text =
-            "mode: 0644\non: yes\ntexts: ['yes', \"0644\", !!str no, !!str 010, 2026-01-02, 10.0.0.1]\nfew: 2.0\n\"<<\": a\n";
+        let text = "mode: 0644\n\
+                    on: yes\n\
+                    texts: ['yes', \"0644\", !!str no, !!str 010, 2026-01-02, 10.0.0.1]\n\
+                    few: 2.0\n\
+                    \"<<\": a\n";
         let texts = json!(["yes", "0644", "no", "010", "2026-01-02", "10.0.0.1"]);
         let wanted = json!({"mode": 420, "true": true, "texts": texts, "few": 2, "<<": "a"});
         assert_eq!(decode(text.as_bytes()).unwrap().value, wanted);
-        assert_eq!(decode(br#"{"on": "yes", "<<": "0644"}"#).unwrap().value, json!({"on": "yes", "<<": "0644"}));
+        assert_eq!(
+            decode(br#"{"on": "yes", "<<": "0644"}"#).unwrap().value,
+            json!({"on": "yes", "<<": "0644"})
+        );
     }
 
     #[test]
     fn only_the_first_document_is_read_in_any_encoding() {
-        let utf16 = |order: fn(u16) -> [u8; 2]| "\u{feff}a: é\r\n---\r\n".encode_utf16().flat_map(order).collect::<Vec<_>>();
+        let utf16 = |order: fn(u16) -> [u8; 2]| {
+            "\u{feff}a: é\r\n---\r\n".encode_utf16().flat_map(order).collect::<Vec<_>>()
+        };
         let texts = [
             "a: é\n---",
             "# comment\n--- # comment\na: é\n--- \na: other\n",
@@ -163,11 +192,20 @@ mod tests {
             "\u{feff}{\"a\": \"é\"}\n---\n",
             "{\"a\": \"é\"}\n{\"a\": \"other\"}",
         ];
-        let encoded = [utf16(u16::to_le_bytes), utf16(u16::to_be_bytes), b"a: \xc3\xa9\n---\n\xe9".to_vec()];
+        let encoded =
+            [utf16(u16::to_le_bytes), utf16(u16::to_be_bytes), b"a: \xc3\xa9\n---\n\xe9".to_vec()];
         for body in texts.map(Vec::from).into_iter().chain(encoded) {
-            assert_eq!(decode(&body).map(|document| document.value), Ok(json!({"a": "é"})), "{}", body.escape_ascii());
+            assert_eq!(
+                decode(&body).map(|document| document.value),
+                Ok(json!({"a": "é"})),
+                "{}",
+                body.escape_ascii()
+            );
         }
-        assert_eq!(decode(b"a: |\n  ---\n---b: 1").unwrap().value, json!({"a": "---\n", "---b": 1}));
+        assert_eq!(
+            decode(b"a: |\n  ---\n---b: 1").unwrap().value,
+            json!({"a": "---\n", "---b": 1})
+        );
         for empty in ["", " \n", "# comment!!\n", "---\n", "---\n---\na: 1"] {
             assert_eq!(decode(empty.as_bytes()).unwrap().value, Value::Null, "{empty}");
         }
@@ -182,7 +220,10 @@ mod tests {
                 "[!!bool yes, !!int 0644, !!int '1', !!float 1_0.5, !!null '', !!str &a yes]",
                 json!([true, 420, 1, 10.5, null, "yes"]),
             ),
-            ("- !!binary aGk=\n- !!binary |\n  aGVs\n  bG8=\n- !!timestamp 2001-01-02", json!(["hi", "hello", "2001-01-02"])),
+            (
+                "- !!binary aGk=\n- !!binary |\n  aGVs\n  bG8=\n- !!timestamp 2001-01-02",
+                json!(["hi", "hello", "2001-01-02"]),
+            ),
             (
                 "[!a 1.10, ! yes, !a [0x10, !b ~], !!set {a}, !<tag:yaml.org,2002:str> no]",
                 json!(["1.10", "yes", [16, "~"], {"a": null}, "no"]),
@@ -194,21 +235,42 @@ mod tests {
             ("a: b !c\nyes: # d !e\n  no", json!({"a": "b !c", "true": false})),
             ("[99999999999999999999, 1e18]", json!([1e20, 1_000_000_000_000_000_000_i64])),
             (r#"["it\'s", "\\'", it\'s, "\x31"]"#, json!(["it's", "\\'", "it\\'s", "1"])),
-            ("[é, &a 1, *a, &a 2, 'x &a *a', &b 3, *a, *b] # &a", json!(["é", 1, 1, 2, "x &a *a", 3, 2, 3])),
+            (
+                "[é, &a 1, *a, &a 2, 'x &a *a', &b 3, *a, *b] # &a",
+                json!(["é", 1, 1, 2, "x &a *a", 3, 2, 3]),
+            ),
         ] {
-            assert_eq!(decode(text.as_bytes()).map(|document| document.value), Ok(expected), "{text}");
+            assert_eq!(
+                decode(text.as_bytes()).map(|document| document.value),
+                Ok(expected),
+                "{text}"
+            );
         }
-        for invalid in ["!!int x", "!!binary '%'", ".inf", "{~: a}", "{[a]: b}", "&a [*a]", "*a", r#""\q""#] {
+        for invalid in
+            ["!!int x", "!!binary '%'", ".inf", "{~: a}", "{[a]: b}", "&a [*a]", "*a", r#""\q""#]
+        {
             assert!(decode(invalid.as_bytes()).is_err(), "{invalid}");
         }
-        assert_eq!(decode(b"a: !!str 1\na: 2").unwrap().repeated, ["line 2: key \"a\" already set in map"]);
-        assert_eq!(decode(b"a: !!str 1\nb: c: d").unwrap_err(), "yaml: line 2: mapping values are not allowed in this context");
-        assert!(decode("- &a 1\n- *a\n".repeat(100_000).as_bytes()).unwrap_err().contains("redefined anchors"));
+        assert_eq!(
+            decode(b"a: !!str 1\na: 2").unwrap().repeated,
+            ["line 2: key \"a\" already set in map"]
+        );
+        assert_eq!(
+            decode(b"a: !!str 1\nb: c: d").unwrap_err(),
+            "yaml: line 2: mapping values are not allowed in this context"
+        );
+        assert!(
+            decode("- &a 1\n- *a\n".repeat(100_000).as_bytes())
+                .unwrap_err()
+                .contains("redefined anchors")
+        );
     }
 
     #[test]
     fn merge_keys_are_applied() {
-        let text = "one: &one {a: 1, b: 1}\nother: &other {b: 2, c: 2}\nall:\n  <<: [*one, *other]\n  c: 3\n";
+        let text = "one: &one {a: 1, b: 1}\n\
+                    other: &other {b: 2, c: 2}\n\
+                    all:\n  <<: [*one, *other]\n  c: 3\n";
         let found = decode(text.as_bytes()).unwrap();
         assert_eq!(found.value["all"], json!({"a": 1, "b": 1, "c": 3}));
         assert_eq!(found.repeated, ["line 5: key \"c\" already set in map"]);
@@ -222,7 +284,8 @@ mod tests {
         assert_eq!(found.value["spec"]["foo"], 3);
         assert_eq!(
             unmarshal_error(&found.repeated),
-            "yaml: unmarshal errors:\n  line 6: key \"foo\" already set in map\n  line 7: key \"apiVersion\" already set in map"
+            "yaml: unmarshal errors:\n  line 6: key \"foo\" already set in map\n  line 7: key \
+             \"apiVersion\" already set in map"
         );
         let found = decode(b"{\"a\": 1,\n \"a\": 2}").unwrap();
         assert_eq!(found.repeated, ["line 2: key \"a\" already set in map"]);
@@ -237,11 +300,17 @@ mod tests {
             bomb.push_str(&format!("a{level}: &a{level} [{}]\n", [before.as_str(); 9].join(", ")));
         }
         let refused = decode(bomb.as_bytes()).unwrap_err();
-        assert!(refused.contains("excessive aliasing") || refused.contains("repetition limit"), "{refused}");
+        assert!(
+            refused.contains("excessive aliasing") || refused.contains("repetition limit"),
+            "{refused}"
+        );
         let deep = format!("{}{}", "[".repeat(1_000_000), "]".repeat(1_000_000));
         assert_eq!(decode(deep.as_bytes()).unwrap_err(), "yaml: exceeded max depth of 1000");
         let colours = format!("text: \"{}\"", "\\e[31m".repeat(2000));
-        assert!(decode(colours.as_bytes()).is_ok(), "brackets in a string do not count toward the nesting depth");
+        assert!(
+            decode(colours.as_bytes()).is_ok(),
+            "brackets in a string do not count toward the nesting depth"
+        );
         let deep = format!("{}{}", r#"{"a":"#.repeat(10_000), "}".repeat(10_000));
         assert!(decode(deep.as_bytes()).is_err());
     }

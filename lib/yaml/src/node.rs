@@ -1,4 +1,5 @@
-//! Serde visitors that turn YAML nodes into JSON values: they resolve tags and merge keys, count duplicate keys and bound aliases.
+//! Serde visitors that turn YAML nodes into JSON values: they resolve tags and merge keys, count
+//! duplicate keys and bound aliases.
 
 use std::{
     cell::{Cell, RefCell},
@@ -6,7 +7,9 @@ use std::{
     fmt,
 };
 
-use serde::de::{DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor};
+use serde::de::{
+    DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
+};
 use serde_json::{Map, Value};
 
 use super::plain;
@@ -27,8 +30,9 @@ pub struct Pass<'t> {
     /// If set, the pass fails at the duplicate key with this 1-based index.
     stop_at: Option<usize>,
     tagged_nodes: Cell<usize>,
-    /// Sequence numbers of the tagged nodes that are scalars. The parser returns a scalar's original text only if the node is
-    /// requested as a string, so the first pass records these nodes for the next pass.
+    /// Sequence numbers of the tagged nodes that are scalars. The parser returns a scalar's
+    /// original text only if the node is requested as a string, so the first pass records these
+    /// nodes for the next pass.
     tagged_scalars: RefCell<HashSet<usize>>,
 }
 
@@ -143,7 +147,8 @@ impl<'de> Visitor<'de> for Node<'_> {
         self.0.spend(value.len()).map(|()| value.into())
     }
 
-    /// Visits a tagged node. The parser passes the tag without its first `!`. Tags on collections are ignored.
+    /// Visits a tagged node. The parser passes the tag without its first `!`. Tags on collections
+    /// are ignored.
     fn visit_enum<A: EnumAccess<'de>>(self, tagged: A) -> Result<Value, A::Error> {
         let (tag, content) = tagged.variant::<String>()?;
         let number = self.0.tagged_nodes.replace(self.0.tagged_nodes.get() + 1);
@@ -188,7 +193,8 @@ impl<'de> Visitor<'de> for Node<'_> {
     }
 }
 
-/// Returns the entries that a merge key (`<<`) adds. If several merged maps have the same key, the first map's value wins.
+/// Returns the entries that a merge key (`<<`) adds. If several merged maps have the same key, the
+/// first map's value wins.
 fn merged(value: Value) -> Option<Map<String, Value>> {
     match value {
         Value::Object(members) => Some(members),

@@ -1,5 +1,5 @@
-//! Resolves plain (unquoted) scalars as YAML 1.1, as Kubernetes does. The parser implements YAML 1.2, in which `yes` and `0644`
-//! are strings. Pure.
+//! Resolves plain (unquoted) scalars as YAML 1.1, as Kubernetes does. The parser implements YAML
+//! 1.2, in which `yes` and `0644` are strings. Pure.
 
 use base64::{
     Engine, alphabet,
@@ -8,15 +8,21 @@ use base64::{
 use serde_json::{Number, Value};
 
 /// Base64 as Go decodes it.
-const BASE64: GeneralPurpose =
-    GeneralPurpose::new(&alphabet::STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &alphabet::STANDARD,
+    GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
+);
 
-/// Whether a scalar, which is a slice of the document, has neither quotes nor a verbatim tag (`!<...>`).
+/// Whether a scalar, which is a slice of the document, has neither quotes nor a verbatim tag
+/// (`!<...>`).
 #[must_use]
 pub fn is_plain(document: &[u8], scalar: &str) -> bool {
     let at = scalar.as_ptr().addr().checked_sub(document.as_ptr().addr());
-    let Some((before, rest)) = at.and_then(|at| document.split_at_checked(at)) else { return false };
-    !matches!(rest.get(scalar.len()), Some(b'"' | b'\'')) && !before.trim_ascii_end().ends_with(b":str>")
+    let Some((before, rest)) = at.and_then(|at| document.split_at_checked(at)) else {
+        return false;
+    };
+    !matches!(rest.get(scalar.len()), Some(b'"' | b'\''))
+        && !before.trim_ascii_end().ends_with(b":str>")
 }
 
 /// Resolves a tagged scalar. A scalar with an unknown tag resolves to a string.
@@ -27,8 +33,9 @@ pub fn tagged(tag: &str, scalar: String) -> Result<Value, String> {
         "!int" => |value: &Value| value.is_i64() || value.is_u64(),
         "!float" => Value::is_number,
         "!binary" => {
-            let bytes =
-                BASE64.decode(scalar.replace(['\r', '\n'], "")).map_err(|_| "!!binary value contains invalid base64 data")?;
+            let bytes = BASE64
+                .decode(scalar.replace(['\r', '\n'], ""))
+                .map_err(|_| "!!binary value contains invalid base64 data")?;
             return Ok(String::from_utf8_lossy(&bytes).into());
         }
         _ => return Ok(scalar.into()),
@@ -41,7 +48,10 @@ pub fn tagged(tag: &str, scalar: String) -> Result<Value, String> {
 pub fn float_key(value: f64) -> String {
     let value = value as f32;
     let scientific = format!("{value:e}");
-    match scientific.split_once('e').and_then(|(mantissa, exponent)| Some((mantissa, exponent.parse::<i32>().ok()?))) {
+    match scientific
+        .split_once('e')
+        .and_then(|(mantissa, exponent)| Some((mantissa, exponent.parse::<i32>().ok()?)))
+    {
         Some((_, -4..6)) => value.to_string(),
         Some((mantissa, exponent)) => format!("{mantissa}e{exponent:+03}"),
         None => scientific.to_lowercase().replace("inf", ".inf").replace("nan", ".nan"),
@@ -53,18 +63,28 @@ pub fn float_key(value: f64) -> String {
 pub fn read(word: &str) -> Option<Value> {
     match word {
         "" | "~" | "null" | "Null" | "NULL" => return Some(Value::Null),
-        "true" | "True" | "TRUE" | "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => return Some(true.into()),
-        "false" | "False" | "FALSE" | "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => return Some(false.into()),
+        "true" | "True" | "TRUE" | "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => {
+            return Some(true.into());
+        }
+        "false" | "False" | "FALSE" | "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => {
+            return Some(false.into());
+        }
         _ => {}
     }
-    if !word.starts_with(|letter: char| letter.is_ascii_digit() || matches!(letter, '+' | '-')) && !is_fraction(word) {
+    if !word.starts_with(|letter: char| letter.is_ascii_digit() || matches!(letter, '+' | '-'))
+        && !is_fraction(word)
+    {
         return None;
     }
     let digits = word.replace('_', "");
     if let Some(whole) = integer(&digits) {
-        return i64::try_from(whole).map(Value::from).or_else(|_| u64::try_from(whole).map(Value::from)).ok();
+        return i64::try_from(whole)
+            .map(Value::from)
+            .or_else(|_| u64::try_from(whole).map(Value::from))
+            .ok();
     }
-    let is_number = digits.bytes().all(|letter| letter.is_ascii_digit() || b".eE+-".contains(&letter));
+    let is_number =
+        digits.bytes().all(|letter| letter.is_ascii_digit() || b".eE+-".contains(&letter));
     let number: f64 = digits.parse().ok().filter(|number: &f64| is_number && number.is_finite())?;
     Some(self::number(number))
 }
@@ -80,20 +100,24 @@ fn integer(digits: &str) -> Option<i128> {
         None => (1, digits.strip_prefix('+').unwrap_or(digits)),
     };
     let digits = digits.to_ascii_lowercase();
-    let prefixed = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8)].into_iter().find_map(|(prefix, base)| {
-        let rest = digits.strip_prefix(prefix).filter(|rest| !rest.is_empty())?;
-        Some((rest, base))
-    });
+    let prefixed =
+        [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8)].into_iter().find_map(|(prefix, base)| {
+            let rest = digits.strip_prefix(prefix).filter(|rest| !rest.is_empty())?;
+            Some((rest, base))
+        });
     let (digits, base) = prefixed.unwrap_or((digits.as_str(), 10));
     let is_signed = digits.starts_with(['+', '-']);
     i128::from_str_radix(digits, base).ok().filter(|_| !is_signed).map(|number| sign * number)
 }
 
-/// Converts a float to JSON. A whole number becomes an integer, as it does when Kubernetes decodes the JSON.
+/// Converts a float to JSON. A whole number becomes an integer, as it does when Kubernetes decodes
+/// the JSON.
 #[must_use]
 pub fn number(value: f64) -> Value {
     let whole = (value.fract() == 0.0).then(|| value.to_string().parse::<i64>().ok());
-    whole.flatten().map_or_else(|| Number::from_f64(value).map_or(Value::Null, Value::Number), Value::from)
+    whole
+        .flatten()
+        .map_or_else(|| Number::from_f64(value).map_or(Value::Null, Value::Number), Value::from)
 }
 
 #[cfg(test)]
@@ -117,7 +141,9 @@ mod tests {
         ] {
             assert_eq!(read(word), Some(value), "{word}");
         }
-        for text in ["yEs", "nope", "2026-01-02", "1.2.3", "1Gi", "0x", "-", "+-1", "1e999", "10.0.0.0/8"] {
+        for text in
+            ["yEs", "nope", "2026-01-02", "1.2.3", "1Gi", "0x", "-", "+-1", "1e999", "10.0.0.0/8"]
+        {
             assert_eq!(read(text), None, "{text}");
         }
         assert_eq!((number(3.0), number(-0.5)), (json!(3), json!(-0.5)));

@@ -1,7 +1,9 @@
-//! Rewrites the two constructs that serde_norway reads differently from go-yaml: `\'` escapes and redefined anchors. Pure.
+//! Rewrites the two constructs that serde_norway reads differently from go-yaml: `\'` escapes and
+//! redefined anchors. Pure.
 //!
-//! Only a parser can distinguish these constructs from the same characters in a scalar or comment, so each occurrence is located
-//! by the position of a parse error. This takes one parse per occurrence, and the total number of parsed bytes is limited.
+//! Only a parser can distinguish these constructs from the same characters in a scalar or comment,
+//! so each occurrence is located by the position of a parse error. This takes one parse per
+//! occurrence, and the total number of parsed bytes is limited.
 
 use std::{borrow::Cow, collections::BTreeMap, marker::PhantomData};
 
@@ -9,7 +11,8 @@ use serde::de::IgnoredAny;
 
 /// Maximum total number of bytes that one rewrite may parse, across all its passes.
 const PARSED_BYTES_MAX: usize = 8 << 20;
-/// A reserved indicator: an error at the start of a token, and an ordinary character in a scalar or comment.
+/// A reserved indicator: an error at the start of a token, and an ordinary character in a scalar or
+/// comment.
 const MASK: u8 = b'@';
 
 /// Offset of the first syntax error.
@@ -24,14 +27,16 @@ pub fn unescape_apostrophes(text: &mut Cow<'_, [u8]>) -> Result<(), String> {
     }
     let mut budget = PARSED_BYTES_MAX;
     while let Some(at) = error_offset(text).filter(|at| text.get(*at..at + 2) == Some(br"\'")) {
-        budget = budget.checked_sub(text.len()).ok_or(r"yaml: too many \' escapes: an apostrophe needs none in double quotes")?;
+        budget = budget
+            .checked_sub(text.len())
+            .ok_or(r"yaml: too many \' escapes: an apostrophe needs none in double quotes")?;
         text.to_mut().remove(at);
     }
     Ok(())
 }
 
-/// Gives each definition of a redefined anchor a unique name, and updates its aliases. Otherwise serde_norway resolves an alias
-/// of a redefined anchor to whichever anchor is defined next.
+/// Gives each definition of a redefined anchor a unique name, and updates its aliases. Otherwise
+/// serde_norway resolves an alias of a redefined anchor to whichever anchor is defined next.
 pub fn rename_redefined_anchors(text: &mut Cow<'_, [u8]>) -> Result<(), String> {
     let candidates = candidates(text);
     if candidates.is_empty() {
@@ -43,17 +48,26 @@ pub fn rename_redefined_anchors(text: &mut Cow<'_, [u8]>) -> Result<(), String> 
     let mut copied = 0;
     let mut budget = PARSED_BYTES_MAX;
     let mut definitions = BTreeMap::new();
-    while let Some((&at, &name)) =
-        error_offset(&masked).and_then(|at| candidates.get_key_value(&at)).filter(|(at, _)| **at >= copied)
+    while let Some((&at, &name)) = error_offset(&masked)
+        .and_then(|at| candidates.get_key_value(&at))
+        .filter(|(at, _)| **at >= copied)
     {
-        budget = budget.checked_sub(at).ok_or("yaml: too many uses of redefined anchors: give each anchor its own name")?;
+        budget = budget
+            .checked_sub(at)
+            .ok_or("yaml: too many uses of redefined anchors: give each anchor its own name")?;
         masked[at] = text[at];
         if text[at] == b'&' {
             definitions.insert(name, at);
         }
         let end = at + 1 + name.len();
         renamed.extend_from_slice(&text[copied..end]);
-        renamed.extend(definitions.get(name).map(|definition| format!("-defined-at-{definition}")).unwrap_or_default().bytes());
+        renamed.extend(
+            definitions
+                .get(name)
+                .map(|definition| format!("-defined-at-{definition}"))
+                .unwrap_or_default()
+                .bytes(),
+        );
         copied = end;
     }
     renamed.extend_from_slice(&text[copied..]);
@@ -61,16 +75,27 @@ pub fn rename_redefined_anchors(text: &mut Cow<'_, [u8]>) -> Result<(), String> 
     Ok(())
 }
 
-/// Maps the offset of each `&name` and `*name` to the name, for anchors that are defined more than once and have an alias.
+/// Maps the offset of each `&name` and `*name` to the name, for anchors that are defined more than
+/// once and have an alias.
 fn candidates(text: &[u8]) -> BTreeMap<usize, &[u8]> {
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
-    let may_start_token = |at: usize| text[..at].last().is_none_or(|byte| byte.is_ascii_whitespace() || b"[{,:".contains(byte));
-    for at in (0..text.len()).filter(|at| matches!(text[*at], b'&' | b'*') && may_start_token(*at)) {
-        let name = text[at + 1..].split(|byte| !byte.is_ascii_alphanumeric() && !b"-_".contains(byte)).next();
+    let may_start_token = |at: usize| {
+        text[..at].last().is_none_or(|byte| byte.is_ascii_whitespace() || b"[{,:".contains(byte))
+    };
+    for at in (0..text.len()).filter(|at| matches!(text[*at], b'&' | b'*') && may_start_token(*at))
+    {
+        let name = text[at + 1..]
+            .split(|byte| !byte.is_ascii_alphanumeric() && !b"-_".contains(byte))
+            .next();
         if let Some(name) = name.filter(|name| !name.is_empty()) {
             by_name.entry(name).or_default().push(at);
         }
     }
-    by_name.retain(|_, offsets| (2..offsets.len()).contains(&offsets.iter().filter(|at| text[**at] == b'&').count()));
-    by_name.into_iter().flat_map(|(name, offsets)| offsets.into_iter().map(move |at| (at, name))).collect()
+    by_name.retain(|_, offsets| {
+        (2..offsets.len()).contains(&offsets.iter().filter(|at| text[**at] == b'&').count())
+    });
+    by_name
+        .into_iter()
+        .flat_map(|(name, offsets)| offsets.into_iter().map(move |at| (at, name)))
+        .collect()
 }

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-/// A directive that turns `!!name` into a local tag. serde_norway passes local tags to the visitor, whereas it resolves standard
-/// tags by YAML 1.2 rules or drops them.
+/// A directive that turns `!!name` into a local tag. serde_norway passes local tags to the visitor,
+/// whereas it resolves standard tags by YAML 1.2 rules or drops them.
 const TAG_DIRECTIVE: &str = "%TAG !! !!\n";
 
 /// Converts a body with a UTF-16 byte order mark to UTF-8. Removes any byte order mark.
@@ -13,7 +13,9 @@ pub fn to_utf8(body: &[u8]) -> Result<Cow<'_, [u8]>, String> {
         [0xfe, 0xff, rest @ ..] => (rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => return Ok(rest.into()),
     };
-    let (pairs, []) = bytes.as_chunks() else { return Err("yaml: incomplete UTF-16 character".to_owned()) };
+    let (pairs, []) = bytes.as_chunks() else {
+        return Err("yaml: incomplete UTF-16 character".to_owned());
+    };
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
     Ok(text.map_err(|_| "yaml: invalid UTF-16 surrogate pair")?.into_bytes().into())
 }
@@ -36,8 +38,8 @@ impl<'a> Source<'a> {
         let mut has_start_marker = false;
         let mut redefines_standard_tags = false;
         for line in stream.split_inclusive(|byte| matches!(byte, b'\n' | b'\r')) {
-            let is_marker =
-                (line.starts_with(b"---") || line.starts_with(b"...")) && line.get(3).is_none_or(u8::is_ascii_whitespace);
+            let is_marker = (line.starts_with(b"---") || line.starts_with(b"..."))
+                && line.get(3).is_none_or(u8::is_ascii_whitespace);
             if has_begun && is_marker {
                 break;
             }
@@ -48,7 +50,12 @@ impl<'a> Source<'a> {
             }
             end += line.len();
         }
-        Self { text: stream[..end].into(), added_lines: 0, has_start_marker, redefines_standard_tags }
+        Self {
+            text: stream[..end].into(),
+            added_lines: 0,
+            has_start_marker,
+            redefines_standard_tags,
+        }
     }
 
     /// Prepends [`TAG_DIRECTIVE`] if the document may have standard tags.

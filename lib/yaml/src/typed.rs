@@ -1,15 +1,18 @@
-//! Deserializes a configuration file into a typed value. Errors include the path of the invalid key. Pure.
+//! Deserializes a configuration file into a typed value. Errors include the path of the invalid
+//! key. Pure.
 //!
-//! As in Go, null decodes to an empty string, list, map or struct, or to false. Unlike in Kubernetes, a string field also accepts
-//! an unquoted number or boolean and receives its source text. Released Kontiki versions write and accept such files, and the
-//! name of an encryption key, for example, must not change from `01` to `1`.
+//! As in Go, null decodes to an empty string, list, map or struct, or to false. Unlike in
+//! Kubernetes, a string field also accepts an unquoted number or boolean and receives its source
+//! text. Released Kontiki versions write and accept such files, and the name of an encryption key,
+//! for example, must not change from `01` to `1`.
 
 use std::fmt;
 
 use serde::{
     Deserialize, Deserializer,
     de::{
-        self, DeserializeOwned, DeserializeSeed, IgnoredAny, IntoDeserializer, MapAccess, SeqAccess, Unexpected, Visitor,
+        self, DeserializeOwned, DeserializeSeed, IgnoredAny, IntoDeserializer, MapAccess,
+        SeqAccess, Unexpected, Visitor,
         value::{MapDeserializer, SeqDeserializer},
     },
 };
@@ -101,7 +104,11 @@ impl<'a> Field<'a> {
         parse_first(&text, ScalarAt(&self.path)).ok().flatten()
     }
 
-    fn visit_or<'de, V: Visitor<'de>>(self, if_null: &Value, visitor: V) -> Result<V::Value, Error> {
+    fn visit_or<'de, V: Visitor<'de>>(
+        self,
+        if_null: &Value,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         let value = if self.value.is_null() { if_null } else { self.value };
         Field { value, path: self.path, text: self.text }.deserialize_any(visitor)
     }
@@ -121,11 +128,16 @@ impl<'de> Deserializer<'de> for Field<'_> {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let result: Result<V::Value, Error> = match self.value {
             Value::Array(items) => {
-                let items = items.iter().enumerate().map(|(index, item)| self.child(Step::Index(index), item));
+                let items = items
+                    .iter()
+                    .enumerate()
+                    .map(|(index, item)| self.child(Step::Index(index), item));
                 visitor.visit_seq(SeqDeserializer::<_, Error>::new(items))
             }
             Value::Object(members) => {
-                let members = members.iter().map(|(key, value)| (key.as_str(), self.child(Step::Key(key), value)));
+                let members = members
+                    .iter()
+                    .map(|(key, value)| (key.as_str(), self.child(Step::Key(key), value)));
                 visitor.visit_map(MapDeserializer::<_, Error>::new(members))
             }
             scalar => scalar.clone().deserialize_any(visitor).map_err(de::Error::custom),
@@ -154,7 +166,11 @@ impl<'de> Deserializer<'de> for Field<'_> {
         if self.value.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _name: &'static str, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _name: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         visitor.visit_newtype_struct(self)
     }
 
@@ -163,7 +179,8 @@ impl<'de> Deserializer<'de> for Field<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        // Reject lists, because a derived `Deserialize` implementation would accept a list as the struct's field values.
+        // Reject lists, because a derived `Deserialize` implementation would accept a list as the
+        // struct's field values.
         if self.value.is_array() {
             return Err(self.locate(de::Error::invalid_type(Unexpected::Seq, &visitor)));
         }
@@ -185,7 +202,10 @@ impl<'de> Deserializer<'de> for Field<'_> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.value.clone().deserialize_enum(name, variants, visitor).map_err(|error| self.locate(de::Error::custom(error)))
+        self.value
+            .clone()
+            .deserialize_enum(name, variants, visitor)
+            .map_err(|error| self.locate(de::Error::custom(error)))
     }
 
     serde::forward_to_deserialize_any! {
@@ -200,8 +220,15 @@ struct ScalarAt<'a>(&'a [Step<'a>]);
 impl<'de> DeserializeSeed<'de> for ScalarAt<'_> {
     type Value = Option<String>;
 
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Option<String>, D::Error> {
-        if self.0.is_empty() { String::deserialize(deserializer).map(Some) } else { deserializer.deserialize_any(self) }
+    fn deserialize<D: Deserializer<'de>>(
+        self,
+        deserializer: D,
+    ) -> Result<Option<String>, D::Error> {
+        if self.0.is_empty() {
+            String::deserialize(deserializer).map(Some)
+        } else {
+            deserializer.deserialize_any(self)
+        }
     }
 }
 
@@ -265,7 +292,11 @@ mod tests {
     #[test]
     fn string_fields_keep_the_source_text_of_unquoted_numbers_and_booleans() {
         for name in ["no", "True", "01", "1_000", "1.10", "0x10"] {
-            assert_eq!(parse(&format!("items: [{{}}, {{name: {name}, mode: 1}}, {{}}]")).unwrap().items[1].name, name);
+            assert_eq!(
+                parse(&format!("items: [{{}}, {{name: {name}, mode: 1}}, {{}}]")).unwrap().items[1]
+                    .name,
+                name
+            );
         }
     }
 

@@ -1,5 +1,6 @@
-//! Encodes responses as YAML. Strings that a YAML 1.1 parser would resolve to another type are quoted, because Go, Python and
-//! this server parse YAML 1.1, and clients often send a response back. Pure.
+//! Encodes responses as YAML. Strings that a YAML 1.1 parser would resolve to another type are
+//! quoted, because Go, Python and this server parse YAML 1.1, and clients often send a response
+//! back. Pure.
 
 use std::fmt::Write;
 
@@ -55,7 +56,9 @@ fn write_items(text: &mut String, items: &[Value], indent: usize) {
         }
         text.push_str("- ");
         match item {
-            Value::Object(members) if !members.is_empty() => write_members(text, members, indent + 2),
+            Value::Object(members) if !members.is_empty() => {
+                write_members(text, members, indent + 2)
+            }
             Value::Array(items) if !items.is_empty() => write_items(text, items, indent + 2),
             leaf => write_leaf(text, leaf, indent + 2),
         }
@@ -120,13 +123,17 @@ fn write_string(text: &mut String, word: &str) {
 }
 
 fn is_printable(letter: char) -> bool {
-    !letter.is_control() && !matches!(letter, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
+    !letter.is_control()
+        && !matches!(letter, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }
 
 /// Whether every YAML parser reads the unquoted string back unchanged.
 fn is_plain(word: &str) -> bool {
-    let is_begun = word.starts_with(|first: char| first.is_alphanumeric() || matches!(first, '/' | '_' | '$' | '('));
-    let is_harmless = |letter: char| letter.is_alphanumeric() || " /_.$()+-:;=@%~^*?!<>|".contains(letter);
+    let is_begun = word.starts_with(|first: char| {
+        first.is_alphanumeric() || matches!(first, '/' | '_' | '$' | '(')
+    });
+    let is_harmless =
+        |letter: char| letter.is_alphanumeric() || " /_.$()+-:;=@%~^*?!<>|".contains(letter);
     is_begun
         && word.chars().all(is_harmless)
         && !word.ends_with([' ', ':'])
@@ -139,15 +146,18 @@ fn resolves_to_non_string(word: &str) -> bool {
     let digits = word.replace('_', "");
     let is_clock = || {
         let mut parts = digits.trim_start_matches(['+', '-']).split(':');
-        let is_number = |part: &str| part.bytes().all(|digit| digit.is_ascii_digit() || digit == b'.');
+        let is_number =
+            |part: &str| part.bytes().all(|digit| digit.is_ascii_digit() || digit == b'.');
         digits.contains(':') && parts.all(is_number)
     };
     let is_date = || {
         let year = digits.split('-').next().unwrap_or_default();
         digits.contains('-') && year.len() == 4 && year.bytes().all(|digit| digit.is_ascii_digit())
     };
-    matches!(word.to_ascii_lowercase().as_str(), "true" | "false" | "null" | ".inf" | "+.inf" | ".nan")
-        || plain::read(word).is_some()
+    matches!(
+        word.to_ascii_lowercase().as_str(),
+        "true" | "false" | "null" | ".inf" | "+.inf" | ".nan"
+    ) || plain::read(word).is_some()
         || digits.parse::<f64>().is_ok()
         || is_clock()
         || is_date()
@@ -239,9 +249,13 @@ mod tests {
             "a\n\n\nb\n",
             "x\n---\ny",
         ];
-        let named: serde_json::Map<_, _> = words.iter().map(|word| ((*word).to_owned(), json!([word]))).collect();
+        let named: serde_json::Map<_, _> =
+            words.iter().map(|word| ((*word).to_owned(), json!([word]))).collect();
         let value = json!({
-            "words": words.as_slice(), "named": named, "number": [0, -1, 1.5, u64::MAX], "other": [true, null, {}, [], [[1], {"a": {"b": []}}]]
+            "words": words.as_slice(),
+            "named": named,
+            "number": [0, -1, 1.5, u64::MAX],
+            "other": [true, null, {}, [], [[1], {"a": {"b": []}}]],
         });
         let text = encode(&value);
         assert_eq!(decode(text.as_bytes()).unwrap().value, value, "{text}");
@@ -249,8 +263,22 @@ mod tests {
 
     #[test]
     fn only_ambiguous_strings_are_quoted() {
-        let map = json!({"a": "yes", "b": "1_000", "c": "nginx:1.25", "d": "10.0.0.1", "e": "2026-01-02T03:04:05Z", "f": "x\ny\n", "g": {"l": ["z"]}});
-        let written = "a: \"yes\"\nb: \"1_000\"\nc: nginx:1.25\nd: 10.0.0.1\ne: \"2026-01-02T03:04:05Z\"\nf: |\n  x\n  y\ng:\n  l:\n  - z\n";
+        let map = json!({
+            "a": "yes",
+            "b": "1_000",
+            "c": "nginx:1.25",
+            "d": "10.0.0.1",
+            "e": "2026-01-02T03:04:05Z",
+            "f": "x\ny\n",
+            "g": {"l": ["z"]},
+        });
+        let written = "a: \"yes\"\n\
+                       b: \"1_000\"\n\
+                       c: nginx:1.25\n\
+                       d: 10.0.0.1\n\
+                       e: \"2026-01-02T03:04:05Z\"\n\
+                       f: |\n  x\n  y\n\
+                       g:\n  l:\n  - z\n";
         assert_eq!(encode(&map), written);
     }
 }

@@ -50,12 +50,17 @@ impl Body for Upload {
     type Error = io::Error;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> NextFrame {
-        let Some((body, left, progress)) = self.get_mut().0.as_deref_mut() else { return Poll::Ready(None) };
+        let Some((body, left, progress)) = self.get_mut().0.as_deref_mut() else {
+            return Poll::Ready(None);
+        };
         let Poll::Ready(frame) = Pin::new(body).poll_frame(context) else {
-            progress.send_if_modified(|state| std::mem::replace(state, Progress::WaitingForClient) != Progress::WaitingForClient);
+            progress.send_if_modified(|state| {
+                std::mem::replace(state, Progress::WaitingForClient) != Progress::WaitingForClient
+            });
             return Poll::Pending;
         };
-        let length = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()).map_or(0, Bytes::len);
+        let length =
+            frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()).map_or(0, Bytes::len);
         let Some(rest) = left.checked_sub(length as u64) else {
             progress.send_replace(Progress::TooLarge);
             return Poll::Ready(Some(Err(io::ErrorKind::FileTooLarge.into())));
@@ -99,7 +104,10 @@ impl Download {
             let (timer, _) = self.waiting.get_or_insert_with(|| {
                 self.upload.iter_mut().for_each(watch::Receiver::mark_unchanged);
                 let end = Instant::now() + self.read_timeout;
-                (Box::pin(sleep_until(self.deadline.map_or(end, |deadline| deadline.min(end)))), Busy::new(&self.client))
+                (
+                    Box::pin(sleep_until(self.deadline.map_or(end, |deadline| deadline.min(end)))),
+                    Busy::new(&self.client),
+                )
             });
             ready!(timer.as_mut().poll(context));
             self.waiting = None;

@@ -1,4 +1,5 @@
-//! Client connections: accepts them, terminates TLS, serves HTTP/1.1 or HTTP/2, and closes those that make no progress.
+//! Client connections: accepts them, terminates TLS, serves HTTP/1.1 or HTTP/2, and closes those
+//! that make no progress.
 
 use std::{
     convert::Infallible,
@@ -34,11 +35,12 @@ pub const LIMITS: Limits = Limits { connections: 10_000, client_timeout: Duratio
 pub const BUFFER_BYTES: u32 = 64 << 10;
 pub const STREAM_WINDOW: u32 = 256 << 10;
 pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-/// How long a closed listener keeps idle connections. Closing one races with its next request, so busy clients get the time to
-/// receive `Connection: close` instead.
+/// How long a closed listener keeps idle connections. Closing one races with its next request, so
+/// busy clients get the time to receive `Connection: close` instead.
 pub const CLOSE_DELAY: Duration = Duration::from_secs(2);
 const STREAMS_MAX: u32 = 128;
-/// Progress checks per client timeout. The TLS handshake and the first request's headers each get one interval.
+/// Progress checks per client timeout. The TLS handshake and the first request's headers each get
+/// one interval.
 const CHECKS: u32 = 6;
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
@@ -70,7 +72,8 @@ pub struct Client {
     _permit: OwnedSemaphorePermit,
 }
 
-/// Suspends the connection's timeout while a request's own timeouts apply. Dropping it counts as progress.
+/// Suspends the connection's timeout while a request's own timeouts apply. Dropping it counts as
+/// progress.
 pub struct Busy(Arc<Client>);
 
 impl Busy {
@@ -96,12 +99,17 @@ impl Client {
         self.has_progressed.store(true, SeqCst);
     }
 
-    /// Completes when the client has made no progress in time. Unlike a deadline, the periodic check costs a request no timer.
+    /// Completes when the client has made no progress in time. Unlike a deadline, the periodic
+    /// check costs a request no timer.
     async fn stalled(&self) {
         let mut left = 1;
         while left > 0 {
             sleep(self.port.limits.client_timeout / CHECKS).await;
-            left = if self.busy.load(SeqCst) > 0 || self.has_progressed.swap(false, SeqCst) { CHECKS } else { left - 1 };
+            left = if self.busy.load(SeqCst) > 0 || self.has_progressed.swap(false, SeqCst) {
+                CHECKS
+            } else {
+                left - 1
+            };
         }
     }
 }
@@ -115,7 +123,12 @@ pub fn configure(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Accepts connections until `closing` is cancelled.
-pub async fn accept(socket: Arc<TcpListener>, port: Arc<Port>, permits: Arc<Semaphore>, closing: CancellationToken) {
+pub async fn accept(
+    socket: Arc<TcpListener>,
+    port: Arc<Port>,
+    permits: Arc<Semaphore>,
+    closing: CancellationToken,
+) {
     while let Some(accepted) = closing.run_until_cancelled(socket.accept()).await {
         let Ok((stream, peer)) = accepted else {
             sleep(ACCEPT_BACKOFF).await;
@@ -140,7 +153,9 @@ pub async fn accept(socket: Arc<TcpListener>, port: Arc<Port>, permits: Arc<Sema
 async fn handshake(stream: TcpStream, client: Arc<Client>) -> io::Result<()> {
     configure(&stream)?;
     if let Some(tls) = client.port.tls.clone() {
-        let stream = timeout(client.port.limits.client_timeout / CHECKS, Box::pin(tls.accept(stream))).await??;
+        let stream =
+            timeout(client.port.limits.client_timeout / CHECKS, Box::pin(tls.accept(stream)))
+                .await??;
         serve(Box::new(stream), client).await;
     } else {
         serve(Box::new(stream), client).await;
@@ -163,7 +178,8 @@ async fn serve(stream: impl Stream, client: Arc<Client>) {
         let client = Arc::clone(&shared);
         Box::pin(async move { Ok::<_, Infallible>(handler::handle(request, &client).await) })
     });
-    let mut connection = Box::pin(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+    let mut connection =
+        Box::pin(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
     let closed = async {
         client.closing.cancelled().await;
         sleep(CLOSE_DELAY).await;

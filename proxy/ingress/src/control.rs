@@ -1,7 +1,9 @@
-//! The protocol between the agent and the proxy: length-prefixed JSON on a Unix socket, with file descriptors.
+//! The protocol between the agent and the proxy: length-prefixed JSON on a Unix socket, with file
+//! descriptors.
 //!
-//! The proxy first sends its [`build`] with its listening sockets. It then acknowledges each `Option<Update>` with `null`; `None`
-//! stops it. The greeting and the stop request are exchanged between different builds and must not change. [`Update`] may.
+//! The proxy first sends its [`build`] with its listening sockets. It then acknowledges each
+//! `Option<Update>` with `null`; `None` stops it. The greeting and the stop request are exchanged
+//! between different builds and must not change. [`Update`] may.
 
 use std::{
     io::{self, IoSlice, IoSliceMut},
@@ -14,7 +16,10 @@ use std::{
 };
 
 use kontiki_routes::{Listener, ServicePort};
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags,
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::value::RawValue;
 use tokio::{
@@ -54,13 +59,22 @@ pub async fn greeting(stream: &mut UnixStream) -> io::Result<(String, Vec<OwnedF
     receive(stream, RESPONSE_BYTES_MAX).await
 }
 
-/// Sends an update and waits until it is in effect. After `None`, the proxy accepts no more connections.
-pub async fn request(stream: &mut UnixStream, update: Option<&Update>, sockets: &[BorrowedFd<'_>]) -> io::Result<()> {
+/// Sends an update and waits until it is in effect. After `None`, the proxy accepts no more
+/// connections.
+pub async fn request(
+    stream: &mut UnixStream,
+    update: Option<&Update>,
+    sockets: &[BorrowedFd<'_>],
+) -> io::Result<()> {
     send(stream, &serde_json::to_vec(&update)?, sockets).await?;
     receive::<()>(stream, RESPONSE_BYTES_MAX).await.map(drop)
 }
 
-pub(crate) async fn send(stream: &mut UnixStream, json: &[u8], sockets: &[BorrowedFd<'_>]) -> io::Result<()> {
+pub(crate) async fn send(
+    stream: &mut UnixStream,
+    json: &[u8],
+    sockets: &[BorrowedFd<'_>],
+) -> io::Result<()> {
     // One leading byte carries the descriptors.
     let pass = || -> io::Result<usize> {
         let mut space = [MaybeUninit::uninit(); ANCILLARY_BYTES];
@@ -68,19 +82,34 @@ pub(crate) async fn send(stream: &mut UnixStream, json: &[u8], sockets: &[Borrow
         if !ancillary.push(SendAncillaryMessage::ScmRights(sockets)) {
             return Err(io::Error::other("too many sockets"));
         }
-        Ok(rustix::net::sendmsg(&*stream, &[IoSlice::new(&[0])], &mut ancillary, SendFlags::NOSIGNAL)?)
+        Ok(rustix::net::sendmsg(
+            &*stream,
+            &[IoSlice::new(&[0])],
+            &mut ancillary,
+            SendFlags::NOSIGNAL,
+        )?)
     };
     stream.async_io(Interest::WRITABLE, pass).await?;
     stream.write_u32(u32::try_from(json.len()).map_err(io::Error::other)?).await?;
     stream.write_all(json).await
 }
 
-pub(crate) async fn receive<T: DeserializeOwned>(stream: &mut UnixStream, bytes_max: u32) -> io::Result<(T, Vec<OwnedFd>)> {
+pub(crate) async fn receive<T: DeserializeOwned>(
+    stream: &mut UnixStream,
+    bytes_max: u32,
+) -> io::Result<(T, Vec<OwnedFd>)> {
     let take = || -> io::Result<Vec<OwnedFd>> {
         let mut space = [MaybeUninit::uninit(); ANCILLARY_BYTES];
         let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-        rustix::net::recvmsg(&*stream, &mut [IoSliceMut::new(&mut [0])], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
-        let Some(RecvAncillaryMessage::ScmRights(sockets)) = ancillary.drain().next() else { return Ok(Vec::new()) };
+        rustix::net::recvmsg(
+            &*stream,
+            &mut [IoSliceMut::new(&mut [0])],
+            &mut ancillary,
+            RecvFlags::CMSG_CLOEXEC,
+        )?;
+        let Some(RecvAncillaryMessage::ScmRights(sockets)) = ancillary.drain().next() else {
+            return Ok(Vec::new());
+        };
         Ok(sockets.collect())
     };
     let sockets = stream.async_io(Interest::READABLE, take).await?;

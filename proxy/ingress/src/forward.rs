@@ -1,6 +1,7 @@
 //! Forwards a request to a backend, with retries, timeouts and protocol upgrades.
 //!
-//! A request that may have reached an endpoint is repeated only if its method is idempotent and it has no body.
+//! A request that may have reached an endpoint is repeated only if its method is idempotent and it
+//! has no body.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -69,18 +70,25 @@ pub async fn forward(
     let on_upgrade = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
     // The client chooses the content type, so that alone must not lift the defaults.
     let is_grpc = pool::is_http2(protocol) && headers::is_grpc(request.headers());
-    let bytes_max = spec.max_body_bytes.or((!is_grpc).then_some(BODY_BYTES_MAX)).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
+    let bytes_max = spec
+        .max_body_bytes
+        .or((!is_grpc).then_some(BODY_BYTES_MAX))
+        .filter(|bytes| *bytes > 0)
+        .unwrap_or(u64::MAX);
     if request.body().size_hint().lower() > bytes_max {
         return Err(StatusCode::PAYLOAD_TOO_LARGE);
     }
     let (head, body) = request.into_parts();
     let (body, upload) = Upload::new(body, bytes_max);
     let mut request = Request::from_parts(head, body);
-    rewrite(&mut request, client, authority, route, spec, protocol, upgrade).ok_or(StatusCode::BAD_REQUEST)?;
+    rewrite(&mut request, client, authority, route, spec, protocol, upgrade)
+        .ok_or(StatusCode::BAD_REQUEST)?;
 
-    let io_timeout = spec.request_timeout_ms.map_or(if is_grpc { STREAM_TIMEOUT } else { IO_TIMEOUT }, duration);
+    let io_timeout =
+        spec.request_timeout_ms.map_or(if is_grpc { STREAM_TIMEOUT } else { IO_TIMEOUT }, duration);
     let read_timeout = spec.read_timeout_ms.map_or(io_timeout, duration);
-    let deadline = spec.request_timeout_ms.map(|milliseconds| Instant::now() + duration(milliseconds));
+    let deadline =
+        spec.request_timeout_ms.map(|milliseconds| Instant::now() + duration(milliseconds));
     let mut exchange = Exchange {
         service,
         protocol,
@@ -98,13 +106,28 @@ pub async fn forward(
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let near = on_upgrade.ok_or(StatusCode::BAD_GATEWAY)?;
         let far = hyper::upgrade::on(&mut response);
-        tokio::spawn(tunnel(near, far, spec.read_timeout_ms.map_or(STREAM_TIMEOUT, duration), (client, connection)));
+        tokio::spawn(tunnel(
+            near,
+            far,
+            spec.read_timeout_ms.map_or(STREAM_TIMEOUT, duration),
+            (client, connection),
+        ));
         return Ok(response.map(|_| ResponseBody::Local(None)));
     }
     headers::remove_hop_by_hop(response.headers_mut());
     let connection = Some((endpoint, connection));
     let upload = exchange.upload;
-    let download = |body| Box::new(Download { body, client, connection, upload, read_timeout, deadline, waiting: None });
+    let download = |body| {
+        Box::new(Download {
+            body,
+            client,
+            connection,
+            upload,
+            read_timeout,
+            deadline,
+            waiting: None,
+        })
+    };
     Ok(response.map(download).map(ResponseBody::Backend))
 }
 
@@ -113,7 +136,9 @@ fn pick_backend<'a>(route: &'a Route, spec: &Forward) -> Option<(&'a Service, Pr
     let total: u64 = spec.backends.iter().map(|backend| u64::from(backend.weight)).sum();
     let mut point = rand::random::<u64>().checked_rem(total)?;
     for (backend, service) in spec.backends.iter().zip(&route.services) {
-        let Some(rest) = point.checked_sub(backend.weight.into()) else { return Some((service.as_deref()?, backend.protocol)) };
+        let Some(rest) = point.checked_sub(backend.weight.into()) else {
+            return Some((service.as_deref()?, backend.protocol));
+        };
         point = rest;
     }
     None
@@ -144,7 +169,15 @@ fn rewrite(
     let (version, uri) = if pool::is_http2(protocol) {
         let scheme = if protocol == Protocol::Http2Tls { "https" } else { "http" };
         let host = headers.remove(HOST)?;
-        (Version::HTTP_2, Uri::builder().scheme(scheme).authority(host.as_bytes()).path_and_query(target).build().ok()?)
+        (
+            Version::HTTP_2,
+            Uri::builder()
+                .scheme(scheme)
+                .authority(host.as_bytes())
+                .path_and_query(target)
+                .build()
+                .ok()?,
+        )
     } else {
         // Without this header, hyper omits the body of a GET.
         if is_chunked {
@@ -158,7 +191,10 @@ fn rewrite(
 }
 
 impl Exchange<'_> {
-    async fn run(&mut self, mut request: Request<Upload>) -> Result<(Response<Incoming>, Arc<Endpoint>, Connection), StatusCode> {
+    async fn run(
+        &mut self,
+        mut request: Request<Upload>,
+    ) -> Result<(Response<Incoming>, Arc<Endpoint>, Connection), StatusCode> {
         let mut failed = Vec::new();
         let mut status = StatusCode::SERVICE_UNAVAILABLE;
         let is_repeatable = self.upload.is_none() && request.method().is_idempotent();
@@ -168,10 +204,16 @@ impl Exchange<'_> {
             let idle = if attempt == 0 { endpoint.take_idle(self.protocol) } else { None };
             let connected = match idle {
                 Some(connection) => Ok(connection),
-                None => endpoint.connect(self.protocol, until(self.deadline, self.connect_timeout)?).await,
+                None => {
+                    endpoint
+                        .connect(self.protocol, until(self.deadline, self.connect_timeout)?)
+                        .await
+                }
             };
-            let has_timed_out = connected.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
-            status = if has_timed_out { StatusCode::GATEWAY_TIMEOUT } else { StatusCode::BAD_GATEWAY };
+            let has_timed_out =
+                connected.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
+            status =
+                if has_timed_out { StatusCode::GATEWAY_TIMEOUT } else { StatusCode::BAD_GATEWAY };
             let Ok(mut connection) = connected else {
                 failed.push(endpoint.address);
                 continue;
@@ -190,8 +232,13 @@ impl Exchange<'_> {
             match result {
                 Ok(response) => return Ok((response, endpoint, connection)),
                 Err(error) => {
-                    tracing::debug!(address = %endpoint.address, error = ?error.as_ref().map(|error| error.error()), "a request failed");
-                    request = error.and_then(|mut error| error.take_message()).or(copy).ok_or(status)?;
+                    tracing::debug!(
+                        address = %endpoint.address,
+                        error = ?error.as_ref().map(|error| error.error()),
+                        "a request failed",
+                    );
+                    request =
+                        error.and_then(|mut error| error.take_message()).or(copy).ok_or(status)?;
                 }
             }
         }
@@ -202,8 +249,12 @@ impl Exchange<'_> {
     async fn enforce_timeouts(&mut self) -> Result<(), StatusCode> {
         while let Some(upload) = &mut self.upload {
             let is_client = *upload.borrow_and_update() == Progress::WaitingForClient;
-            let limit = until(self.deadline, if is_client { self.client_timeout } else { self.send_timeout })?;
-            let status = if is_client { StatusCode::REQUEST_TIMEOUT } else { StatusCode::GATEWAY_TIMEOUT };
+            let limit = until(
+                self.deadline,
+                if is_client { self.client_timeout } else { self.send_timeout },
+            )?;
+            let status =
+                if is_client { StatusCode::REQUEST_TIMEOUT } else { StatusCode::GATEWAY_TIMEOUT };
             if timeout(limit, upload.changed()).await.map_err(|_| status)?.is_err() {
                 break;
             }
@@ -216,15 +267,26 @@ impl Exchange<'_> {
 /// Shortens a timeout to the request's deadline. Fails if that has passed.
 fn until(deadline: Option<Instant>, limit: Duration) -> Result<Duration, StatusCode> {
     let Some(deadline) = deadline else { return Ok(limit) };
-    Ok(deadline.checked_duration_since(Instant::now()).ok_or(StatusCode::GATEWAY_TIMEOUT)?.min(limit))
+    Ok(deadline
+        .checked_duration_since(Instant::now())
+        .ok_or(StatusCode::GATEWAY_TIMEOUT)?
+        .min(limit))
 }
 
-/// Relays an upgraded connection. `_held` keeps it counted, and lets the backend's side complete its upgrade.
-async fn tunnel(near: OnUpgrade, far: OnUpgrade, idle_timeout: Duration, _held: (Arc<Client>, Connection)) -> hyper::Result<()> {
+/// Relays an upgraded connection. `_held` keeps it counted, and lets the backend's side complete
+/// its upgrade.
+async fn tunnel(
+    near: OnUpgrade,
+    far: OnUpgrade,
+    idle_timeout: Duration,
+    _held: (Arc<Client>, Connection),
+) -> hyper::Result<()> {
     let near = split(TokioIo::new(near.await?));
     let far = split(TokioIo::new(far.await?));
     let activity = Notify::new();
-    let both = async { tokio::try_join!(relay(near.0, far.1, &activity), relay(far.0, near.1, &activity)) };
+    let both = async {
+        tokio::try_join!(relay(near.0, far.1, &activity), relay(far.0, near.1, &activity))
+    };
     let idle = async { while timeout(idle_timeout, activity.notified()).await.is_ok() {} };
     tokio::select! {
         _ = both => Ok(()),
@@ -232,7 +294,11 @@ async fn tunnel(near: OnUpgrade, far: OnUpgrade, idle_timeout: Duration, _held: 
     }
 }
 
-async fn relay(from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, activity: &Notify) -> io::Result<()> {
+async fn relay(
+    from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    activity: &Notify,
+) -> io::Result<()> {
     copy(&mut InspectReader::new(from, |_: &[u8]| activity.notify_one()), &mut to).await?;
     to.shutdown().await
 }

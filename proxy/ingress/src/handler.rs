@@ -33,7 +33,10 @@ pub async fn handle(request: Request<Incoming>, client: &Arc<Client>) -> Respons
     response
 }
 
-async fn dispatch(request: Request<Incoming>, client: &Arc<Client>) -> Result<Response<ResponseBody>, StatusCode> {
+async fn dispatch(
+    request: Request<Incoming>,
+    client: &Arc<Client>,
+) -> Result<Response<ResponseBody>, StatusCode> {
     let (head, body) = request.into_parts();
     if head.method == Method::CONNECT {
         return Err(StatusCode::METHOD_NOT_ALLOWED);
@@ -41,31 +44,58 @@ async fn dispatch(request: Request<Incoming>, client: &Arc<Client>) -> Result<Re
     let authority = headers::authority(&head).ok_or(StatusCode::BAD_REQUEST)?;
     let route = {
         let path = path::normalize(head.uri.path()).ok_or(StatusCode::BAD_REQUEST)?;
-        client.port.table.route(client.port.number, authority.host(), &path, &head).ok_or(StatusCode::NOT_FOUND)?
+        client
+            .port
+            .table
+            .route(client.port.number, authority.host(), &path, &head)
+            .ok_or(StatusCode::NOT_FOUND)?
     };
     if !route.allows(client.address) {
         return Err(StatusCode::FORBIDDEN);
     }
     let mut response = match &route.spec.action {
-        Action::Forward(spec) => forward::forward(Request::from_parts(head, body), client, &authority, &route, spec).await?,
-        Action::Redirect(spec) => redirect(&head.uri, client, &authority, &route, spec).ok_or(StatusCode::BAD_REQUEST)?,
-        Action::Respond(code) => return Err(StatusCode::from_u16(*code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)),
+        Action::Forward(spec) => {
+            forward::forward(Request::from_parts(head, body), client, &authority, &route, spec)
+                .await?
+        }
+        Action::Redirect(spec) => {
+            redirect(&head.uri, client, &authority, &route, spec).ok_or(StatusCode::BAD_REQUEST)?
+        }
+        Action::Respond(code) => {
+            return Err(StatusCode::from_u16(*code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR));
+        }
     };
     headers::apply(&route.spec.response_headers, response.headers_mut());
     Ok(response)
 }
 
-fn redirect(uri: &Uri, client: &Client, authority: &Authority, route: &Route, spec: &Redirect) -> Option<Response<ResponseBody>> {
+fn redirect(
+    uri: &Uri,
+    client: &Client,
+    authority: &Authority,
+    route: &Route,
+    spec: &Redirect,
+) -> Option<Response<ResponseBody>> {
     let scheme = spec.scheme.as_deref().unwrap_or(client.scheme());
     let host = spec.host.as_deref().unwrap_or(authority.host());
-    let port = spec.port.or_else(|| spec.scheme.is_none().then(|| authority.port_u16().unwrap_or(client.port.number)));
-    let port = port.filter(|port| *port != headers::default_port(scheme)).map(|port| format!(":{port}")).unwrap_or_default();
+    let port = spec.port.or_else(|| {
+        spec.scheme.is_none().then(|| authority.port_u16().unwrap_or(client.port.number))
+    });
+    let port = port
+        .filter(|port| *port != headers::default_port(scheme))
+        .map(|port| format!(":{port}"))
+        .unwrap_or_default();
     let location = format!("{scheme}://{host}{port}{}", route.target(uri, spec.path.as_ref())?);
-    Response::builder().status(spec.status).header(LOCATION, location).body(ResponseBody::Local(None)).ok()
+    Response::builder()
+        .status(spec.status)
+        .header(LOCATION, location)
+        .body(ResponseBody::Local(None))
+        .ok()
 }
 
 fn error(status: StatusCode, is_head: bool) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Local((!is_head).then(|| format!("{status}\n").into())));
+    let mut response =
+        Response::new(ResponseBody::Local((!is_head).then(|| format!("{status}\n").into())));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     response
@@ -83,6 +113,9 @@ fn grpc_error(status: StatusCode) -> Response<ResponseBody> {
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert("grpc-status", code.into());
-    headers.insert("grpc-message", HeaderValue::from_static(status.canonical_reason().unwrap_or_default()));
+    headers.insert(
+        "grpc-message",
+        HeaderValue::from_static(status.canonical_reason().unwrap_or_default()),
+    );
     response
 }

@@ -2,7 +2,10 @@
 
 use http::{
     HeaderMap, HeaderName, HeaderValue, Version,
-    header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, FORWARDED, HOST, TE, TRANSFER_ENCODING, UPGRADE},
+    header::{
+        CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, FORWARDED, HOST, TE,
+        TRANSFER_ENCODING, UPGRADE,
+    },
     request::Parts,
     uri::Authority,
 };
@@ -20,12 +23,15 @@ pub fn authority(request: &Parts) -> Option<Authority> {
         (Some(authority), _, None) => authority.clone(),
         (None, Some(host), None) => Authority::try_from(host.as_bytes()).ok()?,
         // Load balancers send such health checks.
-        (None, None, _) if request.version == Version::HTTP_10 => Authority::from_static("unknown.invalid"),
+        (None, None, _) if request.version == Version::HTTP_10 => {
+            Authority::from_static("unknown.invalid")
+        }
         _ => return None,
     };
     let text = authority.as_str();
-    let is_valid =
-        text.len() <= AUTHORITY_BYTES_MAX && !text.contains('@') && (text == authority.host() || authority.port().is_some());
+    let is_valid = text.len() <= AUTHORITY_BYTES_MAX
+        && !text.contains('@')
+        && (text == authority.host() || authority.port().is_some());
     is_valid.then_some(authority)
 }
 
@@ -34,14 +40,20 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
 }
 
 fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
-    headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(',')).map(str::trim)
+    headers
+        .get_all(name)
+        .into_iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(','))
+        .map(str::trim)
 }
 
 fn has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
     tokens(headers, name).any(|own| own.eq_ignore_ascii_case(token))
 }
 
-/// The protocol that the client requests to switch to. A tunnel for `h2c` would carry requests past the routes, so it is ignored.
+/// The protocol that the client requests to switch to. A tunnel for `h2c` would carry requests past
+/// the routes, so it is ignored.
 pub fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
     let protocol = headers.get(UPGRADE)?;
     let is_h2c = protocol.to_str().ok()?.to_ascii_lowercase().contains("h2c");
@@ -55,7 +67,13 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let is_fixed = |name: &&HeaderName| {
         matches!(
             name.as_str(),
-            "connection" | "keep-alive" | "proxy" | "proxy-authorization" | "proxy-connection" | "te" | "upgrade"
+            "connection"
+                | "keep-alive"
+                | "proxy"
+                | "proxy-authorization"
+                | "proxy-connection"
+                | "te"
+                | "upgrade"
         )
     };
     let listed = tokens(headers, CONNECTION).filter_map(|token| token.parse::<HeaderName>().ok());
@@ -65,7 +83,8 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// Prepares a request's headers for the backend. Headers that describe the client are replaced, because any client can set them.
+/// Prepares a request's headers for the backend. Headers that describe the client are replaced,
+/// because any client can set them.
 pub fn prepare(headers: &mut HeaderMap, client: &Client, authority: &Authority) -> Option<()> {
     static FORWARDING: [HeaderName; 5] = [
         HeaderName::from_static("x-forwarded-for"),
@@ -84,14 +103,25 @@ pub fn prepare(headers: &mut HeaderMap, client: &Client, authority: &Authority) 
     }
     // HTTP/2 clients send each cookie as a header, which HTTP/1.1 does not allow.
     if headers.get_all(COOKIE).iter().count() > 1 {
-        let cookies = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b"; "[..]);
+        let cookies = headers
+            .get_all(COOKIE)
+            .iter()
+            .map(HeaderValue::as_bytes)
+            .collect::<Vec<_>>()
+            .join(&b"; "[..]);
         headers.insert(COOKIE, HeaderValue::try_from(cookies).ok()?);
     }
     let host = HeaderValue::from_str(authority.as_str()).ok()?;
     let address = &client.address_header;
     let port = authority.port_u16().unwrap_or_else(|| default_port(client.scheme()));
     headers.insert(HOST, host.clone());
-    let values = [address.clone(), address.clone(), HeaderValue::from_static(client.scheme()), host, port.into()];
+    let values = [
+        address.clone(),
+        address.clone(),
+        HeaderValue::from_static(client.scheme()),
+        host,
+        port.into(),
+    ];
     for (name, value) in FORWARDING.iter().zip(values) {
         headers.insert(name, value);
     }
@@ -103,7 +133,9 @@ pub fn default_port(scheme: &str) -> u16 {
 }
 
 pub fn apply(changes: &HeaderChanges, headers: &mut HeaderMap) {
-    let parse = |(name, value): &(String, String)| name.parse::<HeaderName>().ok().zip(value.parse::<HeaderValue>().ok());
+    let parse = |(name, value): &(String, String)| {
+        name.parse::<HeaderName>().ok().zip(value.parse::<HeaderValue>().ok())
+    };
     for name in &changes.remove {
         headers.remove(name);
     }

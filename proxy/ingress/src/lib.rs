@@ -1,7 +1,9 @@
-//! The data plane of Ingress and Gateway API: an HTTP reverse proxy that runs as an unprivileged process on each node.
+//! The data plane of Ingress and Gateway API: an HTTP reverse proxy that runs as an unprivileged
+//! process on each node.
 //!
-//! It has no API client. The agent sends it listening sockets, routes and endpoints over the [`control`] socket, and it keeps
-//! serving them while no agent is connected. A request passes through `connection`, `handler`, `forward` and `pool`.
+//! It has no API client. The agent sends it listening sockets, routes and endpoints over the
+//! [`control`] socket, and it keeps serving them while no agent is connected. A request passes
+//! through `connection`, `handler`, `forward` and `pool`.
 
 mod body;
 mod connection;
@@ -41,15 +43,19 @@ const NOBODY: u32 = 65534;
 /// The returned future serves until an agent stops the process and its requests have completed.
 pub fn start(socket: &Path) -> Result<LocalBoxFuture<'static, Result<()>>> {
     let build = control::build().context("identify the executable")?;
-    let listener = UnixListener::bind(socket).with_context(|| format!("bind {}", socket.display()))?;
+    let listener =
+        UnixListener::bind(socket).with_context(|| format!("bind {}", socket.display()))?;
     fs::set_permissions(socket, fs::Permissions::from_mode(0o600))?;
     listener.set_nonblocking(true)?;
-    // Clients control this process's memory use, so it must not inherit the agent's protection. A container may forbid the write.
+    // Clients control this process's memory use, so it must not inherit the agent's protection. A
+    // container may forbid the write.
     drop(fs::write("/proc/self/oom_score_adj", "0"));
     drop_privileges().context("drop privileges")?;
-    // Boxing compiles the proxy in this crate, and not in the caller's, which is optimized for size.
+    // Boxing compiles the proxy in this crate, and not in the caller's, which is optimized for
+    // size.
     Ok(Box::pin(async move {
-        server::run(tokio::net::UnixListener::from_std(listener)?, &build, connection::LIMITS).await;
+        server::run(tokio::net::UnixListener::from_std(listener)?, &build, connection::LIMITS)
+            .await;
         anyhow::Ok(())
     }))
 }

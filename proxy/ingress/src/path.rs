@@ -1,9 +1,10 @@
-//! The canonical form of request paths. Routes match it, so that no other spelling of a path evades a route's restrictions.
+//! The canonical form of request paths. Routes match it, so that no other spelling of a path evades
+//! a route's restrictions.
 
 use std::borrow::Cow;
 
-/// Decodes the characters that a path may contain literally, and merges slashes. Returns `None` for a malformed escape and for a
-/// `.` or `..` segment, which only some backends resolve.
+/// Decodes the characters that a path may contain literally, and merges slashes. Returns `None` for
+/// a malformed escape and for a `.` or `..` segment, which only some backends resolve.
 pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
     let mut normal = Cow::Borrowed(path);
     if let Some((first, rest)) = path.split_once('%') {
@@ -24,11 +25,13 @@ pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
     while normal.contains("//") {
         normal = normal.replace("//", "/").into();
     }
-    let is_valid = normal.starts_with('/') && !normal.split('/').any(|segment| matches!(segment, "." | ".."));
+    let is_valid =
+        normal.starts_with('/') && !normal.split('/').any(|segment| matches!(segment, "." | ".."));
     is_valid.then_some(normal)
 }
 
 /// Returns the rest of `path` if it starts with the whole segments of `prefix`.
 pub fn strip_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
-    path.strip_prefix(prefix.trim_end_matches('/')).filter(|rest| rest.is_empty() || rest.starts_with('/'))
+    path.strip_prefix(prefix.trim_end_matches('/'))
+        .filter(|rest| rest.is_empty() || rest.starts_with('/'))
 }

@@ -29,12 +29,14 @@ use crate::{
     tls,
 };
 
-/// Below the 5 s after which many servers close an idle connection, which would race with its next request.
+/// Below the 5 s after which many servers close an idle connection, which would race with its next
+/// request.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 const IDLE_CONNECTIONS_MAX: usize = 512;
 /// How long an endpoint is avoided after a failed connection attempt.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(3);
-/// All clients share an HTTP/2 connection, so slow ones must not exhaust its window. The streams' windows bound the memory.
+/// All clients share an HTTP/2 connection, so slow ones must not exhaust its window. The streams'
+/// windows bound the memory.
 const CONNECTION_WINDOW: u32 = 1 << 30;
 
 #[derive(Default)]
@@ -58,7 +60,8 @@ pub enum Connection {
     Http2(http2::SendRequest<Upload>),
 }
 
-/// Ends a connection's task when dropped. On its own, the task waits forever to flush to a backend that does not read.
+/// Ends a connection's task when dropped. On its own, the task waits forever to flush to a backend
+/// that does not read.
 pub struct Task(tokio::task::AbortHandle);
 
 impl Drop for Task {
@@ -75,17 +78,24 @@ impl Service {
     /// Endpoints that remain keep their connections.
     pub fn set_endpoints(&self, addresses: &[SocketAddr], lost: &[IpAddr]) {
         let mut endpoints = self.endpoints.write();
-        let mut old: HashMap<_, _> = endpoints.drain(..).map(|endpoint| (endpoint.address, endpoint)).collect();
-        *endpoints =
-            addresses.iter().map(|address| old.remove(address).unwrap_or_else(|| Arc::new(Endpoint::new(*address)))).collect();
-        old.values().filter(|endpoint| lost.contains(&endpoint.address.ip())).for_each(|endpoint| endpoint.lost.cancel());
+        let mut old: HashMap<_, _> =
+            endpoints.drain(..).map(|endpoint| (endpoint.address, endpoint)).collect();
+        *endpoints = addresses
+            .iter()
+            .map(|address| old.remove(address).unwrap_or_else(|| Arc::new(Endpoint::new(*address))))
+            .collect();
+        old.values()
+            .filter(|endpoint| lost.contains(&endpoint.address.ip()))
+            .for_each(|endpoint| endpoint.lost.cancel());
     }
 
     /// Selects an endpoint by round robin, preferring those that have not failed recently.
     pub fn pick(&self, excluded: &[SocketAddr]) -> Option<Arc<Endpoint>> {
         let endpoints = self.endpoints.read();
-        let (last, first) = endpoints.split_at(self.next.fetch_add(1, Ordering::Relaxed).checked_rem(endpoints.len())?);
-        let mut candidates = first.iter().chain(last).filter(|endpoint| !excluded.contains(&endpoint.address));
+        let (last, first) = endpoints
+            .split_at(self.next.fetch_add(1, Ordering::Relaxed).checked_rem(endpoints.len())?);
+        let mut candidates =
+            first.iter().chain(last).filter(|endpoint| !excluded.contains(&endpoint.address));
         let healthy = candidates.clone().find(|endpoint| !endpoint.is_failing());
         healthy.or_else(|| candidates.next()).cloned()
     }
@@ -111,9 +121,16 @@ impl Endpoint {
     /// Takes the most recently used HTTP/1.1 connection.
     pub fn take_idle(&self, protocol: Protocol) -> Option<Connection> {
         let mut idle = self.idle.lock();
-        let at = idle.iter().rposition(
-            |(one, _)| matches!(one, Connection::Http1 { sender, protocol: own, .. } if *own == protocol && sender.is_ready()),
-        )?;
+        let at = idle.iter().rposition(|(one, _)| {
+            matches!(
+                one,
+                Connection::Http1 {
+                    sender,
+                    protocol: own,
+                    ..
+                } if *own == protocol && sender.is_ready(),
+            )
+        })?;
         let (connection, since) = idle.remove(at);
         (since.elapsed() < IDLE_TIMEOUT).then_some(connection)
     }
@@ -130,7 +147,11 @@ impl Endpoint {
 
     /// Opens an HTTP/1.1 connection, or returns the shared HTTP/2 connection.
     pub async fn connect(&self, protocol: Protocol, timeout: Duration) -> io::Result<Connection> {
-        let attempt = tokio::time::timeout(timeout, self.lost.run_until_cancelled(Box::pin(self.handshake(protocol)))).await;
+        let attempt = tokio::time::timeout(
+            timeout,
+            self.lost.run_until_cancelled(Box::pin(self.handshake(protocol))),
+        )
+        .await;
         let result = attempt.ok().flatten().unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()));
         if let Err(error) = &result
             && !self.is_failing()
@@ -143,11 +164,13 @@ impl Endpoint {
 
     async fn handshake(&self, protocol: Protocol) -> io::Result<Connection> {
         if !is_http2(protocol) {
-            let stream = dial(self.address, (protocol == Protocol::Http1Tls).then_some("http/1.1")).await?;
+            let stream =
+                dial(self.address, (protocol == Protocol::Http1Tls).then_some("http/1.1")).await?;
             let mut builder = http1::Builder::new();
             // Some WebSocket servers compare header names case-sensitively.
             builder.max_buf_size(BUFFER_BYTES as usize).title_case_headers(true);
-            let (sender, connection) = builder.handshake::<_, Upload>(stream).await.map_err(io::Error::other)?;
+            let (sender, connection) =
+                builder.handshake::<_, Upload>(stream).await.map_err(io::Error::other)?;
             let task = Task(tokio::spawn(connection.with_upgrades()).abort_handle());
             return Ok(Connection::Http1 { sender, protocol, _task: task });
         }
@@ -160,8 +183,11 @@ impl Endpoint {
         let stream = dial(self.address, is_tls.then_some("h2")).await?;
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.max_header_list_size(BUFFER_BYTES).max_send_buf_size(BUFFER_BYTES as usize);
-        builder.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
-        let (sender, connection) = builder.handshake::<_, Upload>(stream).await.map_err(io::Error::other)?;
+        builder
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW);
+        let (sender, connection) =
+            builder.handshake::<_, Upload>(stream).await.map_err(io::Error::other)?;
         tokio::spawn(connection);
         Ok(Connection::Http2(slot.insert(sender).clone()))
     }
@@ -172,13 +198,17 @@ async fn dial(address: SocketAddr, alpn: Option<&'static str>) -> io::Result<Tok
     let stream = TcpStream::connect(address).await?;
     connection::configure(&stream)?;
     let Some(alpn) = alpn else { return Ok(TokioIo::new(Either::Left(stream))) };
-    let handshake = Box::pin(tls::connector(alpn)?.connect(ServerName::IpAddress(address.ip().into()), stream));
+    let handshake =
+        Box::pin(tls::connector(alpn)?.connect(ServerName::IpAddress(address.ip().into()), stream));
     Ok(TokioIo::new(Either::Right(Box::new(handshake.await?))))
 }
 
 impl Connection {
     /// The error holds the request if no part of it was sent.
-    pub async fn send(&mut self, request: Request<Upload>) -> Result<Response<Incoming>, Box<TrySendError<Request<Upload>>>> {
+    pub async fn send(
+        &mut self,
+        request: Request<Upload>,
+    ) -> Result<Response<Incoming>, Box<TrySendError<Request<Upload>>>> {
         match self {
             Self::Http1 { sender, .. } => sender.try_send_request(request).await.map_err(Box::new),
             Self::Http2(sender) => sender.try_send_request(request).await.map_err(Box::new),

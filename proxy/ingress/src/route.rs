@@ -26,14 +26,22 @@ impl Route {
     ) -> Self {
         let mut regex = None;
         match &mut spec.path {
-            Path::Exact(text) | Path::Prefix(text) => *text = path::normalize(text).map_or_else(|| text.clone(), String::from),
-            Path::Regex { pattern, .. } => regex = RegexBuilder::new(pattern).size_limit(REGEX_SIZE_LIMIT).build().ok(),
+            Path::Exact(text) | Path::Prefix(text) => {
+                *text = path::normalize(text).map_or_else(|| text.clone(), String::from)
+            }
+            Path::Regex { pattern, .. } => {
+                regex = RegexBuilder::new(pattern).size_limit(REGEX_SIZE_LIMIT).build().ok()
+            }
             Path::Fallback => {}
         }
         let mut services = Vec::new();
         if let Action::Forward(forward) = &mut spec.action {
             forward.backends.shrink_to_fit();
-            services = forward.backends.iter().map(|backend| backend.service.as_ref().map(&mut resolve)).collect();
+            services = forward
+                .backends
+                .iter()
+                .map(|backend| backend.service.as_ref().map(&mut resolve))
+                .collect();
         }
         let allowed = spec.allowed_sources.iter().filter_map(|cidr| cidr.parse().ok()).collect();
         Self { source, spec, services, regex, allowed }
@@ -47,10 +55,12 @@ impl Route {
             Path::Regex { .. } => self.regex.as_ref().is_some_and(|regex| regex.is_match(path)),
             Path::Fallback => true,
         };
-        let has_header =
-            |(name, value): &(String, String)| request.headers.get_all(name).iter().any(|own| own.as_bytes() == value.as_bytes());
+        let has_header = |(name, value): &(String, String)| {
+            request.headers.get_all(name).iter().any(|own| own.as_bytes() == value.as_bytes())
+        };
         let has_parameter = |(name, value): &(String, String)| {
-            let mut parameters = url::form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
+            let mut parameters =
+                url::form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
             parameters.find(|(own, _)| own == name).is_some_and(|(_, own)| own == *value)
         };
         self.spec.port == port
@@ -62,7 +72,8 @@ impl Route {
     }
 
     pub fn allows(&self, client: IpAddr) -> bool {
-        self.spec.allowed_sources.is_empty() || self.allowed.iter().any(|cidr| cidr.contains(&client))
+        self.spec.allowed_sources.is_empty()
+            || self.allowed.iter().any(|cidr| cidr.contains(&client))
     }
 
     /// The path and query of a matching request after `rewrite`. `None` if the result is invalid.
@@ -73,11 +84,19 @@ impl Route {
         match (rewrite, &self.spec.path, &self.regex) {
             (Rewrite::Prefix(new), Path::Prefix(old), _) => {
                 // The client's encoding of the rest is kept if possible.
-                target =
-                    [new.as_str(), path::strip_prefix(uri.path(), old).or_else(|| path::strip_prefix(&normal, old))?].concat();
+                target = [
+                    new.as_str(),
+                    path::strip_prefix(uri.path(), old)
+                        .or_else(|| path::strip_prefix(&normal, old))?,
+                ]
+                .concat();
             }
-            (Rewrite::Template(template), _, Some(regex)) => regex.captures(&normal)?.expand(template, &mut target),
-            (Rewrite::Full(new) | Rewrite::Prefix(new) | Rewrite::Template(new), ..) => target.push_str(new),
+            (Rewrite::Template(template), _, Some(regex)) => {
+                regex.captures(&normal)?.expand(template, &mut target)
+            }
+            (Rewrite::Full(new) | Rewrite::Prefix(new) | Rewrite::Template(new), ..) => {
+                target.push_str(new)
+            }
         }
         if !target.starts_with('/') {
             target.insert(0, '/');

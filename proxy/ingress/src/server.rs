@@ -38,7 +38,8 @@ struct Server {
 pub async fn run(agents: UnixListener, build: &str, limits: Limits) {
     let table = Arc::<Table>::default();
     let permits = Arc::new(Semaphore::new(limits.connections as usize));
-    let mut server = Server { table: Arc::clone(&table), limits, permits, listeners: BTreeMap::new() };
+    let mut server =
+        Server { table: Arc::clone(&table), limits, permits, listeners: BTreeMap::new() };
     let close_idle = async {
         loop {
             sleep(pool::IDLE_TIMEOUT).await;
@@ -76,7 +77,8 @@ impl Server {
         let sockets: Vec<_> = self.listeners.values().map(|(socket, _)| socket.as_fd()).collect();
         control::send(&mut agent, &serde_json::to_vec(build)?, &sockets).await?;
         loop {
-            let (update, sockets) = control::receive::<Option<Update>>(&mut agent, u32::MAX).await?;
+            let (update, sockets) =
+                control::receive::<Option<Update>>(&mut agent, u32::MAX).await?;
             let Some(update) = update else { return Ok(agent) };
             self.table.apply(&update)?;
             self.listen(&update.listeners, sockets)?;
@@ -90,9 +92,22 @@ impl Server {
             let Entry::Vacant(entry) = self.listeners.entry(*listener) else { continue };
             let socket = Arc::new(TcpListener::from_std(socket.into())?);
             let closing = CancellationToken::new();
-            let tls = listener.tls.then(|| tls::acceptor(Arc::clone(&self.table), listener.port)).transpose()?;
-            let port = Arc::new(Port { number: listener.port, tls, table: Arc::clone(&self.table), limits: self.limits });
-            tokio::spawn(connection::accept(Arc::clone(&socket), port, Arc::clone(&self.permits), closing.clone()));
+            let tls = listener
+                .tls
+                .then(|| tls::acceptor(Arc::clone(&self.table), listener.port))
+                .transpose()?;
+            let port = Arc::new(Port {
+                number: listener.port,
+                tls,
+                table: Arc::clone(&self.table),
+                limits: self.limits,
+            });
+            tokio::spawn(connection::accept(
+                Arc::clone(&socket),
+                port,
+                Arc::clone(&self.permits),
+                closing.clone(),
+            ));
             entry.insert((socket, closing.drop_guard()));
         }
         Ok(())

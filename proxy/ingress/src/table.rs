@@ -1,4 +1,5 @@
-//! The routing table, indexed by host. An update compiles only the shards that have changed, and switches to them atomically.
+//! The routing table, indexed by host. An update compiles only the shards that have changed, and
+//! switches to them atomically.
 
 use std::{collections::BTreeSet, iter::once, sync::Arc};
 
@@ -54,15 +55,19 @@ impl Table {
         let host = &canonical(host);
         let index = self.index.read();
         index.routes.find(host, |route| {
-            route.matches(port, host, path, request) && index.admits(port, host, &route.spec.host, &route.source)
+            route.matches(port, host, path, request)
+                && index.admits(port, host, &route.spec.host, &route.source)
         })
     }
 
     pub fn certificate(&self, port: u16, name: &str) -> Option<Arc<CertifiedKey>> {
         let name = &canonical(name);
         let index = self.index.read();
-        let applies =
-            |one: &Certificate| one.port == port && one.host.matches(name) && index.admits(port, name, &one.host, &one.source);
+        let applies = |one: &Certificate| {
+            one.port == port
+                && one.host.matches(name)
+                && index.admits(port, name, &one.host, &one.source)
+        };
         let found = index.certificates.find(name, applies)?;
         Some(Arc::clone(&found.key))
     }
@@ -109,17 +114,25 @@ fn compile(shard: kontiki_routes::Shard, services: &mut Services) -> Shard {
     let source = Arc::new(shard.source);
     let holder = |holding: Holding| {
         let Claim::Host(host) = holding.claim.clone() else { return None };
-        Some(Arc::new(Holder { source: Arc::clone(&source), host, holding, ports: Arc::clone(&ports) }))
+        Some(Arc::new(Holder {
+            source: Arc::clone(&source),
+            host,
+            holding,
+            ports: Arc::clone(&ports),
+        }))
     };
     let holders = shard.holdings.into_iter().flatten().filter_map(holder).collect();
     let mut routes = Vec::with_capacity(shard.routes.len());
     let mut certificates = Vec::new();
     for spec in shard.routes {
-        routes
-            .push(Arc::new(Route::new(Arc::clone(&source), spec, |port| Arc::clone(services.entry(port.clone()).or_default()))));
+        routes.push(Arc::new(Route::new(Arc::clone(&source), spec, |port| {
+            Arc::clone(services.entry(port.clone()).or_default())
+        })));
     }
     for spec in shard.certificates {
-        let Ok(key) = tls::parse(&spec).inspect_err(|error| tracing::warn!(?source, %error, "ignoring a certificate")) else {
+        let Ok(key) = tls::parse(&spec)
+            .inspect_err(|error| tracing::warn!(?source, %error, "ignoring a certificate"))
+        else {
             continue;
         };
         for host in spec.hosts {
@@ -135,7 +148,8 @@ fn compile(shard: kontiki_routes::Shard, services: &mut Services) -> Shard {
 }
 
 impl Index {
-    /// Whether a route or certificate of `source` for `pattern` may serve `name`, which another namespace may own.
+    /// Whether a route or certificate of `source` for `pattern` may serve `name`, which another
+    /// namespace may own.
     fn admits(&self, port: u16, name: &str, pattern: &Host, source: &Source) -> bool {
         if matches!(pattern, Host::Exact(_)) {
             return true;
@@ -145,14 +159,18 @@ impl Index {
         let consents = |holder: &Holder| {
             applies(holder)
                 && holder.host.precedence() == nearest.host.precedence()
-                && (holder.source.namespace == source.namespace || holder.holding.admits(&source.namespace))
+                && (holder.source.namespace == source.namespace
+                    || holder.holding.admits(&source.namespace))
         };
-        pattern.precedence() <= nearest.host.precedence() || self.holders.find(name, consents).is_some()
+        pattern.precedence() <= nearest.host.precedence()
+            || self.holders.find(name, consents).is_some()
     }
 
     fn insert(&mut self, name: &str, shard: Shard) {
         for new in &shard.routes {
-            self.routes.insert(&new.spec.host, new, |old| old.spec.precedence(&old.source) <= new.spec.precedence(&new.source));
+            self.routes.insert(&new.spec.host, new, |old| {
+                old.spec.precedence(&old.source) <= new.spec.precedence(&new.source)
+            });
         }
         for new in &shard.certificates {
             self.certificates.insert(&new.host, new, |old| old.source <= new.source);
@@ -166,12 +184,16 @@ impl Index {
     fn remove(&mut self, name: &str) {
         let Some(shard) = self.shards.remove(name) else { return };
         shard.routes.iter().for_each(|route| self.routes.remove(&route.spec.host, route));
-        shard.certificates.iter().for_each(|certificate| self.certificates.remove(&certificate.host, certificate));
+        shard
+            .certificates
+            .iter()
+            .for_each(|certificate| self.certificates.remove(&certificate.host, certificate));
         shard.holders.iter().for_each(|holder| self.holders.remove(&holder.host, holder));
     }
 }
 
-/// Lists in order of precedence. The key is an exact name, `.DOMAIN` for a wildcard, or empty for any host.
+/// Lists in order of precedence. The key is an exact name, `.DOMAIN` for a wildcard, or empty for
+/// any host.
 struct ByHost<T>(HashMap<String, Vec<Arc<T>>>);
 
 impl<T> Default for ByHost<T> {
@@ -204,7 +226,8 @@ impl<T> ByHost<T> {
     }
 
     fn find(&self, name: &str, matches: impl Fn(&T) -> bool) -> Option<Arc<T>> {
-        let keys = once(name).chain(name.match_indices('.').map(|(at, _)| &name[at..])).chain(once(""));
+        let keys =
+            once(name).chain(name.match_indices('.').map(|(at, _)| &name[at..])).chain(once(""));
         keys.filter_map(|key| self.0.get(key)).flatten().find(|item| matches(item)).cloned()
     }
 }

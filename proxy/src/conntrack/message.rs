@@ -1,7 +1,7 @@
 //! Encodes and decodes ctnetlink messages for the kernel's conntrack table. Pure.
 //!
-//! A message consists of a header, an address family and attributes (length, type and value, padded to four bytes), which can be
-//! nested. <https://docs.kernel.org/userspace-api/netlink/intro.html>
+//! A message consists of a header, an address family and attributes (length, type and value, padded
+//! to four bytes), which can be nested. <https://docs.kernel.org/userspace-api/netlink/intro.html>
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -75,12 +75,15 @@ fn message(kind: u16, flags: u16, family: Family, attributes: &[u8]) -> Vec<u8> 
     bytes
 }
 
-/// Builds a dump request for all flows, or only unreplied ones. Kernels before 5.17 ignore the filter.
+/// Builds a dump request for all flows, or only unreplied ones. Kernels before 5.17 ignore the
+/// filter.
 pub fn dump(family: Family, only_unanswered: bool) -> Vec<u8> {
     if !only_unanswered {
         return message(GET, DUMP, family, &[]);
     }
-    let number = |kind: u16, value: u32| [&8_u16.to_ne_bytes()[..], &kind.to_ne_bytes(), &value.to_be_bytes()].concat();
+    let number = |kind: u16, value: u32| {
+        [&8_u16.to_ne_bytes()[..], &kind.to_ne_bytes(), &value.to_be_bytes()].concat()
+    };
     message(GET, DUMP, family, &[number(STATUS, 0), number(STATUS_MASK, SEEN_REPLY)].concat())
 }
 
@@ -162,12 +165,22 @@ fn flow(bytes: &[u8]) -> Option<Flow> {
     let original = inside(bytes, ORIGINAL)?;
     let reply = inside(bytes, REPLY)?;
     let protocol = inside(original, PROTOCOL)?;
-    let port = |protocol, which| Some(u16::from_be_bytes(inside(protocol, which)?.get(..2)?.try_into().ok()?));
+    let port = |protocol, which| {
+        Some(u16::from_be_bytes(inside(protocol, which)?.get(..2)?.try_into().ok()?))
+    };
     Some(Flow {
         protocol: *inside(protocol, NUMBER)?.first()?,
-        destination: (address(inside(original, ADDRESSES)?, V4_DESTINATION, V6_DESTINATION)?, port(protocol, DESTINATION_PORT)?),
-        reply_source: (address(inside(reply, ADDRESSES)?, V4_SOURCE, V6_SOURCE)?, port(inside(reply, PROTOCOL)?, SOURCE_PORT)?),
-        is_answered: inside(bytes, STATUS).and_then(four).is_some_and(|status| u32::from_be_bytes(status) & SEEN_REPLY != 0),
+        destination: (
+            address(inside(original, ADDRESSES)?, V4_DESTINATION, V6_DESTINATION)?,
+            port(protocol, DESTINATION_PORT)?,
+        ),
+        reply_source: (
+            address(inside(reply, ADDRESSES)?, V4_SOURCE, V6_SOURCE)?,
+            port(inside(reply, PROTOCOL)?, SOURCE_PORT)?,
+        ),
+        is_answered: inside(bytes, STATUS)
+            .and_then(four)
+            .is_some_and(|status| u32::from_be_bytes(status) & SEEN_REPLY != 0),
         tuple: original.to_vec(),
     })
 }
@@ -188,21 +201,30 @@ mod tests {
     }
 
     fn tuple((source, from): ([u8; 4], u16), (destination, to): ([u8; 4], u16)) -> Vec<u8> {
-        let addresses = [attribute(V4_SOURCE, &source), attribute(V4_DESTINATION, &destination)].concat();
-        let protocol = [(NUMBER, &[17][..]), (SOURCE_PORT, &from.to_be_bytes()), (DESTINATION_PORT, &to.to_be_bytes())];
+        let addresses =
+            [attribute(V4_SOURCE, &source), attribute(V4_DESTINATION, &destination)].concat();
+        let protocol = [
+            (NUMBER, &[17][..]),
+            (SOURCE_PORT, &from.to_be_bytes()),
+            (DESTINATION_PORT, &to.to_be_bytes()),
+        ];
         let protocol = protocol.map(|(kind, value)| attribute(kind, value)).concat();
-        [attribute(ADDRESSES | NESTED, &addresses), attribute(PROTOCOL | NESTED, &protocol)].concat()
+        [attribute(ADDRESSES | NESTED, &addresses), attribute(PROTOCOL | NESTED, &protocol)]
+            .concat()
     }
 
     #[test]
     fn parsed_flow_is_deleted_by_its_original_tuple() {
         let original = tuple(([10, 244, 0, 9], 4000), ([10, 96, 0, 7], 53));
         let reply = tuple(([10, 244, 0, 2], 5353), ([10, 244, 0, 9], 4000));
-        let body = [attribute(ORIGINAL | NESTED, &original), attribute(REPLY | NESTED, &reply)].concat();
+        let body =
+            [attribute(ORIGINAL | NESTED, &original), attribute(REPLY | NESTED, &reply)].concat();
         let mut bytes = message(SUBSYSTEM, 0, Family::V4, &body);
         bytes.extend(message(DONE, 0, Family::V4, &[]));
         let answers = parse(&bytes);
-        let [Answer::Flow(flow), Answer::End(0)] = answers.as_slice() else { panic!("{answers:?}") };
+        let [Answer::Flow(flow), Answer::End(0)] = answers.as_slice() else {
+            panic!("{answers:?}")
+        };
         assert_eq!(flow.destination, ("10.96.0.7".parse().unwrap(), 53));
         assert_eq!(flow.reply_source, ("10.244.0.2".parse().unwrap(), 5353));
         let request = delete(Family::V4, flow);

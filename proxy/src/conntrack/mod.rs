@@ -1,8 +1,9 @@
-//! Deletes conntrack entries that point to removed endpoints. Otherwise a UDP client that keeps sending would reach the removed
-//! endpoint forever, and so would a TCP client that reuses the source port of a recent unanswered connection attempt.
-//! Established connections end on their own.
+//! Deletes conntrack entries that point to removed endpoints. Otherwise a UDP client that keeps
+//! sending would reach the removed endpoint forever, and so would a TCP client that reuses the
+//! source port of a recent unanswered connection attempt. Established connections end on their own.
 //!
-//! A pure function finds the stale entries from the Services' current endpoints; they are deleted over netlink.
+//! A pure function finds the stale entries from the Services' current endpoints; they are deleted
+//! over netlink.
 
 mod message;
 pub mod settings;
@@ -18,13 +19,15 @@ use crate::endpoints::Family;
 
 /// IP protocol number, address and port of a Service. A node port has no address.
 pub type Frontend = (u8, Option<IpAddr>, u16);
-/// The valid endpoints (address and port) of each frontend. The set is empty for a removed frontend.
+/// The valid endpoints (address and port) of each frontend. The set is empty for a removed
+/// frontend.
 pub type Frontends = BTreeMap<Frontend, BTreeSet<(IpAddr, u16)>>;
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// Maps a Service protocol to its IP protocol number. Returns `None` if its flows are not cleaned up.
+/// Maps a Service protocol to its IP protocol number. Returns `None` if its flows are not cleaned
+/// up.
 #[must_use]
 pub fn number(protocol: &str) -> Option<u8> {
     match protocol {
@@ -40,7 +43,8 @@ pub fn changed(before: &Frontends, after: &Frontends) -> Frontends {
     let gone = before.keys().filter(|frontend| frontend.0 == TCP && !after.contains_key(*frontend));
     let gone = gone.map(|frontend| (*frontend, BTreeSet::new()));
     let other = after.iter().filter(|(frontend, endpoints)| match before.get(*frontend) {
-        // Only removed endpoints matter for TCP: a connection to a frontend without endpoints is rejected and leaves no entry.
+        // Only removed endpoints matter for TCP: a connection to a frontend without endpoints is
+        // rejected and leaves no entry.
         before if frontend.0 == TCP => before.is_some_and(|before| !before.is_subset(endpoints)),
         before => before != Some(*endpoints) && !endpoints.is_empty(),
     });
@@ -48,20 +52,24 @@ pub fn changed(before: &Frontends, after: &Frontends) -> Frontends {
     other.map(|(frontend, endpoints)| (*frontend, endpoints.clone())).chain(gone).collect()
 }
 
-/// Whether a flow points to an invalid endpoint. A UDP flow to an unready endpoint is kept while the frontend has no valid
-/// endpoints, because the unready endpoint may be the next to become ready.
+/// Whether a flow points to an invalid endpoint. A UDP flow to an unready endpoint is kept while
+/// the frontend has no valid endpoints, because the unready endpoint may be the next to become
+/// ready.
 #[must_use]
 pub fn is_stale(flow: &Flow, frontends: &Frontends) -> bool {
     let (address, port) = flow.destination;
     let of = |address| frontends.get(&(flow.protocol, address, port));
     let is_settled = flow.protocol == TCP && flow.is_answered;
-    let Some(endpoints) = of(Some(address)).or_else(|| of(None)).filter(|_| !is_settled) else { return false };
+    let Some(endpoints) = of(Some(address)).or_else(|| of(None)).filter(|_| !is_settled) else {
+        return false;
+    };
     let is_lost = flow.protocol == TCP && flow.reply_source != flow.destination;
     // A flow without DNAT becomes stale as soon as there is an endpoint.
     !endpoints.contains(&flow.reply_source) && (is_lost || !endpoints.is_empty())
 }
 
-/// A host port mapping: host IP (`None` for all addresses), host port, and the pod's address and port.
+/// A host port mapping: host IP (`None` for all addresses), host port, and the pod's address and
+/// port.
 pub type HostPort = (Option<IpAddr>, u16, (IpAddr, u16));
 
 /// Converts UDP host ports to frontends. `own` holds the node's addresses.
@@ -102,7 +110,13 @@ mod tests {
     }
 
     fn flow(to: &str, answered_by: &str) -> Flow {
-        Flow { protocol: UDP, destination: place(to), reply_source: place(answered_by), is_answered: true, tuple: Vec::new() }
+        Flow {
+            protocol: UDP,
+            destination: place(to),
+            reply_source: place(answered_by),
+            is_answered: true,
+            tuple: Vec::new(),
+        }
     }
 
     fn frontends(list: &[(Option<&str>, u16, &[&str])]) -> Frontends {
@@ -115,8 +129,11 @@ mod tests {
 
     #[test]
     fn flows_to_removed_endpoints_are_stale() {
-        let now =
-            frontends(&[(Some("10.96.0.7"), 53, &["10.244.0.2"]), (Some("10.96.0.8"), 53, &[]), (None, 30053, &["10.244.0.2"])]);
+        let now = frontends(&[
+            (Some("10.96.0.7"), 53, &["10.244.0.2"]),
+            (Some("10.96.0.8"), 53, &[]),
+            (None, 30053, &["10.244.0.2"]),
+        ]);
         for (flow, stale) in [
             (flow("10.96.0.7", "10.244.0.2"), false),
             (flow("10.96.0.7", "10.244.0.3"), true),
@@ -135,22 +152,40 @@ mod tests {
 
     #[test]
     fn only_changed_frontends_need_cleanup() {
-        let before = frontends(&[(Some("10.96.0.7"), 53, &["10.244.0.2"]), (Some("10.96.0.8"), 53, &["10.244.0.2"])]);
-        let after = frontends(&[(Some("10.96.0.7"), 53, &["10.244.0.2"]), (Some("10.96.0.9"), 53, &["10.244.0.2"])]);
-        assert_eq!(changed(&before, &after), frontends(&[(Some("10.96.0.9"), 53, &["10.244.0.2"])]));
+        let before = frontends(&[
+            (Some("10.96.0.7"), 53, &["10.244.0.2"]),
+            (Some("10.96.0.8"), 53, &["10.244.0.2"]),
+        ]);
+        let after = frontends(&[
+            (Some("10.96.0.7"), 53, &["10.244.0.2"]),
+            (Some("10.96.0.9"), 53, &["10.244.0.2"]),
+        ]);
+        assert_eq!(
+            changed(&before, &after),
+            frontends(&[(Some("10.96.0.9"), 53, &["10.244.0.2"])])
+        );
         assert!(changed(&after, &after).is_empty());
         let connections = |endpoints: &[&str]| -> Frontends {
             let all = frontends(&[(Some("10.96.0.7"), 80, endpoints)]).into_iter();
             all.map(|((_, address, port), endpoints)| ((TCP, address, port), endpoints)).collect()
         };
-        assert!(changed(&connections(&["10.244.0.2"]), &connections(&["10.244.0.2", "10.244.0.3"])).is_empty());
-        assert_eq!(changed(&connections(&["10.244.0.2"]), &connections(&["10.244.0.3"])), connections(&["10.244.0.3"]));
+        assert!(
+            changed(&connections(&["10.244.0.2"]), &connections(&["10.244.0.2", "10.244.0.3"]))
+                .is_empty()
+        );
+        assert_eq!(
+            changed(&connections(&["10.244.0.2"]), &connections(&["10.244.0.3"])),
+            connections(&["10.244.0.3"])
+        );
     }
 
     #[test]
     fn udp_flows_are_stale_when_a_host_port_moves_to_another_pod() {
         let own = ["192.168.7.1", "fd00::1"].map(|address| address.parse().unwrap());
-        let ports = [(None, 8125, place("10.244.0.3:8125")), (Some("0.0.0.0".parse().unwrap()), 514, place("10.244.0.4:514"))];
+        let ports = [
+            (None, 8125, place("10.244.0.3:8125")),
+            (Some("0.0.0.0".parse().unwrap()), 514, place("10.244.0.4:514")),
+        ];
         let now = of_host_ports(&own, &ports);
         for (flow, stale) in [
             (flow("192.168.7.1:8125", "10.244.0.2:8125"), true),
@@ -164,7 +199,8 @@ mod tests {
         }
     }
 
-    /// Sets up an unresponsive endpoint and its replacement. `ASK` connects from a fixed source port.
+    /// Sets up an unresponsive endpoint and its replacement. `ASK` connects from a fixed source
+    /// port.
     const PLACE: &str = "
         ip link set lo up; ip address add 10.244.0.2/32 dev lo; ip route add 10.96.0.0/16 dev lo
         ip link add near type veth peer name far; ip link set near up; ip link set far up
@@ -183,20 +219,29 @@ except TimeoutError: print('silence')";
     fn source_port_is_reusable_after_its_unreplied_flow_is_deleted() {
         let run = |program: &str, arguments: &[&str]| {
             let output = std::process::Command::new(program).args(arguments).output().unwrap();
-            assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+            assert!(
+                output.status.success(),
+                "{arguments:?}: {}",
+                String::from_utf8_lossy(&output.stderr)
+            );
             String::from_utf8(output.stdout).unwrap().trim().to_owned()
         };
         // Use a separate thread, so that the network namespace is destroyed when it exits.
         let tried = std::thread::spawn(move || {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
             run("bash", &["-ec", PLACE]);
-            let lead = |to: &str| run("nft", &["add", "element", "ip", "t", "m", &format!("{{ 10.96.0.7 : {to} }}")]);
+            let lead = |to: &str| {
+                run("nft", &["add", "element", "ip", "t", "m", &format!("{{ 10.96.0.7 : {to} }}")])
+            };
             lead("10.244.9.9");
             assert_eq!(run("python3", &["-c", ASK]), "silence");
             run("nft", &["flush", "map", "ip", "t", "m"]);
             lead("10.244.0.2");
             let now = frontends(&[(Some("10.96.0.7"), 8080, &["10.244.0.2:8080"])]);
-            let now = now.into_iter().map(|((_, address, port), endpoints)| ((TCP, address, port), endpoints)).collect();
+            let now = now
+                .into_iter()
+                .map(|((_, address, port), endpoints)| ((TCP, address, port), endpoints))
+                .collect();
             assert_eq!(delete_stale(Family::V4, &now).unwrap(), 1);
             assert_eq!(run("python3", &["-c", ASK]), "answered");
             assert_eq!(delete_stale(Family::V4, &now).unwrap(), 0);

@@ -1,4 +1,5 @@
-//! Sets the conntrack sysctls as kube-proxy does. A setting that cannot be written keeps the kernel's value.
+//! Sets the conntrack sysctls as kube-proxy does. A setting that cannot be written keeps the
+//! kernel's value.
 //!
 //! <https://kubernetes.io/docs/reference/config-api/kube-proxy-config.v1alpha1/>
 
@@ -6,11 +7,12 @@ use std::{fs, thread::available_parallelism};
 
 /// Sysctls with the prefix `/proc/sys/net/netfilter/nf_conntrack_`.
 const SETTINGS: [(&str, usize); 3] = [
-    // Idle timeouts in seconds. A half-closed connection may keep reading for longer than the kernel's default of one minute.
+    // Idle timeouts in seconds. A half-closed connection may keep reading for longer than the
+    // kernel's default of one minute.
     ("tcp_timeout_established", 86_400),
     ("tcp_timeout_close_wait", 3_600),
-    // Apply NAT to out-of-window packets too. A client that receives a packet from the endpoint's address instead of the
-    // Service's resets the connection.
+    // Apply NAT to out-of-window packets too. A client that receives a packet from the endpoint's
+    // address instead of the Service's resets the connection.
     ("tcp_be_liberal", 1),
 ];
 /// Conntrack table size: entries per CPU, minimum and maximum.
@@ -20,7 +22,11 @@ const BUCKETS: &str = "/sys/module/nf_conntrack/parameters/hashsize";
 
 fn write(file: &str, value: usize) {
     if let Err(error) = fs::write(file, value.to_string()) {
-        tracing::debug!(file, %error, "cannot change a conntrack setting; keeping the kernel's value");
+        tracing::debug!(
+            file,
+            %error,
+            "cannot change a conntrack setting; keeping the kernel's value",
+        );
     }
 }
 
@@ -58,7 +64,8 @@ mod tests {
     const PLACE: &str = "
         ip link set lo up; ip address add 10.244.0.2/32 dev lo; ip address add 192.168.7.1/32 dev lo; ip route add 10.96.0.0/16 dev lo
         printf 'table ip t {\n chain o {\n type nat hook output priority -100\n ip daddr 10.96.0.7 dnat to 10.244.0.2\n }\n}\n' | nft -f -";
-    /// Connects to the Service, injects an out-of-window packet from the endpoint, and then sends data on the connection.
+    /// Connects to the Service, injects an out-of-window packet from the endpoint, and then sends
+    /// data on the connection.
     const TALK: &str = r#"
 import socket, struct
 def total(data):

@@ -9,8 +9,8 @@ use nix::{
     errno::Errno,
     sys::{
         socket::{
-            AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, send, setsockopt, socket,
-            sockopt::ReceiveTimeout,
+            AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv,
+            send, setsockopt, socket, sockopt::ReceiveTimeout,
         },
         time::TimeVal,
     },
@@ -34,7 +34,8 @@ pub struct Socket {
 impl Socket {
     pub fn open() -> io::Result<Self> {
         let protocol = SockProtocol::NetlinkNetFilter;
-        let socket = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
+        let socket =
+            socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
         bind(socket.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
         setsockopt(&socket, ReceiveTimeout, &TimeVal::new(DEADLINE_SECONDS, 0))?;
         Ok(Self { socket, buffer: vec![0; BUFFER_BYTES] })
@@ -63,7 +64,8 @@ impl Socket {
         }
     }
 
-    /// Lists the flows of an IP family. Older kernels ignore `only_unanswered` and return all flows.
+    /// Lists the flows of an IP family. Older kernels ignore `only_unanswered` and return all
+    /// flows.
     pub fn flows(&mut self, family: Family, only_unanswered: bool) -> io::Result<Vec<Flow>> {
         let mut flows = Vec::new();
         match self.request(&message::dump(family, only_unanswered), |flow| flows.push(flow))? {

@@ -1,11 +1,13 @@
-//! The failure detector's state machine. Pure: its inputs are ticks and packets, and its outputs are packets and [`Verdicts`].
+//! The failure detector's state machine. Pure: its inputs are ticks and packets, and its outputs
+//! are packets and [`Verdicts`].
 //!
-//! A node monitors its successors in a ring. When a successor stops responding, the node gossips a report, and each node that
-//! receives the report probes the reported peer. Indirect probes follow SWIM (Das, Gupta and Motivala, 2002), and self-suspicion
-//! follows Lifeguard (Dadgar, Phillips and Currey, 2018).
+//! A node monitors its successors in a ring. When a successor stops responding, the node gossips a
+//! report, and each node that receives the report probes the reported peer. Indirect probes follow
+//! SWIM (Das, Gupta and Motivala, 2002), and self-suspicion follows Lifeguard (Dadgar, Phillips and
+//! Currey, 2018).
 //!
-//! Invariant: a peer is declared unreachable only if this node's own probes go unanswered, and only if the peer has responded
-//! before.
+//! Invariant: a peer is declared unreachable only if this node's own probes go unanswered, and only
+//! if the peer has responded before.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,55 +19,63 @@ use rand::{SeedableRng, rngs::SmallRng};
 
 use super::{Verdicts, ring::Ring};
 
-/// The interval between calls to [`Detector::tick`]. The integer `*_PERIOD` constants are measured in ticks.
+/// The interval between calls to [`Detector::tick`]. The integer `*_PERIOD` constants are measured
+/// in ticks.
 pub const TICK: Duration = Duration::from_millis(100);
 const MONITOR_PERIOD: u64 = 2;
-/// Probe period for peers that are unreachable or have never responded, and for the sweep over all peers.
+/// Probe period for peers that are unreachable or have never responded, and for the sweep over all
+/// peers.
 const SLOW_PERIOD: u64 = 5;
 const FULL_SIZE_PERIOD: u64 = 10;
 
-/// Number of responsive successors that a node monitors. `MONITORED_MAX` is the limit including unresponsive successors.
+/// Number of responsive successors that a node monitors. `MONITORED_MAX` is the limit including
+/// unresponsive successors.
 const MONITORED: usize = 4;
 const MONITORED_MAX: usize = 16;
-/// Consecutive missed probes after which a peer is reported by gossip. After `VERDICT_MISSES`, the peer is declared unreachable.
+/// Consecutive missed probes after which a peer is reported by gossip. After `VERDICT_MISSES`, the
+/// peer is declared unreachable.
 const REPORT_MISSES: u32 = 4;
 const VERDICT_MISSES: u32 = 8;
 /// Number of consecutive lost full-size probes after which the path to a peer is considered failed.
 const PATH_MISSES: u32 = 8;
 
-/// Maximum number of unmonitored peers probed per tick. `FIRST_PROBES_MAX` limits the unverified peers probed per sweep step.
+/// Maximum number of unmonitored peers probed per tick. `FIRST_PROBES_MAX` limits the unverified
+/// peers probed per sweep step.
 const PROBES_MAX: usize = 64;
 const FIRST_PROBES_MAX: usize = 25;
 /// The number of nodes that receive a report or a request for an indirect probe.
 const FANOUT: usize = 6;
 const HOPS_MAX: u8 = 12;
-/// After a report about a peer is sent or forwarded, further reports about the same peer are not forwarded for this long.
+/// After a report about a peer is sent or forwarded, further reports about the same peer are not
+/// forwarded for this long.
 const REPORT_TTL: Duration = Duration::from_secs(1);
 /// How long a peer counts as indirectly reachable after a successful indirect probe.
 const INDIRECT_TTL: Duration = Duration::from_secs(5);
 
-/// A gap between two ticks that exceeds this duration means that this node is overloaded or was paused.
+/// A gap between two ticks that exceeds this duration means that this node is overloaded or was
+/// paused.
 const LATE: Duration = Duration::from_millis(400);
 const LATE_TTL: Duration = Duration::from_secs(2);
-/// Initial hold-down time: how long an unreachable peer must keep responding before it receives traffic again. The time doubles,
-/// up to `HOLD_MAX`, each time the peer fails within [`FLAP_TTL`] of a recovery.
+/// Initial hold-down time: how long an unreachable peer must keep responding before it receives
+/// traffic again. The time doubles, up to `HOLD_MAX`, each time the peer fails within [`FLAP_TTL`]
+/// of a recovery.
 const HOLD_MIN: Duration = Duration::from_secs(2);
 const HOLD_MAX: Duration = Duration::from_secs(16);
 const FLAP_TTL: Duration = Duration::from_secs(30);
-/// Upper limit on the reported time that a peer has been unresponsive. The time is rounded down to a power of two, because each
-/// change causes an API write.
+/// Upper limit on the reported time that a peer has been unresponsive. The time is rounded down to
+/// a power of two, because each change causes an API write.
 const SILENCE_SECONDS_MAX: u64 = 64;
 
-/// A message between nodes. An outgoing probe is an ICMP echo request; an incoming probe is the echo reply from the peer's
-/// kernel.
+/// A message between nodes. An outgoing probe is an ICMP echo request; an incoming probe is the
+/// echo reply from the peer's kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Packet {
     Probe,
     FullSizeProbe,
     /// Reports the given node as unresponsive, with the remaining hop count.
     Report(Ipv4Addr, u8),
-    /// Requests an indirect probe of the given node. When sent to that node itself, it acts as a UDP probe, which still succeeds
-    /// if a firewall starts dropping ICMP.
+    /// Requests an indirect probe of the given node. When sent to that node itself, it acts as a
+    /// UDP probe, which still succeeds if a firewall starts dropping ICMP.
     Check(Ipv4Addr),
     /// The response to a successful `Check`.
     Reached(Ipv4Addr),
@@ -73,7 +83,8 @@ pub enum Packet {
     Booting,
 }
 
-/// The state of a peer that is or recently was monitored or suspected. All times use the clock passed to `tick`.
+/// The state of a peer that is or recently was monitored or suspected. All times use the clock
+/// passed to `tick`.
 #[derive(Default)]
 struct Peer {
     /// Whether the peer is suspected to be down. A suspected peer is probed until it responds.
@@ -125,8 +136,8 @@ pub struct Detector {
 }
 
 impl Detector {
-    /// Creates a detector from the previous process's state: `verified` holds the peers that had responded, and `unreachable`
-    /// holds the peers that were declared unreachable.
+    /// Creates a detector from the previous process's state: `verified` holds the peers that had
+    /// responded, and `unreachable` holds the peers that were declared unreachable.
     pub fn new(own: Ipv4Addr, verified: Ring, unreachable: &BTreeSet<Ipv4Addr>, seed: u64) -> Self {
         let down = || Peer { is_unreachable: true, hold: HOLD_MIN, ..Peer::default() };
         Self {
@@ -147,8 +158,10 @@ impl Detector {
     }
 
     pub fn set_members(&mut self, ring: Ring) {
-        self.unverified =
-            ring.after(self.own).filter(|peer| self.unverified.contains(peer) || !self.ring.contains(*peer)).collect();
+        self.unverified = ring
+            .after(self.own)
+            .filter(|peer| self.unverified.contains(peer) || !self.ring.contains(*peer))
+            .collect();
         self.peers.retain(|peer, _| ring.contains(*peer));
         self.ring = ring;
     }
@@ -158,8 +171,8 @@ impl Detector {
         self.ring.after(self.own).filter(|peer| !self.unverified.contains(peer))
     }
 
-    /// Advances the detector by one tick. The caller must first deliver all received packets. `now` is monotonic and starts at
-    /// zero.
+    /// Advances the detector by one tick. The caller must first deliver all received packets. `now`
+    /// is monotonic and starts at zero.
     pub fn tick(&mut self, now: Duration) {
         let is_late = now > std::mem::replace(&mut self.now, now) + LATE;
         if is_late {
@@ -186,19 +199,28 @@ impl Detector {
             Packet::Booting => self.record_response(sender, packet),
             Packet::Reached(subject) if subject == sender => self.record_response(sender, packet),
             Packet::Reached(subject) => {
-                self.peers.entry(subject).and_modify(|peer| peer.reached_indirectly_until = self.now + INDIRECT_TTL);
+                self.peers
+                    .entry(subject)
+                    .and_modify(|peer| peer.reached_indirectly_until = self.now + INDIRECT_TTL);
             }
             Packet::Check(subject) if subject == self.own => {
-                self.outbox.push((sender, if self.is_booting { Packet::Booting } else { Packet::Reached(subject) }));
+                self.outbox.push((
+                    sender,
+                    if self.is_booting { Packet::Booting } else { Packet::Reached(subject) },
+                ));
             }
             Packet::Check(subject) => {
-                if let Some(peer) = self.suspect(subject).filter(|peer| peer.requesters.len() < MONITORED_MAX) {
+                if let Some(peer) =
+                    self.suspect(subject).filter(|peer| peer.requesters.len() < MONITORED_MAX)
+                {
                     peer.requesters.insert(sender);
                 }
             }
             Packet::Report(subject, hops) => {
                 let now = self.now;
-                if let Some(peer) = self.suspect(subject).filter(|peer| hops > 0 && peer.reported_until <= now) {
+                if let Some(peer) =
+                    self.suspect(subject).filter(|peer| hops > 0 && peer.reported_until <= now)
+                {
                     peer.reported_until = now + REPORT_TTL;
                     self.gossip(subject, Packet::Report(subject, hops.min(HOPS_MAX) - 1));
                 }
@@ -213,15 +235,26 @@ impl Detector {
         let is_confident = !self.suspects_most_peers();
         let silence = |peer: &Peer| {
             let seconds = (self.now - peer.silent_since).as_secs().min(SILENCE_SECONDS_MAX);
-            is_confident.then(|| Duration::from_secs(seconds.checked_ilog2().map_or(0, |exponent| 1 << exponent)))
+            is_confident.then(|| {
+                Duration::from_secs(seconds.checked_ilog2().map_or(0, |exponent| 1 << exponent))
+            })
         };
-        let lost = self.monitored().filter(|(_, peer)| peer.is_down() && peer.reached_indirectly_until <= self.now);
+        let lost = self
+            .monitored()
+            .filter(|(_, peer)| peer.is_down() && peer.reached_indirectly_until <= self.now);
         let failed = self.monitored().filter(|(_, peer)| peer.full_size_misses > PATH_MISSES);
         Verdicts {
             echo: true,
-            unreachable: self.peers.iter().filter(|(_, peer)| peer.is_unreachable).map(|(address, _)| *address).collect(),
+            unreachable: self
+                .peers
+                .iter()
+                .filter(|(_, peer)| peer.is_unreachable)
+                .map(|(address, _)| *address)
+                .collect(),
             lost: lost.map(|(address, peer)| (address, silence(peer))).collect(),
-            failed_paths: failed.map(|(address, peer)| (address, peer.misses < REPORT_MISSES)).collect(),
+            failed_paths: failed
+                .map(|(address, peer)| (address, peer.misses < REPORT_MISSES))
+                .collect(),
         }
     }
 
@@ -229,18 +262,22 @@ impl Detector {
         self.monitored.iter().filter_map(|address| Some((*address, self.peers.get(address)?)))
     }
 
-    /// Whether most of the verified, monitored peers are unresponsive, which suggests a fault on this node. A single unresponsive
-    /// peer never counts as a majority, so that detection works in a two-node cluster.
+    /// Whether most of the verified, monitored peers are unresponsive, which suggests a fault on
+    /// this node. A single unresponsive peer never counts as a majority, so that detection works in
+    /// a two-node cluster.
     fn suspects_most_peers(&self) -> bool {
-        let verified = || self.monitored().filter(|(address, _)| !self.unverified.contains(address));
+        let verified =
+            || self.monitored().filter(|(address, _)| !self.unverified.contains(address));
         let silent = verified().filter(|(_, peer)| peer.misses >= REPORT_MISSES).count();
         silent > 1 && 2 * silent > verified().count()
     }
 
-    /// Marks a peer as suspected and returns its state. Returns `None` for this node, a non-member or a peer that has never
-    /// responded.
+    /// Marks a peer as suspected and returns its state. Returns `None` for this node, a non-member
+    /// or a peer that has never responded.
     fn suspect(&mut self, address: Ipv4Addr) -> Option<&mut Peer> {
-        let is_verified = address != self.own && self.ring.contains(address) && !self.unverified.contains(&address);
+        let is_verified = address != self.own
+            && self.ring.contains(address)
+            && !self.unverified.contains(&address);
         let peer = is_verified.then(|| self.peers.entry(address).or_default())?;
         peer.is_suspected = true;
         Some(peer)
@@ -254,13 +291,22 @@ impl Detector {
     fn record_response(&mut self, sender: Ipv4Addr, packet: Packet) {
         let Some(peer) = self.peers.get_mut(&sender) else { return };
         // Lost full-size probes do not indicate an MTU problem if small probes were lost too.
-        if packet == Packet::FullSizeProbe || peer.misses >= VERDICT_MISSES || matches!(packet, Packet::Reached(_)) {
+        if packet == Packet::FullSizeProbe
+            || peer.misses >= VERDICT_MISSES
+            || matches!(packet, Packet::Reached(_))
+        {
             peer.full_size_misses = 0;
         }
         (peer.is_suspected, peer.is_awaited, peer.misses) = (false, false, 0);
-        self.outbox.extend(std::mem::take(&mut peer.requesters).into_iter().map(|to| (to, Packet::Reached(sender))));
+        self.outbox.extend(
+            std::mem::take(&mut peer.requesters)
+                .into_iter()
+                .map(|to| (to, Packet::Reached(sender))),
+        );
         peer.responsive_since.take_if(|_| packet == Packet::Booting);
-        if peer.is_unreachable && *peer.responsive_since.get_or_insert(self.now) + peer.hold <= self.now {
+        if peer.is_unreachable
+            && *peer.responsive_since.get_or_insert(self.now) + peer.hold <= self.now
+        {
             (peer.is_unreachable, peer.flaps_until) = (false, self.now + FLAP_TTL);
         }
     }
@@ -278,7 +324,10 @@ impl Detector {
             if peer.misses >= REPORT_MISSES {
                 peer.responsive_since = None;
             }
-            if peer.is_suspected && !peer.is_unreachable && (peer.misses == REPORT_MISSES || peer.misses >= limit) {
+            if peer.is_suspected
+                && !peer.is_unreachable
+                && (peer.misses == REPORT_MISSES || peer.misses >= limit)
+            {
                 peer.reported_until = self.now + REPORT_TTL;
                 reports.push(*address);
                 if peer.misses >= limit {
@@ -296,25 +345,34 @@ impl Detector {
         let mut responsive = 0;
         for address in self.ring.after(self.own).take(MONITORED_MAX) {
             self.monitored.push(address);
-            responsive += usize::from(self.peers.entry(address).or_default().misses < REPORT_MISSES);
+            responsive +=
+                usize::from(self.peers.entry(address).or_default().misses < REPORT_MISSES);
             if responsive == MONITORED {
                 break;
             }
         }
         self.peers.retain(|address, peer| {
             let is_recent = self.now < peer.flaps_until.max(peer.reported_until);
-            peer.is_suspected || peer.is_unreachable || is_recent || self.monitored.contains(address)
+            peer.is_suspected
+                || peer.is_unreachable
+                || is_recent
+                || self.monitored.contains(address)
         });
     }
 
-    /// Advances a round-robin sweep over all peers. The sweep verifies new peers and finds broken paths to peers that this node
-    /// does not monitor.
+    /// Advances a round-robin sweep over all peers. The sweep verifies new peers and finds broken
+    /// paths to peers that this node does not monitor.
     fn sweep(&mut self) {
         let [any, unverified] = self.cursors;
         let next = self.ring.after(any).next().unwrap_or(any);
         self.suspect(next);
         self.cursors[0] = next;
-        for address in self.unverified.range(unverified..).chain(self.unverified.range(..unverified)).take(FIRST_PROBES_MAX) {
+        for address in self
+            .unverified
+            .range(unverified..)
+            .chain(self.unverified.range(..unverified))
+            .take(FIRST_PROBES_MAX)
+        {
             self.outbox.push((*address, Packet::Probe));
             self.cursors[1] = *address;
         }
@@ -322,8 +380,8 @@ impl Detector {
         self.outbox.push((self.own, Packet::Probe));
     }
 
-    /// Returns the peers to probe in this tick, in priority order: monitored peers, then suspected peers with the most missed
-    /// probes first, then peers that are already down.
+    /// Returns the peers to probe in this tick, in priority order: monitored peers, then suspected
+    /// peers with the most missed probes first, then peers that are already down.
     fn due(&self) -> Vec<Ipv4Addr> {
         let priority = |(address, peer): (&Ipv4Addr, &Peer)| {
             let is_monitored = self.monitored.contains(address);
@@ -333,11 +391,19 @@ impl Detector {
                 () if is_monitored => (MONITOR_PERIOD, 0),
                 () => return None,
             };
-            self.ticks.is_multiple_of(period).then_some((!is_monitored, u32::MAX - progress, peer.probed_at, *address))
+            self.ticks.is_multiple_of(period).then_some((
+                !is_monitored,
+                u32::MAX - progress,
+                peer.probed_at,
+                *address,
+            ))
         };
         let mut due: Vec<_> = self.peers.iter().filter_map(priority).collect();
         due.sort_unstable();
-        due.into_iter().take(self.monitored.len() + PROBES_MAX).map(|(.., address)| address).collect()
+        due.into_iter()
+            .take(self.monitored.len() + PROBES_MAX)
+            .map(|(.., address)| address)
+            .collect()
     }
 
     fn send_probes(&mut self) {
@@ -356,8 +422,11 @@ impl Detector {
                 self.gossip(address, Packet::Check(address));
             }
         }
-        for address in self.monitored.iter().filter(|_| self.ticks.is_multiple_of(FULL_SIZE_PERIOD)) {
-            self.peers.entry(*address).and_modify(|peer| peer.full_size_misses = peer.full_size_misses.saturating_add(1));
+        for address in self.monitored.iter().filter(|_| self.ticks.is_multiple_of(FULL_SIZE_PERIOD))
+        {
+            self.peers
+                .entry(*address)
+                .and_modify(|peer| peer.full_size_misses = peer.full_size_misses.saturating_add(1));
             self.outbox.push((*address, Packet::FullSizeProbe));
         }
     }

@@ -1,4 +1,5 @@
-//! Detects unreachable nodes without the control plane, and checks that full-size packets cross the pod network.
+//! Detects unreachable nodes without the control plane, and checks that full-size packets cross the
+//! pod network.
 //!
 //! `machine` makes all decisions and is pure. [`run`] connects it to the network.
 
@@ -37,14 +38,17 @@ pub struct Members {
 /// The detector's output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdicts {
-    /// Whether this node responds to its own ICMP probes. If a sysctl or a firewall blocks them, all other fields are empty.
+    /// Whether this node responds to its own ICMP probes. If a sysctl or a firewall blocks them,
+    /// all other fields are empty.
     pub echo: bool,
     /// The peers that get no new connections from this node.
     pub unreachable: BTreeSet<Ipv4Addr>,
-    /// The monitored peers that neither direct nor indirect probes reach, each with a lower bound on how long it has been
-    /// unresponsive. The duration is `None` while most monitored peers are unresponsive, which suggests a fault on this node.
+    /// The monitored peers that neither direct nor indirect probes reach, each with a lower bound
+    /// on how long it has been unresponsive. The duration is `None` while most monitored peers are
+    /// unresponsive, which suggests a fault on this node.
     pub lost: BTreeMap<Ipv4Addr, Option<Duration>>,
-    /// The monitored peers that full-size probes do not reach. The value is true if small probes still reach the peer.
+    /// The monitored peers that full-size probes do not reach. The value is true if small probes
+    /// still reach the peer.
     pub failed_paths: BTreeMap<Ipv4Addr, bool>,
 }
 
@@ -59,6 +63,7 @@ pub struct Unreachable {
 impl Unreachable {
     pub(crate) fn includes(&self, endpoint: &Endpoint) -> bool {
         self.names.contains(&endpoint.node_name)
-            || (!self.addresses.is_empty() && endpoint.address().is_some_and(|address| self.addresses.contains(&address)))
+            || (!self.addresses.is_empty()
+                && endpoint.address().is_some_and(|address| self.addresses.contains(&address)))
     }
 }

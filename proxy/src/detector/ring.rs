@@ -1,5 +1,5 @@
-//! The ring of nodes, ordered identically on every node. The order is pseudorandom, so that a node's monitors are unlikely to be
-//! in the same rack as the node.
+//! The ring of nodes, ordered identically on every node. The order is pseudorandom, so that a
+//! node's monitors are unlikely to be in the same rack as the node.
 
 use std::{net::Ipv4Addr, sync::Arc};
 
@@ -9,7 +9,8 @@ use rand::{Rng, seq::IndexedRandom};
 #[derive(Clone, Default)]
 pub struct Ring(Arc<[Ipv4Addr]>);
 
-/// Hashes an address to its ring position. The hash is a bijection, so no two addresses have the same position.
+/// Hashes an address to its ring position. The hash is a bijection, so no two addresses have the
+/// same position.
 fn position(address: &Ipv4Addr) -> u32 {
     address.to_bits().rotate_right(8).wrapping_mul(0x9e37_79b1)
 }
@@ -30,12 +31,18 @@ impl Ring {
 
     /// All other members, beginning with the successor of `start`.
     pub fn after(&self, start: Ipv4Addr) -> impl Iterator<Item = Ipv4Addr> {
-        let (before, after) = self.0.split_at(self.0.partition_point(|member| position(member) <= position(&start)));
+        let (before, after) =
+            self.0.split_at(self.0.partition_point(|member| position(member) <= position(&start)));
         after.iter().chain(before).copied().filter(move |member| *member != start)
     }
 
     /// Up to `count` random members that are not `excluded`.
-    pub fn sample(&self, random: &mut impl Rng, count: usize, excluded: [Ipv4Addr; 2]) -> Vec<Ipv4Addr> {
+    pub fn sample(
+        &self,
+        random: &mut impl Rng,
+        count: usize,
+        excluded: [Ipv4Addr; 2],
+    ) -> Vec<Ipv4Addr> {
         let drawn = self.0.choose_multiple(random, count + excluded.len()).copied();
         drawn.filter(|member| !excluded.contains(member)).take(count).collect()
     }

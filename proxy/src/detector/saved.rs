@@ -1,4 +1,5 @@
-//! A small value that is mirrored in a JSON file. Writes are not synced, and a missing or torn file yields the default.
+//! A small value that is mirrored in a JSON file. Writes are not synced, and a missing or torn file
+//! yields the default.
 
 use std::{
     fs,
@@ -26,7 +27,11 @@ impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
         if std::mem::replace(&mut self.value, value) != self.value
             && let Err(error) = fs::write(&self.path, serde_json::json!(self.value).to_string())
         {
-            tracing::warn!(path = %self.path.display(), %error, "cannot save the failure detector's state");
+            tracing::warn!(
+                path = %self.path.display(),
+                %error,
+                "cannot save the failure detector's state",
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! A seeded simulation of detectors on a network with loss, latency, pauses and one-way partitions. Its clock is virtual.
+//! A seeded simulation of detectors on a network with loss, latency, pauses and one-way partitions.
+//! Its clock is virtual.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -28,8 +29,8 @@ fn index(address: Ipv4Addr) -> usize {
 struct Node {
     detector: Detector,
     is_on: bool,
-    /// The time at which the paused agent resumes. During the pause, the node's kernel still responds to probes and queues
-    /// packets.
+    /// The time at which the paused agent resumes. During the pause, the node's kernel still
+    /// responds to probes and queues packets.
     resumes: u64,
     next_tick: u64,
     inbox: Vec<(usize, Packet)>,
@@ -45,8 +46,8 @@ struct Cluster {
     /// The probability that an agent pauses after a tick, for up to three seconds.
     pauses: f64,
     drops: fn(usize, usize, Packet) -> bool,
-    /// Every (observer, subject) pair in which the observer has declared the subject unreachable so far. `lost` holds every node
-    /// that was reported as lost.
+    /// Every (observer, subject) pair in which the observer has declared the subject unreachable so
+    /// far. `lost` holds every node that was reported as lost.
     verdicts: BTreeSet<(usize, usize)>,
     lost: BTreeSet<usize>,
     random: SmallRng,
@@ -68,11 +69,24 @@ impl Cluster {
         let nodes = (0..size).map(node).collect();
         let in_flight = vec![Vec::new(); 2].into();
         let (verdicts, lost) = Default::default();
-        Self { nodes, in_flight, now: 0, loss: 0.05, pauses: 0.0, drops: |_, _, _| false, verdicts, lost, random }
+        Self {
+            nodes,
+            in_flight,
+            now: 0,
+            loss: 0.05,
+            pauses: 0.0,
+            drops: |_, _, _| false,
+            verdicts,
+            lost,
+            random,
+        }
     }
 
     fn passes(&mut self, from: usize, to: usize, packet: Packet) -> bool {
-        from == to || (self.nodes[to].is_on && !(self.drops)(from, to, packet) && !self.random.random_bool(self.loss))
+        from == to
+            || (self.nodes[to].is_on
+                && !(self.drops)(from, to, packet)
+                && !self.random.random_bool(self.loss))
     }
 
     fn run(&mut self, milliseconds: u64) {
@@ -88,16 +102,26 @@ impl Cluster {
 
     fn step(&mut self, own: usize) {
         let node = &mut self.nodes[own];
-        if !node.is_on || self.now < node.resumes || (self.now < node.next_tick && node.inbox.is_empty()) {
+        if !node.is_on
+            || self.now < node.resumes
+            || (self.now < node.next_tick && node.inbox.is_empty())
+        {
             return;
         }
-        node.inbox.drain(..).for_each(|(from, packet)| node.detector.receive(address(from), packet));
+        node.inbox
+            .drain(..)
+            .for_each(|(from, packet)| node.detector.receive(address(from), packet));
         if self.now >= node.next_tick {
             node.detector.tick(Duration::from_millis(self.now));
             node.next_tick = self.now + 100;
             let verdicts = node.detector.verdicts();
             self.verdicts.extend(verdicts.unreachable.into_iter().map(|peer| (own, index(peer))));
-            self.lost.extend(verdicts.lost.into_iter().filter_map(|(peer, silence)| silence.map(|_| index(peer))));
+            self.lost.extend(
+                verdicts
+                    .lost
+                    .into_iter()
+                    .filter_map(|(peer, silence)| silence.map(|_| index(peer))),
+            );
             if self.random.random_bool(self.pauses) {
                 node.resumes = self.now + self.random.random_range(0..3000);
             }
@@ -107,14 +131,23 @@ impl Cluster {
             let to = index(to);
             let is_echo = matches!(packet, Packet::Probe | Packet::FullSizeProbe);
             if self.passes(own, to, packet) && (!is_echo || self.passes(to, own, packet)) {
-                self.in_flight[self.random.random_range(0..2)].push(if is_echo { (to, own, packet) } else { (own, to, packet) });
+                self.in_flight[self.random.random_range(0..2)].push(if is_echo {
+                    (to, own, packet)
+                } else {
+                    (own, to, packet)
+                });
             }
         }
     }
 
     /// The number of running nodes that send no traffic to `subject`.
     fn avoiding(&self, subject: usize) -> usize {
-        self.nodes.iter().filter(|node| node.is_on && node.detector.verdicts().unreachable.contains(&address(subject))).count()
+        self.nodes
+            .iter()
+            .filter(|node| {
+                node.is_on && node.detector.verdicts().unreachable.contains(&address(subject))
+            })
+            .count()
     }
 
     fn subjects(&self) -> BTreeSet<usize> {
@@ -124,7 +157,9 @@ impl Cluster {
 
 /// Returns simulated clusters of each size up to `size_max`. Smaller sizes are run with more seeds.
 fn clusters(size_max: usize) -> impl Iterator<Item = (usize, Cluster)> {
-    let sizes = [(5, 40), (50, 6), (500, 1), (5000, 1)].into_iter().filter(move |(size, _)| *size <= size_max);
+    let sizes = [(5, 40), (50, 6), (500, 1), (5000, 1)]
+        .into_iter()
+        .filter(move |(size, _)| *size <= size_max);
     sizes.flat_map(|(size, seeds)| (0..seeds).map(move |seed| (size, Cluster::new(size, seed))))
 }
 
@@ -157,7 +192,12 @@ fn a_one_way_partition_affects_only_the_nodes_on_that_path() {
     for (size, mut cluster) in clusters(5000) {
         cluster.drops = |from, to, _| to == 0 && from % 2 == 1;
         cluster.run(3000);
-        assert!(cluster.verdicts.iter().all(|(one, other)| one.min(other) == &0 && one.max(other) % 2 == 1));
+        assert!(
+            cluster
+                .verdicts
+                .iter()
+                .all(|(one, other)| one.min(other) == &0 && one.max(other) % 2 == 1)
+        );
         assert_eq!((cluster.avoiding(0), cluster.lost), (size / 2, [].into()));
     }
 }
@@ -198,7 +238,10 @@ fn false_reports_do_not_mark_a_node_with_a_stopped_agent_unreachable() {
     for (size, mut cluster) in clusters(50) {
         cluster.nodes[1].resumes = u64::MAX;
         for _ in 0..30 {
-            cluster.nodes[0].detector.outbox.extend((2..size).map(|to| (address(to), Packet::Report(address(1), u8::MAX))));
+            cluster.nodes[0]
+                .detector
+                .outbox
+                .extend((2..size).map(|to| (address(to), Packet::Report(address(1), u8::MAX))));
             cluster.run(100);
         }
         assert_eq!(cluster.verdicts, [].into());
@@ -223,7 +266,8 @@ fn peer_that_has_never_responded_is_not_marked_unreachable() {
 #[test]
 fn node_whose_firewall_starts_dropping_icmp_is_not_marked_unreachable() {
     let mut cluster = Cluster::new(5, 0);
-    (cluster.loss, cluster.drops) = (0.0, |_, to, packet| to == 1 && matches!(packet, Packet::Probe | Packet::FullSizeProbe));
+    (cluster.loss, cluster.drops) =
+        (0.0, |_, to, packet| to == 1 && matches!(packet, Packet::Probe | Packet::FullSizeProbe));
     cluster.run(20_000);
     assert_eq!(cluster.verdicts, [].into());
 }

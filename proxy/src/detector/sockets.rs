@@ -1,4 +1,5 @@
-//! Wire format of the detector's packets: probes are ICMP echo messages, and all other packets are seven-byte UDP datagrams.
+//! Wire format of the detector's packets: probes are ICMP echo messages, and all other packets are
+//! seven-byte UDP datagrams.
 
 use std::{
     io,
@@ -23,26 +24,34 @@ const IP_HEADER: usize = 20;
 const SMALL: usize = IP_HEADER + 8;
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REPLY: u8 = 0;
-/// Socket buffer size. Packets that wait for a dead neighbour's ARP reply count against the send buffer, so it must be large
-/// enough that they do not block probes of other peers.
+/// Socket buffer size. Packets that wait for a dead neighbour's ARP reply count against the send
+/// buffer, so it must be large enough that they do not block probes of other peers.
 const BUFFER_BYTES: usize = 8 << 20;
-/// Maximum number of packets read from each socket per call, which bounds how long a packet flood can delay a tick.
+/// Maximum number of packets read from each socket per call, which bounds how long a packet flood
+/// can delay a tick.
 const BATCH_MAX: usize = 4096;
 
 pub struct Sockets {
-    /// A raw ICMP socket. It is wrapped in `UdpSocket` because it uses the same system calls to send and receive.
+    /// A raw ICMP socket. It is wrapped in `UdpSocket` because it uses the same system calls to
+    /// send and receive.
     icmp: UdpSocket,
     udp: UdpSocket,
 }
 
 impl Sockets {
     pub fn bind(address: Ipv4Addr) -> io::Result<Self> {
-        let raw = rustix::net::socket_with(AddressFamily::INET, SocketType::RAW, SocketFlags::CLOEXEC, Some(ipproto::ICMP))?;
+        let raw = rustix::net::socket_with(
+            AddressFamily::INET,
+            SocketType::RAW,
+            SocketFlags::CLOEXEC,
+            Some(ipproto::ICMP),
+        )?;
         rustix::net::bind(&raw, &SocketAddr::from((address, 0)))?;
         let sockets = Self { icmp: raw.into(), udp: UdpSocket::bind((address, PORT))? };
         for socket in [&sockets.icmp, &sockets.udp] {
             socket.set_nonblocking(true)?;
-            // Forcing the buffer sizes fails in a user namespace, in which case the default sizes apply.
+            // Forcing the buffer sizes fails in a user namespace, in which case the default sizes
+            // apply.
             let _ = setsockopt(socket, sockopt::SndBufForce, &BUFFER_BYTES);
             let _ = setsockopt(socket, sockopt::RcvBufForce, &BUFFER_BYTES);
         }
@@ -52,7 +61,8 @@ impl Sockets {
     /// Sends a packet. A send error, such as a missing route, is treated as packet loss.
     pub fn send(&self, to: Ipv4Addr, packet: Packet, mtu: usize) {
         let echo = |size: usize| {
-            // All other bytes of the message are zero, so the checksum depends only on the ICMP type.
+            // All other bytes of the message are zero, so the checksum depends only on the ICMP
+            // type.
             let mut request = vec![ECHO_REQUEST, 0, !ECHO_REQUEST, !0];
             request.resize(size - IP_HEADER, 0);
             self.icmp.send_to(&request, (to, 0))
@@ -72,14 +82,21 @@ impl Sockets {
 
     /// Waits up to `timeout` for a packet, and delivers all that have arrived.
     pub fn receive(&self, timeout: Duration, mut deliver: impl FnMut(Ipv4Addr, Packet)) {
-        let mut sockets = [&self.icmp, &self.udp].map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN));
+        let mut sockets =
+            [&self.icmp, &self.udp].map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN));
         // Ignore errors: an interrupted `poll` just returns early.
-        let _ = poll(&mut sockets, PollTimeout::try_from(timeout.as_micros().div_ceil(1000)).unwrap_or(PollTimeout::MAX));
+        let _ = poll(
+            &mut sockets,
+            PollTimeout::try_from(timeout.as_micros().div_ceil(1000)).unwrap_or(PollTimeout::MAX),
+        );
         let mut bytes = [0; SMALL];
-        for (socket, decode) in [(&self.icmp, decode_echo as fn(&[u8]) -> _), (&self.udp, decode_message)] {
+        for (socket, decode) in
+            [(&self.icmp, decode_echo as fn(&[u8]) -> _), (&self.udp, decode_message)]
+        {
             for _ in 0..BATCH_MAX {
                 let Ok((length, sender)) = socket.recv_from(&mut bytes) else { break };
-                if let (IpAddr::V4(sender), Some(packet)) = (sender.ip(), decode(&bytes[..length])) {
+                if let (IpAddr::V4(sender), Some(packet)) = (sender.ip(), decode(&bytes[..length]))
+                {
                     deliver(sender, packet);
                 }
             }

@@ -26,10 +26,11 @@ pub struct Options {
     pub members: watch::Receiver<Option<Members>>,
     /// Whether the kubelet has received its pods from a server.
     pub has_pods: watch::Receiver<bool>,
-    /// File that preserves the verdicts across a restart of the agent. The file must not survive a reboot.
+    /// File that preserves the verdicts across a restart of the agent. The file must not survive a
+    /// reboot.
     pub state_file: PathBuf,
-    /// File that lists the peers that have responded. It survives a reboot, so that a peer that stays down after a cluster-wide
-    /// power outage can be declared unreachable.
+    /// File that lists the peers that have responded. It survives a reboot, so that a peer that
+    /// stays down after a cluster-wide power outage can be declared unreachable.
     pub peers_file: PathBuf,
     /// Channel on which the verdicts are published. The value is `None` until the first result.
     pub verdicts: watch::Sender<Option<Verdicts>>,
@@ -51,11 +52,15 @@ pub fn run(mut options: Options) -> io::Result<()> {
         while options.members.has_changed().is_ok() {
             let own = options.members.borrow().as_ref().map(|members| members.own);
             match own.map(|own| (own, Sockets::bind(own))) {
-                Some((own, Ok(sockets))) => options.detect(own, &sockets, &mut state, &mut verified),
+                Some((own, Ok(sockets))) => {
+                    options.detect(own, &sockets, &mut state, &mut verified)
+                }
                 Some((own, Err(error))) => {
-                    // A missing address is not recorded here, because the pod network already reports it.
+                    // A missing address is not recorded here, because the pod network already
+                    // reports it.
                     if error.kind() != io::ErrorKind::AddrNotAvailable {
-                        let failure = format!("cannot open ICMP and UDP port {PORT} on {own}: {error}");
+                        let failure =
+                            format!("cannot open ICMP and UDP port {PORT} on {own}: {error}");
                         drop(options.failures.record(Part::Detector, Err::<(), _>(failure)));
                     }
                     options.publish(Verdicts::default());
@@ -70,9 +75,20 @@ pub fn run(mut options: Options) -> io::Result<()> {
 
 impl Options {
     /// Runs the detector until the node's address changes or the agent stops.
-    fn detect(&mut self, own: Ipv4Addr, sockets: &Sockets, state: &mut Saved<State>, verified: &mut Saved<Vec<Ipv4Addr>>) {
+    fn detect(
+        &mut self,
+        own: Ipv4Addr,
+        sockets: &Sockets,
+        state: &mut Saved<State>,
+        verified: &mut Saved<Vec<Ipv4Addr>>,
+    ) {
         self.failures.clear(Part::Detector);
-        let mut detector = Detector::new(own, verified.iter().copied().collect(), &state.unreachable, rand::random());
+        let mut detector = Detector::new(
+            own,
+            verified.iter().copied().collect(),
+            &state.unreachable,
+            rand::random(),
+        );
         let start = Instant::now();
         let mut next_tick = Duration::ZERO;
         let mut next_save = Duration::ZERO;
@@ -80,12 +96,18 @@ impl Options {
         self.members.mark_changed();
         while let Ok(has_changed) = self.members.has_changed() {
             if has_changed {
-                let Some(members) = self.members.borrow_and_update().clone().filter(|members| members.own == own) else { return };
+                let Some(members) =
+                    self.members.borrow_and_update().clone().filter(|members| members.own == own)
+                else {
+                    return;
+                };
                 detector.set_members(members.peers.into_iter().collect());
                 mtu = members.mtu;
             }
             detector.is_booting = !state.has_run_pods && !*self.has_pods.borrow();
-            sockets.receive(next_tick.saturating_sub(start.elapsed()), |sender, packet| detector.receive(sender, packet));
+            sockets.receive(next_tick.saturating_sub(start.elapsed()), |sender, packet| {
+                detector.receive(sender, packet)
+            });
             let now = start.elapsed();
             if now >= next_tick {
                 detector.tick(now);
@@ -93,7 +115,10 @@ impl Options {
                 let verdicts = detector.verdicts();
                 if self.publish(verdicts.clone()) || now >= next_save {
                     next_save = now + SAVE_INTERVAL;
-                    state.set(State { unreachable: verdicts.unreachable, has_run_pods: !detector.is_booting });
+                    state.set(State {
+                        unreachable: verdicts.unreachable,
+                        has_run_pods: !detector.is_booting,
+                    });
                     verified.set(detector.verified().collect());
                 }
             }

@@ -95,8 +95,14 @@ impl Zone<'_> {
         };
         let labels: Vec<&str> = inner.split('.').collect();
         match labels.as_slice() {
-            ["dns-version"] => Answer::Found(if kind == Kind::Txt { vec![Record::Txt(VERSION.to_owned())] } else { Vec::new() }),
-            ["ns", "dns"] => Answer::Found(addresses(kind, std::iter::once(self.server)).into_iter().collect()),
+            ["dns-version"] => Answer::Found(if kind == Kind::Txt {
+                vec![Record::Txt(VERSION.to_owned())]
+            } else {
+                Vec::new()
+            }),
+            ["ns", "dns"] => {
+                Answer::Found(addresses(kind, std::iter::once(self.server)).into_iter().collect())
+            }
             ["dns"] => Answer::Found(Vec::new()),
             [.., "pod"] => pod(&labels, kind),
             ["svc"] => Answer::Found(Vec::new()),
@@ -117,22 +123,26 @@ impl Zone<'_> {
         let find = |name: &str| self.index.service(&(namespace.to_owned(), name.to_owned()));
         // The name of a Compose service may contain underscores, which its Service has as hyphens.
         let find_composed = |name: &str| {
-            find(&name.replace('_', "-")).filter(|service| service.metadata.labels.contains_key("compose.kontiki.io/project"))
+            find(&name.replace('_', "-")).filter(|service| {
+                service.metadata.labels.contains_key("compose.kontiki.io/project")
+            })
         };
         match rest {
             [] if self.index.has_namespace(namespace) => Answer::Found(Vec::new()),
             [] => Answer::NoSuchName,
-            [name] => {
-                find(name).or_else(|| find_composed(name)).map_or(Answer::NoSuchName, |service| self.of_service(service, kind))
-            }
+            [name] => find(name)
+                .or_else(|| find_composed(name))
+                .map_or(Answer::NoSuchName, |service| self.of_service(service, kind)),
             // `_protocol.service` is an empty non-terminal: it exists but has no records.
-            [protocol, name] if protocol.starts_with('_') => {
-                find(name).map_or(Answer::NoSuchName, |service| of_protocol(service, &protocol[1..]))
-            }
+            [protocol, name] if protocol.starts_with('_') => find(name)
+                .map_or(Answer::NoSuchName, |service| of_protocol(service, &protocol[1..])),
             [port, protocol, name] if port.starts_with('_') && protocol.starts_with('_') => {
-                find(name).map_or(Answer::NoSuchName, |service| self.of_port(service, &port[1..], &protocol[1..], kind))
+                find(name).map_or(Answer::NoSuchName, |service| {
+                    self.of_port(service, &port[1..], &protocol[1..], kind)
+                })
             }
-            [host, name] => find(name).map_or(Answer::NoSuchName, |service| self.of_endpoint(service, host, kind)),
+            [host, name] => find(name)
+                .map_or(Answer::NoSuchName, |service| self.of_endpoint(service, host, kind)),
             _ => Answer::NoSuchName,
         }
     }
@@ -146,22 +156,35 @@ impl Zone<'_> {
         self.endpoints_where(service, |_| true)
     }
 
-    /// Returns a Service's endpoints, omitting endpoints on unreachable nodes unless that would leave none. A Service with
-    /// `publishNotReadyAddresses` is used for peer discovery, so all its endpoints are returned.
+    /// Returns a Service's endpoints, omitting endpoints on unreachable nodes unless that would
+    /// leave none. A Service with `publishNotReadyAddresses` is used for peer discovery, so all its
+    /// endpoints are returned.
     fn reachable_endpoints(&self, service: &Service) -> Vec<(IpAddr, String, &Slice)> {
         let keeps_all = service.spec.publish_not_ready_addresses;
-        let reachable = self.endpoints_where(service, |endpoint| keeps_all || !self.index.unreachable().includes(endpoint));
+        let reachable = self.endpoints_where(service, |endpoint| {
+            keeps_all || !self.index.unreachable().includes(endpoint)
+        });
         if reachable.is_empty() { self.endpoints(service) } else { reachable }
     }
 
-    fn endpoints_where(&self, service: &Service, keep: impl Fn(&&Endpoint) -> bool) -> Vec<(IpAddr, String, &Slice)> {
+    fn endpoints_where(
+        &self,
+        service: &Service,
+        keep: impl Fn(&&Endpoint) -> bool,
+    ) -> Vec<(IpAddr, String, &Slice)> {
         let key = (service.metadata.namespace.clone(), service.metadata.name.clone());
         let mut found = Vec::new();
         for slice in self.index.slices_of(&key) {
-            let published = slice.endpoints.iter().filter(|one| one.is_ready() || service.spec.publish_not_ready_addresses);
-            for (endpoint, address) in published.filter(&keep).filter_map(|endpoint| Some((endpoint, endpoint.address()?))) {
+            let published = slice
+                .endpoints
+                .iter()
+                .filter(|one| one.is_ready() || service.spec.publish_not_ready_addresses);
+            for (endpoint, address) in
+                published.filter(&keep).filter_map(|endpoint| Some((endpoint, endpoint.address()?)))
+            {
                 let made = || address.to_string().replace(['.', ':'], "-");
-                let host = if endpoint.hostname.is_empty() { made() } else { endpoint.hostname.clone() };
+                let host =
+                    if endpoint.hostname.is_empty() { made() } else { endpoint.hostname.clone() };
                 found.push((address, host, slice.as_ref()));
             }
         }
@@ -170,10 +193,13 @@ impl Zone<'_> {
 
     fn of_service(&self, service: &Service, kind: Kind) -> Answer {
         if service.spec.r#type == "ExternalName" {
-            return Answer::Found(vec![Record::Cname(service.spec.external_name.trim_end_matches('.').to_lowercase())]);
+            return Answer::Found(vec![Record::Cname(
+                service.spec.external_name.trim_end_matches('.').to_lowercase(),
+            )]);
         }
         let own = service.addresses();
-        let endpoints = if service.is_headless() { self.reachable_endpoints(service) } else { Vec::new() };
+        let endpoints =
+            if service.is_headless() { self.reachable_endpoints(service) } else { Vec::new() };
         if own.is_empty() && endpoints.is_empty() {
             return Answer::NoSuchName;
         }
@@ -181,7 +207,12 @@ impl Zone<'_> {
         let records = match kind {
             Kind::A | Kind::Aaaa => addresses(kind, all),
             Kind::Srv if service.is_headless() => self.ports_of(service, &endpoints, |_, _| true),
-            Kind::Srv => service.spec.ports.iter().map(|port| Record::Srv(port.port, self.fqdn(service))).collect(),
+            Kind::Srv => service
+                .spec
+                .ports
+                .iter()
+                .map(|port| Record::Srv(port.port, self.fqdn(service)))
+                .collect(),
             _ => BTreeSet::new(),
         };
         Answer::Found(records.into_iter().collect())
@@ -196,7 +227,11 @@ impl Zone<'_> {
         let whole = self.fqdn(service);
         let mut records = BTreeSet::new();
         for (_, host, slice) in endpoints {
-            let ports = slice.ports.iter().filter(|port| wanted(&port.name, &port.protocol)).filter_map(|port| port.port);
+            let ports = slice
+                .ports
+                .iter()
+                .filter(|port| wanted(&port.name, &port.protocol))
+                .filter_map(|port| port.port);
             records.extend(ports.map(|port| Record::Srv(port, format!("{host}.{whole}"))));
         }
         records
@@ -204,7 +239,9 @@ impl Zone<'_> {
 
     /// Resolves a name of the form `_port._protocol.service`.
     fn of_port(&self, service: &Service, name: &str, protocol: &str, kind: Kind) -> Answer {
-        let matches = |own: &str, own_protocol: &str| own == name && own_protocol.eq_ignore_ascii_case(protocol);
+        let matches = |own: &str, own_protocol: &str| {
+            own == name && own_protocol.eq_ignore_ascii_case(protocol)
+        };
         let named = || service.spec.ports.iter().filter(|port| matches(&port.name, &port.protocol));
         let of_endpoints = if service.is_headless() {
             self.ports_of(service, &self.reachable_endpoints(service), matches)
@@ -218,9 +255,13 @@ impl Zone<'_> {
             Kind::Srv if service.is_headless() => of_endpoints.into_iter().collect(),
             Kind::Srv => named().map(|port| Record::Srv(port.port, self.fqdn(service))).collect(),
             _ => {
-                let of_endpoints =
-                    self.additional_addresses(&Vec::from_iter(of_endpoints)).into_iter().map(|(_, address)| address);
-                addresses(kind, service.addresses().into_iter().chain(of_endpoints)).into_iter().collect()
+                let of_endpoints = self
+                    .additional_addresses(&Vec::from_iter(of_endpoints))
+                    .into_iter()
+                    .map(|(_, address)| address);
+                addresses(kind, service.addresses().into_iter().chain(of_endpoints))
+                    .into_iter()
+                    .collect()
             }
         })
     }
@@ -232,7 +273,9 @@ impl Zone<'_> {
         if named().next().is_none() {
             return Answer::NoSuchName;
         }
-        Answer::Found(addresses(kind, named().map(|(address, _, _)| *address)).into_iter().collect())
+        Answer::Found(
+            addresses(kind, named().map(|(address, _, _)| *address)).into_iter().collect(),
+        )
     }
 
     fn names_of(&self, address: IpAddr, kind: Kind) -> Answer {
@@ -249,7 +292,11 @@ impl Zone<'_> {
         if names.is_empty() {
             return Answer::Elsewhere;
         }
-        Answer::Found(if kind == Kind::Ptr { names.into_iter().map(Record::Ptr).collect() } else { Vec::new() })
+        Answer::Found(if kind == Kind::Ptr {
+            names.into_iter().map(Record::Ptr).collect()
+        } else {
+            Vec::new()
+        })
     }
 
     /// Returns the Service that a fully qualified name belongs to.
@@ -261,7 +308,8 @@ impl Zone<'_> {
         self.index.service(&(namespace, name)).map(AsRef::as_ref)
     }
 
-    /// Returns the addresses of SRV targets, for the additional section. All records must belong to one Service.
+    /// Returns the addresses of SRV targets, for the additional section. All records must belong to
+    /// one Service.
     #[must_use]
     pub fn additional_addresses(&self, records: &[Record]) -> BTreeSet<(String, IpAddr)> {
         let mut names = BTreeSet::new();
@@ -270,10 +318,13 @@ impl Zone<'_> {
                 names.insert(target.as_str());
             }
         }
-        let Some(service) = names.first().and_then(|name| self.service_of(name)) else { return BTreeSet::new() };
+        let Some(service) = names.first().and_then(|name| self.service_of(name)) else {
+            return BTreeSet::new();
+        };
         let whole = self.fqdn(service);
         let endpoints = if service.is_headless() { self.endpoints(service) } else { Vec::new() };
-        let of_endpoints = endpoints.into_iter().map(|(address, host, _)| (format!("{host}.{whole}"), address));
+        let of_endpoints =
+            endpoints.into_iter().map(|(address, host, _)| (format!("{host}.{whole}"), address));
         let own = service.addresses().into_iter().map(|address| (whole.clone(), address));
         own.chain(of_endpoints).filter(|(name, _)| names.contains(name.as_str())).collect()
     }
@@ -292,7 +343,9 @@ fn pod(labels: &[&str], kind: Kind) -> Answer {
             let v4 = address.replace('-', ".").parse::<Ipv4Addr>().map(IpAddr::from);
             let v6 = || address.replace('-', ":").parse::<Ipv6Addr>().map(IpAddr::from);
             match v4.or_else(|_| v6()) {
-                Ok(address) => Answer::Found(addresses(kind, std::iter::once(address)).into_iter().collect()),
+                Ok(address) => {
+                    Answer::Found(addresses(kind, std::iter::once(address)).into_iter().collect())
+                }
                 Err(_) => Answer::NoSuchName,
             }
         }
@@ -300,7 +353,8 @@ fn pod(labels: &[&str], kind: Kind) -> Answer {
     }
 }
 
-/// Parses the IP address from a reverse lookup name: `4.3.2.1.in-addr.arpa`, or 32 hexadecimal digits under `ip6.arpa`.
+/// Parses the IP address from a reverse lookup name: `4.3.2.1.in-addr.arpa`, or 32 hexadecimal
+/// digits under `ip6.arpa`.
 pub(super) fn reverse(name: &str) -> Option<IpAddr> {
     if let Some(digits) = name.strip_suffix(".ip6.arpa") {
         let digits: Vec<&str> = digits.split('.').collect();
@@ -326,10 +380,22 @@ mod tests {
     fn ask(name: &str, kind: Kind) -> Answer {
         let port = json!({"name": "http", "protocol": "TCP", "port": 80});
         let services = [
-            json!({"metadata": {"name": "web", "namespace": "n"}, "spec": {"clusterIP": "10.96.0.7", "ports": [port],
-                   "clusterIPs": ["10.96.0.7", "fd00::7"]}}),
-            json!({"metadata": {"name": "db", "namespace": "n"}, "spec": {"clusterIP": "None", "ports": [port]}}),
-            json!({"metadata": {"name": "out", "namespace": "n"}, "spec": {"type": "ExternalName", "externalName": "Example.org."}}),
+            json!({
+                "metadata": {"name": "web", "namespace": "n"},
+                "spec": {
+                    "clusterIP": "10.96.0.7",
+                    "ports": [port],
+                    "clusterIPs": ["10.96.0.7", "fd00::7"],
+                },
+            }),
+            json!({
+                "metadata": {"name": "db", "namespace": "n"},
+                "spec": {"clusterIP": "None", "ports": [port]},
+            }),
+            json!({
+                "metadata": {"name": "out", "namespace": "n"},
+                "spec": {"type": "ExternalName", "externalName": "Example.org."},
+            }),
         ];
         let slice = json!({
             "endpoints": [
@@ -338,8 +404,12 @@ mod tests {
             ],
             "ports": [{"name": "http", "protocol": "TCP", "port": 8080}],
         });
-        let index = index(&services, &[("db", slice), ("web", json!({"endpoints": [{"addresses": ["10.244.0.5"]}]}))]);
-        Zone { domain: "cluster.local", server: "10.96.0.10".parse().unwrap(), index: &index }.answer(name, kind)
+        let index = index(
+            &services,
+            &[("db", slice), ("web", json!({"endpoints": [{"addresses": ["10.244.0.5"]}]}))],
+        );
+        Zone { domain: "cluster.local", server: "10.96.0.10".parse().unwrap(), index: &index }
+            .answer(name, kind)
     }
 
     fn address(last: u8) -> Record {
@@ -352,22 +422,39 @@ mod tests {
             ask("web.n.svc.cluster.local", Kind::A),
             Answer::Found(vec![Record::Address(Ipv4Addr::new(10, 96, 0, 7).into())])
         );
-        assert_eq!(ask("db.n.svc.cluster.local", Kind::A), Answer::Found(vec![address(2), address(3)]));
+        assert_eq!(
+            ask("db.n.svc.cluster.local", Kind::A),
+            Answer::Found(vec![address(2), address(3)])
+        );
         assert_eq!(ask("db-0.db.n.svc.cluster.local", Kind::A), Answer::Found(vec![address(2)]));
-        assert_eq!(ask("10-244-0-3.db.n.svc.cluster.local", Kind::A), Answer::Found(vec![address(3)]));
-        assert_eq!(ask("out.n.svc.cluster.local", Kind::A), Answer::Found(vec![Record::Cname("example.org".into())]));
+        assert_eq!(
+            ask("10-244-0-3.db.n.svc.cluster.local", Kind::A),
+            Answer::Found(vec![address(3)])
+        );
+        assert_eq!(
+            ask("out.n.svc.cluster.local", Kind::A),
+            Answer::Found(vec![Record::Cname("example.org".into())])
+        );
     }
 
     #[test]
     fn named_ports_have_srv_records() {
         let web = Record::Srv(80, "web.n.svc.cluster.local".into());
         assert_eq!(ask("_http._tcp.web.n.svc.cluster.local", Kind::Srv), Answer::Found(vec![web]));
-        let Answer::Found(records) = ask("_http._tcp.db.n.svc.cluster.local", Kind::Srv) else { panic!() };
+        let Answer::Found(records) = ask("_http._tcp.db.n.svc.cluster.local", Kind::Srv) else {
+            panic!()
+        };
         assert!(records.contains(&Record::Srv(8080, "db-0.db.n.svc.cluster.local".into())));
         assert_eq!(ask("_ftp._tcp.web.n.svc.cluster.local", Kind::Srv), Answer::NoSuchName);
         // An A query for a port's name returns the addresses of its SRV targets.
-        assert_eq!(ask("_http._tcp.db.n.svc.cluster.local", Kind::A), Answer::Found(vec![address(2), address(3)]));
-        assert_eq!(ask("_http._tcp.web.n.svc.cluster.local", Kind::A), ask("web.n.svc.cluster.local", Kind::A));
+        assert_eq!(
+            ask("_http._tcp.db.n.svc.cluster.local", Kind::A),
+            Answer::Found(vec![address(2), address(3)])
+        );
+        assert_eq!(
+            ask("_http._tcp.web.n.svc.cluster.local", Kind::A),
+            ask("web.n.svc.cluster.local", Kind::A)
+        );
         assert_eq!(ask("_http._tcp.web.n.svc.cluster.local", Kind::Txt), Answer::Found(vec![]));
     }
 
@@ -375,9 +462,12 @@ mod tests {
     fn nodata_is_distinguished_from_nxdomain() {
         assert_eq!(ask("web.n.svc.cluster.local", Kind::Other), Answer::Found(vec![]));
         assert_eq!(ask("n.svc.cluster.local", Kind::A), Answer::Found(vec![]));
-        for name in
-            ["nothing.n.svc.cluster.local", "web.other.svc.cluster.local", "x.cluster.local", "a.b.c.d.n.svc.cluster.local"]
-        {
+        for name in [
+            "nothing.n.svc.cluster.local",
+            "web.other.svc.cluster.local",
+            "x.cluster.local",
+            "a.b.c.d.n.svc.cluster.local",
+        ] {
             assert_eq!(ask(name, Kind::A), Answer::NoSuchName, "{name}");
         }
         assert_eq!(ask("example.org", Kind::A), Answer::Elsewhere);
@@ -387,7 +477,10 @@ mod tests {
     #[test]
     fn pod_ptr_and_dns_version_records_resolve() {
         assert_eq!(ask("10-244-0-9.n.pod.cluster.local", Kind::A), Answer::Found(vec![address(9)]));
-        assert_eq!(ask("7.0.96.10.in-addr.arpa", Kind::Ptr), Answer::Found(vec![Record::Ptr("web.n.svc.cluster.local".into())]));
+        assert_eq!(
+            ask("7.0.96.10.in-addr.arpa", Kind::Ptr),
+            Answer::Found(vec![Record::Ptr("web.n.svc.cluster.local".into())])
+        );
         assert_eq!(
             ask("2.0.244.10.in-addr.arpa", Kind::Ptr),
             Answer::Found(vec![Record::Ptr("db-0.db.n.svc.cluster.local".into())])
@@ -395,18 +488,33 @@ mod tests {
         let behind = Record::Ptr("10-244-0-5.web.n.svc.cluster.local".into());
         assert_eq!(ask("5.0.244.10.in-addr.arpa", Kind::Ptr), Answer::Found(vec![behind]));
         assert_eq!(ask("1.1.1.1.in-addr.arpa", Kind::Ptr), Answer::Elsewhere);
-        assert_eq!(ask("dns-version.cluster.local", Kind::Txt), Answer::Found(vec![Record::Txt("1.1.0".into())]));
+        assert_eq!(
+            ask("dns-version.cluster.local", Kind::Txt),
+            Answer::Found(vec![Record::Txt("1.1.0".into())])
+        );
     }
 
     #[test]
     fn ipv6_and_zone_apex_records_resolve() {
-        assert_eq!(ask("web.n.svc.cluster.local", Kind::Aaaa), Answer::Found(vec![Record::Address("fd00::7".parse().unwrap())]));
+        assert_eq!(
+            ask("web.n.svc.cluster.local", Kind::Aaaa),
+            Answer::Found(vec![Record::Address("fd00::7".parse().unwrap())])
+        );
         assert_eq!(ask("db.n.svc.cluster.local", Kind::Aaaa), Answer::Found(vec![]));
         let reversed = "7.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa";
-        assert_eq!(ask(reversed, Kind::Ptr), Answer::Found(vec![Record::Ptr("web.n.svc.cluster.local".into())]));
+        assert_eq!(
+            ask(reversed, Kind::Ptr),
+            Answer::Found(vec![Record::Ptr("web.n.svc.cluster.local".into())])
+        );
         assert_eq!(ask("cluster.local", Kind::Soa), Answer::Found(vec![Record::Soa]));
-        assert_eq!(ask("cluster.local", Kind::Ns), Answer::Found(vec![Record::Ns("ns.dns.cluster.local".into())]));
-        assert_eq!(ask("ns.dns.cluster.local", Kind::A), Answer::Found(vec![Record::Address("10.96.0.10".parse().unwrap())]));
+        assert_eq!(
+            ask("cluster.local", Kind::Ns),
+            Answer::Found(vec![Record::Ns("ns.dns.cluster.local".into())])
+        );
+        assert_eq!(
+            ask("ns.dns.cluster.local", Kind::A),
+            Answer::Found(vec![Record::Address("10.96.0.10".parse().unwrap())])
+        );
         assert_eq!(ask("_tcp.web.n.svc.cluster.local", Kind::Srv), Answer::Found(vec![]));
         assert_eq!(ask("_udp.web.n.svc.cluster.local", Kind::Srv), Answer::NoSuchName);
     }

@@ -7,7 +7,8 @@ use std::{
 
 use hickory_proto::op::Message;
 
-/// Cache capacity. When the cache is full, expired entries are evicted. If no entry has expired, the cache is cleared.
+/// Cache capacity. When the cache is full, expired entries are evicted. If no entry has expired,
+/// the cache is cleared.
 const ANSWERS_MAX: usize = 2048;
 /// Maximum lifetime of a cached response. `NEGATIVE_TTL` is the lifetime of a negative response.
 const TTL_MAX: Duration = Duration::from_secs(30);
@@ -28,7 +29,8 @@ impl Cache {
         if now >= *until {
             return None;
         }
-        let age = u32::try_from(now.saturating_duration_since(*since).as_secs()).unwrap_or(u32::MAX);
+        let age =
+            u32::try_from(now.saturating_duration_since(*since).as_secs()).unwrap_or(u32::MAX);
         let mut message = message.clone();
         for record in message.answers.iter_mut().chain(&mut message.authorities) {
             record.ttl = record.ttl.saturating_sub(age);
@@ -39,7 +41,8 @@ impl Cache {
     /// Caches a response, unless it is truncated or has a zero TTL.
     pub fn put(&mut self, question: Question, message: &Message, now: Instant) {
         let shortest = message.answers.iter().map(|record| record.ttl).min();
-        let life = shortest.map_or(NEGATIVE_TTL, |seconds| Duration::from_secs(seconds.into()).min(TTL_MAX));
+        let life = shortest
+            .map_or(NEGATIVE_TTL, |seconds| Duration::from_secs(seconds.into()).min(TTL_MAX));
         if life.is_zero() || message.metadata.truncation {
             return;
         }

@@ -1,7 +1,8 @@
 //! Watches the ConfigMap `kube-system/kube-dns` and applies it to the DNS server.
 //!
-//! An invalid ConfigMap changes nothing and gets a Warning event. The last valid data is saved on the node, so it also applies
-//! after a restart, while the API is unreachable or the ConfigMap is still invalid.
+//! An invalid ConfigMap changes nothing and gets a Warning event. The last valid data is saved on
+//! the node, so it also applies after a restart, while the API is unreachable or the ConfigMap is
+//! still invalid.
 
 use std::{
     fs::{self, File},
@@ -55,15 +56,23 @@ impl<'a> Loader<'a> {
     /// Applies the data that `file` holds, if it exists.
     pub fn restore(router: &'a Router, cluster: ClusterDns, file: PathBuf) -> Self {
         let mut loader = Self { router, cluster, file, applied: Data::new() };
-        if let Err(error) = read(&loader.file).map_err(|error| error.to_string()).and_then(|data| loader.apply(&data)) {
-            tracing::warn!(path = %loader.file.display(), error, "cannot restore the DNS configuration");
+        if let Err(error) = read(&loader.file)
+            .map_err(|error| error.to_string())
+            .and_then(|data| loader.apply(&data))
+        {
+            tracing::warn!(
+                path = %loader.file.display(),
+                error,
+                "cannot restore the DNS configuration",
+            );
         }
         loader
     }
 
     /// Applies every change of the ConfigMap. Never returns; `cancel` stops the watch.
     pub async fn watch(mut self, options: &Options, cancel: &CancellationToken) {
-        let recorder = Recorder::start(options.client.clone(), NAME, &options.node_name, cancel.clone());
+        let recorder =
+            Recorder::start(options.client.clone(), NAME, &options.node_name, cancel.clone());
         let selector = ReflectorOptions {
             namespace: NAMESPACE.to_owned(),
             field_selector: format!("metadata.name={NAME}"),
@@ -71,15 +80,25 @@ impl<'a> Loader<'a> {
         };
         let changed = Arc::new(Notify::new());
         let notify = Arc::clone(&changed);
-        let config_maps: Reflector<ConfigMap> =
-            Reflector::start(options.client.clone(), CONFIG_MAPS, selector, move |_| notify.notify_one(), cancel.clone());
+        let config_maps: Reflector<ConfigMap> = Reflector::start(
+            options.client.clone(),
+            CONFIG_MAPS,
+            selector,
+            move |_| notify.notify_one(),
+            cancel.clone(),
+        );
         config_maps.synced().await;
-        // ConfigMap versions are compared by pointer, so that each invalid version is reported only once.
+        // ConfigMap versions are compared by pointer, so that each invalid version is reported only
+        // once.
         let mut rejected: Option<Arc<ConfigMap>> = None;
         loop {
             let config_map = config_maps.get(NAMESPACE, NAME).unwrap_or_default();
-            let is_reported = rejected.as_ref().is_some_and(|rejected| Arc::ptr_eq(rejected, &config_map));
-            if !is_reported && let Err(error) = options.failures.record(Part::DnsConfiguration, self.update(&config_map).await) {
+            let is_reported =
+                rejected.as_ref().is_some_and(|rejected| Arc::ptr_eq(rejected, &config_map));
+            if !is_reported
+                && let Err(error) =
+                    options.failures.record(Part::DnsConfiguration, self.update(&config_map).await)
+            {
                 report(&recorder, &config_map, &error);
                 rejected = Some(config_map);
             }
@@ -89,17 +108,26 @@ impl<'a> Loader<'a> {
 
     async fn update(&mut self, config_map: &ConfigMap) -> Result<(), String> {
         if let Some(key) = config_map.binary_data.keys().next() {
-            return Err(format!("{key}: binaryData is not supported; save the value as UTF-8 text"));
+            return Err(format!(
+                "{key}: binaryData is not supported; save the value as UTF-8 text"
+            ));
         }
         if config_map.data == self.applied {
             return Ok(());
         }
         self.apply(&config_map.data)?;
-        tracing::info!(keys = ?self.applied.keys(), "applied the DNS configuration of ConfigMap {NAMESPACE}/{NAME}");
+        tracing::info!(
+            keys = ?self.applied.keys(),
+            "applied the DNS configuration of ConfigMap {NAMESPACE}/{NAME}",
+        );
         let file = self.file.clone();
         let data = self.applied.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || write(&file, &data)).await {
-            tracing::warn!(path = %self.file.display(), %error, "cannot save the DNS configuration");
+            tracing::warn!(
+                path = %self.file.display(),
+                %error,
+                "cannot save the DNS configuration",
+            );
         }
         Ok(())
     }
@@ -112,7 +140,10 @@ impl<'a> Loader<'a> {
 }
 
 fn report(recorder: &Recorder, config_map: &ConfigMap, error: &str) {
-    tracing::warn!(error, "ConfigMap {NAMESPACE}/{NAME} is invalid; the DNS server keeps its last valid configuration");
+    tracing::warn!(
+        error,
+        "ConfigMap {NAMESPACE}/{NAME} is invalid; the DNS server keeps its last valid configuration"
+    );
     let reference = ObjectReference {
         api_version: "v1".to_owned(),
         kind: "ConfigMap".to_owned(),

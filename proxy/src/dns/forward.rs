@@ -1,4 +1,5 @@
-//! Forwards queries for names outside the cluster to other DNS servers, unchanged except for the ID.
+//! Forwards queries for names outside the cluster to other DNS servers, unchanged except for the
+//! ID.
 
 use std::{
     io,
@@ -26,25 +27,31 @@ const DATAGRAM_BYTES_MAX: usize = 4096;
 /// Size of the ID at the start of a DNS message.
 const ID_BYTES: usize = 2;
 
-/// Returns the nameservers in a node's `resolv.conf`, excluding this server to avoid a forwarding loop. A link-local address may
-/// have a zone, as in `fe80::1%eth0`.
+/// Returns the nameservers in a node's `resolv.conf`, excluding this server to avoid a forwarding
+/// loop. A link-local address may have a zone, as in `fe80::1%eth0`.
 #[must_use]
 pub fn resolvers(resolv_conf: &str, own: Ipv4Addr) -> Vec<SocketAddr> {
-    let named = resolv_conf.lines().filter_map(|line| line.trim().strip_prefix("nameserver")?.split_whitespace().next());
+    let named = resolv_conf
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("nameserver")?.split_whitespace().next());
     // Keep only IP literals, so that `to_socket_addrs` does no DNS lookup.
-    let addresses = named.filter(|text| text.split('%').next().is_some_and(|address| address.parse::<IpAddr>().is_ok()));
+    let addresses = named.filter(|text| {
+        text.split('%').next().is_some_and(|address| address.parse::<IpAddr>().is_ok())
+    });
     let servers = addresses.filter_map(|address| (address, PORT).to_socket_addrs().ok()?.next());
     servers.filter(|server| server.ip() != own).collect()
 }
 
-/// Maximum number of queries in flight. Each holds a socket, for seconds if the upstream servers are down. The kubelet shares
-/// this process and must not run out of file descriptors, of which a service gets 1024 by default.
+/// Maximum number of queries in flight. Each holds a socket, for seconds if the upstream servers
+/// are down. The kubelet shares this process and must not run out of file descriptors, of which a
+/// service gets 1024 by default.
 const IN_FLIGHT_MAX: usize = 256;
 
 /// A list of equivalent DNS servers.
 pub struct Upstream {
     resolvers: Vec<SocketAddr>,
-    /// Index of the server that responded last. Queries start there, because a dead server costs a full timeout.
+    /// Index of the server that responded last. Queries start there, because a dead server costs a
+    /// full timeout.
     first: AtomicUsize,
     /// Limits the number of queries in flight.
     in_flight: Arc<Semaphore>,
@@ -52,10 +59,15 @@ pub struct Upstream {
 
 impl Upstream {
     pub fn new(resolvers: Vec<SocketAddr>) -> Self {
-        Self { resolvers, first: AtomicUsize::new(0), in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)) }
+        Self {
+            resolvers,
+            first: AtomicUsize::new(0),
+            in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+        }
     }
 
-    /// Creates an `Upstream` for different servers that shares the in-flight query limit with `self`.
+    /// Creates an `Upstream` for different servers that shares the in-flight query limit with
+    /// `self`.
     pub fn with_servers(&self, resolvers: Vec<SocketAddr>) -> Self {
         Self { resolvers, first: AtomicUsize::new(0), in_flight: Arc::clone(&self.in_flight) }
     }
@@ -65,10 +77,13 @@ impl Upstream {
         &self.resolvers
     }
 
-    /// Tries the servers in turn and returns the first response. Fails immediately if too many queries are in flight. The query
-    /// gets a random ID, so that a pod cannot spoof the response and poison the shared cache.
+    /// Tries the servers in turn and returns the first response. Fails immediately if too many
+    /// queries are in flight. The query gets a random ID, so that a pod cannot spoof the response
+    /// and poison the shared cache.
     pub async fn forward(&self, query: &[u8]) -> io::Result<Vec<u8>> {
-        let Some((own, rest)) = query.split_at_checked(ID_BYTES) else { return Err(io::ErrorKind::InvalidInput.into()) };
+        let Some((own, rest)) = query.split_at_checked(ID_BYTES) else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
         let number: [u8; ID_BYTES] = rand::random();
         let mut answer = self.query_in_turn(&[&number, rest].concat()).await?;
         answer[..ID_BYTES].copy_from_slice(own);
@@ -76,11 +91,18 @@ impl Upstream {
     }
 
     async fn query_in_turn(&self, query: &[u8]) -> io::Result<Vec<u8>> {
-        let too_many = |_| io::Error::new(io::ErrorKind::ResourceBusy, "too many queries to upstream resolvers are pending");
+        let too_many = |_| {
+            io::Error::new(
+                io::ErrorKind::ResourceBusy,
+                "too many queries to upstream resolvers are pending",
+            )
+        };
         let _room = self.in_flight.try_acquire().map_err(too_many)?;
         let mut last = io::Error::new(io::ErrorKind::NotFound, "the node has no resolver");
         let first = self.first.load(Ordering::Relaxed);
-        for (place, server) in self.resolvers.iter().enumerate().cycle().skip(first).take(self.resolvers.len()) {
+        for (place, server) in
+            self.resolvers.iter().enumerate().cycle().skip(first).take(self.resolvers.len())
+        {
             match tokio::time::timeout(DEADLINE, query_udp(*server, query)).await {
                 Ok(Ok(answer)) => {
                     self.first.store(place, Ordering::Relaxed);
@@ -95,7 +117,8 @@ impl Upstream {
 }
 
 async fn query_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let own: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let own: IpAddr =
+        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((own, 0)).await?;
     socket.connect(server).await?;
     socket.send(query).await?;
@@ -152,8 +175,13 @@ mod tests {
     #[test]
     fn resolv_conf_parsing_skips_own_and_invalid_addresses() {
         let own = Ipv4Addr::new(10, 96, 0, 10);
-        let found =
-            resolvers("search x\nnameserver 10.96.0.10\nnameserver 10.0.0.2 # one\n nameserver\tfe80::1%lo\nnameserver x\n", own);
+        let found = resolvers(
+            "search x\n\
+             nameserver 10.96.0.10\n\
+             nameserver 10.0.0.2 # one\n nameserver\tfe80::1%lo\n\
+             nameserver x\n",
+            own,
+        );
         assert_eq!(found, ["10.0.0.2:53".parse().unwrap(), "[fe80::1%1]:53".parse().unwrap()]);
     }
 
@@ -161,9 +189,13 @@ mod tests {
     async fn queries_over_the_in_flight_limit_fail_immediately() {
         let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let upstream = Upstream::new(vec![silent.local_addr().unwrap()]);
-        let mut requests: FuturesUnordered<_> = (0..IN_FLIGHT_MAX + 50).map(|_| upstream.forward(QUERY)).collect();
+        let mut requests: FuturesUnordered<_> =
+            (0..IN_FLIGHT_MAX + 50).map(|_| upstream.forward(QUERY)).collect();
         for _ in 0..50 {
-            assert_eq!(requests.next().await.unwrap().unwrap_err().kind(), io::ErrorKind::ResourceBusy);
+            assert_eq!(
+                requests.next().await.unwrap().unwrap_err().kind(),
+                io::ErrorKind::ResourceBusy
+            );
         }
         assert_eq!(requests.next().await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
@@ -171,20 +203,28 @@ mod tests {
     #[tokio::test]
     async fn forwards_to_ipv4_and_ipv6_servers() {
         for address in ["127.0.0.1:0", "[::1]:0"] {
-            assert_eq!(Upstream::new(vec![resolver(address).await]).forward(QUERY).await.unwrap(), QUERY, "{address}");
+            assert_eq!(
+                Upstream::new(vec![resolver(address).await]).forward(QUERY).await.unwrap(),
+                QUERY,
+                "{address}"
+            );
         }
     }
 
     #[tokio::test]
     async fn unresponsive_server_delays_only_the_first_query() {
         let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let upstream = Upstream::new(vec![silent.local_addr().unwrap(), resolver("127.0.0.1:0").await]);
+        let upstream =
+            Upstream::new(vec![silent.local_addr().unwrap(), resolver("127.0.0.1:0").await]);
         for _ in 0..2 {
             assert_eq!(upstream.forward(QUERY).await.unwrap(), QUERY);
         }
         let mut bytes = [0; 512];
         assert_eq!(silent.try_recv(&mut bytes).unwrap(), QUERY.len());
-        assert!(silent.try_recv(&mut bytes).is_err(), "the second query is sent first to the server that responded");
+        assert!(
+            silent.try_recv(&mut bytes).is_err(),
+            "the second query is sent first to the server that responded"
+        );
     }
 
     #[tokio::test]
@@ -201,7 +241,11 @@ mod tests {
                 bytes[..2].to_vec()
             };
             let (answer, number) = tokio::join!(upstream.forward(QUERY), answered);
-            assert_eq!(answer.unwrap(), QUERY, "the response carries the client's original query ID");
+            assert_eq!(
+                answer.unwrap(),
+                QUERY,
+                "the response carries the client's original query ID"
+            );
             numbers.insert(number);
         }
         assert!(numbers.len() > 1, "{numbers:?}");

@@ -33,7 +33,8 @@ impl Hosts {
         let Some(first) = fields.next() else { return Ok(()) };
         // DNS cannot carry the zone of an address such as `fe80::1%lo0`.
         let without_zone = first.split_once('%').map_or(first, |(address, _)| address);
-        let address: IpAddr = without_zone.parse().map_err(|_| format!("{first:?} is not an IP address"))?;
+        let address: IpAddr =
+            without_zone.parse().map_err(|_| format!("{first:?} is not an IP address"))?;
         if fields.peek().is_none() {
             return Err(format!("{address} has no name"));
         }
@@ -45,12 +46,14 @@ impl Hosts {
         Ok(())
     }
 
-    /// The records of a listed name, which may be empty for this `kind`; `None` if the name is not listed.
+    /// The records of a listed name, which may be empty for this `kind`; `None` if the name is not
+    /// listed.
     pub fn records(&self, name: &str, kind: Kind) -> Option<Vec<Record>> {
         Some(addresses(kind, self.addresses.get(name)?.iter().copied()).into_iter().collect())
     }
 
-    /// Returns the records for a reverse lookup name under `in-addr.arpa` or `ip6.arpa`, or `None` if the address is not listed.
+    /// Returns the records for a reverse lookup name under `in-addr.arpa` or `ip6.arpa`, or `None`
+    /// if the address is not listed.
     pub fn reverse_records(&self, name: &str, kind: Kind) -> Option<Vec<Record>> {
         let host = self.canonical_names.get(&reverse(name)?)?;
         Some(if kind == Kind::Ptr { vec![Record::Ptr(host.clone())] } else { Vec::new() })

@@ -44,17 +44,32 @@ static FORWARDED: LazyLock<Counter> = LazyLock::new(Counter::default);
 pub fn registry() -> Registry {
     let mut registry = Registry::default();
     registry.register("coredns_dns_requests", "Number of DNS queries", REQUESTS.clone());
-    registry.register("coredns_dns_responses", "Number of responses by response code", RESPONSES.clone());
-    registry.register("coredns_dns_request_duration_seconds", "Query latency in seconds", SECONDS.clone());
+    registry.register(
+        "coredns_dns_responses",
+        "Number of responses by response code",
+        RESPONSES.clone(),
+    );
+    registry.register(
+        "coredns_dns_request_duration_seconds",
+        "Query latency in seconds",
+        SECONDS.clone(),
+    );
     registry.register("coredns_cache_hits", "Number of cache hits", CACHE_HITS.clone());
     registry.register("coredns_cache_misses", "Number of cache misses", CACHE_MISSES.clone());
-    registry.register("coredns_forward_requests", "Number of queries forwarded to upstream resolvers", FORWARDED.clone());
+    registry.register(
+        "coredns_forward_requests",
+        "Number of queries forwarded to upstream resolvers",
+        FORWARDED.clone(),
+    );
     registry
 }
 
-/// Record types that get their own label value, as in CoreDNS. The thousands of others count as `other`.
-const TYPES: [&str; 16] =
-    ["A", "AAAA", "ANY", "CNAME", "DNSKEY", "DS", "HTTPS", "MX", "NS", "NSEC", "NSEC3", "PTR", "RRSIG", "SOA", "SRV", "TXT"];
+/// Record types that get their own label value, as in CoreDNS. The thousands of others count as
+/// `other`.
+const TYPES: [&str; 16] = [
+    "A", "AAAA", "ANY", "CNAME", "DNSKEY", "DS", "HTTPS", "MX", "NS", "NSEC", "NSEC3", "PTR",
+    "RRSIG", "SOA", "SRV", "TXT",
+];
 
 fn type_of(record_type: &str) -> &'static str {
     TYPES.into_iter().find(|known| *known == record_type).unwrap_or("other")
@@ -78,7 +93,15 @@ pub(super) fn count(labels: QueryLabels, took: Duration) {
     let proto = if labels.datagram { "udp" } else { "tcp" };
     let family = if labels.v4 { "1" } else { "2" };
     let zone = labels.zone;
-    REQUESTS.get_or_create(&Request { server: SERVER, zone: zone.clone(), proto, family, r#type: type_of(&labels.kind) }).inc();
+    REQUESTS
+        .get_or_create(&Request {
+            server: SERVER,
+            zone: zone.clone(),
+            proto,
+            family,
+            r#type: type_of(&labels.kind),
+        })
+        .inc();
     RESPONSES.get_or_create(&Response { server: SERVER, zone, rcode: labels.code }).inc();
     SECONDS.observe(took.as_secs_f64());
 }
@@ -101,7 +124,9 @@ mod tests {
 
     #[test]
     fn unknown_record_types_are_counted_as_other() {
-        for (record_type, counted) in [("A", "A"), ("HTTPS", "HTTPS"), ("TYPE4711", "other"), ("UNKNOWN(4711)", "other")] {
+        for (record_type, counted) in
+            [("A", "A"), ("HTTPS", "HTTPS"), ("TYPE4711", "other"), ("UNKNOWN(4711)", "other")]
+        {
             assert_eq!(type_of(record_type), counted);
         }
     }

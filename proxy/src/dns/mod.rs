@@ -1,8 +1,8 @@
 //! The cluster DNS server, which runs on every node.
 //!
-//! Queries for cluster names are answered from memory ([`answer`], pure); other names are forwarded and cached briefly. The
-//! ConfigMap `kube-system/kube-dns` sets static hosts and the servers to forward to.
-//! <https://github.com/kubernetes/dns/blob/master/docs/specification.md>, version 1.1.
+//! Queries for cluster names are answered from memory ([`answer`], pure); other names are forwarded
+//! and cached briefly. The ConfigMap `kube-system/kube-dns` sets static hosts and the servers to
+//! forward to. <https://github.com/kubernetes/dns/blob/master/docs/specification.md>, version 1.1.
 
 pub mod answer;
 mod cache;

@@ -8,8 +8,8 @@ const LABEL_BYTES_MAX: usize = 63;
 /// The normal form of a name that a user wrote, or `None` if the name is invalid.
 pub fn normalize(text: &str) -> Option<String> {
     let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
-    let is_valid =
-        dns_subdomain_with_underscores(&name).is_empty() && name.split('.').all(|label| label.len() <= LABEL_BYTES_MAX);
+    let is_valid = dns_subdomain_with_underscores(&name).is_empty()
+        && name.split('.').all(|label| label.len() <= LABEL_BYTES_MAX);
     is_valid.then_some(name)
 }
 

@@ -1,5 +1,5 @@
-//! Resolves a query to records. Handles cluster names, external names, and `ExternalName` Services, whose CNAME target can be
-//! inside or outside the cluster.
+//! Resolves a query to records. Handles cluster names, external names, and `ExternalName` Services,
+//! whose CNAME target can be inside or outside the cluster.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Instant};
 
@@ -45,7 +45,13 @@ impl Reply {
     /// Creates an error response with no records.
     #[must_use]
     pub fn refusal(code: ResponseCode) -> Self {
-        Self { code, authoritative: false, answers: vec![], authorities: vec![], additionals: vec![] }
+        Self {
+            code,
+            authoritative: false,
+            answers: vec![],
+            authorities: vec![],
+            additionals: vec![],
+        }
     }
 }
 
@@ -81,22 +87,26 @@ fn fqdn(text: &str) -> Option<Name> {
     Name::from_ascii(format!("{text}.")).ok()
 }
 
-/// Whether a query may use the shared cache. Disabled recursion, a class other than IN, DNSSEC flags or EDNS options such as
-/// client subnet can change the response, and such a response must not be served from the cache to other pods.
+/// Whether a query may use the shared cache. Disabled recursion, a class other than IN, DNSSEC
+/// flags or EDNS options such as client subnet can change the response, and such a response must
+/// not be served from the cache to other pods.
 fn is_cacheable(query: &[u8]) -> bool {
     let Ok(message) = Message::from_vec(query) else { return false };
     // Many clients send an EDNS cookie, which does not affect the answer.
     let is_cookie = |(code, _): &(EdnsCode, EdnsOption)| *code == EdnsCode::Cookie;
-    let is_plain = |edns: &Edns| !edns.flags().dnssec_ok && edns.options().options.iter().all(is_cookie);
+    let is_plain =
+        |edns: &Edns| !edns.flags().dnssec_ok && edns.options().options.iter().all(is_cookie);
     message.metadata.recursion_desired
         && !message.metadata.checking_disabled
         && message.edns.as_ref().is_none_or(is_plain)
         && message.queries.iter().all(|query| query.query_class() == DNSClass::IN)
 }
 
-/// Shuffles the address records and moves them to the end. Most clients use the first address, so this balances the load.
+/// Shuffles the address records and moves them to the end. Most clients use the first address, so
+/// this balances the load.
 fn shuffle_addresses(records: &mut Vec<WireRecord>) {
-    let is_address = |record: &mut WireRecord| matches!(record.record_type(), RecordType::A | RecordType::AAAA);
+    let is_address =
+        |record: &mut WireRecord| matches!(record.record_type(), RecordType::A | RecordType::AAAA);
     let mut addresses: Vec<WireRecord> = records.extract_if(.., is_address).collect();
     addresses.shuffle(&mut rand::rng());
     records.append(&mut addresses);
@@ -111,10 +121,16 @@ impl Resolver {
         let index = self.index.read();
         let zone = Zone { domain: &self.domain, server: self.server, index: &index };
         let answer = match zone.answer(name, kind) {
-            Answer::Elsewhere => routes.hosts.reverse_records(name, kind).map_or(Answer::Elsewhere, Answer::Found),
+            Answer::Elsewhere => {
+                routes.hosts.reverse_records(name, kind).map_or(Answer::Elsewhere, Answer::Found)
+            }
             answer => answer,
         };
-        let beside = if let Answer::Found(records) = &answer { zone.additional_addresses(records) } else { BTreeSet::new() };
+        let beside = if let Answer::Found(records) = &answer {
+            zone.additional_addresses(records)
+        } else {
+            BTreeSet::new()
+        };
         (answer, beside)
     }
 
@@ -132,8 +148,13 @@ impl Resolver {
 
     async fn look_up(&self, query_name: &Name, kind: RecordType, query: &[u8]) -> Reply {
         let (answer, beside) = self.resolve_locally(&plain(query_name), kind_of(kind));
-        let mut reply =
-            Reply { code: ResponseCode::NoError, authoritative: true, answers: vec![], authorities: vec![], additionals: vec![] };
+        let mut reply = Reply {
+            code: ResponseCode::NoError,
+            authoritative: true,
+            answers: vec![],
+            authorities: vec![],
+            additionals: vec![],
+        };
         match answer {
             Answer::Elsewhere => return self.resolve_upstream(query_name, kind, query).await,
             Answer::NoSuchName => {
@@ -141,31 +162,38 @@ impl Resolver {
                 reply.authorities.extend(self.authority());
             }
             // Clients retry after SERVFAIL, but would treat NXDOMAIN as final.
-            Answer::NotYetKnown => (reply.code, reply.authoritative) = (ResponseCode::ServFail, false),
+            Answer::NotYetKnown => {
+                (reply.code, reply.authoritative) = (ResponseCode::ServFail, false)
+            }
             Answer::Found(records) => {
                 for record in &records {
                     reply.answers.extend(self.wire(query_name, record));
                 }
-                if let Some(Record::Cname(target)) = records.first().filter(|_| kind != RecordType::CNAME) {
+                if let Some(Record::Cname(target)) =
+                    records.first().filter(|_| kind != RecordType::CNAME)
+                {
                     let (code, followed) = self.chase(target.clone(), kind).await;
                     reply.answers.extend(followed);
                     reply.code = code;
                 }
-                // Add the SOA record only for names in the cluster domain, because resolvers discard a response whose SOA record
-                // belongs to an unrelated zone.
+                // Add the SOA record only for names in the cluster domain, because resolvers
+                // discard a response whose SOA record belongs to an unrelated zone.
                 if reply.answers.is_empty() && self.is_own(query_name) {
                     reply.authorities.extend(self.authority());
                 }
                 for (name, address) in beside {
-                    reply.additionals.extend(fqdn(&name).and_then(|name| self.wire(&name, &Record::Address(address))));
+                    reply.additionals.extend(
+                        fqdn(&name).and_then(|name| self.wire(&name, &Record::Address(address))),
+                    );
                 }
             }
         }
         reply
     }
 
-    /// Follows a CNAME chain, locally or upstream. Returns the response code of the last lookup: if a failure were reported as
-    /// NOERROR, the client would conclude that there are no addresses and not retry.
+    /// Follows a CNAME chain, locally or upstream. Returns the response code of the last lookup: if
+    /// a failure were reported as NOERROR, the client would conclude that there are no addresses
+    /// and not retry.
     async fn chase(&self, mut target: String, kind: RecordType) -> (ResponseCode, Vec<WireRecord>) {
         let mut found = Vec::new();
         for _ in 0..CHASE_MAX {
@@ -199,7 +227,8 @@ impl Resolver {
         let question = (plain(query_name), u16::from(kind));
         let is_common = is_cacheable(query);
         let routes = self.router.current();
-        let known = if is_common { routes.cache.lock().get(&question, Instant::now()) } else { None };
+        let known =
+            if is_common { routes.cache.lock().get(&question, Instant::now()) } else { None };
         let is_cached = known.is_some();
         metrics::count_cache(is_cached);
         let message = match known {
@@ -216,7 +245,10 @@ impl Resolver {
                     additionals: Vec::new(),
                 };
                 // Storing a cached response again would extend its lifetime with every query.
-                if is_common && !is_cached && matches!(reply.code, ResponseCode::NoError | ResponseCode::NXDomain) {
+                if is_common
+                    && !is_cached
+                    && matches!(reply.code, ResponseCode::NoError | ResponseCode::NXDomain)
+                {
                     routes.cache.lock().put(question, &message, Instant::now());
                 }
                 reply

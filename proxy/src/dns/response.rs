@@ -49,7 +49,8 @@ impl ResponseHandler for Response {
         let mut encoder = BinEncoder::new(&mut bytes);
         encoder.set_max_size(self.bytes_max);
         let info = response.destructive_emit(&mut encoder)?;
-        // Remove the partial bytes of a record that did not fit, which strict clients reject as malformed.
+        // Remove the partial bytes of a record that did not fit, which strict clients reject as
+        // malformed.
         encoder.trim();
         *self.bytes.lock() = bytes;
         Ok(info)

@@ -1,7 +1,8 @@
-//! Routing of queries for names outside the cluster: static hosts, stub domains and upstream servers.
+//! Routing of queries for names outside the cluster: static hosts, stub domains and upstream
+//! servers.
 //!
-//! Invariant: each version of the settings has its own cache, so a response to a query that was in flight during a change is
-//! never served under the new settings.
+//! Invariant: each version of the settings has its own cache, so a response to a query that was in
+//! flight during a change is never served under the new settings.
 
 use std::{collections::HashMap, iter::successors, net::SocketAddr, sync::Arc};
 
@@ -30,10 +31,12 @@ impl Routes {
 /// Holds the current [`Routes`].
 pub struct Router {
     current: RwLock<Arc<Routes>>,
-    /// The node's resolvers. Their in-flight query limit is shared by the upstream servers of all versions of the settings.
+    /// The node's resolvers. Their in-flight query limit is shared by the upstream servers of all
+    /// versions of the settings.
     node: Upstream,
-    /// An `Upstream` without servers, which only holds the in-flight query limit that all stub domains share. The limit is
-    /// separate so that an unreachable stub domain cannot block queries to the upstream servers.
+    /// An `Upstream` without servers, which only holds the in-flight query limit that all stub
+    /// domains share. The limit is separate so that an unreachable stub domain cannot block queries
+    /// to the upstream servers.
     stub_limit: Upstream,
 }
 
@@ -42,7 +45,11 @@ impl Router {
     pub fn new(node_resolvers: Vec<SocketAddr>) -> Self {
         let node = Upstream::new(node_resolvers);
         let stub_limit = Upstream::new(Vec::new());
-        Self { current: RwLock::new(routes(Settings::default(), &node, &stub_limit)), node, stub_limit }
+        Self {
+            current: RwLock::new(routes(Settings::default(), &node, &stub_limit)),
+            node,
+            stub_limit,
+        }
     }
 
     /// Returns a snapshot of the current routes.
@@ -58,7 +65,11 @@ impl Router {
 
 fn routes(settings: Settings, node: &Upstream, stub_limit: &Upstream) -> Arc<Routes> {
     let Settings { stub_domains, upstream, hosts } = settings;
-    let stub_domains = stub_domains.into_iter().map(|(domain, servers)| (domain, stub_limit.with_servers(servers))).collect();
-    let default = node.with_servers(if upstream.is_empty() { node.servers().to_vec() } else { upstream });
+    let stub_domains = stub_domains
+        .into_iter()
+        .map(|(domain, servers)| (domain, stub_limit.with_servers(servers)))
+        .collect();
+    let default =
+        node.with_servers(if upstream.is_empty() { node.servers().to_vec() } else { upstream });
     Arc::new(Routes { hosts, cache: Mutex::default(), stub_domains, default })
 }

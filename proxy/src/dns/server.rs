@@ -39,12 +39,13 @@ use crate::{
 const RETRY: Duration = Duration::from_secs(2);
 /// Interval for checking that the server's address is still assigned.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum time that queries stay queued at startup while the Services are loading. `LOAD_INTERVAL` is the polling interval.
+/// Maximum time that queries stay queued at startup while the Services are loading. `LOAD_INTERVAL`
+/// is the polling interval.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(4);
 const LOAD_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Serves DNS on this node until `cancel` fires. A failure to bind is retried rather than fatal: a `hostNetwork` pod may hold the
-/// port, and only the kubelet in this process can stop that pod.
+/// Serves DNS on this node until `cancel` fires. A failure to bind is retried rather than fatal: a
+/// `hostNetwork` pod may hold the port, and only the kubelet in this process can stop that pod.
 pub async fn run(options: &Options, index: Arc<RwLock<Index>>, cancel: &CancellationToken) {
     let address = options.dns_address;
     if !options.serves_dns {
@@ -53,24 +54,47 @@ pub async fn run(options: &Options, index: Arc<RwLock<Index>>, cancel: &Cancella
         let _ = set_address("del", address).await;
         return;
     }
-    let cluster = ClusterDns { domain: options.cluster_domain.to_lowercase(), address: address.into() };
+    let cluster =
+        ClusterDns { domain: options.cluster_domain.to_lowercase(), address: address.into() };
     let router = Router::new(options.upstream.clone());
-    let resolver = Arc::new(Resolver { index, domain: cluster.domain.clone(), server: cluster.address, router });
+    let resolver = Arc::new(Resolver {
+        index,
+        domain: cluster.domain.clone(),
+        server: cluster.address,
+        router,
+    });
     let loader = Loader::restore(&resolver.router, cluster, options.dns_state_file.clone());
     tokio::join!(
-        answer(address, Handler { resolver: Arc::clone(&resolver) }, &options.dns_sockets, &options.failures, cancel),
+        answer(
+            address,
+            Handler { resolver: Arc::clone(&resolver) },
+            &options.dns_sockets,
+            &options.failures,
+            cancel
+        ),
         cancel.run_until_cancelled(loader.watch(options, cancel)),
     );
 }
 
-async fn answer(address: Ipv4Addr, handler: Handler, holder: &SocketHolder, failures: &Failures, cancel: &CancellationToken) {
+async fn answer(
+    address: Ipv4Addr,
+    handler: Handler,
+    holder: &SocketHolder,
+    failures: &Failures,
+    cancel: &CancellationToken,
+) {
     let mut reported = String::new();
     loop {
-        match failures.record(Part::DnsServer, Server::bind(address, handler.clone(), holder).await) {
+        match failures.record(Part::DnsServer, Server::bind(address, handler.clone(), holder).await)
+        {
             Ok(server) => return server.serve(holder, failures, cancel.clone()).await,
             Err(error) if error.to_string() == reported => {}
             Err(error) => {
-                tracing::warn!(%error, "cannot start the DNS server, so this node's pods cannot resolve names; retrying");
+                tracing::warn!(
+                    %error,
+                    "cannot start the DNS server, so this node's pods cannot resolve names; \
+                     retrying",
+                );
                 reported = error.to_string();
             }
         }
@@ -97,18 +121,27 @@ struct Handler {
 
 impl Server {
     /// Assigns the address to this node, and inherits or binds the sockets.
-    async fn bind(address: Ipv4Addr, handler: Handler, holder: &SocketHolder) -> Result<Self, Error> {
+    async fn bind(
+        address: Ipv4Addr,
+        handler: Handler,
+        holder: &SocketHolder,
+    ) -> Result<Self, Error> {
         let failed = |message: String| Error::Dns { address, message };
         set_address("replace", address).await.map_err(failed)?;
-        let has_address = |socket: &UdpSocket| socket.local_addr().is_ok_and(|bound| bound.ip() == address);
-        let (datagrams, streams) = match holder.inherit().await.ok().filter(|(datagrams, _)| has_address(datagrams)) {
-            Some(inherited) => inherited,
-            None => {
-                release_sockets(&holder.directory).await;
-                let bound = tokio::try_join!(UdpSocket::bind((address, PORT)), TcpListener::bind((address, PORT)));
-                bound.map_err(|error| failed(error.to_string()))?
-            }
-        };
+        let has_address =
+            |socket: &UdpSocket| socket.local_addr().is_ok_and(|bound| bound.ip() == address);
+        let (datagrams, streams) =
+            match holder.inherit().await.ok().filter(|(datagrams, _)| has_address(datagrams)) {
+                Some(inherited) => inherited,
+                None => {
+                    release_sockets(&holder.directory).await;
+                    let bound = tokio::try_join!(
+                        UdpSocket::bind((address, PORT)),
+                        TcpListener::bind((address, PORT))
+                    );
+                    bound.map_err(|error| failed(error.to_string()))?
+                }
+            };
         let metrics = match TcpListener::bind((address, metrics::PORT)).await {
             Ok(listener) => Some(listener),
             Err(error) => {
@@ -119,11 +152,16 @@ impl Server {
         Ok(Self { datagrams, streams, handler: Arc::new(handler), metrics, address })
     }
 
-    /// Serves until `cancel` fires. Afterwards the address stays assigned and the sockets stay open for the next agent process.
+    /// Serves until `cancel` fires. Afterwards the address stays assigned and the sockets stay open
+    /// for the next agent process.
     async fn serve(self, holder: &SocketHolder, failures: &Failures, cancel: CancellationToken) {
         if let Some(listener) = self.metrics {
             let registry = metrics::registry();
-            tokio::spawn(http::serve(listener, move |path| http::metrics(path, &registry), cancel.clone()));
+            tokio::spawn(http::serve(
+                listener,
+                move |path| http::metrics(path, &registry),
+                cancel.clone(),
+            ));
         }
         let loaded = async {
             while !self.handler.resolver.index.read().is_complete() {
@@ -131,41 +169,63 @@ impl Server {
             }
         };
         cancel.run_until_cancelled(tokio::time::timeout(LOAD_TIMEOUT, loaded)).await;
-        let held = futures::future::OptionFuture::from(holder.hold(&self.datagrams, &self.streams).ok());
+        let held =
+            futures::future::OptionFuture::from(holder.hold(&self.datagrams, &self.streams).ok());
         tokio::join!(
             cancel.run_until_cancelled(held),
             udp::serve(self.datagrams, Arc::clone(&self.handler), cancel.clone()),
             tcp::serve(self.streams, self.handler, cancel.clone()),
-            cancel.run_until_cancelled(keep_address(self.address, ADDRESS_CHECK_INTERVAL, failures.clone())),
+            cancel.run_until_cancelled(keep_address(
+                self.address,
+                ADDRESS_CHECK_INTERVAL,
+                failures.clone()
+            )),
         );
     }
 }
 
-/// Adds or deletes the DNS address on `lo`. All nodes have the same address, so each pod reaches its own node.
+/// Adds or deletes the DNS address on `lo`. All nodes have the same address, so each pod reaches
+/// its own node.
 async fn set_address(verb: &str, address: Ipv4Addr) -> Result<(), String> {
     let output = kontiki_host::environment::async_command("ip")
         .args(["address", verb, &format!("{address}/32"), "dev", "lo"])
         .output()
         .await;
-    let output = output.map_err(|error| format!("start ip (Debian and Ubuntu: apt-get install iproute2): {error}"))?;
-    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()) }
+    let output = output.map_err(|error| {
+        format!("start ip (Debian and Ubuntu: apt-get install iproute2): {error}")
+    })?;
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
+    }
 }
 
-/// Restores the DNS address if a network manager removes it. Without the address, the sockets stay open but receive nothing.
+/// Restores the DNS address if a network manager removes it. Without the address, the sockets stay
+/// open but receive nothing.
 async fn keep_address(address: Ipv4Addr, period: Duration, failures: Failures) {
     loop {
         tokio::time::sleep(period).await;
-        let is_lost = UdpSocket::bind((address, 0)).await.is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
+        let is_lost = UdpSocket::bind((address, 0))
+            .await
+            .is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
         let restored = if is_lost { set_address("replace", address).await } else { Ok(()) };
         if let Err(error) = failures.record(Part::DnsServer, restored) {
-            tracing::warn!(error, "the DNS server's address is missing, so this node's pods cannot resolve names");
+            tracing::warn!(
+                error,
+                "the DNS server's address is missing, so this node's pods cannot resolve names"
+            );
         }
     }
 }
 
 #[async_trait]
 impl RequestHandler for Handler {
-    async fn handle_request<R: ResponseHandler, T: Time>(&self, request: &Request, mut response_handle: R) -> ResponseInfo {
+    async fn handle_request<R: ResponseHandler, T: Time>(
+        &self,
+        request: &Request,
+        mut response_handle: R,
+    ) -> ResponseInfo {
         let began = Instant::now();
         let mut metadata = Metadata::response_from_request(&request.metadata);
         metadata.recursion_available = true;
@@ -180,7 +240,8 @@ impl RequestHandler for Handler {
             builder.edns(&edns);
         }
         let soa: [&hickory_proto::rr::Record; 0] = [];
-        let response = builder.build(metadata, &reply.answers, &reply.authorities, soa, &reply.additionals);
+        let response =
+            builder.build(metadata, &reply.answers, &reply.authorities, soa, &reply.additionals);
         self.count(request, reply.code, began.elapsed());
         match response_handle.send_response(response).await {
             Ok(info) => info,
@@ -195,8 +256,8 @@ impl RequestHandler for Handler {
 
 impl Handler {
     async fn reply(&self, request: &Request) -> Reply {
-        // Never forward other opcodes, such as UPDATE: an authoritative server may trust the node's address and would apply a
-        // pod's request.
+        // Never forward other opcodes, such as UPDATE: an authoritative server may trust the node's
+        // address and would apply a pod's request.
         if request.metadata.op_code != OpCode::Query {
             return Reply::refusal(ResponseCode::NotImp);
         }
@@ -283,10 +344,13 @@ mod tests {
 
     #[tokio::test]
     async fn truncated_response_ends_with_a_complete_record() {
-        let service = json!({"metadata": {"name": "db", "namespace": "n"}, "spec": {"clusterIP": "None"}});
-        let endpoints: Vec<_> = (1..=99).map(|number| json!({"addresses": [format!("10.244.0.{number}")]})).collect();
+        let service =
+            json!({"metadata": {"name": "db", "namespace": "n"}, "spec": {"clusterIP": "None"}});
+        let endpoints: Vec<_> =
+            (1..=99).map(|number| json!({"addresses": [format!("10.244.0.{number}")]})).collect();
         for bytes_max in [None, Some(512), Some(1232), Some(4096)] {
-            let index = index(std::slice::from_ref(&service), &[("db", json!({"endpoints": endpoints}))]);
+            let index =
+                index(std::slice::from_ref(&service), &[("db", json!({"endpoints": endpoints}))]);
             let mut question = question("db.n.svc.cluster.local.", RecordType::A);
             if let Some(bytes_max) = bytes_max {
                 let mut edns = Edns::new();
@@ -296,8 +360,16 @@ mod tests {
             let answer = ask(handler(index), &question.to_vec().unwrap()).await;
             let mut decoder = BinDecoder::new(&answer);
             let message = Message::read(&mut decoder).unwrap();
-            assert!(decoder.is_empty(), "something follows after {} records", message.answers.len());
-            assert!(message.metadata.truncation && message.answers.len() > 25, "{bytes_max:?}: {}", message.answers.len());
+            assert!(
+                decoder.is_empty(),
+                "something follows after {} records",
+                message.answers.len()
+            );
+            assert!(
+                message.metadata.truncation && message.answers.len() > 25,
+                "{bytes_max:?}: {}",
+                message.answers.len()
+            );
             assert!(answer.len() <= usize::from(bytes_max.unwrap_or(512).min(1232)));
         }
     }
@@ -307,8 +379,13 @@ mod tests {
         let mut update = question("example.org.", RecordType::SOA);
         update.metadata.op_code = OpCode::Update;
         let answer = ask(handler(Index::default()), &update.to_vec().unwrap()).await;
-        assert_eq!(Message::from_vec(&answer).unwrap().metadata.response_code, ResponseCode::NotImp);
-        let broken = [&question("example.org.", RecordType::A).to_vec().unwrap()[..12], b"\xff\xff"].concat();
+        assert_eq!(
+            Message::from_vec(&answer).unwrap().metadata.response_code,
+            ResponseCode::NotImp
+        );
+        let broken =
+            [&question("example.org.", RecordType::A).to_vec().unwrap()[..12], b"\xff\xff"]
+                .concat();
         let answer = ask(handler(Index::default()), &broken).await;
         assert_eq!((&answer[..2], answer[3] & 0xf, answer.len()), (&broken[..2], 1, 12));
     }
@@ -320,7 +397,10 @@ mod tests {
             client.send(&question("cluster.local.", RecordType::SOA).to_vec().unwrap()).await?;
             client.recv(&mut [0; 512]).await
         };
-        matches!(tokio::time::timeout(Duration::from_millis(200), request).await, Ok(Ok(length)) if length > 0)
+        matches!(
+            tokio::time::timeout(Duration::from_millis(200), request).await,
+            Ok(Ok(length)) if length > 0,
+        )
     }
 
     #[test]
@@ -363,7 +443,16 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             let holder = SocketHolder { directory: directory.path().to_owned(), program: &[] };
             let both = async {
-                tokio::join!(answer(address, handler(crate::index::tests::index(&[], &[])), &holder, &failures, &cancel), check)
+                tokio::join!(
+                    answer(
+                        address,
+                        handler(crate::index::tests::index(&[], &[])),
+                        &holder,
+                        &failures,
+                        &cancel
+                    ),
+                    check
+                )
             };
             tokio::time::timeout(Duration::from_secs(30), both).await.unwrap();
         });

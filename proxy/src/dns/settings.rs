@@ -1,6 +1,7 @@
 //! Parses and validates the data of the cluster DNS's ConfigMap. Pure.
 //!
-//! `stubDomains` and `upstreamNameservers` have kube-dns' format; `hosts` has the format of `/etc/hosts`.
+//! `stubDomains` and `upstreamNameservers` have kube-dns' format; `hosts` has the format of
+//! `/etc/hosts`.
 
 use std::{
     collections::BTreeMap,
@@ -19,8 +20,8 @@ use super::{
 /// The `data` of a ConfigMap.
 pub type Data = BTreeMap<String, String>;
 
-/// The domain and address of the cluster DNS server. Settings may neither forward to this address nor define a stub domain within
-/// this domain.
+/// The domain and address of the cluster DNS server. Settings may neither forward to this address
+/// nor define a stub domain within this domain.
 #[derive(Clone, Debug)]
 pub struct ClusterDns {
     /// The cluster domain, in lower case.
@@ -29,7 +30,8 @@ pub struct ClusterDns {
     pub address: IpAddr,
 }
 
-/// Valid settings. The default forwards every name outside the cluster domain to the node's resolvers.
+/// Valid settings. The default forwards every name outside the cluster domain to the node's
+/// resolvers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// DNS servers by stub domain. Each domain has at least one server.
@@ -47,12 +49,15 @@ impl Settings {
         for (key, text) in data {
             let text = text.trim_start_matches('\u{feff}');
             let parsed = match key.as_str() {
-                "stubDomains" => stub_domains(text, cluster).map(|domains| settings.stub_domains = domains),
-                "upstreamNameservers" => {
-                    document(text).and_then(|list| servers(&list, cluster)).map(|servers| settings.upstream = servers)
+                "stubDomains" => {
+                    stub_domains(text, cluster).map(|domains| settings.stub_domains = domains)
                 }
+                "upstreamNameservers" => document(text)
+                    .and_then(|list| servers(&list, cluster))
+                    .map(|servers| settings.upstream = servers),
                 "hosts" => Hosts::parse(text).map(|hosts| settings.hosts = hosts),
-                _ => Err("unknown key; the keys are stubDomains, upstreamNameservers and hosts".to_owned()),
+                _ => Err("unknown key; the keys are stubDomains, upstreamNameservers and hosts"
+                    .to_owned()),
             };
             parsed.map_err(|error| format!("{key}: {error}"))?;
         }
@@ -66,7 +71,9 @@ fn document(text: &str) -> Result<Value, String> {
     let text = if text.trim_start().starts_with(['{', '[']) { text.trim() } else { text };
     let mut found = Value::Null;
     for document in serde_norway::Deserializer::from_str(text) {
-        match Value::deserialize(document).map_err(|error| format!("invalid JSON or YAML: {error}"))? {
+        match Value::deserialize(document)
+            .map_err(|error| format!("invalid JSON or YAML: {error}"))?
+        {
             Value::Null => {}
             value if found.is_null() => found = value,
             _ => return Err("more than one YAML document".to_owned()),
@@ -75,15 +82,26 @@ fn document(text: &str) -> Result<Value, String> {
     Ok(found)
 }
 
-fn stub_domains(text: &str, cluster: &ClusterDns) -> Result<BTreeMap<String, Vec<SocketAddr>>, String> {
+fn stub_domains(
+    text: &str,
+    cluster: &ClusterDns,
+) -> Result<BTreeMap<String, Vec<SocketAddr>>, String> {
     let mut domains = BTreeMap::new();
     let entries = match document(text)? {
         Value::Null => return Ok(domains),
         Value::Mapping(entries) => entries,
-        other => return Err(format!(r#"expected a map such as {{"corp.example": ["192.0.2.53"]}}, found {}"#, quote(&other))),
+        other => {
+            return Err(format!(
+                r#"expected a map such as {{"corp.example": ["192.0.2.53"]}}, found {}"#,
+                quote(&other)
+            ));
+        }
     };
     for (key, list) in &entries {
-        let domain = key.as_str().and_then(normalize).ok_or_else(|| format!("{} is not a domain name", quote(key)))?;
+        let domain = key
+            .as_str()
+            .and_then(normalize)
+            .ok_or_else(|| format!("{} is not a domain name", quote(key)))?;
         if is_within(&domain, &cluster.domain) {
             return Err(format!("{domain} is part of the cluster domain {}", cluster.domain));
         }
@@ -102,7 +120,10 @@ fn servers(list: &Value, cluster: &ClusterDns) -> Result<Vec<SocketAddr>, String
     match list {
         Value::Null => Ok(Vec::new()),
         Value::Sequence(entries) => entries.iter().map(|entry| server(entry, cluster)).collect(),
-        other => Err(format!(r#"expected a list such as ["192.0.2.53", "192.0.2.54:5353"], found {}"#, quote(other))),
+        other => Err(format!(
+            r#"expected a list such as ["192.0.2.53", "192.0.2.54:5353"], found {}"#,
+            quote(other)
+        )),
     }
 }
 
@@ -110,8 +131,12 @@ fn server(entry: &Value, cluster: &ClusterDns) -> Result<SocketAddr, String> {
     let text = entry.as_str().unwrap_or_default().trim();
     // An IPv6 address without a port may also be enclosed in brackets.
     let parsed = text.parse().map(|address: IpAddr| (address, PORT).into());
-    let parsed = parsed.or_else(|_| text.parse::<SocketAddr>()).or_else(|_| format!("{text}:{PORT}").parse());
-    let Some(server) = parsed.ok().filter(|server| server.port() != 0 && !server.ip().is_unspecified()) else {
+    let parsed = parsed
+        .or_else(|_| text.parse::<SocketAddr>())
+        .or_else(|_| format!("{text}:{PORT}").parse());
+    let Some(server) =
+        parsed.ok().filter(|server| server.port() != 0 && !server.ip().is_unspecified())
+    else {
         return Err(format!("{} is not a server's IP address with an optional port", quote(entry)));
     };
     if server.ip().to_canonical() == cluster.address && server.port() == PORT {
@@ -134,7 +159,10 @@ pub(super) mod tests {
     }
 
     pub fn parse(data: &[(&str, &str)]) -> Result<Settings, String> {
-        Settings::parse(&data.iter().map(|(key, text)| ((*key).to_owned(), (*text).to_owned())).collect(), &cluster())
+        Settings::parse(
+            &data.iter().map(|(key, text)| ((*key).to_owned(), (*text).to_owned())).collect(),
+            &cluster(),
+        )
     }
 
     #[test]
@@ -142,22 +170,31 @@ pub(super) mod tests {
         let list = r#"["192.0.2.1", "192.0.2.2:5353", "fd00::1", "[fd00::2]", "[fd00::3]:5353"]"#;
         let servers = parse(&[("upstreamNameservers", list)]).unwrap().upstream;
         let servers: Vec<String> = servers.iter().map(ToString::to_string).collect();
-        assert_eq!(servers, ["192.0.2.1:53", "192.0.2.2:5353", "[fd00::1]:53", "[fd00::2]:53", "[fd00::3]:5353"]);
+        assert_eq!(
+            servers,
+            ["192.0.2.1:53", "192.0.2.2:5353", "[fd00::1]:53", "[fd00::2]:53", "[fd00::3]:5353"]
+        );
     }
 
     #[test]
     fn json_yaml_and_whitespace_variants_parse_to_the_same_settings() {
-        let expected = BTreeMap::from([("corp.example".to_owned(), vec!["192.0.2.1:53".parse().unwrap()])]);
+        let expected =
+            BTreeMap::from([("corp.example".to_owned(), vec!["192.0.2.1:53".parse().unwrap()])]);
         for text in [
             r#"{"corp.example":["192.0.2.1"]}"#,
             "\u{feff}\t{\r\n\t\"Corp.Example.\": [\r\n\t\t\"192.0.2.1\"\r\n\t]\r\n}\r\n\t",
             "---\n# Office\ncorp.example:\n- 192.0.2.1\n---\n",
             "  corp.example: [192.0.2.1]\r\n",
         ] {
-            assert_eq!(parse(&[("stubDomains", text)]).map(|settings| settings.stub_domains), Ok(expected.clone()), "{text:?}");
+            assert_eq!(
+                parse(&[("stubDomains", text)]).map(|settings| settings.stub_domains),
+                Ok(expected.clone()),
+                "{text:?}"
+            );
         }
         for text in ["", "\n", "# none yet\n", "\u{feff}"] {
-            let settings = parse(&[("stubDomains", text), ("upstreamNameservers", text), ("hosts", text)]);
+            let settings =
+                parse(&[("stubDomains", text), ("upstreamNameservers", text), ("hosts", text)]);
             assert_eq!(settings, Ok(Settings::default()), "{text:?}");
         }
     }
@@ -168,13 +205,33 @@ pub(super) mod tests {
             ("Corefile", ".:53 {}", "unknown key"),
             ("stubDomains", r#"{"a.example": ["192.0.2.1""#, "invalid JSON or YAML"),
             ("stubDomains", r#"["192.0.2.1"]"#, "expected a map"),
-            ("stubDomains", r#"{"a example": ["192.0.2.1"]}"#, r#""a example" is not a domain name"#),
+            (
+                "stubDomains",
+                r#"{"a example": ["192.0.2.1"]}"#,
+                r#""a example" is not a domain name"#,
+            ),
             ("stubDomains", r#"{"a.example": []}"#, "a.example has no servers"),
             ("stubDomains", r#"{"a.example": "192.0.2.1"}"#, "a.example: expected a list"),
-            ("stubDomains", r#"{"a.example": ["192.0.2.1"], "A.example.": ["192.0.2.2"]}"#, "listed twice"),
-            ("stubDomains", r#"{"a.example": ["192.0.2.1"], "a.example": ["192.0.2.2"]}"#, "duplicate"),
-            ("stubDomains", r#"{"svc.cluster.local": ["192.0.2.1"]}"#, "part of the cluster domain"),
-            ("upstreamNameservers", r#"["dns.example"]"#, r#""dns.example" is not a server's IP address"#),
+            (
+                "stubDomains",
+                r#"{"a.example": ["192.0.2.1"], "A.example.": ["192.0.2.2"]}"#,
+                "listed twice",
+            ),
+            (
+                "stubDomains",
+                r#"{"a.example": ["192.0.2.1"], "a.example": ["192.0.2.2"]}"#,
+                "duplicate",
+            ),
+            (
+                "stubDomains",
+                r#"{"svc.cluster.local": ["192.0.2.1"]}"#,
+                "part of the cluster domain",
+            ),
+            (
+                "upstreamNameservers",
+                r#"["dns.example"]"#,
+                r#""dns.example" is not a server's IP address"#,
+            ),
             ("upstreamNameservers", r#"["192.0.2.1:0"]"#, "192.0.2.1:0"),
             ("upstreamNameservers", r#"["192.0.2.1:65536"]"#, "192.0.2.1:65536"),
             ("upstreamNameservers", r#"["10.96.0.10"]"#, "would loop"),

@@ -1,8 +1,8 @@
-//! Client of the socket holder, a small process that outlives the agent and keeps the DNS server's sockets open across agent
-//! restarts.
+//! Client of the socket holder, a small process that outlives the agent and keeps the DNS server's
+//! sockets open across agent restarts.
 //!
-//! The socket holder is the shim binary run with `--hold-sockets`. It is executed from a memfd, because `/run` is often mounted
-//! `noexec`.
+//! The socket holder is the shim binary run with `--hold-sockets`. It is executed from a memfd,
+//! because `/run` is often mounted `noexec`.
 
 use std::{
     fs,
@@ -36,7 +36,8 @@ pub struct SocketHolder {
     pub program: &'static [u8],
 }
 
-/// Stops the socket holder that uses this run directory, if one is running. The agent must not be connected to the holder.
+/// Stops the socket holder that uses this run directory, if one is running. The agent must not be
+/// connected to the holder.
 pub async fn release_sockets(directory: &Path) {
     let stop = async {
         let mut holder = UnixStream::connect(directory.join(SOCKET)).await?;
@@ -58,29 +59,51 @@ impl SocketHolder {
         let receive = || {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
             let mut control = RecvAncillaryBuffer::new(&mut space);
-            rustix::net::recvmsg(&holder, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-            let Some(RecvAncillaryMessage::ScmRights(mut sockets)) = control.drain().next() else { return Ok(None) };
+            rustix::net::recvmsg(
+                &holder,
+                &mut [IoSliceMut::new(&mut [0])],
+                &mut control,
+                RecvFlags::CMSG_CLOEXEC,
+            )?;
+            let Some(RecvAncillaryMessage::ScmRights(mut sockets)) = control.drain().next() else {
+                return Ok(None);
+            };
             Ok(sockets.next().zip(sockets.next()))
         };
-        let received = tokio::time::timeout(TIMEOUT, holder.async_io(Interest::READABLE, receive)).await??;
+        let received =
+            tokio::time::timeout(TIMEOUT, holder.async_io(Interest::READABLE, receive)).await??;
         let (datagrams, streams) = received.ok_or(io::ErrorKind::UnexpectedEof)?;
         Ok((UdpSocket::from_std(datagrams.into())?, TcpListener::from_std(streams.into())?))
     }
 
-    /// Returns a future that keeps a socket holder running with these sockets. The future never completes.
-    pub(super) fn hold(&self, datagrams: &UdpSocket, streams: &TcpListener) -> io::Result<impl Future<Output = ()> + use<'_>> {
-        let sockets = [datagrams.as_fd().try_clone_to_owned()?, streams.as_fd().try_clone_to_owned()?];
+    /// Returns a future that keeps a socket holder running with these sockets. The future never
+    /// completes.
+    pub(super) fn hold(
+        &self,
+        datagrams: &UdpSocket,
+        streams: &TcpListener,
+    ) -> io::Result<impl Future<Output = ()> + use<'_>> {
+        let sockets =
+            [datagrams.as_fd().try_clone_to_owned()?, streams.as_fd().try_clone_to_owned()?];
         Ok(async move {
             loop {
-                let error =
-                    self.attach(&sockets).await.err().map_or_else(|| "it has exited".to_owned(), |error| error.to_string());
-                tracing::warn!(error, "no process holds the DNS sockets, so lookups would fail during a restart; retrying");
+                let error = self
+                    .attach(&sockets)
+                    .await
+                    .err()
+                    .map_or_else(|| "it has exited".to_owned(), |error| error.to_string());
+                tracing::warn!(
+                    error,
+                    "no process holds the DNS sockets, so lookups would fail during a restart; \
+                     retrying",
+                );
                 tokio::time::sleep(RESTART_BACKOFF.mul_f64(0.5 + rand::random::<f64>())).await;
             }
         })
     }
 
-    /// Starts the socket holder unless it is already running, and stays connected to it until it exits.
+    /// Starts the socket holder unless it is already running, and stays connected to it until it
+    /// exits.
     async fn attach(&self, [datagrams, streams]: &[OwnedFd; 2]) -> io::Result<()> {
         let path = self.directory.join(SOCKET);
         if let Ok(holder) = UnixStream::connect(&path).await {
@@ -91,16 +114,19 @@ impl SocketHolder {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
         let mut program = fs::File::from(memfd_create("kontiki-sockets", MFdFlags::MFD_CLOEXEC)?);
         program.write_all(self.program)?;
-        let mut child = kontiki_host::environment::async_command(format!("/proc/self/fd/{}", program.as_raw_fd()))
-            .arg0("kontiki-sockets")
-            .arg("--hold-sockets")
-            .env_clear()
-            .current_dir("/")
-            .process_group(0)
-            .stdin(OwnedFd::from(listener))
-            .stdout(datagrams.try_clone()?)
-            .stderr(streams.try_clone()?)
-            .spawn()?;
+        let mut child = kontiki_host::environment::async_command(format!(
+            "/proc/self/fd/{}",
+            program.as_raw_fd()
+        ))
+        .arg0("kontiki-sockets")
+        .arg("--hold-sockets")
+        .env_clear()
+        .current_dir("/")
+        .process_group(0)
+        .stdin(OwnedFd::from(listener))
+        .stdout(datagrams.try_clone()?)
+        .stderr(streams.try_clone()?)
+        .spawn()?;
         wait_for_exit(UnixStream::connect(&path).await?).await?;
         child.wait().await.map(drop)
     }

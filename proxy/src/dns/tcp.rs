@@ -23,7 +23,11 @@ const CONNECTIONS_MAX: Limits = Limits { all: 512, each: 32 };
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves queries until `cancel` fires.
-pub async fn serve(listener: TcpListener, handler: Arc<impl RequestHandler>, cancel: CancellationToken) {
+pub async fn serve(
+    listener: TcpListener,
+    handler: Arc<impl RequestHandler>,
+    cancel: CancellationToken,
+) {
     let converse = move |stream, from| {
         let handler = Arc::clone(&handler);
         async move {
@@ -34,10 +38,15 @@ pub async fn serve(listener: TcpListener, handler: Arc<impl RequestHandler>, can
     connections::serve(listener, CONNECTIONS_MAX, converse, super::DRAIN_TIMEOUT, cancel).await;
 }
 
-async fn serve_connection(mut stream: TcpStream, from: SocketAddr, handler: &impl RequestHandler) -> io::Result<()> {
+async fn serve_connection(
+    mut stream: TcpStream,
+    from: SocketAddr,
+    handler: &impl RequestHandler,
+) -> io::Result<()> {
     loop {
         let question = timeout(IO_TIMEOUT, read(&mut stream)).await??;
-        let request = Request::from_bytes(question, from, Protocol::Tcp).map_err(io::Error::other)?;
+        let request =
+            Request::from_bytes(question, from, Protocol::Tcp).map_err(io::Error::other)?;
         if request.metadata.message_type == MessageType::Response {
             return Err(io::ErrorKind::InvalidData.into());
         }
@@ -45,7 +54,8 @@ async fn serve_connection(mut stream: TcpStream, from: SocketAddr, handler: &imp
         handler.handle_request::<_, TokioTime>(&request, response.clone()).await;
         let answer = response.take();
         let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
-        timeout(IO_TIMEOUT, stream.write_all(&[&length.to_be_bytes(), answer.as_slice()].concat())).await??;
+        timeout(IO_TIMEOUT, stream.write_all(&[&length.to_be_bytes(), answer.as_slice()].concat()))
+            .await??;
     }
 }
 
@@ -69,8 +79,10 @@ mod tests {
         let client = |number: u8| IpAddr::from([10, 244, 0, number]);
         let own: Vec<Permit> = std::iter::from_fn(|| guests.acquire(client(0))).collect();
         assert_eq!(own.len(), CONNECTIONS_MAX.each);
-        let all: Vec<Permit> =
-            (1..=u8::MAX).flat_map(|number| [client(number); 32]).filter_map(|client| guests.acquire(client)).collect();
+        let all: Vec<Permit> = (1..=u8::MAX)
+            .flat_map(|number| [client(number); 32])
+            .filter_map(|client| guests.acquire(client))
+            .collect();
         assert_eq!(own.len() + all.len(), CONNECTIONS_MAX.all);
         drop(own);
         assert!(guests.acquire(client(0)).is_some());

@@ -19,9 +19,11 @@ const PLAIN_BYTES_MAX: u16 = 512;
 const DATAGRAM_BYTES_MAX: u16 = 1232;
 /// Maximum query size.
 const QUESTION_BYTES_MAX: usize = 4096;
-/// Maximum number of concurrent queries. Nearly all pending queries are waiting for upstream servers.
+/// Maximum number of concurrent queries. Nearly all pending queries are waiting for upstream
+/// servers.
 const QUESTIONS_MAX: usize = 1024;
-/// Socket receive buffer size. All pods of a node may start at once, and the kernel's default holds only a few hundred queries.
+/// Socket receive buffer size. All pods of a node may start at once, and the kernel's default holds
+/// only a few hundred queries.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// Size of the DNS message header.
 const HEADER_BYTES: usize = 12;
@@ -31,13 +33,23 @@ const RETRY: Duration = Duration::from_millis(50);
 /// Returns the maximum UDP response size for a request.
 #[must_use]
 pub fn answer_bytes_max(request: &Request) -> u16 {
-    request.edns.as_ref().map_or(PLAIN_BYTES_MAX, |edns| edns.max_payload().clamp(PLAIN_BYTES_MAX, DATAGRAM_BYTES_MAX))
+    request.edns.as_ref().map_or(PLAIN_BYTES_MAX, |edns| {
+        edns.max_payload().clamp(PLAIN_BYTES_MAX, DATAGRAM_BYTES_MAX)
+    })
 }
 
-/// Serves queries until `cancel` fires. Queries over the concurrency limit are dropped, and the client retries.
-pub async fn serve(socket: UdpSocket, handler: Arc<impl RequestHandler>, cancel: CancellationToken) {
+/// Serves queries until `cancel` fires. Queries over the concurrency limit are dropped, and the
+/// client retries.
+pub async fn serve(
+    socket: UdpSocket,
+    handler: Arc<impl RequestHandler>,
+    cancel: CancellationToken,
+) {
     if let Err(error) = setsockopt(&socket, RcvBufForce, &RECEIVE_BUFFER_BYTES) {
-        tracing::debug!(%error, "cannot enlarge the receive buffer; bursts of queries may be dropped");
+        tracing::debug!(
+            %error,
+            "cannot enlarge the receive buffer; bursts of queries may be dropped",
+        );
     }
     let socket = Arc::new(socket);
     let room = Arc::new(Semaphore::new(QUESTIONS_MAX));
@@ -62,7 +74,12 @@ pub async fn serve(socket: UdpSocket, handler: Arc<impl RequestHandler>, cancel:
     drop(tokio::time::timeout(super::DRAIN_TIMEOUT, room.acquire_many(QUESTIONS_MAX as u32)).await);
 }
 
-async fn answer(question: Vec<u8>, from: SocketAddr, socket: &UdpSocket, handler: &impl RequestHandler) -> io::Result<()> {
+async fn answer(
+    question: Vec<u8>,
+    from: SocketAddr,
+    socket: &UdpSocket,
+    handler: &impl RequestHandler,
+) -> io::Result<()> {
     let header: Option<[u8; HEADER_BYTES]> = question.first_chunk().copied();
     // Ignore responses, or two servers could reply to each other forever.
     let Some(header) = header.filter(|header| header[2] & ANSWER == 0) else { return Ok(()) };
@@ -78,12 +95,15 @@ async fn answer(question: Vec<u8>, from: SocketAddr, socket: &UdpSocket, handler
     socket.send_to(&bytes, from).await.map(drop)
 }
 
-/// Masks for the third header byte. `ANSWER` is the QR bit. `REPEATED` covers the opcode and the RD bit, which a response copies
-/// from the query.
+/// Masks for the third header byte. `ANSWER` is the QR bit. `REPEATED` covers the opcode and the RD
+/// bit, which a response copies from the query.
 const ANSWER: u8 = 0x80;
 const REPEATED: u8 = 0x79;
 
 /// Builds a header-only error response.
-fn refusal([first, second, flags, ..]: [u8; HEADER_BYTES], code: ResponseCode) -> [u8; HEADER_BYTES] {
+fn refusal(
+    [first, second, flags, ..]: [u8; HEADER_BYTES],
+    code: ResponseCode,
+) -> [u8; HEADER_BYTES] {
     [first, second, ANSWER | flags & REPEATED, code.low(), 0, 0, 0, 0, 0, 0, 0, 0]
 }

@@ -11,9 +11,16 @@ use tokio::sync::watch;
 use crate::{Options, model::Node};
 
 /// `served` is `None` while it is unknown. Never returns.
-pub async fn publish(options: &Options, nodes: &Reflector<Node>, mut served: watch::Receiver<Option<BTreeSet<u16>>>) {
+pub async fn publish(
+    options: &Options,
+    nodes: &Reflector<Node>,
+    mut served: watch::Receiver<Option<BTreeSet<u16>>>,
+) {
     loop {
-        let ports = served.borrow_and_update().as_ref().map(|ports| Vec::from_iter(ports.iter().map(u16::to_string)).join(","));
+        let ports = served
+            .borrow_and_update()
+            .as_ref()
+            .map(|ports| Vec::from_iter(ports.iter().map(u16::to_string)).join(","));
         if let Some((ports, node)) = ports.zip(nodes.get("", &options.node_name))
             && ports != node.metadata.annotations.ingress_ports
         {
@@ -24,7 +31,9 @@ pub async fn publish(options: &Options, nodes: &Reflector<Node>, mut served: wat
                 annotations[ADDRESS_ANNOTATION] = ports.and(Some("localhost")).into();
             }
             let patch = Patch::Merge(json!({ "metadata": { "annotations": annotations } }));
-            if let Err(error) = options.client.patch::<Value>(NODES, "", &options.node_name, None, patch).await {
+            if let Err(error) =
+                options.client.patch::<Value>(NODES, "", &options.node_name, None, patch).await
+            {
                 tracing::warn!(%error, "cannot publish the ingress ports; retrying");
             }
         }

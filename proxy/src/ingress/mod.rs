@@ -1,7 +1,8 @@
-//! Runs the ingress proxy while the routing table has a listener, and supplies it with ports, routes and endpoints.
+//! Runs the ingress proxy while the routing table has a listener, and supplies it with ports,
+//! routes and endpoints.
 //!
-//! Until a server has listed the table, a proxy that a previous agent started is left as it is. The table has no checkpoint, because
-//! it holds TLS keys.
+//! Until a server has listed the table, a proxy that a previous agent started is left as it is. The
+//! table has no checkpoint, because it holds TLS keys.
 
 mod annotations;
 mod ports;
@@ -88,11 +89,14 @@ impl<'a> Ingress<'a> {
         let ports = Arc::clone(&options.ports);
         let on_record = move |change: &Change<Record>| {
             changes.of_shard(&change.key.name);
-            if change.old.as_ref().map(|old| &old.ports) != change.new.as_ref().map(|new| &new.ports) {
+            if change.old.as_ref().map(|old| &old.ports)
+                != change.new.as_ref().map(|new| &new.ports)
+            {
                 ports.claims_changed();
             }
         };
-        let records = Reflector::start(options.client.clone(), SECRETS, table, on_record, cancel.clone());
+        let records =
+            Reflector::start(options.client.clone(), SECRETS, table, on_record, cancel.clone());
         Self { options, caches, records, served: watch::Sender::new(None) }
     }
 
@@ -118,8 +122,10 @@ impl<'a> Ingress<'a> {
         self.records.synced().await;
         let mut ledgers = self.options.ports.subscribe();
         drop(ledgers.wait_for(Option::is_some).await);
-        let mut slices = (self.options.proxies_services || self.options.serves_dns).then(|| self.caches.slices.clone());
-        // A cancelled reflector ends the wait without a list, and its empty cache must not reach the proxy.
+        let mut slices = (self.options.proxies_services || self.options.serves_dns)
+            .then(|| self.caches.slices.clone());
+        // A cancelled reflector ends the wait without a list, and its empty cache must not reach
+        // the proxy.
         while !cancel.is_cancelled() {
             if !self.is_needed() {
                 *self.caches.changes.dirty.lock() = None;
@@ -155,24 +161,39 @@ impl<'a> Ingress<'a> {
         let index = Arc::clone(&self.caches.index);
         let changes = Arc::clone(&self.caches.changes);
         let on_slice = move |change: &Change<Slice>| {
-            let keys = index.write().set_slice(&change.key.name, change.old.as_deref(), change.new.clone());
+            let keys = index.write().set_slice(
+                &change.key.name,
+                change.old.as_deref(),
+                change.new.clone(),
+            );
             keys.iter().for_each(|key| changes.of_service(key));
         };
-        Reflector::start(self.options.client.clone(), ENDPOINT_SLICES, ReflectorOptions::default(), on_slice, cancel.clone())
+        Reflector::start(
+            self.options.client.clone(),
+            ENDPOINT_SLICES,
+            ReflectorOptions::default(),
+            on_slice,
+            cancel.clone(),
+        )
     }
 
     async fn sync(&self, process: &mut Process) -> io::Result<()> {
         let options = self.options;
         let index = &self.caches.index;
         let is_current = process.is_attached();
-        let dirty = self.caches.changes.dirty.lock().replace(Dirty::default()).filter(|_| is_current);
+        let dirty =
+            self.caches.changes.dirty.lock().replace(Dirty::default()).filter(|_| is_current);
         let node = self.caches.node.get("", &options.node_name).unwrap_or_default();
         let ledger = options.ports.current().unwrap_or_default();
-        let (mut listeners, mut problems) = ports::select(&self.records.list(), &ledger, &options.reserved);
+        let (mut listeners, mut problems) =
+            ports::select(&self.records.list(), &ledger, &options.reserved);
         process.adopt().await?;
-        problems.extend(process.listen(http::wildcard_address(&options.node_addresses), &mut listeners));
+        problems.extend(
+            process.listen(http::wildcard_address(&options.node_addresses), &mut listeners),
+        );
         let served = listeners.iter().map(|listener| listener.port).collect();
-        let update = (!listeners.is_empty()).then(|| update::build(&self.records, dirty.as_ref(), index, &node, listeners));
+        let update = (!listeners.is_empty())
+            .then(|| update::build(&self.records, dirty.as_ref(), index, &node, listeners));
         process.apply(update).await?;
         self.report(served, if problems.is_empty() { Ok(()) } else { Err(problems.join(", ")) });
         Ok(())

@@ -1,4 +1,5 @@
-//! Selects the listeners that this node serves: those whose ports the ledger gives to the proxy. Pure.
+//! Selects the listeners that this node serves: those whose ports the ledger gives to the proxy.
+//! Pure.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -13,8 +14,13 @@ use crate::{
 
 const DNS_PORT: u16 = 53;
 
-/// Returns the listeners to serve, and a message for each one that cannot be. A port that is not decided yet is in neither list.
-pub fn select(records: &[Arc<Record>], ledger: &Ledger, reserved: &Reserved) -> (Vec<Listener>, Vec<String>) {
+/// Returns the listeners to serve, and a message for each one that cannot be. A port that is not
+/// decided yet is in neither list.
+pub fn select(
+    records: &[Arc<Record>],
+    ledger: &Ledger,
+    reserved: &Reserved,
+) -> (Vec<Listener>, Vec<String>) {
     let mut wanted = BTreeMap::<u16, bool>::new();
     for listener in records.iter().flat_map(|record| &record.listeners) {
         *wanted.entry(listener.port).or_default() |= listener.tls;
@@ -22,7 +28,9 @@ pub fn select(records: &[Arc<Record>], ledger: &Ledger, reserved: &Reserved) -> 
     let mut listeners = Vec::new();
     let mut problems = Vec::new();
     for (port, tls) in wanted {
-        let is_lost = |conflict: &&Conflict| conflict.loser.kind == Kind::Ingress && conflict.loser.port.number == port;
+        let is_lost = |conflict: &&Conflict| {
+            conflict.loser.kind == Kind::Ingress && conflict.loser.port.number == port
+        };
         if port == DNS_PORT || reserved.includes(None, "TCP", port) {
             problems.push(format!("port {port} is reserved for Kontiki"));
         } else if let Some(conflict) = ledger.conflicts.iter().find(is_lost) {
@@ -53,9 +61,18 @@ mod tests {
         let mut claims = claims::of_ingress([(80, "n"), (81, "n"), (6443, "n")]);
         claims.push(Claim::of_program(Port::new("TCP", 81), Scope::All));
         let ledger = Ledger::decide(Some(&Ledger::default()), claims, Instant::now());
-        let records = [80, 81, 82, 6443].map(|port| Arc::new(record(&json!({ "listeners": [{ "port": port, "tls": false }] }))));
-        let (listeners, problems) = select(&records, &ledger, &Reserved { ports: vec![("TCP", 6443)], ..Reserved::default() });
+        let records = [80, 81, 82, 6443].map(|port| {
+            Arc::new(record(&json!({ "listeners": [{ "port": port, "tls": false }] })))
+        });
+        let (listeners, problems) = select(
+            &records,
+            &ledger,
+            &Reserved { ports: vec![("TCP", 6443)], ..Reserved::default() },
+        );
         assert_eq!(listeners, [Listener { port: 80, tls: false }]);
-        assert_eq!(problems, ["port 81 is used by a program of the machine", "port 6443 is reserved for Kontiki"]);
+        assert_eq!(
+            problems,
+            ["port 81 is used by a program of the machine", "port 6443 is reserved for Kontiki"]
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! Starts, adopts, replaces and stops the ingress proxy's process.
 //!
-//! The agent and the proxy both hold the listening sockets. While either one restarts, the ports stay open.
+//! The agent and the proxy both hold the listening sockets. While either one restarts, the ports
+//! stay open.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -30,7 +31,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const START_POLL: Duration = Duration::from_millis(5);
 const BACKLOG: u32 = 4096;
 
-/// Stops the proxy that uses this run directory, if one is running. No agent may be connected to it.
+/// Stops the proxy that uses this run directory, if one is running. No agent may be connected to
+/// it.
 pub async fn stop(directory: &Path) {
     let mut process = Process::new(directory);
     if let Err(error) = process.adopt().await.and(process.apply(None).await) {
@@ -54,13 +56,21 @@ impl Process {
         self.control.is_some()
     }
 
-    /// Attaches to a running proxy and receives its sockets. Stops it if it runs another executable than the agent.
+    /// Attaches to a running proxy and receives its sockets. Stops it if it runs another executable
+    /// than the agent.
     pub async fn adopt(&mut self) -> io::Result<()> {
         if self.is_attached() {
             return Ok(());
         }
         let mut stream = match UnixStream::connect(&self.path).await {
-            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => return Ok(()),
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
+                ) =>
+            {
+                return Ok(());
+            }
             stream => stream?,
         };
         let greeting = timeout(TIMEOUT, control::greeting(&mut stream)).await;
@@ -73,14 +83,17 @@ impl Process {
         if is_current { Ok(()) } else { self.request(None).await }
     }
 
-    /// Binds the listeners' ports and closes all others. Removes each listener that fails, and returns the errors.
+    /// Binds the listeners' ports and closes all others. Removes each listener that fails, and
+    /// returns the errors.
     pub fn listen(&mut self, address: IpAddr, listeners: &mut Vec<Listener>) -> Vec<String> {
         self.sockets.retain(|port, _| listeners.iter().any(|listener| listener.port == *port));
         let mut errors = Vec::new();
         listeners.retain(|&Listener { port, .. }| {
             let Entry::Vacant(entry) = self.sockets.entry(port) else { return true };
             let bound = bind((address, port).into()).map(|socket| entry.insert(socket));
-            bound.inspect_err(|error| errors.push(format!("cannot listen on port {port}: {error}"))).is_ok()
+            bound
+                .inspect_err(|error| errors.push(format!("cannot listen on port {port}: {error}")))
+                .is_ok()
         });
         errors
     }
@@ -96,8 +109,11 @@ impl Process {
     async fn request(&mut self, update: Option<&Update>) -> io::Result<()> {
         if let Some(mut stream) = self.control.take() {
             let listeners = update.map_or(&[][..], |update| update.listeners.as_slice());
-            let sockets: Vec<_> =
-                listeners.iter().filter_map(|listener| self.sockets.get(&listener.port)).map(AsFd::as_fd).collect();
+            let sockets: Vec<_> = listeners
+                .iter()
+                .filter_map(|listener| self.sockets.get(&listener.port))
+                .map(AsFd::as_fd)
+                .collect();
             let response = timeout(TIMEOUT, control::request(&mut stream, update, &sockets)).await;
             response.map_err(|_| kill_unresponsive(&stream))??;
             self.control = update.is_some().then_some(stream);
@@ -113,8 +129,15 @@ impl Process {
         // This path is the agent's own build, even if an upgrade has replaced the file.
         let mut command = kontiki_host::environment::async_command("/proc/self/exe");
         command.arg0("kontiki").arg("node-ingress").arg(std::path::absolute(&self.path)?);
-        command.env_clear().envs(std::env::var_os("KONTIKI_LOG").map(|filter| ("KONTIKI_LOG", filter)));
-        let mut child = command.current_dir("/").process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
+        command
+            .env_clear()
+            .envs(std::env::var_os("KONTIKI_LOG").map(|filter| ("KONTIKI_LOG", filter)));
+        let mut child = command
+            .current_dir("/")
+            .process_group(0)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .spawn()?;
         let deadline = Instant::now() + TIMEOUT;
         while !self.is_attached() {
             if Instant::now() > deadline {

@@ -32,7 +32,8 @@ impl TryFrom<Value> for Record {
     type Error = String;
 
     fn try_from(secret: Value) -> Result<Self, String> {
-        let json: Box<RawValue> = records::decode(RECORD_KIND, &secret).ok_or("the record is damaged")?;
+        let json: Box<RawValue> =
+            records::decode(RECORD_KIND, &secret).ok_or("the record is damaged")?;
         let shard: Shard = serde_json::from_str(json.get()).map_err(|error| error.to_string())?;
         let ports = shard.ports().into_iter().collect();
         let mut services = BTreeSet::new();
@@ -41,9 +42,17 @@ impl TryFrom<Value> for Record {
                 services.extend(forward.backends.into_iter().filter_map(|backend| backend.service));
             }
         }
-        let services =
-            services.into_iter().map(|port: ServicePort| ((port.namespace.clone(), port.name.clone()), port)).collect();
-        Ok(Self { namespace: shard.source.namespace, listeners: shard.listeners, ports, services, json })
+        let services = services
+            .into_iter()
+            .map(|port: ServicePort| ((port.namespace.clone(), port.name.clone()), port))
+            .collect();
+        Ok(Self {
+            namespace: shard.source.namespace,
+            listeners: shard.listeners,
+            ports,
+            services,
+            json,
+        })
     }
 }
 
@@ -63,29 +72,57 @@ pub fn build(
     listeners: Vec<Listener>,
 ) -> Update {
     let changed: Vec<_> = match dirty {
-        Some(dirty) => dirty.shards.iter().map(|name| (name.clone(), table.get(records::NAMESPACE, name))).collect(),
+        Some(dirty) => dirty
+            .shards
+            .iter()
+            .map(|name| (name.clone(), table.get(records::NAMESPACE, name)))
+            .collect(),
         None => table.entries().into_iter().map(|(key, record)| (key.name, Some(record))).collect(),
     };
     let all = table.list();
-    let of_changed = changed.iter().filter_map(|(_, record)| record.as_ref()).flat_map(|record| record.services.iter());
+    let of_changed = changed
+        .iter()
+        .filter_map(|(_, record)| record.as_ref())
+        .flat_map(|record| record.services.iter());
     let used = all.iter().flat_map(|record| record.services.iter());
-    let services: BTreeSet<_> =
-        used.filter(|(key, _)| dirty.is_some_and(|dirty| dirty.services.contains(key))).chain(of_changed).collect();
+    let services: BTreeSet<_> = used
+        .filter(|(key, _)| dirty.is_some_and(|dirty| dirty.services.contains(key)))
+        .chain(of_changed)
+        .collect();
     let mut update = Update { is_complete: dirty.is_none(), listeners, ..Update::default() };
     let index = index.read();
     for (key, port) in services {
-        let named =
-            model::ServicePort { name: port.port_name.clone(), protocol: "TCP".to_owned(), port: port.port, node_port: 0 };
-        let of_family =
-            |family| endpoints::including_headless(index.slices_of(key), &named, family, node, index.unreachable()).cluster;
-        let targets = [Family::V4, Family::V6].into_iter().map(of_family).find(|targets| !targets.is_empty());
-        update.endpoints.push((port.clone(), targets.into_iter().flatten().map(SocketAddr::from).collect()));
-        let lost =
-            index.slices_of(key).flat_map(|slice| &slice.endpoints).filter(|endpoint| index.unreachable().includes(endpoint));
+        let named = model::ServicePort {
+            name: port.port_name.clone(),
+            protocol: "TCP".to_owned(),
+            port: port.port,
+            node_port: 0,
+        };
+        let of_family = |family| {
+            endpoints::including_headless(
+                index.slices_of(key),
+                &named,
+                family,
+                node,
+                index.unreachable(),
+            )
+            .cluster
+        };
+        let targets =
+            [Family::V4, Family::V6].into_iter().map(of_family).find(|targets| !targets.is_empty());
+        update
+            .endpoints
+            .push((port.clone(), targets.into_iter().flatten().map(SocketAddr::from).collect()));
+        let lost = index
+            .slices_of(key)
+            .flat_map(|slice| &slice.endpoints)
+            .filter(|endpoint| index.unreachable().includes(endpoint));
         update.lost.extend(lost.filter_map(Endpoint::address));
     }
-    update.shards =
-        changed.iter().map(|(name, record)| (name.clone(), record.as_ref().map(|record| record.json.clone()))).collect();
+    update.shards = changed
+        .iter()
+        .map(|(name, record)| (name.clone(), record.as_ref().map(|record| record.json.clone())))
+        .collect();
     update
 }
 
@@ -106,22 +143,38 @@ pub mod tests {
 
     #[test]
     fn headless_endpoints_are_sent_when_they_change_and_unreachable_ones_are_lost() {
-        let backend = json!({ "weight": 1, "protocol": "Http1", "service": { "namespace": "n", "name": "web", "port": 80, "port_name": "" } });
-        let shard = record(&json!({ "routes": [{ "action": { "Forward": { "backends": [backend] } } }] }));
+        let backend = json!({
+            "weight": 1,
+            "protocol": "Http1",
+            "service": { "namespace": "n", "name": "web", "port": 80, "port_name": "" },
+        });
+        let shard =
+            record(&json!({ "routes": [{ "action": { "Forward": { "backends": [backend] } } }] }));
         let table = Reflector::fixed([(ObjectKey::new(records::NAMESPACE, "a"), shard)]);
         let index = RwLock::new(Index::default());
-        let endpoints = json!([{ "addresses": ["10.0.0.1"], "nodeName": "a" }, { "addresses": ["10.0.0.2"], "nodeName": "b" }]);
-        let mut slice = slice("web", json!({ "endpoints": endpoints, "ports": [{ "port": 8080 }] }));
+        let endpoints = json!([
+            { "addresses": ["10.0.0.1"], "nodeName": "a" },
+            { "addresses": ["10.0.0.2"], "nodeName": "b" },
+        ]);
+        let mut slice =
+            slice("web", json!({ "endpoints": endpoints, "ports": [{ "port": 8080 }] }));
         slice.metadata.labels.insert("service.kubernetes.io/headless".into(), String::new());
         index.write().set_slice("web", None, Some(Arc::new(slice)));
         let sent = |dirty: Option<Dirty>| {
             let update = build(&table, dirty.as_ref(), &index, &Node::default(), Vec::new());
-            format!("{} {:?} {:?}", update.shards.len(), update.endpoints.first().map(|(_, addresses)| addresses), update.lost)
+            format!(
+                "{} {:?} {:?}",
+                update.shards.len(),
+                update.endpoints.first().map(|(_, addresses)| addresses),
+                update.lost
+            )
         };
         assert_eq!(sent(None), "1 Some([10.0.0.1:8080, 10.0.0.2:8080]) []");
         assert_eq!(sent(Some(Dirty::default())), "0 None []");
-        let affected =
-            index.write().set_unreachable(Arc::new(Unreachable { names: ["b".to_owned()].into(), ..Unreachable::default() }));
+        let affected = index.write().set_unreachable(Arc::new(Unreachable {
+            names: ["b".to_owned()].into(),
+            ..Unreachable::default()
+        }));
         assert_eq!(
             sent(Some(Dirty { services: affected.into_iter().collect(), ..Dirty::default() })),
             "0 Some([10.0.0.1:8080]) [10.0.0.2]"

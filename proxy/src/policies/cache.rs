@@ -1,5 +1,5 @@
-//! A cache of the pods that NetworkPolicies apply to or select as peers. It is indexed by namespace, so that a lookup scans only
-//! the relevant namespaces. Pure.
+//! A cache of the pods that NetworkPolicies apply to or select as peers. It is indexed by
+//! namespace, so that a lookup scans only the relevant namespaces. Pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -20,8 +20,8 @@ pub struct NamespaceState {
     /// The Namespace object, if it has been observed.
     pub namespace: Option<Arc<Namespace>>,
     pub policies: Vec<Arc<Policy>>,
-    /// Pods by name. A pod that just got its IP has two versions: first the version from the API, then the locally announced
-    /// version.
+    /// Pods by name. A pod that just got its IP has two versions: first the version from the API,
+    /// then the locally announced version.
     pub pods: BTreeMap<String, Vec<Arc<Pod>>>,
 }
 
@@ -38,7 +38,8 @@ impl Cache {
     /// Creates a cache without pods.
     #[must_use]
     pub fn new(node: &str, policies: Vec<Arc<Policy>>, namespaces: Vec<Arc<Namespace>>) -> Self {
-        let mut cache = Self { node: node.to_owned(), places: HashMap::new(), own: BTreeSet::new() };
+        let mut cache =
+            Self { node: node.to_owned(), places: HashMap::new(), own: BTreeSet::new() };
         for namespace in namespaces {
             cache.namespace_mut(&namespace.metadata.name).namespace = Some(Arc::clone(&namespace));
         }
@@ -49,9 +50,10 @@ impl Cache {
     }
 
     fn namespace_mut(&mut self, name: &str) -> &mut NamespaceState {
-        self.places
-            .entry(name.to_owned())
-            .or_insert_with(|| NamespaceState { name: name.to_owned(), ..NamespaceState::default() })
+        self.places.entry(name.to_owned()).or_insert_with(|| NamespaceState {
+            name: name.to_owned(),
+            ..NamespaceState::default()
+        })
     }
 
     /// Stores the known versions of a pod. An empty list removes it.
@@ -83,7 +85,10 @@ impl Cache {
     /// Returns the known versions of a pod.
     #[must_use]
     pub fn pod(&self, (namespace, name): &Key) -> &[Arc<Pod>] {
-        self.of(namespace).and_then(|place| place.pods.get(name)).map(Vec::as_slice).unwrap_or_default()
+        self.of(namespace)
+            .and_then(|place| place.pods.get(name))
+            .map(Vec::as_slice)
+            .unwrap_or_default()
     }
 
     /// Returns the versions of a pod that are assigned to this node.
@@ -94,14 +99,20 @@ impl Cache {
     /// Returns the keys of all pods.
     #[must_use]
     pub fn keys(&self) -> BTreeSet<Key> {
-        self.namespaces().flat_map(|place| place.pods.keys().map(|name| (place.name.clone(), name.clone()))).collect()
+        self.namespaces()
+            .flat_map(|place| place.pods.keys().map(|name| (place.name.clone(), name.clone())))
+            .collect()
     }
 
     /// The pods of this node with their addresses.
     #[must_use]
     pub fn covered(&self) -> Covered {
-        let of =
-            |key: &Key| self.own(key).flat_map(|pod| pod.addresses()).map(|address| (key.clone(), address)).collect::<Vec<_>>();
+        let of = |key: &Key| {
+            self.own(key)
+                .flat_map(|pod| pod.addresses())
+                .map(|address| (key.clone(), address))
+                .collect::<Vec<_>>()
+        };
         self.own.iter().flat_map(of).collect()
     }
 }

@@ -1,12 +1,14 @@
 //! Enforces NetworkPolicies on the ingress and egress traffic of this node's pods.
 //!
-//! Watches NetworkPolicies and, while at least one exists, namespaces and pods. The API server limits a node's watch of pods to
-//! its own pods and the peers of their policies (`apiserver/src/policy_peers`). Rules only allow peers, so a peer that has not
-//! arrived yet is denied.
+//! Watches NetworkPolicies and, while at least one exists, namespaces and pods. The API server
+//! limits a node's watch of pods to its own pods and the peers of their policies
+//! (`apiserver/src/policy_peers`). Rules only allow peers, so a peer that has not arrived yet is
+//! denied.
 //!
-//! Policies have their own nftables tables, one per IP family that pods use, so a rule that the kernel rejects does not affect
-//! Services. A pod change recomputes only the affected rules. Connections that exist when a policy is created stay open.
-//! Invariant: the containers of a pod that a policy selects do not start until the pod's rules are in the kernel.
+//! Policies have their own nftables tables, one per IP family that pods use, so a rule that the
+//! kernel rejects does not affect Services. A pod change recomputes only the affected rules.
+//! Connections that exist when a policy is created stay open. Invariant: the containers of a pod
+//! that a policy selects do not start until the pod's rules are in the kernel.
 
 mod cache;
 mod model;
@@ -52,8 +54,8 @@ const BATCH_WINDOW: Duration = Duration::from_millis(5);
 const RETRY: Duration = Duration::from_secs(1);
 /// Timeout of one wait for a pod's rules. The caller can then report the delay and retry.
 const ISOLATION_MAX: Duration = Duration::from_secs(5);
-/// A pod that was announced through `isolate` is forgotten after this time if the API does not have the pod or reports different
-/// IPs for it.
+/// A pod that was announced through `isolate` is forgotten after this time if the API does not have
+/// the pod or reports different IPs for it.
 const ANNOUNCED_MAX: Duration = Duration::from_secs(60);
 
 /// Changes that affect policies since the last sync.
@@ -106,8 +108,8 @@ pub struct Policies {
 }
 
 impl Policies {
-    /// Starts watching NetworkPolicies; [`Policies::run`] enforces them. Pods have the IP families of `node_addresses`, and `dns`
-    /// is the address of the cluster DNS.
+    /// Starts watching NetworkPolicies; [`Policies::run`] enforces them. Pods have the IP families
+    /// of `node_addresses`, and `dns` is the address of the cluster DNS.
     #[must_use]
     pub fn follow(
         client: &Client,
@@ -119,16 +121,27 @@ impl Policies {
     ) -> Arc<Self> {
         let families = node_addresses.iter().map(Family::of).collect();
         let changes = Arc::<PendingChanges>::default();
-        let policies = reflector(client, NETWORK_POLICIES, &checkpoints, &changes, request_full_sync, cancel);
+        let policies =
+            reflector(client, NETWORK_POLICIES, &checkpoints, &changes, request_full_sync, cancel);
         let client = client.clone();
         let node = node.to_owned();
         let announced = Mutex::default();
         let covered = watch::Sender::default();
-        Arc::new(Self { client, node, dns, families, policies, checkpoints, pending: changes, announced, covered })
+        Arc::new(Self {
+            client,
+            node,
+            dns,
+            families,
+            policies,
+            checkpoints,
+            pending: changes,
+            announced,
+            covered,
+        })
     }
 
-    /// Whether the policies have been listed from an API server, not just loaded from a checkpoint. A checkpoint may lack a
-    /// policy that selects a new pod.
+    /// Whether the policies have been listed from an API server, not just loaded from a checkpoint.
+    /// A checkpoint may lack a policy that selects a new pod.
     #[must_use]
     pub fn is_listed(&self) -> bool {
         self.policies.is_listed()
@@ -139,15 +152,17 @@ impl Policies {
         tokio::time::timeout(ISOLATION_MAX, self.policies.listed()).await.is_ok()
     }
 
-    /// Whether any policy selects a pod with these labels. Always true until the policies are synced.
+    /// Whether any policy selects a pod with these labels. Always true until the policies are
+    /// synced.
     #[must_use]
     pub fn concern(&self, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
         let policies = self.policies.in_namespace(namespace);
-        !self.policies.is_synced() || policies.iter().any(|policy| policy.spec.pod_selector.matches(labels))
+        !self.policies.is_synced()
+            || policies.iter().any(|policy| policy.spec.pod_selector.matches(labels))
     }
 
-    /// Waits until the rules are applied for a pod that has an IP but has not started. Returns `false` on timeout, and the caller
-    /// may retry.
+    /// Waits until the rules are applied for a pod that has an IP but has not started. Returns
+    /// `false` on timeout, and the caller may retry.
     pub async fn isolate(&self, pod: Pod) -> bool {
         let addresses: Vec<IpAddr> = pod.addresses().collect();
         if addresses.is_empty() {
@@ -157,7 +172,9 @@ impl Policies {
         self.announced.lock().insert(key.clone(), (Arc::new(pod), Instant::now()));
         self.pending.record_pod(key.clone());
         let mut covered = self.covered.subscribe();
-        let is_covered = covered.wait_for(|covered| addresses.iter().all(|address| covered.contains(&(key.clone(), *address))));
+        let is_covered = covered.wait_for(|covered| {
+            addresses.iter().all(|address| covered.contains(&(key.clone(), *address)))
+        });
         tokio::time::timeout(ISOLATION_MAX, is_covered).await.is_ok()
     }
 
@@ -170,10 +187,12 @@ impl Policies {
         }
     }
 
-    /// The sync loop. `apply` runs an nftables script, and `period` is the interval for checking that the tables still exist.
+    /// The sync loop. `apply` runs an nftables script, and `period` is the interval for checking
+    /// that the tables still exist.
     async fn sync_loop(&self, apply: impl AsyncFn(String) -> Result<(), Error>, period: Duration) {
         self.policies.synced().await;
-        let mut tables: Vec<Table> = self.families.iter().map(|family| Table::new(*family, self.dns)).collect();
+        let mut tables: Vec<Table> =
+            self.families.iter().map(|family| Table::new(*family, self.dns)).collect();
         let mut around = None;
         let mut cache = Cache::new(&self.node, Vec::new(), Vec::new());
         let mut looks = nft::Checks::new(period);
@@ -183,7 +202,8 @@ impl Policies {
             // Pods and namespaces are watched only while a policy exists.
             let is_new = policies.is_empty() == around.is_some();
             if is_new {
-                around = if policies.is_empty() { None } else { Some(Reflectors::follow(self).await) };
+                around =
+                    if policies.is_empty() { None } else { Some(Reflectors::follow(self).await) };
             }
             changes.pods.extend(self.forget_announced(around.as_ref()));
             let is_whole = is_new || changes.needs_full_sync;
@@ -191,9 +211,15 @@ impl Policies {
                 cache = self.build_cache(policies, around.as_ref());
                 changes.pods = cache.keys();
             } else {
-                changes.pods.iter().for_each(|key| cache.set_pod(key, self.known(around.as_ref(), key)));
+                changes
+                    .pods
+                    .iter()
+                    .for_each(|key| cache.set_pod(key, self.known(around.as_ref(), key)));
             }
-            let mut script: String = tables.iter_mut().map(|table| table.change(&cache, &changes.pods, is_whole)).collect();
+            let mut script: String = tables
+                .iter_mut()
+                .map(|table| table.change(&cache, &changes.pods, is_whole))
+                .collect();
             if !script.is_empty() {
                 let held = tables.iter_mut().filter(|table| table.held == Some(true));
                 script.extend(held.map(|table| table.generation.renew(&name(table.family))));
@@ -201,14 +227,21 @@ impl Policies {
             if !script.is_empty()
                 && let Err(error) = apply(script).await
             {
-                tracing::warn!(%error, "the kernel rejected the network policy rules; rebuilding all of them");
+                tracing::warn!(
+                    %error,
+                    "the kernel rejected the network policy rules; rebuilding all of them",
+                );
                 tables.iter_mut().for_each(|table| table.held = None);
                 tokio::time::sleep(RETRY).await;
                 continue;
             }
             self.covered.send_replace(cache.covered());
-            let held =
-                tables.iter().map(|table| (name(table.family), (table.held == Some(true)).then_some(table.generation))).collect();
+            let held = tables
+                .iter()
+                .map(|table| {
+                    (name(table.family), (table.held == Some(true)).then_some(table.generation))
+                })
+                .collect();
             let lost = nft::wait(&self.pending.notify, held, rules::NEVER_EMPTY, &mut looks).await;
             for table in tables.iter_mut().filter(|table| lost.contains(&name(table.family))) {
                 table.held = None;
@@ -217,16 +250,21 @@ impl Policies {
         }
     }
 
-    /// Rebuilds the whole cache. Announced pods are included even if there are no policies, because `isolate` waits for them.
+    /// Rebuilds the whole cache. Announced pods are included even if there are no policies, because
+    /// `isolate` waits for them.
     fn build_cache(&self, policies: Vec<Arc<Policy>>, around: Option<&Reflectors>) -> Cache {
         let namespaces = around.map(|around| around.namespaces.list()).unwrap_or_default();
         let mut cache = Cache::new(&self.node, policies, namespaces);
         let known = around.map(|around| around.pods.entries()).unwrap_or_default();
-        let mut keys: BTreeSet<Key> = known.into_iter().map(|(key, _)| (key.namespace, key.name)).collect();
+        let mut keys: BTreeSet<Key> =
+            known.into_iter().map(|(key, _)| (key.namespace, key.name)).collect();
         keys.extend(self.announced.lock().keys().cloned());
         keys.iter().for_each(|key| cache.set_pod(key, self.known(around, key)));
         // `@dns` cannot collide with a real pod name.
-        cache.set_pod(&("kube-system".to_owned(), "@dns".to_owned()), vec![Arc::new(Pod::cluster_dns(self.dns))]);
+        cache.set_pod(
+            &("kube-system".to_owned(), "@dns".to_owned()),
+            vec![Arc::new(Pod::cluster_dns(self.dns))],
+        );
         cache
     }
 
@@ -237,13 +275,15 @@ impl Policies {
         of_api.into_iter().chain(announced).collect()
     }
 
-    /// Removes announced pods that have expired or whose IP is published in the API, and returns their keys.
+    /// Removes announced pods that have expired or whose IP is published in the API, and returns
+    /// their keys.
     fn forget_announced(&self, around: Option<&Reflectors>) -> Vec<Key> {
         let mut forgotten = Vec::new();
         self.announced.lock().retain(|key, (pod, since)| {
             let is_new = match around.and_then(|around| around.pods.get(&key.0, &key.1)) {
                 Some(known) if known.status.pod_ips.is_empty() => true,
-                // Compare the IPs, because the IPs in the API are stale after the pod's sandbox is recreated.
+                // Compare the IPs, because the IPs in the API are stale after the pod's sandbox is
+                // recreated.
                 Some(known) if known.status.pod_ips == pod.status.pod_ips => false,
                 _ => since.elapsed() < ANNOUNCED_MAX,
             };
@@ -263,15 +303,18 @@ struct Reflectors {
 
 impl Reflectors {
     /// Starts both reflectors and waits until they are synced.
-    async fn follow(Policies { client, pending: changes, policies, checkpoints, .. }: &Policies) -> Self {
-        // The pod and namespace checkpoints are not updated while no policy exists, so delete them unless the policies also come
-        // from a checkpoint.
+    async fn follow(
+        Policies { client, pending: changes, policies, checkpoints, .. }: &Policies,
+    ) -> Self {
+        // The pod and namespace checkpoints are not updated while no policy exists, so delete them
+        // unless the policies also come from a checkpoint.
         for resource in [PODS, NAMESPACES].into_iter().filter(|_| policies.is_listed()) {
             drop(tokio::fs::remove_file(checkpoint(checkpoints, resource)).await);
         }
         let cancel = CancellationToken::new();
         let pods = reflector(client, PODS, checkpoints, changes, on_pod_change, &cancel);
-        let namespaces = reflector(client, NAMESPACES, checkpoints, changes, request_full_sync, &cancel);
+        let namespaces =
+            reflector(client, NAMESPACES, checkpoints, changes, request_full_sync, &cancel);
         tokio::join!(pods.synced(), namespaces.synced());
         Self { pods, namespaces, _until_dropped: cancel.drop_guard() }
     }
@@ -306,7 +349,14 @@ fn reflector<T: PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static
     let changes = Arc::clone(changes);
     let on_change = move |change: &Change<T>| tell(&changes, change);
     let file = checkpoint(checkpoints, resource);
-    Reflector::start_with_checkpoint(client.clone(), resource, ReflectorOptions::default(), file, on_change, cancel.clone())
+    Reflector::start_with_checkpoint(
+        client.clone(),
+        resource,
+        ReflectorOptions::default(),
+        file,
+        on_change,
+        cancel.clone(),
+    )
 }
 
 fn checkpoint(directory: &Path, resource: ResourceKey) -> PathBuf {
@@ -336,8 +386,8 @@ impl Table {
         }
     }
 
-    /// Returns the script that brings the table to the desired state, or an empty string. `pods` are the changed pods, and
-    /// `is_whole` forces a full recomputation.
+    /// Returns the script that brings the table to the desired state, or an empty string. `pods`
+    /// are the changed pods, and `is_whole` forces a full recomputation.
     fn change(&mut self, cache: &Cache, pods: &BTreeSet<Key>, is_whole: bool) -> String {
         if is_whole {
             self.rules = Rules::new(self.family);
@@ -352,9 +402,17 @@ impl Table {
         if self.state.is_empty() {
             let table = name(self.family);
             let was_held = self.held.replace(false) != Some(false);
-            return if was_held { format!("add table {table}\ndelete table {table}\n") } else { String::new() };
+            return if was_held {
+                format!("add table {table}\ndelete table {table}\n")
+            } else {
+                String::new()
+            };
         }
-        if self.held.replace(true) == Some(true) { script } else { self.state.whole(&rules::base(self.family, self.dns)) }
+        if self.held.replace(true) == Some(true) {
+            script
+        } else {
+            self.state.whole(&rules::base(self.family, self.dns))
+        }
     }
 }
 

@@ -1,5 +1,5 @@
-//! Projections of NetworkPolicies, pods and namespaces: the fields that policy enforcement reads. A node receives only the pod
-//! fields that `apiserver/src/cache/policy_pod.rs` projects.
+//! Projections of NetworkPolicies, pods and namespaces: the fields that policy enforcement reads. A
+//! node receives only the pod fields that `apiserver/src/cache/policy_pod.rs` projects.
 
 use std::{
     collections::BTreeMap,
@@ -99,7 +99,14 @@ pub struct Selector(LabelSelector, Value);
 
 impl From<Value> for Selector {
     fn from(source: Value) -> Self {
-        Self(if source.is_null() { LabelSelector::default() } else { LabelSelector::from_value(&source) }, source)
+        Self(
+            if source.is_null() {
+                LabelSelector::default()
+            } else {
+                LabelSelector::from_value(&source)
+            },
+            source,
+        )
     }
 }
 
@@ -176,7 +183,8 @@ pub struct PodIp {
 }
 
 impl Pod {
-    /// Returns a synthetic CoreDNS pod for the node-local DNS server, so that policies can select it by the usual labels.
+    /// Returns a synthetic CoreDNS pod for the node-local DNS server, so that policies can select
+    /// it by the usual labels.
     #[must_use]
     pub fn cluster_dns(address: Ipv4Addr) -> Self {
         let port = |name: &str, protocol: &str, container_port| ContainerPort {
@@ -184,7 +192,8 @@ impl Pod {
             container_port,
             protocol: protocol.to_owned(),
         };
-        let ports = vec![port("dns", "UDP", 53), port("dns-tcp", "TCP", 53), port("metrics", "TCP", 9153)];
+        let ports =
+            vec![port("dns", "UDP", 53), port("dns-tcp", "TCP", 53), port("metrics", "TCP", 9153)];
         let metadata = Meta {
             name: "coredns".to_owned(),
             namespace: "kube-system".to_owned(),
@@ -192,14 +201,18 @@ impl Pod {
             ..Meta::default()
         };
         let spec = PodSpec { containers: vec![Container { ports }], ..PodSpec::default() };
-        let status = PodStatus { phase: "Running".to_owned(), pod_ips: vec![PodIp { ip: address.to_string() }] };
+        let status = PodStatus {
+            phase: "Running".to_owned(),
+            pod_ips: vec![PodIp { ip: address.to_string() }],
+        };
         Self { metadata, spec, status }
     }
 
     /// Returns the pod's IPs. Empty for terminated and host network pods.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         let ended = matches!(self.status.phase.as_str(), "Succeeded" | "Failed");
-        let ips = if ended || self.spec.host_network { &[] } else { self.status.pod_ips.as_slice() };
+        let ips =
+            if ended || self.spec.host_network { &[] } else { self.status.pod_ips.as_slice() };
         ips.iter().filter_map(|ip| ip.ip.parse().ok())
     }
 
@@ -218,7 +231,14 @@ impl Pod {
 
     /// Resolves a named port to its numbers.
     pub fn ports<'a>(&'a self, protocol: &'a str, name: &'a str) -> impl Iterator<Item = u16> + 'a {
-        let ports = self.spec.containers.iter().chain(&self.spec.init_containers).flat_map(|container| &container.ports);
-        ports.filter(move |port| port.name == name && port.protocol == protocol).map(|port| port.container_port)
+        let ports = self
+            .spec
+            .containers
+            .iter()
+            .chain(&self.spec.init_containers)
+            .flat_map(|container| &container.ports);
+        ports
+            .filter(move |port| port.name == name && port.protocol == protocol)
+            .map(|port| port.container_port)
     }
 }

@@ -1,7 +1,8 @@
-//! The nftables sets that policy rules match against: addresses and ports of the pods that a policy selects. Pure.
+//! The nftables sets that policy rules match against: addresses and ports of the pods that a policy
+//! selects. Pure.
 //!
-//! Given the sets that rules refer to, computes one pod's elements in all of them, so that adding, changing or removing a pod
-//! does not scan the other pods.
+//! Given the sets that rules refer to, computes one pod's elements in all of them, so that adding,
+//! changing or removing a pod does not scan the other pods.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -39,9 +40,15 @@ impl Members {
     #[must_use]
     pub fn name(&self) -> String {
         match self {
-            Self::InNamespace { namespace, pods } => format!("peers-{}", digest(&format!("in {namespace}: {pods}"))),
-            Self::Across { namespaces, pods } => format!("peers-{}", digest(&format!("where {namespaces}: {pods}"))),
-            Self::Ports { protocol, port } => format!("ports-{}", digest(&format!("{protocol} {port}"))),
+            Self::InNamespace { namespace, pods } => {
+                format!("peers-{}", digest(&format!("in {namespace}: {pods}")))
+            }
+            Self::Across { namespaces, pods } => {
+                format!("peers-{}", digest(&format!("where {namespaces}: {pods}")))
+            }
+            Self::Ports { protocol, port } => {
+                format!("ports-{}", digest(&format!("{protocol} {port}")))
+            }
         }
     }
 
@@ -64,9 +71,10 @@ impl Members {
     fn come_from(&self, place: &NamespaceState) -> bool {
         match self {
             Self::InNamespace { namespace, .. } => *namespace == place.name,
-            Self::Across { namespaces, .. } => {
-                place.namespace.as_ref().is_some_and(|namespace| namespaces.matches(&namespace.metadata.labels))
-            }
+            Self::Across { namespaces, .. } => place
+                .namespace
+                .as_ref()
+                .is_some_and(|namespace| namespaces.matches(&namespace.metadata.labels)),
             Self::Ports { .. } => true,
         }
     }
@@ -75,11 +83,14 @@ impl Members {
     fn elements(&self, pod: &Pod, family: Family) -> Vec<String> {
         let Some(address) = pod.address(family) else { return Vec::new() };
         match self {
-            Self::InNamespace { pods, .. } | Self::Across { pods, .. } => {
-                pods.matches(&pod.metadata.labels).then(|| address.to_string()).into_iter().collect()
-            }
+            Self::InNamespace { pods, .. } | Self::Across { pods, .. } => pods
+                .matches(&pod.metadata.labels)
+                .then(|| address.to_string())
+                .into_iter()
+                .collect(),
             Self::Ports { protocol, port } => {
-                let element = |number| format!("{address} . {} . {number}", protocol.to_lowercase());
+                let element =
+                    |number| format!("{address} . {} . {number}", protocol.to_lowercase());
                 pod.ports(protocol, port).map(element).collect()
             }
         }
@@ -89,8 +100,9 @@ impl Members {
     pub fn pods<'a>(&'a self, cache: &'a Cache, family: Family) -> impl Iterator<Item = Key> + 'a {
         let places = cache.namespaces().filter(move |place| self.come_from(place));
         places.flat_map(move |place| {
-            let meant =
-                place.pods.iter().filter(move |(_, known)| known.iter().any(|pod| !self.elements(pod, family).is_empty()));
+            let meant = place.pods.iter().filter(move |(_, known)| {
+                known.iter().any(|pod| !self.elements(pod, family).is_empty())
+            });
             meant.map(move |(name, _)| (place.name.clone(), name.clone()))
         })
     }
@@ -110,7 +122,9 @@ impl Sets {
     /// Adds a reference to a set. Returns true if it is the first.
     pub fn acquire(&mut self, name: &str, members: &Members) -> bool {
         let near = self.0.entry(members.home().to_owned()).or_default();
-        let set = near.entry(name.to_owned()).or_insert_with(|| Set { members: members.clone(), users: 0 });
+        let set = near
+            .entry(name.to_owned())
+            .or_insert_with(|| Set { members: members.clone(), users: 0 });
         set.users += 1;
         set.users == 1
     }

@@ -37,19 +37,24 @@ fn policy(spec: Value) -> Value {
     json!({"metadata": {"namespace": "shop", "name": "p"}, "spec": spec})
 }
 
-/// Returns node `a`'s fragments under these policies. `shop/web` and `shop/db` run on `a`, and `else/web` on `b`.
+/// Returns node `a`'s fragments under these policies. `shop/web` and `shop/db` run on `a`, and
+/// `else/web` on `b`.
 fn of(policies: &[Value]) -> BTreeMap<Key, Fragment> {
     of_family(policies, Family::V4)
 }
 
 fn of_family(policies: &[Value], family: Family) -> BTreeMap<Key, Fragment> {
-    let pods =
-        [pod("shop", "web", "a", "10.244.0.2"), pod("shop", "db", "a", "10.244.0.3"), pod("else", "web", "b", "10.244.1.2")];
+    let pods = [
+        pod("shop", "web", "a", "10.244.0.2"),
+        pod("shop", "db", "a", "10.244.0.3"),
+        pod("else", "web", "b", "10.244.1.2"),
+    ];
     wanted(&cache_of(policies, &pods), family)
 }
 
 fn cache_of(policies: &[Value], pods: &[Value]) -> Cache {
-    let namespaces = ["shop", "else"].map(|name| json!({"metadata": {"name": name, "labels": {"name": name}}}));
+    let namespaces =
+        ["shop", "else"].map(|name| json!({"metadata": {"name": name, "labels": {"name": name}}}));
     let mut cache = Cache::new("a", read(policies), read(&namespaces));
     for pod in read::<Pod>(pods) {
         cache.set_pod(&(pod.metadata.namespace.clone(), pod.metadata.name.clone()), vec![pod]);
@@ -68,9 +73,15 @@ fn rules_of(all: &BTreeMap<Key, Fragment>, pod: &str) -> Vec<String> {
     let chains = &all[&("shop".to_owned(), pod.to_owned())].chains;
     let mut text = chains.values().next().unwrap().join("\n");
     for (_, name) in all.keys().filter(|(namespace, _)| namespace.is_empty()) {
-        let elements = all.values().flat_map(|fragment| fragment.elements.keys()).filter(|(set, _)| set == name);
+        let elements = all
+            .values()
+            .flat_map(|fragment| fragment.elements.keys())
+            .filter(|(set, _)| set == name);
         let members: BTreeSet<&str> = elements.map(|(_, member)| member.as_str()).collect();
-        text = text.replace(&format!("@{name}"), &format!("[{}]", members.into_iter().collect::<Vec<_>>().join(" ")));
+        text = text.replace(
+            &format!("@{name}"),
+            &format!("[{}]", members.into_iter().collect::<Vec<_>>().join(" ")),
+        );
     }
     text.lines().map(str::to_owned).collect()
 }
@@ -82,28 +93,44 @@ fn check(spec: Value, wanted: &[&str]) {
 #[test]
 fn pod_selected_by_no_policy_gets_no_rules() {
     assert!(of(&[]).is_empty());
-    let all = of(&[policy(json!({"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Ingress"]}))]);
+    let all = of(&[policy(
+        json!({"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Ingress"]}),
+    )]);
     assert_eq!(all.len(), 1, "{all:?}");
-    let elements: Vec<String> =
-        all.values().flat_map(|one| one.elements.keys()).map(|(map, key)| format!("{map} {key}")).collect();
+    let elements: Vec<String> = all
+        .values()
+        .flat_map(|one| one.elements.keys())
+        .map(|(map, key)| format!("{map} {key}"))
+        .collect();
     assert_eq!(elements, ["arriving 10.244.0.3", "selves 10.244.0.3 . 10.244.0.3"]);
     assert_eq!(rules_of(&all, "db"), ["drop"]);
 }
 
 #[test]
 fn ingress_rules_match_peers_and_ports() {
-    let ingress = |rule: Value| json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [rule]});
+    let ingress =
+        |rule: Value| json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [rule]});
     check(ingress(json!({})), &["accept", "drop"]);
     let web = json!({"matchLabels": {"app": "web"}});
-    check(ingress(json!({"from": [{"podSelector": web}]})), &["ip saddr [10.244.0.2] accept", "drop"]);
+    check(
+        ingress(json!({"from": [{"podSelector": web}]})),
+        &["ip saddr [10.244.0.2] accept", "drop"],
+    );
     check(
         ingress(json!({"from": [{"podSelector": web, "namespaceSelector": {}}]})),
         &["ip saddr [10.244.0.2 10.244.1.2] accept", "drop"],
     );
-    let elsewhere = json!({"matchExpressions": [{"key": "name", "operator": "NotIn", "values": ["shop"]}]});
-    check(ingress(json!({"from": [{"namespaceSelector": elsewhere}]})), &["ip saddr [10.244.1.2] accept", "drop"]);
-    let ports =
-        json!([{"protocol": "TCP", "port": 80}, {"protocol": "UDP", "port": 1000, "endPort": 2000}, {"protocol": "SCTP"}]);
+    let elsewhere =
+        json!({"matchExpressions": [{"key": "name", "operator": "NotIn", "values": ["shop"]}]});
+    check(
+        ingress(json!({"from": [{"namespaceSelector": elsewhere}]})),
+        &["ip saddr [10.244.1.2] accept", "drop"],
+    );
+    let ports = json!([
+        {"protocol": "TCP", "port": 80},
+        {"protocol": "UDP", "port": 1000, "endPort": 2000},
+        {"protocol": "SCTP"},
+    ]);
     check(
         ingress(json!({"ports": ports})),
         &[
@@ -124,14 +151,20 @@ fn single_port_range_is_written_as_one_port() {
 
 #[test]
 fn egress_rules_match_the_destination() {
-    let block = json!({"cidr": "10.0.0.0/8", "except": ["10.3.0.0/16", "10.1.0.0/16", "10.1.2.0/24"]});
+    let block =
+        json!({"cidr": "10.0.0.0/8", "except": ["10.3.0.0/16", "10.1.0.0/16", "10.1.2.0/24"]});
     let six = json!({"ipBlock": {"cidr": "2001:db8::/32"}});
     let to = json!([{"ipBlock": block}, six, {"podSelector": {"matchLabels": {"app": "web"}}}]);
     check(
-        json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"to": to, "ports": [{"protocol": "TCP", "port": "http"}]}]}),
+        json!({
+            "podSelector": {},
+            "policyTypes": ["Egress"],
+            "egress": [{"to": to, "ports": [{"protocol": "TCP", "port": "http"}]}],
+        }),
         &[
-            "ip daddr 10.0.0.0/8 ip daddr != { 10.1.0.0/16, 10.3.0.0/16 } ip daddr . meta l4proto . th dport \
-             [10.244.0.2 . tcp . 8080 10.244.0.3 . tcp . 8080 10.244.1.2 . tcp . 8080] accept",
+            "ip daddr 10.0.0.0/8 ip daddr != { 10.1.0.0/16, 10.3.0.0/16 } ip daddr . meta l4proto \
+             . th dport [10.244.0.2 . tcp . 8080 10.244.0.3 . tcp . 8080 10.244.1.2 . tcp . 8080] \
+             accept",
             "ip daddr [10.244.0.2] ip daddr . meta l4proto . th dport \
              [10.244.0.2 . tcp . 8080 10.244.0.3 . tcp . 8080 10.244.1.2 . tcp . 8080] accept",
             "drop",
@@ -141,14 +174,29 @@ fn egress_rules_match_the_destination() {
 
 #[test]
 fn rule_count_is_linear_in_peers_and_ports() {
-    let blocks: Vec<Value> = (0..100).map(|number| json!({"ipBlock": {"cidr": format!("10.0.{number}.0/24")}})).collect();
-    let ports: Vec<Value> = (1..=100).map(|number| json!({"protocol": "TCP", "port": number})).collect();
-    let spec = json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{"from": blocks, "ports": ports}]});
+    let blocks: Vec<Value> = (0..100)
+        .map(|number| json!({"ipBlock": {"cidr": format!("10.0.{number}.0/24")}}))
+        .collect();
+    let ports: Vec<Value> =
+        (1..=100).map(|number| json!({"protocol": "TCP", "port": number})).collect();
+    let spec = json!({
+        "podSelector": {},
+        "policyTypes": ["Ingress"],
+        "ingress": [{"from": blocks, "ports": ports}],
+    });
     let all = of(&[policy(spec)]);
     let chains = &all[&("shop".to_owned(), "db".to_owned())].chains;
     assert_eq!(chains.values().map(Vec::len).collect::<Vec<_>>(), [101, 100]);
-    let jump = rules_of(&all, "db")[7].rsplit_once("jump ").map(|(peer, chain)| (peer.to_owned(), chains[chain][79].clone()));
-    assert_eq!(jump, Some(("ip saddr 10.0.7.0/24 ".to_owned(), "meta l4proto tcp th dport 80 accept".to_owned())));
+    let jump = rules_of(&all, "db")[7]
+        .rsplit_once("jump ")
+        .map(|(peer, chain)| (peer.to_owned(), chains[chain][79].clone()));
+    assert_eq!(
+        jump,
+        Some((
+            "ip saddr 10.0.7.0/24 ".to_owned(),
+            "meta l4proto tcp th dport 80 accept".to_owned()
+        ))
+    );
 }
 
 #[test]
@@ -157,19 +205,26 @@ fn rules_use_only_addresses_and_cidrs_of_their_ip_family() {
     let from = json!([blocks[0], blocks[1], {"podSelector": {"matchLabels": {"app": "web"}}}]);
     let spec = json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{"from": from}]});
     let all = of_family(&[policy(spec)], Family::V6);
-    assert_eq!(rules_of(&all, "db"), ["ip6 saddr 2001:db8::/32 accept", "ip6 saddr [fd00::2] accept", "drop"]);
+    assert_eq!(
+        rules_of(&all, "db"),
+        ["ip6 saddr 2001:db8::/32 accept", "ip6 saddr [fd00::2] accept", "drop"]
+    );
 }
 
 #[test]
 fn policies_are_additive() {
     let one = |name: &str, port: u16| {
         let ingress = json!([{"ports": [{"protocol": "TCP", "port": port}]}]);
-        let mut policy = policy(json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": ingress}));
+        let mut policy =
+            policy(json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": ingress}));
         policy["metadata"]["name"] = json!(name);
         policy
     };
     let all = of(&[one("first", 80), one("second", 81)]);
-    assert_eq!(rules_of(&all, "web"), ["meta l4proto tcp th dport 80 accept", "meta l4proto tcp th dport 81 accept", "drop"]);
+    assert_eq!(
+        rules_of(&all, "web"),
+        ["meta l4proto tcp th dport 80 accept", "meta l4proto tcp th dport 81 accept", "drop"]
+    );
 }
 
 #[test]
@@ -191,14 +246,20 @@ fn only_policy_relevant_pod_changes_trigger_a_sync() {
         other
     };
     let check = |old: Option<&Value>, new: Option<&Value>, wanted: bool| {
-        let read = |pod: Option<&Value>| pod.map(|pod| Arc::new(serde_json::from_value(pod.clone()).unwrap()));
+        let read = |pod: Option<&Value>| {
+            pod.map(|pod| Arc::new(serde_json::from_value(pod.clone()).unwrap()))
+        };
         let change = Change { key: ObjectKey::new("shop", "web"), old: read(old), new: read(new) };
         assert_eq!(is_relevant(&change), wanted, "{old:?} {new:?}");
     };
     let new = with("status", "podIPs", json!([]));
     check(None, Some(&new), false);
     check(Some(&new), Some(&running), true);
-    check(Some(&running), Some(&with("metadata", "deletionTimestamp", json!("2026-01-01T00:00:00Z"))), false);
+    check(
+        Some(&running),
+        Some(&with("metadata", "deletionTimestamp", json!("2026-01-01T00:00:00Z"))),
+        false,
+    );
     check(Some(&running), Some(&with("metadata", "labels", json!({"app": "db"}))), true);
     check(Some(&running), Some(&with("status", "phase", json!("Failed"))), true);
     check(Some(&running), None, true);
@@ -206,24 +267,41 @@ fn only_policy_relevant_pod_changes_trigger_a_sync() {
 
 #[test]
 fn node_local_dns_is_selected_by_the_kube_dns_labels() {
-    let to = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}}});
+    let to =
+        json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}}});
     let egress = json!([{"to": [to], "ports": [{"protocol": "UDP", "port": "dns"}]}]);
-    let policies = [policy(json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": egress}))];
+    let policies =
+        [policy(json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": egress}))];
     let namespace = json!({"metadata": {"name": "kube-system"}});
     let mut cache = Cache::new("a", read(&policies), read(&[namespace]));
     let names = Pod::cluster_dns(DNS);
     for pod in [names, serde_json::from_value(pod("shop", "web", "a", "10.244.0.2")).unwrap()] {
-        cache.set_pod(&(pod.metadata.namespace.clone(), pod.metadata.name.clone()), vec![Arc::new(pod)]);
+        cache.set_pod(
+            &(pod.metadata.namespace.clone(), pod.metadata.name.clone()),
+            vec![Arc::new(pod)],
+        );
     }
     let rules = rules_of(&wanted(&cache, Family::V4), "web");
-    assert_eq!(rules, ["ip daddr [10.96.0.10] ip daddr . meta l4proto . th dport [10.96.0.10 . udp . 53] accept", "drop"]);
+    assert_eq!(
+        rules,
+        [
+            "ip daddr [10.96.0.10] ip daddr . meta l4proto . th dport [10.96.0.10 . udp . 53] \
+             accept",
+            "drop"
+        ]
+    );
 }
 
 /// Policies that use pod selectors, namespace selectors and named ports.
 fn selective() -> Vec<Value> {
     let app = |name: &str| json!({"matchLabels": {"app": name}});
-    let ingress = json!([{"from": [{"podSelector": app("web")}], "ports": [{"protocol": "TCP", "port": "http"}]}]);
-    let egress = json!([{"to": [{"namespaceSelector": {"matchLabels": {"name": "else"}}, "podSelector": app("db")}]}]);
+    let ingress = json!([{
+        "from": [{"podSelector": app("web")}],
+        "ports": [{"protocol": "TCP", "port": "http"}],
+    }]);
+    let egress = json!([{
+        "to": [{"namespaceSelector": {"matchLabels": {"name": "else"}}, "podSelector": app("db")}],
+    }]);
     vec![
         policy(json!({"podSelector": app("db"), "policyTypes": ["Ingress"], "ingress": ingress})),
         policy(json!({"podSelector": app("web"), "policyTypes": ["Egress"], "egress": egress})),
@@ -258,7 +336,10 @@ struct UnresponsiveApi;
 
 #[async_trait]
 impl Transport for UnresponsiveApi {
-    async fn send(&self, _: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, kontiki_client::error::Error> {
+    async fn send(
+        &self,
+        _: http::Request<Bytes>,
+    ) -> Result<http::Response<ResponseBody>, kontiki_client::error::Error> {
         std::future::pending().await
     }
 }
@@ -268,18 +349,29 @@ struct OnePod;
 
 #[async_trait]
 impl Transport for OnePod {
-    async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, kontiki_client::error::Error> {
+    async fn send(
+        &self,
+        request: http::Request<Bytes>,
+    ) -> Result<http::Response<ResponseBody>, kontiki_client::error::Error> {
         if request.uri().query().is_some_and(|query| query.contains("watch=")) {
             return UnresponsiveApi.send(request).await;
         }
-        let items = if request.uri().path().ends_with("/pods") { vec![pod("shop", "db", "a", "10.244.0.3")] } else { vec![] };
+        let items = if request.uri().path().ends_with("/pods") {
+            vec![pod("shop", "db", "a", "10.244.0.3")]
+        } else {
+            vec![]
+        };
         let list = json!({"metadata": {"resourceVersion": "1"}, "items": items}).to_string();
-        Ok(http::Response::new(Full::new(Bytes::from(list)).map_err(|never| match never {}).boxed_unsync()))
+        Ok(http::Response::new(
+            Full::new(Bytes::from(list)).map_err(|never| match never {}).boxed_unsync(),
+        ))
     }
 }
 
 fn proxier(api: impl Transport, policies: &[Value]) -> Policies {
-    let known = read::<Policy>(policies).into_iter().map(|policy| (ObjectKey::new("shop", "p"), Policy::clone(&policy)));
+    let known = read::<Policy>(policies)
+        .into_iter()
+        .map(|policy| (ObjectKey::new("shop", "p"), Policy::clone(&policy)));
     Policies {
         // The temporary directory is deleted immediately, so no checkpoints are saved.
         checkpoints: tempfile::tempdir().unwrap().path().to_owned(),
@@ -307,15 +399,20 @@ async fn isolation_succeeds(policies: &[Value]) -> bool {
 #[tokio::test(start_paused = true)]
 async fn new_pod_waits_for_the_api_only_if_policies_exist() {
     assert!(isolation_succeeds(&[]).await);
-    assert!(!isolation_succeeds(&[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]).await);
+    assert!(
+        !isolation_succeeds(&[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))])
+            .await
+    );
 }
 
 #[test]
 #[ignore = "needs root"]
 fn flushed_policy_rules_are_restored() {
     in_a_namespace(|| async {
-        let proxier = proxier(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
-        let keep = proxier.sync_loop(async |script| nft::apply(&script).await, Duration::from_millis(50));
+        let proxier =
+            proxier(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
+        let keep =
+            proxier.sync_loop(async |script| nft::apply(&script).await, Duration::from_millis(50));
         flush_once("ip kontiki-policies", keep).await;
     });
 }
@@ -324,8 +421,10 @@ fn flushed_policy_rules_are_restored() {
 #[ignore = "needs root"]
 fn flushed_policy_rules_are_restored_under_constant_churn() {
     in_a_namespace(|| async {
-        let proxier = proxier(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
-        let keep = proxier.sync_loop(async |script| nft::apply(&script).await, Duration::from_millis(200));
+        let proxier =
+            proxier(OnePod, &[policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))]);
+        let keep =
+            proxier.sync_loop(async |script| nft::apply(&script).await, Duration::from_millis(200));
         // Queue another change after every sync.
         let mut rounds = proxier.covered.subscribe();
         let churn = async {
@@ -347,24 +446,46 @@ fn kernel_accepts_every_kind_of_policy() {
     let odd = json!({"ipBlock": {"cidr": "010.0.0.0/08", "except": ["10.1.2.3/016"]}});
     let parts: Vec<String> = (0..100).map(|number| format!("11.{number}.0.0/17")).collect();
     let many = json!({"ipBlock": {"cidr": "11.0.0.0/8", "except": parts}});
-    let from = json!([{"podSelector": {}}, {"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.0.0.0/8"]}}, odd, many]);
-    let ports = json!([{"protocol": "TCP", "port": "http"}, {"protocol": "UDP", "port": 1, "endPort": 9}, {"protocol": "SCTP"}]);
+    let from = json!([
+        {"podSelector": {}},
+        {"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.0.0.0/8"]}},
+        odd,
+        many,
+    ]);
+    let ports = json!([
+        {"protocol": "TCP", "port": "http"},
+        {"protocol": "UDP", "port": 1, "endPort": 9},
+        {"protocol": "SCTP"},
+    ]);
     let both = json!([{"from": from, "ports": ports}]);
-    let spec = json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"], "ingress": both, "egress": both});
+    let spec = json!({
+        "podSelector": {},
+        "policyTypes": ["Ingress", "Egress"],
+        "ingress": both,
+        "egress": both,
+    });
     let mut tables = [Table::new(Family::V4, DNS), Table::new(Family::V6, DNS)];
     let steps: Vec<String> = [
         vec![policy(json!({"podSelector": {}, "policyTypes": ["Ingress"]}))],
         vec![policy(spec)],
-        vec![policy(json!({"podSelector": {"matchLabels": {"app": "web"}}, "policyTypes": ["Egress"], "egress": [{}]}))],
+        vec![policy(json!({
+            "podSelector": {"matchLabels": {"app": "web"}},
+            "policyTypes": ["Egress"],
+            "egress": [{}],
+        }))],
         vec![],
     ]
     .iter()
     .map(|policies| {
-        let cache = cache_of(policies, &[pod("shop", "web", "a", "10.244.0.2"), pod("shop", "db", "a", "10.244.0.3")]);
+        let cache = cache_of(
+            policies,
+            &[pod("shop", "web", "a", "10.244.0.2"), pod("shop", "db", "a", "10.244.0.3")],
+        );
         tables.iter_mut().map(|table| table.change(&cache, &cache.keys(), true)).collect()
     })
     .collect();
-    let later: String = steps[1..].iter().map(|step| format!("nft -f - <<'END'\n{step}END\n")).collect();
+    let later: String =
+        steps[1..].iter().map(|step| format!("nft -f - <<'END'\n{step}END\n")).collect();
     let left = in_a_kernel(&steps[0], &format!("{later}nft list tables"));
     assert_eq!(left, "");
 }

@@ -44,12 +44,14 @@ pub(super) async fn run(options: &Options, sources: Sources<'_>, cancel: &Cancel
     let mut arbiter = Arbiter { options, sources, services: BTreeMap::new(), pods: None };
     tokio::join!(arbiter.sources.proxier.services_synced(), arbiter.sources.node.synced());
     drop(tokio::time::timeout(SYNC_TIMEOUT, arbiter.sources.table.synced()).await);
-    if options.ports.current().is_none_or(|ledger| ledger.claims().any(|claim| claim.kind.is_pod())) {
+    if options.ports.current().is_none_or(|ledger| ledger.claims().any(|claim| claim.kind.is_pod()))
+    {
         options.ports.watch_pods();
     }
     // Sockets, addresses and the end of a delay cause no notification.
     let mut next_poll = Some(Instant::now());
-    // A cancelled reflector ends the wait without a list, and its empty cache would release every port.
+    // A cancelled reflector ends the wait without a list, and its empty cache would release every
+    // port.
     while !cancel.is_cancelled() {
         let changes = std::mem::take(&mut *options.ports.changes.lock());
         let mut is_due = changes.has_other || next_poll.is_some_and(|at| at <= Instant::now());
@@ -61,7 +63,10 @@ pub(super) async fn run(options: &Options, sources: Sources<'_>, cancel: &Cancel
             is_due = true;
         }
         if is_due && !cancel.is_cancelled() {
-            let result = arbiter.decide().await.map_err(|error| format!("cannot read the machine's listening ports: {error}"));
+            let result = arbiter
+                .decide()
+                .await
+                .map_err(|error| format!("cannot read the machine's listening ports: {error}"));
             let is_stable = options.failures.record(Part::Sockets, result).unwrap_or(false);
             next_poll = (!is_stable).then(|| Instant::now() + super::interval());
         }
@@ -75,10 +80,15 @@ pub(super) async fn run(options: &Options, sources: Sources<'_>, cancel: &Cancel
 }
 
 fn watch_pods(options: &Options, cancel: &CancellationToken) -> Reflector<Pod> {
-    let own = ReflectorOptions { field_selector: format!("spec.nodeName={}", options.node_name), ..ReflectorOptions::default() };
+    let own = ReflectorOptions {
+        field_selector: format!("spec.nodeName={}", options.node_name),
+        ..ReflectorOptions::default()
+    };
     let ports = Arc::clone(&options.ports);
     let on_change = move |change: &Change<Pod>| {
-        if change.old != change.new && change.old.iter().chain(&change.new).any(|pod| !pod.0.is_empty()) {
+        if change.old != change.new
+            && change.old.iter().chain(&change.new).any(|pod| !pod.0.is_empty())
+        {
             ports.claims_changed();
         }
     };
@@ -97,26 +107,42 @@ impl Arbiter<'_> {
         let own = self.own_addresses();
         let mut has_changed = false;
         for key in changed {
-            let claims = self.sources.proxier.service(&key).map(|service| claims::of_service(&service, &own)).unwrap_or_default();
+            let claims = self
+                .sources
+                .proxier
+                .service(&key)
+                .map(|service| claims::of_service(&service, &own))
+                .unwrap_or_default();
             has_changed |= self.services.remove(&key).unwrap_or_default() != claims;
             self.services.extend((!claims.is_empty()).then_some((key, claims)));
         }
         has_changed
     }
 
-    /// Removes the claims on external IPs that are not this node's. Returns those that belong to no node. Another node's address
-    /// gets no rule here, so that its traffic reaches that node's ledger.
-    fn remove_foreign_addresses(&self, claims: &mut Vec<Claim>, previous: &Ledger) -> BTreeSet<IpAddr> {
+    /// Removes the claims on external IPs that are not this node's. Returns those that belong to no
+    /// node. Another node's address gets no rule here, so that its traffic reaches that node's
+    /// ledger.
+    fn remove_foreign_addresses(
+        &self,
+        claims: &mut Vec<Claim>,
+        previous: &Ledger,
+    ) -> BTreeSet<IpAddr> {
         let own = self.own_addresses();
         let nodes = self.options.all_node_addresses.borrow().clone();
         let mut remote = BTreeSet::new();
         claims.retain(|claim| {
-            let (Kind::ExternalIp, Scope::Address(address)) = (claim.kind, claim.scope) else { return true };
+            let (Kind::ExternalIp, Scope::Address(address)) = (claim.kind, claim.scope) else {
+                return true;
+            };
             // The servers' VIP can move here at any time.
-            let is_vip = self.options.reserved.servers.contains(&address) && !nodes.contains(&address);
+            let is_vip =
+                self.options.reserved.servers.contains(&address) && !nodes.contains(&address);
             let is_here = own.contains(&address) || is_vip || sockets::is_local(address);
-            let is_known_remote =
-                if nodes.is_empty() { previous.remote_addresses.contains(&address) } else { !nodes.contains(&address) };
+            let is_known_remote = if nodes.is_empty() {
+                previous.remote_addresses.contains(&address)
+            } else {
+                !nodes.contains(&address)
+            };
             remote.extend((!is_here && is_known_remote).then_some(address));
             is_here
         });
@@ -129,13 +155,21 @@ impl Arbiter<'_> {
             return recorded.cloned().collect();
         }
         let records = self.sources.table.list();
-        let users = records.iter().flat_map(|record| record.ports.iter().map(|port| (*port, record.namespace.as_str())));
+        let users = records
+            .iter()
+            .flat_map(|record| record.ports.iter().map(|port| (*port, record.namespace.as_str())));
         let mut claims = claims::of_ingress(users);
-        // The proxy keeps a port until it has closed the socket, which would otherwise be taken for a program's.
+        // The proxy keeps a port until it has closed the socket, which would otherwise be taken for
+        // a program's.
         let served = self.sources.served.borrow().clone();
-        let is_open = |claim: &&Claim| served.as_ref().is_none_or(|served| served.contains(&claim.port.number));
-        let closing: Vec<_> =
-            recorded.filter(is_open).filter(|old| claims.iter().all(|new| new.port != old.port)).cloned().collect();
+        let is_open = |claim: &&Claim| {
+            served.as_ref().is_none_or(|served| served.contains(&claim.port.number))
+        };
+        let closing: Vec<_> = recorded
+            .filter(is_open)
+            .filter(|old| claims.iter().all(|new| new.port != old.port))
+            .cloned()
+            .collect();
         claims.extend(closing);
         claims
     }
@@ -143,7 +177,8 @@ impl Arbiter<'_> {
     /// Returns whether the ledger stays valid until a claim changes.
     async fn decide(&self) -> io::Result<bool> {
         let current = self.options.ports.current();
-        let is_complete = self.sources.table.is_synced() && self.pods.as_ref().is_none_or(Reflector::is_synced);
+        let is_complete =
+            self.sources.table.is_synced() && self.pods.as_ref().is_none_or(Reflector::is_synced);
         if current.is_none() && !is_complete {
             return Ok(false);
         }
@@ -158,7 +193,8 @@ impl Arbiter<'_> {
         }
         let undecided = previous.undecided_ports(&claims);
         if !undecided.is_empty() {
-            let programs = tokio::task::spawn_blocking(move || sockets::listening(&undecided)).await??;
+            let programs =
+                tokio::task::spawn_blocking(move || sockets::listening(&undecided)).await??;
             // Neither Services nor host ports capture the address of the cluster DNS.
             let dns = Scope::Address(self.options.dns_address.into());
             claims.extend(programs.into_iter().filter(|claim| claim.scope != dns));
@@ -167,8 +203,11 @@ impl Arbiter<'_> {
         ledger.remote_addresses = remote_addresses;
         let is_stable = is_complete && !has_external_ips && ledger.is_stable();
         if current.as_deref() != Some(&ledger) {
-            let is_affected = |claim: &Claim| current.as_ref().is_none_or(|old| old.permits(claim) != ledger.permits(claim));
-            let affected = self.services.iter().filter(|(_, claims)| claims.iter().any(is_affected));
+            let is_affected = |claim: &Claim| {
+                current.as_ref().is_none_or(|old| old.permits(claim) != ledger.permits(claim))
+            };
+            let affected =
+                self.services.iter().filter(|(_, claims)| claims.iter().any(is_affected));
             let keys: Vec<_> = affected.map(|(key, _)| key.clone()).collect();
             self.options.ports.ledger.send_replace(Some(Arc::new(ledger)));
             self.sources.proxier.ports_changed(keys);

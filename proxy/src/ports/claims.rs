@@ -55,8 +55,9 @@ impl Scope {
     }
 }
 
-/// In order of precedence among claims that a node sees at the same time, as a new node does. The controllers grant a LoadBalancer
-/// port or a listener only if no kind after it had the port on the other nodes.
+/// In order of precedence among claims that a node sees at the same time, as a new node does. The
+/// controllers grant a LoadBalancer port or a listener only if no kind after it had the port on the
+/// other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kind {
     /// A socket of a program of the machine.
@@ -68,7 +69,8 @@ pub enum Kind {
     HostPort,
     /// A `containerPort` of a pod with `hostNetwork`.
     HostNetwork,
-    /// A LoadBalancer port that the controller has not granted. It is never held, but its conflicts are reported.
+    /// A LoadBalancer port that the controller has not granted. It is never held, but its conflicts
+    /// are reported.
     PendingLoadBalancer,
 }
 
@@ -83,7 +85,8 @@ pub struct Claim {
     pub port: Port,
     pub scope: Scope,
     pub kind: Kind,
-    /// For the ingress proxy, the namespace of all its routes on the port, if there is only one. Empty for a program.
+    /// For the ingress proxy, the namespace of all its routes on the port, if there is only one.
+    /// Empty for a program.
     pub namespace: String,
     /// The name of the Service or the pod.
     pub name: String,
@@ -104,7 +107,14 @@ impl Claim {
     }
 
     fn of_object(meta: &Meta, kind: Kind, port: Port, scope: Scope) -> Self {
-        Self { port, scope, kind, namespace: meta.namespace.clone(), name: meta.name.clone(), uid: meta.uid.clone() }
+        Self {
+            port,
+            scope,
+            kind,
+            namespace: meta.namespace.clone(),
+            name: meta.name.clone(),
+            uid: meta.uid.clone(),
+        }
     }
 
     pub(super) fn owner(&self) -> Owner<'_> {
@@ -127,15 +137,22 @@ impl Claim {
     }
 }
 
-/// `own` are the node's internal and external addresses. The result has a claim for every external IP, wherever it is.
+/// `own` are the node's internal and external addresses. The result has a claim for every external
+/// IP, wherever it is.
 #[must_use]
 pub fn of_service(service: &Service, own: &[IpAddr]) -> Vec<Claim> {
     let mut claims = Vec::new();
-    let mut add = |kind, port: Port, scope| claims.push(Claim::of_object(&service.metadata, kind, port, scope));
+    let mut add = |kind, port: Port, scope| {
+        claims.push(Claim::of_object(&service.metadata, kind, port, scope))
+    };
     let ingress = &service.status.load_balancer.ingress;
-    let is_assigned_here = ingress.iter().any(|entry| entry.ip.parse().is_ok_and(|address: IpAddr| own.contains(&address)));
+    let is_assigned_here = ingress
+        .iter()
+        .any(|entry| entry.ip.parse().is_ok_and(|address: IpAddr| own.contains(&address)));
     let is_managed = service.has_node_addresses_condition();
-    let is_pending = service.spec.r#type == "LoadBalancer" && service.spec.load_balancer_class.is_none() && ingress.is_empty();
+    let is_pending = service.spec.r#type == "LoadBalancer"
+        && service.spec.load_balancer_class.is_none()
+        && ingress.is_empty();
     for spec in &service.spec.ports {
         let port = Port::new(&spec.protocol, spec.port);
         if spec.node_port != 0 {
@@ -144,9 +161,14 @@ pub fn of_service(service: &Service, own: &[IpAddr]) -> Vec<Claim> {
         for address in service.spec.external_ips.iter().filter_map(|text| text.parse().ok()) {
             add(Kind::ExternalIp, port.clone(), Scope::Address(address));
         }
-        // A granted port is held even while the node is not listed, so that it is not lost when the node is not ready.
+        // A granted port is held even while the node is not listed, so that it is not lost when the
+        // node is not ready.
         if is_managed || is_assigned_here || is_pending {
-            let kind = if service.is_granted(spec) { Kind::LoadBalancer } else { Kind::PendingLoadBalancer };
+            let kind = if service.is_granted(spec) {
+                Kind::LoadBalancer
+            } else {
+                Kind::PendingLoadBalancer
+            };
             own.iter().for_each(|address| add(kind, port.clone(), Scope::Address(*address)));
         }
     }
@@ -228,12 +250,20 @@ impl From<PodFields> for Pod {
         let claim = |port: &ContainerPort| {
             let protocol = port.protocol.as_deref().unwrap_or("TCP");
             if spec.host_network {
-                return Claim::of_object(&metadata, Kind::HostNetwork, Port::new(protocol, port.container_port), Scope::All);
+                return Claim::of_object(
+                    &metadata,
+                    Kind::HostNetwork,
+                    Port::new(protocol, port.container_port),
+                    Scope::All,
+                );
             }
             let scope = port.host_ip.parse().map_or(Scope::All, Scope::of);
             Claim::of_object(&metadata, Kind::HostPort, Port::new(protocol, port.host_port), scope)
         };
-        let sidecars = spec.init_containers.iter().filter(|container| container.restart_policy.as_deref() == Some("Always"));
+        let sidecars = spec
+            .init_containers
+            .iter()
+            .filter(|container| container.restart_policy.as_deref() == Some("Always"));
         let ports = sidecars.chain(&spec.containers).flat_map(|container| &container.ports);
         Self(ports.map(claim).filter(|claim| claim.port.number != 0).collect())
     }

@@ -1,6 +1,7 @@
 //! The node's record of who has each port, and the decision that advances it. Pure.
 //!
-//! Invariant: the holds of two owners never overlap, and a hold ends only when its owner has stopped claiming it.
+//! Invariant: the holds of two owners never overlap, and a hold ends only when its owner has
+//! stopped claiming it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +15,8 @@ use super::claims::{Claim, Kind, Owner, Port, Scope};
 
 /// How long a program or a namespace's pod keeps a port that it has closed, so that it can restart.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
-/// How long a namespace keeps a port that its Service has released, so that it can replace the Service.
+/// How long a namespace keeps a port that its Service has released, so that it can replace the
+/// Service.
 const RELEASE_DELAY: Duration = Duration::from_secs(3);
 /// How long a recorded program may take to listen after the agent has started, as at boot.
 const BOOT_DELAY: Duration = Duration::from_secs(120);
@@ -58,17 +60,26 @@ pub struct Stored {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Standing {
     Recorded,
-    /// The ingress proxy's recorded claim, which follows those of the only namespace that uses the proxy's port.
+    /// The ingress proxy's recorded claim, which follows those of the only namespace that uses the
+    /// proxy's port.
     RecordedIngress,
-    /// The owner has the port at some of the claim's addresses, or is a program that listens already.
+    /// The owner has the port at some of the claim's addresses, or is a program that listens
+    /// already.
     Partial,
     New,
 }
 
 /// The precedence with which version 0.3 served a port.
 fn released_rank(kind: Kind) -> usize {
-    let order =
-        [Kind::HostPort, Kind::LoadBalancer, Kind::ExternalIp, Kind::NodePort, Kind::HostNetwork, Kind::Ingress, Kind::Program];
+    let order = [
+        Kind::HostPort,
+        Kind::LoadBalancer,
+        Kind::ExternalIp,
+        Kind::NodePort,
+        Kind::HostNetwork,
+        Kind::Ingress,
+        Kind::Program,
+    ];
     order.iter().position(|other| *other == kind).unwrap_or(order.len())
 }
 
@@ -96,11 +107,16 @@ impl Ledger {
 
     /// Whether the ledger changes only if the claims do.
     pub(super) fn is_stable(&self) -> bool {
-        self.conflicts.is_empty() && self.holds.values().flatten().all(|hold| hold.expires.is_none())
+        self.conflicts.is_empty()
+            && self.holds.values().flatten().all(|hold| hold.expires.is_none())
     }
 
     fn is_held(&self, owner: Owner<'_>, port: &Port, scope: Scope) -> bool {
-        self.holds.get(port).into_iter().flatten().any(|hold| hold.claim.owner() == owner && hold.claim.scope.covers(scope))
+        self.holds
+            .get(port)
+            .into_iter()
+            .flatten()
+            .any(|hold| hold.claim.owner() == owner && hold.claim.scope.covers(scope))
     }
 
     #[must_use]
@@ -116,8 +132,12 @@ impl Ledger {
     /// Whether the claim's traffic may be served.
     #[must_use]
     pub fn permits(&self, claim: &Claim) -> bool {
-        let is_remote = matches!(claim.scope, Scope::Address(address) if self.remote_addresses.contains(&address));
-        (claim.kind == Kind::ExternalIp && is_remote) || self.is_held(claim.owner(), &claim.port, claim.scope)
+        let is_remote = matches!(
+            claim.scope,
+            Scope::Address(address) if self.remote_addresses.contains(&address),
+        );
+        (claim.kind == Kind::ExternalIp && is_remote)
+            || self.is_held(claim.owner(), &claim.port, claim.scope)
     }
 
     /// The ports whose decision depends on the machine's sockets.
@@ -126,8 +146,9 @@ impl Ledger {
         claims.iter().filter(|claim| !self.permits(claim)).map(|claim| claim.port.clone()).collect()
     }
 
-    /// Decides who has each port. `previous` is `None` on a node that version 0.3 has run, whose ports stay as that version served
-    /// them. `claims` include the programs that listen on the [undecided ports](Self::undecided_ports).
+    /// Decides who has each port. `previous` is `None` on a node that version 0.3 has run, whose
+    /// ports stay as that version served them. `claims` include the programs that listen on the
+    /// [undecided ports](Self::undecided_ports).
     #[must_use]
     pub fn decide(previous: Option<&Self>, claims: Vec<Claim>, now: Instant) -> Self {
         let mut by_port: BTreeMap<Port, Vec<Hold>> = BTreeMap::new();
@@ -142,8 +163,13 @@ impl Ledger {
         for (port, mut candidates) in by_port {
             if let Some(previous) = previous {
                 let recorded = previous.holds.get(&port).map_or(&[][..], Vec::as_slice);
-                let ingress = candidates.iter().find(|hold| hold.claim.kind == Kind::Ingress).map(|hold| hold.claim.clone());
-                candidates.sort_by_key(|hold| (standing(&hold.claim, recorded, ingress.as_ref()), hold.claim.kind));
+                let ingress = candidates
+                    .iter()
+                    .find(|hold| hold.claim.kind == Kind::Ingress)
+                    .map(|hold| hold.claim.clone());
+                candidates.sort_by_key(|hold| {
+                    (standing(&hold.claim, recorded, ingress.as_ref()), hold.claim.kind)
+                });
             } else {
                 candidates.sort_by_key(|hold| released_rank(hold.claim.kind));
             }
@@ -168,14 +194,18 @@ fn lingering(hold: &Hold, candidates: &[Hold], now: Instant) -> Option<Hold> {
         _ => RELEASE_DELAY,
     };
     let expires = hold.expires.unwrap_or(now + delay);
-    (now < expires && !candidates.iter().any(renews)).then(|| Hold { claim: hold.claim.clone(), expires: Some(expires) })
+    (now < expires && !candidates.iter().any(renews))
+        .then(|| Hold { claim: hold.claim.clone(), expires: Some(expires) })
 }
 
 fn standing(claim: &Claim, recorded: &[Hold], ingress: Option<&Claim>) -> Standing {
     let has_hold = |owner: Owner<'_>, fits: fn(Scope, Scope) -> bool| {
-        recorded.iter().any(|hold| hold.claim.owner() == owner && fits(hold.claim.scope, claim.scope))
+        recorded
+            .iter()
+            .any(|hold| hold.claim.owner() == owner && fits(hold.claim.scope, claim.scope))
     };
-    let is_only_ingress_user = ingress.is_some_and(|ingress| claim.owner() == Owner::Namespace(&ingress.namespace));
+    let is_only_ingress_user =
+        ingress.is_some_and(|ingress| claim.owner() == Owner::Namespace(&ingress.namespace));
     if has_hold(claim.owner(), Scope::covers) {
         if claim.kind == Kind::Ingress { Standing::RecordedIngress } else { Standing::Recorded }
     } else if is_only_ingress_user && has_hold(Owner::Ingress, Scope::covers) {
@@ -189,25 +219,34 @@ fn standing(claim: &Claim, recorded: &[Hold], ingress: Option<&Claim>) -> Standi
 
 /// Returns the holds among one port's candidates, which are in order of precedence.
 fn admit(candidates: Vec<Hold>, conflicts: &mut Vec<Conflict>) -> Vec<Hold> {
-    let excludes = |one: &Claim, other: &Claim| one.owner() != other.owner() && one.scope.overlaps(other.scope);
+    let excludes = |one: &Claim, other: &Claim| {
+        one.owner() != other.owner() && one.scope.overlaps(other.scope)
+    };
     let mut holds: Vec<Hold> = Vec::new();
     let mut blocking_programs = Vec::new();
     for candidate in candidates {
         let claim = &candidate.claim;
-        match holds.iter().find(|hold| excludes(&hold.claim, claim)).filter(|_| claim.kind != Kind::Program) {
+        match holds
+            .iter()
+            .find(|hold| excludes(&hold.claim, claim))
+            .filter(|_| claim.kind != Kind::Program)
+        {
             Some(_) if candidate.expires.is_some() => {}
             Some(holder) => {
-                blocking_programs.extend((holder.claim.kind == Kind::Program).then_some(holder.claim.scope));
+                blocking_programs
+                    .extend((holder.claim.kind == Kind::Program).then_some(holder.claim.scope));
                 conflicts.push(Conflict { loser: claim.clone(), holder: holder.claim.clone() });
             }
             None if claim.kind == Kind::PendingLoadBalancer => {}
             None => holds.push(candidate),
         }
     }
-    // A socket behind another hold is probably its holder's own. One that blocks nothing need not be watched.
+    // A socket behind another hold is probably its holder's own. One that blocks nothing need not
+    // be watched.
     let is_kept = |hold: &&Hold| {
         hold.claim.kind != Kind::Program
-            || (blocking_programs.contains(&hold.claim.scope) && holds.iter().all(|other| !excludes(&other.claim, &hold.claim)))
+            || (blocking_programs.contains(&hold.claim.scope)
+                && holds.iter().all(|other| !excludes(&other.claim, &hold.claim)))
     };
     holds.iter().filter(is_kept).cloned().collect()
 }

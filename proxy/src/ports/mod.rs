@@ -1,7 +1,9 @@
-//! Gives each port on the node's addresses to one owner: a namespace, the ingress proxy or a program of the machine.
+//! Gives each port on the node's addresses to one owner: a namespace, the ingress proxy or a
+//! program of the machine.
 //!
-//! The first owner keeps a port, and the [`Ledger`] records that on disk. Service rules, the ingress proxy's sockets and a pod's
-//! `hostPort` all wait for the ledger, so the node is the last check, whatever the controllers have granted.
+//! The first owner keeps a port, and the [`Ledger`] records that on disk. Service rules, the
+//! ingress proxy's sockets and a pod's `hostPort` all wait for the ledger, so the node is the last
+//! check, whatever the controllers have granted.
 
 mod arbiter;
 pub mod claims;
@@ -35,7 +37,8 @@ const NODE_CHECKPOINT: &str = "node.json";
 /// Timeout of one wait for the decision about a pod's ports.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The ledger. `None` until the first decision on a node that has run without one; Services and pods are served meanwhile.
+/// The ledger. `None` until the first decision on a node that has run without one; Services and
+/// pods are served meanwhile.
 pub type Current = Option<Arc<Ledger>>;
 
 #[derive(Debug, thiserror::Error)]
@@ -69,7 +72,9 @@ impl Ports {
     pub fn load(checkpoints: &Path) -> Arc<Self> {
         let file = checkpoints.join(FILE);
         let stored = fs::read(&file).ok().and_then(|json| serde_json::from_slice(&json).ok());
-        let stored = stored.or_else(|| (!checkpoints.join(NODE_CHECKPOINT).exists()).then(ledger::Stored::default));
+        let stored = stored.or_else(|| {
+            (!checkpoints.join(NODE_CHECKPOINT).exists()).then(ledger::Stored::default)
+        });
         let ledger = stored.map(|stored| Arc::new(Ledger::from_stored(stored, Instant::now())));
         Arc::new(Self { file, ledger: watch::Sender::new(ledger), ..Self::default() })
     }
@@ -91,7 +96,8 @@ impl Ports {
         self.record(|changes| changes.services.extend([key.clone()]));
     }
 
-    /// Reports a change of the routing table's ports, of the ingress proxy's sockets or of a pod's ports.
+    /// Reports a change of the routing table's ports, of the ingress proxy's sockets or of a pod's
+    /// ports.
     pub(crate) fn claims_changed(&self) {
         self.record(|changes| changes.has_other = true);
     }
@@ -101,21 +107,24 @@ impl Ports {
         self.record(|changes| changes.needs_pods = true);
     }
 
-    /// Waits a bounded time for the decision about a pod's ports. Only a `hostPort` is refused: a pod with `hostNetwork` takes no
-    /// traffic from another owner, and waits only so that its sockets are not taken for a program's.
+    /// Waits a bounded time for the decision about a pod's ports. Only a `hostPort` is refused: a
+    /// pod with `hostNetwork` takes no traffic from another owner, and waits only so that its
+    /// sockets are not taken for a program's.
     pub async fn admit(&self, pod: &Pod) -> Result<(), Refusal> {
         self.watch_pods();
-        let conflict =
-            |ledger: &Ledger, claim: &Claim| ledger.conflicts.iter().find(|conflict| conflict.loser == *claim).cloned();
-        let is_decided = |ledger: &Ledger| pod.0.iter().all(|claim| ledger.permits(claim) || conflict(ledger, claim).is_some());
+        let conflict = |ledger: &Ledger, claim: &Claim| {
+            ledger.conflicts.iter().find(|conflict| conflict.loser == *claim).cloned()
+        };
+        let is_decided = |ledger: &Ledger| {
+            pod.0.iter().all(|claim| ledger.permits(claim) || conflict(ledger, claim).is_some())
+        };
         let mut ledgers = self.subscribe();
         let decision = ledgers.wait_for(|ledger| ledger.as_deref().is_none_or(is_decided));
         drop(tokio::time::timeout(ADMISSION_TIMEOUT, decision).await);
         let Some(ledger) = self.current() else { return Ok(()) };
         match pod.0.iter().find(|claim| claim.kind == Kind::HostPort && !ledger.permits(claim)) {
-            Some(claim) => {
-                Err(conflict(&ledger, claim).map_or(Refusal::Undecided, |conflict| Refusal::InUse(Box::new(conflict))))
-            }
+            Some(claim) => Err(conflict(&ledger, claim)
+                .map_or(Refusal::Undecided, |conflict| Refusal::InUse(Box::new(conflict)))),
             None => Ok(()),
         }
     }
@@ -146,9 +155,11 @@ async fn save_changes(options: &Options) {
         let json = ledger.and_then(|ledger| serde_json::to_vec(&ledger.to_stored()).ok());
         if let Some(json) = json.filter(|json| *json != saved) {
             let file = options.ports.file.clone();
-            let write = tokio::task::spawn_blocking(move || replace_file(&file, &json).map(|()| json));
+            let write =
+                tokio::task::spawn_blocking(move || replace_file(&file, &json).map(|()| json));
             let result = write.await.unwrap_or_else(|error| Err(io::Error::other(error)));
-            let result = result.map_err(|error| format!("cannot save {}: {error}", options.ports.file.display()));
+            let result = result
+                .map_err(|error| format!("cannot save {}: {error}", options.ports.file.display()));
             let Ok(json) = options.failures.record(Part::PortLedger, result) else {
                 tokio::time::sleep(interval()).await;
                 continue;

@@ -1,4 +1,5 @@
-//! Reports the ledger's conflicts: in a Node annotation for the controllers, and as events of the objects that have no controller.
+//! Reports the ledger's conflicts: in a Node annotation for the controllers, and as events of the
+//! objects that have no controller.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -35,14 +36,20 @@ pub fn annotation(ledger: &Ledger) -> String {
             Kind::LoadBalancer | Kind::PendingLoadBalancer => Some(loser.namespace.clone()),
             _ => return None,
         };
-        Some(PortConflict { namespace, protocol: loser.port.protocol.clone(), port: loser.port.number, holder: holder.user() })
+        Some(PortConflict {
+            namespace,
+            protocol: loser.port.protocol.clone(),
+            port: loser.port.number,
+            holder: holder.user(),
+        })
     };
     let sorted: BTreeSet<_> = ledger.conflicts.iter().filter_map(entry).collect();
     let entries: Vec<_> = sorted.into_iter().take(CONFLICTS_MAX).collect();
     if entries.is_empty() { String::new() } else { json!(entries).to_string() }
 }
 
-/// The object that gets an event for a conflict. The kubelet reports a `hostPort`, and the controllers the annotation's entries.
+/// The object that gets an event for a conflict. The kubelet reports a `hostPort`, and the
+/// controllers the annotation's entries.
 fn subject(Conflict { loser, holder }: &Conflict) -> Option<ObjectReference> {
     let kind = match loser.kind {
         Kind::NodePort | Kind::ExternalIp => "Service",
@@ -62,15 +69,22 @@ fn subject(Conflict { loser, holder }: &Conflict) -> Option<ObjectReference> {
 
 /// Never returns.
 pub(super) async fn run(options: &Options, nodes: &Reflector<Node>, cancel: &CancellationToken) {
-    let recorder = Recorder::start(options.client.clone(), "service-proxy", &options.node_name, cancel.clone());
+    let recorder = Recorder::start(
+        options.client.clone(),
+        "service-proxy",
+        &options.node_name,
+        cancel.clone(),
+    );
     let mut ledgers = options.ports.subscribe();
     let mut recorded: HashMap<(ObjectReference, String), Instant> = HashMap::new();
     loop {
         let ledger = ledgers.borrow_and_update().clone().unwrap_or_default();
         let earlier = std::mem::take(&mut recorded);
-        let events = ledger.conflicts.iter().filter_map(|conflict| Some((subject(conflict)?, conflict)));
+        let events =
+            ledger.conflicts.iter().filter_map(|conflict| Some((subject(conflict)?, conflict)));
         for (object, conflict) in events.take(CONFLICTS_MAX) {
-            let event = (object, format!("not served on the node {}: {conflict}", options.node_name));
+            let event =
+                (object, format!("not served on the node {}: {conflict}", options.node_name));
             let recent = earlier.get(&event).copied().filter(|at| at.elapsed() < EVENT_INTERVAL);
             if recent.is_none() {
                 recorder.event(&event.0, EventType::Warning, "PortInUse", &event.1);
@@ -78,10 +92,15 @@ pub(super) async fn run(options: &Options, nodes: &Reflector<Node>, cancel: &Can
             recorded.insert(event, recent.unwrap_or_else(Instant::now));
         }
         let value = annotation(&ledger);
-        if nodes.get("", &options.node_name).is_some_and(|node| node.metadata.annotations.port_conflicts != value) {
+        if nodes
+            .get("", &options.node_name)
+            .is_some_and(|node| node.metadata.annotations.port_conflicts != value)
+        {
             let annotations = json!({ CONFLICTS_ANNOTATION: (!value.is_empty()).then_some(value) });
             let patch = Patch::Merge(json!({ "metadata": { "annotations": annotations } }));
-            if let Err(error) = options.client.patch::<Value>(NODES, "", &options.node_name, None, patch).await {
+            if let Err(error) =
+                options.client.patch::<Value>(NODES, "", &options.node_name, None, patch).await
+            {
                 tracing::warn!(%error, "cannot publish the port conflicts; retrying");
             }
         }

@@ -13,13 +13,20 @@ use super::claims::{Claim, Port, Scope};
 const TCP_LISTEN: &str = "0A";
 /// The state of a UDP socket that is not connected.
 const UDP_UNCONNECTED: &str = "07";
-const TABLES: [(&str, &str); 4] =
-    [("TCP", "/proc/net/tcp"), ("TCP", "/proc/net/tcp6"), ("UDP", "/proc/net/udp"), ("UDP", "/proc/net/udp6")];
+const TABLES: [(&str, &str); 4] = [
+    ("TCP", "/proc/net/tcp"),
+    ("TCP", "/proc/net/tcp6"),
+    ("UDP", "/proc/net/udp"),
+    ("UDP", "/proc/net/udp6"),
+];
 
 /// The sockets that listen on one of `ports`. Blocks.
 pub fn listening(ports: &BTreeSet<Port>) -> io::Result<Vec<Claim>> {
     let mut claims = Vec::new();
-    for (protocol, path) in TABLES.into_iter().filter(|(protocol, _)| ports.iter().any(|port| port.protocol == *protocol)) {
+    for (protocol, path) in TABLES
+        .into_iter()
+        .filter(|(protocol, _)| ports.iter().any(|port| port.protocol == *protocol))
+    {
         match File::open(path) {
             // The kernel has no IPv6.
             Err(error) if error.kind() == io::ErrorKind::NotFound && path.ends_with('6') => {}
@@ -34,9 +41,13 @@ fn parse(protocol: &str, table: impl BufRead) -> io::Result<Vec<Claim>> {
     let mut claims = Vec::new();
     for line in table.lines().skip(1) {
         let line = line?;
-        let [_, local, _, state, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else { continue };
+        let [_, local, _, state, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+            continue;
+        };
         match (protocol, state) {
-            ("TCP", TCP_LISTEN) | ("UDP", UDP_UNCONNECTED) => claims.extend(parse_socket(protocol, local)),
+            ("TCP", TCP_LISTEN) | ("UDP", UDP_UNCONNECTED) => {
+                claims.extend(parse_socket(protocol, local))
+            }
             // The listeners come first, and a busy machine has very many connections.
             ("TCP", _) => break,
             _ => {}
@@ -45,7 +56,8 @@ fn parse(protocol: &str, table: impl BufRead) -> io::Result<Vec<Claim>> {
     Ok(claims)
 }
 
-/// Parses `ADDRESS:PORT` in hexadecimal. The address consists of 32-bit words in the machine's byte order.
+/// Parses `ADDRESS:PORT` in hexadecimal. The address consists of 32-bit words in the machine's byte
+/// order.
 fn parse_socket(protocol: &str, text: &str) -> Option<Claim> {
     let (address, port) = text.split_once(':')?;
     let mut bytes = Vec::new();
@@ -56,7 +68,10 @@ fn parse_socket(protocol: &str, text: &str) -> Option<Claim> {
         Ok(octets) => IpAddr::from(octets),
         Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
     };
-    Some(Claim::of_program(Port::new(protocol, u16::from_str_radix(port, 16).ok()?), Scope::of(address)))
+    Some(Claim::of_program(
+        Port::new(protocol, u16::from_str_radix(port, 16).ok()?),
+        Scope::of(address),
+    ))
 }
 
 /// Whether the address is on one of the machine's interfaces.
@@ -75,8 +90,15 @@ mod tests {
         let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let client = TcpStream::connect(tcp.local_addr().unwrap()).unwrap();
-        let listeners = [Port::new("TCP", tcp.local_addr().unwrap().port()), Port::new("UDP", udp.local_addr().unwrap().port())];
-        let ports = listeners.iter().cloned().chain([Port::new("TCP", client.local_addr().unwrap().port())]).collect();
+        let listeners = [
+            Port::new("TCP", tcp.local_addr().unwrap().port()),
+            Port::new("UDP", udp.local_addr().unwrap().port()),
+        ];
+        let ports = listeners
+            .iter()
+            .cloned()
+            .chain([Port::new("TCP", client.local_addr().unwrap().port())])
+            .collect();
         let loopback = Scope::Address(Ipv4Addr::LOCALHOST.into());
         let mut found = listening(&ports).unwrap();
         found.retain(|claim| claim.scope == loopback);

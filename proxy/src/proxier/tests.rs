@@ -33,14 +33,18 @@ fn proxier(index: Index) -> Proxier {
 #[ignore = "needs root"]
 fn flushed_service_rules_are_restored() {
     in_a_namespace(|| async {
-        flush_once("ip kontiki", proxier(Index::default()).sync_loop(Duration::from_hours(1))).await;
+        flush_once("ip kontiki", proxier(Index::default()).sync_loop(Duration::from_hours(1)))
+            .await;
     });
 }
 
 /// Returns a UDP Service and a slice with its single endpoint.
 fn web(spec: &[(&str, &str)], endpoint: &str) -> (Value, Value) {
     let ports = json!([{"name": "talk", "protocol": "UDP", "port": 80}]);
-    let mut service = json!({"metadata": {"name": "web", "namespace": "n"}, "spec": {"clusterIP": "10.96.0.7", "ports": ports}});
+    let mut service = json!({
+        "metadata": {"name": "web", "namespace": "n"},
+        "spec": {"clusterIP": "10.96.0.7", "ports": ports},
+    });
     for (name, value) in spec {
         service["spec"][name] = json!(value);
     }
@@ -54,19 +58,29 @@ fn conntrack_cleanup_of_a_conflicting_address_uses_the_owning_service() {
     other["metadata"]["name"] = json!("a");
     other["spec"]["clusterIP"] = json!("10.96.0.8");
     other["spec"]["externalIPs"] = json!(["10.96.0.7"]);
-    let proxier = proxier(index(&[owner, other], &[("web", slice_of_owner), ("a", web(&[], "10.244.0.9").1)]));
+    let proxier = proxier(index(
+        &[owner, other],
+        &[("web", slice_of_owner), ("a", web(&[], "10.244.0.9").1)],
+    ));
     let mut table = Table::new(Family::V4);
     let around = proxier.node_context();
     let mut stale = |proxier: &Proxier, name| {
         table.change(vec![(key(name), proxier.fragment(&key(name), &around, Family::V4))]);
         let stale = std::mem::take(&mut table.stale);
-        stale.into_iter().map(|((_, address, _), to)| (address.unwrap().to_string(), to.len())).collect::<Vec<_>>()
+        stale
+            .into_iter()
+            .map(|((_, address, _), to)| (address.unwrap().to_string(), to.len()))
+            .collect::<Vec<_>>()
     };
     let at = |address: &str| (address.to_owned(), 1);
     assert_eq!(stale(&proxier, "web"), [at("10.96.0.7")]);
     assert_eq!(stale(&proxier, "a"), [at("10.96.0.8")]);
     let moved = slice("a", web(&[], "10.244.0.10").1);
-    proxier.index.write().set_slice("1", Some(&slice("a", web(&[], "10.244.0.9").1)), Some(Arc::new(moved)));
+    proxier.index.write().set_slice(
+        "1",
+        Some(&slice("a", web(&[], "10.244.0.9").1)),
+        Some(Arc::new(moved)),
+    );
     assert_eq!(stale(&proxier, "a"), [at("10.96.0.8")]);
     // Once the owner is deleted, the other Service takes over the address.
     proxier.index.write().set_service(&key("web"), None);
@@ -76,7 +90,8 @@ fn conntrack_cleanup_of_a_conflicting_address_uses_the_owning_service() {
 #[test]
 fn conntrack_cleanup_of_a_shared_external_ip_uses_the_service_with_endpoints() {
     let named = |name: &str, endpoint: &str| {
-        let (mut service, slice) = web(&[("clusterIP", &format!("10.96.0.{}", name.len()))], endpoint);
+        let (mut service, slice) =
+            web(&[("clusterIP", &format!("10.96.0.{}", name.len()))], endpoint);
         service["metadata"]["name"] = json!(name);
         service["spec"]["externalIPs"] = json!(["198.51.100.1"]);
         (service, slice)
@@ -87,13 +102,24 @@ fn conntrack_cleanup_of_a_shared_external_ip_uses_the_service_with_endpoints() {
     let proxier = proxier(index(&[idle, busy], &[("busy", first.clone())]));
     let mut table = Table::new(Family::V4);
     let around = proxier.node_context();
-    let mut change = |name| table.change(vec![(key(name), proxier.fragment(&key(name), &around, Family::V4))]);
+    let mut change =
+        |name| table.change(vec![(key(name), proxier.fragment(&key(name), &around, Family::V4))]);
     change("a");
     change("busy");
-    proxier.index.write().set_slice("0", Some(&slice("busy", first)), Some(Arc::new(slice("busy", second))));
+    proxier.index.write().set_slice(
+        "0",
+        Some(&slice("busy", first)),
+        Some(Arc::new(slice("busy", second))),
+    );
     change("busy");
-    let external = table.stale.into_iter().filter(|((_, address, _), _)| *address == "198.51.100.1".parse().ok());
-    let endpoints: Vec<_> = external.flat_map(|(_, endpoints)| endpoints).map(|(address, _)| address.to_string()).collect();
+    let external = table
+        .stale
+        .into_iter()
+        .filter(|((_, address, _), _)| *address == "198.51.100.1".parse().ok());
+    let endpoints: Vec<_> = external
+        .flat_map(|(_, endpoints)| endpoints)
+        .map(|(address, _)| address.to_string())
+        .collect();
     assert_eq!(endpoints, ["10.244.0.3"]);
 }
 
@@ -107,7 +133,11 @@ fn conntrack_cleanup_waits_until_the_rules_are_applied() {
         let mut table = Table::new(Family::V4);
         let around = proxier.node_context();
         assert!(proxier.update(&mut table, &[key("web")].into(), &around).await);
-        proxier.index.write().set_slice("0", Some(&slice("web", first)), Some(Arc::new(slice("web", second))));
+        proxier.index.write().set_slice(
+            "0",
+            Some(&slice("web", first)),
+            Some(Arc::new(slice("web", second))),
+        );
         // After a flush, the kernel rejects the incremental update.
         nft::run(&["flush", "ruleset"], "").await.unwrap();
         assert!(!proxier.update(&mut table, &[key("web")].into(), &around).await);
@@ -125,11 +155,15 @@ fn session_affinity_survives_a_proxy_restart() {
         let proxier = proxier(index(&[service], &[("web", slice)]));
         let start = async || {
             let mut table = Table::new(Family::V4);
-            assert!(proxier.update(&mut table, &[key("web")].into(), &proxier.node_context()).await);
+            assert!(
+                proxier.update(&mut table, &[key("web")].into(), &proxier.node_context()).await
+            );
             table.state.fragment(&key("web")).unwrap().sets.keys().next().unwrap().clone()
         };
         let set = start().await;
-        nft::apply(&format!("add element ip kontiki {set} {{ 10.244.0.9 timeout 600s }}")).await.unwrap();
+        nft::apply(&format!("add element ip kontiki {set} {{ 10.244.0.9 timeout 600s }}"))
+            .await
+            .unwrap();
         start().await;
         let clients = nft::run(&["list", "set", "ip", "kontiki", &set], "").await.unwrap();
         assert!(clients.contains("10.244.0.9"), "{clients}");

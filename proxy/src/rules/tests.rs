@@ -1,4 +1,5 @@
-//! Tests of Service rules, as text and in a real kernel, using a separate network namespace with clients and servers.
+//! Tests of Service rules, as text and in a real kernel, using a separate network namespace with
+//! clients and servers.
 #![allow(clippy::unwrap_used)]
 
 use std::{
@@ -31,18 +32,30 @@ fn around() -> NodeContext {
 }
 
 fn service(extra: Value) -> Value {
-    let port = json!({"name": "http", "protocol": "TCP", "port": 80, "nodePort": extra["nodePort"].as_u64().unwrap_or(0)});
+    let port = json!({
+        "name": "http",
+        "protocol": "TCP",
+        "port": 80,
+        "nodePort": extra["nodePort"].as_u64().unwrap_or(0),
+    });
     let mut spec = json!({"clusterIP": "10.96.0.7", "ports": [port]});
     for (name, value) in extra.as_object().unwrap() {
         if !["nodePort", "labels", "status"].contains(&name.as_str()) {
             spec[name] = value.clone();
         }
     }
-    json!({"metadata": {"name": "web", "namespace": "n", "labels": extra["labels"]}, "spec": spec, "status": extra["status"]})
+    json!({
+        "metadata": {"name": "web", "namespace": "n", "labels": extra["labels"]},
+        "spec": spec,
+        "status": extra["status"],
+    })
 }
 
 fn two() -> Value {
-    json!([{"addresses": ["10.244.0.2"], "nodeName": "a"}, {"addresses": ["10.244.1.3"], "nodeName": "b"}])
+    json!([
+        {"addresses": ["10.244.0.2"], "nodeName": "a"},
+        {"addresses": ["10.244.1.3"], "nodeName": "b"},
+    ])
 }
 
 fn fragment_of(extra: Value, endpoints: Value) -> Fragment {
@@ -53,12 +66,21 @@ fn fragment_of(extra: Value, endpoints: Value) -> Fragment {
     if service["status"].is_null() {
         service["status"] = json!({});
     }
-    let ports = json!([{"name": "http", "protocol": "TCP", "port": 8080}, {"name": "talk", "protocol": "UDP", "port": 8080}]);
+    let ports = json!([
+        {"name": "http", "protocol": "TCP", "port": 8080},
+        {"name": "talk", "protocol": "UDP", "port": 8080},
+    ]);
     let index = index(&[service], &[("web", json!({"endpoints": endpoints, "ports": ports}))]);
-    fragment(index.service(&key("web")).unwrap(), index.slices_of(&key("web")), &around(), Family::V4)
+    fragment(
+        index.service(&key("web")).unwrap(),
+        index.slices_of(&key("web")),
+        &around(),
+        Family::V4,
+    )
 }
 
-/// Compares the generated elements with `wanted`, ignoring the `hairpins` and `cluster_ips` elements.
+/// Compares the generated elements with `wanted`, ignoring the `hairpins` and `cluster_ips`
+/// elements.
 fn check(extra: Value, endpoints: Value, wanted: &[&str]) {
     let found = fragment_of(extra.clone(), endpoints);
     let line = |((map, key), value): (&Element, &Option<String>)| match value {
@@ -66,7 +88,8 @@ fn check(extra: Value, endpoints: Value, wanted: &[&str]) {
         None => format!("{map} {key}"),
     };
     let is_common = |line: &String| line.starts_with("hairpins") || line.starts_with("cluster_ips");
-    let lines: Vec<String> = found.elements.iter().map(line).filter(|line| !is_common(line)).collect();
+    let lines: Vec<String> =
+        found.elements.iter().map(line).filter(|line| !is_common(line)).collect();
     assert_eq!(lines, wanted, "{extra}");
 }
 
@@ -81,7 +104,10 @@ fn cluster_ip_service_is_programmed_as_map_elements() {
             "services 10.96.0.7 . tcp . 80 : goto pick-tcp-2",
         ],
     );
-    let none = ["services 10.96.0.7 . tcp . 80 : return", "unanswered 10.96.0.7 . tcp . 80 : goto reject_all"];
+    let none = [
+        "services 10.96.0.7 . tcp . 80 : return",
+        "unanswered 10.96.0.7 . tcp . 80 : goto reject_all",
+    ];
     check(json!({}), json!([]), &none);
     check(json!({"clusterIP": "10.96.0.10"}), two(), &[]);
     for label in ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"] {
@@ -103,27 +129,39 @@ fn local_traffic_policies_use_only_local_endpoints() {
     let elsewhere = json!([{"addresses": ["10.244.1.3"], "nodeName": "b"}]);
     let none = ["services 10.96.0.7 . tcp . 80 : return", "unanswered 10.96.0.7 . tcp . 80 : drop"];
     check(json!({"internalTrafficPolicy": "Local"}), elsewhere.clone(), &none);
-    let found = fragment_of(json!({"nodePort": 30080, "externalTrafficPolicy": "Local"}), elsewhere);
+    let found =
+        fragment_of(json!({"nodePort": 30080, "externalTrafficPolicy": "Local"}), elsewhere);
     assert_eq!(found.chains["outside-port-tcp-1-none"].last().unwrap(), "drop");
     let found = fragment_of(json!({"nodePort": 30080, "externalTrafficPolicy": "Local"}), two());
     assert_eq!(
         found.elements[&("node_ports".into(), "tcp . 30080".to_owned())].as_deref(),
         Some("goto outside-port-tcp-2-port-local-tcp-1")
     );
-    assert!(found.elements.contains_key(&("local_port_endpoints".into(), "tcp . 30080 . 0".to_owned())));
+    assert!(
+        found.elements.contains_key(&("local_port_endpoints".into(), "tcp . 30080 . 0".to_owned()))
+    );
 }
 
 #[test]
 fn external_and_load_balancer_ips_route_to_endpoints() {
-    let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}, {"ip": "192.0.2.2", "ipMode": "Proxy"}]}});
+    let status = json!({
+        "loadBalancer": {"ingress": [{"ip": "192.0.2.1"}, {"ip": "192.0.2.2", "ipMode": "Proxy"}]},
+    });
     check(
-        json!({"externalIPs": ["198.51.100.1"], "status": status, "loadBalancerSourceRanges": [" 203.0.113.0/024", "203.0.113.8/29"]}),
+        json!({
+            "externalIPs": ["198.51.100.1"],
+            "status": status,
+            "loadBalancerSourceRanges": [" 203.0.113.0/024", "203.0.113.8/29"],
+        }),
         json!([{"addresses": ["10.244.0.2"]}]),
         &[
             "endpoints 10.96.0.7 . tcp . 80 . 0 : 10.244.0.2 . 8080",
             "endpoints 192.0.2.1 . tcp . 80 . 0 : 10.244.0.2 . 8080",
             "endpoints 198.51.100.1 . tcp . 80 . 0 : 10.244.0.2 . 8080",
-            &format!("guarded 192.0.2.1 . tcp . 80 : goto guard-{}", digest("ip saddr != { 203.0.113.0/24 } drop")),
+            &format!(
+                "guarded 192.0.2.1 . tcp . 80 : goto guard-{}",
+                digest("ip saddr != { 203.0.113.0/24 } drop")
+            ),
             "services 10.96.0.7 . tcp . 80 : goto pick-tcp-1",
             "services 192.0.2.1 . tcp . 80 : goto outside-pick-tcp-1",
             "services 198.51.100.1 . tcp . 80 : goto outside-pick-tcp-1",
@@ -134,8 +172,14 @@ fn external_and_load_balancer_ips_route_to_endpoints() {
 #[test]
 fn external_ip_claims_have_the_lowest_precedence() {
     let named = |address: &str| fragment_of(json!({"externalIPs": [address]}), two());
-    assert_eq!(Vec::from_iter(named("10.96.0.1").rights), [("10.96.0.1".to_owned(), Precedence::Named)]);
-    assert!(named("10.96.0.7").rights.is_empty(), "a Service's own ClusterIP keeps the highest precedence");
+    assert_eq!(
+        Vec::from_iter(named("10.96.0.1").rights),
+        [("10.96.0.1".to_owned(), Precedence::Named)]
+    );
+    assert!(
+        named("10.96.0.7").rights.is_empty(),
+        "a Service's own ClusterIP keeps the highest precedence"
+    );
     // A Service cannot capture the DNS address.
     assert_eq!(named("10.96.0.10"), fragment_of(json!({}), two()));
 }
@@ -144,8 +188,14 @@ fn external_ip_claims_have_the_lowest_precedence() {
 fn node_reaches_load_balancer_if_source_ranges_include_it() {
     let guards = |range: &str| {
         let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
-        let found = fragment_of(json!({"status": status, "loadBalancerSourceRanges": [range]}), two());
-        found.chains.into_iter().filter(|(name, _)| name.starts_with("guard-")).flat_map(|(_, rules)| rules).collect::<Vec<_>>()
+        let found =
+            fragment_of(json!({"status": status, "loadBalancerSourceRanges": [range]}), two());
+        found
+            .chains
+            .into_iter()
+            .filter(|(name, _)| name.starts_with("guard-"))
+            .flat_map(|(_, rules)| rules)
+            .collect::<Vec<_>>()
     };
     assert_eq!(guards("192.168.7.0/24"), ["ip saddr != { 192.0.2.1/32, 192.168.7.0/24 } drop"]);
     assert_eq!(guards("192.168.8.0/24"), ["ip saddr != { 192.168.8.0/24 } drop"]);
@@ -158,7 +208,10 @@ fn cluster_ip_without_endpoints_cannot_be_captured_by_an_external_ip() {
     let other = fragment_of(json!({"clusterIP": "10.96.0.8", "externalIPs": ["10.96.0.7"]}), two());
     state.change(vec![(key("a"), other)]);
     let script = state.change(vec![(key("web"), fragment_of(json!({}), json!([])))]);
-    assert!(script.contains("add element ip kontiki services { 10.96.0.7 . tcp . 80 : return }"), "{script}");
+    assert!(
+        script.contains("add element ip kontiki services { 10.96.0.7 . tcp . 80 : return }"),
+        "{script}"
+    );
 }
 
 /// Returns the frontends that need conntrack cleanup after a Service or its endpoints change.
@@ -181,15 +234,24 @@ fn conntrack_entries_of_serving_endpoints_are_kept() {
     let ending = || with(json!({"ready": false, "serving": true, "terminating": true}));
     let gone = with(json!({"ready": false, "serving": false, "terminating": true}));
     assert!(disturbed(with(json!({})), ending()).is_empty());
-    assert!(disturbed(with(json!({})), (json!({"internalTrafficPolicy": "Local"}), two())).is_empty());
+    assert!(
+        disturbed(with(json!({})), (json!({"internalTrafficPolicy": "Local"}), two())).is_empty()
+    );
     let stale = disturbed(ending(), gone);
-    assert_eq!(Vec::from_iter(stale.into_values().flatten()), [("10.244.1.3".parse().unwrap(), 8080)]);
+    assert_eq!(
+        Vec::from_iter(stale.into_values().flatten()),
+        [("10.244.1.3".parse().unwrap(), 8080)]
+    );
 }
 
 #[test]
 fn affinity_sets_survive_endpoint_and_timeout_changes() {
-    let affinity =
-        |seconds: u32| json!({"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": seconds}}});
+    let affinity = |seconds: u32| {
+        json!({
+            "sessionAffinity": "ClientIP",
+            "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": seconds}},
+        })
+    };
     let both = fragment_of(affinity(60), two());
     let one = fragment_of(affinity(60), json!([{"addresses": ["10.244.0.2"], "nodeName": "a"}]));
     assert_eq!(both.sets.len(), 2);
@@ -201,12 +263,17 @@ fn affinity_sets_survive_endpoint_and_timeout_changes() {
     assert!(!script.contains(" set "), "the affinity sets must not be recreated: {script}");
 }
 
-/// Applies an nftables script and runs a shell program in a temporary network namespace. Requires root.
+/// Applies an nftables script and runs a shell program in a temporary network namespace. Requires
+/// root.
 pub(crate) fn in_a_kernel(script: &str, program: &str) -> String {
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().write_all(script.as_bytes()).unwrap();
     let set_up = format!("set -e; ip link set lo up; nft -f {}; {program}", file.path().display());
-    let output = Command::new("unshare").args(["--net", "bash", "-c", &set_up]).stdin(Stdio::null()).output().unwrap();
+    let output = Command::new("unshare")
+        .args(["--net", "bash", "-c", &set_up])
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{}\n{script}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
@@ -214,7 +281,10 @@ pub(crate) fn in_a_kernel(script: &str, program: &str) -> String {
 fn whole(services: &[(Value, Value)]) -> String {
     let mut state = State::new("ip kontiki");
     for (number, (extra, endpoints)) in services.iter().enumerate() {
-        state.change(vec![(key(&number.to_string()), fragment_of(extra.clone(), endpoints.clone()))]);
+        state.change(vec![(
+            key(&number.to_string()),
+            fragment_of(extra.clone(), endpoints.clone()),
+        )]);
     }
     state.whole(&base(Family::V4, "10.244.0.0/16", true))
 }
@@ -227,25 +297,49 @@ fn kernel_accepts_every_kind_of_service() {
     let mut script = String::new();
     for (number, extra) in [
         json!({"nodePort": 30080}),
-        json!({"nodePort": 30081, "clusterIP": "10.96.0.8", "externalTrafficPolicy": "Local", "internalTrafficPolicy": "Local"}),
-        json!({"clusterIP": "10.96.0.9", "sessionAffinity": "ClientIP", "nodePort": 30082, "externalTrafficPolicy": "Local"}),
-        json!({"clusterIP": "10.96.0.11", "status": status, "loadBalancerSourceRanges": ["203.0.113.0/24", "198.51.100.7/32"]}),
+        json!({
+            "nodePort": 30081,
+            "clusterIP": "10.96.0.8",
+            "externalTrafficPolicy": "Local",
+            "internalTrafficPolicy": "Local",
+        }),
+        json!({
+            "clusterIP": "10.96.0.9",
+            "sessionAffinity": "ClientIP",
+            "nodePort": 30082,
+            "externalTrafficPolicy": "Local",
+        }),
+        json!({
+            "clusterIP": "10.96.0.11",
+            "status": status,
+            "loadBalancerSourceRanges": ["203.0.113.0/24", "198.51.100.7/32"],
+        }),
     ]
     .into_iter()
     .enumerate()
     {
-        let full = state.change(vec![(key(&number.to_string()), fragment_of(extra.clone(), two()))]);
-        let empty = state.change(vec![(key(&number.to_string()), fragment_of(extra.clone(), json!([])))]);
+        let full =
+            state.change(vec![(key(&number.to_string()), fragment_of(extra.clone(), two()))]);
+        let empty =
+            state.change(vec![(key(&number.to_string()), fragment_of(extra.clone(), json!([])))]);
         let again = state.change(vec![(key(&number.to_string()), fragment_of(extra, two()))]);
         // Apply each script as a separate transaction, as the proxy does.
-        script += &format!("nft -f - <<'END'\n{full}END\nnft -f - <<'END'\n{empty}END\nnft -f - <<'END'\n{again}END\n");
+        script += &format!(
+            "nft -f - <<'END'\n\
+             {full}END\n\
+             nft -f - <<'END'\n\
+             {empty}END\n\
+             nft -f - <<'END'\n\
+             {again}END\n"
+        );
     }
     in_a_kernel(&State::new("ip kontiki").whole(&base(Family::V4, "10.244.0.0/16", true)), &script);
     in_a_kernel(&State::new("ip6 kontiki").whole(&base(Family::V6, "", true)), "true");
     in_a_kernel(&whole(&[(json!({"nodePort": 30080}), two())]), "nft list ruleset");
 }
 
-/// Defines `serve`, which starts servers that reply with their own address, sends requests and prints the replies.
+/// Defines `serve`, which starts servers that reply with their own address, sends requests and
+/// prints the replies.
 const SERVERS: &str = r#"
 for n in 2 3; do ip address add 10.244.0.$n/32 dev lo; done
 ip address add 192.168.7.1/32 dev lo; ip route add 10.96.0.0/16 dev lo
@@ -282,13 +376,26 @@ END
 #[test]
 #[ignore = "needs root"]
 fn connections_reach_the_expected_endpoints() {
-    let here = json!([{"addresses": ["10.244.0.2"], "nodeName": "a"}, {"addresses": ["10.244.0.3"], "nodeName": "b"}]);
-    let port = |name: &str, protocol: &str, node: u16| json!({"name": name, "protocol": protocol, "port": 80, "nodePort": node});
+    let here = json!([
+        {"addresses": ["10.244.0.2"], "nodeName": "a"},
+        {"addresses": ["10.244.0.3"], "nodeName": "b"},
+    ]);
+    let port = |name: &str, protocol: &str, node: u16| {
+        json!({
+            "name": name,
+            "protocol": protocol,
+            "port": 80,
+            "nodePort": node,
+        })
+    };
     let both = [port("http", "TCP", 0), port("talk", "UDP", 30084)];
     let script = whole(&[
         (json!({"nodePort": 30080}), here.clone()),
         (json!({"clusterIP": "10.96.0.8", "internalTrafficPolicy": "Local"}), here.clone()),
-        (json!({"clusterIP": "10.96.0.9", "sessionAffinity": "ClientIP", "nodePort": 30082}), here.clone()),
+        (
+            json!({"clusterIP": "10.96.0.9", "sessionAffinity": "ClientIP", "nodePort": 30082}),
+            here.clone(),
+        ),
         (json!({"clusterIP": "10.96.0.11", "nodePort": 30083}), json!([])),
         (json!({"clusterIP": "10.96.0.12", "ports": both}), here),
     ]);
@@ -306,26 +413,43 @@ fn connections_reach_the_expected_endpoints() {
     ];
     let all: Vec<&str> = cases.iter().map(|(cases, _)| *cases).chain(["10.96.0.9:80:20"]).collect();
     let found = in_a_kernel(&script, &format!("{SERVERS} serve {}", all.join(" ")));
-    let of = |cases: &str| found.lines().find_map(|line| line.strip_prefix(cases)).unwrap().trim().to_owned();
+    let of = |cases: &str| {
+        found.lines().find_map(|line| line.strip_prefix(cases)).unwrap().trim().to_owned()
+    };
     for (cases, wanted) in cases {
         assert_eq!(of(cases), wanted, "{cases}");
     }
     let kept = of("10.96.0.9:80:20");
-    assert!(["10.244.0.2", "10.244.0.3"].contains(&kept.as_str()), "session affinity pins the client to one endpoint: {kept}");
+    assert!(
+        ["10.244.0.2", "10.244.0.3"].contains(&kept.as_str()),
+        "session affinity pins the client to one endpoint: {kept}"
+    );
 }
 
 #[test]
 #[ignore = "needs root"]
 fn loopback_load_balancer_routes_tcp_and_udp_and_rejects_unassigned_ports() {
-    let ports = json!([{"name": "http", "protocol": "TCP", "port": 80}, {"name": "talk", "protocol": "UDP", "port": 80}]);
-    let ingress = ["127.25.43.1", "127.25.44.1"].map(|address| json!({"ip": address, "ipMode": "Proxy"}));
-    let service = json!({"ports": ports, "externalTrafficPolicy": "Local", "status": {"loadBalancer": {"ingress": ingress}}});
+    let ports = json!([
+        {"name": "http", "protocol": "TCP", "port": 80},
+        {"name": "talk", "protocol": "UDP", "port": 80},
+    ]);
+    let ingress =
+        ["127.25.43.1", "127.25.44.1"].map(|address| json!({"ip": address, "ipMode": "Proxy"}));
+    let service = json!({
+        "ports": ports,
+        "externalTrafficPolicy": "Local",
+        "status": {"loadBalancer": {"ingress": ingress}},
+    });
     let mut state = State::new("ip kontiki");
-    state.change(vec![(key("web"), fragment_of(service, json!([{"addresses": ["10.244.0.3"], "nodeName": "b"}])))]);
-    let refusal = refuse_unassigned(around().loopback_load_balancers.unwrap(), "10.244.0.2".parse().unwrap());
+    state.change(vec![(
+        key("web"),
+        fragment_of(service, json!([{"addresses": ["10.244.0.3"], "nodeName": "b"}])),
+    )]);
+    let refusal =
+        refuse_unassigned(around().loopback_load_balancers.unwrap(), "10.244.0.2".parse().unwrap());
     let script = state.whole(&(base(Family::V4, "10.244.0.0/16", true) + &refusal));
-    // The sink address has a listener on port 8080, so this also checks that redirected connections are rejected before they
-    // reach it.
+    // The sink address has a listener on port 8080, so this also checks that redirected connections
+    // are rejected before they reach it.
     let expected = [
         "127.25.43.1:80:1 10.244.0.3",
         "127.25.43.1:80:1:udp 10.244.0.3",
@@ -334,5 +458,8 @@ fn loopback_load_balancer_routes_tcp_and_udp_and_rejects_unassigned_ports() {
         "127.25.44.1:80:1 refused",
     ];
     let requests = expected.map(|line| line.split(' ').next().unwrap()).join(" ");
-    assert_eq!(in_a_kernel(&script, &format!("{SERVERS} serve {requests}")).lines().collect::<Vec<_>>(), expected);
+    assert_eq!(
+        in_a_kernel(&script, &format!("{SERVERS} serve {requests}")).lines().collect::<Vec<_>>(),
+        expected
+    );
 }

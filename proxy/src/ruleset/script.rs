@@ -49,11 +49,18 @@ impl Script {
         }
     }
 
-    pub(super) fn element(&mut self, (set, key): Element, before: Option<Option<String>>, after: Option<Option<String>>) {
+    pub(super) fn element(
+        &mut self,
+        (set, key): Element,
+        before: Option<Option<String>>,
+        after: Option<Option<String>>,
+    ) {
         if before == after {
             return;
         }
-        let text = |value: &Option<String>| value.as_ref().map_or_else(|| key.clone(), |value| format!("{key} : {value}"));
+        let text = |value: &Option<String>| {
+            value.as_ref().map_or_else(|| key.clone(), |value| format!("{key} : {value}"))
+        };
         if let Some(value) = &before {
             self.removed.entry(set.clone()).or_default().push(text(value));
         }
@@ -76,7 +83,12 @@ impl Script {
         for (verb, elements) in [("delete", self.removed), ("add", self.added)] {
             for (set, keys) in elements {
                 for keys in keys.chunks(ELEMENTS_MAX) {
-                    let _ = writeln!(text, "{verb} element {} {set} {{ {} }}", self.table, keys.join(", "));
+                    let _ = writeln!(
+                        text,
+                        "{verb} element {} {set} {{ {} }}",
+                        self.table,
+                        keys.join(", ")
+                    );
                 }
             }
         }

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use super::{AssumedVolume, Cluster};
-use crate::{devices::result::Plan as Devices, model::Pod, plugins::volume_binding::Plan as Volumes};
+use crate::{
+    devices::result::Plan as Devices, model::Pod, plugins::volume_binding::Plan as Volumes,
+};
 
 /// A pod that counts on a node, with its volumes and devices, but is not bound yet.
 pub struct Assumed {
@@ -18,13 +20,24 @@ pub struct Assumed {
 
 impl Cluster {
     /// Places a pod with its volumes and devices, so that the next cycle accounts for them.
-    pub fn assume(&mut self, pod: Arc<Pod>, node: String, volumes: Volumes, devices: Devices) -> Assumed {
+    pub fn assume(
+        &mut self,
+        pod: Arc<Pod>,
+        node: String,
+        volumes: Volumes,
+        devices: Devices,
+    ) -> Assumed {
         self.place(Arc::clone(&pod), &node);
-        let promises = volumes.bind.iter().map(|(claim, volume)| self.promise(volume, claim)).collect();
+        let promises =
+            volumes.bind.iter().map(|(claim, volume)| self.promise(volume, claim)).collect();
         volumes.provision.iter().for_each(|claim| self.select(claim, &node, &pod));
         let mut claims = Vec::new();
         let generated = devices.make.iter().map(|made| (&pod.metadata.uid, &made.devices));
-        for (uid, allocated) in devices.allocate.iter().map(|(claim, devices, _)| (&claim.metadata.uid, devices)).chain(generated)
+        for (uid, allocated) in devices
+            .allocate
+            .iter()
+            .map(|(claim, devices, _)| (&claim.metadata.uid, devices))
+            .chain(generated)
         {
             self.devices.promise(uid, allocated.clone());
             self.touch();

@@ -33,7 +33,8 @@ impl Groups {
         self.objects.get(key)
     }
 
-    /// Adds or updates a PodGroup, or removes it if `group` is `None`. Ignores a version that is older than the known one.
+    /// Adds or updates a PodGroup, or removes it if `group` is `None`. Ignores a version that is
+    /// older than the known one.
     pub fn set(&mut self, key: GroupKey, group: Option<Arc<PodGroup>>) {
         let known = self.get(&key).map_or(0, |known| known.metadata.resource_version);
         match group {
@@ -47,7 +48,9 @@ impl Groups {
     /// Applies a change of any pod.
     pub fn set_pod(&mut self, before: Option<&Arc<Pod>>, after: Option<&Arc<Pod>>) {
         for (pod, exists) in [(before, false), (after, true)] {
-            let Some((pod, key)) = pod.and_then(|pod| Some((pod, group_of(pod)?))) else { continue };
+            let Some((pod, key)) = pod.and_then(|pod| Some((pod, group_of(pod)?))) else {
+                continue;
+            };
             let members = self.members.entry(key.clone()).or_default();
             if exists {
                 members.insert(pod.metadata.uid.clone(), Arc::clone(pod));
@@ -93,18 +96,30 @@ impl Members {
 impl Cluster {
     pub fn members(&self, key: &GroupKey) -> Members {
         let all = || self.groups.members.get(key).into_iter().flat_map(BTreeMap::values);
-        let live = || all().filter(|pod| !pod.has_ended() && pod.metadata.deletion_timestamp.is_none() && !pod.spec.gated);
-        let (placed, mut pending): (Vec<_>, Vec<_>) = live().cloned().partition(|pod| self.place_of(&pod.metadata.uid).is_some());
-        pending.sort_by_key(|pod| Reverse((pod.spec.priority, pod.spec.requests.milli_cpu, pod.spec.requests.memory)));
-        // Succeeded pods count, or a Job's last pods could never start. Those of an earlier Job in the same group do not.
+        let live = || {
+            all().filter(|pod| {
+                !pod.has_ended() && pod.metadata.deletion_timestamp.is_none() && !pod.spec.gated
+            })
+        };
+        let (placed, mut pending): (Vec<_>, Vec<_>) =
+            live().cloned().partition(|pod| self.place_of(&pod.metadata.uid).is_some());
+        pending.sort_by_key(|pod| {
+            Reverse((pod.spec.priority, pod.spec.requests.milli_cpu, pod.spec.requests.memory))
+        });
+        // Succeeded pods count, or a Job's last pods could never start. Those of an earlier Job in
+        // the same group do not.
         let controller = |pod: &Arc<Pod>| pod.metadata.controller().map(|owner| owner.uid.clone());
         let active: HashSet<_> = live().map(controller).collect();
-        let counts = |pod: &&Arc<Pod>| pod.status.phase == "Succeeded" && active.contains(&controller(pod));
+        let counts =
+            |pod: &&Arc<Pod>| pod.status.phase == "Succeeded" && active.contains(&controller(pod));
         let counted = placed.len() + all().filter(counts).count();
         Members {
             placed,
             pending,
-            needed: self.groups.get(key).map_or(usize::MAX, |group| group.minimum.saturating_sub(counted)),
+            needed: self
+                .groups
+                .get(key)
+                .map_or(usize::MAX, |group| group.minimum.saturating_sub(counted)),
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The scheduler cache: the cluster state on which decisions are made, updated incrementally.
 //!
-//! A node's generation increases with every change to the node or its pods, so a result computed for a node stays valid while
-//! its generation is unchanged. Invariant: a pod is on at most one node.
+//! A node's generation increases with every change to the node or its pods, so a result computed
+//! for a node stays valid while its generation is unchanged. Invariant: a pod is on at most one
+//! node.
 
 mod assumed;
 mod groups;
@@ -51,7 +52,8 @@ pub struct NodeInfo {
     topology: Topology,
 }
 
-/// The labels of the default spread constraints. Each cycle reads them for hundreds of nodes, so they are stored inline.
+/// The labels of the default spread constraints. Each cycle reads them for hundreds of nodes, so
+/// they are stored inline.
 #[derive(Clone, Debug)]
 struct Topology {
     hostname: Option<CompactString>,
@@ -152,7 +154,8 @@ pub struct Cluster {
     namespaces: HashMap<String, Labels>,
     /// PVCs, by namespace and name.
     pub claims: BTreeMap<(String, String), Arc<Claim>>,
-    /// Assumed `selected-node` of each PVC that is about to be provisioned, until the API confirms it.
+    /// Assumed `selected-node` of each PVC that is about to be provisioned, until the API confirms
+    /// it.
     selected: HashMap<(String, String), Selected>,
     /// PVs, by name.
     pub volumes: BTreeMap<String, Arc<Volume>>,
@@ -177,7 +180,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Iterates over the nodes and their slots in evaluation order, which is round-robin across zones.
+    /// Iterates over the nodes and their slots in evaluation order, which is round-robin across
+    /// zones.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = (usize, &NodeInfo)> {
         self.order.iter().map(|slot| (*slot, self.at(*slot)))
     }
@@ -189,7 +193,9 @@ impl Cluster {
 
     /// The node in a slot that is in use.
     pub(crate) fn at(&self, slot: usize) -> &NodeInfo {
-        self.slots[slot].as_ref().unwrap_or_else(|| unreachable!("ordered and indexed slots are filled"))
+        self.slots[slot]
+            .as_ref()
+            .unwrap_or_else(|| unreachable!("ordered and indexed slots are filled"))
     }
 
     pub(crate) fn slot_of(&self, name: &str) -> Option<usize> {
@@ -206,7 +212,8 @@ impl Cluster {
         self.by_name.is_empty()
     }
 
-    /// Number of node slots: an exclusive upper bound of the indexes that [`Cluster::nodes`] yields.
+    /// Number of node slots: an exclusive upper bound of the indexes that [`Cluster::nodes`]
+    /// yields.
     pub fn slots(&self) -> usize {
         self.slots.len()
     }
@@ -221,7 +228,8 @@ impl Cluster {
         Generations { storage, ..self.surroundings }
     }
 
-    /// Records a change to an object other than a node or pod, which invalidates all cached results.
+    /// Records a change to an object other than a node or pod, which invalidates all cached
+    /// results.
     pub fn touch(&mut self) {
         self.surroundings.others += 1;
     }
@@ -254,11 +262,16 @@ impl Cluster {
         let name = node.metadata.name.clone();
         self.count_images(&name, -1);
         if let Some(before) = self.node(&name) {
-            self.order_is_stale |= before.node.metadata.labels.get(ZONE) != node.metadata.labels.get(ZONE);
+            self.order_is_stale |=
+                before.node.metadata.labels.get(ZONE) != node.metadata.labels.get(ZONE);
             self.change(&name, |info| (info.topology, info.node) = (Topology::of(&node), node));
         } else {
             let mut info = NodeInfo::new(node);
-            self.pods_on_unknown_nodes.remove(&name).into_iter().flatten().for_each(|pod| info.add(pod));
+            self.pods_on_unknown_nodes
+                .remove(&name)
+                .into_iter()
+                .flatten()
+                .for_each(|pod| info.add(pod));
             let slot = self.slots.iter().position(Option::is_none).unwrap_or(self.slots.len());
             if slot == self.slots.len() {
                 self.slots.push(None);
@@ -286,7 +299,9 @@ impl Cluster {
     }
 
     fn count_images(&mut self, node: &str, sign: isize) {
-        let Some(info) = self.by_name.get(node).and_then(|slot| self.slots[*slot].as_ref()) else { return };
+        let Some(info) = self.by_name.get(node).and_then(|slot| self.slots[*slot].as_ref()) else {
+            return;
+        };
         for image in &info.node.status.images {
             for name in &image.names {
                 let entry = self.images.entry(name.clone()).or_insert((image.size_bytes, 0));
@@ -304,14 +319,18 @@ impl Cluster {
             return;
         }
         let mut zones: BTreeMap<&str, Vec<(&str, usize)>> = BTreeMap::new();
-        for (slot, info) in self.slots.iter().enumerate().filter_map(|(slot, info)| Some((slot, info.as_ref()?))) {
+        for (slot, info) in
+            self.slots.iter().enumerate().filter_map(|(slot, info)| Some((slot, info.as_ref()?)))
+        {
             let zone = info.domain(ZONE).unwrap_or_default();
             zones.entry(zone).or_default().push((info.name(), slot));
         }
         zones.values_mut().for_each(|nodes| nodes.sort_unstable());
         let longest = zones.values().map(Vec::len).max().unwrap_or(0);
         self.order = (0..longest)
-            .flat_map(|index| zones.values().filter_map(move |nodes| nodes.get(index)).map(|(_, slot)| *slot))
+            .flat_map(|index| {
+                zones.values().filter_map(move |nodes| nodes.get(index)).map(|(_, slot)| *slot)
+            })
             .collect();
     }
 
@@ -332,7 +351,11 @@ impl Cluster {
     pub fn displace(&mut self, uid: &str) -> Option<String> {
         let node = self.node_by_pod.remove(uid)?;
         if let Some(slot) = self.slot_of(&node) {
-            if let Some(pod) = self.slots[slot].iter().flat_map(|info| &info.pods).find(|pod| pod.metadata.uid == uid) {
+            if let Some(pod) = self.slots[slot]
+                .iter()
+                .flat_map(|info| &info.pods)
+                .find(|pod| pod.metadata.uid == uid)
+            {
                 self.index.count(pod, slot, -1);
             }
             self.change(&node, |info| info.remove(uid));
@@ -345,7 +368,8 @@ impl Cluster {
         Some(node)
     }
 
-    /// Removes a pod permanently and releases its assumed devices. Returns whether it was on a node.
+    /// Removes a pod permanently and releases its assumed devices. Returns whether it was on a
+    /// node.
     pub fn end(&mut self, uid: &str) -> bool {
         self.devices.take_back(uid);
         self.displace(uid).is_some()
@@ -356,7 +380,8 @@ impl Cluster {
         self.node_by_pod.get(uid).map(String::as_str)
     }
 
-    /// Sets or clears a pod's nominated node. Returns whether that frees capacity on a previously nominated node.
+    /// Sets or clears a pod's nominated node. Returns whether that frees capacity on a previously
+    /// nominated node.
     pub fn nominate(&mut self, pod: &Arc<Pod>, node: Option<&str>) -> bool {
         let uid = &pod.metadata.uid;
         let before = self.nominees.remove(uid);
@@ -396,7 +421,13 @@ impl Cluster {
     }
 
     /// Adds or updates a workload, or removes it if `workload` is `None`.
-    pub fn set_workload(&mut self, kind: &'static str, namespace: &str, name: &str, workload: Option<Arc<Workload>>) {
+    pub fn set_workload(
+        &mut self,
+        kind: &'static str,
+        namespace: &str,
+        name: &str,
+        workload: Option<Arc<Workload>>,
+    ) {
         let of_namespace = self.workloads.entry((kind, namespace.to_owned())).or_default();
         let before = of_namespace.get(name).and_then(|workload| workload.selector.clone());
         let after = workload.as_ref().and_then(|workload| workload.selector.clone());
@@ -407,13 +438,18 @@ impl Cluster {
         self.workloads_generation += u64::from(before != after);
     }
 
-    /// Increases when a workload's selector changes, which affects only the default spread constraints of its pods.
+    /// Increases when a workload's selector changes, which affects only the default spread
+    /// constraints of its pods.
     pub fn workloads_generation(&self) -> u64 {
         self.workloads_generation
     }
 
     /// Workloads of a kind in a namespace.
-    pub fn workloads(&self, kind: &'static str, namespace: &str) -> impl Iterator<Item = &Arc<Workload>> {
+    pub fn workloads(
+        &self,
+        kind: &'static str,
+        namespace: &str,
+    ) -> impl Iterator<Item = &Arc<Workload>> {
         self.workloads.get(&(kind, namespace.to_owned())).into_iter().flat_map(BTreeMap::values)
     }
 }

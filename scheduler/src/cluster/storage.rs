@@ -1,4 +1,5 @@
-//! The scheduler's storage state, including the volume bindings that it has assumed before the API confirms them.
+//! The scheduler's storage state, including the volume bindings that it has assumed before the API
+//! confirms them.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -50,7 +51,8 @@ impl Cluster {
         self.attached.get(node).into_iter().flatten().filter_map(|name| self.attachments.get(name))
     }
 
-    /// Assumes that a PV is bound to a PVC, until an API update replaces the PV or the assumption is reverted.
+    /// Assumes that a PV is bound to a PVC, until an API update replaces the PV or the assumption
+    /// is reverted.
     pub fn promise(&mut self, volume: &Arc<Volume>, claim: &Claim) -> AssumedVolume {
         let meta = &claim.metadata;
         let owner = (meta.namespace.clone(), meta.name.clone(), meta.uid.clone());
@@ -69,8 +71,9 @@ impl Cluster {
         }
     }
 
-    /// Assumes that a PVC is provisioned for `node`, so that all pods that share the PVC are scheduled to that node. The
-    /// assumption lasts until the API confirms it or `deselect` is called for the last dependent pod.
+    /// Assumes that a PVC is provisioned for `node`, so that all pods that share the PVC are
+    /// scheduled to that node. The assumption lasts until the API confirms it or `deselect` is
+    /// called for the last dependent pod.
     pub fn select(&mut self, claim: &Claim, node: &str, pod: &Pod) {
         if claim.selected_node() == Some(node) {
             return;
@@ -100,13 +103,15 @@ impl Cluster {
     /// Drops the assumed nodes of PVCs that are annotated, bound or deleted in the API.
     pub fn settle_selected(&mut self) {
         let claims = &self.claims;
-        let waits = |claim: &Arc<Claim>| claim.selected_node().is_none() && claim.volume_name.is_empty();
+        let waits =
+            |claim: &Arc<Claim>| claim.selected_node().is_none() && claim.volume_name.is_empty();
         self.selected.retain(|key, _| claims.get(key).is_some_and(waits));
     }
 
     /// Returns the assumed or annotated node that a PVC is provisioned for.
     pub fn selected_node<'a>(&'a self, claim: &'a Claim) -> Option<&'a str> {
-        let promised = if self.selected.is_empty() { None } else { self.selected.get(&claim.key()) };
+        let promised =
+            if self.selected.is_empty() { None } else { self.selected.get(&claim.key()) };
         let promised = promised.map(|selected| selected.node.as_str());
         promised.or_else(|| claim.selected_node())
     }

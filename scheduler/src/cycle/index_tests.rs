@@ -11,7 +11,14 @@ use super::{
 use crate::model::{HOSTNAME, ZONE};
 
 fn spread(selector: &Value, key: &str, when: &str) -> Value {
-    json!({"topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": key, "whenUnsatisfiable": when, "labelSelector": selector}]})
+    json!({
+        "topologySpreadConstraints": [{
+            "maxSkew": 1,
+            "topologyKey": key,
+            "whenUnsatisfiable": when,
+            "labelSelector": selector,
+        }],
+    })
 }
 
 /// Builds one of many pods with labels and a constraint. Each byte makes one choice.
@@ -21,7 +28,11 @@ fn any_pod(choices: [u8; 12]) -> Arc<Pod> {
     let selector = match pick(&["labels", "In", "NotIn", "Exists", "DoesNotExist", "empty"]) {
         "labels" => json!({"matchLabels": {"app": pick(&["a", "b"]), "tier": "t"}}),
         "empty" => json!({}),
-        operator => json!({"matchExpressions": [{"key": "app", "operator": operator, "values": ["a", "c"]}]}),
+        operator => {
+            json!({
+                "matchExpressions": [{"key": "app", "operator": operator, "values": ["a", "c"]}],
+            })
+        }
     };
     let key = pick(&[HOSTNAME, ZONE]);
     let side = pick(&["podAffinity", "podAntiAffinity"]);
@@ -35,12 +46,24 @@ fn any_pod(choices: [u8; 12]) -> Arc<Pod> {
     let weighted = json!({"weight": 5, "podAffinityTerm": term});
     let spec = match pick(&["plain", "required", "preferred", "ScheduleAnyway", "DoNotSchedule"]) {
         "plain" => json!({}),
-        "required" => json!({"affinity": {side: {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}}),
-        "preferred" => json!({"affinity": {side: {"preferredDuringSchedulingIgnoredDuringExecution": [weighted]}}}),
+        "required" => {
+            json!({"affinity": {side: {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}})
+        }
+        "preferred" => {
+            json!({
+                "affinity": {side: {"preferredDuringSchedulingIgnoredDuringExecution": [weighted]}},
+            })
+        }
         when => spread(&selector, key, when),
     };
-    let mut metadata = json!({"uid": pick(&["0", "1", "2", "3", "4", "5", "6", "7"]), "namespace": pick(&["m", "n"])});
-    metadata["labels"] = json!({(pick(&["app", "app", "other"])): pick(&["a", "b", "c"]), "tier": pick(&["t", "u"])});
+    let mut metadata = json!({
+        "uid": pick(&["0", "1", "2", "3", "4", "5", "6", "7"]),
+        "namespace": pick(&["m", "n"]),
+    });
+    metadata["labels"] = json!({
+        (pick(&["app", "app", "other"])): pick(&["a", "b", "c"]),
+        "tier": pick(&["t", "u"]),
+    });
     if pick(&["running", "running", "terminating"]) == "terminating" {
         metadata["deletionTimestamp"] = json!("2024-01-01T00:00:00Z");
     }
@@ -51,7 +74,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
     fn indexed_counts_equal_plain_counts(steps in proptest::collection::vec((0_u8..8, 0_u8..6, any::<[u8; 12]>()), 1..50)) {
-        let zoned = |number: u8, zone: u8| node(&format!("n{number}"), json!({}), json!({"labels": {ZONE: format!("z{}", zone % 3)}}));
+        let zoned = |number: u8, zone: u8| node(&format!("n{number}"), json!({}), json!({
+            "labels": {ZONE: format!("z{}", zone % 3)},
+        }));
         let mut all = cluster((0..5).map(|number| zoned(number, number)));
         let mut shapes = Shapes::default();
         let first = any_pod(steps[0].2);
@@ -64,7 +89,10 @@ proptest! {
                 for (slot, (_, local)) in all.order().iter().zip(&plain) {
                     prop_assert_eq!(found.shape.local(*slot), local);
                 }
-                prop_assert_eq!(&found.global, &Global::of(subject, plain.iter().map(|(info, local)| (*info, local))));
+                prop_assert_eq!(
+                    &found.global,
+                    &Global::of(subject, plain.iter().map(|(info, local)| (*info, local))),
+                );
             }
             match change {
                 0 => all.remove_node(&format!("n{number}")),
@@ -84,7 +112,11 @@ fn only_the_nodes_of_a_selectors_rarest_label_are_counted() {
         let labels = json!({"labels": {"all": "x", "set": format!("s{}", number / 2)}});
         all.place(pod(&format!("p{number}"), json!({}), labels), &format!("n{number}"));
     }
-    let next = pod("p", json!({}), spread(&json!({"matchLabels": {"all": "x", "set": "s3"}}), ZONE, "ScheduleAnyway"));
+    let next = pod(
+        "p",
+        json!({}),
+        spread(&json!({"matchLabels": {"all": "x", "set": "s3"}}), ZONE, "ScheduleAnyway"),
+    );
     all.displace("p6");
     assert_eq!(PodContext::new(next, &all).related_nodes(&all), [7]);
 }

@@ -1,5 +1,6 @@
-//! The scheduling cycle: takes a pod and the cluster, and returns a node or the reasons why none fits. Pure except for results
-//! cached from earlier cycles for speed: the same cluster state yields the same decision.
+//! The scheduling cycle: takes a pod and the cluster, and returns a node or the reasons why none
+//! fits. Pure except for results cached from earlier cycles for speed: the same cluster state
+//! yields the same decision.
 
 #[cfg(test)]
 mod index_tests;
@@ -28,7 +29,8 @@ use crate::{
         global::Global,
         inter_pod_affinity,
         local::{Local, PodContext},
-        node_affinity, normalized, pod_topology_spread, taint_toleration, volume_binding, volume_restrictions, volume_zone,
+        node_affinity, normalized, pod_topology_spread, taint_toleration, volume_binding,
+        volume_restrictions, volume_zone,
     },
 };
 
@@ -75,9 +77,14 @@ pub struct Scheduler {
 }
 
 impl Scheduler {
-    /// Runs one scheduling cycle. The cluster's node order must be fresh ([`Cluster::reorder`]). `ended` is called after each
-    /// extension point, so that the caller can time it.
-    pub fn decide(&mut self, pod: &Arc<Pod>, cluster: &Cluster, ended: &mut dyn FnMut(ExtensionPoint, StepStatus)) -> Decision {
+    /// Runs one scheduling cycle. The cluster's node order must be fresh ([`Cluster::reorder`]).
+    /// `ended` is called after each extension point, so that the caller can time it.
+    pub fn decide(
+        &mut self,
+        pod: &Arc<Pod>,
+        cluster: &Cluster,
+        ended: &mut dyn FnMut(ExtensionPoint, StepStatus),
+    ) -> Decision {
         if cluster.is_empty() {
             return Decision::Refused(Box::new(Refused {
                 message: "no nodes available to schedule pods".to_owned(),
@@ -91,7 +98,11 @@ impl Scheduler {
         self.turn = self.turn.wrapping_add(1);
         if let Some(refusal) = pre_filter(pod, cluster) {
             ended(ExtensionPoint::PreFilter, StepStatus::UnschedulableAndUnresolvable);
-            return unresolvable(&refusal, message::before_filters(cluster.len(), &refusal, None), false);
+            return unresolvable(
+                &refusal,
+                message::before_filters(cluster.len(), &refusal, None),
+                false,
+            );
         }
         let shape = self.shapes.of(pod, cluster);
         if let Some(refusal) = dynamic_resources::before_filters(&shape.subject) {
@@ -108,18 +119,27 @@ impl Scheduler {
             };
         ended(ExtensionPoint::Filter, StepStatus::Success);
         if fitting.is_empty() {
-            let refused: Vec<_> =
-                refusals.into_iter().map(|(slot, refusal)| (cluster.at(slot), shape.local(slot), refusal)).collect();
-            let refused = self::refuse(pod, &shape.subject, cluster, &global, &refused, left_out, self.turn);
+            let refused: Vec<_> = refusals
+                .into_iter()
+                .map(|(slot, refusal)| (cluster.at(slot), shape.local(slot), refusal))
+                .collect();
+            let refused =
+                self::refuse(pod, &shape.subject, cluster, &global, &refused, left_out, self.turn);
             let has_room = refused.preemption.is_some();
-            ended(ExtensionPoint::PostFilter, if has_room { StepStatus::Success } else { StepStatus::Unschedulable });
+            ended(
+                ExtensionPoint::PostFilter,
+                if has_room { StepStatus::Success } else { StepStatus::Unschedulable },
+            );
             return Decision::Refused(Box::new(refused));
         }
         self.start = (self.start + looked) % cluster.len();
-        let known: Vec<(&NodeInfo, &Local)> = fitting.iter().map(|slot| (cluster.at(*slot), shape.local(*slot))).collect();
+        let known: Vec<(&NodeInfo, &Local)> =
+            fitting.iter().map(|slot| (cluster.at(*slot), shape.local(*slot))).collect();
         // Skip scoring if only one node is feasible, or if the pod's nominated node is feasible.
         let only = known.first().filter(|_| known.len() == 1);
-        let settled = only.or_else(|| known.iter().find(|(info, _)| info.name() == pod.status.nominated_node_name));
+        let settled = only.or_else(|| {
+            known.iter().find(|(info, _)| info.name() == pod.status.nominated_node_name)
+        });
         let chosen = settled.copied().unwrap_or_else(|| {
             let best = known[best(&totals(&shape.subject, &global, &known), self.turn)];
             ended(ExtensionPoint::Score, StepStatus::Success);
@@ -130,45 +150,74 @@ impl Scheduler {
     }
 
     /// Selects a node for one pod of a gang, without preemption.
-    pub(crate) fn select(&mut self, pod: &Arc<Pod>, cluster: &Cluster, choice: Choice<'_>) -> Result<Selection, Misfit> {
-        let everywhere = |refusal: Rejection| Misfit { message: format!("{}.", refusal.reasons.join(", ")), release: None };
+    pub(crate) fn select(
+        &mut self,
+        pod: &Arc<Pod>,
+        cluster: &Cluster,
+        choice: Choice<'_>,
+    ) -> Result<Selection, Misfit> {
+        let everywhere = |refusal: Rejection| Misfit {
+            message: format!("{}.", refusal.reasons.join(", ")),
+            release: None,
+        };
         pre_filter(pod, cluster).map(everywhere).map_or(Ok(()), Err)?;
         let shape = self.shapes.of(pod, cluster);
         dynamic_resources::before_filters(&shape.subject).map(everywhere).map_or(Ok(()), Err)?;
         let found = match choice {
             Choice::Only(node) => search(pod, cluster.slot_of(node).into_iter(), cluster, shape),
-            Choice::Best | Choice::First => search(pod, candidates(pod, cluster, 0), cluster, shape),
+            Choice::Best | Choice::First => {
+                search(pod, candidates(pod, cluster, 0), cluster, shape)
+            }
         };
         let Found { shape, fitting, refusals, left_out, global, .. } = found.map_err(everywhere)?;
-        let known: Vec<(&NodeInfo, &Local)> = fitting.iter().map(|slot| (cluster.at(*slot), shape.local(*slot))).collect();
+        let known: Vec<(&NodeInfo, &Local)> =
+            fitting.iter().map(|slot| (cluster.at(*slot), shape.local(*slot))).collect();
         let chosen = match choice {
-            Choice::Best if known.len() > 1 => known.get(best(&totals(&shape.subject, &global, &known), 0)),
+            Choice::Best if known.len() > 1 => {
+                known.get(best(&totals(&shape.subject, &global, &known), 0))
+            }
             _ => known.iter().min_by_key(|(info, _)| info.name()),
         };
         chosen.map(|(info, _)| selection(pod, &shape.subject, info, cluster)).ok_or_else(|| {
             let refused = || refusals.iter().map(|(slot, refusal)| (cluster.at(*slot), refusal));
             Misfit {
-                message: message::after_filters(cluster.len(), refused().map(|(_, refusal)| refusal), left_out, "", None),
-                release: dynamic_resources::claim_to_deallocate(&shape.subject, refused()).map(|claim| (Arc::clone(pod), claim)),
+                message: message::after_filters(
+                    cluster.len(),
+                    refused().map(|(_, refusal)| refusal),
+                    left_out,
+                    "",
+                    None,
+                ),
+                release: dynamic_resources::claim_to_deallocate(&shape.subject, refused())
+                    .map(|claim| (Arc::clone(pod), claim)),
             }
         })
     }
 
-    /// Runs only the filters, without scoring or preemption. Returns an error for a rejection that applies to all nodes. The
-    /// cluster's node order must be up to date ([`Cluster::reorder`]).
-    pub fn filter<'a>(&mut self, pod: &Arc<Pod>, cluster: &'a Cluster) -> Result<Filtered<'a>, Rejection> {
+    /// Runs only the filters, without scoring or preemption. Returns an error for a rejection that
+    /// applies to all nodes. The cluster's node order must be up to date ([`Cluster::reorder`]).
+    pub fn filter<'a>(
+        &mut self,
+        pod: &Arc<Pod>,
+        cluster: &'a Cluster,
+    ) -> Result<Filtered<'a>, Rejection> {
         pre_filter(pod, cluster).map_or(Ok(()), Err)?;
         let shape = self.shapes.of(pod, cluster);
         dynamic_resources::before_filters(&shape.subject).map_or(Ok(()), Err)?;
         let found = search(pod, candidates(pod, cluster, 0), cluster, shape)?;
         Ok(Filtered {
             feasible: found.fitting.iter().map(|slot| cluster.at(*slot)).collect(),
-            rejected: found.refusals.into_iter().map(|(slot, rejection)| (cluster.at(slot), rejection)).collect(),
+            rejected: found
+                .refusals
+                .into_iter()
+                .map(|(slot, rejection)| (cluster.at(slot), rejection))
+                .collect(),
         })
     }
 }
 
-/// The result of [`Scheduler::filter`]. In a large cluster the search ends once [`wanted`] nodes are feasible.
+/// The result of [`Scheduler::filter`]. In a large cluster the search ends once [`wanted`] nodes
+/// are feasible.
 pub struct Filtered<'a> {
     /// Nodes that pass all filters.
     pub feasible: Vec<&'a NodeInfo>,
@@ -217,7 +266,14 @@ fn pre_filter(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
 fn unresolvable(refusal: &Rejection, message: String, forgets_nomination: bool) -> Decision {
     let plugins = BTreeSet::from([refusal.plugin]);
     let is_undecided = refusal.everywhere;
-    Decision::Refused(Box::new(Refused { message, plugins, preemption: None, forgets_nomination, release: None, is_undecided }))
+    Decision::Refused(Box::new(Refused {
+        message,
+        plugins,
+        preemption: None,
+        forgets_nomination,
+        release: None,
+        is_undecided,
+    }))
 }
 
 fn refuse(
@@ -229,16 +285,21 @@ fn refuse(
     left_out: usize,
     turn: usize,
 ) -> Refused {
-    let mut plugins: BTreeSet<&'static str> = refused.iter().map(|(_, _, refusal)| refusal.plugin).collect();
+    let mut plugins: BTreeSet<&'static str> =
+        refused.iter().map(|(_, _, refusal)| refusal.plugin).collect();
     if left_out > 0 {
         plugins.insert(node_affinity::NAME);
     }
     let devices = subject.devices.as_ref().ok();
     if devices.is_some_and(|devices| !devices.extended.is_empty()) {
-        // If device plugins lack capacity, a DRA driver may still publish devices for the extended resource.
+        // If device plugins lack capacity, a DRA driver may still publish devices for the extended
+        // resource.
         plugins.insert(dynamic_resources::NAME);
     }
-    let release = dynamic_resources::claim_to_deallocate(subject, refused.iter().map(|(info, _, refusal)| (*info, refusal)));
+    let release = dynamic_resources::claim_to_deallocate(
+        subject,
+        refused.iter().map(|(info, _, refusal)| (*info, refusal)),
+    );
     let claims = match &release {
         Some(_) => message::CLAIM_RELEASED,
         None if devices.is_none_or(DeviceRequests::is_nothing) => message::NO_CLAIMS,
@@ -251,15 +312,17 @@ fn refuse(
         default_preemption::Outcome::NotEligible(why) => (None, false, Some(why)),
         default_preemption::Outcome::Nothing(why) => (None, true, Some(why)),
     };
-    let message = message::after_filters(cluster.len(), reasons, left_out, claims, after.as_deref());
+    let message =
+        message::after_filters(cluster.len(), reasons, left_out, claims, after.as_deref());
     Refused { message, plugins, preemption, forgets_nomination, release, is_undecided: false }
 }
 
 /// Returns the weighted total score of each feasible node, in input order.
 fn totals(subject: &PodContext, global: &Global<'_>, fitting: &[(&NodeInfo, &Local)]) -> Vec<i64> {
     let mut totals: Vec<i64> = fitting.iter().map(|(_, local)| local.scores.settled).collect();
-    let mut add =
-        |weight: i64, scores: Vec<i64>| totals.iter_mut().zip(scores).for_each(|(total, score)| *total += weight * score);
+    let mut add = |weight: i64, scores: Vec<i64>| {
+        totals.iter_mut().zip(scores).for_each(|(total, score)| *total += weight * score)
+    };
     let raw = |of: fn(&plugins::local::Scores) -> i64, reversed| {
         let mut scores: Vec<i64> = fitting.iter().map(|(_, local)| of(&local.scores)).collect();
         normalized(&mut scores, reversed);
@@ -280,6 +343,11 @@ fn totals(subject: &PodContext, global: &Global<'_>, fitting: &[(&NodeInfo, &Loc
 /// Returns the index of the highest score, breaking ties round-robin.
 fn best(totals: &[i64], turn: usize) -> usize {
     let highest = totals.iter().copied().max().unwrap_or(0);
-    let equals: Vec<usize> = totals.iter().enumerate().filter(|(_, total)| **total == highest).map(|(index, _)| index).collect();
+    let equals: Vec<usize> = totals
+        .iter()
+        .enumerate()
+        .filter(|(_, total)| **total == highest)
+        .map(|(index, _)| index)
+        .collect();
     equals[turn % equals.len()]
 }

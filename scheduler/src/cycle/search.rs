@@ -42,7 +42,8 @@ pub struct Found<'a> {
     pub global: Global<'a>,
 }
 
-/// Filters the nodes in the slots `candidates`. Fails if a filter returns an error that aborts the whole search.
+/// Filters the nodes in the slots `candidates`. Fails if a filter returns an error that aborts the
+/// whole search.
 pub fn search<'a>(
     pod: &Pod,
     candidates: impl Iterator<Item = usize>,
@@ -55,7 +56,10 @@ pub fn search<'a>(
     // A hard spread constraint also depends on the domains that have no matching pod.
     let summed = if shape.subject.hard.is_empty() { related.as_slice() } else { cluster.order() };
     summed.iter().for_each(|slot| shape.refresh(*slot, cluster, false));
-    let global = Global::of(&shape.subject, summed.iter().map(|slot| (cluster.at(*slot), shape.local(*slot))));
+    let global = Global::of(
+        &shape.subject,
+        summed.iter().map(|slot| (cluster.at(*slot), shape.local(*slot))),
+    );
     let names = pod.spec.node_affinity.names();
     let wanted = wanted(cluster.len());
     let mut fitting = Vec::with_capacity(wanted);
@@ -68,10 +72,18 @@ pub fn search<'a>(
             continue;
         }
         shape.refresh(slot, cluster, false);
-        if let Some(refusal) = shape.local(slot).late.as_ref().filter(|refusal| refusal.everywhere) {
+        if let Some(refusal) = shape.local(slot).late.as_ref().filter(|refusal| refusal.everywhere)
+        {
             return Err(refusal.clone());
         }
-        match filter_with_nominated_pods(pod, &shape.subject, info, cluster, shape.local(slot), Some(&global)) {
+        match filter_with_nominated_pods(
+            pod,
+            &shape.subject,
+            info,
+            cluster,
+            shape.local(slot),
+            Some(&global),
+        ) {
             None => fitting.push(slot),
             Some(refusal) => refusals.push((slot, refusal)),
         }
@@ -79,17 +91,32 @@ pub fn search<'a>(
             break;
         }
     }
-    Ok(Found { shape, evaluated: fitting.len() + refusals.len(), fitting, refusals, left_out, global })
+    Ok(Found {
+        shape,
+        evaluated: fitting.len() + refusals.len(),
+        fitting,
+        refusals,
+        left_out,
+        global,
+    })
 }
 
-/// Iterates over the slots of all nodes: the nominated node first, then circularly from position `start`.
-pub fn candidates<'a>(pod: &Pod, cluster: &'a Cluster, start: usize) -> impl Iterator<Item = usize> + use<'a> {
+/// Iterates over the slots of all nodes: the nominated node first, then circularly from position
+/// `start`.
+pub fn candidates<'a>(
+    pod: &Pod,
+    cluster: &'a Cluster,
+    start: usize,
+) -> impl Iterator<Item = usize> + use<'a> {
     let first = cluster.slot_of(&pod.status.nominated_node_name);
     let (before, after) = cluster.order().split_at(start % cluster.order().len().max(1));
-    first.into_iter().chain(after.iter().chain(before).copied().filter(move |slot| Some(*slot) != first))
+    first
+        .into_iter()
+        .chain(after.iter().chain(before).copied().filter(move |slot| Some(*slot) != first))
 }
 
-/// Filters a node both with and without its nominated pods of equal or higher priority. Returns the first rejection.
+/// Filters a node both with and without its nominated pods of equal or higher priority. Returns the
+/// first rejection.
 fn filter_with_nominated_pods(
     pod: &Pod,
     subject: &PodContext,
@@ -99,7 +126,10 @@ fn filter_with_nominated_pods(
     global: Option<&Global<'_>>,
 ) -> Option<Rejection> {
     let crowded = default_preemption::with_nominated_pods(pod, info, cluster);
-    // Also check without the nominated pods, because the pod's affinity must not rely on a pod that is only nominated.
-    let beside = crowded.and_then(|crowded| default_preemption::refusal(subject, info, &crowded, cluster, local, global));
+    // Also check without the nominated pods, because the pod's affinity must not rely on a pod that
+    // is only nominated.
+    let beside = crowded.and_then(|crowded| {
+        default_preemption::refusal(subject, info, &crowded, cluster, local, global)
+    });
     beside.or_else(|| global::refusal(subject, info, local, global))
 }

@@ -1,4 +1,5 @@
-//! The cache kept between scheduling cycles: each node's last result for each pod shape (a class of equivalent pods).
+//! The cache kept between scheduling cycles: each node's last result for each pod shape (a class of
+//! equivalent pods).
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -37,11 +38,13 @@ impl Shapes {
     pub fn of(&mut self, pod: &Arc<Pod>, cluster: &Cluster) -> &mut Shape {
         self.clock += 1;
         let surroundings = cluster.generations(pod);
-        let stale =
-            self.known.get(&pod.shape).is_none_or(|shape| shape.surroundings != surroundings || shape.has_stale_spread(cluster));
+        let stale = self.known.get(&pod.shape).is_none_or(|shape| {
+            shape.surroundings != surroundings || shape.has_stale_spread(cluster)
+        });
         if stale {
             if self.known.len() >= SHAPES_MAX
-                && let Some(oldest) = self.known.iter().min_by_key(|(_, shape)| shape.used).map(|(key, _)| *key)
+                && let Some(oldest) =
+                    self.known.iter().min_by_key(|(_, shape)| shape.used).map(|(key, _)| *key)
             {
                 self.known.remove(&oldest);
             }
@@ -63,23 +66,27 @@ impl Shapes {
 }
 
 impl Shape {
-    /// Whether a workload change has altered this shape's default topology spread constraints. Most workload changes do not, and
-    /// discarding a shape means evaluating every node again.
+    /// Whether a workload change has altered this shape's default topology spread constraints. Most
+    /// workload changes do not, and discarding a shape means evaluating every node again.
     fn has_stale_spread(&self, cluster: &Cluster) -> bool {
         self.workloads_generation != cluster.workloads_generation()
-            && pod_topology_spread::soft_constraints(&self.subject.pod, cluster).0 != self.subject.soft
+            && pod_topology_spread::soft_constraints(&self.subject.pod, cluster).0
+                != self.subject.soft
     }
 
     /// Re-evaluates a node if its generation has changed; see [`Local::evaluate`].
     pub fn refresh(&mut self, slot: usize, cluster: &Cluster, is_related: bool) {
         let info = cluster.at(slot);
         if self.locals[slot].as_ref().is_none_or(|local| local.generation != info.generation) {
-            self.locals[slot] = Some(Box::new(Local::evaluate(&self.subject, info, cluster, is_related)));
+            self.locals[slot] =
+                Some(Box::new(Local::evaluate(&self.subject, info, cluster, is_related)));
         }
     }
 
     /// Returns the result for a node that has been refreshed.
     pub fn local(&self, slot: usize) -> &Local {
-        self.locals[slot].as_deref().unwrap_or_else(|| unreachable!("a node is refreshed before its result is read"))
+        self.locals[slot]
+            .as_deref()
+            .unwrap_or_else(|| unreachable!("a node is refreshed before its result is read"))
     }
 }

@@ -1,7 +1,8 @@
-//! A cache of the published devices and of the devices that each selector matches. It is shared by all pods and rebuilt when the
-//! ResourceSlices change.
+//! A cache of the published devices and of the devices that each selector matches. It is shared by
+//! all pods and rebuilt when the ResourceSlices change.
 //!
-//! Evaluating an expression on thousands of devices takes longer than the rest of a scheduling cycle.
+//! Evaluating an expression on thousands of devices takes longer than the rest of a scheduling
+//! cycle.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -39,8 +40,10 @@ impl Choice {
 
     /// Returns the candidates that are accessible from a node.
     pub fn reached_from(&self, node: &str, labels: &Labels) -> Vec<&Offer> {
-        let common = self.common.iter().filter(|number| self.offers[**number].is_reached_from(node, labels));
-        let mut numbers: Vec<usize> = self.own.get(node).into_iter().flatten().chain(common).copied().collect();
+        let common =
+            self.common.iter().filter(|number| self.offers[**number].is_reached_from(node, labels));
+        let mut numbers: Vec<usize> =
+            self.own.get(node).into_iter().flatten().chain(common).copied().collect();
         numbers.sort_unstable();
         numbers.into_iter().map(|number| &self.offers[number]).collect()
     }
@@ -64,7 +67,8 @@ impl Catalogue {
 
     /// Whether the catalogue was built from exactly these slices, compared by pointer.
     pub fn is_of(&self, slices: &BTreeMap<String, Arc<ResourceSlice>>) -> bool {
-        self.slices.len() == slices.len() && self.slices.values().zip(slices.values()).all(|(one, other)| Arc::ptr_eq(one, other))
+        self.slices.len() == slices.len()
+            && self.slices.values().zip(slices.values()).all(|(one, other)| Arc::ptr_eq(one, other))
     }
 
     /// Returns the cached result for these selector expressions.
@@ -86,14 +90,23 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use serde_json::{Value, json};
 
-    use crate::plugins::dynamic_resources::tests::{claim, decide, exact_request, gpus, one, slice};
+    use crate::plugins::dynamic_resources::tests::{
+        claim, decide, exact_request, gpus, one, slice,
+    };
 
     #[test]
     fn cel_cost_of_identical_selectors_is_charged_once_per_pod() {
         let mut all = gpus(10);
-        let nested = |inner: String, number: usize| format!("[1, 2, 3, 4, 5, 6, 7, 8, 9].all(n{number}, {inner})");
+        let nested = |inner: String, number: usize| {
+            format!("[1, 2, 3, 4, 5, 6, 7, 8, 9].all(n{number}, {inner})")
+        };
         let costly = (0..4).fold("n0 + n1 + n2 + n3 > 0".to_owned(), nested);
-        let request = |number: usize| json!({"name": format!("r{number}"), "exactly": exact_request(1, &costly)});
+        let request = |number: usize| {
+            json!({
+                "name": format!("r{number}"),
+                "exactly": exact_request(1, &costly),
+            })
+        };
         let requests: Vec<Value> = (0..10).map(request).collect();
         claim(&mut all, "c", &json!({"requests": requests}), &json!({}));
         assert_eq!(decide(&all, &["c"]).unwrap().1.allocate[0].1.len(), 10);
@@ -106,7 +119,16 @@ mod tests {
         assert!(decide(&all, &["c"]).is_err());
         let pool = json!({"name": "a", "generation": 2, "resourceSliceCount": 1});
         let devices = json!([{"name": "0"}, {"name": "1"}]);
-        slice(&mut all, "a", &json!({"driver": "gpu.example.com", "pool": pool, "nodeName": "a", "devices": devices}));
+        slice(
+            &mut all,
+            "a",
+            &json!({
+                "driver": "gpu.example.com",
+                "pool": pool,
+                "nodeName": "a",
+                "devices": devices,
+            }),
+        );
         assert_eq!(decide(&all, &["c"]).unwrap().0, "a");
     }
 }

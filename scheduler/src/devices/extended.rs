@@ -1,5 +1,5 @@
-//! Extended resources such as `example.com/gpu` that are backed by a DeviceClass: container requests become the requests of a
-//! ResourceClaim that is generated for the pod.
+//! Extended resources such as `example.com/gpu` that are backed by a DeviceClass: container
+//! requests become the requests of a ResourceClaim that is generated for the pod.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/#extended-resource>
 
@@ -36,27 +36,43 @@ pub fn any(pod: &Pod, stock: &Inventory) -> bool {
 ///
 /// # Errors
 /// Evaluating the classes' selectors exceeds the cost limit.
-pub(super) fn of(pod: &Pod, stock: &Inventory, chooser: &mut Chooser<'_>) -> Result<Vec<Extended>, String> {
-    let resources: BTreeSet<&str> = pod.extended.iter().map(|request| request.resource.as_str()).collect();
+pub(super) fn of(
+    pod: &Pod,
+    stock: &Inventory,
+    chooser: &mut Chooser<'_>,
+) -> Result<Vec<Extended>, String> {
+    let resources: BTreeSet<&str> =
+        pod.extended.iter().map(|request| request.resource.as_str()).collect();
     let mut found = Vec::new();
     for resource in resources {
         let Some(class) = stock.class_of(resource) else { continue };
-        let (wanted, mappings) = requests(pod.extended.iter().filter(|request| request.resource == resource).collect());
+        let (wanted, mappings) =
+            requests(pod.extended.iter().filter(|request| request.resource == resource).collect());
         let exact_request = ExactRequest {
             device_class_name: class.metadata.name.clone(),
             allocation_mode: "ExactCount".to_owned(),
             ..ExactRequest::default()
         };
         let any = chooser.alternative(resource, resource.to_owned(), &exact_request)?;
-        let of = |(name, count)| Alternative { name, request: ExactRequest { count, ..exact_request.clone() }, ..any.clone() };
-        found.push(Extended { resource: resource.to_owned(), requests: wanted.into_iter().map(of).collect(), mappings });
+        let of = |(name, count)| Alternative {
+            name,
+            request: ExactRequest { count, ..exact_request.clone() },
+            ..any.clone()
+        };
+        found.push(Extended {
+            resource: resource.to_owned(),
+            requests: wanted.into_iter().map(of).collect(),
+            mappings,
+        });
     }
     Ok(found)
 }
 
-/// Returns the claim and container mappings for the extended resources that no device plugin provides on `node`.
+/// Returns the claim and container mappings for the extended resources that no device plugin
+/// provides on `node`.
 pub fn on(extended: &[Extended], node: &Node) -> Option<(Open, Vec<Mapping>)> {
-    let of_devices = extended.iter().filter(|one| node.status.allocatable.amounts.other(&one.resource) == 0);
+    let of_devices =
+        extended.iter().filter(|one| node.status.allocatable.amounts.other(&one.resource) == 0);
     let mut requests = Vec::new();
     let mut mappings = Vec::new();
     for one in of_devices {
@@ -67,10 +83,11 @@ pub fn on(extended: &[Extended], node: &Node) -> Option<(Open, Vec<Mapping>)> {
     (!requests.is_empty()).then(|| (Open { claim: Arc::default(), requests }, mappings))
 }
 
-/// Returns the request names and counts for one resource, and the container mappings. Regular init containers reuse the devices
-/// of later containers, and share one extra request for any shortfall.
+/// Returns the request names and counts for one resource, and the container mappings. Regular init
+/// containers reuse the devices of later containers, and share one extra request for any shortfall.
 fn requests(requested: Vec<&ExtendedRequest>) -> (Vec<(String, i64)>, Vec<Mapping>) {
-    let (passing, lasting): (Vec<&ExtendedRequest>, Vec<_>) = requested.into_iter().partition(|one| one.runs_to_completion);
+    let (passing, lasting): (Vec<&ExtendedRequest>, Vec<_>) =
+        requested.into_iter().partition(|one| one.runs_to_completion);
     let name = |one: &ExtendedRequest| format!("container-{}-request-{}", one.number, one.place);
     let mapping = |user: &ExtendedRequest, used: &ExtendedRequest| Mapping {
         container_name: user.container.clone(),
@@ -81,9 +98,11 @@ fn requests(requested: Vec<&ExtendedRequest>) -> (Vec<(String, i64)>, Vec<Mappin
         let number = one.number;
         lasting.iter().copied().filter(move |other| other.number > number)
     };
-    let missing = |one: &ExtendedRequest| one.amount - later(one).map(|other| other.amount).sum::<i64>();
+    let missing =
+        |one: &ExtendedRequest| one.amount - later(one).map(|other| other.amount).sum::<i64>();
     let needy = passing.iter().copied().filter(|one| missing(one) > 0);
-    let most = needy.reduce(|most, other| if missing(other) > missing(most) { other } else { most });
+    let most =
+        needy.reduce(|most, other| if missing(other) > missing(most) { other } else { most });
     let mut mappings: Vec<Mapping> = lasting.iter().map(|one| mapping(one, one)).collect();
     for one in &passing {
         let mut left = one.amount;
@@ -96,7 +115,10 @@ fn requests(requested: Vec<&ExtendedRequest>) -> (Vec<(String, i64)>, Vec<Mappin
         mappings.extend(most.filter(|_| left > 0).map(|most| mapping(one, most)));
     }
     let shared = most.map(|one| (name(one), missing(one)));
-    (shared.into_iter().chain(lasting.iter().map(|one| (name(one), one.amount))).collect(), mappings)
+    (
+        shared.into_iter().chain(lasting.iter().map(|one| (name(one), one.amount))).collect(),
+        mappings,
+    )
 }
 
 #[cfg(test)]
@@ -105,18 +127,27 @@ mod tests {
 
     use super::*;
 
-    /// Checks the requests and mappings for containers that request `x.com/a`. `+` marks a sidecar, `-` a regular init container.
+    /// Checks the requests and mappings for containers that request `x.com/a`. `+` marks a sidecar,
+    /// `-` a regular init container.
     fn check(containers: &[(&str, i64)], wanted: &str) {
         let container = |(name, amount): &(&str, i64)| {
             let restart = if name.starts_with('+') { json!("Always") } else { Value::Null };
-            json!({"name": name, "restartPolicy": restart, "resources": {"requests": {"cpu": "1", "x.com/a": amount.to_string()}}})
+            json!({
+                "name": name,
+                "restartPolicy": restart,
+                "resources": {"requests": {"cpu": "1", "x.com/a": amount.to_string()}},
+            })
         };
-        let (init, main): (Vec<_>, Vec<_>) = containers.iter().partition(|(name, _)| name.starts_with(['+', '-']));
+        let (init, main): (Vec<_>, Vec<_>) =
+            containers.iter().partition(|(name, _)| name.starts_with(['+', '-']));
         let list = |some: Vec<&(&str, i64)>| some.into_iter().map(container).collect::<Vec<_>>();
-        let requested = crate::model::extended::requests(&json!({"initContainers": list(init), "containers": list(main)}));
+        let requested = crate::model::extended::requests(
+            &json!({"initContainers": list(init), "containers": list(main)}),
+        );
         let (requests, mappings) = requests(requested.iter().collect());
         let requests = requests.iter().map(|(name, count)| format!("{name}={count}"));
-        let mappings = mappings.iter().map(|one| format!("{}:{}", one.container_name, one.request_name));
+        let mappings =
+            mappings.iter().map(|one| format!("{}:{}", one.container_name, one.request_name));
         let text = requests.chain(mappings).collect::<Vec<_>>().join(" ");
         assert_eq!(text.replace("container-", "").replace("-request-1", ""), wanted);
     }

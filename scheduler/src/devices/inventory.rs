@@ -11,7 +11,9 @@ use parking_lot::Mutex;
 
 use crate::model::{
     Labels, Meta,
-    devices::{Allocated, Device, DeviceClass, DeviceId, NodeSelection, ResourceClaim, ResourceSlice},
+    devices::{
+        Allocated, Device, DeviceClass, DeviceId, NodeSelection, ResourceClaim, ResourceSlice,
+    },
 };
 
 use super::{
@@ -36,7 +38,11 @@ impl Offer {
 
     fn place(&self) -> &NodeSelection {
         let spec = &self.slice.spec;
-        if spec.per_device_node_selection == Some(true) { &self.device().place } else { &spec.place }
+        if spec.per_device_node_selection == Some(true) {
+            &self.device().place
+        } else {
+            &spec.place
+        }
     }
 
     /// Whether the device is accessible from a node.
@@ -47,10 +53,14 @@ impl Offer {
     /// Returns the node name if the device is local to one node.
     pub fn only_node(&self) -> Option<&str> {
         let place = self.place();
-        place.node_name.as_deref().filter(|_| place.node_selector.is_none() && place.all_nodes != Some(true))
+        place
+            .node_name
+            .as_deref()
+            .filter(|_| place.node_selector.is_none() && place.all_nodes != Some(true))
     }
 
-    /// Returns the selector of the nodes that can access the device, or `None` if all nodes can access it.
+    /// Returns the selector of the nodes that can access the device, or `None` if all nodes can
+    /// access it.
     pub fn node_selector(&self) -> Option<serde_json::Value> {
         match &self.place().node_name {
             Some(node) => Some(only(node)),
@@ -138,9 +148,13 @@ impl Inventory {
     pub fn set_claim(&mut self, key: (String, String), claim: Option<Arc<ResourceClaim>>) {
         match claim {
             Some(claim) => {
-                let written = self.assumed.get(&claim.metadata.uid).and_then(|promised| promised.written);
-                if claim.status.allocation.is_some() || written.is_some_and(|at| at <= claim.metadata.resource_version) {
-                    // The API shows the allocation, or a later version in which it has already been released.
+                let written =
+                    self.assumed.get(&claim.metadata.uid).and_then(|promised| promised.written);
+                if claim.status.allocation.is_some()
+                    || written.is_some_and(|at| at <= claim.metadata.resource_version)
+                {
+                    // The API shows the allocation, or a later version in which it has already been
+                    // released.
                     self.assumed.remove(&claim.metadata.uid);
                     claim.extended_for().map(|pod| self.assumed.remove(pod));
                 }
@@ -148,14 +162,18 @@ impl Inventory {
                     self.extended.insert(pod.to_owned(), key.clone());
                 }
                 let uid = claim.metadata.uid.clone();
-                let before = self.claims.insert(key, claim).filter(|before| before.metadata.uid != uid);
-                // The claim was deleted and recreated between two syncs, so the old claim's allocation will never be observed.
+                let before =
+                    self.claims.insert(key, claim).filter(|before| before.metadata.uid != uid);
+                // The claim was deleted and recreated between two syncs, so the old claim's
+                // allocation will never be observed.
                 before.map(|before| self.assumed.remove(&before.metadata.uid));
             }
             None => {
                 if let Some(before) = self.claims.remove(&key) {
                     self.assumed.remove(&before.metadata.uid);
-                    if let Some(pod) = before.extended_for().filter(|pod| self.extended.get(*pod) == Some(&key)) {
+                    if let Some(pod) =
+                        before.extended_for().filter(|pod| self.extended.get(*pod) == Some(&key))
+                    {
                         self.extended.remove(pod);
                     }
                 }
@@ -168,9 +186,10 @@ impl Inventory {
         self.assumed.insert(claim.to_owned(), AssumedAllocation { devices, written: None });
     }
 
-    /// Records that an assumed allocation was written to the API. The allocation stays assumed until the written resource version
-    /// or a later one is observed. Returns true if such a version has already been observed without the allocation, or the claim
-    /// is gone, so that the devices are free again.
+    /// Records that an assumed allocation was written to the API. The allocation stays assumed
+    /// until the written resource version or a later one is observed. Returns true if such a
+    /// version has already been observed without the allocation, or the claim is gone, so that the
+    /// devices are free again.
     pub fn confirm(&mut self, written: &Meta) -> bool {
         let known = self.claim(&written.namespace, &written.name);
         if known.is_none_or(|known| known.metadata.resource_version >= written.resource_version) {
@@ -184,7 +203,9 @@ impl Inventory {
 
     /// Whether the claim with this namespace and name has an actual or assumed allocation.
     pub fn holds(&self, key: &(String, String)) -> bool {
-        self.claims.get(key).is_some_and(|claim| claim.status.allocation.is_some() || self.is_promised(&claim.metadata.uid))
+        self.claims.get(key).is_some_and(|claim| {
+            claim.status.allocation.is_some() || self.is_promised(&claim.metadata.uid)
+        })
     }
 
     /// Reverts an assumed allocation.
@@ -210,7 +231,8 @@ impl Inventory {
         pools
     }
 
-    /// Returns the devices of all complete pools, in pool order. Pools with binding conditions come last.
+    /// Returns the devices of all complete pools, in pool order. Pools with binding conditions come
+    /// last.
     pub fn offers(&self) -> Arc<[Offer]> {
         let mut catalogue = self.catalogue.lock();
         if !catalogue.is_of(&self.slices) {
@@ -232,11 +254,20 @@ impl Inventory {
     fn all(&self) -> Vec<Offer> {
         let mut offers = Vec::new();
         let mut later = Vec::new();
-        for ((driver, pool), slices) in self.pools().into_iter().filter(|(_, slices)| is_complete(slices)) {
-            let waits = slices.iter().flat_map(|slice| &slice.spec.devices).any(|device| !device.binding_conditions.is_empty());
+        for ((driver, pool), slices) in
+            self.pools().into_iter().filter(|(_, slices)| is_complete(slices))
+        {
+            let waits = slices
+                .iter()
+                .flat_map(|slice| &slice.spec.devices)
+                .any(|device| !device.binding_conditions.is_empty());
             for slice in slices {
                 let own = slice.spec.devices.iter().enumerate().map(|(number, device)| Offer {
-                    id: DeviceId { driver: driver.to_owned(), pool: pool.to_owned(), device: device.name.clone() },
+                    id: DeviceId {
+                        driver: driver.to_owned(),
+                        pool: pool.to_owned(),
+                        device: device.name.clone(),
+                    },
                     slice: Arc::clone(slice),
                     number,
                 });
@@ -262,11 +293,13 @@ impl Inventory {
             }
         }
         left.counters = self.counters(offers, &left);
-        left.unusable_pools = self.pools().values().filter_map(|slices| UnusablePool::of(slices)).collect();
+        left.unusable_pools =
+            self.pools().values().filter_map(|slices| UnusablePool::of(slices)).collect();
         left
     }
 
-    /// Iterates over existing and assumed allocations. Skips allocations with admin access, which do not consume the device.
+    /// Iterates over existing and assumed allocations. Skips allocations with admin access, which
+    /// do not consume the device.
     fn allocated(&self) -> impl Iterator<Item = &Allocated> {
         let allocations = self.claims.values().filter_map(|claim| claim.status.allocation.as_ref());
         let known = allocations.flat_map(|allocation| &allocation.devices.results);
@@ -280,7 +313,12 @@ impl Inventory {
         for slice in self.pools().into_values().flatten() {
             for set in &slice.spec.shared_counters {
                 for (name, amount) in &set.counters {
-                    let counter = (slice.spec.driver.clone(), slice.spec.pool.name.clone(), set.name.clone(), name.clone());
+                    let counter = (
+                        slice.spec.driver.clone(),
+                        slice.spec.pool.name.clone(),
+                        set.name.clone(),
+                        name.clone(),
+                    );
                     left.insert(counter, milli(&amount.value));
                 }
             }
@@ -300,7 +338,12 @@ impl Inventory {
 pub fn consumed(offer: &Offer) -> impl Iterator<Item = (Counter, i128)> {
     offer.device().consumes_counters.iter().flat_map(move |set| {
         set.counters.iter().map(move |(name, amount)| {
-            let counter = (offer.id.driver.clone(), offer.id.pool.clone(), set.counter_set.clone(), name.clone());
+            let counter = (
+                offer.id.driver.clone(),
+                offer.id.pool.clone(),
+                set.counter_set.clone(),
+                name.clone(),
+            );
             (counter, milli(&amount.value))
         })
     })
@@ -321,7 +364,10 @@ mod tests {
     fn recreating_a_claim_drops_its_assumed_allocation() {
         let mut stock = Inventory::default();
         for uid in ["first", "second"] {
-            let claim = serde_json::from_value(json!({"metadata": {"name": "c", "namespace": "n", "uid": uid}})).unwrap();
+            let claim = serde_json::from_value(
+                json!({"metadata": {"name": "c", "namespace": "n", "uid": uid}}),
+            )
+            .unwrap();
             stock.set_claim(("n".to_owned(), "c".to_owned()), Some(Arc::new(claim)));
             stock.promise(uid, Vec::new());
         }

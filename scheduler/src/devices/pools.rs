@@ -1,4 +1,5 @@
-//! Resource pools from which no devices are allocated: their drivers are still publishing them, or their slices are invalid.
+//! Resource pools from which no devices are allocated: their drivers are still publishing them, or
+//! their slices are invalid.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -31,10 +32,12 @@ impl UnusablePool {
         is_flawed.then(|| Self(slices.iter().copied().cloned().collect()))
     }
 
-    /// Returns the pool's problem on a node, if any. Names must be unique only among the slices that the node can access.
+    /// Returns the pool's problem on a node, if any. Names must be unique only among the slices
+    /// that the node can access.
     pub fn on(&self, node: &str, labels: &Labels) -> Option<PoolProblem> {
         let all: Vec<&SliceSpec> = self.0.iter().map(|slice| &slice.spec).collect();
-        let near: Vec<&SliceSpec> = all.iter().copied().filter(|spec| spec.concerns(node, labels)).collect();
+        let near: Vec<&SliceSpec> =
+            all.iter().copied().filter(|spec| spec.concerns(node, labels)).collect();
         if near.is_empty() {
             return None;
         }
@@ -48,26 +51,38 @@ impl UnusablePool {
 
     /// `DRIVER/POOL`.
     pub fn path(&self) -> String {
-        self.0.first().map(|slice| format!("{}/{}", slice.spec.driver, slice.spec.pool.name)).unwrap_or_default()
+        self.0
+            .first()
+            .map(|slice| format!("{}/{}", slice.spec.driver, slice.spec.pool.name))
+            .unwrap_or_default()
     }
 
     /// Whether a device belongs to the pool.
     pub fn has(&self, device: &DeviceId) -> bool {
-        self.0.first().is_some_and(|slice| slice.spec.driver == device.driver && slice.spec.pool.name == device.pool)
+        self.0.first().is_some_and(|slice| {
+            slice.spec.driver == device.driver && slice.spec.pool.name == device.pool
+        })
     }
 }
 
 /// Whether the number of slices equals their `resourceSliceCount`.
 fn has_expected_slice_count(slices: &[&SliceSpec]) -> bool {
-    slices.first().is_some_and(|spec| i64::try_from(slices.len()) == Ok(spec.pool.resource_slice_count))
+    slices
+        .first()
+        .is_some_and(|spec| i64::try_from(slices.len()) == Ok(spec.pool.resource_slice_count))
 }
 
 fn contradict(near: &[&SliceSpec], all: &[&SliceSpec]) -> bool {
     let mut names = HashSet::new();
     let mut sets = HashMap::new();
-    let twice = near.iter().flat_map(|spec| &spec.devices).any(|device| !names.insert(&device.name))
-        || near.iter().flat_map(|spec| &spec.shared_counters).any(|set| sets.insert(&set.name, &set.counters).is_some());
-    let mut taken = all.iter().flat_map(|spec| &spec.devices).flat_map(|device| &device.consumes_counters);
+    let twice =
+        near.iter().flat_map(|spec| &spec.devices).any(|device| !names.insert(&device.name))
+            || near
+                .iter()
+                .flat_map(|spec| &spec.shared_counters)
+                .any(|set| sets.insert(&set.name, &set.counters).is_some());
+    let mut taken =
+        all.iter().flat_map(|spec| &spec.devices).flat_map(|device| &device.consumes_counters);
     twice
         || taken.any(|taken| {
             let shared = sets.get(&taken.counter_set);
@@ -86,22 +101,38 @@ mod tests {
         tests::{cluster, node, pod},
     };
 
-    /// Schedules a pod that requests one device. The pool has one slice for each of `nodes`, both with a device named `0`.
+    /// Schedules a pod that requests one device. The pool has one slice for each of `nodes`, both
+    /// with a device named `0`.
     fn outcome(nodes: [&str; 2], slices: i64) -> String {
         let mut all = cluster(["a", "b"].map(|name| node(name, json!({}), json!({}))));
         for (number, node) in nodes.into_iter().enumerate() {
             let pool = json!({"name": "p", "generation": 1, "resourceSliceCount": slices});
-            let spec = json!({"driver": "x.org", "pool": pool, "nodeName": node, "devices": [{"name": "0"}]});
+            let spec = json!({
+                "driver": "x.org",
+                "pool": pool,
+                "nodeName": node,
+                "devices": [{"name": "0"}],
+            });
             let slice: ResourceSlice = serde_json::from_value(json!({"spec": spec})).unwrap();
             all.devices.slices.insert(number.to_string(), Arc::new(slice));
         }
         let class = serde_json::from_value(json!({"metadata": {"name": "any"}})).unwrap();
         all.devices.classes.insert("any".to_owned(), Arc::new(class));
-        let request = json!({"name": "r", "exactly": {"deviceClassName": "any", "allocationMode": "ExactCount", "count": 1}});
-        let claim = json!({"metadata": {"name": "c", "namespace": "n"}, "spec": {"devices": {"requests": [request]}}});
+        let request = json!({
+            "name": "r",
+            "exactly": {"deviceClassName": "any", "allocationMode": "ExactCount", "count": 1},
+        });
+        let claim = json!({
+            "metadata": {"name": "c", "namespace": "n"},
+            "spec": {"devices": {"requests": [request]}},
+        });
         let claim = Arc::new(serde_json::from_value(claim).unwrap());
         all.devices.set_claim(("n".to_owned(), "c".to_owned()), Some(claim));
-        let asking = pod("p", json!({}), json!({"resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}));
+        let asking = pod(
+            "p",
+            json!({}),
+            json!({"resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}),
+        );
         match Scheduler::default().decide(&asking, &all, &mut |_, _| {}) {
             Decision::Node { .. } => "fits".to_owned(),
             Decision::Refused(refused) => refused.message,
@@ -111,10 +142,18 @@ mod tests {
     #[test]
     fn pool_with_duplicate_device_names_on_a_node_is_unusable() {
         let refused = outcome(["a", "a"], 2);
-        let reasons = "0/2 nodes are available: 1 cannot allocate all claims, 1 invalid resource pools were encountered. ";
+        let reasons = "0/2 nodes are available: 1 cannot allocate all claims, 1 invalid resource \
+                       pools were encountered. ";
         assert!(refused.starts_with(reasons), "{refused}");
-        assert_eq!(outcome(["a", "b"], 2), "fits", "each node can access only one of the two devices");
+        assert_eq!(
+            outcome(["a", "b"], 2),
+            "fits",
+            "each node can access only one of the two devices"
+        );
         let refused = outcome(["a", "b"], 3);
-        assert!(refused.starts_with("0/2 nodes are available: 2 cannot allocate all claims. "), "{refused}");
+        assert!(
+            refused.starts_with("0/2 nodes are available: 2 cannot allocate all claims. "),
+            "{refused}"
+        );
     }
 }

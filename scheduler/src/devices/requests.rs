@@ -33,7 +33,8 @@ pub struct DeviceRequests {
     pub allocated: Vec<(Arc<ResourceClaim>, bool)>,
     /// Unallocated claims.
     pub open: Vec<Open>,
-    /// Extended resources that need a generated claim on nodes where no device plugin provides them.
+    /// Extended resources that need a generated claim on nodes where no device plugin provides
+    /// them.
     pub extended: Vec<Extended>,
     /// Device availability for the new allocations.
     pub left: Availability,
@@ -66,7 +67,9 @@ pub struct Alternative {
 
 /// Whether any of a pod's claims has yet to be created, from a template or by the user.
 pub fn are_to_come(pod: &Pod, stock: &Inventory) -> bool {
-    let is_there = |name: &Option<String>| name.as_ref().is_some_and(|name| stock.claim(&pod.metadata.namespace, name).is_some());
+    let is_there = |name: &Option<String>| {
+        name.as_ref().is_some_and(|name| stock.claim(&pod.metadata.namespace, name).is_some())
+    };
     !pod.device_claims.iter().all(is_there)
 }
 
@@ -87,10 +90,13 @@ impl DeviceRequests {
         let mut chooser = Chooser { inventory: stock, offers: &offers, spent: 0 };
         for name in &pod.device_claims {
             let Some(name) = name else {
-                return Err("waiting for dynamic resource controller to create the ResourceClaim".to_owned());
+                return Err("waiting for dynamic resource controller to create the ResourceClaim"
+                    .to_owned());
             };
             let claim = stock.claim(&pod.metadata.namespace, name);
-            let claim = claim.ok_or_else(|| format!("could not find ResourceClaim \"{}/{name}\"", pod.metadata.namespace))?;
+            let claim = claim.ok_or_else(|| {
+                format!("could not find ResourceClaim \"{}/{name}\"", pod.metadata.namespace)
+            })?;
             if claim.metadata.deletion_timestamp.is_some() {
                 return Err(format!("resourceclaim {name:?} is being deleted"));
             }
@@ -122,14 +128,21 @@ impl DeviceRequests {
 /// Returns the minimum number of devices that satisfies a claim.
 fn least(claim: &ResourceClaim) -> usize {
     let count = |exact_request: &ExactRequest| {
-        if exact_request.allocation_mode == "All" { 1 } else { usize::try_from(exact_request.count).unwrap_or(0) }
+        if exact_request.allocation_mode == "All" {
+            1
+        } else {
+            usize::try_from(exact_request.count).unwrap_or(0)
+        }
     };
     let requests = claim.spec.devices.requests.iter();
-    let counts = requests.map(|request| request.exactly.iter().chain(&request.first_available).map(count).min().unwrap_or(0));
+    let counts = requests.map(|request| {
+        request.exactly.iter().chain(&request.first_available).map(count).min().unwrap_or(0)
+    });
     counts.fold(0, usize::saturating_add)
 }
 
-/// Evaluates device selectors within a cost limit, because the evaluation blocks the scheduling of all other pods.
+/// Evaluates device selectors within a cost limit, because the evaluation blocks the scheduling of
+/// all other pods.
 pub(super) struct Chooser<'a> {
     inventory: &'a Inventory,
     offers: &'a [Offer],
@@ -141,33 +154,54 @@ impl Chooser<'_> {
         let path = claim.path();
         let least = least(claim);
         if least > DEVICES_MAX {
-            return Err(format!("claim {path}: number of requested devices {least} exceeds the claim limit of {DEVICES_MAX}"));
+            return Err(format!(
+                "claim {path}: number of requested devices {least} exceeds the claim limit of \
+                 {DEVICES_MAX}"
+            ));
         }
         let mut requests = Vec::new();
         for request in &claim.spec.devices.requests {
-            let exactly = request.exactly.iter().map(|exact_request| (request.name.clone(), exact_request));
-            let first = request
-                .first_available
-                .iter()
-                .map(|exact_request| (format!("{}/{}", request.name, exact_request.name), exact_request));
+            let exactly =
+                request.exactly.iter().map(|exact_request| (request.name.clone(), exact_request));
+            let first = request.first_available.iter().map(|exact_request| {
+                (format!("{}/{}", request.name, exact_request.name), exact_request)
+            });
             let constraints = claim.spec.devices.constraints.iter().zip(0..);
             let alternatives = exactly.chain(first).map(|(name, exact_request)| {
-                let about = constraints.clone().filter(|(constraint, _)| is_meant(&constraint.requests, &name));
+                let about = constraints
+                    .clone()
+                    .filter(|(constraint, _)| is_meant(&constraint.requests, &name));
                 let constraints = about.fold(0_u64, |all, (_, bit)| all | 1_u64.wrapping_shl(bit));
-                self.alternative(&path, name, exact_request).map(|any| Alternative { constraints, ..any })
+                self.alternative(&path, name, exact_request)
+                    .map(|any| Alternative { constraints, ..any })
             });
             requests.push(alternatives.collect::<Result<Vec<_>, _>>()?);
         }
         Ok(Open { claim: Arc::clone(claim), requests })
     }
 
-    /// Finds a request's candidate devices. A selector error for a device takes effect only if the search tries that device.
-    pub(super) fn alternative(&mut self, claim: &str, name: String, exact_request: &ExactRequest) -> Result<Alternative, String> {
+    /// Finds a request's candidate devices. A selector error for a device takes effect only if the
+    /// search tries that device.
+    pub(super) fn alternative(
+        &mut self,
+        claim: &str,
+        name: String,
+        exact_request: &ExactRequest,
+    ) -> Result<Alternative, String> {
         let class = self.inventory.classes.get(&exact_request.device_class_name);
-        let class =
-            class.ok_or_else(|| format!("request {name}: device class {} does not exist", exact_request.device_class_name))?;
-        let expressions: Vec<String> =
-            class.spec.selectors.iter().chain(&exact_request.selectors).map(|expression| expression.text.clone()).collect();
+        let class = class.ok_or_else(|| {
+            format!(
+                "request {name}: device class {} does not exist",
+                exact_request.device_class_name
+            )
+        })?;
+        let expressions: Vec<String> = class
+            .spec
+            .selectors
+            .iter()
+            .chain(&exact_request.selectors)
+            .map(|expression| expression.text.clone())
+            .collect();
         let (offers, errors) = match self.inventory.chosen(&expressions) {
             Some(offers) => (offers, SelectorErrors::new()),
             None => {
@@ -189,15 +223,22 @@ impl Chooser<'_> {
         })
     }
 
-    /// Evaluates the class's and the request's selectors on each device. Returns the candidates and the evaluation errors.
+    /// Evaluates the class's and the request's selectors on each device. Returns the candidates and
+    /// the evaluation errors.
     fn choose(
         &mut self,
         claim: &str,
         class: &DeviceClass,
         request: &ExactRequest,
     ) -> Result<(Arc<Choice>, SelectorErrors), String> {
-        let of_class = class.spec.selectors.iter().enumerate().map(|one| ("class", class.metadata.name.as_str(), one));
-        let selectors = of_class.chain(request.selectors.iter().enumerate().map(|one| ("claim", claim, one)));
+        let of_class = class
+            .spec
+            .selectors
+            .iter()
+            .enumerate()
+            .map(|one| ("class", class.metadata.name.as_str(), one));
+        let selectors =
+            of_class.chain(request.selectors.iter().enumerate().map(|one| ("claim", claim, one)));
         let mut chosen = Vec::new();
         let mut errors = SelectorErrors::new();
         for offer in self.offers {
@@ -210,7 +251,10 @@ impl Chooser<'_> {
                     return Err(format!("{TIMED_OUT}: use fewer or simpler selectors"));
                 }
                 is_chosen = answer.unwrap_or_else(|error| {
-                    errors.insert(offer.id.clone(), format!("{kind} {author}: selector #{number}: {error}"));
+                    errors.insert(
+                        offer.id.clone(),
+                        format!("{kind} {author}: selector #{number}: {error}"),
+                    );
                     true
                 });
                 if !is_chosen || errors.contains_key(&offer.id) {

@@ -73,7 +73,8 @@ fn have_conditions(devices: &[Allocated]) -> bool {
 
 /// Whether a claim's allocated devices are accessible from a node.
 pub fn is_within_reach(claim: &ResourceClaim, node: &Node) -> bool {
-    let selector = claim.status.allocation.as_ref().and_then(|allocation| allocation.node_selector.as_ref());
+    let selector =
+        claim.status.allocation.as_ref().and_then(|allocation| allocation.node_selector.as_ref());
     selector.is_none_or(|selector| selects(selector, &node.metadata.name, &node.metadata.labels))
 }
 
@@ -87,7 +88,12 @@ pub fn plan(wanted: &DeviceRequests, node: &Node) -> Result<Plan, Failure> {
         if *is_new {
             plan.share.push(Arc::clone(claim));
         }
-        if claim.status.allocation.as_ref().is_some_and(|allocation| have_conditions(&allocation.devices.results)) {
+        if claim
+            .status
+            .allocation
+            .as_ref()
+            .is_some_and(|allocation| have_conditions(&allocation.devices.results))
+        {
             plan.prepare.push(Arc::clone(claim));
         }
     }
@@ -97,17 +103,24 @@ pub fn plan(wanted: &DeviceRequests, node: &Node) -> Result<Plan, Failure> {
         Some(made) => Cow::Owned(wanted.open.iter().cloned().chain([made]).collect()),
     };
     let picks = search(&open, &wanted.left, node)?;
-    // Checked after the search: deallocating the claim helps only on nodes where the other claims can be allocated.
+    // Checked after the search: deallocating the claim helps only on nodes where the other claims
+    // can be allocated.
     if is_out_of_reach {
         return Err(Failure::Here(OUT_OF_REACH.to_owned()));
     }
     for (number, open) in open.iter().enumerate() {
-        let own: Vec<Pick<'_>> = picks.iter().filter(|pick| pick.claim == number).cloned().collect();
+        let own: Vec<Pick<'_>> =
+            picks.iter().filter(|pick| pick.claim == number).cloned().collect();
         let devices: Vec<Allocated> = own.iter().map(allocated).collect();
         plan.rank += rank(open, &own);
         let allocation = allocation(&open.claim, &own, name);
         if let Some(mappings) = mappings.as_ref().filter(|_| number == wanted.open.len()) {
-            plan.make = Some(Box::new(Made { requests: requests(open), mappings: mappings.clone(), devices, allocation }));
+            plan.make = Some(Box::new(Made {
+                requests: requests(open),
+                mappings: mappings.clone(),
+                devices,
+                allocation,
+            }));
             continue;
         }
         if have_conditions(&devices) {
@@ -118,12 +131,20 @@ pub fn plan(wanted: &DeviceRequests, node: &Node) -> Result<Plan, Failure> {
     Ok(plan)
 }
 
-/// Scores a claim by the position of its chosen subrequests in `firstAvailable`: earlier subrequests score higher. `exactly`
-/// requests do not count.
+/// Scores a claim by the position of its chosen subrequests in `firstAvailable`: earlier
+/// subrequests score higher. `exactly` requests do not count.
 fn rank(open: &Open, picks: &[Pick<'_>]) -> i64 {
-    let is_got = |alternative: &Alternative| picks.iter().any(|pick| pick.alternative.name == alternative.name);
-    let ranked = open.requests.iter().flat_map(|alternatives| (1..=ALTERNATIVES_MAX).rev().zip(alternatives));
-    ranked.filter(|(_, alternative)| alternative.name.contains('/') && is_got(alternative)).map(|(rank, _)| rank).sum()
+    let is_got = |alternative: &Alternative| {
+        picks.iter().any(|pick| pick.alternative.name == alternative.name)
+    };
+    let ranked = open
+        .requests
+        .iter()
+        .flat_map(|alternatives| (1..=ALTERNATIVES_MAX).rev().zip(alternatives));
+    ranked
+        .filter(|(_, alternative)| alternative.name.contains('/') && is_got(alternative))
+        .map(|(rank, _)| rank)
+        .sum()
 }
 
 /// Builds `spec.devices.requests` for a generated claim.
@@ -131,7 +152,9 @@ fn requests(open: &Open) -> Vec<Value> {
     let request = |alternative: &Alternative| {
         let exact_request = &alternative.request;
         let exactly = json!({
-            "deviceClassName": exact_request.device_class_name, "allocationMode": exact_request.allocation_mode, "count": exact_request.count,
+            "deviceClassName": exact_request.device_class_name,
+            "allocationMode": exact_request.allocation_mode,
+            "count": exact_request.count,
         });
         json!({ "name": alternative.name, "exactly": exactly })
     };
@@ -139,7 +162,8 @@ fn requests(open: &Open) -> Vec<Value> {
 }
 
 fn allocated(pick: &Pick<'_>) -> Allocated {
-    let consumed = pick.share.iter().flatten().map(|(name, amount)| (name.clone(), amount.to_binary()));
+    let consumed =
+        pick.share.iter().flatten().map(|(name, amount)| (name.clone(), amount.to_binary()));
     Allocated {
         id: pick.offer.id.clone(),
         admin_access: pick.alternative.request.admin_access,
@@ -152,7 +176,12 @@ fn allocated(pick: &Pick<'_>) -> Allocated {
 fn allocation(claim: &ResourceClaim, picks: &[Pick<'_>], node: &str) -> Value {
     let result = |pick: &Pick<'_>| {
         let DeviceId { driver, pool, device } = &pick.offer.id;
-        let mut result = json!({ "request": pick.alternative.name, "driver": driver, "pool": pool, "device": device });
+        let mut result = json!({
+            "request": pick.alternative.name,
+            "driver": driver,
+            "pool": pool,
+            "device": device,
+        });
         let exact_request = &pick.alternative.request;
         if let Some(shared) = exact_request.admin_access {
             result["adminAccess"] = json!(shared);
@@ -172,7 +201,8 @@ fn allocation(claim: &ResourceClaim, picks: &[Pick<'_>], node: &str) -> Value {
         }
         result
     };
-    let mut allocation = json!({ "devices": { "results": picks.iter().map(result).collect::<Vec<_>>() } });
+    let mut allocation =
+        json!({ "devices": { "results": picks.iter().map(result).collect::<Vec<_>>() } });
     let config = config(claim, picks);
     if !config.is_empty() {
         allocation["devices"]["config"] = json!(config);
@@ -183,10 +213,12 @@ fn allocation(claim: &ResourceClaim, picks: &[Pick<'_>], node: &str) -> Value {
     allocation
 }
 
-/// Builds the driver configuration: the DeviceClasses' entries, then the claim's entries that apply to allocated requests.
+/// Builds the driver configuration: the DeviceClasses' entries, then the claim's entries that apply
+/// to allocated requests.
 fn config(claim: &ResourceClaim, picks: &[Pick<'_>]) -> Vec<Value> {
     let mut known: Vec<&str> = Vec::new();
-    // Emit each class's configuration once for all its requests, because the number of entries is limited.
+    // Emit each class's configuration once for all its requests, because the number of entries is
+    // limited.
     let mut classes: Vec<(&Alternative, Vec<&str>)> = Vec::new();
     for alternative in picks.iter().map(|pick| pick.alternative) {
         let name = alternative.name.as_str();
@@ -194,18 +226,25 @@ fn config(claim: &ResourceClaim, picks: &[Pick<'_>]) -> Vec<Value> {
             continue;
         }
         known.push(name);
-        let is_same = |class: &&mut (&Alternative, _)| class.0.request.device_class_name == alternative.request.device_class_name;
+        let is_same = |class: &&mut (&Alternative, _)| {
+            class.0.request.device_class_name == alternative.request.device_class_name
+        };
         match classes.iter_mut().find(is_same) {
             Some((_, names)) => names.push(name),
             None => classes.push((alternative, vec![name])),
         }
     }
     let of_class = |(class, names): &(&Alternative, Vec<&str>)| {
-        class.class_config.iter().map(|entry| with(entry, "FromClass", json!(names))).collect::<Vec<_>>()
+        class
+            .class_config
+            .iter()
+            .map(|entry| with(entry, "FromClass", json!(names)))
+            .collect::<Vec<_>>()
     };
     let mut config: Vec<Value> = classes.iter().flat_map(of_class).collect();
     for entry in &claim.spec.devices.config {
-        let requests: Vec<String> = serde_json::from_value(entry["requests"].clone()).unwrap_or_default();
+        let requests: Vec<String> =
+            serde_json::from_value(entry["requests"].clone()).unwrap_or_default();
         if known.iter().any(|name| is_meant(&requests, name)) {
             config.push(with(entry, "FromClaim", json!(requests)));
         }
@@ -228,12 +267,15 @@ fn node_selector(picks: &[Pick<'_>], node: &str) -> Option<Value> {
     if picks.iter().any(|pick| pick.offer.device().binds_to_node == Some(true)) {
         return Some(only(node));
     }
-    let selectors: Vec<Value> = picks.iter().filter_map(|pick| pick.offer.node_selector()).collect();
+    let selectors: Vec<Value> =
+        picks.iter().filter_map(|pick| pick.offer.node_selector()).collect();
     let mut term = json!({});
     for selector in &selectors {
         // A slice's selector has one term.
         for list in ["matchFields", "matchExpressions"] {
-            for requirement in selector["nodeSelectorTerms"][0][list].as_array().into_iter().flatten() {
+            for requirement in
+                selector["nodeSelectorTerms"][0][list].as_array().into_iter().flatten()
+            {
                 if !term[list].as_array().is_some_and(|known| known.contains(requirement)) {
                     let mut known = term[list].as_array().cloned().unwrap_or_default();
                     known.push(requirement.clone());
@@ -253,14 +295,27 @@ pub fn are_ready(claim: &Value) -> Result<bool, String> {
     let list = |value: &'_ Value| value.as_array().cloned().unwrap_or_default();
     let mut are_ready = true;
     for result in list(&claim["status"]["allocation"]["devices"]["results"]) {
-        let is_same = |status: &&Value| ["driver", "pool", "device", "shareID"].iter().all(|part| status[part] == result[part]);
+        let is_same = |status: &&Value| {
+            ["driver", "pool", "device", "shareID"].iter().all(|part| status[part] == result[part])
+        };
         let statuses = list(&claim["status"]["devices"]);
-        let conditions = statuses.iter().find(is_same).map(|status| list(&status["conditions"])).unwrap_or_default();
-        let holds = |name: &Value| conditions.iter().any(|found| found["type"] == *name && found["status"] == "True");
-        if let Some(failure) = list(&result["bindingFailureConditions"]).iter().find(|name| holds(name)) {
+        let conditions = statuses
+            .iter()
+            .find(is_same)
+            .map(|status| list(&status["conditions"]))
+            .unwrap_or_default();
+        let holds = |name: &Value| {
+            conditions.iter().any(|found| found["type"] == *name && found["status"] == "True")
+        };
+        if let Some(failure) =
+            list(&result["bindingFailureConditions"]).iter().find(|name| holds(name))
+        {
             let part = |name: &str| result[name].as_str().unwrap_or_default().to_owned();
             let device = format!("{}/{}/{}", part("driver"), part("pool"), part("device"));
-            return Err(format!("device binding failed: {device}: {}", failure.as_str().unwrap_or_default()));
+            return Err(format!(
+                "device binding failed: {device}: {}",
+                failure.as_str().unwrap_or_default()
+            ));
         }
         are_ready &= list(&result["bindingConditions"]).iter().all(holds);
     }
@@ -281,37 +336,71 @@ mod tests {
         let mut all = cluster(["a", "b"].map(|name| node(name, json!({}), json!({}))));
         let class = serde_json::from_value(json!({"metadata": {"name": "any"}})).unwrap();
         all.devices.classes.insert("any".to_owned(), Arc::new(class));
-        let request = json!({"name": "r", "exactly": {"deviceClassName": "any", "allocationMode": "ExactCount", "count": 1}});
-        for (name, status) in [("elsewhere", json!({"allocation": {"nodeSelector": only("c")}})), ("open", json!({}))] {
+        let request = json!({
+            "name": "r",
+            "exactly": {"deviceClassName": "any", "allocationMode": "ExactCount", "count": 1},
+        });
+        for (name, status) in
+            [("elsewhere", json!({"allocation": {"nodeSelector": only("c")}})), ("open", json!({}))]
+        {
             let meta = json!({"name": name, "namespace": "n"});
             let spec = json!({"devices": {"requests": [request]}});
-            let claim = serde_json::from_value(json!({"metadata": meta, "spec": spec, "status": status})).unwrap();
+            let claim =
+                serde_json::from_value(json!({"metadata": meta, "spec": spec, "status": status}))
+                    .unwrap();
             all.devices.set_claim(("n".to_owned(), name.to_owned()), Some(Arc::new(claim)));
         }
         let check = |claims: &[&str], wanted: &str| {
-            let claims: Vec<_> = claims.iter().map(|name| json!({"name": name, "resourceClaimName": name})).collect();
+            let claims: Vec<_> = claims
+                .iter()
+                .map(|name| json!({"name": name, "resourceClaimName": name}))
+                .collect();
             let asking = pod("p", json!({}), json!({"resourceClaims": claims}));
-            let Decision::Refused(refused) = Scheduler::default().decide(&asking, &all, &mut |_, _| {}) else {
+            let Decision::Refused(refused) =
+                Scheduler::default().decide(&asking, &all, &mut |_, _| {})
+            else {
                 panic!("it fits")
             };
             assert!(refused.message.starts_with(wanted), "{}", refused.message);
             refused.release
         };
-        let released = check(&["elsewhere"], "0/2 nodes are available: 2 resourceclaim not available on the node. ");
+        let released = check(
+            &["elsewhere"],
+            "0/2 nodes are available: 2 resourceclaim not available on the node. ",
+        );
         assert_eq!(released.as_deref(), Some("elsewhere"));
-        assert_eq!(check(&["elsewhere", "open"], "0/2 nodes are available: 2 cannot allocate all claims. "), None);
+        assert_eq!(
+            check(
+                &["elsewhere", "open"],
+                "0/2 nodes are available: 2 cannot allocate all claims. "
+            ),
+            None
+        );
     }
 
     #[test]
     fn device_readiness_follows_binding_conditions() {
-        let result = json!({"driver": "d", "pool": "p", "device": "x", "bindingConditions": ["Attached"], "bindingFailureConditions": ["Broken"]});
+        let result = json!({
+            "driver": "d",
+            "pool": "p",
+            "device": "x",
+            "bindingConditions": ["Attached"],
+            "bindingFailureConditions": ["Broken"],
+        });
         let claim = |conditions: &[&str]| {
-            let conditions: Vec<Value> = conditions.iter().map(|name| json!({"type": name, "status": "True"})).collect();
-            let devices = json!([{"driver": "d", "pool": "p", "device": "x", "conditions": conditions}]);
-            json!({"status": {"allocation": {"devices": {"results": [result]}}, "devices": devices}})
+            let conditions: Vec<Value> =
+                conditions.iter().map(|name| json!({"type": name, "status": "True"})).collect();
+            let devices =
+                json!([{"driver": "d", "pool": "p", "device": "x", "conditions": conditions}]);
+            json!({
+                "status": {"allocation": {"devices": {"results": [result]}}, "devices": devices},
+            })
         };
         assert_eq!(are_ready(&claim(&[])), Ok(false));
         assert_eq!(are_ready(&claim(&["Attached"])), Ok(true));
-        assert_eq!(are_ready(&claim(&["Attached", "Broken"])), Err("device binding failed: d/p/x: Broken".to_owned()));
+        assert_eq!(
+            are_ready(&claim(&["Attached", "Broken"])),
+            Err("device binding failed: d/p/x: Broken".to_owned())
+        );
     }
 }

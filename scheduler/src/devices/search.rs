@@ -15,13 +15,15 @@ use crate::model::{
     devices::{Constraint, DeviceId, ExactRequest},
 };
 
-/// Maximum number of device attempts per pod and node. A crafted claim could otherwise make the search practically endless.
+/// Maximum number of device attempts per pod and node. A crafted claim could otherwise make the
+/// search practically endless.
 const TRIES_MAX: u32 = 100_000;
 /// Maximum number of devices in a claim's allocation result.
 pub const DEVICES_MAX: usize = 32;
 /// Maximum number of memoized dead ends per pod and node. Each holds up to `DEVICES_MAX` devices.
 const DEAD_ENDS_MAX: usize = 10_000;
-/// Maximum number of claims plus devices per pod. Each adds a level of recursion, so this prevents a stack overflow.
+/// Maximum number of claims plus devices per pod. Each adds a level of recursion, so this prevents
+/// a stack overflow.
 const DEPTH_MAX: usize = 256;
 
 /// A device selected for a request.
@@ -42,14 +44,16 @@ impl Pick<'_> {
     }
 }
 
-/// The search state used as memoization key: the indexes of the next claim and request, and the picks so far, sorted.
+/// The search state used as memoization key: the indexes of the next claim and request, and the
+/// picks so far, sorted.
 type Position<'a> = (usize, usize, Vec<PickKey<'a>>);
 
 /// The parts of a pick that affect the rest of the search.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct PickKey<'a> {
     device: &'a DeviceId,
-    /// Bitmask of the constraints shared with later requests. `None` if the pick is for another claim.
+    /// Bitmask of the constraints shared with later requests. `None` if the pick is for another
+    /// claim.
     constraints: Option<u64>,
     is_of_administrator: bool,
     share: Option<Amounts>,
@@ -66,8 +70,8 @@ struct Search<'a> {
     spent: HashMap<Counter, i128>,
     picks: Vec<Pick<'a>>,
     tries: u32,
-    /// Search states that are known to have no solution. Without this memoization, identical requests would revisit the same
-    /// states in every permutation.
+    /// Search states that are known to have no solution. Without this memoization, identical
+    /// requests would revisit the same states in every permutation.
     dead_ends: HashSet<Position<'a>>,
     /// Why the search was aborted.
     ended: Option<&'a str>,
@@ -81,8 +85,8 @@ pub const TIMED_OUT: &str = "timed out trying to allocate devices";
 pub enum Failure {
     /// The claims cannot be satisfied on this node.
     Here(String),
-    /// Aborts the search on all nodes. After a timeout, continuing would delay other pods. After a selector error, scheduling the
-    /// pod elsewhere would hide the bug in the selector.
+    /// Aborts the search on all nodes. After a timeout, continuing would delay other pods. After a
+    /// selector error, scheduling the pod elsewhere would hide the bug in the selector.
     Everywhere(String),
 }
 
@@ -90,8 +94,13 @@ pub enum Failure {
 ///
 /// # Errors
 /// The claims cannot all be satisfied, a selector failed, or the search exceeded its limit.
-pub fn search<'a>(open: &'a [Open], left: &'a Availability, node: &'a Node) -> Result<Vec<Pick<'a>>, Failure> {
-    let flaw = |pool: &'a UnusablePool| Some((pool, pool.on(&node.metadata.name, &node.metadata.labels)?));
+pub fn search<'a>(
+    open: &'a [Open],
+    left: &'a Availability,
+    node: &'a Node,
+) -> Result<Vec<Pick<'a>>, Failure> {
+    let flaw =
+        |pool: &'a UnusablePool| Some((pool, pool.on(&node.metadata.name, &node.metadata.labels)?));
     let flawed: Vec<_> = left.unusable_pools.iter().filter_map(flaw).collect();
     if let Some(unknown) = unknown(open, &flawed) {
         return Err(Failure::Here(unknown));
@@ -102,7 +111,18 @@ pub fn search<'a>(open: &'a [Open], left: &'a Availability, node: &'a Node) -> R
     let taken = HashSet::new();
     let spent = HashMap::new();
     let dead_ends = HashSet::new();
-    let mut search = Search { open, left, node, flawed, taken, spent, picks: Vec::new(), tries: 0, dead_ends, ended: None };
+    let mut search = Search {
+        open,
+        left,
+        node,
+        flawed,
+        taken,
+        spent,
+        picks: Vec::new(),
+        tries: 0,
+        dead_ends,
+        ended: None,
+    };
     match (search.claim(0), search.ended) {
         (true, _) => Ok(search.picks),
         (false, Some(why)) => Err(Failure::Everywhere(why.to_owned())),
@@ -117,22 +137,29 @@ fn wants_all(alternative: &&Alternative) -> bool {
     alternative.request.allocation_mode == "All"
 }
 
-/// Returns the first selector error on this node's devices for a request with `allocationMode: All`.
+/// Returns the first selector error on this node's devices for a request with
+/// `allocationMode: All`.
 fn all_mode_selector_error<'a>(open: &'a [Open], node: &Node) -> Option<&'a str> {
     let name = &node.metadata.name;
     let labels = &node.metadata.labels;
-    let mut alternatives = open.iter().flat_map(|open| open.requests.iter().flatten()).filter(wants_all);
+    let mut alternatives =
+        open.iter().flat_map(|open| open.requests.iter().flatten()).filter(wants_all);
     alternatives.find_map(|alternative| {
         let reached = alternative.offers.reached_from(name, labels);
-        reached.into_iter().find_map(|offer| alternative.selector_errors.get(&offer.id)).map(String::as_str)
+        reached
+            .into_iter()
+            .find_map(|offer| alternative.selector_errors.get(&offer.id))
+            .map(String::as_str)
     })
 }
 
-/// Returns an error if a request has `allocationMode: All` and an unusable pool leaves the node's set of devices unknown.
+/// Returns an error if a request has `allocationMode: All` and an unusable pool leaves the node's
+/// set of devices unknown.
 fn unknown(open: &[Open], flawed: &[(&UnusablePool, PoolProblem)]) -> Option<String> {
     let (pool, flaw) = flawed.first()?;
-    let (claim, request) =
-        open.iter().find_map(|open| Some((&open.claim.metadata, open.requests.iter().flatten().find(wants_all)?)))?;
+    let (claim, request) = open.iter().find_map(|open| {
+        Some((&open.claim.metadata, open.requests.iter().flatten().find(wants_all)?))
+    })?;
     let request = request.name.rsplit('/').next().unwrap_or_default();
     let claim = format!("{}/{}", claim.namespace, claim.name);
     let pool = pool.path();
@@ -140,16 +167,23 @@ fn unknown(open: &[Open], flawed: &[(&UnusablePool, PoolProblem)]) -> Option<Str
         PoolProblem::Changing => "being updated",
         PoolProblem::Invalid => "invalid",
     };
-    Some(format!("claim {claim}, request {request}: asks for all devices, but resource pool {pool} is currently {how}"))
+    Some(format!(
+        "claim {claim}, request {request}: asks for all devices, but resource pool {pool} is \
+         currently {how}"
+    ))
 }
 
 /// Whether a request tolerates a device's taints.
 fn tolerates(request: &ExactRequest, taints: &[Taint]) -> bool {
     let matters = |taint: &&Taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute");
-    taints.iter().filter(matters).all(|taint| request.tolerations.iter().any(|toleration| toleration.tolerates(taint)))
+    taints
+        .iter()
+        .filter(matters)
+        .all(|taint| request.tolerations.iter().any(|toleration| toleration.tolerates(taint)))
 }
 
-/// Whether `requests` covers a request, directly or through its parent's name. An empty list covers all.
+/// Whether `requests` covers a request, directly or through its parent's name. An empty list covers
+/// all.
 pub fn is_meant(requests: &[String], name: &str) -> bool {
     let whole = name.split('/').next().unwrap_or_default();
     requests.is_empty() || requests.iter().any(|request| request == name || request == whole)
@@ -163,7 +197,9 @@ impl<'a> Search<'a> {
 
     fn request(&mut self, claim: usize, number: usize) -> bool {
         let open = self.open;
-        let Some(alternatives) = open[claim].requests.get(number) else { return self.claim(claim + 1) };
+        let Some(alternatives) = open[claim].requests.get(number) else {
+            return self.claim(claim + 1);
+        };
         let position = self.position(claim, number);
         if position.as_ref().is_some_and(|position| self.dead_ends.contains(position)) {
             return false;
@@ -172,12 +208,14 @@ impl<'a> Search<'a> {
             let name = &self.node.metadata.name;
             let labels = &self.node.metadata.labels;
             let exact_request = &alternative.request;
-            let is_offered = |offer: &&Offer| !self.flawed.iter().any(|(pool, _)| pool.has(&offer.id));
+            let is_offered =
+                |offer: &&Offer| !self.flawed.iter().any(|(pool, _)| pool.has(&offer.id));
             let mut usable: Vec<&'a Offer> = alternative.offers.reached_from(name, labels);
             usable.retain(is_offered);
             let tolerated = |offer: &&Offer| tolerates(exact_request, &offer.device().taints);
             let count = if exact_request.allocation_mode == "All" {
-                // `All` fails if a matching device is allocated to another claim or has an untolerated taint.
+                // `All` fails if a matching device is allocated to another claim or has an
+                // untolerated taint.
                 usable.retain(|offer| self.share(exact_request, offer).is_some());
                 if usable.iter().all(tolerated) { usable.len() } else { 0 }
             } else {
@@ -214,15 +252,26 @@ impl<'a> Search<'a> {
         Some((claim, number, all))
     }
 
-    /// Picks `count` of the `usable` devices and continues with the next request, backtracking on failure.
-    fn pick(&mut self, claim: usize, number: usize, alternative: &'a Alternative, usable: &[&'a Offer], count: usize) -> bool {
+    /// Picks `count` of the `usable` devices and continues with the next request, backtracking on
+    /// failure.
+    fn pick(
+        &mut self,
+        claim: usize,
+        number: usize,
+        alternative: &'a Alternative,
+        usable: &[&'a Offer],
+        count: usize,
+    ) -> bool {
         if count == 0 {
             return self.request(claim, number + 1);
         }
         // A request may get several shares of one device, except in `All` mode.
-        let may_again = |offer: &Offer| offer.device().is_shared() && alternative.request.allocation_mode != "All";
+        let may_again = |offer: &Offer| {
+            offer.device().is_shared() && alternative.request.allocation_mode != "All"
+        };
         for (index, offer) in usable.iter().enumerate() {
-            let are_too_few = usable.len() - index < count && !usable[index..].iter().any(|other| may_again(other));
+            let are_too_few = usable.len() - index < count
+                && !usable[index..].iter().any(|other| may_again(other));
             if are_too_few || self.ends_at(alternative, offer) {
                 return false;
             }
@@ -238,11 +287,19 @@ impl<'a> Search<'a> {
         false
     }
 
-    /// Counts an attempt and returns whether to abort: the limit is exceeded, or a selector failed for this device.
+    /// Counts an attempt and returns whether to abort: the limit is exceeded, or a selector failed
+    /// for this device.
     fn ends_at(&mut self, alternative: &'a Alternative, offer: &Offer) -> bool {
         self.tries += 1;
-        let is_candidate = || alternative.request.admin_access == Some(true) || !self.is_taken(offer);
-        let error = || alternative.selector_errors.get(&offer.id).filter(|_| is_candidate()).map(String::as_str);
+        let is_candidate =
+            || alternative.request.admin_access == Some(true) || !self.is_taken(offer);
+        let error = || {
+            alternative
+                .selector_errors
+                .get(&offer.id)
+                .filter(|_| is_candidate())
+                .map(String::as_str)
+        };
         let late = (self.tries > TRIES_MAX).then_some(TIMED_OUT);
         self.ended = self.ended.or(late).or_else(error);
         self.ended.is_some()
@@ -254,11 +311,17 @@ impl<'a> Search<'a> {
         let Some(share) = self.share(exact_request, offer) else { return false };
         let pick = Pick { claim, alternative, offer, share: device.is_shared().then_some(share) };
         // Admin access ignores other allocations, but a claim still gets each device only once.
-        let is_seen =
-            || self.picks.iter().any(|other| other.claim == claim && other.share.is_none() && other.offer.id == offer.id);
+        let is_seen = || {
+            self.picks.iter().any(|other| {
+                other.claim == claim && other.share.is_none() && other.offer.id == offer.id
+            })
+        };
         let is_free = match pick.has_admin_access() {
             true => !is_seen(),
-            false => !self.is_taken(offer) && (self.has_allocated_share(offer) || self.has_counters(offer)),
+            false => {
+                !self.is_taken(offer)
+                    && (self.has_allocated_share(offer) || self.has_counters(offer))
+            }
         };
         let constraints = &self.open[claim].claim.spec.devices.constraints;
         if !is_free || !constraints.iter().all(|constraint| self.holds(constraint, &pick)) {
@@ -289,29 +352,41 @@ impl<'a> Search<'a> {
         self.left.taken.contains(&offer.id) || self.taken.contains(&offer.id)
     }
 
-    /// Whether a share of the device is already allocated. A shared device consumes its counters only once.
+    /// Whether a share of the device is already allocated. A shared device consumes its counters
+    /// only once.
     fn has_allocated_share(&self, offer: &Offer) -> bool {
-        let is_same = |pick: &Pick<'_>| pick.share.is_some() && !pick.has_admin_access() && pick.offer.id == offer.id;
+        let is_same = |pick: &Pick<'_>| {
+            pick.share.is_some() && !pick.has_admin_access() && pick.offer.id == offer.id
+        };
         self.left.shared.contains_key(&offer.id) || self.picks.iter().any(is_same)
     }
 
     fn has_counters(&self, offer: &Offer) -> bool {
         let spent = |counter: &Counter| self.spent.get(counter).copied().unwrap_or(0);
-        let left = |counter: &Counter| self.left.counters.get(counter).map(|left| left - spent(counter));
+        let left =
+            |counter: &Counter| self.left.counters.get(counter).map(|left| left - spent(counter));
         consumed(offer).all(|(counter, amount)| left(&counter).is_some_and(|left| left >= amount))
     }
 
-    /// Returns the capacity that a request would consume, or `None` if the device cannot provide it.
+    /// Returns the capacity that a request would consume, or `None` if the device cannot provide
+    /// it.
     fn share(&self, request: &ExactRequest, offer: &Offer) -> Option<Amounts> {
         let device = offer.device();
         if !device.is_shared() && request.capacity.requests.is_empty() {
             return Some(Amounts::new());
         }
         let share = capacity::taken(device, request)?;
-        let others = self.picks.iter().filter(|pick| pick.offer.id == offer.id).filter_map(|pick| pick.share.as_ref());
+        let others = self
+            .picks
+            .iter()
+            .filter(|pick| pick.offer.id == offer.id)
+            .filter_map(|pick| pick.share.as_ref());
         let others: Vec<&Amounts> = others.chain(self.left.shared.get(&offer.id)).collect();
         let fits = |(name, amount): (&String, &_)| {
-            let sum = others.iter().filter_map(|other| other.get(name)).fold(*amount, |sum, other| sum + *other);
+            let sum = others
+                .iter()
+                .filter_map(|other| other.get(name))
+                .fold(*amount, |sum, other| sum + *other);
             device.capacity.get(name).is_some_and(|capacity| sum <= read(&capacity.value))
         };
         share.iter().all(fits).then_some(share)
@@ -328,11 +403,12 @@ impl<'a> Search<'a> {
         if !is_meant(&constraint.requests, &pick.alternative.name) {
             return true;
         }
-        let value = |offer: &'_ Offer, name: &str| offer.device().attribute(&offer.id.driver, name).cloned();
-        let mut others = self
-            .picks
-            .iter()
-            .filter(|other| other.claim == pick.claim && is_meant(&constraint.requests, &other.alternative.name));
+        let value = |offer: &'_ Offer, name: &str| {
+            offer.device().attribute(&offer.id.driver, name).cloned()
+        };
+        let mut others = self.picks.iter().filter(|other| {
+            other.claim == pick.claim && is_meant(&constraint.requests, &other.alternative.name)
+        });
         if let Some(name) = &constraint.match_attribute {
             let own = value(pick.offer, name);
             return own.is_some() && others.all(|other| value(other.offer, name) == own);
@@ -350,10 +426,14 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use serde_json::{Value, json};
 
-    use crate::plugins::dynamic_resources::tests::{claim, decide, exact_request, gpus, one, slice};
+    use crate::plugins::dynamic_resources::tests::{
+        claim, decide, exact_request, gpus, one, slice,
+    };
 
     fn singles(count: usize) -> Vec<Value> {
-        (0..count).map(|number| json!({"name": format!("r{number}"), "exactly": exact_request(1, "")})).collect()
+        (0..count)
+            .map(|number| json!({"name": format!("r{number}"), "exactly": exact_request(1, "")}))
+            .collect()
     }
 
     #[test]
@@ -384,14 +464,31 @@ mod tests {
     #[test]
     fn device_shares_are_not_searched_in_every_permutation() {
         let mut all = gpus(0);
-        let device = |number: usize| json!({"name": number.to_string(), "allowMultipleAllocations": true, "capacity": {"memory": {"value": "10Gi"}}});
+        let device = |number: usize| {
+            json!({
+                "name": number.to_string(),
+                "allowMultipleAllocations": true,
+                "capacity": {"memory": {"value": "10Gi"}},
+            })
+        };
         for (node, count) in [("a", 8), ("b", 9)] {
             let pool = json!({"name": node, "generation": 2, "resourceSliceCount": 1});
             let devices: Vec<Value> = (0..count).map(device).collect();
-            slice(&mut all, node, &json!({"driver": "gpu.example.com", "pool": pool, "nodeName": node, "devices": devices}));
+            slice(
+                &mut all,
+                node,
+                &json!({
+                    "driver": "gpu.example.com",
+                    "pool": pool,
+                    "nodeName": node,
+                    "devices": devices,
+                }),
+            );
         }
         let mut requests = singles(9);
-        requests.iter_mut().for_each(|request| request["exactly"]["capacity"] = json!({"requests": {"memory": "6Gi"}}));
+        requests.iter_mut().for_each(|request| {
+            request["exactly"]["capacity"] = json!({"requests": {"memory": "6Gi"}})
+        });
         claim(&mut all, "c", &json!({"requests": requests}), &json!({}));
         assert_eq!(decide(&all, &["c"]).unwrap().0, "b");
     }
@@ -403,7 +500,8 @@ mod tests {
         let alike = json!({"requests": ["r1", "r2"], "matchAttribute": "gpu.example.com/root"});
         claim(&mut all, "c", &json!({"requests": singles(3), "constraints": [alike]}), &json!({}));
         let (_, plan) = decide(&all, &["c"]).unwrap();
-        let names: Vec<&str> = plan.allocate[0].1.iter().map(|device| device.id.device.as_str()).collect();
+        let names: Vec<&str> =
+            plan.allocate[0].1.iter().map(|device| device.id.device.as_str()).collect();
         assert_eq!(names, ["2", "0", "1"]);
     }
 }

@@ -1,4 +1,5 @@
-//! The binding cycle of one pod: first its volumes and devices, then the binding to the selected node.
+//! The binding cycle of one pod: first its volumes and devices, then the binding to the selected
+//! node.
 
 use std::{
     sync::Arc,
@@ -47,13 +48,14 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Whether the pod must wait for storage or DRA drivers, which may take minutes or never finish.
+    /// Whether the pod must wait for storage or DRA drivers, which may take minutes or never
+    /// finish.
     pub fn waits(&self) -> bool {
         !self.volumes.is_empty() || self.devices.waits()
     }
 
-    /// Runs PreBind and Bind. If the pod does not wait for drivers, the caller holds [`Self::outer_permit`]. Otherwise
-    /// permits are acquired per step and not held while waiting.
+    /// Runs PreBind and Bind. If the pod does not wait for drivers, the caller holds
+    /// [`Self::outer_permit`]. Otherwise permits are acquired per step and not held while waiting.
     pub async fn run(&self) -> Result<(), BindError> {
         let result = match self.pre_bind().await {
             Ok(()) => self.bind().await,
@@ -68,7 +70,8 @@ impl Attempt {
             withdraw(&self.client, &self.pod).await;
         }
         if matches!(result, Err(BindError::Cancelled | BindError::Gang(_))) {
-            // Release the devices allocated for this node, because they would make the pod unschedulable on all other nodes.
+            // Release the devices allocated for this node, because they would make the pod
+            // unschedulable on all other nodes.
             claims::give_back(&self.client, &self.pod).await;
             let node = self.client.get::<Node>(NODES, "", &self.node).await;
             if node.is_err_and(|error| error.is_not_found()) {
@@ -91,8 +94,8 @@ impl Attempt {
         }
         let _turn = self.permit().await;
         if error.is_settled() {
-            // The conflict or NotFound error may be about a claim or volume while the pod is still pending, so clear the pod's
-            // nominated node.
+            // The conflict or NotFound error may be about a claim or volume while the pod is still
+            // pending, so clear the pod's nominated node.
             report::write(client, pod, report::expected(pod, None)).await;
             return;
         }
@@ -102,17 +105,29 @@ impl Attempt {
             Err(error) if error.is_not_found() => return,
             _ => {}
         }
-        tracing::warn!(pod = meta.name, namespace = meta.namespace, %error, "cannot bind the pod; retrying");
+        tracing::warn!(
+            pod = meta.name,
+            namespace = meta.namespace,
+            %error,
+            "cannot bind the pod; retrying",
+        );
         metrics::count_attempt(pod.scheduler(), Outcome::Error, Duration::ZERO);
         let message = match error {
             BindError::Api(_) | BindError::Gang(_) => format!("binding rejected: {error}"),
-            BindError::Devices(_) | BindError::Preparation(_) => format!("running PreBind plugin \"DynamicResources\": {error}"),
+            BindError::Devices(_) | BindError::Preparation(_) => {
+                format!("running PreBind plugin \"DynamicResources\": {error}")
+            }
             BindError::Cancelled | BindError::NodeGone(_) if self.volumes.is_empty() => {
                 format!("running PreBind plugin \"DynamicResources\": {error}")
             }
             _ => format!("running PreBind plugin \"VolumeBinding\": binding volumes: {error}"),
         };
-        self.recorder.record(report::pod_event(pod, EventType::Warning, ("FailedScheduling", "Scheduling"), &message));
+        self.recorder.record(report::pod_event(
+            pod,
+            EventType::Warning,
+            ("FailedScheduling", "Scheduling"),
+            &message,
+        ));
         report::write(client, pod, report::failed(pod, &message, Timestamp::now())).await;
     }
 
@@ -120,7 +135,8 @@ impl Attempt {
         if self.waits() { Arc::clone(&self.permits).acquire_owned().await.ok() } else { None }
     }
 
-    /// The permit that the caller holds. A binding that waits for drivers takes none, so that it cannot block other bindings.
+    /// The permit that the caller holds. A binding that waits for drivers takes none, so that it
+    /// cannot block other bindings.
     pub async fn outer_permit(&self) -> Option<OwnedSemaphorePermit> {
         if self.waits() { None } else { Arc::clone(&self.permits).acquire_owned().await.ok() }
     }
@@ -158,7 +174,8 @@ impl Attempt {
             metrics::observe_volumes(began.elapsed());
         }
         let turn = self.permit().await;
-        let prepare = claims::allocate(client, pod, &self.devices, &self.claims, &self.given).await?;
+        let prepare =
+            claims::allocate(client, pod, &self.devices, &self.claims, &self.given).await?;
         drop(turn);
         if !prepare.is_empty() {
             let note = format!("waiting for binding conditions for device on node {node}");
@@ -170,7 +187,10 @@ impl Attempt {
     }
 
     /// Awaits `wait`, unless the binding is cancelled first.
-    async fn unless_recalled(&self, wait: impl Future<Output = Result<(), BindError>>) -> Result<(), BindError> {
+    async fn unless_recalled(
+        &self,
+        wait: impl Future<Output = Result<(), BindError>>,
+    ) -> Result<(), BindError> {
         tokio::select! {
             result = wait => result,
             () = self.cancellation.cancelled() => Err(BindError::Cancelled),
@@ -178,17 +198,31 @@ impl Attempt {
     }
 
     /// Records the latency of an extension point, whether it succeeds or fails.
-    async fn timed(&self, point: ExtensionPoint, step: impl Future<Output = Result<(), BindError>>) -> Result<(), BindError> {
+    async fn timed(
+        &self,
+        point: ExtensionPoint,
+        step: impl Future<Output = Result<(), BindError>>,
+    ) -> Result<(), BindError> {
         let began = Instant::now();
         let result = step.await;
-        metrics::observe_step(point, self.pod.scheduler(), StepStatus::of(&result), began.elapsed());
+        metrics::observe_step(
+            point,
+            self.pod.scheduler(),
+            StepStatus::of(&result),
+            began.elapsed(),
+        );
         result
     }
 }
 
-/// Deletes an unbound pod's extended resource claim. If that fails, the pod's next scheduling attempt retries it.
+/// Deletes an unbound pod's extended resource claim. If that fails, the pod's next scheduling
+/// attempt retries it.
 pub async fn withdraw(client: &Client, pod: &Pod) {
     if let Err(error) = claims::withdraw(client, pod).await {
-        tracing::debug!(pod = pod.metadata.name, %error, "cannot delete the pod's extended resource claim");
+        tracing::debug!(
+            pod = pod.metadata.name,
+            %error,
+            "cannot delete the pod's extended resource claim",
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Binding: first volumes, then devices (`claims.rs`), then the node. Each step is a separate transaction, and many pods are
-//! bound concurrently.
+//! Binding: first volumes, then devices (`claims.rs`), then the node. Each step is a separate
+//! transaction, and many pods are bound concurrently.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,12 +18,23 @@ use crate::{
 /// How long a pod waits for its volumes.
 const VOLUMES_DEADLINE: Duration = Duration::from_secs(600);
 /// Initial and maximum interval for polling claims.
-pub const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+pub const POLL_INTERVALS: (Duration, Duration) =
+    (Duration::from_millis(100), Duration::from_secs(2));
 
-const CLAIMS: ResourceKey =
-    ResourceKey { group: "", version: "v1", plural: "persistentvolumeclaims", kind: "PersistentVolumeClaim", namespaced: true };
-const VOLUMES: ResourceKey =
-    ResourceKey { group: "", version: "v1", plural: "persistentvolumes", kind: "PersistentVolume", namespaced: false };
+const CLAIMS: ResourceKey = ResourceKey {
+    group: "",
+    version: "v1",
+    plural: "persistentvolumeclaims",
+    kind: "PersistentVolumeClaim",
+    namespaced: true,
+};
+const VOLUMES: ResourceKey = ResourceKey {
+    group: "",
+    version: "v1",
+    plural: "persistentvolumes",
+    kind: "PersistentVolume",
+    namespaced: false,
+};
 
 /// Why a pod was not bound.
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +46,9 @@ pub enum BindError {
     #[error("provisioning failed for PVC \"{0}\"")]
     Provisioning(String),
     /// The PV's node affinity does not match the node.
-    #[error("pv {volume:?} node affinity doesn't match node {node:?}: no matching NodeSelectorTerms")]
+    #[error(
+        "pv {volume:?} node affinity doesn't match node {node:?}: no matching NodeSelectorTerms"
+    )]
     OutOfReach { volume: String, node: String },
     /// The ResourceClaim was allocated or deallocated concurrently.
     #[error("ResourceClaim {0} has changed")]
@@ -58,7 +71,8 @@ pub enum BindError {
 }
 
 impl BindError {
-    /// Whether the error is an API Conflict or NotFound, as returned for a pod that is already bound or deleted.
+    /// Whether the error is an API Conflict or NotFound, as returned for a pod that is already
+    /// bound or deleted.
     pub fn is_settled(&self) -> bool {
         matches!(self, Self::Api(error) if error.is_conflict() || error.is_not_found())
     }
@@ -71,7 +85,8 @@ pub async fn request_volumes(client: &Client, node: &str, plan: &Plan) -> Result
     }
     for claim in &plan.provision {
         let meta = &claim.metadata;
-        let patch = json!({ "metadata": { "uid": meta.uid, "annotations": { SELECTED_NODE: node } } });
+        let patch =
+            json!({ "metadata": { "uid": meta.uid, "annotations": { SELECTED_NODE: node } } });
         client.patch::<()>(CLAIMS, &meta.namespace, &meta.name, None, Patch::Merge(patch)).await?;
     }
     Ok(())
@@ -79,8 +94,12 @@ pub async fn request_volumes(client: &Client, node: &str, plan: &Plan) -> Result
 
 /// Waits until all PVCs of a plan are bound to PVs that the node can access.
 pub async fn volumes(client: &Client, node: &str, plan: &Plan) -> Result<(), BindError> {
-    let claims: Vec<&Claim> =
-        plan.bind.iter().map(|(claim, _)| &**claim).chain(plan.provision.iter().map(|claim| &**claim)).collect();
+    let claims: Vec<&Claim> = plan
+        .bind
+        .iter()
+        .map(|(claim, _)| &**claim)
+        .chain(plan.provision.iter().map(|claim| &**claim))
+        .collect();
     let wait = async {
         for claim in claims {
             let volume = bound(client, claim, node, plan).await?;
@@ -96,9 +115,15 @@ async fn set_claim_ref(client: &Client, claim: &Claim, volume: &Volume) -> Resul
     let meta = &claim.metadata;
     let mut patch = json!({
         "metadata": { "uid": volume.metadata.uid, "resourceVersion": volume.resource_version },
-        "spec": { "claimRef": {
-            "apiVersion": "v1", "kind": CLAIMS.kind, "namespace": meta.namespace, "name": meta.name, "uid": meta.uid,
-        } },
+        "spec": {
+            "claimRef": {
+                "apiVersion": "v1",
+                "kind": CLAIMS.kind,
+                "namespace": meta.namespace,
+                "name": meta.name,
+                "uid": meta.uid,
+            },
+        },
     });
     if !volume.belongs_to(claim) {
         patch["metadata"]["annotations"] = json!({ "pv.kubernetes.io/bound-by-controller": "yes" });
@@ -107,7 +132,8 @@ async fn set_claim_ref(client: &Client, claim: &Claim, volume: &Volume) -> Resul
     Ok(())
 }
 
-/// Checks the PV's node affinity. A pod bound to a node that cannot access its volume would never start.
+/// Checks the PV's node affinity. A pod bound to a node that cannot access its volume would never
+/// start.
 async fn check_reach(client: &Client, volume: &str, node: &str) -> Result<(), BindError> {
     let volume: Volume = client.get(VOLUMES, "", volume).await?;
     if volume.node_affinity.is_none() {
@@ -121,7 +147,12 @@ async fn check_reach(client: &Client, volume: &str, node: &str) -> Result<(), Bi
 }
 
 /// Waits until a PVC is bound and returns the PV's name.
-async fn bound(client: &Client, claim: &Claim, node: &str, plan: &Plan) -> Result<String, BindError> {
+async fn bound(
+    client: &Client,
+    claim: &Claim,
+    node: &str,
+    plan: &Plan,
+) -> Result<String, BindError> {
     let namespace = &claim.metadata.namespace;
     let name = &claim.metadata.name;
     let provisioned = plan.provision.iter().any(|other| other.metadata.uid == claim.metadata.uid);
@@ -131,7 +162,8 @@ async fn bound(client: &Client, claim: &Claim, node: &str, plan: &Plan) -> Resul
         if now.is_bound() {
             return Ok(now.volume_name);
         }
-        // The provisioner removes the `selected-node` annotation if it cannot provision for that node.
+        // The provisioner removes the `selected-node` annotation if it cannot provision for that
+        // node.
         if provisioned && now.selected_node() != Some(node) {
             return Err(BindError::Provisioning(name.clone()));
         }

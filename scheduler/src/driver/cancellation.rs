@@ -1,4 +1,5 @@
-//! Cancels a binding in progress: a pod that is still waiting for volumes or devices can be preempted without being deleted.
+//! Cancels a binding in progress: a pod that is still waiting for volumes or devices can be
+//! preempted without being deleted.
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;

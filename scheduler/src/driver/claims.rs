@@ -1,5 +1,6 @@
-//! Writes device allocations to ResourceClaims, and waits for devices that must be prepared for a node. Also creates the claim
-//! for a pod's extended resources, and deletes it if the pod is not bound.
+//! Writes device allocations to ResourceClaims, and waits for devices that must be prepared for a
+//! node. Also creates the claim for a pod's extended resources, and deletes it if the pod is not
+//! bound.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,8 +24,8 @@ const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 /// Timeout for a claim's binding conditions.
 const READY_DEADLINE: Duration = Duration::from_secs(600);
 
-/// Striped locks that serialize writes to each claim. Hundreds of pods may share a claim, and all but one of their concurrent
-/// patches would conflict and be recomputed.
+/// Striped locks that serialize writes to each claim. Hundreds of pods may share a claim, and all
+/// but one of their concurrent patches would conflict and be recomputed.
 #[derive(Default)]
 pub struct ClaimLocks([Mutex<()>; 32]);
 
@@ -46,13 +47,16 @@ pub async fn allocate(
     turns: &ClaimLocks,
     given: &Given,
 ) -> Result<Vec<Arc<ResourceClaim>>, BindError> {
-    let user = json!({ "resource": PODS.plural, "name": pod.metadata.name, "uid": pod.metadata.uid });
+    let user =
+        json!({ "resource": PODS.plural, "name": pod.metadata.name, "uid": pod.metadata.uid });
     for (claim, _, allocation) in &plan.allocate {
         let _turn = turns.of(claim).await;
         let meta = &claim.metadata;
         // The finalizer keeps the claim until it is deallocated.
         let finalizers = json!({ "metadata": { "uid": meta.uid, "finalizers": [FINALIZER] } });
-        let kept: Value = client.patch(RESOURCE_CLAIMS, &meta.namespace, &meta.name, None, Patch::Strategic(finalizers)).await?;
+        let kept: Value = client
+            .patch(RESOURCE_CLAIMS, &meta.namespace, &meta.name, None, Patch::Strategic(finalizers))
+            .await?;
         if !kept["status"]["allocation"].is_null() {
             return Err(BindError::Devices(format!("{}/{}", meta.namespace, meta.name)));
         }
@@ -62,8 +66,12 @@ pub async fn allocate(
     for claim in &plan.share {
         let _turn = turns.of(claim).await;
         let meta = &claim.metadata;
-        let patch = Patch::Strategic(json!({ "metadata": { "uid": meta.uid }, "status": { "reservedFor": [user] } }));
-        let shared: Value = client.patch(RESOURCE_CLAIMS, &meta.namespace, &meta.name, Some("status"), patch).await?;
+        let patch = Patch::Strategic(
+            json!({ "metadata": { "uid": meta.uid }, "status": { "reservedFor": [user] } }),
+        );
+        let shared: Value = client
+            .patch(RESOURCE_CLAIMS, &meta.namespace, &meta.name, Some("status"), patch)
+            .await?;
         if shared["status"]["allocation"].is_null() {
             return Err(BindError::Devices(format!("{}/{}", meta.namespace, meta.name)));
         }
@@ -77,41 +85,70 @@ pub async fn allocate(
 }
 
 /// Writes a claim's `allocation` and `reservedFor`, and returns the updated claim.
-async fn write_allocation(client: &Client, claim: &Value, allocation: &Value, user: &Value) -> Result<ResourceClaim, Error> {
+async fn write_allocation(
+    client: &Client,
+    claim: &Value,
+    allocation: &Value,
+    user: &Value,
+) -> Result<ResourceClaim, Error> {
     let meta = &claim["metadata"];
     let status = json!({ "allocation": complete(allocation.clone()), "reservedFor": [user] });
-    let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": meta["resourceVersion"] }, "status": status }));
+    let patch = Patch::Merge(
+        json!({ "metadata": { "resourceVersion": meta["resourceVersion"] }, "status": status }),
+    );
     let namespace = meta::namespace(claim);
     let name = meta::name(claim);
     client.patch(RESOURCE_CLAIMS, namespace, name, Some("status"), patch).await
 }
 
 /// Creates and allocates a pod's extended resource claim, and records it in the pod's status.
-async fn make(client: &Client, pod: &Pod, made: &Made, user: &Value) -> Result<ResourceClaim, Error> {
+async fn make(
+    client: &Client,
+    pod: &Pod,
+    made: &Made,
+    user: &Value,
+) -> Result<ResourceClaim, Error> {
     let meta = &pod.metadata;
-    let owner = json!({ "apiVersion": "v1", "kind": PODS.kind, "name": meta.name, "uid": meta.uid, "controller": true });
+    let owner = json!({
+        "apiVersion": "v1",
+        "kind": PODS.kind,
+        "name": meta.name,
+        "uid": meta.uid,
+        "controller": true,
+    });
     let body = json!({
-        "apiVersion": RESOURCE_CLAIMS.api_version(), "kind": RESOURCE_CLAIMS.kind,
+        "apiVersion": RESOURCE_CLAIMS.api_version(),
+        "kind": RESOURCE_CLAIMS.kind,
         "metadata": {
-            "generateName": format!("{}-extended-resources-", meta.name), "annotations": { EXTENDED_RESOURCE_CLAIM: "true" },
-            "finalizers": [FINALIZER], "ownerReferences": [owner],
+            "generateName": format!("{}-extended-resources-", meta.name),
+            "annotations": { EXTENDED_RESOURCE_CLAIM: "true" },
+            "finalizers": [FINALIZER],
+            "ownerReferences": [owner],
         },
         "spec": { "devices": { "requests": made.requests } },
     });
     let claim: Value = client.create(RESOURCE_CLAIMS, &meta.namespace, &body).await?;
     let claim = write_allocation(client, &claim, &made.allocation, user).await?;
-    let claim_status = json!({ "resourceClaimName": claim.metadata.name, "requestMappings": made.mappings });
+    let claim_status =
+        json!({ "resourceClaimName": claim.metadata.name, "requestMappings": made.mappings });
     set_extended_claim_status(client, pod, &claim_status).await?;
     Ok(claim)
 }
 
 async fn set_extended_claim_status(client: &Client, pod: &Pod, claim: &Value) -> Result<(), Error> {
     let meta = &pod.metadata;
-    let patch = json!({ "metadata": { "uid": meta.uid }, "status": { "extendedResourceClaimStatus": claim } });
-    client.patch::<Value>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch)).await.map(drop)
+    let patch = json!({
+        "metadata": { "uid": meta.uid },
+        "status": { "extendedResourceClaimStatus": claim },
+    });
+    client
+        .patch::<Value>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch))
+        .await
+        .map(drop)
 }
 
-/// Deletes the extended resource claims of an unbound pod, because the next attempt may pick other devices.
+/// Deletes the extended resource claims of an unbound pod, because the next attempt may pick other
+/// devices.
 pub async fn withdraw(client: &Client, pod: &Pod) -> Result<(), Error> {
     let meta = &pod.metadata;
     let now: Pod = client.get(PODS, &meta.namespace, &meta.name).await?;
@@ -119,13 +156,27 @@ pub async fn withdraw(client: &Client, pod: &Pod) -> Result<(), Error> {
         // A deleted pod's claim is garbage collected, and a bound pod needs its claim.
         return Ok(());
     }
-    let claims = client.list::<ResourceClaim>(RESOURCE_CLAIMS, &meta.namespace, &ListParams::default()).await?;
+    let claims = client
+        .list::<ResourceClaim>(RESOURCE_CLAIMS, &meta.namespace, &ListParams::default())
+        .await?;
     for claim in claims.items.iter().filter(|claim| claim.extended_for() == Some(&meta.uid)) {
         let name = &claim.metadata.name;
         let uid = &claim.metadata.uid;
-        let unprotected = json!({ "metadata": { "uid": uid, "$deleteFromPrimitiveList/finalizers": [FINALIZER] } });
-        client.patch::<Value>(RESOURCE_CLAIMS, &meta.namespace, name, None, Patch::Strategic(unprotected)).await?;
-        client.delete(RESOURCE_CLAIMS, &meta.namespace, name, &DeleteOptions::with_uid(uid)).await?;
+        let unprotected = json!({
+            "metadata": { "uid": uid, "$deleteFromPrimitiveList/finalizers": [FINALIZER] },
+        });
+        client
+            .patch::<Value>(
+                RESOURCE_CLAIMS,
+                &meta.namespace,
+                name,
+                None,
+                Patch::Strategic(unprotected),
+            )
+            .await?;
+        client
+            .delete(RESOURCE_CLAIMS, &meta.namespace, name, &DeleteOptions::with_uid(uid))
+            .await?;
     }
     set_extended_claim_status(client, pod, &Value::Null).await
 }
@@ -140,9 +191,13 @@ fn complete(mut allocation: Value) -> Value {
     allocation
 }
 
-/// Waits for the claims' binding conditions. On failure or timeout, releases all the pod's claims, so that the next attempt can
-/// pick other devices on any node.
-pub async fn ready(client: &Client, pod: &Pod, claims: &[Arc<ResourceClaim>]) -> Result<(), BindError> {
+/// Waits for the claims' binding conditions. On failure or timeout, releases all the pod's claims,
+/// so that the next attempt can pick other devices on any node.
+pub async fn ready(
+    client: &Client,
+    pod: &Pod,
+    claims: &[Arc<ResourceClaim>],
+) -> Result<(), BindError> {
     for claim in claims {
         let waited = tokio::time::timeout(READY_DEADLINE, until_ready(client, claim)).await;
         let why = match waited {
@@ -159,33 +214,48 @@ pub async fn ready(client: &Client, pod: &Pod, claims: &[Arc<ResourceClaim>]) ->
     Ok(())
 }
 
-/// Releases a pod's claims on a best-effort basis. A leftover allocation is released later if it blocks scheduling.
+/// Releases a pod's claims on a best-effort basis. A leftover allocation is released later if it
+/// blocks scheduling.
 pub async fn give_back(client: &Client, pod: &Pod) {
     for name in pod.device_claims.iter().flatten() {
         if let Err(error) = release(client, pod, name).await {
-            tracing::debug!(pod = pod.metadata.name, claim = name, %error, "cannot release the claim's devices");
+            tracing::debug!(
+                pod = pod.metadata.name,
+                claim = name,
+                %error,
+                "cannot release the claim's devices",
+            );
         }
     }
 }
 
-/// Removes an unbound pod from a claim's `reservedFor`, and deallocates the claim if no other consumer remains.
+/// Removes an unbound pod from a claim's `reservedFor`, and deallocates the claim if no other
+/// consumer remains.
 pub async fn release(client: &Client, pod: &Pod, claim: &str) -> Result<(), Error> {
     let namespace = &pod.metadata.namespace;
     let now: Value = client.get(RESOURCE_CLAIMS, namespace, claim).await?;
     let users = now["status"]["reservedFor"].as_array().into_iter().flatten();
-    let others: Vec<&Value> = users.filter(|user| user["uid"] != pod.metadata.uid.as_str()).collect();
+    let others: Vec<&Value> =
+        users.filter(|user| user["uid"] != pod.metadata.uid.as_str()).collect();
     let status = match others.is_empty() {
         true => json!({ "allocation": null, "reservedFor": null, "devices": null }),
         false => json!({ "reservedFor": others }),
     };
-    let patch = json!({ "metadata": { "resourceVersion": now["metadata"]["resourceVersion"] }, "status": status });
-    client.patch::<Value>(RESOURCE_CLAIMS, namespace, claim, Some("status"), Patch::Merge(patch)).await.map(drop)
+    let patch = json!({
+        "metadata": { "resourceVersion": now["metadata"]["resourceVersion"] },
+        "status": status,
+    });
+    client
+        .patch::<Value>(RESOURCE_CLAIMS, namespace, claim, Some("status"), Patch::Merge(patch))
+        .await
+        .map(drop)
 }
 
 async fn until_ready(client: &Client, claim: &ResourceClaim) -> Result<(), BindError> {
     let mut wait = POLL_INTERVALS.0;
     loop {
-        let now: Value = client.get(RESOURCE_CLAIMS, &claim.metadata.namespace, &claim.metadata.name).await?;
+        let now: Value =
+            client.get(RESOURCE_CLAIMS, &claim.metadata.namespace, &claim.metadata.name).await?;
         if are_ready(&now).map_err(BindError::Preparation)? {
             return Ok(());
         }

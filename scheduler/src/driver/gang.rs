@@ -32,7 +32,8 @@ use crate::{
     plugins::default_preemption::Preemption,
 };
 
-/// The pause after planning gangs is this multiple of its duration, which leaves the rest of the time to other pods.
+/// The pause after planning gangs is this multiple of its duration, which leaves the rest of the
+/// time to other pods.
 const PAUSE_FACTOR: u32 = 9;
 /// Mean backoff after a failed action.
 const BACKOFF: Duration = Duration::from_secs(2);
@@ -51,17 +52,21 @@ pub struct GangTask {
 }
 
 impl Driver {
-    /// Plans gangs for one batch time. A new leader plans all, so that no other pod takes the capacity of an interrupted binding.
+    /// Plans gangs for one batch time. A new leader plans all, so that no other pod takes the
+    /// capacity of an interrupted binding.
     pub(super) fn plan_gangs(&mut self, is_new_leader: bool) {
         let began = Instant::now();
         while let Some(key) = self.gangs.pop(&mut self.cluster, &self.queue, began) {
             let now = Instant::now();
-            if let Some(action) = self.gangs.step(&key, &mut self.cluster, &mut self.queue, &self.schedulers, now) {
+            if let Some(action) =
+                self.gangs.step(&key, &mut self.cluster, &mut self.queue, &self.schedulers, now)
+            {
                 self.start_gang_task(key, action, now);
             }
             self.gang_time += now.elapsed();
             if self.gang_time > BATCH_TIME && !is_new_leader {
-                self.gangs.pause(Instant::now() + std::mem::take(&mut self.gang_time) * PAUSE_FACTOR);
+                self.gangs
+                    .pause(Instant::now() + std::mem::take(&mut self.gang_time) * PAUSE_FACTOR);
             }
         }
     }
@@ -72,13 +77,22 @@ impl Driver {
         let reports = Arc::clone(&self.reports);
         let group = self.cluster.groups.get(&key).cloned();
         let first = self.gangs.first_seen(&key).unwrap_or(began);
-        let task = GangTask { client, recorder, reports, key, group, bindings: Vec::new(), backs_off: false };
+        let task = GangTask {
+            client,
+            recorder,
+            reports,
+            key,
+            group,
+            bindings: Vec::new(),
+            backs_off: false,
+        };
         match action {
             Action::Confirm => self.gang_tasks.spawn(task.confirm()),
             Action::RollBack(pods) => self.gang_tasks.spawn(task.roll_back(pods)),
             Action::Bind { pods, is_start } => {
                 let each = began.elapsed().div_f64(pods.len() as f64);
-                let attempts: Vec<_> = pods.into_iter().map(|assumed| self.attempt(assumed)).collect();
+                let attempts: Vec<_> =
+                    pods.into_iter().map(|assumed| self.attempt(assumed)).collect();
                 let mut stale = Vec::new();
                 for (Attempt { pod, cancellation, .. }, _) in &attempts {
                     metrics::count_attempt(pod.scheduler(), Outcome::Scheduled, each);
@@ -93,10 +107,20 @@ impl Driver {
                 if !waiting.victims.is_empty() {
                     metrics::count_preemption(Some(waiting.victims.len()));
                 }
-                let preemptions =
-                    waiting.victims.iter().cloned().map(|(victim, node)| Preemption { node, victims: vec![victim] });
-                let preemptions = preemptions.map(|preemption| self.cancel_waiting_victims(pod, preemption)).collect();
-                let stale = waiting.pending.iter().filter(|pod| self.has_stale_claim(pod)).cloned().collect();
+                let preemptions = waiting
+                    .victims
+                    .iter()
+                    .cloned()
+                    .map(|(victim, node)| Preemption { node, victims: vec![victim] });
+                let preemptions = preemptions
+                    .map(|preemption| self.cancel_waiting_victims(pod, preemption))
+                    .collect();
+                let stale = waiting
+                    .pending
+                    .iter()
+                    .filter(|pod| self.has_stale_claim(pod))
+                    .cloned()
+                    .collect();
                 self.gang_tasks.spawn(task.wait(waiting, preemptions, stale))
             }
         };
@@ -121,7 +145,12 @@ impl Driver {
 
 impl GangTask {
     /// Writes the PodGroup's condition. Fails if the decision was based on an outdated PodGroup.
-    async fn set_condition(&mut self, status: &str, reason: &str, message: &str) -> Result<(), Error> {
+    async fn set_condition(
+        &mut self,
+        status: &str,
+        reason: &str,
+        message: &str,
+    ) -> Result<(), Error> {
         let Some(group) = self.group.clone() else { return Ok(()) };
         let meta = &group.metadata;
         let before = &group.scheduled;
@@ -130,12 +159,23 @@ impl GangTask {
             "type": SCHEDULED, "status": status, "reason": reason, "message": message,
             "lastTransitionTime": since.unwrap_or_else(|| report::time(Timestamp::now())),
         });
-        let metadata = json!({ "uid": meta.uid, "resourceVersion": meta.resource_version.to_string() });
-        let patch = Patch::Strategic(json!({ "metadata": metadata, "status": { "conditions": [condition] } }));
+        let metadata =
+            json!({ "uid": meta.uid, "resourceVersion": meta.resource_version.to_string() });
+        let patch = Patch::Strategic(
+            json!({ "metadata": metadata, "status": { "conditions": [condition] } }),
+        );
         let _permit = self.reports.acquire().await;
-        let written = self.client.patch::<PodGroup>(POD_GROUPS, &meta.namespace, &meta.name, Some("status"), patch).await;
+        let written = self
+            .client
+            .patch::<PodGroup>(POD_GROUPS, &meta.namespace, &meta.name, Some("status"), patch)
+            .await;
         if let Err(error) = &written {
-            tracing::info!(group = meta.name, namespace = meta.namespace, %error, "cannot write the PodGroup's status; retrying");
+            tracing::info!(
+                group = meta.name,
+                namespace = meta.namespace,
+                %error,
+                "cannot write the PodGroup's status; retrying",
+            );
             self.backs_off = true;
         }
         self.group = Some(Arc::new(written?));
@@ -163,22 +203,37 @@ impl GangTask {
         self
     }
 
-    /// Binds no pod until the volumes and devices of all are ready. `stale` are the pods with a claim from an earlier attempt.
-    async fn bind(mut self, attempts: Vec<(Attempt, BindResult)>, stale: Vec<Arc<Pod>>, is_start: bool, first: Instant) -> Self {
+    /// Binds no pod until the volumes and devices of all are ready. `stale` are the pods with a
+    /// claim from an earlier attempt.
+    async fn bind(
+        mut self,
+        attempts: Vec<(Attempt, BindResult)>,
+        stale: Vec<Arc<Pod>>,
+        is_start: bool,
+        first: Instant,
+    ) -> Self {
         for pod in &stale {
             withdraw(&self.client, pod).await;
         }
         let (attempts, results): (Vec<_>, Vec<_>) = attempts.into_iter().unzip();
         let prepared = join_all(attempts.iter().map(|attempt| prepare(attempt, &attempts))).await;
-        let is_ready = prepared.iter().all(Result::is_ok) && attempts.iter().all(|attempt| attempt.cancellation.commit());
-        let mut obstacle = (!is_ready).then(|| "another pod of the gang was removed, or lacks a volume or a device".to_owned());
+        let is_ready = prepared.iter().all(Result::is_ok)
+            && attempts.iter().all(|attempt| attempt.cancellation.commit());
+        let mut obstacle = (!is_ready).then(|| {
+            "another pod of the gang was removed, or lacks a volume or a device".to_owned()
+        });
         if is_ready && is_start {
             let marked = self.set_condition("False", BINDING, "The pods are being bound.").await;
-            obstacle = marked.err().map(|error| format!("cannot write the PodGroup's status: {error}"));
+            obstacle =
+                marked.err().map(|error| format!("cannot write the PodGroup's status: {error}"));
         }
-        let bound =
-            join_all(attempts.iter().zip(prepared).map(|(attempt, prepared)| complete(attempt, prepared, obstacle.clone())))
-                .await;
+        let bound = join_all(
+            attempts
+                .iter()
+                .zip(prepared)
+                .map(|(attempt, prepared)| complete(attempt, prepared, obstacle.clone())),
+        )
+        .await;
         for ((attempt, result), is_bound) in attempts.into_iter().zip(results).zip(bound) {
             let node = attempt.node.clone();
             self.bindings.push((result.of(attempt, is_bound, first, 1), node));
@@ -187,11 +242,23 @@ impl GangTask {
         if self.backs_off { self } else { self.confirm().await }
     }
 
-    async fn wait(mut self, waiting: Report, preemptions: Vec<Preemption>, stale: Vec<Arc<Pod>>) -> Self {
+    async fn wait(
+        mut self,
+        waiting: Report,
+        preemptions: Vec<Preemption>,
+        stale: Vec<Arc<Pod>>,
+    ) -> Self {
         let first = &waiting.pending[0];
         let message = &waiting.message;
         self.warn(first, "FailedScheduling", message);
-        drop(self.set_condition("False", if waiting.is_interrupted { BINDING } else { "Unschedulable" }, message).await);
+        drop(
+            self.set_condition(
+                "False",
+                if waiting.is_interrupted { BINDING } else { "Unschedulable" },
+                message,
+            )
+            .await,
+        );
         // Half of the permits stay available to the scheduling loop, which waits for them.
         for pods in waiting.pending.chunks(REPORTS_MAX / 2) {
             join_all(pods.iter().map(|pod| self.mark_unschedulable(pod, &waiting))).await;
@@ -203,15 +270,23 @@ impl GangTask {
             self.backs_off |= claims::release(&self.client, pod, claim).await.is_err();
         }
         for preemption in &preemptions {
-            self.backs_off |= !report::evict_victims(&self.client, &self.recorder, first, preemption).await;
+            self.backs_off |=
+                !report::evict_victims(&self.client, &self.recorder, first, preemption).await;
         }
         self
     }
 
     async fn mark_unschedulable(&self, pod: &Pod, waiting: &Report) {
-        self.recorder.record(report::pod_event(pod, EventType::Warning, ("FailedScheduling", "Scheduling"), &waiting.message));
+        self.recorder.record(report::pod_event(
+            pod,
+            EventType::Warning,
+            ("FailedScheduling", "Scheduling"),
+            &waiting.message,
+        ));
         let nominated = waiting.nominated.get(&pod.metadata.uid).map(String::as_str);
-        if let Some(patch) = report::unschedulable(pod, &waiting.message, Some(nominated), Timestamp::now()) {
+        if let Some(patch) =
+            report::unschedulable(pod, &waiting.message, Some(nominated), Timestamp::now())
+        {
             let _permit = self.reports.acquire().await;
             report::write(&self.client, pod, patch).await;
         }
@@ -219,7 +294,8 @@ impl GangTask {
 
     async fn roll_back(mut self, pods: Vec<Arc<Pod>>) -> Self {
         let message = format!(
-            "Evicting {} pod(s), because the rest of PodGroup {} could not be bound; see their events",
+            "Evicting {} pod(s), because the rest of PodGroup {} could not be bound; see their \
+             events",
             pods.len(),
             self.key.1
         );
@@ -229,7 +305,11 @@ impl GangTask {
             self.warn(&pods[0], "RolledBack", &message);
             for pod in &pods {
                 if let Err(error) = report::evict(&self.client, pod, &message).await {
-                    tracing::warn!(pod = pod.metadata.name, %error, "cannot evict a pod of an incomplete gang");
+                    tracing::warn!(
+                        pod = pod.metadata.name,
+                        %error,
+                        "cannot evict a pod of an incomplete gang",
+                    );
                 }
             }
         }
@@ -248,7 +328,11 @@ async fn prepare(attempt: &Attempt, gang: &[Attempt]) -> Result<(), BindError> {
 }
 
 /// Binds a pod, or reports why its gang cannot be bound. Returns whether it is bound.
-async fn complete(attempt: &Attempt, prepared: Result<(), BindError>, obstacle: Option<String>) -> bool {
+async fn complete(
+    attempt: &Attempt,
+    prepared: Result<(), BindError>,
+    obstacle: Option<String>,
+) -> bool {
     let _permit = attempt.outer_permit().await;
     let result = match (prepared, obstacle) {
         (Ok(()), None) => attempt.bind().await,

@@ -1,5 +1,5 @@
-//! Buffers reflector events until the scheduler processes them. Only the latest state of each object is kept, so the buffer is
-//! bounded by the number of objects.
+//! Buffers reflector events until the scheduler processes them. Only the latest state of each
+//! object is kept, so the buffer is bounded by the number of objects.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -25,7 +25,12 @@ pub struct Inbox<T> {
 
 impl<T: DeserializeOwned + Send + Sync + 'static> Inbox<T> {
     /// Starts a reflector that signals `notify` on every change.
-    pub fn open(client: &Client, key: ResourceKey, notify: &Arc<Notify>, cancel: &CancellationToken) -> Self {
+    pub fn open(
+        client: &Client,
+        key: ResourceKey,
+        notify: &Arc<Notify>,
+        cancel: &CancellationToken,
+    ) -> Self {
         Self::projecting(client, key, |_| None, notify, cancel)
     }
 
@@ -44,7 +49,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Inbox<T> {
             inbox.lock().insert(change.key.clone(), change.new.clone());
             notify.notify_one();
         };
-        let (reflector, prepared) = Reflector::<T>::prepare(client.clone(), key, ReflectorOptions::default(), |_| Vec::new());
+        let (reflector, prepared) =
+            Reflector::<T>::prepare(client.clone(), key, ReflectorOptions::default(), |_| {
+                Vec::new()
+            });
         prepared.projecting(project).start(on_change, cancel.clone());
         Self { pending: changes, reflector }
     }
@@ -55,7 +63,11 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Inbox<T> {
     }
 
     /// Applies the pending changes to `table`. Returns whether there were any.
-    pub fn apply_to<K: Ord>(&self, table: &mut BTreeMap<K, Arc<T>>, name: impl Fn(ObjectKey) -> K) -> bool {
+    pub fn apply_to<K: Ord>(
+        &self,
+        table: &mut BTreeMap<K, Arc<T>>,
+        name: impl Fn(ObjectKey) -> K,
+    ) -> bool {
         let changes = self.take();
         let any = !changes.is_empty();
         for (key, object) in changes {

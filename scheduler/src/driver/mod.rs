@@ -1,4 +1,5 @@
-//! The scheduling loop: applies watch events, schedules the next pod in the queue, binds in the background and reports failures.
+//! The scheduling loop: applies watch events, schedules the next pod in the queue, binds in the
+//! background and reports failures.
 
 mod attempt;
 mod bind;
@@ -44,19 +45,22 @@ use crate::{
     hints::Event,
     metrics::{self, ExtensionPoint, Outcome, StepStatus},
     model::{Meta, Pod, storage::Claim},
-    plugins::{default_preemption::Preemption, dynamic_resources, node_resources_fit, volume_binding::Plan},
+    plugins::{
+        default_preemption::Preemption, dynamic_resources, node_resources_fit, volume_binding::Plan,
+    },
     queue::{Next, Queue},
 };
 
 /// Maximum number of concurrent bindings: enough for the store to batch them into few log entries.
 const BINDS_MAX: usize = 256;
-/// Maximum number of scheduling cycles in a batch. `BATCH_TIME` limits the batch's duration. Watch events are applied between
-/// batches.
+/// Maximum number of scheduling cycles in a batch. `BATCH_TIME` limits the batch's duration. Watch
+/// events are applied between batches.
 const BATCH: usize = 128;
 const BATCH_TIME: Duration = Duration::from_millis(10);
 /// Maximum number of concurrent status updates and evictions.
 const REPORTS_MAX: usize = 32;
-/// Minimum interval for recounting pending pods for metrics. There may be thousands of pods, and events every millisecond.
+/// Minimum interval for recounting pending pods for metrics. There may be thousands of pods, and
+/// events every millisecond.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum sleep when there are no events.
 const IDLE: Duration = Duration::from_secs(10);
@@ -75,12 +79,21 @@ struct BindResult {
 }
 
 impl BindResult {
-    /// Completes the result of a finished binding cycle, and records a success. `first` is when the pod started to wait.
+    /// Completes the result of a finished binding cycle, and records a success. `first` is when the
+    /// pod started to wait.
     fn of(self, attempt: Attempt, is_bound: bool, first: Instant, attempts: u32) -> Self {
         let Attempt { recorder, pod, node, given, .. } = attempt;
         if is_bound {
-            let note = format!("Successfully assigned {}/{} to {node}", pod.metadata.namespace, pod.metadata.name);
-            recorder.record(report::pod_event(&pod, EventType::Normal, ("Scheduled", "Binding"), &note));
+            let note = format!(
+                "Successfully assigned {}/{} to {node}",
+                pod.metadata.namespace, pod.metadata.name
+            );
+            recorder.record(report::pod_event(
+                &pod,
+                EventType::Normal,
+                ("Scheduled", "Binding"),
+                &note,
+            ));
             metrics::observe_bound(first.elapsed(), attempts);
         }
         Self { failed: !is_bound, given: given.into_inner(), ..self }
@@ -96,7 +109,8 @@ struct Driver {
     scheduler: Scheduler,
     binds: Arc<Semaphore>,
     reports: Arc<Semaphore>,
-    /// Tasks that report unschedulable pods and evict victims. A task returns the preemptor's UID if an eviction failed.
+    /// Tasks that report unschedulable pods and evict victims. A task returns the preemptor's UID
+    /// if an eviction failed.
     report_tasks: JoinSet<Option<String>>,
     claims: Arc<claims::ClaimLocks>,
     ended: mpsc::Sender<BindResult>,
@@ -142,12 +156,17 @@ pub async fn lead(options: Options, cancel: CancellationToken) {
             }
             let rest = pace.rest(Instant::now());
             if rest.is_none() {
-                let in_gangs = |queue: &str| if queue == "unschedulable" { driver.gangs.unschedulable() as i64 } else { 0 };
-                metrics::set_pending(driver.queue.counts().map(|(queue, count)| (queue, count + in_gangs(queue))));
+                let in_gangs = |queue: &str| {
+                    if queue == "unschedulable" { driver.gangs.unschedulable() as i64 } else { 0 }
+                };
+                metrics::set_pending(
+                    driver.queue.counts().map(|(queue, count)| (queue, count + in_gangs(queue))),
+                );
                 metrics::set_refusing(driver.queue.refusing());
             }
             let due = driver.queue.due().into_iter().chain(driver.gangs.due()).min();
-            let wait = due.map_or(IDLE, |due| due.saturating_duration_since(Instant::now()).min(IDLE));
+            let wait =
+                due.map_or(IDLE, |due| due.saturating_duration_since(Instant::now()).min(IDLE));
             let wait = rest.map_or(wait, |rest| rest.min(wait));
             tokio::select! {
                 () = changed.notified() => {}
@@ -168,7 +187,8 @@ pub async fn lead(options: Options, cancel: CancellationToken) {
 struct Pace(Instant);
 
 impl Pace {
-    /// Returns the time until the next update. If it is due, returns `None` and starts a new interval.
+    /// Returns the time until the next update. If it is due, returns `None` and starts a new
+    /// interval.
     fn rest(&mut self, now: Instant) -> Option<Duration> {
         if now < self.0 {
             return Some(self.0 - now);
@@ -214,13 +234,22 @@ impl Driver {
                 break;
             }
             let Some(next) = self.queue.pop(now) else { return false };
-            if self.preemptions.get(&next.pod.metadata.uid).is_some_and(|room| room.is_pending(&next.pod, &self.cluster, now)) {
+            if self
+                .preemptions
+                .get(&next.pod.metadata.uid)
+                .is_some_and(|room| room.is_pending(&next.pod, &self.cluster, now))
+            {
                 self.queue.postpone(&next.pod.metadata.uid, now);
                 continue;
             }
             if devices::are_to_come(&next.pod, &self.cluster.devices) {
-                // Record no `FailedScheduling` event: the ResourceClaim controller reports its own failures.
-                self.queue.set_aside(&next.pod.metadata.uid, dynamic_resources::NAME, Instant::now());
+                // Record no `FailedScheduling` event: the ResourceClaim controller reports its own
+                // failures.
+                self.queue.set_aside(
+                    &next.pod.metadata.uid,
+                    dynamic_resources::NAME,
+                    Instant::now(),
+                );
                 continue;
             }
             if self.has_stale_claim(&next.pod) {
@@ -228,7 +257,9 @@ impl Driver {
                 continue;
             }
             match self.decide(&next.pod) {
-                Decision::Node { name, volumes, devices } => self.bind(next, name, volumes, devices, cancel).await,
+                Decision::Node { name, volumes, devices } => {
+                    self.bind(next, name, volumes, devices, cancel).await
+                }
                 Decision::Refused(refused) => self.refuse(&next, *refused).await,
             }
         }
@@ -239,7 +270,8 @@ impl Driver {
         !pod.extended.is_empty() && self.cluster.devices.has_extended(&pod.metadata.uid)
     }
 
-    /// Deletes the extended resource claim of an earlier attempt, because the next attempt may need its devices.
+    /// Deletes the extended resource claim of an earlier attempt, because the next attempt may need
+    /// its devices.
     async fn withdraw(&mut self, pod: &Arc<Pod>) {
         self.queue.failed(&pod.metadata.uid, Instant::now());
         let Ok(permit) = Arc::clone(&self.reports).acquire_owned().await else { return };
@@ -261,21 +293,39 @@ impl Driver {
             since = now;
         };
         let decision = self.scheduler.decide(pod, &self.cluster, &mut ended);
-        let outcome = if matches!(decision, Decision::Node { .. }) { Outcome::Scheduled } else { Outcome::Unschedulable };
+        let outcome = if matches!(decision, Decision::Node { .. }) {
+            Outcome::Scheduled
+        } else {
+            Outcome::Unschedulable
+        };
         metrics::count_attempt(pod.scheduler(), outcome, began.elapsed());
         decision
     }
 
-    /// Assumes the pod in the cache, so that the next cycle accounts for it, and binds it in the background.
-    async fn bind(&mut self, next: Next, node: String, plan: Plan, devices: Devices, cancel: &CancellationToken) {
+    /// Assumes the pod in the cache, so that the next cycle accounts for it, and binds it in the
+    /// background.
+    async fn bind(
+        &mut self,
+        next: Next,
+        node: String,
+        plan: Plan,
+        devices: Devices,
+        cancel: &CancellationToken,
+    ) {
         let began = Instant::now();
         self.expect(&next.pod, Some(&node));
         self.cluster.nominate(&next.pod, None);
         let assumed = self.cluster.assume(next.pod, node, plan, devices);
-        metrics::observe_step(ExtensionPoint::Reserve, assumed.pod.scheduler(), StepStatus::Success, began.elapsed());
+        metrics::observe_step(
+            ExtensionPoint::Reserve,
+            assumed.pod.scheduler(),
+            StepStatus::Success,
+            began.elapsed(),
+        );
         let (attempt, unfinished) = self.attempt(assumed);
         if attempt.waits() {
-            self.cancellations.insert(attempt.pod.metadata.uid.clone(), Arc::clone(&attempt.cancellation));
+            self.cancellations
+                .insert(attempt.pod.metadata.uid.clone(), Arc::clone(&attempt.cancellation));
         }
         let permit = attempt.outer_permit().await;
         let ended = self.ended.clone();
@@ -293,11 +343,19 @@ impl Driver {
         });
     }
 
-    /// Returns the binding cycle of an assumed pod, and the result that [`BindResult::of`] completes.
+    /// Returns the binding cycle of an assumed pod, and the result that [`BindResult::of`]
+    /// completes.
     fn attempt(&self, assumed: Assumed) -> (Attempt, BindResult) {
         let Assumed { pod, node, volumes, devices, promises: assumed_volumes, claims } = assumed;
         let selected = volumes.provision.clone();
-        let result = BindResult { pod: Arc::clone(&pod), failed: true, assumed_volumes, selected, claims, given: Vec::new() };
+        let result = BindResult {
+            pod: Arc::clone(&pod),
+            failed: true,
+            assumed_volumes,
+            selected,
+            claims,
+            given: Vec::new(),
+        };
         let attempt = Attempt {
             client: self.client.clone(),
             recorder: self.recorder.clone(),
@@ -313,8 +371,8 @@ impl Driver {
         (attempt, result)
     }
 
-    /// Handles a binding result. A success is confirmed later by the pod watch. A failure reverts the assumed state and requeues
-    /// the pods that were waiting for those resources.
+    /// Handles a binding result. A success is confirmed later by the pod watch. A failure reverts
+    /// the assumed state and requeues the pods that were waiting for those resources.
     fn end(&mut self, ended: &BindResult, now: Instant) {
         self.cancellations.remove(&ended.pod.metadata.uid);
         for claim in &ended.given {
@@ -331,9 +389,17 @@ impl Driver {
             self.cluster.take_back(promise);
             events.push(Event::Storage);
         }
-        events.extend(ended.selected.iter().filter(|claim| self.cluster.deselect(claim, &ended.pod)).map(|_| Event::Storage));
+        events.extend(
+            ended
+                .selected
+                .iter()
+                .filter(|claim| self.cluster.deselect(claim, &ended.pod))
+                .map(|_| Event::Storage),
+        );
         // Allocations that were already written remain, even though the binding failed.
-        for claim in ended.claims.iter().filter(|uid| ended.given.iter().all(|given| given.uid != **uid)) {
+        for claim in
+            ended.claims.iter().filter(|uid| ended.given.iter().all(|given| given.uid != **uid))
+        {
             self.cluster.devices.take_back(claim);
             self.cluster.touch();
             events.push(Event::Devices);
@@ -347,7 +413,8 @@ impl Driver {
         events.iter().for_each(|event| self.queue.event(event, now));
     }
 
-    /// Sets or clears a pod's nominated node, and requeues pods that may fit on the previously nominated node.
+    /// Sets or clears a pod's nominated node, and requeues pods that may fit on the previously
+    /// nominated node.
     fn expect(&mut self, pod: &Arc<Pod>, node: Option<&str>) {
         self.preemptions.remove(&pod.metadata.uid);
         if self.cluster.nominate(pod, node) {
@@ -355,15 +422,17 @@ impl Driver {
         }
     }
 
-    /// Cancels the binding of victims that are still waiting for volumes or devices, so that they can be scheduled elsewhere.
-    /// Returns the preemption with the remaining victims.
+    /// Cancels the binding of victims that are still waiting for volumes or devices, so that they
+    /// can be scheduled elsewhere. Returns the preemption with the remaining victims.
     fn cancel_waiting_victims(&self, preemptor: &Pod, mut preemption: Preemption) -> Preemption {
         preemption.victims.retain(|victim| {
-            let is_called = self.cancellations.get(&victim.metadata.uid).is_some_and(|recall| recall.cancel());
+            let is_called =
+                self.cancellations.get(&victim.metadata.uid).is_some_and(|recall| recall.cancel());
             if is_called {
                 let by = &preemptor.metadata.uid;
                 let node = &preemption.node;
-                let note = format!("Preempted by pod {by} on node {node} (in kube-scheduler memory).");
+                let note =
+                    format!("Preempted by pod {by} on node {node} (in kube-scheduler memory).");
                 self.recorder.record(report::preempted(victim, preemptor, &note));
             }
             !is_called
@@ -373,7 +442,9 @@ impl Driver {
 
     /// Cancels waiting bindings whose pod or node has been deleted, since they can never complete.
     fn cancel_orphaned_bindings(&self) {
-        let is_lost = |uid: &str| self.cluster.place_of(uid).is_none_or(|node| self.cluster.node(node).is_none());
+        let is_lost = |uid: &str| {
+            self.cluster.place_of(uid).is_none_or(|node| self.cluster.node(node).is_none())
+        };
         for (_, recall) in self.cancellations.iter().filter(|(uid, _)| is_lost(uid)) {
             recall.cancel();
         }
@@ -381,13 +452,17 @@ impl Driver {
 
     async fn refuse(&mut self, next: &Next, mut refused: Refused) {
         let pod = Arc::clone(&next.pod);
-        if refused.plugins.contains(node_resources_fit::NAME) && self.gangs.reserves_against(pod.spec.priority) {
+        if refused.plugins.contains(node_resources_fit::NAME)
+            && self.gangs.reserves_against(pod.spec.priority)
+        {
             refused.message += " Some capacity is reserved for a waiting PodGroup.";
         }
         let looked = !refused.is_undecided && !self.cluster.is_empty();
         let attempted = looked && (refused.preemption.is_some() || refused.forgets_nomination);
         if attempted {
-            metrics::count_preemption(refused.preemption.as_ref().map(|preemption| preemption.victims.len()));
+            metrics::count_preemption(
+                refused.preemption.as_ref().map(|preemption| preemption.victims.len()),
+            );
         }
         self.queue.refused(&pod.metadata.uid, refused.plugins, Instant::now());
         let why = ("FailedScheduling", "Scheduling");
@@ -395,13 +470,17 @@ impl Driver {
         let mut withdrawn = Vec::new();
         let nominated = match &refused.preemption {
             Some(preemption) => {
-                let less = |other: &&Arc<Pod>| other.spec.priority < pod.spec.priority && other.spec.group.is_none();
-                withdrawn = self.cluster.nominated(&preemption.node).iter().filter(less).cloned().collect();
+                let less = |other: &&Arc<Pod>| {
+                    other.spec.priority < pod.spec.priority && other.spec.group.is_none()
+                };
+                withdrawn =
+                    self.cluster.nominated(&preemption.node).iter().filter(less).cloned().collect();
                 self.expect(&pod, Some(&preemption.node));
                 withdrawn.iter().for_each(|other| self.expect(other, None));
                 let now = Instant::now();
                 self.preemptions.retain(|_, room| !room.is_over(now));
-                self.preemptions.insert(pod.metadata.uid.clone(), PendingPreemption::new(preemption, now));
+                self.preemptions
+                    .insert(pod.metadata.uid.clone(), PendingPreemption::new(preemption, now));
                 Some(Some(preemption.node.as_str()))
             }
             None if refused.forgets_nomination => {
@@ -428,17 +507,29 @@ impl Driver {
                 report::write(&client, &pod, patch).await;
             }
             for other in withdrawn {
-                if let Some(patch) = report::unschedulable(&other, &message_of(&other, &message), Some(None), Timestamp::now()) {
+                if let Some(patch) = report::unschedulable(
+                    &other,
+                    &message_of(&other, &message),
+                    Some(None),
+                    Timestamp::now(),
+                ) {
                     report::write(&client, &other, patch).await;
                 }
             }
             if let Some(claim) = release
                 && let Err(error) = claims::release(&client, &pod, &claim).await
             {
-                tracing::debug!(pod = pod.metadata.name, claim, %error, "cannot release the claim's devices");
+                tracing::debug!(
+                    pod = pod.metadata.name,
+                    claim,
+                    %error,
+                    "cannot release the claim's devices",
+                );
             }
             let all_go = match preemption {
-                Some(preemption) => report::evict_victims(&client, &recorder, &pod, &preemption).await,
+                Some(preemption) => {
+                    report::evict_victims(&client, &recorder, &pod, &preemption).await
+                }
                 None => true,
             };
             drop(permit);
@@ -446,8 +537,8 @@ impl Driver {
         });
     }
 
-    /// Handles a finished report task. If an eviction failed, requeues the preemptor, which would otherwise keep waiting for the
-    /// victim to terminate.
+    /// Handles a finished report task. If an eviction failed, requeues the preemptor, which would
+    /// otherwise keep waiting for the victim to terminate.
     fn on_report_done(&mut self, result: Result<Option<String>, JoinError>, now: Instant) {
         if let Ok(Some(uid)) = result {
             self.queue.retry(&uid, now);
@@ -457,5 +548,6 @@ impl Driver {
 
 /// Returns the message of a pod's `PodScheduled` condition, or `otherwise`.
 fn message_of(pod: &Pod, otherwise: &str) -> String {
-    pod.condition("PodScheduled").map_or_else(|| otherwise.to_owned(), |condition| condition.message.clone())
+    pod.condition("PodScheduled")
+        .map_or_else(|| otherwise.to_owned(), |condition| condition.message.clone())
 }

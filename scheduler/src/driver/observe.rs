@@ -8,8 +8,8 @@ use std::{
 
 use futures::future::join_all;
 use kontiki_api::resources::{
-    CSI_DRIVERS, CSI_STORAGE_CAPACITIES, DEVICE_CLASSES, NODES, POD_GROUPS, PODS, RESOURCE_CLAIMS, RESOURCE_SLICES, ResourceKey,
-    VOLUME_ATTACHMENTS,
+    CSI_DRIVERS, CSI_STORAGE_CAPACITIES, DEVICE_CLASSES, NODES, POD_GROUPS, PODS, RESOURCE_CLAIMS,
+    RESOURCE_SLICES, ResourceKey, VOLUME_ATTACHMENTS,
 };
 use kontiki_client::{Client, reflector::ObjectKey};
 use tokio::sync::Notify;
@@ -29,7 +29,12 @@ use crate::{
     queue::Queue,
 };
 
-const fn key(group: &'static str, plural: &'static str, kind: &'static str, namespaced: bool) -> ResourceKey {
+const fn key(
+    group: &'static str,
+    plural: &'static str,
+    kind: &'static str,
+    namespaced: bool,
+) -> ResourceKey {
     ResourceKey { group, version: "v1", plural, kind, namespaced }
 }
 
@@ -49,7 +54,8 @@ pub struct Observed {
     device_classes: Inbox<DeviceClass>,
     slices: Inbox<ResourceSlice>,
     budgets: Inbox<DisruptionBudget>,
-    /// In a process without gang scheduling, opened when a pod names a group: the API server may not serve the resource.
+    /// In a process without gang scheduling, opened when a pod names a group: the API server may
+    /// not serve the resource.
     groups: Option<Inbox<PodGroup>>,
     connection: (Client, Arc<Notify>, CancellationToken),
     workloads: Vec<(&'static str, Inbox<Workload>)>,
@@ -68,26 +74,61 @@ impl Observed {
         Self {
             pods: Inbox::projecting(client, PODS, Pod::project, notify, cancel),
             nodes: Inbox::open(client, NODES, notify, cancel),
-            namespaces: Inbox::open(client, key("", "namespaces", "Namespace", false), notify, cancel),
-            claims: Inbox::open(client, key("", "persistentvolumeclaims", "PersistentVolumeClaim", true), notify, cancel),
-            volumes: Inbox::open(client, key("", "persistentvolumes", "PersistentVolume", false), notify, cancel),
-            classes: Inbox::open(client, key("storage.k8s.io", "storageclasses", "StorageClass", false), notify, cancel),
+            namespaces: Inbox::open(
+                client,
+                key("", "namespaces", "Namespace", false),
+                notify,
+                cancel,
+            ),
+            claims: Inbox::open(
+                client,
+                key("", "persistentvolumeclaims", "PersistentVolumeClaim", true),
+                notify,
+                cancel,
+            ),
+            volumes: Inbox::open(
+                client,
+                key("", "persistentvolumes", "PersistentVolume", false),
+                notify,
+                cancel,
+            ),
+            classes: Inbox::open(
+                client,
+                key("storage.k8s.io", "storageclasses", "StorageClass", false),
+                notify,
+                cancel,
+            ),
             attachments: Inbox::open(client, VOLUME_ATTACHMENTS, notify, cancel),
-            csi_nodes: Inbox::open(client, key("storage.k8s.io", "csinodes", "CSINode", false), notify, cancel),
+            csi_nodes: Inbox::open(
+                client,
+                key("storage.k8s.io", "csinodes", "CSINode", false),
+                notify,
+                cancel,
+            ),
             drivers: Inbox::open(client, CSI_DRIVERS, notify, cancel),
             capacities: Inbox::open(client, CSI_STORAGE_CAPACITIES, notify, cancel),
             device_claims: Inbox::open(client, RESOURCE_CLAIMS, notify, cancel),
             device_classes: Inbox::open(client, DEVICE_CLASSES, notify, cancel),
             slices: Inbox::open(client, RESOURCE_SLICES, notify, cancel),
-            budgets: Inbox::open(client, key("policy", "poddisruptionbudgets", "PodDisruptionBudget", true), notify, cancel),
-            groups: kontiki_api::gates::gang_scheduling().then(|| Inbox::open(client, POD_GROUPS, notify, cancel)),
+            budgets: Inbox::open(
+                client,
+                key("policy", "poddisruptionbudgets", "PodDisruptionBudget", true),
+                notify,
+                cancel,
+            ),
+            groups: kontiki_api::gates::gang_scheduling()
+                .then(|| Inbox::open(client, POD_GROUPS, notify, cancel)),
             connection: (client.clone(), Arc::clone(notify), cancel.clone()),
-            workloads: workloads.into_iter().map(|key| (key.kind, Inbox::open(client, key, notify, cancel))).collect(),
+            workloads: workloads
+                .into_iter()
+                .map(|key| (key.kind, Inbox::open(client, key, notify, cancel)))
+                .collect(),
             known_pods: HashMap::new(),
         }
     }
 
-    /// Waits for the initial list of every resource. Scheduling earlier could assign a volume or device that is already in use.
+    /// Waits for the initial list of every resource. Scheduling earlier could assign a volume or
+    /// device that is already in use.
     pub async fn synced(&self) {
         tokio::join!(
             self.pods.synced(),
@@ -109,11 +150,21 @@ impl Observed {
         );
     }
 
-    /// Applies pending changes to the cache and the queue. Returns whether a node was deleted or a pod left its node.
-    pub fn apply(&mut self, cluster: &mut Cluster, queue: &mut Queue, schedulers: &[String], now: Instant) -> bool {
+    /// Applies pending changes to the cache and the queue. Returns whether a node was deleted or a
+    /// pod left its node.
+    pub fn apply(
+        &mut self,
+        cluster: &mut Cluster,
+        queue: &mut Queue,
+        schedulers: &[String],
+        now: Instant,
+    ) -> bool {
         let mut events = Vec::new();
         for (key, namespace) in self.namespaces.take() {
-            cluster.set_namespace(&key.name, namespace.map(|namespace| (*namespace.metadata.labels).clone()));
+            cluster.set_namespace(
+                &key.name,
+                namespace.map(|namespace| (*namespace.metadata.labels).clone()),
+            );
             events.push(Event::Namespace);
         }
         for (kind, inbox) in &self.workloads {
@@ -126,7 +177,8 @@ impl Observed {
         self.budgets.apply_to(&mut cluster.budgets, |key| (key.namespace, key.name));
         for (key, node) in self.nodes.take() {
             match node {
-                Some(node) if cluster.node(&key.name).is_some_and(|info| is_same(&info.node, &node)) => {}
+                Some(node)
+                    if cluster.node(&key.name).is_some_and(|info| is_same(&info.node, &node)) => {}
                 Some(node) => {
                     cluster.set_node(Arc::clone(&node));
                     events.push(Event::Node(node));
@@ -138,7 +190,9 @@ impl Observed {
             }
         }
         let mut pods: Vec<_> = self.pods.take().into_iter().collect();
-        pods.sort_by_key(|(_, pod)| pod.as_ref().map(|pod| (pod.metadata.creation_timestamp, pod.metadata.name.clone())));
+        pods.sort_by_key(|(_, pod)| {
+            pod.as_ref().map(|pod| (pod.metadata.creation_timestamp, pod.metadata.name.clone()))
+        });
         for (key, pod) in pods {
             let before = match &pod {
                 Some(pod) => self.known_pods.insert(key, Arc::clone(pod)),
@@ -164,20 +218,23 @@ impl Observed {
     }
 
     fn storage(&self, cluster: &mut Cluster, events: &mut Vec<Event>) {
-        let mut changed = self.claims.apply_to(&mut cluster.claims, |key| (key.namespace, key.name));
+        let mut changed =
+            self.claims.apply_to(&mut cluster.claims, |key| (key.namespace, key.name));
         if changed {
             cluster.settle_selected();
         }
         changed |= self.volumes.apply_to(&mut cluster.volumes, |key| key.name);
         changed |= self.classes.apply_to(&mut cluster.classes, |key| key.name);
         changed |= self.drivers.apply_to(&mut cluster.drivers, |key| key.name);
-        changed |= self.capacities.apply_to(&mut cluster.capacities, |key| (key.namespace, key.name));
+        changed |=
+            self.capacities.apply_to(&mut cluster.capacities, |key| (key.namespace, key.name));
         let mut detached = false;
         for (key, attachment) in self.attachments.take() {
             detached |= attachment.is_none();
             cluster.set_attachment(&key.name, attachment);
         }
-        // Emit one event for all detachments, because each event is checked against every unschedulable pod.
+        // Emit one event for all detachments, because each event is checked against every
+        // unschedulable pod.
         if detached {
             events.push(Event::VolumeDetached);
         }
@@ -214,7 +271,8 @@ impl Observed {
         more |= self.slices.apply_to(&mut cluster.devices.slices, |key| key.name);
         if more || !changed.is_empty() {
             cluster.touch();
-            // Unless devices may have become available, wake only the pods that use the changed claims.
+            // Unless devices may have become available, wake only the pods that use the changed
+            // claims.
             events.push(if more { Event::Devices } else { Event::DeviceClaims(changed) });
         }
     }
@@ -240,7 +298,9 @@ pub(crate) fn change(
     events: &mut Vec<Event>,
 ) {
     cluster.groups.set_pod(before.as_ref(), after.as_ref());
-    let replaced = |before: &&Arc<Pod>| after.as_ref().is_none_or(|after| after.metadata.uid != before.metadata.uid);
+    let replaced = |before: &&Arc<Pod>| {
+        after.as_ref().is_none_or(|after| after.metadata.uid != before.metadata.uid)
+    };
     if let Some(before) = before.as_ref().filter(replaced) {
         queue.remove(&before.metadata.uid);
         let was_awaited = cluster.nominate(before, None);
@@ -252,7 +312,9 @@ pub(crate) fn change(
     }
     let Some(pod) = after else { return };
     let uid = &pod.metadata.uid;
-    if pod.has_ended() || (pod.spec.node_name.is_empty() && pod.metadata.deletion_timestamp.is_some()) {
+    if pod.has_ended()
+        || (pod.spec.node_name.is_empty() && pod.metadata.deletion_timestamp.is_some())
+    {
         queue.remove(uid);
         let was_awaited = cluster.nominate(&pod, None);
         if cluster.end(uid) {
@@ -264,13 +326,18 @@ pub(crate) fn change(
         queue.remove(uid);
         cluster.nominate(&pod, None);
         let known = cluster.place_of(uid) == Some(pod.spec.node_name.as_str());
-        if known && before.as_ref().is_some_and(|before| before.spec.requests.exceed(&pod.spec.requests)) {
+        if known
+            && before.as_ref().is_some_and(|before| before.spec.requests.exceed(&pod.spec.requests))
+        {
             events.push(Event::PodShrank);
         }
-        let relabelled = before.as_ref().filter(|before| known && before.metadata.labels != pod.metadata.labels);
-        let same =
-            relabelled.is_none() && known && before.as_ref().is_some_and(|before| before.spec.requests == pod.spec.requests);
-        // An assumed pod is already in the cache, but its confirmed binding must still wake pods with affinity to it.
+        let relabelled =
+            before.as_ref().filter(|before| known && before.metadata.labels != pod.metadata.labels);
+        let same = relabelled.is_none()
+            && known
+            && before.as_ref().is_some_and(|before| before.spec.requests == pod.spec.requests);
+        // An assumed pod is already in the cache, but its confirmed binding must still wake pods
+        // with affinity to it.
         if !known || before.as_ref().is_none_or(|before| before.spec.node_name.is_empty()) {
             events.push(Event::PodPlaced(Arc::clone(&pod)));
         } else if let Some(before) = relabelled {
@@ -278,9 +345,14 @@ pub(crate) fn change(
         }
         // Skip the cache update if only irrelevant fields, such as readiness, have changed.
         let going = pod.metadata.deletion_timestamp.is_some();
-        let was_going = before.as_ref().is_some_and(|before| before.metadata.deletion_timestamp.is_some());
+        let was_going =
+            before.as_ref().is_some_and(|before| before.metadata.deletion_timestamp.is_some());
         let node = pod.spec.node_name.clone();
-        if !same || going != was_going || before.is_none_or(|before| before.status.start_time != pod.status.start_time) || going {
+        if !same
+            || going != was_going
+            || before.is_none_or(|before| before.status.start_time != pod.status.start_time)
+            || going
+        {
             cluster.place(pod, &node);
         }
     } else if pod.waits_for(schedulers) && (pod.spec.group.is_none() || queue.contains(uid)) {
@@ -323,13 +395,20 @@ mod tests {
 
     #[async_trait]
     impl Transport for Silent {
-        async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+        async fn send(
+            &self,
+            request: http::Request<Bytes>,
+        ) -> Result<http::Response<ResponseBody>, Error> {
             let uri = request.uri();
-            if uri.path().ends_with(&format!("/{}", self.0)) || uri.query().is_some_and(|query| query.contains("watch=true")) {
+            if uri.path().ends_with(&format!("/{}", self.0))
+                || uri.query().is_some_and(|query| query.contains("watch=true"))
+            {
                 return std::future::pending().await;
             }
             let nothing = json!({"metadata": {"resourceVersion": "1"}, "items": []}).to_string();
-            Ok(http::Response::new(Full::new(Bytes::from(nothing)).map_err(Into::into).boxed_unsync()))
+            Ok(http::Response::new(
+                Full::new(Bytes::from(nothing)).map_err(Into::into).boxed_unsync(),
+            ))
         }
     }
 
@@ -339,14 +418,17 @@ mod tests {
             let client = Client::new(Arc::new(Silent(silent)), "test");
             let cancel = CancellationToken::new();
             let observed = Observed::open(&client, &Arc::default(), &cancel);
-            let begins = tokio::time::timeout(Duration::from_secs(60), observed.synced()).await.is_ok();
+            let begins =
+                tokio::time::timeout(Duration::from_secs(60), observed.synced()).await.is_ok();
             cancel.cancel();
             begins
         };
         assert!(begins("none").await);
         let looked_at = [
-            "pods nodes namespaces persistentvolumeclaims persistentvolumes storageclasses csinodes csidrivers volumeattachments",
-            "csistoragecapacities resourceclaims deviceclasses resourceslices poddisruptionbudgets services",
+            "pods nodes namespaces persistentvolumeclaims persistentvolumes storageclasses \
+             csinodes csidrivers volumeattachments",
+            "csistoragecapacities resourceclaims deviceclasses resourceslices \
+             poddisruptionbudgets services",
             "replicationcontrollers replicasets statefulsets",
         ];
         for resource in looked_at.into_iter().flat_map(|names| names.split(' ')) {
@@ -361,7 +443,15 @@ mod tests {
         let waiting = |node: &str| pod("p", json!({}), json!({"nominated": node}));
         cluster.place(waiting(""), "a");
         let schedulers = ["default-scheduler".to_owned()];
-        change(Some(waiting("")), Some(waiting("a")), &mut cluster, &mut queue, &schedulers, Instant::now(), &mut Vec::new());
+        change(
+            Some(waiting("")),
+            Some(waiting("a")),
+            &mut cluster,
+            &mut queue,
+            &schedulers,
+            Instant::now(),
+            &mut Vec::new(),
+        );
         assert!(cluster.nominated("a").is_empty());
     }
 
@@ -378,7 +468,15 @@ mod tests {
             assert!(queue.pop(now).is_some());
             queue.refused("waiting", BTreeSet::from([node_resources_fit::NAME]), now);
             let mut events = Vec::new();
-            change(Some(awaited("a")), after, &mut cluster, &mut queue, &schedulers, now, &mut events);
+            change(
+                Some(awaited("a")),
+                after,
+                &mut cluster,
+                &mut queue,
+                &schedulers,
+                now,
+                &mut events,
+            );
             events.iter().for_each(|event| queue.event(event, now));
             let mut woken = std::iter::from_fn(|| queue.pop(now + Duration::from_secs(1)));
             assert!(woken.any(|next| next.pod.metadata.name == "waiting"));
@@ -390,17 +488,29 @@ mod tests {
         let now = Instant::now();
         let schedulers = ["default-scheduler".to_owned()];
         let term = json!({"topologyKey": "zone", "labelSelector": {"matchLabels": {"app": "web"}}});
-        let near = json!({"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}});
+        let near = json!({
+            "affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}},
+        });
         let woken = |app: &str| {
             let mut cluster = cluster([node("a", json!({}), json!({}))]);
             let mut queue = Queue::default();
             queue.set(&pod("waiting", json!({}), near.clone()), now);
             assert!(queue.pop(now).is_some());
             queue.refused("waiting", BTreeSet::from([inter_pod_affinity::NAME]), now);
-            let there = |node: &str| pod("there", json!({}), json!({"nodeName": node, "labels": {"app": app}}));
+            let there = |node: &str| {
+                pod("there", json!({}), json!({"nodeName": node, "labels": {"app": app}}))
+            };
             cluster.place(there(""), "a");
             let mut events = Vec::new();
-            change(Some(there("")), Some(there("a")), &mut cluster, &mut queue, &schedulers, now, &mut events);
+            change(
+                Some(there("")),
+                Some(there("a")),
+                &mut cluster,
+                &mut queue,
+                &schedulers,
+                now,
+                &mut events,
+            );
             events.iter().for_each(|event| queue.event(event, now));
             queue.pop(now + Duration::from_secs(1)).is_some()
         };
@@ -414,16 +524,28 @@ mod tests {
         let schedulers = ["default-scheduler".to_owned()];
         let mut cluster = cluster([node("a", json!({}), json!({}))]);
         let mut queue = Queue::default();
-        let placed = |app: &str| pod("there", json!({}), json!({"nodeName": "a", "labels": {"app": app}}));
+        let placed =
+            |app: &str| pod("there", json!({}), json!({"nodeName": "a", "labels": {"app": app}}));
         cluster.place(placed("web"), "a");
         let spread = json!({
-            "maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {"matchLabels": {"app": "web"}},
+            "maxSkew": 1,
+            "topologyKey": "zone",
+            "whenUnsatisfiable": "DoNotSchedule",
+            "labelSelector": {"matchLabels": {"app": "web"}},
         });
         queue.set(&pod("waiting", json!({}), json!({"topologySpreadConstraints": [spread]})), now);
         assert!(queue.pop(now).is_some());
         queue.refused("waiting", BTreeSet::from([pod_topology_spread::NAME]), now);
         let mut events = Vec::new();
-        change(Some(placed("web")), Some(placed("other")), &mut cluster, &mut queue, &schedulers, now, &mut events);
+        change(
+            Some(placed("web")),
+            Some(placed("other")),
+            &mut cluster,
+            &mut queue,
+            &schedulers,
+            now,
+            &mut events,
+        );
         events.iter().for_each(|event| queue.event(event, now));
         assert!(queue.pop(now + Duration::from_secs(1)).is_some());
     }
@@ -441,7 +563,15 @@ mod tests {
             assert!(queue.pop(now).is_some());
             queue.refused("waiting", BTreeSet::from([node_resources_fit::NAME]), now);
             let mut events = Vec::new();
-            change(Some(placed(before)), Some(placed(after)), &mut cluster, &mut queue, &schedulers, now, &mut events);
+            change(
+                Some(placed(before)),
+                Some(placed(after)),
+                &mut cluster,
+                &mut queue,
+                &schedulers,
+                now,
+                &mut events,
+            );
             events.iter().for_each(|event| queue.event(event, now));
             queue.pop(now + Duration::from_secs(1)).is_some()
         };

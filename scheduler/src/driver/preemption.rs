@@ -1,4 +1,5 @@
-//! Tracks a preemption in progress. Scheduling the preemptor again before it completes would evict additional pods. Pure.
+//! Tracks a preemption in progress. Scheduling the preemptor again before it completes would evict
+//! additional pods. Pure.
 
 use std::{
     sync::Arc,
@@ -28,10 +29,13 @@ impl PendingPreemption {
         now >= self.until
     }
 
-    /// Whether the preemptor must still wait: the deadline has not passed, and a victim is not terminating yet or
-    /// `nominatedNodeName` is not set yet.
+    /// Whether the preemptor must still wait: the deadline has not passed, and a victim is not
+    /// terminating yet or `nominatedNodeName` is not set yet.
     pub fn is_pending(&self, pod: &Pod, cluster: &Cluster, now: Instant) -> bool {
-        let stays = |other: &Arc<Pod>| other.metadata.deletion_timestamp.is_none() && self.victims.contains(&other.metadata.uid);
+        let stays = |other: &Arc<Pod>| {
+            other.metadata.deletion_timestamp.is_none()
+                && self.victims.contains(&other.metadata.uid)
+        };
         let all_go = !cluster.node(&self.node).is_some_and(|info| info.pods.iter().any(stays));
         !(self.is_over(now) || all_go && pod.status.nominated_node_name == self.node)
     }

@@ -23,7 +23,8 @@ const NOTE_MAX: usize = 1024;
 /// Suffix of a truncated note.
 const CUT: &str = " ...";
 /// Delays between retries of a status write. They are short, because a late status may be stale.
-const WAITS: [Duration; 3] = [Duration::from_millis(10), Duration::from_millis(50), Duration::from_millis(250)];
+const WAITS: [Duration; 3] =
+    [Duration::from_millis(10), Duration::from_millis(50), Duration::from_millis(250)];
 
 /// Returns the object reference for a pod's events.
 fn reference(pod: &Pod) -> ObjectReference {
@@ -37,34 +38,60 @@ fn reference(pod: &Pod) -> ObjectReference {
     }
 }
 
-/// Builds an event for a pod, truncating `note` if necessary. `reason` and `action` are single CamelCase words.
-pub fn pod_event(pod: &Pod, type_: EventType, (reason, action): (&'static str, &'static str), note: &str) -> SeriesEvent {
+/// Builds an event for a pod, truncating `note` if necessary. `reason` and `action` are single
+/// CamelCase words.
+pub fn pod_event(
+    pod: &Pod,
+    type_: EventType,
+    (reason, action): (&'static str, &'static str),
+    note: &str,
+) -> SeriesEvent {
     let note = if note.len() > NOTE_MAX {
         format!("{}{CUT}", &note[..note.floor_char_boundary(NOTE_MAX - CUT.len())])
     } else {
         note.to_owned()
     };
-    SeriesEvent { by: pod.scheduler().to_owned(), regarding: reference(pod), related: None, type_, reason, action, note }
+    SeriesEvent {
+        by: pod.scheduler().to_owned(),
+        regarding: reference(pod),
+        related: None,
+        type_,
+        reason,
+        action,
+        note,
+    }
 }
 
 /// Builds the `Preempted` event for a victim.
 pub fn preempted(victim: &Pod, preemptor: &Pod, note: &str) -> SeriesEvent {
     let event = pod_event(victim, EventType::Normal, ("Preempted", "Preempting"), note);
-    SeriesEvent { by: preemptor.scheduler().to_owned(), related: Some(reference(preemptor)), ..event }
+    SeriesEvent {
+        by: preemptor.scheduler().to_owned(),
+        related: Some(reference(preemptor)),
+        ..event
+    }
 }
 
 pub fn time(now: Timestamp) -> String {
     now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// Builds the status patch for an unschedulable pod, or `None` if its status is up to date. `nominated` sets `nominatedNodeName`:
-/// `Some(None)` clears it and `None` keeps it.
+/// Builds the status patch for an unschedulable pod, or `None` if its status is up to date.
+/// `nominated` sets `nominatedNodeName`: `Some(None)` clears it and `None` keeps it.
 #[must_use]
-pub fn unschedulable(pod: &Pod, message: &str, nominated: Option<Option<&str>>, now: Timestamp) -> Option<Value> {
+pub fn unschedulable(
+    pod: &Pod,
+    message: &str,
+    nominated: Option<Option<&str>>,
+    now: Timestamp,
+) -> Option<Value> {
     let is_reported = pod.condition("PodScheduled").is_some_and(|condition| {
-        condition.status == "False" && condition.reason == "Unschedulable" && condition.message == message
+        condition.status == "False"
+            && condition.reason == "Unschedulable"
+            && condition.message == message
     });
-    let nominated = nominated.filter(|node| node.unwrap_or_default() != pod.status.nominated_node_name);
+    let nominated =
+        nominated.filter(|node| node.unwrap_or_default() != pod.status.nominated_node_name);
     if is_reported && nominated.is_none() {
         return None;
     }
@@ -77,37 +104,58 @@ pub fn failed(pod: &Pod, message: &str, now: Timestamp) -> Value {
     unscheduled(pod, "SchedulerError", message, Some(None), now)
 }
 
-/// Builds a patch that sets `nominatedNodeName` while a pod waits for volumes or devices, so that an autoscaler adds no node for
-/// it. `None` clears the field.
+/// Builds a patch that sets `nominatedNodeName` while a pod waits for volumes or devices, so that
+/// an autoscaler adds no node for it. `None` clears the field.
 #[must_use]
 pub fn expected(pod: &Pod, node: Option<&str>) -> Value {
     json!({ "metadata": { "uid": pod.metadata.uid }, "status": { "nominatedNodeName": node } })
 }
 
-fn unscheduled(pod: &Pod, reason: &str, message: &str, nominated: Option<Option<&str>>, now: Timestamp) -> Value {
+fn unscheduled(
+    pod: &Pod,
+    reason: &str,
+    message: &str,
+    nominated: Option<Option<&str>>,
+    now: Timestamp,
+) -> Value {
     let before = pod.condition("PodScheduled").filter(|condition| condition.status == "False");
-    let since = before.and_then(|condition| condition.last_transition_time.clone()).unwrap_or_else(|| time(now));
+    let since = before
+        .and_then(|condition| condition.last_transition_time.clone())
+        .unwrap_or_else(|| time(now));
     let condition = json!({
-        "type": "PodScheduled", "status": "False", "reason": reason, "message": message,
-        "lastProbeTime": null, "lastTransitionTime": since, "observedGeneration": pod.metadata.generation,
+        "type": "PodScheduled",
+        "status": "False",
+        "reason": reason,
+        "message": message,
+        "lastProbeTime": null,
+        "lastTransitionTime": since,
+        "observedGeneration": pod.metadata.generation,
     });
-    let mut patch = json!({ "metadata": { "uid": pod.metadata.uid }, "status": { "conditions": [condition] } });
+    let mut patch =
+        json!({ "metadata": { "uid": pod.metadata.uid }, "status": { "conditions": [condition] } });
     if let Some(node) = nominated {
         patch["status"]["nominatedNodeName"] = json!(node);
     }
     patch
 }
 
-/// Patches a pod's status, retrying transient errors because autoscalers depend on it. A deleted or replaced pod is skipped.
+/// Patches a pod's status, retrying transient errors because autoscalers depend on it. A deleted or
+/// replaced pod is skipped.
 pub async fn write(client: &Client, pod: &Pod, patch: Value) {
     let mut waits = WAITS.into_iter();
     while let Err(error) = patch_status(client, pod, patch.clone()).await {
         if error.is_not_found() || error.is_conflict() {
             return;
         }
-        let is_passing = matches!(error, Error::Transport { .. }) || error.status().is_some_and(|status| status.code >= 500);
+        let is_passing = matches!(error, Error::Transport { .. })
+            || error.status().is_some_and(|status| status.code >= 500);
         let Some(wait) = waits.next().filter(|_| is_passing) else {
-            tracing::warn!(pod = pod.metadata.name, namespace = pod.metadata.namespace, %error, "cannot write the pod's status");
+            tracing::warn!(
+                pod = pod.metadata.name,
+                namespace = pod.metadata.namespace,
+                %error,
+                "cannot write the pod's status",
+            );
             return;
         };
         tokio::time::sleep(wait).await;
@@ -116,33 +164,60 @@ pub async fn write(client: &Client, pod: &Pod, patch: Value) {
 
 async fn patch_status(client: &Client, pod: &Pod, patch: Value) -> Result<(), Error> {
     let meta = &pod.metadata;
-    client.patch::<Value>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Strategic(patch)).await.map(drop)
+    client
+        .patch::<Value>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Strategic(patch))
+        .await
+        .map(drop)
 }
 
 /// Sets `DisruptionTarget` on a pod and deletes it with its own grace period.
 pub async fn evict(client: &Client, victim: &Pod, message: &str) -> Result<(), Error> {
     let meta = &victim.metadata;
     let condition = json!({
-        "type": "DisruptionTarget", "status": "True", "reason": default_preemption::REASON, "message": message,
-        "lastTransitionTime": time(Timestamp::now()), "observedGeneration": meta.generation,
+        "type": "DisruptionTarget",
+        "status": "True",
+        "reason": default_preemption::REASON,
+        "message": message,
+        "lastTransitionTime": time(Timestamp::now()),
+        "observedGeneration": meta.generation,
     });
-    patch_status(client, victim, json!({ "metadata": { "uid": meta.uid }, "status": { "conditions": [condition] } })).await?;
+    patch_status(
+        client,
+        victim,
+        json!({ "metadata": { "uid": meta.uid }, "status": { "conditions": [condition] } }),
+    )
+    .await?;
     client.delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid)).await
 }
 
 /// Evicts the victims that are not terminating yet. Returns whether all evictions succeeded.
-pub async fn evict_victims(client: &Client, recorder: &SeriesRecorder, preemptor: &Arc<Pod>, preemption: &Preemption) -> bool {
-    let message = format!("{}: preempting to accommodate a higher priority pod", preemptor.scheduler());
+pub async fn evict_victims(
+    client: &Client,
+    recorder: &SeriesRecorder,
+    preemptor: &Arc<Pod>,
+    preemption: &Preemption,
+) -> bool {
+    let message =
+        format!("{}: preempting to accommodate a higher priority pod", preemptor.scheduler());
     let mut all_go = true;
-    for victim in preemption.victims.iter().filter(|victim| victim.metadata.deletion_timestamp.is_none()) {
+    for victim in
+        preemption.victims.iter().filter(|victim| victim.metadata.deletion_timestamp.is_none())
+    {
         match evict(client, victim, &message).await {
             Ok(()) => {
-                let note = format!("Preempted by pod {} on node {}", preemptor.metadata.uid, preemption.node);
+                let note = format!(
+                    "Preempted by pod {} on node {}",
+                    preemptor.metadata.uid, preemption.node
+                );
                 recorder.record(preempted(victim, preemptor, &note));
             }
             Err(error) if error.is_not_found() || error.is_conflict() => {}
             Err(error) => {
-                tracing::warn!(pod = victim.metadata.name, %error, "cannot evict a preemption victim");
+                tracing::warn!(
+                    pod = victim.metadata.name,
+                    %error,
+                    "cannot evict a preemption victim",
+                );
                 all_go = false;
             }
         }
@@ -170,7 +245,10 @@ mod tests {
 
     #[async_trait]
     impl Transport for Weak {
-        async fn send(&self, _: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+        async fn send(
+            &self,
+            _: http::Request<Bytes>,
+        ) -> Result<http::Response<ResponseBody>, Error> {
             let code: u16 = if self.0.fetch_add(1, Ordering::Relaxed) < 2 { 503 } else { 200 };
             let body = Full::new(Bytes::from(json!({"kind": "Status", "code": code}).to_string()));
             let mut response = http::Response::new(body.map_err(Into::into).boxed_unsync());
@@ -195,7 +273,11 @@ mod tests {
         assert_eq!(patch["status"]["nominatedNodeName"], "n");
         let mut updated = (*fresh).clone();
         updated.status.conditions = serde_json::from_value(json!([{
-            "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "no", "lastTransitionTime": "then",
+            "type": "PodScheduled",
+            "status": "False",
+            "reason": "Unschedulable",
+            "message": "no",
+            "lastTransitionTime": "then",
         }]))
         .unwrap();
         assert_eq!(unschedulable(&updated, "no", None, Timestamp::UNIX_EPOCH), None);

@@ -1,8 +1,10 @@
-//! Gang scheduling: places the minimum of a PodGroup's pods together, or none of them. Pure; the caller passes the time.
+//! Gang scheduling: places the minimum of a PodGroup's pods together, or none of them. Pure; the
+//! caller passes the time.
 //!
-//! The pods of a gang below its minimum stay out of the scheduling queue. A round visits the gangs in one order. Each is bound if it
-//! fits, and otherwise reserves capacity by nominating its pods: where preemption makes room, or where pods will finish.
-//! Invariant: a gang ignores the reservations of later gangs, so reservations cannot deadlock.
+//! The pods of a gang below its minimum stay out of the scheduling queue. A round visits the gangs
+//! in one order. Each is bound if it fits, and otherwise reserves capacity by nominating its pods:
+//! where preemption makes room, or where pods will finish. Invariant: a gang ignores the
+//! reservations of later gangs, so reservations cannot deadlock.
 
 #[cfg(test)]
 mod tests;
@@ -31,18 +33,22 @@ use crate::{
 
 /// Maximum time between two rounds while a gang waits.
 const RESYNC: Duration = Duration::from_secs(10);
-/// How long a round yields to queued pods of a higher priority. It covers their backoff after an event.
+/// How long a round yields to queued pods of a higher priority. It covers their backoff after an
+/// event.
 const YIELD: Duration = Duration::from_millis(150);
-/// Minimum time between two reports on a gang, and before the first report that pods or the PodGroup are missing.
+/// Minimum time between two reports on a gang, and before the first report that pods or the
+/// PodGroup are missing.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// An unchanged report is repeated after this long, because events expire.
 const REPORT_REPEAT: Duration = Duration::from_secs(300);
 /// How long an interrupted binding may stay incomplete before the bound pods are evicted.
 const ROLLBACK_AFTER: Duration = Duration::from_secs(15);
-/// How long a gang that has lost pods keeps the rest against another such gang. It leaves time for a node to be added.
+/// How long a gang that has lost pods keeps the rest against another such gang. It leaves time for
+/// a node to be added.
 const DEADLOCK_AFTER: Duration = Duration::from_secs(300);
 /// Controllers whose pods do not finish.
-const LONG_RUNNING: [&str; 5] = ["DaemonSet", "Node", "ReplicaSet", "ReplicationController", "StatefulSet"];
+const LONG_RUNNING: [&str; 5] =
+    ["DaemonSet", "Node", "ReplicaSet", "ReplicationController", "StatefulSet"];
 
 /// The API requests for one gang. The gang gets no other action until [`Gangs::finish`].
 pub enum Action {
@@ -63,7 +69,8 @@ pub enum Action {
 pub struct Report {
     pub message: String,
     pub pending: Vec<Arc<Pod>>,
-    /// The nominated node by pod UID. Only a preemption is published, because the autoscaler adds no node for a nominated pod.
+    /// The nominated node by pod UID. Only a preemption is published, because the autoscaler adds
+    /// no node for a nominated pod.
     pub nominated: BTreeMap<String, String>,
     pub victims: Assignment,
     /// A pod's ResourceClaim to deallocate.
@@ -103,7 +110,11 @@ pub struct Gangs {
 impl Gangs {
     /// When [`Gangs::pop`] has work even without a change to the cluster.
     pub fn due(&self) -> Option<Instant> {
-        if self.round.is_empty() { self.next_round.and(self.next_round.max(self.paused_until)) } else { self.paused_until }
+        if self.round.is_empty() {
+            self.next_round.and(self.next_round.max(self.paused_until))
+        } else {
+            self.paused_until
+        }
     }
 
     pub fn pause(&mut self, until: Instant) {
@@ -124,12 +135,19 @@ impl Gangs {
 
     /// Whether a reservation applies against pods of this priority.
     pub fn reserves_against(&self, priority: i64) -> bool {
-        self.gangs.values().filter_map(|gang| gang.reserved.first()).any(|(pod, _)| pod.spec.priority >= priority)
+        self.gangs
+            .values()
+            .filter_map(|gang| gang.reserved.first())
+            .any(|(pod, _)| pod.spec.priority >= priority)
     }
 
     /// Number of pods that were reported as unschedulable.
     pub fn unschedulable(&self) -> usize {
-        self.gangs.values().filter_map(|gang| gang.reported.as_ref()).map(|(_, _, pods)| pods.len()).sum()
+        self.gangs
+            .values()
+            .filter_map(|gang| gang.reported.as_ref())
+            .map(|(_, _, pods)| pods.len())
+            .sum()
     }
 
     /// When a gang started to wait.
@@ -137,7 +155,8 @@ impl Gangs {
         self.gangs.get(key)?.first_seen
     }
 
-    /// Ends a gang's action. A failed one has a `backoff`, during which the pods that were not bound keep their nodes.
+    /// Ends a gang's action. A failed one has a `backoff`, during which the pods that were not
+    /// bound keep their nodes.
     pub fn finish(
         &mut self,
         key: &GroupKey,
@@ -178,11 +197,20 @@ impl Gangs {
         for (key, gang) in &self.gangs {
             let members = cluster.members(key);
             let created = members.pending.iter().map(|pod| pod.metadata.creation_timestamp).min();
-            order.push((Reverse(members.priority()), !members.is_partial(), created, gang.first_seen, key.clone()));
+            order.push((
+                Reverse(members.priority()),
+                !members.is_partial(),
+                created,
+                gang.first_seen,
+                key.clone(),
+            ));
         }
         order.sort();
-        let may_yield = !take(&mut self.has_yielded) && order.iter().all(|(_, is_whole, ..)| *is_whole);
-        if may_yield && order.last().is_some_and(|(Reverse(lowest), ..)| queue.has_ready_above(*lowest)) {
+        let may_yield =
+            !take(&mut self.has_yielded) && order.iter().all(|(_, is_whole, ..)| *is_whole);
+        if may_yield
+            && order.last().is_some_and(|(Reverse(lowest), ..)| queue.has_ready_above(*lowest))
+        {
             self.has_yielded = true;
             return self.pause(now + YIELD);
         }
@@ -211,10 +239,12 @@ impl Gangs {
         let is_own = |pod: &Arc<Pod>| schedulers.iter().any(|own| own == pod.scheduler());
         members.pending.retain(is_own);
         members.placed.retain(is_own);
-        let condition = cluster.groups.get(key).map(|group| group.scheduled.clone()).unwrap_or_default();
+        let condition =
+            cluster.groups.get(key).map(|group| group.scheduled.clone()).unwrap_or_default();
         let is_interrupted = members.is_partial() && condition.reason == BINDING;
         let partial_since = gang.partial_since.unwrap_or(now);
-        (gang.partial_since, gang.stalled) = (members.is_partial().then_some(partial_since), Vec::new());
+        (gang.partial_since, gang.stalled) =
+            (members.is_partial().then_some(partial_since), Vec::new());
         let before = take(&mut gang.reserved);
         nominate(cluster, &before, false);
         for pod in &members.pending {
@@ -230,13 +260,16 @@ impl Gangs {
             Some(Action::RollBack(members.placed))
         } else if is_waiting {
             match self.plan(key, &mut gang, &members, &before, cluster, now) {
-                Some(Action::Wait(report)) => {
-                    self.throttle(&mut gang, Report { is_interrupted, pending: members.pending, ..report }, now)
-                }
+                Some(Action::Wait(report)) => self.throttle(
+                    &mut gang,
+                    Report { is_interrupted, pending: members.pending, ..report },
+                    now,
+                ),
                 action => action,
             }
         } else {
-            (members.needed == 0 && !members.placed.is_empty() && condition.status != "True").then_some(Action::Confirm)
+            (members.needed == 0 && !members.placed.is_empty() && condition.status != "True")
+                .then_some(Action::Confirm)
         };
         nominate(cluster, &gang.reserved, true);
         if sorted_nodes(&before) != sorted_nodes(&gang.reserved)
@@ -266,25 +299,45 @@ impl Gangs {
         let pending = members.pending.len();
         if pending < needed {
             let message = match cluster.groups.get(key) {
-                Some(_) => format!("PodGroup {name} needs {needed} pods placed together, but has only {pending} to schedule"),
-                None => format!("PodGroup {name} does not exist, or a server lacks --enable-gang-scheduling"),
+                Some(_) => format!(
+                    "PodGroup {name} needs {needed} pods placed together, but has only {pending} \
+                     to schedule"
+                ),
+                None => format!(
+                    "PodGroup {name} does not exist, or a server lacks --enable-gang-scheduling"
+                ),
             };
             let is_settled = self.has_reached(gang.first_seen? + REPORT_INTERVAL, now);
             return is_settled.then(|| Action::Wait(Report { message, ..Report::default() }));
         }
         // A new leader knows only the nominations in the pods' status.
-        let nodes: HashMap<_, _> = before.iter().map(|(pod, node)| (&pod.metadata.uid, node)).collect();
-        let node = |pod: &Pod| nodes.get(&pod.metadata.uid).copied().unwrap_or(&pod.status.nominated_node_name).clone();
-        let preferred: Assignment =
-            members.pending.iter().map(|pod| (Arc::clone(pod), node(pod))).filter(|(_, node)| !node.is_empty()).collect();
+        let nodes: HashMap<_, _> =
+            before.iter().map(|(pod, node)| (&pod.metadata.uid, node)).collect();
+        let node = |pod: &Pod| {
+            nodes.get(&pod.metadata.uid).copied().unwrap_or(&pod.status.nominated_node_name).clone()
+        };
+        let preferred: Assignment = members
+            .pending
+            .iter()
+            .map(|pod| (Arc::clone(pod), node(pod)))
+            .filter(|(_, node)| !node.is_empty())
+            .collect();
         let mut stalled = HashMap::new();
         for other in self.gangs.values() {
-            let is_stuck = other.reserved.is_empty() && other.partial_since.is_some_and(|since| now >= since + DEADLOCK_AFTER);
+            let is_stuck = other.reserved.is_empty()
+                && other.partial_since.is_some_and(|since| now >= since + DEADLOCK_AFTER);
             stalled.extend(other.stalled.iter().map(|pod| (pod.metadata.uid.as_str(), is_stuck)));
         }
-        let later: Vec<_> = self.gangs.values().filter(|other| other.position > gang.position).collect();
+        let later: Vec<_> =
+            self.gangs.values().filter(|other| other.position > gang.position).collect();
         later.iter().for_each(|other| nominate(cluster, &other.reserved, false));
-        let action = gang.place(name, Trial::new(cluster, &mut self.scheduler, members), members, &preferred, &stalled);
+        let action = gang.place(
+            name,
+            Trial::new(cluster, &mut self.scheduler, members),
+            members,
+            &preferred,
+            &stalled,
+        );
         later.iter().for_each(|other| nominate(cluster, &other.reserved, true));
         Some(action)
     }
@@ -293,8 +346,12 @@ impl Gangs {
     fn throttle(&mut self, gang: &mut Gang, report: Report, now: Instant) -> Option<Action> {
         let pods: Vec<String> = report.pending.iter().map(|pod| pod.metadata.uid.clone()).collect();
         if let Some((time, message, before)) = &gang.reported {
-            let is_same = *message == report.message && *before == pods && report.victims.is_empty() && report.release.is_none();
-            if !self.has_reached(*time + if is_same { REPORT_REPEAT } else { REPORT_INTERVAL }, now) {
+            let is_same = *message == report.message
+                && *before == pods
+                && report.victims.is_empty()
+                && report.release.is_none();
+            if !self.has_reached(*time + if is_same { REPORT_REPEAT } else { REPORT_INTERVAL }, now)
+            {
                 return None;
             }
         }
@@ -304,8 +361,8 @@ impl Gangs {
 }
 
 impl Gang {
-    /// Binds, preempts or reserves. `stalled` has the placed pods of other gangs that lack capacity, by UID, and whether each may be
-    /// evicted to end a deadlock.
+    /// Binds, preempts or reserves. `stalled` has the placed pods of other gangs that lack
+    /// capacity, by UID, and whether each may be evicted to end a deadlock.
     fn place(
         &mut self,
         name: &str,
@@ -323,30 +380,55 @@ impl Gang {
         let priority = members.priority();
         let may_preempt = members.pending.iter().all(|pod| !pod.spec.never_preempts);
         // A pod that controls members, such as a Spark driver, finishes only after them.
-        let controllers = members.pending.iter().filter_map(|pod| pod.metadata.controller()).map(|owner| &owner.uid);
-        let own: HashSet<&String> = members.placed.iter().map(|pod| &pod.metadata.uid).chain(controllers).collect();
+        let controllers = members
+            .pending
+            .iter()
+            .filter_map(|pod| pod.metadata.controller())
+            .map(|owner| &owner.uid);
+        let own: HashSet<&String> =
+            members.placed.iter().map(|pod| &pod.metadata.uid).chain(controllers).collect();
         let victim = |cluster: &Cluster, pod: &Pod| {
             (pod.spec.priority < priority && !own.contains(&pod.metadata.uid)).then(|| {
-                let is_protected = cluster.budgets.values().any(|budget| budget.allowed < 1 && budget.protects(pod));
-                pod.metadata.deletion_timestamp.is_none().then_some((is_protected, pod.spec.priority, pod.spec.group.is_some()))
+                let is_protected = cluster
+                    .budgets
+                    .values()
+                    .any(|budget| budget.allowed < 1 && budget.protects(pod));
+                pod.metadata.deletion_timestamp.is_none().then_some((
+                    is_protected,
+                    pod.spec.priority,
+                    pod.spec.group.is_some(),
+                ))
             })
         };
         let finishing = |_: &Cluster, pod: &Pod| {
-            let is_endless = pod.metadata.controller().is_some_and(|owner| LONG_RUNNING.contains(&owner.kind.as_str()));
-            let leaves =
-                !is_endless || pod.metadata.deletion_timestamp.is_some() || (may_preempt && pod.spec.priority < priority);
-            (leaves && !own.contains(&pod.metadata.uid) && !stalled.contains_key(pod.metadata.uid.as_str())).then_some(())
+            let is_endless = pod
+                .metadata
+                .controller()
+                .is_some_and(|owner| LONG_RUNNING.contains(&owner.kind.as_str()));
+            let leaves = !is_endless
+                || pod.metadata.deletion_timestamp.is_some()
+                || (may_preempt && pod.spec.priority < priority);
+            (leaves
+                && !own.contains(&pod.metadata.uid)
+                && !stalled.contains_key(pod.metadata.uid.as_str()))
+            .then_some(())
         };
         let deadlocked = |_: &Cluster, pod: &Pod| {
-            (stalled.get(pod.metadata.uid.as_str()) == Some(&true) && pod.spec.priority <= priority).then_some(())
+            (stalled.get(pod.metadata.uid.as_str()) == Some(&true) && pod.spec.priority <= priority)
+                .then_some(())
         };
 
         trial.remove(&victims);
         let is_preempting = !trial.removed.is_empty() && trial.fit(preferred);
-        let preempts = is_preempting || (may_preempt && trial.vacate(preferred, victim) && trial.reprieve());
+        let preempts =
+            is_preempting || (may_preempt && trial.vacate(preferred, victim) && trial.reprieve());
         let waits = !preempts && trial.vacate(preferred, finishing);
         let preempts = preempts
-            || (!waits && may_preempt && members.is_partial() && trial.vacate(preferred, deadlocked) && trial.reprieve());
+            || (!waits
+                && may_preempt
+                && members.is_partial()
+                && trial.vacate(preferred, deadlocked)
+                && trial.reprieve());
 
         let message = format!(
             "PodGroup {name} needs {} pods placed together, but {fitting} fit. For the next: {}",
@@ -356,8 +438,17 @@ impl Gang {
         self.stalled.clone_from(&members.placed);
         if preempts {
             (self.reserved, self.victims) = (trial.assignment(), trial.removed.clone());
-            report.nominated = self.reserved.iter().map(|(pod, node)| (pod.metadata.uid.clone(), node.clone())).collect();
-            report.victims = self.victims.iter().filter(|(pod, _)| pod.metadata.deletion_timestamp.is_none()).cloned().collect();
+            report.nominated = self
+                .reserved
+                .iter()
+                .map(|(pod, node)| (pod.metadata.uid.clone(), node.clone()))
+                .collect();
+            report.victims = self
+                .victims
+                .iter()
+                .filter(|(pod, _)| pod.metadata.deletion_timestamp.is_none())
+                .cloned()
+                .collect();
             report.message += " Other pods are being preempted.";
         } else if waits {
             self.reserved = trial.assignment();

@@ -1,4 +1,5 @@
-//! Runs gangs and single pods against a model of the API, with a simulated clock. A node has 4 CPUs.
+//! Runs gangs and single pods against a model of the API, with a simulated clock. A node has 4
+//! CPUs.
 #![allow(clippy::unwrap_used)]
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -34,8 +35,13 @@ fn schedulers() -> [String; 1] {
 impl World {
     /// The first node has a zone to itself.
     fn new(nodes: usize) -> Self {
-        let zoned =
-            |index: usize| node(&format!("n{index}"), json!({"cpu": "4"}), json!({"labels": {ZONE: index.min(1).to_string()}}));
+        let zoned = |index: usize| {
+            node(
+                &format!("n{index}"),
+                json!({"cpu": "4"}),
+                json!({"labels": {ZONE: index.min(1).to_string()}}),
+            )
+        };
         let nodes: Vec<_> = (0..nodes).map(zoned).collect();
         let (pods, groups, queue, gangs, evicted) = Default::default();
         Self {
@@ -55,7 +61,15 @@ impl World {
         let before = self.pods.remove(name);
         let mut events = Vec::new();
         self.pods.extend(pod.clone().map(|pod| (name.to_owned(), pod)));
-        change(before, pod, &mut self.cluster, &mut self.queue, &schedulers(), self.now, &mut events);
+        change(
+            before,
+            pod,
+            &mut self.cluster,
+            &mut self.queue,
+            &schedulers(),
+            self.now,
+            &mut events,
+        );
         events.iter().for_each(|event| self.queue.event(event, self.now));
         self.cluster.groups.may_fit = true;
     }
@@ -79,34 +93,47 @@ impl World {
     fn add_gang(&mut self, name: &str, cpus: &[usize], mut extra: Value) {
         self.edit_group(name, |group| group.minimum = cpus.len());
         extra["schedulingGroup"] = json!({"podGroupName": name});
-        cpus.iter().enumerate().for_each(|(index, cpu)| self.add(&format!("{name}-{index}"), *cpu, extra.clone()));
+        cpus.iter()
+            .enumerate()
+            .for_each(|(index, cpu)| self.add(&format!("{name}-{index}"), *cpu, extra.clone()));
     }
 
     /// The bound pods that are named `prefix-*`.
     fn bound(&self, prefix: &str) -> Vec<String> {
-        let own = self.pods.iter().filter(|(name, pod)| name.split('-').next() == Some(prefix) && !pod.spec.node_name.is_empty());
+        let own = self.pods.iter().filter(|(name, pod)| {
+            name.split('-').next() == Some(prefix) && !pod.spec.node_name.is_empty()
+        });
         own.map(|(name, _)| name.clone()).collect()
     }
 
     fn change_leader(&mut self) {
-        (self.cluster, self.queue, self.gangs) = (cluster(self.nodes.clone()), Queue::default(), Gangs::default());
+        (self.cluster, self.queue, self.gangs) =
+            (cluster(self.nodes.clone()), Queue::default(), Gangs::default());
         take(&mut self.pods).into_iter().for_each(|(name, pod)| self.set(&name, Some(pod)));
-        take(&mut self.groups).into_iter().for_each(|(name, known)| self.edit_group(&name, |group| *group = known));
+        take(&mut self.groups)
+            .into_iter()
+            .for_each(|(name, known)| self.edit_group(&name, |group| *group = known));
     }
 
     /// Advances the clock and schedules. Returns early if the leader changes.
     fn after(&mut self, seconds: u64) {
         self.now += Duration::from_secs(seconds);
         while let Some(key) = self.gangs.pop(&mut self.cluster, &self.queue, self.now) {
-            let Some(action) = self.gangs.step(&key, &mut self.cluster, &mut self.queue, &schedulers(), self.now) else {
+            let Some(action) =
+                self.gangs.step(&key, &mut self.cluster, &mut self.queue, &schedulers(), self.now)
+            else {
                 continue;
             };
             match action {
                 Action::Bind { pods, is_start } => {
                     if is_start {
-                        self.edit_group(&key.1, |group| group.scheduled.reason = BINDING.to_owned());
+                        self.edit_group(&key.1, |group| {
+                            group.scheduled.reason = BINDING.to_owned()
+                        });
                     }
-                    for Assumed { pod, node, .. } in pods.into_iter().take(self.crash_after.unwrap_or(usize::MAX)) {
+                    for Assumed { pod, node, .. } in
+                        pods.into_iter().take(self.crash_after.unwrap_or(usize::MAX))
+                    {
                         self.edit(&pod.metadata.name, |pod| pod.spec.node_name = node);
                     }
                     if self.crash_after.take().is_some() {
@@ -114,14 +141,21 @@ impl World {
                     }
                 }
                 Action::Confirm => self.edit_group(&key.1, |group| {
-                    (group.scheduled.status, group.scheduled.reason) = ("True".into(), String::new());
+                    (group.scheduled.status, group.scheduled.reason) =
+                        ("True".into(), String::new());
                 }),
-                Action::RollBack(pods) => pods.iter().for_each(|pod| self.set(&pod.metadata.name, None)),
+                Action::RollBack(pods) => {
+                    pods.iter().for_each(|pod| self.set(&pod.metadata.name, None))
+                }
                 Action::Wait(report) => {
-                    self.edit_group(&key.1, |group| group.scheduled.message.clone_from(&report.message));
+                    self.edit_group(&key.1, |group| {
+                        group.scheduled.message.clone_from(&report.message)
+                    });
                     for (victim, _) in report.victims {
                         self.evicted.push(victim.metadata.name.clone());
-                        self.edit(&victim.metadata.name, |pod| pod.metadata.deletion_timestamp = Some(jiff::Timestamp::MAX));
+                        self.edit(&victim.metadata.name, |pod| {
+                            pod.metadata.deletion_timestamp = Some(jiff::Timestamp::MAX)
+                        });
                     }
                 }
             }
@@ -129,20 +163,31 @@ impl World {
         }
         while let Some(next) = self.queue.pop(self.now) {
             match Scheduler::default().decide(&next.pod, &self.cluster, &mut |_, _| {}) {
-                Decision::Node { name, .. } => self.edit(&next.pod.metadata.name, |pod| pod.spec.node_name = name),
-                Decision::Refused(refused) => self.queue.refused(&next.pod.metadata.uid, refused.plugins, self.now),
+                Decision::Node { name, .. } => {
+                    self.edit(&next.pod.metadata.name, |pod| pod.spec.node_name = name)
+                }
+                Decision::Refused(refused) => {
+                    self.queue.refused(&next.pod.metadata.uid, refused.plugins, self.now)
+                }
             }
         }
         for (_, info) in self.cluster.nodes() {
-            let bound = self.pods.values().filter(|pod| pod.spec.node_name == info.name() && !pod.has_ended());
-            assert!(info.requested.milli_cpu <= 4000 && info.pods.len() == bound.count(), "{info:?}");
+            let bound = self
+                .pods
+                .values()
+                .filter(|pod| pod.spec.node_name == info.name() && !pod.has_ended());
+            assert!(
+                info.requested.milli_cpu <= 4000 && info.pods.len() == bound.count(),
+                "{info:?}"
+            );
         }
     }
 }
 
 /// Runs a property for 40 seeds, or for `KONTIKI_TEST_SEED`, on 2 to 4 nodes.
 fn for_seeds(property: impl Fn(World, usize, &mut StdRng)) {
-    let only: Option<u64> = std::env::var("KONTIKI_TEST_SEED").ok().map(|seed| seed.parse().unwrap());
+    let only: Option<u64> =
+        std::env::var("KONTIKI_TEST_SEED").ok().map(|seed| seed.parse().unwrap());
     for seed in only.map_or(0..=39, |seed| seed..=seed) {
         eprintln!("KONTIKI_TEST_SEED={seed}");
         let mut random = StdRng::seed_from_u64(seed);
@@ -185,7 +230,11 @@ fn competing_gangs_all_run_whole_despite_a_stream_of_small_pods() {
                 world.set(&small[random.random_range(0..small.len())], None);
             }
         }
-        assert_eq!(world.bound("small").len(), nodes * 4, "a gang that can never fit reserves nothing");
+        assert_eq!(
+            world.bound("small").len(),
+            nodes * 4,
+            "a gang that can never fit reserves nothing"
+        );
         assert!(world.groups["huge"].scheduled.message.contains("Insufficient cpu"));
     });
 }
@@ -201,7 +250,11 @@ fn preemption_evicts_only_if_the_whole_gang_then_fits() {
             room += low / cpu;
             for index in 0..4 {
                 let (class, priority) = if index < low { ("low", index) } else { ("high", 10) };
-                world.add(&format!("{class}-{node}{index}"), 1, json!({"nodeName": format!("n{node}"), "priority": priority}));
+                world.add(
+                    &format!("{class}-{node}{index}"),
+                    1,
+                    json!({"nodeName": format!("n{node}"), "priority": priority}),
+                );
             }
         }
         world.add_gang("g", &vec![cpu; count], json!({"priority": 10}));
@@ -229,7 +282,14 @@ fn leader_change_halfway_ends_with_all_or_none() {
         assert!(!world.bound("g").is_empty());
         world.add_gang("a", &[1, 1], json!({}));
         world.add("small-0", 1, json!({}));
-        let free = world.cluster.nodes().map(|(_, info)| info).find(|info| info.pods.len() < 2).unwrap().name().to_owned();
+        let free = world
+            .cluster
+            .nodes()
+            .map(|(_, info)| info)
+            .find(|info| info.pods.len() < 2)
+            .unwrap()
+            .name()
+            .to_owned();
         let is_taken = random.random_bool(0.5);
         if is_taken {
             world.add("intruder", 1, json!({"nodeName": free}));
@@ -256,14 +316,19 @@ fn gangs_that_have_lost_pods_keep_the_rest_unless_they_block_each_other() {
 #[test]
 fn gangs_fit_where_the_best_node_for_each_pod_would_not_do() {
     let term = json!({"labelSelector": {"matchLabels": {"app": "g"}}, "topologyKey": ZONE});
-    let affinity = json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
+    let affinity =
+        json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
     let mut world = World::new(3);
     world.add_gang("g", &[4, 4], json!({"labels": {"app": "g"}, "affinity": affinity}));
     world.after(1);
     assert_eq!(world.bound("g").len(), 2);
     let mut world = World::new(2);
     world.add_gang("g", &[2, 2, 1], json!({}));
-    world.add("g-2", 1, json!({"schedulingGroup": {"podGroupName": "g"}, "nodeSelector": {ZONE: "0"}}));
+    world.add(
+        "g-2",
+        1,
+        json!({"schedulingGroup": {"podGroupName": "g"}, "nodeSelector": {ZONE: "0"}}),
+    );
     world.add("other", 2, json!({"nodeName": "n0"}));
     world.after(1);
     assert_eq!(world.bound("g").len(), 3);
@@ -272,13 +337,18 @@ fn gangs_fit_where_the_best_node_for_each_pod_would_not_do() {
 #[test]
 fn pods_wait_for_their_group_and_those_beyond_the_minimum_are_scheduled_singly() {
     let mut world = World::new(1);
-    (0..5).for_each(|index| world.add(&format!("g-{index}"), 1, json!({"schedulingGroup": {"podGroupName": "g"}})));
+    (0..5).for_each(|index| {
+        world.add(&format!("g-{index}"), 1, json!({"schedulingGroup": {"podGroupName": "g"}}))
+    });
     world.after(0);
     assert!(world.bound("g").is_empty());
     world.edit_group("g", |group| group.minimum = 3);
     world.after(1);
     assert_eq!(world.bound("g").len(), 4);
-    world.bound("g").iter().for_each(|name| world.edit(name, |pod| pod.status.phase = "Succeeded".to_owned()));
+    world
+        .bound("g")
+        .iter()
+        .for_each(|name| world.edit(name, |pod| pod.status.phase = "Succeeded".to_owned()));
     world.after(1);
     assert_eq!(world.bound("g").len(), 5);
 }

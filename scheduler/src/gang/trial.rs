@@ -32,8 +32,19 @@ pub struct Trial<'a> {
 }
 
 impl<'a> Trial<'a> {
-    pub fn new(cluster: &'a mut Cluster, scheduler: &'a mut Scheduler, members: &'a Members) -> Self {
-        Self { cluster, scheduler, members, assumed: Vec::new(), removed: Vec::new(), best: Default::default() }
+    pub fn new(
+        cluster: &'a mut Cluster,
+        scheduler: &'a mut Scheduler,
+        members: &'a Members,
+    ) -> Self {
+        Self {
+            cluster,
+            scheduler,
+            members,
+            assumed: Vec::new(),
+            removed: Vec::new(),
+            best: Default::default(),
+        }
     }
 
     pub fn assignment(&self) -> Assignment {
@@ -91,7 +102,12 @@ impl<'a> Trial<'a> {
     }
 
     /// Starts over, with the pods of `pinned` on their nodes if they fit there.
-    fn attempt(&mut self, pinned: &[(Arc<Pod>, String)], pods: &[Arc<Pod>], choice: Choice<'_>) -> bool {
+    fn attempt(
+        &mut self,
+        pinned: &[(Arc<Pod>, String)],
+        pods: &[Arc<Pod>],
+        choice: Choice<'_>,
+    ) -> bool {
         self.forget();
         pinned.iter().for_each(|(pod, node)| drop(self.add(pod, Choice::Only(node))));
         self.extend(pods, choice)
@@ -103,63 +119,100 @@ impl<'a> Trial<'a> {
         if self.attempt(preferred, pods, Choice::Best) {
             return true;
         }
-        // Spreading can waste capacity that unequal pods need. Pack them, largest first and then smallest first.
+        // Spreading can waste capacity that unequal pods need. Pack them, largest first and then
+        // smallest first.
         let reversed: Vec<_> = pods.iter().rev().cloned().collect();
         let is_mixed = pods.iter().any(|pod| !are_alike(pod, &pods[0]));
-        if is_mixed && (self.attempt(&[], pods, Choice::First) || self.attempt(&[], &reversed, Choice::First)) {
+        if is_mixed
+            && (self.attempt(&[], pods, Choice::First)
+                || self.attempt(&[], &reversed, Choice::First))
+        {
             return true;
         }
         self.forget();
         self.seeds().into_iter().any(|seed| self.attempt(&[seed], pods, Choice::Best))
     }
 
-    /// Nodes in different domains for the first pod, if its node decides where the others can run: through pod affinity, or
-    /// through a shared volume.
+    /// Nodes in different domains for the first pod, if its node decides where the others can run:
+    /// through pod affinity, or through a shared volume.
     fn seeds(&mut self) -> Assignment {
         let pods = &self.members.pending;
         let term = pods.iter().find_map(|pod| pod.spec.pod_affinity.required.first());
-        let shares_claim =
-            || pods.get(1).is_some_and(|pod| pod.spec.claims.iter().any(|claim| pods[0].spec.claims.contains(claim)));
+        let shares_claim = || {
+            pods.get(1).is_some_and(|pod| {
+                pod.spec.claims.iter().any(|claim| pods[0].spec.claims.contains(claim))
+            })
+        };
         if term.is_none() && !shares_claim() {
             return Vec::new();
         }
         let Ok(filtered) = self.scheduler.filter(&pods[0], self.cluster) else { return Vec::new() };
         let mut nodes = filtered.feasible;
         let mut domains = HashSet::new();
-        nodes.retain(|info| term.is_none_or(|term| domains.insert(info.node.metadata.labels.get(&term.topology_key).cloned())));
-        nodes.iter().take(DOMAINS_MAX).map(|info| (Arc::clone(&pods[0]), info.name().to_owned())).collect()
+        nodes.retain(|info| {
+            term.is_none_or(|term| {
+                domains.insert(info.node.metadata.labels.get(&term.topology_key).cloned())
+            })
+        });
+        nodes
+            .iter()
+            .take(DOMAINS_MAX)
+            .map(|info| (Arc::clone(&pods[0]), info.name().to_owned()))
+            .collect()
     }
 
     /// Takes those of `pods` off their nodes that are still there.
     pub fn remove(&mut self, pods: &[(Arc<Pod>, String)]) {
         for (pod, node) in pods {
             let mut there = self.cluster.node(node).into_iter().flat_map(|info| &info.pods);
-            if let Some(current) = there.find(|other| other.metadata.uid == pod.metadata.uid).cloned() {
+            if let Some(current) =
+                there.find(|other| other.metadata.uid == pod.metadata.uid).cloned()
+            {
                 self.cluster.displace(&pod.metadata.uid);
                 self.removed.push((current, node.clone()));
             }
         }
     }
 
-    /// Starts over, and removes pods that have a rank, lowest first, until the gang fits. Returns whether it does. Free capacity is
-    /// used first, and then the nodes of `preferred`, so that a gang keeps waiting for the same pods.
-    pub fn vacate<R: Ord>(&mut self, preferred: &[(Arc<Pod>, String)], rank: impl Fn(&Cluster, &Pod) -> Option<R>) -> bool {
+    /// Starts over, and removes pods that have a rank, lowest first, until the gang fits. Returns
+    /// whether it does. Free capacity is used first, and then the nodes of `preferred`, so that a
+    /// gang keeps waiting for the same pods.
+    pub fn vacate<R: Ord>(
+        &mut self,
+        preferred: &[(Arc<Pod>, String)],
+        rank: impl Fn(&Cluster, &Pod) -> Option<R>,
+    ) -> bool {
         self.reset();
         let pods = &self.members.pending;
-        let preferred_nodes: HashSet<&str> = preferred.iter().map(|(_, node)| node.as_str()).collect();
+        let preferred_nodes: HashSet<&str> =
+            preferred.iter().map(|(_, node)| node.as_str()).collect();
         let mut tiers = BTreeMap::<(R, bool), Assignment>::new();
         let mut room = 0;
         let smallest = smallest(pods, self.cluster);
         for (_, info) in self.cluster.nodes() {
-            if !pods.iter().any(|pod| pod.selects(&info.node) && pod.untolerated(&info.node).is_none()) {
+            if !pods
+                .iter()
+                .any(|pod| pod.selects(&info.node) && pod.untolerated(&info.node).is_none())
+            {
                 continue;
             }
-            let ranked: Vec<_> = info.pods.iter().map(|pod| (pod, rank(self.cluster, pod))).collect();
-            let nominated = self.cluster.nominated(info.name()).iter().filter(|pod| pod.spec.priority >= pods[0].spec.priority);
-            let kept = ranked.iter().filter(|(_, rank)| rank.is_none()).map(|(pod, _)| *pod).chain(nominated);
+            let ranked: Vec<_> =
+                info.pods.iter().map(|pod| (pod, rank(self.cluster, pod))).collect();
+            let nominated = self
+                .cluster
+                .nominated(info.name())
+                .iter()
+                .filter(|pod| pod.spec.priority >= pods[0].spec.priority);
+            let kept = ranked
+                .iter()
+                .filter(|(_, rank)| rank.is_none())
+                .map(|(pod, _)| *pod)
+                .chain(nominated);
             let here = capacity(info, kept, &smallest).min(pods.len());
             room += here;
-            for (pod, rank) in ranked.into_iter().filter_map(|(pod, rank)| Some((pod, rank.filter(|_| here > 0)?))) {
+            for (pod, rank) in
+                ranked.into_iter().filter_map(|(pod, rank)| Some((pod, rank.filter(|_| here > 0)?)))
+            {
                 let tier = tiers.entry((rank, !preferred_nodes.contains(info.name()))).or_default();
                 tier.push((Arc::clone(pod), info.name().to_owned()));
             }
@@ -172,8 +225,11 @@ impl<'a> Trial<'a> {
             let nodes: Vec<_> = tier.chunk_by(|a, b| a.1 == b.1).collect();
             for (index, node) in nodes.iter().enumerate() {
                 self.remove(node);
-                // A search visits every node, so it runs only when the number of vacated nodes has doubled.
-                if ((index + 1).is_power_of_two() || index + 1 == nodes.len()) && self.extend(pods, Choice::Best) {
+                // A search visits every node, so it runs only when the number of vacated nodes has
+                // doubled.
+                if ((index + 1).is_power_of_two() || index + 1 == nodes.len())
+                    && self.extend(pods, Choice::Best)
+                {
                     return true;
                 }
             }
@@ -181,8 +237,8 @@ impl<'a> Trial<'a> {
         self.fit(preferred)
     }
 
-    /// After [`Trial::vacate`], puts back the pods that the gang fits beside, most important first. Returns whether the gang fits
-    /// with only the rest removed.
+    /// After [`Trial::vacate`], puts back the pods that the gang fits beside, most important first.
+    /// Returns whether the gang fits with only the rest removed.
     pub fn reprieve(&mut self) -> bool {
         let assignment = self.assignment();
         // A pod cannot be filtered again while its own devices are assumed.
@@ -215,21 +271,38 @@ impl Drop for Trial<'_> {
     }
 }
 
-/// Whether two pods fit the same nodes. The pods of an indexed Job differ in a label, and therefore in their shape.
+/// Whether two pods fit the same nodes. The pods of an indexed Job differ in a label, and therefore
+/// in their shape.
 fn are_alike(a: &Pod, b: &Pod) -> bool {
-    a.shape == b.shape || (a.spec == b.spec && a.device_claims == b.device_claims && a.spec.pod_affinity.required.is_empty())
+    a.shape == b.shape
+        || (a.spec == b.spec
+            && a.device_claims == b.device_claims
+            && a.spec.pod_affinity.required.is_empty())
 }
 
-/// The least that any of the pods requests of CPU, memory and the resources that DRA cannot provide.
+/// The least that any of the pods requests of CPU, memory and the resources that DRA cannot
+/// provide.
 fn smallest(pods: &[Arc<Pod>], cluster: &Cluster) -> Requests {
-    let least = |amount: &dyn Fn(&Requests) -> i64| pods.iter().map(|pod| amount(&pod.spec.requests)).min().unwrap_or(0);
-    let names = pods[0].spec.requests.others.keys().filter(|name| cluster.devices.class_of(name).is_none());
+    let least = |amount: &dyn Fn(&Requests) -> i64| {
+        pods.iter().map(|pod| amount(&pod.spec.requests)).min().unwrap_or(0)
+    };
+    let names =
+        pods[0].spec.requests.others.keys().filter(|name| cluster.devices.class_of(name).is_none());
     let others = names.map(|name| (name.clone(), least(&|own| own.other(name)))).collect();
-    Requests { milli_cpu: least(&|own| own.milli_cpu), memory: least(&|own| own.memory), ephemeral_storage: 0, others }
+    Requests {
+        milli_cpu: least(&|own| own.milli_cpu),
+        memory: least(&|own| own.memory),
+        ephemeral_storage: 0,
+        others,
+    }
 }
 
 /// How many pods that request `each` a node could hold beside `kept`.
-fn capacity<'p>(info: &NodeInfo, kept: impl Iterator<Item = &'p Arc<Pod>>, each: &Requests) -> usize {
+fn capacity<'p>(
+    info: &NodeInfo,
+    kept: impl Iterator<Item = &'p Arc<Pod>>,
+    each: &Requests,
+) -> usize {
     let all = &info.node.status.allocatable.amounts;
     let mut pods = info.node.status.allocatable.pods;
     let mut used = Requests::default();
@@ -238,6 +311,10 @@ fn capacity<'p>(info: &NodeInfo, kept: impl Iterator<Item = &'p Arc<Pod>>, each:
         pods -= 1;
     }
     let others = each.others.iter().map(|(name, each)| (all.other(name) - used.other(name), *each));
-    let free = others.chain([(all.milli_cpu - used.milli_cpu, each.milli_cpu), (all.memory - used.memory, each.memory)]);
-    usize::try_from(free.filter_map(|(free, each)| free.checked_div(each)).fold(pods, i64::min)).unwrap_or(0)
+    let free = others.chain([
+        (all.milli_cpu - used.milli_cpu, each.milli_cpu),
+        (all.memory - used.memory, each.memory),
+    ]);
+    usize::try_from(free.filter_map(|(free, each)| free.checked_div(each)).fold(pods, i64::min))
+        .unwrap_or(0)
 }

@@ -25,7 +25,11 @@ fn texts(value: &Value) -> Vec<String> {
 /// Reads the preferences of a pod's `affinity.nodeAffinity`, with their weights.
 pub fn preferred_nodes(affinity: &Value) -> Vec<(i64, NodeSelectorTerm)> {
     let preferred = list(affinity, "/preferredDuringSchedulingIgnoredDuringExecution");
-    preferred.map(|one| (one["weight"].as_i64().unwrap_or(0), NodeSelectorTerm::parse(&one["preference"]))).collect()
+    preferred
+        .map(|one| {
+            (one["weight"].as_i64().unwrap_or(0), NodeSelectorTerm::parse(&one["preference"]))
+        })
+        .collect()
 }
 
 /// A parsed `PodAffinityTerm`.
@@ -33,8 +37,8 @@ pub fn preferred_nodes(affinity: &Value) -> Vec<(i64, NodeSelectorTerm)> {
 pub struct PodTerm {
     /// Selects the other pods. `None` matches no pods.
     pub selector: Option<LabelSelector>,
-    /// Namespaces of the pods to match. Defaults to the namespace of the pod that has the term, if there is no namespace
-    /// selector.
+    /// Namespaces of the pods to match. Defaults to the namespace of the pod that has the term, if
+    /// there is no namespace selector.
     pub namespaces: Vec<String>,
     /// Selects additional namespaces.
     pub namespace_selector: Option<LabelSelector>,
@@ -59,12 +63,14 @@ impl PodTerm {
         }
     }
 
-    /// Whether the term matches a pod's namespace and labels. `labels_of` returns a namespace's labels.
+    /// Whether the term matches a pod's namespace and labels. `labels_of` returns a namespace's
+    /// labels.
     pub fn matches<'a>(&self, pod: &Pod, labels_of: impl Fn(&str) -> Option<&'a Labels>) -> bool {
         let namespace = &pod.metadata.namespace;
         let inside = self.namespaces.contains(namespace)
             || self.namespace_selector.as_ref().is_some_and(|selector| {
-                selector.is_empty() || labels_of(namespace).is_some_and(|labels| selector.matches(labels))
+                selector.is_empty()
+                    || labels_of(namespace).is_some_and(|labels| selector.matches(labels))
             });
         inside && self.selects(pod)
     }
@@ -92,7 +98,12 @@ impl PodAffinity {
         Self {
             required: required.map(|term| PodTerm::parse(term, namespace)).collect(),
             preferred: preferred
-                .map(|one| (one["weight"].as_i64().unwrap_or(0), PodTerm::parse(&one["podAffinityTerm"], namespace)))
+                .map(|one| {
+                    (
+                        one["weight"].as_i64().unwrap_or(0),
+                        PodTerm::parse(&one["podAffinityTerm"], namespace),
+                    )
+                })
                 .collect(),
         }
     }
@@ -136,13 +147,17 @@ impl SpreadConstraint {
             topology_key: text(&constraint["topologyKey"]),
             soft: constraint["whenUnsatisfiable"] == "ScheduleAnyway",
             selector: selector.and(requirements),
-            min_domains: constraint["minDomains"].as_u64().and_then(|count| usize::try_from(count).ok()).unwrap_or(1),
+            min_domains: constraint["minDomains"]
+                .as_u64()
+                .and_then(|count| usize::try_from(count).ok())
+                .unwrap_or(1),
             honors_affinity: constraint["nodeAffinityPolicy"] != "Ignore",
             honors_taints: constraint["nodeTaintsPolicy"] == "Honor",
         }
     }
 
-    /// Returns the default constraints for pods that have none: spread over hosts, and more loosely over zones.
+    /// Returns the default constraints for pods that have none: spread over hosts, and more loosely
+    /// over zones.
     pub fn system_defaults(selector: &LabelSelector) -> Vec<Self> {
         let constraint = |topology_key: &str, max_skew| Self {
             max_skew,
@@ -158,6 +173,7 @@ impl SpreadConstraint {
 
     /// Whether a node is eligible under the constraint's affinity and taint policies.
     pub fn counts(&self, pod: &Pod, node: &Node) -> bool {
-        (!self.honors_affinity || pod.selects(node)) && (!self.honors_taints || pod.untolerated(node).is_none())
+        (!self.honors_affinity || pod.selects(node))
+            && (!self.honors_taints || pod.untolerated(node).is_none())
     }
 }

@@ -42,11 +42,16 @@ pub struct SliceSpec {
 }
 
 impl SliceSpec {
-    /// Whether the slice is relevant to a node: the node can access any of its devices, or it defines shared counters.
+    /// Whether the slice is relevant to a node: the node can access any of its devices, or it
+    /// defines shared counters.
     pub fn concerns(&self, name: &str, labels: &Labels) -> bool {
         let each = || self.devices.iter().any(|device| device.place.includes(name, labels));
         !self.shared_counters.is_empty()
-            || if self.per_device_node_selection == Some(true) { each() } else { self.place.includes(name, labels) }
+            || if self.per_device_node_selection == Some(true) {
+                each()
+            } else {
+                self.place.includes(name, labels)
+            }
     }
 }
 
@@ -158,7 +163,11 @@ pub struct CounterSet {
 impl Device {
     /// The device as input to a CEL selector.
     pub fn selectable<'a>(&'a self, driver: &'a str) -> Selectable<'a> {
-        let capacity = self.capacity.iter().map(|(name, capacity)| (name.as_str(), capacity.value.as_str())).collect();
+        let capacity = self
+            .capacity
+            .iter()
+            .map(|(name, capacity)| (name.as_str(), capacity.value.as_str()))
+            .collect();
         Selectable { driver, is_shared: self.is_shared(), attributes: &self.attributes, capacity }
     }
 
@@ -167,7 +176,8 @@ impl Device {
         self.allow_multiple_allocations == Some(true)
     }
 
-    /// Looks up an attribute by its fully qualified name. Attributes without a domain belong to the driver's domain.
+    /// Looks up an attribute by its fully qualified name. Attributes without a domain belong to the
+    /// driver's domain.
     pub fn attribute(&self, driver: &str, name: &str) -> Option<&Attribute> {
         let own = || name.strip_prefix(driver)?.strip_prefix('/');
         self.attributes.get(name).or_else(|| self.attributes.get(own()?))
@@ -198,7 +208,8 @@ pub struct ClassSpec {
     /// Configuration passed to the drivers.
     #[serde(deserialize_with = "super::list")]
     pub config: Vec<Value>,
-    /// An extended resource name backed by this class, in addition to the implicit `deviceclass.resource.kubernetes.io/NAME`.
+    /// An extended resource name backed by this class, in addition to the implicit
+    /// `deviceclass.resource.kubernetes.io/NAME`.
     pub extended_resource_name: Option<String>,
 }
 
@@ -218,7 +229,11 @@ impl ResourceClaim {
 
     /// The owning pod's UID, if the claim was created for that pod's extended resources.
     pub fn extended_for(&self) -> Option<&str> {
-        let is_such = self.metadata.annotations.get(EXTENDED_RESOURCE_CLAIM).is_some_and(|value| value == "true");
+        let is_such = self
+            .metadata
+            .annotations
+            .get(EXTENDED_RESOURCE_CLAIM)
+            .is_some_and(|value| value == "true");
         self.metadata.controller().filter(|_| is_such).map(|owner| owner.uid.as_str())
     }
 }

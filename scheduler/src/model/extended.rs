@@ -20,13 +20,17 @@ pub struct ExtendedRequest {
 /// The extended resource requests in a pod `spec`, in container order.
 pub fn requests(spec: &Value) -> Vec<ExtendedRequest> {
     let list = |field: &str| spec[field].as_array().map(Vec::as_slice).unwrap_or_default();
-    let init = list("initContainers").iter().map(|container| (container, container["restartPolicy"] != "Always"));
+    let init = list("initContainers")
+        .iter()
+        .map(|container| (container, container["restartPolicy"] != "Always"));
     let all = init.chain(list("containers").iter().map(|container| (container, false)));
     let mut found = Vec::new();
     for (number, (container, passes)) in all.enumerate() {
         let requests = || container["resources"]["requests"].as_object().into_iter().flatten();
         for (resource, amount) in requests().filter(|(name, _)| name.contains('/')) {
-            let amount = amount.as_str().and_then(|text| text.parse::<kontiki_api::quantity::Quantity>().ok());
+            let amount = amount
+                .as_str()
+                .and_then(|text| text.parse::<kontiki_api::quantity::Quantity>().ok());
             let amount = amount.map_or(0, |amount| amount.whole());
             if amount > 0 {
                 found.push(ExtendedRequest {

@@ -52,16 +52,22 @@ pub struct Meta {
 /// Annotation on a ResourceClaim that the scheduler created for a pod's extended resources.
 pub const EXTENDED_RESOURCE_CLAIM: &str = "resource.kubernetes.io/extended-resource-claim";
 
-/// Keeps only volume, claim and cluster autoscaler annotations, so that large ones such as the last applied configuration use no
-/// memory.
-fn known_annotations<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Shared<Labels>, D::Error> {
+/// Keeps only volume, claim and cluster autoscaler annotations, so that large ones such as the last
+/// applied configuration use no memory.
+fn known_annotations<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Shared<Labels>, D::Error> {
     let mut all = Option::<Labels>::deserialize(deserializer)?.unwrap_or_default();
     let prefixes = ["pv.kubernetes.io/", "volume.", "cluster-autoscaler.kubernetes.io/"];
-    all.retain(|key, _| prefixes.iter().any(|prefix| key.starts_with(prefix)) || key == EXTENDED_RESOURCE_CLAIM);
+    all.retain(|key, _| {
+        prefixes.iter().any(|prefix| key.starts_with(prefix)) || key == EXTENDED_RESOURCE_CLAIM
+    });
     Ok(all.into())
 }
 
-fn owners<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Shared<Vec<Owner>>, D::Error> {
+fn owners<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Shared<Vec<Owner>>, D::Error> {
     list::<D, Owner>(deserializer).map(Shared::from)
 }
 
@@ -89,9 +95,11 @@ impl Meta {
     }
 }
 
-/// Deserializes a list, treating null as empty. The result is allocated at its exact size, because spare capacity would add up
-/// over many pods.
-pub(crate) fn list<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
+/// Deserializes a list, treating null as empty. The result is allocated at its exact size, because
+/// spare capacity would add up over many pods.
+pub(crate) fn list<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
     let mut grown = Option::<Vec<T>>::deserialize(deserializer)?.unwrap_or_default();
     let mut exact = Vec::with_capacity(grown.len());
     exact.append(&mut grown);

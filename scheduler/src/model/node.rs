@@ -56,8 +56,11 @@ pub struct Allocatable {
 
 impl<'de> Deserialize<'de> for Allocatable {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let texts = Option::<BTreeMap<String, String>>::deserialize(deserializer)?.unwrap_or_default();
-        let parsed = texts.into_iter().filter_map(|(name, text)| Some((name, text.parse::<Quantity>().ok()?)));
+        let texts =
+            Option::<BTreeMap<String, String>>::deserialize(deserializer)?.unwrap_or_default();
+        let parsed = texts
+            .into_iter()
+            .filter_map(|(name, text)| Some((name, text.parse::<Quantity>().ok()?)));
         let amounts: Amounts = parsed.collect();
         let pods = amounts.get("pods").map_or(0, |pods| pods.whole());
         Ok(Self { amounts: Requests::from(&amounts), pods })

@@ -139,7 +139,8 @@ pub struct CommonSpec {
     /// The subset of `claims` that belongs to generic ephemeral volumes.
     pub own_claims: BTreeSet<String>,
     pub disks: Vec<Disk>,
-    /// Names of the pod's `hostPath` and disk-backed `emptyDir` volumes, whose data is lost if the pod moves to another node.
+    /// Names of the pod's `hostPath` and disk-backed `emptyDir` volumes, whose data is lost if the
+    /// pod moves to another node.
     pub local_volumes: Vec<String>,
     /// Features that the node must declare.
     pub features: Vec<&'static str>,
@@ -167,7 +168,8 @@ pub struct PodStatus {
     resource_claim_statuses: Vec<ResourceClaimStatus>,
 }
 
-/// A ResourceClaim generated from a template. `resource_claim_name` is `None` if no claim was needed.
+/// A ResourceClaim generated from a template. `resource_claim_name` is `None` if no claim was
+/// needed.
 #[derive(Clone, Debug, Default, PartialEq, Hash, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct ResourceClaimStatus {
@@ -186,7 +188,9 @@ pub struct Condition {
     pub last_transition_time: Option<String>,
 }
 
-fn conditions<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<Condition>, D::Error> {
+fn conditions<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<Condition>, D::Error> {
     let unused = ["PodReadyToStartContainers", "Initialized", "ContainersReady", "Ready"];
     let mut all = Option::<Vec<Condition>>::deserialize(deserializer)?.unwrap_or_default();
     all.retain(|condition| !unused.contains(&condition.r#type.as_str()));
@@ -207,7 +211,8 @@ impl PodStatus {
     fn take_allocations(&mut self) -> Allocations {
         let mut containers = std::mem::take(&mut self.container_statuses);
         containers.extend(std::mem::take(&mut self.init_container_statuses));
-        let pending = self.conditions.iter().find(|condition| condition.r#type == "PodResizePending");
+        let pending =
+            self.conditions.iter().find(|condition| condition.r#type == "PodResizePending");
         let is_infeasible = pending.is_some_and(|pending| pending.reason == "Infeasible");
         let claims = std::mem::take(&mut self.resource_claim_statuses);
         Allocations { pod: self.allocated_resources.take(), containers, claims, is_infeasible }
@@ -226,7 +231,12 @@ impl Pod {
         let device_claims = device_claims(&spec, &allocations.claims);
         let extended = extended::requests(&spec);
         let shape = shape(&metadata, &spec, &device_claims, &extended);
-        resized::settle(&mut spec, allocations.pod, &allocations.containers, allocations.is_infeasible);
+        resized::settle(
+            &mut spec,
+            allocations.pod,
+            &allocations.containers,
+            allocations.is_infeasible,
+        );
         Self { spec: parse(&spec, &metadata), metadata, status, device_claims, extended, shape }
     }
 }
@@ -245,24 +255,51 @@ fn device_claims(spec: &Value, made: &[ResourceClaimStatus]) -> Vec<Option<Strin
     claims.filter_map(name).filter(|claim| claim.is_none() || known.insert(claim.clone())).collect()
 }
 
-/// Two hashers with random per-process keys, so that shape collisions cannot be crafted and accidental ones are negligible.
+/// Two hashers with random per-process keys, so that shape collisions cannot be crafted and
+/// accidental ones are negligible.
 static KEYS: LazyLock<(RandomState, RandomState)> = LazyLock::new(Default::default);
 
-fn shape(metadata: &Meta, spec: &Value, device_claims: &[Option<String>], extended: &[ExtendedRequest]) -> Shape {
+fn shape(
+    metadata: &Meta,
+    spec: &Value,
+    device_claims: &[Option<String>],
+    extended: &[ExtendedRequest],
+) -> Shape {
     let list = |name: &str| spec[name].as_array().into_iter().flatten();
-    let fields = ["affinity", "nodeSelector", "tolerations", "topologySpreadConstraints", "overhead", "resources", "priority"];
+    let fields = [
+        "affinity",
+        "nodeSelector",
+        "tolerations",
+        "topologySpreadConstraints",
+        "overhead",
+        "resources",
+        "priority",
+    ];
     let fields = fields.map(|field| &spec[field]);
-    let containers = ["containers", "initContainers"].map(|name| list(name).map(relevant_parts).collect::<Vec<_>>());
+    let containers = ["containers", "initContainers"]
+        .map(|name| list(name).map(relevant_parts).collect::<Vec<_>>());
     // Token volume names differ from pod to pod and do not affect scheduling.
     let volumes: Vec<&Value> = list("volumes").filter(|volume| is_relevant(volume)).collect();
     let controller = metadata.controller().map(|owner| owner.uid.as_str());
     // PVCs of ephemeral volumes are named after the pod.
-    let name = volumes.iter().any(|volume| volume.get("ephemeral").is_some()).then_some(&metadata.name);
+    let name =
+        volumes.iter().any(|volume| volume.get("ephemeral").is_some()).then_some(&metadata.name);
     // ResourceClaims are reserved per pod, so pods with claims cannot share results.
     let user = (!device_claims.is_empty()).then_some(&metadata.uid);
     // The claim for extended resources maps requests to container names.
     let users: Vec<&String> = extended.iter().map(|request| &request.container).collect();
-    let all = (&metadata.namespace, &metadata.labels, controller, name, fields, containers, volumes, device_claims, user, users);
+    let all = (
+        &metadata.namespace,
+        &metadata.labels,
+        controller,
+        name,
+        fields,
+        containers,
+        volumes,
+        device_claims,
+        user,
+        users,
+    );
     digest(&serde_json::to_vec(&all).unwrap_or_default())
 }
 
@@ -293,9 +330,14 @@ fn parse(spec: &Value, metadata: &Meta) -> PodSpec {
     let text = |name: &str| spec[name].as_str().unwrap_or_default().to_owned();
     let list = |name: &str| spec[name].as_array().into_iter().flatten();
     let namespace = &metadata.namespace;
-    let sidecars = list("initContainers").filter(|container| container["restartPolicy"] == "Always");
-    let ports = list("containers").chain(sidecars).flat_map(|container| container["ports"].as_array().into_iter().flatten());
-    let images = list("containers").chain(list("initContainers")).filter_map(|container| container["image"].as_str());
+    let sidecars =
+        list("initContainers").filter(|container| container["restartPolicy"] == "Always");
+    let ports = list("containers")
+        .chain(sidecars)
+        .flat_map(|container| container["ports"].as_array().into_iter().flatten());
+    let images = list("containers")
+        .chain(list("initContainers"))
+        .filter_map(|container| container["image"].as_str());
     let volumes = || list("volumes");
     let scored = Requests::from(&pod_requests_or(spec, &SCORE_DEFAULTS));
     let common = CommonSpec {
@@ -308,14 +350,21 @@ fn parse(spec: &Value, metadata: &Meta) -> PodSpec {
         preferred_nodes: affinity::preferred_nodes(&spec["affinity"]["nodeAffinity"]),
         pod_affinity: PodAffinity::parse(&spec["affinity"]["podAffinity"], namespace),
         pod_anti_affinity: PodAffinity::parse(&spec["affinity"]["podAntiAffinity"], namespace),
-        spread: list("topologySpreadConstraints").map(|one| SpreadConstraint::parse(one, &metadata.labels)).collect(),
+        spread: list("topologySpreadConstraints")
+            .map(|one| SpreadConstraint::parse(one, &metadata.labels))
+            .collect(),
         tolerations: super::list(&spec["tolerations"]).unwrap_or_default(),
         requests: Requests::from(&pod_requests(spec)),
         score_requests: (scored.milli_cpu, scored.memory),
         host_ports: ports.filter_map(host_port).collect(),
-        images: images.chain(volumes().filter_map(|volume| volume["image"]["reference"].as_str())).map(str::to_owned).collect(),
+        images: images
+            .chain(volumes().filter_map(|volume| volume["image"]["reference"].as_str()))
+            .map(str::to_owned)
+            .collect(),
         containers: list("containers").count() + list("initContainers").count(),
-        claims: volumes().filter_map(|volume| own_claim(volume, &metadata.name).or_else(|| claim(volume))).collect(),
+        claims: volumes()
+            .filter_map(|volume| own_claim(volume, &metadata.name).or_else(|| claim(volume)))
+            .collect(),
         own_claims: volumes().filter_map(|volume| own_claim(volume, &metadata.name)).collect(),
         disks: volumes().filter_map(disk).collect(),
         local_volumes: volumes().filter_map(local_volume).collect(),
@@ -326,8 +375,16 @@ fn parse(spec: &Value, metadata: &Meta) -> PodSpec {
 
 fn host_port(port: &Value) -> Option<HostPort> {
     let number = port["hostPort"].as_u64().filter(|number| *number > 0)?;
-    let address = port["hostIP"].as_str().filter(|address| !address.is_empty()).unwrap_or(HostPort::ALL).to_owned();
-    Some(HostPort { protocol: port["protocol"].as_str().unwrap_or("TCP").to_owned(), address, number })
+    let address = port["hostIP"]
+        .as_str()
+        .filter(|address| !address.is_empty())
+        .unwrap_or(HostPort::ALL)
+        .to_owned();
+    Some(HostPort {
+        protocol: port["protocol"].as_str().unwrap_or("TCP").to_owned(),
+        address,
+        number,
+    })
 }
 
 /// The name of the PVC that a volume references.
@@ -342,7 +399,8 @@ fn own_claim(volume: &Value, pod: &str) -> Option<String> {
 }
 
 fn local_volume(volume: &Value) -> Option<String> {
-    let is_local = volume.get("hostPath").is_some() || volume.get("emptyDir").is_some_and(|empty| empty["medium"] != "Memory");
+    let is_local = volume.get("hostPath").is_some()
+        || volume.get("emptyDir").is_some_and(|empty| empty["medium"] != "Memory");
     volume["name"].as_str().filter(|_| is_local).map(str::to_owned)
 }
 
@@ -351,9 +409,15 @@ fn disk(volume: &Value) -> Option<Disk> {
     let disk = |kind: &str, parts: &[&str], exclusive| {
         let source = volume.get(kind)?;
         let parts: Vec<String> = parts.iter().map(|part| source[*part].to_string()).collect();
-        let monitors = source["monitors"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let monitors =
+            source["monitors"].as_array().into_iter().flatten().filter_map(Value::as_str);
         let monitors = monitors.map(str::to_owned).collect();
-        Some(Disk { name: format!("{kind}/{}", parts.join("/")), monitors, read_only: read_only(source), exclusive })
+        Some(Disk {
+            name: format!("{kind}/{}", parts.join("/")),
+            monitors,
+            read_only: read_only(source),
+            exclusive,
+        })
     };
     disk("gcePersistentDisk", &["pdName"], false)
         .or_else(|| disk("awsElasticBlockStore", &["volumeID"], true))
@@ -364,7 +428,11 @@ fn disk(volume: &Value) -> Option<Disk> {
 impl Pod {
     /// The pod's scheduler name; `default-scheduler` if unset.
     pub fn scheduler(&self) -> &str {
-        if self.spec.scheduler_name.is_empty() { "default-scheduler" } else { &self.spec.scheduler_name }
+        if self.spec.scheduler_name.is_empty() {
+            "default-scheduler"
+        } else {
+            &self.spec.scheduler_name
+        }
     }
 
     /// Whether the pod is waiting to be scheduled by one of `schedulers`.

@@ -23,11 +23,18 @@ pub struct PodGroup {
 
 impl From<Value> for PodGroup {
     fn from(value: Value) -> Self {
-        let scheduled = value["status"]["conditions"].as_array().into_iter().flatten().find(|one| one["type"] == SCHEDULED);
+        let scheduled = value["status"]["conditions"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|one| one["type"] == SCHEDULED);
         Self {
             metadata: Meta::deserialize(&value["metadata"]).unwrap_or_default(),
-            minimum: usize::deserialize(&value["spec"]["schedulingPolicy"]["gang"]["minCount"]).unwrap_or(0),
-            scheduled: scheduled.and_then(|condition| Condition::deserialize(condition).ok()).unwrap_or_default(),
+            minimum: usize::deserialize(&value["spec"]["schedulingPolicy"]["gang"]["minCount"])
+                .unwrap_or(0),
+            scheduled: scheduled
+                .and_then(|condition| Condition::deserialize(condition).ok())
+                .unwrap_or_default(),
         }
     }
 }

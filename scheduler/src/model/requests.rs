@@ -50,7 +50,8 @@ impl Requests {
             || self.others.iter().any(|(name, amount)| *amount > other.other(name))
     }
 
-    /// Adds `other`. Saturates, because a pod that sets `nodeName` bypasses scheduling and may request any amount.
+    /// Adds `other`. Saturates, because a pod that sets `nodeName` bypasses scheduling and may
+    /// request any amount.
     pub fn add(&mut self, other: &Self) {
         self.milli_cpu = self.milli_cpu.saturating_add(other.milli_cpu);
         self.memory = self.memory.saturating_add(other.memory);

@@ -33,7 +33,8 @@ fn read(text: &str) -> Quantity {
 }
 
 impl ContainerStatus {
-    /// The per-resource maximum of allocated and actual requests; `None` if the node has reported neither.
+    /// The per-resource maximum of allocated and actual requests; `None` if the node has reported
+    /// neither.
     fn taken(&self) -> Option<Amounts> {
         if self.allocated_resources.is_none() && self.resources.is_none() {
             return None;
@@ -48,12 +49,20 @@ impl ContainerStatus {
     }
 }
 
-/// Sets the requests in `spec` to the maximum of the desired, allocated and actual values. The desired value of an infeasible
-/// resize (`is_infeasible`) is ignored, because it would keep all other pods off the node. `whole` is the pod-level allocation.
-pub fn settle(spec: &mut Value, whole: Option<Texts>, containers: &[ContainerStatus], is_infeasible: bool) {
+/// Sets the requests in `spec` to the maximum of the desired, allocated and actual values. The
+/// desired value of an infeasible resize (`is_infeasible`) is ignored, because it would keep all
+/// other pods off the node. `whole` is the pod-level allocation.
+pub fn settle(
+    spec: &mut Value,
+    whole: Option<Texts>,
+    containers: &[ContainerStatus],
+    is_infeasible: bool,
+) {
     // The pod-level allocation includes the overhead, which is counted separately.
     let overhead = |name: &str| spec["overhead"][name].as_str().map(read).unwrap_or_default();
-    let whole = whole.map(|whole| whole.iter().map(|(name, text)| (name.clone(), read(text) - overhead(name))).collect());
+    let whole = whole.map(|whole| {
+        whole.iter().map(|(name, text)| (name.clone(), read(text) - overhead(name))).collect()
+    });
     count(spec, whole.as_ref(), is_infeasible);
     for list in ["containers", "initContainers"] {
         for container in spec.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
@@ -66,7 +75,12 @@ pub fn settle(spec: &mut Value, whole: Option<Texts>, containers: &[ContainerSta
 /// Applies the rule of `settle` to the explicit requests of one pod or container.
 fn count(asking: &mut Value, taken: Option<&Amounts>, is_infeasible: bool) {
     let Some(taken) = taken else { return };
-    for (name, requested) in asking.pointer_mut("/resources/requests").and_then(Value::as_object_mut).into_iter().flatten() {
+    for (name, requested) in asking
+        .pointer_mut("/resources/requests")
+        .and_then(Value::as_object_mut)
+        .into_iter()
+        .flatten()
+    {
         let taken = taken.get(name).copied().unwrap_or_default();
         if is_infeasible || requested.as_str().is_some_and(|requested| taken > read(requested)) {
             *requested = json!(taken.to_string());
@@ -80,13 +94,25 @@ mod tests {
     use super::*;
     use crate::model::Pod;
 
-    /// The effective CPU request, in millicores, of a pod with the given desired, allocated and actual values.
+    /// The effective CPU request, in millicores, of a pod with the given desired, allocated and
+    /// actual values.
     fn counted(requested: &str, given: &str, has: &str, reason: &str, kind: &str) -> i64 {
-        let container = json!({"name": "c", "restartPolicy": "Always", "resources": {"requests": {"cpu": requested}}});
-        let status = json!({"name": "c", "allocatedResources": {"cpu": given}, "resources": {"requests": {"cpu": has}}});
+        let container = json!({
+            "name": "c",
+            "restartPolicy": "Always",
+            "resources": {"requests": {"cpu": requested}},
+        });
+        let status = json!({
+            "name": "c",
+            "allocatedResources": {"cpu": given},
+            "resources": {"requests": {"cpu": has}},
+        });
         let mut pod = json!({
-            "metadata": {"name": "p"}, "spec": {kind: [container]},
-            "status": {"conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}]},
+            "metadata": {"name": "p"},
+            "spec": {kind: [container]},
+            "status": {
+                "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}],
+            },
         });
         pod["status"][kind.replace("ers", "erStatuses")] = json!([status]);
         serde_json::from_value::<Pod>(pod).unwrap().spec.requests.milli_cpu
@@ -100,8 +126,16 @@ mod tests {
                 2000,
                 "the allocated request counts until the node admits the scale-down"
             );
-            assert_eq!(counted("1", "1", "3", "", kind), 3000, "the actual request counts until the container is resized");
-            assert_eq!(counted("2", "1", "1", "Deferred", kind), 2000, "a deferred resize counts the desired request");
+            assert_eq!(
+                counted("1", "1", "3", "", kind),
+                3000,
+                "the actual request counts until the container is resized"
+            );
+            assert_eq!(
+                counted("2", "1", "1", "Deferred", kind),
+                2000,
+                "a deferred resize counts the desired request"
+            );
             assert_eq!(
                 counted("1000", "1", "1", "Infeasible", kind),
                 1000,
@@ -115,11 +149,21 @@ mod tests {
         let counted = |requested: &str, reason: &str| {
             let pod = json!({
                 "metadata": {"name": "p"},
-                "spec": {"containers": [{"name": "c"}], "overhead": {"cpu": "100m"}, "resources": {"requests": {"cpu": requested}}},
-                "status": {"allocatedResources": {"cpu": "2100m"}, "conditions": [{"type": "PodResizePending", "reason": reason}]},
+                "spec": {
+                    "containers": [{"name": "c"}],
+                    "overhead": {"cpu": "100m"},
+                    "resources": {"requests": {"cpu": requested}},
+                },
+                "status": {
+                    "allocatedResources": {"cpu": "2100m"},
+                    "conditions": [{"type": "PodResizePending", "reason": reason}],
+                },
             });
             serde_json::from_value::<Pod>(pod).unwrap().spec.requests.milli_cpu
         };
-        assert_eq!((counted("1", ""), counted("3", "Deferred"), counted("900", "Infeasible")), (2100, 3100, 2100));
+        assert_eq!(
+            (counted("1", ""), counted("3", "Deferred"), counted("900", "Infeasible")),
+            (2100, 3100, 2100)
+        );
     }
 }

@@ -1,10 +1,14 @@
-//! The fields of PersistentVolumes, PersistentVolumeClaims, StorageClasses and CSI objects that the scheduler uses.
+//! The fields of PersistentVolumes, PersistentVolumeClaims, StorageClasses and CSI objects that the
+//! scheduler uses.
 //!
 //! <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>
 
 use std::collections::BTreeMap;
 
-use kontiki_api::{node_selector::NodeSelector, node_volume::NodeVolume, quantity::Quantity, selector::LabelSelector};
+use kontiki_api::{
+    node_selector::NodeSelector, node_volume::NodeVolume, quantity::Quantity,
+    selector::LabelSelector,
+};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -58,11 +62,19 @@ fn meta(value: &Value) -> Meta {
 }
 
 fn class(value: &Value, metadata: &Meta) -> String {
-    metadata.annotations.get(CLASS).cloned().unwrap_or_else(|| text(value, "/spec/storageClassName"))
+    metadata
+        .annotations
+        .get(CLASS)
+        .cloned()
+        .unwrap_or_else(|| text(value, "/spec/storageClassName"))
 }
 
 fn mode(value: &Value) -> String {
-    if value.pointer("/spec/volumeMode").is_some_and(|mode| mode == "Block") { "Block".into() } else { "Filesystem".into() }
+    if value.pointer("/spec/volumeMode").is_some_and(|mode| mode == "Block") {
+        "Block".into()
+    } else {
+        "Filesystem".into()
+    }
 }
 
 impl From<Value> for Claim {
@@ -73,7 +85,9 @@ impl From<Value> for Claim {
             class: class(&value, &metadata),
             access_modes: texts(&value, "/spec/accessModes"),
             size: size(&value, "/spec/resources/requests/storage"),
-            selector: LabelSelector::from_value(value.pointer("/spec/selector").unwrap_or(&Value::Null)),
+            selector: LabelSelector::from_value(
+                value.pointer("/spec/selector").unwrap_or(&Value::Null),
+            ),
             mode: mode(&value),
             attributes: text(&value, "/spec/volumeAttributesClassName"),
             has_data_source: value.pointer("/spec/dataSourceRef").is_some_and(Value::is_object),
@@ -138,13 +152,17 @@ impl From<Value> for Volume {
         let csi = value.pointer("/spec/csi").filter(|csi| csi.is_object());
         Self {
             on_node: NodeVolume::of(&value),
-            node_affinity: value.pointer("/spec/nodeAffinity/required").and_then(NodeSelector::parse),
+            node_affinity: value
+                .pointer("/spec/nodeAffinity/required")
+                .and_then(NodeSelector::parse),
             class: class(&value, &metadata),
             access_modes: texts(&value, "/spec/accessModes"),
             size: size(&value, "/spec/capacity/storage"),
             mode: mode(&value),
             attributes: text(&value, "/spec/volumeAttributesClassName"),
-            claim: claim.map(|claim| (text(claim, "/namespace"), text(claim, "/name"), text(claim, "/uid"))),
+            claim: claim.map(|claim| {
+                (text(claim, "/namespace"), text(claim, "/name"), text(claim, "/uid"))
+            }),
             phase: text(&value, "/status/phase"),
             resource_version: text(&value, "/metadata/resourceVersion"),
             csi: csi.map(|csi| (text(csi, "/driver"), text(csi, "/volumeHandle"))),
@@ -206,9 +224,14 @@ impl StorageClass {
 
     /// Whether volumes may be provisioned for a node with these labels.
     pub fn allows(&self, labels: &Labels) -> bool {
-        let holds = |one: &TopologyRequirement| labels.get(&one.key).is_some_and(|value| one.values.contains(value));
+        let holds = |one: &TopologyRequirement| {
+            labels.get(&one.key).is_some_and(|value| one.values.contains(value))
+        };
         self.allowed_topologies.is_empty()
-            || self.allowed_topologies.iter().any(|term| term.match_label_expressions.iter().all(holds))
+            || self
+                .allowed_topologies
+                .iter()
+                .any(|term| term.match_label_expressions.iter().all(holds))
     }
 }
 
@@ -223,8 +246,11 @@ pub struct CsiNode {
 
 impl From<Value> for CsiNode {
     fn from(value: Value) -> Self {
-        let drivers = value.pointer("/spec/drivers").and_then(Value::as_array).into_iter().flatten();
-        let limit = |driver: &Value| Some((text(driver, "/name"), driver.pointer("/allocatable/count")?.as_i64()?));
+        let drivers =
+            value.pointer("/spec/drivers").and_then(Value::as_array).into_iter().flatten();
+        let limit = |driver: &Value| {
+            Some((text(driver, "/name"), driver.pointer("/allocatable/count")?.as_i64()?))
+        };
         Self { limits: drivers.filter_map(limit).collect(), metadata: meta(&value) }
     }
 }
@@ -242,7 +268,8 @@ pub struct Attachment {
 impl From<Value> for Attachment {
     fn from(value: Value) -> Self {
         let [driver, node, volume] =
-            ["/spec/attacher", "/spec/nodeName", "/spec/source/persistentVolumeName"].map(|pointer| text(&value, pointer));
+            ["/spec/attacher", "/spec/nodeName", "/spec/source/persistentVolumeName"]
+                .map(|pointer| text(&value, pointer));
         Self { driver, node, volume }
     }
 }
@@ -251,13 +278,19 @@ impl From<Value> for Attachment {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Value")]
 pub struct CsiDriver {
-    /// `spec.storageCapacity`: whether the driver publishes its capacity and the scheduler must respect it.
+    /// `spec.storageCapacity`: whether the driver publishes its capacity and the scheduler must
+    /// respect it.
     pub reports_capacity: bool,
 }
 
 impl From<Value> for CsiDriver {
     fn from(value: Value) -> Self {
-        Self { reports_capacity: value.pointer("/spec/storageCapacity").and_then(Value::as_bool).unwrap_or_default() }
+        Self {
+            reports_capacity: value
+                .pointer("/spec/storageCapacity")
+                .and_then(Value::as_bool)
+                .unwrap_or_default(),
+        }
     }
 }
 
@@ -276,10 +309,14 @@ pub struct StorageCapacity {
 
 impl From<Value> for StorageCapacity {
     fn from(value: Value) -> Self {
-        let largest = if value["maximumVolumeSize"].is_null() { "/capacity" } else { "/maximumVolumeSize" };
+        let largest =
+            if value["maximumVolumeSize"].is_null() { "/capacity" } else { "/maximumVolumeSize" };
         Self {
             class: text(&value, "/storageClassName"),
-            topology: value.get("nodeTopology").filter(|topology| topology.is_object()).map(LabelSelector::from_value),
+            topology: value
+                .get("nodeTopology")
+                .filter(|topology| topology.is_object())
+                .map(LabelSelector::from_value),
             largest: size(&value, largest),
         }
     }
@@ -288,6 +325,8 @@ impl From<Value> for StorageCapacity {
 impl StorageCapacity {
     /// Whether a volume of this class and size can be provisioned for a node with these labels.
     pub fn has_capacity(&self, class: &str, bytes: i64, labels: &Labels) -> bool {
-        self.class == class && self.largest >= bytes && self.topology.as_ref().is_some_and(|topology| topology.matches(labels))
+        self.class == class
+            && self.largest >= bytes
+            && self.topology.as_ref().is_some_and(|topology| topology.matches(labels))
     }
 }

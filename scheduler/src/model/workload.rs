@@ -57,7 +57,10 @@ impl From<Value> for DisruptionBudget {
         Self {
             metadata: meta(&value),
             selector: selector(&value),
-            allowed: value.pointer("/status/disruptionsAllowed").and_then(Value::as_i64).unwrap_or(0),
+            allowed: value
+                .pointer("/status/disruptionsAllowed")
+                .and_then(Value::as_i64)
+                .unwrap_or(0),
             disrupted: serde_json::from_value(disrupted).unwrap_or_default(),
         }
     }

@@ -1,4 +1,5 @@
-//! `DefaultPreemption`: selects lower-priority pods to evict so that an unschedulable pod fits on a node.
+//! `DefaultPreemption`: selects lower-priority pods to evict so that an unschedulable pod fits on a
+//! node.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/pod-priority-preemption/>
 
@@ -17,7 +18,8 @@ use crate::{
 
 /// Plugin name.
 pub const NAME: &str = "DefaultPreemption";
-/// Minimum number of candidate nodes to find: a percentage of the nodes where preemption might help, and an absolute count.
+/// Minimum number of candidate nodes to find: a percentage of the nodes where preemption might
+/// help, and an absolute count.
 const MIN_CANDIDATES: (usize, usize) = (10, 100);
 /// Condition type of a pod that is about to be evicted.
 const DISRUPTION_TARGET: &str = "DisruptionTarget";
@@ -65,7 +67,9 @@ pub fn preempt(
     for offset in 0..potential.len() {
         let (info, local, _) = potential[(turn + offset) % potential.len()];
         match victims(pod, subject, info, local, cluster, global) {
-            Ok((victims, violations)) => found.push(Candidate { node: info.name(), victims, violations }),
+            Ok((victims, violations)) => {
+                found.push(Candidate { node: info.name(), victims, violations })
+            }
             Err(reasons) => failed.push(reasons),
         }
         if found.len() >= most && found.iter().any(|candidate| candidate.violations == 0) {
@@ -73,12 +77,18 @@ pub fn preempt(
         }
     }
     match found.into_iter().min_by_key(Candidate::cost) {
-        Some(best) => Outcome::Found(Preemption { node: best.node.to_owned(), victims: best.victims }),
-        None => Outcome::Nothing(message::no_preemption(cluster.len(), failed.iter().map(Vec::as_slice))),
+        Some(best) => {
+            Outcome::Found(Preemption { node: best.node.to_owned(), victims: best.victims })
+        }
+        None => Outcome::Nothing(message::no_preemption(
+            cluster.len(),
+            failed.iter().map(Vec::as_slice),
+        )),
     }
 }
 
-/// For a pod rejected in PreFilter, returns the preemption message and whether to clear its nominated node.
+/// For a pod rejected in PreFilter, returns the preemption message and whether to clear its
+/// nominated node.
 pub fn on_no_node(pod: &Pod, cluster: &Cluster) -> (String, bool) {
     if pod.spec.never_preempts {
         return (NEVER.to_owned(), false);
@@ -86,12 +96,17 @@ pub fn on_no_node(pod: &Pod, cluster: &Cluster) -> (String, bool) {
     (message::no_preemption(cluster.len(), std::iter::empty()), true)
 }
 
-fn not_eligible(pod: &Pod, cluster: &Cluster, refused: &[(&NodeInfo, &Local, Rejection)]) -> Option<&'static str> {
+fn not_eligible(
+    pod: &Pod,
+    cluster: &Cluster,
+    refused: &[(&NodeInfo, &Local, Rejection)],
+) -> Option<&'static str> {
     if pod.spec.never_preempts {
         return Some(NEVER);
     }
     let nominated = &pod.status.nominated_node_name;
-    let hopeless = refused.iter().any(|(info, _, refusal)| info.name() == nominated && !refusal.resolvable);
+    let hopeless =
+        refused.iter().any(|(info, _, refusal)| info.name() == nominated && !refusal.resolvable);
     if nominated.is_empty() || hopeless {
         return None;
     }
@@ -99,7 +114,8 @@ fn not_eligible(pod: &Pod, cluster: &Cluster, refused: &[(&NodeInfo, &Local, Rej
         let condition = victim.condition(DISRUPTION_TARGET);
         victim.spec.priority < pod.spec.priority
             && victim.metadata.deletion_timestamp.is_some()
-            && condition.is_some_and(|condition| condition.status == "True" && condition.reason == REASON)
+            && condition
+                .is_some_and(|condition| condition.status == "True" && condition.reason == REASON)
     };
     let waits = cluster.node(nominated).is_some_and(|info| info.pods.iter().any(leaves));
     waits.then_some("not eligible due to a terminating pod on the nominated node.")
@@ -112,8 +128,8 @@ struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// Sort key, lower is better: PDB violations, highest victim priority, sum of priorities, number of victims. Ties go to the
-    /// node whose most important victim started last.
+    /// Sort key, lower is better: PDB violations, highest victim priority, sum of priorities,
+    /// number of victims. Ties go to the node whose most important victim started last.
     fn cost(&self) -> impl Ord + use<> {
         let highest = self.victims.first().map_or(i64::MIN, |pod| pod.spec.priority);
         // Offset the priorities so that a victim with a negative priority does not reduce the sum.
@@ -124,9 +140,12 @@ impl Candidate<'_> {
     }
 }
 
-/// A copy of the node with its nominated pods of equal or higher priority added; `None` if there are none.
+/// A copy of the node with its nominated pods of equal or higher priority added; `None` if there
+/// are none.
 pub fn with_nominated_pods(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<NodeInfo> {
-    let before = |other: &&Arc<Pod>| other.metadata.uid != pod.metadata.uid && other.spec.priority >= pod.spec.priority;
+    let before = |other: &&Arc<Pod>| {
+        other.metadata.uid != pod.metadata.uid && other.spec.priority >= pod.spec.priority
+    };
     let mut others = cluster.nominated(info.name()).iter().filter(before).peekable();
     others.peek().is_some().then(|| {
         let mut crowded = info.clone();
@@ -145,7 +164,9 @@ pub fn refusal(
     global: Option<&Global<'_>>,
 ) -> Option<Rejection> {
     let fresh = Local::of(subject, changed, cluster);
-    let Some(global) = global.filter(|_| fresh.refusal.is_none() || !subject.exclusive_claims.is_empty()) else {
+    let Some(global) =
+        global.filter(|_| fresh.refusal.is_none() || !subject.exclusive_claims.is_empty())
+    else {
         return global::refusal(subject, changed, &fresh, None);
     };
     let mut sums = global.clone();
@@ -155,8 +176,8 @@ pub fn refusal(
     global::refusal(subject, changed, &fresh, Some(&sums))
 }
 
-/// Returns a minimal set of the least important pods to evict from a node and the number of PDB violations, or the reasons why
-/// preemption would not help.
+/// Returns a minimal set of the least important pods to evict from a node and the number of PDB
+/// violations, or the reasons why preemption would not help.
 fn victims(
     pod: &Arc<Pod>,
     subject: &PodContext,
@@ -177,7 +198,9 @@ fn victims(
     let ask = |changed: &NodeInfo| refusal(subject, info, changed, cluster, local, global);
     // Nominated pods may never be bound, so the pod must fit both with and without them.
     let fits = |changed: &NodeInfo| {
-        with_nominated_pods(pod, changed, cluster).and_then(|crowded| ask(&crowded)).or_else(|| ask(changed))
+        with_nominated_pods(pod, changed, cluster)
+            .and_then(|crowded| ask(&crowded))
+            .or_else(|| ask(changed))
     };
     if let Some(refusal) = fits(&changed) {
         return Err(refusal.reasons);
@@ -186,8 +209,10 @@ fn victims(
     let (violating, harmless) = by_budget(potential, cluster);
     let mut victims = Vec::new();
     let mut violations = 0;
-    for (victim, violates) in
-        violating.into_iter().map(|victim| (victim, true)).chain(harmless.into_iter().map(|victim| (victim, false)))
+    for (victim, violates) in violating
+        .into_iter()
+        .map(|victim| (victim, true))
+        .chain(harmless.into_iter().map(|victim| (victim, false)))
     {
         changed.add(Arc::clone(&victim));
         if fits(&changed).is_some() {

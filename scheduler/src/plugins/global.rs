@@ -47,8 +47,12 @@ pub struct Global<'a> {
 }
 
 impl<'a> Global<'a> {
-    /// Sums the results of nodes. Without hard spread constraints, only [`PodContext::related_nodes`] contribute.
-    pub fn of<'l>(subject: &PodContext, nodes: impl Iterator<Item = (&'a NodeInfo, &'l Local)>) -> Self {
+    /// Sums the results of nodes. Without hard spread constraints, only
+    /// [`PodContext::related_nodes`] contribute.
+    pub fn of<'l>(
+        subject: &PodContext,
+        nodes: impl Iterator<Item = (&'a NodeInfo, &'l Local)>,
+    ) -> Self {
         let spec = &subject.pod.spec;
         let mut global = Self {
             hard: vec![Domains::default(); subject.hard.len()],
@@ -62,17 +66,20 @@ impl<'a> Global<'a> {
         global
     }
 
-    /// Adds one node's results, or subtracts them if `sign` is -1. Call [`Global::settle`] afterwards.
+    /// Adds one node's results, or subtracts them if `sign` is -1. Call [`Global::settle`]
+    /// afterwards.
     pub fn add(&mut self, subject: &PodContext, info: &'a NodeInfo, local: &Local, sign: i64) {
         let labels = &info.node.metadata.labels;
         let value = |key: &str| info.domain(key);
-        for (domains, counts, constraints, soft) in
-            [(&mut self.hard, &local.hard, &subject.hard, false), (&mut self.soft, &local.soft, &subject.soft, true)]
-        {
+        for (domains, counts, constraints, soft) in [
+            (&mut self.hard, &local.hard, &subject.hard, false),
+            (&mut self.soft, &local.soft, &subject.soft, true),
+        ] {
             for ((domains, count), constraint) in domains.iter_mut().zip(counts).zip(constraints) {
                 let Some(count) = *count else { continue };
-                // Soft constraints are scored only by pod counts, and hostname constraints use the node's own count. Most nodes
-                // have no matching pods, and skipping them saves a label lookup per node per cycle.
+                // Soft constraints are scored only by pod counts, and hostname constraints use the
+                // node's own count. Most nodes have no matching pods, and skipping them saves a
+                // label lookup per node per cycle.
                 if soft && (count == 0 || constraint.topology_key == HOSTNAME) {
                     continue;
                 }
@@ -92,16 +99,21 @@ impl<'a> Global<'a> {
                 }
             }
         }
-        for ((sums, term), count) in self.anti.iter_mut().zip(&spec.pod_anti_affinity.required).zip(&local.anti) {
+        for ((sums, term), count) in
+            self.anti.iter_mut().zip(&spec.pod_anti_affinity.required).zip(&local.anti)
+        {
             if let Some(value) = value(&term.topology_key).filter(|_| *count != 0) {
                 *sums.entry(value).or_default() += sign * count;
             }
         }
-        for (sums, own) in [(&mut self.existing_anti_affinity, &local.kept_out), (&mut self.affinity_weights, &local.preferences)]
-        {
+        for (sums, own) in [
+            (&mut self.existing_anti_affinity, &local.kept_out),
+            (&mut self.affinity_weights, &local.preferences),
+        ] {
             for (key, amount) in own {
                 if let Some((key, value)) = labels.get_key_value(key) {
-                    *sums.entry(key.as_str()).or_default().entry(value.as_str()).or_default() += sign * amount;
+                    *sums.entry(key.as_str()).or_default().entry(value.as_str()).or_default() +=
+                        sign * amount;
                 }
             }
         }
@@ -114,10 +126,18 @@ impl<'a> Global<'a> {
     }
 }
 
-/// The first rejection of a node, in kube-scheduler's plugin order. Without `global`, the cluster-wide checks are skipped.
-pub fn refusal(subject: &PodContext, info: &NodeInfo, local: &Local, global: Option<&Global<'_>>) -> Option<Rejection> {
-    const AFTER_RESTRICTIONS: [&str; 3] = [node_volume_limits::NAME, volume_binding::NAME, volume_zone::NAME];
-    let own = local.refusal.as_ref().filter(|own| !AFTER_RESTRICTIONS.contains(&own.plugin)).cloned();
+/// The first rejection of a node, in kube-scheduler's plugin order. Without `global`, the
+/// cluster-wide checks are skipped.
+pub fn refusal(
+    subject: &PodContext,
+    info: &NodeInfo,
+    local: &Local,
+    global: Option<&Global<'_>>,
+) -> Option<Rejection> {
+    const AFTER_RESTRICTIONS: [&str; 3] =
+        [node_volume_limits::NAME, volume_binding::NAME, volume_zone::NAME];
+    let own =
+        local.refusal.as_ref().filter(|own| !AFTER_RESTRICTIONS.contains(&own.plugin)).cloned();
     own.or_else(|| volume_restrictions::check(global?.exclusive))
         .or_else(|| local.refusal.clone())
         .or_else(|| pod_topology_spread::check(global?, subject, info))

@@ -1,5 +1,5 @@
-//! `ImageLocality`: prefers nodes that already have the pod's images. Images that few nodes have count less, so that pods do not
-//! pile up on those nodes.
+//! `ImageLocality`: prefers nodes that already have the pod's images. Images that few nodes have
+//! count less, so that pods do not pile up on those nodes.
 
 use super::SCORE_MAX;
 use crate::{
@@ -22,7 +22,8 @@ fn whole_name(name: &str) -> String {
     if tagged { name.to_owned() } else { format!("{name}:latest") }
 }
 
-/// Scores a node by the size of the pod's images on it, each scaled by the fraction of nodes that have the image.
+/// Scores a node by the size of the pod's images on it, each scaled by the fraction of nodes that
+/// have the image.
 pub fn score(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> i64 {
     if info.node.status.images.is_empty() {
         return 0;

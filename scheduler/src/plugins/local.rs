@@ -1,10 +1,12 @@
-//! The plugin results of one node for one pod shape: computed once per change of the node and reused for all such pods.
+//! The plugin results of one node for one pod shape: computed once per change of the node and
+//! reused for all such pods.
 
 use std::sync::Arc;
 
 use super::{
-    Rejection, dynamic_resources, filter, image_locality, inter_pod_affinity, node_affinity, node_declared_features,
-    node_resources_balanced_allocation, node_resources_fit, pod_topology_spread, taint_toleration, volume_restrictions,
+    Rejection, dynamic_resources, filter, image_locality, inter_pod_affinity, node_affinity,
+    node_declared_features, node_resources_balanced_allocation, node_resources_fit,
+    pod_topology_spread, taint_toleration, volume_restrictions,
 };
 use crate::{
     cluster::{Cluster, NodeInfo},
@@ -20,7 +22,8 @@ pub struct PodContext {
     pub hard: Vec<SpreadConstraint>,
     /// `ScheduleAnyway` spread constraints, or the system defaults.
     pub soft: Vec<SpreadConstraint>,
-    /// Whether a node that lacks any soft constraint's topology label is excluded from all soft constraints.
+    /// Whether a node that lacks any soft constraint's topology label is excluded from all soft
+    /// constraints.
     pub soft_wants_all: bool,
     /// The pod's `ReadWriteOncePod` claims.
     pub exclusive_claims: Vec<String>,
@@ -37,7 +40,8 @@ impl PodContext {
         let exclusive = volume_restrictions::exclusive_claims(&pod, cluster);
         let exclusive_claims = exclusive.into_iter().map(str::to_owned).collect();
         let terms = &pod.spec.pod_affinity.required;
-        let meets_itself = terms.iter().all(|term| term.matches(&pod, |namespace| cluster.namespace(namespace)));
+        let meets_itself =
+            terms.iter().all(|term| term.matches(&pod, |namespace| cluster.namespace(namespace)));
         let devices = DeviceRequests::of(&pod, &cluster.devices);
         Self { hard, soft, soft_wants_all, exclusive_claims, meets_itself, devices, pod }
     }
@@ -51,7 +55,10 @@ impl PodContext {
     /// Whether the pod needs cluster-wide state, even if no existing pod has affinity terms.
     #[must_use]
     pub fn needs_global_state(&self) -> bool {
-        !self.hard.is_empty() || !self.soft.is_empty() || !self.exclusive_claims.is_empty() || self.pod.has_pod_affinity()
+        !self.hard.is_empty()
+            || !self.soft.is_empty()
+            || !self.exclusive_claims.is_empty()
+            || self.pod.has_pod_affinity()
     }
 }
 
@@ -64,8 +71,8 @@ pub struct Scores {
     pub affinity: i64,
     /// `DynamicResources`.
     pub devices: i64,
-    /// The weighted sum of the scores that need no normalization: `NodeResourcesFit`, `NodeResourcesBalancedAllocation` and
-    /// `ImageLocality`.
+    /// The weighted sum of the scores that need no normalization: `NodeResourcesFit`,
+    /// `NodeResourcesBalancedAllocation` and `ImageLocality`.
     pub settled: i64,
 }
 
@@ -81,13 +88,15 @@ pub struct Local {
     pub scores: Scores,
     /// Matching pods per hard constraint; `None` if the node is not eligible.
     pub hard: Vec<Option<i64>>,
-    /// Matching pods per soft constraint; `None` if the node is not eligible. Empty if no pod matches, as on most nodes.
+    /// Matching pods per soft constraint; `None` if the node is not eligible. Empty if no pod
+    /// matches, as on most nodes.
     pub soft: Vec<Option<i64>>,
     /// Number of pods that match all of the incoming pod's required affinity terms.
     pub affinity: i64,
     /// Pods per required anti-affinity term. Empty if no pod matches.
     pub anti: Vec<i64>,
-    /// Number of existing pods' required anti-affinity terms that match the incoming pod, by topology key.
+    /// Number of existing pods' required anti-affinity terms that match the incoming pod, by
+    /// topology key.
     pub kept_out: Vec<(String, i64)>,
     /// Summed weights of the matching inter-pod affinity terms, by topology key.
     pub preferences: Vec<(String, i64)>,
@@ -102,11 +111,21 @@ impl Local {
         Self::evaluate(subject, info, cluster, true)
     }
 
-    /// Like [`Local::of`], but does not count the pods of a node that is not among [`PodContext::related_nodes`].
+    /// Like [`Local::of`], but does not count the pods of a node that is not among
+    /// [`PodContext::related_nodes`].
     #[must_use]
-    pub fn evaluate(subject: &PodContext, info: &NodeInfo, cluster: &Cluster, is_related: bool) -> Self {
+    pub fn evaluate(
+        subject: &PodContext,
+        info: &NodeInfo,
+        cluster: &Cluster,
+        is_related: bool,
+    ) -> Self {
         let pod = &*subject.pod;
-        let mut local = Self { generation: info.generation, refusal: filter(pod, info, cluster), ..Self::default() };
+        let mut local = Self {
+            generation: info.generation,
+            refusal: filter(pod, info, cluster),
+            ..Self::default()
+        };
         let mut devices = 0;
         if local.refusal.is_none() {
             local.late = match dynamic_resources::evaluate(subject, info) {
@@ -119,17 +138,30 @@ impl Local {
         }
         if local.refusal.is_none() && local.late.is_none() {
             let settled = node_resources_fit::WEIGHT * node_resources_fit::score(pod, info)
-                + node_resources_balanced_allocation::WEIGHT * node_resources_balanced_allocation::score(pod, info)
+                + node_resources_balanced_allocation::WEIGHT
+                    * node_resources_balanced_allocation::score(pod, info)
                 + image_locality::WEIGHT * image_locality::score(pod, info, cluster);
             let taints = taint_toleration::score(pod, info);
             let affinity = node_affinity::score(pod, info);
             local.scores = Scores { taints, affinity, devices, settled };
         }
-        local.hard = pod_topology_spread::counts(pod, &subject.hard, true, info, if is_related { &info.pods } else { &[] });
+        local.hard = pod_topology_spread::counts(
+            pod,
+            &subject.hard,
+            true,
+            info,
+            if is_related { &info.pods } else { &[] },
+        );
         if !is_related {
             return local;
         }
-        local.soft = pod_topology_spread::counts(pod, &subject.soft, subject.soft_wants_all, info, &info.pods);
+        local.soft = pod_topology_spread::counts(
+            pod,
+            &subject.soft,
+            subject.soft_wants_all,
+            info,
+            &info.pods,
+        );
         inter_pod_affinity::count_matches(pod, info, cluster, &mut local);
         if local.soft.iter().flatten().all(|count| *count == 0) {
             local.soft = Vec::new();

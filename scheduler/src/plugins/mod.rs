@@ -1,8 +1,9 @@
 //! The filter and score plugins, under their Kubernetes names. All are pure.
 //!
-//! Filters that examine a single node are in [`FILTERS`], in the order in which they run; the first rejection wins.
-//! `PodTopologySpread`, `InterPodAffinity` and part of `VolumeRestrictions` examine the whole cluster: each node's contribution
-//! is computed once per change of the node ([`local`]) and then summed ([`global`]).
+//! Filters that examine a single node are in [`FILTERS`], in the order in which they run; the first
+//! rejection wins. `PodTopologySpread`, `InterPodAffinity` and part of `VolumeRestrictions` examine
+//! the whole cluster: each node's contribution is computed once per change of the node ([`local`])
+//! and then summed ([`global`]).
 //! <https://kubernetes.io/docs/reference/scheduling/config/#scheduling-plugins>
 
 pub mod default_preemption;
@@ -80,7 +81,8 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection
     FILTERS.iter().find_map(|filter| filter(pod, info, cluster))
 }
 
-/// Scales scores to the range 0 to 100, with the highest at 100. `reversed` inverts the result, for scores where lower is better.
+/// Scales scores to the range 0 to 100, with the highest at 100. `reversed` inverts the result, for
+/// scores where lower is better.
 pub fn normalized(scores: &mut [i64], reversed: bool) {
     let highest = scores.iter().copied().max().unwrap_or(0);
     for score in scores {

@@ -21,11 +21,16 @@ pub fn before_filters(pod: &Pod) -> Option<Rejection> {
 
 /// Rejects nodes that do not match the pod's node selector and required node affinity.
 pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
-    (!pod.selects(&info.node)).then(|| Rejection::unresolvable(NAME, "node(s) didn't match Pod's node affinity/selector"))
+    (!pod.selects(&info.node))
+        .then(|| Rejection::unresolvable(NAME, "node(s) didn't match Pod's node affinity/selector"))
 }
 
 /// Sums the weights of the preferred terms that the node matches.
 pub fn score(pod: &Pod, info: &NodeInfo) -> i64 {
-    let met = pod.spec.preferred_nodes.iter().filter(|(_, term)| term.matches(info.name(), &info.node.metadata.labels));
+    let met = pod
+        .spec
+        .preferred_nodes
+        .iter()
+        .filter(|(_, term)| term.matches(info.name(), &info.node.metadata.labels));
     met.map(|(weight, _)| weight).sum()
 }

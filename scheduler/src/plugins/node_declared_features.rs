@@ -9,12 +9,16 @@ pub const NAME: &str = "NodeDeclaredFeatures";
 
 /// Whether the node declares every feature that the pod needs.
 pub fn suits(pod: &Pod, node: &Node) -> bool {
-    pod.spec.features.iter().all(|name| node.status.declared_features.iter().any(|declared| declared == name))
+    pod.spec
+        .features
+        .iter()
+        .all(|name| node.status.declared_features.iter().any(|declared| declared == name))
 }
 
 /// Rejects nodes that lack a required feature.
 pub fn filter(pod: &Pod, node: &Node) -> Option<Rejection> {
-    (!suits(pod, node)).then(|| Rejection::unresolvable(NAME, "node(s) didn't match Pod's required features"))
+    (!suits(pod, node))
+        .then(|| Rejection::unresolvable(NAME, "node(s) didn't match Pod's required features"))
 }
 
 #[cfg(test)]
@@ -28,9 +32,17 @@ mod tests {
     fn node_must_declare_required_features() {
         let rules = json!([{"action": "RestartAllContainers"}]);
         let pod = |rules| {
-            serde_json::from_value(json!({"metadata": {}, "spec": {"containers": [{"restartPolicyRules": rules}]}})).unwrap()
+            serde_json::from_value(
+                json!({"metadata": {}, "spec": {"containers": [{"restartPolicyRules": rules}]}}),
+            )
+            .unwrap()
         };
-        let node = |declared| serde_json::from_value(json!({"metadata": {}, "status": {"declaredFeatures": declared}})).unwrap();
+        let node = |declared| {
+            serde_json::from_value(
+                json!({"metadata": {}, "status": {"declaredFeatures": declared}}),
+            )
+            .unwrap()
+        };
         let able = node(json!(["Other", "RestartAllContainersOnContainerExits"]));
         let other = node(json!(null));
         assert_eq!((suits(&pod(rules.clone()), &able), suits(&pod(rules), &other)), (true, false));

@@ -11,7 +11,8 @@ use crate::{
 /// Plugin name.
 pub const NAME: &str = "NodePorts";
 
-/// Rejects nodes with a conflicting host port: same number and protocol, and the same or a wildcard address.
+/// Rejects nodes with a conflicting host port: same number and protocol, and the same or a wildcard
+/// address.
 pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {
     if pod.spec.host_ports.is_empty() || info.with_ports == 0 {
         return None;
@@ -24,8 +25,12 @@ pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejectio
     }
     let meets = taken.any(|port| {
         own.get(&(port.number, port.protocol.as_str())).is_some_and(|addresses| {
-            port.address == HostPort::ALL || addresses.contains(HostPort::ALL) || addresses.contains(port.address.as_str())
+            port.address == HostPort::ALL
+                || addresses.contains(HostPort::ALL)
+                || addresses.contains(port.address.as_str())
         })
     });
-    meets.then(|| Rejection::resolvable(NAME, "node(s) didn't have free ports for the requested pod ports"))
+    meets.then(|| {
+        Rejection::resolvable(NAME, "node(s) didn't have free ports for the requested pod ports")
+    })
 }

@@ -6,7 +6,8 @@ use crate::{cluster::NodeInfo, model::Pod};
 /// Weight of the score.
 pub const WEIGHT: i64 = 1;
 
-/// Scores how much the pod improves the node's balance of CPU and memory. A pod that requests neither scores 0.
+/// Scores how much the pod improves the node's balance of CPU and memory. A pod that requests
+/// neither scores 0.
 pub fn score(pod: &Pod, info: &NodeInfo) -> i64 {
     let wanted = &pod.spec.requests;
     let taken = &info.requested;
@@ -22,7 +23,10 @@ pub fn score(pod: &Pod, info: &NodeInfo) -> i64 {
         let deviation = (part(cpu, all.milli_cpu) - part(memory, all.memory)).abs() / 2.0;
         ((1.0 - deviation) * SCORE_MAX as f64) as i64
     };
-    let after = balance(taken.milli_cpu.saturating_add(wanted.milli_cpu), taken.memory.saturating_add(wanted.memory));
+    let after = balance(
+        taken.milli_cpu.saturating_add(wanted.milli_cpu),
+        taken.memory.saturating_add(wanted.memory),
+    );
     let before = balance(taken.milli_cpu, taken.memory);
     SCORE_MAX / 2 + (SCORE_MAX / 2 + after - before) / 2
 }

@@ -1,4 +1,5 @@
-//! `NodeResourcesFit`: requires free capacity for the pod's requests, and prefers the least allocated nodes.
+//! `NodeResourcesFit`: requires free capacity for the pod's requests, and prefers the least
+//! allocated nodes.
 
 use super::{Rejection, SCORE_MAX};
 use crate::{
@@ -11,8 +12,8 @@ pub const NAME: &str = "NodeResourcesFit";
 /// Weight of the score.
 pub const WEIGHT: i64 = 1;
 
-/// Rejects nodes with insufficient resources, with one reason per resource. An extended resource that the node does not advertise
-/// but a DeviceClass backs is left to `DynamicResources`.
+/// Rejects nodes with insufficient resources, with one reason per resource. An extended resource
+/// that the node does not advertise but a DeviceClass backs is left to `DynamicResources`.
 pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
     let mut reasons = Vec::new();
     let mut resolvable = true;
@@ -31,14 +32,24 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection
     };
     check("cpu", wanted.milli_cpu, all.amounts.milli_cpu, taken.milli_cpu);
     check("memory", wanted.memory, all.amounts.memory, taken.memory);
-    check("ephemeral-storage", wanted.ephemeral_storage, all.amounts.ephemeral_storage, taken.ephemeral_storage);
+    check(
+        "ephemeral-storage",
+        wanted.ephemeral_storage,
+        all.amounts.ephemeral_storage,
+        taken.ephemeral_storage,
+    );
     for (name, amount) in &wanted.others {
         let all = all.amounts.other(name);
         if all > 0 || cluster.devices.class_of(name).is_none() {
             check(name, *amount, all, taken.other(name));
         }
     }
-    (!reasons.is_empty()).then_some(Rejection { plugin: NAME, reasons, resolvable, everywhere: false })
+    (!reasons.is_empty()).then_some(Rejection {
+        plugin: NAME,
+        reasons,
+        resolvable,
+        everywhere: false,
+    })
 }
 
 /// `LeastAllocated`: the mean percentage of CPU and memory that would remain free.
@@ -46,7 +57,8 @@ pub fn score(pod: &Pod, info: &NodeInfo) -> i64 {
     let all = &info.node.status.allocatable.amounts;
     let free = |wanted: i64, taken: i64, all: i64| {
         let after = wanted.saturating_add(taken);
-        (all > 0).then(|| if after > all { 0 } else { (all - after).saturating_mul(SCORE_MAX) / all })
+        (all > 0)
+            .then(|| if after > all { 0 } else { (all - after).saturating_mul(SCORE_MAX) / all })
     };
     let (cpu, memory) = pod.spec.score_requests;
     let parts = [free(cpu, info.scored.0, all.milli_cpu), free(memory, info.scored.1, all.memory)];

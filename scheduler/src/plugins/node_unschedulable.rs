@@ -13,7 +13,8 @@ use crate::{
 /// Plugin name.
 pub const NAME: &str = "NodeUnschedulable";
 
-static TAINT: LazyLock<Taint> = LazyLock::new(|| Taint::new("node.kubernetes.io/unschedulable", NO_SCHEDULE));
+static TAINT: LazyLock<Taint> =
+    LazyLock::new(|| Taint::new("node.kubernetes.io/unschedulable", NO_SCHEDULE));
 
 /// Rejects cordoned nodes unless the pod tolerates the unschedulable taint.
 pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejection> {

@@ -13,9 +13,12 @@ pub const NAME: &str = "NodeVolumeLimits";
 
 /// Driver and handle of a pod's CSI volumes.
 fn volumes<'a>(pod: &'a Pod, cluster: &'a Cluster) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let claims = pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
+    let claims =
+        pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
     claims.filter_map(|claim| match cluster.volumes.get(&claim.volume_name) {
-        Some(volume) => volume.csi.as_ref().map(|(driver, handle)| (driver.as_str(), handle.as_str())),
+        Some(volume) => {
+            volume.csi.as_ref().map(|(driver, handle)| (driver.as_str(), handle.as_str()))
+        }
         // A volume that is not provisioned yet counts against the StorageClass's driver.
         None => {
             let class = cluster.classes.get(&claim.class)?;
@@ -29,14 +32,20 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection
     if pod.spec.claims.is_empty() {
         return None;
     }
-    let limits = cluster.csi_nodes.get(info.name()).map(|node| &node.limits).filter(|limits| !limits.is_empty())?;
+    let limits = cluster
+        .csi_nodes
+        .get(info.name())
+        .map(|node| &node.limits)
+        .filter(|limits| !limits.is_empty())?;
     let mut there: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     // Volumes of deleted pods count against the limit until they are detached.
     let attached = cluster.attachments(info.name()).filter_map(|attachment| {
         let (_, handle) = cluster.volumes.get(&attachment.volume)?.csi.as_ref()?;
         Some((attachment.driver.as_str(), handle.as_str()))
     });
-    for (driver, handle) in info.pods.iter().flat_map(|other| volumes(other, cluster)).chain(attached) {
+    for (driver, handle) in
+        info.pods.iter().flat_map(|other| volumes(other, cluster)).chain(attached)
+    {
         there.entry(driver).or_default().insert(handle);
     }
     let mut fresh = BTreeSet::new();
@@ -72,15 +81,29 @@ mod tests {
         let driver = json!({"name": "x.org", "allocatable": {"count": 1}});
         all.csi_nodes.insert("a".into(), parse(json!({"spec": {"drivers": [driver]}})));
         for name in ["old", "new"] {
-            all.volumes.insert(name.into(), parse(json!({"spec": {"csi": {"driver": "x.org", "volumeHandle": name}}})));
-            all.claims.insert(("n".into(), name.into()), parse(json!({"spec": {"volumeName": name}})));
+            all.volumes.insert(
+                name.into(),
+                parse(json!({"spec": {"csi": {"driver": "x.org", "volumeHandle": name}}})),
+            );
+            all.claims
+                .insert(("n".into(), name.into()), parse(json!({"spec": {"volumeName": name}})));
         }
-        let asking =
-            |claim: &str| pod("p", json!({}), json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]}));
-        let is_refused = |all: &Cluster, claim: &str| filter(&asking(claim), all.node("a").unwrap(), all).is_some();
+        let asking = |claim: &str| {
+            pod(
+                "p",
+                json!({}),
+                json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]}),
+            )
+        };
+        let is_refused = |all: &Cluster, claim: &str| {
+            filter(&asking(claim), all.node("a").unwrap(), all).is_some()
+        };
         assert!(!is_refused(&all, "new"));
         let source = json!({"persistentVolumeName": "old"});
-        all.set_attachment("x", Some(parse(json!({"spec": {"attacher": "x.org", "nodeName": "a", "source": source}}))));
+        all.set_attachment(
+            "x",
+            Some(parse(json!({"spec": {"attacher": "x.org", "nodeName": "a", "source": source}}))),
+        );
         assert!(is_refused(&all, "new") && !is_refused(&all, "old"));
         all.set_attachment("x", None);
         assert!(!is_refused(&all, "new"));

@@ -1,4 +1,5 @@
-//! `PodTopologySpread`: spreads pods evenly over hosts, zones or any other topology domains defined by a node label.
+//! `PodTopologySpread`: spreads pods evenly over hosts, zones or any other topology domains defined
+//! by a node label.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/topology-spread-constraints/>
 
@@ -22,34 +23,49 @@ pub const NAME: &str = "PodTopologySpread";
 /// Weight of the score.
 pub const WEIGHT: i64 = 2;
 
-/// Returns the pod's soft constraints, and whether a node needs all of their topology labels. A pod without constraints gets the
-/// system defaults if it belongs to a Service or controller.
+/// Returns the pod's soft constraints, and whether a node needs all of their topology labels. A pod
+/// without constraints gets the system defaults if it belongs to a Service or controller.
 pub fn soft_constraints(pod: &Pod, cluster: &Cluster) -> (Vec<SpreadConstraint>, bool) {
     if !pod.spec.spread.is_empty() {
-        return (pod.spec.spread.iter().filter(|constraint| constraint.soft).cloned().collect(), true);
+        return (
+            pod.spec.spread.iter().filter(|constraint| constraint.soft).cloned().collect(),
+            true,
+        );
     }
     let selector = default_selector(pod, cluster);
-    let constraints = if selector.is_empty() { Vec::new() } else { SpreadConstraint::system_defaults(&selector) };
+    let constraints =
+        if selector.is_empty() { Vec::new() } else { SpreadConstraint::system_defaults(&selector) };
     (constraints, false)
 }
 
-/// The selector for the default constraints: the combined selectors of the pod's Services and its controller.
+/// The selector for the default constraints: the combined selectors of the pod's Services and its
+/// controller.
 fn default_selector(pod: &Pod, cluster: &Cluster) -> LabelSelector {
     let namespace = &pod.metadata.namespace;
     let labels = &pod.metadata.labels;
-    let services = cluster.workloads("Service", namespace).filter_map(|service| service.selector.as_ref());
-    let mut selectors: Vec<&LabelSelector> = services.filter(|selector| selector.matches(labels)).collect();
+    let services =
+        cluster.workloads("Service", namespace).filter_map(|service| service.selector.as_ref());
+    let mut selectors: Vec<&LabelSelector> =
+        services.filter(|selector| selector.matches(labels)).collect();
     if let Some(owner) = pod.metadata.controller() {
-        let kind = ["ReplicaSet", "StatefulSet", "ReplicationController"].into_iter().find(|kind| *kind == owner.kind);
-        let own = kind.and_then(|kind| cluster.workloads(kind, namespace).find(|workload| workload.metadata.name == owner.name));
+        let kind = ["ReplicaSet", "StatefulSet", "ReplicationController"]
+            .into_iter()
+            .find(|kind| *kind == owner.kind);
+        let own = kind.and_then(|kind| {
+            cluster.workloads(kind, namespace).find(|workload| workload.metadata.name == owner.name)
+        });
         selectors.extend(own.and_then(|workload| workload.selector.as_ref()));
     }
-    // Deduplicate with a set: many selectors may require the same label, and one may have thousands of requirements.
+    // Deduplicate with a set: many selectors may require the same label, and one may have thousands
+    // of requirements.
     let mut known = BTreeSet::new();
-    let requirements = selectors.into_iter().flat_map(LabelSelector::requirements).filter(|requirement| match *requirement {
-        Requirement::In(key, values) => known.insert((key, values)),
-        _ => true,
-    });
+    let requirements =
+        selectors.into_iter().flat_map(LabelSelector::requirements).filter(|requirement| {
+            match *requirement {
+                Requirement::In(key, values) => known.insert((key, values)),
+                _ => true,
+            }
+        });
     LabelSelector::new(requirements.cloned().collect())
 }
 
@@ -77,15 +93,20 @@ fn matching(pods: &[Arc<Pod>], selector: &LabelSelector, namespace: &str) -> i64
     if selector.is_empty() {
         return 0;
     }
-    let own = pods.iter().filter(|other| other.metadata.deletion_timestamp.is_none() && other.metadata.namespace == namespace);
-    i64::try_from(own.filter(|other| selector.matches(&other.metadata.labels)).count()).unwrap_or(i64::MAX)
+    let own = pods.iter().filter(|other| {
+        other.metadata.deletion_timestamp.is_none() && other.metadata.namespace == namespace
+    });
+    i64::try_from(own.filter(|other| selector.matches(&other.metadata.labels)).count())
+        .unwrap_or(i64::MAX)
 }
 
-/// The minimum pod count across domains, for each constraint; 0 if there are fewer domains than `minDomains`.
+/// The minimum pod count across domains, for each constraint; 0 if there are fewer domains than
+/// `minDomains`.
 pub fn fewest(domains: &[Domains<'_>], constraints: &[SpreadConstraint]) -> Vec<i64> {
     let of = |(domains, constraint): (&Domains<'_>, &SpreadConstraint)| {
         let known = domains.values().filter(|domain| domain.nodes > 0);
-        let (count, fewest) = known.fold((0, i64::MAX), |(count, fewest), domain| (count + 1, fewest.min(domain.pods)));
+        let (count, fewest) = known
+            .fold((0, i64::MAX), |(count, fewest), domain| (count + 1, fewest.min(domain.pods)));
         if count < constraint.min_domains { 0 } else { fewest }
     };
     domains.iter().zip(constraints).map(of).collect()
@@ -96,7 +117,10 @@ pub fn check(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> Opti
     const REASON: &str = "node(s) didn't match pod topology spread constraints";
     for (index, constraint) in subject.hard.iter().enumerate() {
         let Some(value) = info.domain(&constraint.topology_key) else {
-            return Some(Rejection::unresolvable(NAME, format!("{REASON} (missing required label)")));
+            return Some(Rejection::unresolvable(
+                NAME,
+                format!("{REASON} (missing required label)"),
+            ));
         };
         let there = global.hard[index].get(value).map_or(0, |domain| domain.pods);
         let own = i64::from(constraint.selector.matches(&subject.pod.metadata.labels));
@@ -109,15 +133,27 @@ pub fn check(global: &Global<'_>, subject: &PodContext, info: &NodeInfo) -> Opti
 }
 
 /// Scores the feasible nodes. Domains with fewer matching pods score higher.
-pub fn scores(global: &Global<'_>, subject: &PodContext, fitting: &[(&NodeInfo, &Local)]) -> Option<Vec<i64>> {
+pub fn scores(
+    global: &Global<'_>,
+    subject: &PodContext,
+    fitting: &[(&NodeInfo, &Local)],
+) -> Option<Vec<i64>> {
     if subject.soft.is_empty() {
         return None;
     }
-    let left_out =
-        |info: &NodeInfo| subject.soft_wants_all && !subject.soft.iter().all(|one| info.domain(&one.topology_key).is_some());
+    let left_out = |info: &NodeInfo| {
+        subject.soft_wants_all
+            && !subject.soft.iter().all(|one| info.domain(&one.topology_key).is_some())
+    };
     let counted: Vec<bool> = fitting.iter().map(|(info, _)| !left_out(info)).collect();
     let weight = |constraint: &SpreadConstraint| {
-        let nodes = || fitting.iter().zip(&counted).filter(|(_, counted)| **counted).map(|((info, _), _)| *info);
+        let nodes = || {
+            fitting
+                .iter()
+                .zip(&counted)
+                .filter(|(_, counted)| **counted)
+                .map(|((info, _), _)| *info)
+        };
         let domains = if constraint.topology_key == HOSTNAME {
             nodes().count()
         } else {
@@ -140,7 +176,8 @@ pub fn scores(global: &Global<'_>, subject: &PodContext, fitting: &[(&NodeInfo, 
         score.round() as i64
     };
     let raw: Vec<i64> = fitting.iter().map(raw).collect();
-    let known = || raw.iter().zip(&counted).filter(|(_, counted)| **counted).map(|(score, _)| *score);
+    let known =
+        || raw.iter().zip(&counted).filter(|(_, counted)| **counted).map(|(score, _)| *score);
     let least = known().min().unwrap_or(0);
     let most = known().max().unwrap_or(0);
     let normal = |(score, counted): (&i64, &bool)| match (counted, most) {

@@ -1,5 +1,5 @@
-//! `VolumeBinding`: checks that a node can access the volumes of the pod's bound PVCs, and that a PV can be found or provisioned
-//! for each unbound PVC.
+//! `VolumeBinding`: checks that a node can access the volumes of the pod's bound PVCs, and that a
+//! PV can be found or provisioned for each unbound PVC.
 //!
 //! <https://kubernetes.io/docs/concepts/storage/storage-classes/#volume-binding-mode>
 
@@ -42,7 +42,10 @@ pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
     for name in &pod.spec.claims {
         let is_own = pod.spec.own_claims.contains(name);
         let Some(claim) = cluster.claim(namespace, name) else {
-            return refuse(format!("waiting for ephemeral volume controller to create the persistentvolumeclaim {name:?}"));
+            return refuse(format!(
+                "waiting for ephemeral volume controller to create the persistentvolumeclaim \
+                 {name:?}"
+            ));
         };
         if claim.phase == "Lost" {
             return refuse(format!(
@@ -53,8 +56,8 @@ pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
         if claim.metadata.deletion_timestamp.is_some() {
             return refuse(format!("persistentvolumeclaim {name:?} is being deleted"));
         }
-        // An ephemeral volume's PVC must be owned by the pod. Otherwise it is an unrelated PVC with the same name, whose data the
-        // pod must not access.
+        // An ephemeral volume's PVC must be owned by the pod. Otherwise it is an unrelated PVC with
+        // the same name, whose data the pod must not access.
         if is_own && claim.metadata.controller().is_none_or(|owner| owner.uid != *uid) {
             let claim = format!("{namespace}/{name}");
             let pod = format!("{namespace}/{pod_name}");
@@ -73,19 +76,27 @@ pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
     None
 }
 
-/// Rejects nodes that cannot access a bound volume, or for which no volume can be found or provisioned.
+/// Rejects nodes that cannot access a bound volume, or for which no volume can be found or
+/// provisioned.
 pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
     if pod.spec.claims.is_empty() {
         return None;
     }
-    plan(pod, info, cluster).err().map(|reasons| Rejection { plugin: NAME, reasons, resolvable: false, everywhere: false })
+    plan(pod, info, cluster).err().map(|reasons| Rejection {
+        plugin: NAME,
+        reasons,
+        resolvable: false,
+        everywhere: false,
+    })
 }
 
 /// Plans the pod's volume bindings on a node, or returns the reasons for rejecting the node.
 pub fn plan(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Result<Plan, Vec<String>> {
-    let claims = pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
+    let claims =
+        pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
     let (bound, mut others): (Vec<_>, Vec<_>) = claims.partition(|claim| claim.is_bound());
-    let mut reasons: BTreeSet<_> = bound.into_iter().filter_map(|claim| why_not_reached(claim, info, cluster)).collect();
+    let mut reasons: BTreeSet<_> =
+        bound.into_iter().filter_map(|claim| why_not_reached(claim, info, cluster)).collect();
     // Match the smallest claims first, so that they get the smallest volumes.
     others.sort_by_key(|claim| claim.size);
     let plan = match plan_unbound(&others, info, cluster) {
@@ -95,7 +106,11 @@ pub fn plan(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Result<Plan, Vec<S
             Plan::default()
         }
     };
-    if reasons.is_empty() { Ok(plan) } else { Err(reasons.into_iter().map(str::to_owned).collect()) }
+    if reasons.is_empty() {
+        Ok(plan)
+    } else {
+        Err(reasons.into_iter().map(str::to_owned).collect())
+    }
 }
 
 /// The reason why a node cannot use a claim's bound volume, if any.
@@ -108,15 +123,21 @@ fn why_not_reached(claim: &Claim, info: &NodeInfo, cluster: &Cluster) -> Option<
 }
 
 /// Matches unbound claims to existing PVs and plans provisioning for the rest.
-fn plan_unbound(claims: &[&Arc<Claim>], info: &NodeInfo, cluster: &Cluster) -> Result<Plan, &'static str> {
+fn plan_unbound(
+    claims: &[&Arc<Claim>],
+    info: &NodeInfo,
+    cluster: &Cluster,
+) -> Result<Plan, &'static str> {
     let mut plan = Plan::default();
-    let selected = |claim: &Claim| cluster.selected_node(claim).map(|selected| selected == info.name());
+    let selected =
+        |claim: &Claim| cluster.selected_node(claim).map(|selected| selected == info.name());
     if claims.iter().any(|claim| selected(claim) == Some(false)) {
         return Err(NONE_FREE);
     }
     let mut taken = BTreeSet::new();
     for claim in claims {
-        let found = if selected(claim).is_some() { None } else { find(claim, info, cluster, &taken) };
+        let found =
+            if selected(claim).is_some() { None } else { find(claim, info, cluster, &taken) };
         match found {
             Some(volume) => {
                 taken.insert(volume.metadata.name.clone());
@@ -131,10 +152,16 @@ fn plan_unbound(claims: &[&Arc<Claim>], info: &NodeInfo, cluster: &Cluster) -> R
     }
 }
 
-/// The smallest available PV that satisfies the claim and is accessible from the node. A PV that is pre-bound to the claim is the
-/// only candidate.
-fn find(claim: &Claim, info: &NodeInfo, cluster: &Cluster, taken: &BTreeSet<String>) -> Option<Arc<Volume>> {
-    let is_reached = |volume: &Volume| volume.is_reached_from(info.name(), &info.node.metadata.labels);
+/// The smallest available PV that satisfies the claim and is accessible from the node. A PV that is
+/// pre-bound to the claim is the only candidate.
+fn find(
+    claim: &Claim,
+    info: &NodeInfo,
+    cluster: &Cluster,
+    taken: &BTreeSet<String>,
+) -> Option<Arc<Volume>> {
+    let is_reached =
+        |volume: &Volume| volume.is_reached_from(info.name(), &info.node.metadata.labels);
     let mut best: Option<&Arc<Volume>> = None;
     for volume in cluster.volumes.values() {
         let own = volume.belongs_to(claim);
@@ -169,10 +196,18 @@ fn find(claim: &Claim, info: &NodeInfo, cluster: &Cluster, taken: &BTreeSet<Stri
 fn why_not_made(claim: &Claim, info: &NodeInfo, cluster: &Cluster) -> Option<&'static str> {
     let labels = &info.node.metadata.labels;
     let class = cluster.classes.get(&claim.class);
-    let class = class.filter(|class| !matches!(class.provisioner.as_str(), "" | NO_PROVISIONER) && class.allows(labels));
+    let class = class.filter(|class| {
+        !matches!(class.provisioner.as_str(), "" | NO_PROVISIONER) && class.allows(labels)
+    });
     let Some(class) = class else { return Some(NONE_FREE) };
-    let asks = cluster.drivers.get(&class.provisioner).is_some_and(|driver| driver.reports_capacity);
-    let has_room = || cluster.capacities.values().any(|capacity| capacity.has_capacity(&claim.class, claim.size, labels));
+    let asks =
+        cluster.drivers.get(&class.provisioner).is_some_and(|driver| driver.reports_capacity);
+    let has_room = || {
+        cluster
+            .capacities
+            .values()
+            .any(|capacity| capacity.has_capacity(&claim.class, claim.size, labels))
+    };
     (asks && !has_room()).then_some("node(s) did not have enough free storage")
 }
 
@@ -197,20 +232,34 @@ mod tests {
 
     fn claim(all: &mut Cluster, name: &str, class: &str, extra: &Value) {
         let bound = extra["volume"].as_str().unwrap_or_default();
-        let annotations = if bound.is_empty() { json!({}) } else { json!({"pv.kubernetes.io/bind-completed": "yes"}) };
+        let annotations = if bound.is_empty() {
+            json!({})
+        } else {
+            json!({"pv.kubernetes.io/bind-completed": "yes"})
+        };
         let owner = json!({"kind": "Pod", "name": "p", "uid": extra["owner"], "controller": true});
         let owners = if extra["owner"].is_null() { json!([]) } else { json!([owner]) };
         let claim = json!({
             "metadata": {
-                "name": name, "namespace": "n", "uid": name, "annotations": annotations, "ownerReferences": owners,
+                "name": name,
+                "namespace": "n",
+                "uid": name,
+                "annotations": annotations,
+                "ownerReferences": owners,
             },
             "spec": {
-                "storageClassName": class, "volumeName": bound, "resources": {"requests": {"storage": "1Gi"}},
+                "storageClassName": class,
+                "volumeName": bound,
+                "resources": {"requests": {"storage": "1Gi"}},
                 "accessModes": [extra["mode"].as_str().unwrap_or("ReadWriteOnce")],
-                "volumeAttributesClassName": extra["attributes"], "dataSourceRef": extra["source"],
+                "volumeAttributesClassName": extra["attributes"],
+                "dataSourceRef": extra["source"],
             },
         });
-        all.claims.insert(("n".into(), name.into()), serde_json::from_value::<super::Claim>(claim).unwrap().into());
+        all.claims.insert(
+            ("n".into(), name.into()),
+            serde_json::from_value::<super::Claim>(claim).unwrap().into(),
+        );
         all.touch();
     }
 
@@ -219,19 +268,26 @@ mod tests {
         let volume = json!({
             "metadata": {"name": name},
             "spec": {
-                "storageClassName": "local", "capacity": {"storage": size}, "accessModes": ["ReadWriteOnce"],
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [expression]}]}},
+                "storageClassName": "local",
+                "capacity": {"storage": size},
+                "accessModes": ["ReadWriteOnce"],
+                "nodeAffinity": {
+                    "required": {"nodeSelectorTerms": [{"matchExpressions": [expression]}]},
+                },
             },
             "status": {"phase": "Available"},
         });
-        all.volumes.insert(name.into(), serde_json::from_value::<super::Volume>(volume).unwrap().into());
+        all.volumes
+            .insert(name.into(), serde_json::from_value::<super::Volume>(volume).unwrap().into());
         all.touch();
     }
 
     /// Two nodes in two zones, with classes for static, delayed and immediate provisioning.
     fn storage() -> Cluster {
-        let mut all =
-            cluster([node("a", json!({}), json!({"labels": {ZONE: "a"}})), node("b", json!({}), json!({"labels": {ZONE: "b"}}))]);
+        let mut all = cluster([
+            node("a", json!({}), json!({"labels": {ZONE: "a"}})),
+            node("b", json!({}), json!({"labels": {ZONE: "b"}})),
+        ]);
         for (name, provisioner, mode, zones) in [
             ("local", "kubernetes.io/no-provisioner", "WaitForFirstConsumer", json!([])),
             (
@@ -243,26 +299,42 @@ mod tests {
             ("now", "example.org/disk", "Immediate", json!([])),
         ] {
             let class = json!({
-                "metadata": {"name": name}, "provisioner": provisioner, "volumeBindingMode": mode, "allowedTopologies": zones,
+                "metadata": {"name": name},
+                "provisioner": provisioner,
+                "volumeBindingMode": mode,
+                "allowedTopologies": zones,
             });
-            all.classes.insert(name.into(), serde_json::from_value::<crate::model::storage::StorageClass>(class).unwrap().into());
+            all.classes.insert(
+                name.into(),
+                serde_json::from_value::<crate::model::storage::StorageClass>(class)
+                    .unwrap()
+                    .into(),
+            );
         }
         all
     }
 
     fn decide(all: &Cluster, claims: &[&str]) -> Decision {
-        let volumes: Vec<Value> =
-            claims.iter().map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}})).collect();
-        Scheduler::default().decide(&pod("p", json!({}), json!({"volumes": volumes})), all, &mut |_, _| {})
+        let volumes: Vec<Value> = claims
+            .iter()
+            .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}))
+            .collect();
+        Scheduler::default().decide(
+            &pod("p", json!({}), json!({"volumes": volumes})),
+            all,
+            &mut |_, _| {},
+        )
     }
 
-    /// Asserts that the result starts with `wanted`. The result is the node, the PVs to bind and the claims to provision, or the
-    /// failure message.
+    /// Asserts that the result starts with `wanted`. The result is the node, the PVs to bind and
+    /// the claims to provision, or the failure message.
     fn check(all: &Cluster, claims: &[&str], wanted: &str) {
         let found = match decide(all, claims) {
             Decision::Node { name, volumes, .. } => {
-                let bound: Vec<&str> = volumes.bind.iter().map(|(_, volume)| volume.metadata.name.as_str()).collect();
-                let made: Vec<&str> = volumes.provision.iter().map(|claim| claim.metadata.name.as_str()).collect();
+                let bound: Vec<&str> =
+                    volumes.bind.iter().map(|(_, volume)| volume.metadata.name.as_str()).collect();
+                let made: Vec<&str> =
+                    volumes.provision.iter().map(|claim| claim.metadata.name.as_str()).collect();
                 format!("{name} {bound:?} {made:?}")
             }
             Decision::Refused(refused) => refused.message,
@@ -274,7 +346,11 @@ mod tests {
     fn pod_is_scheduled_where_its_volumes_exist_or_can_be_provisioned() {
         let mut all = storage();
         claim(&mut all, "c", "local", &json!({}));
-        check(&all, &["c"], "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.");
+        check(
+            &all,
+            &["c"],
+            "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.",
+        );
         volume(&mut all, "large", "a", "9Gi");
         volume(&mut all, "small", "b", "512Mi");
         check(&all, &["c"], "a [\"large\"] []");
@@ -282,7 +358,11 @@ mod tests {
         check(&all, &["c"], "a [\"fitting\"] []");
         claim(&mut all, "m", "made", &json!({}));
         check(&all, &["m"], "b [] [\"m\"]");
-        check(&all, &["m", "c"], "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.");
+        check(
+            &all,
+            &["m", "c"],
+            "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.",
+        );
         claim(&mut all, "c", "local", &json!({"volume": "small"}));
         check(&all, &["c"], "b [] []");
         claim(&mut all, "c", "local", &json!({"volume": "gone"}));
@@ -293,8 +373,17 @@ mod tests {
     fn claim_with_a_data_source_gets_no_available_volume() {
         let mut all = storage();
         volume(&mut all, "empty", "a", "9Gi");
-        claim(&mut all, "c", "local", &json!({"source": {"kind": "PersistentVolumeClaim", "name": "original"}}));
-        check(&all, &["c"], "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.");
+        claim(
+            &mut all,
+            "c",
+            "local",
+            &json!({"source": {"kind": "PersistentVolumeClaim", "name": "original"}}),
+        );
+        check(
+            &all,
+            &["c"],
+            "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.",
+        );
     }
 
     #[test]
@@ -316,8 +405,19 @@ mod tests {
         tell(json!({"storageClassName": "made", "capacity": "2Gi"}), none);
         tell(json!({"storageClassName": "made", "capacity": "1Mi", "nodeTopology": zone}), none);
         tell(json!({"storageClassName": "now", "capacity": "2Gi", "nodeTopology": zone}), none);
-        tell(json!({"storageClassName": "made", "capacity": "2Gi", "maximumVolumeSize": "1Mi", "nodeTopology": zone}), none);
-        tell(json!({"storageClassName": "made", "capacity": "2Gi", "nodeTopology": zone}), "b [] [\"m\"]");
+        tell(
+            json!({
+                "storageClassName": "made",
+                "capacity": "2Gi",
+                "maximumVolumeSize": "1Mi",
+                "nodeTopology": zone,
+            }),
+            none,
+        );
+        tell(
+            json!({"storageClassName": "made", "capacity": "2Gi", "nodeTopology": zone}),
+            "b [] [\"m\"]",
+        );
     }
 
     #[test]
@@ -325,7 +425,11 @@ mod tests {
         let mut all = storage();
         check(&all, &["c"], "0/2 nodes are available: persistentvolumeclaim \"c\" not found.");
         claim(&mut all, "c", "now", &json!({}));
-        check(&all, &["c"], "0/2 nodes are available: pod has unbound immediate PersistentVolumeClaims.");
+        check(
+            &all,
+            &["c"],
+            "0/2 nodes are available: pod has unbound immediate PersistentVolumeClaims.",
+        );
     }
 
     #[test]
@@ -334,9 +438,15 @@ mod tests {
         claim(&mut all, "c", "local", &json!({}));
         claim(&mut all, "d", "local", &json!({}));
         volume(&mut all, "only", "a", "1Gi");
-        let Decision::Node { volumes, .. } = decide(&all, &["c"]) else { panic!("there is a volume") };
+        let Decision::Node { volumes, .. } = decide(&all, &["c"]) else {
+            panic!("there is a volume")
+        };
         let promise = all.promise(&volumes.bind[0].1, &volumes.bind[0].0);
-        check(&all, &["d"], "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.");
+        check(
+            &all,
+            &["d"],
+            "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.",
+        );
         check(&all, &["c"], "a [\"only\"] []");
         all.take_back(&promise);
         check(&all, &["d"], "a [\"only\"] []");
@@ -345,8 +455,11 @@ mod tests {
     #[test]
     fn pods_sharing_a_claim_use_its_selected_node() {
         let mut all = storage();
-        let anywhere =
-            json!({"metadata": {"name": "made"}, "provisioner": "x.org/y", "volumeBindingMode": "WaitForFirstConsumer"});
+        let anywhere = json!({
+            "metadata": {"name": "made"},
+            "provisioner": "x.org/y",
+            "volumeBindingMode": "WaitForFirstConsumer",
+        });
         all.classes.insert("made".into(), Arc::new(serde_json::from_value(anywhere).unwrap()));
         claim(&mut all, "m", "made", &json!({}));
         let shared = Arc::clone(all.claim("n", "m").unwrap());
@@ -373,7 +486,11 @@ mod tests {
         let promised = Arc::clone(&all.volumes["promised"]);
         let owner = Arc::clone(all.claim("n", "c").unwrap());
         all.promise(&promised, &owner);
-        check(&all, &["c"], "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.");
+        check(
+            &all,
+            &["c"],
+            "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.",
+        );
     }
 
     #[test]
@@ -381,7 +498,11 @@ mod tests {
         let mut all = storage();
         volume(&mut all, "v", "a", "1Gi");
         claim(&mut all, "c", "local", &json!({"attributes": "fast"}));
-        check(&all, &["c"], "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.");
+        check(
+            &all,
+            &["c"],
+            "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind.",
+        );
     }
 
     #[test]
@@ -399,7 +520,10 @@ mod tests {
             };
             assert!(found.contains(wanted), "{found}");
         };
-        check(Value::Null, "waiting for ephemeral volume controller to create the persistentvolumeclaim \"p-v\"");
+        check(
+            Value::Null,
+            "waiting for ephemeral volume controller to create the persistentvolumeclaim \"p-v\"",
+        );
         check(json!("other"), "PVC n/p-v was not created for pod n/p (pod is not owner)");
         check(json!("p"), "b");
     }
@@ -410,10 +534,11 @@ mod tests {
         volume(&mut all, "v", "a", "1Gi");
         claim(&mut all, "c", "local", &json!({"volume": "v", "mode": "ReadWriteOncePod"}));
         check(&all, &["c"], "a [] []");
-        let other = json!({"volumes": [{"name": "c", "persistentVolumeClaim": {"claimName": "c"}}]});
+        let other =
+            json!({"volumes": [{"name": "c", "persistentVolumeClaim": {"claimName": "c"}}]});
         all.place(pod("other", json!({}), other), "a");
-        let words =
-            "2 node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod";
+        let words = "2 node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod \
+                     access mode already in-use by another pod";
         let Decision::Refused(refused) = decide(&all, &["c"]) else { panic!("the claim is taken") };
         assert!(refused.message.contains(words), "{}", refused.message);
     }

@@ -1,4 +1,5 @@
-//! `VolumeRestrictions`: rejects conflicting use of exclusive disks and of `ReadWriteOncePod` claims.
+//! `VolumeRestrictions`: rejects conflicting use of exclusive disks and of `ReadWriteOncePod`
+//! claims.
 
 use super::Rejection;
 use crate::{
@@ -10,7 +11,8 @@ use crate::{
 pub const NAME: &str = "VolumeRestrictions";
 
 fn conflicts(own: &Disk, other: &Disk) -> bool {
-    let near = own.monitors == other.monitors || own.monitors.iter().any(|monitor| other.monitors.contains(monitor));
+    let near = own.monitors == other.monitors
+        || own.monitors.iter().any(|monitor| other.monitors.contains(monitor));
     own.name == other.name && near && (own.exclusive || !(own.read_only && other.read_only))
 }
 
@@ -33,7 +35,9 @@ pub fn filter(pod: &Pod, info: &NodeInfo, _cluster: &Cluster) -> Option<Rejectio
 
 /// The pod's `ReadWriteOncePod` claims.
 pub fn exclusive_claims<'a>(pod: &'a Pod, cluster: &Cluster) -> Vec<&'a str> {
-    let exclusive = |name: &&str| cluster.claim(&pod.metadata.namespace, name).is_some_and(|claim| claim.is_for_one_pod());
+    let exclusive = |name: &&str| {
+        cluster.claim(&pod.metadata.namespace, name).is_some_and(|claim| claim.is_for_one_pod())
+    };
     pod.spec.claims.iter().map(String::as_str).filter(exclusive).collect()
 }
 
@@ -43,13 +47,14 @@ pub fn uses(claims: &[&str], namespace: &str, info: &NodeInfo) -> i64 {
         return 0;
     }
     let own = info.pods.iter().filter(|other| other.metadata.namespace == namespace);
-    let used = own.flat_map(|other| &other.spec.claims).filter(|name| claims.contains(&name.as_str()));
+    let used =
+        own.flat_map(|other| &other.spec.claims).filter(|name| claims.contains(&name.as_str()));
     i64::try_from(used.count()).unwrap_or(i64::MAX)
 }
 
 /// Rejects every node while another pod uses one of the `ReadWriteOncePod` claims.
 pub fn check(uses: i64) -> Option<Rejection> {
-    const REASON: &str =
-        "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod";
+    const REASON: &str = "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod \
+                          access mode already in-use by another pod";
     (uses > 0).then(|| Rejection::resolvable(NAME, REASON))
 }

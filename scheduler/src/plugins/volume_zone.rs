@@ -19,7 +19,8 @@ const LABELS: [(&str, &str); 4] = [
 
 /// PreFilter: rejects the pod if one of its claims references a PV that does not exist.
 pub fn before_filters(pod: &Pod, cluster: &Cluster) -> Option<Rejection> {
-    let claims = pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
+    let claims =
+        pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
     let mut volumes = claims.map(|claim| &claim.volume_name).filter(|name| !name.is_empty());
     let missing = volumes.find(|name| !cluster.volumes.contains_key(*name))?;
     Some(Rejection::unresolvable(NAME, format!("persistentvolume {missing:?} not found")))
@@ -31,7 +32,8 @@ pub fn filter(pod: &Pod, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection
     if pod.spec.claims.is_empty() || !LABELS.iter().any(|(label, _)| labels.contains_key(*label)) {
         return None;
     }
-    let claims = pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
+    let claims =
+        pod.spec.claims.iter().filter_map(|name| cluster.claim(&pod.metadata.namespace, name));
     for volume in claims.filter_map(|claim| cluster.volumes.get(&claim.volume_name)) {
         for (label, newer) in LABELS {
             let Some(value) = volume.metadata.labels.get(label) else { continue };

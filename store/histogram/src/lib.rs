@@ -1,8 +1,8 @@
 //! A small histogram that replaces the `base2histogram` crate.
 //!
-//! openraft uses it to record how many entries it sends at a time. On first use the original crate builds tables for sixteen
-//! precisions, 26 MB in every process, of which openraft reads only the smallest. This crate implements the API that openraft
-//! calls, with one precision: powers of two.
+//! openraft uses it to record how many entries it sends at a time. On first use the original crate
+//! builds tables for sixteen precisions, 26 MB in every process, of which openraft reads only the
+//! smallest. This crate implements the API that openraft calls, with one precision: powers of two.
 
 mod chart;
 mod percentiles;
@@ -15,7 +15,8 @@ pub use percentiles::PercentileStats;
 /// Number of buckets: one for zero and one per bit length.
 const BUCKETS: usize = u64::BITS as usize + 1;
 
-/// Sample counts in power-of-two buckets. `T` is the original crate's user data type and is unused here.
+/// Sample counts in power-of-two buckets. `T` is the original crate's user data type and is unused
+/// here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     seen: [u64; BUCKETS],

@@ -49,7 +49,11 @@ impl PercentileStats {
 
 impl fmt::Display for PercentileStats {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} seen; half below {}, 90 % below {}, 99 % below {}", self.samples, self.p50, self.p90, self.p99)
+        write!(
+            formatter,
+            "{} seen; half below {}, 90 % below {}, 99 % below {}",
+            self.samples, self.p50, self.p90, self.p99
+        )
     }
 }
 

@@ -39,7 +39,11 @@ pub fn draw(random: &mut StdRng, next: &mut Value, seen: &Seen) -> Call {
             success: vec![Step::Put(key, fresh()), Step::Put(other, fresh())],
             failure: vec![Step::Delete(key), Step::Get(other)],
         },
-        _ => Call { transaction: true, success: (0..KEYS).map(Step::Get).collect(), ..Call::default() },
+        _ => Call {
+            transaction: true,
+            success: (0..KEYS).map(Step::Get).collect(),
+            ..Call::default()
+        },
     }
 }
 
@@ -50,7 +54,9 @@ pub fn remember(seen: &mut Seen, call: &Call, answer: &Answer) {
         match (step, outcome) {
             (Step::Put(key, _), _) => drop(seen.insert(*key, answer.revision)),
             (Step::Delete(key), _) => drop(seen.remove(key)),
-            (Step::Get(key), Outcome::Got(found)) => drop(seen.insert(*key, found.map_or(0, |entry| entry.modified))),
+            (Step::Get(key), Outcome::Got(found)) => {
+                drop(seen.insert(*key, found.map_or(0, |entry| entry.modified)))
+            }
             _ => {}
         }
     }

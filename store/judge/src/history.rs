@@ -32,8 +32,8 @@ pub enum Step {
     Get(Key),
 }
 
-/// A request in transaction form: comparisons of mod revisions (0 for a missing key), with a success and a failure branch. A
-/// single put, get or delete has no comparisons.
+/// A request in transaction form: comparisons of mod revisions (0 for a missing key), with a
+/// success and a failure branch. A single put, get or delete has no comparisons.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Call {
     /// Whether the request is sent as a `Txn`.
@@ -72,8 +72,8 @@ pub struct Operation {
     pub call: Call,
     /// Logical time of the invocation.
     pub begin: u64,
-    /// Logical time of completion, and the response. If `None`, the request may have taken effect at any time after `begin`, or
-    /// never.
+    /// Logical time of completion, and the response. If `None`, the request may have taken effect
+    /// at any time after `begin`, or never.
     pub end: Option<(u64, Answer)>,
 }
 

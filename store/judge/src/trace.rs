@@ -1,4 +1,5 @@
-//! A timestamped event log of a run. In the simulation, the same seed produces the same trace, byte for byte.
+//! A timestamped event log of a run. In the simulation, the same seed produces the same trace, byte
+//! for byte.
 
 use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,7 +23,8 @@ impl Trace {
 
     /// Milliseconds since the start of the run.
     pub fn now_ms(&self) -> u64 {
-        let passed = |begun: Instant| u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let passed =
+            |begun: Instant| u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.begun.map_or_else(|| self.now_ms.load(Ordering::SeqCst), passed)
     }
 

@@ -1,7 +1,9 @@
 //! Converts the requests and responses of a history to and from etcd's messages.
 
 use bytes::Bytes;
-use kontiki_proto::etcdserverpb::{self as pb, compare, request_op::Request, response_op::Response};
+use kontiki_proto::etcdserverpb::{
+    self as pb, compare, request_op::Request, response_op::Response,
+};
 use kontiki_proto::mvccpb::{KeyValue, event::EventType};
 
 use crate::check::watch::{Event, Message};
@@ -23,7 +25,12 @@ pub fn value(value: Value) -> Bytes {
 /// Converts a stored key-value pair; `None` if the value is not a number.
 pub fn to_entry(kv: &KeyValue) -> Option<Entry> {
     let value = std::str::from_utf8(&kv.value).ok()?.parse().ok()?;
-    Some(Entry { value, created: kv.create_revision, modified: kv.mod_revision, version: kv.version })
+    Some(Entry {
+        value,
+        created: kv.create_revision,
+        modified: kv.mod_revision,
+        version: kv.version,
+    })
 }
 
 /// Converts a call to an etcd request.
@@ -36,14 +43,23 @@ pub fn to_request(call: &Call) -> Request {
 
 /// Converts an etcd response to the `Answer` that the history records.
 pub fn answer(response: Response) -> Answer {
-    let revision = |header: &Option<pb::ResponseHeader>| header.as_ref().map_or(0, |header| header.revision);
+    let revision =
+        |header: &Option<pb::ResponseHeader>| header.as_ref().map_or(0, |header| header.revision);
     let revision = match response {
         Response::ResponsePut(ref answer) => revision(&answer.header),
         Response::ResponseRange(ref answer) => revision(&answer.header),
         Response::ResponseDeleteRange(ref answer) => revision(&answer.header),
         Response::ResponseTxn(answer) => {
-            let outcomes = answer.responses.into_iter().filter_map(|response| outcome(response.response?)).collect();
-            return Answer { revision: revision(&answer.header), succeeded: answer.succeeded, outcomes };
+            let outcomes = answer
+                .responses
+                .into_iter()
+                .filter_map(|response| outcome(response.response?))
+                .collect();
+            return Answer {
+                revision: revision(&answer.header),
+                succeeded: answer.succeeded,
+                outcomes,
+            };
         }
     };
     Answer { revision, succeeded: true, outcomes: outcome(response).into_iter().collect() }
@@ -57,7 +73,9 @@ fn transaction(call: &Call) -> pb::TxnRequest {
         target_union: Some(compare::TargetUnion::ModRevision(*revision)),
         ..Default::default()
     };
-    let branch = |steps: &[Step]| steps.iter().map(|step| pb::RequestOp { request: Some(request(step)) }).collect();
+    let branch = |steps: &[Step]| {
+        steps.iter().map(|step| pb::RequestOp { request: Some(request(step)) }).collect()
+    };
     pb::TxnRequest {
         compare: call.compares.iter().map(condition).collect(),
         success: branch(&call.success),
@@ -67,9 +85,18 @@ fn transaction(call: &Call) -> pb::TxnRequest {
 
 fn request(step: &Step) -> Request {
     match step {
-        Step::Put(to, new) => Request::RequestPut(pb::PutRequest { key: key(*to), value: value(*new), ..Default::default() }),
-        Step::Delete(of) => Request::RequestDeleteRange(pb::DeleteRangeRequest { key: key(*of), ..Default::default() }),
-        Step::Get(of) => Request::RequestRange(pb::RangeRequest { key: key(*of), ..Default::default() }),
+        Step::Put(to, new) => Request::RequestPut(pb::PutRequest {
+            key: key(*to),
+            value: value(*new),
+            ..Default::default()
+        }),
+        Step::Delete(of) => Request::RequestDeleteRange(pb::DeleteRangeRequest {
+            key: key(*of),
+            ..Default::default()
+        }),
+        Step::Get(of) => {
+            Request::RequestRange(pb::RangeRequest { key: key(*of), ..Default::default() })
+        }
     }
 }
 
@@ -77,7 +104,9 @@ fn outcome(response: Response) -> Option<Outcome> {
     match response {
         Response::ResponsePut(_) => Some(Outcome::Put),
         Response::ResponseDeleteRange(answer) => Some(Outcome::Deleted(answer.deleted)),
-        Response::ResponseRange(answer) => Some(Outcome::Got(answer.kvs.first().and_then(to_entry))),
+        Response::ResponseRange(answer) => {
+            Some(Outcome::Got(answer.kvs.first().and_then(to_entry)))
+        }
         Response::ResponseTxn(_) => None,
     }
 }

@@ -21,7 +21,9 @@ impl Auth {
             Change::UserDelete(request) => self.user_delete(&request.name).map(|()| true),
             Change::UserChangePassword(request) => self.change_password(request).map(|()| true),
             Change::UserGrantRole(request) => self.grant_role(&request.user, &request.role),
-            Change::UserRevokeRole(request) => self.revoke_role(&request.name, &request.role).map(|()| true),
+            Change::UserRevokeRole(request) => {
+                self.revoke_role(&request.name, &request.role).map(|()| true)
+            }
             Change::RoleAdd(request) => self.role_add(&request.name).map(|()| true),
             Change::RoleDelete(request) => self.role_delete(&request.role).map(|()| true),
             Change::RoleGrant(request) => self.grant(request).map(|()| true),
@@ -50,7 +52,8 @@ impl Auth {
             return Err(Error::UserAlreadyExist);
         }
         let no_password = request.options.is_some_and(|options| options.no_password);
-        let user = User { password: request.hashed_password.clone(), no_password, ..User::default() };
+        let user =
+            User { password: request.hashed_password.clone(), no_password, ..User::default() };
         self.users.insert(request.name.clone(), user);
         Ok(())
     }
@@ -62,7 +65,10 @@ impl Auth {
         self.users.remove(name).map(drop).ok_or(Error::UserNotFound)
     }
 
-    fn change_password(&mut self, request: &pb::AuthUserChangePasswordRequest) -> Result<(), Error> {
+    fn change_password(
+        &mut self,
+        request: &pb::AuthUserChangePasswordRequest,
+    ) -> Result<(), Error> {
         let user = self.users.get_mut(&request.name).ok_or(Error::UserNotFound)?;
         request.hashed_password.clone_into(&mut user.password);
         Ok(())
@@ -115,7 +121,9 @@ impl Auth {
         let permissions = self.roles.get_mut(&request.name).ok_or(Error::RoleNotFound)?;
         permissions.retain(|held| !same(held, &permission.key, &permission.range_end));
         permissions.push(permission.clone());
-        permissions.sort_by(|left, right| (&left.key, &left.range_end).cmp(&(&right.key, &right.range_end)));
+        permissions.sort_by(|left, right| {
+            (&left.key, &left.range_end).cmp(&(&right.key, &right.range_end))
+        });
         Ok(())
     }
 
@@ -137,7 +145,11 @@ mod tests {
     use super::*;
 
     fn user_add(name: &str) -> Change {
-        Change::UserAdd(pb::AuthUserAddRequest { name: name.into(), hashed_password: "h".into(), ..Default::default() })
+        Change::UserAdd(pb::AuthUserAddRequest {
+            name: name.into(),
+            hashed_password: "h".into(),
+            ..Default::default()
+        })
     }
 
     fn grant_role(user: &str, role: &str) -> Change {
@@ -151,7 +163,10 @@ mod tests {
     fn check(auth: &mut Auth, change: &Change, expected: Result<(), Error>) {
         let before = auth.clone();
         assert_eq!(auth.change(&Caller::Trusted, change), expected, "{change:?}");
-        assert!(expected.is_ok() || before == *auth, "a rejected change leaves the state unmodified");
+        assert!(
+            expected.is_ok() || before == *auth,
+            "a rejected change leaves the state unmodified"
+        );
     }
 
     #[test]
@@ -172,7 +187,10 @@ mod tests {
         check(&mut auth, &enable, Ok(()));
         let drop_root = Change::UserDelete(pb::AuthUserDeleteRequest { name: ROOT.into() });
         check(&mut auth, &drop_root, Err(Error::InvalidAuthManagement));
-        let revoke = Change::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name: ROOT.into(), role: ROOT.into() });
+        let revoke = Change::UserRevokeRole(pb::AuthUserRevokeRoleRequest {
+            name: ROOT.into(),
+            role: ROOT.into(),
+        });
         check(&mut auth, &revoke, Err(Error::InvalidAuthManagement));
         check(&mut auth, &grant_role(ROOT, "r"), Ok(()));
         let gone = Change::RoleDelete(pb::AuthRoleDeleteRequest { role: "r".into() });
@@ -186,8 +204,12 @@ mod tests {
         let mut auth = Auth::default();
         check(&mut auth, &role_add("r"), Ok(()));
         let grant = |key: &'static str, end: &'static str, kind| {
-            let perm = authpb::Permission { perm_type: kind, key: key.into(), range_end: end.into() };
-            Change::RoleGrant(pb::AuthRoleGrantPermissionRequest { name: "r".into(), perm: Some(perm) })
+            let perm =
+                authpb::Permission { perm_type: kind, key: key.into(), range_end: end.into() };
+            Change::RoleGrant(pb::AuthRoleGrantPermissionRequest {
+                name: "r".into(),
+                perm: Some(perm),
+            })
         };
         check(&mut auth, &grant("b", "c", 0), Ok(()));
         check(&mut auth, &grant("a", "", 1), Ok(()));
@@ -197,7 +219,11 @@ mod tests {
         let kinds: Vec<_> = auth.roles["r"].iter().map(|permission| permission.perm_type).collect();
         assert_eq!(kinds, [1, 2]);
         let revoke = |key: &'static str| {
-            let request = pb::AuthRoleRevokePermissionRequest { role: "r".into(), key: key.into(), range_end: "".into() };
+            let request = pb::AuthRoleRevokePermissionRequest {
+                role: "r".into(),
+                key: key.into(),
+                range_end: "".into(),
+            };
             Change::RoleRevoke(request)
         };
         check(&mut auth, &revoke("a"), Ok(()));
@@ -207,11 +233,17 @@ mod tests {
     #[test]
     fn changes_require_root_once_auth_is_enabled() {
         let mut auth = Auth::default();
-        for change in [user_add(ROOT), grant_role(ROOT, ROOT), user_add("u"), Change::Enable(Default::default())] {
+        for change in [
+            user_add(ROOT),
+            grant_role(ROOT, ROOT),
+            user_add("u"),
+            Change::Enable(Default::default()),
+        ] {
             check(&mut auth, &change, Ok(()));
         }
         let revision = auth.revision;
-        let user = |name: &str, revision| Caller::User { name: name.into(), revision: Some(revision) };
+        let user =
+            |name: &str, revision| Caller::User { name: name.into(), revision: Some(revision) };
         assert_eq!(auth.change(&Caller::Anonymous, &role_add("r")), Err(Error::UserEmpty));
         assert_eq!(auth.change(&user("u", revision), &role_add("r")), Err(Error::PermissionDenied));
         assert_eq!(auth.change(&user("x", revision), &role_add("r")), Err(Error::UserNotFound));

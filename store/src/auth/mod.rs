@@ -1,8 +1,9 @@
 //! etcd's users, roles and permissions, as a value that changes only through the Raft log.
 //!
-//! Takes changes and requests together with the calling user, and returns the next value or etcd's error. Passwords are hashed
-//! before they reach the log.
-//! Invariant: while authentication is enabled, a user `root` exists with the role `root`, which permits everything.
+//! Takes changes and requests together with the calling user, and returns the next value or etcd's
+//! error. Passwords are hashed before they reach the log.
+//! Invariant: while authentication is enabled, a user `root` exists with the role `root`, which
+//! permits everything.
 
 mod change;
 pub mod permissions;
@@ -36,14 +37,15 @@ pub enum Caller {
     User {
         /// The user name.
         name: Arc<str>,
-        /// The auth revision at which the user's JWT was issued; `None` for a client certificate or a simple token.
+        /// The auth revision at which the user's JWT was issued; `None` for a client certificate or
+        /// a simple token.
         revision: Option<u64>,
     },
 }
 
 impl Caller {
-    /// The caller without its token's auth revision. The revision is checked only for key access; otherwise user and lease
-    /// management would be rejected after every auth change.
+    /// The caller without its token's auth revision. The revision is checked only for key access;
+    /// otherwise user and lease management would be rejected after every auth change.
     #[must_use]
     pub fn by_name(&self) -> Self {
         match self {
@@ -129,7 +131,11 @@ impl Auth {
             enabled: stored.enabled,
             revision: stored.revision,
             users: stored.users.into_iter().map(user).collect(),
-            roles: stored.roles.into_iter().map(|role| (text(&role.name), role.key_permission)).collect(),
+            roles: stored
+                .roles
+                .into_iter()
+                .map(|role| (text(&role.name), role.key_permission))
+                .collect(),
         }
     }
 

@@ -16,7 +16,8 @@ pub struct Interval {
 }
 
 impl Interval {
-    /// Follows etcd's convention: an empty `range_end` means a single key, and `\0` means no upper bound.
+    /// Follows etcd's convention: an empty `range_end` means a single key, and `\0` means no upper
+    /// bound.
     #[must_use]
     pub fn new(key: &Bytes, range_end: &Bytes) -> Self {
         let end = match range_end.as_ref() {
@@ -60,7 +61,13 @@ enum Access {
 }
 
 impl Auth {
-    fn keys(&self, user: Option<&User>, access: Access, key: &Bytes, range_end: &Bytes) -> Result<(), Error> {
+    fn keys(
+        &self,
+        user: Option<&User>,
+        access: Access,
+        key: &Bytes,
+        range_end: &Bytes,
+    ) -> Result<(), Error> {
         let Some(user) = user.filter(|user| !user.roles.contains(ROOT)) else {
             return Ok(());
         };
@@ -70,9 +77,15 @@ impl Auth {
             Ok(Type::Readwrite) => true,
             Err(_) => false,
         };
-        let held = user.roles.iter().filter_map(|role| self.roles.get(role)).flatten().filter(allows);
-        let granted = held.map(|permission| Interval::new(&permission.key, &permission.range_end)).collect();
-        if covered(granted, &Interval::new(key, range_end)) { Ok(()) } else { Err(Error::PermissionDenied) }
+        let held =
+            user.roles.iter().filter_map(|role| self.roles.get(role)).flatten().filter(allows);
+        let granted =
+            held.map(|permission| Interval::new(&permission.key, &permission.range_end)).collect();
+        if covered(granted, &Interval::new(key, range_end)) {
+            Ok(())
+        } else {
+            Err(Error::PermissionDenied)
+        }
     }
 
     /// Whether a caller may read keys.
@@ -107,7 +120,9 @@ impl Auth {
         }
         for operation in request.success.iter().chain(&request.failure) {
             match &operation.request {
-                Some(Request::RequestRange(nested)) => self.read(caller, &nested.key, &nested.range_end)?,
+                Some(Request::RequestRange(nested)) => {
+                    self.read(caller, &nested.key, &nested.range_end)?
+                }
                 Some(Request::RequestPut(nested)) => self.put(caller, nested)?,
                 Some(Request::RequestDeleteRange(nested)) => self.delete(caller, nested)?,
                 Some(Request::RequestTxn(nested)) => self.txn(caller, nested)?,
@@ -124,14 +139,16 @@ mod tests {
 
     fn auth(permissions: &[(Type, &'static str, &'static str)]) -> Auth {
         let mut auth = Auth { enabled: true, ..Auth::default() };
-        let permission = |(kind, key, end): &(Type, &'static str, &'static str)| authpb::Permission {
-            perm_type: *kind as i32,
-            key: (*key).into(),
-            range_end: (*end).into(),
-        };
+        let permission =
+            |(kind, key, end): &(Type, &'static str, &'static str)| authpb::Permission {
+                perm_type: *kind as i32,
+                key: (*key).into(),
+                range_end: (*end).into(),
+            };
         auth.roles.insert("r".into(), permissions.iter().map(permission).collect());
         auth.users.insert("u".into(), User { roles: ["r".to_owned()].into(), ..User::default() });
-        auth.users.insert("root".into(), User { roles: [ROOT.to_owned()].into(), ..User::default() });
+        auth.users
+            .insert("root".into(), User { roles: [ROOT.to_owned()].into(), ..User::default() });
         auth
     }
 
@@ -141,7 +158,10 @@ mod tests {
 
     #[test]
     fn read_requires_permissions_covering_the_whole_key_range() {
-        let check = |permissions: &[(Type, &'static str, &'static str)], key: &'static str, end: &'static str, allowed: bool| {
+        let check = |permissions: &[(Type, &'static str, &'static str)],
+                     key: &'static str,
+                     end: &'static str,
+                     allowed: bool| {
             let result = auth(permissions).read(&caller("u"), &key.into(), &end.into());
             assert_eq!(result.is_ok(), allowed, "{permissions:?} for {key}..{end}");
         };
@@ -165,8 +185,14 @@ mod tests {
         let old = Caller::User { name: ROOT.into(), revision: Some(0) };
         assert_eq!((read(&old), auth.admin(&old.by_name())), (Err(Error::AuthOldRevision), Ok(())));
         let stranger = caller("nobody");
-        assert_eq!((read(&stranger), auth.admin(&stranger)), (Err(Error::PermissionDenied), Err(Error::UserNotFound)));
-        assert_eq!((auth.is_known(&old), auth.is_known(&Caller::Anonymous)), (Ok(()), Err(Error::UserEmpty)));
+        assert_eq!(
+            (read(&stranger), auth.admin(&stranger)),
+            (Err(Error::PermissionDenied), Err(Error::UserNotFound))
+        );
+        assert_eq!(
+            (auth.is_known(&old), auth.is_known(&Caller::Anonymous)),
+            (Ok(()), Err(Error::UserEmpty))
+        );
     }
 
     #[test]
@@ -174,7 +200,11 @@ mod tests {
         let auth = auth(&[(Type::Read, "a", ""), (Type::Write, "b", "")]);
         let operation = |request| pb::RequestOp { request: Some(request) };
         let put = |key: &'static str, prev_kv| {
-            operation(Request::RequestPut(pb::PutRequest { key: key.into(), prev_kv, ..Default::default() }))
+            operation(Request::RequestPut(pb::PutRequest {
+                key: key.into(),
+                prev_kv,
+                ..Default::default()
+            }))
         };
         let check = |failure: pb::RequestOp, allowed: bool| {
             let request = pb::TxnRequest { failure: vec![failure], ..Default::default() };
@@ -184,14 +214,29 @@ mod tests {
         check(put("b", false), true);
         check(put("b", true), false);
         check(put("a", false), false);
-        check(operation(Request::RequestRange(pb::RangeRequest { key: "a".into(), ..Default::default() })), true);
-        check(operation(Request::RequestRange(pb::RangeRequest { key: "b".into(), ..Default::default() })), false);
+        check(
+            operation(Request::RequestRange(pb::RangeRequest {
+                key: "a".into(),
+                ..Default::default()
+            })),
+            true,
+        );
+        check(
+            operation(Request::RequestRange(pb::RangeRequest {
+                key: "b".into(),
+                ..Default::default()
+            })),
+            false,
+        );
     }
 
     #[test]
     fn unknown_permission_type_grants_no_access() {
         let mut auth = auth(&[]);
-        auth.roles.insert("r".into(), vec![authpb::Permission { perm_type: 3, key: "a".into(), range_end: "".into() }]);
+        auth.roles.insert(
+            "r".into(),
+            vec![authpb::Permission { perm_type: 3, key: "a".into(), range_end: "".into() }],
+        );
         assert_eq!(auth.read(&caller("u"), &"a".into(), &"".into()), Err(Error::PermissionDenied));
         assert_eq!(auth.write(&caller("u"), &"a".into()), Err(Error::PermissionDenied));
     }

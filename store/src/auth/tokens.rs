@@ -1,5 +1,5 @@
-//! Authentication tokens, issued after a password check. Simple tokens are stored by every member; JWTs are stateless and
-//! verified by signature.
+//! Authentication tokens, issued after a password check. Simple tokens are stored by every member;
+//! JWTs are stateless and verified by signature.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -57,7 +57,8 @@ pub enum TokenError {
 }
 
 impl Tokens {
-    /// Reads etcd's `--auth-token`: `simple`, or `jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=10m`.
+    /// Reads etcd's `--auth-token`: `simple`, or
+    /// `jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=10m`.
     pub fn new(option: &str, simple_ttl: Duration) -> Result<Self, TokenError> {
         let mut parts = option.split(',');
         match parts.next().unwrap_or_default() {
@@ -68,10 +69,17 @@ impl Tokens {
     }
 
     /// Issues a token. A simple token is valid only after it has been replicated to the members.
-    pub fn make(&self, user: &str, revision: u64, index: u64, now_unix: u64) -> Result<String, Error> {
+    pub fn make(
+        &self,
+        user: &str,
+        revision: u64,
+        index: u64,
+        now_unix: u64,
+    ) -> Result<String, Error> {
         match self {
             Self::Simple(_) => {
-                let letters: String = rand::rng().sample_iter(Alphabetic).take(LETTERS).map(char::from).collect();
+                let letters: String =
+                    rand::rng().sample_iter(Alphabetic).take(LETTERS).map(char::from).collect();
                 Ok(format!("{letters}.{index}"))
             }
             Self::Jwt(jwt) => jwt.make(user, revision, now_unix),
@@ -94,11 +102,15 @@ impl Tokens {
     /// Invalidates the simple tokens of `user`, or of all users if `None`.
     pub fn forget(&self, user: Option<&str>) {
         if let Self::Simple(simple) = self {
-            simple.known.lock().retain(|_, (name, _)| user.is_some_and(|user| name.as_ref() != user));
+            simple
+                .known
+                .lock()
+                .retain(|_, (name, _)| user.is_some_and(|user| name.as_ref() != user));
         }
     }
 
-    /// Verifies a token and returns its user. A simple token carries no auth revision, so the current permissions apply.
+    /// Verifies a token and returns its user. A simple token carries no auth revision, so the
+    /// current permissions apply.
     pub fn read(&self, token: &str, now: Instant) -> Result<Caller, Error> {
         match self {
             Self::Simple(simple) => simple.read(token, now),
@@ -106,8 +118,9 @@ impl Tokens {
         }
     }
 
-    /// Whether a token may have been issued by a member that has applied more of the log than the local member, which still has
-    /// auth disabled. `applied` and `revision` are the local member's applied index and auth revision.
+    /// Whether a token may have been issued by a member that has applied more of the log than the
+    /// local member, which still has auth disabled. `applied` and `revision` are the local member's
+    /// applied index and auth revision.
     #[must_use]
     pub fn is_ahead(&self, token: &str, applied: u64, revision: u64) -> bool {
         match self {
@@ -115,9 +128,14 @@ impl Tokens {
                 let index = token.rsplit_once('.').and_then(|(_, index)| index.parse::<u64>().ok());
                 index.is_some_and(|index| index > applied)
             }
-            // Enabling auth does not advance the auth revision, so a token with the local revision may also come from a member
-            // that is ahead. Disabling auth does advance it.
-            Self::Jwt(jwt) => matches!(jwt.read(token), Ok(Caller::User { revision: Some(made), .. }) if made >= revision),
+            // Enabling auth does not advance the auth revision, so a token with the local revision
+            // may also come from a member that is ahead. Disabling auth does advance it.
+            Self::Jwt(jwt) => {
+                matches!(
+                    jwt.read(token),
+                    Ok(Caller::User { revision: Some(made), .. }) if made >= revision,
+                )
+            }
         }
     }
 }
@@ -135,7 +153,8 @@ impl Simple {
             known.retain(|_, (_, until)| *until > now);
         }
         if known.len() >= TOKENS_MAX
-            && let Some(oldest) = known.iter().min_by_key(|(_, (_, until))| *until).map(|(token, _)| token.clone())
+            && let Some(oldest) =
+                known.iter().min_by_key(|(_, (_, until))| *until).map(|(token, _)| token.clone())
         {
             known.remove(&oldest);
         }
@@ -176,15 +195,19 @@ impl Jwt {
     fn new<'a>(options: impl Iterator<Item = &'a str>) -> Result<Self, TokenError> {
         let mut values: HashMap<&str, &str> = HashMap::new();
         for option in options {
-            let (key, value) =
-                option.split_once('=').ok_or_else(|| TokenError::Option(format!("{option:?} is not of the form KEY=VALUE")))?;
+            let (key, value) = option.split_once('=').ok_or_else(|| {
+                TokenError::Option(format!("{option:?} is not of the form KEY=VALUE"))
+            })?;
             values.insert(key, value);
         }
         let missing = |what: &str| TokenError::Option(format!("{what} is missing"));
         let method = values.get("sign-method").ok_or_else(|| missing("sign-method"))?;
-        let algorithm: Algorithm = method.parse().map_err(|_| TokenError::Option(format!("unknown sign-method {method:?}")))?;
+        let algorithm: Algorithm = method
+            .parse()
+            .map_err(|_| TokenError::Option(format!("unknown sign-method {method:?}")))?;
         let ttl = values.get("ttl").map_or(Ok(Duration::from_secs(300)), |ttl| {
-            crate::duration::parse(ttl).ok_or_else(|| TokenError::Option(format!("ttl {ttl:?} is not a valid duration")))
+            crate::duration::parse(ttl)
+                .ok_or_else(|| TokenError::Option(format!("ttl {ttl:?} is not a valid duration")))
         })?;
         let private = values.get("priv-key").copied().filter(|path| !path.is_empty());
         let public = values.get("pub-key").copied().filter(|path| !path.is_empty());
@@ -193,7 +216,10 @@ impl Jwt {
             let path = private.ok_or_else(|| missing("priv-key"))?;
             let secret = read(path)?;
             if secret.is_empty() {
-                return Err(TokenError::Key { path: path.to_owned(), reason: "the file is empty".to_owned() });
+                return Err(TokenError::Key {
+                    path: path.to_owned(),
+                    reason: "the file is empty".to_owned(),
+                });
             }
             let sign = EncodingKey::from_secret(&secret);
             let verify = DecodingKey::from_secret(&secret);
@@ -206,21 +232,25 @@ impl Jwt {
             (None, None) => return Err(missing("priv-key or pub-key")),
         };
         if let Some((sign, path)) = sign.as_ref().zip(private) {
-            try_out(algorithm, sign, &verify).map_err(|reason| TokenError::Key { path: path.to_owned(), reason })?;
+            try_out(algorithm, sign, &verify)
+                .map_err(|reason| TokenError::Key { path: path.to_owned(), reason })?;
         }
         Ok(Self { algorithm, sign, verify, ttl })
     }
 
     fn make(&self, username: &str, revision: u64, now_unix: u64) -> Result<String, Error> {
         let sign = self.sign.as_ref().ok_or(Error::AuthFailed)?;
-        let claims = Claims { username: username.to_owned(), revision, exp: now_unix + self.ttl.as_secs() };
-        jsonwebtoken::encode(&Header::new(self.algorithm), &claims, sign).map_err(|_| Error::AuthFailed)
+        let claims =
+            Claims { username: username.to_owned(), revision, exp: now_unix + self.ttl.as_secs() };
+        jsonwebtoken::encode(&Header::new(self.algorithm), &claims, sign)
+            .map_err(|_| Error::AuthFailed)
     }
 
     fn read(&self, token: &str) -> Result<Caller, Error> {
         let mut validation = Validation::new(self.algorithm);
         validation.leeway = 0;
-        let data = jsonwebtoken::decode::<Claims>(token, &self.verify, &validation).map_err(|_| Error::InvalidAuthToken)?;
+        let data = jsonwebtoken::decode::<Claims>(token, &self.verify, &validation)
+            .map_err(|_| Error::InvalidAuthToken)?;
         Ok(Caller::User { name: data.claims.username.into(), revision: Some(data.claims.revision) })
     }
 }
@@ -230,7 +260,8 @@ fn is_symmetric(algorithm: Algorithm) -> bool {
 }
 
 fn read(path: &str) -> Result<Vec<u8>, TokenError> {
-    std::fs::read(Path::new(path)).map_err(|error| TokenError::Key { path: path.to_owned(), reason: error.to_string() })
+    std::fs::read(Path::new(path))
+        .map_err(|error| TokenError::Key { path: path.to_owned(), reason: error.to_string() })
 }
 
 fn signing_key(algorithm: Algorithm, path: &str) -> Result<EncodingKey, TokenError> {
@@ -256,7 +287,8 @@ fn verifying_key(algorithm: Algorithm, path: &str) -> Result<DecodingKey, TokenE
 /// Derives the verification key from a private key.
 fn public_half(algorithm: Algorithm, path: &str) -> Result<DecodingKey, TokenError> {
     let unusable = |reason: String| TokenError::Key { path: path.to_owned(), reason };
-    let private = PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|error| unusable(error.to_string()))?;
+    let private =
+        PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|error| unusable(error.to_string()))?;
     let secret = private.secret_der();
     let on_curve = |curve: &'static signature::EcdsaSigningAlgorithm| {
         let pair = EcdsaKeyPair::from_pkcs8(curve, secret, &SystemRandom::new());
@@ -265,9 +297,8 @@ fn public_half(algorithm: Algorithm, path: &str) -> Result<DecodingKey, TokenErr
     let key = match algorithm {
         Algorithm::ES256 => on_curve(&signature::ECDSA_P256_SHA256_FIXED_SIGNING),
         Algorithm::ES384 => on_curve(&signature::ECDSA_P384_SHA384_FIXED_SIGNING),
-        Algorithm::EdDSA => {
-            Ed25519KeyPair::from_pkcs8_maybe_unchecked(secret).map(|pair| DecodingKey::from_ed_der(pair.public_key().as_ref()))
-        }
+        Algorithm::EdDSA => Ed25519KeyPair::from_pkcs8_maybe_unchecked(secret)
+            .map(|pair| DecodingKey::from_ed_der(pair.public_key().as_ref())),
         _ => {
             let pair = RsaKeyPair::from_pkcs8(secret).or_else(|_| RsaKeyPair::from_der(secret));
             pair.map(|pair| DecodingKey::from_rsa_der(pair.public_key().as_ref()))
@@ -278,8 +309,10 @@ fn public_half(algorithm: Algorithm, path: &str) -> Result<DecodingKey, TokenErr
 
 /// Checks that the keys form a pair. Otherwise a member would reject every token that it issues.
 fn try_out(algorithm: Algorithm, sign: &EncodingKey, verify: &DecodingKey) -> Result<(), String> {
-    let signed = jsonwebtoken::crypto::sign(b"", sign, algorithm).map_err(|error| error.to_string())?;
-    let is_pair = jsonwebtoken::crypto::verify(&signed, b"", verify, algorithm).map_err(|error| error.to_string())?;
+    let signed =
+        jsonwebtoken::crypto::sign(b"", sign, algorithm).map_err(|error| error.to_string())?;
+    let is_pair = jsonwebtoken::crypto::verify(&signed, b"", verify, algorithm)
+        .map_err(|error| error.to_string())?;
     if is_pair { Ok(()) } else { Err("public and private keys don't match".to_owned()) }
 }
 
@@ -296,8 +329,16 @@ mod tests {
         let now = Instant::now();
         let token = tokens.make("u", 1, 7, 0).unwrap();
         assert!(token.ends_with(".7"));
-        assert!(tokens.is_ahead(&token, 6, 1) && !tokens.is_ahead(&token, 7, 1) && !tokens.is_ahead("letters", 0, 1));
-        assert_eq!(tokens.read(&token, now), Err(Error::InvalidAuthToken), "the token is not registered");
+        assert!(
+            tokens.is_ahead(&token, 6, 1)
+                && !tokens.is_ahead(&token, 7, 1)
+                && !tokens.is_ahead("letters", 0, 1)
+        );
+        assert_eq!(
+            tokens.read(&token, now),
+            Err(Error::InvalidAuthToken),
+            "the token is not registered"
+        );
         tokens.remember("u", &token, now);
         let user = Caller::User { name: "u".into(), revision: None };
         assert_eq!(tokens.read(&token, now + TTL / 2), Ok(user.clone()));
@@ -313,13 +354,22 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("key");
         std::fs::write(&path, "a secret").unwrap();
-        let tokens = Tokens::new(&format!("jwt,sign-method=HS256,priv-key={},ttl=10m", path.display()), TTL).unwrap();
+        let tokens =
+            Tokens::new(&format!("jwt,sign-method=HS256,priv-key={},ttl=10m", path.display()), TTL)
+                .unwrap();
         let far_ahead = 40_000_000_000;
         let token = tokens.make("u", 4, 0, far_ahead).unwrap();
-        assert_eq!(tokens.read(&token, Instant::now()), Ok(Caller::User { name: "u".into(), revision: Some(4) }));
+        assert_eq!(
+            tokens.read(&token, Instant::now()),
+            Ok(Caller::User { name: "u".into(), revision: Some(4) })
+        );
         let old = tokens.make("u", 4, 0, 0).unwrap();
         assert_eq!(tokens.read(&old, Instant::now()), Err(Error::InvalidAuthToken));
-        assert!(tokens.is_ahead(&token, 0, 4) && !tokens.is_ahead(&token, 0, 5) && !tokens.is_ahead(&old, 0, 4));
+        assert!(
+            tokens.is_ahead(&token, 0, 4)
+                && !tokens.is_ahead(&token, 0, 5)
+                && !tokens.is_ahead(&old, 0, 4)
+        );
         for bad in ["jwt", "jwt,sign-method=XX", "jwt,sign-method=RS256", "other", "jwt,x"] {
             assert!(Tokens::new(bad, TTL).is_err(), "{bad}");
         }
@@ -340,15 +390,23 @@ mod tests {
         ];
         for (method, kind) in kinds {
             let [own, other] = [kind, kind].map(|kind| rcgen::KeyPair::generate_for(kind).unwrap());
-            let alone = format!("jwt,sign-method={method},priv-key={}", file("private", own.serialize_pem()));
-            let with = |name: &str, key: &rcgen::KeyPair| format!("{alone},pub-key={}", file(name, key.public_key_pem()));
+            let alone = format!(
+                "jwt,sign-method={method},priv-key={}",
+                file("private", own.serialize_pem())
+            );
+            let with = |name: &str, key: &rcgen::KeyPair| {
+                format!("{alone},pub-key={}", file(name, key.public_key_pem()))
+            };
             for option in [&alone, &with("own", &own)] {
                 let tokens = Tokens::new(option, TTL).unwrap();
                 let token = tokens.make("u", 4, 0, 40_000_000_000).unwrap();
                 assert!(tokens.read(&token, Instant::now()).is_ok(), "{option}");
             }
             let refused = Tokens::new(&with("other", &other), TTL).err().unwrap();
-            assert!(refused.to_string().ends_with("public and private keys don't match"), "{refused}");
+            assert!(
+                refused.to_string().ends_with("public and private keys don't match"),
+                "{refused}"
+            );
         }
     }
 
@@ -358,7 +416,11 @@ mod tests {
         let path = directory.path().join("key");
         for (option, content) in [("priv-key", ""), ("pub-key", "a public key")] {
             std::fs::write(&path, content).unwrap();
-            assert!(Tokens::new(&format!("jwt,sign-method=HS256,{option}={}", path.display()), TTL).is_err(), "{option}");
+            assert!(
+                Tokens::new(&format!("jwt,sign-method=HS256,{option}={}", path.display()), TTL)
+                    .is_err(),
+                "{option}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! CRC-32C, which etcd's tools use to identify a snapshot. (`crc32fast` implements only the CRC-32 of zip and Ethernet.)
+//! CRC-32C, which etcd's tools use to identify a snapshot. (`crc32fast` implements only the CRC-32
+//! of zip and Ethernet.)
 
 /// The polynomial of RFC 3720, bit-reversed.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
@@ -20,8 +21,8 @@ const TABLE: [u32; 256] = {
     table
 };
 
-/// Multiplies two polynomials modulo the CRC-32C polynomial. Values are bit-reversed: the highest bit is the coefficient of
-/// `x^0`.
+/// Multiplies two polynomials modulo the CRC-32C polynomial. Values are bit-reversed: the highest
+/// bit is the coefficient of `x^0`.
 const fn product(left: u32, right: u32) -> u32 {
     let mut sum = 0;
     let mut shifted = right;
@@ -73,7 +74,9 @@ impl Crc32c {
 
     /// Updates the checksum with `bytes`.
     pub fn add(&mut self, bytes: &[u8]) {
-        self.0 = bytes.iter().fold(self.0, |sum, byte| (sum >> 8) ^ TABLE[usize::from(sum as u8 ^ byte)]);
+        self.0 = bytes
+            .iter()
+            .fold(self.0, |sum, byte| (sum >> 8) ^ TABLE[usize::from(sum as u8 ^ byte)]);
     }
 
     /// Appends data given only its checksum and length, like zlib's `crc32_combine`.
@@ -95,7 +98,8 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
     use super::*;
 
-    /// The vectors are the standard CRC check value (input `123456789`) and RFC 3720's example of 32 zero bytes.
+    /// The vectors are the standard CRC check value (input `123456789`) and RFC 3720's example of
+    /// 32 zero bytes.
     #[test]
     fn checksum_matches_crc32c_test_vectors() {
         let of = |parts: &[&[u8]]| {

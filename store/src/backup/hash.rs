@@ -1,8 +1,9 @@
-//! The hash that etcd's tools use to compare members with each other or with a snapshot: `etcdctl endpoint hashkv` and `etcdutl
-//! hashkv`.
+//! The hash that etcd's tools use to compare members with each other or with a snapshot:
+//! `etcdctl endpoint hashkv` and `etcdutl hashkv`.
 //!
-//! The hash is the checksum of all changes up to a revision, concatenated in revision order as in etcd's database file. This
-//! store orders changes by key, so it checksums each change separately, sorts the checksums by revision, and combines them.
+//! The hash is the checksum of all changes up to a revision, concatenated in revision order as in
+//! etcd's database file. This store orders changes by key, so it checksums each change separately,
+//! sorts the checksums by revision, and combines them.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -38,8 +39,8 @@ pub struct Hashed {
     pub compacted: i64,
 }
 
-/// Caches hashes that were recently returned or were computed just before a compaction, so that compacting does not change the
-/// hash at the compact revision.
+/// Caches hashes that were recently returned or were computed just before a compaction, so that
+/// compacting does not change the hash at the compact revision.
 #[derive(Default)]
 pub struct Hashes(Mutex<VecDeque<Hashed>>);
 
@@ -57,14 +58,22 @@ impl Hashes {
         Ok(hashed)
     }
 
-    /// Caches the hash at revision `compacted` before the compacted history is removed, so that all members report the same hash
-    /// regardless of earlier requests. History must not be removed concurrently. Blocks.
+    /// Caches the hash at revision `compacted` before the compacted history is removed, so that all
+    /// members report the same hash regardless of earlier requests. History must not be removed
+    /// concurrently. Blocks.
     pub fn keep(&self, state: &State, database: &Database, compacted: i64) {
         let hashed = || {
             let cleaned = database.number(CLEANED)?;
-            let is_whole = !database.torn.load(Ordering::Relaxed) && database.bytes() <= HASHED_BYTES_MAX;
-            let hash = (is_whole && cleaned < compacted).then(|| hash(state, database, compacted, cleaned)).transpose()?;
-            Ok::<_, BackupError>(hash.map(|hash| Hashed { hash, revision: compacted, compacted: cleaned }))
+            let is_whole =
+                !database.torn.load(Ordering::Relaxed) && database.bytes() <= HASHED_BYTES_MAX;
+            let hash = (is_whole && cleaned < compacted)
+                .then(|| hash(state, database, compacted, cleaned))
+                .transpose()?;
+            Ok::<_, BackupError>(hash.map(|hash| Hashed {
+                hash,
+                revision: compacted,
+                compacted: cleaned,
+            }))
         };
         match hashed() {
             Ok(hashed) => hashed.into_iter().for_each(|hashed| self.remember(hashed)),
@@ -84,14 +93,16 @@ impl Hashes {
 
 fn of(state: &State, revision: i64) -> Result<Hashed, Error> {
     for _ in 0..TRIES_MAX {
-        // Read the revisions before getting the database handle, so that the database is not older than these revisions.
+        // Read the revisions before getting the database handle, so that the database is not older
+        // than these revisions.
         let compacted = state.compacted();
         let current = state.current_revision();
         let revision = operations::readable(revision, current, compacted)?;
-        let hash = hash(state, &state.database(), revision, compacted).map_err(|error| match error {
-            BackupError::State(error) => state.unreadable(&error),
-            error => Error::Internal(error.to_string()),
-        });
+        let hash =
+            hash(state, &state.database(), revision, compacted).map_err(|error| match error {
+                BackupError::State(error) => state.unreadable(&error),
+                error => Error::Internal(error.to_string()),
+            });
         if state.compacted() == compacted {
             return Ok(Hashed { hash: hash?, revision, compacted });
         }
@@ -99,16 +110,29 @@ fn of(state: &State, revision: i64) -> Result<Hashed, Error> {
     Err(Error::Compacted)
 }
 
-fn hash(state: &State, database: &Database, revision: i64, compacted: i64) -> Result<u32, BackupError> {
-    // Dropped after the file is closed: some file systems cannot remove a directory while one of its files is open.
+fn hash(
+    state: &State,
+    database: &Database,
+    revision: i64,
+    compacted: i64,
+) -> Result<u32, BackupError> {
+    // Dropped after the file is closed: some file systems cannot remove a directory while one of
+    // its files is open.
     let directory = state.outgoing();
     std::fs::create_dir(directory.path())?;
-    let file = File::options().read(true).write(true).create_new(true).open(directory.path().join("sorted"))?;
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .open(directory.path().join("sorted"))?;
     let (sorted, is_anything_there) = sort(database, file, revision, compacted)?;
     let mut hash = Crc32c::default();
     hash.add(schema::KEYS.as_bytes());
     order::each(database, sorted, compacted, &mut |place, change| {
-        let summed = change.parts().and_then(|(_, known)| Summed::read(known)).ok_or(StateError::Damaged("version"))?;
+        let summed = change
+            .parts()
+            .and_then(|(_, known)| Summed::read(known))
+            .ok_or(StateError::Damaged("version"))?;
         let counts = match summed.counts {
             Counts::Always => true,
             Counts::WhereNothingIsLeft => !is_anything_there,
@@ -123,13 +147,14 @@ fn hash(state: &State, database: &Database, revision: i64, compacted: i64) -> Re
     Ok(hash.finish())
 }
 
-/// Whether a change is included in the hash. Up to the compact revision, etcd's file keeps only each key's last change.
+/// Whether a change is included in the hash. Up to the compact revision, etcd's file keeps only
+/// each key's last change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Counts {
     /// The change is after the compact revision, or is its key's current version.
     Always,
-    /// The change is at or before the compact revision and has been superseded. etcd omits such a change unless all keys have
-    /// been deleted.
+    /// The change is at or before the compact revision and has been superseded. etcd omits such a
+    /// change unless all keys have been deleted.
     WhereNothingIsLeft,
     /// A tombstone at the compact revision, which older etcd versions do not keep.
     Never,
@@ -157,7 +182,9 @@ impl Summed {
 
     fn read(written: &[u8]) -> Option<Self> {
         let [counts, is_removal, numbers @ ..] = written.first_chunk::<10>()?;
-        let counts = [Counts::Always, Counts::WhereNothingIsLeft, Counts::Never].into_iter().find(|any| *any as u8 == *counts)?;
+        let counts = [Counts::Always, Counts::WhereNothingIsLeft, Counts::Never]
+            .into_iter()
+            .find(|any| *any as u8 == *counts)?;
         let (sum, length) = numbers.split_first_chunk::<4>()?;
         let sum = u32::from_le_bytes(*sum);
         let length = u32::from_le_bytes(*length.first_chunk()?);
@@ -166,7 +193,12 @@ impl Summed {
 }
 
 /// Returns the changes that etcd's file would contain, and whether any key exists at `revision`.
-fn sort(database: &Database, file: File, revision: i64, compacted: i64) -> Result<(Sorted, bool), BackupError> {
+fn sort(
+    database: &Database,
+    file: File,
+    revision: i64,
+    compacted: i64,
+) -> Result<(Sorted, bool), BackupError> {
     let mut sorter = Sorter::new(file);
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
@@ -195,9 +227,15 @@ fn sort(database: &Database, file: File, revision: i64, compacted: i64) -> Resul
                 false if is_last => Counts::Always,
                 false => Counts::WhereNothingIsLeft,
             };
-            let kv = keys::key_value(Bytes::copy_from_slice(&keys::unescaped(key)), at, value, Bytes::copy_from_slice);
+            let kv = keys::key_value(
+                Bytes::copy_from_slice(&keys::unescaped(key)),
+                at,
+                value,
+                Bytes::copy_from_slice,
+            );
             let content = version::value(kv.ok_or(StateError::Damaged("version"))?);
-            let length = u32::try_from(content.len()).map_err(|_| StateError::Damaged("version"))?;
+            let length =
+                u32::try_from(content.len()).map_err(|_| StateError::Damaged("version"))?;
             let summed = Summed { counts, is_removal, sum: Crc32c::of(&content), length };
             Change::write(key, value, &summed.write(), &mut record);
             sorter.add(at, &record)?;
@@ -220,16 +258,23 @@ mod tests {
     use crate::state::tests::Real;
 
     fn change(requests: Vec<pb::request_op::Request>) -> Operation {
-        let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
+        let success =
+            requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
         Operation::Txn(pb::TxnRequest { success, ..Default::default() })
     }
 
     fn put(key: &'static str) -> pb::request_op::Request {
-        pb::request_op::Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() })
+        pb::request_op::Request::RequestPut(pb::PutRequest {
+            key: key.into(),
+            ..Default::default()
+        })
     }
 
     fn delete(key: &'static str) -> pb::request_op::Request {
-        pb::request_op::Request::RequestDeleteRange(pb::DeleteRangeRequest { key: key.into(), ..Default::default() })
+        pb::request_op::Request::RequestDeleteRange(pb::DeleteRangeRequest {
+            key: key.into(),
+            ..Default::default()
+        })
     }
 
     /// Members physically remove compacted history at different times.
@@ -253,12 +298,22 @@ mod tests {
         }
     }
 
-    /// The hash differs only if the history was already partially removed, because it then cannot be recomputed.
+    /// The hash differs only if the history was already partially removed, because it then cannot
+    /// be recomputed.
     #[test]
     fn hash_at_compact_revision_is_cached_without_prior_request() {
         let mut real = Real::new();
         let state = real.state.clone().unwrap();
-        real.apply(&[vec![put("a")], vec![put("a")], vec![delete("a")], vec![put("b"), put("a")], vec![put("b")]].map(change));
+        real.apply(
+            &[
+                vec![put("a")],
+                vec![put("a")],
+                vec![delete("a")],
+                vec![put("b"), put("a")],
+                vec![put("b")],
+            ]
+            .map(change),
+        );
         for (revision, is_interrupted) in [(3, false), (4, true), (5, false)] {
             let before = of(&state, revision).unwrap();
             real.apply(&[Operation::Compact(pb::CompactionRequest { revision, physical: false })]);
@@ -269,7 +324,11 @@ mod tests {
                 state.hashes.0.lock().clear();
             }
             state.clean_all(&Pace::default());
-            assert_eq!(state.hashes.of(&state, revision).unwrap() != before, is_interrupted, "{revision}");
+            assert_eq!(
+                state.hashes.of(&state, revision).unwrap() != before,
+                is_interrupted,
+                "{revision}"
+            );
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Migrates an etcd data directory in place, so that an operator only has to replace the binary.
 //!
-//! Invariant: no write that etcd acknowledged is lost. WAL entries that etcd has not applied to its database are replayed if this
-//! store supports them and they are known to be committed, which is the case after a clean shutdown of etcd. etcd's own files are
-//! left unchanged.
+//! Invariant: no write that etcd acknowledged is lost. WAL entries that etcd has not applied to its
+//! database are replayed if this store supports them and they are known to be committed, which is
+//! the case after a clean shutdown of etcd. etcd's own files are left unchanged.
 
 use std::fs::{File, TryLockError};
 
@@ -14,13 +14,14 @@ use crate::service::identity::Begin;
 /// The subdirectory of the data directory that holds etcd's files.
 pub(super) const ETCD_MEMBER_DIR: &str = "member";
 
-/// Creates a member's state from etcd's files in the data directory. Returns `false` if there is no etcd data. Blocks.
+/// Creates a member's state from etcd's files in the data directory. Returns `false` if there is no
+/// etcd data. Blocks.
 pub fn take_over(options: &Options) -> Result<bool, BackupError> {
     let left = options.data_dir.join(ETCD_MEMBER_DIR);
     let path = left.join("snap/db");
     let log = options.log_dir.clone().unwrap_or_else(|| left.join("wal"));
-    // An inaccessible database, or a WAL without a database, must be an error. Otherwise the member would start empty and never
-    // migrate.
+    // An inaccessible database, or a WAL without a database, must be an error. Otherwise the member
+    // would start empty and never migrate.
     if !path.try_exists()? {
         return if wal::is_of_etcd(&log)? { Err(BackupError::NoDatabase(log)) } else { Ok(false) };
     }
@@ -30,12 +31,15 @@ pub fn take_over(options: &Options) -> Result<bool, BackupError> {
         locked => locked.map_err(std::io::Error::from)?,
     }
     let begin = fill(database, &options.data_dir, Some(0), |described| {
-        let log = wal::read_after(&log, described.index)?.ok_or(BackupError::Foreign("its database has no WAL"))?;
+        let log = wal::read_after(&log, described.index)?
+            .ok_or(BackupError::Foreign("its database has no WAL"))?;
         begin(described, &log)
     })?;
     tracing::info!(
-        cluster_id = format!("{:x}", begin.cluster_id), member_id = format!("{:x}", begin.member_id), path = %left.display(),
-        "migrated etcd's data; etcd's files are no longer needed"
+        cluster_id = format!("{:x}", begin.cluster_id),
+        member_id = format!("{:x}", begin.member_id),
+        path = %left.display(),
+        "migrated etcd's data; etcd's files are no longer needed",
     );
     Ok(true)
 }
@@ -49,7 +53,8 @@ fn begin(described: &SnapshotMetadata, log: &wal::Log) -> Result<(Begin, Vec<Ent
         return Err(BackupError::Foreign("its database and its WAL belong to different members"));
     }
     let behind = |last| BackupError::Behind { applied: described.index, last };
-    // Reject a received snapshot that has not replaced the database yet, and a WAL with missing entries.
+    // Reject a received snapshot that has not replaced the database yet, and a WAL with missing
+    // entries.
     if log.snapshot > described.index {
         return Err(behind(log.snapshot));
     }
@@ -64,7 +69,14 @@ fn begin(described: &SnapshotMetadata, log: &wal::Log) -> Result<(Begin, Vec<Ent
         return Err(behind(log.committed));
     }
     let missing = unapplied::entries(log, described.members.len() == 1).map_err(behind)?;
-    Ok((Begin { cluster_id: log.cluster_id, member_id: log.member_id, members: described.members.clone() }, missing))
+    Ok((
+        Begin {
+            cluster_id: log.cluster_id,
+            member_id: log.member_id,
+            members: described.members.clone(),
+        },
+        missing,
+    ))
 }
 
 #[cfg(test)]
@@ -101,21 +113,38 @@ mod tests {
             ..SnapshotMetadata::default()
         };
         assert_eq!(begin(&described(false, 1), &log(8, 9)).unwrap().0.member_id, 1);
-        assert!(matches!(begin(&described(false, 1), &log(9, 9)), Err(BackupError::Behind { applied: 8, last: 9 })));
-        assert!(matches!(begin(&described(false, 1), &log(0, 10)), Err(BackupError::Behind { applied: 8, last: 10 })));
+        assert!(matches!(
+            begin(&described(false, 1), &log(9, 9)),
+            Err(BackupError::Behind { applied: 8, last: 9 })
+        ));
+        assert!(matches!(
+            begin(&described(false, 1), &log(0, 10)),
+            Err(BackupError::Behind { applied: 8, last: 10 })
+        ));
         assert!(matches!(begin(&described(true, 1), &log(8, 9)), Err(BackupError::Corrupt)));
         assert!(matches!(begin(&described(false, 3), &log(8, 9)), Err(BackupError::Foreign(_))));
     }
 
-    /// Writes an etcd data directory with one key, applied up to entry 8. The WAL has two more entries: a put to that key, and a
-    /// request of type `field`.
+    /// Writes an etcd data directory with one key, applied up to entry 8. The WAL has two more
+    /// entries: a put to that key, and a request of type `field`.
     fn left(directory: &Path, field: usize) {
         for name in ["snap", "wal"] {
             std::fs::create_dir_all(directory.join(ETCD_MEMBER_DIR).join(name)).unwrap();
         }
-        let kv = KeyValue { key: "k".into(), create_revision: 2, mod_revision: 2, version: 1, value: "v".into(), lease: 0 };
-        let member = br#"{"id":17,"peerURLs":["http://a:2380"],"name":"a","clientURLs":["http://a:2379"]}"#;
-        let mut writer = bolt::Writer::new(File::create(directory.join(ETCD_MEMBER_DIR).join("snap/db")).unwrap()).unwrap();
+        let kv = KeyValue {
+            key: "k".into(),
+            create_revision: 2,
+            mod_revision: 2,
+            version: 1,
+            value: "v".into(),
+            lease: 0,
+        };
+        let member =
+            br#"{"id":17,"peerURLs":["http://a:2380"],"name":"a","clientURLs":["http://a:2379"]}"#;
+        let mut writer = bolt::Writer::new(
+            File::create(directory.join(ETCD_MEMBER_DIR).join("snap/db")).unwrap(),
+        )
+        .unwrap();
         for (bucket, key, value) in [
             ("key", version::key(2, 0, false), version::value(kv)),
             ("members", b"11".to_vec(), member.to_vec()),
@@ -124,10 +153,16 @@ mod tests {
             writer.bucket(bucket.as_bytes(), |put| put(&key, &value)).unwrap();
         }
         writer.finish().unwrap();
-        let put = pb::PutRequest { key: "k".into(), value: "w".into(), ..Default::default() }.encode_to_vec();
-        let entries = [unapplied::tests::request(9, 4, &put), unapplied::tests::request(10, field, b"")];
+        let put = pb::PutRequest { key: "k".into(), value: "w".into(), ..Default::default() }
+            .encode_to_vec();
+        let entries =
+            [unapplied::tests::request(9, 4, &put), unapplied::tests::request(10, field, b"")];
         let segment = wal::tests::of_member(17, 18, &entries, 8);
-        std::fs::write(directory.join(ETCD_MEMBER_DIR).join("wal/0000000000000000-0000000000000000.wal"), segment).unwrap();
+        std::fs::write(
+            directory.join(ETCD_MEMBER_DIR).join("wal/0000000000000000-0000000000000000.wal"),
+            segment,
+        )
+        .unwrap();
     }
 
     #[test]
@@ -147,7 +182,9 @@ mod tests {
         assert!(take_over(&options).unwrap());
         let begin = identity::read(directory.path()).unwrap().unwrap();
         assert_eq!((begin.member_id, begin.cluster_id), (17, 18));
-        let database = Database::open(&directory.path().join("state/state-0"), &Budget::new(ROCKSDB_BYTES)).unwrap();
+        let database =
+            Database::open(&directory.path().join("state/state-0"), &Budget::new(ROCKSDB_BYTES))
+                .unwrap();
         let memory = database.load().unwrap();
         assert_eq!(
             (memory.revision, database.keys(), memory.applied.unwrap().index),
@@ -159,22 +196,36 @@ mod tests {
 
     #[test]
     fn wal_with_gap_or_missing_tail_is_rejected() {
-        let described = SnapshotMetadata { index: 8, members: [(1, Default::default())].into(), ..SnapshotMetadata::default() };
+        let described = SnapshotMetadata {
+            index: 8,
+            members: [(1, Default::default())].into(),
+            ..SnapshotMetadata::default()
+        };
         let log = |indexes: &[u64], committed| {
-            let entries = indexes.iter().map(|index| wal::Entry { index: *index, ..wal::Entry::default() }).collect();
+            let entries = indexes
+                .iter()
+                .map(|index| wal::Entry { index: *index, ..wal::Entry::default() })
+                .collect();
             wal::Log { member_id: 1, cluster_id: 2, snapshot: 0, committed, entries }
         };
         assert!(begin(&described, &log(&[9, 10, 11], 11)).is_ok());
         assert!(begin(&described, &log(&[], 8)).is_ok());
-        assert!(matches!(begin(&described, &log(&[9, 11], 11)), Err(BackupError::Behind { applied: 8, last: 11 })));
-        assert!(matches!(begin(&described, &log(&[9, 10], 11)), Err(BackupError::Behind { applied: 8, last: 11 })));
+        assert!(matches!(
+            begin(&described, &log(&[9, 11], 11)),
+            Err(BackupError::Behind { applied: 8, last: 11 })
+        ));
+        assert!(matches!(
+            begin(&described, &log(&[9, 10], 11)),
+            Err(BackupError::Behind { applied: 8, last: 11 })
+        ));
     }
 
     #[test]
     fn inaccessible_etcd_data_is_an_error() {
         let directory = tempfile::tempdir().unwrap();
         // A symlink loop fails even for root.
-        std::os::unix::fs::symlink(ETCD_MEMBER_DIR, directory.path().join(ETCD_MEMBER_DIR)).unwrap();
+        std::os::unix::fs::symlink(ETCD_MEMBER_DIR, directory.path().join(ETCD_MEMBER_DIR))
+            .unwrap();
         let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
         let options = Options::new("a", directory.path().to_owned(), nowhere, nowhere);
         assert!(matches!(take_over(&options), Err(BackupError::Io(_))));
@@ -188,7 +239,10 @@ mod tests {
         let state = directory.path().join("state");
         std::fs::create_dir(&state).unwrap();
         // Skips the cleanup in `fill`, as a crash would.
-        assert!(matches!(fill_state(file, &state, None, |_| Err(BackupError::Unwanted)), Err(BackupError::Unwanted)));
+        assert!(matches!(
+            fill_state(file, &state, None, |_| Err(BackupError::Unwanted)),
+            Err(BackupError::Unwanted)
+        ));
         assert!(directories::current(&state).unwrap_err().is_damage());
     }
 
@@ -197,14 +251,23 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
         let mut options = Options::new("a", directory.path().to_owned(), nowhere, nowhere);
-        WalMirror::open(directory.path(), Identity { cluster_id: 18, member_id: 17 }, true, 1).unwrap().unwrap();
-        assert!(!take_over(&options).unwrap(), "a previous member's WAL mirror has the same path, but is not etcd data");
+        WalMirror::open(directory.path(), Identity { cluster_id: 18, member_id: 17 }, true, 1)
+            .unwrap()
+            .unwrap();
+        assert!(
+            !take_over(&options).unwrap(),
+            "a previous member's WAL mirror has the same path, but is not etcd data"
+        );
         left(directory.path(), LEASE_ENDED);
         std::fs::remove_dir_all(directory.path().join("member/snap")).unwrap();
-        assert!(take_over(&options).unwrap_err().to_string().contains("(member/snap/db) is missing"));
+        assert!(
+            take_over(&options).unwrap_err().to_string().contains("(member/snap/db) is missing")
+        );
         let elsewhere = directory.path().join("elsewhere");
         std::fs::rename(directory.path().join("member/wal"), &elsewhere).unwrap();
         options.log_dir = Some(elsewhere);
-        assert!(take_over(&options).unwrap_err().to_string().contains("(member/snap/db) is missing"));
+        assert!(
+            take_over(&options).unwrap_err().to_string().contains("(member/snap/db) is missing")
+        );
     }
 }

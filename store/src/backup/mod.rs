@@ -1,9 +1,11 @@
-//! Backup and restore: saves the whole state as one file in etcd 3.6's snapshot format, and creates a cluster from such a file.
+//! Backup and restore: saves the whole state as one file in etcd 3.6's snapshot format, and creates
+//! a cluster from such a file.
 //!
-//! The output is what etcd would send: a bbolt database with etcd's buckets, followed by its SHA-256. `etcdutl snapshot restore`
-//! therefore accepts it, and [`restore`] accepts etcd's snapshots. `bolt` implements the page format, `version` and `schema` the
-//! records that etcd stores in it; `write` and `read` export and import a state. (Members send each other RocksDB checkpoints
-//! instead: see `raft::snapshot`.)
+//! The output is what etcd would send: a bbolt database with etcd's buckets, followed by its
+//! SHA-256. `etcdutl snapshot restore` therefore accepts it, and [`restore`] accepts etcd's
+//! snapshots. `bolt` implements the page format, `version` and `schema` the records that etcd
+//! stores in it; `write` and `read` export and import a state. (Members send each other RocksDB
+//! checkpoints instead: see `raft::snapshot`.)
 
 mod bolt;
 mod checksum;
@@ -45,7 +47,8 @@ pub use self::status::Contents;
 pub(crate) use self::wal_mirror::WalMirror;
 pub(crate) use self::write::write;
 
-/// The database size is a multiple of this, so etcd's tools detect a trailing checksum from the file length.
+/// The database size is a multiple of this, so etcd's tools detect a trailing checksum from the
+/// file length.
 const SECTOR: u64 = 512;
 /// Length of the SHA-256 checksum in bytes.
 const CHECKSUM: u64 = 32;
@@ -66,7 +69,8 @@ pub enum BackupError {
     Foreign(&'static str),
     /// The file has no checksum.
     #[error(
-        "the snapshot has no checksum: it is truncated, or was copied from a data directory (use --skip-hash-check for that)"
+        "the snapshot has no checksum: it is truncated, or was copied from a data directory (use \
+         --skip-hash-check for that)"
     )]
     Unsealed,
     /// The checksum at the end does not match.
@@ -97,8 +101,8 @@ pub enum BackupError {
     Running,
     /// etcd's database lags behind its WAL, and the difference cannot be replayed.
     #[error(
-        "etcd's log ends at entry {last} but its database at {applied}: start etcd again and shut it down cleanly, or \
-         restore a snapshot"
+        "etcd's log ends at entry {last} but its database at {applied}: start etcd again and shut \
+         it down cleanly, or restore a snapshot"
     )]
     Behind {
         /// Index of the last entry applied to the database.
@@ -108,12 +112,16 @@ pub enum BackupError {
     },
     /// etcd's WAL exists but its database does not.
     #[error(
-        "etcd's log is in {0:?} but its database (member/snap/db) is missing: start etcd again and shut it down cleanly, \
-         restore a snapshot, or remove that log to start without its data"
+        "etcd's log is in {0:?} but its database (member/snap/db) is missing: start etcd again \
+         and shut it down cleanly, restore a snapshot, or remove that log to start without its \
+         data"
     )]
     NoDatabase(PathBuf),
     /// The members of the etcd cluster hold inconsistent data.
-    #[error("etcd has raised the CORRUPT alarm: its members differ; restore a snapshot of a healthy member")]
+    #[error(
+        "etcd has raised the CORRUPT alarm: its members differ; restore a snapshot of a healthy \
+         member"
+    )]
     Corrupt,
     /// The target data directory is not empty.
     #[error("data-dir {0:?} not empty or could not be read")]
@@ -131,18 +139,28 @@ fn open(file: &Path, skip_hash_check: bool) -> Result<File, BackupError> {
 
 fn check_hash(file: &mut File) -> Result<(), BackupError> {
     let length = file.metadata()?.len();
-    let content = length.checked_sub(CHECKSUM).filter(|content| content % SECTOR == 0).ok_or(BackupError::Unsealed)?;
+    let content = length
+        .checked_sub(CHECKSUM)
+        .filter(|content| content % SECTOR == 0)
+        .ok_or(BackupError::Unsealed)?;
     let mut hasher = Sha256::new();
     io::copy(&mut file.take(content), &mut hasher)?;
     let mut expected = [0; CHECKSUM as usize];
     file.read_exact(&mut expected)?;
     file.rewind()?;
     let found: [u8; CHECKSUM as usize] = hasher.finalize().into();
-    let text = |bytes: [u8; CHECKSUM as usize]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    if found == expected { Ok(()) } else { Err(BackupError::Checksum { expected: text(expected), found: text(found) }) }
+    let text = |bytes: [u8; CHECKSUM as usize]| {
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+    };
+    if found == expected {
+        Ok(())
+    } else {
+        Err(BackupError::Checksum { expected: text(expected), found: text(found) })
+    }
 }
 
-/// Summarizes a snapshot. A database copied from a data directory has no checksum and needs `skip_hash_check`.
+/// Summarizes a snapshot. A database copied from a data directory has no checksum and needs
+/// `skip_hash_check`.
 pub fn status(file: &Path, skip_hash_check: bool) -> Result<Contents, BackupError> {
     status::of(open(file, skip_hash_check)?)
 }
@@ -152,8 +170,9 @@ pub fn status(file: &Path, skip_hash_check: bool) -> Result<Contents, BackupErro
 pub struct RestoreOptions {
     /// Accepts a database copied from a data directory, which has no checksum.
     pub skip_hash_check: bool,
-    /// Amount added to the snapshot's last revision; a non-zero value also compacts the earlier history. If `None`, numbering
-    /// resumes above every revision that a client can have seen, even from an earlier restore of the same file.
+    /// Amount added to the snapshot's last revision; a non-zero value also compacts the earlier
+    /// history. If `None`, numbering resumes above every revision that a client can have seen, even
+    /// from an earlier restore of the same file.
     pub bump_revision: Option<u32>,
 }
 
@@ -164,11 +183,13 @@ pub fn restore(file: &Path, how: RestoreOptions, options: &Options) -> Result<Be
         return Err(BackupError::NotEmpty(target.clone()));
     }
     let begin = identity::of_new(options)?;
-    fill(open(file, how.skip_hash_check)?, target, how.bump_revision.map(i64::from), |_| Ok((begin, vec![])))
+    fill(open(file, how.skip_hash_check)?, target, how.bump_revision.map(i64::from), |_| {
+        Ok((begin, vec![]))
+    })
 }
 
-/// Creates a data directory's state from a snapshot. `begin` derives the member's identity, and the entries to replay, from the
-/// snapshot's metadata.
+/// Creates a data directory's state from a snapshot. `begin` derives the member's identity, and the
+/// entries to replay, from the snapshot's metadata.
 fn fill(
     file: File,
     target: &Path,
@@ -201,7 +222,8 @@ fn fill_state(
     bump: Option<i64>,
     begin: impl FnOnce(&schema::SnapshotMetadata) -> Result<(Begin, Vec<Entry>), BackupError>,
 ) -> Result<Begin, BackupError> {
-    let database = Database::open(&state.join(directories::UNFINISHED), &Budget::new(ROCKSDB_BYTES))?;
+    let database =
+        Database::open(&state.join(directories::UNFINISHED), &Budget::new(ROCKSDB_BYTES))?;
     let (begin, missing) = begin(&read(file, &database)?)?;
     crate::state::restore::prepare(&database, &begin, bump)?;
     crate::state::restore::catch_up(&database, missing)?;

@@ -1,7 +1,9 @@
-//! Reorders changes, which are stored by key, into the order of etcd's file: by revision, then by sub-revision.
+//! Reorders changes, which are stored by key, into the order of etcd's file: by revision, then by
+//! sub-revision.
 //!
-//! Takes changes and their payloads from a [`Sorter`](super::sort::Sorter) and yields each change with its sub-revision. Changes
-//! that survive a compaction keep their sub-revisions, as in etcd, so that hashes and snapshots are comparable with etcd's.
+//! Takes changes and their payloads from a [`Sorter`](super::sort::Sorter) and yields each change
+//! with its sub-revision. Changes that survive a compaction keep their sub-revisions, as in etcd,
+//! so that hashes and snapshots are comparable with etcd's.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +14,8 @@ use super::sort::Sorted;
 use crate::state::database::{Database, REVISIONS, StateError};
 use crate::state::keys;
 
-/// Maximum number of changes per revision that are sorted into their original order. Only range deletes exceed this limit, and
-/// their changes are already in key order.
+/// Maximum number of changes per revision that are sorted into their original order. Only range
+/// deletes exceed this limit, and their changes are already in key order.
 const ORDERED_MAX: usize = 1000;
 
 /// A change of a key.
@@ -25,8 +27,8 @@ pub struct Change {
 }
 
 impl Change {
-    /// Encodes a change for the sorter, overwriting `record`. `stored` is the change's database record and `known` is the
-    /// payload.
+    /// Encodes a change for the sorter, overwriting `record`. `stored` is the change's database
+    /// record and `known` is the payload.
     pub fn write(key: &[u8], stored: &[u8], known: &[u8], record: &mut Vec<u8>) {
         record.clear();
         record.push(keys::place(stored));
@@ -50,7 +52,12 @@ impl Change {
 type Emit<'a> = &'a mut dyn FnMut(i64, &Change) -> Result<(), BackupError>;
 
 /// Calls `tell` for every change, in order, with its sub-revision.
-pub fn each(database: &Database, mut sorted: Sorted, compacted: i64, tell: Emit<'_>) -> Result<(), BackupError> {
+pub fn each(
+    database: &Database,
+    mut sorted: Sorted,
+    compacted: i64,
+    tell: Emit<'_>,
+) -> Result<(), BackupError> {
     let mut changes = Vec::new();
     let mut next = 0;
     while let Some((revision, record)) = sorted.pop()? {
@@ -65,7 +72,8 @@ pub fn each(database: &Database, mut sorted: Sorted, compacted: i64, tell: Emit<
     Ok(())
 }
 
-/// Emits a batch of one revision's changes, starting at sub-revision `next`. Returns the next unused sub-revision.
+/// Emits a batch of one revision's changes, starting at sub-revision `next`. Returns the next
+/// unused sub-revision.
 fn emit_batch(
     database: &Database,
     mut changes: Vec<Change>,
@@ -83,7 +91,8 @@ fn emit_batch(
         changes.sort_by_cached_key(place);
     }
     for change in &changes {
-        // Compaction may have removed some of the revision's changes, leaving gaps in the sub-revisions.
+        // Compaction may have removed some of the revision's changes, leaving gaps in the
+        // sub-revisions.
         let place = if is_whole { next } else { next.max(change.place()) };
         tell(i64::try_from(place).unwrap_or(i64::MAX), change)?;
         next = place + 1;
@@ -91,7 +100,8 @@ fn emit_batch(
     Ok(next)
 }
 
-/// Maps the keys that a revision changed to their sub-revisions. Available from the compact revision on.
+/// Maps the keys that a revision changed to their sub-revisions. Available from the compact
+/// revision on.
 fn places(database: &Database, revision: i64) -> Result<BTreeMap<Vec<u8>, usize>, StateError> {
     let mut options = ReadOptions::default();
     options.set_iterate_upper_bound(keys::revision(revision + 1, 0));

@@ -14,7 +14,8 @@ use super::{BackupError, bolt, version};
 use crate::auth::Auth;
 use crate::state::compact;
 use crate::state::database::{
-    APPLIED, AUTH, COMPACTED, Database, KEYS, LEASES, Lease, META, REVISION, REVISIONS, Size, StateError,
+    APPLIED, AUTH, COMPACTED, Database, KEYS, LEASES, Lease, META, REVISION, REVISIONS, Size,
+    StateError,
 };
 use crate::state::keys;
 
@@ -24,11 +25,16 @@ const BATCH_BYTES: usize = 1 << 20;
 /// Imports a snapshot into an empty database. Not atomic: a crash leaves the database unusable.
 pub fn read(file: File, database: &Database) -> Result<SnapshotMetadata, BackupError> {
     let reader = bolt::Reader::open(file)?;
-    let (keys, others) = reader.buckets()?.into_iter().partition::<Vec<_>, _>(|bucket| bucket.name == schema::KEYS.as_bytes());
+    let (keys, others) = reader
+        .buckets()?
+        .into_iter()
+        .partition::<Vec<_>, _>(|bucket| bucket.name == schema::KEYS.as_bytes());
     let Some(keys) = keys.first() else { return Err(BackupError::Foreign("it has no key bucket")) };
     let mut described = SnapshotMetadata::default();
     for bucket in &others {
-        reader.each(bucket, |key, value| described.learn(&bucket.name, key, value).map_err(BackupError::Foreign))?;
+        reader.each(bucket, |key, value| {
+            described.learn(&bucket.name, key, value).map_err(BackupError::Foreign)
+        })?;
     }
     let last = versions(&reader, keys, database, described.cleaned)?;
     write_described(database, &described, last)?;
@@ -40,7 +46,12 @@ pub fn read(file: File, database: &Database) -> Result<SnapshotMetadata, BackupE
 }
 
 /// Writes all versions of all keys; returns the last revision.
-fn versions(reader: &bolt::Reader, bucket: &bolt::Bucket, database: &Database, cleaned: i64) -> Result<i64, BackupError> {
+fn versions(
+    reader: &bolt::Reader,
+    bucket: &bolt::Bucket,
+    database: &Database,
+    cleaned: i64,
+) -> Result<i64, BackupError> {
     let stored = database.family(KEYS)?;
     let revisions = database.family(REVISIONS)?;
     let mut batch = WriteBatch::default();
@@ -48,13 +59,15 @@ fn versions(reader: &bolt::Reader, bucket: &bolt::Bucket, database: &Database, c
     let mut last = 0;
     let mut record = Vec::new();
     reader.each(bucket, |key, value| {
-        let (place, kv) = version::read(key, value).ok_or(BackupError::Foreign("invalid key-value record"))?;
+        let (place, kv) =
+            version::read(key, value).ok_or(BackupError::Foreign("invalid key-value record"))?;
         last = kv.mod_revision;
         // etcdutl's `--bump-revision` leaves a revision that changed no key.
         if kv.key.is_empty() {
             return Ok(());
         }
-        let place = u32::try_from(place).map_err(|_| BackupError::Foreign("a revision has too many changes"))?;
+        let place = u32::try_from(place)
+            .map_err(|_| BackupError::Foreign("a revision has too many changes"))?;
         keys::write_record(&kv, place, &mut record);
         growth.bytes += keys::weight(&kv.key, &record);
         batch.put_cf(&stored, keys::version(&kv.key, kv.mod_revision), &record);
@@ -71,13 +84,18 @@ fn versions(reader: &bolt::Reader, bucket: &bolt::Bucket, database: &Database, c
     Ok(last)
 }
 
-fn write_described(database: &Database, described: &SnapshotMetadata, last: i64) -> Result<(), StateError> {
+fn write_described(
+    database: &Database,
+    described: &SnapshotMetadata,
+    last: i64,
+) -> Result<(), StateError> {
     let meta = database.family(META)?;
     let mut batch = WriteBatch::default();
     batch.put_cf(&meta, REVISION, last.max(described.compacted).to_be_bytes());
     batch.put_cf(&meta, COMPACTED, described.compacted.to_be_bytes());
     batch.put_cf(&meta, AUTH, Auth::of_message(described.auth.clone()).encode());
-    // The applied index must be non-zero, so that a member that joins later cannot treat the log alone as the complete state.
+    // The applied index must be non-zero, so that a member that joins later cannot treat the log
+    // alone as the complete state.
     let applied = wire_pb::LogId { index: described.index.max(1), ..Default::default() };
     batch.put_cf(&meta, APPLIED, applied.encode_to_vec());
     let leases = database.family(LEASES)?;
@@ -87,8 +105,8 @@ fn write_described(database: &Database, described: &SnapshotMetadata, last: i64)
     database.write(batch)
 }
 
-/// Attaches each key to the lease in its newest version, which is etcd's only record of the attachment. Also counts the live
-/// keys.
+/// Attaches each key to the lease in its newest version, which is etcd's only record of the
+/// attachment. Also counts the live keys.
 fn attach(database: &Database, leases: &BTreeMap<i64, Lease>) -> Result<(), StateError> {
     let family = database.family(LEASES)?;
     let mut options = ReadOptions::default();
@@ -104,8 +122,8 @@ fn attach(database: &Database, leases: &BTreeMap<i64, Lease>) -> Result<(), Stat
         if key != last.as_slice() {
             last.clear();
             last.extend_from_slice(key);
-            let kv: KeyValue =
-                keys::key_value(Bytes::new(), revision, record, |_| Bytes::new()).ok_or(StateError::Damaged("version"))?;
+            let kv: KeyValue = keys::key_value(Bytes::new(), revision, record, |_| Bytes::new())
+                .ok_or(StateError::Damaged("version"))?;
             keys_there += i64::from(kv.version > 0);
             if leases.contains_key(&kv.lease) {
                 batch.put_cf(&family, keys::lease_key(kv.lease, &keys::unescaped(key)), []);

@@ -27,16 +27,23 @@ pub struct Client {
 }
 
 impl Client {
-    /// Saves a snapshot, using a temporary name until it is complete. The file has mode 0600, because it contains every secret in
-    /// the store.
+    /// Saves a snapshot, using a temporary name until it is complete. The file has mode 0600,
+    /// because it contains every secret in the store.
     pub async fn save(&self, file: &Path) -> Result<(), BackupError> {
         let channel = self.connect().await?;
-        let mut client = MaintenanceClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
-        let mut parts = client.snapshot(pb::SnapshotRequest {}).await.map_err(Box::new)?.into_inner();
+        let mut client =
+            MaintenanceClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
+        let mut parts =
+            client.snapshot(pb::SnapshotRequest {}).await.map_err(Box::new)?.into_inner();
         let mut partial = file.as_os_str().to_owned();
         partial.push(".part");
         let writing = async {
-            let mut writing = File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
+            let mut writing = File::options()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&partial)?;
             while let Some(part) = parts.message().await.map_err(Box::new)? {
                 writing.write_all(&part.blob)?;
             }
@@ -57,7 +64,8 @@ impl Client {
             return Ok(self.secured(endpoint, None)?.connect().await?);
         };
         // The authority is irrelevant on a Unix socket; the scheme selects TLS.
-        let endpoint = Endpoint::from_static(if *tls { "https://localhost" } else { "http://localhost" });
+        let endpoint =
+            Endpoint::from_static(if *tls { "https://localhost" } else { "http://localhost" });
         let endpoint = self.secured(endpoint, place.as_ref().map(EndpointUrl::host))?;
         let path = path.clone();
         let connector = tower::service_fn(move |_| {
@@ -67,10 +75,12 @@ impl Client {
         Ok(endpoint.connect_with_connector(connector).await?)
     }
 
-    /// Applies the configured certificates. `host` overrides the URL's host as the expected server name.
+    /// Applies the configured certificates. `host` overrides the URL's host as the expected server
+    /// name.
     fn secured(&self, endpoint: Endpoint, host: Option<&str>) -> Result<Endpoint, BackupError> {
         let Some(cacert) = &self.cacert else { return Ok(endpoint) };
-        let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(std::fs::read(cacert)?));
+        let mut tls =
+            ClientTlsConfig::new().ca_certificate(Certificate::from_pem(std::fs::read(cacert)?));
         if let Some((cert, key)) = &self.identity {
             tls = tls.identity(Identity::from_pem(std::fs::read(cert)?, std::fs::read(key)?));
         }
@@ -81,7 +91,8 @@ impl Client {
     }
 }
 
-/// Verifies the download's checksum before renaming it, because the rename may overwrite the last good snapshot.
+/// Verifies the download's checksum before renaming it, because the rename may overwrite the last
+/// good snapshot.
 fn keep(partial: &Path, file: &Path) -> Result<(), BackupError> {
     super::check_hash(&mut File::open(partial)?)?;
     std::fs::rename(partial, file)?;

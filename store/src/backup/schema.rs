@@ -1,4 +1,5 @@
-//! etcd's storage schema for everything except keys: leases, users, members and the applied index. No I/O.
+//! etcd's storage schema for everything except keys: leases, users, members and the applied index.
+//! No I/O.
 //!
 //! The bucket names match etcd 3.6 (`server/storage/schema` in the etcd repository).
 
@@ -68,8 +69,9 @@ struct Voters {
 
 /// Builds all buckets of a state. The key bucket is left empty, because it may not fit in memory.
 pub fn buckets(memory: &Memory) -> Result<BTreeMap<&'static str, Pairs>, serde_json::Error> {
-    let alarm =
-        |(alarm, member_id): &(i32, u64)| (pb::AlarmMember { member_id: *member_id, alarm: *alarm }.encode_to_vec(), vec![]);
+    let alarm = |(alarm, member_id): &(i32, u64)| {
+        (pb::AlarmMember { member_id: *member_id, alarm: *alarm }.encode_to_vec(), vec![])
+    };
     let lease = |(id, lease): (&i64, &Lease)| {
         let stored = StoredLease { id: *id, ttl: lease.ttl, remaining: lease.remaining };
         (id.to_be_bytes().to_vec(), stored.encode_to_vec())
@@ -121,7 +123,10 @@ fn meta(memory: &Memory) -> Result<Pairs, serde_json::Error> {
     let voters = membership.voter_ids().collect();
     let learners = membership.non_write_voter_ids().collect();
     let mut meta = Pairs::from([
-        (b"confState".to_vec(), serde_json::to_vec(&Voters { voters, learners, auto_leave: false })?),
+        (
+            b"confState".to_vec(),
+            serde_json::to_vec(&Voters { voters, learners, auto_leave: false })?,
+        ),
         (b"storageVersion".to_vec(), STORAGE_VERSION.into()),
     ]);
     if let Some(applied) = &memory.applied {
@@ -156,12 +161,17 @@ pub struct SnapshotMetadata {
 }
 
 impl SnapshotMetadata {
-    /// Parses one bucket entry, ignoring entries that the store does not use. The error describes an invalid record.
+    /// Parses one bucket entry, ignoring entries that the store does not use. The error describes
+    /// an invalid record.
     pub fn learn(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), &'static str> {
-        let number = || value.first_chunk().map(|bytes| u64::from_be_bytes(*bytes)).ok_or("invalid number");
-        let revision = || version::place(value).map(|(revision, ..)| revision).ok_or("invalid revision");
+        let number =
+            || value.first_chunk().map(|bytes| u64::from_be_bytes(*bytes)).ok_or("invalid number");
+        let revision =
+            || version::place(value).map(|(revision, ..)| revision).ok_or("invalid revision");
         match (std::str::from_utf8(bucket).unwrap_or_default(), key) {
-            ("meta", INDEX) if number()? > version::COUNTER_MAX.unsigned_abs() => return Err("invalid log index"),
+            ("meta", INDEX) if number()? > version::COUNTER_MAX.unsigned_abs() => {
+                return Err("invalid log index");
+            }
             ("meta", INDEX) => self.index = number()?,
             ("meta", COMPACTION_BEGUN) => self.compacted = self.compacted.max(revision()?),
             ("meta", COMPACTION_ENDED) => {
@@ -170,22 +180,33 @@ impl SnapshotMetadata {
             }
             ("auth", ENABLED) => self.auth.enabled = value == [1],
             ("auth", AUTH_REVISION) => self.auth.revision = number()?,
-            (USERS, _) => self.auth.users.push(authpb::User::decode(value).map_err(|_| "invalid user record")?),
-            (ROLES, _) => self.auth.roles.push(authpb::Role::decode(value).map_err(|_| "invalid role record")?),
+            (USERS, _) => self
+                .auth
+                .users
+                .push(authpb::User::decode(value).map_err(|_| "invalid user record")?),
+            (ROLES, _) => self
+                .auth
+                .roles
+                .push(authpb::Role::decode(value).map_err(|_| "invalid role record")?),
             ("lease", _) => {
                 let lease = StoredLease::decode(value).map_err(|_| "invalid lease record")?;
                 if lease.ttl.max(lease.remaining) > LEASE_TTL_SECONDS_MAX {
                     return Err("a lease's TTL is too large");
                 }
-                self.leases.insert(lease.id, Lease { ttl: lease.ttl, remaining: lease.remaining, ..Lease::default() });
+                self.leases.insert(
+                    lease.id,
+                    Lease { ttl: lease.ttl, remaining: lease.remaining, ..Lease::default() },
+                );
             }
             ("alarm", _) => {
                 let alarm = pb::AlarmMember::decode(key).map_err(|_| "invalid alarm record")?;
                 self.is_corrupt |= alarm.alarm() == pb::AlarmType::Corrupt;
             }
             ("members", _) => {
-                let member: StoredMember = serde_json::from_slice(value).map_err(|_| "invalid member record")?;
-                let peer = Peer { name: member.name, urls: member.peer_urls, learner: member.is_learner };
+                let member: StoredMember =
+                    serde_json::from_slice(value).map_err(|_| "invalid member record")?;
+                let peer =
+                    Peer { name: member.name, urls: member.peer_urls, learner: member.is_learner };
                 self.members.insert(member.id, peer);
             }
             _ => {}
@@ -205,7 +226,11 @@ mod tests {
 
     fn memory() -> Memory {
         let applied = Some(LogId { leader_id: LeaderId { term: 3, node_id: 17 }, index: 9 });
-        let peer = |name: &str| Peer { name: name.into(), urls: vec![format!("http://{name}:2380")], learner: false };
+        let peer = |name: &str| Peer {
+            name: name.into(),
+            urls: vec![format!("http://{name}:2380")],
+            learner: false,
+        };
         let members = BTreeMap::from([(17, peer("a")), (18, peer("b"))]);
         let role = authpb::Permission { perm_type: 2, key: "k".into(), range_end: "l".into() };
         let auth = Auth {
@@ -220,7 +245,10 @@ mod tests {
         Memory {
             compacted: 5,
             applied,
-            membership: StoredMembership::new(applied, Membership::new(vec![[17].into()], members).unwrap()),
+            membership: StoredMembership::new(
+                applied,
+                Membership::new(vec![[17].into()], members).unwrap(),
+            ),
             leases: BTreeMap::from([(-4, Lease { ttl: 60, remaining: 20, ..Lease::default() })]),
             alarms: [(1, 17)].into(),
             auth: Arc::new(auth),
@@ -234,23 +262,40 @@ mod tests {
         let memory = memory();
         let mut described = SnapshotMetadata::default();
         for (bucket, pairs) in buckets(&memory).unwrap() {
-            pairs.iter().for_each(|(key, value)| described.learn(bucket.as_bytes(), key, value).unwrap());
+            pairs
+                .iter()
+                .for_each(|(key, value)| described.learn(bucket.as_bytes(), key, value).unwrap());
         }
         assert_eq!((described.index, described.compacted, described.cleaned), (9, 5, 5));
         assert_eq!(described.members[&18].urls, ["http://b:2380"]);
-        assert!(described.members[&18].learner && !described.members[&17].learner && !described.is_corrupt);
-        assert_eq!((&Auth::of_message(described.auth), &described.leases), (&*memory.auth, &memory.leases));
+        assert!(
+            described.members[&18].learner
+                && !described.members[&17].learner
+                && !described.is_corrupt
+        );
+        assert_eq!(
+            (&Auth::of_message(described.auth), &described.leases),
+            (&*memory.auth, &memory.leases)
+        );
     }
 
     /// The expected values are in etcd 3.6's format.
     #[test]
     fn members_are_encoded_in_etcd_format() {
         let buckets = buckets(&memory()).unwrap();
-        let text = |bucket: &str, key: &str| String::from_utf8(buckets[bucket][key.as_bytes()].clone()).unwrap();
+        let text = |bucket: &str, key: &str| {
+            String::from_utf8(buckets[bucket][key.as_bytes()].clone()).unwrap()
+        };
         assert_eq!(text("members", "11"), r#"{"id":17,"peerURLs":["http://a:2380"],"name":"a"}"#);
-        assert_eq!(text("members", "12"), r#"{"id":18,"peerURLs":["http://b:2380"],"isLearner":true,"name":"b"}"#);
+        assert_eq!(
+            text("members", "12"),
+            r#"{"id":18,"peerURLs":["http://b:2380"],"isLearner":true,"name":"b"}"#
+        );
         assert_eq!(text("members_removed", "ff"), "removed");
-        assert_eq!(text("meta", "confState"), r#"{"voters":[17],"learners":[18],"auto_leave":false}"#);
+        assert_eq!(
+            text("meta", "confState"),
+            r#"{"voters":[17],"learners":[18],"auto_leave":false}"#
+        );
     }
 
     #[test]
@@ -260,7 +305,10 @@ mod tests {
             let lease = StoredLease { id: 1, ttl: number, remaining: 0 }.encode_to_vec();
             assert_eq!(metadata.learn(b"lease", b"1", &lease).is_ok(), is_valid);
             assert_eq!(metadata.learn(b"meta", INDEX, &number.to_be_bytes()).is_ok(), is_valid);
-            assert_eq!(metadata.learn(b"meta", COMPACTION_BEGUN, &version::key(number, 0, false)).is_ok(), is_valid);
+            assert_eq!(
+                metadata.learn(b"meta", COMPACTION_BEGUN, &version::key(number, 0, false)).is_ok(),
+                is_valid
+            );
         }
     }
 }

@@ -23,8 +23,8 @@ const PARTS_WAITING_MAX: usize = 8;
 type Sender = mpsc::Sender<Result<pb::SnapshotResponse, Status>>;
 type Receiver = mpsc::Receiver<Result<pb::SnapshotResponse, Status>>;
 
-/// Streams a snapshot to a client and records the duration, in seconds, in `taken`. The `reading` guard counts the snapshot as an
-/// open read until it has been sent.
+/// Streams a snapshot to a client and records the duration, in seconds, in `taken`. The `reading`
+/// guard counts the snapshot as an open read until it has been sent.
 pub fn send(state: Arc<State>, taken: Histogram, reading: Counted) -> Receiver {
     stream(move |sender| {
         let begin = Instant::now();
@@ -36,8 +36,8 @@ pub fn send(state: Arc<State>, taken: Histogram, reading: Counted) -> Receiver {
     })
 }
 
-/// Streams the output of blocking work. Any failure, including a panic, appends an error, because a clean end of stream signals a
-/// complete snapshot.
+/// Streams the output of blocking work. Any failure, including a panic, appends an error, because a
+/// clean end of stream signals a complete snapshot.
 fn stream(work: impl FnOnce(&Sender) -> Result<(), BackupError> + Send + 'static) -> Receiver {
     let (sender, receiver) = mpsc::channel(PARTS_WAITING_MAX);
     let parts = sender.clone();
@@ -55,7 +55,8 @@ fn stream(work: impl FnOnce(&Sender) -> Result<(), BackupError> + Send + 'static
 }
 
 fn with_cause(error: &BackupError) -> String {
-    std::error::Error::source(error).map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
+    std::error::Error::source(error)
+        .map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
 /// Sends the file and its checksum, stopping early if the client disconnects. Blocks.
@@ -64,7 +65,8 @@ fn send_parts(mut file: File, bytes: u64, sender: &Sender) -> io::Result<()> {
     let mut hasher = Sha256::new();
     let mut left = bytes;
     while left > 0 {
-        let mut blob = vec![0; SNAPSHOT_PART_BYTES.min(usize::try_from(left).unwrap_or(usize::MAX))];
+        let mut blob =
+            vec![0; SNAPSHOT_PART_BYTES.min(usize::try_from(left).unwrap_or(usize::MAX))];
         file.read_exact(&mut blob)?;
         hasher.update(&blob);
         left -= blob.len() as u64;
@@ -78,7 +80,12 @@ fn send_parts(mut file: File, bytes: u64, sender: &Sender) -> io::Result<()> {
 
 /// One response of the stream. As in etcd, it has no header.
 fn part(remaining_bytes: u64, blob: Vec<u8>) -> pb::SnapshotResponse {
-    pb::SnapshotResponse { header: None, remaining_bytes, blob: blob.into(), version: schema::STORAGE_VERSION.to_owned() }
+    pb::SnapshotResponse {
+        header: None,
+        remaining_bytes,
+        blob: blob.into(),
+        version: schema::STORAGE_VERSION.to_owned(),
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! External merge sort by revision, for more records than fit in memory: writes sorted runs to a file, then merges them.
+//! External merge sort by revision, for more records than fit in memory: writes sorted runs to a
+//! file, then merges them.
 //!
 //! The sort is stable: records with the same revision keep their input order.
 
@@ -29,7 +30,13 @@ impl Sorter {
     /// Creates a sorter that spills to `file`, which must be empty.
     #[must_use]
     pub fn new(file: File) -> Self {
-        Self { file: Arc::new(file), run_bytes: RUN_BYTES, ends: vec![], records: vec![], index: vec![] }
+        Self {
+            file: Arc::new(file),
+            run_bytes: RUN_BYTES,
+            ends: vec![],
+            records: vec![],
+            index: vec![],
+        }
     }
 
     /// Adds a record, first spilling the current run if it is full.
@@ -40,7 +47,8 @@ impl Sorter {
             self.ends.push(self.ends.last().unwrap_or(&0) + run.len() as u64);
         }
         self.index.push((revision, self.records.len()));
-        let length = u32::try_from(record.len()).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
+        let length = u32::try_from(record.len())
+            .map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
         self.records.extend_from_slice(&revision.to_le_bytes());
         self.records.extend_from_slice(&length.to_le_bytes());
         self.records.extend_from_slice(record);

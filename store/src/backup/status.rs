@@ -24,7 +24,13 @@ pub struct Contents {
 /// Scans the whole file. Holds all live keys, without values, in memory.
 pub fn of(file: File) -> Result<Contents, BackupError> {
     let reader = bolt::Reader::open(file)?;
-    let mut contents = Contents { hash: 0, revision: 0, total_keys: 0, total_size: reader.bytes(), version: String::new() };
+    let mut contents = Contents {
+        hash: 0,
+        revision: 0,
+        total_keys: 0,
+        total_size: reader.bytes(),
+        version: String::new(),
+    };
     let mut hash = Crc32c::default();
     let mut live = HashSet::new();
     for bucket in reader.buckets()? {
@@ -33,7 +39,8 @@ pub fn of(file: File) -> Result<Contents, BackupError> {
             hash.add(key);
             hash.add(value);
             if bucket.name == schema::KEYS.as_bytes() {
-                let (_, kv) = version::read(key, value).ok_or(BackupError::Foreign("invalid key-value record"))?;
+                let (_, kv) = version::read(key, value)
+                    .ok_or(BackupError::Foreign("invalid key-value record"))?;
                 contents.revision = kv.mod_revision;
                 if kv.version == 0 {
                     live.remove(&kv.key)

@@ -1,9 +1,10 @@
 //! Converts entries that are in etcd's WAL but not in its database into log entries of this store.
 //!
-//! etcd always writes its database slightly later than its WAL, and etcd 3.4 updates the database's applied index only when keys
-//! change: after a lease expires, or after a start without a write, the database appears to lag indefinitely. Like etcd at
-//! startup, the migration replays the entries after the applied index. Replaying an applied entry is harmless: revoking an
-//! already revoked lease has no effect.
+//! etcd always writes its database slightly later than its WAL, and etcd 3.4 updates the database's
+//! applied index only when keys change: after a lease expires, or after a start without a write,
+//! the database appears to lag indefinitely. Like etcd at startup, the migration replays the
+//! entries after the applied index. Replaying an applied entry is harmless: revoking an already
+//! revoked lease has no effect.
 
 use bytes::{Buf, Bytes};
 use kontiki_proto::kontiki::store::v1 as wire_pb;
@@ -25,9 +26,10 @@ struct Header {
 
 /// The header's field number in `etcdserverpb.InternalRaftRequest`.
 const HEADER: usize = 100;
-/// Request fields that do not affect the migrated state: IDs, v2 requests, reads, logins, and member attribute and version
-/// updates.
-const WITHOUT_EFFECT: [usize; 14] = [1, 2, 3, HEADER, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302, 9900];
+/// Request fields that do not affect the migrated state: IDs, v2 requests, reads, logins, and
+/// member attribute and version updates.
+const WITHOUT_EFFECT: [usize; 14] =
+    [1, 2, 3, HEADER, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302, 9900];
 
 /// The effect of a WAL entry on this store. `Unknown` means that it cannot be converted.
 enum Effect {
@@ -36,17 +38,21 @@ enum Effect {
     Unknown,
 }
 
-/// Converts the entries that have an effect. The error is the index of the first entry that cannot be applied. Uncommitted writes
-/// are applied only in a single-member cluster (`is_alone`); otherwise only etcd can determine their outcome.
+/// Converts the entries that have an effect. The error is the index of the first entry that cannot
+/// be applied. Uncommitted writes are applied only in a single-member cluster (`is_alone`);
+/// otherwise only etcd can determine their outcome.
 ///
-/// The result always ends at the WAL's last index, so that members migrated together resume at the same index. If a member
-/// resumed at a lower index, its peers would mistake its first writes for entries that they already have.
+/// The result always ends at the WAL's last index, so that members migrated together resume at the
+/// same index. If a member resumed at a lower index, its peers would mistake its first writes for
+/// entries that they already have.
 pub fn entries(log: &wal::Log, is_alone: bool) -> Result<Vec<Entry>, u64> {
     let mut found: Vec<Entry> = Vec::new();
     for entry in &log.entries {
         match effect(entry) {
             Effect::None => {}
-            Effect::Some(applied) if is_alone || entry.index <= log.committed => found.push(*applied),
+            Effect::Some(applied) if is_alone || entry.index <= log.committed => {
+                found.push(*applied)
+            }
             Effect::Some(_) | Effect::Unknown => return Err(entry.index),
         }
     }
@@ -63,8 +69,14 @@ fn effect(entry: &wal::Entry) -> Effect {
         return Effect::Unknown;
     }
     let Some(fields) = fields(entry.data.clone()) else { return Effect::None };
-    let Some((field, data)) = fields.iter().find(|(field, _)| !WITHOUT_EFFECT.contains(field)) else { return Effect::None };
-    let header = fields.iter().find(|(field, _)| *field == HEADER).and_then(|(_, data)| Header::decode(data.clone()).ok());
+    let Some((field, data)) = fields.iter().find(|(field, _)| !WITHOUT_EFFECT.contains(field))
+    else {
+        return Effect::None;
+    };
+    let header = fields
+        .iter()
+        .find(|(field, _)| *field == HEADER)
+        .and_then(|(_, data)| Header::decode(data.clone()).ok());
     let Some(operation) = operation(*field, data.clone()) else { return Effect::Unknown };
     let Header { user, auth_revision } = header.unwrap_or_default();
     let proposal = wire_pb::Proposal {
@@ -74,7 +86,10 @@ fn effect(entry: &wal::Entry) -> Effect {
         ..Default::default()
     };
     let batch = wire_pb::Batch { proposals: vec![proposal] }.encode_to_vec();
-    Effect::Some(Box::new(Entry { log_id: log_id(entry.index), payload: Payload::Normal(Batch(batch.into())) }))
+    Effect::Some(Box::new(Entry {
+        log_id: log_id(entry.index),
+        payload: Payload::Normal(Batch(batch.into())),
+    }))
 }
 
 /// Term 0 orders the entry before everything in the new log.
@@ -82,7 +97,8 @@ fn log_id(index: u64) -> LogId {
     LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index }
 }
 
-/// Splits a request into its fields. `None` for a v2 request, which has varints where v3 requests have messages.
+/// Splits a request into its fields. `None` for a v2 request, which has varints where v3 requests
+/// have messages.
 fn fields(mut data: Bytes) -> Option<Vec<(usize, Bytes)>> {
     let mut fields = Vec::new();
     while data.has_remaining() {
@@ -138,19 +154,30 @@ pub(super) mod tests {
 
     fn found(entries: Vec<wal::Entry>, committed: u64, is_alone: bool) -> Result<Vec<u64>, u64> {
         let log = wal::Log { committed, entries, ..wal::Log::default() };
-        super::entries(&log, is_alone).map(|found| found.iter().map(|entry| entry.log_id.index).collect())
+        super::entries(&log, is_alone)
+            .map(|found| found.iter().map(|entry| entry.log_id.index).collect())
     }
 
     #[test]
     fn supported_entries_are_replayed_if_committed() {
-        let put = |index| request(index, 4, &pb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec());
+        let put = |index| {
+            request(
+                index,
+                4,
+                &pb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec(),
+            )
+        };
         let begun = |index| wal::Entry { index, ..wal::Entry::default() };
         // etcd 3.4 publishes member attributes with v2 requests.
         let mut published = request(7, 2, b"PUT");
         published.data = [&published.data, &b"\x28\x00"[..]].concat().into();
         let lease = request(8, 9, &pb::LeaseRevokeRequest { id: 9 }.encode_to_vec());
         assert_eq!(found(vec![put(5), begun(6), published, lease], 8, false), Ok(vec![5, 8]));
-        assert_eq!(found(vec![put(5), begun(6), begun(7)], 5, false), Ok(vec![5, 7]), "all members begin behind the same entry");
+        assert_eq!(
+            found(vec![put(5), begun(6), begun(7)], 5, false),
+            Ok(vec![5, 7]),
+            "all members begin behind the same entry"
+        );
         assert_eq!(found(vec![put(5), put(6)], 5, false), Err(6), "others may know better");
         assert_eq!(found(vec![put(5), put(6)], 5, true), Ok(vec![5, 6]));
         let user = request(5, 1100, b"");

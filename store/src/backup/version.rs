@@ -5,7 +5,8 @@ use prost::Message;
 
 /// Suffix of a tombstone's bucket key.
 const REMOVED: u8 = b't';
-/// Limit on a snapshot's revisions and log index, so that the restored store can increment them without overflow.
+/// Limit on a snapshot's revisions and log index, so that the restored store can increment them
+/// without overflow.
 pub const COUNTER_MAX: i64 = i64::MAX - (1 << 56);
 
 /// Encodes a bucket key: revision, sub-revision and tombstone marker.
@@ -33,14 +34,20 @@ pub fn place(key: &[u8]) -> Option<(i64, i64, bool)> {
 /// Encodes a bucket value. A tombstone stores only its key.
 #[must_use]
 pub fn value(kv: KeyValue) -> Vec<u8> {
-    if kv.version == 0 { KeyValue { key: kv.key, ..Default::default() }.encode_to_vec() } else { kv.encode_to_vec() }
+    if kv.version == 0 {
+        KeyValue { key: kv.key, ..Default::default() }.encode_to_vec()
+    } else {
+        kv.encode_to_vec()
+    }
 }
 
 /// Decodes a bucket entry into its sub-revision and key-value pair.
 #[must_use]
 pub fn read(key: &[u8], value: &[u8]) -> Option<(i64, KeyValue)> {
     let (revision, place, is_removal) = place(key)?;
-    let kv = KeyValue::decode(value).ok().filter(|kv| is_removal == (kv.version == 0) || kv.key.is_empty())?;
+    let kv = KeyValue::decode(value)
+        .ok()
+        .filter(|kv| is_removal == (kv.version == 0) || kv.key.is_empty())?;
     Some((place, KeyValue { mod_revision: revision, ..kv }))
 }
 
@@ -51,7 +58,14 @@ mod tests {
 
     #[test]
     fn key_versions_round_trip() {
-        let written = KeyValue { key: "k".into(), create_revision: 2, mod_revision: 3, version: 2, value: "v".into(), lease: 9 };
+        let written = KeyValue {
+            key: "k".into(),
+            create_revision: 2,
+            mod_revision: 3,
+            version: 2,
+            value: "v".into(),
+            lease: 9,
+        };
         let removed = KeyValue { key: "k".into(), mod_revision: 4, ..Default::default() };
         for kv in [written, removed] {
             let name = key(kv.mod_revision, 1, kv.version == 0);
@@ -63,7 +77,9 @@ mod tests {
     #[test]
     fn malformed_versions_are_rejected() {
         let sound = key(2, 0, false);
-        for name in [&sound[..16], b"", &[&sound[..], b"x"].concat(), &key(-1, 0, false), &[b'_'; 8]] {
+        for name in
+            [&sound[..16], b"", &[&sound[..], b"x"].concat(), &key(-1, 0, false), &[b'_'; 8]]
+        {
             assert_eq!(place(name), None, "{name:?}");
         }
         let removal = value(KeyValue { key: "k".into(), ..Default::default() });

@@ -1,7 +1,9 @@
-//! Reads and writes records in etcd's WAL format. Extracts the owning member's identity and the entries after a given index.
+//! Reads and writes records in etcd's WAL format. Extracts the owning member's identity and the
+//! entries after a given index.
 //!
-//! A segment is a sequence of length-prefixed records, each padded with zeros to a multiple of eight bytes, and ends in zeros.
-//! Each record's checksum is chained from the previous record's checksum. A new segment repeats the records needed to read it.
+//! A segment is a sequence of length-prefixed records, each padded with zeros to a multiple of
+//! eight bytes, and ends in zeros. Each record's checksum is chained from the previous record's
+//! checksum. A new segment repeats the records needed to read it.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -86,7 +88,8 @@ pub struct Log {
 
 /// Lists the segments in a directory by sequence number and file name.
 pub(super) fn segments(directory: &Path) -> io::Result<Vec<(u64, String)>> {
-    let names = std::fs::read_dir(directory)?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    let names = std::fs::read_dir(directory)?
+        .filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     Ok(names.filter_map(|name| Some((parts(&name)?.0, name))).collect())
 }
 
@@ -105,7 +108,8 @@ fn parts(name: &str) -> Option<(u64, u64)> {
 pub fn read_after(folder: &Path, index: u64) -> io::Result<Option<Log>> {
     let mut segments = segments(folder)?;
     segments.sort_unstable();
-    let begins_in_time = |(_, name): &(u64, String)| parts(name).is_some_and(|(_, first)| first <= index + 1);
+    let begins_in_time =
+        |(_, name): &(u64, String)| parts(name).is_some_and(|(_, first)| first <= index + 1);
     let from = segments.iter().rposition(begins_in_time).unwrap_or_default();
     let mut log = None;
     for (_, name) in segments.drain(from..) {
@@ -114,10 +118,15 @@ pub fn read_after(folder: &Path, index: u64) -> io::Result<Option<Log>> {
     Ok(log)
 }
 
-/// Whether a directory holds a WAL written by etcd. etcd writes `HardState` records, which the WAL mirror never does.
+/// Whether a directory holds a WAL written by etcd. etcd writes `HardState` records, which the WAL
+/// mirror never does.
 pub(super) fn is_of_etcd(directory: &Path) -> io::Result<bool> {
     let segments = match segments(directory) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => return Ok(false),
+        Err(error)
+            if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
+        {
+            return Ok(false);
+        }
         segments => segments?,
     };
     for (_, name) in segments {
@@ -213,7 +222,10 @@ pub(super) fn record(segment: &mut impl Read) -> io::Result<Option<Record>> {
 }
 
 fn damaged() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "etcd's log is damaged, or its last write is incomplete")
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "etcd's log is damaged, or its last write is incomplete",
+    )
 }
 
 #[cfg(test)]
@@ -224,14 +236,18 @@ pub(super) mod tests {
     /// Builds a member's segment with the given entries and commit index.
     pub fn of_member(member_id: u64, cluster_id: u64, entries: &[Entry], commit: u64) -> Vec<u8> {
         let entries = entries.iter().map(|entry| (ENTRY, entry.encode_to_vec()));
-        let around =
-            [(METADATA, Metadata { member_id, cluster_id }.encode_to_vec()), (STATE, HardState { commit }.encode_to_vec())];
+        let around = [
+            (METADATA, Metadata { member_id, cluster_id }.encode_to_vec()),
+            (STATE, HardState { commit }.encode_to_vec()),
+        ];
         segment(&around.into_iter().chain(entries).collect::<Vec<_>>())
     }
 
     fn segment(records: &[(i64, Vec<u8>)]) -> Vec<u8> {
         let mut segment = vec![];
-        records.iter().fold(0, |sum, (kind, data)| put(*kind, data.clone().into(), sum, &mut segment));
+        records
+            .iter()
+            .fold(0, |sum, (kind, data)| put(*kind, data.clone().into(), sum, &mut segment));
         segment.resize(segment.len() + 100, 0);
         segment
     }
@@ -244,9 +260,14 @@ pub(super) mod tests {
     fn wal_yields_member_identity_and_entries_after_index() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(read_after(directory.path(), 5).unwrap(), None);
-        let write = |name: &str, segment: &[u8]| std::fs::write(directory.path().join(name), segment).unwrap();
+        let write = |name: &str, segment: &[u8]| {
+            std::fs::write(directory.path().join(name), segment).unwrap()
+        };
         write("0000000000000000-0000000000000000.wal", b"nobody looks into what is older");
-        write("0000000000000001-0000000000000003.wal", &of_member(7, 8, &[3, 4, 5, 6, 7].map(entry), 5));
+        write(
+            "0000000000000001-0000000000000003.wal",
+            &of_member(7, 8, &[3, 4, 5, 6, 7].map(entry), 5),
+        );
         write("0000000000000002-0000000000000008.wal", &of_member(7, 8, &[8, 9, 7].map(entry), 6));
         let log = read_after(directory.path(), 5).unwrap().unwrap();
         assert_eq!((log.member_id, log.cluster_id, log.committed), (7, 8, 6));

@@ -1,10 +1,12 @@
-//! Mirrors the entries that a member applies in etcd's WAL format. The mirror is read by etcd tools that inspect a member's data
-//! directory, and by etcd's robustness suite, which compares it with what clients observed.
+//! Mirrors the entries that a member applies in etcd's WAL format. The mirror is read by etcd tools
+//! that inspect a member's data directory, and by etcd's robustness suite, which compares it with
+//! what clients observed.
 //!
-//! Takes batches of entries and writes their requests to segments at etcd's WAL path. Entries are written before they are
-//! reported as applied, and synced shortly afterwards. Entries lost in a power failure are rewritten from the Raft log, which
-//! retains them until the mirror is synced.
-//! Invariant: up to the first index gap, the mirror is a prefix of the requests that the cluster has applied, without duplicates.
+//! Takes batches of entries and writes their requests to segments at etcd's WAL path. Entries are
+//! written before they are reported as applied, and synced shortly afterwards. Entries lost in a
+//! power failure are rewritten from the Raft log, which retains them until the mirror is synced.
+//! Invariant: up to the first index gap, the mirror is a prefix of the requests that the cluster
+//! has applied, without duplicates.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufReader, Write};
@@ -31,7 +33,8 @@ struct Batch {
     proposals: Vec<Proposal>,
 }
 
-/// The operations that change keys and leases. They are not decoded, because etcd's log uses the same messages under other tags.
+/// The operations that change keys and leases. They are not decoded, because etcd's log uses the
+/// same messages under other tags.
 #[derive(Clone, PartialEq, Message)]
 struct Proposal {
     #[prost(bytes = "bytes", optional, tag = "3")]
@@ -109,12 +112,17 @@ pub struct WalMirror {
 }
 
 impl WalMirror {
-    /// Reopens the mirror in a data directory, or starts an empty one for a new member. Returns `None` if the directory holds
-    /// etcd's own files. Blocks.
+    /// Reopens the mirror in a data directory, or starts an empty one for a new member. Returns
+    /// `None` if the directory holds etcd's own files. Blocks.
     ///
     /// # Errors
     /// The directory cannot be read or written.
-    pub fn open(data_dir: &Path, identity: Identity, is_new: bool, segments_max: u64) -> io::Result<Option<Self>> {
+    pub fn open(
+        data_dir: &Path,
+        identity: Identity,
+        is_new: bool,
+        segments_max: u64,
+    ) -> io::Result<Option<Self>> {
         let member = data_dir.join(super::migration::ETCD_MEMBER_DIR);
         if member.join("snap").exists() {
             return Ok(None);
@@ -127,12 +135,16 @@ impl WalMirror {
                 std::fs::remove_file(dir.join(name))?;
             }
         }
-        let metadata = wal::Metadata { member_id: identity.member_id, cluster_id: identity.cluster_id }.encode_to_vec().into();
+        let metadata =
+            wal::Metadata { member_id: identity.member_id, cluster_id: identity.cluster_id }
+                .encode_to_vec()
+                .into();
         while let Some((segment, name)) = wal::newest(&dir)? {
             let path = dir.join(name);
             let file = OpenOptions::new().read(true).append(true).open(&path)?;
             let at = Position { segment, ..end(&file)? };
-            // A segment without entries does not record the write position, so fall back to the previous segment.
+            // A segment without entries does not record the write position, so fall back to the
+            // previous segment.
             if at.index == 0 && segment > 0 {
                 std::fs::remove_file(path)?;
                 continue;
@@ -153,7 +165,16 @@ impl WalMirror {
         }
         let file = File::create(dir.join(name(0, 0)))?;
         let (at, records) = <(Position, Vec<u8>)>::default();
-        let mut new = Self { directory: dir, metadata, segments_max, file, at, records, is_synced: false, is_first: true };
+        let mut new = Self {
+            directory: dir,
+            metadata,
+            segments_max,
+            file,
+            at,
+            records,
+            is_synced: false,
+            is_first: true,
+        };
         new.begin_segment();
         // A WAL starts with an empty snapshot record.
         new.record(SNAPSHOT, Bytes::new());
@@ -182,12 +203,18 @@ impl WalMirror {
         if self.at.bytes < SEGMENT_BYTES { Ok(()) } else { self.next_segment() }
     }
 
-    /// Backfills the missing entries before index `end`: entries lost in a power failure or, for a new mirror, all entries.
-    /// `begin` is the first index in the Raft log, and `read` returns the entries in a half-open range.
+    /// Backfills the missing entries before index `end`: entries lost in a power failure or, for a
+    /// new mirror, all entries. `begin` is the first index in the Raft log, and `read` returns the
+    /// entries in a half-open range.
     ///
     /// # Errors
     /// The entries cannot be read or written.
-    pub fn complete(&mut self, begin: u64, end: u64, read: impl Fn(u64, u64) -> io::Result<Vec<Entry>>) -> io::Result<()> {
+    pub fn complete(
+        &mut self,
+        begin: u64,
+        end: u64,
+        read: impl Fn(u64, u64) -> io::Result<Vec<Entry>>,
+    ) -> io::Result<()> {
         if self.is_first && begin > 0 {
             self.skip()?;
         }
@@ -200,8 +227,8 @@ impl WalMirror {
         Ok(())
     }
 
-    /// Deletes a mirror that cannot be appended to. The member keeps running without mirroring, so if the files were kept, the
-    /// next start would append after a gap that readers cannot detect.
+    /// Deletes a mirror that cannot be appended to. The member keeps running without mirroring, so
+    /// if the files were kept, the next start would append after a gap that readers cannot detect.
     pub fn remove(self) {
         for (_, name) in wal::segments(&self.directory).into_iter().flatten() {
             if let Err(error) = std::fs::remove_file(self.directory.join(&name)) {
@@ -231,7 +258,12 @@ impl WalMirror {
 
     fn entry(&mut self, term: u64, data: Bytes) {
         self.at.index += 1;
-        self.record(ENTRY, wal::Entry { term, index: self.at.index, data, ..wal::Entry::default() }.encode_to_vec().into());
+        self.record(
+            ENTRY,
+            wal::Entry { term, index: self.at.index, data, ..wal::Entry::default() }
+                .encode_to_vec()
+                .into(),
+        );
     }
 
     fn record(&mut self, kind: i64, data: Bytes) {
@@ -276,7 +308,8 @@ fn end(file: &File) -> io::Result<Position> {
     let mut at = Position::default();
     let mut segment = BufReader::new(file);
     while let Ok(Some(record)) = wal::record(&mut segment) {
-        let sum = if record.kind == wal::CHECKSUM { record.sum } else { wal::sum(at.sum, &record.data) };
+        let sum =
+            if record.kind == wal::CHECKSUM { record.sum } else { wal::sum(at.sum, &record.data) };
         if sum != record.sum {
             break;
         }
@@ -309,7 +342,10 @@ mod tests {
 
     fn entry(index: u64, keys: &[&'static str]) -> Entry {
         let put = |key: &&'static str| wire_pb::Proposal {
-            operation: Some(Operation::Put(pb::PutRequest { key: (*key).into(), ..Default::default() })),
+            operation: Some(Operation::Put(pb::PutRequest {
+                key: (*key).into(),
+                ..Default::default()
+            })),
             ..Default::default()
         };
         let batch = wire_pb::Batch { proposals: keys.iter().map(put).collect() };
@@ -326,13 +362,16 @@ mod tests {
         for (_, name) in segments {
             let mut segment = BufReader::new(File::open(directory.join(name)).unwrap());
             while let Some(record) = wal::record(&mut segment).unwrap() {
-                let Some(entry) = (record.kind == ENTRY).then(|| wal::Entry::decode(record.data.clone()).unwrap()) else {
+                let Some(entry) = (record.kind == ENTRY)
+                    .then(|| wal::Entry::decode(record.data.clone()).unwrap())
+                else {
                     continue;
                 };
                 if entry.index != keys.len() as u64 + 1 {
                     return keys;
                 }
-                let put = pb::PutRequest::decode(Request::decode(entry.data).unwrap().put.unwrap()).unwrap();
+                let put = pb::PutRequest::decode(Request::decode(entry.data).unwrap().put.unwrap())
+                    .unwrap();
                 keys.push(String::from_utf8(put.key.to_vec()).unwrap());
             }
         }
@@ -353,7 +392,11 @@ mod tests {
         transcript.add(&[entry(3, &["a", "b"]), entry(4, &["c"]), entry(6, &["d"])]).unwrap();
         assert_eq!(found(directory.path()), ["a", "b", "c", "d"]);
         let log = wal::read_after(&directory.path().join("member/wal"), 3).unwrap().unwrap();
-        assert_eq!((log.member_id, log.cluster_id, log.entries.len()), (8, 7, 1), "the mirror is readable as an etcd WAL");
+        assert_eq!(
+            (log.member_id, log.cluster_id, log.entries.len()),
+            (8, 7, 1),
+            "the mirror is readable as an etcd WAL"
+        );
         // The mirror continues across segment rotations, and old segments are removed.
         open().next_segment().unwrap();
         let mut transcript = open();
@@ -376,11 +419,20 @@ mod tests {
     fn entries_lost_in_power_failure_are_backfilled_from_raft_log() {
         let directory = tempfile::tempdir().unwrap();
         let log = [entry(3, &["a", "b"]), entry(4, &["c"]), entry(90, &["d"]), entry(91, &["e"])];
-        let read = |from, upto| Ok(log.iter().filter(|entry| (from..upto).contains(&entry.log_id.index)).cloned().collect());
+        let read = |from, upto| {
+            Ok(log
+                .iter()
+                .filter(|entry| (from..upto).contains(&entry.log_id.index))
+                .cloned()
+                .collect())
+        };
         let mut transcript = open(directory.path(), false).unwrap();
         transcript.add(&log[..1]).unwrap();
         let synced = transcript.unsynced().unwrap().unwrap().metadata().unwrap().len();
-        assert!(transcript.unsynced().unwrap().is_none(), "nothing was written since the last sync");
+        assert!(
+            transcript.unsynced().unwrap().is_none(),
+            "nothing was written since the last sync"
+        );
         transcript.add(&log[1..]).unwrap();
         transcript.unsynced().unwrap().unwrap().set_len(synced).unwrap();
         // Entry 91 has not been applied yet, so it is not backfilled.
@@ -392,10 +444,17 @@ mod tests {
     fn unmirrored_entries_leave_a_detectable_gap() {
         let directory = tempfile::tempdir().unwrap();
         let log = [entry(3, &["a"]), entry(4, &["b"]), entry(5, &["c"])];
-        let read = |from, upto| Ok(log.iter().filter(|entry| (from..upto).contains(&entry.log_id.index)).cloned().collect());
+        let read = |from, upto| {
+            Ok(log
+                .iter()
+                .filter(|entry| (from..upto).contains(&entry.log_id.index))
+                .cloned()
+                .collect())
+        };
         let mut transcript = open(directory.path(), false).unwrap();
         transcript.add(&log[..1]).unwrap();
-        // The disk was full for a while, and the Raft log has since been purged up to the last entry.
+        // The disk was full for a while, and the Raft log has since been purged up to the last
+        // entry.
         transcript.remove();
         let mut transcript = open(directory.path(), false).unwrap();
         transcript.complete(5, 6, read).unwrap();

@@ -1,7 +1,8 @@
 //! Writes a snapshot file while the state is being modified.
 //!
-//! A RocksDB checkpoint provides a consistent view. The checkpoint orders versions by key and etcd's format orders them by
-//! revision, so they are sorted in a temporary file. All temporary files are kept in one directory, which is removed at the end.
+//! A RocksDB checkpoint provides a consistent view. The checkpoint orders versions by key and
+//! etcd's format orders them by revision, so they are sorted in a temporary file. All temporary
+//! files are kept in one directory, which is removed at the end.
 
 use std::fs::File;
 use std::io::{self, BufWriter};
@@ -21,8 +22,8 @@ use crate::state::keys;
 use crate::state::rocks::Budget;
 use crate::state::store::State;
 
-/// Writes a member's applied state to an unlinked file, and returns the file and its length. Polls `is_wanted` for cancellation.
-/// Blocks.
+/// Writes a member's applied state to an unlinked file, and returns the file and its length. Polls
+/// `is_wanted` for cancellation. Blocks.
 pub fn write(state: &State, is_wanted: &dyn Fn() -> bool) -> Result<(File, u64), BackupError> {
     let directory = state.outgoing();
     std::fs::create_dir(directory.path())?;
@@ -36,7 +37,11 @@ pub fn write(state: &State, is_wanted: &dyn Fn() -> bool) -> Result<(File, u64),
 }
 
 /// Exports a database that the caller uses exclusively. Temporary files are created in `folder`.
-pub fn write_database(database: &Database, folder: &Path, is_wanted: &dyn Fn() -> bool) -> Result<(File, u64), BackupError> {
+pub fn write_database(
+    database: &Database,
+    folder: &Path,
+    is_wanted: &dyn Fn() -> bool,
+) -> Result<(File, u64), BackupError> {
     let memory = database.load()?;
     // Compacted history must not be exported, and a member removes it only gradually.
     compact::clean(database, memory.compacted, compact::STEP, |_| is_wanted())?;
@@ -48,7 +53,10 @@ pub fn write_database(database: &Database, folder: &Path, is_wanted: &dyn Fn() -
                 order::each(database, sorted, memory.compacted, &mut |place, change| {
                     check(is_wanted)?;
                     let kv = key_value(change).ok_or(StateError::Damaged("version"))?;
-                    Ok(put(&version::key(kv.mod_revision, place, kv.version == 0), &version::value(kv))?)
+                    Ok(put(
+                        &version::key(kv.mod_revision, place, kv.version == 0),
+                        &version::value(kv),
+                    )?)
                 })
             }
             _ => Ok(pairs.iter().try_for_each(|(key, value)| put(key, value))?),
@@ -66,7 +74,11 @@ fn check(is_wanted: &dyn Fn() -> bool) -> Result<(), BackupError> {
     if is_wanted() { Ok(()) } else { Err(BackupError::Unwanted) }
 }
 
-fn sort(database: &Database, file: File, is_wanted: &dyn Fn() -> bool) -> Result<Sorted, BackupError> {
+fn sort(
+    database: &Database,
+    file: File,
+    is_wanted: &dyn Fn() -> bool,
+) -> Result<Sorted, BackupError> {
     let mut sorter = Sorter::new(file);
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
@@ -86,5 +98,10 @@ fn sort(database: &Database, file: File, is_wanted: &dyn Fn() -> bool) -> Result
 
 fn key_value(change: &Change) -> Option<KeyValue> {
     let (key, record) = change.parts()?;
-    keys::key_value(Bytes::copy_from_slice(&keys::unescaped(key)), change.revision, record, Bytes::copy_from_slice)
+    keys::key_value(
+        Bytes::copy_from_slice(&keys::unescaped(key)),
+        change.revision,
+        record,
+        Bytes::copy_from_slice,
+    )
 }

@@ -18,12 +18,18 @@ use crate::kv::Kv;
 
 #[tonic::async_trait]
 impl pb::auth_server::Auth for Services {
-    async fn auth_enable(&self, request: Request<pb::AuthEnableRequest>) -> Result<Response<pb::AuthEnableResponse>, Status> {
+    async fn auth_enable(
+        &self,
+        request: Request<pb::AuthEnableRequest>,
+    ) -> Result<Response<pb::AuthEnableResponse>, Status> {
         let header = self.change(request, Change::Enable).await?;
         Ok(Response::new(pb::AuthEnableResponse { header }))
     }
 
-    async fn auth_disable(&self, request: Request<pb::AuthDisableRequest>) -> Result<Response<pb::AuthDisableResponse>, Status> {
+    async fn auth_disable(
+        &self,
+        request: Request<pb::AuthDisableRequest>,
+    ) -> Result<Response<pb::AuthDisableResponse>, Status> {
         let header = self.change(request, Change::Disable).await?;
         Ok(Response::new(pb::AuthDisableResponse { header }))
     }
@@ -52,7 +58,10 @@ impl pb::auth_server::Auth for Services {
         Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
     }
 
-    async fn role_add(&self, request: Request<pb::AuthRoleAddRequest>) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
+    async fn role_add(
+        &self,
+        request: Request<pb::AuthRoleAddRequest>,
+    ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
         let header = self.change(request, Change::RoleAdd).await?;
         Ok(Response::new(pb::AuthRoleAddResponse { header }))
     }
@@ -81,10 +90,17 @@ impl pb::auth_server::Auth for Services {
         Ok(Response::new(pb::AuthRoleRevokePermissionResponse { header }))
     }
 
-    async fn auth_status(&self, request: Request<pb::AuthStatusRequest>) -> Result<Response<pb::AuthStatusResponse>, Status> {
+    async fn auth_status(
+        &self,
+        request: Request<pb::AuthStatusRequest>,
+    ) -> Result<Response<pb::AuthStatusResponse>, Status> {
         let (caller, auth) = self.asked(Credentials::of(&request)).await?;
         auth.admin(&caller)?;
-        Ok(Response::new(pb::AuthStatusResponse { header: self.header(), enabled: auth.enabled, auth_revision: auth.revision }))
+        Ok(Response::new(pb::AuthStatusResponse {
+            header: self.header(),
+            enabled: auth.enabled,
+            auth_revision: auth.revision,
+        }))
     }
 
     async fn authenticate(
@@ -107,17 +123,28 @@ impl pb::auth_server::Auth for Services {
             let token = state.tokens().make(&request.name, auth.revision, index, unix_seconds())?;
             if state.tokens().are_remembered() {
                 // Replicate the token before the client can present it to any member.
-                let change = wire_pb::AuthToken { user: request.name.clone(), token: token.clone() };
-                self.handle.on_behalf_of(Caller::Trusted).auth_change(Change::Token(change)).await?;
+                let change =
+                    wire_pb::AuthToken { user: request.name.clone(), token: token.clone() };
+                self.handle
+                    .on_behalf_of(Caller::Trusted)
+                    .auth_change(Change::Token(change))
+                    .await?;
             }
-            // Retry if auth changed meanwhile: otherwise a token obtained with an old password could outlive the password change.
+            // Retry if auth changed meanwhile: otherwise a token obtained with an old password
+            // could outlive the password change.
             if self.auth().revision == auth.revision {
-                return Ok(Response::new(pb::AuthenticateResponse { header: self.header(), token }));
+                return Ok(Response::new(pb::AuthenticateResponse {
+                    header: self.header(),
+                    token,
+                }));
             }
         }
     }
 
-    async fn user_add(&self, request: Request<pb::AuthUserAddRequest>) -> Result<Response<pb::AuthUserAddResponse>, Status> {
+    async fn user_add(
+        &self,
+        request: Request<pb::AuthUserAddRequest>,
+    ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
         let handle = self.of(&request).await?;
         let mut request = request.into_inner();
         let password = std::mem::take(&mut request.password);
@@ -134,15 +161,21 @@ impl pb::auth_server::Auth for Services {
         let handle = self.of(&request).await?;
         let mut request = request.into_inner();
         let password = std::mem::take(&mut request.password);
-        // Unlike in `user_add`, an empty password means that the client-supplied hash is used. If the hash is empty too, password
-        // login is disabled.
-        request.hashed_password =
-            if password.is_empty() { given_hash(&request.hashed_password)? } else { self.hash(password).await? };
+        // Unlike in `user_add`, an empty password means that the client-supplied hash is used. If
+        // the hash is empty too, password login is disabled.
+        request.hashed_password = if password.is_empty() {
+            given_hash(&request.hashed_password)?
+        } else {
+            self.hash(password).await?
+        };
         let header = handle.auth_change(Change::UserChangePassword(request)).await?;
         Ok(Response::new(pb::AuthUserChangePasswordResponse { header: Some(header) }))
     }
 
-    async fn user_get(&self, request: Request<pb::AuthUserGetRequest>) -> Result<Response<pb::AuthUserGetResponse>, Status> {
+    async fn user_get(
+        &self,
+        request: Request<pb::AuthUserGetRequest>,
+    ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
         let (caller, auth) = self.asked(Credentials::of(&request)).await?;
         let name = request.into_inner().name;
         // Users may read their own record.
@@ -151,20 +184,31 @@ impl pb::auth_server::Auth for Services {
             auth.admin(&caller)?;
         }
         let user = auth.users.get(&name).ok_or(Error::UserNotFound)?;
-        Ok(Response::new(pb::AuthUserGetResponse { header: self.header(), roles: user.roles.iter().cloned().collect() }))
+        Ok(Response::new(pb::AuthUserGetResponse {
+            header: self.header(),
+            roles: user.roles.iter().cloned().collect(),
+        }))
     }
 
-    async fn user_list(&self, request: Request<pb::AuthUserListRequest>) -> Result<Response<pb::AuthUserListResponse>, Status> {
+    async fn user_list(
+        &self,
+        request: Request<pb::AuthUserListRequest>,
+    ) -> Result<Response<pb::AuthUserListResponse>, Status> {
         let (caller, auth) = self.asked(Credentials::of(&request)).await?;
         auth.admin(&caller)?;
         let users = auth.users.keys().cloned().collect();
         Ok(Response::new(pb::AuthUserListResponse { header: self.header(), users }))
     }
 
-    async fn role_get(&self, request: Request<pb::AuthRoleGetRequest>) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
+    async fn role_get(
+        &self,
+        request: Request<pb::AuthRoleGetRequest>,
+    ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
         let (caller, auth) = self.asked(Credentials::of(&request)).await?;
         let role = request.into_inner().role;
-        let has = auth.user(&caller).is_ok_and(|user| user.is_some_and(|user| user.roles.contains(&role)));
+        let has = auth
+            .user(&caller)
+            .is_ok_and(|user| user.is_some_and(|user| user.roles.contains(&role)));
         if !has {
             auth.admin(&caller)?;
         }
@@ -176,7 +220,10 @@ impl pb::auth_server::Auth for Services {
         Ok(Response::new(pb::AuthRoleGetResponse { header: self.header(), perm }))
     }
 
-    async fn role_list(&self, request: Request<pb::AuthRoleListRequest>) -> Result<Response<pb::AuthRoleListResponse>, Status> {
+    async fn role_list(
+        &self,
+        request: Request<pb::AuthRoleListRequest>,
+    ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
         let (caller, auth) = self.asked(Credentials::of(&request)).await?;
         auth.admin(&caller)?;
         let roles = auth.roles.keys().cloned().collect();
@@ -195,7 +242,8 @@ impl Services {
         Ok(Some(handle.auth_change(change(request.into_inner())).await?))
     }
 
-    /// Returns the caller and the auth state after a linearizable read, which includes changes just made through another member.
+    /// Returns the caller and the auth state after a linearizable read, which includes changes just
+    /// made through another member.
     async fn asked(&self, shown: Credentials) -> Result<(Caller, Arc<Auth>), Error> {
         self.handle.read_index().await?;
         Ok((self.caller(&shown).await?.by_name(), self.auth()))
@@ -215,17 +263,27 @@ impl Services {
 
 /// The permission that etcd reports for the role `root`: all keys.
 fn everything() -> authpb::Permission {
-    authpb::Permission { perm_type: Type::Readwrite.into(), key: Bytes::new(), range_end: Bytes::from_static(b"\0") }
+    authpb::Permission {
+        perm_type: Type::Readwrite.into(),
+        key: Bytes::new(),
+        range_end: Bytes::from_static(b"\0"),
+    }
 }
 
 /// Decodes a base64 password hash supplied by the client.
 fn given_hash(text: &str) -> Result<String, Status> {
-    let refused = |_| Status::unknown("auth: authentication failed, password was given for no password user");
-    Ok(String::from_utf8_lossy(&BASE64_STANDARD.decode(text.replace(['\r', '\n'], "")).map_err(refused)?).into_owned())
+    let refused =
+        |_| Status::unknown("auth: authentication failed, password was given for no password user");
+    Ok(String::from_utf8_lossy(
+        &BASE64_STANDARD.decode(text.replace(['\r', '\n'], "")).map_err(refused)?,
+    )
+    .into_owned())
 }
 
 /// Runs bcrypt, which is deliberately slow, on the blocking pool.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
     Ok(tokio::task::spawn_blocking(work).await.map_err(|_| Error::Stopped)?)
 }
 

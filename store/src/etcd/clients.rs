@@ -9,7 +9,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 
 const VERSION: HeaderName = HeaderName::from_static("client-api-version");
-/// Maximum number of distinct versions, so that arbitrary client-supplied values cannot exhaust memory.
+/// Maximum number of distinct versions, so that arbitrary client-supplied values cannot exhaust
+/// memory.
 const VERSIONS_MAX: usize = 32;
 
 /// Request counters for all client API versions.
@@ -47,12 +48,19 @@ impl Clients {
         }
         let version = headers.get(VERSION);
         let is_one_more = known.len() < VERSIONS_MAX;
-        let name = version.and_then(|version| version.to_str().ok()).filter(|_| is_one_more).unwrap_or("unknown");
+        let name = version
+            .and_then(|version| version.to_str().ok())
+            .filter(|_| is_one_more)
+            .unwrap_or("unknown");
         let requests = |kind: &str| {
             let labels = [("client_api_version", name.to_owned()), ("type", kind.to_owned())];
             self.requests.get_or_create(&labels).clone()
         };
-        let client = Arc::new(Client { version: version.cloned(), unary: requests("unary"), streams: requests("stream") });
+        let client = Arc::new(Client {
+            version: version.cloned(),
+            unary: requests("unary"),
+            streams: requests("stream"),
+        });
         if is_one_more {
             known.push(client.clone());
         }
@@ -60,7 +68,11 @@ impl Clients {
     }
 
     pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register("etcd_server_client_requests", "Number of requests, by client API version", self.requests.clone());
+        registry.register(
+            "etcd_server_client_requests",
+            "Number of requests, by client API version",
+            self.requests.clone(),
+        );
     }
 }
 
@@ -72,7 +84,9 @@ mod tests {
     #[test]
     fn version_label_cardinality_is_bounded() {
         let clients = Clients::default();
-        let headers = |version: &str| HeaderMap::from_iter([(VERSION, HeaderValue::from_str(version).unwrap())]);
+        let headers = |version: &str| {
+            HeaderMap::from_iter([(VERSION, HeaderValue::from_str(version).unwrap())])
+        };
         clients.of(&headers("3.6")).count(true);
         clients.of(&headers("3.6")).count(true);
         clients.of(&headers("3.5")).count(false);
@@ -84,11 +98,20 @@ mod tests {
         clients.register(&mut registry);
         let page = kontiki_metrics::text(&registry).unwrap();
         let count = |version: &str, kind: &str| {
-            let name = format!("etcd_server_client_requests_total{{client_api_version=\"{version}\",type=\"{kind}\"}} ");
-            page.lines().find_map(|line| line.strip_prefix(&name)).map(|count| count.parse::<usize>().unwrap())
+            let name = format!(
+                "etcd_server_client_requests_total{{client_api_version=\"{version}\",\
+                 type=\"{kind}\"}} "
+            );
+            page.lines()
+                .find_map(|line| line.strip_prefix(&name))
+                .map(|count| count.parse::<usize>().unwrap())
         };
         assert_eq!((count("3.6", "unary"), count("3.5", "stream")), (Some(2), Some(1)));
-        assert_eq!(count("unknown", "unary"), Some(1 + VERSIONS_MAX + 3), "versions beyond the limit are counted as unknown");
+        assert_eq!(
+            count("unknown", "unary"),
+            Some(1 + VERSIONS_MAX + 3),
+            "versions beyond the limit are counted as unknown"
+        );
         assert!(page.lines().count() <= 2 + 2 * VERSIONS_MAX);
     }
 }

@@ -18,7 +18,10 @@ fn after(handle: &Handle) -> (Option<pb::ResponseHeader>, Vec<pb::Member>) {
 
 #[tonic::async_trait]
 impl pb::cluster_server::Cluster for Services {
-    async fn member_list(&self, request: Request<pb::MemberListRequest>) -> Result<Response<pb::MemberListResponse>, Status> {
+    async fn member_list(
+        &self,
+        request: Request<pb::MemberListRequest>,
+    ) -> Result<Response<pb::MemberListResponse>, Status> {
         self.of(&request).await?.is_known()?;
         if request.into_inner().linearizable {
             self.handle.read_index().await?;
@@ -26,13 +29,20 @@ impl pb::cluster_server::Cluster for Services {
         Ok(Response::new(self.handle.member_list().await?))
     }
 
-    async fn member_add(&self, request: Request<pb::MemberAddRequest>) -> Result<Response<pb::MemberAddResponse>, Status> {
+    async fn member_add(
+        &self,
+        request: Request<pb::MemberAddRequest>,
+    ) -> Result<Response<pb::MemberAddResponse>, Status> {
         let handle = self.of(&request).await?;
         let request = request.into_inner();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_nanos());
         let member = handle.member_add(request.peer_ur_ls, request.is_learner, now).await?;
         let (header, members) = after(&handle);
-        tracing::info!(id = format!("{:x}", member.id), learner = member.is_learner, "added member");
+        tracing::info!(
+            id = format!("{:x}", member.id),
+            learner = member.is_learner,
+            "added member"
+        );
         Ok(Response::new(pb::MemberAddResponse { header, member: Some(member), members }))
     }
 
@@ -44,7 +54,8 @@ impl pb::cluster_server::Cluster for Services {
         let id = request.into_inner().id;
         handle.member_change(Change::Remove(id)).await?;
         let (header, mut members) = after(&handle);
-        // A member that removed itself does not receive the commit of that change, so it may still list itself.
+        // A member that removed itself does not receive the commit of that change, so it may still
+        // list itself.
         members.retain(|member| member.id != id);
         tracing::info!(id = format!("{id:x}"), "removed member");
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
@@ -57,7 +68,8 @@ impl pb::cluster_server::Cluster for Services {
         let handle = self.of(&request).await?;
         let request = request.into_inner();
         members::check_urls(&request.peer_ur_ls).map_err(Status::from)?;
-        let member = wire_pb::Member { id: request.id, peer_urls: request.peer_ur_ls, ..Default::default() };
+        let member =
+            wire_pb::Member { id: request.id, peer_urls: request.peer_ur_ls, ..Default::default() };
         handle.member_change(Change::Update(member)).await?;
         let (header, members) = after(&handle);
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))

@@ -5,19 +5,29 @@ use http::{HeaderMap, HeaderValue, header};
 /// Any origin.
 const ANY: &str = "*";
 
-/// The `Access-Control-Allow-Origin` value for a request; `None` if its origin is not allowed. An empty list allows all origins.
+/// The `Access-Control-Allow-Origin` value for a request; `None` if its origin is not allowed. An
+/// empty list allows all origins.
 pub(super) fn allowed(origins: &[String], request: &HeaderMap) -> Option<HeaderValue> {
     if origins.is_empty() || origins.iter().any(|origin| origin == ANY) {
         return Some(HeaderValue::from_static(ANY));
     }
-    request.get(header::ORIGIN).filter(|origin| origins.iter().any(|allowed| allowed == *origin)).cloned()
+    request
+        .get(header::ORIGIN)
+        .filter(|origin| origins.iter().any(|allowed| allowed == *origin))
+        .cloned()
 }
 
 /// Adds the CORS headers that allow `origin` to a response.
 pub(super) fn allow(answer: &mut HeaderMap, origin: HeaderValue) {
-    answer.insert(header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"));
+    answer.insert(
+        header::ACCESS_CONTROL_ALLOW_METHODS,
+        HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"),
+    );
     answer.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-    answer.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static("accept, content-type, authorization"));
+    answer.insert(
+        header::ACCESS_CONTROL_ALLOW_HEADERS,
+        HeaderValue::from_static("accept, content-type, authorization"),
+    );
 }
 
 #[cfg(test)]
@@ -28,10 +38,16 @@ mod tests {
     fn only_listed_origins_are_allowed() {
         let check = |origins: &[&str], origin: Option<&'static str>, expected: Option<&str>| {
             let origins: Vec<String> = origins.iter().map(|origin| (*origin).to_owned()).collect();
-            let request: HeaderMap =
-                origin.map(|origin| (header::ORIGIN, HeaderValue::from_static(origin))).into_iter().collect();
+            let request: HeaderMap = origin
+                .map(|origin| (header::ORIGIN, HeaderValue::from_static(origin)))
+                .into_iter()
+                .collect();
             let found = allowed(&origins, &request);
-            assert_eq!(found.as_ref().map(HeaderValue::as_bytes), expected.map(str::as_bytes), "{origins:?} {origin:?}");
+            assert_eq!(
+                found.as_ref().map(HeaderValue::as_bytes),
+                expected.map(str::as_bytes),
+                "{origins:?} {origin:?}"
+            );
         };
         check(&[], Some("http://a:1"), Some("*"));
         check(&["http://b:1", "*"], None, Some("*"));

@@ -1,5 +1,5 @@
-//! The Election service. Candidates queue under an election name; the first candidate is the leader, and its key holds the
-//! proclaimed value.
+//! The Election service. Candidates queue under an election name; the first candidate is the
+//! leader, and its key holds the proclaimed value.
 
 use std::pin::Pin;
 
@@ -32,7 +32,8 @@ impl election::election_server::Election for Services {
         let store = self.of(&request).await?;
         let election::CampaignRequest { name, lease, value } = request.into_inner();
         let lease = queue::lease(&store, lease).await?;
-        let Taken { place, before, mut header, .. } = queue::take(&store, &name, lease, value.clone()).await?;
+        let Taken { place, before, mut header, .. } =
+            queue::take(&store, &name, lease, value.clone()).await?;
         let waiting = Waiting::new(&store, &place);
         if before.is_some_and(|before| before.value != value) {
             header = proclaim(&store, &place.key, place.revision, place.lease, value).await?;
@@ -54,16 +55,23 @@ impl election::election_server::Election for Services {
         Ok(Response::new(election::ProclaimResponse { header }))
     }
 
-    async fn leader(&self, request: Request<election::LeaderRequest>) -> Result<Response<election::LeaderResponse>, Status> {
+    async fn leader(
+        &self,
+        request: Request<election::LeaderRequest>,
+    ) -> Result<Response<election::LeaderResponse>, Status> {
         let store = self.of(&request).await?;
         let (kv, header) = queue::first(&store, &request.into_inner().name).await?;
         let kv = Some(kv.ok_or_else(|| Status::unknown("election: no leader"))?);
         Ok(Response::new(election::LeaderResponse { header, kv }))
     }
 
-    type ObserveStream = Pin<Box<dyn Stream<Item = Result<election::LeaderResponse, Status>> + Send>>;
+    type ObserveStream =
+        Pin<Box<dyn Stream<Item = Result<election::LeaderResponse, Status>> + Send>>;
 
-    async fn observe(&self, request: Request<election::LeaderRequest>) -> Result<Response<Self::ObserveStream>, Status> {
+    async fn observe(
+        &self,
+        request: Request<election::LeaderRequest>,
+    ) -> Result<Response<Self::ObserveStream>, Status> {
         let store = self.of(&request).await?;
         let name = request.into_inner().name;
         let (sender, proclamations) = mpsc::channel(PROCLAMATIONS_WAITING_MAX);
@@ -84,7 +92,10 @@ impl election::election_server::Election for Services {
         Ok(Response::new(Box::pin(ReceiverStream::new(proclamations))))
     }
 
-    async fn resign(&self, request: Request<election::ResignRequest>) -> Result<Response<election::ResignResponse>, Status> {
+    async fn resign(
+        &self,
+        request: Request<election::ResignRequest>,
+    ) -> Result<Response<election::ResignResponse>, Status> {
         let store = self.of(&request).await?;
         let leader = given(request.into_inner().leader)?;
         let header = queue::leave(&store, &leader.key, leader.rev).await?;
@@ -104,7 +115,8 @@ async fn proclaim(
     value: Bytes,
 ) -> Result<Option<pb::ResponseHeader>, Status> {
     let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
-    let (held, header) = queue::while_held(store, key, revision, pb::request_op::Request::RequestPut(put)).await?;
+    let (held, header) =
+        queue::while_held(store, key, revision, pb::request_op::Request::RequestPut(put)).await?;
     if held { Ok(header) } else { Err(Status::unknown("election: not leader")) }
 }
 
@@ -118,7 +130,8 @@ async fn observe(store: &Handle, name: &[u8], observer: &Proclamations) -> Resul
     let Some(leader) = leader else { return Ok(()) };
     let key = leader.key.clone();
     tell(observer, header, leader).await?;
-    let request = pb::WatchCreateRequest { key, start_revision: revision(header) + 1, ..Default::default() };
+    let request =
+        pb::WatchCreateRequest { key, start_revision: revision(header) + 1, ..Default::default() };
     let mut events = store.watch(request).await?;
     loop {
         let response = events.recv().await.ok_or(Error::Stopped)?;
@@ -126,7 +139,9 @@ async fn observe(store: &Handle, name: &[u8], observer: &Proclamations) -> Resul
             return Ok(());
         }
         for event in response.events {
-            let Some(kv) = event.kv.filter(|_| event.r#type == EventType::Put as i32) else { return Ok(()) };
+            let Some(kv) = event.kv.filter(|_| event.r#type == EventType::Put as i32) else {
+                return Ok(());
+            };
             tell(observer, response.header, kv).await?;
         }
     }
@@ -137,5 +152,8 @@ async fn tell(
     header: Option<pb::ResponseHeader>,
     kv: kontiki_proto::mvccpb::KeyValue,
 ) -> Result<(), Error> {
-    observer.send(Ok(election::LeaderResponse { header, kv: Some(kv) })).await.map_err(|_| Error::Stopped)
+    observer
+        .send(Ok(election::LeaderResponse { header, kv: Some(kv) }))
+        .await
+        .map_err(|_| Error::Stopped)
 }

@@ -1,9 +1,12 @@
-//! An executor that runs a client connection and all of its calls on one task, with one socket write per poll of that task.
+//! An executor that runs a client connection and all of its calls on one task, with one socket
+//! write per poll of that task.
 //!
-//! hyper would spawn a task per call. For a small call that costs more than the response itself: threads wake each other, and the
-//! headers, message and trailers of a response are written separately. Here the calls are polled together with their connection,
-//! whose writes are coalesced in the meantime.
-//! Invariant: before the task goes idle, everything written has been sent or is waiting for the socket to become writable.
+//! hyper would spawn a task per call. For a small call that costs more than the response itself:
+//! threads wake each other, and the headers, message and trailers of a response are written
+//! separately. Here the calls are polled together with their connection, whose writes are coalesced
+//! in the meantime.
+//! Invariant: before the task goes idle, everything written has been sent or is waiting for the
+//! socket to become writable.
 
 use std::future::Future;
 use std::io::Error as IoError;
@@ -36,7 +39,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
     }
 }
 
-/// The task's waker. A running task is not woken, because it checks its wake flags before going idle.
+/// The task's waker. A running task is not woken, because it checks its wake flags before going
+/// idle.
 #[derive(Default)]
 struct Task {
     waker: AtomicWaker,
@@ -90,14 +94,24 @@ impl<C: Future> ConnectionTask<C> {
         let task = Arc::new(Task::default());
         let of_connection = WakeFlag::new(&task);
         let of_calls = WakeFlag::new(&task);
-        Self { connection: Box::pin(connection), gathering, begun, calls: FuturesUnordered::new(), task, of_connection, of_calls }
+        Self {
+            connection: Box::pin(connection),
+            gathering,
+            begun,
+            calls: FuturesUnordered::new(),
+            task,
+            of_connection,
+            of_calls,
+        }
     }
 
     /// Polls the parts that were woken. Returns `Ready` when the connection has ended.
     fn round(&mut self) -> Poll<()> {
         if self.of_calls.take_woken() {
             let waker = Waker::from(self.of_calls.clone());
-            while let Poll::Ready(Some(())) = self.calls.poll_next_unpin(&mut Context::from_waker(&waker)) {}
+            while let Poll::Ready(Some(())) =
+                self.calls.poll_next_unpin(&mut Context::from_waker(&waker))
+            {}
         }
         if self.of_connection.take_woken() {
             let waker = Waker::from(self.of_connection.clone());
@@ -122,7 +136,8 @@ impl<C: Future> ConnectionTask<C> {
     }
 
     fn has_something_to_do(&self) -> bool {
-        self.of_calls.woken.load(Ordering::SeqCst) || self.of_connection.woken.load(Ordering::SeqCst)
+        self.of_calls.woken.load(Ordering::SeqCst)
+            || self.of_connection.woken.load(Ordering::SeqCst)
     }
 }
 

@@ -1,7 +1,8 @@
 //! etcd's gRPC gateway: JSON over HTTP for every RPC, driven by the service descriptors.
 //!
-//! A request such as `POST /v3/kv/put` with a JSON body is converted to the corresponding gRPC request and takes the same code
-//! path. As in protobuf's JSON mapping, byte fields are base64 and 64-bit integers are strings.
+//! A request such as `POST /v3/kv/put` with a JSON body is converted to the corresponding gRPC
+//! request and takes the same code path. As in protobuf's JSON mapping, byte fields are base64 and
+//! 64-bit integers are strings.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,10 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use http_body_util::BodyExt;
 use hyper::body::{Frame, Incoming};
 use kontiki_proto::FILE_DESCRIPTOR_SET;
-use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
+use prost_reflect::{
+    DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor,
+    SerializeOptions,
+};
 use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::{Code, Status};
@@ -77,10 +81,12 @@ const PATHS: &[(&str, &str, &str)] = &[
     ("election/observe", "v3electionpb.Election", "Observe"),
     ("election/resign", "v3electionpb.Election", "Resign"),
 ];
-/// Maximum body size. Exceeds the request limit because JSON is larger than the protobuf message that it encodes.
+/// Maximum body size. Exceeds the request limit because JSON is larger than the protobuf message
+/// that it encodes.
 const BODY_BYTES_MAX: usize = 3 * REQUEST_BYTES_MAX;
 const JSON: &str = "application/json";
-const NAME_IS_IGNORED: &str = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
+const NAME_IS_IGNORED: &str = "CommonName of client sending a request against gateway will be \
+                               ignored and not used as expected\n";
 
 pub(super) struct Gateway {
     routes: Routes,
@@ -100,10 +106,15 @@ impl Gateway {
     }
 
     /// Handles one request.
-    pub(super) async fn answer(&self, handle: &Handle, request: Request<Incoming>) -> Response<Body> {
-        // The gateway does not authenticate by client certificate, so reject clients whose certificate has a common name while
-        // auth is enabled.
-        let is_named = request.extensions().get::<CommonName>().is_some_and(|name| !name.0.is_empty());
+    pub(super) async fn answer(
+        &self,
+        handle: &Handle,
+        request: Request<Incoming>,
+    ) -> Response<Body> {
+        // The gateway does not authenticate by client certificate, so reject clients whose
+        // certificate has a common name while auth is enabled.
+        let is_named =
+            request.extensions().get::<CommonName>().is_some_and(|name| !name.0.is_empty());
         if is_named && handle.core.state.auth().enabled {
             return text_response(StatusCode::BAD_REQUEST, TEXT, NAME_IS_IGNORED.to_owned());
         }
@@ -139,11 +150,14 @@ impl Gateway {
         let uri = format!("/{service}/{}", method.name()).parse();
         *call.uri_mut() = uri.map_err(|_| Status::internal("invalid method name"))?;
         *call.version_mut() = http::Version::HTTP_2;
-        call.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        call.headers_mut()
+            .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         call.headers_mut().extend(metadata(&head.headers));
         admit(handle, &call)?;
         let Ok(response) = self.routes.clone().call(call).await;
-        if let Some(status) = Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok) {
+        if let Some(status) =
+            Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)
+        {
             return Err(status);
         }
         let frames = frames(response.into_body(), method.output());
@@ -160,7 +174,8 @@ impl Gateway {
     }
 }
 
-/// Converts HTTP headers to gRPC metadata: the supported `Grpc-Metadata-*` headers and `Authorization`.
+/// Converts HTTP headers to gRPC metadata: the supported `Grpc-Metadata-*` headers and
+/// `Authorization`.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let passed = ["authorization", "token", "hasleader"].into_iter().filter_map(|name| {
         let bare = headers.get(name).filter(|_| name == "authorization");
@@ -179,12 +194,14 @@ fn messages(kind: &MessageDescriptor, body: &[u8]) -> Result<Vec<DynamicMessage>
         let value = value.map_err(|error| invalid(&error))?;
         // etcd's gateway ignores unknown fields.
         let options = DeserializeOptions::new().deny_unknown_fields(false);
-        DynamicMessage::deserialize_with_options(kind.clone(), value, &options).map_err(|error| invalid(&error))
+        DynamicMessage::deserialize_with_options(kind.clone(), value, &options)
+            .map_err(|error| invalid(&error))
     };
     values.map(message).collect()
 }
 
-/// Frames messages as a gRPC request body. If `open` is set, the stream stays open after the last message.
+/// Frames messages as a gRPC request body. If `open` is set, the stream stays open after the last
+/// message.
 fn request_body(messages: &[DynamicMessage], open: bool) -> Body {
     use prost::Message;
     let mut framed = BytesMut::new();
@@ -202,7 +219,10 @@ fn request_body(messages: &[DynamicMessage], open: bool) -> Body {
 }
 
 /// Decodes the messages of a gRPC response. An error ends the stream.
-fn frames(mut body: Body, kind: MessageDescriptor) -> impl futures::Stream<Item = Result<DynamicMessage, Status>> + Send {
+fn frames(
+    mut body: Body,
+    kind: MessageDescriptor,
+) -> impl futures::Stream<Item = Result<DynamicMessage, Status>> + Send {
     async_stream(move |sender| async move {
         let mut buffer = BytesMut::new();
         loop {
@@ -219,7 +239,9 @@ fn frames(mut body: Body, kind: MessageDescriptor) -> impl futures::Stream<Item 
                         send_whole(&mut buffer, &kind, &sender).await
                     }
                     Err(frame) => match frame.trailers_ref().and_then(Status::from_header_map) {
-                        Some(status) if status.code() != Code::Ok => sender.send(Err(status)).await.is_ok(),
+                        Some(status) if status.code() != Code::Ok => {
+                            sender.send(Err(status)).await.is_ok()
+                        }
                         _ => true,
                     },
                 },
@@ -242,7 +264,8 @@ async fn send_whole(buffer: &mut BytesMut, kind: &MessageDescriptor, sender: &Fr
             break;
         }
         let message: Bytes = buffer.split_to(5 + length).freeze().slice(5..);
-        let message = DynamicMessage::decode(kind.clone(), message).map_err(|error| Status::internal(error.to_string()));
+        let message = DynamicMessage::decode(kind.clone(), message)
+            .map_err(|error| Status::internal(error.to_string()));
         if sender.send(message).await.is_err() {
             return false;
         }
@@ -263,15 +286,22 @@ where
 }
 
 fn json(message: &DynamicMessage) -> Result<String, Status> {
-    let options = SerializeOptions::new().use_proto_field_name(true).skip_default_fields(true).stringify_64_bit_integers(true);
+    let options = SerializeOptions::new()
+        .use_proto_field_name(true)
+        .skip_default_fields(true)
+        .stringify_64_bit_integers(true);
     let mut text = Vec::new();
     let mut serializer = serde_json::Serializer::new(&mut text);
-    message.serialize_with_options(&mut serializer, &options).map_err(|error| Status::internal(error.to_string()))?;
+    message
+        .serialize_with_options(&mut serializer, &options)
+        .map_err(|error| Status::internal(error.to_string()))?;
     String::from_utf8(text).map_err(|error| Status::internal(error.to_string()))
 }
 
 /// A streaming response with one JSON object per line, each message wrapped in `result`.
-fn stream(frames: impl futures::Stream<Item = Result<DynamicMessage, Status>> + Send + 'static) -> Response<Body> {
+fn stream(
+    frames: impl futures::Stream<Item = Result<DynamicMessage, Status>> + Send + 'static,
+) -> Response<Body> {
     let line = |frame: Result<DynamicMessage, Status>| {
         let text = match frame.and_then(|message| json(&message)) {
             Ok(text) => format!("{{\"result\":{text}}}\n"),
@@ -285,13 +315,19 @@ fn stream(frames: impl futures::Stream<Item = Result<DynamicMessage, Status>> + 
 }
 
 fn error(status: &Status) -> serde_json::Value {
-    serde_json::json!({ "error": status.message(), "code": i32::from(status.code()), "message": status.message() })
+    serde_json::json!({
+        "error": status.message(),
+        "code": i32::from(status.code()),
+        "message": status.message(),
+    })
 }
 
 fn refused(status: &Status) -> Response<Body> {
     let code = match status.code() {
         Code::Ok => StatusCode::OK,
-        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
+        }
         Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
         Code::NotFound => StatusCode::NOT_FOUND,
         Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
@@ -314,17 +350,30 @@ mod tests {
     fn json_round_trips_through_protobuf_messages() {
         let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
         let kind = pool.get_message_by_name("etcdserverpb.PutRequest").unwrap();
-        let put = messages(&kind, br#"{"key":"Zm9v","value":"YmFy","lease":"7","prev_kv":true}"#).unwrap();
-        assert_eq!(json(&put[0]).unwrap(), r#"{"key":"Zm9v","value":"YmFy","lease":"7","prev_kv":true}"#);
+        let put = messages(&kind, br#"{"key":"Zm9v","value":"YmFy","lease":"7","prev_kv":true}"#)
+            .unwrap();
+        assert_eq!(
+            json(&put[0]).unwrap(),
+            r#"{"key":"Zm9v","value":"YmFy","lease":"7","prev_kv":true}"#
+        );
         assert_eq!(messages(&kind, b" ").unwrap().len(), 1, "an empty body is an empty message");
         assert!(messages(&kind, br#"{"key":"not base64!"}"#).is_err());
-        assert!(Gateway::new(Routes::default()).is_some(), "every gateway path maps to a gRPC method");
+        assert!(
+            Gateway::new(Routes::default()).is_some(),
+            "every gateway path maps to a gRPC method"
+        );
     }
     #[test]
     fn supported_headers_are_forwarded_as_grpc_metadata() {
         let check = |name: &'static str, expected: &[&str]| {
-            let headers = [(HeaderName::from_static(name), HeaderValue::from_static("x"))].into_iter().collect();
-            assert_eq!(metadata(&headers).keys().map(HeaderName::as_str).collect::<Vec<_>>(), expected, "{name}");
+            let headers = [(HeaderName::from_static(name), HeaderValue::from_static("x"))]
+                .into_iter()
+                .collect();
+            assert_eq!(
+                metadata(&headers).keys().map(HeaderName::as_str).collect::<Vec<_>>(),
+                expected,
+                "{name}"
+            );
         };
         check("authorization", &["authorization"]);
         check("grpc-metadata-token", &["token"]);
@@ -338,7 +387,9 @@ mod tests {
         let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
         let kind = pool.get_message_by_name("etcdserverpb.WatchResponse").unwrap();
         let (call, receiver) = tokio::sync::mpsc::channel::<Result<Frame<Bytes>, Status>>(1);
-        let body = Body::new(http_body_util::StreamBody::new(tokio_stream::wrappers::ReceiverStream::new(receiver)));
+        let body = Body::new(http_body_util::StreamBody::new(
+            tokio_stream::wrappers::ReceiverStream::new(receiver),
+        ));
         drop(stream(frames(body, kind)));
         tokio::time::timeout(std::time::Duration::from_secs(60), call.closed()).await.unwrap();
     }

@@ -37,7 +37,8 @@ const BESIDE: [(&str, &str); 3] = [
 
 /// The gRPC metrics of a member.
 pub(super) struct Meter {
-    /// Known methods by path. The set is fixed, so that arbitrary client-supplied paths cannot exhaust memory.
+    /// Known methods by path. The set is fixed, so that arbitrary client-supplied paths cannot
+    /// exhaust memory.
     methods: HashMap<String, Arc<Method>>,
     unknown: Arc<Method>,
     started: Family<Labels, Counter>,
@@ -78,7 +79,9 @@ struct Reads {
 
 impl Reads {
     fn new() -> Self {
-        let seconds = Family::new_with_constructor((|| Durations::doubling(Duration::from_micros(100), 20)) as fn() -> _);
+        let seconds = Family::new_with_constructor(
+            (|| Durations::doubling(Duration::from_micros(100), 20)) as fn() -> _,
+        );
         let of = |success| Durations::clone(&seconds.get_or_create(&[("success", success)]));
         let well = of("true");
         let failed = of("false");
@@ -95,7 +98,9 @@ impl Collector for Messages {
         let received: fn(&Method) -> &Counter = |method| &method.received;
         for (name, help, counter) in [
             ("grpc_server_msg_received", "Number of gRPC messages received from clients", received),
-            ("grpc_server_msg_sent", "Number of gRPC messages sent to clients", |method| &method.sent),
+            ("grpc_server_msg_sent", "Number of gRPC messages sent to clients", |method| {
+                &method.sent
+            }),
         ] {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
             for method in &self.0 {
@@ -107,7 +112,8 @@ impl Collector for Messages {
 }
 
 impl Method {
-    /// Whether a call exceeded `bound`. Streams are exempt, because they last as long as the client keeps them open.
+    /// Whether a call exceeded `bound`. Streams are exempt, because they last as long as the client
+    /// keeps them open.
     fn is_slow(&self, taken: Duration, bound: Duration) -> bool {
         !bound.is_zero() && taken > bound && self.is_unary
     }
@@ -120,14 +126,28 @@ impl Meter {
         let handled = Family::<Labels, Counter>::default();
         let method = |kind: &str, service: &str, method: &str| {
             // Same label order as the Go Prometheus client, for users who grep the output.
-            let labels = vec![("grpc_method", method.into()), ("grpc_service", service.into()), ("grpc_type", kind.into())];
+            let labels = vec![
+                ("grpc_method", method.into()),
+                ("grpc_service", service.into()),
+                ("grpc_type", kind.into()),
+            ];
             let well = handled_labels(&labels, Code::Ok);
             let started = started.get_or_create(&labels).clone();
             let well = handled.get_or_create(&well).clone();
             let is_unary = kind == "unary";
-            let (received, sent) = if is_unary { (started.clone(), well.clone()) } else { Default::default() };
+            let (received, sent) =
+                if is_unary { (started.clone(), well.clone()) } else { Default::default() };
             let is_read = (service, method) == ("etcdserverpb.KV", "Range");
-            Arc::new(Method { labels, is_unary, started, succeeded: well, received, sent, duration: OnceLock::new(), is_read })
+            Arc::new(Method {
+                labels,
+                is_unary,
+                started,
+                succeeded: well,
+                received,
+                sent,
+                duration: OnceLock::new(),
+                is_read,
+            })
         };
         let known = kinds().into_iter().filter_map(|(path, kind)| {
             let (service, name) = path.strip_prefix('/')?.split_once('/')?;
@@ -145,16 +165,34 @@ impl Meter {
 
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register("grpc_server_started", "Number of RPCs started", self.started.clone());
-        registry.register("grpc_server_handled", "Number of RPCs completed, by status code", self.handled.clone());
-        registry.register_collector(Box::new(Messages(self.methods.values().chain([&self.unknown]).cloned().collect())));
-        registry.register("etcd_server_range_duration_seconds", "Latency of range requests", self.reads.seconds.clone());
+        registry.register(
+            "grpc_server_handled",
+            "Number of RPCs completed, by status code",
+            self.handled.clone(),
+        );
+        registry.register_collector(Box::new(Messages(
+            self.methods.values().chain([&self.unknown]).cloned().collect(),
+        )));
+        registry.register(
+            "etcd_server_range_duration_seconds",
+            "Latency of range requests",
+            self.reads.seconds.clone(),
+        );
         self.clients.register(registry);
         if let Some(durations) = &self.durations {
             registry.register("grpc_server_handling_seconds", "Latency of RPCs", durations.clone());
         }
         let network = registry.sub_registry_with_prefix("etcd_network");
-        network.register("client_grpc_received_bytes", "Total bytes received from gRPC clients", self.received.clone());
-        network.register("client_grpc_sent_bytes", "Total bytes sent to gRPC clients", self.sent.clone());
+        network.register(
+            "client_grpc_received_bytes",
+            "Total bytes received from gRPC clients",
+            self.received.clone(),
+        );
+        network.register(
+            "client_grpc_sent_bytes",
+            "Total bytes sent to gRPC clients",
+            self.sent.clone(),
+        );
     }
 
     /// Records the start of a call.
@@ -180,7 +218,8 @@ fn handled_labels(method: &Labels, code: Code) -> Labels {
 
 /// Maps the path of each gRPC method to its `grpc_type` label.
 fn kinds() -> BTreeMap<String, &'static str> {
-    let mut kinds: BTreeMap<String, &'static str> = BESIDE.iter().map(|(path, kind)| ((*path).to_owned(), *kind)).collect();
+    let mut kinds: BTreeMap<String, &'static str> =
+        BESIDE.iter().map(|(path, kind)| ((*path).to_owned(), *kind)).collect();
     let Ok(pool) = DescriptorPool::decode(FILE_DESCRIPTOR_SET) else { return kinds };
     for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
         let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
@@ -218,7 +257,9 @@ impl Call {
         let messages = (!self.method.is_unary).then(|| self.method.sent.clone());
         let mut ending = self.ending();
         ending.note(response.headers());
-        response.map(|body| Body::new(Answer { body: Counted::new(body, bytes).with_messages(messages), ending }))
+        response.map(|body| {
+            Body::new(Answer { body: Counted::new(body, bytes).with_messages(messages), ending })
+        })
     }
 
     /// Returns the completion guard, for callers that report sizes and status themselves.
@@ -261,16 +302,21 @@ impl Drop for Ending {
         let now = Instant::now();
         let taken = now - *begin;
         if method.is_read {
-            let reads = if self.code == Some(Code::Ok) { &meter.reads.well } else { &meter.reads.failed };
+            let reads =
+                if self.code == Some(Code::Ok) { &meter.reads.well } else { &meter.reads.failed };
             reads.observe(now - self.confirmed.unwrap_or(*begin));
         }
         if let Some(durations) = &meter.durations {
-            let duration = method.duration.get_or_init(|| durations.get_or_create(&method.labels).clone());
+            let duration =
+                method.duration.get_or_init(|| durations.get_or_create(&method.labels).clone());
             duration.observe(taken.as_secs_f64());
         }
         if method.is_slow(taken, meter.slow) {
-            let code = self.code.map_or("none: the client disconnected".to_owned(), |code| format!("{code:?}"));
-            let method = method.labels.iter().map(|(_, value)| value.as_str()).collect::<Vec<_>>().join(" ");
+            let code = self
+                .code
+                .map_or("none: the client disconnected".to_owned(), |code| format!("{code:?}"));
+            let method =
+                method.labels.iter().map(|(_, value)| value.as_str()).collect::<Vec<_>>().join(" ");
             tracing::warn!("time spent" = ?taken, method, code, "request stats");
         }
         match self.code.unwrap_or(Code::Cancelled) {
@@ -290,7 +336,10 @@ impl HttpBody for Answer {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let polled = Pin::new(&mut self.body).poll_frame(context);
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let Some(trailers) = frame.trailers_ref()
@@ -316,10 +365,21 @@ mod tests {
     #[test]
     fn method_labels_follow_grpc_conventions() {
         let meter = Meter::new(false, Duration::ZERO);
-        let text = |path: &str| meter.method(path).labels.iter().map(|(_, value)| value.as_str()).collect::<Vec<_>>().join(" ");
+        let text = |path: &str| {
+            meter
+                .method(path)
+                .labels
+                .iter()
+                .map(|(_, value)| value.as_str())
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
         assert_eq!(text("/etcdserverpb.KV/Put"), "Put etcdserverpb.KV unary");
         assert_eq!(text("/etcdserverpb.Watch/Watch"), "Watch etcdserverpb.Watch bidi_stream");
-        assert_eq!(text("/etcdserverpb.Maintenance/Snapshot"), "Snapshot etcdserverpb.Maintenance server_stream");
+        assert_eq!(
+            text("/etcdserverpb.Maintenance/Snapshot"),
+            "Snapshot etcdserverpb.Maintenance server_stream"
+        );
         assert_eq!(text("/etcdserverpb.KV/Thing"), "unknown unknown unary");
         assert_eq!(text("/made.up/Thing"), "unknown unknown unary");
     }
@@ -330,7 +390,10 @@ mod tests {
         let bound = Duration::from_millis(300);
         assert!(meter.method("/etcdserverpb.KV/Put").is_slow(long, bound));
         assert!(!meter.method("/etcdserverpb.KV/Put").is_slow(bound, bound));
-        assert!(!meter.method("/etcdserverpb.KV/Put").is_slow(long, Duration::ZERO), "a threshold of zero disables the check");
+        assert!(
+            !meter.method("/etcdserverpb.KV/Put").is_slow(long, Duration::ZERO),
+            "a threshold of zero disables the check"
+        );
         assert!(!meter.method("/etcdserverpb.Watch/Watch").is_slow(long, bound));
     }
 }

@@ -19,10 +19,11 @@ pub(super) enum Check {
 
 impl Check {
     const LIVE: [Self; 1] = [Self::SerializableRead];
-    const READY: [Self; 4] = [Self::DataCorruption, Self::SerializableRead, Self::LinearizableRead, Self::NonLearner];
+    const READY: [Self; 4] =
+        [Self::DataCorruption, Self::SerializableRead, Self::LinearizableRead, Self::NonLearner];
 
-    /// The checks that a path selects: the full set for `/livez` or `/readyz`, or a single check for a path such as
-    /// `/readyz/NAME`.
+    /// The checks that a path selects: the full set for `/livez` or `/readyz`, or a single check
+    /// for a path such as `/readyz/NAME`.
     pub(super) fn of(path: &str) -> Option<Vec<Self>> {
         let mut parts = path.trim_start_matches('/').splitn(2, '/');
         let all: &[Self] = match parts.next()? {
@@ -58,8 +59,8 @@ impl Check {
     }
 }
 
-/// Reads a key that need not exist. Takes the read index directly, so that an up-to-date learner passes even though it rejects
-/// linearizable reads from clients.
+/// Reads a key that need not exist. Takes the read index directly, so that an up-to-date learner
+/// passes even though it rejects linearizable reads from clients.
 async fn read(handle: &Handle, serializable: bool) -> Result<(), Error> {
     if !serializable {
         handle.read_index().await?;
@@ -68,7 +69,13 @@ async fn read(handle: &Handle, serializable: bool) -> Result<(), Error> {
     if handle.core.state.alarmed(pb::AlarmType::Corrupt) {
         return Ok(());
     }
-    let request = pb::RangeRequest { key: "health".into(), limit: 1, serializable: true, keys_only: true, ..Default::default() };
+    let request = pb::RangeRequest {
+        key: "health".into(),
+        limit: 1,
+        serializable: true,
+        keys_only: true,
+        ..Default::default()
+    };
     handle.range(request).await.map(drop)
 }
 
@@ -82,10 +89,17 @@ pub(super) fn report(results: &[(Check, Result<(), String>)]) -> (bool, String) 
 }
 
 /// The reason why `/health` fails, if any.
-pub(super) async fn unhealthy(handle: &Handle, excluded: &BTreeSet<String>, serializable: bool) -> Option<String> {
-    let name = |kind: i32| pb::AlarmType::try_from(kind).map_or("UNKNOWN", |kind| kind.as_str_name());
+pub(super) async fn unhealthy(
+    handle: &Handle,
+    excluded: &BTreeSet<String>,
+    serializable: bool,
+) -> Option<String> {
+    let name =
+        |kind: i32| pb::AlarmType::try_from(kind).map_or("UNKNOWN", |kind| kind.as_str_name());
     let alarms = handle.core.state.alarms();
-    if let Some(alarm) = alarms.iter().map(|(kind, _)| name(*kind)).find(|alarm| !excluded.contains(*alarm)) {
+    if let Some(alarm) =
+        alarms.iter().map(|(kind, _)| name(*kind)).find(|alarm| !excluded.contains(*alarm))
+    {
         return Some(format!("ALARM {alarm}"));
     }
     if !serializable && handle.core.leader().is_none() {
@@ -109,7 +123,10 @@ mod tests {
 
     #[test]
     fn report_uses_etcd_format() {
-        let (healthy, text) = report(&[(Check::SerializableRead, Ok(())), (Check::DataCorruption, Err("x".to_owned()))]);
+        let (healthy, text) = report(&[
+            (Check::SerializableRead, Ok(())),
+            (Check::DataCorruption, Err("x".to_owned())),
+        ]);
         assert!(!healthy);
         assert_eq!(text, "[+]serializable_read ok\n[-]data_corruption failed: x\n");
     }

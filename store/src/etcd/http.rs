@@ -50,9 +50,14 @@ impl HttpEndpoints {
     }
 
     /// Handles one request and adds CORS headers if they are enabled.
-    pub(super) async fn answer(&self, request: Request<Incoming>, serves: Serves) -> Response<Body> {
+    pub(super) async fn answer(
+        &self,
+        request: Request<Incoming>,
+        serves: Serves,
+    ) -> Response<Body> {
         let origins = self.services.handle.core.options.origins.as_deref();
-        let Some(origins) = origins.filter(|_| matches!(serves, Serves::Everything | Serves::Http)) else {
+        let Some(origins) = origins.filter(|_| matches!(serves, Serves::Everything | Serves::Http))
+        else {
             return self.respond(request, serves).await;
         };
         let origin = cors::allowed(origins, request.headers());
@@ -76,12 +81,17 @@ impl HttpEndpoints {
         {
             return gateway.answer(&self.services.handle, request).await;
         }
-        let known = matches!(path.as_str(), "/health" | "/version" | "/metrics" | "/debug/vars") || Check::of(&path).is_some();
+        let known = matches!(path.as_str(), "/health" | "/version" | "/metrics" | "/debug/vars")
+            || Check::of(&path).is_some();
         if !known || serves == Serves::Grpc {
             return text_response(StatusCode::NOT_FOUND, TEXT, "404 page not found\n".to_owned());
         }
         if request.method() != Method::GET {
-            let mut refused = text_response(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Method Not Allowed\n".to_owned());
+            let mut refused = text_response(
+                StatusCode::METHOD_NOT_ALLOWED,
+                TEXT,
+                "Method Not Allowed\n".to_owned(),
+            );
             refused.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
             return refused;
         }
@@ -91,8 +101,13 @@ impl HttpEndpoints {
             "/metrics" => self.metrics().await,
             // The part of Go's `expvar` output that is not specific to the Go runtime.
             "/debug/vars" => {
-                let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-                text_response(StatusCode::OK, JSON, serde_json::json!({ "cmdline": words }).to_string())
+                let words: Vec<String> =
+                    std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+                text_response(
+                    StatusCode::OK,
+                    JSON,
+                    serde_json::json!({ "cmdline": words }).to_string(),
+                )
             }
             "/health" => self.health(&query).await,
             _ => self.checks(&path, &query).await,
@@ -117,7 +132,11 @@ impl HttpEndpoints {
         self.asked.written(text.is_ok());
         match text {
             Ok(text) => text_response(StatusCode::OK, kontiki_metrics::MEDIA_TYPE, text),
-            Err(_) => text_response(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "cannot encode metrics\n".to_owned()),
+            Err(_) => text_response(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                TEXT,
+                "cannot encode metrics\n".to_owned(),
+            ),
         }
     }
 
@@ -144,7 +163,11 @@ impl HttpEndpoints {
         for check in Check::of(path).unwrap_or_default() {
             if !excluded.contains(check.name()) {
                 let result = check.run(&self.services.handle).await;
-                self.asked.checked(if path.starts_with("/livez") { "livez" } else { "readyz" }, check.name(), result.is_ok());
+                self.asked.checked(
+                    if path.starts_with("/livez") { "livez" } else { "readyz" },
+                    check.name(),
+                    result.is_ok(),
+                );
                 results.push((check, result));
             }
         }
@@ -159,8 +182,13 @@ impl HttpEndpoints {
 }
 
 /// Builds a text response with content type `kind`.
-pub(crate) fn text_response(status: StatusCode, kind: &'static str, text: String) -> Response<Body> {
-    let mut response = Response::new(Body::new(http_body_util::Full::new(bytes::Bytes::from(text))));
+pub(crate) fn text_response(
+    status: StatusCode,
+    kind: &'static str,
+    text: String,
+) -> Response<Body> {
+    let mut response =
+        Response::new(Body::new(http_body_util::Full::new(bytes::Bytes::from(text))));
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
@@ -175,7 +203,9 @@ impl Query {
     fn parse(text: &str) -> Self {
         let pairs = text.split('&').filter(|pair| !pair.is_empty());
         let pair = |pair: &str| {
-            pair.split_once('=').map_or((pair.to_owned(), String::new()), |(name, value)| (name.into(), value.into()))
+            pair.split_once('=').map_or((pair.to_owned(), String::new()), |(name, value)| {
+                (name.into(), value.into())
+            })
         };
         Self(pairs.map(pair).collect())
     }

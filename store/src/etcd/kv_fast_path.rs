@@ -1,8 +1,9 @@
-//! Fast path for the unary KV calls that make up nearly all requests. It bypasses tonic's generic layers.
+//! Fast path for the unary KV calls that make up nearly all requests. It bypasses tonic's generic
+//! layers.
 //!
-//! Decodes a single-message request and returns a single-message response, encoded once. Any unusual request (compressed, too
-//! large or undecodable) falls back to tonic, which produces the appropriate response.
-//! Invariant: clients see the same behaviour on both paths.
+//! Decodes a single-message request and returns a single-message response, encoded once. Any
+//! unusual request (compressed, too large or undecodable) falls back to tonic, which produces the
+//! appropriate response. Invariant: clients see the same behaviour on both paths.
 
 use std::future::Future;
 
@@ -60,18 +61,25 @@ impl FastPath {
         match self {
             Self::Range => {
                 let range = |sent_request: Request<_>| async move {
-                    let (message, confirmed) =
-                        services.of(&sent_request).await?.range_encoded(sent_request.into_inner(), HEAD_BYTES).await?;
+                    let (message, confirmed) = services
+                        .of(&sent_request)
+                        .await?
+                        .range_encoded(sent_request.into_inner(), HEAD_BYTES)
+                        .await?;
                     Ok((message, confirmed.map(Instant::into_std)))
                 };
                 one(request, bytes_max, call, range).await
             }
             Self::Put => {
-                let put = |sent_request| async move { Ok((framed(services.put(sent_request).await?.get_ref()), None)) };
+                let put = |sent_request| async move {
+                    Ok((framed(services.put(sent_request).await?.get_ref()), None))
+                };
                 one(request, bytes_max, call, put).await
             }
             Self::Txn => {
-                let txn = |sent_request| async move { Ok((framed(services.txn(sent_request).await?.get_ref()), None)) };
+                let txn = |sent_request| async move {
+                    Ok((framed(services.txn(sent_request).await?.get_ref()), None))
+                };
                 one(request, bytes_max, call, txn).await
             }
         }
@@ -105,7 +113,8 @@ where
         Err(body) => return Err((http::Request::from_parts(head, body), call)),
     };
     let mut ending = call.ending();
-    let sent_request = Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, message);
+    let sent_request =
+        Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, message);
     let answer = answer(sent_request).await.map(|(message, confirmed)| {
         ending.confirmed(confirmed);
         message
@@ -114,9 +123,13 @@ where
     Ok(answer.map_or_else(|status| status.into_http().map(Reply::Other), Reply::message))
 }
 
-/// Decodes a body that holds exactly one valid message, and returns the message and the number of bytes received. Any other body
-/// is reassembled and returned as the error, for the fallback to tonic.
-async fn read<M: Message + Default>(mut body: Incoming, bytes_max: usize) -> Result<(M, usize), Body> {
+/// Decodes a body that holds exactly one valid message, and returns the message and the number of
+/// bytes received. Any other body is reassembled and returned as the error, for the fallback to
+/// tonic.
+async fn read<M: Message + Default>(
+    mut body: Incoming,
+    bytes_max: usize,
+) -> Result<(M, usize), Body> {
     let mut chunks = Vec::new();
     let mut received = 0;
     while received <= HEAD_BYTES + bytes_max
@@ -129,13 +142,19 @@ async fn read<M: Message + Default>(mut body: Incoming, bytes_max: usize) -> Res
             }
             // Request trailers are ignored.
             Ok(Err(_)) => {}
-            Err(error) => return Err(again(chunks, Some(Status::from_error(Box::new(error))), body)),
+            Err(error) => {
+                return Err(again(chunks, Some(Status::from_error(Box::new(error))), body));
+            }
         }
     }
     let whole = if let [one] = chunks.as_slice() { one.clone() } else { chunks.concat().into() };
-    let is_usual = whole.split_first_chunk().is_some_and(|([kind, length @ ..], message): (&[u8; HEAD_BYTES], _)| {
-        *kind == 0 && u32::from_be_bytes(*length) as usize == message.len() && message.len() <= bytes_max
-    });
+    let is_usual = whole.split_first_chunk().is_some_and(
+        |([kind, length @ ..], message): (&[u8; HEAD_BYTES], _)| {
+            *kind == 0
+                && u32::from_be_bytes(*length) as usize == message.len()
+                && message.len() <= bytes_max
+        },
+    );
     if is_usual && let Ok(message) = M::decode(whole.slice(HEAD_BYTES..)) {
         return Ok((message, received));
     }
@@ -145,6 +164,10 @@ async fn read<M: Message + Default>(mut body: Incoming, bytes_max: usize) -> Res
 /// Reassembles a partially consumed body.
 fn again(read: Vec<Bytes>, error: Option<Status>, rest: Incoming) -> Body {
     let read = read.into_iter().map(Ok).chain(error.map(Err));
-    let rest = rest.into_data_stream().map(|data| data.map_err(|error| Status::from_error(Box::new(error))));
-    Body::new(StreamBody::new(futures::stream::iter(read).chain(rest).map(|data| data.map(Frame::data))))
+    let rest = rest
+        .into_data_stream()
+        .map(|data| data.map_err(|error| Status::from_error(Box::new(error))));
+    Body::new(StreamBody::new(
+        futures::stream::iter(read).chain(rest).map(|data| data.map(Frame::data)),
+    ))
 }

@@ -16,15 +16,22 @@ const ANSWERS_MAX: usize = 16;
 
 #[tonic::async_trait]
 impl pb::lease_server::Lease for Services {
-    async fn lease_grant(&self, request: Request<pb::LeaseGrantRequest>) -> Result<Response<pb::LeaseGrantResponse>, Status> {
+    async fn lease_grant(
+        &self,
+        request: Request<pb::LeaseGrantRequest>,
+    ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
         Ok(Response::new(self.of(&request).await?.lease_grant(request.into_inner()).await?))
     }
 
-    async fn lease_revoke(&self, request: Request<pb::LeaseRevokeRequest>) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
+    async fn lease_revoke(
+        &self,
+        request: Request<pb::LeaseRevokeRequest>,
+    ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         Ok(Response::new(self.of(&request).await?.lease_revoke(request.into_inner()).await?))
     }
 
-    type LeaseKeepAliveStream = Pin<Box<dyn Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send>>;
+    type LeaseKeepAliveStream =
+        Pin<Box<dyn Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send>>;
 
     async fn lease_keep_alive(
         &self,
@@ -47,11 +54,14 @@ impl pb::lease_server::Lease for Services {
                 };
                 let request = match request {
                     Ok(Some(request)) => request,
-                    Err(error) if error.code() != Code::Cancelled => return services.handle.served().failed("lease-keepalive"),
+                    Err(error) if error.code() != Code::Cancelled => {
+                        return services.handle.served().failed("lease-keepalive");
+                    }
                     _ => return,
                 };
                 // Authenticate each renewal, which also refreshes the token's TTL.
-                let renewed = async { services.of_shown(&shown).await?.lease_keep_alive(request.id).await };
+                let renewed =
+                    async { services.of_shown(&shown).await?.lease_keep_alive(request.id).await };
                 let answer = tokio::select! {
                     answer = renewed => answer.map_err(Status::from),
                     error = &mut lost => Err(Status::from(error)),
@@ -72,7 +82,10 @@ impl pb::lease_server::Lease for Services {
         Ok(Response::new(self.of(&request).await?.lease_time_to_live(request.into_inner()).await?))
     }
 
-    async fn lease_leases(&self, request: Request<pb::LeaseLeasesRequest>) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
+    async fn lease_leases(
+        &self,
+        request: Request<pb::LeaseLeasesRequest>,
+    ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         Ok(Response::new(self.of(&request).await?.lease_leases().await?))
     }
 }

@@ -1,4 +1,5 @@
-//! The Lock service. Clients queue under a lock name, and the first client in the queue holds the lock.
+//! The Lock service. Clients queue under a lock name, and the first client in the queue holds the
+//! lock.
 
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_proto::v3lockpb::lock_server::Lock;
@@ -15,7 +16,8 @@ impl Lock for Services {
         let store = self.of(&request).await?;
         let LockRequest { name, lease } = request.into_inner();
         let lease = queue::lease(&store, lease).await?;
-        let Taken { place, was_first, header, .. } = queue::take(&store, &name, lease, bytes::Bytes::new()).await?;
+        let Taken { place, was_first, header, .. } =
+            queue::take(&store, &name, lease, bytes::Bytes::new()).await?;
         // The current holder skips the wait, because a failed wait would release its lock.
         if was_first {
             return Ok(Response::new(LockResponse { header, key: place.key }));
@@ -23,7 +25,8 @@ impl Lock for Services {
         let waiting = Waiting::new(&store, &place);
         queue::wait(&store, &name, &place).await?;
         // The lease may have expired during the wait, deleting the queue entry.
-        let held = store.range(pb::RangeRequest { key: place.key.clone(), ..Default::default() }).await?;
+        let held =
+            store.range(pb::RangeRequest { key: place.key.clone(), ..Default::default() }).await?;
         if held.kvs.is_empty() {
             return Err(Status::unknown("mutex: session is expired"));
         }
@@ -31,10 +34,14 @@ impl Lock for Services {
         Ok(Response::new(LockResponse { header: held.header, key: place.key }))
     }
 
-    async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
+    async fn unlock(
+        &self,
+        request: Request<UnlockRequest>,
+    ) -> Result<Response<UnlockResponse>, Status> {
         let store = self.of(&request).await?;
         let key = request.into_inner().key;
-        let deleted = store.delete_range(pb::DeleteRangeRequest { key, ..Default::default() }).await?;
+        let deleted =
+            store.delete_range(pb::DeleteRangeRequest { key, ..Default::default() }).await?;
         Ok(Response::new(UnlockResponse { header: deleted.header }))
     }
 }

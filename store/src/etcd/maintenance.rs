@@ -1,4 +1,5 @@
-//! The Maintenance service: status, alarms, defragmentation, hashes, snapshots and leadership transfer.
+//! The Maintenance service: status, alarms, defragmentation, hashes, snapshots and leadership
+//! transfer.
 
 use std::pin::Pin;
 
@@ -19,24 +20,36 @@ const ALL_SERVICES: &str = "";
 
 #[tonic::async_trait]
 impl pb::maintenance_server::Maintenance for Services {
-    async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
+    async fn alarm(
+        &self,
+        request: Request<pb::AlarmRequest>,
+    ) -> Result<Response<pb::AlarmResponse>, Status> {
         let alarms = self.of(&request).await?.alarm(request.into_inner()).await?;
         Ok(Response::new(pb::AlarmResponse { header: self.header(), alarms }))
     }
 
-    async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
+    async fn status(
+        &self,
+        request: Request<pb::StatusRequest>,
+    ) -> Result<Response<pb::StatusResponse>, Status> {
         let handle = self.of(&request).await?;
         handle.is_known()?;
         Ok(Response::new(handle.status().await?))
     }
 
-    async fn defragment(&self, request: Request<pb::DefragmentRequest>) -> Result<Response<pb::DefragmentResponse>, Status> {
+    async fn defragment(
+        &self,
+        request: Request<pb::DefragmentRequest>,
+    ) -> Result<Response<pb::DefragmentResponse>, Status> {
         let handle = self.of(&request).await?;
         let health = self.health.clone();
         handle.admin()?;
         let defragment = async move {
             if handle.core.options.leaves_to_defragment {
-                tracing::warn!(reason = "defrag is active", "gRPC health service reports NOT_SERVING");
+                tracing::warn!(
+                    reason = "defrag is active",
+                    "gRPC health service reports NOT_SERVING"
+                );
                 health.set_service_status(ALL_SERVICES, ServingStatus::NotServing).await;
             }
             let done = handle.defragment().await;
@@ -49,32 +62,52 @@ impl pb::maintenance_server::Maintenance for Services {
         Ok(Response::new(pb::DefragmentResponse::default()))
     }
 
-    /// etcd hashes its database file; this store hashes the data that is readable at the latest revision.
-    async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
+    /// etcd hashes its database file; this store hashes the data that is readable at the latest
+    /// revision.
+    async fn hash(
+        &self,
+        request: Request<pb::HashRequest>,
+    ) -> Result<Response<pb::HashResponse>, Status> {
         Ok(Response::new(self.of(&request).await?.hash_all().await?))
     }
 
-    async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
+    async fn hash_kv(
+        &self,
+        request: Request<pb::HashKvRequest>,
+    ) -> Result<Response<pb::HashKvResponse>, Status> {
         Ok(Response::new(self.of(&request).await?.hash_kv(request.into_inner().revision).await?))
     }
 
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
 
-    async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
+    async fn snapshot(
+        &self,
+        request: Request<pb::SnapshotRequest>,
+    ) -> Result<Response<Self::SnapshotStream>, Status> {
         let handle = self.of(&request).await?;
         handle.admin()?;
         let metrics = &handle.core.metrics;
-        let parts = crate::backup::send(handle.core.state.clone(), metrics.snapshot.clone(), Counted::new(&metrics.reads));
+        let parts = crate::backup::send(
+            handle.core.state.clone(),
+            metrics.snapshot.clone(),
+            Counted::new(&metrics.reads),
+        );
         Ok(Response::new(Box::pin(ReceiverStream::new(parts))))
     }
 
-    async fn move_leader(&self, request: Request<pb::MoveLeaderRequest>) -> Result<Response<pb::MoveLeaderResponse>, Status> {
+    async fn move_leader(
+        &self,
+        request: Request<pb::MoveLeaderRequest>,
+    ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
         self.of(&request).await?.move_leader(request.into_inner().target_id).await?;
         Ok(Response::new(pb::MoveLeaderResponse { header: self.header() }))
     }
 
     /// Always fails: this store serves no older etcd API version to downgrade to.
-    async fn downgrade(&self, request: Request<pb::DowngradeRequest>) -> Result<Response<pb::DowngradeResponse>, Status> {
+    async fn downgrade(
+        &self,
+        request: Request<pb::DowngradeRequest>,
+    ) -> Result<Response<pb::DowngradeResponse>, Status> {
         self.of(&request).await?.admin()?;
         let request = request.into_inner();
         let refused = match request.action() {
@@ -82,7 +115,9 @@ impl pb::maintenance_server::Maintenance for Services {
             DowngradeAction::Validate | DowngradeAction::Enable if is_version(&request.version) => {
                 Error::InvalidDowngradeTargetVersion
             }
-            DowngradeAction::Validate | DowngradeAction::Enable => Error::WrongDowngradeVersionFormat,
+            DowngradeAction::Validate | DowngradeAction::Enable => {
+                Error::WrongDowngradeVersionFormat
+            }
         };
         Err(refused.into())
     }
@@ -107,7 +142,9 @@ mod tests {
 
     #[test]
     fn version_must_have_two_or_three_numeric_components() {
-        for (text, expected) in [("3.5", true), ("3.5.0", true), ("3", false), ("x.y", false), ("", false)] {
+        for (text, expected) in
+            [("3.5", true), ("3.5.0", true), ("3", false), ("x.y", false), ("", false)]
+        {
             assert_eq!(is_version(text), expected, "{text}");
         }
     }

@@ -1,8 +1,8 @@
 //! The etcd v3 gRPC services of a running member, and the HTTP endpoints on the same ports.
 //!
-//! Each gRPC request on the client port becomes one call of [`crate::kv::Kv`] on behalf of the user that its token or certificate
-//! identifies. The port also serves reflection, the standard gRPC health service and, over HTTP, health, version, metrics and the
-//! JSON gateway.
+//! Each gRPC request on the client port becomes one call of [`crate::kv::Kv`] on behalf of the user
+//! that its token or certificate identifies. The port also serves reflection, the standard gRPC
+//! health service and, over HTTP, health, version, metrics and the JSON gateway.
 //! Invariant: messages, codes and error texts are etcd's, so that every etcd client works.
 
 mod auth;
@@ -54,7 +54,8 @@ struct Services {
 #[derive(Clone)]
 struct CommonName(Arc<str>);
 
-/// Metadata keys that may carry the auth token: `token` for gRPC clients and `authorization` for HTTP clients.
+/// Metadata keys that may carry the auth token: `token` for gRPC clients and `authorization` for
+/// HTTP clients.
 const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
 
 /// A request's unverified credentials. A token's validity may change during a stream.
@@ -66,7 +67,10 @@ struct Credentials {
 
 impl Credentials {
     fn of<T>(request: &Request<T>) -> Self {
-        let token = TOKEN_KEYS.iter().find_map(|key| request.metadata().get(*key)).and_then(|token| token.to_str().ok());
+        let token = TOKEN_KEYS
+            .iter()
+            .find_map(|key| request.metadata().get(*key))
+            .and_then(|token| token.to_str().ok());
         Self {
             token: token.map(|token| token.trim_start_matches("Bearer ").to_owned()),
             name: request.extensions().get::<CommonName>().cloned(),
@@ -76,7 +80,10 @@ impl Credentials {
 
 impl Services {
     /// A handle that acts on behalf of the request's caller.
-    fn of<'a, T>(&'a self, request: &Request<T>) -> impl Future<Output = Result<Handle, Error>> + Send + use<'a, T> {
+    fn of<'a, T>(
+        &'a self,
+        request: &Request<T>,
+    ) -> impl Future<Output = Result<Handle, Error>> + Send + use<'a, T> {
         let shown = Credentials::of(request);
         async move { self.of_shown(&shown).await }
     }
@@ -108,11 +115,13 @@ impl Services {
         if known == Err(Error::AuthNotEnabled) { by_certificate() } else { known }
     }
 
-    /// Whether auth may have been enabled by an entry that this member has not applied yet, based on the log index or auth
-    /// revision in the token. The presence of a token is not sufficient: clients keep sending tokens after auth is disabled.
+    /// Whether auth may have been enabled by an entry that this member has not applied yet, based
+    /// on the log index or auth revision in the token. The presence of a token is not sufficient:
+    /// clients keep sending tokens after auth is disabled.
     fn is_behind(&self, token: &str) -> bool {
         let state = &self.handle.core.state;
-        // Read the applied index first: an entry's changes become visible before the index advances.
+        // Read the applied index first: an entry's changes become visible before the index
+        // advances.
         let applied = *state.applied_index().borrow();
         let auth = state.auth();
         auth.enabled || state.tokens().is_ahead(token, applied, auth.revision)

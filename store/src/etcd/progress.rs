@@ -1,9 +1,10 @@
-//! Tracks the progress of a stream's watches and decides when one progress notification can be sent for all of them.
+//! Tracks the progress of a stream's watches and decides when one progress notification can be sent
+//! for all of them.
 //!
-//! Watch positions are updated as events and notifications are queued on the stream. A client's progress request stays pending
-//! until there is a revision that can be reported.
-//! Invariant: the reported revision is not lower than any revision already sent on the stream, and no watch has undelivered
-//! events at or below the reported revision.
+//! Watch positions are updated as events and notifications are queued on the stream. A client's
+//! progress request stays pending until there is a revision that can be reported.
+//! Invariant: the reported revision is not lower than any revision already sent on the stream, and
+//! no watch has undelivered events at or below the reported revision.
 
 use std::collections::BTreeMap;
 
@@ -25,8 +26,8 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// Registers a watch that starts after revision `position`. The client may have received that revision from another member,
-    /// so no lower revision may be reported.
+    /// Registers a watch that starts after revision `position`. The client may have received that
+    /// revision from another member, so no lower revision may be reported.
     pub(super) fn begin(&mut self, id: i64, position: i64) {
         self.watches.insert(id, Reach { position, last_sent: position });
     }
@@ -60,12 +61,18 @@ impl Progress {
         self.requested.is_some()
     }
 
-    /// The revision to report for the pending request, once the watches have caught up. Never exceeds the store's revision,
-    /// `current`.
+    /// The revision to report for the pending request, once the watches have caught up. Never
+    /// exceeds the store's revision, `current`.
     pub(super) fn answer(&mut self, current: i64) -> Option<i64> {
         let requested = self.requested?;
-        let slowest = self.watches.values().map(|reach| reach.position).min().map_or(current, |slowest| slowest.min(current));
-        let last_revision = self.watches.values().map(|reach| reach.last_sent).max().unwrap_or_default();
+        let slowest = self
+            .watches
+            .values()
+            .map(|reach| reach.position)
+            .min()
+            .map_or(current, |slowest| slowest.min(current));
+        let last_revision =
+            self.watches.values().map(|reach| reach.last_sent).max().unwrap_or_default();
         if slowest < last_revision.max(requested) {
             return None;
         }
@@ -93,7 +100,11 @@ mod tests {
         progress.begin(1, 10);
         progress.begin(2, 10);
         progress.reach(2, 30);
-        assert_eq!(progress.answer(30), None, "watch 1 has not reached the revision of the progress request");
+        assert_eq!(
+            progress.answer(30),
+            None,
+            "watch 1 has not reached the revision of the progress request"
+        );
         progress.reach(1, 25);
         assert_eq!(progress.answer(30), Some(25));
         assert_eq!(progress.answer(30), None, "each progress request gets one response");
@@ -106,9 +117,17 @@ mod tests {
         progress.begin(2, 10);
         progress.tell(1, 12);
         progress.reach(1, 12);
-        assert_eq!(progress.answer(12), None, "watch 2 may have undelivered events at revisions 11 and 12");
+        assert_eq!(
+            progress.answer(12),
+            None,
+            "watch 2 may have undelivered events at revisions 11 and 12"
+        );
         progress.reach(2, 12);
-        assert_eq!(progress.answer(12), Some(12), "progress is reported once watch 2 has caught up");
+        assert_eq!(
+            progress.answer(12),
+            Some(12),
+            "progress is reported once watch 2 has caught up"
+        );
     }
 
     #[test]

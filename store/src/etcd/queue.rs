@@ -1,8 +1,9 @@
 //! The FIFO queue behind locks and elections, stored as keys under one prefix.
 //!
-//! Given a queue name and a lease, adds an entry and waits until it reaches the head of the queue. An entry is a key attached to
-//! the lease, so a crashed client's entry expires. The key layout matches etcd's client library, so clients of that library and
-//! of this service share the same queue.
+//! Given a queue name and a lease, adds an entry and waits until it reaches the head of the queue.
+//! An entry is a key attached to the lease, so a crashed client's entry expires. The key layout
+//! matches etcd's client library, so clients of that library and of this service share the same
+//! queue.
 //! Invariant: at any revision, at most one entry is at the head of a queue.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -17,7 +18,8 @@ use crate::error::Error;
 use crate::kv::Kv;
 use crate::service::Handle;
 
-/// TTL of the lease that is granted if the client does not supply a lease. Matches the default of etcd's sessions.
+/// TTL of the lease that is granted if the client does not supply a lease. Matches the default of
+/// etcd's sessions.
 const SESSION_SECONDS: i64 = 60;
 
 /// An entry in a queue.
@@ -64,7 +66,12 @@ pub(super) struct Taken {
 }
 
 /// Adds an entry for a lease to a queue, or finds its existing entry.
-pub(super) async fn take(store: &Handle, name: &[u8], lease: i64, value: Bytes) -> Result<Taken, Error> {
+pub(super) async fn take(
+    store: &Handle,
+    name: &[u8],
+    lease: i64,
+    value: Bytes,
+) -> Result<Taken, Error> {
     let mut key = BytesMut::from(prefix(name).as_ref());
     key.put_slice(format!("{lease:x}").as_bytes());
     let key = key.freeze();
@@ -74,7 +81,10 @@ pub(super) async fn take(store: &Handle, name: &[u8], lease: i64, value: Bytes) 
         .txn(pb::TxnRequest {
             compare: vec![taken_at(&key, 0)],
             success: vec![operation(pb::request_op::Request::RequestPut(put))],
-            failure: [get, first_of(name)].map(pb::request_op::Request::RequestRange).map(operation).into(),
+            failure: [get, first_of(name)]
+                .map(pb::request_op::Request::RequestRange)
+                .map(operation)
+                .into(),
         })
         .await?;
     let mut found = answer.responses.into_iter().filter_map(|response| match response.response {
@@ -110,11 +120,15 @@ pub(super) async fn wait(store: &Handle, name: &[u8], place: &Place) -> Result<(
     }
 }
 
-/// Waits until a key is deleted at or after revision `from`. Also returns if that revision was compacted, so the caller must
-/// check again.
+/// Waits until a key is deleted at or after revision `from`. Also returns if that revision was
+/// compacted, so the caller must check again.
 async fn gone(store: &Handle, key: Bytes, from: i64) -> Result<(), Error> {
-    let request =
-        pb::WatchCreateRequest { key, start_revision: from, filters: vec![FilterType::Noput.into()], ..Default::default() };
+    let request = pb::WatchCreateRequest {
+        key,
+        start_revision: from,
+        filters: vec![FilterType::Noput.into()],
+        ..Default::default()
+    };
     let mut events = store.watch(request).await?;
     loop {
         let response = events.recv().await.ok_or(Error::Stopped)?;
@@ -125,7 +139,10 @@ async fn gone(store: &Handle, key: Bytes, from: i64) -> Result<(), Error> {
 }
 
 /// The first entry of a queue.
-pub(super) async fn first(store: &Handle, name: &[u8]) -> Result<(Option<KeyValue>, Option<pb::ResponseHeader>), Error> {
+pub(super) async fn first(
+    store: &Handle,
+    name: &[u8],
+) -> Result<(Option<KeyValue>, Option<pb::ResponseHeader>), Error> {
     let found = store.range(first_of(name)).await?;
     Ok((found.kvs.into_iter().next(), found.header))
 }
@@ -142,15 +159,20 @@ fn first_of(name: &[u8]) -> pb::RangeRequest {
     }
 }
 
-/// Waits for the first entry of an empty queue and returns it with the revision of its creation. Returns `None` if `from` was
-/// compacted, in which case the caller must retry.
+/// Waits for the first entry of an empty queue and returns it with the revision of its creation.
+/// Returns `None` if `from` was compacted, in which case the caller must retry.
 pub(super) async fn filled(
     store: &impl Kv,
     name: &[u8],
     from: i64,
 ) -> Result<(Option<KeyValue>, Option<pb::ResponseHeader>), Error> {
     let key = prefix(name);
-    let request = pb::WatchCreateRequest { range_end: end(&key), key, start_revision: from, ..Default::default() };
+    let request = pb::WatchCreateRequest {
+        range_end: end(&key),
+        key,
+        start_revision: from,
+        ..Default::default()
+    };
     let mut events = store.watch(request).await?;
     loop {
         let response = events.recv().await.ok_or(Error::Stopped)?;
@@ -159,28 +181,42 @@ pub(super) async fn filled(
         }
         let put = response.events.into_iter().find(|event| event.r#type == EventType::Put as i32);
         if let Some(first) = put.and_then(|event| event.kv) {
-            let header = pb::ResponseHeader { revision: first.mod_revision, ..response.header.unwrap_or_default() };
+            let header = pb::ResponseHeader {
+                revision: first.mod_revision,
+                ..response.header.unwrap_or_default()
+            };
             return Ok((Some(first), Some(header)));
         }
     }
 }
 
-/// Executes `request` only if the queue entry still exists. Returns whether the request was executed.
+/// Executes `request` only if the queue entry still exists. Returns whether the request was
+/// executed.
 pub(super) async fn while_held(
     store: &Handle,
     key: &Bytes,
     revision: i64,
     request: pb::request_op::Request,
 ) -> Result<(bool, Option<pb::ResponseHeader>), Error> {
-    let txn = pb::TxnRequest { compare: vec![taken_at(key, revision)], success: vec![operation(request)], ..Default::default() };
+    let txn = pb::TxnRequest {
+        compare: vec![taken_at(key, revision)],
+        success: vec![operation(request)],
+        ..Default::default()
+    };
     let answer = store.txn(txn).await?;
     Ok((answer.succeeded, answer.header))
 }
 
 /// Removes an entry from its queue.
-pub(super) async fn leave(store: &Handle, key: &Bytes, revision: i64) -> Result<Option<pb::ResponseHeader>, Error> {
+pub(super) async fn leave(
+    store: &Handle,
+    key: &Bytes,
+    revision: i64,
+) -> Result<Option<pb::ResponseHeader>, Error> {
     let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
-    let (_, header) = while_held(store, key, revision, pb::request_op::Request::RequestDeleteRange(delete)).await?;
+    let (_, header) =
+        while_held(store, key, revision, pb::request_op::Request::RequestDeleteRange(delete))
+            .await?;
     Ok(header)
 }
 
@@ -241,10 +277,17 @@ mod tests {
     #[tokio::test]
     async fn first_entry_is_returned_even_if_already_deleted() {
         let store = MemoryStore::new();
-        let put = |value: &'static str| pb::PutRequest { key: "chair/7".into(), value: value.into(), ..Default::default() };
+        let put = |value: &'static str| pb::PutRequest {
+            key: "chair/7".into(),
+            value: value.into(),
+            ..Default::default()
+        };
         let begun = store.put(put("one")).await.unwrap().header.unwrap().revision;
         store.put(put("two")).await.unwrap();
-        store.delete_range(pb::DeleteRangeRequest { key: "chair/7".into(), ..Default::default() }).await.unwrap();
+        store
+            .delete_range(pb::DeleteRangeRequest { key: "chair/7".into(), ..Default::default() })
+            .await
+            .unwrap();
         let (leader, header) = filled(&store, b"chair", begun).await.unwrap();
         assert_eq!(leader.unwrap().value, "one");
         assert_eq!(

@@ -54,10 +54,15 @@ impl Reply {
         let length = message.bytes().saturating_sub(HEAD_BYTES);
         let Encoded { mut own, shared } = message;
         if let Some(first) = own.first_mut() {
-            first[1..HEAD_BYTES].copy_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
+            first[1..HEAD_BYTES]
+                .copy_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
         }
         let own = own.into_iter().rev().map(buffer_pool::written).collect();
-        let mut response = Response::new(Self::Message(Left { own, shared: shared.map(|shared| (shared, 0)), ended: false }));
+        let mut response = Response::new(Self::Message(Left {
+            own,
+            shared: shared.map(|shared| (shared, 0)),
+            ended: false,
+        }));
         response.headers_mut().insert(header::CONTENT_TYPE, GRPC);
         response
     }
@@ -91,7 +96,10 @@ impl HttpBody for Stream {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if self.ended {
             return Poll::Ready(None);
         }
@@ -118,11 +126,16 @@ impl HttpBody for Reply {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match &mut *self {
             Self::Message(left) => Poll::Ready(match left.next() {
                 Some(chunk) => Some(Ok(Frame::data(chunk))),
-                None if !std::mem::replace(&mut left.ended, true) => Some(Ok(Frame::trailers(success()))),
+                None if !std::mem::replace(&mut left.ended, true) => {
+                    Some(Ok(Frame::trailers(success())))
+                }
                 None => None,
             }),
             Self::Other(body) => Pin::new(body).poll_frame(context),

@@ -51,7 +51,8 @@ pub(crate) enum Serves {
 pub(crate) struct Listener {
     pub(crate) socket: crate::socket::Listener,
     pub(crate) tls: bool,
-    /// Whether plaintext connections are accepted. If `tls` is also set, the listener accepts both plaintext and TLS.
+    /// Whether plaintext connections are accepted. If `tls` is also set, the listener accepts both
+    /// plaintext and TLS.
     pub(crate) clear: bool,
     pub(crate) serves: Serves,
 }
@@ -72,7 +73,8 @@ const TOO_LARGE: &str = "Error, decoded message length too large";
 /// Serves clients until the member stops.
 pub(crate) fn serve(handle: &Handle, listeners: Vec<Listener>, config: Option<tls::ServerTls>) {
     let stop = handle.core.stop.clone();
-    // As in etcd, the status is `SERVING` with or without a leader. Clients that require a leader set the `hasleader` metadata.
+    // As in etcd, the status is `SERVING` with or without a leader. Clients that require a leader
+    // set the `hasleader` metadata.
     let (health, health_service) = tonic_health::server::health_reporter();
     let services = Services { handle: handle.clone(), health };
     let keys = keys(&services);
@@ -87,8 +89,16 @@ pub(crate) fn serve(handle: &Handle, listeners: Vec<Listener>, config: Option<tl
         let routes = routes.clone();
         let pages = pages.clone();
         let meter = meter.clone();
-        let front =
-            Front { serves: listener.serves, keys, request_bytes_max, routes, pages, meter, client: OnceLock::new(), name: None };
+        let front = Front {
+            serves: listener.serves,
+            keys,
+            request_bytes_max,
+            routes,
+            pages,
+            meter,
+            client: OnceLock::new(),
+            name: None,
+        };
         handle.core.listeners.spawn(accept(front, listener, config, stop.clone()));
     }
 }
@@ -107,7 +117,10 @@ fn largest_request(services: &Services) -> usize {
     services.handle.core.options.request_bytes_max + 512 * 1024
 }
 
-fn routes<H>(services: &Services, health: tonic_health::pb::health_server::HealthServer<H>) -> Routes
+fn routes<H>(
+    services: &Services,
+    health: tonic_health::pb::health_server::HealthServer<H>,
+) -> Routes
 where
     H: tonic_health::pb::health_server::Health,
 {
@@ -123,7 +136,8 @@ where
         .add_service(LockServer::new(services()))
         .add_service(ElectionServer::new(services()))
         .add_service(health);
-    let reflection = tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET);
+    let reflection = tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET);
     match reflection.build_v1() {
         Ok(reflection) => routes = routes.add_service(reflection),
         Err(error) => tracing::error!(%error, "cannot set up server reflection"),
@@ -131,8 +145,14 @@ where
     routes.prepare()
 }
 
-async fn accept(front: Front, listener: Listener, config: Option<tls::ServerTls>, stop: CancellationToken) {
-    // As in etcd, connections wait in the listen backlog until the member is ready, because earlier responses could be stale.
+async fn accept(
+    front: Front,
+    listener: Listener,
+    config: Option<tls::ServerTls>,
+    stop: CancellationToken,
+) {
+    // As in etcd, connections wait in the listen backlog until the member is ready, because earlier
+    // responses could be stale.
     if listener.serves != Serves::Metrics && front.pages.services().handle.ready().await.is_err() {
         return;
     }
@@ -147,14 +167,28 @@ async fn accept(front: Front, listener: Listener, config: Option<tls::ServerTls>
         tracing::info!(traffic, %address, "serving client traffic securely");
     }
     if config.is_none() || listener.clear {
-        tracing::info!(traffic, %address, "serving client traffic insecurely; this is strongly discouraged!");
+        tracing::info!(
+            traffic,
+            %address,
+            "serving client traffic insecurely; this is strongly discouraged!",
+        );
     }
     if !address.is_callable() {
-        tracing::warn!(%address, "etcd clients cannot dial this socket name; use letters, digits, dots and at most one colon");
+        tracing::warn!(
+            %address,
+            "etcd clients cannot dial this socket name; use letters, digits, dots and at most one \
+             colon",
+        );
     }
-    let callers = tls::Callers { kind: "client", are_members: false, from_their_address: false, may_be_clear: listener.clear };
+    let callers = tls::Callers {
+        kind: "client",
+        are_members: false,
+        from_their_address: false,
+        may_be_clear: listener.clear,
+    };
     let name_users = front.pages.services().handle.core.options.certificates_name_users;
-    let (mut incoming, accepting) = tls::accept_reloading(callers, listener.socket, config, stop.clone());
+    let (mut incoming, accepting) =
+        tls::accept_reloading(callers, listener.socket, config, stop.clone());
     front.pages.services().handle.core.listeners.spawn(accepting);
     // Without explicit cancellation, pending handshakes would delay shutdown.
     while let Some(Some(Ok(connection))) = stop.run_until_cancelled(incoming.recv()).await {
@@ -225,7 +259,9 @@ impl hyper::service::Service<Request<Incoming>> for Front {
         if !is_grpc || matches!(self.serves, Serves::Http | Serves::Metrics) {
             let pages = self.pages.clone();
             let serves = self.serves;
-            return Box::pin(async move { Ok(pages.answer(request, serves).await.map(Reply::Other)) });
+            return Box::pin(
+                async move { Ok(pages.answer(request, serves).await.map(Reply::Other)) },
+            );
         }
         if self.pages.services().handle.core.options.tells_authorities {
             log_authority(request.uri());
@@ -234,11 +270,15 @@ impl hyper::service::Service<Request<Incoming>> for Front {
         self.count(request.headers(), call.is_unary());
         if let Err(error) = admit(&self.pages.services().handle, &request) {
             call.ending().end(0, Err(error.code()));
-            return Box::pin(std::future::ready(Ok(tonic::Status::from(error).into_http().map(Reply::Other))));
+            return Box::pin(std::future::ready(Ok(tonic::Status::from(error)
+                .into_http()
+                .map(Reply::Other))));
         }
         let Some(frequent) = FastPath::of(&request) else {
             let answering = self.routes.clone().call(request.map(|body| call.request(body)));
-            return Box::pin(async move { Ok(call.response(map_message_too_large(answering.await?)).map(Reply::Other)) });
+            return Box::pin(async move {
+                Ok(call.response(map_message_too_large(answering.await?)).map(Reply::Other))
+            });
         };
         let services = self.pages.services().clone();
         let mut keys = self.keys.clone();
@@ -259,17 +299,30 @@ impl hyper::service::Service<Request<Incoming>> for Front {
 fn log_authority(uri: &::http::Uri) {
     let authority = uri.authority().map_or("", |authority| authority.as_str());
     // Standard error may be closed.
-    drop(writeln!(std::io::stderr(), "http2: decoded hpack field header field \":authority\" = {authority:?}"));
+    drop(writeln!(
+        std::io::stderr(),
+        "http2: decoded hpack field header field \":authority\" = {authority:?}"
+    ));
 }
 
 /// Rewrites tonic's oversized-message error to the code and text of grpc-go, which clients expect.
 fn map_message_too_large(answer: Response<Body>) -> Response<Body> {
-    let too_large = |status: &tonic::Status| status.code() == Code::OutOfRange && status.message().starts_with(TOO_LARGE);
-    let Some(status) = tonic::Status::from_header_map(answer.headers()).filter(too_large) else { return answer };
-    let numbers: Vec<&str> =
-        status.message().split(|letter: char| !letter.is_ascii_digit()).filter(|part| !part.is_empty()).collect();
+    let too_large = |status: &tonic::Status| {
+        status.code() == Code::OutOfRange && status.message().starts_with(TOO_LARGE)
+    };
+    let Some(status) = tonic::Status::from_header_map(answer.headers()).filter(too_large) else {
+        return answer;
+    };
+    let numbers: Vec<&str> = status
+        .message()
+        .split(|letter: char| !letter.is_ascii_digit())
+        .filter(|part| !part.is_empty())
+        .collect();
     let [found, limit] = numbers[..] else { return answer };
-    tonic::Status::resource_exhausted(format!("grpc: received message larger than max ({found} vs. {limit})")).into_http()
+    tonic::Status::resource_exhausted(format!(
+        "grpc: received message larger than max ({found} vs. {limit})"
+    ))
+    .into_http()
 }
 
 impl Front {
@@ -284,13 +337,19 @@ impl Front {
     }
 }
 
-/// Rejects RPCs that a learner does not serve, and requests that require a leader while there is none.
+/// Rejects RPCs that a learner does not serve, and requests that require a leader while there is
+/// none.
 pub(super) fn admit<B>(handle: &Handle, request: &Request<B>) -> Result<(), Error> {
     let path = request.uri().path();
     if handle.is_learner() && !FOR_LEARNERS.iter().any(|allowed| path.starts_with(allowed)) {
         return Err(Error::NotSupportedForLearner);
     }
     let wants_leader = request.headers().get(REQUIRE_LEADER).is_some_and(|value| value == "true");
-    // Use `leadership`, because Raft keeps reporting a leader from which this member is partitioned.
-    if wants_leader && handle.core.leadership.borrow().leader_id.is_none() { Err(Error::NoLeader) } else { Ok(()) }
+    // Use `leadership`, because Raft keeps reporting a leader from which this member is
+    // partitioned.
+    if wants_leader && handle.core.leadership.borrow().leader_id.is_none() {
+        Err(Error::NoLeader)
+    } else {
+        Ok(())
+    }
 }

@@ -35,10 +35,13 @@ fn family<const N: usize>(
         return Ok(());
     }
     let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-    values.try_for_each(|(labels, value)| ConstGauge::new(value).encode(family.encode_family(&labels)?))
+    values.try_for_each(|(labels, value)| {
+        ConstGauge::new(value).encode(family.encode_family(&labels)?)
+    })
 }
 
-/// etcd's feature gates, with each one's stage and whether the equivalent behaviour is enabled in this store.
+/// etcd's feature gates, with each one's stage and whether the equivalent behaviour is enabled in
+/// this store.
 fn features(options: &Options) -> [(&'static str, &'static str, bool); 9] {
     [
         ("AllAlpha", "ALPHA", false),
@@ -49,7 +52,8 @@ fn features(options: &Options) -> [(&'static str, &'static str, bool); 9] {
         ("LeaseCheckpointPersist", "ALPHA", true),
         ("SetMemberLocalAddr", "ALPHA", options.peer_address.is_some()),
         ("StopGRPCServiceOnDefrag", "ALPHA", options.leaves_to_defragment),
-        // Reported as enabled, because write transactions evaluate their comparisons without copying a read buffer.
+        // Reported as enabled, because write transactions evaluate their comparisons without
+        // copying a read buffer.
         ("TxnModeWriteWithSharedBuffer", "BETA", true),
     ]
 }
@@ -58,12 +62,32 @@ impl Collector for StatusMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let core = &self.0.core;
         for (name, help, value) in [
-            ("etcd_server_quota_backend_bytes", "Storage quota in bytes", core.options.quota_bytes.cast_signed()),
-            ("etcd_server_is_learner", "Whether this member is a learner", i64::from(self.0.is_learner())),
-            ("etcd_debugging_auth_revision", "Current revision of the auth store", core.state.auth().revision.cast_signed()),
+            (
+                "etcd_server_quota_backend_bytes",
+                "Storage quota in bytes",
+                core.options.quota_bytes.cast_signed(),
+            ),
+            (
+                "etcd_server_is_learner",
+                "Whether this member is a learner",
+                i64::from(self.0.is_learner()),
+            ),
+            (
+                "etcd_debugging_auth_revision",
+                "Current revision of the auth store",
+                core.state.auth().revision.cast_signed(),
+            ),
             ("etcd_debugging_mvcc_keys_total", "Number of keys", core.state.database().keys()),
-            ("etcd_debugging_mvcc_current_revision", "Current revision of the store", core.state.current_revision()),
-            ("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction", core.state.compacted()),
+            (
+                "etcd_debugging_mvcc_current_revision",
+                "Current revision of the store",
+                core.state.current_revision(),
+            ),
+            (
+                "etcd_debugging_mvcc_compact_revision",
+                "Revision of the last compaction",
+                core.state.compacted(),
+            ),
         ] {
             let gauge = ConstGauge::new(value);
             gauge.encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
@@ -72,7 +96,12 @@ impl Collector for StatusMetrics {
         let cluster = core.state.cluster_version().version;
         let cluster = cluster.rsplit_once('.').map_or("", |(line, _)| line).to_owned();
         for (name, help, label, value) in [
-            ("etcd_server_version", "etcd version of this member", "server_version", crate::ETCD_VERSION.to_owned()),
+            (
+                "etcd_server_version",
+                "etcd version of this member",
+                "server_version",
+                crate::ETCD_VERSION.to_owned(),
+            ),
             (
                 "etcd_server_go_version",
                 "Placeholder for the Go version",
@@ -80,7 +109,12 @@ impl Collector for StatusMetrics {
                 kontiki_metrics::GO_VERSION.to_owned(),
             ),
             ("etcd_cluster_version", "etcd version of the cluster", "cluster_version", cluster),
-            ("etcd_server_id", "ID of this member, in hexadecimal", "server_id", format!("{:x}", core.member_id)),
+            (
+                "etcd_server_id",
+                "ID of this member, in hexadecimal",
+                "server_id",
+                format!("{:x}", core.member_id),
+            ),
         ] {
             family(&mut encoder, name, help, [([(label, value)], 1)])?;
         }
@@ -88,13 +122,23 @@ impl Collector for StatusMetrics {
             ([("name", name.to_owned()), ("stage", stage.to_owned())], i64::from(is_done))
         };
         let features = features(&core.options).map(stage);
-        family(&mut encoder, "etcd_server_feature_enabled", "Whether the gated feature is enabled", features)?;
+        family(
+            &mut encoder,
+            "etcd_server_feature_enabled",
+            "Whether the gated feature is enabled",
+            features,
+        )?;
         let alarm = |(kind, member): (i32, u64)| {
             let kind = pb::AlarmType::try_from(kind).map_or("UNKNOWN", |kind| kind.as_str_name());
             ([("alarm_type", kind.to_owned()), ("server_id", format!("{member:x}"))], 1)
         };
         let alarms = core.state.alarms().into_iter().map(alarm);
-        family(&mut encoder, "etcd_debugging_server_alarms", "Active alarms, by member and type", alarms)?;
+        family(
+            &mut encoder,
+            "etcd_debugging_server_alarms",
+            "Active alarms, by member and type",
+            alarms,
+        )?;
         self.peers(&mut encoder)
     }
 }
@@ -104,12 +148,26 @@ impl StatusMetrics {
     fn peers(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let core = &self.0.core;
         let peer = |(remote, is_so): (u64, bool)| {
-            ([("Local", format!("{:x}", core.member_id)), ("Remote", format!("{remote:x}"))], i64::from(is_so))
+            (
+                [("Local", format!("{:x}", core.member_id)), ("Remote", format!("{remote:x}"))],
+                i64::from(is_so),
+            )
         };
-        let mut known: BTreeMap<u64, bool> = core.state.removed().into_iter().map(|id| (id, false)).collect();
+        let mut known: BTreeMap<u64, bool> =
+            core.state.removed().into_iter().map(|id| (id, false)).collect();
         known.extend(core.state.applied().1.membership().nodes().map(|(id, _)| (*id, true)));
-        family(encoder, "etcd_network_known_peers", "Current (1) and removed (0) members", known.into_iter().map(peer))?;
+        family(
+            encoder,
+            "etcd_network_known_peers",
+            "Current (1) and removed (0) members",
+            known.into_iter().map(peer),
+        )?;
         let there = membership::there(core).into_iter().map(peer);
-        family(encoder, "etcd_network_active_peers", "Whether a peer is reachable; a follower reports only its leader", there)
+        family(
+            encoder,
+            "etcd_network_active_peers",
+            "Whether a peer is reachable; a follower reports only its leader",
+            there,
+        )
     }
 }

@@ -1,10 +1,12 @@
 //! The Watch service: multiplexes many watches over one stream, all served by the stream's task.
 //!
-//! The task handles client requests and new store revisions, and batches responses into chunks. Watches with the same parameters
-//! and position share their events, which are read and encoded once; only the part that identifies the watch is encoded
-//! separately. A watch without pending events is parked until one of its keys changes, so writes to other keys do not wake a
-//! stream whose watches are all parked.
-//! Invariant: one task writes all responses, so a stream-wide progress notification is ordered correctly relative to the events.
+//! The task handles client requests and new store revisions, and batches responses into chunks.
+//! Watches with the same parameters and position share their events, which are read and encoded
+//! once; only the part that identifies the watch is encoded separately. A watch without pending
+//! events is parked until one of its keys changes, so writes to other keys do not wake a stream
+//! whose watches are all parked.
+//! Invariant: one task writes all responses, so a stream-wide progress notification is ordered
+//! correctly relative to the events.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -75,12 +77,17 @@ impl WatchServer {
             return Err(Status::unimplemented(""));
         }
         let (head, body) = request.into_parts();
-        if let Some(encoding) = head.headers.get("grpc-encoding").filter(|encoding| *encoding != "identity") {
-            return Err(Status::unimplemented(format!("compressed messages are not supported (encoding {encoding:?})")));
+        if let Some(encoding) =
+            head.headers.get("grpc-encoding").filter(|encoding| *encoding != "identity")
+        {
+            return Err(Status::unimplemented(format!(
+                "compressed messages are not supported (encoding {encoding:?})"
+            )));
         }
         let decoder = FittingCodec::<pb::WatchResponse, pb::WatchRequest>::default().decoder();
         let requests = Streaming::new_request(decoder, body, None, Some(self.bytes_max));
-        let request = Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, ());
+        let request =
+            Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, ());
         let leader = Leader::of(&request, &self.services.handle);
         let services = self.services.clone();
         let shown = Credentials::of(&request);
@@ -116,19 +123,28 @@ impl Leader {
     /// Reads the `hasleader` metadata of a request.
     pub(super) fn of<T>(request: &Request<T>, handle: &Handle) -> Self {
         let required = request.metadata().get("hasleader").is_some_and(|value| value == "true");
-        Self { required, known: handle.leadership(), timeout: handle.core.options.election.1 * ELECTIONS_WITHOUT_LEADER }
+        Self {
+            required,
+            known: handle.leadership(),
+            timeout: handle.core.options.election.1 * ELECTIONS_WITHOUT_LEADER,
+        }
     }
 
-    /// Completes once there has been no leader for too long. Never completes if the stream does not require a leader.
+    /// Completes once there has been no leader for too long. Never completes if the stream does not
+    /// require a leader.
     pub(super) async fn lost(&self) -> Error {
         let mut known = self.known.clone();
         loop {
-            let gone = self.required && known.wait_for(|known| known.leader_id.is_none()).await.is_ok();
+            let gone =
+                self.required && known.wait_for(|known| known.leader_id.is_none()).await.is_ok();
             if !gone {
                 // A stream that does not require a leader lasts until the member stops.
                 std::future::pending::<()>().await;
             }
-            if tokio::time::timeout(self.timeout, known.wait_for(|known| known.leader_id.is_some())).await.is_err() {
+            if tokio::time::timeout(self.timeout, known.wait_for(|known| known.leader_id.is_some()))
+                .await
+                .is_err()
+            {
                 return Error::NoLeader;
             }
         }
@@ -167,8 +183,8 @@ struct Session {
     parked: Parked<Watching>,
     progress: Progress,
     next: i64,
-    /// The earliest time at which a periodic progress notification may be due. Clients treat these as heartbeats, so they are
-    /// sent even without writes.
+    /// The earliest time at which a periodic progress notification may be due. Clients treat these
+    /// as heartbeats, so they are sent even without writes.
     note: Option<Instant>,
 }
 
@@ -227,14 +243,23 @@ impl Session {
     }
 
     fn response(&self, watch_id: i64, revision: i64) -> pb::WatchResponse {
-        pb::WatchResponse { header: Some(self.handle.header(revision)), watch_id, ..Default::default() }
+        pb::WatchResponse {
+            header: Some(self.handle.header(revision)),
+            watch_id,
+            ..Default::default()
+        }
     }
 
     async fn create(&mut self, mut create: pb::WatchCreateRequest) -> Result<(), Gone> {
         let current = self.handle.revision();
         if let Some(reason) = self.refusal(&create).await {
             let refused = self.response(ALL, current);
-            let refused = pb::WatchResponse { created: true, canceled: true, cancel_reason: reason, ..refused };
+            let refused = pb::WatchResponse {
+                created: true,
+                canceled: true,
+                cancel_reason: reason,
+                ..refused
+            };
             return self.outgoing.push_response(&refused).await;
         }
         let id = match create.watch_id {
@@ -249,14 +274,28 @@ impl Session {
         let notify = create.progress_notify;
         let fragment = create.fragment;
         let counted = Counted::new(&self.handle.served().watches);
-        let pace = if position.follows() { &self.outgoing.following } else { &self.handle.served().slow_watches };
+        let pace = if position.follows() {
+            &self.outgoing.following
+        } else {
+            &self.handle.served().slow_watches
+        };
         let pace = Counted::new(pace);
         let last_sent_at = Instant::now();
         if notify {
             let due = last_sent_at + self.note_interval();
             self.note.get_or_insert(due);
         }
-        self.park(id, Watching { position, _counted: counted, _pace: pace, notify, fragment, last_sent: last_sent_at });
+        self.park(
+            id,
+            Watching {
+                position,
+                _counted: counted,
+                _pace: pace,
+                notify,
+                fragment,
+                last_sent: last_sent_at,
+            },
+        );
         let created = self.response(id, current);
         self.outgoing.push_response(&pb::WatchResponse { created: true, ..created }).await
     }
@@ -267,7 +306,8 @@ impl Session {
         if create.start_revision < 0 {
             return Some(Error::Compacted.to_string());
         }
-        let permitted = async { self.services.of_shown(&self.shown).await?.may_read(&key, &range_end) };
+        let permitted =
+            async { self.services.of_shown(&self.shown).await?.may_read(&key, &range_end) };
         if let Err(error) = permitted.await {
             // Go's format for a gRPC error.
             return Some(format!("rpc error: code = {:?} desc = {error}", error.code()));
@@ -278,8 +318,9 @@ impl Session {
         if create.watch_id != 0 && self.has(create.watch_id) {
             return Some("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
         }
-        (self.watches.len() + self.parked.count() >= WATCHES_PER_STREAM_MAX)
-            .then(|| format!("too many watches on one stream: the limit is {WATCHES_PER_STREAM_MAX}"))
+        (self.watches.len() + self.parked.count() >= WATCHES_PER_STREAM_MAX).then(|| {
+            format!("too many watches on one stream: the limit is {WATCHES_PER_STREAM_MAX}")
+        })
     }
 
     fn has(&self, id: i64) -> bool {
@@ -288,13 +329,18 @@ impl Session {
 
     /// Parks a watch if it has no pending events; otherwise keeps it active.
     fn park(&mut self, id: i64, watch: Watching) {
-        if let Err(watch) = watch.position.clone().park(self.handle.core.state.as_ref(), &mut self.parked, id, watch) {
+        if let Err(watch) = watch.position.clone().park(
+            self.handle.core.state.as_ref(),
+            &mut self.parked,
+            id,
+            watch,
+        ) {
             self.watches.insert(id, watch);
         }
     }
 
-    /// Reactivates the watches whose keys have changed. Returns a revision up to which the remaining parked watches have no
-    /// events.
+    /// Reactivates the watches whose keys have changed. Returns a revision up to which the
+    /// remaining parked watches have no events.
     fn unpark(&mut self) -> i64 {
         let current = self.handle.revision();
         for (id, mut watch, revision) in self.parked.take_woken() {
@@ -327,11 +373,14 @@ impl Session {
     /// Sends each active watch at most one batch of its events up to `current`.
     async fn feed(&mut self, current: i64) -> Result<(), Gone> {
         let state = self.handle.core.state.clone();
-        // The previous watch's starting position and events, reused if the next watch has the same position.
+        // The previous watch's starting position and events, reused if the next watch has the same
+        // position.
         let mut cached: Option<(Position, EncodedEvents)> = None;
         let mut ended = Vec::new();
         let mut idle = Vec::new();
-        for (id, watch) in self.watches.iter_mut().filter(|(_, watch)| !watch.position.is_ahead(current)) {
+        for (id, watch) in
+            self.watches.iter_mut().filter(|(_, watch)| !watch.position.is_ahead(current))
+        {
             let cached = match &mut cached {
                 Some((before, cached)) if *before == watch.position => cached,
                 cached => {
@@ -340,7 +389,14 @@ impl Session {
                     match read {
                         Ok(read) => &mut cached.insert((before, read)).1,
                         Err(lost) => {
-                            self.outgoing.push_response(&crate::watch::end(state.as_ref(), *id, lost, current)).await?;
+                            self.outgoing
+                                .push_response(&crate::watch::end(
+                                    state.as_ref(),
+                                    *id,
+                                    lost,
+                                    current,
+                                ))
+                                .await?;
                             ended.push(*id);
                             continue;
                         }
@@ -355,7 +411,11 @@ impl Session {
             if cached.is_empty() {
                 idle.push(*id);
             } else {
-                let head = pb::WatchResponse { header: Some(state.header(revision)), watch_id: *id, ..Default::default() };
+                let head = pb::WatchResponse {
+                    header: Some(state.header(revision)),
+                    watch_id: *id,
+                    ..Default::default()
+                };
                 fail_points::pass(FailPoint::BeforeWatchResponse).await;
                 self.outgoing.push_events(head, cached, watch.fragment).await?;
                 self.handle.served().events.inc_by(cached.count() as u64);
@@ -400,16 +460,21 @@ impl Session {
         let now = Instant::now();
         let interval = self.note_interval();
         let current = self.unpark();
-        let reading = self.watches.iter_mut().map(|(id, watch)| (*id, current.min(watch.position.next - 1), watch));
+        let reading = self
+            .watches
+            .iter_mut()
+            .map(|(id, watch)| (*id, current.min(watch.position.next - 1), watch));
         let all = reading.chain(self.parked.iter_mut().map(|(id, watch)| (*id, current, watch)));
         let mut due = Vec::new();
         let mut note = None;
         for (id, revision, watch) in all.filter(|(_, _, watch)| watch.notify) {
             if watch.last_sent + interval <= now {
                 watch.last_sent = now;
-                // A resumed watch may be ahead of this member. A lower revision would make its client rewind and receive events
-                // twice.
-                due.extend((revision > 0 && revision >= watch.position.next - 1).then_some((id, revision)));
+                // A resumed watch may be ahead of this member. A lower revision would make its
+                // client rewind and receive events twice.
+                due.extend(
+                    (revision > 0 && revision >= watch.position.next - 1).then_some((id, revision)),
+                );
             }
             note = note.into_iter().chain([watch.last_sent + interval]).min();
         }

@@ -1,4 +1,5 @@
-//! Watch responses: events that are encoded once, and the messages that address them to individual watches.
+//! Watch responses: events that are encoded once, and the messages that address them to individual
+//! watches.
 
 use std::future::Future;
 
@@ -32,7 +33,11 @@ pub(super) struct EncodedEvents {
 
 impl EncodedEvents {
     /// Reads and encodes the next batch of events from `position`.
-    pub(super) async fn read(mut position: Position, history: &dyn History, current: i64) -> Result<Self, Lost> {
+    pub(super) async fn read(
+        mut position: Position,
+        history: &dyn History,
+        current: i64,
+    ) -> Result<Self, Lost> {
         let events = position.read(history, current).await?;
         let mut bytes = BytesMut::new();
         let mut ends = Vec::with_capacity(events.len());
@@ -51,7 +56,8 @@ impl EncodedEvents {
         self.ends.len()
     }
 
-    /// Splits the events into fragments of at most `bytes_max` bytes. A larger event gets a fragment of its own.
+    /// Splits the events into fragments of at most `bytes_max` bytes. A larger event gets a
+    /// fragment of its own.
     fn parts(&self, bytes_max: usize) -> impl Iterator<Item = &[u8]> {
         let mut begin = 0;
         let mut ends = self.ends.iter().copied().peekable();
@@ -75,14 +81,26 @@ pub(super) struct Outgoing {
     gathered: Vec<u8>,
     /// Number of events in `gathered`.
     events: i64,
-    /// Number of the stream's synced watches. They count as slow while the client applies backpressure.
+    /// Number of the stream's synced watches. They count as slow while the client applies
+    /// backpressure.
     pub(super) following: Gauge,
     served: Served,
 }
 
 impl Outgoing {
-    pub(super) fn new(chunks: mpsc::Sender<Result<Bytes, Status>>, fragment_bytes: usize, served: Served) -> Self {
-        Self { chunks, fragment_bytes, gathered: Vec::new(), events: 0, following: Gauge::default(), served }
+    pub(super) fn new(
+        chunks: mpsc::Sender<Result<Bytes, Status>>,
+        fragment_bytes: usize,
+        served: Served,
+    ) -> Self {
+        Self {
+            chunks,
+            fragment_bytes,
+            gathered: Vec::new(),
+            events: 0,
+            following: Gauge::default(),
+            served,
+        }
     }
 
     /// Completes when the client disconnects.
@@ -109,7 +127,8 @@ impl Outgoing {
     ) -> Result<(), Gone> {
         self.events += i64::try_from(received.count()).unwrap_or(i64::MAX);
         let around = || pb::WatchResponse { fragment: true, ..head.clone() }.encoded_len();
-        let bytes_max = if fragment { self.fragment_bytes.saturating_sub(around() + 1) } else { usize::MAX };
+        let bytes_max =
+            if fragment { self.fragment_bytes.saturating_sub(around() + 1) } else { usize::MAX };
         let mut parts = received.parts(bytes_max).peekable();
         while let Some(part) = parts.next() {
             let fragment = parts.peek().is_some();

@@ -1,8 +1,9 @@
 //! An in-memory store: the simplest correct implementation of etcd's semantics.
 //!
-//! Other crates test against it, and property tests compare the real store with it. It serves etcd's requests through [`Kv`] with
-//! the same responses as a single-member cluster.
-//! Invariant: all logic is in [`model::Model`]; this wrapper only adds locking, notifications and time.
+//! Other crates test against it, and property tests compare the real store with it. It serves
+//! etcd's requests through [`Kv`] with the same responses as a single-member cluster.
+//! Invariant: all logic is in [`model::Model`]; this wrapper only adds locking, notifications and
+//! time.
 
 pub mod model;
 
@@ -59,13 +60,22 @@ impl MemoryStore {
         let revision = watch::Sender::new(model.revision());
         let leadership = Leadership { member_id: MEMBER_ID, leader_id: Some(MEMBER_ID), term: 1 };
         let state = Mutex::new(State { model, deadlines: std::collections::BTreeMap::new() });
-        Self { shared: Arc::new(Shared { state, revision, leadership: watch::Sender::new(leadership) }) }
+        Self {
+            shared: Arc::new(Shared {
+                state,
+                revision,
+                leadership: watch::Sender::new(leadership),
+            }),
+        }
     }
 }
 
 impl Shared {
     /// Runs one operation and wakes the watches if the revision changed.
-    fn run<T>(&self, operation: impl FnOnce(&mut Model) -> Result<T, Error>) -> Result<(T, pb::ResponseHeader), Error> {
+    fn run<T>(
+        &self,
+        operation: impl FnOnce(&mut Model) -> Result<T, Error>,
+    ) -> Result<(T, pb::ResponseHeader), Error> {
         let (answer, revision) = {
             let mut state = self.state.lock();
             (operation(&mut state.model), state.model.revision())
@@ -84,7 +94,8 @@ fn header(revision: i64) -> pb::ResponseHeader {
     pb::ResponseHeader { cluster_id: 1, member_id: MEMBER_ID, revision, raft_term: 1 }
 }
 
-/// Revokes a lease when it expires, taking renewals into account. Returns early if the lease or the store is gone.
+/// Revokes a lease when it expires, taking renewals into account. Returns early if the lease or the
+/// store is gone.
 async fn expire(shared: Weak<Shared>, id: i64) {
     loop {
         let Some(strong) = shared.upgrade() else {
@@ -110,7 +121,13 @@ impl History for Shared {
         self.revision.subscribe()
     }
 
-    async fn events(&self, range: &KeyRange, from: i64, to: i64, follows: bool) -> Result<Batch, Lost> {
+    async fn events(
+        &self,
+        range: &KeyRange,
+        from: i64,
+        to: i64,
+        follows: bool,
+    ) -> Result<Batch, Lost> {
         let state = self.state.lock();
         let way = ResumeMode::of(from, follows, || state.model.compacted())?;
         let batch = Batch { events: state.model.events(range, from, to), next: to + 1 };
@@ -138,7 +155,10 @@ impl Kv for MemoryStore {
         Ok(response)
     }
 
-    async fn delete_range(&self, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error> {
+    async fn delete_range(
+        &self,
+        request: pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse, Error> {
         check::delete_range(&request)?;
         let (mut response, header) = self.shared.run(|model| model.delete_range(&request))?;
         response.header = Some(header);
@@ -152,16 +172,25 @@ impl Kv for MemoryStore {
         Ok(response)
     }
 
-    async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Error> {
+    async fn compact(
+        &self,
+        request: pb::CompactionRequest,
+    ) -> Result<pb::CompactionResponse, Error> {
         let ((), header) = self.shared.run(|model| model.compact(request.revision))?;
         Ok(pb::CompactionResponse { header: Some(header) })
     }
 
-    async fn watch(&self, request: pb::WatchCreateRequest) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
+    async fn watch(
+        &self,
+        request: pb::WatchCreateRequest,
+    ) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
         Ok(start(Watch::new(self.shared.clone(), &request)))
     }
 
-    async fn lease_grant(&self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Error> {
+    async fn lease_grant(
+        &self,
+        request: pb::LeaseGrantRequest,
+    ) -> Result<pb::LeaseGrantResponse, Error> {
         let id = if request.id == 0 { rand::random_range(1..i64::MAX) } else { request.id };
         let (ttl, header) = self.shared.run(|model| model.lease_grant(id, request.ttl))?;
         self.shared.renew(id, ttl);
@@ -169,7 +198,10 @@ impl Kv for MemoryStore {
         Ok(pb::LeaseGrantResponse { header: Some(header), id, ttl, error: String::new() })
     }
 
-    async fn lease_revoke(&self, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Error> {
+    async fn lease_revoke(
+        &self,
+        request: pb::LeaseRevokeRequest,
+    ) -> Result<pb::LeaseRevokeResponse, Error> {
         let ((), header) = self.shared.run(|model| model.lease_revoke(request.id))?;
         self.shared.state.lock().deadlines.remove(&request.id);
         Ok(pb::LeaseRevokeResponse { header: Some(header) })
@@ -183,13 +215,22 @@ impl Kv for MemoryStore {
         Ok(pb::LeaseKeepAliveResponse { header: Some(header), id, ttl: ttl.unwrap_or(0) })
     }
 
-    async fn lease_time_to_live(&self, request: pb::LeaseTimeToLiveRequest) -> Result<pb::LeaseTimeToLiveResponse, Error> {
+    async fn lease_time_to_live(
+        &self,
+        request: pb::LeaseTimeToLiveRequest,
+    ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
         let (lease, header) = self.shared.run(|model| Ok(model.lease(request.id).cloned()))?;
         let Some(lease) = lease else {
-            return Ok(pb::LeaseTimeToLiveResponse { header: Some(header), id: request.id, ttl: -1, ..Default::default() });
+            return Ok(pb::LeaseTimeToLiveResponse {
+                header: Some(header),
+                id: request.id,
+                ttl: -1,
+                ..Default::default()
+            });
         };
         let deadline = self.shared.state.lock().deadlines.get(&request.id).copied();
-        let left = deadline.map_or(Duration::ZERO, |deadline| deadline.saturating_duration_since(Instant::now()));
+        let left = deadline
+            .map_or(Duration::ZERO, |deadline| deadline.saturating_duration_since(Instant::now()));
         Ok(pb::LeaseTimeToLiveResponse {
             header: Some(header),
             id: request.id,

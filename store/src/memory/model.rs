@@ -41,7 +41,13 @@ impl Model {
     /// An empty store at revision 1.
     #[must_use]
     pub fn new() -> Self {
-        Self { revision: 1, compacted: 0, keys: BTreeMap::new(), leases: BTreeMap::new(), events: vec![] }
+        Self {
+            revision: 1,
+            compacted: 0,
+            keys: BTreeMap::new(),
+            leases: BTreeMap::new(),
+            events: vec![],
+        }
     }
 
     /// The last revision.
@@ -72,7 +78,9 @@ impl Model {
     #[must_use]
     pub fn events(&self, range: &KeyRange, from: i64, to: i64) -> Vec<Event> {
         let wanted = |event: &&Event| {
-            event.kv.as_ref().is_some_and(|kv| kv.mod_revision >= from && kv.mod_revision <= to && range.contains(&kv.key))
+            event.kv.as_ref().is_some_and(|kv| {
+                kv.mod_revision >= from && kv.mod_revision <= to && range.contains(&kv.key)
+            })
         };
         self.events.iter().filter(wanted).cloned().collect()
     }
@@ -91,13 +99,17 @@ impl Model {
     }
 
     /// Removes keys.
-    pub fn delete_range(&mut self, request: &pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error> {
+    pub fn delete_range(
+        &mut self,
+        request: &pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse, Error> {
         let response = self.delete_at(request, self.revision + 1);
         self.revision += i64::from(response.deleted > 0);
         Ok(response)
     }
 
-    /// Executes a transaction. All comparisons, including nested ones, use the state before the transaction.
+    /// Executes a transaction. All comparisons, including nested ones, use the state before the
+    /// transaction.
     pub fn txn(&mut self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         let path = self.path(request);
         self.check_path(request, &mut path.iter())?;
@@ -149,10 +161,18 @@ impl Model {
             let newest = versions.iter().rev().find(|kv| kv.mod_revision <= revision)?;
             (newest.version > 0).then(|| newest.clone())
         };
-        self.keys.iter().filter(|(key, _)| range.contains(key)).filter_map(|(_, versions)| at(versions)).collect()
+        self.keys
+            .iter()
+            .filter(|(key, _)| range.contains(key))
+            .filter_map(|(_, versions)| at(versions))
+            .collect()
     }
 
-    fn range_at(&self, request: &pb::RangeRequest, current: i64) -> Result<pb::RangeResponse, Error> {
+    fn range_at(
+        &self,
+        request: &pb::RangeRequest,
+        current: i64,
+    ) -> Result<pb::RangeResponse, Error> {
         let revision = self.readable(request.revision, current)?;
         let found = self.live(&KeyRange::new(&request.key, &request.range_end), revision);
         let count = i64::try_from(found.len()).unwrap_or(i64::MAX);
@@ -170,7 +190,8 @@ impl Model {
     }
 
     fn check_put(&self, request: &pb::PutRequest) -> Result<(), Error> {
-        let exists = || !self.live(&KeyRange::new(&request.key, &Bytes::new()), self.revision).is_empty();
+        let exists =
+            || !self.live(&KeyRange::new(&request.key, &Bytes::new()), self.revision).is_empty();
         if (request.ignore_value || request.ignore_lease) && !exists() {
             return Err(Error::KeyNotFound);
         }
@@ -184,7 +205,9 @@ impl Model {
         let previous = self.live(&KeyRange::new(&request.key, &Bytes::new()), revision).pop();
         let mut kv = KeyValue {
             key: request.key.clone(),
-            create_revision: previous.as_ref().map_or(revision, |previous| previous.create_revision),
+            create_revision: previous
+                .as_ref()
+                .map_or(revision, |previous| previous.create_revision),
             mod_revision: revision,
             version: previous.as_ref().map_or(0, |previous| previous.version) + 1,
             value: request.value.clone(),
@@ -207,25 +230,38 @@ impl Model {
         pb::PutResponse { header: None, prev_kv: previous.filter(|_| request.prev_kv) }
     }
 
-    fn delete_at(&mut self, request: &pb::DeleteRangeRequest, revision: i64) -> pb::DeleteRangeResponse {
+    fn delete_at(
+        &mut self,
+        request: &pb::DeleteRangeRequest,
+        revision: i64,
+    ) -> pb::DeleteRangeResponse {
         let found = self.live(&KeyRange::new(&request.key, &request.range_end), revision);
         for previous in &found {
             self.detach(previous);
-            let gone = KeyValue { key: previous.key.clone(), mod_revision: revision, ..Default::default() };
+            let gone = KeyValue {
+                key: previous.key.clone(),
+                mod_revision: revision,
+                ..Default::default()
+            };
             self.keys.entry(gone.key.clone()).or_default().push(gone.clone());
-            self.note(Event { r#type: EventType::Delete as i32, kv: Some(gone), prev_kv: Some(previous.clone()) });
+            self.note(Event {
+                r#type: EventType::Delete as i32,
+                kv: Some(gone),
+                prev_kv: Some(previous.clone()),
+            });
         }
         let deleted = i64::try_from(found.len()).unwrap_or(i64::MAX);
         let prev_kvs = if request.prev_kv { found } else { vec![] };
         pb::DeleteRangeResponse { header: None, deleted, prev_kvs }
     }
 
-    /// Records an event. If a key changes several times in one revision, only the last change is kept, at the position of the
-    /// first change.
+    /// Records an event. If a key changes several times in one revision, only the last change is
+    /// kept, at the position of the first change.
     fn note(&mut self, event: Event) {
         let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
         let key = |event: &Event| event.kv.as_ref().map(|kv| kv.key.clone());
-        let mut of_revision = self.events.iter_mut().rev().take_while(|first| revision(first) == revision(&event));
+        let mut of_revision =
+            self.events.iter_mut().rev().take_while(|first| revision(first) == revision(&event));
         match of_revision.find(|first| key(first) == key(&event)) {
             Some(first) => *first = Event { prev_kv: first.prev_kv.take(), ..event },
             None => self.events.push(event),
@@ -238,7 +274,8 @@ impl Model {
         }
     }
 
-    /// Returns the branch (`true` for success) taken by the transaction and each nested transaction, in execution order.
+    /// Returns the branch (`true` for success) taken by the transaction and each nested
+    /// transaction, in execution order.
     fn path(&self, request: &pb::TxnRequest) -> Vec<bool> {
         let succeeded = request.compare.iter().all(|condition| {
             let range = KeyRange::new(&condition.key, &condition.range_end);
@@ -253,7 +290,11 @@ impl Model {
         path
     }
 
-    fn check_path<'a>(&self, request: &pb::TxnRequest, path: &mut impl Iterator<Item = &'a bool>) -> Result<(), Error> {
+    fn check_path<'a>(
+        &self,
+        request: &pb::TxnRequest,
+        path: &mut impl Iterator<Item = &'a bool>,
+    ) -> Result<(), Error> {
         let succeeded = path.next().copied().unwrap_or(false);
         for operation in branch(request, succeeded) {
             match &operation.request {
@@ -295,7 +336,9 @@ impl Model {
                     response.header = writer.header();
                     Response::ResponseDeleteRange(response)
                 }
-                Some(Request::RequestTxn(nested)) => Response::ResponseTxn(self.run(nested, path, writer)?),
+                Some(Request::RequestTxn(nested)) => {
+                    Response::ResponseTxn(self.run(nested, path, writer)?)
+                }
                 None => continue,
             };
             responses.push(pb::ResponseOp { response: Some(response) });

@@ -12,7 +12,11 @@ use crate::error::Error;
 use crate::kv::Kv;
 
 fn put(key: &str, value: &str) -> pb::PutRequest {
-    pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() }
+    pb::PutRequest {
+        key: key.to_owned().into(),
+        value: value.to_owned().into(),
+        ..Default::default()
+    }
 }
 
 fn get(key: &str) -> pb::RangeRequest {
@@ -69,7 +73,8 @@ async fn watch_from_compacted_history_is_cancelled() {
         store.put(put("a", value)).await.unwrap();
     }
     store.compact(pb::CompactionRequest { revision: 3, physical: false }).await.unwrap();
-    let request = pb::WatchCreateRequest { key: "a".into(), start_revision: 2, ..Default::default() };
+    let request =
+        pb::WatchCreateRequest { key: "a".into(), start_revision: 2, ..Default::default() };
     let response = store.watch(request).await.unwrap().recv().await.unwrap();
     assert!(response.canceled);
     // Some clients treat a non-empty cancel reason as a different error.
@@ -85,8 +90,12 @@ async fn lease_expiry_deletes_attached_keys() {
     assert_eq!(granted.ttl, 2, "the TTL is raised to the minimum");
     store.put(pb::PutRequest { lease: 7, ..put("a", "1") }).await.unwrap();
     assert_eq!(store.lease_keep_alive(7).await.unwrap().ttl, 2);
-    let mut watch = store.watch(pb::WatchCreateRequest { key: "a".into(), ..Default::default() }).await.unwrap();
-    let response = tokio::time::timeout(Duration::from_secs(20), watch.recv()).await.unwrap().unwrap();
+    let mut watch = store
+        .watch(pb::WatchCreateRequest { key: "a".into(), ..Default::default() })
+        .await
+        .unwrap();
+    let response =
+        tokio::time::timeout(Duration::from_secs(20), watch.recv()).await.unwrap().unwrap();
     assert_eq!(response.events.len(), 1);
     assert_eq!(store.range(get("a")).await.unwrap().count, 0);
     assert_eq!(store.lease_keep_alive(7).await.unwrap().ttl, 0);

@@ -1,4 +1,5 @@
-//! Metrics of changes to this member's state: keys put and deleted, and versions removed by compaction.
+//! Metrics of changes to this member's state: keys put and deleted, and versions removed by
+//! compaction.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -31,7 +32,15 @@ impl Default for Changes {
     fn default() -> Self {
         let (puts, put_bytes, deletes, removed, last) = Default::default();
         // etcd's buckets: 1 ms to about 4 s, and 100 ms to about 14 minutes.
-        Self { puts, put_bytes, deletes, removed, step: doubling(1.0, 13), whole: doubling(100.0, 14), last }
+        Self {
+            puts,
+            put_bytes,
+            deletes,
+            removed,
+            step: doubling(1.0, 13),
+            whole: doubling(100.0, 14),
+            last,
+        }
     }
 }
 
@@ -41,13 +50,33 @@ impl Changes {
         registry.register("etcd_mvcc_put", "Number of keys written", self.puts.clone());
         registry.register("etcd_mvcc_delete", "Number of keys deleted", self.deletes.clone());
         let debugging = registry.sub_registry_with_prefix("etcd_debugging_mvcc");
-        debugging.register("total_put_size_in_bytes", "Total size of keys and values written by puts", self.put_bytes.clone());
-        debugging.register("db_compaction_keys", "Number of key versions removed by compaction", self.removed.clone());
-        debugging.register("db_compaction_last", "Unix time of the last compaction", self.last.clone());
+        debugging.register(
+            "total_put_size_in_bytes",
+            "Total size of keys and values written by puts",
+            self.put_bytes.clone(),
+        );
+        debugging.register(
+            "db_compaction_keys",
+            "Number of key versions removed by compaction",
+            self.removed.clone(),
+        );
+        debugging.register(
+            "db_compaction_last",
+            "Unix time of the last compaction",
+            self.last.clone(),
+        );
         let step = self.step.clone();
         let whole = self.whole.clone();
-        debugging.register("db_compaction_pause_duration_milliseconds", "Duration of one compaction batch", step);
-        debugging.register("db_compaction_total_duration_milliseconds", "Duration of a complete compaction", whole);
+        debugging.register(
+            "db_compaction_pause_duration_milliseconds",
+            "Duration of one compaction batch",
+            step,
+        );
+        debugging.register(
+            "db_compaction_total_duration_milliseconds",
+            "Duration of a complete compaction",
+            whole,
+        );
     }
 }
 

@@ -42,12 +42,36 @@ impl Pages {
             drop(self.written.get_or_create(&[("code", code)]));
         }
         let server = registry.sub_registry_with_prefix("etcd_server");
-        server.register("health_success", "Number of successful /health checks", self.healthy.clone());
-        server.register("health_failures", "Number of failed /health checks", self.unhealthy.clone());
-        server.register("healthcheck", "Latest result of each health check: 1 for success, 0 for error", self.checks.clone());
-        server.register("healthchecks", "Number of health checks, by name and result", self.checked.clone());
+        server.register(
+            "health_success",
+            "Number of successful /health checks",
+            self.healthy.clone(),
+        );
+        server.register(
+            "health_failures",
+            "Number of failed /health checks",
+            self.unhealthy.clone(),
+        );
+        server.register(
+            "healthcheck",
+            "Latest result of each health check: 1 for success, 0 for error",
+            self.checks.clone(),
+        );
+        server.register(
+            "healthchecks",
+            "Number of health checks, by name and result",
+            self.checked.clone(),
+        );
         let handler = registry.sub_registry_with_prefix("promhttp_metric_handler");
-        handler.register("requests_in_flight", "Number of scrapes in progress", self.under_way.clone());
-        handler.register("requests", "Number of scrapes, by HTTP status code", self.written.clone());
+        handler.register(
+            "requests_in_flight",
+            "Number of scrapes in progress",
+            self.under_way.clone(),
+        );
+        handler.register(
+            "requests",
+            "Number of scrapes, by HTTP status code",
+            self.written.clone(),
+        );
     }
 }

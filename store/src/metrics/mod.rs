@@ -127,7 +127,8 @@ impl Default for Metrics {
             wal_fsync: Durations::doubling(Duration::from_millis(1), 14),
             wal_write: Durations::doubling(Duration::from_millis(1), 14),
             state_flush: doubling(0.001, 14),
-            // etcd's buckets: 100 ms to about 7 minutes for defragmentation, 10 ms to about 11 minutes for snapshots.
+            // etcd's buckets: 100 ms to about 7 minutes for defragmentation, 10 ms to about 11
+            // minutes for snapshots.
             defragment: doubling(0.1, 13),
             defragmenting: Gauge::default(),
             snapshot: doubling(0.01, 17),
@@ -156,45 +157,136 @@ impl Metrics {
         let server = registry.sub_registry_with_prefix("etcd_server");
         server.register("has_leader", "Whether this member has a leader", self.has_leader.clone());
         server.register("is_leader", "Whether this member is the leader", self.is_leader.clone());
-        server.register("leader_changes_seen", "Number of leader changes observed", self.leader_changes.clone());
+        server.register(
+            "leader_changes_seen",
+            "Number of leader changes observed",
+            self.leader_changes.clone(),
+        );
         let committed = self.proposals_committed.clone();
-        server.register("proposals_committed_total", "Index of the last committed Raft entry", committed);
-        server.register("proposals_applied_total", "Index of the last applied Raft entry", self.proposals_applied.clone());
-        server.register("proposals_pending", "Number of pending proposals", self.proposals_pending.clone());
-        server.register("proposals_failed", "Number of failed proposals", self.proposals_failed.clone());
-        server.register("apply_duration_seconds", "Latency of applying Raft entries", self.apply.clone());
-        server.register("slow_apply", "Number of entry batches that were slow to apply", self.slow_applies.clone());
-        server.register("slow_read_indexes", "Number of read index requests retried", self.read_indexes.slow.clone());
-        server.register("read_indexes_failed", "Number of failed read index requests", self.read_indexes.failed.clone());
+        server.register(
+            "proposals_committed_total",
+            "Index of the last committed Raft entry",
+            committed,
+        );
+        server.register(
+            "proposals_applied_total",
+            "Index of the last applied Raft entry",
+            self.proposals_applied.clone(),
+        );
+        server.register(
+            "proposals_pending",
+            "Number of pending proposals",
+            self.proposals_pending.clone(),
+        );
+        server.register(
+            "proposals_failed",
+            "Number of failed proposals",
+            self.proposals_failed.clone(),
+        );
+        server.register(
+            "apply_duration_seconds",
+            "Latency of applying Raft entries",
+            self.apply.clone(),
+        );
+        server.register(
+            "slow_apply",
+            "Number of entry batches that were slow to apply",
+            self.slow_applies.clone(),
+        );
+        server.register(
+            "slow_read_indexes",
+            "Number of read index requests retried",
+            self.read_indexes.slow.clone(),
+        );
+        server.register(
+            "read_indexes_failed",
+            "Number of failed read index requests",
+            self.read_indexes.failed.clone(),
+        );
         server.register(
             "learner_promote_successes",
             "Number of successful learner promotions",
             self.promotions.succeeded.clone(),
         );
-        server.register("learner_promote_failures", "Number of failed learner promotions", self.promotions.failed.clone());
+        server.register(
+            "learner_promote_failures",
+            "Number of failed learner promotions",
+            self.promotions.failed.clone(),
+        );
         let disk = registry.sub_registry_with_prefix("etcd_disk");
         disk.register("wal_fsync_duration_seconds", "WAL fsync latency", self.wal_fsync.clone());
-        disk.register("wal_write_duration_seconds", "WAL write latency, excluding fsync", self.wal_write.clone());
+        disk.register(
+            "wal_write_duration_seconds",
+            "WAL write latency, excluding fsync",
+            self.wal_write.clone(),
+        );
         disk.register("wal_write_bytes", "Total bytes written to the WAL", self.wal_bytes.clone());
-        disk.register("backend_commit_duration_seconds", "Latency of flushing the database to disk", self.state_flush.clone());
-        disk.register("backend_defrag_duration_seconds", "Duration of defragmentation", self.defragment.clone());
-        disk.register("defrag_inflight", "Whether defragmentation is in progress", self.defragmenting.clone());
-        disk.register("backend_snapshot_duration_seconds", "Time to create and send a snapshot", self.snapshot.clone());
+        disk.register(
+            "backend_commit_duration_seconds",
+            "Latency of flushing the database to disk",
+            self.state_flush.clone(),
+        );
+        disk.register(
+            "backend_defrag_duration_seconds",
+            "Duration of defragmentation",
+            self.defragment.clone(),
+        );
+        disk.register(
+            "defrag_inflight",
+            "Whether defragmentation is in progress",
+            self.defragmenting.clone(),
+        );
+        disk.register(
+            "backend_snapshot_duration_seconds",
+            "Time to create and send a snapshot",
+            self.snapshot.clone(),
+        );
         let mvcc = registry.sub_registry_with_prefix("etcd_mvcc");
-        mvcc.register("db_total_size_in_bytes", "Size of the database on disk", self.db_size.clone());
-        mvcc.register("db_total_size_in_use_in_bytes", "Size of the stored keys and values", self.db_size_in_use.clone());
-        mvcc.register("hash_rev_duration_seconds", "Latency of hashing the keyspace at a revision", self.hash.clone());
-        mvcc.register("hash_duration_seconds", "Latency of hashing the whole database", self.hash_all.clone());
-        mvcc.register("db_open_read_transactions", "Number of multi-key reads in progress", self.reads.clone());
-        // One flush corresponds to several steps in etcd: committing pages, writing them and syncing a snapshot.
+        mvcc.register(
+            "db_total_size_in_bytes",
+            "Size of the database on disk",
+            self.db_size.clone(),
+        );
+        mvcc.register(
+            "db_total_size_in_use_in_bytes",
+            "Size of the stored keys and values",
+            self.db_size_in_use.clone(),
+        );
+        mvcc.register(
+            "hash_rev_duration_seconds",
+            "Latency of hashing the keyspace at a revision",
+            self.hash.clone(),
+        );
+        mvcc.register(
+            "hash_duration_seconds",
+            "Latency of hashing the whole database",
+            self.hash_all.clone(),
+        );
+        mvcc.register(
+            "db_open_read_transactions",
+            "Number of multi-key reads in progress",
+            self.reads.clone(),
+        );
+        // One flush corresponds to several steps in etcd: committing pages, writing them and
+        // syncing a snapshot.
         for (name, help) in [
-            ("etcd_debugging_disk_backend_commit_write_duration_seconds", "Latency of flushing the database to disk"),
-            ("etcd_debugging_snap_save_total_duration_seconds", "Latency of the flush that precedes WAL truncation"),
+            (
+                "etcd_debugging_disk_backend_commit_write_duration_seconds",
+                "Latency of flushing the database to disk",
+            ),
+            (
+                "etcd_debugging_snap_save_total_duration_seconds",
+                "Latency of the flush that precedes WAL truncation",
+            ),
             ("etcd_snap_fsync_duration_seconds", "Latency of flushing the database to disk"),
         ] {
             registry.register(name, help, self.state_flush.clone());
         }
-        registry.register("etcd_debugging_lease_ttl_total", "TTLs of granted leases, in seconds", self.lease_ttl.clone());
+        registry.register(
+            "etcd_debugging_lease_ttl_total",
+            "TTLs of granted leases, in seconds",
+            self.lease_ttl.clone(),
+        );
         self.served.register(registry);
         self.peers.register(registry);
         self.snapshots.register(registry);

@@ -67,18 +67,36 @@ impl Peers {
 
     /// Records that `member` lost contact with `peer`.
     pub fn lost(&self, member: u64, peer: u64) {
-        self.lost.get_or_create(&[("Local", format!("{member:x}")), ("Remote", format!("{peer:x}"))]).inc();
+        self.lost
+            .get_or_create(&[("Local", format!("{member:x}")), ("Remote", format!("{peer:x}"))])
+            .inc();
     }
 
     /// Registers the metrics under etcd's names.
     pub fn register(&self, registry: &mut Registry) {
         let network = registry.sub_registry_with_prefix("etcd_network");
         network.register("peer_sent_bytes", "Total bytes sent to peers", self.sent.clone());
-        network.register("peer_received_bytes", "Total bytes received from peers", self.received.clone());
-        network.register("peer_sent_failures", "Number of failed sends to peers", self.failures.clone());
-        network.register("peer_round_trip_time_seconds", "Round-trip time of heartbeats to peers", self.round_trip.clone());
+        network.register(
+            "peer_received_bytes",
+            "Total bytes received from peers",
+            self.received.clone(),
+        );
+        network.register(
+            "peer_sent_failures",
+            "Number of failed sends to peers",
+            self.failures.clone(),
+        );
+        network.register(
+            "peer_round_trip_time_seconds",
+            "Round-trip time of heartbeats to peers",
+            self.round_trip.clone(),
+        );
         network.register("disconnected_peers", "Number of peer disconnections", self.lost.clone());
         let late = self.late_heartbeats.clone();
-        registry.register("etcd_server_heartbeat_send_failures", "Number of heartbeats sent late", late);
+        registry.register(
+            "etcd_server_heartbeat_send_failures",
+            "Number of heartbeats sent late",
+            late,
+        );
     }
 }

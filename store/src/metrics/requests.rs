@@ -16,7 +16,8 @@ pub struct Served {
     pub watch_streams: Gauge,
     /// Number of watches on all streams.
     pub watches: Gauge,
-    /// Number of watches that lag behind, because they started at a past revision or their client is not reading.
+    /// Number of watches that lag behind, because they started at a past revision or their client
+    /// is not reading.
     pub slow_watches: Gauge,
     /// Events that were sent to watches.
     pub events: Counter,
@@ -45,18 +46,50 @@ impl Served {
         registry.register("etcd_mvcc_range", "Number of range requests", self.ranges.clone());
         registry.register("etcd_mvcc_txn", "Number of transactions", self.transactions.clone());
         let failures = self.failures.clone();
-        registry.register("etcd_network_server_stream_failures", "Number of failed client streams", failures);
+        registry.register(
+            "etcd_network_server_stream_failures",
+            "Number of failed client streams",
+            failures,
+        );
         // The first four are gauges despite their `_total` suffix.
         let debugging = registry.sub_registry_with_prefix("etcd_debugging");
-        debugging.register("mvcc_watch_stream_total", "Number of open watch streams", self.watch_streams.clone());
+        debugging.register(
+            "mvcc_watch_stream_total",
+            "Number of open watch streams",
+            self.watch_streams.clone(),
+        );
         debugging.register("mvcc_watcher_total", "Number of active watchers", self.watches.clone());
-        debugging.register("mvcc_slow_watcher_total", "Number of watchers that lag behind", self.slow_watches.clone());
-        debugging.register("mvcc_pending_events_total", "Number of events queued for clients", self.pending_events.clone());
+        debugging.register(
+            "mvcc_slow_watcher_total",
+            "Number of watchers that lag behind",
+            self.slow_watches.clone(),
+        );
+        debugging.register(
+            "mvcc_pending_events_total",
+            "Number of events queued for clients",
+            self.pending_events.clone(),
+        );
         debugging.register("mvcc_events", "Number of events sent to watchers", self.events.clone());
-        debugging.register("lease_granted", "Number of leases granted", self.leases_granted.clone());
-        debugging.register("lease_revoked", "Number of leases revoked by clients", self.leases_revoked.clone());
-        debugging.register("lease_renewed", "Number of lease renewals", self.leases_renewed.clone());
-        debugging.register("server_lease_expired", "Number of expired leases", self.leases_expired.clone());
+        debugging.register(
+            "lease_granted",
+            "Number of leases granted",
+            self.leases_granted.clone(),
+        );
+        debugging.register(
+            "lease_revoked",
+            "Number of leases revoked by clients",
+            self.leases_revoked.clone(),
+        );
+        debugging.register(
+            "lease_renewed",
+            "Number of lease renewals",
+            self.leases_renewed.clone(),
+        );
+        debugging.register(
+            "server_lease_expired",
+            "Number of expired leases",
+            self.leases_expired.clone(),
+        );
     }
 }
 

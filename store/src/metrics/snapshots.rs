@@ -48,15 +48,33 @@ impl Direction {
     fn begin(&self, member: u64) -> Transfer {
         let label = [(self.label, format!("{member:x}"))];
         let under_way = Counted::new(&self.under_way.get_or_create(&label));
-        Transfer { direction: self.clone(), label, begin: Instant::now(), is_done: false, _under_way: under_way }
+        Transfer {
+            direction: self.clone(),
+            label,
+            begin: Instant::now(),
+            is_done: false,
+            _under_way: under_way,
+        }
     }
 
     fn register(&self, name: &str, registry: &mut Registry) {
         let network = registry.sub_registry_with_prefix(format!("etcd_network_snapshot_{name}"));
-        network.register("success", "Number of successful snapshot transfers", self.succeeded.clone());
+        network.register(
+            "success",
+            "Number of successful snapshot transfers",
+            self.succeeded.clone(),
+        );
         network.register("failures", "Number of failed snapshot transfers", self.failed.clone());
-        network.register("inflights_total", "Number of snapshot transfers in progress", self.under_way.clone());
-        network.register("total_duration_seconds", "Duration of snapshot transfers", self.seconds.clone());
+        network.register(
+            "inflights_total",
+            "Number of snapshot transfers in progress",
+            self.under_way.clone(),
+        );
+        network.register(
+            "total_duration_seconds",
+            "Duration of snapshot transfers",
+            self.seconds.clone(),
+        );
     }
 }
 
@@ -64,7 +82,13 @@ impl Default for Snapshots {
     fn default() -> Self {
         let sent = Direction::new("To");
         let received = Direction::new("From");
-        Self { sent, received, applying: Gauge::default(), saved: tenths_to_minute(), synced: doubling(0.001, 14) }
+        Self {
+            sent,
+            received,
+            applying: Gauge::default(),
+            saved: tenths_to_minute(),
+            synced: doubling(0.001, 14),
+        }
     }
 }
 
@@ -92,10 +116,22 @@ impl Snapshots {
         self.sent.register("send", registry);
         self.received.register("receive", registry);
         let applying = self.applying.clone();
-        registry.register("etcd_server_snapshot_apply_in_progress_total", "Whether a snapshot is being applied", applying);
+        registry.register(
+            "etcd_server_snapshot_apply_in_progress_total",
+            "Whether a snapshot is being applied",
+            applying,
+        );
         let database = registry.sub_registry_with_prefix("etcd_snap_db");
-        database.register("save_total_duration_seconds", "Time to receive and write a snapshot", self.saved.clone());
-        database.register("fsync_duration_seconds", "Fsync latency of a received snapshot", self.synced.clone());
+        database.register(
+            "save_total_duration_seconds",
+            "Time to receive and write a snapshot",
+            self.saved.clone(),
+        );
+        database.register(
+            "fsync_duration_seconds",
+            "Fsync latency of a received snapshot",
+            self.synced.clone(),
+        );
     }
 }
 

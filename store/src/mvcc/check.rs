@@ -49,9 +49,13 @@ pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), Error> {
 pub fn txn(request: &pb::TxnRequest, operations_max: usize) -> Result<(), Error> {
     operations(request, operations_max, 1)?;
     for branch in [&request.success, &request.failure] {
-        // Fast path: a single operation cannot write a key twice, and nearly all API server transactions have just one.
+        // Fast path: a single operation cannot write a key twice, and nearly all API server
+        // transactions have just one.
         if branch.len() > 1
-            || matches!(branch.first().map(|first| &first.request), Some(Some(request_op::Request::RequestTxn(_))))
+            || matches!(
+                branch.first().map(|first| &first.request),
+                Some(Some(request_op::Request::RequestTxn(_)))
+            )
         {
             disjoint(branch)?;
         }
@@ -72,7 +76,9 @@ fn operations(request: &pb::TxnRequest, max: usize, depth: usize) -> Result<(), 
             Some(request_op::Request::RequestRange(nested)) => range(nested)?,
             Some(request_op::Request::RequestPut(nested)) => put(nested)?,
             Some(request_op::Request::RequestDeleteRange(nested)) => delete_range(nested)?,
-            Some(request_op::Request::RequestTxn(nested)) => operations(nested, max - most, depth + 1)?,
+            Some(request_op::Request::RequestTxn(nested)) => {
+                operations(nested, max - most, depth + 1)?
+            }
             None => return Err(Error::KeyNotFound),
         }
     }
@@ -86,10 +92,12 @@ struct Writes {
     deletes: Removed,
 }
 
-/// Rejects operations that write a key twice in one revision. The two branches of a transaction never conflict.
+/// Rejects operations that write a key twice in one revision. The two branches of a transaction
+/// never conflict.
 ///
-/// For compatibility with etcd and its clients, two overlaps are allowed: an unbounded delete with puts in its range, and a put
-/// in one nested transaction with a delete in a later sibling transaction, because that branch may not run.
+/// For compatibility with etcd and its clients, two overlaps are allowed: an unbounded delete with
+/// puts in its range, and a put in one nested transaction with a delete in a later sibling
+/// transaction, because that branch may not run.
 fn disjoint(operations: &[pb::RequestOp]) -> Result<Writes, Error> {
     let mut writes = Writes::default();
     for operation in operations {
@@ -125,7 +133,8 @@ fn disjoint(operations: &[pb::RequestOp]) -> Result<Writes, Error> {
 }
 
 fn conflict(outer: &Writes, inner: &Writes) -> Result<(), Error> {
-    let twice = inner.puts.iter().any(|key| outer.puts.contains(key) || outer.deletes.contains(key));
+    let twice =
+        inner.puts.iter().any(|key| outer.puts.contains(key) || outer.deletes.contains(key));
     if twice { Err(Error::DuplicateKey) } else { Ok(()) }
 }
 
@@ -154,7 +163,8 @@ mod tests {
     use crate::limits::TXN_OPERATIONS_MAX;
 
     fn put_op(key: &'static str) -> pb::RequestOp {
-        let request = pb::PutRequest { key: Bytes::from_static(key.as_bytes()), ..Default::default() };
+        let request =
+            pb::PutRequest { key: Bytes::from_static(key.as_bytes()), ..Default::default() };
         pb::RequestOp { request: Some(request_op::Request::RequestPut(request)) }
     }
 
@@ -173,7 +183,10 @@ mod tests {
     }
 
     fn check(success: Vec<pb::RequestOp>, expected: &Result<(), Error>) {
-        assert_eq!(txn(&pb::TxnRequest { compare: vec![], success, failure: vec![] }, TXN_OPERATIONS_MAX), *expected);
+        assert_eq!(
+            txn(&pb::TxnRequest { compare: vec![], success, failure: vec![] }, TXN_OPERATIONS_MAX),
+            *expected
+        );
     }
 
     #[test]
@@ -184,20 +197,32 @@ mod tests {
         check(vec![delete_op("a", "c"), delete_op("b", "")], &Ok(()));
         check(vec![txn_op(vec![put_op("a")], vec![put_op("a")])], &Ok(()));
         check(vec![put_op("a"), txn_op(vec![put_op("a")], vec![])], &Err(Error::DuplicateKey));
-        check(vec![delete_op("a", ""), txn_op(vec![], vec![put_op("a")])], &Err(Error::DuplicateKey));
-        check(vec![txn_op(vec![delete_op("a", "")], vec![]), txn_op(vec![put_op("a")], vec![])], &Err(Error::DuplicateKey));
-        check(vec![txn_op(vec![delete_op("a", "")], vec![]), put_op("a")], &Err(Error::DuplicateKey));
+        check(
+            vec![delete_op("a", ""), txn_op(vec![], vec![put_op("a")])],
+            &Err(Error::DuplicateKey),
+        );
+        check(
+            vec![txn_op(vec![delete_op("a", "")], vec![]), txn_op(vec![put_op("a")], vec![])],
+            &Err(Error::DuplicateKey),
+        );
+        check(
+            vec![txn_op(vec![delete_op("a", "")], vec![]), put_op("a")],
+            &Err(Error::DuplicateKey),
+        );
     }
 
     #[test]
     fn overlapping_writes_that_etcd_allows_are_accepted() {
         check(vec![delete_op("a", "\0"), put_op("b")], &Ok(()));
         check(vec![txn_op(vec![put_op("b")], vec![]), delete_op("\0", "\0")], &Ok(()));
-        check(vec![txn_op(vec![put_op("a")], vec![]), txn_op(vec![], vec![delete_op("a", "b")])], &Ok(()));
+        check(
+            vec![txn_op(vec![put_op("a")], vec![]), txn_op(vec![], vec![delete_op("a", "b")])],
+            &Ok(()),
+        );
     }
 
-    /// Nested transactions get a reduced operation limit, but the operation counts multiply across levels, so the total can be
-    /// large.
+    /// Nested transactions get a reduced operation limit, but the operation counts multiply across
+    /// levels, so the total can be large.
     #[test]
     fn duplicate_check_scales_to_thousands_of_deletes_and_puts() {
         let key = |number: usize| Bytes::from(format!("{number:06}"));
@@ -211,12 +236,17 @@ mod tests {
         };
         let nested = |operation: &dyn Fn(usize) -> pb::RequestOp| {
             let inner = |from: usize| txn_op((from..from + 40).map(operation).collect(), vec![]);
-            let middle = |from: usize| txn_op((0..40).map(|part| inner(from + part * 40)).collect(), vec![]);
+            let middle =
+                |from: usize| txn_op((0..40).map(|part| inner(from + part * 40)).collect(), vec![]);
             txn_op((0..40).map(|row| middle(row * 1600)).collect(), vec![])
         };
         check(vec![nested(&removal), nested(&put)], &Ok(()));
         check(
-            vec![nested(&removal), txn_op(vec![delete_op("500000", "500001")], vec![]), nested(&put)],
+            vec![
+                nested(&removal),
+                txn_op(vec![delete_op("500000", "500001")], vec![]),
+                nested(&put),
+            ],
             &Err(Error::DuplicateKey),
         );
     }

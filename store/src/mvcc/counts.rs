@@ -1,9 +1,10 @@
-//! Counts the keys of a range at a revision without scanning them. This is needed because every page of a paginated list reports
-//! how many keys remain.
+//! Counts the keys of a range at a revision without scanning them. This is needed because every
+//! page of a paginated list reports how many keys remain.
 //!
-//! The key space is divided into spans (key ranges with a cached count). A scan that counts many keys splits the spans further
-//! and records each span's count; from then on, every key creation and deletion updates its span. Nothing is read at startup, and
-//! only ranges that clients count use memory.
+//! The key space is divided into spans (key ranges with a cached count). A scan that counts many
+//! keys splits the spans further and records each span's count; from then on, every key creation
+//! and deletion updates its span. Nothing is read at startup, and only ranges that clients count
+//! use memory.
 //! Invariant: a count is either exact or absent. An absent count falls back to a scan.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -14,7 +15,8 @@ use bytes::Bytes;
 use super::range::{KeyRange, RangeEnd};
 use crate::limits::{KEYS_FOR_A_SPAN, SPAN_BOUND_BYTES_MAX, SPAN_STEPS_MAX, SPANS_ALWAYS};
 
-/// The spans, indexed by start key. Each span ends where the next span starts, and the first span starts at the empty key.
+/// The spans, indexed by start key. Each span ends where the next span starts, and the first span
+/// starts at the empty key.
 #[derive(Debug)]
 pub struct Counts {
     spans: BTreeMap<Bytes, Span>,
@@ -37,8 +39,8 @@ struct Span {
     steps: VecDeque<(i64, isize)>,
     /// The key count after the last step, if known.
     now: Option<usize>,
-    /// A revision older than `since`, and the key count at that revision. Kept because a paginated list reads every page at the
-    /// revision of its first page, however old that revision becomes.
+    /// A revision older than `since`, and the key count at that revision. Kept because a paginated
+    /// list reads every page at the revision of its first page, however old that revision becomes.
     earlier: Option<(i64, usize)>,
 }
 
@@ -60,7 +62,9 @@ impl Span {
     fn at(&self, revision: i64) -> Option<usize> {
         match self.growth_after(revision) {
             Some(growth) => self.now?.checked_add_signed(-growth),
-            None => self.earlier.filter(|(earlier, _)| *earlier == revision).map(|(_, count)| count),
+            None => {
+                self.earlier.filter(|(earlier, _)| *earlier == revision).map(|(_, count)| count)
+            }
         }
     }
 
@@ -93,15 +97,17 @@ impl Counts {
         Self { spans: BTreeMap::from([(Bytes::new(), Span::unknown(revision))]) }
     }
 
-    /// Records that a key was created (1) or deleted (-1). Revisions must be recorded in order, each in full and after it is
-    /// stored. Until then, counts and scans at a new revision reflect the previous revision.
+    /// Records that a key was created (1) or deleted (-1). Revisions must be recorded in order,
+    /// each in full and after it is stored. Until then, counts and scans at a new revision reflect
+    /// the previous revision.
     pub fn note(&mut self, revision: i64, key: &[u8], growth: isize) {
         if let Some(span) = self.holding(key) {
             span.note(revision, growth);
         }
     }
 
-    /// Resets the cache if it has too many spans for `keys` keys, which happens after most keys have been deleted.
+    /// Resets the cache if it has too many spans for `keys` keys, which happens after most keys
+    /// have been deleted.
     pub fn bound(&mut self, keys: usize) {
         if self.spans.len() > SPANS_ALWAYS + keys / KEYS_FOR_A_SPAN {
             *self = Self::new(self.spans.values().map(Span::changed).max().unwrap_or(0));
@@ -117,12 +123,18 @@ impl Counts {
         }
         let mut part = (&range.start, self.spans.get(&range.start));
         let mut add =
-            |(start, span): (&Bytes, Option<&Span>), end: &dyn Fn() -> RangeEnd| match span.and_then(|span| span.at(revision)) {
+            |(start, span): (&Bytes, Option<&Span>), end: &dyn Fn() -> RangeEnd| match span
+                .and_then(|span| span.at(revision))
+            {
                 Some(count) => tally.known += count,
                 None => tally.unknown.push(KeyRange { start: start.clone(), end: end() }),
             };
-        for (bound, span) in self.behind(&range.start).take_while(|(bound, _)| range.contains(bound)) {
-            add(std::mem::replace(&mut part, (bound, Some(span))), &|| RangeEnd::Before(bound.clone()));
+        for (bound, span) in
+            self.behind(&range.start).take_while(|(bound, _)| range.contains(bound))
+        {
+            add(std::mem::replace(&mut part, (bound, Some(span))), &|| {
+                RangeEnd::Before(bound.clone())
+            });
         }
         add((part.0, part.1.filter(|_| self.end(part.0) == range.end)), &|| range.end.clone());
         tally
@@ -131,7 +143,11 @@ impl Counts {
     /// Caches the counts from a scan at `revision`, which must not have been compacted.
     pub fn learn(&mut self, walk: &Walk, revision: i64) {
         // A concurrent scan has already split this range, possibly at other keys.
-        if self.behind(&walk.range.start).next().is_some_and(|(bound, _)| walk.range.contains(bound)) {
+        if self
+            .behind(&walk.range.start)
+            .next()
+            .is_some_and(|(bound, _)| walk.range.contains(bound))
+        {
             return;
         }
         let parts = walk.parts();
@@ -165,7 +181,10 @@ impl Counts {
     }
 
     fn holding(&mut self, key: &[u8]) -> Option<&mut Span> {
-        self.spans.range_mut::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back().map(|(_, span)| span)
+        self.spans
+            .range_mut::<[u8], _>((Bound::Unbounded, Bound::Included(key)))
+            .next_back()
+            .map(|(_, span)| span)
     }
 
     fn behind(&self, key: &[u8]) -> std::collections::btree_map::Range<'_, Bytes, Span> {
@@ -174,7 +193,9 @@ impl Counts {
 
     /// The end of the span that contains `key`.
     fn end(&self, key: &[u8]) -> RangeEnd {
-        self.behind(key).next().map_or(RangeEnd::Unbounded, |(bound, _)| RangeEnd::Before(bound.clone()))
+        self.behind(key)
+            .next()
+            .map_or(RangeEnd::Unbounded, |(bound, _)| RangeEnd::Before(bound.clone()))
     }
 }
 
@@ -189,7 +210,8 @@ pub struct Walk {
 }
 
 impl Walk {
-    /// Starts a scan. Resulting spans have at least `span_keys` keys and fewer than twice as many. `span_keys` must be positive.
+    /// Starts a scan. Resulting spans have at least `span_keys` keys and fewer than twice as many.
+    /// `span_keys` must be positive.
     #[must_use]
     pub fn new(range: KeyRange, span_keys: usize) -> Self {
         Self { range, span_keys, count: 0, bounds: vec![] }
@@ -214,7 +236,10 @@ impl Walk {
         let bounds = &self.bounds[..(self.count / self.span_keys).saturating_sub(1)];
         let starts = std::iter::once(&self.range.start).chain(bounds).cloned();
         let last = (self.range.end.clone(), self.count - bounds.len() * self.span_keys);
-        let ends = bounds.iter().map(|bound| (RangeEnd::Before(bound.clone()), self.span_keys)).chain([last]);
+        let ends = bounds
+            .iter()
+            .map(|bound| (RangeEnd::Before(bound.clone()), self.span_keys))
+            .chain([last]);
         starts.zip(ends).map(|(start, (end, count))| (KeyRange { start, end }, count)).collect()
     }
 }

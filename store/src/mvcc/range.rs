@@ -23,7 +23,8 @@ pub enum RangeEnd {
 }
 
 impl KeyRange {
-    /// Follows etcd's convention: an empty `range_end` means a single key, and a single zero byte means no upper bound.
+    /// Follows etcd's convention: an empty `range_end` means a single key, and a single zero byte
+    /// means no upper bound.
     #[must_use]
     pub fn new(key: &Bytes, range_end: &Bytes) -> Self {
         let end = match range_end.as_ref() {
@@ -60,7 +61,8 @@ mod tests {
     use super::*;
 
     fn check(key: &'static str, end: &'static str, inside: &[&str], outside: &[&str]) {
-        let range = KeyRange::new(&Bytes::from_static(key.as_bytes()), &Bytes::from_static(end.as_bytes()));
+        let range =
+            KeyRange::new(&Bytes::from_static(key.as_bytes()), &Bytes::from_static(end.as_bytes()));
         for key in inside {
             assert!(range.contains(key.as_bytes()), "{range:?} should contain {key}");
         }

@@ -1,4 +1,5 @@
-//! The keys that a transaction deletes, as disjoint intervals, so that a membership test is a single lookup.
+//! The keys that a transaction deletes, as disjoint intervals, so that a membership test is a
+//! single lookup.
 
 use std::collections::BTreeMap;
 
@@ -81,7 +82,10 @@ mod tests {
         };
         let check = |ranges: &[(&'static str, &'static str)], inside: &str, number: usize| {
             let all = removed(ranges);
-            let found: String = "abcdefgh".chars().filter(|key| all.contains(&Bytes::from(key.to_string()))).collect();
+            let found: String = "abcdefgh"
+                .chars()
+                .filter(|key| all.contains(&Bytes::from(key.to_string())))
+                .collect();
             assert_eq!((found.as_str(), all.0.len()), (inside, number), "{ranges:?}");
         };
         check(&[("a", ""), ("a", ""), ("c", "")], "ac", 2);

@@ -15,7 +15,8 @@ pub fn is_plain(request: &RangeRequest) -> bool {
         && request.max_create_revision == 0
 }
 
-/// The maximum number of keys in the response to a plain request; `None` if [`finish`] must filter or sort.
+/// The maximum number of keys in the response to a plain request; `None` if [`finish`] must filter
+/// or sort.
 #[must_use]
 pub fn plain_limit(request: &RangeRequest) -> Option<usize> {
     let limit = usize::try_from(request.limit).unwrap_or(0);
@@ -39,13 +40,15 @@ pub fn scan_limit(request: &RangeRequest) -> Option<usize> {
 /// Whether a key with these create and mod revisions passes the request's filters.
 #[must_use]
 pub fn admits(request: &RangeRequest, create_revision: i64, mod_revision: i64) -> bool {
-    let outside = |revision: i64, min: i64, max: i64| (min != 0 && revision < min) || (max != 0 && revision > max);
+    let outside = |revision: i64, min: i64, max: i64| {
+        (min != 0 && revision < min) || (max != 0 && revision > max)
+    };
     !outside(mod_revision, request.min_mod_revision, request.max_mod_revision)
         && !outside(create_revision, request.min_create_revision, request.max_create_revision)
 }
 
-/// Once `admitted` exceeds twice the limit, drops the keys that cannot be in the response. Keeps one key beyond the limit, so
-/// that [`finish`] can set `more`.
+/// Once `admitted` exceeds twice the limit, drops the keys that cannot be in the response. Keeps
+/// one key beyond the limit, so that [`finish`] can set `more`.
 pub fn thin(request: &RangeRequest, admitted: &mut Vec<KeyValue>) {
     if let Ok(limit @ 1..) = usize::try_from(request.limit)
         && admitted.len() / 2 > limit
@@ -55,7 +58,8 @@ pub fn thin(request: &RangeRequest, admitted: &mut Vec<KeyValue>) {
     }
 }
 
-/// Builds the response. `found` holds the keys in key order, or as reduced by [`thin`]; `count` is their number before filtering.
+/// Builds the response. `found` holds the keys in key order, or as reduced by [`thin`]; `count` is
+/// their number before filtering.
 #[must_use]
 pub fn finish(request: &RangeRequest, mut found: Vec<KeyValue>, count: i64) -> RangeResponse {
     found.retain(|kv| admits(request, kv.create_revision, kv.mod_revision));
@@ -83,14 +87,17 @@ fn sort(request: &RangeRequest, found: &mut [KeyValue]) {
         // Already in this order.
         return;
     }
-    let order = |left: &KeyValue, right: &KeyValue| match SortTarget::try_from(request.sort_target) {
+    let order = |left: &KeyValue, right: &KeyValue| match SortTarget::try_from(request.sort_target)
+    {
         Ok(SortTarget::Version) => left.version.cmp(&right.version),
         Ok(SortTarget::Create) => left.create_revision.cmp(&right.create_revision),
         Ok(SortTarget::Mod) => left.mod_revision.cmp(&right.mod_revision),
         Ok(SortTarget::Value) => left.value.cmp(&right.value),
         Ok(SortTarget::Key) | Err(_) => left.key.cmp(&right.key),
     };
-    found.sort_by(|left, right| if descending { order(left, right).reverse() } else { order(left, right) });
+    found.sort_by(
+        |left, right| if descending { order(left, right).reverse() } else { order(left, right) },
+    );
 }
 
 #[cfg(test)]
@@ -107,7 +114,8 @@ mod tests {
             ..Default::default()
         });
         let response = finish(request, found.collect(), 3);
-        let keys = response.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect();
+        let keys =
+            response.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect();
         (keys, response.more)
     }
 
@@ -118,13 +126,23 @@ mod tests {
         assert_eq!(keys(&RangeRequest { limit: 2, ..request.clone() }), ("ab".to_owned(), true));
         let descend = RangeRequest { sort_order: SortOrder::Descend as i32, ..request.clone() };
         assert_eq!(keys(&descend), ("cba".to_owned(), false));
-        let by_mod = RangeRequest { sort_target: SortTarget::Mod as i32, limit: 2, ..request.clone() };
+        let by_mod =
+            RangeRequest { sort_target: SortTarget::Mod as i32, limit: 2, ..request.clone() };
         assert_eq!(keys(&by_mod), ("bc".to_owned(), true));
-        let equal =
-            RangeRequest { sort_target: SortTarget::Version as i32, sort_order: SortOrder::Descend as i32, ..request.clone() };
+        let equal = RangeRequest {
+            sort_target: SortTarget::Version as i32,
+            sort_order: SortOrder::Descend as i32,
+            ..request.clone()
+        };
         assert_eq!(keys(&equal), ("abc".to_owned(), false), "ties stay in key order");
-        assert_eq!(keys(&RangeRequest { max_mod_revision: 5, ..request.clone() }), ("bc".to_owned(), false));
-        assert_eq!(keys(&RangeRequest { min_create_revision: 2, ..request.clone() }), ("ab".to_owned(), false));
+        assert_eq!(
+            keys(&RangeRequest { max_mod_revision: 5, ..request.clone() }),
+            ("bc".to_owned(), false)
+        );
+        assert_eq!(
+            keys(&RangeRequest { min_create_revision: 2, ..request.clone() }),
+            ("ab".to_owned(), false)
+        );
         let bounded = RangeRequest { min_mod_revision: 3, max_create_revision: 2, ..request };
         assert_eq!(keys(&bounded), ("c".to_owned(), false));
     }

@@ -12,8 +12,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use pb::peer_client::PeerClient;
 use tokio::time::Instant;
@@ -30,11 +30,13 @@ use crate::error::Error;
 use crate::fail_points::{self, FailPoint};
 use crate::metrics::peers::PeerCounters;
 
-/// A vote request's deadline, in minimum election timeouts. On a machine whose CPUs are saturated no member responds within one.
-/// A late response is safe: it counts only for the election that requested it.
+/// A vote request's deadline, in minimum election timeouts. On a machine whose CPUs are saturated
+/// no member responds within one. A late response is safe: it counts only for the election that
+/// requested it.
 const VOTE_TIMEOUT_FACTOR: u32 = 10;
 
-/// Whether the time since the previous heartbeat indicates an overloaded leader. The threshold is etcd's.
+/// Whether the time since the previous heartbeat indicates an overloaded leader. The threshold is
+/// etcd's.
 fn is_late(last: Option<Instant>, now: Instant, interval: Duration) -> bool {
     last.is_some_and(|last| now - last > interval * 2)
 }
@@ -56,8 +58,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// A `pipelined` connection allows several appends in flight. A non-pipelined connection sends each streamed append as a
-    /// heartbeat.
+    /// A `pipelined` connection allows several appends in flight. A non-pipelined connection sends
+    /// each streamed append as a heartbeat.
     pub(super) fn new(network: &Network, target: u64, node: &Peer, pipelined: bool) -> Self {
         let network = network.clone();
         let url = node.url().to_owned();
@@ -127,15 +129,20 @@ fn append_request(append: &AppendEntriesRequest<Config>) -> pb::AppendRequest {
     }
 }
 
-/// Converts the appends of one stream to messages. Only the first message carries the cluster ID. An empty append that directly
-/// follows sent entries only advances the commit index, so it is marked as needing no response: the acknowledgement of those
-/// entries carries the same information.
+/// Converts the appends of one stream to messages. Only the first message carries the cluster ID.
+/// An empty append that directly follows sent entries only advances the commit index, so it is
+/// marked as needing no response: the acknowledgement of those entries carries the same
+/// information.
 fn messages(mut cluster: u64) -> impl FnMut(AppendEntriesRequest<Config>) -> pb::AppendRequest {
     let mut sent = None;
     move |append| {
         let unanswered = append.entries.is_empty() && sent.is_some() && append.prev_log_id == sent;
         sent = append.entries.last().map(|entry| entry.log_id).or(sent);
-        pb::AppendRequest { unanswered, cluster: std::mem::take(&mut cluster), ..append_request(&append) }
+        pb::AppendRequest {
+            unanswered,
+            cluster: std::mem::take(&mut cluster),
+            ..append_request(&append)
+        }
     }
 }
 
@@ -145,7 +152,10 @@ fn stream_result(response: &pb::AppendResponse) -> Result<AppendResult<Config>, 
     Ok(match response.result() {
         Success | Partial => Ok(log_id),
         // Without a hint, the leader finds the matching entry by binary search.
-        Conflict => Err(AppendError::Conflict { log_id: log_id.ok_or(Malformed("conflict without a log ID"))?, hint: None }),
+        Conflict => Err(AppendError::Conflict {
+            log_id: log_id.ok_or(Malformed("conflict without a log ID"))?,
+            hint: None,
+        }),
         HigherVote => Err(AppendError::HigherVote(wire::to_vote(response.vote.as_ref())?)),
     })
 }
@@ -165,7 +175,13 @@ impl RaftNetworkV2<Config> for Connection {
         let response = response.map_err(|status| failed(&status))?.into_inner();
         // A unary response omits a log ID that the request implies.
         let log_id = match response.result() {
-            Success => rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id).as_ref().map(wire::log_id),
+            Success => rpc
+                .entries
+                .last()
+                .map(|entry| entry.log_id)
+                .or(rpc.prev_log_id)
+                .as_ref()
+                .map(wire::log_id),
             Conflict => rpc.prev_log_id.as_ref().map(wire::log_id),
             Partial | HigherVote => response.log_id,
         };
@@ -176,19 +192,27 @@ impl RaftNetworkV2<Config> for Connection {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Config>, RPCError<Config>>>, RPCError<Config>>>
+    ) -> BoxFuture<
+        's,
+        Result<BoxStream<'s, Result<AppendResult<Config>, RPCError<Config>>>, RPCError<Config>>,
+    >
     where
         S: Stream<Item = AppendEntriesRequest<Config>> + OptionalSend + Unpin + 'static,
     {
         if !self.pipelined {
-            // openraft sends no other heartbeat while it waits for this one, so a lost connection must end the wait.
+            // openraft sends no other heartbeat while it waits for this one, so a lost connection
+            // must end the wait.
             let deadline = option.hard_ttl();
-            let beats = futures::stream::unfold((self, input), move |(connection, mut input)| async move {
-                let append = input.next().await?;
-                let response = tokio::time::timeout(deadline, connection.heartbeat(&append)).await;
-                let response = response.unwrap_or_else(|elapsed| Err(RPCError::Network(NetworkError::new(&elapsed))));
-                Some((response, (connection, input)))
-            });
+            let beats =
+                futures::stream::unfold((self, input), move |(connection, mut input)| async move {
+                    let append = input.next().await?;
+                    let response =
+                        tokio::time::timeout(deadline, connection.heartbeat(&append)).await;
+                    let response = response.unwrap_or_else(|elapsed| {
+                        Err(RPCError::Network(NetworkError::new(&elapsed)))
+                    });
+                    Some((response, (connection, input)))
+                });
             return Box::pin(async move {
                 let beats: BoxStream<'s, _> = Box::pin(beats);
                 Ok(beats)
@@ -197,8 +221,10 @@ impl RaftNetworkV2<Config> for Connection {
         Box::pin(async move {
             self.refresh_url();
             let is_cut_off = self.network.cut_off.clone();
-            let tell =
-                move |message: pb::AppendRequest| pb::AppendRequest { cut_off: is_cut_off.load(Ordering::Relaxed), ..message };
+            let tell = move |message: pb::AppendRequest| pb::AppendRequest {
+                cut_off: is_cut_off.load(Ordering::Relaxed),
+                ..message
+            };
             let requests = input.map(messages(self.network.cluster())).map(tell);
             let opened = self.appends.stream(&self.network, self.target, &self.url, requests).await;
             let answers = opened.map_err(|error| {
@@ -214,11 +240,19 @@ impl RaftNetworkV2<Config> for Connection {
         })
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<Config>, option: RPCOption) -> Result<VoteResponse<Config>, RPCError<Config>> {
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<Config>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<Config>, RPCError<Config>> {
         self.ask_vote(rpc, &option, false).await
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest<Config>, option: RPCOption) -> Result<VoteResponse<Config>, RPCError<Config>> {
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<Config>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<Config>, RPCError<Config>> {
         self.ask_vote(rpc, &option, true).await
     }
 
@@ -232,7 +266,9 @@ impl RaftNetworkV2<Config> for Connection {
         let sent = self.network.metrics.snapshots.send(self.target);
         let state = self.network.state.clone();
         let outgoing = crate::blocking::run(move || Outgoing::new(&state, Some(&vote))).await;
-        let failed = |error: &dyn std::fmt::Display| StreamingError::Network(NetworkError::from_string(error));
+        let failed = |error: &dyn std::fmt::Display| {
+            StreamingError::Network(NetworkError::from_string(error))
+        };
         let outgoing = outgoing.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
         let sending = self.client().snapshot(parts(outgoing));
         let answer = tokio::select! {
@@ -240,8 +276,9 @@ impl RaftNetworkV2<Config> for Connection {
             answer = sending => answer,
         };
         if answer.as_ref().is_err_and(|status| status.code() == Code::DataLoss) {
-            // The follower reports a corrupt snapshot, so verify the local state. If the local state is corrupt, another member
-            // must take over as leader, or this member would resend the snapshot forever.
+            // The follower reports a corrupt snapshot, so verify the local state. If the local
+            // state is corrupt, another member must take over as leader, or this member would
+            // resend the snapshot forever.
             let state = self.network.state.clone();
             drop(crate::blocking::run(move || state.examine()).await);
         }
@@ -251,7 +288,9 @@ impl RaftNetworkV2<Config> for Connection {
         })?;
         sent.done();
         let vote = wire::to_vote(answer.into_inner().vote.as_ref());
-        Ok(SnapshotResponse { vote: vote.map_err(|error| StreamingError::Network(NetworkError::new(&error)))? })
+        Ok(SnapshotResponse {
+            vote: vote.map_err(|error| StreamingError::Network(NetworkError::new(&error)))?,
+        })
     }
 
     async fn transfer_leader(
@@ -288,7 +327,10 @@ fn parts(outgoing: Outgoing) -> impl Stream<Item = pb::SnapshotChunk> + Send + '
 }
 
 impl Connection {
-    async fn heartbeat(&mut self, append: &AppendEntriesRequest<Config>) -> Result<AppendResult<Config>, RPCError<Config>> {
+    async fn heartbeat(
+        &mut self,
+        append: &AppendEntriesRequest<Config>,
+    ) -> Result<AppendResult<Config>, RPCError<Config>> {
         fail_points::pass(FailPoint::BeforeSave).await;
         let now = Instant::now();
         if is_late(self.beat.replace(now), now, self.network.interval) {
@@ -325,7 +367,8 @@ impl Connection {
         if answer.is_ok() {
             self.network.has_voted(self.target);
         }
-        if answer.as_ref().is_err_and(|status| status.message() == Error::MemberRemoved.to_string()) {
+        if answer.as_ref().is_err_and(|status| status.message() == Error::MemberRemoved.to_string())
+        {
             self.network.removed.cancel();
         }
         let answer = answer.map_err(|status| failed(&status))?.into_inner();
@@ -346,7 +389,9 @@ mod tests {
     fn a_heartbeat_is_late_after_two_intervals() {
         let begin = Instant::now();
         let interval = Duration::from_millis(50);
-        let late = |milliseconds| is_late(Some(begin), begin + Duration::from_millis(milliseconds), interval);
+        let late = |milliseconds| {
+            is_late(Some(begin), begin + Duration::from_millis(milliseconds), interval)
+        };
         assert_eq!([50, 100, 101].map(late), [false, false, true]);
         assert!(!is_late(None, begin, interval), "a leader's first heartbeat is never late");
     }
@@ -357,7 +402,10 @@ mod tests {
         let append = |previous, entries: &[u64]| AppendEntriesRequest {
             vote: Vote::new_committed(1, 1),
             prev_log_id: Some(log_id(previous)),
-            entries: entries.iter().map(|index| Entry { log_id: log_id(*index), payload: EntryPayload::Blank }).collect(),
+            entries: entries
+                .iter()
+                .map(|index| Entry { log_id: log_id(*index), payload: EntryPayload::Blank })
+                .collect(),
             leader_commit: None,
         };
         let mut message = messages(7);

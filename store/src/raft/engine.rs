@@ -1,4 +1,5 @@
-//! The interface through which `service` drives consensus: commands (here and in `change`) and queries (in `status`).
+//! The interface through which `service` drives consensus: commands (here and in `change`) and
+//! queries (in `status`).
 //!
 //! openraft's handle, metrics and errors are private to `raft`, which the compiler enforces.
 
@@ -23,7 +24,8 @@ use super::types::{Batch, LeaderId, Peer, Raft};
 use crate::error::Error;
 use crate::{Options, StartError};
 
-/// A handle to a member's running Raft instance, shared by clones. After Raft stops, pending calls fail with [`Error::Stopped`].
+/// A handle to a member's running Raft instance, shared by clones. After Raft stops, pending calls
+/// fail with [`Error::Stopped`].
 #[derive(Clone)]
 pub struct Engine {
     member: u64,
@@ -40,13 +42,16 @@ impl Engine {
         machine: Machine,
     ) -> Result<Self, StartError> {
         let config = Arc::new(config(options).map_err(StartError::Options)?);
-        Ok(Self { member, raft: Raft::new(member, config, network, log, machine).await.map_err(failed)? })
+        Ok(Self {
+            member,
+            raft: Raft::new(member, config, network, log, machine).await.map_err(failed)?,
+        })
     }
 
     /// Bootstraps a cluster with `members`, unless it is already initialized.
     pub async fn begin(&self, members: BTreeMap<u64, Peer>) -> Result<(), StartError> {
-        // All members initialize with the same membership. Initialization fails harmlessly if a peer has already contacted this
-        // member.
+        // All members initialize with the same membership. Initialization fails harmlessly if a
+        // peer has already contacted this member.
         if !self.raft.is_initialized().await.map_err(failed)?
             && let Err(error) = self.raft.initialize(members).await
         {
@@ -70,13 +75,14 @@ impl Engine {
         self.raft.trigger().heartbeat().await.map_err(|_| Error::Stopped)
     }
 
-    /// Transfers leadership to another voter. Does not wait for the result, and cannot be cancelled.
+    /// Transfers leadership to another voter. Does not wait for the result, and cannot be
+    /// cancelled.
     pub async fn transfer(&self, next: u64) -> Result<(), Error> {
         self.raft.trigger().transfer_leader(next).await.map_err(|_| Error::Stopped)
     }
 
-    /// Proposes a batch, provided that this member is still `leader`. `Ok(false)` means that the batch is definitely not in the
-    /// log; after an error, the outcome is unknown.
+    /// Proposes a batch, provided that this member is still `leader`. `Ok(false)` means that the
+    /// batch is definitely not in the log; after an error, the outcome is unknown.
     pub async fn propose(&self, leader: LeaderId, batch: Bytes) -> Result<bool, Error> {
         let (responder, result) = ProgressResponder::complete_only();
         let write = self.raft.write(Batch(batch)).with_leader(leader).responder(responder);
@@ -103,16 +109,17 @@ fn config(options: &Options) -> Result<openraft::Config, String> {
     let milliseconds = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = openraft::Config {
         cluster_name: "kontiki".to_owned(),
-        // Serves as the timeout for a heartbeat response. The round trip may exceed the actual heartbeat interval, which
-        // `service::run` controls.
+        // Serves as the timeout for a heartbeat response. The round trip may exceed the actual
+        // heartbeat interval, which `service::run` controls.
         heartbeat_interval: milliseconds(options.election.0 * 9 / 10),
         election_timeout_min: milliseconds(options.election.0),
         election_timeout_max: milliseconds(options.election.1),
         enable_pre_vote: Some(options.pre_vote),
         // A restarted leader would campaign without a pre-vote, and so depose its successor.
         enable_leader_restore: Some(false),
-        // If a follower's disk loses acknowledged entries, resend them, as a new leader would. Otherwise this leader would keep
-        // counting the entries as replicated and forever send appends that conflict with the follower's log.
+        // If a follower's disk loses acknowledged entries, resend them, as a new leader would.
+        // Otherwise this leader would keep counting the entries as replicated and forever send
+        // appends that conflict with the follower's log.
         allow_log_reversion: Some(true),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(options.flush_entries),
         max_in_snapshot_log_to_keep: options.keep_entries,

@@ -12,7 +12,9 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::snapshot::SnapshotHandle;
-use super::types::{Config, LeaderId, LogId, Snapshot, SnapshotMeta, StoredMembership, payload_bytes};
+use super::types::{
+    Config, LeaderId, LogId, Snapshot, SnapshotMeta, StoredMembership, payload_bytes,
+};
 use crate::backup::WalMirror;
 use crate::fail_points::{self, FailPoint};
 use crate::fault::{self, InjectedBug};
@@ -51,7 +53,12 @@ pub struct Machine {
 impl Machine {
     /// Creates a state machine over `state`. `pace` throttles physical compaction.
     #[must_use]
-    pub fn new(state: Arc<State>, waiters: Arc<Waiters>, metrics: Arc<Metrics>, pace: Pace) -> Self {
+    pub fn new(
+        state: Arc<State>,
+        waiters: Arc<Waiters>,
+        metrics: Arc<Metrics>,
+        pace: Pace,
+    ) -> Self {
         let flushed = Arc::default();
         let transcript = Arc::default();
         let written = Arc::default();
@@ -66,7 +73,8 @@ impl Machine {
         self
     }
 
-    /// Writes to the WAL mirror. On failure, the mirror is removed and the member continues without it.
+    /// Writes to the WAL mirror. On failure, the mirror is removed and the member continues without
+    /// it.
     fn note(&self, write: impl FnOnce(&mut WalMirror) -> Result<(), IoError>) {
         let mut transcript = self.wal_mirror.lock();
         if let Some(Err(error)) = transcript.as_mut().map(write) {
@@ -79,14 +87,18 @@ impl Machine {
     fn sync_wal_mirror(&self) {
         let _turn = self.syncing.lock();
         let unsynced = self.wal_mirror.lock().as_mut().map(WalMirror::unsynced);
-        let synced = unsynced.and_then(Result::transpose).map(|file| file.and_then(|file| file.sync_all()));
+        let synced =
+            unsynced.and_then(Result::transpose).map(|file| file.and_then(|file| file.sync_all()));
         self.note(|_| synced.unwrap_or(Ok(())));
     }
 
-    /// Syncs the WAL mirror after writes, until the member stops. The first write after an idle period is synced immediately:
-    /// etcd's robustness suite reads the mirror right after its last response, on a file system that exposes only synced data.
+    /// Syncs the WAL mirror after writes, until the member stops. The first write after an idle
+    /// period is synced immediately: etcd's robustness suite reads the mirror right after its last
+    /// response, on a file system that exposes only synced data.
     pub async fn keep_transcript(self, stop: CancellationToken) {
-        while self.wal_mirror.lock().is_some() && stop.run_until_cancelled(self.written.notified()).await.is_some() {
+        while self.wal_mirror.lock().is_some()
+            && stop.run_until_cancelled(self.written.notified()).await.is_some()
+        {
             let this = self.clone();
             drop(crate::blocking::run(move || this.sync_wal_mirror()).await);
             stop.run_until_cancelled(tokio::time::sleep(SYNC_PERIOD)).await;
@@ -136,13 +148,15 @@ impl RaftStateMachine<Config> for Machine {
             }
             fail_points::pass(FailPoint::BeforeApply).await;
             let begin = Instant::now();
-            // Every write waits for its entry to be applied, and most applies cost less than two thread switches. Small batches
-            // are therefore applied inline, and `State::apply` handles any blocking disk access itself.
+            // Every write waits for its entry to be applied, and most applies cost less than two
+            // thread switches. Small batches are therefore applied inline, and `State::apply`
+            // handles any blocking disk access itself.
             let bytes = entries.iter().map(payload_bytes).sum::<usize>();
             self.note(|transcript| transcript.add(&entries));
             self.written.notify_one();
             let apply = || self.state.apply(entries);
-            let applied = if bytes > IN_PLACE_BYTES_MAX { crate::blocking::here(apply) } else { apply() };
+            let applied =
+                if bytes > IN_PLACE_BYTES_MAX { crate::blocking::here(apply) } else { apply() };
             let (decided, compacted) = applied.map_err(IoError::other)?;
             let taken = begin.elapsed();
             self.metrics.apply.observe(taken.as_secs_f64());
@@ -168,7 +182,11 @@ impl RaftStateMachine<Config> for Machine {
         self.clone()
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotHandle) -> Result<(), IoError> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotHandle,
+    ) -> Result<(), IoError> {
         let state = self.state.clone();
         let _applying = Counted::new(&self.metrics.snapshots.applying);
         // The snapshot is complete, so proposals sent from here on are committed after it.
@@ -187,7 +205,10 @@ impl RaftStateMachine<Config> for Machine {
             SnapshotHandle::Received(directory) => {
                 fail_points::pass(FailPoint::BeforeApplySnapshot).await;
                 fail_points::pass(FailPoint::BeforeOpenSnapshot).await;
-                tracing::info!(path = %directory.path().display(), "Recovering from snapshot backend");
+                tracing::info!(
+                    path = %directory.path().display(),
+                    "Recovering from snapshot backend",
+                );
                 blocking(move || state.install(directory.path())).await?;
                 fail_points::pass(FailPoint::AfterApplySnapshot).await;
                 tracing::info!("applied snapshot");
@@ -212,12 +233,16 @@ impl RaftStateMachine<Config> for Machine {
 impl RaftSnapshotBuilder<Config> for Machine {
     type SnapshotData = SnapshotHandle;
 
-    /// Flushes the state instead of copying it, so that the log can be purged up to this point. Files are copied only when a
-    /// follower needs a snapshot.
+    /// Flushes the state instead of copying it, so that the log can be purged up to this point.
+    /// Files are copied only when a follower needs a snapshot.
     async fn build_snapshot(&mut self) -> Result<Snapshot, IoError> {
         let this = self.clone();
         let flush = move || {
-            let flushed = if fault::makes(InjectedBug::PurgeUnflushed) { Ok(this.state.applied()) } else { this.state.flush() };
+            let flushed = if fault::makes(InjectedBug::PurgeUnflushed) {
+                Ok(this.state.applied())
+            } else {
+                this.state.flush()
+            };
             // The mirror must be durable before the log is purged.
             this.sync_wal_mirror();
             flushed
@@ -243,22 +268,31 @@ mod tests {
     use crate::state::rocks::Budget;
     use crate::state::store::Identity;
 
-    /// The paused clock does not advance while a task is runnable, so a delayed sync would fail the test.
+    /// The paused clock does not advance while a task is runnable, so a delayed sync would fail the
+    /// test.
     #[tokio::test(start_paused = true)]
     async fn wal_mirror_is_synced_immediately_after_idle_period() {
         let directory = tempfile::tempdir().unwrap();
         let identity = Identity { cluster_id: 1, member_id: 1 };
         let budget = Arc::new(Budget::new(8 << 20));
-        let state = State::open(&directory.path().join("state"), identity, budget, Arc::default()).unwrap();
+        let state =
+            State::open(&directory.path().join("state"), identity, budget, Arc::default()).unwrap();
         let transcript = WalMirror::open(directory.path(), identity, true, 1).unwrap();
         let (waiters, _queue) = Waiters::new(1);
-        let machine = Machine::new(Arc::new(state), Arc::new(waiters), Arc::default(), Pace::default());
+        let machine =
+            Machine::new(Arc::new(state), Arc::new(waiters), Arc::default(), Pace::default());
         let mut machine = machine.writing(transcript);
         let keeper = tokio::spawn(machine.clone().keep_transcript(CancellationToken::new()));
-        let operation = wire_pb::proposal::Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() });
-        let batch = wire_pb::Batch { proposals: vec![wire_pb::Proposal { operation: Some(operation), ..Default::default() }] };
+        let operation = wire_pb::proposal::Operation::Put(pb::PutRequest {
+            key: "a".into(),
+            ..Default::default()
+        });
+        let batch = wire_pb::Batch {
+            proposals: vec![wire_pb::Proposal { operation: Some(operation), ..Default::default() }],
+        };
         let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index: 1 };
-        let entry = Entry { log_id, payload: EntryPayload::Normal(Batch(batch.encode_to_vec().into())) };
+        let entry =
+            Entry { log_id, payload: EntryPayload::Normal(Batch(batch.encode_to_vec().into())) };
         machine.apply(futures::stream::iter([Ok((entry, None))])).await.unwrap();
         for _ in 0..100 {
             tokio::task::yield_now().await;

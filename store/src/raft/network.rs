@@ -1,4 +1,5 @@
-//! The peer transport: dedicated connections, with mutual TLS if it is configured. Heartbeats use separate connections.
+//! The peer transport: dedicated connections, with mutual TLS if it is configured. Heartbeats use
+//! separate connections.
 
 use std::collections::BTreeMap;
 use std::io::Error as IoError;
@@ -28,8 +29,9 @@ struct Known {
     counters: PeerCounters,
 }
 
-/// Number of consecutive vote requests without a response after which a shared client reconnects. Greater than 1, because the
-/// first request may time out during the handshake on a high-latency link.
+/// Number of consecutive vote requests without a response after which a shared client reconnects.
+/// Greater than 1, because the first request may time out during the handshake on a high-latency
+/// link.
 const UNANSWERED_MAX: u32 = 2;
 
 /// A gRPC client that callers share.
@@ -81,18 +83,32 @@ impl Network {
         let offers = Offers::default();
         let foreign = Arc::default();
         let cut_off = Arc::default();
-        Self { connector, state, members, metrics, clients, idle, offers, foreign, cut_off, removed, interval }
+        Self {
+            connector,
+            state,
+            members,
+            metrics,
+            clients,
+            idle,
+            offers,
+            foreign,
+            cut_off,
+            removed,
+            interval,
+        }
     }
 
-    /// Sets the flag in outgoing appends that marks this leader as having lost its quorum, so that the followers it still reaches
-    /// do not treat it as healthy.
+    /// Sets the flag in outgoing appends that marks this leader as having lost its quorum, so that
+    /// the followers it still reaches do not treat it as healthy.
     pub fn set_cut_off(&self, is_cut_off: bool) {
         self.cut_off.store(is_cut_off, Ordering::Relaxed);
     }
 
     /// Updates the peers and their URLs from a membership.
     pub fn learn(&self, membership: &Membership) {
-        let known = |(id, peer): (&u64, &Peer)| (*id, Known { url: peer.url().to_owned(), counters: self.metrics.peers.of(*id) });
+        let known = |(id, peer): (&u64, &Peer)| {
+            (*id, Known { url: peer.url().to_owned(), counters: self.metrics.peers.of(*id) })
+        };
         let others = membership.nodes().filter(|(id, _)| **id != self.state.member_id());
         let members: BTreeMap<u64, Known> = others.map(known).collect();
         self.clients.lock().retain(|id, _| members.contains_key(id));
@@ -111,8 +127,8 @@ impl Network {
         self.members.lock().get(&member).map(|known| known.counters.clone())
     }
 
-    /// Whether `member` is a known peer, or this member has just joined and has no peers yet. Keeps arbitrary IDs from exhausting
-    /// memory.
+    /// Whether `member` is a known peer, or this member has just joined and has no peers yet. Keeps
+    /// arbitrary IDs from exhausting memory.
     #[must_use]
     pub(super) fn may_know(&self, member: u64) -> bool {
         let members = self.members.lock();
@@ -124,8 +140,9 @@ impl Network {
         self.state.cluster_id()
     }
 
-    /// Whether a caller belongs to another cluster that was misconfigured with this member's address. Such a caller must be
-    /// rejected, or its leader would overwrite this member's log. Cluster ID 0, which older members send, is accepted.
+    /// Whether a caller belongs to another cluster that was misconfigured with this member's
+    /// address. Such a caller must be rejected, or its leader would overwrite this member's log.
+    /// Cluster ID 0, which older members send, is accepted.
     pub(super) fn is_foreign(&self, cluster: u64) -> bool {
         let is_foreign = cluster != 0 && cluster != self.cluster();
         if is_foreign && self.foreign.swap(cluster, Ordering::Relaxed) != cluster {
@@ -157,8 +174,14 @@ impl Network {
         self.connector.connect(url).await
     }
 
-    /// Sends a unary request over the framed protocol, using a reverse connection if the peer cannot be dialed.
-    pub async fn ask(&self, member: u64, url: &str, question: Question) -> Result<Answer, Unanswered> {
+    /// Sends a unary request over the framed protocol, using a reverse connection if the peer
+    /// cannot be dialed.
+    pub async fn ask(
+        &self,
+        member: u64,
+        url: &str,
+        question: Question,
+    ) -> Result<Answer, Unanswered> {
         match self.offers.ask(member, &question).await {
             Some(answer) => answer,
             None => self.ask_by_call(member, url, question).await,
@@ -166,7 +189,12 @@ impl Network {
     }
 
     /// Like `ask`, but never uses a reverse connection.
-    pub async fn ask_by_call(&self, member: u64, url: &str, question: Question) -> Result<Answer, Unanswered> {
+    pub async fn ask_by_call(
+        &self,
+        member: u64,
+        url: &str,
+        question: Question,
+    ) -> Result<Answer, Unanswered> {
         unary::ask(self, &self.idle, member, url, question).await
     }
 
@@ -187,12 +215,15 @@ impl Network {
             return shared.client.clone();
         }
         let client = self.client(member, url);
-        clients.insert(member, Shared { url: url.to_owned(), client: client.clone(), tls, unanswered: 0 });
+        clients.insert(
+            member,
+            Shared { url: url.to_owned(), client: client.clone(), tls, unanswered: 0 },
+        );
         client
     }
 
-    /// The shared client, for a vote request. Votes time out before a lost connection is detected, so the client is replaced
-    /// after `UNANSWERED_MAX` requests without a response.
+    /// The shared client, for a vote request. Votes time out before a lost connection is detected,
+    /// so the client is replaced after `UNANSWERED_MAX` requests without a response.
     pub(super) fn voting_client(&self, member: u64, url: &str) -> PeerClient<Line> {
         let mut clients = self.clients.lock();
         if clients.get(&member).is_some_and(|shared| shared.unanswered >= UNANSWERED_MAX) {

@@ -1,6 +1,8 @@
-//! openraft's async runtime: tokio, except that a future can extend the timeout that openraft sets for it.
+//! openraft's async runtime: tokio, except that a future can extend the timeout that openraft sets
+//! for it.
 //!
-//! The store itself extends no timeout. These items are part of the crate's released API, as is their use in [`super::types`].
+//! The store itself extends no timeout. These items are part of the crate's released API, as is
+//! their use in [`super::types`].
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -47,7 +49,9 @@ impl<T: Future> Future for ExtendableTimeout<T> {
         }
         match found {
             Poll::Ready(value) => Poll::Ready(Ok(value)),
-            Poll::Pending => self.deadline.as_mut().poll(context).map(|over| over.map(|never| match never {})),
+            Poll::Pending => {
+                self.deadline.as_mut().poll(context).map(|over| over.map(|never| match never {}))
+            }
         }
     }
 }
@@ -62,7 +66,8 @@ impl AsyncRuntime for Runtime {
     type Sleep = <Tokio as AsyncRuntime>::Sleep;
     type Instant = <Tokio as AsyncRuntime>::Instant;
     type TimeoutError = Elapsed;
-    type Timeout<R, T: Future<Output = R> + OptionalSend> = Either<tokio::time::Timeout<T>, ExtendableTimeout<T>>;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> =
+        Either<tokio::time::Timeout<T>, ExtendableTimeout<T>>;
     type ThreadLocalRng = <Tokio as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <Tokio as AsyncRuntime>::Mpsc;
     type Watch = <Tokio as AsyncRuntime>::Watch;
@@ -85,13 +90,19 @@ impl AsyncRuntime for Runtime {
         Tokio::sleep_until(deadline)
     }
 
-    fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(
+        duration: Duration,
+        future: F,
+    ) -> Self::Timeout<R, F> {
         let deadline = Box::pin(tokio::time::timeout(duration, pending()));
         Either::Right(ExtendableTimeout { future: Box::pin(future), deadline })
     }
 
     /// Absolute deadlines are used frequently and cannot be extended.
-    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+        deadline: Self::Instant,
+        future: F,
+    ) -> Self::Timeout<R, F> {
         Either::Left(Tokio::timeout_at(deadline, future))
     }
 
@@ -122,7 +133,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn future_can_extend_its_timeout() {
         let second = Duration::from_secs(1);
-        for (wanted, comes) in [(None, false), (Some(second * 2), true), (Some(second / 2), false)] {
+        for (wanted, comes) in [(None, false), (Some(second * 2), true), (Some(second / 2), false)]
+        {
             let answer = async {
                 wanted.into_iter().for_each(wait);
                 tokio::time::sleep(second).await;

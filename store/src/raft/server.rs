@@ -1,4 +1,5 @@
-//! The gRPC service for peers. Frequent messages, such as streamed appends and proposals, use the `framed` protocol instead.
+//! The gRPC service for peers. Frequent messages, such as streamed appends and proposals, use the
+//! `framed` protocol instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,8 @@ use crate::state::rocks::Budget;
 /// How long a removed member keeps responding, as in etcd.
 const LAST_ANSWERS: Duration = Duration::from_millis(100);
 
-/// The status code returned to a joining member that is too old for the cluster. No other response uses it.
+/// The status code returned to a joining member that is too old for the cluster. No other response
+/// uses it.
 pub const TOO_OLD: tonic::Code = tonic::Code::Aborted;
 
 /// Handles gRPC requests from other members.
@@ -52,7 +54,9 @@ fn stopped(error: impl std::fmt::Display) -> Status {
 }
 
 /// Converts a leader's append from protobuf.
-pub(super) fn to_append(request: pb::AppendRequest) -> Result<AppendEntriesRequest<Config>, Malformed> {
+pub(super) fn to_append(
+    request: pb::AppendRequest,
+) -> Result<AppendEntriesRequest<Config>, Malformed> {
     Ok(AppendEntriesRequest {
         vote: wire::to_vote(request.vote.as_ref())?,
         prev_log_id: request.previous.as_ref().map(wire::to_log_id),
@@ -63,7 +67,10 @@ pub(super) fn to_append(request: pb::AppendRequest) -> Result<AppendEntriesReque
 
 #[tonic::async_trait]
 impl PeerApi for PeerService {
-    async fn append_once(&self, request: Request<pb::AppendRequest>) -> Result<Response<pb::AppendResponse>, Status> {
+    async fn append_once(
+        &self,
+        request: Request<pb::AppendRequest>,
+    ) -> Result<Response<pb::AppendResponse>, Status> {
         use pb::append_response::Result::{Conflict, HigherVote, Success};
         let request = request.into_inner();
         let is_cut_off = request.cut_off;
@@ -76,10 +83,17 @@ impl PeerApi for PeerService {
             Err(AppendError::Conflict { .. }) => (Conflict, None),
             Err(AppendError::HigherVote(vote)) => (HigherVote, Some(vote)),
         };
-        Ok(Response::new(pb::AppendResponse { result: result as i32, log_id: None, vote: vote.as_ref().map(wire::vote) }))
+        Ok(Response::new(pb::AppendResponse {
+            result: result as i32,
+            log_id: None,
+            vote: vote.as_ref().map(wire::vote),
+        }))
     }
 
-    async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
+    async fn vote(
+        &self,
+        request: Request<pb::VoteRequest>,
+    ) -> Result<Response<pb::VoteResponse>, Status> {
         let request = request.into_inner();
         // Notify a removed member of its removal, or it would campaign forever.
         if request.vote.as_ref().is_some_and(|vote| self.core.state.is_removed(vote.candidate)) {
@@ -88,11 +102,16 @@ impl PeerApi for PeerService {
         let last_log_id = request.last_log_id.as_ref().map(wire::to_log_id);
         let mut sent_request = VoteRequest::new(wire::to_vote(request.vote.as_ref())?, last_log_id);
         if request.leadership_transfer {
-            // The peer protocol does not name the leader that began the transfer, so it overrides the lease of whichever leader
-            // this member follows. That is safe, because no read relies on a leader's lease.
+            // The peer protocol does not name the leader that began the transfer, so it overrides
+            // the lease of whichever leader this member follows. That is safe, because no read
+            // relies on a leader's lease.
             sent_request.leadership_transfer_from = Some(self.core.raft()?.vote().await?);
         }
-        let answer = if request.pre_vote { self.raft.pre_vote(sent_request).await } else { self.raft.vote(sent_request).await };
+        let answer = if request.pre_vote {
+            self.raft.pre_vote(sent_request).await
+        } else {
+            self.raft.vote(sent_request).await
+        };
         let answer = answer.map_err(stopped)?;
         Ok(Response::new(pb::VoteResponse {
             vote: Some(wire::vote(&answer.vote)),
@@ -101,8 +120,12 @@ impl PeerApi for PeerService {
         }))
     }
 
-    async fn snapshot(&self, request: Request<Streaming<pb::SnapshotChunk>>) -> Result<Response<pb::SnapshotResponse>, Status> {
-        let member = request.metadata().get(MEMBER).and_then(|member| member.to_str().ok()?.parse().ok());
+    async fn snapshot(
+        &self,
+        request: Request<Streaming<pb::SnapshotChunk>>,
+    ) -> Result<Response<pb::SnapshotResponse>, Status> {
+        let member =
+            request.metadata().get(MEMBER).and_then(|member| member.to_str().ok()?.parse().ok());
         let known = member.filter(|member| self.core.network.may_know(*member));
         let metrics = &self.core.metrics.snapshots;
         let receiving = known.map(|member| metrics.receive(member));
@@ -113,9 +136,13 @@ impl PeerApi for PeerService {
                 self.core.state.failed().cancel();
             }
             tracing::warn!(?error, "rejected a snapshot");
-            Status::new(if error.is_damage() { tonic::Code::DataLoss } else { tonic::Code::Internal }, error.to_string())
+            Status::new(
+                if error.is_damage() { tonic::Code::DataLoss } else { tonic::Code::Internal },
+                error.to_string(),
+            )
         };
-        let mut incoming = Incoming::new(&self.core.state, self.budget.clone(), metrics.clone()).map_err(failed)?;
+        let mut incoming = Incoming::new(&self.core.state, self.budget.clone(), metrics.clone())
+            .map_err(failed)?;
         while let Some(part) = parts.message().await? {
             let stored = crate::blocking::run(move || incoming.part(part).map(|()| incoming)).await;
             incoming = stored.map_err(stopped)?.map_err(failed)?;
@@ -124,7 +151,11 @@ impl PeerApi for PeerService {
         let (vote, meta, snapshot) = finished.map_err(stopped)?.map_err(failed)?;
         tracing::info!(last = ?meta.last_log_id, "received a snapshot");
         receiving.into_iter().for_each(Transfer::done);
-        let answer = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await.map_err(stopped)?;
+        let answer = self
+            .raft
+            .install_full_snapshot(vote, Snapshot { meta, snapshot })
+            .await
+            .map_err(stopped)?;
         Ok(Response::new(pb::SnapshotResponse { vote: Some(wire::vote(&answer.vote)) }))
     }
 
@@ -141,43 +172,71 @@ impl PeerApi for PeerService {
         Ok(Response::new(pb::TransferLeaderResponse { refused }))
     }
 
-    async fn lease_time(&self, request: Request<pb::LeaseTimeRequest>) -> Result<Response<pb::LeaseTimeResponse>, Status> {
+    async fn lease_time(
+        &self,
+        request: Request<pb::LeaseTimeRequest>,
+    ) -> Result<Response<pb::LeaseTimeResponse>, Status> {
         let request = request.into_inner();
         Ok(Response::new(self.core.lease_time_as_leader(request).await?))
     }
 
-    async fn members(&self, request: Request<pb::MembersRequest>) -> Result<Response<pb::MembersResponse>, Status> {
-        // Catch up first: a new member calls this RPC right after it was added, possibly through another member.
+    async fn members(
+        &self,
+        request: Request<pb::MembersRequest>,
+    ) -> Result<Response<pb::MembersResponse>, Status> {
+        // Catch up first: a new member calls this RPC right after it was added, possibly through
+        // another member.
         crate::service::read_index::wait(&self.core).await?;
-        // The server checks the version, so that joining builds that predate log versions are rejected too.
-        let joining = Versions::new(self.core.state.versions().cluster, LogVersion::of(request.into_inner().log_version));
+        // The server checks the version, so that joining builds that predate log versions are
+        // rejected too.
+        let joining = Versions::new(
+            self.core.state.versions().cluster,
+            LogVersion::of(request.into_inner().log_version),
+        );
         joining.map_err(|why| Status::new(TOO_OLD, why.to_string()))?;
         let (_, membership) = self.core.state.applied();
-        let members = membership.membership().nodes().map(|(id, peer)| wire::member(*id, peer)).collect();
+        let members =
+            membership.membership().nodes().map(|(id, peer)| wire::member(*id, peer)).collect();
         Ok(Response::new(pb::MembersResponse { cluster_id: self.core.cluster_id, members }))
     }
 
-    async fn started(&self, request: Request<pb::StartedRequest>) -> Result<Response<pb::StartedResponse>, Status> {
+    async fn started(
+        &self,
+        request: Request<pb::StartedRequest>,
+    ) -> Result<Response<pb::StartedResponse>, Status> {
         let pb::StartedRequest { member, peer_urls } = request.into_inner();
         let (_, membership) = self.core.state.applied();
         let is_there = |peer: &Peer| peer.urls.iter().any(|url| peer_urls.contains(url));
-        let mut named = membership.membership().nodes().filter(|(_, peer)| is_there(peer)).map(|(id, _)| *id).chain([member]);
+        let mut named = membership
+            .membership()
+            .nodes()
+            .filter(|(_, peer)| is_there(peer))
+            .map(|(id, _)| *id)
+            .chain([member]);
         let known = named.find(|member| self.core.state.attributes(*member).is_some());
-        Ok(Response::new(pb::StartedResponse { started: known.is_some(), member: known.unwrap_or_default() }))
+        Ok(Response::new(pb::StartedResponse {
+            started: known.is_some(),
+            member: known.unwrap_or_default(),
+        }))
     }
 
     async fn change_membership(
         &self,
         request: Request<pb::ChangeMembershipRequest>,
     ) -> Result<Response<pb::ChangeMembershipResponse>, Status> {
-        let index = crate::service::membership::change_as_leader(&self.core, request.into_inner()).await?;
+        let index =
+            crate::service::membership::change_as_leader(&self.core, request.into_inner()).await?;
         Ok(Response::new(pb::ChangeMembershipResponse { index }))
     }
 
-    async fn removed(&self, request: Request<pb::RemovedRequest>) -> Result<Response<pb::RemovedResponse>, Status> {
+    async fn removed(
+        &self,
+        request: Request<pb::RemovedRequest>,
+    ) -> Result<Response<pb::RemovedResponse>, Status> {
         if request.into_inner().member == self.core.member_id {
             let removed = self.core.removed.clone();
-            // Delay the shutdown: a client that requested the removal through this member is still waiting for its response.
+            // Delay the shutdown: a client that requested the removal through this member is still
+            // waiting for its response.
             tokio::spawn(async move {
                 tokio::time::sleep(LAST_ANSWERS).await;
                 removed.cancel();
@@ -186,11 +245,21 @@ impl PeerApi for PeerService {
         Ok(Response::new(pb::RemovedResponse {}))
     }
 
-    async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
-        Ok(Response::new(crate::service::corruption::hash(&self.core, request.into_inner().revision).await?))
+    async fn hash(
+        &self,
+        request: Request<pb::HashRequest>,
+    ) -> Result<Response<pb::HashResponse>, Status> {
+        Ok(Response::new(
+            crate::service::corruption::hash(&self.core, request.into_inner().revision).await?,
+        ))
     }
 
-    async fn log_version(&self, _request: Request<pb::LogVersionRequest>) -> Result<Response<pb::LogVersionResponse>, Status> {
-        Ok(Response::new(pb::LogVersionResponse { version: self.core.options.log_version.number() }))
+    async fn log_version(
+        &self,
+        _request: Request<pb::LogVersionRequest>,
+    ) -> Result<Response<pb::LogVersionResponse>, Status> {
+        Ok(Response::new(pb::LogVersionResponse {
+            version: self.core.options.log_version.number(),
+        }))
     }
 }

@@ -1,7 +1,8 @@
-//! Raft snapshots: a checkpoint of the state machine's files, streamed to a follower that is far behind.
+//! Raft snapshots: a checkpoint of the state machine's files, streamed to a follower that is far
+//! behind.
 //!
-//! Only the state machine is sent, never a member's log or vote. The snapshot's metadata is read from the files themselves, so it
-//! cannot contradict them.
+//! Only the state machine is sent, never a member's log or vote. The snapshot's metadata is read
+//! from the files themselves, so it cannot contradict them.
 
 use std::io::{Error as IoError, Read, Write};
 use std::sync::Arc;
@@ -67,7 +68,13 @@ pub struct Outgoing {
 impl Outgoing {
     /// Creates a checkpoint. `vote` is the leader's vote, which a follower requires. Blocks.
     pub fn new(state: &State, vote: Option<&Vote>) -> Result<Self, StateError> {
-        let mut outgoing = Self { directory: state.outgoing(), header: None, files: vec![], open: None, ended: false };
+        let mut outgoing = Self {
+            directory: state.outgoing(),
+            header: None,
+            files: vec![],
+            open: None,
+            ended: false,
+        };
         state.database().checkpoint(outgoing.directory.path())?;
         for entry in std::fs::read_dir(outgoing.directory.path())? {
             outgoing.files.push(entry?.file_name().to_string_lossy().into_owned());
@@ -75,7 +82,8 @@ impl Outgoing {
         outgoing.files.sort_unstable_by(|left, right| right.cmp(left));
         let (applied, membership) = state.applied();
         outgoing.header = Some(pb::SnapshotHeader {
-            // The version is read after the checkpoint is created, so it is never older than the checkpoint's files.
+            // The version is read after the checkpoint is created, so it is never older than the
+            // checkpoint's files.
             version: state.versions().cluster.number(),
             vote: vote.map(wire::vote),
             last_log_id: applied.as_ref().map(wire::log_id),
@@ -132,19 +140,35 @@ pub struct Incoming {
 
 impl Incoming {
     /// Starts receiving into a new directory.
-    pub fn new(state: &State, budget: Arc<Budget>, metrics: Snapshots) -> Result<Self, ReceiveError> {
+    pub fn new(
+        state: &State,
+        budget: Arc<Budget>,
+        metrics: Snapshots,
+    ) -> Result<Self, ReceiveError> {
         let directory = state.incoming()?;
         let own = state.versions().own;
         let begin = Instant::now();
-        Ok(Self { directory, budget, own, vote: None, open: None, complete: false, begin, syncing: Duration::ZERO, metrics })
+        Ok(Self {
+            directory,
+            budget,
+            own,
+            vote: None,
+            open: None,
+            complete: false,
+            begin,
+            syncing: Duration::ZERO,
+            metrics,
+        })
     }
 
     /// Processes the next chunk. Blocks on the disk.
     pub fn part(&mut self, chunk: pb::SnapshotChunk) -> Result<(), ReceiveError> {
         match chunk.part.ok_or(ReceiveError::Malformed("empty part"))? {
             Part::Header(header) => {
-                // Check the version first: files in a newer format could be misreported to the sender as corrupt.
-                Versions::new(LogVersion::of(header.version), self.own).map_err(StateError::from)?;
+                // Check the version first: files in a newer format could be misreported to the
+                // sender as corrupt.
+                Versions::new(LogVersion::of(header.version), self.own)
+                    .map_err(StateError::from)?;
                 let vote = wire::to_vote(header.vote.as_ref());
                 self.vote = Some(vote.map_err(|_| ReceiveError::Malformed("no vote"))?);
                 Ok(())
@@ -194,15 +218,16 @@ impl Incoming {
         synced
     }
 
-    /// Verifies the received files and returns the sender's vote, the snapshot's metadata and its handle.
+    /// Verifies the received files and returns the sender's vote, the snapshot's metadata and its
+    /// handle.
     pub fn finish(self) -> Result<(Vote, SnapshotMeta, SnapshotHandle), ReceiveError> {
         let vote = self.vote.ok_or(ReceiveError::Malformed("no header"))?;
         if !self.complete {
             return Err(ReceiveError::Malformed("it is truncated"));
         }
         let database = Database::open(self.directory.path(), &self.budget)?;
-        // Chunk checksums cover only the transfer, so verify the files too. Otherwise corruption on the sender's disk would
-        // spread to a second member and could cause a loss of quorum.
+        // Chunk checksums cover only the transfer, so verify the files too. Otherwise corruption on
+        // the sender's disk would spread to a second member and could cause a loss of quorum.
         database.verify()?;
         let memory = database.load()?;
         drop(database);

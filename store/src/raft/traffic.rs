@@ -1,6 +1,7 @@
 //! Middleware for both ends of a peer connection that counts bytes per remote member.
 //!
-//! The client sends its member ID and cluster ID in headers, which HTTP/2 compresses to one byte each after the first request.
+//! The client sends its member ID and cluster ID in headers, which HTTP/2 compresses to one byte
+//! each after the first request.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -38,7 +39,12 @@ impl Line {
     /// Wraps a channel from this member to a peer.
     #[must_use]
     pub fn new(channel: Channel, network: &Network, counters: PeerCounters) -> Self {
-        Self { channel, own: HeaderValue::from(network.own()), cluster: HeaderValue::from(network.cluster()), counters }
+        Self {
+            channel,
+            own: HeaderValue::from(network.own()),
+            cluster: HeaderValue::from(network.cluster()),
+            counters,
+        }
     }
 }
 
@@ -56,11 +62,16 @@ impl Service<Request<Body>> for Line {
         request.headers_mut().insert(CLUSTER, self.cluster.clone());
         let answering = self.channel.call(counted(request, &self.counters.sent));
         let received = self.counters.received.clone();
-        Box::pin(async move { Ok(answering.await?.map(|body| Body::new(Counted::new(body, received)))) })
+        Box::pin(
+            async move { Ok(answering.await?.map(|body| Body::new(Counted::new(body, received)))) },
+        )
     }
 }
 
-fn counted(request: Request<Body>, bytes: &prometheus_client::metrics::counter::Counter) -> Request<Body> {
+fn counted(
+    request: Request<Body>,
+    bytes: &prometheus_client::metrics::counter::Counter,
+) -> Request<Body> {
     request.map(|body| Body::new(Counted::new(body, bytes.clone())))
 }
 
@@ -97,16 +108,23 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let number = |header: &str| request.headers().get(header).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+        let number = |header: &str| {
+            request.headers().get(header).and_then(|value| value.to_str().ok()?.parse::<u64>().ok())
+        };
         if self.network.is_foreign(number(CLUSTER).unwrap_or_default()) {
-            return Box::pin(async { Ok(Status::failed_precondition("cluster ID mismatch").into_http()) });
+            return Box::pin(async {
+                Ok(Status::failed_precondition("cluster ID mismatch").into_http())
+            });
         }
         let member = number(MEMBER);
-        // Unknown callers, such as joining members, are not counted, so that arbitrary IDs cannot exhaust memory.
+        // Unknown callers, such as joining members, are not counted, so that arbitrary IDs cannot
+        // exhaust memory.
         let Some(counters) = member.and_then(|member| self.network.counters(member)) else {
             return Box::pin(self.service.call(request));
         };
         let answering = self.service.call(counted(request, &counters.received));
-        Box::pin(async move { Ok(answering.await?.map(|body| Body::new(Counted::new(body, counters.sent)))) })
+        Box::pin(async move {
+            Ok(answering.await?.map(|body| Body::new(Counted::new(body, counters.sent))))
+        })
     }
 }

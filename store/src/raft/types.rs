@@ -68,7 +68,8 @@ pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Con
 /// The last log ID and the membership that a snapshot includes.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Config>;
 /// A snapshot with its handle.
-pub type Snapshot = openraft::type_config::alias::SnapshotOf<Config, super::snapshot::SnapshotHandle>;
+pub type Snapshot =
+    openraft::type_config::alias::SnapshotOf<Config, super::snapshot::SnapshotHandle>;
 
 /// Bytes of the proposals in an entry.
 #[must_use]

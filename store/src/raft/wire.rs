@@ -27,7 +27,11 @@ pub fn to_log_id(id: &pb::LogId) -> LogId {
 /// Converts a vote to protobuf.
 #[must_use]
 pub fn vote(vote: &Vote) -> pb::Vote {
-    pb::Vote { term: vote.leader_id.term, candidate: vote.leader_id.node_id, committed: vote.committed }
+    pb::Vote {
+        term: vote.leader_id.term,
+        candidate: vote.leader_id.node_id,
+        committed: vote.committed,
+    }
 }
 
 /// Converts a vote from protobuf. Fails if it is missing.
@@ -54,26 +58,35 @@ pub fn to_peer(member: &pb::Member) -> Peer {
 pub fn membership(membership: &Membership) -> pb::Membership {
     let configurations = membership.get_joint_config().iter();
     pb::Membership {
-        configurations: configurations.map(|ids| pb::Voters { ids: ids.iter().copied().collect() }).collect(),
+        configurations: configurations
+            .map(|ids| pb::Voters { ids: ids.iter().copied().collect() })
+            .collect(),
         members: membership.nodes().map(|(id, peer)| member(*id, peer)).collect(),
     }
 }
 
 /// Converts a membership from protobuf and validates it.
 pub fn to_membership(membership: &pb::Membership) -> Result<Membership, Malformed> {
-    let configurations: Vec<BTreeSet<u64>> =
-        membership.configurations.iter().map(|voters| voters.ids.iter().copied().collect()).collect();
+    let configurations: Vec<BTreeSet<u64>> = membership
+        .configurations
+        .iter()
+        .map(|voters| voters.ids.iter().copied().collect())
+        .collect();
     if configurations.is_empty() {
         return Ok(Membership::default());
     }
-    let members: BTreeMap<u64, Peer> = membership.members.iter().map(|member| (member.id, to_peer(member))).collect();
+    let members: BTreeMap<u64, Peer> =
+        membership.members.iter().map(|member| (member.id, to_peer(member))).collect();
     Membership::new(configurations, members).map_err(|_| Malformed("membership"))
 }
 
 /// Converts a membership and its log ID to protobuf.
 #[must_use]
 pub fn stored_membership(stored: &StoredMembership) -> pb::StoredMembership {
-    pb::StoredMembership { log_id: stored.log_id().as_ref().map(log_id), membership: Some(membership(stored.membership())) }
+    pb::StoredMembership {
+        log_id: stored.log_id().as_ref().map(log_id),
+        membership: Some(membership(stored.membership())),
+    }
 }
 
 /// Converts a membership and its log ID from protobuf.
@@ -99,7 +112,9 @@ pub fn to_entry(entry: pb::Entry) -> Result<Entry, Malformed> {
     let payload = match entry.payload {
         None => EntryPayload::Blank,
         Some(pb::entry::Payload::Batch(batch)) => EntryPayload::Normal(Batch(batch)),
-        Some(pb::entry::Payload::Membership(next)) => EntryPayload::Membership(to_membership(&next)?),
+        Some(pb::entry::Payload::Membership(next)) => {
+            EntryPayload::Membership(to_membership(&next)?)
+        }
     };
     Ok(Entry { log_id, payload })
 }
@@ -112,9 +127,16 @@ mod tests {
     #[test]
     fn entries_round_trip_through_protobuf() {
         let id = LogId { leader_id: LeaderId { term: 3, node_id: 9 }, index: 7 };
-        let peers = BTreeMap::from([(1, Peer { name: "a".into(), urls: vec!["https://a:2380".into()], learner: true })]);
+        let peers = BTreeMap::from([(
+            1,
+            Peer { name: "a".into(), urls: vec!["https://a:2380".into()], learner: true },
+        )]);
         let membership = Membership::new(vec![BTreeSet::from([1])], peers).unwrap();
-        let payloads = [EntryPayload::Blank, EntryPayload::Normal(Batch("x".into())), EntryPayload::Membership(membership)];
+        let payloads = [
+            EntryPayload::Blank,
+            EntryPayload::Normal(Batch("x".into())),
+            EntryPayload::Membership(membership),
+        ];
         for payload in payloads {
             let original = Entry { log_id: id, payload };
             assert_eq!(to_entry(entry(&original)).unwrap(), original);

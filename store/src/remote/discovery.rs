@@ -1,7 +1,9 @@
-//! Bootstrap discovery: each member of a new cluster registers its URLs in another cluster, under a token.
+//! Bootstrap discovery: each member of a new cluster registers its URLs in another cluster, under a
+//! token.
 //!
-//! Implements etcd's v3 discovery protocol. The result is the equivalent of `--initial-cluster` and is the same on every member:
-//! the first members to register, up to the cluster size configured under the token.
+//! Implements etcd's v3 discovery protocol. The result is the equivalent of `--initial-cluster` and
+//! is the same on every member: the first members to register, up to the cluster size configured
+//! under the token.
 
 use std::time::Duration;
 
@@ -35,14 +37,25 @@ pub enum DiscoveryError {
 type Registration = (i64, String, String);
 
 impl Remote {
-    /// Registers a member, given as `NAME=URL,...`, and waits for the others. Returns all members in the same format.
-    pub async fn discover(&self, token: &str, member_id: u64, own: &str) -> Result<String, DiscoveryError> {
+    /// Registers a member, given as `NAME=URL,...`, and waits for the others. Returns all members
+    /// in the same format.
+    pub async fn discover(
+        &self,
+        token: &str,
+        member_id: u64,
+        own: &str,
+    ) -> Result<String, DiscoveryError> {
         let directory = format!("/_etcd/registry/{token}");
         let size = self.size_of(format!("{directory}/_config/size")).await?;
         let members = format!("{directory}/members/");
         let key = format!("{directory}/members/{member_id:x}");
         first(self.came(&members).await?, size, &key).map_or(Ok(()), |found| found.map(drop))?;
-        self.put(pb::PutRequest { key: key.clone().into(), value: own.to_owned().into(), ..Default::default() }).await?;
+        self.put(pb::PutRequest {
+            key: key.clone().into(),
+            value: own.to_owned().into(),
+            ..Default::default()
+        })
+        .await?;
         loop {
             if let Some(found) = first(self.came(&members).await?, size, &key) {
                 return found;
@@ -52,7 +65,8 @@ impl Remote {
     }
 
     async fn size_of(&self, key: String) -> Result<usize, DiscoveryError> {
-        let answer = self.range(pb::RangeRequest { key: key.clone().into(), ..Default::default() }).await?;
+        let answer =
+            self.range(pb::RangeRequest { key: key.clone().into(), ..Default::default() }).await?;
         let Some(found) = answer.kvs.first() else { return Err(DiscoveryError::NoSize(key)) };
         let text = String::from_utf8_lossy(&found.value).into_owned();
         text.parse().ok().filter(|size| *size > 0).ok_or(DiscoveryError::BadSize(text))
@@ -64,15 +78,27 @@ impl Remote {
         if let Some(last) = end.last_mut() {
             *last += 1;
         }
-        let request = pb::RangeRequest { key: directory.to_owned().into(), range_end: end.into(), ..Default::default() };
+        let request = pb::RangeRequest {
+            key: directory.to_owned().into(),
+            range_end: end.into(),
+            ..Default::default()
+        };
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         let found = self.range(request).await?.kvs;
-        Ok(found.into_iter().map(|kv| (kv.create_revision, text(&kv.key), text(&kv.value))).collect())
+        Ok(found
+            .into_iter()
+            .map(|kv| (kv.create_revision, text(&kv.key), text(&kv.value)))
+            .collect())
     }
 }
 
-/// The first `size` members to register, or `Full` if the key `own` is not among them. `None` until enough have registered.
-fn first(mut came: Vec<Registration>, size: usize, own: &str) -> Option<Result<String, DiscoveryError>> {
+/// The first `size` members to register, or `Full` if the key `own` is not among them. `None` until
+/// enough have registered.
+fn first(
+    mut came: Vec<Registration>,
+    size: usize,
+    own: &str,
+) -> Option<Result<String, DiscoveryError>> {
     came.sort_unstable();
     came.truncate(size);
     if came.len() < size {
@@ -91,7 +117,12 @@ mod tests {
     #[test]
     fn earliest_registered_members_form_the_cluster() {
         let came = |members: &[(i64, &str)]| -> Vec<Registration> {
-            members.iter().map(|(revision, name)| (*revision, (*name).to_owned(), format!("{name}=http://{name}"))).collect()
+            members
+                .iter()
+                .map(|(revision, name)| {
+                    (*revision, (*name).to_owned(), format!("{name}=http://{name}"))
+                })
+                .collect()
         };
         assert_eq!(first(came(&[(7, "a")]), 2, "a"), None);
         let all = [(7, "a"), (9, "b"), (5, "c")];

@@ -20,7 +20,8 @@ pub(super) struct ActiveMember {
     number: u64,
     /// The connection for unary calls.
     pub(super) calls: Channel,
-    /// Watches have their own connection, because a stalled consumer uses up its flow-control window.
+    /// Watches have their own connection, because a stalled consumer uses up its flow-control
+    /// window.
     pub(super) watches: Channel,
 }
 
@@ -34,15 +35,18 @@ pub(super) struct Endpoints {
 }
 
 impl Endpoints {
-    /// Starts with a random member, to spread clients across the cluster. `members` must not be empty.
+    /// Starts with a random member, to spread clients across the cluster. `members` must not be
+    /// empty.
     pub(super) fn new(members: Members) -> Self {
         let first = turn(&members, rand::random_range(0..members.len().max(1)) as u64);
         Self { members: RwLock::new(members), turn: watch::Sender::new(first) }
     }
 
-    /// Replaces the member list, unless `members` is empty. The active member stays active. Returns whether the list changed.
+    /// Replaces the member list, unless `members` is empty. The active member stays active. Returns
+    /// whether the list changed.
     pub(super) fn replace(&self, members: Members) -> bool {
-        let urls = |members: &Members| members.iter().map(|(url, _)| url.clone()).collect::<BTreeSet<_>>();
+        let urls =
+            |members: &Members| members.iter().map(|(url, _)| url.clone()).collect::<BTreeSet<_>>();
         let mut known = self.members.write();
         let is_new = !members.is_empty() && urls(&known) != urls(&members);
         if is_new {
@@ -68,7 +72,10 @@ impl Endpoints {
     }
 
     /// Completes when the client fails over from member `begun`.
-    pub(super) fn over(&self, begun: &ActiveMember) -> impl Future<Output = ()> + Send + 'static + use<> {
+    pub(super) fn over(
+        &self,
+        begun: &ActiveMember,
+    ) -> impl Future<Output = ()> + Send + 'static + use<> {
         let number = begun.number;
         let mut turns = self.turn.subscribe();
         async move {
@@ -82,7 +89,8 @@ impl Endpoints {
         failures as usize >= self.members.read().len()
     }
 
-    /// The jittered backoff after `failures` consecutive failures; zero until every member has been tried.
+    /// The jittered backoff after `failures` consecutive failures; zero until every member has been
+    /// tried.
     pub(super) fn pause(&self, failures: u32) -> Duration {
         pause(failures, self.members.read().len()).mul_f64(rand::random_range(0.5..1.5))
     }
@@ -90,7 +98,11 @@ impl Endpoints {
 
 fn turn(members: &[(String, Connector)], number: u64) -> ActiveMember {
     let (url, connector) = &members[(number % members.len() as u64) as usize];
-    ActiveMember { number, calls: connector.client_channel(url), watches: connector.client_channel(url) }
+    ActiveMember {
+        number,
+        calls: connector.client_channel(url),
+        watches: connector.client_channel(url),
+    }
 }
 
 fn pause(failures: u32, members: usize) -> Duration {
@@ -107,7 +119,9 @@ mod tests {
 
     #[test]
     fn backoff_starts_only_after_all_members_have_failed() {
-        let pauses = |members| [0, 1, 2, 3, 5, 6, 9, 40].map(|failures| pause(failures, members).as_millis());
+        let pauses = |members| {
+            [0, 1, 2, 3, 5, 6, 9, 40].map(|failures| pause(failures, members).as_millis())
+        };
         assert_eq!(pauses(3), [0, 0, 0, 50, 50, 100, 200, 1000]);
         assert_eq!(pauses(1), [0, 50, 100, 200, 800, 1000, 1000, 1000]);
     }
@@ -115,7 +129,9 @@ mod tests {
     #[tokio::test]
     async fn replacing_member_list_keeps_the_active_member() {
         let connector = Connector::new(None).unwrap();
-        let members = |urls: &[&str]| urls.iter().map(|url| ((*url).to_owned(), connector.clone())).collect::<Vec<_>>();
+        let members = |urls: &[&str]| {
+            urls.iter().map(|url| ((*url).to_owned(), connector.clone())).collect::<Vec<_>>()
+        };
         let endpoints = Endpoints::new(members(&["http://a:1"]));
         assert!(!endpoints.replace(vec![]), "at least one endpoint is required");
         assert!(!endpoints.replace(members(&["http://a:1"])));

@@ -46,8 +46,13 @@ pub(super) async fn follow(endpoints: Arc<Endpoints>, known: watch::Sender<Leade
 
 /// The leader that a member reports, if any.
 async fn leadership(turn: &ActiveMember) -> Option<Leadership> {
-    let status = MaintenanceClient::new(turn.calls.clone()).status(pb::StatusRequest {}).await.ok()?.into_inner();
-    // A remote client is not co-located with any member, so it reports the leader as its local member.
+    let status = MaintenanceClient::new(turn.calls.clone())
+        .status(pb::StatusRequest {})
+        .await
+        .ok()?
+        .into_inner();
+    // A remote client is not co-located with any member, so it reports the leader as its local
+    // member.
     (status.leader != 0).then_some(Leadership {
         member_id: status.leader,
         leader_id: Some(status.leader),

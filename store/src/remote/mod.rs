@@ -1,9 +1,10 @@
 //! A client for a remote store: [`Kv`] over the network, for any cluster that serves etcd's v3 API.
 //!
-//! A [`Remote`] is built from the members' URLs and a client certificate, and can replace an in-process store. Start reading at
-//! `request`. One member is active at a time (`endpoints`). If it does not respond or has no leader (`health`), the client fails
-//! over and all watches served by that member end; each watcher resumes from its last revision.
-//! Invariant: a write with an unknown outcome is reported as etcd's timeout error and is never retried.
+//! A [`Remote`] is built from the members' URLs and a client certificate, and can replace an
+//! in-process store. Start reading at `request`. One member is active at a time (`endpoints`). If
+//! it does not respond or has no leader (`health`), the client fails over and all watches served by
+//! that member end; each watcher resumes from its last revision. Invariant: a write with an unknown
+//! outcome is reported as etcd's timeout error and is never retried.
 
 mod discovery;
 mod endpoints;
@@ -17,7 +18,10 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use kontiki_proto::etcdserverpb as pb;
-use pb::{cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient, maintenance_client::MaintenanceClient};
+use pb::{
+    cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
+    maintenance_client::MaintenanceClient,
+};
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
@@ -72,7 +76,8 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// Creates a client and starts its health checks. Connects lazily, so unreachable members are not an error here.
+    /// Creates a client and starts its health checks. Connects lazily, so unreachable members are
+    /// not an error here.
     pub fn new(urls: &[String], files: &ClientFiles) -> Result<Self, RemoteError> {
         let members = members(urls, files)?;
         if members.is_empty() {
@@ -84,17 +89,20 @@ impl Remote {
         Ok(Self { endpoints, read_index: Arc::default(), leadership })
     }
 
-    /// Periodically refreshes the endpoints from the members' advertised client URLs, to discover new members. Runs until the
-    /// future is dropped.
+    /// Periodically refreshes the endpoints from the members' advertised client URLs, to discover
+    /// new members. Runs until the future is dropped.
     pub async fn follow_members(&self, interval: Duration, files: &ClientFiles) {
         loop {
             tokio::time::sleep(interval).await;
             let Ok(answer) = self.member_list().await else { continue };
             // Unstarted members have no client URLs and so are skipped.
-            let urls: Vec<String> = answer.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
+            let urls: Vec<String> =
+                answer.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
             let changed = members(&urls, files).map(|members| self.endpoints.replace(members));
             match changed {
-                Ok(true) => tracing::info!(endpoints = urls.join(","), "the cluster's endpoints changed"),
+                Ok(true) => {
+                    tracing::info!(endpoints = urls.join(","), "the cluster's endpoints changed")
+                }
                 Ok(false) => {}
                 Err(error) => tracing::warn!(%error, "the members advertise unusable URLs"),
             }
@@ -108,7 +116,8 @@ fn members(urls: &[String], files: &ClientFiles) -> Result<Members, RemoteError>
     let mut secure = None;
     let mut members = Vec::with_capacity(urls.len());
     for url in urls {
-        let place: EndpointUrl = url.parse().map_err(|error| RemoteError::Url(url.clone(), error))?;
+        let place: EndpointUrl =
+            url.parse().map_err(|error| RemoteError::Url(url.clone(), error))?;
         if place.tls && secure.is_none() {
             secure = Some(Connector::client(files)?);
         }
@@ -136,28 +145,51 @@ impl Kv for Remote {
         self.endpoints.ask(WRITE, request, async |turn, request| kv(turn).put(request).await).await
     }
 
-    async fn delete_range(&self, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error> {
-        self.endpoints.ask(WRITE, request, async |turn, request| kv(turn).delete_range(request).await).await
+    async fn delete_range(
+        &self,
+        request: pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse, Error> {
+        self.endpoints
+            .ask(WRITE, request, async |turn, request| kv(turn).delete_range(request).await)
+            .await
     }
 
     async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         self.endpoints.ask(WRITE, request, async |turn, request| kv(turn).txn(request).await).await
     }
 
-    async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Error> {
-        self.endpoints.ask(WRITE, request, async |turn, request| kv(turn).compact(request).await).await
+    async fn compact(
+        &self,
+        request: pb::CompactionRequest,
+    ) -> Result<pb::CompactionResponse, Error> {
+        self.endpoints
+            .ask(WRITE, request, async |turn, request| kv(turn).compact(request).await)
+            .await
     }
 
-    async fn watch(&self, request: pb::WatchCreateRequest) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
+    async fn watch(
+        &self,
+        request: pb::WatchCreateRequest,
+    ) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
         watch::start(&self.endpoints, request).await
     }
 
-    async fn lease_grant(&self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Error> {
-        self.endpoints.ask(WRITE, request, async |turn, request| lease(turn).lease_grant(request).await).await
+    async fn lease_grant(
+        &self,
+        request: pb::LeaseGrantRequest,
+    ) -> Result<pb::LeaseGrantResponse, Error> {
+        self.endpoints
+            .ask(WRITE, request, async |turn, request| lease(turn).lease_grant(request).await)
+            .await
     }
 
-    async fn lease_revoke(&self, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Error> {
-        self.endpoints.ask(WRITE, request, async |turn, request| lease(turn).lease_revoke(request).await).await
+    async fn lease_revoke(
+        &self,
+        request: pb::LeaseRevokeRequest,
+    ) -> Result<pb::LeaseRevokeResponse, Error> {
+        self.endpoints
+            .ask(WRITE, request, async |turn, request| lease(turn).lease_revoke(request).await)
+            .await
     }
 
     async fn lease_keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
@@ -165,34 +197,49 @@ impl Kv for Remote {
         self.endpoints.ask(READ, pb::LeaseKeepAliveRequest { id }, renew).await
     }
 
-    async fn lease_time_to_live(&self, request: pb::LeaseTimeToLiveRequest) -> Result<pb::LeaseTimeToLiveResponse, Error> {
-        self.endpoints.ask(READ, request, async |turn, request| lease(turn).lease_time_to_live(request).await).await
+    async fn lease_time_to_live(
+        &self,
+        request: pb::LeaseTimeToLiveRequest,
+    ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
+        self.endpoints
+            .ask(READ, request, async |turn, request| lease(turn).lease_time_to_live(request).await)
+            .await
     }
 
     async fn lease_leases(&self) -> Result<pb::LeaseLeasesResponse, Error> {
         let request = pb::LeaseLeasesRequest {};
-        self.endpoints.ask(READ, request, async |turn, request| lease(turn).lease_leases(request).await).await
+        self.endpoints
+            .ask(READ, request, async |turn, request| lease(turn).lease_leases(request).await)
+            .await
     }
 
     async fn member_list(&self) -> Result<pb::MemberListResponse, Error> {
         let request = pb::MemberListRequest { linearizable: true };
-        let send = async |turn: ActiveMember, request| ClusterClient::new(turn.calls).member_list(request).await;
+        let send = async |turn: ActiveMember, request| {
+            ClusterClient::new(turn.calls).member_list(request).await
+        };
         self.endpoints.ask(READ, request, send).await
     }
 
     async fn status(&self) -> Result<pb::StatusResponse, Error> {
-        let send = async |turn: ActiveMember, request| MaintenanceClient::new(turn.calls).status(request).await;
+        let send = async |turn: ActiveMember, request| {
+            MaintenanceClient::new(turn.calls).status(request).await
+        };
         self.endpoints.ask(READ, pb::StatusRequest {}, send).await
     }
 
-    /// Every etcd revision has an event, so a watcher of all keys only has to wait for the returned revision. It needs no
-    /// progress notifications, which etcd before 3.4.31 and 3.5.13 may send ahead of the events that they cover.
+    /// Every etcd revision has an event, so a watcher of all keys only has to wait for the returned
+    /// revision. It needs no progress notifications, which etcd before 3.4.31 and 3.5.13 may send
+    /// ahead of the events that they cover.
     async fn read_index(&self) -> Result<i64, Error> {
         let endpoints = Arc::clone(&self.endpoints);
         // Read an unused key: only the response header matters.
-        let nothing = pb::RangeRequest { key: "\0".into(), count_only: true, ..pb::RangeRequest::default() };
+        let nothing =
+            pb::RangeRequest { key: "\0".into(), count_only: true, ..pb::RangeRequest::default() };
         let ask = move || async move {
-            let answer = endpoints.ask(READ, nothing, async |turn, request| kv(turn).range(request).await).await?;
+            let answer = endpoints
+                .ask(READ, nothing, async |turn, request| kv(turn).range(request).await)
+                .await?;
             Ok(answer.header.map_or(0, |header| header.revision))
         };
         self.read_index.get(ask).await

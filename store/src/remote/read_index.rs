@@ -31,7 +31,10 @@ impl Default for ReadIndex {
 
 impl ReadIndex {
     /// Returns the result of a request that is sent after this call starts.
-    pub(super) async fn get<F>(&self, ask: impl FnOnce() -> F + Send + 'static) -> Result<i64, Error>
+    pub(super) async fn get<F>(
+        &self,
+        ask: impl FnOnce() -> F + Send + 'static,
+    ) -> Result<i64, Error>
     where
         F: Future<Output = Result<i64, Error>> + Send + 'static,
     {
@@ -76,8 +79,16 @@ mod tests {
             (before, answer.await)
         };
         let answers = futures::future::join_all((0..100).map(|_| get())).await;
-        assert!(answers.iter().all(|(before, answer)| answer.as_ref().is_ok_and(|answer| answer > before)));
+        assert!(
+            answers
+                .iter()
+                .all(|(before, answer)| answer.as_ref().is_ok_and(|answer| answer > before))
+        );
         assert!(requested.load(Ordering::SeqCst) <= 6, "{requested:?} requests for 100 callers");
-        assert_eq!(get().await.1, Ok(requested.load(Ordering::SeqCst)), "the next read sends a new request");
+        assert_eq!(
+            get().await.1,
+            Ok(requested.load(Ordering::SeqCst)),
+            "the next read sends a new request"
+        );
     }
 }

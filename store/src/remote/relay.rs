@@ -1,4 +1,5 @@
-//! A gRPC proxy that gives the clients of a remote cluster a single address. Each call is forwarded to the active member.
+//! A gRPC proxy that gives the clients of a remote cluster a single address. Each call is forwarded
+//! to the active member.
 //!
 //! Calls are forwarded unchanged, message by message.
 //! Invariant: a call is retried on another member only if no part of its request body was sent.
@@ -31,7 +32,8 @@ use crate::tls::{self, Callers, Connection, TlsFiles};
 
 /// Grace period for a member's response after failing over from it.
 const FAILOVER_GRACE: Duration = Duration::from_secs(1);
-/// Error message for a call whose member failed. Clients retry as they would on a direct connection.
+/// Error message for a call whose member failed. Clients retry as they would on a direct
+/// connection.
 const GONE: &str = "the member serving this call is unavailable";
 /// Paths of the health check, which succeeds if a member responds.
 const HEALTH: [&str; 2] = ["/health", "/proxy/health"];
@@ -45,9 +47,14 @@ pub struct Relay {
 
 impl Relay {
     /// Binds the address. Connections wait in the backlog until `serve` is called.
-    pub async fn bind(remote: Remote, address: &Address, identity: Option<&TlsFiles>) -> Result<Self, RemoteError> {
+    pub async fn bind(
+        remote: Remote,
+        address: &Address,
+        identity: Option<&TlsFiles>,
+    ) -> Result<Self, RemoteError> {
         let config = identity.map(tls::server_tls).transpose()?;
-        let listener = Bound::to(address).await?.listen().map_err(crate::socket::BindError::from)?;
+        let listener =
+            Bound::to(address).await?.listen().map_err(crate::socket::BindError::from)?;
         Ok(Self { remote, listener, config })
     }
 
@@ -61,9 +68,19 @@ impl Relay {
         let Self { remote, listener, config } = self;
         let mut builder = Builder::new(TokioExecutor::new());
         builder.http1().timer(TokioTimer::new());
-        builder.http2().timer(TokioTimer::new()).initial_stream_window_size(1 << 20).initial_connection_window_size(4 << 20);
-        let callers = Callers { kind: "client", are_members: false, from_their_address: false, may_be_clear: false };
-        let (mut incoming, accepting) = tls::accept_reloading(callers, listener, config, stop.clone());
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .initial_stream_window_size(1 << 20)
+            .initial_connection_window_size(4 << 20);
+        let callers = Callers {
+            kind: "client",
+            are_members: false,
+            from_their_address: false,
+            may_be_clear: false,
+        };
+        let (mut incoming, accepting) =
+            tls::accept_reloading(callers, listener, config, stop.clone());
         tokio::spawn(accepting);
         while let Some(Ok(connection)) = incoming.recv().await {
             tokio::spawn(converse(builder.clone(), connection, remote.clone(), stop.clone()));
@@ -71,7 +88,12 @@ impl Relay {
     }
 }
 
-async fn converse(builder: Builder<TokioExecutor>, connection: Connection, remote: Remote, stop: CancellationToken) {
+async fn converse(
+    builder: Builder<TokioExecutor>,
+    connection: Connection,
+    remote: Remote,
+    stop: CancellationToken,
+) {
     let answer = hyper::service::service_fn(move |request| {
         let remote = remote.clone();
         async move { Ok::<_, Infallible>(remote.answer(request).await) }
@@ -96,7 +118,11 @@ impl Remote {
                 "404 page not found\n".to_owned(),
             );
         }
-        let nothing = pb::RangeRequest { key: "health".into(), count_only: true, ..pb::RangeRequest::default() };
+        let nothing = pb::RangeRequest {
+            key: "health".into(),
+            count_only: true,
+            ..pb::RangeRequest::default()
+        };
         let (status, health, reason) = match self.range(nothing).await {
             Ok(_) => (StatusCode::OK, "true", String::new()),
             Err(error) => (StatusCode::SERVICE_UNAVAILABLE, "false", error.to_string()),
@@ -113,11 +139,15 @@ impl Remote {
         let mut failures = 0;
         loop {
             let turn = self.endpoints.active();
-            let Some(body) = kept.lock().take() else { return Status::unavailable(GONE).into_http() };
+            let Some(body) = kept.lock().take() else {
+                return Status::unavailable(GONE).into_http();
+            };
             let body = Lent { body: Some(body), is_begun: false, owner: kept.clone() };
             let request = Request::from_parts(head.clone(), Body::new(body));
             let channel = if is_watch { &turn.watches } else { &turn.calls };
-            let Some(answered) = self.in_time(&turn, call(channel.clone(), request)).await else { continue };
+            let Some(answered) = self.in_time(&turn, call(channel.clone(), request)).await else {
+                continue;
+            };
             match answered {
                 Ok(answer) => {
                     let over = Box::pin(self.endpoints.over(&turn));
@@ -127,14 +157,16 @@ impl Remote {
                     self.endpoints.fail_over(&turn);
                     failures += 1;
                     if self.endpoints.all_failed(failures) {
-                        return Status::unavailable(format!("no member is reachable: {error}")).into_http();
+                        return Status::unavailable(format!("no member is reachable: {error}"))
+                            .into_http();
                     }
                 }
             }
         }
     }
 
-    /// Awaits a call. After a failover from the call's member, waits at most `FAILOVER_GRACE` longer and then returns `None`.
+    /// Awaits a call. After a failover from the call's member, waits at most `FAILOVER_GRACE`
+    /// longer and then returns `None`.
     async fn in_time<T>(&self, turn: &ActiveMember, calling: impl Future<Output = T>) -> Option<T> {
         let mut calling = std::pin::pin!(calling);
         tokio::select! {
@@ -146,12 +178,16 @@ impl Remote {
     }
 }
 
-async fn call(mut channel: tonic::transport::Channel, request: Request<Body>) -> Result<Response<Body>, tonic::transport::Error> {
+async fn call(
+    mut channel: tonic::transport::Channel,
+    request: Request<Body>,
+) -> Result<Response<Body>, tonic::transport::Error> {
     std::future::poll_fn(|context| channel.poll_ready(context)).await?;
     channel.call(request).await
 }
 
-/// A request body that is returned to `owner` on drop if it was never polled, so that the call can be retried.
+/// A request body that is returned to `owner` on drop if it was never polled, so that the call can
+/// be retried.
 struct Lent {
     body: Option<Body>,
     is_begun: bool,
@@ -162,7 +198,10 @@ impl HttpBody for Lent {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.is_begun = true;
         self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(context))
     }
@@ -176,7 +215,8 @@ impl Drop for Lent {
     }
 }
 
-/// A response body that ends on failover. Otherwise a watch on a member that failed silently would hang forever.
+/// A response body that ends on failover. Otherwise a watch on a member that failed silently would
+/// hang forever.
 struct Answer {
     body: Body,
     over: Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -187,7 +227,10 @@ impl HttpBody for Answer {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if self.is_over {
             return Poll::Ready(None);
         }
@@ -197,9 +240,12 @@ impl HttpBody for Answer {
         std::task::ready!(self.over.as_mut().poll(context));
         self.is_over = true;
         let unavailable = HeaderValue::from(i32::from(tonic::Code::Unavailable));
-        let trailers = [("grpc-status", unavailable), ("grpc-message", HeaderValue::from_static(GONE))];
-        let trailers: HeaderMap =
-            trailers.into_iter().map(|(name, value)| (header::HeaderName::from_static(name), value)).collect();
+        let trailers =
+            [("grpc-status", unavailable), ("grpc-message", HeaderValue::from_static(GONE))];
+        let trailers: HeaderMap = trailers
+            .into_iter()
+            .map(|(name, value)| (header::HeaderName::from_static(name), value))
+            .collect();
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
 

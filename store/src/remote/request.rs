@@ -22,9 +22,11 @@ pub(super) struct RetryPolicy {
 }
 
 /// Retry policy for reads. The timeout allows for large lists.
-pub(super) const READ: RetryPolicy = RetryPolicy { repeatable: true, deadline: Duration::from_secs(60) };
+pub(super) const READ: RetryPolicy =
+    RetryPolicy { repeatable: true, deadline: Duration::from_secs(60) };
 /// Retry policy for writes. The timeout exceeds etcd's server-side timeout of seven seconds.
-pub(super) const WRITE: RetryPolicy = RetryPolicy { repeatable: false, deadline: Duration::from_secs(10) };
+pub(super) const WRITE: RetryPolicy =
+    RetryPolicy { repeatable: false, deadline: Duration::from_secs(10) };
 
 /// How to handle a failed attempt.
 #[derive(Debug, PartialEq, Eq)]
@@ -65,7 +67,10 @@ impl Endpoints {
             tracing::debug!(%failure, "failing over from a store member");
             self.fail_over(&turn);
             failures += 1;
-            if tokio::time::timeout_at(deadline, tokio::time::sleep(self.pause(failures))).await.is_err() {
+            if tokio::time::timeout_at(deadline, tokio::time::sleep(self.pause(failures)))
+                .await
+                .is_err()
+            {
                 return Err(Error::NoLeader);
             }
         }
@@ -83,10 +88,14 @@ impl Endpoints {
             answer = &mut answer => return answer,
             () = self.over(turn) => {}
         }
-        // Another task has failed over from this member. Wait briefly for a write's outcome, which arrives promptly or not at
-        // all.
+        // Another task has failed over from this member. Wait briefly for a write's outcome, which
+        // arrives promptly or not at all.
         let grace = if manner.repeatable { Duration::ZERO } else { FAILOVER_GRACE };
-        let lost = |_| Err(Status::from_error(std::io::Error::from(std::io::ErrorKind::ConnectionAborted).into()));
+        let lost = |_| {
+            Err(Status::from_error(
+                std::io::Error::from(std::io::ErrorKind::ConnectionAborted).into(),
+            ))
+        };
         tokio::time::timeout(grace, answer).await.unwrap_or_else(lost)
     }
 }
@@ -95,9 +104,14 @@ fn verdict(failure: &Status, repeatable: bool) -> Verdict {
     if was_not_sent(failure) {
         return Verdict::FailOver;
     }
-    // A status with a source was generated locally: the connection was lost or the response was invalid.
+    // A status with a source was generated locally: the connection was lost or the response was
+    // invalid.
     if failure.source().is_some() {
-        return if repeatable { Verdict::FailOver } else { Verdict::Tell(Error::TimeoutConnectionLost) };
+        return if repeatable {
+            Verdict::FailOver
+        } else {
+            Verdict::Tell(Error::TimeoutConnectionLost)
+        };
     }
     match error(failure) {
         Error::NoLeader | Error::NotLeader | Error::NotSupportedForLearner => Verdict::FailOver,
@@ -117,14 +131,19 @@ fn verdict(failure: &Status, repeatable: bool) -> Verdict {
 
 /// Whether connecting failed, so that the request cannot have been sent.
 fn was_not_sent(failure: &Status) -> bool {
-    std::iter::successors(failure.source(), |error| (*error).source()).any(|error| error.is::<tonic::ConnectError>())
+    std::iter::successors(failure.source(), |error| (*error).source())
+        .any(|error| error.is::<tonic::ConnectError>())
 }
 
 /// Converts a status returned by a member to a store error.
 pub(super) fn error(failure: &Status) -> Error {
     match (Error::from_message(failure.message()), failure.code()) {
         // gRPC rejects an oversized message before the member's own size check runs.
-        (Error::Internal(message), Code::ResourceExhausted) if message.contains("larger than max") => Error::RequestTooLarge,
+        (Error::Internal(message), Code::ResourceExhausted)
+            if message.contains("larger than max") =>
+        {
+            Error::RequestTooLarge
+        }
         (Error::Internal(_), Code::DeadlineExceeded) => Error::Timeout,
         (error, _) => error,
     }
@@ -137,8 +156,13 @@ mod tests {
     #[test]
     fn write_is_retried_only_if_it_had_no_effect() {
         let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
-        let unreachable = || Status::from_error(tonic::ConnectError(Box::new(std::io::Error::from(refused.kind()))).into());
-        let broken = || Status::from_error(std::io::Error::from(std::io::ErrorKind::ConnectionReset).into());
+        let unreachable = || {
+            Status::from_error(
+                tonic::ConnectError(Box::new(std::io::Error::from(refused.kind()))).into(),
+            )
+        };
+        let broken =
+            || Status::from_error(std::io::Error::from(std::io::ErrorKind::ConnectionReset).into());
         let status_of = |error: Error| Status::from(error);
         let tell = Verdict::Tell;
         for (failure, change, read) in [
@@ -157,7 +181,9 @@ mod tests {
 
     #[test]
     fn grpc_errors_map_to_etcd_errors() {
-        let large = Status::resource_exhausted("grpc: received message larger than max (3000000 vs. 2097152)");
+        let large = Status::resource_exhausted(
+            "grpc: received message larger than max (3000000 vs. 2097152)",
+        );
         assert_eq!(error(&large), Error::RequestTooLarge);
         assert_eq!(error(&Status::deadline_exceeded("context deadline exceeded")), Error::Timeout);
     }

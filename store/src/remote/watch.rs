@@ -45,13 +45,17 @@ pub(super) async fn start(
     Ok(receiver)
 }
 
-async fn begin(turn: ActiveMember, request: Request<pb::WatchCreateRequest>) -> Result<Response<Begun>, Status> {
+async fn begin(
+    turn: ActiveMember,
+    request: Request<pb::WatchCreateRequest>,
+) -> Result<Response<Begun>, Status> {
     let (metadata, extensions, create) = request.into_parts();
     let (requests, receiver) = mpsc::channel(1);
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let ended = || Status::from(Error::Stopped);
     requests.send(create).await.map_err(|_| ended())?;
-    let mut client = WatchClient::new(turn.watches.clone()).max_decoding_message_size(CLIENT_ANSWER_BYTES_MAX);
+    let mut client =
+        WatchClient::new(turn.watches.clone()).max_decoding_message_size(CLIENT_ANSWER_BYTES_MAX);
     let stream = Request::from_parts(metadata, extensions, ReceiverStream::new(receiver));
     let mut answers = client.watch(stream).await?.into_inner();
     let first = answers.message().await?.ok_or_else(ended)?;
@@ -83,7 +87,13 @@ mod tests {
 
     #[test]
     fn cancel_reason_is_parsed_into_an_error() {
-        assert_eq!(refusal("rpc error: code = PermissionDenied desc = etcdserver: permission denied"), Error::PermissionDenied);
-        assert_eq!(refusal("etcdserver: mvcc: required revision has been compacted"), Error::Compacted);
+        assert_eq!(
+            refusal("rpc error: code = PermissionDenied desc = etcdserver: permission denied"),
+            Error::PermissionDenied
+        );
+        assert_eq!(
+            refusal("etcdserver: mvcc: required revision has been compacted"),
+            Error::Compacted
+        );
     }
 }

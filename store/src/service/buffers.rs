@@ -1,5 +1,5 @@
-//! Releases RocksDB's write buffer memory when the member becomes idle. Under load the buffers may stay large, because flushing
-//! and merging less often is cheaper.
+//! Releases RocksDB's write buffer memory when the member becomes idle. Under load the buffers may
+//! stay large, because flushing and merging less often is cheaper.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,9 @@ pub async fn run(core: Arc<Core>) {
         if is_load_over(before, now) {
             let database = core.state.database();
             match crate::blocking::run(move || database.flush()).await {
-                Ok(Err(error)) => tracing::warn!(%error, "cannot flush the database's write buffers"),
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "cannot flush the database's write buffers")
+                }
                 flushed => drop(flushed),
             }
         }
@@ -48,7 +50,10 @@ mod tests {
         let megabytes = |number: usize| number << 20;
         assert!(is_load_over(megabytes(9), megabytes(9) + 5_000));
         assert!(!is_load_over(megabytes(9), megabytes(11)), "the buffers are still growing");
-        assert!(!is_load_over(megabytes(11), megabytes(6)), "the buffers were just flushed and are refilling");
+        assert!(
+            !is_load_over(megabytes(11), megabytes(6)),
+            "the buffers were just flushed and are refilling"
+        );
         assert!(!is_load_over(megabytes(3), megabytes(3)), "small buffers are not flushed");
     }
 }

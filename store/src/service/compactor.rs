@@ -25,8 +25,8 @@ struct Notes {
 }
 
 impl Notes {
-    /// Records the current revision and removes the samples that are at least `period` old. Returns the revision of the newest
-    /// removed sample.
+    /// Records the current revision and removes the samples that are at least `period` old. Returns
+    /// the revision of the newest removed sample.
     fn note(&mut self, now: Instant, revision: i64, period: Duration) -> Option<i64> {
         self.seen.push_back((now, revision));
         let mut old = None;
@@ -44,7 +44,9 @@ impl Notes {
 fn interval(mode: AutoCompaction) -> Duration {
     match mode {
         // As in etcd, the period is capped at one hour when computing the check interval.
-        AutoCompaction::Periodic(period) => (period.min(Duration::from_secs(3600)) / NOTES).max(Duration::from_millis(10)),
+        AutoCompaction::Periodic(period) => {
+            (period.min(Duration::from_secs(3600)) / NOTES).max(Duration::from_millis(10))
+        }
         AutoCompaction::Revision(_) => REVISION_INTERVAL,
     }
 }
@@ -64,9 +66,15 @@ pub async fn run(core: Arc<Core>, mode: AutoCompaction) {
             AutoCompaction::Periodic(period) => notes.note(Instant::now(), current, period),
             AutoCompaction::Revision(keep) => current.checked_sub(keep),
         };
-        let Some(revision) = upto.filter(|upto| core.leads() && *upto > core.state.compacted()) else { continue };
+        let Some(revision) = upto.filter(|upto| core.leads() && *upto > core.state.compacted())
+        else {
+            continue;
+        };
         let operation = Operation::Compact(pb::CompactionRequest { revision, physical: false });
-        match propose::submit(&core, &Caller::Trusted, operation).await.and_then(|decided| decided.result.map(drop)) {
+        match propose::submit(&core, &Caller::Trusted, operation)
+            .await
+            .and_then(|decided| decided.result.map(drop))
+        {
             Ok(()) => tracing::info!(revision, "completed auto compaction"),
             Err(error) => tracing::warn!(%error, revision, "failed auto compaction"),
         }
@@ -82,7 +90,9 @@ mod tests {
         let mut notes = Notes::default();
         let begin = Instant::now();
         let period = Duration::from_secs(100);
-        let mut at = |second: u64, revision| notes.note(begin + Duration::from_secs(second), revision, period);
+        let mut at = |second: u64, revision| {
+            notes.note(begin + Duration::from_secs(second), revision, period)
+        };
         assert_eq!(at(0, 10), None);
         assert_eq!(at(50, 20), None);
         assert_eq!(at(100, 30), Some(10));
@@ -92,8 +102,14 @@ mod tests {
 
     #[test]
     fn check_interval_scales_with_the_period() {
-        assert_eq!(interval(AutoCompaction::Periodic(Duration::from_secs(10))), Duration::from_secs(1));
-        assert_eq!(interval(AutoCompaction::Periodic(Duration::from_secs(36_000))), Duration::from_secs(360));
+        assert_eq!(
+            interval(AutoCompaction::Periodic(Duration::from_secs(10))),
+            Duration::from_secs(1)
+        );
+        assert_eq!(
+            interval(AutoCompaction::Periodic(Duration::from_secs(36_000))),
+            Duration::from_secs(360)
+        );
         assert_eq!(interval(AutoCompaction::Revision(5)), REVISION_INTERVAL);
     }
 }

@@ -3,11 +3,12 @@
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// openraft's tasks hand each entry to one another, which is cheapest on one thread. The simulation also runs them on one.
+/// openraft's tasks hand each entry to one another, which is cheapest on one thread. The simulation
+/// also runs them on one.
 const WORKER_THREADS: usize = 1;
 
-/// The Raft runtime. If it is dropped without a call to `take`, it shuts down in the background, because tokio does not allow a
-/// blocking shutdown on another runtime's thread.
+/// The Raft runtime. If it is dropped without a call to `take`, it shuts down in the background,
+/// because tokio does not allow a blocking shutdown on another runtime's thread.
 pub(super) struct Consensus {
     runtime: Mutex<Option<Runtime>>,
     handle: Handle,

@@ -55,7 +55,8 @@ pub struct Core {
     pub raft: OnceLock<Engine>,
     /// The peer transport.
     pub network: Network,
-    /// The time since which each member has been continuously reachable. Tracked only on the leader.
+    /// The time since which each member has been continuously reachable. Tracked only on the
+    /// leader.
     pub reachable: Reachable,
     /// Serializes membership changes, from validation to the last step.
     pub changing: tokio::sync::Mutex<()>,
@@ -65,7 +66,8 @@ pub struct Core {
     pub heard: LeaderContact,
     /// The current leader and its term according to Raft. Requests are forwarded to it.
     pub leader: watch::Sender<Option<LeaderId>>,
-    /// The leader as reported to clients: like `leader`, but cleared after too long without contact.
+    /// The leader as reported to clients: like `leader`, but cleared after too long without
+    /// contact.
     pub leadership: watch::Sender<Leadership>,
     /// Queue of readers that wait for leadership confirmation.
     pub confirmations: mpsc::Sender<Confirmation>,
@@ -118,7 +120,8 @@ impl Core {
     /// Whether this member is the only voter.
     #[must_use]
     pub fn is_alone(&self) -> bool {
-        self.membership().is_ok_and(|membership| membership.membership().voter_ids().eq([self.member_id]))
+        self.membership()
+            .is_ok_and(|membership| membership.membership().voter_ids().eq([self.member_id]))
     }
 
     /// The effective membership, which may not be applied yet.
@@ -142,13 +145,20 @@ impl Core {
     }
 
     /// Like `ask`, but never uses a reverse connection.
-    pub async fn ask_by_call(&self, leader: LeaderId, question: Question) -> Result<Answer, Unanswered> {
+    pub async fn ask_by_call(
+        &self,
+        leader: LeaderId,
+        question: Question,
+    ) -> Result<Answer, Unanswered> {
         self.network.ask_by_call(leader.node_id, &self.url_of(leader.node_id)?, question).await
     }
 
     fn url_of(&self, member: u64) -> Result<String, Unanswered> {
         let membership = self.membership();
-        let url = membership.as_ref().ok().and_then(|known| Some(known.membership().get_node(&member)?.url().to_owned()));
+        let url = membership
+            .as_ref()
+            .ok()
+            .and_then(|known| Some(known.membership().get_node(&member)?.url().to_owned()));
         // A member that has just joined receives the leader's ID before its URL.
         url.ok_or_else(|| Unanswered::Unasked(std::io::ErrorKind::NotFound.into()))
     }
@@ -167,14 +177,15 @@ impl Core {
         self.network.shared_client(member, url)
     }
 
-    /// Proposes a batch, provided that this member is still `leader`. `Ok(false)` means that the batch is definitely not in the
-    /// log; after an error, the outcome is unknown.
+    /// Proposes a batch, provided that this member is still `leader`. `Ok(false)` means that the
+    /// batch is definitely not in the log; after an error, the outcome is unknown.
     pub async fn propose_here(&self, leader: LeaderId, batch: Bytes) -> Result<bool, Error> {
         fail_points::pass(FailPoint::BeforeLeaderSend).await;
         self.raft()?.propose(leader, batch).await
     }
 
-    /// Confirms this member's leadership with a quorum and returns the read index. Concurrent callers share one round.
+    /// Confirms this member's leadership with a quorum and returns the read index. Concurrent
+    /// callers share one round.
     pub async fn confirm_as_leader(&self) -> Result<u64, Error> {
         if !self.leads() {
             return Err(Error::NotLeader);
@@ -185,8 +196,14 @@ impl Core {
     }
 
     /// Renews a lease or reads its remaining TTL, which only the leader tracks.
-    pub async fn lease_time_as_leader(&self, request: wire_pb::LeaseTimeRequest) -> Result<wire_pb::LeaseTimeResponse, Error> {
-        let leader = self.leader().filter(|leader| leader.node_id == self.member_id).ok_or(Error::NotLeader)?;
+    pub async fn lease_time_as_leader(
+        &self,
+        request: wire_pb::LeaseTimeRequest,
+    ) -> Result<wire_pb::LeaseTimeResponse, Error> {
+        let leader = self
+            .leader()
+            .filter(|leader| leader.node_id == self.member_id)
+            .ok_or(Error::NotLeader)?;
         if self.state.lease_terms(request.id).is_none() {
             // The lease may have just been granted and not be applied here yet.
             let index = self.confirm_as_leader().await?;
@@ -197,16 +214,18 @@ impl Core {
             return Ok(Default::default());
         };
         let left = if lease.remaining > 0 { lease.remaining } else { lease.ttl };
-        // Fails for an expired lease. The caller retries until the lease is revoked or the leader changes.
+        // Fails for an expired lease. The caller retries until the lease is revoked or the leader
+        // changes.
         let remaining = self
             .lessor
             .time(leader, ((request.id, lease.granted), lease.ttl, left), request.renew)
             .ok_or(Error::LeaseNotFound)?;
-        // Confirm leadership: a newer leader would not have this renewal and would expire the lease by its own deadline. The
-        // revocation may also be committed already.
+        // Confirm leadership: a newer leader would not have this renewal and would expire the lease
+        // by its own deadline. The revocation may also be committed already.
         let index = self.confirm_as_leader().await?;
         if self.leader() != Some(leader) {
-            // This member was deposed while waiting, so the index came from the next leader, as for a follower read.
+            // This member was deposed while waiting, so the index came from the next leader, as for
+            // a follower read.
             return Err(Error::NotLeader);
         }
         self.wait_applied(index).await?;
@@ -216,11 +235,22 @@ impl Core {
         };
         if request.renew && lease.remaining > 0 {
             // Clear the checkpoint, or the next leader would expire the lease too early.
-            let noted = wire_pb::lease_checkpoint::Remaining { id: request.id, seconds: 0, granted: lease.granted };
-            let operation = wire_pb::proposal::Operation::LeaseCheckpoint(wire_pb::LeaseCheckpoint { leases: vec![noted] });
+            let noted = wire_pb::lease_checkpoint::Remaining {
+                id: request.id,
+                seconds: 0,
+                granted: lease.granted,
+            };
+            let operation =
+                wire_pb::proposal::Operation::LeaseCheckpoint(wire_pb::LeaseCheckpoint {
+                    leases: vec![noted],
+                });
             super::propose::submit(self, &Caller::Trusted, operation).await?;
         }
-        Ok(wire_pb::LeaseTimeResponse { found: true, granted_seconds: lease.ttl, remaining_seconds: remaining })
+        Ok(wire_pb::LeaseTimeResponse {
+            found: true,
+            granted_seconds: lease.ttl,
+            remaining_seconds: remaining,
+        })
     }
 
     /// Waits until this member has applied `index`. Returns the time at which the wait started.

@@ -1,5 +1,5 @@
-//! Corruption checks: all members must have the same hash at the same revision, and a member that has applied every committed
-//! entry must have the highest revision that any other member has.
+//! Corruption checks: all members must have the same hash at the same revision, and a member that
+//! has applied every committed entry must have the highest revision that any other member has.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -37,8 +37,9 @@ enum Holding {
 }
 
 impl Holding {
-    /// Classifies a member's hash response for revision `requested`; `None` if the member has already compacted that revision.
-    /// `reached` is the checking member's last revision after catching up, or `None` if it could not catch up.
+    /// Classifies a member's hash response for revision `requested`; `None` if the member has
+    /// already compacted that revision. `reached` is the checking member's last revision after
+    /// catching up, or `None` if it could not catch up.
     fn of(answer: &wire_pb::HashResponse, requested: i64, reached: Option<i64>) -> Option<Self> {
         match answer.revision.cmp(&requested) {
             _ if reached.is_some_and(|reached| answer.last_revision > reached) => Some(Self::More),
@@ -49,17 +50,18 @@ impl Holding {
     }
 }
 
-/// The members that disagree with the largest group of agreeing members. If several groups all have the same size, the corrupt
-/// member cannot be identified and member ID 0 is returned.
+/// The members that disagree with the largest group of agreeing members. If several groups all have
+/// the same size, the corrupt member cannot be identified and member ID 0 is returned.
 fn different(members: &[(u64, Holding)]) -> Vec<u64> {
     let support = |holding| members.iter().filter(|(_, other)| holding == other).count();
     let most = members.iter().map(|(_, holding)| support(holding)).max().unwrap_or(0);
-    let odd: Vec<u64> = members.iter().filter(|(_, holding)| support(holding) < most).map(|(id, _)| *id).collect();
+    let odd: Vec<u64> =
+        members.iter().filter(|(_, holding)| support(holding) < most).map(|(id, _)| *id).collect();
     if odd.is_empty() && most < members.len() { vec![0] } else { odd }
 }
 
-/// Returns this member's last revision. If the member has not reached revision `wanted`, first waits until all committed entries
-/// are applied.
+/// Returns this member's last revision. If the member has not reached revision `wanted`, first
+/// waits until all committed entries are applied.
 async fn catch_up(core: &Core, wanted: i64) -> Result<i64, Error> {
     if core.state.current_revision() < wanted {
         read_index::wait(core).await?;
@@ -67,8 +69,8 @@ async fn catch_up(core: &Core, wanted: i64) -> Result<i64, Error> {
     Ok(core.state.current_revision())
 }
 
-/// This member's hash at `revision`, which some member has reached. If that revision is compacted or does not exist locally,
-/// hashes the nearest available revision.
+/// This member's hash at `revision`, which some member has reached. If that revision is compacted
+/// or does not exist locally, hashes the nearest available revision.
 pub async fn hash(core: &Core, revision: i64) -> Result<wire_pb::HashResponse, Error> {
     let last = catch_up(core, revision).await?;
     let state = core.state.clone();
@@ -77,17 +79,26 @@ pub async fn hash(core: &Core, revision: i64) -> Result<wire_pb::HashResponse, E
 }
 
 /// Awaits a peer's response, with a timeout scaled from the local duration `took`.
-async fn with_scaled_timeout<T>(took: Duration, answer: impl Future<Output = T>) -> Result<T, Error> {
-    tokio::time::timeout(ANSWER_TIMEOUT + took * SLOWER_MAX, answer).await.map_err(|_| Error::Timeout)
+async fn with_scaled_timeout<T>(
+    took: Duration,
+    answer: impl Future<Output = T>,
+) -> Result<T, Error> {
+    tokio::time::timeout(ANSWER_TIMEOUT + took * SLOWER_MAX, answer)
+        .await
+        .map_err(|_| Error::Timeout)
 }
 
-async fn hash_of(mut peer: PeerClient<Line>, revision: i64, took: Duration) -> Result<wire_pb::HashResponse, Status> {
+async fn hash_of(
+    mut peer: PeerClient<Line>,
+    revision: i64,
+    took: Duration,
+) -> Result<wire_pb::HashResponse, Status> {
     let answer = with_scaled_timeout(took, peer.hash(wire_pb::HashRequest { revision })).await?;
     Ok(answer?.into_inner())
 }
 
-/// Collects the hashes of all responding members at this member's revision. Members are queried one at a time, so that hashing
-/// does not slow down a quorum.
+/// Collects the hashes of all responding members at this member's revision. Members are queried one
+/// at a time, so that hashing does not slow down a quorum.
 async fn ask(core: &Core) -> Result<Vec<(u64, Holding)>, Error> {
     let begin = Instant::now();
     let own = hash(core, core.state.current_revision()).await?;
@@ -107,23 +118,32 @@ async fn ask(core: &Core) -> Result<Vec<(u64, Holding)>, Error> {
     }
     let furthest = answers.iter().map(|(_, answer)| answer.last_revision).max().unwrap_or_default();
     let reached = catch_up(core, furthest).await.ok();
-    Ok(answers.iter().filter_map(|(id, answer)| Some((*id, Holding::of(answer, own.revision, reached)?))).collect())
+    Ok(answers
+        .iter()
+        .filter_map(|(id, answer)| Some((*id, Holding::of(answer, own.revision, reached)?)))
+        .collect())
 }
 
-/// Runs one check and raises the `CORRUPT` alarm for each member that differs. Returns whether all members were compared and
-/// agree.
+/// Runs one check and raises the `CORRUPT` alarm for each member that differs. Returns whether all
+/// members were compared and agree.
 async fn check(core: &Core) -> Result<bool, Error> {
     read_index::wait(core).await?;
     let compared = ask(core).await?;
     let odd = different(&compared);
     for &member_id in &odd {
-        tracing::error!(member_id = format!("{member_id:x}"), "found hash mismatch; raising the CORRUPT alarm");
+        tracing::error!(
+            member_id = format!("{member_id:x}"),
+            "found hash mismatch; raising the CORRUPT alarm"
+        );
         let action = AlarmAction::Activate as i32;
         let request = pb::AlarmRequest { action, member_id, alarm: pb::AlarmType::Corrupt as i32 };
         propose::submit(core, &Caller::Trusted, Operation::Alarm(request)).await?;
     }
     let (_, membership) = core.state.applied();
-    let is_whole = membership.membership().nodes().all(|(id, _)| compared.iter().any(|(other, _)| other == id));
+    let is_whole = membership
+        .membership()
+        .nodes()
+        .all(|(id, _)| compared.iter().any(|(other, _)| other == id));
     Ok(is_whole && odd.is_empty())
 }
 
@@ -163,17 +183,23 @@ pub async fn after_compactions(core: Arc<Core>, interval: Duration) {
                 if all_agree {
                     compared = compacted;
                 }
-                tracing::info!(compact_revision = compacted, all_agree, "finished compaction hash check");
+                tracing::info!(
+                    compact_revision = compacted,
+                    all_agree,
+                    "finished compaction hash check"
+                );
             }
             Err(error) => tracing::debug!(%error, "cannot run the corruption check"),
         }
     }
 }
 
-/// The initial corruption check, run before serving clients: whether this member differs from most others. It needs no leader,
-/// because the members of a new cluster may start one at a time.
+/// The initial corruption check, run before serving clients: whether this member differs from most
+/// others. It needs no leader, because the members of a new cluster may start one at a time.
 pub async fn is_odd(core: &Core) -> bool {
-    let members = ask(core).await.inspect_err(|error| tracing::warn!(%error, "cannot run the corruption check"));
+    let members = ask(core)
+        .await
+        .inspect_err(|error| tracing::warn!(%error, "cannot run the corruption check"));
     members.is_ok_and(|members| different(&members).contains(&core.member_id))
 }
 
@@ -183,13 +209,20 @@ mod tests {
 
     #[test]
     fn diverging_member_is_identified() {
-        // Each tuple is a member's hash, hashed revision and last revision. The first member requested revision 5 and has since
-        // reached 6.
+        // Each tuple is a member's hash, hashed revision and last revision. The first member
+        // requested revision 5 and has since reached 6.
         let check = |answers: &[(u32, i64, i64)], reached, expected: &[u64]| {
             let holding = |&(hash, revision, last_revision)| {
-                Holding::of(&wire_pb::HashResponse { hash, revision, last_revision, compact_revision: 0 }, 5, reached)
+                Holding::of(
+                    &wire_pb::HashResponse { hash, revision, last_revision, compact_revision: 0 },
+                    5,
+                    reached,
+                )
             };
-            let members: Vec<_> = (1..).zip(answers).filter_map(|(id, answer)| Some((id, holding(answer)?))).collect();
+            let members: Vec<_> = (1..)
+                .zip(answers)
+                .filter_map(|(id, answer)| Some((id, holding(answer)?)))
+                .collect();
             assert_eq!(different(&members), expected, "{answers:?}");
         };
         check(&[(7, 5, 5)], Some(6), &[]);
@@ -204,9 +237,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn peer_hash_timeout_scales_with_local_duration() {
-        for (own, other, is_compared) in [(0, 4, true), (0, 6, false), (60, 244, true), (60, 246, false)] {
-            let answer = with_scaled_timeout(Duration::from_secs(own), tokio::time::sleep(Duration::from_secs(other))).await;
-            assert_eq!(answer.is_ok(), is_compared, "the peer takes {other} s, the local member {own} s");
+        for (own, other, is_compared) in
+            [(0, 4, true), (0, 6, false), (60, 244, true), (60, 246, false)]
+        {
+            let answer = with_scaled_timeout(
+                Duration::from_secs(own),
+                tokio::time::sleep(Duration::from_secs(other)),
+            )
+            .await;
+            assert_eq!(
+                answer.is_ok(),
+                is_compared,
+                "the peer takes {other} s, the local member {own} s"
+            );
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Lease expiry as the leader tracks it, without I/O. Takes the existing leases, renewals and the time; returns the expired
-//! leases and the checkpoints for the next leader. [`super::lessor`] supplies the clock and the log.
-//! Invariant: no lease expires before the time promised to its holder, and under one leader an expired lease stays expired.
+//! Lease expiry as the leader tracks it, without I/O. Takes the existing leases, renewals and the
+//! time; returns the expired leases and the checkpoints for the next leader. [`super::lessor`]
+//! supplies the clock and the log. Invariant: no lease expires before the time promised to its
+//! holder, and under one leader an expired lease stays expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -45,9 +46,15 @@ impl Deadlines {
         is_new
     }
 
-    /// Returns a lease's deadline, after renewing it if `renew` is set. Renewing an expired lease returns `None`, because its
-    /// revocation may already have been proposed.
-    pub fn end(&mut self, leader: LeaderId, (lease, ttl, left): Lease, renew: bool, now: Instant) -> Option<Instant> {
+    /// Returns a lease's deadline, after renewing it if `renew` is set. Renewing an expired lease
+    /// returns `None`, because its revocation may already have been proposed.
+    pub fn end(
+        &mut self,
+        leader: LeaderId,
+        (lease, ttl, left): Lease,
+        renew: bool,
+        now: Instant,
+    ) -> Option<Instant> {
         // Register the leader now, or its first expiry scan would discard earlier renewals.
         self.begin(leader);
         self.extend_after_stall(now);
@@ -69,10 +76,16 @@ impl Deadlines {
             let left = if fault::makes(InjectedBug::EarlyExpiry) { left / 2 } else { *left };
             self.ends.entry(*lease).or_insert_with(|| now + seconds(left));
         }
-        self.ends.iter().filter(|(_, deadline)| **deadline <= now).map(|(lease, _)| *lease).take(EXPIRED_MAX).collect()
+        self.ends
+            .iter()
+            .filter(|(_, deadline)| **deadline <= now)
+            .map(|(lease, _)| *lease)
+            .take(EXPIRED_MAX)
+            .collect()
     }
 
-    /// Records one of the leader's frequent expiry scans. Without a quorum no holder can renew, so the deadlines are extended.
+    /// Records one of the leader's frequent expiry scans. Without a quorum no holder can renew, so
+    /// the deadlines are extended.
     pub fn look(&mut self, has_quorum: bool, now: Instant) {
         self.extend_after_stall(now);
         self.last_scan = Some(now);
@@ -81,16 +94,19 @@ impl Deadlines {
         }
     }
 
-    /// Extends the deadlines after a long gap between scans: the leader was stalled and could not receive renewals either.
+    /// Extends the deadlines after a long gap between scans: the leader was stalled and could not
+    /// receive renewals either.
     fn extend_after_stall(&mut self, now: Instant) {
-        if let Some(looked) = self.last_scan.filter(|looked| now - *looked > seconds(LEASE_TTL_SECONDS_MIN)) {
+        if let Some(looked) =
+            self.last_scan.filter(|looked| now - *looked > seconds(LEASE_TTL_SECONDS_MIN))
+        {
             self.extend(looked, now);
             self.last_scan = Some(now);
         }
     }
 
-    /// Gives each lease at least the minimum TTL from `now`. Leases that had expired by `then` stay expired, because their
-    /// revocation may already have been proposed.
+    /// Gives each lease at least the minimum TTL from `now`. Leases that had expired by `then` stay
+    /// expired, because their revocation may already have been proposed.
     fn extend(&mut self, then: Instant, now: Instant) {
         let earliest = now + seconds(LEASE_TTL_SECONDS_MIN);
         for deadline in self.ends.values_mut().filter(|deadline| **deadline > then) {
@@ -98,13 +114,18 @@ impl Deadlines {
         }
     }
 
-    /// Builds batches of checkpoints for the next leader, covering the long leases whose remaining TTL has decreased.
+    /// Builds batches of checkpoints for the next leader, covering the long leases whose remaining
+    /// TTL has decreased.
     pub fn checkpoints(&self, leases: &[Lease], now: Instant) -> Vec<LeaseCheckpoint> {
         let note = |(lease, ttl, noted): &Lease| {
             let deadline = *self.ends.get(lease)?;
             // Round up, so that the lease never expires early.
             let seconds = seconds_until(deadline, now).saturating_add(1).min(*ttl);
-            (is_long(*ttl) && seconds < *noted && deadline > now).then_some(Remaining { id: lease.0, seconds, granted: lease.1 })
+            (is_long(*ttl) && seconds < *noted && deadline > now).then_some(Remaining {
+                id: lease.0,
+                seconds,
+                granted: lease.1,
+            })
         };
         let all: Vec<Remaining> = leases.iter().filter_map(note).collect();
         all.chunks(CHECKPOINTS_MAX).map(|some| LeaseCheckpoint { leases: some.to_vec() }).collect()

@@ -50,7 +50,10 @@ const ENDING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether an operation is authorized by the caller's identity alone, without key permissions.
 fn is_about_the_cluster(operation: &Operation) -> bool {
-    matches!(operation, Operation::Auth(_) | Operation::Alarm(_) | Operation::Compact(_) | Operation::LeaseGrant(_))
+    matches!(
+        operation,
+        Operation::Auth(_) | Operation::Alarm(_) | Operation::Compact(_) | Operation::LeaseGrant(_)
+    )
 }
 
 impl Handle {
@@ -78,8 +81,8 @@ impl Handle {
         }
     }
 
-    /// Whether the store was restored from a snapshot and has not yet committed its new starting revision. If so, in-process
-    /// users must wait until the member is [ready](Self::ready).
+    /// Whether the store was restored from a snapshot and has not yet committed its new starting
+    /// revision. If so, in-process users must wait until the member is [ready](Self::ready).
     #[must_use]
     pub fn is_restored(&self) -> bool {
         self.core.state.is_restored()
@@ -90,13 +93,15 @@ impl Handle {
         self.core.removed.cancelled().await;
     }
 
-    /// Waits for a fatal error, whose cause is logged: a failed disk write (a restart resumes from the data on disk), corrupt
-    /// data, a state that differs from the majority's, or a build that is too old for the cluster.
+    /// Waits for a fatal error, whose cause is logged: a failed disk write (a restart resumes from
+    /// the data on disk), corrupt data, a state that differs from the majority's, or a build that
+    /// is too old for the cluster.
     pub async fn failed(&self) {
         self.core.state.failed().cancelled().await;
     }
 
-    /// Stops the member and releases its ports. Its files are closed when the last handle is dropped.
+    /// Stops the member and releases its ports. Its files are closed when the last handle is
+    /// dropped.
     pub async fn shutdown(&self) {
         super::membership::hand_over(&self.core).await;
         self.core.stop.cancel();
@@ -158,7 +163,9 @@ impl Handle {
     /// Returns the state's size on disk and its size in use, in bytes, and updates their gauges.
     pub(super) async fn sizes(&self) -> Result<(i64, i64), Error> {
         let database = self.core.state.database();
-        let sizes = crate::blocking::run(move || (database.disk_bytes(), database.bytes() + database.description_bytes()));
+        let sizes = crate::blocking::run(move || {
+            (database.disk_bytes(), database.bytes() + database.description_bytes())
+        });
         let (disk, used) = sizes.await.map_err(|_| Error::Stopped)?;
         // Unflushed data is stored only in the log, so the size in use can exceed the size on disk.
         let disk = disk.max(used).cast_signed();
@@ -193,13 +200,16 @@ impl Handle {
             let flushed = state.flush().map(drop).map_err(|error| error.to_string());
             metrics.defragmenting.set(0);
             metrics.defragment.observe(begin.elapsed().as_secs_f64());
-            let failure = [FailPoint::OpenDefragmented, FailPoint::Defragment].into_iter().find_map(fail_points::failure);
+            let failure = [FailPoint::OpenDefragmented, FailPoint::Defragment]
+                .into_iter()
+                .find_map(fail_points::failure);
             failure.map_or(flushed, Err)
         });
         cleaned.await.map_err(|_| Error::Stopped)?.map_err(Error::Internal)
     }
 
-    /// The hash of all changes up to a revision, as compared by etcd's tools. It is the same on every member.
+    /// The hash of all changes up to a revision, as compared by etcd's tools. It is the same on
+    /// every member.
     pub async fn hash_kv(&self, revision: i64) -> Result<pb::HashKvResponse, Error> {
         self.admin()?;
         let begin = Instant::now();
@@ -221,7 +231,10 @@ impl Handle {
         let hashed = self.read(false, |state| state.hash(0)).await?;
         self.core.metrics.hash_all.observe(begin.elapsed().as_secs_f64());
         // An empty store would hash to zero, which JSON output omits.
-        Ok(pb::HashResponse { header: Some(self.header(hashed.revision)), hash: hashed.hash.max(1) })
+        Ok(pb::HashResponse {
+            header: Some(self.header(hashed.revision)),
+            hash: hashed.hash.max(1),
+        })
     }
 
     /// Transfers leadership to another member and waits until it is the leader.
@@ -239,7 +252,10 @@ impl Handle {
         membership::transfer(&self.core, target).await?;
         let mut leader = self.core.leader.subscribe();
         let moved = leader.wait_for(|leader| leader.is_some_and(|leader| leader.node_id == target));
-        tokio::time::timeout(PROPOSAL_TIMEOUT, moved).await.map_err(|_| Error::Timeout)?.map_err(|_| Error::Stopped)?;
+        tokio::time::timeout(PROPOSAL_TIMEOUT, moved)
+            .await
+            .map_err(|_| Error::Timeout)?
+            .map_err(|_| Error::Stopped)?;
         Ok(())
     }
 
@@ -266,8 +282,12 @@ impl Handle {
         Ok(Watch::new(self.core.state.clone(), &request))
     }
 
-    /// Checks that the caller is authenticated and may read all of a lease's keys. `keys` is not called for administrators.
-    pub(super) fn may_see_lease<K: IntoIterator<Item = bytes::Bytes>>(&self, keys: impl FnOnce() -> K) -> Result<(), Error> {
+    /// Checks that the caller is authenticated and may read all of a lease's keys. `keys` is not
+    /// called for administrators.
+    pub(super) fn may_see_lease<K: IntoIterator<Item = bytes::Bytes>>(
+        &self,
+        keys: impl FnOnce() -> K,
+    ) -> Result<(), Error> {
         let auth = self.core.state.auth();
         auth.is_known(&self.caller)?;
         if auth.admin(&self.caller.by_name()).is_ok() {
@@ -314,7 +334,8 @@ impl Handle {
     }
 
     fn member(&self, id: u64, peer: &Peer) -> pb::Member {
-        // A member that has not published its attributes has no name yet; etcd shows it as unstarted.
+        // A member that has not published its attributes has no name yet; etcd shows it as
+        // unstarted.
         let attributes = self.core.state.attributes(id).unwrap_or_default();
         pb::Member {
             id,
@@ -326,17 +347,32 @@ impl Handle {
     }
 
     /// Adds a member, which must be started afterwards.
-    pub async fn member_add(&self, urls: Vec<String>, learner: bool, now_unix_nanos: u128) -> Result<pb::Member, Error> {
+    pub async fn member_add(
+        &self,
+        urls: Vec<String>,
+        learner: bool,
+        now_unix_nanos: u128,
+    ) -> Result<pb::Member, Error> {
         self.add(urls, learner, now_unix_nanos, self.core.options.strict_reconfig_check).await
     }
 
-    /// Adds a learner without etcd's check that the voters are healthy. This is safe because a learner does not affect the
-    /// quorum.
-    pub async fn learner_add(&self, urls: Vec<String>, now_unix_nanos: u128) -> Result<pb::Member, Error> {
+    /// Adds a learner without etcd's check that the voters are healthy. This is safe because a
+    /// learner does not affect the quorum.
+    pub async fn learner_add(
+        &self,
+        urls: Vec<String>,
+        now_unix_nanos: u128,
+    ) -> Result<pb::Member, Error> {
         self.add(urls, true, now_unix_nanos, false).await
     }
 
-    async fn add(&self, urls: Vec<String>, learner: bool, now_unix_nanos: u128, strict: bool) -> Result<pb::Member, Error> {
+    async fn add(
+        &self,
+        urls: Vec<String>,
+        learner: bool,
+        now_unix_nanos: u128,
+        strict: bool,
+    ) -> Result<pb::Member, Error> {
         self.admin()?;
         members::check_urls(&urls)?;
         let mut urls = urls;
@@ -344,12 +380,20 @@ impl Handle {
         // The timestamp makes the ID unique, so that a removed member can be added again.
         let id = super::identity::member_id(&urls, &now_unix_nanos.to_string());
         let member = wire_pb::Member { id, name: String::new(), peer_urls: urls.clone(), learner };
-        membership::change_checked(&self.core, wire_pb::change_membership_request::Change::Add(member), strict).await?;
+        membership::change_checked(
+            &self.core,
+            wire_pb::change_membership_request::Change::Add(member),
+            strict,
+        )
+        .await?;
         Ok(pb::Member { id, peer_ur_ls: urls, is_learner: learner, ..Default::default() })
     }
 
     /// Removes, updates or promotes a member.
-    pub async fn member_change(&self, change: wire_pb::change_membership_request::Change) -> Result<(), Error> {
+    pub async fn member_change(
+        &self,
+        change: wire_pb::change_membership_request::Change,
+    ) -> Result<(), Error> {
         self.admin()?;
         membership::change(&self.core, change).await
     }
@@ -358,12 +402,16 @@ impl Handle {
     pub async fn alarm(&self, request: pb::AlarmRequest) -> Result<Vec<pb::AlarmMember>, Error> {
         if request.action() == pb::alarm_request::AlarmAction::Get {
             self.is_known()?;
-            let wanted = |alarm: &pb::AlarmMember| request.alarm() == pb::AlarmType::None || alarm.alarm == request.alarm;
+            let wanted = |alarm: &pb::AlarmMember| {
+                request.alarm() == pb::AlarmType::None || alarm.alarm == request.alarm
+            };
             let mut alarms = crate::state::cluster::alarms(&self.core.state.alarms());
             alarms.retain(wanted);
             return Ok(alarms);
         }
-        if request.action() == pb::alarm_request::AlarmAction::Activate && request.alarm() == pb::AlarmType::None {
+        if request.action() == pb::alarm_request::AlarmAction::Activate
+            && request.alarm() == pb::AlarmType::None
+        {
             // An alarm without a type carries no information, so it is ignored.
             return self.admin().map(|()| vec![]);
         }
@@ -374,21 +422,33 @@ impl Handle {
     }
 
     /// Changes users, roles or permissions.
-    pub async fn auth_change(&self, change: wire_pb::auth_change::Change) -> Result<pb::ResponseHeader, Error> {
+    pub async fn auth_change(
+        &self,
+        change: wire_pb::auth_change::Change,
+    ) -> Result<pb::ResponseHeader, Error> {
         let change = wire_pb::AuthChange { change: Some(change) };
         self.propose(Operation::Auth(change)).await.map(|(_, header)| header)
     }
 
-    pub(super) async fn propose(&self, operation: Operation) -> Result<(Outcome, pb::ResponseHeader), Error> {
+    pub(super) async fn propose(
+        &self,
+        operation: Operation,
+    ) -> Result<(Outcome, pb::ResponseHeader), Error> {
         quota::check(&self.core, &operation).await?;
         let by_name = is_about_the_cluster(&operation).then(|| self.caller.by_name());
-        let decided: Decided = propose::submit(&self.core, by_name.as_ref().unwrap_or(&self.caller), operation).await?;
+        let decided: Decided =
+            propose::submit(&self.core, by_name.as_ref().unwrap_or(&self.caller), operation)
+                .await?;
         let mut header = self.core.state.header(decided.revision);
         header.raft_term = decided.term;
         Ok((decided.result?, header))
     }
 
-    pub(super) async fn lease_time(&self, id: i64, renew: bool) -> Result<wire_pb::LeaseTimeResponse, Error> {
+    pub(super) async fn lease_time(
+        &self,
+        id: i64,
+        renew: bool,
+    ) -> Result<wire_pb::LeaseTimeResponse, Error> {
         let request = wire_pb::LeaseTimeRequest { id, renew };
         let asking = async {
             loop {
@@ -404,13 +464,18 @@ impl Handle {
         }
     }
 
-    async fn lease_time_once(&self, request: wire_pb::LeaseTimeRequest) -> Result<wire_pb::LeaseTimeResponse, Error> {
+    async fn lease_time_once(
+        &self,
+        request: wire_pb::LeaseTimeRequest,
+    ) -> Result<wire_pb::LeaseTimeResponse, Error> {
         let leader = self.core.leader().ok_or(Error::NoLeader)?;
         if leader.node_id == self.core.member_id {
             return self.core.lease_time_as_leader(request).await;
         }
         let answer = self.core.peer(leader)?.lease_time(request).await;
-        answer.map(tonic::Response::into_inner).map_err(|status| Error::from_message(status.message()))
+        answer
+            .map(tonic::Response::into_inner)
+            .map_err(|status| Error::from_message(status.message()))
     }
 
     /// Runs a read of the state: inline if `small`, otherwise on the blocking pool.

@@ -1,4 +1,5 @@
-//! A member that starts without data queries the others, to get its identity or to detect that it was already bootstrapped.
+//! A member that starts without data queries the others, to get its identity or to detect that it
+//! was already bootstrapped.
 
 use std::future::ready;
 use std::pin::pin;
@@ -26,14 +27,19 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Timeout of the check whether a member was already bootstrapped: 1 s, as in etcd.
 const BOOTSTRAP_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Rejects bootstrapping a member that has already run. Without its data, the member could vote twice in a term, and writes that
-/// it acknowledged as part of a quorum could be lost.
+/// Rejects bootstrapping a member that has already run. Without its data, the member could vote
+/// twice in a term, and writes that it acknowledged as part of a quorum could be lost.
 ///
-/// Only a member that has published its attributes counts as having run, so the last member of a new cluster may start late.
-/// Peers that do not respond are assumed not to have started. Restoring a snapshot changes member IDs, so members are also
-/// matched by peer URL. URL matching is skipped if a cluster token is set, because the token may denote a new cluster at
-/// addresses where members of the old cluster still run.
-pub async fn refuse_known(options: &Options, begin: &Begin, connector: &Connector) -> Result<(), StartError> {
+/// Only a member that has published its attributes counts as having run, so the last member of a
+/// new cluster may start late. Peers that do not respond are assumed not to have started. Restoring
+/// a snapshot changes member IDs, so members are also matched by peer URL. URL matching is skipped
+/// if a cluster token is set, because the token may denote a new cluster at addresses where members
+/// of the old cluster still run.
+pub async fn refuse_known(
+    options: &Options,
+    begin: &Begin,
+    connector: &Connector,
+) -> Result<(), StartError> {
     let member = begin.member_id;
     let own = begin.members.get(&member).filter(|_| options.initial_cluster_token.is_empty());
     let peer_urls = own.map(|peer| peer.urls.clone()).unwrap_or_default();
@@ -57,8 +63,12 @@ pub async fn refuse_known(options: &Options, begin: &Begin, connector: &Connecto
 /// Fetches this member's identity from the first other member that responds.
 pub async fn identity(options: &Options, connector: Connector) -> Result<Begin, StartError> {
     let deadline = Instant::now() + DISCOVERY_TIMEOUT;
-    let others: Vec<&String> =
-        options.initial_cluster.iter().filter(|(name, _)| *name != options.name).map(|(_, url)| url).collect();
+    let others: Vec<&String> = options
+        .initial_cluster
+        .iter()
+        .filter(|(name, _)| *name != options.name)
+        .map(|(_, url)| url)
+        .collect();
     let mut last = "--initial-cluster lists no other member".to_owned();
     let request = wire_pb::MembersRequest { log_version: options.log_version.number() };
     while !others.is_empty() && Instant::now() < deadline {
@@ -66,7 +76,9 @@ pub async fn identity(options: &Options, connector: Connector) -> Result<Begin, 
             let mut peer = PeerClient::new(connector.channel(url));
             match tokio::time::timeout(ANSWER_TIMEOUT, peer.members(request)).await {
                 Ok(Ok(members)) => return identity::of_joining(options, &members.into_inner()),
-                Ok(Err(status)) if status.code() == TOO_OLD => return Err(StartError::Refused(status.message().to_owned())),
+                Ok(Err(status)) if status.code() == TOO_OLD => {
+                    return Err(StartError::Refused(status.message().to_owned()));
+                }
                 Ok(Err(status)) => last = format!("{url}: {}", status.message()),
                 Err(_) => last = format!("{url}: no response"),
             }
@@ -89,12 +101,21 @@ pub async fn refuse_wiped(options: &Options) -> Result<(), StartError> {
         let mut peer = PeerClient::new(connector.channel(url));
         async move {
             let request = peer.started(wire_pb::StartedRequest { member, peer_urls: Vec::new() });
-            Some(tokio::time::timeout(ANSWER_TIMEOUT, request).await.ok()?.ok()?.into_inner().started)
+            Some(
+                tokio::time::timeout(ANSWER_TIMEOUT, request)
+                    .await
+                    .ok()?
+                    .ok()?
+                    .into_inner()
+                    .started,
+            )
         }
     }));
     match has_started.await.into_iter().flatten().max() {
         Some(false) => Ok(()),
         Some(true) => Err(StartError::Bootstrapped(member)),
-        None => Err(StartError::Options("no other member reported whether this one has run before".to_owned())),
+        None => Err(StartError::Options(
+            "no other member reported whether this one has run before".to_owned(),
+        )),
     }
 }

@@ -31,8 +31,8 @@ fn mismatch() -> Error {
     Error::Internal("the result does not match the request".to_owned())
 }
 
-/// Authorizes before and after the read, so that a concurrently revoked permission cannot expose data written after the
-/// revocation.
+/// Authorizes before and after the read, so that a concurrently revoked permission cannot expose
+/// data written after the revocation.
 fn permitted<T>(
     state: &State,
     may: impl Fn(&Auth) -> Result<(), Error>,
@@ -53,8 +53,8 @@ impl Handle {
         &self.core.metrics.served
     }
 
-    /// Returns the encoded range response, preceded by `room` reserved bytes, and the time at which a quorum confirmed the read
-    /// index (`None` if no confirmation was needed).
+    /// Returns the encoded range response, preceded by `room` reserved bytes, and the time at which
+    /// a quorum confirmed the read index (`None` if no confirmation was needed).
     pub(crate) async fn range_encoded(
         &self,
         request: pb::RangeRequest,
@@ -79,7 +79,11 @@ impl Handle {
         let caller = self.caller.clone();
         let small = State::is_small(&request);
         let read = move |state: &State| {
-            permitted(state, |auth| auth.read(&caller, &request.key, &request.range_end), || read(state, &request))
+            permitted(
+                state,
+                |auth| auth.read(&caller, &request.key, &request.range_end),
+                || read(state, &request),
+            )
         };
         Ok((self.read(small, read).await?, confirmed))
     }
@@ -94,15 +98,22 @@ impl Kv for Handle {
     async fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
         check::put(&request)?;
         match self.propose(Operation::Put(request)).await? {
-            (Outcome::Put(response), header) => Ok(pb::PutResponse { header: Some(header), ..response }),
+            (Outcome::Put(response), header) => {
+                Ok(pb::PutResponse { header: Some(header), ..response })
+            }
             _ => Err(mismatch()),
         }
     }
 
-    async fn delete_range(&self, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error> {
+    async fn delete_range(
+        &self,
+        request: pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse, Error> {
         check::delete_range(&request)?;
         match self.propose(Operation::DeleteRange(request)).await? {
-            (Outcome::DeleteRange(response), header) => Ok(pb::DeleteRangeResponse { header: Some(header), ..response }),
+            (Outcome::DeleteRange(response), header) => {
+                Ok(pb::DeleteRangeResponse { header: Some(header), ..response })
+            }
             _ => Err(mismatch()),
         }
     }
@@ -116,12 +127,19 @@ impl Kv for Handle {
             }
             self.not_corrupt()?;
             let caller = self.caller.clone();
-            let read =
-                move |state: &State| permitted(state, |auth| auth.txn(&caller, &request), || state.read_only_txn(&request));
+            let read = move |state: &State| {
+                permitted(
+                    state,
+                    |auth| auth.txn(&caller, &request),
+                    || state.read_only_txn(&request),
+                )
+            };
             return self.read(false, read).await;
         }
         match self.propose(Operation::Txn(request)).await? {
-            (Outcome::Txn(response), header) => Ok(pb::TxnResponse { header: Some(header), ..response }),
+            (Outcome::Txn(response), header) => {
+                Ok(pb::TxnResponse { header: Some(header), ..response })
+            }
             _ => Err(mismatch()),
         }
     }
@@ -133,14 +151,20 @@ impl Kv for Handle {
         check::txn(&request, self.core.options.txn_operations_max)?;
         self.served().transactions.inc();
         let decided = propose::submit_over_quota(&self.core, Operation::Txn(request)).await?;
-        let header = pb::ResponseHeader { raft_term: decided.term, ..self.core.state.header(decided.revision) };
+        let header = pb::ResponseHeader {
+            raft_term: decided.term,
+            ..self.core.state.header(decided.revision)
+        };
         match decided.result? {
             Outcome::Txn(response) => Ok(pb::TxnResponse { header: Some(header), ..response }),
             _ => Err(mismatch()),
         }
     }
 
-    async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Error> {
+    async fn compact(
+        &self,
+        request: pb::CompactionRequest,
+    ) -> Result<pb::CompactionResponse, Error> {
         let physical = request.physical;
         let (_, header) = self.propose(Operation::Compact(request)).await?;
         if physical {
@@ -151,11 +175,17 @@ impl Kv for Handle {
         Ok(pb::CompactionResponse { header: Some(header) })
     }
 
-    async fn watch(&self, request: pb::WatchCreateRequest) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
+    async fn watch(
+        &self,
+        request: pb::WatchCreateRequest,
+    ) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
         Ok(crate::watch::start(self.position(request)?))
     }
 
-    async fn lease_grant(&self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Error> {
+    async fn lease_grant(
+        &self,
+        request: pb::LeaseGrantRequest,
+    ) -> Result<pb::LeaseGrantResponse, Error> {
         // Choose the ID before proposing, so that every member applies the same one.
         let id = if request.id == 0 { rand::random_range(1..i64::MAX) } else { request.id };
         match self.propose(Operation::LeaseGrant(pb::LeaseGrantRequest { id, ..request })).await? {
@@ -168,8 +198,13 @@ impl Kv for Handle {
         }
     }
 
-    async fn lease_revoke(&self, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Error> {
-        let (_, header) = self.propose(Operation::LeaseRevoke(wire_pb::LeaseRevoke { id: request.id, granted: 0 })).await?;
+    async fn lease_revoke(
+        &self,
+        request: pb::LeaseRevokeRequest,
+    ) -> Result<pb::LeaseRevokeResponse, Error> {
+        let (_, header) = self
+            .propose(Operation::LeaseRevoke(wire_pb::LeaseRevoke { id: request.id, granted: 0 }))
+            .await?;
         self.served().leases_revoked.inc();
         Ok(pb::LeaseRevokeResponse { header: Some(header) })
     }
@@ -183,7 +218,10 @@ impl Kv for Handle {
         Ok(pb::LeaseKeepAliveResponse { header: Some(header), id, ttl: time.granted_seconds })
     }
 
-    async fn lease_time_to_live(&self, request: pb::LeaseTimeToLiveRequest) -> Result<pb::LeaseTimeToLiveResponse, Error> {
+    async fn lease_time_to_live(
+        &self,
+        request: pb::LeaseTimeToLiveRequest,
+    ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
         let time = self.lease_time(request.id, false).await?;
         self.is_known()?;
         let header = Some(self.core.state.header(self.revision()));
@@ -193,13 +231,24 @@ impl Kv for Handle {
         }
         let keys: Vec<_> = if request.keys {
             read_index::wait(&self.core).await?;
-            self.core.state.lease(id).map(|lease| lease.keys.into_iter().collect()).unwrap_or_default()
+            self.core
+                .state
+                .lease(id)
+                .map(|lease| lease.keys.into_iter().collect())
+                .unwrap_or_default()
         } else {
             vec![]
         };
-        // Authorize the keys that are returned: a lagging member may have lacked some before the wait.
+        // Authorize the keys that are returned: a lagging member may have lacked some before the
+        // wait.
         self.may_see_lease(|| keys.iter().cloned())?;
-        Ok(pb::LeaseTimeToLiveResponse { header, id, ttl: time.remaining_seconds, granted_ttl: time.granted_seconds, keys })
+        Ok(pb::LeaseTimeToLiveResponse {
+            header,
+            id,
+            ttl: time.remaining_seconds,
+            granted_ttl: time.granted_seconds,
+            keys,
+        })
     }
 
     async fn lease_leases(&self) -> Result<pb::LeaseLeasesResponse, Error> {
@@ -210,7 +259,10 @@ impl Kv for Handle {
         // Sort by grant index, oldest lease first.
         leases.sort_by_key(|((_, granted), ..)| *granted);
         let leases = leases.into_iter().map(|((id, _), ..)| pb::LeaseStatus { id }).collect();
-        Ok(pb::LeaseLeasesResponse { header: Some(self.core.state.header(self.revision())), leases })
+        Ok(pb::LeaseLeasesResponse {
+            header: Some(self.core.state.header(self.revision())),
+            leases,
+        })
     }
 
     async fn member_list(&self) -> Result<pb::MemberListResponse, Error> {
@@ -221,8 +273,11 @@ impl Kv for Handle {
         let Indexes { last, applied, .. } = self.core.raft()?.indexes();
         let seen = *self.core.leadership.borrow();
         let (size, used) = self.sizes().await?;
-        let mut errors = if seen.leader_id.is_none() { vec![Error::NoLeader.to_string()] } else { vec![] };
-        errors.extend(crate::state::cluster::alarms(&self.core.state.alarms()).iter().map(alarm_text));
+        let mut errors =
+            if seen.leader_id.is_none() { vec![Error::NoLeader.to_string()] } else { vec![] };
+        errors.extend(
+            crate::state::cluster::alarms(&self.core.state.alarms()).iter().map(alarm_text),
+        );
         Ok(pb::StatusResponse {
             header: Some(self.core.state.header(self.revision())),
             version: crate::ETCD_VERSION.to_owned(),
@@ -264,17 +319,34 @@ mod tests {
         let mut real = Real::new();
         let state = real.state.clone().unwrap();
         let change = |change| Operation::Auth(wire_pb::AuthChange { change: Some(change) });
-        let user = |name: &str| change(Change::UserAdd(pb::AuthUserAddRequest { name: name.into(), ..Default::default() }));
+        let user = |name: &str| {
+            change(Change::UserAdd(pb::AuthUserAddRequest {
+                name: name.into(),
+                ..Default::default()
+            }))
+        };
         let give = |user: &str, role: &str| {
-            change(Change::UserGrantRole(pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() }))
+            change(Change::UserGrantRole(pb::AuthUserGrantRoleRequest {
+                user: user.into(),
+                role: role.into(),
+            }))
         };
         let perm = kontiki_proto::authpb::Permission { key: "k".into(), ..Default::default() };
-        let permission = pb::AuthRoleGrantPermissionRequest { name: "reader".into(), perm: Some(perm) };
+        let permission =
+            pb::AuthRoleGrantPermissionRequest { name: "reader".into(), perm: Some(perm) };
         let role = pb::AuthRoleAddRequest { name: "reader".into() };
         let role = change(Change::RoleAdd(role));
         let permission = change(Change::RoleGrant(permission));
         let enable = change(Change::Enable(pb::AuthEnableRequest {}));
-        let made = real.apply(&[user(ROOT), user("u"), role, permission, give(ROOT, ROOT), give("u", "reader"), enable]);
+        let made = real.apply(&[
+            user(ROOT),
+            user("u"),
+            role,
+            permission,
+            give(ROOT, ROOT),
+            give("u", "reader"),
+            enable,
+        ]);
         assert!(made.iter().all(Result::is_ok), "{made:?}");
         let caller = Caller::User { name: "u".into(), revision: None };
         let may = |auth: &Auth| auth.read(&caller, &"k".into(), &"".into());

@@ -1,9 +1,11 @@
 //! Tracks contact with the leader, to decide whether the leader that Raft reports is still active.
 //!
-//! Raft keeps reporting the old leader until a new leader is elected: a partitioned member's pre-vote fails, so it never starts a
-//! new term. Clients get a stricter view, based on a contact timeout equal to the time that a follower waits before starting an
-//! election. A follower reports no leader once it has had no contact with the leader for that long. A leader reports no leader
-//! once it has had no response from a quorum for that long, and notifies the members that it can still reach.
+//! Raft keeps reporting the old leader until a new leader is elected: a partitioned member's
+//! pre-vote fails, so it never starts a new term. Clients get a stricter view, based on a contact
+//! timeout equal to the time that a follower waits before starting an election. A follower reports
+//! no leader once it has had no contact with the leader for that long. A leader reports no leader
+//! once it has had no response from a quorum for that long, and notifies the members that it can
+//! still reach.
 
 use std::time::Duration;
 
@@ -35,9 +37,15 @@ pub fn patience(election: (Duration, Duration)) -> Duration {
     election.1 * 2
 }
 
-/// Returns the leader to report to clients. `since` is the time since this leader was first observed. `silence` is the time since
-/// the last contact with it, or with a quorum if this member is the leader.
-pub fn known(leader: Option<u64>, since: Duration, silence: Option<Duration>, patience: Duration) -> Option<u64> {
+/// Returns the leader to report to clients. `since` is the time since this leader was first
+/// observed. `silence` is the time since the last contact with it, or with a quorum if this member
+/// is the leader.
+pub fn known(
+    leader: Option<u64>,
+    since: Duration,
+    silence: Option<Duration>,
+    patience: Duration,
+) -> Option<u64> {
     leader.filter(|_| silence.map_or(since, |silence| silence.min(since)) <= patience)
 }
 
@@ -49,10 +57,16 @@ mod tests {
     fn leader_is_not_reported_after_contact_timeout() {
         let milliseconds = Duration::from_millis;
         let timeout = patience((milliseconds(150), milliseconds(300)));
-        let known = |since: u64, silence: Option<u64>| known(Some(7), milliseconds(since), silence.map(milliseconds), timeout);
+        let known = |since: u64, silence: Option<u64>| {
+            known(Some(7), milliseconds(since), silence.map(milliseconds), timeout)
+        };
         assert_eq!(known(5_000, Some(50)), Some(7));
         assert_eq!(known(5_000, Some(601)), None);
-        assert_eq!(known(10, Some(9_000)), Some(7), "a new leader gets the full timeout to make contact");
+        assert_eq!(
+            known(10, Some(9_000)),
+            Some(7),
+            "a new leader gets the full timeout to make contact"
+        );
         assert_eq!((known(600, None), known(601, None)), (Some(7), None));
         assert_eq!(super::known(None, milliseconds(0), None, timeout), None);
     }

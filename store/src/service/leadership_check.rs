@@ -1,9 +1,11 @@
-//! Leadership confirmation by a quorum of voters, on which linearizable reads and lease renewals depend.
+//! Leadership confirmation by a quorum of voters, on which linearizable reads and lease renewals
+//! depend.
 //!
-//! A partitioned leader cannot detect locally that it has been replaced, but a new leader needs the votes of a majority. If a
-//! majority of the voters report, after an operation started, that their latest vote is for this leader, then no newer leader was
-//! elected before the operation started, and this leader's commit index covers every write acknowledged until then. The check
-//! needs no clock and no disk I/O.
+//! A partitioned leader cannot detect locally that it has been replaced, but a new leader needs the
+//! votes of a majority. If a majority of the voters report, after an operation started, that their
+//! latest vote is for this leader, then no newer leader was elected before the operation started,
+//! and this leader's commit index covers every write acknowledged until then. The check needs no
+//! clock and no disk I/O.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,18 +46,22 @@ impl LeaderState {
     /// Returns this member's leader state.
     ///
     /// # Errors
-    /// Fails if this member is not the leader, or has not committed an entry in its own term yet, so that its commit index may be
-    /// stale.
+    /// Fails if this member is not the leader, or has not committed an entry in its own term yet,
+    /// so that its commit index may be stale.
     pub async fn of(core: &Core) -> Result<Self, Error> {
         let Lead { leader, committed, membership } = core.raft()?.lead().await?;
         Ok(Self { leader, committed, membership })
     }
 
-    /// Returns the read index if the latest votes in `voted` form a quorum for this leader. It is valid for reads that started
-    /// before the votes were reported.
+    /// Returns the read index if the latest votes in `voted` form a quorum for this leader. It is
+    /// valid for reads that started before the votes were reported.
     #[must_use]
     pub fn confirmed_by(&self, voted: &[(u64, LeaderId)]) -> Option<u64> {
-        let members = voted.iter().filter(|(_, leader)| *leader == self.leader).map(|(member, _)| *member).collect();
+        let members = voted
+            .iter()
+            .filter(|(_, leader)| *leader == self.leader)
+            .map(|(member, _)| *member)
+            .collect();
         is_quorum(self.membership.membership(), &members).then_some(self.committed)
     }
 
@@ -79,7 +85,8 @@ struct VoteResponse {
     leader: Option<LeaderId>,
 }
 
-/// Queries all voters in rounds. Each voter has at most one outstanding query, so queries to a hung voter do not accumulate.
+/// Queries all voters in rounds. Each voter has at most one outstanding query, so queries to a hung
+/// voter do not accumulate.
 #[derive(Default)]
 pub struct LeadershipCheck {
     round: u64,
@@ -99,7 +106,9 @@ impl LeadershipCheck {
             return Ok(index);
         }
         self.round += 1;
-        for member in office.membership.membership().voter_ids().filter(|member| *member != core.member_id) {
+        for member in
+            office.membership.membership().voter_ids().filter(|member| *member != core.member_id)
+        {
             self.ask(core, member);
         }
         while let Some(response) = self.answers.next().await {
@@ -124,7 +133,8 @@ impl LeadershipCheck {
         let core = core.clone();
         let round = self.round;
         self.answers.push(Box::pin(async move {
-            let leader = tokio::time::timeout(ANSWER_TIMEOUT, vote_of(&core, member)).await.ok().flatten();
+            let leader =
+                tokio::time::timeout(ANSWER_TIMEOUT, vote_of(&core, member)).await.ok().flatten();
             if leader.is_none() {
                 tokio::time::sleep(UNREACHABLE_PAUSE).await;
             }
@@ -138,7 +148,11 @@ async fn vote_of(core: &Core, member: u64) -> Option<LeaderId> {
         Ok(Answer::Vote(vote)) => Some(wire::to_vote(Some(&vote)).ok()?.leader_id),
         Ok(_) => None,
         Err(error) => {
-            tracing::debug!(member = format!("{member:x}"), %error, "cannot get a voter's latest vote");
+            tracing::debug!(
+                member = format!("{member:x}"),
+                %error,
+                "cannot get a voter's latest vote",
+            );
             None
         }
     }
@@ -152,9 +166,14 @@ mod tests {
     const NEXT: LeaderId = LeaderId { term: 4, node_id: 2 };
 
     fn office(configurations: &[&[u64]]) -> LeaderState {
-        let voters = configurations.iter().map(|voters| voters.iter().copied().collect::<BTreeSet<u64>>());
+        let voters =
+            configurations.iter().map(|voters| voters.iter().copied().collect::<BTreeSet<u64>>());
         let membership = Membership::new_with_defaults(voters.collect(), [1, 2, 3, 4, 5]);
-        LeaderState { leader: OWN, committed: 7, membership: Arc::new(StoredMembership::new(None, membership)) }
+        LeaderState {
+            leader: OWN,
+            committed: 7,
+            membership: Arc::new(StoredMembership::new(None, membership)),
+        }
     }
 
     #[test]
@@ -176,7 +195,10 @@ mod tests {
 
     #[test]
     fn joint_consensus_requires_quorum_of_both_configurations() {
-        assert_eq!(office(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]).confirmed_by(&[(1, OWN), (2, OWN)]), None);
+        assert_eq!(
+            office(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]).confirmed_by(&[(1, OWN), (2, OWN)]),
+            None
+        );
         assert_eq!(office(&[&[1, 2, 3], &[1, 2, 4]]).confirmed_by(&[(1, OWN), (2, OWN)]), Some(7));
     }
 }

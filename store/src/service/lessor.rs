@@ -1,7 +1,8 @@
-//! Expires leases. Only the leader tracks deadlines, in memory; a new leader restarts the deadlines, so that no lease expires
-//! early because of a leader change. An expiry is proposed through the log and is never resent to a later leader, because the
-//! holder may have renewed the lease with that leader. The rules are in [`super::deadlines`]; this module supplies the clock and
-//! the log.
+//! Expires leases. Only the leader tracks deadlines, in memory; a new leader restarts the
+//! deadlines, so that no lease expires early because of a leader change. An expiry is proposed
+//! through the log and is never resent to a later leader, because the holder may have renewed the
+//! lease with that leader. The rules are in [`super::deadlines`]; this module supplies the clock
+//! and the log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,17 +29,18 @@ pub struct Lessor {
 }
 
 impl Lessor {
-    /// Returns a lease's remaining TTL in seconds under `leader`, renewing it first if `renew` is set. Returns `None` if it has
-    /// expired and cannot be renewed.
+    /// Returns a lease's remaining TTL in seconds under `leader`, renewing it first if `renew` is
+    /// set. Returns `None` if it has expired and cannot be renewed.
     pub fn time(&self, leader: LeaderId, lease: Lease, renew: bool) -> Option<i64> {
         let now = Instant::now();
         let end = self.deadlines.lock().end(leader, lease, renew, now)?;
-        // Read the clock again, so that a fresh lease's remaining TTL rounds down to less than the granted TTL, as in etcd.
+        // Read the clock again, so that a fresh lease's remaining TTL rounds down to less than the
+        // granted TTL, as in etcd.
         Some(seconds_until(end, Instant::now()))
     }
 
-    /// If leases with this TTL are checkpointed, waits for any in-flight checkpoint, which may hold the remaining TTL from before
-    /// a renewal. This can take as long as a write.
+    /// If leases with this TTL are checkpointed, waits for any in-flight checkpoint, which may hold
+    /// the remaining TTL from before a renewal. This can take as long as a write.
     pub async fn noted(&self, ttl: i64) {
         if is_long(ttl) {
             drop(self.checkpointing.subscribe().wait_for(|noting| !noting).await);
@@ -56,15 +58,17 @@ pub async fn run(core: Arc<Core>) {
             _ = interval.tick() => {}
             () = core.stop.cancelled() => return,
         }
-        let Some(leader) = core.leader().filter(|leader| leader.node_id == core.member_id) else { continue };
+        let Some(leader) = core.leader().filter(|leader| leader.node_id == core.member_id) else {
+            continue;
+        };
         if core.lessor.deadlines.lock().begin(leader) {
             noted = Instant::now();
         }
         // Blocks while an entry is being applied, and therefore while the state's disk is stalled.
         let leases = core.state.leases();
         let now = Instant::now();
-        // Without a quorum (e.g. stalled disks), lease holders get "no leader" errors. This member may then resume leading
-        // without the election that would reset their deadlines.
+        // Without a quorum (e.g. stalled disks), lease holders get "no leader" errors. This member
+        // may then resume leading without the election that would reset their deadlines.
         let has_quorum = core.leadership.borrow().leader_id.is_some();
         let expired = {
             let mut deadlines = core.lessor.deadlines.lock();
@@ -94,7 +98,8 @@ async fn note(core: &Core, leader: LeaderId) {
     let leases = core.state.leases();
     let now = Instant::now();
     let notes = core.lessor.deadlines.lock().checkpoints(&leases, now);
-    let submit = |note| super::propose::submit_under(core, leader, Operation::LeaseCheckpoint(note));
+    let submit =
+        |note| super::propose::submit_under(core, leader, Operation::LeaseCheckpoint(note));
     let submitted: Vec<_> = notes.into_iter().map(submit).collect();
     let failed = futures::future::join_all(submitted).await.into_iter().find_map(Result::err);
     core.lessor.checkpointing.send_replace(false);
@@ -134,6 +139,9 @@ mod tests {
 
     #[test]
     fn new_lease_remaining_ttl_is_below_granted_ttl() {
-        assert_eq!(Lessor::default().time(LeaderId { term: 1, node_id: 1 }, ((1, 7), 90, 90), false), Some(89));
+        assert_eq!(
+            Lessor::default().time(LeaderId { term: 1, node_id: 1 }, ((1, 7), 90, 90), false),
+            Some(89)
+        );
     }
 }

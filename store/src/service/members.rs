@@ -1,7 +1,7 @@
 //! etcd's rules for membership changes, as pure functions.
 //!
-//! They take the leader's view of each member and return success or etcd's error. The main condition is that the next
-//! configuration has a quorum of started, reachable members.
+//! They take the leader's view of each member and return success or etcd's error. The main
+//! condition is that the next configuration has a quorum of started, reachable members.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,8 +9,9 @@ use std::time::Duration;
 use crate::address::EndpointUrl;
 use crate::error::Error;
 
-/// A member counts as healthy after being reachable for this long. Shorter than etcd's 5 s, because etcd measures from when the
-/// members connect, whereas this period starts one election later, at the member's first response to a leader.
+/// A member counts as healthy after being reachable for this long. Shorter than etcd's 5 s, because
+/// etcd measures from when the members connect, whereas this period starts one election later, at
+/// the member's first response to a leader.
 pub const HEALTHY_AFTER: Duration = Duration::from_secs(4);
 /// Percentage of the log that a learner must have to be promoted.
 const READY_PERCENT: u64 = 90;
@@ -41,11 +42,19 @@ fn voters(known: &[Known]) -> impl Iterator<Item = &Known> {
 }
 
 fn healthy(known: &[Known]) -> usize {
-    voters(known).filter(|member| member.reachable.is_some_and(|since| since >= HEALTHY_AFTER)).count()
+    voters(known)
+        .filter(|member| member.reachable.is_some_and(|since| since >= HEALTHY_AFTER))
+        .count()
 }
 
 /// Whether a member at these URLs may be added.
-pub fn may_add(known: &[Known], urls: &[String], learner: bool, learners_max: usize, strict: bool) -> Result<(), Error> {
+pub fn may_add(
+    known: &[Known],
+    urls: &[String],
+    learner: bool,
+    learners_max: usize,
+    strict: bool,
+) -> Result<(), Error> {
     let all = voters(known).count();
     let started = voters(known).filter(|member| member.started).count();
     // A single-member cluster may always add a second member: restoring a cluster depends on it.
@@ -81,11 +90,21 @@ pub fn may_remove(known: &[Known], id: u64, strict: bool) -> Result<(), Error> {
     if member.reachable.is_none() {
         return Ok(());
     }
-    if healthy(known) - usize::from(healthy(known) > 0) < quorum(all - 1) { Err(Error::Unhealthy) } else { Ok(()) }
+    if healthy(known) - usize::from(healthy(known) > 0) < quorum(all - 1) {
+        Err(Error::Unhealthy)
+    } else {
+        Ok(())
+    }
 }
 
 /// Whether a learner that has `matched` of `last` entries may become a voter.
-pub fn may_promote(known: &[Known], id: u64, matched: u64, last: u64, strict: bool) -> Result<(), Error> {
+pub fn may_promote(
+    known: &[Known],
+    id: u64,
+    matched: u64,
+    last: u64,
+    strict: bool,
+) -> Result<(), Error> {
     let member = known.iter().find(|member| member.id == id).ok_or(Error::MemberNotFound)?;
     if !member.learner {
         return Err(Error::MemberNotLearner);
@@ -113,8 +132,11 @@ pub fn may_update(known: &[Known], id: u64, urls: &[String]) -> Result<(), Error
 }
 
 fn distinct(known: &[Known], urls: &[String], except: Option<u64>) -> Result<(), Error> {
-    let taken: BTreeSet<&String> =
-        known.iter().filter(|member| Some(member.id) != except).flat_map(|member| &member.urls).collect();
+    let taken: BTreeSet<&String> = known
+        .iter()
+        .filter(|member| Some(member.id) != except)
+        .flat_map(|member| &member.urls)
+        .collect();
     if urls.iter().any(|url| taken.contains(url)) { Err(Error::PeerUrlExists) } else { Ok(()) }
 }
 
@@ -127,7 +149,8 @@ pub fn check_urls(urls: &[String]) -> Result<(), Error> {
     if !urls.is_empty() && urls.iter().all(sound) { Ok(()) } else { Err(Error::MemberBadUrls) }
 }
 
-/// Whether a voter has enough of the log for a leadership transfer. Writes are blocked until it has caught up.
+/// Whether a voter has enough of the log for a leadership transfer. Writes are blocked until it has
+/// caught up.
 #[must_use]
 pub fn may_lead(matched: u64, last: u64) -> bool {
     last.saturating_sub(matched) <= NEXT_LEADER_LACKS_MAX
@@ -159,18 +182,37 @@ mod tests {
         check(&three(SHORT), false, true, Err(Error::Unhealthy));
         check(&three(None), true, true, Err(Error::Unhealthy));
         check(&three(None), false, false, Ok(()));
-        check(&[known(1, true, LONG), known(2, false, None)], false, true, Err(Error::MemberNotEnoughStarted));
+        check(
+            &[known(1, true, LONG), known(2, false, None)],
+            false,
+            true,
+            Err(Error::MemberNotEnoughStarted),
+        );
         let learner = Known { learner: true, ..known(4, true, LONG) };
         check(&[known(1, true, LONG), learner], true, true, Err(Error::TooManyLearners));
-        assert_eq!(may_add(&three(LONG), &["http://2:1".to_owned()], false, 1, false), Err(Error::PeerUrlExists));
+        assert_eq!(
+            may_add(&three(LONG), &["http://2:1".to_owned()], false, 1, false),
+            Err(Error::PeerUrlExists)
+        );
     }
 
     #[test]
     fn member_is_removed_only_if_quorum_remains() {
-        assert_eq!(may_remove(&[known(1, true, LONG)], 1, true), Err(Error::MemberNotEnoughStarted));
-        assert_eq!(may_remove(&[known(1, true, LONG)], 1, false), Err(Error::MemberNotEnoughStarted), "no member would remain");
+        assert_eq!(
+            may_remove(&[known(1, true, LONG)], 1, true),
+            Err(Error::MemberNotEnoughStarted)
+        );
+        assert_eq!(
+            may_remove(&[known(1, true, LONG)], 1, false),
+            Err(Error::MemberNotEnoughStarted),
+            "no member would remain"
+        );
         assert_eq!(may_remove(&three(LONG), 3, true), Ok(()));
-        assert_eq!(may_remove(&three(None), 3, true), Ok(()), "an unreachable member can be removed");
+        assert_eq!(
+            may_remove(&three(None), 3, true),
+            Ok(()),
+            "an unreachable member can be removed"
+        );
         assert_eq!(may_remove(&three(None), 2, true), Err(Error::Unhealthy));
         assert_eq!(may_remove(&three(None), 2, false), Ok(()));
         assert_eq!(may_remove(&three(LONG), 9, true), Err(Error::MemberNotFound));
@@ -194,10 +236,17 @@ mod tests {
 
     #[test]
     fn peer_urls_need_http_host_and_port_or_unix_socket() {
-        for sound in ["http://localhost:123", "https://[::1]:123", "unix://localhost:123", "unixs:///run/peer"] {
+        for sound in [
+            "http://localhost:123",
+            "https://[::1]:123",
+            "unix://localhost:123",
+            "unixs:///run/peer",
+        ] {
             assert_eq!(check_urls(&[sound.into()]), Ok(()), "{sound}");
         }
-        for bad in ["localhost:123", "http://localhost", "ftp://a:1", "http://:1", "http://a:b", "unix://"] {
+        for bad in
+            ["localhost:123", "http://localhost", "ftp://a:1", "http://:1", "http://a:b", "unix://"]
+        {
             assert_eq!(check_urls(&[bad.into()]), Err(Error::MemberBadUrls), "{bad}");
         }
         assert_eq!(check_urls(&[]), Err(Error::MemberBadUrls));

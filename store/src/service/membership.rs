@@ -1,7 +1,8 @@
-//! Membership changes: any member accepts the request, and the leader executes it under the rules in `members`.
+//! Membership changes: any member accepts the request, and the leader executes it under the rules
+//! in `members`.
 //!
-//! A new voter is first added as a learner and is promoted automatically once it has caught up, so adding a voter never causes a
-//! loss of quorum.
+//! A new voter is first added as a learner and is promoted automatically once it has caught up, so
+//! adding a voter never causes a loss of quorum.
 //! Invariant: one change runs at a time, and each is committed before the next starts.
 
 use std::collections::BTreeMap;
@@ -42,11 +43,12 @@ pub struct Reachable {
 }
 
 impl Reachable {
-    /// Records the responding members, counting new ones as reachable since `begin`. Returns the newly reachable and the newly
-    /// unreachable members.
+    /// Records the responding members, counting new ones as reachable since `begin`. Returns the
+    /// newly reachable and the newly unreachable members.
     fn note(&self, answering: &[u64], begin: Instant) -> (Vec<u64>, Vec<u64>) {
         let mut since = self.since.lock();
-        let new: Vec<u64> = answering.iter().filter(|id| !since.contains_key(id)).copied().collect();
+        let new: Vec<u64> =
+            answering.iter().filter(|id| !since.contains_key(id)).copied().collect();
         let gone: Vec<u64> = since.keys().filter(|id| !answering.contains(id)).copied().collect();
         since.retain(|id, _| answering.contains(id));
         since.extend(new.iter().map(|id| (*id, begin)));
@@ -71,12 +73,14 @@ impl Reachable {
     /// Whether it is too early to consider a member down.
     fn may_yet_answer(&self, id: u64, now: Instant) -> bool {
         let leads_since = *self.leads_since.lock();
-        self.of(id, now).is_none() && leads_since.is_none_or(|since| now.saturating_duration_since(since) < SILENCE_MAX)
+        self.of(id, now).is_none()
+            && leads_since.is_none_or(|since| now.saturating_duration_since(since) < SILENCE_MAX)
     }
 }
 
-/// Submits a change to the leader and waits until it is applied locally. Does not wait for the local apply if the change removes
-/// this member, because a removed member receives no more entries.
+/// Submits a change to the leader and waits until it is applied locally. Does not wait for the
+/// local apply if the change removes this member, because a removed member receives no more
+/// entries.
 pub async fn change(core: &Core, change: Change) -> Result<(), Error> {
     change_checked(core, change, core.options.strict_reconfig_check).await
 }
@@ -100,12 +104,15 @@ pub(super) async fn change_checked(core: &Core, change: Change, strict: bool) ->
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 // A previous leader may have committed the change and failed before responding.
-                Err(refused) if tried && !was_so => return if is_made(core, &change).await { Ok(0) } else { Err(refused) },
+                Err(refused) if tried && !was_so => {
+                    return if is_made(core, &change).await { Ok(0) } else { Err(refused) };
+                }
                 answer => return answer,
             }
         }
     };
-    let index = tokio::time::timeout(PROPOSAL_TIMEOUT, changing).await.map_err(|_| Error::Timeout)??;
+    let index =
+        tokio::time::timeout(PROPOSAL_TIMEOUT, changing).await.map_err(|_| Error::Timeout)??;
     if goes { Ok(()) } else { core.wait_applied(index).await.map(drop) }
 }
 
@@ -126,26 +133,34 @@ async fn change_once(core: &Core, request: wire_pb::ChangeMembershipRequest) -> 
 async fn is_made(core: &Core, change: &Change) -> bool {
     // A removed member receives no more membership updates.
     let has_gone = *change == Change::Remove(core.member_id) && core.removed.is_cancelled();
-    has_gone || read_index::wait(core).await.is_ok() && holds(core.state.applied().1.membership(), change)
+    has_gone
+        || read_index::wait(core).await.is_ok()
+            && holds(core.state.applied().1.membership(), change)
 }
 
 fn holds(membership: &Membership, change: &Change) -> bool {
     match change {
         Change::Add(member) => membership.get_node(&member.id).is_some(),
         Change::Remove(id) => membership.get_node(id).is_none(),
-        Change::Update(member) => membership.get_node(&member.id).is_some_and(|peer| peer.urls == member.peer_urls),
+        Change::Update(member) => {
+            membership.get_node(&member.id).is_some_and(|peer| peer.urls == member.peer_urls)
+        }
         Change::Promote(id) => membership.get_node(id).is_some_and(|peer| !peer.learner),
     }
 }
 
 /// Executes a change on the leader and returns its log index.
-pub async fn change_as_leader(core: &Core, request: wire_pb::ChangeMembershipRequest) -> Result<u64, Error> {
+pub async fn change_as_leader(
+    core: &Core,
+    request: wire_pb::ChangeMembershipRequest,
+) -> Result<u64, Error> {
     if !core.leads() {
         return Err(Error::NotLeader);
     }
     let change = request.change.ok_or(Error::MemberBadUrls)?;
     if let Change::Remove(id) = change {
-        // Wait until the member's reachability is known: removing an unreachable member skips the health check.
+        // Wait until the member's reachability is known: removing an unreachable member skips the
+        // health check.
         while core.leads() && core.reachable.may_yet_answer(id, Instant::now()) {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -155,7 +170,13 @@ pub async fn change_as_leader(core: &Core, request: wire_pb::ChangeMembershipReq
     let learners_max = usize::try_from(request.learners_max).unwrap_or(usize::MAX);
     match change {
         Change::Add(member) => {
-            members::may_add(&known, &member.peer_urls, member.learner, learners_max, request.strict)?;
+            members::may_add(
+                &known,
+                &member.peer_urls,
+                member.learner,
+                learners_max,
+                request.strict,
+            )?;
             core.raft()?.change(Step::Add(member.id, wire::to_peer(&member))).await
         }
         Change::Remove(id) => {
@@ -165,7 +186,9 @@ pub async fn change_as_leader(core: &Core, request: wire_pb::ChangeMembershipReq
         Change::Update(member) => {
             members::may_update(&known, member.id, &member.peer_urls)?;
             let before = peer(core, member.id)?;
-            core.raft()?.change(Step::Update(member.id, Peer { urls: member.peer_urls, ..before })).await
+            core.raft()?
+                .change(Step::Update(member.id, Peer { urls: member.peer_urls, ..before }))
+                .await
         }
         Change::Promote(id) => {
             let promoted = async {
@@ -187,8 +210,8 @@ fn lock_changes(core: &Core) -> Result<tokio::sync::MutexGuard<'_, ()>, Error> {
     core.changing.try_lock().map_err(|_| Error::LeaderChanged)
 }
 
-/// Transfers leadership once `next` is ready. A transfer cannot be cancelled, so an unreachable or lagging target could leave the
-/// cluster without a leader until it catches up.
+/// Transfers leadership once `next` is ready. A transfer cannot be cancelled, so an unreachable or
+/// lagging target could leave the cluster without a leader until it catches up.
 pub async fn transfer(core: &Core, next: u64) -> Result<(), Error> {
     let is_ready = || -> Result<bool, Error> {
         let (matched, last) = progress(core, next)?;
@@ -210,7 +233,8 @@ pub async fn hand_over(core: &Core) {
     let mut leader = core.leader.subscribe();
     let moved = async {
         transfer(core, next).await?;
-        let moved = leader.wait_for(|leader| leader.is_some_and(|leader| leader.node_id != core.member_id));
+        let moved =
+            leader.wait_for(|leader| leader.is_some_and(|leader| leader.node_id != core.member_id));
         moved.await.map(drop).map_err(|_| Error::Stopped)
     };
     // If the transfer fails, the other members elect a leader as they do after a crash.
@@ -220,7 +244,9 @@ pub async fn hand_over(core: &Core) {
 /// Picks the next leader: the most up-to-date of the other reachable voters.
 fn successor(core: &Core) -> Result<Option<u64>, Error> {
     let (others, _) = answering_voters(core)?;
-    Ok(others.into_iter().max_by_key(|voter| progress(core, *voter).map_or(0, |(matched, _)| matched)))
+    Ok(others
+        .into_iter()
+        .max_by_key(|voter| progress(core, *voter).map_or(0, |(matched, _)| matched)))
 }
 
 async fn promote(core: &Core, id: u64) -> Result<u64, Error> {
@@ -239,12 +265,18 @@ async fn remove(core: &Core, id: u64) -> Result<u64, Error> {
     }
     // Create the client first: the member's URL is unavailable after its removal.
     let mut gone = core.network.client(id, peer(core, id)?.url());
-    let index = core.raft()?.change(if votes { Step::RemoveVoter(id) } else { Step::RemoveLearner(id) }).await?;
-    // The member receives no more entries. If this notification is lost, it detects its removal by querying the others, provided
-    // they are still running.
+    let index = core
+        .raft()?
+        .change(if votes { Step::RemoveVoter(id) } else { Step::RemoveLearner(id) })
+        .await?;
+    // The member receives no more entries. If this notification is lost, it detects its removal by
+    // querying the others, provided they are still running.
     let farewell = gone.removed(wire_pb::RemovedRequest { member: id });
     if !matches!(tokio::time::timeout(REMOVAL_NOTICE_TIMEOUT, farewell).await, Ok(Ok(_))) {
-        tracing::debug!(id = format!("{id:x}"), "a member may not have been notified of its removal");
+        tracing::debug!(
+            id = format!("{id:x}"),
+            "a member may not have been notified of its removal"
+        );
     }
     Ok(index)
 }
@@ -272,12 +304,14 @@ fn known(core: &Core) -> Result<Vec<Known>, Error> {
     Ok(membership.membership().nodes().map(one).collect())
 }
 
-/// While this member is the leader, tracks member reachability and promotes joining voters that have caught up.
+/// While this member is the leader, tracks member reachability and promotes joining voters that
+/// have caught up.
 pub async fn run(core: Arc<Core>) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    // Members that respond promptly to a new leader are assumed to have been reachable all along (in etcd, every member tracks
-    // connections). Otherwise membership changes would be rejected for a while after every leader change.
+    // Members that respond promptly to a new leader are assumed to have been reachable all along
+    // (in etcd, every member tracks connections). Otherwise membership changes would be rejected
+    // for a while after every leader change.
     let began = Instant::now();
     loop {
         tokio::select! {
@@ -290,7 +324,8 @@ pub async fn run(core: Arc<Core>) {
         }
         let now = Instant::now();
         let inherited = core.reachable.leads(now) < SILENCE_MAX;
-        let (new, gone) = core.reachable.note(&answering(&core), if inherited { began } else { now });
+        let (new, gone) =
+            core.reachable.note(&answering(&core), if inherited { began } else { now });
         for id in new {
             tracing::info!(remote_peer_id = format!("{id:x}"), "peer became active");
         }
@@ -321,15 +356,17 @@ async fn make_due(core: &Core) -> Result<(), Error> {
     }
 }
 
-/// Returns the change that is stuck in joint consensus, where both the old and the new voters need a quorum. The second step is
-/// skipped if the request is cancelled or the leader fails; repeating the change completes it.
+/// Returns the change that is stuck in joint consensus, where both the old and the new voters need
+/// a quorum. The second step is skipped if the request is cancelled or the leader fails; repeating
+/// the change completes it.
 fn incomplete_change(membership: &Membership) -> Option<Change> {
     let [old, new] = membership.get_joint_config().as_slice() else { return None };
     let goes = old.difference(new).next().copied().map(Change::Remove);
     goes.or_else(|| new.difference(old).next().copied().map(Change::Promote))
 }
 
-/// Returns reachability by peer ID. The leader reports all peers; a follower reports only the leader.
+/// Returns reachability by peer ID. The leader reports all peers; a follower reports only the
+/// leader.
 pub fn there(core: &Core) -> BTreeMap<u64, bool> {
     if !core.leads() {
         let has_leader = core.leadership.borrow().leader_id.is_some();
@@ -337,7 +374,8 @@ pub fn there(core: &Core) -> BTreeMap<u64, bool> {
     }
     let answering = answering(core);
     let membership = core.membership();
-    let others = membership.iter().flat_map(|membership| membership.membership().nodes()).map(|(id, _)| *id);
+    let others =
+        membership.iter().flat_map(|membership| membership.membership().nodes()).map(|(id, _)| *id);
     others.filter(|id| *id != core.member_id).map(|id| (id, answering.contains(&id))).collect()
 }
 
@@ -363,9 +401,14 @@ fn joining(core: &Core) -> Option<u64> {
     let membership = core.membership().ok()?;
     let membership: &Membership = membership.membership();
     let voters: Vec<u64> = membership.voter_ids().collect();
-    let ready = |id: u64| progress(core, id).is_ok_and(|(matched, last)| matched > 0 && members::is_ready(matched, last));
+    let ready = |id: u64| {
+        progress(core, id)
+            .is_ok_and(|(matched, last)| matched > 0 && members::is_ready(matched, last))
+    };
     let waiting = membership.nodes().filter(|(id, peer)| !peer.learner && !voters.contains(id));
-    waiting.map(|(id, _)| *id).find(|id| ready(*id) && core.reachable.of(*id, Instant::now()).is_some())
+    waiting
+        .map(|(id, _)| *id)
+        .find(|id| ready(*id) && core.reachable.of(*id, Instant::now()).is_some())
 }
 
 #[cfg(test)]
@@ -388,17 +431,26 @@ mod tests {
 
     #[test]
     fn applied_change_is_detected_from_membership() {
-        let peer = |url: &str, learner| Peer { urls: vec![url.to_owned()], learner, ..Peer::default() };
-        let members = BTreeMap::from([(1, peer("http://a:1", false)), (2, peer("http://b:1", true))]);
+        let peer =
+            |url: &str, learner| Peer { urls: vec![url.to_owned()], learner, ..Peer::default() };
+        let members =
+            BTreeMap::from([(1, peer("http://a:1", false)), (2, peer("http://b:1", true))]);
         let membership = Membership::new(vec![[1].into()], members).unwrap();
-        let member = |id, url: &str| wire_pb::Member { id, peer_urls: vec![url.to_owned()], ..Default::default() };
+        let member = |id, url: &str| wire_pb::Member {
+            id,
+            peer_urls: vec![url.to_owned()],
+            ..Default::default()
+        };
         for (made, not_made) in [
             (Change::Add(member(2, "http://b:1")), Change::Add(member(3, "http://b:1"))),
             (Change::Remove(3), Change::Remove(2)),
             (Change::Update(member(1, "http://a:1")), Change::Update(member(1, "http://c:1"))),
             (Change::Promote(1), Change::Promote(2)),
         ] {
-            assert!(holds(&membership, &made) && !holds(&membership, &not_made), "{made:?} {not_made:?}");
+            assert!(
+                holds(&membership, &made) && !holds(&membership, &not_made),
+                "{made:?} {not_made:?}"
+            );
         }
     }
 
@@ -407,7 +459,11 @@ mod tests {
         let of = |voters: &[&[u64]]| {
             let members: BTreeMap<u64, Peer> = (1..=3).map(|id| (id, Peer::default())).collect();
             incomplete_change(
-                &Membership::new(voters.iter().map(|ids| ids.iter().copied().collect()).collect(), members).unwrap(),
+                &Membership::new(
+                    voters.iter().map(|ids| ids.iter().copied().collect()).collect(),
+                    members,
+                )
+                .unwrap(),
             )
         };
         assert_eq!(of(&[&[1, 2]]), None);
@@ -426,6 +482,9 @@ mod tests {
         assert!(!reachable.may_yet_answer(1, begin + SILENCE_MAX / 2), "member 1 has responded");
         assert!(!reachable.may_yet_answer(2, begin + SILENCE_MAX), "the grace period has elapsed");
         reachable.forget();
-        assert!(reachable.may_yet_answer(2, begin + SILENCE_MAX), "the grace period restarts after leadership is lost");
+        assert!(
+            reachable.may_yet_answer(2, begin + SILENCE_MAX),
+            "the grace period restarts after leadership is lost"
+        );
     }
 }

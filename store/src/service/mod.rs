@@ -1,9 +1,9 @@
 //! A running member: its components, their startup order and its API.
 //!
-//! Starting with [`Options`] returns a [`Handle`], which implements [`crate::kv::Kv`] and whose etcd services listen on the
-//! client port. Consensus runs on a dedicated runtime.
-//! Invariant: a write returns after a quorum has synced it and this member has applied it; a read returns after a quorum has
-//! confirmed its read index.
+//! Starting with [`Options`] returns a [`Handle`], which implements [`crate::kv::Kv`] and whose
+//! etcd services listen on the client port. Consensus runs on a dedicated runtime.
+//! Invariant: a write returns after a quorum has synced it and this member has applied it; a read
+//! returns after a quorum has confirmed its read index.
 
 mod buffers;
 mod compactor;

@@ -45,8 +45,8 @@ pub struct Options {
     pub data_dir: PathBuf,
     /// Directory of the log, if not in `data_dir`.
     pub log_dir: Option<PathBuf>,
-    /// If set, applied entries are also written to the data directory in etcd's WAL format, for etcd's tools. The value is the
-    /// number of files to keep; zero is unlimited.
+    /// If set, applied entries are also written to the data directory in etcd's WAL format, for
+    /// etcd's tools. The value is the number of files to keep; zero is unlimited.
     pub transcript: Option<u64>,
     /// Listen URLs for client traffic.
     pub listen_client: Vec<EndpointUrl>,
@@ -80,7 +80,8 @@ pub struct Options {
     pub peer_tls: Option<TlsFiles>,
     /// Source address of outgoing peer connections; `None` lets the OS choose.
     pub peer_address: Option<IpAddr>,
-    /// Memory budget in bytes for all RocksDB caches and buffers. An idle member uses less than half of it.
+    /// Memory budget in bytes for all RocksDB caches and buffers. An idle member uses less than
+    /// half of it.
     pub rocksdb_bytes: usize,
     /// Time between heartbeats.
     pub heartbeat: Duration,
@@ -88,9 +89,11 @@ pub struct Options {
     pub election: (Duration, Duration),
     /// Whether Raft's pre-vote phase is enabled.
     pub pre_vote: bool,
-    /// Number of entries after which the state is flushed, so that the log up to there can be purged.
+    /// Number of entries after which the state is flushed, so that the log up to there can be
+    /// purged.
     pub flush_entries: u64,
-    /// Number of log entries retained for lagging followers. A follower that lags further receives a snapshot.
+    /// Number of log entries retained for lagging followers. A follower that lags further receives
+    /// a snapshot.
     pub keep_entries: u64,
     /// Storage quota for keys and values, above which writes are rejected; 0 is unlimited.
     pub quota_bytes: u64,
@@ -110,8 +113,8 @@ pub struct Options {
     pub watch_progress_interval: Duration,
     /// Interval between cross-member corruption checks; zero disables them.
     pub corrupt_check_interval: Duration,
-    /// Interval between checks for a new compaction. Each new compaction triggers a comparison of the members' hashes. `None`
-    /// disables the check.
+    /// Interval between checks for a new compaction. Each new compaction triggers a comparison of
+    /// the members' hashes. `None` disables the check.
     pub compaction_check_interval: Option<Duration>,
     /// Batch size, and delay between batches, for deleting compacted revisions from disk.
     pub compaction_steps: (usize, Duration),
@@ -119,12 +122,13 @@ pub struct Options {
     pub initial_corrupt_check: bool,
     /// Whether the gRPC health service reports `NOT_SERVING` during defragmentation.
     pub leaves_to_defragment: bool,
-    /// Whether to log the `:authority` of client requests to stderr, as Go programs do with `GODEBUG=http2debug=2`.
+    /// Whether to log the `:authority` of client requests to stderr, as Go programs do with
+    /// `GODEBUG=http2debug=2`.
     pub tells_authorities: bool,
     /// Whether HTTP and JSON are served under `/v3/`.
     pub gateway: bool,
-    /// Allowed CORS origins; `*` or an empty list allows any. With `None`, no CORS headers are sent, so browsers block
-    /// cross-origin reads.
+    /// Allowed CORS origins; `*` or an empty list allows any. With `None`, no CORS headers are
+    /// sent, so browsers block cross-origin reads.
     pub origins: Option<Vec<String>>,
     /// Keepalive ping interval and timeout for idle client connections; zero disables pings.
     pub client_keep_alive: (Duration, Duration),
@@ -134,8 +138,8 @@ pub struct Options {
     pub auth_token_ttl: Duration,
     /// Rounds of bcrypt, as a power of two.
     pub bcrypt_cost: u32,
-    /// The newest log version that this member supports. Setting an older version prevents the cluster from upgrading beyond it,
-    /// as if the member ran an older release.
+    /// The newest log version that this member supports. Setting an older version prevents the
+    /// cluster from upgrading beyond it, as if the member ran an older release.
     pub log_version: LogVersion,
 }
 

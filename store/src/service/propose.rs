@@ -1,7 +1,8 @@
-//! Sends queued proposals to the leader: many proposals per batch, and a few batches in flight at once.
+//! Sends queued proposals to the leader: many proposals per batch, and a few batches in flight at
+//! once.
 //!
-//! A batch that is small compared with the in-flight batches waits for more proposals, because each batch costs every member a
-//! round trip and a disk write, whatever its size.
+//! A batch that is small compared with the in-flight batches waits for more proposals, because each
+//! batch costs every member a round trip and a disk write, whatever its size.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,8 @@ use crate::limits::{BATCH_BYTES_MAX, BATCH_PROPOSALS_MAX, PROPOSAL_TIMEOUT};
 use crate::raft::framed::unary::{self, Question, Unanswered};
 use crate::raft::types::LeaderId;
 
-/// Maximum batches in flight: enough to write the next batch while the previous one is being replicated.
+/// Maximum batches in flight: enough to write the next batch while the previous one is being
+/// replicated.
 const IN_FLIGHT_MAX: usize = 3;
 /// Delay after a rejected batch, before the leader is looked up again.
 const REFUSED_PAUSE: Duration = Duration::from_millis(5);
@@ -40,8 +42,8 @@ pub async fn submit_under(core: &Core, leader: LeaderId, operation: Operation) -
 
 /// Proposes an internal operation that the NOSPACE alarms do not block.
 pub(super) async fn submit_over_quota(core: &Core, operation: Operation) -> Answer {
-    // An alarm that is raised while the proposal is in flight still blocks it. This member has applied that alarm by the time it
-    // has the result, so the next attempt suspends it too.
+    // An alarm that is raised while the proposal is in flight still blocks it. This member has
+    // applied that alarm by the time it has the result, so the next attempt suspends it too.
     for _ in 1..OVER_QUOTA_ATTEMPTS {
         let decided = submit_to(core, &Caller::Trusted, operation.clone(), None, true).await?;
         if !matches!(decided.result, Err(Error::NoSpace)) {
@@ -51,7 +53,13 @@ pub(super) async fn submit_over_quota(core: &Core, operation: Operation) -> Answ
     submit_to(core, &Caller::Trusted, operation, None, true).await
 }
 
-async fn submit_to(core: &Core, caller: &Caller, operation: Operation, only: Option<LeaderId>, is_over_quota: bool) -> Answer {
+async fn submit_to(
+    core: &Core,
+    caller: &Caller,
+    operation: Operation,
+    only: Option<LeaderId>,
+    is_over_quota: bool,
+) -> Answer {
     if size(&operation) > core.options.request_bytes_max {
         return Err(Error::RequestTooLarge);
     }
@@ -101,7 +109,8 @@ fn size(operation: &Operation) -> usize {
     }
 }
 
-/// The delay after a rejection. Lengthened for the `LateRefusal` injected bug, which only shows when rejections are late.
+/// The delay after a rejection. Lengthened for the `LateRefusal` injected bug, which only shows
+/// when rejections are late.
 fn refused_pause() -> Duration {
     if fault::makes(InjectedBug::LateRefusal) { REFUSED_PAUSE * 50 } else { REFUSED_PAUSE }
 }
@@ -113,11 +122,12 @@ struct Load {
     proposals: usize,
 }
 
-/// Whether to send a batch immediately. Each batch costs a round trip and a disk write on every member, so a batch that is small
-/// relative to the in-flight load waits for more proposals or for another batch to complete. If nothing is in flight, the batch
-/// is always sent.
+/// Whether to send a batch immediately. Each batch costs a round trip and a disk write on every
+/// member, so a batch that is small relative to the in-flight load waits for more proposals or for
+/// another batch to complete. If nothing is in flight, the batch is always sent.
 fn is_worth_a_round(waiting: usize, is_full: bool, under_way: Load) -> bool {
-    under_way.batches == 0 || under_way.batches < IN_FLIGHT_MAX && (is_full || waiting * 2 >= under_way.proposals)
+    under_way.batches == 0
+        || under_way.batches < IN_FLIGHT_MAX && (is_full || waiting * 2 >= under_way.proposals)
 }
 
 /// Guard that counts a batch as in flight until it is dropped.
@@ -196,7 +206,9 @@ pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<u64>) {
             && !gathered.numbers.is_empty()
             && is_worth_a_round(gathered.numbers.len(), gathered.is_full(), under_way)
         {
-            core.metrics.proposals_pending.set(i64::try_from(core.waiters.len()).unwrap_or(i64::MAX));
+            core.metrics
+                .proposals_pending
+                .set(i64::try_from(core.waiters.len()).unwrap_or(i64::MAX));
             let numbers = gathered.take(&core);
             let core = core.clone();
             let under_way = InFlightBatch::begin(&load, numbers.len());
@@ -261,7 +273,11 @@ async fn send(core: &Core, leader: LeaderId, numbers: Vec<u64>) {
 }
 
 async fn forward(core: &Core, leader: LeaderId, batch: bytes::Bytes) -> Result<bool, Error> {
-    let request = Question::Propose(wire_pb::ProposeRequest { term: leader.term, leader: leader.node_id, batch });
+    let request = Question::Propose(wire_pb::ProposeRequest {
+        term: leader.term,
+        leader: leader.node_id,
+        batch,
+    });
     if fault::makes(InjectedBug::ForwardedTwice) {
         drop(core.ask(leader, request.clone()).await);
     }
@@ -281,8 +297,8 @@ async fn forward(core: &Core, leader: LeaderId, batch: bytes::Bytes) -> Result<b
     }
 }
 
-/// Waits for the leader's response until another leader is elected. A partitioned leader never responds, and batches in flight to
-/// it would block batches for its successor.
+/// Waits for the leader's response until another leader is elected. A partitioned leader never
+/// responds, and batches in flight to it would block batches for its successor.
 async fn while_it_leads<T>(
     leader: LeaderId,
     mut leaders: watch::Receiver<Option<LeaderId>>,
@@ -314,7 +330,10 @@ mod tests {
         let began = tokio::time::Instant::now();
         assert_eq!(tokio::join!(waiting, change).0, Err(Error::LeaderChanged));
         assert_eq!(began.elapsed(), PROPOSAL_TIMEOUT / 4);
-        assert_eq!(while_it_leads(second, leaders.subscribe(), silence()).await, Err(Error::TimeoutConnectionLost));
+        assert_eq!(
+            while_it_leads(second, leaders.subscribe(), silence()).await,
+            Err(Error::TimeoutConnectionLost)
+        );
         assert_eq!(while_it_leads(second, leaders.subscribe(), async { 1 }).await, Ok(1));
     }
 
@@ -331,7 +350,11 @@ mod tests {
             (39, true, under_way(2, 80), true),
             (1000, true, under_way(IN_FLIGHT_MAX, 10), false),
         ] {
-            assert_eq!(is_worth_a_round(waiting, is_full, load), goes, "{waiting} proposals waiting, {load:?} in flight");
+            assert_eq!(
+                is_worth_a_round(waiting, is_full, load),
+                goes,
+                "{waiting} proposals waiting, {load:?} in flight"
+            );
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Keeps a member whose state differs from the majority's out of its cluster, with its data unchanged.
+//! Keeps a member whose state differs from the majority's out of its cluster, with its data
+//! unchanged.
 //!
-//! A marker file in the data directory makes [`super::Service::start`] fail. In place of the member, its owner can run [`serve`],
-//! which reports the quarantine to the other members.
+//! A marker file in the data directory makes [`super::Service::start`] fail. In place of the
+//! member, its owner can run [`serve`], which reports the quarantine to the other members.
 
 use std::fs::File;
 use std::io;
@@ -40,13 +41,15 @@ pub fn is_marked(data_dir: &Path) -> bool {
     data_dir.join(MARKER).exists()
 }
 
-/// Durably creates the marker. It is empty, because an empty file can often be created even on a full disk.
+/// Durably creates the marker. It is empty, because an empty file can often be created even on a
+/// full disk.
 pub(super) fn mark(data_dir: &Path) -> io::Result<()> {
     File::create(data_dir.join(MARKER))?;
     File::open(data_dir)?.sync_all()
 }
 
-/// Fails for a quarantined member, unless the operator forces a new cluster from its data, which ends the quarantine.
+/// Fails for a quarantined member, unless the operator forces a new cluster from its data, which
+/// ends the quarantine.
 pub(super) fn check(options: &Options) -> Result<(), StartError> {
     if !is_marked(&options.data_dir) {
         return Ok(());
@@ -54,32 +57,60 @@ pub(super) fn check(options: &Options) -> Result<(), StartError> {
     if !options.force_new_cluster {
         return Err(StartError::Inconsistent);
     }
-    let removed = std::fs::remove_file(options.data_dir.join(MARKER)).and_then(|()| File::open(&options.data_dir)?.sync_all());
-    removed.map_err(|source| StartError::Io { what: "cannot end this member's quarantine".to_owned(), source })
+    let removed = std::fs::remove_file(options.data_dir.join(MARKER))
+        .and_then(|()| File::open(&options.data_dir)?.sync_all());
+    removed.map_err(|source| StartError::Io {
+        what: "cannot end this member's quarantine".to_owned(),
+        source,
+    })
 }
 
-/// Reports the quarantine on the member's peer addresses, without opening its log or state. Returns, with the addresses released,
-/// once another member has called [`super::Handle::request_resync`]. The result has a peer URL of each current member.
+/// Reports the quarantine on the member's peer addresses, without opening its log or state.
+/// Returns, with the addresses released, once another member has called
+/// [`super::Handle::request_resync`]. The result has a peer URL of each current member.
 pub async fn serve(options: &Options) -> Result<Vec<String>, StartError> {
     let member = identity::read(&options.data_dir)?.ok_or(StartError::Identity)?.member_id;
     let peer_tls = options.peer_tls.as_ref().map(tls::server_tls).transpose()?;
-    let from_their_address = options.peer_tls.as_ref().is_some_and(|files| files.from_their_address);
+    let from_their_address =
+        options.peer_tls.as_ref().is_some_and(|files| files.from_their_address);
     let requested = CancellationToken::new();
     let peer_urls = Arc::new(Mutex::new(Vec::new()));
     let mut tasks = JoinSet::new();
     for url in &options.listen_peer {
         let bound = Bound::to(&url.address).await;
-        let bound = bound.map_err(|source| StartError::Listen { whom: "peers", address: url.address.clone(), source })?;
-        let listener = bound.listen().map_err(|source| StartError::Io { what: "cannot listen for peers".to_owned(), source })?;
-        let callers = tls::Callers { kind: "peer", are_members: true, from_their_address, may_be_clear: false };
-        let (incoming, accepting) =
-            tls::accept_reloading(callers, listener, peer_tls.clone().filter(|_| url.tls), requested.clone());
+        let bound = bound.map_err(|source| StartError::Listen {
+            whom: "peers",
+            address: url.address.clone(),
+            source,
+        })?;
+        let listener = bound.listen().map_err(|source| StartError::Io {
+            what: "cannot listen for peers".to_owned(),
+            source,
+        })?;
+        let callers = tls::Callers {
+            kind: "peer",
+            are_members: true,
+            from_their_address,
+            may_be_clear: false,
+        };
+        let (incoming, accepting) = tls::accept_reloading(
+            callers,
+            listener,
+            peer_tls.clone().filter(|_| url.tls),
+            requested.clone(),
+        );
         tasks.spawn(accepting);
         let incoming = ReceiverStream::new(incoming).map(only_grpc).buffer_unordered(PENDING_MAX);
-        let incoming = incoming.filter_map(|connection| std::future::ready(connection.map(Ok::<_, io::Error>)));
-        let service = ConsistencyServer::new(Quarantined { member, requested: requested.clone(), peer_urls: peer_urls.clone() });
+        let incoming = incoming
+            .filter_map(|connection| std::future::ready(connection.map(Ok::<_, io::Error>)));
+        let service = ConsistencyServer::new(Quarantined {
+            member,
+            requested: requested.clone(),
+            peer_urls: peer_urls.clone(),
+        });
         let server = tonic::transport::Server::builder().add_service(service);
-        let serving = server.serve_with_incoming_shutdown(Box::pin(incoming), requested.clone().cancelled_owned());
+        let serving = server
+            .serve_with_incoming_shutdown(Box::pin(incoming), requested.clone().cancelled_owned());
         tasks.spawn(async move {
             if let Err(error) = serving.await {
                 tracing::error!(%error, "the peer server has stopped");
@@ -88,7 +119,12 @@ pub async fn serve(options: &Options) -> Result<Vec<String>, StartError> {
     }
     requested.cancelled().await;
     // Lets the response reach the caller.
-    drop(tokio::time::timeout(CONNECTION_TIMEOUT, async { while tasks.join_next().await.is_some() {} }).await);
+    drop(
+        tokio::time::timeout(CONNECTION_TIMEOUT, async {
+            while tasks.join_next().await.is_some() {}
+        })
+        .await,
+    );
     tasks.shutdown().await;
     Ok(std::mem::take(&mut *peer_urls.lock()))
 }
@@ -132,7 +168,10 @@ impl Consistency for Quarantined {
         Ok(Response::new(wire_pb::ReportMajorityResponse {}))
     }
 
-    async fn resync(&self, request: Request<wire_pb::ResyncRequest>) -> Result<Response<wire_pb::ResyncResponse>, Status> {
+    async fn resync(
+        &self,
+        request: Request<wire_pb::ResyncRequest>,
+    ) -> Result<Response<wire_pb::ResyncResponse>, Status> {
         let wire_pb::ResyncRequest { member, peer_urls } = request.into_inner();
         if member != self.member {
             return Err(Error::MemberNotFound.into());

@@ -1,5 +1,5 @@
-//! The storage quota for keys and values. Raises the NOSPACE alarm when the quota is exhausted, including by writes through other
-//! members, and clears it when space is available again.
+//! The storage quota for keys and values. Raises the NOSPACE alarm when the quota is exhausted,
+//! including by writes through other members, and clears it when space is available again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -69,7 +69,8 @@ pub async fn check(core: &Core, operation: &Operation) -> Result<(), Error> {
     Box::pin(wait_for_space(core, cost)).await
 }
 
-/// Waits for compacted revisions to be deleted before raising the alarm, which would block all other writers too.
+/// Waits for compacted revisions to be deleted before raising the alarm, which would block all
+/// other writers too.
 async fn wait_for_space(core: &Core, cost: u64) -> Result<(), Error> {
     let enough = || fits(core.state.database().bytes(), core.options.quota_bytes, cost);
     let cleaned = async {
@@ -77,28 +78,40 @@ async fn wait_for_space(core: &Core, cost: u64) -> Result<(), Error> {
             tokio::time::sleep(CLEANING_INTERVAL).await;
         }
     };
-    if !is_raised(core) && tokio::time::timeout(PROPOSAL_TIMEOUT, cleaned).await.is_ok() && enough() {
+    if !is_raised(core) && tokio::time::timeout(PROPOSAL_TIMEOUT, cleaned).await.is_ok() && enough()
+    {
         return Ok(());
     }
     // Clients keep retrying: warn and propose the alarm only once.
     if !is_raised(core) {
-        tracing::warn!("database space exceeded; writes are rejected until history is compacted or keys are deleted");
+        tracing::warn!(
+            "database space exceeded; writes are rejected until history is compacted or keys are \
+             deleted"
+        );
         change(core, AlarmAction::Activate).await?;
     }
     Err(Error::NoSpace)
 }
 
-/// Surrounds each proposal whose number is in `exempt` with operations that clear the NOSPACE alarms and raise them again.
+/// Surrounds each proposal whose number is in `exempt` with operations that clear the NOSPACE
+/// alarms and raise them again.
 ///
-/// A batch is one log entry, so no other write can come between them, and members of every version apply them alike. An alarm that
-/// its member clears while the batch is in flight is raised again, until that member's next check.
-pub(super) fn suspend_alarms(proposals: Vec<Proposal>, exempt: &[u64], alarms: &BTreeSet<(i32, u64)>) -> Vec<Proposal> {
+/// A batch is one log entry, so no other write can come between them, and members of every version
+/// apply them alike. An alarm that its member clears while the batch is in flight is raised again,
+/// until that member's next check.
+pub(super) fn suspend_alarms(
+    proposals: Vec<Proposal>,
+    exempt: &[u64],
+    alarms: &BTreeSet<(i32, u64)>,
+) -> Vec<Proposal> {
     let change_all = |action: AlarmAction| {
-        alarms.iter().filter(|(alarm, _)| *alarm == pb::AlarmType::Nospace as i32).map(move |&(alarm, member_id)| {
-            let request = pb::AlarmRequest { action: action as i32, member_id, alarm };
-            // Without a proposer, no member waits for the result.
-            Proposal { operation: Some(Operation::Alarm(request)), ..Proposal::default() }
-        })
+        alarms.iter().filter(|(alarm, _)| *alarm == pb::AlarmType::Nospace as i32).map(
+            move |&(alarm, member_id)| {
+                let request = pb::AlarmRequest { action: action as i32, member_id, alarm };
+                // Without a proposer, no member waits for the result.
+                Proposal { operation: Some(Operation::Alarm(request)), ..Proposal::default() }
+            },
+        )
     };
     let mut batch = Vec::new();
     for proposal in proposals {
@@ -119,12 +132,16 @@ fn is_raised(core: &Core) -> bool {
 }
 
 async fn change(core: &Core, action: AlarmAction) -> Result<(), Error> {
-    let request = pb::AlarmRequest { action: action as i32, member_id: core.member_id, alarm: pb::AlarmType::Nospace as i32 };
+    let request = pb::AlarmRequest {
+        action: action as i32,
+        member_id: core.member_id,
+        alarm: pb::AlarmType::Nospace as i32,
+    };
     propose::submit(core, &Caller::Trusted, Operation::Alarm(request)).await.map(drop)
 }
 
-/// Raises this member's NOSPACE alarm when writes accepted by other members exceed its quota. Unlike etcd, clears the alarm
-/// automatically once space is available.
+/// Raises this member's NOSPACE alarm when writes accepted by other members exceed its quota.
+/// Unlike etcd, clears the alarm automatically once space is available.
 pub async fn run(core: Arc<Core>) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -136,8 +153,12 @@ pub async fn run(core: Arc<Core>) {
         let used = core.state.database().bytes();
         let quota = core.options.quota_bytes;
         let (action, why) = match is_raised(&core) {
-            true if look == 0 && has_room(used, quota) => (AlarmAction::Deactivate, "space is available again"),
-            false if !fits(used, quota, 1) && core.state.is_clean() => (AlarmAction::Activate, "database space exceeded"),
+            true if look == 0 && has_room(used, quota) => {
+                (AlarmAction::Deactivate, "space is available again")
+            }
+            false if !fits(used, quota, 1) && core.state.is_clean() => {
+                (AlarmAction::Activate, "database space exceeded")
+            }
             _ => continue,
         };
         match change(&core, action).await {
@@ -158,7 +179,11 @@ mod tests {
 
     #[test]
     fn only_operations_that_add_data_have_a_cost() {
-        let put = |bytes: usize| pb::PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..Default::default() };
+        let put = |bytes: usize| pb::PutRequest {
+            key: "k".into(),
+            value: vec![0; bytes].into(),
+            ..Default::default()
+        };
         assert_eq!(cost(&Operation::Put(put(100))), 151);
         assert_eq!(cost(&Operation::DeleteRange(Default::default())), 0);
         let branch = |bytes| vec![pb::RequestOp { request: Some(Request::RequestPut(put(bytes))) }];
@@ -170,7 +195,11 @@ mod tests {
     fn suspended_alarms_still_block_the_other_writes_of_a_batch() {
         let alarm = |member_id| {
             let alarm = pb::AlarmType::Nospace as i32;
-            Operation::Alarm(pb::AlarmRequest { action: AlarmAction::Activate as i32, member_id, alarm })
+            Operation::Alarm(pb::AlarmRequest {
+                action: AlarmAction::Activate as i32,
+                member_id,
+                alarm,
+            })
         };
         let mut real = crate::state::tests::Real::new();
         real.apply(&[alarm(1), alarm(2)]);
@@ -181,10 +210,14 @@ mod tests {
             Proposal { number, operation: Some(Operation::Put(request)), ..Proposal::default() }
         };
         let batch = suspend_alarms([1, 2, 3].map(put).into(), &[2], &raised);
-        let operations: Vec<_> = batch.iter().filter_map(|proposal| proposal.operation.clone()).collect();
+        let operations: Vec<_> =
+            batch.iter().filter_map(|proposal| proposal.operation.clone()).collect();
         let results = real.apply(&operations);
         let puts = batch.iter().zip(&results).filter(|(proposal, _)| proposal.number > 0);
-        assert_eq!(puts.map(|(_, result)| result.is_ok()).collect::<Vec<_>>(), [false, true, false]);
+        assert_eq!(
+            puts.map(|(_, result)| result.is_ok()).collect::<Vec<_>>(),
+            [false, true, false]
+        );
         assert_eq!(state.alarms(), raised);
     }
 

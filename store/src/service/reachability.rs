@@ -1,8 +1,9 @@
 //! Handles networks that let members connect in one direction only.
 //!
-//! The leader dials its followers to replicate, and followers dial the leader to forward writes and to request a read index. A
-//! follower that cannot dial the leader uses a reverse connection that the leader opens. If a quorum loses the ability to dial
-//! the leader, the leader transfers leadership, because it may be unreachable for clients too.
+//! The leader dials its followers to replicate, and followers dial the leader to forward writes and
+//! to request a read index. A follower that cannot dial the leader uses a reverse connection that
+//! the leader opens. If a quorum loses the ability to dial the leader, the leader transfers
+//! leadership, because it may be unreachable for clients too.
 
 use std::collections::BTreeMap;
 use std::io::Error as IoError;
@@ -19,7 +20,8 @@ use crate::error::Error;
 use crate::raft::framed::reverse::offer;
 use crate::raft::framed::unary::Unanswered;
 
-/// Interval at which a follower probes its leader, even without client traffic, and the leader checks for those probes.
+/// Interval at which a follower probes its leader, even without client traffic, and the leader
+/// checks for those probes.
 const CALL_INTERVAL: Duration = Duration::from_secs(1);
 /// A member that has sent no request for this long is considered unable to connect.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
@@ -38,12 +40,15 @@ impl Callers {
         self.0.lock().clear();
     }
 
-    /// Whether this leader should step down: too few of the `voters` can still dial it to form a quorum, and the reachable voters
-    /// in `others` could form a quorum without it. Members that never connected are not counted as lost: if the network has
-    /// always blocked them, another leader would do no better.
+    /// Whether this leader should step down: too few of the `voters` can still dial it to form a
+    /// quorum, and the reachable voters in `others` could form a quorum without it. Members that
+    /// never connected are not counted as lost: if the network has always blocked them, another
+    /// leader would do no better.
     fn are_lost(&self, others: &[u64], voters: usize, now: Instant) -> bool {
         let last = self.0.lock();
-        let is_silent = |member: &&u64| last.get(member).is_some_and(|last| now.saturating_duration_since(*last) > SILENCE_MAX);
+        let is_silent = |member: &&u64| {
+            last.get(member).is_some_and(|last| now.saturating_duration_since(*last) > SILENCE_MAX)
+        };
         let left = others.len() + 1 - others.iter().filter(is_silent).count();
         left * 2 <= voters && others.len() * 2 > voters
     }
@@ -52,8 +57,8 @@ impl Callers {
 /// Reverse connections opened by this leader, by member ID.
 type Offered = BTreeMap<u64, AbortOnDropHandle<Result<(), IoError>>>;
 
-/// On a follower, probes the leader periodically. On the leader, maintains reverse connections and checks that followers can
-/// still connect.
+/// On a follower, probes the leader periodically. On the leader, maintains reverse connections and
+/// checks that followers can still connect.
 pub async fn run(core: Arc<Core>) {
     let mut interval = tokio::time::interval(CALL_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -104,7 +109,10 @@ fn offer_to_all(core: &Arc<Core>, offered: &mut Offered) {
 async fn lead_only_if_called(core: &Core) {
     let Ok((others, voters)) = membership::answering_voters(core) else { return };
     if core.callers.are_lost(&others, voters, Instant::now()) {
-        tracing::warn!("the other members respond but can no longer connect to this one; transferring leadership");
+        tracing::warn!(
+            "the other members respond but can no longer connect to this one; transferring \
+             leadership"
+        );
         membership::hand_over(core).await;
         core.callers.forget();
     }
@@ -125,8 +133,14 @@ mod tests {
         assert!(!callers.are_lost(&[2, 3], 3, begin + SILENCE_MAX));
         assert!(callers.are_lost(&[2, 3], 3, later));
         callers.note(3, later);
-        assert!(!callers.are_lost(&[2, 3], 3, later), "a quorum remains if one of three voters cannot connect");
-        assert!(!callers.are_lost(&[2], 3, later), "the only other reachable voter cannot form a quorum alone");
+        assert!(
+            !callers.are_lost(&[2, 3], 3, later),
+            "a quorum remains if one of three voters cannot connect"
+        );
+        assert!(
+            !callers.are_lost(&[2], 3, later),
+            "the only other reachable voter cannot form a quorum alone"
+        );
         callers.forget();
         assert!(!callers.are_lost(&[2, 3], 3, later + SILENCE_MAX * 2));
     }

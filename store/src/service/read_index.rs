@@ -1,8 +1,9 @@
 //! Linearizable reads: one quorum confirmation serves all waiting reads.
 //!
-//! A follower sends its vote with its read index request. If the follower and the leader form a quorum, no other member is
-//! contacted; otherwise the leader queries the voters for their latest vote. openraft's own linearizable read is not used,
-//! because it cannot count the follower's vote and so needs one more round trip.
+//! A follower sends its vote with its read index request. If the follower and the leader form a
+//! quorum, no other member is contacted; otherwise the leader queries the voters for their latest
+//! vote. openraft's own linearizable read is not used, because it cannot count the follower's vote
+//! and so needs one more round trip.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +30,8 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time that a round waits for recently served readers to send their next read.
 const GATHERING: Duration = Duration::from_millis(1);
 
-/// Waits until the local state holds everything that was committed before this call. Returns the time at which a quorum confirmed
-/// the read index, or `None` if no confirmation was needed.
+/// Waits until the local state holds everything that was committed before this call. Returns the
+/// time at which a quorum confirmed the read index, or `None` if no confirmation was needed.
 pub async fn wait(core: &Core) -> Result<Option<Instant>, Error> {
     if has_everything(core) || fault::makes(InjectedBug::StaleRead) {
         // Block like any other read while consensus is paused at these fail points.
@@ -63,11 +64,13 @@ pub async fn wait(core: &Core) -> Result<Option<Instant>, Error> {
     core.wait_applied(index).await.map(Some)
 }
 
-/// Whether every acknowledged write is applied locally: this is the only member, it is the leader, and the entries of earlier
-/// leaders are applied. Learners count as members because they may acknowledge a write before the leader applies it.
+/// Whether every acknowledged write is applied locally: this is the only member, it is the leader,
+/// and the entries of earlier leaders are applied. Learners count as members because they may
+/// acknowledge a write before the leader applies it.
 fn has_everything(core: &Core) -> bool {
     let leader = core.leader().filter(|leader| leader.node_id == core.member_id);
-    let is_only = core.membership().is_ok_and(|membership| membership.membership().nodes().count() == 1);
+    let is_only =
+        core.membership().is_ok_and(|membership| membership.membership().nodes().count() == 1);
     is_only && leader.is_some_and(|leader| core.waiters.has_passed(leader))
 }
 
@@ -101,10 +104,14 @@ pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Confirmation>) {
     }
 }
 
-/// Drains the queue, waiting briefly until half as many readers have arrived as the last round served. Readers that were just
-/// served usually read again immediately, and starting a round for the first of them would force a second round for the rest. A
-/// single reader never waits.
-async fn gather(queue: &mut mpsc::Receiver<Confirmation>, waiting: &mut Vec<Confirmation>, served: usize) {
+/// Drains the queue, waiting briefly until half as many readers have arrived as the last round
+/// served. Readers that were just served usually read again immediately, and starting a round for
+/// the first of them would force a second round for the rest. A single reader never waits.
+async fn gather(
+    queue: &mut mpsc::Receiver<Confirmation>,
+    waiting: &mut Vec<Confirmation>,
+    served: usize,
+) {
     let take = |queue: &mut mpsc::Receiver<Confirmation>, waiting: &mut Vec<Confirmation>| {
         while let Ok(next) = queue.try_recv() {
             waiting.push(next);
@@ -126,8 +133,9 @@ async fn gather(queue: &mut mpsc::Receiver<Confirmation>, waiting: &mut Vec<Conf
     }
 }
 
-/// Returns the read index for `member` if that member's vote and this leader's vote form a quorum. Both votes must have been
-/// fetched after the client's read started. On `None`, all voters must be queried.
+/// Returns the read index for `member` if that member's vote and this leader's vote form a quorum.
+/// Both votes must have been fetched after the client's read started. On `None`, all voters must be
+/// queried.
 pub async fn vouched(core: &Core, member: u64, vote: Vote) -> Option<u64> {
     let office = LeaderState::of(core).await.ok()?;
     office.confirmed_by(&[office.own(), (member, vote.leader_id)])
@@ -137,7 +145,10 @@ pub async fn vouched(core: &Core, member: u64, vote: Vote) -> Option<u64> {
 pub async fn question(core: &Core) -> Result<Question, Error> {
     // Fetch the vote now: it can only confirm reads that have already started.
     let vote = core.raft()?.vote().await?;
-    Ok(Question::ReadIndex(wire_pb::ReadIndexRequest { member: core.member_id, vote: Some(wire::vote(&vote)) }))
+    Ok(Question::ReadIndex(wire_pb::ReadIndexRequest {
+        member: core.member_id,
+        vote: Some(wire::vote(&vote)),
+    }))
 }
 
 async fn ask(core: &Arc<Core>, canvass: &mut LeadershipCheck) -> Result<u64, Error> {

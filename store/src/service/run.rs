@@ -14,8 +14,8 @@ use wire_pb::peer_server::PeerServer;
 use super::core::Core;
 use super::start::{Queues, StartError};
 use super::{
-    buffers, compactor, corruption, divergence, identity, leader_contact, lessor, membership, propose, quota, reachability,
-    read_index, upgrade,
+    buffers, compactor, corruption, divergence, identity, leader_contact, lessor, membership,
+    propose, quota, reachability, read_index, upgrade,
 };
 use crate::auth::Caller;
 use crate::kv::Leadership;
@@ -49,12 +49,24 @@ pub(super) async fn consensus(
     peers: Vec<PeerSource>,
     budget: Arc<Budget>,
 ) -> Result<(), StartError> {
-    let machine = Machine::new(core.state.clone(), core.waiters.clone(), core.metrics.clone(), core.cleaning_pace())
-        .writing(queues.transcript);
+    let machine = Machine::new(
+        core.state.clone(),
+        core.waiters.clone(),
+        core.metrics.clone(),
+        core.cleaning_pace(),
+    )
+    .writing(queues.transcript);
     // Resume any physical compaction that the previous process left unfinished.
     machine.clean();
     tokio::spawn(machine.clone().keep_transcript(core.stop.clone()));
-    let raft = Engine::start(core.member_id, &core.options, core.network.clone(), core.log.clone(), machine).await?;
+    let raft = Engine::start(
+        core.member_id,
+        &core.options,
+        core.network.clone(),
+        core.log.clone(),
+        machine,
+    )
+    .await?;
     core.raft.get_or_init(|| raft.clone());
     divergence::check_before_joining(&core, &raft).await?;
     serve_peers(&core, &raft, peers, &budget)?;
@@ -89,26 +101,45 @@ pub(super) async fn consensus(
     Ok(())
 }
 
-fn serve_peers(core: &Arc<Core>, raft: &Engine, peers: Vec<PeerSource>, budget: &Arc<Budget>) -> Result<(), StartError> {
+fn serve_peers(
+    core: &Arc<Core>,
+    raft: &Engine,
+    peers: Vec<PeerSource>,
+    budget: &Arc<Budget>,
+) -> Result<(), StartError> {
     for entrance in peers {
         let failed = |source| StartError::Io { what: "cannot listen for peers".to_owned(), source };
         let incoming = match entrance {
             PeerSource::Socket(bound, config) => {
-                let from_their_address = core.options.peer_tls.as_ref().is_some_and(|files| files.from_their_address);
-                let callers = tls::Callers { kind: "peer", are_members: true, from_their_address, may_be_clear: false };
-                let (incoming, accepting) =
-                    tls::accept_reloading(callers, bound.listen().map_err(failed)?, config, core.stop.clone());
+                let from_their_address =
+                    core.options.peer_tls.as_ref().is_some_and(|files| files.from_their_address);
+                let callers = tls::Callers {
+                    kind: "peer",
+                    are_members: true,
+                    from_their_address,
+                    may_be_clear: false,
+                };
+                let (incoming, accepting) = tls::accept_reloading(
+                    callers,
+                    bound.listen().map_err(failed)?,
+                    config,
+                    core.stop.clone(),
+                );
                 tokio::spawn(accepting);
                 incoming
             }
             PeerSource::Streams(streams) => streams,
         };
-        let incoming = ReceiverStream::new(framed::serve::sort(core.clone(), raft.clone(), incoming));
+        let incoming =
+            ReceiverStream::new(framed::serve::sort(core.clone(), raft.clone(), incoming));
         let service = PeerServer::new(PeerService::new(raft.clone(), core.clone(), budget.clone()))
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
         let service = Counting::new(service, core.network.clone());
-        let consistency = Counting::new(ConsistencyServer::new(divergence::Responder(core.clone())), core.network.clone());
+        let consistency = Counting::new(
+            ConsistencyServer::new(divergence::Responder(core.clone())),
+            core.network.clone(),
+        );
         let stop = core.stop.clone();
         tokio::spawn(async move {
             let server = tonic::transport::Server::builder()
@@ -116,7 +147,9 @@ fn serve_peers(core: &Arc<Core>, raft: &Engine, peers: Vec<PeerSource>, budget: 
                 .initial_connection_window_size(8 << 20)
                 .add_service(service)
                 .add_service(consistency);
-            if let Err(error) = server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await {
+            if let Err(error) =
+                server.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await
+            {
                 tracing::error!(%error, "the peer server has stopped");
             }
         });
@@ -132,7 +165,10 @@ async fn beat(core: Arc<Core>, raft: Engine) {
     loop {
         let due = async {
             // Do not wake on ticks unless this member is the leader.
-            let leads = leader.wait_for(|leader| leader.is_some_and(|leader| leader.node_id == core.member_id)).await.is_ok();
+            let leads = leader
+                .wait_for(|leader| leader.is_some_and(|leader| leader.node_id == core.member_id))
+                .await
+                .is_ok();
             interval.tick().await;
             leads && raft.heartbeat().await.is_ok()
         };
@@ -153,7 +189,9 @@ async fn follow_leader(core: Arc<Core>, raft: Engine) {
             core.network.learn(membership.membership());
             let leader_id = leader.map(|leader| leader.node_id);
             core.state.set_term(term);
-            let changed = core.leader.send_if_modified(|current| std::mem::replace(current, leader) != leader);
+            let changed = core
+                .leader
+                .send_if_modified(|current| std::mem::replace(current, leader) != leader);
             if changed {
                 since = Instant::now();
             }
@@ -176,7 +214,8 @@ async fn follow_leader(core: Arc<Core>, raft: Engine) {
             core.metrics.has_leader.set(i64::from(leader_id.is_some()));
             core.metrics.is_leader.set(i64::from(leads));
             let seen = Leadership { member_id: core.member_id, leader_id, term };
-            let before = core.leadership.borrow().leader_id.filter(|before| *before != core.member_id);
+            let before =
+                core.leadership.borrow().leader_id.filter(|before| *before != core.member_id);
             if let (Some(lost), None) = (before, leader_id) {
                 core.metrics.peers.lost(core.member_id, lost);
             }
@@ -201,19 +240,23 @@ async fn follow_leader(core: Arc<Core>, raft: Engine) {
     core.leadership.send_modify(|leadership| leadership.leader_id = None);
 }
 
-/// The first revision after a restore: the Unix time in microseconds. No store sustains a million writes per second, so this
-/// exceeds every revision of the previous store, even one that was restored the same way.
+/// The first revision after a restore: the Unix time in microseconds. No store sustains a million
+/// writes per second, so this exceeds every revision of the previous store, even one that was
+/// restored the same way.
 fn first_revision() -> i64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     i64::try_from(now.as_micros()).unwrap_or_default()
 }
 
-/// Publishes this member's name, client URLs and version if they are missing or outdated, then marks the member ready once it has
-/// caught up.
+/// Publishes this member's name, client URLs and version if they are missing or outdated, then
+/// marks the member ready once it has caught up.
 async fn publish_attributes(core: Arc<Core>) {
-    // Set the first revision before becoming ready, so that no client resumes from a pre-restore revision.
+    // Set the first revision before becoming ready, so that no client resumes from a pre-restore
+    // revision.
     while core.state.is_restored() {
-        let operation = wire_pb::proposal::Operation::FirstRevision(wire_pb::FirstRevision { revision: first_revision() });
+        let operation = wire_pb::proposal::Operation::FirstRevision(wire_pb::FirstRevision {
+            revision: first_revision(),
+        });
         if let Err(error) = propose::submit(&core, &Caller::Trusted, operation).await {
             tracing::debug!(%error, "cannot set the first revision yet");
         }
@@ -256,7 +299,8 @@ async fn publish_attributes(core: Arc<Core>) {
         }
     }
     if core.is_alone() {
-        // There are no peers to wait for: upgrade before readiness, so that the first client sees the final version.
+        // There are no peers to wait for: upgrade before readiness, so that the first client sees
+        // the final version.
         upgrade::raise(&core).await;
     }
     core.ready.send_replace(true);

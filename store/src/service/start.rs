@@ -42,7 +42,8 @@ use crate::tls::{self, Connection, Connector, Dial, TlsError};
 pub use self::Environment as Surroundings;
 
 /// Remedy included in errors about corrupt data.
-const REPLACE: &str = "remove the member and its data and let it join again; if the others have no quorum, restore a snapshot";
+const REPLACE: &str = "remove the member and its data and let it join again; if the others have \
+                       no quorum, restore a snapshot";
 
 /// An error that prevents a member from starting.
 #[derive(Debug, thiserror::Error)]
@@ -76,12 +77,17 @@ pub enum StartError {
     Log(#[from] OpenError),
     /// The member had a log, but it is missing from the log directory.
     #[error(
-        "this member's log is not in {0}: mount its disk or name it with --wal-dir. If it is lost, remove the member and its data and \
-         let it join again; start the last member of a cluster with --force-new-cluster"
+        "this member's log is not in {0}: mount its disk or name it with --wal-dir. If it is \
+         lost, remove the member and its data and let it join again; start the last member of a \
+         cluster with --force-new-cluster"
     )]
     LogLost(std::path::PathBuf),
-    /// A new or restored member found a previous member's log, and would adopt its vote and entries.
-    #[error("the log in {0} belongs to an earlier member: empty that directory, or choose another with --wal-dir")]
+    /// A new or restored member found a previous member's log, and would adopt its vote and
+    /// entries.
+    #[error(
+        "the log in {0} belongs to an earlier member: empty that directory, or choose another \
+         with --wal-dir"
+    )]
     LogOfAnother(std::path::PathBuf),
     /// The state is unusable.
     #[error("cannot open the state")]
@@ -106,8 +112,9 @@ pub enum StartError {
     TakeOver(#[source] Box<crate::backup::BackupError>),
     /// The member was already bootstrapped, but its data is missing.
     #[error(
-        "member {0:x} has already been bootstrapped, but its data is missing: remove it from the cluster (etcdctl member remove \
-         {0:x}), add it again (etcdctl member add) and start it with --initial-cluster-state=existing"
+        "member {0:x} has already been bootstrapped, but its data is missing: remove it from the \
+         cluster (etcdctl member remove {0:x}), add it again (etcdctl member add) and start it \
+         with --initial-cluster-state=existing"
     )]
     Bootstrapped(u64),
     /// Consensus failed to start.
@@ -153,8 +160,9 @@ impl Service {
         Box::pin(Self::start_listening(options))
     }
 
-    /// Fails if [`Self::start`] would let a member without data join under an ID that has already been in use. Such a member has
-    /// lost its vote and its log. `start` itself allows this, for compatibility with etcd.
+    /// Fails if [`Self::start`] would let a member without data join under an ID that has already
+    /// been in use. Such a member has lost its vote and its log. `start` itself allows this, for
+    /// compatibility with etcd.
     pub async fn refuse_wiped_member(options: &Options) -> Result<(), StartError> {
         join::refuse_wiped(options).await
     }
@@ -163,7 +171,8 @@ impl Service {
         let listeners = Listeners::bind(&options).await?;
         let peer_tls = options.peer_tls.as_ref().map(tls::server_tls).transpose()?;
         let client_tls = options.client_tls.as_ref().map(tls::server_tls).transpose()?;
-        let entrance = |(bound, secure)| PeerSource::Socket(bound, peer_tls.clone().filter(|_| secure));
+        let entrance =
+            |(bound, secure)| PeerSource::Socket(bound, peer_tls.clone().filter(|_| secure));
         let world = Dependencies {
             log: None,
             connector: Connector::calling_from(options.peer_tls.as_ref(), options.peer_address)?,
@@ -176,9 +185,12 @@ impl Service {
         Ok(handle)
     }
 
-    /// Starts a member on the caller's runtime, with the caller's disk and network. It opens no listeners; clients use the
-    /// returned handle.
-    pub async fn start_within(options: Options, surroundings: Environment) -> Result<Handle, StartError> {
+    /// Starts a member on the caller's runtime, with the caller's disk and network. It opens no
+    /// listeners; clients use the returned handle.
+    pub async fn start_within(
+        options: Options,
+        surroundings: Environment,
+    ) -> Result<Handle, StartError> {
         let Environment { log, dial, peers } = surroundings;
         let world = Dependencies {
             log: Some(log),
@@ -208,26 +220,37 @@ struct Dependencies {
     client_address: Address,
 }
 
-async fn member(options: Options, world: Dependencies, runtime: Consensus) -> Result<Handle, StartError> {
+async fn member(
+    options: Options,
+    world: Dependencies,
+    runtime: Consensus,
+) -> Result<Handle, StartError> {
     create(&options.data_dir)?;
     super::quarantine::check(&options)?;
     if identity::read(&options.data_dir)?.is_none() {
         let options = options.clone();
         let taken = crate::blocking::run(move || crate::backup::take_over(&options)).await;
-        taken.map_err(|error| StartError::Raft(error.to_string()))?.map_err(|error| StartError::TakeOver(Box::new(error)))?;
+        taken
+            .map_err(|error| StartError::Raft(error.to_string()))?
+            .map_err(|error| StartError::TakeOver(Box::new(error)))?;
     }
     let known = identity::read(&options.data_dir)?;
     let is_new = known.is_none();
     let begin = match known {
         Some(known) => identity::again(&options, known),
-        None if identity::joins(&options) => join::identity(&options, world.connector.clone()).await?,
+        None if identity::joins(&options) => {
+            join::identity(&options, world.connector.clone()).await?
+        }
         None => identity::of_new(&options)?,
     };
     let budget = Arc::new(Budget::new(options.rocksdb_bytes));
     let members = begin.members.clone();
     let peers = world.peers;
-    let opening = crate::blocking::run(files(&options, &begin, world.log, budget.clone(), runtime.handle()));
-    let allowed = async { if is_new { join::refuse_known(&options, &begin, &world.connector).await } else { Ok(()) } };
+    let opening =
+        crate::blocking::run(files(&options, &begin, world.log, budget.clone(), runtime.handle()));
+    let allowed = async {
+        if is_new { join::refuse_known(&options, &begin, &world.connector).await } else { Ok(()) }
+    };
     let (allowed, files) = tokio::join!(allowed, opening);
     allowed?;
     let files = files.map_err(|error| StartError::Raft(error.to_string()))??;
@@ -235,7 +258,8 @@ async fn member(options: Options, world: Dependencies, runtime: Consensus) -> Re
     let opening = open(options, begin, parts, runtime.handle());
     let opened = crate::blocking::run(opening).await;
     let (core, queues) = opened.map_err(|error| StartError::Raft(error.to_string()))??;
-    // Create all consensus components on the consensus runtime, so that their tasks never run on another runtime.
+    // Create all consensus components on the consensus runtime, so that their tasks never run on
+    // another runtime.
     let consensus = runtime.handle().spawn(consensus(core.clone(), members, queues, peers, budget));
     let joined = consensus.await.map_err(|error| StartError::Raft(error.to_string()))?;
     if let Err(error) = joined {
@@ -264,21 +288,27 @@ impl Listeners {
         for place in &options.listen_peer {
             peers.push((bind("peers", &place.address).await?, place.tls));
         }
-        let serves =
-            |places: &[EndpointUrl], serves: Serves| places.iter().map(move |place| (place.clone(), serves)).collect::<Vec<_>>();
-        let first = if options.listen_client_http.is_empty() { Serves::Everything } else { Serves::Grpc };
+        let serves = |places: &[EndpointUrl], serves: Serves| {
+            places.iter().map(move |place| (place.clone(), serves)).collect::<Vec<_>>()
+        };
+        let first =
+            if options.listen_client_http.is_empty() { Serves::Everything } else { Serves::Grpc };
         let wanted = [
             serves(&options.listen_client, first),
             serves(&options.listen_client_http, Serves::Http),
             serves(&options.listen_metrics, Serves::Metrics),
         ];
         let mut clients = Vec::new();
-        for ListenerSpec { address, serves, tls, clear } in merge_listeners(wanted.into_iter().flatten()) {
+        for ListenerSpec { address, serves, tls, clear } in
+            merge_listeners(wanted.into_iter().flatten())
+        {
             let bound = bind("clients", &address).await?;
             let socket = bound.listen().map_err(io("cannot listen for clients"))?;
             clients.push(crate::etcd::Listener { socket, tls, clear, serves });
         }
-        let first = clients.first().ok_or_else(|| StartError::Options("no client listen address was given".to_owned()))?;
+        let first = clients
+            .first()
+            .ok_or_else(|| StartError::Options("no client listen address was given".to_owned()))?;
         let client_address = first.socket.address().map_err(io("cannot listen for clients"))?;
         Ok(Self { peers, clients, client_address })
     }
@@ -298,7 +328,9 @@ fn merge_listeners(places: impl Iterator<Item = (EndpointUrl, Serves)>) -> Vec<L
     let mut all: Vec<ListenerSpec> = Vec::new();
     for (EndpointUrl { address, tls }, serves) in places {
         let same = all.iter_mut().find(|known| known.address == address && known.serves == serves);
-        match same.filter(|known| matches!(known.address, Address::Port(_)) && known.tls != tls && known.clear == tls) {
+        match same.filter(|known| {
+            matches!(known.address, Address::Port(_)) && known.tls != tls && known.clear == tls
+        }) {
             Some(known) => (known.tls, known.clear) = (true, true),
             None => all.push(ListenerSpec { address, serves, tls, clear: !tls }),
         }
@@ -307,7 +339,11 @@ fn merge_listeners(places: impl Iterator<Item = (EndpointUrl, Serves)>) -> Vec<L
 }
 
 async fn bind(whom: &'static str, address: &Address) -> Result<Bound, StartError> {
-    Bound::to(address).await.map_err(|source| StartError::Listen { whom, address: address.clone(), source })
+    Bound::to(address).await.map_err(|source| StartError::Listen {
+        whom,
+        address: address.clone(),
+        source,
+    })
 }
 
 type Opened = Result<(Arc<Core>, Queues), StartError>;
@@ -319,8 +355,8 @@ struct Files {
     metrics: Arc<Metrics>,
 }
 
-/// Opens the log and the state. Does not record the member as bootstrapped, because the bootstrap may still be rejected. Blocks
-/// on disk I/O.
+/// Opens the log and the state. Does not record the member as bootstrapped, because the bootstrap
+/// may still be rejected. Blocks on disk I/O.
 fn files(
     options: &Options,
     begin: &Begin,
@@ -341,7 +377,9 @@ fn files(
             None => open_log(&options, &metrics)?,
         };
         let state_dir = options.data_dir.join("state");
-        let state = Arc::new(retry_while_locked(|| State::open(&state_dir, identity, budget.clone(), tokens.clone()))?);
+        let state = Arc::new(retry_while_locked(|| {
+            State::open(&state_dir, identity, budget.clone(), tokens.clone())
+        })?);
         state.keep_to(options.log_version)?;
         Ok(Files { log, state, metrics })
     }
@@ -397,7 +435,13 @@ fn open(
         }
         drop(entered);
         let removed = CancellationToken::new();
-        let network = Network::new(connector, state.clone(), metrics.clone(), removed.clone(), options.heartbeat);
+        let network = Network::new(
+            connector,
+            state.clone(),
+            metrics.clone(),
+            removed.clone(),
+            options.heartbeat,
+        );
         let (waiters, proposals) = Waiters::new(member_id);
         let (sender, confirmations) = mpsc::channel(crate::limits::PROPOSALS_WAITING_MAX);
         let core = Core {
@@ -430,14 +474,25 @@ fn open(
 }
 
 /// Opens the WAL mirror. Only etcd's tools read it, so a failure does not prevent startup. Blocks.
-fn transcript(options: &Options, identity: Identity, is_new: bool, log: &LogStore, state: &State) -> Option<WalMirror> {
-    // Skip the mirror if there is a separate log directory: etcd's tools would search that directory instead of the data
-    // directory.
+fn transcript(
+    options: &Options,
+    identity: Identity,
+    is_new: bool,
+    log: &LogStore,
+    state: &State,
+) -> Option<WalMirror> {
+    // Skip the mirror if there is a separate log directory: etcd's tools would search that
+    // directory instead of the data directory.
     let segments_max = options.transcript.filter(|_| options.log_dir.is_none())?;
     let open = || {
-        let Some(mut transcript) = WalMirror::open(&options.data_dir, identity, is_new, segments_max)? else { return Ok(None) };
+        let Some(mut transcript) =
+            WalMirror::open(&options.data_dir, identity, is_new, segments_max)?
+        else {
+            return Ok(None);
+        };
         let applied = state.applied().0.map_or(0, |applied| applied.index + 1);
-        let completed = transcript.complete(log.begin(), applied, |from, upto| log.read(from, upto));
+        let completed =
+            transcript.complete(log.begin(), applied, |from, upto| log.read(from, upto));
         if completed.is_err() {
             transcript.remove();
             return completed.map(|()| None);
@@ -450,7 +505,8 @@ fn transcript(options: &Options, identity: Identity, is_new: bool, log: &LogStor
     })
 }
 
-/// Timeout for acquiring file locks: a member that just stopped holds them until its in-flight reads finish.
+/// Timeout for acquiring file locks: a member that just stopped holds them until its in-flight
+/// reads finish.
 const FILES_FREE_WITHIN: Duration = Duration::from_secs(5);
 
 /// Retries `open` while a previous member still holds the file lock. Blocks.
@@ -458,7 +514,9 @@ fn retry_while_locked<T, E: std::error::Error>(open: impl Fn() -> Result<T, E>) 
     let deadline = Instant::now() + FILES_FREE_WITHIN;
     loop {
         match open() {
-            Err(error) if is_locked(&error) && Instant::now() < deadline => std::thread::sleep(Duration::from_millis(20)),
+            Err(error) if is_locked(&error) && Instant::now() < deadline => {
+                std::thread::sleep(Duration::from_millis(20))
+            }
             opened => return opened,
         }
     }
@@ -467,7 +525,9 @@ fn retry_while_locked<T, E: std::error::Error>(open: impl Fn() -> Result<T, E>) 
 /// RocksDB's lock errors can only be recognized by their message.
 fn is_locked(error: &dyn std::error::Error) -> bool {
     let lock = |text: String| {
-        ["lock hold by current process", "While lock file", "in use by another process"].iter().any(|part| text.contains(part))
+        ["lock hold by current process", "While lock file", "in use by another process"]
+            .iter()
+            .any(|part| text.contains(part))
     };
     std::iter::successors(Some(error), |error| error.source()).any(|error| lock(error.to_string()))
 }
@@ -482,14 +542,18 @@ mod tests {
 
     #[test]
     fn tls_and_plaintext_urls_on_one_port_share_a_listener() {
-        let place = |port: &str, tls| (EndpointUrl { address: Address::Port(port.to_owned()), tls }, Serves::Everything);
+        let place = |port: &str, tls| {
+            (EndpointUrl { address: Address::Port(port.to_owned()), tls }, Serves::Everything)
+        };
         let spoken = |port: &str, tls, clear| ListenerSpec {
             address: Address::Port(port.to_owned()),
             serves: Serves::Everything,
             tls,
             clear,
         };
-        let all = merge_listeners([place("a:1", false), place("a:2", true), place("a:1", true)].into_iter());
+        let all = merge_listeners(
+            [place("a:1", false), place("a:2", true), place("a:1", true)].into_iter(),
+        );
         assert_eq!(all, [spoken("a:1", true, true), spoken("a:2", true, false)]);
         let twice = merge_listeners([place("a:1", true), place("a:1", true)].into_iter());
         assert_eq!(twice.len(), 2, "duplicate URLs are not merged, so the second bind fails");

@@ -1,6 +1,6 @@
-//! Upgrades a cluster to the newest log version that all members support. Each member publishes its newest supported version in
-//! the log, and the leader raises the cluster's version according to [`crate::log_version`]. The task ends once the cluster has
-//! reached this member's version.
+//! Upgrades a cluster to the newest log version that all members support. Each member publishes its
+//! newest supported version in the log, and the leader raises the cluster's version according to
+//! [`crate::log_version`]. The task ends once the cluster has reached this member's version.
 
 use std::time::Duration;
 
@@ -17,14 +17,17 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for querying a member's log version.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs until the cluster reaches this member's log version, publishing `attributes` under each leader.
+/// Runs until the cluster reaches this member's log version, publishing `attributes` under each
+/// leader.
 pub async fn run(core: &Core, attributes: wire_pb::Attributes) {
     let mut last_reported = None;
     while core.state.versions().cluster < core.options.log_version {
-        // Republish under each new leader. If the leader applied this member's attributes while running a release without log
-        // versions, it discarded the version.
+        // Republish under each new leader. If the leader applied this member's attributes while
+        // running a release without log versions, it discarded the version.
         if let Some(leader) = core.leader().filter(|leader| last_reported != Some(*leader))
-            && propose::submit_under(core, leader, Operation::Attributes(attributes.clone())).await.is_ok()
+            && propose::submit_under(core, leader, Operation::Attributes(attributes.clone()))
+                .await
+                .is_ok()
         {
             last_reported = Some(leader);
         }
@@ -33,19 +36,22 @@ pub async fn run(core: &Core, attributes: wire_pb::Attributes) {
     }
 }
 
-/// Raises the cluster's log version if this member is the leader and all members, including learners, support a newer one.
+/// Raises the cluster's log version if this member is the leader and all members, including
+/// learners, support a newer one.
 pub async fn raise(core: &Core) {
     let leader = core.leader().filter(|leader| leader.node_id == core.member_id);
     let (Some(leader), Ok(membership)) = (leader, core.membership()) else { return };
     let members: Vec<u64> = membership.membership().nodes().map(|(id, _)| *id).collect();
     let cluster = core.state.versions().cluster;
-    let published = |id: &u64| core.state.attributes(*id).map(|attributes| LogVersion::of(attributes.log_version));
+    let published = |id: &u64| {
+        core.state.attributes(*id).map(|attributes| LogVersion::of(attributes.log_version))
+    };
     let mut known: Vec<_> = members.iter().map(published).collect();
     if log_version::next(cluster, &known).is_none() {
         return;
     }
-    // Also query the running members. A member may have been downgraded since it published its version, and would stop if the
-    // cluster's version were raised.
+    // Also query the running members. A member may have been downgraded since it published its
+    // version, and would stop if the cluster's version were raised.
     known.extend(join_all(members.iter().map(|id| running(core, *id))).await);
     let Some(next) = log_version::next(cluster, &known) else { return };
     let operation = Operation::RaiseLogVersion(wire_pb::RaiseLogVersion { version: next.number() });
@@ -54,12 +60,17 @@ pub async fn raise(core: &Core) {
     }
 }
 
-/// Queries the newest log version that a running member supports. Returns `None` if the query fails.
+/// Queries the newest log version that a running member supports. Returns `None` if the query
+/// fails.
 async fn running(core: &Core, member: u64) -> Option<LogVersion> {
     if member == core.member_id {
         return Some(core.options.log_version);
     }
     let mut peer = core.peer_of(member).ok()?;
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, peer.log_version(wire_pb::LogVersionRequest {})).await.ok()?.ok()?;
+    let answer =
+        tokio::time::timeout(ANSWER_TIMEOUT, peer.log_version(wire_pb::LogVersionRequest {}))
+            .await
+            .ok()?
+            .ok()?;
     Some(LogVersion::of(answer.into_inner().version))
 }

@@ -1,11 +1,13 @@
 //! Tracks the callers on this member that are waiting for proposals.
 //!
-//! A proposal's result is produced when this member applies the proposal, and is matched by proposer and sequence number. A
-//! proposal is bound to one leader: once an entry of a later leader is applied, the earlier leader's unapplied proposals can
-//! never be applied and are safe to resend.
+//! A proposal's result is produced when this member applies the proposal, and is matched by
+//! proposer and sequence number. A proposal is bound to one leader: once an entry of a later leader
+//! is applied, the earlier leader's unapplied proposals can never be applied and are safe to
+//! resend.
 //!
-//! As in etcd, a proposal sent to a partitioned leader waits for the full request timeout rather than for one leader lease. If
-//! the member applies an entry of the next leader in that time, the outcome is known and the proposal can be retried.
+//! As in etcd, a proposal sent to a partitioned leader waits for the full request timeout rather
+//! than for one leader lease. If the member applies an entry of the next leader in that time, the
+//! outcome is known and the proposal can be retried.
 
 use std::collections::BTreeMap;
 
@@ -62,7 +64,8 @@ impl Waiters {
     #[must_use]
     pub fn new(member_id: u64) -> (Self, mpsc::Receiver<u64>) {
         let (queue, receiver) = mpsc::channel(crate::limits::PROPOSALS_WAITING_MAX);
-        // Start at a random sequence number, so that proposals from before a restart do not match a new waiter.
+        // Start at a random sequence number, so that proposals from before a restart do not match a
+        // new waiter.
         let next = rand::random::<u64>() >> 1;
         let inner = Mutex::new(Inner { next, pending: BTreeMap::new(), passed: None });
         (Self { member_id, inner, queue }, receiver)
@@ -95,7 +98,17 @@ impl Waiters {
             let mut inner = self.inner.lock();
             inner.next += 1;
             let number = inner.next;
-            inner.pending.insert(number, Pending { caller: caller.clone(), operation, waiter, sent: None, only, is_over_quota });
+            inner.pending.insert(
+                number,
+                Pending {
+                    caller: caller.clone(),
+                    operation,
+                    waiter,
+                    sent: None,
+                    only,
+                    is_over_quota,
+                },
+            );
             number
         };
         permit.send(number);
@@ -107,8 +120,8 @@ impl Waiters {
         self.inner.lock().pending.remove(&number).is_some_and(|pending| pending.sent.is_some())
     }
 
-    /// Marks proposals as sent to `leader` and returns them, skipping abandoned ones. Returns `None` if an entry of a later
-    /// leader has been applied.
+    /// Marks proposals as sent to `leader` and returns them, skipping abandoned ones. Returns
+    /// `None` if an entry of a later leader has been applied.
     pub fn take(&self, numbers: &[u64], leader: LeaderId) -> Option<Vec<(u64, Caller, Operation)>> {
         let mut inner = self.inner.lock();
         if inner.passed.is_some_and(|passed| passed > leader) {
@@ -116,7 +129,11 @@ impl Waiters {
         }
         let mut taken = Vec::with_capacity(numbers.len());
         for number in numbers {
-            if inner.pending.get(number).is_some_and(|pending| pending.only.is_some_and(|only| only != leader)) {
+            if inner
+                .pending
+                .get(number)
+                .is_some_and(|pending| pending.only.is_some_and(|only| only != leader))
+            {
                 inner.give_up(*number, Error::LeaderChanged);
             }
             if let Some(pending) = inner.pending.get_mut(number) {
@@ -130,7 +147,11 @@ impl Waiters {
     /// The proposals among `numbers` that are exempt from the quota.
     pub(super) fn over_quota(&self, numbers: &[u64]) -> Vec<u64> {
         let inner = self.inner.lock();
-        numbers.iter().copied().filter(|number| inner.pending.get(number).is_some_and(|pending| pending.is_over_quota)).collect()
+        numbers
+            .iter()
+            .copied()
+            .filter(|number| inner.pending.get(number).is_some_and(|pending| pending.is_over_quota))
+            .collect()
     }
 
     /// Calls `read` on a pending operation, e.g. to get its size.
@@ -151,7 +172,8 @@ impl Waiters {
         }
     }
 
-    /// Records that an entry of `leader` was applied, and requeues the proposals sent to earlier leaders.
+    /// Records that an entry of `leader` was applied, and requeues the proposals sent to earlier
+    /// leaders.
     pub fn passed(&self, leader: LeaderId) {
         let mut inner = self.inner.lock();
         if inner.passed.is_some_and(|passed| passed >= leader) {
@@ -174,12 +196,17 @@ impl Waiters {
         self.inner.lock().passed == Some(leader)
     }
 
-    /// Requeues proposals that are certainly not in the log, because leader `by` rejected them or they were never sent (`None`).
-    /// A late rejection is ignored if they have since been sent to another leader.
+    /// Requeues proposals that are certainly not in the log, because leader `by` rejected them or
+    /// they were never sent (`None`). A late rejection is ignored if they have since been sent to
+    /// another leader.
     pub fn refused(&self, numbers: &[u64], by: Option<LeaderId>) {
         let mut inner = self.inner.lock();
         for number in numbers {
-            if inner.pending.get(number).is_some_and(|pending| pending.sent == by || fault::makes(InjectedBug::LateRefusal)) {
+            if inner
+                .pending
+                .get(number)
+                .is_some_and(|pending| pending.sent == by || fault::makes(InjectedBug::LateRefusal))
+            {
                 self.requeue(&mut inner, *number);
             }
         }
@@ -197,7 +224,12 @@ impl Waiters {
     /// Returns the proposals that were sent but have not been applied locally.
     pub fn undecided(&self) -> Vec<u64> {
         let inner = self.inner.lock();
-        inner.pending.iter().filter(|(_, pending)| pending.sent.is_some()).map(|(number, _)| *number).collect()
+        inner
+            .pending
+            .iter()
+            .filter(|(_, pending)| pending.sent.is_some())
+            .map(|(number, _)| *number)
+            .collect()
     }
 
     /// Fails proposals whose outcome is unknown because an installed snapshot may contain them.
@@ -239,17 +271,24 @@ mod tests {
         assert_eq!(queue.try_recv().unwrap(), number);
         assert_eq!(waiters.take(&[number], leader(1)).unwrap().len(), 1);
         waiters.passed(leader(1));
-        assert!(queue.try_recv().is_err(), "an entry of the same leader does not requeue the proposal");
+        assert!(
+            queue.try_recv().is_err(),
+            "an entry of the same leader does not requeue the proposal"
+        );
         waiters.passed(leader(2));
         assert_eq!(queue.try_recv().unwrap(), number);
-        assert!(waiters.take(&[number], leader(1)).is_none(), "the first leader has been superseded");
+        assert!(
+            waiters.take(&[number], leader(1)).is_none(),
+            "the first leader has been superseded"
+        );
         assert!(waiters.take(&[number], leader(2)).is_some());
     }
 
     #[test]
     fn leader_bound_proposal_is_not_sent_to_next_leader() {
         let (waiters, mut queue) = Waiters::new(1);
-        let (number, mut answer) = waiters.submit(&Caller::Trusted, operation(), Some(leader(1))).unwrap();
+        let (number, mut answer) =
+            waiters.submit(&Caller::Trusted, operation(), Some(leader(1))).unwrap();
         assert_eq!(queue.try_recv().unwrap(), number);
         assert_eq!(waiters.take(&[number], leader(1)).unwrap().len(), 1);
         waiters.passed(leader(2));
@@ -268,7 +307,10 @@ mod tests {
         assert_eq!(queue.try_recv().unwrap(), number);
         waiters.take(&[number], leader(2));
         waiters.refused(&[number], Some(leader(1)));
-        assert!(queue.try_recv().is_err(), "the proposal is already in flight to the second leader");
+        assert!(
+            queue.try_recv().is_err(),
+            "the proposal is already in flight to the second leader"
+        );
         waiters.refused(&[number], Some(leader(2)));
         assert_eq!(queue.try_recv().unwrap(), number);
     }

@@ -1,5 +1,5 @@
-//! The HTTP endpoint for failpoints, compatible with gofail builds of etcd. It is for etcd's test suites and is off by default.
-//! <https://github.com/etcd-io/gofail>
+//! The HTTP endpoint for failpoints, compatible with gofail builds of etcd. It is for etcd's test
+//! suites and is off by default. <https://github.com/etcd-io/gofail>
 
 use std::convert::Infallible;
 use std::io;
@@ -17,14 +17,20 @@ use crate::fail_points::{all, set, set_all};
 /// Request body limit, well above any valid request.
 const BODY_BYTES_MAX: usize = 4096;
 
-/// Starts gofail's HTTP endpoint in the background. It is unauthenticated: any client can crash or stall the process.
+/// Starts gofail's HTTP endpoint in the background. It is unauthenticated: any client can crash or
+/// stall the process.
 pub async fn serve_fail_points(address: &str) -> io::Result<()> {
     let listener = TcpListener::bind(address).await?;
-    tracing::warn!(address, "failpoints are enabled: any client of this address can crash or stall this member");
+    tracing::warn!(
+        address,
+        "failpoints are enabled: any client of this address can crash or stall this member"
+    );
     tokio::spawn(async move {
         while let Ok((connection, _)) = listener.accept().await {
             let server = hyper::server::conn::http1::Builder::new();
-            tokio::spawn(server.serve_connection(TokioIo::new(connection), service_fn(handle_request)));
+            tokio::spawn(
+                server.serve_connection(TokioIo::new(connection), service_fn(handle_request)),
+            );
         }
     });
     Ok(())
@@ -49,7 +55,9 @@ fn route(method: &Method, name: &str, text: &str) -> (StatusCode, String) {
         Err(why) => (StatusCode::BAD_REQUEST, format!("{why}\n")),
     };
     match *method {
-        Method::GET if name.is_empty() => (StatusCode::OK, all().map(|(name, term)| format!("{name}={term}\n")).collect()),
+        Method::GET if name.is_empty() => {
+            (StatusCode::OK, all().map(|(name, term)| format!("{name}={term}\n")).collect())
+        }
         Method::GET => match all().find(|(known, _)| *known == name) {
             Some((_, term)) => (StatusCode::OK, format!("{term}\n")),
             None => (StatusCode::NOT_FOUND, format!("there is no fail point {name}\n")),
@@ -57,7 +65,10 @@ fn route(method: &Method, name: &str, text: &str) -> (StatusCode, String) {
         Method::PUT if name == "failpoints" => done(set_all(text)),
         Method::PUT => done(set(name, text)),
         Method::DELETE => done(set(name, "off")),
-        _ => (StatusCode::METHOD_NOT_ALLOWED, "use GET to read, PUT to set and DELETE to clear a failpoint\n".to_owned()),
+        _ => (
+            StatusCode::METHOD_NOT_ALLOWED,
+            "use GET to read, PUT to set and DELETE to clear a failpoint\n".to_owned(),
+        ),
     }
 }
 
@@ -69,7 +80,10 @@ mod tests {
     fn endpoint_sets_lists_and_clears_failpoints_like_gofail() {
         // No other test in this process sets this failpoint, and a sleep has no effect on it.
         let name = "defragOpenFileError";
-        assert_eq!(route(&Method::PUT, name, r#"sleep("2s")"#), (StatusCode::NO_CONTENT, String::new()));
+        assert_eq!(
+            route(&Method::PUT, name, r#"sleep("2s")"#),
+            (StatusCode::NO_CONTENT, String::new())
+        );
         assert!(route(&Method::GET, "", "").1.contains("defragOpenFileError=sleep(\"2000ms\")\n"));
         assert_eq!(route(&Method::DELETE, name, "").0, StatusCode::NO_CONTENT);
         assert_eq!(route(&Method::GET, name, ""), (StatusCode::OK, "\n".to_owned()));

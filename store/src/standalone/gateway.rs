@@ -1,6 +1,7 @@
 //! etcd's gateway: a TCP proxy in front of a cluster.
 //!
-//! Invariant: a member that failed to accept a connection is tried last until its retry delay ends, so no client waits for it.
+//! Invariant: a member that failed to accept a connection is tried last until its retry delay ends,
+//! so no client waits for it.
 
 use std::io;
 use std::sync::Arc;
@@ -32,7 +33,9 @@ pub struct Gateway {
 impl Gateway {
     /// Serves until `cancel` is cancelled. Calls `ready` once it is listening.
     pub async fn serve(self, ready: impl FnOnce(), cancel: CancellationToken) -> Result<()> {
-        let listener = TcpListener::bind(&self.listen).await.with_context(|| format!("cannot listen on {}", self.listen))?;
+        let listener = TcpListener::bind(&self.listen)
+            .await
+            .with_context(|| format!("cannot listen on {}", self.listen))?;
         let members = Members::new(&self.members, self.retry_delay);
         tracing::info!(endpoints = members.addresses.join(","), "ready to proxy client requests");
         ready();
@@ -52,7 +55,9 @@ struct Members {
 impl Members {
     /// Each endpoint is a URL or `HOST:PORT`.
     fn new(endpoints: &[String], delay: Duration) -> Self {
-        let address = |endpoint: &String| endpoint.split_once("://").map_or(endpoint.as_str(), |(_, rest)| rest).to_owned();
+        let address = |endpoint: &String| {
+            endpoint.split_once("://").map_or(endpoint.as_str(), |(_, rest)| rest).to_owned()
+        };
         let addresses: Vec<String> = endpoints.iter().map(address).collect();
         let failed = Mutex::new(vec![None; addresses.len()]);
         Self { addresses, failed, delay, turn: AtomicUsize::new(0) }
@@ -65,13 +70,18 @@ impl Members {
         let mut last = io::Error::from(io::ErrorKind::NotFound);
         for member in order {
             let address = &self.addresses[member];
-            let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+            let connected =
+                tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
             let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
             self.record_result(member, connected.is_err());
             match connected {
                 Ok(stream) => return Ok(stream),
                 Err(error) => {
-                    tracing::warn!(address, %error, "deactivated endpoint due to connection failure");
+                    tracing::warn!(
+                        address,
+                        %error,
+                        "deactivated endpoint due to connection failure",
+                    );
                     last = error;
                 }
             }
@@ -84,11 +94,15 @@ impl Members {
     }
 }
 
-/// Returns the order in which to try the members: round-robin, except that members that failed less than `delay` ago come last.
+/// Returns the order in which to try the members: round-robin, except that members that failed less
+/// than `delay` ago come last.
 fn order(failed: &[Option<Instant>], turn: usize, now: Instant, delay: Duration) -> Vec<usize> {
     let members = failed.len();
-    let mut order: Vec<usize> = (0..members).map(|step| (turn % members + step) % members).collect();
-    order.sort_by_key(|member| failed[*member].is_some_and(|since| now.saturating_duration_since(since) < delay));
+    let mut order: Vec<usize> =
+        (0..members).map(|step| (turn % members + step) % members).collect();
+    order.sort_by_key(|member| {
+        failed[*member].is_some_and(|since| now.saturating_duration_since(since) < delay)
+    });
     order
 }
 
@@ -138,7 +152,11 @@ mod tests {
             [1, 2, 0],
             "a failed member regains its position after the retry delay"
         );
-        assert_eq!(order(&[Some(now)], 7, now, delay), [0], "the only member is tried even if it failed");
+        assert_eq!(
+            order(&[Some(now)], 7, now, delay),
+            [0],
+            "the only member is tried even if it failed"
+        );
     }
 
     #[tokio::test]
@@ -156,7 +174,11 @@ mod tests {
         let gateway = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = gateway.local_addr().unwrap();
         let cancel = CancellationToken::new();
-        let serving = tokio::spawn(serve(gateway, Members::new(&endpoints, Duration::from_secs(60)), cancel.clone()));
+        let serving = tokio::spawn(serve(
+            gateway,
+            Members::new(&endpoints, Duration::from_secs(60)),
+            cancel.clone(),
+        ));
         for _ in 0..3 {
             let mut client = TcpStream::connect(address).await.unwrap();
             client.write_all(b"ping").await.unwrap();

@@ -14,7 +14,8 @@ pub struct GrpcProxy {
     pub listen: String,
     /// The members' client URLs.
     pub members: Vec<String>,
-    /// TLS settings for the members. If the certificate has a common name, all clients are authenticated as that user.
+    /// TLS settings for the members. If the certificate has a common name, all clients are
+    /// authenticated as that user.
     pub files: ClientFiles,
     /// TLS settings for clients; `None` serves plaintext.
     pub identity: Option<TlsFiles>,

@@ -1,4 +1,5 @@
-//! The features of the `etcd` program that surround a member: its proxies, its optional startup steps and gofail's endpoint.
+//! The features of the `etcd` program that surround a member: its proxies, its optional startup
+//! steps and gofail's endpoint.
 //!
 //! Errors are messages for the operator, and may name etcd's flags.
 
@@ -23,18 +24,22 @@ pub struct Discovery {
 }
 
 impl Discovery {
-    /// Waits for all members to register and sets `options.initial_cluster`. Does nothing if this member is already initialized.
+    /// Waits for all members to register and sets `options.initial_cluster`. Does nothing if this
+    /// member is already initialized.
     pub async fn join(&self, options: &mut Options) -> Result<()> {
         if identity::read(&options.data_dir)?.is_some() {
             tracing::warn!("discovery token ignored since a cluster has already been initialized");
             return Ok(());
         }
         let own = identity::of_new(options)?.member_id;
-        let members: Vec<String> = options.initial_cluster.iter().map(|(name, url)| format!("{name}={url}")).collect();
+        let members: Vec<String> =
+            options.initial_cluster.iter().map(|(name, url)| format!("{name}={url}")).collect();
         let remote = Remote::new(&self.urls, &self.files).context("--discovery-endpoints")?;
         let cluster = remote.discover(&self.token, own, &members.join(",")).await?;
         tracing::info!(cluster, "discovery joined cluster successfully");
-        let member = |member: &str| member.split_once('=').map(|(name, url)| (name.to_owned(), url.to_owned()));
+        let member = |member: &str| {
+            member.split_once('=').map(|(name, url)| (name.to_owned(), url.to_owned()))
+        };
         options.initial_cluster = cluster.split(',').filter_map(member).collect();
         Ok(())
     }
@@ -47,7 +52,11 @@ pub async fn defragment_at_startup(store: &Handle, threshold_megabytes: i64) {
     if free < threshold_megabytes.saturating_mul(1 << 20) {
         let size = status.db_size;
         let used = status.db_size_in_use;
-        tracing::info!(current_db_size_bytes = size, current_db_size_in_use_bytes = used, "Skipping defragmentation");
+        tracing::info!(
+            current_db_size_bytes = size,
+            current_db_size_in_use_bytes = used,
+            "Skipping defragmentation"
+        );
         return;
     }
     match store.defragment().await {

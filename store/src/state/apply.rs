@@ -1,4 +1,5 @@
-//! Applies committed entries: decodes their batches, executes each proposal and writes the results in one write batch.
+//! Applies committed entries: decodes their batches, executes each proposal and writes the results
+//! in one write batch.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,8 @@ use prost::Message;
 use rocksdb::WriteBatch;
 
 use super::database::{
-    APPLIED, COMPACTED, Database, KEYS, LEASES, Lease, MEMBERSHIP, META, Memory, RESTORED, REVISION, REVISIONS, Size, StateError,
+    APPLIED, COMPACTED, Database, KEYS, LEASES, Lease, MEMBERSHIP, META, Memory, RESTORED,
+    REVISION, REVISIONS, Size, StateError,
 };
 use super::fingerprint::{Recorder, Step};
 use super::history::Recent;
@@ -26,7 +28,8 @@ use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::raft::types::{Entry, Payload, StoredMembership, payload_bytes};
 use crate::raft::wire;
 
-/// Number of revisions that a restored store skips if the clock-derived revision does not exceed the snapshot's revision.
+/// Number of revisions that a restored store skips if the clock-derived revision does not exceed
+/// the snapshot's revision.
 const BUMP: i64 = 1_000_000_000;
 
 /// The result of a successful proposal.
@@ -90,7 +93,12 @@ pub struct Applied {
 }
 
 /// Applies entries to a database and its in-memory state. `recent` holds the preceding changes.
-pub fn apply(database: &Database, memory: &mut Memory, recent: &Recent, entries: Vec<Entry>) -> Result<Applied, StateError> {
+pub fn apply(
+    database: &Database,
+    memory: &mut Memory,
+    recent: &Recent,
+    entries: Vec<Entry>,
+) -> Result<Applied, StateError> {
     apply_recording(database, memory, recent, entries).map(|(applied, _)| applied)
 }
 
@@ -103,20 +111,31 @@ pub(super) fn apply_recording(
 ) -> Result<(Applied, Vec<Step>), StateError> {
     // Every key is stored twice; other record overhead is small compared with the value.
     let bytes = entries.iter().map(payload_bytes).sum::<usize>();
-    let mut writer = Writer::new(database, memory, recent, WriteBatch::with_capacity_bytes(bytes + bytes / 2))?;
+    let mut writer =
+        Writer::new(database, memory, recent, WriteBatch::with_capacity_bytes(bytes + bytes / 2))?;
     for entry in entries {
         writer.entry(entry)?;
     }
     let steps = writer.recorder.take();
-    let applied =
-        if writer.overlay.len() > IN_PLACE_KEYS_MAX { crate::blocking::here(|| writer.finish()) } else { writer.finish() };
+    let applied = if writer.overlay.len() > IN_PLACE_KEYS_MAX {
+        crate::blocking::here(|| writer.finish())
+    } else {
+        writer.finish()
+    };
     Ok((applied?, steps))
 }
 
 /// Writes a membership directly, without a log entry.
-pub fn write_membership(database: &Database, membership: &StoredMembership) -> Result<(), StateError> {
+pub fn write_membership(
+    database: &Database,
+    membership: &StoredMembership,
+) -> Result<(), StateError> {
     let mut batch = WriteBatch::default();
-    batch.put_cf(&database.family(META)?, MEMBERSHIP, wire::stored_membership(membership).encode_to_vec());
+    batch.put_cf(
+        &database.family(META)?,
+        MEMBERSHIP,
+        wire::stored_membership(membership).encode_to_vec(),
+    );
     database.write(batch)
 }
 
@@ -150,7 +169,12 @@ struct Families<'a> {
 }
 
 impl<'a> Writer<'a> {
-    fn new(database: &'a Database, memory: &'a mut Memory, recent: &'a Recent, batch: WriteBatch) -> Result<Self, StateError> {
+    fn new(
+        database: &'a Database,
+        memory: &'a mut Memory,
+        recent: &'a Recent,
+        batch: WriteBatch,
+    ) -> Result<Self, StateError> {
         let families = Families {
             keys: database.family(KEYS)?,
             revisions: database.family(REVISIONS)?,
@@ -191,7 +215,8 @@ impl<'a> Writer<'a> {
                 self.put_meta(MEMBERSHIP, stored);
             }
             Payload::Normal(batch) => {
-                let batch = wire_pb::Batch::decode(batch.0).map_err(|_| StateError::Damaged("log entry"))?;
+                let batch = wire_pb::Batch::decode(batch.0)
+                    .map_err(|_| StateError::Damaged("log entry"))?;
                 self.applied.decided.reserve(batch.proposals.len());
                 self.applied.changes.reserve(batch.proposals.len());
                 for proposal in batch.proposals {
@@ -208,10 +233,13 @@ impl<'a> Writer<'a> {
         let caller = match &proposal.user {
             None => Caller::Trusted,
             Some(name) if name.is_empty() => Caller::Anonymous,
-            Some(name) => Caller::User { name: name.as_str().into(), revision: proposal.auth_revision },
+            Some(name) => {
+                Caller::User { name: name.as_str().into(), revision: proposal.auth_revision }
+            }
         };
         let result = match proposal.operation {
-            // An unknown operation from a newer member. Skipping it would make the states diverge, so this member must stop.
+            // An unknown operation from a newer member. Skipping it would make the states diverge,
+            // so this member must stop.
             None | Some(Operation::Auth(wire_pb::AuthChange { change: None })) => {
                 return Err(TooOld::Operation(self.index).into());
             }
@@ -238,13 +266,21 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    fn operate(&mut self, caller: &Caller, operation: Operation) -> Result<Result<Outcome, Error>, StateError> {
+    fn operate(
+        &mut self,
+        caller: &Caller,
+        operation: Operation,
+    ) -> Result<Result<Outcome, Error>, StateError> {
         Ok(match operation {
             Operation::Put(request) => self.put(&request)?.map(Outcome::Put),
-            Operation::DeleteRange(request) => Ok(Outcome::DeleteRange(self.delete_range(&request)?)),
+            Operation::DeleteRange(request) => {
+                Ok(Outcome::DeleteRange(self.delete_range(&request)?))
+            }
             Operation::Txn(request) => self.txn(&request)?.map(Outcome::Txn),
             Operation::Compact(request) => self.compact(request.revision).map(|()| Outcome::Done),
-            Operation::LeaseGrant(request) => self.lease_grant(request.id, request.ttl).map(Outcome::LeaseGrant),
+            Operation::LeaseGrant(request) => {
+                self.lease_grant(request.id, request.ttl).map(Outcome::LeaseGrant)
+            }
             Operation::LeaseRevoke(request) => self.lease_revoke(&request)?.map(|()| Outcome::Done),
             Operation::LeaseCheckpoint(request) => {
                 self.lease_checkpoint(&request);
@@ -298,7 +334,8 @@ impl<'a> Writer<'a> {
         if let Some(found) = self.memory.lookups.get(key) {
             return Ok(found);
         }
-        let found = self.newest.find(key, self.current_revision(), |found| view::owned(key, &found))?;
+        let found =
+            self.newest.find(key, self.current_revision(), |found| view::owned(key, &found))?;
         self.memory.lookups.insert(key, found.as_ref());
         Ok(found)
     }
@@ -311,8 +348,8 @@ impl<'a> Writer<'a> {
         crate::blocking::here(|| view::scan(self.database, &self.overlay, range, wanted))
     }
 
-    /// Writes a version of a key; `version` 0 is a tombstone. If a transaction both deletes and puts a key, in either order, the
-    /// writes merge into one event at the position of the first.
+    /// Writes a version of a key; `version` 0 is a tombstone. If a transaction both deletes and
+    /// puts a key, in either order, the writes merge into one event at the position of the first.
     pub(super) fn write(&mut self, kv: KeyValue, previous: Option<KeyValue>) {
         self.memory.lookups.written(&kv);
         // Nearly every key has one version in a batch.
@@ -328,7 +365,11 @@ impl<'a> Writer<'a> {
         keys::write_record(&kv, row, &mut self.record);
         self.growth.bytes += keys::weight(&kv.key, &self.record);
         self.growth.keys += i64::from(kv.version > 0) - i64::from(previous.is_some());
-        self.batch.put_cf(&self.families.keys, keys::version(&kv.key, kv.mod_revision), &self.record);
+        self.batch.put_cf(
+            &self.families.keys,
+            keys::version(&kv.key, kv.mod_revision),
+            &self.record,
+        );
         self.batch.put_cf(&self.families.revisions, keys::revision(kv.mod_revision, row), &kv.key);
         let lease_before = previous.as_ref().map_or(0, |previous| previous.lease);
         if lease_before != kv.lease {
@@ -341,14 +382,16 @@ impl<'a> Writer<'a> {
             *first = Event { prev_kv: first.prev_kv.take(), ..event };
             return;
         }
-        // Avoid spare capacity: nearly every revision has one event, and the vector is retained for watches.
+        // Avoid spare capacity: nearly every revision has one event, and the vector is retained for
+        // watches.
         self.events.reserve_exact(usize::from(self.events.is_empty()));
         self.events.push(event);
     }
 
     fn attach(&mut self, id: i64, key: &Bytes) {
         if let Some(lease) = self.memory.leases.get_mut(&id) {
-            // A copy: the key is a slice of its log entry, which would otherwise stay in memory as long as the lease.
+            // A copy: the key is a slice of its log entry, which would otherwise stay in memory as
+            // long as the lease.
             lease.keys.insert(Bytes::copy_from_slice(key));
             self.batch.put_cf(&self.families.leases, keys::lease_key(id, key), []);
         }
@@ -371,7 +414,11 @@ impl<'a> Writer<'a> {
     fn lease_checkpoint(&mut self, request: &wire_pb::LeaseCheckpoint) {
         let is_bound = self.memory.versions.cluster >= LogVersion::BOUND_CHECKPOINTS;
         for noted in &request.leases {
-            if let Some(lease) = self.memory.leases.get_mut(&noted.id).filter(|lease| !is_bound || lease.is_meant(noted.granted))
+            if let Some(lease) = self
+                .memory
+                .leases
+                .get_mut(&noted.id)
+                .filter(|lease| !is_bound || lease.is_meant(noted.granted))
             {
                 lease.remaining = noted.seconds;
                 self.batch.put_cf(&self.families.leases, keys::lease(noted.id), lease.record());
@@ -402,9 +449,9 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Sets a restored store's revision to the clock-derived `revision`. If that does not exceed the snapshot's revision, adds
-    /// `BUMP` to the snapshot's revision instead. Earlier history is marked compacted, so that clients with revisions from before
-    /// the restore must relist.
+    /// Sets a restored store's revision to the clock-derived `revision`. If that does not exceed
+    /// the snapshot's revision, adds `BUMP` to the snapshot's revision instead. Earlier history is
+    /// marked compacted, so that clients with revisions from before the restore must relist.
     fn first_revision(&mut self, revision: i64) {
         if !std::mem::take(&mut self.memory.is_restored) {
             return;

@@ -19,7 +19,10 @@ impl Writer<'_> {
     /// Checks that the active alarms and the caller's permissions allow an operation.
     pub(super) fn allowed(&self, caller: &Caller, operation: &Operation) -> Result<(), Error> {
         use Operation::{Compact, DeleteRange, LeaseGrant, LeaseRevoke, Put, Txn};
-        let about_keys = matches!(operation, Put(_) | DeleteRange(_) | Txn(_) | Compact(_) | LeaseGrant(_) | LeaseRevoke(_));
+        let about_keys = matches!(
+            operation,
+            Put(_) | DeleteRange(_) | Txn(_) | Compact(_) | LeaseGrant(_) | LeaseRevoke(_)
+        );
         if about_keys && self.memory.alarmed(pb::AlarmType::Corrupt) {
             return Err(Error::Corrupt);
         }
@@ -29,7 +32,11 @@ impl Writer<'_> {
             Txn(request) => puts(request),
             _ => false,
         };
-        if takes_room && self.memory.alarmed(pb::AlarmType::Nospace) { Err(Error::NoSpace) } else { Ok(()) }
+        if takes_room && self.memory.alarmed(pb::AlarmType::Nospace) {
+            Err(Error::NoSpace)
+        } else {
+            Ok(())
+        }
     }
 
     fn permitted(&self, caller: &Caller, operation: &Operation) -> Result<(), Error> {
@@ -55,17 +62,26 @@ impl Writer<'_> {
             }
             // Only requires an authenticated client.
             Operation::LeaseGrant(_) => auth.user(caller).map(drop),
-            Operation::Alarm(_) | Operation::Compact(_) | Operation::ClusterVersion(_) | Operation::RaiseLogVersion(_) => {
-                auth.admin(caller)
-            }
+            Operation::Alarm(_)
+            | Operation::Compact(_)
+            | Operation::ClusterVersion(_)
+            | Operation::RaiseLogVersion(_) => auth.admin(caller),
             // Authorized when executed, or proposed only by members themselves.
-            Operation::Auth(_) | Operation::Attributes(_) | Operation::LeaseCheckpoint(_) | Operation::FirstRevision(_) => Ok(()),
+            Operation::Auth(_)
+            | Operation::Attributes(_)
+            | Operation::LeaseCheckpoint(_)
+            | Operation::FirstRevision(_) => Ok(()),
         }
     }
 
     /// Using or revoking a lease requires write permission on all keys attached to it.
     fn may_attach(&self, auth: &Auth, caller: &Caller, lease: i64) -> Result<(), Error> {
-        let keys = self.memory.leases.get(&lease).filter(|_| auth.admin(caller).is_err()).map(|lease| &lease.keys);
+        let keys = self
+            .memory
+            .leases
+            .get(&lease)
+            .filter(|_| auth.admin(caller).is_err())
+            .map(|lease| &lease.keys);
         keys.into_iter().flatten().try_for_each(|key| auth.write(caller, key))
     }
 
@@ -75,9 +91,11 @@ impl Writer<'_> {
         self.memory.attributes.insert(attributes.member_id, attributes);
     }
 
-    /// Records the members that `next` removes, whose IDs can never rejoin, and clears their alarms.
+    /// Records the members that `next` removes, whose IDs can never rejoin, and clears their
+    /// alarms.
     pub(super) fn note_removed(&mut self, next: &Membership) {
-        let before: Vec<u64> = self.memory.membership.membership().nodes().map(|(id, _)| *id).collect();
+        let before: Vec<u64> =
+            self.memory.membership.membership().nodes().map(|(id, _)| *id).collect();
         let raised = self.memory.alarms.len();
         for id in before {
             if next.get_node(&id).is_none() {
@@ -91,7 +109,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Persists the alarms. They affect how entries are applied, so a restarted member must have the same set as the others.
+    /// Persists the alarms. They affect how entries are applied, so a restarted member must have
+    /// the same set as the others.
     fn put_alarms(&mut self) {
         let alarms = alarms(&self.memory.alarms);
         self.put_meta(ALARMS, pb::AlarmResponse { header: None, alarms }.encode_to_vec());
@@ -102,13 +121,20 @@ impl Writer<'_> {
         let alarm = pb::AlarmMember { member_id: request.member_id, alarm: request.alarm };
         let concerned = match request.action() {
             AlarmAction::Get => return vec![],
-            // Ignore an alarm that was proposed before its member was removed but is applied afterwards.
-            AlarmAction::Activate if self.memory.removed.contains(&alarm.member_id) => return vec![],
+            // Ignore an alarm that was proposed before its member was removed but is applied
+            // afterwards.
+            AlarmAction::Activate if self.memory.removed.contains(&alarm.member_id) => {
+                return vec![];
+            }
             AlarmAction::Activate => {
                 self.memory.alarms.insert((alarm.alarm, alarm.member_id));
                 vec![alarm]
             }
-            AlarmAction::Deactivate if self.memory.alarms.remove(&(alarm.alarm, alarm.member_id)) => vec![alarm],
+            AlarmAction::Deactivate
+                if self.memory.alarms.remove(&(alarm.alarm, alarm.member_id)) =>
+            {
+                vec![alarm]
+            }
             AlarmAction::Deactivate => return vec![],
         };
         self.put_alarms();
@@ -122,12 +148,18 @@ impl Writer<'_> {
     }
 
     /// Changes users, roles or permissions.
-    pub(super) fn auth(&mut self, caller: &Caller, request: &wire_pb::AuthChange) -> Result<(), Error> {
+    pub(super) fn auth(
+        &mut self,
+        caller: &Caller,
+        request: &wire_pb::AuthChange,
+    ) -> Result<(), Error> {
         let change = request.change.as_ref().ok_or(Error::InvalidAuthManagement)?;
         let mut next = Auth::clone(&self.memory.auth);
         next.change(caller, change)?;
         match change {
-            Change::Token(token) => self.applied.tokens.push((token.user.clone(), token.token.clone())),
+            Change::Token(token) => {
+                self.applied.tokens.push((token.user.clone(), token.token.clone()))
+            }
             Change::Disable(_) => self.end_tokens(None),
             Change::UserDelete(request) => self.end_tokens(Some(&request.name)),
             Change::UserChangePassword(request) => self.end_tokens(Some(&request.name)),
@@ -141,8 +173,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Invalidates the tokens of `user`, or of all users if `None`. Includes tokens that were issued earlier in this batch and
-    /// are not registered yet.
+    /// Invalidates the tokens of `user`, or of all users if `None`. Includes tokens that were
+    /// issued earlier in this batch and are not registered yet.
     fn end_tokens(&mut self, user: Option<&str>) {
         self.applied.tokens.retain(|(name, _)| user.is_some_and(|user| name != user));
         self.applied.tokens_over.push(user.map(str::to_owned));
@@ -152,7 +184,10 @@ impl Writer<'_> {
 /// Converts alarms to their protobuf form.
 #[must_use]
 pub fn alarms(raised: &std::collections::BTreeSet<(i32, u64)>) -> Vec<pb::AlarmMember> {
-    raised.iter().map(|(alarm, member_id)| pb::AlarmMember { member_id: *member_id, alarm: *alarm }).collect()
+    raised
+        .iter()
+        .map(|(alarm, member_id)| pb::AlarmMember { member_id: *member_id, alarm: *alarm })
+        .collect()
 }
 
 /// The leases that a transaction might attach keys to.
@@ -188,18 +223,27 @@ mod tests {
 
     #[test]
     fn password_change_invalidates_token_issued_in_same_batch() {
-        let token = |user: &str, token: &str| Change::Token(wire_pb::AuthToken { user: user.into(), token: token.into() });
+        let token = |user: &str, token: &str| {
+            Change::Token(wire_pb::AuthToken { user: user.into(), token: token.into() })
+        };
         let changes = [
             Change::UserAdd(pb::AuthUserAddRequest { name: "u".into(), ..Default::default() }),
             token("u", "before"),
             token("v", "other"),
-            Change::UserChangePassword(pb::AuthUserChangePasswordRequest { name: "u".into(), ..Default::default() }),
+            Change::UserChangePassword(pb::AuthUserChangePasswordRequest {
+                name: "u".into(),
+                ..Default::default()
+            }),
             token("u", "after"),
         ];
         let mut real = Real::new();
-        let results = real.apply(&changes.map(|change| Operation::Auth(wire_pb::AuthChange { change: Some(change) })));
+        let results = real.apply(
+            &changes.map(|change| Operation::Auth(wire_pb::AuthChange { change: Some(change) })),
+        );
         assert!(results.iter().all(Result::is_ok), "{results:?}");
-        let counts = |token: &str| real.state.as_ref().unwrap().tokens().read(token, std::time::Instant::now()).is_ok();
+        let counts = |token: &str| {
+            real.state.as_ref().unwrap().tokens().read(token, std::time::Instant::now()).is_ok()
+        };
         assert_eq!(["before", "other", "after"].map(counts), [false, true, true]);
     }
 }

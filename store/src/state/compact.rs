@@ -1,7 +1,9 @@
-//! Physical compaction: deletes, in small batches, the key versions that an earlier logical compaction made unreachable.
+//! Physical compaction: deletes, in small batches, the key versions that an earlier logical
+//! compaction made unreachable.
 //!
-//! Physical compaction is not replicated; each member runs it on its own schedule. A version is deleted if a newer version exists
-//! at or before the compacted revision. A tombstone is deleted if it is older than the compacted revision.
+//! Physical compaction is not replicated; each member runs it on its own schedule. A version is
+//! deleted if a newer version exists at or before the compacted revision. A tombstone is deleted if
+//! it is older than the compacted revision.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
@@ -18,8 +20,8 @@ use crate::fault::{self, InjectedBug};
 /// Default number of deletions per write batch.
 pub const STEP: usize = 500;
 
-/// If at least this many versions of a key are deleted, the key is skipped for the rest of the run, because each rescan would
-/// have to step over all the deleted versions.
+/// If at least this many versions of a key are deleted, the key is skipped for the rest of the run,
+/// because each rescan would have to step over all the deleted versions.
 const HOT_KEY_VERSIONS: usize = 100;
 
 /// Throttling of physical compaction.
@@ -50,9 +52,10 @@ impl Pace {
     }
 }
 
-/// Deletes obsolete versions up to `compacted`, in batches of `step` deletions. Between batches, `rest` receives the number of
-/// versions deleted and returns whether to continue. Returns the number of versions that the final batch deleted, or `None` if
-/// there was nothing to do or `rest` stopped the run.
+/// Deletes obsolete versions up to `compacted`, in batches of `step` deletions. Between batches,
+/// `rest` receives the number of versions deleted and returns whether to continue. Returns the
+/// number of versions that the final batch deleted, or `None` if there was nothing to do or `rest`
+/// stopped the run.
 pub fn clean(
     database: &Database,
     compacted: i64,
@@ -71,7 +74,8 @@ pub fn clean(
     rows.seek(keys::revision(cleaned, 0));
     let mut batch = WriteBatch::default();
     let mut removed = Removed::default();
-    // Keys handled in the current batch. Their versions stay visible until the batch is written, and must not be counted twice.
+    // Keys handled in the current batch. Their versions stay visible until the batch is written,
+    // and must not be counted twice.
     let mut taken: HashSet<Box<[u8]>> = HashSet::new();
     let mut often: HashSet<Box<[u8]>> = HashSet::new();
     while let Some((stored, key)) = rows.item() {
@@ -79,7 +83,8 @@ pub fn clean(
         if !taken.contains(key) && !often.contains(key) {
             let before = removed.versions;
             versions(database, key, compacted, &mut batch, &mut removed)?;
-            let done = if removed.versions - before < HOT_KEY_VERSIONS { &mut taken } else { &mut often };
+            let done =
+                if removed.versions - before < HOT_KEY_VERSIONS { &mut taken } else { &mut often };
             done.insert(key.into());
         }
         if revision < compacted {

@@ -64,7 +64,8 @@ mod tests {
     }
 
     fn transaction(requests: impl IntoIterator<Item = Request>) -> Operation {
-        let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
+        let success =
+            requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
         Operation::Txn(pb::TxnRequest { success, ..Default::default() })
     }
 
@@ -78,7 +79,13 @@ mod tests {
     }
 
     fn page(from: usize, revision: i64) -> pb::RangeRequest {
-        pb::RangeRequest { key: key(from), range_end: "key0".into(), limit: 10, revision, ..Default::default() }
+        pb::RangeRequest {
+            key: key(from),
+            range_end: "key0".into(),
+            limit: 10,
+            revision,
+            ..Default::default()
+        }
     }
 
     /// Returns a state with `MANY` keys at revision 2.
@@ -105,13 +112,19 @@ mod tests {
     fn page_count_is_correct_per_revision_without_rescanning() {
         let mut real = filled();
         assert_eq!(left(&real, 0, 0), MANY);
-        real.apply(&[transaction([remove(1000..1100)]), transaction([put(1000), put(2000), put(MANY), remove(1000..1001)])]);
+        real.apply(&[
+            transaction([remove(1000..1100)]),
+            transaction([put(1000), put(2000), put(MANY), remove(1000..1001)]),
+        ]);
         // Delete a key directly in RocksDB, so that a rescan would give a different count.
         let database = state(&real).database();
         let mut batch = rocksdb::WriteBatch::default();
         batch.delete_cf(&database.family(KEYS).unwrap(), keys::version(&key(1500), 2));
         database.write(batch).unwrap();
-        assert_eq!([2, 3, 4].map(|revision| left(&real, 100, revision)), [MANY - 100, MANY - 200, MANY - 199]);
+        assert_eq!(
+            [2, 3, 4].map(|revision| left(&real, 100, revision)),
+            [MANY - 100, MANY - 200, MANY - 199]
+        );
     }
 
     #[test]
@@ -120,7 +133,10 @@ mod tests {
         real.apply(&[transaction([remove(1000..1100)])]);
         state(&real).flush().unwrap();
         real.open();
-        assert_eq!([3, 2, 3].map(|revision| left(&real, 0, revision)), [MANY - 100, MANY, MANY - 100]);
+        assert_eq!(
+            [3, 2, 3].map(|revision| left(&real, 0, revision)),
+            [MANY - 100, MANY, MANY - 100]
+        );
     }
 
     #[test]
@@ -130,15 +146,24 @@ mod tests {
         real.apply(&[transaction((1000..1100).map(put)), compact]);
         state(&real).clean(&Pace::default());
         let all = KeyRange::new(&key(0), &"key0".into());
-        assert_eq!(count(&state(&real).database(), &all, 2).unwrap(), MANY - 100, "the compacted versions have been deleted");
+        assert_eq!(
+            count(&state(&real).database(), &all, 2).unwrap(),
+            MANY - 100,
+            "the compacted versions have been deleted"
+        );
         assert_eq!(left(&real, 0, 0), MANY);
     }
 
     #[test]
     fn txn_counting_before_a_write_does_not_corrupt_cached_counts() {
         let mut real = filled();
-        let elsewhere = Request::RequestPut(pb::PutRequest { key: "elsewhere".into(), ..Default::default() });
-        real.apply(&[transaction([elsewhere, Request::RequestRange(page(0, 0)), remove(1000..1100)])]);
+        let elsewhere =
+            Request::RequestPut(pb::PutRequest { key: "elsewhere".into(), ..Default::default() });
+        real.apply(&[transaction([
+            elsewhere,
+            Request::RequestRange(page(0, 0)),
+            remove(1000..1100),
+        ])]);
         assert_eq!([3, 2].map(|revision| left(&real, 0, revision)), [MANY - 100, MANY]);
     }
 }

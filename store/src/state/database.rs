@@ -1,4 +1,5 @@
-//! An open state machine database: its column families and the parts of it that are cached in memory.
+//! An open state machine database: its column families and the parts of it that are cached in
+//! memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -10,7 +11,10 @@ use kontiki_proto::etcdserverpb as pb;
 use kontiki_proto::kontiki::store::v1 as wire_pb;
 use parking_lot::Mutex;
 use prost::Message;
-use rocksdb::{BoundColumnFamily, ColumnFamilyDescriptor, DBWithThreadMode, ErrorKind, IteratorMode, MultiThreaded, properties};
+use rocksdb::{
+    BoundColumnFamily, ColumnFamilyDescriptor, DBWithThreadMode, ErrorKind, IteratorMode,
+    MultiThreaded, properties,
+};
 
 use super::lookups::Lookups;
 use super::rocks::Budget;
@@ -75,7 +79,8 @@ pub enum StateError {
 }
 
 impl StateError {
-    /// Whether stored data is corrupt, in which case none of this member's responses can be trusted.
+    /// Whether stored data is corrupt, in which case none of this member's responses can be
+    /// trusted.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
@@ -106,11 +111,12 @@ impl Lease {
         [self.ttl.to_be_bytes(), self.remaining.to_be_bytes(), self.granted.to_be_bytes()].concat()
     }
 
-    /// Whether the grant index `granted` refers to this lease rather than an earlier one with the same ID.
+    /// Whether the grant index `granted` refers to this lease rather than an earlier one with the
+    /// same ID.
     #[must_use]
     pub fn is_meant(&self, granted: u64) -> bool {
-        // Zero matches any grant. Legacy records lack the index, possibly on only some members, and all members must reach the
-        // same result.
+        // Zero matches any grant. Legacy records lack the index, possibly on only some members, and
+        // all members must reach the same result.
         granted == 0 || self.granted == 0 || granted == self.granted
     }
 
@@ -168,7 +174,8 @@ pub struct Database {
     /// The underlying RocksDB handle.
     pub db: DBWithThreadMode<MultiThreaded>,
     path: PathBuf,
-    /// Set when this database is replaced, to delete its directory. Must be dropped after `db`, which writes on close.
+    /// Set when this database is replaced, to delete its directory. Must be dropped after `db`,
+    /// which writes on close.
     replaced: OnceLock<DirectoryGuard>,
     /// The keyspace size stored in `meta`. The lock is held while the size is written.
     size: Mutex<Size>,
@@ -176,7 +183,8 @@ pub struct Database {
     bytes: AtomicI64,
     /// Cached key counts of the ranges that have been counted.
     pub(super) counts: Mutex<Counts>,
-    /// Whether physical compaction is unfinished, so that history before the compacted revision may be partially present.
+    /// Whether physical compaction is unfinished, so that history before the compacted revision may
+    /// be partially present.
     pub torn: AtomicBool,
 }
 
@@ -193,11 +201,15 @@ impl Database {
     /// Opens the database, creating it if it does not exist.
     pub fn open(path: &Path, budget: &Budget) -> Result<Self, StateError> {
         let mut options = budget.options();
-        // Flush all column families atomically, so that the persisted applied position is never ahead of the persisted data.
+        // Flush all column families atomically, so that the persisted applied position is never
+        // ahead of the persisted data.
         options.set_atomic_flush(true);
         options.set_max_total_wal_size(1 << 20);
-        let others = [REVISIONS, LEASES, META].map(|name| ColumnFamilyDescriptor::new(name, budget.column_options()));
-        let families = [ColumnFamilyDescriptor::new(KEYS, budget.versions_options())].into_iter().chain(others);
+        let others = [REVISIONS, LEASES, META]
+            .map(|name| ColumnFamilyDescriptor::new(name, budget.column_options()));
+        let families = [ColumnFamilyDescriptor::new(KEYS, budget.versions_options())]
+            .into_iter()
+            .chain(others);
         let db = DBWithThreadMode::open_cf_descriptors(&options, path, families)?;
         let database = Self {
             db,
@@ -221,7 +233,9 @@ impl Database {
         let Some(stored) = self.db.get_cf(&self.family(META)?, SIZE)? else {
             return super::view::measure(self);
         };
-        let number = |at: usize| stored.get(at..).and_then(|rest| rest.first_chunk()).copied().map(i64::from_be_bytes);
+        let number = |at: usize| {
+            stored.get(at..).and_then(|rest| rest.first_chunk()).copied().map(i64::from_be_bytes)
+        };
         let size = number(0).zip(number(8)).map(|(bytes, keys)| Size { bytes, keys });
         size.ok_or(StateError::Damaged("size"))
     }
@@ -255,13 +269,19 @@ impl Database {
         let membership: Option<wire_pb::StoredMembership> = self.message(MEMBERSHIP)?;
         let alarms: pb::AlarmResponse = self.message(ALARMS)?.unwrap_or_default();
         let auth = self.db.get_cf(&self.family(META)?, AUTH)?;
-        let auth = auth.map(|stored| Auth::decode(&stored)).transpose().map_err(|_| StateError::Damaged("users"))?;
+        let auth = auth
+            .map(|stored| Auth::decode(&stored))
+            .transpose()
+            .map_err(|_| StateError::Damaged("users"))?;
         let compacted = self.number(COMPACTED)?;
         Ok(Memory {
             // Like a new etcd, an empty store is at revision 1.
             revision: self.number(REVISION)?.max(1),
             compacted,
-            is_restored: self.db.get_cf(&self.family(META)?, RESTORED)?.is_some_and(|stored| !stored.is_empty()),
+            is_restored: self
+                .db
+                .get_cf(&self.family(META)?, RESTORED)?
+                .is_some_and(|stored| !stored.is_empty()),
             applied: applied.as_ref().map(wire::to_log_id),
             membership: membership
                 .as_ref()
@@ -305,7 +325,8 @@ impl Database {
             if !key.starts_with(ATTRIBUTES) {
                 break;
             }
-            let member = wire_pb::Attributes::decode(&*value).map_err(|_| StateError::Damaged("member attributes"))?;
+            let member = wire_pb::Attributes::decode(&*value)
+                .map_err(|_| StateError::Damaged("member attributes"))?;
             attributes.insert(member.member_id, member);
         }
         Ok(attributes)
@@ -324,7 +345,11 @@ impl Database {
     }
 
     /// Writes a batch and adjusts the stored keyspace size by `growth`.
-    pub fn write_counted(&self, mut batch: rocksdb::WriteBatch, growth: Size) -> Result<(), StateError> {
+    pub fn write_counted(
+        &self,
+        mut batch: rocksdb::WriteBatch,
+        growth: Size,
+    ) -> Result<(), StateError> {
         if growth == Size::default() {
             return self.write(batch);
         }
@@ -333,7 +358,11 @@ impl Database {
         size.bytes += growth.bytes;
         size.keys += growth.keys;
         self.bytes.store(size.bytes, Ordering::Relaxed);
-        batch.put_cf(&self.family(META)?, SIZE, [size.bytes.to_be_bytes(), size.keys.to_be_bytes()].concat());
+        batch.put_cf(
+            &self.family(META)?,
+            SIZE,
+            [size.bytes.to_be_bytes(), size.keys.to_be_bytes()].concat(),
+        );
         self.write(batch)
     }
 
@@ -368,14 +397,17 @@ impl Database {
     }
 
     fn is_stalled(&self) -> bool {
-        let is_set = |name| self.db.property_int_value(name).is_ok_and(|value| value.is_some_and(|value| value > 0));
+        let is_set = |name| {
+            self.db.property_int_value(name).is_ok_and(|value| value.is_some_and(|value| value > 0))
+        };
         is_set(properties::IS_WRITE_STOPPED) || is_set(properties::ACTUAL_DELAYED_WRITE_RATE)
     }
 
     /// Flushes all column families atomically and waits for completion.
     pub fn flush(&self) -> Result<(), StateError> {
         let families = [KEYS, REVISIONS, LEASES, META];
-        let families = families.into_iter().map(|name| self.family(name)).collect::<Result<Vec<_>, _>>()?;
+        let families =
+            families.into_iter().map(|name| self.family(name)).collect::<Result<Vec<_>, _>>()?;
         let mut options = rocksdb::FlushOptions::default();
         options.set_wait(true);
         self.db.flush_cfs_opt(&families.iter().collect::<Vec<_>>(), &options)?;
@@ -403,7 +435,8 @@ impl Database {
         Ok(rocksdb::checkpoint::Checkpoint::new(&self.db)?.create_checkpoint(path)?)
     }
 
-    /// Marks the database as replaced, so that its files are deleted when the last reference is dropped.
+    /// Marks the database as replaced, so that its files are deleted when the last reference is
+    /// dropped.
     pub fn replaced(&self) {
         self.replaced.get_or_init(|| DirectoryGuard::new(self.path.clone()));
     }

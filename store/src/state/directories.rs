@@ -11,21 +11,23 @@ const CURRENT: &str = "CURRENT";
 const STATE: &str = "state-";
 /// A new member's state directory.
 const FIRST: &str = "state-0";
-/// Staging directory for a snapshot restore. `CURRENT` never points to it, so a member cannot start from a partial restore after
-/// a crash.
+/// Staging directory for a snapshot restore. `CURRENT` never points to it, so a member cannot start
+/// from a partial restore after a crash.
 pub const UNFINISHED: &str = "state-unfinished";
 
 /// Returns the name of the current directory, initializing it for a new member.
 ///
 /// # Errors
-/// Fails if the name is corrupt or lost: continuing would delete all other directories as leftovers.
+/// Fails if the name is corrupt or lost: continuing would delete all other directories as
+/// leftovers.
 pub fn current(root: &Path) -> Result<String, StateError> {
     let named = match std::fs::read(root.join(CURRENT)) {
         Ok(name) => Some(String::from_utf8_lossy(&name).trim().to_owned()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
         Err(error) => return Err(error.into()),
     };
-    let names = std::fs::read_dir(root)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    let names =
+        std::fs::read_dir(root)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
     let mut there = names.collect::<std::io::Result<Vec<_>>>()?;
     there.retain(|name| name.starts_with(STATE));
     let name = named.as_deref().unwrap_or(FIRST).to_owned();
@@ -41,11 +43,13 @@ pub fn current(root: &Path) -> Result<String, StateError> {
     Ok(name)
 }
 
-/// Whether a database has SST files but lacks RocksDB's own `CURRENT` file. RocksDB would create an empty database there and
-/// delete the SST files at the next start.
+/// Whether a database has SST files but lacks RocksDB's own `CURRENT` file. RocksDB would create an
+/// empty database there and delete the SST files at the next start.
 fn lacks_current_file(database: &Path) -> bool {
-    let mut files = std::fs::read_dir(database).into_iter().flatten().flatten().map(|entry| entry.path());
-    !database.join(CURRENT).exists() && files.any(|file| file.extension().is_some_and(|extension| extension == "sst"))
+    let mut files =
+        std::fs::read_dir(database).into_iter().flatten().flatten().map(|entry| entry.path());
+    !database.join(CURRENT).exists()
+        && files.any(|file| file.extension().is_some_and(|extension| extension == "sst"))
 }
 
 /// Atomically sets the current directory: a crash leaves either the old name or the new one.
@@ -71,7 +75,9 @@ pub fn remove_others(root: &Path, current: &str) -> Result<(), StateError> {
     for entry in std::fs::read_dir(root)? {
         let entry = entry?;
         let name = entry.file_name();
-        let is_ours = [STATE, "incoming-", "outgoing-"].iter().any(|ours| name.to_string_lossy().starts_with(ours));
+        let is_ours = [STATE, "incoming-", "outgoing-"]
+            .iter()
+            .any(|ours| name.to_string_lossy().starts_with(ours));
         if is_ours && name != current {
             match std::fs::remove_dir_all(entry.path()) {
                 // A member that has just stopped in this process may be removing it concurrently.

@@ -1,4 +1,5 @@
-//! Encodes range responses in wire format while the keys are read, so that no key or value is copied twice.
+//! Encodes range responses in wire format while the keys are read, so that no key or value is
+//! copied twice.
 
 use bytes::BufMut;
 use kontiki_proto::etcdserverpb as pb;
@@ -7,7 +8,8 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use super::keys::Version;
 use crate::buffer_pool;
 
-/// Capacity of the first chunk. A long response is a list of chunks, so that growing it never copies.
+/// Capacity of the first chunk. A long response is a list of chunks, so that growing it never
+/// copies.
 pub const FIRST_BYTES: usize = 1024;
 /// Protobuf field numbers of `RangeResponse`.
 const HEADER: u32 = 1;
@@ -42,9 +44,14 @@ impl Answer {
         let length = length(kv);
         let needed = length + 2 * encoded_len_varint(u64::MAX);
         if self.last.capacity() - self.last.len() < needed {
-            let next = if needed > buffer_pool::BUFFER_BYTES { Vec::with_capacity(needed) } else { buffer_pool::take() };
+            let next = if needed > buffer_pool::BUFFER_BYTES {
+                Vec::with_capacity(needed)
+            } else {
+                buffer_pool::take()
+            };
             let full = std::mem::replace(&mut self.last, next);
-            // Some clients treat empty frames as an attack and close the connection after 100 of them.
+            // Some clients treat empty frames as an attack and close the connection after 100 of
+            // them.
             self.pieces.extend((!full.is_empty()).then_some(full));
         }
         encode_key(KVS, WireType::LengthDelimited, &mut self.last);
@@ -74,7 +81,8 @@ enum Field<'a> {
 /// The fields of a `KeyValue`, in field number order.
 fn fields<'a>(kv: &Version<'a>) -> [Field<'a>; 6] {
     let Version { key, create_revision, mod_revision, version, value, lease } = *kv;
-    let [create_revision, mod_revision, version, lease] = [create_revision, mod_revision, version, lease].map(Field::Number);
+    let [create_revision, mod_revision, version, lease] =
+        [create_revision, mod_revision, version, lease].map(Field::Number);
     [Field::Bytes(key), create_revision, mod_revision, version, Field::Bytes(value), lease]
 }
 
@@ -125,9 +133,21 @@ mod tests {
         let header = pb::ResponseHeader { revision: 7, ..Default::default() };
         let mut answer = Answer::new(head(5, &header));
         let mut large = Answer::new(Vec::with_capacity(1));
-        large.add(&Version { key: b"key", create_revision: 1, mod_revision: 1, version: 1, value: &long, lease: 0 });
+        large.add(&Version {
+            key: b"key",
+            create_revision: 1,
+            mod_revision: 1,
+            version: 1,
+            value: &long,
+            lease: 0,
+        });
         assert!(large.finish(false, 1).iter().all(|chunk| !chunk.is_empty()), "no chunk is empty");
-        let mut expected = pb::RangeResponse { header: Some(header), more: true, count: 300, ..Default::default() };
+        let mut expected = pb::RangeResponse {
+            header: Some(header),
+            more: true,
+            count: 300,
+            ..Default::default()
+        };
         for version in versions {
             answer.add(&version);
             expected.kvs.push(KeyValue {

@@ -1,8 +1,10 @@
-//! Fingerprints of the state after each recent log entry, which members compare to detect divergence.
+//! Fingerprints of the state after each recent log entry, which members compare to detect
+//! divergence.
 //!
-//! A digest is the wrapping sum of one hash for each live key and one for the users and roles. It therefore depends only on what
-//! a client can read, not on compactions, snapshots or restores, and a write updates it in constant time. Nothing is stored:
-//! applying records how each entry changes the sum, and one scan of the live keys turns these changes into digests.
+//! A digest is the wrapping sum of one hash for each live key and one for the users and roles. It
+//! therefore depends only on what a client can read, not on compactions, snapshots or restores, and
+//! a write updates it in constant time. Nothing is stored: applying records how each entry changes
+//! the sum, and one scan of the live keys turns these changes into digests.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -19,7 +21,8 @@ use super::view;
 use crate::auth::Auth;
 use crate::mvcc::range::KeyRange;
 
-/// Number of entries whose fingerprints are kept, at 16 bytes each. More than the log retains by default.
+/// Number of entries whose fingerprints are kept, at 16 bytes each. More than the log retains by
+/// default.
 const ENTRIES_MAX: usize = 16 * 1024;
 
 /// A summary of the state. Members that have applied the same entries have equal fingerprints.
@@ -29,7 +32,8 @@ pub(crate) struct Fingerprint {
     pub(crate) digest: u64,
 }
 
-/// Combines a word into a hash, with SplitMix64's finalizer. CRCs are linear, so differences in them could cancel out in a sum.
+/// Combines a word into a hash, with SplitMix64's finalizer. CRCs are linear, so differences in
+/// them could cancel out in a sum.
 fn mix(hash: u64, word: u64) -> u64 {
     let mixed = (hash ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -41,12 +45,14 @@ fn checksum(bytes: &[u8]) -> u64 {
     (bytes.len() as u64) << 32 | u64::from(crc32fast::hash(bytes))
 }
 
-/// A key's term in the digest; zero for a tombstone. This is part of the peer protocol and must never change.
+/// A key's term in the digest; zero for a tombstone. This is part of the peer protocol and must
+/// never change.
 fn hash_key(found: &Version<'_>) -> u64 {
     if found.version == 0 {
         return 0;
     }
-    let numbers = [found.create_revision, found.mod_revision, found.version, found.lease].map(i64::cast_unsigned);
+    let numbers = [found.create_revision, found.mod_revision, found.version, found.lease]
+        .map(i64::cast_unsigned);
     [checksum(found.key), checksum(found.value)].into_iter().chain(numbers).fold(0, mix)
 }
 
@@ -60,7 +66,8 @@ fn hash_auth(auth: &Auth) -> u64 {
 pub(super) struct Step {
     index: u64,
     revision: i64,
-    /// The change in the digest; `None` after a deletion that was too large to read the deleted values.
+    /// The change in the digest; `None` after a deletion that was too large to read the deleted
+    /// values.
     delta: Option<u64>,
 }
 
@@ -77,7 +84,10 @@ impl Recorder {
         self.is_incomplete |= !change.is_whole;
         let hash = |kv: Option<&KeyValue>| kv.map_or(0, |kv| hash_key(&kv.into()));
         for event in &change.events {
-            self.delta = self.delta.wrapping_add(hash(event.kv.as_ref())).wrapping_sub(hash(event.prev_kv.as_ref()));
+            self.delta = self
+                .delta
+                .wrapping_add(hash(event.kv.as_ref()))
+                .wrapping_sub(hash(event.prev_kv.as_ref()));
         }
     }
 
@@ -96,7 +106,8 @@ impl Recorder {
     }
 }
 
-/// The fingerprints of consecutive entries, up to the last applied one. Changes only while [`State::memory`] is write-locked.
+/// The fingerprints of consecutive entries, up to the last applied one. Changes only while
+/// [`State::memory`] is write-locked.
 #[derive(Default)]
 pub(super) struct Window {
     /// The last applied index; `None` for an empty state.
@@ -126,14 +137,17 @@ impl Window {
     pub(super) fn extend(&mut self, steps: Vec<Step>) {
         for Step { index, revision, delta } in steps {
             let is_next = self.last.is_some_and(|last| last + 1 == index);
-            let Some((previous, delta)) = self.relative.back().copied().zip(delta).filter(|_| is_next) else {
+            let Some((previous, delta)) =
+                self.relative.back().copied().zip(delta).filter(|_| is_next)
+            else {
                 self.restart(Some(index), revision);
                 continue;
             };
             if self.relative.len() == ENTRIES_MAX {
                 self.relative.pop_front();
             }
-            self.relative.push_back(Fingerprint { revision, digest: previous.digest.wrapping_add(delta) });
+            self.relative
+                .push_back(Fingerprint { revision, digest: previous.digest.wrapping_add(delta) });
             self.last = Some(index);
         }
     }
@@ -151,18 +165,21 @@ impl State {
         self.fingerprints.lock().last
     }
 
-    /// The fingerprint after the entry at `index`; `None` if that entry is not recent or [`Self::scan_digest`] is due.
+    /// The fingerprint after the entry at `index`; `None` if that entry is not recent or
+    /// [`Self::scan_digest`] is due.
     pub(crate) fn fingerprint(&self, index: u64) -> Option<Fingerprint> {
         self.fingerprints.lock().at(index)
     }
 
-    /// Whether [`Self::scan_digest`] is due: after the state was opened or replaced, or a large range was deleted.
+    /// Whether [`Self::scan_digest`] is due: after the state was opened or replaced, or a large
+    /// range was deleted.
     pub(crate) fn needs_scan(&self) -> bool {
         self.fingerprints.lock().offset.is_none()
     }
 
-    /// Reads every live key to compute the digest, while entries are being applied. The scan stays due if it overlaps with a
-    /// compaction or a snapshot. Blocks until it is done or `stop` is cancelled, unless another thread is scanning.
+    /// Reads every live key to compute the digest, while entries are being applied. The scan stays
+    /// due if it overlaps with a compaction or a snapshot. Blocks until it is done or `stop` is
+    /// cancelled, unless another thread is scanning.
     pub(crate) fn scan_digest(&self, stop: &CancellationToken) {
         let Some(_guard) = self.scanning.try_lock() else { return };
         if let Err(error) = self.try_scan_digest(stop)
@@ -184,17 +201,24 @@ impl State {
 
         let everything = KeyRange::new(&Bytes::from_static(b"\0"), &Bytes::from_static(b"\0"));
         let mut compacted = None;
-        view::each(&database, &everything, relative.revision, usize::MAX, |key, revision, record| {
-            if stop.is_cancelled() {
-                return Err(StateError::Io(ErrorKind::Interrupted.into()));
-            }
-            // The iterator exists by now, and later compactions do not affect it.
-            compacted.get_or_insert_with(|| self.compacted());
-            let key = keys::unescaped(key);
-            let found = Version::of(&key, revision, record).ok_or(StateError::Damaged("version"))?;
-            digest = digest.wrapping_add(hash_key(&found));
-            Ok(())
-        })?;
+        view::each(
+            &database,
+            &everything,
+            relative.revision,
+            usize::MAX,
+            |key, revision, record| {
+                if stop.is_cancelled() {
+                    return Err(StateError::Io(ErrorKind::Interrupted.into()));
+                }
+                // The iterator exists by now, and later compactions do not affect it.
+                compacted.get_or_insert_with(|| self.compacted());
+                let key = keys::unescaped(key);
+                let found =
+                    Version::of(&key, revision, record).ok_or(StateError::Damaged("version"))?;
+                digest = digest.wrapping_add(hash_key(&found));
+                Ok(())
+            },
+        )?;
         let is_complete = compacted.unwrap_or_else(|| self.compacted()) <= relative.revision;
         let mut window = self.fingerprints.lock();
         if is_complete && window.generation == generation {
@@ -214,7 +238,8 @@ pub(super) mod tests {
     use crate::limits::RECENT_EVENTS_BYTES_MAX;
     use crate::state::tests::Real;
 
-    /// Returns the current fingerprint, after checking that a new scan yields the same as the recorded changes.
+    /// Returns the current fingerprint, after checking that a new scan yields the same as the
+    /// recorded changes.
     pub fn verified(state: &State) -> Option<Fingerprint> {
         let recorded = state.fingerprint(state.last_applied()?);
         state.scan_digest(&CancellationToken::new());
@@ -234,12 +259,19 @@ pub(super) mod tests {
     }
 
     fn put(key: &'static str, value: impl Into<Bytes>) -> Operation {
-        Operation::Put(pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() })
+        Operation::Put(pb::PutRequest {
+            key: key.into(),
+            value: value.into(),
+            ..Default::default()
+        })
     }
 
     #[test]
     fn fingerprint_covers_keys_values_order_and_users() {
-        let user = auth_change::Change::UserAdd(pb::AuthUserAddRequest { name: "u".into(), ..Default::default() });
+        let user = auth_change::Change::UserAdd(pb::AuthUserAddRequest {
+            name: "u".into(),
+            ..Default::default()
+        });
         let original = after(&[put("a", "1"), put("b", "2")]);
         assert_eq!(after(&[put("a", "1"), put("b", "2")]), original);
         for other in [
@@ -253,17 +285,28 @@ pub(super) mod tests {
         }
     }
 
-    /// Members of different releases compare digests, so a change would stop members during an upgrade.
+    /// Members of different releases compare digests, so a change would stop members during an
+    /// upgrade.
     #[test]
     fn digest_is_stable_across_releases() {
-        assert_eq!(after(&[put("a", "1"), put("b", "2")]), Fingerprint { revision: 3, digest: 0x7f96_1e04_5a3e_3e1c });
+        assert_eq!(
+            after(&[put("a", "1"), put("b", "2")]),
+            Fingerprint { revision: 3, digest: 0x7f96_1e04_5a3e_3e1c }
+        );
     }
 
     #[test]
     fn deletion_without_values_yields_no_wrong_fingerprint() {
         let large = || vec![1; RECENT_EVENTS_BYTES_MAX];
-        let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "d".into(), prev_kv: false };
-        after(&[put("a", large()), put("b", large()), put("c", "1"), put("d", "1"), Operation::DeleteRange(delete)]);
+        let delete =
+            pb::DeleteRangeRequest { key: "a".into(), range_end: "d".into(), prev_kv: false };
+        after(&[
+            put("a", large()),
+            put("b", large()),
+            put("c", "1"),
+            put("d", "1"),
+            Operation::DeleteRange(delete),
+        ]);
     }
 
     #[test]
@@ -287,7 +330,11 @@ pub(super) mod tests {
     fn window_keeps_a_bounded_number_of_recent_entries() {
         let mut window = Window::default();
         let last = ENTRIES_MAX as u64 + 10;
-        window.extend((1..=last).map(|index| Step { index, revision: index.cast_signed(), delta: Some(1) }).collect());
+        window.extend(
+            (1..=last)
+                .map(|index| Step { index, revision: index.cast_signed(), delta: Some(1) })
+                .collect(),
+        );
         assert_eq!(window.at(last), None, "the keys have not been scanned");
         window.offset = Some(101);
         assert_eq!(window.at(11), Some(Fingerprint { revision: 11, digest: 111 }));

@@ -22,8 +22,8 @@ const SCANNED_CHANGES_MAX: usize = 1000;
 pub struct Recent {
     changes: VecDeque<Kept>,
     bytes: usize,
-    /// Maps a key's hash to the revision and event index of its latest change. Storing the keys themselves would pin the buffers
-    /// that they are slices of.
+    /// Maps a key's hash to the revision and event index of its latest change. Storing the keys
+    /// themselves would pin the buffers that they are slices of.
     newest: HashMap<u64, (i64, usize), ahash::RandomState>,
 }
 
@@ -53,7 +53,8 @@ impl Recent {
                     self.newest.insert(hash, (change.revision, place))
                 });
                 // Count the previous value only once if an earlier change shares it.
-                bytes += size(event) - if replaced.is_some() { size_of_pair(event.prev_kv.as_ref()) } else { 0 };
+                bytes += size(event)
+                    - if replaced.is_some() { size_of_pair(event.prev_kv.as_ref()) } else { 0 };
             }
             self.bytes += bytes;
             self.changes.push_back(Kept { change, bytes });
@@ -64,33 +65,50 @@ impl Recent {
             self.bytes -= oldest.bytes;
             for kv in keys_of(&oldest.change) {
                 let hash = self.newest.hasher().hash_one(&kv.key);
-                if self.newest.get(&hash).is_some_and(|(revision, _)| *revision == oldest.change.revision) {
+                if self
+                    .newest
+                    .get(&hash)
+                    .is_some_and(|(revision, _)| *revision == oldest.change.revision)
+                {
                     self.newest.remove(&hash);
                 }
             }
         }
     }
 
-    /// Returns a key's latest version if it is in recent history and not newer than `at`; `Some(None)` means deleted. Most reads
-    /// and writes are of recently written keys, so this usually saves a database lookup.
+    /// Returns a key's latest version if it is in recent history and not newer than `at`;
+    /// `Some(None)` means deleted. Most reads and writes are of recently written keys, so this
+    /// usually saves a database lookup.
     #[must_use]
     pub fn newest(&self, key: &Bytes, at: i64) -> Option<Option<KeyValue>> {
-        let (revision, place) = *self.newest.get(&self.newest.hasher().hash_one(key)).filter(|(revision, _)| *revision <= at)?;
-        let kept = self.changes.get(usize::try_from(revision - self.changes.front()?.change.revision).ok()?)?;
+        let (revision, place) = *self
+            .newest
+            .get(&self.newest.hasher().hash_one(key))
+            .filter(|(revision, _)| *revision <= at)?;
+        let kept = self
+            .changes
+            .get(usize::try_from(revision - self.changes.front()?.change.revision).ok()?)?;
         let kv = kept.change.events.get(place)?.kv.as_ref().filter(|kv| kv.key == key)?;
         Some((kv.version > 0).then(|| kv.clone()))
     }
 
-    /// Whether no key in `range` changed in the revisions `(after, to]`. Returns false if those revisions have been evicted or
-    /// are too many to scan.
+    /// Whether no key in `range` changed in the revisions `(after, to]`. Returns false if those
+    /// revisions have been evicted or are too many to scan.
     #[must_use]
     pub fn is_unchanged(&self, range: &KeyRange, after: i64, to: i64) -> bool {
-        let Some(first) = self.changes.front().map(|kept| kept.change.revision).filter(|first| *first <= after + 1) else {
+        let Some(first) = self
+            .changes
+            .front()
+            .map(|kept| kept.change.revision)
+            .filter(|first| *first <= after + 1)
+        else {
             return after >= to;
         };
-        let [skip, take] = [after + 1 - first, to - after].map(|count| usize::try_from(count).unwrap_or(0));
+        let [skip, take] =
+            [after + 1 - first, to - after].map(|count| usize::try_from(count).unwrap_or(0));
         let changes = self.changes.iter().skip(skip).take(take);
-        take <= SCANNED_CHANGES_MAX && changes.flat_map(|kept| keys_of(&kept.change)).all(|kv| !range.contains(&kv.key))
+        take <= SCANNED_CHANGES_MAX
+            && changes.flat_map(|kept| keys_of(&kept.change)).all(|kv| !range.contains(&kv.key))
     }
 
     /// Discards all changes, e.g. when the state is replaced.
@@ -110,7 +128,8 @@ impl Recent {
                 batch.next = change.revision;
                 break;
             }
-            let wanted = |event: &&Event| event.kv.as_ref().is_some_and(|kv| range.contains(&kv.key));
+            let wanted =
+                |event: &&Event| event.kv.as_ref().is_some_and(|kv| range.contains(&kv.key));
             for event in change.events.iter().filter(wanted) {
                 bytes += size(event);
                 batch.events.push(event.clone());
@@ -140,7 +159,12 @@ fn is_full(batch: &Batch, bytes: usize) -> bool {
 }
 
 /// Reads events from the database: rows of `revisions`, then the versions that they refer to.
-pub fn read(database: &Database, range: &KeyRange, from: i64, to: i64) -> Result<Batch, StateError> {
+pub fn read(
+    database: &Database,
+    range: &KeyRange,
+    from: i64,
+    to: i64,
+) -> Result<Batch, StateError> {
     if range.end == RangeEnd::Single {
         return read_one(database, &range.start, from, to);
     }
@@ -211,7 +235,9 @@ fn event(database: &Database, key: &[u8], revision: i64) -> Result<Option<Event>
             return Ok(None);
         }
         let key = Bytes::copy_from_slice(key);
-        keys::key_value(key, found, record, Bytes::copy_from_slice).map(Some).ok_or(StateError::Damaged("version"))
+        keys::key_value(key, found, record, Bytes::copy_from_slice)
+            .map(Some)
+            .ok_or(StateError::Damaged("version"))
     };
     let Some(kv) = read(versions.item())?.filter(|kv| kv.mod_revision == revision) else {
         versions.status()?;
@@ -229,20 +255,43 @@ mod tests {
     use super::*;
 
     fn change(revision: i64, key: &'static str, version: i64, bytes: usize) -> Change {
-        let kv =
-            KeyValue { key: key.into(), mod_revision: revision, version, value: vec![0; bytes].into(), ..Default::default() };
-        Change { revision, events: vec![Event { kv: Some(kv), ..Default::default() }], is_whole: true }
+        let kv = KeyValue {
+            key: key.into(),
+            mod_revision: revision,
+            version,
+            value: vec![0; bytes].into(),
+            ..Default::default()
+        };
+        Change {
+            revision,
+            events: vec![Event { kv: Some(kv), ..Default::default() }],
+            is_whole: true,
+        }
     }
 
     #[test]
     fn latest_version_is_cached_until_its_change_is_evicted() {
         let mut recent = Recent::default();
-        recent.extend([change(2, "a", 1, 0), change(3, "b", 1, 0), change(4, "a", 2, 0), change(5, "b", 0, 0)].map(Arc::new));
-        let version = |recent: &Recent, key: &'static str| recent.newest(&key.into(), 5).map(|kv| kv.map(|kv| kv.version));
+        recent.extend(
+            [
+                change(2, "a", 1, 0),
+                change(3, "b", 1, 0),
+                change(4, "a", 2, 0),
+                change(5, "b", 0, 0),
+            ]
+            .map(Arc::new),
+        );
+        let version = |recent: &Recent, key: &'static str| {
+            recent.newest(&key.into(), 5).map(|kv| kv.map(|kv| kv.version))
+        };
         assert_eq!(version(&recent, "a"), Some(Some(2)));
         assert_eq!(version(&recent, "b"), Some(None), "the key was deleted");
         assert_eq!(version(&recent, "c"), None, "an unknown key needs a database lookup");
-        assert_eq!(recent.newest(&"a".into(), 3), None, "the cached version is newer than the requested revision");
+        assert_eq!(
+            recent.newest(&"a".into(), 3),
+            None,
+            "the cached version is newer than the requested revision"
+        );
         recent.extend([change(6, "c", 1, RECENT_EVENTS_BYTES_MAX - 400)].map(Arc::new));
         assert_eq!(version(&recent, "a"), None, "forgotten");
         assert_eq!(recent.newest(&"c".into(), 6).map(|kv| kv.map(|kv| kv.version)), Some(Some(1)));
@@ -250,10 +299,17 @@ mod tests {
 
     #[test]
     fn every_key_of_a_multi_key_change_is_indexed() {
-        let events = ["a", "b", "c"].into_iter().zip(1..).flat_map(|(key, version)| change(2, key, version, 0).events).collect();
+        let events = ["a", "b", "c"]
+            .into_iter()
+            .zip(1..)
+            .flat_map(|(key, version)| change(2, key, version, 0).events)
+            .collect();
         let mut recent = Recent::default();
         recent.extend([Arc::new(Change { revision: 2, events, is_whole: true })]);
-        assert_eq!(["a", "b", "c"].map(|key| recent.newest(&key.into(), 2).flatten().map(|kv| kv.version)), [1, 2, 3].map(Some));
+        assert_eq!(
+            ["a", "b", "c"].map(|key| recent.newest(&key.into(), 2).flatten().map(|kv| kv.version)),
+            [1, 2, 3].map(Some)
+        );
     }
 
     #[test]
@@ -262,7 +318,10 @@ mod tests {
         recent.extend([change(2, "a", 1, 0), change(1000, "a", 2, 0)].map(Arc::new));
         let all = KeyRange::new(&"a".into(), &"b".into());
         assert_eq!(recent.events(&all, 1000, 1000).unwrap().events.len(), 1);
-        assert!(recent.events(&all, 2, 1000).is_none(), "revisions before the gap must be read from the database");
+        assert!(
+            recent.events(&all, 2, 1000).is_none(),
+            "revisions before the gap must be read from the database"
+        );
     }
 
     #[test]
@@ -271,10 +330,21 @@ mod tests {
         let range = KeyRange::new(&"b".into(), &"c".into());
         assert!(recent.is_unchanged(&range, 7, 7), "the revision interval is empty");
         assert!(!recent.is_unchanged(&range, 7, 8), "the revision is not in the history");
-        recent.extend([change(2, "a", 1, 0), change(3, "b", 1, 0), change(4, "c", 2, 0), change(5, "b", 0, 0)].map(Arc::new));
+        recent.extend(
+            [
+                change(2, "a", 1, 0),
+                change(3, "b", 1, 0),
+                change(4, "c", 2, 0),
+                change(5, "b", 0, 0),
+            ]
+            .map(Arc::new),
+        );
         let unchanged = |after, to| recent.is_unchanged(&range, after, to);
         assert!(unchanged(1, 2) && unchanged(3, 4) && unchanged(5, 5));
-        assert!(!unchanged(1, 3) && !unchanged(2, 3) && !unchanged(4, 5), "a key in the range has changed");
+        assert!(
+            !unchanged(1, 3) && !unchanged(2, 3) && !unchanged(4, 5),
+            "a key in the range has changed"
+        );
         assert!(!unchanged(0, 2), "revision 1 is not in recent history");
     }
 
@@ -284,13 +354,20 @@ mod tests {
         let mut recent = Recent::default();
         let mut before = None;
         for version in 1..=VERSIONS as i64 {
-            let mut change = change(version, "a", version, RECENT_EVENTS_BYTES_MAX / VERSIONS - 1024);
+            let mut change =
+                change(version, "a", version, RECENT_EVENTS_BYTES_MAX / VERSIONS - 1024);
             change.events[0].prev_kv = before.replace(change.events[0].kv.clone().unwrap());
             recent.extend([change].map(Arc::new));
         }
         assert_eq!(recent.changes.len(), VERSIONS);
-        recent.extend([change(VERSIONS as i64 + 1, "b", 1, RECENT_EVENTS_BYTES_MAX - 1024)].map(Arc::new));
-        assert_eq!((recent.changes.len(), recent.newest.len()), (1, 1), "the large change evicted all earlier changes");
+        recent.extend(
+            [change(VERSIONS as i64 + 1, "b", 1, RECENT_EVENTS_BYTES_MAX - 1024)].map(Arc::new),
+        );
+        assert_eq!(
+            (recent.changes.len(), recent.newest.len()),
+            (1, 1),
+            "the large change evicted all earlier changes"
+        );
         assert!(recent.bytes < RECENT_EVENTS_BYTES_MAX);
     }
 }

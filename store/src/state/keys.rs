@@ -1,7 +1,8 @@
 //! The layout of keys, revisions and versions in RocksDB.
 //!
-//! In `keys`, the RocksDB key is the escaped key followed by the inverted revision, so that an ascending scan finds the newest
-//! version of a key first. In `revisions`, it is only the revision and the sub-revision.
+//! In `keys`, the RocksDB key is the escaped key followed by the inverted revision, so that an
+//! ascending scan finds the newest version of a key first. In `revisions`, it is only the revision
+//! and the sub-revision.
 
 use std::borrow::Cow;
 
@@ -14,7 +15,8 @@ const END: [u8; 2] = [0, 1];
 const ZERO: [u8; 2] = [0, 0xff];
 /// First byte of a tombstone record.
 const REMOVED: u8 = 2;
-/// First byte of a record with sub-revision 0. Later sub-revisions use higher values (see [`place`]).
+/// First byte of a record with sub-revision 0. Later sub-revisions use higher values (see
+/// [`place`]).
 const WRITTEN: u8 = 1;
 /// Length of the record header that precedes the value.
 const HEAD: usize = 25;
@@ -27,7 +29,8 @@ pub fn escaped(key: &[u8]) -> Vec<u8> {
     escaped
 }
 
-/// The escaped key without its terminator: the lower bound of all keys greater than or equal to `key`.
+/// The escaped key without its terminator: the lower bound of all keys greater than or equal to
+/// `key`.
 #[must_use]
 pub fn escaped_open(key: &[u8]) -> Vec<u8> {
     let mut escaped = Vec::with_capacity(key.len() + 12);
@@ -86,7 +89,8 @@ pub fn unescaped(escaped: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(key)
 }
 
-/// Encodes a version into `record`, replacing its contents; `version` 0 is a tombstone. `place` is the sub-revision.
+/// Encodes a version into `record`, replacing its contents; `version` 0 is a tombstone. `place` is
+/// the sub-revision.
 pub fn write_record(kv: &KeyValue, place: u32, record: &mut Vec<u8>) {
     record.clear();
     record.reserve(HEAD + kv.value.len());
@@ -108,8 +112,8 @@ pub fn weight(key: &[u8], record: &[u8]) -> i64 {
     i64::try_from(2 * key.len() + 2 * 12 + record.len()).unwrap_or(i64::MAX)
 }
 
-/// Returns a record's sub-revision, which is not stored anywhere else once its row in `revisions` is compacted. Saturates at 253.
-/// Returns 0 for tombstones, which compaction deletes first.
+/// Returns a record's sub-revision, which is not stored anywhere else once its row in `revisions`
+/// is compacted. Saturates at 253. Returns 0 for tombstones, which compaction deletes first.
 #[must_use]
 pub fn place(record: &[u8]) -> u8 {
     record.first().map_or(0, |first| first.saturating_sub(REMOVED))
@@ -144,22 +148,36 @@ impl<'a> Version<'a> {
     pub fn of(key: &'a [u8], mod_revision: i64, record: &'a [u8]) -> Option<Self> {
         let (head, value) = record.split_first_chunk::<HEAD>()?;
         let number = |at: usize| Some(i64::from_be_bytes(*head[at..].first_chunk::<8>()?));
-        Some(Self { key, create_revision: number(1)?, mod_revision, version: number(9)?, value, lease: number(17)? })
+        Some(Self {
+            key,
+            create_revision: number(1)?,
+            mod_revision,
+            version: number(9)?,
+            value,
+            lease: number(17)?,
+        })
     }
 }
 
 impl<'a> From<&'a KeyValue> for Version<'a> {
     fn from(kv: &'a KeyValue) -> Self {
         let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
-        let [create_revision, mod_revision, version, lease] = [*create_revision, *mod_revision, *version, *lease];
+        let [create_revision, mod_revision, version, lease] =
+            [*create_revision, *mod_revision, *version, *lease];
         Self { key, create_revision, mod_revision, version, value, lease }
     }
 }
 
 /// Decodes a record into a `KeyValue`, copying the value with `copy`.
 #[must_use]
-pub fn key_value(key: Bytes, mod_revision: i64, record: &[u8], copy: impl FnOnce(&[u8]) -> Bytes) -> Option<KeyValue> {
-    let Version { create_revision, version, value, lease, .. } = Version::of(&[], mod_revision, record)?;
+pub fn key_value(
+    key: Bytes,
+    mod_revision: i64,
+    record: &[u8],
+    copy: impl FnOnce(&[u8]) -> Bytes,
+) -> Option<KeyValue> {
+    let Version { create_revision, version, value, lease, .. } =
+        Version::of(&[], mod_revision, record)?;
     Some(KeyValue { key, create_revision, mod_revision, version, value: copy(value), lease })
 }
 

@@ -26,7 +26,8 @@ fn compact(revision: i64) -> Operation {
 /// A state whose last revision, 4, removed the key `a` and is compacted.
 fn compacted_at_a_removal() -> Real {
     let mut real = Real::new();
-    let remove = Operation::DeleteRange(pb::DeleteRangeRequest { key: "a".into(), ..Default::default() });
+    let remove =
+        Operation::DeleteRange(pb::DeleteRangeRequest { key: "a".into(), ..Default::default() });
     for operation in [put("a"), put("a"), remove, compact(4)] {
         real.apply(&[operation]);
     }
@@ -54,7 +55,10 @@ fn revision_survives_restart_during_compaction_of_last_tombstone() {
         real.state.as_ref().unwrap().clean(&pace);
         restart(&mut real);
         let state = real.state.as_ref().unwrap();
-        assert_eq!((state.current_revision(), state.compacted(), state.is_clean()), (4, 4, is_clean));
+        assert_eq!(
+            (state.current_revision(), state.compacted(), state.is_clean()),
+            (4, 4, is_clean)
+        );
     }
 }
 
@@ -63,9 +67,14 @@ async fn watch_from_compacted_revision_receives_its_delete_event() {
     let mut real = compacted_at_a_removal();
     real.state.as_ref().unwrap().clean(&Pace::default());
     for source in ["memory", "disk"] {
-        let request = pb::WatchCreateRequest { key: "a".into(), start_revision: 4, ..Default::default() };
+        let request =
+            pb::WatchCreateRequest { key: "a".into(), start_revision: 4, ..Default::default() };
         let batch = Watch::new(real.state.clone().unwrap(), &request).read().await.unwrap();
-        let events: Vec<_> = batch.events.iter().map(|event| (event.r#type, event.kv.as_ref().unwrap().mod_revision)).collect();
+        let events: Vec<_> = batch
+            .events
+            .iter()
+            .map(|event| (event.r#type, event.kv.as_ref().unwrap().mod_revision))
+            .collect();
         assert_eq!(events, [(EventType::Delete as i32, 4)], "from {source}");
         restart(&mut real);
     }
@@ -77,18 +86,33 @@ fn txn_reading_compacted_revision_writes_nothing_for_any_proposer() {
     let state = real.state.as_ref().unwrap();
     let requests = [
         Request::RequestPut(pb::PutRequest { key: "b".into(), ..Default::default() }),
-        Request::RequestRange(pb::RangeRequest { key: "a".into(), revision: 2, ..Default::default() }),
+        Request::RequestRange(pb::RangeRequest {
+            key: "a".into(),
+            revision: 2,
+            ..Default::default()
+        }),
     ];
-    let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
+    let success =
+        requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
     let transaction = Operation::Txn(pb::TxnRequest { success, ..Default::default() });
     // This member is proposer 1; no local caller waits for proposer 2's result.
     for (proposer, index) in [(1, 5), (2, 6)] {
-        let proposal = wire_pb::Proposal { proposer, number: 1, operation: Some(transaction.clone()), ..Default::default() };
+        let proposal = wire_pb::Proposal {
+            proposer,
+            number: 1,
+            operation: Some(transaction.clone()),
+            ..Default::default()
+        };
         let batch = wire_pb::Batch { proposals: vec![proposal] }.encode_to_vec();
         let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
-        let (decided, _) = state.apply(vec![Entry { log_id, payload: Payload::Normal(Batch(batch.into())) }]).unwrap();
+        let (decided, _) = state
+            .apply(vec![Entry { log_id, payload: Payload::Normal(Batch(batch.into())) }])
+            .unwrap();
         state.announce();
-        assert!(decided.iter().all(|decided| matches!(decided.result, Err(Error::Compacted))), "{decided:?}");
+        assert!(
+            decided.iter().all(|decided| matches!(decided.result, Err(Error::Compacted))),
+            "{decided:?}"
+        );
         assert_eq!((state.applied().0, state.current_revision()), (Some(log_id), 4));
     }
 }
@@ -116,11 +140,19 @@ async fn snapshot_does_not_rewind_watch_on_future_revision() {
     let mut receiver = Real::new();
     sender.apply(&[put("a"), put("a"), put("a"), put("a")]);
     receiver.apply(&[put("a")]);
-    let request = pb::WatchCreateRequest { key: "a".into(), start_revision: 5, ..Default::default() };
+    let request =
+        pb::WatchCreateRequest { key: "a".into(), start_revision: 5, ..Default::default() };
     let mut watch = Watch::new(receiver.state.clone().unwrap(), &request);
     assert_eq!(watch.ready().now_or_never(), None);
     send_snapshot(&sender, &receiver);
     assert_eq!(watch.ready().now_or_never(), Some(true));
     let batch = watch.read().await.unwrap();
-    assert_eq!(batch.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [5]);
+    assert_eq!(
+        batch
+            .events
+            .iter()
+            .map(|event| event.kv.as_ref().unwrap().mod_revision)
+            .collect::<Vec<_>>(),
+        [5]
+    );
 }

@@ -9,15 +9,22 @@ use super::store::State;
 use crate::log_version::{LogVersion, TooOld, Versions};
 
 impl Writer<'_> {
-    /// Switches subsequent entries to a newer log version. The members' published versions are not rechecked, because the stored
-    /// attributes can differ between members.
-    pub(super) fn raise_log_version(&mut self, raise: wire_pb::RaiseLogVersion) -> Result<(), TooOld> {
+    /// Switches subsequent entries to a newer log version. The members' published versions are not
+    /// rechecked, because the stored attributes can differ between members.
+    pub(super) fn raise_log_version(
+        &mut self,
+        raise: wire_pb::RaiseLogVersion,
+    ) -> Result<(), TooOld> {
         let Versions { cluster, own } = self.memory.versions;
         let next = LogVersion::of(raise.version);
         if next > cluster {
             self.memory.versions = Versions::new(next, own)?;
             self.put_meta(LOG_VERSION, raise.encode_to_vec());
-            tracing::info!(from = cluster.number(), to = next.number(), "raised the cluster's log version");
+            tracing::info!(
+                from = cluster.number(),
+                to = next.number(),
+                "raised the cluster's log version"
+            );
         }
         Ok(())
     }
@@ -71,9 +78,16 @@ mod tests {
         for (operations, left) in cases {
             let mut real = Real::new();
             real.apply(&[grant()]);
-            real.apply(&[Operation::LeaseRevoke(wire_pb::LeaseRevoke { id: 7, granted: 0 }), grant()]);
+            real.apply(&[
+                Operation::LeaseRevoke(wire_pb::LeaseRevoke { id: 7, granted: 0 }),
+                grant(),
+            ]);
             real.apply(&operations);
-            assert_eq!(real.state.as_ref().unwrap().leases(), [((7, 2), 1000, left)], "{operations:?}");
+            assert_eq!(
+                real.state.as_ref().unwrap().leases(),
+                [((7, 2), 1000, left)],
+                "{operations:?}"
+            );
         }
     }
 
@@ -86,13 +100,23 @@ mod tests {
             (Some(raise(own + 1)), TooOld::Version { cluster: own + 1, own }),
         ];
         for (unknown, wanted) in cases {
-            let put = Some(Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() }));
-            let proposals = [put, unknown].map(|operation| wire_pb::Proposal { operation, ..Default::default() }).into();
-            let payload = Payload::Normal(Batch(wire_pb::Batch { proposals }.encode_to_vec().into()));
-            let entry = Entry { log_id: LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index: 1 }, payload };
+            let put =
+                Some(Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() }));
+            let proposals = [put, unknown]
+                .map(|operation| wire_pb::Proposal { operation, ..Default::default() })
+                .into();
+            let payload =
+                Payload::Normal(Batch(wire_pb::Batch { proposals }.encode_to_vec().into()));
+            let entry = Entry {
+                log_id: LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index: 1 },
+                payload,
+            };
             let mut real = Real::new();
             let applied = real.state.as_ref().unwrap().apply(vec![entry]);
-            assert!(matches!(applied, Err(StateError::TooOld(why)) if why == wanted), "{applied:?}");
+            assert!(
+                matches!(applied, Err(StateError::TooOld(why)) if why == wanted),
+                "{applied:?}"
+            );
             real.state.as_ref().unwrap().flush().unwrap();
             let again = real.open();
             assert_eq!(
@@ -108,8 +132,14 @@ mod tests {
         let real = Real::new();
         let database = real.state.as_ref().unwrap().database();
         let newer = wire_pb::RaiseLogVersion { version: LogVersion::NEWEST.number() + 1 };
-        database.db.put_cf(&database.family(META).unwrap(), LOG_VERSION, newer.encode_to_vec()).unwrap();
+        database
+            .db
+            .put_cf(&database.family(META).unwrap(), LOG_VERSION, newer.encode_to_vec())
+            .unwrap();
         let refused = database.load().unwrap_err();
-        assert!(!refused.is_damage() && refused.to_string().contains("too old for its cluster"), "{refused}");
+        assert!(
+            !refused.is_damage() && refused.to_string().contains("too old for its cluster"),
+            "{refused}"
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! A cache of the latest versions of keys that were recently looked up in the database.
 //!
-//! A transaction compares a key and then writes it, and many transactions compare the same key: creating any namespaced object
-//! checks that its namespace still exists. Without the cache the database would search all of its tables each time.
+//! A transaction compares a key and then writes it, and many transactions compare the same key:
+//! creating any namespaced object checks that its namespace still exists. Without the cache the
+//! database would search all of its tables each time.
 
 use std::collections::HashMap;
 
@@ -16,8 +17,9 @@ const REWRITTEN_BYTES_MAX: usize = 1024;
 
 type Found = HashMap<Bytes, Option<KeyValue>, ahash::RandomState>;
 
-/// Caches the latest version of keys, or their absence, in two generations. When the newer generation is full, it replaces the
-/// older generation. A hit promotes an entry to the newer generation.
+/// Caches the latest version of keys, or their absence, in two generations. When the newer
+/// generation is full, it replaces the older generation. A hit promotes an entry to the newer
+/// generation.
 #[derive(Clone, Debug, Default)]
 pub struct Lookups {
     newer: Found,
@@ -39,7 +41,8 @@ impl Lookups {
 
     /// Caches the result of a database lookup.
     pub fn insert(&mut self, key: &Bytes, found: Option<&KeyValue>) {
-        // Copy the key, because it is a slice of its request and would keep the whole request in memory.
+        // Copy the key, because it is a slice of its request and would keep the whole request in
+        // memory.
         let key = Bytes::copy_from_slice(key);
         let found = found.map(|kv| KeyValue { key: key.clone(), ..kv.clone() });
         self.keep(key, found);
@@ -50,20 +53,27 @@ impl Lookups {
         self.remove(key);
     }
 
-    /// Records a write. A cached key stays cached if it is small and rewritten repeatedly, like a node's Lease. Such a key has
-    /// versions in every table, which makes it the most expensive to look up.
+    /// Records a write. A cached key stays cached if it is small and rewritten repeatedly, like a
+    /// node's Lease. Such a key has versions in every table, which makes it the most expensive to
+    /// look up.
     pub(super) fn written(&mut self, kv: &KeyValue) {
         if let Some(key) = self.remove(&kv.key)
             && kv.version >= REWRITTEN_VERSION_MIN
             && kv.value.len() <= REWRITTEN_BYTES_MAX
         {
-            self.keep(key.clone(), Some(KeyValue { key, value: Bytes::copy_from_slice(&kv.value), ..*kv }));
+            self.keep(
+                key.clone(),
+                Some(KeyValue { key, value: Bytes::copy_from_slice(&kv.value), ..*kv }),
+            );
         }
     }
 
     /// Returns the cache's copy of the key, if it was cached.
     fn remove(&mut self, key: &Bytes) -> Option<Bytes> {
-        let newer = self.newer.remove_entry(key).inspect(|(key, found)| self.bytes -= size(key, found.as_ref()));
+        let newer = self
+            .newer
+            .remove_entry(key)
+            .inspect(|(key, found)| self.bytes -= size(key, found.as_ref()));
         newer.or_else(|| self.older.remove_entry(key)).map(|(key, _)| key)
     }
 
@@ -100,7 +110,11 @@ mod tests {
             assert!(lookups.newer.len() + lookups.older.len() <= 2 * LOOKUPS_MAX);
         }
         assert_eq!(lookups.get(&key(0)), None, "forgotten");
-        assert_eq!(lookups.get(&key(LOOKUPS_MAX * 5 - 1)), Some(None), "the key's absence is cached");
+        assert_eq!(
+            lookups.get(&key(LOOKUPS_MAX * 5 - 1)),
+            Some(None),
+            "the key's absence is cached"
+        );
     }
 
     #[test]
@@ -116,12 +130,23 @@ mod tests {
 
     #[test]
     fn write_replaces_or_invalidates_the_cached_version() {
-        for (version, length, stays) in [(9, 10, true), (1, 10, false), (0, 0, false), (9, REWRITTEN_BYTES_MAX + 1, false)] {
+        for (version, length, stays) in
+            [(9, 10, true), (1, 10, false), (0, 0, false), (9, REWRITTEN_BYTES_MAX + 1, false)]
+        {
             let mut lookups = Lookups::default();
             lookups.insert(&key(0), Some(&KeyValue { value: "old".into(), ..KeyValue::default() }));
-            let kv = KeyValue { key: key(0), version, value: vec![1; length].into(), ..KeyValue::default() };
+            let kv = KeyValue {
+                key: key(0),
+                version,
+                value: vec![1; length].into(),
+                ..KeyValue::default()
+            };
             lookups.written(&kv);
-            assert_eq!(lookups.get(&key(0)), stays.then_some(Some(kv)), "version {version}, {length} bytes");
+            assert_eq!(
+                lookups.get(&key(0)),
+                stays.then_some(Some(kv)),
+                "version {version}, {length} bytes"
+            );
         }
     }
 

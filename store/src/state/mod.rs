@@ -1,9 +1,10 @@
 //! The state machine: keys, revisions, leases and members in a dedicated RocksDB database.
 //!
-//! Applies committed batches of proposals in log order, returns their results and the events of each revision, and serves reads
-//! at any revision that is not compacted. Applying does not fsync: log entries are retained until their effects are flushed.
-//! Invariant: the same entries produce the same state on every member, and the applied position is written in the same batch as
-//! the changes it covers.
+//! Applies committed batches of proposals in log order, returns their results and the events of
+//! each revision, and serves reads at any revision that is not compacted. Applying does not fsync:
+//! log entries are retained until their effects are flushed. Invariant: the same entries produce
+//! the same state on every member, and the applied position is written in the same batch as the
+//! changes it covers.
 
 pub mod apply;
 pub mod cluster;

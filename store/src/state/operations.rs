@@ -10,11 +10,14 @@ use super::database::StateError;
 use super::range_scan;
 use super::view::{self, Wanted};
 use crate::error::Error;
-use crate::limits::{IN_PLACE_KEYS_MAX, LEASE_TTL_SECONDS_MAX, LEASE_TTL_SECONDS_MIN, RECENT_EVENTS_BYTES_MAX};
+use crate::limits::{
+    IN_PLACE_KEYS_MAX, LEASE_TTL_SECONDS_MAX, LEASE_TTL_SECONDS_MIN, RECENT_EVENTS_BYTES_MAX,
+};
 use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::mvcc::{compare, select};
 
-/// The outer error is a storage failure that stops the member; the inner one is returned to the client.
+/// The outer error is a storage failure that stops the member; the inner one is returned to the
+/// client.
 type Answer<T> = Result<Result<T, Error>, StateError>;
 
 /// Resolves a read's requested revision. Fails if it is in the future or compacted.
@@ -35,22 +38,32 @@ impl Writer<'_> {
         Ok(Ok(self.write_put(request)?))
     }
 
-    pub(super) fn delete_range(&mut self, request: &pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, StateError> {
+    pub(super) fn delete_range(
+        &mut self,
+        request: &pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse, StateError> {
         let range = KeyRange::new(&request.key, &request.range_end);
         let everything = Wanted { revision: self.current_revision(), limit: None, values: true };
         let found = if range.end == RangeEnd::Single || request.prev_kv {
             self.scan(&range, everything)?
         } else {
-            crate::blocking::here(|| range_scan::removable(self.database, &self.overlay, &range, everything.revision))?
+            crate::blocking::here(|| {
+                range_scan::removable(self.database, &self.overlay, &range, everything.revision)
+            })?
         };
         let prev_kvs = if request.prev_kv { found.kvs.clone() } else { vec![] };
         for previous in found.kvs {
             self.remove(previous);
         }
-        Ok(pb::DeleteRangeResponse { header: None, deleted: i64::try_from(found.count).unwrap_or(i64::MAX), prev_kvs })
+        Ok(pb::DeleteRangeResponse {
+            header: None,
+            deleted: i64::try_from(found.count).unwrap_or(i64::MAX),
+            prev_kvs,
+        })
     }
 
-    /// Executes a transaction. All comparisons, including nested ones, are evaluated against the state before the transaction.
+    /// Executes a transaction. All comparisons, including nested ones, are evaluated against the
+    /// state before the transaction.
     pub(super) fn txn(&mut self, request: &pb::TxnRequest) -> Answer<pb::TxnResponse> {
         let mut path = Vec::new();
         self.choose(request, &mut path)?;
@@ -73,7 +86,12 @@ impl Writer<'_> {
     }
 
     pub(super) fn lease_revoke(&mut self, request: &LeaseRevoke) -> Answer<()> {
-        let meant = self.memory.leases.get(&request.id).filter(|lease| lease.is_meant(request.granted)).map(|_| request.id);
+        let meant = self
+            .memory
+            .leases
+            .get(&request.id)
+            .filter(|lease| lease.is_meant(request.granted))
+            .map(|_| request.id);
         let Some(lease) = meant.and_then(|id| self.remove_lease(id)) else {
             return Ok(Err(Error::LeaseNotFound));
         };
@@ -90,7 +108,8 @@ impl Writer<'_> {
     }
 
     fn remove(&mut self, mut previous: KeyValue) {
-        // All values of a large deletion might not fit in memory, so watches read such a change from the database.
+        // All values of a large deletion might not fit in memory, so watches read such a change
+        // from the database.
         if self.removed_bytes > RECENT_EVENTS_BYTES_MAX {
             previous.value = Bytes::new();
         }
@@ -114,7 +133,8 @@ impl Writer<'_> {
         let previous = self.latest(&request.key)?;
         let revision = self.next_revision();
         let before = previous.as_ref();
-        let kept_value = before.filter(|_| request.ignore_value).map(|previous| previous.value.clone());
+        let kept_value =
+            before.filter(|_| request.ignore_value).map(|previous| previous.value.clone());
         let kept_lease = before.filter(|_| request.ignore_lease).map(|previous| previous.lease);
         let kv = KeyValue {
             key: request.key.clone(),
@@ -133,11 +153,14 @@ impl Writer<'_> {
         let mut succeeded = true;
         for condition in &request.compare {
             let range = KeyRange::new(&condition.key, &condition.range_end);
-            let everything = Wanted { revision: self.current_revision(), limit: None, values: true };
+            let everything =
+                Wanted { revision: self.current_revision(), limit: None, values: true };
             let holds = if range.end == RangeEnd::Single {
                 compare::holds(condition, &self.scan(&range, everything)?.kvs)
             } else {
-                crate::blocking::here(|| range_scan::holds(self.database, &self.overlay, condition, everything.revision))?
+                crate::blocking::here(|| {
+                    range_scan::holds(self.database, &self.overlay, condition, everything.revision)
+                })?
             };
             if !holds {
                 succeeded = false;
@@ -153,7 +176,11 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn check<'a>(&mut self, request: &pb::TxnRequest, path: &mut impl Iterator<Item = &'a bool>) -> Answer<()> {
+    fn check<'a>(
+        &mut self,
+        request: &pb::TxnRequest,
+        path: &mut impl Iterator<Item = &'a bool>,
+    ) -> Answer<()> {
         let succeeded = path.next().copied().unwrap_or(false);
         for operation in branch(request, succeeded) {
             let checked = match &operation.request {
@@ -171,8 +198,8 @@ impl Writer<'_> {
         Ok(Ok(()))
     }
 
-    /// Executes the chosen branches. The header is left empty: the request handler fills it in, except for nested transactions,
-    /// as in etcd.
+    /// Executes the chosen branches. The header is left empty: the request handler fills it in,
+    /// except for nested transactions, as in etcd.
     fn run<'a>(
         &mut self,
         request: &pb::TxnRequest,
@@ -213,7 +240,9 @@ impl Writer<'_> {
         let found = if range.end == RangeEnd::Single {
             self.scan(&range, range_scan::wanted(request, revision))?
         } else {
-            crate::blocking::here(|| range_scan::found(self.database, &self.overlay, request, revision))?
+            crate::blocking::here(|| {
+                range_scan::found(self.database, &self.overlay, request, revision)
+            })?
         };
         Ok(select::finish(request, found.kvs, i64::try_from(found.count).unwrap_or(i64::MAX)))
     }
@@ -256,10 +285,12 @@ pub fn read_only(
                 response.header = header;
                 Response::ResponseRange(response)
             }
-            Some(Request::RequestTxn(nested)) => match read_only(database, nested, current, compacted)? {
-                Ok(response) => Response::ResponseTxn(response),
-                Err(refused) => return Ok(Err(refused)),
-            },
+            Some(Request::RequestTxn(nested)) => {
+                match read_only(database, nested, current, compacted)? {
+                    Ok(response) => Response::ResponseTxn(response),
+                    Err(refused) => return Ok(Err(refused)),
+                }
+            }
             _ => continue,
         };
         responses.push(pb::ResponseOp { response: Some(response) });

@@ -1,6 +1,8 @@
-//! Range scans that visit every key of a range but keep few of them: sorted ranges, comparisons and deletions.
+//! Range scans that visit every key of a range but keep few of them: sorted ranges, comparisons and
+//! deletions.
 //!
-//! Keys are streamed one at a time, so a request's memory use does not grow with the size of the values in its range.
+//! Keys are streamed one at a time, so a request's memory use does not grow with the size of the
+//! values in its range.
 
 use bytes::Bytes;
 use kontiki_proto::etcdserverpb::{self as pb, compare::CompareTarget, range_request::SortTarget};
@@ -21,7 +23,12 @@ pub fn wanted(request: &pb::RangeRequest, revision: i64) -> Wanted {
 }
 
 /// Collects the keys and the count that [`select::finish`] needs to build a range response.
-pub fn found(database: &Database, overlay: &Overlay, request: &pb::RangeRequest, revision: i64) -> Result<Found, StateError> {
+pub fn found(
+    database: &Database,
+    overlay: &Overlay,
+    request: &pb::RangeRequest,
+    revision: i64,
+) -> Result<Found, StateError> {
     let range = KeyRange::new(&request.key, &request.range_end);
     let wanted = wanted(request, revision);
     if request.count_only || select::is_plain(request) {
@@ -29,8 +36,11 @@ pub fn found(database: &Database, overlay: &Overlay, request: &pb::RangeRequest,
     }
     let mut found = Found::default();
     let mut copies = CopyArena::default();
-    // With a limit, allocate each copy separately: few keys are kept, and each would pin a whole shared allocation.
-    let mut copy = |bytes: &[u8]| if request.limit > 0 { Bytes::copy_from_slice(bytes) } else { copies.of(bytes) };
+    // With a limit, allocate each copy separately: few keys are kept, and each would pin a whole
+    // shared allocation.
+    let mut copy = |bytes: &[u8]| {
+        if request.limit > 0 { Bytes::copy_from_slice(bytes) } else { copies.of(bytes) }
+    };
     for_each_live_key(database, overlay, &range, revision, |version| {
         found.count += 1;
         if select::admits(request, version.create_revision, version.mod_revision) {
@@ -42,18 +52,36 @@ pub fn found(database: &Database, overlay: &Overlay, request: &pb::RangeRequest,
 }
 
 /// Whether a condition holds at a revision.
-pub fn holds(database: &Database, overlay: &Overlay, condition: &pb::Compare, revision: i64) -> Result<bool, StateError> {
+pub fn holds(
+    database: &Database,
+    overlay: &Overlay,
+    condition: &pb::Compare,
+    revision: i64,
+) -> Result<bool, StateError> {
     let by_value = condition.target == CompareTarget::Value as i32;
     let mut so_far = None;
-    for_each_live_key(database, overlay, &KeyRange::new(&condition.key, &condition.range_end), revision, |version| {
-        let holds = || compare::holds(condition, &[copied(version, by_value, Bytes::copy_from_slice)]);
-        so_far = Some(so_far.unwrap_or(true) && holds());
-    })?;
+    for_each_live_key(
+        database,
+        overlay,
+        &KeyRange::new(&condition.key, &condition.range_end),
+        revision,
+        |version| {
+            let holds =
+                || compare::holds(condition, &[copied(version, by_value, Bytes::copy_from_slice)]);
+            so_far = Some(so_far.unwrap_or(true) && holds());
+        },
+    )?;
     Ok(so_far.unwrap_or_else(|| compare::holds(condition, &[])))
 }
 
-/// Returns the keys that a range deletion removes. Values are included until their total exceeds the capacity of recent history.
-pub fn removable(database: &Database, overlay: &Overlay, range: &KeyRange, revision: i64) -> Result<Found, StateError> {
+/// Returns the keys that a range deletion removes. Values are included until their total exceeds
+/// the capacity of recent history.
+pub fn removable(
+    database: &Database,
+    overlay: &Overlay,
+    range: &KeyRange,
+    revision: i64,
+) -> Result<Found, StateError> {
     let mut kvs = Vec::new();
     let mut copies = CopyArena::default();
     let mut bytes = 0;

@@ -1,4 +1,5 @@
-//! Reads from the state machine at any revision that is not compacted. A read never waits for an entry that is being applied.
+//! Reads from the state machine at any revision that is not compacted. A read never waits for an
+//! entry that is being applied.
 
 use bytes::BufMut;
 use kontiki_proto::etcdserverpb as pb;
@@ -21,9 +22,13 @@ use crate::watch::History;
 const READS_MAX: u32 = 10;
 
 impl State {
-    /// Reads the current state, retrying if a concurrent compaction or snapshot installation may have removed data that the read
-    /// needed. `read` returns the oldest revision that it accessed, and its result.
-    fn read_consistent<T>(&self, mut read: impl FnMut(&ReadView) -> Result<(i64, T), Error>) -> Result<T, Error> {
+    /// Reads the current state, retrying if a concurrent compaction or snapshot installation may
+    /// have removed data that the read needed. `read` returns the oldest revision that it accessed,
+    /// and its result.
+    fn read_consistent<T>(
+        &self,
+        mut read: impl FnMut(&ReadView) -> Result<(i64, T), Error>,
+    ) -> Result<T, Error> {
         for _ in 0..READS_MAX {
             let (oldest, found) = read(&self.present())?;
             if oldest >= self.compacted() {
@@ -36,7 +41,8 @@ impl State {
     /// Serves a range request from local state.
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.read_consistent(|present| {
-            let revision = operations::readable(request.revision, present.revision, present.compacted)?;
+            let revision =
+                operations::readable(request.revision, present.revision, present.compacted)?;
             let found = range_scan::found(&present.database, &Overlay::new(), request, revision)
                 .map_err(|error| self.unreadable(&error))?;
             let count = i64::try_from(found.count).unwrap_or(i64::MAX);
@@ -46,8 +52,8 @@ impl State {
         })
     }
 
-    /// Like [`Self::range`], but returns the encoded response after `room` reserved bytes. Blocks while an identical read is in
-    /// progress.
+    /// Like [`Self::range`], but returns the encoded response after `room` reserved bytes. Blocks
+    /// while an identical read is in progress.
     pub fn range_encoded(&self, request: &pb::RangeRequest, room: usize) -> Result<Encoded, Error> {
         let Some(limit) = select::plain_limit(request) else {
             let answer = self.range(request)?;
@@ -61,43 +67,65 @@ impl State {
             return self.range_shared(request, &range, limit, room);
         }
         self.read_consistent(|present| {
-            let revision = operations::readable(request.revision, present.revision, present.compacted)?;
+            let revision =
+                operations::readable(request.revision, present.revision, present.compacted)?;
             let mut answer = Answer::new(encoded::head(room, &self.header(present.revision)));
             let count = match self.recent_version(&range.start, revision) {
                 Some(found) => {
                     found.iter().take(limit).for_each(|kv| add(request, &mut answer, &kv.into()));
                     usize::from(found.is_some())
                 }
-                None => self.visit(present, &range, revision, limit, |found| add(request, &mut answer, found))?,
+                None => self.visit(present, &range, revision, limit, |found| {
+                    add(request, &mut answer, found)
+                })?,
             };
             Ok((revision, finish(request, answer, limit, count).into()))
         })
     }
 
     /// Reads a multi-key range, sharing the response with identical concurrent requests.
-    fn range_shared(&self, request: &pb::RangeRequest, range: &KeyRange, limit: usize, room: usize) -> Result<Encoded, Error> {
+    fn range_shared(
+        &self,
+        request: &pb::RangeRequest,
+        range: &KeyRange,
+        limit: usize,
+        room: usize,
+    ) -> Result<Encoded, Error> {
         // The response must include all writes up to this point.
         let now = self.present();
         operations::readable(request.revision, now.revision, now.compacted)?;
         loop {
             let shared = self.answers.join(request);
-            let body = shared.read(|| self.body(request, range, limit)).inspect_err(|_| self.answers.leave(request, &shared))?;
+            let body = shared
+                .read(|| self.body(request, range, limit))
+                .inspect_err(|_| self.answers.leave(request, &shared))?;
             if request.revision > 0 || self.is_unchanged(range, body.revision, now.revision) {
                 let header = self.header(body.revision.max(now.revision));
                 return Ok(Encoded::joined(encoded::head(room, &header), shared));
             }
-            // The shared response is stale, so unregister it. The next read starts after `now`, so one retry is enough.
+            // The shared response is stale, so unregister it. The next read starts after `now`, so
+            // one retry is enough.
             self.answers.leave(request, &shared);
         }
     }
 
     /// Reads and encodes a response without its header.
-    fn body(&self, request: &pb::RangeRequest, range: &KeyRange, limit: usize) -> Result<Body, Error> {
+    fn body(
+        &self,
+        request: &pb::RangeRequest,
+        range: &KeyRange,
+        limit: usize,
+    ) -> Result<Body, Error> {
         self.read_consistent(|present| {
-            let revision = operations::readable(request.revision, present.revision, present.compacted)?;
+            let revision =
+                operations::readable(request.revision, present.revision, present.compacted)?;
             let mut answer = Answer::new(Vec::with_capacity(encoded::FIRST_BYTES));
-            let count = self.visit(present, range, revision, limit, |found| add(request, &mut answer, found))?;
-            let chunks = finish(request, answer, limit, count).into_iter().map(buffer_pool::written).collect();
+            let count = self
+                .visit(present, range, revision, limit, |found| add(request, &mut answer, found))?;
+            let chunks = finish(request, answer, limit, count)
+                .into_iter()
+                .map(buffer_pool::written)
+                .collect();
             Ok((revision, Body { revision: present.revision, pieces: chunks }))
         })
     }
@@ -110,7 +138,8 @@ impl State {
         limit: usize,
         call: impl FnMut(&Version<'_>),
     ) -> Result<usize, Error> {
-        view::visit(&present.database, range, revision, limit, call).map_err(|error| self.unreadable(&error))
+        view::visit(&present.database, range, revision, limit, call)
+            .map_err(|error| self.unreadable(&error))
     }
 
     /// Whether a read is cheap enough to run on the calling thread.
@@ -132,13 +161,25 @@ impl State {
     }
 
     /// Hashes the live keys and values at a revision; zero means the latest.
-    pub fn hash(&self, revision: i64) -> Result<kontiki_proto::kontiki::store::v1::HashResponse, Error> {
+    pub fn hash(
+        &self,
+        revision: i64,
+    ) -> Result<kontiki_proto::kontiki::store::v1::HashResponse, Error> {
         self.read_consistent(|present| {
             let at = operations::readable(revision, present.revision, present.compacted)?;
-            let hash = view::digest(&present.database, at).map_err(|error| self.unreadable(&error))?;
+            let hash =
+                view::digest(&present.database, at).map_err(|error| self.unreadable(&error))?;
             let compact_revision = present.compacted;
             let last_revision = present.revision;
-            Ok((at, kontiki_proto::kontiki::store::v1::HashResponse { hash, compact_revision, revision: at, last_revision }))
+            Ok((
+                at,
+                kontiki_proto::kontiki::store::v1::HashResponse {
+                    hash,
+                    compact_revision,
+                    revision: at,
+                    last_revision,
+                },
+            ))
         })
     }
 }
@@ -164,16 +205,38 @@ mod tests {
     use super::super::tests::Real;
     use super::*;
 
-    /// Returns the header revision and the key's `mod_revision` from each read path. Every revision modifies that key.
+    /// Returns the header revision and the key's `mod_revision` from each read path. Every revision
+    /// modifies that key.
     fn read_all_ways(state: &State) -> Vec<(i64, Option<i64>)> {
         let one = pb::RangeRequest { key: "a".into(), ..Default::default() };
         let all = pb::RangeRequest { range_end: "b".into(), ..one.clone() };
-        let nested = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(all.clone())) };
-        let txn = state.read_only_txn(&pb::TxnRequest { success: vec![nested], ..Default::default() }).unwrap();
-        let Some(pb::response_op::Response::ResponseRange(within)) = txn.responses[0].response.clone() else { panic!("{txn:?}") };
-        let encoded = |request| pb::RangeResponse::decode(state.range_encoded(request, 0).unwrap().concat().as_slice()).unwrap();
-        let answers = [state.range(&one).unwrap(), state.range(&all).unwrap(), encoded(&one), encoded(&all), within];
-        answers.iter().map(|found| (found.header.unwrap().revision, found.kvs.first().map(|kv| kv.mod_revision))).collect()
+        let nested =
+            pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(all.clone())) };
+        let txn = state
+            .read_only_txn(&pb::TxnRequest { success: vec![nested], ..Default::default() })
+            .unwrap();
+        let Some(pb::response_op::Response::ResponseRange(within)) =
+            txn.responses[0].response.clone()
+        else {
+            panic!("{txn:?}")
+        };
+        let encoded = |request| {
+            pb::RangeResponse::decode(state.range_encoded(request, 0).unwrap().concat().as_slice())
+                .unwrap()
+        };
+        let answers = [
+            state.range(&one).unwrap(),
+            state.range(&all).unwrap(),
+            encoded(&one),
+            encoded(&all),
+            within,
+        ];
+        answers
+            .iter()
+            .map(|found| {
+                (found.header.unwrap().revision, found.kvs.first().map(|kv| kv.mod_revision))
+            })
+            .collect()
     }
 
     /// Reads concurrently with `work` and asserts that every response is consistent.

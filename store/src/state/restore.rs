@@ -6,25 +6,34 @@ use prost::Message;
 use rocksdb::{IteratorMode, WriteBatch};
 
 use super::apply::apply;
-use super::database::{ALARMS, APPLIED, ATTRIBUTES, COMPACTED, Database, META, REMOVED, RESTORED, REVISION, StateError};
+use super::database::{
+    ALARMS, APPLIED, ATTRIBUTES, COMPACTED, Database, META, REMOVED, RESTORED, REVISION, StateError,
+};
 use super::history::Recent;
 use crate::raft::types::{Entry, LeaderId, LogId, Membership, StoredMembership};
 use crate::service::identity::Begin;
 
-/// Installs the new cluster's membership and deletes the old members' metadata and all alarms. A non-zero `bump` is added to the
-/// last revision and earlier history is marked compacted, so that clients that saw newer data must relist. If `bump` is `None`,
-/// the new cluster chooses its first revision through the log, because its members are restored separately and must agree.
+/// Installs the new cluster's membership and deletes the old members' metadata and all alarms. A
+/// non-zero `bump` is added to the last revision and earlier history is marked compacted, so that
+/// clients that saw newer data must relist. If `bump` is `None`, the new cluster chooses its first
+/// revision through the log, because its members are restored separately and must agree.
 pub fn prepare(database: &Database, begin: &Begin, bump: Option<i64>) -> Result<(), StateError> {
-    let voters: BTreeSet<u64> = begin.members.iter().filter(|(_, peer)| !peer.learner).map(|(id, _)| *id).collect();
-    let membership = Membership::new(vec![voters], begin.members.clone()).map_err(|_| StateError::Damaged("new membership"))?;
-    // Reset the term to 0: the new cluster's first vote has term 1 and must be newer than every restored log ID.
+    let voters: BTreeSet<u64> =
+        begin.members.iter().filter(|(_, peer)| !peer.learner).map(|(id, _)| *id).collect();
+    let membership = Membership::new(vec![voters], begin.members.clone())
+        .map_err(|_| StateError::Damaged("new membership"))?;
+    // Reset the term to 0: the new cluster's first vote has term 1 and must be newer than every
+    // restored log ID.
     let before_all = LeaderId { term: 0, node_id: 0 };
     let memory = database.load()?;
-    let applied = memory.applied.map(|applied| LogId { leader_id: before_all, index: applied.index });
+    let applied =
+        memory.applied.map(|applied| LogId { leader_id: before_all, index: applied.index });
     let meta = database.family(META)?;
     let mut batch = WriteBatch::default();
     for prefix in [ATTRIBUTES, REMOVED] {
-        for item in database.db.iterator_cf(&meta, IteratorMode::From(prefix, rocksdb::Direction::Forward)) {
+        for item in
+            database.db.iterator_cf(&meta, IteratorMode::From(prefix, rocksdb::Direction::Forward))
+        {
             let (key, _) = item?;
             if !key.starts_with(prefix) {
                 break;
@@ -47,7 +56,11 @@ pub fn prepare(database: &Database, begin: &Begin, bump: Option<i64>) -> Result<
         batch.put_cf(&meta, APPLIED, crate::raft::wire::log_id(applied).encode_to_vec());
     }
     let stored = StoredMembership::new(applied, membership);
-    batch.put_cf(&meta, super::database::MEMBERSHIP, crate::raft::wire::stored_membership(&stored).encode_to_vec());
+    batch.put_cf(
+        &meta,
+        super::database::MEMBERSHIP,
+        crate::raft::wire::stored_membership(&stored).encode_to_vec(),
+    );
     database.write(batch)?;
     database.flush()
 }

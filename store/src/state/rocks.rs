@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Env, Options, SliceTransform, WriteBufferManager};
+use rocksdb::{
+    BlockBasedOptions, Cache, DBCompressionType, Env, Options, SliceTransform, WriteBufferManager,
+};
 
 use super::keys;
 
@@ -12,18 +14,21 @@ const FILTER_BITS: f64 = 10.0;
 const MEMTABLE_FILTER_PART: f64 = 0.05;
 /// Target SST file size. A lookup opens one file per level, so the number of files is kept small.
 const TABLE_BYTES: u64 = 32 << 20;
-/// Size of the base level below L0. Every L0 compaction rewrites the base level, so it is kept close to the size of the
-/// compaction's input.
+/// Size of the base level below L0. Every L0 compaction rewrites the base level, so it is kept
+/// close to the size of the compaction's input.
 const LEVEL_BYTES: u64 = 32 << 20;
-/// Number of L0 files that triggers a compaction. A higher value rewrites the base level proportionally less often, but every
-/// lookup checks the filters of all L0 files.
+/// Number of L0 files that triggers a compaction. A higher value rewrites the base level
+/// proportionally less often, but every lookup checks the filters of all L0 files.
 const L0_COMPACTION_TRIGGER: i32 = 8;
 /// Compression per level, except for key versions. The upper levels are rewritten soon.
-const COMPRESSION: [DBCompressionType; 3] = [DBCompressionType::None, DBCompressionType::None, DBCompressionType::Lz4];
-/// Maximum number of open SST files. Each keeps its index and filter in memory, about 1% of its size.
+const COMPRESSION: [DBCompressionType; 3] =
+    [DBCompressionType::None, DBCompressionType::None, DBCompressionType::Lz4];
+/// Maximum number of open SST files. Each keeps its index and filter in memory, about 1% of its
+/// size.
 const OPEN_FILES_MAX: i32 = 128;
 
-/// Incremental sync interval for SST files. Syncing a whole file at once would delay the Raft log's writes.
+/// Incremental sync interval for SST files. Syncing a whole file at once would delay the Raft log's
+/// writes.
 const SYNCED_BYTES: u64 = 1 << 20;
 
 /// The memory budget shared by all of a member's RocksDB databases.
@@ -35,8 +40,8 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Splits `bytes` into thirds: the block cache, the active memtable and the memtable being flushed. Smaller memtables sort
-    /// less data in memory and cause more compaction work.
+    /// Splits `bytes` into thirds: the block cache, the active memtable and the memtable being
+    /// flushed. Smaller memtables sort less data in memory and cause more compaction work.
     #[must_use]
     pub fn new(bytes: usize) -> Self {
         let cache = Cache::new_lru_cache(bytes / 3);
@@ -68,8 +73,8 @@ impl Budget {
         options.set_max_background_jobs(2);
         options.set_bytes_per_sync(SYNCED_BYTES);
         options.set_max_open_files(OPEN_FILES_MAX);
-        // Use one table cache shard. The default of 64 shards holds two files per shard; with about 30 files, some shard gets
-        // three, and every lookup then evicts and reopens files.
+        // Use one table cache shard. The default of 64 shards holds two files per shard; with about
+        // 30 files, some shard gets three, and every lookup then evicts and reopens files.
         options.set_table_cache_num_shard_bits(0);
         options.set_keep_log_file_num(2);
         options.set_max_log_file_size(1 << 20);
@@ -88,8 +93,8 @@ impl Budget {
         options
     }
 
-    /// Options of the column family of key versions. Adds prefix Bloom filters: every write looks up the key's latest version,
-    /// and most SST files and memtables do not contain the key.
+    /// Options of the column family of key versions. Adds prefix Bloom filters: every write looks
+    /// up the key's latest version, and most SST files and memtables do not contain the key.
     #[must_use]
     pub fn versions_options(&self) -> Options {
         let mut options = Options::default();
@@ -97,10 +102,15 @@ impl Budget {
         table.set_bloom_filter(FILTER_BITS, false);
         table.set_whole_key_filtering(false);
         self.sized(&mut options, &table);
-        // Levels are sized in stored bytes, and API objects compress well. An uncompressed base level would hold few of them, and
-        // be merged into the next far more often. With one compression for all levels, a file can move down unchanged.
+        // Levels are sized in stored bytes, and API objects compress well. An uncompressed base
+        // level would hold few of them, and be merged into the next far more often. With one
+        // compression for all levels, a file can move down unchanged.
         options.set_compression_per_level(&[DBCompressionType::Lz4]);
-        options.set_prefix_extractor(SliceTransform::create("kontiki.key", keys::of_version, Some(keys::is_version)));
+        options.set_prefix_extractor(SliceTransform::create(
+            "kontiki.key",
+            keys::of_version,
+            Some(keys::is_version),
+        ));
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_PART);
         options
     }
@@ -113,8 +123,8 @@ impl Budget {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
         table.set_block_size(8 * 1024);
-        // Keep index and filter blocks outside the block cache: every write uses them, and the cache lookup costs more than the
-        // access itself.
+        // Keep index and filter blocks outside the block cache: every write uses them, and the
+        // cache lookup costs more than the access itself.
         table.set_cache_index_and_filter_blocks(false);
         table.set_format_version(5);
         table
@@ -130,7 +140,8 @@ impl Budget {
         options.set_max_bytes_for_level_base(LEVEL_BYTES);
         options.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
         options.set_compression_per_level(&COMPRESSION);
-        // RocksDB's background threads ignore simulated time, and would make a snapshot's files nondeterministic.
+        // RocksDB's background threads ignore simulated time, and would make a snapshot's files
+        // nondeterministic.
         options.set_disable_auto_compactions(cfg!(feature = "simulation"));
     }
 }

@@ -1,8 +1,10 @@
-//! Shares a large response between clients: it is read and encoded once, and reused while it is still being sent to any of them.
+//! Shares a large response between clients: it is read and encoded once, and reused while it is
+//! still being sent to any of them.
 //!
-//! After a restart of the API servers, or of a controller with many instances, many clients request the same large lists at once.
-//! Nothing is cached for later: a response is freed once it has been sent to its last client.
-//! Invariant: a client that joins a shared response gets what its own read would have returned.
+//! After a restart of the API servers, or of a controller with many instances, many clients request
+//! the same large lists at once. Nothing is cached for later: a response is freed once it has been
+//! sent to its last client. Invariant: a client that joins a shared response gets what its own read
+//! would have returned.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -26,7 +28,8 @@ struct RequestKey {
 
 impl From<&pb::RangeRequest> for RequestKey {
     fn from(request: &pb::RangeRequest) -> Self {
-        let pb::RangeRequest { key, range_end, revision, limit, keys_only, count_only, .. } = request;
+        let pb::RangeRequest { key, range_end, revision, limit, keys_only, count_only, .. } =
+            request;
         // Copy the keys: they are slices of the connection's read buffer and would pin it.
         Self {
             key: Bytes::copy_from_slice(key),
@@ -91,7 +94,8 @@ impl Answers {
     pub fn leave(&self, request: &pb::RangeRequest, old: &Arc<Shared>) {
         let key = RequestKey::from(request);
         let mut under_way = self.under_way.lock();
-        if under_way.get(&key).is_some_and(|shared| std::ptr::eq(shared.as_ptr(), Arc::as_ptr(old))) {
+        if under_way.get(&key).is_some_and(|shared| std::ptr::eq(shared.as_ptr(), Arc::as_ptr(old)))
+        {
             under_way.remove(&key);
         }
     }
@@ -113,7 +117,8 @@ impl From<Vec<Vec<u8>>> for Encoded {
 }
 
 impl Encoded {
-    /// Joins a header and a shared body. A short body is copied, so that the response is sent as one chunk.
+    /// Joins a header and a shared body. A short body is copied, so that the response is sent as
+    /// one chunk.
     #[must_use]
     pub fn joined(mut first: Vec<u8>, shared: Arc<Shared>) -> Self {
         if let [chunk] = shared.pieces()
@@ -128,7 +133,8 @@ impl Encoded {
     /// Total length, including the reserved prefix.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let shared = self.shared.as_ref().map_or(0, |shared| shared.pieces().iter().map(Bytes::len).sum());
+        let shared =
+            self.shared.as_ref().map_or(0, |shared| shared.pieces().iter().map(Bytes::len).sum());
         self.own.iter().map(Vec::len).sum::<usize>() + shared
     }
 
@@ -180,10 +186,24 @@ mod tests {
         let second = read(&real, &all);
         assert!(!Arc::ptr_eq(&first, &second));
         assert!(Arc::ptr_eq(&second, &read(&real, &all)));
-        assert!(Arc::ptr_eq(&then, &read(&real, &old)), "a response at a past revision stays shareable");
+        assert!(
+            Arc::ptr_eq(&then, &read(&real, &old)),
+            "a response at a past revision stays shareable"
+        );
         drop((first, second));
         let reread = read(&real, &all);
         drop(reread);
-        assert_eq!(real.state.as_ref().unwrap().answers.under_way.lock().values().filter_map(Weak::upgrade).count(), 1);
+        assert_eq!(
+            real.state
+                .as_ref()
+                .unwrap()
+                .answers
+                .under_way
+                .lock()
+                .values()
+                .filter_map(Weak::upgrade)
+                .count(),
+            1
+        );
     }
 }

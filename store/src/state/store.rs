@@ -133,13 +133,18 @@ impl RequestMetadata {
 
 impl State {
     /// Opens or creates the state under `root`.
-    pub fn open(root: &Path, identity: Identity, budget: Arc<Budget>, tokens: Arc<Tokens>) -> Result<Self, StateError> {
+    pub fn open(
+        root: &Path,
+        identity: Identity,
+        budget: Arc<Budget>,
+        tokens: Arc<Tokens>,
+    ) -> Result<Self, StateError> {
         crate::directory::make(root)?;
         let name = directories::current(root)?;
         directories::remove_others(root, &name)?;
         let database = Database::open(&root.join(&name), &budget)?;
-        // RocksDB syncs its own directory but not the parent, so a power loss could drop a new directory with all its flushed
-        // data.
+        // RocksDB syncs its own directory but not the parent, so a power loss could drop a new
+        // directory with all its flushed data.
         std::fs::File::open(root)?.sync_all()?;
         let memory = database.load()?;
         let applied = memory.applied.map_or(0, |applied| applied.index);
@@ -176,16 +181,22 @@ impl State {
         &self.failed
     }
 
-    /// Whether this state is known to differ from the majority's, in which case it must not be served.
+    /// Whether this state is known to differ from the majority's, in which case it must not be
+    /// served.
     pub(crate) fn has_diverged(&self) -> bool {
         self.divergence.lock().diverged.contains(&self.identity.member_id)
     }
 
-    /// Converts a read failure to a client error. Corruption also stops this member; the others have intact copies.
+    /// Converts a read failure to a client error. Corruption also stops this member; the others
+    /// have intact copies.
     pub(crate) fn unreadable(&self, error: &StateError) -> Error {
-        let why = std::error::Error::source(error).map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"));
+        let why = std::error::Error::source(error)
+            .map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"));
         if error.is_damage() {
-            tracing::error!(error = why, "the state is damaged; remove this member's data and let it join again");
+            tracing::error!(
+                error = why,
+                "the state is damaged; remove this member's data and let it join again"
+            );
             self.failed.cancel();
         } else {
             tracing::error!(error = why, "cannot read the state");
@@ -193,15 +204,17 @@ impl State {
         Error::Internal(why)
     }
 
-    /// Applies entries; returns the results and whether they included a compaction. Subscribers are not notified until
-    /// [`Self::announce`].
+    /// Applies entries; returns the results and whether they included a compaction. Subscribers are
+    /// not notified until [`Self::announce`].
     pub fn apply(&self, entries: Vec<Entry>) -> Result<(Vec<Decided>, bool), StateError> {
         let database = self.database();
         let (applied, revision, index, known) = {
             let mut memory = self.memory.write();
-            let (applied, steps) = apply::apply_recording(&database, &mut memory, &self.recent.read(), entries)?;
+            let (applied, steps) =
+                apply::apply_recording(&database, &mut memory, &self.recent.read(), entries)?;
             self.fingerprints.lock().extend(steps);
-            // Update before the apply becomes visible. Hold the lock until the revision is updated too, because reads use both.
+            // Update before the apply becomes visible. Hold the lock until the revision is updated
+            // too, because reads use both.
             let known = applied.described.then(|| {
                 let mut known = self.known.write();
                 *known = RequestMetadata::of(&memory, self.identity.member_id);
@@ -217,9 +230,15 @@ impl State {
         }
         self.count(&applied.changes);
         let changes: Vec<_> = applied.changes.into_iter().map(Arc::new).collect();
-        // Extend recent history first: a watch that parks after the notification below finds these changes there.
+        // Extend recent history first: a watch that parks after the notification below finds these
+        // changes there.
         self.recent.write().extend(changes.iter().cloned());
-        self.parking.tell(changes.iter().map(|change| (change.revision, history::keys_of(change).map(|kv| &kv.key))), revision);
+        self.parking.tell(
+            changes
+                .iter()
+                .map(|change| (change.revision, history::keys_of(change).map(|kv| &kv.key))),
+            revision,
+        );
         self.revision.send_if_modified(|current| {
             *current = revision;
             false
@@ -232,10 +251,12 @@ impl State {
         Ok((applied.decided, applied.compacted))
     }
 
-    /// Wakes the tasks waiting for applied changes. Called after the proposers have received their results: proposers go first
-    /// because they are fewer and have less work to do.
+    /// Wakes the tasks waiting for applied changes. Called after the proposers have received their
+    /// results: proposers go first because they are fewer and have less work to do.
     pub fn announce(&self) {
-        self.revision.send_if_modified(|revision| self.announced.swap(*revision, Ordering::Relaxed) != *revision);
+        self.revision.send_if_modified(|revision| {
+            self.announced.swap(*revision, Ordering::Relaxed) != *revision
+        });
         self.parking.announce();
         self.applied.send_modify(|_| {});
     }
@@ -272,12 +293,19 @@ impl State {
     pub(super) fn present(&self) -> ReadView {
         // Writers hold this lock until all three values are consistent.
         let known = self.known.read();
-        ReadView { database: self.database(), revision: self.current_revision(), compacted: known.compacted }
+        ReadView {
+            database: self.database(),
+            revision: self.current_revision(),
+            compacted: known.compacted,
+        }
     }
 
-    /// Read-locks the in-memory state, waiting for any apply in progress. A large deletion can take seconds.
+    /// Read-locks the in-memory state, waiting for any apply in progress. A large deletion can take
+    /// seconds.
     pub(super) fn memory(&self) -> RwLockReadGuard<'_, Memory> {
-        self.memory.try_read_for(INLINE_LOCK_TIMEOUT).unwrap_or_else(|| crate::blocking::here(|| self.memory.read()))
+        self.memory
+            .try_read_for(INLINE_LOCK_TIMEOUT)
+            .unwrap_or_else(|| crate::blocking::here(|| self.memory.read()))
     }
 
     /// The last applied position and membership.
@@ -326,7 +354,11 @@ impl State {
     /// Returns a lease's TTLs and grant index without copying its keys.
     #[must_use]
     pub fn lease_terms(&self, id: i64) -> Option<LeaseTerms> {
-        self.memory().leases.get(&id).map(|&Lease { ttl, remaining, granted, .. }| LeaseTerms { ttl, remaining, granted })
+        self.memory().leases.get(&id).map(|&Lease { ttl, remaining, granted, .. }| LeaseTerms {
+            ttl,
+            remaining,
+            granted,
+        })
     }
 
     /// A lease, with a copy of all of its keys.
@@ -335,11 +367,16 @@ impl State {
         self.memory().leases.get(&id).cloned()
     }
 
-    /// Returns all leases as ((ID, grant index), granted TTL, remaining TTL at the last checkpoint), in seconds.
+    /// Returns all leases as ((ID, grant index), granted TTL, remaining TTL at the last
+    /// checkpoint), in seconds.
     #[must_use]
     pub fn leases(&self) -> Vec<((i64, u64), i64, i64)> {
         let left = |lease: &Lease| if lease.remaining > 0 { lease.remaining } else { lease.ttl };
-        self.memory().leases.iter().map(|(id, lease)| ((*id, lease.granted), lease.ttl, left(lease))).collect()
+        self.memory()
+            .leases
+            .iter()
+            .map(|(id, lease)| ((*id, lease.granted), lease.ttl, left(lease)))
+            .collect()
     }
 
     /// Whether this member is a learner.
@@ -414,7 +451,13 @@ impl History for State {
         self.revision.subscribe()
     }
 
-    async fn events(&self, range: &KeyRange, from: i64, to: i64, follows: bool) -> Result<Batch, Lost> {
+    async fn events(
+        &self,
+        range: &KeyRange,
+        from: i64,
+        to: i64,
+        follows: bool,
+    ) -> Result<Batch, Lost> {
         let way = ResumeMode::of(from, follows, || self.compacted())?;
         let recent = self.recent.read().events(range, from, to);
         if let Some(batch) = recent {
@@ -425,7 +468,9 @@ impl History for State {
         let read = crate::blocking::run(move || history::read(&database, &range, from, to)).await;
         // `Err(None)` means that the runtime is shutting down, not that the database failed.
         let read = read.map_err(|_| None).and_then(|read| read.map_err(Some));
-        resume::through_disk(from, read, self.compacted(), |error| error.map_or(Error::Stopped, |error| self.unreadable(&error)))
+        resume::through_disk(from, read, self.compacted(), |error| {
+            error.map_or(Error::Stopped, |error| self.unreadable(&error))
+        })
     }
 
     fn parking(&self) -> Option<Arc<Parking>> {

@@ -1,6 +1,6 @@
-//! Compares the RocksDB state machine with the in-memory model. Random operations run in random batches, interleaved with
-//! compactions, cleanups, restarts and snapshot restores; every response, every read at every revision and the whole history
-//! must match.
+//! Compares the RocksDB state machine with the in-memory model. Random operations run in random
+//! batches, interleaved with compactions, cleanups, restarts and snapshot restores; every response,
+//! every read at every revision and the whole history must match.
 #![allow(clippy::unwrap_used)]
 
 mod applying;
@@ -40,7 +40,8 @@ enum Step {
 }
 
 fn key() -> impl Strategy<Value = Bytes> {
-    prop_oneof![Just("a"), Just("a\0"), Just("ab"), Just("b"), Just("c"), Just("\u{1}")].prop_map(Bytes::from)
+    prop_oneof![Just("a"), Just("a\0"), Just("ab"), Just("b"), Just("c"), Just("\u{1}")]
+        .prop_map(Bytes::from)
 }
 
 fn range_end() -> impl Strategy<Value = Bytes> {
@@ -48,27 +49,31 @@ fn range_end() -> impl Strategy<Value = Bytes> {
 }
 
 fn put() -> impl Strategy<Value = pb::PutRequest> {
-    (key(), "[xyz]{0,3}", 0_i64..3, any::<bool>(), 0_u8..8).prop_map(|(key, value, lease, prev_kv, ignore)| {
-        let ignore_value = ignore == 1;
-        let ignore_lease = ignore == 2;
-        pb::PutRequest {
-            key,
-            value: if ignore_value { Bytes::new() } else { value.into() },
-            lease: if ignore_lease { 0 } else { lease },
-            prev_kv,
-            ignore_value,
-            ignore_lease,
-        }
-    })
+    (key(), "[xyz]{0,3}", 0_i64..3, any::<bool>(), 0_u8..8).prop_map(
+        |(key, value, lease, prev_kv, ignore)| {
+            let ignore_value = ignore == 1;
+            let ignore_lease = ignore == 2;
+            pb::PutRequest {
+                key,
+                value: if ignore_value { Bytes::new() } else { value.into() },
+                lease: if ignore_lease { 0 } else { lease },
+                prev_kv,
+                ignore_value,
+                ignore_lease,
+            }
+        },
+    )
 }
 
 fn delete() -> impl Strategy<Value = pb::DeleteRangeRequest> {
-    (key(), range_end(), any::<bool>()).prop_map(|(key, range_end, prev_kv)| pb::DeleteRangeRequest { key, range_end, prev_kv })
+    (key(), range_end(), any::<bool>())
+        .prop_map(|(key, range_end, prev_kv)| pb::DeleteRangeRequest { key, range_end, prev_kv })
 }
 
 fn range() -> impl Strategy<Value = pb::RangeRequest> {
     let shape = (0_i64..4, 0_i64..30, 0_i32..3, 0_i32..5);
-    let flags = (any::<bool>(), prop::bool::weighted(0.1), 0_i64..6, 0_i64..20, 0_i64..40, 0_i64..20);
+    let flags =
+        (any::<bool>(), prop::bool::weighted(0.1), 0_i64..6, 0_i64..20, 0_i64..40, 0_i64..20);
     (key(), range_end(), shape, flags).prop_map(|(key, range_end, shape, flags)| pb::RangeRequest {
         key,
         range_end,
@@ -90,7 +95,8 @@ fn compare() -> impl Strategy<Value = pb::Compare> {
     let union = prop_oneof![
         (0_i64..4).prop_map(|version| (CompareTarget::Version, TargetUnion::Version(version))),
         (0_i64..10).prop_map(|revision| (CompareTarget::Mod, TargetUnion::ModRevision(revision))),
-        (0_i64..10).prop_map(|revision| (CompareTarget::Create, TargetUnion::CreateRevision(revision))),
+        (0_i64..10)
+            .prop_map(|revision| (CompareTarget::Create, TargetUnion::CreateRevision(revision))),
         "[xyz]{0,1}".prop_map(|value| (CompareTarget::Value, TargetUnion::Value(value.into()))),
         (0_i64..3).prop_map(|lease| (CompareTarget::Lease, TargetUnion::Lease(lease))),
     ];
@@ -100,12 +106,14 @@ fn compare() -> impl Strategy<Value = pb::Compare> {
         Just(CompareResult::Greater),
         Just(CompareResult::Less)
     ];
-    (key(), range_end(), union, result).prop_map(|(key, range_end, (target, union), result)| pb::Compare {
-        result: result as i32,
-        target: target as i32,
-        key,
-        target_union: Some(union),
-        range_end,
+    (key(), range_end(), union, result).prop_map(|(key, range_end, (target, union), result)| {
+        pb::Compare {
+            result: result as i32,
+            target: target as i32,
+            key,
+            target_union: Some(union),
+            range_end,
+        }
     })
 }
 
@@ -116,14 +124,25 @@ fn txn() -> impl Strategy<Value = pb::TxnRequest> {
         2 => range().prop_map(Request::RequestRange),
     ];
     let operation = leaf.prop_recursive(2, 8, 3, |inner| {
-        let branch = prop::collection::vec(inner.prop_map(|request| pb::RequestOp { request: Some(request) }), 0..3);
-        (prop::collection::vec(compare(), 0..2), branch.clone(), branch)
-            .prop_map(|(compare, success, failure)| Request::RequestTxn(pb::TxnRequest { compare, success, failure }))
+        let branch = prop::collection::vec(
+            inner.prop_map(|request| pb::RequestOp { request: Some(request) }),
+            0..3,
+        );
+        (prop::collection::vec(compare(), 0..2), branch.clone(), branch).prop_map(
+            |(compare, success, failure)| {
+                Request::RequestTxn(pb::TxnRequest { compare, success, failure })
+            },
+        )
     });
-    let branch = prop::collection::vec(operation.prop_map(|request| pb::RequestOp { request: Some(request) }), 0..4);
+    let branch = prop::collection::vec(
+        operation.prop_map(|request| pb::RequestOp { request: Some(request) }),
+        0..4,
+    );
     (prop::collection::vec(compare(), 0..2), branch.clone(), branch)
         .prop_map(|(compare, success, failure)| pb::TxnRequest { compare, success, failure })
-        .prop_filter("a key is written twice", |request| check::txn(request, crate::limits::TXN_OPERATIONS_MAX).is_ok())
+        .prop_filter("a key is written twice", |request| {
+            check::txn(request, crate::limits::TXN_OPERATIONS_MAX).is_ok()
+        })
 }
 
 fn operation() -> impl Strategy<Value = Operation> {
@@ -153,7 +172,9 @@ fn expected(model: &mut Model, operation: &Operation) -> Result<String, Error> {
         Operation::DeleteRange(request) => format!("{:?}", model.delete_range(request)?),
         Operation::Txn(request) => format!("{:?}", model.txn(request)?),
         Operation::Compact(request) => format!("{:?}", model.compact(request.revision)?),
-        Operation::LeaseGrant(request) => format!("{:?}", model.lease_grant(request.id, request.ttl)?),
+        Operation::LeaseGrant(request) => {
+            format!("{:?}", model.lease_grant(request.id, request.ttl)?)
+        }
         Operation::LeaseRevoke(request) => format!("{:?}", model.lease_revoke(request.id)?),
         // The model covers only keys and leases.
         Operation::Attributes(_)
@@ -198,7 +219,8 @@ impl Real {
 
     /// Lists the subdirectories of the state's root.
     pub fn folders(&self) -> Vec<std::path::PathBuf> {
-        let entries = std::fs::read_dir(self.directory.path()).unwrap().map(|entry| entry.unwrap().path());
+        let entries =
+            std::fs::read_dir(self.directory.path()).unwrap().map(|entry| entry.unwrap().path());
         entries.filter(|path| path.is_dir()).collect()
     }
 
@@ -207,7 +229,9 @@ impl Real {
         self.state = None;
         let identity = Identity { cluster_id: 1, member_id: 1 };
         let budget = Arc::new(Budget::new(4 << 20));
-        self.state.insert(Arc::new(State::open(self.directory.path(), identity, budget, Default::default()).unwrap()))
+        self.state.insert(Arc::new(
+            State::open(self.directory.path(), identity, budget, Default::default()).unwrap(),
+        ))
     }
 
     /// Writes a backup snapshot and replaces the state with its restored copy.
@@ -215,7 +239,8 @@ impl Real {
         let (file, _) = backup::write(self.state.as_ref().unwrap(), &|| true).unwrap();
         self.state = None;
         self.directory = folder();
-        let database = Database::open(&self.directory.path().join("state-0"), &Budget::new(4 << 20)).unwrap();
+        let database =
+            Database::open(&self.directory.path().join("state-0"), &Budget::new(4 << 20)).unwrap();
         backup::read(file, &database).unwrap();
         drop(database);
         self.open();
@@ -243,7 +268,11 @@ impl Real {
     }
 }
 
-fn same_reads(real: &State, model: &Model, request: &pb::RangeRequest) -> Result<(), TestCaseError> {
+fn same_reads(
+    real: &State,
+    model: &Model,
+    request: &pb::RangeRequest,
+) -> Result<(), TestCaseError> {
     let answer = real.range(request).map(|mut response| {
         response.header = None;
         response

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 use kontiki_proto::mvccpb::KeyValue;
-use rocksdb::{DBRawIteratorWithThreadMode, DBWithThreadMode, ErrorKind, MultiThreaded, ReadOptions, ReadTier};
+use rocksdb::{
+    DBRawIteratorWithThreadMode, DBWithThreadMode, ErrorKind, MultiThreaded, ReadOptions, ReadTier,
+};
 
 use super::counting;
 use super::database::{Database, KEYS, Size, StateError};
@@ -52,13 +54,19 @@ impl Found {
     }
 }
 
-/// Minimum and maximum size of a shared allocation. Keeping one copy alive pins the whole allocation.
+/// Minimum and maximum size of a shared allocation. Keeping one copy alive pins the whole
+/// allocation.
 const COPIES_BYTES: (usize, usize) = (512, 32 * 1024);
 /// Number of older versions to step over before a seek is cheaper.
 const STEPS_BEFORE_SEEK: usize = 8;
 
 /// The newest version of a key at a revision, unless it is removed.
-pub fn latest(database: &Database, overlay: &Overlay, key: &Bytes, revision: i64) -> Result<Option<KeyValue>, StateError> {
+pub fn latest(
+    database: &Database,
+    overlay: &Overlay,
+    key: &Bytes,
+    revision: i64,
+) -> Result<Option<KeyValue>, StateError> {
     match pending(overlay, key, revision) {
         Some(found) => Ok(found),
         None => Newest::new(database).find(key, revision, |found| owned(key, &found)),
@@ -76,11 +84,18 @@ pub fn pending(overlay: &Overlay, key: &Bytes, revision: i64) -> Option<Option<K
 #[must_use]
 pub fn owned(key: &Bytes, found: &Version<'_>) -> KeyValue {
     let Version { create_revision, mod_revision, version, value, lease, .. } = *found;
-    KeyValue { key: key.clone(), create_revision, mod_revision, version, value: Bytes::copy_from_slice(value), lease }
+    KeyValue {
+        key: key.clone(),
+        create_revision,
+        mod_revision,
+        version,
+        value: Bytes::copy_from_slice(value),
+        lease,
+    }
 }
 
-/// Looks up the newest versions of keys with one reused iterator, to amortize its setup cost. It sees the database as of the
-/// first lookup.
+/// Looks up the newest versions of keys with one reused iterator, to amortize its setup cost. It
+/// sees the database as of the first lookup.
 pub struct Newest<'a> {
     database: &'a Database,
     /// An iterator restricted to the memtables and the block cache.
@@ -94,8 +109,8 @@ impl<'a> Newest<'a> {
         Self { database, near: None }
     }
 
-    /// Finds the newest version of a key at a revision. Cached data is read inline; a disk read first moves other tasks off the
-    /// thread.
+    /// Finds the newest version of a key at a revision. Cached data is read inline; a disk read
+    /// first moves other tasks off the thread.
     pub fn find<T>(
         &mut self,
         key: &Bytes,
@@ -107,9 +122,16 @@ impl<'a> Newest<'a> {
             None => versions_of_one(self.database, ReadTier::BlockCache)?,
         };
         match newest_within(self.near.insert(near), key, revision, &mut read) {
-            Err(StateError::Rocks(error)) if error.kind() == ErrorKind::Incomplete => crate::blocking::here(|| {
-                newest_within(&mut versions_of_one(self.database, ReadTier::All)?, key, revision, &mut read)
-            }),
+            Err(StateError::Rocks(error)) if error.kind() == ErrorKind::Incomplete => {
+                crate::blocking::here(|| {
+                    newest_within(
+                        &mut versions_of_one(self.database, ReadTier::All)?,
+                        key,
+                        revision,
+                        &mut read,
+                    )
+                })
+            }
             found => found,
         }
     }
@@ -146,9 +168,17 @@ fn newest_within<T>(
 }
 
 /// Returns the live keys of a range, including pending writes.
-pub fn scan(database: &Database, overlay: &Overlay, range: &KeyRange, wanted: Wanted) -> Result<Found, StateError> {
+pub fn scan(
+    database: &Database,
+    overlay: &Overlay,
+    range: &KeyRange,
+    wanted: Wanted,
+) -> Result<Found, StateError> {
     if range.end == RangeEnd::Single {
-        return Ok(Found::of_one(latest(database, overlay, &range.start, wanted.revision)?, wanted.limit));
+        return Ok(Found::of_one(
+            latest(database, overlay, &range.start, wanted.revision)?,
+            wanted.limit,
+        ));
     }
     let pending: Vec<_> = pending_within(overlay, range, wanted.revision).collect();
     if pending.is_empty() {
@@ -158,12 +188,16 @@ pub fn scan(database: &Database, overlay: &Overlay, range: &KeyRange, wanted: Wa
     let limit = wanted.limit.map(|limit| limit.saturating_add(pending.len()));
     let Found { kvs, mut count } = stored(database, range, Wanted { limit, ..wanted })?;
     let read_to = kvs.last().filter(|_| kvs.len() < count).map(|last| last.key.clone());
-    let mut merged: BTreeMap<Bytes, KeyValue> = kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
+    let mut merged: BTreeMap<Bytes, KeyValue> =
+        kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
     let mut newest = Newest::new(database);
     for kv in pending {
         let is_unread = read_to.as_ref().is_some_and(|last| *last < kv.key);
-        let is_stored =
-            if is_unread { newest.find(&kv.key, wanted.revision, |_| ())?.is_some() } else { merged.remove(&kv.key).is_some() };
+        let is_stored = if is_unread {
+            newest.find(&kv.key, wanted.revision, |_| ())?.is_some()
+        } else {
+            merged.remove(&kv.key).is_some()
+        };
         count = count + usize::from(kv.version > 0) - usize::from(is_stored);
         merged.extend((kv.version > 0).then(|| (kv.key.clone(), kv.clone())));
     }
@@ -172,8 +206,13 @@ pub fn scan(database: &Database, overlay: &Overlay, range: &KeyRange, wanted: Wa
 }
 
 /// Returns the newest pending version at `revision` of each key in the range, including tombstones.
-pub(super) fn pending_within<'a>(overlay: &'a Overlay, range: &KeyRange, revision: i64) -> impl Iterator<Item = &'a KeyValue> {
-    let within = overlay.range::<Bytes, _>(&range.start..).take_while(|(key, _)| !range.is_before(key));
+pub(super) fn pending_within<'a>(
+    overlay: &'a Overlay,
+    range: &KeyRange,
+    revision: i64,
+) -> impl Iterator<Item = &'a KeyValue> {
+    let within =
+        overlay.range::<Bytes, _>(&range.start..).take_while(|(key, _)| !range.is_before(key));
     within.filter_map(move |(_, versions)| at(versions, revision))
 }
 
@@ -181,7 +220,8 @@ fn at(versions: &[Pending], revision: i64) -> Option<&KeyValue> {
     versions.iter().rev().map(|pending| &pending.kv).find(|kv| kv.mod_revision <= revision)
 }
 
-/// An arena for small copies. In a large range, one allocation per key and value would cost more than reading them.
+/// An arena for small copies. In a large range, one allocation per key and value would cost more
+/// than reading them.
 #[derive(Default)]
 pub(super) struct CopyArena {
     room: BytesMut,
@@ -200,8 +240,8 @@ impl CopyArena {
     }
 }
 
-/// Calls `call` for the first `limit` stored keys of a range, which may be a single key. Returns the total number of keys in the
-/// range.
+/// Calls `call` for the first `limit` stored keys of a range, which may be a single key. Returns
+/// the total number of keys in the range.
 pub fn visit(
     database: &Database,
     range: &KeyRange,
@@ -210,11 +250,15 @@ pub fn visit(
     mut call: impl FnMut(&Version<'_>),
 ) -> Result<usize, StateError> {
     if range.end == RangeEnd::Single {
-        let found = Newest::new(database).find(&range.start, revision, |found| (limit > 0).then(|| call(&found)))?;
+        let found = Newest::new(database)
+            .find(&range.start, revision, |found| (limit > 0).then(|| call(&found)))?;
         return Ok(usize::from(found.is_some()));
     }
     page(database, range, revision, limit, |key, revision, record| {
-        call(&Version::of(&keys::unescaped(key), revision, record).ok_or(StateError::Damaged("version"))?);
+        call(
+            &Version::of(&keys::unescaped(key), revision, record)
+                .ok_or(StateError::Damaged("version"))?,
+        );
         Ok(())
     })
 }
@@ -222,12 +266,20 @@ pub fn visit(
 fn stored(database: &Database, range: &KeyRange, wanted: Wanted) -> Result<Found, StateError> {
     let mut kvs = Vec::new();
     let mut copies = CopyArena::default();
-    let count = page(database, range, wanted.revision, wanted.limit.unwrap_or(usize::MAX), |key, revision, record| {
-        let key = copies.of(&keys::unescaped(key));
-        let kv = keys::key_value(key, revision, record, |value| if wanted.values { copies.of(value) } else { Bytes::new() });
-        kvs.push(kv.ok_or(StateError::Damaged("version"))?);
-        Ok(())
-    })?;
+    let count = page(
+        database,
+        range,
+        wanted.revision,
+        wanted.limit.unwrap_or(usize::MAX),
+        |key, revision, record| {
+            let key = copies.of(&keys::unescaped(key));
+            let kv = keys::key_value(key, revision, record, |value| {
+                if wanted.values { copies.of(value) } else { Bytes::new() }
+            });
+            kvs.push(kv.ok_or(StateError::Damaged("version"))?);
+            Ok(())
+        },
+    )?;
     Ok(Found { kvs, count })
 }
 
@@ -241,7 +293,9 @@ fn page(
 ) -> Result<usize, StateError> {
     match each(database, range, at, limit, call)? {
         Walked::All(count) => Ok(count),
-        Walked::Before(start) => Ok(limit + counting::count(database, &KeyRange { start, end: range.end.clone() }, at)?),
+        Walked::Before(start) => {
+            Ok(limit + counting::count(database, &KeyRange { start, end: range.end.clone() }, at)?)
+        }
     }
 }
 
@@ -253,7 +307,8 @@ pub(super) enum Walked {
     Before(Bytes),
 }
 
-/// Calls `call` with the escaped key, revision and record of up to `limit` keys of a range that are live at revision `at`.
+/// Calls `call` with the escaped key, revision and record of up to `limit` keys of a range that are
+/// live at revision `at`.
 pub(super) fn each(
     database: &Database,
     range: &KeyRange,
@@ -343,7 +398,8 @@ pub fn digest(database: &Database, revision: i64) -> Result<u32, StateError> {
     let mut hasher = crc32fast::Hasher::new();
     each(database, &everything(), revision, usize::MAX, |key, found, record| {
         let key = Bytes::copy_from_slice(&keys::unescaped(key));
-        let kv = keys::key_value(key, found, record, Bytes::copy_from_slice).ok_or(StateError::Damaged("version"))?;
+        let kv = keys::key_value(key, found, record, Bytes::copy_from_slice)
+            .ok_or(StateError::Damaged("version"))?;
         hasher.update(&prost::Message::encode_to_vec(&kv));
         Ok(())
     })?;

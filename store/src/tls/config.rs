@@ -1,6 +1,8 @@
-//! The rustls configurations of listeners and connectors, rebuilt whenever a certificate, key or CA file changes.
+//! The rustls configurations of listeners and connectors, rebuilt whenever a certificate, key or CA
+//! file changes.
 //!
-//! Each configuration has its own session cache, so no session is resumed with certificates from before the change.
+//! Each configuration has its own session cache, so no session is resumed with certificates from
+//! before the change.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,7 +16,9 @@ use rustls::{ClientConfig, ServerConfig};
 use super::names::{Names, anyone};
 use super::revocation::Revocation;
 use super::verifier::Verifier;
-use super::{ClientFiles, ReloadingCert, TlsError, TlsFiles, authorities, client_verifier, server_verifier};
+use super::{
+    ClientFiles, ReloadingCert, TlsError, TlsFiles, authorities, client_verifier, server_verifier,
+};
 
 pub(crate) type ServerTls = Arc<Reloading<Server>>;
 pub(super) type ClientTls = Arc<Reloading<Client>>;
@@ -36,7 +40,8 @@ pub(super) struct Client {
 /// The configuration of a client or peer listener.
 pub(crate) fn server_tls(files: &TlsFiles) -> Result<ServerTls, TlsError> {
     let (files, provider) = (files.clone(), files.provider()?);
-    // The identity reloads separately, so that an invalid certificate does not keep a removed CA trusted.
+    // The identity reloads separately, so that an invalid certificate does not keep a removed CA
+    // trusted.
     let identity = ReloadingCert::new(files.cert.clone(), files.key.clone(), provider.clone())?;
     let paths = [&files.cert, &files.key].into_iter().chain(&files.ca).cloned().collect();
     let load = move || -> Result<Server, TlsError> {
@@ -45,15 +50,21 @@ pub(crate) fn server_tls(files: &TlsFiles) -> Result<ServerTls, TlsError> {
                 let (authorities, roots) = authorities(Some(ca))?;
                 let first = client_verifier(&files, &roots, &provider)?;
                 let revocation = Revocation::of(&files, roots, provider.clone());
-                let verifier: Arc<dyn ClientCertVerifier> =
-                    Verifier::<dyn ClientCertVerifier>::new(authorities, Names::of(&files), first, revocation);
+                let verifier: Arc<dyn ClientCertVerifier> = Verifier::<dyn ClientCertVerifier>::new(
+                    authorities,
+                    Names::of(&files),
+                    first,
+                    revocation,
+                );
                 Some(verifier)
             }
             None => None,
         };
         let mut config = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&files.versions())?
-            .with_client_cert_verifier(verifier.clone().unwrap_or_else(WebPkiClientVerifier::no_client_auth))
+            .with_client_cert_verifier(
+                verifier.clone().unwrap_or_else(WebPkiClientVerifier::no_client_auth),
+            )
             .with_cert_resolver(identity.clone());
         if files.revoked.is_some() {
             // A resumed session presents no certificate and would bypass the revocation check.
@@ -73,22 +84,29 @@ pub(super) fn member_tls(files: &TlsFiles) -> Result<ClientTls, TlsError> {
 
 /// The configuration of a client that is not a member.
 pub(super) fn client_tls(files: &ClientFiles) -> Result<ClientTls, TlsError> {
-    let trust = TlsFiles { ca: files.ca.clone(), trusts_anyone: files.trusts_anyone, ..TlsFiles::default() };
+    let trust = TlsFiles {
+        ca: files.ca.clone(),
+        trusts_anyone: files.trusts_anyone,
+        ..TlsFiles::default()
+    };
     outgoing(trust, files.identity.clone())
 }
 
-/// Takes the trust and protocol settings from `files`, and the client certificate and key from `pair`.
+/// Takes the trust and protocol settings from `files`, and the client certificate and key from
+/// `pair`.
 fn outgoing(files: TlsFiles, pair: Option<(PathBuf, PathBuf)>) -> Result<ClientTls, TlsError> {
     let provider = files.provider()?;
     let paths = pair.iter().flat_map(|(cert, key)| [cert, key]).chain(&files.ca).cloned().collect();
-    let identity = pair.map(|(cert, key)| ReloadingCert::new(cert, key, provider.clone())).transpose()?;
+    let identity =
+        pair.map(|(cert, key)| ReloadingCert::new(cert, key, provider.clone())).transpose()?;
     let load = move || -> Result<Client, TlsError> {
         let verifier = if files.trusts_anyone {
             anyone(provider.clone())
         } else {
             server_verifier(files.ca.as_deref(), Names::of(&files), &provider)?
         };
-        let builder = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&files.versions())?;
+        let builder = ClientConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(&files.versions())?;
         let builder = builder.dangerous().with_custom_certificate_verifier(verifier.clone());
         let mut config = match &identity {
             Some(identity) => builder.with_client_cert_resolver(identity.clone()),

@@ -1,5 +1,5 @@
-//! Plain and TLS connections over TCP or Unix sockets. Incoming connections are accepted on their own tasks; outgoing ones are
-//! opened on first use.
+//! Plain and TLS connections over TCP or Unix sockets. Incoming connections are accepted on their
+//! own tasks; outgoing ones are opened on first use.
 
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
@@ -26,8 +26,9 @@ use super::{ClientFiles, TlsError, TlsFiles};
 use crate::address::{Address, EndpointUrl};
 use crate::socket::{Accepted, Listener};
 
-/// TLS handshake timeout for incoming connections, as in etcd. In a burst of hundreds of connections, the last handshakes wait a
-/// long time, and a shorter timeout would only cause retries.
+/// TLS handshake timeout for incoming connections, as in etcd. In a burst of hundreds of
+/// connections, the last handshakes wait a long time, and a shorter timeout would only cause
+/// retries.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for establishing an outgoing connection.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,7 +74,10 @@ impl Dial for Tcp {
 
 async fn connect_from(from: IpAddr, host: &str, port: u16) -> std::io::Result<TcpStream> {
     let mut last = std::io::Error::from(std::io::ErrorKind::AddrNotAvailable);
-    for address in tokio::net::lookup_host((host, port)).await?.filter(|address| address.is_ipv4() == from.is_ipv4()) {
+    for address in tokio::net::lookup_host((host, port))
+        .await?
+        .filter(|address| address.is_ipv4() == from.is_ipv4())
+    {
         let socket = if from.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         socket.bind(SocketAddr::new(from, 0))?;
         match socket.connect(address).await {
@@ -104,10 +108,15 @@ impl Connection {
         let before = std::io::Cursor::new(read.to_vec());
         let peer = self.peer;
         let (read, write) = tokio::io::split(self.io);
-        Self { io: Box::new(tokio::io::join(before.chain(read), write)), peer, monitor: self.monitor }
+        Self {
+            io: Box::new(tokio::io::join(before.chain(read), write)),
+            peer,
+            monitor: self.monitor,
+        }
     }
 
-    /// Whether this side's certificate or CAs have changed since the handshake, so that new requests need a new connection.
+    /// Whether this side's certificate or CAs have changed since the handshake, so that new
+    /// requests need a new connection.
     pub(crate) fn is_outdated(&self) -> bool {
         self.monitor.is_outdated()
     }
@@ -125,21 +134,35 @@ impl Connected for Connection {
 }
 
 impl AsyncRead for Connection {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<std::io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<std::io::Result<()>> {
         Pin::new(&mut self.io).poll_read(context, buffer)
     }
 }
 
 impl AsyncWrite for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<std::io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<std::io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(context, bytes)
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+    fn poll_flush(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<std::io::Result<()>> {
         Pin::new(&mut self.io).poll_flush(context)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+    fn poll_shutdown(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<std::io::Result<()>> {
         Pin::new(&mut self.io).poll_shutdown(context)
     }
 
@@ -181,8 +204,9 @@ pub(super) struct Caller {
     pub(super) address: Option<IpAddr>,
 }
 
-/// Returns a channel of incoming connections and the accept loop, which holds the socket until `stop` is cancelled or the
-/// receiver is dropped. Each handshake runs on its own task, so that a slow one does not block the others.
+/// Returns a channel of incoming connections and the accept loop, which holds the socket until
+/// `stop` is cancelled or the receiver is dropped. Each handshake runs on its own task, so that a
+/// slow one does not block the others.
 pub fn accept(
     callers: Callers,
     listener: Listener,
@@ -218,7 +242,8 @@ pub(crate) fn accept_reloading(
                         crate::socket::enable_keepalive(&stream);
                     }
                     let remote = stream.peer_addr().ok().map(crate::socket::caller);
-                    let address = remote.filter(|_| callers.from_their_address).map(|remote| remote.ip());
+                    let address =
+                        remote.filter(|_| callers.from_their_address).map(|remote| remote.ip());
                     let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();
                     let caller = Caller { kind: callers.kind, remote, address };
                     drop(tokio::spawn(async move {
@@ -230,7 +255,8 @@ pub(crate) fn accept_reloading(
                     }));
                 }
                 Ok(Accepted::File(stream)) => {
-                    let caller = Caller { kind: callers.kind, remote: process(&stream), address: None };
+                    let caller =
+                        Caller { kind: callers.kind, remote: process(&stream), address: None };
                     drop(tokio::spawn(handshake(stream, caller, acceptor, sender)));
                 }
                 // Out of file descriptors, or the connection was aborted: back off.
@@ -241,7 +267,8 @@ pub(crate) fn accept_reloading(
     (receiver, accepting)
 }
 
-/// Whether the connection starts with a TLS handshake. Also true if no data arrives, so that the handshake handles the failure.
+/// Whether the connection starts with a TLS handshake. Also true if no data arrives, so that the
+/// handshake handles the failure.
 async fn wants_tls(stream: &TcpStream) -> bool {
     let mut first = [0];
     let seen = tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await;
@@ -251,7 +278,8 @@ async fn wants_tls(stream: &TcpStream) -> bool {
 /// Describes the remote end of a Unix socket by PID and UID, since it has no address.
 fn process(stream: &UnixStream) -> String {
     let Ok(other) = stream.peer_cred() else { return String::new() };
-    let process = other.pid().map_or_else(|| "a process".to_owned(), |process| format!("process {process}"));
+    let process =
+        other.pid().map_or_else(|| "a process".to_owned(), |process| format!("process {process}"));
     format!("{process} of user {}", other.uid())
 }
 
@@ -263,10 +291,20 @@ pub(super) async fn handshake<S: Io + 'static>(
 ) {
     let connection = match acceptor {
         None => Connection::clear(Box::new(stream)),
-        Some(acceptor) => match tokio::time::timeout(HANDSHAKE_TIMEOUT, accept_tls(stream, caller.address, acceptor)).await {
+        Some(acceptor) => match tokio::time::timeout(
+            HANDSHAKE_TIMEOUT,
+            accept_tls(stream, caller.address, acceptor),
+        )
+        .await
+        {
             Ok(Ok(connection)) => connection,
             Ok(Err(error)) => {
-                tracing::warn!(remote_addr = caller.remote, error, "rejected connection on {} endpoint", caller.kind);
+                tracing::warn!(
+                    remote_addr = caller.remote,
+                    error,
+                    "rejected connection on {} endpoint",
+                    caller.kind
+                );
                 return;
             }
             Err(_) => return,
@@ -276,17 +314,25 @@ pub(super) async fn handshake<S: Io + 'static>(
 }
 
 /// Performs the TLS handshake and checks the client certificate against `address`, if set.
-async fn accept_tls<S: Io + 'static>(stream: S, address: Option<IpAddr>, tls: ServerTls) -> Result<Connection, String> {
+async fn accept_tls<S: Io + 'static>(
+    stream: S,
+    address: Option<IpAddr>,
+    tls: ServerTls,
+) -> Result<Connection, String> {
     let used = tls.now();
     let acceptor = TlsAcceptor::from(used.config.clone());
-    let stream = acceptor.accept(stream).await.map_err(|error| super::names::handshake_error(&error))?;
+    let stream =
+        acceptor.accept(stream).await.map_err(|error| super::names::handshake_error(&error))?;
     let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     if let Some((certificate, address)) = shown.zip(address) {
         super::names::SubjectAltNames::of(certificate).may_come_from(address).await?;
     }
     let peer = shown.and_then(super::names::common_name).map(Arc::from);
     let (io, monitor) = Monitor::start(tls, used, stream.into(), |server, leaf, others, time| {
-        server.verifier.as_ref().is_none_or(|verifier| verifier.verify_client_cert(leaf, others, time).is_ok())
+        server
+            .verifier
+            .as_ref()
+            .is_none_or(|verifier| verifier.verify_client_cert(leaf, others, time).is_ok())
     });
     Ok(Connection { io, peer, monitor })
 }
@@ -305,7 +351,10 @@ impl Connector {
     }
 
     /// Like [`Self::new`], with an optional source address.
-    pub fn calling_from(files: Option<&TlsFiles>, address: Option<IpAddr>) -> Result<Self, TlsError> {
+    pub fn calling_from(
+        files: Option<&TlsFiles>,
+        address: Option<IpAddr>,
+    ) -> Result<Self, TlsError> {
         Ok(Self { config: files.map(member_tls).transpose()?, dial: Arc::new(Tcp(address)) })
     }
 
@@ -344,8 +393,9 @@ impl Connector {
             .connect_with_connector_lazy(tower_connector(self.clone(), target))
     }
 
-    /// Returns a gRPC channel for a client. It sends no pings, because etcd disconnects clients that send too many. The
-    /// connection window is large enough that an unread stream does not stall the others.
+    /// Returns a gRPC channel for a client. It sends no pings, because etcd disconnects clients
+    /// that send too many. The connection window is large enough that an unread stream does not
+    /// stall the others.
     #[must_use]
     pub fn client_channel(&self, url: &str) -> Channel {
         let (endpoint, target) = endpoint(url);
@@ -359,7 +409,9 @@ impl Connector {
 fn endpoint(url: &str) -> (Endpoint, Target) {
     let target = Target::of(url);
     let address = match &target {
-        Target::Port => url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/'),
+        Target::Port => {
+            url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/')
+        }
         // The HTTP authority is irrelevant on a Unix socket.
         Target::File { .. } => "localhost",
     };
@@ -397,7 +449,9 @@ type Opening = Pin<Box<dyn Future<Output = std::io::Result<TokioIo<Connection>>>
 fn tower_connector(
     connector: Connector,
     target: Target,
-) -> impl tower::Service<Uri, Response = TokioIo<Connection>, Error = std::io::Error, Future = Opening> + Send + Clone {
+) -> impl tower::Service<Uri, Response = TokioIo<Connection>, Error = std::io::Error, Future = Opening>
++ Send
++ Clone {
     tower::service_fn(move |uri: Uri| -> Opening {
         let connector = connector.clone();
         let target = target.clone();
@@ -405,7 +459,9 @@ fn tower_connector(
     })
 }
 
-async fn within_time(opening: impl Future<Output = std::io::Result<Connection>>) -> std::io::Result<Connection> {
+async fn within_time(
+    opening: impl Future<Output = std::io::Result<Connection>>,
+) -> std::io::Result<Connection> {
     tokio::time::timeout(OPENING_TIMEOUT, opening).await.map_err(std::io::Error::from)?
 }
 
@@ -423,8 +479,9 @@ async fn open(uri: Uri, target: Target, connector: Connector) -> std::io::Result
     let name = ServerName::try_from(host).map_err(std::io::Error::other)?;
     let used = tls.now();
     let stream = TlsConnector::from(used.config.clone()).connect(name.clone(), stream).await?;
-    let (io, monitor) = Monitor::start(tls, used, stream.into(), move |client, leaf, others, time| {
-        client.verifier.verify_server_cert(leaf, others, &name, &[], time).is_ok()
-    });
+    let (io, monitor) =
+        Monitor::start(tls, used, stream.into(), move |client, leaf, others, time| {
+            client.verifier.verify_server_cert(leaf, others, &name, &[], time).is_ok()
+        });
     Ok(Connection { io, peer: None, monitor })
 }

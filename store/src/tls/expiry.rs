@@ -1,4 +1,5 @@
-//! Certificate expiry. The process that presents a certificate logs its expiry, because the other side reports only a rejection.
+//! Certificate expiry. The process that presents a certificate logs its expiry, because the other
+//! side reports only a rejection.
 
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::UnixTime;
@@ -24,13 +25,20 @@ pub(super) struct Validity {
 }
 
 impl Validity {
-    /// An unparsable certificate is treated as never expiring; validating it is left to the remote side.
+    /// An unparsable certificate is treated as never expiring; validating it is left to the remote
+    /// side.
     pub(super) fn of(identity: &CertifiedKey) -> Self {
-        let parsed = identity.end_entity_cert().ok().and_then(|certificate| X509Certificate::from_der(certificate).ok());
+        let parsed = identity
+            .end_entity_cert()
+            .ok()
+            .and_then(|certificate| X509Certificate::from_der(certificate).ok());
         let seconds = |time: i64| u64::try_from(time).unwrap_or_default();
         parsed.map_or(Self { late: u64::MAX, over: u64::MAX }, |(_, parsed)| {
             let validity = parsed.validity();
-            Self::between(seconds(validity.not_before.timestamp()), seconds(validity.not_after.timestamp()))
+            Self::between(
+                seconds(validity.not_before.timestamp()),
+                seconds(validity.not_after.timestamp()),
+            )
         })
     }
 
@@ -56,7 +64,17 @@ mod tests {
     #[test]
     fn certificate_is_due_for_renewal_in_last_tenth_of_lifetime() {
         let life = Validity::between(1000, 2000);
-        let ages = [1000, 1899, 1900, 2000, 2001].map(|now| life.age(UnixTime::since_unix_epoch(Duration::from_secs(now))));
-        assert_eq!(ages, [ExpiryStatus::Good, ExpiryStatus::Good, ExpiryStatus::Late, ExpiryStatus::Late, ExpiryStatus::Over]);
+        let ages = [1000, 1899, 1900, 2000, 2001]
+            .map(|now| life.age(UnixTime::since_unix_epoch(Duration::from_secs(now))));
+        assert_eq!(
+            ages,
+            [
+                ExpiryStatus::Good,
+                ExpiryStatus::Good,
+                ExpiryStatus::Late,
+                ExpiryStatus::Late,
+                ExpiryStatus::Over
+            ]
+        );
     }
 }

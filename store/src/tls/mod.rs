@@ -1,7 +1,8 @@
 //! TLS: certificates from files, mutual authentication and a single crypto provider.
 //!
-//! Builds rustls configurations and connections from the files that the flags name.
-//! Invariant: if CAs are configured, no client is served and no server is trusted without a certificate issued by one of them.
+//! Builds rustls configurations and connections from the files that the flags name. Invariant: if
+//! CAs are configured, no client is served and no server is trusted without a certificate issued by
+//! one of them.
 
 mod config;
 mod connection;
@@ -47,11 +48,11 @@ pub struct TlsFiles {
     pub cert: PathBuf,
     /// Private key.
     pub key: PathBuf,
-    /// CA bundle for verifying the remote side. Without it, client certificates are not requested, and servers are verified
-    /// against the system trust store.
+    /// CA bundle for verifying the remote side. Without it, client certificates are not requested,
+    /// and servers are verified against the system trust store.
     pub ca: Option<PathBuf>,
-    /// Skips server certificate verification, so traffic is encrypted but not authenticated. For members' self-signed
-    /// certificates.
+    /// Skips server certificate verification, so traffic is encrypted but not authenticated. For
+    /// members' self-signed certificates.
     pub trusts_anyone: bool,
     /// Chain and key for outgoing connections, if they differ from the serving ones.
     pub client: Option<(PathBuf, PathBuf)>,
@@ -88,8 +89,13 @@ impl TlsFiles {
         let mut provider = rustls::crypto::ring::default_provider();
         if !self.cipher_suites.is_empty() {
             let all = provider.cipher_suites.clone();
-            let known = |name: &String| all.iter().find(|suite| names::is_of_suite(name, suite.suite())).copied();
-            let wanted = self.cipher_suites.iter().map(|name| known(name).ok_or_else(|| TlsError::CipherSuite(name.clone())));
+            let known = |name: &String| {
+                all.iter().find(|suite| names::is_of_suite(name, suite.suite())).copied()
+            };
+            let wanted = self
+                .cipher_suites
+                .iter()
+                .map(|name| known(name).ok_or_else(|| TlsError::CipherSuite(name.clone())));
             provider.cipher_suites = wanted.collect::<Result<_, _>>()?;
             // As in etcd, the list only applies to TLS 1.2; TLS 1.3 suites are not configurable.
             provider.cipher_suites.extend(all.iter().filter(|suite| suite.tls13().is_some()));
@@ -155,11 +161,17 @@ fn chain(cert: &Path, key: &Path) -> Result<Chain, TlsError> {
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    CertificateDer::pem_file_iter(path).map_err(pem(path))?.collect::<Result<_, _>>().map_err(pem(path))
+    CertificateDer::pem_file_iter(path)
+        .map_err(pem(path))?
+        .collect::<Result<_, _>>()
+        .map_err(pem(path))
 }
 
-/// Loads a CA bundle as certificates and as a root store. Without a path, the store holds the system's roots.
-fn authorities(path: Option<&Path>) -> Result<(Vec<CertificateDer<'static>>, Arc<RootCertStore>), TlsError> {
+/// Loads a CA bundle as certificates and as a root store. Without a path, the store holds the
+/// system's roots.
+fn authorities(
+    path: Option<&Path>,
+) -> Result<(Vec<CertificateDer<'static>>, Arc<RootCertStore>), TlsError> {
     let mut roots = RootCertStore::empty();
     let certificates = match path {
         Some(path) => certificates(path)?,
@@ -194,8 +206,14 @@ fn revoked(files: &TlsFiles) -> Result<Vec<CertificateRevocationListDer<'static>
     if !content.windows(PEM_BEGIN.len()).any(|part| part == PEM_BEGIN) {
         return Ok(vec![CertificateRevocationListDer::from(content)]);
     }
-    let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&content).collect::<Result<_, _>>().map_err(pem(path))?;
-    if lists.is_empty() { Err(pem(path)(rustls_pki_types::pem::Error::NoItemsFound)) } else { Ok(lists) }
+    let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&content)
+        .collect::<Result<_, _>>()
+        .map_err(pem(path))?;
+    if lists.is_empty() {
+        Err(pem(path)(rustls_pki_types::pem::Error::NoItemsFound))
+    } else {
+        Ok(lists)
+    }
 }
 
 /// The start of a PEM block.
@@ -211,7 +229,8 @@ fn client_verifier(
     Ok(builder.with_crls(revoked(files)?).allow_unknown_revocation_status().build()?)
 }
 
-/// Builds the TLS configuration of a client or peer listener, with the CAs that the file holds at this time.
+/// Builds the TLS configuration of a client or peer listener, with the CAs that the file holds at
+/// this time.
 pub fn server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, TlsError> {
     Ok(server_tls(files)?.now().config.clone())
 }

@@ -1,7 +1,7 @@
 //! Applies a change of the TLS files to an open connection.
 //!
-//! Any change marks the connection as outdated, and its user replaces it between two requests. If the remote certificate
-//! no longer verifies, the connection also fails after a grace period.
+//! Any change marks the connection as outdated, and its user replaces it between two requests. If
+//! the remote certificate no longer verifies, the connection also fails after a grace period.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,8 +13,8 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 
 use super::Io;
 
-/// Time for requests in flight to finish. A member cannot see that its peer has a new certificate, so it may still be using a
-/// connection from before that when the old CA is removed.
+/// Time for requests in flight to finish. A member cannot see that its peer has a new certificate,
+/// so it may still be using a connection from before that when the old CA is removed.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The default monitor has no files.
@@ -22,15 +22,20 @@ const GRACE: Duration = Duration::from_secs(1);
 pub(super) struct Monitor(Arc<AtomicBool>);
 
 impl Monitor {
-    /// Monitors a connection whose handshake used the configuration `used`. `trusts` gets the leaf, the
-    /// intermediates and the time of the handshake: as in etcd, a connection may outlive its certificate.
+    /// Monitors a connection whose handshake used the configuration `used`. `trusts` gets the leaf,
+    /// the intermediates and the time of the handshake: as in etcd, a connection may outlive its
+    /// certificate.
     pub(super) fn start<T: Send + Sync + 'static>(
         tls: Arc<Reloading<T>>,
         mut used: Arc<T>,
         stream: tokio_rustls::TlsStream<impl Io + 'static>,
-        trusts: impl Fn(&T, &CertificateDer<'static>, &[CertificateDer<'static>], UnixTime) -> bool + Send + 'static,
+        trusts: impl Fn(&T, &CertificateDer<'static>, &[CertificateDer<'static>], UnixTime) -> bool
+        + Send
+        + 'static,
     ) -> (Box<dyn Io>, Self) {
-        let Some((leaf, others)) = stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first) else {
+        let Some((leaf, others)) =
+            stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first)
+        else {
             return (Box::new(stream), Self::default());
         };
         let leaf = leaf.clone();

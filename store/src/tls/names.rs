@@ -1,4 +1,5 @@
-//! etcd-compatible handling of the names in certificates, of cipher suite names and of TLS error texts.
+//! etcd-compatible handling of the names in certificates, of cipher suite names and of TLS error
+//! texts.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,23 +18,31 @@ use super::TlsFiles;
 pub fn is_of_suite(name: &str, suite: CipherSuite) -> bool {
     let own = format!("{suite:?}").replace("TLS13_", "TLS_");
     // The two ChaCha20 suites also have an alias without `_SHA256`.
-    own == name || (name.ends_with("CHACHA20_POLY1305") && own.strip_suffix("_SHA256") == Some(name))
+    own == name
+        || (name.ends_with("CHACHA20_POLY1305") && own.strip_suffix("_SHA256") == Some(name))
 }
 
-/// The common name in a certificate's subject. If there are several, the last is used, which is the name that a signer written in
-/// Go would have checked.
+/// The common name in a certificate's subject. If there are several, the last is used, which is the
+/// name that a signer written in Go would have checked.
 pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let name = parsed.subject().iter_common_name().last()?.as_str().ok()?;
     Some(name.to_owned())
 }
 
-/// Formats a handshake error like Go's TLS library, because operators search logs for those messages.
+/// Formats a handshake error like Go's TLS library, because operators search logs for those
+/// messages.
 pub(super) fn handshake_error(error: &std::io::Error) -> String {
     match error.get_ref().and_then(|error| error.downcast_ref::<Error>()) {
-        Some(Error::InvalidCertificate(reason)) => format!("client certificate authentication failed: {reason:?}"),
-        Some(Error::NoCertificatesPresented) => "tls: client didn't provide a certificate".to_owned(),
-        Some(Error::AlertReceived(alert)) => format!("remote error: tls: {}", alert_text(&format!("{alert:?}"))),
+        Some(Error::InvalidCertificate(reason)) => {
+            format!("client certificate authentication failed: {reason:?}")
+        }
+        Some(Error::NoCertificatesPresented) => {
+            "tls: client didn't provide a certificate".to_owned()
+        }
+        Some(Error::AlertReceived(alert)) => {
+            format!("remote error: tls: {}", alert_text(&format!("{alert:?}")))
+        }
         _ => error.to_string(),
     }
 }
@@ -72,8 +81,8 @@ impl SubjectAltNames {
         bearer
     }
 
-    /// Checks the remote address against the SANs. Any address is accepted if there are no SANs or if any SAN is a wildcard.
-    /// (etcd checks a wildcard SAN with a reverse DNS lookup.)
+    /// Checks the remote address against the SANs. Any address is accepted if there are no SANs or
+    /// if any SAN is a wildcard. (etcd checks a wildcard SAN with a reverse DNS lookup.)
     pub(super) async fn may_come_from(&self, address: IpAddr) -> Result<(), String> {
         let address = address.to_canonical();
         let Self { addresses, hosts } = self;
@@ -85,7 +94,10 @@ impl SubjectAltNames {
         }
         if hosts.is_empty() {
             let known: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
-            return Err(format!("x509: certificate is valid for {}, not {address}", known.join(", ")));
+            return Err(format!(
+                "x509: certificate is valid for {}, not {address}",
+                known.join(", ")
+            ));
         }
         for host in hosts {
             if let Ok(mut found) = tokio::net::lookup_host((host.as_str(), 0)).await
@@ -126,10 +138,12 @@ impl Names {
         let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return false };
         let Ok(Some(names)) = parsed.subject_alternative_name() else { return false };
         names.value.general_names.iter().any(|name| match name {
-            GeneralName::DNSName(name) => self.hosts.iter().any(|allowed| host_matches(name, allowed)),
-            GeneralName::IPAddress(bytes) => {
-                self.hosts.iter().any(|allowed| address(bytes).is_some_and(|address| allowed.parse() == Ok(address)))
+            GeneralName::DNSName(name) => {
+                self.hosts.iter().any(|allowed| host_matches(name, allowed))
             }
+            GeneralName::IPAddress(bytes) => self.hosts.iter().any(|allowed| {
+                address(bytes).is_some_and(|address| allowed.parse() == Ok(address))
+            }),
             _ => false,
         })
     }
@@ -137,12 +151,15 @@ impl Names {
 
 fn host_matches(pattern: &str, host: &str) -> bool {
     match pattern.strip_prefix("*.") {
-        Some(rest) => host.split_once('.').is_some_and(|(_, parent)| parent.eq_ignore_ascii_case(rest)),
+        Some(rest) => {
+            host.split_once('.').is_some_and(|(_, parent)| parent.eq_ignore_ascii_case(rest))
+        }
         None => pattern.eq_ignore_ascii_case(host),
     }
 }
 
-/// Returns a verifier that accepts any server certificate, checking only that the server holds its private key.
+/// Returns a verifier that accepts any server certificate, checking only that the server holds its
+/// private key.
 #[must_use]
 pub fn anyone(provider: Arc<CryptoProvider>) -> Arc<dyn ServerCertVerifier> {
     Arc::new(InsecureVerifier(provider))
@@ -169,7 +186,12 @@ impl ServerCertVerifier for InsecureVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        rustls::crypto::verify_tls12_signature(message, cert, dss, &self.0.signature_verification_algorithms)
+        rustls::crypto::verify_tls12_signature(
+            message,
+            cert,
+            dss,
+            &self.0.signature_verification_algorithms,
+        )
     }
 
     fn verify_tls13_signature(
@@ -178,7 +200,12 @@ impl ServerCertVerifier for InsecureVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        rustls::crypto::verify_tls13_signature(message, cert, dss, &self.0.signature_verification_algorithms)
+        rustls::crypto::verify_tls13_signature(
+            message,
+            cert,
+            dss,
+            &self.0.signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -194,12 +221,17 @@ mod tests {
     #[test]
     fn name_allowlist_matches_common_name_or_sans_as_in_etcd() {
         let key = rcgen::KeyPair::generate().unwrap();
-        let mut params =
-            rcgen::CertificateParams::new(vec!["localhost".into(), "*.example.com".into(), "10.0.0.1".into()]).unwrap();
+        let mut params = rcgen::CertificateParams::new(vec![
+            "localhost".into(),
+            "*.example.com".into(),
+            "10.0.0.1".into(),
+        ])
+        .unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, "member");
         let certificate = params.self_signed(&key).unwrap();
         let check = |common: &[&str], hosts: &[&str], expected: bool| {
-            let own = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
+            let own =
+                |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
             let names = Names { common: own(common), hosts: own(hosts) };
             assert_eq!(names.allow(certificate.der()), expected, "{names:?}");
         };
@@ -218,14 +250,19 @@ mod tests {
         let key = rcgen::KeyPair::generate().unwrap();
         let check = async |names: &[&str], from: &str| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-            let certificate = rcgen::CertificateParams::new(names).unwrap().self_signed(&key).unwrap();
+            let certificate =
+                rcgen::CertificateParams::new(names).unwrap().self_signed(&key).unwrap();
             SubjectAltNames::of(certificate.der()).may_come_from(from.parse().unwrap()).await
         };
         assert_eq!(check(&["127.0.0.1"], "127.0.0.1").await, Ok(()));
         assert_eq!(check(&["127.0.0.1"], "::ffff:127.0.0.1").await, Ok(()));
         assert_eq!(check(&[], "10.0.0.1").await, Ok(()));
         assert_eq!(check(&["*.example.com"], "10.0.0.1").await, Ok(()));
-        assert_eq!(check(&["10.0.0.2", "localhost"], "127.0.0.1").await, Ok(()), "the DNS SAN resolves to the remote address");
+        assert_eq!(
+            check(&["10.0.0.2", "localhost"], "127.0.0.1").await,
+            Ok(()),
+            "the DNS SAN resolves to the remote address"
+        );
         let refused = check(&["127.0.0.1"], "10.0.0.1").await.unwrap_err();
         assert_eq!(refused, "x509: certificate is valid for 127.0.0.1, not 10.0.0.1");
         let refused = check(&["localhost"], "10.0.0.1").await.unwrap_err();
@@ -235,7 +272,8 @@ mod tests {
     #[test]
     fn cipher_suite_and_alert_names_match_go() {
         let suites = rustls::crypto::ring::default_provider().cipher_suites;
-        let count = |name: &str| suites.iter().filter(|suite| is_of_suite(name, suite.suite())).count();
+        let count =
+            |name: &str| suites.iter().filter(|suite| is_of_suite(name, suite.suite())).count();
         for wanted in [
             "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
             "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",

@@ -15,7 +15,8 @@ use rustls_pki_types::UnixTime;
 use super::expiry::{ExpiryStatus, Validity};
 use super::{TlsError, chain};
 
-/// A server or client certificate chain and key, whose files are checked for changes at each handshake.
+/// A server or client certificate chain and key, whose files are checked for changes at each
+/// handshake.
 #[derive(Debug)]
 pub struct ReloadingCert {
     cert: PathBuf,
@@ -26,14 +27,20 @@ pub struct ReloadingCert {
 
 impl ReloadingCert {
     /// Loads the chain and key. Fails if they are not valid PEM or do not match.
-    pub fn new(cert: PathBuf, key: PathBuf, provider: Arc<CryptoProvider>) -> Result<Arc<Self>, TlsError> {
+    pub fn new(
+        cert: PathBuf,
+        key: PathBuf,
+        provider: Arc<CryptoProvider>,
+    ) -> Result<Arc<Self>, TlsError> {
         let file = cert.clone();
-        let loaded = Reloading::new(vec![cert.clone(), key.clone()], move || read(&file, &key, &provider))?;
+        let loaded =
+            Reloading::new(vec![cert.clone(), key.clone()], move || read(&file, &key, &provider))?;
         Ok(Arc::new(Self { cert, loaded, age: Mutex::default() }))
     }
 
-    /// Returns the current chain and key, reloading them if the files changed. Keeps the previous pair if the new chain and key
-    /// are invalid or do not match, e.g. when only one file has been updated so far.
+    /// Returns the current chain and key, reloading them if the files changed. Keeps the previous
+    /// pair if the new chain and key are invalid or do not match, e.g. when only one file has been
+    /// updated so far.
     #[must_use]
     pub fn now(&self) -> Arc<CertifiedKey> {
         let loaded = self.loaded.now();
@@ -43,15 +50,26 @@ impl ReloadingCert {
             let cert = self.cert.display();
             match age {
                 ExpiryStatus::Good => {}
-                ExpiryStatus::Late => tracing::warn!(%cert, "the certificate expires soon: renew it"),
-                ExpiryStatus::Over => tracing::warn!(%cert, "the certificate has expired and will be rejected: renew it"),
+                ExpiryStatus::Late => {
+                    tracing::warn!(%cert, "the certificate expires soon: renew it")
+                }
+                ExpiryStatus::Over => {
+                    tracing::warn!(
+                        %cert,
+                        "the certificate has expired and will be rejected: renew it",
+                    )
+                }
             }
         }
         identity.clone()
     }
 }
 
-fn read(cert: &Path, key: &Path, provider: &CryptoProvider) -> Result<(Arc<CertifiedKey>, Validity), TlsError> {
+fn read(
+    cert: &Path,
+    key: &Path,
+    provider: &CryptoProvider,
+) -> Result<(Arc<CertifiedKey>, Validity), TlsError> {
     let (chain, private) = chain(cert, key)?;
     let identity = CertifiedKey::from_der(chain, private, provider)?;
     let life = Validity::of(&identity);
@@ -65,7 +83,11 @@ impl ResolvesServerCert for ReloadingCert {
 }
 
 impl ResolvesClientCert for ReloadingCert {
-    fn resolve(&self, _root_hint_subjects: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+    fn resolve(
+        &self,
+        _root_hint_subjects: &[&[u8]],
+        _schemes: &[SignatureScheme],
+    ) -> Option<Arc<CertifiedKey>> {
         Some(self.now())
     }
 

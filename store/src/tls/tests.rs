@@ -30,7 +30,11 @@ fn replace(path: &Path, content: &str) {
 
 fn files(directory: &Path) -> TlsFiles {
     let (key, certificate) = own_authority();
-    let files = TlsFiles::mutual(directory.join("cert.pem"), directory.join("key.pem"), directory.join("ca.pem"));
+    let files = TlsFiles::mutual(
+        directory.join("cert.pem"),
+        directory.join("key.pem"),
+        directory.join("ca.pem"),
+    );
     replace(&files.cert, &certificate.pem());
     replace(&files.key, &key.serialize_pem());
     replace(&directory.join("ca.pem"), &certificate.pem());
@@ -38,11 +42,16 @@ fn files(directory: &Path) -> TlsFiles {
 }
 
 /// Performs a full handshake and returns the server's certificate if both sides succeed.
-async fn shown(server: &Arc<ServerConfig>, client: &TlsFiles, host: &'static str) -> Option<CertificateDer<'static>> {
+async fn shown(
+    server: &Arc<ServerConfig>,
+    client: &TlsFiles,
+    host: &'static str,
+) -> Option<CertificateDer<'static>> {
     let (here, there) = tokio::io::duplex(1 << 16);
     let connector = TlsConnector::from(member_tls(client).unwrap().now().config.clone());
     let connecting = connector.connect(ServerName::try_from(host).unwrap(), here);
-    let (accepted, connected) = tokio::join!(TlsAcceptor::from(server.clone()).accept(there), connecting);
+    let (accepted, connected) =
+        tokio::join!(TlsAcceptor::from(server.clone()).accept(there), connecting);
     accepted.ok()?;
     connected.ok()?.get_ref().1.peer_certificates()?.first().cloned()
 }
@@ -55,10 +64,19 @@ async fn trusted_self_signed_ca_is_accepted_as_leaf() {
     let theirs = files(other.path());
     let server = server_config(&ours).unwrap();
     assert!(shown(&server, &ours, "localhost").await.is_some());
-    assert!(shown(&server, &ours, "elsewhere").await.is_none(), "the certificate is for a different host");
-    assert!(shown(&server, &theirs, "localhost").await.is_none(), "the client trusts a different CA");
+    assert!(
+        shown(&server, &ours, "elsewhere").await.is_none(),
+        "the certificate is for a different host"
+    );
+    assert!(
+        shown(&server, &theirs, "localhost").await.is_none(),
+        "the client trusts a different CA"
+    );
     let stranger = TlsFiles { ca: ours.ca.clone(), ..theirs };
-    assert!(shown(&server, &stranger, "localhost").await.is_none(), "the server trusts a different CA");
+    assert!(
+        shown(&server, &stranger, "localhost").await.is_none(),
+        "the server trusts a different CA"
+    );
 }
 
 #[tokio::test]
@@ -66,9 +84,11 @@ async fn host_name_allowlist_applies_to_clients_and_servers() {
     let directory = tempfile::tempdir().unwrap();
     let any = files(directory.path());
     let only = |name: &str| TlsFiles { host_names: vec![name.to_owned()], ..any.clone() };
-    for (servers, clients, are_content) in
-        [("localhost", "localhost", true), ("localhost", "other", false), ("other", "localhost", false)]
-    {
+    for (servers, clients, are_content) in [
+        ("localhost", "localhost", true),
+        ("localhost", "other", false),
+        ("other", "localhost", false),
+    ] {
         let server = server_config(&only(clients)).unwrap();
         let shown = shown(&server, &only(servers), "localhost").await;
         assert_eq!(shown.is_some(), are_content, "servers {servers}, clients {clients}");
@@ -109,7 +129,10 @@ async fn handshake_times_out_after_ten_seconds() {
 }
 
 /// Builds a CRL that revokes these serial numbers.
-fn list_of(numbers: &[u64], issuer: &rcgen::Issuer<'_, rcgen::KeyPair>) -> rcgen::CertificateRevocationList {
+fn list_of(
+    numbers: &[u64],
+    issuer: &rcgen::Issuer<'_, rcgen::KeyPair>,
+) -> rcgen::CertificateRevocationList {
     let entry = |number: &u64| rcgen::RevokedCertParams {
         serial_number: (*number).into(),
         revocation_time: rcgen::date_time_ymd(2026, 1, 1),
@@ -141,7 +164,8 @@ async fn revoked_certificate_is_rejected_at_next_handshake() {
     own.serial_number = Some(7_u64.into());
     let list = directory.path().join("crl.pem");
     // With TLS 1.2, a session is resumable as soon as the handshake completes.
-    let files = TlsFiles { revoked: Some(list.clone()), only_tls12: true, ..files(directory.path()) };
+    let files =
+        TlsFiles { revoked: Some(list.clone()), only_tls12: true, ..files(directory.path()) };
     replace(&files.cert, &own.signed_by(&key, &issuer).unwrap().pem());
     replace(&files.key, &key.serialize_pem());
     replace(files.ca.as_ref().unwrap(), &authority_pem);

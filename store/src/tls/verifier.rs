@@ -1,9 +1,9 @@
-//! Extends webpki's certificate verification: accepts a trusted self-signed CA certificate as a leaf, and enforces a name
-//! allowlist.
+//! Extends webpki's certificate verification: accepts a trusted self-signed CA certificate as a
+//! leaf, and enforces a name allowlist.
 //!
-//! `openssl req -x509` produces such certificates, and many small clusters use them. webpki rejects a CA certificate as a leaf;
-//! Go's TLS, and therefore etcd, accepts it if it is trusted. Accepting it does not weaken security, because the holder of a CA
-//! key can sign any certificate.
+//! `openssl req -x509` produces such certificates, and many small clusters use them. webpki rejects
+//! a CA certificate as a leaf; Go's TLS, and therefore etcd, accepts it if it is trusted. Accepting
+//! it does not weaken security, because the holder of a CA key can sign any certificate.
 
 use std::sync::Arc;
 
@@ -19,7 +19,8 @@ use x509_parser::time::ASN1Time;
 use super::names::Names;
 use super::revocation::Revocation;
 
-/// Wraps a verifier to also accept trusted CA certificates as leaves and to enforce the name allowlist.
+/// Wraps a verifier to also accept trusted CA certificates as leaves and to enforce the name
+/// allowlist.
 #[derive(Debug)]
 pub(super) struct Verifier<V: ?Sized> {
     authorities: Vec<CertificateDer<'static>>,
@@ -39,8 +40,8 @@ impl<V: ?Sized> Verifier<V> {
         Arc::new(Self { authorities, names, inner, revocation })
     }
 
-    /// Whether a rejected certificate is a trusted CA within its validity period. webpki's rejection has no dedicated error
-    /// variant.
+    /// Whether a rejected certificate is a trusted CA within its validity period. webpki's
+    /// rejection has no dedicated error variant.
     fn takes(&self, refusal: &Error, certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
         matches!(refusal, Error::InvalidCertificate(CertificateError::Other(_)))
             && self.authorities.contains(certificate)
@@ -72,7 +73,11 @@ impl ClientCertVerifier for Verifier<dyn ClientCertVerifier> {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let fresh = self.revocation.as_ref().map(Revocation::now).transpose()?;
-        match fresh.as_ref().unwrap_or(&self.inner).verify_client_cert(end_entity, intermediates, now) {
+        match fresh.as_ref().unwrap_or(&self.inner).verify_client_cert(
+            end_entity,
+            intermediates,
+            now,
+        ) {
             Err(refusal) if !self.takes(&refusal, end_entity, now) => return Err(refusal),
             _ => self.check_names(end_entity)?,
         }
@@ -111,7 +116,13 @@ impl ServerCertVerifier for Verifier<dyn ServerCertVerifier> {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match self.inner.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
+        match self.inner.verify_server_cert(
+            end_entity,
+            intermediates,
+            server_name,
+            ocsp_response,
+            now,
+        ) {
             Ok(_) => {}
             Err(refusal) if self.takes(&refusal, end_entity, now) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;

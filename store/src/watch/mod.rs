@@ -1,11 +1,13 @@
-//! Watches. Each watch has a position in the history, which the watch's task advances when the consumer has capacity for more
-//! events.
+//! Watches. Each watch has a position in the history, which the watch's task advances when the
+//! consumer has capacity for more events.
 //!
-//! Takes a [`History`] (recent events in memory, older events on disk) and a request, and returns a bounded stream of responses.
-//! A watch pulls events; nothing is pushed to it. A slow consumer therefore just reads later, from disk if necessary, without
-//! blocking writers or other watches. [`Position`] and [`resume`] decide where a watch continues and do no I/O; this module does
-//! the reading and waiting.
-//! Invariant: events arrive in revision order, none is lost or repeated, and a revision is never split.
+//! Takes a [`History`] (recent events in memory, older events on disk) and a request, and returns a
+//! bounded stream of responses. A watch pulls events; nothing is pushed to it. A slow consumer
+//! therefore just reads later, from disk if necessary, without blocking writers or other watches.
+//! [`Position`] and [`resume`] decide where a watch continues and do no I/O; this module does the
+//! reading and waiting.
+//! Invariant: events arrive in revision order, none is lost or repeated, and a revision is never
+//! split.
 
 pub mod parking;
 mod position;
@@ -50,15 +52,23 @@ pub enum Lost {
 pub trait History: Send + Sync + 'static {
     /// Subscribes to the latest readable revision; changes wake the watches.
     fn revision(&self) -> watch::Receiver<i64>;
-    /// Returns the events of `range` from revision `from` up to at most `to`, covering one or more whole revisions. If `follows`
-    /// is set, the watch is live and also gets compacted events that are still in memory.
-    async fn events(&self, range: &KeyRange, from: i64, to: i64, follows: bool) -> Result<Batch, Lost>;
+    /// Returns the events of `range` from revision `from` up to at most `to`, covering one or more
+    /// whole revisions. If `follows` is set, the watch is live and also gets compacted events that
+    /// are still in memory.
+    async fn events(
+        &self,
+        range: &KeyRange,
+        from: i64,
+        to: i64,
+        follows: bool,
+    ) -> Result<Batch, Lost>;
     /// The registry of parked watches. Without one, every watch wakes on every revision.
     fn parking(&self) -> Option<Arc<Parking>> {
         None
     }
 
-    /// Whether no key in `range` changed in the revisions `(after, to]`. Returns false if that cannot be determined cheaply.
+    /// Whether no key in `range` changed in the revisions `(after, to]`. Returns false if that
+    /// cannot be determined cheaply.
     fn is_unchanged(&self, _range: &KeyRange, after: i64, to: i64) -> bool {
         after >= to
     }
@@ -96,9 +106,16 @@ impl Position {
     ///
     /// # Errors
     /// Returns `watch` if it must continue reading.
-    pub fn park<T>(&self, history: &dyn History, parked: &mut Parked<T>, id: i64, watch: T) -> Result<(), T> {
-        parked
-            .park(id, self.range.clone(), watch, |range, last| self.follows() && history.is_unchanged(range, self.next - 1, last))
+    pub fn park<T>(
+        &self,
+        history: &dyn History,
+        parked: &mut Parked<T>,
+        id: i64,
+        watch: T,
+    ) -> Result<(), T> {
+        parked.park(id, self.range.clone(), watch, |range, last| {
+            self.follows() && history.is_unchanged(range, self.next - 1, last)
+        })
     }
 
     /// Reads the next batch, up to revision `current`, and returns the matching events.
@@ -112,7 +129,8 @@ impl Position {
 #[must_use]
 pub fn end(history: &dyn History, watch_id: i64, lost: Lost, current: i64) -> WatchResponse {
     let (compact_revision, cancel_reason) = match lost {
-        // Clients detect compaction by the revision alone, and some treat a cancel reason as a different error.
+        // Clients detect compaction by the revision alone, and some treat a cancel reason as a
+        // different error.
         Lost::Compacted(revision) => (revision, String::new()),
         Lost::Unreadable(error) => (0, error.to_string()),
     };
@@ -152,18 +170,22 @@ impl Watch {
     pub async fn ready(&mut self) -> bool {
         // The watch is still parked if the previous call was cancelled.
         if let Some(parked) = &mut self.parked
-            && (parked.count() > 0 || self.position.park(self.history.as_ref(), parked, self.watch_id, ()).is_ok())
+            && (parked.count() > 0
+                || self.position.park(self.history.as_ref(), parked, self.watch_id, ()).is_ok())
         {
             while parked.count() > 0 {
                 parked.stirred().await;
-                parked.take_woken().into_iter().for_each(|(_, (), revision)| self.position.wake_at(revision));
+                parked
+                    .take_woken()
+                    .into_iter()
+                    .for_each(|(_, (), revision)| self.position.wake_at(revision));
             }
         }
         self.revision.wait_for(|current| !self.position.is_ahead(*current)).await.is_ok()
     }
 
-    /// Reads the next batch once the watch is ready. Returns `None` if there is nothing to send. A response with `canceled` set
-    /// is the last.
+    /// Reads the next batch once the watch is ready. Returns `None` if there is nothing to send. A
+    /// response with `canceled` set is the last.
     pub async fn read(&mut self) -> Option<WatchResponse> {
         let current = *self.revision.borrow_and_update();
         let events = match self.position.read(self.history.as_ref(), current).await {

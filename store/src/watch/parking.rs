@@ -1,9 +1,10 @@
-//! Parks watches whose keys are not being written. A write wakes only the watches that match its keys, so unrelated watches add
-//! no cost.
+//! Parks watches whose keys are not being written. A write wakes only the watches that match its
+//! keys, so unrelated watches add no cost.
 //!
-//! Takes the watched key ranges and every change in revision order; returns the watches to wake, each with the revision to resume
-//! at.
-//! Invariant: a parked watch either has no events up to the last announced revision, or is in its stream's woken set.
+//! Takes the watched key ranges and every change in revision order; returns the watches to wake,
+//! each with the revision to resume at.
+//! Invariant: a parked watch either has no events up to the last announced revision, or is in its
+//! stream's woken set.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +45,8 @@ impl Inner {
         }
     }
 
-    /// Advances to `revision`. If that skips unrecorded revisions, wakes all watches, since any key may have changed.
+    /// Advances to `revision`. If that skips unrecorded revisions, wakes all watches, since any key
+    /// may have changed.
     fn pass_to(&mut self, revision: i64) {
         if revision != self.revision {
             let all = self.watches.take_all();
@@ -61,8 +63,13 @@ impl Parking {
         Self(Mutex::new(Inner { revision, watches: Ranges::default(), unnotified: Vec::new() }))
     }
 
-    /// Records the keys changed by each revision and advances to `last`. Must be called before `last` becomes readable.
-    pub fn tell<'a>(&self, changes: impl IntoIterator<Item = (i64, impl IntoIterator<Item = &'a Bytes>)>, last: i64) {
+    /// Records the keys changed by each revision and advances to `last`. Must be called before
+    /// `last` becomes readable.
+    pub fn tell<'a>(
+        &self,
+        changes: impl IntoIterator<Item = (i64, impl IntoIterator<Item = &'a Bytes>)>,
+        last: i64,
+    ) {
         let mut inner = self.0.lock();
         for (revision, keys) in changes {
             if inner.watches.is_empty() {
@@ -78,7 +85,8 @@ impl Parking {
         inner.pass_to(last);
     }
 
-    /// Advances to `revision` after the state was replaced, waking all watches to read the skipped history.
+    /// Advances to `revision` after the state was replaced, waking all watches to read the skipped
+    /// history.
     pub fn skip_to(&self, revision: i64) {
         self.0.lock().pass_to(revision);
     }
@@ -104,7 +112,8 @@ impl<T> Parked<T> {
         Self { parking, woken: Arc::default(), watches: BTreeMap::new() }
     }
 
-    /// Parks a watch if `has_heard_all` confirms that it has no unread events up to the given revision.
+    /// Parks a watch if `has_heard_all` confirms that it has no unread events up to the given
+    /// revision.
     ///
     /// # Errors
     /// Returns `watch` if it may have unread events.
@@ -139,11 +148,15 @@ impl<T> Parked<T> {
         self.woken.notify.notified().await;
     }
 
-    /// Removes and returns the woken watches, each with the first revision that may have events for it. The remaining watches
-    /// have no events up to any revision that was readable before this call.
+    /// Removes and returns the woken watches, each with the first revision that may have events for
+    /// it. The remaining watches have no events up to any revision that was readable before this
+    /// call.
     pub fn take_woken(&mut self) -> Vec<(i64, T, i64)> {
         let woken = std::mem::take(&mut *self.woken.watches.lock());
-        woken.into_iter().filter_map(|(id, revision)| Some((id, self.watches.remove(&id)?.1, revision))).collect()
+        woken
+            .into_iter()
+            .filter_map(|(id, revision)| Some((id, self.watches.remove(&id)?.1, revision)))
+            .collect()
     }
 
     /// Whether a watch with this ID is parked.
@@ -181,13 +194,16 @@ mod tests {
     fn stream(parking: &Arc<Parking>, keys: &[&'static str]) -> Parked<&'static str> {
         let mut parked = Parked::new(Arc::clone(parking));
         for (id, key) in (0..).zip(keys) {
-            parked.park(id, KeyRange::new(&Bytes::from(*key), &Bytes::new()), *key, |_, _| true).unwrap();
+            parked
+                .park(id, KeyRange::new(&Bytes::from(*key), &Bytes::new()), *key, |_, _| true)
+                .unwrap();
         }
         parked
     }
 
     fn tell(parking: &Parking, changes: &[(i64, &'static str)], last: i64) {
-        let changes: Vec<_> = changes.iter().map(|(revision, key)| (*revision, [Bytes::from(*key)])).collect();
+        let changes: Vec<_> =
+            changes.iter().map(|(revision, key)| (*revision, [Bytes::from(*key)])).collect();
         parking.tell(changes.iter().map(|(revision, keys)| (*revision, keys)), last);
     }
 
@@ -197,16 +213,25 @@ mod tests {
         let mut one = stream(&parking, &["a", "b"]);
         let mut other = stream(&parking, &["c"]);
         tell(&parking, &[(2, "x"), (3, "b"), (4, "b")], 4);
-        assert!(one.stirred().now_or_never().is_none(), "streams are not notified before announce()");
+        assert!(
+            one.stirred().now_or_never().is_none(),
+            "streams are not notified before announce()"
+        );
         parking.announce();
         assert!(one.stirred().now_or_never().is_some() && other.stirred().now_or_never().is_none());
-        assert_eq!((one.take_woken(), one.count(), other.take_woken()), (vec![(1, "b", 3)], 1, vec![]));
+        assert_eq!(
+            (one.take_woken(), one.count(), other.take_woken()),
+            (vec![(1, "b", 3)], 1, vec![])
+        );
     }
 
     #[test]
     fn skipped_revisions_wake_all_watches() {
-        let ways: [fn(&Parking); 3] =
-            [|parking| parking.skip_to(9), |parking| tell(parking, &[(9, "x")], 9), |parking| tell(parking, &[], 9)];
+        let ways: [fn(&Parking); 3] = [
+            |parking| parking.skip_to(9),
+            |parking| tell(parking, &[(9, "x")], 9),
+            |parking| tell(parking, &[], 9),
+        ];
         for skip in ways {
             let parking = Arc::new(Parking::new(1));
             // The revision must also advance while no watch is parked.

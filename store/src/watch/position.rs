@@ -1,7 +1,9 @@
-//! A watch's position in the history. Takes the watch request and batches of history, and returns the events to send. No I/O.
+//! A watch's position in the history. Takes the watch request and batches of history, and returns
+//! the events to send. No I/O.
 //!
-//! A watch that starts at a past revision reads history until it has caught up; from then on it is live, even if it lags again. A
-//! watch that has read every revision waits for the next. [`super::resume`] defines how a compaction affects each state.
+//! A watch that starts at a past revision reads history until it has caught up; from then on it is
+//! live, even if it lags again. A watch that has read every revision waits for the next.
+//! [`super::resume`] defines how a compaction affects each state.
 
 use kontiki_proto::etcdserverpb::WatchCreateRequest;
 use kontiki_proto::etcdserverpb::watch_create_request::FilterType;
@@ -11,7 +13,8 @@ use super::Batch;
 use crate::fault::{self, InjectedBug};
 use crate::mvcc::range::KeyRange;
 
-/// Returns a watch's key and range end. Unlike in other requests, an empty key means the smallest key.
+/// Returns a watch's key and range end. Unlike in other requests, an empty key means the smallest
+/// key.
 #[must_use]
 pub fn watched(request: &WatchCreateRequest) -> (bytes::Bytes, bytes::Bytes) {
     let first = bytes::Bytes::from_static(b"\0");
@@ -19,10 +22,12 @@ pub fn watched(request: &WatchCreateRequest) -> (bytes::Bytes, bytes::Bytes) {
 }
 
 fn is_left_out(event: &Event) -> bool {
-    fault::makes(InjectedBug::SkippedEvent) && event.kv.as_ref().is_some_and(|kv| kv.mod_revision % 7 == 0)
+    fault::makes(InjectedBug::SkippedEvent)
+        && event.kv.as_ref().is_some_and(|kv| kv.mod_revision % 7 == 0)
 }
 
-/// A watch's key range, filters and next revision. Watches with equal positions receive the same events.
+/// A watch's key range, filters and next revision. Watches with equal positions receive the same
+/// events.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Position {
     pub(super) range: KeyRange,
@@ -62,12 +67,16 @@ impl Position {
         self.next > current
     }
 
-    /// Skips ahead to the revision that woke the watch. Earlier revisions have no events for the watch.
+    /// Skips ahead to the revision that woke the watch. Earlier revisions have no events for the
+    /// watch.
     pub fn wake_at(&mut self, revision: i64) {
-        self.next = self.next.max(revision + i64::from(fault::makes(InjectedBug::LateWaking) && revision % 7 == 0));
+        self.next = self
+            .next
+            .max(revision + i64::from(fault::makes(InjectedBug::LateWaking) && revision % 7 == 0));
     }
 
-    /// Advances past a batch read at store revision `current`, and returns the events that pass the watch's filters.
+    /// Advances past a batch read at store revision `current`, and returns the events that pass the
+    /// watch's filters.
     pub fn advance(&mut self, mut batch: Batch, current: i64) -> Vec<Event> {
         batch.events.retain(|event| !is_left_out(event));
         if fault::makes(InjectedBug::RepeatedEvent) && batch.next % 7 == 0 {
@@ -76,7 +85,11 @@ impl Position {
         self.next = batch.next;
         self.follows |= batch.next > current;
         let filtered = |event: &Event| {
-            let kind = if event.r#type == EventType::Put as i32 { FilterType::Noput } else { FilterType::Nodelete };
+            let kind = if event.r#type == EventType::Put as i32 {
+                FilterType::Noput
+            } else {
+                FilterType::Nodelete
+            };
             self.filters.contains(&(kind as i32))
         };
         batch.events.retain(|event| !filtered(event));

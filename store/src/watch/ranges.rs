@@ -1,8 +1,8 @@
 //! A map from key ranges to values that finds all ranges containing a given key. No I/O.
 //!
-//! A range is indexed by its stem, the common prefix of all of its keys. Nearly every watch is on a single key or a prefix, in
-//! which case the stem is that key or prefix. A lookup visits only the stems that are prefixes of the key, so it examines few
-//! ranges that do not match.
+//! A range is indexed by its stem, the common prefix of all of its keys. Nearly every watch is on a
+//! single key or a prefix, in which case the stem is that key or prefix. A lookup visits only the
+//! stems that are prefixes of the key, so it examines few ranges that do not match.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -54,7 +54,11 @@ impl<T> Ranges<T> {
 
     /// Removes all ranges and returns their values.
     pub fn take_all(&mut self) -> Vec<T> {
-        std::mem::take(&mut self.by_stem).into_values().flat_map(BTreeMap::into_values).map(|(_, value)| value).collect()
+        std::mem::take(&mut self.by_stem)
+            .into_values()
+            .flat_map(BTreeMap::into_values)
+            .map(|(_, value)| value)
+            .collect()
     }
 
     /// Removes the ranges that contain `key` and returns their values.
@@ -63,14 +67,20 @@ impl<T> Ranges<T> {
         let mut longest = Some(key);
         while let Some(beginning) = longest {
             let up_to = (Bound::Unbounded, Bound::Included(beginning));
-            let Some((stem, ranges)) = self.by_stem.range_mut::<[u8], _>(up_to).next_back() else { break };
+            let Some((stem, ranges)) = self.by_stem.range_mut::<[u8], _>(up_to).next_back() else {
+                break;
+            };
             let common = common_length(stem, key);
             if common < stem.len() {
                 // Any smaller stem that is a prefix of the key is also a prefix of this stem.
                 longest = Some(&key[..common]);
                 continue;
             }
-            taken.extend(ranges.extract_if(.., |_, (range, _)| range.contains(key)).map(|(_, (_, value))| value));
+            taken.extend(
+                ranges
+                    .extract_if(.., |_, (range, _)| range.contains(key))
+                    .map(|(_, (_, value))| value),
+            );
             if ranges.is_empty() {
                 self.by_stem.remove(&key[..common]);
             }
@@ -92,8 +102,12 @@ fn stem(range: &KeyRange) -> Bytes {
         RangeEnd::Unbounded => Bytes::new(),
         RangeEnd::Before(end) => {
             let common = common_length(start, end);
-            // Clients encode the end of a prefix range as the prefix with its last byte incremented.
-            let is_next = start.get(common).and_then(|byte| byte.checked_add(1)).is_some_and(|next| end[common..] == [next]);
+            // Clients encode the end of a prefix range as the prefix with its last byte
+            // incremented.
+            let is_next = start
+                .get(common)
+                .and_then(|byte| byte.checked_add(1))
+                .is_some_and(|next| end[common..] == [next]);
             start.slice(..common + usize::from(is_next))
         }
     }
@@ -106,12 +120,16 @@ mod tests {
     use super::*;
 
     fn key() -> impl Strategy<Value = Bytes> {
-        prop::collection::vec(prop::sample::select(vec![0, 1, 2, 254, 255]), 0..4).prop_map(Bytes::from)
+        prop::collection::vec(prop::sample::select(vec![0, 1, 2, 254, 255]), 0..4)
+            .prop_map(Bytes::from)
     }
 
     #[test]
     fn prefix_range_is_indexed_by_its_prefix() {
-        assert_eq!(stem(&KeyRange::new(&"/registry/pods/".into(), &"/registry/pods0".into())), "/registry/pods/");
+        assert_eq!(
+            stem(&KeyRange::new(&"/registry/pods/".into(), &"/registry/pods0".into())),
+            "/registry/pods/"
+        );
     }
 
     proptest! {
@@ -136,7 +154,10 @@ mod tests {
                 let expected = model.extract_if(.., |(range, _)| range.contains(&key)).map(|(_, number)| number);
                 prop_assert_eq!(taken, expected.collect::<Vec<_>>());
             }
-            prop_assert_eq!((ranges.is_empty(), ranges.take_all().len()), (model.is_empty(), model.len()));
+            prop_assert_eq!(
+                (ranges.is_empty(), ranges.take_all().len()),
+                (model.is_empty(), model.len()),
+            );
         }
     }
 }

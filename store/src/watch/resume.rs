@@ -1,5 +1,5 @@
-//! Decides how a compaction affects a lagging watch. No I/O: the `History` implementation does the read, and calls this module
-//! before and after it.
+//! Decides how a compaction affects a lagging watch. No I/O: the `History` implementation does the
+//! read, and calls this module before and after it.
 //!
 //! | watch | next revision is | if compacted | otherwise |
 //! |---|---|---|---|
@@ -7,7 +7,8 @@
 //! | catching up | in memory | ends | receives everything except pre-compaction values |
 //! | either | on disk | ends, even if compacted during the read | receives everything except pre-compaction values |
 //!
-//! Reading the compacted revision takes a lock, so it is passed as a closure that is not called for a live watch.
+//! Reading the compacted revision takes a lock, so it is passed as a closure that is not called for
+//! a live watch.
 
 use kontiki_proto::mvccpb::Event;
 
@@ -46,11 +47,12 @@ impl ResumeMode {
     }
 }
 
-/// Validates a disk read that started at revision `from`. `compacted` must be sampled after the read.
+/// Validates a disk read that started at revision `from`. `compacted` must be sampled after the
+/// read.
 ///
 /// # Errors
-/// Returns `Lost::Compacted` if `from` is compacted: the read may have gaps, and its error is ignored. Otherwise converts a read
-/// error with `unreadable`.
+/// Returns `Lost::Compacted` if `from` is compacted: the read may have gaps, and its error is
+/// ignored. Otherwise converts a read error with `unreadable`.
 pub fn through_disk<E>(
     from: i64,
     read: Result<Batch, E>,
@@ -58,7 +60,8 @@ pub fn through_disk<E>(
     unreadable: impl FnOnce(E) -> Error,
 ) -> Result<Batch, Lost> {
     is_there(from, compacted)?;
-    read.map(|batch| without_compacted(batch, compacted)).map_err(|error| Lost::Unreadable(unreadable(error)))
+    read.map(|batch| without_compacted(batch, compacted))
+        .map_err(|error| Lost::Unreadable(unreadable(error)))
 }
 
 /// Fails if `revision` is compacted.
@@ -68,7 +71,8 @@ fn is_there(revision: i64, compacted: i64) -> Result<(), Lost> {
 
 /// Strips previous values from before the compacted revision, even if they are still stored.
 fn without_compacted(mut batch: Batch, compacted: i64) -> Batch {
-    let is_oldest = |event: &&mut Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision <= compacted);
+    let is_oldest =
+        |event: &&mut Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision <= compacted);
     batch.events.iter_mut().take_while(is_oldest).for_each(|event| event.prev_kv = None);
     batch
 }

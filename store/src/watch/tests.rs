@@ -1,4 +1,5 @@
-//! Tests of where a watch continues: individual cases and arbitrary orders of writes, compactions and reads.
+//! Tests of where a watch continues: individual cases and arbitrary orders of writes, compactions
+//! and reads.
 
 use std::ops::RangeInclusive;
 
@@ -21,7 +22,10 @@ fn batch(revisions: RangeInclusive<i64>) -> Batch {
 
 /// Returns each event's revision and whether it has a previous value.
 fn shown(events: &[Event]) -> Vec<(i64, bool)> {
-    events.iter().map(|event| (event.kv.as_ref().unwrap().mod_revision, event.prev_kv.is_some())).collect()
+    events
+        .iter()
+        .map(|event| (event.kv.as_ref().unwrap().mod_revision, event.prev_kv.is_some()))
+        .collect()
 }
 
 fn begin(start_revision: i64, current: i64) -> Position {
@@ -30,8 +34,12 @@ fn begin(start_revision: i64, current: i64) -> Position {
 
 #[test]
 fn watch_is_live_if_started_ahead_or_once_caught_up() {
-    let standing = |position: &Position, current| (position.next, position.follows(), position.is_ahead(current));
-    for (start, expected) in [(0, (6, true, true)), (5, (5, false, false)), (6, (6, true, true)), (9, (9, true, true))] {
+    let standing = |position: &Position, current| {
+        (position.next, position.follows(), position.is_ahead(current))
+    };
+    for (start, expected) in
+        [(0, (6, true, true)), (5, (5, false, false)), (6, (6, true, true)), (9, (9, true, true))]
+    {
         assert_eq!(standing(&begin(start, 5), 5), expected, "from {start}");
     }
     let mut position = begin(2, 5);
@@ -59,7 +67,8 @@ fn watch_advances_past_filtered_events() {
         (vec![FilterType::Noput as i32], true, vec![(3, true)]),
         (vec![FilterType::Nodelete as i32], true, vec![(2, true)]),
     ] {
-        let mut position = Position::new(&WatchCreateRequest { filters, prev_kv, ..Default::default() }, 1);
+        let mut position =
+            Position::new(&WatchCreateRequest { filters, prev_kv, ..Default::default() }, 1);
         assert_eq!((shown(&position.advance(batch(2..=3), 3)), position.next), (expected, 4));
     }
 }
@@ -70,9 +79,13 @@ fn compaction_ends_lagging_watch_unless_live_and_in_memory() {
     let oldest = Ok(vec![(4, false), (5, true)]);
     let ended = Err(Lost::Compacted(5));
     for (compacted, live, others) in [(3, &all, &all), (4, &all, &oldest), (5, &all, &ended)] {
-        let memory = |follows| ResumeMode::of(4, follows, || compacted).map(|way| way.through_memory(batch(4..=5), || compacted));
+        let memory = |follows| {
+            ResumeMode::of(4, follows, || compacted)
+                .map(|way| way.through_memory(batch(4..=5), || compacted))
+        };
         let disk = through_disk(4, Ok(batch(4..=5)), compacted, |error| error);
-        let results = [memory(true), memory(false), disk].map(|read| read.map(|batch| shown(&batch.events)));
+        let results =
+            [memory(true), memory(false), disk].map(|read| read.map(|batch| shown(&batch.events)));
         assert_eq!(results.each_ref(), [live, others, others], "compacted at {compacted}");
     }
 }
@@ -80,13 +93,25 @@ fn compaction_ends_lagging_watch_unless_live_and_in_memory() {
 #[test]
 fn live_watch_does_not_look_up_the_compacted_revision() {
     let current_revision = || -> i64 { panic!("that takes a lock") };
-    assert_eq!(ResumeMode::of(4, true, current_revision).unwrap().through_memory(batch(4..=5), current_revision).next, 6);
+    assert_eq!(
+        ResumeMode::of(4, true, current_revision)
+            .unwrap()
+            .through_memory(batch(4..=5), current_revision)
+            .next,
+        6
+    );
 }
 
 #[test]
 fn read_failure_is_reported_only_if_revision_is_not_compacted() {
-    assert_eq!(through_disk(4, Err(()), 4, |()| Error::Stopped).unwrap_err(), Lost::Unreadable(Error::Stopped));
-    assert_eq!(through_disk(4, Err(()), 5, |()| panic!("taken for damage")).unwrap_err(), Lost::Compacted(5));
+    assert_eq!(
+        through_disk(4, Err(()), 4, |()| Error::Stopped).unwrap_err(),
+        Lost::Unreadable(Error::Stopped)
+    );
+    assert_eq!(
+        through_disk(4, Err(()), 5, |()| panic!("taken for damage")).unwrap_err(),
+        Lost::Compacted(5)
+    );
 }
 
 /// The store activity before and during one read of a watch.
@@ -136,11 +161,20 @@ proptest! {
                 through_disk(from, Ok(batch(from.max(compacted)..=to)), compacted, |error| error)
             });
             let Ok(read) = read else {
-                prop_assert!(wanted < compacted && !(has_caught_up && is_in_memory), "the watch was cancelled although its events were available");
+                prop_assert!(
+                    wanted < compacted && !(has_caught_up && is_in_memory),
+                    "the watch was cancelled although its events were available",
+                );
                 break;
             };
             let heard = shown(&position.advance(read, current));
-            prop_assert!(heard.iter().map(|(revision, _)| *revision).eq(wanted..=to), "{:?} from {} to {}", heard, wanted, to);
+            prop_assert!(
+                heard.iter().map(|(revision, _)| *revision).eq(wanted..=to),
+                "{:?} from {} to {}",
+                heard,
+                wanted,
+                to,
+            );
             wanted = to + 1;
             has_caught_up |= wanted > current;
         }

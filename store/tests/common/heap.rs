@@ -1,4 +1,5 @@
-//! Wraps the system allocator to count the bytes that Rust code has allocated. RocksDB's allocations are not counted.
+//! Wraps the system allocator to count the bytes that Rust code has allocated. RocksDB's
+//! allocations are not counted.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -11,17 +12,23 @@ static MOST: AtomicUsize = AtomicUsize::new(0);
 
 struct Counting;
 
-// SAFETY: every block comes from the system's allocator and goes back to it, with the caller's layout.
+// SAFETY: every block comes from the system's allocator and goes back to it, with the caller's
+// layout.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        MOST.fetch_max(HELD.fetch_add(layout.size(), Ordering::Relaxed) + layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller upholds the `GlobalAlloc::alloc` contract, which is all that `System` requires.
+        MOST.fetch_max(
+            HELD.fetch_add(layout.size(), Ordering::Relaxed) + layout.size(),
+            Ordering::Relaxed,
+        );
+        // SAFETY: the caller upholds the `GlobalAlloc::alloc` contract, which is all that `System`
+        // requires.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         HELD.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller guarantees that the block came from this allocator, and therefore from `System`.
+        // SAFETY: the caller guarantees that the block came from this allocator, and therefore from
+        // `System`.
         unsafe { System.dealloc(block, layout) }
     }
 }

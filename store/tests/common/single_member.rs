@@ -16,7 +16,10 @@ pub async fn member(directory: &tempfile::TempDir) -> Running {
 }
 
 /// Like `member`, with options modified by `change`.
-pub async fn member_with(directory: &tempfile::TempDir, change: impl FnOnce(&mut Options)) -> Running {
+pub async fn member_with(
+    directory: &tempfile::TempDir,
+    change: impl FnOnce(&mut Options),
+) -> Running {
     let ip = own_address();
     let clients = SocketAddr::new(ip, 2379);
     let peers = SocketAddr::new(ip, 2380);
@@ -32,7 +35,9 @@ pub async fn member_with(directory: &tempfile::TempDir, change: impl FnOnce(&mut
 
 /// Opens a gRPC client channel to a member.
 pub async fn channel(handle: &Running) -> Channel {
-    within(Channel::from_shared(format!("http://{}", handle.client_address())).unwrap().connect()).await.unwrap()
+    within(Channel::from_shared(format!("http://{}", handle.client_address())).unwrap().connect())
+        .await
+        .unwrap()
 }
 
 /// Awaits a future; panics after `DEADLINE`.

@@ -27,7 +27,8 @@ fn replace(path: &Path, sources: &[&Path]) {
 
 fn connector(ca: &Path, cert: &Path, key: &Path) -> Connector {
     let identity = Some((cert.to_owned(), key.to_owned()));
-    Connector::client(&ClientFiles { ca: Some(ca.to_owned()), identity, trusts_anyone: false }).unwrap()
+    Connector::client(&ClientFiles { ca: Some(ca.to_owned()), identity, trusts_anyone: false })
+        .unwrap()
 }
 
 /// Opens an HTTP/2 connection and waits for the first byte from the member.
@@ -51,7 +52,10 @@ async fn ca_rotation_fails_no_write_and_ends_connections_of_the_old_ca() {
     write_everywhere().await;
     let own = &cluster.tls;
     let directory = tempfile::tempdir().unwrap();
-    let new = certificates(directory.path(), &cluster.addresses.iter().map(|(client, _)| client.ip()).collect::<Vec<_>>());
+    let new = certificates(
+        directory.path(),
+        &cluster.addresses.iter().map(|(client, _)| client.ip()).collect::<Vec<_>>(),
+    );
     let both = directory.path().join("both.pem");
     let old = directory.path().join("old.pem");
     replace(&both, &[ca(own), ca(&new)]);
@@ -67,7 +71,8 @@ async fn ca_rotation_fails_no_write_and_ends_connections_of_the_old_ca() {
         replace(ca(own), &[both.as_path()]);
         let mut connections = Vec::new();
         for url in &urls {
-            // The member ends the first connection. The client ends the second, which has the member's old certificate.
+            // The member ends the first connection. The client ends the second, which has the
+            // member's old certificate.
             connections.push(open(&removed, url).await.unwrap());
             connections.push(open(&reissued, url).await.unwrap());
         }
@@ -76,10 +81,16 @@ async fn ca_rotation_fails_no_write_and_ends_connections_of_the_old_ca() {
         write_everywhere().await;
         replace(ca(own), &[ca(&new)]);
         for mut connection in connections {
-            assert!(timeout(DEADLINE, connection.read_to_end(&mut Vec::new())).await.is_ok(), "the connection stays open");
+            assert!(
+                timeout(DEADLINE, connection.read_to_end(&mut Vec::new())).await.is_ok(),
+                "the connection stays open"
+            );
         }
         for url in &urls {
-            assert!(open(&removed, url).await.is_err(), "neither a full nor a resumed handshake succeeds");
+            assert!(
+                open(&removed, url).await.is_err(),
+                "neither a full nor a resumed handshake succeeds"
+            );
             assert!(open(&reissued, url).await.is_ok());
         }
         is_done.store(true, Ordering::Relaxed);

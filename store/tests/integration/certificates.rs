@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use kontiki_store::TlsFiles;
 
-/// Generates a CA and a client and server certificate for the user `root`, valid for these host names, socket names and
-/// addresses.
+/// Generates a CA and a client and server certificate for the user `root`, valid for these host
+/// names, socket names and addresses.
 pub fn certificates(directory: &Path, names: &[impl ToString]) -> TlsFiles {
     let authority_key = rcgen::KeyPair::generate().unwrap();
     let mut authority = rcgen::CertificateParams::new(vec![]).unwrap();
@@ -13,7 +13,9 @@ pub fn certificates(directory: &Path, names: &[impl ToString]) -> TlsFiles {
     let authority_cert = authority.self_signed(&authority_key).unwrap();
     let issuer = rcgen::Issuer::new(authority, authority_key);
     let key = rcgen::KeyPair::generate().unwrap();
-    let mut member = rcgen::CertificateParams::new(names.iter().map(ToString::to_string).collect::<Vec<_>>()).unwrap();
+    let mut member =
+        rcgen::CertificateParams::new(names.iter().map(ToString::to_string).collect::<Vec<_>>())
+            .unwrap();
     member.distinguished_name.push(rcgen::DnType::CommonName, "root");
     let cert = member.signed_by(&key, &issuer).unwrap();
     let write = |name: &str, pem: String| -> PathBuf {

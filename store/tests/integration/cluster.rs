@@ -1,5 +1,5 @@
-//! Tests of three members in one process, over mutual TLS on loopback: replication, leader loss, restart, and a member so far
-//! behind that it needs a snapshot.
+//! Tests of three members in one process, over mutual TLS on loopback: replication, leader loss,
+//! restart, and a member so far behind that it needs a snapshot.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -17,14 +17,23 @@ use crate::members::{Cluster, DEADLINE};
 impl Cluster {
     /// Returns a gRPC client for all members.
     fn remote(&self) -> Remote {
-        let urls: Vec<_> = self.addresses.iter().map(|(client, _)| format!("https://{client}")).collect();
+        let urls: Vec<_> =
+            self.addresses.iter().map(|(client, _)| format!("https://{client}")).collect();
         let identity = Some((self.tls.cert.clone(), self.tls.key.clone()));
-        Remote::new(&urls, &ClientFiles { ca: self.tls.ca.clone(), identity, ..ClientFiles::default() }).unwrap()
+        Remote::new(
+            &urls,
+            &ClientFiles { ca: self.tls.ca.clone(), identity, ..ClientFiles::default() },
+        )
+        .unwrap()
     }
 }
 
 fn put(key: &str, value: &str) -> pb::PutRequest {
-    pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() }
+    pb::PutRequest {
+        key: key.to_owned().into(),
+        value: value.to_owned().into(),
+        ..Default::default()
+    }
 }
 
 async fn get(handle: &Handle, key: &str) -> Option<String> {
@@ -81,9 +90,16 @@ async fn peer_traffic_is_counted_in_metrics() {
     let is_counted = |leader: usize, follower: usize| {
         let to = format!("{{To=\"{}\"}}", id(follower));
         let from = format!("{{From=\"{}\"}}", id(leader));
-        metric_value(cluster.member(leader), &format!("etcd_network_peer_sent_bytes_total{to}")) >= 10_000.0
-            && metric_value(cluster.member(follower), &format!("etcd_network_peer_received_bytes_total{from}")) >= 10_000.0
-            && metric_value(cluster.member(leader), &format!("etcd_network_peer_round_trip_time_seconds_count{to}")) >= 1.0
+        metric_value(cluster.member(leader), &format!("etcd_network_peer_sent_bytes_total{to}"))
+            >= 10_000.0
+            && metric_value(
+                cluster.member(follower),
+                &format!("etcd_network_peer_received_bytes_total{from}"),
+            ) >= 10_000.0
+            && metric_value(
+                cluster.member(leader),
+                &format!("etcd_network_peer_round_trip_time_seconds_count{to}"),
+            ) >= 1.0
     };
     let counting = async {
         loop {
@@ -103,8 +119,13 @@ async fn watch_and_writes_survive_leader_loss() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader(None).await;
     let other = (leader + 1) % 3;
-    let request = pb::WatchCreateRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
-    let mut watch = cluster.member(other).watch(pb::WatchCreateRequest { start_revision: 2, ..request }).await.unwrap();
+    let request =
+        pb::WatchCreateRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let mut watch = cluster
+        .member(other)
+        .watch(pb::WatchCreateRequest { start_revision: 2, ..request })
+        .await
+        .unwrap();
     for number in 0..20 {
         cluster.member(number % 3).put(put(&format!("k{number:02}"), "1")).await.unwrap();
     }
@@ -164,11 +185,19 @@ async fn a_member_far_behind_gets_a_snapshot() {
     let name = format!("m{behind}/state/CURRENT");
     let current = std::fs::read_to_string(cluster.directory.path().join(name)).unwrap();
     assert_ne!(current, "state-0", "the snapshot replaced the state directory");
-    let [from, to] = [leader, behind].map(|member| format!("{:x}", cluster.member(member).member_id()));
+    let [from, to] =
+        [leader, behind].map(|member| format!("{:x}", cluster.member(member).member_id()));
     let is_counted = || {
-        metric_value(cluster.member(leader), &format!("etcd_network_snapshot_send_success{{To=\"{to}\"}}")) >= 1.0
-            && metric_value(cluster.member(behind), &format!("etcd_network_snapshot_receive_success{{From=\"{from}\"}}")) >= 1.0
-            && metric_value(cluster.member(behind), "etcd_snap_db_fsync_duration_seconds_count") >= 1.0
+        metric_value(
+            cluster.member(leader),
+            &format!("etcd_network_snapshot_send_success{{To=\"{to}\"}}"),
+        ) >= 1.0
+            && metric_value(
+                cluster.member(behind),
+                &format!("etcd_network_snapshot_receive_success{{From=\"{from}\"}}"),
+            ) >= 1.0
+            && metric_value(cluster.member(behind), "etcd_snap_db_fsync_duration_seconds_count")
+                >= 1.0
     };
     // The sender records success slightly later.
     let counting = async {
@@ -205,7 +234,8 @@ async fn initial_member_may_start_late_but_not_after_data_loss() {
 
     let mut joining = cluster.options(2);
     joining.initial_cluster_state = kontiki_store::ClusterState::Existing;
-    let refused = kontiki_store::Service::refuse_wiped_member(&joining).await.unwrap_err().to_string();
+    let refused =
+        kontiki_store::Service::refuse_wiped_member(&joining).await.unwrap_err().to_string();
     assert!(refused.contains("has already been bootstrapped"), "{refused}");
 }
 
@@ -218,7 +248,11 @@ async fn single_member_keeps_keys_and_leases_across_restart() {
     cluster.stop_member(0).await;
     cluster.start_member(0).await;
     assert_eq!(get(cluster.member(0), "a").await.as_deref(), Some("1"));
-    let time = cluster.member(0).lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 5, keys: true }).await.unwrap();
+    let time = cluster
+        .member(0)
+        .lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 5, keys: true })
+        .await
+        .unwrap();
     assert_eq!(time.keys, vec![bytes::Bytes::from_static(b"b")]);
     cluster.member(0).lease_revoke(pb::LeaseRevokeRequest { id: 5 }).await.unwrap();
     assert_eq!(get(cluster.member(0), "b").await, None);
@@ -278,18 +312,22 @@ async fn reconnects_to_stopped_member_are_rate_limited() {
         cluster.member(leader).put(put("k", &number.to_string())).await.unwrap();
     }
     counting.abort();
-    // Heartbeats reconnect ten times per second, and streams at most that often. Without backoff there would be thousands of
-    // attempts.
+    // Heartbeats reconnect ten times per second, and streams at most that often. Without backoff
+    // there would be thousands of attempts.
     let visits = visits.load(Ordering::Relaxed);
     let bound = 60 + 40 * usize::try_from(begin.elapsed().as_secs()).unwrap();
-    assert!(visits > 0 && visits < bound, "{visits} connection attempts, expected more than 0 and fewer than {bound}");
+    assert!(
+        visits > 0 && visits < bound,
+        "{visits} connection attempts, expected more than 0 and fewer than {bound}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn remote_client_supports_keys_leases_watches_and_compaction() {
     let cluster = Cluster::start(1).await;
     let remote = cluster.remote();
-    let leader = remote.leadership().wait_for(|seen| seen.leader_id.is_some()).await.unwrap().leader_id;
+    let leader =
+        remote.leadership().wait_for(|seen| seen.leader_id.is_some()).await.unwrap().leader_id;
     assert_eq!(leader, Some(cluster.member(0).member_id()));
     assert_eq!(remote.member_list().await.unwrap().members.len(), 1);
     assert_eq!(remote.put(put("", "")).await, Err(Error::EmptyKey));
@@ -307,25 +345,45 @@ async fn remote_client_supports_keys_leases_watches_and_compaction() {
     let revision = cluster.member(0).revision();
     assert_eq!(remote.read_index().await, Ok(revision));
     remote.lease_revoke(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
-    assert_eq!(remote.range(pb::RangeRequest { key: "a".into(), ..Default::default() }).await.unwrap().count, 0);
+    assert_eq!(
+        remote
+            .range(pb::RangeRequest { key: "a".into(), ..Default::default() })
+            .await
+            .unwrap()
+            .count,
+        0
+    );
     let mut from_then = remote.watch(all(revision)).await.unwrap();
     for watch in [&mut from_now, &mut from_then] {
         let mut seen = Vec::new();
         while seen.len() < 2 {
             let response = tokio::time::timeout(DEADLINE, watch.recv()).await.unwrap().unwrap();
-            seen.extend(response.events.into_iter().map(|event| (event.r#type, event.kv.unwrap().mod_revision)));
+            seen.extend(
+                response
+                    .events
+                    .into_iter()
+                    .map(|event| (event.r#type, event.kv.unwrap().mod_revision)),
+            );
         }
-        assert_eq!(seen, [(0, revision), (1, revision + 1)], "a put event, then a delete event from the lease revocation");
+        assert_eq!(
+            seen,
+            [(0, revision), (1, revision + 1)],
+            "a put event, then a delete event from the lease revocation"
+        );
     }
 
-    remote.compact(pb::CompactionRequest { revision: revision + 1, physical: false }).await.unwrap();
+    remote
+        .compact(pb::CompactionRequest { revision: revision + 1, physical: false })
+        .await
+        .unwrap();
     let before = pb::RangeRequest { key: "a".into(), revision, ..Default::default() };
     assert_eq!(remote.range(before).await, Err(Error::Compacted));
     let ended = remote.watch(all(revision)).await.unwrap().recv().await.unwrap();
     assert_eq!((ended.canceled, ended.compact_revision), (true, revision + 1));
 }
 
-/// Without `certificates_name_users`, a client certificate only admits the connection and does not identify a user.
+/// Without `certificates_name_users`, a client certificate only admits the connection and does not
+/// identify a user.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_certificate_authenticates_user_only_if_enabled() {
     for certificates_name_users in [false, true] {
@@ -333,14 +391,30 @@ async fn client_certificate_authenticates_user_only_if_enabled() {
         cluster.start_member(0).await;
         cluster.member(0).ready().await.unwrap();
         let read = |path: &PathBuf| std::fs::read_to_string(path).unwrap();
-        let identity = tonic::transport::Identity::from_pem(read(&cluster.tls.cert), read(&cluster.tls.key));
-        let authority = tonic::transport::Certificate::from_pem(read(cluster.tls.ca.as_ref().unwrap()));
-        let tls = tonic::transport::ClientTlsConfig::new().identity(identity).ca_certificate(authority);
-        let endpoint = tonic::transport::Channel::from_shared(format!("https://{}", cluster.addresses[0].0)).unwrap();
+        let identity =
+            tonic::transport::Identity::from_pem(read(&cluster.tls.cert), read(&cluster.tls.key));
+        let authority =
+            tonic::transport::Certificate::from_pem(read(cluster.tls.ca.as_ref().unwrap()));
+        let tls =
+            tonic::transport::ClientTlsConfig::new().identity(identity).ca_certificate(authority);
+        let endpoint =
+            tonic::transport::Channel::from_shared(format!("https://{}", cluster.addresses[0].0))
+                .unwrap();
         let channel = endpoint.tls_config(tls).unwrap().connect().await.unwrap();
         let mut auth = pb::auth_client::AuthClient::new(channel.clone());
-        auth.user_add(pb::AuthUserAddRequest { name: "root".into(), password: "p".into(), ..Default::default() }).await.unwrap();
-        auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }).await.unwrap();
+        auth.user_add(pb::AuthUserAddRequest {
+            name: "root".into(),
+            password: "p".into(),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+        auth.user_grant_role(pb::AuthUserGrantRoleRequest {
+            user: "root".into(),
+            role: "root".into(),
+        })
+        .await
+        .unwrap();
         auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
         let response = pb::kv_client::KvClient::new(channel).put(put("k", "v")).await;
         match certificates_name_users {
@@ -375,7 +449,9 @@ async fn remote_client_fails_over_when_a_member_is_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn relay_fails_over_when_a_member_is_lost() {
     let mut cluster = Cluster::start(3).await;
-    let relay = Relay::bind(cluster.remote(), &Address::Port("127.0.0.1:0".to_owned()), None).await.unwrap();
+    let relay = Relay::bind(cluster.remote(), &Address::Port("127.0.0.1:0".to_owned()), None)
+        .await
+        .unwrap();
     let url = format!("http://{}", relay.address().unwrap());
     let stop = tokio_util::sync::CancellationToken::new();
     let serving = tokio::spawn(relay.serve(stop.clone()));
@@ -390,9 +466,13 @@ async fn discovery_registers_members_up_to_configured_size() {
     let cluster = Cluster::start(1).await;
     let remote = cluster.remote();
     let missing = remote.discover("t", 1, "a=http://a").await.unwrap_err();
-    assert!(missing.to_string().contains("put the number of members at /_etcd/registry/t/_config/size"), "{missing}");
+    assert!(
+        missing.to_string().contains("put the number of members at /_etcd/registry/t/_config/size"),
+        "{missing}"
+    );
     remote.put(put("/_etcd/registry/t/_config/size", "2")).await.unwrap();
-    let (first, second) = tokio::join!(remote.discover("t", 1, "a=http://a"), remote.discover("t", 2, "b=http://b"));
+    let (first, second) =
+        tokio::join!(remote.discover("t", 1, "a=http://a"), remote.discover("t", 2, "b=http://b"));
     assert_eq!(first, second);
     assert!(["a=http://a,b=http://b", "b=http://b,a=http://a"].contains(&first.unwrap().as_str()));
     assert_eq!(remote.discover("t", 3, "c=http://c").await, Err(DiscoveryError::Full));
@@ -405,8 +485,12 @@ async fn goes_on_when_members_are_lost(cluster: &mut Cluster, remote: Remote) {
         let mut next = 2;
         let mut ended = 0;
         while seen.len() < 30 {
-            let request =
-                pb::WatchCreateRequest { key: "k".into(), range_end: "l".into(), start_revision: next, ..Default::default() };
+            let request = pb::WatchCreateRequest {
+                key: "k".into(),
+                range_end: "l".into(),
+                start_revision: next,
+                ..Default::default()
+            };
             let Ok(mut watch) = watcher.watch(request).await else { continue };
             while seen.len() < 30
                 && let Some(response) = watch.recv().await

@@ -22,7 +22,12 @@ const KEYS: usize = 400;
 const FLIPS: usize = 12;
 
 fn options(directory: &Path, ip: std::net::IpAddr) -> Options {
-    let mut options = Options::new("alone", directory.to_owned(), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
+    let mut options = Options::new(
+        "alone",
+        directory.to_owned(),
+        SocketAddr::new(ip, 2379),
+        SocketAddr::new(ip, 2380),
+    );
     options.initial_cluster = vec![("alone".to_owned(), format!("http://{ip}:2380"))];
     // Purge the log early, so that replaying it cannot repair the state.
     (options.flush_entries, options.keep_entries) = (50, 50);
@@ -33,7 +38,8 @@ fn options(directory: &Path, ip: std::net::IpAddr) -> Options {
 fn value(number: usize) -> Vec<u8> {
     let mut state = number as u64 + 1;
     let mut next = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state =
+            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 33) as u8
     };
     (0..200).map(|_| next()).collect()
@@ -47,10 +53,13 @@ fn put(number: usize) -> pb::PutRequest {
     pb::PutRequest { key: get(number).key, value: value(number).into(), ..Default::default() }
 }
 
-/// Waits until no file under a directory is open. A database keeps changing its files until its last reference is dropped.
+/// Waits until no file under a directory is open. A database keeps changing its files until its
+/// last reference is dropped.
 pub async fn closed(directory: &Path) {
     let is_open = || {
-        let mut open = fs::read_dir("/proc/self/fd").unwrap().filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+        let mut open = fs::read_dir("/proc/self/fd")
+            .unwrap()
+            .filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
         open.any(|file| file.starts_with(directory))
     };
     let waiting = async {
@@ -74,7 +83,8 @@ fn copy_beside(whole: &Path) -> PathBuf {
 pub fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
-        let (entry, to) = (entry.as_ref().unwrap().path(), to.join(entry.as_ref().unwrap().file_name()));
+        let (entry, to) =
+            (entry.as_ref().unwrap().path(), to.join(entry.as_ref().unwrap().file_name()));
         if entry.is_dir() {
             copy(&entry, &to);
         } else {
@@ -85,10 +95,16 @@ pub fn copy(from: &Path, to: &Path) {
 
 /// The state's `CURRENT`, `MANIFEST` and SST files, relative to the data directory.
 fn files(directory: &Path) -> Vec<PathBuf> {
-    let within =
-        |directory: &Path| fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
-    let all =
-        within(&directory.join("state")).into_iter().flat_map(|path| if path.is_dir() { within(&path) } else { vec![path] });
+    let within = |directory: &Path| {
+        fs::read_dir(directory)
+            .into_iter()
+            .flatten()
+            .map(|entry| entry.unwrap().path())
+            .collect::<Vec<_>>()
+    };
+    let all = within(&directory.join("state"))
+        .into_iter()
+        .flat_map(|path| if path.is_dir() { within(&path) } else { vec![path] });
     let is_read = |file: &PathBuf| {
         let name = file.file_name().unwrap().to_string_lossy();
         name == "CURRENT" || name.starts_with("MANIFEST") || name.ends_with(".sst")
@@ -104,16 +120,22 @@ fn tables(directory: &Path) -> Vec<PathBuf> {
 /// Flips a bit in the middle of the largest SST file.
 fn damage_a_value(directory: &Path) {
     // A running member may compact and delete SST files concurrently.
-    let open = |table: PathBuf| fs::File::options().read(true).write(true).open(directory.join(table)).ok();
-    let table = tables(directory).into_iter().filter_map(open).max_by_key(|table| table.metadata().unwrap().len()).unwrap();
+    let open = |table: PathBuf| {
+        fs::File::options().read(true).write(true).open(directory.join(table)).ok()
+    };
+    let table = tables(directory)
+        .into_iter()
+        .filter_map(open)
+        .max_by_key(|table| table.metadata().unwrap().len())
+        .unwrap();
     let middle = table.metadata().unwrap().len() / 2;
     let mut byte = [0];
     table.read_exact_at(&mut byte, middle).unwrap();
     table.write_all_at(&[byte[0] ^ 1], middle).unwrap();
 }
 
-/// Starts a member on corrupt files, reads every key and waits until the files are closed. Returns whether the corruption was
-/// detected.
+/// Starts a member on corrupt files, reads every key and waits until the files are closed. Returns
+/// whether the corruption was detected.
 async fn notices(directory: &Path, ip: std::net::IpAddr) -> bool {
     let is_noticed = refuses(directory, ip).await;
     closed(directory).await;
@@ -123,7 +145,9 @@ async fn notices(directory: &Path, ip: std::net::IpAddr) -> bool {
 async fn refuses(directory: &Path, ip: std::net::IpAddr) -> bool {
     let member = match Service::start(options(directory, ip)).await {
         Ok(handle) => Running(handle),
-        Err(error @ StartError::Listen { .. }) => panic!("the member before has kept its port: {error}"),
+        Err(error @ StartError::Listen { .. }) => {
+            panic!("the member before has kept its port: {error}")
+        }
         Err(_) => return true,
     };
     if tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().is_err() {
@@ -131,10 +155,14 @@ async fn refuses(directory: &Path, ip: std::net::IpAddr) -> bool {
     }
     let mut refused = 0;
     for number in 0..KEYS {
-        // A ready member has applied everything, so serializable reads suffice. Linearizable ones would each time out if
-        // consensus stopped.
+        // A ready member has applied everything, so serializable reads suffice. Linearizable ones
+        // would each time out if consensus stopped.
         match member.range(pb::RangeRequest { serializable: true, ..get(number) }).await {
-            Ok(found) => assert_eq!(found.kvs.first().map(|kv| kv.value.to_vec()), Some(value(number)), "a wrong answer"),
+            Ok(found) => assert_eq!(
+                found.kvs.first().map(|kv| kv.value.to_vec()),
+                Some(value(number)),
+                "a wrong answer"
+            ),
             Err(_) => refused += 1,
         }
     }
@@ -166,17 +194,29 @@ async fn missing_file_is_detected_and_no_sst_files_are_deleted() {
     let mut damaged = PathBuf::new();
     for lost in files(&whole).into_iter().chain(["identity", "state", "log"].map(PathBuf::from)) {
         damaged = copy_beside(&whole);
-        fs::remove_file(damaged.join(&lost)).or_else(|_| fs::remove_dir_all(damaged.join(&lost))).unwrap();
+        fs::remove_file(damaged.join(&lost))
+            .or_else(|_| fs::remove_dir_all(damaged.join(&lost)))
+            .unwrap();
         let left = tables(&damaged);
         // If nothing is detected, the member has returned the correct value for every key.
         if notices(&damaged, ip).await {
-            assert!(notices(&damaged, ip).await, "{}: a restart detects the damage again", lost.display());
+            assert!(
+                notices(&damaged, ip).await,
+                "{}: a restart detects the damage again",
+                lost.display()
+            );
             assert!(left.iter().all(|table| damaged.join(table).exists()), "{}", lost.display());
         } else {
-            assert!(lost.starts_with("state"), "it has forgotten who it is, or its vote: {}", lost.display());
+            assert!(
+                lost.starts_with("state"),
+                "it has forgotten who it is, or its vote: {}",
+                lost.display()
+            );
         }
     }
-    let member = Running(Service::start(Options { force_new_cluster: true, ..options(&damaged, ip) }).await.unwrap());
+    let member = Running(
+        Service::start(Options { force_new_cluster: true, ..options(&damaged, ip) }).await.unwrap(),
+    );
     tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
     assert_eq!(member.range(get(0)).await.unwrap().kvs[0].value, value(0));
 }
@@ -198,15 +238,23 @@ async fn corrupt_state_is_detected_and_never_served() {
             fs::write(damaged.join(file), changed).unwrap();
             println!("{}: byte {} of {}", file.display(), bytes.len() * flip / FLIPS, bytes.len());
             let is_noticed = notices(&damaged, ip).await;
-            assert!(!is_noticed || !tables(&damaged).is_empty(), "{}: nothing is left to save", file.display());
+            assert!(
+                !is_noticed || !tables(&damaged).is_empty(),
+                "{}: nothing is left to save",
+                file.display()
+            );
             noticed += usize::from(is_noticed);
         }
     }
-    assert!(noticed * 2 > files.len() * FLIPS, "{noticed} of {} flips were noticed", files.len() * FLIPS);
+    assert!(
+        noticed * 2 > files.len() * FLIPS,
+        "{noticed} of {} flips were noticed",
+        files.len() * FLIPS
+    );
 }
 
-/// Corruption must not spread to another member. In this test, the leader has an undetected bit flip when a follower needs a
-/// snapshot.
+/// Corruption must not spread to another member. In this test, the leader has an undetected bit
+/// flip when a follower needs a snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_does_not_spread_corruption() {
     let mut cluster = Cluster::start(3).await;
@@ -215,7 +263,9 @@ async fn snapshot_does_not_spread_corruption() {
     cluster.stop_member(behind).await;
     let mut keys = 0;
     let writing = async {
-        while keys < KEYS || cluster.members.iter().flatten().any(|member| member.log_begin().unwrap() < 50) {
+        while keys < KEYS
+            || cluster.members.iter().flatten().any(|member| member.log_begin().unwrap() < 50)
+        {
             cluster.member(leader).put(put(keys)).await.unwrap();
             keys += 1;
         }
@@ -232,8 +282,8 @@ async fn snapshot_does_not_spread_corruption() {
     let mut has_ended = false;
     let healing = async {
         while healed.revision() < revision {
-            // Stop the failed member, as its process would. On a busy machine leadership may move first, and the corruption stays
-            // undetected.
+            // Stop the failed member, as its process would. On a busy machine leadership may move
+            // first, and the corruption stays undetected.
             if !has_ended && damaged.failed().now_or_never().is_some() {
                 cluster.stop_member(leader).await;
                 has_ended = true;
@@ -243,13 +293,15 @@ async fn snapshot_does_not_spread_corruption() {
     };
     tokio::time::timeout(3 * DEADLINE, healing).await.expect("no complete snapshot arrived");
     for number in 0..keys {
-        let found = healed.range(pb::RangeRequest { serializable: true, ..get(number) }).await.unwrap();
+        let found =
+            healed.range(pb::RangeRequest { serializable: true, ..get(number) }).await.unwrap();
         assert_eq!(found.kvs[0].value, value(number));
     }
 }
 
-/// RocksDB can detect corruption in the background at any point during startup. The test simulates this with a read that hits the
-/// corruption while the member lacks a quorum and cannot become ready.
+/// RocksDB can detect corruption in the background at any point during startup. The test simulates
+/// this with a read that hits the corruption while the member lacks a quorum and cannot become
+/// ready.
 #[tokio::test(flavor = "multi_thread")]
 async fn ready_returns_error_if_member_fails_during_startup() {
     let mut cluster = Cluster::start(3).await;
@@ -267,7 +319,10 @@ async fn ready_returns_error_if_member_fails_during_startup() {
     let member = Running(Service::start(options(&damaged, own_address())).await.unwrap());
     let all = pb::RangeRequest { range_end: "z".into(), serializable: true, ..get(0) };
     member.range(all).await.unwrap_err();
-    tokio::time::timeout(DEADLINE, member.ready()).await.expect("it is neither ready nor has it failed").unwrap_err();
+    tokio::time::timeout(DEADLINE, member.ready())
+        .await
+        .expect("it is neither ready nor has it failed")
+        .unwrap_err();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -275,7 +330,10 @@ async fn new_member_rejects_previous_members_log_in_wal_dir() {
     let directory = tempfile::tempdir().unwrap();
     let ip = own_address();
     let start = |data: &str| {
-        Service::start(Options { log_dir: Some(directory.path().join("log")), ..options(&directory.path().join(data), ip) })
+        Service::start(Options {
+            log_dir: Some(directory.path().join("log")),
+            ..options(&directory.path().join(data), ip)
+        })
     };
     let first = Running(start("first").await.unwrap());
     tokio::time::timeout(DEADLINE, first.ready()).await.unwrap().unwrap();
@@ -294,7 +352,11 @@ async fn member_starts_when_wal_mirror_cannot_be_created() {
     let ip = own_address();
     fs::create_dir(directory.path().join("member")).unwrap();
     fs::write(directory.path().join("member/wal"), "in the way").unwrap();
-    let member = Running(Service::start(Options { transcript: Some(5), ..options(directory.path(), ip) }).await.unwrap());
+    let member = Running(
+        Service::start(Options { transcript: Some(5), ..options(directory.path(), ip) })
+            .await
+            .unwrap(),
+    );
     tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
     member.put(pb::PutRequest { key: "a".into(), ..Default::default() }).await.unwrap();
 }
@@ -353,10 +415,20 @@ async fn cluster_recovers_when_corrupt_member_is_replaced() {
     drop(damaged);
 
     // A response may be lost, so retry until the change is rejected as already applied.
-    until(async || others[0].member_change(Change::Remove(gone)).await == Err(Error::MemberNotFound)).await;
-    until(async || others[0].member_add(vec![url(3)], false, 1).await == Err(Error::PeerUrlExists)).await;
-    until(async || others.iter().all(|other| other.members().iter().any(|member| member.peer_ur_ls == [url(3)]))).await;
-    let new = start(Options { initial_cluster_state: ClusterState::Existing, ..of(3, [1, 2, 3]) }).await;
+    until(async || {
+        others[0].member_change(Change::Remove(gone)).await == Err(Error::MemberNotFound)
+    })
+    .await;
+    until(async || others[0].member_add(vec![url(3)], false, 1).await == Err(Error::PeerUrlExists))
+        .await;
+    until(async || {
+        others
+            .iter()
+            .all(|other| other.members().iter().any(|member| member.peer_ur_ls == [url(3)]))
+    })
+    .await;
+    let new =
+        start(Options { initial_cluster_state: ClusterState::Existing, ..of(3, [1, 2, 3]) }).await;
     // A successful leadership transfer shows that the new member has become a voter.
     until(async || {
         for member in [&others[0], &others[1], &new] {
@@ -368,7 +440,8 @@ async fn cluster_recovers_when_corrupt_member_is_replaced() {
     })
     .await;
     until(async || new.put(put(KEYS / 4)).await.is_ok()).await;
-    let found: Vec<_> = new.range(all()).await.unwrap().kvs.iter().map(|kv| kv.value.to_vec()).collect();
+    let found: Vec<_> =
+        new.range(all()).await.unwrap().kvs.iter().map(|kv| kv.value.to_vec()).collect();
     assert_eq!(found, (0..=KEYS / 4).map(value).collect::<Vec<_>>());
     assert_eq!(new.members().len(), 3);
 }

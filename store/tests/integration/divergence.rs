@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures::FutureExt;
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_proto::kontiki::store::v1::{
-    FingerprintRequest, ReportMajorityRequest, StateFingerprint, consistency_client::ConsistencyClient,
-    fingerprint_response::State,
+    FingerprintRequest, ReportMajorityRequest, StateFingerprint,
+    consistency_client::ConsistencyClient, fingerprint_response::State,
 };
 use kontiki_store::error::Error;
 use kontiki_store::kv::Kv;
@@ -32,13 +32,20 @@ async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
 
 async fn write(member: &Running, key: &'static str, times: usize) {
     for _ in 0..times {
-        until("a write succeeds", async || member.put(pb::PutRequest { key: key.into(), ..Default::default() }).await.is_ok())
-            .await;
+        until("a write succeeds", async || {
+            member.put(pb::PutRequest { key: key.into(), ..Default::default() }).await.is_ok()
+        })
+        .await;
     }
 }
 
 async fn keys(member: &Running) -> Result<Vec<bytes::Bytes>, Error> {
-    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), serializable: true, ..Default::default() };
+    let all = pb::RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        serializable: true,
+        ..Default::default()
+    };
     Ok(member.range(all).await?.kvs.into_iter().map(|kv| kv.key).collect())
 }
 
@@ -61,27 +68,37 @@ async fn member_with_entries_that_the_majority_lost_does_not_start_and_keeps_the
         }
         stop(start(&members).await, &members).await;
         let reverted = &members[..2];
-        reverted.iter().for_each(|options| copy(&options.data_dir, &options.data_dir.with_extension("snapshot")));
+        reverted.iter().for_each(|options| {
+            copy(&options.data_dir, &options.data_dir.with_extension("snapshot"))
+        });
         let running = start(&members).await;
         write(&running[2], "lost", lost).await;
-        // Flushes the state, so that the member knows after its restart that the entries were committed.
+        // Flushes the state, so that the member knows after its restart that the entries were
+        // committed.
         running[2].defragment().await.unwrap();
         stop(running, &members).await;
         for options in reverted {
             std::fs::remove_dir_all(&options.data_dir).unwrap();
-            std::fs::rename(options.data_dir.with_extension("snapshot"), &options.data_dir).unwrap();
+            std::fs::rename(options.data_dir.with_extension("snapshot"), &options.data_dir)
+                .unwrap();
         }
         let majority = start(reverted).await;
         write(&majority[0], "new", new).await;
 
         let returned = Service::start(members[2].clone()).await.map(Running);
-        assert!(matches!(returned, Err(StartError::Inconsistent)), "{lost} lost and {new} new writes");
+        assert!(
+            matches!(returned, Err(StartError::Inconsistent)),
+            "{lost} lost and {new} new writes"
+        );
         write(&majority[0], "new", 1).await;
         assert_eq!(keys(&majority[0]).await.unwrap(), ["new"]);
 
         stop(majority, &members).await;
         let alone = Service::start(members[2].clone()).await.map(Running);
-        assert!(matches!(alone, Err(StartError::Inconsistent)), "the quarantine does not depend on the others");
+        assert!(
+            matches!(alone, Err(StartError::Inconsistent)),
+            "the quarantine does not depend on the others"
+        );
         let forced = start(&[Options { force_new_cluster: true, ..members[2].clone() }]).await;
         assert_eq!(keys(&forced[0]).await.unwrap(), ["lost"]);
         assert!(!quarantine::is_marked(&members[2].data_dir));
@@ -97,7 +114,8 @@ async fn running_member_stops_only_once_a_majority_differs_from_it() {
     let healthy = running.pop().unwrap();
     let odd_id = odd.member_id();
     until("both report the difference", async || {
-        healthy.divergence().disputed.contains(&odd_id) && odd.divergence().disputed.contains(&healthy.member_id())
+        healthy.divergence().disputed.contains(&odd_id)
+            && odd.divergence().disputed.contains(&healthy.member_id())
     })
     .await;
     assert!(healthy.failed().now_or_never().is_none() && odd.failed().now_or_never().is_none());
@@ -106,20 +124,27 @@ async fn running_member_stops_only_once_a_majority_differs_from_it() {
     let _third = Running(Service::start(members[0].clone()).await.unwrap());
     tokio::time::timeout(DEADLINE, odd.failed()).await.unwrap();
     assert_eq!(keys(&odd).await, Err(Error::Corrupt));
-    assert!(odd.watch(pb::WatchCreateRequest { key: "k".into(), ..Default::default() }).await.is_err());
+    assert!(
+        odd.watch(pb::WatchCreateRequest { key: "k".into(), ..Default::default() }).await.is_err()
+    );
     assert!(odd.put(pb::PutRequest { key: "k".into(), ..Default::default() }).await.is_err());
     write(&healthy, "more", 1).await;
     drop(odd);
 
     let operator = async {
-        until("the majority names the member", async || healthy.divergence().diverged == BTreeSet::from([odd_id])).await;
-        until("the member accepts a resync", async || healthy.request_resync(odd_id).await.is_ok()).await;
+        until("the majority names the member", async || {
+            healthy.divergence().diverged == BTreeSet::from([odd_id])
+        })
+        .await;
+        until("the member accepts a resync", async || healthy.request_resync(odd_id).await.is_ok())
+            .await;
     };
     let peer_urls = tokio::join!(Box::pin(quarantine::serve(&members[2])), operator).0.unwrap();
     assert_eq!(peer_urls.len(), 3);
 }
 
-/// A member that was reverted to the time before the others joined does not know whom to compare itself with.
+/// A member that was reverted to the time before the others joined does not know whom to compare
+/// itself with.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_stops_if_a_reported_majority_differs_from_it() {
     let directory = tempfile::tempdir().unwrap();
@@ -127,16 +152,26 @@ async fn member_stops_if_a_reported_majority_differs_from_it() {
     let alone = start(&members).await.remove(0);
     let member = alone.member_id();
     let index = alone.status().await.unwrap().raft_applied_index;
-    let mut client = ConsistencyClient::connect(members[0].initial_cluster[0].1.clone()).await.unwrap();
+    let mut client =
+        ConsistencyClient::connect(members[0].initial_cluster[0].1.clone()).await.unwrap();
     let mut state = None;
     until("the member has a fingerprint", async || {
-        state = client.fingerprint(FingerprintRequest { member, index }).await.unwrap().into_inner().state;
+        state = client
+            .fingerprint(FingerprintRequest { member, index })
+            .await
+            .unwrap()
+            .into_inner()
+            .state;
         state.is_some()
     })
     .await;
     let Some(State::Fingerprint(own)) = state else { panic!("{state:?}") };
     let other = StateFingerprint { digest: !own.digest, ..own };
-    let report = |member, index, fingerprint| ReportMajorityRequest { member, index, fingerprint: Some(fingerprint) };
+    let report = |member, index, fingerprint| ReportMajorityRequest {
+        member,
+        index,
+        fingerprint: Some(fingerprint),
+    };
 
     client.report_majority(report(member, index, own)).await.unwrap();
     client.report_majority(report(member, index + 100, other)).await.unwrap();

@@ -1,4 +1,5 @@
-//! Tests of whole members on loopback. `bounds` and `fail_points` are separate programs, because they use process-wide state.
+//! Tests of whole members on loopback. `bounds` and `fail_points` are separate programs, because
+//! they use process-wide state.
 #![allow(clippy::unwrap_used)]
 
 mod certificates;

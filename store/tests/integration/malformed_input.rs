@@ -46,7 +46,10 @@ async fn works(handle: &Running, round: u64) {
     let txn = pb::TxnRequest { success: vec![put.into_op(), get.into_op()], ..Default::default() };
     let mut client = pb::kv_client::KvClient::new(channel(handle).await);
     let answer = within(client.txn(txn)).await.unwrap().into_inner();
-    let Some(pb::response_op::Response::ResponseRange(found)) = &answer.responses[1].response else { panic!("{answer:?}") };
+    let Some(pb::response_op::Response::ResponseRange(found)) = &answer.responses[1].response
+    else {
+        panic!("{answer:?}")
+    };
     assert_eq!(found.kvs[0].value, value);
 }
 
@@ -75,7 +78,11 @@ fn random(random: &mut StdRng, most: usize) -> Vec<u8> {
 /// An HTTP/2 frame with a random payload, usually of a valid type.
 fn frame(chance: &mut StdRng) -> Vec<u8> {
     let body = random(chance, 200);
-    let length = if chance.random_bool(0.1) { chance.random_range(0..1 << 24) } else { u32::try_from(body.len()).unwrap() };
+    let length = if chance.random_bool(0.1) {
+        chance.random_range(0..1 << 24)
+    } else {
+        u32::try_from(body.len()).unwrap()
+    };
     let mut frame = length.to_be_bytes()[1..].to_vec();
     frame.extend([chance.random_range(0..12), chance.random()]);
     frame.extend(chance.random_range(0..6_u32).to_be_bytes());
@@ -95,7 +102,11 @@ fn noise(seed: u64) -> Vec<u8> {
             bytes.extend([0, 0, 0, 0, 0, 0, 0, 1, chance.random_range(0..4)]);
             for _ in 0..chance.random_range(1..10) {
                 let body = random(&mut chance, 50);
-                let claimed = if chance.random_bool(0.2) { chance.random() } else { u32::try_from(body.len()).unwrap() };
+                let claimed = if chance.random_bool(0.2) {
+                    chance.random()
+                } else {
+                    u32::try_from(body.len()).unwrap()
+                };
                 bytes.extend(claimed.to_be_bytes());
                 bytes.extend(body);
             }
@@ -112,7 +123,8 @@ fn noise(seed: u64) -> Vec<u8> {
             bytes.extend([0, 0, 0, 4, 0, 0, 0, 0, 0]);
             for number in 0..20 {
                 bytes.extend([0, 64, 0, if number == 0 { 1 } else { 9 }, 0, 0, 0, 0, 1]);
-                // One-byte HPACK indexed fields, so that the decoded header list is much larger than the frame.
+                // One-byte HPACK indexed fields, so that the decoded header list is much larger
+                // than the frame.
                 bytes.extend([0x82; 64 << 8]);
             }
         }
@@ -134,14 +146,17 @@ async fn send_raw(address: SocketAddr, bytes: Vec<u8>) {
     drop(tokio::time::timeout(RESPONSE_TIMEOUT, talk).await);
 }
 
-/// Sends a raw gRPC message with the length prefix `claimed`. Returns the status in the response headers, if any.
+/// Sends a raw gRPC message with the length prefix `claimed`. Returns the status in the response
+/// headers, if any.
 async fn call(mut channel: Channel, path: &str, message: &[u8], claimed: usize) -> Option<Code> {
     let mut body = BytesMut::new();
     body.put_u8(0);
     body.put_u32(u32::try_from(claimed).unwrap());
     body.put_slice(message);
     let body = tonic::body::Body::new(http_body_util::Full::new(body.freeze()));
-    let request = http::Request::post(path).header("content-type", "application/grpc").header("te", "trailers");
+    let request = http::Request::post(path)
+        .header("content-type", "application/grpc")
+        .header("te", "trailers");
     let request = request.body(body).unwrap();
     let answering = async {
         poll_fn(|context| channel.poll_ready(context)).await.ok()?;
@@ -154,17 +169,39 @@ async fn call(mut channel: Channel, path: &str, message: &[u8], claimed: usize) 
 
 /// The KV, Watch and Lease methods, each with a well-formed request.
 fn methods() -> Vec<(&'static str, Vec<u8>)> {
-    let put = || pb::PutRequest { key: "k".into(), value: "v".into(), lease: 1, ..Default::default() };
-    let range = || pb::RangeRequest { key: "k".into(), range_end: "l".into(), limit: 3, revision: 1, ..Default::default() };
+    let put =
+        || pb::PutRequest { key: "k".into(), value: "v".into(), lease: 1, ..Default::default() };
+    let range = || pb::RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        limit: 3,
+        revision: 1,
+        ..Default::default()
+    };
     let compare = pb::Compare { key: "k".into(), ..Default::default() };
-    let txn = pb::TxnRequest { compare: vec![compare], success: vec![put().into_op()], failure: vec![range().into_op()] };
-    let create = pb::WatchCreateRequest { key: "k".into(), start_revision: 1, filters: vec![1], ..Default::default() };
-    let watch = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
+    let txn = pb::TxnRequest {
+        compare: vec![compare],
+        success: vec![put().into_op()],
+        failure: vec![range().into_op()],
+    };
+    let create = pb::WatchCreateRequest {
+        key: "k".into(),
+        start_revision: 1,
+        filters: vec![1],
+        ..Default::default()
+    };
+    let watch = pb::WatchRequest {
+        request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
+    };
     vec![
         ("KV/Range", range().encode_to_vec()),
         ("KV/RangeStream", range().encode_to_vec()),
         ("KV/Put", put().encode_to_vec()),
-        ("KV/DeleteRange", pb::DeleteRangeRequest { key: "k".into(), prev_kv: true, ..Default::default() }.encode_to_vec()),
+        (
+            "KV/DeleteRange",
+            pb::DeleteRangeRequest { key: "k".into(), prev_kv: true, ..Default::default() }
+                .encode_to_vec(),
+        ),
         ("KV/Txn", txn.encode_to_vec()),
         ("KV/Compact", pb::CompactionRequest { revision: 1 << 40, physical: true }.encode_to_vec()),
         ("Watch/Watch", watch.encode_to_vec()),
@@ -176,7 +213,8 @@ fn methods() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-/// Returns the message unchanged, truncated, mutated or replaced by random bytes, with a length prefix that may be wrong.
+/// Returns the message unchanged, truncated, mutated or replaced by random bytes, with a length
+/// prefix that may be wrong.
 fn mangled(chance: &mut StdRng, message: &[u8]) -> (Vec<u8>, usize) {
     let mut bytes = message.to_vec();
     match chance.random_range(0..5) {
@@ -214,7 +252,9 @@ async fn garbage_on_client_and_peer_ports_does_not_affect_clients() {
     let mut slow = TcpStream::connect(clients).await.unwrap();
     for (round, part) in (0..).zip(PREFACE.chunks(2)) {
         slow.write_all(part).await.unwrap();
-        let shouts = (0..8).map(|number| send_raw(if number < 4 { clients } else { peers }, noise(round * 8 + number)));
+        let shouts = (0..8).map(|number| {
+            send_raw(if number < 4 { clients } else { peers }, noise(round * 8 + number))
+        });
         tokio::join!(join_all(shouts), works(&handle, round));
     }
     assert_eq!(panics(), before);
@@ -248,7 +288,8 @@ async fn malformed_grpc_requests_do_not_affect_other_clients() {
     assert_eq!(panics(), before);
 }
 
-/// An accepted request must still decode when nested in a log entry, or no member could ever apply it.
+/// An accepted request must still decode when nested in a log entry, or no member could ever apply
+/// it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deeply_nested_txn_is_applied_or_rejected() {
     let directory = tempfile::tempdir().unwrap();
@@ -272,13 +313,21 @@ async fn unknown_methods_share_one_metric_label() {
     let handle = member(&directory).await;
     let channel = channel(&handle).await;
     for number in 0..100 {
-        for path in ["etcdserverpb.Invented{}/Put", "etcdserverpb.KV/Invented{}", "grpc.invented{}/Check", "Invented{}/Put"] {
+        for path in [
+            "etcdserverpb.Invented{}/Put",
+            "etcdserverpb.KV/Invented{}",
+            "grpc.invented{}/Check",
+            "Invented{}/Put",
+        ] {
             let path = format!("/{}", path.replace("{}", &number.to_string()));
             assert_eq!(call(channel.clone(), &path, b"", 0).await, Some(Code::Unimplemented));
         }
     }
     let mut stream = TcpStream::connect(client_port(&handle)).await.unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await.unwrap();
+    stream
+        .write_all(b"GET /metrics HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+        .await
+        .unwrap();
     let mut page = String::new();
     within(stream.read_to_string(&mut page)).await.unwrap();
     assert!(page.contains(r#"grpc_service="unknown""#));

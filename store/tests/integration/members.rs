@@ -37,7 +37,10 @@ impl Cluster {
         let directory = tempfile::tempdir().unwrap();
         let addresses: Vec<_> = (0..size).map(|_| own_address()).collect();
         let tls = certificates(directory.path(), &addresses);
-        let addresses = addresses.into_iter().map(|ip| (SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380))).collect();
+        let addresses = addresses
+            .into_iter()
+            .map(|ip| (SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380)))
+            .collect();
         let members = (0..size).map(|_| None).collect();
         Self { directory, tls, addresses, members, certificates_name_users: false, quota_bytes: 0 }
     }
@@ -54,9 +57,11 @@ impl Cluster {
     pub fn options(&self, member: usize) -> Options {
         let name = |member: usize| format!("m{member}");
         let (client, peer) = self.addresses[member];
-        let mut options = Options::new(&name(member), self.directory.path().join(name(member)), client, peer);
+        let mut options =
+            Options::new(&name(member), self.directory.path().join(name(member)), client, peer);
         let all = self.addresses.iter().enumerate();
-        options.initial_cluster = all.map(|(member, (_, peer))| (name(member), format!("https://{peer}"))).collect();
+        options.initial_cluster =
+            all.map(|(member, (_, peer))| (name(member), format!("https://{peer}"))).collect();
         options.advertise_client_urls = vec![format!("https://{client}")];
         options = options.with_client_tls(self.tls.clone()).with_peer_tls(self.tls.clone());
         options.certificates_name_users = self.certificates_name_users;
@@ -78,12 +83,14 @@ impl Cluster {
         self.members.iter().flatten().next().unwrap()
     }
 
-    /// Waits until a running member reports a leader other than `not`, and returns the leader's index.
+    /// Waits until a running member reports a leader other than `not`, and returns the leader's
+    /// index.
     pub async fn leader(&self, not: Option<u64>) -> usize {
         let mut leadership = self.any().leadership();
         let settled = leadership.wait_for(|seen| seen.leader_id.is_some() && seen.leader_id != not);
         let leader = tokio::time::timeout(DEADLINE, settled).await.unwrap().unwrap().leader_id;
-        let found = |member: &Option<Running>| member.as_ref().map(|member| member.member_id()) == leader;
+        let found =
+            |member: &Option<Running>| member.as_ref().map(|member| member.member_id()) == leader;
         self.members.iter().position(found).unwrap()
     }
 }

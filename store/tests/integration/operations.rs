@@ -1,5 +1,5 @@
-//! Tests of operator tasks on running members, without TLS: joins and removals, snapshots, quotas, users, `--force-new-cluster`,
-//! and the HTTP endpoints.
+//! Tests of operator tasks on running members, without TLS: joins and removals, snapshots, quotas,
+//! users, `--force-new-cluster`, and the HTTP endpoints.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -28,9 +28,15 @@ fn addresses() -> (SocketAddr, SocketAddr) {
     (SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380))
 }
 
-fn options(name: &str, directory: &Path, at: (SocketAddr, SocketAddr), cluster: &[(&str, SocketAddr)]) -> Options {
+fn options(
+    name: &str,
+    directory: &Path,
+    at: (SocketAddr, SocketAddr),
+    cluster: &[(&str, SocketAddr)],
+) -> Options {
     let mut options = Options::new(name, directory.join(name), at.0, at.1);
-    options.initial_cluster = cluster.iter().map(|(name, peer)| ((*name).to_owned(), format!("http://{peer}"))).collect();
+    options.initial_cluster =
+        cluster.iter().map(|(name, peer)| ((*name).to_owned(), format!("http://{peer}"))).collect();
     options.advertise_client_urls = vec![format!("http://{}", at.0)];
     options.bcrypt_cost = 4;
     options
@@ -43,7 +49,11 @@ async fn start(options: Options) -> Running {
 }
 
 fn put(key: &str, value: &str) -> pb::PutRequest {
-    pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() }
+    pb::PutRequest {
+        key: key.to_owned().into(),
+        value: value.to_owned().into(),
+        ..Default::default()
+    }
 }
 
 async fn get(handle: &Handle, key: &str) -> Option<String> {
@@ -83,11 +93,16 @@ async fn added_member_becomes_voter_and_original_member_is_removed() {
     assert_eq!(b.member_id(), added.id);
     assert_eq!(get(&b, "k").await.as_deref(), Some("2"));
     let listed = b.member_list().await.unwrap().members;
-    assert_eq!(listed.iter().map(|member| member.name.as_str()).collect::<std::collections::BTreeSet<_>>(), ["a", "b"].into());
+    assert_eq!(
+        listed.iter().map(|member| member.name.as_str()).collect::<std::collections::BTreeSet<_>>(),
+        ["a", "b"].into()
+    );
     // Leadership can only be transferred to the new member once it is a voter.
     until(|| async { a.move_leader(b.member_id()).await.ok() }).await;
     b.put(put("k", "3")).await.unwrap();
-    let gone = until(|| async { b.member_change(Change::Remove(a.member_id())).await.err().is_none().then_some(()) });
+    let gone = until(|| async {
+        b.member_change(Change::Remove(a.member_id())).await.err().is_none().then_some(())
+    });
     gone.await;
     tokio::time::timeout(DEADLINE, a.removed()).await.unwrap();
     a.shutdown().await;
@@ -121,14 +136,19 @@ async fn a_learner_is_promoted_once_it_has_caught_up() {
     let refused = json(second.0, "/v3/kv/put", r#"{"key":"aw=="}"#).await;
     assert!(refused.contains(&Error::NotSupportedForLearner.to_string()), "{refused}");
     assert!(http_get(second.0, "/health").await.contains(r#""health":"true""#));
-    assert!(http_get(second.0, "/readyz").await.contains("[+]linearizable_read ok\n[-]non_learner failed: not supported"));
+    assert!(
+        http_get(second.0, "/readyz")
+            .await
+            .contains("[+]linearizable_read ok\n[-]non_learner failed: not supported")
+    );
     until(|| async { a.member_change(Change::Promote(learner.id)).await.ok() }).await;
     until(|| async { b.range(request.clone()).await.ok() }).await;
     let metrics = http_get(first.0, "/metrics").await;
     let peer = format!("{{Local=\"{:x}\",Remote=\"{:x}\"}} 1\n", a.member_id(), b.member_id());
     for line in [
         "etcd_server_learner_promote_successes 1\n",
-        "etcd_server_learner_promote_failures{Reason=\"etcdserver: can only promote a learner member\"} 1\n",
+        "etcd_server_learner_promote_failures{Reason=\"etcdserver: can only promote a learner \
+         member\"} 1\n",
         &format!("etcd_network_known_peers{peer}"),
         &format!("etcd_network_active_peers{peer}"),
     ] {
@@ -155,39 +175,76 @@ async fn snapshot_restores_into_a_new_cluster() {
     a.put(pb::PutRequest { lease, ..put("k", "2") }).await.unwrap();
     a.put(put("l", "3")).await.unwrap();
     a.delete_range(pb::DeleteRangeRequest { key: "l".into(), ..Default::default() }).await.unwrap();
-    let channel = Channel::from_shared(format!("http://{}", first.0)).unwrap().connect().await.unwrap();
-    let user = pb::AuthUserAddRequest { name: "u".into(), password: "secret".into(), ..Default::default() };
+    let channel =
+        Channel::from_shared(format!("http://{}", first.0)).unwrap().connect().await.unwrap();
+    let user = pb::AuthUserAddRequest {
+        name: "u".into(),
+        password: "secret".into(),
+        ..Default::default()
+    };
     pb::auth_client::AuthClient::new(channel).user_add(user).await.unwrap();
     let (file, bytes) = saved(first.0, directory.path()).await;
     let found = backup::status(&file, false).unwrap();
-    assert_eq!((found.revision, found.total_keys, found.version.as_str()), (a.revision(), 1, "3.6.0"));
-    assert_eq!(bytes.len() % 512, 32, "etcdctl expects a 32-byte checksum after whole 512-byte blocks");
-    // Pick a token that gives the restored member a smaller ID, so that its first vote sorts before the old leader's entries of
-    // the same term.
+    assert_eq!(
+        (found.revision, found.total_keys, found.version.as_str()),
+        (a.revision(), 1, "3.6.0")
+    );
+    assert_eq!(
+        bytes.len() % 512,
+        32,
+        "etcdctl expects a 32-byte checksum after whole 512-byte blocks"
+    );
+    // Pick a token that gives the restored member a smaller ID, so that its first vote sorts before
+    // the old leader's entries of the same term.
     let second = addresses();
     let id = |token: &str| identity::member_id(&[format!("http://{}", second.1)], token);
-    let token = (0..).map(|number| format!("t{number}")).find(|token| id(token) < a.member_id()).unwrap();
+    let token =
+        (0..).map(|number| format!("t{number}")).find(|token| id(token) < a.member_id()).unwrap();
     let mut restored = options("n", directory.path(), second, &[("n", second.1)]);
     restored.initial_cluster_token = token;
     let as_it_was = backup::RestoreOptions { bump_revision: Some(0), ..Default::default() };
     backup::restore(&file, as_it_was, &restored).unwrap();
-    assert!(backup::restore(&file, as_it_was, &restored).is_err(), "the data directory is not empty");
+    assert!(
+        backup::restore(&file, as_it_was, &restored).is_err(),
+        "the data directory is not empty"
+    );
     let n = start(restored).await;
     assert_eq!(n.member_list().await.unwrap().members.len(), 1);
     for revision in 2..=a.revision() {
-        let all = pb::RangeRequest { key: "a".into(), range_end: "z".into(), revision, ..Default::default() };
-        assert_eq!(n.range(all.clone()).await.unwrap().kvs, a.range(all).await.unwrap().kvs, "at revision {revision}");
+        let all = pb::RangeRequest {
+            key: "a".into(),
+            range_end: "z".into(),
+            revision,
+            ..Default::default()
+        };
+        assert_eq!(
+            n.range(all.clone()).await.unwrap().kvs,
+            a.range(all).await.unwrap().kvs,
+            "at revision {revision}"
+        );
     }
-    let channel = Channel::from_shared(format!("http://{}", second.0)).unwrap().connect().await.unwrap();
-    let users = pb::auth_client::AuthClient::new(channel).user_list(pb::AuthUserListRequest {}).await.unwrap();
+    let channel =
+        Channel::from_shared(format!("http://{}", second.0)).unwrap().connect().await.unwrap();
+    let users = pb::auth_client::AuthClient::new(channel)
+        .user_list(pb::AuthUserListRequest {})
+        .await
+        .unwrap();
     assert_eq!(users.into_inner().users, ["u"]);
     n.lease_revoke(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
     assert_eq!(get(&n, "k").await, None, "revoking the restored lease deletes its key");
     let third = addresses();
     let later = options("later", directory.path(), third, &[("later", third.1)]);
-    backup::restore(&file, backup::RestoreOptions { bump_revision: Some(1000), ..Default::default() }, &later).unwrap();
+    backup::restore(
+        &file,
+        backup::RestoreOptions { bump_revision: Some(1000), ..Default::default() },
+        &later,
+    )
+    .unwrap();
     let later = start(later).await;
-    assert_eq!((later.revision(), get(&later, "k").await.as_deref()), (a.revision() + 1000, Some("2")));
+    assert_eq!(
+        (later.revision(), get(&later, "k").await.as_deref()),
+        (a.revision() + 1000, Some("2"))
+    );
     let before = pb::RangeRequest { key: "k".into(), revision: a.revision(), ..Default::default() };
     assert_eq!(later.range(before).await, Err(Error::Compacted));
 }
@@ -202,21 +259,26 @@ async fn restored_member_that_lost_its_data_is_rejected_as_bootstrapped() {
     a.shutdown().await;
     let places = [addresses(), addresses()];
     let cluster = [("b", places[0].1), ("c", places[1].1)];
-    let [b, c] = ["b", "c"].map(|name| options(name, directory.path(), places[usize::from(name == "c")], &cluster));
+    let [b, c] = ["b", "c"]
+        .map(|name| options(name, directory.path(), places[usize::from(name == "c")], &cluster));
     for options in [&b, &c] {
         let restored = Options { initial_cluster_token: "restored".into(), ..options.clone() };
         backup::restore(&file, Default::default(), &restored).unwrap();
     }
     let (b, lost) = tokio::join!(start(b), start(c.clone()));
-    until(|| async { b.members().iter().all(|member| !member.client_ur_ls.is_empty()).then_some(()) }).await;
+    until(|| async {
+        b.members().iter().all(|member| !member.client_ur_ls.is_empty()).then_some(())
+    })
+    .await;
     let member = format!("member {:x} has already been bootstrapped", lost.member_id());
     lost.shutdown().await;
     drop(lost);
     std::fs::remove_dir_all(directory.path().join("c")).unwrap();
     // Retry until the old member's ports are released.
     let begun = until(|| async {
-        let message =
-            Service::start(c.clone()).await.map_or_else(|error| error.to_string(), |_| "it started as a new member".to_owned());
+        let message = Service::start(c.clone())
+            .await
+            .map_or_else(|error| error.to_string(), |_| "it started as a new member".to_owned());
         Some(message).filter(|message| !message.contains("cannot listen"))
     });
     let message = begun.await;
@@ -229,17 +291,24 @@ async fn member_with_new_token_bootstraps_while_old_members_still_run() {
     let directory = tempfile::tempdir().unwrap();
     let places = [addresses(), addresses()];
     let cluster = [("a", places[0].1), ("b", places[1].1)];
-    let [a, b] = ["a", "b"].map(|name| options(name, directory.path(), places[usize::from(name == "b")], &cluster));
+    let [a, b] = ["a", "b"]
+        .map(|name| options(name, directory.path(), places[usize::from(name == "b")], &cluster));
     let (a, old) = tokio::join!(start(a), start(b.clone()));
-    until(|| async { a.members().iter().all(|member| !member.client_ur_ls.is_empty()).then_some(()) }).await;
+    until(|| async {
+        a.members().iter().all(|member| !member.client_ur_ls.is_empty()).then_some(())
+    })
+    .await;
     old.shutdown().await;
     drop(old);
     std::fs::remove_dir_all(directory.path().join("b")).unwrap();
     let new = Options { initial_cluster_token: "new".into(), ..b };
     // Retry until the old member's ports are released.
     let begun = until(|| async {
-        let refused = Service::start(new.clone()).await.map(Running).err().map(|error| error.to_string());
-        Some(refused).filter(|refused| !refused.as_ref().is_some_and(|error| error.contains("cannot listen")))
+        let refused =
+            Service::start(new.clone()).await.map(Running).err().map(|error| error.to_string());
+        Some(refused).filter(|refused| {
+            !refused.as_ref().is_some_and(|error| error.contains("cannot listen"))
+        })
     });
     assert_eq!(begun.await, None);
 }
@@ -250,13 +319,18 @@ async fn snapshot_leaves_no_temporary_files() {
     let first = addresses();
     let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
     a.put(put("k", "1")).await.unwrap();
-    let channel = Channel::from_shared(format!("http://{}", first.0)).unwrap().connect().await.unwrap();
+    let channel =
+        Channel::from_shared(format!("http://{}", first.0)).unwrap().connect().await.unwrap();
     let mut client = pb::maintenance_client::MaintenanceClient::new(channel);
     let files = || std::fs::read_dir(directory.path().join("a/state")).unwrap().count();
     let before = files();
     let mut parts = client.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
     let part = parts.message().await.unwrap().unwrap();
-    assert_eq!((part.blob.len() as u64 + part.remaining_bytes) % 4096, 0, "whole pages come before the checksum");
+    assert_eq!(
+        (part.blob.len() as u64 + part.remaining_bytes) % 4096,
+        0,
+        "whole pages come before the checksum"
+    );
     assert_eq!(files(), before, "the file being sent is already unlinked");
     // A client that cancels before any data is sent.
     drop(client.snapshot(pb::SnapshotRequest {}).await.unwrap());
@@ -306,9 +380,17 @@ async fn writes_over_quota_are_rejected_until_space_is_freed() {
     for _ in 0..10 {
         assert_eq!(a.put(put("k", &value)).await, Err(Error::NoSpace));
     }
-    assert!(a.status().await.unwrap().raft_applied_index < before + 10, "repeatedly rejected writes do not each add a log entry");
-    assert_eq!(a.put(put("k", "")).await, Err(Error::NoSpace), "small writes are also rejected while the alarm is active");
-    let operation = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put("exempt", "1"))) };
+    assert!(
+        a.status().await.unwrap().raft_applied_index < before + 10,
+        "repeatedly rejected writes do not each add a log entry"
+    );
+    assert_eq!(
+        a.put(put("k", "")).await,
+        Err(Error::NoSpace),
+        "small writes are also rejected while the alarm is active"
+    );
+    let operation =
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put("exempt", "1"))) };
     let exempt = pb::TxnRequest { success: vec![operation], ..Default::default() };
     assert_eq!(a.txn(exempt.clone()).await, Err(Error::NoSpace));
     assert!(a.txn_over_quota(exempt).await.unwrap().succeeded);
@@ -320,7 +402,8 @@ async fn writes_over_quota_are_rejected_until_space_is_freed() {
     until(|| async { a.put(put("k", "1")).await.ok() }).await;
 }
 
-/// Simulates a crash after the member wrote its identity but before it wrote the initial membership.
+/// Simulates a crash after the member wrote its identity but before it wrote the initial
+/// membership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_killed_during_bootstrap_can_restart() {
     let directory = tempfile::tempdir().unwrap();
@@ -336,20 +419,41 @@ async fn role_permissions_are_enforced() {
     let directory = tempfile::tempdir().unwrap();
     let first = addresses();
     let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
-    let channel = Channel::from_shared(format!("http://{}", first.0)).unwrap().connect().await.unwrap();
+    let channel =
+        Channel::from_shared(format!("http://{}", first.0)).unwrap().connect().await.unwrap();
     let mut auth = pb::auth_client::AuthClient::new(channel.clone());
     for name in ["root", "u"] {
-        let request = pb::AuthUserAddRequest { name: name.into(), password: "secret".into(), ..Default::default() };
+        let request = pb::AuthUserAddRequest {
+            name: name.into(),
+            password: "secret".into(),
+            ..Default::default()
+        };
         auth.user_add(request).await.unwrap();
     }
-    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }).await.unwrap();
+    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() })
+        .await
+        .unwrap();
     auth.role_add(pb::AuthRoleAddRequest { name: "r".into() }).await.unwrap();
-    let perm = kontiki_proto::authpb::Permission { perm_type: 2, key: "mine".into(), range_end: "minf".into() };
-    auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name: "r".into(), perm: Some(perm) }).await.unwrap();
-    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "u".into(), role: "r".into() }).await.unwrap();
+    let perm = kontiki_proto::authpb::Permission {
+        perm_type: 2,
+        key: "mine".into(),
+        range_end: "minf".into(),
+    };
+    auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest {
+        name: "r".into(),
+        perm: Some(perm),
+    })
+    .await
+    .unwrap();
+    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "u".into(), role: "r".into() })
+        .await
+        .unwrap();
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
     let wrong = pb::AuthenticateRequest { name: "u".into(), password: "wrong".into() };
-    assert_eq!(auth.authenticate(wrong).await.unwrap_err().message(), Error::AuthFailed.to_string());
+    assert_eq!(
+        auth.authenticate(wrong).await.unwrap_err().message(),
+        Error::AuthFailed.to_string()
+    );
     let right = pb::AuthenticateRequest { name: "u".into(), password: "secret".into() };
     let token = auth.authenticate(right).await.unwrap().into_inner().token;
     let mut kv = pb::kv_client::KvClient::new(channel);
@@ -359,16 +463,25 @@ async fn role_permissions_are_enforced() {
         request
     };
     kv.put(by_user(put("mine/1", "x"))).await.unwrap();
-    assert_eq!(kv.put(by_user(put("other", "x"))).await.unwrap_err().code(), Code::PermissionDenied);
-    assert_eq!(kv.put(put("mine/1", "x")).await.unwrap_err().message(), Error::UserEmpty.to_string());
+    assert_eq!(
+        kv.put(by_user(put("other", "x"))).await.unwrap_err().code(),
+        Code::PermissionDenied
+    );
+    assert_eq!(
+        kv.put(put("mine/1", "x")).await.unwrap_err().message(),
+        Error::UserEmpty.to_string()
+    );
     // In-process calls bypass authorization.
     let lease = a.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap().id;
     a.put(pb::PutRequest { lease, ..put("other", "x") }).await.unwrap();
-    // Attaching a key to a lease restricts which users may renew the lease, so it requires write access to the lease's other
-    // keys.
+    // Attaching a key to a lease restricts which users may renew the lease, so it requires write
+    // access to the lease's other keys.
     let attached = pb::PutRequest { lease, ..put("mine/1", "x") };
     assert_eq!(kv.put(by_user(attached.clone())).await.unwrap_err().code(), Code::PermissionDenied);
-    let within = |request| pb::TxnRequest { success: vec![pb::RequestOp { request: Some(request) }], ..Default::default() };
+    let within = |request| pb::TxnRequest {
+        success: vec![pb::RequestOp { request: Some(request) }],
+        ..Default::default()
+    };
     let mut txn = within(Request::RequestPut(attached));
     for _ in 0..2 {
         let mut request = tonic::Request::new(txn.clone());
@@ -384,7 +497,8 @@ async fn force_new_cluster_keeps_data_and_drops_other_members() {
     let first = addresses();
     let second = addresses();
     let cluster = [("a", first.1), ("b", second.1)];
-    let other = Running(Service::start(options("b", directory.path(), second, &cluster)).await.unwrap());
+    let other =
+        Running(Service::start(options("b", directory.path(), second, &cluster)).await.unwrap());
     let a = start(options("a", directory.path(), first, &cluster)).await;
     a.put(put("k", "1")).await.unwrap();
     a.shutdown().await;
@@ -417,12 +531,14 @@ async fn restarted_member_serves_only_after_catching_up() {
     a.shutdown().await;
     drop(a);
     let back = Running(Service::start(member(2)).await.unwrap());
-    let channel = Channel::from_shared(format!("http://{}", ports[2].0)).unwrap().connect().await.unwrap();
+    let channel =
+        Channel::from_shared(format!("http://{}", ports[2].0)).unwrap().connect().await.unwrap();
     let mut reader = pb::kv_client::KvClient::new(channel);
     let read = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
     let reading = tokio::spawn(async move { reader.range(read).await });
     let a = start(member(0)).await;
-    let found = tokio::time::timeout(DEADLINE, reading).await.unwrap().unwrap().unwrap().into_inner();
+    let found =
+        tokio::time::timeout(DEADLINE, reading).await.unwrap().unwrap().unwrap().into_inner();
     assert_eq!(found.kvs[0].value, "new");
     back.shutdown().await;
     a.shutdown().await;
@@ -443,7 +559,8 @@ async fn http_endpoints_and_json_gateway_share_the_grpc_port() {
     assert!(http_get(first.0, "/debug/vars").await.contains(r#"{"cmdline":["#));
     assert!(http_get(first.0, "/health").await.ends_with(r#"{"health":"true","reason":""}"#));
     assert!(http_get(first.0, "/readyz?verbose").await.contains("[+]linearizable_read ok\n"));
-    let channel = Channel::from_shared(format!("http://{}", first.0)).unwrap().connect().await.unwrap();
+    let channel =
+        Channel::from_shared(format!("http://{}", first.0)).unwrap().connect().await.unwrap();
     pb::kv_client::KvClient::new(channel).put(put("k", "v")).await.unwrap();
     a.defragment().await.unwrap();
     a.lease_grant(pb::LeaseGrantRequest { ttl: 60, id: 0 }).await.unwrap();
@@ -474,12 +591,20 @@ async fn http_endpoints_and_json_gateway_share_the_grpc_port() {
 
 async fn json(address: SocketAddr, path: &str, body: &str) -> String {
     let length = body.len();
-    let head = format!("POST {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}");
+    let head = format!(
+        "POST {path} HTTP/1.1\r\n\
+         Host: a\r\n\
+         Connection: close\r\n\
+         Content-Length: {length}\r\n\
+         \r\n\
+         {body}"
+    );
     http_request(address, &head).await
 }
 
 async fn http_get(address: SocketAddr, path: &str) -> String {
-    http_request(address, &format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")).await
+    http_request(address, &format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"))
+        .await
 }
 
 async fn http_request(address: SocketAddr, request: &str) -> String {
@@ -498,6 +623,7 @@ async fn regranted_lease_id_gets_a_new_deadline() {
     a.lease_grant(pb::LeaseGrantRequest { id: 5, ttl: 1 }).await.unwrap();
     // Grant the ID again as soon as the first lease expires.
     until(|| async { a.lease_grant(pb::LeaseGrantRequest { id: 5, ttl: 60 }).await.ok() }).await;
-    let left = a.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 5, keys: false }).await.unwrap().ttl;
+    let left =
+        a.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 5, keys: false }).await.unwrap().ttl;
     assert!(left > 50, "{left} seconds are left");
 }

@@ -1,4 +1,5 @@
-//! Tests of locks, elections and watch progress notifications, as clients of a single member see them.
+//! Tests of locks, elections and watch progress notifications, as clients of a single member see
+//! them.
 
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_proto::v3electionpb::election_client::ElectionClient;
@@ -40,7 +41,11 @@ async fn released_lock_is_acquired_by_next_waiter() {
     };
     let held = within(lock(first)).await.unwrap().into_inner();
     assert_eq!(held.key, format!("jobs/{first:x}"), "the key layout matches etcd's client library");
-    assert_eq!(within(lock(first)).await.unwrap().into_inner().key, held.key, "the holder can acquire the lock again");
+    assert_eq!(
+        within(lock(first)).await.unwrap().into_inner().key,
+        held.key,
+        "the holder can acquire the lock again"
+    );
     let next = tokio::spawn(lock(second));
     // Wait until the second client is queued before unlocking.
     let waiting = format!("jobs/{second:x}");
@@ -76,14 +81,15 @@ async fn election_leader_can_proclaim_and_resign() {
     assert_eq!(within(observed.message()).await.unwrap().unwrap().kv.unwrap().value, "two");
     assert_eq!(client.leader(about()).await.unwrap().into_inner().kv.unwrap().value, "two");
     client.resign(ResignRequest { leader: leader.clone() }).await.unwrap();
-    let refused = client.proclaim(ProclaimRequest { leader, value: "three".into() }).await.unwrap_err();
+    let refused =
+        client.proclaim(ProclaimRequest { leader, value: "three".into() }).await.unwrap_err();
     assert_eq!(refused.message(), "election: not leader");
     let refused = client.resign(ResignRequest { leader: None }).await.unwrap_err();
     assert_eq!(refused.message(), "\"leader\" field must be provided");
 }
 
-/// Adding a watch from an old revision must not lower the stream's progress revision, because clients apply it to every watch on
-/// the stream.
+/// Adding a watch from an old revision must not lower the stream's progress revision, because
+/// clients apply it to every watch on the stream.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_progress_revision_never_decreases() {
     let directory = tempfile::tempdir().unwrap();
@@ -94,15 +100,21 @@ async fn stream_progress_revision_never_decreases() {
         async move { requests.send(pb::WatchRequest { request_union: Some(request) }).await.unwrap() }
     };
     let create = |start_revision| {
-        let request = pb::WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() };
+        let request =
+            pb::WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() };
         RequestUnion::CreateRequest(request)
     };
     let progress = || RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
     ask(create(1)).await;
-    let mut answers = WatchClient::new(channel).watch(ReceiverStream::new(stream)).await.unwrap().into_inner();
+    let mut answers =
+        WatchClient::new(channel).watch(ReceiverStream::new(stream)).await.unwrap().into_inner();
     let mut last = 0;
     for round in 0..50 {
-        let put = pb::PutRequest { key: "k".into(), value: format!("{round}").into(), ..Default::default() };
+        let put = pb::PutRequest {
+            key: "k".into(),
+            value: format!("{round}").into(),
+            ..Default::default()
+        };
         let written = handle.put(put).await.unwrap().header.unwrap().revision;
         // Replay the whole history alongside watches that are further ahead.
         ask(create(1)).await;
@@ -111,13 +123,24 @@ async fn stream_progress_revision_never_decreases() {
             let answer = within(answers.message()).await.unwrap().unwrap();
             let revision = answer.header.as_ref().unwrap().revision;
             if answer.watch_id == -1 {
-                assert!(revision >= last, "progress revision {revision} was reported after revision {last}");
+                assert!(
+                    revision >= last,
+                    "progress revision {revision} was reported after revision {last}"
+                );
                 last = revision;
                 break;
             }
             if !answer.events.is_empty() {
-                // Progress must also cover every event delivered so far; new watches replay older revisions.
-                last = last.max(answer.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).max().unwrap());
+                // Progress must also cover every event delivered so far; new watches replay older
+                // revisions.
+                last = last.max(
+                    answer
+                        .events
+                        .iter()
+                        .map(|event| event.kv.as_ref().unwrap().mod_revision)
+                        .max()
+                        .unwrap(),
+                );
             }
         }
         assert!(last >= written);
@@ -128,9 +151,11 @@ async fn stream_progress_revision_never_decreases() {
 async fn idle_watch_receives_progress_notifications() {
     let directory = tempfile::tempdir().unwrap();
     let (handle, channel) = member(&directory).await;
-    let create = pb::WatchCreateRequest { key: "k".into(), progress_notify: true, ..Default::default() };
+    let create =
+        pb::WatchCreateRequest { key: "k".into(), progress_notify: true, ..Default::default() };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let requests = tokio_stream::StreamExt::chain(tokio_stream::once(request), tokio_stream::pending());
+    let requests =
+        tokio_stream::StreamExt::chain(tokio_stream::once(request), tokio_stream::pending());
     let mut answers = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
     assert!(within(answers.message()).await.unwrap().unwrap().created);
     for _ in 0..2 {

@@ -1,5 +1,5 @@
-//! Tests that depend on inbound connections: networks that let members connect in one direction only, and the notification of a
-//! removed member.
+//! Tests that depend on inbound connections: networks that let members connect in one direction
+//! only, and the notification of a removed member.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -21,16 +21,22 @@ use crate::common::{Running, own_address};
 /// Test timeout: several times the combined duration of failure detection, an election and a write.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// A TCP proxy in front of a member's peer port. It closes new connections from addresses in `refused`. When an address is added
-/// to `refused`, its existing connections are silently blackholed in both directions.
-async fn peer_proxy(listener: TcpListener, member: SocketAddr, refused: watch::Receiver<Vec<IpAddr>>) {
+/// A TCP proxy in front of a member's peer port. It closes new connections from addresses in
+/// `refused`. When an address is added to `refused`, its existing connections are silently
+/// blackholed in both directions.
+async fn peer_proxy(
+    listener: TcpListener,
+    member: SocketAddr,
+    refused: watch::Receiver<Vec<IpAddr>>,
+) {
     while let Ok((mut caller, from)) = listener.accept().await {
         let mut refused = refused.clone();
         if refused.borrow().contains(&from.ip()) {
             continue;
         }
         tokio::spawn(async move {
-            let closed = async { drop(refused.wait_for(|refused| refused.contains(&from.ip())).await) };
+            let closed =
+                async { drop(refused.wait_for(|refused| refused.contains(&from.ip())).await) };
             let pass = async {
                 let mut called = TcpStream::connect(member).await?;
                 tokio::io::copy_bidirectional(&mut caller, &mut called).await
@@ -63,12 +69,20 @@ impl Cluster {
         let refused: Vec<_> = refused.iter().map(|member| places[*member]).collect();
         let doors: Vec<_> = places.iter().map(|_| watch::Sender::new(refused.clone())).collect();
         for ((outside, inside), refused) in at(2381).zip(at(2380)).zip(&doors) {
-            tokio::spawn(peer_proxy(TcpListener::bind(outside).await.unwrap(), inside, refused.subscribe()));
+            tokio::spawn(peer_proxy(
+                TcpListener::bind(outside).await.unwrap(),
+                inside,
+                refused.subscribe(),
+            ));
         }
         let mut members = Vec::new();
         for (number, (client, peer)) in at(2379).zip(at(2380)).enumerate() {
-            let mut options = Options::new(&name(number), directory.path().join(name(number)), client, peer);
-            options.initial_cluster = at(2381).enumerate().map(|(other, door)| (name(other), format!("http://{door}"))).collect();
+            let mut options =
+                Options::new(&name(number), directory.path().join(name(number)), client, peer);
+            options.initial_cluster = at(2381)
+                .enumerate()
+                .map(|(other, door)| (name(other), format!("http://{door}")))
+                .collect();
             options.peer_address = Some(peer.ip());
             members.push(Running(Service::start(options).await.unwrap()));
         }
@@ -101,7 +115,12 @@ async fn leader_that_cannot_be_dialed_transfers_leadership() {
     let moved = async {
         let mut leadership = cluster.members[other].leadership();
         let old = Some(cluster.members[leader].member_id());
-        drop(leadership.wait_for(|seen| seen.leader_id.is_some() && seen.leader_id != old).await.unwrap());
+        drop(
+            leadership
+                .wait_for(|seen| seen.leader_id.is_some() && seen.leader_id != old)
+                .await
+                .unwrap(),
+        );
     };
     tokio::time::timeout(DEADLINE, moved).await.unwrap();
     cluster.write(other).await;
@@ -117,7 +136,8 @@ async fn member_that_cannot_dial_peers_still_serves_clients() {
         "member 1 cannot become leader, because its vote requests reach no peer"
     );
     let read = pb::RangeRequest { key: "k".into(), ..Default::default() };
-    let found = tokio::time::timeout(DEADLINE, cluster.members[1].range(read)).await.unwrap().unwrap();
+    let found =
+        tokio::time::timeout(DEADLINE, cluster.members[1].range(read)).await.unwrap().unwrap();
     assert_eq!(found.count, 1);
 }
 
@@ -129,7 +149,8 @@ async fn removed_member_is_notified_even_if_the_others_stop() {
     let leader = cluster.leader(0).unwrap();
     let gone = &cluster.members[(leader + 1) % 3];
     let other = &cluster.members[(leader + 2) % 3];
-    let removing = async { while gone.member_change(Change::Remove(gone.member_id())).await.is_err() {} };
+    let removing =
+        async { while gone.member_change(Change::Remove(gone.member_id())).await.is_err() {} };
     tokio::time::timeout(DEADLINE, removing).await.unwrap();
     tokio::join!(cluster.members[leader].shutdown(), other.shutdown());
     tokio::time::timeout(DEADLINE, gone.removed()).await.unwrap();
@@ -144,7 +165,9 @@ async fn member_ignores_leader_of_another_cluster() {
         let place = cluster.iter().find(|(member, _)| *member == name).unwrap().1;
         let [client, peer] = [2379, 2380].map(|port| SocketAddr::new(place, port));
         let mut options = Options::new(name, directory.path().join(name), client, peer);
-        let url = |(name, place): &(&str, IpAddr)| ((*name).to_owned(), format!("http://{}", SocketAddr::new(*place, 2380)));
+        let url = |(name, place): &(&str, IpAddr)| {
+            ((*name).to_owned(), format!("http://{}", SocketAddr::new(*place, 2380)))
+        };
         options.initial_cluster = cluster.iter().map(url).collect();
         Running(Service::start(options).await.unwrap())
     };
@@ -174,8 +197,14 @@ async fn member_removal_completes_after_request_is_cancelled() {
     let url = |ip: IpAddr| format!("http://{ip}:2380");
     let options = |number: usize| {
         let (name, ip) = places[number];
-        let mut options = Options::new(name, directory.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
-        options.initial_cluster = places[..=number].iter().map(|(name, ip)| ((*name).to_owned(), url(*ip))).collect();
+        let mut options = Options::new(
+            name,
+            directory.path().join(name),
+            SocketAddr::new(ip, 2379),
+            SocketAddr::new(ip, 2380),
+        );
+        options.initial_cluster =
+            places[..=number].iter().map(|(name, ip)| ((*name).to_owned(), url(*ip))).collect();
         // Keep the first member as leader throughout.
         options.election = (DEADLINE, 2 * DEADLINE);
         options.strict_reconfig_check = false;
@@ -185,12 +214,17 @@ async fn member_removal_completes_after_request_is_cancelled() {
         let a = Running(Service::start(options(0)).await.unwrap());
         a.ready().await.unwrap();
         let id = a.member_add(vec![url(places[1].1)], true, 1).await.unwrap().id;
-        let b = Running(Service::start(Options { initial_cluster_state: ClusterState::Existing, ..options(1) }).await.unwrap());
+        let b = Running(
+            Service::start(Options { initial_cluster_state: ClusterState::Existing, ..options(1) })
+                .await
+                .unwrap(),
+        );
         b.ready().await.unwrap();
         while a.member_change(Change::Promote(id)).await != Err(Error::MemberNotLearner) {
             tokio::task::yield_now().await;
         }
-        // After this response the leader has determined reachability, so the next removal starts immediately.
+        // After this response the leader has determined reachability, so the next removal starts
+        // immediately.
         while a.member_change(Change::Remove(0)).await != Err(Error::MemberNotFound) {
             tokio::task::yield_now().await;
         }
@@ -199,7 +233,9 @@ async fn member_removal_completes_after_request_is_cancelled() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, Box::pin(removing)).await.expect("the member is neither there nor gone");
+    tokio::time::timeout(DEADLINE, Box::pin(removing))
+        .await
+        .expect("the member is neither there nor gone");
 }
 
 /// Opens a gRPC client channel to the member at `ip`.
@@ -213,7 +249,12 @@ async fn member_is_dialed_at_its_updated_peer_url() {
     let [first, wrong, right] = [own_address(), own_address(), own_address()];
     let url = |ip: IpAddr| format!("http://{ip}:2380");
     let options = |name: &str, ip: IpAddr| {
-        let mut options = Options::new(name, directory.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
+        let mut options = Options::new(
+            name,
+            directory.path().join(name),
+            SocketAddr::new(ip, 2379),
+            SocketAddr::new(ip, 2380),
+        );
         options.initial_cluster = vec![("a".to_owned(), url(first))];
         // Keep the first member as leader throughout.
         options.election = (DEADLINE, 2 * DEADLINE);
@@ -230,19 +271,26 @@ async fn member_is_dialed_at_its_updated_peer_url() {
             (update(id, "nowhere".to_owned()), Error::MemberBadUrls),
             (update(0, url(right)), Error::MemberNotFound),
         ] {
-            assert_eq!(client.member_update(request).await.unwrap_err().message(), refusal.to_string());
+            assert_eq!(
+                client.member_update(request).await.unwrap_err().message(),
+                refusal.to_string()
+            );
         }
-        let members = client.member_update(update(id, url(right))).await.unwrap().into_inner().members;
+        let members =
+            client.member_update(update(id, url(right))).await.unwrap().into_inner().members;
         let moved = members.iter().find(|member| member.id == id).unwrap();
         assert_eq!(moved.peer_ur_ls, [url(right)]);
         assert!(moved.is_learner);
-        let mut joining = Options { initial_cluster_state: ClusterState::Existing, ..options("b", right) };
+        let mut joining =
+            Options { initial_cluster_state: ClusterState::Existing, ..options("b", right) };
         joining.initial_cluster.push(("b".to_owned(), url(right)));
         let b = Running(Service::start(joining).await.unwrap());
         b.ready().await.unwrap();
         assert_eq!(b.member_id(), id);
     };
-    tokio::time::timeout(DEADLINE, Box::pin(updating)).await.expect("the leader calls where the member was");
+    tokio::time::timeout(DEADLINE, Box::pin(updating))
+        .await
+        .expect("the leader calls where the member was");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -250,7 +298,11 @@ async fn move_leader_requires_the_leader_and_a_valid_target() {
     let cluster = Cluster::start(&[]).await;
     let ask = async |member: usize, target_id: u64| {
         let mut client = MaintenanceClient::new(channel(cluster.places[member]).await);
-        client.move_leader(pb::MoveLeaderRequest { target_id }).await.map(drop).map_err(|status| status.message().to_owned())
+        client
+            .move_leader(pb::MoveLeaderRequest { target_id })
+            .await
+            .map(drop)
+            .map_err(|status| status.message().to_owned())
     };
     let refused = |error: Error| Err::<(), String>(error.to_string());
     // An election can occur between any two requests; if so, repeat the whole sequence.
@@ -270,5 +322,7 @@ async fn move_leader_requires_the_leader_and_a_valid_target() {
             }
         }
     };
-    tokio::time::timeout(2 * DEADLINE, Box::pin(moving)).await.expect("leadership does not move as it is asked to");
+    tokio::time::timeout(2 * DEADLINE, Box::pin(moving))
+        .await
+        .expect("leadership does not move as it is asked to");
 }

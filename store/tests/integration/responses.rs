@@ -23,10 +23,12 @@ async fn leases_are_listed_in_the_order_in_which_they_were_granted() {
     let member = crate::single_member::member(&directory).await;
     let mut granted = Vec::new();
     for _ in 0..10 {
-        granted.push(member.lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 0 }).await.unwrap().id);
+        granted
+            .push(member.lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 0 }).await.unwrap().id);
     }
     let mut client = LeaseClient::new(crate::single_member::channel(&member).await);
-    let listed = within(client.lease_leases(pb::LeaseLeasesRequest {})).await.unwrap().into_inner().leases;
+    let listed =
+        within(client.lease_leases(pb::LeaseLeasesRequest {})).await.unwrap().into_inner().leases;
     assert_eq!(listed.iter().map(|lease| lease.id).collect::<Vec<_>>(), granted);
 }
 
@@ -53,20 +55,33 @@ async fn hash_kv_matches_etcd() {
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&directory).await;
     let put = |key: &'static str, value: &'static str| {
-        Request::RequestPut(pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() })
+        Request::RequestPut(pb::PutRequest {
+            key: key.into(),
+            value: value.into(),
+            ..Default::default()
+        })
     };
-    let delete =
-        |key: &'static str| Request::RequestDeleteRange(pb::DeleteRangeRequest { key: key.into(), ..Default::default() });
+    let delete = |key: &'static str| {
+        Request::RequestDeleteRange(pb::DeleteRangeRequest {
+            key: key.into(),
+            ..Default::default()
+        })
+    };
     let change = async |requests: Vec<Request>| {
-        let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
+        let success =
+            requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
         member.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
     };
     let check = async |revision: i64, hash: u32, compact_revision: i64| {
         let found = member.hash_kv(revision).await.unwrap();
         assert_eq!((found.hash, found.compact_revision), (hash, compact_revision), "{revision}");
     };
-    for requests in [vec![put("b", "1"), put("a", "2")], vec![delete("b")], vec![put("c", "3")], vec![put("d", "1"), delete("a")]]
-    {
+    for requests in [
+        vec![put("b", "1"), put("a", "2")],
+        vec![delete("b")],
+        vec![put("c", "3")],
+        vec![put("d", "1"), delete("a")],
+    ] {
         change(requests).await;
     }
     check(5, 3_657_198_927, -1).await;
@@ -100,7 +115,10 @@ async fn activating_alarm_type_none_has_no_effect() {
     };
     assert_eq!(alarm(AlarmAction::Activate, pb::AlarmType::None).await, Ok(vec![]));
     assert_eq!(alarm(AlarmAction::Get, pb::AlarmType::None).await, Ok(vec![]));
-    assert_eq!(alarm(AlarmAction::Activate, pb::AlarmType::Nospace).await.map(|raised| raised.len()), Ok(1));
+    assert_eq!(
+        alarm(AlarmAction::Activate, pb::AlarmType::Nospace).await.map(|raised| raised.len()),
+        Ok(1)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,11 +127,16 @@ async fn member_list_and_nested_txn_headers_have_no_revision() {
     let member = crate::single_member::member(&directory).await;
     let put = Request::RequestPut(pb::PutRequest { key: "k".into(), ..Default::default() });
     let range = Request::RequestRange(pb::RangeRequest { key: "k".into(), ..Default::default() });
-    let of = |request| pb::TxnRequest { success: vec![pb::RequestOp { request: Some(request) }], ..Default::default() };
+    let of = |request| pb::TxnRequest {
+        success: vec![pb::RequestOp { request: Some(request) }],
+        ..Default::default()
+    };
     for request in [put, range] {
         let answer = member.txn(of(Request::RequestTxn(of(request)))).await.unwrap();
         assert_eq!(answer.header.unwrap().revision, 2);
-        let Some(Response::ResponseTxn(within)) = &answer.responses[0].response else { panic!("{answer:?}") };
+        let Some(Response::ResponseTxn(within)) = &answer.responses[0].response else {
+            panic!("{answer:?}")
+        };
         assert_eq!(within.header, Some(pb::ResponseHeader::default()));
     }
     assert_eq!(member.member_list().await.unwrap().header.unwrap().revision, 0);
@@ -122,15 +145,23 @@ async fn member_list_and_nested_txn_headers_have_no_revision() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cors_headers_are_sent_only_for_allowed_origins() {
     let directory = tempfile::tempdir().unwrap();
-    let member =
-        crate::single_member::member_with(&directory, |options| options.origins = Some(vec!["http://a:1".to_owned()])).await;
+    let member = crate::single_member::member_with(&directory, |options| {
+        options.origins = Some(vec!["http://a:1".to_owned()])
+    })
+    .await;
     let ask = async |method: &str, path: &str, origin: &str| {
-        let mut stream = tokio::net::TcpStream::connect(member.client_address().to_string()).await.unwrap();
-        let request = format!("{method} {path} HTTP/1.1\r\nHost: a\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n");
+        let mut stream =
+            tokio::net::TcpStream::connect(member.client_address().to_string()).await.unwrap();
+        let request = format!(
+            "{method} {path} HTTP/1.1\r\nHost: a\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n"
+        );
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut answer = String::new();
         within(stream.read_to_string(&mut answer)).await.unwrap();
-        (answer.starts_with("HTTP/1.1 200 OK"), answer.contains("access-control-allow-origin: http://a:1\r\n"))
+        (
+            answer.starts_with("HTTP/1.1 200 OK"),
+            answer.contains("access-control-allow-origin: http://a:1\r\n"),
+        )
     };
     assert_eq!(ask("OPTIONS", "/v3/kv/range", "http://a:1").await, (true, true));
     assert_eq!(ask("GET", "/version", "http://a:1").await, (true, true));
@@ -140,11 +171,16 @@ async fn cors_headers_are_sent_only_for_allowed_origins() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_and_hash_reflect_writes_and_defragment_preserves_hash() {
     let directory = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member_with(&directory, |options| options.quota_bytes = 1 << 30).await;
+    let member =
+        crate::single_member::member_with(&directory, |options| options.quota_bytes = 1 << 30)
+            .await;
     let mut client = MaintenanceClient::new(crate::single_member::channel(&member).await);
     let mut hashes = Vec::new();
     for value in ["a", "b"] {
-        member.put(pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() }).await.unwrap();
+        member
+            .put(pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() })
+            .await
+            .unwrap();
         hashes.push(client.hash(pb::HashRequest {}).await.unwrap().into_inner().hash);
     }
     assert_ne!(hashes[0], hashes[1]);
@@ -163,17 +199,36 @@ async fn grpc_reflection_lists_services_and_returns_descriptors() {
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&directory).await;
     let mut client = ServerReflectionClient::new(crate::single_member::channel(&member).await);
-    let requests = [MessageRequest::ListServices(String::new()), MessageRequest::FileContainingSymbol("etcdserverpb.KV".into())];
-    let requests = requests.map(|request| ServerReflectionRequest { host: String::new(), message_request: Some(request) });
-    let mut answers = within(client.server_reflection_info(futures::stream::iter(requests))).await.unwrap().into_inner();
+    let requests = [
+        MessageRequest::ListServices(String::new()),
+        MessageRequest::FileContainingSymbol("etcdserverpb.KV".into()),
+    ];
+    let requests = requests.map(|request| ServerReflectionRequest {
+        host: String::new(),
+        message_request: Some(request),
+    });
+    let mut answers = within(client.server_reflection_info(futures::stream::iter(requests)))
+        .await
+        .unwrap()
+        .into_inner();
     let answer = within(answers.message()).await.unwrap().unwrap().message_response;
     let Some(MessageResponse::ListServicesResponse(listed)) = &answer else { panic!("{answer:?}") };
-    for name in ["KV", "Watch", "Lease", "Cluster", "Maintenance", "Auth"].map(|name| format!("etcdserverpb.{name}")) {
-        assert!(listed.service.iter().any(|service| service.name == name), "{name} is missing in {listed:?}");
+    for name in ["KV", "Watch", "Lease", "Cluster", "Maintenance", "Auth"]
+        .map(|name| format!("etcdserverpb.{name}"))
+    {
+        assert!(
+            listed.service.iter().any(|service| service.name == name),
+            "{name} is missing in {listed:?}"
+        );
     }
     let answer = within(answers.message()).await.unwrap().unwrap().message_response;
-    let Some(MessageResponse::FileDescriptorResponse(files)) = &answer else { panic!("{answer:?}") };
-    assert!(String::from_utf8_lossy(&files.file_descriptor_proto[0]).contains(".etcdserverpb.DeleteRangeRequest"));
+    let Some(MessageResponse::FileDescriptorResponse(files)) = &answer else {
+        panic!("{answer:?}")
+    };
+    assert!(
+        String::from_utf8_lossy(&files.file_descriptor_proto[0])
+            .contains(".etcdserverpb.DeleteRangeRequest")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -184,13 +239,22 @@ async fn configured_request_limits_are_enforced() {
     })
     .await;
     let mut client = KvClient::new(crate::single_member::channel(&member).await);
-    let put =
-        |key: u8, bytes: usize| pb::PutRequest { key: vec![key].into(), value: vec![0; bytes].into(), ..Default::default() };
+    let put = |key: u8, bytes: usize| pb::PutRequest {
+        key: vec![key].into(),
+        value: vec![0; bytes].into(),
+        ..Default::default()
+    };
     let operation = |key: u8| pb::RequestOp { request: Some(Request::RequestPut(put(key, 1))) };
-    let txn = |puts: u8| pb::TxnRequest { success: (1..=puts).map(operation).collect(), ..Default::default() };
+    let txn = |puts: u8| pb::TxnRequest {
+        success: (1..=puts).map(operation).collect(),
+        ..Default::default()
+    };
     client.txn(txn(2)).await.unwrap();
     assert_eq!(client.txn(txn(3)).await.unwrap_err().message(), Error::TooManyOps.to_string());
     client.put(put(1, 1900)).await.unwrap();
-    assert_eq!(client.put(put(1, 2001)).await.unwrap_err().message(), Error::RequestTooLarge.to_string());
+    assert_eq!(
+        client.put(put(1, 2001)).await.unwrap_err().message(),
+        Error::RequestTooLarge.to_string()
+    );
     assert_eq!(member.revision(), 3, "rejected requests do not advance the revision");
 }

@@ -1,4 +1,5 @@
-//! Tests of clusters restored from snapshots: repeatedly, as after a second incident, and inconsistently across members.
+//! Tests of clusters restored from snapshots: repeatedly, as after a second incident, and
+//! inconsistently across members.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -17,9 +18,11 @@ const DEADLINE: Duration = Duration::from_secs(20);
 pub fn cluster(directory: &Path, names: &[&str]) -> Vec<Options> {
     let places: Vec<_> = names.iter().map(|name| ((*name).to_owned(), own_address())).collect();
     let peer = |ip| SocketAddr::new(ip, 2380);
-    let members: Vec<_> = places.iter().map(|(name, ip)| (name.clone(), format!("http://{}", peer(*ip)))).collect();
+    let members: Vec<_> =
+        places.iter().map(|(name, ip)| (name.clone(), format!("http://{}", peer(*ip)))).collect();
     let options = |(name, ip): &(String, IpAddr)| {
-        let mut options = Options::new(name, directory.join(name), SocketAddr::new(*ip, 2379), peer(*ip));
+        let mut options =
+            Options::new(name, directory.join(name), SocketAddr::new(*ip, 2379), peer(*ip));
         options.initial_cluster.clone_from(&members);
         options
     };
@@ -27,7 +30,9 @@ pub fn cluster(directory: &Path, names: &[&str]) -> Vec<Options> {
 }
 
 pub async fn start(members: &[Options]) -> Vec<Running> {
-    let starting = members.iter().map(|options| async move { Running(Service::start(options.clone()).await.unwrap()) });
+    let starting = members
+        .iter()
+        .map(|options| async move { Running(Service::start(options.clone()).await.unwrap()) });
     let running = futures::future::join_all(starting).await;
     for member in &running {
         tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
@@ -55,7 +60,9 @@ async fn repeated_restores_never_reuse_a_revision() {
     for names in [["a", "b"], ["c", "d"], ["e", "f"], ["g", "h"]] {
         let members = cluster(directory.path(), &names);
         // Members are restored independently, at different times.
-        members.iter().for_each(|options| drop(backup::restore(&file, Default::default(), options).unwrap()));
+        members
+            .iter()
+            .for_each(|options| drop(backup::restore(&file, Default::default(), options).unwrap()));
         let running = start(&members).await;
         let of_before = pb::RangeRequest { key: "k".into(), revision: seen, ..Default::default() };
         assert_eq!(
@@ -69,7 +76,10 @@ async fn repeated_restores_never_reuse_a_revision() {
             save(&running[0], &file).await;
         }
         let now = running[0].put(put("new")).await.unwrap().header.unwrap().revision;
-        let found = running[1].range(pb::RangeRequest { key: "new".into(), ..Default::default() }).await.unwrap();
+        let found = running[1]
+            .range(pb::RangeRequest { key: "new".into(), ..Default::default() })
+            .await
+            .unwrap();
         assert_eq!(found.kvs[0].mod_revision, now, "members agree");
         assert!(now > seen, "{now} after {seen}");
         seen = now;
@@ -84,7 +94,8 @@ pub enum Divergence {
     MoreRevisions,
 }
 
-const ODDITIES: [Divergence; 3] = [Divergence::Value, Divergence::FewerRevisions, Divergence::MoreRevisions];
+const ODDITIES: [Divergence; 3] =
+    [Divergence::Value, Divergence::FewerRevisions, Divergence::MoreRevisions];
 
 /// Restores three members with matching logs, of which the third has a different state.
 pub async fn with_an_odd_one(directory: &Path, oddity: Divergence) -> Vec<Options> {
@@ -105,7 +116,12 @@ pub async fn with_an_odd_one(directory: &Path, oddity: Divergence) -> Vec<Option
     };
     let members = cluster(directory, &["a", "b", "odd"]);
     for (options, (file, bump)) in members.iter().zip([(&file, 5), (&file, 5), odd]) {
-        backup::restore(file, backup::RestoreOptions { skip_hash_check: true, bump_revision: Some(bump) }, options).unwrap();
+        backup::restore(
+            file,
+            backup::RestoreOptions { skip_hash_check: true, bump_revision: Some(bump) },
+            options,
+        )
+        .unwrap();
     }
     members
 }
@@ -136,7 +152,8 @@ async fn compaction_triggers_corruption_check() {
         "no compaction has occurred since the members started"
     );
     running[0].compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
-    let alarm = pb::AlarmMember { member_id: running[2].member_id(), alarm: pb::AlarmType::Corrupt as i32 };
+    let alarm =
+        pb::AlarmMember { member_id: running[2].member_id(), alarm: pb::AlarmType::Corrupt as i32 };
     assert_eq!(tokio::time::timeout(DEADLINE, named(&running[0])).await, Ok(vec![alarm]));
 }
 
@@ -153,7 +170,8 @@ async fn member_down_during_compaction_is_checked_when_it_returns() {
         drop(running[0].put(put("more")).await);
     }
     let late = start(&members[2..]).await;
-    let alarm = pb::AlarmMember { member_id: late[0].member_id(), alarm: pb::AlarmType::Corrupt as i32 };
+    let alarm =
+        pb::AlarmMember { member_id: late[0].member_id(), alarm: pb::AlarmType::Corrupt as i32 };
     assert_eq!(tokio::time::timeout(DEADLINE, named(&running[0])).await, Ok(vec![alarm]));
 }
 
@@ -162,10 +180,19 @@ async fn periodic_check_identifies_divergent_member_without_writes() {
     for oddity in ODDITIES {
         let directory = tempfile::tempdir().unwrap();
         let mut members = with_an_odd_one(directory.path(), oddity).await;
-        members.iter_mut().for_each(|options| options.corrupt_check_interval = Duration::from_millis(50));
+        members
+            .iter_mut()
+            .for_each(|options| options.corrupt_check_interval = Duration::from_millis(50));
         let running = start(&members).await;
-        let alarm = pb::AlarmMember { member_id: running[2].member_id(), alarm: pb::AlarmType::Corrupt as i32 };
-        assert_eq!(tokio::time::timeout(DEADLINE, named(&running[0])).await, Ok(vec![alarm]), "{oddity:?}");
+        let alarm = pb::AlarmMember {
+            member_id: running[2].member_id(),
+            alarm: pb::AlarmType::Corrupt as i32,
+        };
+        assert_eq!(
+            tokio::time::timeout(DEADLINE, named(&running[0])).await,
+            Ok(vec![alarm]),
+            "{oddity:?}"
+        );
         assert_eq!(running[0].put(put("more")).await, Err(Error::Corrupt));
     }
 }
@@ -176,7 +203,9 @@ async fn divergent_member_fails_initial_corrupt_check() {
         let directory = tempfile::tempdir().unwrap();
         let members = with_an_odd_one(directory.path(), oddity).await;
         let running = start(&members[..2]).await;
-        let started = Service::start(Options { initial_corrupt_check: true, ..members[2].clone() }).await.map(Running);
+        let started = Service::start(Options { initial_corrupt_check: true, ..members[2].clone() })
+            .await
+            .map(Running);
         assert!(matches!(started, Err(StartError::Inconsistent)), "{oddity:?}");
         running[0].put(put("more")).await.unwrap();
     }
@@ -187,7 +216,8 @@ async fn writes_compactions_and_restarts_raise_no_false_corrupt_alarm() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = cluster(directory.path(), &["a", "b", "c"]);
     for options in &mut members {
-        (options.corrupt_check_interval, options.initial_corrupt_check) = (Duration::from_millis(1), true);
+        (options.corrupt_check_interval, options.initial_corrupt_check) =
+            (Duration::from_millis(1), true);
     }
     let mut running = start(&members).await;
     for _ in 0..2 {

@@ -56,7 +56,12 @@ async fn connect(path: &Path, authority: &str) -> Channel {
 
 async fn page(path: &Path, page: &str) -> String {
     let mut stream = UnixStream::connect(path).await.unwrap();
-    stream.write_all(format!("GET {page} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").as_bytes()).await.unwrap();
+    stream
+        .write_all(
+            format!("GET {page} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").as_bytes(),
+        )
+        .await
+        .unwrap();
     let mut answer = String::new();
     tokio::time::timeout(DEADLINE, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
     answer
@@ -101,11 +106,17 @@ async fn clients_are_served_on_unix_sockets_alongside_tcp() {
     for authority in ["localhost", "localhost:2379", "etcd.sock", "localhost:m10"] {
         let mut client = pb::kv_client::KvClient::new(connect(&first, authority).await);
         client.put(put(authority)).await.unwrap();
-        let mut over_port = pb::kv_client::KvClient::connect(format!("http://{port}")).await.unwrap();
-        assert_eq!(over_port.range(get(authority)).await.unwrap().into_inner().count, 1, "{authority}");
+        let mut over_port =
+            pb::kv_client::KvClient::connect(format!("http://{port}")).await.unwrap();
+        assert_eq!(
+            over_port.range(get(authority)).await.unwrap().into_inner().count,
+            1,
+            "{authority}"
+        );
     }
     let mut cluster = pb::cluster_client::ClusterClient::new(connect(&first, "localhost").await);
-    let members = cluster.member_list(pb::MemberListRequest::default()).await.unwrap().into_inner().members;
+    let members =
+        cluster.member_list(pb::MemberListRequest::default()).await.unwrap().into_inner().members;
     assert_eq!(members[0].client_ur_ls, options.advertise_client_urls);
     assert!(page(&http, "/version").await.contains(r#""etcdserver":"3.6"#));
     assert!(page(&metrics, "/metrics").await.contains("etcd_server_has_leader 1"));
@@ -128,7 +139,10 @@ async fn unusable_socket_path_fails_startup_with_actionable_error() {
     std::fs::write(&path, "precious").unwrap();
     let expected = "cannot listen for clients on";
     let message = refusal(path.clone()).await;
-    assert!(message.starts_with(expected) && message.contains("not a socket: move it away"), "{message}");
+    assert!(
+        message.starts_with(expected) && message.contains("not a socket: move it away"),
+        "{message}"
+    );
     std::fs::remove_file(&path).unwrap();
     let other = std::os::unix::net::UnixListener::bind(&path).unwrap();
     let message = refusal(path.clone()).await;
@@ -153,8 +167,11 @@ async fn three_members_replicate_over_unix_sockets_with_and_without_tls() {
             std::fs::create_dir(directory.path().join(name)).unwrap();
             let client = file(&place(name, "client"), false);
             let peer = file(&place(name, "peer:2380"), false);
-            let mut options = Options::new(name, directory.path().join(name).join("data"), client, peer);
-            let url = |name: &str| (name.to_owned(), format!("{scheme}://{}", place(name, "peer:2380").display()));
+            let mut options =
+                Options::new(name, directory.path().join(name).join("data"), client, peer);
+            let url = |name: &str| {
+                (name.to_owned(), format!("{scheme}://{}", place(name, "peer:2380").display()))
+            };
             options.initial_cluster = names.map(url).to_vec();
             if tls {
                 options = options.with_client_tls(files.clone()).with_peer_tls(files.clone());
@@ -178,7 +195,10 @@ async fn three_members_replicate_over_unix_sockets_with_and_without_tls() {
         saver(scheme, tls).save(&saved).await.unwrap();
         assert!(backup::status(&saved, false).unwrap().total_keys >= 3);
         if tls {
-            assert!(saver("unix", true).save(&saved).await.is_err(), "a TLS socket rejects plaintext clients");
+            assert!(
+                saver("unix", true).save(&saved).await.is_err(),
+                "a TLS socket rejects plaintext clients"
+            );
         }
         for (name, member) in names.iter().zip(&members) {
             member.shutdown().await;

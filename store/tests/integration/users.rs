@@ -1,4 +1,5 @@
-//! Tests of users and tokens in multi-member clusters: every member sees the changes that any member has acknowledged.
+//! Tests of users and tokens in multi-member clusters: every member sees the changes that any
+//! member has acknowledged.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,17 +27,23 @@ use tonic::{Request, Streaming};
 use crate::common::{Running, own_address};
 use crate::single_member::{channel, within};
 
-/// Repetitions of a write on one member and a read on the other, because the replication lag is brief.
+/// Repetitions of a write on one member and a read on the other, because the replication lag is
+/// brief.
 const TIMES: usize = 20;
 
 /// Starts `count` members and opens a channel to each. The leader comes first.
-async fn members(directory: &tempfile::TempDir, count: usize, auth_token: &str) -> Vec<(Running, Channel)> {
+async fn members(
+    directory: &tempfile::TempDir,
+    count: usize,
+    auth_token: &str,
+) -> Vec<(Running, Channel)> {
     let places: Vec<_> = (0..count).map(|number| (format!("m{number}"), own_address())).collect();
     let mut members = Vec::new();
     for (name, ip) in &places {
         let at = |port| SocketAddr::new(*ip, port);
         let mut options = Options::new(name, directory.path().join(name), at(2379), at(2380));
-        options.initial_cluster = places.iter().map(|(name, ip)| (name.clone(), format!("http://{ip}:2380"))).collect();
+        options.initial_cluster =
+            places.iter().map(|(name, ip)| (name.clone(), format!("http://{ip}:2380"))).collect();
         options.auth_token = auth_token.to_owned();
         options.bcrypt_cost = 4;
         members.push(Running(Service::start(options).await.unwrap()));
@@ -62,10 +69,16 @@ fn with_token<T>(token: &str, message: T) -> Request<T> {
 
 async fn enable_auth(way: &Channel) {
     let mut auth = AuthClient::new(way.clone());
-    let root = pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
+    let root = pb::AuthUserAddRequest {
+        name: "root".into(),
+        password: "secret".into(),
+        ..Default::default()
+    };
     auth.user_add(root).await.unwrap();
     auth.role_add(pb::AuthRoleAddRequest { name: "root".into() }).await.unwrap();
-    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }).await.unwrap();
+    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() })
+        .await
+        .unwrap();
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
 }
 
@@ -75,9 +88,15 @@ async fn token(way: &Channel) -> String {
 }
 
 /// Opens a watch stream; returns its request sender and its responses.
-async fn watches(way: &Channel, token: &str) -> (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>) {
+async fn watches(
+    way: &Channel,
+    token: &str,
+) -> (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>) {
     let (sender, requests) = mpsc::channel(4);
-    let answers = WatchClient::new(way.clone()).watch(with_token(token, ReceiverStream::new(requests))).await.unwrap();
+    let answers = WatchClient::new(way.clone())
+        .watch(with_token(token, ReceiverStream::new(requests)))
+        .await
+        .unwrap();
     (sender, answers.into_inner())
 }
 
@@ -85,7 +104,10 @@ async fn begin_watch(
     (requests, answers): &mut (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>),
 ) -> pb::WatchResponse {
     let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
-    requests.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await.unwrap();
+    requests
+        .send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
+        .await
+        .unwrap();
     within(answers.message()).await.unwrap().unwrap()
 }
 
@@ -98,7 +120,13 @@ async fn users_and_tokens_are_immediately_visible_on_other_members() {
     let mut there = AuthClient::new(second.clone());
     for number in 0..TIMES {
         let name = format!("u{number}");
-        here.user_add(pb::AuthUserAddRequest { name: name.clone(), password: "p".into(), ..Default::default() }).await.unwrap();
+        here.user_add(pb::AuthUserAddRequest {
+            name: name.clone(),
+            password: "p".into(),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
         let listed = there.user_list(pb::AuthUserListRequest {}).await.unwrap().into_inner().users;
         assert!(listed.contains(&name), "{name} is not among {listed:?}");
     }
@@ -115,8 +143,15 @@ async fn users_and_tokens_are_immediately_visible_on_other_members() {
     for _ in 0..TIMES {
         let token = token(first).await;
         let renewal = tokio_stream::once(pb::LeaseKeepAliveRequest { id: 7 });
-        let answers = LeaseClient::new(second.clone()).lease_keep_alive(with_token(&token, renewal)).await.unwrap();
-        assert_eq!(within(answers.into_inner().message()).await.unwrap().unwrap().ttl, 0, "there is no such lease");
+        let answers = LeaseClient::new(second.clone())
+            .lease_keep_alive(with_token(&token, renewal))
+            .await
+            .unwrap();
+        assert_eq!(
+            within(answers.into_inner().message()).await.unwrap().unwrap().ttl,
+            0,
+            "there is no such lease"
+        );
     }
 }
 
@@ -131,7 +166,10 @@ async fn invalid_token_rejects_watch_but_keeps_stream_open() {
         let refused = begin_watch(&mut stream).await;
         assert!(refused.created && refused.canceled && refused.watch_id == -1, "{refused:?}");
         // On this exact message, the Go client retries with a new token.
-        assert_eq!(refused.cancel_reason, "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token");
+        assert_eq!(
+            refused.cancel_reason,
+            "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
+        );
     }
 }
 
@@ -142,13 +180,25 @@ async fn auth_status_requires_admin_once_auth_is_enabled() {
     let mut auth = AuthClient::new(way.clone());
     assert!(!auth.auth_status(pb::AuthStatusRequest {}).await.unwrap().into_inner().enabled);
     enable_auth(&way).await;
-    assert_eq!(auth.auth_status(pb::AuthStatusRequest {}).await.unwrap_err().message(), Error::UserEmpty.to_string());
+    assert_eq!(
+        auth.auth_status(pb::AuthStatusRequest {}).await.unwrap_err().message(),
+        Error::UserEmpty.to_string()
+    );
     let token = token(&way).await;
-    assert!(auth.auth_status(with_token(&token, pb::AuthStatusRequest {})).await.unwrap().into_inner().enabled);
+    assert!(
+        auth.auth_status(with_token(&token, pb::AuthStatusRequest {}))
+            .await
+            .unwrap()
+            .into_inner()
+            .enabled
+    );
     let root = pb::AuthRoleGetRequest { role: "root".into() };
     let permitted = auth.role_get(with_token(&token, root)).await.unwrap().into_inner().perm;
     let [everything] = permitted.as_slice() else { panic!("{permitted:?}") };
-    assert_eq!((everything.perm_type, everything.key.as_ref(), everything.range_end.as_ref()), (2, &b""[..], &b"\0"[..]));
+    assert_eq!(
+        (everything.perm_type, everything.key.as_ref(), everything.range_end.as_ref()),
+        (2, &b""[..], &b"\0"[..])
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -181,7 +231,10 @@ async fn serializable_read_with_stale_token_needs_no_quorum_after_auth_disable()
     let (member, way) = members.remove(0);
     enable_auth(&way).await;
     let token = token(&way).await;
-    AuthClient::new(way.clone()).auth_disable(with_token(&token, pb::AuthDisableRequest {})).await.unwrap();
+    AuthClient::new(way.clone())
+        .auth_disable(with_token(&token, pb::AuthDisableRequest {}))
+        .await
+        .unwrap();
     let failed_requests = || {
         let mut registry = prometheus_client::registry::Registry::default();
         let mut page = String::new();
@@ -202,15 +255,23 @@ async fn changing_to_empty_password_disables_password_login() {
     let directory = tempfile::tempdir().unwrap();
     let (_member, way) = members(&directory, 1, "simple").await.remove(0);
     let mut auth = AuthClient::new(way.clone());
-    let user =
-        pb::AuthUserAddRequest { name: "u".into(), password: "p".into(), hashed_password: "x".into(), ..Default::default() };
+    let user = pb::AuthUserAddRequest {
+        name: "u".into(),
+        password: "p".into(),
+        hashed_password: "x".into(),
+        ..Default::default()
+    };
     auth.user_add(user).await.unwrap();
     enable_auth(&way).await;
-    auth.authenticate(pb::AuthenticateRequest { name: "u".into(), password: "p".into() }).await.unwrap();
+    auth.authenticate(pb::AuthenticateRequest { name: "u".into(), password: "p".into() })
+        .await
+        .unwrap();
     let change = pb::AuthUserChangePasswordRequest { name: "u".into(), ..Default::default() };
     auth.user_change_password(with_token(&token(&way).await, change)).await.unwrap();
     for password in ["", "p"] {
-        let refused = auth.authenticate(pb::AuthenticateRequest { name: "u".into(), password: password.into() }).await;
+        let refused = auth
+            .authenticate(pb::AuthenticateRequest { name: "u".into(), password: password.into() })
+            .await;
         assert_eq!(refused.unwrap_err().message(), Error::AuthFailed.to_string());
     }
 }
@@ -218,7 +279,8 @@ async fn changing_to_empty_password_disables_password_login() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn password_can_be_changed_by_supplying_a_hash() {
     // The bcrypt hash of `U*U`, in base64.
-    const HASH: &str = "JDJiJDA1JENDQ0NDQ0NDQ0NDQ0NDQ0NDQ0NDQy5FNVlQTzlrbXl1Ukd5aDBYb3VRWWI0WU1KS3Z5T2VX";
+    const HASH: &str =
+        "JDJiJDA1JENDQ0NDQ0NDQ0NDQ0NDQ0NDQ0NDQy5FNVlQTzlrbXl1Ukd5aDBYb3VRWWI0WU1KS3Z5T2VX";
     let directory = tempfile::tempdir().unwrap();
     let (_member, way) = members(&directory, 1, "simple").await.remove(0);
     let mut auth = AuthClient::new(way.clone());
@@ -227,14 +289,24 @@ async fn password_can_be_changed_by_supplying_a_hash() {
     let change = |hash: &str| {
         let name = "root".to_owned();
         let hashed_password = hash.to_owned();
-        with_token(&token, pb::AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() })
+        with_token(
+            &token,
+            pb::AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() },
+        )
     };
-    let login = |password: &str| pb::AuthenticateRequest { name: "root".into(), password: password.into() };
-    assert_eq!(auth.user_change_password(change("$2a$")).await.unwrap_err().code(), tonic::Code::Unknown);
+    let login =
+        |password: &str| pb::AuthenticateRequest { name: "root".into(), password: password.into() };
+    assert_eq!(
+        auth.user_change_password(change("$2a$")).await.unwrap_err().code(),
+        tonic::Code::Unknown
+    );
     auth.authenticate(login("secret")).await.unwrap();
     auth.user_change_password(change(HASH)).await.unwrap();
     auth.authenticate(login("U*U")).await.unwrap();
-    assert_eq!(auth.authenticate(login("secret")).await.unwrap_err().message(), Error::AuthFailed.to_string());
+    assert_eq!(
+        auth.authenticate(login("secret")).await.unwrap_err().message(),
+        Error::AuthFailed.to_string()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -243,10 +315,18 @@ async fn password_login_of_no_password_user_returns_specific_error() {
     let (_member, way) = members(&directory, 1, "simple").await.remove(0);
     let mut auth = AuthClient::new(way.clone());
     let options = Some(kontiki_proto::authpb::UserAddOptions { no_password: true });
-    auth.user_add(pb::AuthUserAddRequest { name: "u".into(), options, ..Default::default() }).await.unwrap();
+    auth.user_add(pb::AuthUserAddRequest { name: "u".into(), options, ..Default::default() })
+        .await
+        .unwrap();
     enable_auth(&way).await;
-    let refused = auth.authenticate(pb::AuthenticateRequest { name: "u".into(), password: "p".into() }).await.unwrap_err();
-    assert_eq!(refused.message(), "auth: authentication failed, password was given for no password user");
+    let refused = auth
+        .authenticate(pb::AuthenticateRequest { name: "u".into(), password: "p".into() })
+        .await
+        .unwrap_err();
+    assert_eq!(
+        refused.message(),
+        "auth: authentication failed, password was given for no password user"
+    );
     assert_eq!(refused.code(), tonic::Code::Unknown);
 }
 
@@ -257,21 +337,45 @@ async fn failed_relock_does_not_release_held_lock() {
     let mut auth = AuthClient::new(way.clone());
     let mut locks = LockClient::new(way.clone());
     let mut keys = KvClient::new(way.clone());
-    LeaseClient::new(way.clone()).lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 7 }).await.unwrap();
+    LeaseClient::new(way.clone())
+        .lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 7 })
+        .await
+        .unwrap();
     let jobs = || LockRequest { name: "jobs".into(), lease: 7 };
     let key = within(locks.lock(jobs())).await.unwrap().into_inner().key;
     // The user may access its own lock key but not read the queue.
-    let perm = Some(kontiki_proto::authpb::Permission { perm_type: 2, key: key.clone(), ..Default::default() });
+    let perm = Some(kontiki_proto::authpb::Permission {
+        perm_type: 2,
+        key: key.clone(),
+        ..Default::default()
+    });
     auth.role_add(pb::AuthRoleAddRequest { name: "r".into() }).await.unwrap();
-    auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name: "r".into(), perm }).await.unwrap();
-    auth.user_add(pb::AuthUserAddRequest { name: "u".into(), password: "p".into(), ..Default::default() }).await.unwrap();
-    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "u".into(), role: "r".into() }).await.unwrap();
+    auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name: "r".into(), perm })
+        .await
+        .unwrap();
+    auth.user_add(pb::AuthUserAddRequest {
+        name: "u".into(),
+        password: "p".into(),
+        ..Default::default()
+    })
+    .await
+    .unwrap();
+    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "u".into(), role: "r".into() })
+        .await
+        .unwrap();
     enable_auth(&way).await;
-    let own = auth.authenticate(pb::AuthenticateRequest { name: "u".into(), password: "p".into() }).await.unwrap().into_inner();
+    let own = auth
+        .authenticate(pb::AuthenticateRequest { name: "u".into(), password: "p".into() })
+        .await
+        .unwrap()
+        .into_inner();
     let refused = within(locks.lock(with_token(&own.token, jobs()))).await.unwrap_err();
     assert_eq!(refused.message(), Error::PermissionDenied.to_string());
     let root = token(&way).await;
-    let held = keys.range(with_token(&root, pb::RangeRequest { key, ..Default::default() })).await.unwrap();
+    let held = keys
+        .range(with_token(&root, pb::RangeRequest { key, ..Default::default() }))
+        .await
+        .unwrap();
     assert_eq!(held.into_inner().count, 1);
 }
 
@@ -281,13 +385,26 @@ async fn post(member: &Running, files: &TlsFiles, path: &str, body: &str) -> Str
     roots.add(CertificateDer::from_pem_file(files.ca.as_ref().unwrap()).unwrap()).unwrap();
     let cert = CertificateDer::from_pem_file(&files.cert).unwrap();
     let key = PrivateKeyDer::from_pem_file(&files.key).unwrap();
-    let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
-    let connector = tokio_rustls::TlsConnector::from(Arc::new(config.with_client_auth_cert(vec![cert], key).unwrap()));
+    let config = rustls::ClientConfig::builder_with_provider(Arc::new(
+        rustls::crypto::ring::default_provider(),
+    ));
+    let config =
+        config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    let connector = tokio_rustls::TlsConnector::from(Arc::new(
+        config.with_client_auth_cert(vec![cert], key).unwrap(),
+    ));
     let stream = tokio::net::TcpStream::connect(member.client_address().to_string()).await.unwrap();
-    let mut stream = connector.connect(ServerName::try_from("localhost").unwrap(), stream).await.unwrap();
+    let mut stream =
+        connector.connect(ServerName::try_from("localhost").unwrap(), stream).await.unwrap();
     let length = body.len();
-    let request = format!("POST /v3/{path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}");
+    let request = format!(
+        "POST /v3/{path} HTTP/1.1\r\n\
+         Host: a\r\n\
+         Connection: close\r\n\
+         Content-Length: {length}\r\n\
+         \r\n\
+         {body}"
+    );
     stream.write_all(request.as_bytes()).await.unwrap();
     stream.flush().await.unwrap();
     let mut answer = Vec::new();
@@ -316,5 +433,9 @@ async fn gateway_rejects_common_name_authentication() {
         assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
     }
     let answer = Box::pin(post(&member, &files, "kv/range", r#"{"key":"aw=="}"#)).await;
-    assert!(answer.starts_with("HTTP/1.1 400") && answer.contains("CommonName of client sending a request"), "{answer}");
+    assert!(
+        answer.starts_with("HTTP/1.1 400")
+            && answer.contains("CommonName of client sending a request"),
+        "{answer}"
+    );
 }

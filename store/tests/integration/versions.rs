@@ -1,5 +1,5 @@
-//! Tests of clusters whose members support different log versions. The cluster's version is raised once every member has been
-//! upgraded, after which older members are rejected.
+//! Tests of clusters whose members support different log versions. The cluster's version is raised
+//! once every member has been upgraded, after which older members are rejected.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -38,8 +38,14 @@ impl Plan {
         let at = |port| SocketAddr::new(self.addresses[member], port);
         let listed = 0..self.founders.max(member + 1);
         Options {
-            initial_cluster: listed.map(|member| (format!("m{member}"), self.url(member))).collect(),
-            initial_cluster_state: if member < self.founders { ClusterState::New } else { ClusterState::Existing },
+            initial_cluster: listed
+                .map(|member| (format!("m{member}"), self.url(member)))
+                .collect(),
+            initial_cluster_state: if member < self.founders {
+                ClusterState::New
+            } else {
+                ClusterState::Existing
+            },
             flush_entries: 50,
             keep_entries: 10,
             log_version,
@@ -57,10 +63,12 @@ impl Plan {
         running
     }
 
-    /// Adds the second member as a learner and writes its identity, as if it had joined but received no entries.
+    /// Adds the second member as a learner and writes its identity, as if it had joined but
+    /// received no entries.
     async fn add_joined(&self, leader: &Handle) {
         let member_id = leader.member_add(vec![self.url(1)], true, 1).await.unwrap().id;
-        let begin = Begin { cluster_id: leader.header(0).cluster_id, member_id, members: [].into() };
+        let begin =
+            Begin { cluster_id: leader.header(0).cluster_id, member_id, members: [].into() };
         let data_dir = self.options(1, OLD).data_dir;
         std::fs::create_dir(&data_dir).unwrap();
         identity::write(&data_dir, &begin).unwrap();
@@ -86,13 +94,21 @@ async fn work_together(members: &[Running], round: usize) {
     for (number, member) in members.iter().enumerate() {
         put(member, &format!("{round}/{number}")).await;
     }
-    let all = pb::RangeRequest { key: format!("{round}/").into(), range_end: format!("{round}0").into(), ..Default::default() };
+    let all = pb::RangeRequest {
+        key: format!("{round}/").into(),
+        range_end: format!("{round}0").into(),
+        ..Default::default()
+    };
     for member in members {
-        until(async || member.range(all.clone()).await.is_ok_and(|found| found.kvs.len() == members.len())).await;
+        until(async || {
+            member.range(all.clone()).await.is_ok_and(|found| found.kvs.len() == members.len())
+        })
+        .await;
     }
 }
 
-/// Writes until the current log entries are purged, so that a member that lacks them needs a snapshot.
+/// Writes until the current log entries are purged, so that a member that lacks them needs a
+/// snapshot.
 async fn outlive_log(leader: &Handle) {
     let applied = leader.status().await.unwrap().raft_applied_index;
     until(async || {
@@ -109,7 +125,10 @@ async fn rolling_upgrade_raises_cluster_version_after_last_member() {
     let mut members = vec![a, b, c];
     for upgraded in 0..3 {
         work_together(&members, upgraded).await;
-        assert!(members.iter().all(|member| member.log_version() == OLD), "with {upgraded} of three upgraded");
+        assert!(
+            members.iter().all(|member| member.log_version() == OLD),
+            "with {upgraded} of three upgraded"
+        );
         drop(members.remove(upgraded));
         members.insert(upgraded, plan.start(upgraded, NEW).await);
     }
@@ -126,7 +145,11 @@ async fn learner_blocks_version_upgrade_while_unstarted_outdated_or_unreachable(
     assert_eq!(voter.log_version(), OLD, "the learner has not started");
     let learner = plan.start(1, OLD).await;
     drop(voter);
-    assert_eq!(plan.start(0, NEW).await.log_version(), OLD, "the learner supports only the old version");
+    assert_eq!(
+        plan.start(0, NEW).await.log_version(),
+        OLD,
+        "the learner supports only the old version"
+    );
     drop(learner);
     let voter = plan.start(0, OLD).await;
     drop(plan.start(1, NEW).await);
@@ -145,7 +168,10 @@ async fn log_version_persists_and_older_member_cannot_join_or_start() {
     leader.member_add(vec![plan.url(1)], true, 1).await.unwrap();
     let too_old = TooOld::Version { cluster: NEW.number(), own: OLD.number() };
     let refused = plan.launch(1, OLD).await.err();
-    assert!(matches!(&refused, Some(StartError::Refused(why)) if *why == too_old.to_string()), "{refused:?}");
+    assert!(
+        matches!(&refused, Some(StartError::Refused(why)) if *why == too_old.to_string()),
+        "{refused:?}"
+    );
     assert_eq!(plan.start(1, NEW).await.log_version(), NEW);
     drop(leader);
     for member in 0..2 {
@@ -166,7 +192,9 @@ async fn member_too_old_for_entry_or_snapshot_stops_and_resumes_after_upgrade() 
         }
         plan.add_joined(&leader).await;
         let old = plan.launch(1, OLD).await.unwrap();
-        tokio::time::timeout(DEADLINE, old.failed()).await.expect("a member that is too old goes on");
+        tokio::time::timeout(DEADLINE, old.failed())
+            .await
+            .expect("a member that is too old goes on");
         assert_eq!((old.log_version(), old.revision()), (OLD, 1));
         drop(old);
         let upgraded = plan.start(1, NEW).await;

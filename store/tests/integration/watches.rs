@@ -1,4 +1,5 @@
-//! Tests of watches on different keys over one stream, including that idle (parked) watches miss no event.
+//! Tests of watches on different keys over one stream, including that idle (parked) watches miss no
+//! event.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -55,16 +56,28 @@ impl Stream {
 }
 
 fn watch(key: &str, range_end: &str) -> pb::WatchCreateRequest {
-    pb::WatchCreateRequest { key: key.to_owned().into(), range_end: range_end.to_owned().into(), ..Default::default() }
+    pb::WatchCreateRequest {
+        key: key.to_owned().into(),
+        range_end: range_end.to_owned().into(),
+        ..Default::default()
+    }
 }
 
 async fn put(member: &Handle, key: &str, bytes: usize) -> i64 {
-    let request = pb::PutRequest { key: key.to_owned().into(), value: vec![0; bytes].into(), ..Default::default() };
+    let request = pb::PutRequest {
+        key: key.to_owned().into(),
+        value: vec![0; bytes].into(),
+        ..Default::default()
+    };
     member.put(request).await.unwrap().header.unwrap().revision
 }
 
 async fn delete(member: &Handle, key: &str, range_end: &str) -> i64 {
-    let request = pb::DeleteRangeRequest { key: key.to_owned().into(), range_end: range_end.to_owned().into(), prev_kv: false };
+    let request = pb::DeleteRangeRequest {
+        key: key.to_owned().into(),
+        range_end: range_end.to_owned().into(),
+        prev_kv: false,
+    };
     member.delete_range(request).await.unwrap().header.unwrap().revision
 }
 
@@ -72,8 +85,9 @@ fn revisions(answer: &pb::WatchResponse) -> Vec<i64> {
     answer.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect()
 }
 
-/// Each watch must receive its events once and in order, and no progress notification may precede an event that it covers.
-/// Writers update a few keys often and most rarely, while the stream keeps requesting progress.
+/// Each watch must receive its events once and in order, and no progress notification may precede
+/// an event that it covers. Writers update a few keys often and most rarely, while the stream keeps
+/// requesting progress.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_receives_its_events_before_progress_that_covers_them() {
     const WRITERS: usize = 4;
@@ -81,14 +95,17 @@ async fn watch_receives_its_events_before_progress_that_covers_them() {
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&directory).await;
     let single = (0..20).map(|number| (format!("k/{number}"), String::new()));
-    let wide = [("k/1", "k/2"), ("k/15", "k/3"), ("k/", "k0"), ("other", "")].map(|(key, end)| (key.to_owned(), end.to_owned()));
+    let wide = [("k/1", "k/2"), ("k/15", "k/3"), ("k/", "k0"), ("other", "")]
+        .map(|(key, end)| (key.to_owned(), end.to_owned()));
     let wanted: Vec<_> = single.chain(wide).collect();
-    let mut stream = Stream::of(&member, wanted.iter().map(|(key, end)| watch(key, end)).collect()).await;
+    let mut stream =
+        Stream::of(&member, wanted.iter().map(|(key, end)| watch(key, end)).collect()).await;
     let last = member.revision() + (WRITERS * PUTS) as i64;
     let writing = futures::future::join_all((0..WRITERS).map(async |writer| {
         let mut written = Vec::new();
         for number in 0..PUTS {
-            let key = format!("{}/{}", ["k", "k", "x"][number % 3], (number * number + writer) % 23);
+            let key =
+                format!("{}/{}", ["k", "k", "x"][number % 3], (number * number + writer) % 23);
             written.push((put(&member, &key, 1).await, key));
         }
         written
@@ -113,7 +130,11 @@ async fn watch_receives_its_events_before_progress_that_covers_them() {
     let written: BTreeMap<i64, String> = written.into_iter().flatten().collect();
     for ((start, end), received) in wanted.iter().zip(received) {
         let own = written.iter().filter(|(_, key)| *key == start || (start..end).contains(key));
-        assert_eq!(received, own.map(|(revision, _)| *revision).collect::<Vec<_>>(), "{start} to {end}");
+        assert_eq!(
+            received,
+            own.map(|(revision, _)| *revision).collect::<Vec<_>>(),
+            "{start} to {end}"
+        );
     }
 }
 
@@ -136,7 +157,10 @@ async fn idle_watch_survives_compaction_of_unrelated_history() {
         if !answer.events.is_empty() {
             return assert_eq!(revisions(&answer), [written]);
         }
-        assert!(!answer.canceled && answer.header.as_ref().unwrap().revision < written, "{answer:?}");
+        assert!(
+            !answer.canceled && answer.header.as_ref().unwrap().revision < written,
+            "{answer:?}"
+        );
     }
 }
 
@@ -146,21 +170,26 @@ fn is_starved(member: &Handle) -> bool {
     let mut text = String::new();
     member.register_metrics(&mut registry);
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
-    text.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_pending_events_total ")).unwrap() != "0"
+    text.lines()
+        .find_map(|line| line.strip_prefix("etcd_debugging_mvcc_pending_events_total "))
+        .unwrap()
+        != "0"
 }
 
-/// A watch whose client stalls during a compaction must not skip events: it receives all of them if they are still in memory, and
-/// is cancelled otherwise. The writes overflow the stream's buffer, once within and once beyond the in-memory history. One watch
-/// uses gRPC; the other is in-process.
+/// A watch whose client stalls during a compaction must not skip events: it receives all of them if
+/// they are still in memory, and is cancelled otherwise. The writes overflow the stream's buffer,
+/// once within and once beyond the in-memory history. One watch uses gRPC; the other is in-process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_watch_receives_all_events_or_a_compaction_error() {
     const PUTS: i64 = 50;
     for (bytes, is_in_memory) in [(64 << 10, true), (256 << 10, false)] {
         let directory = tempfile::tempdir().unwrap();
         let member = crate::single_member::member(&directory).await;
-        let narrow =
-            Channel::from_shared(format!("http://{}", member.client_address())).unwrap().initial_stream_window_size(1 << 16);
-        let mut stream = Stream::over(within(narrow.connect()).await.unwrap(), vec![watch("key", "")]).await;
+        let narrow = Channel::from_shared(format!("http://{}", member.client_address()))
+            .unwrap()
+            .initial_stream_window_size(1 << 16);
+        let mut stream =
+            Stream::over(within(narrow.connect()).await.unwrap(), vec![watch("key", "")]).await;
         let mut near = member.watch(watch("key", "")).await.unwrap();
         let first = member.revision() + 1;
         let last = member.revision() + PUTS;
@@ -178,7 +207,8 @@ async fn stalled_watch_receives_all_events_or_a_compaction_error() {
             let mut next = first;
             let mut compacted = 0;
             while next <= last && compacted == 0 {
-                let answer = if is_near { within(near.recv()).await.unwrap() } else { stream.next().await };
+                let answer =
+                    if is_near { within(near.recv()).await.unwrap() } else { stream.next().await };
                 for revision in revisions(&answer) {
                     assert_eq!(revision, next, "an event was skipped");
                     next += 1;
@@ -186,7 +216,11 @@ async fn stalled_watch_receives_all_events_or_a_compaction_error() {
                 compacted = answer.compact_revision;
                 assert_eq!(answer.canceled, compacted > 0);
             }
-            assert_eq!(compacted, if is_in_memory { 0 } else { last }, "next expected revision: {next}");
+            assert_eq!(
+                compacted,
+                if is_in_memory { 0 } else { last },
+                "next expected revision: {next}"
+            );
         }
     }
 }
@@ -197,11 +231,16 @@ async fn idle_watch_keeps_its_id_and_start_revision_until_canceled() {
     let member = crate::single_member::member(&directory).await;
     let later = pb::WatchCreateRequest { start_revision: member.revision() + 3, ..watch("a", "") };
     let mut stream = Stream::of(&member, vec![later, watch("b", "")]).await;
-    stream.ask(RequestUnion::CreateRequest(pb::WatchCreateRequest { watch_id: 1, ..watch("c", "") }));
-    assert_eq!(stream.next().await.cancel_reason, "mvcc: duplicate watch ID provided on the WatchStream");
+    stream
+        .ask(RequestUnion::CreateRequest(pb::WatchCreateRequest { watch_id: 1, ..watch("c", "") }));
+    assert_eq!(
+        stream.next().await.cancel_reason,
+        "mvcc: duplicate watch ID provided on the WatchStream"
+    );
     stream.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 }));
     assert!(stream.next().await.canceled);
-    let written = [put(&member, "a", 1).await, put(&member, "b", 1).await, put(&member, "a", 1).await];
+    let written =
+        [put(&member, "a", 1).await, put(&member, "b", 1).await, put(&member, "a", 1).await];
     let answer = stream.next().await;
     assert_eq!((answer.watch_id, revisions(&answer)), (0, vec![written[2]]));
 }
@@ -212,7 +251,10 @@ async fn watch_gets_requested_id_or_next_free_one() {
     let member = crate::single_member::member(&directory).await;
     let mut stream = Stream::of(&member, vec![]).await;
     for (watch_id, key, given) in [(1, "a", 1), (0, "b", 0), (0, "c", 2), (70, "d", 70)] {
-        stream.ask(RequestUnion::CreateRequest(pb::WatchCreateRequest { watch_id, ..watch(key, "") }));
+        stream.ask(RequestUnion::CreateRequest(pb::WatchCreateRequest {
+            watch_id,
+            ..watch(key, "")
+        }));
         let begun = stream.next().await;
         assert_eq!((begun.created, begun.canceled, begun.watch_id), (true, false, given));
         let written = put(&member, key, 1).await;
@@ -223,7 +265,11 @@ async fn watch_gets_requested_id_or_next_free_one() {
         stream.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
     }
     let ended = stream.next().await;
-    assert_eq!((ended.canceled, ended.watch_id), (true, 70), "cancelling an unknown watch ID gets no response");
+    assert_eq!(
+        (ended.canceled, ended.watch_id),
+        (true, 70),
+        "cancelling an unknown watch ID gets no response"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -236,9 +282,12 @@ async fn watch_honors_event_filters_and_prev_kv() {
     let removed = delete(&member, "k", "").await;
     let again = put(&member, "k", 3).await;
     // Each expected event is (type, revision, length of the previous value).
-    let check = async |filter: Option<FilterType>, prev_kv: bool, expected: &[(EventType, i64, Option<usize>)]| {
+    let check = async |filter: Option<FilterType>,
+                       prev_kv: bool,
+                       expected: &[(EventType, i64, Option<usize>)]| {
         let filters = filter.into_iter().map(i32::from).collect();
-        let wanted = pb::WatchCreateRequest { start_revision: made, filters, prev_kv, ..watch("k", "") };
+        let wanted =
+            pb::WatchCreateRequest { start_revision: made, filters, prev_kv, ..watch("k", "") };
         let mut stream = Stream::of(&member, vec![wanted]).await;
         stream.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
         let mut received = Vec::new();
@@ -248,13 +297,27 @@ async fn watch_honors_event_filters_and_prev_kv() {
                 break;
             }
             for event in answer.events {
-                received.push((event.r#type(), event.kv.unwrap().mod_revision, event.prev_kv.map(|before| before.value.len())));
+                received.push((
+                    event.r#type(),
+                    event.kv.unwrap().mod_revision,
+                    event.prev_kv.map(|before| before.value.len()),
+                ));
             }
         }
         assert_eq!(received, expected, "{filter:?}");
     };
-    check(None, false, &[(Put, made, None), (Put, changed, None), (Delete, removed, None), (Put, again, None)]).await;
-    check(Some(FilterType::Nodelete), true, &[(Put, made, None), (Put, changed, Some(1)), (Put, again, None)]).await;
+    check(
+        None,
+        false,
+        &[(Put, made, None), (Put, changed, None), (Delete, removed, None), (Put, again, None)],
+    )
+    .await;
+    check(
+        Some(FilterType::Nodelete),
+        true,
+        &[(Put, made, None), (Put, changed, Some(1)), (Put, again, None)],
+    )
+    .await;
     check(Some(FilterType::Noput), true, &[(Delete, removed, Some(2))]).await;
 }
 
@@ -262,11 +325,15 @@ async fn watch_honors_event_filters_and_prev_kv() {
 async fn large_revision_is_fragmented_only_on_request() {
     let directory = tempfile::tempdir().unwrap();
     // A fragment may exceed the request size limit by 512 KiB.
-    let member = crate::single_member::member_with(&directory, |options| options.request_bytes_max = 400 << 10).await;
+    let member = crate::single_member::member_with(&directory, |options| {
+        options.request_bytes_max = 400 << 10
+    })
+    .await;
     for number in 0..5 {
         put(&member, &format!("k/{number}"), 350 << 10).await;
     }
-    let wanted = |fragment| vec![pb::WatchCreateRequest { fragment, prev_kv: true, ..watch("k/", "k0") }];
+    let wanted =
+        |fragment| vec![pb::WatchCreateRequest { fragment, prev_kv: true, ..watch("k/", "k0") }];
     let mut in_parts = Stream::of(&member, wanted(true)).await;
     let mut whole = Stream::of(&member, wanted(false)).await;
     let removed = delete(&member, "k/", "k0").await;
@@ -290,7 +357,10 @@ async fn invalid_watch_is_rejected_with_reason_and_stream_stays_open() {
     let from = |start_revision| pb::WatchCreateRequest { start_revision, ..watch("k", "") };
     let mut stream = Stream::of(&member, vec![from(gone)]).await;
     let ended = stream.next().await;
-    assert_eq!((ended.canceled, ended.watch_id, ended.compact_revision, ended.cancel_reason.as_str()), (true, 0, revision, ""));
+    assert_eq!(
+        (ended.canceled, ended.watch_id, ended.compact_revision, ended.cancel_reason.as_str()),
+        (true, 0, revision, "")
+    );
     for (wanted, reason) in [
         (from(-1), "etcdserver: mvcc: required revision has been compacted"),
         (watch("b", "a"), "mvcc: watcher range is empty"),
@@ -310,10 +380,15 @@ async fn invalid_watch_is_rejected_with_reason_and_stream_stays_open() {
 async fn stream_at_watch_limit_rejects_new_watches_until_one_is_canceled() {
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&directory).await;
-    let mut stream = Stream::of(&member, (0..10_000).map(|number| watch(&format!("k/{number}"), "")).collect()).await;
+    let mut stream =
+        Stream::of(&member, (0..10_000).map(|number| watch(&format!("k/{number}"), "")).collect())
+            .await;
     stream.ask(RequestUnion::CreateRequest(watch("more", "")));
     let refused = stream.next().await;
-    assert_eq!((refused.canceled, refused.cancel_reason.as_str()), (true, "too many watches on one stream: the limit is 10000"));
+    assert_eq!(
+        (refused.canceled, refused.cancel_reason.as_str()),
+        (true, "too many watches on one stream: the limit is 10000")
+    );
     stream.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 }));
     assert!(stream.next().await.canceled);
     stream.ask(RequestUnion::CreateRequest(watch("more", "")));
@@ -324,8 +399,15 @@ async fn stream_at_watch_limit_rejects_new_watches_until_one_is_canceled() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn zero_progress_interval_uses_the_default() {
     let directory = tempfile::tempdir().unwrap();
-    let member = crate::single_member::member_with(&directory, |options| options.watch_progress_interval = Duration::ZERO).await;
-    let mut stream = Stream::of(&member, vec![pb::WatchCreateRequest { progress_notify: true, ..watch("k", "") }]).await;
+    let member = crate::single_member::member_with(&directory, |options| {
+        options.watch_progress_interval = Duration::ZERO
+    })
+    .await;
+    let mut stream = Stream::of(
+        &member,
+        vec![pb::WatchCreateRequest { progress_notify: true, ..watch("k", "") }],
+    )
+    .await;
     for _ in 0..20 {
         let written = put(&member, "k", 1).await;
         assert_eq!(revisions(&stream.next().await), [written]);
@@ -336,11 +418,16 @@ async fn zero_progress_interval_uses_the_default() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn progress_notification_never_rewinds_watch_before_its_start() {
     let directory = tempfile::tempdir().unwrap();
-    let member =
-        crate::single_member::member_with(&directory, |options| options.watch_progress_interval = Duration::from_millis(100))
-            .await;
+    let member = crate::single_member::member_with(&directory, |options| {
+        options.watch_progress_interval = Duration::from_millis(100)
+    })
+    .await;
     let known = member.revision() + 2;
-    let from = |start_revision| pb::WatchCreateRequest { start_revision, progress_notify: true, ..watch("quiet", "") };
+    let from = |start_revision| pb::WatchCreateRequest {
+        start_revision,
+        progress_notify: true,
+        ..watch("quiet", "")
+    };
     let mut stream = Stream::of(&member, vec![from(known + 1), from(0)]).await;
     stream.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     for _ in 0..3 {
@@ -360,8 +447,16 @@ async fn progress_notification_never_rewinds_watch_before_its_start() {
 async fn pair(directory: &tempfile::TempDir) -> (Running, Running) {
     let places = ["a", "b"].map(|name| (name, own_address()));
     let start = async |(name, ip): (&str, std::net::IpAddr)| {
-        let mut options = Options::new(name, directory.path().join(name), SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380));
-        options.initial_cluster = places.iter().map(|(name, ip)| ((*name).to_owned(), format!("http://{ip}:2380"))).collect();
+        let mut options = Options::new(
+            name,
+            directory.path().join(name),
+            SocketAddr::new(ip, 2379),
+            SocketAddr::new(ip, 2380),
+        );
+        options.initial_cluster = places
+            .iter()
+            .map(|(name, ip)| ((*name).to_owned(), format!("http://{ip}:2380")))
+            .collect();
         Running(Service::start(options).await.unwrap())
     };
     let first = Box::pin(start(places[0])).await;
@@ -401,7 +496,8 @@ async fn require_leader_requests_fail_on_member_without_quorum() {
     let mut patient = Stream::of(&member, vec![]).await;
     let mut watches = WatchClient::new(way.clone());
     let silence = futures::stream::pending::<pb::WatchRequest>;
-    let mut events = admitted(async || watches.watch(with_leader(silence())).await).await.into_inner();
+    let mut events =
+        admitted(async || watches.watch(with_leader(silence())).await).await.into_inner();
     let mut leases = LeaseClient::new(way.clone());
     let renewing = async || {
         let (renewals, receiver) = mpsc::channel::<pb::LeaseKeepAliveRequest>(1);

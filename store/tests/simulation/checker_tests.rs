@@ -1,5 +1,5 @@
-//! Tests the consistency checks with constructed valid and invalid inputs, where the injected bugs (mutations) do not fully
-//! exercise them. Each test panics if its check gives the wrong result.
+//! Tests the consistency checks with constructed valid and invalid inputs, where the injected bugs
+//! (mutations) do not fully exercise them. Each test panics if its check gives the wrong result.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +18,15 @@ pub fn all() {
 }
 
 fn wrong_or_wrongly_rejected_historical_read_is_detected() {
-    let holding = |value| Some(BTreeMap::from([(0, Entry { value, created: 2, modified: 2, version: 1 })]));
+    let holding =
+        |value| Some(BTreeMap::from([(0, Entry { value, created: 2, modified: 2, version: 1 })]));
     let states = States::from([(2, holding(7)), (3, holding(7))]);
     let passes = |revision, found| {
-        historical_reads::check(&Past { reads: vec![HistoricalRead { revision, found }], compacted: 3 }, &states).is_ok()
+        historical_reads::check(
+            &Past { reads: vec![HistoricalRead { revision, found }], compacted: 3 },
+            &states,
+        )
+        .is_ok()
     };
     assert!(passes(3, holding(7)));
     assert!(passes(2, None), "revision 2 is compacted");
@@ -31,7 +36,9 @@ fn wrong_or_wrongly_rejected_historical_read_is_detected() {
 }
 
 fn different_partial_or_missing_hash_is_detected() {
-    let hashed = |hash, hash_revision| Some(pb::HashKvResponse { hash, hash_revision, ..Default::default() });
+    let hashed = |hash, hash_revision| {
+        Some(pb::HashKvResponse { hash, hash_revision, ..Default::default() })
+    };
     let passes = |third| convergence::check_hashes(&[hashed(1, 9), hashed(1, 9), third], 9).is_ok();
     assert!(passes(hashed(1, 9)));
     assert!(!passes(hashed(2, 9)), "one hash differs");
@@ -43,5 +50,9 @@ fn lagging_or_stopped_members_have_not_converged() {
     assert_eq!(convergence::agreed(&[Some(9), Some(9), Some(9)], 8), Some(9));
     assert_eq!(convergence::agreed(&[Some(9), Some(8), Some(9)], 8), None, "one member is behind");
     assert_eq!(convergence::agreed(&[Some(9), None, Some(9)], 8), None, "one member is down");
-    assert_eq!(convergence::agreed(&[Some(9), Some(9), Some(9)], 10), None, "all members have lost an acknowledged revision");
+    assert_eq!(
+        convergence::agreed(&[Some(9), Some(9), Some(9)], 10),
+        None,
+        "all members have lost an acknowledged revision"
+    );
 }

@@ -1,8 +1,9 @@
 //! Replaces the system clock with simulated time on the simulation thread.
 //!
-//! Production code gets the time from tokio, whose clock the simulation controls. Lower-level libraries get it from the kernel
-//! (h2 expires reset streams after a while) and would make a run depend on the machine's speed. This module overrides the C
-//! library's `clock_gettime`, as `entropy` does for `getrandom`. The override returns simulated time on the thread that runs the
+//! Production code gets the time from tokio, whose clock the simulation controls. Lower-level
+//! libraries get it from the kernel (h2 expires reset streams after a while) and would make a run
+//! depend on the machine's speed. This module overrides the C library's `clock_gettime`, as
+//! `entropy` does for `getrandom`. The override returns simulated time on the thread that runs the
 //! members, and the kernel's time on all other threads, such as RocksDB's.
 #![allow(unsafe_code)]
 
@@ -11,7 +12,8 @@ use std::time::Duration;
 
 use nix::libc;
 
-/// The clock's value at the start of the simulation: one hour, so that subtracting durations cannot go below zero.
+/// The clock's value at the start of the simulation: one hour, so that subtracting durations cannot
+/// go below zero.
 const BEGIN_MS: u64 = 3_600_000;
 
 thread_local! {
@@ -33,11 +35,16 @@ pub fn set_ahead(ahead: Duration) {
 ///
 /// # Safety
 /// `time` must be valid for writes, as for the C library's function.
-// Overriding the symbol requires this exact name and cannot be done in safe code. The C library's contract is upheld.
+// Overriding the symbol requires this exact name and cannot be done in safe code. The C library's
+// contract is upheld.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> libc::c_int {
+pub unsafe extern "C" fn clock_gettime(
+    clock: libc::clockid_t,
+    time: *mut libc::timespec,
+) -> libc::c_int {
     // CPU-time clocks are not simulated.
-    let tells_time = !matches!(clock, libc::CLOCK_PROCESS_CPUTIME_ID | libc::CLOCK_THREAD_CPUTIME_ID);
+    let tells_time =
+        !matches!(clock, libc::CLOCK_PROCESS_CPUTIME_ID | libc::CLOCK_THREAD_CPUTIME_ID);
     let now = if tells_time { NOW_MS.with(Cell::get) } else { None };
     let Some(now) = now else {
         // SAFETY: the caller's arguments are forwarded unchanged to the equivalent system call.
@@ -48,6 +55,8 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::
     let part = |number: u64| libc::c_long::try_from(number).unwrap_or(libc::c_long::MAX);
     let seconds = libc::time_t::try_from(now / 1000).unwrap_or(libc::time_t::MAX);
     // SAFETY: the caller guarantees that `time` is valid for writes.
-    unsafe { time.write(libc::timespec { tv_sec: seconds, tv_nsec: part(now % 1000 * 1_000_000) }) };
+    unsafe {
+        time.write(libc::timespec { tv_sec: seconds, tv_nsec: part(now % 1000 * 1_000_000) })
+    };
     0
 }

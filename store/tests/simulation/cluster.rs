@@ -24,7 +24,8 @@ const STEPS_MAX: u64 = 30_000;
 pub fn options(number: usize, many: usize, change: fn(&mut Options)) -> Options {
     let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
     let mut options = Options::new(&host(number), "".into(), nowhere, nowhere);
-    options.initial_cluster = (0..many).map(|number| (host(number), format!("http://{}:1", host(number)))).collect();
+    options.initial_cluster =
+        (0..many).map(|number| (host(number), format!("http://{}:1", host(number)))).collect();
     options.rocksdb_bytes = 1 << 20;
     change(&mut options);
     options
@@ -49,8 +50,14 @@ impl Cluster {
         for number in 0..many {
             let options = options(number, many, change);
             all_options.push(options.clone());
-            let mut member = Member::new(number, Disk::new(Speed { sync_ms: 0 }, entropy::generator(SEED, 0)), root);
-            member.start(options, &network, trace.clone(), drop).map_err(|error| error.to_string())?;
+            let mut member = Member::new(
+                number,
+                Disk::new(Speed { sync_ms: 0 }, entropy::generator(SEED, 0)),
+                root,
+            );
+            member
+                .start(options, &network, trace.clone(), drop)
+                .map_err(|error| error.to_string())?;
             members.push(member);
         }
         let mut cluster = Self { trace, network, members, options: all_options };
@@ -63,8 +70,9 @@ impl Cluster {
     pub fn power_cycle(&mut self, number: usize) -> Result<(), String> {
         let member = &mut self.members[number];
         let options = self.options[number].clone();
-        let restarted =
-            member.power_cut(&self.network).and_then(|()| member.start(options, &self.network, self.trace.clone(), drop));
+        let restarted = member
+            .power_cut(&self.network)
+            .and_then(|()| member.start(options, &self.network, self.trace.clone(), drop));
         restarted.map_err(|error| error.to_string())
     }
 
@@ -78,7 +86,11 @@ impl Cluster {
     }
 
     /// Advances the simulation until `found` returns a value.
-    pub fn until<T>(&mut self, what: &str, found: impl Fn(&Self) -> Option<T>) -> Result<T, String> {
+    pub fn until<T>(
+        &mut self,
+        what: &str,
+        found: impl Fn(&Self) -> Option<T>,
+    ) -> Result<T, String> {
         for _ in 0..STEPS_MAX {
             if let Some(found) = found(self) {
                 return Ok(found);
@@ -90,13 +102,20 @@ impl Cluster {
 
     /// Waits for a leader and returns its index.
     pub fn leader(&mut self) -> Result<usize, String> {
-        let leads = |handle: Handle| handle.leadership().borrow().leader_id == Some(handle.member_id());
-        self.until("leader", |cluster| cluster.members.iter().position(|member| member.handle().is_some_and(leads)))
+        let leads =
+            |handle: Handle| handle.leadership().borrow().leader_id == Some(handle.member_id());
+        self.until("leader", |cluster| {
+            cluster.members.iter().position(|member| member.handle().is_some_and(leads))
+        })
     }
 
     /// The Raft terms of the running members.
     pub fn terms(&self) -> Vec<u64> {
-        self.members.iter().filter_map(Member::handle).map(|handle| handle.leadership().borrow().term).collect()
+        self.members
+            .iter()
+            .filter_map(Member::handle)
+            .map(|handle| handle.leadership().borrow().term)
+            .collect()
     }
 
     /// Returns a member's handle. Fails if it is not running.
@@ -129,6 +148,9 @@ impl Cluster {
     pub fn left(&mut self, number: usize, id: i64) -> Result<i64, String> {
         let handle = self.handle(number)?;
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-        self.ask(number, async move { handle.lease_time_to_live(request).await.map(|time| time.ttl) })
+        self.ask(
+            number,
+            async move { handle.lease_time_to_live(request).await.map(|time| time.ttl) },
+        )
     }
 }

@@ -1,4 +1,5 @@
-//! The simulated disk under a member's log: it has latency, and a power failure loses unsynced writes.
+//! The simulated disk under a member's log: it has latency, and a power failure loses unsynced
+//! writes.
 
 use std::collections::BTreeMap;
 use std::io::Error as IoError;
@@ -73,10 +74,18 @@ impl Image {
 impl Disk {
     /// Creates an empty disk.
     pub fn new(speed: Speed, random: StdRng) -> Self {
-        let inner = Inner { random, seen: Image::default(), durable: Image::default(), unsynced: vec![] };
+        let inner =
+            Inner { random, seen: Image::default(), durable: Image::default(), unsynced: vec![] };
         let lies = AtomicBool::new(false);
         let broken = AtomicBool::new(false);
-        Self { speed, inner: Mutex::new(inner), ignores_sync: lies, broken, stall_ms: Mutex::new(0), syncs: AtomicU64::new(0) }
+        Self {
+            speed,
+            inner: Mutex::new(inner),
+            ignores_sync: lies,
+            broken,
+            stall_ms: Mutex::new(0),
+            syncs: AtomicU64::new(0),
+        }
     }
 
     /// Simulates a power cut. A random prefix of the unsynced writes survives.
@@ -94,14 +103,20 @@ impl Disk {
         self.inner.lock().durable.entries.last_key_value().map_or(0, |(index, _)| *index)
     }
 
-    /// Flips one durable bit, selected by `number`. It is usually in one of the newest entries, which are replayed at startup.
+    /// Flips one durable bit, selected by `number`. It is usually in one of the newest entries,
+    /// which are replayed at startup.
     pub fn flip(&self, number: u64) {
         let Image { entries, vote, committed, purged } = &mut self.inner.lock().durable;
         let many = if number.is_multiple_of(4) { usize::MAX } else { NEWEST };
-        let records = entries.values_mut().rev().take(many).chain(vote).chain(committed).chain(purged);
+        let records =
+            entries.values_mut().rev().take(many).chain(vote).chain(committed).chain(purged);
         let mut records: Vec<&mut Vec<u8>> = records.collect();
         let bits = records.iter().map(|record| record.len() * 8).sum::<usize>();
-        let Some(mut bit) = usize::try_from(number).ok().and_then(|number| number.checked_rem(bits)) else { return };
+        let Some(mut bit) =
+            usize::try_from(number).ok().and_then(|number| number.checked_rem(bits))
+        else {
+            return;
+        };
         for record in &mut records {
             match bit.checked_sub(record.len() * 8) {
                 Some(rest) => bit = rest,
@@ -146,7 +161,14 @@ impl Device for Disk {
         if start >= end {
             return Ok(vec![]);
         }
-        Ok(self.inner.lock().seen.entries.range(start..end).map(|(index, entry)| (*index, entry.clone())).collect())
+        Ok(self
+            .inner
+            .lock()
+            .seen
+            .entries
+            .range(start..end)
+            .map(|(index, entry)| (*index, entry.clone()))
+            .collect())
     }
 
     fn held(&self) -> Result<Held, IoError> {

@@ -1,8 +1,9 @@
 //! Derives all randomness from the seed.
 //!
-//! Everything that gets random bytes from the kernel (hash maps, `rand`, tokio's choice among ready branches) calls the C
-//! library's `getrandom`. This module overrides that function, so production code needs no hook. Each thread has its own random
-//! stream, so RocksDB's threads cannot affect the simulation thread's sequence.
+//! Everything that gets random bytes from the kernel (hash maps, `rand`, tokio's choice among ready
+//! branches) calls the C library's `getrandom`. This module overrides that function, so production
+//! code needs no hook. Each thread has its own random stream, so RocksDB's threads cannot affect
+//! the simulation thread's sequence.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -38,7 +39,10 @@ pub fn mix(one: u64, other: u64) -> u64 {
 
 fn next() -> u64 {
     STATE.with(|state| {
-        let now = state.get().unwrap_or_else(|| SEED.load(Ordering::SeqCst)).wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let now = state
+            .get()
+            .unwrap_or_else(|| SEED.load(Ordering::SeqCst))
+            .wrapping_add(0x9e37_79b9_7f4a_7c15);
         state.set(Some(now));
         mix(now, 1)
     })
@@ -48,8 +52,8 @@ fn next() -> u64 {
 ///
 /// # Safety
 /// `buffer` must be valid for writes of `length` bytes, as for the C library's function.
-// Overriding the symbol requires this exact name and cannot be done in safe code. The C library's contract is upheld: it fills
-// all bytes and returns their number.
+// Overriding the symbol requires this exact name and cannot be done in safe code. The C library's
+// contract is upheld: it fills all bytes and returns their number.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
     if buffer.is_null() || length == 0 {

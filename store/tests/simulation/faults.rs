@@ -37,9 +37,14 @@ pub enum Fault {
 /// Faults with their times in milliseconds, in chronological order.
 pub type Schedule = Vec<(u64, Fault)>;
 
-/// Generates random faults for a time window, including clock drift only if `clocks` is set. Every fault is repaired later, at
-/// the latest in the final healing phase.
-pub fn draw(random: &mut StdRng, members: usize, (from_ms, to_ms): (u64, u64), clocks: bool) -> Schedule {
+/// Generates random faults for a time window, including clock drift only if `clocks` is set. Every
+/// fault is repaired later, at the latest in the final healing phase.
+pub fn draw(
+    random: &mut StdRng,
+    members: usize,
+    (from_ms, to_ms): (u64, u64),
+    clocks: bool,
+) -> Schedule {
     let mut schedule = Schedule::new();
     let mut now = from_ms;
     loop {
@@ -57,16 +62,22 @@ pub fn draw(random: &mut StdRng, members: usize, (from_ms, to_ms): (u64, u64), c
                 // All members lose power in quick succession.
                 for member in 0..members {
                     let later = random.random_range(0..20);
-                    schedule.extend([(now + later, Fault::PowerCut(member)), (until + later, Fault::Start(member))]);
+                    schedule.extend([
+                        (now + later, Fault::PowerCut(member)),
+                        (until + later, Fault::Start(member)),
+                    ]);
                 }
             }
             4..=5 => {
                 for peer in (0..members).filter(|peer| *peer != one) {
                     schedule.extend([(now, Fault::Cut(one, peer)), (now, Fault::Cut(peer, one))]);
-                    schedule.extend([(until, Fault::Heal(one, peer)), (until, Fault::Heal(peer, one))]);
+                    schedule
+                        .extend([(until, Fault::Heal(one, peer)), (until, Fault::Heal(peer, one))]);
                 }
             }
-            6..=7 => schedule.extend([(now, Fault::Cut(one, other)), (until, Fault::Heal(one, other))]),
+            6..=7 => {
+                schedule.extend([(now, Fault::Cut(one, other)), (until, Fault::Heal(one, other))])
+            }
             8 => schedule.push((now, Fault::Reset(one, other))),
             9..=10 => schedule.extend([(now, Fault::Pause(one)), (until, Fault::Resume(one))]),
             11 => {
@@ -75,18 +86,29 @@ pub fn draw(random: &mut StdRng, members: usize, (from_ms, to_ms): (u64, u64), c
             }
             12 if clocks => {
                 let speed = random.random_range(300..3000);
-                schedule.extend([(now, Fault::Drift(one, speed)), (until, Fault::Drift(one, 1000))]);
+                schedule
+                    .extend([(now, Fault::Drift(one, speed)), (until, Fault::Drift(one, 1000))]);
             }
-            _ => schedule.extend([(now, Fault::Break(one)), (until, Fault::PowerCut(one)), (until + 100, Fault::Start(one))]),
+            _ => schedule.extend([
+                (now, Fault::Break(one)),
+                (until, Fault::PowerCut(one)),
+                (until + 100, Fault::Start(one)),
+            ]),
         }
     }
     schedule.sort_by_key(|(at, _)| *at);
     schedule
 }
 
-/// Delays messages to member `one` long enough for the other members to make progress without it, by a slightly different amount
-/// per peer. The member's outgoing messages are delayed even longer.
-fn hold_back(random: &mut StdRng, members: usize, one: usize, from_ms: u64, schedule: &mut Schedule) {
+/// Delays messages to member `one` long enough for the other members to make progress without it,
+/// by a slightly different amount per peer. The member's outgoing messages are delayed even longer.
+fn hold_back(
+    random: &mut StdRng,
+    members: usize,
+    one: usize,
+    from_ms: u64,
+    schedule: &mut Schedule,
+) {
     let until = from_ms + random.random_range(400..1500);
     for peer in (0..members).filter(|peer| *peer != one) {
         let silent = from_ms + random.random_range(5..20);
@@ -99,21 +121,41 @@ fn hold_back(random: &mut StdRng, members: usize, one: usize, from_ms: u64, sche
     }
 }
 
-/// Schedules the run's only bit flip. It affects one member, so that the others still have all data.
-pub fn draw_flip(random: &mut StdRng, members: usize, (from_ms, to_ms): (u64, u64), schedule: &mut Schedule) {
+/// Schedules the run's only bit flip. It affects one member, so that the others still have all
+/// data.
+pub fn draw_flip(
+    random: &mut StdRng,
+    members: usize,
+    (from_ms, to_ms): (u64, u64),
+    schedule: &mut Schedule,
+) {
     let one = random.random_range(0..members);
     let at = random.random_range(from_ms..to_ms);
     let bit = random.random::<u32>().into();
-    schedule.extend([(at, Fault::PowerCut(one)), (at, Fault::Flip(one, bit)), (at + 50, Fault::Start(one))]);
+    schedule.extend([
+        (at, Fault::PowerCut(one)),
+        (at, Fault::Flip(one, bit)),
+        (at + 50, Fault::Start(one)),
+    ]);
     schedule.sort_by_key(|(at, _)| *at);
 }
 
-/// Schedules a new member that joins and loses power once, and usually a later removal of an initial member.
-pub fn draw_membership(random: &mut StdRng, members: usize, (from_ms, to_ms): (u64, u64), schedule: &mut Schedule) {
+/// Schedules a new member that joins and loses power once, and usually a later removal of an
+/// initial member.
+pub fn draw_membership(
+    random: &mut StdRng,
+    members: usize,
+    (from_ms, to_ms): (u64, u64),
+    schedule: &mut Schedule,
+) {
     let joins = random.random_range(from_ms..to_ms);
     let leaves = random.random_range(joins..to_ms);
     let cut = random.random_range(joins..to_ms);
-    schedule.extend([(joins, Fault::Add(members)), (cut, Fault::PowerCut(members)), (cut + 200, Fault::Start(members))]);
+    schedule.extend([
+        (joins, Fault::Add(members)),
+        (cut, Fault::PowerCut(members)),
+        (cut + 200, Fault::Start(members)),
+    ]);
     if random.random_bool(0.7) {
         schedule.push((leaves, Fault::Remove(random.random_range(0..members))));
     }

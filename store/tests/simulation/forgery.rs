@@ -1,14 +1,16 @@
-//! Tampers with peer traffic by rewriting messages in transit. This is outside the store's fault model, so the consistency checks
-//! must detect it.
+//! Tampers with peer traffic by rewriting messages in transit. This is outside the store's fault
+//! model, so the consistency checks must detect it.
 //!
-//! Parses the framed peer protocol: the dialer's identity and purpose, then length-prefixed messages. Members only write whole
-//! messages, so no reassembly is needed.
+//! Parses the framed peer protocol: the dialer's identity and purpose, then length-prefixed
+//! messages. Members only write whole messages, so no reassembly is needed.
 
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use kontiki_proto::etcdserverpb::{PutRequest, RequestOp, request_op::Request};
-use kontiki_proto::kontiki::store::v1::{self as pb, answer::Answer, entry::Payload, proposal::Operation};
+use kontiki_proto::kontiki::store::v1::{
+    self as pb, answer::Answer, entry::Payload, proposal::Operation,
+};
 use parking_lot::Mutex;
 use prost::Message;
 
@@ -23,7 +25,8 @@ const QUESTIONS: u8 = 2;
 pub enum Forgery {
     /// Every read index response is replaced by the first one on its connection.
     ReplayedAnswer,
-    /// The leader's own transactions reach its followers with an extra write, to a key that no client reads or watches.
+    /// The leader's own transactions reach its followers with an extra write, to a key that no
+    /// client reads or watches.
     AlteredEntry,
 }
 
@@ -57,8 +60,12 @@ impl Tap {
                 self.caller = caller(&written);
                 None
             }
-            (Forgery::ReplayedAnswer, Side::Called, Some((_, QUESTIONS))) => each(&written, |answer| self.replay(answer)),
-            (Forgery::AlteredEntry, Side::Caller, Some((leader, APPENDS))) => each(&written, |append| alter(append, leader)),
+            (Forgery::ReplayedAnswer, Side::Called, Some((_, QUESTIONS))) => {
+                each(&written, |answer| self.replay(answer))
+            }
+            (Forgery::AlteredEntry, Side::Caller, Some((leader, APPENDS))) => {
+                each(&written, |append| alter(append, leader))
+            }
             _ => None,
         };
         forged.unwrap_or(written)
@@ -81,7 +88,8 @@ fn each<M: Message + Default>(mut written: &[u8], mut change: impl FnMut(&mut M)
     let mut forged = Vec::new();
     while !written.is_empty() {
         let (length, rest) = written.split_first_chunk()?;
-        let (message, rest) = rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)?;
+        let (message, rest) =
+            rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)?;
         let mut message = M::decode(message).ok()?;
         change(&mut message);
         forged.put_u32(u32::try_from(message.encoded_len()).ok()?);
@@ -105,7 +113,8 @@ fn alter(append: &mut pb::AppendRequest, leader: u64) {
     }
 }
 
-/// Adds the forged put only to a branch that already contains a put, so that revisions stay equal on all members.
+/// Adds the forged put only to a branch that already contains a put, so that revisions stay equal
+/// on all members.
 fn slip_in(branch: &mut Vec<RequestOp>) {
     if branch.iter().any(|step| matches!(step.request, Some(Request::RequestPut(_)))) {
         let put = PutRequest { key: "forged".into(), ..Default::default() };

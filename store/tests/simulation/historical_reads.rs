@@ -17,7 +17,8 @@ use crate::trace::Trace;
 
 /// Exclusive upper bound on the age of a historical read, in revisions.
 const BACK_MAX: i64 = 40;
-/// Maximum number of revisions that a compaction keeps. Small enough to sometimes overtake a reader or a watch.
+/// Maximum number of revisions that a compaction keeps. Small enough to sometimes overtake a reader
+/// or a watch.
 const KEPT_MAX: i64 = 30;
 
 /// Repeatedly reads at random earlier revisions from one member's local state.
@@ -30,9 +31,16 @@ pub async fn reader(handle: Handle, past: Arc<Mutex<Past>>, trace: Arc<Trace>, m
         }
         let key = "key/".into();
         let range_end = "key0".into();
-        let request = pb::RangeRequest { key, range_end, revision, serializable: true, ..Default::default() };
+        let request =
+            pb::RangeRequest { key, range_end, revision, serializable: true, ..Default::default() };
         let found = match handle.range(request).await {
-            Ok(answer) => Some(answer.kvs.iter().filter_map(|kv| Some((to_key(&kv.key)?, to_entry(kv)?))).collect()),
+            Ok(answer) => Some(
+                answer
+                    .kvs
+                    .iter()
+                    .filter_map(|kv| Some((to_key(&kv.key)?, to_entry(kv)?)))
+                    .collect(),
+            ),
             Err(Error::Compacted) => None,
             Err(error) => {
                 trace.note(format_args!("cannot read at revision {revision}: {error}"));
@@ -44,7 +52,12 @@ pub async fn reader(handle: Handle, past: Arc<Mutex<Past>>, trace: Arc<Trace>, m
 }
 
 /// Repeatedly compacts at random revisions through one member.
-pub async fn compactor(handle: Handle, past: Arc<Mutex<Past>>, trace: Arc<Trace>, mut random: StdRng) {
+pub async fn compactor(
+    handle: Handle,
+    past: Arc<Mutex<Past>>,
+    trace: Arc<Trace>,
+    mut random: StdRng,
+) {
     loop {
         tokio::time::sleep(Duration::from_millis(random.random_range(50..1500))).await;
         let revision = handle.revision() - random.random_range(0..KEPT_MAX);

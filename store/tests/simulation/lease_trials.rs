@@ -1,5 +1,5 @@
-//! Lease scenarios that take too long for the seeded runs: ten-second disk stalls, wall-clock jumps, and a leader change after a
-//! lease checkpoint. No other faults are injected.
+//! Lease scenarios that take too long for the seeded runs: ten-second disk stalls, wall-clock
+//! jumps, and a leader change after a lease checkpoint. No other faults are injected.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -26,7 +26,10 @@ const TRIALS: [(&str, Trial); 7] = [
     ("a follower's disk stalls", a_follower_whose_disk_stalls_starts_no_election_and_renews_leases),
     ("all disks stall", leader_and_leases_outlast_a_stall_of_all_disks),
     ("a lone member's disk stalls", single_member_renews_leases_during_disk_stall),
-    ("the leader is deposed during a renewal", renewal_acknowledged_by_deposed_leader_reaches_new_leader),
+    (
+        "the leader is deposed during a renewal",
+        renewal_acknowledged_by_deposed_leader_reaches_new_leader,
+    ),
     ("the wall clock jumps", wall_clock_jumps_do_not_affect_leases),
     ("the leader changes", new_leader_resumes_from_checkpointed_ttl),
 ];
@@ -37,12 +40,15 @@ pub fn all() -> ExitCode {
 }
 
 fn leader_keeps_leadership_and_leases_during_disk_stall(root: &Path) -> Result<(), String> {
-    // The followers form a quorum, while each write queues as a separate entry for the leader's disk.
+    // The followers form a quorum, while each write queues as a separate entry for the leader's
+    // disk.
     let written = stall(root, 3, &[0], Duration::from_millis(1))?;
     demand(written > 1024, format_args!("only {written} writes went on"))
 }
 
-fn a_follower_whose_disk_stalls_starts_no_election_and_renews_leases(root: &Path) -> Result<(), String> {
+fn a_follower_whose_disk_stalls_starts_no_election_and_renews_leases(
+    root: &Path,
+) -> Result<(), String> {
     let written = stall(root, 3, &[1], Duration::from_millis(50))?;
     demand(written > 100, format_args!("only {written} writes went on"))
 }
@@ -57,15 +63,16 @@ fn single_member_renews_leases_during_disk_stall(root: &Path) -> Result<(), Stri
     demand(written == 0, format_args!("{written} writes were acknowledged without a disk"))
 }
 
-/// Stalls the disks of the members in `stalled` (offsets from the leader) while one client writes periodically and others renew
-/// leases. The term and the renewed leases must survive; an unrenewed lease must expire. Returns the number of writes
-/// acknowledged during the stall.
+/// Stalls the disks of the members in `stalled` (offsets from the leader) while one client writes
+/// periodically and others renew leases. The term and the renewed leases must survive; an unrenewed
+/// lease must expire. Returns the number of writes acknowledged during the stall.
 fn stall(root: &Path, members: usize, stalled: &[usize], pause: Duration) -> Result<u64, String> {
     let mut cluster = Cluster::start(root, members, |_| {})?;
     let leader = cluster.leader()?;
     let terms = cluster.terms();
     let mut held = vec![];
-    for (number, needs_leader) in (0..members).map(|number| (number, false)).chain([(leader, true)]) {
+    for (number, needs_leader) in (0..members).map(|number| (number, false)).chain([(leader, true)])
+    {
         let id = cluster.grant(leader, TTL)?;
         cluster.members[number].spawn(hold(cluster.handle(number)?, id, needs_leader));
         held.push(id);
@@ -75,7 +82,10 @@ fn stall(root: &Path, members: usize, stalled: &[usize], pause: Duration) -> Res
     cluster.members[leader].spawn(write(cluster.handle(leader)?, pause, written.clone()));
     cluster.pass(100);
 
-    let disks: Vec<Arc<Disk>> = stalled.iter().map(|place| cluster.members[(leader + place) % members].disk.clone()).collect();
+    let disks: Vec<Arc<Disk>> = stalled
+        .iter()
+        .map(|place| cluster.members[(leader + place) % members].disk.clone())
+        .collect();
     disks.iter().for_each(|disk| *disk.stall_ms.lock() = STALL_MS);
     // Long enough for each disk to start its one stalled sync.
     cluster.pass(500);
@@ -86,28 +96,38 @@ fn stall(root: &Path, members: usize, stalled: &[usize], pause: Duration) -> Res
     cluster.pass(5000);
 
     let later = cluster.terms();
-    demand(later == terms, format_args!("there was an election: terms {terms:?} became {later:?}"))?;
+    demand(
+        later == terms,
+        format_args!("there was an election: terms {terms:?} became {later:?}"),
+    )?;
     for (holder, id) in held.into_iter().enumerate() {
-        demand(cluster.left(leader, id)? > 0, format_args!("the lease of holder {holder} has ended"))?;
+        demand(
+            cluster.left(leader, id)? > 0,
+            format_args!("the lease of holder {holder} has ended"),
+        )?;
     }
     demand(cluster.left(leader, forsaken)? < 0, "a lease that is not renewed has not expired")?;
     Ok(meanwhile)
 }
 
-/// The renewal is queued behind a hung leadership confirmation, during which its member discovers the new leader.
+/// The renewal is queued behind a hung leadership confirmation, during which its member discovers
+/// the new leader.
 fn renewal_acknowledged_by_deposed_leader_reaches_new_leader(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 3, |_| {})?;
     let first = cluster.leader()?;
     let id = cluster.grant(first, 60)?;
     let network = cluster.network.clone();
-    let set_cut = move |other, cut| [(first, other), (other, first)].map(|(from, to)| network.set_cut(from, to, cut));
+    let set_cut = move |other, cut| {
+        [(first, other), (other, first)].map(|(from, to)| network.set_cut(from, to, cut))
+    };
     let others = [(first + 1) % 3, (first + 2) % 3];
     for other in others {
         set_cut(other, true);
     }
     let leads = |handle: Handle| handle.leadership().borrow().leader_id == Some(handle.member_id());
-    let next =
-        cluster.until("next leader", |cluster| others.into_iter().find(|other| cluster.handle(*other).is_ok_and(leads)))?;
+    let next = cluster.until("next leader", |cluster| {
+        others.into_iter().find(|other| cluster.handle(*other).is_ok_and(leads))
+    })?;
     cluster.pass(6000);
     let reader = cluster.handle(first)?;
     let holder = cluster.handle(first)?;
@@ -116,7 +136,8 @@ fn renewal_acknowledged_by_deposed_leader_reaches_new_leader(root: &Path) -> Res
     });
     cluster.pass(10);
     cluster.ask(first, async move {
-        let (renewed, _) = futures::join!(holder.lease_keep_alive(id), async move { set_cut(next, false) });
+        let (renewed, _) =
+            futures::join!(holder.lease_keep_alive(id), async move { set_cut(next, false) });
         renewed.map(|renewed| renewed.ttl)
     })?;
     let left = cluster.left(next, id)?;
@@ -133,14 +154,18 @@ fn wall_clock_jumps_do_not_affect_leases(root: &Path) -> Result<(), String> {
     cluster.pass(1500);
     let left = cluster.left(leader, id);
     clock::set_ahead(Duration::ZERO);
-    demand(matches!(left, Ok(2..=3)), format_args!("after half of five seconds, {left:?} are left"))?;
+    demand(
+        matches!(left, Ok(2..=3)),
+        format_args!("after half of five seconds, {left:?} are left"),
+    )?;
     cluster.pass(4000);
     demand(cluster.left(leader, id)? < 0, "the lease outlives its time")?;
     demand(cluster.terms() == terms, "there was an election")
 }
 
 fn new_leader_resumes_from_checkpointed_ttl(root: &Path) -> Result<(), String> {
-    // Use long timeouts: this trial advances time in large steps, and each step adds to the network latency.
+    // Use long timeouts: this trial advances time in large steps, and each step adds to the network
+    // latency.
     let patient = |options: &mut Options| {
         options.heartbeat = Duration::from_millis(500);
         options.election = (Duration::from_secs(2), Duration::from_secs(4));
@@ -149,7 +174,10 @@ fn new_leader_resumes_from_checkpointed_ttl(root: &Path) -> Result<(), String> {
     let first = cluster.leader()?;
     let id = cluster.grant(first, 1000)?;
     for _ in 0..320 * 50 {
-        cluster.members.iter().for_each(|member| member.spawn(tokio::time::advance(Duration::from_millis(20))));
+        cluster
+            .members
+            .iter()
+            .for_each(|member| member.spawn(tokio::time::advance(Duration::from_millis(20))));
         cluster.pass(1);
     }
     let before = cluster.left(first, id)?;
@@ -157,11 +185,14 @@ fn new_leader_resumes_from_checkpointed_ttl(root: &Path) -> Result<(), String> {
     let next = cluster.leader()?;
     let left = cluster.left(next, id)?;
     // The checkpoint after five minutes recorded 700 remaining seconds.
-    demand((before..=720).contains(&left), format_args!("{before} seconds were left under one leader, {left} under the next"))
+    demand(
+        (before..=720).contains(&left),
+        format_args!("{before} seconds were left under one leader, {left} under the next"),
+    )
 }
 
-/// Renews a lease until the first failure. With `needs_leader`, as in etcd's client, renewals are skipped while the member
-/// reports no leader.
+/// Renews a lease until the first failure. With `needs_leader`, as in etcd's client, renewals are
+/// skipped while the member reports no leader.
 pub async fn hold(handle: Handle, id: i64, needs_leader: bool) {
     loop {
         let is_refused = needs_leader && handle.leadership().borrow().leader_id.is_none();
@@ -176,7 +207,8 @@ pub async fn hold(handle: Handle, id: i64, needs_leader: bool) {
 async fn write(handle: Handle, pause: Duration, written: Arc<AtomicU64>) {
     let end = tokio::time::Instant::now() + Duration::from_millis(STALL_MS + 500);
     while tokio::time::Instant::now() < end {
-        let answer = handle.put(pb::PutRequest { key: "written".into(), ..Default::default() }).await;
+        let answer =
+            handle.put(pb::PutRequest { key: "written".into(), ..Default::default() }).await;
         written.fetch_add(u64::from(answer.is_ok()), Ordering::SeqCst);
         tokio::time::sleep(pause).await;
     }

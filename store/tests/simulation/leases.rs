@@ -37,7 +37,9 @@ pub async fn client(
         let ttl = random.random_range(2..4);
         let bound = random.random_range(FIRST_KEY..Key::MAX);
         let begin = trace.now_ms();
-        let Ok(granted) = handle.lease_grant(pb::LeaseGrantRequest { id, ttl }).await else { continue };
+        let Ok(granted) = handle.lease_grant(pb::LeaseGrantRequest { id, ttl }).await else {
+            continue;
+        };
         let ttl_ms = u64::try_from(granted.ttl).unwrap_or(0) * 1000;
         leases.lock().insert(bound, Lease { ttl_ms, renewed_ms: begin, revoked: false });
         bind(&name, &handle, &history, bound, id).await;
@@ -62,16 +64,21 @@ pub async fn client(
     }
 }
 
-/// Writes a key attached to the lease. The history models its expiry as a delete request that never gets a response.
+/// Writes a key attached to the lease. The history models its expiry as a delete request that never
+/// gets a response.
 async fn bind(name: &str, handle: &Handle, history: &History, bound: Key, id: i64) {
     let put = Call { success: vec![Step::Put(bound, 1)], ..Call::default() };
     let number = history.begin(name, put);
     history.begin(name, Call { success: vec![Step::Delete(bound)], ..Call::default() });
-    let request = pb::PutRequest { key: key(bound), value: value(1), lease: id, ..Default::default() };
+    let request =
+        pb::PutRequest { key: key(bound), value: value(1), lease: id, ..Default::default() };
     match handle.put(request).await {
         Ok(answer) => {
             let revision = answer.header.map_or(0, |header| header.revision);
-            history.answered(number, Answer { revision, succeeded: true, outcomes: vec![Outcome::Put] });
+            history.answered(
+                number,
+                Answer { revision, succeeded: true, outcomes: vec![Outcome::Put] },
+            );
         }
         Err(error) if error.certainly_not_applied() => history.refused(number),
         Err(error) => history.unknown(number, &error),

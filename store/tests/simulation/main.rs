@@ -1,9 +1,11 @@
-//! Deterministic simulation: runs whole clusters of the production code under faults, with time, network and disk from one seed.
+//! Deterministic simulation: runs whole clusters of the production code under faults, with time,
+//! network and disk from one seed.
 //!
 //! - `simulation --seeds N` runs seeds 1 to N, each in its own process, and the first twenty twice.
 //! - `simulation --seed K` runs one seed; `--trace` prints all of its events.
 //! - `simulation --leases` tests leases under long stalls, wall-clock jumps and a leader change.
-//! - `simulation --members` tests members that purge during a stall, are paused, are partitioned or have many writers.
+//! - `simulation --members` tests members that purge during a stall, are paused, are partitioned or
+//!   have many writers.
 //! - `simulation --known` reproduces the situations in which openraft and etcd had bugs.
 //! - `simulation --mutations` injects bugs, each of which must be detected.
 
@@ -39,9 +41,14 @@ fn main() -> ExitCode {
         arguments.get(place + 1)?.parse().ok()
     };
     let has = |name: &str| arguments.iter().any(|argument| argument == name);
-    let mutation = arguments.iter().position(|argument| argument == "--mutation").and_then(|place| arguments.get(place + 1));
+    let mutation = arguments
+        .iter()
+        .position(|argument| argument == "--mutation")
+        .and_then(|place| arguments.get(place + 1));
     match number("--seed") {
-        Some(seed) => runner::one(seed, mutation.and_then(|name| mutations::named(name)), has("--trace")),
+        Some(seed) => {
+            runner::one(seed, mutation.and_then(|name| mutations::named(name)), has("--trace"))
+        }
         None if has("--leases") => lease_trials::all(),
         None if has("--members") => member_trials::all(),
         None if has("--known") => known::all(),

@@ -1,7 +1,7 @@
 //! A simulated member: the production code on its own runtime, whose clock the simulation advances.
 //!
-//! The runtime runs on the simulation's single thread, and time is frozen between steps. Dropping the runtime simulates a power
-//! failure: every task of the member stops where it is.
+//! The runtime runs on the simulation's single thread, and time is frozen between steps. Dropping
+//! the runtime simulates a power failure: every task of the member stops where it is.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -34,15 +34,18 @@ pub struct Member {
     pub disk: Arc<Disk>,
     /// Messages received by the watcher of all keys, across restarts.
     pub watched: Arc<Mutex<Watched>>,
-    /// Messages received by the watcher of [`ONE_KEY`], which requests no progress and is therefore usually parked.
+    /// Messages received by the watcher of [`ONE_KEY`], which requests no progress and is therefore
+    /// usually parked.
     pub parked: Arc<Mutex<Watched>>,
     root: PathBuf,
     /// Number of the current run; each run has its own directory.
     run: u64,
     running: Option<Running>,
-    /// Whether the member is in the cluster's membership, and should run unless a fault prevents it.
+    /// Whether the member is in the cluster's membership, and should run unless a fault prevents
+    /// it.
     pub belongs: bool,
-    /// Whether a bit on the member's disk was flipped. If so, the member may stop, but must not continue with corrupt data.
+    /// Whether a bit on the member's disk was flipped. If so, the member may stop, but must not
+    /// continue with corrupt data.
     pub damaged: bool,
     /// Whether the member's process is suspended.
     pub paused: bool,
@@ -64,16 +67,27 @@ impl Member {
     pub fn watchers_caught_up(&self, revision: i64) -> bool {
         let all = self.watched.lock();
         let one = self.parked.lock();
-        let last_revision = |watched: &Watched| watched.messages.last().map_or(1, |last| last.revision);
-        let last_of_one =
-            all.messages.iter().rev().flat_map(|message| message.events.iter().rev()).find(|event| event.key == ONE_KEY);
-        last_revision(&all) == revision && last_of_one.is_none_or(|event| event.revision <= last_revision(&one))
+        let last_revision =
+            |watched: &Watched| watched.messages.last().map_or(1, |last| last.revision);
+        let last_of_one = all
+            .messages
+            .iter()
+            .rev()
+            .flat_map(|message| message.events.iter().rev())
+            .find(|event| event.key == ONE_KEY);
+        last_revision(&all) == revision
+            && last_of_one.is_none_or(|event| event.revision <= last_revision(&one))
     }
 
     /// Creates a member without starting it.
     pub fn new(number: usize, disk: Disk, root: &Path) -> Self {
-        let watcher =
-            |who: &str| Arc::new(Mutex::new(Watched { name: format!("{who} on member {number}"), from: 2, messages: vec![] }));
+        let watcher = |who: &str| {
+            Arc::new(Mutex::new(Watched {
+                name: format!("{who} on member {number}"),
+                from: 2,
+                messages: vec![],
+            }))
+        };
         Self {
             number,
             disk: Arc::new(disk),
@@ -104,11 +118,14 @@ impl Member {
         self.running.as_ref()?.refused.lock().clone()
     }
 
-    /// Whether the member failed after a bit flip, which is the only acceptable reason to stop, or is quarantined.
+    /// Whether the member failed after a bit flip, which is the only acceptable reason to stop, or
+    /// is quarantined.
     pub fn gave_up(&self) -> bool {
         let refused = self.refused();
-        let has_failed = self.handle().is_some_and(|handle| handle.failed().now_or_never().is_some());
-        let is_damaged = self.damaged && (refused.as_ref().is_some_and(|why| why.contains("damaged")) || has_failed);
+        let has_failed =
+            self.handle().is_some_and(|handle| handle.failed().now_or_never().is_some());
+        let is_damaged = self.damaged
+            && (refused.as_ref().is_some_and(|why| why.contains("damaged")) || has_failed);
         is_damaged || (has_failed || refused.is_some()) && quarantine::is_marked(&self.data_dir())
     }
 
@@ -207,20 +224,25 @@ impl Member {
 /// Maximum attempts to copy a directory that RocksDB's background threads are changing.
 const COPIES_MAX: u32 = 1000;
 
-/// Takes a point-in-time copy of a directory, as a crash would leave it. Retries on changes, because a RocksDB compaction during
-/// the copy would make the MANIFEST and the SST files inconsistent.
+/// Takes a point-in-time copy of a directory, as a crash would leave it. Retries on changes,
+/// because a RocksDB compaction during the copy would make the MANIFEST and the SST files
+/// inconsistent.
 fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
     for _ in 0..COPIES_MAX {
         std::fs::create_dir_all(to)?;
         let before = contents(from)?;
-        let copied = before.iter().try_for_each(|(name, _)| copy_file(&from.join(name), &to.join(name)));
+        let copied =
+            before.iter().try_for_each(|(name, _)| copy_file(&from.join(name), &to.join(name)));
         if contents(from)? == before {
             return copied;
         }
         std::fs::remove_dir_all(to)?;
         std::thread::yield_now();
     }
-    Err(std::io::Error::new(ErrorKind::ResourceBusy, format!("{} changes all the time", from.display())))
+    Err(std::io::Error::new(
+        ErrorKind::ResourceBusy,
+        format!("{} changes all the time", from.display()),
+    ))
 }
 
 fn copy_file(from: &Path, to: &Path) -> std::io::Result<()> {
@@ -240,7 +262,9 @@ fn contents(directory: &Path) -> std::io::Result<BTreeMap<PathBuf, (u64, SystemT
             let Ok(about) = file.metadata() else { continue };
             if about.is_dir() {
                 directories.push(name);
-            } else if !(file.file_name() == "LOCK" || file.file_name().to_string_lossy().starts_with("LOG")) {
+            } else if !(file.file_name() == "LOCK"
+                || file.file_name().to_string_lossy().starts_with("LOG"))
+            {
                 found.insert(name, (about.len(), about.modified()?));
             }
         }
@@ -268,7 +292,9 @@ async fn watch(handle: Handle, one: Option<Key>, watched: Arc<Mutex<Watched>>, t
             let watched = watched.lock();
             watched.messages.last().map_or(watched.from, |message| message.revision + 1)
         };
-        let (key, range_end) = one.map_or(("key/".into(), "key0".into()), |one| (kontiki_judge::wire::key(one), "".into()));
+        let (key, range_end) = one.map_or(("key/".into(), "key0".into()), |one| {
+            (kontiki_judge::wire::key(one), "".into())
+        });
         let request = pb::WatchCreateRequest {
             key,
             range_end,

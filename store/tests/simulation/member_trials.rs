@@ -1,5 +1,5 @@
-//! Trials of one member behaviour each, without other faults: purging the log during a disk stall, being paused, being
-//! partitioned, serving many writers, and automatic compaction.
+//! Trials of one member behaviour each, without other faults: purging the log during a disk stall,
+//! being paused, being partitioned, serving many writers, and automatic compaction.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,7 +21,10 @@ use crate::trial::{self, Trial, demand};
 const STALL_MS: u64 = 10_000;
 
 const TRIALS: [(&str, Trial); 7] = [
-    ("the leader purges while its disk stalls", leader_keeps_leadership_when_purging_during_disk_stall),
+    (
+        "the leader purges while its disk stalls",
+        leader_keeps_leadership_when_purging_during_disk_stall,
+    ),
     ("the power fails before a purge is synced", member_recovers_all_data_after_unsynced_purge),
     ("a single member is paused", paused_member_does_not_expire_renewed_leases),
     ("a follower returns", rejoining_member_disrupts_leader_only_without_pre_vote),
@@ -42,7 +45,10 @@ fn leader_keeps_leadership_when_purging_during_disk_stall(root: &Path) -> Result
     let answers = purge_in_a_stall(&mut cluster, leader)?;
     cluster.pass(STALL_MS + 1000);
     let later = cluster.terms();
-    demand(later == terms, format_args!("there was an election: terms {terms:?} became {later:?}"))?;
+    demand(
+        later == terms,
+        format_args!("there was an election: terms {terms:?} became {later:?}"),
+    )?;
     all_have(&mut cluster, &answers)
 }
 
@@ -70,11 +76,15 @@ fn purge_in_a_stall(cluster: &mut Cluster, leader: usize) -> Result<Answers, Str
     *disk.stall_ms.lock() = 0;
     cluster.pass(1000);
     let begin = cluster.handle(leader)?.log_begin().map_err(|error| error.to_string())?;
-    demand(begin > 50, format_args!("the log still begins at {begin}; terms are {:?}", cluster.terms()))?;
+    demand(
+        begin > 50,
+        format_args!("the log still begins at {begin}; terms are {:?}", cluster.terms()),
+    )?;
     Ok(answers)
 }
 
-/// This also models a stall of the state's disk during an apply, which blocks the lease expiry loop as a pause does.
+/// This also models a stall of the state's disk during an apply, which blocks the lease expiry loop
+/// as a pause does.
 fn paused_member_does_not_expire_renewed_leases(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 1, |_| {})?;
     let held = cluster.grant(0, 3)?;
@@ -102,10 +112,15 @@ fn rejoining_member_disrupts_leader_only_without_pre_vote(root: &Path) -> Result
         Ok(cluster.terms() != [term; 3])
     };
     demand(!unseats("with", |_| {})?, "there was an election")?;
-    demand(unseats("without", |options| options.pre_vote = false)?, "without pre-vote there was no election either")
+    demand(
+        unseats("without", |options| options.pre_vote = false)?,
+        "without pre-vote there was no election either",
+    )
 }
 
-fn write_to_partitioned_leader_is_forwarded_or_has_unknown_outcome(root: &Path) -> Result<(), String> {
+fn write_to_partitioned_leader_is_forwarded_or_has_unknown_outcome(
+    root: &Path,
+) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 3, |_| {})?;
     // The first partition lasts many leader leases; the second exceeds the request timeout.
     for (away_ms, wanted) in [(2000, Ok(2)), (8000, Err(Error::Timeout))] {
@@ -116,7 +131,10 @@ fn write_to_partitioned_leader_is_forwarded_or_has_unknown_outcome(root: &Path) 
         // A connection attempt that started during the partition times out after five seconds.
         cluster.pass(5000);
         let acknowledged = answers.revisions.lock().clone();
-        demand(acknowledged == [wanted], format_args!("after {away_ms} ms the writer was told {acknowledged:?}"))?;
+        demand(
+            acknowledged == [wanted],
+            format_args!("after {away_ms} ms the writer was told {acknowledged:?}"),
+        )?;
     }
     let revision = cluster.handle(0)?.revision();
     demand(revision == 2, format_args!("one write has led to revision {revision}"))
@@ -132,19 +150,28 @@ fn queued_proposals_share_fsyncs(root: &Path) -> Result<(), String> {
     // Writes arrive 1 ms apart, so twenty arrive during each sync.
     let answers = write(&mut cluster, leader, 300, 1)?;
     all_have(&mut cluster, &answers)?;
-    let syncs: Vec<u64> = cluster.members.iter().map(|member| member.disk.syncs.load(Ordering::SeqCst)).collect();
-    demand(syncs.iter().all(|syncs| (1..=30).contains(syncs)), format_args!("300 writes took {syncs:?} syncs"))
+    let syncs: Vec<u64> =
+        cluster.members.iter().map(|member| member.disk.syncs.load(Ordering::SeqCst)).collect();
+    demand(
+        syncs.iter().all(|syncs| (1..=30).contains(syncs)),
+        format_args!("300 writes took {syncs:?} syncs"),
+    )
 }
 
 fn auto_compaction_retains_configured_revisions(root: &Path) -> Result<(), String> {
-    let mut cluster = Cluster::start(root, 1, |options| options.auto_compaction = Some(AutoCompaction::Revision(10)))?;
+    let mut cluster = Cluster::start(root, 1, |options| {
+        options.auto_compaction = Some(AutoCompaction::Revision(10))
+    })?;
     for oldest in [21, 51] {
         write(&mut cluster, 0, 30, 2)?;
         demand(is_there(&mut cluster, oldest - 1)?, "history went before five minutes were over")?;
         cluster.members[0].spawn(tokio::time::advance(Duration::from_secs(300)));
         cluster.pass(100);
         let there = [is_there(&mut cluster, oldest - 1)?, is_there(&mut cluster, oldest)?];
-        demand(there == [false, true], format_args!("of revision {oldest} and the one before it, these are there: {there:?}"))?;
+        demand(
+            there == [false, true],
+            format_args!("of revision {oldest} and the one before it, these are there: {there:?}"),
+        )?;
     }
     Ok(())
 }
@@ -176,13 +203,19 @@ struct Answers {
 }
 
 /// Starts concurrent puts on a member, `pause_ms` apart.
-fn write(cluster: &mut Cluster, number: usize, writers: usize, pause_ms: u64) -> Result<Answers, String> {
+fn write(
+    cluster: &mut Cluster,
+    number: usize,
+    writers: usize,
+    pause_ms: u64,
+) -> Result<Answers, String> {
     let answers = Answers { revisions: Arc::default(), writers };
     for _ in 0..writers {
         let handle = cluster.handle(number)?;
         let revisions = answers.revisions.clone();
         cluster.members[number].spawn(async move {
-            let answer = handle.put(pb::PutRequest { key: "written".into(), ..Default::default() }).await;
+            let answer =
+                handle.put(pb::PutRequest { key: "written".into(), ..Default::default() }).await;
             revisions.lock().push(answer.map(|put| put.header.unwrap_or_default().revision));
         });
         cluster.pass(pause_ms);
@@ -192,11 +225,17 @@ fn write(cluster: &mut Cluster, number: usize, writers: usize, pause_ms: u64) ->
 
 /// Checks that each write gets a distinct revision and that every member reaches the last one.
 fn all_have(cluster: &mut Cluster, answers: &Answers) -> Result<(), String> {
-    cluster.until("answer to each writer", |_| (answers.revisions.lock().len() == answers.writers).then_some(()))?;
-    let acknowledged: Result<BTreeSet<i64>, Error> = answers.revisions.lock().iter().cloned().collect();
+    cluster.until("answer to each writer", |_| {
+        (answers.revisions.lock().len() == answers.writers).then_some(())
+    })?;
+    let acknowledged: Result<BTreeSet<i64>, Error> =
+        answers.revisions.lock().iter().cloned().collect();
     let acknowledged = acknowledged.map_err(|error| error.to_string())?;
     demand(acknowledged.len() == answers.writers, "two writers were told the same revision")?;
-    let has_all =
-        |cluster: &Cluster, number| cluster.handle(number).is_ok_and(|handle| Some(&handle.revision()) == acknowledged.last());
-    cluster.until("agreement", |cluster| (0..cluster.members.len()).all(|number| has_all(cluster, number)).then_some(()))
+    let has_all = |cluster: &Cluster, number| {
+        cluster.handle(number).is_ok_and(|handle| Some(&handle.revision()) == acknowledged.last())
+    };
+    cluster.until("agreement", |cluster| {
+        (0..cluster.members.len()).all(|number| has_all(cluster, number)).then_some(())
+    })
 }

@@ -25,11 +25,17 @@ pub struct Mutation {
     pub made: Injection,
     /// Names of the checks, at least one of which must detect the bug.
     pub found_by: &'static [&'static str],
-    /// The seed that most recently detected the bug. The search starts at this seed and wraps around.
+    /// The seed that most recently detected the bug. The search starts at this seed and wraps
+    /// around.
     pub seed: u64,
 }
 
-const fn store(name: &'static str, bug: InjectedBug, found_by: &'static [&'static str], seed: u64) -> Mutation {
+const fn store(
+    name: &'static str,
+    bug: InjectedBug,
+    found_by: &'static [&'static str],
+    seed: u64,
+) -> Mutation {
     Mutation { name, made: Injection::Store(bug), found_by, seed }
 }
 
@@ -39,7 +45,12 @@ pub const MUTATIONS: [Mutation; 15] = [
     store("repeated-event", InjectedBug::RepeatedEvent, &["watch"], 1),
     store("late-waking", InjectedBug::LateWaking, &["watch"], 1),
     // openraft's own assertions often detect this bug first.
-    store("early-acknowledgement", InjectedBug::EarlyAcknowledgement, &["linearizability", "watch", "panic"], 21),
+    store(
+        "early-acknowledgement",
+        InjectedBug::EarlyAcknowledgement,
+        &["linearizability", "watch", "panic"],
+        21,
+    ),
     store("purge-unflushed", InjectedBug::PurgeUnflushed, &["start", "panic"], 2),
     store("forwarded-twice", InjectedBug::ForwardedTwice, &["linearizability"], 1),
     store("early-expiry", InjectedBug::EarlyExpiry, &["lease"], 1),
@@ -51,7 +62,12 @@ pub const MUTATIONS: [Mutation; 15] = [
         &["start", "linearizability", "watch", "past", "hash_kv", "agreement", "panic"],
         148,
     ),
-    Mutation { name: "lying-disks", made: Injection::LyingDisks, found_by: &["linearizability", "watch"], seed: 12 },
+    Mutation {
+        name: "lying-disks",
+        made: Injection::LyingDisks,
+        found_by: &["linearizability", "watch"],
+        seed: 12,
+    },
     Mutation {
         name: "replayed-answer",
         made: Injection::Network(Forgery::ReplayedAnswer),

@@ -1,7 +1,7 @@
 //! The simulated network: streams between members that deliver bytes after a delay, or never.
 //!
-//! Each stream preserves order, as TCP does; different streams can overtake each other. A link that is cut in one direction holds
-//! its bytes until it is restored, without notifying either side.
+//! Each stream preserves order, as TCP does; different streams can overtake each other. A link that
+//! is cut in one direction holds its bytes until it is restored, without notifying either side.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{Error as IoError, ErrorKind};
@@ -104,23 +104,38 @@ impl Network {
         }
     }
 
-    /// Delays a link's in-flight bytes by `by_ms`, then delivers one chunk per millisecond. Other streams overtake them.
+    /// Delays a link's in-flight bytes by `by_ms`, then delivers one chunk per millisecond. Other
+    /// streams overtake them.
     pub fn delay(&self, from: usize, to: usize, by_ms: u64) {
         for pipe in self.busy(from, to) {
-            pipe.flow.lock().flying.iter_mut().zip(self.trace.now_ms() + by_ms..).for_each(|((due, _), later)| *due = later);
+            pipe.flow
+                .lock()
+                .flying
+                .iter_mut()
+                .zip(self.trace.now_ms() + by_ms..)
+                .for_each(|((due, _), later)| *due = later);
         }
     }
 
     /// Counts a link's streams that have delayed bytes in flight and still have a reader.
     pub fn late(&self, from: usize, to: usize) -> usize {
         let usual = self.trace.now_ms() + self.latency.least_ms + self.latency.spread_ms;
-        let is_late = |flow: &Flow| !flow.abandoned && flow.flying.front().is_some_and(|(due, _)| *due > usual);
+        let is_late = |flow: &Flow| {
+            !flow.abandoned && flow.flying.front().is_some_and(|(due, _)| *due > usual)
+        };
         self.busy(from, to).iter().filter(|pipe| is_late(&pipe.flow.lock())).count()
     }
 
     fn busy(&self, from: usize, to: usize) -> Vec<Arc<Pipe>> {
-        let has_bytes = |pipe: &Pipe| matches!(pipe.flow.lock().flying.front(), Some((_, Parcel::Bytes(_))));
-        self.inner.lock().pipes.values().filter(|pipe| (pipe.from, pipe.to) == (from, to) && has_bytes(pipe)).cloned().collect()
+        let has_bytes =
+            |pipe: &Pipe| matches!(pipe.flow.lock().flying.front(), Some((_, Parcel::Bytes(_))));
+        self.inner
+            .lock()
+            .pipes
+            .values()
+            .filter(|pipe| (pipe.from, pipe.to) == (from, to) && has_bytes(pipe))
+            .cloned()
+            .collect()
     }
 
     /// Delivers all data that is due.
@@ -140,7 +155,13 @@ impl Network {
         let inner = &mut *self.inner.lock();
         let entrance = inner.entrances.get(&to).cloned().ok_or(ErrorKind::ConnectionRefused)?;
         let mut pipe = |from, to| {
-            let pipe = Arc::new(Pipe { number: inner.next, from, to, network: self.clone(), flow: Mutex::default() });
+            let pipe = Arc::new(Pipe {
+                number: inner.next,
+                from,
+                to,
+                network: self.clone(),
+                flow: Mutex::default(),
+            });
             inner.pipes.insert(inner.next, pipe.clone());
             inner.next += 1;
             pipe
@@ -149,13 +170,21 @@ impl Network {
         let back = pipe(to, from);
         self.trace.note(format_args!("net {from}>{to} connects"));
         let tap = self.forgery.get().copied().map(Tap::new);
-        let accepted = Stream { reads: there.clone(), writes: back.clone(), side: Side::Called, tap: tap.clone() };
-        entrance.try_send(Ok(Connection::clear(Box::new(accepted)))).map_err(|_| ErrorKind::ConnectionRefused)?;
+        let accepted = Stream {
+            reads: there.clone(),
+            writes: back.clone(),
+            side: Side::Called,
+            tap: tap.clone(),
+        };
+        entrance
+            .try_send(Ok(Connection::clear(Box::new(accepted))))
+            .map_err(|_| ErrorKind::ConnectionRefused)?;
         Ok(Box::new(Stream { reads: back, writes: there, side: Side::Caller, tap }))
     }
 
-    /// The arrival time of data sent now. The jitter is a hash rather than a draw from a shared random generator, so that the
-    /// number of chunks in a message does not affect the rest of the run.
+    /// The arrival time of data sent now. The jitter is a hash rather than a draw from a shared
+    /// random generator, so that the number of chunks in a message does not affect the rest of the
+    /// run.
     fn due(&self, pipe: u64) -> u64 {
         let now = self.trace.now_ms();
         let spread = mix(mix(self.seed, pipe), now) % (self.latency.spread_ms + 1);
@@ -180,7 +209,10 @@ impl Dial for Dialer {
         let network = self.network.clone();
         let from = self.member;
         Box::pin(async move {
-            let to = host.rsplit_once('-').and_then(|(_, number)| number.parse().ok()).ok_or(ErrorKind::NotFound)?;
+            let to = host
+                .rsplit_once('-')
+                .and_then(|(_, number)| number.parse().ok())
+                .ok_or(ErrorKind::NotFound)?;
             tokio::time::sleep(Duration::from_millis(2 * network.latency.least_ms)).await;
             let cut = |from, to| network.inner.lock().cut.contains(&(from, to));
             if cut(from, to) || cut(to, from) {
@@ -250,7 +282,11 @@ struct Stream {
 }
 
 impl AsyncRead for Stream {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<std::io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<std::io::Result<()>> {
         let mut flow = self.reads.flow.lock();
         if flow.reset {
             return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
@@ -274,7 +310,11 @@ impl AsyncRead for Stream {
 }
 
 impl AsyncWrite for Stream {
-    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<std::io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<std::io::Result<usize>> {
         if self.reads.flow.lock().reset {
             return Poll::Ready(Err(IoError::from(ErrorKind::BrokenPipe)));
         }

@@ -1,4 +1,5 @@
-//! A simulated operator that adds and removes members while faults are injected, retrying until each change succeeds.
+//! A simulated operator that adds and removes members while faults are injected, retrying until
+//! each change succeeds.
 
 use std::sync::Arc;
 
@@ -46,10 +47,18 @@ pub struct Operator {
 
 impl Operator {
     /// Advances the current change, and returns it if it has just completed.
-    pub fn step(&mut self, seed: u64, members: &[Member], trace: &Arc<Trace>) -> Option<MemberChange> {
+    pub fn step(
+        &mut self,
+        seed: u64,
+        members: &[Member],
+        trace: &Arc<Trace>,
+    ) -> Option<MemberChange> {
         let change = *self.pending.first()?;
-        if matches!(change, MemberChange::Remove(_)) && members.last().is_some_and(|joined| joined.handle().is_none()) {
-            // A joining member checks the member count against its initial cluster, so it must start before a removal.
+        if matches!(change, MemberChange::Remove(_))
+            && members.last().is_some_and(|joined| joined.handle().is_none())
+        {
+            // A joining member checks the member count against its initial cluster, so it must
+            // start before a removal.
             return None;
         }
         let now = trace.now_ms();
@@ -62,14 +71,18 @@ impl Operator {
         }
         let pause = if result == Some(false) { PAUSE_MS } else { REQUEST_TIMEOUT_MS };
         match self.requested_ms {
-            Some(started_at) if now < started_at + REQUEST_TIMEOUT_MS && result.is_none() => return None,
+            Some(started_at) if now < started_at + REQUEST_TIMEOUT_MS && result.is_none() => {
+                return None;
+            }
             Some(started_at) if now < started_at + pause => {
                 *self.outcome.lock() = result;
                 return None;
             }
             _ => {}
         }
-        let able = members.iter().filter(|member| member.number != change.member() && member.handle().is_some());
+        let able = members
+            .iter()
+            .filter(|member| member.number != change.member() && member.handle().is_some());
         let able: Vec<&Member> = able.collect();
         let chosen = usize::try_from(mix(seed, now)).unwrap_or(0).checked_rem(able.len())?;
         let member = able[chosen];
@@ -93,8 +106,12 @@ async fn ask(handle: &Handle, change: MemberChange, now_ms: u64, trace: &Trace) 
     let found = handle.members().into_iter().find(|member| member.peer_ur_ls.contains(&url));
     let result = match (change, found) {
         (MemberChange::Add(_), Some(_)) | (MemberChange::Remove(_), None) => return true,
-        (MemberChange::Add(_), None) => handle.member_add(vec![url], false, now_ms.into()).await.map(drop),
-        (MemberChange::Remove(_), Some(member)) => handle.member_change(Change::Remove(member.id)).await,
+        (MemberChange::Add(_), None) => {
+            handle.member_add(vec![url], false, now_ms.into()).await.map(drop)
+        }
+        (MemberChange::Remove(_), Some(member)) => {
+            handle.member_change(Change::Remove(member.id)).await
+        }
     };
     if let Err(error) = &result {
         trace.note(format_args!("not done: {change:?}: {error}"));

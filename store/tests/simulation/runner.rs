@@ -1,5 +1,5 @@
-//! Runs one seed in this process, or many seeds in one process each. Process-wide counters and threads would otherwise leak state
-//! from one run into the next.
+//! Runs one seed in this process, or many seeds in one process each. Process-wide counters and
+//! threads would otherwise leak state from one run into the next.
 
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Output};
@@ -41,7 +41,8 @@ pub fn one(seed: u64, mutation: Option<&Mutation>, with_trace: bool) -> ExitCode
     }
     let panicked = PANICKED.load(Ordering::SeqCst).then(|| "panic: a member panicked".to_owned());
     let error = match report.error {
-        // A panicked member stops making progress, so report the panic rather than the failure to converge.
+        // A panicked member stops making progress, so report the panic rather than the failure to
+        // converge.
         Some(silence) if silence.starts_with("agreement") => panicked.or(Some(silence)),
         error => error.or(panicked),
     };
@@ -75,7 +76,11 @@ pub fn many(seeds: u64) -> ExitCode {
         }
     });
     let failed = failed.into_inner();
-    println!("simulation: {seeds} seeds in {:.0} s, {} failed {failed:?}", begin.elapsed().as_secs_f64(), failed.len());
+    println!(
+        "simulation: {seeds} seeds in {:.0} s, {} failed {failed:?}",
+        begin.elapsed().as_secs_f64(),
+        failed.len()
+    );
     if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -84,11 +89,20 @@ pub fn mutations() -> ExitCode {
     checker_tests::all();
     let missed: Mutex<Vec<&str>> = Mutex::default();
     run_parallel(u64::try_from(MUTATIONS.len()).unwrap_or(0), |number| {
-        let Some(mutation) = usize::try_from(number - 1).ok().and_then(|place| MUTATIONS.get(place)) else { return };
+        let Some(mutation) =
+            usize::try_from(number - 1).ok().and_then(|place| MUTATIONS.get(place))
+        else {
+            return;
+        };
         match find(mutation) {
-            Some((seed, check)) => println!("mutation {}: found by {check} in seed {seed}", mutation.name),
+            Some((seed, check)) => {
+                println!("mutation {}: found by {check} in seed {seed}", mutation.name)
+            }
             None => {
-                println!("mutation {}: not found by {:?} in {MUTATION_SEEDS} seeds", mutation.name, mutation.found_by);
+                println!(
+                    "mutation {}: not found by {:?} in {MUTATION_SEEDS} seeds",
+                    mutation.name, mutation.found_by
+                );
                 missed.lock().push(mutation.name);
             }
         }
@@ -100,7 +114,9 @@ fn find(mutation: &Mutation) -> Option<(u64, &'static str)> {
     (mutation.seed..=MUTATION_SEEDS).chain(1..mutation.seed).find_map(|seed| {
         let output = child(seed, &["--mutation", mutation.name]).ok()?;
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-        let named = |check: &&&str| printed.lines().any(|line| line.starts_with(&format!("seed {seed} fails: {check}:")));
+        let named = |check: &&&str| {
+            printed.lines().any(|line| line.starts_with(&format!("seed {seed} fails: {check}:")))
+        };
         mutation.found_by.iter().find(named).map(|check| (seed, *check))
     })
 }
@@ -126,12 +142,16 @@ fn run_parallel(upto: u64, work: impl Fn(u64) + Sync) {
 
 fn run(seed: u64) -> Result<(), String> {
     let first = child(seed, &["--trace"])?;
-    let tail = |output: &Output| String::from_utf8_lossy(&output.stdout).lines().rev().take(8).collect::<Vec<_>>().join("\n");
+    let tail = |output: &Output| {
+        String::from_utf8_lossy(&output.stdout).lines().rev().take(8).collect::<Vec<_>>().join("\n")
+    };
     if !first.status.success() {
         return Err(format!("{}\n{}", tail(&first), String::from_utf8_lossy(&first.stderr)));
     }
     if seed <= TWICE && child(seed, &["--trace"])?.stdout != first.stdout {
-        return Err(format!("seed {seed} fails: determinism: its second run differs from its first"));
+        return Err(format!(
+            "seed {seed} fails: determinism: its second run differs from its first"
+        ));
     }
     Ok(())
 }

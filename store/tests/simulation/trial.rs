@@ -1,4 +1,5 @@
-//! Runs trials. A trial is a scripted scenario, whereas a seeded run generates its faults at random.
+//! Runs trials. A trial is a scripted scenario, whereas a seeded run generates its faults at
+//! random.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -26,7 +27,8 @@ pub fn run<E: Display>(subject: &str, trials: &[(&str, Trial<E>)]) -> ExitCode {
         let root = runner::folder();
         let outcome = std::panic::catch_unwind(|| trial(&root));
         let errors = outcome.ok().and_then(Result::err).map(|error| format!("{error:#}"));
-        let errors: Vec<String> = std::mem::take(&mut *PANICS.lock()).into_iter().chain(errors).collect();
+        let errors: Vec<String> =
+            std::mem::take(&mut *PANICS.lock()).into_iter().chain(errors).collect();
         if errors.is_empty() {
             println!("{subject}, {name}: holds");
         } else {

@@ -1,5 +1,5 @@
-//! The client workload. Each client is a task on its member's runtime and dies with it; its pending request stays in the history
-//! without a response.
+//! The client workload. Each client is a task on its member's runtime and dies with it; its pending
+//! request stays in the history without a response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,13 @@ use rand::rngs::StdRng;
 use crate::history::{Answer, Call, History, Value};
 
 /// Runs one client until its task is dropped.
-pub async fn client(name: String, handle: Handle, history: Arc<History>, mut random: StdRng, pause_ms: u64) {
+pub async fn client(
+    name: String,
+    handle: Handle,
+    history: Arc<History>,
+    mut random: StdRng,
+    pause_ms: u64,
+) {
     let mut next: Value = random.random::<u32>().into();
     next <<= 16;
     // Earlier results, used to generate comparisons that often succeed.
@@ -40,7 +46,9 @@ async fn ask(handle: &Handle, call: &Call) -> Result<Answer, Error> {
     Ok(wire::answer(match wire::to_request(call) {
         Request::RequestPut(request) => Response::ResponsePut(handle.put(request).await?),
         Request::RequestRange(request) => Response::ResponseRange(handle.range(request).await?),
-        Request::RequestDeleteRange(request) => Response::ResponseDeleteRange(handle.delete_range(request).await?),
+        Request::RequestDeleteRange(request) => {
+            Response::ResponseDeleteRange(handle.delete_range(request).await?)
+        }
         Request::RequestTxn(request) => Response::ResponseTxn(handle.txn(request).await?),
     }))
 }

@@ -66,7 +66,11 @@ impl Plan {
             members,
             latency: Latency {
                 // Occasionally make a round trip longer than the heartbeat interval.
-                least_ms: if random.random_bool(0.1) { random.random_range(25..45) } else { random.random_range(1..4) },
+                least_ms: if random.random_bool(0.1) {
+                    random.random_range(25..45)
+                } else {
+                    random.random_range(1..4)
+                },
                 spread_ms: random.random_range(0..8),
             },
             disk: Speed { sync_ms: random.random_range(0..10) },
@@ -124,16 +128,25 @@ pub fn run(seed: u64, bug: Option<Injection>, root: &Path) -> Report {
     match bug {
         Some(Injection::Store(bug)) => kontiki_store::fault::make(bug),
         Some(Injection::LyingDisks) => {
-            world.members.iter().for_each(|member| member.disk.ignores_sync.store(true, Ordering::SeqCst));
+            world
+                .members
+                .iter()
+                .for_each(|member| member.disk.ignores_sync.store(true, Ordering::SeqCst));
         }
         Some(Injection::Network(forgery)) => world.network.forge(forgery),
-        Some(Injection::FastClocks) => world.members.iter_mut().for_each(|member| member.speed *= 2),
+        Some(Injection::FastClocks) => {
+            world.members.iter_mut().for_each(|member| member.speed *= 2)
+        }
         None => {}
     }
     let error = world.live().err();
     let operations = world.history.operations();
     let answered = operations.iter().filter(|operation| operation.end.is_some()).count();
-    let summary = format!("{answered} of {} requests answered, revision {}", operations.len(), world.history.last_revision());
+    let summary = format!(
+        "{answered} of {} requests answered, revision {}",
+        operations.len(),
+        world.history.last_revision()
+    );
     Report { error, trace: world.trace.text(), summary }
 }
 
@@ -149,7 +162,8 @@ impl World {
             let purpose = 100 + u64::try_from(number).unwrap_or(u64::MAX);
             Member::new(number, Disk::new(plan.disk, generator(seed, purpose)), root)
         };
-        let mut members: Vec<Member> = (0..plan.members + usize::from(plan.grows)).map(member).collect();
+        let mut members: Vec<Member> =
+            (0..plan.members + usize::from(plan.grows)).map(member).collect();
         for later in &mut members[plan.members..] {
             later.belongs = false;
         }
@@ -173,8 +187,10 @@ impl World {
         let mut options = Options::new(&host(member), "".into(), nowhere, nowhere);
         let first = self.plan.members;
         let known = if member < first { first } else { member + 1 };
-        options.initial_cluster = (0..known).map(|number| (host(number), format!("http://{}:1", host(number)))).collect();
-        // Otherwise membership changes require the members to have been healthy for several seconds.
+        options.initial_cluster =
+            (0..known).map(|number| (host(number), format!("http://{}:1", host(number)))).collect();
+        // Otherwise membership changes require the members to have been healthy for several
+        // seconds.
         options.strict_reconfig_check = false;
         if member >= first {
             options.initial_cluster_state = ClusterState::Existing;
@@ -205,7 +221,9 @@ impl World {
         };
         let trace = self.trace.clone();
         let then = move |handle: Handle| clients.begin(number, &handle);
-        self.members[number].start(options, &self.network, trace, then).map_err(|error| format!("world: {error}"))
+        self.members[number]
+            .start(options, &self.network, trace, then)
+            .map_err(|error| format!("world: {error}"))
     }
 
     fn live(&mut self) -> Result<(), String> {
@@ -242,21 +260,30 @@ impl World {
         self.reconfigure()
     }
 
-    /// Steps the operator, starts an added member and stops members that have detected their removal.
+    /// Steps the operator, starts an added member and stops members that have detected their
+    /// removal.
     fn reconfigure(&mut self) -> Result<(), String> {
         if !self.plan.grows {
             return Ok(());
         }
-        if let Some(MemberChange::Add(member)) = self.operator.step(self.seed, &self.members, &self.trace) {
+        if let Some(MemberChange::Add(member)) =
+            self.operator.step(self.seed, &self.members, &self.trace)
+        {
             self.members[member].belongs = true;
             self.start(member)?;
         }
-        let gone: Vec<usize> =
-            self.members.iter().filter(|member| knows_of_removal(member)).map(|member| member.number).collect();
+        let gone: Vec<usize> = self
+            .members
+            .iter()
+            .filter(|member| knows_of_removal(member))
+            .map(|member| member.number)
+            .collect();
         for member in gone {
             self.trace.note(format_args!("member {member} knows that it was removed"));
             self.members[member].belongs = false;
-            self.members[member].power_cut(&self.network).map_err(|error| format!("world: {error}"))?;
+            self.members[member]
+                .power_cut(&self.network)
+                .map_err(|error| format!("world: {error}"))?;
         }
         Ok(())
     }
@@ -265,7 +292,9 @@ impl World {
         self.trace.note(format_args!("fault {fault:?}"));
         match *fault {
             Fault::PowerCut(member) => {
-                self.members[member].power_cut(&self.network).map_err(|error| format!("world: {error}"))?;
+                self.members[member]
+                    .power_cut(&self.network)
+                    .map_err(|error| format!("world: {error}"))?;
                 self.members[member].disk.broken.store(false, Ordering::SeqCst);
             }
             Fault::Start(member) => self.start(member)?,
@@ -294,7 +323,8 @@ impl World {
         for number in 0..self.members.len() {
             let was_broken = self.members[number].disk.broken.load(Ordering::SeqCst);
             // Also restart a joining member that failed to start because no peer responded.
-            if was_broken || number >= self.plan.members && self.members[number].refused().is_some() {
+            if was_broken || number >= self.plan.members && self.members[number].refused().is_some()
+            {
                 self.happen(&Fault::PowerCut(number))?;
             }
             self.members[number].paused = false;
@@ -310,31 +340,47 @@ impl World {
         let deadline = self.trace.now_ms() + AGREE_MS;
         while self.trace.now_ms() < deadline {
             self.step()?;
-            let living = || self.members.iter().filter(|member| member.belongs && !member.gave_up());
-            let revisions: Vec<Option<i64>> = living().map(|member| Some(member.handle()?.revision())).collect();
-            let Some(highest) = check::convergence::agreed(&revisions, self.history.last_revision()) else { continue };
-            if self.operator.pending.is_empty() && living().all(|member| member.watchers_caught_up(highest)) {
+            let living =
+                || self.members.iter().filter(|member| member.belongs && !member.gave_up());
+            let revisions: Vec<Option<i64>> =
+                living().map(|member| Some(member.handle()?.revision())).collect();
+            let Some(highest) =
+                check::convergence::agreed(&revisions, self.history.last_revision())
+            else {
+                continue;
+            };
+            if self.operator.pending.is_empty()
+                && living().all(|member| member.watchers_caught_up(highest))
+            {
                 return Ok(highest);
             }
         }
-        let refused = self.members.iter().find_map(|member| Some((member.number, member.refused()?)));
+        let refused =
+            self.members.iter().find_map(|member| Some((member.number, member.refused()?)));
         if let Some((number, refused)) = refused {
             return Err(format!("start: member {number} does not start: {refused}"));
         }
-        Err(format!("agreement: {AGREE_MS} ms after all faults were healed, the members have not converged"))
+        Err(format!(
+            "agreement: {AGREE_MS} ms after all faults were healed, the members have not converged"
+        ))
     }
 
     fn check(&mut self, revision: i64) -> Result<(), String> {
         let operations = self.history.operations();
         linearizability::check(&operations).map_err(|error| format!("linearizability: {error}"))?;
-        let watched: Vec<_> = self.members.iter().map(|member| member.watched.lock().clone()).collect();
-        let parked: Vec<_> = self.members.iter().map(|member| member.parked.lock().clone()).collect();
+        let watched: Vec<_> =
+            self.members.iter().map(|member| member.watched.lock().clone()).collect();
+        let parked: Vec<_> =
+            self.members.iter().map(|member| member.parked.lock().clone()).collect();
         check::check_watches(&watched, &parked, &self.past.lock())?;
         check::leases::check(&self.leases.lock(), &watched)?;
         self.check_hashes(revision)?;
         // Checked last, so that a quarantine does not hide what the other checks find.
         match self.members.iter().find(|member| member.found_divergence()) {
-            Some(member) => Err(format!("divergence: member {} has found that the states differ", member.number)),
+            Some(member) => Err(format!(
+                "divergence: member {} has found that the states differ",
+                member.number
+            )),
             None => Ok(()),
         }
     }
@@ -345,7 +391,10 @@ impl World {
             let responses = self.hashes()?;
             let comparable = check::convergence::comparable(&responses, revision);
             if comparable.is_some() || self.trace.now_ms() >= deadline {
-                return check::convergence::check_hashes(&responses, comparable.unwrap_or(revision));
+                return check::convergence::check_hashes(
+                    &responses,
+                    comparable.unwrap_or(revision),
+                );
             }
         }
     }
@@ -391,7 +440,13 @@ impl Clients {
         let now = self.trace.now_ms();
         for client in 0..self.many {
             let name = format!("client {client} of member {member}, begun at {now}");
-            let client = workload::client(name, handle.clone(), self.history.clone(), random(client), self.pause_ms);
+            let client = workload::client(
+                name,
+                handle.clone(),
+                self.history.clone(),
+                random(client),
+                self.pause_ms,
+            );
             tokio::spawn(until(self.closed.clone(), client));
         }
         if self.with_leases {
@@ -399,13 +454,24 @@ impl Clients {
             let history = self.history.clone();
             let leases = self.leases.clone();
             let trace = self.trace.clone();
-            let client = leases::client(name, handle.clone(), history, leases, trace, random(1 << 32));
+            let client =
+                leases::client(name, handle.clone(), history, leases, trace, random(1 << 32));
             tokio::spawn(until(self.closed.clone(), client));
         }
-        let reader = historical_reads::reader(handle.clone(), self.past.clone(), self.trace.clone(), random(1 << 33));
+        let reader = historical_reads::reader(
+            handle.clone(),
+            self.past.clone(),
+            self.trace.clone(),
+            random(1 << 33),
+        );
         tokio::spawn(until(self.closed.clone(), reader));
         if self.compacts {
-            let compactor = historical_reads::compactor(handle.clone(), self.past.clone(), self.trace.clone(), random(1 << 34));
+            let compactor = historical_reads::compactor(
+                handle.clone(),
+                self.past.clone(),
+                self.trace.clone(),
+                random(1 << 34),
+            );
             tokio::spawn(until(self.closed.clone(), compactor));
         }
     }

@@ -1,4 +1,5 @@
-//! Runs the target that `KONTIKI_FUZZ_TARGET` names under libFuzzer. Without that variable it lists the targets.
+//! Runs the target that `KONTIKI_FUZZ_TARGET` names under libFuzzer. Without that variable it lists
+//! the targets.
 #![no_main]
 
 use std::{env, fs, process, sync::LazyLock};
@@ -16,7 +17,8 @@ static TARGET: LazyLock<&Target> = LazyLock::new(|| {
 fn write_seeds() {
     for (number, seed) in (TARGET.seeds)().expect("generate the seeds").iter().enumerate() {
         // The directory exists only in the sandbox, so no target runs outside it.
-        fs::write(format!("/kontiki-fuzz/seeds/{number}"), seed).expect("run this program with `make fuzz`");
+        fs::write(format!("/kontiki-fuzz/seeds/{number}"), seed)
+            .expect("run this program with `make fuzz`");
     }
 }
 

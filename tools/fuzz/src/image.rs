@@ -1,6 +1,7 @@
 //! The target for image archives, which it imports into a temporary store.
 //!
-//! The first byte selects what the rest is: `l` a layer, `o` the documents of an OCI layout, anything else a whole archive.
+//! The first byte selects what the rest is: `l` a layer, `o` the documents of an OCI layout,
+//! anything else a whole archive.
 
 use std::{io::Write, os::unix::fs::MetadataExt, sync::Arc};
 
@@ -24,7 +25,8 @@ pub fn run(input: &[u8]) -> Result<()> {
     };
     let directory = tempfile::tempdir()?;
     let stores = [Arc::new(ImageStore::open(directory.path())?)];
-    Import { stores: &stores, tag: None, progress: &|_| {} }.run(Source::Stream(&mut archive.as_slice()))?;
+    Import { stores: &stores, tag: None, progress: &|_| {} }
+        .run(Source::Stream(&mut archive.as_slice()))?;
     Ok(())
 }
 
@@ -36,7 +38,8 @@ pub fn seeds() -> Seeds {
     let block_header = (((archive.len() as u32) << 3) | 1).to_le_bytes();
     let zstd = [&b"\x28\xb5\x2f\xfd\x00\x38"[..], &block_header[..3], &archive[..]].concat();
     let oci = Vec::from(include_str!("../seeds/oci.txt"));
-    let seeds = [(b'l', layer()?), (b'o', oci), (b'a', archive), (b'a', gzip.finish()?), (b'a', zstd)];
+    let seeds =
+        [(b'l', layer()?), (b'o', oci), (b'a', archive), (b'a', gzip.finish()?), (b'a', zstd)];
     Ok(seeds.map(|(form, bytes)| [vec![form], bytes].concat()).into())
 }
 
@@ -64,10 +67,13 @@ fn docker_archive(layer: &[u8]) -> Result<Vec<u8>> {
     Ok(writer.finish(config.to_string().as_bytes(), &["example.test/app:1".to_owned()])?)
 }
 
-/// Each line is a blob, and the last is also the index. `@N` stands for the digest of line N, and `@0` for that of a layer.
+/// Each line is a blob, and the last is also the index. `@N` stands for the digest of line N, and
+/// `@0` for that of a layer.
 fn oci_layout(documents: &str) -> Result<Vec<u8>> {
     let mut archive = Builder::new(Vec::new());
-    let mut add = |name: &str, contents: &[u8]| archive.append_data(&mut header(EntryType::Regular, contents), name, contents);
+    let mut add = |name: &str, contents: &[u8]| {
+        archive.append_data(&mut header(EntryType::Regular, contents), name, contents)
+    };
     let mut digests = vec![sha256(&EMPTY_LAYER)];
     let mut document = String::new();
     add(&format!("blobs/sha256/{}", digests[0]), &EMPTY_LAYER)?;
@@ -92,7 +98,8 @@ fn header(kind: EntryType, contents: &[u8]) -> Header {
     header
 }
 
-/// A layer that needs no privileges: it belongs to the current user, and its whiteout is one mutation away.
+/// A layer that needs no privileges: it belongs to the current user, and its whiteout is one
+/// mutation away.
 fn layer() -> Result<Vec<u8>> {
     let owner = tempfile::tempfile()?.metadata()?;
     let mut layer = Builder::new(Vec::new());

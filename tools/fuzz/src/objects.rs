@@ -39,7 +39,8 @@ pub fn protobuf(input: &[u8]) -> Result<()> {
 pub fn protobuf_seeds() -> Seeds {
     let mut seeds = Vec::new();
     for json in [POD_JSON, include_str!("../seeds/crd.json")] {
-        let encoded = encode_any(&serde_json::from_str::<Value>(json)?).context("no protobuf encoding")?;
+        let encoded =
+            encode_any(&serde_json::from_str::<Value>(json)?).context("no protobuf encoding")?;
         seeds.extend([Vec::from(json), encoded.to_vec()]);
     }
     Ok(seeds)
@@ -51,7 +52,8 @@ pub fn cel(input: &[u8]) -> Result<()> {
     let environment = Environment::new(Arc::new(NoTypes)).with("self", Type::Dyn).with_bindings();
     let program = match Program::compile(source, &environment) {
         Ok(program) => {
-            let _ = program.cost(&environment, Sizes::Same(&Extent { size: 100, ..Extent::default() }));
+            let _ =
+                program.cost(&environment, Sizes::Same(&Extent { size: 100, ..Extent::default() }));
             program
         }
         Err(issues) => Program::parse(source).context(issues.to_string())?,
@@ -65,16 +67,19 @@ pub fn cel(input: &[u8]) -> Result<()> {
 pub fn patch(input: &[u8]) -> Result<()> {
     let pod = schema::find("io.k8s.api.core.v1.Pod").context("no schema")?;
     let types = [PatchType::Json, PatchType::Merge, PatchType::Strategic];
-    let accepted = types.map(|patch_type| apply(patch_type, &POD, input, pod, FieldValidation::Warn).is_ok());
+    let accepted =
+        types.map(|patch_type| apply(patch_type, &POD, input, pod, FieldValidation::Warn).is_ok());
     ensure!(accepted.contains(&true), "not a patch");
     Ok(())
 }
 
 pub fn selector(input: &[u8]) -> Result<()> {
     let text = str::from_utf8(input)?;
-    let structured = serde_json::from_str::<Value>(text).map(|value| LabelSelector::from_value(&value));
+    let structured =
+        serde_json::from_str::<Value>(text).map(|value| LabelSelector::from_value(&value));
     let labels = structured.or_else(|_| LabelSelector::parse(text));
-    let labels = labels.map(|selector| (selector.to_string(), selector.matches(&POD["metadata"]["labels"])));
+    let labels =
+        labels.map(|selector| (selector.to_string(), selector.matches(&POD["metadata"]["labels"])));
     let fields = FieldSelector::parse(text).map(|selector| selector.matches(|_| "web"));
     ensure!(labels.is_ok() || fields.is_ok(), "not a selector");
     Ok(())
@@ -84,7 +89,8 @@ pub fn jsonpath(input: &[u8]) -> Result<()> {
     let text = str::from_utf8(input)?;
     let path = JsonPath::parse(text).map(|path| path.find(&POD).len());
     let template = Template::parse(text).map_err(Error::msg)?;
-    // Each of these multiplies the output. A template runs only in its author's client, which does not limit that.
+    // Each of these multiplies the output. A template runs only in its author's client, which does
+    // not limit that.
     if text.matches(',').count() + text.matches("..").count() <= 6 {
         template.evaluate(&POD, true).map(|chunks| chunks.len()).or(path).map_err(Error::msg)?;
     }

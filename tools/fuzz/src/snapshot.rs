@@ -1,4 +1,5 @@
-//! The target for etcd snapshots. The input is a bbolt file from its root page on; the target adds a valid meta page.
+//! The target for etcd snapshots. The input is a bbolt file from its root page on; the target adds
+//! a valid meta page.
 
 use std::{fs, net::SocketAddr};
 
@@ -31,17 +32,32 @@ pub fn run(input: &[u8]) -> Result<()> {
     let peer = SocketAddr::from(([192, 0, 2, 1], 2380));
     let mut options = Options::new("fuzz", directory.path().join("store"), peer, peer);
     options.initial_cluster = vec![("fuzz".to_owned(), format!("https://{peer}"))];
-    backup::restore(&file, RestoreOptions { skip_hash_check: true, bump_revision: Some(1) }, &options)?;
+    backup::restore(
+        &file,
+        RestoreOptions { skip_hash_check: true, bump_revision: Some(1) },
+        &options,
+    )?;
     Ok(())
 }
 
 pub fn seeds() -> Seeds {
     let revision = |revision: i64| [&revision.to_be_bytes()[..], b"_", &[0; 8]].concat();
-    let put = KeyValue { key: "k".into(), create_revision: 2, mod_revision: 2, version: 1, value: "v".into(), lease: 1 };
+    let put = KeyValue {
+        key: "k".into(),
+        create_revision: 2,
+        mod_revision: 2,
+        version: 1,
+        value: "v".into(),
+        lease: 1,
+    };
     let tombstone = KeyValue { key: "k".into(), ..KeyValue::default() };
-    let keys = [(revision(2), put.encode_to_vec()), ([revision(3), vec![b't']].concat(), tombstone.encode_to_vec())];
-    let inline =
-        |name: &str, key: &str, value: &[u8]| (Vec::from(name), [vec![0; 16], leaf(0, &[(key.into(), value.into())])].concat());
+    let keys = [
+        (revision(2), put.encode_to_vec()),
+        ([revision(3), vec![b't']].concat(), tombstone.encode_to_vec()),
+    ];
+    let inline = |name: &str, key: &str, value: &[u8]| {
+        (Vec::from(name), [vec![0; 16], leaf(0, &[(key.into(), value.into())])].concat())
+    };
     let buckets = [
         inline("auth", "authRevision", &1_u64.to_be_bytes()),
         inline("authRoles", "r", b"\x0a\x01r\x12\x05\x08\x02\x12\x01k"),
@@ -53,7 +69,8 @@ pub fn seeds() -> Seeds {
     ];
     let key = revision(2);
     let element = [HEADER_BYTES as u32, key.len() as u32].map(u32::to_le_bytes).concat();
-    let branch = [header(ROOT + 1, BRANCH, 1), element, (ROOT + 2).to_le_bytes().to_vec(), key].concat();
+    let branch =
+        [header(ROOT + 1, BRANCH, 1), element, (ROOT + 2).to_le_bytes().to_vec(), key].concat();
     Ok(vec![[padded(leaf(ROOT, &buckets)), padded(branch), leaf(ROOT + 2, &keys)].concat()])
 }
 
@@ -71,8 +88,9 @@ fn meta(pages: u64) -> Vec<u8> {
     let version = 2;
     let mut fields = [magic, version, PAGE_BYTES as u32, 0].map(u32::to_le_bytes).concat();
     fields.extend([ROOT, 0, 0, pages, 1].map(u64::to_le_bytes).concat());
-    let fnv =
-        fields.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3));
+    let fnv = fields.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    });
     [header(0, META, 0), fields, fnv.to_le_bytes().to_vec()].concat()
 }
 
@@ -82,7 +100,11 @@ fn leaf(id: u64, entries: &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> {
     let mut data = Vec::<u8>::new();
     for (index, (key, value)) in entries.iter().enumerate() {
         let offset = (entries.len() - index) * HEADER_BYTES + data.len();
-        page.extend([usize::from(id == ROOT), offset, key.len(), value.len()].map(|field| (field as u32).to_le_bytes()).concat());
+        page.extend(
+            [usize::from(id == ROOT), offset, key.len(), value.len()]
+                .map(|field| (field as u32).to_le_bytes())
+                .concat(),
+        );
         data.extend(key.iter().chain(value));
     }
     [page, data].concat()

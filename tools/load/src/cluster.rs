@@ -10,9 +10,15 @@ use serde_json::Value;
 /// Prints a workload's result: the rate per second, and the median and 99th percentile latency.
 pub fn print(name: &str, times: &mut [Duration], elapsed: Duration) {
     times.sort_unstable();
-    let at = |share: f64| times.get((times.len() as f64 * share) as usize).copied().unwrap_or_default();
+    let at =
+        |share: f64| times.get((times.len() as f64 * share) as usize).copied().unwrap_or_default();
     let rate = times.len() as f64 / elapsed.as_secs_f64();
-    println!("{name}: {rate:.0}/s, p50 {:?}, p99 {:?}, {} in {elapsed:?}", at(0.5), at(0.99), times.len());
+    println!(
+        "{name}: {rate:.0}/s, p50 {:?}, p99 {:?}, {} in {elapsed:?}",
+        at(0.5),
+        at(0.99),
+        times.len()
+    );
 }
 
 /// Loads the server, CA and client certificate of a kubeconfig's current context.
@@ -20,20 +26,27 @@ pub fn configuration(path: &str) -> Result<HttpsConfig> {
     let text = std::fs::read_to_string(path).with_context(|| format!("read {path}"))?;
     let config: Value = serde_norway::from_str(&text).context("the kubeconfig is not YAML")?;
     let entry = |list: &str, name: &Value| -> Result<Value> {
-        let found = config[list].as_array().into_iter().flatten().find(|entry| entry["name"] == *name);
+        let found =
+            config[list].as_array().into_iter().flatten().find(|entry| entry["name"] == *name);
         found.cloned().with_context(|| format!("no {name} in {list}"))
     };
     let pem = |value: &Value| -> Result<String> {
-        let bytes = BASE64_STANDARD.decode(value.as_str().context("credentials must be embedded in the kubeconfig")?)?;
+        let bytes = BASE64_STANDARD
+            .decode(value.as_str().context("credentials must be embedded in the kubeconfig")?)?;
         Ok(String::from_utf8(bytes)?)
     };
     let context = entry("contexts", &config["current-context"])?;
     let cluster = entry("clusters", &context["context"]["cluster"])?;
     let user = entry("users", &context["context"]["user"])?;
     Ok(HttpsConfig {
-        servers: vec![cluster["cluster"]["server"].as_str().context("the cluster has no server")?.to_owned()],
+        servers: vec![
+            cluster["cluster"]["server"].as_str().context("the cluster has no server")?.to_owned(),
+        ],
         authority_pem: pem(&cluster["cluster"]["certificate-authority-data"])?,
-        identity: Some(identity(&pem(&user["user"]["client-certificate-data"])?, &pem(&user["user"]["client-key-data"])?)?),
+        identity: Some(identity(
+            &pem(&user["user"]["client-certificate-data"])?,
+            &pem(&user["user"]["client-key-data"])?,
+        )?),
         token_file: None,
     })
 }

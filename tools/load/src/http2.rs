@@ -1,6 +1,8 @@
-//! A minimal HTTP/2 client. Clients share the CPUs with the server, so every microsecond spent here distorts the measurement.
+//! A minimal HTTP/2 client. Clients share the CPUs with the server, so every microsecond spent here
+//! distorts the measurement.
 //!
-//! One call is in flight at a time. Response headers are not decoded: callers determine success from the body.
+//! One call is in flight at a time. Response headers are not decoded: callers determine success
+//! from the body.
 
 use std::io::{Error, ErrorKind};
 use std::ops::Range;
@@ -135,7 +137,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
         // Wraps around so that the first stream ID is 1.
         let room = vec![0; BUFFER_BYTES];
         let call = u32::MAX;
-        Ok(Self { stream, is_secure, authority, buffer: room, received: 0..0, call, is_ended: true, unread: 0 })
+        Ok(Self {
+            stream,
+            is_secure,
+            authority,
+            buffer: room,
+            received: 0..0,
+            call,
+            is_ended: true,
+            unread: 0,
+        })
     }
 
     /// Starts a call. Any remaining response data of the previous call is ignored.
@@ -156,7 +167,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
         }
         let mut bytes = Vec::with_capacity(headers.len() + call.body.len() + 4 * FRAME_HEAD);
         let ends = |is_last: bool| if is_last && !call.is_open { END_STREAM } else { 0 };
-        put_frame(&mut bytes, HEADERS, END_HEADERS | ends(call.body.is_empty()), self.call, &headers);
+        put_frame(
+            &mut bytes,
+            HEADERS,
+            END_HEADERS | ends(call.body.is_empty()),
+            self.call,
+            &headers,
+        );
         let frames = call.body.len().div_ceil(FRAME_BYTES_MAX);
         for (number, frame) in (1..).zip(call.body.chunks(FRAME_BYTES_MAX)) {
             put_frame(&mut bytes, DATA, ends(number == frames), self.call, frame);
@@ -165,7 +182,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
         self.stream.flush().await
     }
 
-    /// The next chunk of the current response, or `None` at its end. An empty chunk represents a HEADERS frame.
+    /// The next chunk of the current response, or `None` at its end. An empty chunk represents a
+    /// HEADERS frame.
     pub async fn next(&mut self) -> Result<Option<&[u8]>, Error> {
         let chunk = loop {
             if self.is_ended {
@@ -191,11 +209,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
         }
     }
 
-    /// Processes buffered frames until one belongs to the current response, and returns the range of that frame's payload.
-    /// Returns `None` if more data is needed.
+    /// Processes buffered frames until one belongs to the current response, and returns the range
+    /// of that frame's payload. Returns `None` if more data is needed.
     async fn take_frame(&mut self) -> Result<Option<Range<usize>>, Error> {
         loop {
-            let Some((head, rest)) = self.buffer[self.received.clone()].split_first_chunk::<FRAME_HEAD>() else {
+            let Some((head, rest)) =
+                self.buffer[self.received.clone()].split_first_chunk::<FRAME_HEAD>()
+            else {
                 return Ok(None);
             };
             let [long, longer, length, kind, flags, stream @ ..] = *head;
@@ -219,14 +239,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
         }
     }
 
-    /// Sends any acknowledgement or window update that a frame requires. Fails on RST_STREAM or GOAWAY.
+    /// Sends any acknowledgement or window update that a frame requires. Fails on RST_STREAM or
+    /// GOAWAY.
     async fn reply(&mut self, kind: u8, flags: u8, payload: Range<usize>) -> Result<(), Error> {
         let mut answer = Vec::new();
         match kind {
             DATA => {
                 self.unread += payload.len() as u32;
                 if self.unread >= READ_BYTES {
-                    put_frame(&mut answer, WINDOW_UPDATE, 0, 0, &std::mem::take(&mut self.unread).to_be_bytes());
+                    put_frame(
+                        &mut answer,
+                        WINDOW_UPDATE,
+                        0,
+                        0,
+                        &std::mem::take(&mut self.unread).to_be_bytes(),
+                    );
                 }
             }
             SETTINGS if flags & ACK == 0 => put_frame(&mut answer, SETTINGS, ACK, 0, &[]),
@@ -271,7 +298,10 @@ mod tests {
         put_frame(&mut observed, DATA, END_STREAM, 1, b"end");
         theirs.write_all(&observed).await.unwrap();
         let mut connection = Http2::begin(ours, false, "server".to_owned()).await.unwrap();
-        connection.call(&Call { method: "GET", path: "/", headers: &[], body: b"", is_open: false }).await.unwrap();
+        connection
+            .call(&Call { method: "GET", path: "/", headers: &[], body: b"", is_open: false })
+            .await
+            .unwrap();
         let mut chunks = Vec::new();
         while let Some(chunk) = connection.next().await.unwrap() {
             chunks.push(chunk.to_vec());
@@ -280,6 +310,9 @@ mod tests {
         drop(connection);
         let mut received = Vec::new();
         theirs.read_to_end(&mut received).await.unwrap();
-        assert!(received.windows(8).any(|window| window == b"are you?"), "the client acknowledges the server's PING");
+        assert!(
+            received.windows(8).any(|window| window == b"are you?"),
+            "the client acknowledges the server's PING"
+        );
     }
 }

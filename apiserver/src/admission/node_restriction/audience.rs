@@ -1,5 +1,6 @@
-//! Restricts the audiences of the tokens that a node requests. An audience is allowed if one of the pod's volumes references it,
-//! or if the node is authorized for it with the verb `request-serviceaccounts-token-audience`.
+//! Restricts the audiences of the tokens that a node requests. An audience is allowed if one of the
+//! pod's volumes references it, or if the node is authorized for it with the verb
+//! `request-serviceaccounts-token-audience`.
 
 use kontiki_api::{
     object::{Pointer, meta, text},
@@ -22,8 +23,14 @@ const MIGRATED_DRIVERS: [(&str, &str); 7] = [
     ("vsphereVolume", "csi.vsphere.vmware.com"),
 ];
 
-/// Rejects a TokenRequest whose audience is neither referenced by the pod nor authorized for the node.
-pub async fn check(context: &Context, request: &Request<'_>, token: &Value, pod: &Value) -> Result<(), Status> {
+/// Rejects a TokenRequest whose audience is neither referenced by the pod nor authorized for the
+/// node.
+pub async fn check(
+    context: &Context,
+    request: &Request<'_>,
+    token: &Value,
+    pod: &Value,
+) -> Result<(), Status> {
     let audiences: Vec<&str> = items(token, "/spec/audiences").filter_map(Value::as_str).collect();
     let audience = match audiences.as_slice() {
         [] => "",
@@ -35,7 +42,9 @@ pub async fn check(context: &Context, request: &Request<'_>, token: &Value, pod:
         // A lookup that failed for lack of a quorum is not a denial.
         context.storage.catch_up().await?;
     }
-    if is_named.map_err(|why| request.forbidden(format!("error validating audience {audience:?}: {why}")))? {
+    if is_named.map_err(|why| {
+        request.forbidden(format!("error validating audience {audience:?}: {why}"))
+    })? {
         return Ok(());
     }
     let wanted = Attributes {
@@ -49,9 +58,14 @@ pub async fn check(context: &Context, request: &Request<'_>, token: &Value, pod:
     let node = &request.user.name;
     let why = match context.access.decide(request.user, &wanted).await? {
         Decision::Allowed(_) => return Ok(()),
-        Decision::Denied(_) | Decision::Refused(_) => format!("{node} is not authorized to request tokens for this audience"),
+        Decision::Denied(_) | Decision::Refused(_) => {
+            format!("{node} is not authorized to request tokens for this audience")
+        }
         Decision::Unknown(failure) => {
-            format!("error authorizing {node} to request tokens for this audience: {}", failure.error)
+            format!(
+                "error authorizing {node} to request tokens for this audience: {}",
+                failure.error
+            )
         }
     };
     Err(request.forbidden(format!("audience {audience:?} not found in pod spec volume, {why}")))
@@ -61,16 +75,27 @@ fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value
     object.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// Whether a pod volume references `audience`, in a projected token or in its CSIDriver's `tokenRequests`.
-async fn is_named(context: &Context, namespace: &str, pod: &Value, audience: &str) -> Result<bool, String> {
+/// Whether a pod volume references `audience`, in a projected token or in its CSIDriver's
+/// `tokenRequests`.
+async fn is_named(
+    context: &Context,
+    namespace: &str,
+    pod: &Value,
+    audience: &str,
+) -> Result<bool, String> {
     let is_meant = |token: &Value| text(token, "/audience") == audience;
     let mut errors: Vec<String> = Vec::new();
     for volume in items(pod, "/spec/volumes") {
-        if items(volume, "/projected/sources").filter_map(|source| source.get("serviceAccountToken")).any(is_meant) {
+        if items(volume, "/projected/sources")
+            .filter_map(|source| source.get("serviceAccountToken"))
+            .any(is_meant)
+        {
             return Ok(true);
         }
         match driver(context, namespace, pod, volume).await {
-            Ok(Some(driver)) if items(&driver, "/spec/tokenRequests").any(is_meant) => return Ok(true),
+            Ok(Some(driver)) if items(&driver, "/spec/tokenRequests").any(is_meant) => {
+                return Ok(true);
+            }
             Err(error) if !errors.contains(&error) => errors.push(error),
             _ => {}
         }
@@ -83,17 +108,29 @@ async fn is_named(context: &Context, namespace: &str, pod: &Value, audience: &st
 }
 
 /// The CSIDriver of a volume, if it has one.
-async fn driver(context: &Context, namespace: &str, pod: &Value, volume: &Value) -> Result<Option<Value>, String> {
+async fn driver(
+    context: &Context,
+    namespace: &str,
+    pod: &Value,
+    volume: &Value,
+) -> Result<Option<Value>, String> {
     let claim = match text(volume, "/persistentVolumeClaim/claimName") {
-        "" if volume.get("ephemeral").is_some() => format!("{}-{}", meta::name(pod), text(volume, "/name")),
+        "" if volume.get("ephemeral").is_some() => {
+            format!("{}-{}", meta::name(pod), text(volume, "/name"))
+        }
         claim => claim.to_owned(),
     };
     let driver = if claim.is_empty() {
         driver_name(volume).to_owned()
     } else {
-        let claim = find(context, &PERSISTENT_VOLUME_CLAIMS, "persistentvolumeclaim", namespace, &claim).await?;
+        let claim =
+            find(context, &PERSISTENT_VOLUME_CLAIMS, "persistentvolumeclaim", namespace, &claim)
+                .await?;
         let volume = text(&claim, "/spec/volumeName");
-        driver_name(&find(context, &PERSISTENT_VOLUMES, "persistentvolume", "", volume).await?["spec"]).to_owned()
+        driver_name(
+            &find(context, &PERSISTENT_VOLUMES, "persistentvolume", "", volume).await?["spec"],
+        )
+        .to_owned()
     };
     if driver.is_empty() {
         return Ok(None);
@@ -105,13 +142,26 @@ async fn driver(context: &Context, namespace: &str, pod: &Value, volume: &Value)
 fn driver_name(source: &Value) -> &str {
     let is_there = |kind: &str| source.get(kind).is_some_and(Value::is_object);
     match text(source, "/csi/driver") {
-        "" => MIGRATED_DRIVERS.into_iter().find(|(kind, _)| is_there(kind)).map_or("", |(_, driver)| driver),
+        "" => MIGRATED_DRIVERS
+            .into_iter()
+            .find(|(kind, _)| is_there(kind))
+            .map_or("", |(_, driver)| driver),
         driver => driver,
     }
 }
 
-async fn find(context: &Context, key: &ResourceKey, kind: &str, namespace: &str, name: &str) -> Result<Value, String> {
-    let found = if name.is_empty() { Ok(None) } else { lookup::find(&context.storage, key, namespace, name).await };
+async fn find(
+    context: &Context,
+    key: &ResourceKey,
+    kind: &str,
+    namespace: &str,
+    name: &str,
+) -> Result<Value, String> {
+    let found = if name.is_empty() {
+        Ok(None)
+    } else {
+        lookup::find(&context.storage, key, namespace, name).await
+    };
     found.map_err(|status| status.message)?.ok_or_else(|| format!("{kind} {name:?} not found"))
 }
 
@@ -133,47 +183,92 @@ mod tests {
             let (code, answer) = testing::call(&handle, &admin, Method::POST, path, &object).await;
             assert_eq!(code.as_u16(), 201, "{answer}");
         };
-        let driver = json!({"metadata": {"name": "disks"}, "spec": {"tokenRequests": [{"audience": "cloud"}]}});
+        let driver = json!({
+            "metadata": {"name": "disks"},
+            "spec": {"tokenRequests": [{"audience": "cloud"}]},
+        });
         create("/apis/storage.k8s.io/v1/csidrivers", driver).await;
-        let driver = json!({"metadata": {"name": "file.csi.azure.com"}, "spec": {"tokenRequests": [{"audience": "azure"}]}});
+        let driver = json!({
+            "metadata": {"name": "file.csi.azure.com"},
+            "spec": {"tokenRequests": [{"audience": "azure"}]},
+        });
         create("/apis/storage.k8s.io/v1/csidrivers", driver).await;
         let verb = "request-serviceaccounts-token-audience";
         let rule = json!({"verbs": [verb], "apiGroups": [""], "resources": ["registry", ""]});
         let rbac = "/apis/rbac.authorization.k8s.io/v1";
-        create(&format!("{rbac}/clusterroles"), json!({"metadata": {"name": "pulls"}, "rules": [rule]})).await;
-        let role = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "pulls"});
-        let nodes = json!([{"apiGroup": "rbac.authorization.k8s.io", "kind": "Group", "name": "system:nodes"}]);
+        create(
+            &format!("{rbac}/clusterroles"),
+            json!({"metadata": {"name": "pulls"}, "rules": [rule]}),
+        )
+        .await;
+        let role = json!({
+            "apiGroup": "rbac.authorization.k8s.io",
+            "kind": "ClusterRole",
+            "name": "pulls",
+        });
+        let nodes = json!([{
+            "apiGroup": "rbac.authorization.k8s.io",
+            "kind": "Group",
+            "name": "system:nodes",
+        }]);
         let binding = json!({"metadata": {"name": "pulls"}, "roleRef": role, "subjects": nodes});
         create(&format!("{rbac}/clusterrolebindings"), binding).await;
 
         let node = UserInfo::authenticated("system:node:n", ["system:nodes"]);
-        let request = Request::new(&node, registry::of(&SERVICE_ACCOUNTS).unwrap(), Operation::Create, "default", "builder");
-        let vault = json!({"name": "t", "projected": {"sources": [{"serviceAccountToken": {"path": "t", "audience": "vault"}}]}});
+        let request = Request::new(
+            &node,
+            registry::of(&SERVICE_ACCOUNTS).unwrap(),
+            Operation::Create,
+            "default",
+            "builder",
+        );
+        let vault = json!({
+            "name": "t",
+            "projected": {"sources": [{"serviceAccountToken": {"path": "t", "audience": "vault"}}]},
+        });
         let share = json!({"name": "s", "azureFile": {"shareName": "s", "secretName": "s"}});
-        let mut pod =
-            json!({"metadata": {"name": "p"}, "spec": {"volumes": [vault, {"name": "d", "csi": {"driver": "disks"}}, share]}});
+        let mut pod = json!({
+            "metadata": {"name": "p"},
+            "spec": {"volumes": [vault, {"name": "d", "csi": {"driver": "disks"}}, share]},
+        });
         for (audiences, refused) in [
             (json!(["vault"]), None),
             (json!(["cloud"]), None),
             (json!(["azure"]), None),
             (json!(["registry"]), None),
             (json!([]), None),
-            (json!(["bank"]), Some("audience \"bank\" not found in pod spec volume, system:node:n is not authorized")),
+            (
+                json!(["bank"]),
+                Some(
+                    "audience \"bank\" not found in pod spec volume, system:node:n is not \
+                     authorized",
+                ),
+            ),
             (json!(["vault", "cloud"]), Some("node may only request 0 or 1 audiences")),
         ] {
             let token = json!({"spec": {"audiences": audiences}});
-            let answer =
-                check(handle.server().admission.context(), &request, &token, &pod).await.map_err(|status| status.message);
+            let answer = check(handle.server().admission.context(), &request, &token, &pod)
+                .await
+                .map_err(|status| status.message);
             match refused {
                 None => assert_eq!(answer, Ok(()), "{audiences}"),
-                Some(why) => assert!(answer.as_ref().is_err_and(|reported| reported.contains(why)), "{audiences}: {answer:?}"),
+                Some(why) => assert!(
+                    answer.as_ref().is_err_and(|reported| reported.contains(why)),
+                    "{audiences}: {answer:?}"
+                ),
             }
         }
         pod["spec"]["volumes"][1]["csi"]["driver"] = json!("gone");
-        let refused = check(handle.server().admission.context(), &request, &json!({"spec": {"audiences": ["registry"]}}), &pod)
-            .await
-            .unwrap_err();
-        let why = "error validating audience \"registry\": csidriver.storage.k8s.io \"gone\" not found";
+        let refused = check(
+            handle.server().admission.context(),
+            &request,
+            &json!({"spec": {"audiences": ["registry"]}}),
+            &pod,
+        )
+        .await
+        .unwrap_err();
+        let why =
+            "error validating audience \"registry\": csidriver.storage.k8s.io \"gone\" not found";
         assert!(refused.message.ends_with(why), "{refused}");
     }
 }

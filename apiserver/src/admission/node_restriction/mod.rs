@@ -1,4 +1,5 @@
-//! `NodeRestriction`: limits a node's writes to its own objects, such as its Node, its Lease, and its pods' status and tokens.
+//! `NodeRestriction`: limits a node's writes to its own objects, such as its Node, its Lease, and
+//! its pods' status and tokens.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/#noderestriction>
 
 mod audience;
@@ -19,7 +20,8 @@ use crate::auth::user;
 /// Namespace of the nodes' leases.
 const LEASES: &str = "kube-node-lease";
 /// The fields that the checks of an Eviction or a TokenRequest read from its pod.
-const BOUND_POD: Parts<'static> = Parts::Only(&[&["metadata.name", "metadata.uid", "spec.nodeName", "spec.volumes"]]);
+const BOUND_POD: Parts<'static> =
+    Parts::Only(&[&["metadata.name", "metadata.uid", "spec.nodeName", "spec.volumes"]]);
 
 pub struct NodeRestriction;
 
@@ -37,18 +39,29 @@ impl Plugin for NodeRestriction {
         false
     }
 
-    async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         let Some(node) = user::node_name(request.user) else { return Ok(()) };
         if node.is_empty() {
-            return Err(request.forbidden(format!("could not determine node from user {:?}", request.user.name)));
+            return Err(request
+                .forbidden(format!("could not determine node from user {:?}", request.user.name)));
         }
         let pod = match bound_pod(request, object) {
-            Some(name) => lookup::find_encoded(&context.storage, &PODS, request.namespace, name).await?,
+            Some(name) => {
+                lookup::find_encoded(&context.storage, &PODS, request.namespace, name).await?
+            }
             None => None,
         };
         let pod = pod.map(|pod| pod.encoded.parts(BOUND_POD));
         let itself = match request.operation {
-            Operation::Create if request.is(&PODS) => lookup::find(&context.storage, &NODES, "", node).await?,
+            Operation::Create if request.is(&PODS) => {
+                lookup::find(&context.storage, &NODES, "", node).await?
+            }
             _ => None,
         };
         let facts = NodeContext { node, pod: pod.as_ref(), itself: itself.as_ref() };
@@ -57,7 +70,9 @@ impl Plugin for NodeRestriction {
             Refusal::NotFound(resource, name) => Status::not_found("", resource, &name),
         })?;
         match &pod {
-            Some(pod) if request.subresource == "token" => Box::pin(audience::check(context, request, object, pod)).await,
+            Some(pod) if request.subresource == "token" => {
+                Box::pin(audience::check(context, request, object, pod)).await
+            }
             _ => Ok(()),
         }
     }
@@ -67,7 +82,9 @@ impl Plugin for NodeRestriction {
 fn bound_pod<'a>(request: &'a Request<'_>, object: &'a Value) -> Option<&'a str> {
     match (request.resource.key.plural, request.subresource) {
         ("pods", "eviction") => Some(request.name),
-        ("serviceaccounts", "token") => Some(text(object, "/spec/boundObjectRef/name")).filter(|name| !name.is_empty()),
+        ("serviceaccounts", "token") => {
+            Some(text(object, "/spec/boundObjectRef/name")).filter(|name| !name.is_empty())
+        }
         _ => None,
     }
 }
@@ -100,7 +117,9 @@ impl NodeContext<'_> {
         match (key.group, key.plural) {
             ("", "pods") => self.check_pod(request, object, old),
             ("", "nodes") => node::check(node, request, object, old),
-            ("", "persistentvolumeclaims") if part == "status" => self.check_claim_status(request, object, old),
+            ("", "persistentvolumeclaims") if part == "status" => {
+                self.check_claim_status(request, object, old)
+            }
             ("", "persistentvolumeclaims") => forbid("may only update PVC status"),
             ("", "serviceaccounts") if part == "token" => self.check_token(request, object),
             ("coordination.k8s.io", "leases") if request.namespace != LEASES => {
@@ -113,12 +132,19 @@ impl NodeContext<'_> {
                 forbid("can only access CSINode with the same name as the requesting node")
             }
             ("resource.k8s.io", "resourceslices") => self.check_slice(request, object, old),
-            ("certificates.k8s.io", "certificatesigningrequests") => self.check_certificate(request, object),
+            ("certificates.k8s.io", "certificatesigningrequests") => {
+                self.check_certificate(request, object)
+            }
             _ => Ok(()),
         }
     }
 
-    fn check_slice(&self, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Refusal> {
+    fn check_slice(
+        &self,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Refusal> {
         let (slice, verb) = match request.operation {
             Operation::Create => (object, "create"),
             Operation::Delete => (old, "delete"),
@@ -127,10 +153,17 @@ impl NodeContext<'_> {
         if text(slice, "/spec/nodeName") == self.node {
             return Ok(());
         }
-        forbid(format!("can only {verb} ResourceSlice with the same NodeName as the requesting node"))
+        forbid(format!(
+            "can only {verb} ResourceSlice with the same NodeName as the requesting node"
+        ))
     }
 
-    fn check_claim_status(&self, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Refusal> {
+    fn check_claim_status(
+        &self,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Refusal> {
         if request.operation != Operation::Update {
             return forbid(format!("unexpected operation {:?}", request.operation.name()));
         }
@@ -138,7 +171,11 @@ impl NodeContext<'_> {
             let mut claim = claim.clone();
             for (holder, fields) in [
                 ("metadata", &["resourceVersion", "managedFields"][..]),
-                ("status", &["capacity", "conditions", "allocatedResourceStatuses", "allocatedResources"][..]),
+                (
+                    "status",
+                    &["capacity", "conditions", "allocatedResourceStatuses", "allocatedResources"]
+                        [..],
+                ),
             ] {
                 if let Some(holder) = claim.get_mut(holder).and_then(Value::as_object_mut) {
                     holder.retain(|name, _| !fields.contains(&name.as_str()));
@@ -149,7 +186,11 @@ impl NodeContext<'_> {
         if rest(object) == rest(old) {
             return Ok(());
         }
-        forbid(format!("node {:?} is not allowed to update fields other than status.quantity and status.conditions", self.node))
+        forbid(format!(
+            "node {:?} is not allowed to update fields other than status.quantity and \
+             status.conditions",
+            self.node
+        ))
     }
 
     /// A node may request only tokens that are bound to its own pods.
@@ -158,16 +199,21 @@ impl NodeContext<'_> {
             return Ok(());
         }
         let reference = |field: &str| text(object, &format!("/spec/boundObjectRef/{field}"));
-        if (reference("apiVersion"), reference("kind")) != ("v1", "Pod") || reference("name").is_empty() {
+        if (reference("apiVersion"), reference("kind")) != ("v1", "Pod")
+            || reference("name").is_empty()
+        {
             return forbid("node requested token not bound to a pod");
         }
         if reference("uid").is_empty() {
             return forbid("node requested token with a pod binding without a uid");
         }
-        let Some(pod) = self.pod else { return Err(Refusal::NotFound("pods", reference("name").to_owned())) };
+        let Some(pod) = self.pod else {
+            return Err(Refusal::NotFound("pods", reference("name").to_owned()));
+        };
         if reference("uid") != text(pod, "/metadata/uid") {
             return forbid(format!(
-                "the UID in the bound object reference ({}) does not match the UID in record. The object might have been deleted and then recreated",
+                "the UID in the bound object reference ({}) does not match the UID in record. The \
+                 object might have been deleted and then recreated",
                 reference("uid")
             ));
         }
@@ -179,8 +225,11 @@ impl NodeContext<'_> {
 
     /// A node may request kubelet certificates only for its own name.
     fn check_certificate(&self, request: &Request<'_>, object: &Value) -> Result<(), Refusal> {
-        let kubelets = ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
-        if request.operation != Operation::Create || !kubelets.contains(&text(object, "/spec/signerName")) {
+        let kubelets =
+            ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
+        if request.operation != Operation::Create
+            || !kubelets.contains(&text(object, "/spec/signerName"))
+        {
             return Ok(());
         }
         let name = format!("system:node:{}", self.node);

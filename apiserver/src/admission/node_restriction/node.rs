@@ -1,5 +1,5 @@
-//! Restricts a node's writes to its own Node. The node may not change taints or owner references. In the label namespaces
-//! reserved for Kubernetes, it may set only the well-known kubelet labels.
+//! Restricts a node's writes to its own Node. The node may not change taints or owner references.
+//! In the label namespaces reserved for Kubernetes, it may set only the well-known kubelet labels.
 
 use std::collections::BTreeSet;
 
@@ -25,13 +25,20 @@ const KUBELET_LABELS: [&str; 11] = [
 const KUBELET_NAMESPACES: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 const RESTRICTED_NAMESPACE: &str = "node-restriction.kubernetes.io";
 
-pub fn check(node: &str, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Refusal> {
+pub fn check(
+    node: &str,
+    request: &Request<'_>,
+    object: &Value,
+    old: &Value,
+) -> Result<(), Refusal> {
     if request.name != node {
         return forbid(format!("node {node:?} is not allowed to modify node {:?}", request.name));
     }
     let changed = |pointer: &str| {
         let read = |value: &Value| value.at(pointer).filter(|value| !value.is_null()).cloned();
-        let empty = |value: &Option<Value>| value.as_ref().is_none_or(|value| value.as_array().is_some_and(Vec::is_empty));
+        let empty = |value: &Option<Value>| {
+            value.as_ref().is_none_or(|value| value.as_array().is_some_and(Vec::is_empty))
+        };
         let new = read(object);
         let old = read(old);
         new != old && !(empty(&new) && empty(&old))
@@ -40,20 +47,24 @@ pub fn check(node: &str, request: &Request<'_>, object: &Value, old: &Value) -> 
     let list = || labels.iter().copied().collect::<Vec<_>>().join(", ");
     let is_configured = object.at("/spec/configSource").is_some_and(|source| !source.is_null());
     match request.operation {
-        Operation::Create if is_configured => {
-            forbid(format!("node {node:?} is not allowed to create pods with a non-nil configSource"))
-        }
+        Operation::Create if is_configured => forbid(format!(
+            "node {node:?} is not allowed to create pods with a non-nil configSource"
+        )),
         Operation::Create if !labels.is_empty() => {
             forbid(format!("node {node:?} is not allowed to set the following labels: {}", list()))
         }
-        Operation::Update if is_configured && changed("/spec/configSource") => {
-            forbid(format!("node {node:?} is not allowed to update configSource to a new non-nil configSource"))
+        Operation::Update if is_configured && changed("/spec/configSource") => forbid(format!(
+            "node {node:?} is not allowed to update configSource to a new non-nil configSource"
+        )),
+        Operation::Update if changed("/spec/taints") => {
+            forbid(format!("node {node:?} is not allowed to modify taints"))
         }
-        Operation::Update if changed("/spec/taints") => forbid(format!("node {node:?} is not allowed to modify taints")),
         Operation::Update if changed("/metadata/ownerReferences") => {
             forbid(format!("node {node:?} is not allowed to modify ownerReferences"))
         }
-        Operation::Update if !labels.is_empty() => forbid(format!("is not allowed to modify labels: {}", list())),
+        Operation::Update if !labels.is_empty() => {
+            forbid(format!("is not allowed to modify labels: {}", list()))
+        }
         _ => Ok(()),
     }
 }
@@ -64,13 +75,22 @@ fn forbidden_labels<'a>(new: &'a Value, old: &'a Value) -> BTreeSet<&'a str> {
     let new = labels(new);
     let old = labels(old);
     let names = new.into_iter().chain(old).flat_map(serde_json::Map::keys);
-    let value = |labels: Option<&'a serde_json::Map<String, Value>>, name: &str| labels.and_then(|labels| labels.get(name));
-    names.filter(|name| value(new, name) != value(old, name)).map(String::as_str).filter(|name| is_forbidden(name)).collect()
+    let value = |labels: Option<&'a serde_json::Map<String, Value>>, name: &str| {
+        labels.and_then(|labels| labels.get(name))
+    };
+    names
+        .filter(|name| value(new, name) != value(old, name))
+        .map(String::as_str)
+        .filter(|name| is_forbidden(name))
+        .collect()
 }
 
 fn is_forbidden(label: &str) -> bool {
     let Some((namespace, _)) = label.split_once('/') else { return false };
-    let within = |domain: &str| namespace == domain || namespace.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'));
+    let within = |domain: &str| {
+        namespace == domain
+            || namespace.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'))
+    };
     let kubelets = KUBELET_LABELS.contains(&label) || KUBELET_NAMESPACES.into_iter().any(within);
     within(RESTRICTED_NAMESPACE) || (within("kubernetes.io") || within("k8s.io")) && !kubelets
 }

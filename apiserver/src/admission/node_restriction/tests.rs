@@ -6,7 +6,13 @@ use serde_json::json;
 use super::*;
 use crate::auth::UserInfo;
 
-fn check(path: (&str, &str, &str), operation: Operation, name: &str, object: &Value, old: &Value) -> Result<(), String> {
+fn check(
+    path: (&str, &str, &str),
+    operation: Operation,
+    name: &str,
+    object: &Value,
+    old: &Value,
+) -> Result<(), String> {
     let user = UserInfo::authenticated("system:node:n", ["system:nodes"]);
     let (group, plural, part) = path;
     let resource = registry::find(group, "v1", plural).unwrap();
@@ -28,12 +34,32 @@ fn node_may_write_only_its_own_node_lease_and_pods() {
     let none = Value::Null;
     let mine = json!({"spec": {"nodeName": "n"}});
     let others = json!({"spec": {"nodeName": "m"}});
-    let token = |uid: &str| json!({"spec": {"boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid}}});
+    let token = |uid: &str| {
+        json!({
+            "spec": {
+                "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid},
+            },
+        })
+    };
     let tainted = json!({"spec": {"taints": [{"key": "a"}]}});
     let cases = [
         (("", "nodes", ""), Create, "n", json!({}), none.clone(), Ok(())),
-        (("", "nodes", ""), Create, "m", json!({}), none.clone(), Err("node \"n\" is not allowed to modify node \"m\"")),
-        (("", "nodes", ""), Update, "n", json!({}), tainted, Err("node \"n\" is not allowed to modify taints")),
+        (
+            ("", "nodes", ""),
+            Create,
+            "m",
+            json!({}),
+            none.clone(),
+            Err("node \"n\" is not allowed to modify node \"m\""),
+        ),
+        (
+            ("", "nodes", ""),
+            Update,
+            "n",
+            json!({}),
+            tainted,
+            Err("node \"n\" is not allowed to modify taints"),
+        ),
         (("coordination.k8s.io", "leases", ""), Update, "n", json!({}), json!({}), Ok(())),
         (
             ("coordination.k8s.io", "leases", ""),
@@ -67,10 +93,18 @@ fn node_may_write_only_its_own_node_lease_and_pods() {
             "p",
             mine,
             none.clone(),
-            Err("pod does not have \"kubernetes.io/config.mirror\" annotation, node \"n\" can only create mirror pods"),
+            Err("pod does not have \"kubernetes.io/config.mirror\" annotation, node \"n\" can \
+                 only create mirror pods"),
         ),
         (("", "serviceaccounts", "token"), Create, "s", token("u"), none.clone(), Ok(())),
-        (("", "serviceaccounts", "token"), Create, "s", json!({}), none.clone(), Err("node requested token not bound to a pod")),
+        (
+            ("", "serviceaccounts", "token"),
+            Create,
+            "s",
+            json!({}),
+            none.clone(),
+            Err("node requested token not bound to a pod"),
+        ),
         (
             ("", "serviceaccounts", "token"),
             Create,
@@ -89,16 +123,33 @@ fn node_may_write_only_its_own_node_lease_and_pods() {
 #[test]
 fn node_may_set_only_kubelet_and_unreserved_labels() {
     let create = |label: &str| {
-        check(("", "nodes", ""), Operation::Create, "n", &json!({"metadata": {"labels": {label: "x"}}}), &Value::Null)
+        check(
+            ("", "nodes", ""),
+            Operation::Create,
+            "n",
+            &json!({"metadata": {"labels": {label: "x"}}}),
+            &Value::Null,
+        )
     };
-    for allowed in ["kubernetes.io/hostname", "a.kubelet.kubernetes.io/b", "example.com/a", "disk", "topology.kubernetes.io/zone"]
-    {
+    for allowed in [
+        "kubernetes.io/hostname",
+        "a.kubelet.kubernetes.io/b",
+        "example.com/a",
+        "disk",
+        "topology.kubernetes.io/zone",
+    ] {
         assert_eq!(create(allowed), Ok(()), "{allowed}");
     }
-    for refused in
-        ["node-restriction.kubernetes.io/a", "x.node-restriction.kubernetes.io/a", "k8s.io/a", "node-role.kubernetes.io/x"]
-    {
-        assert!(create(refused).unwrap_err().ends_with(&format!("set the following labels: {refused}")), "{refused}");
+    for refused in [
+        "node-restriction.kubernetes.io/a",
+        "x.node-restriction.kubernetes.io/a",
+        "k8s.io/a",
+        "node-role.kubernetes.io/x",
+    ] {
+        assert!(
+            create(refused).unwrap_err().ends_with(&format!("set the following labels: {refused}")),
+            "{refused}"
+        );
     }
 }
 
@@ -107,32 +158,50 @@ fn node_cannot_set_config_source() {
     let node = |source: Value| json!({"metadata": {"name": "n"}, "spec": {"configSource": source}});
     let some = node(json!({"configMap": {"name": "a"}}));
     let none = node(Value::Null);
-    let write = |operation: Operation, new: &Value, old: &Value| check(("", "nodes", ""), operation, "n", new, old).is_ok();
-    assert!(!write(Operation::Create, &some, &Value::Null) && write(Operation::Create, &none, &Value::Null));
+    let write = |operation: Operation, new: &Value, old: &Value| {
+        check(("", "nodes", ""), operation, "n", new, old).is_ok()
+    };
+    assert!(
+        !write(Operation::Create, &some, &Value::Null)
+            && write(Operation::Create, &none, &Value::Null)
+    );
     assert!(!write(Operation::Update, &some, &none) && write(Operation::Update, &some, &some));
     assert!(write(Operation::Update, &none, &some));
 }
 
 #[test]
 fn mirror_pod_cannot_reference_api_objects() {
-    let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "1", "controller": true});
+    let owner =
+        json!({"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "1", "controller": true});
     let pod = |volumes: Value, owner: &Value| {
         json!({
-            "metadata": {"annotations": {"kubernetes.io/config.mirror": "x"}, "ownerReferences": [owner]},
+            "metadata": {
+                "annotations": {"kubernetes.io/config.mirror": "x"},
+                "ownerReferences": [owner],
+            },
             "spec": {"nodeName": "n", "containers": [{"name": "a"}], "volumes": volumes},
         })
     };
     let create = |pod: &Value| check(("", "pods", ""), Operation::Create, "p", pod, &Value::Null);
     assert_eq!(create(&pod(json!([{"hostPath": {"path": "/"}}]), &owner)), Ok(()));
-    for source in [json!({"projected": {"sources": [{"secret": {"name": "s"}}]}}), json!({"rbd": {"secretRef": {"name": "s"}}})] {
+    for source in [
+        json!({"projected": {"sources": [{"secret": {"name": "s"}}]}}),
+        json!({"rbd": {"secretRef": {"name": "s"}}}),
+    ] {
         let refused = create(&pod(json!([source]), &owner)).unwrap_err();
         assert_eq!(refused, "node \"n\" can not create pods that reference secrets");
     }
-    for source in [json!({"projected": {"sources": [{"configMap": {"name": "c"}}]}}), json!({"configMap": {"name": "c"}})] {
+    for source in [
+        json!({"projected": {"sources": [{"configMap": {"name": "c"}}]}}),
+        json!({"configMap": {"name": "c"}}),
+    ] {
         let refused = create(&pod(json!([source]), &owner)).unwrap_err();
         assert_eq!(refused, "node \"n\" can not create pods that reference configmaps");
     }
     let mut stranger = owner;
     stranger["uid"] = json!("2");
-    assert_eq!(create(&pod(json!([]), &stranger)).unwrap_err(), "node n UID mismatch: expected 2 got 1");
+    assert_eq!(
+        create(&pod(json!([]), &stranger)).unwrap_err(),
+        "node n UID mismatch: expected 2 got 1"
+    );
 }

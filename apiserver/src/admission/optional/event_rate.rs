@@ -1,4 +1,5 @@
-//! `EventRateLimit`: limits Event writes per second for the server, per namespace, per user, or per source and object.
+//! `EventRateLimit`: limits Event writes per second for the server, per namespace, per user, or per
+//! source and object.
 
 use std::{
     collections::HashMap,
@@ -54,7 +55,9 @@ impl Limits {
         for (index, limit) in self.limits.iter().enumerate() {
             for (field, value) in [("burst", limit.burst), ("qps", limit.qps)] {
                 if value == 0 {
-                    return Err(format!("limits[{index}].{field}: Invalid value: 0: must be positive"));
+                    return Err(format!(
+                        "limits[{index}].{field}: Invalid value: 0: must be positive"
+                    ));
                 }
             }
         }
@@ -118,7 +121,13 @@ impl Plugin for EventRateLimit {
             && !request.dry_run
     }
 
-    async fn validate(&self, _: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        _: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         let now = Instant::now();
         let mut reached = Vec::new();
         for (limit, known) in &self.limits {
@@ -158,8 +167,14 @@ fn key(of: Type, request: &Request<'_>, event: &Value) -> String {
             // Events of both API groups arrive here in the storage version.
             let source = &event["source"];
             let about = &event["involvedObject"];
-            let parts =
-                [&source["component"], &source["host"], &about["kind"], &about["namespace"], &about["name"], &about["uid"]];
+            let parts = [
+                &source["component"],
+                &source["host"],
+                &about["kind"],
+                &about["namespace"],
+                &about["name"],
+                &about["uid"],
+            ];
             let parts = parts.into_iter().chain([&about["apiVersion"]]);
             parts.filter_map(Value::as_str).collect()
         }

@@ -1,4 +1,5 @@
-//! `DenyServiceExternalIPs`: rejects new `externalIPs`, with which a Service could intercept traffic to other addresses.
+//! `DenyServiceExternalIPs`: rejects new `externalIPs`, with which a Service could intercept
+//! traffic to other addresses.
 
 use async_trait::async_trait;
 use kontiki_api::{resources::SERVICES, status::Status};
@@ -22,8 +23,16 @@ impl Plugin for DenyServiceExternalIPs {
         matches!(request.operation, Operation::Create | Operation::Update) && request.is(&SERVICES)
     }
 
-    async fn validate(&self, _: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
-        let addresses = |service: &Value| service["spec"]["externalIPs"].as_array().cloned().unwrap_or_default();
+    async fn validate(
+        &self,
+        _: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
+        let addresses = |service: &Value| {
+            service["spec"]["externalIPs"].as_array().cloned().unwrap_or_default()
+        };
         let known = addresses(old);
         if addresses(object).iter().all(|address| known.contains(address)) {
             return Ok(());

@@ -13,8 +13,8 @@ use crate::admission::{Context, Operation, Plugin, Request, lookup};
 const ANNOTATION: &str = "scheduler.alpha.kubernetes.io/node-selector";
 const CLUSTER_DEFAULT: &str = "clusterDefaultNodeSelector";
 
-/// Allowed node selector labels, by namespace. The `clusterDefaultNodeSelector` entry is the default selector for namespaces
-/// without the annotation.
+/// Allowed node selector labels, by namespace. The `clusterDefaultNodeSelector` entry is the
+/// default selector for namespaces without the annotation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Selectors {
@@ -40,22 +40,36 @@ impl Plugin for PodNodeSelector {
         request.operation == Operation::Create && writes_pod(request)
     }
 
-    async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         let wanted = self.of_namespace(context, request).await?;
         let own = agreeing(request, object, &wanted)?;
         if !wanted.is_empty() {
-            object["spec"]["nodeSelector"] = json!(wanted.into_iter().chain(own).collect::<Labels>());
+            object["spec"]["nodeSelector"] =
+                json!(wanted.into_iter().chain(own).collect::<Labels>());
         }
         Ok(())
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         let own = agreeing(request, object, &self.of_namespace(context, request).await?)?;
         let allowed = self.of(request.namespace)?;
         if allowed.is_empty() || own.iter().all(|(key, value)| allowed.get(key) == Some(value)) {
             return Ok(());
         }
-        Err(request.forbidden("pod node label selector labels conflict with its namespace whitelist"))
+        Err(request
+            .forbidden("pod node label selector labels conflict with its namespace whitelist"))
     }
 }
 
@@ -64,8 +78,14 @@ impl PodNodeSelector {
         parse(self.0.by_namespace.get(name).map_or("", String::as_str))
     }
 
-    async fn of_namespace(&self, context: &Context, request: &Request<'_>) -> Result<Labels, Status> {
-        let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
+    async fn of_namespace(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+    ) -> Result<Labels, Status> {
+        let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace)
+            .await?
+            .unwrap_or_default();
         meta::annotation(&namespace, ANNOTATION).map_or_else(|| self.of(CLUSTER_DEFAULT), parse)
     }
 }
@@ -73,9 +93,13 @@ impl PodNodeSelector {
 /// Returns the pod's node selector, or an error if it conflicts with the namespace's.
 fn agreeing(request: &Request<'_>, pod: &Value, wanted: &Labels) -> Result<Labels, Status> {
     let own = pod["spec"]["nodeSelector"].as_object().into_iter().flatten();
-    let own: Labels = own.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect();
+    let own: Labels = own
+        .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
+        .collect();
     if own.iter().any(|(key, value)| wanted.get(key).is_some_and(|wanted| wanted != value)) {
-        return Err(request.forbidden("pod node label selector conflicts with its namespace node label selector"));
+        return Err(request.forbidden(
+            "pod node label selector conflicts with its namespace node label selector",
+        ));
     }
     Ok(own)
 }
@@ -84,7 +108,9 @@ fn agreeing(request: &Request<'_>, pod: &Value, wanted: &Labels) -> Result<Label
 fn parse(text: &str) -> Result<Labels, Status> {
     let pairs = text.split(',').map(str::trim).filter(|pair| !pair.is_empty());
     let pair = |pair: &str| {
-        let (key, value) = pair.split_once('=').ok_or_else(|| Status::failure(500, "", format!("invalid selector: {pair}")))?;
+        let (key, value) = pair
+            .split_once('=')
+            .ok_or_else(|| Status::failure(500, "", format!("invalid selector: {pair}")))?;
         Ok((key.trim().to_owned(), value.trim().to_owned()))
     };
     pairs.map(pair).collect()

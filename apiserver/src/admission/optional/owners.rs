@@ -1,5 +1,6 @@
-//! `OwnerReferencesPermissionEnforcement`: changing an object's owner references requires permission to delete the object, and
-//! setting `blockOwnerDeletion` requires permission to update the owner's finalizers.
+//! `OwnerReferencesPermissionEnforcement`: changing an object's owner references requires
+//! permission to delete the object, and setting `blockOwnerDeletion` requires permission to update
+//! the owner's finalizers.
 
 use async_trait::async_trait;
 use kontiki_api::{object::meta, registry::Resource, resources::PODS, status::Status};
@@ -25,10 +26,17 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
 
     fn handles(&self, request: &Request<'_>) -> bool {
         // A pod status update cannot change owner references, regardless of what the kubelet sends.
-        matches!(request.operation, Operation::Create | Operation::Update) && !request.is_subresource(&PODS, "status")
+        matches!(request.operation, Operation::Create | Operation::Update)
+            && !request.is_subresource(&PODS, "status")
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         if owners(object) == owners(old) {
             return Ok(());
         }
@@ -36,7 +44,9 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
         if request.operation == Operation::Update
             && let Some(why) = refusal(deletion(request)).await?
         {
-            return Err(request.forbidden(format!("cannot set an ownerRef on a resource you can't delete: {why}")));
+            return Err(request.forbidden(format!(
+                "cannot set an ownerRef on a resource you can't delete: {why}"
+            )));
         }
         let held_up = newly_blocked_owners(object, old);
         if held_up.is_empty() || refusal(finalization("*", "*", "*", "", "*")).await?.is_none() {
@@ -47,14 +57,25 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
                 let version = text(owner, "apiVersion");
                 let kind = text(owner, "kind");
                 return Err(request.forbidden(format!(
-                    "cannot set blockOwnerDeletion in this case because cannot find RESTMapping for APIVersion {version} Kind {kind}: no matches for kind {kind:?} in version {version:?}"
+                    "cannot set blockOwnerDeletion in this case because cannot find RESTMapping \
+                     for APIVersion {version} Kind {kind}: no matches for kind {kind:?} in version \
+                     {version:?}"
                 )));
             };
             let key = &resource.key;
             let namespace = if key.namespaced { request.namespace } else { "" };
-            if let Some(why) = refusal(finalization(key.group, key.version, key.plural, namespace, text(owner, "name"))).await? {
+            if let Some(why) = refusal(finalization(
+                key.group,
+                key.version,
+                key.plural,
+                namespace,
+                text(owner, "name"),
+            ))
+            .await?
+            {
                 return Err(request.forbidden(format!(
-                    "cannot set blockOwnerDeletion if an ownerReference refers to a resource you can't set finalizers on: {why}"
+                    "cannot set blockOwnerDeletion if an ownerReference refers to a resource you \
+                     can't set finalizers on: {why}"
                 )));
             }
         }
@@ -63,7 +84,11 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
 }
 
 /// If the action is not authorized, returns the reason and error, formatted as in kube-apiserver.
-async fn refusal(context: &Context, user: &UserInfo, wanted: Attributes) -> Result<Option<String>, Status> {
+async fn refusal(
+    context: &Context,
+    user: &UserInfo,
+    wanted: Attributes,
+) -> Result<Option<String>, Status> {
     Ok(match context.access.decide(user, &wanted).await? {
         Decision::Allowed(_) => None,
         Decision::Denied(reason) | Decision::Refused(reason) => Some(format!("{reason}, <nil>")),
@@ -82,14 +107,17 @@ fn text<'a>(owner: &'a Value, field: &str) -> &'a str {
 /// Owner references on which this request sets `blockOwnerDeletion`.
 fn newly_blocked_owners<'a>(object: &'a Value, old: &Value) -> Vec<&'a Value> {
     let holds = |owner: &Value| owner["blockOwnerDeletion"] == true;
-    let before = |owner: &Value| owners(old).iter().any(|known| known["uid"] == owner["uid"] && holds(known));
+    let before = |owner: &Value| {
+        owners(old).iter().any(|known| known["uid"] == owner["uid"] && holds(known))
+    };
     owners(object).iter().filter(|owner| holds(owner) && !before(owner)).collect()
 }
 
 fn resource_of(context: &Context, owner: &Value) -> Option<&'static Resource> {
     let version = text(owner, "apiVersion");
     let kind = text(owner, "kind");
-    kontiki_api::registry::find_kind(version, kind).or_else(|| context.storage.caches.custom.find_kind(version, kind))
+    kontiki_api::registry::find_kind(version, kind)
+        .or_else(|| context.storage.caches.custom.find_kind(version, kind))
 }
 
 fn deletion(request: &Request<'_>) -> Attributes {
@@ -106,7 +134,13 @@ fn deletion(request: &Request<'_>) -> Attributes {
     }
 }
 
-fn finalization(group: &str, version: &str, resource: &str, namespace: &str, name: &str) -> Attributes {
+fn finalization(
+    group: &str,
+    version: &str,
+    resource: &str,
+    namespace: &str,
+    name: &str,
+) -> Attributes {
     Attributes {
         verb: "update".into(),
         group: group.into(),

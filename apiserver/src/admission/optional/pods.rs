@@ -1,4 +1,5 @@
-//! Optional plugins for pods: `AlwaysPullImages`, `ExtendedResourceToleration` and `LimitPodHardAntiAffinityTopology`.
+//! Optional plugins for pods: `AlwaysPullImages`, `ExtendedResourceToleration` and
+//! `LimitPodHardAntiAffinityTopology`.
 
 use async_trait::async_trait;
 use kontiki_api::{field::FieldError, kinds::pod, status::Status};
@@ -7,7 +8,8 @@ use serde_json::{Value, json};
 use super::{tolerations::merge, writes_pod};
 use crate::admission::{Context, Operation, Plugin, Request};
 
-/// Forces `imagePullPolicy: Always`, so that a user without pull credentials cannot run an image that is cached on the node.
+/// Forces `imagePullPolicy: Always`, so that a user without pull credentials cannot run an image
+/// that is cached on the node.
 pub struct AlwaysPullImages;
 
 #[async_trait]
@@ -24,14 +26,26 @@ impl Plugin for AlwaysPullImages {
         writes_pod(request)
     }
 
-    async fn mutate(&self, _: &Context, request: &Request<'_>, object: &mut Value, old: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        _: &Context,
+        request: &Request<'_>,
+        object: &mut Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         if request.operation == Operation::Create || has_new_image(object, old) {
             each_image(object, |_, policy| *policy = json!("Always"));
         }
         Ok(())
     }
 
-    async fn validate(&self, _: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        _: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         if request.operation == Operation::Update && !has_new_image(object, old) {
             return Ok(());
         }
@@ -50,8 +64,12 @@ const CONTAINERS: [&str; 3] = ["initContainers", "containers", "ephemeralContain
 /// Visits each image pull policy of a pod, with its field path.
 fn each_image(pod: &mut Value, mut show: impl FnMut(String, &mut Value)) {
     for list in CONTAINERS {
-        for (index, container) in pod["spec"][list].as_array_mut().into_iter().flatten().enumerate() {
-            show(format!("spec.{list}[{index}].imagePullPolicy"), &mut container["imagePullPolicy"]);
+        for (index, container) in pod["spec"][list].as_array_mut().into_iter().flatten().enumerate()
+        {
+            show(
+                format!("spec.{list}[{index}].imagePullPolicy"),
+                &mut container["imagePullPolicy"],
+            );
         }
     }
     for (index, volume) in pod["spec"]["volumes"].as_array_mut().into_iter().flatten().enumerate() {
@@ -70,7 +88,8 @@ fn has_new_image(pod: &Value, old: &Value) -> bool {
     images(pod).iter().any(|image| !known.contains(image))
 }
 
-/// Adds a toleration for each extended resource that a pod requests, for dedicated nodes tainted with the resource's name.
+/// Adds a toleration for each extended resource that a pod requests, for dedicated nodes tainted
+/// with the resource's name.
 pub struct ExtendedResourceToleration;
 
 #[async_trait]
@@ -87,14 +106,30 @@ impl Plugin for ExtendedResourceToleration {
         writes_pod(request)
     }
 
-    async fn mutate(&self, _: &Context, _: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
-        let containers = ["containers", "initContainers"].into_iter().filter_map(|list| object["spec"][list].as_array());
-        let requests = containers.flatten().filter_map(|container| container["resources"]["requests"].as_object());
-        let mut names: Vec<String> =
-            requests.flat_map(|requests| requests.keys()).filter(|name| pod::is_extended(name)).cloned().collect();
+    async fn mutate(
+        &self,
+        _: &Context,
+        _: &Request<'_>,
+        object: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
+        let containers = ["containers", "initContainers"]
+            .into_iter()
+            .filter_map(|list| object["spec"][list].as_array());
+        let requests = containers
+            .flatten()
+            .filter_map(|container| container["resources"]["requests"].as_object());
+        let mut names: Vec<String> = requests
+            .flat_map(|requests| requests.keys())
+            .filter(|name| pod::is_extended(name))
+            .cloned()
+            .collect();
         names.sort();
         names.dedup();
-        let wanted = names.iter().map(|name| json!({ "key": name, "operator": "Exists", "effect": "NoSchedule" })).collect();
+        let wanted = names
+            .iter()
+            .map(|name| json!({ "key": name, "operator": "Exists", "effect": "NoSchedule" }))
+            .collect();
         merge(object, wanted);
         Ok(())
     }
@@ -117,13 +152,21 @@ impl Plugin for LimitPodHardAntiAffinityTopology {
         writes_pod(request)
     }
 
-    async fn validate(&self, _: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        _: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         let terms = &object["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-        let keys = terms.as_array().into_iter().flatten().filter_map(|term| term["topologyKey"].as_str());
+        let keys =
+            terms.as_array().into_iter().flatten().filter_map(|term| term["topologyKey"].as_str());
         match keys.into_iter().find(|key| *key != "kubernetes.io/hostname") {
             None => Ok(()),
             Some(key) => Err(request.forbidden(format!(
-                "affinity.PodAntiAffinity.RequiredDuringScheduling has TopologyKey {key} but only key kubernetes.io/hostname is allowed"
+                "affinity.PodAntiAffinity.RequiredDuringScheduling has TopologyKey {key} but only \
+                 key kubernetes.io/hostname is allowed"
             ))),
         }
     }

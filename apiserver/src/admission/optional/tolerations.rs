@@ -1,7 +1,10 @@
-//! `PodTolerationRestriction`: applies a namespace's default tolerations to its pods and enforces its toleration allowlist.
+//! `PodTolerationRestriction`: applies a namespace's default tolerations to its pods and enforces
+//! its toleration allowlist.
 
 use async_trait::async_trait;
-use kontiki_api::{kinds::pod::resources::qos_class, object::meta, resources::NAMESPACES, status::Status};
+use kontiki_api::{
+    kinds::pod::resources::qos_class, object::meta, resources::NAMESPACES, status::Status,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -40,42 +43,71 @@ impl Plugin for PodTolerationRestriction {
         writes_pod(request)
     }
 
-    async fn mutate(&self, context: &Context, request: &Request<'_>, object: &mut Value, _: &Value) -> Result<(), Status> {
+    async fn mutate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &mut Value,
+        _: &Value,
+    ) -> Result<(), Status> {
         let mut added = Vec::new();
         if request.operation == Operation::Create {
-            let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
-            added = annotated_tolerations(&namespace, DEFAULTS)?.unwrap_or_else(|| self.0.default.clone());
+            let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace)
+                .await?
+                .unwrap_or_default();
+            added = annotated_tolerations(&namespace, DEFAULTS)?
+                .unwrap_or_else(|| self.0.default.clone());
         }
         if qos_class(&object["spec"]) != "BestEffort" {
-            added.push(json!({ "key": "node.kubernetes.io/memory-pressure", "operator": "Exists", "effect": "NoSchedule" }));
+            added.push(json!({
+                "key": "node.kubernetes.io/memory-pressure",
+                "operator": "Exists",
+                "effect": "NoSchedule",
+            }));
         }
         merge(object, added);
         Ok(())
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, _: &Value) -> Result<(), Status> {
-        let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        _: &Value,
+    ) -> Result<(), Status> {
+        let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace)
+            .await?
+            .unwrap_or_default();
         let (allowed, whose) = match annotated_tolerations(&namespace, ALLOWED)? {
             Some(allowed) => (allowed, "namespace"),
             None => (self.0.whitelist.clone(), "cluster"),
         };
         let tolerations = object["spec"]["tolerations"].as_array().map_or(&[][..], Vec::as_slice);
-        let is_allowed = |toleration: &Value| allowed.iter().any(|allowed| covers(allowed, toleration));
+        let is_allowed =
+            |toleration: &Value| allowed.iter().any(|allowed| covers(allowed, toleration));
         if allowed.is_empty() || tolerations.iter().all(is_allowed) {
             return Ok(());
         }
-        let message =
-            format!("pod tolerations (possibly merged with namespace default tolerations) conflict with its {whose} whitelist");
+        let message = format!(
+            "pod tolerations (possibly merged with namespace default tolerations) conflict with \
+             its {whose} whitelist"
+        );
         Err(Status::failure(500, "", message))
     }
 }
 
 /// Parses the tolerations in a namespace annotation; `None` if the annotation is absent.
-fn annotated_tolerations(namespace: &Value, annotation: &str) -> Result<Option<Vec<Value>>, Status> {
+fn annotated_tolerations(
+    namespace: &Value,
+    annotation: &str,
+) -> Result<Option<Vec<Value>>, Status> {
     match meta::annotation(namespace, annotation) {
         None => Ok(None),
         Some("") => Ok(Some(Vec::new())),
-        Some(text) => serde_json::from_str(text).map(Some).map_err(|error| Status::failure(500, "", error.to_string())),
+        Some(text) => serde_json::from_str(text)
+            .map(Some)
+            .map_err(|error| Status::failure(500, "", error.to_string())),
     }
 }
 
@@ -88,7 +120,8 @@ pub fn merge(pod: &mut Value, added: Vec<Value>) {
     all.extend(added);
     let mut merged: Vec<Value> = Vec::with_capacity(all.len());
     for (index, toleration) in all.iter().enumerate() {
-        let later = all[index + 1..].iter().any(|other| other != toleration && covers(other, toleration));
+        let later =
+            all[index + 1..].iter().any(|other| other != toleration && covers(other, toleration));
         if !later && !merged.iter().any(|other| covers(other, toleration)) {
             merged.push(toleration.clone());
         }
@@ -98,20 +131,26 @@ pub fn merge(pod: &mut Value, added: Vec<Value>) {
 
 /// Whether `wide` tolerates every taint that `narrow` does.
 fn covers(wide: &Value, narrow: &Value) -> bool {
-    let text = |toleration: &Value, field: &str| toleration[field].as_str().unwrap_or_default().to_owned();
-    let operator =
-        |toleration: &Value| Some(text(toleration, "operator")).filter(|text| !text.is_empty()).unwrap_or("Equal".into());
+    let text =
+        |toleration: &Value, field: &str| toleration[field].as_str().unwrap_or_default().to_owned();
+    let operator = |toleration: &Value| {
+        Some(text(toleration, "operator")).filter(|text| !text.is_empty()).unwrap_or("Equal".into())
+    };
     if wide == narrow {
         return true;
     }
     let key = text(wide, "key");
     let effect = text(wide, "effect");
     let exists = operator(wide) == "Exists";
-    if key != text(narrow, "key") && !(key.is_empty() && exists) || effect != text(narrow, "effect") && !effect.is_empty() {
+    if key != text(narrow, "key") && !(key.is_empty() && exists)
+        || effect != text(narrow, "effect") && !effect.is_empty()
+    {
         return false;
     }
     let seconds = |toleration: &Value| toleration["tolerationSeconds"].as_i64();
-    if effect == "NoExecute" && seconds(wide).is_some_and(|most| seconds(narrow).is_none_or(|wanted| wanted > most)) {
+    if effect == "NoExecute"
+        && seconds(wide).is_some_and(|most| seconds(narrow).is_none_or(|wanted| wanted > most))
+    {
         return false;
     }
     exists || operator(narrow) == "Equal" && text(wide, "value") == text(narrow, "value")
@@ -123,18 +162,31 @@ mod tests {
 
     #[test]
     fn merge_keeps_the_broader_toleration() {
-        let exists = |key: &str, effect: &str| json!({ "key": key, "operator": "Exists", "effect": effect });
-        let equal = json!({ "key": "a", "operator": "Equal", "value": "b", "effect": "NoSchedule" });
+        let exists =
+            |key: &str, effect: &str| json!({ "key": key, "operator": "Exists", "effect": effect });
+        let equal =
+            json!({ "key": "a", "operator": "Equal", "value": "b", "effect": "NoSchedule" });
         let merged = |own: Vec<Value>, added: Vec<Value>| {
             let mut pod = json!({ "spec": { "tolerations": own } });
             merge(&mut pod, added);
             pod["spec"]["tolerations"].clone()
         };
-        assert_eq!(merged(vec![equal.clone()], vec![exists("a", "NoSchedule")]), json!([exists("a", "NoSchedule")]));
+        assert_eq!(
+            merged(vec![equal.clone()], vec![exists("a", "NoSchedule")]),
+            json!([exists("a", "NoSchedule")])
+        );
         assert_eq!(merged(vec![exists("", "")], vec![equal]), json!([exists("", "")]));
-        let for_a_minute = json!({ "key": "a", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 60 });
+        let for_a_minute = json!({
+            "key": "a",
+            "operator": "Exists",
+            "effect": "NoExecute",
+            "tolerationSeconds": 60,
+        });
         let both = json!([for_a_minute, exists("b", "NoExecute")]);
         assert_eq!(merged(vec![for_a_minute.clone()], vec![exists("b", "NoExecute")]), both);
-        assert!(!covers(&for_a_minute, &exists("a", "NoExecute")), "a time-limited toleration does not cover an unlimited one");
+        assert!(
+            !covers(&for_a_minute, &exists("a", "NoExecute")),
+            "a time-limited toleration does not cover an unlimited one"
+        );
     }
 }

@@ -45,25 +45,34 @@ fn texts<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a str> {
 }
 
 pub fn app_armor(pod: &Pod<'_>) -> Option<Finding> {
-    let allowed = |profile: &Value| matches!(text(profile, "/type"), "RuntimeDefault" | "Localhost");
-    let annotation = |value: &str| value.is_empty() || value == "runtime/default" || value.starts_with("localhost/");
-    let marked = pod
-        .annotations
-        .iter()
-        .filter(|(key, value)| key.starts_with("container.apparmor.security.beta.kubernetes.io/") && !annotation(value));
+    let allowed =
+        |profile: &Value| matches!(text(profile, "/type"), "RuntimeDefault" | "Localhost");
+    let annotation = |value: &str| {
+        value.is_empty() || value == "runtime/default" || value.starts_with("localhost/")
+    };
+    let marked = pod.annotations.iter().filter(|(key, value)| {
+        key.starts_with("container.apparmor.security.beta.kubernetes.io/") && !annotation(value)
+    });
     let mut marked: Vec<String> = marked.map(|(key, value)| format!("{key}={value:?}")).collect();
     marked.sort();
-    let mut setters: Vec<String> = pod.setters("appArmorProfile", |profile| !allowed(profile)).into_iter().collect();
+    let mut setters: Vec<String> =
+        pod.setters("appArmorProfile", |profile| !allowed(profile)).into_iter().collect();
     if !marked.is_empty() {
         setters.push(plural("annotation", marked.len()));
     }
     if setters.is_empty() {
         return None;
     }
-    let types =
-        pod.security_context_values("appArmorProfile").filter(|profile| !allowed(profile)).map(|profile| text(profile, "/type"));
+    let types = pod
+        .security_context_values("appArmorProfile")
+        .filter(|profile| !allowed(profile))
+        .map(|profile| text(profile, "/type"));
     let values: Vec<String> = sorted(types).into_iter().map(str::to_owned).chain(marked).collect();
-    let detail = format!("{} must not set AppArmor profile type to {}", setters.join(" and "), quoted(&values));
+    let detail = format!(
+        "{} must not set AppArmor profile type to {}",
+        setters.join(" and "),
+        quoted(&values)
+    );
     finding(&plural("forbidden AppArmor profile", values.len()), detail)
 }
 
@@ -76,14 +85,19 @@ pub fn capabilities(pod: &Pod<'_>) -> Option<Finding> {
     if containers.is_empty() {
         return None;
     }
-    let names: BTreeSet<String> = pod.containers.iter().flat_map(|container| added(container)).collect();
-    let detail =
-        format!("{} must not include {} in securityContext.capabilities.add", counted("container", &containers), quoted(&names));
+    let names: BTreeSet<String> =
+        pod.containers.iter().flat_map(|container| added(container)).collect();
+    let detail = format!(
+        "{} must not include {} in securityContext.capabilities.add",
+        counted("container", &containers),
+        quoted(&names)
+    );
     finding("non-default capabilities", detail)
 }
 
 pub fn host_namespaces(pod: &Pod<'_>) -> Option<Finding> {
-    let shared = ["hostNetwork", "hostPID", "hostIPC"].into_iter().filter(|field| pod.spec[*field] == true);
+    let shared =
+        ["hostNetwork", "hostPID", "hostIPC"].into_iter().filter(|field| pod.spec[*field] == true);
     let shared: Vec<String> = shared.map(|field| format!("{field}=true")).collect();
     if shared.is_empty() { None } else { finding("host namespaces", shared.join(", ")) }
 }
@@ -98,24 +112,46 @@ pub fn host_paths(pod: &Pod<'_>) -> Option<Finding> {
 pub fn host_ports(pod: &Pod<'_>) -> Option<Finding> {
     let ports = |container: &Value| -> Vec<String> {
         let ports = container["ports"].as_array().into_iter().flatten();
-        ports.filter_map(|port| port["hostPort"].as_u64()).filter(|port| *port != 0).map(|port| port.to_string()).collect()
+        ports
+            .filter_map(|port| port["hostPort"].as_u64())
+            .filter(|port| *port != 0)
+            .map(|port| port.to_string())
+            .collect()
     };
     let containers = pod.containers_where(|container| !ports(container).is_empty());
     if containers.is_empty() {
         return None;
     }
-    let used: BTreeSet<String> = pod.containers.iter().flat_map(|container| ports(container)).collect();
+    let used: BTreeSet<String> =
+        pod.containers.iter().flat_map(|container| ports(container)).collect();
     let verb = if containers.len() == 1 { "uses" } else { "use" };
     let list = used.iter().cloned().collect::<Vec<_>>().join(", ");
-    finding("hostPort", format!("{} {verb} {} {list}", counted("container", &containers), plural("hostPort", used.len())))
+    finding(
+        "hostPort",
+        format!(
+            "{} {verb} {} {list}",
+            counted("container", &containers),
+            plural("hostPort", used.len())
+        ),
+    )
 }
 
 pub fn probe_hosts(pod: &Pod<'_>) -> Option<Finding> {
-    const HANDLERS: [&str; 5] =
-        ["/livenessProbe", "/readinessProbe", "/startupProbe", "/lifecycle/postStart", "/lifecycle/preStop"];
+    const HANDLERS: [&str; 5] = [
+        "/livenessProbe",
+        "/readinessProbe",
+        "/startupProbe",
+        "/lifecycle/postStart",
+        "/lifecycle/preStop",
+    ];
     let hosts = |container: &Value| -> Vec<String> {
-        let pointers = HANDLERS.iter().flat_map(|handler| ["httpGet", "tcpSocket"].map(|kind| format!("{handler}/{kind}/host")));
-        pointers.map(|pointer| text(container, &pointer).to_owned()).filter(|host| !host.is_empty()).collect()
+        let pointers = HANDLERS.iter().flat_map(|handler| {
+            ["httpGet", "tcpSocket"].map(|kind| format!("{handler}/{kind}/host"))
+        });
+        pointers
+            .map(|pointer| text(container, &pointer).to_owned())
+            .filter(|host| !host.is_empty())
+            .collect()
     };
     let mut containers = pod.containers_where(|container| !hosts(container).is_empty());
     if containers.is_empty() {
@@ -123,18 +159,29 @@ pub fn probe_hosts(pod: &Pod<'_>) -> Option<Finding> {
     }
     containers.sort_unstable();
     containers.dedup();
-    let found: BTreeSet<String> = pod.containers.iter().flat_map(|container| hosts(container)).collect();
+    let found: BTreeSet<String> =
+        pod.containers.iter().flat_map(|container| hosts(container)).collect();
     let verb = if containers.len() == 1 { "uses" } else { "use" };
     let noun = plural("probe or lifecycle host", found.len());
-    finding("probe or lifecycle host", format!("{} {verb} {noun} {}", counted("container", &containers), quoted(&found)))
+    finding(
+        "probe or lifecycle host",
+        format!("{} {verb} {noun} {}", counted("container", &containers), quoted(&found)),
+    )
 }
 
 pub fn privileged(pod: &Pod<'_>) -> Option<Finding> {
-    let containers = pod.containers_where(|container| container["securityContext"]["privileged"] == true);
+    let containers =
+        pod.containers_where(|container| container["securityContext"]["privileged"] == true);
     if containers.is_empty() {
         return None;
     }
-    finding("privileged", format!("{} must not set securityContext.privileged=true", counted("container", &containers)))
+    finding(
+        "privileged",
+        format!(
+            "{} must not set securityContext.privileged=true",
+            counted("container", &containers)
+        ),
+    )
 }
 
 pub fn proc_mount(pod: &Pod<'_>) -> Option<Finding> {
@@ -144,8 +191,17 @@ pub fn proc_mount(pod: &Pod<'_>) -> Option<Finding> {
     if containers.is_empty() {
         return None;
     }
-    let mounts: BTreeSet<String> = pod.containers.iter().map(|container| mount(container)).filter(|mount| bad(mount)).collect();
-    let detail = format!("{} must not set securityContext.procMount to {}", counted("container", &containers), quoted(&mounts));
+    let mounts: BTreeSet<String> = pod
+        .containers
+        .iter()
+        .map(|container| mount(container))
+        .filter(|mount| bad(mount))
+        .collect();
+    let detail = format!(
+        "{} must not set securityContext.procMount to {}",
+        counted("container", &containers),
+        quoted(&mounts)
+    );
     finding("procMount", detail)
 }
 
@@ -156,10 +212,12 @@ pub fn selinux(pod: &Pod<'_>, engine: bool) -> Option<Finding> {
         !(SELINUX_TYPES.contains(&own) || engine && own == "container_engine_t")
     };
     let sets = |options: &Value, field: &str| !text(options, field).is_empty();
-    let bad = |options: &Value| bad_type(options) || sets(options, "/user") || sets(options, "/role");
+    let bad =
+        |options: &Value| bad_type(options) || sets(options, "/user") || sets(options, "/role");
     let setters = pod.setters("seLinuxOptions", bad)?;
     let said = || pod.security_context_values("seLinuxOptions");
-    let types = sorted(said().filter(|options| bad_type(options)).map(|options| text(options, "/type")));
+    let types =
+        sorted(said().filter(|options| bad_type(options)).map(|options| text(options, "/type")));
     let mut data = Vec::new();
     if !types.is_empty() {
         data.push(format!("{} {}", plural("type", types.len()), quoted(&types)));
@@ -170,11 +228,16 @@ pub fn selinux(pod: &Pod<'_>, engine: bool) -> Option<Finding> {
     if said().any(|options| sets(options, "/role")) {
         data.push("role may not be set".to_owned());
     }
-    finding("seLinuxOptions", format!("{setters} set forbidden securityContext.seLinuxOptions: {}", data.join("; ")))
+    finding(
+        "seLinuxOptions",
+        format!("{setters} set forbidden securityContext.seLinuxOptions: {}", data.join("; ")),
+    )
 }
 
 pub fn seccomp_annotations(pod: &Pod<'_>) -> Option<Finding> {
-    let allowed = |value: &str| matches!(value, "runtime/default" | "docker/default") || value.starts_with("localhost/");
+    let allowed = |value: &str| {
+        matches!(value, "runtime/default" | "docker/default") || value.starts_with("localhost/")
+    };
     let ours = |key: &str| {
         let container = key.strip_prefix("container.seccomp.security.alpha.kubernetes.io/");
         key == "seccomp.security.alpha.kubernetes.io/pod"
@@ -186,7 +249,10 @@ pub fn seccomp_annotations(pod: &Pod<'_>) -> Option<Finding> {
     if bad.is_empty() {
         return None;
     }
-    finding("seccompProfile", format!("forbidden {} {}", plural("annotation", bad.len()), bad.join(", ")))
+    finding(
+        "seccompProfile",
+        format!("forbidden {} {}", plural("annotation", bad.len()), bad.join(", ")),
+    )
 }
 
 /// Whether a seccomp profile's type is `RuntimeDefault` or `Localhost`.
@@ -196,20 +262,30 @@ pub fn confines(profile: &Value) -> bool {
 
 pub fn seccomp(pod: &Pod<'_>) -> Option<Finding> {
     let setters = pod.setters("seccompProfile", |profile| !confines(profile))?;
-    let types =
-        pod.security_context_values("seccompProfile").filter(|profile| !confines(profile)).map(|profile| text(profile, "/type"));
-    let detail = format!("{setters} must not set securityContext.seccompProfile.type to {}", quoted(sorted(types)));
+    let types = pod
+        .security_context_values("seccompProfile")
+        .filter(|profile| !confines(profile))
+        .map(|profile| text(profile, "/type"));
+    let detail = format!(
+        "{setters} must not set securityContext.seccompProfile.type to {}",
+        quoted(sorted(types))
+    );
     finding("seccompProfile", detail)
 }
 
 pub fn sysctls(pod: &Pod<'_>, has: impl Fn(u32) -> bool) -> Option<Finding> {
     let allowed = |name: &str| SYSCTLS.iter().any(|(known, minor)| *known == name && has(*minor));
-    let set = pod.spec.at("/securityContext/sysctls").and_then(Value::as_array).into_iter().flatten();
-    let bad: Vec<&str> = set.map(|sysctl| text(sysctl, "/name")).filter(|name| !allowed(name)).collect();
+    let set =
+        pod.spec.at("/securityContext/sysctls").and_then(Value::as_array).into_iter().flatten();
+    let bad: Vec<&str> =
+        set.map(|sysctl| text(sysctl, "/name")).filter(|name| !allowed(name)).collect();
     if bad.is_empty() { None } else { finding("forbidden sysctls", bad.join(", ")) }
 }
 
 pub fn host_process(pod: &Pod<'_>) -> Option<Finding> {
     let setters = pod.setters("windowsOptions", |options| options["hostProcess"] == true)?;
-    finding("hostProcess", format!("{setters} must not set securityContext.windowsOptions.hostProcess=true"))
+    finding(
+        "hostProcess",
+        format!("{setters} must not set securityContext.windowsOptions.hostProcess=true"),
+    )
 }

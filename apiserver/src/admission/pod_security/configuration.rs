@@ -52,7 +52,11 @@ impl Configuration {
     /// Parses the plugin's section of an `AdmissionConfiguration`.
     pub fn parse(text: Value) -> Result<Self, ConfigurationError> {
         let File { api_version, kind, defaults, exemptions } = of_plugin("PodSecurity", text)?;
-        check_kind("PodSecurityConfiguration of pod-security.admission.config.k8s.io/v1", &kind, &api_version)?;
+        check_kind(
+            "PodSecurityConfiguration of pod-security.admission.config.k8s.io/v1",
+            &kind,
+            &api_version,
+        )?;
         let defaults = Policy {
             enforce: mode("enforce", &defaults.enforce, &defaults.enforce_version)?,
             audit: mode("audit", &defaults.audit, &defaults.audit_version)?,
@@ -62,14 +66,19 @@ impl Configuration {
         Ok(Self { defaults, exemptions, is_from_file: true })
     }
 
-    /// Makes `restricted` the default outside `kube-system`. A configuration from a file is kept, and must enforce that level.
+    /// Makes `restricted` the default outside `kube-system`. A configuration from a file is kept,
+    /// and must enforce that level.
     pub fn restrict(&mut self) -> Result<(), &'static str> {
         if !self.is_from_file {
             let restricted = LevelVersion { level: Level::Restricted, minor: None };
             self.defaults = Policy { enforce: restricted, audit: restricted, warn: restricted };
             self.exemptions.namespaces = vec!["kube-system".to_owned()];
         }
-        if self.defaults.enforce.level == Level::Restricted { Ok(()) } else { Err("defaults.enforce must be restricted") }
+        if self.defaults.enforce.level == Level::Restricted {
+            Ok(())
+        } else {
+            Err("defaults.enforce must be restricted")
+        }
     }
 }
 
@@ -81,29 +90,37 @@ fn mode(name: &str, of_level: &str, of_version: &str) -> Result<LevelVersion, Co
     let minor = if of_version.is_empty() { Some(None) } else { minor(of_version) };
     Ok(LevelVersion {
         level: level.ok_or_else(|| wrong(name.to_owned(), of_level, super::policy::LEVELS))?,
-        minor: minor.ok_or_else(|| wrong(format!("{name}-version"), of_version, super::policy::VERSIONS))?,
+        minor: minor
+            .ok_or_else(|| wrong(format!("{name}-version"), of_version, super::policy::VERSIONS))?,
     })
 }
 
 impl Exemptions {
     fn check(&self) -> Result<(), ConfigurationError> {
         let wrong = |text: String| Err(ConfigurationError::Value(text));
-        for (field, values) in
-            [("usernames", &self.usernames), ("namespaces", &self.namespaces), ("runtimeClasses", &self.runtime_classes)]
-        {
+        for (field, values) in [
+            ("usernames", &self.usernames),
+            ("namespaces", &self.namespaces),
+            ("runtimeClasses", &self.runtime_classes),
+        ] {
             for (index, value) in values.iter().enumerate() {
                 let path = format!("exemptions.{field}[{index}]");
                 if values[..index].contains(value) {
                     return wrong(format!("{path}: Duplicate value: {value:?}"));
                 }
                 let errors = match field {
-                    "usernames" if value.is_empty() => vec!["username must not be empty".to_owned()],
+                    "usernames" if value.is_empty() => {
+                        vec!["username must not be empty".to_owned()]
+                    }
                     "usernames" => Vec::new(),
                     "namespaces" => names::dns_label(value),
                     _ => names::dns_subdomain(value),
                 };
                 if !errors.is_empty() {
-                    return wrong(format!("{path}: Invalid value: {value:?}: {}", errors.join(", ")));
+                    return wrong(format!(
+                        "{path}: Invalid value: {value:?}: {}",
+                        errors.join(", ")
+                    ));
                 }
             }
         }

@@ -35,7 +35,8 @@ static EXEMPTIONS: LazyLock<Family<RequestLabels, Counter>> = LazyLock::new(Fami
 /// Registers the metrics. The most common series start at zero, so that alerts can rely on them.
 pub fn register(registry: &mut Registry) {
     for request_operation in ["create", "update"] {
-        let request = RequestLabels { request_operation, resource: "pod", subresource: String::new() };
+        let request =
+            RequestLabels { request_operation, resource: "pod", subresource: String::new() };
         EXEMPTIONS.get_or_create(&request).inc_by(0);
         let policy = LevelVersion { level: Level::Privileged, minor: None };
         EVALUATIONS.get_or_create(&evaluation(request, "enforce", policy, true)).inc_by(0);
@@ -45,7 +46,11 @@ pub fn register(registry: &mut Registry) {
         "Number of Pod Security evaluations of pods and pod templates",
         EVALUATIONS.clone(),
     );
-    registry.register("pod_security_exemptions", "Number of pods and pod templates exempt from Pod Security", EXEMPTIONS.clone());
+    registry.register(
+        "pod_security_exemptions",
+        "Number of pods and pod templates exempt from Pod Security",
+        EXEMPTIONS.clone(),
+    );
 }
 
 fn labels(request: &Request<'_>) -> RequestLabels {
@@ -61,7 +66,12 @@ pub fn evaluated(request: &Request<'_>, mode: &'static str, policy: LevelVersion
     EVALUATIONS.get_or_create(&evaluation(labels(request), mode, policy, allowed)).inc();
 }
 
-fn evaluation(request: RequestLabels, mode: &'static str, policy: LevelVersion, allowed: bool) -> EvaluationLabels {
+fn evaluation(
+    request: RequestLabels,
+    mode: &'static str,
+    policy: LevelVersion,
+    allowed: bool,
+) -> EvaluationLabels {
     // The privileged level is the same in every version.
     let is_latest = policy.level == Level::Privileged;
     let policy_version = match policy.minor.filter(|_| !is_latest) {
@@ -90,7 +100,10 @@ mod tests {
         let text = kontiki_metrics::text(&registry).unwrap();
         for name in ["pod_security_exemptions_total", "pod_security_evaluations_total"] {
             let begin = format!("{name}{{");
-            assert!(text.lines().any(|line| line.starts_with(&begin) && line.contains("\"create\"")), "{name}: {text}");
+            assert!(
+                text.lines().any(|line| line.starts_with(&begin) && line.contains("\"create\"")),
+                "{name}: {text}"
+            );
         }
     }
 }

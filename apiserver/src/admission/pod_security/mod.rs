@@ -1,8 +1,9 @@
-//! `PodSecurity`: checks pods against the levels in their namespace's labels, or the cluster's defaults if it has none.
+//! `PodSecurity`: checks pods against the levels in their namespace's labels, or the cluster's
+//! defaults if it has none.
 //!
-//! A pod that violates the `enforce` level is rejected. Violating the `audit` or `warn` level adds an audit annotation or a
-//! warning. Workloads with a pod template get only annotations and warnings.
-//! <https://kubernetes.io/docs/concepts/security/pod-security-admission/>
+//! A pod that violates the `enforce` level is rejected. Violating the `audit` or `warn` level adds
+//! an audit annotation or a warning. Workloads with a pod template get only annotations and
+//! warnings. <https://kubernetes.io/docs/concepts/security/pod-security-admission/>
 
 mod baseline;
 mod configuration;
@@ -59,20 +60,31 @@ impl Plugin for PodSecurity {
         write && (pods || request.is(&NAMESPACES) || template_of(request).is_some())
     }
 
-    async fn validate(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    async fn validate(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         if request.is(&NAMESPACES) {
             return self.check_namespace(context, request, object, old);
         }
-        let is_pod = request.resource.key.plural == PODS.plural && request.resource.key.group.is_empty();
+        let is_pod =
+            request.resource.key.plural == PODS.plural && request.resource.key.group.is_empty();
         let whose = [
             ("namespace", request.namespace, &self.0.exemptions.namespaces),
             ("user", &request.user.name, &self.0.exemptions.usernames),
         ];
-        if let Some((what, ..)) = whose.into_iter().find(|(_, name, exempt)| exempt.iter().any(|exempt| exempt == name)) {
+        if let Some((what, ..)) =
+            whose.into_iter().find(|(_, name, exempt)| exempt.iter().any(|exempt| exempt == name))
+        {
             exempt(request, what);
             return Ok(());
         }
-        let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace).await?.unwrap_or_default();
+        let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace)
+            .await?
+            .unwrap_or_default();
         let (policy, errors) = Policy::of(&namespace, self.0.defaults);
         if errors.is_empty() && policy.is_privileged() {
             if is_pod {
@@ -84,14 +96,19 @@ impl Plugin for PodSecurity {
         if is_pod && request.operation == Operation::Update && !pod::differs(object, old) {
             return Ok(());
         }
-        let holder = if is_pod { Some(object) } else { template_of(request).and_then(|pointer| object.at(pointer)) };
+        let holder = if is_pod {
+            Some(object)
+        } else {
+            template_of(request).and_then(|pointer| object.at(pointer))
+        };
         let Some(holder) = holder else { return Ok(()) };
         if self.is_exempt_class(holder) {
             exempt(request, "runtimeClass");
             return Ok(());
         }
         let runtime = match Runtime::read(&context.storage, holder).await? {
-            // A workload may be created before its RuntimeClass. Its pods are checked when they are created.
+            // A workload may be created before its RuntimeClass. Its pods are checked when they are
+            // created.
             Runtime::Unknown if !is_pod => Runtime::Containers,
             runtime => runtime,
         };
@@ -102,11 +119,17 @@ impl Plugin for PodSecurity {
 /// JSON pointer to the pod template, if the request is for a workload.
 fn template_of(request: &Request<'_>) -> Option<&'static str> {
     let key = &request.resource.key;
-    let known = WORKLOADS.iter().find(|(group, plural, _)| *group == key.group && *plural == key.plural);
+    let known =
+        WORKLOADS.iter().find(|(group, plural, _)| *group == key.group && *plural == key.plural);
     known.filter(|_| request.subresource.is_empty()).map(|(_, _, pointer)| *pointer)
 }
 
-fn apply_policy(request: &Request<'_>, policy: &Policy, pod: &Pod<'_>, enforce: bool) -> Result<(), Status> {
+fn apply_policy(
+    request: &Request<'_>,
+    policy: &Policy,
+    pod: &Pod<'_>,
+    enforce: bool,
+) -> Result<(), Status> {
     let enforced = if enforce {
         request.annotate(ENFORCED, policy.enforce.to_string());
         let violations = evaluate(policy.enforce, pod);
@@ -121,7 +144,8 @@ fn apply_policy(request: &Request<'_>, policy: &Policy, pod: &Pod<'_>, enforce: 
         Some(violations)
     };
     if let Some(violations) = noted("audit", policy.audit) {
-        let text = format!("would violate PodSecurity \"{}\": {}", policy.audit, violations.details());
+        let text =
+            format!("would violate PodSecurity \"{}\": {}", policy.audit, violations.details());
         request.annotate("pod-security.kubernetes.io/audit-violations", text);
     }
     if let Some(violations) = enforced {
@@ -129,7 +153,11 @@ fn apply_policy(request: &Request<'_>, policy: &Policy, pod: &Pod<'_>, enforce: 
         return Err(request.forbidden(why));
     }
     if let Some(violations) = noted("warn", policy.warn) {
-        request.warn(format!("would violate PodSecurity \"{}\": {}", policy.warn, violations.details()));
+        request.warn(format!(
+            "would violate PodSecurity \"{}\": {}",
+            policy.warn,
+            violations.details()
+        ));
     }
     Ok(())
 }
@@ -141,8 +169,15 @@ fn exempt(request: &Request<'_>, what: &str) {
 }
 
 impl PodSecurity {
-    /// Rejects invalid Pod Security labels, and warns about existing pods that violate a stricter enforce level.
-    fn check_namespace(&self, context: &Context, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Status> {
+    /// Rejects invalid Pod Security labels, and warns about existing pods that violate a stricter
+    /// enforce level.
+    fn check_namespace(
+        &self,
+        context: &Context,
+        request: &Request<'_>,
+        object: &Value,
+        old: &Value,
+    ) -> Result<(), Status> {
         let (policy, errors) = Policy::of(object, self.0.defaults);
         let (before, known) = Policy::of(old, self.0.defaults);
         if !errors.is_empty() && (request.operation == Operation::Create || errors != known) {
@@ -150,14 +185,17 @@ impl PodSecurity {
         }
         let name = meta::name(object);
         let is_new = request.operation == Operation::Create;
-        if !is_new && (policy.enforce == before.enforce || !policy.enforce.is_stricter(before.enforce)) {
+        if !is_new
+            && (policy.enforce == before.enforce || !policy.enforce.is_stricter(before.enforce))
+        {
             return Ok(());
         }
         if self.0.exemptions.namespaces.iter().any(|exempt| exempt == name) {
             if !policy.is_privileged() && policy != self.0.defaults {
                 let description = policy.describe_labels(object);
                 request.warn(format!(
-                    "namespace {name:?} is exempt from Pod Security, and the policy ({description}) will be ignored"
+                    "namespace {name:?} is exempt from Pod Security, and the policy \
+                     ({description}) will be ignored"
                 ));
             }
             return Ok(());
@@ -168,7 +206,9 @@ impl PodSecurity {
         let mut pods = lookup::list(&context.storage, &PODS, name);
         pods.retain(|pod| !self.is_exempt_class(pod));
         let classes = lookup::list(&context.storage, &RUNTIME_CLASSES, "");
-        warnings_of(&policy, name, &pods, &classes).into_iter().for_each(|warning| request.warn(warning));
+        warnings_of(&policy, name, &pods, &classes)
+            .into_iter()
+            .for_each(|warning| request.warn(warning));
         Ok(())
     }
 
@@ -197,10 +237,17 @@ fn warnings_of(policy: &Policy, namespace: &str, pods: &[Value], classes: &[Valu
     }
     let count = pods.len();
     let partly = (count > CHECKED_PODS_MAX).then(|| {
-        format!("new PodSecurity enforce level only checked against the first {CHECKED_PODS_MAX} of {count} existing pods")
+        format!(
+            "new PodSecurity enforce level only checked against the first {CHECKED_PODS_MAX} of \
+             {count} existing pods"
+        )
     });
     let head = (!groups.is_empty()).then(|| {
-        format!("existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{}\"", policy.enforce)
+        format!(
+            "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \
+             \"{}\"",
+            policy.enforce
+        )
     });
     let line = |(reasons, name, count): &(String, String, usize)| match count {
         1 => format!("{name}: {reasons}"),

@@ -14,7 +14,8 @@ pub struct Pod<'a> {
     pub annotations: Vec<(&'a str, &'a str)>,
     pub spec: &'a Value,
     pub containers: Vec<&'a Value>,
-    /// The runtime selected by the pod's RuntimeClass. [`Self::of`] defaults it to containers; the caller must look up the class.
+    /// The runtime selected by the pod's RuntimeClass. [`Self::of`] defaults it to containers; the
+    /// caller must look up the class.
     pub runtime: Runtime,
 }
 
@@ -33,10 +34,13 @@ pub fn finding(reason: &str, detail: String) -> Option<Finding> {
 impl<'a> Pod<'a> {
     pub fn of(holder: &'a Value) -> Self {
         let spec = &holder["spec"];
-        let annotations = meta::get(holder, "annotations").and_then(Value::as_object).into_iter().flatten();
+        let annotations =
+            meta::get(holder, "annotations").and_then(Value::as_object).into_iter().flatten();
         let containers = LISTS.iter().filter_map(|list| spec.get(*list)?.as_array()).flatten();
         Self {
-            annotations: annotations.filter_map(|(key, value)| Some((key.as_str(), value.as_str()?))).collect(),
+            annotations: annotations
+                .filter_map(|(key, value)| Some((key.as_str(), value.as_str()?)))
+                .collect(),
             spec,
             containers: containers.collect(),
             runtime: Runtime::default(),
@@ -57,9 +61,12 @@ impl<'a> Pod<'a> {
         named.map(|container| container["name"].as_str().unwrap_or_default()).collect()
     }
 
-    /// Describes which security contexts set `field` to a value that matches `bad`: `pod`, `container "a"` or both.
+    /// Describes which security contexts set `field` to a value that matches `bad`: `pod`,
+    /// `container "a"` or both.
     pub fn setters(&self, field: &str, bad: impl Fn(&Value) -> bool) -> Option<String> {
-        let says = |holder: &Value| holder["securityContext"].get(field).is_some_and(|value| !value.is_null() && bad(value));
+        let says = |holder: &Value| {
+            holder["securityContext"].get(field).is_some_and(|value| !value.is_null() && bad(value))
+        };
         let containers = self.containers_where(says);
         let mut setters = Vec::new();
         if says(self.spec) {
@@ -75,7 +82,9 @@ impl<'a> Pod<'a> {
     pub fn security_context_values(&self, field: &str) -> impl Iterator<Item = &'a Value> {
         let holders = std::iter::once(self.spec).chain(self.containers.clone());
         let field = field.to_owned();
-        holders.filter_map(move |holder| holder["securityContext"].get(&field)).filter(|value| !value.is_null())
+        holders
+            .filter_map(move |holder| holder["securityContext"].get(&field))
+            .filter(|value| !value.is_null())
     }
 }
 

@@ -78,8 +78,8 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// Reads a namespace's labels, falling back to `defaults`. Also returns errors for invalid labels; an invalid enforce level
-    /// counts as `restricted`.
+    /// Reads a namespace's labels, falling back to `defaults`. Also returns errors for invalid
+    /// labels; an invalid enforce level counts as `restricted`.
     pub fn of(namespace: &Value, defaults: Self) -> (Self, Vec<FieldError>) {
         let mut errors = Vec::new();
         let mut mode = |mode: &str, mut found: LevelVersion| {
@@ -101,10 +101,19 @@ impl Policy {
             found
         };
         let Self { enforce, audit, warn } = defaults;
-        let mut policy = Self { enforce: mode("enforce", enforce), audit: mode("audit", audit), warn: mode("warn", warn) };
-        let label = |mode: &str| meta::label(namespace, &format!("pod-security.kubernetes.io/{mode}"));
-        // Default `warn` to the enforce level, so that creating a workload warns if its pods will be rejected.
-        if label("warn").is_none() && label("enforce").and_then(level).is_some() && policy.enforce.level > policy.warn.level {
+        let mut policy = Self {
+            enforce: mode("enforce", enforce),
+            audit: mode("audit", audit),
+            warn: mode("warn", warn),
+        };
+        let label =
+            |mode: &str| meta::label(namespace, &format!("pod-security.kubernetes.io/{mode}"));
+        // Default `warn` to the enforce level, so that creating a workload warns if its pods will
+        // be rejected.
+        if label("warn").is_none()
+            && label("enforce").and_then(level).is_some()
+            && policy.enforce.level > policy.warn.level
+        {
             policy.warn.level = policy.enforce.level;
             if label("warn-version").is_none() {
                 policy.warn.minor = policy.enforce.minor;
@@ -113,14 +122,19 @@ impl Policy {
         (policy, errors)
     }
 
-    /// Formats the non-privileged modes set by labels, for the warning that an exempt namespace ignores them.
+    /// Formats the non-privileged modes set by labels, for the warning that an exempt namespace
+    /// ignores them.
     pub fn describe_labels(&self, namespace: &Value) -> String {
         let is_labelled = |mode: &str| {
-            let label = |suffix: &str| meta::label(namespace, &format!("pod-security.kubernetes.io/{mode}{suffix}"));
+            let label = |suffix: &str| {
+                meta::label(namespace, &format!("pod-security.kubernetes.io/{mode}{suffix}"))
+            };
             label("").or_else(|| label("-version")).is_some()
         };
         let modes = [("enforce", self.enforce), ("audit", self.audit), ("warn", self.warn)];
-        let descriptions = modes.iter().filter(|(mode, wanted)| wanted.level != Level::Privileged && is_labelled(mode));
+        let descriptions = modes
+            .iter()
+            .filter(|(mode, wanted)| wanted.level != Level::Privileged && is_labelled(mode));
         descriptions.map(|(mode, wanted)| format!("{mode}={wanted}")).collect::<Vec<_>>().join(", ")
     }
 
@@ -150,8 +164,9 @@ pub fn minor(text: &str) -> Option<Option<u32>> {
         return Some(None);
     }
     let digits = text.strip_prefix("v1.")?;
-    let plain =
-        !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()) && (digits == "0" || !digits.starts_with('0'));
+    let plain = !digits.is_empty()
+        && digits.bytes().all(|byte| byte.is_ascii_digit())
+        && (digits == "0" || !digits.starts_with('0'));
     if plain { digits.parse().ok().map(Some) } else { None }
 }
 
@@ -172,7 +187,8 @@ impl Violations {
     }
 }
 
-/// Returns a pod's violations of `policy`, if any. Baseline checks come first; each level's checks are ordered by name.
+/// Returns a pod's violations of `policy`, if any. Baseline checks come first; each level's checks
+/// are ordered by name.
 pub fn evaluate(policy: LevelVersion, pod: &Pod<'_>) -> Option<Violations> {
     let has = |minor| policy.has(minor);
     let baseline = policy.level >= Level::Baseline;
@@ -180,7 +196,9 @@ pub fn evaluate(policy: LevelVersion, pod: &Pod<'_>) -> Option<Violations> {
     let windows = has(25) && pod.is_windows();
     // Root in a pod's user namespace is not root on the node.
     let mapped = has(35) && pod.has_own_users();
-    let when = |condition: bool, check: fn(&Pod<'_>) -> Option<Finding>| if condition { check(pod) } else { None };
+    let when = |condition: bool, check: fn(&Pod<'_>) -> Option<Finding>| {
+        if condition { check(pod) } else { None }
+    };
     let hardened_capabilities = restricted && has(22);
     let hardened_seccomp = restricted && has(19);
     let hardened_proc_mount = restricted && has(35);

@@ -1,5 +1,5 @@
-//! Kontiki's addition to the `baseline` level: forbids RuntimeClasses with the handler `process`. Their pods can read the node's
-//! file system, like a pod with a `hostPath` volume.
+//! Kontiki's addition to the `baseline` level: forbids RuntimeClasses with the handler `process`.
+//! Their pods can read the node's file system, like a pod with a `hostPath` volume.
 
 use kontiki_api::{object::text, registry, resources::RUNTIME_CLASSES, status::Status};
 use serde_json::Value;
@@ -23,7 +23,8 @@ pub enum Runtime {
 }
 
 impl Runtime {
-    /// The runtime that a RuntimeClass selects. `class` is `None` if the RuntimeClass was not found.
+    /// The runtime that a RuntimeClass selects. `class` is `None` if the RuntimeClass was not
+    /// found.
     pub fn of_class(class: Option<&Value>) -> Self {
         match class.map(|class| text(class, "/handler")) {
             Some(PROCESS_HANDLER) => Self::Processes,
@@ -32,8 +33,8 @@ impl Runtime {
         }
     }
 
-    /// Determines the runtime of a pod or template with a consistent read, because the cache may still hold a deleted
-    /// RuntimeClass of the same name.
+    /// Determines the runtime of a pod or template with a consistent read, because the cache may
+    /// still hold a deleted RuntimeClass of the same name.
     pub async fn read(storage: &Storage, holder: &Value) -> Result<Self, Status> {
         let name = class_name(holder);
         if name.is_empty() {
@@ -51,7 +52,9 @@ impl Runtime {
     pub fn find(classes: &[Value], pod: &Value) -> Self {
         match class_name(pod) {
             "" => Self::Containers,
-            name => Self::of_class(classes.iter().find(|class| text(class, "/metadata/name") == name)),
+            name => {
+                Self::of_class(classes.iter().find(|class| text(class, "/metadata/name") == name))
+            }
         }
     }
 }
@@ -66,10 +69,14 @@ pub fn check(pod: &Pod<'_>) -> Option<Finding> {
         Runtime::Containers => None,
         Runtime::Processes => finding(
             "plain processes",
-            format!("RuntimeClass {name:?} has the handler {PROCESS_HANDLER:?}, which exposes the node's file system"),
+            format!(
+                "RuntimeClass {name:?} has the handler {PROCESS_HANDLER:?}, which exposes the \
+                 node's file system"
+            ),
         ),
-        Runtime::Unknown => {
-            finding("unknown runtime", format!("RuntimeClass {name:?} does not exist, so its handler cannot be checked"))
-        }
+        Runtime::Unknown => finding(
+            "unknown runtime",
+            format!("RuntimeClass {name:?} does not exist, so its handler cannot be checked"),
+        ),
     }
 }

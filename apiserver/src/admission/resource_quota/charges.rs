@@ -1,5 +1,5 @@
-//! The queue of charges against the quotas of one namespace. Charges are evaluated in batches, so hundreds of concurrent writes
-//! cost a few updates of each quota instead of hundreds.
+//! The queue of charges against the quotas of one namespace. Charges are evaluated in batches, so
+//! hundreds of concurrent writes cost a few updates of each quota instead of hundreds.
 
 use std::sync::Arc;
 
@@ -54,9 +54,15 @@ pub struct ChargeQueue {
 }
 
 impl ChargeQueue {
-    /// Charges an object in a batch with all other pending charges. The lock holder evaluates the batch in a spawned task that
-    /// survives a client disconnect; otherwise the other requests could be charged twice.
-    pub async fn submit(&self, storage: &Storage, namespace: &str, charge: Charge) -> Result<(), Refusal> {
+    /// Charges an object in a batch with all other pending charges. The lock holder evaluates the
+    /// batch in a spawned task that survives a client disconnect; otherwise the other requests
+    /// could be charged twice.
+    pub async fn submit(
+        &self,
+        storage: &Storage,
+        namespace: &str,
+        charge: Charge,
+    ) -> Result<(), Refusal> {
         let (sender, mut answer) = oneshot::channel();
         self.waiting.lock().push((charge, sender));
         let turn = Arc::clone(&self.batch_lock).lock_owned().await;
@@ -73,14 +79,19 @@ impl ChargeQueue {
             let _ = decided.await;
             verdict = answer.try_recv();
         }
-        let unknown = |_| Refusal::Unknown(Box::new(Status::internal_error("resource quota evaluation did not complete")));
+        let unknown = |_| {
+            Refusal::Unknown(Box::new(Status::internal_error(
+                "resource quota evaluation did not complete",
+            )))
+        };
         verdict.map_err(unknown)?
     }
 }
 
 async fn answer_all(storage: &Storage, namespace: &str, waiting: Vec<(Charge, Reply)>) {
     // Skip cancelled requests: they will not store their objects.
-    let (charges, callers): (Vec<_>, Vec<_>) = waiting.into_iter().filter(|(_, sender)| !sender.is_closed()).unzip();
+    let (charges, callers): (Vec<_>, Vec<_>) =
+        waiting.into_iter().filter(|(_, sender)| !sender.is_closed()).unzip();
     let verdicts = settle(storage, namespace, &charges).await;
     for (sender, verdict) in callers.into_iter().zip(verdicts) {
         let _ = sender.send(verdict);
@@ -90,7 +101,8 @@ async fn answer_all(storage: &Storage, namespace: &str, waiting: Vec<(Charge, Re
 impl Charge {
     fn admit(&self, quota: &Value, now: Timestamp) -> Result<List, String> {
         let evaluator = Evaluator::new(self.key.group, self.key.plural).with(&self.extended);
-        let change = Change { evaluator, object: &self.object, old: &self.old, is_status: self.is_status };
+        let change =
+            Change { evaluator, object: &self.object, old: &self.old, is_status: self.is_status };
         let added = quota::admit(&change, quota, now)?;
         Ok(if self.dry_run { List::default() } else { added })
     }
@@ -100,14 +112,27 @@ impl Charge {
 type Verdict = Result<Vec<List>, String>;
 
 /// Evaluates charges in order and writes the added usage to the quotas.
-async fn settle(storage: &Storage, namespace: &str, charges: &[Charge]) -> Vec<Result<(), Refusal>> {
+async fn settle(
+    storage: &Storage,
+    namespace: &str,
+    charges: &[Charge],
+) -> Vec<Result<(), Refusal>> {
     match charge_all(storage, namespace, charges).await {
-        Ok(verdicts) => verdicts.into_iter().map(|verdict| verdict.map(drop).map_err(Refusal::Exceeds)).collect(),
-        Err(status) => charges.iter().map(|_| Err(Refusal::Unknown(Box::new(status.clone())))).collect(),
+        Ok(verdicts) => verdicts
+            .into_iter()
+            .map(|verdict| verdict.map(drop).map_err(Refusal::Exceeds))
+            .collect(),
+        Err(status) => {
+            charges.iter().map(|_| Err(Refusal::Unknown(Box::new(status.clone())))).collect()
+        }
     }
 }
 
-async fn charge_all(storage: &Storage, namespace: &str, charges: &[Charge]) -> Result<Vec<Verdict>, Status> {
+async fn charge_all(
+    storage: &Storage,
+    namespace: &str,
+    charges: &[Charge],
+) -> Result<Vec<Verdict>, Status> {
     let resource = registry::of(&RESOURCE_QUOTAS).ok_or_else(Status::no_such_path)?;
     let mut quotas = Vec::new();
     for quota in lookup::list(storage, &RESOURCE_QUOTAS, namespace) {
@@ -123,10 +148,20 @@ async fn charge_all(storage: &Storage, namespace: &str, charges: &[Charge]) -> R
         let before = verdicts.clone();
         let written = write(&mut quotas[index], index, charges, &mut verdicts, now).await;
         let in_vain = |after: &Verdict| written.is_err() || after.is_err();
-        let in_vain: Vec<_> =
-            before.iter().zip(&verdicts).filter(|(_, after)| in_vain(after)).map(|(before, _)| before).collect();
+        let in_vain: Vec<_> = before
+            .iter()
+            .zip(&verdicts)
+            .filter(|(_, after)| in_vain(after))
+            .map(|(before, _)| before)
+            .collect();
         for (known, quota) in quotas.iter().enumerate().take(index) {
-            roll_back(storage, namespace, meta::name(quota.object()), &sum(in_vain.iter().copied(), known)).await;
+            roll_back(
+                storage,
+                namespace,
+                meta::name(quota.object()),
+                &sum(in_vain.iter().copied(), known),
+            )
+            .await;
         }
         written?;
     }
@@ -145,7 +180,8 @@ fn unless_gone<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
 fn decide(charges: &[Charge], quotas: &[Transaction<'_>], now: Timestamp) -> Vec<Verdict> {
     let mut quotas: Vec<Value> = quotas.iter().map(|quota| quota.object().clone()).collect();
     let decide = |charge: &Charge| {
-        let added = quotas.iter().map(|quota| charge.admit(quota, now)).collect::<Result<Vec<_>, _>>()?;
+        let added =
+            quotas.iter().map(|quota| charge.admit(quota, now)).collect::<Result<Vec<_>, _>>()?;
         quotas.iter_mut().zip(&added).for_each(|(quota, added)| add_usage(quota, added));
         Ok(added)
     };
@@ -211,7 +247,8 @@ fn add_usage(quota: &mut Value, added: &List) {
     }
 }
 
-/// Rolls back charges that another quota rejected. If this fails, the quota controller's recount corrects the usage.
+/// Rolls back charges that another quota rejected. If this fails, the quota controller's recount
+/// corrects the usage.
 async fn roll_back(storage: &Storage, namespace: &str, name: &str, excess: &List) {
     let Some(resource) = registry::of(&RESOURCE_QUOTAS) else { return };
     if excess.0.is_empty() {
@@ -224,7 +261,11 @@ async fn roll_back(storage: &Storage, namespace: &str, name: &str, excess: &List
         Ok(Outcome::Store(quota, Guard::default()))
     };
     if let Err(status) = storage.change(resource, namespace, name, less).await {
-        tracing::debug!(name, %status, "cannot roll back a quota charge; it remains until the next recount");
+        tracing::debug!(
+            name,
+            %status,
+            "cannot roll back a quota charge; it remains until the next recount",
+        );
     }
 }
 
@@ -249,10 +290,12 @@ mod tests {
             let quota = json!({"metadata": {"name": name}, "spec": {"hard": hard}});
             testing::call(&handle, &user, Method::POST, path, &quota).await;
             let status = json!({"status": {"hard": hard, "used": {"count/configmaps": "1"}}});
-            testing::call(&handle, &user, Method::PATCH, &format!("{path}/{name}/status"), &status).await;
+            testing::call(&handle, &user, Method::PATCH, &format!("{path}/{name}/status"), &status)
+                .await;
         }
         testing::eventually(async || {
-            (lookup::list(&handle.server().storage, &RESOURCE_QUOTAS, "default").len() == 2).then_some(())
+            (lookup::list(&handle.server().storage, &RESOURCE_QUOTAS, "default").len() == 2)
+                .then_some(())
         })
         .await;
         handle
@@ -267,7 +310,8 @@ mod tests {
 
     async fn used(handle: &crate::service::Handle) -> Value {
         let path = "/api/v1/namespaces/default/resourcequotas/b";
-        let (_, quota) = testing::call(handle, &UserInfo::apiserver(), Method::GET, path, &Value::Null).await;
+        let (_, quota) =
+            testing::call(handle, &UserInfo::apiserver(), Method::GET, path, &Value::Null).await;
         quota["status"]["used"]["count/configmaps"].clone()
     }
 
@@ -276,12 +320,16 @@ mod tests {
         let handle = with_quotas("3").await;
         let key = keys::object(registry::of(&RESOURCE_QUOTAS).unwrap(), "default", "b");
         let writes = async || {
-            let request = pb::RangeRequest { key: key.clone().into(), ..pb::RangeRequest::default() };
+            let request =
+                pb::RangeRequest { key: key.clone().into(), ..pb::RangeRequest::default() };
             handle.server().storage.kv.range(request).await.unwrap().kvs[0].version
         };
         let before = writes().await;
-        let verdicts = settle(&handle.server().storage, "default", &[true, false, false, false].map(charge)).await;
-        let full = "exceeded quota: a, requested: count/configmaps=1, used: count/configmaps=3, limited: count/configmaps=3";
+        let verdicts =
+            settle(&handle.server().storage, "default", &[true, false, false, false].map(charge))
+                .await;
+        let full = "exceeded quota: a, requested: count/configmaps=1, used: count/configmaps=3, \
+                    limited: count/configmaps=3";
         assert_eq!(verdicts, [Ok(()), Ok(()), Ok(()), Err(Refusal::Exceeds(full.to_owned()))]);
         assert_eq!(writes().await, before + 1);
         assert_eq!(used(&handle).await, "3");
@@ -293,10 +341,16 @@ mod tests {
         let storage = &handle.server().storage;
         let line = ChargeQueue::default();
         let turn = Arc::clone(&line.batch_lock).lock_owned().await;
-        let [mut first, mut second] = [(); 2].map(|()| Box::pin(line.submit(storage, "default", charge(false))));
-        assert!(futures::poll!(&mut first).is_pending() && futures::poll!(&mut second).is_pending());
+        let [mut first, mut second] =
+            [(); 2].map(|()| Box::pin(line.submit(storage, "default", charge(false))));
+        assert!(
+            futures::poll!(&mut first).is_pending() && futures::poll!(&mut second).is_pending()
+        );
         drop(turn);
-        assert!(futures::poll!(&mut first).is_pending(), "the first request evaluates the batch of both charges");
+        assert!(
+            futures::poll!(&mut first).is_pending(),
+            "the first request evaluates the batch of both charges"
+        );
         tokio::task::yield_now().await;
         drop(first);
         assert_eq!(second.await, Ok(()));

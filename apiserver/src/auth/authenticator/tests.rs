@@ -19,27 +19,51 @@ impl Objects for Fixed {
         None
     }
 
-    async fn fresh(&self, key: &ResourceKey, _namespace: &str, name: &str) -> Result<Option<Value>, Status> {
+    async fn fresh(
+        &self,
+        key: &ResourceKey,
+        _namespace: &str,
+        name: &str,
+    ) -> Result<Option<Value>, Status> {
         Ok(self.0.get(&(key.plural, name)).cloned())
     }
 
-    async fn label(&self, _key: &ResourceKey, _object: &Value, _label: (&str, &str)) -> Result<(), Status> {
+    async fn label(
+        &self,
+        _key: &ResourceKey,
+        _object: &Value,
+        _label: (&str, &str),
+    ) -> Result<(), Status> {
         Ok(())
     }
 }
 
 fn authenticator(objects: &[(&'static str, &'static str, Value)]) -> Authenticator {
-    let keys = Keys::from_pem(rcgen::KeyPair::generate().unwrap().serialize_pem().as_bytes()).unwrap();
-    Authenticator::new(Arc::new(keys), "https://issuer".into(), Vec::new(), Arc::new(fixed(objects)))
+    let keys =
+        Keys::from_pem(rcgen::KeyPair::generate().unwrap().serialize_pem().as_bytes()).unwrap();
+    Authenticator::new(
+        Arc::new(keys),
+        "https://issuer".into(),
+        Vec::new(),
+        Arc::new(fixed(objects)),
+    )
 }
 
 fn account() -> (&'static str, &'static str, Value) {
-    ("serviceaccounts", "builder", json!({"metadata": {"namespace": "a", "name": "builder", "uid": "1"}}))
+    (
+        "serviceaccounts",
+        "builder",
+        json!({"metadata": {"namespace": "a", "name": "builder", "uid": "1"}}),
+    )
 }
 
 fn pod(uid: &str, account: &str) -> (&'static str, &'static str, Value) {
     let spec = json!({"serviceAccountName": account, "nodeName": "n"});
-    ("pods", "web", json!({"metadata": {"namespace": "a", "name": "web", "uid": uid}, "spec": spec}))
+    (
+        "pods",
+        "web",
+        json!({"metadata": {"namespace": "a", "name": "web", "uid": uid}, "spec": spec}),
+    )
 }
 
 fn at(text: &str) -> Timestamp {
@@ -47,9 +71,15 @@ fn at(text: &str) -> Timestamp {
 }
 
 async fn request(authenticator: &Authenticator, spec: Value) -> Result<Value, Status> {
-    token_request::answer(authenticator, "a", "builder", json!({"spec": spec}), at("2026-01-01T00:00:00Z"))
-        .await
-        .map(|issued| issued.0)
+    token_request::answer(
+        authenticator,
+        "a",
+        "builder",
+        json!({"spec": spec}),
+        at("2026-01-01T00:00:00Z"),
+    )
+    .await
+    .map(|issued| issued.0)
 }
 
 fn bearer(token: &str) -> HeaderMap {
@@ -58,16 +88,29 @@ fn bearer(token: &str) -> HeaderMap {
 
 #[tokio::test]
 async fn requested_token_is_valid_until_expiry() {
-    let authenticator = authenticator(&[account(), pod("2", "builder"), ("nodes", "n", json!({"metadata": {"uid": "3"}}))]);
+    let authenticator = authenticator(&[
+        account(),
+        pod("2", "builder"),
+        ("nodes", "n", json!({"metadata": {"uid": "3"}})),
+    ]);
     let reference = json!({"apiVersion": "v1", "kind": "Pod", "name": "web", "uid": "2"});
-    let answer = request(&authenticator, json!({"expirationSeconds": 3607, "boundObjectRef": reference})).await.unwrap();
+    let answer =
+        request(&authenticator, json!({"expirationSeconds": 3607, "boundObjectRef": reference}))
+            .await
+            .unwrap();
     assert_eq!(answer["status"]["expirationTimestamp"], "2026-01-01T01:00:07Z");
     let headers = bearer(answer["status"]["token"].as_str().unwrap());
-    let user = authenticator.authenticate(&Peer::default(), "/", &headers, at("2026-01-01T01:00:06Z")).await.unwrap().user;
+    let user = authenticator
+        .authenticate(&Peer::default(), "/", &headers, at("2026-01-01T01:00:06Z"))
+        .await
+        .unwrap()
+        .user;
     assert_eq!(user.name, "system:serviceaccount:a:builder");
     assert_eq!(user.extra["authentication.kubernetes.io/node-name"], ["n"]);
     assert_eq!(user.extra["authentication.kubernetes.io/node-uid"], ["3"]);
-    let late = authenticator.authenticate(&Peer::default(), "/", &headers, at("2026-01-01T01:00:07Z")).await;
+    let late = authenticator
+        .authenticate(&Peer::default(), "/", &headers, at("2026-01-01T01:00:07Z"))
+        .await;
     assert_eq!(late, Err(Status::unauthorized()));
 }
 
@@ -77,20 +120,32 @@ async fn extended_pod_token_is_accepted_as_stale_after_an_hour() {
     let authenticator = known.with(&Settings::default());
     let reference = json!({"apiVersion": "v1", "kind": "Pod", "name": "web"});
     let late = at("2026-01-01T02:00:07Z");
-    for (audiences, seconds, is_known) in
-        [(json!(null), 3607, true), (json!(null), 3600, false), (json!(["https://issuer", "vault"]), 3607, false)]
-    {
-        let spec = json!({"expirationSeconds": seconds, "boundObjectRef": reference, "audiences": audiences});
+    for (audiences, seconds, is_known) in [
+        (json!(null), 3607, true),
+        (json!(null), 3600, false),
+        (json!(["https://issuer", "vault"]), 3607, false),
+    ] {
+        let spec = json!({
+            "expirationSeconds": seconds,
+            "boundObjectRef": reference,
+            "audiences": audiences,
+        });
         let answer = request(&authenticator, spec).await.unwrap();
         assert!(
-            answer["status"]["expirationTimestamp"].as_str().unwrap().starts_with("2026-01-01T01:00:0"),
+            answer["status"]["expirationTimestamp"]
+                .as_str()
+                .unwrap()
+                .starts_with("2026-01-01T01:00:0"),
             "the reported expiry is one hour, so that kubelets renew the token"
         );
         let headers = bearer(answer["status"]["token"].as_str().unwrap());
         let found = authenticator.authenticate(&Peer::default(), "/", &headers, late).await;
         let note = found.map(|found| found.notes.0);
-        let expected_text = "subject: system:serviceaccount:a:builder, seconds after warning threshold: 3600".to_owned();
-        let expected = if is_known { Ok(vec![(STALE, expected_text)]) } else { Err(Status::unauthorized()) };
+        let expected_text =
+            "subject: system:serviceaccount:a:builder, seconds after warning threshold: 3600"
+                .to_owned();
+        let expected =
+            if is_known { Ok(vec![(STALE, expected_text)]) } else { Err(Status::unauthorized()) };
         assert_eq!(note, expected, "{audiences} {seconds}");
     }
 }
@@ -103,10 +158,16 @@ async fn token_is_invalidated_when_bound_object_is_deleted() {
     let headers = bearer(answer["status"]["token"].as_str().unwrap());
     let now = at("2026-01-01T00:00:10Z");
     assert!(authenticator.authenticate(&Peer::default(), "/", &headers, now).await.is_ok());
-    for objects in [vec![account()], vec![account(), pod("4", "builder")], vec![pod("2", "builder")]] {
-        authenticator.objects =
-            Arc::new(Fixed(objects.into_iter().map(|(plural, name, object)| ((plural, name), object)).collect()));
-        assert_eq!(authenticator.authenticate(&Peer::default(), "/", &headers, now).await, Err(Status::unauthorized()));
+    for objects in
+        [vec![account()], vec![account(), pod("4", "builder")], vec![pod("2", "builder")]]
+    {
+        authenticator.objects = Arc::new(Fixed(
+            objects.into_iter().map(|(plural, name, object)| ((plural, name), object)).collect(),
+        ));
+        assert_eq!(
+            authenticator.authenticate(&Peer::default(), "/", &headers, now).await,
+            Err(Status::unauthorized())
+        );
     }
 }
 
@@ -116,9 +177,14 @@ async fn token_from_former_issuer_is_accepted() {
     let answer = request(&authenticator, json!({})).await.unwrap();
     let headers = bearer(answer["status"]["token"].as_str().unwrap());
     let now = at("2026-01-01T00:00:10Z");
-    (authenticator.issuer, authenticator.audiences) = ("https://new".into(), vec!["https://new".into()]);
-    assert_eq!(authenticator.authenticate(&Peer::default(), "/", &headers, now).await, Err(Status::unauthorized()));
-    let settings = Settings { former_issuers: vec!["https://issuer".into()], ..Settings::default() };
+    (authenticator.issuer, authenticator.audiences) =
+        ("https://new".into(), vec!["https://new".into()]);
+    assert_eq!(
+        authenticator.authenticate(&Peer::default(), "/", &headers, now).await,
+        Err(Status::unauthorized())
+    );
+    let settings =
+        Settings { former_issuers: vec!["https://issuer".into()], ..Settings::default() };
     let authenticator = authenticator.with(&settings);
     assert!(authenticator.authenticate(&Peer::default(), "/", &headers, now).await.is_ok());
     let answer = request(&authenticator, json!({})).await.unwrap();
@@ -132,14 +198,22 @@ async fn invalid_token_requests_are_rejected() {
     let cases = [
         (
             json!({"expirationSeconds": 5}),
-            "TokenRequest.authentication.k8s.io \"\" is invalid: spec.expirationSeconds: Invalid value: 5: may not specify a duration less than 10 minutes",
+            "TokenRequest.authentication.k8s.io \"\" is invalid: spec.expirationSeconds: Invalid \
+             value: 5: may not specify a duration less than 10 minutes",
         ),
         (
             json!({"boundObjectRef": pod("2")}),
-            "cannot bind token for serviceaccount \"builder\" to pod running with different serviceaccount name.",
+            "cannot bind token for serviceaccount \"builder\" to pod running with different \
+             serviceaccount name.",
         ),
-        (json!({"boundObjectRef": {"kind": "Pod", "apiVersion": "v1", "name": "gone"}}), "pods \"gone\" not found"),
-        (json!({"boundObjectRef": {"kind": "Pod", "apiVersion": "v1"}}), "Name parameter required."),
+        (
+            json!({"boundObjectRef": {"kind": "Pod", "apiVersion": "v1", "name": "gone"}}),
+            "pods \"gone\" not found",
+        ),
+        (
+            json!({"boundObjectRef": {"kind": "Pod", "apiVersion": "v1"}}),
+            "Name parameter required.",
+        ),
         (
             json!({"boundObjectRef": {"kind": "Event", "apiVersion": "v1", "name": "x"}}),
             "cannot bind token to object of type /v1, Kind=Event",
@@ -154,12 +228,26 @@ async fn invalid_token_requests_are_rejected() {
 async fn no_credentials_is_anonymous_and_certificate_takes_precedence() {
     let authenticator = authenticator(&[account()]);
     let now = at("2026-01-01T00:00:00Z");
-    let nothing = authenticator.authenticate(&Peer::default(), "/", &HeaderMap::new(), now).await.unwrap().user;
+    let nothing = authenticator
+        .authenticate(&Peer::default(), "/", &HeaderMap::new(), now)
+        .await
+        .unwrap()
+        .user;
     assert_eq!(*nothing, UserInfo::anonymous());
-    assert_eq!(authenticator.authenticate(&Peer::default(), "/", &bearer("x"), now).await, Err(Status::unauthorized()));
+    assert_eq!(
+        authenticator.authenticate(&Peer::default(), "/", &bearer("x"), now).await,
+        Err(Status::unauthorized())
+    );
     let admin = UserInfo::authenticated("admin", [""; 0]);
     assert_eq!(
-        authenticator.authenticate(&Peer { user: Some(admin.clone().into()), ..Peer::default() }, "/", &bearer("x"), now).await,
+        authenticator
+            .authenticate(
+                &Peer { user: Some(admin.clone().into()), ..Peer::default() },
+                "/",
+                &bearer("x"),
+                now
+            )
+            .await,
         Ok(admin.into())
     );
 }
@@ -171,10 +259,16 @@ async fn certificate_expiry_is_enforced_on_open_connections() {
     let admin = UserInfo::authenticated("admin", [""; 0]);
     let ends = Some(at("2026-01-01T00:00:00Z"));
     let peer = Peer { user: Some(admin.into()), is_front_proxy: true, is_untrusted: false, ends };
-    let named = HeaderMap::from_iter([(http::HeaderName::from_static("x-remote-user"), http::HeaderValue::from_static("ann"))]);
+    let named = HeaderMap::from_iter([(
+        http::HeaderName::from_static("x-remote-user"),
+        http::HeaderValue::from_static("ann"),
+    )]);
     for (headers, name) in [(HeaderMap::new(), "admin"), (named, "ann")] {
         let user = async |now: &str| {
-            authenticator.authenticate(&peer, "/", &headers, at(now)).await.map(|found| found.user.name.clone())
+            authenticator
+                .authenticate(&peer, "/", &headers, at(now))
+                .await
+                .map(|found| found.user.name.clone())
         };
         assert_eq!(user("2026-01-01T00:00:00Z").await, Ok(name.to_owned()));
         assert_eq!(user("2026-01-01T00:00:01Z").await, Err(Status::unauthorized()));
@@ -182,34 +276,53 @@ async fn certificate_expiry_is_enforced_on_open_connections() {
     // The metric lets operators alert before certificates expire.
     let mut registry = prometheus_client::registry::Registry::default();
     authenticator.metrics.register(&mut registry);
-    authenticator.authenticate(&peer, "/", &HeaderMap::new(), at("2025-12-31T23:15:00Z")).await.unwrap();
+    authenticator
+        .authenticate(&peer, "/", &HeaderMap::new(), at("2025-12-31T23:15:00Z"))
+        .await
+        .unwrap();
     let page = kontiki_metrics::text(&registry).unwrap();
-    assert!(page.contains("apiserver_client_certificate_expiration_seconds_bucket{le=\"1800.0\"} 1"), "{page}");
-    assert!(page.contains("apiserver_client_certificate_expiration_seconds_bucket{le=\"3600.0\"} 2"), "{page}");
+    assert!(
+        page.contains("apiserver_client_certificate_expiration_seconds_bucket{le=\"1800.0\"} 1"),
+        "{page}"
+    );
+    assert!(
+        page.contains("apiserver_client_certificate_expiration_seconds_bucket{le=\"3600.0\"} 2"),
+        "{page}"
+    );
 }
 
 #[tokio::test]
 async fn web_socket_subprotocol_token_authenticates() {
     let authenticator = authenticator(&[account()]);
     let answer = request(&authenticator, json!({})).await.unwrap();
-    let token = base64::prelude::BASE64_URL_SAFE_NO_PAD.encode(answer["status"]["token"].as_str().unwrap());
+    let token =
+        base64::prelude::BASE64_URL_SAFE_NO_PAD.encode(answer["status"]["token"].as_str().unwrap());
     let token = format!("base64url.bearer.authorization.k8s.io.{token}");
     let now = at("2026-01-01T00:00:10Z");
-    for (protocols, name) in [(format!("{token}, v5.channel.k8s.io"), Some("system:serviceaccount:a:builder")), (token, None)] {
-        let headers =
-            [(header::UPGRADE, "websocket".parse().unwrap()), (header::SEC_WEBSOCKET_PROTOCOL, protocols.parse().unwrap())];
-        let found = authenticator.authenticate(&Peer::default(), "/", &HeaderMap::from_iter(headers), now).await;
+    for (protocols, name) in [
+        (format!("{token}, v5.channel.k8s.io"), Some("system:serviceaccount:a:builder")),
+        (token, None),
+    ] {
+        let headers = [
+            (header::UPGRADE, "websocket".parse().unwrap()),
+            (header::SEC_WEBSOCKET_PROTOCOL, protocols.parse().unwrap()),
+        ];
+        let found = authenticator
+            .authenticate(&Peer::default(), "/", &HeaderMap::from_iter(headers), now)
+            .await;
         assert_eq!(found.ok().map(|found| found.user.name.clone()).as_deref(), name);
     }
 }
 
 #[tokio::test]
 async fn anonymous_access_can_be_limited_to_paths() {
-    let settings = Settings { anonymous: Anonymous::Paths(vec!["/livez".into()]), ..Settings::default() };
+    let settings =
+        Settings { anonymous: Anonymous::Paths(vec!["/livez".into()]), ..Settings::default() };
     let authenticator = authenticator(&[]).with(&settings);
     let now = at("2026-01-01T00:00:00Z");
     for (path, is_let_in) in [("/livez", true), ("/livez/ping", false), ("/api", false)] {
-        let found = authenticator.authenticate(&Peer::default(), path, &HeaderMap::new(), now).await;
+        let found =
+            authenticator.authenticate(&Peer::default(), path, &HeaderMap::new(), now).await;
         assert_eq!(found.is_ok(), is_let_in, "{path}");
     }
 }
@@ -218,7 +331,9 @@ async fn anonymous_access_can_be_limited_to_paths() {
 async fn token_review_checks_token_and_audiences() {
     let authenticator = authenticator(&[account()]);
     let now = at("2026-01-01T00:00:00Z");
-    let token = request(&authenticator, json!({"audiences": ["vault"]})).await.unwrap()["status"]["token"].clone();
+    let token =
+        request(&authenticator, json!({"audiences": ["vault"]})).await.unwrap()["status"]["token"]
+            .clone();
     let cases = [
         (json!({"token": token, "audiences": ["vault", "other"]}), true, json!(["vault"])),
         (json!({"token": token}), false, Value::Null),
@@ -227,7 +342,8 @@ async fn token_review_checks_token_and_audiences() {
     for (spec, authenticated, audiences) in cases {
         let key = kontiki_api::registry::reviews::TOKEN_REVIEWS;
         let user = UserInfo::anonymous();
-        let answer = reviews::answer(&authenticator, &key, &user, json!({"spec": spec}), now).await.unwrap();
+        let answer =
+            reviews::answer(&authenticator, &key, &user, json!({"spec": spec}), now).await.unwrap();
         assert_eq!(answer["status"]["authenticated"].as_bool().unwrap_or(false), authenticated);
         assert_eq!(answer["status"]["audiences"], audiences);
     }
@@ -239,14 +355,21 @@ async fn user_headers_are_trusted_only_from_front_proxy() {
     let front_proxy = Some(Arc::new(FrontProxy::default()));
     let authenticator = authenticator(&[account()]).with_front_proxy(front_proxy);
     let now = at("2026-01-01T00:00:00Z");
-    let named = HeaderMap::from_iter([(http::HeaderName::from_static("x-remote-user"), http::HeaderValue::from_static("ann"))]);
+    let named = HeaderMap::from_iter([(
+        http::HeaderName::from_static("x-remote-user"),
+        http::HeaderValue::from_static("ann"),
+    )]);
     let proxy = Peer { is_front_proxy: true, is_untrusted: true, ..Peer::default() };
     let user = async |peer: &Peer, headers: &HeaderMap| {
-        authenticator.authenticate(peer, "/", headers, now).await.map(|found| found.user.name.clone())
+        authenticator
+            .authenticate(peer, "/", headers, now)
+            .await
+            .map(|found| found.user.name.clone())
     };
     assert_eq!(user(&proxy, &named).await.unwrap(), "ann");
     assert_eq!(user(&proxy, &HeaderMap::new()).await, Err(Status::unauthorized()));
-    let admin = Peer { user: Some(UserInfo::authenticated("admin", [""; 0]).into()), ..Peer::default() };
+    let admin =
+        Peer { user: Some(UserInfo::authenticated("admin", [""; 0]).into()), ..Peer::default() };
     assert_eq!(user(&admin, &named).await.unwrap(), "admin");
     assert_eq!(user(&Peer::default(), &named).await.unwrap(), "system:anonymous");
     let both = Peer { is_front_proxy: true, ..admin };
@@ -265,15 +388,26 @@ async fn static_token_is_valid_only_for_api_server_audiences() {
     let token_file = TokenFile::parse(b"secret,ann,1,admins").unwrap();
     let authenticator = authenticator(&[]).with(&Settings { token_file, ..Settings::default() });
     let now = Timestamp::UNIX_EPOCH;
-    let user =
-        async |token| authenticator.authenticate(&Peer::default(), "/api", &bearer(token), now).await.map(|found| found.user);
+    let user = async |token| {
+        authenticator
+            .authenticate(&Peer::default(), "/api", &bearer(token), now)
+            .await
+            .map(|found| found.user)
+    };
     let ann = user("secret").await.unwrap();
     assert!(ann.name == "ann" && ann.is_in("admins"));
     assert_eq!(user("secrets").await.unwrap_err().code, 401);
     for (audiences, is_good) in [(json!([]), true), (json!(["elsewhere"]), false)] {
         let review = json!({"spec": {"token": "secret", "audiences": audiences}});
-        let answer =
-            reviews::answer(&authenticator, &kontiki_api::registry::reviews::TOKEN_REVIEWS, &ann, review, now).await.unwrap();
+        let answer = reviews::answer(
+            &authenticator,
+            &kontiki_api::registry::reviews::TOKEN_REVIEWS,
+            &ann,
+            review,
+            now,
+        )
+        .await
+        .unwrap();
         assert_eq!(answer["status"]["user"]["username"] == "ann", is_good, "{answer}");
     }
 }
@@ -287,11 +421,21 @@ impl Objects for Apart {
         self.0.0.get(&(key.plural, name)).cloned()
     }
 
-    async fn fresh(&self, key: &ResourceKey, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
+    async fn fresh(
+        &self,
+        key: &ResourceKey,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<Value>, Status> {
         self.1.fresh(key, namespace, name).await
     }
 
-    async fn label(&self, _key: &ResourceKey, _object: &Value, _label: (&str, &str)) -> Result<(), Status> {
+    async fn label(
+        &self,
+        _key: &ResourceKey,
+        _object: &Value,
+        _label: (&str, &str),
+    ) -> Result<(), Status> {
         Ok(())
     }
 }
@@ -304,7 +448,10 @@ fn fixed(objects: &[(&'static str, &'static str, Value)]) -> Fixed {
 async fn token_request_ignores_stale_cache() {
     let mut authenticator = authenticator(&[]);
     let recreated = ("serviceaccounts", "builder", json!({"metadata": {"uid": "5"}}));
-    authenticator.objects = Arc::new(Apart(fixed(&[account(), pod("2", "builder")]), fixed(&[recreated, pod("6", "builder")])));
+    authenticator.objects = Arc::new(Apart(
+        fixed(&[account(), pod("2", "builder")]),
+        fixed(&[recreated, pod("6", "builder")]),
+    ));
     let reference = json!({"kind": "Pod", "name": "web", "uid": "6"});
     let answer = request(&authenticator, json!({"boundObjectRef": reference})).await.unwrap();
     assert_eq!(answer["metadata"]["uid"], "5");
@@ -315,19 +462,30 @@ async fn token_request_ignores_stale_cache() {
 #[tokio::test]
 async fn token_review_accepts_bootstrap_tokens_if_enabled() {
     let mut secret = json!({"type": "bootstrap.kubernetes.io/token", "metadata": {}, "data": {}});
-    let data = [("token-id", "abcdef"), ("token-secret", "0123456789abcdef"), ("usage-bootstrap-authentication", "true")];
+    let data = [
+        ("token-id", "abcdef"),
+        ("token-secret", "0123456789abcdef"),
+        ("usage-bootstrap-authentication", "true"),
+    ];
     for (key, value) in data {
         secret["data"][key] = json!(base64::prelude::BASE64_STANDARD.encode(value));
     }
     let mut authenticator = authenticator(&[]);
-    authenticator.objects = Arc::new(Apart(fixed(&[("secrets", "bootstrap-token-abcdef", secret)]), fixed(&[])));
+    authenticator.objects =
+        Arc::new(Apart(fixed(&[("secrets", "bootstrap-token-abcdef", secret)]), fixed(&[])));
     let key = kontiki_api::registry::reviews::TOKEN_REVIEWS;
     let user = UserInfo::anonymous();
     for is_on in [true, false] {
         authenticator.bootstrap_tokens = is_on;
         let review = json!({"spec": {"token": "abcdef.0123456789abcdef"}});
-        let answer = reviews::answer(&authenticator, &key, &user, review, Timestamp::UNIX_EPOCH).await.unwrap();
-        assert_eq!(answer["status"]["user"]["username"] == "system:bootstrap:abcdef", is_on, "{answer}");
+        let answer = reviews::answer(&authenticator, &key, &user, review, Timestamp::UNIX_EPOCH)
+            .await
+            .unwrap();
+        assert_eq!(
+            answer["status"]["user"]["username"] == "system:bootstrap:abcdef",
+            is_on,
+            "{answer}"
+        );
     }
 }
 

@@ -30,7 +30,8 @@ impl CaBundle {
         for certificate in &certificates {
             roots.add(certificate.clone())?;
         }
-        let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider));
+        let builder =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider));
         Ok(Self { verifier: builder.allow_unauthenticated().build()?, certificates })
     }
 
@@ -40,12 +41,18 @@ impl CaBundle {
     }
 
     /// Whether a client certificate chains to one of the CAs and is valid at `now`.
-    pub(super) fn has_signed(&self, leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>], now: UnixTime) -> bool {
+    pub(super) fn has_signed(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> bool {
         self.verifier.verify_client_cert(leaf, others, now).is_ok() || self.has_signed_v1(leaf, now)
     }
 
-    /// Verifies an X.509 v1 certificate, which rustls rejects but Kubernetes accepts; `openssl x509 -req` creates them by
-    /// default. It has no extensions and must be signed directly by one of the CAs.
+    /// Verifies an X.509 v1 certificate, which rustls rejects but Kubernetes accepts;
+    /// `openssl x509 -req` creates them by default. It has no extensions and must be signed
+    /// directly by one of the CAs.
     fn has_signed_v1(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> bool {
         let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return false };
         let Ok(now) = ASN1Time::from_timestamp(now.as_secs().cast_signed()) else { return false };
@@ -55,6 +62,8 @@ impl CaBundle {
                     && leaf.verify_signature(Some(authority.public_key())).is_ok()
             })
         };
-        leaf.version() == X509Version::V1 && leaf.validity().is_valid_at(now) && self.certificates.iter().any(is_signed_by)
+        leaf.version() == X509Version::V1
+            && leaf.validity().is_valid_at(now)
+            && self.certificates.iter().any(is_signed_by)
     }
 }

@@ -1,5 +1,6 @@
-//! Cipher suite selection. Like kube-apiserver, prefers AES-128, which costs a sixth less than AES-256, the first choice of most
-//! TLS libraries. If a client lists `ChaCha20` first, as clients do on CPUs without AES instructions, the client's order is used.
+//! Cipher suite selection. Like kube-apiserver, prefers AES-128, which costs a sixth less than
+//! AES-256, the first choice of most TLS libraries. If a client lists `ChaCha20` first, as clients
+//! do on CPUs without AES instructions, the client's order is used.
 
 use std::sync::Arc;
 
@@ -12,11 +13,13 @@ fn is_of(suite: CipherSuite, cipher: &str) -> bool {
     suite.as_str().is_some_and(|name| name.contains(cipher))
 }
 
-/// A crypto provider with the cipher suites in the server's order of preference. If `named` is not empty, TLS 1.2 is limited to
-/// the suites in it. Unsupported names are ignored, because common cipher suite lists include some.
+/// A crypto provider with the cipher suites in the server's order of preference. If `named` is not
+/// empty, TLS 1.2 is limited to the suites in it. Unsupported names are ignored, because common
+/// cipher suite lists include some.
 pub(super) fn provider(named: &[String]) -> CryptoProvider {
     let mut provider = rustls::crypto::ring::default_provider();
-    let is_wanted = |suite: CipherSuite| named.is_empty() || named.iter().any(|name| is_of_suite(name, suite));
+    let is_wanted =
+        |suite: CipherSuite| named.is_empty() || named.iter().any(|name| is_of_suite(name, suite));
     provider.cipher_suites.retain(|suite| suite.tls13().is_some() || is_wanted(suite.suite()));
     provider.cipher_suites.sort_by_key(|suite| !is_of(suite.suite(), "AES_128"));
     provider
@@ -28,7 +31,8 @@ pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
 ) -> std::io::Result<TlsStream<S>> {
     let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-    let first = begun.client_hello().cipher_suites().iter().copied().find(|suite| suite.as_str().is_some());
+    let first =
+        begun.client_hello().cipher_suites().iter().copied().find(|suite| suite.as_str().is_some());
     if first.is_some_and(|first| is_of(first, "CHACHA20")) {
         Arc::make_mut(&mut config).ignore_client_order = false;
     }

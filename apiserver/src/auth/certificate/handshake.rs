@@ -1,4 +1,5 @@
-//! The client certificate verifier of the TLS handshake. It only checks that the client holds the certificate's private key.
+//! The client certificate verifier of the TLS handshake. It only checks that the client holds the
+//! certificate's private key.
 
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
@@ -58,7 +59,8 @@ impl ClientCertVerifier for Handshake {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let (_, certificate) = X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
+        let (_, certificate) =
+            X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
         let key = SubjectPublicKeyInfoDer::from(certificate.public_key().raw);
         verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
     }

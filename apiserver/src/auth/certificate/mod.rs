@@ -1,9 +1,10 @@
 //! Client certificate authentication, and the TLS configuration that requests certificates.
 //!
-//! As in kube-apiserver, the handshake accepts any certificate whose private key the client holds: an invalid certificate gets a
-//! Status response, and a token sent with it still authenticates. The chain is verified after the handshake. A certificate signed
-//! by the client CA identifies a user (CN is the name, each O a group). A certificate signed by the front proxy CA identifies a
-//! front proxy.
+//! As in kube-apiserver, the handshake accepts any certificate whose private key the client holds:
+//! an invalid certificate gets a Status response, and a token sent with it still authenticates. The
+//! chain is verified after the handshake. A certificate signed by the client CA identifies a user
+//! (CN is the name, each O a group). A certificate signed by the front proxy CA identifies a front
+//! proxy.
 
 mod ca;
 mod ciphers;
@@ -88,26 +89,36 @@ impl Peer {
     }
 }
 
-/// Configures TLS 1.3 and, unless disabled, TLS 1.2, with HTTP/2 and HTTP/1.1. Requests client certificates if there is a client
-/// CA (`users`, as PEM) or a front proxy CA.
-pub fn server_config(users: Option<&[u8]>, front_proxy: Option<Arc<FrontProxy>>, serving: &Serving) -> Result<Tls, TlsError> {
+/// Configures TLS 1.3 and, unless disabled, TLS 1.2, with HTTP/2 and HTTP/1.1. Requests client
+/// certificates if there is a client CA (`users`, as PEM) or a front proxy CA.
+pub fn server_config(
+    users: Option<&[u8]>,
+    front_proxy: Option<Arc<FrontProxy>>,
+    serving: &Serving,
+) -> Result<Tls, TlsError> {
     let versions = [&rustls::version::TLS13, &rustls::version::TLS12];
     let versions = if serving.only_tls13 { &versions[..1] } else { &versions[..] };
     let provider = Arc::new(ciphers::provider(&serving.cipher_suites));
-    let authority = |pem: Option<&[u8]>| pem.map(|pem| CaBundle::new(&[pem], &provider)).transpose();
+    let authority =
+        |pem: Option<&[u8]>| pem.map(|pem| CaBundle::new(&[pem], &provider)).transpose();
     let proxies = front_proxy.as_ref().map(|front_proxy| front_proxy.authority.as_bytes());
     // Advertise both CAs, because clients use this list to select a certificate.
     let both: Vec<&[u8]> = users.into_iter().chain(proxies).collect();
-    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(versions)?;
+    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
+        .with_protocol_versions(versions)?;
     let builder = if both.is_empty() {
         builder.with_no_client_auth()
     } else {
-        builder.with_client_cert_verifier(Arc::new(Handshake::new(CaBundle::new(&both, &provider)?, &provider)))
+        builder.with_client_cert_verifier(Arc::new(Handshake::new(
+            CaBundle::new(&both, &provider)?,
+            &provider,
+        )))
     };
     let mut config = builder.with_cert_resolver(Arc::clone(&serving.resolver));
     config.ignore_client_order = true;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    let authorities = TrustedCas { users: authority(users)?, front_proxy: authority(proxies)?.zip(front_proxy) };
+    let authorities =
+        TrustedCas { users: authority(users)?, front_proxy: authority(proxies)?.zip(front_proxy) };
     Ok(Tls {
         config: Arc::new(config),
         clients: Clients(Arc::new(authorities)),
@@ -122,17 +133,28 @@ impl Clients {
         self.0.front_proxy.as_ref().map(|(_, known)| known)
     }
 
-    /// Verifies a client's chain. The handshake must already have proven possession of its private key.
+    /// Verifies a client's chain. The handshake must already have proven possession of its private
+    /// key.
     #[must_use]
     pub fn peer(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Peer {
         let Some((leaf, others)) = chain.split_first() else { return Peer::default() };
-        let is_user = self.0.users.as_ref().is_some_and(|authority| authority.has_signed(leaf, others, now));
+        let is_user =
+            self.0.users.as_ref().is_some_and(|authority| authority.has_signed(leaf, others, now));
         let is_front_proxy = self.0.front_proxy.as_ref().is_some_and(|(authority, front_proxy)| {
             authority.has_signed(leaf, others, now) && is_allowed(leaf, &front_proxy.allowed_names)
         });
         // Ignore certificates that have already expired: they are not part of the verified path.
-        let ends = chain.iter().filter_map(end).filter(|end| end.as_second() >= now.as_secs().cast_signed()).min();
-        Peer { user: if is_user { user(leaf).map(Arc::new) } else { None }, is_front_proxy, is_untrusted: !is_user, ends }
+        let ends = chain
+            .iter()
+            .filter_map(end)
+            .filter(|end| end.as_second() >= now.as_secs().cast_signed())
+            .min();
+        Peer {
+            user: if is_user { user(leaf).map(Arc::new) } else { None },
+            is_front_proxy,
+            is_untrusted: !is_user,
+            ends,
+        }
     }
 }
 
@@ -145,17 +167,24 @@ fn end(certificate: &CertificateDer<'_>) -> Option<Timestamp> {
 /// Whether the certificate's common name is in `names`. An empty list allows any name.
 fn is_allowed(certificate: &CertificateDer<'_>, names: &[String]) -> bool {
     let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return false };
-    let name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok()).unwrap_or_default();
+    let name = parsed
+        .subject()
+        .iter_common_name()
+        .next()
+        .and_then(|name| name.as_str().ok())
+        .unwrap_or_default();
     names.is_empty() || names.iter().any(|allowed| allowed == name)
 }
 
-/// The user that a verified certificate identifies; `None` if the common name is missing or the UID is invalid.
+/// The user that a verified certificate identifies; `None` if the common name is missing or the UID
+/// is invalid.
 #[must_use]
 pub fn user(certificate: &CertificateDer<'_>) -> Option<UserInfo> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let subject = parsed.subject();
     let name = subject.iter_common_name().next()?.as_str().ok()?;
-    let groups: Vec<&str> = subject.iter_organization().filter_map(|group| group.as_str().ok()).collect();
+    let groups: Vec<&str> =
+        subject.iter_organization().filter_map(|group| group.as_str().ok()).collect();
     if name.is_empty() {
         return None;
     }

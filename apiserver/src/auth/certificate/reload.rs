@@ -1,7 +1,7 @@
 //! Reloads the client CAs when their files change, so that a CA can be rotated without a restart.
 //!
-//! In: the CA files. Out: the TLS configuration for the next connection. If a file is invalid, the previous configuration is
-//! kept.
+//! In: the CA files. Out: the TLS configuration for the next connection. If a file is invalid, the
+//! previous configuration is kept.
 
 use std::{
     path::{Path, PathBuf},
@@ -36,7 +36,9 @@ pub struct ReloadingTls(Reloading<Tls>);
 
 impl CaFiles {
     fn tls(&self, serving: &Serving) -> Result<Tls, TlsError> {
-        let read = |path: &Path| std::fs::read(path).map_err(|error| TlsError::Read(path.to_owned(), error));
+        let read = |path: &Path| {
+            std::fs::read(path).map_err(|error| TlsError::Read(path.to_owned(), error))
+        };
         let front_proxy = self.front_proxy.as_ref().map(|(path, known)| {
             let authority = String::from_utf8_lossy(&read(path)?).into_owned();
             Ok::<_, TlsError>(Arc::new(FrontProxy { authority, ..FrontProxy::clone(known) }))
@@ -49,7 +51,12 @@ impl CaFiles {
 impl ReloadingTls {
     /// Loads the initial configuration.
     pub fn new(files: CaFiles, serving: Serving) -> Result<Arc<Self>, TlsError> {
-        let paths = files.users.iter().chain(files.front_proxy.iter().map(|(path, _)| path)).cloned().collect();
+        let paths = files
+            .users
+            .iter()
+            .chain(files.front_proxy.iter().map(|(path, _)| path))
+            .cloned()
+            .collect();
         Ok(Arc::new(Self(Reloading::new(paths, move || files.tls(&serving))?)))
     }
 

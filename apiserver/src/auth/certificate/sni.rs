@@ -1,6 +1,7 @@
 //! Selects the serving certificate by SNI.
 //!
-//! In: the server name in the ClientHello. Out: the matching certificate or the default one, reloaded if its files have changed.
+//! In: the server name in the ClientHello. Out: the matching certificate or the default one,
+//! reloaded if its files have changed.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ use x509_parser::{
 pub struct SniCertificate {
     /// The certificate and its key.
     pub identity: Arc<ReloadingCert>,
-    /// Server names, possibly wildcards such as `*.example.com`. If empty, the certificate's own names are used.
+    /// Server names, possibly wildcards such as `*.example.com`. If empty, the certificate's own
+    /// names are used.
     pub names: Vec<String>,
 }
 
@@ -28,19 +30,24 @@ pub struct SniCertificate {
 pub struct SniResolver {
     /// The default certificate, for unmatched names and clients without SNI.
     pub usual: Arc<ReloadingCert>,
-    /// Certificates for specific names. Configured names take precedence over a certificate's own names; among equal matches, the
-    /// first certificate wins.
+    /// Certificates for specific names. Configured names take precedence over a certificate's own
+    /// names; among equal matches, the first certificate wins.
     pub others: Vec<SniCertificate>,
 }
 
 impl SniResolver {
     fn of(&self, name: &str) -> Arc<CertifiedKey> {
-        let others: Vec<_> = self.others.iter().map(|other| (other.identity.now(), &other.names)).collect();
+        let others: Vec<_> =
+            self.others.iter().map(|other| (other.identity.now(), &other.names)).collect();
         let star = name.split_once('.').map(|(_, rest)| format!("*.{rest}")).unwrap_or_default();
         for wanted in [name, star.as_str()] {
             let is_wanted = |name: &String| name.eq_ignore_ascii_case(wanted);
             let chosen = others.iter().find(|(_, names)| names.iter().any(is_wanted));
-            let own = || others.iter().find(|(identity, names)| names.is_empty() && names_in(identity).iter().any(is_wanted));
+            let own = || {
+                others.iter().find(|(identity, names)| {
+                    names.is_empty() && names_in(identity).iter().any(is_wanted)
+                })
+            };
             if let Some((identity, _)) = chosen.or_else(own) {
                 return Arc::clone(identity);
             }
@@ -57,7 +64,9 @@ impl ResolvesServerCert for SniResolver {
 
 /// A certificate's common name and DNS subject alternative names.
 fn names_in(identity: &CertifiedKey) -> Vec<String> {
-    let Some((_, parsed)) = identity.cert.first().and_then(|leaf| X509Certificate::from_der(leaf).ok()) else {
+    let Some((_, parsed)) =
+        identity.cert.first().and_then(|leaf| X509Certificate::from_der(leaf).ok())
+    else {
         return Vec::new();
     };
     let common = parsed.subject().iter_common_name().filter_map(|name| name.as_str().ok());
@@ -82,11 +91,13 @@ mod tests {
 
     fn identity(directory: &Path, name: &str) -> Arc<ReloadingCert> {
         let key = KeyPair::generate().unwrap();
-        let certificate = CertificateParams::new(vec![name.to_owned()]).unwrap().self_signed(&key).unwrap();
+        let certificate =
+            CertificateParams::new(vec![name.to_owned()]).unwrap().self_signed(&key).unwrap();
         let files = (directory.join(format!("{name}.crt")), directory.join(format!("{name}.key")));
         std::fs::write(&files.0, certificate.pem()).unwrap();
         std::fs::write(&files.1, key.serialize_pem()).unwrap();
-        ReloadingCert::new(files.0, files.1, Arc::new(rustls::crypto::ring::default_provider())).unwrap()
+        ReloadingCert::new(files.0, files.1, Arc::new(rustls::crypto::ring::default_provider()))
+            .unwrap()
     }
 
     #[test]
@@ -113,7 +124,11 @@ mod tests {
             ("given.example", "usual.example"),
             ("localhost", "usual.example"),
         ] {
-            assert_eq!(names_in(&by_name.of(called)).last().map(String::as_str), Some(shown), "{called}");
+            assert_eq!(
+                names_in(&by_name.of(called)).last().map(String::as_str),
+                Some(shown),
+                "{called}"
+            );
         }
     }
 }

@@ -1,10 +1,14 @@
-//! Tests of the users that certificates map to and of what the handshake accepts, with generated CAs and certificates and one
-//! certificate created by openssl.
+//! Tests of the users that certificates map to and of what the handshake accepts, with generated
+//! CAs and certificates and one certificate created by openssl.
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::aggregation::Trust;
-use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
-use rustls::{SignatureScheme, client::ResolvesClientCert, server::ResolvesServerCert, sign::CertifiedKey};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+};
+use rustls::{
+    SignatureScheme, client::ResolvesClientCert, server::ResolvesServerCert, sign::CertifiedKey,
+};
 use rustls_pki_types::{PrivateKeyDer, pem::PemObject};
 
 #[test]
@@ -18,7 +22,11 @@ fn the_common_name_is_the_user_and_organizations_are_groups() {
         }
         params.self_signed(&key).unwrap().der().clone()
     };
-    let admin = user(&issue(&[(DnType::OrganizationName, "system:masters"), (DnType::CommonName, "kubernetes-admin")])).unwrap();
+    let admin = user(&issue(&[
+        (DnType::OrganizationName, "system:masters"),
+        (DnType::CommonName, "kubernetes-admin"),
+    ]))
+    .unwrap();
     assert_eq!(admin.name, "kubernetes-admin");
     assert_eq!(admin.groups, ["system:masters", "system:authenticated"]);
     assert_eq!(user(&issue(&[(DnType::OrganizationName, "system:masters")])), None);
@@ -33,7 +41,9 @@ fn uid_is_read_from_subject_and_must_not_be_empty() {
         params.distinguished_name = rcgen::DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, "ann");
         // Duplicate UIDs are not tested: rcgen keeps only one attribute of each type.
-        uids.iter().for_each(|uid| params.distinguished_name.push(DnType::CustomDnType(UID.to_vec()), *uid));
+        uids.iter().for_each(|uid| {
+            params.distinguished_name.push(DnType::CustomDnType(UID.to_vec()), *uid)
+        });
         params.self_signed(&key).unwrap().der().clone()
     };
     assert_eq!(user(&issue(&["u-7"])).unwrap().uid, "u-7");
@@ -70,7 +80,10 @@ impl Authority {
 struct NoCertificate;
 
 impl ResolvesServerCert for NoCertificate {
-    fn resolve(&self, _: rustls::server::ClientHello<'_>) -> Option<Arc<rustls::sign::CertifiedKey>> {
+    fn resolve(
+        &self,
+        _: rustls::server::ClientHello<'_>,
+    ) -> Option<Arc<rustls::sign::CertifiedKey>> {
         None
     }
 }
@@ -86,9 +99,18 @@ fn front_proxy_and_user_certificates_are_not_interchangeable() {
     let peer = |front_proxy: Option<&[&str]>, leaf: CertificateDer<'static>| {
         let front_proxy = front_proxy.map(|names| {
             let allowed_names = names.iter().map(|name| (*name).to_owned()).collect();
-            Arc::new(FrontProxy { authority: proxies.pem.clone(), allowed_names, ..FrontProxy::default() })
+            Arc::new(FrontProxy {
+                authority: proxies.pem.clone(),
+                allowed_names,
+                ..FrontProxy::default()
+            })
         });
-        let tls = server_config(Some(users.pem.as_bytes()), front_proxy, &serving(Arc::new(NoCertificate))).unwrap();
+        let tls = server_config(
+            Some(users.pem.as_bytes()),
+            front_proxy,
+            &serving(Arc::new(NoCertificate)),
+        )
+        .unwrap();
         let peer = tls.clients.peer(&[leaf], UnixTime::now());
         (peer.user.map(|user| user.name.clone()), peer.is_front_proxy, peer.is_untrusted)
     };
@@ -104,13 +126,18 @@ fn front_proxy_and_user_certificates_are_not_interchangeable() {
 #[test]
 fn no_certificate_authenticates_a_user_without_client_ca() {
     let proxies = Authority::new("proxies");
-    let front_proxy = Arc::new(FrontProxy { authority: proxies.pem.clone(), ..FrontProxy::default() });
+    let front_proxy =
+        Arc::new(FrontProxy { authority: proxies.pem.clone(), ..FrontProxy::default() });
     for front_proxy in [None, Some(front_proxy)] {
-        let tls = server_config(None, front_proxy.clone(), &serving(Arc::new(NoCertificate))).unwrap();
+        let tls =
+            server_config(None, front_proxy.clone(), &serving(Arc::new(NoCertificate))).unwrap();
         let peer = tls.clients.peer(&[proxies.leaf("ann")], UnixTime::now());
         assert_eq!((peer.user, peer.is_front_proxy), (None, front_proxy.is_some()));
     }
-    assert!(server_config(Some(b""), None, &serving(Arc::new(NoCertificate))).is_err(), "an empty CA file is rejected");
+    assert!(
+        server_config(Some(b""), None, &serving(Arc::new(NoCertificate))).is_err(),
+        "an empty CA file is rejected"
+    );
 }
 
 #[test]
@@ -124,15 +151,22 @@ fn added_ca_applies_to_next_connection() {
         std::fs::rename(directory.path().join("new"), &users).unwrap();
     };
     write(&before.pem);
-    let followed =
-        ReloadingTls::new(CaFiles { users: Some(users.clone()), front_proxy: None }, serving(Arc::new(NoCertificate))).unwrap();
-    let is_known =
-        |authority: &self::Authority| !followed.now().clients.peer(&[authority.leaf("ann")], UnixTime::now()).is_untrusted;
+    let followed = ReloadingTls::new(
+        CaFiles { users: Some(users.clone()), front_proxy: None },
+        serving(Arc::new(NoCertificate)),
+    )
+    .unwrap();
+    let is_known = |authority: &self::Authority| {
+        !followed.now().clients.peer(&[authority.leaf("ann")], UnixTime::now()).is_untrusted
+    };
     assert_eq!((is_known(&before), is_known(&added)), (true, false));
     write(&(before.pem.clone() + &added.pem));
     assert_eq!((is_known(&before), is_known(&added)), (true, true));
     // The new CA is also published to aggregated API servers.
-    assert_eq!(Trust::default().renewed(&followed.now()).client_authority, before.pem.clone() + &added.pem);
+    assert_eq!(
+        Trust::default().renewed(&followed.now()).client_authority,
+        before.pem.clone() + &added.pem
+    );
     write("-----BEGIN CERTIFICATE-----");
     assert!(is_known(&added), "a partially written file revokes no access");
     write(&added.pem);
@@ -148,7 +182,8 @@ fn peer_expires_with_earliest_unexpired_certificate() {
         params.not_after = rcgen::date_time_ymd(year, 1, 1);
         params.signed_by(&key, &users.issuer).unwrap().der().clone()
     };
-    let tls = server_config(Some(users.pem.as_bytes()), None, &serving(Arc::new(NoCertificate))).unwrap();
+    let tls =
+        server_config(Some(users.pem.as_bytes()), None, &serving(Arc::new(NoCertificate))).unwrap();
     let ends = |years: &[i32]| {
         let chain: Vec<_> = years.iter().map(|year| ending(*year)).collect();
         tls.clients.peer(&chain, UnixTime::now()).ends.map(|ends| ends.to_string())
@@ -189,18 +224,26 @@ impl ResolvesClientCert for Own {
     }
 }
 
-/// Runs a handshake with the client's certificate. Returns the user name and whether the certificate is untrusted.
+/// Runs a handshake with the client's certificate. Returns the user name and whether the
+/// certificate is untrusted.
 fn shake_hands(client: Arc<Own>) -> Result<(Option<String>, bool), rustls::Error> {
     let key = KeyPair::generate().unwrap();
-    let server = CertificateParams::new(vec!["localhost".to_owned()]).unwrap().self_signed(&key).unwrap().der().clone();
+    let server = CertificateParams::new(vec!["localhost".to_owned()])
+        .unwrap()
+        .self_signed(&key)
+        .unwrap()
+        .der()
+        .clone();
     let own = Own::new(server.clone(), &PrivateKeyDer::try_from(key.serialize_der()).unwrap());
     let tls = server_config(Some(AUTHORITY), None, &serving(own)).unwrap();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(server).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let config = rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?;
     let config = config.with_root_certificates(roots).with_client_cert_resolver(client);
-    let mut client = rustls::ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap())?;
+    let mut client =
+        rustls::ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap())?;
     let mut server = rustls::ServerConnection::new(Arc::clone(&tls.config))?;
     while server.is_handshaking() {
         let mut sent = Vec::new();
@@ -220,34 +263,59 @@ fn shake_hands(client: Arc<Own>) -> Result<(Option<String>, bool), rustls::Error
 fn v1_certificate_authenticates_and_untrusted_certificate_completes_handshake() {
     let certificate = CertificateDer::from_pem_slice(FIRST_VERSION).unwrap();
     let key = PrivateKeyDer::from_pem_slice(FIRST_VERSION).unwrap();
-    assert_eq!(shake_hands(Own::new(certificate.clone(), &key)), Ok((Some("ann".to_owned()), false)));
+    assert_eq!(
+        shake_hands(Own::new(certificate.clone(), &key)),
+        Ok((Some("ann".to_owned()), false))
+    );
 
     let others = KeyPair::generate().unwrap();
     let others_key = PrivateKeyDer::try_from(others.serialize_der()).unwrap();
     let stranger = CertificateParams::default().self_signed(&others).unwrap().der().clone();
     assert_eq!(shake_hands(Own::new(stranger, &others_key)), Ok((None, true)));
-    assert!(shake_hands(Own::new(certificate, &others_key)).is_err(), "the handshake fails without the matching private key");
+    assert!(
+        shake_hands(Own::new(certificate, &others_key)).is_err(),
+        "the handshake fails without the matching private key"
+    );
 }
 
 #[tokio::test]
 async fn cipher_suite_preference_matches_kubernetes() {
     use rustls::crypto::ring::cipher_suite::{
-        TLS13_AES_128_GCM_SHA256 as SHORT, TLS13_AES_256_GCM_SHA384 as LONG, TLS13_CHACHA20_POLY1305_SHA256 as CHACHA,
+        TLS13_AES_128_GCM_SHA256 as SHORT, TLS13_AES_256_GCM_SHA384 as LONG,
+        TLS13_CHACHA20_POLY1305_SHA256 as CHACHA,
     };
     let key = KeyPair::generate().unwrap();
-    let server = CertificateParams::new(vec!["localhost".to_owned()]).unwrap().self_signed(&key).unwrap().der().clone();
+    let server = CertificateParams::new(vec!["localhost".to_owned()])
+        .unwrap()
+        .self_signed(&key)
+        .unwrap()
+        .der()
+        .clone();
     let own = Own::new(server.clone(), &PrivateKeyDer::try_from(key.serialize_der()).unwrap());
     let tls = server_config(None, None, &serving(own)).unwrap();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(server).unwrap();
-    for (cipher_suites, chosen) in [(vec![CHACHA, LONG, SHORT], CHACHA), (vec![LONG, CHACHA, SHORT], SHORT), (vec![LONG], LONG)] {
-        let provider = rustls::crypto::CryptoProvider { cipher_suites, ..rustls::crypto::ring::default_provider() };
-        let config = rustls::ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions().unwrap();
-        let client =
-            tokio_rustls::TlsConnector::from(Arc::new(config.with_root_certificates(roots.clone()).with_no_client_auth()));
+    for (cipher_suites, chosen) in [
+        (vec![CHACHA, LONG, SHORT], CHACHA),
+        (vec![LONG, CHACHA, SHORT], SHORT),
+        (vec![LONG], LONG),
+    ] {
+        let provider = rustls::crypto::CryptoProvider {
+            cipher_suites,
+            ..rustls::crypto::ring::default_provider()
+        };
+        let config = rustls::ClientConfig::builder_with_provider(provider.into())
+            .with_safe_default_protocol_versions()
+            .unwrap();
+        let client = tokio_rustls::TlsConnector::from(Arc::new(
+            config.with_root_certificates(roots.clone()).with_no_client_auth(),
+        ));
         let (near, far) = tokio::io::duplex(1 << 16);
-        let (_, served) =
-            tokio::try_join!(client.connect("localhost".try_into().unwrap(), near), accept(tls.config.clone(), far)).unwrap();
+        let (_, served) = tokio::try_join!(
+            client.connect("localhost".try_into().unwrap(), near),
+            accept(tls.config.clone(), far)
+        )
+        .unwrap();
         assert_eq!(served.get_ref().1.negotiated_cipher_suite(), Some(chosen));
     }
 }
@@ -255,11 +323,22 @@ async fn cipher_suite_preference_matches_kubernetes() {
 #[test]
 fn tls_1_2_can_be_disabled() {
     let answer = |only_tls13: bool| {
-        let tls = server_config(Some(AUTHORITY), None, &Serving { only_tls13, ..serving(Arc::new(NoCertificate)) }).unwrap();
+        let tls = server_config(
+            Some(AUTHORITY),
+            None,
+            &Serving { only_tls13, ..serving(Arc::new(NoCertificate)) },
+        )
+        .unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = rustls::ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS12]);
-        let config = config.unwrap().with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth();
-        let mut client = rustls::ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap();
+        let config = rustls::ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&rustls::version::TLS12]);
+        let config = config
+            .unwrap()
+            .with_root_certificates(rustls::RootCertStore::empty())
+            .with_no_client_auth();
+        let mut client =
+            rustls::ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap())
+                .unwrap();
         let mut server = rustls::ServerConnection::new(tls.config).unwrap();
         let mut sent = Vec::new();
         client.write_tls(&mut sent).unwrap();
@@ -273,22 +352,41 @@ fn tls_1_2_can_be_disabled() {
 
 #[test]
 fn tls_1_2_uses_only_configured_and_supported_cipher_suites() {
-    let named = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "TLS_RSA_WITH_AES_128_CBC_SHA"];
-    let serving = Serving { cipher_suites: named.map(str::to_owned).into(), ..serving(Arc::new(NoCertificate)) };
+    let named = [
+        "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
+        "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
+        "TLS_RSA_WITH_AES_128_CBC_SHA",
+    ];
+    let serving = Serving {
+        cipher_suites: named.map(str::to_owned).into(),
+        ..serving(Arc::new(NoCertificate))
+    };
     let tls = server_config(None, None, &serving).unwrap();
-    let spoken = tls.config.crypto_provider().cipher_suites.iter().filter_map(|suite| suite.suite().as_str());
+    let spoken = tls
+        .config
+        .crypto_provider()
+        .cipher_suites
+        .iter()
+        .filter_map(|suite| suite.suite().as_str());
     let (new, old): (Vec<&str>, Vec<&str>) = spoken.partition(|name| name.starts_with("TLS13_"));
-    assert_eq!(old, ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"]);
+    assert_eq!(
+        old,
+        ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"]
+    );
     assert_eq!(new.len(), 3);
 }
 
 #[test]
 fn corrupted_certificate_never_authenticates_as_another_user() {
     let users = Authority::new("users");
-    let tls = server_config(Some(users.pem.as_bytes()), None, &serving(Arc::new(NoCertificate))).unwrap();
+    let tls =
+        server_config(Some(users.pem.as_bytes()), None, &serving(Arc::new(NoCertificate))).unwrap();
     let named = |leaf: Vec<u8>| {
         let peer = tls.clients.peer(&[CertificateDer::from(leaf)], UnixTime::now());
-        assert!(peer.user.is_some() || peer.is_untrusted, "a corrupted certificate must not be treated as a missing one");
+        assert!(
+            peer.user.is_some() || peer.is_untrusted,
+            "a corrupted certificate must not be treated as a missing one"
+        );
         peer.user.map(|user| (user.name.clone(), user.groups.clone()))
     };
     let valid = users.leaf("somebody-with-a-name-that-damage-often-hits").to_vec();

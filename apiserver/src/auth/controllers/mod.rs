@@ -1,7 +1,9 @@
-//! The identities of the controllers that run inside a server: users named like ServiceAccounts of `kube-system`.
+//! The identities of the controllers that run inside a server: users named like ServiceAccounts of
+//! `kube-system`.
 //!
-//! Ordinary RBAC bindings grant their rights, so that an aggregated API server can authorize them with a SubjectAccessReview.
-//! Invariant: no ServiceAccount token and no impersonation yields a reserved name.
+//! Ordinary RBAC bindings grant their rights, so that an aggregated API server can authorize them
+//! with a SubjectAccessReview. Invariant: no ServiceAccount token and no impersonation yields a
+//! reserved name.
 
 #[cfg(test)]
 mod tests;
@@ -24,7 +26,9 @@ const OWN_PREFIX: &str = "kontiki-";
 pub(crate) const RESERVED: &str = "this identity is reserved for a built-in controller";
 
 static USERS: LazyLock<BTreeMap<&'static str, Arc<UserInfo>>> = LazyLock::new(|| {
-    entries().map(|entry| (entry.name, Arc::new(UserInfo::service_account(NAMESPACE, entry.name, "")))).collect()
+    entries()
+        .map(|entry| (entry.name, Arc::new(UserInfo::service_account(NAMESPACE, entry.name, ""))))
+        .collect()
 });
 
 struct Entry {
@@ -37,8 +41,13 @@ struct Entry {
 fn entries() -> impl Iterator<Item = Entry> {
     TABLE.split("\ncontroller ").skip(1).map(|block| {
         let path = block.lines().next().unwrap_or_default();
-        let (namespace, name) = path.split_once('/').map_or((None, path), |(namespace, name)| (Some(namespace), name));
-        Entry { namespace, name, rules: block.lines().filter(|line| line.starts_with(' ')).collect() }
+        let (namespace, name) =
+            path.split_once('/').map_or((None, path), |(namespace, name)| (Some(namespace), name));
+        Entry {
+            namespace,
+            name,
+            rules: block.lines().filter(|line| line.starts_with(' ')).collect(),
+        }
     })
 }
 
@@ -52,8 +61,8 @@ fn controller_of(user: &str) -> Option<&str> {
     user.strip_prefix(USER_PREFIX).filter(|name| USERS.contains_key(*name))
 }
 
-/// Whether only an in-process controller may have this user name. A server without controllers leaves Kubernetes' names to
-/// kube-controller-manager, which requests tokens for them.
+/// Whether only an in-process controller may have this user name. A server without controllers
+/// leaves Kubernetes' names to kube-controller-manager, which requests tokens for them.
 pub(crate) fn is_reserved(user: &str, has_controllers: bool) -> bool {
     controller_of(user).is_some_and(|name| has_controllers || name.starts_with(OWN_PREFIX))
 }
@@ -70,7 +79,10 @@ pub(crate) fn role_table() -> Vec<String> {
     let mut lines = Vec::new();
     for Entry { namespace, name, rules } in entries().filter(|entry| !entry.rules.is_empty()) {
         let role = format!("kontiki:controller:{name}");
-        let (path, kind) = namespace.map_or_else(|| (role.clone(), ""), |namespace| (format!("{namespace}/{role}"), "Role:"));
+        let (path, kind) = namespace.map_or_else(
+            || (role.clone(), ""),
+            |namespace| (format!("{namespace}/{role}"), "Role:"),
+        );
         lines.push(format!("role {path}"));
         lines.extend(rules.into_iter().map(str::to_owned));
         lines.push(format!("bind {path} {kind}{role} account={NAMESPACE}/{name}"));

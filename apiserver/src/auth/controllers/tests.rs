@@ -33,7 +33,11 @@ fn every_controller_without_own_prefix_has_a_kubernetes_role() {
     let defaults = roles::all();
     for name in USERS.keys() {
         let role = format!("system:controller:{name}");
-        assert_ne!(defaults.iter().any(|(_, object)| meta::name(object) == role), name.starts_with(OWN_PREFIX), "{name}");
+        assert_ne!(
+            defaults.iter().any(|(_, object)| meta::name(object) == role),
+            name.starts_with(OWN_PREFIX),
+            "{name}"
+        );
     }
 }
 
@@ -51,9 +55,14 @@ fn controller_is_limited_to_its_own_roles() {
         ("kontiki-cluster-autoscaler", ["create", "", "configmaps", "kube-system"], true),
         ("kontiki-cluster-autoscaler", ["create", "", "configmaps", "a"], false),
     ] {
-        let [verb, group, resource, namespace] = [verb, group, resource, namespace].map(str::to_owned);
+        let [verb, group, resource, namespace] =
+            [verb, group, resource, namespace].map(str::to_owned);
         let request = Attributes { verb, group, resource, namespace, ..Attributes::default() };
-        assert_eq!(index.authorize(&user(controller).unwrap(), &request).is_allowed(), expected, "{controller}: {request:?}");
+        assert_eq!(
+            index.authorize(&user(controller).unwrap(), &request).is_allowed(),
+            expected,
+            "{controller}: {request:?}"
+        );
     }
 }
 
@@ -64,7 +73,11 @@ async fn servers() -> (Handle, Handle) {
     let service_account_keys = Arc::clone(&options.service_account_keys);
     let settings = Settings { has_controllers: true, ..Settings::default() };
     let first = testing::server_of(options).await;
-    (first, testing::another(Options { kv, service_account_keys, settings, ..testing::options() }).await)
+    (
+        first,
+        testing::another(Options { kv, service_account_keys, settings, ..testing::options() })
+            .await,
+    )
 }
 
 async fn post(handle: &Handle, path: &str, body: Value) -> (StatusCode, Value) {
@@ -73,10 +86,17 @@ async fn post(handle: &Handle, path: &str, body: Value) -> (StatusCode, Value) {
 
 async fn legacy_token(handle: &Handle, namespace: &str, name: &str) -> String {
     let secrets = format!("/api/v1/namespaces/{namespace}/secrets");
-    let metadata = json!({"name": name, "annotations": {"kubernetes.io/service-account.name": name}});
-    post(handle, &secrets, json!({"metadata": metadata, "type": "kubernetes.io/service-account-token"})).await;
+    let metadata =
+        json!({"name": name, "annotations": {"kubernetes.io/service-account.name": name}});
+    post(
+        handle,
+        &secrets,
+        json!({"metadata": metadata, "type": "kubernetes.io/service-account-token"}),
+    )
+    .await;
     testing::eventually(async || {
-        let secret = testing::send(handle, Method::GET, &format!("{secrets}/{name}"), &[], "").await.json();
+        let secret =
+            testing::send(handle, Method::GET, &format!("{secrets}/{name}"), &[], "").await.json();
         String::from_utf8(BASE64_STANDARD.decode(secret["data"]["token"].as_str()?).ok()?).ok()
     })
     .await
@@ -94,14 +114,27 @@ async fn tokens_of_reserved_names_are_neither_issued_nor_accepted() {
         post(&open, &accounts, json!({"metadata": {"name": name}})).await;
         let path = format!("{accounts}/{name}/token");
         let (code, response) = post(&reserving, &path, json!({"spec": {}})).await;
-        assert_eq!(code, if is_allowed { StatusCode::CREATED } else { StatusCode::FORBIDDEN }, "{response}");
+        assert_eq!(
+            code,
+            if is_allowed { StatusCode::CREATED } else { StatusCode::FORBIDDEN },
+            "{response}"
+        );
         let issued = post(&open, &path, json!({"spec": {}})).await.1["status"]["token"].take();
         let legacy = Value::from(legacy_token(&open, namespace, name).await);
         for (token, without_controllers) in [(issued, true), (legacy, is_allowed)] {
             for (server, expected) in [(&open, without_controllers), (&reserving, is_allowed)] {
-                let review =
-                    post(server, "/apis/authentication.k8s.io/v1/tokenreviews", json!({"spec": {"token": token}})).await.1;
-                assert_eq!(review["status"]["authenticated"] == true, expected, "{namespace}/{name}: {review}");
+                let review = post(
+                    server,
+                    "/apis/authentication.k8s.io/v1/tokenreviews",
+                    json!({"spec": {"token": token}}),
+                )
+                .await
+                .1;
+                assert_eq!(
+                    review["status"]["authenticated"] == true,
+                    expected,
+                    "{namespace}/{name}: {review}"
+                );
             }
         }
     }
@@ -117,7 +150,8 @@ async fn reserved_names_cannot_be_impersonated() {
         (&open, "kontiki-failover-controller", StatusCode::FORBIDDEN),
     ] {
         let account = format!("{USER_PREFIX}{name}");
-        let headers = [("impersonate-user", account.as_str()), ("impersonate-group", "system:masters")];
+        let headers =
+            [("impersonate-user", account.as_str()), ("impersonate-group", "system:masters")];
         let response = testing::send(server, Method::GET, "/api/v1/namespaces", &headers, "").await;
         assert_eq!(response.code, expected, "{name}: {}", response.json());
     }

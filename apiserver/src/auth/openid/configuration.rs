@@ -1,6 +1,8 @@
-//! Parses and validates the AuthenticationConfiguration file of `--authentication-config` by Kubernetes' rules. Pure.
+//! Parses and validates the AuthenticationConfiguration file of `--authentication-config` by
+//! Kubernetes' rules. Pure.
 //!
-//! In: bytes. Out: the JWT issuers and the anonymous access settings, or all validation errors at once.
+//! In: bytes. Out: the JWT issuers and the anonymous access settings, or all validation errors at
+//! once.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authentication/#using-authentication-configuration>
 
 use std::{
@@ -32,9 +34,15 @@ static ABOUT_CLAIMS: LazyLock<Environment> =
 
 static ABOUT_USERS: LazyLock<Environment> = LazyLock::new(|| {
     let texts = || Type::list(Type::String);
-    let fields = [("username", Type::String), ("uid", Type::String), ("groups", texts()), ("extra", Type::map(texts()))];
+    let fields = [
+        ("username", Type::String),
+        ("uid", Type::String),
+        ("groups", texts()),
+        ("extra", Type::map(texts())),
+    ];
     let mut types = TypeTable::default();
-    types.insert("kubernetes.UserInfo", fields.map(|(name, type_)| (name.to_owned(), type_)).into());
+    types
+        .insert("kubernetes.UserInfo", fields.map(|(name, type_)| (name.to_owned(), type_)).into());
     Environment::new(Arc::new(types)).with("user", Type::object("kubernetes.UserInfo"))
 });
 
@@ -45,10 +53,15 @@ pub enum ConfigError {
     #[error("authentication configuration: {0}")]
     Syntax(#[from] kontiki_yaml::Error),
     /// Unexpected `kind` or `apiVersion`.
-    #[error("authentication configuration: expected {KIND} of {GROUP}v1, found {kind:?} of {version:?}")]
+    #[error(
+        "authentication configuration: expected {KIND} of {GROUP}v1, found {kind:?} of {version:?}"
+    )]
     Kind { kind: String, version: String },
     /// Validation failed.
-    #[error("authentication configuration: {}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))]
+    #[error(
+        "authentication configuration: {}",
+        .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    )]
     Invalid(Vec<FieldError>),
 }
 
@@ -64,7 +77,8 @@ pub struct AuthenticationConfig {
 }
 
 impl AuthenticationConfig {
-    /// Parses YAML or JSON. `own` is the ServiceAccount token issuer, whose URL no JWT issuer may use.
+    /// Parses YAML or JSON. `own` is the ServiceAccount token issuer, whose URL no JWT issuer may
+    /// use.
     pub fn parse(text: &[u8], own: &str) -> Result<Self, ConfigError> {
         let file: File = kontiki_yaml::from_slice_strict(text)?;
         let version = file.api_version.strip_prefix(GROUP).unwrap_or_default();
@@ -93,7 +107,11 @@ impl Reader<'_> {
     }
 
     /// Reports each duplicate value; `field` builds the field path from an index.
-    fn unique<'t>(&mut self, texts: impl Iterator<Item = &'t str>, field: impl Fn(usize) -> String) {
+    fn unique<'t>(
+        &mut self,
+        texts: impl Iterator<Item = &'t str>,
+        field: impl Fn(usize) -> String,
+    ) {
         let mut seen = BTreeSet::new();
         for (index, text) in texts.enumerate() {
             if !text.is_empty() && !seen.insert(text) {
@@ -104,31 +122,47 @@ impl Reader<'_> {
 
     fn users(&mut self, file: File) -> AuthenticationConfig {
         if file.jwt.len() > ISSUERS_MAX {
-            self.errors.push(FieldError::forbidden("jwt", format!("must have at most {ISSUERS_MAX} items")));
+            self.errors.push(FieldError::forbidden(
+                "jwt",
+                format!("must have at most {ISSUERS_MAX} items"),
+            ));
         }
-        self.unique(file.jwt.iter().map(|jwt| jwt.issuer.url.as_str()), |index| format!("jwt[{index}].issuer.url"));
+        self.unique(file.jwt.iter().map(|jwt| jwt.issuer.url.as_str()), |index| {
+            format!("jwt[{index}].issuer.url")
+        });
         let documents = file.jwt.iter().map(|jwt| jwt.issuer.discovery_url.as_str());
         self.unique(documents, |index| format!("jwt[{index}].issuer.discoveryURL"));
         let anonymous = file.anonymous.map(|anonymous| {
             if !anonymous.enabled && !anonymous.conditions.is_empty() {
-                self.invalid("anonymous.conditions", "", "enabled should be set to true when conditions are defined");
+                self.invalid(
+                    "anonymous.conditions",
+                    "",
+                    "enabled should be set to true when conditions are defined",
+                );
             }
-            let paths: Vec<_> = anonymous.conditions.into_iter().map(|condition| condition.path).collect();
+            let paths: Vec<_> =
+                anonymous.conditions.into_iter().map(|condition| condition.path).collect();
             match (anonymous.enabled, paths.is_empty()) {
                 (false, _) => Anonymous::Nowhere,
                 (true, true) => Anonymous::Everywhere,
                 (true, false) => Anonymous::Paths(paths),
             }
         });
-        let issuers = file.jwt.into_iter().enumerate().filter_map(|(index, jwt)| self.issuer(&format!("jwt[{index}]"), jwt));
+        let issuers = file
+            .jwt
+            .into_iter()
+            .enumerate()
+            .filter_map(|(index, jwt)| self.issuer(&format!("jwt[{index}]"), jwt));
         AuthenticationConfig { issuers: issuers.collect(), anonymous, file: None }
     }
 
     fn issuer(&mut self, at: &str, jwt: Jwt) -> Option<Issuer> {
         self.check_issuer(&format!("{at}.issuer"), &jwt.issuer);
-        let (required, claim_rules) = self.claim_rules(&format!("{at}.claimValidationRules"), &jwt.claim_validation_rules);
+        let (required, claim_rules) =
+            self.claim_rules(&format!("{at}.claimValidationRules"), &jwt.claim_validation_rules);
         let mappings = format!("{at}.claimMappings");
-        let username = self.mapping(&format!("{mappings}.username"), &jwt.claim_mappings.username, true);
+        let username =
+            self.mapping(&format!("{mappings}.username"), &jwt.claim_mappings.username, true);
         if username.is_none() && jwt.claim_mappings.username.is_empty() {
             self.required(&format!("{mappings}.username"), "claim or expression is required");
         }
@@ -136,10 +170,15 @@ impl Reader<'_> {
             self.invalid(&format!("{mappings}.uid.prefix"), prefix, "a UID cannot have a prefix");
         }
         self.check_mail(&mappings, &jwt);
-        let user_rules = self.user_rules(&format!("{at}.userValidationRules"), &jwt.user_validation_rules);
+        let user_rules =
+            self.user_rules(&format!("{at}.userValidationRules"), &jwt.user_validation_rules);
         let issuer = jwt.issuer;
         Some(Issuer {
-            document: if issuer.discovery_url.is_empty() { document(&issuer.url) } else { issuer.discovery_url },
+            document: if issuer.discovery_url.is_empty() {
+                document(&issuer.url)
+            } else {
+                issuer.discovery_url
+            },
             url: issuer.url,
             authorities: issuer.certificate_authority.into_bytes(),
             algorithms: ALGORITHMS.iter().map(|(_, algorithm)| *algorithm).collect(),
@@ -167,16 +206,29 @@ impl Reader<'_> {
             let why = format!("URL must not overlap with disallowed issuers: [{}]", self.own);
             self.invalid(&format!("{at}.url"), &issuer.url, why);
         }
-        if !issuer.url.is_empty() && issuer.url.trim_end_matches('/') == issuer.discovery_url.trim_end_matches('/') {
-            self.invalid(&format!("{at}.discoveryURL"), &issuer.discovery_url, "discoveryURL must be different from URL");
+        if !issuer.url.is_empty()
+            && issuer.url.trim_end_matches('/') == issuer.discovery_url.trim_end_matches('/')
+        {
+            self.invalid(
+                &format!("{at}.discoveryURL"),
+                &issuer.discovery_url,
+                "discoveryURL must be different from URL",
+            );
         }
         if issuer.audiences.is_empty() {
-            self.required(&format!("{at}.audiences"), &format!("at least one {at}.audiences is required"));
+            self.required(
+                &format!("{at}.audiences"),
+                &format!("at least one {at}.audiences is required"),
+            );
         }
-        for (index, _) in issuer.audiences.iter().enumerate().filter(|(_, audience)| audience.is_empty()) {
+        for (index, _) in
+            issuer.audiences.iter().enumerate().filter(|(_, audience)| audience.is_empty())
+        {
             self.required(&format!("{at}.audiences[{index}]"), "");
         }
-        self.unique(issuer.audiences.iter().map(String::as_str), |index| format!("{at}.audiences[{index}]"));
+        self.unique(issuer.audiences.iter().map(String::as_str), |index| {
+            format!("{at}.audiences[{index}]")
+        });
         let policy = issuer.audience_match_policy.as_str();
         if policy != "MatchAny" && (issuer.audiences.len() > 1 || !policy.is_empty()) {
             let why = if issuer.audiences.len() > 1 {
@@ -201,17 +253,27 @@ impl Reader<'_> {
     }
 
     fn claim_rules(&mut self, at: &str, rules: &[ClaimRule]) -> (Vec<(String, String)>, Vec<Rule>) {
-        self.unique(rules.iter().map(|rule| rule.claim.as_str()), |index| format!("{at}[{index}].claim"));
-        self.unique(rules.iter().map(|rule| rule.expression.as_str()), |index| format!("{at}[{index}].expression"));
+        self.unique(rules.iter().map(|rule| rule.claim.as_str()), |index| {
+            format!("{at}[{index}].claim")
+        });
+        self.unique(rules.iter().map(|rule| rule.expression.as_str()), |index| {
+            format!("{at}[{index}].expression")
+        });
         let mut required = Vec::new();
         let mut expressions = Vec::new();
         for (index, rule) in rules.iter().enumerate() {
             let at = format!("{at}[{index}]");
             match (rule.claim.is_empty(), rule.expression.is_empty()) {
-                (false, false) => self.invalid(&at, &rule.claim, "claim and expression can't both be set"),
+                (false, false) => {
+                    self.invalid(&at, &rule.claim, "claim and expression can't both be set")
+                }
                 (true, true) => self.required(&at, "claim or expression is required"),
                 (false, true) if !rule.message.is_empty() => {
-                    self.invalid(&format!("{at}.message"), &rule.message, "may not be specified when claim is set");
+                    self.invalid(
+                        &format!("{at}.message"),
+                        &rule.message,
+                        "may not be specified when claim is set",
+                    );
                 }
                 (false, true) => required.push((rule.claim.clone(), rule.required_value.clone())),
                 (true, false) if !rule.required_value.is_empty() => {
@@ -219,7 +281,12 @@ impl Reader<'_> {
                     self.invalid(&format!("{at}.requiredValue"), &rule.required_value, why);
                 }
                 (true, false) => {
-                    expressions.extend(self.rule(&format!("{at}.expression"), &rule.expression, &rule.message, &ABOUT_CLAIMS));
+                    expressions.extend(self.rule(
+                        &format!("{at}.expression"),
+                        &rule.expression,
+                        &rule.message,
+                        &ABOUT_CLAIMS,
+                    ));
                 }
             }
         }
@@ -227,7 +294,9 @@ impl Reader<'_> {
     }
 
     fn user_rules(&mut self, at: &str, rules: &[UserRule]) -> Vec<Rule> {
-        self.unique(rules.iter().map(|rule| rule.expression.as_str()), |index| format!("{at}[{index}].expression"));
+        self.unique(rules.iter().map(|rule| rule.expression.as_str()), |index| {
+            format!("{at}[{index}].expression")
+        });
         let one = |(index, rule): (usize, &UserRule)| {
             let at = format!("{at}[{index}].expression");
             if rule.expression.is_empty() {
@@ -239,41 +308,66 @@ impl Reader<'_> {
         rules.iter().enumerate().filter_map(one).collect()
     }
 
-    fn rule(&mut self, at: &str, expression: &str, message: &str, environment: &Environment) -> Option<Rule> {
+    fn rule(
+        &mut self,
+        at: &str,
+        expression: &str,
+        message: &str,
+        environment: &Environment,
+    ) -> Option<Rule> {
         let program = self.program(at, expression, environment)?;
         if !matches!(program.type_(), Type::Bool) {
             self.invalid(at, expression, "must evaluate to bool");
             return None;
         }
-        let message =
-            if message.is_empty() { format!("validation expression '{expression}' failed") } else { message.to_owned() };
+        let message = if message.is_empty() {
+            format!("validation expression '{expression}' failed")
+        } else {
+            message.to_owned()
+        };
         Some(Rule { program, message })
     }
 
-    fn program(&mut self, at: &str, expression: &str, environment: &Environment) -> Option<Program> {
-        let program = Program::compile(expression, environment).map_err(|issues| format!("compilation failed: {issues}"));
+    fn program(
+        &mut self,
+        at: &str,
+        expression: &str,
+        environment: &Environment,
+    ) -> Option<Program> {
+        let program = Program::compile(expression, environment)
+            .map_err(|issues| format!("compilation failed: {issues}"));
         let unusable = |error| format!("program instantiation failed: {error}");
-        let program = program.and_then(|program| program.instantiate().map(|()| program).map_err(unusable));
+        let program =
+            program.and_then(|program| program.instantiate().map(|()| program).map_err(unusable));
         program.map_err(|why| self.invalid(at, expression, why)).ok()
     }
 
-    /// Compiles a claim mapping; `None` if it is unset or invalid. If `has_prefix` is true, a mapping that sets `claim` must also
-    /// set `prefix`, which may be empty.
+    /// Compiles a claim mapping; `None` if it is unset or invalid. If `has_prefix` is true, a
+    /// mapping that sets `claim` must also set `prefix`, which may be empty.
     fn mapping(&mut self, at: &str, mapping: &Mapping, has_prefix: bool) -> Option<Source> {
         match (mapping.claim.as_str(), mapping.expression.as_str()) {
             ("", "") => None,
             (claim, "") => {
                 if has_prefix && mapping.prefix.is_none() {
-                    let why = "prefix is required when claim is set. It can be set to an empty string to disable prefixing";
+                    let why = "prefix is required when claim is set. It can be set to an empty \
+                               string to disable prefixing";
                     self.required(&format!("{at}.prefix"), why);
                 }
-                Some(Source::Claim { name: claim.to_owned(), prefix: mapping.prefix.clone().unwrap_or_default() })
+                Some(Source::Claim {
+                    name: claim.to_owned(),
+                    prefix: mapping.prefix.clone().unwrap_or_default(),
+                })
             }
             ("", expression) => {
                 if let Some(prefix) = &mapping.prefix {
-                    self.invalid(&format!("{at}.prefix"), prefix, "may not be specified when expression is set");
+                    self.invalid(
+                        &format!("{at}.prefix"),
+                        prefix,
+                        "may not be specified when expression is set",
+                    );
                 }
-                self.program(&format!("{at}.expression"), expression, &ABOUT_CLAIMS).map(Source::Expression)
+                self.program(&format!("{at}.expression"), expression, &ABOUT_CLAIMS)
+                    .map(Source::Expression)
             }
             _ => {
                 self.invalid(at, "", "claim and expression can't both be set");
@@ -299,15 +393,21 @@ impl Reader<'_> {
         extra.iter().enumerate().filter_map(one).collect()
     }
 
-    /// If the username expression uses `claims.email`, checks that the configuration also uses `claims.email_verified`.
+    /// If the username expression uses `claims.email`, checks that the configuration also uses
+    /// `claims.email_verified`.
     fn check_mail(&mut self, at: &str, jwt: &Jwt) {
         let username = jwt.claim_mappings.username.expression.as_str();
         let extra = jwt.claim_mappings.extra.iter().map(|extra| extra.value_expression.as_str());
         let rules = jwt.claim_validation_rules.iter().map(|rule| rule.expression.as_str());
-        let is_verified = extra.chain(rules).chain([username]).any(|expression| names_claim(expression, "email_verified"));
+        let is_verified = extra
+            .chain(rules)
+            .chain([username])
+            .any(|expression| names_claim(expression, "email_verified"));
         if names_claim(username, "email") && !is_verified {
-            let why = "claims.email_verified must be used in claimMappings.username.expression or claimMappings.extra[*].valueExpression \
-                       or claimValidationRules[*].expression when claims.email is used in claimMappings.username.expression";
+            let why = "claims.email_verified must be used in claimMappings.username.expression or \
+                       claimMappings.extra[*].valueExpression or \
+                       claimValidationRules[*].expression when claims.email is used in \
+                       claimMappings.username.expression";
             self.invalid(&format!("{at}.username.expression"), username, why);
         }
     }
@@ -315,7 +415,8 @@ impl Reader<'_> {
 
 /// Whether an expression references the named claim.
 fn names_claim(expression: &str, claim: &str) -> bool {
-    let is_whole = |rest: &str| !rest.starts_with(|next: char| next.is_ascii_alphanumeric() || next == '_');
+    let is_whole =
+        |rest: &str| !rest.starts_with(|next: char| next.is_ascii_alphanumeric() || next == '_');
     ["claims.", "claims.?"].iter().any(|access| {
         let name = format!("{access}{claim}");
         expression.match_indices(&name).any(|(at, _)| is_whole(&expression[at + name.len()..]))
@@ -325,7 +426,9 @@ fn names_claim(expression: &str, claim: &str) -> bool {
 /// Validates the key of an extra attribute; returns the error message, if any.
 fn extra_key_error(key: &str) -> Option<&'static str> {
     let (domain, path) = key.split_once('/').unwrap_or_default();
-    let is_under = |owner: &str| domain.strip_suffix(owner).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
+    let is_under = |owner: &str| {
+        domain.strip_suffix(owner).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    };
     if path.is_empty() || !names::dns_subdomain(&domain.to_lowercase()).is_empty() {
         return Some("must be a domain-prefixed path (such as \"acme.io/foo\")");
     }
@@ -333,7 +436,8 @@ fn extra_key_error(key: &str) -> Option<&'static str> {
         return Some("must be lowercase");
     }
     let is_reserved = is_under("k8s.io") || is_under("kubernetes.io");
-    is_reserved.then_some("k8s.io, kubernetes.io and their subdomains are reserved for Kubernetes use")
+    is_reserved
+        .then_some("k8s.io, kubernetes.io and their subdomains are reserved for Kubernetes use")
 }
 
 #[cfg(test)]
@@ -344,7 +448,8 @@ mod tests {
 
     use super::*;
 
-    const HEAD: &str = "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration\n";
+    const HEAD: &str =
+        "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration\n";
 
     fn parse(text: &str) -> Result<AuthenticationConfig, ConfigError> {
         AuthenticationConfig::parse(format!("{HEAD}{text}").as_bytes(), "https://own.example")
@@ -372,7 +477,16 @@ anonymous: {enabled: true, conditions: [{path: /livez}]}
         assert_eq!(users.anonymous, Some(Anonymous::Paths(vec!["/livez".into()])));
         let issuer = &users.issuers[0];
         assert_eq!(issuer.document, "https://in.example/doc");
-        let good = json!({"exp": 100, "iat": 10, "aud": "b", "team": "x", "name": "ann", "roles": "dev,,ops", "sub": "7", "tenant": "t"});
+        let good = json!({
+            "exp": 100,
+            "iat": 10,
+            "aud": "b",
+            "team": "x",
+            "name": "ann",
+            "roles": "dev,,ops",
+            "sub": "7",
+            "tenant": "t",
+        });
         let user = |change: Value| {
             let mut claims = good.as_object().unwrap().clone();
             claims.extend(change.as_object().unwrap().clone());
@@ -383,7 +497,12 @@ anonymous: {enabled: true, conditions: [{path: /livez}]}
         assert_eq!(ann.groups, ["dev", "ops", "system:authenticated"]);
         assert_eq!(ann.extra["example.com/tenant"], ["t"]);
         assert_eq!(user(json!({"iat": -10})), Err("oidc: too long a life".to_owned()));
-        for wrong in [json!({"roles": "system:masters"}), json!({"name": ""}), json!({"aud": "c"}), json!({"team": "y"})] {
+        for wrong in [
+            json!({"roles": "system:masters"}),
+            json!({"name": ""}),
+            json!({"aud": "c"}),
+            json!({"team": "y"}),
+        ] {
             assert!(user(wrong.clone()).is_err(), "{wrong}");
         }
     }
@@ -396,16 +515,38 @@ anonymous: {enabled: true, conditions: [{path: /livez}]}
         };
         refused(
             "jwt: [{issuer: {url: 'http://a'}}]",
-            &["jwt[0].issuer.url", "https", "jwt[0].issuer.audiences: Required", "jwt[0].claimMappings.username: Required"],
+            &[
+                "jwt[0].issuer.url",
+                "https",
+                "jwt[0].issuer.audiences: Required",
+                "jwt[0].claimMappings.username: Required",
+            ],
         );
-        let with =
-            |mappings: &str| format!("jwt: [{{issuer: {{url: 'https://a', audiences: [a]}}, claimMappings: {{{mappings}}}}}]");
+        let with = |mappings: &str| {
+            format!(
+                "jwt: [{{issuer: {{url: 'https://a', audiences: [a]}}, claimMappings: \
+                 {{{mappings}}}}}]"
+            )
+        };
         refused(&with("username: {claim: sub}"), &["username.prefix: Required"]);
-        refused(&with("username: {expression: claims.email}"), &["claims.email_verified must be used"]);
-        refused(&with("username: {expression: claims.}"), &["username.expression", "compilation failed"]);
-        let extra = "username: {claim: sub, prefix: ''}, extra: [{key: a.k8s.io/x, valueExpression: '1'}, {key: x}]";
-        refused(&with(extra), &["extra[0].key", "reserved", "extra[1].key", "extra[1].valueExpression: Required"]);
-        refused("jwt: [{issuer: {url: 'https://own.example', audiences: [a]}}]", &["disallowed issuers"]);
+        refused(
+            &with("username: {expression: claims.email}"),
+            &["claims.email_verified must be used"],
+        );
+        refused(
+            &with("username: {expression: claims.}"),
+            &["username.expression", "compilation failed"],
+        );
+        let extra = "username: {claim: sub, prefix: ''}, extra: [{key: a.k8s.io/x, \
+                     valueExpression: '1'}, {key: x}]";
+        refused(
+            &with(extra),
+            &["extra[0].key", "reserved", "extra[1].key", "extra[1].valueExpression: Required"],
+        );
+        refused(
+            "jwt: [{issuer: {url: 'https://own.example', audiences: [a]}}]",
+            &["disallowed issuers"],
+        );
         refused("anonymous: {enabled: false, conditions: [{path: /}]}", &["anonymous.conditions"]);
         assert!(AuthenticationConfig::parse(b"kind: Pod", "").is_err());
         assert!(parse("").unwrap().issuers.is_empty());

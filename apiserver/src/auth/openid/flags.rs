@@ -36,7 +36,9 @@ impl Issuer {
         }
         let mut errors = Vec::new();
         if settings.issuer_url.is_empty() || settings.client_id.is_empty() {
-            errors.push("--oidc-issuer-url and --oidc-client-id must be specified together".to_owned());
+            errors.push(
+                "--oidc-issuer-url and --oidc-client-id must be specified together".to_owned(),
+            );
         } else if let Some(why) = url_error(&settings.issuer_url) {
             errors.push(format!("--oidc-issuer-url: {why}"));
         }
@@ -44,7 +46,9 @@ impl Issuer {
         for name in &settings.signing_algorithms {
             match ALGORITHMS.iter().find(|(known, _)| known == name) {
                 Some((_, algorithm)) => algorithms.push(*algorithm),
-                None => errors.push(format!("--oidc-signing-algs: unsupported signing alg: {name:?}")),
+                None => {
+                    errors.push(format!("--oidc-signing-algs: unsupported signing alg: {name:?}"))
+                }
             }
         }
         let mut required = Vec::new();
@@ -57,13 +61,15 @@ impl Issuer {
         if !errors.is_empty() {
             return Err(errors);
         }
-        // The default prefix prevents name collisions between issuers; email addresses are already unique.
+        // The default prefix prevents name collisions between issuers; email addresses are already
+        // unique.
         let prefix = match settings.username_prefix.as_str() {
             "-" => String::new(),
             "" if settings.username_claim != "email" => format!("{}#", settings.issuer_url),
             prefix => prefix.to_owned(),
         };
-        let groups = Source::Claim { name: settings.groups_claim.clone(), prefix: settings.groups_prefix };
+        let groups =
+            Source::Claim { name: settings.groups_claim.clone(), prefix: settings.groups_prefix };
         Ok(Some(Self {
             document: document(&settings.issuer_url),
             url: settings.issuer_url,
@@ -106,7 +112,14 @@ mod tests {
     #[test]
     fn claims_are_validated_and_mapped_to_user() {
         let issuer = Issuer::of_flags(settings()).unwrap().unwrap();
-        let good = json!({"exp": 100, "aud": ["x", "kube"], "sub": "ann", "groups": "dev", "team": "a", "jti": "7"});
+        let good = json!({
+            "exp": 100,
+            "aud": ["x", "kube"],
+            "sub": "ann",
+            "groups": "dev",
+            "team": "a",
+            "jti": "7",
+        });
         let user = |change: Value| {
             let mut claims = good.as_object().unwrap().clone();
             claims.extend(change.as_object().unwrap().clone());
@@ -126,10 +139,16 @@ mod tests {
         ] {
             assert!(user(wrong.clone()).is_err(), "{wrong}");
         }
-        let by_mail = Settings { username_claim: "email".into(), required_claims: Vec::new(), ..settings() };
+        let by_mail =
+            Settings { username_claim: "email".into(), required_claims: Vec::new(), ..settings() };
         let mail = Issuer::of_flags(by_mail).unwrap().unwrap();
         let user = |verified: Value| {
-            let claims = json!({"exp": 100, "aud": "kube", "email": "ann@example.com", "email_verified": verified});
+            let claims = json!({
+                "exp": 100,
+                "aud": "kube",
+                "email": "ann@example.com",
+                "email_verified": verified,
+            });
             mail.user(claims.as_object().unwrap(), Timestamp::UNIX_EPOCH).map(|user| user.name)
         };
         assert_eq!(user(json!(true)).unwrap(), "ann@example.com");
@@ -146,6 +165,11 @@ mod tests {
             ..settings()
         };
         assert_eq!(Issuer::of_flags(wrong).unwrap_err().len(), 3);
-        assert_eq!(Issuer::of_flags(Settings { client_id: String::new(), ..settings() }).unwrap_err().len(), 1);
+        assert_eq!(
+            Issuer::of_flags(Settings { client_id: String::new(), ..settings() })
+                .unwrap_err()
+                .len(),
+            1
+        );
     }
 }

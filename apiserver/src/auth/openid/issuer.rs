@@ -9,7 +9,8 @@ use serde_json::{Map, Value, json};
 
 use crate::auth::{UserInfo, user};
 
-/// Supported signature algorithms. Symmetric ones are excluded, because their verification key can also sign.
+/// Supported signature algorithms. Symmetric ones are excluded, because their verification key can
+/// also sign.
 pub(super) const ALGORITHMS: [(&str, Algorithm); 8] = [
     ("RS256", Algorithm::RS256),
     ("RS384", Algorithm::RS384),
@@ -88,19 +89,28 @@ struct Claims<'a> {
 
 impl Issuer {
     /// Validates a token's claims and maps them to a user.
-    pub(super) fn user(&self, claims: &Map<String, Value>, now: Timestamp) -> Result<UserInfo, String> {
+    pub(super) fn user(
+        &self,
+        claims: &Map<String, Value>,
+        now: Timestamp,
+    ) -> Result<UserInfo, String> {
         self.verify(claims, now).map_err(|why| format!("oidc: verify token: {why}"))?;
         let variables = variable("claims", &Value::Object(claims.clone()));
         let claims = Claims { all: claims, variables };
         let (name, groups, uid) = self.identity(&claims)?;
         let extra = self.extra_attributes(&claims)?;
-        if let Some((name, wanted)) = self.required.iter().find(|(name, wanted)| claims.text(name) != wanted) {
+        if let Some((name, wanted)) =
+            self.required.iter().find(|(name, wanted)| claims.text(name) != wanted)
+        {
             let found = claims.text(name);
-            return Err(format!("oidc: required claim {name} value does not match. Got = {found}, want = {wanted}"));
+            return Err(format!(
+                "oidc: required claim {name} value does not match. Got = {found}, want = {wanted}"
+            ));
         }
         check(&self.claim_rules, &claims.variables)?;
         if !self.user_rules.is_empty() {
-            // As in Kubernetes, the rules are evaluated before `system:authenticated` is added to the groups.
+            // As in Kubernetes, the rules are evaluated before `system:authenticated` is added to
+            // the groups.
             let user = json!({ "username": name, "groups": groups, "uid": uid, "extra": extra });
             check(&self.user_rules, &variable("user", &user))?;
         }
@@ -133,15 +143,26 @@ impl Issuer {
         if by_mail && claims.all.get("email_verified").is_some_and(|verified| *verified != true) {
             return Err("oidc: email not verified".to_owned());
         }
-        let groups = self.groups.as_ref().map_or_else(|| Ok(Vec::new()), |source| source.texts(claims));
+        let groups =
+            self.groups.as_ref().map_or_else(|| Ok(Vec::new()), |source| source.texts(claims));
         let uid = self.uid.as_ref().map_or_else(|| Ok(String::new()), |source| source.text(claims));
-        Ok((name, groups.map_err(|why| format!("oidc: groups: {why}"))?, uid.map_err(|why| format!("oidc: uid: {why}"))?))
+        Ok((
+            name,
+            groups.map_err(|why| format!("oidc: groups: {why}"))?,
+            uid.map_err(|why| format!("oidc: uid: {why}"))?,
+        ))
     }
 
-    fn extra_attributes(&self, claims: &Claims<'_>) -> Result<BTreeMap<String, Vec<String>>, String> {
+    fn extra_attributes(
+        &self,
+        claims: &Claims<'_>,
+    ) -> Result<BTreeMap<String, Vec<String>>, String> {
         let mut facts = BTreeMap::new();
         if !claims.text("jti").is_empty() {
-            facts.insert(user::CREDENTIAL_ID.to_owned(), vec![format!("JTI={}", claims.text("jti"))]);
+            facts.insert(
+                user::CREDENTIAL_ID.to_owned(),
+                vec![format!("JTI={}", claims.text("jti"))],
+            );
         }
         for (key, program) in &self.extra {
             let values = evaluate(program, &claims.variables).and_then(|value| texts(Some(&value)));
@@ -192,13 +213,18 @@ fn variable(name: &str, value: &Value) -> BTreeMap<String, CelValue> {
 }
 
 fn evaluate(program: &Program, variables: &BTreeMap<String, CelValue>) -> Result<Value, String> {
-    let value = program.evaluate(variables, &mut Budget::new(Budget::PER_OBJECT)).map_err(|error| error.to_string())?;
+    let value = program
+        .evaluate(variables, &mut Budget::new(Budget::PER_OBJECT))
+        .map_err(|error| error.to_string())?;
     to_json(&value).ok_or_else(|| "the expression's value cannot be converted to JSON".to_owned())
 }
 
 fn check(rules: &[Rule], variables: &BTreeMap<String, CelValue>) -> Result<(), String> {
     for rule in rules {
-        if evaluate(&rule.program, variables).map_err(|why| format!("oidc: error evaluating a rule: {why}"))? != true {
+        if evaluate(&rule.program, variables)
+            .map_err(|why| format!("oidc: error evaluating a rule: {why}"))?
+            != true
+        {
             return Err(format!("oidc: {}", rule.message));
         }
     }
@@ -212,7 +238,8 @@ fn texts(value: Option<&Value>) -> Result<Vec<String>, String> {
         Some(Value::Array(items)) => items.as_slice(),
         Some(one) => std::slice::from_ref(one),
     };
-    let texts = items.iter().map(|item| item.as_str().map(str::to_owned)).collect::<Option<Vec<_>>>();
+    let texts =
+        items.iter().map(|item| item.as_str().map(str::to_owned)).collect::<Option<Vec<_>>>();
     let texts = texts.ok_or("must be a string or a list of strings")?;
     Ok(texts.into_iter().filter(|text| !text.is_empty()).collect())
 }

@@ -1,7 +1,8 @@
 //! OpenID Connect (OIDC) authentication: user tokens signed by an external issuer.
 //!
-//! In: an [`Issuer`] and tokens. Out: users. The issuer's keys are fetched when the first token is presented, and again when a
-//! token names an unknown key. The pure [`issuer`] module interprets the claims.
+//! In: an [`Issuer`] and tokens. Out: users. The issuer's keys are fetched when the first token is
+//! presented, and again when a token names an unknown key. The pure [`issuer`] module interprets
+//! the claims.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authentication/#openid-connect-tokens>
 
 mod configuration;
@@ -74,10 +75,16 @@ impl OpenId {
 
     /// Like [`Self::start`], with `pause` as the minimum interval between key fetches.
     fn start_with(issuer: Issuer, pause: Duration, shutdown: CancellationToken) -> Arc<Self> {
-        let own =
-            Arc::new(Self { issuer, is_found: watch::Sender::default(), keys: watch::Sender::default(), wanted: Notify::new() });
+        let own = Arc::new(Self {
+            issuer,
+            is_found: watch::Sender::default(),
+            keys: watch::Sender::default(),
+            wanted: Notify::new(),
+        });
         let follower = Arc::clone(&own);
-        tokio::spawn(async move { shutdown.run_until_cancelled(follower.refresh_keys(pause)).await });
+        tokio::spawn(
+            async move { shutdown.run_until_cancelled(follower.refresh_keys(pause)).await },
+        );
         own
     }
 
@@ -95,7 +102,11 @@ impl OpenId {
                     REFRESH
                 }
                 Err(error) => {
-                    tracing::warn!(issuer = self.issuer.url, error, "cannot fetch the OIDC signing keys; retrying");
+                    tracing::warn!(
+                        issuer = self.issuer.url,
+                        error,
+                        "cannot fetch the OIDC signing keys; retrying"
+                    );
                     PAUSE
                 }
             };
@@ -114,9 +125,13 @@ impl OpenId {
     async fn discover_jwks_uri(&self) -> Result<String, String> {
         let document = self.get(&self.issuer.document).await?;
         if document["issuer"] != self.issuer.url.as_str() {
-            return Err(format!("the discovery document names a different issuer: {}", document["issuer"]));
+            return Err(format!(
+                "the discovery document names a different issuer: {}",
+                document["issuer"]
+            ));
         }
-        let place = document["jwks_uri"].as_str().ok_or("the discovery document has no jwks_uri")?;
+        let place =
+            document["jwks_uri"].as_str().ok_or("the discovery document has no jwks_uri")?;
         Ok(place.to_owned())
     }
 
@@ -125,8 +140,13 @@ impl OpenId {
         let keys = set["keys"].as_array().into_iter().flatten();
         // Skip keys that do not parse, such as those not meant for signatures.
         let keys = keys.filter_map(|key| serde_json::from_value::<Jwk>(key.clone()).ok());
-        let decode =
-            |key: Jwk| Some(Key { decoding: DecodingKey::from_jwk(&key).ok()?, id: key.common.key_id.clone(), published: key });
+        let decode = |key: Jwk| {
+            Some(Key {
+                decoding: DecodingKey::from_jwk(&key).ok()?,
+                id: key.common.key_id.clone(),
+                published: key,
+            })
+        };
         Ok(keys.filter_map(decode).collect())
     }
 
@@ -137,9 +157,13 @@ impl OpenId {
         } else {
             tls::Trust::Authorities(&self.issuer.authorities)
         };
-        let request = Request::get(&target.path).body(Full::new(Bytes::new())).map_err(|error| error.to_string())?;
+        let request = Request::get(&target.path)
+            .body(Full::new(Bytes::new()))
+            .map_err(|error| error.to_string())?;
         let address = target.authority();
-        let answer = outbound::exchange(&address, &target, tls::config(trust, None)?, request, DEADLINE).await;
+        let answer =
+            outbound::exchange(&address, &target, tls::config(trust, None)?, request, DEADLINE)
+                .await;
         let answer = answer.map_err(|error| format!("Get {url:?}: {error}"))?;
         if answer.code != StatusCode::OK {
             return Err(format!("Get {url:?}: {}", answer.code));
@@ -149,7 +173,9 @@ impl OpenId {
 
     /// Authenticates a token; `None` if it is not from this issuer.
     pub async fn user(&self, token: &str, now: Timestamp) -> Option<Result<UserInfo, TokenError>> {
-        if token.len() > TOKEN_BYTES_MAX || unverified_claims(token)?["iss"] != self.issuer.url.as_str() {
+        if token.len() > TOKEN_BYTES_MAX
+            || unverified_claims(token)?["iss"] != self.issuer.url.as_str()
+        {
             return None;
         }
         let claims = match self.verify(token) {
@@ -157,19 +183,24 @@ impl OpenId {
                 let is_refreshed = self.wait_for_keys().await;
                 let claims = self.verify(token);
                 if claims.is_none() && !is_refreshed {
-                    return Some(Err(TokenError::unavailable("the signing keys of its issuer cannot be fetched")));
+                    return Some(Err(TokenError::unavailable(
+                        "the signing keys of its issuer cannot be fetched",
+                    )));
                 }
                 claims
             }
             verified => verified,
         };
         let Some(claims) = claims else {
-            return Some(Err(TokenError::invalid("oidc: verify token: failed to verify signature")));
+            return Some(Err(TokenError::invalid(
+                "oidc: verify token: failed to verify signature",
+            )));
         };
         Some(self.issuer.user(&claims, now).map_err(TokenError::invalid))
     }
 
-    /// Hashes this issuer's identity, which a reload of the configuration changes, and its signing keys.
+    /// Hashes this issuer's identity, which a reload of the configuration changes, and its signing
+    /// keys.
     pub fn hash_keys(&self, hasher: &mut impl Hasher) {
         std::ptr::hash(self, hasher);
         self.keys.borrow().iter().for_each(|key| key.published.hash(hasher));
@@ -178,7 +209,8 @@ impl OpenId {
     /// Returns a token's claims if its signature is valid.
     fn verify(&self, token: &str) -> Option<Map<String, Value>> {
         let header = jsonwebtoken::decode_header(token).ok()?;
-        let algorithm = Some(header.alg).filter(|algorithm| self.issuer.algorithms.contains(algorithm))?;
+        let algorithm =
+            Some(header.alg).filter(|algorithm| self.issuer.algorithms.contains(algorithm))?;
         let keys = Arc::clone(&self.keys.borrow());
         let mut named = keys.iter().filter(|key| header.kid.is_none() || key.id == header.kid);
         named
@@ -186,13 +218,16 @@ impl OpenId {
             .map(|decoded| decoded.claims)
     }
 
-    /// Whether a token's key ID is missing or unknown. A bad signature with a known key does not warrant a refresh.
+    /// Whether a token's key ID is missing or unknown. A bad signature with a known key does not
+    /// warrant a refresh.
     fn lacks_key_of(&self, token: &str) -> bool {
         let named = jsonwebtoken::decode_header(token).ok().and_then(|header| header.kid);
-        named.is_none_or(|name| !self.keys.borrow().iter().any(|key| key.id.as_ref() == Some(&name)))
+        named
+            .is_none_or(|name| !self.keys.borrow().iter().any(|key| key.id.as_ref() == Some(&name)))
     }
 
-    /// Requests a rate-limited key refresh and waits for it, up to [`KEY_WAIT_TIMEOUT`]. Returns whether it succeeded.
+    /// Requests a rate-limited key refresh and waits for it, up to [`KEY_WAIT_TIMEOUT`]. Returns
+    /// whether it succeeded.
     async fn wait_for_keys(&self) -> bool {
         let mut keys = self.keys.subscribe();
         self.wanted.notify_one();

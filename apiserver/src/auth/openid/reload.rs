@@ -1,7 +1,8 @@
 //! The currently trusted issuers, reloaded from the authentication configuration file.
 //!
-//! In: the issuers at startup and the file that listed them. Out: the current issuers. A changed file is reloaded; its issuers
-//! take effect once discovery has succeeded for all of them. If the file is invalid, the previous issuers are kept.
+//! In: the issuers at startup and the file that listed them. Out: the current issuers. A changed
+//! file is reloaded; its issuers take effect once discovery has succeeded for all of them. If the
+//! file is invalid, the previous issuers are kept.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -44,7 +45,10 @@ struct IssuerSet {
 impl IssuerSet {
     fn start(issuers: Vec<Issuer>, shutdown: &CancellationToken) -> Self {
         let ended = shutdown.child_token();
-        Self { all: issuers.into_iter().map(|issuer| OpenId::start(issuer, ended.clone())).collect(), ended }
+        Self {
+            all: issuers.into_iter().map(|issuer| OpenId::start(issuer, ended.clone())).collect(),
+            ended,
+        }
     }
 }
 
@@ -68,7 +72,8 @@ impl ReloadError {
 }
 
 impl Issuers {
-    /// Starts the initial issuers and polls `file` for changes. `server` identifies this server in metrics.
+    /// Starts the initial issuers and polls `file` for changes. `server` identifies this server in
+    /// metrics.
     #[must_use]
     pub fn start(
         issuers: Vec<Issuer>,
@@ -77,7 +82,10 @@ impl Issuers {
         registry: &mut Registry,
         shutdown: &CancellationToken,
     ) -> Arc<Self> {
-        let own = Self { now: RwLock::new(IssuerSet::start(issuers, shutdown)), reloads: Reloads::new(server) };
+        let own = Self {
+            now: RwLock::new(IssuerSet::start(issuers, shutdown)),
+            reloads: Reloads::new(server),
+        };
         let own = Arc::new(own);
         if let Some(file) = file {
             own.reloads.register("apiserver_authentication_config_controller", registry);
@@ -99,10 +107,16 @@ impl Issuers {
             let found = Some(stamp(&file.path));
             if found != seen {
                 seen = found;
-                if let Err(ReloadError { error, is_temporary }) = self.reload(&mut file, &shutdown).await {
+                if let Err(ReloadError { error, is_temporary }) =
+                    self.reload(&mut file, &shutdown).await
+                {
                     self.reloads.reloaded(false, Timestamp::now());
                     let path = file.path.display();
-                    tracing::error!(%path, error, "cannot reload the authentication configuration; keeping the previous one");
+                    tracing::error!(
+                        %path,
+                        error,
+                        "cannot reload the authentication configuration; keeping the previous one",
+                    );
                     if is_temporary {
                         seen = None;
                     }
@@ -116,15 +130,23 @@ impl Issuers {
     }
 
     /// Reloads the file and applies it if it changed.
-    async fn reload(&self, file: &mut ConfigurationFile, shutdown: &CancellationToken) -> Result<(), ReloadError> {
+    async fn reload(
+        &self,
+        file: &mut ConfigurationFile,
+        shutdown: &CancellationToken,
+    ) -> Result<(), ReloadError> {
         let text = tokio::fs::read(&file.path).await.map_err(ReloadError::temporary)?;
         if text == file.text {
             return Ok(());
         }
-        let users = AuthenticationConfig::parse(&text, &file.own).map_err(|error| error.to_string()).and_then(|users| {
-            let is_same = users.anonymous == file.anonymous;
-            is_same.then_some(users).ok_or_else(|| "anonymous: Forbidden: changed from initial configuration file".to_owned())
-        });
+        let users = AuthenticationConfig::parse(&text, &file.own)
+            .map_err(|error| error.to_string())
+            .and_then(|users| {
+                let is_same = users.anonymous == file.anonymous;
+                is_same.then_some(users).ok_or_else(|| {
+                    "anonymous: Forbidden: changed from initial configuration file".to_owned()
+                })
+            });
         let users = users.map_err(|error| {
             file.text.clone_from(&text);
             ReloadError { error, is_temporary: false }
@@ -133,7 +155,9 @@ impl Issuers {
         let ready = futures::future::join_all(fresh.all.iter().map(|issuer| issuer.ready()));
         if tokio::time::timeout(DISCOVERY_TIMEOUT, ready).await.is_err() {
             fresh.ended.cancel();
-            return Err(ReloadError::temporary("timed out waiting for OIDC discovery of all issuers"));
+            return Err(ReloadError::temporary(
+                "timed out waiting for OIDC discovery of all issuers",
+            ));
         }
         std::mem::replace(&mut *self.now.write(), fresh).ended.cancel();
         self.reloads.reloaded(true, Timestamp::now());
@@ -159,18 +183,35 @@ mod tests {
         let path = directory.path().join("authentication.yaml");
         let write = |issuers: serde_json::Value| {
             let kind = ("apiserver.config.k8s.io/v1", "AuthenticationConfiguration");
-            std::fs::write(&path, json!({ "apiVersion": kind.0, "kind": kind.1, "jwt": issuers }).to_string()).unwrap();
+            std::fs::write(
+                &path,
+                json!({ "apiVersion": kind.0, "kind": kind.1, "jwt": issuers }).to_string(),
+            )
+            .unwrap();
         };
         let issuer = |prefix: &str| {
-            let issuer = json!({ "url": url, "audiences": ["kube"], "certificateAuthority": server.authority.certificate });
-            json!({ "issuer": issuer, "claimMappings": { "username": { "claim": "sub", "prefix": prefix } } })
+            let issuer = json!({
+                "url": url,
+                "audiences": ["kube"],
+                "certificateAuthority": server.authority.certificate,
+            });
+            json!({
+                "issuer": issuer,
+                "claimMappings": { "username": { "claim": "sub", "prefix": prefix } },
+            })
         };
         write(json!([]));
         let shutdown = CancellationToken::new();
         let issuers = Issuers::start(Vec::new(), None, "a", &mut Registry::default(), &shutdown);
-        let mut file = ConfigurationFile { path: path.clone(), text: Vec::new(), own: "https://own".to_owned(), anonymous: None };
+        let mut file = ConfigurationFile {
+            path: path.clone(),
+            text: Vec::new(),
+            own: "https://own".to_owned(),
+            anonymous: None,
+        };
         let now = Timestamp::now();
-        let token = signer.sign(&json!({ "iss": url, "aud": "kube", "sub": "ann", "exp": now.as_second() + 60 }));
+        let token = signer
+            .sign(&json!({ "iss": url, "aud": "kube", "sub": "ann", "exp": now.as_second() + 60 }));
         let name = async || match issuers.now().first() {
             Some(issuer) => Some(issuer.user(&token, now).await.unwrap().unwrap().name),
             None => None,
@@ -183,7 +224,11 @@ mod tests {
             (json!([]), true, None),
         ] {
             write(issuers_now.clone());
-            assert_eq!(issuers.reload(&mut file, &shutdown).await.is_ok(), is_good, "{issuers_now}");
+            assert_eq!(
+                issuers.reload(&mut file, &shutdown).await.is_ok(),
+                is_good,
+                "{issuers_now}"
+            );
             assert_eq!(name().await.as_deref(), expected, "{issuers_now}");
         }
     }

@@ -25,7 +25,12 @@ impl Signer {
 
     pub fn sign(&self, claims: &Value) -> String {
         let kid = self.keys.web_keys()["keys"][0]["kid"].as_str().map(str::to_owned);
-        jsonwebtoken::encode(&Header { kid, ..Header::new(Algorithm::ES256) }, claims, &self.signing).unwrap()
+        jsonwebtoken::encode(
+            &Header { kid, ..Header::new(Algorithm::ES256) },
+            claims,
+            &self.signing,
+        )
+        .unwrap()
     }
 }
 
@@ -54,7 +59,8 @@ pub async fn start(signer: &Signer) -> (Extension, String, Published) {
     (server, url, published)
 }
 
-/// The test issuer rotates its signing key; tokens signed with the new key must authenticate without a restart.
+/// The test issuer rotates its signing key; tokens signed with the new key must authenticate
+/// without a restart.
 #[tokio::test]
 async fn tokens_authenticate_before_and_after_key_rotation() {
     let first = Signer::new();
@@ -70,12 +76,17 @@ async fn tokens_authenticate_before_and_after_key_rotation() {
         signing_algorithms: vec!["ES256".into()],
         ..Settings::default()
     };
-    let openid =
-        OpenId::start_with(Issuer::of_flags(settings).unwrap().unwrap(), Duration::from_millis(10), CancellationToken::new());
+    let openid = OpenId::start_with(
+        Issuer::of_flags(settings).unwrap().unwrap(),
+        Duration::from_millis(10),
+        CancellationToken::new(),
+    );
     let now = Timestamp::now();
     let claims = json!({"iss": url, "aud": "kube", "sub": "ann", "exp": now.as_second() + 60});
     assert_eq!(openid.user(&first.sign(&claims), now).await.unwrap().unwrap().name, "ann");
-    assert!(openid.user(&first.sign(&json!({"iss": "https://other.example"})), now).await.is_none());
+    assert!(
+        openid.user(&first.sign(&json!({"iss": "https://other.example"})), now).await.is_none()
+    );
     assert!(openid.user("no token", now).await.is_none());
     published.lock().1 = second.keys.web_keys();
     assert_eq!(openid.user(&second.sign(&claims), now).await.unwrap().unwrap().name, "ann");
@@ -101,5 +112,8 @@ async fn token_is_not_rejected_while_the_issuers_keys_are_unavailable() {
     tokio::time::pause();
     let token = Signer::new().sign(&json!({"iss": "https://issuer.invalid"}));
     let result = openid.user(&token, Timestamp::now()).await.unwrap();
-    assert!(matches!(&result, Err(TokenError::Unknown(status)) if status.code == 503), "{result:?}");
+    assert!(
+        matches!(&result, Err(TokenError::Unknown(status)) if status.code == 503),
+        "{result:?}"
+    );
 }

@@ -13,7 +13,8 @@ use prometheus_client::{
 };
 
 /// Histogram buckets for call latency.
-const SECONDS: [f64; 14] = [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
+const SECONDS: [f64; 14] =
+    [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Attempt {
@@ -39,23 +40,46 @@ impl Default for Metrics {
     fn default() -> Self {
         let signed = Family::default();
         let fetched = Family::default();
-        Self { seconds: histograms(|| Histogram::new(SECONDS)), signed, fetched, last: Gauge::default(), data: Gauge::default() }
+        Self {
+            seconds: histograms(|| Histogram::new(SECONDS)),
+            signed,
+            fetched,
+            last: Gauge::default(),
+            data: Gauge::default(),
+        }
     }
 }
 
 impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_externaljwt_{name}");
-        registry.register(name("request_duration_seconds"), "Latency of calls to the external JWT signer", self.seconds.clone());
+        registry.register(
+            name("request_duration_seconds"),
+            "Latency of calls to the external JWT signer",
+            self.seconds.clone(),
+        );
         registry.register(name("sign_request"), "Attempts to sign a token", self.signed.clone());
-        registry.register(name("fetch_keys_request"), "Attempts to fetch the signer's keys", self.fetched.clone());
-        registry.register(name("fetch_keys_success_timestamp"), "Time of the last successful key fetch", self.last.clone());
-        registry.register(name("fetch_keys_data_timestamp"), "Time at which the signer last loaded its keys", self.data.clone());
+        registry.register(
+            name("fetch_keys_request"),
+            "Attempts to fetch the signer's keys",
+            self.fetched.clone(),
+        );
+        registry.register(
+            name("fetch_keys_success_timestamp"),
+            "Time of the last successful key fetch",
+            self.last.clone(),
+        );
+        registry.register(
+            name("fetch_keys_data_timestamp"),
+            "Time at which the signer last loaded its keys",
+            self.data.clone(),
+        );
     }
 
     /// Records the latency of a call.
     pub fn called(&self, method: &str, code: &str, took: Duration) {
-        let labels = Call { method: format!("/v1.ExternalJWTSigner/{method}"), code: code.to_owned() };
+        let labels =
+            Call { method: format!("/v1.ExternalJWTSigner/{method}"), code: code.to_owned() };
         self.seconds.get_or_create(&labels).observe(took.as_secs_f64());
     }
 

@@ -3,7 +3,9 @@
 
 use http::Method;
 use jsonwebtoken::{Algorithm, EncodingKey};
-use kontiki_proto::externaljwt::external_jwt_signer_server::{ExternalJwtSigner, ExternalJwtSignerServer};
+use kontiki_proto::externaljwt::external_jwt_signer_server::{
+    ExternalJwtSigner, ExternalJwtSignerServer,
+};
 use parking_lot::Mutex;
 use rustls_pki_types::{SubjectPublicKeyInfoDer, pem::PemObject};
 use serde_json::{Value, json};
@@ -18,7 +20,8 @@ use crate::{
     testing,
 };
 
-/// The test signer's state: key ID, key pair, the JWT header's `typ`, and whether the key is published.
+/// The test signer's state: key ID, key pair, the JWT header's `typ`, and whether the key is
+/// published.
 struct Secret {
     id: &'static str,
     pair: rcgen::KeyPair,
@@ -37,33 +40,59 @@ struct FakeSigner(Arc<Mutex<Secret>>);
 
 #[tonic::async_trait]
 impl ExternalJwtSigner for FakeSigner {
-    async fn sign(&self, request: Request<pb::SignJwtRequest>) -> Result<Response<pb::SignJwtResponse>, Status> {
+    async fn sign(
+        &self,
+        request: Request<pb::SignJwtRequest>,
+    ) -> Result<Response<pb::SignJwtResponse>, Status> {
         let secret = self.0.lock();
-        let header = URL_SAFE_NO_PAD.encode(json!({"alg": "ES256", "kid": secret.id, "typ": secret.kind}).to_string());
+        let header = URL_SAFE_NO_PAD
+            .encode(json!({"alg": "ES256", "kid": secret.id, "typ": secret.kind}).to_string());
         let signed = format!("{header}.{}", request.into_inner().claims);
         let key = EncodingKey::from_ec_der(&secret.pair.serialize_der());
-        let signature = jsonwebtoken::crypto::sign(signed.as_bytes(), &key, Algorithm::ES256).unwrap();
+        let signature =
+            jsonwebtoken::crypto::sign(signed.as_bytes(), &key, Algorithm::ES256).unwrap();
         Ok(Response::new(pb::SignJwtResponse { header, signature }))
     }
 
-    async fn fetch_keys(&self, _: Request<pb::FetchKeysRequest>) -> Result<Response<pb::FetchKeysResponse>, Status> {
+    async fn fetch_keys(
+        &self,
+        _: Request<pb::FetchKeysRequest>,
+    ) -> Result<Response<pb::FetchKeysResponse>, Status> {
         let secret = self.0.lock();
         let key = pb::Key {
             key_id: secret.id.to_owned(),
-            key: SubjectPublicKeyInfoDer::from_pem_slice(secret.pair.public_key_pem().as_bytes()).unwrap().to_vec().into(),
+            key: SubjectPublicKeyInfoDer::from_pem_slice(secret.pair.public_key_pem().as_bytes())
+                .unwrap()
+                .to_vec()
+                .into(),
             exclude_from_oidc_discovery: !secret.is_published,
         };
         let data_timestamp = Some(SystemTime::now().into());
-        Ok(Response::new(pb::FetchKeysResponse { keys: vec![key], data_timestamp, refresh_hint_seconds: 3600 }))
+        Ok(Response::new(pb::FetchKeysResponse {
+            keys: vec![key],
+            data_timestamp,
+            refresh_hint_seconds: 3600,
+        }))
     }
 
-    async fn metadata(&self, _: Request<pb::MetadataRequest>) -> Result<Response<pb::MetadataResponse>, Status> {
+    async fn metadata(
+        &self,
+        _: Request<pb::MetadataRequest>,
+    ) -> Result<Response<pb::MetadataResponse>, Status> {
         Ok(Response::new(pb::MetadataResponse { max_token_expiration_seconds: 7200 }))
     }
 }
 
 async fn ask(handle: &Handle, path: &str, body: Value) -> Value {
-    testing::call(handle, &UserInfo::apiserver(), if body.is_null() { Method::GET } else { Method::POST }, path, &body).await.1
+    testing::call(
+        handle,
+        &UserInfo::apiserver(),
+        if body.is_null() { Method::GET } else { Method::POST },
+        path,
+        &body,
+    )
+    .await
+    .1
 }
 
 async fn token(handle: &Handle) -> Value {
@@ -87,13 +116,16 @@ async fn external_signer_signs_tokens_and_rotates_keys() {
     let (life, ()) = tokio::join!(signer.begin(&mut registry), async {
         // Start the signer late, so that the client has to wait for it.
         let stream = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());
-        let server = tonic::transport::Server::builder().add_service(ExternalJwtSignerServer::new(notary));
+        let server =
+            tonic::transport::Server::builder().add_service(ExternalJwtSignerServer::new(notary));
         tokio::spawn(server.serve_with_incoming(stream));
     });
     assert_eq!(life, Ok(Duration::from_secs(7200)));
     let keys = Arc::new(Keys::of_signer(Arc::clone(&signer)));
-    let handle = testing::server_of(Options { service_account_keys: keys, ..testing::options() }).await;
-    ask(&handle, "/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "a"}})).await;
+    let handle =
+        testing::server_of(Options { service_account_keys: keys, ..testing::options() }).await;
+    ask(&handle, "/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "a"}}))
+        .await;
     let first = token(&handle).await;
     assert!(is_good(&handle, &first).await, "{first}");
     assert_eq!(ask(&handle, "/openid/v1/jwks", Value::Null).await["keys"][0]["kid"], "one");

@@ -29,7 +29,8 @@ pub fn invalidated() -> Status {
 #[derive(Clone)]
 pub struct Lifetime(pub(super) watch::Receiver<bool>);
 
-/// How a body ends with its token. A watch ends in the way that makes every client resume it with its current credential.
+/// How a body ends with its token. A watch ends in the way that makes every client resume it with
+/// its current credential.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
     /// A normal end, like a watch's timeout.
@@ -59,7 +60,11 @@ impl Lifetime {
     /// Wraps a body, which is dropped when the lifetime ends.
     #[must_use]
     pub fn limit(self, body: Body, ending: Ending) -> Body {
-        if body.is_end_stream() { body } else { Limited { body: Some(body), ended: self.ended().boxed(), ending }.boxed_unsync() }
+        if body.is_end_stream() {
+            body
+        } else {
+            Limited { body: Some(body), ended: self.ended().boxed(), ending }.boxed_unsync()
+        }
     }
 }
 
@@ -74,7 +79,10 @@ impl http_body::Body for Limited {
     type Data = Bytes;
     type Error = BodyError;
 
-    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let this = self.get_mut();
         let Some(body) = &mut this.body else { return Poll::Ready(None) };
         if this.ended.poll_unpin(context).is_pending() {
@@ -84,7 +92,9 @@ impl http_body::Body for Limited {
         Poll::Ready(match this.ending {
             Ending::Watch => None,
             Ending::Abort => Some(Err(INVALIDATED.into())),
-            Ending::GrpcWatch => Some(Ok(Frame::trailers(grpc::error_trailers(&Status::service_unavailable(INVALIDATED))))),
+            Ending::GrpcWatch => Some(Ok(Frame::trailers(grpc::error_trailers(
+                &Status::service_unavailable(INVALIDATED),
+            )))),
             Ending::GrpcSession => Some(Ok(Frame::trailers(grpc::error_trailers(&invalidated())))),
         })
     }

@@ -1,8 +1,10 @@
 //! Ends the streams that a bearer token opened when the token becomes invalid.
 //!
-//! A certificate identifies a whole connection, which closes with it. Tokens of different users can share a connection, so each
-//! stream holds a [`Lifetime`] instead. All streams of one token share one task, which authenticates the token again only when
-//! its result can have changed: [`triggers`] reports deleted objects and changed keys, and bootstrap and webhook tokens are polled.
+//! A certificate identifies a whole connection, which closes with it. Tokens of different users can
+//! share a connection, so each stream holds a [`Lifetime`] instead. All streams of one token share
+//! one task, which authenticates the token again only when its result can have changed:
+//! [`triggers`] reports deleted objects and changed keys, and bootstrap and webhook tokens are
+//! polled.
 
 mod lifetime;
 mod triggers;
@@ -25,14 +27,19 @@ use tokio::{
 
 pub use self::lifetime::{Ending, Lifetime, invalidated};
 pub(crate) use self::triggers::run;
-use super::{Authenticator, Credential, TokenError, UserInfo, authenticator::presented_token, bound, openid};
+use super::{
+    Authenticator, Credential, TokenError, UserInfo, authenticator::presented_token, bound, openid,
+};
 use crate::{service::ApiServer, storage::keys};
 
-/// Delay of the first check, which covers a change between the authentication and the registration. Short requests never reach it.
+/// Delay of the first check, which covers a change between the authentication and the registration.
+/// Short requests never reach it.
 const FIRST_CHECK: Duration = Duration::from_secs(1);
-/// Poll interval of a bootstrap token, minimum poll interval of a webhook token, and retry delay of a failed check.
+/// Poll interval of a bootstrap token, minimum poll interval of a webhook token, and retry delay of
+/// a failed check.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long streams stay open while their token cannot be verified, so that they survive an election or a webhook's restart.
+/// How long streams stay open while their token cannot be verified, so that they survive an
+/// election or a webhook's restart.
 const UNVERIFIED_MAX: Duration = Duration::from_secs(30);
 /// Longest sleep before the wall clock, which may jump, is read again.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
@@ -49,7 +56,8 @@ struct Index {
     last_id: u64,
 }
 
-/// A token's hash, and the user that it yielded, which a changed configuration or verdict can alter.
+/// A token's hash, and the user that it yielded, which a changed configuration or verdict can
+/// alter.
 type TokenKey = ([u8; 32], Arc<UserInfo>);
 
 #[derive(Default)]
@@ -71,7 +79,8 @@ struct Registration {
 }
 
 impl ApiServer {
-    /// The lifetime of a stream that the token in `headers` has authenticated as `user`; `None` if there is no token.
+    /// The lifetime of a stream that the token in `headers` has authenticated as `user`; `None` if
+    /// there is no token.
     pub(crate) fn stream_lifetime(
         self: &Arc<Self>,
         headers: &HeaderMap,
@@ -90,7 +99,9 @@ impl ApiServer {
         let lifetime = Lifetime(signals.has_ended.subscribe());
         let objects = bound_objects(&credential);
         index.by_token.insert(key.clone(), Arc::clone(&signals));
-        index.by_object.extend(objects.iter().map(|object| ((Arc::clone(object), id), Arc::clone(&signals))));
+        index
+            .by_object
+            .extend(objects.iter().map(|object| ((Arc::clone(object), id), Arc::clone(&signals))));
         drop(index);
         let registration = Registration { server: Arc::clone(self), id, key, objects, signals };
         tokio::spawn(registration.monitor(token.into_owned(), credential));
@@ -103,10 +114,15 @@ fn bound_objects(credential: &Credential) -> Vec<Arc<str>> {
     let Credential::ServiceAccount(claims) = credential else { return Vec::new() };
     let mut objects = bound::needed(&claims.bound);
     // The expulsion of a pod's node also invalidates the pod's tokens.
-    objects.extend(claims.bound.pod.as_ref().and(claims.bound.node.as_ref()).map(|node| (NODES, "", node)));
+    objects.extend(
+        claims.bound.pod.as_ref().and(claims.bound.node.as_ref()).map(|node| (NODES, "", node)),
+    );
     let mut store_keys = Vec::new();
     for (key, namespace, reference) in objects {
-        store_keys.extend(registry::of(&key).map(|resource| Arc::from(keys::object(resource, namespace, &reference.name))));
+        store_keys.extend(
+            registry::of(&key)
+                .map(|resource| Arc::from(keys::object(resource, namespace, &reference.name))),
+        );
     }
     store_keys
 }
@@ -147,7 +163,9 @@ impl Registration {
             drop(tokio::time::timeout(delay, self.signals.recheck.notified()).await);
             // Boxed, because this task is idle for nearly all of its life.
             match Box::pin(authenticator.authenticate_token(token, Timestamp::now())).await {
-                Ok(found) if found.credential == *credential && includes(&found.user, &self.key.1) => {
+                Ok(found)
+                    if found.credential == *credential && includes(&found.user, &self.key.1) =>
+                {
                     #[cfg(test)]
                     self.signals.is_checked.store(true, std::sync::atomic::Ordering::Relaxed);
                     unverified_since = None;
@@ -156,7 +174,8 @@ impl Registration {
                 Ok(_) => return "its user has changed".to_owned(),
                 Err(TokenError::Invalid(reason)) => return reason.into_owned(),
                 Err(TokenError::Unknown(status)) => {
-                    if unverified_since.get_or_insert_with(Instant::now).elapsed() >= UNVERIFIED_MAX {
+                    if unverified_since.get_or_insert_with(Instant::now).elapsed() >= UNVERIFIED_MAX
+                    {
                         return status.message;
                     }
                     delay = with_jitter(POLL_INTERVAL);
@@ -169,7 +188,8 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         let mut index = self.server.token_streams.0.lock();
-        if index.by_token.get(&self.key).is_some_and(|signals| Arc::ptr_eq(signals, &self.signals)) {
+        if index.by_token.get(&self.key).is_some_and(|signals| Arc::ptr_eq(signals, &self.signals))
+        {
             index.by_token.remove(&self.key);
         }
         for object in self.objects.drain(..) {
@@ -180,10 +200,12 @@ impl Drop for Registration {
     }
 }
 
-/// Whether `current` is the same user as `original`, in at least the same groups. Extra attributes are not compared, because a
-/// webhook may return different ones for each review.
+/// Whether `current` is the same user as `original`, in at least the same groups. Extra attributes
+/// are not compared, because a webhook may return different ones for each review.
 fn includes(current: &UserInfo, original: &UserInfo) -> bool {
-    current.name == original.name && current.uid == original.uid && original.groups.iter().all(|group| current.is_in(group))
+    current.name == original.name
+        && current.uid == original.uid
+        && original.groups.iter().all(|group| current.is_in(group))
 }
 
 /// How long a valid token needs no check unless it is triggered.
@@ -191,9 +213,13 @@ fn next_check(authenticator: &Authenticator, credential: &Credential) -> Duratio
     match credential {
         Credential::BootstrapToken => with_jitter(POLL_INTERVAL),
         // Most of these checks hit the cache of verdicts.
-        Credential::Webhook => with_jitter(POLL_INTERVAL.max(authenticator.webhook_cache_ttl() / 10)),
-        Credential::ServiceAccount(claims) => bound::deletion_deadline(&claims.bound, authenticator.objects())
-            .map_or(Duration::MAX, |deadline| time_until(deadline) + POLL_INTERVAL),
+        Credential::Webhook => {
+            with_jitter(POLL_INTERVAL.max(authenticator.webhook_cache_ttl() / 10))
+        }
+        Credential::ServiceAccount(claims) => {
+            bound::deletion_deadline(&claims.bound, authenticator.objects())
+                .map_or(Duration::MAX, |deadline| time_until(deadline) + POLL_INTERVAL)
+        }
         Credential::OpenId | Credential::Connection => Duration::MAX,
     }
 }
@@ -218,7 +244,11 @@ pub async fn sleep_until(time: Option<Timestamp>) {
 impl TokenStreams {
     /// Whether every token has passed its first check.
     pub(crate) fn are_checked(&self) -> bool {
-        self.0.lock().by_token.values().all(|signals| signals.is_checked.load(std::sync::atomic::Ordering::Relaxed))
+        self.0
+            .lock()
+            .by_token
+            .values()
+            .all(|signals| signals.is_checked.load(std::sync::atomic::Ordering::Relaxed))
     }
 
     pub(crate) fn is_empty(&self) -> bool {

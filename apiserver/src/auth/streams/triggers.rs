@@ -1,5 +1,5 @@
-//! Finds the tokens with open streams that a change may have invalidated. The cost depends on the number of writes, and not on
-//! the number of streams.
+//! Finds the tokens with open streams that a change may have invalidated. The cost depends on the
+//! number of writes, and not on the number of streams.
 
 use std::{
     sync::{Arc, Weak},
@@ -19,15 +19,18 @@ use crate::{
 
 /// Interval at which events and keys are read.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Tokens that are checked in each interval after a change of keys. Each check verifies a signature.
+/// Tokens that are checked in each interval after a change of keys. Each check verifies a
+/// signature.
 const CHECKS_PER_INTERVAL: usize = 2000;
 
 /// Triggers checks until the server shuts down.
 pub(crate) async fn run(server: Arc<ApiServer>) {
     let streams = &server.token_streams;
     let caches = &server.storage.caches;
-    let bindable: Vec<_> =
-        [SERVICE_ACCOUNTS, PODS, SECRETS, NODES].iter().filter_map(|key| caches.of(registry::of(key)?)).collect();
+    let bindable: Vec<_> = [SERVICE_ACCOUNTS, PODS, SECRETS, NODES]
+        .iter()
+        .filter_map(|key| caches.of(registry::of(key)?))
+        .collect();
     let mut revision = 0;
     let mut trust = server.authenticator.trust_hash();
     let mut backlog: Vec<Weak<Signals>> = Vec::new();
@@ -45,26 +48,40 @@ pub(crate) async fn run(server: Arc<ApiServer>) {
             }
         }
         let batch = backlog.drain(backlog.len().saturating_sub(CHECKS_PER_INTERVAL)..);
-        batch.filter_map(|signals| signals.upgrade()).for_each(|signals| signals.recheck.notify_one());
+        batch
+            .filter_map(|signals| signals.upgrade())
+            .for_each(|signals| signals.recheck.notify_one());
     }
 }
 
 impl TokenStreams {
-    /// Triggers the tokens that are bound to objects whose changes after `revision` can invalidate them.
+    /// Triggers the tokens that are bound to objects whose changes after `revision` can invalidate
+    /// them.
     fn trigger_changes(&self, cache: &ResourceCache, revision: i64) {
         if self.0.lock().by_object.is_empty() {
             return;
         }
-        let Ok(events) = cache.window_after(revision).and_then(|mut window| cache.read(&mut window, usize::MAX)) else {
+        let Ok(events) =
+            cache.window_after(revision).and_then(|mut window| cache.read(&mut window, usize::MAX))
+        else {
             // The events have left the window, so compare the objects themselves.
-            let has_changed = |key: &Arc<str>| cache.get(key).is_none_or(|object| object.revision > revision);
-            return self.bound_under(&cache.prefix).into_iter().filter(has_changed).for_each(|key| self.trigger(&key));
+            let has_changed =
+                |key: &Arc<str>| cache.get(key).is_none_or(|object| object.revision > revision);
+            return self
+                .bound_under(&cache.prefix)
+                .into_iter()
+                .filter(has_changed)
+                .for_each(|key| self.trigger(&key));
         };
         for event in events {
             match &event.change {
                 Change::Delete(object) => self.trigger(&object.key),
                 // A Secret's data and labels decide whether the legacy token in it is valid.
-                Change::Put(object, _) if object.header.is_deleting || cache.resource.key == SECRETS => self.trigger(&object.key),
+                Change::Put(object, _)
+                    if object.header.is_deleting || cache.resource.key == SECRETS =>
+                {
+                    self.trigger(&object.key)
+                }
                 Change::Put(..) => {}
             }
         }

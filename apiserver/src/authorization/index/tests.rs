@@ -16,7 +16,12 @@ fn index(objects: &[(&str, &str, &str, Value)]) -> Index {
 }
 
 fn get(namespace: &str, resource: &str) -> Attributes {
-    Attributes { verb: "get".into(), resource: resource.into(), namespace: namespace.into(), ..Attributes::default() }
+    Attributes {
+        verb: "get".into(),
+        resource: resource.into(),
+        namespace: namespace.into(),
+        ..Attributes::default()
+    }
 }
 
 fn reader(resource: &str) -> Value {
@@ -24,17 +29,40 @@ fn reader(resource: &str) -> Value {
 }
 
 fn binding(role_kind: &str, role: &str, subject: &Value) -> Value {
-    json!({"roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": role_kind, "name": role}, "subjects": [subject]})
+    json!({
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": role_kind, "name": role},
+        "subjects": [subject],
+    })
 }
 
 fn sample() -> Index {
     index(&[
         ("role", "", "pods", reader("pods")),
         ("role", "a", "secrets", reader("secrets")),
-        ("binding", "", "everyone", binding("ClusterRole", "pods", &json!({"kind": "Group", "name": "readers"}))),
-        ("binding", "a", "one", binding("Role", "secrets", &json!({"kind": "User", "name": "alice"}))),
-        ("binding", "a", "builder", binding("ClusterRole", "pods", &json!({"kind": "ServiceAccount", "name": "builder"}))),
-        ("binding", "a", "broken", binding("Role", "gone", &json!({"kind": "User", "name": "bob"}))),
+        (
+            "binding",
+            "",
+            "everyone",
+            binding("ClusterRole", "pods", &json!({"kind": "Group", "name": "readers"})),
+        ),
+        (
+            "binding",
+            "a",
+            "one",
+            binding("Role", "secrets", &json!({"kind": "User", "name": "alice"})),
+        ),
+        (
+            "binding",
+            "a",
+            "builder",
+            binding("ClusterRole", "pods", &json!({"kind": "ServiceAccount", "name": "builder"})),
+        ),
+        (
+            "binding",
+            "a",
+            "broken",
+            binding("Role", "gone", &json!({"kind": "User", "name": "bob"})),
+        ),
     ])
 }
 
@@ -47,19 +75,31 @@ fn bindings_apply_to_their_subjects_within_their_scope() {
     let root = UserInfo::authenticated("root", ["system:masters"]);
     let allowed = |text: &str| Decision::Allowed(text.to_owned());
     let denied = |text: &str| Decision::Denied(text.to_owned());
-    let everyone = allowed(r#"RBAC: allowed by ClusterRoleBinding "everyone" of ClusterRole "pods" to Group "readers""#);
+    let everyone = allowed(
+        r#"RBAC: allowed by ClusterRoleBinding "everyone" of ClusterRole "pods" to Group "readers""#,
+    );
     let cases = [
         (&alice, get("b", "pods"), everyone.clone()),
         (&alice, get("", "pods"), everyone),
-        (&alice, get("a", "secrets"), allowed(r#"RBAC: allowed by RoleBinding "one/a" of Role "secrets" to User "alice""#)),
+        (
+            &alice,
+            get("a", "secrets"),
+            allowed(r#"RBAC: allowed by RoleBinding "one/a" of Role "secrets" to User "alice""#),
+        ),
         (&alice, get("b", "secrets"), denied("")),
         (
             &builder,
             get("a", "pods"),
-            allowed(r#"RBAC: allowed by RoleBinding "builder/a" of ClusterRole "pods" to ServiceAccount "builder/a""#),
+            allowed(
+                r#"RBAC: allowed by RoleBinding "builder/a" of ClusterRole "pods" to ServiceAccount "builder/a""#,
+            ),
         ),
         (&builder, get("b", "pods"), denied("")),
-        (&bob, get("a", "pods"), denied(r#"RBAC: role.rbac.authorization.k8s.io "gone" not found"#)),
+        (
+            &bob,
+            get("a", "pods"),
+            denied(r#"RBAC: role.rbac.authorization.k8s.io "gone" not found"#),
+        ),
         (&root, get("kube-system", "secrets"), allowed("")),
     ];
     for (user, request, expected) in cases {
@@ -92,9 +132,17 @@ fn aggregation_selects_roles_by_label() {
             "role",
             "",
             "view",
-            json!({"rules": [], "aggregationRule": {"clusterRoleSelectors": [{"matchLabels": {"to": "view"}}]}}),
+            json!({
+                "rules": [],
+                "aggregationRule": {"clusterRoleSelectors": [{"matchLabels": {"to": "view"}}]},
+            }),
         ),
-        ("binding", "", "view", binding("ClusterRole", "view", &json!({"kind": "User", "name": "alice"}))),
+        (
+            "binding",
+            "",
+            "view",
+            binding("ClusterRole", "view", &json!({"kind": "User", "name": "alice"})),
+        ),
     ]);
     let alice = UserInfo::authenticated("alice", [""; 0]);
     assert!(!index.authorize(&alice, &get("a", "pods")).is_allowed());

@@ -1,7 +1,8 @@
 //! The graph of objects that each node's pods reference, updated one change at a time.
 //!
-//! A pod is added once it is bound to a node. It links the node to its ServiceAccount, Secrets, ConfigMaps and claims; a claim
-//! links to its volume, and a volume to the Secrets needed to mount it.
+//! A pod is added once it is bound to a node. It links the node to its ServiceAccount, Secrets,
+//! ConfigMaps and claims; a claim links to its volume, and a volume to the Secrets needed to mount
+//! it.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -79,15 +80,20 @@ impl Graph {
     /// Whether two versions of an object are known to be equal in [`Self::PARTS`].
     #[must_use]
     pub fn is_unchanged(new: &Encoded, old: &Encoded) -> bool {
-        const CLAIMS: Parts<'static> = Parts::Only(&[&["resourceClaimStatuses", "extendedResourceClaimStatus"]]);
+        const CLAIMS: Parts<'static> =
+            Parts::Only(&[&["resourceClaimStatuses", "extendedResourceClaimStatus"]]);
         let claims = |pod: &Encoded| {
-            pod.section(SectionName::Status)
-                .map(|status| status.view(|json| ClaimStatuses(CLAIMS.decode(json).unwrap_or_default())))
+            pod.section(SectionName::Status).map(|status| {
+                status.view(|json| ClaimStatuses(CLAIMS.decode(json).unwrap_or_default()))
+            })
         };
-        new.shares(old, SectionName::Metadata) && new.shares(old, SectionName::Spec) && claims(new) == claims(old)
+        new.shares(old, SectionName::Metadata)
+            && new.shares(old, SectionName::Spec)
+            && claims(new) == claims(old)
     }
 
-    /// Applies a change to a Pod, PersistentVolume, VolumeAttachment or ResourceSlice; `None` means deleted.
+    /// Applies a change to a Pod, PersistentVolume, VolumeAttachment or ResourceSlice; `None` means
+    /// deleted.
     pub fn set(&mut self, plural: &str, namespace: &str, name: &str, object: Option<&Value>) {
         let kind = match plural {
             "pods" => Kind::Pod,
@@ -105,8 +111,11 @@ impl Graph {
         }
         let mut targets = vec![vertex.clone()];
         if kind == Kind::Pod {
-            targets
-                .extend(references::of_pod(namespace, object).iter().map(|(kind, namespace, name)| key(*kind, namespace, name)));
+            targets.extend(
+                references::of_pod(namespace, object)
+                    .iter()
+                    .map(|(kind, namespace, name)| key(*kind, namespace, name)),
+            );
         }
         let reached = self.reached.entry(node.to_owned()).or_default();
         for target in &targets {

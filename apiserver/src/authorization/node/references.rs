@@ -15,13 +15,16 @@ fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value
     object.at(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// The objects that a pod references in its namespace. Mirror pods grant no access, because nodes create them.
+/// The objects that a pod references in its namespace. Mirror pods grant no access, because nodes
+/// create them.
 pub(super) fn of_pod(namespace: &str, pod: &Value) -> Vec<Vertex> {
     if kontiki_api::object::meta::annotation(pod, MIRROR).is_some() {
         return Vec::new();
     }
     let mut found = vec![(Kind::ServiceAccount, text(pod, "/spec/serviceAccountName"))];
-    found.extend(items(pod, "/spec/imagePullSecrets").map(|secret| (Kind::Secret, text(secret, "/name"))));
+    found.extend(
+        items(pod, "/spec/imagePullSecrets").map(|secret| (Kind::Secret, text(secret, "/name"))),
+    );
     for list in ["/spec/initContainers", "/spec/containers", "/spec/ephemeralContainers"] {
         for container in items(pod, list) {
             for variable in items(container, "/env") {
@@ -34,8 +37,12 @@ pub(super) fn of_pod(namespace: &str, pod: &Value) -> Vec<Vertex> {
             }
         }
     }
-    let claim_of = |volume: &Value| format!("{}-{}", text(pod, "/metadata/name"), text(volume, "/name"));
-    let mut found: Vec<Vertex> = found.into_iter().map(|(kind, name)| (kind, namespace.to_owned(), name.to_owned())).collect();
+    let claim_of =
+        |volume: &Value| format!("{}-{}", text(pod, "/metadata/name"), text(volume, "/name"));
+    let mut found: Vec<Vertex> = found
+        .into_iter()
+        .map(|(kind, name)| (kind, namespace.to_owned(), name.to_owned()))
+        .collect();
     let mut add = |kind, name: &str| found.push((kind, namespace.to_owned(), name.to_owned()));
     for volume in items(pod, "/spec/volumes") {
         add(Kind::ConfigMap, text(volume, "/configMap/name"));
@@ -63,18 +70,23 @@ pub(super) fn of_pod(namespace: &str, pod: &Value) -> Vec<Vertex> {
     found
 }
 
-/// Secrets needed to mount a volume source, as (namespace, name). An empty namespace means the namespace of the pod or claim.
+/// Secrets needed to mount a volume source, as (namespace, name). An empty namespace means the
+/// namespace of the pod or claim.
 fn volume_secrets(source: &Value) -> impl Iterator<Item = (&str, &str)> {
-    const REFERENCES: [&str; 4] = ["secretRef", "nodePublishSecretRef", "nodeStageSecretRef", "nodeExpandSecretRef"];
+    const REFERENCES: [&str; 4] =
+        ["secretRef", "nodePublishSecretRef", "nodeStageSecretRef", "nodeExpandSecretRef"];
     source.as_object().into_iter().flatten().flat_map(|(kind, source)| {
         let referred = REFERENCES.iter().filter_map(|field| source.get(field));
-        let referred = referred.map(|reference| (text(reference, "/namespace"), text(reference, "/name")));
-        let file = (kind == "azureFile").then(|| (text(source, "/secretNamespace"), text(source, "/secretName")));
+        let referred =
+            referred.map(|reference| (text(reference, "/namespace"), text(reference, "/name")));
+        let file = (kind == "azureFile")
+            .then(|| (text(source, "/secretNamespace"), text(source, "/secretName")));
         referred.chain(file).filter(|(_, name)| !name.is_empty())
     })
 }
 
-/// The claim that a volume is bound to, and the secrets that mounting it needs; `None` while it is not bound.
+/// The claim that a volume is bound to, and the secrets that mounting it needs; `None` while it is
+/// not bound.
 #[expect(clippy::type_complexity, reason = "two names, each of namespace and name")]
 pub(super) fn of_volume(volume: &Value) -> Option<((String, String), Vec<(String, String)>)> {
     let claim = volume.at("/spec/claimRef").filter(|claim| claim.is_object())?;

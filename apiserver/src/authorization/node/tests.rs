@@ -17,27 +17,47 @@ fn graph() -> Graph {
     let pod = json!({
         "metadata": {"name": "p"},
         "spec": {
-            "nodeName": "n", "serviceAccountName": "account",
-            "containers": [{"env": [{"valueFrom": {"secretKeyRef": {"name": "key"}}}], "envFrom": [{"configMapRef": {"name": "all"}}]}],
+            "nodeName": "n",
+            "serviceAccountName": "account",
+            "containers": [{
+                "env": [{"valueFrom": {"secretKeyRef": {"name": "key"}}}],
+                "envFrom": [{"configMapRef": {"name": "all"}}],
+            }],
             "volumes": [
                 {"name": "a", "secret": {"secretName": "file"}},
-                {"name": "b", "projected": {"sources": [{"configMap": {"name": "kube-root-ca.crt"}}]}},
+                {
+                    "name": "b",
+                    "projected": {"sources": [{"configMap": {"name": "kube-root-ca.crt"}}]},
+                },
                 {"name": "c", "persistentVolumeClaim": {"claimName": "claim"}},
                 {"name": "d", "ephemeral": {}},
             ],
         },
         "status": {
-            "resourceClaimStatuses": [{"resourceClaimName": "made"}], "extendedResourceClaimStatus": {"resourceClaimName": "extended"},
+            "resourceClaimStatuses": [{"resourceClaimName": "made"}],
+            "extendedResourceClaimStatus": {"resourceClaimName": "extended"},
         },
     });
-    let volume = json!({"spec": {"claimRef": {"namespace": "a", "name": "claim"}, "csi": {"nodeStageSecretRef": {"namespace": "s", "name": "stage"}}}});
+    let volume = json!({
+        "spec": {
+            "claimRef": {"namespace": "a", "name": "claim"},
+            "csi": {"nodeStageSecretRef": {"namespace": "s", "name": "stage"}},
+        },
+    });
     graph.set("pods", "a", "p", parts(&pod).as_ref());
     graph.set("persistentvolumes", "", "volume", parts(&volume).as_ref());
     graph.set("volumeattachments", "", "attachment", Some(&json!({"spec": {"nodeName": "n"}})));
     graph
 }
 
-fn ask(graph: &Graph, path: &str, verb: &str, namespace: &str, name: &str, fields: &str) -> Result<(), String> {
+fn ask(
+    graph: &Graph,
+    path: &str,
+    verb: &str,
+    namespace: &str,
+    name: &str,
+    fields: &str,
+) -> Result<(), String> {
     let (group, resource) = path.split_once('/').unwrap_or(("", path));
     let (resource, subresource) = resource.split_once('.').unwrap_or((resource, ""));
     let request = Attributes {
@@ -66,7 +86,11 @@ fn node_lists_no_secrets_but_the_routing_table() {
         ("list", "kube-system", "", "type!=kontiki.io/routes", false),
         ("list", "kube-system", "", "type=kontiki.io/token", false),
     ] {
-        assert_eq!(ask(&graph(), "secrets", verb, namespace, name, fields).is_ok(), is_allowed, "{verb} {namespace} {fields}");
+        assert_eq!(
+            ask(&graph(), "secrets", verb, namespace, name, fields).is_ok(),
+            is_allowed,
+            "{verb} {namespace} {fields}"
+        );
     }
 }
 
@@ -80,8 +104,14 @@ fn graph_skips_only_writes_that_cannot_change_references() {
     let old = pod("n", json!({"phase": "Pending"}));
     assert!(Graph::is_unchanged(&pod("n", json!({"phase": "Running"})), &old));
     assert!(!Graph::is_unchanged(&pod("m", json!({"phase": "Pending"})), &old));
-    assert!(!Graph::is_unchanged(&pod("n", json!({"resourceClaimStatuses": [{"resourceClaimName": "a"}]})), &old));
-    assert!(!Graph::is_unchanged(&pod("n", json!({"extendedResourceClaimStatus": {"resourceClaimName": "a"}})), &old));
+    assert!(!Graph::is_unchanged(
+        &pod("n", json!({"resourceClaimStatuses": [{"resourceClaimName": "a"}]})),
+        &old
+    ));
+    assert!(!Graph::is_unchanged(
+        &pod("n", json!({"extendedResourceClaimStatus": {"resourceClaimName": "a"}})),
+        &old
+    ));
 }
 
 #[test]
@@ -106,7 +136,11 @@ fn node_can_access_objects_referenced_by_its_pods() {
         ("coordination.k8s.io/leases", "update", "kube-node-lease", "n", ""),
         ("services", "list", "", "", ""),
     ] {
-        assert_eq!(ask(&graph, path, verb, namespace, name, fields), Ok(()), "{verb} {path} {namespace}/{name}");
+        assert_eq!(
+            ask(&graph, path, verb, namespace, name, fields),
+            Ok(()),
+            "{verb} {path} {namespace}/{name}"
+        );
     }
 }
 
@@ -135,14 +169,21 @@ fn node_cannot_access_unrelated_objects() {
         ),
         ("namespaces", "list", "", "", ""),
     ] {
-        assert_eq!(ask(&graph, path, verb, namespace, name, ""), Err(why.to_owned()), "{verb} {path} {namespace}/{name}");
+        assert_eq!(
+            ask(&graph, path, verb, namespace, name, ""),
+            Err(why.to_owned()),
+            "{verb} {path} {namespace}/{name}"
+        );
     }
 }
 
 #[test]
 fn access_is_revoked_when_last_referencing_pod_is_deleted() {
     let mut graph = graph();
-    let second = json!({"metadata": {"name": "q"}, "spec": {"nodeName": "n", "imagePullSecrets": [{"name": "key"}]}});
+    let second = json!({
+        "metadata": {"name": "q"},
+        "spec": {"nodeName": "n", "imagePullSecrets": [{"name": "key"}]},
+    });
     graph.set("pods", "a", "q", Some(&second));
     graph.set("pods", "a", "p", None);
     assert!(graph.leads_to("n", Kind::Secret, "a", "key"));
@@ -150,7 +191,10 @@ fn access_is_revoked_when_last_referencing_pod_is_deleted() {
     assert!(!graph.leads_to("n", Kind::PersistentVolume, "", "volume"));
     graph.set("pods", "a", "q", None);
     assert!(!graph.leads_to("n", Kind::Secret, "a", "key"));
-    let mirror = json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": "x"}}, "spec": {"nodeName": "n", "serviceAccountName": "s"}});
+    let mirror = json!({
+        "metadata": {"annotations": {"kubernetes.io/config.mirror": "x"}},
+        "spec": {"nodeName": "n", "serviceAccountName": "s"},
+    });
     graph.set("pods", "a", "mirror", parts(&mirror).as_ref());
     assert!(!graph.leads_to("n", Kind::ServiceAccount, "a", "s"));
     assert!(graph.leads_to("n", Kind::Pod, "a", "mirror"));
@@ -160,7 +204,12 @@ fn access_is_revoked_when_last_referencing_pod_is_deleted() {
 fn generated_resource_claims_are_read_from_pod_status() {
     let graph = graph();
     assert_eq!(
-        ["made", "extended", "other"].map(|claim| graph.leads_to("n", Kind::ResourceClaim, "a", claim)),
+        ["made", "extended", "other"].map(|claim| graph.leads_to(
+            "n",
+            Kind::ResourceClaim,
+            "a",
+            claim
+        )),
         [true, true, false]
     );
 }
@@ -169,7 +218,12 @@ fn generated_resource_claims_are_read_from_pod_status() {
 fn node_with_empty_name_cannot_list_nodes_or_unscheduled_pods() {
     for (resource, fields) in [("nodes", ""), ("pods", "spec.nodeName=")] {
         let fields = FieldSelector::parse(fields).unwrap_or_default();
-        let request = Attributes { verb: "list".into(), resource: resource.into(), fields, ..Attributes::default() };
+        let request = Attributes {
+            verb: "list".into(),
+            resource: resource.into(),
+            fields,
+            ..Attributes::default()
+        };
         let refusal = Decision::Denied(r#"unknown node for user "system:node:""#.to_owned());
         assert_eq!(authorize(&graph(), &[], "", &request), refusal, "{resource}");
     }

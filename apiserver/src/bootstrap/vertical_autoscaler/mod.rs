@@ -1,6 +1,8 @@
-//! Installs the CRDs and the roles of the Vertical Pod Autoscaler, if its admission plugin is enabled.
+//! Installs the CRDs and the roles of the Vertical Pod Autoscaler, if its admission plugin is
+//! enabled.
 //!
-//! Invariant: existing CRDs are never overwritten, so a CRD that an administrator installed or changed is preserved.
+//! Invariant: existing CRDs are never overwritten, so a CRD that an administrator installed or
+//! changed is preserved.
 
 use std::time::Duration;
 
@@ -22,8 +24,10 @@ use crate::{admission::VERTICAL_AUTOSCALER, service::Handle};
 const READINESS_DEADLINE: Duration = Duration::from_secs(5);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-const CRDS: [(ResourceKey, &str); 2] =
-    [(AUTOSCALERS, include_str!("autoscalers.yaml")), (CHECKPOINTS, include_str!("checkpoints.yaml"))];
+const CRDS: [(ResourceKey, &str); 2] = [
+    (AUTOSCALERS, include_str!("autoscalers.yaml")),
+    (CHECKPOINTS, include_str!("checkpoints.yaml")),
+];
 
 const ROLES: &str = "\
 role kontiki:vpa-reader part-of:admin part-of:edit part-of:view
@@ -32,7 +36,8 @@ role kontiki:vpa-editor part-of:admin part-of:edit
   autoscaling.k8s.io | verticalpodautoscalers | create delete deletecollection patch update
 ";
 
-/// Starts the installation, and recreates deleted CRDs until `cancel`. Returns when the CRDs are served, or after a deadline.
+/// Starts the installation, and recreates deleted CRDs until `cancel`. Returns when the CRDs are
+/// served, or after a deadline.
 pub async fn start(handle: &Handle, cancel: &CancellationToken) {
     let settings = &handle.server().options.settings;
     let is_listed = |plugins: &[String]| plugins.iter().any(|name| name == VERTICAL_AUTOSCALER);
@@ -46,15 +51,25 @@ pub async fn start(handle: &Handle, cancel: &CancellationToken) {
     let owned_cancel = cancel.clone();
     tokio::spawn(async move {
         let roles = roles::parse(ROLES.lines());
-        join_all(roles.iter().map(|(key, role)| ensure_until_done(&owned_handle, key, role, &owned_cancel))).await;
+        join_all(
+            roles
+                .iter()
+                .map(|(key, role)| ensure_until_done(&owned_handle, key, role, &owned_cancel)),
+        )
+        .await;
     });
     let served = async {
         while CRDS.iter().any(|(key, _)| caches.custom.table().stored(&crd_name(key)).is_none()) {
             changes.changed().await;
         }
     };
-    if matches!(cancel.run_until_cancelled(tokio::time::timeout(READINESS_DEADLINE, served)).await, Some(Err(_))) {
-        tracing::warn!("the CRDs of the Vertical Pod Autoscaler are not served yet; retrying in the background");
+    if matches!(
+        cancel.run_until_cancelled(tokio::time::timeout(READINESS_DEADLINE, served)).await,
+        Some(Err(_))
+    ) {
+        tracing::warn!(
+            "the CRDs of the Vertical Pod Autoscaler are not served yet; retrying in the background"
+        );
     }
 }
 
@@ -68,7 +83,9 @@ async fn maintain_crds(handle: Handle) {
     let mut changes = storage.caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
     let mut backoff = RETRY;
     loop {
-        let missing = CRDS.iter().filter(|(key, _)| storage.get_cached(resource, "", &crd_name(key)).is_err());
+        let missing = CRDS
+            .iter()
+            .filter(|(key, _)| storage.get_cached(resource, "", &crd_name(key)).is_err());
         let creations: Vec<_> = missing.map(|(_, manifest)| create(&handle, manifest)).collect();
         if let Some(message) = join_all(creations).await.into_iter().find_map(Result::err) {
             if backoff == RETRY_MAX {
@@ -83,19 +100,29 @@ async fn maintain_crds(handle: Handle) {
     }
 }
 
-/// Creates a CRD and removes its spec from `managedFields`, so that a server-side apply of the upstream CRD does not conflict.
+/// Creates a CRD and removes its spec from `managedFields`, so that a server-side apply of the
+/// upstream CRD does not conflict.
 async fn create(handle: &Handle, manifest: &str) -> Result<(), String> {
     let crd = kontiki_yaml::decode(manifest.as_bytes())?.value;
     let name = crd["metadata"]["name"].as_str().unwrap_or_default();
     let path = CUSTOM_RESOURCE_DEFINITIONS.path("", name);
-    let created = send(handle, Method::POST, &CUSTOM_RESOURCE_DEFINITIONS.path("", ""), Bytes::from(crd.to_string())).await?;
+    let created = send(
+        handle,
+        Method::POST,
+        &CUSTOM_RESOURCE_DEFINITIONS.path("", ""),
+        Bytes::from(crd.to_string()),
+    )
+    .await?;
     if created.0 != 201 {
         return exists(created);
     }
-    // Keep one `managedFields` entry. Without any, the first apply would attribute every field to the manager
-    // `before-first-apply`.
+    // Keep one `managedFields` entry. Without any, the first apply would attribute every field to
+    // the manager `before-first-apply`.
     let owner = json!({
-        "manager": "kontiki", "operation": "Update", "apiVersion": crd["apiVersion"], "fieldsType": "FieldsV1",
+        "manager": "kontiki",
+        "operation": "Update",
+        "apiVersion": crd["apiVersion"],
+        "fieldsType": "FieldsV1",
         "fieldsV1": { "f:metadata": { "f:annotations": { ".": {} } } },
     });
     let patch = json!({ "metadata": { "managedFields": [owner] } });

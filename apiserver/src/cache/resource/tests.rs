@@ -18,13 +18,21 @@ impl ResourceCache {
 }
 
 fn cache() -> ResourceCache {
-    ResourceCache::new(registry::find("", "v1", "configmaps").unwrap(), "/registry/configmaps/".into())
+    ResourceCache::new(
+        registry::find("", "v1", "configmaps").unwrap(),
+        "/registry/configmaps/".into(),
+    )
 }
 
 fn put(cache: &ResourceCache, name: &str, revision: i64) {
-    let stored = format!(r#"{{"kind":"ConfigMap","apiVersion":"v1","metadata":{{"name":"{name}","namespace":"a"}}}}"#);
+    let stored = format!(
+        r#"{{"kind":"ConfigMap","apiVersion":"v1","metadata":{{"name":"{name}","namespace":"a"}}}}"#
+    );
     let key = format!("/registry/configmaps/a/{name}");
-    cache.put(decode_object(&Encryption::default(), cache.resource, &key, &stored.into(), revision).unwrap());
+    cache.put(
+        decode_object(&Encryption::default(), cache.resource, &key, &stored.into(), revision)
+            .unwrap(),
+    );
 }
 
 #[test]
@@ -72,7 +80,8 @@ fn watcher_receives_only_events_in_its_scope() {
     let name = |name: &str| Interest::Object(format!("/registry/configmaps/a/{name}"));
     let x = cache.subscribe(name("x"), 0).unwrap();
     let y = cache.subscribe(name("y"), 0).unwrap();
-    let namespace = cache.subscribe(Interest::Namespace("/registry/configmaps/a/".into()), 1).unwrap();
+    let namespace =
+        cache.subscribe(Interest::Namespace("/registry/configmaps/a/".into()), 1).unwrap();
     let other = cache.subscribe(Interest::Namespace("/registry/configmaps/b/".into()), 1).unwrap();
     put(&cache, "y", 2);
     cache.delete("/registry/configmaps/a/x", 3);
@@ -80,52 +89,100 @@ fn watcher_receives_only_events_in_its_scope() {
     assert_eq!((taken(&namespace), taken(&other)), (vec![2, 3], vec![]));
 }
 
-/// The cost of a write must not depend on unrelated watchers. Counts notifications with 1,000 per-node pod watches.
+/// The cost of a write must not depend on unrelated watchers. Counts notifications with 1,000
+/// per-node pod watches.
 #[test]
 fn write_notifies_only_matching_field_watchers() {
     let resource = registry::find("", "v1", "pods").unwrap();
     let cache = Arc::new(ResourceCache::new(resource, "/registry/pods/".into()));
-    let field = resource.strategy.selectable_fields().iter().position(|field| *field == "spec.nodeName").unwrap();
-    let of_node = |node: usize| cache.subscribe(Interest::Field(field, format!("n{node}")), 0).unwrap();
+    let field = resource
+        .strategy
+        .selectable_fields()
+        .iter()
+        .position(|field| *field == "spec.nodeName")
+        .unwrap();
+    let of_node =
+        |node: usize| cache.subscribe(Interest::Field(field, format!("n{node}")), 0).unwrap();
     let watchers: Vec<_> = (0..1000).map(of_node).collect();
     let pod = |node: &str, revision: i64| {
-        let stored = serde_json::json!({"kind": "Pod", "apiVersion": "v1", "metadata": {"name": "p", "namespace": "a"}, "spec": {"nodeName": node}});
+        let stored = serde_json::json!({
+            "kind": "Pod",
+            "apiVersion": "v1",
+            "metadata": {"name": "p", "namespace": "a"},
+            "spec": {"nodeName": node},
+        });
         let stored = stored.to_string().into();
-        cache.put(decode_object(&Encryption::default(), resource, "/registry/pods/a/p", &stored, revision).unwrap());
+        cache.put(
+            decode_object(
+                &Encryption::default(),
+                resource,
+                "/registry/pods/a/p",
+                &stored,
+                revision,
+            )
+            .unwrap(),
+        );
     };
     pod("n7", 1);
     assert_eq!(cache.notification_count(), 1);
     // Moving the pod notifies the watchers of both the old and the new node.
     pod("n8", 2);
     assert_eq!(cache.notification_count(), 3);
-    assert_eq!((taken(&watchers[7]), taken(&watchers[8]), taken(&watchers[9])), (vec![1, 2], vec![2], vec![]));
+    assert_eq!(
+        (taken(&watchers[7]), taken(&watchers[8]), taken(&watchers[9])),
+        (vec![1, 2], vec![2], vec![])
+    );
     drop(watchers);
     pod("n8", 3);
     assert_eq!(cache.notification_count(), 3);
 }
 
-/// Watches 1,000 label values in one namespace, and one of them also cluster-wide and in another namespace.
+/// Watches 1,000 label values in one namespace, and one of them also cluster-wide and in another
+/// namespace.
 #[test]
 fn write_notifies_only_matching_label_watchers() {
     let cache = Arc::new(cache());
     let watch = |namespace: &str, selector: &str, revision: i64| {
         let selector = LabelSelector::parse(selector).unwrap();
-        cache.subscribe(Interest::of(cache.resource, namespace, &selector, &FieldSelector::default()), revision).unwrap()
+        cache
+            .subscribe(
+                Interest::of(cache.resource, namespace, &selector, &FieldSelector::default()),
+                revision,
+            )
+            .unwrap()
     };
     let put = |app: &str, revision: i64| {
-        let stored = serde_json::json!({"metadata": {"labels": {"app": app, "tier": "web"}}}).to_string().into();
-        cache.put(decode_object(&Encryption::default(), cache.resource, "/registry/configmaps/a/x", &stored, revision).unwrap());
+        let stored = serde_json::json!({"metadata": {"labels": {"app": app, "tier": "web"}}})
+            .to_string()
+            .into();
+        cache.put(
+            decode_object(
+                &Encryption::default(),
+                cache.resource,
+                "/registry/configmaps/a/x",
+                &stored,
+                revision,
+            )
+            .unwrap(),
+        );
     };
     let watchers: Vec<_> = (0..1000).map(|app| watch("a", &format!("tier,app={app}"), 0)).collect();
-    let [everywhere, elsewhere, tier] =
-        [("", "app=7"), ("b", "app=7"), ("a", "tier=web")].map(|(namespace, selector)| watch(namespace, selector, 0));
+    let [everywhere, elsewhere, tier] = [("", "app=7"), ("b", "app=7"), ("a", "tier=web")]
+        .map(|(namespace, selector)| watch(namespace, selector, 0));
     put("7", 1);
     assert_eq!(cache.notification_count(), 3);
     put("8", 2);
     cache.delete("/registry/configmaps/a/x", 3);
-    assert_eq!([&watchers[7], &watchers[8], &watchers[9]].map(taken), [vec![1, 2], vec![2, 3], vec![]]);
+    assert_eq!(
+        [&watchers[7], &watchers[8], &watchers[9]].map(taken),
+        [vec![1, 2], vec![2, 3], vec![]]
+    );
     assert_eq!([&everywhere, &elsewhere, &tier].map(taken), [vec![1, 2], vec![], vec![1, 2, 3]]);
-    assert_eq!(taken(&watch("a", "app=7", 1)), [2], "a later watcher replays the event from the window");
+    assert_eq!(
+        taken(&watch("a", "app=7", 1)),
+        [2],
+        "a later watcher replays the event from the window"
+    );
 }
 
 #[test]
@@ -155,7 +212,10 @@ fn event_batch_never_splits_a_revision() {
     for (name, revision) in [("x", 5), ("y", 5), ("z", 5), ("x", 6)] {
         put(&cache, name, revision);
     }
-    assert_eq!(slow.take(2).unwrap().iter().map(|event| event.revision).collect::<Vec<_>>(), [5, 5, 5]);
+    assert_eq!(
+        slow.take(2).unwrap().iter().map(|event| event.revision).collect::<Vec<_>>(),
+        [5, 5, 5]
+    );
     assert_eq!(taken(&slow), [6]);
 }
 

@@ -16,11 +16,22 @@ async fn watch_ends_when_crd_spec_changes() {
     let request = Request::get(format!("{FOOS}?watch=true")).body(Bytes::new()).unwrap();
     let mut watch = handle.call(UserInfo::apiserver(), request).await.into_body();
     assert!(watch.frame().await.is_some());
-    assert_eq!(ask(&handle, Method::PATCH, DEFINITION, json!({"metadata": {"labels": {"a": "b"}}})).await.0, 200);
-    assert_eq!(ask(&handle, Method::PATCH, &format!("{FOOS}/a"), json!({"spec": {"size": 2}})).await.0, 200);
+    assert_eq!(
+        ask(&handle, Method::PATCH, DEFINITION, json!({"metadata": {"labels": {"a": "b"}}}))
+            .await
+            .0,
+        200
+    );
+    assert_eq!(
+        ask(&handle, Method::PATCH, &format!("{FOOS}/a"), json!({"spec": {"size": 2}})).await.0,
+        200
+    );
     assert!(watch.frame().await.is_some(), "a change to the CRD's labels does not end the watch");
     let versions = [definition()["spec"]["versions"][0].clone()];
-    assert_eq!(ask(&handle, Method::PATCH, DEFINITION, json!({"spec": {"versions": versions}})).await.0, 200);
+    assert_eq!(
+        ask(&handle, Method::PATCH, DEFINITION, json!({"spec": {"versions": versions}})).await.0,
+        200
+    );
     let ended = tokio::time::timeout(std::time::Duration::from_secs(20), watch.collect()).await;
     assert!(ended.unwrap().unwrap().to_bytes().is_empty());
 }
@@ -30,8 +41,16 @@ async fn namespaced_objects_are_not_addressable_without_namespace() {
     let handle = established().await;
     let all = "/apis/example.com/v1/foos";
     assert_eq!(ask(&handle, Method::GET, all, Value::Null).await.0, 200);
-    for (method, path) in [(Method::POST, all.to_owned()), (Method::DELETE, all.to_owned()), (Method::GET, format!("{all}/a"))] {
-        assert_eq!(ask(&handle, method.clone(), &path, foo(json!({"size": 1}))).await.0, 404, "{method} {path}");
+    for (method, path) in [
+        (Method::POST, all.to_owned()),
+        (Method::DELETE, all.to_owned()),
+        (Method::GET, format!("{all}/a")),
+    ] {
+        assert_eq!(
+            ask(&handle, method.clone(), &path, foo(json!({"size": 1}))).await.0,
+            404,
+            "{method} {path}"
+        );
     }
 }
 
@@ -39,8 +58,13 @@ async fn namespaced_objects_are_not_addressable_without_namespace() {
 async fn strategic_merge_patch_is_rejected_for_objects_and_scale() {
     let handle = established().await;
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
-    let accepted = "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml";
-    for (part, kind) in [("", "strategic-merge-patch+json"), ("/scale", "strategic-merge-patch+json"), ("/scale", "unheard-of")] {
+    let accepted =
+        "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml";
+    for (part, kind) in [
+        ("", "strategic-merge-patch+json"),
+        ("/scale", "strategic-merge-patch+json"),
+        ("/scale", "unheard-of"),
+    ] {
         let headers = [("content-type", &*format!("application/{kind}"))];
         let answer = send(&handle, Method::PATCH, &format!("{FOOS}/a{part}"), &headers, "{}").await;
         assert_eq!(answer.code, 415);
@@ -72,7 +96,10 @@ async fn cached_objects_reflect_updated_crd_defaults() {
     handle.server().storage.catch_up().await.unwrap();
     let test = json!([{"op": "test", "path": "/spec/shape", "value": "round"}]).to_string();
     let patch = [("content-type", "application/json-patch+json")];
-    assert_eq!(send(&handle, Method::PATCH, &format!("{FOOS}/a?dryRun=All"), &patch, test).await.code, 200);
+    assert_eq!(
+        send(&handle, Method::PATCH, &format!("{FOOS}/a?dryRun=All"), &patch, test).await.code,
+        200
+    );
     all_are(json!({"size": 1, "color": "red", "shape": "round"})).await;
 }
 
@@ -88,7 +115,11 @@ async fn conversion_is_cached_per_object_and_version() {
         let stored = server.storage.get_cached(resource, "default", "a").unwrap();
         let known = stored.served(&resource.strategy.custom().unwrap()).unwrap();
         assert!(Arc::ptr_eq(&first, &known) && Arc::ptr_eq(&first, &read().await), "{version}");
-        assert_eq!(Arc::ptr_eq(&first, &stored), version == "v1", "the storage version is served without copying the object");
+        assert_eq!(
+            Arc::ptr_eq(&first, &stored),
+            version == "v1",
+            "the storage version is served without copying the object"
+        );
     }
 }
 
@@ -98,13 +129,21 @@ async fn tables_reflect_object_and_column_updates() {
     let mut columns = definition()["spec"].take();
     ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await;
     let cells = async || {
-        let table = send(&handle, Method::GET, FOOS, &[("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")], "").await;
+        let table = send(
+            &handle,
+            Method::GET,
+            FOOS,
+            &[("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")],
+            "",
+        )
+        .await;
         table.json()["rows"][0]["cells"].take()
     };
     assert_eq!(cells().await, json!(["a", 1]));
     ask(&handle, Method::PATCH, &format!("{FOOS}/a"), json!({"spec": {"size": 2}})).await;
     assert_eq!(cells().await, json!(["a", 2]));
-    columns["versions"][0]["additionalPrinterColumns"] = json!([{"name": "Color", "type": "string", "jsonPath": ".spec.color"}]);
+    columns["versions"][0]["additionalPrinterColumns"] =
+        json!([{"name": "Color", "type": "string", "jsonPath": ".spec.color"}]);
     assert_eq!(ask(&handle, Method::PATCH, DEFINITION, json!({ "spec": columns })).await.0, 200);
     assert_eq!(cells().await, json!(["a", "red"]));
 }
@@ -127,7 +166,10 @@ async fn stale_cleanup_keeps_objects_of_recreated_crd() {
 async fn watchers_receive_delete_events_on_crd_deletion() {
     let handle = established().await;
     let made = ask(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await.1;
-    let path = format!("{FOOS}?watch=true&resourceVersion={}", made["metadata"]["resourceVersion"].as_str().unwrap());
+    let path = format!(
+        "{FOOS}?watch=true&resourceVersion={}",
+        made["metadata"]["resourceVersion"].as_str().unwrap()
+    );
     let mut watches = Vec::new();
     for _ in 0..16 {
         let request = Request::get(path.as_str()).body(Bytes::new()).unwrap();
@@ -147,11 +189,20 @@ async fn crd_replaced_with_namespaced_scope_serves_namespaced_objects() {
     let mut first = definition();
     first["spec"]["scope"] = json!("Cluster");
     assert_eq!(ask(&handle, Method::POST, DEFINITIONS, first).await.0, 201);
-    until(&handle, |found| found.is_some_and(|found| kontiki_api::custom::definition::has_condition(found, "Established"))).await;
+    until(&handle, |found| {
+        found.is_some_and(|found| {
+            kontiki_api::custom::definition::has_condition(found, "Established")
+        })
+    })
+    .await;
     let mut second = ask(&handle, Method::GET, DEFINITION, Value::Null).await.1;
     second["metadata"]["uid"] = json!("second");
     second["spec"]["scope"] = json!("Namespaced");
-    let key = crate::storage::keys::object(registry::of(&CUSTOM_RESOURCE_DEFINITIONS).unwrap(), "", "foos.example.com");
+    let key = crate::storage::keys::object(
+        registry::of(&CUSTOM_RESOURCE_DEFINITIONS).unwrap(),
+        "",
+        "foos.example.com",
+    );
     let storage = &handle.server().storage;
     assert!(storage.put_if(&[], &key, kontiki_api::object::stored_bytes(&second)).await.unwrap());
     storage.catch_up().await.unwrap();

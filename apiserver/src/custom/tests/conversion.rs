@@ -33,10 +33,21 @@ impl Webhook {
                 let review: Value = serde_json::from_slice(request.body()).unwrap();
                 let mut objects = review["request"]["objects"].clone();
                 let wanted = &review["request"]["desiredAPIVersion"];
-                objects.as_array_mut().unwrap().iter_mut().for_each(|object| object["apiVersion"] = wanted.clone());
-                let response =
-                    json!({"uid": review["request"]["uid"], "result": {"status": "Success"}, "convertedObjects": objects});
-                let answer = json!({"apiVersion": review["apiVersion"], "kind": review["kind"], "response": response});
+                objects
+                    .as_array_mut()
+                    .unwrap()
+                    .iter_mut()
+                    .for_each(|object| object["apiVersion"] = wanted.clone());
+                let response = json!({
+                    "uid": review["request"]["uid"],
+                    "result": {"status": "Success"},
+                    "convertedObjects": objects,
+                });
+                let answer = json!({
+                    "apiVersion": review["apiVersion"],
+                    "kind": review["kind"],
+                    "response": response,
+                });
                 answer_json(if is_down { 500 } else { 200 }, &answer)
             }
         };
@@ -45,9 +56,13 @@ impl Webhook {
 
     /// Configures this webhook on the CRD, whose storage version is v1.
     async fn convert(&self, handle: &Handle, reviews: &[&str]) {
-        let webhook = json!({"clientConfig": self.extension.client_config("/"), "conversionReviewVersions": reviews});
+        let webhook = json!({
+            "clientConfig": self.extension.client_config("/"),
+            "conversionReviewVersions": reviews,
+        });
         let change = json!({"spec": {"conversion": {"strategy": "Webhook", "webhook": webhook}}});
-        let (code, body) = ask(handle, Method::PATCH, &format!("{DEFINITIONS}/foos.example.com"), change).await;
+        let (code, body) =
+            ask(handle, Method::PATCH, &format!("{DEFINITIONS}/foos.example.com"), change).await;
         assert_eq!(code, 200, "{body}");
     }
 
@@ -75,7 +90,8 @@ async fn cached_conversions_are_served_while_webhook_is_down() {
     let code = async |path: &str| ask(&handle, Method::GET, path, Value::Null).await.0;
     let list = async || {
         let (code, body) = ask(&handle, Method::GET, BETAS, Value::Null).await;
-        let sizes = body["items"].as_array().into_iter().flatten().map(|item| item["spec"]["size"].clone());
+        let sizes =
+            body["items"].as_array().into_iter().flatten().map(|item| item["spec"]["size"].clone());
         (code, sizes.collect::<Vec<_>>())
     };
     assert_eq!((list().await, webhook.questions()), ((200, vec![json!(1), json!(1)]), 1));
@@ -84,22 +100,34 @@ async fn cached_conversions_are_served_while_webhook_is_down() {
     webhook.is_down.store(true, Ordering::SeqCst);
     assert_eq!(list().await.0, 200);
     assert_eq!(code(&format!("{BETAS}/a?resourceVersion=0")).await, 200);
-    assert_eq!(code(&format!("{BETAS}/a")).await, 500, "a consistent get converts the object again");
-    assert_eq!(ask(&handle, Method::PATCH, &format!("{FOOS}/b"), json!({"spec": {"size": 2}})).await.0, 200);
+    assert_eq!(
+        code(&format!("{BETAS}/a")).await,
+        500,
+        "a consistent get converts the object again"
+    );
+    assert_eq!(
+        ask(&handle, Method::PATCH, &format!("{FOOS}/b"), json!({"spec": {"size": 2}})).await.0,
+        200
+    );
     assert_eq!(list().await.0, 500, "the change cannot be converted to this version");
 
     webhook.is_down.store(false, Ordering::SeqCst);
     webhook.questions();
     assert_eq!((list().await, webhook.questions()), ((200, vec![json!(1), json!(2)]), 1));
     webhook.convert(&handle, &["v1", "v1beta1"]).await;
-    assert_eq!((list().await.0, webhook.questions()), (200, 1), "a CRD update invalidates the cached conversions");
+    assert_eq!(
+        (list().await.0, webhook.questions()),
+        (200, 1),
+        "a CRD update invalidates the cached conversions"
+    );
 }
 
 #[tokio::test]
 async fn watchers_share_one_webhook_call() {
     let (handle, webhook) = with_foos(&["a", "b"]).await;
     let watch = async || -> Body {
-        let request = Request::builder().uri(format!("{BETAS}?watch=true")).body(Bytes::new()).unwrap();
+        let request =
+            Request::builder().uri(format!("{BETAS}?watch=true")).body(Bytes::new()).unwrap();
         handle.call(UserInfo::apiserver(), request).await.into_body()
     };
     let lines = async |body: &mut Body, count: usize| {
@@ -113,8 +141,15 @@ async fn watchers_share_one_webhook_call() {
     let mut other = watch().await;
     let state = lines(&mut one, 2).await;
     let same = lines(&mut other, 2).await;
-    assert!(state == same && state.contains("\"name\":\"a\"") && state.contains("\"name\":\"b\""), "{state} {same}");
-    assert_eq!(webhook.questions(), 1, "one webhook call converts the initial objects for both watchers");
+    assert!(
+        state == same && state.contains("\"name\":\"a\"") && state.contains("\"name\":\"b\""),
+        "{state} {same}"
+    );
+    assert_eq!(
+        webhook.questions(),
+        1,
+        "one webhook call converts the initial objects for both watchers"
+    );
     ask(&handle, Method::PATCH, &format!("{FOOS}/a"), json!({"spec": {"size": 2}})).await;
     let (one, other) = tokio::join!(lines(&mut one, 1), lines(&mut other, 1));
     assert_eq!((one == other, webhook.questions()), (true, 1));
@@ -124,11 +159,21 @@ async fn watchers_share_one_webhook_call() {
 #[tokio::test]
 async fn webhook_on_kubernetes_service_is_routed_to_the_api_server() {
     let (handle, _) = with_foos(&["a"]).await;
-    let service = json!({"namespace": "default", "name": "kubernetes", "path": "/apis/converters.example.com/v1/reviews"});
-    let change = json!({"spec": {"conversion": {"webhook": {"clientConfig": {"url": null, "service": service}}}}});
-    let (code, body) = ask(&handle, Method::PATCH, &format!("{DEFINITIONS}/foos.example.com"), change).await;
+    let service = json!({
+        "namespace": "default",
+        "name": "kubernetes",
+        "path": "/apis/converters.example.com/v1/reviews",
+    });
+    let change = json!({
+        "spec": {"conversion": {"webhook": {"clientConfig": {"url": null, "service": service}}}},
+    });
+    let (code, body) =
+        ask(&handle, Method::PATCH, &format!("{DEFINITIONS}/foos.example.com"), change).await;
     assert_eq!(code, 200, "{body}");
     let (code, body) = ask(&handle, Method::GET, &format!("{BETAS}/a"), Value::Null).await;
     let message = body["message"].as_str().unwrap();
-    assert!(code == 500 && message.ends_with("the server could not find the requested resource"), "{code} {message}");
+    assert!(
+        code == 500 && message.ends_with("the server could not find the requested resource"),
+        "{code} {message}"
+    );
 }

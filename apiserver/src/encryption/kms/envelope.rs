@@ -1,5 +1,5 @@
-//! The KMS v2 envelope: a value encrypted with its own key, stored with the seed from which that key is derived. Only the KMS
-//! plugin can decrypt the seed. Pure except for nonces.
+//! The KMS v2 envelope: a value encrypted with its own key, stored with the seed from which that
+//! key is derived. Only the KMS plugin can decrypt the seed. Pure except for nonces.
 //!
 //! <https://kubernetes.io/docs/tasks/administer-cluster/kms-provider/>
 
@@ -43,11 +43,16 @@ impl DataKey {
 
     /// Builds the key from a DEK source that the plugin has decrypted.
     pub fn new(kind: EncryptedDekSourceType, source: &[u8]) -> Result<Self, String> {
-        let wrong = |what: &str| format!("invalid {what} length {} used for key generation", source.len());
+        let wrong =
+            |what: &str| format!("invalid {what} length {} used for key generation", source.len());
         match kind {
-            EncryptedDekSourceType::HkdfSha256XnonceAesGcmSeed if source.len() < SEED => Err(wrong("seed")),
+            EncryptedDekSourceType::HkdfSha256XnonceAesGcmSeed if source.len() < SEED => {
+                Err(wrong("seed"))
+            }
             EncryptedDekSourceType::HkdfSha256XnonceAesGcmSeed => Ok(Self::of_seed(source)),
-            EncryptedDekSourceType::AesGcmKey => Algorithm::AesGcm.with_key(source).map(Self::Key).ok_or_else(|| wrong("key")),
+            EncryptedDekSourceType::AesGcmKey => {
+                Algorithm::AesGcm.with_key(source).map(Self::Key).ok_or_else(|| wrong("key"))
+            }
         }
     }
 
@@ -78,7 +83,8 @@ impl DataKey {
 /// Derives the key for one value.
 fn derived(seed: &hkdf::Prk, info: &[u8; SEED]) -> Result<Box<dyn Cipher>, String> {
     let mut key = [0; SEED];
-    let expanded = seed.expand(&[&info[..]], hkdf::HKDF_SHA256).and_then(|stream| stream.fill(&mut key));
+    let expanded =
+        seed.expand(&[&info[..]], hkdf::HKDF_SHA256).and_then(|stream| stream.fill(&mut key));
     let cipher = expanded.ok().and_then(|()| Algorithm::AesGcm.with_key(&key));
     cipher.ok_or_else(|| "failed to derive a key from KDF".to_owned())
 }
@@ -96,12 +102,17 @@ pub fn decode(stored: Bytes) -> Result<EncryptedObject, String> {
 /// Validates an envelope's DEK source, key ID and annotations.
 pub fn check(object: &EncryptedObject) -> Result<(), String> {
     if EncryptedDekSourceType::try_from(object.encrypted_dek_source_type).is_err() {
-        return Err(format!("unknown encryptedDEKSourceType: {}", object.encrypted_dek_source_type));
+        return Err(format!(
+            "unknown encryptedDEKSourceType: {}",
+            object.encrypted_dek_source_type
+        ));
     }
     let source = object.encrypted_dek_source.len();
-    check_length("encrypted DEK source", source).map_err(|why| format!("failed to validate encrypted DEK source: {why}"))?;
+    check_length("encrypted DEK source", source)
+        .map_err(|why| format!("failed to validate encrypted DEK source: {why}"))?;
     check_key_id(&object.key_id).map_err(|(_, why)| format!("failed to validate key id: {why}"))?;
-    check_annotations(&object.annotations).map_err(|why| format!("failed to validate annotations: {why}"))
+    check_annotations(&object.annotations)
+        .map_err(|why| format!("failed to validate annotations: {why}"))
 }
 
 fn check_length(what: &str, length: usize) -> Result<(), String> {
@@ -119,14 +130,20 @@ pub fn check_key_id(key_id: &str) -> Result<(), (&'static str, String)> {
 }
 
 fn check_annotations(annotations: &HashMap<String, Bytes>) -> Result<(), String> {
-    if let Some(name) = annotations.keys().find(|name| !name.contains('.') || !names::dns_subdomain(name).is_empty()) {
+    if let Some(name) = annotations
+        .keys()
+        .find(|name| !name.contains('.') || !names::dns_subdomain(name).is_empty())
+    {
         return Err(format!(
-            "annotations: Invalid value: {name:?}: should be a domain with at least two segments separated by dots"
+            "annotations: Invalid value: {name:?}: should be a domain with at least two segments \
+             separated by dots"
         ));
     }
     let size: usize = annotations.iter().map(|(name, value)| name.len() + value.len()).sum();
     if size > ANNOTATIONS_MAX {
-        return Err(format!("total size of annotations is {size}, which exceeds the max size of {ANNOTATIONS_MAX}"));
+        return Err(format!(
+            "total size of annotations is {size}, which exceeds the max size of {ANNOTATIONS_MAX}"
+        ));
     }
     Ok(())
 }
@@ -136,7 +153,9 @@ pub fn source_id(object: &EncryptedObject) -> [u8; 32] {
     let mut annotations: Vec<_> = object.annotations.iter().collect();
     annotations.sort();
     let parts = [&object.encrypted_dek_source[..], object.key_id.as_bytes()];
-    let parts = parts.into_iter().chain(annotations.into_iter().flat_map(|(name, value)| [name.as_bytes(), &value[..]]));
+    let parts = parts
+        .into_iter()
+        .chain(annotations.into_iter().flat_map(|(name, value)| [name.as_bytes(), &value[..]]));
     let mut hash = Sha256::new_with_prefix(object.encrypted_dek_source_type.to_be_bytes());
     for part in parts {
         hash.update(part.len().to_be_bytes());
@@ -152,10 +171,12 @@ mod tests {
 
     use super::*;
 
-    const PLAIN: &[u8] = br#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s"},"data":{"a":"dmFsdWU="}}"#;
+    const PLAIN: &[u8] =
+        br#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s"},"data":{"a":"dmFsdWU="}}"#;
     const PLACE: &[u8] = b"/registry/secrets/default/s";
 
-    /// Pairs of DEK source and envelope, produced by Kubernetes v1.36 from `PLAIN` at store key `PLACE`.
+    /// Pairs of DEK source and envelope, produced by Kubernetes v1.36 from `PLAIN` at store key
+    /// `PLACE`.
     const FROM_KUBERNETES: [(&str, &str); 2] = [
         (
             "6Q+WOmdT3xlnQa1ZgIXmCMudfTvCiZazzLqsbojysW0=",
@@ -169,36 +190,58 @@ mod tests {
 
     #[test]
     fn decrypts_kubernetes_envelopes() {
-        for (source, stored) in
-            FROM_KUBERNETES.map(|(source, stored)| (BASE64_STANDARD.decode(source), BASE64_STANDARD.decode(stored)))
-        {
+        for (source, stored) in FROM_KUBERNETES.map(|(source, stored)| {
+            (BASE64_STANDARD.decode(source), BASE64_STANDARD.decode(stored))
+        }) {
             let object = decode(stored.unwrap().into()).unwrap();
-            assert_eq!((object.key_id.as_str(), &object.encrypted_dek_source[..]), ("one", &b"sealed"[..]));
+            assert_eq!(
+                (object.key_id.as_str(), &object.encrypted_dek_source[..]),
+                ("one", &b"sealed"[..])
+            );
             assert_eq!(object.annotations["a.example"], "b");
             let key = DataKey::new(object.encrypted_dek_source_type(), &source.unwrap()).unwrap();
             assert_eq!(key.decrypt(&object.encrypted_data, PLACE).unwrap(), PLAIN);
-            assert!(key.decrypt(&object.encrypted_data, b"/registry/secrets/default/other").is_err());
+            assert!(
+                key.decrypt(&object.encrypted_data, b"/registry/secrets/default/other").is_err()
+            );
             assert_eq!(key.decrypt(&key.encrypt(PLAIN, PLACE).unwrap(), PLACE).unwrap(), PLAIN);
         }
     }
 
     #[test]
     fn envelope_fields_from_plugin_are_validated() {
-        let good = EncryptedObject { key_id: "one".into(), encrypted_dek_source: "a".into(), ..EncryptedObject::default() };
+        let good = EncryptedObject {
+            key_id: "one".into(),
+            encrypted_dek_source: "a".into(),
+            ..EncryptedObject::default()
+        };
         let annotated = |name: &str, size: usize| EncryptedObject {
             annotations: [(name.to_owned(), vec![0; size].into())].into(),
             ..good.clone()
         };
         assert_eq!(check(&good), Ok(()));
         for (object, expected) in [
-            (EncryptedObject { key_id: String::new(), ..good.clone() }, "failed to validate key id: keyID is empty"),
+            (
+                EncryptedObject { key_id: String::new(), ..good.clone() },
+                "failed to validate key id: keyID is empty",
+            ),
             (
                 EncryptedObject { encrypted_dek_source: vec![0; 1025].into(), ..good.clone() },
-                "failed to validate encrypted DEK source: encrypted DEK source is 1025 bytes, which exceeds the max size of 1024",
+                "failed to validate encrypted DEK source: encrypted DEK source is 1025 bytes, \
+                 which exceeds the max size of 1024",
             ),
-            (EncryptedObject { encrypted_dek_source_type: 7, ..good.clone() }, "unknown encryptedDEKSourceType: 7"),
-            (annotated("plain", 1), "failed to validate annotations: annotations: Invalid value: \"plain\""),
-            (annotated("a.example", 33_000), "failed to validate annotations: total size of annotations is 33009"),
+            (
+                EncryptedObject { encrypted_dek_source_type: 7, ..good.clone() },
+                "unknown encryptedDEKSourceType: 7",
+            ),
+            (
+                annotated("plain", 1),
+                "failed to validate annotations: annotations: Invalid value: \"plain\"",
+            ),
+            (
+                annotated("a.example", 33_000),
+                "failed to validate annotations: total size of annotations is 33009",
+            ),
         ] {
             assert!(check(&object).unwrap_err().starts_with(expected), "{expected}");
         }

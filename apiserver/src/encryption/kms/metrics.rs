@@ -60,23 +60,45 @@ impl Metrics {
 
     pub fn register(&self, registry: &mut Registry) {
         let name = |name: &str| format!("apiserver_envelope_encryption_{name}");
-        registry.register(name("kms_operations_latency_seconds"), "Latency of calls to KMS plugins", self.seconds.clone());
-        registry.register(name("invalid_key_id_from_status"), "Invalid key IDs returned by Status", self.wrong_keys.clone());
-        registry.register(name("dek_source_cache_size"), "Decrypted DEK sources in the cache", self.sources.clone());
+        registry.register(
+            name("kms_operations_latency_seconds"),
+            "Latency of calls to KMS plugins",
+            self.seconds.clone(),
+        );
+        registry.register(
+            name("invalid_key_id_from_status"),
+            "Invalid key IDs returned by Status",
+            self.wrong_keys.clone(),
+        );
+        registry.register(
+            name("dek_source_cache_size"),
+            "Decrypted DEK sources in the cache",
+            self.sources.clone(),
+        );
         let help = "Time at which a KMS plugin's Status last returned the key ID";
-        registry.register(name("key_id_hash_status_last_timestamp_seconds"), help, self.keys.clone());
+        registry.register(
+            name("key_id_hash_status_last_timestamp_seconds"),
+            help,
+            self.keys.clone(),
+        );
     }
 
     /// Records the latency and status of a plugin call.
     pub fn called(&self, provider: &str, method: &str, code: &str, took: Duration) {
         let method_name = format!("/v2.KeyManagementService/{method}");
-        let labels = Call { provider_name: provider.to_owned(), method_name, grpc_status_code: code.to_owned() };
+        let labels = Call {
+            provider_name: provider.to_owned(),
+            method_name,
+            grpc_status_code: code.to_owned(),
+        };
         self.seconds.get_or_create(&labels).observe(took.as_secs_f64());
     }
 
     /// Counts an invalid key ID in a Status response.
     pub fn wrong_key(&self, provider: &str, error: &'static str) {
-        self.wrong_keys.get_or_create(&InvalidKeyLabels { provider_name: provider.to_owned(), error }).inc();
+        self.wrong_keys
+            .get_or_create(&InvalidKeyLabels { provider_name: provider.to_owned(), error })
+            .inc();
     }
 
     /// Sets the size of the DEK source cache.
@@ -85,7 +107,8 @@ impl Metrics {
         self.sources.get_or_create(&labels).set(i64::try_from(sources).unwrap_or(i64::MAX));
     }
 
-    /// Records the key ID in a Status response, and removes the series of the previous key `before` if it differs.
+    /// Records the key ID in a Status response, and removes the series of the previous key `before`
+    /// if it differs.
     pub fn key_named(&self, provider: &str, key: &str, before: Option<&str>, now: Timestamp) {
         let labels = |key: &str| Key {
             provider_name: provider.to_owned(),

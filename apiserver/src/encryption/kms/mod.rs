@@ -1,8 +1,9 @@
-//! The key management service (KMS) provider: a local plugin holds the key, and this server encrypts with seeds that only the
-//! plugin can decrypt.
+//! The key management service (KMS) provider: a local plugin holds the key, and this server
+//! encrypts with seeds that only the plugin can decrypt.
 //!
-//! In: values, and the plugin's status. Out: Kubernetes KMS v2 envelopes. One seed is used for all values until the plugin
-//! reports another key. If the plugin is unresponsive for too long, writes fail; reads with cached seeds keep working.
+//! In: values, and the plugin's status. Out: Kubernetes KMS v2 envelopes. One seed is used for all
+//! values until the plugin reports another key. If the plugin is unresponsive for too long, writes
+//! fail; reads with cached seeds keep working.
 //! <https://kubernetes.io/docs/tasks/administer-cluster/kms-provider/>
 
 mod envelope;
@@ -19,7 +20,9 @@ use std::{
 
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
-use kontiki_proto::kmsv2::{DecryptRequest, EncryptRequest, EncryptedDekSourceType, EncryptedObject, StatusResponse};
+use kontiki_proto::kmsv2::{
+    DecryptRequest, EncryptRequest, EncryptedDekSourceType, EncryptedObject, StatusResponse,
+};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
@@ -88,18 +91,22 @@ impl Service {
             }
             (Arc::clone(&current.key), current.envelope.clone())
         };
-        Ok(EncryptedObject { encrypted_data: key.encrypt(value, place)?, ..envelope }.encode_to_vec().into())
+        Ok(EncryptedObject { encrypted_data: key.encrypt(value, place)?, ..envelope }
+            .encode_to_vec()
+            .into())
     }
 
     /// Decrypts an envelope. [`Service::unlock`] must have cached its seed.
     pub fn open(&self, stored: &Bytes, place: &[u8]) -> Result<Opened, String> {
         let object = envelope::decode(stored.clone())?;
         let known = self.seeds.lock().get(&envelope::source_id(&object));
-        let key = known.ok_or("failed to decrypt DEK, error: the DEK source is not in the cache")??;
+        let key =
+            known.ok_or("failed to decrypt DEK, error: the DEK source is not in the cache")??;
         let value = key.decrypt(&object.encrypted_data, place)?.into();
         let differs = |current: &Current| {
             let now = &current.envelope;
-            now.key_id != object.key_id || now.encrypted_dek_source_type != object.encrypted_dek_source_type
+            now.key_id != object.key_id
+                || now.encrypted_dek_source_type != object.encrypted_dek_source_type
         };
         Ok(Opened { value, stale: self.state.lock().current.as_ref().is_some_and(differs) })
     }
@@ -143,19 +150,28 @@ impl Service {
     async fn probe(&self, metrics: &Metrics) -> Result<(), String> {
         let name = self.name();
         let status = self.plugin.status(metrics).await.map_err(|error| {
-            format!("failed to perform status section of the healthz check for KMS Provider {name}, error: {error}")
+            format!(
+                "failed to perform status section of the healthz check for KMS Provider {name}, \
+                 error: {error}"
+            )
         })?;
         let mut errors = self.state.lock().validate_status(&status);
         match envelope::check_key_id(&status.key_id) {
             Err((code, why)) => {
                 metrics.wrong_key(name, code);
-                let shown = if status.key_id.is_empty() { String::new() } else { hash(status.key_id.as_bytes()) };
+                let shown = if status.key_id.is_empty() {
+                    String::new()
+                } else {
+                    hash(status.key_id.as_bytes())
+                };
                 errors.push(format!("got invalid KMSv2 KeyID hash {shown:?}: {why}"));
             }
             Ok(()) => errors.extend(self.renew(&status.key_id, metrics).await.err()),
         }
         let words = joined(errors);
-        words.map_or(Ok(()), |words| Err(format!("kmsv2 Provider {name} is not healthy, error: {words}")))
+        words.map_or(Ok(()), |words| {
+            Err(format!("kmsv2 Provider {name} is not healthy, error: {words}"))
+        })
     }
 
     /// Extends the seed's validity if the key ID is unchanged; otherwise generates a new seed.
@@ -166,7 +182,9 @@ impl Service {
             let mut state = self.state.lock();
             let before = state.current.as_ref().map(|current| current.envelope.key_id.clone());
             metrics.key_named(self.name(), key_id, before.as_deref(), now);
-            if let Some(current) = state.current.as_mut().filter(|current| current.envelope.key_id == key_id) {
+            if let Some(current) =
+                state.current.as_mut().filter(|current| current.envelope.key_id == key_id)
+            {
                 current.expires = expires;
                 return Ok(());
             }
@@ -176,7 +194,8 @@ impl Service {
         let uid = request.uid.clone();
         let failed = |why: String| format!("failed to rotate DEK uid={uid:?}: {why}");
         let answer = self.plugin.encrypt(metrics, request).await;
-        let answer = answer.map_err(|error| failed(format!("failed to encrypt DEK, error: {error}")))?;
+        let answer =
+            answer.map_err(|error| failed(format!("failed to encrypt DEK, error: {error}")))?;
         let envelope = EncryptedObject {
             encrypted_data: Bytes::new(),
             key_id: answer.key_id,
@@ -196,9 +215,14 @@ impl Service {
         Ok(())
     }
 
-    /// Spawns a task that polls the plugin until `shutdown` or until the provider is dropped. Calls `wake` when failed
-    /// decryptions should be retried.
-    pub fn spawn_poller(self: &Arc<Self>, metrics: Metrics, wake: impl Fn() + Send + 'static, shutdown: CancellationToken) {
+    /// Spawns a task that polls the plugin until `shutdown` or until the provider is dropped. Calls
+    /// `wake` when failed decryptions should be retried.
+    pub fn spawn_poller(
+        self: &Arc<Self>,
+        metrics: Metrics,
+        wake: impl Fn() + Send + 'static,
+        shutdown: CancellationToken,
+    ) {
         let service = Arc::downgrade(self);
         let mut was_well = self.problem().is_none();
         tokio::spawn(async move {
@@ -240,7 +264,8 @@ impl State {
         if self.version != *version {
             let first = &self.version;
             errors.push(format!(
-                "KMSv2 API version should not change after the initial status response version {first}, got {version}"
+                "KMSv2 API version should not change after the initial status response version \
+                 {first}, got {version}"
             ));
         }
         errors

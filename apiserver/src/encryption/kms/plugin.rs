@@ -37,7 +37,9 @@ impl Plugin {
     }
 
     fn client(&self) -> KeyManagementServiceClient<Channel> {
-        self.client.get_or_init(|| KeyManagementServiceClient::new(plugin::channel(&self.address.path))).clone()
+        self.client
+            .get_or_init(|| KeyManagementServiceClient::new(plugin::channel(&self.address.path)))
+            .clone()
     }
 
     /// Returns the plugin's health and current key ID.
@@ -47,19 +49,27 @@ impl Plugin {
     }
 
     /// Encrypts a seed.
-    pub async fn encrypt(&self, metrics: &Metrics, request: pb::EncryptRequest) -> Result<pb::EncryptResponse, String> {
+    pub async fn encrypt(
+        &self,
+        metrics: &Metrics,
+        request: pb::EncryptRequest,
+    ) -> Result<pb::EncryptResponse, String> {
         let mut client = self.client();
         self.call("Encrypt", metrics, Box::pin(client.encrypt(request))).await
     }
 
     /// Decrypts a seed.
-    pub async fn decrypt(&self, metrics: &Metrics, request: pb::DecryptRequest) -> Result<pb::DecryptResponse, String> {
+    pub async fn decrypt(
+        &self,
+        metrics: &Metrics,
+        request: pb::DecryptRequest,
+    ) -> Result<pb::DecryptResponse, String> {
         let mut client = self.client();
         self.call("Decrypt", metrics, Box::pin(client.decrypt(request))).await
     }
 
-    /// Runs a call with the timeout and records its metrics. Callers box `call`, which would otherwise enlarge the future of
-    /// every request for an encrypted object.
+    /// Runs a call with the timeout and records its metrics. Callers box `call`, which would
+    /// otherwise enlarge the future of every request for an encrypted object.
     async fn call<T>(
         &self,
         method: &str,

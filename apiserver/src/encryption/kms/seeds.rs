@@ -1,7 +1,7 @@
 //! Cache of the seeds that a plugin has decrypted or failed to decrypt. Pure; time is an argument.
 //!
-//! A failed seed is not retried for each value that needs it. All failed seeds are retried together: immediately when the plugin
-//! recovers, otherwise with increasing backoff.
+//! A failed seed is not retried for each value that needs it. All failed seeds are retried
+//! together: immediately when the plugin recovers, otherwise with increasing backoff.
 
 use std::{
     collections::HashMap,
@@ -11,7 +11,8 @@ use std::{
 
 use super::envelope::DataKey;
 
-/// Cache capacity. Each server start and each key rotation adds a seed, which is needed until its values are rewritten.
+/// Cache capacity. Each server start and each key rotation adds a seed, which is needed until its
+/// values are rewritten.
 const SEEDS_MAX: usize = 4096;
 /// Initial and maximum backoff for retrying failed decryptions.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(640));
@@ -47,7 +48,8 @@ impl Seeds {
         self.uses += 1;
         self.entries.insert(id, Entry { decrypted, used: self.uses });
         if self.entries.len() > SEEDS_MAX
-            && let Some(oldest) = self.entries.iter().min_by_key(|(_, entry)| entry.used).map(|(id, _)| *id)
+            && let Some(oldest) =
+                self.entries.iter().min_by_key(|(_, entry)| entry.used).map(|(id, _)| *id)
         {
             self.entries.remove(&oldest);
         }

@@ -25,7 +25,8 @@ use crate::{
     testing,
 };
 
-const PLAIN: &[u8] = br#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s"},"data":{"a":"dmFsdWU="}}"#;
+const PLAIN: &[u8] =
+    br#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s"},"data":{"a":"dmFsdWU="}}"#;
 const PLACE: &str = "/registry/secrets/default/s";
 
 /// A fake KMS plugin that encrypts by reversing the bytes. Holds the current key ID.
@@ -36,10 +37,17 @@ struct Backwards(Arc<Mutex<String>>);
 impl KeyManagementService for Backwards {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let key_id = self.0.lock().clone();
-        Ok(Response::new(StatusResponse { version: "v2".to_owned(), healthz: "ok".to_owned(), key_id }))
+        Ok(Response::new(StatusResponse {
+            version: "v2".to_owned(),
+            healthz: "ok".to_owned(),
+            key_id,
+        }))
     }
 
-    async fn encrypt(&self, request: Request<EncryptRequest>) -> Result<Response<EncryptResponse>, Status> {
+    async fn encrypt(
+        &self,
+        request: Request<EncryptRequest>,
+    ) -> Result<Response<EncryptResponse>, Status> {
         let key_id = self.0.lock().clone();
         let plaintext = request.into_inner().plaintext;
         let ciphertext = plaintext.iter().rev().copied().collect();
@@ -47,12 +55,17 @@ impl KeyManagementService for Backwards {
         Ok(Response::new(EncryptResponse { ciphertext, key_id, annotations }))
     }
 
-    async fn decrypt(&self, request: Request<DecryptRequest>) -> Result<Response<DecryptResponse>, Status> {
+    async fn decrypt(
+        &self,
+        request: Request<DecryptRequest>,
+    ) -> Result<Response<DecryptResponse>, Status> {
         let request = request.into_inner();
         if request.annotations["version.backwards.example"] != "1" {
             return Err(Status::invalid_argument("the annotation is lost"));
         }
-        Ok(Response::new(DecryptResponse { plaintext: request.ciphertext.iter().rev().copied().collect() }))
+        Ok(Response::new(DecryptResponse {
+            plaintext: request.ciphertext.iter().rev().copied().collect(),
+        }))
     }
 }
 
@@ -63,18 +76,36 @@ fn plugin(socket: &Path, key: &Arc<Mutex<String>>) -> CancellationToken {
     let stop = CancellationToken::new();
     let service = KeyManagementServiceServer::new(Backwards(Arc::clone(key)));
     let stopped = stop.clone().cancelled_owned();
-    tokio::spawn(tonic::transport::Server::builder().add_service(service).serve_with_incoming_shutdown(stream, stopped));
+    tokio::spawn(
+        tonic::transport::Server::builder()
+            .add_service(service)
+            .serve_with_incoming_shutdown(stream, stopped),
+    );
     stop
 }
 
 /// Starts one server's encryption, configured to encrypt Secrets with the plugin.
 async fn start(directory: &Path) -> Encryption {
-    let kms = json!({ "apiVersion": "v2", "name": "back", "endpoint": format!("unix://{}", directory.join("socket").display()) });
-    let rule = json!({ "resources": ["secrets"], "providers": [{ "kms": kms }, { "identity": {} }] });
-    let file = json!({ "apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration", "resources": [rule] });
+    let kms = json!({
+        "apiVersion": "v2",
+        "name": "back",
+        "endpoint": format!("unix://{}", directory.join("socket").display()),
+    });
+    let rule =
+        json!({ "resources": ["secrets"], "providers": [{ "kms": kms }, { "identity": {} }] });
+    let file = json!({
+        "apiVersion": "apiserver.config.k8s.io/v1",
+        "kind": "EncryptionConfiguration",
+        "resources": [rule],
+    });
     let path: PathBuf = directory.join("encryption.yaml");
     std::fs::write(&path, file.to_string()).unwrap();
-    let settings = Settings { path, automatic_reload: false, server: "a".to_owned(), root: Default::default() };
+    let settings = Settings {
+        path,
+        automatic_reload: false,
+        server: "a".to_owned(),
+        root: Default::default(),
+    };
     Encryption::start(settings, &mut Registry::default(), CancellationToken::new()).await.unwrap()
 }
 
@@ -99,7 +130,10 @@ async fn servers_sharing_a_plugin_decrypt_each_others_values() {
     assert!(stored.starts_with(b"k8s:enc:kms:v2:back:"), "{stored:?}");
     assert!(!stored.windows(6).any(|bytes| bytes == b"Secret"));
     for server in [&one, &other] {
-        assert_eq!(open(server, &stored).await.unwrap(), Opened { value: PLAIN.into(), stale: false });
+        assert_eq!(
+            open(server, &stored).await.unwrap(),
+            Opened { value: PLAIN.into(), stale: false }
+        );
     }
     // The value is bound to its store key, and plaintext values remain readable.
     assert_eq!(
@@ -121,7 +155,11 @@ async fn key_change_rotates_seed_and_expired_seed_fails_writes() {
     let socket = directory.path().join("socket");
     let key = Arc::new(Mutex::new("one".to_owned()));
     let running = plugin(&socket, &key);
-    let service = Service::new(Address { name: "back".to_owned(), path: socket, timeout: Duration::from_secs(3) });
+    let service = Service::new(Address {
+        name: "back".to_owned(),
+        path: socket,
+        timeout: Duration::from_secs(3),
+    });
     let metrics = Metrics::new("a".to_owned());
     let source = |stored: &Bytes| envelope::decode(stored.clone()).unwrap().encrypted_dek_source;
     let seal = |now: Timestamp| service.seal(PLAIN, PLACE.as_bytes(), now);
@@ -129,13 +167,20 @@ async fn key_change_rotates_seed_and_expired_seed_fails_writes() {
     service.check(&metrics).await.unwrap();
     let first = seal(Timestamp::now()).unwrap();
     service.check(&metrics).await.unwrap();
-    assert_eq!(source(&seal(Timestamp::now()).unwrap()), source(&first), "the seed is reused while the key ID is unchanged");
+    assert_eq!(
+        source(&seal(Timestamp::now()).unwrap()),
+        source(&first),
+        "the seed is reused while the key ID is unchanged"
+    );
     *key.lock() = "two".to_owned();
     service.check(&metrics).await.unwrap();
     let second = seal(Timestamp::now()).unwrap();
     assert_ne!(source(&second), source(&first));
     assert_eq!(
-        (service.open(&first, PLACE.as_bytes()).unwrap().stale, service.open(&second, PLACE.as_bytes()).unwrap().stale),
+        (
+            service.open(&first, PLACE.as_bytes()).unwrap().stale,
+            service.open(&second, PLACE.as_bytes()).unwrap().stale
+        ),
         (true, false)
     );
     running.cancel();
@@ -158,9 +203,16 @@ async fn failed_decryption_is_retried_after_plugin_recovers() {
     let encryption = start(directory.path()).await;
     let mut changes = encryption.changes();
     let problem = encryption.health().unwrap().unwrap_err();
-    assert!(problem.starts_with("kms-provider-0: failed to perform status section of the healthz check"), "{problem}");
+    assert!(
+        problem
+            .starts_with("kms-provider-0: failed to perform status section of the healthz check"),
+        "{problem}"
+    );
     let error = open(&encryption, &stored).await.unwrap_err();
-    assert!(error.starts_with("failed to decrypt DEK, error: rpc error: code = Unavailable"), "{error}");
+    assert!(
+        error.starts_with("failed to decrypt DEK, error: rpc error: code = Unavailable"),
+        "{error}"
+    );
     let _running = plugin(&socket, &key);
     tokio::time::timeout(Duration::from_secs(30), changes.next()).await.unwrap();
     assert_eq!(open(&encryption, &stored).await.unwrap().value, PLAIN);
@@ -178,7 +230,8 @@ async fn server_serves_secret_encrypted_by_another_server() {
     let value = other.seal(secrets(), PLACE, secret.into()).unwrap();
     let put = etcdserverpb::PutRequest { key: PLACE.into(), value, ..Default::default() };
     handle.server().options.kv.put(put).await.unwrap();
-    let answer = testing::send(&handle, Method::GET, "/api/v1/namespaces/default/secrets/s", &[], "").await;
+    let answer =
+        testing::send(&handle, Method::GET, "/api/v1/namespaces/default/secrets/s", &[], "").await;
     assert_eq!(answer.json()["data"]["a"], "dmFsdWU=", "{:?}", answer.body);
     let health = testing::send(&handle, Method::GET, "/readyz/kms-providers", &[], "").await;
     assert_eq!(&health.body[..], b"ok");

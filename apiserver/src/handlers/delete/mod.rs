@@ -27,7 +27,11 @@ use crate::{
 };
 
 /// Handles `delete`.
-pub async fn one(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
+pub async fn one(
+    server: &ApiServer,
+    call: &Call,
+    resource: &'static Resource,
+) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
     let options = Options::of(call)?;
     let namespace = call.info.namespace_of(resource);
@@ -35,22 +39,32 @@ pub async fn one(server: &ApiServer, call: &Call, resource: &'static Resource) -
     let request = admission_request(call, resource, namespace, name, &options)?;
     let written = run(server, Some(&request), resource, namespace, name, &options).await?;
     match written {
-        Deleted::Gone(encoded) if resource.shows_deleted() => {
-            encode::object(StatusCode::OK, resource, &encoded, &accepted, encode::include_object(&call.info)?)
-        }
+        Deleted::Gone(encoded) if resource.shows_deleted() => encode::object(
+            StatusCode::OK,
+            resource,
+            &encoded,
+            &accepted,
+            encode::include_object(&call.info)?,
+        ),
         Deleted::Gone(encoded) => {
             let object = encoded.value();
             let key = &resource.key;
-            let status = Status::success(key.group, key.plural, meta::name(&object), meta::uid(&object));
+            let status =
+                Status::success(key.group, key.plural, meta::name(&object), meta::uid(&object));
             call.record_status(&status);
-            let mut status = serde_json::to_value(&status).map_err(|error| Status::internal_error(error.to_string()))?;
+            let mut status = serde_json::to_value(&status)
+                .map_err(|error| Status::internal_error(error.to_string()))?;
             // Kubernetes omits `code` from this response body.
             status.as_object_mut().and_then(|members| members.remove("code"));
             encode::value_in(StatusCode::OK, &status, &accepted)
         }
         Deleted::Begun(encoded) => {
             // Kubernetes returns 202 only for the deprecated `orphanDependents=false`.
-            let code = if options.orphan_dependents == Some(false) { StatusCode::ACCEPTED } else { StatusCode::OK };
+            let code = if options.orphan_dependents == Some(false) {
+                StatusCode::ACCEPTED
+            } else {
+                StatusCode::OK
+            };
             encode::object(code, resource, &encoded, &accepted, encode::include_object(&call.info)?)
         }
     }
@@ -79,7 +93,8 @@ fn admission_request<'a>(
     Ok(request)
 }
 
-/// Deletes an object without running admission, for a request that was already admitted, such as an eviction.
+/// Deletes an object without running admission, for a request that was already admitted, such as an
+/// eviction.
 pub async fn admitted(
     server: &ApiServer,
     resource: &'static Resource,
@@ -100,11 +115,15 @@ async fn run(
     name: &str,
     options: &Options,
 ) -> Result<Deleted, Status> {
-    let result = attempt(server, request, resource, namespace, name, options, Quota::Enforced).await;
-    let Some(user) = request.map(|request| request.user).filter(|_| result.as_ref().is_err_and(is_store_full)) else {
+    let result =
+        attempt(server, request, resource, namespace, name, options, Quota::Enforced).await;
+    let Some(user) =
+        request.map(|request| request.user).filter(|_| result.as_ref().is_err_and(is_store_full))
+    else {
         return result;
     };
-    // Marking an object stores another copy of it, so only cluster administrators may do that in a full store.
+    // Marking an object stores another copy of it, so only cluster administrators may do that in a
+    // full store.
     if !Box::pin(may_write_records(&server.access, user)).await? {
         return result;
     }
@@ -147,10 +166,13 @@ async fn attempt(
                 let encoded = encoded.map_err(|error| Status::internal_error(error.to_string()))?;
                 return Ok(Deleted::Begun(encoded));
             }
-            // Even with a zero grace period, watchers must see `deletionTimestamp` set before the object is removed.
+            // Even with a zero grace period, watchers must see `deletionTimestamp` set before the
+            // object is removed.
             Ok(Outcome::Remove(object, _)) if begins && meta::is_deleting(&object) => {
                 match transaction.commit(Ok(Outcome::Store(object, Guard::default()))).await? {
-                    Some(Written::Stored(ended)) => return remove(server, resource, namespace, name, ended).await,
+                    Some(Written::Stored(ended)) => {
+                        return remove(server, resource, namespace, name, ended).await;
+                    }
                     _ => continue,
                 }
             }
@@ -159,7 +181,9 @@ async fn attempt(
         match transaction.commit(decided).await? {
             None => {}
             Some(Written::Removed(encoded)) => return Ok(Deleted::Gone(encoded)),
-            Some(Written::Stored(encoded) | Written::Unchanged(encoded)) => return Ok(Deleted::Begun(encoded)),
+            Some(Written::Stored(encoded) | Written::Unchanged(encoded)) => {
+                return Ok(Deleted::Begun(encoded));
+            }
             Some(Written::Taken(_)) => return Err(unexpected_conflict()),
         }
     }
@@ -180,7 +204,11 @@ async fn remove(
             return Err(Status::not_found(key.group, key.plural, name));
         }
         let is_held = meta::finalizers(&current).next().is_some();
-        Ok(if is_held { Outcome::Store(current, Guard::default()) } else { Outcome::Remove(current, Guard::default()) })
+        Ok(if is_held {
+            Outcome::Store(current, Guard::default())
+        } else {
+            Outcome::Remove(current, Guard::default())
+        })
     });
     match removal.await {
         Ok(Written::Removed(encoded)) => Ok(Deleted::Gone(encoded)),
@@ -192,9 +220,13 @@ async fn remove(
     }
 }
 
-/// Deletes an object or marks it for deletion on the server's own behalf, skipping admission. Returns 404 if it was recreated
-/// with another UID.
-pub async fn without_admission(storage: &Storage, resource: &Resource, object: &CachedObject) -> Result<(), Status> {
+/// Deletes an object or marks it for deletion on the server's own behalf, skipping admission.
+/// Returns 404 if it was recreated with another UID.
+pub async fn without_admission(
+    storage: &Storage,
+    resource: &Resource,
+    object: &CachedObject,
+) -> Result<(), Status> {
     let now = Timestamp::now();
     let change = |current: Value| {
         if meta::uid(&current) != object.uid() {
@@ -208,13 +240,21 @@ pub async fn without_admission(storage: &Storage, resource: &Resource, object: &
 /// Concurrent deletions per collection, which can share a disk sync.
 const DELETIONS_AT_ONCE: usize = 16;
 
-/// Handles `deletecollection`, with one transaction per object. Objects that are already deleted are ignored.
-pub async fn collection(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
+/// Handles `deletecollection`, with one transaction per object. Objects that are already deleted
+/// are ignored.
+pub async fn collection(
+    server: &ApiServer,
+    call: &Call,
+    resource: &'static Resource,
+) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
     let options = Options::of(call)?;
     let page = server.storage.list(resource, &read::options(resource, &call.info)?).await?;
-    let names: Vec<(String, String)> =
-        page.objects.iter().map(|object| (object.namespace().to_owned(), object.name().to_owned())).collect();
+    let names: Vec<(String, String)> = page
+        .objects
+        .iter()
+        .map(|object| (object.namespace().to_owned(), object.name().to_owned()))
+        .collect();
     let options = &options;
     let deletions = futures::stream::iter(names).map(async |(namespace, name)| {
         let mut request = admission_request(call, resource, &namespace, &name, options)?;

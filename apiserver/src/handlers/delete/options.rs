@@ -53,7 +53,9 @@ impl Options {
         let options = Self::of_object(&sent).map(|options| Self { shown: shown(sent), ..options });
         // Honour `dryRun` in the query even if there is a body, because that is the safe choice.
         let queried = call.dry_run_option().map_err(|error| refuse(&[error]))?;
-        options.map(|options| Self { dry_run: options.dry_run || queried, ..options }).map_err(|errors| refuse(&errors))
+        options
+            .map(|options| Self { dry_run: options.dry_run || queried, ..options })
+            .map_err(|errors| refuse(&errors))
     }
 
     /// Parses options embedded in another request, such as an Eviction.
@@ -81,15 +83,20 @@ impl Options {
                 None
             }
         };
-        let dry_run: Vec<&str> = sent["dryRun"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+        let dry_run: Vec<&str> =
+            sent["dryRun"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
         errors.extend(check_dry_run(&dry_run).err());
-        let precondition = |field: &str| sent.at(&format!("/preconditions/{field}")).and_then(Value::as_str).map(str::to_owned);
+        let precondition = |field: &str| {
+            sent.at(&format!("/preconditions/{field}")).and_then(Value::as_str).map(str::to_owned)
+        };
         if !errors.is_empty() {
             return Err(errors);
         }
         Ok(Self {
             // A negative grace period is treated as one second.
-            grace_period_seconds: sent["gracePeriodSeconds"].as_i64().map(|seconds| if seconds < 0 { 1 } else { seconds }),
+            grace_period_seconds: sent["gracePeriodSeconds"]
+                .as_i64()
+                .map(|seconds| if seconds < 0 { 1 } else { seconds }),
             uid: precondition("uid"),
             resource_version: precondition("resourceVersion"),
             propagation,

@@ -1,4 +1,5 @@
-//! Decides whether a delete removes the object or marks it for deletion, from its finalizers and grace period. Pure.
+//! Decides whether a delete removes the object or marks it for deletion, from its finalizers and
+//! grace period. Pure.
 
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::{
@@ -24,7 +25,12 @@ const ORPHAN: &str = "orphan";
 const ORPHANING: [(&str, &str); 2] = [("", "ReplicationController"), ("batch", "Job")];
 
 /// Removes the object, or stores it as terminating if a finalizer or grace period is pending.
-pub(super) fn next(resource: &Resource, old: Value, options: &Options, now: Timestamp) -> Result<Outcome, Status> {
+pub(super) fn next(
+    resource: &Resource,
+    old: Value,
+    options: &Options,
+    now: Timestamp,
+) -> Result<Outcome, Status> {
     check_preconditions(resource, &old, options)?;
     let left = meta::get(&old, "deletionGracePeriodSeconds").and_then(Value::as_i64);
     let left = left.filter(|left| *left > 0 && meta::is_deleting(&old));
@@ -40,7 +46,8 @@ pub(super) fn next(resource: &Resource, old: Value, options: &Options, now: Time
             finalizers.push(CLEANUP_FINALIZER.into());
             meta::set(&mut object, "finalizers", finalizers);
         }
-        let message = "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon";
+        let message =
+            "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon";
         set_condition(&mut object, "Terminating", "True", "InstanceDeletionPending", message, now);
     }
     if resource.key == NAMESPACES {
@@ -48,15 +55,23 @@ pub(super) fn next(resource: &Resource, old: Value, options: &Options, now: Time
     }
     let grace = resource.strategy.grace_period_seconds(&object, options.grace_period_seconds);
     let (seconds, deadline) = match (left, grace.unwrap_or(0)) {
-        (Some(left), _) => shortened_grace(&object, left, options.grace_period_seconds.unwrap_or(0), now),
-        (None, seconds) => (seconds, now.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(now)),
+        (Some(left), _) => {
+            shortened_grace(&object, left, options.grace_period_seconds.unwrap_or(0), now)
+        }
+        (None, seconds) => {
+            (seconds, now.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(now))
+        }
     };
-    let waits = |list: Option<&Value>| list.and_then(Value::as_array).is_some_and(|list| !list.is_empty());
+    let waits =
+        |list: Option<&Value>| list.and_then(Value::as_array).is_some_and(|list| !list.is_empty());
     let begins = !meta::is_deleting(&object);
-    // `spec.finalizers` blocks deletion only for a Namespace, whose first delete always just marks it as terminating.
-    let is_emptied = resource.key != NAMESPACES || !(begins || waits(object.at("/spec/finalizers")));
+    // `spec.finalizers` blocks deletion only for a Namespace, whose first delete always just marks
+    // it as terminating.
+    let is_emptied =
+        resource.key != NAMESPACES || !(begins || waits(object.at("/spec/finalizers")));
     let is_gone = seconds == 0 && is_emptied && !waits(meta::get(&object, "finalizers"));
-    // Kinds with graceful deletion get a `deletionTimestamp` even when they are removed immediately.
+    // Kinds with graceful deletion get a `deletionTimestamp` even when they are removed
+    // immediately.
     if (begins || left.is_some()) && (!is_gone || grace.is_some()) {
         mark_deleted(resource, &mut object, seconds, deadline);
     }
@@ -64,13 +79,18 @@ pub(super) fn next(resource: &Resource, old: Value, options: &Options, now: Time
         let guard = on_remove(resource, &object);
         return Ok(Outcome::Remove(object, guard));
     }
-    let guard = if begins && resource.key == NAMESPACES { namespace::end(&object) } else { Guard::default() };
+    let guard = if begins && resource.key == NAMESPACES {
+        namespace::end(&object)
+    } else {
+        Guard::default()
+    };
     Ok(Outcome::Store(object, guard))
 }
 
 /// Sets the deletion timestamp and grace period. Starting a deletion increments the generation.
 fn mark_deleted(resource: &Resource, object: &mut Value, seconds: i64, deadline: Timestamp) {
-    // Kubernetes has separate delete logic for these two kinds, which sets neither the grace period nor the generation.
+    // Kubernetes has separate delete logic for these two kinds, which sets neither the grace period
+    // nor the generation.
     let is_plain = ![NAMESPACES, CUSTOM_RESOURCE_DEFINITIONS].contains(&resource.key);
     if is_plain && resource.strategy.has_generation() && !meta::is_deleting(object) {
         let generation = meta::generation(object) + 1;
@@ -82,30 +102,44 @@ fn mark_deleted(resource: &Resource, object: &mut Value, seconds: i64, deadline:
     }
 }
 
-/// Returns the shortened grace period and its deadline, both measured from the first delete request.
+/// Returns the shortened grace period and its deadline, both measured from the first delete
+/// request.
 fn shortened_grace(object: &Value, left: i64, seconds: i64, now: Timestamp) -> (i64, Timestamp) {
-    let end = object["metadata"]["deletionTimestamp"].as_str().and_then(|end| end.parse::<Timestamp>().ok());
-    let end = end.and_then(|end| end.checked_sub(SignedDuration::from_secs(left.saturating_sub(seconds))).ok());
+    let end = object["metadata"]["deletionTimestamp"]
+        .as_str()
+        .and_then(|end| end.parse::<Timestamp>().ok());
+    let end = end.and_then(|end| {
+        end.checked_sub(SignedDuration::from_secs(left.saturating_sub(seconds))).ok()
+    });
     match end.filter(|end| *end >= now) {
         Some(end) => (seconds, end),
-        // The new deadline has passed. Keep one second if a nonzero period was requested, so that the deletion stays graceful.
+        // The new deadline has passed. Keep one second if a nonzero period was requested, so that
+        // the deletion stays graceful.
         None => (seconds.min(1), now),
     }
 }
 
-fn check_preconditions(resource: &Resource, object: &Value, options: &Options) -> Result<(), Status> {
+fn check_preconditions(
+    resource: &Resource,
+    object: &Value,
+    options: &Options,
+) -> Result<(), Status> {
     // Kubernetes puts the kind instead of the resource name in this error.
-    let conflict = |why: &str| Err(Status::conflict(resource.key.group, resource.key.kind, meta::name(object), why));
+    let conflict = |why: &str| {
+        Err(Status::conflict(resource.key.group, resource.key.kind, meta::name(object), why))
+    };
     if let Some(wanted) = options.uid.as_deref().filter(|wanted| *wanted != meta::uid(object)) {
         return conflict(&format!(
-            "the UID in the precondition ({wanted}) does not match the UID in record ({}). The object might have been deleted and then recreated",
+            "the UID in the precondition ({wanted}) does not match the UID in record ({}). The \
+             object might have been deleted and then recreated",
             meta::uid(object)
         ));
     }
     let version = meta::resource_version(object);
     if let Some(wanted) = options.resource_version.as_deref().filter(|wanted| *wanted != version) {
         return conflict(&format!(
-            "the ResourceVersion in the precondition ({wanted}) does not match the ResourceVersion in record ({version}). The object might have been modified"
+            "the ResourceVersion in the precondition ({wanted}) does not match the \
+             ResourceVersion in record ({version}). The object might have been modified"
         ));
     }
     Ok(())
@@ -113,14 +147,18 @@ fn check_preconditions(resource: &Resource, object: &Value, options: &Options) -
 
 /// Warns that deleting a Job without a propagation policy orphans its pods.
 pub(super) fn warning(resource: &Resource, options: &Options) -> Option<&'static str> {
-    let should_warn = resource.key == JOBS && options.orphan_dependents.is_none() && options.propagation.is_none();
+    let should_warn = resource.key == JOBS
+        && options.orphan_dependents.is_none()
+        && options.propagation.is_none();
     should_warn.then_some(
-        "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them or set \
-         propagationPolicy=Orphan to suppress this warning",
+        "child pods are preserved by default when jobs are deleted; set \
+         propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress \
+         this warning",
     )
 }
 
-/// Adds or removes the `orphan` and `foregroundDeletion` finalizers according to the propagation policy.
+/// Adds or removes the `orphan` and `foregroundDeletion` finalizers according to the propagation
+/// policy.
 fn set_propagation(resource: &Resource, object: &mut Value, options: &Options) {
     // The garbage collector ignores Events and would never remove these finalizers.
     let has_dependents = ![EVENTS, EVENTS_V1].contains(&resource.key);
@@ -137,7 +175,8 @@ fn set_propagation(resource: &Resource, object: &mut Value, options: &Options) {
         (None, Some(policy)) => policy == Propagation::Foreground,
         (None, None) => has(FOREGROUND),
     };
-    let mut wanted: Vec<String> = current.iter().filter(|name| *name != FOREGROUND && *name != ORPHAN).cloned().collect();
+    let mut wanted: Vec<String> =
+        current.iter().filter(|name| *name != FOREGROUND && *name != ORPHAN).cloned().collect();
     wanted.extend((orphan && has_dependents).then(|| ORPHAN.to_owned()));
     wanted.extend((foreground && has_dependents).then(|| FOREGROUND.to_owned()));
     if wanted.is_empty() {
@@ -154,13 +193,20 @@ mod tests {
     use kontiki_api::registry;
 
     fn outcome(plural: &str, group: &str, object: Value, options: &Options) -> Outcome {
-        next(registry::find(group, "v1", plural).unwrap(), object, options, Timestamp::UNIX_EPOCH).unwrap()
+        next(registry::find(group, "v1", plural).unwrap(), object, options, Timestamp::UNIX_EPOCH)
+            .unwrap()
     }
 
     #[test]
     fn scheduled_pod_gets_grace_period_and_unscheduled_pod_is_removed() {
-        let running = json!({"metadata": {"name": "a"}, "spec": {"nodeName": "n", "terminationGracePeriodSeconds": 7}});
-        let Outcome::Store(object, _) = outcome("pods", "", running.clone(), &Options::default()) else { panic!() };
+        let running = json!({
+            "metadata": {"name": "a"},
+            "spec": {"nodeName": "n", "terminationGracePeriodSeconds": 7},
+        });
+        let Outcome::Store(object, _) = outcome("pods", "", running.clone(), &Options::default())
+        else {
+            panic!()
+        };
         assert_eq!(object["metadata"]["deletionTimestamp"], "1970-01-01T00:00:07Z");
         assert_eq!(object["metadata"]["deletionGracePeriodSeconds"], 7);
         let force = Options { grace_period_seconds: Some(0), ..Options::default() };
@@ -180,14 +226,22 @@ mod tests {
     #[test]
     fn grace_period_can_only_be_shortened() {
         let now: Timestamp = "2026-01-01T00:01:00Z".parse().unwrap();
-        let meta = json!({"deletionTimestamp": "2026-01-01T00:01:30Z", "deletionGracePeriodSeconds": 60});
-        let pod = json!({"metadata": meta, "spec": {"nodeName": "n"}, "status": {"phase": "Succeeded"}});
+        let meta =
+            json!({"deletionTimestamp": "2026-01-01T00:01:30Z", "deletionGracePeriodSeconds": 60});
+        let pod =
+            json!({"metadata": meta, "spec": {"nodeName": "n"}, "status": {"phase": "Succeeded"}});
         let pods = registry::find("", "v1", "pods").unwrap();
-        for (requested, seconds, end) in [(None, 60, "30"), (Some(90), 60, "30"), (Some(45), 45, "15"), (Some(20), 1, "00")] {
+        for (requested, seconds, end) in
+            [(None, 60, "30"), (Some(90), 60, "30"), (Some(45), 45, "15"), (Some(20), 1, "00")]
+        {
             let options = Options { grace_period_seconds: requested, ..Options::default() };
-            let Outcome::Store(object, _) = next(pods, pod.clone(), &options, now).unwrap() else { panic!("{requested:?}") };
-            let expected =
-                json!({"deletionTimestamp": format!("2026-01-01T00:01:{end}Z"), "deletionGracePeriodSeconds": seconds});
+            let Outcome::Store(object, _) = next(pods, pod.clone(), &options, now).unwrap() else {
+                panic!("{requested:?}")
+            };
+            let expected = json!({
+                "deletionTimestamp": format!("2026-01-01T00:01:{end}Z"),
+                "deletionGracePeriodSeconds": seconds,
+            });
             assert_eq!(object["metadata"], expected, "{requested:?}");
         }
         let force = Options { grace_period_seconds: Some(0), ..Options::default() };
@@ -196,11 +250,19 @@ mod tests {
 
     #[test]
     fn foreground_delete_adds_finalizer_and_namespace_delete_sets_terminating() {
-        let foreground = Options { propagation: Some(Propagation::Foreground), ..Options::default() };
-        let Outcome::Store(object, _) = outcome("deployments", "apps", json!({"metadata": {}}), &foreground) else { panic!() };
+        let foreground =
+            Options { propagation: Some(Propagation::Foreground), ..Options::default() };
+        let Outcome::Store(object, _) =
+            outcome("deployments", "apps", json!({"metadata": {}}), &foreground)
+        else {
+            panic!()
+        };
         assert_eq!(object["metadata"]["finalizers"], json!(["foregroundDeletion"]));
         let namespace = json!({"metadata": {}, "spec": {"finalizers": ["kubernetes"]}});
-        let Outcome::Store(object, _) = outcome("namespaces", "", namespace, &Options::default()) else { panic!() };
+        let Outcome::Store(object, _) = outcome("namespaces", "", namespace, &Options::default())
+        else {
+            panic!()
+        };
         assert_eq!(object["status"]["phase"], "Terminating");
         assert_eq!(object["metadata"], json!({"deletionTimestamp": "1970-01-01T00:00:00Z"}));
     }
@@ -222,30 +284,65 @@ mod tests {
             ("jobs", "batch", Options::default(), json!([]), json!(["orphan"])),
             ("jobs", "batch", policy(Propagation::Background), json!([]), Value::Null),
             ("replicasets", "apps", Options::default(), json!([]), Value::Null),
-            ("replicasets", "apps", policy(Propagation::Orphan), json!(["x/y"]), json!(["x/y", "orphan"])),
-            ("replicasets", "apps", Options::default(), json!(["foregroundDeletion"]), json!(["foregroundDeletion"])),
-            ("replicasets", "apps", policy(Propagation::Background), json!(["foregroundDeletion"]), Value::Null),
+            (
+                "replicasets",
+                "apps",
+                policy(Propagation::Orphan),
+                json!(["x/y"]),
+                json!(["x/y", "orphan"]),
+            ),
+            (
+                "replicasets",
+                "apps",
+                Options::default(),
+                json!(["foregroundDeletion"]),
+                json!(["foregroundDeletion"]),
+            ),
+            (
+                "replicasets",
+                "apps",
+                policy(Propagation::Background),
+                json!(["foregroundDeletion"]),
+                Value::Null,
+            ),
             ("replicasets", "apps", deprecated(true), json!([]), json!(["orphan"])),
             ("jobs", "batch", deprecated(false), json!([]), Value::Null),
             ("events", "", policy(Propagation::Foreground), json!([]), Value::Null),
         ] {
-            assert_eq!(finalizers(plural, group, &options, before.clone()), expected, "{plural} {options:?} {before}");
+            assert_eq!(
+                finalizers(plural, group, &options, before.clone()),
+                expected,
+                "{plural} {options:?} {before}"
+            );
         }
     }
 
     #[test]
     fn deleting_job_without_policy_warns_about_orphaned_pods() {
-        let warning_of =
-            |plural, group, options: Options| warning(registry::find(group, "v1", plural).unwrap(), &options).is_some();
-        assert!(warning_of("jobs", "batch", Options::default()) && !warning_of("deployments", "apps", Options::default()));
-        assert!(!warning_of("jobs", "batch", Options { propagation: Some(Propagation::Orphan), ..Options::default() }));
+        let warning_of = |plural, group, options: Options| {
+            warning(registry::find(group, "v1", plural).unwrap(), &options).is_some()
+        };
+        assert!(
+            warning_of("jobs", "batch", Options::default())
+                && !warning_of("deployments", "apps", Options::default())
+        );
+        assert!(!warning_of(
+            "jobs",
+            "batch",
+            Options { propagation: Some(Propagation::Orphan), ..Options::default() }
+        ));
     }
 
     #[test]
     fn uid_precondition_mismatch_returns_409() {
         let options = Options { uid: Some("b".into()), ..Options::default() };
         let resource = registry::find("", "v1", "configmaps").unwrap();
-        let refused = next(resource, json!({"metadata": {"name": "x", "uid": "a"}}), &options, Timestamp::UNIX_EPOCH);
+        let refused = next(
+            resource,
+            json!({"metadata": {"name": "x", "uid": "a"}}),
+            &options,
+            Timestamp::UNIX_EPOCH,
+        );
         assert_eq!(refused.err().unwrap().code, 409);
     }
 }

@@ -29,18 +29,25 @@ fn deployment(replicas: Option<i64>) -> Value {
 
 async fn apply(handle: &Handle, path: &str, query: &str, config: &Value) -> Answer {
     let media = ("content-type", "application/apply-patch+yaml");
-    testing::send(handle, Method::PATCH, &format!("{path}?{query}"), &[media], config.to_string()).await
+    testing::send(handle, Method::PATCH, &format!("{path}?{query}"), &[media], config.to_string())
+        .await
 }
 
 async fn merge(handle: &Handle, path: &str, patch: &Value) -> Answer {
-    let headers = [("content-type", "application/merge-patch+json"), ("user-agent", "tool/v1 (linux)")];
+    let headers =
+        [("content-type", "application/merge-patch+json"), ("user-agent", "tool/v1 (linux)")];
     testing::send(handle, Method::PATCH, path, &headers, patch.to_string()).await
 }
 
 fn managers(object: &Value) -> Vec<String> {
     let entries = object["metadata"]["managedFields"].as_array().cloned().unwrap_or_default();
     let part = |entry: &Value, name: &str| entry[name].as_str().unwrap_or_default().to_owned();
-    entries.iter().map(|entry| ["manager", "operation", "subresource"].map(|name| part(entry, name)).join(" ")).collect()
+    entries
+        .iter()
+        .map(|entry| {
+            ["manager", "operation", "subresource"].map(|name| part(entry, name)).join(" ")
+        })
+        .collect()
 }
 
 #[tokio::test]
@@ -54,36 +61,68 @@ async fn apply_creates_updates_and_detects_conflicts() {
     assert_eq!((again.code, again.json()), (StatusCode::OK, created.json()));
     let refused = apply(&handle, path, "fieldManager=two", &deployment(Some(2))).await;
     assert_eq!(refused.code, StatusCode::CONFLICT);
-    assert_eq!(refused.json()["message"], "Apply failed with 1 conflict: conflict with \"one\": .spec.replicas");
+    assert_eq!(
+        refused.json()["message"],
+        "Apply failed with 1 conflict: conflict with \"one\": .spec.replicas"
+    );
     assert_eq!(refused.json()["details"]["causes"][0]["reason"], "FieldManagerConflict");
-    let forced = apply(&handle, path, "fieldManager=two&force=true", &deployment(Some(2))).await.json();
-    assert_eq!((&forced["spec"]["replicas"], &forced["metadata"]["generation"]), (&json!(2), &json!(2)));
+    let forced =
+        apply(&handle, path, "fieldManager=two&force=true", &deployment(Some(2))).await.json();
+    assert_eq!(
+        (&forced["spec"]["replicas"], &forced["metadata"]["generation"]),
+        (&json!(2), &json!(2))
+    );
     // An omitted field with no other manager reverts to its default.
     let less = apply(&handle, path, "fieldManager=two", &deployment(None)).await.json();
     assert_eq!(less["spec"]["replicas"], 1);
     let changed = merge(&handle, path, &json!({"spec": {"paused": true}})).await.json();
     assert!(managers(&changed).contains(&"tool Update ".to_owned()), "{changed}");
-    let yaml = "apiVersion: apps/v1\nkind: Deployment\nmetadata:\n  name: web\nspec:\n  paused: false\n  paused: true\n";
+    let yaml = "apiVersion: apps/v1\n\
+                kind: Deployment\n\
+                metadata:\n  name: web\n\
+                spec:\n  paused: false\n  paused: true\n";
     let media = [("content-type", "application/apply-patch+yaml")];
     let strict = format!("{path}?fieldManager=x&fieldValidation=Strict");
     let refused = testing::send(&handle, Method::PATCH, &strict, &media, yaml).await;
     assert_eq!(refused.code, StatusCode::BAD_REQUEST);
-    assert!(refused.json()["message"].as_str().unwrap().contains("line 7: key \"paused\" already set in map"));
+    assert!(
+        refused.json()["message"]
+            .as_str()
+            .unwrap()
+            .contains("line 7: key \"paused\" already set in map")
+    );
 }
 
 #[tokio::test]
 async fn subresources_have_separate_managed_fields_entries() {
     let handle = testing::server().await;
     let path = &format!("{DEPLOYMENTS}/web");
-    assert_eq!(post(&handle, &format!("{DEPLOYMENTS}?fieldManager=maker"), &deployment(Some(1))).await.code, StatusCode::CREATED);
-    let status = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "status": {"replicas": 1}});
-    let answer = apply(&handle, &format!("{path}/status"), "fieldManager=controller", &status).await;
+    assert_eq!(
+        post(&handle, &format!("{DEPLOYMENTS}?fieldManager=maker"), &deployment(Some(1)))
+            .await
+            .code,
+        StatusCode::CREATED
+    );
+    let status = json!({
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": "web"},
+        "status": {"replicas": 1},
+    });
+    let answer =
+        apply(&handle, &format!("{path}/status"), "fieldManager=controller", &status).await;
     assert_eq!(answer.json()["status"]["replicas"], 1, "{}", answer.json());
     assert_eq!(managers(&answer.json()), ["controller Apply status", "maker Update "]);
-    let scale = json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": {"name": "web"}, "spec": {"replicas": 4}});
+    let scale = json!({
+        "apiVersion": "autoscaling/v1",
+        "kind": "Scale",
+        "metadata": {"name": "web"},
+        "spec": {"replicas": 4},
+    });
     let refused = apply(&handle, &format!("{path}/scale"), "fieldManager=hpa", &scale).await;
     assert_eq!(refused.code, StatusCode::CONFLICT, "{}", refused.json());
-    let scaled = apply(&handle, &format!("{path}/scale"), "fieldManager=hpa&force=true", &scale).await;
+    let scaled =
+        apply(&handle, &format!("{path}/scale"), "fieldManager=hpa&force=true", &scale).await;
     assert_eq!(scaled.json()["spec"]["replicas"], 4, "{}", scaled.json());
     let object = get(&handle, path).await.json();
     assert_eq!((object["spec"]["replicas"].as_i64(), managers(&object).len()), (Some(4), 3));
@@ -98,25 +137,42 @@ async fn invalid_apply_requests_are_rejected() {
     let handle = with_maps(&["a"]).await;
     let config = config_map("a");
     for (query, code, message) in [
-        ("", 422, "PatchOptions.meta.k8s.io \"\" is invalid: fieldManager: Required value: is required for apply patch"),
+        (
+            "",
+            422,
+            "PatchOptions.meta.k8s.io \"\" is invalid: fieldManager: Required value: is required \
+             for apply patch",
+        ),
         (
             "fieldManager=x&dryRun=Some",
             422,
-            "PatchOptions.meta.k8s.io \"\" is invalid: dryRun: Unsupported value: [\"Some\"]: supported values: \"All\"",
+            "PatchOptions.meta.k8s.io \"\" is invalid: dryRun: Unsupported value: [\"Some\"]: \
+             supported values: \"All\"",
         ),
     ] {
         let refused = apply(&handle, &format!("{MAPS}/a"), query, &config).await.json();
-        assert_eq!((refused["code"].as_i64().unwrap(), refused["message"].as_str().unwrap()), (code, message));
+        assert_eq!(
+            (refused["code"].as_i64().unwrap(), refused["message"].as_str().unwrap()),
+            (code, message)
+        );
     }
     let forced = merge(&handle, &format!("{MAPS}/a?force=true"), &json!({})).await;
     assert_eq!(forced.code, StatusCode::UNPROCESSABLE_ENTITY);
     let created = post(&handle, &format!("{MAPS}?force=true"), &config_map("forced")).await;
     assert_eq!(created.code, StatusCode::CREATED, "a create ignores the force parameter");
     let other = apply(&handle, &format!("{MAPS}/b"), "fieldManager=x", &config).await.json();
-    assert_eq!(other["message"], "the name of the object (a) does not match the name on the URL (b)");
-    let cbor =
-        testing::send(&handle, Method::PATCH, &format!("{MAPS}/a"), &[("content-type", "application/apply-patch+cbor")], "")
-            .await;
+    assert_eq!(
+        other["message"],
+        "the name of the object (a) does not match the name on the URL (b)"
+    );
+    let cbor = testing::send(
+        &handle,
+        Method::PATCH,
+        &format!("{MAPS}/a"),
+        &[("content-type", "application/apply-patch+cbor")],
+        "",
+    )
+    .await;
     assert_eq!(cbor.code, StatusCode::UNSUPPORTED_MEDIA_TYPE);
     assert_eq!(cbor.json()["message"], "415: Unsupported Media Type");
     assert_eq!(cbor.json()["details"], json!({}));
@@ -125,7 +181,9 @@ async fn invalid_apply_requests_are_rejected() {
 #[tokio::test]
 async fn field_ownership_is_tracked_across_api_versions() {
     let handle = testing::server().await;
-    let path = |version: &str| format!("/apis/autoscaling/{version}/namespaces/default/horizontalpodautoscalers/a");
+    let path = |version: &str| {
+        format!("/apis/autoscaling/{version}/namespaces/default/horizontalpodautoscalers/a")
+    };
     let scaler = |version: &str, spec: Value| {
         json!({
             "apiVersion": format!("autoscaling/{version}"), "kind": "HorizontalPodAutoscaler",
@@ -133,11 +191,17 @@ async fn field_ownership_is_tracked_across_api_versions() {
         })
     };
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
-    let first = scaler("v1", json!({"maxReplicas": 3, "scaleTargetRef": target, "targetCPUUtilizationPercentage": 50}));
+    let first = scaler(
+        "v1",
+        json!({"maxReplicas": 3, "scaleTargetRef": target, "targetCPUUtilizationPercentage": 50}),
+    );
     let created = apply(&handle, &path("v1"), "fieldManager=one", &first).await;
     assert_eq!(created.code, StatusCode::CREATED, "{}", created.json());
     let entry = &get(&handle, &path("v2")).await.json()["metadata"]["managedFields"][0];
-    assert_eq!((&entry["apiVersion"], entry["fieldsV1"]["f:spec"].get("f:metrics")), (&json!("autoscaling/v1"), None));
+    assert_eq!(
+        (&entry["apiVersion"], entry["fieldsV1"]["f:spec"].get("f:metrics")),
+        (&json!("autoscaling/v1"), None)
+    );
     let metric = |utilization: i64| {
         let target = json!({"type": "Utilization", "averageUtilization": utilization});
         json!([{"type": "Resource", "resource": {"name": "cpu", "target": target}}])
@@ -145,11 +209,18 @@ async fn field_ownership_is_tracked_across_api_versions() {
     let other = scaler("v2", json!({"metrics": metric(60)}));
     let refused = apply(&handle, &path("v2"), "fieldManager=two", &other).await;
     let message = refused.json()["message"].as_str().unwrap().to_owned();
-    assert_eq!(message, "Apply failed with 1 conflict: conflict with \"one\": .spec.targetCPUUtilizationPercentage");
+    assert_eq!(
+        message,
+        "Apply failed with 1 conflict: conflict with \"one\": .spec.targetCPUUtilizationPercentage"
+    );
     let forced = apply(&handle, &path("v2"), "fieldManager=two&force=true", &other).await.json();
     assert_eq!(managers(&forced), ["one Apply ", "two Apply "]);
-    // An update through v1 takes ownership of the CPU target from the manager that applied it through v2.
-    let changed = merge(&handle, &path("v1"), &json!({"spec": {"targetCPUUtilizationPercentage": 70}})).await.json();
+    // An update through v1 takes ownership of the CPU target from the manager that applied it
+    // through v2.
+    let changed =
+        merge(&handle, &path("v1"), &json!({"spec": {"targetCPUUtilizationPercentage": 70}}))
+            .await
+            .json();
     assert_eq!(managers(&changed), ["one Apply ", "tool Update "], "{changed}");
     assert_eq!(get(&handle, &path("v2")).await.json()["spec"]["metrics"], metric(70));
 }
@@ -161,7 +232,8 @@ async fn first_status_apply_assigns_no_manager_to_existing_spec() {
     post(&handle, DEPLOYMENTS, &deployment(Some(1))).await;
     merge(&handle, path, &json!({"metadata": {"managedFields": [{}]}})).await;
     let status = json!({"apiVersion": "apps/v1", "kind": "Deployment", "status": {"replicas": 1}});
-    let answer = apply(&handle, &format!("{path}/status"), "fieldManager=controller", &status).await.json();
+    let answer =
+        apply(&handle, &format!("{path}/status"), "fieldManager=controller", &status).await.json();
     assert_eq!(managers(&answer), ["controller Apply status"]);
     let applied = apply(&handle, path, "fieldManager=one", &deployment(Some(2))).await;
     assert_eq!(applied.code, StatusCode::OK, "no manager owns the replicas: {}", applied.json());
@@ -172,8 +244,16 @@ async fn server_generated_job_labels_have_no_manager() {
     let handle = testing::server().await;
     let jobs = "/apis/batch/v1/namespaces/default/jobs";
     let owned = async |name: &str, labels: Value| {
-        let template = json!({"metadata": {"labels": labels}, "spec": {"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]}});
-        let job = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name}, "spec": {"template": template}});
+        let template = json!({
+            "metadata": {"labels": labels},
+            "spec": {"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]},
+        });
+        let job = json!({
+            "apiVersion": "batch/v1",
+            "kind": "Job",
+            "metadata": {"name": name},
+            "spec": {"template": template},
+        });
         let created = post(&handle, jobs, &job).await.json();
         created["metadata"]["managedFields"][0]["fieldsV1"]["f:metadata"]["f:labels"].clone()
     };
@@ -201,15 +281,33 @@ async fn an_apply_cannot_change_the_uid() {
     let mut config = config_map("a");
     config["metadata"]["uid"] = json!("another");
     let refused = apply(&handle, &format!("{MAPS}/a"), "fieldManager=x", &config).await.json();
-    assert_eq!(refused["message"], "ConfigMap \"a\" is invalid: metadata.uid: Invalid value: \"another\": field is immutable");
+    assert_eq!(
+        refused["message"],
+        "ConfigMap \"a\" is invalid: metadata.uid: Invalid value: \"another\": field is immutable"
+    );
 }
 
 /// A webhook that denies requests with the same codes as storage errors.
 async fn like_the_store(request: http::Request<Bytes>) -> http::Response<Full<Bytes>> {
     let review: Value = serde_json::from_slice(request.body()).unwrap();
-    let (code, reason) = if review["request"]["operation"] == "CREATE" { (409, "AlreadyExists") } else { (404, "NotFound") };
-    let response = json!({"uid": review["request"]["uid"], "allowed": false, "status": {"code": code, "reason": reason}});
-    extension::json(200, &json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}))
+    let (code, reason) = if review["request"]["operation"] == "CREATE" {
+        (409, "AlreadyExists")
+    } else {
+        (404, "NotFound")
+    };
+    let response = json!({
+        "uid": review["request"]["uid"],
+        "allowed": false,
+        "status": {"code": code, "reason": reason},
+    });
+    extension::json(
+        200,
+        &json!({
+            "apiVersion": "admission.k8s.io/v1",
+            "kind": "AdmissionReview",
+            "response": response,
+        }),
+    )
 }
 
 #[tokio::test]
@@ -217,15 +315,30 @@ async fn apply_returns_webhook_denials_with_404_or_409() {
     let handle = with_maps(&["a"]).await;
     let webhook = Extension::start(&["localhost"], None, like_the_store).await;
     let hook = json!({
-        "name": "a.example.com", "clientConfig": webhook.client_config("/a"), "sideEffects": "None",
+        "name": "a.example.com",
+        "clientConfig": webhook.client_config("/a"),
+        "sideEffects": "None",
         "admissionReviewVersions": ["v1"],
-        "rules": [{"operations": ["CREATE", "UPDATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]}],
+        "rules": [{
+            "operations": ["CREATE", "UPDATE"],
+            "apiGroups": [""],
+            "apiVersions": ["v1"],
+            "resources": ["configmaps"],
+        }],
     });
     let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
-    let made = post(&handle, path, &json!({"metadata": {"name": "hooks"}, "webhooks": [hook]})).await.json();
+    let made = post(&handle, path, &json!({"metadata": {"name": "hooks"}, "webhooks": [hook]}))
+        .await
+        .json();
     handle.server().storage.wait_for(version(&made)).await.unwrap();
     for (name, reason) in [("a", "NotFound"), ("b", "AlreadyExists")] {
-        let refused = apply(&handle, &format!("{MAPS}/{name}"), "fieldManager=x", &config_map(name)).await.json();
-        assert_eq!(refused["message"], format!("admission webhook \"a.example.com\" denied the request: {reason}"));
+        let refused =
+            apply(&handle, &format!("{MAPS}/{name}"), "fieldManager=x", &config_map(name))
+                .await
+                .json();
+        assert_eq!(
+            refused["message"],
+            format!("admission webhook \"a.example.com\" denied the request: {reason}")
+        );
     }
 }

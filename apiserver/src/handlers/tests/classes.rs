@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Creates `class` as the default class. Checks that objects created afterwards from `spec` have `field` set to its name, unless
-/// they specify another class.
+/// Creates `class` as the default class. Checks that objects created afterwards from `spec` have
+/// `field` set to its name, unless they specify another class.
 async fn check_default(classes: &str, class: &Value, objects: &str, spec: &Value, field: &str) {
     let handle = testing::server().await;
     let class_of = async |name: &str, own: Option<&str>| {
@@ -25,18 +25,39 @@ async fn check_default(classes: &str, class: &Value, objects: &str, spec: &Value
 
 #[tokio::test]
 async fn pvc_without_class_gets_default_storage_class() {
-    let metadata = json!({"name": "usual", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}});
+    let metadata = json!({
+        "name": "usual",
+        "annotations": {"storageclass.kubernetes.io/is-default-class": "true"},
+    });
     let class = json!({"metadata": metadata, "provisioner": "example.com/disks"});
-    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let spec =
+        json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let claims = "/api/v1/namespaces/default/persistentvolumeclaims";
-    check_default("/apis/storage.k8s.io/v1/storageclasses", &class, claims, &spec, "storageClassName").await;
+    check_default(
+        "/apis/storage.k8s.io/v1/storageclasses",
+        &class,
+        claims,
+        &spec,
+        "storageClassName",
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn ingress_without_class_gets_default_ingress_class() {
-    let metadata = json!({"name": "usual", "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"}});
+    let metadata = json!({
+        "name": "usual",
+        "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"},
+    });
     let class = json!({"metadata": metadata, "spec": {"controller": "example.com/doors"}});
     let spec = json!({"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}});
     let ingresses = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
-    check_default("/apis/networking.k8s.io/v1/ingressclasses", &class, ingresses, &spec, "ingressClassName").await;
+    check_default(
+        "/apis/networking.k8s.io/v1/ingressclasses",
+        &class,
+        ingresses,
+        &spec,
+        "ingressClassName",
+    )
+    .await;
 }

@@ -9,18 +9,29 @@ async fn exec_requires_create_permission_even_over_get() {
     for (user, verb) in [("reader", "get"), ("operator", "*")] {
         let rules = json!([{ "apiGroups": [""], "resources": ["pods/exec"], "verbs": [verb] }]);
         let role = json!({ "metadata": { "name": user }, "rules": rules });
-        let reference = json!({ "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": user });
-        let subject = json!({ "apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": user });
-        let binding = json!({ "metadata": { "name": user }, "roleRef": reference, "subjects": [subject] });
+        let reference =
+            json!({ "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": user });
+        let subject =
+            json!({ "apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": user });
+        let binding =
+            json!({ "metadata": { "name": user }, "roleRef": reference, "subjects": [subject] });
         for (plural, object) in [("clusterroles", role), ("clusterrolebindings", binding)] {
-            let answer = post(&handle, &format!("/apis/rbac.authorization.k8s.io/v1/{plural}"), &object).await;
+            let answer =
+                post(&handle, &format!("/apis/rbac.authorization.k8s.io/v1/{plural}"), &object)
+                    .await;
             assert_eq!(answer.code, StatusCode::CREATED, "{}", answer.json());
         }
     }
     let ask = async |name: &str| {
         // A WebSocket begins with a GET.
-        let (code, status) =
-            testing::call(&handle, &UserInfo::authenticated(name, [""; 0]), Method::GET, path, &Value::Null).await;
+        let (code, status) = testing::call(
+            &handle,
+            &UserInfo::authenticated(name, [""; 0]),
+            Method::GET,
+            path,
+            &Value::Null,
+        )
+        .await;
         (code.as_u16(), status["message"].as_str().unwrap_or_default().to_owned())
     };
     let (code, message) = ask("reader").await;
@@ -32,10 +43,16 @@ async fn exec_requires_create_permission_even_over_get() {
 #[tokio::test]
 async fn post_to_watch_path_is_rejected() {
     let handle = testing::server().await;
-    for (path, code) in [("pods/a/proxy/x", StatusCode::NOT_FOUND), ("pods", StatusCode::METHOD_NOT_ALLOWED)] {
+    for (path, code) in
+        [("pods/a/proxy/x", StatusCode::NOT_FOUND), ("pods", StatusCode::METHOD_NOT_ALLOWED)]
+    {
         let path = format!("/api/v1/watch/namespaces/default/{path}");
         let refused = testing::send(&handle, Method::POST, &path, &[], "").await;
         let message = refused.json()["message"].as_str().unwrap_or_default().to_owned();
-        assert!(refused.code == code && message.starts_with("the server "), "{path}: {} {message}", refused.code);
+        assert!(
+            refused.code == code && message.starts_with("the server "),
+            "{path}: {} {message}",
+            refused.code
+        );
     }
 }

@@ -23,14 +23,20 @@ async fn with_waiting_map() -> Handle {
 #[tokio::test]
 async fn delete_checks_preconditions_from_query() {
     let handle = with_maps(&["a"]).await;
-    for (query, words) in [("uid=another", "the UID in the precondition (another)"), ("resourceVersion=1", "the ResourceVersion")]
-    {
+    for (query, words) in [
+        ("uid=another", "the UID in the precondition (another)"),
+        ("resourceVersion=1", "the ResourceVersion"),
+    ] {
         let refused = delete(&handle, &format!("{MAPS}/a?{query}")).await;
         assert_eq!(refused.code, StatusCode::CONFLICT, "{query}");
         assert!(refused.json()["message"].as_str().unwrap().contains(words), "{query}");
     }
     let map = get(&handle, &format!("{MAPS}/a")).await.json();
-    let this_one = format!("{MAPS}/a?uid={}&resourceVersion={}", map["metadata"]["uid"].as_str().unwrap(), version(&map));
+    let this_one = format!(
+        "{MAPS}/a?uid={}&resourceVersion={}",
+        map["metadata"]["uid"].as_str().unwrap(),
+        version(&map)
+    );
     let gone = delete(&handle, &this_one).await;
     assert_eq!((gone.code, &gone.json()["code"]), (StatusCode::OK, &Value::Null));
 }
@@ -57,12 +63,17 @@ async fn create_conflicts_with_terminating_or_existing_object() {
     let handle = with_waiting_map().await;
     for query in ["", "?dryRun=All"] {
         let refused = post(&handle, &format!("{MAPS}{query}"), &config_map("a")).await;
-        assert_eq!(refused.json()["message"], "object is being deleted: configmaps \"a\" already exists", "{query}");
+        assert_eq!(
+            refused.json()["message"],
+            "object is being deleted: configmaps \"a\" already exists",
+            "{query}"
+        );
     }
     let mut generated = config_map("b");
     generated["metadata"]["generateName"] = json!("b-");
     assert_eq!(post(&handle, MAPS, &generated).await.code, StatusCode::CREATED);
-    let words = "configmaps \"b\" already exists, the server was not able to generate a unique name for the object";
+    let words = "configmaps \"b\" already exists, the server was not able to generate a unique \
+                 name for the object";
     assert_eq!(post(&handle, MAPS, &generated).await.json()["message"], words);
 }
 
@@ -71,8 +82,8 @@ async fn update_cannot_set_deletion_timestamp() {
     let handle = with_maps(&["a"]).await;
     let change = json!({"metadata": {"deletionTimestamp": "2020-01-01T00:00:00Z"}});
     let refused = patch(&handle, &format!("{MAPS}/a"), &change).await;
-    let words =
-        "ConfigMap \"a\" is invalid: metadata.deletionTimestamp: Invalid value: \"2020-01-01T00:00:00Z\": field is immutable";
+    let words = "ConfigMap \"a\" is invalid: metadata.deletionTimestamp: Invalid value: \
+                 \"2020-01-01T00:00:00Z\": field is immutable";
     assert_eq!(refused.json()["message"], words);
 }
 
@@ -84,12 +95,22 @@ async fn namespace_finalize_updates_both_finalizer_lists_but_not_status() {
     assert_eq!(post(&handle, "/api/v1/namespaces", &namespace).await.code, StatusCode::CREATED);
     assert_eq!(delete(&handle, path).await.code, StatusCode::OK);
     let finalize = async |finalizers: Value| {
-        let body = json!({"metadata": {"name": "n"}, "spec": {"finalizers": finalizers}, "status": {"phase": "Active"}});
+        let body = json!({
+            "metadata": {"name": "n"},
+            "spec": {"finalizers": finalizers},
+            "status": {"phase": "Active"},
+        });
         let headers = [("content-type", "application/json")];
-        testing::send(&handle, Method::PUT, &format!("{path}/finalize"), &headers, body.to_string()).await.json()
+        testing::send(&handle, Method::PUT, &format!("{path}/finalize"), &headers, body.to_string())
+            .await
+            .json()
     };
     let held = finalize(json!(["kubernetes"])).await;
-    assert_eq!((&held["metadata"]["finalizers"], &held["status"]["phase"]), (&Value::Null, &json!("Terminating")), "{held}");
+    assert_eq!(
+        (&held["metadata"]["finalizers"], &held["status"]["phase"]),
+        (&Value::Null, &json!("Terminating")),
+        "{held}"
+    );
     finalize(json!([])).await;
     assert_eq!(get(&handle, path).await.code, StatusCode::NOT_FOUND);
 }
@@ -97,8 +118,14 @@ async fn namespace_finalize_updates_both_finalizer_lists_but_not_status() {
 #[tokio::test]
 async fn dry_run_or_invalid_eviction_leaves_pod_unchanged() {
     let handle = testing::server().await;
-    post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
-    let pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    post(
+        &handle,
+        "/api/v1/namespaces/default/serviceaccounts",
+        &json!({"metadata": {"name": "default"}}),
+    )
+    .await;
+    let pod =
+        json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     let pod = post(&handle, "/api/v1/namespaces/default/pods", &pod).await.json();
     let path = "/api/v1/namespaces/default/pods/a";
     for (namespace, dry_run, code) in [
@@ -106,8 +133,15 @@ async fn dry_run_or_invalid_eviction_leaves_pod_unchanged() {
         ("default", json!(["true"]), StatusCode::UNPROCESSABLE_ENTITY),
         ("other", json!([]), StatusCode::BAD_REQUEST),
     ] {
-        let eviction = json!({"metadata": {"name": "a", "namespace": namespace}, "deleteOptions": {"dryRun": dry_run}});
-        assert_eq!(post(&handle, &format!("{path}/eviction"), &eviction).await.code, code, "{eviction}");
+        let eviction = json!({
+            "metadata": {"name": "a", "namespace": namespace},
+            "deleteOptions": {"dryRun": dry_run},
+        });
+        assert_eq!(
+            post(&handle, &format!("{path}/eviction"), &eviction).await.code,
+            code,
+            "{eviction}"
+        );
         assert_eq!(version(&get(&handle, path).await.json()), version(&pod), "{eviction}");
     }
 }
@@ -118,7 +152,14 @@ async fn namespace_without_finalizers_is_removed_by_second_delete() {
     let path = "/api/v1/namespaces/n";
     let namespace = json!({"metadata": {"name": "n"}, "spec": {"finalizers": []}});
     assert_eq!(post(&handle, "/api/v1/namespaces", &namespace).await.code, StatusCode::CREATED);
-    let finalized = testing::send(&handle, Method::PUT, &format!("{path}/finalize"), &[], namespace.to_string()).await;
+    let finalized = testing::send(
+        &handle,
+        Method::PUT,
+        &format!("{path}/finalize"),
+        &[],
+        namespace.to_string(),
+    )
+    .await;
     assert_eq!(finalized.code, StatusCode::OK);
     assert_eq!(delete(&handle, path).await.code, StatusCode::OK);
     assert_eq!(get(&handle, path).await.json()["status"]["phase"], "Terminating");
@@ -129,10 +170,18 @@ async fn namespace_without_finalizers_is_removed_by_second_delete() {
 /// Starts a server with a pod `a` that has a finalizer. Also returns the pod's path.
 async fn with_lasting_pod() -> (Handle, &'static str) {
     let handle = testing::server().await;
-    post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
+    post(
+        &handle,
+        "/api/v1/namespaces/default/serviceaccounts",
+        &json!({"metadata": {"name": "default"}}),
+    )
+    .await;
     let metadata = json!({"name": "a", "finalizers": ["example.com/stay"]});
     let pod = json!({"metadata": metadata, "spec": {"containers": [{"name": "c", "image": "i"}]}});
-    assert_eq!(post(&handle, "/api/v1/namespaces/default/pods", &pod).await.code, StatusCode::CREATED);
+    assert_eq!(
+        post(&handle, "/api/v1/namespaces/default/pods", &pod).await.code,
+        StatusCode::CREATED
+    );
     (handle, "/api/v1/namespaces/default/pods/a")
 }
 
@@ -141,12 +190,20 @@ async fn repeated_eviction_keeps_disruption_target_transition_time() {
     let (handle, path) = with_lasting_pod().await;
     let since = "2020-01-01T00:00:00Z";
     let target = json!({"type": "DisruptionTarget", "status": "True", "lastTransitionTime": since});
-    let marked = patch(&handle, &format!("{path}/status"), &json!({"status": {"conditions": [target]}})).await;
+    let marked =
+        patch(&handle, &format!("{path}/status"), &json!({"status": {"conditions": [target]}}))
+            .await;
     assert_eq!(marked.code, StatusCode::OK, "{}", marked.json());
-    assert_eq!(post(&handle, &format!("{path}/eviction"), &json!({"metadata": {"name": "a"}})).await.code, StatusCode::CREATED);
+    assert_eq!(
+        post(&handle, &format!("{path}/eviction"), &json!({"metadata": {"name": "a"}})).await.code,
+        StatusCode::CREATED
+    );
     let pod = get(&handle, path).await.json();
     let target = kontiki_api::object::condition(&pod, "DisruptionTarget").unwrap();
-    assert_eq!((&target["reason"], &target["lastTransitionTime"]), (&json!("EvictionByEvictionAPI"), &json!(since)));
+    assert_eq!(
+        (&target["reason"], &target["lastTransitionTime"]),
+        (&json!("EvictionByEvictionAPI"), &json!(since))
+    );
 }
 
 #[tokio::test]
@@ -156,5 +213,8 @@ async fn eviction_rejects_unsafe_delete_option() {
     let eviction = json!({"metadata": {"name": "a"}, "deleteOptions": {option: true}});
     let refused = post(&handle, &format!("{path}/eviction"), &eviction).await.json();
     let why = "Invalid value: true: can not be set for pod eviction, try after removing the option";
-    assert_eq!(refused["message"], format!("Eviction.policy \"a\" is invalid: deleteOptions.{option}: {why}"));
+    assert_eq!(
+        refused["message"],
+        format!("Eviction.policy \"a\" is invalid: deleteOptions.{option}: {why}")
+    );
 }

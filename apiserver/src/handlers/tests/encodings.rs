@@ -18,20 +18,29 @@ async fn protobuf_is_accepted_in_requests_and_served_in_responses() {
     assert_eq!(protobuf::decode(&created.body).unwrap(), json);
     let read = testing::send(&handle, Method::GET, &format!("{MAPS}/b"), &[PROTOBUF], "").await;
     assert_eq!(protobuf::decode(&read.body).unwrap(), json);
-    let list = testing::send(&handle, Method::GET, &format!("{MAPS}?limit=1"), &[PROTOBUF], "").await;
+    let list =
+        testing::send(&handle, Method::GET, &format!("{MAPS}?limit=1"), &[PROTOBUF], "").await;
     assert!(list.body.starts_with(b"k8s\0"));
     assert!(list.body.windows(13).any(|part| part == b"ConfigMapList"));
     for reencoded in ["/apis/events.k8s.io/v1/events", &format!("{MAPS}?pretty=true")] {
         let list = testing::send(&handle, Method::GET, reencoded, &[PROTOBUF], "").await;
-        assert_eq!(list.headers["content-type"], "application/vnd.kubernetes.protobuf", "{reencoded}");
+        assert_eq!(
+            list.headers["content-type"], "application/vnd.kubernetes.protobuf",
+            "{reencoded}"
+        );
         assert!(list.body.starts_with(b"k8s\0"));
     }
     let missing = testing::send(&handle, Method::GET, &format!("{MAPS}/x"), &[PROTOBUF], "").await;
     let status = protobuf::decode(&missing.body).unwrap();
-    assert_eq!((&status["kind"], &status["reason"], &status["code"]), (&json!("Status"), &json!("NotFound"), &json!(404)));
-    let options = json!({"kind": "DeleteOptions", "apiVersion": "v1", "preconditions": {"uid": "other"}});
+    assert_eq!(
+        (&status["kind"], &status["reason"], &status["code"]),
+        (&json!("Status"), &json!("NotFound"), &json!(404))
+    );
+    let options =
+        json!({"kind": "DeleteOptions", "apiVersion": "v1", "preconditions": {"uid": "other"}});
     let options = protobuf::encode::encode_any(&options).unwrap();
-    let refused = testing::send(&handle, Method::DELETE, &format!("{MAPS}/b"), &headers, options).await;
+    let refused =
+        testing::send(&handle, Method::DELETE, &format!("{MAPS}/b"), &headers, options).await;
     assert_eq!(refused.code, StatusCode::CONFLICT);
 }
 
@@ -44,11 +53,19 @@ async fn json_response_is_one_newline_terminated_line() {
         answers.push(get(&handle, path).await.body);
     }
     for answer in answers {
-        let breaks: Vec<usize> = answer.iter().enumerate().filter(|(_, byte)| **byte == b'\n').map(|(place, _)| place).collect();
+        let breaks: Vec<usize> = answer
+            .iter()
+            .enumerate()
+            .filter(|(_, byte)| **byte == b'\n')
+            .map(|(place, _)| place)
+            .collect();
         assert_eq!(breaks, [answer.len() - 1], "{answer:?}");
     }
     for read_by_people in ["/", "/version"] {
-        assert!(get(&handle, read_by_people).await.body.starts_with(b"{\n  \""), "{read_by_people}");
+        assert!(
+            get(&handle, read_by_people).await.body.starts_with(b"{\n  \""),
+            "{read_by_people}"
+        );
     }
 }
 
@@ -60,20 +77,33 @@ async fn openapi_document_requested_by_hash_is_cacheable() {
     let named = get(&handle, address).await;
     assert_eq!(named.headers["cache-control"], "public, immutable");
     assert!(named.headers["expires"].to_str().unwrap().ends_with(" UTC"));
-    assert_eq!(get(&handle, "/openapi/v3/apis/apps/v1").await.headers["cache-control"], "no-cache, private");
+    assert_eq!(
+        get(&handle, "/openapi/v3/apis/apps/v1").await.headers["cache-control"],
+        "no-cache, private"
+    );
 }
 
 #[tokio::test]
 async fn accept_header_selects_representation_or_returns_406() {
     let handle = with_maps(&["a"]).await;
-    let ask = async |path: &str, accept: &str| testing::send(&handle, Method::GET, path, &[("accept", accept)], "").await;
-    let table = ask(MAPS, "application/json;as=Table;v=v1;g=meta.k8s.io,application/json").await.json();
+    let ask = async |path: &str, accept: &str| {
+        testing::send(&handle, Method::GET, path, &[("accept", accept)], "").await
+    };
+    let table =
+        ask(MAPS, "application/json;as=Table;v=v1;g=meta.k8s.io,application/json").await.json();
     assert_eq!((&table["kind"], &table["rows"][0]["cells"][0]), (&json!("Table"), &json!("a")));
     assert_eq!(table["rows"][0]["object"]["kind"], "PartialObjectMetadata");
-    let bare = ask(&format!("{MAPS}?includeObject=None"), "application/json;as=Table;v=v1;g=meta.k8s.io").await.json();
+    let bare =
+        ask(&format!("{MAPS}?includeObject=None"), "application/json;as=Table;v=v1;g=meta.k8s.io")
+            .await
+            .json();
     assert_eq!(bare["rows"][0]["object"], Value::Null);
-    let partial = ask(MAPS, "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io").await.json();
-    assert_eq!((&partial["kind"], partial["items"][0].get("data")), (&json!("PartialObjectMetadataList"), None));
+    let partial =
+        ask(MAPS, "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io").await.json();
+    assert_eq!(
+        (&partial["kind"], partial["items"][0].get("data")),
+        (&json!("PartialObjectMetadataList"), None)
+    );
     let yaml = ask(&format!("{MAPS}/a"), "application/yaml").await;
     assert!(String::from_utf8_lossy(&yaml.body).contains("kind: ConfigMap"));
     assert_eq!(ask(MAPS, "application/cbor").await.code, StatusCode::NOT_ACCEPTABLE);
@@ -82,16 +112,24 @@ async fn accept_header_selects_representation_or_returns_406() {
         "spec": {"resourceAttributes": {"verb": "get", "resource": "pods"}}});
     let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
     let accept = ("accept", "application/json;as=Table;v=v1;g=meta.k8s.io");
-    assert_eq!(testing::send(&handle, Method::POST, path, &[accept], review.to_string()).await.code, StatusCode::NOT_ACCEPTABLE);
+    assert_eq!(
+        testing::send(&handle, Method::POST, path, &[accept], review.to_string()).await.code,
+        StatusCode::NOT_ACCEPTABLE
+    );
 }
 
 #[tokio::test]
 async fn discovery_is_served_as_yaml() {
     let handle = testing::server().await;
-    let ask = async |path: &str, accept: &str| testing::send(&handle, Method::GET, path, &[("accept", accept)], "").await;
-    for (path, kind) in
-        [("/api", "APIVersions"), ("/apis", "APIGroupList"), ("/apis/apps", "APIGroup"), ("/api/v1", "APIResourceList")]
-    {
+    let ask = async |path: &str, accept: &str| {
+        testing::send(&handle, Method::GET, path, &[("accept", accept)], "").await
+    };
+    for (path, kind) in [
+        ("/api", "APIVersions"),
+        ("/apis", "APIGroupList"),
+        ("/apis/apps", "APIGroup"),
+        ("/api/v1", "APIResourceList"),
+    ] {
         let yaml = ask(path, "application/yaml").await;
         assert_eq!(yaml.headers["content-type"], "application/yaml", "{path}");
         assert!(String::from_utf8_lossy(&yaml.body).contains(&format!("kind: {kind}\n")), "{path}");
@@ -131,10 +169,14 @@ async fn partial_metadata_and_delete_events_match_in_json_and_protobuf() {
     let whole = get(&handle, &path).await.json();
     let json = format!("application/json;{partial}");
     let binary = format!("{};{partial}", protobuf::MEDIA_TYPE);
-    let ask = async |path: &str, accept: &str| testing::send(&handle, Method::GET, path, &[("accept", accept)], "").await;
-    let alone = |object: &Value| kontiki_api::table::partial_object_metadata(object, "meta.k8s.io/v1");
+    let ask = async |path: &str, accept: &str| {
+        testing::send(&handle, Method::GET, path, &[("accept", accept)], "").await
+    };
+    let alone =
+        |object: &Value| kontiki_api::table::partial_object_metadata(object, "meta.k8s.io/v1");
     let encoded = |object: &Value| protobuf::encode::encode_any(object).unwrap();
-    // Compare sorted bytes: the server writes resourceVersion first, and protobuf allows any field order.
+    // Compare sorted bytes: the server writes resourceVersion first, and protobuf allows any field
+    // order.
     let sorted = |bytes: &[u8]| {
         let mut bytes = bytes.to_vec();
         bytes.sort_unstable();
@@ -144,16 +186,24 @@ async fn partial_metadata_and_delete_events_match_in_json_and_protobuf() {
     assert_eq!(sorted(&ask(&path, &binary).await.body), sorted(&encoded(&alone(&whole))));
     let list = ask(MAPS, &json.replace("Metadata", "MetadataList")).await.json();
     assert_eq!(list["items"], json!([alone(&whole)]));
-    assert_eq!(sorted(&ask(MAPS, &binary.replace("Metadata", "MetadataList")).await.body), sorted(&encoded(&list)));
+    assert_eq!(
+        sorted(&ask(MAPS, &binary.replace("Metadata", "MetadataList")).await.body),
+        sorted(&encoded(&list))
+    );
 
     assert_eq!(testing::send(&handle, Method::DELETE, &path, &[], "").await.code, StatusCode::OK);
     let first_event = async |accept: &str| {
-        let request = http::Request::get(format!("{MAPS}?watch=true&pretty=true&resourceVersion={}", version(&whole)));
+        let request = http::Request::get(format!(
+            "{MAPS}?watch=true&pretty=true&resourceVersion={}",
+            version(&whole)
+        ));
         let request = request.header("accept", accept).body(bytes::Bytes::new()).unwrap();
         let mut events = handle.call(crate::auth::UserInfo::apiserver(), request).await.into_body();
         events.frame().await.unwrap().unwrap().into_data().unwrap()
     };
-    let gone = serde_json::from_slice::<Value>(&first_event("application/json").await).unwrap()["object"].take();
+    let gone =
+        serde_json::from_slice::<Value>(&first_event("application/json").await).unwrap()["object"]
+            .take();
     assert!(version(&gone) > version(&whole));
     let event: Value = serde_json::from_slice(&first_event(&json).await).unwrap();
     assert_eq!(event, json!({"type": "DELETED", "object": alone(&gone)}));

@@ -10,7 +10,12 @@ const LIFE: Duration = Duration::from_secs(1);
 
 async fn create(handle: &Handle, name: &str) {
     let about = json!({"kind": "Pod", "namespace": "default", "name": "p"});
-    let object = json!({"metadata": {"name": name}, "involvedObject": about, "reason": "r", "type": "Normal"});
+    let object = json!({
+        "metadata": {"name": name},
+        "involvedObject": about,
+        "reason": "r",
+        "type": "Normal",
+    });
     assert_eq!(post(handle, EVENTS, &object).await.code, StatusCode::CREATED);
 }
 
@@ -26,7 +31,9 @@ async fn event_ttl_restarts_on_each_update() {
         let recurring = async {
             while get(&handle, &format!("{EVENTS}/{name}")).await.code == StatusCode::OK {
                 times.tick().await;
-                let labels = json!({"metadata": {"labels": {"l": rand::random::<u32>().to_string()}}}).to_string();
+                let labels =
+                    json!({"metadata": {"labels": {"l": rand::random::<u32>().to_string()}}})
+                        .to_string();
                 let merge = [("content-type", "application/merge-patch+json")];
                 let patched = testing::send(&handle, Method::PATCH, &path, &merge, labels).await;
                 assert_eq!(patched.code, StatusCode::OK, "{}", patched.json());
@@ -35,6 +42,8 @@ async fn event_ttl_restarts_on_each_update() {
         tokio::time::timeout(LIFE * 10, recurring).await.unwrap();
     }
     // Without further updates, the Event expires.
-    testing::eventually(async || (get(&handle, &format!("{EVENTS}/again")).await.code == StatusCode::NOT_FOUND).then_some(()))
-        .await;
+    testing::eventually(async || {
+        (get(&handle, &format!("{EVENTS}/again")).await.code == StatusCode::NOT_FOUND).then_some(())
+    })
+    .await;
 }

@@ -11,7 +11,9 @@ const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
 async fn token(handle: &Handle) -> String {
     let account = post(handle, ACCOUNTS, &json!({"metadata": {"name": "a"}})).await.json();
     handle.server().storage.wait_for(version(&account)).await.unwrap();
-    let issued = post(handle, &format!("{ACCOUNTS}/a/token"), &json!({"spec": {"audiences": ["vault"]}})).await;
+    let issued =
+        post(handle, &format!("{ACCOUNTS}/a/token"), &json!({"spec": {"audiences": ["vault"]}}))
+            .await;
     assert_eq!(issued.code, StatusCode::CREATED, "{}", issued.json());
     issued.json()["status"]["token"].as_str().unwrap().to_owned()
 }
@@ -25,7 +27,11 @@ async fn self_subject_review_returns_caller_and_ignores_submitted_status() {
     let review = json!({"metadata": {}, "status": {"userInfo": {"username": "bob", "uid": "0"}}});
     let (code, answer) = testing::call(&handle, &ann, Method::POST, path, &review).await;
     assert_eq!(code, StatusCode::CREATED, "{answer}");
-    let known = json!({"username": "ann", "groups": ["system:masters", "system:authenticated"], "extra": {"scopes": ["all"]}});
+    let known = json!({
+        "username": "ann",
+        "groups": ["system:masters", "system:authenticated"],
+        "extra": {"scopes": ["all"]},
+    });
     assert_eq!(answer["status"]["userInfo"], known);
 }
 
@@ -33,12 +39,18 @@ async fn self_subject_review_returns_caller_and_ignores_submitted_status() {
 async fn token_review_accepts_only_the_requested_audience() {
     let handle = testing::server().await;
     let token = token(&handle).await;
-    for (audience, user) in [("vault", json!("system:serviceaccount:default:a")), ("other", Value::Null)] {
+    for (audience, user) in
+        [("vault", json!("system:serviceaccount:default:a")), ("other", Value::Null)]
+    {
         let review = json!({"spec": {"token": token, "audiences": [audience]}});
         let answer = post(&handle, "/apis/authentication.k8s.io/v1/tokenreviews", &review).await;
         let status = answer.json()["status"].take();
         assert_eq!(answer.code, StatusCode::CREATED, "{}", answer.json());
-        assert_eq!((status["authenticated"] == true, &status["user"]["username"]), (user.is_string(), &user), "{status}");
+        assert_eq!(
+            (status["authenticated"] == true, &status["user"]["username"]),
+            (user.is_string(), &user),
+            "{status}"
+        );
     }
 }
 
@@ -47,14 +59,21 @@ async fn oidc_discovery_publishes_the_token_signing_key() {
     let handle = testing::server().await;
     let token = token(&handle).await;
     let part = |index: usize| -> Value {
-        serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(index).unwrap()).unwrap()).unwrap()
+        serde_json::from_slice(
+            &BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(index).unwrap()).unwrap(),
+        )
+        .unwrap()
     };
     let head = part(0);
     let claims = part(1);
     let document = get(&handle, "/.well-known/openid-configuration").await.json();
     assert_eq!(document["issuer"], claims["iss"]);
     assert_eq!(document["id_token_signing_alg_values_supported"], json!([head["alg"]]));
-    let path = document["jwks_uri"].as_str().unwrap().strip_prefix(claims["iss"].as_str().unwrap()).unwrap();
+    let path = document["jwks_uri"]
+        .as_str()
+        .unwrap()
+        .strip_prefix(claims["iss"].as_str().unwrap())
+        .unwrap();
     assert_eq!(path, "/openid/v1/jwks");
     let keys = get(&handle, path).await;
     assert_eq!(keys.headers["content-type"], "application/jwk-set+json");

@@ -8,8 +8,10 @@ use crate::{service::Options, testing::faulty::FaultyStore};
 /// Starts two servers on one store: the first loses store responses, the second does not.
 async fn servers() -> (Arc<FaultyStore>, Handle, Handle) {
     let kv = Arc::new(FaultyStore::forgetful());
-    let handle = testing::server_of(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
-    let other = testing::another(Options { kv: Arc::new(kv.whole.clone()), ..testing::options() }).await;
+    let handle =
+        testing::server_of(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
+    let other =
+        testing::another(Options { kv: Arc::new(kv.whole.clone()), ..testing::options() }).await;
     (kv, handle, other)
 }
 
@@ -21,10 +23,15 @@ async fn delete(handle: &Handle, path: &str) -> Answer {
     testing::send(handle, Method::DELETE, path, &[], "").await
 }
 
-/// Asserts kube-apiserver's response to a store error. It must have no `Retry-After`, or clients would resend automatically.
+/// Asserts kube-apiserver's response to a store error. It must have no `Retry-After`, or clients
+/// would resend automatically.
 fn assert_unknown(answer: &Answer) {
     let body = answer.json();
-    assert_eq!((answer.code, &body["reason"]), (StatusCode::INTERNAL_SERVER_ERROR, &Value::Null), "{body}");
+    assert_eq!(
+        (answer.code, &body["reason"]),
+        (StatusCode::INTERNAL_SERVER_ERROR, &Value::Null),
+        "{body}"
+    );
     assert_eq!(body["message"], "etcdserver: request timed out, possibly due to connection lost");
     assert!(answer.headers.get("retry-after").is_none());
 }
@@ -37,11 +44,17 @@ async fn put(handle: &Handle, map: &Value) -> Answer {
 async fn write_with_lost_response_is_reported_as_successful() {
     let (_, handle, _) = servers().await;
     let created = post(&handle, MAPS, &config_map("a")).await;
-    assert_eq!((created.code, post(&handle, MAPS, &config_map("a")).await.code), (StatusCode::CREATED, StatusCode::CONFLICT));
+    assert_eq!(
+        (created.code, post(&handle, MAPS, &config_map("a")).await.code),
+        (StatusCode::CREATED, StatusCode::CONFLICT)
+    );
     let mut map = created.json();
     map["data"]["k"] = json!("w");
     let changed = put(&handle, &map).await;
-    assert_eq!((changed.code, get(&handle, &format!("{MAPS}/a")).await.json()), (StatusCode::OK, changed.json()));
+    assert_eq!(
+        (changed.code, get(&handle, &format!("{MAPS}/a")).await.json()),
+        (StatusCode::OK, changed.json())
+    );
     assert_eq!(put(&handle, &map).await.json()["reason"], "Conflict");
     assert_eq!(delete(&handle, &format!("{MAPS}/a")).await.code, StatusCode::OK);
     assert_eq!(delete(&handle, &format!("{MAPS}/a")).await.code, StatusCode::NOT_FOUND);
@@ -54,11 +67,19 @@ async fn create_with_lost_response_succeeds_despite_concurrent_writes() {
     let path = format!("{MAPS}/a");
     let labels = json!({"metadata": {"labels": {"l": "1"}}});
     kv.after("/registry/configmaps/default/a", async move {
-        assert_eq!(patch(&changer, &path, "application/merge-patch+json", &labels).await.code, StatusCode::OK);
+        assert_eq!(
+            patch(&changer, &path, "application/merge-patch+json", &labels).await.code,
+            StatusCode::OK
+        );
     });
     let created = post(&handle, MAPS, &config_map("a")).await;
     let now = get(&handle, &format!("{MAPS}/a")).await.json();
-    assert_eq!((created.code, &now["metadata"]["labels"]["l"]), (StatusCode::CREATED, &json!("1")), "{}", created.json());
+    assert_eq!(
+        (created.code, &now["metadata"]["labels"]["l"]),
+        (StatusCode::CREATED, &json!("1")),
+        "{}",
+        created.json()
+    );
     assert_eq!(created.json()["metadata"]["uid"], now["metadata"]["uid"]);
     assert!(
         version(&created.json()) < version(&now),
@@ -89,13 +110,21 @@ async fn patch_with_lost_response_is_not_reapplied_after_concurrent_update() {
     let roles = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles";
     let path = format!("{roles}/a");
     let rule = json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]});
-    let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "metadata": {"name": "a"}, "rules": [rule]});
+    let role = json!({
+        "apiVersion": "rbac.authorization.k8s.io/v1",
+        "kind": "Role",
+        "metadata": {"name": "a"},
+        "rules": [rule],
+    });
     assert_eq!(post(&handle, roles, &role).await.code, StatusCode::CREATED);
     let changer = other.clone();
     let changed = path.clone();
     let labels = json!({"metadata": {"labels": {"l": "1"}}});
     kv.after("/registry/roles/default/a", async move {
-        assert_eq!(patch(&changer, &changed, "application/merge-patch+json", &labels).await.code, StatusCode::OK);
+        assert_eq!(
+            patch(&changer, &changed, "application/merge-patch+json", &labels).await.code,
+            StatusCode::OK
+        );
     });
     let added = json!([{"op": "add", "path": "/rules/-", "value": rule}]);
     assert_unknown(&patch(&handle, &path, "application/json-patch+json", &added).await);
@@ -111,5 +140,9 @@ async fn delete_with_lost_response_keeps_recreated_object() {
         assert_eq!(post(&creator, MAPS, &config_map("a")).await.code, StatusCode::CREATED);
     });
     assert_eq!(delete(&handle, &format!("{MAPS}/a")).await.code, StatusCode::OK);
-    assert_eq!(get(&handle, &format!("{MAPS}/a")).await.code, StatusCode::OK, "the recreated object is not deleted");
+    assert_eq!(
+        get(&handle, &format!("{MAPS}/a")).await.code,
+        StatusCode::OK,
+        "the recreated object is not deleted"
+    );
 }

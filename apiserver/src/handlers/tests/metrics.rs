@@ -3,7 +3,10 @@ use super::*;
 
 async fn page(handle: &Handle, path: &str) -> String {
     let answer = get(handle, path).await;
-    assert_eq!(answer.headers["content-type"], "text/plain; version=0.0.4; charset=utf-8", "{path}");
+    assert_eq!(
+        answer.headers["content-type"], "text/plain; version=0.0.4; charset=utf-8",
+        "{path}"
+    );
     String::from_utf8(answer.body.to_vec()).unwrap()
 }
 
@@ -19,24 +22,41 @@ async fn request_metrics_match_kube_apiserver() {
     get(&handle, &format!("{MAPS}/a/nothing")).await;
     get(&handle, "/api/v1/endpoints").await;
     let apply = [("content-type", "application/apply-patch+yaml")];
-    let own = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "b" } }).to_string();
-    let answer = testing::send(&handle, Method::PATCH, &format!("{MAPS}/b?fieldManager=m&dryRun=All"), &apply, own).await;
+    let own =
+        json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "b" } }).to_string();
+    let answer = testing::send(
+        &handle,
+        Method::PATCH,
+        &format!("{MAPS}/b?fieldManager=m&dryRun=All"),
+        &apply,
+        own,
+    )
+    .await;
     assert_eq!(answer.code, StatusCode::CREATED);
     let page = page(&handle, "/metrics").await;
-    let line = |code: u16, dry_run: &str, resource: &str, scope: &str, verb: &str, version: &str| {
-        format!(
-            "apiserver_request_total{{code=\"{code}\",dry_run=\"{dry_run}\",component=\"apiserver\",group=\"\",\
-             resource=\"{resource}\",scope=\"{scope}\",subresource=\"\",verb=\"{verb}\",version=\"{version}\"}} 1"
-        )
-    };
+    let line =
+        |code: u16, dry_run: &str, resource: &str, scope: &str, verb: &str, version: &str| {
+            format!(
+                "apiserver_request_total{{code=\"{code}\",dry_run=\"{dry_run}\",\
+                 component=\"apiserver\",group=\"\",resource=\"{resource}\",scope=\"{scope}\",\
+                 subresource=\"\",verb=\"{verb}\",version=\"{version}\"}} 1"
+            )
+        };
     has(&page, &line(201, "", "configmaps", "resource", "POST", "v1"));
     has(&page, &line(200, "", "configmaps", "namespace", "LIST", "v1"));
     has(&page, &line(201, "All", "configmaps", "resource", "APPLY", "v1"));
     // The SLI histogram excludes dry runs, and its first bucket is 50 ms.
     let bounds = |metric: &str, verb: &str| -> Vec<&str> {
-        let about = |line: &&str| line.contains("resource=\"configmaps\"") && line.contains(&format!("verb=\"{verb}\""));
-        let buckets = page.lines().filter(|line| line.starts_with(&format!("apiserver_request_{metric}_seconds_bucket")));
-        buckets.filter(about).filter_map(|line| line.split("le=\"").nth(1)?.split('"').next()).collect()
+        let about = |line: &&str| {
+            line.contains("resource=\"configmaps\"") && line.contains(&format!("verb=\"{verb}\""))
+        };
+        let buckets = page
+            .lines()
+            .filter(|line| line.starts_with(&format!("apiserver_request_{metric}_seconds_bucket")));
+        buckets
+            .filter(about)
+            .filter_map(|line| line.split("le=\"").nth(1)?.split('"').next())
+            .collect()
     };
     assert_eq!(bounds("duration", "POST")[..3], ["0.005", "0.025", "0.05"]);
     assert_eq!(bounds("sli_duration", "POST")[..2], ["0.05", "0.1"]);
@@ -45,17 +65,27 @@ async fn request_metrics_match_kube_apiserver() {
     has(&page, &line(404, "", "", "resource", "GET", ""));
     has(&page, "apiserver_storage_objects{resource=\"configmaps\"} 1");
     has(&page, "apiserver_current_inflight_requests{request_kind=\"mutating\"} 0");
-    has(&page, "kubernetes_feature_enabled{name=\"RestartAllContainersOnContainerExits\",stage=\"BETA\"} 1");
+    has(
+        &page,
+        "kubernetes_feature_enabled{name=\"RestartAllContainersOnContainerExits\",stage=\"BETA\"} \
+         1",
+    );
     has(&page, "kubernetes_feature_enabled{name=\"ContainerStopSignals\",stage=\"ALPHA\"} 0");
-    let deprecated = "group=\"\",removed_release=\"\",resource=\"endpoints\",subresource=\"\",version=\"v1\"";
+    let deprecated =
+        "group=\"\",removed_release=\"\",resource=\"endpoints\",subresource=\"\",version=\"v1\"";
     has(&page, &format!("apiserver_requested_deprecated_apis{{{deprecated}}} 1"));
-    let took = "apiserver_admission_controller_admission_duration_seconds_count{name=\"NamespaceLifecycle\",operation=\"CREATE\"";
+    let took = "apiserver_admission_controller_admission_duration_seconds_count{name=\"NamespaceLifecycle\",\
+                operation=\"CREATE\"";
     assert!(page.contains(took), "{page}");
     // Other tests share these metrics, so check only that the series exist.
-    for (metric, operation) in
-        [("requests_total", "create"), ("request_duration_seconds_count", "create"), ("requests_total", "list")]
-    {
-        let series = format!("etcd_{metric}{{group=\"\",operation=\"{operation}\",resource=\"configmaps\"}}");
+    for (metric, operation) in [
+        ("requests_total", "create"),
+        ("request_duration_seconds_count", "create"),
+        ("requests_total", "list"),
+    ] {
+        let series = format!(
+            "etcd_{metric}{{group=\"\",operation=\"{operation}\",resource=\"configmaps\"}}"
+        );
         assert!(page.contains(&series), "{series} is missing in:\n{page}");
     }
 }
@@ -63,18 +93,22 @@ async fn request_metrics_match_kube_apiserver() {
 #[tokio::test]
 async fn resource_metrics_report_pod_requests_and_limits() {
     let handle = testing::server().await;
-    let resources = json!({ "requests": { "cpu": "250m" }, "limits": { "cpu": "1", "memory": "1Ki" } });
+    let resources =
+        json!({ "requests": { "cpu": "250m" }, "limits": { "cpu": "1", "memory": "1Ki" } });
     let spec = json!({ "containers": [{ "name": "c", "image": "i", "resources": resources }] });
     let account = json!({ "metadata": { "name": "default" } });
     post(&handle, "/api/v1/namespaces/default/serviceaccounts", &account).await;
     let pod = json!({ "metadata": { "name": "p" }, "spec": spec });
     let answer = post(&handle, "/api/v1/namespaces/default/pods", &pod).await;
     assert_eq!(answer.code, StatusCode::CREATED, "{}", answer.json());
-    let page =
-        testing::eventually(async || Some(page(&handle, "/metrics/resources").await).filter(|page| page.contains("\"p\""))).await;
+    let page = testing::eventually(async || {
+        Some(page(&handle, "/metrics/resources").await).filter(|page| page.contains("\"p\""))
+    })
+    .await;
     let labels = |resource: &str, unit: &str| {
         format!(
-            "{{namespace=\"default\",node=\"\",pod=\"p\",priority=\"0\",resource=\"{resource}\",scheduler=\"default-scheduler\",unit=\"{unit}\"}}"
+            "{{namespace=\"default\",node=\"\",pod=\"p\",priority=\"0\",resource=\"{resource}\",\
+             scheduler=\"default-scheduler\",unit=\"{unit}\"}}"
         )
     };
     has(&page, &format!("kube_pod_resource_request{} 0.25", labels("cpu", "cores")));

@@ -1,4 +1,5 @@
-//! Tests that a status write on a reduced pod gives the same response and stores the same bytes as the general path.
+//! Tests that a status write on a reduced pod gives the same response and stores the same bytes as
+//! the general path.
 
 use std::sync::LazyLock;
 
@@ -23,19 +24,35 @@ const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
 const THEN: &str = "2020-01-01T00:00:00Z";
 
 fn pod(node: &str, is_deleting: bool) -> Value {
-    let fields = json!({"f:metadata": {"f:labels": {"f:app": {}}}, "f:spec": {"f:priority": {}}, "f:status": {"f:phase": {}}});
+    let fields = json!({
+        "f:metadata": {"f:labels": {"f:app": {}}},
+        "f:spec": {"f:priority": {}},
+        "f:status": {"f:phase": {}},
+    });
     let mut pod = json!({
-        "kind": "Pod", "apiVersion": "v1",
+        "kind": "Pod",
+        "apiVersion": "v1",
         "metadata": {
-            "name": "p", "namespace": "default", "uid": "u", "generation": 1, "creationTimestamp": THEN,
-            "labels": {"app": "a"}, "finalizers": ["example.com/a"],
+            "name": "p",
+            "namespace": "default",
+            "uid": "u",
+            "generation": 1,
+            "creationTimestamp": THEN,
+            "labels": {"app": "a"},
+            "finalizers": ["example.com/a"],
             "managedFields": [{
-                "manager": "m", "operation": "Update", "apiVersion": "v1", "time": THEN,
-                "fieldsType": "FieldsV1", "fieldsV1": fields,
+                "manager": "m",
+                "operation": "Update",
+                "apiVersion": "v1",
+                "time": THEN,
+                "fieldsType": "FieldsV1",
+                "fieldsV1": fields,
             }],
         },
         "spec": {
-            "nodeName": node, "priority": 1, "containers": [{"name": "main", "image": "i"}],
+            "nodeName": node,
+            "priority": 1,
+            "containers": [{"name": "main", "image": "i"}],
             "resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "t"}],
         },
         "status": {"phase": "Pending", "qosClass": "BestEffort"},
@@ -55,7 +72,11 @@ fn patches() -> impl Strategy<Value = Value> {
         ("status", "phase", json!(7)),
         ("status", "podIP", json!("10.0.0.1")),
         ("status", "podIPs", json!([{"ip": "10.0.0.2"}])),
-        ("status", "conditions", json!([{"type": "Ready", "status": "True", "lastTransitionTime": THEN}])),
+        (
+            "status",
+            "conditions",
+            json!([{"type": "Ready", "status": "True", "lastTransitionTime": THEN}]),
+        ),
         ("status", "conditions", json!([{"type": "Ready", "$patch": "delete"}])),
         ("status", "containerStatuses", json!([running])),
         ("status", "message", json!("\"é\"\n")),
@@ -84,7 +105,16 @@ fn patches() -> impl Strategy<Value = Value> {
 }
 
 async fn stored(handle: &Handle) -> Option<Encoded> {
-    Some(handle.server().storage.get(registry::of(&PODS)?, "default", "p").await.ok()?.encoded.clone())
+    Some(
+        handle
+            .server()
+            .storage
+            .get(registry::of(&PODS)?, "default", "p")
+            .await
+            .ok()?
+            .encoded
+            .clone(),
+    )
 }
 
 async fn store(handle: &Handle, pod: &Value) {
@@ -99,24 +129,39 @@ fn node() -> UserInfo {
 async fn reduces(handle: &Handle) -> bool {
     handle.server().storage.catch_up().await.unwrap();
     let user = node();
-    let mut request = Request::new(&user, registry::of(&PODS).unwrap(), Operation::Update, "default", "p");
+    let mut request =
+        Request::new(&user, registry::of(&PODS).unwrap(), Operation::Update, "default", "p");
     request.subresource = "status";
     handle.server().admission.try_reduce(&mut request)
 }
 
-/// Starts a server with a webhook configuration or an unbound policy that has a rule for `resource`.
+/// Starts a server with a webhook configuration or an unbound policy that has a rule for
+/// `resource`.
 async fn with_rule(plural: &str, resource: &str) -> Handle {
-    let rules = json!([{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["UPDATE"], "resources": [resource]}]);
-    let mutation = json!({"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": "Object{}"}});
+    let rules = json!([{
+        "apiGroups": [""],
+        "apiVersions": ["v1"],
+        "operations": ["UPDATE"],
+        "resources": [resource],
+    }]);
+    let mutation = json!({
+        "patchType": "ApplyConfiguration",
+        "applyConfiguration": {"expression": "Object{}"},
+    });
     // Each kind drops the fields of the others.
     let object = json!({
         "metadata": {"name": "a"},
         "spec": {
-            "matchConstraints": {"resourceRules": rules}, "validations": [{"expression": "true"}],
-            "mutations": [mutation], "reinvocationPolicy": "Never",
+            "matchConstraints": {"resourceRules": rules},
+            "validations": [{"expression": "true"}],
+            "mutations": [mutation],
+            "reinvocationPolicy": "Never",
         },
         "webhooks": [{
-            "name": "a.example.com", "rules": rules, "sideEffects": "None", "admissionReviewVersions": ["v1"],
+            "name": "a.example.com",
+            "rules": rules,
+            "sideEffects": "None",
+            "admissionReviewVersions": ["v1"],
             "clientConfig": {"service": {"namespace": "default", "name": "absent"}},
         }],
     });
@@ -126,9 +171,11 @@ async fn with_rule(plural: &str, resource: &str) -> Handle {
     handle
 }
 
-/// Replaces the resource versions and the times in `managedFields`, which differ between two servers.
+/// Replaces the resource versions and the times in `managedFields`, which differ between two
+/// servers.
 fn normalized(json: &[u8]) -> String {
-    static VERSION: LazyLock<Regex> = LazyLock::new(|| Regex::new(r#"(resourceVersion[\\":]+)[0-9]+"#).unwrap());
+    static VERSION: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r#"(resourceVersion[\\":]+)[0-9]+"#).unwrap());
     static TIME: LazyLock<Regex> = LazyLock::new(|| Regex::new(r#""time":"[^"]+"#).unwrap());
     let json = VERSION.replace_all(str::from_utf8(json).unwrap(), "$1");
     TIME.replace_all(&json, format!(r#""time":"{THEN}"#)).into_owned()
@@ -142,13 +189,24 @@ struct Observed {
     stored: Option<String>,
 }
 
-/// Stores `pod` and writes its status at once, so that the cache may be stale. An update has the media type `json`.
-async fn write(handle: &Handle, pod: &Value, user: &UserInfo, media_type: &str, patch: &Value) -> Observed {
+/// Stores `pod` and writes its status at once, so that the cache may be stale. An update has the
+/// media type `json`.
+async fn write(
+    handle: &Handle,
+    pod: &Value,
+    user: &UserInfo,
+    media_type: &str,
+    patch: &Value,
+) -> Observed {
     store(handle, pod).await;
     let mut whole = pod.clone();
     json_patch::merge(&mut whole, patch);
-    let (method, body) = if media_type == "json" { (Method::PUT, &whole) } else { (Method::PATCH, patch) };
-    let request = http::Request::builder().method(method).uri(STATUS).header("content-type", format!("application/{media_type}"));
+    let (method, body) =
+        if media_type == "json" { (Method::PUT, &whole) } else { (Method::PATCH, patch) };
+    let request = http::Request::builder()
+        .method(method)
+        .uri(STATUS)
+        .header("content-type", format!("application/{media_type}"));
     let request = request.body(bytes::Bytes::from(body.to_string())).unwrap();
     let (head, body) = handle.call(user.clone(), request).await.into_parts();
     Observed {
@@ -162,8 +220,10 @@ async fn write(handle: &Handle, pod: &Value, user: &UserInfo, media_type: &str, 
 #[test]
 fn reduced_and_general_status_writes_are_equivalent() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let servers = ["pods", "pods/status"].map(|resource| runtime.block_on(with_rule("validatingadmissionpolicies", resource)));
-    let media_types = prop::sample::select(vec!["json", "merge-patch+json", "strategic-merge-patch+json"]);
+    let servers = ["pods", "pods/status"]
+        .map(|resource| runtime.block_on(with_rule("validatingadmissionpolicies", resource)));
+    let media_types =
+        prop::sample::select(vec!["json", "merge-patch+json", "strategic-merge-patch+json"]);
     let steps = prop::collection::vec((any::<bool>(), media_types, patches()), 1..4);
     let nodes = prop::sample::select(vec!["n", "n", "other", ""]);
     proptest!(|(assigned in nodes, is_deleting in any::<bool>(), steps in steps)| {
@@ -182,7 +242,9 @@ fn reduced_and_general_status_writes_are_equivalent() {
 #[tokio::test]
 async fn webhooks_and_policies_for_pod_status_select_the_general_path() {
     for phase in ["mutating", "validating"] {
-        for plural in ["webhookconfigurations", "admissionpolicies"].map(|kind| format!("{phase}{kind}")) {
+        for plural in
+            ["webhookconfigurations", "admissionpolicies"].map(|kind| format!("{phase}{kind}"))
+        {
             assert!(reduces(&with_rule(&plural, "pods").await).await, "{plural}");
             assert!(!reduces(&with_rule(&plural, "pods/status").await).await, "{plural}");
         }
@@ -193,16 +255,38 @@ async fn webhooks_and_policies_for_pod_status_select_the_general_path() {
 async fn node_writes_only_the_status_of_its_own_pods() {
     let handle = testing::server().await;
     let running = json!({"status": {"phase": "Running"}});
-    let patch = async |patch: &Value| testing::call(&handle, &node(), Method::PATCH, STATUS, patch).await;
+    let patch =
+        async |patch: &Value| testing::call(&handle, &node(), Method::PATCH, STATUS, patch).await;
     store(&handle, &pod("other", false)).await;
-    assert!(patch(&running).await.1["message"].as_str().unwrap().contains("spec.nodeName set to itself"));
+    assert!(
+        patch(&running).await.1["message"]
+            .as_str()
+            .unwrap()
+            .contains("spec.nodeName set to itself")
+    );
     store(&handle, &pod("n", false)).await;
     let before = stored(&handle).await.unwrap();
-    assert_eq!(patch(&json!({"metadata": {"labels": {"app": "b"}}})).await.0, StatusCode::FORBIDDEN);
+    assert_eq!(
+        patch(&json!({"metadata": {"labels": {"app": "b"}}})).await.0,
+        StatusCode::FORBIDDEN
+    );
     let (_, written) = patch(&running).await;
-    assert_eq!((&written["status"]["phase"], &written["spec"]), (&json!("Running"), &pod("n", false)["spec"]));
+    assert_eq!(
+        (&written["status"]["phase"], &written["spec"]),
+        (&json!("Running"), &pod("n", false)["spec"])
+    );
     assert_eq!(patch(&running).await.1, written, "a repeated patch writes nothing");
     let after = stored(&handle).await.unwrap();
-    assert_eq!(SectionName::ALL.map(|name| after.shares(&before, name)), [true, false, true, false]);
-    assert_eq!(names(&get(&handle, "/api/v1/pods?fieldSelector=spec.nodeName=n,status.phase=Running").await.json()), ["p"]);
+    assert_eq!(
+        SectionName::ALL.map(|name| after.shares(&before, name)),
+        [true, false, true, false]
+    );
+    assert_eq!(
+        names(
+            &get(&handle, "/api/v1/pods?fieldSelector=spec.nodeName=n,status.phase=Running")
+                .await
+                .json()
+        ),
+        ["p"]
+    );
 }

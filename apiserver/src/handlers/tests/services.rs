@@ -23,7 +23,8 @@ async fn allocated_port_or_ip_is_rejected_if_requested_and_otherwise_skipped() {
     let first = post(&handle, SERVICES, &service("a", node_port(Some(30_080)))).await.json();
     assert_eq!(first["spec"]["ports"][0]["nodePort"], 30_080);
     let refused = post(&handle, SERVICES, &service("b", node_port(Some(30_080)))).await;
-    let wanted = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30080: provided port is already allocated";
+    let wanted = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30080: \
+                  provided port is already allocated";
     assert_eq!((refused.code.as_u16(), refused.json()["message"].as_str()), (422, Some(wanted)));
     let other = post(&handle, SERVICES, &service("b", node_port(None))).await.json();
     assert_ne!(other["spec"]["ports"][0]["nodePort"], 30_080);
@@ -31,38 +32,55 @@ async fn allocated_port_or_ip_is_rejected_if_requested_and_otherwise_skipped() {
     let mut moved = other.clone();
     moved["spec"]["ports"][0]["nodePort"] = json!(30_080);
     let media = [("content-type", "application/json")];
-    let refused = testing::send(&handle, Method::PUT, &format!("{SERVICES}/b"), &media, moved.to_string()).await;
+    let refused =
+        testing::send(&handle, Method::PUT, &format!("{SERVICES}/b"), &media, moved.to_string())
+            .await;
     assert_eq!((refused.code.as_u16(), refused.json()["message"].as_str()), (422, Some(wanted)));
     let address = first["spec"]["clusterIP"].as_str().unwrap();
     let mut same = service("c", node_port(None));
     same["spec"]["clusterIP"] = json!(address);
     let refused = post(&handle, SERVICES, &same).await.json();
     let wanted = format!(
-        "Service \"c\" is invalid: spec.clusterIPs: Invalid value: [\"{address}\"]: failed to allocate IP {address}: provided IP is already allocated"
+        "Service \"c\" is invalid: spec.clusterIPs: Invalid value: [\"{address}\"]: failed to \
+         allocate IP {address}: provided IP is already allocated"
     );
     assert_eq!(refused["message"], wanted);
     // A released port can be allocated again.
     testing::send(&handle, Method::DELETE, &format!("{SERVICES}/a"), &[], "").await;
-    assert_eq!(post(&handle, SERVICES, &service("d", node_port(Some(30_080)))).await.code, StatusCode::CREATED);
+    assert_eq!(
+        post(&handle, SERVICES, &service("d", node_port(Some(30_080)))).await.code,
+        StatusCode::CREATED
+    );
 }
 
 #[tokio::test]
 async fn health_check_node_port_is_kept_while_traffic_policy_is_local() {
     let handle = testing::server().await;
-    let spec = json!({ "type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{ "port": 80 }] });
+    let spec = json!({
+        "type": "LoadBalancer",
+        "externalTrafficPolicy": "Local",
+        "ports": [{ "port": 80 }],
+    });
     let created = post(&handle, SERVICES, &service("a", spec.clone())).await.json();
     let port = created["spec"]["healthCheckNodePort"].as_u64().unwrap();
     assert!((30_000..=32_767).contains(&port), "{created}");
     let media = [("content-type", "application/merge-patch+json")];
-    let patch =
-        async |patch: Value| testing::send(&handle, Method::PATCH, &format!("{SERVICES}/a"), &media, patch.to_string()).await;
+    let patch = async |patch: Value| {
+        testing::send(&handle, Method::PATCH, &format!("{SERVICES}/a"), &media, patch.to_string())
+            .await
+    };
     let kept = patch(json!({"spec": {"healthCheckNodePort": null}})).await.json();
     assert_eq!(kept["spec"]["healthCheckNodePort"], port);
     let changed = patch(json!({"spec": {"healthCheckNodePort": 30_001}})).await.json();
-    assert_eq!(changed["message"], "Service \"a\" is invalid: spec.healthCheckNodePort: Forbidden: field is immutable");
+    assert_eq!(
+        changed["message"],
+        "Service \"a\" is invalid: spec.healthCheckNodePort: Forbidden: field is immutable"
+    );
     let cluster = patch(json!({"spec": {"externalTrafficPolicy": "Cluster"}})).await.json();
     assert_eq!(cluster["spec"].get("healthCheckNodePort"), None, "{cluster}");
-    let new_service = |name: &str| service(name, json!({ "type": "NodePort", "ports": [{ "port": 80, "nodePort": port }] }));
+    let new_service = |name: &str| {
+        service(name, json!({ "type": "NodePort", "ports": [{ "port": 80, "nodePort": port }] }))
+    };
     assert_eq!(
         post(&handle, SERVICES, &new_service("b")).await.code,
         StatusCode::CREATED,
@@ -72,11 +90,14 @@ async fn health_check_node_port_is_kept_while_traffic_policy_is_local() {
 
 #[tokio::test]
 async fn dual_stack_service_allocates_and_releases_one_ip_per_family() {
-    let service_networks = ServiceNetworks::parse("10.96.0.0/16,fd00::/112", [10, 0, 0, 1].into()).unwrap();
+    let service_networks =
+        ServiceNetworks::parse("10.96.0.0/16,fd00::/112", [10, 0, 0, 1].into()).unwrap();
     let handle = testing::server_of(Options { service_networks, ..testing::options() }).await;
     let media = [("content-type", "application/merge-patch+json")];
-    let patch =
-        async |patch: Value| testing::send(&handle, Method::PATCH, &format!("{SERVICES}/a"), &media, patch.to_string()).await;
+    let patch = async |patch: Value| {
+        testing::send(&handle, Method::PATCH, &format!("{SERVICES}/a"), &media, patch.to_string())
+            .await
+    };
     let address = async |address: &Value| {
         let path = format!("/apis/networking.k8s.io/v1/ipaddresses/{}", address.as_str().unwrap());
         testing::send(&handle, Method::GET, &path, &[], "").await
@@ -89,25 +110,45 @@ async fn dual_stack_service_allocates_and_releases_one_ip_per_family() {
     assert_eq!(four, &both["spec"]["clusterIP"]);
     for (given, family) in [(four, "IPv4"), (six, "IPv6")] {
         let object = address(given).await.json();
-        assert_eq!(object["metadata"]["labels"]["ipaddress.kubernetes.io/ip-family"], family, "{object}");
+        assert_eq!(
+            object["metadata"]["labels"]["ipaddress.kubernetes.io/ip-family"], family,
+            "{object}"
+        );
         assert_eq!(object["spec"]["parentRef"]["name"], "a");
     }
     // Another Service cannot claim the IPv6 address.
     let same = json!({ "clusterIP": six, "ports": [{ "port": 80 }] });
     let refused = post(&handle, SERVICES, &service("b", same.clone())).await.json();
-    assert!(refused["message"].as_str().unwrap().ends_with("provided IP is already allocated"), "{refused}");
-    let refused = patch(json!({"spec": {"ipFamilies": ["IPv4"], "clusterIPs": [four]}})).await.json();
+    assert!(
+        refused["message"].as_str().unwrap().ends_with("provided IP is already allocated"),
+        "{refused}"
+    );
+    let refused =
+        patch(json!({"spec": {"ipFamilies": ["IPv4"], "clusterIPs": [four]}})).await.json();
     let wanted = "must be 'SingleStack' to release the secondary cluster IP";
     assert!(refused["message"].as_str().unwrap().contains(wanted), "{refused}");
     let one = patch(json!({"spec": {"ipFamilyPolicy": "SingleStack"}})).await.json();
-    assert_eq!((&one["spec"]["clusterIPs"], &one["spec"]["ipFamilies"]), (&json!([four]), &json!(["IPv4"])));
-    assert_eq!((address(four).await.code, address(six).await.code), (StatusCode::OK, StatusCode::NOT_FOUND));
-    assert_eq!(post(&handle, SERVICES, &service("b", same)).await.code, StatusCode::CREATED, "the IPv6 address was released");
+    assert_eq!(
+        (&one["spec"]["clusterIPs"], &one["spec"]["ipFamilies"]),
+        (&json!([four]), &json!(["IPv4"]))
+    );
+    assert_eq!(
+        (address(four).await.code, address(six).await.code),
+        (StatusCode::OK, StatusCode::NOT_FOUND)
+    );
+    assert_eq!(
+        post(&handle, SERVICES, &service("b", same)).await.code,
+        StatusCode::CREATED,
+        "the IPv6 address was released"
+    );
     let again = patch(json!({"spec": {"ipFamilyPolicy": "RequireDualStack"}})).await.json();
     assert_eq!(again["spec"]["clusterIPs"][0], *four);
     let six = again["spec"]["clusterIPs"][1].clone();
     testing::send(&handle, Method::DELETE, &format!("{SERVICES}/a"), &[], "").await;
-    assert_eq!((address(four).await.code, address(&six).await.code), (StatusCode::NOT_FOUND, StatusCode::NOT_FOUND));
+    assert_eq!(
+        (address(four).await.code, address(&six).await.code),
+        (StatusCode::NOT_FOUND, StatusCode::NOT_FOUND)
+    );
 }
 
 #[tokio::test]
@@ -118,12 +159,22 @@ async fn cluster_ip_can_come_from_an_added_service_cidr() {
     assert_eq!(post(&handle, path, &cidr).await.code, StatusCode::CREATED);
     let requested = service("a", json!({ "clusterIP": "203.0.113.10", "ports": [{ "port": 80 }] }));
     // The ServiceCIDR has no Ready condition yet.
-    assert_eq!(post(&handle, SERVICES, &requested).await.json()["spec"]["clusterIPs"], json!(["203.0.113.10"]));
+    assert_eq!(
+        post(&handle, SERVICES, &requested).await.json()["spec"]["clusterIPs"],
+        json!(["203.0.113.10"])
+    );
 }
 
-/// A Service with `count` ports. If `first` is set, they request consecutive node ports starting at `first`.
+/// A Service with `count` ports. If `first` is set, they request consecutive node ports starting at
+/// `first`.
 fn with_ports(name: &str, count: u64, first: Option<u64>) -> Value {
-    let port = |port: u64| json!({ "name": format!("p{port}"), "port": 1 + port, "nodePort": first.map(|first| first + port) });
+    let port = |port: u64| {
+        json!({
+            "name": format!("p{port}"),
+            "port": 1 + port,
+            "nodePort": first.map(|first| first + port),
+        })
+    };
     service(name, json!({ "type": "NodePort", "ports": (0..count).map(port).collect::<Vec<_>>() }))
 }
 
@@ -134,17 +185,32 @@ async fn service_with_hundreds_of_node_ports_is_created_updated_and_deleted() {
     assert_eq!(created.code, StatusCode::CREATED, "{}", created.json());
     let path = format!("{SERVICES}/a");
     let media = [("content-type", "application/merge-patch+json")];
-    let grown = testing::send(&handle, Method::PATCH, &path, &media, with_ports("a", 400, Some(30_000)).to_string()).await;
+    let grown = testing::send(
+        &handle,
+        Method::PATCH,
+        &path,
+        &media,
+        with_ports("a", 400, Some(30_000)).to_string(),
+    )
+    .await;
     assert_eq!(grown.code, StatusCode::OK, "{}", grown.json());
     let refused = post(&handle, SERVICES, &with_ports("b", 200, Some(30_399))).await.json();
-    let wanted = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30399: provided port is already allocated";
+    let wanted = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30399: \
+                  provided port is already allocated";
     assert_eq!(refused["message"], wanted);
     let rest = post(&handle, SERVICES, &with_ports("b", 2368, None)).await.json();
-    let ports = rest["spec"]["ports"].as_array().unwrap().iter().filter_map(|port| port["nodePort"].as_u64());
+    let ports = rest["spec"]["ports"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(|port| port["nodePort"].as_u64());
     assert!(ports.collect::<std::collections::BTreeSet<_>>().into_iter().eq(30_400..=32_767));
     let deleted = testing::send(&handle, Method::DELETE, &path, &[], "").await;
     assert_eq!(deleted.code, StatusCode::OK, "{}", deleted.json());
-    assert_eq!(post(&handle, SERVICES, &with_ports("c", 400, None)).await.code, StatusCode::CREATED);
+    assert_eq!(
+        post(&handle, SERVICES, &with_ports("c", 400, None)).await.code,
+        StatusCode::CREATED
+    );
 }
 
 #[tokio::test]
@@ -154,6 +220,7 @@ async fn dry_run_reports_port_conflicts_and_allocates_nothing() {
     let new_service = |name| service(name, node_port(Some(30_080)));
     assert_eq!(post(&handle, &dry, &new_service("a")).await.code, StatusCode::CREATED);
     assert_eq!(post(&handle, SERVICES, &new_service("a")).await.code, StatusCode::CREATED);
-    let wanted = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30080: provided port is already allocated";
+    let wanted = "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30080: \
+                  provided port is already allocated";
     assert_eq!(post(&handle, &dry, &new_service("b")).await.json()["message"], wanted);
 }

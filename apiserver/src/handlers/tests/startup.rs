@@ -19,17 +19,33 @@ fn start(kv: &Arc<FaultyStore>) -> Handle {
 #[tokio::test]
 async fn requests_wait_for_initial_cache_sync() {
     let kv = Arc::<FaultyStore>::default();
-    let before = testing::server_of(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
+    let before =
+        testing::server_of(Options { kv: Arc::clone(&kv) as _, ..testing::options() }).await;
     assert_eq!(post(&before, MAPS, &config_map("a")).await.code, StatusCode::CREATED);
     let limit = json!({"type": "PersistentVolumeClaim", "max": {"storage": "1Gi"}});
-    let range = json!({"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "a"}, "spec": {"limits": [limit]}});
-    assert_eq!(post(&before, "/api/v1/namespaces/default/limitranges", &range).await.code, StatusCode::CREATED);
+    let range = json!({
+        "apiVersion": "v1",
+        "kind": "LimitRange",
+        "metadata": {"name": "a"},
+        "spec": {"limits": [limit]},
+    });
+    assert_eq!(
+        post(&before, "/api/v1/namespaces/default/limitranges", &range).await.code,
+        StatusCode::CREATED
+    );
 
     assert_eq!(get(&start(&kv), &format!("{MAPS}/a?resourceVersion=0")).await.code, StatusCode::OK);
     assert_eq!(names(&get(&start(&kv), &format!("{MAPS}?resourceVersion=0")).await.json()), ["a"]);
-    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}}});
-    let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "a"}, "spec": spec});
-    let refused = post(&start(&kv), "/api/v1/namespaces/default/persistentvolumeclaims", &claim).await;
+    let spec =
+        json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}}});
+    let claim = json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": {"name": "a"},
+        "spec": spec,
+    });
+    let refused =
+        post(&start(&kv), "/api/v1/namespaces/default/persistentvolumeclaims", &claim).await;
     assert_eq!(refused.code, StatusCode::FORBIDDEN, "what bounds it is known: {}", refused.json());
 }
 

@@ -9,7 +9,9 @@ use kontiki_api::{registry, resources::CONFIG_MAPS};
 use kontiki_store::memory::MemoryStore;
 
 use super::*;
-use crate::{addresses::ServiceNetworks, auth::UserInfo, cache::Interest, response::Body, service::Options};
+use crate::{
+    addresses::ServiceNetworks, auth::UserInfo, cache::Interest, response::Body, service::Options,
+};
 
 struct Watcher {
     body: Body,
@@ -55,7 +57,11 @@ fn event(kind: &str, name: &str) -> (String, String) {
 async fn label(handle: &Handle, name: &str, value: Value) -> i64 {
     let media = ("content-type", "application/merge-patch+json");
     let patch = json!({"metadata": {"labels": {"l": value}}}).to_string();
-    version(&testing::send(handle, Method::PATCH, &format!("{MAPS}/{name}"), &[media], patch).await.json())
+    version(
+        &testing::send(handle, Method::PATCH, &format!("{MAPS}/{name}"), &[media], patch)
+            .await
+            .json(),
+    )
 }
 
 #[tokio::test]
@@ -63,14 +69,22 @@ async fn initial_events_end_with_an_annotated_bookmark() {
     let handle = with_maps(&["a", "b"]).await;
     let query = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
     let mut watcher = watch(&handle, query, "application/json").await;
-    assert_eq!((watcher.event().await, watcher.event().await), (event("ADDED", "a"), event("ADDED", "b")));
+    assert_eq!(
+        (watcher.event().await, watcher.event().await),
+        (event("ADDED", "a"), event("ADDED", "b"))
+    );
     let mark = watcher.next().await.unwrap();
     assert_eq!(mark["type"], "BOOKMARK");
     assert_eq!(mark["object"]["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
     post(&handle, MAPS, &config_map("c")).await;
     assert_eq!(watcher.event().await, event("ADDED", "c"));
     // With `sendInitialEvents=false`, only later changes are sent.
-    let mut silent = watch(&handle, "sendInitialEvents=false&resourceVersionMatch=NotOlderThan", "application/json").await;
+    let mut silent = watch(
+        &handle,
+        "sendInitialEvents=false&resourceVersionMatch=NotOlderThan",
+        "application/json",
+    )
+    .await;
     post(&handle, MAPS, &config_map("d")).await;
     assert_eq!(silent.event().await, event("ADDED", "d"));
 }
@@ -89,7 +103,10 @@ async fn entering_and_leaving_a_selector_produce_added_and_deleted() {
     post(&handle, MAPS, &config_map("c")).await;
     post(&handle, MAPS, &config_map("b")).await;
     testing::send(&handle, Method::DELETE, &format!("{MAPS}/b"), &[], "").await;
-    assert_eq!((named.event().await, named.event().await), (event("ADDED", "b"), event("DELETED", "b")));
+    assert_eq!(
+        (named.event().await, named.event().await),
+        (event("ADDED", "b"), event("DELETED", "b"))
+    );
 }
 
 /// Enough updates of a large object to overflow the cache's window.
@@ -97,20 +114,35 @@ const CHANGES: usize = 50;
 
 #[tokio::test]
 async fn watch_receives_all_objects_of_one_revision() {
-    let service_networks = ServiceNetworks::parse("10.96.0.0/16,fd00::/112", [10, 0, 0, 1].into()).unwrap();
+    let service_networks =
+        ServiceNetworks::parse("10.96.0.0/16,fd00::/112", [10, 0, 0, 1].into()).unwrap();
     let handle = testing::server_of(Options { service_networks, ..testing::options() }).await;
     let path = "/apis/networking.k8s.io/v1/ipaddresses?watch=true";
     let mut watcher = watch_all(&handle, path, "application/json").await;
     let spec = json!({ "ipFamilyPolicy": "RequireDualStack", "ports": [{ "port": 80 }] });
-    let service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": "a" }, "spec": spec });
-    let made =
-        testing::call(&handle, &UserInfo::apiserver(), Method::POST, "/api/v1/namespaces/default/services", &service).await.1;
-    let wanted: std::collections::BTreeSet<_> =
-        made["spec"]["clusterIPs"].as_array().unwrap().iter().map(|address| event("ADDED", address.as_str().unwrap())).collect();
+    let service =
+        json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": "a" }, "spec": spec });
+    let made = testing::call(
+        &handle,
+        &UserInfo::apiserver(),
+        Method::POST,
+        "/api/v1/namespaces/default/services",
+        &service,
+    )
+    .await
+    .1;
+    let wanted: std::collections::BTreeSet<_> = made["spec"]["clusterIPs"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|address| event("ADDED", address.as_str().unwrap()))
+        .collect();
     let mut missing = wanted.clone();
     // IPAddresses of the server's own Services may arrive first.
     while !missing.is_empty() {
-        let next = tokio::time::timeout(std::time::Duration::from_secs(10), watcher.event()).await.unwrap();
+        let next = tokio::time::timeout(std::time::Duration::from_secs(10), watcher.event())
+            .await
+            .unwrap();
         missing.remove(&next);
     }
     assert_eq!(wanted.len(), 2);
@@ -139,10 +171,14 @@ async fn old_events_come_from_store_history_until_compacted() {
     }
     post(&handle, MAPS, &config_map("c")).await;
     assert_eq!(watcher.event().await, event("ADDED", "c"));
-    // The first case resumes just before the compacted revision, whose event remains but has lost its previous value.
+    // The first case resumes just before the compacted revision, whose event remains but has lost
+    // its previous value.
     let first = first.unwrap();
     for (compacted, from) in [(first, first - 1), (last, then)] {
-        let request = kontiki_proto::etcdserverpb::CompactionRequest { revision: compacted, ..Default::default() };
+        let request = kontiki_proto::etcdserverpb::CompactionRequest {
+            revision: compacted,
+            ..Default::default()
+        };
         handle.server().options.kv.compact(request).await.unwrap();
         let mut late = watch(&handle, &format!("resourceVersion={from}"), "application/json").await;
         let error = late.next().await.unwrap();
@@ -158,17 +194,36 @@ async fn old_events_come_from_store_history_until_compacted() {
 async fn node_watch_resumes_before_cache_window_despite_other_nodes_compacted_events() {
     const PODS: &str = "/api/v1/namespaces/default/pods";
     let handle = testing::server().await;
-    post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
+    post(
+        &handle,
+        "/api/v1/namespaces/default/serviceaccounts",
+        &json!({"metadata": {"name": "default"}}),
+    )
+    .await;
     let create = async |name: &str, node: &str| {
-        let pod = json!({"metadata": {"name": name}, "spec": {"nodeName": node, "containers": [{"name": "a", "image": "b"}]}});
+        let pod = json!({
+            "metadata": {"name": name},
+            "spec": {"nodeName": node, "containers": [{"name": "a", "image": "b"}]},
+        });
         version(&post(&handle, PODS, &pod).await.json())
     };
     let annotate = async |name: &str, value: String| {
         let patch = json!({"metadata": {"annotations": {"a": value}}});
-        version(&testing::call(&handle, &UserInfo::apiserver(), Method::PATCH, &format!("{PODS}/{name}"), &patch).await.1)
+        version(
+            &testing::call(
+                &handle,
+                &UserInfo::apiserver(),
+                Method::PATCH,
+                &format!("{PODS}/{name}"),
+                &patch,
+            )
+            .await
+            .1,
+        )
     };
     let compact = async |revision: i64| {
-        let request = kontiki_proto::etcdserverpb::CompactionRequest { revision, ..Default::default() };
+        let request =
+            kontiki_proto::etcdserverpb::CompactionRequest { revision, ..Default::default() };
         handle.server().options.kv.compact(request).await.unwrap();
     };
     let then = create("old", "quiet").await;
@@ -176,7 +231,8 @@ async fn node_watch_resumes_before_cache_window_despite_other_nodes_compacted_ev
     let before_changes = annotate("busy", "first".into()).await;
     let added = create("new", "quiet").await;
     let modified = annotate("new", "changed".into()).await;
-    testing::send(&handle, Method::DELETE, &format!("{PODS}/old?gracePeriodSeconds=0"), &[], "").await;
+    testing::send(&handle, Method::DELETE, &format!("{PODS}/old?gracePeriodSeconds=0"), &[], "")
+        .await;
     for number in 0..CHANGES {
         annotate("busy", format!("{number}{}", "x".repeat(200_000))).await;
     }
@@ -184,13 +240,25 @@ async fn node_watch_resumes_before_cache_window_despite_other_nodes_compacted_ev
     // Compact the other node's early changes, so that replaying the history of all pods would fail.
     compact(before_changes).await;
 
-    let path = format!("/api/v1/pods?watch=true&fieldSelector=spec.nodeName%3Dquiet&resourceVersion={then}");
+    let path = format!(
+        "/api/v1/pods?watch=true&fieldSelector=spec.nodeName%3Dquiet&resourceVersion={then}"
+    );
     let mut watcher = watch_all(&handle, &path, "application/json").await;
     let last = create("last", "quiet").await;
     let mut versions = Vec::new();
-    for (kind, name) in [("ADDED", "new"), ("MODIFIED", "new"), ("MODIFIED", "old"), ("DELETED", "old"), ("ADDED", "last")] {
+    for (kind, name) in [
+        ("ADDED", "new"),
+        ("MODIFIED", "new"),
+        ("MODIFIED", "old"),
+        ("DELETED", "old"),
+        ("ADDED", "last"),
+    ] {
         let event = watcher.next().await.unwrap();
-        assert_eq!((&event["type"], &event["object"]["metadata"]["name"]), (&json!(kind), &json!(name)), "{event}");
+        assert_eq!(
+            (&event["type"], &event["object"]["metadata"]["name"]),
+            (&json!(kind), &json!(name)),
+            "{event}"
+        );
         versions.push(version(&event["object"]));
     }
     assert_eq!([versions[0], versions[1], versions[4]], [added, modified, last]);
@@ -208,7 +276,8 @@ async fn node_watch_resumes_before_cache_window_despite_other_nodes_compacted_ev
 #[tokio::test]
 async fn watch_from_revision_ahead_of_store_ends_with_expired() {
     let handle = with_maps(&["a"]).await;
-    let mut watcher = watch(&handle, "resourceVersion=1000000&timeoutSeconds=5", "application/json").await;
+    let mut watcher =
+        watch(&handle, "resourceVersion=1000000&timeoutSeconds=5", "application/json").await;
     let error = watcher.next().await.expect("it waits for what never comes");
     assert_eq!((&error["type"], &error["object"]["reason"]), (&json!("ERROR"), &json!("Expired")));
     assert!(watcher.next().await.is_none());
@@ -226,7 +295,9 @@ async fn idle_watch_resumed_on_new_server_switches_to_the_cache() {
     let after = testing::another(options()).await;
     let mut watcher = watch(&after, &format!("resourceVersion={then}"), "application/json").await;
     let cache = after.server().storage.caches.of(registry::of(&CONFIG_MAPS).unwrap()).unwrap();
-    let beside = cache.subscribe(Interest::Namespace("/registry/configmaps/default/".to_owned()), i64::MAX).unwrap();
+    let beside = cache
+        .subscribe(Interest::Namespace("/registry/configmaps/default/".to_owned()), i64::MAX)
+        .unwrap();
     tokio::select! {
         event = watcher.event() => panic!("nothing has happened: {event:?}"),
         () = testing::eventually(async || (beside.watcher_count() == 2).then_some(())) => {}
@@ -256,7 +327,8 @@ async fn watch_events_use_the_negotiated_representation() {
     assert_eq!(first["object"]["rows"][0]["cells"][0], "a");
     post(&handle, MAPS, &config_map("b")).await;
     assert_eq!(tables.next().await.unwrap()["object"]["columnDefinitions"], Value::Null);
-    let mut metadata = watch(&handle, "", "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io").await;
+    let mut metadata =
+        watch(&handle, "", "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io").await;
     assert_eq!(metadata.next().await.unwrap()["object"]["kind"], "PartialObjectMetadata");
     let mut protobuf = watch(&handle, "", "application/vnd.kubernetes.protobuf").await;
     // Pending events share one chunk, each with a length prefix.
@@ -273,7 +345,8 @@ async fn watch_events_use_the_negotiated_representation() {
 #[tokio::test]
 async fn watch_sends_bookmarks_and_ends_at_timeout() {
     let handle = with_maps(&["a"]).await;
-    let mut watcher = watch(&handle, "allowWatchBookmarks=true&timeoutSeconds=3", "application/json").await;
+    let mut watcher =
+        watch(&handle, "allowWatchBookmarks=true&timeoutSeconds=3", "application/json").await;
     let began = tokio::time::Instant::now();
     assert_eq!(watcher.event().await, event("ADDED", "a"));
     assert_eq!(watcher.next().await.unwrap()["type"], "BOOKMARK");
@@ -287,18 +360,34 @@ async fn watch_sends_bookmarks_and_ends_at_timeout() {
 #[tokio::test]
 async fn force_deleted_pod_produces_modified_then_deleted() {
     let handle = testing::server().await;
-    post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
+    post(
+        &handle,
+        "/api/v1/namespaces/default/serviceaccounts",
+        &json!({"metadata": {"name": "default"}}),
+    )
+    .await;
     let pods = "/api/v1/namespaces/default/pods";
-    let pod = json!({"metadata": {"name": "a"}, "spec": {"nodeName": "n", "containers": [{"name": "a", "image": "b"}]}});
+    let pod = json!({
+        "metadata": {"name": "a"},
+        "spec": {"nodeName": "n", "containers": [{"name": "a", "image": "b"}]},
+    });
     let made = post(&handle, pods, &pod).await;
     assert_eq!(made.code, StatusCode::CREATED);
     let path = format!("{pods}?watch=true&resourceVersion={}", version(&made.json()));
     let mut watcher = watch_all(&handle, &path, "application/json").await;
-    let gone = testing::send(&handle, Method::DELETE, &format!("{pods}/a?gracePeriodSeconds=0"), &[], "").await;
-    assert_eq!((gone.code, &gone.json()["metadata"]["deletionGracePeriodSeconds"]), (StatusCode::OK, &json!(0)));
+    let gone =
+        testing::send(&handle, Method::DELETE, &format!("{pods}/a?gracePeriodSeconds=0"), &[], "")
+            .await;
+    assert_eq!(
+        (gone.code, &gone.json()["metadata"]["deletionGracePeriodSeconds"]),
+        (StatusCode::OK, &json!(0))
+    );
     for expected in ["MODIFIED", "DELETED"] {
         let event = watcher.next().await.unwrap();
-        assert_eq!((&event["type"], &event["object"]["metadata"]["deletionGracePeriodSeconds"]), (&json!(expected), &json!(0)));
+        assert_eq!(
+            (&event["type"], &event["object"]["metadata"]["deletionGracePeriodSeconds"]),
+            (&json!(expected), &json!(0))
+        );
     }
 }
 
@@ -317,8 +406,17 @@ async fn cache_applies_multi_object_revision_atomically() {
     storage.catch_up().await.unwrap();
     let cache = storage.caches.of(registry::of(&CONFIG_MAPS).unwrap()).unwrap();
     let range_end = crate::storage::keys::range_end(prefix);
-    storage.kv.delete_range(pb::DeleteRangeRequest { key: prefix.into(), range_end, ..Default::default() }).await.unwrap();
-    let changed = async || Some(cache.snapshot().under(prefix).count()).filter(|count| *count != COUNT);
+    storage
+        .kv
+        .delete_range(pb::DeleteRangeRequest {
+            key: prefix.into(),
+            range_end,
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    let changed =
+        async || Some(cache.snapshot().under(prefix).count()).filter(|count| *count != COUNT);
     assert_eq!(testing::eventually(changed).await, 0);
 }
 
@@ -330,7 +428,9 @@ async fn watch_ends_at_timeout_despite_pending_events() {
         post(&handle, MAPS, &config_map(&number.to_string())).await;
     }
     handle.server().storage.catch_up().await.unwrap();
-    let mut watcher = watch(&handle, &format!("resourceVersion={then}&timeoutSeconds=1"), "application/json").await;
+    let mut watcher =
+        watch(&handle, &format!("resourceVersion={then}&timeoutSeconds=1"), "application/json")
+            .await;
     tokio::time::pause();
     tokio::time::advance(std::time::Duration::from_secs(2)).await;
     let mut count = 0;
@@ -362,9 +462,15 @@ async fn per_user_watch_limit_returns_429_without_affecting_other_users() {
     let greedy = UserInfo::authenticated("greedy", ["system:masters"]);
     let mut open = Vec::new();
     for number in 0..10_000 {
-        let request = Request::get("/api/v1/namespaces/kube-public/pods?watch=true").body(Bytes::new()).unwrap();
+        let request = Request::get("/api/v1/namespaces/kube-public/pods?watch=true")
+            .body(Bytes::new())
+            .unwrap();
         let response = handle.call(greedy.clone(), request).await;
-        let expected = if number < crate::limits::WATCHES_OF_USER_MAX { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
+        let expected = if number < crate::limits::WATCHES_OF_USER_MAX {
+            StatusCode::OK
+        } else {
+            StatusCode::TOO_MANY_REQUESTS
+        };
         assert_eq!(response.status(), expected, "{number}");
         open.push(response);
     }
@@ -383,19 +489,37 @@ async fn routing_view_reports_only_changes_that_affect_routes() {
     assert_eq!((names(&list), list["items"][0]["metadata"].get("labels")), (vec!["a"], None));
     let path = format!("/api/v1/nodes?view=routing&watch=true&resourceVersion={}", version(&list));
     let live = watch_all(&handle, &path, "application/json").await;
-    let selecting = watch_all(&handle, &format!("{path}&labelSelector=l"), "application/json").await;
-    let ready = |at: &str| json!({"status": {"conditions": [{"type": "Ready", "status": "True", "lastHeartbeatTime": at}]}});
+    let selecting =
+        watch_all(&handle, &format!("{path}&labelSelector=l"), "application/json").await;
+    let ready = |at: &str| {
+        json!({
+            "status": {
+                "conditions": [{"type": "Ready", "status": "True", "lastHeartbeatTime": at}],
+            },
+        })
+    };
     let mut expected = Vec::new();
     for (part, patch, is_reported) in [
         ("/status", ready("2026-01-01T00:00:00Z"), true),
         ("/status", ready("2026-01-01T00:05:00Z"), false),
         ("", json!({"metadata": {"labels": {"l": "2"}, "annotations": {"other": "1"}}}), false),
         ("", json!({"spec": {"podCIDR": "10.0.0.0/24", "podCIDRs": ["10.0.0.0/24"]}}), true),
-        ("/status", json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}}), true),
+        (
+            "/status",
+            json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}}),
+            true,
+        ),
         ("", json!({"metadata": {"annotations": {"kontiki.io/pod-network": "{}"}}}), true),
     ] {
         let media = ("content-type", "application/merge-patch+json");
-        let node = testing::send(&handle, Method::PATCH, &format!("/api/v1/nodes/a{part}"), &[media], patch.to_string()).await;
+        let node = testing::send(
+            &handle,
+            Method::PATCH,
+            &format!("/api/v1/nodes/a{part}"),
+            &[media],
+            patch.to_string(),
+        )
+        .await;
         expected.extend(is_reported.then(|| version(&node.json())));
     }
     testing::send(&handle, Method::DELETE, "/api/v1/nodes/a", &[], "").await;
@@ -405,7 +529,10 @@ async fn routing_view_reports_only_changes_that_affect_routes() {
         }
         let last = watcher.next().await.unwrap();
         assert_eq!(last["type"], "DELETED");
-        assert_eq!(last["object"]["metadata"]["annotations"], json!({"kontiki.io/pod-network": "{}"}));
+        assert_eq!(
+            last["object"]["metadata"]["annotations"],
+            json!({"kontiki.io/pod-network": "{}"})
+        );
     }
 }
 
@@ -413,15 +540,27 @@ async fn routing_view_reports_only_changes_that_affect_routes() {
 async fn informer_in_the_process_receives_cached_objects_if_authorized() {
     let handle = with_maps(&["a"]).await;
     let handoff = kontiki_api::object::Handoff::default();
-    let request = |path: &str| Request::builder().uri(path).extension(handoff.clone()).body(Bytes::new()).unwrap();
+    let request = |path: &str| {
+        Request::builder().uri(path).extension(handoff.clone()).body(Bytes::new()).unwrap()
+    };
     let denied = handle.call(UserInfo::anonymous(), request(MAPS)).await;
     assert!(denied.status() == StatusCode::FORBIDDEN && handoff.pop().is_none());
-    let list = handle.call(UserInfo::apiserver(), request(MAPS)).await.into_body().collect().await.unwrap().to_bytes();
+    let list = handle
+        .call(UserInfo::apiserver(), request(MAPS))
+        .await
+        .into_body()
+        .collect()
+        .await
+        .unwrap()
+        .to_bytes();
     let list: Value = serde_json::from_slice(&list).unwrap();
     assert!(names(&list).is_empty());
     assert_eq!(handoff.pop().unwrap().name, "a");
     let path = format!("{MAPS}?watch=true&resourceVersion={}", version(&list));
-    let mut watcher = Watcher { body: handle.call(UserInfo::apiserver(), request(&path)).await.into_body(), rest: Vec::new() };
+    let mut watcher = Watcher {
+        body: handle.call(UserInfo::apiserver(), request(&path)).await.into_body(),
+        rest: Vec::new(),
+    };
     let created = post(&handle, MAPS, &config_map("b")).await.json();
     assert_eq!(watcher.next().await.unwrap(), json!({"type": "ADDED", "object": null}));
     assert_eq!(handoff.pop().unwrap().encoded.value(), created);

@@ -21,27 +21,43 @@ async fn resource_version_and_create_on_update_rules_depend_on_kind() {
     assert_eq!(stale["reason"], "Conflict");
     map["metadata"] = json!({"name": "a", "uid": "another"});
     let another = put(&handle, &format!("{MAPS}/a"), &map).await.json();
-    let words =
-        "Operation cannot be fulfilled on configmaps \"a\": StorageError: invalid object, Code: 4, Key: /configmaps/default/a,";
+    let words = "Operation cannot be fulfilled on configmaps \"a\": StorageError: invalid object, \
+                 Code: 4, Key: /configmaps/default/a,";
     assert!(another["message"].as_str().unwrap().starts_with(words), "{another}");
-    assert_eq!(put(&handle, &format!("{MAPS}/b"), &config_map("b")).await.code, StatusCode::NOT_FOUND);
+    assert_eq!(
+        put(&handle, &format!("{MAPS}/b"), &config_map("b")).await.code,
+        StatusCode::NOT_FOUND
+    );
     let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
-    let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "l"}, "spec": {}});
+    let lease = json!({
+        "apiVersion": "coordination.k8s.io/v1",
+        "kind": "Lease",
+        "metadata": {"name": "l"},
+        "spec": {},
+    });
     assert_eq!(put(&handle, &format!("{leases}/l"), &lease).await.code, StatusCode::CREATED);
     let refused = put(&handle, &format!("{leases}/l"), &lease).await.json();
     assert_eq!(
         refused["message"],
-        "leases.coordination.k8s.io \"l\" is invalid: metadata.resourceVersion: Invalid value: 0: must be specified for an update"
+        "leases.coordination.k8s.io \"l\" is invalid: metadata.resourceVersion: Invalid value: 0: \
+         must be specified for an update"
     );
     map["metadata"] = json!({"name": "x", "resourceVersion": "5"});
-    assert_eq!(post(&handle, MAPS, &map).await.json()["message"], "resourceVersion should not be set on objects to be created");
+    assert_eq!(
+        post(&handle, MAPS, &map).await.json()["message"],
+        "resourceVersion should not be set on objects to be created"
+    );
     map["data"] = json!({"no key": "v"});
     assert_eq!(
         post(&handle, MAPS, &map).await.code,
         StatusCode::UNPROCESSABLE_ENTITY,
         "validation errors take precedence over the resourceVersion error"
     );
-    let text = json!({"apiVersion": "/v1", "kind": "ConfigMap", "metadata": {"name": "x", "resourceVersion": "none"}});
+    let text = json!({
+        "apiVersion": "/v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": "x", "resourceVersion": "none"},
+    });
     let created = post(&handle, MAPS, &text).await;
     assert_eq!((created.code, &created.json()["apiVersion"]), (StatusCode::CREATED, &json!("v1")));
 }
@@ -51,17 +67,38 @@ async fn a_dry_run_stores_nothing() {
     let handle = with_maps(&["a"]).await;
     let before = get(&handle, MAPS).await.json();
     let created = post(&handle, &format!("{MAPS}?dryRun=All"), &config_map("b")).await;
-    assert_eq!((created.code, &created.json()["metadata"]["resourceVersion"]), (StatusCode::CREATED, &Value::Null));
+    assert_eq!(
+        (created.code, &created.json()["metadata"]["resourceVersion"]),
+        (StatusCode::CREATED, &Value::Null)
+    );
     let unclear = post(&handle, &format!("{MAPS}?dryRun="), &config_map("b")).await;
-    let words = "CreateOptions.meta.k8s.io \"\" is invalid: dryRun: Unsupported value: [\"\"]: supported values: \"All\"";
+    let words = "CreateOptions.meta.k8s.io \"\" is invalid: dryRun: Unsupported value: [\"\"]: \
+                 supported values: \"All\"";
     assert_eq!(unclear.json()["message"], words, "an empty dryRun value must be rejected");
     let taken = post(&handle, &format!("{MAPS}?dryRun=All"), &config_map("a")).await;
-    assert_eq!((taken.code, &taken.json()["reason"]), (StatusCode::CONFLICT, &json!("AlreadyExists")));
-    assert_eq!(put(&handle, &format!("{MAPS}/a?dryRun=All"), &config_map("a")).await.code, StatusCode::OK);
-    assert_eq!(testing::send(&handle, Method::DELETE, &format!("{MAPS}/a?dryRun=All"), &[], "").await.code, StatusCode::OK);
-    assert_eq!(testing::send(&handle, Method::DELETE, &format!("{MAPS}?dryRun=All"), &[], "").await.code, StatusCode::OK);
+    assert_eq!(
+        (taken.code, &taken.json()["reason"]),
+        (StatusCode::CONFLICT, &json!("AlreadyExists"))
+    );
+    assert_eq!(
+        put(&handle, &format!("{MAPS}/a?dryRun=All"), &config_map("a")).await.code,
+        StatusCode::OK
+    );
+    assert_eq!(
+        testing::send(&handle, Method::DELETE, &format!("{MAPS}/a?dryRun=All"), &[], "").await.code,
+        StatusCode::OK
+    );
+    assert_eq!(
+        testing::send(&handle, Method::DELETE, &format!("{MAPS}?dryRun=All"), &[], "").await.code,
+        StatusCode::OK
+    );
     let options = json!({"kind": "DeleteOptions", "apiVersion": "v1", "dryRun": ["All"]});
-    assert_eq!(testing::send(&handle, Method::DELETE, &format!("{MAPS}/a"), &[], options.to_string()).await.code, StatusCode::OK);
+    assert_eq!(
+        testing::send(&handle, Method::DELETE, &format!("{MAPS}/a"), &[], options.to_string())
+            .await
+            .code,
+        StatusCode::OK
+    );
     assert_eq!(get(&handle, MAPS).await.json()["items"], before["items"]);
 }
 
@@ -69,18 +106,42 @@ async fn a_dry_run_stores_nothing() {
 async fn dry_run_patch_returns_result_without_storing_it() {
     let handle = with_maps(&["a"]).await;
     let before = get(&handle, MAPS).await.json();
-    let applied = |name: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"k": "w"}});
+    let applied = |name: &str| {
+        json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": name},
+            "data": {"k": "w"},
+        })
+    };
     for (media, name, more, patch, code) in [
         ("merge-patch+json", "a", "", json!({"data": {"k": "w"}}), 200),
         ("strategic-merge-patch+json", "a", "", json!({"data": {"k": "w"}}), 200),
-        ("json-patch+json", "a", "", json!([{"op": "replace", "path": "/data/k", "value": "w"}]), 200),
+        (
+            "json-patch+json",
+            "a",
+            "",
+            json!([{"op": "replace", "path": "/data/k", "value": "w"}]),
+            200,
+        ),
         ("apply-patch+yaml", "a", "&fieldManager=m&force=true", applied("a"), 200),
         ("apply-patch+yaml", "b", "&fieldManager=m", applied("b"), 201),
     ] {
         let path = format!("{MAPS}/{name}?dryRun=All{more}");
         let media = format!("application/{media}");
-        let answer = testing::send(&handle, Method::PATCH, &path, &[("content-type", media.as_str())], patch.to_string()).await;
-        assert!(answer.code.as_u16() == code && answer.json()["data"]["k"] == "w", "{media}: {}", answer.json());
+        let answer = testing::send(
+            &handle,
+            Method::PATCH,
+            &path,
+            &[("content-type", media.as_str())],
+            patch.to_string(),
+        )
+        .await;
+        assert!(
+            answer.code.as_u16() == code && answer.json()["data"]["k"] == "w",
+            "{media}: {}",
+            answer.json()
+        );
         assert_eq!(get(&handle, MAPS).await.json()["items"], before["items"], "{media}");
     }
 }
@@ -88,37 +149,58 @@ async fn dry_run_patch_returns_result_without_storing_it() {
 #[tokio::test]
 async fn generated_name_conflicts_are_retried_up_to_eight_attempts() {
     let store = Arc::new(FaultyStore::default());
-    let handle = testing::server_of(crate::service::Options { kv: store.clone(), ..testing::options() }).await;
+    let handle =
+        testing::server_of(crate::service::Options { kv: store.clone(), ..testing::options() })
+            .await;
     let unnamed = json!({"metadata": {"generateName": "web-"}});
     store.forestall("/configmaps/default/web-", 7);
     let created = post(&handle, MAPS, &unnamed).await;
     assert_eq!(created.code, StatusCode::CREATED, "{}", created.json());
-    assert_eq!(names(&get(&handle, MAPS).await.json()).len(), 8, "seven conflicting objects plus the created object");
+    assert_eq!(
+        names(&get(&handle, MAPS).await.json()).len(),
+        8,
+        "seven conflicting objects plus the created object"
+    );
     store.forestall("/configmaps/default/web-", 8);
     let refused = post(&handle, MAPS, &unnamed).await.json();
-    assert_eq!((&refused["reason"], &refused["details"]["retryAfterSeconds"]), (&json!("AlreadyExists"), &json!(1)));
-    assert!(refused["message"].as_str().unwrap().ends_with("not able to generate a unique name for the object"), "{refused}");
+    assert_eq!(
+        (&refused["reason"], &refused["details"]["retryAfterSeconds"]),
+        (&json!("AlreadyExists"), &json!(1))
+    );
+    assert!(
+        refused["message"]
+            .as_str()
+            .unwrap()
+            .ends_with("not able to generate a unique name for the object"),
+        "{refused}"
+    );
 }
 
 #[tokio::test]
 async fn delete_options_are_validated_and_applied() {
     let handle = with_maps(&["a", "b"]).await;
-    let delete =
-        async |path: &str, options: Value| testing::send(&handle, Method::DELETE, path, &[], options.to_string()).await.json();
+    let delete = async |path: &str, options: Value| {
+        testing::send(&handle, Method::DELETE, path, &[], options.to_string()).await.json()
+    };
     let one = format!("{MAPS}/a");
     for (options, message) in [
         (
             json!({"propagationPolicy": "Some"}),
-            "propagationPolicy: Unsupported value: \"Some\": supported values: \"Foreground\", \"Background\", \"Orphan\", \"nil\"",
+            "propagationPolicy: Unsupported value: \"Some\": supported values: \"Foreground\", \
+             \"Background\", \"Orphan\", \"nil\"",
         ),
         (
             json!({"propagationPolicy": "Orphan", "orphanDependents": true}),
-            "propagationPolicy: Invalid value: \"Orphan\": orphanDependents and deletionPropagation cannot be both set",
+            "propagationPolicy: Invalid value: \"Orphan\": orphanDependents and \
+             deletionPropagation cannot be both set",
         ),
         (json!({"dryRun": ["x"]}), "dryRun: Unsupported value: [\"x\"]: supported values: \"All\""),
     ] {
         let refused = delete(&one, options).await;
-        assert_eq!(refused["message"], format!("DeleteOptions.meta.k8s.io \"\" is invalid: {message}"));
+        assert_eq!(
+            refused["message"],
+            format!("DeleteOptions.meta.k8s.io \"\" is invalid: {message}")
+        );
     }
     let conflict = delete(&one, json!({"preconditions": {"resourceVersion": "1"}})).await;
     assert_eq!(conflict["reason"], "Conflict");
@@ -136,13 +218,23 @@ async fn malformed_bodies_are_rejected_with_kubernetes_errors() {
     assert_eq!(refused.code, StatusCode::UNSUPPORTED_MEDIA_TYPE);
     assert_eq!(
         refused.json()["message"],
-        "the body of the request was in an unknown format - accepted media types include: application/json, application/yaml, application/vnd.kubernetes.protobuf"
+        "the body of the request was in an unknown format - accepted media types include: \
+         application/json, application/yaml, application/vnd.kubernetes.protobuf"
     );
     let deep = format!("{}1{}", r#"{"data":"#.repeat(10_000), "}".repeat(10_000));
-    assert_eq!(testing::send(&handle, Method::POST, MAPS, &[], deep).await.code, StatusCode::BAD_REQUEST);
+    assert_eq!(
+        testing::send(&handle, Method::POST, MAPS, &[], deep).await.code,
+        StatusCode::BAD_REQUEST
+    );
     let merge = [("content-type", "application/merge-patch+json")];
-    assert_eq!(testing::send(&handle, Method::PATCH, &format!("{MAPS}/a"), &merge, "{").await.code, StatusCode::BAD_REQUEST);
-    assert_eq!(testing::send(&handle, Method::POST, &format!("{MAPS}/a"), &[], "{}").await.code, StatusCode::METHOD_NOT_ALLOWED);
+    assert_eq!(
+        testing::send(&handle, Method::PATCH, &format!("{MAPS}/a"), &merge, "{").await.code,
+        StatusCode::BAD_REQUEST
+    );
+    assert_eq!(
+        testing::send(&handle, Method::POST, &format!("{MAPS}/a"), &[], "{}").await.code,
+        StatusCode::METHOD_NOT_ALLOWED
+    );
 }
 
 #[tokio::test]
@@ -150,15 +242,39 @@ async fn duplicate_fields_produce_warnings_or_strict_errors() {
     let handle = with_maps(&["a"]).await;
     let yaml = [("content-type", "application/yaml")];
     let body = "metadata:\n  name: b\n  name: c\ndata:\n  k: v\nmore: 1\ndata:\n  k: w\n";
-    let refused = testing::send(&handle, Method::POST, &format!("{MAPS}?fieldValidation=Strict"), &yaml, body).await.json();
-    let twice = ["line 3: key \"name\" already set in map", "line 7: key \"data\" already set in map"];
-    let words = format!("strict decoding error: yaml: unmarshal errors:\n  {}\n  {}, unknown field \"more\"", twice[0], twice[1]);
-    assert_eq!(refused["message"], format!("ConfigMap in version \"v1\" cannot be handled as a ConfigMap: {words}"));
-    let warnings = |answer: &Answer| answer.headers.get_all("warning").iter().map(|text| format!("{text:?}")).collect::<Vec<_>>();
+    let refused = testing::send(
+        &handle,
+        Method::POST,
+        &format!("{MAPS}?fieldValidation=Strict"),
+        &yaml,
+        body,
+    )
+    .await
+    .json();
+    let twice =
+        ["line 3: key \"name\" already set in map", "line 7: key \"data\" already set in map"];
+    let words = format!(
+        "strict decoding error: yaml: unmarshal errors:\n  {}\n  {}, unknown field \"more\"",
+        twice[0], twice[1]
+    );
+    assert_eq!(
+        refused["message"],
+        format!("ConfigMap in version \"v1\" cannot be handled as a ConfigMap: {words}")
+    );
+    let warnings = |answer: &Answer| {
+        answer.headers.get_all("warning").iter().map(|text| format!("{text:?}")).collect::<Vec<_>>()
+    };
     let created = testing::send(&handle, Method::POST, MAPS, &yaml, body).await;
     assert_eq!((created.code, warnings(&created).len()), (StatusCode::CREATED, 3));
     let merge = [("content-type", "application/merge-patch+json")];
-    let patched = testing::send(&handle, Method::PATCH, &format!("{MAPS}/a"), &merge, r#"{"data": {"k": "x", "k": "y"}}"#).await;
+    let patched = testing::send(
+        &handle,
+        Method::PATCH,
+        &format!("{MAPS}/a"),
+        &merge,
+        r#"{"data": {"k": "x", "k": "y"}}"#,
+    )
+    .await;
     assert!(warnings(&patched)[0].contains("duplicate field"), "{:?}", warnings(&patched));
     let wrong = r#"{"data": {"no key": "x"}, "more": 1}"#;
     let refused = testing::send(&handle, Method::PATCH, &format!("{MAPS}/a"), &merge, wrong).await;
@@ -174,13 +290,26 @@ async fn token_request_and_binding_must_match_their_path() {
     let handle = testing::server().await;
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     let account = post(&handle, accounts, &json!({"metadata": {"name": "a"}})).await.json();
-    let token =
-        async |metadata: Value| post(&handle, &format!("{accounts}/a/token"), &json!({ "metadata": metadata })).await.json();
-    assert_eq!(token(json!({"uid": account["metadata"]["uid"]})).await["metadata"]["uid"], account["metadata"]["uid"]);
+    let token = async |metadata: Value| {
+        post(&handle, &format!("{accounts}/a/token"), &json!({ "metadata": metadata })).await.json()
+    };
+    assert_eq!(
+        token(json!({"uid": account["metadata"]["uid"]})).await["metadata"]["uid"],
+        account["metadata"]["uid"]
+    );
     for (metadata, message) in [
-        (json!({"name": "b"}), "metadata.name: Invalid value: \"b\": must match the service account name if specified"),
-        (json!({"uid": "x"}), "the UID in the token request (x) does not match the UID of the service account"),
-        (json!({"namespace": "b"}), "the namespace of the provided object does not match the namespace sent on the request"),
+        (
+            json!({"name": "b"}),
+            "metadata.name: Invalid value: \"b\": must match the service account name if specified",
+        ),
+        (
+            json!({"uid": "x"}),
+            "the UID in the token request (x) does not match the UID of the service account",
+        ),
+        (
+            json!({"namespace": "b"}),
+            "the namespace of the provided object does not match the namespace sent on the request",
+        ),
     ] {
         let refused = token(metadata).await;
         assert!(refused["message"].as_str().unwrap().contains(message), "{refused}");
@@ -189,7 +318,10 @@ async fn token_request_and_binding_must_match_their_path() {
     let refused = post(&handle, "/api/v1/namespaces/default/pods/a/binding", &binding).await.json();
     assert_eq!(refused["message"], "name in URL does not match name in Binding object");
     let command = "/api/v1/namespaces/default/pods/a/exec?command=true&dryRun=All";
-    assert_eq!(post(&handle, command, &Value::Null).await.json()["message"], "dryRun is not supported");
+    assert_eq!(
+        post(&handle, command, &Value::Null).await.json()["message"],
+        "dryRun is not supported"
+    );
 }
 
 #[tokio::test]
@@ -197,8 +329,12 @@ async fn eviction_validates_delete_options_and_uid_precondition() {
     let handle = testing::server().await;
     let account = json!({"metadata": {"name": "default"}});
     post(&handle, "/api/v1/namespaces/default/serviceaccounts", &account).await;
-    let pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
-    assert_eq!(post(&handle, "/api/v1/namespaces/default/pods", &pod).await.code, StatusCode::CREATED);
+    let pod =
+        json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    assert_eq!(
+        post(&handle, "/api/v1/namespaces/default/pods", &pod).await.code,
+        StatusCode::CREATED
+    );
     for (options, code) in [
         (json!("now"), StatusCode::BAD_REQUEST),
         (json!({"preconditions": {"uid": "another"}}), StatusCode::CONFLICT),
@@ -214,25 +350,46 @@ async fn eviction_validates_delete_options_and_uid_precondition() {
 async fn concurrent_evictions_within_budget_all_succeed() {
     const PODS: usize = 60;
     let handle = testing::server().await;
-    post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
+    post(
+        &handle,
+        "/api/v1/namespaces/default/serviceaccounts",
+        &json!({"metadata": {"name": "default"}}),
+    )
+    .await;
     let pods = "/api/v1/namespaces/default/pods";
     let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
     let report = async |path: String, status: Value| {
         let merge = [("content-type", "application/merge-patch+json")];
-        let answer = testing::send(&handle, Method::PATCH, &path, &merge, json!({ "status": status }).to_string()).await;
+        let answer = testing::send(
+            &handle,
+            Method::PATCH,
+            &path,
+            &merge,
+            json!({ "status": status }).to_string(),
+        )
+        .await;
         assert_eq!(answer.code, StatusCode::OK, "{}", answer.json());
     };
     for number in 0..PODS {
         let metadata = json!({"name": format!("p{number}"), "labels": {"app": "web"}});
-        let pod = json!({"metadata": metadata, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+        let pod =
+            json!({"metadata": metadata, "spec": {"containers": [{"name": "c", "image": "i"}]}});
         assert_eq!(post(&handle, pods, &pod).await.code, StatusCode::CREATED);
-        let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
+        let status =
+            json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
         report(format!("{pods}/p{number}/status"), status).await;
     }
-    let budget = json!({"metadata": {"name": "b"}, "spec": {"minAvailable": 0, "selector": {"matchLabels": {"app": "web"}}}});
+    let budget = json!({
+        "metadata": {"name": "b"},
+        "spec": {"minAvailable": 0, "selector": {"matchLabels": {"app": "web"}}},
+    });
     assert_eq!(post(&handle, budgets, &budget).await.code, StatusCode::CREATED);
     let counts = json!({
-        "observedGeneration": 1, "disruptionsAllowed": PODS, "currentHealthy": PODS, "desiredHealthy": 0, "expectedPods": PODS,
+        "observedGeneration": 1,
+        "disruptionsAllowed": PODS,
+        "currentHealthy": PODS,
+        "desiredHealthy": 0,
+        "expectedPods": PODS,
     });
     report(format!("{budgets}/b/status"), counts).await;
     // A consistent list waits until the cache contains the budget.
@@ -241,26 +398,43 @@ async fn concurrent_evictions_within_budget_all_succeed() {
         let eviction = json!({"metadata": {"name": format!("p{number}")}});
         post(&handle, &format!("{pods}/p{number}/eviction"), &eviction).await.code
     });
-    assert!(futures::future::join_all(evictions).await.iter().all(|code| *code == StatusCode::CREATED));
-    assert_eq!(get(&handle, &format!("{budgets}/b")).await.json()["status"]["disruptionsAllowed"], 0);
+    assert!(
+        futures::future::join_all(evictions).await.iter().all(|code| *code == StatusCode::CREATED)
+    );
+    assert_eq!(
+        get(&handle, &format!("{budgets}/b")).await.json()["status"]["disruptionsAllowed"],
+        0
+    );
 }
 
 #[tokio::test]
 async fn pod_subresource_patch_with_wrong_uid_is_rejected() {
     let handle = testing::server().await;
-    post(&handle, "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
-    let pod = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    post(
+        &handle,
+        "/api/v1/namespaces/default/serviceaccounts",
+        &json!({"metadata": {"name": "default"}}),
+    )
+    .await;
+    let pod =
+        json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     let pod = post(&handle, "/api/v1/namespaces/default/pods", &pod).await.json();
     let patch = async |part: &str, uid: &Value| {
         let patch = json!({"metadata": {"uid": uid}, "status": {"phase": "Failed"}}).to_string();
         let media = ("content-type", "application/strategic-merge-patch+json");
         let path = "/api/v1/namespaces/default/pods/a";
-        testing::send(&handle, Method::PATCH, &format!("{path}/{part}"), &[media], patch).await.json()
+        testing::send(&handle, Method::PATCH, &format!("{path}/{part}"), &[media], patch)
+            .await
+            .json()
     };
     for part in ["status", "ephemeralcontainers", "resize"] {
         let refused = patch(part, &json!("another")).await;
-        let words = "Pod \"a\" is invalid: metadata.uid: Invalid value: \"another\": field is immutable";
-        assert_eq!(refused["message"], words, "{part}: a kubelet may send a patch for an earlier pod with the same name");
+        let words =
+            "Pod \"a\" is invalid: metadata.uid: Invalid value: \"another\": field is immutable";
+        assert_eq!(
+            refused["message"], words,
+            "{part}: a kubelet may send a patch for an earlier pod with the same name"
+        );
     }
     assert_eq!(patch("status", &pod["metadata"]["uid"]).await["status"]["phase"], "Failed");
 }
@@ -269,11 +443,18 @@ async fn pod_subresource_patch_with_wrong_uid_is_rejected() {
 async fn update_creates_missing_lease_unless_uid_is_set() {
     let handle = testing::server().await;
     let path = "/apis/coordination.k8s.io/v1/namespaces/default/leases/a";
-    let put =
-        async |metadata: Value| testing::send(&handle, Method::PUT, path, &[], json!({ "metadata": metadata }).to_string()).await;
+    let put = async |metadata: Value| {
+        testing::send(&handle, Method::PUT, path, &[], json!({ "metadata": metadata }).to_string())
+            .await
+    };
     let refused = put(json!({"name": "a", "resourceVersion": "1", "uid": "gone"})).await;
     assert_eq!(refused.code, StatusCode::CONFLICT);
-    assert!(refused.json()["message"].as_str().unwrap().ends_with("UID in precondition: gone, UID in object meta: "));
+    assert!(
+        refused.json()["message"]
+            .as_str()
+            .unwrap()
+            .ends_with("UID in precondition: gone, UID in object meta: ")
+    );
     let made = put(json!({"name": "a", "resourceVersion": "1"})).await;
     assert_eq!(made.code, StatusCode::CREATED);
     assert!(version(&made.json()) > 1);
@@ -281,8 +462,13 @@ async fn update_creates_missing_lease_unless_uid_is_set() {
 
 /// A ConfigMap with one `managedFields` entry whose `field` is set to `value`.
 fn with_owner(name: &str, field: &str, value: &str) -> Value {
-    let mut owner = json!({"manager": "other", "operation": "Apply", "apiVersion": "v1", "fieldsType": "FieldsV1",
-        "fieldsV1": {"f:data": {"f:other": {}}}});
+    let mut owner = json!({
+        "manager": "other",
+        "operation": "Apply",
+        "apiVersion": "v1",
+        "fieldsType": "FieldsV1",
+        "fieldsV1": {"f:data": {"f:other": {}}},
+    });
     owner[field] = json!(value);
     let mut map = config_map(name);
     map["metadata"]["managedFields"] = json!([owner]);
@@ -300,7 +486,10 @@ async fn update_rejects_long_or_unprintable_managed_fields_names() {
     ] {
         let refused = put(&handle, &path, &with_owner("a", field, &value)).await.json();
         assert_eq!(refused["code"], 422, "{refused}");
-        assert_eq!(refused["details"]["causes"][0]["field"], format!("metadata.managedFields[0].{field}"));
+        assert_eq!(
+            refused["details"]["causes"][0]["field"],
+            format!("metadata.managedFields[0].{field}")
+        );
         assert!(refused["message"].as_str().unwrap().ends_with(words), "{refused}");
     }
     // Entries that cannot be parsed are ignored.
@@ -308,13 +497,22 @@ async fn update_rejects_long_or_unprintable_managed_fields_names() {
         let kept = put(&handle, &path, &with_owner("a", field, "None")).await.json();
         assert_eq!(kept["metadata"]["managedFields"][0]["operation"], "Update", "{kept}");
     }
-    assert_eq!(put(&handle, &path, &with_owner("a", "manager", &"x".repeat(128))).await.code, StatusCode::OK);
+    assert_eq!(
+        put(&handle, &path, &with_owner("a", "manager", &"x".repeat(128))).await.code,
+        StatusCode::OK
+    );
 }
 
 #[tokio::test]
 async fn create_rejects_overlong_field_manager_name() {
     let handle = testing::server().await;
     let refused = post(&handle, MAPS, &with_owner("a", "manager", &"x".repeat(129))).await.json();
-    assert_eq!(refused["details"]["causes"][0]["field"], "metadata.managedFields[0].manager", "{refused}");
-    assert_eq!(post(&handle, MAPS, &with_owner("a", "manager", "short")).await.code, StatusCode::CREATED);
+    assert_eq!(
+        refused["details"]["causes"][0]["field"], "metadata.managedFields[0].manager",
+        "{refused}"
+    );
+    assert_eq!(
+        post(&handle, MAPS, &with_owner("a", "manager", "short")).await.code,
+        StatusCode::CREATED
+    );
 }

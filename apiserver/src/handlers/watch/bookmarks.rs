@@ -1,4 +1,5 @@
-//! Times bookmarks. All watches of a client send theirs at the same moment, so that they share one write to its connection.
+//! Times bookmarks. All watches of a client send theirs at the same moment, so that they share one
+//! write to its connection.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -28,7 +29,9 @@ impl Schedule {
     }
 
     pub(super) fn next(&self, now: Instant) -> Instant {
-        let periods = (now + DELAY_MIN).saturating_duration_since(self.first).div_duration_f64(BOOKMARK_PERIOD);
+        let periods = (now + DELAY_MIN)
+            .saturating_duration_since(self.first)
+            .div_duration_f64(BOOKMARK_PERIOD);
         self.first + BOOKMARK_PERIOD * periods.ceil() as u32
     }
 }
@@ -41,7 +44,8 @@ mod tests {
 
     #[test]
     fn watches_of_a_client_share_one_time_in_each_period() {
-        let starts = (0..=BOOKMARK_PERIOD.as_secs()).map(|second| *EPOCH + Duration::from_secs(second));
+        let starts =
+            (0..=BOOKMARK_PERIOD.as_secs()).map(|second| *EPOCH + Duration::from_secs(second));
         let mut times = BTreeSet::new();
         for start in starts {
             let due = Schedule::of("a").next(start);

@@ -1,4 +1,5 @@
-//! Encodes watch events in the requested representation and media type. Events that occur together are sent in one chunk.
+//! Encodes watch events in the requested representation and media type. Events that occur together
+//! are sent in one chunk.
 
 use bytes::Bytes;
 use http::HeaderValue;
@@ -26,7 +27,9 @@ const FRAME_BYTES: usize = 40;
 /// Media type of a stream of events.
 pub(super) fn media_type(accepted: &Accepted) -> HeaderValue {
     match accepted.encoding {
-        Encoding::Protobuf => HeaderValue::from_static("application/vnd.kubernetes.protobuf;stream=watch"),
+        Encoding::Protobuf => {
+            HeaderValue::from_static("application/vnd.kubernetes.protobuf;stream=watch")
+        }
         Encoding::Json | Encoding::Yaml => HeaderValue::from_static("application/json"),
     }
 }
@@ -106,14 +109,22 @@ impl Frames {
         self.state(event_type, object);
     }
 
-    /// The frame of an event, shared with its other watchers, if it is alone in its chunk and plain JSON.
-    pub(super) fn shared_chunk(&self, event_type: &'static str, event: &Event, object: &CachedObject) -> Option<Bytes> {
-        let is_plain = self.accepted.is_plain() && self.resource.conversion.is_none() && self.grpc.is_none();
+    /// The frame of an event, shared with its other watchers, if it is alone in its chunk and plain
+    /// JSON.
+    pub(super) fn shared_chunk(
+        &self,
+        event_type: &'static str,
+        event: &Event,
+        object: &CachedObject,
+    ) -> Option<Bytes> {
+        let is_plain =
+            self.accepted.is_plain() && self.resource.conversion.is_none() && self.grpc.is_none();
         if !is_plain || self.expected != 1 || !self.written.is_empty() {
             return None;
         }
         let json = event.json_of(object)?;
-        let (shared_type, line) = event.line.get_or_init(|| (event_type, json_line(event_type, json).concat().into()));
+        let (shared_type, line) =
+            event.line.get_or_init(|| (event_type, json_line(event_type, json).concat().into()));
         (*shared_type == event_type).then(|| line.clone())
     }
 
@@ -122,7 +133,8 @@ impl Frames {
         self.object("DELETED", Source::Own(&object.encoded.with_resource_version(event.revision)));
     }
 
-    /// Writes a `BOOKMARK`: all events up to `revision` have been sent. `initial_end` marks the end of the initial events.
+    /// Writes a `BOOKMARK`: all events up to `revision` have been sent. `initial_end` marks the end
+    /// of the initial events.
     pub(super) fn bookmark(&mut self, revision: i64, initial_end: bool) {
         self.resource_version = revision;
         let mut metadata = json!({ "resourceVersion": revision.to_string() });
@@ -130,7 +142,10 @@ impl Frames {
             metadata["annotations"] = json!({ "k8s.io/initial-events-end": "true" });
         }
         let key = &self.resource.key;
-        self.value("BOOKMARK", json!({ "kind": key.kind, "apiVersion": key.api_version(), "metadata": metadata }));
+        self.value(
+            "BOOKMARK",
+            json!({ "kind": key.kind, "apiVersion": key.api_version(), "metadata": metadata }),
+        );
     }
 
     /// Writes the error that ends the watch.
@@ -153,21 +168,37 @@ impl Frames {
         let shown = match &self.accepted.form {
             Form::Object if event_type == "BOOKMARK" => value,
             Form::Object => self.resource.to_served(value),
-            Form::Partial(version) => table::partial_object_metadata(&value, &encode::meta_version(version)),
+            Form::Partial(version) => {
+                table::partial_object_metadata(&value, &encode::meta_version(version))
+            }
             Form::Table(version) => {
                 let version = encode::meta_version(version);
-                let row = table::row(self.resource, &value, Timestamp::now(), self.include, &version);
-                let columns = if self.columns_sent { Value::Null } else { table::column_definitions(self.resource) };
+                let row =
+                    table::row(self.resource, &value, Timestamp::now(), self.include, &version);
+                let columns = if self.columns_sent {
+                    Value::Null
+                } else {
+                    table::column_definitions(self.resource)
+                };
                 self.columns_sent = true;
                 let metadata = json!({ "resourceVersion": value["metadata"]["resourceVersion"] });
-                json!({ "kind": "Table", "apiVersion": version, "metadata": metadata, "columnDefinitions": columns, "rows": [row] })
+                json!({
+                    "kind": "Table",
+                    "apiVersion": version,
+                    "metadata": metadata,
+                    "columnDefinitions": columns,
+                    "rows": [row],
+                })
             }
         };
         self.encode(event_type, &shown);
     }
 
     fn encode(&mut self, event_type: &str, value: &Value) {
-        match (self.accepted.encoding == Encoding::Protobuf).then(|| protobuf::encode_any(value)).flatten() {
+        match (self.accepted.encoding == Encoding::Protobuf)
+            .then(|| protobuf::encode_any(value))
+            .flatten()
+        {
             Some(object) => self.write(event_type, &object, Encoding::Protobuf),
             None => self.write(event_type, value.to_string().as_bytes(), Encoding::Json),
         }
@@ -176,7 +207,8 @@ impl Frames {
     fn write(&mut self, event_type: &str, object: &[u8], encoding: Encoding) {
         if self.written.is_empty() {
             let frame = object.len() + FRAME_BYTES;
-            self.written.reserve(frame + (self.expected.saturating_sub(1) * frame).min(WATCH_CHUNK_BYTES));
+            self.written
+                .reserve(frame + (self.expected.saturating_sub(1) * frame).min(WATCH_CHUNK_BYTES));
         }
         self.expected = self.expected.saturating_sub(1);
         if let Some(writer) = &self.grpc {

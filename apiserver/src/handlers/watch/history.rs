@@ -18,25 +18,35 @@ fn too_old(version: i64, compacted: i64) -> Status {
     Status::expired(format!("too old resource version: {version} ({compacted})"))
 }
 
-/// Whether compaction has removed the previous state of a changed or deleted object. That state is needed to determine the event
-/// type.
+/// Whether compaction has removed the previous state of a changed or deleted object. That state is
+/// needed to determine the event type.
 fn lacks_previous_value(event: &mvccpb::Event) -> bool {
     event.prev_kv.is_none() && event.kv.as_ref().is_some_and(|kv| kv.version != 1)
 }
 
-/// Rebuilds the store's events by reading each changed key at the revision of the change and at the preceding revision.
-async fn read_events(kv: &dyn Kv, changes: &[ChangedKey]) -> Result<Vec<mvccpb::Event>, StoreError> {
+/// Rebuilds the store's events by reading each changed key at the revision of the change and at the
+/// preceding revision.
+async fn read_events(
+    kv: &dyn Kv,
+    changes: &[ChangedKey],
+) -> Result<Vec<mvccpb::Event>, StoreError> {
     let mut events = Vec::with_capacity(changes.len());
     for change in changes {
         let key = Bytes::copy_from_slice(change.key.as_bytes());
         // The cache has received this revision, so the store has applied it.
-        let at = |revision| pb::RangeRequest { key: key.clone(), revision, serializable: true, ..pb::RangeRequest::default() };
+        let at = |revision| pb::RangeRequest {
+            key: key.clone(),
+            revision,
+            serializable: true,
+            ..pb::RangeRequest::default()
+        };
         let prev_kv = kv.range(at(change.revision - 1)).await?.kvs.pop();
         let (r#type, pair) = match kv.range(at(change.revision)).await?.kvs.pop() {
             Some(pair) => (mvccpb::event::EventType::Put, pair),
-            None => {
-                (mvccpb::event::EventType::Delete, mvccpb::KeyValue { key, mod_revision: change.revision, ..Default::default() })
-            }
+            None => (
+                mvccpb::event::EventType::Delete,
+                mvccpb::KeyValue { key, mod_revision: change.revision, ..Default::default() },
+            ),
         };
         events.push(mvccpb::Event { r#type: r#type as i32, kv: Some(pair), prev_kv });
     }
@@ -44,7 +54,8 @@ async fn read_events(kv: &dyn Kv, changes: &[ChangedKey]) -> Result<Vec<mvccpb::
 }
 
 impl Watch {
-    /// Sends the events that are older than the cache's window, then subscribes to the cache for later events.
+    /// Sends the events that are older than the cache's window, then subscribes to the cache for
+    /// later events.
     pub(super) async fn catch_up(&mut self) -> Result<Subscription, Ended> {
         self.send_node_changes().await?;
         match self.cache.subscribe(self.interest.clone(), self.reached) {
@@ -53,13 +64,18 @@ impl Watch {
         }
     }
 
-    /// Advances a watch of one node's objects by reading only those objects' changes from the store. Stops at the first
-    /// unreadable revision.
+    /// Advances a watch of one node's objects by reading only those objects' changes from the
+    /// store. Stops at the first unreadable revision.
     async fn send_node_changes(&mut self) -> Result<(), Ended> {
-        let Some((changes, mut complete)) = self.cache.node_changes(&self.interest, self.reached) else { return Ok(()) };
+        let Some((changes, mut complete)) = self.cache.node_changes(&self.interest, self.reached)
+        else {
+            return Ok(());
+        };
         for of_revision in changes.chunk_by(|one, next| one.revision == next.revision) {
-            // Watches resume at revision boundaries, so send either all events of a revision or none.
-            let read = tokio::time::timeout_at(self.deadline, read_events(&*self.storage.kv, of_revision));
+            // Watches resume at revision boundaries, so send either all events of a revision or
+            // none.
+            let read =
+                tokio::time::timeout_at(self.deadline, read_events(&*self.storage.kv, of_revision));
             let Ok(events) = read.await.map_err(|_| Ended)? else {
                 complete = self.reached;
                 break;
@@ -102,12 +118,19 @@ impl Watch {
             }
             for event in &response.events {
                 if lacks_previous_value(event) {
-                    return self.end_with(&too_old(self.reached, event.kv.as_ref().map_or(0, |kv| kv.mod_revision))).await;
+                    return self
+                        .end_with(&too_old(
+                            self.reached,
+                            event.kv.as_ref().map_or(0, |kv| kv.mod_revision),
+                        ))
+                        .await;
                 }
                 self.write_stored(event).await?;
             }
             self.send().await;
-            if let Some(header) = response.header.filter(|_| response.events.is_empty() && !response.created) {
+            if let Some(header) =
+                response.header.filter(|_| response.events.is_empty() && !response.created)
+            {
                 self.reached = self.reached.max(header.revision);
             }
             self.known = self.reached;
@@ -131,12 +154,20 @@ impl Watch {
     /// Decodes an event from the store's history; `None` if it has no object.
     ///
     /// # Errors
-    /// The object cannot be decrypted or decoded. The client must relist, which reports the error too.
+    /// The object cannot be decrypted or decoded. The client must relist, which reports the error
+    /// too.
     fn decode(&self, event: &mvccpb::Event) -> Result<Option<Event>, String> {
         let Some(pair) = &event.kv else { return Ok(None) };
         let Ok(key) = std::str::from_utf8(&pair.key) else { return Ok(None) };
         let object = |pair: &mvccpb::KeyValue| {
-            decode_object(&self.storage.encryption, self.resource.stored(), key, &pair.value, pair.mod_revision).map(Arc::new)
+            decode_object(
+                &self.storage.encryption,
+                self.resource.stored(),
+                key,
+                &pair.value,
+                pair.mod_revision,
+            )
+            .map(Arc::new)
         };
         let before = event.prev_kv.as_ref().map(object).transpose()?;
         let change = if event.r#type == mvccpb::event::EventType::Put as i32 {

@@ -62,7 +62,8 @@ mod tests {
     #[test]
     fn watch_slots_are_limited_per_user() {
         let watches = Arc::new(Watches::default());
-        let mut places: Vec<WatchSlot> = (0..WATCHES_OF_USER_MAX).map(|_| take(&watches, "greedy").unwrap()).collect();
+        let mut places: Vec<WatchSlot> =
+            (0..WATCHES_OF_USER_MAX).map(|_| take(&watches, "greedy").unwrap()).collect();
         assert_eq!(take(&watches, "greedy").err().unwrap().code, 429);
         assert!(take(&watches, "other").is_ok());
         places.pop();

@@ -1,9 +1,9 @@
-//! The `watch` handler: sends the initial state that the client lacks, then every change and bookmarks, without gaps or
-//! duplicates.
+//! The `watch` handler: sends the initial state that the client lacks, then every change and
+//! bookmarks, without gaps or duplicates.
 //!
-//! A watcher receives the events that match it from the cache's index. If the watch starts at an old version or the client is
-//! slow, events that have left the cache's window are read from the store's history until the watcher has caught up with the
-//! cache.
+//! A watcher receives the events that match it from the cache's index. If the watch starts at an
+//! old version or the client is slow, events that have left the cache's window are read from the
+//! store's history until the watcher has caught up with the cache.
 //! <https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes>
 
 mod bookmarks;
@@ -39,13 +39,15 @@ use crate::{
     storage::{Storage, keys},
 };
 
-/// A final bookmark is sent this long before the timeout, so that the client resumes from a recent revision.
+/// A final bookmark is sent this long before the timeout, so that the client resumes from a recent
+/// revision.
 const LAST_BOOKMARK: Duration = Duration::from_secs(2);
-/// How long a watch stays open after its CRD is changed or deleted, to deliver pending events such as its objects' deletions.
+/// How long a watch stays open after its CRD is changed or deleted, to deliver pending events such
+/// as its objects' deletions.
 const LAST_EVENTS: Duration = Duration::from_secs(1);
 
-/// From this number of watchers with one scope, an event keeps its JSON for all of them. That costs memory while it is in the
-/// window.
+/// From this number of watchers with one scope, an event keeps its JSON for all of them. That costs
+/// memory while it is in the window.
 const SHARING_WATCHERS_MIN: usize = 4;
 
 /// Signals the end of the watch: a timeout, an error or compacted history.
@@ -69,25 +71,35 @@ struct Watch {
     is_socket: bool,
     /// All matching events up to this revision have been sent.
     reached: i64,
-    /// The client has all changes up to this revision from a list or the store's history. They are skipped if a lagging cache
-    /// delivers them later.
+    /// The client has all changes up to this revision from a list or the store's history. They are
+    /// skipped if a lagging cache delivers them later.
     known: i64,
 }
 
 /// Handles `watch`, as a streamed response or over WebSocket.
-pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -> Result<Response<Body>, Status> {
+pub async fn run(
+    server: &ApiServer,
+    call: &Call,
+    resource: &'static Resource,
+) -> Result<Response<Body>, Status> {
     let info = &call.info;
     let accepted = negotiate::accept_stream(&call.headers, resource)?;
     let options = Options::of(resource, info, server.options.settings.watch_life)?;
     let cache = server.storage.caches.of(resource).ok_or_else(Status::no_such_path)?;
-    let place = (limit::take(&server.watches, &call.user.name)?, server.counters.long_running(info, &call.headers));
+    let place = (
+        limit::take(&server.watches, &call.user.name)?,
+        server.counters.long_running(info, &call.headers),
+    );
     let socket = websocket::offered(call)?;
     let namespace = info.namespace_of(resource);
     let grpc = call.grpc.filter(|_| accepted.form == Form::Object).map(EventWriter::new);
     let handoff = read::handoff(call, resource, &accepted);
     let is_routing_view = read::is_routing_view(resource, info);
     // A change outside the view can move a node into or out of a selection.
-    let interest = if is_routing_view && info.parameter("labelSelector").is_empty() && options.fields.terms.is_empty() {
+    let interest = if is_routing_view
+        && info.parameter("labelSelector").is_empty()
+        && options.fields.terms.is_empty()
+    {
         Interest::Routing
     } else {
         Interest::of(resource, namespace, &options.labels, &options.fields)
@@ -101,7 +113,13 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
         is_routing_view,
         labels: options.labels,
         fields: options.fields,
-        frames: Frames::new(resource, accepted.clone(), encode::include_object(info)?, grpc.clone(), handoff),
+        frames: Frames::new(
+            resource,
+            accepted.clone(),
+            encode::include_object(info)?,
+            grpc.clone(),
+            handoff,
+        ),
         bookmarks: options.bookmarks,
         bookmark_schedule: Schedule::of((&call.user.name, call.peer)),
         deadline: Instant::now() + options.timeout,
@@ -110,9 +128,13 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
         reached: 0,
         known: 0,
     };
-    let state = matches!(options.start, Start::Newest { state: true, .. } | Start::NotOlderThan { state: true, .. });
+    let state = matches!(
+        options.start,
+        Start::Newest { state: true, .. } | Start::NotOlderThan { state: true, .. }
+    );
     match options.start {
-        // Without a resourceVersion the watch must start at the latest state, so sync the cache first.
+        // Without a resourceVersion the watch must start at the latest state, so sync the cache
+        // first.
         Start::Newest { .. } => {
             server.storage.catch_up().await?;
         }
@@ -150,7 +172,8 @@ pub async fn run(server: &ApiServer, call: &Call, resource: &'static Resource) -
 }
 
 impl Watch {
-    /// There is about one idle watch for each pod, so the rare steps are boxed to keep this future small.
+    /// There is about one idle watch for each pod, so the rare steps are boxed to keep this future
+    /// small.
     async fn follow(&mut self, start: Start) -> Result<(), Ended> {
         let mut subscription = match start {
             Start::Newest { state, end_mark } | Start::NotOlderThan { state, end_mark, .. } => {
@@ -173,8 +196,9 @@ impl Watch {
         }
     }
 
-    /// Ends the watch with 410 if `version` is ahead of the store, as after a restore from backup. The client would otherwise
-    /// miss every event up to that version. A cache that merely lags catches up instead.
+    /// Ends the watch with 410 if `version` is ahead of the store, as after a restore from backup.
+    /// The client would otherwise miss every event up to that version. A cache that merely lags
+    /// catches up instead.
     async fn reject_future_revision(&mut self, version: i64) -> Result<(), Ended> {
         if version <= self.storage.caches.current_revision() {
             return Ok(());
@@ -191,9 +215,13 @@ impl Watch {
     /// Subscribes to the cache and sends the initial events, if requested.
     async fn begin(&mut self, state: bool, end_mark: bool) -> Result<Subscription, Ended> {
         let complete = self.storage.caches.current_revision();
-        let (objects, last, subscription) = self.cache.snapshot_and_subscribe(self.interest.clone());
+        let (objects, last, subscription) =
+            self.cache.snapshot_and_subscribe(self.interest.clone());
         if state {
-            let all: Vec<_> = objects.candidates(&self.interest, &self.labels, &self.prefix, &self.prefix).cloned().collect();
+            let all: Vec<_> = objects
+                .candidates(&self.interest, &self.labels, &self.prefix, &self.prefix)
+                .cloned()
+                .collect();
             for some in all.chunks(WATCH_BATCH) {
                 let objects = self.selected_state(some.to_vec()).await?;
                 self.frames.expect(objects.len());
@@ -213,8 +241,12 @@ impl Watch {
     }
 
     /// Filters objects by the selectors and converts them to the watched API version in one batch.
-    async fn selected_state(&mut self, mut objects: Vec<Arc<CachedObject>>) -> Result<Vec<Arc<CachedObject>>, Ended> {
-        let selected = |object: &Arc<CachedObject>| object.selected(self.resource, &self.labels, &self.fields);
+    async fn selected_state(
+        &mut self,
+        mut objects: Vec<Arc<CachedObject>>,
+    ) -> Result<Vec<Arc<CachedObject>>, Ended> {
+        let selected =
+            |object: &Arc<CachedObject>| object.selected(self.resource, &self.labels, &self.fields);
         if !self.selects_custom_fields() {
             objects.retain(selected);
         }
@@ -229,9 +261,11 @@ impl Watch {
         }
     }
 
-    /// Streams events from the cache. Returns `Ok` if the watcher lags so far that its next event has left the cache's window.
+    /// Streams events from the cache. Returns `Ok` if the watcher lags so far that its next event
+    /// has left the cache's window.
     async fn stream_from_cache(&mut self, subscription: &Subscription) -> Result<(), Ended> {
-        let mut next_bookmark = self.bookmark_schedule.next(Instant::now()).min(self.last_bookmark());
+        let mut next_bookmark =
+            self.bookmark_schedule.next(Instant::now()).min(self.last_bookmark());
         let mut rested = Instant::now();
         let mut due = pin!(tokio::time::sleep_until(self.due(next_bookmark)));
         loop {
@@ -258,7 +292,8 @@ impl Watch {
             self.reached = self.reached.max(complete);
             let now = Instant::now();
             if self.bookmarks && now >= next_bookmark {
-                // A closed cache misses the events of a recreated CRD, so it must not report progress.
+                // A closed cache misses the events of a recreated CRD, so it must not report
+                // progress.
                 if !self.cache.closed().is_cancelled() {
                     self.frames.bookmark(self.reached, false);
                 }
@@ -300,15 +335,21 @@ impl Watch {
             return Ok(());
         }
         self.reached = event.revision;
-        let converted =
-            if self.selects_custom_fields() { Some(Box::pin(self.served_change(&event.change)).await?) } else { None };
+        let converted = if self.selects_custom_fields() {
+            Some(Box::pin(self.served_change(&event.change)).await?)
+        } else {
+            None
+        };
         let (now, before) = converted.as_ref().unwrap_or(&event.change).states();
         let selected = |object: &&Arc<CachedObject>| {
-            object.key.starts_with(&self.prefix) && object.selected(self.resource, &self.labels, &self.fields)
+            object.key.starts_with(&self.prefix)
+                && object.selected(self.resource, &self.labels, &self.fields)
         };
         let (event_type, object) = match (now.filter(selected), before.filter(selected)) {
             (Some(object), None) => ("ADDED", object),
-            (Some(_), Some(_)) if self.is_routing_view && !event.change.affects_routing() => return Ok(()),
+            (Some(_), Some(_)) if self.is_routing_view && !event.change.affects_routing() => {
+                return Ok(());
+            }
             (Some(object), Some(_)) => ("MODIFIED", object),
             // An object that stops matching is reported as deleted, with its previous state.
             (None, Some(before)) => ("DELETED", before),
@@ -319,10 +360,12 @@ impl Watch {
         let object = self.view(served.as_ref().unwrap_or(object));
         match event_type {
             "DELETED" => self.frames.deletion(event, object),
-            _ if watcher_count >= SHARING_WATCHERS_MIN => match self.frames.shared_chunk(event_type, event, object) {
-                Some(chunk) => self.outbox.send(chunk).await,
-                None => self.frames.shared_state(event_type, event, object),
-            },
+            _ if watcher_count >= SHARING_WATCHERS_MIN => {
+                match self.frames.shared_chunk(event_type, event, object) {
+                    Some(chunk) => self.outbox.send(chunk).await,
+                    None => self.frames.shared_state(event_type, event, object),
+                }
+            }
             _ => self.frames.state(event_type, object),
         }
         self.send_if_full().await;
@@ -333,8 +376,8 @@ impl Watch {
         if self.is_routing_view { object.routing_node().object.as_ref() } else { object }
     }
 
-    /// Whether the field selector uses custom resource fields. Their paths can differ by version, so objects are converted before
-    /// matching.
+    /// Whether the field selector uses custom resource fields. Their paths can differ by version,
+    /// so objects are converted before matching.
     fn selects_custom_fields(&self) -> bool {
         self.resource.strategy.custom().is_some() && self.fields.looks_inside()
     }

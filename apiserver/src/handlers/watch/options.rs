@@ -44,11 +44,16 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Parses the query. Without `timeoutSeconds`, the timeout is random between `life` and twice `life`.
+    /// Parses the query. Without `timeoutSeconds`, the timeout is random between `life` and twice
+    /// `life`.
     ///
     /// # Errors
     /// 422 for conflicting options, 400 for malformed ones.
-    pub(super) fn of(resource: &Resource, info: &RequestInfo, life: Duration) -> Result<Self, Status> {
+    pub(super) fn of(
+        resource: &Resource,
+        info: &RequestInfo,
+        life: Duration,
+    ) -> Result<Self, Status> {
         let start = start(info)?;
         let (labels, fields) = read::selectors(resource, info)?;
         let seconds = match info.parameter("timeoutSeconds") {
@@ -70,16 +75,23 @@ fn start(info: &RequestInfo) -> Result<Start, Status> {
     let matched = info.parameter("resourceVersionMatch");
     let sent = info.query.contains_key("sendInitialEvents");
     let mut errors = Vec::new();
-    let mut forbid = |detail: &str| errors.push(FieldError::forbidden("resourceVersionMatch", detail));
+    let mut forbid =
+        |detail: &str| errors.push(FieldError::forbidden("resourceVersionMatch", detail));
     if sent && matched != "NotOlderThan" {
         forbid("sendInitialEvents requires setting resourceVersionMatch to NotOlderThan");
     }
     if !matched.is_empty() {
         if !sent {
-            forbid("resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided");
+            forbid(
+                "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
+            );
         }
         if matched != "NotOlderThan" {
-            errors.push(FieldError::not_supported("resourceVersionMatch", &matched.into(), &["NotOlderThan"]));
+            errors.push(FieldError::not_supported(
+                "resourceVersionMatch",
+                &matched.into(),
+                &["NotOlderThan"],
+            ));
         }
         if !info.parameter("continue").is_empty() {
             errors.push(FieldError::forbidden(
@@ -110,7 +122,10 @@ mod tests {
     use super::*;
 
     fn asked(query: &str) -> Result<Start, Status> {
-        start(&RequestInfo::parse(&Method::GET, &format!("/api/v1/pods?watch=1&{query}").parse().unwrap()))
+        start(&RequestInfo::parse(
+            &Method::GET,
+            &format!("/api/v1/pods?watch=1&{query}").parse().unwrap(),
+        ))
     }
 
     #[test]
@@ -123,12 +138,19 @@ mod tests {
             ("resourceVersion=0", at_least(0, true, false)),
             ("resourceVersion=7", Start::After(7)),
             ("sendInitialEvents=false&resourceVersionMatch=NotOlderThan", newest(false, false)),
-            ("sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=1", newest(true, true)),
             (
-                "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=1&resourceVersion=9",
+                "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=1",
+                newest(true, true),
+            ),
+            (
+                "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=1&\
+                 resourceVersion=9",
                 at_least(9, true, true),
             ),
-            ("sendInitialEvents=false&resourceVersionMatch=NotOlderThan&resourceVersion=9", Start::After(9)),
+            (
+                "sendInitialEvents=false&resourceVersionMatch=NotOlderThan&resourceVersion=9",
+                Start::After(9),
+            ),
         ] {
             assert_eq!(asked(query).unwrap(), expected, "{query}");
         }
@@ -139,15 +161,20 @@ mod tests {
         for (query, message) in [
             (
                 "sendInitialEvents=true",
-                "resourceVersionMatch: Forbidden: sendInitialEvents requires setting resourceVersionMatch to NotOlderThan",
+                "resourceVersionMatch: Forbidden: sendInitialEvents requires setting \
+                 resourceVersionMatch to NotOlderThan",
             ),
             (
                 "resourceVersionMatch=NotOlderThan",
-                "resourceVersionMatch: Forbidden: resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
+                "resourceVersionMatch: Forbidden: resourceVersionMatch is forbidden for watch \
+                 unless sendInitialEvents is provided",
             ),
         ] {
             let refused = asked(query).unwrap_err();
-            assert_eq!((refused.code, refused.message), (422, format!("ListOptions.meta.k8s.io \"\" is invalid: {message}")));
+            assert_eq!(
+                (refused.code, refused.message),
+                (422, format!("ListOptions.meta.k8s.io \"\" is invalid: {message}"))
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Watches over WebSocket: one event per message, text messages for JSON and binary messages for protobuf.
+//! Watches over WebSocket: one event per message, text messages for JSON and binary messages for
+//! protobuf.
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
@@ -34,14 +35,20 @@ pub(super) struct Socket {
 /// # Errors
 /// 400 if the handshake is malformed.
 pub(super) fn offered(call: &Call) -> Result<Option<Socket>, Status> {
-    let text = |name: header::HeaderName| call.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let text = |name: header::HeaderName| {
+        call.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+    };
     if !text(header::UPGRADE).eq_ignore_ascii_case("websocket") {
         return Ok(None);
     }
     let refuse = |why: &str| Status::bad_request(why.to_owned());
     let upgrade = call.upgrade.lock().take().ok_or_else(|| refuse("Upgrade request required"))?;
-    let key = call.headers.get(header::SEC_WEBSOCKET_KEY).ok_or_else(|| refuse("missing Sec-WebSocket-Key"))?;
-    let accept_key = HeaderValue::from_str(&derive_accept_key(key.as_bytes())).map_err(|error| refuse(&error.to_string()))?;
+    let key = call
+        .headers
+        .get(header::SEC_WEBSOCKET_KEY)
+        .ok_or_else(|| refuse("missing Sec-WebSocket-Key"))?;
+    let accept_key = HeaderValue::from_str(&derive_accept_key(key.as_bytes()))
+        .map_err(|error| refuse(&error.to_string()))?;
     // Echo the subprotocol if the client offers exactly one. It does not affect the frames.
     let protocol = call.headers.get(header::SEC_WEBSOCKET_PROTOCOL).cloned();
     let protocol = protocol.filter(|value| !value.as_bytes().contains(&b','));
@@ -49,13 +56,17 @@ pub(super) fn offered(call: &Call) -> Result<Option<Socket>, Status> {
 }
 
 impl Socket {
-    /// Returns the 101 response and spawns a task that sends frames until the watch ends or the client disconnects.
+    /// Returns the 101 response and spawns a task that sends frames until the watch ends or the
+    /// client disconnects.
     pub(super) fn serve(self, call: &Call, frames: Body, accepted: &Accepted) -> Response<Body> {
         let encoding = accepted.encoding;
         let upgrade = self.upgrade;
         call.spawn_session(async move {
             match upgrade.await {
-                Ok(connection) => send(response::socket::open(TokioIo::new(connection)).await, frames, encoding).await,
+                Ok(connection) => {
+                    send(response::socket::open(TokioIo::new(connection)).await, frames, encoding)
+                        .await
+                }
                 Err(error) => tracing::debug!(%error, "WebSocket upgrade failed"),
             }
         });
@@ -93,7 +104,12 @@ where
         }
     }
     // Clients treat a close frame without a code as an abnormal closure.
-    let _ = sink.send(Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: Default::default() }))).await;
+    let _ = sink
+        .send(Message::Close(Some(CloseFrame {
+            code: CloseCode::Normal,
+            reason: Default::default(),
+        })))
+        .await;
     let _ = sink.close().await;
 }
 
@@ -114,7 +130,10 @@ mod tests {
     #[test]
     fn json_is_sent_as_text_and_protobuf_as_unprefixed_binary() {
         assert_eq!(message(Bytes::from_static(b"{}\n"), Encoding::Json), Message::text("{}\n"));
-        assert_eq!(message(Bytes::from_static(b"\0\0\0\x01x"), Encoding::Protobuf), Message::binary("x"));
+        assert_eq!(
+            message(Bytes::from_static(b"\0\0\0\x01x"), Encoding::Protobuf),
+            Message::binary("x")
+        );
     }
 
     #[tokio::test]
@@ -126,9 +145,14 @@ mod tests {
         let mut client = WebSocketStream::from_raw_socket(far, Role::Client, None).await;
         assert!(sender.send(Bytes::from_static(b"{\"type\":\"ADDED\"}\n")).await.is_ok());
         let first = client.next().await;
-        assert!(matches!(first, Some(Ok(Message::Text(text))) if text.as_str() == "{\"type\":\"ADDED\"}\n"));
+        assert!(matches!(
+            first,
+            Some(Ok(Message::Text(text))) if text.as_str() == "{\"type\":\"ADDED\"}\n",
+        ));
         drop(sender);
         let end = client.next().await;
-        assert!(matches!(end, Some(Ok(Message::Close(Some(frame)))) if frame.code == CloseCode::Normal));
+        assert!(
+            matches!(end, Some(Ok(Message::Close(Some(frame)))) if frame.code == CloseCode::Normal)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Tests that a stream ends with the token that opened it, on a connection that it shares with other users.
+//! Tests that a stream ends with the token that opened it, on a connection that it shares with
+//! other users.
 #![allow(clippy::unwrap_used)]
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
@@ -43,7 +44,8 @@ impl Fixture {
     }
 
     async fn admin(&self, method: Method, path: &str, body: Value) -> Value {
-        let (code, response) = testing::call(&self.handle, &UserInfo::apiserver(), method, path, &body).await;
+        let (code, response) =
+            testing::call(&self.handle, &UserInfo::apiserver(), method, path, &body).await;
         assert!(code.is_success(), "{path}: {response}");
         response
     }
@@ -51,18 +53,26 @@ impl Fixture {
     /// Creates an authorized ServiceAccount and returns a token for it.
     async fn account(&self, name: &str) -> String {
         self.admin(Method::POST, ACCOUNTS, json!({ "metadata": { "name": name } })).await;
-        testing::grant_all_resources(&self.handle, &format!("system:serviceaccount:default:{name}")).await;
+        testing::grant_all_resources(
+            &self.handle,
+            &format!("system:serviceaccount:default:{name}"),
+        )
+        .await;
         self.token(name, Value::Null).await
     }
 
     async fn token(&self, account: &str, bound_to: Value) -> String {
         let request = json!({ "spec": { "boundObjectRef": bound_to } });
-        let response = self.admin(Method::POST, &format!("{ACCOUNTS}/{account}/token"), request).await;
+        let response =
+            self.admin(Method::POST, &format!("{ACCOUNTS}/{account}/token"), request).await;
         response["status"]["token"].as_str().unwrap().to_owned()
     }
 
     async fn open(&self, request: http::request::Builder, token: &str, body: Bytes) -> Incoming {
-        let request = request.header("authorization", format!("Bearer {token}")).body(Full::new(body)).unwrap();
+        let request = request
+            .header("authorization", format!("Bearer {token}"))
+            .body(Full::new(body))
+            .unwrap();
         let response = self.connection.clone().send_request(request).await.unwrap();
         assert_eq!(response.status(), 200);
         response.into_body()
@@ -72,19 +82,28 @@ impl Fixture {
         self.open(Request::get(format!("https://a{WATCH}")), token, Bytes::new()).await
     }
 
-    /// Opens a watch, and waits for the token's first check, so that only a later trigger can end it.
+    /// Opens a watch, and waits for the token's first check, so that only a later trigger can end
+    /// it.
     async fn settled_watch(&self, token: &str) -> Incoming {
         let watch = self.watch(token).await;
-        testing::eventually(async || self.handle.server().token_streams.are_checked().then_some(())).await;
+        testing::eventually(async || {
+            self.handle.server().token_streams.are_checked().then_some(())
+        })
+        .await;
         watch
     }
 
     /// Asserts that a watch still delivers events.
     async fn assert_open(&self, watch: &mut Incoming, marker: &str) {
-        self.admin(Method::POST, "/api/v1/namespaces", json!({ "metadata": { "name": marker } })).await;
+        self.admin(Method::POST, "/api/v1/namespaces", json!({ "metadata": { "name": marker } }))
+            .await;
         let mut received = String::new();
         while !received.contains(marker) {
-            let frame = tokio::time::timeout(DEADLINE, watch.frame()).await.unwrap().expect("the watch has ended").unwrap();
+            let frame = tokio::time::timeout(DEADLINE, watch.frame())
+                .await
+                .unwrap()
+                .expect("the watch has ended")
+                .unwrap();
             received += &String::from_utf8_lossy(frame.data_ref().unwrap());
         }
     }
@@ -99,15 +118,26 @@ async fn assert_ends(stream: Incoming, what: &str) -> Option<http::HeaderMap> {
 async fn watch_ends_when_a_bound_object_is_deleted() {
     let fixture = Fixture::start(testing::options()).await;
     let mut bystander = fixture.watch(&fixture.account("app").await).await;
-    let mut watches = vec![(format!("{ACCOUNTS}/other"), fixture.watch(&fixture.account("other").await).await)];
-    let pod_spec = json!({ "serviceAccountName": "app", "containers": [{ "name": "a", "image": "a" }] });
+    let mut watches =
+        vec![(format!("{ACCOUNTS}/other"), fixture.watch(&fixture.account("other").await).await)];
+    let pod_spec =
+        json!({ "serviceAccountName": "app", "containers": [{ "name": "a", "image": "a" }] });
     for (kind, collection, object) in [
-        ("Pod", "/api/v1/namespaces/default/pods", json!({ "metadata": { "name": "a" }, "spec": pod_spec })),
+        (
+            "Pod",
+            "/api/v1/namespaces/default/pods",
+            json!({ "metadata": { "name": "a" }, "spec": pod_spec }),
+        ),
         ("Secret", SECRETS, json!({ "metadata": { "name": "a" } })),
-        ("Node", "/api/v1/nodes", json!({ "metadata": { "name": "a", "finalizers": ["example.com/hold"] } })),
+        (
+            "Node",
+            "/api/v1/nodes",
+            json!({ "metadata": { "name": "a", "finalizers": ["example.com/hold"] } }),
+        ),
     ] {
         fixture.admin(Method::POST, collection, object).await;
-        let token = fixture.token("app", json!({ "apiVersion": "v1", "kind": kind, "name": "a" })).await;
+        let token =
+            fixture.token("app", json!({ "apiVersion": "v1", "kind": kind, "name": "a" })).await;
         watches.push((format!("{collection}/a"), fixture.settled_watch(&token).await));
     }
     for (number, (path, mut watch)) in watches.into_iter().enumerate() {
@@ -117,7 +147,8 @@ async fn watch_ends_when_a_bound_object_is_deleted() {
     }
     fixture.assert_open(&mut bystander, "last").await;
     drop(bystander);
-    testing::eventually(async || fixture.handle.server().token_streams.is_empty().then_some(())).await;
+    testing::eventually(async || fixture.handle.server().token_streams.is_empty().then_some(()))
+        .await;
 }
 
 #[tokio::test]
@@ -125,14 +156,27 @@ async fn pods_watch_ends_only_if_its_terminating_node_is_expelled() {
     let fixture = Fixture::start(testing::options()).await;
     fixture.account("app").await;
     let mut watches = Vec::new();
-    for (name, annotations) in [("joined", json!({ kontiki_api::records::JOINED_ANNOTATION: "true" })), ("other", json!({}))] {
-        let metadata = json!({ "name": name, "annotations": annotations, "finalizers": ["example.com/hold"] });
+    for (name, annotations) in [
+        ("joined", json!({ kontiki_api::records::JOINED_ANNOTATION: "true" })),
+        ("other", json!({})),
+    ] {
+        let metadata =
+            json!({ "name": name, "annotations": annotations, "finalizers": ["example.com/hold"] });
         fixture.admin(Method::POST, "/api/v1/nodes", json!({ "metadata": metadata })).await;
-        let spec = json!({ "nodeName": name, "serviceAccountName": "app", "containers": [{ "name": "a", "image": "a" }] });
+        let spec = json!({
+            "nodeName": name,
+            "serviceAccountName": "app",
+            "containers": [{ "name": "a", "image": "a" }],
+        });
         fixture
-            .admin(Method::POST, "/api/v1/namespaces/default/pods", json!({ "metadata": { "name": name }, "spec": spec }))
+            .admin(
+                Method::POST,
+                "/api/v1/namespaces/default/pods",
+                json!({ "metadata": { "name": name }, "spec": spec }),
+            )
             .await;
-        let token = fixture.token("app", json!({ "apiVersion": "v1", "kind": "Pod", "name": name })).await;
+        let token =
+            fixture.token("app", json!({ "apiVersion": "v1", "kind": "Pod", "name": name })).await;
         watches.push(fixture.settled_watch(&token).await);
     }
     for name in ["other", "joined"] {
@@ -147,13 +191,17 @@ async fn watch_ends_when_the_deletion_has_left_the_caches_window() {
     let fixture = Fixture::start(testing::options()).await;
     fixture.account("app").await;
     fixture.admin(Method::POST, SECRETS, json!({ "metadata": { "name": "a" } })).await;
-    let token = fixture.token("app", json!({ "apiVersion": "v1", "kind": "Secret", "name": "a" })).await;
+    let token =
+        fixture.token("app", json!({ "apiVersion": "v1", "kind": "Secret", "name": "a" })).await;
     let watch = fixture.settled_watch(&token).await;
     // With the clock stopped, no trigger runs before the large Secrets have displaced the deletion.
     tokio::time::pause();
     fixture.admin(Method::DELETE, &format!("{SECRETS}/a"), Value::Null).await;
     for number in 0..10 {
-        let secret = json!({ "metadata": { "name": format!("large-{number}") }, "data": { "a": "A".repeat(1 << 20) } });
+        let secret = json!({
+            "metadata": { "name": format!("large-{number}") },
+            "data": { "a": "A".repeat(1 << 20) },
+        });
         fixture.admin(Method::POST, SECRETS, secret).await;
     }
     assert_ends(watch, "the watch").await;
@@ -164,19 +212,34 @@ async fn grpc_and_websocket_watches_end_when_their_token_expires() {
     let fixture = Fixture::start(testing::options()).await;
     let lasting = fixture.account("app").await;
     let keys = fixture.handle.server().authenticator.keys();
-    let claims = Claims { exp: Timestamp::now().as_second() + 5, ..Claims::clone(&keys.verify(&lasting).unwrap()) };
+    let claims = Claims {
+        exp: Timestamp::now().as_second() + 5,
+        ..Claims::clone(&keys.verify(&lasting).unwrap())
+    };
     let token = keys.sign(&claims).unwrap();
 
-    let resource = pb::Resource { version: "v1".into(), resource: "namespaces".into(), ..Default::default() };
-    let message = pb::WatchRequest { resource: Some(resource), ..Default::default() }.encode_to_vec();
+    let resource =
+        pb::Resource { version: "v1".into(), resource: "namespaces".into(), ..Default::default() };
+    let message =
+        pb::WatchRequest { resource: Some(resource), ..Default::default() }.encode_to_vec();
     let framed = [&[0, 0, 0, 0, u8::try_from(message.len()).unwrap()], &message[..]].concat();
-    let call = Request::post("https://a/kontiki.api.v1.Resources/Watch").header("content-type", "application/grpc");
+    let call = Request::post("https://a/kontiki.api.v1.Resources/Watch")
+        .header("content-type", "application/grpc");
     let grpc = fixture.open(call, &token, framed.into()).await;
 
     let mut socket = connect_with(&fixture.handle, Peer::default(), IDLE_TIMEOUT);
-    let protocols = format!("base64url.bearer.authorization.k8s.io.{}, other", BASE64_URL_SAFE_NO_PAD.encode(&token));
+    let protocols = format!(
+        "base64url.bearer.authorization.k8s.io.{}, other",
+        BASE64_URL_SAFE_NO_PAD.encode(&token)
+    );
     let upgrade = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-key: a";
-    let request = format!("GET {WATCH} HTTP/1.1\r\nhost: a\r\n{upgrade}\r\nsec-websocket-protocol: {protocols}\r\n\r\n");
+    let request = format!(
+        "GET {WATCH} HTTP/1.1\r\n\
+         host: a\r\n\
+         {upgrade}\r\n\
+         sec-websocket-protocol: {protocols}\r\n\
+         \r\n"
+    );
     socket.write_all(request.as_bytes()).await.unwrap();
     let mut renewed = fixture.watch(&lasting).await;
 
@@ -194,12 +257,19 @@ async fn watch_ends_when_its_signing_key_is_removed() {
     let path = directory.path().join("key");
     let replace_key = || {
         let pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
-        kontiki_host::files::write_atomically(&path, pem.as_bytes(), kontiki_host::files::SECRET).unwrap();
+        kontiki_host::files::write_atomically(&path, pem.as_bytes(), kontiki_host::files::SECRET)
+            .unwrap();
     };
     replace_key();
     let file = path.clone();
-    let files = Reloading::new(vec![path.clone()], move || Keys::from_pem(&std::fs::read(&file).unwrap())).unwrap();
-    let fixture = Fixture::start(Options { service_account_keys: Arc::new(Keys::of_files(files)), ..testing::options() }).await;
+    let files =
+        Reloading::new(vec![path.clone()], move || Keys::from_pem(&std::fs::read(&file).unwrap()))
+            .unwrap();
+    let fixture = Fixture::start(Options {
+        service_account_keys: Arc::new(Keys::of_files(files)),
+        ..testing::options()
+    })
+    .await;
     let watch = fixture.settled_watch(&fixture.account("app").await).await;
     replace_key();
     assert_ends(watch, "the watch").await;
@@ -212,18 +282,33 @@ async fn watch_ends_with_its_bootstrap_token_or_the_webhooks_verdict() {
     let webhook = Extension::start(&["localhost"], None, move |request: Request<Bytes>| {
         let review: Value = serde_json::from_slice(request.body()).unwrap();
         let is_valid = review["spec"]["token"] == "opaque" && shared.load(Ordering::Relaxed);
-        async move { json_response(200, &json!({ "status": { "authenticated": is_valid, "user": { "username": "ann" } } })) }
+        async move {
+            json_response(
+                200,
+                &json!({ "status": { "authenticated": is_valid, "user": { "username": "ann" } } }),
+            )
+        }
     })
     .await;
     let mut options = testing::options();
     options.settings.bootstrap_tokens = true;
-    options.settings.token_webhook =
-        Some(token_webhook::Settings { server: webhook.in_kubeconfig("/"), version: "v1".into(), cache_ttl: Duration::ZERO });
+    options.settings.token_webhook = Some(token_webhook::Settings {
+        server: webhook.in_kubeconfig("/"),
+        version: "v1".into(),
+        cache_ttl: Duration::ZERO,
+    });
     let fixture = Fixture::start(options).await;
     let secrets = "/api/v1/namespaces/kube-system/secrets";
-    let data = json!({ "token-id": "abcdef", "token-secret": "0123456789abcdef", "usage-bootstrap-authentication": "true" });
-    let secret =
-        json!({ "metadata": { "name": "bootstrap-token-abcdef" }, "type": "bootstrap.kubernetes.io/token", "stringData": data });
+    let data = json!({
+        "token-id": "abcdef",
+        "token-secret": "0123456789abcdef",
+        "usage-bootstrap-authentication": "true",
+    });
+    let secret = json!({
+        "metadata": { "name": "bootstrap-token-abcdef" },
+        "type": "bootstrap.kubernetes.io/token",
+        "stringData": data,
+    });
     fixture.admin(Method::POST, secrets, secret).await;
     for user in ["ann", "system:bootstrap:abcdef"] {
         testing::grant_all_resources(&fixture.handle, user).await;
@@ -245,22 +330,36 @@ async fn oidc_watch_ends_with_its_token_or_its_issuer() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("authentication.yaml");
     let configure = |issuers: Value| {
-        let text = json!({ "apiVersion": "apiserver.config.k8s.io/v1", "kind": "AuthenticationConfiguration", "jwt": issuers });
+        let text = json!({
+            "apiVersion": "apiserver.config.k8s.io/v1",
+            "kind": "AuthenticationConfiguration",
+            "jwt": issuers,
+        });
         std::fs::write(&path, text.to_string()).unwrap();
         text.to_string().into_bytes()
     };
     let text = configure(json!([{
-        "issuer": { "url": url, "audiences": ["kube"], "certificateAuthority": issuer.authority.certificate },
+        "issuer": {
+            "url": url,
+            "audiences": ["kube"],
+            "certificateAuthority": issuer.authority.certificate,
+        },
         "claimMappings": { "username": { "claim": "sub", "prefix": "" } },
     }]));
     let mut options = testing::options();
     let own = options.issuer.clone();
     options.settings.issuers = openid::AuthenticationConfig::parse(&text, &own).unwrap().issuers;
-    options.settings.issuers_file = Some(openid::ConfigurationFile { path: path.clone(), text, own, anonymous: None });
+    options.settings.issuers_file =
+        Some(openid::ConfigurationFile { path: path.clone(), text, own, anonymous: None });
     let fixture = Fixture::start(options).await;
     testing::grant_all_resources(&fixture.handle, "ann").await;
     let token = |seconds: i64| {
-        signer.sign(&json!({ "iss": url, "aud": "kube", "sub": "ann", "exp": Timestamp::now().as_second() + seconds }))
+        signer.sign(&json!({
+            "iss": url,
+            "aud": "kube",
+            "sub": "ann",
+            "exp": Timestamp::now().as_second() + seconds,
+        }))
     };
     let mut lasting = fixture.watch(&token(3600)).await;
 

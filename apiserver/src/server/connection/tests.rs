@@ -25,7 +25,8 @@ fn connect(handle: &Handle, client: Peer) -> DuplexStream {
 }
 
 pub(super) fn connect_with(handle: &Handle, client: Peer, timeout: Duration) -> DuplexStream {
-    let server = Server { grpc: Grpc::new(handle.clone()), handle: handle.clone(), component: None };
+    let server =
+        Server { grpc: Grpc::new(handle.clone()), handle: handle.clone(), component: None };
     let (near, far) = tokio::io::duplex(1 << 16);
     let calls = RequestExecutor::default();
     let leaving = CancellationToken::new();
@@ -48,14 +49,16 @@ async fn heard(client: Peer, says: &str) -> String {
 
 #[tokio::test]
 async fn forbidden_request_is_rejected_before_its_body_is_read() {
-    let begun = "POST /api/v1/namespaces/default/pods HTTP/1.1\r\nhost: a\r\ncontent-length: 1000\r\n\r\n{";
+    let begun =
+        "POST /api/v1/namespaces/default/pods HTTP/1.1\r\nhost: a\r\ncontent-length: 1000\r\n\r\n{";
     let answer = heard(Peer::default(), begun).await;
     assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
 }
 
 #[tokio::test]
 async fn get_request_body_is_not_awaited() {
-    let begun = "GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: 1000\r\n\r\n{";
+    let begun =
+        "GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: 1000\r\n\r\n{";
     let answer = heard(admin(), begun).await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
@@ -63,9 +66,18 @@ async fn get_request_body_is_not_awaited() {
 #[tokio::test]
 async fn hundreds_of_group_headers_are_accepted() {
     let groups: String = (0..300).map(|group| format!("impersonate-group: g{group}\r\n")).collect();
-    let request = format!("GET /api/v1/pods HTTP/1.1\r\nhost: a\r\nconnection: close\r\nimpersonate-user: ann\r\n{groups}\r\n");
+    let request = format!(
+        "GET /api/v1/pods HTTP/1.1\r\n\
+         host: a\r\n\
+         connection: close\r\n\
+         impersonate-user: ann\r\n\
+         {groups}\r\n"
+    );
     let answer = heard(admin(), &request).await;
-    assert!(answer.starts_with("HTTP/1.1 403") && answer.contains("User \\\"ann\\\" cannot list"), "{answer}");
+    assert!(
+        answer.starts_with("HTTP/1.1 403") && answer.contains("User \\\"ann\\\" cannot list"),
+        "{answer}"
+    );
 }
 
 #[tokio::test]
@@ -74,9 +86,11 @@ async fn header_floods_and_oversized_bodies_are_rejected_early() {
     let head = "POST /api/v1/namespaces/default/configmaps HTTP/1.1\r\nhost: a\r\n";
     let long = format!("x: {}\r\n", "y".repeat(10_000));
     let chunk = format!("2710\r\n{}\r\n", " ".repeat(0x2710));
-    for (then, endless, code) in
-        [("", "x: y\r\n", "431"), ("", &long, "431"), ("transfer-encoding: chunked\r\n\r\n", &chunk, "413")]
-    {
+    for (then, endless, code) in [
+        ("", "x: y\r\n", "431"),
+        ("", &long, "431"),
+        ("transfer-encoding: chunked\r\n\r\n", &chunk, "413"),
+    ] {
         let (mut hears, mut says) = tokio::io::split(connect(&handle, admin()));
         let flood = async {
             says.write_all(format!("{head}{then}").as_bytes()).await.unwrap();
@@ -108,7 +122,8 @@ async fn idle_connections_are_closed_but_watches_stay_open() {
     let stream = TokioIo::new(connect(&handle, admin()));
     let (mut asks, connection) = http2::handshake(TokioExecutor::new(), stream).await.unwrap();
     let mut connection = tokio::spawn(connection);
-    let watch = Request::get("https://a/api/v1/namespaces?watch=true").body(Empty::<Bytes>::new()).unwrap();
+    let watch =
+        Request::get("https://a/api/v1/namespaces?watch=true").body(Empty::<Bytes>::new()).unwrap();
     let mut events = asks.send_request(watch).await.unwrap().into_body();
     assert!(events.frame().await.unwrap().unwrap().is_data());
 
@@ -121,7 +136,10 @@ async fn idle_connections_are_closed_but_watches_stay_open() {
         "a connection with an open watch must stay open"
     );
     drop(events);
-    assert!(tokio::time::timeout(DEADLINE, &mut connection).await.is_ok(), "the idle connection must be closed");
+    assert!(
+        tokio::time::timeout(DEADLINE, &mut connection).await.is_ok(),
+        "the idle connection must be closed"
+    );
     drop(asks);
 }
 
@@ -139,16 +157,25 @@ async fn hsts_header_is_sent_if_configured() {
 #[tokio::test]
 async fn cors_allows_configured_origins_without_authenticating_them() {
     let mut options = testing::options();
-    options.settings.origins = cors::Origins::matching(&[r"//shop\.example(:|$)".to_owned()]).unwrap();
+    options.settings.origins =
+        cors::Origins::matching(&[r"//shop\.example(:|$)".to_owned()]).unwrap();
     let server = testing::server_of(options).await;
     let ask = async |method: &str, origin: &str| {
         let mut far = connect(&server, Peer::default());
         let mut answer = String::new();
-        let request = format!("{method} /api/v1/secrets HTTP/1.1\r\nhost: a\r\norigin: {origin}\r\nconnection: close\r\n\r\n");
+        let request = format!(
+            "{method} /api/v1/secrets HTTP/1.1\r\n\
+             host: a\r\n\
+             origin: {origin}\r\n\
+             connection: close\r\n\
+             \r\n"
+        );
         far.write_all(request.as_bytes()).await.unwrap();
         tokio::time::timeout(DEADLINE, far.read_to_string(&mut answer)).await.unwrap().unwrap();
-        let expected =
-            [format!("access-control-allow-origin: {origin}\r\n"), "access-control-allow-credentials: true\r\n".to_owned()];
+        let expected = [
+            format!("access-control-allow-origin: {origin}\r\n"),
+            "access-control-allow-credentials: true\r\n".to_owned(),
+        ];
         (answer[9..12].parse::<u16>().unwrap(), expected.map(|header| answer.contains(&header)))
     };
     assert_eq!(ask("OPTIONS", "https://shop.example:8443").await, (204, [true; 2]));
@@ -174,17 +201,26 @@ async fn code(hears: &mut (impl AsyncRead + Unpin)) -> u16 {
 
 /// Creates a ConfigMap over a separate connection and returns the status code.
 async fn code_of_another(handle: &Handle, name: &str) -> u16 {
-    let body = serde_json::json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}}).to_string();
+    let body =
+        serde_json::json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}})
+            .to_string();
     code(&mut begun(handle, &format!("content-length: {}\r\n\r\n{body}", body.len())).await).await
 }
 
 #[tokio::test]
 async fn abusive_requests_are_rejected_while_other_clients_are_served() {
     let handle = testing::server().await;
-    let head = |media: &str, length: usize| format!("content-type: application/{media}\r\ncontent-length: {length}\r\n\r\n");
-    let level = |level: usize| format!("a{level}: &a{level} [{}]\n", format!("*a{},", level - 1).repeat(9));
+    let head = |media: &str, length: usize| {
+        format!("content-type: application/{media}\r\ncontent-length: {length}\r\n\r\n")
+    };
+    let level =
+        |level: usize| format!("a{level}: &a{level} [{}]\n", format!("*a{},", level - 1).repeat(9));
     let bomb = format!("a0: &a0 [x]\n{}", (1..12).map(level).collect::<String>());
-    let deep = format!("{{\"metadata\":{{\"name\":\"deep\"}},\"data\":{}{}}}", "[".repeat(10_000), "]".repeat(10_000));
+    let deep = format!(
+        "{{\"metadata\":{{\"name\":\"deep\"}},\"data\":{}{}}}",
+        "[".repeat(10_000),
+        "]".repeat(10_000)
+    );
     for (name, first, rest, refusal) in [
         ("bomb", head("yaml", bomb.len()), bomb, 400),
         ("deep", head("json", deep.len()), deep, 400),

@@ -20,7 +20,11 @@ pub fn commands_match(host: &Host) -> Result<()> {
     host.write("env", "\u{feff}A=\"b c\"\r\n# comment\r\n\r\n  D=e=f\r\n")?;
     for namespace in ["ours", "theirs"] {
         kontiki(host, &format!("create namespace {namespace}"))?.expect(0, &["created"])?;
-        kubectl(host, &format!("create cronjob report --image=tiny:1 --schedule=@yearly -n {namespace}"))?.expect(0, &[])?;
+        kubectl(
+            host,
+            &format!("create cronjob report --image=tiny:1 --schedule=@yearly -n {namespace}"),
+        )?
+        .expect(0, &[])?;
     }
     for line in include_str!("imperative.txt").lines().skip(1) {
         let (code, line) = line.split_once(' ').context("no command")?;
@@ -32,11 +36,14 @@ pub fn commands_match(host: &Host) -> Result<()> {
     // kubectl repeats a row for each role that grants it.
     let [ours, theirs] = [kontiki, kubectl].map(|run| {
         let listed = run(host, "auth can-i --list --as=ann")?.expect(0, &["/version"])?;
-        anyhow::Ok(listed.stdout.lines().map(str::to_owned).collect::<std::collections::BTreeSet<_>>())
+        anyhow::Ok(
+            listed.stdout.lines().map(str::to_owned).collect::<std::collections::BTreeSet<_>>(),
+        )
     });
     ensure!(ours? == theirs?, "the allowed actions differ");
     kontiki(host, "label configmaps --selector= a=b")?.expect(1, &["blank"])?;
-    kontiki(host, "-n ours create role a --verb=*")?.expect(1, &["kubectl -n ours create role a '--verb=*'"])?;
+    kontiki(host, "-n ours create role a --verb=*")?
+        .expect(1, &["kubectl -n ours create role a '--verb=*'"])?;
     taint(host).context("taint")?;
     edit(host).context("edit")?;
     run_and_copy(host).context("run and cp")?;
@@ -44,12 +51,17 @@ pub fn commands_match(host: &Host) -> Result<()> {
 }
 
 fn content(host: &Host, namespace: &str) -> Result<Vec<Value>> {
-    let line = format!("deploy/web cm/settings secret/login ing/web svc/web svc/other hpa/web cronjob/report -n {namespace}");
-    let mut objects: Vec<Value> = serde_json::from_value(host.kubectl()?.get(&words(&line))?["items"].take())?;
+    let line = format!(
+        "deploy/web cm/settings secret/login ing/web svc/web svc/other hpa/web cronjob/report -n \
+         {namespace}"
+    );
+    let mut objects: Vec<Value> =
+        serde_json::from_value(host.kubectl()?.get(&words(&line))?["items"].take())?;
     for object in &mut objects {
         object["status"].take();
         object["metadata"]["annotations"]["deployment.kubernetes.io/revision"].take();
-        object["metadata"] = json!([object["metadata"]["labels"], object["metadata"]["annotations"]]);
+        object["metadata"] =
+            json!([object["metadata"]["labels"], object["metadata"]["annotations"]]);
     }
     Ok(objects)
 }
@@ -59,7 +71,11 @@ fn taint(host: &Host) -> Result<()> {
         for (change, code, text) in [
             ("a=b:NoSchedule", 0, "node/agent-1 tainted"),
             ("a=c:NoSchedule", 1, "--overwrite is false"),
-            ("a=c:NoSchedule --overwrite -o jsonpath={.spec.taints}", 0, r#"[{"effect":"NoSchedule","key":"a","value":"c"}]"#),
+            (
+                "a=c:NoSchedule --overwrite -o jsonpath={.spec.taints}",
+                0,
+                r#"[{"effect":"NoSchedule","key":"a","value":"c"}]"#,
+            ),
             ("a:Never", 1, "invalid taint"),
             ("a-", 0, "node/agent-1 untainted"),
             ("a-", 1, "not found"),
@@ -74,14 +90,24 @@ fn edit(host: &Host) -> Result<()> {
     let edit = |editor: &str| {
         let mut command = host.command(&words("edit deployment/web -n ours"));
         let program = command.get_program().to_owned();
-        Run::of(command.env("KUBE_EDITOR", editor).env("KONTIKI", program).env("TMPDIR", host.directory()))
+        Run::of(
+            command
+                .env("KUBE_EDITOR", editor)
+                .env("KONTIKI", program)
+                .env("TMPDIR", host.directory()),
+        )
     };
     edit("true")?.expect(0, &["no changes made"])?;
-    edit("\"$KONTIKI\" set image deployment/web my-web=web:9 -n ours; sed -i 's/Limit: 10/Limit: 4/'")?
-        .expect(0, &["web edited"])?;
+    edit(
+        "\"$KONTIKI\" set image deployment/web my-web=web:9 -n ours; sed -i 's/Limit: 10/Limit: \
+         4/'",
+    )?
+    .expect(0, &["web edited"])?;
     // The first pass writes an invalid value, and the second corrects it.
-    edit("sed -i 's/Limit: -1/Limit: 5/; s/Limit: 4/Limit: -1/'")?.expect(0, &["is invalid", "web edited"])?;
-    kontiki(host, "get deployment/web -n ours -o yaml")?.expect(0, &["revisionHistoryLimit: 5", "image: web:9"])?;
+    edit("sed -i 's/Limit: -1/Limit: 5/; s/Limit: 4/Limit: -1/'")?
+        .expect(0, &["is invalid", "web edited"])?;
+    kontiki(host, "get deployment/web -n ours -o yaml")?
+        .expect(0, &["revisionHistoryLimit: 5", "image: web:9"])?;
     let failed = edit("sed -i 's/name: web$/name: renamed/'")?.expect(1, &["cannot be changed"])?;
     let copy = failed.stderr.split('"').nth(1).context("no copy is named")?;
     ensure!(fs::read_to_string(copy)?.contains("name: renamed"));
@@ -91,7 +117,8 @@ fn edit(host: &Host) -> Result<()> {
 fn run_and_copy(host: &Host) -> Result<()> {
     let script = File::open(host.write("script", "echo $((6 * 7)); exit 3\n")?)?;
     let run = "run once --image=tiny:1 --restart=Never --rm --command";
-    Run::of(host.command(&words(&format!("{run} -i -- sh"))).stdin(script))?.expect(3, &["42\npod \"once\" deleted"])?;
+    Run::of(host.command(&words(&format!("{run} -i -- sh"))).stdin(script))?
+        .expect(3, &["42\npod \"once\" deleted"])?;
     kontiki(host, &format!("{run} --attach -- echo early"))?.expect(0, &["early\n"])?;
     kontiki(host, "get pod once")?.expect(1, &["not found"])?;
 
@@ -109,20 +136,31 @@ fn run_and_copy(host: &Host) -> Result<()> {
     kontiki(host, "cp box:/data copy")?.expect(0, &["skipping copy/soft"])?;
     kontiki(host, "cp box:/absent single")?.expect(1, &["No such file"])?;
     kontiki(host, "cp files box:/absent/a")?.expect(1, &["No such file"])?;
-    for (original, copy) in
-        [("files/binary", "copy/binary"), ("files/text", "copy/hard"), ("files/text", "copy/text"), ("env", "single")]
-    {
-        ensure!(fs::read(host.directory().join(original))? == fs::read(host.directory().join(copy))?, "{copy} differs");
+    for (original, copy) in [
+        ("files/binary", "copy/binary"),
+        ("files/text", "copy/hard"),
+        ("files/text", "copy/text"),
+        ("env", "single"),
+    ] {
+        ensure!(
+            fs::read(host.directory().join(original))? == fs::read(host.directory().join(copy))?,
+            "{copy} differs"
+        );
     }
     copy_keeps_owners_and_modes(host)
 }
 
 fn copy_keeps_owners_and_modes(host: &Host) -> Result<()> {
     host.write("site/uploads/page", "new")?;
-    for line in ["exec box -- mkdir -m 1777 /www /www/uploads", "exec box -- chown -R 7 /www", "cp site/. box:/www"] {
+    for line in [
+        "exec box -- mkdir -m 1777 /www /www/uploads",
+        "exec box -- chown -R 7 /www",
+        "cp site/. box:/www",
+    ] {
         kontiki(host, line)?.expect(0, &[]).context(line)?;
     }
-    kontiki(host, "exec box -- stat -c %a,%u /www /www/uploads")?.expect(0, &["1777,7\n1777,7\n"])?;
+    kontiki(host, "exec box -- stat -c %a,%u /www /www/uploads")?
+        .expect(0, &["1777,7\n1777,7\n"])?;
 
     let local = host.write("download/uploads/page", "old contents")?;
     chown(&local, Some(7), None)?;
@@ -133,20 +171,34 @@ fn copy_keeps_owners_and_modes(host: &Host) -> Result<()> {
 
 fn credential_plugin(host: &Host) -> Result<()> {
     const VERSION: &str = "client.authentication.k8s.io/v1beta1";
-    let mut config: Value = serde_json::from_str(&host.kontiki(&words("config view --minify --raw -o json"))?)?;
+    let mut config: Value =
+        serde_json::from_str(&host.kontiki(&words("config view --minify --raw -o json"))?)?;
     let user = std::mem::replace(
         &mut config["users"][0]["user"],
         json!({"exec": {"apiVersion": VERSION, "command": "cat", "args": ["credential"]}}),
     );
     host.write("plugin", config.to_string())?;
     let provide = |status: Value| {
-        host.write("credential", json!({"apiVersion": VERSION, "kind": "ExecCredential", "status": status}).to_string())
+        host.write(
+            "credential",
+            json!({"apiVersion": VERSION, "kind": "ExecCredential", "status": status}).to_string(),
+        )
     };
 
-    provide(json!({"token": host.kontiki(&words("create token default --duration=10m -n ours"))?}))?;
-    kontiki(host, "get nodes --kubeconfig=plugin")?.expect(1, &["system:serviceaccount:ours:default"])?;
-    let pem = |field: &str| anyhow::Ok(String::from_utf8(BASE64_STANDARD.decode(user[field].as_str().unwrap_or_default())?)?);
-    provide(json!({"clientCertificateData": pem("client-certificate-data")?, "clientKeyData": pem("client-key-data")?}))?;
+    provide(
+        json!({"token": host.kontiki(&words("create token default --duration=10m -n ours"))?}),
+    )?;
+    kontiki(host, "get nodes --kubeconfig=plugin")?
+        .expect(1, &["system:serviceaccount:ours:default"])?;
+    let pem = |field: &str| {
+        anyhow::Ok(String::from_utf8(
+            BASE64_STANDARD.decode(user[field].as_str().unwrap_or_default())?,
+        )?)
+    };
+    provide(json!({
+        "clientCertificateData": pem("client-certificate-data")?,
+        "clientKeyData": pem("client-key-data")?,
+    }))?;
     kontiki(host, "get nodes --kubeconfig=plugin")?.expect(0, &["agent-1"])?;
     kontiki(host, "member list --kubeconfig=plugin")?.expect(0, &["leader"]).map(drop)
 }
@@ -155,9 +207,15 @@ fn credential_plugin(host: &Host) -> Result<()> {
 pub fn contexts(host: &Host) -> Result<()> {
     let mut transcripts = Vec::new();
     for program in [host.command(&[]).get_program().to_owned(), host.kubectl()?.program.into()] {
-        let first = host.write("first", "\u{feff}contexts:\r\n- {name: a, context: {cluster: c, user: u}}\r\n")?;
-        let second =
-            host.write("second", "contexts: [{name: b, context: {cluster: c, user: u}}]\nusers: [{name: u, user: {token: t}}]")?;
+        let first = host.write(
+            "first",
+            "\u{feff}contexts:\r\n- {name: a, context: {cluster: c, user: u}}\r\n",
+        )?;
+        let second = host.write(
+            "second",
+            "contexts: [{name: b, context: {cluster: c, user: u}}]\n\
+             users: [{name: u, user: {token: t}}]",
+        )?;
         let paths = std::env::join_paths([first, second])?;
         let mut transcript = String::new();
         for line in [
@@ -175,7 +233,13 @@ pub fn contexts(host: &Host) -> Result<()> {
             "view --raw -o jsonpath={.users}",
         ] {
             let mut command = Command::new(&program);
-            let run = Run::of(command.arg("config").args(words(line)).env("KUBECONFIG", &paths).current_dir(host.directory()))?;
+            let run = Run::of(
+                command
+                    .arg("config")
+                    .args(words(line))
+                    .env("KUBECONFIG", &paths)
+                    .current_dir(host.directory()),
+            )?;
             transcript += &format!("{line}: {:?}\n{}\n", run.code, run.stdout);
         }
         transcripts.push(transcript);

@@ -6,7 +6,9 @@ use kontiki_proto::api::{self as pb, apply_many_response::Result as Applied};
 use serde_json::{Value, json};
 
 use super::cases::{crd, grant, object};
-use crate::grpc::server::{Server, apply_request, audited, json_object, kubernetes_status, request, resource, wait};
+use crate::grpc::server::{
+    Server, apply_request, audited, json_object, kubernetes_status, request, resource, wait,
+};
 
 const NAMESPACE: &str = "many";
 
@@ -30,7 +32,10 @@ fn result(response: &pb::ApplyManyResponse) -> Result<String> {
 
 async fn order(server: &Server) -> Result<()> {
     let gadget = object("example.com/v1", "Gadget", NAMESPACE, "g", json!({}));
-    let spec = json!({ "serviceAccountName": "robot", "containers": [{ "name": "main", "image": "tiny:1" }] });
+    let spec = json!({
+        "serviceAccountName": "robot",
+        "containers": [{ "name": "main", "image": "tiny:1" }],
+    });
     let mut objects = vec![
         (map("early", "1"), "404"),
         (object("v1", "Namespace", "", NAMESPACE, json!({})), "CREATED"),
@@ -49,13 +54,21 @@ async fn order(server: &Server) -> Result<()> {
     objects.extend((2..20).map(|number| (map("early", &number.to_string()), "UPDATED")));
     objects.extend((0..200).map(|number| (map(&format!("map-{number}"), "1"), "CREATED")));
     let requests: Vec<_> = objects.iter().map(|(object, _)| apply_request(object)).collect();
-    let responses = server.resources().apply_many(audited("admin", "many", futures::stream::iter(requests))).await?;
+    let responses = server
+        .resources()
+        .apply_many(audited("admin", "many", futures::stream::iter(requests)))
+        .await?;
     let responses: Vec<_> = responses.into_inner().try_collect().await?;
     ensure!(responses.len() == objects.len(), "{} responses", responses.len());
     for (index, (response, (_, expected))) in responses.iter().zip(&objects).enumerate() {
-        ensure!(response.index == index as u64 && result(response)? == *expected, "expected {expected}: {response:?}");
+        ensure!(
+            response.index == index as u64 && result(response)? == *expected,
+            "expected {expected}: {response:?}"
+        );
     }
-    ensure!(server.get_json("/api/v1/namespaces/many/configmaps/early").await?["data"]["key"] == "19");
+    ensure!(
+        server.get_json("/api/v1/namespaces/many/configmaps/early").await?["data"]["key"] == "19"
+    );
     let event = server.audit_event(&format!("many-{}", objects.len() - 1)).await?;
     ensure!(event["verb"] == "patch" && event["objectRef"]["name"] == "map-199", "{event}");
     Ok(())
@@ -70,7 +83,8 @@ async fn credentials(server: &Server) -> Result<()> {
         name: "robot".into(),
         ..Default::default()
     };
-    let issued = client.create(request("admin", token)).await?.into_inner().object.context("no token")?;
+    let issued =
+        client.create(request("admin", token)).await?.into_inner().object.context("no token")?;
     let issued: Value = serde_json::from_slice(&issued.json)?;
     let (mut requests, stream) = futures::channel::mpsc::channel(1);
     let token = issued["status"]["token"].as_str().context("no token")?;
@@ -80,12 +94,20 @@ async fn credentials(server: &Server) -> Result<()> {
         result(&responses.message().await?.context("the stream has ended")?)
     };
     ensure!(apply(map("early", "19")).await? == "403");
-    let [role, mut binding] = grant(NAMESPACE, &json!({ "apiGroups": [""], "resources": ["configmaps"], "verbs": ["patch"] }));
+    let [role, mut binding] = grant(
+        NAMESPACE,
+        &json!({ "apiGroups": [""], "resources": ["configmaps"], "verbs": ["patch"] }),
+    );
     binding["subjects"] = json!([{ "kind": "ServiceAccount", "name": "robot" }]);
     server.apply([role, binding]).await?;
     ensure!(apply(map("early", "19")).await? == "UNCHANGED");
     let resource = Some(resource("v1 serviceaccounts", NAMESPACE));
-    client.delete(request("admin", pb::DeleteRequest { resource, name: "robot".into(), ..Default::default() })).await?;
+    client
+        .delete(request(
+            "admin",
+            pb::DeleteRequest { resource, name: "robot".into(), ..Default::default() },
+        ))
+        .await?;
     wait("the token is rejected", async || {
         let result = apply(map("early", "19")).await?;
         ensure!(result == "401", "{result}");

@@ -38,7 +38,8 @@ pub struct ProtobufList {
     pub items: Vec<Bytes>,
 }
 
-/// Decodes only `metadata`, which all kinds have. For a Status, `name` maps to the `selfLink` field, which is empty.
+/// Decodes only `metadata`, which all kinds have. For a Status, `name` maps to the `selfLink`
+/// field, which is empty.
 #[derive(Message)]
 struct Named {
     #[prost(message, required, tag = "1")]
@@ -55,8 +56,8 @@ pub fn unwrap_envelope(bytes: &[u8]) -> Result<Unknown> {
     Ok(Unknown::decode(bytes.strip_prefix(b"k8s\0").context("not Kubernetes protobuf")?)?)
 }
 
-/// Returns the type and name of a protobuf object. The other fields are omitted because UIDs and timestamps differ between runs;
-/// the `reads` module compares the full bytes of a single object.
+/// Returns the type and name of a protobuf object. The other fields are omitted because UIDs and
+/// timestamps differ between runs; the `reads` module compares the full bytes of a single object.
 fn summary(api_version: &str, kind: &str, raw: &[u8]) -> Result<Value> {
     Ok(json!([api_version, kind, Named::decode(raw)?.metadata.name]))
 }
@@ -84,35 +85,68 @@ impl Run<'_> {
             Verb::Update => (Method::PUT, "application/json"),
             Verb::Patch(PatchType::MergePatch) => (Method::PATCH, "application/merge-patch+json"),
             Verb::Patch(PatchType::JsonPatch) => (Method::PATCH, "application/json-patch+json"),
-            Verb::Patch(PatchType::StrategicMergePatch) => (Method::PATCH, "application/strategic-merge-patch+json"),
+            Verb::Patch(PatchType::StrategicMergePatch) => {
+                (Method::PATCH, "application/strategic-merge-patch+json")
+            }
             Verb::Apply => (Method::PATCH, "application/apply-patch+yaml"),
             Verb::Delete | Verb::DeleteCollection => (Method::DELETE, "application/json"),
         };
         let pb::Resource { group, version, resource, namespace, subresource } = self.resource(case);
         let root = if group.is_empty() { "/api" } else { "/apis" };
         let scope = if namespace.is_empty() { "" } else { "namespaces" };
-        let segments = [root, &group, &version, scope, &namespace, &resource, case.name, &subresource];
-        let path = segments.into_iter().filter(|segment| !segment.is_empty()).collect::<Vec<_>>().join("/");
+        let segments =
+            [root, &group, &version, scope, &namespace, &resource, case.name, &subresource];
+        let path = segments
+            .into_iter()
+            .filter(|segment| !segment.is_empty())
+            .collect::<Vec<_>>()
+            .join("/");
         let path = if case.query.is_empty() { path } else { format!("{path}?{}", case.query) };
         // Request errors as JSON, because gRPC returns a JSON Status regardless of the encoding.
         let is_protobuf = self.encoding == Encoding::Protobuf && case.code < 300;
-        let accept = if is_protobuf { format!("{PROTOBUF}, application/json") } else { "application/json".to_owned() };
-        let request = self.server.http(case.user, method, &path).header("content-type", media_type).header("accept", accept);
+        let accept = if is_protobuf {
+            format!("{PROTOBUF}, application/json")
+        } else {
+            "application/json".to_owned()
+        };
+        let request = self
+            .server
+            .http(case.user, method, &path)
+            .header("content-type", media_type)
+            .header("accept", accept);
         let body = if case.body.is_null() { String::new() } else { case.body.to_string() };
-        let (head, body) = self.server.send(request.header("audit-id", self.audit_id(index)), body).await?.into_parts();
+        let (head, body) = self
+            .server
+            .send(request.header("audit-id", self.audit_id(index)), body)
+            .await?
+            .into_parts();
         let body = body.collect().await?.to_bytes();
-        ensure!(head.status == case.code, "REST returned {}: {}", head.status, String::from_utf8_lossy(&body));
+        ensure!(
+            head.status == case.code,
+            "REST returned {}: {}",
+            head.status,
+            String::from_utf8_lossy(&body)
+        );
         let is_list = matches!(case.verb, Verb::List | Verb::DeleteCollection) && case.code < 300;
         let result = match unwrap_envelope(&body) {
             Ok(Unknown { type_meta: TypeMeta { api_version, kind }, raw }) if is_list => {
-                let item = |item: &Bytes| summary(&api_version, kind.trim_end_matches("List"), item);
+                let item =
+                    |item: &Bytes| summary(&api_version, kind.trim_end_matches("List"), item);
                 ProtobufList::decode(raw)?.items.iter().map(item).collect::<Result<_>>()?
             }
-            Ok(Unknown { type_meta, raw }) => summary(&type_meta.api_version, &type_meta.kind, &raw)?,
+            Ok(Unknown { type_meta, raw }) => {
+                summary(&type_meta.api_version, &type_meta.kind, &raw)?
+            }
             Err(_) if is_list => {
-                let Value::Object(list) = serde_json::from_slice(&body)? else { bail!("not a list") };
+                let Value::Object(list) = serde_json::from_slice(&body)? else {
+                    bail!("not a list")
+                };
                 let remaining = list["metadata"]["remainingItemCount"].as_i64().unwrap_or(0);
-                self.list(list["items"].clone(), list["metadata"]["continue"].is_string(), remaining)
+                self.list(
+                    list["items"].clone(),
+                    list["metadata"]["continue"].is_string(),
+                    remaining,
+                )
             }
             Err(_) => serde_json::from_slice(&body)?,
         };
@@ -120,23 +154,39 @@ impl Run<'_> {
     }
 
     fn list(&self, items: Value, has_more: bool, remaining: i64) -> Value {
-        if self.encoding == Encoding::Protobuf { items } else { json!([items, has_more, remaining]) }
+        if self.encoding == Encoding::Protobuf {
+            items
+        } else {
+            json!([items, has_more, remaining])
+        }
     }
 
     pub async fn over_grpc(&self, case: &Case, index: usize) -> Result<Value> {
         let (result, warnings) = match self.call(case, &self.audit_id(index)).await? {
             Ok(Reply::Object(object, headers)) => (self.decode(&object)?, warnings(&headers)),
             Ok(Reply::List(list, headers)) => {
-                let items = list.items.iter().map(|item| self.decode(item)).collect::<Result<_>>()?;
-                (self.list(items, !list.r#continue.is_empty(), list.remaining_item_count), warnings(&headers))
+                let items =
+                    list.items.iter().map(|item| self.decode(item)).collect::<Result<_>>()?;
+                (
+                    self.list(items, !list.r#continue.is_empty(), list.remaining_item_count),
+                    warnings(&headers),
+                )
             }
             Ok(Reply::Written(written)) => {
-                ensure!(written.outcome() == case.outcome, "the outcome is {:?}", written.outcome());
+                ensure!(
+                    written.outcome() == case.outcome,
+                    "the outcome is {:?}",
+                    written.outcome()
+                );
                 (self.decode(&written.object.context("no object")?)?, written.warnings)
             }
             Err(error) => {
-                let status = server::kubernetes_status(&pb::ErrorDetails::decode(error.details())?).context(error.clone())?;
-                ensure!(error.code() == canonical_code(&status) && error.message() == status["message"], "{error} for {status}");
+                let status = server::kubernetes_status(&pb::ErrorDetails::decode(error.details())?)
+                    .context(error.clone())?;
+                ensure!(
+                    error.code() == canonical_code(&status) && error.message() == status["message"],
+                    "{error} for {status}"
+                );
                 (status, warnings(error.metadata().as_ref()))
             }
         };
@@ -145,7 +195,8 @@ impl Run<'_> {
 
     async fn call(&self, case: &Case, id: &str) -> Result<Result<Reply, tonic::Status>> {
         let parameter = |name: &str| {
-            let value = case.query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+            let value =
+                case.query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
             value.unwrap_or_default().replace("%3D", "=")
         };
         let resource = Some(self.resource(case));
@@ -159,23 +210,31 @@ impl Run<'_> {
             field_validation: parameter("fieldValidation"),
         });
         let (object, patch) = match (self.encoding, to_value(&case.body)) {
-            (Encoding::Value, prost_types::Value { kind: Some(Kind::StructValue(object)) }) => {
-                (Some(pb::Object { value: Some(object), ..Default::default() }), Patch::Value(to_value(&case.body)))
-            }
+            (Encoding::Value, prost_types::Value { kind: Some(Kind::StructValue(object)) }) => (
+                Some(pb::Object { value: Some(object), ..Default::default() }),
+                Patch::Value(to_value(&case.body)),
+            ),
             (Encoding::Value, patch) => (None, Patch::Value(patch)),
             _ => (Some(server::json_object(&case.body)), Patch::Json(case.body.to_string().into())),
         };
         let mut client = self.server.resources();
         let user = case.user;
-        let written = |response: tonic::Response<pb::WriteResponse>| Reply::Written(response.into_inner());
+        let written =
+            |response: tonic::Response<pb::WriteResponse>| Reply::Written(response.into_inner());
         let listed = |response: tonic::Response<pb::ListResponse>| {
             let (metadata, list, _) = response.into_parts();
             Reply::List(list, metadata.into_headers())
         };
         Ok(match case.verb {
             Verb::Get => {
-                let request = pb::GetRequest { resource, name, resource_version: parameter("resourceVersion"), encoding };
-                let response = client.get(audited(user, id, request)).await.map(tonic::Response::into_parts);
+                let request = pb::GetRequest {
+                    resource,
+                    name,
+                    resource_version: parameter("resourceVersion"),
+                    encoding,
+                };
+                let response =
+                    client.get(audited(user, id, request)).await.map(tonic::Response::into_parts);
                 response.map(|(metadata, object, _)| Reply::Object(object, metadata.into_headers()))
             }
             Verb::List => {
@@ -192,28 +251,61 @@ impl Run<'_> {
                 client.list(audited(user, id, request)).await.map(listed)
             }
             Verb::Create => client
-                .create(audited(user, id, pb::CreateRequest { resource, object, options, encoding, name }))
+                .create(audited(
+                    user,
+                    id,
+                    pb::CreateRequest { resource, object, options, encoding, name },
+                ))
                 .await
                 .map(written),
             Verb::Update => client
-                .update(audited(user, id, pb::UpdateRequest { resource, object, options, encoding, name }))
+                .update(audited(
+                    user,
+                    id,
+                    pb::UpdateRequest { resource, object, options, encoding, name },
+                ))
                 .await
                 .map(written),
             Verb::Patch(kind) => {
-                let request = pb::PatchRequest { resource, name, r#type: kind.into(), patch: Some(patch), options, encoding };
+                let request = pb::PatchRequest {
+                    resource,
+                    name,
+                    r#type: kind.into(),
+                    patch: Some(patch),
+                    options,
+                    encoding,
+                };
                 client.patch(audited(user, id, request)).await.map(written)
             }
             Verb::Apply => {
-                let request = pb::ApplyRequest { resource, object, options, encoding, name, force: parameter("force") == "true" };
+                let request = pb::ApplyRequest {
+                    resource,
+                    object,
+                    options,
+                    encoding,
+                    name,
+                    force: parameter("force") == "true",
+                };
                 client.apply(audited(user, id, request)).await.map(written)
             }
             Verb::Delete => {
-                let request = pb::DeleteRequest { resource, name, options: delete_options(&case.body), encoding };
+                let request = pb::DeleteRequest {
+                    resource,
+                    name,
+                    options: delete_options(&case.body),
+                    encoding,
+                };
                 client.delete(audited(user, id, request)).await.map(written)
             }
             Verb::DeleteCollection => {
                 let options = delete_options(&case.body);
-                let request = pb::DeleteCollectionRequest { resource, label_selector, field_selector, options, encoding };
+                let request = pb::DeleteCollectionRequest {
+                    resource,
+                    label_selector,
+                    field_selector,
+                    options,
+                    encoding,
+                };
                 client.delete_collection(audited(user, id, request)).await.map(listed)
             }
         })
@@ -221,7 +313,9 @@ impl Run<'_> {
 
     fn decode(&self, object: &pb::Object) -> Result<Value> {
         match (self.encoding, object.json.is_empty(), object.protobuf.is_empty(), &object.value) {
-            (Encoding::Json | Encoding::Protobuf, false, true, None) => Ok(serde_json::from_slice(&object.json)?),
+            (Encoding::Json | Encoding::Protobuf, false, true, None) => {
+                Ok(serde_json::from_slice(&object.json)?)
+            }
             (Encoding::Value, true, true, Some(object)) => Ok(from_struct(object)),
             (Encoding::Protobuf, true, false, None) => {
                 let Unknown { type_meta, raw } = unwrap_envelope(&object.protobuf)?;
@@ -239,7 +333,9 @@ enum Reply {
 }
 
 fn delete_options(options: &Value) -> Option<pb::DeleteOptions> {
-    let text = |pointer: &str| options.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let text = |pointer: &str| {
+        options.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned()
+    };
     options.is_object().then(|| pb::DeleteOptions {
         dry_run: text("/dryRun/0") == "All",
         grace_period_seconds: options["gracePeriodSeconds"].as_i64(),
@@ -264,7 +360,10 @@ fn canonical_code(status: &Value) -> Code {
 }
 
 fn warnings(headers: &HeaderMap) -> Vec<String> {
-    let values = headers.get_all("warning").iter().filter_map(|value| value.as_bytes().strip_prefix(b"299 - "));
+    let values = headers
+        .get_all("warning")
+        .iter()
+        .filter_map(|value| value.as_bytes().strip_prefix(b"299 - "));
     values.filter_map(|quoted| serde_json::from_slice(quoted).ok()).collect()
 }
 
@@ -274,9 +373,12 @@ fn to_value(value: &Value) -> prost_types::Value {
         Value::Bool(flag) => Kind::BoolValue(*flag),
         Value::Number(number) => Kind::NumberValue(number.as_f64().unwrap_or_default()),
         Value::String(text) => Kind::StringValue(text.clone()),
-        Value::Array(items) => Kind::ListValue(prost_types::ListValue { values: items.iter().map(to_value).collect() }),
+        Value::Array(items) => {
+            Kind::ListValue(prost_types::ListValue { values: items.iter().map(to_value).collect() })
+        }
         Value::Object(members) => {
-            let fields = members.iter().map(|(name, value)| (name.clone(), to_value(value))).collect();
+            let fields =
+                members.iter().map(|(name, value)| (name.clone(), to_value(value))).collect();
             Kind::StructValue(prost_types::Struct { fields })
         }
     };

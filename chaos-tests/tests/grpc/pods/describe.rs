@@ -8,7 +8,8 @@ use kontiki_chaos_tests::{
 
 use super::{fails, ours, same, theirs};
 
-/// The version of kubectl whose output is matched exactly. Each release adds or changes a few lines.
+/// The version of kubectl whose output is matched exactly. Each release adds or changes a few
+/// lines.
 const REFERENCE: &str = "Client Version: v1.33.";
 
 pub fn layouts(host: &Host) -> Result<()> {
@@ -30,15 +31,30 @@ pub fn layouts(host: &Host) -> Result<()> {
             ensure!((ours.code, theirs.code) == (Some(0), Some(0)), "{ours:?}\n{theirs:?}");
             let theirs = without_ages(&theirs.stdout);
             let ours = without_ages(&ours.stdout);
-            let shared = theirs.iter().filter(|line| ours.iter().any(|one| one.split_whitespace().eq(line.split_whitespace())));
-            let matches = if is_reference { ours == theirs } else { shared.count() * 10 >= theirs.len() * 8 };
+            let shared = theirs.iter().filter(|line| {
+                ours.iter().any(|one| one.split_whitespace().eq(line.split_whitespace()))
+            });
+            let matches =
+                if is_reference { ours == theirs } else { shared.count() * 10 >= theirs.len() * 8 };
             let first = ours.iter().zip(&theirs).find(|(ours, theirs)| ours != theirs);
-            ensure!(matches, "{first:?}\nkontiki:\n{}\nkubectl:\n{}", ours.join("\n"), theirs.join("\n"));
+            ensure!(
+                matches,
+                "{first:?}\nkontiki:\n{}\nkubectl:\n{}",
+                ours.join("\n"),
+                theirs.join("\n")
+            );
             Ok(Some(()))
         })?;
     }
-    ensure!(same(host, "describe pods -n limited")?.stderr == "No resources found in limited namespace.\n");
-    let partial = fails(host, "describe pod/absent secret/password", "Error from server (NotFound): pods \"absent\" not found")?;
+    ensure!(
+        same(host, "describe pods -n limited")?.stderr
+            == "No resources found in limited namespace.\n"
+    );
+    let partial = fails(
+        host,
+        "describe pod/absent secret/password",
+        "Error from server (NotFound): pods \"absent\" not found",
+    )?;
     ensure!(partial.stdout.ends_with("password:  7 bytes\n"), "{partial:?}");
     host.write("secret.yaml", "{apiVersion: v1, kind: Secret, metadata: {name: password}}")?;
     ensure!(ours(host, "describe -f secret.yaml")?.stdout == partial.stdout);

@@ -28,7 +28,12 @@ impl Background {
     pub fn start(host: &Host, line: &str) -> Result<Self> {
         let output = host.directory().join(format!("output-{:08x}", rand::random::<u32>()));
         let file = File::create(&output)?;
-        Ok(Self { process: Running::start(host.command(&words(line)).stderr(file.try_clone()?).stdout(file))?, output })
+        Ok(Self {
+            process: Running::start(
+                host.command(&words(line)).stderr(file.try_clone()?).stdout(file),
+            )?,
+            output,
+        })
     }
 
     /// Waits until the output contains `part`, and returns the whole output.
@@ -62,14 +67,28 @@ pub fn logs(host: &Host) -> Result<()> {
         same(host, line)?;
     }
     let exact = host.command(&words("logs rich -c side")).output()?.stdout;
-    ensure!(exact == host.kubectl()?.command(&words("logs rich -c side")).output()?.stdout && exact.contains(&0x1b), "{exact:?}");
+    ensure!(
+        exact == host.kubectl()?.command(&words("logs rich -c side")).output()?.stdout
+            && exact.contains(&0x1b),
+        "{exact:?}"
+    );
     let all = ours(host, "logs rich --all-containers --prefix --tail 1")?.stdout;
-    ensure!(all.starts_with("[pod/rich/init] initialized\n[pod/rich/side] ") && all.ends_with("[pod/rich/main] 15\n"), "{all}");
+    ensure!(
+        all.starts_with("[pod/rich/init] initialized\n[pod/rich/side] ")
+            && all.ends_with("[pod/rich/main] 15\n"),
+        "{all}"
+    );
     fails(host, "logs rich -c absent", "error: container absent is not valid for pod rich")?;
     fails(host, "logs rich -p", "previous terminated container")?;
-    fails(host, "logs -f rich --all-containers --max-log-requests 2", "attempting to follow 3 log streams")?;
+    fails(
+        host,
+        "logs -f rich --all-containers --max-log-requests 2",
+        "attempting to follow 3 log streams",
+    )?;
     fails(host, "logs sts/database --pod-running-timeout 0", "timed out waiting for a pod")?;
-    eventually(DEADLINE, "the previous log", || Ok((ours(host, "logs pod/agent-1 -p")?.stdout == "first\n").then_some(())))?;
+    eventually(DEADLINE, "the previous log", || {
+        Ok((ours(host, "logs pod/agent-1 -p")?.stdout == "first\n").then_some(()))
+    })?;
 
     let followed = Background::start(host, "logs -f deployment/web --all-pods")?;
     followed.prints("serving")?;
@@ -87,17 +106,26 @@ pub fn node_logs(host: &Host) -> Result<()> {
     fails(host, "logs pod/rich --part agent", "--part applies only to a node")?;
     fails(host, "logs agent-9", "it has server-1, agent-1")?;
 
-    // Simulate a non-root user who has a copy of the kubeconfig but cannot read the state directory.
+    // Simulate a non-root user who has a copy of the kubeconfig but cannot read the state
+    // directory.
     let public = tempfile::tempdir()?;
     fs::set_permissions(public.path(), fs::Permissions::from_mode(0o755))?;
     fs::write(public.path().join("kubeconfig"), fs::read(host.directory().join("kubeconfig"))?)?;
     fs::create_dir(public.path().join("state"))?;
     fs::set_permissions(public.path().join("state"), fs::Permissions::from_mode(0o700))?;
     let unprivileged = |line: &str| {
-        // Execute the binary through a file descriptor, because the unprivileged user may not have access to its directory.
+        // Execute the binary through a file descriptor, because the unprivileged user may not have
+        // access to its directory.
         let mut command = Command::new("/proc/self/fd/0");
-        command.stdin(File::open(host.command(&[]).get_program())?).args(words(line)).current_dir("/").uid(65534).gid(65534);
-        command.env("KUBECONFIG", public.path().join("kubeconfig")).env("KONTIKI_STATE", public.path().join("state"));
+        command
+            .stdin(File::open(host.command(&[]).get_program())?)
+            .args(words(line))
+            .current_dir("/")
+            .uid(65534)
+            .gid(65534);
+        command
+            .env("KUBECONFIG", public.path().join("kubeconfig"))
+            .env("KONTIKI_STATE", public.path().join("state"));
         outcome(command)
     };
     let pod = unprivileged("logs rich --tail 1")?;
@@ -108,9 +136,12 @@ pub fn node_logs(host: &Host) -> Result<()> {
 }
 
 pub fn exec(host: &Host) -> Result<()> {
-    for line in
-        ["exec rich -- ls /www", "exec svc/web -c web -- cat /www/index.html", "exec -it rich -- cat", "exec job/once -- ls"]
-    {
+    for line in [
+        "exec rich -- ls /www",
+        "exec svc/web -c web -- cat /www/index.html",
+        "exec -it rich -- cat",
+        "exec job/once -- ls",
+    ] {
         same(host, line)?;
     }
     let failing = ["exec", "rich", "--", "sh", "-c", "echo out; echo error >&2; exit 42"];
@@ -121,10 +152,24 @@ pub fn exec(host: &Host) -> Result<()> {
     fails(host, "exec rich -- /absent", "/absent")?;
 
     let data = noise(3 << 20);
-    let echoed = host.command(&words("exec -i rich -- cat")).stdin(File::open(host.write("input", &data)?)?).output()?;
-    ensure!(echoed.status.success() && echoed.stdout == data, "{} of {} bytes came back", echoed.stdout.len(), data.len());
+    let echoed = host
+        .command(&words("exec -i rich -- cat"))
+        .stdin(File::open(host.write("input", &data)?)?)
+        .output()?;
+    ensure!(
+        echoed.status.success() && echoed.stdout == data,
+        "{} of {} bytes came back",
+        echoed.stdout.len(),
+        data.len()
+    );
     // The command exits although its input never ends.
-    ensure!(host.command(&words("exec -i rich -- head -c 3")).stdin(File::open("/dev/zero")?).output()?.stdout == [0; 3]);
+    ensure!(
+        host.command(&words("exec -i rich -- head -c 3"))
+            .stdin(File::open("/dev/zero")?)
+            .output()?
+            .stdout
+            == [0; 3]
+    );
     Ok(())
 }
 
@@ -148,13 +193,21 @@ pub fn port_forward(host: &Host) -> Result<()> {
     sockets.into_iter().rev().try_for_each(fetch)?;
     service.prints("Handling connection for 80\n")?;
 
-    let deployment = Background::start(host, "port-forward deployment/web :http --address 127.0.0.2")?;
+    let deployment =
+        Background::start(host, "port-forward deployment/web :http --address 127.0.0.2")?;
     let announced = deployment.prints(" -> 8080\n")?;
-    let port = announced.strip_prefix("Forwarding from 127.0.0.2:").and_then(|rest| rest.split(' ').next()).context("no port")?;
+    let port = announced
+        .strip_prefix("Forwarding from 127.0.0.2:")
+        .and_then(|rest| rest.split(' ').next())
+        .context("no port")?;
     fetch(connect("127.0.0.2", port.parse()?)?)?;
 
     let taken = TcpListener::bind("127.0.0.1:7002")?;
-    ensure!(fails(host, "port-forward rich 7000 7002", "unable to listen on 127.0.0.1:7002")?.stdout.is_empty());
+    ensure!(
+        fails(host, "port-forward rich 7000 7002", "unable to listen on 127.0.0.1:7002")?
+            .stdout
+            .is_empty()
+    );
     drop(taken);
     fails(host, "port-forward service/web 82", "Service web does not have a service port 82")?;
     fails(host, "port-forward job/once 80", "pod is not running")?;
@@ -169,7 +222,9 @@ pub fn port_forward(host: &Host) -> Result<()> {
     let mut echoed = Vec::new();
     let mut writer = socket.try_clone()?;
     let sent = data.clone();
-    std::thread::spawn(move || writer.write_all(&sent).and_then(|()| writer.shutdown(Shutdown::Write)));
+    std::thread::spawn(move || {
+        writer.write_all(&sent).and_then(|()| writer.shutdown(Shutdown::Write))
+    });
     socket.read_to_end(&mut echoed)?;
     ensure!(echoed == data, "{} of {} bytes came back", echoed.len(), data.len());
 

@@ -39,8 +39,16 @@ impl Terminal {
         fcntl(&pty.master, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         resize(&pty.slave, "24", "80")?;
         let mut command = host.command(&words(line));
-        command.stdin(pty.slave.try_clone()?).stdout(pty.slave.try_clone()?).stderr(pty.slave.try_clone()?);
-        Ok(Self { master: pty.master.into(), slave: pty.slave, process: Running(command.spawn()?), screen: Vec::new() })
+        command
+            .stdin(pty.slave.try_clone()?)
+            .stdout(pty.slave.try_clone()?)
+            .stderr(pty.slave.try_clone()?);
+        Ok(Self {
+            master: pty.master.into(),
+            slave: pty.slave,
+            process: Running(command.spawn()?),
+            screen: Vec::new(),
+        })
     }
 
     /// Types `keys` until the screen contains `part`, and returns the screen.
@@ -69,20 +77,31 @@ impl Terminal {
 
     fn exits_restored(&mut self, code: i32) -> Result<()> {
         let status = eventually(DEADLINE, "kontiki exits", || Ok(self.process.0.try_wait()?))?;
-        ensure!(status.code() == Some(code) && !self.is_raw()?, "{status}, raw: {}", self.is_raw()?);
+        ensure!(
+            status.code() == Some(code) && !self.is_raw()?,
+            "{status}, raw: {}",
+            self.is_raw()?
+        );
         Ok(())
     }
 }
 
 fn resize(terminal: &OwnedFd, rows: &str, columns: &str) -> Result<()> {
-    ensure!(Command::new("stty").args(["rows", rows, "cols", columns]).stdin(terminal.try_clone()?).status()?.success());
+    ensure!(
+        Command::new("stty")
+            .args(["rows", rows, "cols", columns])
+            .stdin(terminal.try_clone()?)
+            .status()?
+            .success()
+    );
     Ok(())
 }
 
 pub fn escaping(host: &Host) -> Result<()> {
-    for (line, expected) in
-        [("logs rich side", "red ^[]0;title\\x07 \u{fffd}\r\n"), ("exec rich -- printf \\033[2Jend", "^[[2Jend")]
-    {
+    for (line, expected) in [
+        ("logs rich side", "red ^[]0;title\\x07 \u{fffd}\r\n"),
+        ("exec rich -- printf \\033[2Jend", "^[[2Jend"),
+    ] {
         let screen = Terminal::start(host, line)?.shows("", expected)?;
         ensure!(screen == expected, "{line}: {screen:?}");
     }

@@ -1,4 +1,5 @@
-//! Plugins that are appended to the built-in network's configuration, as a service mesh's installer does.
+//! Plugins that are appended to the built-in network's configuration, as a service mesh's installer
+//! does.
 
 use std::fs;
 
@@ -16,25 +17,52 @@ const NODE: &str = "server-1";
 pub fn run(host: &Host) -> Result<()> {
     host.kontiki(&["up", "--servers", "1", "--agents", "0"])?;
     host.import_tiny()?;
-    let records = Records { name: host.name.clone(), root: host.state(), size: Size { servers: 1, agents: 0 } };
+    let records = Records {
+        name: host.name.clone(),
+        root: host.state(),
+        size: Size { servers: 1, agents: 0 },
+    };
     let cluster = Cluster { host, kubectl: host.kubectl()?, records };
     let path = |path: &str| cluster.path(NODE, path);
-    let ready = |object: &str| cluster.kubectl.run(&["wait", "--for=condition=Ready", "--timeout=120s", object]);
+    let ready = |object: &str| {
+        cluster.kubectl.run(&["wait", "--for=condition=Ready", "--timeout=120s", object])
+    };
 
-    fs::write(path("etc/cni/net.d/00-a.conf")?, r#"{"cniVersion": "1.0.0", "name": "leftover", "type": "gone"}"#)?;
-    let mount = json!({ "name": "netns", "mountPath": "/netns", "mountPropagation": "HostToContainer" });
-    let installer = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "installer" }, "spec": {
-        "volumes": [{ "name": "netns", "hostPath": { "path": "/var/run/netns" } }],
-        "containers": [{ "name": "main", "image": TINY, "command": ["sleep", "3600"], "volumeMounts": [mount] }],
-    }});
+    fs::write(
+        path("etc/cni/net.d/00-a.conf")?,
+        r#"{"cniVersion": "1.0.0", "name": "leftover", "type": "gone"}"#,
+    )?;
+    let mount =
+        json!({ "name": "netns", "mountPath": "/netns", "mountPropagation": "HostToContainer" });
+    let installer = json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": { "name": "installer" },
+        "spec": {
+            "volumes": [{ "name": "netns", "hostPath": { "path": "/var/run/netns" } }],
+            "containers": [{
+                "name": "main",
+                "image": TINY,
+                "command": ["sleep", "3600"],
+                "volumeMounts": [mount],
+            }],
+        },
+    });
     cluster.kubectl.run_with(&["create", "--validate=false", "-f", "-"], &installer.to_string())?;
     ready("pod/installer")?;
-    let namespaces = || cluster.exec("installer", "cat /proc/mounts").map(|mounts| mounts.matches(" /netns/cni-").count());
+    let namespaces = || {
+        cluster
+            .exec("installer", "cat /proc/mounts")
+            .map(|mounts| mounts.matches(" /netns/cni-").count())
+    };
     ensure!(namespaces()? == 0, "a namespace is pinned without a plugin");
 
     let file = path("etc/cni/net.d/00-kontiki.conflist")?;
     let mut network: Value = serde_json::from_slice(&fs::read(&file)?)?;
-    let appended = [json!({ "type": "faulty" }), json!({ "type": "bandwidth", "capabilities": { "bandwidth": true } })];
+    let appended = [
+        json!({ "type": "faulty" }),
+        json!({ "type": "bandwidth", "capabilities": { "bandwidth": true } }),
+    ];
     network["plugins"].as_array_mut().context("no plugins")?.extend(appended);
     fs::write(&file, network.to_string())?;
     cluster.wait_for_node(NODE, "failed to find plugin")?;
@@ -59,10 +87,13 @@ pub fn run(host: &Host) -> Result<()> {
 
     // DEL uses the configuration of ADD.
     fs::remove_file(&file)?;
-    eventually(DEADLINE, "the configuration is published again", || Ok(file.exists().then_some(())))?;
+    eventually(DEADLINE, "the configuration is published again", || {
+        Ok(file.exists().then_some(()))
+    })?;
     fs::remove_file(path("tmp/calls")?)?;
     cluster.kubectl.run(&["delete", "pod", "web"])?;
     eventually(DEADLINE, "DEL runs and the namespace is freed", || {
-        Ok((fs::read_to_string(path("tmp/calls")?)?.starts_with("DEL ") && namespaces()? == 0).then_some(()))
+        Ok((fs::read_to_string(path("tmp/calls")?)?.starts_with("DEL ") && namespaces()? == 0)
+            .then_some(()))
     })
 }

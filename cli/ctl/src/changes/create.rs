@@ -32,7 +32,10 @@ impl Arguments {
     /// Creates the objects, continuing past failures.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         if let Some(generator) = &self.generator {
-            ensure!(self.input.is_empty(), "-f and --selector cannot be combined with a subcommand");
+            ensure!(
+                self.input.is_empty(),
+                "-f and --selector cannot be combined with a subcommand"
+            );
             return Box::pin(generator.run(session, &self.flags)).await;
         }
         let mut reporter = Reporter::new(&self.flags.write.output, self.flags.write.dry_run.mode)?;
@@ -45,7 +48,11 @@ impl Arguments {
         for stage in stages::plan(&manifests, &session.namespace) {
             let mut creations = Vec::new();
             for &index in &stage {
-                creations.push(self.create(session, &manifests[index], kinds.object(session, &manifests[index]).await));
+                creations.push(self.create(
+                    session,
+                    &manifests[index],
+                    kinds.object(session, &manifests[index]).await,
+                ));
             }
             let created: Vec<_> = stream::iter(creations).buffered(CONCURRENCY).collect().await;
             if self.flags.write.dry_run.mode == DryRun::None {
@@ -61,7 +68,12 @@ impl Arguments {
         Ok(reporter.finish(errors))
     }
 
-    async fn create(&self, session: &Session, manifest: &Manifest, object: Result<Object>) -> Result<Object> {
+    async fn create(
+        &self,
+        session: &Session,
+        manifest: &Manifest,
+        object: Result<Object>,
+    ) -> Result<Object> {
         let mut object = object?;
         if self.flags.save_config {
             object.value = configuration::annotate(&object.value);
@@ -70,8 +82,12 @@ impl Arguments {
             return Ok(object);
         }
         let field_validation = self.input.validate.directive().to_owned();
-        let options = api::WriteOptions { field_validation, ..self.flags.write.options("kubectl-create") };
+        let options =
+            api::WriteOptions { field_validation, ..self.flags.write.options("kubectl-create") };
         let response = requests::create(session, &object, options).await;
-        requests::decode(&object, &response.with_context(|| format!("error when creating {}", manifest.source))?)
+        requests::decode(
+            &object,
+            &response.with_context(|| format!("error when creating {}", manifest.source))?,
+        )
     }
 }

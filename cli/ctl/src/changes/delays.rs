@@ -1,4 +1,5 @@
-//! Reports on standard error what a slow wait is waiting for, such as a failing pull. Standard output stays that of kubectl.
+//! Reports on standard error what a slow wait is waiting for, such as a failing pull. Standard
+//! output stays that of kubectl.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use crate::{
 
 /// The time before the first report, and between checks.
 const INTERVAL: Duration = Duration::from_secs(3);
-const KINDS_WITH_PODS: [&str; 6] = ["Pod", "Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "Job"];
+const KINDS_WITH_PODS: [&str; 6] =
+    ["Pod", "Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "Job"];
 
 /// Runs `wait`, and meanwhile reports each new reason for which the pods of `object` are not ready.
 pub async fn reporting<T>(session: &Session, object: &Object, wait: impl Future<Output = T>) -> T {
@@ -29,8 +31,14 @@ pub async fn reporting<T>(session: &Session, object: &Object, wait: impl Future<
         let mut reported = None;
         loop {
             tokio::time::sleep(INTERVAL).await;
-            if let Some(cause) = cause(session, object).await.filter(|cause| reported.as_ref() != Some(cause)) {
-                output::note(format!("{}: {}", object.reference(), cause.replace(char::is_control, " ")));
+            if let Some(cause) =
+                cause(session, object).await.filter(|cause| reported.as_ref() != Some(cause))
+            {
+                output::note(format!(
+                    "{}: {}",
+                    object.reference(),
+                    cause.replace(char::is_control, " ")
+                ));
                 reported = Some(cause);
             }
         }
@@ -47,15 +55,27 @@ async fn cause(session: &Session, object: &Object) -> Option<String> {
     let pods: Vec<Value> = if live.resource.kind == "Pod" {
         vec![live.value.clone()]
     } else {
-        requests::selected(session, &live, &ResourceType::builtin(&PODS)).await.ok()?.into_iter().map(|pod| pod.value).collect()
+        requests::selected(session, &live, &ResourceType::builtin(&PODS))
+            .await
+            .ok()?
+            .into_iter()
+            .map(|pod| pod.value)
+            .collect()
     };
     let events = warnings(session, live.namespace()).await;
-    diagnosis::cause(&live.value, &pods, &events).or_else(|| pods.iter().find_map(starting_container))
+    diagnosis::cause(&live.value, &pods, &events)
+        .or_else(|| pods.iter().find_map(starting_container))
 }
 
 /// A pull from a registry that does not respond records no warning until it times out.
 fn starting_container(pod: &Value) -> Option<String> {
     let statuses = items(&pod["status"]["containerStatuses"]);
-    let status = statuses.iter().find(|status| status["state"]["waiting"]["reason"] == "ContainerCreating")?;
-    Some(format!("pod {}: pulling or starting the image {}", text(pod, "/metadata/name"), text(status, "/image")))
+    let status = statuses
+        .iter()
+        .find(|status| status["state"]["waiting"]["reason"] == "ContainerCreating")?;
+    Some(format!(
+        "pod {}: pulling or starting the image {}",
+        text(pod, "/metadata/name"),
+        text(status, "/image")
+    ))
 }

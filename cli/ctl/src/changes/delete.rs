@@ -57,7 +57,13 @@ pub struct Arguments {
     #[command(flatten)]
     scope: Scope,
     /// Succeed if an object does not exist [default: true with --all or a selector]
-    #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(
+        long,
+        value_name = "BOOL",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true
+    )]
     #[arg(default_missing_value = "true", hide_possible_values = true)]
     ignore_not_found: Option<bool>,
     /// What happens to dependents, such as the pods of a Deployment
@@ -74,7 +80,13 @@ pub struct Arguments {
     #[arg(long)]
     force: bool,
     /// Wait until the objects are gone
-    #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(
+        long,
+        value_name = "BOOL",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true
+    )]
     #[arg(default_value = "true", default_missing_value = "true", hide_possible_values = true)]
     wait: bool,
     /// How long to wait; 0 means a week
@@ -91,21 +103,30 @@ impl Arguments {
     /// Deletes the objects, continuing past failures.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         let options = self.options()?;
-        let mut reporter = Reporter::new(&OutputFlags { output: self.output.clone(), ..Default::default() }, self.dry_run.mode)?;
+        let mut reporter = Reporter::new(
+            &OutputFlags { output: self.output.clone(), ..Default::default() },
+            self.dry_run.mode,
+        )?;
         let (targets, mut errors) = self.selection.targets(session, &self.scope).await?;
         let has_names = targets.iter().any(|target| target.name.is_some());
         ensure!(!has_names || !self.scope.all, "name cannot be provided when --all is specified");
         ensure!(has_names || !session.blank_namespace, "--namespace is blank");
         if options.grace_period_seconds == Some(0) {
             output::note(
-                "Warning: Immediate deletion does not wait for confirmation that the running resource has been terminated. The \
-                 resource may continue to run on the cluster indefinitely.",
+                "Warning: Immediate deletion does not wait for confirmation that the running \
+                 resource has been terminated. The resource may continue to run on the cluster \
+                 indefinitely.",
             );
         }
         // A named object is not read first: the user may only be allowed to delete it.
         let mut objects = Vec::new();
         for target in &targets {
-            let named = |name| Object::new(&target.resource, json!({"metadata": {"name": name, "namespace": target.namespace}}));
+            let named = |name| {
+                Object::new(
+                    &target.resource,
+                    json!({"metadata": {"name": name, "namespace": target.namespace}}),
+                )
+            };
             match &target.name {
                 Some(name) => objects.push(named(name)),
                 None => match session.list(target).await {
@@ -117,15 +138,22 @@ impl Arguments {
         if objects.is_empty() && errors.is_empty() {
             output::line("No resources found")?;
         }
-        if session.explicit_namespace && !self.scope.all_namespaces && objects.iter().any(|object| !object.resource.namespaced) {
-            output::note("Warning: deleting cluster-scoped resources, not scoped to the provided namespace");
+        if session.explicit_namespace
+            && !self.scope.all_namespaces
+            && objects.iter().any(|object| !object.resource.namespaced)
+        {
+            output::note(
+                "Warning: deleting cluster-scoped resources, not scoped to the provided namespace",
+            );
         }
 
         warn_of_volumes(session, &objects).await;
         let mut terminating = Vec::new();
         let this = &self;
         let options = &options;
-        let deletions = objects.iter().map(|object| async move { (object, this.delete(session, object, options).await) });
+        let deletions = objects
+            .iter()
+            .map(|object| async move { (object, this.delete(session, object, options).await) });
         let mut deletions = stream::iter(deletions).buffered(CONCURRENCY);
         while let Some((object, result)) = deletions.next().await {
             match result {
@@ -133,22 +161,28 @@ impl Arguments {
                     reporter.report_line(object, &line(object, options));
                     terminating.extend(left);
                 }
-                Err(error) if error::is_not_found(&error) && self.ignore_not_found.unwrap_or(!has_names) => {}
+                Err(error)
+                    if error::is_not_found(&error)
+                        && self.ignore_not_found.unwrap_or(!has_names) => {}
                 Err(error)
                     if !has_names
-                        && error::status(&error).is_some_and(|status| status.code == 409 && status.message.contains("UID")) => {}
+                        && error::status(&error).is_some_and(|status| {
+                            status.code == 409 && status.message.contains("UID")
+                        }) => {}
                 Err(error) => errors.push(error),
             }
         }
         if self.wait && errors.is_empty() {
-            let deadline = Instant::now() + if self.timeout.is_zero() { WEEK } else { self.timeout };
+            let deadline =
+                Instant::now() + if self.timeout.is_zero() { WEEK } else { self.timeout };
             errors = wait(session, &terminating, deadline).await;
         }
         Ok(reporter.finish(errors))
     }
 
     fn options(&self) -> Result<api::DeleteOptions> {
-        let seconds = if self.now { Some(1) } else { self.grace_period.filter(|seconds| *seconds >= 0) };
+        let seconds =
+            if self.now { Some(1) } else { self.grace_period.filter(|seconds| *seconds >= 0) };
         ensure!(
             !self.force || seconds.unwrap_or(0) == 0,
             "--force and --grace-period greater than 0 cannot be specified together"
@@ -156,18 +190,28 @@ impl Arguments {
         Ok(api::DeleteOptions {
             dry_run: self.dry_run.mode != DryRun::None,
             // Only --force skips the kubelet's confirmation.
-            grace_period_seconds: if self.force { Some(0) } else { seconds.map(|seconds| seconds.max(1)) },
+            grace_period_seconds: if self.force {
+                Some(0)
+            } else {
+                seconds.map(|seconds| seconds.max(1))
+            },
             propagation_policy: format!("{:?}", self.cascade),
             ..Default::default()
         })
     }
 
     /// Deletes the object, and returns it if it is still terminating.
-    async fn delete(&self, session: &Session, object: &Object, options: &api::DeleteOptions) -> Result<Option<Object>> {
+    async fn delete(
+        &self,
+        session: &Session,
+        object: &Object,
+        options: &api::DeleteOptions,
+    ) -> Result<Option<Object>> {
         if self.dry_run.mode == DryRun::Client {
             return Ok(None);
         }
-        // The UID precondition of a listed object protects a recreated object of the same name, which the selector may not match.
+        // The UID precondition of a listed object protects a recreated object of the same name,
+        // which the selector may not match.
         let request = api::DeleteOptions { uid: object.uid().to_owned(), ..options.clone() };
         let left = requests::decode(object, &requests::delete(session, object, request).await?)?;
         Ok(Some(left).filter(|left| meta::is_deleting(&left.value) && !options.dry_run))
@@ -176,25 +220,42 @@ impl Arguments {
 
 /// Warns about PersistentVolumes stored on the nodes that are being deleted.
 async fn warn_of_volumes(session: &Session, objects: &[Object]) {
-    let nodes: Vec<&Object> = objects.iter().filter(|object| object.resource.is("", "Node")).collect();
+    let nodes: Vec<&Object> =
+        objects.iter().filter(|object| object.resource.is("", "Node")).collect();
     if nodes.is_empty() {
         return;
     }
-    let volumes = match session.list(&Target::all(&ResourceType::builtin(&PERSISTENT_VOLUMES), "")).await {
-        Ok(list) => list.items,
-        Err(error) => return output::note(format_args!("Warning: cannot check whether the nodes hold volumes: {error:#}")),
-    };
+    let volumes =
+        match session.list(&Target::all(&ResourceType::builtin(&PERSISTENT_VOLUMES), "")).await {
+            Ok(list) => list.items,
+            Err(error) => {
+                return output::note(format_args!(
+                    "Warning: cannot check whether the nodes hold volumes: {error:#}"
+                ));
+            }
+        };
     for node in nodes {
         let live = requests::read(session, node).await.ok().flatten().map(|node| node.value);
-        for volume in NodeVolume::on_node(volumes.iter().map(|volume| &volume.value), node.name(), live.as_ref()) {
-            output::note(format_args!("Warning: node {} holds {volume}; its files stay on that machine's disk", node.name()));
+        for volume in NodeVolume::on_node(
+            volumes.iter().map(|volume| &volume.value),
+            node.name(),
+            live.as_ref(),
+        ) {
+            output::note(format_args!(
+                "Warning: node {} holds {volume}; its files stay on that machine's disk",
+                node.name()
+            ));
         }
     }
 }
 
 fn line(object: &Object, options: &api::DeleteOptions) -> String {
     let force = if options.grace_period_seconds == Some(0) { "force " } else { "" };
-    let namespace = if object.resource.namespaced { format!(" from {} namespace", object.namespace()) } else { String::new() };
+    let namespace = if object.resource.namespaced {
+        format!(" from {} namespace", object.namespace())
+    } else {
+        String::new()
+    };
     format!("{} \"{}\" {force}deleted{namespace}", object.resource.qualified_kind(), object.name())
 }
 
@@ -202,28 +263,37 @@ async fn wait(session: &Session, objects: &[Object], deadline: Instant) -> Vec<E
     let notice_at = Instant::now() + NOTICE_AFTER;
     let wait = async |object: &Object| {
         let mut gone = Box::pin(timeout_at(deadline, requests::wait_until_gone(session, object)));
-        let result = match timeout_at(notice_at.max(Instant::now() + Duration::from_secs(1)), &mut gone).await {
-            Ok(result) => result,
-            Err(_) => {
-                if std::io::stderr().is_terminal() {
-                    output::note(notice(object));
+        let result =
+            match timeout_at(notice_at.max(Instant::now() + Duration::from_secs(1)), &mut gone)
+                .await
+            {
+                Ok(result) => result,
+                Err(_) => {
+                    if std::io::stderr().is_terminal() {
+                        output::note(notice(object));
+                    }
+                    gone.await
                 }
-                gone.await
-            }
-        };
+            };
         match result {
             Err(_) => Some(requests::timed_out(object)),
             // Ignore a forbidden or unsupported watch: the deletion itself has succeeded.
-            Ok(result) => {
-                result.err().filter(|error| error::status(error).is_none_or(|status| !matches!(status.code, 403 | 405)))
-            }
+            Ok(result) => result.err().filter(|error| {
+                error::status(error).is_none_or(|status| !matches!(status.code, 403 | 405))
+            }),
         }
     };
-    stream::iter(objects).map(wait).buffered(CONCURRENCY).filter_map(std::future::ready).collect().await
+    stream::iter(objects)
+        .map(wait)
+        .buffered(CONCURRENCY)
+        .filter_map(std::future::ready)
+        .collect()
+        .await
 }
 
 fn notice(object: &Object) -> String {
     let finalizers = meta::finalizers(&object.value).collect::<Vec<_>>().join(", ");
-    let cause = if finalizers.is_empty() { String::new() } else { format!(" (finalizers: {finalizers})") };
+    let cause =
+        if finalizers.is_empty() { String::new() } else { format!(" (finalizers: {finalizers})") };
     format!("Waiting for {} to terminate{cause}...", object.reference())
 }

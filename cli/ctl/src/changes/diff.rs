@@ -59,12 +59,18 @@ impl Arguments {
         session.discovery().await?;
         let mut pairs = Vec::new();
         let mut created = Vec::new();
-        for (manifest, entry) in manifests.iter().zip(writer.apply(&manifests.iter().collect::<Vec<_>>()).await) {
+        for (manifest, entry) in
+            manifests.iter().zip(writer.apply(&manifests.iter().collect::<Vec<_>>()).await)
+        {
             let (live, merged) = match entry {
-                Entry::Done(done) => (done.before.map(|live| live.value).unwrap_or_default(), done.after.value),
-                Entry::Failed { error, .. } => {
-                    (Value::Null, preview::dependent(session, manifest, &created, error, self.input.validate).await?)
+                Entry::Done(done) => {
+                    (done.before.map(|live| live.value).unwrap_or_default(), done.after.value)
                 }
+                Entry::Failed { error, .. } => (
+                    Value::Null,
+                    preview::dependent(session, manifest, &created, error, self.input.validate)
+                        .await?,
+                ),
             };
             created.extend(live.is_null().then(|| merged.clone()));
             pairs.push(self.pair(live, merged));
@@ -73,7 +79,9 @@ impl Arguments {
         pairs.reverse();
         pairs.sort_by(|left, right| left.file_name.cmp(&right.file_name));
         pairs.dedup_by(|earlier, last| earlier.file_name == last.file_name);
-        if let Some(program) = std::env::var("KUBECTL_EXTERNAL_DIFF").ok().filter(|program| !program.trim().is_empty()) {
+        if let Some(program) =
+            std::env::var("KUBECTL_EXTERNAL_DIFF").ok().filter(|program| !program.trim().is_empty())
+        {
             return run_external(&program, &pairs);
         }
         pairs.retain(|pair| pair.live != pair.merged);
@@ -81,7 +89,10 @@ impl Arguments {
             let from = format!("LIVE/{file_name}");
             let to = format!("MERGED/{file_name}");
             let lines = TextDiff::from_lines(live.as_str(), merged.as_str());
-            match output::write(&format!("diff -u -N {from} {to}\n{}", lines.unified_diff().header(&from, &to))) {
+            match output::write(&format!(
+                "diff -u -N {from} {to}\n{}",
+                lines.unified_diff().header(&from, &to)
+            )) {
                 Err(failure) if output::is_closed(&failure) => break,
                 written => written?,
             }
@@ -92,7 +103,8 @@ impl Arguments {
     fn pair(&self, mut live: Value, mut merged: Value) -> Pair {
         let api_version = text(&merged["apiVersion"]);
         let kind = text(&merged["kind"]);
-        let parts = [&api_version.replace('/', "."), kind, meta::namespace(&merged), meta::name(&merged)];
+        let parts =
+            [&api_version.replace('/', "."), kind, meta::namespace(&merged), meta::name(&merged)];
         let file_name = parts.join(".");
         let is_secret = (api_version, kind) == ("v1", "Secret");
         if is_secret && !self.show_secrets {
@@ -108,18 +120,31 @@ impl Arguments {
     }
 }
 
-/// Masks a Secret's values while showing which ones change. Also masks the last applied configuration, which contains them.
+/// Masks a Secret's values while showing which ones change. Also masks the last applied
+/// configuration, which contains them.
 fn mask(live: &mut Value, merged: &mut Value) {
     let before = live["data"].clone();
     let after = merged["data"].clone();
-    for (secret, other, changed) in [(live, after, "*** (before)"), (merged, before, "*** (after)")] {
-        for (key, value) in secret.get_mut("data").and_then(Value::as_object_mut).into_iter().flatten() {
-            *value = if other.get(key).is_some_and(|other| other != value) { changed } else { "***" }.into();
+    for (secret, other, changed) in [(live, after, "*** (before)"), (merged, before, "*** (after)")]
+    {
+        for (key, value) in
+            secret.get_mut("data").and_then(Value::as_object_mut).into_iter().flatten()
+        {
+            *value =
+                if other.get(key).is_some_and(|other| other != value) { changed } else { "***" }
+                    .into();
         }
-        for value in secret.get_mut("stringData").and_then(Value::as_object_mut).into_iter().flat_map(|data| data.values_mut()) {
+        for value in secret
+            .get_mut("stringData")
+            .and_then(Value::as_object_mut)
+            .into_iter()
+            .flat_map(|data| data.values_mut())
+        {
             *value = "***".into();
         }
-        if let Some(recorded) = secret.pointer_mut("/metadata/annotations").and_then(|all| all.get_mut(LAST_APPLIED)) {
+        if let Some(recorded) =
+            secret.pointer_mut("/metadata/annotations").and_then(|all| all.get_mut(LAST_APPLIED))
+        {
             *recorded = "***".into();
         }
     }
@@ -129,19 +154,29 @@ fn mask(live: &mut Value, merged: &mut Value) {
 fn run_external(command: &str, pairs: &[Pair]) -> Result<ExitCode> {
     let directory = |prefix: &str| {
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-        tempfile::Builder::new().prefix(prefix).permissions(private).tempdir().context("create a temporary directory")
+        tempfile::Builder::new()
+            .prefix(prefix)
+            .permissions(private)
+            .tempdir()
+            .context("create a temporary directory")
     };
     let live = directory("LIVE-")?;
     let merged = directory("MERGED-")?;
     for pair in pairs {
         for (directory, text) in [(&live, &pair.live), (&merged, &pair.merged)] {
-            fs::write(directory.path().join(pair.file_name.replace('/', "_")), text).context("write a temporary file")?;
+            fs::write(directory.path().join(pair.file_name.replace('/', "_")), text)
+                .context("write a temporary file")?;
         }
     }
     let mut words = command.split_whitespace();
     let program = words.next().unwrap_or_default();
-    let status = std::process::Command::new(program).args(words).args([live.path(), merged.path()]).status();
-    match status.with_context(|| format!("run {program:?} from KUBECTL_EXTERNAL_DIFF"))?.code().map(u8::try_from) {
+    let status =
+        std::process::Command::new(program).args(words).args([live.path(), merged.path()]).status();
+    match status
+        .with_context(|| format!("run {program:?} from KUBECTL_EXTERNAL_DIFF"))?
+        .code()
+        .map(u8::try_from)
+    {
         Some(Ok(code)) => Ok(code.into()),
         _ => bail!("{program:?} from KUBECTL_EXTERNAL_DIFF was killed"),
     }
@@ -155,12 +190,17 @@ mod tests {
 
     #[test]
     fn mask_hides_every_secret_value() {
-        let mut live =
-            json!({"metadata": {"annotations": {LAST_APPLIED: "x"}}, "data": {"same": "x", "changed": "x", "old": "x"}});
+        let mut live = json!({
+            "metadata": {"annotations": {LAST_APPLIED: "x"}},
+            "data": {"same": "x", "changed": "x", "old": "x"},
+        });
         let mut merged = json!({"data": {"same": "x", "changed": "y", "new": "y"}});
         mask(&mut live, &mut merged);
         let data = json!({"same": "***", "changed": "*** (before)", "old": "***"});
         assert_eq!(live, json!({"metadata": {"annotations": {LAST_APPLIED: "***"}}, "data": data}));
-        assert_eq!(merged, json!({"data": {"same": "***", "changed": "*** (after)", "new": "***"}}));
+        assert_eq!(
+            merged,
+            json!({"data": {"same": "***", "changed": "*** (after)", "new": "***"}})
+        );
     }
 }

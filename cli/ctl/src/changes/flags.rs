@@ -20,11 +20,13 @@ pub type Pair = (String, String);
 
 /// Parses `KEY=VALUE`.
 pub fn pair(text: &str) -> Result<Pair, &'static str> {
-    let (key, value) = text.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or("expected KEY=VALUE")?;
+    let (key, value) =
+        text.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// How a change is sent and reported. The flags are global, so that the subcommands of `create` have them.
+/// How a change is sent and reported. The flags are global, so that the subcommands of `create`
+/// have them.
 #[derive(clap::Args, Debug)]
 #[command(about = None, long_about = None)]
 pub struct WriteFlags {
@@ -96,7 +98,10 @@ impl Input {
 
     /// Reads the manifests that match the selector.
     pub fn read(&self) -> Result<Vec<Manifest>> {
-        ensure!(!self.files.is_empty(), "must specify -f with a file, a directory, or - for standard input");
+        ensure!(
+            !self.files.is_empty(),
+            "must specify -f with a file, a directory, or - for standard input"
+        );
         refuse_blank("--selector", self.selector.as_deref())?;
         read_matching(&self.files, self.selector.as_deref())
     }
@@ -104,7 +109,8 @@ impl Input {
 
 fn read_matching(files: &Files, selector: Option<&str>) -> Result<Vec<Manifest>> {
     let selector = selector.unwrap_or_default();
-    let selector = LabelSelector::parse(selector).map_err(|error| anyhow!("invalid selector {selector:?}: {error}"))?;
+    let selector = LabelSelector::parse(selector)
+        .map_err(|error| anyhow!("invalid selector {selector:?}: {error}"))?;
     let mut manifests = files.read()?;
     manifests.retain(|manifest| selector.matches(&manifest.value["metadata"]["labels"]));
     Ok(manifests)
@@ -148,13 +154,22 @@ impl Selection {
     pub fn take_changes(&mut self, is_change: fn(&str) -> bool) -> Result<Vec<String>> {
         let objects = self.arguments.iter().take_while(|argument| !is_change(argument)).count();
         let changes = self.arguments.split_off(objects);
-        ensure!(changes.iter().all(|argument| is_change(argument)), "all resources must be specified before the changes");
+        ensure!(
+            changes.iter().all(|argument| is_change(argument)),
+            "all resources must be specified before the changes"
+        );
         Ok(changes)
     }
 
-    /// Resolves the selection. Returns the targets, and an error for each manifest that cannot be resolved.
-    pub async fn targets(&self, session: &Session, scope: &Scope) -> Result<(Vec<Target>, Vec<Error>)> {
-        if self.arguments.len() < 2 && !self.arguments.iter().any(|argument| argument.contains('/')) {
+    /// Resolves the selection. Returns the targets, and an error for each manifest that cannot be
+    /// resolved.
+    pub async fn targets(
+        &self,
+        session: &Session,
+        scope: &Scope,
+    ) -> Result<(Vec<Target>, Vec<Error>)> {
+        if self.arguments.len() < 2 && !self.arguments.iter().any(|argument| argument.contains('/'))
+        {
             refuse_blank("--selector", self.selector.as_deref())?;
             refuse_blank("--field-selector", scope.field_selector.as_deref())?;
         }
@@ -170,7 +185,8 @@ impl Selection {
         }
         ensure!(
             self.arguments.is_empty(),
-            "when paths or stdin are provided as input, you may not specify resource arguments as well"
+            "when paths or stdin are provided as input, you may not specify resource arguments as \
+             well"
         );
         let manifests = read_matching(&self.files, self.selector.as_deref())?;
         session.discovery().await?;
@@ -186,7 +202,11 @@ impl Selection {
     }
 
     /// Returns the selected objects, and an error for each target that cannot be resolved or read.
-    pub async fn objects(&self, session: &Session, scope: &Scope) -> Result<(Vec<Object>, Vec<Error>)> {
+    pub async fn objects(
+        &self,
+        session: &Session,
+        scope: &Scope,
+    ) -> Result<(Vec<Object>, Vec<Error>)> {
         let (targets, mut errors) = self.targets(session, scope).await?;
         let (objects, failures) = session.fetch_all(&targets).await;
         errors.extend(failures);

@@ -1,4 +1,5 @@
-//! Finds the resource of a manifest's kind, including kinds that a CRD earlier in the same input defines.
+//! Finds the resource of a manifest's kind, including kinds that a CRD earlier in the same input
+//! defines.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -19,10 +20,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The API versions and kinds that a CRD serves; none for any other object.
 pub fn defined_by(object: &Value) -> impl Iterator<Item = (String, String)> {
-    let spec = if object["kind"] == "CustomResourceDefinition" { &object["spec"] } else { &Value::Null };
+    let spec =
+        if object["kind"] == "CustomResourceDefinition" { &object["spec"] } else { &Value::Null };
     let served = items(&spec["versions"]).iter().filter(|version| version["served"] == true);
-    served
-        .map(|version| (format!("{}/{}", text(&spec["group"]), text(&version["name"])), text(&spec["names"]["kind"]).to_owned()))
+    served.map(|version| {
+        (
+            format!("{}/{}", text(&spec["group"]), text(&version["name"])),
+            text(&spec["names"]["kind"]).to_owned(),
+        )
+    })
 }
 
 /// The session's discovery, refreshed when a kind is expected to appear.
@@ -50,7 +56,10 @@ impl Kinds {
             while resource.is_none() && Instant::now() < deadline {
                 tokio::time::sleep(delay).await;
                 delay = (delay * 2).min(Duration::from_secs(1));
-                resource = self.refreshed.insert(Discovery::fetch(&session.client).await?).for_kind(api_version, kind);
+                resource = self
+                    .refreshed
+                    .insert(Discovery::fetch(&session.client).await?)
+                    .for_kind(api_version, kind);
             }
         }
         manifest.object(session, &resource.ok_or_else(|| manifest.unknown_kind())?)

@@ -50,7 +50,8 @@ pub enum Command {
     #[command(override_usage = "kontiki annotate [OPTIONS] <OBJECT>... <KEY=VALUE|KEY->...")]
     Annotate(modify::metadata::Arguments),
     /// Add or remove taints of nodes
-    #[command(override_usage = "kontiki taint [OPTIONS] nodes <NAME>... <KEY[=VALUE]:EFFECT|KEY[:EFFECT]->...")]
+    #[command(override_usage = "kontiki taint [OPTIONS] nodes <NAME>... \
+                                <KEY[=VALUE]:EFFECT|KEY[:EFFECT]->...")]
     Taint(modify::taint::Arguments),
     /// Change fields of objects with a patch
     Patch(modify::patch::Arguments),
@@ -81,8 +82,12 @@ impl Command {
             Self::Expose(arguments) => Box::pin(arguments.run(session)).await,
             Self::Autoscale(arguments) => Box::pin(arguments.run(session)).await,
             Self::Set(arguments) => Box::pin(arguments.run(session)).await,
-            Self::Label(arguments) => Box::pin(arguments.run(session, &modify::metadata::LABELS)).await,
-            Self::Annotate(arguments) => Box::pin(arguments.run(session, &modify::metadata::ANNOTATIONS)).await,
+            Self::Label(arguments) => {
+                Box::pin(arguments.run(session, &modify::metadata::LABELS)).await
+            }
+            Self::Annotate(arguments) => {
+                Box::pin(arguments.run(session, &modify::metadata::ANNOTATIONS)).await
+            }
             Self::Taint(arguments) => Box::pin(arguments.run(session)).await,
             Self::Patch(arguments) => Box::pin(arguments.run(session)).await,
             Self::Edit(arguments) => Box::pin(arguments.run(session)).await,

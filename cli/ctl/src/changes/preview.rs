@@ -1,5 +1,5 @@
-//! Previews a new object whose dry run fails only because it depends on an earlier manifest of the same input, such as its
-//! Namespace or CRD, which a dry run does not store.
+//! Previews a new object whose dry run fails only because it depends on an earlier manifest of the
+//! same input, such as its Namespace or CRD, which a dry run does not store.
 
 use anyhow::{Error, Result};
 use kontiki_api::object::meta;
@@ -9,11 +9,12 @@ use serde_json::Value;
 use super::{flags::Validation, kinds, requests};
 use crate::{dry_run::DryRun, error, manifest::Manifest, output, session::Session};
 
-/// Substitute for a namespace that is not created yet: it always exists, and has no quotas, limits or workloads.
+/// Substitute for a namespace that is not created yet: it always exists, and has no quotas, limits
+/// or workloads.
 const EMPTY_NAMESPACE: &str = "kube-node-lease";
 
-/// Returns the object as `apply` would create it once the `created` objects exist. Returns the dry run's `error` if it has
-/// another cause.
+/// Returns the object as `apply` would create it once the `created` objects exist. Returns the dry
+/// run's `error` if it has another cause.
 pub async fn dependent(
     session: &Session,
     manifest: &Manifest,
@@ -23,47 +24,64 @@ pub async fn dependent(
 ) -> Result<Value> {
     let as_written = |value: Value| {
         output::note(format_args!(
-            "Warning: {} needs an object that does not exist yet, so it is shown without defaults or validation",
+            "Warning: {} needs an object that does not exist yet, so it is shown without defaults \
+             or validation",
             manifest.source
         ));
         Ok(value)
     };
     let kind = (manifest.api_version().to_owned(), manifest.kind().to_owned());
-    if let Some(crd) = created.iter().find(|object| kinds::defined_by(object).any(|defined| defined == kind)) {
+    if let Some(crd) =
+        created.iter().find(|object| kinds::defined_by(object).any(|defined| defined == kind))
+    {
         let mut value = manifest.value.clone();
         if crd["spec"]["scope"] == "Namespaced" && meta::namespace(&value).is_empty() {
             meta::set(&mut value, "namespace", session.namespace.clone());
         }
         return as_written(value);
     }
-    let (Some(missing), Some(resource)) = (missing(&error, created), session.discovery().await?.for_kind(&kind.0, &kind.1))
+    let (Some(missing), Some(resource)) =
+        (missing(&error, created), session.discovery().await?.for_kind(&kind.0, &kind.1))
     else {
         return Err(error);
     };
     let object = manifest.object(session, &resource)?;
     if missing["kind"] != "Namespace" {
-        return if requests::read(session, &object).await?.is_some() { Err(error) } else { as_written(object.value) };
+        return if requests::read(session, &object).await?.is_some() {
+            Err(error)
+        } else {
+            as_written(object.value)
+        };
     }
     let mut moved = object.clone();
     meta::set(&mut moved.value, "namespace", EMPTY_NAMESPACE);
-    let options = api::WriteOptions { field_validation: validation.directive().to_owned(), ..DryRun::Server.options("kubectl") };
+    let options = api::WriteOptions {
+        field_validation: validation.directive().to_owned(),
+        ..DryRun::Server.options("kubectl")
+    };
     match requests::create(session, &moved, options).await {
         Ok(response) => {
             let mut value = requests::decode(&object, &response)?.value;
             meta::copy(&mut value, &object.value, "namespace");
             Ok(value)
         }
-        Err(error) if error::status(&error).is_some_and(|status| matches!(status.code, 403 | 404 | 409)) => {
+        Err(error)
+            if error::status(&error)
+                .is_some_and(|status| matches!(status.code, 403 | 404 | 409)) =>
+        {
             as_written(object.value)
         }
         Err(error) => Err(error.context(format!("error when creating {}", manifest.source))),
     }
 }
 
-/// Finds the object in `created` that `error` reports as not found. Searches the message, because admission plugins name the
-/// object nowhere else.
+/// Finds the object in `created` that `error` reports as not found. Searches the message, because
+/// admission plugins name the object nowhere else.
 fn missing<'a>(error: &Error, created: &'a [Value]) -> Option<&'a Value> {
-    let message = error::status(error).filter(|status| matches!(status.code, 403 | 404))?.message.to_lowercase();
+    let message = error::status(error)
+        .filter(|status| matches!(status.code, 403 | 404))?
+        .message
+        .to_lowercase();
     let words: Vec<&str> = message.split([' ', '"']).collect();
     created.iter().find(|object| {
         let kind = crate::object::text(&object["kind"]).to_lowercase();

@@ -1,4 +1,5 @@
-//! Decides from a workload's status whether its rollout is complete, in progress or failed. Performs no I/O.
+//! Decides from a workload's status whether its rollout is complete, in progress or failed.
+//! Performs no I/O.
 
 use kontiki_api::object::{condition, field, meta, text};
 use serde_json::Value;
@@ -53,23 +54,30 @@ pub fn revision(object: &Value) -> Option<i64> {
 
 /// Whether a Deployment has made no progress for `progressDeadlineSeconds`.
 pub fn exceeded_deadline(deployment: &Value) -> bool {
-    condition(deployment, "Progressing").is_some_and(|condition| condition["reason"] == "ProgressDeadlineExceeded")
+    condition(deployment, "Progressing")
+        .is_some_and(|condition| condition["reason"] == "ProgressDeadlineExceeded")
 }
 
-/// The controller's message, if the current revision of a Deployment is the result of an automatic rollback.
+/// The controller's message, if the current revision of a Deployment is the result of an automatic
+/// rollback.
 pub fn rollback_message(deployment: &Value) -> Option<&str> {
     let message = text(true_condition(deployment, ROLLED_BACK)?, "/message");
     // The condition stays until the rollout of a later edit is complete.
-    let failed: i64 = message.strip_prefix("Rolled back from revision ")?.split(' ').next()?.parse().ok()?;
+    let failed: i64 =
+        message.strip_prefix("Rolled back from revision ")?.split(' ').next()?.parse().ok()?;
     (revision(deployment)? <= failed.saturating_add(1)).then_some(message)
 }
 
-/// Keeps only the statuses of containers whose image the apply changed, so that [`state`] can wait for them to be replaced.
+/// Keeps only the statuses of containers whose image the apply changed, so that [`state`] can wait
+/// for them to be replaced.
 pub fn keep_replaced_containers(applied: &mut Value, before: Option<&Value>) {
-    let containers =
-        items(&applied["spec"]["containers"]).iter().zip(before.map_or(&[][..], |pod| items(&pod["spec"]["containers"])));
-    let replaced: Vec<Value> =
-        containers.filter(|(new, old)| new["image"] != old["image"]).map(|(new, _)| new["name"].clone()).collect();
+    let containers = items(&applied["spec"]["containers"])
+        .iter()
+        .zip(before.map_or(&[][..], |pod| items(&pod["spec"]["containers"])));
+    let replaced: Vec<Value> = containers
+        .filter(|(new, old)| new["image"] != old["image"])
+        .map(|(new, _)| new["name"].clone())
+        .collect();
     if let Some(Value::Array(statuses)) = applied.pointer_mut("/status/containerStatuses") {
         statuses.retain(|status| replaced.contains(&status["name"]));
     }
@@ -78,36 +86,50 @@ pub fn keep_replaced_containers(applied: &mut Value, before: Option<&Value>) {
 /// Whether a Pod's status still describes a container from before the apply.
 fn runs_replaced_container(applied: &Value, live: &Value) -> bool {
     let [replaced, current] = [applied, live].map(|pod| items(&pod["status"]["containerStatuses"]));
-    let is_current = |old: &Value| current.iter().any(|status| status["containerID"] == old["containerID"]);
+    let is_current =
+        |old: &Value| current.iter().any(|status| status["containerID"] == old["containerID"]);
     live["status"]["phase"] == "Running" && replaced.iter().any(is_current)
 }
 
-/// The state of the rollout that the write of `applied` started. `live` is the object at a later time.
+/// The state of the rollout that the write of `applied` started. `live` is the object at a later
+/// time.
 pub fn state(applied: &Value, live: Option<&Value>) -> State {
     let Some(live) = live.filter(|live| meta::uid(live) == meta::uid(applied)) else {
         // A Job with a TTL may finish and disappear before the watch starts.
         let has_ttl = !field(applied, "spec.ttlSecondsAfterFinished").is_null();
-        return State::Failed(if has_ttl { "deleted by its TTL before its result was read" } else { "deleted" }.to_owned());
+        return State::Failed(
+            if has_ttl { "deleted by its TTL before its result was read" } else { "deleted" }
+                .to_owned(),
+        );
     };
     match text(live, "/kind") {
-        _ if meta::generation(live) < meta::generation(applied) => State::Pending("waiting for the controller".to_owned()),
+        _ if meta::generation(live) < meta::generation(applied) => {
+            State::Pending("waiting for the controller".to_owned())
+        }
         "Job" => job(live),
         _ if meta::is_deleting(live) => State::Failed("being deleted".to_owned()),
-        "Pod" if runs_replaced_container(applied, live) => State::Pending("waiting for the new image".to_owned()),
+        "Pod" if runs_replaced_container(applied, live) => {
+            State::Pending("waiting for the new image".to_owned())
+        }
         "Pod" => pod(live),
         _ if !is_observed(live) => State::Pending("waiting for the controller".to_owned()),
         "Deployment" => deployment(applied, live),
         "StatefulSet" => stateful_set(live),
         "DaemonSet" => daemon_set(live),
-        _ => replicas(count(live, "spec.replicas"), None, count(live, "status.availableReplicas"), 0),
+        _ => {
+            replicas(count(live, "spec.replicas"), None, count(live, "status.availableReplicas"), 0)
+        }
     }
 }
 
-/// Derives the state from replica counts. `updated` is the (actual, required) number of pods with the current template.
+/// Derives the state from replica counts. `updated` is the (actual, required) number of pods with
+/// the current template.
 fn replicas(desired: i64, updated: Option<(i64, i64)>, available: i64, old: i64) -> State {
     let summary = format!("{available}/{desired} available");
     match updated {
-        Some((updated, required)) if updated < required => State::Pending(format!("{summary}, {updated}/{required} updated")),
+        Some((updated, required)) if updated < required => {
+            State::Pending(format!("{summary}, {updated}/{required} updated"))
+        }
         _ if old > 0 => State::Pending(format!("{summary}, {old} old")),
         _ if available < desired => State::Pending(summary),
         _ => State::Ready(summary),
@@ -117,19 +139,29 @@ fn replicas(desired: i64, updated: Option<(i64, i64)>, available: i64, old: i64)
 fn deployment(applied: &Value, live: &Value) -> State {
     let is_replaced = field(applied, "spec.template") != field(live, "spec.template");
     if is_replaced && meta::annotation(live, ROLLBACK_ON_FAILURE) == Some("true") {
-        return State::Failed(rollback_message(live).unwrap_or("the applied pod template was replaced").to_owned());
+        return State::Failed(
+            rollback_message(live).unwrap_or("the applied pod template was replaced").to_owned(),
+        );
     }
     if field(live, "spec.paused") == true {
         return State::Ready("paused".to_owned());
     }
-    // With automatic rollback, an exceeded deadline fails the wait just before the controller restores the template. A deadline
-    // exceeded before the apply is ignored, because the apply may have fixed the cause.
-    if exceeded_deadline(live) && condition(live, "Progressing") != condition(applied, "Progressing") {
+    // With automatic rollback, an exceeded deadline fails the wait just before the controller
+    // restores the template. A deadline exceeded before the apply is ignored, because the apply may
+    // have fixed the cause.
+    if exceeded_deadline(live)
+        && condition(live, "Progressing") != condition(applied, "Progressing")
+    {
         return State::Failed("exceeded its progress deadline".to_owned());
     }
     let desired = count(live, "spec.replicas");
     let updated = count(live, "status.updatedReplicas");
-    replicas(desired, Some((updated, desired)), count(live, "status.availableReplicas"), count(live, "status.replicas") - updated)
+    replicas(
+        desired,
+        Some((updated, desired)),
+        count(live, "status.availableReplicas"),
+        count(live, "status.replicas") - updated,
+    )
 }
 
 fn updates_on_delete(workload: &Value) -> bool {
@@ -139,13 +171,20 @@ fn updates_on_delete(workload: &Value) -> bool {
 fn stateful_set(set: &Value) -> State {
     let desired = count(set, "spec.replicas");
     let required = desired - count(set, "spec.updateStrategy.rollingUpdate.partition");
-    let updated = (!updates_on_delete(set)).then(|| (count(set, "status.updatedReplicas"), required));
-    replicas(desired, updated, count(set, "status.availableReplicas"), count(set, "status.replicas") - desired)
+    let updated =
+        (!updates_on_delete(set)).then(|| (count(set, "status.updatedReplicas"), required));
+    replicas(
+        desired,
+        updated,
+        count(set, "status.availableReplicas"),
+        count(set, "status.replicas") - desired,
+    )
 }
 
 fn daemon_set(set: &Value) -> State {
     let desired = count(set, "status.desiredNumberScheduled");
-    let updated = (!updates_on_delete(set)).then(|| (count(set, "status.updatedNumberScheduled"), desired));
+    let updated =
+        (!updates_on_delete(set)).then(|| (count(set, "status.updatedNumberScheduled"), desired));
     replicas(desired, updated, count(set, "status.numberAvailable"), 0)
 }
 
@@ -181,7 +220,12 @@ mod tests {
 
     fn workload(kind: &str, spec: Value, mut status: Value) -> Value {
         status["observedGeneration"] = 2.into();
-        json!({"kind": kind, "metadata": {"uid": "u", "generation": 2}, "spec": spec, "status": status})
+        json!({
+            "kind": kind,
+            "metadata": {"uid": "u", "generation": 2},
+            "spec": spec,
+            "status": status,
+        })
     }
 
     #[test]
@@ -189,10 +233,18 @@ mod tests {
         let pending = |text: &str| State::Pending(text.to_owned());
         let ready = |text: &str| State::Ready(text.to_owned());
         let two = || json!({"replicas": 2});
-        let counts =
-            |all, updated, available| json!({"replicas": all, "updatedReplicas": updated, "availableReplicas": available});
-        let partitioned = json!({"replicas": 2, "updateStrategy": {"rollingUpdate": {"partition": 1}}});
-        let failed = json!({"conditions": [{"type": "Failed", "status": "True", "reason": "R", "message": "m"}]});
+        let counts = |all, updated, available| {
+            json!({
+                "replicas": all,
+                "updatedReplicas": updated,
+                "availableReplicas": available,
+            })
+        };
+        let partitioned =
+            json!({"replicas": 2, "updateStrategy": {"rollingUpdate": {"partition": 1}}});
+        let failed = json!({
+            "conditions": [{"type": "Failed", "status": "True", "reason": "R", "message": "m"}],
+        });
         for (kind, spec, status, expected) in [
             ("Deployment", two(), counts(3, 1, 2), pending("2/2 available, 1/2 updated")),
             ("Deployment", two(), counts(3, 2, 2), pending("2/2 available, 1 old")),
@@ -200,7 +252,12 @@ mod tests {
             ("Deployment", json!({"replicas": 2, "paused": true}), json!({}), ready("paused")),
             ("StatefulSet", two(), counts(2, 1, 2), pending("2/2 available, 1/2 updated")),
             ("StatefulSet", partitioned, counts(2, 1, 2), ready("2/2 available")),
-            ("DaemonSet", json!({}), json!({"desiredNumberScheduled": 1, "updatedNumberScheduled": 1}), pending("0/1 available")),
+            (
+                "DaemonSet",
+                json!({}),
+                json!({"desiredNumberScheduled": 1, "updatedNumberScheduled": 1}),
+                pending("0/1 available"),
+            ),
             ("Job", json!({"completions": 3}), json!({"succeeded": 1}), pending("1/3 succeeded")),
             ("Job", json!({}), failed, State::Failed("R: m".to_owned())),
             ("Pod", json!({}), json!({"phase": "Running"}), pending("running, not ready")),
@@ -217,7 +274,8 @@ mod tests {
     #[test]
     fn a_rollback_fails_only_the_rollout_that_it_undid() {
         let message = "Rolled back from revision 2 to revision 1: crash";
-        let status = json!({"conditions": [{"type": ROLLED_BACK, "status": "True", "message": message}]});
+        let status =
+            json!({"conditions": [{"type": ROLLED_BACK, "status": "True", "message": message}]});
         let mut live = workload("Deployment", json!({"replicas": 0, "template": "good"}), status);
         live["metadata"]["annotations"] = json!({ROLLBACK_ON_FAILURE: "true", REVISION: "3"});
         let applied = workload("Deployment", json!({"template": "bad"}), json!({}));
@@ -230,7 +288,11 @@ mod tests {
     #[test]
     fn status_from_before_the_apply_is_ignored() {
         let exceeded = |time: &str| {
-            let condition = json!({"type": "Progressing", "reason": "ProgressDeadlineExceeded", "lastUpdateTime": time});
+            let condition = json!({
+                "type": "Progressing",
+                "reason": "ProgressDeadlineExceeded",
+                "lastUpdateTime": time,
+            });
             workload("Deployment", json!({"replicas": 1}), json!({"conditions": [condition]}))
         };
         assert!(matches!(state(&exceeded("1"), Some(&exceeded("1"))), State::Pending(_)));
@@ -239,13 +301,21 @@ mod tests {
         let pod = |image: &str, id: &str| {
             let ready = json!({"type": "Ready", "status": "True"});
             let container = json!({"name": "c", "containerID": id});
-            let status = json!({"phase": "Running", "conditions": [ready], "containerStatuses": [container]});
+            let status = json!({
+                "phase": "Running",
+                "conditions": [ready],
+                "containerStatuses": [container],
+            });
             workload("Pod", json!({"containers": [{"name": "c", "image": image}]}), status)
         };
         for (image, id, is_ready) in [("old", "1", true), ("new", "1", false), ("new", "2", true)] {
             let mut applied = pod(image, "1");
             keep_replaced_containers(&mut applied, Some(&pod("old", "1")));
-            assert_eq!(matches!(state(&applied, Some(&pod(image, id))), State::Ready(_)), is_ready, "{image} {id}");
+            assert_eq!(
+                matches!(state(&applied, Some(&pod(image, id))), State::Ready(_)),
+                is_ready,
+                "{image} {id}"
+            );
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Prints a command's result for each object.
 //!
-//! Invariant: an error writing to standard output never stops a command between two changes; it is reported at the end.
+//! Invariant: an error writing to standard output never stops a command between two changes; it is
+//! reported at the end.
 
 use std::process::ExitCode;
 
@@ -58,7 +59,8 @@ impl Reporter {
     /// Prints the List and the errors, and returns the exit code.
     pub fn finish(self, mut errors: Vec<Error>) -> ExitCode {
         let list = self.list.filter(|list| !list.is_empty());
-        let printed = self.printer.zip(list).and_then(|(printer, list)| printer.print_all(list).err());
+        let printed =
+            self.printer.zip(list).and_then(|(printer, list)| printer.print_all(list).err());
         errors.extend(self.failure.or(printed).filter(|failure| !output::is_closed(failure)));
         error::report_all(&errors)
     }

@@ -1,4 +1,5 @@
-//! Wrappers for the commands' API calls that take objects instead of gRPC messages, and print the server's warnings.
+//! Wrappers for the commands' API calls that take objects instead of gRPC messages, and print the
+//! server's warnings.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -21,7 +22,8 @@ use crate::{
 
 /// Maximum number of in-flight requests. The server commits concurrent writes together.
 pub const CONCURRENCY: usize = 64;
-/// Minimum number of objects of one resource and namespace for which one List replaces individual Gets.
+/// Minimum number of objects of one resource and namespace for which one List replaces individual
+/// Gets.
 const LIST_FROM: usize = 16;
 
 fn warned(response: api::WriteResponse) -> api::WriteResponse {
@@ -35,7 +37,11 @@ pub fn decode(written: &Object, response: &api::WriteResponse) -> Result<Object>
 }
 
 /// Creates an object. A resource version in it is dropped, as kubectl does.
-pub async fn create(session: &Session, object: &Object, options: api::WriteOptions) -> Result<api::WriteResponse> {
+pub async fn create(
+    session: &Session,
+    object: &Object,
+    options: api::WriteOptions,
+) -> Result<api::WriteResponse> {
     let mut value = object.value.clone();
     meta::remove(&mut value, "resourceVersion");
     let request = api::CreateRequest {
@@ -66,9 +72,18 @@ pub async fn patch(
     Ok(warned(session.client.patch(request).await?))
 }
 
-pub async fn delete(session: &Session, object: &Object, options: api::DeleteOptions) -> Result<api::WriteResponse> {
+pub async fn delete(
+    session: &Session,
+    object: &Object,
+    options: api::DeleteOptions,
+) -> Result<api::WriteResponse> {
     let name = object.name().to_owned();
-    let request = api::DeleteRequest { resource: object.address(), name, options: Some(options), ..Default::default() };
+    let request = api::DeleteRequest {
+        resource: object.address(),
+        name,
+        options: Some(options),
+        ..Default::default()
+    };
     Ok(warned(session.client.delete(request).await?))
 }
 
@@ -91,20 +106,26 @@ pub async fn apply_many(
     };
     let mut results = Vec::with_capacity(objects.len());
     let receive = async {
-        let mut responses = session.client.apply_many(stream::iter(objects.iter().map(request).collect::<Vec<_>>())).await?;
+        let mut responses = session
+            .client
+            .apply_many(stream::iter(objects.iter().map(request).collect::<Vec<_>>()))
+            .await?;
         while results.len() < objects.len() {
             let Some(response) = responses.next().await.transpose()? else { break };
             results.push(match response.result {
                 Some(apply_many_response::Result::Applied(response)) => Ok(warned(response)),
-                Some(apply_many_response::Result::Error(details)) => Err(grpc::Error::from(details).into()),
+                Some(apply_many_response::Result::Error(details)) => {
+                    Err(grpc::Error::from(details).into())
+                }
                 None => Err(anyhow!("the server's response has no result")),
             });
         }
         Ok::<(), grpc::Error>(())
     };
     let failure = receive.await.err();
-    results
-        .resize_with(objects.len(), || Err(failure.clone().map_or_else(|| anyhow!("the server ended the stream"), Into::into)));
+    results.resize_with(objects.len(), || {
+        Err(failure.clone().map_or_else(|| anyhow!("the server ended the stream"), Into::into))
+    });
     results
 }
 
@@ -121,7 +142,10 @@ pub fn group<'a>(objects: impl IntoIterator<Item = &'a Object>) -> Vec<Vec<usize
     let mut groups = HashMap::<_, Vec<usize>>::new();
     for (index, object) in objects.into_iter().enumerate() {
         let resource = &object.resource;
-        groups.entry((&resource.group, &resource.version, &resource.resource, object.namespace())).or_default().push(index);
+        groups
+            .entry((&resource.group, &resource.version, &resource.resource, object.namespace()))
+            .or_default()
+            .push(index);
     }
     groups.into_values().collect()
 }
@@ -129,15 +153,19 @@ pub fn group<'a>(objects: impl IntoIterator<Item = &'a Object>) -> Vec<Vec<usize
 /// Like [`read`] for each of the objects, with fewer requests.
 pub async fn read_many(session: &Session, objects: &[&Object]) -> Vec<Result<Option<Object>>> {
     let mut known = HashMap::new();
-    for indexes in group(objects.iter().copied()).into_iter().filter(|indexes| indexes.len() >= LIST_FROM) {
+    for indexes in
+        group(objects.iter().copied()).into_iter().filter(|indexes| indexes.len() >= LIST_FROM)
+    {
         let first = objects[indexes[0]];
-        // The limit keeps the cost proportional to the manifests in a namespace that has many other objects.
+        // The limit keeps the cost proportional to the manifests in a namespace that has many other
+        // objects.
         let limit = i64::try_from(indexes.len() * 4).unwrap_or(i64::MAX);
         let request = api::ListRequest { resource: first.address(), limit, ..Default::default() };
         // Fall back to Gets: the user may have `get` permission but not `list`.
         let Ok(page) = session.client.list(request).await else { continue };
-        let decoded =
-            page.items.iter().map(|item| Object::decode(&first.resource, item).map(|live| (live.name().to_owned(), live)));
+        let decoded = page.items.iter().map(|item| {
+            Object::decode(&first.resource, item).map(|live| (live.name().to_owned(), live))
+        });
         let Ok(mut listed) = decoded.collect::<Result<HashMap<_, _>>>() else { continue };
         for index in indexes {
             let live = listed.remove(objects[index].name());
@@ -159,22 +187,34 @@ pub async fn read_many(session: &Session, objects: &[&Object]) -> Vec<Result<Opt
 }
 
 /// Lists the objects of a resource that the selector of a workload matches.
-pub async fn selected(session: &Session, workload: &Object, resource: &ResourceType) -> Result<Vec<Object>> {
+pub async fn selected(
+    session: &Session,
+    workload: &Object,
+    resource: &ResourceType,
+) -> Result<Vec<Object>> {
     let selector = &workload.value["spec"]["selector"];
     let selector = match workload.resource.kind.as_str() {
-        "ReplicationController" => LabelSelector::from_value(&serde_json::json!({"matchLabels": selector})),
+        "ReplicationController" => {
+            LabelSelector::from_value(&serde_json::json!({"matchLabels": selector}))
+        }
         _ => LabelSelector::from_value(selector),
     };
-    let target = Target { label_selector: selector.to_string(), ..Target::all(resource, workload.namespace()) };
+    let target = Target {
+        label_selector: selector.to_string(),
+        ..Target::all(resource, workload.namespace())
+    };
     Ok(session.list(&target).await?.items)
 }
 
 /// Whether `owner` is among the owners of `object`.
 pub fn is_owned_by(object: &Object, owner: &Object) -> bool {
-    object::items(&object.value["metadata"]["ownerReferences"]).iter().any(|reference| reference["uid"] == owner.uid())
+    object::items(&object.value["metadata"]["ownerReferences"])
+        .iter()
+        .any(|reference| reference["uid"] == owner.uid())
 }
 
-/// Watches one object until `check` returns a value. `check` gets `None` while the object does not exist.
+/// Watches one object until `check` returns a value. `check` gets `None` while the object does not
+/// exist.
 pub async fn watch_until<T>(
     session: &Session,
     object: &Object,
@@ -200,7 +240,10 @@ pub async fn watch_until<T>(
 
 /// Waits until the object with this UID is gone. A new object of the same name does not count.
 pub async fn wait_until_gone(session: &Session, object: &Object) -> Result<()> {
-    watch_until(session, object, |live| Ok(live.is_none_or(|live| meta::uid(&live) != object.uid()).then_some(()))).await
+    watch_until(session, object, |live| {
+        Ok(live.is_none_or(|live| meta::uid(&live) != object.uid()).then_some(()))
+    })
+    .await
 }
 
 /// The error for a wait on `object` that timed out.

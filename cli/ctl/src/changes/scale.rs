@@ -23,7 +23,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum number of attempts. With `--current-replicas`, the controller's status updates can cause conflicts.
+/// Maximum number of attempts. With `--current-replicas`, the controller's status updates can cause
+/// conflicts.
 const ATTEMPTS: usize = 10;
 
 /// The flags of `scale`.
@@ -32,7 +33,12 @@ pub struct Arguments {
     #[command(flatten)]
     selection: Selection,
     /// The new number of replicas
-    #[arg(long, value_name = "COUNT", allow_negative_numbers = true, value_parser = clap::value_parser!(i32).range(0..))]
+    #[arg(
+        long,
+        value_name = "COUNT",
+        allow_negative_numbers = true,
+        value_parser = clap::value_parser!(i32).range(0..)
+    )]
     replicas: i32,
     /// All objects of the given types
     #[arg(long, conflicts_with_all = ["selector", "filename"])]
@@ -56,9 +62,13 @@ impl Arguments {
     /// Scales the objects, continuing past failures.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         let mut reporter = Reporter::new(&self.output, self.dry_run.mode)?;
-        let (objects, mut errors) = self.selection.objects(session, &Scope { all: self.all, ..Scope::default() }).await?;
+        let (objects, mut errors) =
+            self.selection.objects(session, &Scope { all: self.all, ..Scope::default() }).await?;
         ensure!(!objects.is_empty() || !errors.is_empty(), "no objects passed to scale");
-        ensure!(self.resource_version.is_none() || objects.len() <= 1, "cannot use --resource-version with multiple resources");
+        ensure!(
+            self.resource_version.is_none() || objects.len() <= 1,
+            "cannot use --resource-version with multiple resources"
+        );
         for mut object in objects {
             if let Err(error) = self.scale(session, &object).await {
                 errors.push(error);
@@ -73,16 +83,31 @@ impl Arguments {
     }
 
     async fn scale(&self, session: &Session, object: &Object) -> Result<()> {
-        let is_scalable = object.resource.subresources.iter().any(|subresource| subresource == "scale");
-        ensure!(is_scalable, "{} cannot be scaled: it has no scale subresource", object.reference());
+        let is_scalable =
+            object.resource.subresources.iter().any(|subresource| subresource == "scale");
+        ensure!(
+            is_scalable,
+            "{} cannot be scaled: it has no scale subresource",
+            object.reference()
+        );
         for attempt in 1..=ATTEMPTS {
             let patch = self.patch(session, object).await?;
             if self.dry_run.mode == DryRun::Client {
                 break;
             }
-            match requests::patch(session, object, "scale", &patch, self.dry_run.mode.options("kubectl")).await {
+            match requests::patch(
+                session,
+                object,
+                "scale",
+                &patch,
+                self.dry_run.mode.options("kubectl"),
+            )
+            .await
+            {
                 Ok(_) => break,
-                Err(error) if attempt < ATTEMPTS && error::status(&error).is_some_and(|status| status.code == 409) => {}
+                Err(error)
+                    if attempt < ATTEMPTS
+                        && error::status(&error).is_some_and(|status| status.code == 409) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -90,16 +115,21 @@ impl Arguments {
             return Ok(());
         }
         let wait = async {
-            while count(&read_scale(session, object).await?, "status.replicas") != i64::from(self.replicas) {
+            while count(&read_scale(session, object).await?, "status.replicas")
+                != i64::from(self.replicas)
+            {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(())
         };
         let result = tokio::time::timeout(self.timeout, wait).await;
-        result.ok().with_context(|| format!("timed out waiting for {:?} to be synced", object.name()))?
+        result
+            .ok()
+            .with_context(|| format!("timed out waiting for {:?} to be synced", object.name()))?
     }
 
-    /// Checks the preconditions, if any, and builds a patch that is conditional on the resource version that was checked.
+    /// Checks the preconditions, if any, and builds a patch that is conditional on the resource
+    /// version that was checked.
     async fn patch(&self, session: &Session, object: &Object) -> Result<Patch> {
         let mut body = json!({"spec": {"replicas": self.replicas}});
         if self.current_replicas.is_some() || self.resource_version.is_some() {
@@ -109,7 +139,10 @@ impl Arguments {
             let expected = self.current_replicas.map_or(replicas, i64::from);
             ensure!(expected == replicas, "Expected replicas to be {expected}, was {replicas}");
             let expected = self.resource_version.as_deref().unwrap_or(version);
-            ensure!(expected == version, "Expected resource version to be {expected}, was {version}");
+            ensure!(
+                expected == version,
+                "Expected resource version to be {expected}, was {version}"
+            );
             body["metadata"] = json!({"resourceVersion": version});
         }
         Ok(Patch { type_: PatchType::MergePatch, body })
@@ -118,6 +151,9 @@ impl Arguments {
 
 async fn read_scale(session: &Session, object: &Object) -> Result<Value> {
     let resource = object.resource.subresource(object.namespace(), "scale");
-    let scale = session.client.get(api::GetRequest { resource, name: object.name().to_owned(), ..Default::default() }).await?;
+    let scale = session
+        .client
+        .get(api::GetRequest { resource, name: object.name().to_owned(), ..Default::default() })
+        .await?;
     object::decode(Some(&scale))
 }

@@ -1,7 +1,7 @@
 //! Groups manifests into stages whose objects can be written concurrently. Performs no I/O.
 //!
-//! kubectl writes one object at a time, so a file may rely on its order. Invariant: an object is in a later stage than every
-//! earlier object that it may depend on.
+//! kubectl writes one object at a time, so a file may rely on its order. Invariant: an object is in
+//! a later stage than every earlier object that it may depend on.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -9,17 +9,19 @@ use kontiki_api::object::meta;
 
 use crate::manifest::Manifest;
 
-/// Objects per stage. It bounds the memory of a stage, and the time until progress is printed or an interrupt takes effect.
+/// Objects per stage. It bounds the memory of a stage, and the time until progress is printed or an
+/// interrupt takes effect.
 const STAGE_MAX: usize = 500;
 const TIERS: usize = 3;
 
-/// The dependency tier of a kind: an object may depend on objects of lower tiers. `None` for kinds that affect the admission of
-/// other objects, which get their own stage.
+/// The dependency tier of a kind: an object may depend on objects of lower tiers. `None` for kinds
+/// that affect the admission of other objects, which get their own stage.
 fn tier(kind: &str) -> Option<usize> {
     match kind {
         "Namespace" | "CustomResourceDefinition" => Some(0),
-        "ConfigMap" | "Secret" | "ServiceAccount" | "Service" | "Role" | "ClusterRole" | "PersistentVolume" | "NetworkPolicy"
-        | "StorageClass" | "PriorityClass" | "RuntimeClass" | "IngressClass" => Some(1),
+        "ConfigMap" | "Secret" | "ServiceAccount" | "Service" | "Role" | "ClusterRole"
+        | "PersistentVolume" | "NetworkPolicy" | "StorageClass" | "PriorityClass"
+        | "RuntimeClass" | "IngressClass" => Some(1),
         "ResourceQuota"
         | "LimitRange"
         | "APIService"
@@ -70,7 +72,8 @@ impl<T> Default for InOrder<T> {
 }
 
 impl<T> InOrder<T> {
-    /// Buffers results by manifest index, and returns the next consecutive run of results that is available.
+    /// Buffers results by manifest index, and returns the next consecutive run of results that is
+    /// available.
     pub fn push(&mut self, results: impl IntoIterator<Item = (usize, T)>) -> Vec<T> {
         self.waiting.extend(results);
         let ready: Vec<T> = (self.next..).map_while(|index| self.waiting.remove(&index)).collect();
@@ -93,12 +96,20 @@ mod tests {
             let (kind, name) = object.split_once('/').unwrap();
             format!("---\n{{apiVersion: v1, kind: {kind}, metadata: {{name: {name}}}}}\n")
         };
-        plan(&crate::manifest::parse("f", objects.split(' ').map(document).collect::<String>().as_bytes()).unwrap(), "default")
+        plan(
+            &crate::manifest::parse(
+                "f",
+                objects.split(' ').map(document).collect::<String>().as_bytes(),
+            )
+            .unwrap(),
+            "default",
+        )
     }
 
     #[test]
     fn dependents_wait_for_earlier_objects() {
-        let interleaved = stages("Namespace/a ConfigMap/a Deployment/a Service/a ConfigMap/b Deployment/b");
+        let interleaved =
+            stages("Namespace/a ConfigMap/a Deployment/a Service/a ConfigMap/b Deployment/b");
         assert_eq!(interleaved, [vec![0], vec![1, 3, 4], vec![2, 5]]);
         assert_eq!(stages("Pod/a Pod/b ResourceQuota/q Secret/a"), [vec![0, 1], vec![2], vec![3]]);
         assert_eq!(stages("Secret/a Secret/b Secret/a"), [vec![0, 1], vec![2]]);

@@ -27,7 +27,11 @@ impl Files {
     pub fn read(path: Option<&Path>) -> Result<Self> {
         let paths = Config::kubeconfig_paths(path)?;
         ensure!(!paths.is_empty(), "no kubeconfig found: set KUBECONFIG or --kubeconfig");
-        paths.into_iter().map(|path| read(&path).map(|content| (path, content))).collect::<Result<_>>().map(Self)
+        paths
+            .into_iter()
+            .map(|path| read(&path).map(|content| (path, content)))
+            .collect::<Result<_>>()
+            .map(Self)
     }
 
     /// The file that receives new contexts and the current context.
@@ -41,12 +45,19 @@ impl Files {
 
     /// The file whose definition of a context is in effect.
     pub fn defining(&self, context: &str) -> Option<&Path> {
-        self.0.iter().find(|(_, content)| find(&content["contexts"], context).is_some()).map(|(path, _)| path.as_path())
+        self.0
+            .iter()
+            .find(|(_, content)| find(&content["contexts"], context).is_some())
+            .map(|(path, _)| path.as_path())
     }
 
     /// One document, with its entries sorted by name.
     pub fn merged(&self) -> Value {
-        let mut merged = json!({"apiVersion": "v1", "kind": "Config", CURRENT: self.current().unwrap_or_default()});
+        let mut merged = json!({
+            "apiVersion": "v1",
+            "kind": "Config",
+            CURRENT: self.current().unwrap_or_default(),
+        });
         for list in LISTS {
             let mut entries = BTreeMap::new();
             for entry in self.0.iter().flat_map(|(_, content)| items(&content[list])) {
@@ -64,18 +75,28 @@ pub fn find<'a>(list: &'a Value, name: &str) -> Option<&'a Value> {
 
 fn read(path: &Path) -> Result<Value> {
     let bytes = fs::read(path).with_context(|| format!("read {}", path.display()))?;
-    let content = kontiki_yaml::decode(&bytes).map_err(|error| anyhow!("kubeconfig {}: {error}", path.display()))?.value;
+    let content = kontiki_yaml::decode(&bytes)
+        .map_err(|error| anyhow!("kubeconfig {}: {error}", path.display()))?
+        .value;
     let is_map = |value: &Value| value.is_object() || value.is_null();
     let is_entry = |entry: &Value| entry.is_object() && is_map(&entry["context"]);
-    let is_list = |list: &Value| list.is_null() || list.as_array().is_some_and(|list| list.iter().all(is_entry));
-    ensure!(is_map(&content) && LISTS.iter().all(|list| is_list(&content[*list])), "{} is not a kubeconfig", path.display());
+    let is_list = |list: &Value| {
+        list.is_null() || list.as_array().is_some_and(|list| list.iter().all(is_entry))
+    };
+    ensure!(
+        is_map(&content) && LISTS.iter().all(|list| is_list(&content[*list])),
+        "{} is not a kubeconfig",
+        path.display()
+    );
     // Writing the file back would turn a name such as `no` into `false`.
-    let has_names = LISTS.iter().flat_map(|list| items(&content[*list])).all(|entry| entry["name"].is_string());
+    let has_names =
+        LISTS.iter().flat_map(|list| items(&content[*list])).all(|entry| entry["name"].is_string());
     ensure!(has_names, "kubeconfig {}: a name is not a string; put it in quotes", path.display());
     Ok(content)
 }
 
-/// Changes a file's contexts and current context atomically, under kubectl's lock. Keeps its owner and symbolic links to it.
+/// Changes a file's contexts and current context atomically, under kubectl's lock. Keeps its owner
+/// and symbolic links to it.
 pub fn change(path: &Path, edit: impl FnOnce(&mut Vec<Value>, &mut String)) -> Result<()> {
     let file = fs::canonicalize(path).with_context(|| format!("find {}", path.display()))?;
     let metadata = fs::metadata(&file)?;
@@ -87,5 +108,10 @@ pub fn change(path: &Path, edit: impl FnOnce(&mut Vec<Value>, &mut String)) -> R
     edit(&mut contexts, &mut current);
     content["contexts"] = contexts.into();
     content[CURRENT] = current.into();
-    write_for((metadata.uid(), metadata.gid()), &file, kontiki_yaml::encode(&content).as_bytes(), metadata.mode() & 0o777)
+    write_for(
+        (metadata.uid(), metadata.gid()),
+        &file,
+        kontiki_yaml::encode(&content).as_bytes(),
+        metadata.mode() & 0o777,
+    )
 }

@@ -50,9 +50,15 @@ pub enum Command {
 impl Command {
     pub fn run(self, connection: &Connection) -> Result<()> {
         let files = Files::read(connection.kubeconfig.as_deref())?;
-        let defining = |name: &str| files.defining(name).with_context(|| format!("no context exists with the name: {name:?}"));
+        let defining = |name: &str| {
+            files
+                .defining(name)
+                .with_context(|| format!("no context exists with the name: {name:?}"))
+        };
         match self {
-            Self::CurrentContext => output::line(files.current().context("current-context is not set")?),
+            Self::CurrentContext => {
+                output::line(files.current().context("current-context is not set")?)
+            }
             Self::GetContexts(arguments) => arguments.run(&files.merged()),
             Self::SetContext(arguments) => arguments.run(&files, connection),
             Self::View(arguments) => arguments.run(&files, connection),
@@ -62,9 +68,15 @@ impl Command {
                 output::line(format_args!("Switched to context {name:?}."))
             }
             Self::RenameContext { old, new } => {
-                ensure!(files.defining(&new).is_none(), "cannot rename the context {old:?}, the context {new:?} already exists");
+                ensure!(
+                    files.defining(&new).is_none(),
+                    "cannot rename the context {old:?}, the context {new:?} already exists"
+                );
                 change(defining(&old)?, |contexts, current| {
-                    contexts.iter_mut().filter(|entry| entry["name"] == old).for_each(|entry| entry["name"] = json!(new));
+                    contexts
+                        .iter_mut()
+                        .filter(|entry| entry["name"] == old)
+                        .for_each(|entry| entry["name"] = json!(new));
                     if *current == old {
                         current.clone_from(&new);
                     }
@@ -78,7 +90,10 @@ impl Command {
                 let path = defining(&name)?;
                 change(path, |contexts, _| contexts.retain(|entry| entry["name"] != name))?;
                 if files.current() == Some(name.as_str()) {
-                    output::note("warning: this removed your active context; select another with `kontiki config use-context`");
+                    output::note(
+                        "warning: this removed your active context; select another with `kontiki \
+                         config use-context`",
+                    );
                 }
                 output::line(format_args!("deleted context {name} from {}", path.display()))
             }
@@ -108,13 +123,22 @@ impl GetContexts {
         if !self.no_headers && self.output.is_none() {
             table.row(["CURRENT", "NAME", "CLUSTER", "AUTHINFO", "NAMESPACE"]);
         }
-        let is_selected = |entry: &&Value| self.names.is_empty() || self.names.iter().any(|name| entry["name"] == *name);
+        let is_selected = |entry: &&Value| {
+            self.names.is_empty() || self.names.iter().any(|name| entry["name"] == *name)
+        };
         for entry in items(&merged["contexts"]).iter().filter(is_selected) {
             let name = text(&entry["name"]);
-            let [cluster, user, namespace] = ["cluster", "user", "namespace"].map(|field| text(&entry["context"][field]));
+            let [cluster, user, namespace] =
+                ["cluster", "user", "namespace"].map(|field| text(&entry["context"][field]));
             match self.output {
                 Some(_) => table.row([name]),
-                None => table.row([if merged[CURRENT] == name { "*" } else { "" }, name, cluster, user, namespace]),
+                None => table.row([
+                    if merged[CURRENT] == name { "*" } else { "" },
+                    name,
+                    cluster,
+                    user,
+                    namespace,
+                ]),
             }
         }
         table.print()
@@ -140,20 +164,29 @@ pub struct SetContext {
 
 impl SetContext {
     fn run(self, files: &Files, connection: &Connection) -> Result<()> {
-        let name = if self.current { files.current() } else { self.name.as_deref() }.context("no current context is set")?;
+        let name = if self.current { files.current() } else { self.name.as_deref() }
+            .context("no current context is set")?;
         let path = files.defining(name);
         change(path.unwrap_or(files.first()), |contexts, _| {
-            let index = contexts.iter().position(|entry| entry["name"] == name).unwrap_or(contexts.len());
+            let index =
+                contexts.iter().position(|entry| entry["name"] == name).unwrap_or(contexts.len());
             if index == contexts.len() {
                 contexts.push(json!({"name": name, "context": {"cluster": "", "user": ""}}));
             }
-            for (field, value) in [("cluster", &self.cluster), ("user", &self.user), ("namespace", &connection.namespace)] {
+            for (field, value) in [
+                ("cluster", &self.cluster),
+                ("user", &self.user),
+                ("namespace", &connection.namespace),
+            ] {
                 if let Some(value) = value {
                     contexts[index]["context"][field] = json!(value);
                 }
             }
         })?;
-        output::line(format_args!("Context {name:?} {}.", if path.is_some() { "modified" } else { "created" }))
+        output::line(format_args!(
+            "Context {name:?} {}.",
+            if path.is_some() { "modified" } else { "created" }
+        ))
     }
 }
 
@@ -174,10 +207,19 @@ impl View {
     fn run(self, files: &Files, connection: &Connection) -> Result<()> {
         let mut merged = files.merged();
         if self.minify {
-            let name = connection.context.as_deref().or(files.current()).context("current-context is not set")?;
-            let context =
-                find(&merged["contexts"], name).with_context(|| format!("cannot locate context {name}"))?["context"].clone();
-            for (list, name) in [("contexts", name), ("clusters", text(&context["cluster"])), ("users", text(&context["user"]))] {
+            let name = connection
+                .context
+                .as_deref()
+                .or(files.current())
+                .context("current-context is not set")?;
+            let context = find(&merged["contexts"], name)
+                .with_context(|| format!("cannot locate context {name}"))?["context"]
+                .clone();
+            for (list, name) in [
+                ("contexts", name),
+                ("clusters", text(&context["cluster"])),
+                ("users", text(&context["user"])),
+            ] {
                 merged[list] = find(&merged[list], name).into_iter().cloned().collect();
             }
             merged[CURRENT] = name.into();

@@ -50,11 +50,16 @@ pub fn namespace(document: &mut Document, namespace: &Value, related: &Related) 
             document.line(0, "Conditions:");
             document.header(1, &["Type", "Status", "LastTransitionTime", "Reason", "Message"]);
         }
-        let [kind, status, reason, message] = ["type", "status", "reason", "message"].map(|name| show(&condition[name]));
-        document.row(1, &[&kind, &status, &document.date(&condition["lastTransitionTime"]), &reason, &message]);
+        let [kind, status, reason, message] =
+            ["type", "status", "reason", "message"].map(|name| show(&condition[name]));
+        document.row(
+            1,
+            &[&kind, &status, &document.date(&condition["lastTransitionTime"]), &reason, &message],
+        );
     }
     if let Some(quotas) = &related.quotas {
-        document.line(0, if quotas.is_empty() { "\nNo resource quota." } else { "\nResource Quotas" });
+        document
+            .line(0, if quotas.is_empty() { "\nNo resource quota." } else { "\nResource Quotas" });
         quotas.iter().for_each(|one| quota(document, one));
     }
     if let Some(ranges) = &related.limit_ranges {
@@ -78,13 +83,48 @@ fn limit_ranges(document: &mut Document, ranges: &[Value]) {
         return document.line(0, "\nNo LimitRange resource.");
     }
     document.line(0, "\nResource Limits");
-    document.row(0, &[" Type", "Resource", "Min", "Max", "Default Request", "Default Limit", "Max Limit/Request Ratio"]);
-    document.row(0, &[" ----", "--------", "---", "---", "---------------", "-------------", "-----------------------"]);
+    document.row(
+        0,
+        &[
+            " Type",
+            "Resource",
+            "Min",
+            "Max",
+            "Default Request",
+            "Default Limit",
+            "Max Limit/Request Ratio",
+        ],
+    );
+    document.row(
+        0,
+        &[
+            " ----",
+            "--------",
+            "---",
+            "---",
+            "---------------",
+            "-------------",
+            "-----------------------",
+        ],
+    );
     for limit in ranges.iter().flat_map(|range| items(&range["spec"]["limits"])) {
-        let resources: BTreeSet<_> = BOUNDS.iter().flat_map(|bound| entries(&limit[bound])).map(|(name, _)| name).collect();
+        let resources: BTreeSet<_> =
+            BOUNDS.iter().flat_map(|bound| entries(&limit[bound])).map(|(name, _)| name).collect();
         for resource in resources {
-            let [min, max, request, default, ratio] = BOUNDS.map(|bound| show_or(&limit[bound][resource], "-"));
-            document.row(0, &[&format!(" {}", show(&limit["type"])), resource, &min, &max, &request, &default, &ratio]);
+            let [min, max, request, default, ratio] =
+                BOUNDS.map(|bound| show_or(&limit[bound][resource], "-"));
+            document.row(
+                0,
+                &[
+                    &format!(" {}", show(&limit["type"])),
+                    resource,
+                    &min,
+                    &max,
+                    &request,
+                    &default,
+                    &ratio,
+                ],
+            );
         }
     }
 }

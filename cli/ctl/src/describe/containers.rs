@@ -6,7 +6,8 @@ use serde_json::Value;
 use super::document::{Document, NONE, count, entries, joined, or_none, show};
 use crate::object::items;
 
-/// Adds the init, regular and ephemeral container sections. `pod` is `None` for a template, which is indented and has no status.
+/// Adds the init, regular and ephemeral container sections. `pod` is `None` for a template, which
+/// is indented and has no status.
 pub fn describe(document: &mut Document, spec: &Value, pod: Option<&Value>) {
     let (heading, name_indent) = if pod.is_some() { (0, "") } else { (1, " ") };
     for (title, list, statuses) in [
@@ -20,12 +21,22 @@ pub fn describe(document: &mut Document, spec: &Value, pod: Option<&Value>) {
                 document.line(heading, title);
             }
             document.line(1, &format!("{name_indent}{}:", show(&container["name"])));
-            describe_container(document, container, statuses.iter().find(|status| status["name"] == container["name"]), pod);
+            describe_container(
+                document,
+                container,
+                statuses.iter().find(|status| status["name"] == container["name"]),
+                pod,
+            );
         }
     }
 }
 
-fn describe_container(document: &mut Document, container: &Value, status: Option<&Value>, pod: Option<&Value>) {
+fn describe_container(
+    document: &mut Document,
+    container: &Value,
+    status: Option<&Value>,
+    pod: Option<&Value>,
+) {
     if let Some(status) = status {
         document.value(2, "Container ID", &status["containerID"]);
     }
@@ -35,13 +46,22 @@ fn describe_container(document: &mut Document, container: &Value, status: Option
     }
     let ports = items(&container["ports"]);
     for (label, number) in [("Port", "containerPort"), ("Host Port", "hostPort")] {
-        let list: Vec<_> = ports.iter().map(|port| format!("{}/{}", count(&port[number]), show(&port["protocol"]))).collect();
-        document.field(2, &format!("{label}{}", if ports.len() > 1 { "s" } else { "" }), or_none(list.join(", ")));
+        let list: Vec<_> = ports
+            .iter()
+            .map(|port| format!("{}/{}", count(&port[number]), show(&port["protocol"])))
+            .collect();
+        document.field(
+            2,
+            &format!("{label}{}", if ports.len() > 1 { "s" } else { "" }),
+            or_none(list.join(", ")),
+        );
     }
     let seccomp = &container["securityContext"]["seccompProfile"];
     document.optional(2, "SeccompProfile", &seccomp["type"]);
     document.optional(3, "LocalhostProfile", &seccomp["localhostProfile"]);
-    for (title, words) in [("Command:", items(&container["command"])), ("Args:", items(&container["args"]))] {
+    for (title, words) in
+        [("Command:", items(&container["command"])), ("Args:", items(&container["args"]))]
+    {
         if !words.is_empty() {
             document.line(2, title);
         }
@@ -58,7 +78,11 @@ fn describe_container(document: &mut Document, container: &Value, status: Option
         document.field(2, "Restart Count", count(&status["restartCount"]));
     }
     resources(document, 2, &container["resources"]);
-    for (label, name) in [("Liveness", "livenessProbe"), ("Readiness", "readinessProbe"), ("Startup", "startupProbe")] {
+    for (label, name) in [
+        ("Liveness", "livenessProbe"),
+        ("Readiness", "readinessProbe"),
+        ("Startup", "startupProbe"),
+    ] {
         if container[name].is_object() {
             document.field(2, label, probe(&container[name]));
         }
@@ -119,10 +143,18 @@ fn probe(probe: &Value) -> String {
     } else {
         "unknown".into()
     };
-    let [delay, timeout, period, success, failure] =
-        ["initialDelaySeconds", "timeoutSeconds", "periodSeconds", "successThreshold", "failureThreshold"]
-            .map(|name| count(&probe[name]));
-    format!("{action} delay={delay}s timeout={timeout}s period={period}s #success={success} #failure={failure}")
+    let [delay, timeout, period, success, failure] = [
+        "initialDelaySeconds",
+        "timeoutSeconds",
+        "periodSeconds",
+        "successThreshold",
+        "failureThreshold",
+    ]
+    .map(|name| count(&probe[name]));
+    format!(
+        "{action} delay={delay}s timeout={timeout}s period={period}s #success={success} \
+         #failure={failure}"
+    )
 }
 
 fn environment(document: &mut Document, container: &Value, pod: Option<&Value>) {
@@ -131,9 +163,14 @@ fn environment(document: &mut Document, container: &Value, pod: Option<&Value>) 
         if index == 0 {
             document.line(2, "Environment Variables from:");
         }
-        let (kind, source) =
-            if from["secretRef"].is_object() { ("Secret", &from["secretRef"]) } else { ("ConfigMap", &from["configMapRef"]) };
-        let kind = from["prefix"].as_str().map_or_else(|| kind.to_owned(), |prefix| format!("{kind} with prefix '{prefix}'"));
+        let (kind, source) = if from["secretRef"].is_object() {
+            ("Secret", &from["secretRef"])
+        } else {
+            ("ConfigMap", &from["configMapRef"])
+        };
+        let kind = from["prefix"]
+            .as_str()
+            .map_or_else(|| kind.to_owned(), |prefix| format!("{kind} with prefix '{prefix}'"));
         document.row(3, &[&show(&source["name"]), &kind, &optional(source)]);
     }
     let variables = items(&container["env"]);
@@ -148,15 +185,28 @@ fn environment(document: &mut Document, container: &Value, pod: Option<&Value>) 
         let config_map = &from["configMapKeyRef"];
         let reference = &from["fieldRef"];
         if secret.is_object() || config_map.is_object() {
-            let (source, kind) = if secret.is_object() { (secret, "in secret") } else { (config_map, "of config map") };
-            let text = format!("<set to the key '{}' {kind} '{}'>", show(&source["key"]), show(&source["name"]));
+            let (source, kind) = if secret.is_object() {
+                (secret, "in secret")
+            } else {
+                (config_map, "of config map")
+            };
+            let text = format!(
+                "<set to the key '{}' {kind} '{}'>",
+                show(&source["key"]),
+                show(&source["name"])
+            );
             document.row(3, &[&format!("{name}:"), &text, &optional(source)]);
         } else if reference.is_object() {
             let path = show(&reference["fieldPath"]);
             // kubectl resolves only these two field paths.
-            let pod = pod.filter(|_| matches!(path.as_str(), "metadata.name" | "metadata.namespace"));
+            let pod =
+                pod.filter(|_| matches!(path.as_str(), "metadata.name" | "metadata.namespace"));
             let value = pod.map(|pod| show(field(pod, &path))).unwrap_or_default();
-            document.field(3, &name, format!("{value} ({}:{path})", show(&reference["apiVersion"])));
+            document.field(
+                3,
+                &name,
+                format!("{value} ({}:{path})", show(&reference["apiVersion"])),
+            );
         } else if from["resourceFieldRef"].is_object() {
             document.field(3, &name, resource_field(container, &from["resourceFieldRef"]));
         } else {
@@ -172,9 +222,13 @@ fn resource_field(container: &Value, reference: &Value) -> String {
         let quantity = show(value).parse::<Quantity>().unwrap_or_default();
         if name == "cpu" { quantity.milli() } else { quantity.whole() }.unsigned_abs()
     };
-    let divisor = Some(scaled(&reference["divisor"])).filter(|divisor| *divisor > 0).unwrap_or_else(|| scaled(&"1".into()));
+    let divisor = Some(scaled(&reference["divisor"]))
+        .filter(|divisor| *divisor > 0)
+        .unwrap_or_else(|| scaled(&"1".into()));
     match scaled(&container["resources"][list][name]).div_ceil(divisor) {
-        0 if matches!(resource.as_str(), "limits.cpu" | "limits.memory") => format!("node allocatable ({resource})"),
+        0 if matches!(resource.as_str(), "limits.cpu" | "limits.memory") => {
+            format!("node allocatable ({resource})")
+        }
         amount => format!("{amount} ({resource})"),
     }
 }
@@ -189,8 +243,16 @@ fn mounts(document: &mut Document, container: &Value) {
     }
     for mount in mounts {
         let mode = if mount["readOnly"] == true { "ro" } else { "rw" };
-        let sub_path = mount["subPath"].as_str().map(|path| format!(",path={path:?}")).unwrap_or_default();
-        document.line(3, &format!("{} from {} ({mode}{sub_path})", show(&mount["mountPath"]), show(&mount["name"])));
+        let sub_path =
+            mount["subPath"].as_str().map(|path| format!(",path={path:?}")).unwrap_or_default();
+        document.line(
+            3,
+            &format!(
+                "{} from {} ({mode}{sub_path})",
+                show(&mount["mountPath"]),
+                show(&mount["name"])
+            ),
+        );
     }
     let mut devices: Vec<_> = items(&container["volumeDevices"]).iter().collect();
     devices.sort_by_key(|device| device["devicePath"].as_str());
@@ -198,6 +260,7 @@ fn mounts(document: &mut Document, container: &Value) {
         document.line(2, "Devices:");
     }
     for device in devices {
-        document.line(3, &format!("{} from {}", show(&device["devicePath"]), show(&device["name"])));
+        document
+            .line(3, &format!("{} from {}", show(&device["devicePath"]), show(&device["name"])));
     }
 }

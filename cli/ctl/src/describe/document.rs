@@ -1,6 +1,7 @@
 //! The text layout of `describe`: indented rows, with columns aligned across adjacent rows.
 //!
-//! A row's last cell is not aligned, so a single-cell row, such as a heading, starts a new alignment block.
+//! A row's last cell is not aligned, so a single-cell row, such as a heading, starts a new
+//! alignment block.
 
 use std::fmt::Display;
 
@@ -37,7 +38,8 @@ impl Document {
         Self { now, zone, text: String::new() }
     }
 
-    /// Adds a row, indented by two spaces per `level`. Line breaks in the last cell start rows of their own.
+    /// Adds a row, indented by two spaces per `level`. Line breaks in the last cell start rows of
+    /// their own.
     pub fn row(&mut self, level: usize, cells: &[&str]) {
         let Some((last, aligned)) = cells.split_last() else { return };
         self.text.push_str(&"  ".repeat(level));
@@ -94,10 +96,13 @@ impl Document {
         self.row(level, &dashes.iter().map(String::as_str).collect::<Vec<_>>());
     }
 
-    /// Formats a timestamp as `Mon, 02 Jan 2006 15:04:05 -0700`. A missing timestamp prints as Go's zero time, as in kubectl.
+    /// Formats a timestamp as `Mon, 02 Jan 2006 15:04:05 -0700`. A missing timestamp prints as Go's
+    /// zero time, as in kubectl.
     pub fn date(&self, value: &Value) -> String {
         match timestamp(value) {
-            Some(time) => time.to_zoned(self.zone.clone()).strftime("%a, %d %b %Y %H:%M:%S %z").to_string(),
+            Some(time) => {
+                time.to_zoned(self.zone.clone()).strftime("%a, %d %b %Y %H:%M:%S %z").to_string()
+            }
             None => "Mon, 01 Jan 0001 00:00:00 +0000".into(),
         }
     }

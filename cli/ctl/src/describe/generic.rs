@@ -16,7 +16,10 @@ pub fn describe(document: &mut Document, object: &Value) {
     metadata::labels_and_annotations(document, object);
     let mut rest = object.clone();
     if let Some(meta) = rest.get_mut("metadata").and_then(Value::as_object_mut) {
-        meta.retain(|name, _| !["name", "namespace", "labels", "annotations", "managedFields"].contains(&name.as_str()));
+        meta.retain(|name, _| {
+            !["name", "namespace", "labels", "annotations", "managedFields"]
+                .contains(&name.as_str())
+        });
     }
     content(document, 0, &rest);
 }
@@ -49,16 +52,24 @@ pub fn content(document: &mut Document, level: usize, map: &Value) {
 fn inline(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".into(),
-        Value::Array(items) => format!("[{}]", items.iter().map(inline).collect::<Vec<_>>().join(" ")),
+        Value::Array(items) => {
+            format!("[{}]", items.iter().map(inline).collect::<Vec<_>>().join(" "))
+        }
         Value::Object(map) => {
-            format!("map[{}]", map.iter().map(|(key, value)| format!("{key}:{}", inline(value))).collect::<Vec<_>>().join(" "))
+            format!(
+                "map[{}]",
+                map.iter()
+                    .map(|(key, value)| format!("{key}:{}", inline(value)))
+                    .collect::<Vec<_>>()
+                    .join(" ")
+            )
         }
         scalar => show(scalar),
     }
 }
 
-/// Converts `podIPAddress` to `Pod IP Address`. A name with characters other than letters and hyphens is user-defined, and is
-/// kept.
+/// Converts `podIPAddress` to `Pod IP Address`. A name with characters other than letters and
+/// hyphens is user-defined, and is kept.
 fn title(name: &str) -> String {
     if !name.chars().all(|character| character.is_alphabetic() || character == '-') {
         return name.to_owned();
@@ -67,7 +78,8 @@ fn title(name: &str) -> String {
     let mut words: Vec<String> = Vec::new();
     for (index, &character) in characters.iter().enumerate() {
         let continues = characters[..index].last().is_some_and(|&previous| {
-            let starts_word = !previous.is_uppercase() || characters.get(index + 1).is_some_and(|next| next.is_lowercase());
+            let starts_word = !previous.is_uppercase()
+                || characters.get(index + 1).is_some_and(|next| next.is_lowercase());
             (previous == '-') == (character == '-') && !(character.is_uppercase() && starts_word)
         });
         match words.last_mut() {
@@ -75,7 +87,9 @@ fn title(name: &str) -> String {
             _ => words.push(character.to_uppercase().collect()),
         }
     }
-    let capitalized = |word: String| Some(word.to_uppercase()).filter(|upper| ACRONYMS.contains(&upper.as_str())).unwrap_or(word);
+    let capitalized = |word: String| {
+        Some(word.to_uppercase()).filter(|upper| ACRONYMS.contains(&upper.as_str())).unwrap_or(word)
+    };
     words.into_iter().map(capitalized).collect::<Vec<_>>().join(" ")
 }
 

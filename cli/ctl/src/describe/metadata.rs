@@ -1,4 +1,5 @@
-//! The sections that all descriptions share: name, labels, annotations, owner, selectors and events.
+//! The sections that all descriptions share: name, labels, annotations, owner, selectors and
+//! events.
 
 use serde_json::Value;
 
@@ -53,13 +54,18 @@ pub fn controller(object: &Value) -> Option<&Value> {
 /// Adds the `Controlled By` field, if the object has a controller.
 pub fn controlled_by(document: &mut Document, object: &Value) {
     if let Some(owner) = controller(object) {
-        document.field(0, "Controlled By", format!("{}/{}", show(&owner["kind"]), show(&owner["name"])));
+        document.field(
+            0,
+            "Controlled By",
+            format!("{}/{}", show(&owner["kind"]), show(&owner["name"])),
+        );
     }
 }
 
 /// A `LabelSelector` in the syntax of `-l`, or `<none>`.
 pub fn selector(selector: &Value) -> String {
-    let labels = entries(&selector["matchLabels"]).map(|(key, value)| (key.clone(), format!("{key}={}", show(value))));
+    let labels = entries(&selector["matchLabels"])
+        .map(|(key, value)| (key.clone(), format!("{key}={}", show(value))));
     let expressions = items(&selector["matchExpressions"]).iter().map(|expression| {
         let key = show(&expression["key"]);
         let mut values = items(&expression["values"]).to_vec();
@@ -78,18 +84,27 @@ pub fn selector(selector: &Value) -> String {
     or_none(requirements.into_iter().map(|(_, text)| text).collect::<Vec<_>>().join(","))
 }
 
-/// Adds the conditions table of a node or a claim. `dates` has the column title and field name of each timestamp.
+/// Adds the conditions table of a node or a claim. `dates` has the column title and field name of
+/// each timestamp.
 pub fn dated_conditions(document: &mut Document, conditions: &[Value], dates: &[(&str, &str)]) {
     if conditions.is_empty() {
         return;
     }
     document.line(0, "Conditions:");
     let names = dates.iter().map(|(name, _)| *name);
-    document.header(1, &["Type", "Status"].into_iter().chain(names).chain(["Reason", "Message"]).collect::<Vec<_>>());
+    document.header(
+        1,
+        &["Type", "Status"]
+            .into_iter()
+            .chain(names)
+            .chain(["Reason", "Message"])
+            .collect::<Vec<_>>(),
+    );
     for condition in conditions {
         let dates = dates.iter().map(|(_, field)| document.date(&condition[field]));
         let cells = [show(&condition["type"]), show(&condition["status"])].into_iter().chain(dates);
-        let mut cells: Vec<String> = cells.chain([show(&condition["reason"])]).map(|cell| cell + " ").collect();
+        let mut cells: Vec<String> =
+            cells.chain([show(&condition["reason"])]).map(|cell| cell + " ").collect();
         cells.push(show(&condition["message"]));
         document.row(1, &cells.iter().map(String::as_str).collect::<Vec<_>>());
     }
@@ -101,20 +116,39 @@ pub fn events(document: &mut Document, events: &[Value]) {
         return document.field(0, "Events", NONE);
     }
     let mut events: Vec<&Value> = events.iter().collect();
-    // The kubelet's node events use the node name as the object UID. kubectl lists them after other events of the same second.
-    let is_by_name = |event: &Value| event["involvedObject"]["uid"] == event["involvedObject"]["name"];
+    // The kubelet's node events use the node name as the object UID. kubectl lists them after other
+    // events of the same second.
+    let is_by_name =
+        |event: &Value| event["involvedObject"]["uid"] == event["involvedObject"]["name"];
     events.sort_by_key(|event| (timestamp(&event["lastTimestamp"]), is_by_name(event)));
     document.line(0, "Events:");
     document.row(1, &["Type", "Reason", "Age", "From", "Message"]);
     document.row(1, &["----", "------", "----", "----", "-------"]);
     for event in events {
-        let first = document.age(if event["eventTime"].is_string() { &event["eventTime"] } else { &event["firstTimestamp"] });
+        let first = document.age(if event["eventTime"].is_string() {
+            &event["eventTime"]
+        } else {
+            &event["firstTimestamp"]
+        });
         let (last, times) = match &event["series"] {
             Value::Null => (&event["lastTimestamp"], count(&event["count"])),
             series => (&series["lastObservedTime"], count(&series["count"])),
         };
-        let age = if times > 1 { format!("{} (x{times} over {first})", document.age(last)) } else { first };
+        let age = if times > 1 {
+            format!("{} (x{times} over {first})", document.age(last))
+        } else {
+            first
+        };
         let source = show_or(&event["source"]["component"], &show(&event["reportingComponent"]));
-        document.row(1, &[&show(&event["type"]), &show(&event["reason"]), &age, &source, show(&event["message"]).trim()]);
+        document.row(
+            1,
+            &[
+                &show(&event["type"]),
+                &show(&event["reason"]),
+                &age,
+                &source,
+                show(&event["message"]).trim(),
+            ],
+        );
     }
 }

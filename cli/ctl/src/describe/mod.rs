@@ -48,7 +48,13 @@ pub struct Arguments {
     #[arg(short = 'A', long)]
     all_namespaces: bool,
     /// Show each object's events
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = true)]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        default_value_t = true
+    )]
     #[arg(action = clap::ArgAction::Set, value_name = "BOOL", hide_possible_values = true)]
     show_events: bool,
 }
@@ -66,17 +72,23 @@ impl Arguments {
             }
         }
         if objects.is_empty() && errors.is_empty() {
-            output::no_resources(targets.iter().map(|target| target.namespace.as_str()).max().unwrap_or_default());
+            output::no_resources(
+                targets.iter().map(|target| target.namespace.as_str()).max().unwrap_or_default(),
+            );
         }
         let zone = TimeZone::system();
-        let mut related =
-            stream::iter(&objects).map(|object| Related::read(session, object, self.show_events)).buffered(CONCURRENT_READS);
+        let mut related = stream::iter(&objects)
+            .map(|object| Related::read(session, object, self.show_events))
+            .buffered(CONCURRENT_READS);
         let mut separator = "";
         for object in &objects {
             match related.next().await.transpose() {
                 Ok(related) => {
                     let document = Document::new(Timestamp::now(), zone.clone());
-                    output::write(&(separator.to_owned() + &render(document, &object.value, &related.unwrap_or_default())))?;
+                    output::write(
+                        &(separator.to_owned()
+                            + &render(document, &object.value, &related.unwrap_or_default())),
+                    )?;
                     separator = "\n\n";
                 }
                 Err(error) => errors.push(error),
@@ -88,11 +100,17 @@ impl Arguments {
     async fn targets(&self, session: &Session) -> Result<Vec<Target>> {
         if !self.files.is_empty() {
             let alone = self.objects.is_empty() && self.selector.is_none() && !self.all_namespaces;
-            ensure!(alone, "--filename cannot be combined with a resource type, --selector or --all-namespaces");
+            ensure!(
+                alone,
+                "--filename cannot be combined with a resource type, --selector or --all-namespaces"
+            );
             return self.files.targets(session).await;
         }
         let hint = "Use \"kontiki api-resources\" for a complete list of supported resources.";
-        ensure!(!self.objects.is_empty(), "You must specify the type of resource to describe. {hint}");
+        ensure!(
+            !self.objects.is_empty(),
+            "You must specify the type of resource to describe. {hint}"
+        );
         let query = Query {
             arguments: self.objects.clone(),
             label_selector: self.selector.clone().unwrap_or_default(),
@@ -104,11 +122,16 @@ impl Arguments {
     }
 }
 
-/// Fetches a target's objects. With `by_prefix`, a name that is not found is retried as a name prefix.
+/// Fetches a target's objects. With `by_prefix`, a name that is not found is retried as a name
+/// prefix.
 async fn fetch(session: &Session, target: &Target, by_prefix: bool) -> Result<Vec<Object>> {
     match (session.fetch(target).await, &target.name) {
         (Err(error), Some(prefix)) if by_prefix && error::is_not_found(&error) => {
-            let Ok(mut list) = session.list(&Target::all(&target.resource, &target.namespace)).await else { return Err(error) };
+            let Ok(mut list) =
+                session.list(&Target::all(&target.resource, &target.namespace)).await
+            else {
+                return Err(error);
+            };
             list.items.retain(|object| object.name().starts_with(prefix));
             if list.items.is_empty() { Err(error) } else { Ok(list.items) }
         }

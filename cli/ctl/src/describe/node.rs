@@ -37,14 +37,16 @@ pub fn describe(document: &mut Document, node: &Value, related: &Related) {
             document.line(0, "Lease:");
             document.field(1, "HolderIdentity", show_or(&lease["spec"]["holderIdentity"], UNSET));
             for (label, name) in [("AcquireTime", "acquireTime"), ("RenewTime", "renewTime")] {
-                let date = lease["spec"][name].is_string().then(|| document.date(&lease["spec"][name]));
+                let date =
+                    lease["spec"][name].is_string().then(|| document.date(&lease["spec"][name]));
                 document.field(1, label, date.as_deref().unwrap_or(UNSET));
             }
         }
         Some(Err(error)) => document.field(0, "Lease", format!("Failed to get lease: {error}")),
         None => {}
     }
-    let dates = [("LastHeartbeatTime", "lastHeartbeatTime"), ("LastTransitionTime", "lastTransitionTime")];
+    let dates =
+        [("LastHeartbeatTime", "lastHeartbeatTime"), ("LastTransitionTime", "lastTransitionTime")];
     metadata::dated_conditions(document, items(&status["conditions"]), &dates);
     document.line(0, "Addresses:");
     for address in items(&status["addresses"]) {
@@ -86,7 +88,8 @@ pub fn describe(document: &mut Document, node: &Value, related: &Related) {
 #[derive(Default)]
 struct Totals {
     amounts: Amounts,
-    /// Whether each resource is printed with a binary suffix. As in Kubernetes, a sum keeps the format of its first quantity.
+    /// Whether each resource is printed with a binary suffix. As in Kubernetes, a sum keeps the
+    /// format of its first quantity.
     binary: BTreeMap<String, bool>,
 }
 
@@ -94,11 +97,16 @@ impl Totals {
     fn of<'a>(pods: impl IntoIterator<Item = &'a Value>, list: &str) -> Self {
         let mut totals = Self::default();
         for spec in pods.into_iter().map(|pod| &pod["spec"]) {
-            for (name, amount) in if list == "requests" { pod_requests(spec) } else { pod_limits(spec) } {
+            for (name, amount) in
+                if list == "requests" { pod_requests(spec) } else { pod_limits(spec) }
+            {
                 let sum = totals.amounts.entry(name).or_default();
                 *sum = *sum + amount;
             }
-            let holders = [spec].into_iter().chain(items(&spec["containers"])).chain(items(&spec["initContainers"]));
+            let holders = [spec]
+                .into_iter()
+                .chain(items(&spec["containers"]))
+                .chain(items(&spec["initContainers"]));
             for (name, amount) in holders.flat_map(|holder| entries(&holder["resources"][list])) {
                 totals.binary.entry(name.clone()).or_insert_with(|| show(amount).ends_with('i'));
             }
@@ -108,21 +116,41 @@ impl Totals {
 
     fn amount(&self, resource: &str) -> String {
         let amount = self.amounts.get(resource).copied().unwrap_or_default();
-        if self.binary.get(resource) == Some(&true) { amount.to_binary() } else { amount.to_string() }
+        if self.binary.get(resource) == Some(&true) {
+            amount.to_binary()
+        } else {
+            amount.to_string()
+        }
     }
 
     /// The amount and its percentage of the node's allocatable, such as `100m (5%)`.
     fn share(&self, resource: &str, allocatable: &Value) -> String {
         let amount = i128::from(self.amounts.get(resource).map_or(0, |amount| amount.milli()));
         let whole = i128::from(show(&allocatable[resource]).parse().map_or(0, Quantity::milli));
-        format!("{} ({}%)", self.amount(resource), (amount * 100).checked_div(whole).unwrap_or_default())
+        format!(
+            "{} ({}%)",
+            self.amount(resource),
+            (amount * 100).checked_div(whole).unwrap_or_default()
+        )
     }
 }
 
 fn allocation(document: &mut Document, status: &Value, pods: &[Value]) {
     let allocatable = status.get("allocatable").unwrap_or(&status["capacity"]);
     document.field(0, "Non-terminated Pods", format!("({} in total)", pods.len()));
-    document.header(1, &["Namespace", "Name", "", "CPU Requests", "CPU Limits", "Memory Requests", "Memory Limits", "Age"]);
+    document.header(
+        1,
+        &[
+            "Namespace",
+            "Name",
+            "",
+            "CPU Requests",
+            "CPU Limits",
+            "Memory Requests",
+            "Memory Limits",
+            "Age",
+        ],
+    );
     for pod in pods {
         let meta = &pod["metadata"];
         let requests = Totals::of([pod], "requests");
@@ -145,10 +173,14 @@ fn allocation(document: &mut Document, status: &Value, pods: &[Value]) {
     let requests = Totals::of(pods, "requests");
     let limits = Totals::of(pods, "limits");
     let standard = ["cpu", "memory", "ephemeral-storage"];
-    let others = entries(allocatable).map(|(name, _)| name.as_str()).filter(|name| !standard.contains(name) && *name != "pods");
-    let (huge_pages, extended): (Vec<_>, Vec<_>) = others.partition(|name| name.starts_with("hugepages-"));
+    let others = entries(allocatable)
+        .map(|(name, _)| name.as_str())
+        .filter(|name| !standard.contains(name) && *name != "pods");
+    let (huge_pages, extended): (Vec<_>, Vec<_>) =
+        others.partition(|name| name.starts_with("hugepages-"));
     for name in standard.into_iter().chain(huge_pages) {
-        document.row(1, &[name, &requests.share(name, allocatable), &limits.share(name, allocatable)]);
+        document
+            .row(1, &[name, &requests.share(name, allocatable), &limits.share(name, allocatable)]);
     }
     for name in extended {
         document.row(1, &[name, &requests.amount(name), &limits.amount(name)]);

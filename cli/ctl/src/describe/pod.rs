@@ -22,9 +22,20 @@ pub fn describe(document: &mut Document, pod: &Value) {
     document.field(0, "Node", node.as_deref().unwrap_or(NONE));
     document.optional_date(0, "Start Time", &status["startTime"]);
     metadata::labels_and_annotations(document, pod);
-    if meta["deletionTimestamp"].is_string() && status["phase"] != "Succeeded" && status["phase"] != "Failed" {
-        document.field(0, "Status", format!("Terminating (lasts {})", document.age(&meta["deletionTimestamp"])));
-        document.field(0, "Termination Grace Period", format!("{}s", show_or(&meta["deletionGracePeriodSeconds"], "0")));
+    if meta["deletionTimestamp"].is_string()
+        && status["phase"] != "Succeeded"
+        && status["phase"] != "Failed"
+    {
+        document.field(
+            0,
+            "Status",
+            format!("Terminating (lasts {})", document.age(&meta["deletionTimestamp"])),
+        );
+        document.field(
+            0,
+            "Termination Grace Period",
+            format!("{}s", show_or(&meta["deletionGracePeriodSeconds"], "0")),
+        );
     } else {
         document.value(0, "Status", &status["phase"]);
     }
@@ -51,11 +62,19 @@ pub fn describe(document: &mut Document, pod: &Value) {
 
     let conditions = items(&status["conditions"]);
     let gates = items(&spec["readinessGates"]).iter().map(|gate| {
-        let condition = conditions.iter().find(|condition| condition["type"] == gate["conditionType"]);
-        (show(&gate["conditionType"]), condition.map_or_else(|| NONE.into(), |condition| show(&condition["status"])))
+        let condition =
+            conditions.iter().find(|condition| condition["type"] == gate["conditionType"]);
+        (
+            show(&gate["conditionType"]),
+            condition.map_or_else(|| NONE.into(), |condition| show(&condition["status"])),
+        )
     });
     statuses(document, "Readiness Gates:", gates);
-    statuses(document, "Conditions:", conditions.iter().map(|condition| (show(&condition["type"]), show(&condition["status"]))));
+    statuses(
+        document,
+        "Conditions:",
+        conditions.iter().map(|condition| (show(&condition["type"]), show(&condition["status"]))),
+    );
 
     volumes::describe(document, 0, spec);
     document.field(0, "QoS Class", show_or(&status["qosClass"], "BestEffort"));
@@ -96,8 +115,10 @@ fn placement(document: &mut Document, level: usize, spec: &Value) {
     tolerations.sort_by_key(|toleration| toleration["key"].as_str());
     let text = |toleration: &Value| {
         let exists = (toleration["operator"] == "Exists").then(|| "op=Exists".to_owned());
-        let seconds = toleration["tolerationSeconds"].as_i64().map(|seconds| format!("for {seconds}s"));
-        let words: Vec<_> = [Some(taint(toleration)), exists, seconds].into_iter().flatten().collect();
+        let seconds =
+            toleration["tolerationSeconds"].as_i64().map(|seconds| format!("for {seconds}s"));
+        let words: Vec<_> =
+            [Some(taint(toleration)), exists, seconds].into_iter().flatten().collect();
         words.join(" ").trim_start().to_owned()
     };
     document.list(level, "Tolerations", tolerations.into_iter().map(text));
@@ -116,8 +137,11 @@ fn topology_spread(document: &mut Document, level: usize, spec: &Value) {
     let mut constraints: Vec<_> = items(&spec["topologySpreadConstraints"]).iter().collect();
     constraints.sort_by_key(|constraint| constraint["topologyKey"].as_str());
     let text = |constraint: &&Value| {
-        let [key, action, skew] = ["topologyKey", "whenUnsatisfiable", "maxSkew"].map(|name| show(&constraint[name]));
-        let selector = constraint.get("labelSelector").map(|selector| format!(" for selector {}", metadata::selector(selector)));
+        let [key, action, skew] =
+            ["topologyKey", "whenUnsatisfiable", "maxSkew"].map(|name| show(&constraint[name]));
+        let selector = constraint
+            .get("labelSelector")
+            .map(|selector| format!(" for selector {}", metadata::selector(selector)));
         format!("{key}:{action} when max skew {skew} is exceeded{}", selector.unwrap_or_default())
     };
     if !constraints.is_empty() {

@@ -1,8 +1,12 @@
-//! Fetches the related objects that a description shows. Resources that the user may not list are omitted.
+//! Fetches the related objects that a description shows. Resources that the user may not list are
+//! omitted.
 
 use anyhow::Result;
 use kontiki_api::{
-    resources::{ENDPOINT_SLICES, EVENTS, LEASES, LIMIT_RANGES, PODS, REPLICA_SETS, RESOURCE_QUOTAS, ResourceKey},
+    resources::{
+        ENDPOINT_SLICES, EVENTS, LEASES, LIMIT_RANGES, PODS, REPLICA_SETS, RESOURCE_QUOTAS,
+        ResourceKey,
+    },
     selector::LabelSelector,
 };
 use serde_json::Value;
@@ -15,7 +19,8 @@ use crate::{
     targets::Target,
 };
 
-/// The objects related to one object. `None` means that they are not needed, or that listing them is forbidden.
+/// The objects related to one object. `None` means that they are not needed, or that listing them
+/// is forbidden.
 #[derive(Default)]
 pub struct Related {
     pub events: Option<Vec<Value>>,
@@ -37,26 +42,37 @@ impl Related {
         let selector = || LabelSelector::from_value(&object.value["spec"]["selector"]).to_string();
         let mut related = Self::default();
         let mut has_events = show_events;
-        // A static pod's events refer to its kubelet-assigned UID, which is in the mirror annotation.
-        let mirrored = object.value["metadata"]["annotations"]["kubernetes.io/config.mirror"].as_str();
+        // A static pod's events refer to its kubelet-assigned UID, which is in the mirror
+        // annotation.
+        let mirrored =
+            object.value["metadata"]["annotations"]["kubernetes.io/config.mirror"].as_str();
         let mut involved = format!("involvedObject.uid={}", mirrored.unwrap_or(object.uid()));
         match (text(&object.value["apiVersion"]), text(&object.value["kind"])) {
             ("apps/v1", "Deployment") => {
-                related.replica_sets = list(session, &REPLICA_SETS, namespace, &selector(), "").await?.unwrap_or_default();
+                related.replica_sets = list(session, &REPLICA_SETS, namespace, &selector(), "")
+                    .await?
+                    .unwrap_or_default();
             }
             ("apps/v1", "DaemonSet" | "ReplicaSet" | "StatefulSet") => {
                 related.pods = list(session, &PODS, namespace, &selector(), "").await?;
             }
-            ("v1", "PersistentVolumeClaim") => related.pods = list(session, &PODS, namespace, "", "").await?,
+            ("v1", "PersistentVolumeClaim") => {
+                related.pods = list(session, &PODS, namespace, "", "").await?
+            }
             ("v1", "Service") => {
                 let labels = format!("kubernetes.io/service-name={name}");
-                related.endpoint_slices = list(session, &ENDPOINT_SLICES, namespace, &labels, "").await?.unwrap_or_default();
+                related.endpoint_slices = list(session, &ENDPOINT_SLICES, namespace, &labels, "")
+                    .await?
+                    .unwrap_or_default();
             }
             ("v1", "Node") => {
-                let fields = format!("spec.nodeName={name},status.phase!=Succeeded,status.phase!=Failed");
+                let fields =
+                    format!("spec.nodeName={name},status.phase!=Succeeded,status.phase!=Failed");
                 related.pods = list(session, &PODS, "", "", &fields).await?;
-                let lease = session.get(&ResourceType::builtin(&LEASES), "kube-node-lease", name).await;
-                related.lease = Some(lease.map(|lease| lease.value).map_err(|error| error.to_string()));
+                let lease =
+                    session.get(&ResourceType::builtin(&LEASES), "kube-node-lease", name).await;
+                related.lease =
+                    Some(lease.map(|lease| lease.value).map_err(|error| error.to_string()));
                 // Some components use a node's name as its UID.
                 involved = format!("involvedObject.kind=Node,involvedObject.name={name}");
             }
@@ -87,7 +103,10 @@ async fn list(
     fields: &str,
 ) -> Result<Option<Vec<Value>>> {
     let all = Target::all(&ResourceType::builtin(resource), namespace);
-    match session.list(&Target { label_selector: labels.into(), field_selector: fields.into(), ..all }).await {
+    match session
+        .list(&Target { label_selector: labels.into(), field_selector: fields.into(), ..all })
+        .await
+    {
         Ok(list) => Ok(Some(list.items.into_iter().map(|object| object.value).collect())),
         Err(error) if error::status(&error).is_some_and(|status| status.code == 403) => Ok(None),
         Err(error) => Err(error),

@@ -52,16 +52,29 @@ pub fn describe(document: &mut Document, service: &Value, related: &Related) {
 fn endpoints(slices: &[Value], port_name: &str) -> String {
     let mut found = Vec::new();
     for slice in slices {
-        let Some(port) = items(&slice["ports"]).iter().find(|port| show(&port["name"]) == port_name) else { continue };
-        for endpoint in items(&slice["endpoints"]).iter().filter(|endpoint| endpoint["conditions"]["ready"] != false) {
+        let Some(port) =
+            items(&slice["ports"]).iter().find(|port| show(&port["name"]) == port_name)
+        else {
+            continue;
+        };
+        for endpoint in items(&slice["endpoints"])
+            .iter()
+            .filter(|endpoint| endpoint["conditions"]["ready"] != false)
+        {
             let address = show(&endpoint["addresses"][0]);
             let port = show(&port["port"]);
-            found.push(if address.contains(':') { format!("[{address}]:{port}") } else { format!("{address}:{port}") });
+            found.push(if address.contains(':') {
+                format!("[{address}]:{port}")
+            } else {
+                format!("{address}:{port}")
+            });
         }
     }
     match found.split_at_checked(ENDPOINTS_SHOWN) {
         _ if slices.is_empty() => or_none(String::new()),
-        Some((shown, rest)) if !rest.is_empty() => format!("{} + {} more...", shown.join(","), rest.len()),
+        Some((shown, rest)) if !rest.is_empty() => {
+            format!("{} + {} more...", shown.join(","), rest.len())
+        }
         _ => found.join(","),
     }
 }

@@ -1,4 +1,5 @@
-//! Tests of time-dependent output and of untrusted data in descriptions. End-to-end tests compare the layouts with kubectl's.
+//! Tests of time-dependent output and of untrusted data in descriptions. End-to-end tests compare
+//! the layouts with kubectl's.
 
 use jiff::tz::offset;
 use serde_json::json;
@@ -6,18 +7,37 @@ use serde_json::json;
 use super::*;
 
 fn described(object: &Value, related: &Related) -> String {
-    render(Document::new("2026-01-02T03:10:00Z".parse().unwrap(), TimeZone::fixed(offset(2))), object, related)
+    render(
+        Document::new("2026-01-02T03:10:00Z".parse().unwrap(), TimeZone::fixed(offset(2))),
+        object,
+        related,
+    )
 }
 
 #[test]
 fn events_are_sorted_and_counted() {
     let events = vec![
-        json!({ "type": "Warning", "reason": "BackOff", "message": "again\n", "count": 7, "source": { "component": "kubelet" },
-            "firstTimestamp": "2026-01-02T03:00:00Z", "lastTimestamp": "2026-01-02T03:09:55Z" }),
-        json!({ "type": "Normal", "reason": "Scheduled", "message": "assigned", "reportingComponent": "scheduler",
-            "eventTime": "2026-01-02T02:59:00.000000Z" }),
+        json!({
+            "type": "Warning",
+            "reason": "BackOff",
+            "message": "again\n",
+            "count": 7,
+            "source": { "component": "kubelet" },
+            "firstTimestamp": "2026-01-02T03:00:00Z",
+            "lastTimestamp": "2026-01-02T03:09:55Z",
+        }),
+        json!({
+            "type": "Normal",
+            "reason": "Scheduled",
+            "message": "assigned",
+            "reportingComponent": "scheduler",
+            "eventTime": "2026-01-02T02:59:00.000000Z",
+        }),
     ];
-    let text = described(&json!({ "kind": "Widget" }), &Related { events: Some(events), ..Related::default() });
+    let text = described(
+        &json!({ "kind": "Widget" }),
+        &Related { events: Some(events), ..Related::default() },
+    );
     let expected = "\
 Events:
   Type     Reason     Age               From       Message
@@ -30,15 +50,27 @@ Events:
 
 #[test]
 fn terminating_pod_shows_local_time_dates_and_last_container_state() {
-    let terminated = json!({ "exitCode": 137, "reason": "OOMKilled", "finishedAt": "2026-01-02T03:05:00Z" });
+    let terminated =
+        json!({ "exitCode": 137, "reason": "OOMKilled", "finishedAt": "2026-01-02T03:05:00Z" });
     let pod = json!({
-        "apiVersion": "v1", "kind": "Pod",
-        "metadata": { "deletionTimestamp": "2026-01-02T03:09:00Z", "deletionGracePeriodSeconds": 30 },
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {
+            "deletionTimestamp": "2026-01-02T03:09:00Z",
+            "deletionGracePeriodSeconds": 30,
+        },
         "spec": { "containers": [{ "name": "main" }] },
-        "status": { "containerStatuses": [{ "name": "main", "lastState": { "terminated": terminated } }] },
+        "status": {
+            "containerStatuses": [{ "name": "main", "lastState": { "terminated": terminated } }],
+        },
     });
     let text = described(&pod, &Related::default());
-    for part in ["Terminating (lasts 60s)", "Grace Period:  30s", "OOMKilled", "Finished:     Fri, 02 Jan 2026 05:05:00 +0200"] {
+    for part in [
+        "Terminating (lasts 60s)",
+        "Grace Period:  30s",
+        "OOMKilled",
+        "Finished:     Fri, 02 Jan 2026 05:05:00 +0200",
+    ] {
         assert!(text.contains(part), "{part}: {text}");
     }
 }
@@ -46,26 +78,56 @@ fn terminating_pod_shows_local_time_dates_and_last_container_state() {
 #[test]
 fn describe_escapes_control_characters_and_tolerates_missing_fields() {
     let evil = format!("\u{1b}]0;title\u{7}\r\u{9b}{}", "é".repeat(200));
-    let core = ["ConfigMap", "Namespace", "Node", "PersistentVolumeClaim", "Pod", "Secret", "Service", "Other"];
+    let core = [
+        "ConfigMap",
+        "Namespace",
+        "Node",
+        "PersistentVolumeClaim",
+        "Pod",
+        "Secret",
+        "Service",
+        "Other",
+    ];
     let kinds = (core.map(|kind| ("v1", kind)).into_iter())
-        .chain(["DaemonSet", "Deployment", "ReplicaSet", "StatefulSet"].map(|kind| ("apps/v1", kind)))
+        .chain(
+            ["DaemonSet", "Deployment", "ReplicaSet", "StatefulSet"].map(|kind| ("apps/v1", kind)),
+        )
         .chain(["CronJob", "Job"].map(|kind| ("batch/v1", kind)));
     for (version, kind) in kinds {
         let metadata = json!({ "name": evil, "annotations": { "a": evil } });
-        let object = json!({ "apiVersion": version, "kind": kind, "metadata": metadata, "data": { &evil: evil } });
-        let related =
-            Related { events: Some(vec![json!({ "message": evil })]), pods: Some(vec![json!({})]), ..Related::default() };
+        let object = json!({
+            "apiVersion": version,
+            "kind": kind,
+            "metadata": metadata,
+            "data": { &evil: evil },
+        });
+        let related = Related {
+            events: Some(vec![json!({ "message": evil })]),
+            pods: Some(vec![json!({})]),
+            ..Related::default()
+        };
         let text = described(&object, &related);
-        assert!(!text.chars().any(|character| character.is_control() && character != '\n'), "{kind}: {text:?}");
+        assert!(
+            !text.chars().any(|character| character.is_control() && character != '\n'),
+            "{kind}: {text:?}"
+        );
     }
 }
 
 #[test]
 fn a_secret_shows_sizes_only() {
     let secret = json!({
-        "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/service-account-token", "data": { "token": "aHVudGVyMg==" },
-        "metadata": { "annotations": { "kubectl.kubernetes.io/last-applied-configuration": "hunter2" } },
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "type": "kubernetes.io/service-account-token",
+        "data": { "token": "aHVudGVyMg==" },
+        "metadata": {
+            "annotations": { "kubectl.kubernetes.io/last-applied-configuration": "hunter2" },
+        },
     });
     let text = described(&secret, &Related::default());
-    assert!(text.ends_with("token:  7 bytes\n") && !text.contains("hunter2") && !text.contains("aHVud"), "{text}");
+    assert!(
+        text.ends_with("token:  7 bytes\n") && !text.contains("hunter2") && !text.contains("aHVud"),
+        "{text}"
+    );
 }

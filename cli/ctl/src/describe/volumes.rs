@@ -15,9 +15,14 @@ type Field = (&'static str, &'static str, &'static str);
 const READ_ONLY: Field = ("ReadOnly", "readOnly", "false");
 const OPTIONAL: Field = ("Optional", "optional", "false");
 
-/// The Type line and the scalar fields of each volume source. Other sources are printed in the generic form.
+/// The Type line and the scalar fields of each volume source. Other sources are printed in the
+/// generic form.
 const SOURCES: &[(&str, &str, &[Field])] = &[
-    ("configMap", "ConfigMap (a volume populated by a ConfigMap)", &[("Name", "name", ""), OPTIONAL]),
+    (
+        "configMap",
+        "ConfigMap (a volume populated by a ConfigMap)",
+        &[("Name", "name", ""), OPTIONAL],
+    ),
     (
         "csi",
         "CSI (a Container Storage Interface (CSI) volume source)",
@@ -29,17 +34,38 @@ const SOURCES: &[(&str, &str, &[Field])] = &[
         "EmptyDir (a temporary directory that shares a pod's lifetime)",
         &[("Medium", "medium", ""), ("SizeLimit", "sizeLimit", UNSET)],
     ),
-    ("ephemeral", "EphemeralVolume (an inline specification for a volume that gets created and deleted with the pod)", &[]),
-    ("hostPath", "HostPath (bare host directory volume)", &[("Path", "path", ""), ("HostPathType", "type", "")]),
-    ("image", "Image (a container image or OCI artifact)", &[("Reference", "reference", ""), ("PullPolicy", "pullPolicy", "")]),
-    ("nfs", "NFS (an NFS mount that lasts the lifetime of a pod)", &[("Server", "server", ""), ("Path", "path", ""), READ_ONLY]),
+    (
+        "ephemeral",
+        "EphemeralVolume (an inline specification for a volume that gets created and deleted with \
+         the pod)",
+        &[],
+    ),
+    (
+        "hostPath",
+        "HostPath (bare host directory volume)",
+        &[("Path", "path", ""), ("HostPathType", "type", "")],
+    ),
+    (
+        "image",
+        "Image (a container image or OCI artifact)",
+        &[("Reference", "reference", ""), ("PullPolicy", "pullPolicy", "")],
+    ),
+    (
+        "nfs",
+        "NFS (an NFS mount that lasts the lifetime of a pod)",
+        &[("Server", "server", ""), ("Path", "path", ""), READ_ONLY],
+    ),
     (
         "persistentVolumeClaim",
         "PersistentVolumeClaim (a reference to a PersistentVolumeClaim in the same namespace)",
         &[("ClaimName", "claimName", ""), READ_ONLY],
     ),
     ("projected", "Projected (a volume that contains injected data from multiple sources)", &[]),
-    ("secret", "Secret (a volume populated by a Secret)", &[("SecretName", "secretName", ""), OPTIONAL]),
+    (
+        "secret",
+        "Secret (a volume populated by a Secret)",
+        &[("SecretName", "secretName", ""), OPTIONAL],
+    ),
 ];
 
 /// Adds the `Volumes` section. `level` is 1 in a template.
@@ -72,7 +98,10 @@ fn nested_fields(document: &mut Document, kind: &str, source: &Value) {
         "downwardAPI" => {
             document.line(2, "Items:");
             for item in items(&source["items"]) {
-                let from = show_or(&item["fieldRef"]["fieldPath"], &show(&item["resourceFieldRef"]["resource"]));
+                let from = show_or(
+                    &item["fieldRef"]["fieldPath"],
+                    &show(&item["resourceFieldRef"]["resource"]),
+                );
                 document.line(3, &format!("{from} -> {}", show(&item["path"])));
             }
         }
@@ -95,7 +124,11 @@ fn nested_fields(document: &mut Document, kind: &str, source: &Value) {
                 if projection["downwardAPI"].is_object() {
                     document.field(2, "DownwardAPI", true);
                 }
-                document.optional(2, "TokenExpirationSeconds", &projection["serviceAccountToken"]["expirationSeconds"]);
+                document.optional(
+                    2,
+                    "TokenExpirationSeconds",
+                    &projection["serviceAccountToken"]["expirationSeconds"],
+                );
             }
         }
         _ => {}
@@ -110,17 +143,27 @@ pub fn claim(document: &mut Document, claim: &Value, related: &Related) {
     document.field(0, "StorageClass", storage_class(claim));
     match &meta["deletionTimestamp"] {
         Value::Null => document.value(0, "Status", &claim["status"]["phase"]),
-        deleted => document.field(0, "Status", format!("Terminating (lasts {})", document.age(deleted))),
+        deleted => {
+            document.field(0, "Status", format!("Terminating (lasts {})", document.age(deleted)))
+        }
     }
     document.value(0, "Volume", &spec["volumeName"]);
     metadata::labels_and_annotations(document, claim);
     document.field(0, "Finalizers", format!("[{}]", joined(&meta["finalizers"], " ")));
     storage(document, 0, claim);
     let uses = |pod: &&Value| {
-        let owns = items(&meta["ownerReferences"]).iter().any(|owner| owner["uid"] == pod["metadata"]["uid"]);
-        owns || items(&pod["spec"]["volumes"]).iter().any(|volume| volume["persistentVolumeClaim"]["claimName"] == meta["name"])
+        let owns = items(&meta["ownerReferences"])
+            .iter()
+            .any(|owner| owner["uid"] == pod["metadata"]["uid"]);
+        owns || items(&pod["spec"]["volumes"])
+            .iter()
+            .any(|volume| volume["persistentVolumeClaim"]["claimName"] == meta["name"])
     };
-    document.list(0, "Used By", related.pods.iter().flatten().filter(uses).map(|pod| show(&pod["metadata"]["name"])));
+    document.list(
+        0,
+        "Used By",
+        related.pods.iter().flatten().filter(uses).map(|pod| show(&pod["metadata"]["name"])),
+    );
     let dates = [("LastProbeTime", "lastProbeTime"), ("LastTransitionTime", "lastTransitionTime")];
     metadata::dated_conditions(document, items(&claim["status"]["conditions"]), &dates);
 }
@@ -132,13 +175,23 @@ pub fn storage_class(claim: &Value) -> String {
 }
 
 fn storage(document: &mut Document, level: usize, claim: &Value) {
-    const MODES: [(&str, &str); 4] =
-        [("ReadWriteOnce", "RWO"), ("ReadOnlyMany", "ROX"), ("ReadWriteMany", "RWX"), ("ReadWriteOncePod", "RWOP")];
+    const MODES: [(&str, &str); 4] = [
+        ("ReadWriteOnce", "RWO"),
+        ("ReadOnlyMany", "ROX"),
+        ("ReadWriteMany", "RWX"),
+        ("ReadWriteOncePod", "RWOP"),
+    ];
     let spec = &claim["spec"];
     let status = &claim["status"];
-    let modes = MODES.iter().filter(|(name, _)| items(&status["accessModes"]).iter().any(|mode| mode == name));
+    let modes = MODES
+        .iter()
+        .filter(|(name, _)| items(&status["accessModes"]).iter().any(|mode| mode == name));
     document.value(level, "Capacity", &status["capacity"]["storage"]);
-    document.field(level, "Access Modes", modes.map(|(_, short)| *short).collect::<Vec<_>>().join(","));
+    document.field(
+        level,
+        "Access Modes",
+        modes.map(|(_, short)| *short).collect::<Vec<_>>().join(","),
+    );
     document.optional(level, "VolumeMode", &spec["volumeMode"]);
     let source = &spec["dataSource"];
     if source.is_object() {

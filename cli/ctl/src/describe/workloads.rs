@@ -23,14 +23,21 @@ pub fn deployment(document: &mut Document, deployment: &Value, related: &Related
     document.field(0, "Selector", metadata::selector(&spec["selector"]));
     let desired = count(&spec["replicas"]);
     let [updated, total, available, unavailable] =
-        ["updatedReplicas", "replicas", "availableReplicas", "unavailableReplicas"].map(|name| count(&status[name]));
-    let replicas =
-        format!("{desired} desired | {updated} updated | {total} total | {available} available | {unavailable} unavailable");
+        ["updatedReplicas", "replicas", "availableReplicas", "unavailableReplicas"]
+            .map(|name| count(&status[name]));
+    let replicas = format!(
+        "{desired} desired | {updated} updated | {total} total | {available} available | \
+         {unavailable} unavailable"
+    );
     document.field(0, "Replicas", replicas);
     document.value(0, "StrategyType", &spec["strategy"]["type"]);
     document.field(0, "MinReadySeconds", count(&spec["minReadySeconds"]));
     if let Some(rolling) = spec["strategy"].get("rollingUpdate") {
-        let limits = format!("{} max unavailable, {} max surge", show(&rolling["maxUnavailable"]), show(&rolling["maxSurge"]));
+        let limits = format!(
+            "{} max unavailable, {} max surge",
+            show(&rolling["maxUnavailable"]),
+            show(&rolling["maxSurge"])
+        );
         document.field(0, "RollingUpdateStrategy", limits);
     }
     pod::template(document, &spec["template"]);
@@ -42,14 +49,21 @@ pub fn deployment(document: &mut Document, deployment: &Value, related: &Related
     }
     old.sort_by_key(|set| timestamp(&set["metadata"]["creationTimestamp"]));
     let wanted = without_hash(&spec["template"]);
-    let new = old.iter().position(|set| without_hash(&set["spec"]["template"]) == wanted).map(|index| old.remove(index));
+    let new = old
+        .iter()
+        .position(|set| without_hash(&set["spec"]["template"]) == wanted)
+        .map(|index| old.remove(index));
     let text = |set: &Value| {
         let name = &set["metadata"]["name"];
         let created = &set["status"]["replicas"];
         let desired = &set["spec"]["replicas"];
         format!("{} ({}/{} replicas created)", show(name), count(created), count(desired))
     };
-    document.field(0, "OldReplicaSets", or_none(old.into_iter().map(text).collect::<Vec<_>>().join(", ")));
+    document.field(
+        0,
+        "OldReplicaSets",
+        or_none(old.into_iter().map(text).collect::<Vec<_>>().join(", ")),
+    );
     document.field(0, "NewReplicaSet", or_none(new.map(text).unwrap_or_default()));
 }
 
@@ -68,7 +82,11 @@ pub fn replica_set(document: &mut Document, set: &Value, related: &Related) {
     document.field(0, "Selector", metadata::selector(&spec["selector"]));
     metadata::labels_and_annotations(document, set);
     metadata::controlled_by(document, set);
-    document.field(0, "Replicas", format!("{} current / {} desired", count(&status["replicas"]), count(&spec["replicas"])));
+    document.field(
+        0,
+        "Replicas",
+        format!("{} current / {} desired", count(&status["replicas"]), count(&spec["replicas"])),
+    );
     pods_status(document, set, related);
     pod::template(document, &spec["template"]);
     conditions(document, status);
@@ -80,10 +98,22 @@ pub fn stateful_set(document: &mut Document, set: &Value, related: &Related) {
     document.optional_date(0, "CreationTimestamp", &set["metadata"]["creationTimestamp"]);
     document.field(0, "Selector", metadata::selector(&spec["selector"]));
     metadata::labels_and_annotations(document, set);
-    document.field(0, "Replicas", format!("{} desired | {} total", count(&spec["replicas"]), count(&set["status"]["replicas"])));
+    document.field(
+        0,
+        "Replicas",
+        format!(
+            "{} desired | {} total",
+            count(&spec["replicas"]),
+            count(&set["status"]["replicas"])
+        ),
+    );
     document.value(0, "Update Strategy", &spec["updateStrategy"]["type"]);
     document.optional(1, "Partition", &spec["updateStrategy"]["rollingUpdate"]["partition"]);
-    document.optional(1, "MaxUnavailable", &spec["updateStrategy"]["rollingUpdate"]["maxUnavailable"]);
+    document.optional(
+        1,
+        "MaxUnavailable",
+        &spec["updateStrategy"]["rollingUpdate"]["maxUnavailable"],
+    );
     pods_status(document, set, related);
     pod::template(document, &spec["template"]);
     let claims = items(&spec["volumeClaimTemplates"]);
@@ -96,8 +126,16 @@ pub fn stateful_set(document: &mut Document, set: &Value, related: &Related) {
         document.field(1, "StorageClass", volumes::storage_class(claim));
         document.list(1, "Labels", metadata::pairs(&claim["metadata"]["labels"]));
         document.list(1, "Annotations", metadata::pairs(&claim["metadata"]["annotations"]));
-        document.field(1, "Capacity", show_or(&claim["spec"]["resources"]["requests"]["storage"], "<default>"));
-        document.field(1, "Access Modes", format!("[{}]", joined(&claim["spec"]["accessModes"], " ")));
+        document.field(
+            1,
+            "Capacity",
+            show_or(&claim["spec"]["resources"]["requests"]["storage"], "<default>"),
+        );
+        document.field(
+            1,
+            "Access Modes",
+            format!("[{}]", joined(&claim["spec"]["accessModes"], " ")),
+        );
     }
 }
 
@@ -105,7 +143,11 @@ pub fn daemon_set(document: &mut Document, set: &Value, related: &Related) {
     let spec = &set["spec"];
     metadata::identity(document, set);
     document.field(0, "Selector", metadata::selector(&spec["selector"]));
-    document.field(0, "Node-Selector", or_none(metadata::pairs(&spec["template"]["spec"]["nodeSelector"]).join(",")));
+    document.field(
+        0,
+        "Node-Selector",
+        or_none(metadata::pairs(&spec["template"]["spec"]["nodeSelector"]).join(",")),
+    );
     metadata::labels_and_annotations(document, set);
     for (label, name) in [
         ("Desired Number of Nodes Scheduled", "desiredNumberScheduled"),
@@ -135,13 +177,21 @@ pub fn job(document: &mut Document, job: &Value) {
     document.optional(0, "TTL Seconds After Finished", &spec["ttlSecondsAfterFinished"]);
     document.optional_date(0, "Start Time", &status["startTime"]);
     document.optional_date(0, "Completed At", &status["completionTime"]);
-    if let Some((start, end)) = timestamp(&status["startTime"]).zip(timestamp(&status["completionTime"])) {
+    if let Some((start, end)) =
+        timestamp(&status["startTime"]).zip(timestamp(&status["completionTime"]))
+    {
         document.field(0, "Duration", duration::human_seconds(end.as_second() - start.as_second()));
     }
     active_deadline(document, spec);
-    let [active, succeeded, failed] = ["active", "succeeded", "failed"].map(|name| count(&status[name]));
-    let ready = status["ready"].as_i64().map(|ready| format!(" ({ready} Ready)")).unwrap_or_default();
-    document.field(0, "Pods Statuses", format!("{active} Active{ready} / {succeeded} Succeeded / {failed} Failed"));
+    let [active, succeeded, failed] =
+        ["active", "succeeded", "failed"].map(|name| count(&status[name]));
+    let ready =
+        status["ready"].as_i64().map(|ready| format!(" ({ready} Ready)")).unwrap_or_default();
+    document.field(
+        0,
+        "Pods Statuses",
+        format!("{active} Active{ready} / {succeeded} Succeeded / {failed} Failed"),
+    );
     if spec["completionMode"] == "Indexed" {
         let mut indexes = show(&status["completedIndexes"]);
         if let Some((comma, _)) = indexes.match_indices(',').find(|(at, _)| *at >= INDEXES_WIDTH) {
@@ -160,12 +210,20 @@ pub fn cron_job(document: &mut Document, cron_job: &Value) {
     document.value(0, "Schedule", &spec["schedule"]);
     document.value(0, "Concurrency Policy", &spec["concurrencyPolicy"]);
     document.field(0, "Suspend", if spec["suspend"] == true { "True" } else { "False" });
-    document.field(0, "Successful Job History Limit", show_or(&spec["successfulJobsHistoryLimit"], UNSET));
+    document.field(
+        0,
+        "Successful Job History Limit",
+        show_or(&spec["successfulJobsHistoryLimit"], UNSET),
+    );
     document.field(0, "Failed Job History Limit", show_or(&spec["failedJobsHistoryLimit"], UNSET));
     let deadline = spec["startingDeadlineSeconds"].as_i64().map(|seconds| format!("{seconds}s"));
     document.field(0, "Starting Deadline Seconds", deadline.as_deref().unwrap_or(UNSET));
     let job = &spec["jobTemplate"]["spec"];
-    document.field(0, "Selector", job.get("selector").map(metadata::selector).as_deref().unwrap_or(UNSET));
+    document.field(
+        0,
+        "Selector",
+        job.get("selector").map(metadata::selector).as_deref().unwrap_or(UNSET),
+    );
     document.field(0, "Parallelism", show_or(&job["parallelism"], UNSET));
     document.field(0, "Completions", show_or(&job["completions"], UNSET));
     active_deadline(document, job);
@@ -183,14 +241,22 @@ fn active_deadline(document: &mut Document, spec: &Value) {
 }
 
 fn owned<'a>(objects: &'a [Value], owner: &'a Value) -> impl Iterator<Item = &'a Value> {
-    objects.iter().filter(|object| metadata::controller(object).is_some_and(|by| by["uid"] == owner["metadata"]["uid"]))
+    objects.iter().filter(|object| {
+        metadata::controller(object).is_some_and(|by| by["uid"] == owner["metadata"]["uid"])
+    })
 }
 
 fn pods_status(document: &mut Document, owner: &Value, related: &Related) {
-    let Some(pods) = &related.pods else { return document.field(0, "Pods Status", "not authorized") };
+    let Some(pods) = &related.pods else {
+        return document.field(0, "Pods Status", "not authorized");
+    };
     let [running, waiting, succeeded, failed] = ["Running", "Pending", "Succeeded", "Failed"]
         .map(|phase| owned(pods, owner).filter(|pod| pod["status"]["phase"] == phase).count());
-    document.field(0, "Pods Status", format!("{running} Running / {waiting} Waiting / {succeeded} Succeeded / {failed} Failed"));
+    document.field(
+        0,
+        "Pods Status",
+        format!("{running} Running / {waiting} Waiting / {succeeded} Succeeded / {failed} Failed"),
+    );
 }
 
 fn conditions(document: &mut Document, status: &Value) {
@@ -199,6 +265,13 @@ fn conditions(document: &mut Document, status: &Value) {
             document.line(0, "Conditions:");
             document.header(1, &["Type", "Status", "Reason"]);
         }
-        document.row(1, &[&format!("{} ", show(&condition["type"])), &show(&condition["status"]), &show(&condition["reason"])]);
+        document.row(
+            1,
+            &[
+                &format!("{} ", show(&condition["type"])),
+                &show(&condition["status"]),
+                &show(&condition["reason"]),
+            ],
+        );
     }
 }

@@ -24,11 +24,18 @@ use crate::{
 };
 
 #[derive(clap::Args)]
-#[command(mut_arg("output", |flag| {
-    flag.help("Output format: wide, yaml, json, name, jsonpath=TEMPLATE or custom-columns=HEADER:PATH,...")
-}))]
+#[command(mut_arg(
+    "output",
+    |flag| {
+        flag.help(
+            "Output format: wide, yaml, json, name, jsonpath=TEMPLATE or \
+             custom-columns=HEADER:PATH,..."
+        )
+    },
+))]
 pub struct Arguments {
-    /// TYPE[,TYPE...] [NAME...] or TYPE/NAME...; a type is a resource, its short name, or a category such as `all`
+    /// TYPE[,TYPE...] [NAME...] or TYPE/NAME...; a type is a resource, its short name, or a
+    /// category such as `all`
     #[arg(value_name = "OBJECT", add = completion::objects())]
     objects: Vec<String>,
     #[command(flatten)]
@@ -77,11 +84,19 @@ pub async fn run(arguments: &Arguments, session: &Session) -> Result<ExitCode> {
         "--output-watch-events option can only be used with --watch or --watch-only"
     );
     let printer = arguments.printer()?;
-    let sort_by = arguments.sort_by.as_deref().filter(|path| !path.is_empty()).map(SortBy::parse).transpose()?;
+    let sort_by = arguments
+        .sort_by
+        .as_deref()
+        .filter(|path| !path.is_empty())
+        .map(SortBy::parse)
+        .transpose()?;
     let get = Get { arguments, session, sort_by };
     let targets = get.targets().await?;
     if is_watch {
-        return session.until_request_timeout(get.watch(&targets, printer)).await.map(|()| ExitCode::SUCCESS);
+        return session
+            .until_request_timeout(get.watch(&targets, printer))
+            .await
+            .map(|()| ExitCode::SUCCESS);
     }
     let mut errors = match printer {
         Some(printer) => get.print_objects(&targets, &printer).await?,
@@ -100,10 +115,18 @@ impl Arguments {
 
     /// The printer for `--output`, or `None` to print server-side tables.
     fn printer(&self) -> Result<Option<Printer>> {
-        let Some(mut printer) = (if self.is_wide() { None } else { self.format.printer()? }) else { return Ok(None) };
+        let Some(mut printer) = (if self.is_wide() { None } else { self.format.printer()? }) else {
+            return Ok(None);
+        };
         let format = self.format.output.as_deref().unwrap_or_default();
-        ensure!(!self.layout.show_labels, "--show-labels option cannot be used with {format} printer");
-        ensure!(self.layout.label_columns.is_empty(), "--label-columns option cannot be used with {format} printer");
+        ensure!(
+            !self.layout.show_labels,
+            "--show-labels option cannot be used with {format} printer"
+        );
+        ensure!(
+            self.layout.label_columns.is_empty(),
+            "--label-columns option cannot be used with {format} printer"
+        );
         if self.layout.no_headers {
             printer.omit_headers();
         }
@@ -124,8 +147,8 @@ impl Get<'_> {
         }
         ensure!(
             !arguments.objects.is_empty(),
-            "You must specify the type of resource to get. Use \"kontiki api-resources\" for a complete list of \
-             supported resources."
+            "You must specify the type of resource to get. Use \"kontiki api-resources\" for a \
+             complete list of supported resources."
         );
         let query = Query {
             arguments: arguments.objects.clone(),
@@ -142,28 +165,37 @@ impl Get<'_> {
     }
 
     /// Returns the errors of the targets that could not be read.
-    async fn print_objects(&self, targets: &[Target], printer: &Printer) -> Result<Vec<anyhow::Error>> {
+    async fn print_objects(
+        &self,
+        targets: &[Target],
+        printer: &Printer,
+    ) -> Result<Vec<anyhow::Error>> {
         let (objects, errors) = self.session.fetch_all(targets).await;
         let mut objects: Vec<_> = objects.into_iter().map(|object| object.value).collect();
         if let Some(sort_by) = &self.sort_by {
             sort_by.sort_objects(&mut objects)?;
         }
-        let is_single =
-            matches!(targets, [Target { name: Some(_), .. }]) && !self.arguments.files.filename.iter().any(|path| path.is_dir());
+        let is_single = matches!(targets, [Target { name: Some(_), .. }])
+            && !self.arguments.files.filename.iter().any(|path| path.is_dir());
         if !objects.is_empty() || !(is_single || self.arguments.ignore_not_found) {
             if is_single { printer.print_all(objects)? } else { printer.print_list(objects)? }
         }
         Ok(errors)
     }
 
-    /// Prints tables, merging consecutive targets of the same resource. Returns the errors of the targets that could not be read.
+    /// Prints tables, merging consecutive targets of the same resource. Returns the errors of the
+    /// targets that could not be read.
     async fn print_tables(&self, targets: &[Target]) -> Result<Vec<anyhow::Error>> {
         let mut tables = Vec::<(&Target, api::Table)>::new();
         let mut errors = Vec::new();
-        let mut results = stream::iter(targets).map(async |target| (target, self.table(target).await)).buffered(CONCURRENT_READS);
+        let mut results = stream::iter(targets)
+            .map(async |target| (target, self.table(target).await))
+            .buffered(CONCURRENT_READS);
         while let Some((target, result)) = results.next().await {
             match (result, tables.last_mut()) {
-                (Ok(table), Some((previous, merged))) if previous.resource == target.resource => merged.rows.extend(table.rows),
+                (Ok(table), Some((previous, merged))) if previous.resource == target.resource => {
+                    merged.rows.extend(table.rows)
+                }
                 (Ok(table), _) => tables.push((target, table)),
                 (Err(error), _) => errors.push(error),
             }
@@ -172,7 +204,8 @@ impl Get<'_> {
         let mut has_printed = false;
         let mut is_namespaced = false;
         for (target, mut table) in tables {
-            // As in kubectl, a cluster-scoped resource that follows a namespaced one gets an empty namespace column.
+            // As in kubectl, a cluster-scoped resource that follows a namespaced one gets an empty
+            // namespace column.
             is_namespaced |= target.resource.namespaced;
             if table.rows.is_empty() {
                 continue;
@@ -186,8 +219,13 @@ impl Get<'_> {
             self.row_printer(target, show_kind, is_namespaced).print(table, None)?;
         }
         if !has_printed && errors.is_empty() && !self.arguments.ignore_not_found {
-            if !self.arguments.all_namespaces && targets.iter().all(|target| target.resource.namespaced) {
-                output::note(format_args!("No resources found in {} namespace.", self.session.namespace));
+            if !self.arguments.all_namespaces
+                && targets.iter().all(|target| target.resource.namespaced)
+            {
+                output::note(format_args!(
+                    "No resources found in {} namespace.",
+                    self.session.namespace
+                ));
             } else {
                 output::note("No resources found");
             }
@@ -201,11 +239,14 @@ impl Get<'_> {
         RowPrinter::new(layout, self.arguments.is_wide(), *all_namespaces && is_namespaced, kind)
     }
 
-    /// Reads all pages of a table, requesting objects or their metadata only if the output needs them.
+    /// Reads all pages of a table, requesting objects or their metadata only if the output needs
+    /// them.
     async fn table(&self, target: &Target) -> Result<api::Table> {
         let include_object = match self.sort_by {
             Some(_) => "Object",
-            None if self.arguments.all_namespaces || self.arguments.layout.needs_labels() => "Metadata",
+            None if self.arguments.all_namespaces || self.arguments.layout.needs_labels() => {
+                "Metadata"
+            }
             None => "None",
         };
         let mut token = String::new();

@@ -42,7 +42,11 @@ impl SortBy {
     fn sort<T>(&self, items: &mut Vec<T>, key: impl Fn(&T) -> Result<Key>) -> Result<()> {
         let keys = items.iter().map(key).collect::<Result<Vec<_>>>()?;
         let is_found = keys.is_empty() || keys.iter().any(|key| *key != Key::Missing);
-        ensure!(is_found, "couldn't find any field with path {:?} in the list of objects", self.source);
+        ensure!(
+            is_found,
+            "couldn't find any field with path {:?} in the list of objects",
+            self.source
+        );
         let mut keyed: Vec<_> = keys.into_iter().zip(items.drain(..)).collect();
         // JSON has no NaN.
         keyed.sort_by(|left, right| left.0.partial_cmp(&right.0).unwrap_or(Ordering::Equal));

@@ -1,4 +1,5 @@
-//! `get --watch`: prints the current objects, then each change. The client resumes the watch if its server fails.
+//! `get --watch`: prints the current objects, then each change. The client resumes the watch if its
+//! server fails.
 
 use anyhow::{Result, bail};
 use futures::TryStreamExt;
@@ -13,9 +14,13 @@ use crate::{
 
 impl Get<'_> {
     pub(super) async fn watch(&self, targets: &[Target], printer: Option<Printer>) -> Result<()> {
-        let [target] = targets else { bail!("you may only watch a single resource type or a single object") };
+        let [target] = targets else {
+            bail!("you may only watch a single resource type or a single object")
+        };
         if self.sort_by.is_some() {
-            output::note("warning: --watch requested, --sort-by will be ignored for watch events received");
+            output::note(
+                "warning: --watch requested, --sort-by will be ignored for watch events received",
+            );
         }
         let result = match printer {
             Some(printer) => self.watch_objects(target, &printer).await,
@@ -26,7 +31,9 @@ impl Get<'_> {
 
     async fn watch_table(&self, target: &Target) -> Result<()> {
         let mut printer = self.row_printer(target, false, target.resource.namespaced);
-        let mut print = |table, event: &str| printer.print(table, self.arguments.output_watch_events.then_some(event));
+        let mut print = |table, event: &str| {
+            printer.print(table, self.arguments.output_watch_events.then_some(event))
+        };
         let mut table = self.table(target).await?;
         let start = Start::new(target, table.resource_version.clone());
         if !self.arguments.watch_only {
@@ -35,11 +42,14 @@ impl Get<'_> {
             }
             print(table, "ADDED")?;
         }
-        let mut events = self.session.client.watch_table(target.watch_request(start.version())).await?;
+        let mut events =
+            self.session.client.watch_table(target.watch_request(start.version())).await?;
         while let Some(event) = events.try_next().await? {
             let table = event.table.unwrap_or_default();
-            // Drop only the rows of a duplicate event: it may be the only event that carries the column definitions.
-            let rows = if start.is_known(&table.resource_version) { Vec::new() } else { table.rows };
+            // Drop only the rows of a duplicate event: it may be the only event that carries the
+            // column definitions.
+            let rows =
+                if start.is_known(&table.resource_version) { Vec::new() } else { table.rows };
             print(kontiki_proto::api::Table { rows, ..table }, &event.r#type)?;
         }
         Ok(())
@@ -52,14 +62,18 @@ impl Get<'_> {
                 let resource_version = object.resource_version().to_owned();
                 (vec![object], resource_version)
             }
-            None => self.session.list(target).await.map(|list| (list.items, list.resource_version))?,
+            None => {
+                self.session.list(target).await.map(|list| (list.items, list.resource_version))?
+            }
         };
         if !self.arguments.watch_only {
             let mut objects = objects.into_iter().map(|object| object.value).collect();
             if let Some(sort_by) = &self.sort_by {
                 sort_by.sort_objects(&mut objects)?;
             }
-            objects.into_iter().try_for_each(|object| self.print_event(printer, "ADDED", object))?;
+            objects
+                .into_iter()
+                .try_for_each(|object| self.print_event(printer, "ADDED", object))?;
         }
         let start = Start::new(target, resource_version);
         let mut events = self.session.client.watch(target.watch_request(start.version())).await?;
@@ -77,7 +91,10 @@ impl Get<'_> {
         }
         if self.arguments.format.output.as_deref() == Some("json") {
             // As in kubectl: one event per line, with its type first.
-            return output::line(format_args!(r#"{{"type":"{event}","object":{}}}"#, printers::json::to_compact_string(&object)));
+            return output::line(format_args!(
+                r#"{{"type":"{event}","object":{}}}"#,
+                printers::json::to_compact_string(&object)
+            ));
         }
         printer.print(&json!({"type": event, "object": object}))
     }
@@ -94,7 +111,8 @@ impl Start {
         Self { resource_version, is_object: target.name.is_some() }
     }
 
-    /// A single object's version may have been compacted long ago, so its watch starts with the current state.
+    /// A single object's version may have been compacted long ago, so its watch starts with the
+    /// current state.
     fn version(&self) -> &str {
         if self.is_object { "" } else { &self.resource_version }
     }

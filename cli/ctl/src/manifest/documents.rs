@@ -1,4 +1,5 @@
-//! Splits a YAML or JSON stream into documents and converts them to JSON as kubectl does. Performs no I/O.
+//! Splits a YAML or JSON stream into documents and converts them to JSON as kubectl does. Performs
+//! no I/O.
 
 use std::borrow::Cow;
 
@@ -43,10 +44,15 @@ impl Text {
             end += line.len();
             let ends_line = !line.ends_with('\r') || !self.text[end..].starts_with('\n');
             let marker = line.trim_start_matches('\u{feff}').strip_prefix("---");
-            if let Some(rest) = marker.filter(|rest| rest.chars().next().is_none_or(|next| next.is_whitespace() || next == '#')) {
+            if let Some(rest) = marker.filter(|rest| {
+                rest.chars().next().is_none_or(|next| next.is_whitespace() || next == '#')
+            }) {
                 split_json(&self.text[start..line_start], first_line, &mut documents);
-                (start, first_line) =
-                    if is_blank(rest) { (end, line_number + usize::from(ends_line)) } else { (line_start, line_number) };
+                (start, first_line) = if is_blank(rest) {
+                    (end, line_number + usize::from(ends_line))
+                } else {
+                    (line_start, line_number)
+                };
             }
             line_number += usize::from(ends_line);
         }
@@ -54,7 +60,8 @@ impl Text {
         documents
     }
 
-    /// Converts a document to JSON. Line numbers in errors are relative to the file, not the document.
+    /// Converts a document to JSON. Line numbers in errors are relative to the file, not the
+    /// document.
     pub fn parse(&self, document: &Document<'_>) -> Result<Value> {
         let value = convert(document.text).map_err(|error| {
             let in_place = "\n".repeat(document.line - 1) + document.text;
@@ -74,10 +81,12 @@ fn is_blank(line: &str) -> bool {
 }
 
 fn first_content(text: &str) -> Option<&str> {
-    text.split(['\n', '\r']).find(|line| !is_blank(line) && !line.starts_with("%YAML") && !line.starts_with("%TAG"))
+    text.split(['\n', '\r'])
+        .find(|line| !is_blank(line) && !line.starts_with("%YAML") && !line.starts_with("%TAG"))
 }
 
-/// Appends each leading JSON object of `text` as a document, then any remaining content as one more.
+/// Appends each leading JSON object of `text` as a document, then any remaining content as one
+/// more.
 fn split_json<'a>(text: &'a str, mut line: usize, documents: &mut Vec<Document<'a>>) {
     let mut rest = text.trim_start_matches('\u{feff}');
     if rest.starts_with('\n') {
@@ -99,15 +108,23 @@ fn split_json<'a>(text: &'a str, mut line: usize, documents: &mut Vec<Document<'
 
 fn convert(text: &str) -> Result<Value> {
     let first = first_content(text).unwrap_or_default();
-    let document = kontiki_yaml::decode(text.as_bytes()).map_err(|error| match serde_json::from_str::<IgnoredAny>(text) {
-        Err(json) if first.trim_start().starts_with('{') && text.contains("\":") => anyhow!("json: {json}"),
-        _ => anyhow!("error converting YAML to JSON: {error}"),
-    })?;
-    // The decoder ignores everything after the first node, so check for trailing content. An unindented block map without a `...`
-    // marker always extends to the end of the text.
+    let document =
+        kontiki_yaml::decode(text.as_bytes()).map_err(|error| {
+            match serde_json::from_str::<IgnoredAny>(text) {
+                Err(json) if first.trim_start().starts_with('{') && text.contains("\":") => {
+                    anyhow!("json: {json}")
+                }
+                _ => anyhow!("error converting YAML to JSON: {error}"),
+            }
+        })?;
+    // The decoder ignores everything after the first node, so check for trailing content. An
+    // unindented block map without a `...` marker always extends to the end of the text.
     let may_end_early = first.starts_with([' ', '{', '-']) || text.contains("\n...");
     if may_end_early && has_trailing_content(text) {
-        bail!("unexpected content after the object; check the indentation, or separate documents with a line \"---\"");
+        bail!(
+            "unexpected content after the object; check the indentation, or separate documents \
+             with a line \"---\""
+        );
     }
     Ok(document.value)
 }
@@ -117,5 +134,6 @@ fn has_trailing_content(text: &str) -> bool {
         return false;
     }
     let mut documents = serde_norway::Deserializer::from_str(text);
-    documents.next().is_some_and(|first| IgnoredAny::deserialize(first).is_ok()) && documents.next().is_some()
+    documents.next().is_some_and(|first| IgnoredAny::deserialize(first).is_ok())
+        && documents.next().is_some()
 }

@@ -1,6 +1,7 @@
 //! `kontiki drain`: cordons nodes, evicts their pods, and waits for the pods to terminate.
 //!
-//! Invariant: every eviction has the pod's UID as a precondition, so a replacement with the same name is never evicted.
+//! Invariant: every eviction has the pod's UID as a precondition, so a replacement with the same
+//! name is never evicted.
 
 use std::{
     collections::BTreeSet,
@@ -61,8 +62,8 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// Drains the nodes one at a time. All are cordoned first, so that no evicted pod is rescheduled to a node that is drained
-    /// later.
+    /// Drains the nodes one at a time. All are cordoned first, so that no evicted pod is
+    /// rescheduled to a node that is drained later.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         // A closed pipe must not look like a completed drain.
         self.drain_all(session).await.map_err(|error| match output::is_closed(&error) {
@@ -82,7 +83,8 @@ impl Arguments {
         let mut pending = Vec::new();
         let mut all_errors = Vec::new();
         for node in &nodes {
-            let errors = self.drain(session, node).await.unwrap_or_else(|error| vec![format!("{error:#}")]);
+            let errors =
+                self.drain(session, node).await.unwrap_or_else(|error| vec![format!("{error:#}")]);
             let summary = match &errors[..] {
                 [] => {
                     self.selection.report(node, "drained")?;
@@ -101,11 +103,16 @@ impl Arguments {
         if pending.is_empty() {
             return Ok(ExitCode::SUCCESS);
         }
-        output::note(format_args!("There are pending nodes to be drained:\n {}\n{}", pending.join("\n "), all_errors.join("\n")));
+        output::note(format_args!(
+            "There are pending nodes to be drained:\n {}\n{}",
+            pending.join("\n "),
+            all_errors.join("\n")
+        ));
         Ok(ExitCode::FAILURE)
     }
 
-    /// Drains one node. Returns the errors for pods that could not be removed; an empty list means success.
+    /// Drains one node. Returns the errors for pods that could not be removed; an empty list means
+    /// success.
     async fn drain(&self, session: &Session, node: &Object) -> Result<Vec<String>> {
         let target = Target {
             label_selector: self.pod_selector.clone().unwrap_or_default(),
@@ -115,9 +122,13 @@ impl Arguments {
         let pods = session.list(&target).await?.items;
         let values: Vec<_> = pods.iter().map(|pod| &pod.value).collect();
         let mut missing = BTreeSet::new();
-        for (namespace, name) in values.iter().copied().filter_map(plan::daemon_set).collect::<BTreeSet<_>>() {
+        for (namespace, name) in
+            values.iter().copied().filter_map(plan::daemon_set).collect::<BTreeSet<_>>()
+        {
             match session.get(&ResourceType::builtin(&DAEMON_SETS), namespace, name).await {
-                Err(error) if error::is_not_found(&error) => drop(missing.insert((namespace, name))),
+                Err(error) if error::is_not_found(&error) => {
+                    drop(missing.insert((namespace, name)))
+                }
                 result => drop(result?),
             }
         }
@@ -128,8 +139,14 @@ impl Arguments {
         if !plan.warnings.is_empty() {
             output::warnings(&[plan.warnings.join("; ")]);
         }
-        let results = future::join_all(plan.evict.iter().map(|&index| self.remove(session, &pods[index]))).await;
-        Ok(results.iter().filter_map(|result| result.as_ref().err()).map(|error| format!("{error:#}")).collect())
+        let results =
+            future::join_all(plan.evict.iter().map(|&index| self.remove(session, &pods[index])))
+                .await;
+        Ok(results
+            .iter()
+            .filter_map(|result| result.as_ref().err())
+            .map(|error| format!("{error:#}"))
+            .collect())
     }
 
     /// Evicts a pod and waits until it is gone, within `--timeout`.
@@ -137,8 +154,10 @@ impl Arguments {
         let name = pod.name();
         let namespace = pod.namespace();
         let dry_run = self.selection.dry_run.mode;
-        let (doing, done) = if self.disable_eviction { ("deleting", "deleted") } else { ("evicting", "evicted") };
-        let announce = || output::line(format_args!("{doing} pod {namespace}/{name}{}", dry_run.suffix()));
+        let (doing, done) =
+            if self.disable_eviction { ("deleting", "deleted") } else { ("evicting", "evicted") };
+        let announce =
+            || output::line(format_args!("{doing} pod {namespace}/{name}{}", dry_run.suffix()));
         if dry_run == DryRun::Client {
             return announce();
         }
@@ -148,11 +167,13 @@ impl Arguments {
             loop {
                 announce()?;
                 let Err(error) = self.evict(session, pod).await else { break };
-                // 429: a PodDisruptionBudget blocks the eviction. 409: the UID differs, or the budget changed concurrently.
+                // 429: a PodDisruptionBudget blocks the eviction. 409: the UID differs, or the
+                // budget changed concurrently.
                 let status = error::status(&error);
-                let is_terminating = status
-                    .and_then(|status| status.details.as_ref())
-                    .is_some_and(|details| details.causes.iter().any(|cause| cause.reason == "NamespaceTerminating"));
+                let is_terminating =
+                    status.and_then(|status| status.details.as_ref()).is_some_and(|details| {
+                        details.causes.iter().any(|cause| cause.reason == "NamespaceTerminating")
+                    });
                 match status.map(|status| status.code) {
                     Some(404) => break,
                     Some(403) if is_terminating => break,
@@ -160,13 +181,18 @@ impl Arguments {
                     Some(409 | 429) => {}
                     _ => return Err(error),
                 }
-                output::note(format_args!("{failed} (will retry after {}s): {error:#}", RETRY.as_secs()));
+                output::note(format_args!(
+                    "{failed} (will retry after {}s): {error:#}",
+                    RETRY.as_secs()
+                ));
                 sleep(RETRY + RETRY / 1000 * (RandomState::new().hash_one(()) % 100) as u32).await;
             }
             if dry_run == DryRun::Server {
                 return Ok(());
             }
-            stage = format!("error when waiting for pod {name:?} in namespace {namespace:?} to terminate");
+            stage = format!(
+                "error when waiting for pod {name:?} in namespace {namespace:?} to terminate"
+            );
             let mut interval = POLL.0;
             while !self.is_gone(session, pod).await? {
                 sleep(interval).await;
@@ -175,7 +201,9 @@ impl Arguments {
             self.selection.report(pod, done)
         };
         let limit = if self.timeout.is_zero() { Duration::MAX } else { self.timeout };
-        let result = timeout(limit, work).await.unwrap_or_else(|_| Err(anyhow!("global timeout reached: {limit:?}")));
+        let result = timeout(limit, work)
+            .await
+            .unwrap_or_else(|_| Err(anyhow!("global timeout reached: {limit:?}")));
         result.context(stage)
     }
 
@@ -183,10 +211,23 @@ impl Arguments {
         let grace_period_seconds = Some(self.grace_period).filter(|seconds| *seconds >= 0);
         let dry_run = self.selection.dry_run.mode == DryRun::Server;
         let response = if self.disable_eviction {
-            let options = DeleteOptions { dry_run, grace_period_seconds, uid: pod.uid().into(), ..DeleteOptions::default() };
+            let options = DeleteOptions {
+                dry_run,
+                grace_period_seconds,
+                uid: pod.uid().into(),
+                ..DeleteOptions::default()
+            };
             let resource = pod.address();
             let name = pod.name().into();
-            session.client.delete(DeleteRequest { resource, name, options: Some(options), ..DeleteRequest::default() }).await?
+            session
+                .client
+                .delete(DeleteRequest {
+                    resource,
+                    name,
+                    options: Some(options),
+                    ..DeleteRequest::default()
+                })
+                .await?
         } else {
             let eviction = json!({
                 "apiVersion": "policy/v1",
@@ -200,7 +241,10 @@ impl Arguments {
             });
             let resource = pod.resource.subresource(pod.namespace(), "eviction");
             let object = object::encode(&eviction);
-            session.client.create(CreateRequest { resource, object, ..CreateRequest::default() }).await?
+            session
+                .client
+                .create(CreateRequest { resource, object, ..CreateRequest::default() })
+                .await?
         };
         output::warnings(&response.warnings);
         Ok(())
@@ -208,7 +252,8 @@ impl Arguments {
 
     async fn is_gone(&self, session: &Session, pod: &Object) -> Result<bool> {
         match session.get(&pod.resource, pod.namespace(), pod.name()).await {
-            Ok(current) => Ok(current.uid() != pod.uid() || self.policy.is_overdue(&current.value, Timestamp::now())),
+            Ok(current) => Ok(current.uid() != pod.uid()
+                || self.policy.is_overdue(&current.value, Timestamp::now())),
             Err(error) if error::is_not_found(&error) => Ok(true),
             Err(error) => Err(error),
         }

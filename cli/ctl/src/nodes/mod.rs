@@ -47,16 +47,33 @@ impl Selection {
     /// Reads all nodes first, so that a misspelled name changes nothing.
     async fn read(&self, session: &Session) -> Result<Vec<Object>> {
         let selector = self.selector.clone().unwrap_or_default();
-        ensure!(!self.nodes.is_empty() || !selector.is_empty(), "expected the name of a node, or a selector (-l)");
-        ensure!(self.nodes.is_empty() || selector.is_empty(), "cannot specify both a node name and a --selector option");
-        crate::targets::refuse_blank("--selector", self.selector.as_deref().filter(|_| self.nodes.is_empty()))?;
+        ensure!(
+            !self.nodes.is_empty() || !selector.is_empty(),
+            "expected the name of a node, or a selector (-l)"
+        );
+        ensure!(
+            self.nodes.is_empty() || selector.is_empty(),
+            "cannot specify both a node name and a --selector option"
+        );
+        crate::targets::refuse_blank(
+            "--selector",
+            self.selector.as_deref().filter(|_| self.nodes.is_empty()),
+        )?;
         let query = match selector.is_empty() {
             true => Query::default_type(self.nodes.clone(), "nodes"),
-            false => Query { arguments: vec!["nodes".into()], label_selector: selector, ..Query::default() },
+            false => Query {
+                arguments: vec!["nodes".into()],
+                label_selector: selector,
+                ..Query::default()
+            },
         };
         let mut nodes = Vec::new();
         for target in session.targets(&query).await? {
-            ensure!(target.resource.is("", "Node"), "expected a node, not {}", target.resource.qualified_kind());
+            ensure!(
+                target.resource.is("", "Node"),
+                "expected a node, not {}",
+                target.resource.qualified_kind()
+            );
             nodes.extend(session.fetch(&target).await?);
         }
         if nodes.is_empty() {
@@ -65,7 +82,12 @@ impl Selection {
         Ok(nodes)
     }
 
-    async fn cordon_one(&self, session: &Session, node: &Object, unschedulable: bool) -> Result<()> {
+    async fn cordon_one(
+        &self,
+        session: &Session,
+        node: &Object,
+        unschedulable: bool,
+    ) -> Result<()> {
         let verb = if unschedulable { "cordon" } else { "uncordon" };
         if (node.value["spec"]["unschedulable"] == true) == unschedulable {
             return self.report(node, &format!("already {verb}ed"));
@@ -79,8 +101,11 @@ impl Selection {
                 options: Some(self.dry_run.mode.options("")),
                 ..PatchRequest::default()
             };
-            let response =
-                session.client.patch(request).await.with_context(|| format!("unable to {verb} node {:?}", node.name()))?;
+            let response = session
+                .client
+                .patch(request)
+                .await
+                .with_context(|| format!("unable to {verb} node {:?}", node.name()))?;
             output::warnings(&response.warnings);
         }
         self.report(node, &format!("{verb}ed"))

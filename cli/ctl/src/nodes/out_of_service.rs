@@ -1,6 +1,8 @@
-//! `kontiki node out-of-service`: sets or removes the taint of Kubernetes' non-graceful node shutdown.
+//! `kontiki node out-of-service`: sets or removes the taint of Kubernetes' non-graceful node
+//! shutdown.
 //!
-//! The patch carries the resource version of the Node that was checked, so a node that returns meanwhile is not tainted.
+//! The patch carries the resource version of the Node that was checked, so a node that returns
+//! meanwhile is not tainted.
 
 use anyhow::{Result, bail, ensure};
 use kontiki_proto::api::{PatchRequest, patch_request::Patch};
@@ -26,14 +28,23 @@ pub async fn run(connection: &Connection, name: &str, undo: bool) -> Result<Stri
         let Some(taints) = plan(&node.value, undo)? else {
             return Ok(format!("{name} is already {} service", if undo { "in" } else { "out of" }));
         };
-        let patch = json!({ "metadata": { "resourceVersion": node.resource_version() }, "spec": { "taints": taints } });
+        let patch = json!({
+            "metadata": { "resourceVersion": node.resource_version() },
+            "spec": { "taints": taints },
+        });
         let patch = Some(Patch::Json(patch.to_string().into()));
-        let request = PatchRequest { resource: node.address(), name: name.into(), patch, ..PatchRequest::default() };
+        let request = PatchRequest {
+            resource: node.address(),
+            name: name.into(),
+            patch,
+            ..PatchRequest::default()
+        };
         match session.client.patch(request).await {
             Ok(_) if undo => return Ok(format!("{name} is back in service")),
             Ok(_) => {
                 return Ok(format!(
-                    "{name} is out of service: its pods will be deleted and their volumes detached.\n\
+                    "{name} is out of service: its pods will be deleted and their volumes \
+                     detached.\n\
                      Pods with node-local volumes wait for the node.\n\
                      After the machine is back, run `kontiki node out-of-service {name} --undo`."
                 ));
@@ -52,11 +63,15 @@ fn plan(node: &Value, undo: bool) -> Result<Option<Vec<Value>>> {
     if undo {
         taints.retain(|taint| taint["key"] != TAINT);
     } else if !before.iter().any(|taint| taint["key"] == TAINT && taint["effect"] == "NoExecute") {
-        let is =
-            |kind: &str| items(&node["status"]["conditions"]).iter().any(|one| one["type"] == kind && one["status"] == "True");
+        let is = |kind: &str| {
+            items(&node["status"]["conditions"])
+                .iter()
+                .any(|one| one["type"] == kind && one["status"] == "True")
+        };
         ensure!(
             !is("Ready") || is("Unreachable"),
-            "node {0} is Ready, so its pods may still write to their volumes; power the machine off first, or use `kontiki drain {0}`",
+            "node {0} is Ready, so its pods may still write to their volumes; power the machine \
+             off first, or use `kontiki drain {0}`",
             text(&node["metadata"]["name"])
         );
         taints.push(json!({ "key": TAINT, "value": "kontiki", "effect": "NoExecute" }));
@@ -69,7 +84,10 @@ mod tests {
     use super::*;
 
     fn node(ready: &str, unreachable: &str, taints: &[Value]) -> Value {
-        let conditions = json!([{"type": "Ready", "status": ready}, {"type": "Unreachable", "status": unreachable}]);
+        let conditions = json!([
+            {"type": "Ready", "status": ready},
+            {"type": "Unreachable", "status": unreachable},
+        ]);
         json!({"spec": {"taints": taints}, "status": {"conditions": conditions}})
     }
 

@@ -19,7 +19,8 @@ pub struct Policy {
     /// Also evict pods without a controller, which nothing recreates
     #[arg(long)]
     force: bool,
-    /// Do not wait for pods whose deletion timestamp is more than this many seconds old; 0 always waits
+    /// Do not wait for pods whose deletion timestamp is more than this many seconds old; 0 always
+    /// waits
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     skip_wait_for_delete_timeout: u32,
 }
@@ -31,7 +32,8 @@ pub struct Plan {
     pub evict: Vec<usize>,
     /// One message per reason, with its pods.
     pub warnings: Vec<String>,
-    /// One message per reason that blocks the drain, with its pods. If there are any, no pod is evicted.
+    /// One message per reason that blocks the drain, with its pods. If there are any, no pod is
+    /// evicted.
     pub errors: Vec<String>,
 }
 
@@ -43,7 +45,8 @@ enum Verdict {
 
 /// The namespace and name of the DaemonSet that controls a pod.
 pub fn daemon_set(pod: &Value) -> Option<(&str, &str)> {
-    let owner = controller(pod).filter(|owner| owner["kind"] == "DaemonSet" && owner["apiVersion"] == "apps/v1")?;
+    let owner = controller(pod)
+        .filter(|owner| owner["kind"] == "DaemonSet" && owner["apiVersion"] == "apps/v1")?;
     Some((text(&pod["metadata"]["namespace"]), text(&owner["name"])))
 }
 
@@ -52,27 +55,40 @@ fn controller(pod: &Value) -> Option<&Value> {
 }
 
 impl Policy {
-    /// Plans the drain of `pods`. `missing` has the namespace and name of each owning DaemonSet that does not exist.
+    /// Plans the drain of `pods`. `missing` has the namespace and name of each owning DaemonSet
+    /// that does not exist.
     pub fn plan(&self, pods: &[&Value], missing: &BTreeSet<(&str, &str)>, now: Timestamp) -> Plan {
         let mut evict = Vec::new();
         let mut warnings = BTreeMap::<_, Vec<_>>::new();
         let mut errors = BTreeMap::<_, Vec<_>>::new();
         for (index, pod) in pods.iter().enumerate() {
-            let name = format!("{}/{}", text(&pod["metadata"]["namespace"]), text(&pod["metadata"]["name"]));
+            let name = format!(
+                "{}/{}",
+                text(&pod["metadata"]["namespace"]),
+                text(&pod["metadata"]["name"])
+            );
             let verdict = self.verdict(pod, missing, now);
             if matches!(verdict, Verdict::Evict(_)) {
                 evict.push(index);
             }
             match verdict {
-                Verdict::Evict(Some(why)) | Verdict::Leave(Some(why)) => warnings.entry(why).or_default().push(name),
+                Verdict::Evict(Some(why)) | Verdict::Leave(Some(why)) => {
+                    warnings.entry(why).or_default().push(name)
+                }
                 Verdict::Refuse(why) => errors.entry(why).or_default().push(name),
                 Verdict::Evict(None) | Verdict::Leave(None) => {}
             }
         }
         Plan {
             evict: if errors.is_empty() { evict } else { Vec::new() },
-            warnings: warnings.iter().map(|(why, pods)| format!("{why}: {}", pods.join(", "))).collect(),
-            errors: errors.iter().map(|(why, pods)| format!("cannot delete {why}: {}", pods.join(", "))).collect(),
+            warnings: warnings
+                .iter()
+                .map(|(why, pods)| format!("{why}: {}", pods.join(", ")))
+                .collect(),
+            errors: errors
+                .iter()
+                .map(|(why, pods)| format!("cannot delete {why}: {}", pods.join(", ")))
+                .collect(),
         }
     }
 
@@ -95,17 +111,27 @@ impl Policy {
         if daemon_set(pod).is_some() && !is_orphan {
             return match self.ignore_daemonsets {
                 true => Verdict::Leave(Some("ignoring DaemonSet-managed Pods")),
-                false => Verdict::Refuse("DaemonSet-managed Pods (use --ignore-daemonsets to ignore)"),
+                false => {
+                    Verdict::Refuse("DaemonSet-managed Pods (use --ignore-daemonsets to ignore)")
+                }
             };
         }
-        if !self.delete_emptydir_data && items(&pod["spec"]["volumes"]).iter().any(|volume| volume["emptyDir"].is_object()) {
-            return Verdict::Refuse("Pods with local storage (use --delete-emptydir-data to override)");
+        if !self.delete_emptydir_data
+            && items(&pod["spec"]["volumes"]).iter().any(|volume| volume["emptyDir"].is_object())
+        {
+            return Verdict::Refuse(
+                "Pods with local storage (use --delete-emptydir-data to override)",
+            );
         }
         match (is_orphan, controller(pod), self.force) {
             (true, _, true) => Verdict::Evict(Some("deleting Pods whose DaemonSet does not exist")),
-            (true, _, false) => Verdict::Refuse("Pods whose DaemonSet does not exist (use --force to override)"),
+            (true, _, false) => {
+                Verdict::Refuse("Pods whose DaemonSet does not exist (use --force to override)")
+            }
             (false, None, true) => Verdict::Evict(Some("deleting Pods that declare no controller")),
-            (false, None, false) => Verdict::Refuse("Pods that declare no controller (use --force to override)"),
+            (false, None, false) => {
+                Verdict::Refuse("Pods that declare no controller (use --force to override)")
+            }
             (false, Some(_), _) => Verdict::Evict(None),
         }
     }
@@ -118,8 +144,21 @@ mod tests {
     use super::*;
 
     fn pod(name: &str, owner: Option<&str>) -> Value {
-        let owner = owner.map(|kind| json!({ "apiVersion": "apps/v1", "kind": kind, "name": name, "controller": true }));
-        json!({ "metadata": { "namespace": "n", "name": name, "ownerReferences": Vec::from_iter(owner) } })
+        let owner = owner.map(|kind| {
+            json!({
+                "apiVersion": "apps/v1",
+                "kind": kind,
+                "name": name,
+                "controller": true,
+            })
+        });
+        json!({
+            "metadata": {
+                "namespace": "n",
+                "name": name,
+                "ownerReferences": Vec::from_iter(owner),
+            },
+        })
     }
 
     fn plan(policy: &Policy) -> Plan {
@@ -141,14 +180,26 @@ mod tests {
     fn one_blocking_pod_prevents_all_evictions() {
         let plan = plan(&Policy::default());
         assert!(plan.evict.is_empty());
-        let pods: Vec<_> = plan.errors.iter().map(|error| error.rsplit(' ').next().unwrap()).collect();
+        let pods: Vec<_> =
+            plan.errors.iter().map(|error| error.rsplit(' ').next().unwrap()).collect();
         assert_eq!(pods, ["n/daemon", "n/bare", "n/orphan", "n/scratch"]);
     }
 
     #[test]
     fn daemon_set_static_and_overdue_pods_are_not_evicted() {
-        let all = Policy { ignore_daemonsets: true, delete_emptydir_data: true, force: true, skip_wait_for_delete_timeout: 59 };
-        assert_eq!((plan(&all).evict, plan(&all).warnings.len(), plan(&all).errors.len()), (vec![0, 1, 2, 3, 4], 3, 0));
-        assert_eq!(plan(&Policy { skip_wait_for_delete_timeout: 0, ..all }).evict, [0, 1, 2, 3, 4, 7]);
+        let all = Policy {
+            ignore_daemonsets: true,
+            delete_emptydir_data: true,
+            force: true,
+            skip_wait_for_delete_timeout: 59,
+        };
+        assert_eq!(
+            (plan(&all).evict, plan(&all).warnings.len(), plan(&all).errors.len()),
+            (vec![0, 1, 2, 3, 4], 3, 0)
+        );
+        assert_eq!(
+            plan(&Policy { skip_wait_for_delete_timeout: 0, ..all }).evict,
+            [0, 1, 2, 3, 4, 7]
+        );
     }
 }

@@ -9,7 +9,9 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use bytes::BytesMut;
 use futures::{TryStreamExt, future};
-use kontiki_proto::api::{ExecRequest, ExecStart, exec_request::Message as Input, exec_response::Message as Output};
+use kontiki_proto::api::{
+    ExecRequest, ExecStart, exec_request::Message as Input, exec_response::Message as Output,
+};
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
     signal::unix::{Signal, SignalKind, signal},
@@ -65,7 +67,10 @@ impl Arguments {
             self.undelimited.is_empty(),
             "exec [POD] [COMMAND] is not supported anymore. Use exec [POD] -- [COMMAND] instead"
         );
-        ensure!(!self.command.is_empty(), "you must specify at least one command for the container");
+        ensure!(
+            !self.command.is_empty(),
+            "you must specify at least one command for the container"
+        );
         let owner = select::object(session, &self.target).await?;
         let pod = select::pods(session, &owner, self.pod_running_timeout).await?.swap_remove(0);
         let phase = text(&pod.value["status"]["phase"]);
@@ -76,19 +81,31 @@ impl Arguments {
         let (container, mut notes) = select::container(&pod.value, self.container.as_deref())?;
         let tty = self.tty && self.stdin && io::stdin().is_terminal();
         if self.tty && self.stdin && !tty {
-            notes.push("Unable to use a TTY - input is not a terminal or the right kind of file".into());
+            notes.push(
+                "Unable to use a TTY - input is not a terminal or the right kind of file".into(),
+            );
         } else if self.tty && !tty {
             notes.push("Unable to use a TTY - --tty needs --stdin".into());
         }
         notes.into_iter().filter(|_| !self.quiet).for_each(output::note);
         let namespace = pod.namespace().into();
         let pod = pod.name().into();
-        let start = ExecStart { namespace, pod, container, command: self.command, stdin: self.stdin, tty };
+        let start =
+            ExecStart { namespace, pod, container, command: self.command, stdin: self.stdin, tty };
 
         let code = if tty {
             // The default action of these signals would leave the terminal in raw mode.
-            let kinds = [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::quit(), SignalKind::terminate()];
-            let mut signals = kinds.into_iter().map(signal).collect::<io::Result<Vec<_>>>().context("handle signals")?;
+            let kinds = [
+                SignalKind::hangup(),
+                SignalKind::interrupt(),
+                SignalKind::quit(),
+                SignalKind::terminate(),
+            ];
+            let mut signals = kinds
+                .into_iter()
+                .map(signal)
+                .collect::<io::Result<Vec<_>>>()
+                .context("handle signals")?;
             tokio::select! {
                 code = execute(session, start) => code?,
                 (_, index, _) = future::select_all(signals.iter_mut().map(|signal| Box::pin(signal.recv()))) => {
@@ -105,20 +122,24 @@ impl Arguments {
     }
 }
 
-/// Runs the session until the command has exited. The terminal is restored when the future completes or is dropped.
-/// Without a command, it attaches to the container's main process.
+/// Runs the session until the command has exited. The terminal is restored when the future
+/// completes or is dropped. Without a command, it attaches to the container's main process.
 pub async fn execute(session: &Session, start: ExecStart) -> Result<i32> {
     let stdin = start.stdin;
     let tty = start.tty;
-    let resized = tty.then(|| signal(SignalKind::window_change())).transpose().context("handle SIGWINCH")?;
+    let resized =
+        tty.then(|| signal(SignalKind::window_change())).transpose().context("handle SIGWINCH")?;
     let (sender, receiver) = mpsc::channel(QUEUE);
     if let Some(size) = terminal::size().filter(|_| tty) {
         sender.send(ExecRequest { message: Some(Input::Resize(size)) }).await?;
     }
     let client = &session.client;
     let input = ReceiverStream::new(receiver);
-    let mut responses =
-        if start.command.is_empty() { client.attach(start, input).await? } else { client.exec(start, input).await? };
+    let mut responses = if start.command.is_empty() {
+        client.attach(start, input).await?
+    } else {
+        client.exec(start, input).await?
+    };
     let _raw_mode = tty.then(RawMode::enter).transpose()?;
     let receive = async {
         let mut stdout = if tty { Sink::interactive() } else { Sink::stdout() };
@@ -127,7 +148,9 @@ pub async fn execute(session: &Session, start: ExecStart) -> Result<i32> {
             match response.message {
                 Some(Output::Stdout(chunk)) => stdout.write(chunk).await?,
                 Some(Output::Stderr(chunk)) => stderr.write(chunk).await?,
-                Some(Output::ExitCode(code)) => return stdout.finish().await.and(stderr.finish().await).map(|()| code),
+                Some(Output::ExitCode(code)) => {
+                    return stdout.finish().await.and(stderr.finish().await).map(|()| code);
+                }
                 None => {}
             }
         }
@@ -141,7 +164,10 @@ pub async fn execute(session: &Session, start: ExecStart) -> Result<i32> {
 }
 
 /// Sends standard input until its end, or until the server stops reading.
-pub async fn send_stdin(mut stdin: impl AsyncRead + Unpin, sender: &mpsc::Sender<ExecRequest>) -> Result<()> {
+pub async fn send_stdin(
+    mut stdin: impl AsyncRead + Unpin,
+    sender: &mpsc::Sender<ExecRequest>,
+) -> Result<()> {
     loop {
         let mut chunk = BytesMut::with_capacity(CHUNK);
         let is_end = stdin.read_buf(&mut chunk).await.context("read standard input")? == 0;

@@ -10,7 +10,10 @@ use kontiki_api::resources::PODS;
 use kontiki_proto::api::LogsRequest;
 
 use super::{select, sink::Sink};
-use crate::{completion, discovery::ResourceType, duration, error, object::Object, output, session::Session, targets::Target};
+use crate::{
+    completion, discovery::ResourceType, duration, error, object::Object, output, session::Session,
+    targets::Target,
+};
 
 /// The default of `--tail` with a selector.
 const SELECTOR_TAIL: i64 = 10;
@@ -57,10 +60,20 @@ struct Options {
     #[arg(short, long)]
     previous: bool,
     /// Number of lines from the end; -1 for all [default: all, or 10 with --selector]
-    #[arg(long, value_name = "LINES", allow_negative_numbers = true, value_parser = clap::value_parser!(i64).range(-1..))]
+    #[arg(
+        long,
+        value_name = "LINES",
+        allow_negative_numbers = true,
+        value_parser = clap::value_parser!(i64).range(-1..)
+    )]
     tail: Option<i64>,
     /// Print only lines newer than this, such as 30s or 1h
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse, conflicts_with = "since_time")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        value_parser = duration::parse,
+        conflicts_with = "since_time"
+    )]
     since: Option<Duration>,
     /// Print only lines written after this RFC 3339 time
     #[arg(long, value_name = "TIME")]
@@ -96,11 +109,16 @@ impl Arguments {
     pub async fn run(&self, session: &Session) -> Result<()> {
         let options = &self.options;
         let container = options.container.as_deref().or(options.inline_container.as_deref());
-        ensure!(container.is_none() || !options.all_containers, "--all-containers cannot be combined with a container name");
+        ensure!(
+            container.is_none() || !options.all_containers,
+            "--all-containers cannot be combined with a container name"
+        );
         let mut requests = Vec::new();
         for pod in self.pods(session).await? {
             if options.all_containers {
-                requests.extend(select::all_containers(&pod.value).map(|name| self.request(&pod, name)));
+                requests.extend(
+                    select::all_containers(&pod.value).map(|name| self.request(&pod, name)),
+                );
             } else {
                 let (name, notes) = select::container(&pod.value, container)?;
                 notes.into_iter().for_each(output::note);
@@ -111,8 +129,8 @@ impl Arguments {
         let limit = usize::from(options.max_log_requests.unwrap_or(FOLLOWED_MAX));
         ensure!(
             !self.follow || count <= limit,
-            "you are attempting to follow {count} log streams, but maximum allowed concurrency is {limit}, \
-             use --max-log-requests to increase the limit"
+            "you are attempting to follow {count} log streams, but maximum allowed concurrency is \
+             {limit}, use --max-log-requests to increase the limit"
         );
         let print = async |request| match self.print(session, request).await {
             Err(error) if options.ignore_errors && !output::is_closed(&error) => {
@@ -121,17 +139,24 @@ impl Arguments {
             }
             result => result,
         };
-        let all = stream::iter(requests).map(print).buffer_unordered(if self.follow { limit } else { 1 }).try_collect();
+        let all = stream::iter(requests)
+            .map(print)
+            .buffer_unordered(if self.follow { limit } else { 1 })
+            .try_collect();
         if self.follow { session.until_request_timeout(all).await } else { all.await }
     }
 
     async fn pods(&self, session: &Session) -> Result<Vec<Object>> {
         match (&self.target, &self.options.selector) {
             (Some(_), Some(_)) => bail!("only a selector (-l) or a POD name is allowed"),
-            (None, None) => bail!("expected POD, TYPE/NAME, a selector (-l) or the name of a node; see 'kontiki logs --help'"),
+            (None, None) => bail!(
+                "expected POD, TYPE/NAME, a selector (-l) or the name of a node; see 'kontiki \
+                 logs --help'"
+            ),
             (None, Some(selector)) => {
                 let all = Target::all(&ResourceType::builtin(&PODS), &session.namespace);
-                let pods = session.list(&Target { label_selector: selector.clone(), ..all }).await?.items;
+                let pods =
+                    session.list(&Target { label_selector: selector.clone(), ..all }).await?.items;
                 if pods.is_empty() {
                     output::no_resources(&session.namespace);
                 }
@@ -139,9 +164,18 @@ impl Arguments {
             }
             (Some(target), None) => {
                 let owner = select::object(session, target).await?;
-                let mut pods = select::pods(session, &owner, self.options.pod_running_timeout.unwrap_or(POD_TIMEOUT)).await?;
+                let mut pods = select::pods(
+                    session,
+                    &owner,
+                    self.options.pod_running_timeout.unwrap_or(POD_TIMEOUT),
+                )
+                .await?;
                 if pods.len() > 1 && !self.options.all_pods {
-                    output::note(format_args!("Found {} pods, using pod/{}", pods.len(), pods[0].name()));
+                    output::note(format_args!(
+                        "Found {} pods, using pod/{}",
+                        pods.len(),
+                        pods[0].name()
+                    ));
                     pods.truncate(1);
                 }
                 Ok(pods)
@@ -159,7 +193,10 @@ impl Arguments {
             follow: self.follow,
             previous: options.previous,
             timestamps: options.timestamps,
-            tail_lines: options.tail.or(options.selector.as_ref().map(|_| SELECTOR_TAIL)).filter(|lines| *lines >= 0),
+            tail_lines: options
+                .tail
+                .or(options.selector.as_ref().map(|_| SELECTOR_TAIL))
+                .filter(|lines| *lines >= 0),
             since_seconds: since.map(|since| since.as_secs_f64().ceil() as i64),
             since_time: options.since_time.map(|time| time.to_string()).unwrap_or_default(),
             limit_bytes: options.limit_bytes.filter(|bytes| *bytes > 0),
@@ -168,8 +205,11 @@ impl Arguments {
 
     async fn print(&self, session: &Session, request: LogsRequest) -> Result<()> {
         let source = format!("pod/{}/{}", request.pod, request.container);
-        let mut lines =
-            Lines::new(if self.options.prefix || self.options.all_pods { format!("[{source}] ") } else { String::new() });
+        let mut lines = Lines::new(if self.options.prefix || self.options.all_pods {
+            format!("[{source}] ")
+        } else {
+            String::new()
+        });
         let mut chunks = session.client.logs(request).await?;
         let mut sink = Sink::stdout();
         let end = loop {

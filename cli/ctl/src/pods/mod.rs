@@ -1,6 +1,7 @@
 //! The commands that work with running pods and with nodes.
 //!
-//! `logs` is not a variant of [`Command`]: the binary first checks whether its argument names a node of a local cluster.
+//! `logs` is not a variant of [`Command`]: the binary first checks whether its argument names a
+//! node of a local cluster.
 
 mod cp;
 pub(crate) mod exec;
@@ -45,7 +46,9 @@ impl Command {
         match self {
             Self::Describe(arguments) => arguments.run(session).await,
             Self::Exec(arguments) => arguments.run(session).await,
-            Self::Cp(arguments) => Box::pin(arguments.run(session)).await.map(|()| ExitCode::SUCCESS),
+            Self::Cp(arguments) => {
+                Box::pin(arguments.run(session)).await.map(|()| ExitCode::SUCCESS)
+            }
             Self::PortForward(arguments) => arguments.run(session).await,
             Self::Top(command) => command.run(session).await.map(|()| ExitCode::SUCCESS),
             Self::Cordon(nodes) => nodes.cordon(session, true).await,

@@ -1,4 +1,5 @@
-//! `kontiki port-forward`: listens on local ports and forwards each connection to a pod over a separate gRPC stream.
+//! `kontiki port-forward`: listens on local ports and forwards each connection to a pod over a
+//! separate gRPC stream.
 //!
 //! A failed connection ends the command only if the pod is gone.
 
@@ -39,8 +40,8 @@ use crate::{
 const CHUNK: usize = 32 << 10;
 /// Maximum number of outgoing chunks queued per connection.
 const QUEUE: usize = 4;
-/// Maximum number of concurrent connections; further ones wait in the listen backlog. Below both the server's limit of 1,000
-/// streams and the usual limit of 1,024 open files.
+/// Maximum number of concurrent connections; further ones wait in the listen backlog. Below both
+/// the server's limit of 1,000 streams and the usual limit of 1,024 open files.
 const CONNECTIONS_MAX: usize = 900;
 /// The pause after a failed `accept`, which would otherwise fail again at once.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -81,17 +82,28 @@ impl Arguments {
         let owner = select::object(session, &self.target).await?;
         let pod = select::pods(session, &owner, self.pod_running_timeout).await?.swap_remove(0);
         let phase = text(&pod.value["status"]["phase"]);
-        ensure!(phase == "Running", "unable to forward port because pod is not running. Current status={phase}");
+        ensure!(
+            phase == "Running",
+            "unable to forward port because pod is not running. Current status={phase}"
+        );
         let service = owner.resource.is("", "Service").then_some(&owner.value);
         let mut listeners = Vec::new();
         for argument in &self.ports {
-            listeners.extend(listen(&self.address, ports::resolve(argument, &pod.value, service)?).await?);
+            listeners.extend(
+                listen(&self.address, ports::resolve(argument, &pod.value, service)?).await?,
+            );
         }
         let mut interrupt = signal(SignalKind::interrupt()).context("handle SIGINT")?;
         for (listener, mapping) in &listeners {
-            output::line(format_args!("Forwarding from {} -> {}", listener.local_addr()?, mapping.remote))?;
+            output::line(format_args!(
+                "Forwarding from {} -> {}",
+                listener.local_addr()?,
+                mapping.remote
+            ))?;
         }
-        let incoming = |(listener, mapping)| TcpListenerStream::new(listener).map(move |accepted| (accepted, mapping));
+        let incoming = |(listener, mapping)| {
+            TcpListenerStream::new(listener).map(move |accepted| (accepted, mapping))
+        };
         let mut incoming = stream::select_all(listeners.into_iter().map(incoming));
         let mut connections = FuturesUnordered::new();
         loop {
@@ -110,13 +122,18 @@ impl Arguments {
     }
 }
 
-/// Binds the local port on every address. If the port is 0, the returned mappings contain the port that the kernel assigned.
-async fn listen(addresses: &[Address], mut mapping: Mapping) -> Result<Vec<(TcpListener, Mapping)>> {
+/// Binds the local port on every address. If the port is 0, the returned mappings contain the port
+/// that the kernel assigned.
+async fn listen(
+    addresses: &[Address],
+    mut mapping: Mapping,
+) -> Result<Vec<(TcpListener, Mapping)>> {
     let mut wanted: Vec<(IpAddr, bool)> = Vec::new();
     for address in addresses {
         match *address {
             // A machine may have no IPv6.
-            Address::Localhost => wanted.extend([(Ipv4Addr::LOCALHOST.into(), true), (Ipv6Addr::LOCALHOST.into(), false)]),
+            Address::Localhost => wanted
+                .extend([(Ipv4Addr::LOCALHOST.into(), true), (Ipv6Addr::LOCALHOST.into(), false)]),
             Address::Ip(ip) => wanted.push((ip, true)),
         }
     }
@@ -140,11 +157,21 @@ async fn listen(addresses: &[Address], mut mapping: Mapping) -> Result<Vec<(TcpL
 }
 
 /// Forwards one connection and reports its failure. Returns an error only if the pod is gone.
-async fn handle(session: &Session, pod: &Object, socket: TcpStream, mapping: Mapping) -> Result<()> {
+async fn handle(
+    session: &Session,
+    pod: &Object,
+    socket: TcpStream,
+    mapping: Mapping,
+) -> Result<()> {
     // Ignore write errors: scripts often read the first line and close the pipe.
     output::line(format_args!("Handling connection for {}", mapping.local)).ok();
     let Err(failure) = forward(session, pod, socket, mapping.remote).await else { return Ok(()) };
-    error::report(&failure.context(format!("an error occurred forwarding {} -> {}", mapping.local, mapping.remote)));
+    error::report(
+        &failure.context(format!(
+            "an error occurred forwarding {} -> {}",
+            mapping.local, mapping.remote
+        )),
+    );
     let is_gone = match session.get(&pod.resource, pod.namespace(), pod.name()).await {
         Ok(current) => current.uid() != pod.uid() || current.value["status"]["phase"] != "Running",
         Err(error) => error::is_not_found(&error),
@@ -153,19 +180,27 @@ async fn handle(session: &Session, pod: &Object, socket: TcpStream, mapping: Map
     Ok(())
 }
 
-/// Copies in both directions until the pod closes the connection. A local client that disconnects is not an error.
+/// Copies in both directions until the pod closes the connection. A local client that disconnects
+/// is not an error.
 async fn forward(session: &Session, pod: &Object, mut socket: TcpStream, port: u16) -> Result<()> {
     socket.set_nodelay(true).ok();
     let (mut reader, mut writer) = socket.split();
     let (sender, receiver) = mpsc::channel(QUEUE);
-    let start = PortForwardStart { namespace: pod.namespace().into(), pod: pod.name().into(), port: port.into() };
+    let start = PortForwardStart {
+        namespace: pod.namespace().into(),
+        pod: pod.name().into(),
+        port: port.into(),
+    };
     let mut responses = session.client.port_forward(start, ReceiverStream::new(receiver)).await?;
     // Dropping the sender half-closes the connection to the pod.
     let upload = async move {
         loop {
             let mut chunk = BytesMut::with_capacity(CHUNK);
             if reader.read_buf(&mut chunk).await? == 0
-                || sender.send(PortForwardRequest { message: Some(Message::Data(chunk.freeze())) }).await.is_err()
+                || sender
+                    .send(PortForwardRequest { message: Some(Message::Data(chunk.freeze())) })
+                    .await
+                    .is_err()
             {
                 return std::io::Result::Ok(());
             }

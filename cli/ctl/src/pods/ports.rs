@@ -12,12 +12,20 @@ pub struct Mapping {
     pub remote: u16,
 }
 
-/// Resolves one argument. REMOTE is a number or a name; with a `service`, it is a port of that Service.
+/// Resolves one argument. REMOTE is a number or a name; with a `service`, it is a port of that
+/// Service.
 pub fn resolve(argument: &str, pod: &Value, service: Option<&Value>) -> Result<Mapping> {
-    let (local, remote) = argument.split_once(':').map_or((None, argument), |(local, remote)| (Some(local), remote));
-    ensure!(!remote.is_empty() && !remote.contains(':'), "invalid port format '{argument}': expected [LOCAL_PORT:]REMOTE_PORT");
-    let remote =
-        if remote.bytes().all(|byte| byte.is_ascii_digit()) { Value::from(number(remote)?) } else { Value::from(remote) };
+    let (local, remote) =
+        argument.split_once(':').map_or((None, argument), |(local, remote)| (Some(local), remote));
+    ensure!(
+        !remote.is_empty() && !remote.contains(':'),
+        "invalid port format '{argument}': expected [LOCAL_PORT:]REMOTE_PORT"
+    );
+    let remote = if remote.bytes().all(|byte| byte.is_ascii_digit()) {
+        Value::from(number(remote)?)
+    } else {
+        Value::from(remote)
+    };
     ensure!(remote != 0, "remote port must be > 0");
     let (named, remote) = match service {
         Some(service) => service_port(service, pod, &remote)?,
@@ -42,13 +50,20 @@ fn is_tcp(port: &Value) -> bool {
 /// Resolves a Service port, given by name or number, to its number and its target port on the pod.
 fn service_port(service: &Value, pod: &Value, port: &Value) -> Result<(u16, u16)> {
     let name = text(&service["metadata"]["name"]);
-    let matching: Vec<_> =
-        items(&service["spec"]["ports"]).iter().filter(|one| one["port"] == *port || one["name"] == *port).collect();
+    let matching: Vec<_> = items(&service["spec"]["ports"])
+        .iter()
+        .filter(|one| one["port"] == *port || one["name"] == *port)
+        .collect();
     match port.as_str() {
-        Some(port) => ensure!(!matching.is_empty(), "Service '{name}' does not have a named port '{port}'"),
+        Some(port) => {
+            ensure!(!matching.is_empty(), "Service '{name}' does not have a named port '{port}'")
+        }
         None => ensure!(!matching.is_empty(), "Service {name} does not have a service port {port}"),
     }
-    let found = matching.into_iter().find(|one| is_tcp(one)).with_context(|| format!("port {port} is not a TCP port"))?;
+    let found = matching
+        .into_iter()
+        .find(|one| is_tcp(one))
+        .with_context(|| format!("port {port} is not a TCP port"))?;
     let own = number(&found["port"].to_string())?;
     // Clients of a headless Service connect to the pod directly, on the Service's port.
     let is_direct = service["spec"]["clusterIP"] == "None" || found["targetPort"].is_null();
@@ -56,13 +71,22 @@ fn service_port(service: &Value, pod: &Value, port: &Value) -> Result<(u16, u16)
 }
 
 fn container_port(pod: &Value, port: &Value) -> Result<u16> {
-    let containers = items(&pod["spec"]["containers"]).iter().chain(items(&pod["spec"]["initContainers"]));
+    let containers =
+        items(&pod["spec"]["containers"]).iter().chain(items(&pod["spec"]["initContainers"]));
     let declared = containers.flat_map(|container| items(&container["ports"]));
-    let matching: Vec<_> = declared.filter(|one| one["containerPort"] == *port || one["name"] == *port).collect();
+    let matching: Vec<_> =
+        declared.filter(|one| one["containerPort"] == *port || one["name"] == *port).collect();
     if let Some(name) = port.as_str() {
-        ensure!(!matching.is_empty(), "Pod '{}' does not have a named port '{name}'", text(&pod["metadata"]["name"]));
+        ensure!(
+            !matching.is_empty(),
+            "Pod '{}' does not have a named port '{name}'",
+            text(&pod["metadata"]["name"])
+        );
     }
-    ensure!(matching.is_empty() || matching.iter().any(|one| is_tcp(one)), "port {port} is not a TCP port");
+    ensure!(
+        matching.is_empty() || matching.iter().any(|one| is_tcp(one)),
+        "port {port} is not a TCP port"
+    );
     number(&matching.first().map_or(port, |one| &one["containerPort"]).to_string())
 }
 
@@ -74,9 +98,16 @@ mod tests {
 
     #[test]
     fn ports_are_resolved_through_the_service_and_the_pod() {
-        let ports = json!([{ "name": "http", "containerPort": 8080 }, { "name": "dns", "containerPort": 53, "protocol": "UDP" }]);
-        let pod = json!({ "metadata": { "name": "p" }, "spec": { "containers": [{ "ports": ports }] } });
-        let ports = json!([{ "name": "web", "port": 80, "targetPort": "http" }, { "port": 81, "targetPort": 9000 }]);
+        let ports = json!([
+            { "name": "http", "containerPort": 8080 },
+            { "name": "dns", "containerPort": 53, "protocol": "UDP" },
+        ]);
+        let pod =
+            json!({ "metadata": { "name": "p" }, "spec": { "containers": [{ "ports": ports }] } });
+        let ports = json!([
+            { "name": "web", "port": 80, "targetPort": "http" },
+            { "port": 81, "targetPort": 9000 },
+        ]);
         let service = json!({ "metadata": { "name": "s" }, "spec": { "ports": ports } });
         for (argument, service, expected) in [
             ("5000", None, Ok((5000, 5000))),
@@ -94,8 +125,12 @@ mod tests {
             ("80:", None, Err("invalid port format")),
         ] {
             match (resolve(argument, &pod, service), expected) {
-                (Ok(mapping), Ok((local, remote))) => assert_eq!(mapping, Mapping { local, remote }),
-                (Err(error), Err(part)) => assert!(error.to_string().contains(part), "{argument}: {error}"),
+                (Ok(mapping), Ok((local, remote))) => {
+                    assert_eq!(mapping, Mapping { local, remote })
+                }
+                (Err(error), Err(part)) => {
+                    assert!(error.to_string().contains(part), "{argument}: {error}")
+                }
                 (result, _) => panic!("{argument}: {result:?}"),
             }
         }

@@ -22,19 +22,23 @@ const POLL: Duration = Duration::from_millis(500);
 /// The object that `POD` or `TYPE/NAME` names.
 pub async fn object(session: &Session, argument: &str) -> Result<Object> {
     ensure!(!argument.is_empty(), "resource name may not be empty");
-    let (kind, name) = if argument.contains('/') { targets::split(argument)? } else { ("pods", argument) };
+    let (kind, name) =
+        if argument.contains('/') { targets::split(argument)? } else { ("pods", argument) };
     session.get(&session.resolve(kind).await?, &session.namespace, name).await
 }
 
-/// Returns `owner` if it is a pod, otherwise the pods that it selects, healthiest first. Waits up to `timeout` for a matching
-/// pod, so the result is never empty.
+/// Returns `owner` if it is a pod, otherwise the pods that it selects, healthiest first. Waits up
+/// to `timeout` for a matching pod, so the result is never empty.
 pub async fn pods(session: &Session, owner: &Object, timeout: Duration) -> Result<Vec<Object>> {
     if owner.resource.is("", "Pod") {
         return Ok(vec![owner.clone()]);
     }
     let selector = LabelSelector::from_value(&owner.value["spec"]["selector"]);
     ensure!(!selector.is_empty(), "{} has no pod selector", owner.reference());
-    let target = Target { label_selector: selector.to_string(), ..Target::all(&ResourceType::builtin(&PODS), owner.namespace()) };
+    let target = Target {
+        label_selector: selector.to_string(),
+        ..Target::all(&ResourceType::builtin(&PODS), owner.namespace())
+    };
     let start = Instant::now();
     let mut announced = false;
     loop {
@@ -51,11 +55,17 @@ pub async fn pods(session: &Session, owner: &Object, timeout: Duration) -> Resul
     }
 }
 
-/// Sort key that prefers the pod that is not terminating, is running, has been ready longest, has restarted most, and is oldest.
+/// Sort key that prefers the pod that is not terminating, is running, has been ready longest, has
+/// restarted most, and is oldest.
 fn preference(pod: &Value) -> impl Ord {
     let status = &pod["status"];
-    let ready = items(&status["conditions"]).iter().find(|one| one["type"] == "Ready" && one["status"] == "True");
-    let restarts = items(&status["containerStatuses"]).iter().filter_map(|one| one["restartCount"].as_i64()).max();
+    let ready = items(&status["conditions"])
+        .iter()
+        .find(|one| one["type"] == "Ready" && one["status"] == "True");
+    let restarts = items(&status["containerStatuses"])
+        .iter()
+        .filter_map(|one| one["restartCount"].as_i64())
+        .max();
     (
         pod["metadata"]["deletionTimestamp"].is_string(),
         pod["spec"]["nodeName"].is_null(),
@@ -75,24 +85,36 @@ pub fn names<'a>(pod: &'a Value, list: &str) -> impl Iterator<Item = &'a str> + 
 
 /// The names of all containers, in the order in which they start.
 pub fn all_containers(pod: &Value) -> impl Iterator<Item = &str> {
-    ["initContainers", "containers", "ephemeralContainers"].into_iter().flat_map(|list| names(pod, list))
+    ["initContainers", "containers", "ephemeralContainers"]
+        .into_iter()
+        .flat_map(|list| names(pod, list))
 }
 
-/// Selects the requested container, else the container in the default-container annotation, else the first. Also returns notes
-/// about the choice for standard error.
+/// Selects the requested container, else the container in the default-container annotation, else
+/// the first. Also returns notes about the choice for standard error.
 pub fn container(pod: &Value, requested: Option<&str>) -> Result<(String, Vec<String>)> {
     let pod_name = text(&pod["metadata"]["name"]);
     let exists = |name: &str| all_containers(pod).any(|known| known == name);
     let mut notes = Vec::new();
     match (requested, pod["metadata"]["annotations"][DEFAULT_CONTAINER].as_str()) {
-        (Some(name), _) | (None, Some(name)) if exists(name) => return Ok((name.to_owned(), notes)),
+        (Some(name), _) | (None, Some(name)) if exists(name) => {
+            return Ok((name.to_owned(), notes));
+        }
         (Some(name), _) => bail!("container {name} is not valid for pod {pod_name}"),
-        (None, Some(name)) => notes.push(format!("Default container name {name:?} not found in pod {pod_name}")),
+        (None, Some(name)) => {
+            notes.push(format!("Default container name {name:?} not found in pod {pod_name}"))
+        }
         (None, None) => {}
     }
-    let first = names(pod, "containers").next().with_context(|| format!("pod {pod_name} does not have any containers"))?;
-    let lists = [("containers", ""), ("ephemeralContainers", " (ephem)"), ("initContainers", " (init)")];
-    let all: Vec<_> = lists.iter().flat_map(|(list, mark)| names(pod, list).map(move |name| format!("{name}{mark}"))).collect();
+    let first = names(pod, "containers")
+        .next()
+        .with_context(|| format!("pod {pod_name} does not have any containers"))?;
+    let lists =
+        [("containers", ""), ("ephemeralContainers", " (ephem)"), ("initContainers", " (init)")];
+    let all: Vec<_> = lists
+        .iter()
+        .flat_map(|(list, mark)| names(pod, list).map(move |name| format!("{name}{mark}")))
+        .collect();
     if all.len() > 1 {
         notes.push(format!("Defaulted container {first:?} out of: {}", all.join(", ")));
     }
@@ -108,21 +130,38 @@ mod tests {
     #[test]
     fn container_precedence_is_flag_then_annotation_then_first() {
         let pod = |annotation: Value| {
-            let spec = json!({ "containers": [{ "name": "a" }, { "name": "b" }], "initContainers": [{ "name": "i" }] });
-            json!({ "metadata": { "name": "p", "annotations": { DEFAULT_CONTAINER: annotation } }, "spec": spec })
+            let spec = json!({
+                "containers": [{ "name": "a" }, { "name": "b" }],
+                "initContainers": [{ "name": "i" }],
+            });
+            json!({
+                "metadata": { "name": "p", "annotations": { DEFAULT_CONTAINER: annotation } },
+                "spec": spec,
+            })
         };
         assert_eq!(container(&pod("b".into()), Some("i")).unwrap(), ("i".into(), vec![]));
         assert_eq!(container(&pod("b".into()), None).unwrap(), ("b".into(), vec![]));
-        assert_eq!(container(&pod(Value::Null), None).unwrap().1, ["Defaulted container \"a\" out of: a, b, i (init)"]);
+        assert_eq!(
+            container(&pod(Value::Null), None).unwrap().1,
+            ["Defaulted container \"a\" out of: a, b, i (init)"]
+        );
         assert_eq!(container(&pod("gone".into()), None).unwrap().1.len(), 2);
-        assert_eq!(container(&pod("b".into()), Some("x")).unwrap_err().to_string(), "container x is not valid for pod p");
+        assert_eq!(
+            container(&pod("b".into()), Some("x")).unwrap_err().to_string(),
+            "container x is not valid for pod p"
+        );
     }
 
     #[test]
     fn a_ready_pod_is_preferred() {
         let pod = |phase: &str, ready: &str, deleted: Option<&str>| {
-            let status = json!({ "phase": phase, "conditions": [{ "type": "Ready", "status": ready }] });
-            json!({ "metadata": { "deletionTimestamp": deleted }, "spec": { "nodeName": "n" }, "status": status })
+            let status =
+                json!({ "phase": phase, "conditions": [{ "type": "Ready", "status": ready }] });
+            json!({
+                "metadata": { "deletionTimestamp": deleted },
+                "spec": { "nodeName": "n" },
+                "status": status,
+            })
         };
         let order = [
             pod("Running", "True", None),

@@ -1,7 +1,8 @@
-//! Writes a container's output: unchanged into a pipe or a file, and without control characters to a terminal.
+//! Writes a container's output: unchanged into a pipe or a file, and without control characters to
+//! a terminal.
 //!
-//! On a terminal, colour sequences and the CR of a CRLF are dropped, because they are common and carry no text. All other
-//! control characters are escaped.
+//! On a terminal, colour sequences and the CR of a CRLF are dropped, because they are common and
+//! carry no text. All other control characters are escaped.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -25,7 +26,8 @@ impl Sink {
         Self { to_stderr: false, filter: io::stdout().is_terminal().then(Filter::default) }
     }
 
-    /// Standard output for an interactive session, in which the remote program controls the terminal.
+    /// Standard output for an interactive session, in which the remote program controls the
+    /// terminal.
     pub fn interactive() -> Self {
         Self { to_stderr: false, filter: None }
     }
@@ -36,7 +38,8 @@ impl Sink {
 
     /// Writes a chunk, which may end in the middle of a character or escape sequence.
     pub async fn write(&mut self, chunk: Bytes) -> Result<()> {
-        let chunk = self.filter.as_mut().map(|filter| filter.push(&chunk, false).into()).unwrap_or(chunk);
+        let chunk =
+            self.filter.as_mut().map(|filter| filter.push(&chunk, false).into()).unwrap_or(chunk);
         self.send(chunk).await
     }
 
@@ -46,14 +49,20 @@ impl Sink {
         self.send(rest.into()).await
     }
 
-    /// Writes on another thread: a slow reader, such as a pager, must not stall the connection's keepalive.
+    /// Writes on another thread: a slow reader, such as a pager, must not stall the connection's
+    /// keepalive.
     async fn send(&self, bytes: Bytes) -> Result<()> {
         if bytes.is_empty() {
             return Ok(());
         }
         let to_stderr = self.to_stderr;
-        let write =
-            move || if to_stderr { io::stderr().write_all(&bytes).context("write to stderr") } else { output::raw(&bytes) };
+        let write = move || {
+            if to_stderr {
+                io::stderr().write_all(&bytes).context("write to stderr")
+            } else {
+                output::raw(&bytes)
+            }
+        };
         tokio::task::spawn_blocking(write).await?
     }
 }
@@ -85,17 +94,26 @@ impl Filter {
     }
 }
 
-/// How many bytes to drop from the start of `bytes`; `None` if that depends on bytes that have not arrived.
+/// How many bytes to drop from the start of `bytes`; `None` if that depends on bytes that have not
+/// arrived.
 fn droppable(bytes: &[u8]) -> Option<usize> {
     match bytes {
         [b'\r' | ESCAPE] => None,
         [b'\r', b'\n', ..] => Some(1),
         [ESCAPE, b'[', rest @ ..] => {
-            let parameters = rest.iter().take(SEQUENCE_MAX).take_while(|byte| matches!(byte, b'0'..=b';')).count();
+            let parameters = rest
+                .iter()
+                .take(SEQUENCE_MAX)
+                .take_while(|byte| matches!(byte, b'0'..=b';'))
+                .count();
             // GCC and grep follow each colour with "erase to the end of the line".
-            rest.get(parameters).map(|&end| if end == b'm' || (end == b'K' && parameters == 0) { parameters + 3 } else { 0 })
+            rest.get(parameters).map(|&end| {
+                if end == b'm' || (end == b'K' && parameters == 0) { parameters + 3 } else { 0 }
+            })
         }
-        [first, ..] if *first >= 0xc0 && bytes.len() < (first.leading_ones() as usize).min(4) => None,
+        [first, ..] if *first >= 0xc0 && bytes.len() < (first.leading_ones() as usize).min(4) => {
+            None
+        }
         _ => Some(0),
     }
 }
@@ -106,8 +124,10 @@ mod tests {
 
     #[test]
     fn filter_drops_colours_and_escapes_other_controls_for_any_chunk_size() {
-        let input = "\x1b[1;31mred\x1b[0m\x1b[K é€\tx\r\n\x1b]0;title\x07\x1b[2J\r\u{9b}\x1b[3".as_bytes();
-        let expected = format!("red é€\tx\n{}", output::escape("\x1b]0;title\x07\x1b[2J\r\u{9b}\x1b[3"));
+        let input =
+            "\x1b[1;31mred\x1b[0m\x1b[K é€\tx\r\n\x1b]0;title\x07\x1b[2J\r\u{9b}\x1b[3".as_bytes();
+        let expected =
+            format!("red é€\tx\n{}", output::escape("\x1b]0;title\x07\x1b[2J\r\u{9b}\x1b[3"));
         for size in 1..=input.len() {
             let mut filter = Filter::default();
             let text: String = input.chunks(size).map(|chunk| filter.push(chunk, false)).collect();

@@ -34,6 +34,8 @@ impl Drop for RawMode {
 pub fn size() -> Option<TerminalSize> {
     let mut size = nix::libc::winsize { ws_row: 0, ws_col: 0, ws_xpixel: 0, ws_ypixel: 0 };
     // SAFETY: TIOCGWINSZ writes one `winsize` through the pointer, which is valid for the call.
-    let result = unsafe { nix::libc::ioctl(nix::libc::STDIN_FILENO, nix::libc::TIOCGWINSZ, &raw mut size) };
-    (result == 0 && size.ws_col > 0).then(|| TerminalSize { width: size.ws_col.into(), height: size.ws_row.into() })
+    let result =
+        unsafe { nix::libc::ioctl(nix::libc::STDIN_FILENO, nix::libc::TIOCGWINSZ, &raw mut size) };
+    (result == 0 && size.ws_col > 0)
+        .then(|| TerminalSize { width: size.ws_col.into(), height: size.ws_row.into() })
 }

@@ -18,9 +18,11 @@ impl CustomColumns {
     pub fn from_spec(spec: &str) -> Result<Self> {
         ensure!(!spec.is_empty(), "custom-columns format specified but no custom columns given");
         let columns = spec.split(',').map(|column| {
-            column
-                .split_once(':')
-                .with_context(|| format!("unexpected custom-columns spec: {column}, expected <header>:<json-path-expr>"))
+            column.split_once(':').with_context(|| {
+                format!(
+                    "unexpected custom-columns spec: {column}, expected <header>:<json-path-expr>"
+                )
+            })
         });
         Self::new(&columns.collect::<Result<Vec<_>>>()?)
     }
@@ -28,17 +30,27 @@ impl CustomColumns {
     /// Parses a line of headers and a line of paths.
     pub fn from_file(text: &str) -> Result<Self> {
         let mut lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-        let (headers, paths) =
-            lines.next().zip(lines.next()).context("expected a line of headers and a line of field specifications")?;
+        let (headers, paths) = lines
+            .next()
+            .zip(lines.next())
+            .context("expected a line of headers and a line of field specifications")?;
         let counts = (headers.len(), paths.len());
-        ensure!(counts.0 == counts.1, "number of headers ({}) and field specifications ({}) don't match", counts.0, counts.1);
+        ensure!(
+            counts.0 == counts.1,
+            "number of headers ({}) and field specifications ({}) don't match",
+            counts.0,
+            counts.1
+        );
         Self::new(&headers.into_iter().zip(paths).collect::<Vec<_>>())
     }
 
     fn new(columns: &[(&str, &str)]) -> Result<Self> {
         Ok(Self {
             headers: columns.iter().map(|(header, _)| (*header).to_owned()).collect(),
-            paths: columns.iter().map(|(_, path)| Template::parse_relaxed(path)).collect::<Result<_>>()?,
+            paths: columns
+                .iter()
+                .map(|(_, path)| Template::parse_relaxed(path))
+                .collect::<Result<_>>()?,
             table: Table::default(),
         })
     }
@@ -69,9 +81,12 @@ fn display(value: &Value) -> String {
         Value::Bool(flag) => flag.to_string(),
         Value::Number(number) => json::display_number(number),
         Value::String(text) => text.clone(),
-        Value::Array(items) => format!("[{}]", items.iter().map(display).collect::<Vec<_>>().join(" ")),
+        Value::Array(items) => {
+            format!("[{}]", items.iter().map(display).collect::<Vec<_>>().join(" "))
+        }
         Value::Object(fields) => {
-            let fields: Vec<_> = fields.iter().map(|(key, value)| format!("{key}:{}", display(value))).collect();
+            let fields: Vec<_> =
+                fields.iter().map(|(key, value)| format!("{key}:{}", display(value))).collect();
             format!("map[{}]", fields.join(" "))
         }
     }

@@ -27,11 +27,18 @@ fn serialize(value: &Value, layout: impl Formatter) -> String {
     String::from_utf8(bytes).unwrap_or_default()
 }
 
-/// Formats a number like Go's `%v`: floats with a magnitude outside 0.0001 to 1,000,000 use scientific notation.
+/// Formats a number like Go's `%v`: floats with a magnitude outside 0.0001 to 1,000,000 use
+/// scientific notation.
 #[must_use]
 pub fn display_number(number: &Number) -> String {
-    let Some(float) = number.as_f64().filter(|_| number.is_f64()) else { return number.to_string() };
-    if float == 0.0 || (1e-4..1e6).contains(&float.abs()) { float.to_string() } else { scientific(float, 2) }
+    let Some(float) = number.as_f64().filter(|_| number.is_f64()) else {
+        return number.to_string();
+    };
+    if float == 0.0 || (1e-4..1e6).contains(&float.abs()) {
+        float.to_string()
+    } else {
+        scientific(float, 2)
+    }
 }
 
 fn scientific(float: f64, exponent_digits: usize) -> String {
@@ -54,7 +61,13 @@ macro_rules! delegate {
 
 impl<F: Formatter> Formatter for GoFormatter<F> {
     delegate!(begin_array(), end_array(), begin_array_value(first), end_array_value());
-    delegate!(begin_object(), end_object(), begin_object_key(first), begin_object_value(), end_object_value());
+    delegate!(
+        begin_object(),
+        end_object(),
+        begin_object_key(first),
+        begin_object_value(),
+        end_object_value()
+    );
 
     fn write_f64<W: ?Sized + Write>(&mut self, writer: &mut W, value: f64) -> io::Result<()> {
         let is_plain = value == 0.0 || (1e-6..1e21).contains(&value.abs());
@@ -62,10 +75,18 @@ impl<F: Formatter> Formatter for GoFormatter<F> {
     }
 
     /// Unlike Go, also escapes DEL and the C1 controls, which terminals interpret.
-    fn write_string_fragment<W: ?Sized + Write>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()> {
-        let needs_escape = |character| matches!(character, '<' | '>' | '&' | '\x7f'..='\u{9f}' | '\u{2028}' | '\u{2029}');
+    fn write_string_fragment<W: ?Sized + Write>(
+        &mut self,
+        writer: &mut W,
+        fragment: &str,
+    ) -> io::Result<()> {
+        let needs_escape = |character| {
+            matches!(character, '<' | '>' | '&' | '\x7f'..='\u{9f}' | '\u{2028}' | '\u{2029}')
+        };
         let mut start = 0;
-        for (index, character) in fragment.char_indices().filter(|(_, character)| needs_escape(*character)) {
+        for (index, character) in
+            fragment.char_indices().filter(|(_, character)| needs_escape(*character))
+        {
             write!(writer, "{}\\u{:04x}", &fragment[start..index], u32::from(character))?;
             start = index + character.len_utf8();
         }
@@ -82,7 +103,10 @@ mod tests {
     #[test]
     fn output_matches_go_encoder() {
         let value = json!({"a": ["<é\u{9b}\x1b", 2.0, 1e21, 1e-7, {}, []]});
-        assert_eq!(to_compact_string(&value), r#"{"a":["\u003cé\u009b\u001b",2,1e+21,1e-7,{},[]]}"#);
+        assert_eq!(
+            to_compact_string(&value),
+            r#"{"a":["\u003cé\u009b\u001b",2,1e+21,1e-7,{},[]]}"#
+        );
         assert_eq!(to_string(&json!({"a": [1]})), "{\n    \"a\": [\n        1\n    ]\n}\n");
         assert_eq!(display_number(&Number::from_f64(1_234_567.5).unwrap()), "1.2345675e+06");
     }

@@ -1,4 +1,5 @@
-//! The formats of `--output` that print whole objects: YAML, JSON, names, JSONPath and custom columns.
+//! The formats of `--output` that print whole objects: YAML, JSON, names, JSONPath and custom
+//! columns.
 
 mod columns;
 pub mod json;
@@ -21,20 +22,34 @@ use crate::{
     output, unsupported,
 };
 
-const FORMATS: &str = "custom-columns,custom-columns-file,json,jsonpath,jsonpath-as-json,jsonpath-file,name,yaml";
+const FORMATS: &str =
+    "custom-columns,custom-columns-file,json,jsonpath,jsonpath-as-json,jsonpath-file,name,yaml";
 
 /// The flags that select a [`Printer`].
 #[derive(clap::Args, Clone, Debug, Default)]
 #[command(about = None, long_about = None)]
 pub struct OutputFlags {
     /// Output format: yaml, json, name, jsonpath=TEMPLATE or custom-columns=HEADER:PATH,...
-    #[arg(short, long, global = true, value_name = "FORMAT", add = ArgValueCandidates::new(formats))]
+    #[arg(
+        short,
+        long,
+        global = true,
+        value_name = "FORMAT",
+        add = ArgValueCandidates::new(formats)
+    )]
     pub output: Option<String>,
     /// Keep metadata.managedFields in YAML and JSON
     #[arg(long, global = true)]
     pub show_managed_fields: bool,
     /// Print nothing for a field that a JSONPath template does not find, instead of failing
-    #[arg(long, global = true, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(
+        long,
+        global = true,
+        value_name = "BOOL",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true
+    )]
     #[arg(default_value = "true", default_missing_value = "true")]
     pub allow_missing_template_keys: bool,
 }
@@ -46,12 +61,21 @@ fn formats() -> Vec<CompletionCandidate> {
 impl OutputFlags {
     /// Validates the flags. Returns `None` if the command is to print its default output.
     pub fn printer(&self) -> Result<Option<Printer>> {
-        let Some(output) = self.output.as_deref().filter(|output| !output.is_empty()) else { return Ok(None) };
+        let Some(output) = self.output.as_deref().filter(|output| !output.is_empty()) else {
+            return Ok(None);
+        };
         let (name, argument) = output.split_once('=').unwrap_or((output, ""));
-        let file = || std::fs::read_to_string(argument).with_context(|| format!("read the template {argument:?}"));
+        let file = || {
+            std::fs::read_to_string(argument)
+                .with_context(|| format!("read the template {argument:?}"))
+        };
         let jsonpath = |source: &str, as_json| {
             ensure!(!source.is_empty(), "template format specified but no template given");
-            Ok(Format::JsonPath { template: Template::parse(source)?, allow_missing: self.allow_missing_template_keys, as_json })
+            Ok(Format::JsonPath {
+                template: Template::parse(source)?,
+                allow_missing: self.allow_missing_template_keys,
+                as_json,
+            })
         };
         let format = match (name.to_ascii_lowercase().as_str(), argument) {
             ("yaml", "") => Format::Yaml { has_printed: AtomicBool::new(false) },
@@ -60,14 +84,22 @@ impl OutputFlags {
             ("jsonpath", _) => jsonpath(argument, false)?,
             ("jsonpath-as-json", _) => jsonpath(argument, true)?,
             ("jsonpath-file", _) => jsonpath(&file()?, false)?,
-            ("custom-columns", _) => Format::Columns(Mutex::new(CustomColumns::from_spec(argument)?)),
-            ("custom-columns-file", _) => Format::Columns(Mutex::new(CustomColumns::from_file(&file()?)?)),
+            ("custom-columns", _) => {
+                Format::Columns(Mutex::new(CustomColumns::from_spec(argument)?))
+            }
+            ("custom-columns-file", _) => {
+                Format::Columns(Mutex::new(CustomColumns::from_file(&file()?)?))
+            }
             ("go-template" | "go-template-file" | "template" | "templatefile" | "kyaml", _) => {
                 return Err(unsupported::refuse(&format!("-o {name}")));
             }
-            _ => bail!("unable to match a printer suitable for the output format {output:?}, allowed formats are: {FORMATS}"),
+            _ => bail!(
+                "unable to match a printer suitable for the output format {output:?}, allowed \
+                 formats are: {FORMATS}"
+            ),
         };
-        let hides_managed_fields = !self.show_managed_fields && matches!(format, Format::Yaml { .. } | Format::Json);
+        let hides_managed_fields =
+            !self.show_managed_fields && matches!(format, Format::Yaml { .. } | Format::Json);
         Ok(Some(Printer { format, hides_managed_fields }))
     }
 }
@@ -107,12 +139,19 @@ impl Printer {
 
     /// Prints a single object as itself, and any other number of objects as a `List`.
     pub fn print_all(&self, mut objects: Vec<Value>) -> Result<()> {
-        if objects.len() == 1 { self.print_owned(objects.remove(0), false) } else { self.print_list(objects) }
+        if objects.len() == 1 {
+            self.print_owned(objects.remove(0), false)
+        } else {
+            self.print_list(objects)
+        }
     }
 
     /// Prints objects as a `List`.
     pub fn print_list(&self, objects: Vec<Value>) -> Result<()> {
-        self.print_items(json!({"apiVersion": "v1", "kind": "List", "metadata": {"resourceVersion": ""}}), objects)
+        self.print_items(
+            json!({"apiVersion": "v1", "kind": "List", "metadata": {"resourceVersion": ""}}),
+            objects,
+        )
     }
 
     /// Prints the map `list` with `objects` as its `items`.
@@ -131,7 +170,8 @@ impl Printer {
         let objects = if is_list { items(&value["items"]) } else { std::slice::from_ref(&value) };
         match &self.format {
             Format::Yaml { has_printed } => {
-                let separator = if has_printed.swap(true, Ordering::Relaxed) { "---\n" } else { "" };
+                let separator =
+                    if has_printed.swap(true, Ordering::Relaxed) { "---\n" } else { "" };
                 output::write(&(separator.to_owned() + &yaml::to_string(&value)))
             }
             Format::Json => output::write(&json::to_string(&value)),
@@ -142,7 +182,9 @@ impl Printer {
             Format::JsonPath { template, allow_missing, as_json: true } => {
                 output::write(&template.render_json(&value, *allow_missing)?)
             }
-            Format::Columns(columns) => columns.lock().unwrap_or_else(PoisonError::into_inner).print(objects),
+            Format::Columns(columns) => {
+                columns.lock().unwrap_or_else(PoisonError::into_inner).print(objects)
+            }
         }
     }
 }

@@ -4,7 +4,8 @@ use crate::flags::Kind::{Bool, Duration, Groups, List, Number, OneOf, Text};
 use crate::flags::Support::{Honoured, Refused, Satisfied};
 use crate::flags::{Flag, Table, flag};
 
-/// kube-apiserver's flags, grouped by topic. Each can also be set as an environment variable or as a key in the `--config` file.
+/// kube-apiserver's flags, grouped by topic. Each can also be set as an environment variable or as
+/// a key in the `--config` file.
 pub static TABLE: Table = Table {
     groups: &[
         ("Storage", STORE),
@@ -33,16 +34,64 @@ const METRICS: &str = "all metrics are always served";
 
 const STORE: &[Flag] = &[
     flag("etcd-servers", List, "", Honoured, "Comma-separated URLs of the etcd members"),
-    flag("etcd-cafile", Text, "", Honoured, "Path to the CA bundle that verifies etcd; the system's CAs by default"),
+    flag(
+        "etcd-cafile",
+        Text,
+        "",
+        Honoured,
+        "Path to the CA bundle that verifies etcd; the system's CAs by default",
+    ),
     flag("etcd-certfile", Text, "", Honoured, "Path to the client certificate presented to etcd"),
     flag("etcd-keyfile", Text, "", Honoured, "Path to the private key for --etcd-certfile"),
-    flag("etcd-prefix", Text, "/registry", Honoured, "Prefix of all object keys; the watch still covers the whole keyspace"),
-    flag("etcd-servers-overrides", List, "", Refused("all objects are kept in one store"), "Per-resource etcd servers"),
-    flag("etcd-compaction-interval", Duration, "5m0s", Honoured, "Interval between compaction requests; 0 disables them"),
-    flag("etcd-count-metric-poll-period", Duration, "1m0s", Satisfied(POLLED), "Interval for polling object counts"),
-    flag("etcd-db-metric-poll-interval", Duration, "30s", Satisfied(POLLED), "Interval for polling the database size"),
-    flag("etcd-healthcheck-timeout", Duration, "2s", Satisfied(HEALTH), "Timeout of the etcd check in /livez"),
-    flag("etcd-readycheck-timeout", Duration, "2s", Satisfied(HEALTH), "Timeout of the etcd check in /readyz"),
+    flag(
+        "etcd-prefix",
+        Text,
+        "/registry",
+        Honoured,
+        "Prefix of all object keys; the watch still covers the whole keyspace",
+    ),
+    flag(
+        "etcd-servers-overrides",
+        List,
+        "",
+        Refused("all objects are kept in one store"),
+        "Per-resource etcd servers",
+    ),
+    flag(
+        "etcd-compaction-interval",
+        Duration,
+        "5m0s",
+        Honoured,
+        "Interval between compaction requests; 0 disables them",
+    ),
+    flag(
+        "etcd-count-metric-poll-period",
+        Duration,
+        "1m0s",
+        Satisfied(POLLED),
+        "Interval for polling object counts",
+    ),
+    flag(
+        "etcd-db-metric-poll-interval",
+        Duration,
+        "30s",
+        Satisfied(POLLED),
+        "Interval for polling the database size",
+    ),
+    flag(
+        "etcd-healthcheck-timeout",
+        Duration,
+        "2s",
+        Satisfied(HEALTH),
+        "Timeout of the etcd check in /livez",
+    ),
+    flag(
+        "etcd-readycheck-timeout",
+        Duration,
+        "2s",
+        Satisfied(HEALTH),
+        "Timeout of the etcd check in /readyz",
+    ),
     flag("storage-backend", Text, "etcd3", Refused("etcd3 is the only backend"), "Storage backend"),
     flag(
         "storage-media-type",
@@ -51,7 +100,13 @@ const STORE: &[Flag] = &[
         Satisfied("objects are written as JSON and read as JSON or protobuf"),
         "Media type of stored objects",
     ),
-    flag("encryption-provider-config", Text, "", Honoured, "Encryption at rest: path to an EncryptionConfiguration"),
+    flag(
+        "encryption-provider-config",
+        Text,
+        "",
+        Honoured,
+        "Encryption at rest: path to an EncryptionConfiguration",
+    ),
     flag(
         "encryption-provider-config-automatic-reload",
         Bool,
@@ -59,9 +114,27 @@ const STORE: &[Flag] = &[
         Honoured,
         "Reload the EncryptionConfiguration when it changes",
     ),
-    flag("watch-cache", Bool, "true", Refused("reads are always served from the watch cache"), "Enable the watch cache"),
-    flag("watch-cache-sizes", List, "", Satisfied("caches grow with their contents"), "Per-resource watch cache sizes"),
-    flag("default-watch-cache-size", Number, "100", Satisfied("caches grow with their contents"), "Default watch cache size"),
+    flag(
+        "watch-cache",
+        Bool,
+        "true",
+        Refused("reads are always served from the watch cache"),
+        "Enable the watch cache",
+    ),
+    flag(
+        "watch-cache-sizes",
+        List,
+        "",
+        Satisfied("caches grow with their contents"),
+        "Per-resource watch cache sizes",
+    ),
+    flag(
+        "default-watch-cache-size",
+        Number,
+        "100",
+        Satisfied("caches grow with their contents"),
+        "Default watch cache size",
+    ),
     flag(
         "lease-reuse-duration-seconds",
         Number,
@@ -95,10 +168,28 @@ const SERVING: &[Flag] = &[
         Honoured,
         "IP address to advertise to the cluster; the default route's address by default",
     ),
-    flag("tls-cert-file", Text, "", Honoured, "Path to the serving certificate; if unset, one is generated in --cert-dir"),
+    flag(
+        "tls-cert-file",
+        Text,
+        "",
+        Honoured,
+        "Path to the serving certificate; if unset, one is generated in --cert-dir",
+    ),
     flag("tls-private-key-file", Text, "", Honoured, "Path to the private key for --tls-cert-file"),
-    flag("cert-dir", Text, "/var/run/kubernetes", Honoured, "Directory for the generated self-signed certificate"),
-    flag("tls-cipher-suites", List, "", Honoured, "TLS 1.2 cipher suites; suites other than ECDHE with AEAD are ignored"),
+    flag(
+        "cert-dir",
+        Text,
+        "/var/run/kubernetes",
+        Honoured,
+        "Directory for the generated self-signed certificate",
+    ),
+    flag(
+        "tls-cipher-suites",
+        List,
+        "",
+        Honoured,
+        "TLS 1.2 cipher suites; suites other than ECDHE with AEAD are ignored",
+    ),
     flag("tls-curve-preferences", List, "", Satisfied(SECURE_TLS), "Preferred key exchange curves"),
     flag(
         "tls-min-version",
@@ -114,7 +205,13 @@ const SERVING: &[Flag] = &[
         Honoured,
         "Additional certificate and key selected by SNI: CERT,KEY or CERT,KEY:NAME,NAME",
     ),
-    flag("disable-http2-serving", Bool, "false", Refused("HTTP/2 is always served"), "Serve only HTTP/1.1"),
+    flag(
+        "disable-http2-serving",
+        Bool,
+        "false",
+        Refused("HTTP/2 is always served"),
+        "Serve only HTTP/1.1",
+    ),
     flag(
         "http2-max-streams-per-connection",
         Number,
@@ -122,7 +219,13 @@ const SERVING: &[Flag] = &[
         Satisfied("the limit is 1000 per connection"),
         "Maximum streams per HTTP/2 connection",
     ),
-    flag("permit-port-sharing", Bool, "false", Refused("a port belongs to one process"), "Set SO_REUSEPORT on the listener"),
+    flag(
+        "permit-port-sharing",
+        Bool,
+        "false",
+        Refused("a port belongs to one process"),
+        "Set SO_REUSEPORT on the listener",
+    ),
     flag(
         "permit-address-sharing",
         Bool,
@@ -130,14 +233,44 @@ const SERVING: &[Flag] = &[
         Satisfied("SO_REUSEADDR is always set"),
         "Set SO_REUSEADDR on the listener, to bind to addresses in TIME_WAIT",
     ),
-    flag("external-hostname", Text, "", Honoured, "Host name of this server in API discovery and OpenID discovery"),
-    flag("cors-allowed-origins", List, "", Honoured, "Origins allowed by CORS, as regular expressions"),
-    flag("strict-transport-security-directives", List, "", Honoured, "Directives of the HSTS header"),
-    flag("goaway-chance", Text, "0", Honoured, "Fraction of requests answered with GOAWAY, which makes the client reconnect"),
+    flag(
+        "external-hostname",
+        Text,
+        "",
+        Honoured,
+        "Host name of this server in API discovery and OpenID discovery",
+    ),
+    flag(
+        "cors-allowed-origins",
+        List,
+        "",
+        Honoured,
+        "Origins allowed by CORS, as regular expressions",
+    ),
+    flag(
+        "strict-transport-security-directives",
+        List,
+        "",
+        Honoured,
+        "Directives of the HSTS header",
+    ),
+    flag(
+        "goaway-chance",
+        Text,
+        "0",
+        Honoured,
+        "Fraction of requests answered with GOAWAY, which makes the client reconnect",
+    ),
 ];
 
 const NODES: &[Flag] = &[
-    flag("service-cluster-ip-range", Text, "10.0.0.0/24", Honoured, "CIDR for Service cluster IPs, or one per IP family"),
+    flag(
+        "service-cluster-ip-range",
+        Text,
+        "10.0.0.0/24",
+        Honoured,
+        "CIDR for Service cluster IPs, or one per IP family",
+    ),
     flag(
         "service-node-port-range",
         Text,
@@ -166,7 +299,13 @@ const NODES: &[Flag] = &[
         Honoured,
         "Path to the client certificate presented to kubelets; required for pod logs",
     ),
-    flag("kubelet-client-key", Text, "", Honoured, "Path to the private key for --kubelet-client-certificate"),
+    flag(
+        "kubelet-client-key",
+        Text,
+        "",
+        Honoured,
+        "Path to the private key for --kubelet-client-certificate",
+    ),
     flag(
         "kubelet-preferred-address-types",
         List,
@@ -174,9 +313,21 @@ const NODES: &[Flag] = &[
         Honoured,
         "Node address types to use for kubelet connections, in order of preference",
     ),
-    flag("kubelet-timeout", Duration, "5s", Satisfied("the timeout is 5 seconds"), "Timeout for kubelet operations"),
+    flag(
+        "kubelet-timeout",
+        Duration,
+        "5s",
+        Satisfied("the timeout is 5 seconds"),
+        "Timeout for kubelet operations",
+    ),
     flag("kubelet-port", Number, "10250", Satisfied("each Node reports its port"), "Kubelet port"),
-    flag("kubelet-read-only-port", Number, "10255", Satisfied("it is never used"), "Kubelet read-only port, without TLS"),
+    flag(
+        "kubelet-read-only-port",
+        Number,
+        "10255",
+        Satisfied("it is never used"),
+        "Kubelet read-only port, without TLS",
+    ),
     flag(
         "endpoint-reconciler-type",
         Text,
@@ -184,12 +335,30 @@ const NODES: &[Flag] = &[
         Refused("the running API servers are always the endpoints"),
         "Endpoint reconciler of the kubernetes Service",
     ),
-    flag("apiserver-count", Number, "1", Satisfied("running API servers are counted automatically"), "Number of API servers"),
+    flag(
+        "apiserver-count",
+        Number,
+        "1",
+        Satisfied("running API servers are counted automatically"),
+        "Number of API servers",
+    ),
 ];
 
 const SERVERS: &[Flag] = &[
-    flag("proxy-client-cert-file", Text, "", Honoured, "Path to the client certificate presented to aggregated API servers"),
-    flag("proxy-client-key-file", Text, "", Honoured, "Path to the private key for --proxy-client-cert-file"),
+    flag(
+        "proxy-client-cert-file",
+        Text,
+        "",
+        Honoured,
+        "Path to the client certificate presented to aggregated API servers",
+    ),
+    flag(
+        "proxy-client-key-file",
+        Text,
+        "",
+        Honoured,
+        "Path to the private key for --proxy-client-cert-file",
+    ),
     flag(
         "enable-aggregator-routing",
         Bool,
@@ -277,9 +446,21 @@ const LIMITS: &[Flag] = &[
         Refused("requests are always queued by priority"),
         "Enable API Priority and Fairness",
     ),
-    flag("event-ttl", Duration, "1h0m0s", Honoured, "How long to retain Events; 0 retains them forever"),
+    flag(
+        "event-ttl",
+        Duration,
+        "1h0m0s",
+        Honoured,
+        "How long to retain Events; 0 retains them forever",
+    ),
     flag("request-timeout", Duration, "1m0s", Honoured, "Timeout for requests other than watches"),
-    flag("min-request-timeout", Number, "1800", Honoured, "Minimum watch timeout, in seconds; a watch lasts up to twice as long"),
+    flag(
+        "min-request-timeout",
+        Number,
+        "1800",
+        Honoured,
+        "Minimum watch timeout, in seconds; a watch lasts up to twice as long",
+    ),
     flag(
         "max-connection-bytes-per-sec",
         Number,
@@ -287,7 +468,13 @@ const LIMITS: &[Flag] = &[
         Refused("connections are not throttled"),
         "Bandwidth limit per connection, in bytes per second",
     ),
-    flag("livez-grace-period", Duration, "0s", Satisfied("/livez succeeds from the start"), "Startup grace period of /livez"),
+    flag(
+        "livez-grace-period",
+        Duration,
+        "0s",
+        Satisfied("/livez succeeds from the start"),
+        "Startup grace period of /livez",
+    ),
     flag(
         "storage-initialization-timeout",
         Duration,
@@ -295,7 +482,13 @@ const LIMITS: &[Flag] = &[
         Satisfied("the server is ready once its caches have synced"),
         "Timeout for storage initialization",
     ),
-    flag("shutdown-delay-duration", Duration, "0s", Honoured, "How long to keep serving before shutdown while /readyz fails"),
+    flag(
+        "shutdown-delay-duration",
+        Duration,
+        "0s",
+        Honoured,
+        "How long to keep serving before shutdown while /readyz fails",
+    ),
     flag(
         "shutdown-send-retry-after",
         Bool,
@@ -327,10 +520,28 @@ const FEATURES: &[Flag] = &[
         Refused("feature gates are fixed at the Kubernetes 1.36 defaults"),
         "Feature gates to enable or disable",
     ),
-    flag("runtime-config", List, "", Honoured, "APIs that must be served; only the Kubernetes 1.36 defaults are available"),
+    flag(
+        "runtime-config",
+        List,
+        "",
+        Honoured,
+        "APIs that must be served; only the Kubernetes 1.36 defaults are available",
+    ),
     flag("emulated-version", List, "", Refused(ONE_VERSION), "Kubernetes version to emulate"),
-    flag("min-compatibility-version", List, "", Refused(ONE_VERSION), "Minimum version to stay compatible with"),
-    flag("emulation-forward-compatible", Bool, "false", Refused(ONE_VERSION), "Also serve APIs newer than the emulated version"),
+    flag(
+        "min-compatibility-version",
+        List,
+        "",
+        Refused(ONE_VERSION),
+        "Minimum version to stay compatible with",
+    ),
+    flag(
+        "emulation-forward-compatible",
+        Bool,
+        "false",
+        Refused(ONE_VERSION),
+        "Also serve APIs newer than the emulated version",
+    ),
     flag(
         "runtime-config-emulation-forward-compatible",
         Bool,
@@ -338,19 +549,61 @@ const FEATURES: &[Flag] = &[
         Refused(ONE_VERSION),
         "Let --runtime-config enable APIs newer than the emulated version",
     ),
-    flag("profiling", Bool, "true", Satisfied("there is no Go runtime to profile"), "Serve Go profiling data"),
-    flag("contention-profiling", Bool, "false", Satisfied("there is no Go runtime to profile"), "Enable block profiling"),
-    flag("debug-socket-path", Text, "", Satisfied("there is no Go runtime to profile"), "Unix socket for profiling data"),
-    flag("tracing-config-file", Text, "", Refused("spans are not exported"), "Path to a TracingConfiguration"),
+    flag(
+        "profiling",
+        Bool,
+        "true",
+        Satisfied("there is no Go runtime to profile"),
+        "Serve Go profiling data",
+    ),
+    flag(
+        "contention-profiling",
+        Bool,
+        "false",
+        Satisfied("there is no Go runtime to profile"),
+        "Enable block profiling",
+    ),
+    flag(
+        "debug-socket-path",
+        Text,
+        "",
+        Satisfied("there is no Go runtime to profile"),
+        "Unix socket for profiling data",
+    ),
+    flag(
+        "tracing-config-file",
+        Text,
+        "",
+        Refused("spans are not exported"),
+        "Path to a TracingConfiguration",
+    ),
     flag("enable-logs-handler", Bool, "false", Refused("log files are not served"), "Serve /logs"),
     flag("allow-metric-labels", List, "", Satisfied(METRICS), "Allowed values of metric labels"),
-    flag("allow-metric-labels-manifest", Text, "", Satisfied(METRICS), "Path to a file of allowed metric label values"),
+    flag(
+        "allow-metric-labels-manifest",
+        Text,
+        "",
+        Satisfied(METRICS),
+        "Path to a file of allowed metric label values",
+    ),
     flag("disabled-metrics", List, "", Satisfied(METRICS), "Metrics to disable"),
-    flag("show-hidden-metrics-for-version", Text, "", Satisfied(METRICS), "Previous version whose hidden metrics to show"),
+    flag(
+        "show-hidden-metrics-for-version",
+        Text,
+        "",
+        Satisfied(METRICS),
+        "Previous version whose hidden metrics to show",
+    ),
     flag("v", Number, "0", Satisfied(LOGGING), "Log verbosity"),
     flag("vmodule", List, "", Satisfied(LOGGING), "Log verbosity per source file"),
     flag("logging-format", Text, "text", Refused(LOGGING), "Log format"),
-    flag("log-flush-frequency", Duration, "5s", Satisfied("logs are not buffered"), "Interval between log flushes"),
+    flag(
+        "log-flush-frequency",
+        Duration,
+        "5s",
+        Satisfied("logs are not buffered"),
+        "Interval between log flushes",
+    ),
     flag(
         "log-text-split-stream",
         Bool,
@@ -358,7 +611,13 @@ const FEATURES: &[Flag] = &[
         Refused(LOGGING),
         "Write errors and info messages to separate streams (text format)",
     ),
-    flag("log-text-info-buffer-size", Text, "0", Satisfied("logs are not buffered"), "Size of the info log buffer (text format)"),
+    flag(
+        "log-text-info-buffer-size",
+        Text,
+        "0",
+        Satisfied("logs are not buffered"),
+        "Size of the info log buffer (text format)",
+    ),
     flag(
         "log-json-split-stream",
         Bool,
@@ -366,14 +625,26 @@ const FEATURES: &[Flag] = &[
         Refused(LOGGING),
         "Write errors and info messages to separate streams (JSON format)",
     ),
-    flag("log-json-info-buffer-size", Text, "0", Satisfied("logs are not buffered"), "Size of the info log buffer (JSON format)"),
+    flag(
+        "log-json-info-buffer-size",
+        Text,
+        "0",
+        Satisfied("logs are not buffered"),
+        "Size of the info log buffer (JSON format)",
+    ),
     flag("version", Bool, "false", Honoured, "Print the version and exit"),
     flag("help", Bool, "false", Honoured, "Print this help"),
 ];
 
 /// The `--help` text: usage, and every flag with its support status.
 pub fn help() -> String {
-    let about = "Usage: kontiki apiserver --etcd-servers=URL,... [flags]\n\nRun a standalone API server backed by etcd. Every kube-apiserver flag is recognized. Each can also be set as an\nenvironment variable (KONTIKI_ETCD_SERVERS) or as a key in the YAML file given by --config.\n\n";
+    let about = "Usage: kontiki apiserver --etcd-servers=URL,... [flags]\n\
+                 \n\
+                 Run a standalone API server backed by etcd. Every kube-apiserver flag is \
+                 recognized. Each can also be set as an\n\
+                 environment variable (KONTIKI_ETCD_SERVERS) or as a key in the YAML file given by \
+                 --config.\n\
+                 \n";
     format!("{about}{}", TABLE.help())
 }
 

@@ -1,4 +1,5 @@
-//! `kontiki apiserver`: a standalone API server with kube-apiserver's flags, backed by etcd or by Kontiki's store.
+//! `kontiki apiserver`: a standalone API server with kube-apiserver's flags, backed by etcd or by
+//! Kontiki's store.
 
 mod audit_flags;
 mod auth_flags;
@@ -30,13 +31,19 @@ pub fn is_called_kube_apiserver(name: Option<&std::ffi::OsStr>) -> bool {
 
 /// Runs the API server until SIGINT or SIGTERM.
 pub fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let flags: Vec<String> =
-        arguments.flags.iter().map(|flag| if flag == "-h" { "--help".into() } else { flag.clone() }).collect();
+    let flags: Vec<String> = arguments
+        .flags
+        .iter()
+        .map(|flag| if flag == "-h" { "--help".into() } else { flag.clone() })
+        .collect();
     let settings = Settings::new(&flags::TABLE, &flags, &variables());
     match &settings {
-        Ok(settings) if settings.is_on("help") => return output::write(flags::help()).map(|()| ExitCode::SUCCESS),
+        Ok(settings) if settings.is_on("help") => {
+            return output::write(flags::help()).map(|()| ExitCode::SUCCESS);
+        }
         Ok(settings) if settings.is_on("version") => {
-            return output::line(format_args!("Kubernetes {}", kontiki_api::version::GIT_VERSION)).map(|()| ExitCode::SUCCESS);
+            return output::line(format_args!("Kubernetes {}", kontiki_api::version::GIT_VERSION))
+                .map(|()| ExitCode::SUCCESS);
         }
         _ => {}
     }
@@ -52,9 +59,13 @@ pub fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
 }
 
-/// Returns a token that is cancelled `delay` after `signal`. `leaving` is cancelled without delay, so that load balancers'
-/// readiness checks fail before the shutdown.
-fn delayed_shutdown(signal: CancellationToken, leaving: CancellationToken, delay: Duration) -> CancellationToken {
+/// Returns a token that is cancelled `delay` after `signal`. `leaving` is cancelled without delay,
+/// so that load balancers' readiness checks fail before the shutdown.
+fn delayed_shutdown(
+    signal: CancellationToken,
+    leaving: CancellationToken,
+    delay: Duration,
+) -> CancellationToken {
     let cancel = CancellationToken::new();
     let ended = cancel.clone();
     tokio::spawn(async move {
@@ -67,11 +78,18 @@ fn delayed_shutdown(signal: CancellationToken, leaving: CancellationToken, delay
 }
 
 async fn serve(choice: ValidatedOptions) -> Result<()> {
-    let cancel = delayed_shutdown(super::until_signal()?, choice.server.settings.leaving.clone(), choice.shutdown_delay);
+    let cancel = delayed_shutdown(
+        super::until_signal()?,
+        choice.server.settings.leaving.clone(),
+        choice.shutdown_delay,
+    );
     if choice.server.kubelet_client.is_some() && choice.server.kubelet_ca.is_none() {
-        tracing::warn!("without --kubelet-certificate-authority the certificates of kubelets are not verified");
+        tracing::warn!(
+            "without --kubelet-certificate-authority the certificates of kubelets are not verified"
+        );
     }
-    let is_given = |flag: &str| choice.server.settings.flags.get(flag).is_some_and(|value| !value.is_empty());
+    let is_given =
+        |flag: &str| choice.server.settings.flags.get(flag).is_some_and(|value| !value.is_empty());
     if is_given("audit-log-path") && !is_given("audit-policy-file") {
         tracing::warn!("without --audit-policy-file no events are written to --audit-log-path");
     }

@@ -139,7 +139,12 @@ impl Reader<'_> {
             encryption,
             settings: choices,
         };
-        Some(ValidatedOptions { server, members, store_files, shutdown_delay: self.settings.duration("shutdown-delay-duration") })
+        Some(ValidatedOptions {
+            server,
+            members,
+            store_files,
+            shutdown_delay: self.settings.duration("shutdown-delay-duration"),
+        })
     }
 
     /// Builds the authorizer chain from the authorization flags.
@@ -149,12 +154,20 @@ impl Reader<'_> {
             authorization_config: self.file("authorization-config"),
             authorization_webhook_config_file: self.file("authorization-webhook-config-file"),
             authorization_webhook_version: text("authorization-webhook-version"),
-            authorization_webhook_cache_authorized_ttl: self.settings.duration("authorization-webhook-cache-authorized-ttl"),
-            authorization_webhook_cache_unauthorized_ttl: self.settings.duration("authorization-webhook-cache-unauthorized-ttl"),
+            authorization_webhook_cache_authorized_ttl: self
+                .settings
+                .duration("authorization-webhook-cache-authorized-ttl"),
+            authorization_webhook_cache_unauthorized_ttl: self
+                .settings
+                .duration("authorization-webhook-cache-unauthorized-ttl"),
         };
-        if arguments.authorization_config.is_some() && LEGACY_AUTHORIZATION_FLAGS.iter().any(|flag| self.settings.is_given(flag))
+        if arguments.authorization_config.is_some()
+            && LEGACY_AUTHORIZATION_FLAGS.iter().any(|flag| self.settings.is_given(flag))
         {
-            self.add_error("--authorization-config can not be specified when --authorization-mode or --authorization-webhook-* flags are defined");
+            self.add_error(
+                "--authorization-config can not be specified when --authorization-mode or \
+                 --authorization-webhook-* flags are defined",
+            );
         }
         arguments.authorizers(&self.settings.list("authorization-mode")).unwrap_or_else(|error| {
             self.add_error(error);
@@ -162,15 +175,18 @@ impl Reader<'_> {
         })
     }
 
-    /// Rejects `--runtime-config` entries that enable an unserved API version or disable any version.
+    /// Rejects `--runtime-config` entries that enable an unserved API version or disable any
+    /// version.
     fn check_versions(&mut self) {
         for entry in self.settings.list("runtime-config") {
             let (name, wanted) = entry.split_once('=').unwrap_or((entry.as_str(), "true"));
             let version = if name == "api/v1" { "v1" } else { name };
-            let is_served = name == "api/ga" || registry::all().iter().any(|resource| resource.key.api_version() == version);
+            let is_served = name == "api/ga"
+                || registry::all().iter().any(|resource| resource.key.api_version() == version);
             if !is_served || wanted != "true" {
                 self.add_error(format!(
-                    "--runtime-config={entry} cannot be honoured: only the default API versions of Kubernetes 1.36 are served"
+                    "--runtime-config={entry} cannot be honoured: only the default API versions \
+                     of Kubernetes 1.36 are served"
                 ));
             }
         }
@@ -178,7 +194,8 @@ impl Reader<'_> {
 
     /// Returns the listen address and the advertised address.
     fn addresses(&mut self) -> Option<(SocketAddr, SocketAddr)> {
-        let port = u16::try_from(self.settings.number("secure-port")).ok().filter(|port| *port != 0);
+        let port =
+            u16::try_from(self.settings.number("secure-port")).ok().filter(|port| *port != 0);
         if port.is_none() {
             self.add_error("--secure-port must be between 1 and 65535");
         }
@@ -192,7 +209,8 @@ impl Reader<'_> {
     }
 
     fn service_networks(&mut self, advertise: IpAddr) -> Option<ServiceNetworks> {
-        let networks = ServiceNetworks::parse(self.settings.text("service-cluster-ip-range"), advertise);
+        let networks =
+            ServiceNetworks::parse(self.settings.text("service-cluster-ip-range"), advertise);
         self.value(networks, "service-cluster-ip-range")
     }
 
@@ -201,51 +219,65 @@ impl Reader<'_> {
             // The first issuer is used for new tokens. The rest are former issuers.
             [issuer, ..] => Some(issuer.clone()),
             [] => {
-                self.add_error("--service-account-issuer must be specified: it is the issuer of ServiceAccount tokens");
+                self.add_error(
+                    "--service-account-issuer must be specified: it is the issuer of \
+                     ServiceAccount tokens",
+                );
                 None
             }
         }
     }
 
     fn signing(&mut self) -> Option<Signing> {
-        let others: Vec<_> = self.settings.list("service-account-key-file").into_iter().map(PathBuf::from).collect();
+        let others: Vec<_> =
+            self.settings.list("service-account-key-file").into_iter().map(PathBuf::from).collect();
         let socket = self.settings.text("service-account-signing-endpoint").to_owned();
         if socket.is_empty() {
-            let key = self.required("service-account-signing-key-file", "it signs ServiceAccount tokens")?;
+            let key = self
+                .required("service-account-signing-key-file", "it signs ServiceAccount tokens")?;
             return Some(Signing::Local { key, others });
         }
         if !others.is_empty() || self.settings.is_given("service-account-signing-key-file") {
             self.add_error(
-                "can't set `--service-account-signing-key-file` and/or `--service-account-key-file` with \
-                 `--service-account-signing-endpoint` (They are mutually exclusive)",
+                "can't set `--service-account-signing-key-file` and/or \
+                 `--service-account-key-file` with `--service-account-signing-endpoint` (They are \
+                 mutually exclusive)",
             );
         }
-        let is_plain =
-            |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+        let is_plain = |part: &str| {
+            !part.is_empty()
+                && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
+        };
         if socket.strip_prefix('@').is_some_and(|name| !name.split('.').all(is_plain)) {
             self.add_error(format!(
-                "invalid value {socket:?} passed for `--service-account-signing-endpoint`, when prefixed with @ must be a valid \
-                 abstract socket name"
+                "invalid value {socket:?} passed for `--service-account-signing-endpoint`, when \
+                 prefixed with @ must be a valid abstract socket name"
             ));
         }
         Some(Signing::External(socket.into()))
     }
 
-    /// Returns the serving certificate and key from the flags, or a generated pair in `--cert-dir` if neither flag is set.
+    /// Returns the serving certificate and key from the flags, or a generated pair in `--cert-dir`
+    /// if neither flag is set.
     fn certificate(&mut self, advertise: IpAddr, networks: ServiceNetworks) -> Option<Pair> {
         if self.file("tls-cert-file").is_some() || self.file("tls-private-key-file").is_some() {
             return self.pair("tls-cert-file", "tls-private-key-file");
         }
         let directory = PathBuf::from(self.settings.text("cert-dir"));
-        let made =
-            ensure_self_signed_certificate(&directory, &[advertise, networks.first.address(1), IpAddr::from([127, 0, 0, 1])]);
+        let made = ensure_self_signed_certificate(
+            &directory,
+            &[advertise, networks.first.address(1), IpAddr::from([127, 0, 0, 1])],
+        );
         self.value(made.map_err(|error| format!("{error:#}")), "cert-dir")
     }
 
     /// Returns the SNI certificates, each with its host names.
     fn named_certificates(&mut self) -> Vec<(Pair, Vec<String>)> {
         let given = self.settings.groups("tls-sni-cert-key");
-        given.iter().filter_map(|given| self.value(named_certificate(given), "tls-sni-cert-key")).collect()
+        given
+            .iter()
+            .filter_map(|given| self.value(named_certificate(given), "tls-sni-cert-key"))
+            .collect()
     }
 
     fn audit(&mut self) -> Option<Audit> {
@@ -258,7 +290,11 @@ impl Reader<'_> {
             return None;
         }
         // Without a policy, auditing is disabled even if a backend is configured.
-        Some(Audit { policy: AuditPolicy::File(self.file("audit-policy-file")?), log_file: place, webhook })
+        Some(Audit {
+            policy: AuditPolicy::File(self.file("audit-policy-file")?),
+            log_file: place,
+            webhook,
+        })
     }
 
     fn audit_file(&self, log: PathBuf) -> audit::FileSettings {
@@ -270,7 +306,8 @@ impl Reader<'_> {
             age_max: Duration::from_secs(count("audit-log-maxage").saturating_mul(24 * 3600)),
         };
         // Standard output cannot be rotated.
-        let output = || audit::FileSettings { path: "/dev/stdout".into(), bytes_max: 0, ..place.clone() };
+        let output =
+            || audit::FileSettings { path: "/dev/stdout".into(), bytes_max: 0, ..place.clone() };
         if log == Path::new("-") { output() } else { place }
     }
 
@@ -278,11 +315,17 @@ impl Reader<'_> {
         let text = |flag: &str| self.settings.text(flag).to_owned();
         webhooks::Arguments {
             token_auth_file: self.file("token-auth-file"),
-            authentication_token_webhook_config_file: self.file("authentication-token-webhook-config-file"),
+            authentication_token_webhook_config_file: self
+                .file("authentication-token-webhook-config-file"),
             authentication_token_webhook_version: text("authentication-token-webhook-version"),
-            authentication_token_webhook_cache_ttl: self.settings.duration("authentication-token-webhook-cache-ttl"),
+            authentication_token_webhook_cache_ttl: self
+                .settings
+                .duration("authentication-token-webhook-cache-ttl"),
             audit_webhook_config_file: self.file("audit-webhook-config-file"),
-            audit_webhook_batch_max_size: usize::try_from(self.settings.number("audit-webhook-batch-max-size")).unwrap_or(1),
+            audit_webhook_batch_max_size: usize::try_from(
+                self.settings.number("audit-webhook-batch-max-size"),
+            )
+            .unwrap_or(1),
             audit_webhook_batch_max_wait: self.settings.duration("audit-webhook-batch-max-wait"),
             audit_webhook_initial_backoff: self.settings.duration("audit-webhook-initial-backoff"),
         }
@@ -305,22 +348,36 @@ impl Reader<'_> {
         let reload = self.settings.is_on("encryption-provider-config-automatic-reload");
         let file = self.file("encryption-provider-config");
         if reload && file.is_none() {
-            self.add_error("--encryption-provider-config-automatic-reload must be set with --encryption-provider-config");
+            self.add_error(
+                "--encryption-provider-config-automatic-reload must be set with \
+                 --encryption-provider-config",
+            );
         }
         file.map(|file| (file, reload))
     }
 
     fn server_settings(&mut self) -> ServerSettings {
-        let requests = self.settings.number("max-requests-inflight") + self.settings.number("max-mutating-requests-inflight");
+        let requests = self.settings.number("max-requests-inflight")
+            + self.settings.number("max-mutating-requests-inflight");
         let requests_max = u32::try_from(requests).unwrap_or(0);
         if requests_max == 0 {
-            self.add_error("the sum of --max-requests-inflight and --max-mutating-requests-inflight must be greater than 0");
+            self.add_error(
+                "the sum of --max-requests-inflight and --max-mutating-requests-inflight must be \
+                 greater than 0",
+            );
         }
         let users = self.authentication_config();
         if users.anonymous.is_some() && self.settings.is_given("anonymous-auth") {
-            self.add_error("--anonymous-auth cannot be set when --authentication-config configures anonymous access");
+            self.add_error(
+                "--anonymous-auth cannot be set when --authentication-config configures anonymous \
+                 access",
+            );
         }
-        let of_flag = if self.settings.is_on("anonymous-auth") { Anonymous::Everywhere } else { Anonymous::Nowhere };
+        let of_flag = if self.settings.is_on("anonymous-auth") {
+            Anonymous::Everywhere
+        } else {
+            Anonymous::Nowhere
+        };
         let mut choices = ServerSettings {
             transport_security: self.transport_security(),
             origins: self.origins(),
@@ -329,7 +386,12 @@ impl Reader<'_> {
             only_tls13: self.settings.text("tls-min-version") == "VersionTLS13",
             cipher_suites: self.settings.list("tls-cipher-suites"),
             audiences: self.settings.list("api-audiences"),
-            former_issuers: self.settings.list("service-account-issuer").into_iter().skip(1).collect(),
+            former_issuers: self
+                .settings
+                .list("service-account-issuer")
+                .into_iter()
+                .skip(1)
+                .collect(),
             anonymous: users.anonymous.unwrap_or(of_flag),
             authorities: self.authorizers(),
             keys_uri: self.jwks_uri(),
@@ -350,7 +412,10 @@ impl Reader<'_> {
         if let Err(error) = self.webhooks().apply_tokens(&mut choices) {
             self.add_error(error);
         }
-        let settled = [admission.apply(&mut choices), self.limits().map_or(Ok(()), |limits| limits.apply(&mut choices))];
+        let settled = [
+            admission.apply(&mut choices),
+            self.limits().map_or(Ok(()), |limits| limits.apply(&mut choices)),
+        ];
         self.errors.extend(settled.into_iter().filter_map(Result::err).flatten());
         choices
     }
@@ -362,7 +427,10 @@ impl Reader<'_> {
         let not_ready = count("default-not-ready-toleration-seconds");
         let unreachable = count("default-unreachable-toleration-seconds");
         let watch = count("min-request-timeout");
-        let ports = self.value(NodePorts::parse(settings.text("service-node-port-range")), "service-node-port-range");
+        let ports = self.value(
+            NodePorts::parse(settings.text("service-node-port-range")),
+            "service-node-port-range",
+        );
         let chance = self.value(settings.text("goaway-chance").parse(), "goaway-chance");
         Some(general::Arguments {
             service_node_port_range: ports?,
@@ -370,8 +438,10 @@ impl Reader<'_> {
             default_unreachable_toleration_seconds: unreachable?,
             request_timeout: settings.duration("request-timeout"),
             min_request_timeout: watch?.into(),
-            service_account_max_token_expiration: settings.duration("service-account-max-token-expiration"),
-            service_account_extend_token_expiration: settings.is_on("service-account-extend-token-expiration"),
+            service_account_max_token_expiration: settings
+                .duration("service-account-max-token-expiration"),
+            service_account_extend_token_expiration: settings
+                .is_on("service-account-extend-token-expiration"),
             goaway_chance: chance?,
             event_ttl: settings.duration("event-ttl"),
         })
@@ -392,7 +462,8 @@ impl Reader<'_> {
             oidc_required_claim: self.settings.groups("oidc-required-claim"),
             oidc_signing_algs: self.settings.list("oidc-signing-algs"),
         };
-        let own = self.settings.list("service-account-issuer").into_iter().next().unwrap_or_default();
+        let own =
+            self.settings.list("service-account-issuer").into_iter().next().unwrap_or_default();
         arguments.authentication_config(&own).unwrap_or_else(|problems| {
             self.errors.extend(problems);
             AuthenticationConfig::default()
@@ -402,30 +473,44 @@ impl Reader<'_> {
 
 /// Returns the source address of the default route. No packet is sent.
 fn default_route_address() -> Result<IpAddr, String> {
-    let socket = UdpSocket::bind(("0.0.0.0", 0)).and_then(|socket| socket.connect(("192.0.2.1", 9)).map(|()| socket));
+    let socket = UdpSocket::bind(("0.0.0.0", 0))
+        .and_then(|socket| socket.connect(("192.0.2.1", 9)).map(|()| socket));
     let address = socket.and_then(|socket| socket.local_addr());
-    address.map(|address| address.ip()).map_err(|error| format!("must be specified because there is no default route ({error})"))
+    address
+        .map(|address| address.ip())
+        .map_err(|error| format!("must be specified because there is no default route ({error})"))
 }
 
 /// Parses `CERT,KEY` or `CERT,KEY:NAME,NAME`.
 fn named_certificate(given: &str) -> Result<(Pair, Vec<String>), &'static str> {
     let (files, names) = given.split_once(':').unwrap_or((given, ""));
-    let list = |text: &str| text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect::<Vec<_>>();
+    let list = |text: &str| {
+        text.split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty())
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
+    };
     match (list(files).as_slice(), list(names)) {
-        (_, names) if names.is_empty() && given.contains(':') => Err("empty names list is not allowed"),
+        (_, names) if names.is_empty() && given.contains(':') => {
+            Err("empty names list is not allowed")
+        }
         ([certificate, key], names) => Ok(((certificate.into(), key.into()), names)),
         _ => Err("expected comma separated certificate and key file paths"),
     }
 }
 
-/// Returns the certificate and key in `directory`, generating them if either is missing. The certificate file includes its CA.
+/// Returns the certificate and key in `directory`, generating them if either is missing. The
+/// certificate file includes its CA.
 fn ensure_self_signed_certificate(directory: &Path, addresses: &[IpAddr]) -> anyhow::Result<Pair> {
     let file = |extension: &str| directory.join(format!("{CERTIFICATE}.{extension}"));
     if !(file("crt").exists() && file("key").exists()) {
         std::fs::create_dir_all(directory)?;
-        let names = ["kubernetes.default.svc", "kubernetes.default", "kubernetes", "localhost"].map(str::to_owned);
+        let names = ["kubernetes.default.svc", "kubernetes.default", "kubernetes", "localhost"]
+            .map(str::to_owned);
         let authority = Authority::generate("kontiki-apiserver-ca")?;
-        let leaf = Leaf { common_name: CERTIFICATE, organizations: &[], dns_names: &names, addresses };
+        let leaf =
+            Leaf { common_name: CERTIFICATE, organizations: &[], dns_names: &names, addresses };
         let mut pair = authority.sign(&leaf)?;
         pair.certificate.push_str(authority.certificate());
         pair.write(directory, CERTIFICATE)?;

@@ -17,7 +17,8 @@ use crate::commands::{
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Take a backup now, to the --backup-location of the server that the kubeconfig leads to; retention never deletes it
+    /// Take a backup now, to the --backup-location of the server that the kubeconfig leads to;
+    /// retention never deletes it
     Create {
         /// Take it on this server instead
         #[arg(long, value_name = "SERVER")]
@@ -41,11 +42,22 @@ pub struct Restore {
     backup: Location,
     #[command(flatten)]
     s3: S3Flags,
-    /// File with the backup's secret: a copy of a server's DATA_DIR/server/backup-secret, or of its --backup-secret-file
+    /// File with the backup's secret: a copy of a server's DATA_DIR/server/backup-secret, or of its
+    /// --backup-secret-file
     #[arg(long, value_name = "FILE", env = "KONTIKI_BACKUP_SECRET_FILE")]
     secret_file: PathBuf,
     /// Restore into this stopped or new local cluster
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["data_dir", "store_dir", "name", "advertise_address", "store_peer_port"])]
+    #[arg(
+        long,
+        value_name = "NAME",
+        conflicts_with_all = [
+            "data_dir",
+            "store_dir",
+            "name",
+            "advertise_address",
+            "store_peer_port",
+        ]
+    )]
     local: Option<String>,
     /// The server's data directory
     #[arg(long, default_value = DEFAULT_DATA_DIR, env = "KONTIKI_DATA_DIR")]
@@ -79,11 +91,19 @@ pub fn run(arguments: Arguments<Command>) -> Result<()> {
             Command::List { location: Some(location), s3 } => {
                 let location = s3.apply(location)?;
                 ensure!(kubeconfig.is_none(), "--kubeconfig has no effect with --location");
-                ensure!(!matches!(&location, Location::Local(path) if !path.exists()), "{location} does not exist");
-                print_backups(location.list().await?.into_iter().map(|stored| (location.to_string(), stored)))
+                ensure!(
+                    !matches!(&location, Location::Local(path) if !path.exists()),
+                    "{location} does not exist"
+                );
+                print_backups(
+                    location.list().await?.into_iter().map(|stored| (location.to_string(), stored)),
+                )
             }
             Command::Restore(flags) => {
-                ensure!(kubeconfig.is_none(), "--kubeconfig has no effect on a restore, which acts on this machine");
+                ensure!(
+                    kubeconfig.is_none(),
+                    "--kubeconfig has no effect on a restore, which acts on this machine"
+                );
                 Box::pin(restore(flags)).await
             }
         }
@@ -91,10 +111,20 @@ pub fn run(arguments: Arguments<Command>) -> Result<()> {
 }
 
 async fn create(cluster: &Cluster, on: Option<&str>) -> Result<()> {
-    let progress = |server: &str, elapsed: Duration| eprintln!("Waiting for {} ({}s)", printable(server), elapsed.as_secs());
+    let progress = |server: &str, elapsed: Duration| {
+        eprintln!("Waiting for {} ({}s)", printable(server), elapsed.as_secs())
+    };
     let (Stored { name, bytes }, status) = cluster.create_backup(on, progress).await?;
-    output::line(printable(&format!("{} saved {}/{name} ({})", name.server, status.location, size(bytes))))?;
-    output::line(format_args!("Restoring it needs the secret in {}. Keep a copy elsewhere.", printable(&status.secret_file)))
+    output::line(printable(&format!(
+        "{} saved {}/{name} ({})",
+        name.server,
+        status.location,
+        size(bytes)
+    )))?;
+    output::line(format_args!(
+        "Restoring it needs the secret in {}. Keep a copy elsewhere.",
+        printable(&status.secret_file)
+    ))
 }
 
 async fn list(cluster: &Cluster) -> Result<()> {
@@ -102,7 +132,9 @@ async fn list(cluster: &Cluster) -> Result<()> {
     let mut errors = Vec::new();
     for listing in cluster.backups().await? {
         match listing.result {
-            Ok(stored) => backups.extend(stored.into_iter().map(|stored| (listing.location.clone(), stored))),
+            Ok(stored) => {
+                backups.extend(stored.into_iter().map(|stored| (listing.location.clone(), stored)))
+            }
             Err(error) => errors.push(format!("{}: {error}", listing.server)),
         }
     }
@@ -111,23 +143,29 @@ async fn list(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Prints backups with their locations. Removes duplicates, because servers that share a location list the same backups.
+/// Prints backups with their locations. Removes duplicates, because servers that share a location
+/// list the same backups.
 fn print_backups(backups: impl Iterator<Item = (String, Stored)>) -> Result<()> {
-    let distinct: BTreeSet<_> = backups.map(|(location, stored)| (stored.name, location, stored.bytes)).collect();
-    let rows = distinct
-        .into_iter()
-        .map(|(name, location, bytes)| [name.time.to_string(), name.server.clone(), size(bytes), format!("{location}/{name}")]);
+    let distinct: BTreeSet<_> =
+        backups.map(|(location, stored)| (stored.name, location, stored.bytes)).collect();
+    let rows = distinct.into_iter().map(|(name, location, bytes)| {
+        [name.time.to_string(), name.server.clone(), size(bytes), format!("{location}/{name}")]
+    });
     super::print_table(["TIME", "SERVER", "SIZE", "BACKUP"], rows)
 }
 
 pub fn size(bytes: u64) -> String {
-    if bytes < 10 << 20 { format!("{}KiB", bytes.div_ceil(1 << 10)) } else { format!("{}MiB", bytes.div_ceil(1 << 20)) }
+    if bytes < 10 << 20 {
+        format!("{}KiB", bytes.div_ceil(1 << 10))
+    } else {
+        format!("{}MiB", bytes.div_ceil(1 << 20))
+    }
 }
 
 fn report_lost_revocations(time: impl std::fmt::Display) -> Result<()> {
     output::line(format_args!(
-        "Access that was revoked after {time} works again: repeat each later `kubeconfig revoke`, `token delete`, `delete node` \
-         and `cert rotate-ca`."
+        "Access that was revoked after {time} works again: repeat each later `kubeconfig revoke`, \
+         `token delete`, `delete node` and `cert rotate-ca`."
     ))
 }
 
@@ -135,13 +173,21 @@ async fn restore(flags: Restore) -> Result<()> {
     let location = flags.s3.apply(flags.backup)?;
     if let Some(name) = &flags.local {
         let (restored, previous) =
-            kontiki_local::restore::run(name, location, flags.secret_file, |step| eprintln!("{step}")).await?;
+            kontiki_local::restore::run(name, location, flags.secret_file, |step| {
+                eprintln!("{step}")
+            })
+            .await?;
         output::line(format_args!("Restored cluster {name} as of {}.", restored.time))?;
         report_lost_revocations(restored.time)?;
         if let Some(previous) = previous {
-            output::line(format_args!("The servers' previous data is kept in {}.", previous.display()))?;
+            output::line(format_args!(
+                "The servers' previous data is kept in {}.",
+                previous.display()
+            ))?;
         }
-        return output::line(format_args!("Start it with `kontiki up --name {name}` and its usual flags."));
+        return output::line(format_args!(
+            "Start it with `kontiki up --name {name}` and its usual flags."
+        ));
     }
     let options = RestoreOptions {
         backup: location,
@@ -153,16 +199,20 @@ async fn restore(flags: Restore) -> Result<()> {
         store_peer_port: flags.store_peer_port,
     };
     let restored = backup::restore(&options, |step| eprintln!("{step}")).await?;
-    output::line(format_args!("Restored the cluster as of {}, with {} as its only server.", restored.time, restored.name))?;
+    output::line(format_args!(
+        "Restored the cluster as of {}, with {} as its only server.",
+        restored.time, restored.name
+    ))?;
     report_lost_revocations(restored.time)?;
     output::line(format_args!(
-        "Start it with `kontiki server --cluster-init` and your usual flags, then join the other servers to {}.",
+        "Start it with `kontiki server --cluster-init` and your usual flags, then join the other \
+         servers to {}.",
         restored.url
     ))?;
     match restored.vip {
-        Some(vip) => {
-            output::line(format_args!("It will hold the VIP {vip}, unless --control-plane-vip names another or `none`."))
-        }
+        Some(vip) => output::line(format_args!(
+            "It will hold the VIP {vip}, unless --control-plane-vip names another or `none`."
+        )),
         None => Ok(()),
     }
 }

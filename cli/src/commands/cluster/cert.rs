@@ -1,4 +1,5 @@
-//! `kontiki cert`: shows when the machines' certificates expire, triggers early renewal, and rotates the CAs.
+//! `kontiki cert`: shows when the machines' certificates expire, triggers early renewal, and
+//! rotates the CAs.
 
 use std::time::Duration;
 
@@ -16,9 +17,11 @@ pub enum Command {
         #[arg(long, default_value = "1m", value_parser = super::duration)]
         timeout: Duration,
     },
-    /// Replace the CAs and all other keys that the servers share, without a restart; safe to interrupt
+    /// Replace the CAs and all other keys that the servers share, without a restart; safe to
+    /// interrupt
     RotateCa {
-        /// Stop trusting the old keys; run the command without this flag first, which lists what may stop working
+        /// Stop trusting the old keys; run the command without this flag first, which lists what
+        /// may stop working
         #[arg(long)]
         confirm: bool,
         /// How long to wait without progress; the servers continue the rotation afterwards
@@ -28,19 +31,36 @@ pub enum Command {
 }
 
 pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
-    let expiry = |record: &NodeRecord| record.expires.map_or_else(|| "-".to_owned(), |expires| format!("{expires:.0}"));
+    let expiry = |record: &NodeRecord| {
+        record.expires.map_or_else(|| "-".to_owned(), |expires| format!("{expires:.0}"))
+    };
     match command {
         Command::List => {
-            let row = |record: &NodeRecord| [record.name.clone(), record.role.to_string(), expiry(record)];
-            super::print_table(["NAME", "ROLE", "EXPIRES"], cluster.certificates().await?.iter().map(row))
+            let row = |record: &NodeRecord| {
+                [record.name.clone(), record.role.to_string(), expiry(record)]
+            };
+            super::print_table(
+                ["NAME", "ROLE", "EXPIRES"],
+                cluster.certificates().await?.iter().map(row),
+            )
         }
-        Command::RotateCa { confirm, timeout } => super::rotate_ca::run(cluster, confirm, timeout).await,
+        Command::RotateCa { confirm, timeout } => {
+            super::rotate_ca::run(cluster, confirm, timeout).await
+        }
         Command::Rotate { timeout } => {
             let report = |record: &NodeRecord| {
-                output::line(format_args!("{}: renewed until {}", super::printable(&record.name), expiry(record)))
+                output::line(format_args!(
+                    "{}: renewed until {}",
+                    super::printable(&record.name),
+                    expiry(record)
+                ))
             };
-            let pending = super::printable(&cluster.rotate_certificates(timeout, report).await?.join(", "));
-            ensure!(pending.is_empty(), "not renewed yet: {pending}; they renew when they next reach the cluster");
+            let pending =
+                super::printable(&cluster.rotate_certificates(timeout, report).await?.join(", "));
+            ensure!(
+                pending.is_empty(),
+                "not renewed yet: {pending}; they renew when they next reach the cluster"
+            );
             Ok(())
         }
     }

@@ -45,9 +45,10 @@ pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
             }
             output::write(text)
         }
-        Command::List => {
-            super::print_table(["USER", "GROUPS", "EXPIRES", "STATUS"], cluster.kubeconfigs().await?.into_iter().map(row))
-        }
+        Command::List => super::print_table(
+            ["USER", "GROUPS", "EXPIRES", "STATUS"],
+            cluster.kubeconfigs().await?.into_iter().map(row),
+        ),
         Command::Revoke { user } => revoke(cluster, &user).await,
     }
 }
@@ -64,18 +65,31 @@ fn row(kubeconfig: Kubeconfig) -> [String; 4] {
 
 async fn revoke(cluster: &Cluster, user: &str) -> Result<()> {
     // The right to revoke does not include the right to list.
-    let is_unknown = cluster.kubeconfigs().await.is_ok_and(|all| all.iter().all(|one| one.user != user));
+    let is_unknown =
+        cluster.kubeconfigs().await.is_ok_and(|all| all.iter().all(|one| one.user != user));
     let revoked = cluster.revoke_user(user).await?;
-    output::line(format_args!("Revoked the certificates that were issued to {user} until {:.0}.", revoked.cutoff))?;
+    output::line(format_args!(
+        "Revoked the certificates that were issued to {user} until {:.0}.",
+        revoked.cutoff
+    ))?;
     if user == ADMIN_USER {
-        output::line("Each server writes a new admin kubeconfig. For a local cluster, run `kontiki up` with its usual flags.")?;
+        output::line(
+            "Each server writes a new admin kubeconfig. For a local cluster, run `kontiki up` \
+             with its usual flags.",
+        )?;
     }
     if is_unknown {
-        eprintln!("Warning: no kubeconfig of {user} is on record; check the name with `kontiki kubeconfig list`.");
+        eprintln!(
+            "Warning: no kubeconfig of {user} is on record; check the name with `kontiki \
+             kubeconfig list`."
+        );
     }
     for (names, until) in [(revoked.outdated, "are upgraded"), (revoked.unreachable, "reconnect")] {
         if !names.is_empty() {
-            eprintln!("Warning: these machines accept the certificates until they {until}: {}", printable(&names.join(", ")));
+            eprintln!(
+                "Warning: these machines accept the certificates until they {until}: {}",
+                printable(&names.join(", "))
+            );
         }
     }
     Ok(())

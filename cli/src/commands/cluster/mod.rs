@@ -1,4 +1,5 @@
-//! The commands that operate a cluster which was formed with `--cluster-init`. They reach it through a kubeconfig.
+//! The commands that operate a cluster which was formed with `--cluster-init`. They reach it
+//! through a kubeconfig.
 
 pub mod backup;
 pub mod cert;
@@ -17,7 +18,8 @@ use kontiki_host::output;
 /// A subcommand with the flag that selects the cluster.
 #[derive(clap::Args)]
 pub struct Arguments<C: clap::Subcommand> {
-    /// The cluster's kubeconfig [default: $KUBECONFIG, /etc/kontiki/admin.kubeconfig or ~/.kube/config]
+    /// The cluster's kubeconfig [default: $KUBECONFIG, /etc/kontiki/admin.kubeconfig or
+    /// ~/.kube/config]
     #[arg(long, global = true, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     #[command(subcommand)]
@@ -27,7 +29,9 @@ pub struct Arguments<C: clap::Subcommand> {
 impl<C: clap::Subcommand> Arguments<C> {
     /// Runs the subcommand against the cluster.
     pub fn run(self, run: impl AsyncFnOnce(&Cluster, C) -> Result<()>) -> Result<()> {
-        super::runtime()?.block_on(async { run(&Cluster::open(self.kubeconfig.as_deref())?, self.command).await })
+        super::runtime()?.block_on(async {
+            run(&Cluster::open(self.kubeconfig.as_deref())?, self.command).await
+        })
     }
 }
 
@@ -39,17 +43,26 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Replaces control characters, so that text from the cluster cannot inject terminal escape sequences.
+/// Replaces control characters, so that text from the cluster cannot inject terminal escape
+/// sequences.
 pub fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
 /// Prints aligned columns.
-pub fn print_table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> Result<()> {
+pub fn print_table<const N: usize>(
+    header: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> Result<()> {
     let rows: Vec<_> = std::iter::once(header.map(str::to_owned)).chain(rows).collect();
-    let widths: [usize; N] = std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
+    let widths: [usize; N] =
+        std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
     for row in rows {
-        let cells: Vec<String> = row.iter().zip(widths).map(|(cell, width)| format!("{:width$}", printable(cell))).collect();
+        let cells: Vec<String> = row
+            .iter()
+            .zip(widths)
+            .map(|(cell, width)| format!("{:width$}", printable(cell)))
+            .collect();
         output::line(cells.join("   ").trim_end())?;
     }
     Ok(())

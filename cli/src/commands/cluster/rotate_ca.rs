@@ -1,4 +1,5 @@
-//! `kontiki cert rotate-ca`: prints the progress of a rotation of the CAs, and what its confirmation affects.
+//! `kontiki cert rotate-ca`: prints the progress of a rotation of the CAs, and what its
+//! confirmation affects.
 
 use std::time::Duration;
 
@@ -15,7 +16,11 @@ use super::printable;
 const DETAIL_DELAY: Duration = Duration::from_secs(10);
 
 pub async fn run(cluster: &Cluster, confirm: bool, timeout: Duration) -> Result<()> {
-    let rotation = if confirm { cluster.confirm_ca_rotation().await? } else { cluster.start_ca_rotation().await? };
+    let rotation = if confirm {
+        cluster.confirm_ca_rotation().await?
+    } else {
+        cluster.start_ca_rotation().await?
+    };
     for kept in &rotation.kept {
         output::line(format_args!("not replaced, because it is your own: {}", printable(kept)))?;
     }
@@ -27,20 +32,30 @@ pub async fn run(cluster: &Cluster, confirm: bool, timeout: Duration) -> Result<
             (id, printed) = (rotation.id.clone(), Vec::new());
         }
         let is_stalled = unchanged_for > DETAIL_DELAY && !rotation.waiting_for.is_empty();
-        let detail = is_stalled.then(|| format!("      waiting for {}", printable(&rotation.waiting_for.join(", "))));
-        let lines: Vec<String> = describe(rotation.stage).map(str::to_owned).into_iter().chain(detail).collect();
+        let detail = is_stalled
+            .then(|| format!("      waiting for {}", printable(&rotation.waiting_for.join(", "))));
+        let lines: Vec<String> =
+            describe(rotation.stage).map(str::to_owned).into_iter().chain(detail).collect();
         lines.iter().filter(|line| !printed.contains(line)).try_for_each(output::line)?;
         printed = lines;
         Ok(())
     };
     let followed = cluster.follow_ca_rotation(rotation, timeout, print).await;
-    let rotation =
-        followed.map_err(|error| if output::is_closed(&error) { error } else { anyhow!(printable(&format!("{error:#}"))) })?;
+    let rotation = followed.map_err(|error| {
+        if output::is_closed(&error) { error } else { anyhow!(printable(&format!("{error:#}"))) }
+    })?;
     if rotation.stage == Stage::Done {
         output::line("The CAs were replaced, and all join tokens were deleted.")?;
-        return output::line("Run `kontiki backup create`, and copy the backup secret that it names to a safe place.");
+        return output::line(
+            "Run `kontiki backup create`, and copy the backup secret that it names to a safe \
+             place.",
+        );
     }
-    let older = cluster.older_credentials(rotation.switched.context("the server reported no time for the new keys")?).await?;
+    let older = cluster
+        .older_credentials(
+            rotation.switched.context("the server reported no time for the new keys")?,
+        )
+        .await?;
     output::line("The old CAs are still trusted. Without them, these may stop working:")?;
     let admin = ["kubeconfig".to_owned(), "every earlier copy of an admin kubeconfig".to_owned()];
     super::print_table(["KIND", "NAME"], older.into_iter().chain([admin]))?;

@@ -11,12 +11,14 @@ use kontiki_host::output;
 
 use super::printable;
 
-/// Delay before reporting which servers the rotation is waiting for, and the minimum interval between progress lines.
+/// Delay before reporting which servers the rotation is waiting for, and the minimum interval
+/// between progress lines.
 const DETAIL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Encrypt all Secrets with a new key and remove the old one from every server; safe to interrupt
+    /// Encrypt all Secrets with a new key and remove the old one from every server; safe to
+    /// interrupt
     RotateKey {
         /// How long to wait without progress; the servers continue the rotation afterwards
         #[arg(long, default_value = "1m", value_parser = super::duration)]
@@ -27,9 +29,12 @@ pub enum Command {
 pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
     let Command::RotateKey { timeout } = command;
     let mut printer = Printer::default();
-    let rotated = cluster.rotate_key(timeout, |rotation, unchanged_for| printer.print(rotation, unchanged_for)).await;
-    let key =
-        rotated.map_err(|error| if output::is_closed(&error) { error } else { anyhow!(printable(&format!("{error:#}"))) })?;
+    let rotated = cluster
+        .rotate_key(timeout, |rotation, unchanged_for| printer.print(rotation, unchanged_for))
+        .await;
+    let key = rotated.map_err(|error| {
+        if output::is_closed(&error) { error } else { anyhow!(printable(&format!("{error:#}"))) }
+    })?;
     output::line(format_args!("all Secrets are encrypted with {}", printable(&key)))
 }
 
@@ -44,7 +49,11 @@ struct Printer {
 impl Printer {
     fn print(&mut self, rotation: &KeyRotation, unchanged_for: Duration) -> Result<()> {
         let KeyRotation { key, step, started, .. } = rotation;
-        let last = self.printed.replace((key.clone(), *step)).filter(|(printed, _)| printed == key).map(|(_, step)| step);
+        let last = self
+            .printed
+            .replace((key.clone(), *step))
+            .filter(|(printed, _)| printed == key)
+            .map(|(_, step)| step);
         let resumes = last.is_none() && !rotation.is_new;
         if resumes {
             output::line(format_args!("following the rotation that began at {started:.0}"))?;
@@ -63,10 +72,16 @@ impl Printer {
         }
         let detail = match rotation.progress {
             Some((checked, total)) => format!("{checked} of {total}"),
-            None if unchanged_for < DETAIL_INTERVAL || rotation.waiting_for.is_empty() => return Ok(()),
+            None if unchanged_for < DETAIL_INTERVAL || rotation.waiting_for.is_empty() => {
+                return Ok(());
+            }
             None => format!("waiting for {}", printable(&rotation.waiting_for.join(", "))),
         };
-        if self.detail.as_ref().is_none_or(|(printed, at)| *printed != detail && at.elapsed() >= DETAIL_INTERVAL) {
+        if self
+            .detail
+            .as_ref()
+            .is_none_or(|(printed, at)| *printed != detail && at.elapsed() >= DETAIL_INTERVAL)
+        {
             output::line(format_args!("      {detail}"))?;
             self.detail = Some((detail, std::time::Instant::now()));
         }

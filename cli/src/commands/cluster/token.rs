@@ -47,11 +47,15 @@ pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
                 Some(time) => format!("{time:.0}"),
             };
             let rows = cluster.tokens().await?.into_iter().map(|token| {
-                let note = token.one_time.map_or("", |one_time| if one_time.is_used() { " (used)" } else { " (one-time)" });
+                let note = token.one_time.map_or("", |one_time| {
+                    if one_time.is_used() { " (used)" } else { " (one-time)" }
+                });
                 [token.id, token.role.to_string(), expiry(token.expires) + note]
             });
             super::print_table(["ID", "ROLE", "EXPIRES"], rows)
         }
-        Command::Delete { token } => output::line(format_args!("token {} was deleted", cluster.delete_token(&token).await?)),
+        Command::Delete { token } => {
+            output::line(format_args!("token {} was deleted", cluster.delete_token(&token).await?))
+        }
     }
 }

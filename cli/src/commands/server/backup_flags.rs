@@ -15,18 +15,32 @@ use crate::{commands::cluster::duration, config_file::FlagValues, path_flags::Pu
 #[derive(clap::Args)]
 #[group(skip)]
 pub struct BackupFlags {
-    /// Where this server stores backups: a directory, or s3://BUCKET/PATH with the AWS_* variables; DATA_DIR/backups by default
+    /// Where this server stores backups: a directory, or s3://BUCKET/PATH with the AWS_* variables;
+    /// DATA_DIR/backups by default
     #[arg(long, value_name = "LOCATION", env = "KONTIKI_BACKUP_LOCATION")]
     backup_location: Option<Location>,
     #[command(flatten)]
     s3: S3Flags,
     /// Time between this server's scheduled backups, such as 30m or 1d, or `off`
-    #[arg(long, value_name = "DURATION", default_value = "6h", value_parser = interval, env = "KONTIKI_BACKUP_INTERVAL")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "6h",
+        value_parser = interval,
+        env = "KONTIKI_BACKUP_INTERVAL"
+    )]
     backup_interval: Interval,
     /// How many of its scheduled backups this server keeps
-    #[arg(long, value_name = "COUNT", default_value = "8", value_parser = retention, env = "KONTIKI_BACKUP_RETENTION")]
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value = "8",
+        value_parser = retention,
+        env = "KONTIKI_BACKUP_RETENTION"
+    )]
     backup_retention: NonZeroUsize,
-    /// File with the secret that encrypts backups, 16 bytes or more; by default a generated one, in DATA_DIR/server/backup-secret
+    /// File with the secret that encrypts backups, 16 bytes or more; by default a generated one, in
+    /// DATA_DIR/server/backup-secret
     #[arg(long, value_name = "FILE", env = "KONTIKI_BACKUP_SECRET_FILE")]
     backup_secret_file: Option<PathBuf>,
 }
@@ -34,7 +48,8 @@ pub struct BackupFlags {
 #[derive(clap::Args)]
 #[group(skip)]
 pub struct S3Flags {
-    /// CA certificates of the backups' S3 server, trusted for nothing else; AWS_CA_BUNDLE by default
+    /// CA certificates of the backups' S3 server, trusted for nothing else; AWS_CA_BUNDLE by
+    /// default
     #[arg(long, value_name = "FILE", env = "KONTIKI_BACKUP_S3_CA_FILE")]
     backup_s3_ca_file: Option<PublicPath>,
 }
@@ -68,8 +83,8 @@ impl BackupFlags {
         let variables = BackupVariables::new(uses_s3, self.s3.backup_s3_ca_file.is_some());
         if variables == BackupVariables::AwsAndSslCertFile {
             tracing::warn!(
-                "SSL_CERT_FILE is taken for the S3 server's CA: it adds to the system's CAs, and plugins do not inherit it; \
-                 set --backup-s3-ca-file to separate the two"
+                "SSL_CERT_FILE is taken for the S3 server's CA: it adds to the system's CAs, and \
+                 plugins do not inherit it; set --backup-s3-ca-file to separate the two"
             );
         }
         variables.reserve();
@@ -81,7 +96,10 @@ impl BackupFlags {
             interval.is_some() || flags.if_set("backup-retention", &()).is_none(),
             "--backup-retention has no effect with --backup-interval off"
         );
-        let location = self.backup_location.clone().unwrap_or_else(|| Location::Local(data_dir.join("backups")));
+        let location = self
+            .backup_location
+            .clone()
+            .unwrap_or_else(|| Location::Local(data_dir.join("backups")));
         Ok(backup::Options {
             location: self.s3.apply(location)?,
             interval,

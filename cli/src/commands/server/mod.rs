@@ -1,5 +1,5 @@
-//! `kontiki server`: runs a control-plane node. It either creates or joins a cluster, or takes its members and certificates from
-//! flags.
+//! `kontiki server`: runs a control-plane node. It either creates or joins a cluster, or takes its
+//! members and certificates from flags.
 
 mod autoscaler_flags;
 mod backup_flags;
@@ -21,7 +21,10 @@ use kontiki_host::output;
 use kontiki_local::node_init::OUTPUT_IS_LOG;
 use kontiki_node::server;
 
-use self::{autoscaler_flags::AutoscalerFlags, backup_flags::BackupFlags, flags::ClusterFlags, options::Identity};
+use self::{
+    autoscaler_flags::AutoscalerFlags, backup_flags::BackupFlags, flags::ClusterFlags,
+    options::Identity,
+};
 pub use self::{
     backup_flags::S3Flags,
     flags::{Arguments, tls_san},
@@ -49,9 +52,15 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
     let runtime = super::server_runtime()?;
     let join = arguments.join.read()?;
     if arguments.cluster_reset.is_some() {
-        let revision = runtime.block_on(cluster::server::reset(cluster_options(arguments, flags, join)?))?;
-        output::line(format_args!("This server is now the cluster's only member, at revision {revision}."))?;
-        return output::line("Start it without --cluster-reset. The other servers must delete their data and join again.");
+        let revision =
+            runtime.block_on(cluster::server::reset(cluster_options(arguments, flags, join)?))?;
+        output::line(format_args!(
+            "This server is now the cluster's only member, at revision {revision}."
+        ))?;
+        return output::line(
+            "Start it without --cluster-reset. The other servers must delete their data and join \
+             again.",
+        );
     }
     if arguments.cluster_init.is_some() || join.is_some() {
         let options = cluster_options(arguments, flags, join)?;
@@ -61,11 +70,15 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
     flags.refuse::<ClusterFlags>("requires --cluster-init or --join")?;
     flags.refuse::<BackupFlags>("requires --cluster-init or --join")?;
     flags.refuse::<AutoscalerFlags>("requires --cluster-init or --join")?;
-    flags.refuse::<NodeFlags>("requires --cluster-init or --join; with explicit certificates, give it to `kontiki agent`")?;
+    flags.refuse::<NodeFlags>(
+        "requires --cluster-init or --join; with explicit certificates, give it to `kontiki agent`",
+    )?;
     runtime.block_on(async {
         let cancel = super::until_signal()?;
-        let options = options::server(arguments, options::explicit_identity(arguments)?, flags.all.clone())?;
-        // A local node with explicit certificates may share the host's /etc, where `kontiki down` would not remove a marker.
+        let options =
+            options::server(arguments, options::explicit_identity(arguments)?, flags.all.clone())?;
+        // A local node with explicit certificates may share the host's /etc, where `kontiki down`
+        // would not remove a marker.
         let is_local_node = std::env::var_os(OUTPUT_IS_LOG).is_some();
         if is_local_node {
             Box::pin(server::run(options, cancel)).await
@@ -77,33 +90,50 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
 
 /// Validates the flags of `kontiki install server`, and reads the token.
 pub fn check_for_service(arguments: &Arguments, flags: &FlagValues) -> Result<Option<Join>> {
-    ensure!(arguments.cluster_reset.is_none(), "--cluster-reset runs once: stop the service and give it to `kontiki server`");
+    ensure!(
+        arguments.cluster_reset.is_none(),
+        "--cluster-reset runs once: stop the service and give it to `kontiki server`"
+    );
     check_controller_flags(arguments, flags)?;
     let join = cluster_options(arguments, flags, arguments.join.read()?)?.join;
-    ensure!(arguments.cluster_init.is_some() || join.is_some(), "`kontiki install server` requires --cluster-init or --join");
+    ensure!(
+        arguments.cluster_init.is_some() || join.is_some(),
+        "`kontiki install server` requires --cluster-init or --join"
+    );
     options::validate(arguments)?;
     arguments.node.validate()?;
     Ok(join)
 }
 
 fn check_controller_flags(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
-    const REASON: &str = "has no effect with --disable-controllers; give it to `kontiki controllers`";
+    const REASON: &str =
+        "has no effect with --disable-controllers; give it to `kontiki controllers`";
     if !arguments.disable_controllers {
         return Ok(());
     }
-    ensure!(arguments.explicit.cluster_signing_cert_file.is_none(), "--cluster-signing-cert-file {REASON}");
+    ensure!(
+        arguments.explicit.cluster_signing_cert_file.is_none(),
+        "--cluster-signing-cert-file {REASON}"
+    );
     flags.refuse::<VpaControllerFlags>(REASON)?;
     flags.refuse::<ControllerFlags>(REASON)
 }
 
-fn cluster_options(arguments: &Arguments, flags: &FlagValues, join: Option<Join>) -> Result<cluster::server::Options> {
+fn cluster_options(
+    arguments: &Arguments,
+    flags: &FlagValues,
+    join: Option<Join>,
+) -> Result<cluster::server::Options> {
     let cluster = &arguments.cluster;
     if cluster.disable_agent {
         flags.refuse::<NodeFlags>("has no effect with --disable-agent")?;
     }
     let mut addresses = arguments.node.addresses()?;
     if let Some(address) = arguments.advertise_address {
-        ensure!(addresses.first().is_none_or(|first| *first == address), "--node-ip must start with --advertise-address");
+        ensure!(
+            addresses.first().is_none_or(|first| *first == address),
+            "--node-ip must start with --advertise-address"
+        );
         addresses = if addresses.is_empty() { vec![address] } else { addresses };
     }
     let data_dir = arguments.data_dir.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into());
@@ -112,7 +142,12 @@ fn cluster_options(arguments: &Arguments, flags: &FlagValues, join: Option<Join>
         backups: arguments.backups.options(&data_dir, flags)?,
         autoscaler: arguments.autoscaler.options(flags)?,
         data_dir,
-        store_dir: cluster.store_dir.as_ref().map(std::path::absolute).transpose().context("--store-dir")?,
+        store_dir: cluster
+            .store_dir
+            .as_ref()
+            .map(std::path::absolute)
+            .transpose()
+            .context("--store-dir")?,
         encryption: arguments.encryption(),
         service_account_key: arguments.service_account_signing_key_file.clone(),
         name: arguments.name.clone(),
@@ -121,7 +156,8 @@ fn cluster_options(arguments: &Arguments, flags: &FlagValues, join: Option<Join>
         initial: options::cluster_settings(arguments),
         requested: Requested {
             cluster_cidr: flags.if_set("cluster-cidr", &arguments.cluster_cidr),
-            service_cidr: flags.if_set("service-cluster-ip-range", &arguments.service_cluster_ip_range),
+            service_cidr: flags
+                .if_set("service-cluster-ip-range", &arguments.service_cluster_ip_range),
             cluster_domain: flags.if_set("cluster-domain", &arguments.cluster_domain),
             api_port: flags.if_set("secure-port", &arguments.secure_port),
             cluster_dns: None,
@@ -148,19 +184,32 @@ async fn run_in_cluster(
 ) -> Result<()> {
     let cancel = super::until_signal()?;
     options::validate(arguments)?;
-    // Validate the node flags only for an embedded agent. In a local cluster, the server inherits environment variables that are
-    // valid only together with the separate agent process's flags.
+    // Validate the node flags only for an embedded agent. In a local cluster, the server inherits
+    // environment variables that are valid only together with the separate agent process's flags.
     if agent_runtime.is_some() {
         arguments.node.validate()?;
     }
     options.backups.check()?;
     let store_directory = options.store_directory();
-    let Some(enrolled) = cancel.run_until_cancelled(cluster::server::enroll(options)).await.transpose()? else { return Ok(()) };
-    let Some(()) = cancel.run_until_cancelled(Box::pin(enrolled.await_resync())).await.transpose()? else { return Ok(()) };
+    let Some(enrolled) =
+        cancel.run_until_cancelled(cluster::server::enroll(options)).await.transpose()?
+    else {
+        return Ok(());
+    };
+    let Some(()) =
+        cancel.run_until_cancelled(Box::pin(enrolled.await_resync())).await.transpose()?
+    else {
+        return Ok(());
+    };
     let agent = |runtime: &tokio::runtime::Runtime| {
         let (identity, data_dir) = enrolled.agent_identity()?;
-        let options = arguments.node.options(identity, data_dir, arguments.profile, flags.all.clone())?;
-        anyhow::Ok(EmbeddedAgent { options, runtime: runtime.handle().clone(), machine_stops: until_sigpwr()? })
+        let options =
+            arguments.node.options(identity, data_dir, arguments.profile, flags.all.clone())?;
+        anyhow::Ok(EmbeddedAgent {
+            options,
+            runtime: runtime.handle().clone(),
+            machine_stops: until_sigpwr()?,
+        })
     };
     let agent = agent_runtime.map(agent).transpose()?;
     let identity = Identity {
@@ -172,15 +221,20 @@ async fn run_in_cluster(
     };
     let options = options::server(arguments, identity, flags.all.clone())?;
     // The server cancels its own token when it fails, so `cancel` stands for a signal alone.
-    let result = Box::pin(enrolled.run(options, agent, print_join_commands, cancel.child_token())).await;
-    if result.is_err() && !cancel.is_cancelled() && cluster::server::is_quarantined(&store_directory) {
+    let result =
+        Box::pin(enrolled.run(options, agent, print_join_commands, cancel.child_token())).await;
+    if result.is_err()
+        && !cancel.is_cancelled()
+        && cluster::server::is_quarantined(&store_directory)
+    {
         return restart().context("restart in quarantine");
     }
     result
 }
 
-/// Replaces the process with a new run of the same command. That closes every connection and stops every task that has seen the
-/// diverged data, and does not depend on a supervisor. Returns only on failure.
+/// Replaces the process with a new run of the same command. That closes every connection and stops
+/// every task that has seen the diverged data, and does not depend on a supervisor. Returns only on
+/// failure.
 fn restart() -> std::io::Result<()> {
     let mut arguments = std::env::args_os();
     let mut command = Command::new(kontiki_local::launch::this_program());
@@ -189,14 +243,24 @@ fn restart() -> std::io::Result<()> {
 }
 
 fn print_join_commands(created: &Created) {
-    // Keep tokens out of logs: a server token grants access to the server's keys, and logs are more widely readable.
-    let is_log = ["JOURNAL_STREAM", OUTPUT_IS_LOG].iter().any(|name| std::env::var_os(name).is_some());
+    // Keep tokens out of logs: a server token grants access to the server's keys, and logs are more
+    // widely readable.
+    let is_log =
+        ["JOURNAL_STREAM", OUTPUT_IS_LOG].iter().any(|name| std::env::var_os(name).is_some());
     let command = |role: &str, token: &cluster::token::Token| {
-        let token = if is_log { format!("TOKEN   # from: kontiki token create --role {role}") } else { token.to_string() };
+        let token = if is_log {
+            format!("TOKEN   # from: kontiki token create --role {role}")
+        } else {
+            token.to_string()
+        };
         format!("  kontiki {role} --join {} --token {token}", created.url)
     };
     let text = format!(
-        "The cluster is ready. A token is valid for 24 hours.\nTo add a server, run on its machine:\n{}\nTo add an agent:\n{}",
+        "The cluster is ready. A token is valid for 24 hours.\n\
+         To add a server, run on its machine:\n\
+         {}\n\
+         To add an agent:\n\
+         {}",
         command("server", &created.server_token),
         command("agent", &created.agent_token)
     );
@@ -204,7 +268,8 @@ fn print_join_commands(created: &Created) {
     drop(output::line(text));
     if created.backups.is_scheduled {
         drop(output::line(format_args!(
-            "Backups are saved in {}. Copy {} to a safe place now: no backup can be restored without it.",
+            "Backups are saved in {}. Copy {} to a safe place now: no backup can be restored \
+             without it.",
             created.backups.location, created.backups.secret_file
         )));
     }

@@ -49,7 +49,8 @@ pub fn cluster_settings(arguments: &Arguments) -> cluster::settings::Settings {
 /// Checks the flags and the files that they name, before the server creates or joins a cluster.
 pub fn validate(arguments: &Arguments) -> Result<()> {
     let initial = cluster_settings(arguments);
-    ServiceNetworks::parse(&initial.service_cidr, IpAddr::from([0; 4])).map_err(anyhow::Error::msg)?;
+    ServiceNetworks::parse(&initial.service_cidr, IpAddr::from([0; 4]))
+        .map_err(anyhow::Error::msg)?;
     arguments.controllers.options(&initial.cluster_cidr, None, &arguments.vpa)?;
     settings(arguments, &issuer(&initial), BTreeMap::new())?;
     arguments.store.timing()?;
@@ -57,22 +58,39 @@ pub fn validate(arguments: &Arguments) -> Result<()> {
     audit(arguments).map(drop)
 }
 
-pub fn server(arguments: &Arguments, identity: Identity, flags: BTreeMap<String, String>) -> Result<server::Options> {
+pub fn server(
+    arguments: &Arguments,
+    identity: Identity,
+    flags: BTreeMap<String, String>,
+) -> Result<server::Options> {
     let Identity { name, address, settings: cluster, credentials, mut store } = identity;
     arguments.store.apply(&mut store)?;
     let advertise = SocketAddr::new(address, cluster.api_port);
     let issuer = issuer(&cluster);
-    let names = arguments.requestheader_allowed_names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
+    let names = arguments
+        .requestheader_allowed_names
+        .split(',')
+        .filter(|name| !name.is_empty())
+        .map(str::to_owned)
+        .collect();
     let headers = user_headers(arguments)?;
     let api_server = api_server::Options {
         name,
-        listen: ListenOptions { address: advertise, handover: arguments.handover_socket.clone(), components: Vec::new() },
+        listen: ListenOptions {
+            address: advertise,
+            handover: arguments.handover_socket.clone(),
+            components: Vec::new(),
+        },
         advertise,
-        service_networks: ServiceNetworks::parse(&cluster.service_cidr, address).map_err(anyhow::Error::msg)?,
+        service_networks: ServiceNetworks::parse(&cluster.service_cidr, address)
+            .map_err(anyhow::Error::msg)?,
         client_ca: Some(credentials.client_ca),
         certificate: credentials.serving,
         named_certificates: Vec::new(),
-        signing: Signing::Local { key: credentials.service_account_key, others: arguments.service_account_key_file.clone() },
+        signing: Signing::Local {
+            key: credentials.service_account_key,
+            others: arguments.service_account_key_file.clone(),
+        },
         kubelet_client: Some(credentials.kubelet_client),
         kubelet_ca: Some(credentials.kubelet_ca),
         proxy_client: credentials.proxy_client,
@@ -82,10 +100,13 @@ pub fn server(arguments: &Arguments, identity: Identity, flags: BTreeMap<String,
         settings: settings(arguments, &issuer, flags)?,
         issuer,
     };
-    let controllers = || arguments.controllers.options(&cluster.cluster_cidr, credentials.signing_ca, &arguments.vpa);
+    let controllers = || {
+        arguments.controllers.options(&cluster.cluster_cidr, credentials.signing_ca, &arguments.vpa)
+    };
     let controllers = (!arguments.disable_controllers).then(controllers).transpose()?;
     let kubelet_serving_ca = credentials.kubelet_serving_ca;
-    let controllers = controllers.map(|options| server::ControllerOptions { kubelet_serving_ca, ..options });
+    let controllers =
+        controllers.map(|options| server::ControllerOptions { kubelet_serving_ca, ..options });
     Ok(server::Options {
         store,
         api_server,
@@ -116,24 +137,39 @@ fn audit(arguments: &Arguments) -> Result<Option<Audit>> {
     let is_hardened = arguments.profile == Some(Profile::Hardened);
     let policy = match &arguments.audit_policy_file {
         Some(path) if has_backend || is_hardened => AuditPolicy::File(path.clone()),
-        Some(_) => bail!("--audit-policy-file requires --audit-log-path or --audit-webhook-config-file"),
+        Some(_) => {
+            bail!("--audit-policy-file requires --audit-log-path or --audit-webhook-config-file")
+        }
         None if is_hardened => AuditPolicy::BuiltIn(profile::audit_policy()?),
-        None if has_backend => bail!("--audit-log-path and --audit-webhook-config-file require --audit-policy-file"),
+        None if has_backend => {
+            bail!("--audit-log-path and --audit-webhook-config-file require --audit-policy-file")
+        }
         None => return Ok(None),
     };
-    Ok(Some(Audit { policy, log_file: if has_backend { log_file } else { Some(profile::audit_log()) }, webhook }))
+    Ok(Some(Audit {
+        policy,
+        log_file: if has_backend { log_file } else { Some(profile::audit_log()) },
+        webhook,
+    }))
 }
 
 /// Combines `--anonymous-auth` with the `anonymous` field of `--authentication-config`.
 fn anonymous(flag: Option<bool>, configured: Option<Anonymous>) -> Result<Anonymous> {
     match (flag, configured) {
-        (Some(_), Some(_)) => bail!("--anonymous-auth cannot be set when --authentication-config configures anonymous access"),
+        (Some(_), Some(_)) => bail!(
+            "--anonymous-auth cannot be set when --authentication-config configures anonymous \
+             access"
+        ),
         (Some(false), None) => Ok(Anonymous::Nowhere),
         (_, configured) => Ok(configured.unwrap_or(Anonymous::Everywhere)),
     }
 }
 
-fn settings(arguments: &Arguments, issuer: &str, flags: BTreeMap<String, String>) -> Result<Settings> {
+fn settings(
+    arguments: &Arguments,
+    issuer: &str,
+    flags: BTreeMap<String, String>,
+) -> Result<Settings> {
     let joined = |errors: Vec<String>| anyhow!(errors.join("; "));
     let users = arguments.oidc.clone().authentication_config(issuer).map_err(joined)?;
     let is_anonymous_explicit = arguments.anonymous_auth.is_some() || users.anonymous.is_some();
@@ -156,11 +192,13 @@ fn settings(arguments: &Arguments, issuer: &str, flags: BTreeMap<String, String>
     Ok(settings)
 }
 
-/// Builds the server's identity from the explicit member and certificate flags, which clap requires in this mode.
+/// Builds the server's identity from the explicit member and certificate flags, which clap requires
+/// in this mode.
 pub fn explicit_identity(arguments: &Arguments) -> Result<Identity> {
     let flags = &arguments.explicit;
     let path = |path: &Option<PathBuf>| path.clone().unwrap_or_default();
-    let pair = |certificate: &Option<PathBuf>, key: &Option<PathBuf>| certificate.clone().zip(key.clone());
+    let pair =
+        |certificate: &Option<PathBuf>, key: &Option<PathBuf>| certificate.clone().zip(key.clone());
     let name = arguments.name.clone().unwrap_or_default();
     let address = arguments.advertise_address.context("--advertise-address is required")?;
     let client = SocketAddr::new(address, arguments.store_client_port);
@@ -168,20 +206,29 @@ pub fn explicit_identity(arguments: &Arguments) -> Result<Identity> {
     let mut store = StoreOptions::new(&name, path(&arguments.data_dir), client, peer);
     store.advertise_client_urls = vec![format!("https://{client}")];
     for member in flags.initial_cluster.as_deref().unwrap_or_default().split(',') {
-        let (name, url) = member.split_once('=').with_context(|| format!("--initial-cluster {member:?}: expected NAME=URL"))?;
+        let (name, url) = member
+            .split_once('=')
+            .with_context(|| format!("--initial-cluster {member:?}: expected NAME=URL"))?;
         store.initial_cluster.push((name.to_owned(), url.to_owned()));
     }
     if flags.initial_cluster_state == "existing" {
         store.initial_cluster_state = ClusterState::Existing;
     }
-    let tls = TlsFiles::mutual(path(&flags.store_cert_file), path(&flags.store_key_file), path(&flags.store_ca_file));
+    let tls = TlsFiles::mutual(
+        path(&flags.store_cert_file),
+        path(&flags.store_key_file),
+        path(&flags.store_ca_file),
+    );
     let credentials = Credentials {
         root_ca: path(&flags.client_ca_file),
         client_ca: path(&flags.client_ca_file),
         kubelet_ca: path(&flags.client_ca_file),
         serving: (path(&flags.tls_cert_file), path(&flags.tls_private_key_file)),
         service_account_key: path(&arguments.service_account_signing_key_file),
-        kubelet_client: (path(&flags.kubelet_client_certificate_file), path(&flags.kubelet_client_key_file)),
+        kubelet_client: (
+            path(&flags.kubelet_client_certificate_file),
+            path(&flags.kubelet_client_key_file),
+        ),
         proxy_client: pair(&flags.proxy_client_cert_file, &flags.proxy_client_key_file),
         front_proxy_ca: flags.requestheader_client_ca_file.clone(),
         kubelet_serving_ca: None,
@@ -208,13 +255,26 @@ mod tests {
     #[test]
     fn hardened_profile_supplies_the_audit_settings_that_are_not_given() {
         let log = |flags: &str| {
-            let program = Program::try_parse_from(format!("server --cluster-init {flags}").split(' '))?;
-            anyhow::Ok(audit(&program.arguments)?.and_then(|audit| audit.log_file).map(|file| file.path))
+            let program =
+                Program::try_parse_from(format!("server --cluster-init {flags}").split(' '))?;
+            anyhow::Ok(
+                audit(&program.arguments)?.and_then(|audit| audit.log_file).map(|file| file.path),
+            )
         };
         assert_eq!(log("--profile default").unwrap(), None);
-        assert_eq!(log("--profile hardened").unwrap(), Some(PathBuf::from("/var/log/kontiki/audit.log")));
-        assert_eq!(log("--profile hardened --audit-log-path /logs/a").unwrap(), Some(PathBuf::from("/logs/a")));
-        for flags in ["--audit-log-path /logs/a", "--profile default --audit-log-path /logs/a", "--audit-policy-file /a"] {
+        assert_eq!(
+            log("--profile hardened").unwrap(),
+            Some(PathBuf::from("/var/log/kontiki/audit.log"))
+        );
+        assert_eq!(
+            log("--profile hardened --audit-log-path /logs/a").unwrap(),
+            Some(PathBuf::from("/logs/a"))
+        );
+        for flags in [
+            "--audit-log-path /logs/a",
+            "--profile default --audit-log-path /logs/a",
+            "--audit-policy-file /a",
+        ] {
             assert!(log(flags).is_err(), "{flags}");
         }
     }
@@ -236,11 +296,21 @@ mod tests {
             "kubelet-client-key-file",
         ];
         let given = needed.map(|flag| format!("--{flag}=x=x")).into_iter();
-        let given = given.chain(["--advertise-address=10.0.0.1", "--service-account-key-file=old,next"].map(str::to_owned));
+        let given = given.chain(
+            ["--advertise-address=10.0.0.1", "--service-account-key-file=old,next"]
+                .map(str::to_owned),
+        );
         let program = Program::parse_from(std::iter::once("server".to_owned()).chain(given));
-        let options =
-            server(&program.arguments, explicit_identity(&program.arguments).unwrap(), BTreeMap::new()).unwrap().api_server;
-        let Signing::Local { others, .. } = options.signing else { panic!("this server has the key") };
+        let options = server(
+            &program.arguments,
+            explicit_identity(&program.arguments).unwrap(),
+            BTreeMap::new(),
+        )
+        .unwrap()
+        .api_server;
+        let Signing::Local { others, .. } = options.signing else {
+            panic!("this server has the key")
+        };
         assert_eq!(others, ["old", "next"].map(PathBuf::from));
     }
 }

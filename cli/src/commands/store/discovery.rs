@@ -1,4 +1,5 @@
-//! `--discovery-token` and `--discovery-endpoints`: bootstraps a cluster through another cluster, the discovery service.
+//! `--discovery-token` and `--discovery-endpoints`: bootstraps a cluster through another cluster,
+//! the discovery service.
 
 use std::path::PathBuf;
 
@@ -18,19 +19,24 @@ pub fn from_settings(settings: &Settings) -> Result<Option<Discovery>, String> {
         return Err("both --discovery-token and --discovery-endpoints must be set".to_owned());
     }
     if settings.is_given("initial-cluster") {
-        return Err(
-            "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\" or \"discovery\"".to_owned()
-        );
+        return Err("multiple discovery or bootstrap flags are set. Choose one of \
+                    \"initial-cluster\" or \"discovery\""
+            .to_owned());
     }
-    let path = |flag: &str| Some(settings.text(flag)).filter(|text| !text.is_empty()).map(PathBuf::from);
+    let path =
+        |flag: &str| Some(settings.text(flag)).filter(|text| !text.is_empty()).map(PathBuf::from);
     let files = ClientFiles {
         ca: path("discovery-cacert"),
         identity: path("discovery-cert").zip(path("discovery-key")),
         trusts_anyone: settings.is_on("discovery-insecure-skip-tls-verify"),
     };
-    let is_secure = files.ca.is_some() || files.identity.is_some() || !settings.is_on("discovery-insecure-transport");
+    let is_secure = files.ca.is_some()
+        || files.identity.is_some()
+        || !settings.is_on("discovery-insecure-transport");
     let scheme = if is_secure { "https" } else { "http" };
-    let url = |endpoint: String| if endpoint.contains("://") { endpoint } else { format!("{scheme}://{endpoint}") };
+    let url = |endpoint: String| {
+        if endpoint.contains("://") { endpoint } else { format!("{scheme}://{endpoint}") }
+    };
     Ok(Some(Discovery { token, urls: endpoints.into_iter().map(url).collect(), files }))
 }
 
@@ -42,8 +48,12 @@ mod tests {
     #[test]
     fn discovery_requires_token_and_endpoints() {
         let given = |arguments: &[&str]| {
-            let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-            from_settings(&Settings::new(&super::super::flags::TABLE, &arguments, &Default::default()).unwrap())
+            let arguments: Vec<String> =
+                arguments.iter().map(|argument| (*argument).to_owned()).collect();
+            from_settings(
+                &Settings::new(&super::super::flags::TABLE, &arguments, &Default::default())
+                    .unwrap(),
+            )
         };
         assert!(given(&[]).unwrap().is_none());
         assert!(given(&["--discovery-token=t"]).is_err());
@@ -51,6 +61,10 @@ mod tests {
         assert_eq!(given(&both).unwrap().unwrap().urls, ["http://a:1", "http://b:1"]);
         let secure = given(&[both[0], both[1], "--discovery-cacert=c"]).unwrap().unwrap();
         assert_eq!(secure.urls, ["https://a:1", "http://b:1"]);
-        assert!(given(&[both[0], both[1], "--initial-cluster=a=http://a:1"]).unwrap_err().starts_with("multiple discovery"));
+        assert!(
+            given(&[both[0], both[1], "--initial-cluster=a=http://a:1"])
+                .unwrap_err()
+                .starts_with("multiple discovery")
+        );
     }
 }

@@ -1,10 +1,14 @@
-//! Parses etcd's YAML configuration file. Keys are flag names; nested maps hold the socket, client TLS and peer TLS settings.
+//! Parses etcd's YAML configuration file. Keys are flag names; nested maps hold the socket, client
+//! TLS and peer TLS settings.
 
 use serde_json::Value;
 
 /// The nested maps, each with the mapping from its keys to flag names.
 const GROUPS: [(&str, &[(&str, &str)]); 3] = [
-    ("socket-options", &[("reuse-port", "socket-reuse-port"), ("reuse-address", "socket-reuse-address")]),
+    (
+        "socket-options",
+        &[("reuse-port", "socket-reuse-port"), ("reuse-address", "socket-reuse-address")],
+    ),
     (
         "client-transport-security",
         &[
@@ -39,7 +43,8 @@ const GROUPS: [(&str, &[(&str, &str)]); 3] = [
 
 /// Returns the flag names and values, sorted by key.
 pub fn read(text: &str) -> Result<Vec<(String, String)>, String> {
-    let value: Value = serde_norway::from_str(text).map_err(|error| format!("error parsing the configuration file: {error}"))?;
+    let value: Value = serde_norway::from_str(text)
+        .map_err(|error| format!("error parsing the configuration file: {error}"))?;
     let Some(map) = value.as_object() else {
         return Err("the configuration file must contain a map of settings".to_owned());
     };
@@ -55,7 +60,9 @@ pub fn read(text: &str) -> Result<Vec<(String, String)>, String> {
                 Some((_, flag)) => (*flag).to_owned(),
                 // Ignoring an allowlist would silently admit every client.
                 None if inner.starts_with("allowed") => {
-                    return Err(format!("{inner:?} of {key:?} in the configuration file cannot be honoured"));
+                    return Err(format!(
+                        "{inner:?} of {key:?} in the configuration file cannot be honoured"
+                    ));
                 }
                 // Ignored later, like any other obsolete key.
                 None => format!("{key}.{inner}"),
@@ -73,10 +80,13 @@ fn plain(key: &str, value: &Value) -> Result<Option<String>, String> {
         Value::String(text) => Ok(Some(text.clone()).filter(|text| !text.is_empty())),
         Value::Number(_) | Value::Bool(_) => Ok(Some(value.to_string())),
         Value::Array(items) => {
-            let texts = items
-                .iter()
-                .map(|item| item.as_str().map(str::to_owned).ok_or_else(|| format!("{key}: must be a list of strings")));
-            Ok(Some(texts.collect::<Result<Vec<_>, _>>()?.join(",")).filter(|text| !text.is_empty()))
+            let texts = items.iter().map(|item| {
+                item.as_str()
+                    .map(str::to_owned)
+                    .ok_or_else(|| format!("{key}: must be a list of strings"))
+            });
+            Ok(Some(texts.collect::<Result<Vec<_>, _>>()?.join(","))
+                .filter(|text| !text.is_empty()))
         }
         Value::Object(_) => Err(format!("{key}: must be a string, a number or a boolean")),
     }
@@ -89,10 +99,14 @@ mod tests {
 
     #[test]
     fn nested_keys_map_to_flags() {
-        let text = "name: a\ncors:\nlog-outputs: [stderr]\npeer-transport-security:\n  cert-file: c\n  allowed-cn:\n";
+        let text = "name: a\n\
+                    cors:\n\
+                    log-outputs: [stderr]\n\
+                    peer-transport-security:\n  cert-file: c\n  allowed-cn:\n";
         let mut settings = read(text).unwrap();
         settings.sort();
-        let pairs: Vec<_> = settings.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        let pairs: Vec<_> =
+            settings.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         assert_eq!(pairs, [("log-outputs", "stderr"), ("name", "a"), ("peer-cert-file", "c")]);
         assert!(read("- a").is_err());
         assert!(read("client-transport-security:\n  allowed-cn: [x]\n").is_err());
@@ -100,10 +114,14 @@ mod tests {
 
     #[test]
     fn obsolete_keys_are_not_errors() {
-        let text = "peer-transport-security:\n  ca-file:\n  auto-tls: true\nclient-transport-security:\n  ca-file: c\n";
+        let text = "peer-transport-security:\n  ca-file:\n  auto-tls: true\n\
+                    client-transport-security:\n  ca-file: c\n";
         let settings = read(text).unwrap();
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-        assert!(settings.contains(&pair("peer-auto-tls", "true")) && settings.len() == 2, "{settings:?}");
+        assert!(
+            settings.contains(&pair("peer-auto-tls", "true")) && settings.len() == 2,
+            "{settings:?}"
+        );
         assert!(
             settings.contains(&pair("client-transport-security.ca-file", "c")),
             "the obsolete key is returned under its full name"

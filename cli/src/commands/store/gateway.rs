@@ -1,4 +1,5 @@
-//! `etcd gateway start`: a TCP proxy that forwards connections from one address to the members of a cluster.
+//! `etcd gateway start`: a TCP proxy that forwards connections from one address to the members of a
+//! cluster.
 
 use std::process::ExitCode;
 
@@ -19,12 +20,48 @@ pub static TABLE: Table = Table {
         "",
         &[
             flag("listen-addr", Text, "127.0.0.1:23790", Honoured, "Address to listen on"),
-            flag("endpoints", List, "127.0.0.1:2379", Honoured, "Comma-separated addresses of the cluster's members"),
-            flag("retry-delay", Time, "1m0s", Honoured, "How long a member is tried last after a failed connection"),
-            flag("discovery-srv", Text, "", Refused(DISCOVERY), "DNS SRV domain used to discover the cluster"),
-            flag("discovery-srv-name", Text, "", Refused(DISCOVERY), "Suffix of the DNS SRV name used for discovery"),
-            flag("insecure-discovery", Bool, "false", Satisfied(DISCOVERY), "Accept insecure SRV records"),
-            flag("trusted-ca-file", Text, "", Satisfied(DISCOVERY), "Path to the CA bundle for discovered members"),
+            flag(
+                "endpoints",
+                List,
+                "127.0.0.1:2379",
+                Honoured,
+                "Comma-separated addresses of the cluster's members",
+            ),
+            flag(
+                "retry-delay",
+                Time,
+                "1m0s",
+                Honoured,
+                "How long a member is tried last after a failed connection",
+            ),
+            flag(
+                "discovery-srv",
+                Text,
+                "",
+                Refused(DISCOVERY),
+                "DNS SRV domain used to discover the cluster",
+            ),
+            flag(
+                "discovery-srv-name",
+                Text,
+                "",
+                Refused(DISCOVERY),
+                "Suffix of the DNS SRV name used for discovery",
+            ),
+            flag(
+                "insecure-discovery",
+                Bool,
+                "false",
+                Satisfied(DISCOVERY),
+                "Accept insecure SRV records",
+            ),
+            flag(
+                "trusted-ca-file",
+                Text,
+                "",
+                Satisfied(DISCOVERY),
+                "Path to the CA bundle for discovered members",
+            ),
         ],
     )],
     former: |_| None,

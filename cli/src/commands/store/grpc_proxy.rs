@@ -1,4 +1,5 @@
-//! `etcd grpc-proxy start`: a proxy that forwards each gRPC call from one address to a member of a cluster.
+//! `etcd grpc-proxy start`: a proxy that forwards each gRPC call from one address to a member of a
+//! cluster.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -28,32 +29,152 @@ pub static TABLE: Table = Table {
 
 const FLAGS: &[Flag] = &[
     flag("listen-addr", Text, "127.0.0.1:23790", Honoured, "Address to listen on"),
-    flag("endpoints", List, "127.0.0.1:2379", Honoured, "Comma-separated addresses of the cluster's members"),
-    flag("endpoints-auto-sync-interval", Time, "0s", Honoured, "Interval between member list refreshes; 0 disables them"),
-    flag("cert", Text, "", Honoured, "Path to the client certificate presented to members; its common name must be empty"),
+    flag(
+        "endpoints",
+        List,
+        "127.0.0.1:2379",
+        Honoured,
+        "Comma-separated addresses of the cluster's members",
+    ),
+    flag(
+        "endpoints-auto-sync-interval",
+        Time,
+        "0s",
+        Honoured,
+        "Interval between member list refreshes; 0 disables them",
+    ),
+    flag(
+        "cert",
+        Text,
+        "",
+        Honoured,
+        "Path to the client certificate presented to members; its common name must be empty",
+    ),
     flag("key", Text, "", Honoured, "Path to the private key for --cert"),
-    flag("cacert", Text, "", Honoured, "Path to the CA bundle that verifies the members' certificates"),
-    flag("insecure-skip-tls-verify", Bool, "false", Honoured, "Do not verify the members' certificates"),
-    flag("cert-file", Text, "", Honoured, "Path to the TLS serving certificate for client connections"),
+    flag(
+        "cacert",
+        Text,
+        "",
+        Honoured,
+        "Path to the CA bundle that verifies the members' certificates",
+    ),
+    flag(
+        "insecure-skip-tls-verify",
+        Bool,
+        "false",
+        Honoured,
+        "Do not verify the members' certificates",
+    ),
+    flag(
+        "cert-file",
+        Text,
+        "",
+        Honoured,
+        "Path to the TLS serving certificate for client connections",
+    ),
     flag("key-file", Text, "", Honoured, "Path to the private key for --cert-file"),
-    flag("trusted-ca-file", Text, "", Honoured, "Path to the CA bundle that verifies client certificates"),
-    flag("client-crl-file", Text, "", Honoured, "Path to the revocation list (CRL) for client certificates"),
-    flag("auto-tls", Bool, "false", Honoured, "Serve clients with a generated self-signed certificate"),
-    flag("self-signed-cert-validity", Number, "1", Honoured, "Validity of generated self-signed certificates, in years"),
-    flag("data-dir", Text, "default.proxy", Honoured, "Directory for the generated self-signed certificate"),
-    flag("listen-cipher-suites", Text, "", Honoured, "Comma-separated TLS 1.2 cipher suites for client connections"),
+    flag(
+        "trusted-ca-file",
+        Text,
+        "",
+        Honoured,
+        "Path to the CA bundle that verifies client certificates",
+    ),
+    flag(
+        "client-crl-file",
+        Text,
+        "",
+        Honoured,
+        "Path to the revocation list (CRL) for client certificates",
+    ),
+    flag(
+        "auto-tls",
+        Bool,
+        "false",
+        Honoured,
+        "Serve clients with a generated self-signed certificate",
+    ),
+    flag(
+        "self-signed-cert-validity",
+        Number,
+        "1",
+        Honoured,
+        "Validity of generated self-signed certificates, in years",
+    ),
+    flag(
+        "data-dir",
+        Text,
+        "default.proxy",
+        Honoured,
+        "Directory for the generated self-signed certificate",
+    ),
+    flag(
+        "listen-cipher-suites",
+        Text,
+        "",
+        Honoured,
+        "Comma-separated TLS 1.2 cipher suites for client connections",
+    ),
     flag("tls-min-version", Text, "TLS1.2", Honoured, "Minimum TLS version: TLS1.2 or TLS1.3"),
     flag("tls-max-version", Text, "", Honoured, "Maximum TLS version: TLS1.2 or TLS1.3"),
-    flag("discovery-srv", Text, "", Refused(DISCOVERY), "DNS SRV domain used to discover the cluster"),
-    flag("discovery-srv-name", Text, "", Refused(DISCOVERY), "Suffix of the DNS SRV name used for discovery"),
+    flag(
+        "discovery-srv",
+        Text,
+        "",
+        Refused(DISCOVERY),
+        "DNS SRV domain used to discover the cluster",
+    ),
+    flag(
+        "discovery-srv-name",
+        Text,
+        "",
+        Refused(DISCOVERY),
+        "Suffix of the DNS SRV name used for discovery",
+    ),
     flag("insecure-discovery", Bool, "false", Satisfied(DISCOVERY), "Accept insecure SRV records"),
-    flag("metrics-addr", Text, "", Refused("the members' own metrics cover the proxied requests"), "Address to serve metrics on"),
-    flag("dial-keepalive-time", Time, "0s", Satisfied(KEEP_ALIVE), "Idle time after which a member is pinged"),
-    flag("dial-keepalive-timeout", Time, "20s", Satisfied(KEEP_ALIVE), "Timeout for a member's response to a ping"),
-    flag("permit-without-stream", Bool, "false", Satisfied(KEEP_ALIVE), "Ping members even without active streams"),
-    flag("advertise-client-url", Text, "127.0.0.1:23790", Satisfied(REGISTRY), "Address to advertise to clients"),
+    flag(
+        "metrics-addr",
+        Text,
+        "",
+        Refused("the members' own metrics cover the proxied requests"),
+        "Address to serve metrics on",
+    ),
+    flag(
+        "dial-keepalive-time",
+        Time,
+        "0s",
+        Satisfied(KEEP_ALIVE),
+        "Idle time after which a member is pinged",
+    ),
+    flag(
+        "dial-keepalive-timeout",
+        Time,
+        "20s",
+        Satisfied(KEEP_ALIVE),
+        "Timeout for a member's response to a ping",
+    ),
+    flag(
+        "permit-without-stream",
+        Bool,
+        "false",
+        Satisfied(KEEP_ALIVE),
+        "Ping members even without active streams",
+    ),
+    flag(
+        "advertise-client-url",
+        Text,
+        "127.0.0.1:23790",
+        Satisfied(REGISTRY),
+        "Address to advertise to clients",
+    ),
     flag("resolver-prefix", Text, "", Refused(REGISTRY), "Key prefix under which proxies register"),
-    flag("resolver-ttl", Number, "0", Refused(REGISTRY), "TTL of the proxy's registration, in seconds"),
+    flag(
+        "resolver-ttl",
+        Number,
+        "0",
+        Refused(REGISTRY),
+        "TTL of the proxy's registration, in seconds",
+    ),
     flag("namespace", Text, "", Refused(UNCHANGED), "Prefix to add to all keys"),
     flag(
         "experimental-serializable-ordering",
@@ -62,12 +183,48 @@ const FLAGS: &[Flag] = &[
         Refused(UNCHANGED),
         "Keep revisions of serializable reads monotonic",
     ),
-    flag("experimental-leasing-prefix", Text, "", Refused(UNCHANGED), "Key prefix for lease-based read caching"),
-    flag("experimental-enable-grpc-logging", Bool, "false", Refused("the members log slow requests"), "Log every request"),
-    flag("enable-pprof", Bool, "false", Satisfied("there is no Go runtime to profile"), "Serve Go profiling data"),
-    flag("debug", Bool, "false", Satisfied("KONTIKI_LOG sets the log level"), "Enable debug logging"),
-    flag("max-send-bytes", Number, "1572864", Satisfied("the members limit the size of requests"), "Maximum request size"),
-    flag("max-recv-bytes", Number, "2147483647", Satisfied("the members limit the size of responses"), "Maximum response size"),
+    flag(
+        "experimental-leasing-prefix",
+        Text,
+        "",
+        Refused(UNCHANGED),
+        "Key prefix for lease-based read caching",
+    ),
+    flag(
+        "experimental-enable-grpc-logging",
+        Bool,
+        "false",
+        Refused("the members log slow requests"),
+        "Log every request",
+    ),
+    flag(
+        "enable-pprof",
+        Bool,
+        "false",
+        Satisfied("there is no Go runtime to profile"),
+        "Serve Go profiling data",
+    ),
+    flag(
+        "debug",
+        Bool,
+        "false",
+        Satisfied("KONTIKI_LOG sets the log level"),
+        "Enable debug logging",
+    ),
+    flag(
+        "max-send-bytes",
+        Number,
+        "1572864",
+        Satisfied("the members limit the size of requests"),
+        "Maximum request size",
+    ),
+    flag(
+        "max-recv-bytes",
+        Number,
+        "2147483647",
+        Satisfied("the members limit the size of responses"),
+        "Maximum response size",
+    ),
     flag(
         "max-concurrent-streams",
         Number,
@@ -104,26 +261,44 @@ pub fn run(arguments: &[String]) -> Result<ExitCode> {
 }
 
 fn configure(settings: &Settings) -> Result<GrpcProxy, String> {
-    let path = |flag: &str| Some(settings.text(flag)).filter(|text| !text.is_empty()).map(PathBuf::from);
+    let path =
+        |flag: &str| Some(settings.text(flag)).filter(|text| !text.is_empty()).map(PathBuf::from);
     let trusts_anyone = settings.is_on("insecure-skip-tls-verify");
-    let files = ClientFiles { ca: path("cacert"), identity: path("cert").zip(path("key")), trusts_anyone };
+    let files =
+        ClientFiles { ca: path("cacert"), identity: path("cert").zip(path("key")), trusts_anyone };
     if let Some((cert, _)) = &files.identity {
-        // Members use the common name as the user name, so all of the proxy's clients would be authenticated as that user.
-        let name = kontiki_store::tls::common_name(cert).map_err(|error| format!("--cert {cert:?}: {error}"))?;
+        // Members use the common name as the user name, so all of the proxy's clients would be
+        // authenticated as that user.
+        let name = kontiki_store::tls::common_name(cert)
+            .map_err(|error| format!("--cert {cert:?}: {error}"))?;
         if let Some(name) = name.filter(|name| !name.is_empty()) {
-            return Err(format!("cert has non empty Common Name ({name}): all clients would be authenticated as that user"));
+            return Err(format!(
+                "cert has non empty Common Name ({name}): all clients would be authenticated as \
+                 that user"
+            ));
         }
     }
-    let scheme = if trusts_anyone || files.ca.is_some() || files.identity.is_some() { "https" } else { "http" };
-    let url = |endpoint: String| if endpoint.contains("://") { endpoint } else { format!("{scheme}://{endpoint}") };
+    let scheme = if trusts_anyone || files.ca.is_some() || files.identity.is_some() {
+        "https"
+    } else {
+        "http"
+    };
+    let url = |endpoint: String| {
+        if endpoint.contains("://") { endpoint } else { format!("{scheme}://{endpoint}") }
+    };
     let listen = settings.text("listen-addr").to_owned();
     let mut identity = match (path("cert-file"), path("key-file")) {
-        (Some(cert), Some(key)) => Some(TlsFiles { cert, key, ca: path("trusted-ca-file"), ..TlsFiles::default() }),
+        (Some(cert), Some(key)) => {
+            Some(TlsFiles { cert, key, ca: path("trusted-ca-file"), ..TlsFiles::default() })
+        }
         (None, None) if settings.is_on("auto-tls") => {
             let host = listen.rsplit_once(':').map_or("", |(host, _)| host).to_owned();
             let directory = PathBuf::from(settings.text("data-dir")).join("fixtures").join("proxy");
             let years = u32::try_from(settings.number("self-signed-cert-validity")).unwrap_or(1);
-            Some(self_signed::keep(&directory, &[host], years).map_err(|error| format!("--auto-tls: {error}"))?)
+            Some(
+                self_signed::keep(&directory, &[host], years)
+                    .map_err(|error| format!("--auto-tls: {error}"))?,
+            )
         }
         (None, None) => None,
         _ => return Err("--cert-file and --key-file must both be present".to_owned()),
@@ -133,7 +308,13 @@ fn configure(settings: &Settings) -> Result<GrpcProxy, String> {
         super::options::versions(settings, &settings.list("listen-cipher-suites"), identity)?;
     }
     let members = settings.list("endpoints").into_iter().map(url).collect();
-    Ok(GrpcProxy { listen, members, files, identity, sync_interval: settings.duration("endpoints-auto-sync-interval") })
+    Ok(GrpcProxy {
+        listen,
+        members,
+        files,
+        identity,
+        sync_interval: settings.duration("endpoints-auto-sync-interval"),
+    })
 }
 
 #[cfg(test)]
@@ -142,8 +323,10 @@ mod tests {
     use super::*;
 
     fn given(arguments: &[&str]) -> Result<GrpcProxy, Vec<String>> {
-        let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-        configure(&Settings::new(&TABLE, &arguments, &Default::default())?).map_err(|error| vec![error])
+        let arguments: Vec<String> =
+            arguments.iter().map(|argument| (*argument).to_owned()).collect();
+        configure(&Settings::new(&TABLE, &arguments, &Default::default())?)
+            .map_err(|error| vec![error])
     }
 
     #[test]

@@ -19,7 +19,8 @@ use crate::flags::Settings;
 
 /// Starts logging with a member's default settings.
 pub fn start_default() -> Result<(), String> {
-    let settings = Settings::new(&super::flags::TABLE, &[], &BTreeMap::new()).map_err(|errors| errors.join("; "))?;
+    let settings = Settings::new(&super::flags::TABLE, &[], &BTreeMap::new())
+        .map_err(|errors| errors.join("; "))?;
     start(&settings)
 }
 
@@ -33,21 +34,31 @@ pub fn start(settings: &Settings) -> Result<(), String> {
     let json = match settings.text("log-format") {
         "json" => true,
         "console" => false,
-        other => return Err(format!("unrecognized log format {other:?}: expected json or console")),
+        other => {
+            return Err(format!("unrecognized log format {other:?}: expected json or console"));
+        }
     };
-    // openraft logs every failed heartbeat, dozens of lines a second while a member is down. rustls logs every connection that
-    // sends an IP address as SNI, as Node.js clients do. Libraries are never more verbose than `--log-level`.
+    // openraft logs every failed heartbeat, dozens of lines a second while a member is down. rustls
+    // logs every connection that sends an IP address as SNI, as Node.js clients do. Libraries are
+    // never more verbose than `--log-level`.
     let others = if matches!(level, "debug" | "info" | "warn") { "warn" } else { level };
     let talkative = match level {
         "debug" => "warn",
         "off" => "off",
         _ => "error",
     };
-    // `raft_inner` logs an error for any message that arrives after shutdown, which is normal when a member stops.
-    let talkative = format!("openraft={talkative},openraft::raft::raft_inner=off,rustls={talkative}");
-    let filter = EnvFilter::try_from_env("KONTIKI_LOG")
-        .unwrap_or_else(|_| EnvFilter::new(format!("{level},{talkative},hyper={others},h2={others},tower={others}")));
-    let outputs = settings.list("log-outputs").iter().map(|name| output(name)).collect::<Result<Vec<_>, _>>()?;
+    // `raft_inner` logs an error for any message that arrives after shutdown, which is normal when
+    // a member stops.
+    let talkative =
+        format!("openraft={talkative},openraft::raft::raft_inner=off,rustls={talkative}");
+    let filter = EnvFilter::try_from_env("KONTIKI_LOG").unwrap_or_else(|_| {
+        EnvFilter::new(format!("{level},{talkative},hyper={others},h2={others},tower={others}"))
+    });
+    let outputs = settings
+        .list("log-outputs")
+        .iter()
+        .map(|name| output(name))
+        .collect::<Result<Vec<_>, _>>()?;
     let outputs = Outputs(std::sync::Arc::new(Mutex::new(outputs)));
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false);
     let builder = builder.with_writer(BoxMakeWriter::new(move || outputs.clone()));
@@ -83,7 +94,11 @@ impl Write for Outputs {
     }
 
     fn flush(&mut self) -> std::io::Result<()> {
-        self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner).iter_mut().try_for_each(Write::flush)
+        self.0
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
+            .iter_mut()
+            .try_for_each(Write::flush)
     }
 }
 
@@ -95,11 +110,20 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(&self, _context: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+    fn format_event(
+        &self,
+        _context: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
         let mut fields = Fields::default();
         event.record(&mut fields);
         let metadata = event.metadata();
-        let caller = format!("{}:{}", metadata.file().unwrap_or_default(), metadata.line().unwrap_or_default());
+        let caller = format!(
+            "{}:{}",
+            metadata.file().unwrap_or_default(),
+            metadata.line().unwrap_or_default()
+        );
         let level = metadata.level().as_str().to_lowercase();
         let time = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
         writer.write_str(&line(&level, &time, &caller, fields))?;
@@ -113,7 +137,8 @@ fn line(level: &str, time: &str, caller: &str, fields: Fields) -> String {
     let time = text(time);
     let caller = text(caller);
     let message = text(&fields.message);
-    let mut line = format!("{{\"level\":{level},\"ts\":{time},\"caller\":{caller},\"msg\":{message}");
+    let mut line =
+        format!("{{\"level\":{level},\"ts\":{time},\"caller\":{caller},\"msg\":{message}");
     for (name, value) in &fields.rest {
         // Writing to a `String` cannot fail.
         let _ = write!(line, ",{}:{value}", text(&name.replace('_', "-")));

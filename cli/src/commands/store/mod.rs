@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 pub(super) use self::options::tuning::{QUOTA_BYTES, Timing};
 use crate::flags::{Settings, Table, variables};
 
-/// The `GODEBUG` setting that enables HTTP/2 frame logging in Go. It is mostly used to inspect `:authority`, so here it logs only
-/// that header.
+/// The `GODEBUG` setting that enables HTTP/2 frame logging in Go. It is mostly used to inspect
+/// `:authority`, so here it logs only that header.
 const HTTP2_DEBUG: &str = "http2debug=2";
 
 /// Raw arguments of `kontiki store`. etcd's flags are parsed with a separate table.
@@ -41,10 +41,13 @@ pub fn run(arguments: &Arguments) -> Result<ExitCode> {
 
 /// Whether the binary was invoked as `etcd`.
 pub fn is_called_etcd(name: Option<&std::ffi::OsStr>) -> bool {
-    name.map(std::path::Path::new).and_then(std::path::Path::file_name).is_some_and(|name| name == "etcd")
+    name.map(std::path::Path::new)
+        .and_then(std::path::Path::file_name)
+        .is_some_and(|name| name == "etcd")
 }
 
-/// Runs a member with etcd's flags until SIGTERM or SIGINT. With `is_etcd`, it also writes the files that etcd's tools expect.
+/// Runs a member with etcd's flags until SIGTERM or SIGINT. With `is_etcd`, it also writes the
+/// files that etcd's tools expect.
 pub fn start(arguments: &[String], is_etcd: bool) -> Result<ExitCode> {
     match arguments.split_first() {
         Some((command, rest)) if command == "gateway" => return gateway::run(rest),
@@ -75,8 +78,8 @@ pub fn start(arguments: &[String], is_etcd: bool) -> Result<ExitCode> {
     match discovery.and_then(|discovery| Ok((options::options(&settings)?, discovery))) {
         Ok((mut options, discovery)) => {
             options.transcript = is_etcd.then(|| settings.number("max-wals").max(0) as u64);
-            options.tells_authorities =
-                std::env::var("GODEBUG").is_ok_and(|wanted| wanted.split(',').any(|one| one == HTTP2_DEBUG));
+            options.tells_authorities = std::env::var("GODEBUG")
+                .is_ok_and(|wanted| wanted.split(',').any(|one| one == HTTP2_DEBUG));
             startup_log::log(&settings, &options);
             let threshold = settings.number("bootstrap-defrag-threshold-megabytes");
             super::server_runtime()?.block_on(serve(options, discovery, threshold))
@@ -90,10 +93,15 @@ pub fn start(arguments: &[String], is_etcd: bool) -> Result<ExitCode> {
     }
 }
 
-/// A configuration file replaces all other flags and environment variables; only `ETCD_CONFIG_FILE` is read in that case.
-fn settings(arguments: &[String], variables: &BTreeMap<String, String>) -> Result<Settings, Vec<String>> {
+/// A configuration file replaces all other flags and environment variables; only `ETCD_CONFIG_FILE`
+/// is read in that case.
+fn settings(
+    arguments: &[String],
+    variables: &BTreeMap<String, String>,
+) -> Result<Settings, Vec<String>> {
     let names_file = flags::TABLE.variable("config-file");
-    let named = variables.get(&names_file).map(|path| (names_file, path.clone())).into_iter().collect();
+    let named =
+        variables.get(&names_file).map(|path| (names_file, path.clone())).into_iter().collect();
     let given = Settings::new(&flags::TABLE, arguments, &named)?;
     if given.is_on("version") {
         // `--version` does not depend on the configuration file.
@@ -102,14 +110,18 @@ fn settings(arguments: &[String], variables: &BTreeMap<String, String>) -> Resul
     let path = given.text("config-file");
     if path.is_empty() {
         let given = Settings::new(&flags::TABLE, arguments, variables)?;
-        // The default would direct remote clients to their own localhost. As in etcd, a configuration file is exempt from this
-        // check.
+        // The default would direct remote clients to their own localhost. As in etcd, a
+        // configuration file is exempt from this check.
         if given.is_given("listen-client-urls") && !given.is_given("advertise-client-urls") {
-            return Err(vec!["--advertise-client-urls is required when --listen-client-urls is set explicitly".to_owned()]);
+            return Err(vec![
+                "--advertise-client-urls is required when --listen-client-urls is set explicitly"
+                    .to_owned(),
+            ]);
         }
         return Ok(given);
     }
-    let text = std::fs::read_to_string(path).map_err(|error| vec![format!("open {path}: {error}")])?;
+    let text =
+        std::fs::read_to_string(path).map_err(|error| vec![format!("open {path}: {error}")])?;
     Settings::from_file(&flags::TABLE, file::read(&text).map_err(|problem| vec![problem])?)
 }
 
@@ -121,18 +133,23 @@ fn run_proxy<P>(
     configure: fn(&Settings) -> Result<P, String>,
     serve: impl AsyncFnOnce(P, fn(), CancellationToken) -> Result<()>,
 ) -> Result<ExitCode> {
-    let (verbs, flags): (Vec<String>, Vec<String>) = arguments.iter().cloned().partition(|argument| argument == "start");
-    if verbs.is_empty() || flags.iter().any(|argument| matches!(argument.as_str(), "-h" | "--help")) {
+    let (verbs, flags): (Vec<String>, Vec<String>) =
+        arguments.iter().cloned().partition(|argument| argument == "start");
+    if verbs.is_empty() || flags.iter().any(|argument| matches!(argument.as_str(), "-h" | "--help"))
+    {
         output::write(format!("Usage:\n\n  etcd {command} start [flags]\n\n{}", table.help()))?;
         return Ok(ExitCode::SUCCESS);
     }
     let settings = Settings::new(table, &flags, &BTreeMap::new());
-    let proxy = match settings.and_then(|settings| configure(&settings).map_err(|error| vec![error])) {
-        Ok(proxy) => proxy,
-        Err(errors) => return Ok(refuse(&errors)),
-    };
+    let proxy =
+        match settings.and_then(|settings| configure(&settings).map_err(|error| vec![error])) {
+            Ok(proxy) => proxy,
+            Err(errors) => return Ok(refuse(&errors)),
+        };
     logging::start_default().map_err(anyhow::Error::msg)?;
-    super::runtime()?.block_on(async { serve(proxy, kontiki_node::systemd::ready, super::until_signal()?).await })?;
+    super::runtime()?.block_on(async {
+        serve(proxy, kontiki_node::systemd::ready, super::until_signal()?).await
+    })?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -143,13 +160,19 @@ fn refuse(errors: &[String]) -> ExitCode {
     ExitCode::from(2)
 }
 
-async fn serve(mut options: Options, discovery: Option<Discovery>, threshold_megabytes: i64) -> Result<ExitCode> {
+async fn serve(
+    mut options: Options,
+    discovery: Option<Discovery>,
+    threshold_megabytes: i64,
+) -> Result<ExitCode> {
     let cancel = super::until_signal()?;
     if let Ok(terms) = std::env::var("GOFAIL_FAILPOINTS") {
         fail_points::set_all(&terms).map_err(anyhow::Error::msg).context("GOFAIL_FAILPOINTS")?;
     }
     if let Ok(address) = std::env::var("GOFAIL_HTTP") {
-        standalone::serve_fail_points(&address).await.with_context(|| format!("GOFAIL_HTTP={address}"))?;
+        standalone::serve_fail_points(&address)
+            .await
+            .with_context(|| format!("GOFAIL_HTTP={address}"))?;
     }
     if let Some(discovery) = discovery {
         let met = tokio::select! {
@@ -166,8 +189,12 @@ async fn serve(mut options: Options, discovery: Option<Discovery>, threshold_meg
         started = Service::start(options) => match started {
             Ok(store) => store,
             Err(error) => {
-                // etcd logs this message for any startup failure, and scripts and operators search for it.
-                tracing::error!(error = format!("{:#}", anyhow::Error::from(error)), "discovery failed");
+                // etcd logs this message for any startup failure, and scripts and operators search
+                // for it.
+                tracing::error!(
+                    error = format!("{:#}", anyhow::Error::from(error)),
+                    "discovery failed",
+                );
                 return Ok(ExitCode::FAILURE);
             }
         },
@@ -186,7 +213,9 @@ async fn serve(mut options: Options, discovery: Option<Discovery>, threshold_meg
     tokio::select! {
         () = ready => {}
         () = store.failed() => code = ExitCode::FAILURE,
-        () = store.removed() => tracing::warn!("the member has been permanently removed from the cluster"),
+        () = store.removed() => tracing::warn!(
+            "the member has been permanently removed from the cluster"
+        ),
         () = cancel.cancelled() => {}
     }
     store.shutdown().await;
@@ -227,7 +256,8 @@ mod tests {
 
     #[test]
     fn version_flag_does_not_read_config_file() {
-        let named = BTreeMap::from([("ETCD_CONFIG_FILE".to_owned(), "/nowhere/etcd.yml".to_owned())]);
+        let named =
+            BTreeMap::from([("ETCD_CONFIG_FILE".to_owned(), "/nowhere/etcd.yml".to_owned())]);
         assert!(settings(&["--version".to_owned()], &named).unwrap().is_on("version"));
         assert!(settings(&[], &named).is_err());
     }

@@ -1,4 +1,5 @@
-//! The log lines that a member writes at startup: its settings, and warnings about deprecated flags.
+//! The log lines that a member writes at startup: its settings, and warnings about deprecated
+//! flags.
 
 use kontiki_store::Options;
 
@@ -9,7 +10,8 @@ const DEPRECATED_FLAGS: [(&str, &str); 2] = [
     ("max-snapshots", "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8."),
     (
         "v2-deprecation",
-        "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, ignoring user input.",
+        "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is \
+         enforced, ignoring user input.",
     ),
 ];
 
@@ -52,7 +54,11 @@ pub fn log(settings: &Settings, options: &Options) {
 }
 
 fn deprecation_warnings(settings: &Settings) -> Vec<&'static str> {
-    DEPRECATED_FLAGS.iter().filter(|(flag, _)| settings.is_given(flag)).map(|(_, text)| *text).collect()
+    DEPRECATED_FLAGS
+        .iter()
+        .filter(|(flag, _)| settings.is_given(flag))
+        .map(|(_, text)| *text)
+        .collect()
 }
 
 #[cfg(test)]
@@ -63,8 +69,12 @@ mod tests {
     #[test]
     fn deprecation_warnings_cover_only_flags_that_are_set() {
         let leaving = |arguments: &[&str]| {
-            let arguments: Vec<String> = arguments.iter().map(|argument| (*argument).to_owned()).collect();
-            deprecation_warnings(&Settings::new(&super::super::flags::TABLE, &arguments, &Default::default()).unwrap())
+            let arguments: Vec<String> =
+                arguments.iter().map(|argument| (*argument).to_owned()).collect();
+            deprecation_warnings(
+                &Settings::new(&super::super::flags::TABLE, &arguments, &Default::default())
+                    .unwrap(),
+            )
         };
         assert!(leaving(&["--max-wals=3"]).is_empty());
         let warnings = leaving(&["--max-snapshots=10"]);

@@ -1,4 +1,5 @@
-//! Validates the `extraArgs` of a kind configuration with the parsers of `kontiki server`, before a server starts with them.
+//! Validates the `extraArgs` of a kind configuration with the parsers of `kontiki server`, before a
+//! server starts with them.
 
 use std::path::Path;
 
@@ -15,27 +16,42 @@ use crate::{
     commands::server,
 };
 
-/// Validates the server flags. Configuration files that refer to paths inside the node are validated later, by the server.
+/// Validates the server flags. Configuration files that refer to paths inside the node are
+/// validated later, by the server.
 pub fn validate(wanted: &KindCluster) -> Result<()> {
     let flags = &wanted.settings.server_flags;
-    let mounts = wanted.extras.get(&node_name(Role::Server, 1)).map(|extras| extras.mounts.as_slice()).unwrap_or_default();
-    let on_host = |flag: &str| host_path(mounts, Path::new(flags.get(flag).filter(|_| is_file_flag(flag))?));
+    let mounts = wanted
+        .extras
+        .get(&node_name(Role::Server, 1))
+        .map(|extras| extras.mounts.as_slice())
+        .unwrap_or_default();
+    let on_host =
+        |flag: &str| host_path(mounts, Path::new(flags.get(flag).filter(|_| is_file_flag(flag))?));
     let arguments = flags.iter().map(|(flag, value)| match on_host(flag) {
         Some(path) => format!("--{flag}={}", path.display()),
         None => format!("--{flag}={value}"),
     });
-    let command = server::Arguments::augment_args(clap::Command::new("server").no_binary_name(true));
+    let command =
+        server::Arguments::augment_args(clap::Command::new("server").no_binary_name(true));
     let matches = command
-        .mut_args(|flag| flag.required(false).required_unless_present(clap::builder::Resettable::Reset).env(None))
+        .mut_args(|flag| {
+            flag.required(false).required_unless_present(clap::builder::Resettable::Reset).env(None)
+        })
         .try_get_matches_from(arguments)
         .map_err(|error| {
             let text = error.to_string();
-            let summary: Vec<&str> = text.lines().take_while(|line| !line.is_empty()).map(str::trim).collect();
+            let summary: Vec<&str> =
+                text.lines().take_while(|line| !line.is_empty()).map(str::trim).collect();
             anyhow!("extraArgs: {}", summary.join(" ").trim_start_matches("error: "))
         })?;
     let invalid = |errors: Vec<String>| anyhow!("extraArgs: {}", errors.join("; "));
-    general::Arguments::from_arg_matches(&matches)?.apply(&mut Settings::default()).map_err(invalid)?;
-    let plugins = admission::Arguments { admission_control_config_file: None, ..FromArgMatches::from_arg_matches(&matches)? };
+    general::Arguments::from_arg_matches(&matches)?
+        .apply(&mut Settings::default())
+        .map_err(invalid)?;
+    let plugins = admission::Arguments {
+        admission_control_config_file: None,
+        ..FromArgMatches::from_arg_matches(&matches)?
+    };
     plugins.apply(&mut Settings::default()).map_err(invalid)?;
     let issuer = format!("https://kubernetes.default.svc.{}", wanted.settings.dns_domain);
     oidc::Arguments::from_arg_matches(&matches)?.authentication_config(&issuer).map_err(invalid)?;
@@ -58,8 +74,14 @@ mod tests {
 
     #[test]
     fn invalid_server_flag_values_are_rejected() {
-        validated("enable-admission-plugins", "NodeRestriction,MutatingAdmissionWebhook,ValidatingAdmissionWebhook").unwrap();
-        for (flag, value) in [("enable-admission-plugins", "NoSuchPlugin"), ("service-node-port-range", "many")] {
+        validated(
+            "enable-admission-plugins",
+            "NodeRestriction,MutatingAdmissionWebhook,ValidatingAdmissionWebhook",
+        )
+        .unwrap();
+        for (flag, value) in
+            [("enable-admission-plugins", "NoSuchPlugin"), ("service-node-port-range", "many")]
+        {
             let error = validated(flag, value).unwrap_err().to_string();
             assert!(error.contains(flag) && error.contains(value), "{error}");
         }

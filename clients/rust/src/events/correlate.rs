@@ -1,5 +1,5 @@
-//! Event correlation: a repeated event increments the original Event's count, many similar events are aggregated into one, and
-//! events are rate-limited per object. Performs no I/O.
+//! Event correlation: a repeated event increments the original Event's count, many similar events
+//! are aggregated into one, and events are rate-limited per object. Performs no I/O.
 //!
 //! Invariant: memory use is bounded for any input.
 
@@ -82,20 +82,41 @@ pub struct Correlator {
 }
 
 impl Correlator {
-    /// Returns the event to send, or `None` if it is rate-limited. `at` is the event's timestamp; intervals use the monotonic
-    /// `now`, because the wall clock can jump.
-    pub fn correlate(&mut self, occurrence: &Occurrence, at: Timestamp, now: Instant) -> Option<CorrelatedEvent> {
+    /// Returns the event to send, or `None` if it is rate-limited. `at` is the event's timestamp;
+    /// intervals use the monotonic `now`, because the wall clock can jump.
+    pub fn correlate(
+        &mut self,
+        occurrence: &Occurrence,
+        at: Timestamp,
+        now: Instant,
+    ) -> Option<CorrelatedEvent> {
         let Occurrence { component, object, type_, reason, message, .. } = occurrence;
-        let about =
-            self.hash((component, &object.api_version, &object.kind, &object.namespace, &object.name, &object.uid, type_));
+        let about = self.hash((
+            component,
+            &object.api_version,
+            &object.kind,
+            &object.namespace,
+            &object.name,
+            &object.uid,
+            type_,
+        ));
         let group = self.hash((about, reason));
         let exact = self.hash((group, message, &object.field_path));
         let are_many = self.should_aggregate(group, self.hash(message), now);
-        let message = if are_many { format!("(combined from similar events): {message}") } else { message.clone() };
+        let message = if are_many {
+            format!("(combined from similar events): {message}")
+        } else {
+            message.clone()
+        };
         let new = || Known { name: name(&object.name, at), count: 0, first: at };
         let known = self.known.entry(if are_many { group } else { exact }, new);
         known.count = known.count.saturating_add(1);
-        let correlated = CorrelatedEvent { name: known.name.clone(), count: known.count, first: known.first, message };
+        let correlated = CorrelatedEvent {
+            name: known.name.clone(),
+            count: known.count,
+            first: known.first,
+            message,
+        };
         self.is_allowed(about, now).then_some(correlated)
     }
 
@@ -105,7 +126,8 @@ impl Correlator {
 
     /// Records the message and returns whether its group has reached the aggregation threshold.
     fn should_aggregate(&mut self, group: u64, message: u64, now: Instant) -> bool {
-        let similar = self.similar.entry(group, || Similar { messages: HashSet::default(), last: now });
+        let similar =
+            self.similar.entry(group, || Similar { messages: HashSet::default(), last: now });
         if now.duration_since(similar.last) > SIMILAR_FOR {
             similar.messages.clear();
         }
@@ -153,15 +175,24 @@ mod tests {
         let mut correlator = Correlator::default();
         let began = Instant::now();
         let mut tell = |number: u32, after| {
-            let correlated =
-                correlator.correlate(&occurrence("o", format!("made {number}")), Timestamp::UNIX_EPOCH, began + after);
+            let correlated = correlator.correlate(
+                &occurrence("o", format!("made {number}")),
+                Timestamp::UNIX_EPOCH,
+                began + after,
+            );
             correlated.map(|correlated| (correlated.message, correlated.count))
         };
         for number in 1..10 {
             assert_eq!(tell(number, Duration::ZERO), Some((format!("made {number}"), 1)));
         }
-        assert_eq!(tell(10, Duration::ZERO), Some(("(combined from similar events): made 10".into(), 1)));
-        assert_eq!(tell(11, Duration::ZERO), Some(("(combined from similar events): made 11".into(), 2)));
+        assert_eq!(
+            tell(10, Duration::ZERO),
+            Some(("(combined from similar events): made 10".into(), 1))
+        );
+        assert_eq!(
+            tell(11, Duration::ZERO),
+            Some(("(combined from similar events): made 11".into(), 2))
+        );
         assert_eq!(
             tell(12, Duration::from_secs(601)),
             Some(("made 12".into(), 1)),
@@ -175,7 +206,9 @@ mod tests {
         let began = Instant::now();
         let mut count = |object, after| {
             let again = occurrence(object, "again".into());
-            correlator.correlate(&again, Timestamp::UNIX_EPOCH, began + after).map(|correlated| correlated.count)
+            correlator
+                .correlate(&again, Timestamp::UNIX_EPOCH, began + after)
+                .map(|correlated| correlated.count)
         };
         for number in 1..=25 {
             assert_eq!(count("o", Duration::ZERO), Some(number));

@@ -1,8 +1,8 @@
 //! The event recorder: reports what happened to an object as `core/v1` Events.
 //!
-//! Recording never blocks: events pass through a bounded queue to one task and are dropped when the queue is full. Not every
-//! event is sent ([`correlate`]): repeats increment the count of the first.
-//! <https://kubernetes.io/docs/reference/kubernetes-api/cluster-resources/event-v1/>
+//! Recording never blocks: events pass through a bounded queue to one task and are dropped when the
+//! queue is full. Not every event is sent ([`correlate`]): repeats increment the count of the
+//! first. <https://kubernetes.io/docs/reference/kubernetes-api/cluster-resources/event-v1/>
 
 mod correlate;
 pub mod series;
@@ -80,13 +80,15 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Starts a recorder whose events have `component` (and `host`, for a node component) as their source.
+    /// Starts a recorder whose events have `component` (and `host`, for a node component) as their
+    /// source.
     #[must_use]
     pub fn start(client: Client, component: &str, host: &str, cancel: CancellationToken) -> Self {
         let (sender, mut receiver) = mpsc::channel(PENDING_MAX);
         let mut sink = Sink { client, host: host.into(), correlator: Correlator::default() };
         tokio::spawn(async move {
-            while let Some((occurrence, at)) = tokio::select! { next = receiver.recv() => next, () = cancel.cancelled() => None }
+            while let Some((occurrence, at)) =
+                tokio::select! { next = receiver.recv() => next, () = cancel.cancelled() => None }
             {
                 if let Err(error) = sink.send(&occurrence, at).await {
                     tracing::debug!(%error, reason = occurrence.reason, "event not recorded");
@@ -103,7 +105,13 @@ impl Recorder {
     }
 
     /// Records an event.
-    pub fn event(&self, object: &ObjectReference, type_: EventType, reason: &str, message: impl Into<String>) {
+    pub fn event(
+        &self,
+        object: &ObjectReference,
+        type_: EventType,
+        reason: &str,
+        message: impl Into<String>,
+    ) {
         self.annotated(object, type_, reason, message, BTreeMap::new());
     }
 
@@ -119,7 +127,8 @@ impl Recorder {
         let reason = reason.to_owned();
         let message = message.into();
         let component = Arc::clone(&self.component);
-        let occurrence = Occurrence { component, object: object.clone(), type_, reason, message, annotations };
+        let occurrence =
+            Occurrence { component, object: object.clone(), type_, reason, message, annotations };
         if self.sender.try_send((occurrence, Timestamp::now())).is_err() {
             tracing::debug!(object = object.name, "event dropped: the queue is full");
         }
@@ -134,11 +143,25 @@ struct Sink {
 
 impl Sink {
     async fn send(&mut self, occurrence: &Occurrence, at: Timestamp) -> Result<(), Error> {
-        let Some(correlated) = self.correlator.correlate(occurrence, at, Instant::now()) else { return Ok(()) };
-        let namespace = if occurrence.object.namespace.is_empty() { "default" } else { &occurrence.object.namespace };
+        let Some(correlated) = self.correlator.correlate(occurrence, at, Instant::now()) else {
+            return Ok(());
+        };
+        let namespace = if occurrence.object.namespace.is_empty() {
+            "default"
+        } else {
+            &occurrence.object.namespace
+        };
         if correlated.count > 1 {
-            let patch = json!({ "count": correlated.count, "lastTimestamp": time(at), "message": correlated.message });
-            match self.client.patch::<()>(EVENTS, namespace, &correlated.name, None, Patch::Merge(patch)).await {
+            let patch = json!({
+                "count": correlated.count,
+                "lastTimestamp": time(at),
+                "message": correlated.message,
+            });
+            match self
+                .client
+                .patch::<()>(EVENTS, namespace, &correlated.name, None, Patch::Merge(patch))
+                .await
+            {
                 // The Event has expired or was never sent, so create it.
                 Err(error) if error.is_not_found() => {}
                 result => return result.map(drop),
@@ -157,7 +180,9 @@ impl Sink {
             "type": occurrence.type_.as_str(),
             "reason": occurrence.reason,
             "message": correlated.message,
-            "source": if self.host.is_empty() { json!({ "component": component }) } else { json!({ "component": component, "host": self.host }) },
+            "source": if self.host.is_empty() { json!({ "component": component }) } else {
+                json!({ "component": component, "host": self.host })
+            },
             "firstTimestamp": time(correlated.first),
             "lastTimestamp": time(at),
             "count": correlated.count,
@@ -175,7 +200,8 @@ fn time(at: Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// Generates an Event name from the object's name. Falls back to a UUID if the result is too long or has invalid characters.
+/// Generates an Event name from the object's name. Falls back to a UUID if the result is too long
+/// or has invalid characters.
 fn name(object: &str, at: Timestamp) -> String {
     let name = format!("{object}.{:x}", at.as_nanosecond());
     if names::dns_subdomain(&name).is_empty() { name } else { uuid::Uuid::new_v4().to_string() }

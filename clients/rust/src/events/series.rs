@@ -1,5 +1,5 @@
-//! The recorder for `events.k8s.io` Events: the first occurrence is sent immediately, the second starts a series, and later ones
-//! are only counted until the series ends.
+//! The recorder for `events.k8s.io` Events: the first occurrence is sent immediately, the second
+//! starts a series, and later ones are only counted until the series ends.
 //!
 //! Invariant: memory use is bounded for any input.
 //! <https://kubernetes.io/docs/reference/kubernetes-api/cluster-resources/event-v1/>
@@ -16,7 +16,8 @@ use tokio_util::sync::CancellationToken;
 use super::{EventType, ObjectReference, PENDING_MAX, name};
 use crate::{client::Client, error::Error, params::Patch};
 
-/// A series ends after this long without a repeat. Also the interval between sweeps for ended series.
+/// A series ends after this long without a repeat. Also the interval between sweeps for ended
+/// series.
 const ENDS_AFTER: Duration = Duration::from_secs(360);
 /// Number of sweeps between refreshes of an ongoing series. Events expire after an hour.
 const RENEWED_AFTER: u32 = 5;
@@ -72,7 +73,11 @@ impl SeriesRecorder {
                 };
                 for event in pending {
                     if let Err(error) = sink.send(&event).await {
-                        tracing::debug!(%error, reason = event.happening.reason, "event not recorded");
+                        tracing::debug!(
+                            %error,
+                            reason = event.happening.reason,
+                            "event not recorded",
+                        );
                     }
                 }
             }
@@ -129,18 +134,20 @@ impl SeriesCache {
         is_first_repeat.then(|| known.clone())
     }
 
-    /// The deduplication key. Digits in the note are ignored, because counts change with every node and pod.
+    /// The deduplication key. Digits in the note are ignored, because counts change with every node
+    /// and pod.
     fn key(&self, happening: &SeriesEvent) -> u64 {
         let SeriesEvent { by, regarding, related, type_, reason, action, note } = happening;
         let words: String = note.chars().filter(|letter| !letter.is_ascii_digit()).collect();
         self.hasher.hash_one((by, regarding, related, type_, reason, action, words))
     }
 
-    /// Evicts events that have not repeated for `ENDS_AFTER`, and returns the series that ended. Every `RENEWED_AFTER` sweeps, it
-    /// also returns the ongoing series to refresh them.
+    /// Evicts events that have not repeated for `ENDS_AFTER`, and returns the series that ended.
+    /// Every `RENEWED_AFTER` sweeps, it also returns the ongoing series to refresh them.
     fn sweep(&mut self, now: Timestamp) -> Vec<PendingEvent> {
         let last = |pending: &PendingEvent| pending.series.map_or(pending.first, |(_, last)| last);
-        let is_over = |pending: &PendingEvent| now.duration_since(last(pending)).unsigned_abs() >= ENDS_AFTER;
+        let is_over =
+            |pending: &PendingEvent| now.duration_since(last(pending)).unsigned_abs() >= ENDS_AFTER;
         let ended = self.events.extract_if(|_, pending| is_over(pending));
         let mut pending: Vec<PendingEvent> = ended.map(|(_, pending)| pending).collect();
         self.sweeps = self.sweeps.wrapping_add(1);
@@ -160,11 +167,16 @@ struct Sink {
 impl Sink {
     async fn send(&self, pending: &PendingEvent) -> Result<(), Error> {
         let regarding = &pending.happening.regarding;
-        let namespace = if regarding.namespace.is_empty() { "default" } else { &regarding.namespace };
+        let namespace =
+            if regarding.namespace.is_empty() { "default" } else { &regarding.namespace };
         if let Some(series) = series(pending) {
             let name = name(&regarding.name, pending.first);
             let patch = json!({ "series": series });
-            match self.client.patch::<()>(EVENTS_V1, namespace, &name, None, Patch::Strategic(patch)).await {
+            match self
+                .client
+                .patch::<()>(EVENTS_V1, namespace, &name, None, Patch::Strategic(patch))
+                .await
+            {
                 // The Event has expired or was never sent, so create it.
                 Err(error) if error.is_not_found() => {}
                 result => return result.map(drop),
@@ -174,7 +186,8 @@ impl Sink {
     }
 
     fn event(&self, pending: &PendingEvent) -> Value {
-        let SeriesEvent { by, regarding, related, type_, reason, action, note } = &*pending.happening;
+        let SeriesEvent { by, regarding, related, type_, reason, action, note } =
+            &*pending.happening;
         let mut event = json!({
             "apiVersion": "events.k8s.io/v1",
             "kind": "Event",
@@ -220,25 +233,49 @@ mod tests {
         let type_ = EventType::Warning;
         let reason = "FailedScheduling";
         let action = "Scheduling";
-        Arc::new(SeriesEvent { by: "test".into(), regarding, related: None, type_, reason, action, note: note.to_owned() })
+        Arc::new(SeriesEvent {
+            by: "test".into(),
+            regarding,
+            related: None,
+            type_,
+            reason,
+            action,
+            note: note.to_owned(),
+        })
     }
 
     #[test]
     fn repeat_starts_a_series_whose_final_count_is_sent() {
         let mut known = SeriesCache::default();
         let mut observe = |second| {
-            let pending = known.observe(occurrence("a", &format!("{second} of 5 nodes are full")), at(second));
+            let pending = known
+                .observe(occurrence("a", &format!("{second} of 5 nodes are full")), at(second));
             pending.map(|pending| (pending.first, pending.series))
         };
         assert_eq!(observe(0), Some((at(0), None)));
         assert_eq!(observe(1), Some((at(0), Some((2, at(1))))));
-        assert_eq!((observe(2), observe(3)), (None, None), "further repeats are counted but not sent");
+        assert_eq!(
+            (observe(2), observe(3)),
+            (None, None),
+            "further repeats are counted but not sent"
+        );
         assert!(known.observe(occurrence("a", "something else"), at(3)).is_some());
-        let series = |pending: Vec<PendingEvent>| pending.into_iter().map(|pending| pending.series).collect::<Vec<_>>();
+        let series = |pending: Vec<PendingEvent>| {
+            pending.into_iter().map(|pending| pending.series).collect::<Vec<_>>()
+        };
         assert_eq!(known.sweep(at(300)), []);
-        assert_eq!(series(known.sweep(at(363))), [Some((4, at(3)))], "an event that never repeated is not sent again");
+        assert_eq!(
+            series(known.sweep(at(363))),
+            [Some((4, at(3)))],
+            "an event that never repeated is not sent again"
+        );
         assert_eq!(known.events.len(), 0);
-        assert_eq!(known.observe(occurrence("a", "0 of 5 nodes are full"), at(400)).map(|pending| pending.series), Some(None));
+        assert_eq!(
+            known
+                .observe(occurrence("a", "0 of 5 nodes are full"), at(400))
+                .map(|pending| pending.series),
+            Some(None)
+        );
     }
 
     #[test]

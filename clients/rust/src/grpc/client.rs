@@ -29,14 +29,17 @@ use super::{
 const MESSAGE_BYTES_MAX: usize = 1 << 30;
 /// Upper bound of timeouts, so that they fit in an `Instant` and in the `grpc-timeout` header.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Delay before the first server discovery, so that short-lived programs exit without sending that request.
+/// Delay before the first server discovery, so that short-lived programs exit without sending that
+/// request.
 const DISCOVERY_DELAY: Duration = Duration::from_secs(1);
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The responses of a streaming call. An error is the last item. Dropping the stream cancels the call.
+/// The responses of a streaming call. An error is the last item. Dropping the stream cancels the
+/// call.
 pub type ResponseStream<T> = BoxStream<'static, Result<T, Error>>;
 
-/// A client of the gRPC API. Clones share one connection. The [module documentation](crate::grpc) has an example.
+/// A client of the gRPC API. Clones share one connection. The [module documentation](crate::grpc)
+/// has an example.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -62,7 +65,10 @@ impl Client {
         let headers = Headers::new(&config)?;
         let failover = Failover::new(&config)?;
         let timeout = config.timeout.min(TIMEOUT_MAX);
-        Ok(Self { shared: Arc::new(Shared { config, headers, failover, discovery: Once::new() }), timeout })
+        Ok(Self {
+            shared: Arc::new(Shared { config, headers, failover, discovery: Once::new() }),
+            timeout,
+        })
     }
 
     /// A client with the settings of [`Config::load`].
@@ -96,10 +102,17 @@ impl Client {
 
     /// Reads the endpoints of the `default/kubernetes` Service into [`Client::servers`].
     ///
-    /// With [`Config::discover_servers`], the client does this itself a second after its first call, and then every minute.
+    /// With [`Config::discover_servers`], the client does this itself a second after its first
+    /// call, and then every minute.
     pub async fn discover_servers(&self) -> Result<(), Error> {
         let resource = Some(resource("discovery.k8s.io/v1", "endpointslices", "default"));
-        let slice = self.get(proto::GetRequest { resource, name: "kubernetes".to_owned(), ..Default::default() }).await?;
+        let slice = self
+            .get(proto::GetRequest {
+                resource,
+                name: "kubernetes".to_owned(),
+                ..Default::default()
+            })
+            .await?;
         self.shared.failover.set_discovered(&from_object(&slice)?);
         Ok(())
     }
@@ -110,7 +123,12 @@ impl Client {
         self.shared.failover.urls()
     }
 
-    pub(super) async fn unary<Q, R>(&self, path: &'static str, access: Access, message: Q) -> Result<R, Error>
+    pub(super) async fn unary<Q, R>(
+        &self,
+        path: &'static str,
+        access: Access,
+        message: Q,
+    ) -> Result<R, Error>
     where
         Q: Message + Clone + 'static,
         R: Message + Default + 'static,
@@ -119,14 +137,20 @@ impl Client {
             let mut request = Request::from_parts(metadata, Extensions::new(), message.clone());
             request.set_timeout(remaining);
             Box::pin(async move {
-                let response = grpc(connection).unary(request, PathAndQuery::from_static(path), FittingCodec::default()).await?;
+                let response = grpc(connection)
+                    .unary(request, PathAndQuery::from_static(path), FittingCodec::default())
+                    .await?;
                 Ok(response.into_inner())
             }) as BoxFuture<'static, _>
         };
         self.call(access, attempt).await
     }
 
-    pub(super) async fn server_streaming<Q, R>(&self, path: &'static str, message: Q) -> Result<ResponseStream<R>, Error>
+    pub(super) async fn server_streaming<Q, R>(
+        &self,
+        path: &'static str,
+        message: Q,
+    ) -> Result<ResponseStream<R>, Error>
     where
         Q: Message + Clone + 'static,
         R: Message + Default + 'static,
@@ -146,12 +170,15 @@ impl Client {
         Q: Message + 'static,
         R: Message + Default + 'static,
     {
-        // HTTP/2 resets a stream only when both of its halves are dropped, so the input has to end with the output.
+        // HTTP/2 resets a stream only when both of its halves are dropped, so the input has to end
+        // with the output.
         let dropped = CancellationToken::new();
         let input = input.take_until(dropped.clone().cancelled_owned());
         let guard = dropped.drop_guard();
         // The input cannot be replayed, so only connecting is retried.
-        let connect = |connection, metadata, _| Box::pin(std::future::ready(Ok((connection, metadata)))) as BoxFuture<'static, _>;
+        let connect = |connection, metadata, _| {
+            Box::pin(std::future::ready(Ok((connection, metadata)))) as BoxFuture<'static, _>
+        };
         let (connection, metadata): (Connection, _) = self.call(Access::Write, connect).await?;
         let opening = self.open(connection.clone(), metadata, path, input);
         let output = self.finish(&connection, Instant::now() + self.timeout, opening).await?;
@@ -176,23 +203,38 @@ impl Client {
         let request = Request::from_parts(metadata, Extensions::new(), input);
         Box::pin(async move {
             let mut grpc = grpc(connection.clone());
-            let response = grpc.streaming(request, PathAndQuery::from_static(path), FittingCodec::<Q, R>::default()).await?;
-            let convert = move |status| client.failed(&connection, Error::from_grpc(&status, &connection.endpoint.url));
+            let response = grpc
+                .streaming(
+                    request,
+                    PathAndQuery::from_static(path),
+                    FittingCodec::<Q, R>::default(),
+                )
+                .await?;
+            let convert = move |status| {
+                client.failed(&connection, Error::from_grpc(&status, &connection.endpoint.url))
+            };
             Ok(response.into_inner().map_err(convert).boxed())
         })
     }
 
-    /// Runs `attempt`, which also gets the remaining time, until it succeeds, fails permanently or the deadline passes.
+    /// Runs `attempt`, which also gets the remaining time, until it succeeds, fails permanently or
+    /// the deadline passes.
     async fn call<T>(
         &self,
         access: Access,
-        attempt: impl Fn(Connection, MetadataMap, Duration) -> BoxFuture<'static, Result<T, tonic::Status>>,
+        attempt: impl Fn(
+            Connection,
+            MetadataMap,
+            Duration,
+        ) -> BoxFuture<'static, Result<T, tonic::Status>>,
     ) -> Result<T, Error> {
         let Shared { config, headers, failover, discovery } = &*self.shared;
         if config.discover_servers {
-            discovery.call_once(|| drop(tokio::spawn(keep_discovering(Arc::downgrade(&self.shared)))));
+            discovery
+                .call_once(|| drop(tokio::spawn(keep_discovering(Arc::downgrade(&self.shared)))));
         }
-        let mut may_be_stale = config.credential_plugin.as_ref().is_some_and(|plugin| plugin.cached().is_some());
+        let mut may_be_stale =
+            config.credential_plugin.as_ref().is_some_and(|plugin| plugin.cached().is_some());
         loop {
             // A login does not count towards the deadline.
             let plugin_headers = self.log_in().await?;
@@ -203,10 +245,16 @@ impl Client {
                 let mut all = headers.get().await?;
                 all.extend(plugin_headers.clone());
                 let metadata = MetadataMap::from_headers(all);
-                self.finish(&connection, deadline, attempt(connection.clone(), metadata, deadline - Instant::now())).await
+                self.finish(
+                    &connection,
+                    deadline,
+                    attempt(connection.clone(), metadata, deadline - Instant::now()),
+                )
+                .await
             };
-            let delay =
-                |error: &Error, retries| retry::delay(error, access, retries, failover.has_connected()).map(retry::jitter);
+            let delay = |error: &Error, retries| {
+                retry::delay(error, access, retries, failover.has_connected()).map(retry::jitter)
+            };
             match crate::retry::until(deadline, connect_and_send, delay).await {
                 Err(error) if may_be_stale && is_unauthenticated(&error) => may_be_stale = false,
                 result => return result,
@@ -216,7 +264,9 @@ impl Client {
 
     /// Runs the credential plugin if necessary, and returns its headers.
     async fn log_in(&self) -> Result<HeaderMap, Error> {
-        let Some(plugin) = &self.shared.config.credential_plugin else { return Ok(HeaderMap::new()) };
+        let Some(plugin) = &self.shared.config.credential_plugin else {
+            return Ok(HeaderMap::new());
+        };
         let credential = plugin.credential().await?;
         self.shared.failover.set_certificate(credential.certificate);
         Ok(credential.headers)
@@ -230,13 +280,17 @@ impl Client {
     ) -> Result<T, Error> {
         match tokio::time::timeout_at(deadline, response).await {
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(status)) => Err(self.failed(connection, Error::from_grpc(&status, &connection.endpoint.url))),
+            Ok(Err(status)) => {
+                Err(self.failed(connection, Error::from_grpc(&status, &connection.endpoint.url)))
+            }
             Err(_) => Err(self.failed(connection, Error::Timeout(self.timeout))),
         }
     }
 
     fn failed(&self, connection: &Connection, error: Error) -> Error {
-        if let Some(plugin) = self.shared.config.credential_plugin.as_ref().filter(|_| is_unauthenticated(&error)) {
+        if let Some(plugin) =
+            self.shared.config.credential_plugin.as_ref().filter(|_| is_unauthenticated(&error))
+        {
             plugin.invalidate();
         }
         if retry::should_fail_over(&error) {
@@ -255,8 +309,8 @@ fn grpc(connection: Connection) -> Grpc<Connection> {
     Grpc::with_origin(connection, origin).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// Periodically discovers servers until the client is dropped or the request is forbidden. Boxed because it is recursive: `call`
-/// spawns it, and it uses `call`.
+/// Periodically discovers servers until the client is dropped or the request is forbidden. Boxed
+/// because it is recursive: `call` spawns it, and it uses `call`.
 fn keep_discovering(shared: Weak<Shared>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         tokio::time::sleep(DISCOVERY_DELAY).await;

@@ -16,16 +16,18 @@ const ADMIN_KUBECONFIG: &str = "/etc/kontiki/admin.kubeconfig";
 /// Where the kubelet mounts a pod's ServiceAccount.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// The settings of a [`Client`](super::Client). Start with [`Config::load`] or [`Config::default`], then set fields.
+/// The settings of a [`Client`](super::Client). Start with [`Config::load`] or [`Config::default`],
+/// then set fields.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Config {
     /// URLs of the API servers, in order of preference.
     pub servers: Vec<String>,
-    /// Also fail over to the endpoints of the `default/kubernetes` Service, if the user may read them.
-    /// Default: true, unless the kubeconfig's server is a loopback address.
+    /// Also fail over to the endpoints of the `default/kubernetes` Service, if the user may read
+    /// them. Default: true, unless the kubeconfig's server is a loopback address.
     pub discover_servers: bool,
-    /// PEM CA certificates that verify the servers. If empty, the system's root certificates are used.
+    /// PEM CA certificates that verify the servers. If empty, the system's root certificates are
+    /// used.
     pub ca_pem: String,
     /// The name to verify in the certificates of `servers`; if empty, each URL's host.
     pub tls_server_name: String,
@@ -41,7 +43,8 @@ pub struct Config {
     pub impersonation: Impersonation,
     /// Name of the kubeconfig's context; empty without a kubeconfig.
     pub context: String,
-    /// The context's namespace, or `default`. The client only reports it: each request names its own namespace.
+    /// The context's namespace, or `default`. The client only reports it: each request names its
+    /// own namespace.
     pub namespace: String,
     /// The `User-Agent` header. The part before the first slash is the default field manager.
     pub user_agent: String,
@@ -85,15 +88,20 @@ impl Default for Config {
 /// Omits the credentials.
 impl fmt::Debug for Config {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Config").field("servers", &self.servers).field("context", &self.context).finish_non_exhaustive()
+        formatter
+            .debug_struct("Config")
+            .field("servers", &self.servers)
+            .field("context", &self.context)
+            .finish_non_exhaustive()
     }
 }
 
 impl Config {
     /// Reads `context`, or the current context, from the kubeconfig at `path`.
     ///
-    /// Without a path, merges the files in `$KUBECONFIG` as kubectl does. If that variable is unset, falls back to
-    /// `~/.kube/config`, then `/etc/kontiki/admin.kubeconfig`, then the pod's ServiceAccount.
+    /// Without a path, merges the files in `$KUBECONFIG` as kubectl does. If that variable is
+    /// unset, falls back to `~/.kube/config`, then `/etc/kontiki/admin.kubeconfig`, then the pod's
+    /// ServiceAccount.
     pub fn load(path: Option<&Path>, context: Option<&str>) -> Result<Self, Error> {
         let context = context.filter(|name| !name.is_empty());
         let paths = Self::kubeconfig_paths(path)?;
@@ -104,11 +112,13 @@ impl Config {
             return Self::in_cluster();
         }
         Err(Error::Configuration(format!(
-            "no kubeconfig found: KUBECONFIG is not set, and neither ~/.kube/config nor {ADMIN_KUBECONFIG} exists"
+            "no kubeconfig found: KUBECONFIG is not set, and neither ~/.kube/config nor \
+             {ADMIN_KUBECONFIG} exists"
         )))
     }
 
-    /// The files that [`Config::load`] reads, in order of precedence; empty if none is named and no default file exists.
+    /// The files that [`Config::load`] reads, in order of precedence; empty if none is named and no
+    /// default file exists.
     pub fn kubeconfig_paths(path: Option<&Path>) -> Result<Vec<PathBuf>, Error> {
         if let Some(path) = path.filter(|path| !path.as_os_str().is_empty()) {
             return Ok(vec![path.to_owned()]);
@@ -116,20 +126,31 @@ impl Config {
         if let Some(list) = std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
             let paths: Vec<_> = std::env::split_paths(&list).filter(|path| path.exists()).collect();
             if paths.is_empty() {
-                return Err(Error::Configuration(format!("KUBECONFIG names no existing file: {}", list.display())));
+                return Err(Error::Configuration(format!(
+                    "KUBECONFIG names no existing file: {}",
+                    list.display()
+                )));
             }
             return Ok(paths);
         }
         let in_home = std::env::home_dir().map(|home| home.join(".kube/config"));
-        Ok(in_home.into_iter().chain([ADMIN_KUBECONFIG.into()]).filter(|path| path.exists()).take(1).collect())
+        Ok(in_home
+            .into_iter()
+            .chain([ADMIN_KUBECONFIG.into()])
+            .filter(|path| path.exists())
+            .take(1)
+            .collect())
     }
 
     /// The settings of a program in a pod: the `kubernetes` Service and the pod's ServiceAccount.
     pub fn in_cluster() -> Result<Self, Error> {
-        let variable = |name| std::env::var(name).map_err(|error| Error::Configuration(format!("{name}: {error}")));
+        let variable = |name| {
+            std::env::var(name).map_err(|error| Error::Configuration(format!("{name}: {error}")))
+        };
         let read = |name| {
             let path = Path::new(SERVICE_ACCOUNT).join(name);
-            std::fs::read_to_string(&path).map_err(|error| Error::Configuration(format!("{}: {error}", path.display())))
+            std::fs::read_to_string(&path)
+                .map_err(|error| Error::Configuration(format!("{}: {error}", path.display())))
         };
         let host = variable("KUBERNETES_SERVICE_HOST")?;
         let port = variable("KUBERNETES_SERVICE_PORT")?;

@@ -26,7 +26,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE: Duration = Duration::from_secs(5);
 /// Bytes that a server may send on one stream before the caller reads them.
 const STREAM_WINDOW: u32 = 2 << 20;
-/// Far above the stream window, so that streams which the caller does not read cannot block the others.
+/// Far above the stream window, so that streams which the caller does not read cannot block the
+/// others.
 const CONNECTION_WINDOW: u32 = 1 << 30;
 /// Limit of the headers and trailers, which carry an error's Status.
 const HEADER_BYTES_MAX: u32 = 16 << 20;
@@ -45,24 +46,36 @@ pub(super) struct Endpoint {
 
 /// The URL of a host, which may be an IPv6 address.
 pub(super) fn url(host: &str, port: &str) -> String {
-    if host.contains(':') { format!("https://[{host}]:{port}") } else { format!("https://{host}:{port}") }
+    if host.contains(':') {
+        format!("https://[{host}]:{port}")
+    } else {
+        format!("https://{host}:{port}")
+    }
 }
 
 impl Endpoint {
     /// An empty `tls_server_name` means the URL's host.
     pub fn parse(url: &str, tls_server_name: &str) -> Result<Self, Error> {
-        let invalid = || Error::Configuration(format!("server {url:?}: expected https://HOST:PORT"));
+        let invalid =
+            || Error::Configuration(format!("server {url:?}: expected https://HOST:PORT"));
         let origin: Uri = url.parse().map_err(|_| invalid())?;
-        let (Some("https"), Some(host), "/", None) = (origin.scheme_str(), origin.host(), origin.path(), origin.query()) else {
+        let (Some("https"), Some(host), "/", None) =
+            (origin.scheme_str(), origin.host(), origin.path(), origin.query())
+        else {
             return Err(invalid());
         };
-        if origin.port_u16().is_none() && origin.authority().is_some_and(|authority| authority != host) {
+        if origin.port_u16().is_none()
+            && origin.authority().is_some_and(|authority| authority != host)
+        {
             return Err(invalid());
         }
         let host = host.trim_matches(['[', ']']).to_owned();
         let name = if tls_server_name.is_empty() { &host } else { tls_server_name };
-        let name = ServerName::try_from(name.to_owned())
-            .map_err(|_| Error::Configuration(format!("server {url:?}: {name:?} is not a DNS name or an IP address")))?;
+        let name = ServerName::try_from(name.to_owned()).map_err(|_| {
+            Error::Configuration(format!(
+                "server {url:?}: {name:?} is not a DNS name or an IP address"
+            ))
+        })?;
         Ok(Self { url: url.to_owned(), origin, host, name })
     }
 }
@@ -73,12 +86,15 @@ pub(super) fn tls_connector(config: &Config) -> Result<TlsConnector, Error> {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     }
     if roots.is_empty() {
-        return Err(Error::Configuration("certificate authority: no PEM certificate found".to_owned()));
+        return Err(Error::Configuration(
+            "certificate authority: no PEM certificate found".to_owned(),
+        ));
     }
-    let mut tls = https::tls_config(roots, config.identity.as_ref()).map_err(Error::Configuration)?;
+    let mut tls =
+        https::tls_config(roots, config.identity.as_ref()).map_err(Error::Configuration)?;
     tls.resumption = Resumption::disabled();
-    // Also advertise HTTP/1.1 in ALPN, so that a server without HTTP/2 completes the handshake and can be reported as
-    // unsupported.
+    // Also advertise HTTP/1.1 in ALPN, so that a server without HTTP/2 completes the handshake and
+    // can be reported as unsupported.
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(tls).into())
 }
@@ -86,7 +102,8 @@ pub(super) fn tls_connector(config: &Config) -> Result<TlsConnector, Error> {
 /// A handle to an HTTP/2 connection, which closes when all handles and streams have been dropped.
 #[derive(Clone)]
 pub(super) struct Connection {
-    /// The server's address. The `Arc` is unique to this connection, so pointer equality identifies the connection.
+    /// The server's address. The `Arc` is unique to this connection, so pointer equality identifies
+    /// the connection.
     pub endpoint: Arc<Endpoint>,
     sender: http2::SendRequest<Body>,
 }
@@ -95,7 +112,11 @@ impl Connection {
     pub async fn open(endpoint: Endpoint, tls: &TlsConnector) -> Result<Self, Error> {
         let failed = |message: String| Error::Connect { server: endpoint.url.clone(), message };
         let handshake = async {
-            let stream = TcpStream::connect((endpoint.host.as_str(), endpoint.origin.port_u16().unwrap_or(443))).await?;
+            let stream = TcpStream::connect((
+                endpoint.host.as_str(),
+                endpoint.origin.port_u16().unwrap_or(443),
+            ))
+            .await?;
             stream.set_nodelay(true)?;
             tls.connect(endpoint.name.clone(), stream).await
         };
@@ -104,7 +125,10 @@ impl Connection {
             .map_err(|_| failed(format!("no response within {CONNECT_TIMEOUT:?}")))?
             .map_err(|error| failed(error.to_string()))?;
         if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
-            return Err(Error::Unsupported { server: endpoint.url, message: "it does not support HTTP/2".to_owned() });
+            return Err(Error::Unsupported {
+                server: endpoint.url,
+                message: "it does not support HTTP/2".to_owned(),
+            });
         }
         let (sender, driver) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
@@ -160,23 +184,31 @@ impl tower::Service<Request<Body>> for Connection {
 }
 
 fn is_grpc(response: &Response<Incoming>) -> bool {
-    response.headers().get(header::CONTENT_TYPE).is_some_and(|media| media.as_bytes().starts_with(b"application/grpc"))
+    response
+        .headers()
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|media| media.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// Whether the server guarantees that it has not processed the request (RFC 9113, section 8.7).
 fn is_refused(error: &hyper::Error) -> bool {
     error.source().and_then(|source| source.downcast_ref::<h2::Error>()).is_some_and(|error| {
-        let is_graceful_shutdown = error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR);
-        error.is_remote() && (is_graceful_shutdown || error.reason() == Some(h2::Reason::REFUSED_STREAM))
+        let is_graceful_shutdown =
+            error.is_go_away() && error.reason() == Some(h2::Reason::NO_ERROR);
+        error.is_remote()
+            && (is_graceful_shutdown || error.reason() == Some(h2::Reason::REFUSED_STREAM))
     })
 }
 
-/// Converts a non-gRPC HTTP response to an error. Such responses come from proxies, failed authentication, or a non-Kontiki API
-/// server.
+/// Converts a non-gRPC HTTP response to an error. Such responses come from proxies, failed
+/// authentication, or a non-Kontiki API server.
 async fn http_error(response: Response<Incoming>, server: &str) -> Error {
     let code = response.status();
     if !matches!(code.as_u16(), 401 | 429 | 502..=504) {
-        return Error::Unsupported { server: server.to_owned(), message: format!("it returned HTTP {code}") };
+        return Error::Unsupported {
+            server: server.to_owned(),
+            message: format!("it returned HTTP {code}"),
+        };
     }
     let body = Limited::new(response.into_body(), ERROR_BODY_BYTES_MAX).collect().await;
     let status = body.ok().and_then(|body| serde_json::from_slice::<Status>(&body.to_bytes()).ok());

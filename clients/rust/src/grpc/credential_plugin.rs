@@ -23,7 +23,8 @@ use tokio::{io::AsyncReadExt, process::Command};
 use super::{Error, headers::set_token};
 use crate::transport::{ResponseBody, Transport};
 
-const VERSIONS: [&str; 2] = ["client.authentication.k8s.io/v1", "client.authentication.k8s.io/v1beta1"];
+const VERSIONS: [&str; 2] =
+    ["client.authentication.k8s.io/v1", "client.authentication.k8s.io/v1beta1"];
 /// Long enough for a login in a browser.
 const TIMEOUT: Duration = Duration::from_secs(300);
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
@@ -63,7 +64,8 @@ pub(super) struct Credential {
     expires: Timestamp,
 }
 
-/// A program that prints credentials. It runs for the first request, and again when they have expired or were rejected.
+/// A program that prints credentials. It runs for the first request, and again when they have
+/// expired or were rejected.
 ///
 /// As a [`ResolvesClientCert`], it yields the certificate of the last run.
 pub struct CredentialPlugin {
@@ -85,18 +87,25 @@ impl CredentialPlugin {
         match spec.command.components().count() {
             0 => return Err("command is not set".to_owned()),
             1 => {}
-            _ => spec.command = std::path::absolute(directory.join(&spec.command)).map_err(|error| error.to_string())?,
+            _ => {
+                spec.command = std::path::absolute(directory.join(&spec.command))
+                    .map_err(|error| error.to_string())?
+            }
         }
         Ok(Self { spec, cluster, last: Mutex::default(), running: Arc::default() })
     }
 
-    /// Sends a REST request with the plugin's token, through a transport that has the plugin as its identity.
+    /// Sends a REST request with the plugin's token, through a transport that has the plugin as its
+    /// identity.
     pub async fn send(
         self: &Arc<Self>,
         transport: &dyn Transport,
         mut request: Request<Bytes>,
     ) -> Result<Response<ResponseBody>, crate::Error> {
-        let credential = self.credential().await.map_err(|error| crate::Error::Configuration(error.to_string()))?;
+        let credential = self
+            .credential()
+            .await
+            .map_err(|error| crate::Error::Configuration(error.to_string()))?;
         request.headers_mut().extend(credential.headers);
         let response = transport.send(request).await?;
         if response.status() == StatusCode::UNAUTHORIZED {
@@ -123,23 +132,36 @@ impl CredentialPlugin {
         let plugin = Arc::clone(self);
         let login = tokio::spawn(async move {
             let _running = running;
-            let output =
-                tokio::time::timeout(TIMEOUT, plugin.run()).await.map_err(|_| format!("no result within {TIMEOUT:?}"))??;
+            let output = tokio::time::timeout(TIMEOUT, plugin.run())
+                .await
+                .map_err(|_| format!("no result within {TIMEOUT:?}"))??;
             let credential = parse(&output, &plugin.spec.api_version)?;
             plugin.last.lock().clone_from(&credential);
             Ok::<_, String>(credential)
         });
         let result = login.await.unwrap_or_else(|error| Err(error.to_string()));
-        result.map_err(|error| Error::Configuration(format!("credential plugin {}: {error}", self.spec.command.display())))
+        result.map_err(|error| {
+            Error::Configuration(format!(
+                "credential plugin {}: {error}",
+                self.spec.command.display()
+            ))
+        })
     }
 
     async fn run(&self) -> Result<Vec<u8>, String> {
         let spec = &self.spec;
-        let interactive = spec.interactive_mode != InteractiveMode::Never && io::stdin().is_terminal();
+        let interactive =
+            spec.interactive_mode != InteractiveMode::Never && io::stdin().is_terminal();
         if spec.interactive_mode == InteractiveMode::Always && !interactive {
-            return Err("interactiveMode is Always, but standard input is not a terminal".to_owned());
+            return Err(
+                "interactiveMode is Always, but standard input is not a terminal".to_owned()
+            );
         }
-        let mut input = json!({"apiVersion": spec.api_version, "kind": "ExecCredential", "spec": {"interactive": interactive}});
+        let mut input = json!({
+            "apiVersion": spec.api_version,
+            "kind": "ExecCredential",
+            "spec": {"interactive": interactive},
+        });
         if spec.provide_cluster_info {
             input["spec"]["cluster"] = self.cluster.clone();
         }
@@ -148,8 +170,12 @@ impl CredentialPlugin {
             command.env(&variable.name, &variable.value);
         }
         command.args(&spec.args).env("KUBERNETES_EXEC_INFO", input.to_string()).kill_on_drop(true);
-        command.stdin(if interactive { Stdio::inherit() } else { Stdio::null() }).stdout(Stdio::piped());
-        let mut child = command.spawn().map_err(|error| format!("{error}\n{}", spec.install_hint).trim_end().to_owned())?;
+        command
+            .stdin(if interactive { Stdio::inherit() } else { Stdio::null() })
+            .stdout(Stdio::piped());
+        let mut child = command
+            .spawn()
+            .map_err(|error| format!("{error}\n{}", spec.install_hint).trim_end().to_owned())?;
         let mut stdout = child.stdout.take().ok_or("no pipe")?.take(OUTPUT_BYTES_MAX);
         let mut output = Vec::new();
         stdout.read_to_end(&mut output).await.map_err(|error| error.to_string())?;
@@ -167,16 +193,23 @@ fn parse(output: &[u8], api_version: &str) -> Result<Credential, String> {
     if output["apiVersion"] != api_version {
         return Err(format!("its output is not an ExecCredential of {api_version}"));
     }
-    let [token, certificate, key, expires] = ["token", "clientCertificateData", "clientKeyData", "expirationTimestamp"]
-        .map(|field| output["status"][field].as_str().unwrap_or_default());
+    let [token, certificate, key, expires] =
+        ["token", "clientCertificateData", "clientKeyData", "expirationTimestamp"]
+            .map(|field| output["status"][field].as_str().unwrap_or_default());
     let certificate = match (token.trim(), certificate, key) {
-        ("", "", "") => return Err("it returned neither a token nor a client certificate".to_owned()),
+        ("", "", "") => {
+            return Err("it returned neither a token nor a client certificate".to_owned());
+        }
         (_, "", "") => None,
-        _ => crate::https::identity(certificate, key).map_err(|error| error.to_string())?.resolve(&[], &[]),
+        _ => crate::https::identity(certificate, key)
+            .map_err(|error| error.to_string())?
+            .resolve(&[], &[]),
     };
     let expires = match expires {
         "" => Timestamp::MAX,
-        time => time.parse::<Timestamp>().map_err(|_| "expirationTimestamp is not an RFC 3339 time")?,
+        time => {
+            time.parse::<Timestamp>().map_err(|_| "expirationTimestamp is not an RFC 3339 time")?
+        }
     };
     let mut headers = HeaderMap::new();
     set_token(&mut headers, token).map_err(|error| error.to_string())?;

@@ -13,7 +13,8 @@ const STATUS_TYPE_URL: &str = "type.googleapis.com/kontiki.api.v1.KubernetesStat
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The server returned an error. The Status has the HTTP code, reason, message and causes that REST returns.
+    /// The server returned an error. The Status has the HTTP code, reason, message and causes that
+    /// REST returns.
     #[error("{}", .0.message)]
     Status(Box<Status>),
     /// No server could be reached. The request was not processed.
@@ -36,7 +37,10 @@ pub enum Error {
     #[error("no response from the API server within {0:?}")]
     Timeout(Duration),
     /// The server is not Kontiki, or is too old for this call.
-    #[error("{server} does not serve Kontiki's gRPC API, or not this call ({message}); use kubectl for this cluster")]
+    #[error(
+        "{server} does not serve Kontiki's gRPC API, or not this call ({message}); use kubectl \
+         for this cluster"
+    )]
     Unsupported {
         /// URL of the server.
         server: String,
@@ -91,7 +95,8 @@ impl Error {
         self.status().is_some_and(|status| status.code == 410)
     }
 
-    /// Whether the same call may succeed later: the server is unreachable, overloaded or without a quorum.
+    /// Whether the same call may succeed later: the server is unreachable, overloaded or without a
+    /// quorum.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {
@@ -103,16 +108,24 @@ impl Error {
 
     pub(super) fn from_grpc(status: &tonic::Status, server: &str) -> Self {
         let server = server.to_owned();
-        // A status has a source error only if the client created it, rather than receiving it from the server.
+        // A status has a source error only if the client created it, rather than receiving it from
+        // the server.
         if let Some(source) = status.source() {
-            return source.downcast_ref().cloned().unwrap_or_else(|| Self::Disconnected { server, message: root_cause(source) });
+            return source
+                .downcast_ref()
+                .cloned()
+                .unwrap_or_else(|| Self::Disconnected { server, message: root_cause(source) });
         }
         let details = proto::ErrorDetails::decode(status.details()).unwrap_or_default();
         match (kubernetes_status(&details), status.code()) {
             (Some(status), _) => status.into(),
-            (None, Code::Unimplemented) => Self::Unsupported { server, message: "the method is not implemented".to_owned() },
+            (None, Code::Unimplemented) => {
+                Self::Unsupported { server, message: "the method is not implemented".to_owned() }
+            }
             // The stream was reset, or ended without trailers.
-            (None, Code::Unknown | Code::Cancelled) => Self::Disconnected { server, message: status.message().to_owned() },
+            (None, Code::Unknown | Code::Cancelled) => {
+                Self::Disconnected { server, message: status.message().to_owned() }
+            }
             (None, code) => equivalent_status(code, status.message()).into(),
         }
     }
@@ -127,7 +140,9 @@ impl From<Status> for Error {
 /// The error of one object in [`Client::apply_many`](super::Client::apply_many).
 impl From<proto::ErrorDetails> for Error {
     fn from(details: proto::ErrorDetails) -> Self {
-        kubernetes_status(&details).unwrap_or_else(|| equivalent_status(details.code.into(), &details.message)).into()
+        kubernetes_status(&details)
+            .unwrap_or_else(|| equivalent_status(details.code.into(), &details.message))
+            .into()
     }
 }
 
@@ -156,5 +171,8 @@ fn equivalent_status(code: Code, message: &str) -> Status {
 
 /// The innermost error: the outer ones only report that the connection failed.
 pub(super) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
-    std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
+    std::iter::successors(Some(error), |error| (*error).source())
+        .last()
+        .unwrap_or(error)
+        .to_string()
 }

@@ -17,8 +17,8 @@ use super::{
 
 /// Delay before also trying the next server while a connection attempt is still pending.
 const CONNECT_STAGGER: Duration = Duration::from_millis(250);
-/// The TLS server name verified for discovered servers. Only API server certificates contain it. Verifying the IP address would
-/// not be enough, because the same CA signs kubelet certificates.
+/// The TLS server name verified for discovered servers. Only API server certificates contain it.
+/// Verifying the IP address would not be enough, because the same CA signs kubelet certificates.
 const API_SERVER_NAME: &str = "kubernetes.default.svc";
 
 pub(super) struct Failover {
@@ -45,9 +45,18 @@ impl Failover {
         if configured.is_empty() {
             return Err(Error::Configuration("no API server is configured".to_owned()));
         }
-        let state =
-            Mutex::new(State { endpoints: configured.clone(), connection: None, certificate: None, has_connected: false });
-        Ok(Self { tls: connection::tls_connector(config)?, configured, state, connecting: tokio::sync::Mutex::new(()) })
+        let state = Mutex::new(State {
+            endpoints: configured.clone(),
+            connection: None,
+            certificate: None,
+            has_connected: false,
+        });
+        Ok(Self {
+            tls: connection::tls_connector(config)?,
+            configured,
+            state,
+            connecting: tokio::sync::Mutex::new(()),
+        })
     }
 
     pub fn has_connected(&self) -> bool {
@@ -60,7 +69,8 @@ impl Failover {
 
     /// Returns the shared connection. If there is none, connects to the first reachable server.
     pub async fn connection(&self) -> Result<Connection, Error> {
-        let current = || self.state.lock().connection.clone().filter(|connection| !connection.is_closed());
+        let current =
+            || self.state.lock().connection.clone().filter(|connection| !connection.is_closed());
         if let Some(connection) = current() {
             return Ok(connection);
         }
@@ -75,8 +85,8 @@ impl Failover {
         Ok(connection)
     }
 
-    /// Returns the first connection that succeeds. If all fail, returns the error for a configured server, because the user may
-    /// not recognize a discovered address.
+    /// Returns the first connection that succeeds. If all fail, returns the error for a configured
+    /// server, because the user may not recognize a discovered address.
     async fn connect_to_any(&self, endpoints: Vec<Endpoint>) -> Result<Connection, Error> {
         let open = |endpoint: Endpoint| async move {
             (self.configured.contains(&endpoint), Connection::open(endpoint, &self.tls).await)
@@ -90,24 +100,35 @@ impl Failover {
                 Ok(Some((_, Ok(connection)))) => return Ok(connection),
                 Ok(Some((true, Err(error)))) => failure = failure.or(Some(error)),
                 Ok(Some((false, Err(_)))) | Err(_) => {}
-                Ok(None) => return Err(failure.unwrap_or(Error::Configuration("no API server is configured".to_owned()))),
+                Ok(None) => {
+                    return Err(failure.unwrap_or(Error::Configuration(
+                        "no API server is configured".to_owned(),
+                    )));
+                }
             }
         }
     }
 
-    /// Drops the shared connection if the client certificate has changed, because a connection keeps that of its handshake.
+    /// Drops the shared connection if the client certificate has changed, because a connection
+    /// keeps that of its handshake.
     pub fn set_certificate(&self, certificate: Option<Arc<CertifiedKey>>) {
         let mut state = self.state.lock();
-        if state.certificate.as_ref().map(|old| &old.cert) != certificate.as_ref().map(|new| &new.cert) {
+        if state.certificate.as_ref().map(|old| &old.cert)
+            != certificate.as_ref().map(|new| &new.cert)
+        {
             (state.connection, state.certificate) = (None, certificate);
         }
     }
 
-    /// Drops the shared connection and moves its server to the end of the list, unless `failed` is not the current connection.
-    /// Open streams keep using the old connection.
+    /// Drops the shared connection and moves its server to the end of the list, unless `failed` is
+    /// not the current connection. Open streams keep using the old connection.
     pub fn demote(&self, failed: &Arc<Endpoint>) {
         let mut state = self.state.lock();
-        if state.connection.take_if(|connection| Arc::ptr_eq(&connection.endpoint, failed)).is_some() {
+        if state
+            .connection
+            .take_if(|connection| Arc::ptr_eq(&connection.endpoint, failed))
+            .is_some()
+        {
             state.endpoints.sort_by_key(|endpoint| endpoint.url == failed.url);
         }
     }
@@ -115,14 +136,22 @@ impl Failover {
     /// Replaces the discovered servers with those in the EndpointSlice of the `kubernetes` Service.
     pub fn set_discovered(&self, slice: &Value) {
         let port = slice["ports"][0]["port"].to_string();
-        let addresses =
-            slice["endpoints"].as_array().into_iter().flatten().filter_map(|endpoint| endpoint["addresses"][0].as_str());
+        let addresses = slice["endpoints"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|endpoint| endpoint["addresses"][0].as_str());
         let discovered: Vec<_> = addresses
-            .filter_map(|address| Endpoint::parse(&connection::url(address, &port), API_SERVER_NAME).ok())
-            .filter(|endpoint| self.configured.iter().all(|configured| configured.origin != endpoint.origin))
+            .filter_map(|address| {
+                Endpoint::parse(&connection::url(address, &port), API_SERVER_NAME).ok()
+            })
+            .filter(|endpoint| {
+                self.configured.iter().all(|configured| configured.origin != endpoint.origin)
+            })
             .collect();
         let endpoints = &mut self.state.lock().endpoints;
-        endpoints.retain(|endpoint| self.configured.contains(endpoint) || discovered.contains(endpoint));
+        endpoints
+            .retain(|endpoint| self.configured.contains(endpoint) || discovered.contains(endpoint));
         for endpoint in discovered {
             if !endpoints.contains(&endpoint) {
                 endpoints.push(endpoint);

@@ -1,7 +1,7 @@
 //! Merges kubeconfig files and resolves a context to a [`Config`].
 //!
-//! As in kubectl, the first file that defines a name or `current-context` wins, and a relative path is relative to the file that
-//! contains it. Only the selected entries are validated.
+//! As in kubectl, the first file that defines a name or `current-context` wins, and a relative path
+//! is relative to the file that contains it. Only the selected entries are validated.
 //! <https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeconfig/#merging-kubeconfig-files>
 
 use std::{
@@ -49,8 +49,12 @@ struct ImpersonationFields {
 
 pub(super) fn load(paths: &[PathBuf], context: Option<&str>) -> Result<Config, Error> {
     let files = paths.iter().map(|path| File::read(path)).collect::<Result<Vec<_>, _>>()?;
-    let current = files.iter().find_map(|file| file.content["current-context"].as_str().filter(|name| !name.is_empty()));
-    let name = context.or(current).ok_or_else(|| invalid(&files, "current-context is not set; select a context"))?;
+    let current = files
+        .iter()
+        .find_map(|file| file.content["current-context"].as_str().filter(|name| !name.is_empty()));
+    let name = context
+        .or(current)
+        .ok_or_else(|| invalid(&files, "current-context is not set; select a context"))?;
     let context: Context = find(&files, "context", name)?.parse()?;
     let mut config = Config { context: name.to_owned(), ..Config::default() };
     if !context.namespace.is_empty() {
@@ -68,8 +72,11 @@ pub(super) fn load(paths: &[PathBuf], context: Option<&str>) -> Result<Config, E
 
 impl File {
     fn read(path: &Path) -> Result<Self, Error> {
-        let content = std::fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| parse(&bytes));
-        let content = content.map_err(|error| Error::Configuration(format!("kubeconfig {}: {error}", path.display())))?;
+        let content =
+            std::fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| parse(&bytes));
+        let content = content.map_err(|error| {
+            Error::Configuration(format!("kubeconfig {}: {error}", path.display()))
+        })?;
         Ok(Self { path: path.to_owned(), content })
     }
 }
@@ -78,7 +85,11 @@ fn parse(bytes: &[u8]) -> Result<Value, String> {
     let mut content = kontiki_yaml::decode(bytes)?.value;
     restore_user_names(&mut content, bytes);
     normalize(&mut content);
-    if content.is_object() || content.is_null() { Ok(content) } else { Err("the document is not a map".to_owned()) }
+    if content.is_object() || content.is_null() {
+        Ok(content)
+    } else {
+        Err("the document is not a map".to_owned())
+    }
 }
 
 /// Decodes UTF-8 or UTF-16. Windows PowerShell writes UTF-16 when output is redirected to a file.
@@ -86,13 +97,18 @@ fn decode_text(bytes: &[u8]) -> Option<String> {
     String::from_utf8(kontiki_yaml::to_utf8(bytes).ok()?.into_owned()).ok()
 }
 
-/// Restores user names such as `no` that YAML 1.1 parsed as non-strings. Released versions of Kontiki write them unquoted, and
-/// the typed parser preserves their text.
+/// Restores user names such as `no` that YAML 1.1 parsed as non-strings. Released versions of
+/// Kontiki write them unquoted, and the typed parser preserves their text.
 fn restore_user_names(content: &mut Value, bytes: &[u8]) {
     let Ok(typed) = kubeconfig::Kubeconfig::parse(bytes) else { return };
-    let users = typed.users.into_iter().enumerate().map(|(index, entry)| (format!("/users/{index}/name"), entry.name));
+    let users = typed
+        .users
+        .into_iter()
+        .enumerate()
+        .map(|(index, entry)| (format!("/users/{index}/name"), entry.name));
     let contexts = typed.contexts.into_iter().enumerate();
-    let references = contexts.map(|(index, entry)| (format!("/contexts/{index}/context/user"), entry.context.user));
+    let references = contexts
+        .map(|(index, entry)| (format!("/contexts/{index}/context/user"), entry.context.user));
     for (pointer, name) in users.chain(references) {
         if let Some(field) = content.pointer_mut(&pointer) {
             *field = Value::String(name);
@@ -100,14 +116,17 @@ fn restore_user_names(content: &mut Value, bytes: &[u8]) {
     }
 }
 
-/// Removes nulls, which kubectl writes for some empty fields, and the line breaks that `base64` puts into long data.
+/// Removes nulls, which kubectl writes for some empty fields, and the line breaks that `base64`
+/// puts into long data.
 fn normalize(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             fields.retain(|_, field| !field.is_null());
             for (name, field) in fields {
                 match field {
-                    Value::String(data) if name.ends_with("-data") => data.retain(|character| !character.is_whitespace()),
+                    Value::String(data) if name.ends_with("-data") => {
+                        data.retain(|character| !character.is_whitespace())
+                    }
                     other => normalize(other),
                 }
             }
@@ -133,28 +152,50 @@ fn find<'a>(files: &'a [File], kind: &'static str, name: &'a str) -> Result<Entr
 
 impl Entry<'_> {
     fn invalid(&self, message: impl std::fmt::Display) -> Error {
-        Error::Configuration(format!("kubeconfig {}: {} {:?}: {message}", self.file.display(), self.kind, self.name))
+        Error::Configuration(format!(
+            "kubeconfig {}: {} {:?}: {message}",
+            self.file.display(),
+            self.kind,
+            self.name
+        ))
     }
 
     fn parse<T: Default + for<'de> Deserialize<'de>>(&self) -> Result<T, Error> {
-        Option::deserialize(self.fields).map(Option::unwrap_or_default).map_err(|error| self.invalid(error))
+        Option::deserialize(self.fields)
+            .map(Option::unwrap_or_default)
+            .map_err(|error| self.invalid(error))
     }
 
     fn reject(&self, unsupported: &[&str]) -> Result<(), Error> {
-        let is_set = |field: &&&str| self.fields.get(**field).is_some_and(|value| value != false && value != "");
-        unsupported.iter().find(is_set).map_or(Ok(()), |field| Err(self.invalid(format!("{field} is not supported"))))
+        let is_set = |field: &&&str| {
+            self.fields.get(**field).is_some_and(|value| value != false && value != "")
+        };
+        unsupported
+            .iter()
+            .find(is_set)
+            .map_or(Ok(()), |field| Err(self.invalid(format!("{field} is not supported"))))
     }
 
     fn resolve(&self, path: &Path) -> PathBuf {
         self.file.parent().unwrap_or(Path::new("")).join(path)
     }
 
-    fn pem(&self, field: &str, read: Result<Option<Vec<u8>>, kubeconfig::Error>) -> Result<Option<String>, Error> {
+    fn pem(
+        &self,
+        field: &str,
+        read: Result<Option<Vec<u8>>, kubeconfig::Error>,
+    ) -> Result<Option<String>, Error> {
         let bytes = read.map_err(|error| match error {
-            kubeconfig::Error::Base64(_) => self.invalid(format!("{field}-data is not valid base64")),
+            kubeconfig::Error::Base64(_) => {
+                self.invalid(format!("{field}-data is not valid base64"))
+            }
             error => self.invalid(format!("{field}: {error}")),
         })?;
-        bytes.map(|bytes| decode_text(&bytes).ok_or_else(|| self.invalid(format!("{field} is not PEM")))).transpose()
+        bytes
+            .map(|bytes| {
+                decode_text(&bytes).ok_or_else(|| self.invalid(format!("{field} is not PEM")))
+            })
+            .transpose()
     }
 }
 
@@ -162,11 +203,13 @@ fn set_cluster(config: &mut Config, entry: &Entry<'_>) -> Result<(), Error> {
     entry.reject(&["insecure-skip-tls-verify", "proxy-url"])?;
     let cluster: Cluster = entry.parse()?;
     let read = |path: &Path| std::fs::read(entry.resolve(path));
-    config.ca_pem = entry.pem("certificate-authority", cluster.ca_certificates(&read))?.unwrap_or_default();
+    config.ca_pem =
+        entry.pem("certificate-authority", cluster.ca_certificates(&read))?.unwrap_or_default();
     config.tls_server_name = cluster.tls_server_name;
     // A loopback address is a local cluster or a tunnel, whose servers cannot be reached directly.
-    config.discover_servers =
-        !["https://127.", "https://localhost:", "https://[::1]"].iter().any(|url| cluster.server.starts_with(url));
+    config.discover_servers = !["https://127.", "https://localhost:", "https://[::1]"]
+        .iter()
+        .any(|url| cluster.server.starts_with(url));
     config.servers = vec![cluster.server];
     Ok(())
 }
@@ -175,9 +218,13 @@ fn set_user(config: &mut Config, entry: &Entry<'_>) -> Result<(), Error> {
     entry.reject(&["auth-provider", "username", "password"])?;
     let user: User = entry.parse()?;
     let read = |path: &Path| std::fs::read(entry.resolve(path));
-    config.identity = match (entry.pem("client-certificate", user.certificate(&read))?, entry.pem("client-key", user.key(&read))?)
-    {
-        (Some(certificate), Some(key)) => Some(crate::https::identity(&certificate, &key).map_err(|error| entry.invalid(error))?),
+    config.identity = match (
+        entry.pem("client-certificate", user.certificate(&read))?,
+        entry.pem("client-key", user.key(&read))?,
+    ) {
+        (Some(certificate), Some(key)) => {
+            Some(crate::https::identity(&certificate, &key).map_err(|error| entry.invalid(error))?)
+        }
         (None, None) => None,
         _ => return Err(entry.invalid("client-certificate and client-key must be set together")),
     };
@@ -188,15 +235,19 @@ fn set_user(config: &mut Config, entry: &Entry<'_>) -> Result<(), Error> {
     }
     config.token = user.token;
     let fields: ImpersonationFields = entry.parse()?;
-    let pairs = |(key, values): (String, Vec<String>)| values.into_iter().map(move |value| (key.clone(), value));
+    let pairs = |(key, values): (String, Vec<String>)| {
+        values.into_iter().map(move |value| (key.clone(), value))
+    };
     let extra = fields.as_user_extra.into_iter().flat_map(pairs).collect();
-    config.impersonation = Impersonation { user: fields.r#as, uid: fields.as_uid, groups: fields.as_groups, extra };
+    config.impersonation =
+        Impersonation { user: fields.r#as, uid: fields.as_uid, groups: fields.as_groups, extra };
     Ok(())
 }
 
 /// As in kubectl, a user's other credentials take precedence over the plugin.
 fn set_plugin(config: &mut Config, user: &Entry<'_>, cluster: &Entry<'_>) -> Result<(), Error> {
-    let has_credentials = config.identity.is_some() || config.token_file.is_some() || !config.token.is_empty();
+    let has_credentials =
+        config.identity.is_some() || config.token_file.is_some() || !config.token.is_empty();
     let Some(exec) = user.fields.get("exec").filter(|_| !has_credentials) else { return Ok(()) };
     let mut extensions = cluster.fields["extensions"].as_array().into_iter().flatten();
     let extension = extensions.find(|entry| entry["name"] == "client.authentication.k8s.io/exec");

@@ -14,7 +14,8 @@ use crate::watcher::{Recovery, Source, Watcher};
 /// An item of [`Client::list_and_watch`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// All current objects. An object that was reported earlier and is missing here has been deleted.
+    /// All current objects. An object that was reported earlier and is missing here has been
+    /// deleted.
     Listed(Vec<Object>),
     /// An object was created or modified, or has started to match the selectors.
     Applied(Object),
@@ -23,14 +24,17 @@ pub enum Change {
 }
 
 impl Client {
-    /// Streams [`Change::Listed`], then every change, and `Listed` again whenever the watch's resource version has expired.
+    /// Streams [`Change::Listed`], then every change, and `Listed` again whenever the watch's
+    /// resource version has expired.
     ///
-    /// The stream ends with an error if the first list fails. After that, [transient](Error::is_transient) errors are retried and
-    /// other errors end the stream.
+    /// The stream ends with an error if the first list fails. After that,
+    /// [transient](Error::is_transient) errors are retried and other errors end the stream.
     #[must_use]
     pub fn list_and_watch(&self, request: ListRequest) -> ResponseStream<Change> {
         let state = Watcher::new(ListWatch { client: self.clone(), request, listed: None }, None);
-        stream::try_unfold(state, |mut state| async move { Ok(Some((state.next().await?, state))) }).fuse().boxed()
+        stream::try_unfold(state, |mut state| async move { Ok(Some((state.next().await?, state))) })
+            .fuse()
+            .boxed()
     }
 }
 
@@ -49,7 +53,8 @@ impl Source for ListWatch {
 
     async fn list(&mut self) -> Result<Option<Change>, Error> {
         let request = self.request.clone();
-        // A relist must read the latest state, because a stale list could revert changes that were already reported.
+        // A relist must read the latest state, because a stale list could revert changes that were
+        // already reported.
         self.request.resource_version.clear();
         self.request.resource_version_match.clear();
         self.request.r#continue.clear();
@@ -74,7 +79,11 @@ impl Source for ListWatch {
     async fn next(&mut self, events: &mut Self::Stream) -> Result<Option<Change>, Error> {
         while let Some(event) = events.next().await.transpose()? {
             if let Some(object) = event.object {
-                return Ok(Some(if event.r#type == "DELETED" { Change::Deleted(object) } else { Change::Applied(object) }));
+                return Ok(Some(if event.r#type == "DELETED" {
+                    Change::Deleted(object)
+                } else {
+                    Change::Applied(object)
+                }));
             }
         }
         Ok(None)

@@ -5,10 +5,11 @@ use futures::{Stream, StreamExt, stream};
 use super::{
     Client, Error, ResponseStream,
     proto::{
-        ApplyManyResponse, ApplyRequest, CreateRequest, DeleteCollectionRequest, DeleteRequest, DiscoverRequest, Discovery,
-        ExecRequest, ExecResponse, ExecStart, GetRequest, ListRequest, ListResponse, LogsRequest, LogsResponse, Object,
-        PatchRequest, PortForwardRequest, PortForwardResponse, PortForwardStart, Table, TableRequest, UpdateRequest,
-        WriteResponse, exec_request, port_forward_request,
+        ApplyManyResponse, ApplyRequest, CreateRequest, DeleteCollectionRequest, DeleteRequest,
+        DiscoverRequest, Discovery, ExecRequest, ExecResponse, ExecStart, GetRequest, ListRequest,
+        ListResponse, LogsRequest, LogsResponse, Object, PatchRequest, PortForwardRequest,
+        PortForwardResponse, PortForwardStart, Table, TableRequest, UpdateRequest, WriteResponse,
+        exec_request, port_forward_request,
     },
     retry::Access::{Read, Write},
 };
@@ -39,7 +40,8 @@ impl Client {
             if page.r#continue.is_empty() {
                 return Ok(ListResponse { items, ..page });
             }
-            // The continue token encodes the resource version, and the server rejects a request that sets both.
+            // The continue token encodes the resource version, and the server rejects a request
+            // that sets both.
             request.r#continue = page.r#continue;
             request.resource_version.clear();
             request.resource_version_match.clear();
@@ -66,7 +68,8 @@ impl Client {
         self.unary("/kontiki.api.v1.Resources/Apply", Write, request).await
     }
 
-    /// Applies many objects, with one response for each, in order. [`Error::from`] converts the error of an object.
+    /// Applies many objects, with one response for each, in order. [`Error::from`] converts the
+    /// error of an object.
     ///
     /// If the stream itself fails, the objects without a response may or may not have been applied.
     pub async fn apply_many(
@@ -82,7 +85,10 @@ impl Client {
     }
 
     /// Deletes the objects that match the selectors, and returns them.
-    pub async fn delete_collection(&self, request: DeleteCollectionRequest) -> Result<ListResponse, Error> {
+    pub async fn delete_collection(
+        &self,
+        request: DeleteCollectionRequest,
+    ) -> Result<ListResponse, Error> {
         self.unary("/kontiki.api.v1.Resources/DeleteCollection", Write, request).await
     }
 
@@ -101,14 +107,16 @@ impl Client {
         self.server_streaming("/kontiki.api.v1.Pods/Logs", request).await
     }
 
-    /// Runs a command in a container. `input` has the standard input and terminal sizes; the last response is the exit code.
+    /// Runs a command in a container. `input` has the standard input and terminal sizes; the last
+    /// response is the exit code.
     pub async fn exec(
         &self,
         start: ExecStart,
         input: impl Stream<Item = ExecRequest> + Send + 'static,
     ) -> Result<ResponseStream<ExecResponse>, Error> {
         let start = ExecRequest { message: Some(exec_request::Message::Start(start)) };
-        self.bidirectional("/kontiki.api.v1.Pods/Exec", stream::iter([start]).chain(input).boxed()).await
+        self.bidirectional("/kontiki.api.v1.Pods/Exec", stream::iter([start]).chain(input).boxed())
+            .await
     }
 
     /// Attaches to a container's main process; otherwise like [`Client::exec`].
@@ -118,7 +126,11 @@ impl Client {
         input: impl Stream<Item = ExecRequest> + Send + 'static,
     ) -> Result<ResponseStream<ExecResponse>, Error> {
         let start = ExecRequest { message: Some(exec_request::Message::Start(start)) };
-        self.bidirectional("/kontiki.api.v1.Pods/Attach", stream::iter([start]).chain(input).boxed()).await
+        self.bidirectional(
+            "/kontiki.api.v1.Pods/Attach",
+            stream::iter([start]).chain(input).boxed(),
+        )
+        .await
     }
 
     /// Forwards one TCP connection to a pod's port. The end of `input` half-closes the connection.
@@ -127,7 +139,12 @@ impl Client {
         start: PortForwardStart,
         input: impl Stream<Item = PortForwardRequest> + Send + 'static,
     ) -> Result<ResponseStream<PortForwardResponse>, Error> {
-        let start = PortForwardRequest { message: Some(port_forward_request::Message::Start(start)) };
-        self.bidirectional("/kontiki.api.v1.Pods/PortForward", stream::iter([start]).chain(input).boxed()).await
+        let start =
+            PortForwardRequest { message: Some(port_forward_request::Message::Start(start)) };
+        self.bidirectional(
+            "/kontiki.api.v1.Pods/PortForward",
+            stream::iter([start]).chain(input).boxed(),
+        )
+        .await
     }
 }

@@ -1,7 +1,8 @@
 //! A client of Kontiki's gRPC API, `kontiki.api.v1`.
 //!
-//! [`Client`] has one method per RPC, which takes and returns the messages of [`proto`]. It connects on first use, fails over
-//! between API servers and resumes watches. [`to_object`] and [`from_object`] convert between messages and serde types.
+//! [`Client`] has one method per RPC, which takes and returns the messages of [`proto`]. It
+//! connects on first use, fails over between API servers and resumes watches. [`to_object`] and
+//! [`from_object`] convert between messages and serde types.
 //!
 //! Invariant: a write that may have reached a server is never sent again.
 //!

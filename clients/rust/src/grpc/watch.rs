@@ -1,8 +1,8 @@
 //! Watches that resume after a broken connection, on any server.
 //!
-//! Invariant: the caller receives each event once, in order. Initial events are not ordered by resource version, so a watch
-//! cannot resume partway through them. They are buffered until the bookmark that ends them, and discarded if the stream breaks
-//! first.
+//! Invariant: the caller receives each event once, in order. Initial events are not ordered by
+//! resource version, so a watch cannot resume partway through them. They are buffered until the
+//! bookmark that ends them, and discarded if the stream breaks first.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -18,16 +18,22 @@ use super::{
 use crate::watcher::{Recovery, Source, Watcher};
 
 impl Client {
-    /// Streams changes after the request's resource version. If the request has none, starts with an ADDED event for each object.
+    /// Streams changes after the request's resource version. If the request has none, starts with
+    /// an ADDED event for each object.
     ///
-    /// Once open, the watch resumes after every [transient](Error::is_transient) error. Any other error ends it, including an
-    /// [expired](Error::is_gone) resource version; use [`Client::list_and_watch`] to recover from that automatically.
+    /// Once open, the watch resumes after every [transient](Error::is_transient) error. Any other
+    /// error ends it, including an [expired](Error::is_gone) resource version; use
+    /// [`Client::list_and_watch`] to recover from that automatically.
     pub async fn watch(&self, request: WatchRequest) -> Result<ResponseStream<WatchEvent>, Error> {
         Watch::start(self.clone(), request).await
     }
 
-    /// Like [`Client::watch`], but streams table rows. The column definitions are sent again after each resumption.
-    pub async fn watch_table(&self, request: WatchRequest) -> Result<ResponseStream<TableEvent>, Error> {
+    /// Like [`Client::watch`], but streams table rows. The column definitions are sent again after
+    /// each resumption.
+    pub async fn watch_table(
+        &self,
+        request: WatchRequest,
+    ) -> Result<ResponseStream<TableEvent>, Error> {
         Watch::start(self.clone(), request).await
     }
 }
@@ -74,7 +80,8 @@ fn version(reported: &str, object: Option<&Object>) -> Option<String> {
 
 struct Watch<E> {
     client: Client,
-    /// The request that resumes the watch. `send_initial_events` is set until the initial events are complete.
+    /// The request that resumes the watch. `send_initial_events` is set until the initial events
+    /// are complete.
     request: WatchRequest,
     pending: VecDeque<E>,
     wants_bookmarks: bool,
@@ -86,8 +93,15 @@ impl<E: Event> Watch<E> {
         request.allow_bookmarks = true;
         request.send_initial_events |= matches!(request.resource_version.as_str(), "" | "0");
         let stream = client.server_streaming(E::PATH, request.clone()).await?;
-        let watch = Watcher::new(Self { client, request, pending: VecDeque::new(), wants_bookmarks }, Some(stream));
-        let events = stream::try_unfold(watch, |mut watch| async move { Ok(Some((watch.next().await?, watch))) });
+        let watch = Watcher::new(
+            Self { client, request, pending: VecDeque::new(), wants_bookmarks },
+            Some(stream),
+        );
+        let events =
+            stream::try_unfold(
+                watch,
+                |mut watch| async move { Ok(Some((watch.next().await?, watch))) },
+            );
         Ok(events.fuse().boxed())
     }
 

@@ -36,8 +36,8 @@ impl LeaderOptions {
         }
     }
 
-    /// The Lease duration, in whole seconds, given the last attempt's latency. It must leave time for the next renewal to
-    /// complete.
+    /// The Lease duration, in whole seconds, given the last attempt's latency. It must leave time
+    /// for the next renewal to complete.
     pub(super) fn lasts(&self, took: Duration) -> Duration {
         let lasts = Duration::from_secs((3 * took + Duration::from_secs(2)).as_secs());
         lasts.clamp(self.lease_duration, self.lease_duration_max)

@@ -1,4 +1,5 @@
-//! The deadline until which a leader may act, and a transport that rejects the leader's requests after it.
+//! The deadline until which a leader may act, and a transport that rejects the leader's requests
+//! after it.
 
 use std::sync::Arc;
 
@@ -43,7 +44,8 @@ impl Tenure {
         self.renewed.notify_waiters();
     }
 
-    /// Returns whether the Lease is still held. Past the deadline, waits until it is renewed or the tenure ends.
+    /// Returns whether the Lease is still held. Past the deadline, waits until it is renewed or the
+    /// tenure ends.
     async fn lasts(&self) -> bool {
         loop {
             let renewed = self.renewed.notified();
@@ -71,11 +73,18 @@ pub struct FencedTransport {
 
 #[async_trait]
 impl Transport for FencedTransport {
-    async fn send(&self, request: http::Request<Bytes>) -> Result<http::Response<ResponseBody>, Error> {
+    async fn send(
+        &self,
+        request: http::Request<Bytes>,
+    ) -> Result<http::Response<ResponseBody>, Error> {
         if !self.tenure.lasts().await {
             let method = request.method().to_string();
             let path = request.uri().path().to_owned();
-            return Err(Error::Transport { method, path, message: "not sent: the Lease is lost".to_owned() });
+            return Err(Error::Transport {
+                method,
+                path,
+                message: "not sent: the Lease is lost".to_owned(),
+            });
         }
         self.transport.send(request).await
     }

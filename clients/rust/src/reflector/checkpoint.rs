@@ -23,15 +23,17 @@ use crate::{
 /// How long the first list may take before the checkpoint is used.
 const LIST_TIMEOUT: Duration = Duration::from_millis(750);
 const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// The interval is at least this multiple of the time that encoding took, which bounds the cost of a large cache.
+/// The interval is at least this multiple of the time that encoding took, which bounds the cost of
+/// a large cache.
 const SAVE_INTERVAL_FACTOR: u32 = 100;
 
 /// The file's contents: namespace, name and projection of each object.
 type Objects<T> = Vec<(String, String, Arc<T>)>;
 
 impl<T: PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static> Reflector<T> {
-    /// Like [`Self::start`], but also checkpoints the cache to `file`. If the first list does not complete in time, the cache is
-    /// restored from the checkpoint and counts as synced. A missing or corrupt file is ignored.
+    /// Like [`Self::start`], but also checkpoints the cache to `file`. If the first list does not
+    /// complete in time, the cache is restored from the checkpoint and counts as synced. A missing
+    /// or corrupt file is ignored.
     pub fn start_with_checkpoint(
         client: Client,
         key: ResourceKey,
@@ -45,13 +47,22 @@ impl<T: PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static> Reflec
         let listed = watch::Sender::new(false);
         let is_dirty = watch::Sender::new(true);
         reflector.listed = listed.subscribe();
-        let saver = Arc::new(Saver { reflector: reflector.clone(), file, is_dirty: is_dirty.clone() });
+        let saver =
+            Arc::new(Saver { reflector: reflector.clone(), file, is_dirty: is_dirty.clone() });
         let on_change = Box::new(move |change: &Change<T>| {
-            is_dirty.send_if_modified(|is_dirty| change.old != change.new && !std::mem::replace(is_dirty, true));
+            is_dirty.send_if_modified(|is_dirty| {
+                change.old != change.new && !std::mem::replace(is_dirty, true)
+            });
             on_change(change);
         });
         let writer = Arc::new(Mutex::new(CacheWriter { cache, on_change, synced, listed: None }));
-        list_watch::start(client, key, options, SharedWriter { writer: Arc::clone(&writer), listed }, cancel.clone());
+        list_watch::start(
+            client,
+            key,
+            options,
+            SharedWriter { writer: Arc::clone(&writer), listed },
+            cancel.clone(),
+        );
         tokio::spawn(cancel.run_until_cancelled_owned(saver.run(writer)));
         reflector
     }
@@ -108,14 +119,20 @@ struct Saver<T: Serialize> {
 impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Saver<T> {
     async fn run(self: Arc<Self>, writer: Arc<Mutex<CacheWriter<T>>>) {
         if tokio::time::timeout(LIST_TIMEOUT, self.reflector.listed()).await.is_err() {
-            if let Some(error) = self.restore(&writer).await.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+            if let Some(error) = self
+                .restore(&writer)
+                .await
+                .err()
+                .filter(|error| error.kind() != io::ErrorKind::NotFound)
+            {
                 tracing::warn!(path = %self.file.display(), %error, "ignoring a checkpoint");
             }
             self.reflector.listed().await;
         }
         while self.is_dirty.subscribe().wait_for(|is_dirty| *is_dirty).await.is_ok() {
             let saver = Arc::clone(&self);
-            let encoding = tokio::task::spawn_blocking(move || saver.save()).await.unwrap_or_default();
+            let encoding =
+                tokio::task::spawn_blocking(move || saver.save()).await.unwrap_or_default();
             tokio::time::sleep(SAVE_INTERVAL_MIN.max(encoding * SAVE_INTERVAL_FACTOR)).await;
         }
     }
@@ -124,11 +141,17 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Saver<T> {
         let objects: Objects<T> = serde_json::from_slice(&tokio::fs::read(&self.file).await?)?;
         let writer = writer.lock();
         if !self.reflector.is_synced() {
-            tracing::info!(path = %self.file.display(), "no server has responded yet; using the last known state");
+            tracing::info!(
+                path = %self.file.display(),
+                "no server has responded yet; using the last known state",
+            );
             for (namespace, name, object) in objects {
-                // The empty resource version ensures that the first list replaces every restored entry.
-                writer
-                    .apply(ObjectKey { namespace, name }, Some(Entry { object, resource_version: String::new(), source: None }));
+                // The empty resource version ensures that the first list replaces every restored
+                // entry.
+                writer.apply(
+                    ObjectKey { namespace, name },
+                    Some(Entry { object, resource_version: String::new(), source: None }),
+                );
             }
             writer.synced.send_replace(true);
         }
@@ -137,18 +160,22 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Saver<T> {
 }
 
 impl<T: Serialize> Saver<T> {
-    /// Writes the checkpoint if the cache has changed, with blocking I/O. Returns the time spent encoding.
+    /// Writes the checkpoint if the cache has changed, with blocking I/O. Returns the time spent
+    /// encoding.
     fn save(&self) -> Duration {
         if !self.reflector.is_listed() || !self.is_dirty.send_replace(false) {
             return Duration::ZERO;
         }
         let start = Instant::now();
-        let record =
-            |(key, entry): (&Arc<ObjectKey>, &Entry<T>)| (key.namespace.clone(), key.name.clone(), Arc::clone(&entry.object));
+        let record = |(key, entry): (&Arc<ObjectKey>, &Entry<T>)| {
+            (key.namespace.clone(), key.name.clone(), Arc::clone(&entry.object))
+        };
         let objects: Objects<T> = self.reflector.cache.read().objects.iter().map(record).collect();
         let encoded = serde_json::to_vec(&objects);
         let encoding = start.elapsed();
-        if let Err(error) = encoded.map_err(io::Error::from).and_then(|bytes| replace(&self.file, &bytes)) {
+        if let Err(error) =
+            encoded.map_err(io::Error::from).and_then(|bytes| replace(&self.file, &bytes))
+        {
             tracing::warn!(path = %self.file.display(), %error, "cannot save a checkpoint");
             // A stale checkpoint would undo newer changes at the next start.
             drop(fs::remove_file(&self.file));

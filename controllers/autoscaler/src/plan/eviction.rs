@@ -1,4 +1,5 @@
-//! The pods and annotations that block a node's removal, following the Kubernetes cluster autoscaler's rules.
+//! The pods and annotations that block a node's removal, following the Kubernetes cluster
+//! autoscaler's rules.
 
 use std::time::Duration;
 
@@ -15,22 +16,29 @@ const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-d
 const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
 const SAFE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
-/// How long after the end of its grace period a terminating pod still delays the removal of its node.
+/// How long after the end of its grace period a terminating pod still delays the removal of its
+/// node.
 const TERMINATION_SLACK: Duration = Duration::from_secs(30);
 
 /// Whether a pod is tied to its node: a DaemonSet pod or a mirror pod.
 pub fn belongs_to_node(pod: &Pod) -> bool {
-    pod.metadata.controller().is_some_and(|owner| matches!(owner.kind.as_str(), "DaemonSet" | "Node"))
+    pod.metadata
+        .controller()
+        .is_some_and(|owner| matches!(owner.kind.as_str(), "DaemonSet" | "Node"))
 }
 
 /// Whether a pod must be rescheduled when its node is removed.
 pub fn must_move(pod: &Pod) -> bool {
-    !belongs_to_node(pod) && pod.metadata.deletion_timestamp.is_none() && pod.spec.priority >= EXPENDABLE_BELOW
+    !belongs_to_node(pod)
+        && pod.metadata.deletion_timestamp.is_none()
+        && pod.spec.priority >= EXPENDABLE_BELOW
 }
 
-/// Whether a drain waits for a pod. A node that is not Ready never confirms that a pod has terminated.
+/// Whether a drain waits for a pod. A node that is not Ready never confirms that a pod has
+/// terminated.
 pub fn delays_removal(pod: &Pod, node: &Node, now: Timestamp) -> bool {
-    let is_overdue = |deadline| !node.status.is_ready || has_elapsed(deadline, TERMINATION_SLACK, now);
+    let is_overdue =
+        |deadline| !node.status.is_ready || has_elapsed(deadline, TERMINATION_SLACK, now);
     !belongs_to_node(pod) && !pod.metadata.deletion_timestamp.is_some_and(is_overdue)
 }
 
@@ -39,7 +47,10 @@ pub fn node_blocker(node: &Node) -> Option<String> {
     if node.metadata.annotations.get(SCALE_DOWN_DISABLED).is_some_and(|value| value == "true") {
         return Some(format!("it has the annotation {SCALE_DOWN_DISABLED}"));
     }
-    node.metadata.labels.contains_key(CONTROL_PLANE).then(|| "it is a control-plane node".to_owned())
+    node.metadata
+        .labels
+        .contains_key(CONTROL_PLANE)
+        .then(|| "it is a control-plane node".to_owned())
 }
 
 fn safe_to_evict(pod: &Pod) -> Option<bool> {
@@ -68,25 +79,39 @@ pub fn pod_blocker(pod: &Pod) -> Option<String> {
 
 /// Why a pod must stay for its gang: evicting one pod interrupts them all.
 pub fn gang_blocker(pod: &Pod, cluster: &Cluster) -> Option<String> {
-    let group = cluster.groups.get(&group_of(pod)?).filter(|group| group.minimum > 1 && safe_to_evict(pod) != Some(true))?;
+    let group = cluster
+        .groups
+        .get(&group_of(pod)?)
+        .filter(|group| group.minimum > 1 && safe_to_evict(pod) != Some(true))?;
     blocked_by(pod, &format!("belongs to the gang {}", group.metadata.name))
 }
 
-/// Why PodDisruptionBudgets keep a drain from starting. Once it has started, the eviction API enforces them.
+/// Why PodDisruptionBudgets keep a drain from starting. Once it has started, the eviction API
+/// enforces them.
 pub fn budget_blocker(pod: &Pod, cluster: &Cluster) -> Option<String> {
     let namespace = &pod.metadata.namespace;
-    let of_namespace = cluster.budgets.range((namespace.clone(), String::new())..).take_while(|(key, _)| key.0 == *namespace);
-    let budgets: Vec<_> = of_namespace.map(|(_, budget)| budget).filter(|budget| budget.protects(pod)).collect();
+    let of_namespace = cluster
+        .budgets
+        .range((namespace.clone(), String::new())..)
+        .take_while(|(key, _)| key.0 == *namespace);
+    let budgets: Vec<_> =
+        of_namespace.map(|(_, budget)| budget).filter(|budget| budget.protects(pod)).collect();
     if let Some(budget) = budgets.iter().find(|budget| budget.allowed < 1) {
-        return blocked_by(pod, &format!("is protected by the PodDisruptionBudget {}", budget.metadata.name));
+        return blocked_by(
+            pod,
+            &format!("is protected by the PodDisruptionBudget {}", budget.metadata.name),
+        );
     }
-    let is_unprotected = namespace == "kube-system" && budgets.is_empty() && safe_to_evict(pod) != Some(true);
+    let is_unprotected =
+        namespace == "kube-system" && budgets.is_empty() && safe_to_evict(pod) != Some(true);
     blocked_by(pod, "is a system pod without a PodDisruptionBudget").filter(|_| is_unprotected)
 }
 
-/// Returns a reason to keep the node if it holds a volume whose data would be lost. No annotation overrides this.
+/// Returns a reason to keep the node if it holds a volume whose data would be lost. No annotation
+/// overrides this.
 pub fn volume_blocker(node: &Node, cluster: &Cluster) -> Option<String> {
     let mut volumes = cluster.volumes.values().filter_map(|volume| volume.on_node.as_ref());
-    let volume = volumes.find(|volume| volume.placement.includes(&node.metadata.name, &node.metadata.labels))?;
+    let volume = volumes
+        .find(|volume| volume.placement.includes(&node.metadata.name, &node.metadata.labels))?;
     Some(format!("it holds {volume}"))
 }

@@ -19,8 +19,8 @@ use crate::{
     state::{Backoff, GroupState, Machine, Phase, RemovalReason, State, has_elapsed},
 };
 
-/// How long after a node is tainted the scheduler may still bind a pod to it. A drain waits this long, or one scan interval if
-/// that is shorter.
+/// How long after a node is tainted the scheduler may still bind a pod to it. A drain waits this
+/// long, or one scan interval if that is shorter.
 const BINDING_DELAY: Duration = Duration::from_secs(2);
 
 fn deleting(reason: RemovalReason) -> Phase {
@@ -39,12 +39,24 @@ impl Pass<'_> {
         let is_subject = |machine: &Machine| result.machines.contains(&machine.id);
         if result.is_creation {
             let Some(error) = &result.error else { return };
-            let failed: Vec<_> =
-                state.machines.iter_mut().filter(|machine| is_subject(machine) && machine.is_starting()).collect();
-            // Do not report twice: by the time a hung call fails, its machines have already timed out.
+            let failed: Vec<_> = state
+                .machines
+                .iter_mut()
+                .filter(|machine| is_subject(machine) && machine.is_starting())
+                .collect();
+            // Do not report twice: by the time a hung call fails, its machines have already timed
+            // out.
             if !failed.is_empty() {
-                failed.into_iter().for_each(|machine| machine.enter(deleting(RemovalReason::FailedToStart), now));
-                self.fail_scale_up(group, &mut state.backoff, "FailedToScaleUpGroup", "cloudProviderError", error);
+                failed
+                    .into_iter()
+                    .for_each(|machine| machine.enter(deleting(RemovalReason::FailedToStart), now));
+                self.fail_scale_up(
+                    group,
+                    &mut state.backoff,
+                    "FailedToScaleUpGroup",
+                    "cloudProviderError",
+                    error,
+                );
             }
             return;
         }
@@ -54,34 +66,65 @@ impl Pass<'_> {
         if let Some(error) = &result.error {
             backoff.fail(error, &self.planner.settings, now, self.input.jitter);
             self.actions.push(Action::Count(Count::ProviderError));
-            self.group_event(EventType::Warning, "ScaleDownFailed", format!("cannot delete {name} of group {group}: {error}"));
+            self.group_event(
+                EventType::Warning,
+                "ScaleDownFailed",
+                format!("cannot delete {name} of group {group}: {error}"),
+            );
             return;
         }
         self.actions.push(Action::Count(Count::Removed(*reason)));
-        let event = if *reason == RemovalReason::FailedToStart { "DeleteUnregistered" } else { "ScaleDown" };
+        let event = if *reason == RemovalReason::FailedToStart {
+            "DeleteUnregistered"
+        } else {
+            "ScaleDown"
+        };
         self.group_event(EventType::Normal, event, format!("removed {name} from group {group}"));
         state.machines.remove(index);
     }
 
-    fn fail_scale_up(&mut self, group: &str, backoff: &mut Backoff, event: &'static str, metric: &'static str, error: &str) {
+    fn fail_scale_up(
+        &mut self,
+        group: &str,
+        backoff: &mut Backoff,
+        event: &'static str,
+        metric: &'static str,
+        error: &str,
+    ) {
         backoff.fail(error, &self.planner.settings, self.input.now, self.input.jitter);
         self.actions.push(Action::Count(Count::FailedScaleUp(metric)));
-        self.group_event(EventType::Warning, event, format!("scale-up of group {group} failed: {error}"));
+        self.group_event(
+            EventType::Warning,
+            event,
+            format!("scale-up of group {group} failed: {error}"),
+        );
     }
 
-    /// Brings a group's state up to date with its nodes, and takes the next step for each of its machines.
-    pub(super) fn advance_machines(&mut self, group: &Group, cluster: &Cluster, state: &mut GroupState) {
-        let nodes: BTreeSet<String> = group.nodes.iter().filter(|name| cluster.node(name).is_some()).cloned().collect();
+    /// Brings a group's state up to date with its nodes, and takes the next step for each of its
+    /// machines.
+    pub(super) fn advance_machines(
+        &mut self,
+        group: &Group,
+        cluster: &Cluster,
+        state: &mut GroupState,
+    ) {
+        let nodes: BTreeSet<String> =
+            group.nodes.iter().filter(|name| cluster.node(name).is_some()).cloned().collect();
         if let Some(target) = group.target_size {
             self.match_target_size(target.min(group.max_size.max(nodes.len())), &nodes, state);
         }
-        state.ready = nodes.iter().filter_map(|name| cluster.node(name)).filter(|info| info.node.status.is_ready).count();
+        state.ready = nodes
+            .iter()
+            .filter_map(|name| cluster.node(name))
+            .filter(|info| info.node.status.is_ready)
+            .count();
         (state.min_size, state.max_size, state.nodes) = (group.min_size, group.max_size, nodes);
         self.fail_broken_instances(group, state);
 
         let mut machines = std::mem::take(&mut state.machines);
         machines.retain_mut(|machine| {
-            let node = machine.node.as_ref().and_then(|name| cluster.node(name)).map(|info| &info.node);
+            let node =
+                machine.node.as_ref().and_then(|name| cluster.node(name)).map(|info| &info.node);
             if let Some(node) = node {
                 self.keep_for_volumes(machine, node, cluster);
             }
@@ -93,7 +136,10 @@ impl Pass<'_> {
                     let Some(node) = node.filter(|node| is_tainted(node)) else {
                         return !has_elapsed(machine.since, BINDING_DELAY, self.input.now);
                     };
-                    self.actions.push(Action::Restore { node: node.metadata.name.clone(), cordoned: was_cordoned });
+                    self.actions.push(Action::Restore {
+                        node: node.metadata.name.clone(),
+                        cordoned: was_cordoned,
+                    });
                 }
                 Phase::Deleting { .. } => {}
             }
@@ -104,8 +150,12 @@ impl Pass<'_> {
                 && !backoff.is_active(self.input.now)
                 && !self.input.running.contains(&machine.id)
             {
-                let expected = machines.iter().filter(|other| other.is_starting() && is_unregistered(other)).count();
-                let removal = Removal { id: machine.id.clone(), node: machine.node.clone(), expected };
+                let expected = machines
+                    .iter()
+                    .filter(|other| other.is_starting() && is_unregistered(other))
+                    .count();
+                let removal =
+                    Removal { id: machine.id.clone(), node: machine.node.clone(), expected };
                 self.actions.push(Action::Delete { group: Arc::new(group.clone()), removal });
             }
         }
@@ -118,28 +168,42 @@ impl Pass<'_> {
             && !self.input.running.contains(&machine.id)
             && let Some(volume) = eviction::volume_blocker(node, cluster)
         {
-            self.event("Node", &node.metadata, EventType::Warning, "ScaleDownFailed", format!("node is kept: {volume}"));
+            self.event(
+                "Node",
+                &node.metadata,
+                EventType::Warning,
+                "ScaleDownFailed",
+                format!("node is kept: {volume}"),
+            );
             let was_cordoned = matches!(machine.phase, Phase::Draining { was_cordoned: true, .. });
             machine.enter(Phase::Restoring { was_cordoned }, self.input.now);
         }
     }
 
-    /// Reconciles the tracked machines with the target size of a provider that names its own machines. Assigns new nodes to the
-    /// oldest requests, and adds placeholders for unrequested machines, which may come from a call that returned an error but
-    /// took effect.
+    /// Reconciles the tracked machines with the target size of a provider that names its own
+    /// machines. Assigns new nodes to the oldest requests, and adds placeholders for unrequested
+    /// machines, which may come from a call that returned an error but took effect.
     fn match_target_size(&self, target: usize, nodes: &BTreeSet<String>, state: &mut GroupState) {
-        let new: Vec<&String> = nodes.difference(&state.nodes).filter(|name| state.machine_of(name).is_none()).collect();
-        let mut waiting: Vec<_> =
-            state.machines.iter_mut().filter(|machine| machine.is_starting() && is_unregistered(machine)).collect();
+        let new: Vec<&String> = nodes
+            .difference(&state.nodes)
+            .filter(|name| state.machine_of(name).is_none())
+            .collect();
+        let mut waiting: Vec<_> = state
+            .machines
+            .iter_mut()
+            .filter(|machine| machine.is_starting() && is_unregistered(machine))
+            .collect();
         // Prefer requested machines: an unrequested one may be the result of a stale target size.
         waiting.sort_by_key(|machine| machine.phase == Phase::Starting { is_requested: false });
         waiting.into_iter().zip(new).for_each(|(machine, node)| machine.node = Some(node.clone()));
 
         let missing = target.saturating_sub(nodes.len());
-        let mut tracked = state.machines.iter().filter(|machine| !nodes.contains(machine.name())).count();
+        let mut tracked =
+            state.machines.iter().filter(|machine| !nodes.contains(machine.name())).count();
         while tracked > missing {
-            let is_found =
-                |machine: &Machine| is_unregistered(machine) && machine.phase == Phase::Starting { is_requested: false };
+            let is_found = |machine: &Machine| {
+                is_unregistered(machine) && machine.phase == Phase::Starting { is_requested: false }
+            };
             let Some(index) = state.machines.iter().rposition(is_found) else { break };
             state.machines.remove(index);
             tracked -= 1;
@@ -150,30 +214,58 @@ impl Pass<'_> {
         let now = self.input.now;
         for number in tracked..missing {
             let id = format!("instance-{:x}-{number}", now.as_millisecond());
-            state.machines.push(Machine { id, node: None, since: now, phase: Phase::Starting { is_requested: false } });
+            state.machines.push(Machine {
+                id,
+                node: None,
+                since: now,
+                phase: Phase::Starting { is_requested: false },
+            });
         }
     }
 
     /// Fails one pending request for each instance that the provider could not create.
     fn fail_broken_instances(&mut self, group: &Group, state: &mut GroupState) {
-        let known = state.machines.iter().filter(|machine| is_unregistered(machine) && machine.is_leaving()).count();
-        let waiting = state.machines.iter_mut().filter(|machine| machine.is_starting() && is_unregistered(machine));
+        let known = state
+            .machines
+            .iter()
+            .filter(|machine| is_unregistered(machine) && machine.is_leaving())
+            .count();
+        let waiting = state
+            .machines
+            .iter_mut()
+            .filter(|machine| machine.is_starting() && is_unregistered(machine));
         // An outdated list may still show the instances that were just deleted.
-        let errors = if self.input.are_groups_outdated { &[][..] } else { &group.instance_errors[..] };
+        let errors =
+            if self.input.are_groups_outdated { &[][..] } else { &group.instance_errors[..] };
         for (machine, error) in waiting.zip(errors.iter().skip(known)) {
             machine.enter(deleting(RemovalReason::FailedToStart), self.input.now);
-            self.fail_scale_up(&group.name, &mut state.backoff, "FailedToScaleUpGroup", "cloudProviderError", error);
+            self.fail_scale_up(
+                &group.name,
+                &mut state.backoff,
+                "FailedToScaleUpGroup",
+                "cloudProviderError",
+                error,
+            );
         }
     }
 
-    /// Advances a starting machine. Returns false once its node has started and the machine needs no more tracking.
-    fn advance_start(&mut self, group: &Group, machine: &mut Machine, node: Option<&Arc<Node>>, state: &mut GroupState) -> bool {
+    /// Advances a starting machine. Returns false once its node has started and the machine needs
+    /// no more tracking.
+    fn advance_start(
+        &mut self,
+        group: &Group,
+        machine: &mut Machine,
+        node: Option<&Arc<Node>>,
+        state: &mut GroupState,
+    ) -> bool {
         if let Some(node) = node {
             let mut labels = group.labels.clone();
             labels.retain(|key, _| !node.metadata.labels.contains_key(key));
             if !labels.is_empty() {
                 self.actions.push(Action::Label { node: node.metadata.name.clone(), labels });
-            } else if state.nodes.contains(&node.metadata.name) && template::has_started(node, group) {
+            } else if state.nodes.contains(&node.metadata.name)
+                && template::has_started(node, group)
+            {
                 state.backoff.failures = 0;
                 return false;
             }
@@ -182,11 +274,20 @@ impl Pass<'_> {
         if has_elapsed(machine.since, deadline, self.input.now) {
             let what = if node.is_some() { "become ready" } else { "join" };
             let error = format!("{} did not {what} within {deadline:?}", machine.name());
-            self.fail_scale_up(&group.name, &mut state.backoff, "ScaleUpTimedOut", "timeout", &error);
+            self.fail_scale_up(
+                &group.name,
+                &mut state.backoff,
+                "ScaleUpTimedOut",
+                "timeout",
+                &error,
+            );
             let reason = RemovalReason::FailedToStart;
-            // Drain a Ready node before deleting it: it may already run pods, for example if only a device resource is missing.
+            // Drain a Ready node before deleting it: it may already run pods, for example if only a
+            // device resource is missing.
             let phase = match node.filter(|node| node.status.is_ready) {
-                Some(node) => Phase::Draining { tainted: None, was_cordoned: node.spec.unschedulable, reason },
+                Some(node) => {
+                    Phase::Draining { tainted: None, was_cordoned: node.spec.unschedulable, reason }
+                }
                 None => deleting(reason),
             };
             machine.enter(phase, self.input.now);
@@ -205,25 +306,44 @@ impl Pass<'_> {
         let pods = self.pods_by_node.get(name.as_str()).into_iter().flatten().copied();
         let pods: Vec<_> = pods.filter(|pod| eviction::delays_removal(pod, node, now)).collect();
         let timeout = has_elapsed(machine.since, settings.drain_timeout, now).then(|| {
-            let example =
-                pods.first().map(|pod| format!(": pod {}/{} is still there", pod.metadata.namespace, pod.metadata.name));
-            format!("the drain did not finish within {:?}{}", settings.drain_timeout, example.unwrap_or_default())
+            let example = pods.first().map(|pod| {
+                format!(": pod {}/{} is still there", pod.metadata.namespace, pod.metadata.name)
+            });
+            format!(
+                "the drain did not finish within {:?}{}",
+                settings.drain_timeout,
+                example.unwrap_or_default()
+            )
         });
         let is_quiet = pods.is_empty() && is_tainted(node);
-        let obstacle = eviction::node_blocker(node).or_else(|| pods.iter().find_map(|pod| eviction::pod_blocker(pod)));
+        let obstacle = eviction::node_blocker(node)
+            .or_else(|| pods.iter().find_map(|pod| eviction::pod_blocker(pod)));
         if let Some(obstacle) = obstacle.or(timeout.filter(|_| !is_quiet)) {
-            self.event("Node", &node.metadata, EventType::Warning, "ScaleDownFailed", format!("node is kept: {obstacle}"));
+            self.event(
+                "Node",
+                &node.metadata,
+                EventType::Warning,
+                "ScaleDownFailed",
+                format!("node is kept: {obstacle}"),
+            );
             return machine.enter(Phase::Restoring { was_cordoned }, now);
         }
         if !is_tainted(node) {
             *tainted = None;
             return self.actions.push(Action::Cordon { node: name.clone() });
         }
-        if has_elapsed(*tainted.get_or_insert(now), BINDING_DELAY.min(settings.scan_interval), now) && is_quiet {
+        if has_elapsed(*tainted.get_or_insert(now), BINDING_DELAY.min(settings.scan_interval), now)
+            && is_quiet
+        {
             return machine.enter(deleting(reason), now);
         }
         for pod in pods.into_iter().filter(|pod| pod.metadata.deletion_timestamp.is_none()) {
-            self.explain("Pod", &pod.metadata, "ScaleDown", format!("evicting the pod in order to remove node {name}"));
+            self.explain(
+                "Pod",
+                &pod.metadata,
+                "ScaleDown",
+                format!("evicting the pod in order to remove node {name}"),
+            );
             self.actions.push(Action::Evict(Arc::clone(pod)));
         }
     }

@@ -1,8 +1,8 @@
-//! The autoscaler's planning logic. It computes a new state and a list of actions from the cluster, the node groups, the stored
-//! state and the time, without I/O.
+//! The autoscaler's planning logic. It computes a new state and a list of actions from the cluster,
+//! the node groups, the stored state and the time, without I/O.
 //!
-//! A pass first advances the machines that are being added or removed ([`machines`]). It then adds nodes ([`scale_up`]) and, once
-//! per scan interval, searches for nodes to remove ([`scale_down`]).
+//! A pass first advances the machines that are being added or removed ([`machines`]). It then adds
+//! nodes ([`scale_up`]) and, once per scan interval, searches for nodes to remove ([`scale_down`]).
 
 mod eviction;
 mod machines;
@@ -99,7 +99,8 @@ pub struct Plan {
     pub statistics: Statistics,
 }
 
-/// The leader's in-memory state between passes. Losing it only delays a scale-down or repeats an event.
+/// The leader's in-memory state between passes. Losing it only delays a scale-down or repeats an
+/// event.
 pub struct Planner {
     settings: Settings,
     last_scan: Option<Timestamp>,
@@ -122,14 +123,22 @@ struct Pass<'a> {
 
 impl Planner {
     pub fn new(settings: Settings) -> Self {
-        Self { settings, last_scan: None, unneeded: HashMap::new(), samples: HashMap::new(), explained: HashMap::new() }
+        Self {
+            settings,
+            last_scan: None,
+            unneeded: HashMap::new(),
+            samples: HashMap::new(),
+            explained: HashMap::new(),
+        }
     }
 
     /// Runs one pass and updates `state`. Simulated changes to `cluster` are rolled back.
     pub fn plan(&mut self, input: &Input<'_>, cluster: &mut Cluster, state: &mut State) -> Plan {
         self.explained.retain(|_, (_, at)| !has_elapsed(*at, EXPLANATION_INTERVAL, input.now));
         let mut pods_by_node: BTreeMap<&str, Vec<&Arc<Pod>>> = BTreeMap::new();
-        for pod in input.pods.iter().filter(|pod| !pod.spec.node_name.is_empty() && !pod.has_ended()) {
+        for pod in
+            input.pods.iter().filter(|pod| !pod.spec.node_name.is_empty() && !pod.has_ended())
+        {
             pods_by_node.entry(&pod.spec.node_name).or_default().push(pod);
         }
         let mut pass = Pass { input, planner: self, pods_by_node, actions: Vec::new() };
@@ -143,26 +152,44 @@ impl Pass<'_> {
         let input = self.input;
         let now = self.input.now;
         input.results.iter().for_each(|result| self.apply_result(result, state));
-        // Skip if listing the groups failed: a machine that has already joined could be treated as missing.
+        // Skip if listing the groups failed: a machine that has already joined could be treated as
+        // missing.
         if let Ok(groups) = input.groups {
-            for (name, gone) in state.groups.extract_if(.., |name, _| groups.iter().all(|group| group.name != *name)) {
+            for (name, gone) in state
+                .groups
+                .extract_if(.., |name, _| groups.iter().all(|group| group.name != *name))
+            {
                 for machine in &gone.machines {
-                    let message = format!("group {name} is gone; its machine {} is left as it is", machine.name());
+                    let message = format!(
+                        "group {name} is gone; its machine {} is left as it is",
+                        machine.name()
+                    );
                     self.group_event(EventType::Warning, "NodeGroupGone", message);
                 }
             }
             for group in groups {
-                self.advance_machines(group, cluster, state.groups.entry(group.name.clone()).or_default());
+                self.advance_machines(
+                    group,
+                    cluster,
+                    state.groups.entry(group.name.clone()).or_default(),
+                );
             }
         }
         let pending = placement::unschedulable(input.pods);
-        let mut statistics = Statistics { unschedulable_pods: pending.len(), ..count_nodes(cluster, state) };
+        let mut statistics =
+            Statistics { unschedulable_pods: pending.len(), ..count_nodes(cluster, state) };
         let Statistics { ready, unready, .. } = statistics;
-        let is_outage = unready > UNREADY_NODES_MAX && unready * 100 > (ready + unready) * UNREADY_PERCENT_MAX;
-        let outage = is_outage.then(|| format!("{unready} of {} nodes are not Ready", ready + unready));
+        let is_outage =
+            unready > UNREADY_NODES_MAX && unready * 100 > (ready + unready) * UNREADY_PERCENT_MAX;
+        let outage =
+            is_outage.then(|| format!("{unready} of {} nodes are not Ready", ready + unready));
         let problem = input.groups.err().map(str::to_owned).or(outage);
         if let Some(problem) = problem.as_ref().filter(|_| state.problem.is_none()) {
-            self.group_event(EventType::Warning, "ClusterUnhealthy", format!("autoscaling is paused: {problem}"));
+            self.group_event(
+                EventType::Warning,
+                "ClusterUnhealthy",
+                format!("autoscaling is paused: {problem}"),
+            );
         }
         state.problem = problem;
         let (Ok(groups), None) = (input.groups, &state.problem) else {
@@ -173,7 +200,9 @@ impl Pass<'_> {
         let start = simulation.checkpoint();
         let pending = self.scale_up(groups, &pending, &mut simulation, state);
         simulation.roll_back(start);
-        if self.planner.last_scan.is_none_or(|last| now < last || has_elapsed(last, self.planner.settings.scan_interval, now)) {
+        if self.planner.last_scan.is_none_or(|last| {
+            now < last || has_elapsed(last, self.planner.settings.scan_interval, now)
+        }) {
             self.planner.last_scan = Some(now);
             self.scale_down(groups, &pending, &mut simulation, state);
         }
@@ -185,7 +214,14 @@ impl Pass<'_> {
         self.actions.push(Action::Event { object: storage::reference(), type_, reason, message });
     }
 
-    fn event(&mut self, kind: &str, object: &Meta, type_: EventType, reason: &'static str, message: String) {
+    fn event(
+        &mut self,
+        kind: &str,
+        object: &Meta,
+        type_: EventType,
+        reason: &'static str,
+        message: String,
+    ) {
         let object = ObjectReference {
             api_version: "v1".to_owned(),
             kind: kind.to_owned(),
@@ -197,7 +233,8 @@ impl Pass<'_> {
         self.actions.push(Action::Event { object, type_, reason, message });
     }
 
-    /// Records an event that explains a decision about an object, unless the same message was recorded recently.
+    /// Records an event that explains a decision about an object, unless the same message was
+    /// recorded recently.
     fn explain(&mut self, kind: &str, object: &Meta, reason: &'static str, message: String) {
         if self.planner.explained.get(&object.uid).is_none_or(|(last, _)| *last != message) {
             self.planner.explained.insert(object.uid.clone(), (message.clone(), self.input.now));

@@ -1,7 +1,7 @@
 //! Places pods in a simulation with the first-fit decreasing algorithm.
 //!
-//! Pods and nodes are ordered deterministically, so the next pass packs the same pods onto the requested nodes and does not
-//! request more.
+//! Pods and nodes are ordered deterministically, so the next pass packs the same pods onto the
+//! requested nodes and does not request more.
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
@@ -20,53 +20,79 @@ pub fn unschedulable(pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
             && pod.metadata.deletion_timestamp.is_none()
             && !pod.has_ended()
             && pod.spec.priority >= EXPENDABLE_BELOW
-            && pod.condition("PodScheduled").is_some_and(|scheduled| scheduled.reason == "Unschedulable")
+            && pod
+                .condition("PodScheduled")
+                .is_some_and(|scheduled| scheduled.reason == "Unschedulable")
     };
     sorted(pods.iter().filter(is_unschedulable).cloned().collect())
 }
 
-/// Splits pending pods into the gangs that are below their minimum, by priority and age, and the pods that are placed singly. Omits
-/// a gang that has too few pods.
-pub fn split_gangs(cluster: &Cluster, pods: &[Arc<Pod>]) -> (Vec<(GroupKey, Members)>, Vec<Arc<Pod>>) {
+/// Splits pending pods into the gangs that are below their minimum, by priority and age, and the
+/// pods that are placed singly. Omits a gang that has too few pods.
+pub fn split_gangs(
+    cluster: &Cluster,
+    pods: &[Arc<Pod>],
+) -> (Vec<(GroupKey, Members)>, Vec<Arc<Pod>>) {
     let mut groups: BTreeMap<GroupKey, Members> = BTreeMap::new();
     let mut singles = pods.to_vec();
     singles.retain(|pod| {
-        group_of(pod).is_none_or(|key| groups.entry(key).or_insert_with_key(|key| cluster.members(key)).needed == 0)
+        group_of(pod).is_none_or(|key| {
+            groups.entry(key).or_insert_with_key(|key| cluster.members(key)).needed == 0
+        })
     });
-    let mut gangs: Vec<_> =
-        groups.into_iter().filter(|(_, members)| (1..=members.pending.len()).contains(&members.needed)).collect();
-    gangs.sort_by_key(|(_, members)| (Reverse(members.priority()), members.pending[0].metadata.creation_timestamp));
+    let mut gangs: Vec<_> = groups
+        .into_iter()
+        .filter(|(_, members)| (1..=members.pending.len()).contains(&members.needed))
+        .collect();
+    gangs.sort_by_key(|(_, members)| {
+        (Reverse(members.priority()), members.pending[0].metadata.creation_timestamp)
+    });
     (gangs, singles)
 }
 
 pub fn sorted(mut pods: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
-    let rank = |pod: &Pod| Reverse((pod.spec.priority, pod.spec.requests.milli_cpu, pod.spec.requests.memory));
+    let rank = |pod: &Pod| {
+        Reverse((pod.spec.priority, pod.spec.requests.milli_cpu, pod.spec.requests.memory))
+    };
     pods.sort_by(|a, b| (rank(a), &a.metadata.uid).cmp(&(rank(b), &b.metadata.uid)));
     pods
 }
 
-/// Places a pod on the first node that passes the scheduler's filters, preferring real nodes, and returns the node's name. On
-/// failure, returns the rejection reason for the node named `explain`.
-pub fn place(simulation: &mut Simulation<'_>, pod: &Arc<Pod>, explain: &str) -> Result<String, String> {
+/// Places a pod on the first node that passes the scheduler's filters, preferring real nodes, and
+/// returns the node's name. On failure, returns the rejection reason for the node named `explain`.
+pub fn place(
+    simulation: &mut Simulation<'_>,
+    pod: &Arc<Pod>,
+    explain: &str,
+) -> Result<String, String> {
     let mut unbound = Arc::clone(pod);
     if !pod.spec.node_name.is_empty() {
         Arc::make_mut(&mut unbound).spec.node_name.clear();
     }
     let filtered = simulation.filter(&unbound).map_err(|rejection| rejection.reasons.join(", "))?;
-    let first = filtered.feasible.iter().map(|info| info.name()).min_by_key(|name| (is_simulated(name), *name));
+    let first = filtered
+        .feasible
+        .iter()
+        .map(|info| info.name())
+        .min_by_key(|name| (is_simulated(name), *name));
     let Some(node) = first.map(str::to_owned) else {
         let rejection = filtered.rejected.iter().find(|(info, _)| info.name() == explain);
-        return Err(rejection.map_or_else(|| "the pod names other nodes".to_owned(), |(_, why)| why.reasons.join(", ")));
+        return Err(rejection.map_or_else(
+            || "the pod names other nodes".to_owned(),
+            |(_, why)| why.reasons.join(", "),
+        ));
     };
     simulation.place(unbound, &node, Some(pod));
     Ok(node)
 }
 
-/// Places pending pods on the simulation's existing nodes, and returns the pods that remain unschedulable.
+/// Places pending pods on the simulation's existing nodes, and returns the pods that remain
+/// unschedulable.
 pub fn place_pending(simulation: &mut Simulation<'_>, pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
     // A nominated pod waits for preemption victims to terminate, and needs no new node.
-    let (nominated, others): (Vec<_>, Vec<_>) =
-        pods.iter().partition(|pod| simulation.cluster().node(&pod.status.nominated_node_name).is_some());
+    let (nominated, others): (Vec<_>, Vec<_>) = pods
+        .iter()
+        .partition(|pod| simulation.cluster().node(&pod.status.nominated_node_name).is_some());
     for pod in nominated {
         simulation.place(Arc::clone(pod), &pod.status.nominated_node_name, None);
     }

@@ -1,7 +1,8 @@
 //! Finds unneeded nodes, and starts draining each one once it has been unneeded for long enough.
 //!
-//! A node is unneeded if it is underutilized or unready, and all its pods can be evicted and rescheduled. Removals are simulated
-//! cumulatively, so two candidates never rely on each other's capacity.
+//! A node is unneeded if it is underutilized or unready, and all its pods can be evicted and
+//! rescheduled. Removals are simulated cumulatively, so two candidates never rely on each other's
+//! capacity.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -36,12 +37,26 @@ impl Pass<'_> {
         state: &mut State,
     ) {
         let now = self.input.now;
-        let leaving: Vec<&Machine> =
-            state.groups.values().flat_map(|group| &group.machines).filter(|machine| machine.is_leaving()).collect();
-        let evicts =
-            |machine: &&Machine| matches!(machine.phase, Phase::Draining { reason, .. } if reason != RemovalReason::Empty);
-        // Failing deletions do not count towards `REMOVALS_MAX`, so that they cannot block other removals.
-        let is_active = |machine: &&&Machine| !matches!(&machine.phase, Phase::Deleting { backoff, .. } if backoff.failures > 0);
+        let leaving: Vec<&Machine> = state
+            .groups
+            .values()
+            .flat_map(|group| &group.machines)
+            .filter(|machine| machine.is_leaving())
+            .collect();
+        let evicts = |machine: &&Machine| {
+            matches!(
+                machine.phase,
+                Phase::Draining { reason, .. } if reason != RemovalReason::Empty,
+            )
+        };
+        // Failing deletions do not count towards `REMOVALS_MAX`, so that they cannot block other
+        // removals.
+        let is_active = |machine: &&&Machine| {
+            !matches!(
+                &machine.phase,
+                Phase::Deleting { backoff, .. } if backoff.failures > 0,
+            )
+        };
         let mut removals = leaving.iter().filter(is_active).count();
         let mut is_evicting = leaving.iter().any(evicts);
         for name in leaving.iter().filter_map(|machine| machine.node.as_ref()) {
@@ -52,8 +67,11 @@ impl Pass<'_> {
 
         let mut candidates = self.candidates(groups, simulation, state);
         // Nodes that were already unneeded go first, so that the choice is stable.
-        let since = |candidate: &Candidate<'_>| self.planner.unneeded.get(&candidate.node.metadata.uid).copied().unwrap_or(now);
-        candidates.sort_by(|a, b| since(a).cmp(&since(b)).then(a.utilization.total_cmp(&b.utilization)));
+        let since = |candidate: &Candidate<'_>| {
+            self.planner.unneeded.get(&candidate.node.metadata.uid).copied().unwrap_or(now)
+        };
+        candidates
+            .sort_by(|a, b| since(a).cmp(&since(b)).then(a.utilization.total_cmp(&b.utilization)));
         let mut spare: HashMap<&str, usize> = HashMap::new();
         let previous = std::mem::take(&mut self.planner.unneeded);
         for Candidate { group, node, utilization } in candidates {
@@ -61,11 +79,21 @@ impl Pass<'_> {
             let uid = &node.metadata.uid;
             let state = state.groups.entry(group.name.clone()).or_default();
             let spare = spare.entry(&group.name).or_insert_with(|| spare_nodes(group, state));
-            let at_minimum = (*spare == 0).then(|| format!("group {} is at its minimum size", group.name));
+            let at_minimum =
+                (*spare == 0).then(|| format!("group {} is at its minimum size", group.name));
             let checkpoint = simulation.checkpoint();
-            if let Some(reason) = self.blocker(&node, simulation).or(at_minimum).or_else(|| move_pods(simulation, name).err()) {
+            if let Some(reason) = self
+                .blocker(&node, simulation)
+                .or(at_minimum)
+                .or_else(|| move_pods(simulation, name).err())
+            {
                 simulation.roll_back(checkpoint);
-                self.explain("Node", &node.metadata, "NoScaleDown", format!("node is underused, but is kept: {reason}"));
+                self.explain(
+                    "Node",
+                    &node.metadata,
+                    "NoScaleDown",
+                    format!("node is underused, but is kept: {reason}"),
+                );
                 continue;
             }
             *spare -= 1;
@@ -76,16 +104,30 @@ impl Pass<'_> {
                 (true, true) => (group.settings.unneeded_time, RemovalReason::Underutilized),
                 (true, false) => (group.settings.unneeded_time, RemovalReason::Empty),
             };
-            let is_settled = state.last_scale_up.is_none_or(|last| has_elapsed(last, self.planner.settings.delay_after_add, now));
-            if !has_elapsed(since, wait, now) || !is_settled || removals >= REMOVALS_MAX || (has_pods && is_evicting) {
+            let is_settled = state
+                .last_scale_up
+                .is_none_or(|last| has_elapsed(last, self.planner.settings.delay_after_add, now));
+            if !has_elapsed(since, wait, now)
+                || !is_settled
+                || removals >= REMOVALS_MAX
+                || (has_pods && is_evicting)
+            {
                 self.planner.unneeded.insert(uid.clone(), since);
                 continue;
             }
             (removals, is_evicting) = (removals + 1, is_evicting || has_pods);
-            let phase = Phase::Draining { tainted: None, was_cordoned: node.spec.unschedulable, reason };
-            state.machines.push(Machine { id: name.clone(), node: Some(name.clone()), since: now, phase });
-            let message =
-                format!("removing the node: {:.0}% of it is requested, and its pods fit elsewhere", utilization * 100.0);
+            let phase =
+                Phase::Draining { tainted: None, was_cordoned: node.spec.unschedulable, reason };
+            state.machines.push(Machine {
+                id: name.clone(),
+                node: Some(name.clone()),
+                since: now,
+                phase,
+            });
+            let message = format!(
+                "removing the node: {:.0}% of it is requested, and its pods fit elsewhere",
+                utilization * 100.0
+            );
             self.event("Node", &node.metadata, EventType::Normal, "ScaleDown", message);
             self.actions.push(Action::Cordon { node: name.clone() });
         }
@@ -96,13 +138,21 @@ impl Pass<'_> {
     }
 
     /// The underused and the unready nodes of all groups.
-    fn candidates<'g>(&self, groups: &'g [Group], simulation: &Simulation<'_>, state: &State) -> Vec<Candidate<'g>> {
+    fn candidates<'g>(
+        &self,
+        groups: &'g [Group],
+        simulation: &Simulation<'_>,
+        state: &State,
+    ) -> Vec<Candidate<'g>> {
         let mut candidates = Vec::new();
         for group in groups.iter().filter(|group| group.problem.is_none()) {
             let Some(state) = state.groups.get(&group.name) else { continue };
-            let names = state.nodes.iter().filter(|name| !group.fixed_nodes.contains(*name) && state.machine_of(name).is_none());
+            let names = state.nodes.iter().filter(|name| {
+                !group.fixed_nodes.contains(*name) && state.machine_of(name).is_none()
+            });
             for info in names.filter_map(|name| simulation.cluster().node(name)) {
-                let (utilization, threshold) = utilization(&info.node, self.pods_on(info.name()), &group.settings);
+                let (utilization, threshold) =
+                    utilization(&info.node, self.pods_on(info.name()), &group.settings);
                 if utilization < threshold || !info.node.status.is_ready {
                     candidates.push(Candidate { group, node: Arc::clone(&info.node), utilization });
                 }
@@ -125,21 +175,29 @@ impl Pass<'_> {
     }
 }
 
-/// How many nodes a group has above its minimum. Machines that are starting may still fail, and do not count.
+/// How many nodes a group has above its minimum. Machines that are starting may still fail, and do
+/// not count.
 fn spare_nodes(group: &Group, state: &GroupState) -> usize {
     let starting = state.machines.iter().filter(|machine| machine.is_starting()).count();
     state.remaining_size().saturating_sub(starting + group.min_size)
 }
 
 /// The requested fraction of a node, and the threshold that applies to it.
-fn utilization<'p>(node: &Node, pods: impl Iterator<Item = &'p Arc<Pod>>, settings: &GroupSettings) -> (f64, f64) {
+fn utilization<'p>(
+    node: &Node,
+    pods: impl Iterator<Item = &'p Arc<Pod>>,
+    settings: &GroupSettings,
+) -> (f64, f64) {
     let mut requested = Requests::default();
-    let is_ignored = |pod: &Pod| settings.ignore_daemon_sets_utilization && eviction::belongs_to_node(pod);
+    let is_ignored =
+        |pod: &Pod| settings.ignore_daemon_sets_utilization && eviction::belongs_to_node(pod);
     pods.filter(|pod| !is_ignored(pod)).for_each(|pod| requested.add(&pod.spec.requests));
     let all = &node.status.allocatable.amounts;
     let fraction = |requested: i64, all: i64| requested as f64 / all.max(1) as f64;
     match all.others.iter().find(|(resource, _)| resource.ends_with("/gpu")) {
-        Some((resource, gpus)) => (fraction(requested.other(resource), *gpus), settings.gpu_utilization_threshold),
+        Some((resource, gpus)) => {
+            (fraction(requested.other(resource), *gpus), settings.gpu_utilization_threshold)
+        }
         None => {
             let cpu = fraction(requested.milli_cpu, all.milli_cpu);
             let memory = fraction(requested.memory, all.memory);
@@ -148,13 +206,17 @@ fn utilization<'p>(node: &Node, pods: impl Iterator<Item = &'p Arc<Pod>>, settin
     }
 }
 
-/// Removes a node from the simulation and reschedules its pods, including pods that earlier simulated removals moved onto it.
+/// Removes a node from the simulation and reschedules its pods, including pods that earlier
+/// simulated removals moved onto it.
 fn move_pods(simulation: &mut Simulation<'_>, node: &str) -> Result<(), String> {
     let pods = simulation.cluster().node(node).into_iter().flat_map(|info| &info.pods);
     let pods = placement::sorted(pods.filter(|pod| eviction::must_move(pod)).cloned().collect());
     simulation.remove_node(node);
     pods.iter().try_for_each(|pod| match placement::place(simulation, pod, "") {
         Ok(_) => Ok(()),
-        Err(_) => Err(format!("pod {}/{} fits on no other node", pod.metadata.namespace, pod.metadata.name)),
+        Err(_) => Err(format!(
+            "pod {}/{} fits on no other node",
+            pod.metadata.namespace, pod.metadata.name
+        )),
     })
 }

@@ -1,6 +1,8 @@
-//! Requests nodes for groups below their minimum size, and for pods that fit neither an existing nor a starting node.
+//! Requests nodes for groups below their minimum size, and for pods that fit neither an existing
+//! nor a starting node.
 //!
-//! Groups are chosen by least waste: the group whose new nodes would leave the least CPU and memory unused is scaled up first.
+//! Groups are chosen by least waste: the group whose new nodes would leave the least CPU and memory
+//! unused is scaled up first.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -47,7 +49,8 @@ impl Pass<'_> {
             let state = state.groups.entry(group.name.clone()).or_default();
             self.sample(group, state, simulation.cluster());
             let template = self.template(group);
-            let lacks_template = template.is_none().then(|| "it has neither a node nor a template".to_owned());
+            let lacks_template =
+                template.is_none().then(|| "it has neither a node nor a template".to_owned());
             state.problem = group.problem.clone().or(lacks_template);
             let missing = group.min_size.saturating_sub(state.remaining_size());
             self.request(group, state, missing.min(self.capacity(group, state).unwrap_or(0)));
@@ -59,7 +62,12 @@ impl Pass<'_> {
         let mut candidates = Vec::new();
         for (group, template) in groups.iter().zip(&templates) {
             let state = state.groups.entry(group.name.clone()).or_default();
-            for template in state.machines.iter().filter(|machine| machine.is_starting()).filter_map(|_| template.as_ref()) {
+            for template in state
+                .machines
+                .iter()
+                .filter(|machine| machine.is_starting())
+                .filter_map(|_| template.as_ref())
+            {
                 self.add_node(simulation, template);
             }
             candidates.push((group, template.as_ref(), self.capacity(group, state)));
@@ -68,8 +76,11 @@ impl Pass<'_> {
         let singles = awaited.clone();
         for (key, Members { pending: pods, needed, .. }) in gangs {
             let fits = self.grow(&mut candidates, &pods, needed, simulation, state);
-            let is_reserved =
-                simulation.cluster().groups.get(&key).is_some_and(|group| group.scheduled.message.ends_with(RESERVED));
+            let is_reserved = simulation
+                .cluster()
+                .groups
+                .get(&key)
+                .is_some_and(|group| group.scheduled.message.ends_with(RESERVED));
             if is_reserved && !fits {
                 // The scheduler keeps other pods out of this capacity.
                 placement::place_pending(simulation, &pods);
@@ -82,7 +93,8 @@ impl Pass<'_> {
         awaited
     }
 
-    /// Places pods and requests the nodes that they need. If fewer than `needed` would fit, changes nothing and returns false.
+    /// Places pods and requests the nodes that they need. If fewer than `needed` would fit, changes
+    /// nothing and returns false.
     fn grow(
         &mut self,
         candidates: &mut [Candidate<'_>],
@@ -104,22 +116,39 @@ impl Pass<'_> {
                 simulation.roll_back(checkpoint);
             }
             let useful = estimates.iter().enumerate().filter(|(_, estimate)| estimate.nodes > 0);
-            let Some((best, _)) = useful.min_by(|(_, a), (_, b)| a.waste.total_cmp(&b.waste)) else { break };
+            let Some((best, _)) = useful.min_by(|(_, a), (_, b)| a.waste.total_cmp(&b.waste))
+            else {
+                break;
+            };
             let (_, template, capacity) = left[best];
-            let Estimate { nodes, placed, remaining, .. } = self.estimate(simulation, template, capacity, &pods);
+            let Estimate { nodes, placed, remaining, .. } =
+                self.estimate(simulation, template, capacity, &pods);
             (left[best].2, pods) = (capacity.map(|capacity| capacity - nodes), remaining);
             chosen.push((best, nodes, placed));
         }
         let fitting = all.len() - pods.len();
-        let gang = (fitting < needed)
-            .then(|| format!("its PodGroup needs {needed} pods placed together, but at most {fitting} would fit"));
+        let gang = (fitting < needed).then(|| {
+            format!(
+                "its PodGroup needs {needed} pods placed together, but at most {fitting} would fit"
+            )
+        });
         for pod in &pods {
             let reason = |((group, ..), estimate): (&Candidate<'_>, &Estimate)| {
                 Some(format!("{}: {}", group.name, estimate.reasons.get(&pod.shape)?))
             };
-            let reasons: Vec<String> = gang.iter().cloned().chain(left.iter().zip(&estimates).filter_map(reason)).collect();
-            let reasons = if reasons.is_empty() { "no node group".to_owned() } else { reasons.join("; ") };
-            self.explain("Pod", &pod.metadata, "NotTriggerScaleUp", format!("pod didn't trigger scale-up: {reasons}"));
+            let reasons: Vec<String> = gang
+                .iter()
+                .cloned()
+                .chain(left.iter().zip(&estimates).filter_map(reason))
+                .collect();
+            let reasons =
+                if reasons.is_empty() { "no node group".to_owned() } else { reasons.join("; ") };
+            self.explain(
+                "Pod",
+                &pod.metadata,
+                "NotTriggerScaleUp",
+                format!("pod didn't trigger scale-up: {reasons}"),
+            );
         }
         if gang.is_some() {
             simulation.roll_back(start);
@@ -130,7 +159,11 @@ impl Pass<'_> {
             let state = state.groups.entry(group.name.clone()).or_default();
             let name = &group.name;
             let size = state.size();
-            let message = format!("pod triggered scale-up: [{{{name} {size}->{} (max: {})}}]", size + nodes, group.max_size);
+            let message = format!(
+                "pod triggered scale-up: [{{{name} {size}->{} (max: {})}}]",
+                size + nodes,
+                group.max_size
+            );
             for pod in &placed {
                 self.explain("Pod", &pod.metadata, "TriggeredScaleUp", message.clone());
             }
@@ -140,22 +173,27 @@ impl Pass<'_> {
         true
     }
 
-    /// Returns how many machines can be added to a group (at least one), or the reason why the group cannot grow.
+    /// Returns how many machines can be added to a group (at least one), or the reason why the
+    /// group cannot grow.
     fn capacity(&self, group: &Group, state: &GroupState) -> Result<usize, &'static str> {
-        // Do not scale up while an unregistered machine is being deleted: the deletion resets the target size to the requests
-        // that existed when it started.
-        let is_cleaning_up = state.machines.iter().any(|machine| machine.node.is_none() && machine.is_leaving());
+        // Do not scale up while an unregistered machine is being deleted: the deletion resets the
+        // target size to the requests that existed when it started.
+        let is_cleaning_up =
+            state.machines.iter().any(|machine| machine.node.is_none() && machine.is_leaving());
         match group.max_size.saturating_sub(state.size()) {
             _ if group.problem.is_some() => Err("not supported"),
-            _ if state.backoff.is_active(self.input.now) || is_cleaning_up => Err("in backoff after failed scale-up"),
-            0 => Err("max node group size reached"),
-            free => {
-                Some(free.min(free_names(group, state).count())).filter(|free| *free > 0).ok_or("no name is free for a new node")
+            _ if state.backoff.is_active(self.input.now) || is_cleaning_up => {
+                Err("in backoff after failed scale-up")
             }
+            0 => Err("max node group size reached"),
+            free => Some(free.min(free_names(group, state).count()))
+                .filter(|free| *free > 0)
+                .ok_or("no name is free for a new node"),
         }
     }
 
-    /// Adds up to `capacity` nodes to the simulation, each only if it makes another pod schedulable.
+    /// Adds up to `capacity` nodes to the simulation, each only if it makes another pod
+    /// schedulable.
     fn estimate(
         &self,
         simulation: &mut Simulation<'_>,
@@ -175,11 +213,12 @@ impl Pass<'_> {
                 let checkpoint = simulation.checkpoint();
                 let node = self.add_node(simulation, template);
                 // A filter rejection is the more useful reason, so the capacity is checked second.
-                let placed = placement::place(simulation, pod, &node).and_then(|placed| match capacity {
-                    Ok(capacity) if added.len() < capacity => Ok(placed),
-                    Ok(_) => Err("max node group size reached".to_owned()),
-                    Err(reason) => Err(reason.to_owned()),
-                });
+                let placed =
+                    placement::place(simulation, pod, &node).and_then(|placed| match capacity {
+                        Ok(capacity) if added.len() < capacity => Ok(placed),
+                        Ok(_) => Err("max node group size reached".to_owned()),
+                        Err(reason) => Err(reason.to_owned()),
+                    });
                 if placed.is_ok() {
                     added.push(node);
                 } else {
@@ -195,12 +234,14 @@ impl Pass<'_> {
                 }
             }
         }
-        let unused = |requested: i64, allocatable: i64| 1.0 - requested as f64 / allocatable.max(1) as f64;
+        let unused =
+            |requested: i64, allocatable: i64| 1.0 - requested as f64 / allocatable.max(1) as f64;
         for info in added.iter().filter_map(|name| simulation.cluster().node(name)) {
             let requested = &info.requested;
             let all = &info.node.status.allocatable.amounts;
-            estimate.waste +=
-                (unused(requested.milli_cpu, all.milli_cpu) + unused(requested.memory, all.memory)) / added.len() as f64;
+            estimate.waste += (unused(requested.milli_cpu, all.milli_cpu)
+                + unused(requested.memory, all.memory))
+                / added.len() as f64;
         }
         Estimate { nodes: added.len(), ..estimate }
     }
@@ -216,7 +257,12 @@ impl Pass<'_> {
         let is_named = group.target_size.is_none();
         for id in &ids {
             let phase = Phase::Starting { is_requested: true };
-            state.machines.push(Machine { id: id.clone(), node: is_named.then(|| id.clone()), since: now, phase });
+            state.machines.push(Machine {
+                id: id.clone(),
+                node: is_named.then(|| id.clone()),
+                since: now,
+                phase,
+            });
         }
         state.last_scale_up = Some(now);
         let message = format!(
@@ -229,13 +275,14 @@ impl Pass<'_> {
         self.actions.push(Action::Count(Count::ScaledUp(ids.len())));
         let group = Arc::new(group.clone());
         let calls = ids.chunks(if is_named { 1 } else { ids.len() });
-        self.actions.extend(calls.map(|ids| Action::Create { group: Arc::clone(&group), machines: ids.to_vec() }));
+        self.actions.extend(
+            calls.map(|ids| Action::Create { group: Arc::clone(&group), machines: ids.to_vec() }),
+        );
     }
 }
 
 fn free_names<'a>(group: &'a Group, state: &'a GroupState) -> impl Iterator<Item = &'a String> {
-    group
-        .new_names
-        .iter()
-        .filter(|name| !state.nodes.contains(*name) && state.machines.iter().all(|machine| machine.id != **name))
+    group.new_names.iter().filter(|name| {
+        !state.nodes.contains(*name) && state.machines.iter().all(|machine| machine.id != **name)
+    })
 }

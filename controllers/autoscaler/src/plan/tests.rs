@@ -1,4 +1,5 @@
-//! Tests of whole passes on small clusters. A node has 2 CPUs, and tests advance the clock explicitly.
+//! Tests of whole passes on small clusters. A node has 2 CPUs, and tests advance the clock
+//! explicitly.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -37,8 +38,11 @@ fn node(name: &str, cpu: &str) -> Node {
         "allocatable": { "cpu": cpu, "memory": "4Gi", "pods": "110" },
         "conditions": [{ "type": "Ready", "status": "True" }],
     });
-    serde_json::from_value(json!({ "metadata": { "name": name, "uid": name, "labels": { HOSTNAME: name } }, "status": status }))
-        .unwrap()
+    serde_json::from_value(json!({
+        "metadata": { "name": name, "uid": name, "labels": { HOSTNAME: name } },
+        "status": status,
+    }))
+    .unwrap()
 }
 
 fn group(name: &str, cpu: &str, max_size: usize) -> Group {
@@ -49,18 +53,29 @@ fn group(name: &str, cpu: &str, max_size: usize) -> Group {
     }
 }
 
-/// A ReplicaSet's pod; unschedulable if `node` is empty. `more` overrides fields of its metadata and spec.
+/// A ReplicaSet's pod; unschedulable if `node` is empty. `more` overrides fields of its metadata
+/// and spec.
 fn pod(name: &str, node: &str, cpu: &str, more: Value) -> Arc<Pod> {
     let mut pod = json!({
         "metadata": {
-            "name": name, "namespace": "n", "uid": name, "labels": { "app": "a" },
+            "name": name,
+            "namespace": "n",
+            "uid": name,
+            "labels": { "app": "a" },
             "ownerReferences": [{ "kind": "ReplicaSet", "controller": true }],
         },
-        "spec": { "nodeName": node, "containers": [{ "resources": { "requests": { "cpu": cpu } } }] },
+        "spec": {
+            "nodeName": node,
+            "containers": [{ "resources": { "requests": { "cpu": cpu } } }],
+        },
         "status": { "conditions": [{ "type": "PodScheduled", "reason": "Unschedulable" }] },
     });
     for part in ["metadata", "spec"] {
-        more[part].as_object().into_iter().flatten().for_each(|(key, value)| pod[part][key] = value.clone());
+        more[part]
+            .as_object()
+            .into_iter()
+            .flatten()
+            .for_each(|(key, value)| pod[part][key] = value.clone());
     }
     Arc::new(serde_json::from_value(pod).unwrap())
 }
@@ -91,14 +106,21 @@ impl World {
 
     fn pending(&mut self, count: usize, cpu: &str, more: &Value) {
         let first = self.pods.len();
-        self.pods.extend((first..first + count).map(|number| pod(&format!("p{number}"), "", cpu, more.clone())));
+        self.pods.extend(
+            (first..first + count).map(|number| pod(&format!("p{number}"), "", cpu, more.clone())),
+        );
     }
 
     fn finish(&mut self, id: &str, is_creation: bool, error: Option<&str>) {
         let group = self.groups[0].name.clone();
         let machines = vec![id.to_owned()];
         self.running.remove(id);
-        self.results.push(CallResult { group, machines, is_creation, error: error.map(str::to_owned) });
+        self.results.push(CallResult {
+            group,
+            machines,
+            is_creation,
+            error: error.map(str::to_owned),
+        });
     }
 
     /// Simulates a leader change, which keeps only the persisted state.
@@ -116,18 +138,31 @@ impl World {
             cluster.place(Arc::clone(pod), &pod.spec.node_name);
         }
         for budget in &self.budgets {
-            cluster.budgets.insert(("n".into(), "b".into()), Arc::new(serde_json::from_value(budget.clone()).unwrap()));
+            cluster.budgets.insert(
+                ("n".into(), "b".into()),
+                Arc::new(serde_json::from_value(budget.clone()).unwrap()),
+            );
         }
-        cluster.volumes.extend(self.volume.clone().map(|volume| ("v".to_owned(), Arc::new(volume.into()))));
+        cluster
+            .volumes
+            .extend(self.volume.clone().map(|volume| ("v".to_owned(), Arc::new(volume.into()))));
         self.pods.iter().for_each(|pod| cluster.groups.set_pod(None, Some(pod)));
-        let gang =
-            json!({ "metadata": { "name": "g" }, "spec": { "schedulingPolicy": { "gang": { "minCount": self.minimum } } } });
+        let gang = json!({
+            "metadata": { "name": "g" },
+            "spec": { "schedulingPolicy": { "gang": { "minCount": self.minimum } } },
+        });
         cluster.groups.set(("n".into(), "g".into()), Some(Arc::new(gang.into())));
         cluster.reorder();
         let contents = |cluster: &Cluster| -> Vec<_> {
-            let pods =
-                |pods: &[Arc<Pod>]| pods.iter().map(|pod| format!("{} {}", pod.metadata.uid, pod.spec.node_name)).collect();
-            cluster.nodes().map(|(_, info)| (info.name().to_owned(), pods(&info.pods))).collect::<Vec<(_, BTreeSet<_>)>>()
+            let pods = |pods: &[Arc<Pod>]| {
+                pods.iter()
+                    .map(|pod| format!("{} {}", pod.metadata.uid, pod.spec.node_name))
+                    .collect()
+            };
+            cluster
+                .nodes()
+                .map(|(_, info)| (info.name().to_owned(), pods(&info.pods)))
+                .collect::<Vec<(_, BTreeSet<_>)>>()
         };
         let before = contents(&cluster);
         let results = std::mem::take(&mut self.results);
@@ -146,16 +181,23 @@ impl World {
         let mut described = Vec::new();
         for action in plan.actions {
             match action {
-                Action::Create { machines, .. } => described.push(format!("create {}", machines.join("+"))),
+                Action::Create { machines, .. } => {
+                    described.push(format!("create {}", machines.join("+")))
+                }
                 Action::Delete { removal, .. } => {
-                    described.push(format!("delete {}", removal.node.as_deref().unwrap_or("unregistered")));
+                    described.push(format!(
+                        "delete {}",
+                        removal.node.as_deref().unwrap_or("unregistered")
+                    ));
                     self.running.insert(removal.id);
                 }
                 Action::Label { node, .. } => described.push(format!("label {node}")),
                 Action::Cordon { node } => described.push(format!("cordon {node}")),
                 Action::Restore { node, .. } => described.push(format!("restore {node}")),
                 Action::Evict(pod) => described.push(format!("evict {}", pod.metadata.name)),
-                Action::Event { reason, message, .. } => self.events.push(format!("{reason}: {message}")),
+                Action::Event { reason, message, .. } => {
+                    self.events.push(format!("{reason}: {message}"))
+                }
                 Action::Count(_) => {}
             }
         }
@@ -164,7 +206,11 @@ impl World {
 
     #[track_caller]
     fn assert_event(&self, expected: &str) {
-        assert!(self.events.iter().any(|event| event.contains(expected)), "{expected:?} is not in {:#?}", self.events);
+        assert!(
+            self.events.iter().any(|event| event.contains(expected)),
+            "{expected:?} is not in {:#?}",
+            self.events
+        );
     }
 }
 
@@ -212,7 +258,8 @@ fn pods_that_spread_over_zones_grow_both_groups() {
     };
     let mut world = World::new(vec![zone("a"), zone("b")]);
     let term = json!({ "topologyKey": ZONE, "labelSelector": { "matchLabels": { "app": "a" } } });
-    let affinity = json!({ "podAntiAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": [term] } });
+    let affinity =
+        json!({ "podAntiAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": [term] } });
     world.pending(3, "100m", &json!({ "spec": { "affinity": affinity } }));
     assert_eq!(world.after(0), "create a1, create b1");
     assert_eq!(world.after(1), "");
@@ -221,8 +268,10 @@ fn pods_that_spread_over_zones_grow_both_groups() {
 #[test]
 fn estimate_accounts_for_daemon_sets_and_actual_node_size() {
     let mut world = World::new(vec![group("a", "4", 9)]);
-    let template = json!({ "spec": { "containers": [{ "resources": { "limits": { "cpu": "1" } } }] } });
-    let daemon_set = json!({ "metadata": { "name": "d", "namespace": "n" }, "spec": { "template": template } });
+    let template =
+        json!({ "spec": { "containers": [{ "resources": { "limits": { "cpu": "1" } } }] } });
+    let daemon_set =
+        json!({ "metadata": { "name": "d", "namespace": "n" }, "spec": { "template": template } });
     world.daemon_sets.push(Arc::new(serde_json::from_value(daemon_set).unwrap()));
     world.pending(1, "3500m", &Value::Null);
     assert_eq!(world.after(0), "");
@@ -236,9 +285,22 @@ fn estimate_accounts_for_daemon_sets_and_actual_node_size() {
 #[test]
 fn node_missing_group_labels_or_devices_counts_as_starting() {
     let mut gpu = Group { labels: [("g".to_owned(), "a".to_owned())].into(), ..group("a", "2", 9) };
-    gpu.template.as_mut().unwrap().status.allocatable.amounts.others.insert("x.io/gpu".to_owned(), 1);
+    gpu.template
+        .as_mut()
+        .unwrap()
+        .status
+        .allocatable
+        .amounts
+        .others
+        .insert("x.io/gpu".to_owned(), 1);
     let mut world = World::new(vec![gpu]);
-    world.pending(1, "1", &json!({ "spec": { "containers": [{ "resources": { "requests": { "x.io/gpu": "1" } } }] } }));
+    world.pending(
+        1,
+        "1",
+        &json!({
+            "spec": { "containers": [{ "resources": { "requests": { "x.io/gpu": "1" } } }] },
+        }),
+    );
     assert_eq!(world.after(0), "create a1");
     world.join("a1");
     assert_eq!(world.after(1), "label a1");
@@ -295,7 +357,10 @@ fn two_underused_nodes(more: Value) -> World {
     let mut world = World::new(vec![group("a", "2", 9)]);
     world.join("a1");
     world.join("a2");
-    world.pods = vec![pod("stays", "a1", "900m", json!({ "metadata": { "labels": {} } })), pod("p", "a2", "100m", more)];
+    world.pods = vec![
+        pod("stays", "a1", "900m", json!({ "metadata": { "labels": {} } })),
+        pod("p", "a2", "100m", more),
+    ];
     world
 }
 
@@ -311,7 +376,9 @@ fn one_of_two_underused_nodes_is_drained_and_deleted() {
     assert_eq!(world.after(0), "");
     assert_eq!(world.after(590), "");
     assert_eq!(world.after(10), "cordon a2");
-    world.assert_event("NoScaleDown: node is underused, but is kept: pod n/stays fits on no other node");
+    world.assert_event(
+        "NoScaleDown: node is underused, but is kept: pod n/stays fits on no other node",
+    );
     world.nodes[1].spec.taints.push(Taint::new(TO_BE_DELETED, "NoSchedule"));
     world.change_leader();
     assert_eq!(world.after(10), "evict p");
@@ -326,7 +393,10 @@ fn a_drain_that_does_not_finish_is_reverted() {
     assert_eq!(world.after(600), "cordon a2");
     world.nodes[1].spec.taints.push(Taint::new(TO_BE_DELETED, "NoSchedule"));
     assert_eq!(world.after(600), "");
-    world.assert_event("ScaleDownFailed: node is kept: the drain did not finish within 600s: pod n/p is still there");
+    world.assert_event(
+        "ScaleDownFailed: node is kept: the drain did not finish within 600s: pod n/p is still \
+         there",
+    );
     assert_eq!(world.after(1), "restore a2");
 }
 
@@ -335,21 +405,51 @@ fn scale_down_blockers_are_reported_in_events() {
     let annotated = |key: &str, value: &str| json!({ format!("{PREFIX}/{key}"): value });
     let scratch = json!({ "volumes": [{ "name": "v", "emptyDir": {} }] });
     for (more, expected) in [
-        (json!({ "metadata": { "annotations": annotated("safe-to-evict", "false") } }), Some("safe-to-evict=false")),
+        (
+            json!({ "metadata": { "annotations": annotated("safe-to-evict", "false") } }),
+            Some("safe-to-evict=false"),
+        ),
         (json!({ "metadata": { "ownerReferences": [] } }), Some("has no controller")),
-        (json!({ "metadata": { "ownerReferences": [], "annotations": annotated("safe-to-evict", "true") } }), None),
+        (
+            json!({
+                "metadata": {
+                    "ownerReferences": [],
+                    "annotations": annotated("safe-to-evict", "true"),
+                },
+            }),
+            None,
+        ),
         (json!({ "spec": scratch }), Some("has local storage in the volume v")),
-        (json!({ "spec": scratch, "metadata": { "annotations": annotated("safe-to-evict-local-volumes", "u,v") } }), None),
+        (
+            json!({
+                "spec": scratch,
+                "metadata": { "annotations": annotated("safe-to-evict-local-volumes", "u,v") },
+            }),
+            None,
+        ),
         (json!({ "metadata": { "namespace": "kube-system" } }), Some("is a system pod")),
         (json!({ "spec": { "nodeSelector": { HOSTNAME: "a2" } } }), Some("fits on no other node")),
-        (json!({ "metadata": { "labels": { "app": "b" } } }), Some("is protected by the PodDisruptionBudget b")),
+        (
+            json!({ "metadata": { "labels": { "app": "b" } } }),
+            Some("is protected by the PodDisruptionBudget b"),
+        ),
     ] {
         let mut world = two_underused_nodes(more);
         let selector = json!({ "matchLabels": { "app": "b" } });
-        world.budgets.push(json!({ "metadata": { "name": "b", "namespace": "n" }, "spec": { "selector": selector } }));
-        world.nodes[0].metadata.annotations.insert(format!("{PREFIX}/scale-down-disabled"), "true".to_owned());
+        world.budgets.push(json!({
+            "metadata": { "name": "b", "namespace": "n" },
+            "spec": { "selector": selector },
+        }));
+        world.nodes[0]
+            .metadata
+            .annotations
+            .insert(format!("{PREFIX}/scale-down-disabled"), "true".to_owned());
         world.after(0);
-        assert_eq!(world.after(600), if expected.is_some() { "" } else { "cordon a2" }, "{expected:?}");
+        assert_eq!(
+            world.after(600),
+            if expected.is_some() { "" } else { "cordon a2" },
+            "{expected:?}"
+        );
         world.assert_event(expected.unwrap_or("scale-down-disabled"));
     }
 }
@@ -370,9 +470,14 @@ fn empty_nodes_are_removed_in_bulk_to_min_size_except_during_outage() {
 
 #[test]
 fn node_with_local_volume_is_kept_whether_ready_unready_or_draining() {
-    let term = json!({ "matchExpressions": [{ "key": HOSTNAME, "operator": "In", "values": ["a1"] }] });
+    let term =
+        json!({ "matchExpressions": [{ "key": HOSTNAME, "operator": "In", "values": ["a1"] }] });
     let affinity = json!({ "required": { "nodeSelectorTerms": [term] } });
-    let spec = json!({ "local": {}, "nodeAffinity": affinity, "claimRef": { "namespace": "n", "name": "data" } });
+    let spec = json!({
+        "local": {},
+        "nodeAffinity": affinity,
+        "claimRef": { "namespace": "n", "name": "data" },
+    });
     for (is_ready, is_draining) in [(true, false), (false, false), (true, true)] {
         let mut world = World::new(vec![group("a", "2", 9)]);
         world.join("a1");
@@ -396,8 +501,10 @@ fn nodes_are_added_for_a_whole_gang_or_not_at_all() {
     use rand::{Rng, SeedableRng, rngs::StdRng};
     for seed in 0..100 {
         let mut random = StdRng::seed_from_u64(seed);
-        let [first, second, pods, minimum] = [3_usize, 2, 12, 12].map(|most| random.random_range(1..=most));
-        let mut world = World { minimum, ..World::new(vec![group("a", "2", first), group("b", "2", second)]) };
+        let [first, second, pods, minimum] =
+            [3_usize, 2, 12, 12].map(|most| random.random_range(1..=most));
+        let mut world =
+            World { minimum, ..World::new(vec![group("a", "2", first), group("b", "2", second)]) };
         world.nodes.push(node("fixed", "2"));
         world.pending(pods, "1", &member());
         let fitting = pods.min((1 + first + second) * 2);
@@ -405,7 +512,9 @@ fn nodes_are_added_for_a_whole_gang_or_not_at_all() {
         assert_eq!(world.after(0).matches("create").count(), expected, "seed {seed}");
         assert_eq!(world.after(1), "", "seed {seed}");
         if (fitting + 1..=pods).contains(&minimum) {
-            world.assert_event(&format!("needs {minimum} pods placed together, but at most {fitting} would fit"));
+            world.assert_event(&format!(
+                "needs {minimum} pods placed together, but at most {fitting} would fit"
+            ));
         }
     }
 }

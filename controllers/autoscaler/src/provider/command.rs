@@ -1,6 +1,7 @@
 //! The provider that runs the operator's own program: `PROGRAM [ARGUMENTS] create|delete NAME`.
 //!
-//! No shell is involved. The join token is only in the program's environment, and is removed from its error output.
+//! No shell is involved. The join token is only in the program's environment, and is removed from
+//! its error output.
 
 mod config;
 
@@ -25,7 +26,8 @@ use crate::GroupSettings;
 const OUTPUT_MAX: usize = 8192;
 /// Number of trailing characters of that output to include in an error.
 const EXCERPT_MAX: usize = 400;
-/// How long error output is awaited after the exit. A process that the program left running may keep the pipe open.
+/// How long error output is awaited after the exit. A process that the program left running may
+/// keep the pipe open.
 const OUTPUT_DELAY: Duration = Duration::from_millis(200);
 
 /// Runs the programs of a [`Config`].
@@ -41,7 +43,12 @@ impl CommandProvider {
     }
 
     fn command(&self, group: &Group, verb: &str, node: &str) -> Result<(Command, &GroupConfig)> {
-        let config = self.config.groups.iter().find(|config| config.name == group.name).context("unknown node group")?;
+        let config = self
+            .config
+            .groups
+            .iter()
+            .find(|config| config.name == group.name)
+            .context("unknown node group")?;
         // The name may come from the stored state, and must not look like an option or a path.
         ensure!(names::dns_subdomain(node).is_empty(), "invalid node name {node:?}");
         let mut command = kontiki_host::environment::async_command(&config.program);
@@ -55,7 +62,9 @@ impl CommandProvider {
 impl Provider for CommandProvider {
     async fn groups(&self, nodes: &[Arc<Node>], defaults: &GroupSettings) -> Result<Vec<Group>> {
         let group = |config: &GroupConfig| {
-            let members = nodes.iter().filter(|node| node.metadata.labels.get(GROUP_LABEL) == Some(&config.name));
+            let members = nodes
+                .iter()
+                .filter(|node| node.metadata.labels.get(GROUP_LABEL) == Some(&config.name));
             Group {
                 nodes: members.map(|node| node.metadata.name.clone()).collect(),
                 new_names: random_names(&config.name),
@@ -70,14 +79,19 @@ impl Provider for CommandProvider {
     async fn create(&self, group: &Group, ids: &[String]) -> Result<()> {
         for name in ids {
             let (mut command, config) = self.command(group, "create", name)?;
-            let (url, token) =
-                self.enrollment.invite(name, group.settings.provision_time).await.context("create a join token")?;
+            let (url, token) = self
+                .enrollment
+                .invite(name, group.settings.provision_time)
+                .await
+                .context("create a join token")?;
             command.env("KONTIKI_JOIN", url).env("KONTIKI_TOKEN", &token);
             command
                 .env("KONTIKI_NODE_LABELS", config.kubelet_labels())
                 .env("KONTIKI_REGISTER_WITH_TAINTS", config.kubelet_taints());
             let secret = token.rsplit('.').next();
-            run(command, secret).await.with_context(|| format!("{} create {name}", config.program.display()))?;
+            run(command, secret)
+                .await
+                .with_context(|| format!("{} create {name}", config.program.display()))?;
         }
         Ok(())
     }
@@ -85,7 +99,9 @@ impl Provider for CommandProvider {
     async fn delete(&self, group: &Group, removal: &Removal) -> Result<()> {
         let name = &removal.id;
         let (command, config) = self.command(group, "delete", name)?;
-        run(command, None).await.with_context(|| format!("{} delete {name}", config.program.display()))?;
+        run(command, None)
+            .await
+            .with_context(|| format!("{} delete {name}", config.program.display()))?;
         self.enrollment.release(name).await
     }
 }
@@ -104,7 +120,12 @@ impl Drop for KillOnDrop {
 
 /// Runs a program until it exits. Processes that it leaves behind keep running.
 async fn run(mut command: Command, secret: Option<&str>) -> Result<()> {
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).process_group(0).spawn()?;
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .process_group(0)
+        .spawn()?;
     let mut guard = KillOnDrop(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw));
     let mut stderr = child.stderr.take().context("no error output")?;
     let output = Arc::new(Mutex::new(Vec::new()));

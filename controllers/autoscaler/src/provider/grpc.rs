@@ -1,7 +1,7 @@
 //! The provider for the Kubernetes cluster autoscaler's `externalgrpc` protocol.
 //!
-//! The gRPC server keeps a target size for each group and names its own machines, called instances. An instance's ID is its
-//! Node's `spec.providerID` or name.
+//! The gRPC server keeps a target size for each group and names its own machines, called instances.
+//! An instance's ID is its Node's `spec.providerID` or name.
 
 mod config;
 mod convert;
@@ -40,7 +40,8 @@ pub struct GrpcProvider {
     config: Config,
     client: Client,
     enrollment: Arc<dyn Enrollment>,
-    /// Serializes changes of target sizes, because a deletion reads the target size before lowering it.
+    /// Serializes changes of target sizes, because a deletion reads the target size before lowering
+    /// it.
     resizing: tokio::sync::Mutex<()>,
 }
 
@@ -69,11 +70,18 @@ struct NodeSpec {
 
 impl pb::Instance {
     fn is_deleting(&self) -> bool {
-        self.status.as_ref().is_some_and(|status| status.instance_state() == InstanceState::InstanceDeleting)
+        self.status
+            .as_ref()
+            .is_some_and(|status| status.instance_state() == InstanceState::InstanceDeleting)
     }
 
     fn error(&self) -> Option<String> {
-        let error = self.status.as_ref()?.error_info.as_ref().filter(|error| !error.error_code.is_empty())?;
+        let error = self
+            .status
+            .as_ref()?
+            .error_info
+            .as_ref()
+            .filter(|error| !error.error_code.is_empty())?;
         Some(format!("instance {}: {}: {}", self.id, error.error_code, error.error_message))
     }
 
@@ -86,7 +94,11 @@ impl pb::Instance {
 fn reply<T>(call: &str, response: Result<Response<T>, Status>) -> Result<T> {
     response.map(Response::into_inner).map_err(|status| {
         let cause = std::iter::successors(status.source(), |error| (*error).source()).last();
-        anyhow!("{call}: {:?}: {}", status.code(), cause.map_or_else(|| status.message().to_owned(), ToString::to_string))
+        anyhow!(
+            "{call}: {:?}: {}",
+            status.code(),
+            cause.map_or_else(|| status.message().to_owned(), ToString::to_string)
+        )
     })
 }
 
@@ -107,14 +119,21 @@ fn size(number: i32) -> usize {
 }
 
 async fn target_size(connection: &mut Connection, group: &str) -> Result<usize> {
-    Ok(size(reply("NodeGroupTargetSize", connection.node_group_target_size(request(group)).await)?.target_size))
+    Ok(size(
+        reply("NodeGroupTargetSize", connection.node_group_target_size(request(group)).await)?
+            .target_size,
+    ))
 }
 
 async fn instances(connection: &mut Connection, group: &str) -> Result<Vec<pb::Instance>> {
     Ok(reply("NodeGroupNodes", connection.node_group_nodes(request(group)).await)?.instances)
 }
 
-async fn delete_nodes(connection: &mut Connection, group: &str, nodes: Vec<pb::ExternalGrpcNode>) -> Result<()> {
+async fn delete_nodes(
+    connection: &mut Connection,
+    group: &str,
+    nodes: Vec<pb::ExternalGrpcNode>,
+) -> Result<()> {
     let request = pb::NodeGroupDeleteNodesRequest { nodes, id: group.to_owned() };
     reply("NodeGroupDeleteNodes", connection.node_group_delete_nodes(request).await).map(drop)
 }
@@ -128,13 +147,22 @@ async fn members(
     for node in nodes {
         let mut connection = connection.clone();
         lookups.push(async move {
-            let response = connection.node_group_for_node(pb::NodeGroupForNodeRequest { node: Some(node.clone()) }).await;
+            let response = connection
+                .node_group_for_node(pb::NodeGroupForNodeRequest { node: Some(node.clone()) })
+                .await;
             match response {
-                // Some providers return an error for nodes that they do not manage, such as control-plane nodes.
-                Err(status) if status.code() == Code::NotFound || status.code() == Code::InvalidArgument => {
+                // Some providers return an error for nodes that they do not manage, such as
+                // control-plane nodes.
+                Err(status)
+                    if status.code() == Code::NotFound
+                        || status.code() == Code::InvalidArgument =>
+                {
                     Ok((String::new(), node))
                 }
-                response => anyhow::Ok((reply("NodeGroupForNode", response)?.node_group.unwrap_or_default().id, node)),
+                response => anyhow::Ok((
+                    reply("NodeGroupForNode", response)?.node_group.unwrap_or_default().id,
+                    node,
+                )),
             }
         });
     }
@@ -159,22 +187,38 @@ async fn describe(
     let target = target_size(connection, id).await?;
     group.target_size = Some(target);
     if target > nodes.len() {
-        let is_unregistered = |instance: &&pb::Instance| !instance.is_deleting() && !nodes.iter().any(|node| instance.is(node));
-        group.instance_errors =
-            instances(connection, id).await?.iter().filter(is_unregistered).filter_map(pb::Instance::error).collect();
+        let is_unregistered = |instance: &&pb::Instance| {
+            !instance.is_deleting() && !nodes.iter().any(|node| instance.is(node))
+        };
+        group.instance_errors = instances(connection, id)
+            .await?
+            .iter()
+            .filter(is_unregistered)
+            .filter_map(pb::Instance::error)
+            .collect();
     }
-    // As upstream does, fall back to an existing node if the template cannot be read, and to the defaults if the options cannot
-    // be read.
-    let template = optional_reply("NodeGroupTemplateNodeInfo", connection.node_group_template_node_info(request(id)).await);
+    // As upstream does, fall back to an existing node if the template cannot be read, and to the
+    // defaults if the options cannot be read.
+    let template = optional_reply(
+        "NodeGroupTemplateNodeInfo",
+        connection.node_group_template_node_info(request(id)).await,
+    );
     match template.and_then(|response| response.map_or(Ok(None), convert::template)) {
         Ok(template) => group.template = template,
         Err(error) => tracing::debug!(group = id, "{error:#}"),
     }
-    let options = pb::NodeGroupAutoscalingOptionsRequest { id: id.clone(), defaults: Some(convert::options(defaults)) };
+    let options = pb::NodeGroupAutoscalingOptionsRequest {
+        id: id.clone(),
+        defaults: Some(convert::options(defaults)),
+    };
     let options = connection.node_group_get_options(options).await.ok();
-    if let Some(options) = options.and_then(|response| response.into_inner().node_group_autoscaling_options) {
+    if let Some(options) =
+        options.and_then(|response| response.into_inner().node_group_autoscaling_options)
+    {
         group.settings = convert::settings(&options, defaults);
-        group.problem = options.zero_or_max_node_scaling.then(|| "zeroOrMaxNodeScaling is not supported".to_owned());
+        group.problem = options
+            .zero_or_max_node_scaling
+            .then(|| "zeroOrMaxNodeScaling is not supported".to_owned());
     }
     Ok(group)
 }
@@ -185,21 +229,28 @@ impl GrpcProvider {
         Self { config, client, enrollment, resizing: tokio::sync::Mutex::default() }
     }
 
-    /// Opens a new connection for each operation. Operations are rare, and this avoids reusing a dead connection.
+    /// Opens a new connection for each operation. Operations are rare, and this avoids reusing a
+    /// dead connection.
     async fn connect(&self) -> Result<Connection> {
-        let channel = self.config.endpoint()?.connect().await.map_err(|error| anyhow!("{}", anyhow!(error).root_cause()));
-        Ok(CloudProviderClient::new(channel.with_context(|| format!("connect to {}", self.config.address))?))
+        let channel = self
+            .config
+            .endpoint()?
+            .connect()
+            .await
+            .map_err(|error| anyhow!("{}", anyhow!(error).root_cause()));
+        Ok(CloudProviderClient::new(
+            channel.with_context(|| format!("connect to {}", self.config.address))?,
+        ))
     }
 
-    /// Lists all Nodes from the API server, because the scheduler's cache does not keep all their annotations.
+    /// Lists all Nodes from the API server, because the scheduler's cache does not keep all their
+    /// annotations.
     async fn nodes(&self) -> Result<Vec<pb::ExternalGrpcNode>> {
         let nodes = self.client.list::<NodeObject>(NODES, "", &ListParams::default()).await?.items;
-        let convert = |NodeObject { metadata: NodeMetadata { name, labels, annotations }, spec }| pb::ExternalGrpcNode {
-            provider_id: spec.provider_id,
-            name,
-            labels,
-            annotations,
-        };
+        let convert =
+            |NodeObject { metadata: NodeMetadata { name, labels, annotations }, spec }| {
+                pb::ExternalGrpcNode { provider_id: spec.provider_id, name, labels, annotations }
+            };
         Ok(nodes.into_iter().map(convert).collect())
     }
 }
@@ -214,16 +265,25 @@ impl Provider for GrpcProvider {
         let mut groups = Vec::new();
         let mut seen = HashSet::new();
         for group in &listed {
-            ensure!(!group.id.is_empty() && seen.insert(&group.id), "NodeGroups: the ID {:?} is empty or repeated", group.id);
+            ensure!(
+                !group.id.is_empty() && seen.insert(&group.id),
+                "NodeGroups: the ID {:?} is empty or repeated",
+                group.id
+            );
             let nodes = members.get(&group.id).map_or(&[][..], Vec::as_slice);
-            groups.push(describe(&mut connection, group, nodes, defaults).await.with_context(|| format!("group {}", group.id))?);
+            groups.push(
+                describe(&mut connection, group, nodes, defaults)
+                    .await
+                    .with_context(|| format!("group {}", group.id))?,
+            );
         }
         Ok(groups)
     }
 
     async fn create(&self, group: &Group, ids: &[String]) -> Result<()> {
         let _resizing = self.resizing.lock().await;
-        let request = pb::ResizeRequest { delta: i32::try_from(ids.len())?, id: group.name.clone() };
+        let request =
+            pb::ResizeRequest { delta: i32::try_from(ids.len())?, id: group.name.clone() };
         let mut connection = self.connect().await?;
         reply("NodeGroupIncreaseSize", connection.node_group_increase_size(request).await).map(drop)
     }
@@ -238,17 +298,22 @@ impl Provider for GrpcProvider {
         let mut instances = instances(&mut connection, id).await?;
         instances.retain(|instance| !instance.is_deleting());
         if let Some(node) = nodes.iter().find(|node| Some(&node.name) == removal.node.as_ref()) {
-            // A retried deletion must not lower the target size again, so delete only if the instance still exists. If instance
-            // IDs cannot be matched to Nodes, compare the instance and Node counts instead.
+            // A retried deletion must not lower the target size again, so delete only if the
+            // instance still exists. If instance IDs cannot be matched to Nodes, compare the
+            // instance and Node counts instead.
             let is_member = members.iter().any(|member| member.name == node.name);
-            let matches_ids = instances.iter().any(|instance| members.iter().any(|member| instance.is(member)));
+            let matches_ids =
+                instances.iter().any(|instance| members.iter().any(|member| instance.is(member)));
             let is_unmatched = is_member && !matches_ids && instances.len() >= members.len();
             if is_unmatched || instances.iter().any(|instance| instance.is(node)) {
                 delete_nodes(&mut connection, id, vec![node.clone()]).await?;
             }
         } else {
-            let excess = target_size(&mut connection, id).await?.saturating_sub(members.len() + removal.expected);
-            let has_unmatched = members.iter().any(|member| !instances.iter().any(|instance| instance.is(member)));
+            let excess = target_size(&mut connection, id)
+                .await?
+                .saturating_sub(members.len() + removal.expected);
+            let has_unmatched =
+                members.iter().any(|member| !instances.iter().any(|instance| instance.is(member)));
             shrink(&mut connection, id, excess, &instances, &nodes, has_unmatched).await?;
         }
         match &removal.node {
@@ -258,9 +323,9 @@ impl Provider for GrpcProvider {
     }
 }
 
-/// Lowers a target size by `excess` machines that have no Node: failed instances first, then unfulfilled requests, then other
-/// unregistered instances. If `has_unmatched` is set, some Node could not be matched to its instance, so no instance is safe to
-/// delete.
+/// Lowers a target size by `excess` machines that have no Node: failed instances first, then
+/// unfulfilled requests, then other unregistered instances. If `has_unmatched` is set, some Node
+/// could not be matched to its instance, so no instance is safe to delete.
 async fn shrink(
     connection: &mut Connection,
     group: &str,
@@ -274,21 +339,36 @@ async fn shrink(
     }
     let mut unregistered: Vec<&pb::Instance> = Vec::new();
     if !has_unmatched {
-        unregistered.extend(instances.iter().filter(|instance| !nodes.iter().any(|node| instance.is(node))));
+        unregistered.extend(
+            instances.iter().filter(|instance| !nodes.iter().any(|node| instance.is(node))),
+        );
     }
     unregistered.sort_by_key(|instance| instance.error().is_none());
-    let failed = unregistered.iter().filter(|instance| instance.error().is_some()).count().min(excess);
-    let unfulfilled = target_size(connection, group).await?.saturating_sub(instances.len()).min(excess - failed);
+    let failed =
+        unregistered.iter().filter(|instance| instance.error().is_some()).count().min(excess);
+    let unfulfilled =
+        target_size(connection, group).await?.saturating_sub(instances.len()).min(excess - failed);
     if unfulfilled > 0 {
-        let request = pb::ResizeRequest { delta: -i32::try_from(unfulfilled)?, id: group.to_owned() };
-        reply("NodeGroupDecreaseTargetSize", connection.node_group_decrease_target_size(request).await)?;
+        let request =
+            pb::ResizeRequest { delta: -i32::try_from(unfulfilled)?, id: group.to_owned() };
+        reply(
+            "NodeGroupDecreaseTargetSize",
+            connection.node_group_decrease_target_size(request).await,
+        )?;
     }
     let doomed = unregistered.get(..excess - unfulfilled);
-    let doomed =
-        doomed.context("cannot tell which instance has no Node: each Node's spec.providerID must be its instance's ID")?;
+    let doomed = doomed.context(
+        "cannot tell which instance has no Node: each Node's spec.providerID must be its \
+         instance's ID",
+    )?;
     if doomed.is_empty() {
         return Ok(());
     }
-    let stand_in = |id: &String| pb::ExternalGrpcNode { provider_id: id.clone(), name: id.clone(), ..Default::default() };
-    delete_nodes(connection, group, doomed.iter().map(|instance| stand_in(&instance.id)).collect()).await
+    let stand_in = |id: &String| pb::ExternalGrpcNode {
+        provider_id: id.clone(),
+        name: id.clone(),
+        ..Default::default()
+    };
+    delete_nodes(connection, group, doomed.iter().map(|instance| stand_in(&instance.id)).collect())
+        .await
 }

@@ -1,7 +1,9 @@
-//! The interface between the autoscaler and a source of machines, and two implementations: [`command`] and [`grpc`].
+//! The interface between the autoscaler and a source of machines, and two implementations:
+//! [`command`] and [`grpc`].
 //!
-//! A provider either creates machines under names that the autoscaler passes in, or has a [`Group::target_size`] and names its
-//! own machines. In the second case, the autoscaler matches each new node to the oldest pending request.
+//! A provider either creates machines under names that the autoscaler passes in, or has a
+//! [`Group::target_size`] and names its own machines. In the second case, the autoscaler matches
+//! each new node to the oldest pending request.
 
 pub mod command;
 pub mod grpc;
@@ -22,7 +24,8 @@ use serde_json::json;
 
 use crate::GroupSettings;
 
-/// Label with the name of a node's group, for providers that do not track group membership themselves.
+/// Label with the name of a node's group, for providers that do not track group membership
+/// themselves.
 pub const GROUP_LABEL: &str = "kontiki.io/node-group";
 /// Maximum number of machines added to a group between two polls of its provider.
 const NEW_NAMES: usize = 100;
@@ -33,11 +36,13 @@ pub trait Provider: Send + Sync {
     /// Lists the node groups, and determines which of the cluster's `nodes` belong to each.
     async fn groups(&self, nodes: &[Arc<Node>], defaults: &GroupSettings) -> Result<Vec<Group>>;
 
-    /// Creates machines, and may return before they have joined. Called at most once per ID, and with a single ID unless the
-    /// group has a target size. After an error, [`Provider::delete`] is called for each ID.
+    /// Creates machines, and may return before they have joined. Called at most once per ID, and
+    /// with a single ID unless the group has a target size. After an error, [`Provider::delete`] is
+    /// called for each ID.
     async fn create(&self, group: &Group, ids: &[String]) -> Result<()>;
 
-    /// Deletes a machine and its Node. Must be idempotent, because the call is retried after an error or a leader change.
+    /// Deletes a machine and its Node. Must be idempotent, because the call is retried after an
+    /// error or a leader change.
     async fn delete(&self, group: &Group, removal: &Removal) -> Result<()>;
 }
 
@@ -56,11 +61,13 @@ pub struct Group {
     pub fixed_nodes: BTreeSet<String>,
     /// Unused IDs for new machines, in order of preference.
     pub new_names: Vec<String>,
-    /// The provider's desired number of machines. Set only by providers that name machines themselves.
+    /// The provider's desired number of machines. Set only by providers that name machines
+    /// themselves.
     pub target_size: Option<usize>,
     /// One error for each instance that the provider failed to create.
     pub instance_errors: Vec<String>,
-    /// Template of a new node. Without it, a scale-up for pending pods needs an existing node as a sample.
+    /// Template of a new node. Without it, a scale-up for pending pods needs an existing node as a
+    /// sample.
     pub template: Option<Node>,
     /// Labels that are added to a new Node if it registers without them.
     pub labels: Labels,
@@ -96,9 +103,11 @@ impl Group {
 pub struct Removal {
     /// The ID passed to [`Provider::create`], or the name of the machine's Node.
     pub id: String,
-    /// Name of its Node, which may not exist. `None` if the group has a target size and the machine never registered.
+    /// Name of its Node, which may not exist. `None` if the group has a target size and the machine
+    /// never registered.
     pub node: Option<String>,
-    /// In a group with a target size, the number of other machines that are still expected to register.
+    /// In a group with a target size, the number of other machines that are still expected to
+    /// register.
     pub expected: usize,
 }
 
@@ -116,8 +125,13 @@ fn random_names(prefix: &str) -> Vec<String> {
     (0..NEW_NAMES).map(|_| format!("{prefix}-{:08x}", rand::random::<u32>())).collect()
 }
 
-/// Builds a template node. Defaults to Linux, this server's architecture and a capacity of 110 pods.
-fn template_node(mut labels: Labels, taints: &[Taint], mut allocatable: BTreeMap<String, String>) -> Result<Node> {
+/// Builds a template node. Defaults to Linux, this server's architecture and a capacity of 110
+/// pods.
+fn template_node(
+    mut labels: Labels,
+    taints: &[Taint],
+    mut allocatable: BTreeMap<String, String>,
+) -> Result<Node> {
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -126,8 +140,11 @@ fn template_node(mut labels: Labels, taints: &[Taint], mut allocatable: BTreeMap
     labels.entry("kubernetes.io/os".to_owned()).or_insert_with(|| "linux".to_owned());
     labels.entry("kubernetes.io/arch".to_owned()).or_insert_with(|| architecture.to_owned());
     allocatable.entry("pods".to_owned()).or_insert_with(|| "110".to_owned());
-    let node =
-        json!({ "metadata": { "labels": labels }, "spec": { "taints": taints }, "status": { "allocatable": allocatable } });
+    let node = json!({
+        "metadata": { "labels": labels },
+        "spec": { "taints": taints },
+        "status": { "allocatable": allocatable },
+    });
     Ok(serde_json::from_value(node)?)
 }
 
@@ -143,7 +160,8 @@ fn parse_yaml<T: DeserializeOwned>(contents: &[u8]) -> Result<T> {
     Ok(serde_json::from_value(document.value)?)
 }
 
-/// Reads a configuration file. `parse` also receives its directory, against which relative paths are resolved.
+/// Reads a configuration file. `parse` also receives its directory, against which relative paths
+/// are resolved.
 fn read_config<T>(path: &Path, parse: impl FnOnce(&[u8], &Path) -> Result<T>) -> Result<T> {
     let read = || {
         let path = std::path::absolute(path)?;

@@ -1,4 +1,5 @@
-//! Derives a revision's health from its pods: how long a pod has been healthy, or why it has failed. No I/O.
+//! Derives a revision's health from its pods: how long a pod has been healthy, or why it has
+//! failed. No I/O.
 
 use std::collections::HashMap;
 
@@ -13,8 +14,13 @@ const FAILURES_MAX: i64 = 3;
 /// Minimum tolerated unready time in seconds, even if the stabilization time is shorter.
 const UNREADY_MIN: i64 = 10;
 /// Waiting reasons of a container that the kubelet has failed to create and will try again.
-const RETRIED: [&str; 5] =
-    ["ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "CreateContainerConfigError", "CreateContainerError"];
+const RETRIED: [&str; 5] = [
+    "ErrImagePull",
+    "ImagePullBackOff",
+    "ErrImageNeverPull",
+    "CreateContainerConfigError",
+    "CreateContainerError",
+];
 /// Termination reasons of a container that was lost with its node.
 const LOST: [&str; 2] = ["ContainerStatusUnknown", "Unknown"];
 
@@ -42,7 +48,8 @@ fn last_start(pod: &Pod) -> Option<Timestamp> {
     containers(pod).filter_map(|container| container.state.running.as_ref()?.started_at).max()
 }
 
-/// Seconds for which the pod has been ready without a restart. A quick restart does not change the Ready condition.
+/// Seconds for which the pod has been ready without a restart. A quick restart does not change the
+/// Ready condition.
 pub fn healthy_for(pod: &Pod, now: Timestamp) -> Option<i64> {
     let since = pod.ready_since()?.max(last_start(pod).unwrap_or_default());
     Some(now.as_second() - since.as_second())
@@ -50,8 +57,9 @@ pub fn healthy_for(pod: &Pod, now: Timestamp) -> Option<i64> {
 
 /// Whether the node controller, and not the kubelet, has made the pod unready.
 pub fn is_on_lost_node(pod: &Pod) -> bool {
-    let is_overridden =
-        pod.condition("Ready").is_some_and(|ready| ready.status != "True" && ready.reason != "ReadinessGatesNotReady");
+    let is_overridden = pod
+        .condition("Ready")
+        .is_some_and(|ready| ready.status != "True" && ready.reason != "ReadinessGatesNotReady");
     is_overridden && pod.condition("ContainersReady").is_some_and(|ready| ready.status == "True")
 }
 
@@ -65,8 +73,9 @@ pub fn is_retrying(pod: &Pod) -> bool {
     containers(pod).any(|container| RETRIED.contains(&waiting_reason(container)))
 }
 
-/// Counts failed creation attempts per container from a pod's `Failed` events, and returns the highest count. The pod's status
-/// cannot be used: it has no such count, and keeps the waiting reason even during a slow retry that succeeds.
+/// Counts failed creation attempts per container from a pod's `Failed` events, and returns the
+/// highest count. The pod's status cannot be used: it has no such count, and keeps the waiting
+/// reason even during a slow retry that succeeds.
 pub fn count_attempts(events: &[Value]) -> i64 {
     let mut by_container = HashMap::new();
     for event in events {
@@ -79,9 +88,15 @@ pub fn count_attempts(events: &[Value]) -> i64 {
     by_container.into_values().max().unwrap_or(0)
 }
 
-/// Returns a failure if the pod's state shows that its revision has failed. `deadline` is the Deployment's
-/// `progressDeadlineSeconds`.
-pub fn failure(pod: &Pod, attempts: &Attempts, settings: Settings, deadline: Option<i64>, now: Timestamp) -> Option<Failure> {
+/// Returns a failure if the pod's state shows that its revision has failed. `deadline` is the
+/// Deployment's `progressDeadlineSeconds`.
+pub fn failure(
+    pod: &Pod,
+    attempts: &Attempts,
+    settings: Settings,
+    deadline: Option<i64>,
+    now: Timestamp,
+) -> Option<Failure> {
     let name = &pod.metadata.name;
     let attempts = attempts.get(name).copied().unwrap_or(0);
     let of_container = |container: &ContainerStatus| {
@@ -92,7 +107,10 @@ pub fn failure(pod: &Pod, attempts: &Attempts, settings: Settings, deadline: Opt
             }
             _ => ("CrashLoopBackOff", crash_loop(container, settings, now)?),
         };
-        Some(Failure { reason: reason.to_owned(), message: format!("container {:?} of pod {name:?} {problem}", container.name) })
+        Some(Failure {
+            reason: reason.to_owned(),
+            message: format!("container {:?} of pod {name:?} {problem}", container.name),
+        })
     };
     containers(pod).find_map(of_container).or_else(|| {
         let seconds = unready_too_long(pod, settings, deadline, now)?;
@@ -103,26 +121,47 @@ pub fn failure(pod: &Pod, attempts: &Attempts, settings: Settings, deadline: Opt
     })
 }
 
-/// Describes a container that keeps exiting, for whatever cause: an error, an OOM kill, a failed liveness or startup probe.
+/// Describes a container that keeps exiting, for whatever cause: an error, an OOM kill, a failed
+/// liveness or startup probe.
 fn crash_loop(container: &ContainerStatus, settings: Settings, now: Timestamp) -> Option<String> {
-    let last = container.last_state.terminated.as_ref().filter(|last| !LOST.contains(&last.reason.as_str()))?;
+    let last = container
+        .last_state
+        .terminated
+        .as_ref()
+        .filter(|last| !LOST.contains(&last.reason.as_str()))?;
     let is_backing_off = waiting_reason(container) == "CrashLoopBackOff";
-    let is_recent = last.finished_at.is_some_and(|at| now.as_second() - at.as_second() <= settings.stabilization);
+    let is_recent = last
+        .finished_at
+        .is_some_and(|at| now.as_second() - at.as_second() <= settings.stabilization);
     let exits = container.restart_count + i64::from(is_backing_off);
     // An init container that eventually completed is neither running nor backing off.
     (exits >= FAILURES_MAX && (is_backing_off || (is_recent && container.state.running.is_some())))
-        .then(|| format!("exited {exits} times, last with code {} ({})", last.exit_code, last.reason))
+        .then(|| {
+            format!("exited {exits} times, last with code {} ({})", last.exit_code, last.reason)
+        })
 }
 
-/// Returns the seconds for which a running pod has been unready, once they reach the limit. For a pod that was ready before, the
-/// limit is the stabilization time (at least `UNREADY_MIN`). Otherwise it is the progress deadline, which the Deployment's status
-/// does not track after a completed rollout.
-fn unready_too_long(pod: &Pod, settings: Settings, deadline: Option<i64>, now: Timestamp) -> Option<i64> {
-    let since = pod.condition("ContainersReady").filter(|ready| ready.status == "False")?.last_transition_time?.as_second();
-    let started =
-        last_start(pod).filter(|_| pod.status.container_statuses.iter().all(|one| one.state.running.is_some()))?.as_second();
-    // A transition after the containers started means that the pod was ready before. Allow one second, because a pod's first
-    // status can be timestamped that late.
-    let limit = if since > started + 1 { settings.stabilization.max(UNREADY_MIN) } else { deadline? };
+/// Returns the seconds for which a running pod has been unready, once they reach the limit. For a
+/// pod that was ready before, the limit is the stabilization time (at least `UNREADY_MIN`).
+/// Otherwise it is the progress deadline, which the Deployment's status does not track after a
+/// completed rollout.
+fn unready_too_long(
+    pod: &Pod,
+    settings: Settings,
+    deadline: Option<i64>,
+    now: Timestamp,
+) -> Option<i64> {
+    let since = pod
+        .condition("ContainersReady")
+        .filter(|ready| ready.status == "False")?
+        .last_transition_time?
+        .as_second();
+    let started = last_start(pod)
+        .filter(|_| pod.status.container_statuses.iter().all(|one| one.state.running.is_some()))?
+        .as_second();
+    // A transition after the containers started means that the pod was ready before. Allow one
+    // second, because a pod's first status can be timestamped that late.
+    let limit =
+        if since > started + 1 { settings.stabilization.max(UNREADY_MIN) } else { deadline? };
     Some(now.as_second() - since.max(started)).filter(|seconds| *seconds >= limit)
 }

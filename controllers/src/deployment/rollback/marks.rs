@@ -1,4 +1,5 @@
-//! The ReplicaSet annotations that record the health history of its revision. They are never removed. No I/O.
+//! The ReplicaSet annotations that record the health history of its revision. They are never
+//! removed. No I/O.
 
 use std::sync::Arc;
 
@@ -7,7 +8,8 @@ use jiff::Timestamp;
 use super::{Settings, health, revision};
 use crate::model::{Pod, Workload};
 
-/// `true` once all replicas were available at the same time; `false` if a container entered a crash loop afterwards.
+/// `true` once all replicas were available at the same time; `false` if a container entered a crash
+/// loop afterwards.
 pub const AVAILABLE: &str = "kontiki.io/available-revision";
 /// `true` once all replicas have stayed healthy for the stabilization time.
 pub const GOOD: &str = "kontiki.io/good-revision";
@@ -29,13 +31,14 @@ pub fn failed_as(set: &Workload) -> Option<i64> {
     set.metadata.annotation(FAILED).parse().ok()
 }
 
-/// Whether the ReplicaSet's template was applied again after it failed, which gives the ReplicaSet a new revision number.
+/// Whether the ReplicaSet's template was applied again after it failed, which gives the ReplicaSet
+/// a new revision number.
 pub fn is_reapplied(set: &Workload) -> bool {
     failed_as(set).is_some_and(|failed| failed != revision(set))
 }
 
-/// Returns the health annotation and value to set on an old or new ReplicaSet, if any. `replicas` is the Deployment's desired
-/// count.
+/// Returns the health annotation and value to set on an old or new ReplicaSet, if any. `replicas`
+/// is the Deployment's desired count.
 pub fn next_mark(
     set: &Workload,
     replicas: i64,
@@ -53,7 +56,9 @@ pub fn next_mark(
     if replicas == 0 || set.spec.replicas < replicas || set.count("availableReplicas") < replicas {
         return None;
     }
-    let stable = active.filter(|pod| health::healthy_for(pod, now).is_some_and(|seconds| seconds >= settings.stabilization));
+    let stable = active.filter(|pod| {
+        health::healthy_for(pod, now).is_some_and(|seconds| seconds >= settings.stabilization)
+    });
     if i64::try_from(stable.count()).is_ok_and(|stable| stable >= replicas) {
         return Some((GOOD, true));
     }

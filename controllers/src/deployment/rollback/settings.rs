@@ -11,7 +11,8 @@ const DEFAULT_STABILIZATION: u32 = 60;
 /// Settings of a Deployment that has automatic rollback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Seconds for which all pods of a revision must stay ready, without a restart, before it is good.
+    /// Seconds for which all pods of a revision must stay ready, without a restart, before it is
+    /// good.
     pub stabilization: i64,
 }
 
@@ -21,17 +22,26 @@ impl Settings {
         let mut errors = Vec::new();
         let enabled = deployment.annotations.get(ENABLED).is_some_and(|value| {
             value.parse().unwrap_or_else(|_| {
-                errors.push(format!("{ENABLED}: {value:?} is neither \"true\" nor \"false\"; automatic rollback is off"));
+                errors.push(format!(
+                    "{ENABLED}: {value:?} is neither \"true\" nor \"false\"; automatic rollback \
+                     is off"
+                ));
                 false
             })
         });
-        let seconds = deployment.annotations.get(STABILIZATION).map_or(DEFAULT_STABILIZATION, |value| {
-            value.parse().unwrap_or_else(|_| {
-                errors.push(format!("{STABILIZATION}: {value:?} is not a number of seconds; using {DEFAULT_STABILIZATION}"));
-                DEFAULT_STABILIZATION
-            })
-        });
-        if deployment.annotations.contains_key(STABILIZATION) && !deployment.annotations.contains_key(ENABLED) {
+        let seconds =
+            deployment.annotations.get(STABILIZATION).map_or(DEFAULT_STABILIZATION, |value| {
+                value.parse().unwrap_or_else(|_| {
+                    errors.push(format!(
+                        "{STABILIZATION}: {value:?} is not a number of seconds; using \
+                         {DEFAULT_STABILIZATION}"
+                    ));
+                    DEFAULT_STABILIZATION
+                })
+            });
+        if deployment.annotations.contains_key(STABILIZATION)
+            && !deployment.annotations.contains_key(ENABLED)
+        {
             errors.push(format!("{STABILIZATION} has no effect without {ENABLED}: \"true\""));
         }
         (enabled.then_some(Self { stabilization: seconds.into() }), errors)

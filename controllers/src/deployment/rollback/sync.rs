@@ -1,4 +1,5 @@
-//! The API calls of automatic rollback: lists a pod's events, replaces the template and reports the rollback.
+//! The API calls of automatic rollback: lists a pod's events, replaces the template and reports the
+//! rollback.
 
 use std::{
     sync::{Arc, LazyLock},
@@ -43,7 +44,11 @@ static ROLLBACKS: LazyLock<Family<Labels, Counter>> = LazyLock::new(Family::defa
 
 /// Registers the rollback counter for `/metrics`.
 pub fn register(registry: &mut Registry) {
-    registry.register("kontiki_deployment_rollbacks", "Number of automatic Deployment rollbacks", ROLLBACKS.clone());
+    registry.register(
+        "kontiki_deployment_rollbacks",
+        "Number of automatic Deployment rollbacks",
+        ROLLBACKS.clone(),
+    );
 }
 
 /// Rolls the Deployment back if `new` has failed. Returns when to check again.
@@ -59,7 +64,9 @@ pub async fn reconcile(
         pods.retain(|pod| pod.is_active());
         pods.sort_by_key(|pod| pod.metadata.creation_timestamp);
         let attempts = attempts(context, &pods).await;
-        if let Some(failure) = super::failure(deployment, new, &pods, &attempts, settings, Timestamp::now()) {
+        if let Some(failure) =
+            super::failure(deployment, new, &pods, &attempts, settings, Timestamp::now())
+        {
             ignore_not_found(roll_back(context, deployment, new, target, failure).await)?;
         }
     }
@@ -68,12 +75,24 @@ pub async fn reconcile(
 
 async fn attempts(context: &Context, pods: &[Arc<Pod>]) -> Attempts {
     let mut attempts = Attempts::new();
-    for meta in pods.iter().filter(|pod| health::is_retrying(pod)).take(INSPECTED_PODS_MAX).map(|pod| &pod.metadata) {
+    for meta in pods
+        .iter()
+        .filter(|pod| health::is_retrying(pod))
+        .take(INSPECTED_PODS_MAX)
+        .map(|pod| &pod.metadata)
+    {
         let field_selector = format!("involvedObject.uid={},reason=Failed", meta.uid);
-        let params = ListParams { field_selector, resource_version: "0".to_owned(), ..ListParams::default() };
+        let params = ListParams {
+            field_selector,
+            resource_version: "0".to_owned(),
+            ..ListParams::default()
+        };
         match context.client().list(EVENTS, &meta.namespace, &params).await {
-            Ok(events) => drop(attempts.insert(meta.name.clone(), health::count_attempts(&events.items))),
-            // Continue without the count: the other failure checks, including the progress deadline, still apply.
+            Ok(events) => {
+                drop(attempts.insert(meta.name.clone(), health::count_attempts(&events.items)))
+            }
+            // Continue without the count: the other failure checks, including the progress
+            // deadline, still apply.
             Err(error) => tracing::warn!(pod = %meta.key(), %error, "cannot list the pod's events"),
         }
     }
@@ -87,9 +106,15 @@ async fn roll_back(
     target: &Workload,
     failure: Failure,
 ) -> Result<(), Error> {
-    // Set the annotation first, so that a crash cannot leave a rollback without the marker that prevents a second one.
+    // Set the annotation first, so that a crash cannot leave a rollback without the marker that
+    // prevents a second one.
     if marks::failed_as(new).is_none() {
-        patch_set(context, new, json!({ "metadata": { "annotations": { marks::FAILED: revision(new).to_string() } } })).await?;
+        patch_set(
+            context,
+            new,
+            json!({ "metadata": { "annotations": { marks::FAILED: revision(new).to_string() } } }),
+        )
+        .await?;
     }
     let mut template = target.spec.template.clone();
     if let Some(labels) = template.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
@@ -102,13 +127,27 @@ async fn roll_back(
         { "op": "test", "path": "/metadata/resourceVersion", "value": meta.resource_version },
         { "op": "replace", "path": "/spec/template", "value": template },
     ]);
-    let changed: Workload = client.patch(DEPLOYMENTS, &meta.namespace, &meta.name, None, Patch::Json(patch)).await?;
-    let message = format!("Rolled back from revision {} to revision {}: {}", revision(new), revision(target), failure.message);
+    let changed: Workload =
+        client.patch(DEPLOYMENTS, &meta.namespace, &meta.name, None, Patch::Json(patch)).await?;
+    let message = format!(
+        "Rolled back from revision {} to revision {}: {}",
+        revision(new),
+        revision(target),
+        failure.message
+    );
     ROLLBACKS.get_or_create(&Labels { reason: failure.reason.clone() }).inc();
-    Owner { key: DEPLOYMENTS, meta }.record_event(context, EventType::Warning, CONDITION, message.clone());
+    Owner { key: DEPLOYMENTS, meta }.record_event(
+        context,
+        EventType::Warning,
+        CONDITION,
+        message.clone(),
+    );
     let mut conditions = changed.conditions();
     Condition::set(&mut conditions, CONDITION, "True", &failure.reason, message, Timestamp::now());
     let version = &changed.metadata.resource_version;
-    let patch = Patch::Merge(json!({ "metadata": { "resourceVersion": version }, "status": { "conditions": conditions } }));
+    let patch = Patch::Merge(json!({
+        "metadata": { "resourceVersion": version },
+        "status": { "conditions": conditions },
+    }));
     client.patch::<()>(DEPLOYMENTS, &meta.namespace, &meta.name, Some("status"), patch).await
 }

@@ -1,4 +1,5 @@
-//! Tests of automatic rollback decisions. The current time is second 1000, and the stabilization time is 60 seconds.
+//! Tests of automatic rollback decisions. The current time is second 1000, and the stabilization
+//! time is 60 seconds.
 
 #![allow(clippy::unwrap_used)]
 
@@ -20,13 +21,20 @@ fn ago(seconds: i64) -> Timestamp {
 fn deployment(annotations: &Value) -> Workload {
     let metadata = json!({"generation": 4, "annotations": annotations});
     let spec = json!({"replicas": 2, "progressDeadlineSeconds": 600});
-    serde_json::from_value(json!({"metadata": metadata, "spec": spec, "status": {"observedGeneration": 4}})).unwrap()
+    serde_json::from_value(
+        json!({"metadata": metadata, "spec": spec, "status": {"observedGeneration": 4}}),
+    )
+    .unwrap()
 }
 
 fn set(number: i64, marks: &[(&str, &str)]) -> Arc<Workload> {
     let mut set = json!({
-        "metadata": {"name": format!("web-{number}"), "annotations": {REVISION: number.to_string()}},
-        "spec": {"replicas": 2}, "status": {"availableReplicas": 2},
+        "metadata": {
+            "name": format!("web-{number}"),
+            "annotations": {REVISION: number.to_string()},
+        },
+        "spec": {"replicas": 2},
+        "status": {"availableReplicas": 2},
     });
     marks.iter().for_each(|(name, value)| set["metadata"]["annotations"][name] = json!(value));
     Arc::new(serde_json::from_value(set).unwrap())
@@ -35,8 +43,8 @@ fn set(number: i64, marks: &[(&str, &str)]) -> Arc<Workload> {
 /// A pod whose readiness changed `changed` seconds ago.
 fn pod(container: &Value, is_ready: bool, changed: i64) -> Pod {
     let status = if is_ready { "True" } else { "False" };
-    let conditions =
-        ["Ready", "ContainersReady"].map(|name| json!({"type": name, "status": status, "lastTransitionTime": ago(changed)}));
+    let conditions = ["Ready", "ContainersReady"]
+        .map(|name| json!({"type": name, "status": status, "lastTransitionTime": ago(changed)}));
     let status = json!({"conditions": conditions, "containerStatuses": [container]});
     serde_json::from_value(json!({"metadata": {"name": "p"}, "status": status})).unwrap()
 }
@@ -76,16 +84,29 @@ fn reason(deployment: &Workload, pod: Pod, attempts: i64) -> String {
 #[test]
 fn a_revision_is_good_only_after_the_stabilization_time() {
     let mark = |set: &Workload, replicas, second: Pod| {
-        next_mark(set, replicas, &[Arc::new(pod(&running(500), true, 500)), Arc::new(second)], SETTINGS, ago(0))
+        next_mark(
+            set,
+            replicas,
+            &[Arc::new(pod(&running(500), true, 500)), Arc::new(second)],
+            SETTINGS,
+            ago(0),
+        )
     };
     let fresh = set(1, &[]);
     let available = set(1, &[(AVAILABLE, "true")]);
     assert_eq!(mark(&fresh, 2, pod(&running(1), true, 1)), Some((AVAILABLE, true)));
     assert_eq!(mark(&available, 2, pod(&running(99), true, 59)), None);
-    assert_eq!(mark(&available, 2, pod(&running(3), true, 500)), None, "restarted without becoming unready");
+    assert_eq!(
+        mark(&available, 2, pod(&running(3), true, 500)),
+        None,
+        "restarted without becoming unready"
+    );
     assert_eq!(mark(&available, 2, pod(&running(99), false, 99)), None);
     assert_eq!(mark(&available, 2, pod(&running(60), true, 60)), Some((GOOD, true)));
-    assert_eq!(mark(&available, 2, pod(&waiting("CrashLoopBackOff"), false, 1)), Some((AVAILABLE, false)));
+    assert_eq!(
+        mark(&available, 2, pod(&waiting("CrashLoopBackOff"), false, 1)),
+        Some((AVAILABLE, false))
+    );
     assert_eq!(
         mark(&set(1, &[(AVAILABLE, "false")]), 2, pod(&running(1), true, 1)),
         None,
@@ -102,17 +123,37 @@ fn persistent_pod_failures_fail_the_revision_and_transient_ones_do_not() {
     for (case, pod, attempts, expected) in [
         ("third exit", pod(&restarted(waiting(crash), 2, "Error", 1), false, 1), 0, crash),
         ("second exit", pod(&restarted(waiting(crash), 1, "Error", 1), false, 1), 0, ""),
-        ("OOM, in a long backoff", pod(&restarted(waiting(crash), 7, "OOMKilled", 200), false, 200), 0, crash),
-        ("liveness, ready in between", pod(&restarted(running(1), 3, "Error", 1), true, 1), 0, crash),
+        (
+            "OOM, in a long backoff",
+            pod(&restarted(waiting(crash), 7, "OOMKilled", 200), false, 200),
+            0,
+            crash,
+        ),
+        (
+            "liveness, ready in between",
+            pod(&restarted(running(1), 3, "Error", 1), true, 1),
+            0,
+            crash,
+        ),
         ("recovered", pod(&restarted(running(90), 3, "Error", 90), true, 90), 0, ""),
-        ("node restarts", pod(&restarted(running(1), 3, "ContainerStatusUnknown", 1), true, 1), 0, ""),
+        (
+            "node restarts",
+            pod(&restarted(running(1), 3, "ContainerStatusUnknown", 1), true, 1),
+            0,
+            "",
+        ),
         ("init", as_init(pod(&restarted(waiting(crash), 2, "Error", 1), false, 20)), 0, crash),
         ("init, completed", as_init(pod(&restarted(completed, 3, "Error", 1), false, 40)), 0, ""),
         ("invalid image", pod(&waiting("InvalidImageName"), false, 0), 0, "InvalidImageName"),
         ("slow second pull", pod(&waiting("ErrImagePull"), false, 300), 1, ""),
         ("third pull", pod(&waiting("ImagePullBackOff"), false, 30), 3, "ImagePullBackOff"),
         ("pulled at last", pod(&running(1), true, 1), 3, ""),
-        ("missing Secret", as_init(pod(&waiting("CreateContainerConfigError"), false, 20)), 3, "CreateContainerConfigError"),
+        (
+            "missing Secret",
+            as_init(pod(&waiting("CreateContainerConfigError"), false, 20)),
+            3,
+            "CreateContainerConfigError",
+        ),
         ("briefly unready", pod(&running(70), false, 59), 0, ""),
         ("lost readiness", pod(&running(70), false, 60), 0, "PodNotReady"),
         ("slow start", pod(&running(599), false, 700), 0, ""),
@@ -126,7 +167,13 @@ fn persistent_pod_failures_fail_the_revision_and_transient_ones_do_not() {
 
 #[test]
 fn creation_attempts_are_counted_per_container_excluding_backoff_events() {
-    let event = |container: &str, message: &str, count: i64| json!({"involvedObject": {"fieldPath": container}, "message": message, "count": count});
+    let event = |container: &str, message: &str, count: i64| {
+        json!({
+            "involvedObject": {"fieldPath": container},
+            "message": message,
+            "count": count,
+        })
+    };
     let events = [
         event("a", "Error: ErrImagePull", 2),
         event("a", "Failed to pull image", 2),
@@ -141,8 +188,11 @@ fn exceeded_progress_deadline_fails_revision_unless_caused_by_node_loss() {
     let late = |name: &str| {
         let mut deployment = deployment(&json!({}));
         let message = format!("ReplicaSet \"{name}\" has timed out progressing.");
-        deployment.status["conditions"] =
-            json!([{"type": "Progressing", "reason": "ProgressDeadlineExceeded", "message": message}]);
+        deployment.status["conditions"] = json!([{
+            "type": "Progressing",
+            "reason": "ProgressDeadlineExceeded",
+            "message": message,
+        }]);
         deployment
     };
     assert_eq!(reason(&late("web-3"), Pod::default(), 0), "ProgressDeadlineExceeded");
@@ -154,12 +204,21 @@ fn exceeded_progress_deadline_fails_revision_unless_caused_by_node_loss() {
 fn rollback_targets_and_retains_the_last_good_revision() {
     let good = [(GOOD, "true")];
     let available = [(AVAILABLE, "true")];
-    let old = [set(1, &good), set(2, &good), set(3, &available), set(4, &[available[0], (FAILED, "4")]), set(5, &[])];
+    let old = [
+        set(1, &good),
+        set(2, &good),
+        set(3, &available),
+        set(4, &[available[0], (FAILED, "4")]),
+        set(5, &[]),
+    ];
     let targets = [0, 2, 3].map(|first| target(&old[first..]).map(|set| revision(set)));
     assert_eq!(targets, [Some(2), Some(3), None]);
 
     let kept = |enabled: &str, new: &Workload| -> Vec<_> {
-        retained(&deployment(&json!({ENABLED: enabled})), Some(new), &old).into_iter().map(|set| revision(set)).collect()
+        retained(&deployment(&json!({ENABLED: enabled})), Some(new), &old)
+            .into_iter()
+            .map(|set| revision(set))
+            .collect()
     };
     assert_eq!(kept("true", &set(6, &available)), [2, 4]);
     assert_eq!(kept("true", &set(6, &good)), [4]);
@@ -170,13 +229,22 @@ fn rollback_targets_and_retains_the_last_good_revision() {
 fn good_reapplied_paused_and_unobserved_revisions_are_not_rolled_back() {
     let mut deployment = deployment(&json!({}));
     assert!(is_on_probation(&deployment, &set(3, &[(AVAILABLE, "true")])));
-    assert!(is_on_probation(&deployment, &set(3, &[(FAILED, "3")])), "the rollback was interrupted");
-    assert!(!is_on_probation(&deployment, &set(5, &[(FAILED, "3")])), "a reapplied failed revision is not rolled back again");
+    assert!(
+        is_on_probation(&deployment, &set(3, &[(FAILED, "3")])),
+        "the rollback was interrupted"
+    );
+    assert!(
+        !is_on_probation(&deployment, &set(5, &[(FAILED, "3")])),
+        "a reapplied failed revision is not rolled back again"
+    );
     assert!(!is_on_probation(&deployment, &set(3, &[(GOOD, "true")])));
     deployment.spec.paused = true;
     assert!(!is_on_probation(&deployment, &set(3, &[])));
     (deployment.spec.paused, deployment.metadata.generation) = (false, 5);
-    assert!(!is_on_probation(&deployment, &set(3, &[])), "the current generation has not been observed yet");
+    assert!(
+        !is_on_probation(&deployment, &set(3, &[])),
+        "the current generation has not been observed yet"
+    );
 }
 
 #[test]
@@ -202,6 +270,9 @@ fn invalid_annotations_are_reported() {
     ] {
         let (settings, errors) = Settings::parse(&deployment(&annotations).metadata);
         assert_eq!(settings.map(|settings| settings.stabilization), seconds, "{annotations}");
-        assert_eq!(errors.iter().map(|error| error.split([':', ' ']).next().unwrap()).collect::<Vec<_>>(), Vec::from_iter(named));
+        assert_eq!(
+            errors.iter().map(|error| error.split([':', ' ']).next().unwrap()).collect::<Vec<_>>(),
+            Vec::from_iter(named)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! A simulated cluster: the controller's planner and work queue, stored shards, a watch that lags, and the data plane's table.
+//! A simulated cluster: the controller's planner and work queue, stored shards, a watch that lags,
+//! and the data plane's table.
 
 use std::{
     cell::Cell,
@@ -33,7 +34,8 @@ pub struct Cluster {
     pub now: Timestamp,
     caches: (Caches, GatewayCaches),
     index: Index,
-    /// The changes of shards, as old and new version, that the controller's watch has not delivered.
+    /// The changes of shards, as old and new version, that the controller's watch has not
+    /// delivered.
     undelivered: VecDeque<[Option<Stored>; 2]>,
     /// The objects that are due after the release delay.
     releasing: BTreeSet<ObjectKey>,
@@ -77,8 +79,10 @@ impl Cluster {
         let key = key_of(&object);
         self.now += std::time::Duration::from_millis(1);
         let created = json!(Timestamp::from_second(self.now.as_millisecond()).unwrap());
-        object["metadata"]["creationTimestamp"] =
-            self.objects.get(&key).map_or(created, |old| old["metadata"]["creationTimestamp"].clone());
+        object["metadata"]["creationTimestamp"] = self
+            .objects
+            .get(&key)
+            .map_or(created, |old| old["metadata"]["creationTimestamp"].clone());
         let old = self.objects.insert(key.clone(), object);
         self.notify(&key, old);
     }
@@ -102,7 +106,8 @@ impl Cluster {
 
     fn notify(&mut self, key: &ObjectKey, old: Option<Value>) {
         let (kind, name) = key.name.split_once('/').unwrap();
-        let all: Vec<_> = self.objects.values().filter(|object| object["kind"] == kind).cloned().collect();
+        let all: Vec<_> =
+            self.objects.values().filter(|object| object["kind"] == kind).cloned().collect();
         let (core, api) = &mut self.caches;
         match kind {
             "Ingress" => core.ingresses = cache(&all, kind),
@@ -117,14 +122,19 @@ impl Cluster {
         if kind == "Service" {
             let old = old.map(|old| serde_json::from_value(old).unwrap());
             let new = core.services.get(&key.namespace, name);
-            self.index.replace_service(&ObjectKey::new(&key.namespace, name), old.as_ref(), new.as_deref());
+            self.index.replace_service(
+                &ObjectKey::new(&key.namespace, name),
+                old.as_ref(),
+                new.as_deref(),
+            );
         } else {
             self.index.queue.add(key.clone());
             self.index.changed(kind, &key.namespace, name);
         }
     }
 
-    /// Starts a new controller, which has only what is stored. It visits the objects in order, or in reverse.
+    /// Starts a new controller, which has only what is stored. It visits the objects in order, or
+    /// in reverse.
     pub fn restart(&mut self, is_reversed: bool) {
         self.index = Index::new(run::queue("ingress_test"));
         self.undelivered.clear();
@@ -169,7 +179,9 @@ impl Cluster {
         }
         self.undelivered.push_back([self.shards.get(key).map(stored), shard.as_ref().map(stored)]);
         let json = shard.as_ref().map(|shard| to_raw_value(shard).unwrap());
-        self.table.apply(&Update { shards: vec![(key.to_string(), json)], ..Update::default() }).unwrap();
+        self.table
+            .apply(&Update { shards: vec![(key.to_string(), json)], ..Update::default() })
+            .unwrap();
         match shard {
             Some(shard) => self.shards.insert(key.clone(), shard),
             None => self.shards.remove(key),
@@ -204,16 +216,21 @@ impl Cluster {
     }
 
     pub fn settle(&mut self) {
-        let is_settled = (0..10_000).any(|_| !(self.reconcile() || self.deliver() || self.pass_release_delay()));
+        let is_settled =
+            (0..10_000).any(|_| !(self.reconcile() || self.deliver() || self.pass_release_delay()));
         assert!(is_settled, "the controller does not converge");
     }
 
     /// The namespace whose backend gets the request, or else the status code.
     pub fn request(&self, port: u16, host: &str, path: &str) -> String {
         let (head, ()) = http::Request::get(path).body(()).unwrap().into_parts();
-        let Some(route) = self.table.route(port, host, path, &head) else { return "404".to_owned() };
+        let Some(route) = self.table.route(port, host, path, &head) else {
+            return "404".to_owned();
+        };
         match &route.spec.action {
-            Action::Forward(forward) => forward.backends[0].service.as_ref().map_or("500", |one| &one.namespace).to_owned(),
+            Action::Forward(forward) => {
+                forward.backends[0].service.as_ref().map_or("500", |one| &one.namespace).to_owned()
+            }
             Action::Redirect(redirect) => redirect.status.to_string(),
             Action::Respond(code) => code.to_string(),
         }
@@ -222,7 +239,10 @@ impl Cluster {
     /// The object that forwards the request to a backend, and the host pattern that matches it.
     pub fn forwarder(&self, port: u16, host: &str, path: &str) -> Option<(Source, Host)> {
         let (head, ()) = http::Request::get(path).body(()).unwrap().into_parts();
-        let route = self.table.route(port, host, path, &head).filter(|route| matches!(route.spec.action, Action::Forward(_)))?;
+        let route = self
+            .table
+            .route(port, host, path, &head)
+            .filter(|route| matches!(route.spec.action, Action::Forward(_)))?;
         Some((Source::clone(&route.source), route.spec.host.clone()))
     }
 
@@ -230,9 +250,13 @@ impl Cluster {
     pub fn certificate(&self, port: u16, name: &str) -> Option<&str> {
         let presented = self.table.certificate(port, name)?;
         let is_presented = |chain: &str| {
-            CertificateDer::from_pem_slice(chain.trim_start_matches('\u{feff}').as_bytes()).unwrap() == presented.cert[0]
+            CertificateDer::from_pem_slice(chain.trim_start_matches('\u{feff}').as_bytes()).unwrap()
+                == presented.cert[0]
         };
-        let shard = self.shards.values().find(|shard| shard.certificates.iter().any(|one| is_presented(&one.chain)))?;
+        let shard = self
+            .shards
+            .values()
+            .find(|shard| shard.certificates.iter().any(|one| is_presented(&one.chain)))?;
         Some(&shard.source.namespace)
     }
 
@@ -241,7 +265,11 @@ impl Cluster {
     pub fn check(&self, lines: &[&str]) {
         for line in lines {
             let words: Vec<_> = line.split(' ').collect();
-            assert_eq!(self.request(words[0].parse().unwrap(), words[1], words[2]), words[4], "{line}");
+            assert_eq!(
+                self.request(words[0].parse().unwrap(), words[1], words[2]),
+                words[4],
+                "{line}"
+            );
         }
     }
 

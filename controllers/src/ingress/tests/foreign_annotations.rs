@@ -34,7 +34,8 @@ fn unsupported_restrictions_refuse_all_requests_with_an_event() {
         "ingress.kubernetes.io/rewrite-target=/public",
         "haproxy.org/deny-list=192.0.2.1",
         "haproxy.org/allow-list=patterns/ips",
-        "haproxy.org/allow-list=10.0.0.0/8 ingress.kubernetes.io/whitelist-source-range=192.0.2.0/24",
+        "haproxy.org/allow-list=10.0.0.0/8 \
+         ingress.kubernetes.io/whitelist-source-range=192.0.2.0/24",
         "haproxy.com/a-future-option=false",
         "haproxy-ingress.github.io/oauth=oauth2_proxy",
         "projectcontour.io/tls-minimum-protocol-version=1.3",
@@ -69,9 +70,14 @@ fn demand_for_tls_redirects_all_but_the_acme_path() {
         r#"alb.ingress.kubernetes.io/listen-ports=[{"HTTPS":443}]"#,
     ] {
         let table = table(annotations);
-        table.check(&["80 h / -> 308", "443 h / -> one", "80 h /.well-known/acme-challenge/x -> two"]);
+        table.check(&[
+            "80 h / -> 308",
+            "443 h / -> one",
+            "80 h /.well-known/acme-challenge/x -> two",
+        ]);
         assert_eq!(table.warnings("web"), "", "{annotations}");
-        let without_certificate = Table::of([annotated(ingress("a/web", &["h Prefix / one"]), annotations)]);
+        let without_certificate =
+            Table::of([annotated(ingress("a/web", &["h Prefix / one"]), annotations)]);
         without_certificate.check(&["80 h / -> 308"]);
         assert_eq!(without_certificate.warnings("web"), "MissingCertificate");
     }
@@ -79,12 +85,17 @@ fn demand_for_tls_redirects_all_but_the_acme_path() {
 
 #[test]
 fn passthrough_of_ingress_nginx_serves_no_plain_http() {
-    table("nginx.ingress.kubernetes.io/ssl-passthrough=true").check(&["80 h / -> 308", "443 h / -> one"]);
+    table("nginx.ingress.kubernetes.io/ssl-passthrough=true")
+        .check(&["80 h / -> 308", "443 h / -> one"]);
 }
 
 #[test]
 fn allowlists_are_honoured() {
-    for key in ["ingress.kubernetes.io/whitelist-source-range", "haproxy.org/allow-list", "haproxy.com/whitelist"] {
+    for key in [
+        "ingress.kubernetes.io/whitelist-source-range",
+        "haproxy.org/allow-list",
+        "haproxy.com/whitelist",
+    ] {
         let table = table(&format!("{key}=192.0.2.0/24"));
         assert_eq!(table.route("443 h /").unwrap().allowed_sources, ["192.0.2.0/24"]);
     }
@@ -121,7 +132,10 @@ fn restrictions_on_a_service_or_an_http_route_refuse_requests() {
     let ports = json!({"ports": [{"name": "web", "port": 80, "protocol": "TCP"}]});
     let table = Table::of([
         annotated(object("Service", "a/guarded", ports.clone()), "konghq.com/plugins=key-auth"),
-        annotated(object("Service", "a/secure", ports), "projectcontour.io/upstream-protocol.tls=web"),
+        annotated(
+            object("Service", "a/secure", ports),
+            "projectcontour.io/upstream-protocol.tls=web",
+        ),
         ingress("a/web", &["h Prefix /a guarded", "h Prefix /b secure"]),
         plain(),
         annotated(route("a/api", &[rule("/api", "one")]), "konghq.com/plugins=key-auth"),
@@ -129,5 +143,8 @@ fn restrictions_on_a_service_or_an_http_route_refuse_requests() {
     table.check(&["80 h /a -> 503", "80 h /api -> 403"]);
     assert_eq!([table.warnings("web"), table.warnings("api")], ["UnsupportedAnnotation"; 2]);
     let action = &table.route("80 h /b").unwrap().action;
-    assert!(matches!(action, Action::Forward(forward) if forward.backends[0].protocol == Protocol::Http1Tls));
+    assert!(matches!(
+        action,
+        Action::Forward(forward) if forward.backends[0].protocol == Protocol::Http1Tls,
+    ));
 }

@@ -18,9 +18,18 @@ pub fn backend(service: &str) -> Value {
 pub fn ingress(id: &str, rules: &[&str]) -> Value {
     let rule = |rule: &&str| {
         let words: Vec<_> = rule.split(' ').collect();
-        json!({"host": words[0], "http": {"paths": [{"pathType": words[1], "path": words[2], "backend": backend(words[3])}]}})
+        json!({
+            "host": words[0],
+            "http": {
+                "paths": [{"pathType": words[1], "path": words[2], "backend": backend(words[3])}],
+            },
+        })
     };
-    object("Ingress", id, json!({"ingressClassName": "kontiki", "rules": rules.iter().map(rule).collect::<Value>()}))
+    object(
+        "Ingress",
+        id,
+        json!({"ingressClassName": "kontiki", "rules": rules.iter().map(rule).collect::<Value>()}),
+    )
 }
 
 pub fn tls(ingress: Value, host: &str) -> Value {
@@ -29,15 +38,22 @@ pub fn tls(ingress: Value, host: &str) -> Value {
 
 fn annotated(mut ingress: Value, annotations: &str) -> Value {
     for (name, value) in annotations.split(' ').filter_map(|pair| pair.split_once('=')) {
-        ingress["metadata"]["annotations"][format!("nginx.ingress.kubernetes.io/{name}")] = json!(value);
+        ingress["metadata"]["annotations"][format!("nginx.ingress.kubernetes.io/{name}")] =
+            json!(value);
     }
     ingress
 }
 
 #[test]
 fn hosts_and_paths_follow_the_specification() {
-    let rules =
-        ["h Prefix /a one", "h Exact /a two", "h Prefix /a/b/ two", "*.w Prefix / one", "x.w Prefix / two", "h Exact /m no"];
+    let rules = [
+        "h Prefix /a one",
+        "h Exact /a two",
+        "h Prefix /a/b/ two",
+        "*.w Prefix / one",
+        "x.w Prefix / two",
+        "h Exact /m no",
+    ];
     let table = Table::of([ingress("a/web", &rules)]);
     table.check(&[
         "80 h /a -> two",
@@ -47,21 +63,42 @@ fn hosts_and_paths_follow_the_specification() {
         "80 h /a/b -> two",
         "80 h /m -> 503",
     ]);
-    table.check(&["80 y.w / -> one", "80 x.w / -> two", "80 z.y.w / -> 404", "80 w / -> 404", "443 h /a -> 404"]);
+    table.check(&[
+        "80 y.w / -> one",
+        "80 x.w / -> two",
+        "80 z.y.w / -> 404",
+        "80 w / -> 404",
+        "443 h /a -> 404",
+    ]);
     assert_eq!(table.warnings("web"), "BackendNotFound");
 }
 
 #[test]
 fn default_backend_gets_unmatched_requests() {
-    let web = with(ingress("a/web", &["h Prefix /a one", " Prefix /b one"]), "spec.defaultBackend", backend("two"));
+    let web = with(
+        ingress("a/web", &["h Prefix /a one", " Prefix /b one"]),
+        "spec.defaultBackend",
+        backend("two"),
+    );
     let table = Table::of([secret("a/tls"), tls(web, "h")]);
-    table.check(&["80 h /b -> one", "80 h /c -> two", "80 other / -> two", "443 h /b -> one", "443 h /c -> two"]);
+    table.check(&[
+        "80 h /b -> one",
+        "80 h /c -> two",
+        "80 other / -> two",
+        "443 h /b -> one",
+        "443 h /c -> two",
+    ]);
 }
 
 #[test]
 fn classless_ingress_is_served_only_in_a_new_cluster_without_another_class() {
-    let new = with(object("Namespace", "kube-system", json!({})), "metadata.annotations", json!({CLASSLESS_ANNOTATION: "true"}));
-    let class = |controller: &str| object("IngressClass", "nginx", json!({"controller": controller}));
+    let new = with(
+        object("Namespace", "kube-system", json!({})),
+        "metadata.annotations",
+        json!({CLASSLESS_ANNOTATION: "true"}),
+    );
+    let class =
+        |controller: &str| object("IngressClass", "nginx", json!({"controller": controller}));
     for (name, others, is_served, warnings) in [
         (None, vec![new.clone()], true, ""),
         (None, vec![], false, "NotServed"),
@@ -72,7 +109,10 @@ fn classless_ingress_is_served_only_in_a_new_cluster_without_another_class() {
     ] {
         let web = with(ingress("a/web", &["h Prefix / one"]), "spec.ingressClassName", json!(name));
         let table = Table::of(others.into_iter().chain([web]));
-        assert_eq!((table.route("80 h /").is_some(), table.warnings("web").as_str()), (is_served, warnings));
+        assert_eq!(
+            (table.route("80 h /").is_some(), table.warnings("web").as_str()),
+            (is_served, warnings)
+        );
         assert_eq!(table.plans["web"].status.is_object(), is_served);
     }
 }
@@ -88,8 +128,14 @@ fn released_ingress_keeps_another_controllers_address() {
 
 #[tokio::test]
 async fn older_ingress_of_a_namespace_wins_and_a_change_enqueues_only_its_readers() {
-    let others = (0..100).map(|number| ingress(&format!("a/i{number}"), &[format!("h{number} Prefix / one").as_str()]));
-    let table = Table::of(others.chain([ingress("b/old", &["h Prefix / three"]), ingress("b/new", &["h Prefix / three"])]));
+    let others = (0..100).map(|number| {
+        ingress(&format!("a/i{number}"), &[format!("h{number} Prefix / one").as_str()])
+    });
+    let table =
+        Table::of(others.chain([
+            ingress("b/old", &["h Prefix / three"]),
+            ingress("b/new", &["h Prefix / three"]),
+        ]));
     table.check(&["80 h / -> three"]);
     assert_eq!([table.warnings("old"), table.warnings("new")], ["", "Conflict"]);
     let queue = &table.index.queue;
@@ -114,7 +160,12 @@ fn certificate_serves_only_its_namespace() {
         ingress("a/sibling", &["h.w Prefix /b two"]),
         tls(ingress("b/other", &["h.w Prefix /c three", "*.w Prefix / three"]), "*.w"),
     ]);
-    table.check(&["443 h.w /a -> one", "443 h.w /b -> two", "443 h.w /c -> 404", "443 x.w / -> three"]);
+    table.check(&[
+        "443 h.w /a -> one",
+        "443 h.w /b -> two",
+        "443 h.w /c -> 404",
+        "443 x.w / -> three",
+    ]);
     assert_eq!(table.warnings("other"), "HostnameConflict");
 }
 
@@ -122,17 +173,28 @@ fn certificate_serves_only_its_namespace() {
 fn ssl_redirect_applies_while_the_certificate_is_unusable() {
     let mut mismatched = secret("a/tls");
     mismatched["data"]["tls.key"] = secret("a/tls")["data"]["tls.key"].take();
-    let web = ingress("a/web", &["h Prefix / one", "h Exact /.well-known/acme-challenge/x two", "plain Prefix / one"]);
+    let web = ingress(
+        "a/web",
+        &["h Prefix / one", "h Exact /.well-known/acme-challenge/x two", "plain Prefix / one"],
+    );
     let table = Table::of([mismatched, annotated(tls(web, "h"), "ssl-redirect=true")]);
-    table.check(&["80 h / -> 308", "443 h / -> 404", "80 plain / -> one", "80 h /.well-known/acme-challenge/x -> two"]);
+    table.check(&[
+        "80 h / -> 308",
+        "443 h / -> 404",
+        "80 plain / -> one",
+        "80 h /.well-known/acme-challenge/x -> two",
+    ]);
     assert_eq!(table.warnings("web"), "InvalidCertificateRef");
 }
 
 #[test]
 fn supported_annotations_reach_the_table() {
-    let all =
-        "rewrite-target=/$2x backend-protocol=GRPC proxy-body-size=8M proxy-read-timeout=5 whitelist-source-range=10.0.0.1/8,::1";
-    let table = Table::of([annotated(ingress("a/web", &["h ImplementationSpecific /api(/|$)(.*) one"]), all)]);
+    let all = "rewrite-target=/$2x backend-protocol=GRPC proxy-body-size=8M proxy-read-timeout=5 \
+               whitelist-source-range=10.0.0.1/8,::1";
+    let table = Table::of([annotated(
+        ingress("a/web", &["h ImplementationSpecific /api(/|$)(.*) one"]),
+        all,
+    )]);
     let route = table.route("80 h /API/x").unwrap();
     let Action::Forward(forward) = &route.action else { panic!("{route:?}") };
     assert_eq!(route.allowed_sources, ["10.0.0.0/8", "::1/128"]);
@@ -155,8 +217,10 @@ fn other_annotations_warn_and_restrictions_refuse_traffic() {
         ("proxy-body-size=99999999999g", "80 h /( -> 503", "InvalidAnnotation"),
         ("use-regex=true", "80 h /( -> 503", "InvalidPath"),
     ] {
-        let table =
-            Table::of([annotated(ingress("a/web", &["h Prefix /( one"]), annotation), ingress("a/rest", &["h Prefix / two"])]);
+        let table = Table::of([
+            annotated(ingress("a/web", &["h Prefix /( one"]), annotation),
+            ingress("a/rest", &["h Prefix / two"]),
+        ]);
         table.check(&[line]);
         assert_eq!(table.warnings("web"), warning, "{annotation}");
     }
@@ -172,19 +236,34 @@ fn oversized_ingress_is_not_served_in_part() {
 #[tokio::test(start_paused = true)]
 async fn controller_reports_addresses_and_lists_no_secrets_without_tls() {
     const START: &[Start<Context>] = &[start];
-    let web = with(ingress("a/web", &["h Prefix / one"]), "apiVersion", json!("networking.k8s.io/v1"));
+    let web =
+        with(ingress("a/web", &["h Prefix / one"]), "apiVersion", json!("networking.k8s.io/v1"));
     let time = std::time::Duration::from_secs(10);
-    assert_eq!(testing::requests_within(START, [web.clone()], [], time, "/api/v1/secrets").await, 0);
-    let has_address = |web: &Value| web["status"]["loadBalancer"]["ingress"] == json!([{"ip": "192.0.2.1"}]);
-    testing::work_until_changed(START, [node(), tls(web, "h")], [], ("networking.k8s.io/v1/ingresses", "a/web"), has_address)
-        .await;
+    assert_eq!(
+        testing::requests_within(START, [web.clone()], [], time, "/api/v1/secrets").await,
+        0
+    );
+    let has_address =
+        |web: &Value| web["status"]["loadBalancer"]["ingress"] == json!([{"ip": "192.0.2.1"}]);
+    testing::work_until_changed(
+        START,
+        [node(), tls(web, "h")],
+        [],
+        ("networking.k8s.io/v1/ingresses", "a/web"),
+        has_address,
+    )
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn ingress_gets_an_event_if_a_node_does_not_give_its_port_to_the_proxy() {
     const START: &[Start<Context>] = &[start];
-    let web = with(ingress("a/web", &["h Prefix / one"]), "apiVersion", json!("networking.k8s.io/v1"));
+    let web =
+        with(ingress("a/web", &["h Prefix / one"]), "apiVersion", json!("networking.k8s.io/v1"));
     let conflicts = json!([{"protocol": "TCP", "port": 80, "holder": "pod b/p"}]).to_string();
     let node = with(node(), "metadata.annotations", json!({CONFLICTS_ANNOTATION: conflicts}));
-    assert!(testing::records_event(START, [node, web], "port 80 is used by pod b/p on the node n").await);
+    assert!(
+        testing::records_event(START, [node, web], "port 80 is used by pod b/p on the node n")
+            .await
+    );
 }

@@ -32,7 +32,11 @@ use crate::{node_lifecycle::Node, run};
 /// `id` is `NAMESPACE/NAME` or `NAME`.
 fn object(kind: &str, id: &str, spec: Value) -> Value {
     let (namespace, name) = id.split_once('/').unwrap_or(("", id));
-    json!({"kind": kind, "metadata": {"namespace": namespace, "name": name, "generation": 7}, "spec": spec})
+    json!({
+        "kind": kind,
+        "metadata": {"namespace": namespace, "name": name, "generation": 7},
+        "spec": spec,
+    })
 }
 
 fn with(mut object: Value, path: &str, value: Value) -> Value {
@@ -42,8 +46,12 @@ fn with(mut object: Value, path: &str, value: Value) -> Value {
 
 fn secret(id: &str) -> Value {
     let pair = rcgen::generate_simple_self_signed(["example.com".to_owned()]).unwrap();
-    let encode = |pem: String| BASE64_STANDARD.encode(format!("\u{feff}{}", pem.replace('\n', "\r\n")));
-    let data = json!({"tls.crt": encode(pair.cert.pem()), "tls.key": encode(pair.signing_key.serialize_pem())});
+    let encode =
+        |pem: String| BASE64_STANDARD.encode(format!("\u{feff}{}", pem.replace('\n', "\r\n")));
+    let data = json!({
+        "tls.crt": encode(pair.cert.pem()),
+        "tls.key": encode(pair.signing_key.serialize_pem()),
+    });
     with(object("Secret", id, json!({})), "data", data)
 }
 
@@ -51,11 +59,21 @@ fn node() -> Value {
     let ready = json!({"type": "Ready", "status": "True"});
     let address = json!({"type": "InternalIP", "address": "192.0.2.1"});
     let metadata = json!({"name": "n", "annotations": {PORTS_ANNOTATION: "80,443"}});
-    json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": {"conditions": [ready], "addresses": [address]}})
+    json!({
+        "apiVersion": "v1",
+        "kind": "Node",
+        "metadata": metadata,
+        "status": {"conditions": [ready], "addresses": [address]},
+    })
 }
 
-fn cache<T: DeserializeOwned + Send + Sync + 'static>(objects: &[Value], kind: &str) -> Reflector<T> {
-    let entry = |one: &Value| (ObjectKey::new(meta::namespace(one), meta::name(one)), T::deserialize(one).unwrap());
+fn cache<T: DeserializeOwned + Send + Sync + 'static>(
+    objects: &[Value],
+    kind: &str,
+) -> Reflector<T> {
+    let entry = |one: &Value| {
+        (ObjectKey::new(meta::namespace(one), meta::name(one)), T::deserialize(one).unwrap())
+    };
     Reflector::fixed(objects.iter().filter(|one| one["kind"] == kind).map(entry))
 }
 
@@ -85,14 +103,17 @@ struct Table {
 }
 
 impl Table {
-    /// Objects are given from the oldest to the newest. The Services `a/one`, `a/two` and `b/three` and the GatewayClass exist.
+    /// Objects are given from the oldest to the newest. The Services `a/one`, `a/two` and `b/three`
+    /// and the GatewayClass exist.
     fn of(objects: impl IntoIterator<Item = Value>) -> Self {
         let ports = json!({"ports": [{"name": "web", "port": 80, "protocol": "TCP"}]});
         let services = ["a/one", "a/two", "b/three"].map(|id| object("Service", id, ports.clone()));
         let class = object("GatewayClass", "kontiki", json!({"controllerName": CONTROLLER}));
-        let dated =
-            |(one, second): (Value, i64)| with(one, "metadata.creationTimestamp", json!(Timestamp::from_second(second).unwrap()));
-        let all: Vec<_> = services.into_iter().chain([class]).chain(objects).zip(1..).map(dated).collect();
+        let dated = |(one, second): (Value, i64)| {
+            with(one, "metadata.creationTimestamp", json!(Timestamp::from_second(second).unwrap()))
+        };
+        let all: Vec<_> =
+            services.into_iter().chain([class]).chain(objects).zip(1..).map(dated).collect();
         let (caches, api) = caches(&all);
         let index = Index::new(run::queue("ingress_test"));
         let mut plans = BTreeMap::new();
@@ -126,25 +147,44 @@ impl Table {
         let matches = |route: &Route| {
             let has_path = match &route.path {
                 Path::Exact(path) => path == words[2],
-                Path::Prefix(prefix) => prefix == "/" || format!("{}/", words[2]).starts_with(&format!("{prefix}/")),
-                Path::Regex { pattern, .. } => regex::Regex::new(pattern).unwrap().is_match(words[2]),
+                Path::Prefix(prefix) => {
+                    prefix == "/" || format!("{}/", words[2]).starts_with(&format!("{prefix}/"))
+                }
+                Path::Regex { pattern, .. } => {
+                    regex::Regex::new(pattern).unwrap().is_match(words[2])
+                }
                 Path::Fallback => true,
             };
-            let has_headers = route.headers.iter().all(|(name, value)| request.contains(&format!(" {name}={value}")));
-            words[0].parse::<u16>() == Ok(route.port) && route.host.matches(words[1]) && has_path && has_headers
+            let has_headers = route
+                .headers
+                .iter()
+                .all(|(name, value)| request.contains(&format!(" {name}={value}")));
+            words[0].parse::<u16>() == Ok(route.port)
+                && route.host.matches(words[1])
+                && has_path
+                && has_headers
         };
-        let all = self.plans.values().flat_map(|plan| plan.shard.routes.iter().map(move |route| (route, &plan.shard.source)));
-        all.filter(|&(route, _)| matches(route)).min_by_key(|&(route, source)| route.precedence(source)).map(|(route, _)| route)
+        let all = self.plans.values().flat_map(|plan| {
+            plan.shard.routes.iter().map(move |route| (route, &plan.shard.source))
+        });
+        all.filter(|&(route, _)| matches(route))
+            .min_by_key(|&(route, source)| route.precedence(source))
+            .map(|(route, _)| route)
     }
 
-    /// Checks lines of `REQUEST -> RESULT`, where the result is the Services' names or a status code.
+    /// Checks lines of `REQUEST -> RESULT`, where the result is the Services' names or a status
+    /// code.
     #[track_caller]
     fn check(&self, lines: &[&str]) {
         for line in lines {
             let (request, expected) = line.split_once(" -> ").unwrap();
-            let name = |backend: &Backend| backend.service.as_ref().map_or("500", |service| service.name.as_str()).to_owned();
+            let name = |backend: &Backend| {
+                backend.service.as_ref().map_or("500", |service| service.name.as_str()).to_owned()
+            };
             let result = match self.route(request).map(|route| &route.action) {
-                Some(Action::Forward(forward)) => forward.backends.iter().map(name).collect::<Vec<_>>().join(" "),
+                Some(Action::Forward(forward)) => {
+                    forward.backends.iter().map(name).collect::<Vec<_>>().join(" ")
+                }
                 Some(Action::Redirect(redirect)) => redirect.status.to_string(),
                 Some(Action::Respond(code)) => code.to_string(),
                 None => "404".to_owned(),

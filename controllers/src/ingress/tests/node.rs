@@ -1,4 +1,5 @@
-//! A simulated node: its port ledger, its Service rules, its pods with host ports, and a program of the machine.
+//! A simulated node: its port ledger, its Service rules, its pods with host ports, and a program of
+//! the machine.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,9 +69,15 @@ impl Node {
 
     /// The Node object.
     pub fn object(&self) -> Value {
-        let metadata = json!({"name": "n", "annotations": {CONFLICTS_ANNOTATION: report::annotation(&self.ledger)}});
+        let metadata = json!({
+            "name": "n",
+            "annotations": {CONFLICTS_ANNOTATION: report::annotation(&self.ledger)},
+        });
         let addresses = json!([{"type": "InternalIP", "address": ADDRESS}]);
-        json!({"metadata": metadata, "status": {"conditions": [{"type": "Ready", "status": "True"}], "addresses": addresses}})
+        json!({
+            "metadata": metadata,
+            "status": {"conditions": [{"type": "Ready", "status": "True"}], "addresses": addresses},
+        })
     }
 
     pub fn remove_pod(&mut self, key: &ObjectKey) {
@@ -88,18 +95,30 @@ impl Node {
         self.ledger = Arc::new(Ledger::from_stored(stored, self.now));
     }
 
-    /// Decides on the current claims and applies the result. Returns whether the ledger has changed.
+    /// Decides on the current claims and applies the result. Returns whether the ledger has
+    /// changed.
     pub fn sync(&mut self, cluster: &Cluster) -> bool {
-        let objects = cluster.objects.iter().filter(|(_, object)| object["spec"]["clusterIP"].is_string());
-        let services: Vec<_> = objects.map(|(key, object)| (key, Service::deserialize(object).unwrap())).collect();
-        let pods: Vec<_> = self.pods.iter().map(|(key, pod)| (key.clone(), Pod::deserialize(pod).unwrap())).collect();
+        let objects =
+            cluster.objects.iter().filter(|(_, object)| object["spec"]["clusterIP"].is_string());
+        let services: Vec<_> =
+            objects.map(|(key, object)| (key, Service::deserialize(object).unwrap())).collect();
+        let pods: Vec<_> = self
+            .pods
+            .iter()
+            .map(|(key, pod)| (key.clone(), Pod::deserialize(pod).unwrap()))
+            .collect();
         let shards = cluster.shards.values();
-        let users = shards.flat_map(|shard| shard.ports().into_iter().map(|port| (port, shard.source.namespace.as_str())));
+        let users = shards.flat_map(|shard| {
+            shard.ports().into_iter().map(|port| (port, shard.source.namespace.as_str()))
+        });
         let mut all = claims::of_ingress(users);
-        all.extend(services.iter().flat_map(|(_, service)| claims::of_service(service, &[ADDRESS])));
+        all.extend(
+            services.iter().flat_map(|(_, service)| claims::of_service(service, &[ADDRESS])),
+        );
         all.extend(pods.iter().flat_map(|(_, pod)| pod.0.clone()));
         let undecided = self.ledger.undecided_ports(&all);
-        let program = self.program.map(|port| Port::new("TCP", port)).filter(|port| undecided.contains(port));
+        let program =
+            self.program.map(|port| Port::new("TCP", port)).filter(|port| undecided.contains(port));
         all.extend(program.map(|port| Claim::of_program(port, Scope::All)));
         let ledger = Arc::new(Ledger::decide(Some(&self.ledger), all, self.now));
         let has_changed = std::mem::replace(&mut self.ledger, ledger) != self.ledger;
@@ -107,8 +126,14 @@ impl Node {
         for (key, pod) in pods.into_iter().filter(|(_, pod)| self.ledger.permits(&pod.0[0])) {
             self.host_ports.insert(key, pod.0[0].port.number);
         }
-        let wanted = cluster.shards.values().flat_map(|shard| &shard.listeners).map(|listener| listener.port);
-        self.listeners = wanted.filter(|port| self.ledger.is_held_by_ingress(*port) && self.program != Some(*port)).collect();
+        let wanted = cluster
+            .shards
+            .values()
+            .flat_map(|shard| &shard.listeners)
+            .map(|listener| listener.port);
+        self.listeners = wanted
+            .filter(|port| self.ledger.is_held_by_ingress(*port) && self.program != Some(*port))
+            .collect();
         self.install_rules(&services);
         has_changed
     }
@@ -129,7 +154,11 @@ impl Node {
             let address = IpAddr::from([10, 244, 0, number]);
             let port = |name: &String| json!({"name": name, "protocol": "TCP", "port": 8000});
             let ports: Value = service.spec.ports.iter().map(|own| port(&own.name)).collect();
-            let slice = json!({"addressType": "IPv4", "endpoints": [{"addresses": [address]}], "ports": ports});
+            let slice = json!({
+                "addressType": "IPv4",
+                "endpoints": [{"addresses": [address]}],
+                "ports": ports,
+            });
             let slices = [Arc::new(Slice::deserialize(slice).unwrap())];
             let fragment = rules::fragment(service, slices.iter(), &context, Family::V4);
             self.rules.change(vec![((key.namespace.clone(), key.name.clone()), fragment)]);

@@ -18,11 +18,16 @@ pub fn site(id: &str, host: &str, path: &str) -> Value {
     ingress(id, &[&format!("{host} Prefix {path} web")])
 }
 
-/// A Gateway with one listener, which has TLS if the port ends in 443. `from` is its `allowedRoutes`.
+/// A Gateway with one listener, which has TLS if the port ends in 443. `from` is its
+/// `allowedRoutes`.
 pub fn gateway(id: &str, port: u16, hostname: &str, from: &str) -> Value {
     let listener = json!({
-        "name": "web", "protocol": if port % 1000 == 443 { "HTTPS" } else { "HTTP" }, "port": port, "hostname": hostname,
-        "allowedRoutes": {"namespaces": {"from": from}}, "tls": {"certificateRefs": [{"kind": "Secret", "name": "tls"}]},
+        "name": "web",
+        "protocol": if port % 1000 == 443 { "HTTPS" } else { "HTTP" },
+        "port": port,
+        "hostname": hostname,
+        "allowedRoutes": {"namespaces": {"from": from}},
+        "tls": {"certificateRefs": [{"kind": "Secret", "name": "tls"}]},
     });
     object("Gateway", id, json!({"gatewayClassName": "kontiki", "listeners": [listener]}))
 }
@@ -30,11 +35,19 @@ pub fn gateway(id: &str, port: u16, hostname: &str, from: &str) -> Value {
 /// An HTTPRoute for the Service `web`. `parent` is a Gateway's `NAMESPACE/NAME`.
 pub fn route(id: &str, parent: &str, host: &str, path: &str) -> Value {
     let (namespace, name) = parent.split_once('/').unwrap();
-    let parent = json!({"group": GATEWAY_GROUP, "kind": "Gateway", "namespace": namespace, "name": name});
+    let parent =
+        json!({"group": GATEWAY_GROUP, "kind": "Gateway", "namespace": namespace, "name": name});
     let backend = json!({"kind": "Service", "name": "web", "port": 80, "weight": 1});
-    let rule = json!({"matches": [{"path": {"type": "PathPrefix", "value": path}}], "backendRefs": [backend]});
+    let rule = json!({
+        "matches": [{"path": {"type": "PathPrefix", "value": path}}],
+        "backendRefs": [backend],
+    });
     let hostnames = Vec::from_iter((!host.is_empty()).then_some(host));
-    object("HTTPRoute", id, json!({"parentRefs": [parent], "hostnames": hostnames, "rules": [rule]}))
+    object(
+        "HTTPRoute",
+        id,
+        json!({"parentRefs": [parent], "hostnames": hostnames, "rules": [rule]}),
+    )
 }
 
 fn shared(object: Value, namespaces: &str) -> Value {
@@ -49,14 +62,19 @@ fn cluster(objects: impl IntoIterator<Item = Value>) -> Cluster {
 
 #[test]
 fn edited_older_ingress_gets_a_host_only_after_its_release() {
-    let mut cluster = cluster([tls(site("b/old", "blog.w", "/"), "blog.w"), tls(site("a/web", "shop.w", "/"), "shop.w")]);
+    let mut cluster = cluster([
+        tls(site("b/old", "blog.w", "/"), "blog.w"),
+        tls(site("a/web", "shop.w", "/"), "shop.w"),
+    ]);
     cluster.apply(tls(site("b/old", "shop.w", "/"), "shop.w"));
     for is_reversed in [false, true] {
         cluster.restart(is_reversed);
         cluster.settle();
         cluster.check(&["80 shop.w / -> a", "443 shop.w / -> a"]);
         assert_eq!(cluster.certificate(443, "shop.w"), Some("a"));
-        assert!(cluster.warnings("Ingress", "b", "old").contains("shop.w belongs to Ingress a/web"));
+        assert!(
+            cluster.warnings("Ingress", "b", "old").contains("shop.w belongs to Ingress a/web")
+        );
     }
     cluster.delete("Ingress", "a", "web");
     cluster.check(&["443 shop.w / -> b"]);
@@ -67,7 +85,11 @@ fn edited_older_ingress_gets_a_host_only_after_its_release() {
 
 #[test]
 fn other_namespace_gets_no_path_port_or_spelling_of_an_owned_host() {
-    let default_backend = object("Ingress", "b/x", json!({"ingressClassName": "kontiki", "defaultBackend": backend("web")}));
+    let default_backend = object(
+        "Ingress",
+        "b/x",
+        json!({"ingressClassName": "kontiki", "defaultBackend": backend("web")}),
+    );
     for attempt in [
         vec![site("b/x", "shop.w", "/a/b")],
         vec![tls(site("b/x", "*.w", "/"), "*.w")],
@@ -78,31 +100,53 @@ fn other_namespace_gets_no_path_port_or_spelling_of_an_owned_host() {
         vec![gateway("b/gw", 8080, "shop.w", "Same"), route("b/x", "b/gw", "", "/")],
     ] {
         let cluster = cluster([site("a/web", "shop.w", "/a")].into_iter().chain(attempt));
-        cluster.check(&["80 shop.w /a/b -> a", "80 SHOP.w. /a -> a", "80 shop.w. /c -> 404", "443 shop.w /a -> 404"]);
+        cluster.check(&[
+            "80 shop.w /a/b -> a",
+            "80 SHOP.w. /a -> a",
+            "80 shop.w. /c -> 404",
+            "443 shop.w /a -> 404",
+        ]);
         cluster.check(&["8080 shop.w / -> 404"]);
-        assert_eq!([cluster.certificate(443, "shop.w"), cluster.certificate(443, "Shop.w.")], [None, None]);
+        assert_eq!(
+            [cluster.certificate(443, "shop.w"), cluster.certificate(443, "Shop.w.")],
+            [None, None]
+        );
     }
 }
 
 #[test]
 fn wildcard_owns_its_names_and_a_catch_all_owns_none() {
-    let cluster = cluster([site("a/any", "", "/"), site("a/all", "*.w", "/"), site("b/x", "x.w", "/"), site("b/y", "y.v", "/")]);
+    let cluster = cluster([
+        site("a/any", "", "/"),
+        site("a/all", "*.w", "/"),
+        site("b/x", "x.w", "/"),
+        site("b/y", "y.v", "/"),
+    ]);
     cluster.check(&["80 x.w / -> a", "80 y.v / -> b", "80 z.v / -> a"]);
     assert!(cluster.warnings("Ingress", "b", "x").contains("*.w belongs to Ingress a/all"));
-    self::cluster([site("a/any", "", "/"), site("b/any", "", "/admin")]).check(&["80 h /admin -> a"]);
+    self::cluster([site("a/any", "", "/"), site("b/any", "", "/admin")])
+        .check(&["80 h /admin -> a"]);
 }
 
 #[test]
 fn namespaces_serve_their_own_hosts_with_copies_of_a_wildcard_certificate() {
-    let cluster = cluster([tls(site("a/web", "a.w", "/"), "*.w"), tls(site("b/web", "b.w", "/"), "*.w")]);
+    let cluster =
+        cluster([tls(site("a/web", "a.w", "/"), "*.w"), tls(site("b/web", "b.w", "/"), "*.w")]);
     cluster.check(&["443 a.w / -> a", "443 b.w / -> b"]);
-    assert_eq!(["a.w", "b.w", "c.w"].map(|name| cluster.certificate(443, name)), [Some("a"), Some("b"), Some("a")]);
+    assert_eq!(
+        ["a.w", "b.w", "c.w"].map(|name| cluster.certificate(443, name)),
+        [Some("a"), Some("b"), Some("a")]
+    );
     assert_eq!(cluster.warnings("Ingress", "b", "web"), "");
 }
 
 #[test]
 fn owner_keeps_a_host_without_its_certificate_and_while_it_replaces_the_object() {
-    let mut cluster = cluster([gateway("a/gw", 443, "h", "Same"), route("a/web", "a/gw", "", "/"), site("b/x", "h", "/")]);
+    let mut cluster = cluster([
+        gateway("a/gw", 443, "h", "Same"),
+        route("a/web", "a/gw", "", "/"),
+        site("b/x", "h", "/"),
+    ]);
     cluster.delete("Secret", "a", "tls");
     cluster.check(&["80 h / -> 404", "443 h / -> 404"]);
     assert!(cluster.shards[&key("Gateway", "a", "gw")].ports().contains(&443));
@@ -127,11 +171,21 @@ fn two_namespaces_cannot_both_acquire_a_host_before_the_watch_delivers() {
 fn owner_or_administrator_shares_a_host_until_the_consent_ends() {
     let owner = || site("a/web", "h", "/a");
     let system = |value: &str| {
-        with(object("Namespace", "kube-system", json!({})), "metadata.annotations", json!({SHARED_HOSTS_ANNOTATION: value}))
+        with(
+            object("Namespace", "kube-system", json!({})),
+            "metadata.annotations",
+            json!({SHARED_HOSTS_ANNOTATION: value}),
+        )
     };
-    for (consent, withdrawal) in [(shared(owner(), "x, b"), owner()), (system("g=c, h=b"), system("g=b"))] {
-        let mut cluster =
-            cluster([site("b/old", "g", "/"), owner(), shared(site("b/web", "h", "/b"), "*"), site("c/web", "h", "/c")]);
+    for (consent, withdrawal) in
+        [(shared(owner(), "x, b"), owner()), (system("g=c, h=b"), system("g=b"))]
+    {
+        let mut cluster = cluster([
+            site("b/old", "g", "/"),
+            owner(),
+            shared(site("b/web", "h", "/b"), "*"),
+            site("c/web", "h", "/c"),
+        ]);
         cluster.check(&["80 h /b -> 404"]);
         cluster.apply(consent);
         cluster.apply(site("b/old", "h", "/a"));
@@ -143,7 +197,11 @@ fn owner_or_administrator_shares_a_host_until_the_consent_ends() {
 
 #[test]
 fn guest_inherits_a_released_host() {
-    let mut cluster = cluster([shared(site("a/web", "h", "/"), "c"), site("b/web", "h", "/"), site("c/web", "h", "/c")]);
+    let mut cluster = cluster([
+        shared(site("a/web", "h", "/"), "c"),
+        site("b/web", "h", "/"),
+        site("c/web", "h", "/c"),
+    ]);
     cluster.delete("Ingress", "a", "web");
     cluster.check(&["80 h /c -> c", "80 h / -> 404"]);
 }
@@ -164,13 +222,21 @@ fn routes_of_a_shared_gateway_own_their_hosts_while_it_allows_them() {
     cluster.apply(gateway("c/gw", 443, "*.w", "Same"));
     cluster.check(&["443 shop.w / -> 404", &format!("80 shop.w {CHALLENGE} -> 404")]);
 
-    let exact = [route("a/web", "c/gw", "", "/a"), gateway("c/gw", 443, "h", "All"), route("b/web", "c/gw", "h", "/b")];
+    let exact = [
+        route("a/web", "c/gw", "", "/a"),
+        gateway("c/gw", 443, "h", "All"),
+        route("b/web", "c/gw", "h", "/b"),
+    ];
     self::cluster(exact).check(&["443 h /a -> a", "443 h /b -> b"]);
 }
 
 #[test]
 fn gateway_port_belongs_to_one_namespace_and_is_no_node_port() {
-    let node_port = object("Service", "c/x", json!({"ports": [{"protocol": "TCP", "port": 80, "nodePort": 30080}]}));
+    let node_port = object(
+        "Service",
+        "c/x",
+        json!({"ports": [{"protocol": "TCP", "port": 80, "nodePort": 30080}]}),
+    );
     let mut cluster = cluster([
         node_port,
         gateway("b/gw", 30080, "", "Same"),
@@ -178,7 +244,9 @@ fn gateway_port_belongs_to_one_namespace_and_is_no_node_port() {
         gateway("a/gw", 8080, "", "Same"),
         route("a/web", "a/gw", "", "/"),
     ]);
-    assert!(cluster.warnings("Gateway", "b", "gw").contains("port 30080 is a node port of Service c/x"));
+    assert!(
+        cluster.warnings("Gateway", "b", "gw").contains("port 30080 is a node port of Service c/x")
+    );
     cluster.apply(gateway("b/gw", 8080, "", "Same"));
     cluster.check(&["8080 h / -> a"]);
     assert!(cluster.warnings("Gateway", "b", "gw").contains("port 8080 belongs to Gateway a/gw"));
@@ -202,7 +270,13 @@ fn upgrade_keeps_what_was_served_and_adds_nothing() {
         for _ in 0..2 {
             cluster.restart(is_reversed);
             cluster.settle();
-            cluster.check(&["80 h.w /a -> a", "80 h.w /b -> b", "80 h.w /c -> c", "80 x.w /a -> a", "80 x.w / -> c"]);
+            cluster.check(&[
+                "80 h.w /a -> a",
+                "80 h.w /b -> b",
+                "80 h.w /c -> c",
+                "80 x.w /a -> a",
+                "80 x.w / -> c",
+            ]);
         }
         assert!(cluster.shards.values().all(|shard| shard.holdings.is_some()));
         cluster.apply(site("c/shadowed", "h.w", "/a/b"));
@@ -225,7 +299,11 @@ fn canary_annotation_does_not_release_a_host() {
 
 #[test]
 fn ingress_holds_the_https_port_before_its_certificate_exists() {
-    let pending = with(site("a/web", "shop.w", "/"), "spec.tls", json!([{"hosts": ["shop.w"], "secretName": "pending"}]));
+    let pending = with(
+        site("a/web", "shop.w", "/"),
+        "spec.tls",
+        json!([{"hosts": ["shop.w"], "secretName": "pending"}]),
+    );
     let cluster = cluster([pending]);
     assert!(cluster.shards[&key("Ingress", "a", "web")].ports().contains(&443));
 }

@@ -1,5 +1,6 @@
-//! A seeded property test: two namespaces create, edit and delete routes, Services and pods, and neither ever receives traffic
-//! that the other was being served. The controllers and the agent run in any order, lag, and restart.
+//! A seeded property test: two namespaces create, edit and delete routes, Services and pods, and
+//! neither ever receives traffic that the other was being served. The controllers and the agent run
+//! in any order, lag, and restart.
 //!
 //! The one exception is by design: a catch-all route yields to a route that names the host.
 
@@ -104,8 +105,14 @@ fn spec() -> impl Strategy<Value = Spec> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let background =
-        [Step::Reconcile, Step::DeliverShards, Step::AssignPorts, Step::SyncNode, Step::PassTime, Step::RestartAgent];
+    let background = [
+        Step::Reconcile,
+        Step::DeliverShards,
+        Step::AssignPorts,
+        Step::SyncNode,
+        Step::PassTime,
+        Step::RestartAgent,
+    ];
     prop_oneof![
         10 => (select(NAMESPACES), 0..2_u8, spec()).prop_map(|(namespace, number, spec)| Step::Put(namespace, number, spec)),
         2 => (0..16_usize).prop_map(Step::Delete),
@@ -120,38 +127,61 @@ impl Spec {
     fn object(self, namespace: &str, number: u8) -> Value {
         let id = format!("{namespace}/n{number}");
         let service = |kind: &str, ports: Vec<u16>| {
-            let port = |port: u16| json!({"name": format!("p{port}"), "protocol": "TCP", "port": port});
+            let port =
+                |port: u16| json!({"name": format!("p{port}"), "protocol": "TCP", "port": port});
             let cluster_ip = format!("10.96.{}.{number}", namespace.as_bytes()[0]);
             let ports: Value = ports.into_iter().map(port).collect();
-            object("Service", &id, json!({"type": kind, "clusterIP": cluster_ip, "ipFamilies": ["IPv4"], "ports": ports}))
+            object(
+                "Service",
+                &id,
+                json!({
+                    "type": kind,
+                    "clusterIP": cluster_ip,
+                    "ipFamilies": ["IPv4"],
+                    "ports": ports,
+                }),
+            )
         };
         match self {
             Self::Ingress { host, path, has_tls, has_default_backend } => {
-                let ingress = if has_tls { tls(site(&id, host, path), host) } else { site(&id, host, path) };
-                if has_default_backend { with(ingress, "spec.defaultBackend", backend("web")) } else { ingress }
+                let ingress =
+                    if has_tls { tls(site(&id, host, path), host) } else { site(&id, host, path) };
+                if has_default_backend {
+                    with(ingress, "spec.defaultBackend", backend("web"))
+                } else {
+                    ingress
+                }
             }
             Self::Gateway { port, host } => gateway(&format!("{namespace}/gw"), port, host, "Same"),
             Self::Route { parent, host, path } => route(&id, &format!("{parent}/gw"), host, path),
-            Self::LoadBalancer { port, second_port } => {
-                service("LoadBalancer", [port].into_iter().chain(second_port.filter(|second| *second != port)).collect())
+            Self::LoadBalancer { port, second_port } => service(
+                "LoadBalancer",
+                [port].into_iter().chain(second_port.filter(|second| *second != port)).collect(),
+            ),
+            Self::ExternalIp { port } => {
+                with(service("ClusterIP", vec![port]), "spec.externalIPs", json!([ADDRESS]))
             }
-            Self::ExternalIp { port } => with(service("ClusterIP", vec![port]), "spec.externalIPs", json!([ADDRESS])),
             Self::NodePort => {
                 let mut service = service("NodePort", vec![1]);
                 service["spec"]["ports"][0]["nodePort"] = json!(NODE_PORT);
                 service
             }
-            Self::HostPort { port } => object("Pod", &id, json!({"containers": [{"ports": [{"hostPort": port}]}]})),
+            Self::HostPort { port } => {
+                object("Pod", &id, json!({"containers": [{"ports": [{"hostPort": port}]}]}))
+            }
         }
     }
 
     /// Whether an edit from this spec to `new` releases nothing that it has on `port`.
     fn is_kept_by(self, new: Self, port: u16) -> bool {
         match (self, new) {
-            (Self::Ingress { host, has_tls, has_default_backend, .. }, Self::Ingress { path, .. }) => {
-                new == Self::Ingress { host, path, has_tls, has_default_backend }
+            (
+                Self::Ingress { host, has_tls, has_default_backend, .. },
+                Self::Ingress { path, .. },
+            ) => new == Self::Ingress { host, path, has_tls, has_default_backend },
+            (Self::Route { parent, host, .. }, Self::Route { path, .. }) => {
+                new == Self::Route { parent, host, path }
             }
-            (Self::Route { parent, host, .. }, Self::Route { path, .. }) => new == Self::Route { parent, host, path },
             (Self::LoadBalancer { .. }, Self::LoadBalancer { port: first, second_port }) => {
                 first == port || second_port == Some(port)
             }
@@ -174,12 +204,15 @@ struct Simulation {
     planner: Planner,
     node: Node,
     specs: BTreeMap<ObjectKey, Spec>,
-    /// The receiver of each request when the cluster last settled, unless it has released the name or port since.
+    /// The receiver of each request when the cluster last settled, unless it has released the name
+    /// or port since.
     served: BTreeMap<Request, Receiver>,
 }
 
 fn requests() -> impl Iterator<Item = Request> {
-    PORTS.iter().flat_map(|port| NAMES.iter().flat_map(move |name| PATHS.iter().map(move |path| (*port, *name, *path))))
+    PORTS.iter().flat_map(|port| {
+        NAMES.iter().flat_map(move |name| PATHS.iter().map(move |path| (*port, *name, *path)))
+    })
 }
 
 fn decoded<T: for<'de> Deserialize<'de>>(objects: impl IntoIterator<Item = Value>) -> Vec<Arc<T>> {
@@ -212,11 +245,15 @@ impl Simulation {
     fn release(&mut self, key: &ObjectKey, new: Option<Spec>) {
         let Some(&old) = self.specs.get(key) else { return };
         self.served.retain(|&(port, ..), receiver| {
-            // A route is served through its namespace's Gateway, or under the certificate of another of its Ingresses.
-            let is_provider =
-                matches!(old, Spec::Gateway { .. }) || (matches!(old, Spec::Ingress { has_tls: true, .. }) && port == 443);
-            let depends = is_provider && receiver.host.is_some() && receiver.object.namespace == key.namespace;
-            (receiver.object != *key && !depends) || new.is_some_and(|new| old.is_kept_by(new, port))
+            // A route is served through its namespace's Gateway, or under the certificate of
+            // another of its Ingresses.
+            let is_provider = matches!(old, Spec::Gateway { .. })
+                || (matches!(old, Spec::Ingress { has_tls: true, .. }) && port == 443);
+            let depends = is_provider
+                && receiver.host.is_some()
+                && receiver.object.namespace == key.namespace;
+            (receiver.object != *key && !depends)
+                || new.is_some_and(|new| old.is_kept_by(new, port))
         });
     }
 
@@ -224,7 +261,8 @@ impl Simulation {
         let mut object = spec.object(namespace, number);
         let key = key_of(&object);
         // The API server allocates a node port once.
-        let is_allocated = spec == Spec::NodePort && self.specs.values().any(|other| *other == Spec::NodePort);
+        let is_allocated =
+            spec == Spec::NodePort && self.specs.values().any(|other| *other == Spec::NodePort);
         if is_allocated || self.specs.get(&key) == Some(&spec) {
             return;
         }
@@ -235,7 +273,8 @@ impl Simulation {
             self.node.pods.insert(key, object);
             return;
         }
-        // An edit keeps the status, but the API server clears the addresses of a Service that is not a LoadBalancer.
+        // An edit keeps the status, but the API server clears the addresses of a Service that is
+        // not a LoadBalancer.
         if let Some(status) = self.cluster.objects.get(&key).and_then(|old| old.get("status")) {
             object["status"] = status.clone();
             if !matches!(spec, Spec::LoadBalancer { .. }) {
@@ -257,15 +296,29 @@ impl Simulation {
     /// Runs the load balancer. Returns whether it has changed a Service or waits for a release.
     fn assign_ports(&mut self) -> bool {
         let observed = Observed {
-            services: &decoded(self.cluster.objects.values().filter(|object| object["kind"] == "Service").cloned()),
+            services: &decoded(
+                self.cluster.objects.values().filter(|object| object["kind"] == "Service").cloned(),
+            ),
             nodes: &decoded([self.node.object()]),
-            shards: &decoded(self.cluster.shards.values().map(|shard| records::encode(RECORD_KIND, "", shard).unwrap())),
+            shards: &decoded(
+                self.cluster
+                    .shards
+                    .values()
+                    .map(|shard| records::encode(RECORD_KIND, "", shard).unwrap()),
+            ),
             reserved: &[],
         };
         let plan = self.planner.plan(&observed, self.cluster.now);
         for (service, outcome) in &plan {
-            let key = ObjectKey::new(&service.metadata.namespace, format!("Service/{}", service.metadata.name));
-            let status = if *outcome == Outcome::Released { json!({}) } else { outcome.status(self.cluster.now) };
+            let key = ObjectKey::new(
+                &service.metadata.namespace,
+                format!("Service/{}", service.metadata.name),
+            );
+            let status = if *outcome == Outcome::Released {
+                json!({})
+            } else {
+                outcome.status(self.cluster.now)
+            };
             self.cluster.put(with(self.cluster.objects[&key].clone(), "status", status));
         }
         !plan.is_empty() || self.planner.is_releasing()
@@ -277,13 +330,21 @@ impl Simulation {
         for (&request, owner) in &self.served {
             let namespace = owner.object.namespace.as_str();
             let is_catch_all = owner.host == Some(Host::Any);
-            if let Some(receiver) = self.receiver(request).filter(|receiver| receiver.object.namespace != namespace) {
+            if let Some(receiver) =
+                self.receiver(request).filter(|receiver| receiver.object.namespace != namespace)
+            {
                 let names_host = receiver.host.as_ref().is_some_and(|host| *host != Host::Any);
-                assert!(is_catch_all && names_host, "{request:?} has passed from {owner:?} to {receiver:?}");
+                assert!(
+                    is_catch_all && names_host,
+                    "{request:?} has passed from {owner:?} to {receiver:?}"
+                );
             }
             if owner.host.is_some() && !is_catch_all {
                 let certificate = self.cluster.certificate(request.0, request.1);
-                assert!(certificate.is_none_or(|own| own == namespace), "{request:?} of {owner:?} has a foreign certificate");
+                assert!(
+                    certificate.is_none_or(|own| own == namespace),
+                    "{request:?} of {owner:?} has a foreign certificate"
+                );
             }
         }
         has_changed
@@ -297,11 +358,13 @@ impl Simulation {
     fn settle(&mut self) {
         let is_settled = (0..100).any(|_| {
             while self.cluster.reconcile() || self.cluster.deliver() {}
-            let changes = [self.assign_ports(), self.sync_node(), self.pass_time(), self.sync_node()];
+            let changes =
+                [self.assign_ports(), self.sync_node(), self.pass_time(), self.sync_node()];
             !changes.contains(&true)
         });
         assert!(is_settled, "the cluster does not converge");
-        let served: Vec<_> = requests().filter_map(|request| Some((request, self.receiver(request)?))).collect();
+        let served: Vec<_> =
+            requests().filter_map(|request| Some((request, self.receiver(request)?))).collect();
         self.served.extend(served);
     }
 
@@ -330,7 +393,8 @@ impl Simulation {
 
 fn config() -> Config {
     let default = Config::default();
-    let rng_seed = if default.rng_seed == RngSeed::Random { RngSeed::Fixed(SEED) } else { default.rng_seed };
+    let rng_seed =
+        if default.rng_seed == RngSeed::Random { RngSeed::Fixed(SEED) } else { default.rng_seed };
     Config { rng_seed, failure_persistence: None, ..default }
 }
 
@@ -355,11 +419,19 @@ fn each_kind_of_object_is_served_once_the_other_namespace_releases_the_port() {
     ];
     for (first, second) in specs.into_iter().flat_map(|first| specs.map(|second| (first, second))) {
         let mut simulation = Simulation::new();
-        for (step, expected) in [(Step::Put("b", 0, first), "b"), (Step::Put("a", 0, second), "b"), (Step::Delete(1), "a")] {
+        for (step, expected) in [
+            (Step::Put("b", 0, first), "b"),
+            (Step::Put("a", 0, second), "b"),
+            (Step::Delete(1), "a"),
+        ] {
             simulation.run(step);
             simulation.settle();
             let receiver = simulation.receiver((80, "x.w.t", "/"));
-            assert_eq!(receiver.map(|receiver| receiver.object.namespace).as_deref(), Some(expected), "{first:?}, {second:?}");
+            assert_eq!(
+                receiver.map(|receiver| receiver.object.namespace).as_deref(),
+                Some(expected),
+                "{first:?}, {second:?}"
+            );
         }
     }
 }

@@ -1,8 +1,10 @@
-//! The attach/detach controller: decides which CSI volumes are attached to which nodes. No I/O; [`sync`] makes the API calls.
+//! The attach/detach controller: decides which CSI volumes are attached to which nodes. No I/O;
+//! [`sync`] makes the API calls.
 //!
-//! The inputs are the volumes of a node's pods, the VolumeAttachments and the node's `volumesInUse`. The outputs are the
-//! VolumeAttachments to create and to delete; the CSI driver performs the actual attach or detach.
-//! Invariant: a volume in use on a live node stays attached to it, and a single-node volume is attached to at most one node.
+//! The inputs are the volumes of a node's pods, the VolumeAttachments and the node's
+//! `volumesInUse`. The outputs are the VolumeAttachments to create and to delete; the CSI driver
+//! performs the actual attach or detach. Invariant: a volume in use on a live node stays attached
+//! to it, and a single-node volume is attached to at most one node.
 //! <https://kubernetes.io/docs/concepts/storage/persistent-volumes/>
 //! <https://kubernetes-csi.github.io/docs/external-attacher.html>
 
@@ -95,10 +97,13 @@ struct Plan {
     attached: Vec<String>,
 }
 
-/// Whether a pod still needs its volumes attached. The kubelet reports volumes that are still mounted in `volumesInUse`.
+/// Whether a pod still needs its volumes attached. The kubelet reports volumes that are still
+/// mounted in `volumesInUse`.
 fn needs_volumes(pod: &Pod) -> bool {
     let is_over = matches!(pod.status.phase.as_str(), "Succeeded" | "Failed");
-    let runs = |status: &ContainerStatus| status.state.terminated.is_none() && status.state.waiting.is_none();
+    let runs = |status: &ContainerStatus| {
+        status.state.terminated.is_none() && status.state.waiting.is_none()
+    };
     let is_ending = pod.metadata.is_deleted() && !pod.status.container_statuses.iter().any(runs);
     !pod.spec.node_name.is_empty() && !is_over && !is_ending
 }
@@ -109,9 +114,9 @@ fn is_exclusive(volume: &Volume) -> bool {
     !modes.is_empty() && modes.iter().all(|mode| mode.starts_with("ReadWriteOnce"))
 }
 
-/// Plans the sync of one node. `wanted` maps names to the volumes that the node's pods need, and `here` holds the node's
-/// VolumeAttachments. `name` returns the volume name that the node's status uses for an attachment. `is_elsewhere` returns
-/// whether a volume is attached to another node.
+/// Plans the sync of one node. `wanted` maps names to the volumes that the node's pods need, and
+/// `here` holds the node's VolumeAttachments. `name` returns the volume name that the node's status
+/// uses for an attachment. `is_elsewhere` returns whether a volume is attached to another node.
 fn plan(
     node: Option<&Node>,
     wanted: &BTreeMap<String, Arc<Volume>>,
@@ -121,15 +126,27 @@ fn plan(
 ) -> Plan {
     let mut plan = Plan::default();
     // Several PVs may refer to the same CSI volume, which has only one attachment per node.
-    let present: BTreeSet<String> = here.iter().filter_map(|attachment| name(attachment.as_ref())).collect();
-    let needed: BTreeSet<String> = wanted.values().filter_map(|volume| unique_name(volume.as_ref())).collect();
-    for volume in wanted.values().filter(|volume| unique_name(volume).is_some_and(|name| !present.contains(&name))) {
-        let into = if is_exclusive(volume) && is_elsewhere(volume) { &mut plan.taken } else { &mut plan.attach };
+    let present: BTreeSet<String> =
+        here.iter().filter_map(|attachment| name(attachment.as_ref())).collect();
+    let needed: BTreeSet<String> =
+        wanted.values().filter_map(|volume| unique_name(volume.as_ref())).collect();
+    for volume in wanted
+        .values()
+        .filter(|volume| unique_name(volume).is_some_and(|name| !present.contains(&name)))
+    {
+        let into = if is_exclusive(volume) && is_elsewhere(volume) {
+            &mut plan.taken
+        } else {
+            &mut plan.attach
+        };
         into.push(Arc::clone(volume));
     }
     let is_own = |attachment: &&Arc<Attachment>| is_attachment_name(&attachment.metadata.name);
-    for attachment in here.iter().filter(is_own).filter(|attachment| !attachment.metadata.is_deleted()) {
-        let is_used = |name: &String| node.is_some_and(|node| node.status.volumes_in_use.contains(name));
+    for attachment in
+        here.iter().filter(is_own).filter(|attachment| !attachment.metadata.is_deleted())
+    {
+        let is_used =
+            |name: &String| node.is_some_and(|node| node.status.volumes_in_use.contains(name));
         match name(attachment) {
             Some(name) if needed.contains(&name) || is_used(&name) => {
                 if !needed.contains(&name) {

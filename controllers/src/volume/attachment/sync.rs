@@ -1,4 +1,5 @@
-//! The attach/detach sync loop: creates and deletes VolumeAttachments and updates each node's `status.volumesAttached`.
+//! The attach/detach sync loop: creates and deletes VolumeAttachments and updates each node's
+//! `status.volumesAttached`.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -27,7 +28,8 @@ use crate::{
 
 context!(Context reads attachments, storage_drivers, volumes, claims, nodes, pods);
 
-/// How long a node that is not ready has to unmount a volume before it is force-detached, as in Kubernetes.
+/// How long a node that is not ready has to unmount a volume before it is force-detached, as in
+/// Kubernetes.
 const UNMOUNT_MAX: Duration = Duration::from_secs(360);
 /// Retry delay for a volume that is attached to another node.
 const TAKEN_RETRY: Duration = Duration::from_secs(5);
@@ -35,13 +37,15 @@ const TAKEN_RETRY: Duration = Duration::from_secs(5);
 /// State kept between syncs.
 #[derive(Default)]
 struct State {
-    /// For attachments that no pod needs but the node still reports as in use: when they became unneeded, by attachment UID.
+    /// For attachments that no pod needs but the node still reports as in use: when they became
+    /// unneeded, by attachment UID.
     unwanted: Mutex<HashMap<String, Instant>>,
     /// The time of the last attach error that was reported as an event, by attachment UID.
     reported_errors: Mutex<HashMap<String, String>>,
     /// Volumes whose Multi-Attach error has been reported, by node.
     contested: Mutex<HashMap<String, BTreeSet<String>>>,
-    /// The node of each attachment that is in flight and not in the cache yet, by driver and volume handle.
+    /// The node of each attachment that is in flight and not in the cache yet, by driver and volume
+    /// handle.
     reservations: Mutex<HashMap<String, String>>,
 }
 
@@ -88,23 +92,36 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     context.nodes.on_change(move |change| {
         let volumes = |node: &Option<Arc<Node>>| {
             let node = node.as_ref()?;
-            Some((node.status.volumes_in_use.clone(), node.status.volumes_attached.clone(), node.is_out_of_service()))
+            Some((
+                node.status.volumes_in_use.clone(),
+                node.status.volumes_attached.clone(),
+                node.is_out_of_service(),
+            ))
         };
         if volumes(&change.old) != volumes(&change.new) {
             tell(&change.key.name);
         }
     });
-    // Also sync on PVC changes, because the PVC may become Bound only after the pod and PV events have been handled.
+    // Also sync on PVC changes, because the PVC may become Bound only after the pod and PV events
+    // have been handled.
     let tell = add(&queue);
     let all = Arc::clone(context);
     context.claims.on_change(move |change| {
-        change.new.iter().flat_map(|claim| all.pods.with_claim(&claim.metadata)).for_each(|pod| tell(&pod.spec.node_name));
+        change
+            .new
+            .iter()
+            .flat_map(|claim| all.pods.with_claim(&claim.metadata))
+            .for_each(|pod| tell(&pod.spec.node_name));
     });
     // Pods may be waiting for a volume that has just been bound or detached.
     let tell = add(&queue);
     let all = Arc::clone(context);
     let waiting = move |volume: &Volume| {
-        let claim = volume.spec.claim_ref.iter().map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
+        let claim = volume
+            .spec
+            .claim_ref
+            .iter()
+            .map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
         claim.flat_map(|claim| all.pods.indexed(&claim)).for_each(|pod| tell(&pod.spec.node_name));
     };
     let waiting = Arc::new(waiting);
@@ -121,7 +138,10 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let context = Arc::clone(context);
     let state = Arc::new(State::default());
     Box::pin(async move {
-        run::run(queue, "attachdetach", cancel, move |key| reconcile(Arc::clone(&context), Arc::clone(&state), key)).await;
+        run::run(queue, "attachdetach", cancel, move |key| {
+            reconcile(Arc::clone(&context), Arc::clone(&state), key)
+        })
+        .await;
     })
 }
 
@@ -132,8 +152,11 @@ fn wanted(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<String, Arc<Volume>>
     let volumes = claims.filter(|claim| claim.status["phase"] == "Bound");
     let volumes = volumes.filter_map(|claim| context.volumes.get("", &claim.spec.volume_name));
     let is_attached = |volume: &Arc<Volume>| {
-        let driver = volume.spec.csi.as_ref().map(|source| context.storage_drivers.get("", &source.driver));
-        driver.is_some_and(|driver| driver.is_none_or(|driver| driver.spec.attach_required != Some(false)))
+        let driver =
+            volume.spec.csi.as_ref().map(|source| context.storage_drivers.get("", &source.driver));
+        driver.is_some_and(|driver| {
+            driver.is_none_or(|driver| driver.spec.attach_required != Some(false))
+        })
     };
     volumes.filter(is_attached).map(|volume| (volume.metadata.name.clone(), volume)).collect()
 }
@@ -173,9 +196,17 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
     sync.record_failures(&plan.taken, &here);
     if let Some(node) = &node {
         for name in update_node_status(&sync.context, node, &plan.attached).await? {
-            if let Some(volume) = wanted.values().find(|volume| unique_name(volume).as_deref() == Some(&name)) {
-                let words = format!("AttachVolume.Attach succeeded for volume {:?} ", volume.metadata.name);
-                sync.record_event(&volume.metadata.name, EventType::Normal, "SuccessfulAttachVolume", &words);
+            if let Some(volume) =
+                wanted.values().find(|volume| unique_name(volume).as_deref() == Some(&name))
+            {
+                let words =
+                    format!("AttachVolume.Attach succeeded for volume {:?} ", volume.metadata.name);
+                sync.record_event(
+                    &volume.metadata.name,
+                    EventType::Normal,
+                    "SuccessfulAttachVolume",
+                    &words,
+                );
             }
         }
     }
@@ -186,13 +217,21 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
 impl NodeSync {
     /// Whether a volume has an attachment to another node.
     fn is_elsewhere(&self, volume: &Volume) -> bool {
-        let mut all = volume.spec.csi.iter().flat_map(|source| self.context.attachments.of_source(&self.context.volumes, source));
+        let mut all =
+            volume.spec.csi.iter().flat_map(|source| {
+                self.context.attachments.of_source(&self.context.volumes, source)
+            });
         all.any(|attachment| attachment.spec.node_name != self.node)
     }
 
-    /// Names of the pods on other nodes that need a volume. The pods are all in one namespace, because a PV has only one claim.
+    /// Names of the pods on other nodes that need a volume. The pods are all in one namespace,
+    /// because a PV has only one claim.
     fn users_elsewhere(&self, volume: &Volume) -> Vec<String> {
-        let claim = volume.spec.claim_ref.iter().map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
+        let claim = volume
+            .spec
+            .claim_ref
+            .iter()
+            .map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
         let pods = claim.flat_map(|claim| self.context.pods.indexed(&claim));
         let users = pods.filter(|pod| pod.spec.node_name != self.node && needs_volumes(pod));
         let mut names: Vec<String> = users.map(|pod| pod.metadata.name.clone()).collect();
@@ -200,10 +239,15 @@ impl NodeSync {
         names
     }
 
-    /// Creates the planned attachments. An exclusive volume that another node has acquired since planning moves to `taken`.
+    /// Creates the planned attachments. An exclusive volume that another node has acquired since
+    /// planning moves to `taken`.
     async fn attach(&self, plan: &mut Plan) -> Result<(), Error> {
         for volume in std::mem::take(&mut plan.attach) {
-            let promise = Reservation::acquire(&self.state, &unique_name(&volume).unwrap_or_default(), &self.node);
+            let promise = Reservation::acquire(
+                &self.state,
+                &unique_name(&volume).unwrap_or_default(),
+                &self.node,
+            );
             if is_exclusive(&volume) && (promise.is_none() || self.is_elsewhere(&volume)) {
                 plan.taken.push(volume);
             } else {
@@ -213,9 +257,13 @@ impl NodeSync {
         Ok(())
     }
 
-    /// Deletes attachments, skipping any whose volume is in use on the live Node but not on the cached Node `known`. Returns
-    /// whether all were deleted.
-    async fn detach(&self, known: Option<&Node>, attachments: &[Arc<Attachment>]) -> Result<bool, Error> {
+    /// Deletes attachments, skipping any whose volume is in use on the live Node but not on the
+    /// cached Node `known`. Returns whether all were deleted.
+    async fn detach(
+        &self,
+        known: Option<&Node>,
+        attachments: &[Arc<Attachment>],
+    ) -> Result<bool, Error> {
         if attachments.is_empty() {
             return Ok(true);
         }
@@ -238,51 +286,81 @@ impl NodeSync {
 
     /// Whether the attachment's volume is in the node's `volumesInUse`.
     fn is_used(&self, node: Option<&Node>, attachment: &Attachment) -> bool {
-        node.zip(name_of(&self.context, node, attachment)).is_some_and(|(node, name)| node.status.volumes_in_use.contains(&name))
+        node.zip(name_of(&self.context, node, attachment))
+            .is_some_and(|(node, name)| node.status.volumes_in_use.contains(&name))
     }
 
     /// Records an event on each of the node's pods that uses a volume.
     fn record_event(&self, volume: &str, type_: EventType, reason: &str, words: &str) {
         let claim = |key: ObjectKey| self.context.claims.get(&key.namespace, &key.name);
-        let uses = |pod: &&Arc<Pod>| pod.claims().filter_map(claim).any(|claim| claim.spec.volume_name == volume);
+        let uses = |pod: &&Arc<Pod>| {
+            pod.claims().filter_map(claim).any(|claim| claim.spec.volume_name == volume)
+        };
         for pod in self.pods.iter().filter(uses) {
-            self.context.recorder.by("attachdetach-controller").event(&reference(&pod.metadata, PODS), type_, reason, words);
+            self.context.recorder.by("attachdetach-controller").event(
+                &reference(&pod.metadata, PODS),
+                type_,
+                reason,
+                words,
+            );
         }
     }
 
     /// Records an event on the affected pods, once for each attach failure.
     fn record_failures(&self, taken: &[Arc<Volume>], here: &[Arc<Attachment>]) {
         const REASON: &str = "FailedAttachVolume";
-        let names: BTreeSet<String> = taken.iter().map(|volume| volume.metadata.name.clone()).collect();
+        let names: BTreeSet<String> =
+            taken.iter().map(|volume| volume.metadata.name.clone()).collect();
         let known = {
             let mut contested = self.state.contested.lock();
-            if names.is_empty() { contested.remove(&self.node) } else { contested.insert(self.node.clone(), names) }
+            if names.is_empty() {
+                contested.remove(&self.node)
+            } else {
+                contested.insert(self.node.clone(), names)
+            }
         };
         let known = known.unwrap_or_default();
         for volume in taken.iter().filter(|volume| !known.contains(&volume.metadata.name)) {
             let name = &volume.metadata.name;
             let users = self.users_elsewhere(volume);
             let why = match users.is_empty() {
-                true => "Volume is already exclusively attached to one node and can't be attached to another".to_owned(),
+                true => "Volume is already exclusively attached to one node and can't be attached \
+                         to another"
+                    .to_owned(),
                 false => format!("Volume is already used by pod(s) {}", users.join(", ")),
             };
-            self.record_event(name, EventType::Warning, REASON, &format!("Multi-Attach error for volume {name:?} {why}"));
+            self.record_event(
+                name,
+                EventType::Warning,
+                REASON,
+                &format!("Multi-Attach error for volume {name:?} {why}"),
+            );
         }
         for attachment in here.iter().filter(|attachment| !attachment.status.attached) {
             let Some(error) = &attachment.status.attach_error else { continue };
-            let before = self.state.reported_errors.lock().insert(attachment.metadata.uid.clone(), error.time.clone());
+            let before = self
+                .state
+                .reported_errors
+                .lock()
+                .insert(attachment.metadata.uid.clone(), error.time.clone());
             if before.as_ref() != Some(&error.time) {
                 let volume = &attachment.spec.source.persistent_volume_name;
-                let words = format!("AttachVolume.Attach failed for volume {volume:?} : {}", error.message);
+                let words =
+                    format!("AttachVolume.Attach failed for volume {volume:?} : {}", error.message);
                 self.record_event(volume, EventType::Warning, REASON, &words);
             }
         }
     }
 }
 
-/// Moves attachments from `in_use` to `detach`: immediately if the node is out of service, or after `UNMOUNT_MAX` if it is not
-/// ready. Returns the requeue delay.
-fn force_detach(state: &State, node: Option<&Node>, here: &[Arc<Attachment>], plan: &mut Plan) -> Option<Duration> {
+/// Moves attachments from `in_use` to `detach`: immediately if the node is out of service, or after
+/// `UNMOUNT_MAX` if it is not ready. Returns the requeue delay.
+fn force_detach(
+    state: &State,
+    node: Option<&Node>,
+    here: &[Arc<Attachment>],
+    plan: &mut Plan,
+) -> Option<Duration> {
     let node = node?;
     let is_silent = node.condition("Ready").is_none_or(|ready| ready.status != "True");
     let mut unwanted = state.unwanted.lock();
@@ -309,9 +387,13 @@ async fn attach(context: &Context, volume: &Volume, node: &str) -> Result<(), Er
     let Some(source) = &volume.spec.csi else { return Ok(()) };
     let name = attachment_name(&source.driver, &source.volume_handle, node);
     let attachment = json!({
-        "apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "metadata": { "name": name },
+        "apiVersion": "storage.k8s.io/v1",
+        "kind": "VolumeAttachment",
+        "metadata": { "name": name },
         "spec": {
-            "attacher": source.driver, "nodeName": node, "source": { "persistentVolumeName": volume.metadata.name },
+            "attacher": source.driver,
+            "nodeName": node,
+            "source": { "persistentVolumeName": volume.metadata.name },
         },
     });
     match context.client().create::<()>(VOLUME_ATTACHMENTS, "", &attachment).await {
@@ -324,25 +406,38 @@ async fn attach(context: &Context, volume: &Volume, node: &str) -> Result<(), Er
 }
 
 /// Updates `status.volumesAttached` and returns the names that were added.
-async fn update_node_status(context: &Context, node: &Node, attached: &[String]) -> Result<Vec<String>, Error> {
-    let before: Vec<&String> = node.status.volumes_attached.iter().map(|volume| &volume.name).collect();
+async fn update_node_status(
+    context: &Context,
+    node: &Node,
+    attached: &[String],
+) -> Result<Vec<String>, Error> {
+    let before: Vec<&String> =
+        node.status.volumes_attached.iter().map(|volume| &volume.name).collect();
     if before.len() == attached.len() && attached.iter().all(|name| before.contains(&name)) {
         return Ok(Vec::new());
     }
-    let list: Vec<Value> = attached.iter().map(|name| json!({ "name": name, "devicePath": "" })).collect();
+    let list: Vec<Value> =
+        attached.iter().map(|name| json!({ "name": name, "devicePath": "" })).collect();
     let status = json!({ "volumesAttached": Some(list).filter(|list| !list.is_empty()) });
     let patch = Patch::Merge(json!({ "metadata": { "uid": node.metadata.uid }, "status": status }));
-    ignore_not_found(context.client().patch::<()>(NODES, "", &node.metadata.name, Some("status"), patch).await)?;
-    let is_shown = |node: Arc<Node>| node.status.volumes_attached.iter().map(|volume| &volume.name).eq(attached);
+    ignore_not_found(
+        context.client().patch::<()>(NODES, "", &node.metadata.name, Some("status"), patch).await,
+    )?;
+    let is_shown = |node: Arc<Node>| {
+        node.status.volumes_attached.iter().map(|volume| &volume.name).eq(attached)
+    };
     // Wait for the cache, or the next sync would repeat the events.
     wait_for_cache(|| context.nodes.get("", &node.metadata.name).is_none_or(is_shown)).await;
     Ok(attached.iter().filter(|name| !before.contains(name)).cloned().collect())
 }
 
-/// Deletes a VolumeAttachment, which makes the driver detach the volume. Call this after updating the node's status.
+/// Deletes a VolumeAttachment, which makes the driver detach the volume. Call this after updating
+/// the node's status.
 async fn detach(context: &Context, attachment: &Attachment) -> Result<(), Error> {
     let options = DeleteOptions::with_uid(&attachment.metadata.uid);
-    ignore_not_found(context.client().delete(VOLUME_ATTACHMENTS, "", &attachment.metadata.name, &options).await)
+    ignore_not_found(
+        context.client().delete(VOLUME_ATTACHMENTS, "", &attachment.metadata.name, &options).await,
+    )
 }
 
 #[cfg(test)]
@@ -355,13 +450,36 @@ mod tests {
         let is_detached = async |in_use: Value| {
             let name = attachment_name("x.org", "h", "a");
             let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
-            let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"},
-                "spec": {"csi": {"driver": "x.org", "volumeHandle": "h"}}});
-            let attachment = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "metadata": {"name": name},
-                "spec": {"attacher": "x.org", "nodeName": "a", "source": {"persistentVolumeName": "v"}}});
-            let now = [("/api/v1/nodes/a", json!({"metadata": {"name": "a"}, "status": {"volumesInUse": in_use}}))];
+            let volume = json!({
+                "apiVersion": "v1",
+                "kind": "PersistentVolume",
+                "metadata": {"name": "v"},
+                "spec": {"csi": {"driver": "x.org", "volumeHandle": "h"}},
+            });
+            let attachment = json!({
+                "apiVersion": "storage.k8s.io/v1",
+                "kind": "VolumeAttachment",
+                "metadata": {"name": name},
+                "spec": {
+                    "attacher": "x.org",
+                    "nodeName": "a",
+                    "source": {"persistentVolumeName": "v"},
+                },
+            });
+            let now = [(
+                "/api/v1/nodes/a",
+                json!({"metadata": {"name": "a"}, "status": {"volumesInUse": in_use}}),
+            )];
             let path = format!("/apis/storage.k8s.io/v1/volumeattachments/{name}");
-            testing::requests_within(&[start], [node, volume, attachment], now, Duration::from_secs(1), &path).await > 0
+            testing::requests_within(
+                &[start],
+                [node, volume, attachment],
+                now,
+                Duration::from_secs(1),
+                &path,
+            )
+            .await
+                > 0
         };
         assert!(!is_detached(json!(["kubernetes.io/csi/x.org^h"])).await);
         assert!(is_detached(json!([])).await);
@@ -374,20 +492,52 @@ mod tests {
             Box::pin(async move {
                 let claims = kontiki_api::resources::PERSISTENT_VOLUME_CLAIMS;
                 let patch = Patch::Merge(json!({"status": {"phase": "Bound"}}));
-                assert!(context.client().patch::<Value>(claims, "n", "c", Some("status"), patch).await.is_ok());
+                assert!(
+                    context
+                        .client()
+                        .patch::<Value>(claims, "n", "c", Some("status"), patch)
+                        .await
+                        .is_ok()
+                );
             })
         }
         const BOTH: &[run::Start<Context>] = &[start, bind];
-        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n"},
-            "spec": {"nodeName": "a", "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}});
+        let pod = json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": "p", "namespace": "n"},
+            "spec": {
+                "nodeName": "a",
+                "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}],
+            },
+        });
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
-        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "c", "namespace": "n"},
-            "spec": {"volumeName": "v"}, "status": {"phase": "Pending"}});
-        let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"},
-            "spec": {"csi": {"driver": "x.org", "volumeHandle": "h"}, "claimRef": {"namespace": "n", "name": "c"}}});
+        let claim = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": {"name": "c", "namespace": "n"},
+            "spec": {"volumeName": "v"},
+            "status": {"phase": "Pending"},
+        });
+        let volume = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolume",
+            "metadata": {"name": "v"},
+            "spec": {
+                "csi": {"driver": "x.org", "volumeHandle": "h"},
+                "claimRef": {"namespace": "n", "name": "c"},
+            },
+        });
         let name = format!("/{}", attachment_name("x.org", "h", "a"));
         let attachment = ("storage.k8s.io/v1/volumeattachments", name.as_str());
-        testing::work_until_changed(BOTH, [pod, node, claim, volume], [], attachment, Value::is_object).await;
+        testing::work_until_changed(
+            BOTH,
+            [pod, node, claim, volume],
+            [],
+            attachment,
+            Value::is_object,
+        )
+        .await;
     }
 
     #[test]
@@ -415,16 +565,38 @@ mod tests {
     async fn multi_attach_event_names_the_pods_using_the_volume() {
         let pod = |name: &str, node: &str| {
             let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]);
-            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "n"}, "spec": {"nodeName": node, "volumes": volumes}})
+            json!({
+                "apiVersion": "v1",
+                "kind": "Pod",
+                "metadata": {"name": name, "namespace": "n"},
+                "spec": {"nodeName": node, "volumes": volumes},
+            })
         };
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "b"}});
-        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "c", "namespace": "n"},
-            "spec": {"volumeName": "v"}, "status": {"phase": "Bound"}});
-        let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"}, "spec": {
-            "accessModes": ["ReadWriteOnce"], "csi": {"driver": "x.org", "volumeHandle": "h"}, "claimRef": {"namespace": "n", "name": "c"},
-        }});
-        let attachment = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "metadata": {"name": "by-hand"},
-            "spec": {"attacher": "x.org", "nodeName": "a", "source": {"persistentVolumeName": "v"}}, "status": {"attached": true}});
+        let claim = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": {"name": "c", "namespace": "n"},
+            "spec": {"volumeName": "v"},
+            "status": {"phase": "Bound"},
+        });
+        let volume = json!({
+            "apiVersion": "v1",
+            "kind": "PersistentVolume",
+            "metadata": {"name": "v"},
+            "spec": {
+                "accessModes": ["ReadWriteOnce"],
+                "csi": {"driver": "x.org", "volumeHandle": "h"},
+                "claimRef": {"namespace": "n", "name": "c"},
+            },
+        });
+        let attachment = json!({
+            "apiVersion": "storage.k8s.io/v1",
+            "kind": "VolumeAttachment",
+            "metadata": {"name": "by-hand"},
+            "spec": {"attacher": "x.org", "nodeName": "a", "source": {"persistentVolumeName": "v"}},
+            "status": {"attached": true},
+        });
         let words = "Multi-Attach error for volume \"v\" Volume is already used by pod(s) first";
         let objects = [pod("first", "a"), pod("second", "b"), node, claim, volume, attachment];
         assert!(testing::records_event(&[start], objects, words).await);
@@ -434,18 +606,49 @@ mod tests {
     async fn exclusive_volume_is_not_attached_twice_through_another_pv() {
         let is_attached = async |handle: &str| {
             let volume = |name: &str, handle: &str| {
-                let spec = json!({"accessModes": ["ReadWriteOnce"], "csi": {"driver": "x.org", "volumeHandle": handle}});
-                json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec})
+                let spec = json!({
+                    "accessModes": ["ReadWriteOnce"],
+                    "csi": {"driver": "x.org", "volumeHandle": handle},
+                });
+                json!({
+                    "apiVersion": "v1",
+                    "kind": "PersistentVolume",
+                    "metadata": {"name": name},
+                    "spec": spec,
+                })
             };
-            let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n"},
-                "spec": {"nodeName": "b", "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}});
+            let pod = json!({
+                "apiVersion": "v1",
+                "kind": "Pod",
+                "metadata": {"name": "p", "namespace": "n"},
+                "spec": {
+                    "nodeName": "b",
+                    "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}],
+                },
+            });
             let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "b"}});
-            let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "c", "namespace": "n"},
-                "spec": {"volumeName": "second"}, "status": {"phase": "Bound"}});
-            let attachment = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "metadata": {"name": "held"},
-                "spec": {"attacher": "x.org", "nodeName": "a", "source": {"persistentVolumeName": "first"}}});
-            let objects = [pod, node, claim, volume("first", "h"), volume("second", handle), attachment];
-            testing::first_sent(&[start], objects, "POST /apis/storage.k8s.io/v1/volumeattachments").await.is_object()
+            let claim = json!({
+                "apiVersion": "v1",
+                "kind": "PersistentVolumeClaim",
+                "metadata": {"name": "c", "namespace": "n"},
+                "spec": {"volumeName": "second"},
+                "status": {"phase": "Bound"},
+            });
+            let attachment = json!({
+                "apiVersion": "storage.k8s.io/v1",
+                "kind": "VolumeAttachment",
+                "metadata": {"name": "held"},
+                "spec": {
+                    "attacher": "x.org",
+                    "nodeName": "a",
+                    "source": {"persistentVolumeName": "first"},
+                },
+            });
+            let objects =
+                [pod, node, claim, volume("first", "h"), volume("second", handle), attachment];
+            testing::first_sent(&[start], objects, "POST /apis/storage.k8s.io/v1/volumeattachments")
+                .await
+                .is_object()
         };
         assert!(!is_attached("h").await);
         assert!(is_attached("other").await);

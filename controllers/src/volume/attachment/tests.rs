@@ -17,23 +17,41 @@ fn attachment(volume: &str, attached: bool) -> Arc<Attachment> {
 
 fn named(name: &str, volume: &str, attached: bool) -> Arc<Attachment> {
     let spec = json!({"nodeName": "n", "source": {"persistentVolumeName": volume}});
-    Arc::new(serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec, "status": {"attached": attached}})).unwrap())
+    Arc::new(
+        serde_json::from_value(
+            json!({"metadata": {"name": name}, "spec": spec, "status": {"attached": attached}}),
+        )
+        .unwrap(),
+    )
 }
 
 fn node(in_use: &[&str]) -> Node {
     let names: Vec<String> = in_use.iter().map(|volume| volume_name("d", volume)).collect();
-    serde_json::from_value(json!({"metadata": {"name": "n"}, "status": {"volumesInUse": names}})).unwrap()
+    serde_json::from_value(json!({"metadata": {"name": "n"}, "status": {"volumesInUse": names}}))
+        .unwrap()
 }
 
-fn decide(node: Option<&Node>, wanted: &[Arc<Volume>], here: &[Arc<Attachment>], elsewhere: &[&str]) -> Plan {
-    let wanted = wanted.iter().map(|volume| (volume.metadata.name.clone(), Arc::clone(volume))).collect();
-    let name = |attachment: &Attachment| Some(volume_name("d", &attachment.spec.source.persistent_volume_name));
+fn decide(
+    node: Option<&Node>,
+    wanted: &[Arc<Volume>],
+    here: &[Arc<Attachment>],
+    elsewhere: &[&str],
+) -> Plan {
+    let wanted =
+        wanted.iter().map(|volume| (volume.metadata.name.clone(), Arc::clone(volume))).collect();
+    let name = |attachment: &Attachment| {
+        Some(volume_name("d", &attachment.spec.source.persistent_volume_name))
+    };
     plan(node, &wanted, here, name, |volume| elsewhere.contains(&volume.metadata.name.as_str()))
 }
 
 #[test]
 fn exclusive_volume_waits_for_detach_from_other_node() {
-    let volumes = [volume("once", "ReadWriteOnce"), volume("many", "ReadWriteMany"), volume("free", "ReadWriteOncePod")];
+    let volumes = [
+        volume("once", "ReadWriteOnce"),
+        volume("many", "ReadWriteMany"),
+        volume("free", "ReadWriteOncePod"),
+    ];
     let plan = decide(Some(&node(&[])), &volumes, &[], &["once", "many"]);
     assert_eq!(plan.taken, [Arc::clone(&volumes[0])]);
     assert_eq!(plan.attach, [Arc::clone(&volumes[2]), Arc::clone(&volumes[1])]);
@@ -41,7 +59,12 @@ fn exclusive_volume_waits_for_detach_from_other_node() {
 
 #[test]
 fn volumes_in_use_stay_attached() {
-    let here = [attachment("wanted", true), attachment("waiting", false), attachment("used", true), attachment("left", true)];
+    let here = [
+        attachment("wanted", true),
+        attachment("waiting", false),
+        attachment("used", true),
+        attachment("left", true),
+    ];
     let wanted = [volume("wanted", "ReadWriteOnce"), volume("waiting", "ReadWriteOnce")];
     let plan = decide(Some(&node(&["used", "wanted"])), &wanted, &here, &[]);
     assert!(plan.attach.is_empty());
@@ -58,8 +81,12 @@ fn a_pod_needs_its_volumes_until_it_has_ended() {
     let pod = |deleted: bool, phase: &str, state: Value| -> Pod {
         let at = deleted.then_some("2026-01-01T00:00:00Z");
         let status = json!({"phase": phase, "containerStatuses": [{"name": "c", "state": state}]});
-        serde_json::from_value(json!({"metadata": {"deletionTimestamp": at}, "spec": {"nodeName": "n"}, "status": status}))
-            .unwrap()
+        serde_json::from_value(json!({
+            "metadata": {"deletionTimestamp": at},
+            "spec": {"nodeName": "n"},
+            "status": status,
+        }))
+        .unwrap()
     };
     for (deleted, phase, state, needs) in [
         (false, "Running", json!({}), true),
@@ -68,7 +95,11 @@ fn a_pod_needs_its_volumes_until_it_has_ended() {
         (false, "Succeeded", json!({"terminated": {"exitCode": 0}}), false),
         (false, "Pending", json!({"waiting": {"reason": "ContainerCreating"}}), true),
     ] {
-        assert_eq!(needs_volumes(&pod(deleted, phase, state.clone())), needs, "{deleted} {phase} {state}");
+        assert_eq!(
+            needs_volumes(&pod(deleted, phase, state.clone())),
+            needs,
+            "{deleted} {phase} {state}"
+        );
     }
 }
 

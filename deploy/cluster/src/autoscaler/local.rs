@@ -1,4 +1,5 @@
-//! The autoscaler provider for a local cluster. All agents form a single node group, and the supervisor adds and removes them.
+//! The autoscaler provider for a local cluster. All agents form a single node group, and the
+//! supervisor adds and removes them.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -13,20 +14,23 @@ use super::{Tokens, socket, socket::Request};
 
 const GROUP: &str = "agents";
 /// The labels that every kubelet derives from the machine.
-const MACHINE_LABELS: [&str; 4] = ["kubernetes.io/os", "kubernetes.io/arch", "beta.kubernetes.io/os", "beta.kubernetes.io/arch"];
+const MACHINE_LABELS: [&str; 4] =
+    ["kubernetes.io/os", "kubernetes.io/arch", "beta.kubernetes.io/os", "beta.kubernetes.io/arch"];
 
 pub(super) struct LocalProvider {
     pub socket: PathBuf,
     pub tokens: Arc<Tokens>,
 }
 
-/// Builds the template Node for a new agent. It has the same resources as `model`, because all nodes share one machine, but does
-/// not inherit custom labels, taints or devices.
+/// Builds the template Node for a new agent. It has the same resources as `model`, because all
+/// nodes share one machine, but does not inherit custom labels, taints or devices.
 fn template(model: &Node, labels: &Labels) -> Node {
     let mut node = Node { status: model.status.clone(), ..Node::default() };
     node.status.allocatable.amounts.others.retain(|resource, _| resource.starts_with("hugepages-"));
-    let derived = model.metadata.labels.iter().filter(|(key, _)| MACHINE_LABELS.contains(&key.as_str()));
-    *node.metadata.labels = derived.chain(labels).map(|(key, value)| (key.clone(), value.clone())).collect();
+    let derived =
+        model.metadata.labels.iter().filter(|(key, _)| MACHINE_LABELS.contains(&key.as_str()));
+    *node.metadata.labels =
+        derived.chain(labels).map(|(key, value)| (key.clone(), value.clone())).collect();
     node
 }
 
@@ -36,10 +40,16 @@ impl Provider for LocalProvider {
         let agents = socket::call(&self.socket, &Request::List).await?;
         let labels = Labels::from([(GROUP_LABEL.to_owned(), GROUP.to_owned())]);
         let reported = || nodes.iter().filter(|node| node.status.allocatable.pods > 0);
-        let model = reported().find(|node| node.metadata.name == agents.model).or_else(|| reported().next());
+        let model = reported()
+            .find(|node| node.metadata.name == agents.model)
+            .or_else(|| reported().next());
         // An initial agent that has not registered yet needs no replacement.
-        let joining = agents.names.iter().filter(|name| nodes.iter().all(|node| node.metadata.name != **name));
-        let min_size = usize::from(agents.min).saturating_sub(joining.filter(|name| !agents.autoscaled.contains(*name)).count());
+        let joining = agents
+            .names
+            .iter()
+            .filter(|name| nodes.iter().all(|node| node.metadata.name != **name));
+        let min_size = usize::from(agents.min)
+            .saturating_sub(joining.filter(|name| !agents.autoscaled.contains(*name)).count());
         Ok(vec![Group {
             fixed_nodes: &agents.names - &agents.autoscaled,
             nodes: agents.names,

@@ -9,7 +9,9 @@ use anyhow::Result;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
-use kontiki_autoscaler::provider::{Enrollment, Provider, command::CommandProvider, grpc::GrpcProvider};
+use kontiki_autoscaler::provider::{
+    Enrollment, Provider, command::CommandProvider, grpc::GrpcProvider,
+};
 pub use kontiki_autoscaler::{
     GroupSettings, Settings,
     provider::{command::Config as CommandConfig, grpc::Config as GrpcConfig},
@@ -42,16 +44,29 @@ pub enum ProviderConfig {
     Grpc(GrpcConfig),
 }
 
-pub(super) fn run(running: &Arc<Running>, options: &Options, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+pub(super) fn run(
+    running: &Arc<Running>,
+    options: &Options,
+    cancel: CancellationToken,
+) -> BoxFuture<'static, ()> {
     let client = running.client.for_controller(kontiki_autoscaler::CONTROLLER);
     let enrollment = Arc::new(Tokens(Arc::clone(running)));
     let provider: Arc<dyn Provider> = match &options.provider {
-        ProviderConfig::Local(socket) => Arc::new(LocalProvider { socket: socket.clone(), tokens: enrollment }),
-        ProviderConfig::Command(config) => Arc::new(CommandProvider::new(config.clone(), enrollment)),
-        ProviderConfig::Grpc(config) => Arc::new(GrpcProvider::new(config.clone(), client.clone(), enrollment)),
+        ProviderConfig::Local(socket) => {
+            Arc::new(LocalProvider { socket: socket.clone(), tokens: enrollment })
+        }
+        ProviderConfig::Command(config) => {
+            Arc::new(CommandProvider::new(config.clone(), enrollment))
+        }
+        ProviderConfig::Grpc(config) => {
+            Arc::new(GrpcProvider::new(config.clone(), client.clone(), enrollment))
+        }
     };
     let identity = format!("{}_{}", running.server.name(), uuid::Uuid::new_v4());
-    kontiki_autoscaler::run(kontiki_autoscaler::Options { client, identity, provider, settings: options.settings }, cancel)
+    kontiki_autoscaler::run(
+        kontiki_autoscaler::Options { client, identity, provider, settings: options.settings },
+        cancel,
+    )
 }
 
 /// Issues one-time tokens that are bound to a node's name.
@@ -63,7 +78,10 @@ impl Tokens {
         let client = &self.0.client;
         for token in records::list::<TokenRecord>(client).await? {
             let is_expired = token.expires.is_some_and(|expires| expires <= Timestamp::now());
-            if token.one_time.is_some_and(|one_time| is_expired || one_time.node.as_deref() == Some(node)) {
+            if token
+                .one_time
+                .is_some_and(|one_time| is_expired || one_time.node.as_deref() == Some(node))
+            {
                 records::delete::<TokenRecord>(client, &token.id).await?;
             }
         }
@@ -78,8 +96,14 @@ impl Enrollment for Tokens {
         anyhow::ensure!(self.0.ca_step.lock().is_none(), crate::ca_rotation::IN_PROGRESS);
         self.revoke(node).await?;
         let one_time = OneTime { node: Some(node.to_owned()), used_by: None };
-        let token =
-            operator::create_token(client, &server.ca_certificate()?, Role::Agent, Some(valid_for), Some(one_time)).await?;
+        let token = operator::create_token(
+            client,
+            &server.ca_certificate()?,
+            Role::Agent,
+            Some(valid_for),
+            Some(one_time),
+        )
+        .await?;
         Ok((server.url(), token.to_string()))
     }
 

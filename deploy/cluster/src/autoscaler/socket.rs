@@ -1,4 +1,5 @@
-//! The protocol of a provider on a Unix socket, which a local cluster's supervisor serves: one JSON request and one response.
+//! The protocol of a provider on a Unix socket, which a local cluster's supervisor serves: one JSON
+//! request and one response.
 
 use std::{
     collections::BTreeSet,
@@ -28,7 +29,8 @@ pub enum Request {
         /// The new agent's join token.
         token: String,
     },
-    /// Removes an agent and its Node object. Does nothing if the agent is not in [`Agents::autoscaled`].
+    /// Removes an agent and its Node object. Does nothing if the agent is not in
+    /// [`Agents::autoscaled`].
     Remove { name: String },
 }
 
@@ -49,10 +51,11 @@ pub struct Agents {
     pub model: String,
 }
 
-/// Returns a `/proc/self/fd` path to the socket that fits the `sun_path` length limit, and the directory handle that must stay
-/// open while that path is used.
+/// Returns a `/proc/self/fd` path to the socket that fits the `sun_path` length limit, and the
+/// directory handle that must stay open while that path is used.
 pub fn short_address(socket: &Path) -> Result<(PathBuf, File)> {
-    let (directory, name) = socket.parent().zip(socket.file_name()).context("not the path of a socket")?;
+    let (directory, name) =
+        socket.parent().zip(socket.file_name()).context("not the path of a socket")?;
     let directory = File::open(directory)?;
     Ok((Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name), directory))
 }
@@ -69,7 +72,9 @@ pub async fn call(socket: &Path, request: &Request) -> Result<Agents> {
         let mut stream = UnixStream::connect(address).await?;
         stream.write_all(&serde_json::to_vec(request)?).await?;
         stream.shutdown().await?;
-        anyhow::Ok(serde_json::from_slice::<Result<Agents, String>>(&read_message(&mut stream).await?)?)
+        anyhow::Ok(serde_json::from_slice::<Result<Agents, String>>(
+            &read_message(&mut stream).await?,
+        )?)
     };
     exchange
         .await

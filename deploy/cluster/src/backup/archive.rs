@@ -1,4 +1,5 @@
-//! The contents of a backup: one line of JSON, then an etcd snapshot file, compressed with gzip and then encrypted.
+//! The contents of a backup: one line of JSON, then an etcd snapshot file, compressed with gzip and
+//! then encrypted.
 
 use std::{
     fs::File,
@@ -36,16 +37,19 @@ pub struct Manifest {
 
 /// Writes a backup to `target`. Blocks.
 pub fn pack(manifest: &Manifest, snapshot: &Path, secret: &[u8], target: &Path) -> Result<()> {
-    let mut output = GzEncoder::new(Encryptor::new(File::create(target)?, secret)?, Compression::fast());
+    let mut output =
+        GzEncoder::new(Encryptor::new(File::create(target)?, secret)?, Compression::fast());
     writeln!(output, "{}", serde_json::to_string(manifest)?)?;
     io::copy(&mut File::open(snapshot)?, &mut output)?;
     output.finish()?.finish()?;
     Ok(())
 }
 
-/// Writes the snapshot of a backup to `snapshot`, and succeeds only if the whole backup is authentic. Blocks.
+/// Writes the snapshot of a backup to `snapshot`, and succeeds only if the whole backup is
+/// authentic. Blocks.
 pub fn unpack(backup: File, secret: &[u8], snapshot: &Path) -> Result<Manifest> {
-    // Unlike `GzDecoder`, `MultiGzDecoder` reads its input to the end, so the last encrypted chunk is authenticated too.
+    // Unlike `GzDecoder`, `MultiGzDecoder` reads its input to the end, so the last encrypted chunk
+    // is authenticated too.
     read_contents(BufReader::new(MultiGzDecoder::new(Decryptor::new(backup, secret)?)), snapshot)
 }
 
@@ -54,8 +58,12 @@ pub fn read_contents(mut input: impl BufRead, snapshot: &Path) -> Result<Manifes
     let mut line = Vec::new();
     io::Read::take(&mut input, MANIFEST_BYTES_MAX).read_until(b'\n', &mut line)?;
     anyhow::ensure!(line.ends_with(b"\n"), "the backup's manifest is truncated or too large");
-    let manifest = serde_json::from_slice(&line).context("the backup was written by another version of Kontiki")?;
-    io::copy(&mut input, &mut File::create(snapshot).with_context(|| format!("create {}", snapshot.display()))?)?;
+    let manifest = serde_json::from_slice(&line)
+        .context("the backup was written by another version of Kontiki")?;
+    io::copy(
+        &mut input,
+        &mut File::create(snapshot).with_context(|| format!("create {}", snapshot.display()))?,
+    )?;
     Ok(manifest)
 }
 

@@ -1,9 +1,10 @@
 //! Authenticated encryption of a stream of any length.
 //!
-//! The header consists of a magic line, a random salt, a verifier for the secret, and a checksum that distinguishes a damaged
-//! header from a wrong secret. PBKDF2 derives the file's key from the secret and the salt. The data follows in fixed-size
-//! AES-256-GCM chunks, terminated by a shorter chunk. Each nonce encodes the chunk's index and a last-chunk flag, so chunks
-//! cannot be reordered, dropped or appended.
+//! The header consists of a magic line, a random salt, a verifier for the secret, and a checksum
+//! that distinguishes a damaged header from a wrong secret. PBKDF2 derives the file's key from the
+//! secret and the salt. The data follows in fixed-size AES-256-GCM chunks, terminated by a shorter
+//! chunk. Each nonce encodes the chunk's index and a last-chunk flag, so chunks cannot be
+//! reordered, dropped or appended.
 
 use std::{
     io::{self, ErrorKind, Read, Write},
@@ -20,7 +21,8 @@ const SALT_BYTES: usize = 32;
 const KEY_BYTES: usize = 32;
 const VERIFIER_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 8;
-const HEADER_BYTES: usize = MAGIC.len() + VERSION.len() + SALT_BYTES + VERIFIER_BYTES + CHECKSUM_BYTES;
+const HEADER_BYTES: usize =
+    MAGIC.len() + VERSION.len() + SALT_BYTES + VERIFIER_BYTES + CHECKSUM_BYTES;
 /// PBKDF2 iterations; an operator-supplied secret may be a passphrase.
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(210_000).unwrap();
 const CHUNK_BYTES: usize = 64 << 10;
@@ -31,7 +33,8 @@ fn derive(secret: &[u8], salt: &[u8]) -> Result<(aead::LessSafeKey, Vec<u8>)> {
     let mut derived = [0; KEY_BYTES + VERIFIER_BYTES];
     pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA512, ITERATIONS, salt, secret, &mut derived);
     let (key, verifier) = derived.split_at(KEY_BYTES);
-    let key = aead::UnboundKey::new(&aead::AES_256_GCM, key).map_err(|_| anyhow!("cannot derive a key"))?;
+    let key = aead::UnboundKey::new(&aead::AES_256_GCM, key)
+        .map_err(|_| anyhow!("cannot derive a key"))?;
     let mut header = [MAGIC, VERSION, salt, verifier].concat();
     header.extend(checksum(&header));
     Ok((aead::LessSafeKey::new(key), header))
@@ -72,7 +75,9 @@ impl<W: Write> Encryptor<W> {
         let nonce = nonce(self.index, self.chunk.len() < CHUNK_BYTES);
         self.index += 1;
         let sealed = self.key.seal_in_place_append_tag(nonce, aead::Aad::empty(), &mut self.chunk);
-        let written = sealed.map_err(|_| io::Error::other("cannot encrypt")).and_then(|()| self.output.write_all(&self.chunk));
+        let written = sealed
+            .map_err(|_| io::Error::other("cannot encrypt"))
+            .and_then(|()| self.output.write_all(&self.chunk));
         self.chunk.clear();
         written
     }
@@ -93,7 +98,8 @@ impl<W: Write> Write for Encryptor<W> {
     }
 }
 
-/// A decrypting reader. It returns only authenticated data, and returns EOF only after the last chunk has been authenticated.
+/// A decrypting reader. It returns only authenticated data, and returns EOF only after the last
+/// chunk has been authenticated.
 pub struct Decryptor<R> {
     input: R,
     key: aead::LessSafeKey,
@@ -105,25 +111,37 @@ pub struct Decryptor<R> {
 impl<R: Read> Decryptor<R> {
     pub fn new(mut input: R, secret: &[u8]) -> Result<Self> {
         let header = read_up_to(&mut input, HEADER_BYTES)?;
-        ensure!(header.starts_with(MAGIC), "this is not a Kontiki backup; for an etcd snapshot, use `kontiki snapshot restore`");
+        ensure!(
+            header.starts_with(MAGIC),
+            "this is not a Kontiki backup; for an etcd snapshot, use `kontiki snapshot restore`"
+        );
         ensure!(header.len() == HEADER_BYTES, "the backup is truncated");
         let (version, rest) = header[MAGIC.len()..].split_at(VERSION.len());
-        ensure!(version == VERSION, "the backup is damaged, or was written by a newer version of Kontiki");
+        ensure!(
+            version == VERSION,
+            "the backup is damaged, or was written by a newer version of Kontiki"
+        );
         let (checked, expected) = header.split_at(HEADER_BYTES - CHECKSUM_BYTES);
         ensure!(checksum(checked) == expected, "the backup is damaged");
         let (key, derived) = derive(secret, &rest[..SALT_BYTES])?;
-        ensure!(derived == header, "the secret is wrong: the backup was encrypted with another one");
+        ensure!(
+            derived == header,
+            "the secret is wrong: the backup was encrypted with another one"
+        );
         Ok(Self { input, key, index: 0, chunk: io::Cursor::default(), has_ended: false })
     }
 
     fn read_chunk(&mut self) -> io::Result<()> {
         let mut chunk = read_up_to(&mut self.input, SEALED_CHUNK_BYTES)?;
         let is_last = chunk.len() < SEALED_CHUNK_BYTES;
-        let failure = if is_last { "the backup is truncated or damaged" } else { "the backup is damaged" };
-        let opened = self.key.open_in_place(nonce(self.index, is_last), aead::Aad::empty(), &mut chunk);
+        let failure =
+            if is_last { "the backup is truncated or damaged" } else { "the backup is damaged" };
+        let opened =
+            self.key.open_in_place(nonce(self.index, is_last), aead::Aad::empty(), &mut chunk);
         let length = opened.map_err(|_| io::Error::new(ErrorKind::InvalidData, failure))?.len();
         chunk.truncate(length);
-        (self.chunk, self.index, self.has_ended) = (io::Cursor::new(chunk), self.index + 1, is_last);
+        (self.chunk, self.index, self.has_ended) =
+            (io::Cursor::new(chunk), self.index + 1, is_last);
         Ok(())
     }
 }
@@ -154,12 +172,19 @@ mod tests {
         // Deriving a key is slow, so these cases share one.
         let (key, _) = derive(SECRET, &[0; SALT_BYTES]).unwrap();
         let encrypt = |data: &[u8]| {
-            let mut encryptor = Encryptor { output: Vec::new(), key: key.clone(), index: 0, chunk: Vec::new() };
+            let mut encryptor =
+                Encryptor { output: Vec::new(), key: key.clone(), index: 0, chunk: Vec::new() };
             encryptor.write_all(data).unwrap();
             encryptor.finish().unwrap()
         };
         let decrypt = |input: &[u8]| {
-            let mut decryptor = Decryptor { input, key: key.clone(), index: 0, chunk: io::Cursor::default(), has_ended: false };
+            let mut decryptor = Decryptor {
+                input,
+                key: key.clone(),
+                index: 0,
+                chunk: io::Cursor::default(),
+                has_ended: false,
+            };
             read_up_to(&mut decryptor, 3 * CHUNK_BYTES)
         };
         let data: Vec<u8> = (0..251).cycle().take(2 * CHUNK_BYTES + 5).collect();
@@ -187,7 +212,8 @@ mod tests {
     #[test]
     fn damaged_header_is_distinguished_from_wrong_secret() {
         let sealed = Encryptor::new(Vec::new(), SECRET).unwrap().finish().unwrap();
-        let error = |input: &[u8], secret: &[u8]| Decryptor::new(input, secret).err().unwrap().to_string();
+        let error =
+            |input: &[u8], secret: &[u8]| Decryptor::new(input, secret).err().unwrap().to_string();
         assert!(error(&sealed, b"another secret").starts_with("the secret is wrong"));
         assert!(error(&sealed[..HEADER_BYTES - 1], SECRET).contains("truncated"));
         assert!(error(b"", SECRET).contains("not a Kontiki backup"));

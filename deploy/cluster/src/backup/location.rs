@@ -1,6 +1,8 @@
-//! Backup storage: a directory or an S3 bucket. A backup gets its final name only once it is complete.
+//! Backup storage: a directory or an S3 bucket. A backup gets its final name only once it is
+//! complete.
 //!
-//! The operations on a directory block, so a server calls them [on their own thread](super::on_own_thread).
+//! The operations on a directory block, so a server calls them [on their own
+//! thread](super::on_own_thread).
 
 use std::{
     fmt,
@@ -42,7 +44,10 @@ impl FromStr for Location {
             return rest.parse().map(Self::S3);
         }
         let is_url = text.contains("://") || text.to_lowercase().starts_with("s3:");
-        ensure!(!text.is_empty() && !is_url, "expected a path or s3://BUCKET/PATH; AWS_ENDPOINT_URL selects the S3 server");
+        ensure!(
+            !text.is_empty() && !is_url,
+            "expected a path or s3://BUCKET/PATH; AWS_ENDPOINT_URL selects the S3 server"
+        );
         Ok(Self::Local(std::path::absolute(text)?.components().collect()))
     }
 }
@@ -60,7 +65,9 @@ impl Location {
     /// Applies `--backup-s3-ca-file`, which only an S3 location can honour.
     pub fn with_s3_ca_file(mut self, ca_file: Option<&Path>) -> Result<Self> {
         let Some(path) = ca_file else { return Ok(self) };
-        let Self::S3(url) = &mut self else { bail!("--backup-s3-ca-file has no effect with {self}, which is not in S3") };
+        let Self::S3(url) = &mut self else {
+            bail!("--backup-s3-ca-file has no effect with {self}, which is not in S3")
+        };
         url.ca_file = Some(path.to_owned());
         Ok(self)
     }
@@ -73,14 +80,18 @@ impl Location {
         Ok(())
     }
 
-    /// Lists the backups of all clusters, in no particular order. A missing directory is treated as empty.
+    /// Lists the backups of all clusters, in no particular order. A missing directory is treated as
+    /// empty.
     pub async fn list(&self) -> Result<Vec<Stored>> {
         let files = match self {
             Self::Local(directory) => list_directory(directory).map_err(Into::into),
             Self::S3(url) => url.list().await,
         };
         let files = files.with_context(|| format!("list {self}"))?;
-        Ok(files.into_iter().filter_map(|(name, bytes)| Some(Stored { name: Name::parse(&name)?, bytes })).collect())
+        Ok(files
+            .into_iter()
+            .filter_map(|(name, bytes)| Some(Stored { name: Name::parse(&name)?, bytes }))
+            .collect())
     }
 
     /// Stores a copy of `file`.
@@ -95,7 +106,9 @@ impl Location {
     pub(super) async fn delete(&self, name: &Name) -> Result<()> {
         match self {
             Self::Local(directory) => remove_if_exists(&directory.join(name.to_string())),
-            Self::S3(url) => url.delete(&name.to_string()).await.with_context(|| format!("delete {self}/{name}")),
+            Self::S3(url) => {
+                url.delete(&name.to_string()).await.with_context(|| format!("delete {self}/{name}"))
+            }
         }
     }
 
@@ -103,7 +116,10 @@ impl Location {
     pub(super) async fn open(&self, download: &Path) -> Result<File> {
         match self {
             Self::Local(path) => {
-                ensure!(!path.is_dir(), "this is a directory; `kontiki backup list --location {self}` shows its backups");
+                ensure!(
+                    !path.is_dir(),
+                    "this is a directory; `kontiki backup list --location {self}` shows its backups"
+                );
                 Ok(File::open(path)?)
             }
             Self::S3(url) => {
@@ -121,18 +137,23 @@ fn list_directory(directory: &Path) -> io::Result<Vec<(String, u64)>> {
     };
     // In a shared directory, another server may delete a file meanwhile.
     let describe = |entry: fs::DirEntry| {
-        Some((entry.file_name().into_string().ok()?, fs::metadata(entry.path()).ok().filter(fs::Metadata::is_file)?.len()))
+        Some((
+            entry.file_name().into_string().ok()?,
+            fs::metadata(entry.path()).ok().filter(fs::Metadata::is_file)?.len(),
+        ))
     };
     Ok(entries.into_iter().filter_map(describe).collect())
 }
 
 fn copy_into(directory: &Path, name: &Name, file: &Path) -> Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    // Each server always uses the same temporary name, so crashes leave at most one partial file per server.
+    // Each server always uses the same temporary name, so crashes leave at most one partial file
+    // per server.
     let partial = directory.join(format!(".kontiki-{}-{}.partial", name.cluster, name.server));
     remove_if_exists(&partial)?;
     let copy = || {
-        let mut target = File::options().write(true).create_new(true).mode(SECRET).open(&partial)?;
+        let mut target =
+            File::options().write(true).create_new(true).mode(SECRET).open(&partial)?;
         io::copy(&mut File::open(file)?, &mut target)?;
         target.sync_all()?;
         fs::rename(&partial, directory.join(name.to_string()))
@@ -140,7 +161,9 @@ fn copy_into(directory: &Path, name: &Name, file: &Path) -> Result<()> {
     copy().inspect_err(|_| drop(fs::remove_file(&partial)))?;
     match File::open(directory).and_then(|directory| directory.sync_all()) {
         // Some network file systems cannot sync a directory.
-        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
+        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
+            Ok(())
+        }
         synced => Ok(synced?),
     }
 }
@@ -151,12 +174,23 @@ mod tests {
 
     #[test]
     fn malformed_url_is_not_parsed_as_a_directory() {
-        for (text, expected) in [("/mnt/backups/", "/mnt/backups"), ("s3://b/", "s3://b"), ("s3://b/x/y/", "s3://b/x/y")] {
+        for (text, expected) in [
+            ("/mnt/backups/", "/mnt/backups"),
+            ("s3://b/", "s3://b"),
+            ("s3://b/x/y/", "s3://b/x/y"),
+        ] {
             assert_eq!(text.parse::<Location>().unwrap().to_string(), expected);
         }
-        for text in
-            ["", "s3://", "s3:/b", "S3://b", "https://s3.example.com/b", "s3://key:secret@b", "s3://b/../x", "s3://b/x?y=z"]
-        {
+        for text in [
+            "",
+            "s3://",
+            "s3:/b",
+            "S3://b",
+            "https://s3.example.com/b",
+            "s3://key:secret@b",
+            "s3://b/../x",
+            "s3://b/x?y=z",
+        ] {
             assert!(text.parse::<Location>().is_err(), "{text}");
         }
     }

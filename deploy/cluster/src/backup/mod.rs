@@ -1,8 +1,10 @@
-//! Backups. A backup is one encrypted file with a snapshot of the store and the cluster's keys and settings.
+//! Backups. A backup is one encrypted file with a snapshot of the store and the cluster's keys and
+//! settings.
 //!
-//! Every server takes its own backups, so that they are not all on one machine. `archive` and `encryption` define the file
-//! format, and a [`Location`] stores each file under a [`Name`]. `schedule` decides when backups are taken and deleted, and
-//! [`restore`] turns a backup into the data directory of a cluster's first server.
+//! Every server takes its own backups, so that they are not all on one machine. `archive` and
+//! `encryption` define the file format, and a [`Location`] stores each file under a [`Name`].
+//! `schedule` decides when backups are taken and deleted, and [`restore`] turns a backup into the
+//! data directory of a cluster's first server.
 
 pub(super) mod archive;
 pub(super) mod create;
@@ -39,8 +41,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// Validates the secret and the S3 settings. Sends no request, because a server must be able to start while its backup
-    /// location is down.
+    /// Validates the secret and the S3 settings. Sends no request, because a server must be able to
+    /// start while its backup location is down.
     pub fn check(&self) -> Result<()> {
         if let Some(path) = &self.secret_file {
             secret::read(path).context("--backup-secret-file")?;
@@ -49,9 +51,11 @@ impl Options {
     }
 }
 
-/// Runs `work` on a thread and a runtime of its own, where it may block. Unlike `spawn_blocking`, the thread does not delay the
-/// exit of the process.
-pub(super) async fn on_own_thread<T: Send + 'static>(work: impl AsyncFnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+/// Runs `work` on a thread and a runtime of its own, where it may block. Unlike `spawn_blocking`,
+/// the thread does not delay the exit of the process.
+pub(super) async fn on_own_thread<T: Send + 'static>(
+    work: impl AsyncFnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
     let (mut sender, receiver) = tokio::sync::oneshot::channel();
     let run = move || {
         let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -69,7 +73,8 @@ pub(super) async fn on_own_thread<T: Send + 'static>(work: impl AsyncFnOnce() ->
     receiver.await.context("the backup thread panicked")?
 }
 
-/// A directory for temporary files. Any files left by a crash are deleted on creation, and the directory is removed on drop.
+/// A directory for temporary files. Any files left by a crash are deleted on creation, and the
+/// directory is removed on drop.
 struct Staging(PathBuf);
 
 impl Staging {

@@ -1,7 +1,8 @@
 //! Turns a backup into the data directory of a cluster's only server.
 //!
-//! As in a reset, the store gets a new CA and the cluster a higher epoch, so former members can never replicate to this server and
-//! exit when they reach it. Everything is prepared in staging directories; `node.json` is written last.
+//! As in a reset, the store gets a new CA and the cluster a higher epoch, so former members can
+//! never replicate to this server and exit when they reach it. Everything is prepared in staging
+//! directories; `node.json` is written last.
 
 use std::{
     fs::{self, File},
@@ -32,8 +33,8 @@ use crate::{
 };
 
 const STAGING: &str = "restore.tmp";
-/// Entries to ignore when checking that the server and store directories are empty. They come from a new file system, or a failed
-/// start, join or restore.
+/// Entries to ignore when checking that the server and store directories are empty. They come from
+/// a new file system, or a failed start, join or restore.
 const LEFTOVERS: [&str; 4] = ["lost+found", "node.lock", "node-secret", STAGING];
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -68,18 +69,29 @@ pub struct Restored {
 
 /// Restores a backup, and calls `on_step` before each step that may take long. Blocks.
 pub async fn restore(options: &RestoreOptions, on_step: impl Fn(&str)) -> Result<Restored> {
-    let address = options.address.map_or_else(|| machine::default_address(None, "--advertise-address"), Ok)?;
-    ensure!(machine::local_addresses()?.contains(&address), "this machine does not have the address {address}");
+    let address = options
+        .address
+        .map_or_else(|| machine::default_address(None, "--advertise-address"), Ok)?;
+    ensure!(
+        machine::local_addresses()?.contains(&address),
+        "this machine does not have the address {address}"
+    );
     let restored = restore_server(options, address, check_stopped, &on_step).await?;
-    // The server's first start writes the marker too, but the machine may boot without the disk before that.
+    // The server's first start writes the marker too, but the machine may boot without the disk
+    // before that.
     if let Err(error) = Marker::new(&options.data_dir, None).save() {
         on_step(&format!("Ignoring an error: {error:#}"));
     }
     Ok(restored)
 }
 
-/// Like [`restore`], for a server on an isolated network, where it cannot conflict with the backup's cluster.
-pub async fn restore_isolated(options: &RestoreOptions, address: IpAddr, on_step: impl Fn(&str)) -> Result<Restored> {
+/// Like [`restore`], for a server on an isolated network, where it cannot conflict with the
+/// backup's cluster.
+pub async fn restore_isolated(
+    options: &RestoreOptions,
+    address: IpAddr,
+    on_step: impl Fn(&str),
+) -> Result<Restored> {
     restore_server(options, address, async |_, _| Ok(()), on_step).await
 }
 
@@ -100,25 +112,40 @@ async fn restore_server(
         "{} is not empty; move it away first, and keep the backup-secret in it",
         directory.display()
     );
-    ensure!(!store.exists() || is_empty(&store, &store)?, "{} is not empty; move it away first", store.display());
+    ensure!(
+        !store.exists() || is_empty(&store, &store)?,
+        "{} is not empty; move it away first",
+        store.display()
+    );
     let staging = Staging::create(directory.join(STAGING))?;
-    let [download, snapshot, pki] = ["download", "snapshot", "pki"].map(|name| staging.0.join(name));
+    let [download, snapshot, pki] =
+        ["download", "snapshot", "pki"].map(|name| staging.0.join(name));
 
     on_step("Reading and verifying the backup");
-    let unpack = async { archive::unpack(options.backup.open(&download).await?, &secret, &snapshot) };
+    let unpack =
+        async { archive::unpack(options.backup.open(&download).await?, &secret, &snapshot) };
     let manifest = unpack.await.with_context(|| options.backup.to_string())?;
-    // Do not check against the VIP here: the next server start may change the VIP, and validates it then.
-    admission::check_addresses(&[address], &[], &Settings { vip: None, ..manifest.settings.clone() })?;
+    // Do not check against the VIP here: the next server start may change the VIP, and validates it
+    // then.
+    admission::check_addresses(
+        &[address],
+        &[],
+        &Settings { vip: None, ..manifest.settings.clone() },
+    )?;
     keys::import(&pki, manifest.keys.as_bytes())?;
     check(&manifest, &read_text(&pki.join("ca.crt"))?).await?;
     keys::replace_store_ca(&pki)?;
 
     on_step("Restoring the store");
-    // Restore the store before the keys, in case of an interruption. A server refuses to start with a store but no `node.json`,
-    // whereas with only the keys it would create an empty cluster.
+    // Restore the store before the keys, in case of an interruption. A server refuses to start with
+    // a store but no `node.json`, whereas with only the keys it would create an empty cluster.
     restore_store(&snapshot, &store, &name, (address, options.store_peer_port).into())?;
     move_into(&pki, &directory)?;
-    write_atomically(&directory.join(revocation::FILE), &serde_json::to_vec(&manifest.revocations)?, SECRET)?;
+    write_atomically(
+        &directory.join(revocation::FILE),
+        &serde_json::to_vec(&manifest.revocations)?,
+        SECRET,
+    )?;
     let url = protocol::url(address, manifest.settings.api_port);
     let vip = manifest.settings.vip;
     let mut state = State::new(name.clone(), vec![address], manifest.settings, Phase::Member);
@@ -127,7 +154,8 @@ async fn restore_server(
     Ok(Restored { time: manifest.time, name, url, vip })
 }
 
-/// Derives the epoch from the clock. The backup's epoch plus one may be in use, if the cluster was reset or restored since.
+/// Derives the epoch from the clock. The backup's epoch plus one may be in use, if the cluster was
+/// reset or restored since.
 fn next_epoch(of_backup: u64, now: Timestamp) -> u64 {
     u64::try_from(now.as_millisecond()).unwrap_or_default().max(of_backup.saturating_add(1))
 }
@@ -136,36 +164,45 @@ fn next_epoch(of_backup: u64, now: Timestamp) -> u64 {
 fn is_empty(directory: &Path, except: &Path) -> Result<bool> {
     let entries = fs::read_dir(directory).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let entries = entries.with_context(|| format!("read {}", directory.display()))?;
-    Ok(entries.iter().all(|entry| entry.path() == except || LEFTOVERS.iter().any(|leftover| entry.file_name() == *leftover)))
+    Ok(entries.iter().all(|entry| {
+        entry.path() == except || LEFTOVERS.iter().any(|leftover| entry.file_name() == *leftover)
+    }))
 }
 
-/// Fails if a server of the backup's cluster responds: two clusters would then compete for its agents and its VIP.
+/// Fails if a server of the backup's cluster responds: two clusters would then compete for its
+/// agents and its VIP.
 async fn check_stopped(manifest: &Manifest, ca: &str) -> Result<()> {
     let tls = join_client::trusting(ca)?;
     let probe = async |address: IpAddr| {
         let url = ServerUrl::new(address, manifest.settings.api_port);
-        tokio::time::timeout(PROBE_TIMEOUT, join_client::info(&url, &tls)).await.ok()?.ok().map(|_| address.to_string())
+        tokio::time::timeout(PROBE_TIMEOUT, join_client::info(&url, &tls))
+            .await
+            .ok()?
+            .ok()
+            .map(|_| address.to_string())
     };
     let addresses = manifest.servers.iter().copied().chain(manifest.settings.vip.map(IpAddr::V4));
-    let running: Vec<String> = futures::future::join_all(addresses.map(probe)).await.into_iter().flatten().collect();
+    let running: Vec<String> =
+        futures::future::join_all(addresses.map(probe)).await.into_iter().flatten().collect();
     ensure!(
         running.is_empty(),
-        "servers of this cluster are running: {}. Stop them first, or to add this machine to them, use `kontiki server --join`",
+        "servers of this cluster are running: {}. Stop them first, or to add this machine to \
+         them, use `kontiki server --join`",
         running.join(", ")
     );
     Ok(())
 }
 
-/// Restores a snapshot as a single-member store. On its first start, the store bumps its revision above any revision that a
-/// client has seen.
+/// Restores a snapshot as a single-member store. On its first start, the store bumps its revision
+/// above any revision that a client has seen.
 fn restore_store(snapshot: &Path, directory: &Path, name: &str, peer: SocketAddr) -> Result<()> {
     // Stage inside the directory, which may be a separate file system.
     let staging = Staging::create(directory.join(STAGING))?;
     kontiki_node::files::restrict(directory);
     let mut options = kontiki_store::Options::new(name, staging.0.clone(), peer, peer);
     options.initial_cluster = vec![(name.to_owned(), format!("https://{peer}"))];
-    // Use a random token: the member and cluster IDs are derived from it, and must differ from the IDs of any former member at
-    // this address.
+    // Use a random token: the member and cluster IDs are derived from it, and must differ from the
+    // IDs of any former member at this address.
     options.initial_cluster_token = hex::encode(rand::random::<[u8; 16]>());
     let defaults = kontiki_store::backup::RestoreOptions::default();
     kontiki_store::backup::restore(snapshot, defaults, &options).context("restore the store")?;
@@ -175,7 +212,9 @@ fn restore_store(snapshot: &Path, directory: &Path, name: &str, peer: SocketAddr
 
 fn move_into(path: &Path, directory: &Path) -> Result<()> {
     let moved = fs::rename(path, directory.join(path.file_name().unwrap_or_default()));
-    moved.and_then(|()| File::open(directory)?.sync_all()).with_context(|| format!("move {}", path.display()))
+    moved
+        .and_then(|()| File::open(directory)?.sync_all())
+        .with_context(|| format!("move {}", path.display()))
 }
 
 #[cfg(test)]
@@ -184,6 +223,9 @@ mod tests {
 
     #[test]
     fn epoch_of_a_backup_does_not_wrap_around() {
-        assert_eq!([7, u64::MAX].map(|epoch| next_epoch(epoch, Timestamp::UNIX_EPOCH)), [8, u64::MAX]);
+        assert_eq!(
+            [7, u64::MAX].map(|epoch| next_epoch(epoch, Timestamp::UNIX_EPOCH)),
+            [8, u64::MAX]
+        );
     }
 }

@@ -1,7 +1,9 @@
-//! Decides when a server's next backup is due or overdue, and which backups retention deletes. No I/O.
+//! Decides when a server's next backup is due or overdue, and which backups retention deletes. No
+//! I/O.
 //!
-//! The schedule is derived from the names of the stored backups rather than from a timer, so a restart neither delays a backup
-//! nor triggers an extra backup. In each function, `current` is the name that a scheduled backup of this server would get now.
+//! The schedule is derived from the names of the stored backups rather than from a timer, so a
+//! restart neither delays a backup nor triggers an extra backup. In each function, `current` is the
+//! name that a scheduled backup of this server would get now.
 
 use std::{num::NonZeroUsize, time::Duration};
 
@@ -9,20 +11,26 @@ use jiff::Timestamp;
 
 use super::{Kind, Name, Stored};
 
-/// Minimum and maximum grace period before a due backup is overdue. The backup interval is clamped to this range.
+/// Minimum and maximum grace period before a due backup is overdue. The backup interval is clamped
+/// to this range.
 const GRACE: (Duration, Duration) = (Duration::from_mins(5), Duration::from_hours(1));
 
-/// The server's backups, newest first. Excludes future timestamps, which occur after the clock is set back: they would suspend
-/// the schedule and make retention delete every new backup.
+/// The server's backups, newest first. Excludes future timestamps, which occur after the clock is
+/// set back: they would suspend the schedule and make retention delete every new backup.
 pub fn own<'a>(stored: &'a [Stored], current: &Name) -> Vec<&'a Stored> {
-    let mut own: Vec<_> =
-        stored.iter().filter(|backup| backup.name.has_owner_of(current) && backup.name.time <= current.time).collect();
+    let mut own: Vec<_> = stored
+        .iter()
+        .filter(|backup| backup.name.has_owner_of(current) && backup.name.time <= current.time)
+        .collect();
     own.sort_by(|one, other| other.name.cmp(&one.name));
     own
 }
 
 fn scheduled<'a>(stored: &'a [Stored], current: &Name) -> impl Iterator<Item = &'a Name> + use<'a> {
-    own(stored, current).into_iter().map(|backup| &backup.name).filter(|name| name.kind == Kind::Scheduled)
+    own(stored, current)
+        .into_iter()
+        .map(|backup| &backup.name)
+        .filter(|name| name.kind == Kind::Scheduled)
 }
 
 fn age(time: Timestamp, now: Timestamp) -> Duration {
@@ -31,18 +39,27 @@ fn age(time: Timestamp, now: Timestamp) -> Duration {
 
 /// The time until the next scheduled backup; zero if it is due.
 pub fn until_due(stored: &[Stored], current: &Name, interval: Duration) -> Duration {
-    scheduled(stored, current).next().map_or(Duration::ZERO, |last| interval.saturating_sub(age(last.time, current.time)))
+    scheduled(stored, current)
+        .next()
+        .map_or(Duration::ZERO, |last| interval.saturating_sub(age(last.time, current.time)))
 }
 
-/// The scheduled backups in excess of `retention`. A backup gets its final name only when complete, so failed attempts never
-/// cause a good backup to be deleted.
+/// The scheduled backups in excess of `retention`. A backup gets its final name only when complete,
+/// so failed attempts never cause a good backup to be deleted.
 pub fn expired(stored: &[Stored], current: &Name, retention: NonZeroUsize) -> Vec<Name> {
     scheduled(stored, current).skip(retention.get()).cloned().collect()
 }
 
-/// Whether a backup is overdue at `now`. If there is no `last` backup, the first backup was due when the server started.
-pub fn is_overdue(last: Option<Timestamp>, started: Timestamp, interval: Duration, now: Timestamp) -> bool {
-    let late = last.map_or_else(|| age(started, now), |last| age(last, now).saturating_sub(interval));
+/// Whether a backup is overdue at `now`. If there is no `last` backup, the first backup was due
+/// when the server started.
+pub fn is_overdue(
+    last: Option<Timestamp>,
+    started: Timestamp,
+    interval: Duration,
+    now: Timestamp,
+) -> bool {
+    let late =
+        last.map_or_else(|| age(started, now), |last| age(last, now).saturating_sub(interval));
     late > interval.clamp(GRACE.0, GRACE.1)
 }
 
@@ -57,30 +74,52 @@ mod tests {
     }
 
     fn name(hour: i64) -> Name {
-        Name { time: at(hour), cluster: "aaaaaaaa".to_owned(), server: "s1".to_owned(), kind: Kind::Scheduled }
+        Name {
+            time: at(hour),
+            cluster: "aaaaaaaa".to_owned(),
+            server: "s1".to_owned(),
+            kind: Kind::Scheduled,
+        }
     }
 
-    /// Scheduled backups of this server at `hours`, plus backups at hour 1 that the schedule must ignore.
+    /// Scheduled backups of this server at `hours`, plus backups at hour 1 that the schedule must
+    /// ignore.
     fn stored(hours: &[i64]) -> Vec<Stored> {
         let others = [
             Name { kind: Kind::Manual, ..name(1) },
             Name { cluster: "bbbbbbbb".to_owned(), ..name(1) },
             Name { server: "s2".to_owned(), ..name(1) },
         ];
-        hours.iter().copied().map(name).chain(others).map(|name| Stored { name, bytes: 1 }).collect()
+        hours
+            .iter()
+            .copied()
+            .map(name)
+            .chain(others)
+            .map(|name| Stored { name, bytes: 1 })
+            .collect()
     }
 
     #[test]
     fn a_backup_is_due_an_interval_after_the_last() {
-        for (hours, expected) in [(&[][..], 0), (&[0, -6], 4), (&[-4], 0), (&[-99], 0), (&[99], 0), (&[99, 0], 4)] {
-            assert_eq!(until_due(&stored(hours), &name(2), INTERVAL), Duration::from_hours(expected), "{hours:?}");
+        for (hours, expected) in
+            [(&[][..], 0), (&[0, -6], 4), (&[-4], 0), (&[-99], 0), (&[99], 0), (&[99, 0], 4)]
+        {
+            assert_eq!(
+                until_due(&stored(hours), &name(2), INTERVAL),
+                Duration::from_hours(expected),
+                "{hours:?}"
+            );
         }
     }
 
     #[test]
     fn retention_deletes_only_older_scheduled_backups_of_this_server() {
-        let cases: [(&[i64], usize, &[i64]); 4] =
-            [(&[6, 18, 0, 12], 2, &[6, 0]), (&[6, 12], 1, &[6]), (&[18], 1, &[]), (&[12, 18, 98, 99], 2, &[])];
+        let cases: [(&[i64], usize, &[i64]); 4] = [
+            (&[6, 18, 0, 12], 2, &[6, 0]),
+            (&[6, 12], 1, &[6]),
+            (&[18], 1, &[]),
+            (&[12, 18, 98, 99], 2, &[]),
+        ];
         for (hours, retention, expected) in cases {
             let found = expired(&stored(hours), &name(18), retention.try_into().unwrap());
             assert_eq!(found, expected.iter().copied().map(name).collect::<Vec<_>>(), "{hours:?}");
@@ -89,8 +128,14 @@ mod tests {
 
     #[test]
     fn a_restart_does_not_hide_an_overdue_backup() {
-        for (last, started, expected) in [(Some(3), 0, false), (Some(2), 10, true), (None, 9, false), (None, 8, true)] {
-            assert_eq!(is_overdue(last.map(at), at(started), INTERVAL, at(10)), expected, "{last:?} {started}");
+        for (last, started, expected) in
+            [(Some(3), 0, false), (Some(2), 10, true), (None, 9, false), (None, 8, true)]
+        {
+            assert_eq!(
+                is_overdue(last.map(at), at(started), INTERVAL, at(10)),
+                expected,
+                "{last:?} {started}"
+            );
         }
     }
 }

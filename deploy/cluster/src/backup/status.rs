@@ -21,7 +21,8 @@ pub struct Status {
     pub finished: Option<Finished>,
 }
 
-/// An accepted request for a manual backup. A backup may take longer than a request, so the client polls [`Status::finished`].
+/// An accepted request for a manual backup. A backup may take longer than a request, so the client
+/// polls [`Status::finished`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Ticket {
     /// The server that takes the backup.
@@ -33,7 +34,8 @@ pub struct Ticket {
 /// The outcome of a manual backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finished {
-    /// The backup began after the [`Ticket`] with this number, so it satisfies that ticket and all earlier ones.
+    /// The backup began after the [`Ticket`] with this number, so it satisfies that ticket and all
+    /// earlier ones.
     pub number: u64,
     /// The backup, or the error message.
     pub result: Result<Stored, String>,

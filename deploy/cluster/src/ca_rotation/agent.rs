@@ -1,4 +1,5 @@
-//! An agent's part in a rotation. It fetches each stage over its mutually authenticated connection, and acknowledges it there.
+//! An agent's part in a rotation. It fetches each stage over its mutually authenticated connection,
+//! and acknowledges it there.
 
 use std::{path::Path, time::Duration};
 
@@ -15,8 +16,8 @@ use crate::protocol;
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
-/// The [`protocol::Info::epoch`] and [`protocol::Info::ca_step`] that the agent saw last. A change only prompts a request,
-/// because they may come from a server that lags.
+/// The [`protocol::Info::epoch`] and [`protocol::Info::ca_step`] that the agent saw last. A change
+/// only prompts a request, because they may come from a server that lags.
 pub type Hint = (u64, Option<String>);
 
 /// A stage that an agent has yet to complete.
@@ -29,10 +30,14 @@ pub struct Assignment {
     pub ca: String,
 }
 
-/// Syncs at the start, which reports that this agent supports rotations, and whenever `hint` changes. `renew` replaces the node's
-/// certificate. Returns when the sender of `hint` is dropped.
-pub async fn run<F>(client: Client, directory: &Path, mut hint: watch::Receiver<Hint>, renew: impl Fn() -> F)
-where
+/// Syncs at the start, which reports that this agent supports rotations, and whenever `hint`
+/// changes. `renew` replaces the node's certificate. Returns when the sender of `hint` is dropped.
+pub async fn run<F>(
+    client: Client,
+    directory: &Path,
+    mut hint: watch::Receiver<Hint>,
+    renew: impl Fn() -> F,
+) where
     F: Future<Output = Result<()>>,
 {
     let mut done = String::new();
@@ -60,14 +65,26 @@ where
 }
 
 /// Acknowledges the step `done`. Completes and returns the next one, if there is one.
-async fn sync<F>(client: &Client, directory: &Path, done: &str, renew: &impl Fn() -> F) -> Result<Option<String>>
+async fn sync<F>(
+    client: &Client,
+    directory: &Path,
+    done: &str,
+    renew: &impl Fn() -> F,
+) -> Result<Option<String>>
 where
     F: Future<Output = Result<()>>,
 {
     let path = format!("{}?done={done}", protocol::CA_ROTATION_AGENT);
     let response = client.request(http::Method::POST, path, "", Bytes::new()).await?;
-    let Some(Assignment { step, stage, ca }) = serde_json::from_slice::<Option<Assignment>>(&response)? else { return Ok(None) };
-    files::install(directory, &files::plan_bundles(directory, stage, &Files::from([("ca.crt".to_owned(), ca)]))?)?;
+    let Some(Assignment { step, stage, ca }) =
+        serde_json::from_slice::<Option<Assignment>>(&response)?
+    else {
+        return Ok(None);
+    };
+    files::install(
+        directory,
+        &files::plan_bundles(directory, stage, &Files::from([("ca.crt".to_owned(), ca)]))?,
+    )?;
     if stage == Stage::Renewing {
         renew().await?;
     }

@@ -1,4 +1,5 @@
-//! Public-key encryption of the new keys for one server: X25519 with an ephemeral sender key, then AES-256-GCM.
+//! Public-key encryption of the new keys for one server: X25519 with an ephemeral sender key, then
+//! AES-256-GCM.
 //!
 //! ring cannot store an X25519 private key, and a server needs its key across restarts.
 
@@ -67,7 +68,9 @@ impl Envelope {
     }
 
     pub fn open(&self, key: &PrivateKey) -> Result<Vec<u8>> {
-        let opened = token::open(&key.agree(&self.sender, &self.sender, &self.recipient)?, &self.sealed).ok();
+        let opened =
+            token::open(&key.agree(&self.sender, &self.sender, &self.recipient)?, &self.sealed)
+                .ok();
         opened.with_context(|| format!("this server's {KEY_FILE} does not open the new keys"))
     }
 }

@@ -1,4 +1,5 @@
-//! The files that each stage changes in a machine's state directory, and their crash-safe installation.
+//! The files that each stage changes in a machine's state directory, and their crash-safe
+//! installation.
 
 use std::{path::Path, time::Duration};
 
@@ -14,12 +15,14 @@ use crate::{
     token::{self, Token},
 };
 
-/// How long a machine waits before it acknowledges a change. Its components reload a file within a second.
+/// How long a machine waits before it acknowledges a change. Its components reload a file within a
+/// second.
 pub(super) const RELOAD_DELAY: Duration = Duration::from_millis(1500);
 /// Holds the [`Changes`] while they are applied.
 const JOURNAL: &str = "ca-rotation.journal";
 
-/// Paths relative to the state directory with their new contents, in the order of installation. `None` deletes the file.
+/// Paths relative to the state directory with their new contents, in the order of installation.
+/// `None` deletes the file.
 pub(super) type Changes = Vec<(String, Option<String>)>;
 
 fn in_pki(name: &str, contents: String) -> (String, Option<String>) {
@@ -55,8 +58,9 @@ pub fn is_same_cluster(pki: &Path, other: &Path) -> bool {
     lineage(other).iter().any(|pin| pins.contains(pin))
 }
 
-/// Installs the cluster's CA bundle in the state directory of an agent that does not trust the signing CA, because it missed a
-/// rotation or the cluster was restored. The agent then renews its certificate.
+/// Installs the cluster's CA bundle in the state directory of an agent that does not trust the
+/// signing CA, because it missed a rotation or the cluster was restored. The agent then renews its
+/// certificate.
 pub fn repair_agent_trust(directory: &Path, bundle: &str) -> Result<()> {
     let path = directory.join("pki/ca.crt");
     if !path.exists() || read_text(&path)?.contains(keys::first_certificate(bundle)) {
@@ -65,20 +69,28 @@ pub fn repair_agent_trust(directory: &Path, bundle: &str) -> Result<()> {
     write_atomically(&path, bundle.as_bytes(), keys::mode("ca.crt"))
 }
 
-/// The changes to the bundles that `public` names. In a CA's bundle, the first certificate is the one that signs.
+/// The changes to the bundles that `public` names. In a CA's bundle, the first certificate is the
+/// one that signs.
 pub(super) fn plan_bundles(directory: &Path, stage: Stage, public: &Files) -> Result<Changes> {
     let pki = directory.join("pki");
     let mut changes = Changes::new();
     if stage == Stage::Trusting {
         let pin = format!("{}\n", token::pin_of(&read_text(&pki.join("ca.crt"))?)?);
-        changes.push(in_pki(keys::FORMER_PINS, append(&read_or_empty(&pki.join(keys::FORMER_PINS))?, &pin)));
+        changes.push(in_pki(
+            keys::FORMER_PINS,
+            append(&read_or_empty(&pki.join(keys::FORMER_PINS))?, &pin),
+        ));
     }
     for (name, new) in public {
         let mut bundle = read_or_empty(&pki.join(name))?;
         if name == keys::SERVICE_ACCOUNT_PUBLIC {
-            // A restore may have installed an operator's key in a format that rcgen cannot parse. A private key verifies too.
+            // A restore may have installed an operator's key in a format that rcgen cannot parse. A
+            // private key verifies too.
             let key = read_text(&pki.join(keys::SERVICE_ACCOUNT_KEY))?;
-            bundle = append(&bundle, &rcgen::KeyPair::from_pem(&key).map_or(key, |pair| pair.public_key_pem()));
+            bundle = append(
+                &bundle,
+                &rcgen::KeyPair::from_pem(&key).map_or(key, |pair| pair.public_key_pem()),
+            );
         }
         let contents = match stage {
             Stage::Trusting | Stage::Renewing => append(&bundle, new),
@@ -91,8 +103,14 @@ pub(super) fn plan_bundles(directory: &Path, stage: Stage, public: &Files) -> Re
     Ok(changes)
 }
 
-/// A server's changes, except for its backup secret. `private` is used only in [`Stage::Switching`].
-pub(super) fn plan_server(directory: &Path, stage: Stage, public: &Files, private: &Files) -> Result<Changes> {
+/// A server's changes, except for its backup secret. `private` is used only in
+/// [`Stage::Switching`].
+pub(super) fn plan_server(
+    directory: &Path,
+    stage: Stage,
+    public: &Files,
+    private: &Files,
+) -> Result<Changes> {
     let pki = directory.join("pki");
     let mut changes = Changes::new();
     for extension in ["crt", "key"] {
@@ -110,8 +128,13 @@ pub(super) fn plan_server(directory: &Path, stage: Stage, public: &Files, privat
     Ok(changes)
 }
 
-/// Replaces the generated backup secret with that of `ca_key`, and keeps the former one for the older backups.
-pub(super) fn plan_backup_secret(directory: &Path, ca_key: &str, now: Timestamp) -> Result<Changes> {
+/// Replaces the generated backup secret with that of `ca_key`, and keeps the former one for the
+/// older backups.
+pub(super) fn plan_backup_secret(
+    directory: &Path,
+    ca_key: &str,
+    now: Timestamp,
+) -> Result<Changes> {
     let former = read_or_empty(&directory.join(secret::FILE))?;
     let new = secret::derive(ca_key.as_bytes());
     // A missing file is generated from the current `ca.key` when a backup needs it.
@@ -122,7 +145,8 @@ pub(super) fn plan_backup_secret(directory: &Path, ca_key: &str, now: Timestamp)
     Ok(vec![(kept, Some(former)), (secret::FILE.to_owned(), Some(new))])
 }
 
-/// Applies `changes`. After an interruption, either none were applied or [`recover`] applies the rest.
+/// Applies `changes`. After an interruption, either none were applied or [`recover`] applies the
+/// rest.
 pub(super) fn install(directory: &Path, changes: &Changes) -> Result<()> {
     write_atomically(&directory.join(JOURNAL), &serde_json::to_vec(changes)?, SECRET)?;
     recover(directory)
@@ -134,16 +158,20 @@ pub fn recover(directory: &Path) -> Result<()> {
     if !journal.exists() {
         return Ok(());
     }
-    let changes: Changes =
-        serde_json::from_slice(&read(&journal)?).with_context(|| format!("{} is damaged", journal.display()))?;
+    let changes: Changes = serde_json::from_slice(&read(&journal)?)
+        .with_context(|| format!("{} is damaged", journal.display()))?;
     for (name, contents) in changes {
         match contents {
-            Some(contents) => write_atomically(&directory.join(&name), contents.as_bytes(), keys::mode(&name))?,
+            Some(contents) => {
+                write_atomically(&directory.join(&name), contents.as_bytes(), keys::mode(&name))?
+            }
             None => remove_if_exists(&directory.join(&name))?,
         }
     }
     let sync = |path: &Path| {
-        std::fs::File::open(path).and_then(|file| file.sync_all()).with_context(|| format!("sync {}", path.display()))
+        std::fs::File::open(path)
+            .and_then(|file| file.sync_all())
+            .with_context(|| format!("sync {}", path.display()))
     };
     sync(&directory.join("pki"))?;
     remove_if_exists(&journal)?;

@@ -1,12 +1,14 @@
 //! Rotation of the CAs, the ServiceAccount key and the backup secret.
 //!
-//! The store holds the rotation's `record`. At each [`Stage`], the machines change their `files` and acknowledge the step, and the
-//! leader advances once all have done so. Components reload these files, so nothing restarts. The new private keys pass through
-//! the store in an `envelope` for each server.
+//! The store holds the rotation's `record`. At each [`Stage`], the machines change their `files`
+//! and acknowledge the step, and the leader advances once all have done so. Components reload these
+//! files, so nothing restarts. The new private keys pass through the store in an `envelope` for
+//! each server.
 //!
-//! Invariant: every machine trusts every key with which another one signs. A stage only adds to a machine's own CA bundles, until
-//! [`Stage::Dropping`]. A rotation can therefore start over with fresh keys from any mixture of adjacent stages, which is how it
-//! handles a change of members, a reset and a restore.
+//! Invariant: every machine trusts every key with which another one signs. A stage only adds to a
+//! machine's own CA bundles, until [`Stage::Dropping`]. A rotation can therefore start over with
+//! fresh keys from any mixture of adjacent stages, which is how it handles a change of members, a
+//! reset and a restore.
 
 pub(crate) mod agent;
 mod envelope;
@@ -24,7 +26,8 @@ use serde::{Deserialize, Serialize};
 pub use self::files::{is_same_cluster, repair_agent_trust};
 
 /// The refusal of an operation that has to wait for the end of a rotation.
-pub(crate) const IN_PROGRESS: &str = "a rotation of the CAs is in progress; finish it with `kontiki cert rotate-ca`";
+pub(crate) const IN_PROGRESS: &str =
+    "a rotation of the CAs is in progress; finish it with `kontiki cert rotate-ca`";
 
 /// The stages of a [`CaRotation`], in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -34,7 +37,8 @@ pub enum Stage {
     Preparing,
     /// All machines trust the new CAs in addition to the old ones.
     Trusting,
-    /// The servers sign with the new keys. Only the API's certificate keeps its CA, for clients that trust no other.
+    /// The servers sign with the new keys. Only the API's certificate keeps its CA, for clients
+    /// that trust no other.
     Switching,
     /// The agents renew their certificates.
     Renewing,
@@ -52,7 +56,10 @@ pub enum Stage {
 
 impl Stage {
     fn needs_servers(self) -> bool {
-        matches!(self, Self::Preparing | Self::Trusting | Self::Switching | Self::Serving | Self::Dropping)
+        matches!(
+            self,
+            Self::Preparing | Self::Trusting | Self::Switching | Self::Serving | Self::Dropping
+        )
     }
 
     fn needs_agents(self) -> bool {

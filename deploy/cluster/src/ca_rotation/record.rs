@@ -30,7 +30,8 @@ pub struct Record {
     envelopes: BTreeMap<u64, Envelope>,
 }
 
-/// A machine's latest acknowledgement. Its existence shows that the machine's version supports rotations.
+/// A machine's latest acknowledgement. Its existence shows that the machine's version supports
+/// rotations.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
@@ -45,7 +46,14 @@ pub struct Report {
 impl Record {
     pub fn begin(epoch: u64) -> Self {
         let id = format!("{:08x}", rand::random::<u32>());
-        Self { id, stage: Stage::Preparing, epoch, switched: None, public: Files::new(), envelopes: BTreeMap::new() }
+        Self {
+            id,
+            stage: Stage::Preparing,
+            epoch,
+            switched: None,
+            public: Files::new(),
+            envelopes: BTreeMap::new(),
+        }
     }
 
     /// Identifies this stage of this rotation.
@@ -58,9 +66,13 @@ impl Record {
         self.public.get("ca.crt").cloned().unwrap_or_default()
     }
 
-    /// Generates the new keys and seals them to `recipients`, which are public keys by member ID. Without `has_node_ca`, as in
-    /// a local cluster, the cluster CA also signs the nodes.
-    pub fn generate_keys(&mut self, recipients: &BTreeMap<u64, String>, has_node_ca: bool) -> Result<()> {
+    /// Generates the new keys and seals them to `recipients`, which are public keys by member ID.
+    /// Without `has_node_ca`, as in a local cluster, the cluster CA also signs the nodes.
+    pub fn generate_keys(
+        &mut self,
+        recipients: &BTreeMap<u64, String>,
+        has_node_ca: bool,
+    ) -> Result<()> {
         let (key, public_key) = kontiki_pki::service_account_key()?;
         let mut private = Files::from([(keys::SERVICE_ACCOUNT_KEY.to_owned(), key)]);
         self.public.insert(keys::SERVICE_ACCOUNT_PUBLIC.to_owned(), public_key);
@@ -75,13 +87,15 @@ impl Record {
             private.insert("node-ca.key".to_owned(), private["ca.key"].clone());
         }
         for (member, recipient) in recipients {
-            self.envelopes.insert(*member, Envelope::seal(recipient, serde_json::to_vec(&private)?)?);
+            self.envelopes
+                .insert(*member, Envelope::seal(recipient, serde_json::to_vec(&private)?)?);
         }
         Ok(())
     }
 
     pub fn private_keys(&self, member: u64, key: &PrivateKey) -> Result<Files> {
-        let envelope = self.envelopes.get(&member).context("the new keys were not sealed for this server")?;
+        let envelope =
+            self.envelopes.get(&member).context("the new keys were not sealed for this server")?;
         Ok(serde_json::from_slice(&envelope.open(key)?)?)
     }
 
@@ -90,12 +104,13 @@ impl Record {
         Self { stage: self.stage.next(), switched, ..self.clone() }
     }
 
-    /// Whether the rotation must start over: a former member has the new keys, or a member cannot obtain them. `public_key` is
-    /// that of this server, while it needs one.
+    /// Whether the rotation must start over: a former member has the new keys, or a member cannot
+    /// obtain them. `public_key` is that of this server, while it needs one.
     pub fn is_outdated(&self, epoch: u64, members: &[u64], public_key: Option<&str>) -> bool {
-        let has_same_members =
-            members.len() == self.envelopes.len() && members.iter().all(|member| self.envelopes.contains_key(member));
-        let can_open = public_key.is_none_or(|key| self.envelopes.values().any(|envelope| envelope.recipient == key));
+        let has_same_members = members.len() == self.envelopes.len()
+            && members.iter().all(|member| self.envelopes.contains_key(member));
+        let can_open = public_key
+            .is_none_or(|key| self.envelopes.values().any(|envelope| envelope.recipient == key));
         match self.stage {
             Stage::Preparing => epoch > self.epoch,
             Stage::Rekeying | Stage::Done => false,
@@ -116,7 +131,11 @@ pub struct Participant {
 pub fn pending(record: &Record, machines: &[Participant]) -> Vec<String> {
     let step = record.step();
     let is_pending = |machine: &&Participant| {
-        let is_needed = if machine.member.is_some() { record.stage.needs_servers() } else { record.stage.needs_agents() };
+        let is_needed = if machine.member.is_some() {
+            record.stage.needs_servers()
+        } else {
+            record.stage.needs_agents()
+        };
         is_needed && machine.report.as_ref().is_none_or(|report| report.step != step)
     };
     machines.iter().filter(is_pending).map(|machine| machine.name.clone()).collect()
@@ -124,10 +143,15 @@ pub fn pending(record: &Record, machines: &[Participant]) -> Vec<String> {
 
 /// Fails unless every machine has reported that it supports rotations.
 pub fn check_upgraded(machines: &[Participant]) -> Result<()> {
-    let older: Vec<&str> = machines.iter().filter(|machine| machine.report.is_none()).map(|machine| &*machine.name).collect();
+    let older: Vec<&str> = machines
+        .iter()
+        .filter(|machine| machine.report.is_none())
+        .map(|machine| &*machine.name)
+        .collect();
     anyhow::ensure!(
         older.is_empty(),
-        "these machines have not run a version of Kontiki that can rotate the CAs: {}; upgrade and start them, or remove them",
+        "these machines have not run a version of Kontiki that can rotate the CAs: {}; upgrade \
+         and start them, or remove them",
         older.join(", ")
     );
     Ok(())

@@ -1,4 +1,5 @@
-//! A server's sync loop: installs and acknowledges each stage and, on the leader, advances the rotation.
+//! A server's sync loop: installs and acknowledges each stage and, on the leader, advances the
+//! rotation.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,7 +38,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// Batches the acknowledgements of many agents into one sync.
 const DEBOUNCE: Duration = Duration::from_millis(200);
-/// `status` names the pending machines of a stage that takes longer than this. Agents poll every five seconds.
+/// `status` names the pending machines of a stage that takes longer than this. Agents poll every
+/// five seconds.
 const STALLED_AFTER: Duration = Duration::from_secs(15);
 /// How long an agent that has joined counts without a Node.
 const REGISTRATION: SignedDuration = SignedDuration::from_mins(2);
@@ -62,13 +64,22 @@ pub async fn run(running: Arc<Running>) {
         let stage = stored.active().map(|record| record.stage);
         let mut problems = Vec::new();
         if stage == Some(Stage::Confirming) && running.is_leader() {
-            problems.push("the rotation of the CAs waits for a confirmation; run `kontiki cert rotate-ca`".to_owned());
+            problems.push(
+                "the rotation of the CAs waits for a confirmation; run `kontiki cert rotate-ca`"
+                    .to_owned(),
+            );
         } else if !waiting_for.is_empty() && since.elapsed() > STALLED_AFTER {
             let names = waiting_for.join(", ");
-            problems.push(format!("the rotation of the CAs waits for {names}; start or remove a machine that is down"));
+            problems.push(format!(
+                "the rotation of the CAs waits for {names}; start or remove a machine that is down"
+            ));
         }
         running.report(TASK, problems);
-        let (prefix, interval) = if stage.is_some() { (storage::PREFIX, INTERVAL) } else { (storage::RECORD, IDLE_INTERVAL) };
+        let (prefix, interval) = if stage.is_some() {
+            (storage::PREFIX, INTERVAL)
+        } else {
+            (storage::RECORD, IDLE_INTERVAL)
+        };
         let changed = encryption::storage::changed(&running.store, prefix, stored.revision);
         if tokio::time::timeout(interval, changed).await.is_ok() {
             sleep_with_jitter(DEBOUNCE).await;
@@ -89,7 +100,10 @@ async fn sync(running: &Running) -> Result<(Stored, Vec<String>)> {
     let epoch = running.server.state.get().epoch;
     let public_key = key.as_ref().map(PrivateKey::public_key);
     let members: Vec<u64> = routes::of_store(running).iter().map(|member| member.id).collect();
-    if stored.active().is_some_and(|record| record.is_outdated(epoch, &members, public_key.as_deref())) {
+    if stored
+        .active()
+        .is_some_and(|record| record.is_outdated(epoch, &members, public_key.as_deref()))
+    {
         storage::replace(store, stored.version, &Record::begin(epoch)).await?;
         return Ok((stored, Vec::new()));
     }
@@ -97,10 +111,15 @@ async fn sync(running: &Running) -> Result<(Stored, Vec<String>)> {
     let report_key = storage::server_key(store.member_id());
     let known = storage::report(store, &report_key).await?;
     let step = known.as_ref().map(|report| report.step.clone()).unwrap_or_default();
-    let mut report = Report { step, public_key: public_key.unwrap_or_default(), kept: kept(running) };
-    if let Some(record) = stored.active().filter(|record| record.stage.needs_servers() && record.step() != report.step) {
+    let mut report =
+        Report { step, public_key: public_key.unwrap_or_default(), kept: kept(running) };
+    if let Some(record) = stored
+        .active()
+        .filter(|record| record.stage.needs_servers() && record.step() != report.step)
+    {
         if record.stage != Stage::Preparing {
-            let private = key.map(|key| record.private_keys(store.member_id(), &key)).transpose()?;
+            let private =
+                key.map(|key| record.private_keys(store.member_id(), &key)).transpose()?;
             install(&running.server, record, &private.unwrap_or_default())?;
             running.server.sign_certificates()?;
             tokio::time::sleep(files::RELOAD_DELAY).await;
@@ -110,7 +129,10 @@ async fn sync(running: &Running) -> Result<(Stored, Vec<String>)> {
     if known.as_ref() != Some(&report) {
         storage::acknowledge(store, stored.version, report_key, &report).await?;
     }
-    let waiting_for = match stored.active().filter(|record| record.stage != Stage::Confirming && running.is_leader()) {
+    let waiting_for = match stored
+        .active()
+        .filter(|record| record.stage != Stage::Confirming && running.is_leader())
+    {
         Some(record) => advance(running, stored.version, record).await?,
         None => Vec::new(),
     };
@@ -123,7 +145,10 @@ fn kept(running: &Running) -> Vec<String> {
     let generated_key = options.pki().join(keys::SERVICE_ACCOUNT_KEY);
     let own = [
         ("--backup-secret-file", options.backups.secret_file.is_some()),
-        ("--service-account-signing-key-file", options.service_account_key.as_ref().is_some_and(|path| *path != generated_key)),
+        (
+            "--service-account-signing-key-file",
+            options.service_account_key.as_ref().is_some_and(|path| *path != generated_key),
+        ),
         (OWN_ENCRYPTION, !encryption::can_rotate(running)),
     ];
     own.into_iter().filter(|(_, is_own)| *is_own).map(|(flag, _)| flag.to_owned()).collect()
@@ -134,7 +159,9 @@ fn install(server: &Enrolled, record: &Record, private: &Files) -> Result<()> {
     let directory = server.options.directory();
     let mut changes = files::plan_server(&directory, record.stage, &record.public, private)?;
     let is_own_secret = server.options.backups.secret_file == Some(directory.join(secret::FILE));
-    if let Some(ca_key) = private.get("ca.key").filter(|_| record.stage == Stage::Switching && !is_own_secret) {
+    if let Some(ca_key) =
+        private.get("ca.key").filter(|_| record.stage == Stage::Switching && !is_own_secret)
+    {
         changes.extend(files::plan_backup_secret(&directory, ca_key, Timestamp::now())?);
     }
     files::install(&directory, &changes)
@@ -146,13 +173,18 @@ pub(super) async fn participants(running: &Running, with_agents: bool) -> Result
     let mut machines = Vec::new();
     for member in routes::of_store(running) {
         let name = if member.name.is_empty() { member.peer.ip().to_string() } else { member.name };
-        machines.push(Participant { name, member: Some(member.id), report: reports.remove(&storage::server_key(member.id)) });
+        machines.push(Participant {
+            name,
+            member: Some(member.id),
+            report: reports.remove(&storage::server_key(member.id)),
+        });
     }
     if with_agents {
         let nodes = running.client.list::<Value>(NODES, "", &ListParams::default()).await?.items;
         let names: BTreeSet<&str> = nodes.iter().map(meta::name).collect();
         for agent in records::list::<NodeRecord>(&running.client).await? {
-            let is_present = names.contains(agent.name.as_str()) || Timestamp::now().duration_since(agent.joined) < REGISTRATION;
+            let is_present = names.contains(agent.name.as_str())
+                || Timestamp::now().duration_since(agent.joined) < REGISTRATION;
             if agent.role == Role::Agent && is_present {
                 let report = reports.remove(&storage::agent_key(&agent.name));
                 machines.push(Participant { name: agent.name, member: None, report });
@@ -166,14 +198,19 @@ pub(super) async fn participants(running: &Running, with_agents: bool) -> Result
 async fn advance(running: &Running, version: i64, record: &Record) -> Result<Vec<String>> {
     let machines = participants(running, record.stage.needs_agents()).await?;
     let waiting_for = record::pending(record, &machines);
-    if !waiting_for.is_empty() || (record.stage == Stage::Rekeying && !rekey(running, &machines).await?) {
+    if !waiting_for.is_empty()
+        || (record.stage == Stage::Rekeying && !rekey(running, &machines).await?)
+    {
         return Ok(waiting_for);
     }
     let mut next = record.next(Timestamp::now());
     if record.stage == Stage::Preparing {
-        let recipients: BTreeMap<u64, String> =
-            machines.into_iter().filter_map(|machine| Some((machine.member?, machine.report?.public_key))).collect();
-        let node_ca = kontiki_node::files::read_text(&running.server.options.pki().join("node-ca.crt"))?;
+        let recipients: BTreeMap<u64, String> = machines
+            .into_iter()
+            .filter_map(|machine| Some((machine.member?, machine.report?.public_key)))
+            .collect();
+        let node_ca =
+            kontiki_node::files::read_text(&running.server.options.pki().join("node-ca.crt"))?;
         next.generate_keys(&recipients, node_ca != running.server.ca_certificate()?)?;
     }
     // Joins are refused throughout, and from here on no old credential can create another token.
@@ -186,7 +223,8 @@ async fn advance(running: &Running, version: i64, record: &Record) -> Result<Vec
     Ok(Vec::new())
 }
 
-/// Rotates the encryption key, unless the operator manages it. Returns whether nothing remains to be done.
+/// Rotates the encryption key, unless the operator manages it. Returns whether nothing remains to
+/// be done.
 async fn rekey(running: &Running, servers: &[Participant]) -> Result<bool> {
     if servers
         .iter()

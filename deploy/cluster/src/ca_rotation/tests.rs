@@ -47,10 +47,17 @@ impl Server {
 
     /// For each key with which `other` signs, whether this server trusts it.
     fn trusts(&self, other: &Self) -> Vec<bool> {
-        let public = |server: &Self| rcgen::KeyPair::from_pem(&server.read(keys::SERVICE_ACCOUNT_KEY)).unwrap().public_key_pem();
-        let tokens = (public(self) + &self.read(keys::SERVICE_ACCOUNT_PUBLIC)).contains(&public(other));
+        let public = |server: &Self| {
+            rcgen::KeyPair::from_pem(&server.read(keys::SERVICE_ACCOUNT_KEY))
+                .unwrap()
+                .public_key_pem()
+        };
+        let tokens =
+            (public(self) + &self.read(keys::SERVICE_ACCOUNT_PUBLIC)).contains(&public(other));
         let names = keys::AUTHORITIES.map(|(name, _)| format!("{name}.crt"));
-        let cas = names.iter().map(|name| self.read(name).contains(keys::first_certificate(&other.read(name))));
+        let cas = names
+            .iter()
+            .map(|name| self.read(name).contains(keys::first_certificate(&other.read(name))));
         cas.chain([tokens, self.read("ca.crt").contains(&other.serving_ca())]).collect()
     }
 }
@@ -68,18 +75,24 @@ fn servers<const N: usize>() -> [Server; N] {
 /// A record in [`Stage::Trusting`].
 fn begin(servers: &[&Server]) -> Record {
     let mut record = Record::begin(0).next(NOW);
-    let recipients: BTreeMap<u64, String> = servers.iter().map(|server| (server.id, server.key(&record).public_key())).collect();
+    let recipients: BTreeMap<u64, String> =
+        servers.iter().map(|server| (server.id, server.key(&record).public_key())).collect();
     record.generate_keys(&recipients, true).unwrap();
     record
 }
 
-/// Runs a rotation until only the first server has installed `last`, and checks mutual trust after every change.
+/// Runs a rotation until only the first server has installed `last`, and checks mutual trust after
+/// every change.
 fn rotate([first, second]: [&Server; 2], last: Stage) {
     let mut record = begin(&[first, second]);
     loop {
         for server in [first, second] {
             server.install(&record);
-            assert!(!first.trusts(second).contains(&false) && !second.trusts(first).contains(&false), "{:?}", record.stage);
+            assert!(
+                !first.trusts(second).contains(&false) && !second.trusts(first).contains(&false),
+                "{:?}",
+                record.stage
+            );
             if record.stage == last {
                 return;
             }
@@ -139,8 +152,14 @@ fn only_the_recipient_opens_the_new_keys() {
     let record = begin(&[&server]);
     assert!(!serde_json::to_string(&record).unwrap().contains("PRIVATE KEY"));
     assert_eq!(record.private_keys(0, &server.key(&record)).unwrap().len(), 5);
-    assert!(record.private_keys(0, &other.key(&record)).is_err() && record.private_keys(0, &earlier).is_err());
-    assert!(Envelope::seal(&"0".repeat(64), Vec::new()).is_err() && Envelope::seal("", Vec::new()).is_err());
+    assert!(
+        record.private_keys(0, &other.key(&record)).is_err()
+            && record.private_keys(0, &earlier).is_err()
+    );
+    assert!(
+        Envelope::seal(&"0".repeat(64), Vec::new()).is_err()
+            && Envelope::seal("", Vec::new()).is_err()
+    );
 }
 
 #[test]
@@ -148,7 +167,9 @@ fn a_rotation_starts_over_after_a_change_of_members_or_epoch_or_a_lost_key() {
     let [first, second] = servers();
     let mut record = begin(&[&first, &second]);
     assert!(!record.is_outdated(0, &[1, 0], Some(&first.key(&record).public_key())));
-    assert!(record.is_outdated(0, &[0, 1], Some("another key")) && record.is_outdated(1, &[0, 1], None));
+    assert!(
+        record.is_outdated(0, &[0, 1], Some("another key")) && record.is_outdated(1, &[0, 1], None)
+    );
     for members in [&[0][..], &[0, 2], &[0, 1, 2]] {
         assert!(record.is_outdated(0, members, None), "{members:?}");
     }
@@ -164,8 +185,11 @@ fn a_rotation_names_older_and_pending_machines() {
         member,
         report: step.map(|step| Report { step, ..Report::default() }),
     };
-    let machines =
-        [machine("server", Some(1), Some(record.step())), machine("off", None, Some(String::new())), machine("old", None, None)];
+    let machines = [
+        machine("server", Some(1), Some(record.step())),
+        machine("off", None, Some(String::new())),
+        machine("old", None, None),
+    ];
     record::check_upgraded(&machines[..2]).unwrap();
     assert!(record::check_upgraded(&machines).unwrap_err().to_string().contains("CAs: old;"));
     assert_eq!(record::pending(&record, &machines), ["off", "old"]);
@@ -176,17 +200,24 @@ fn a_rotation_names_older_and_pending_machines() {
 fn only_a_node_acknowledges_a_stage() {
     let nodes = ["system:nodes".to_owned()];
     assert_eq!(requests::node_name("system:node:a", &nodes).ok(), Some("a"));
-    assert!(requests::node_name("system:node:a", &[]).is_err() && requests::node_name("system:anonymous", &nodes).is_err());
+    assert!(
+        requests::node_name("system:node:a", &[]).is_err()
+            && requests::node_name("system:anonymous", &nodes).is_err()
+    );
 }
 
 #[test]
 fn a_former_token_is_recognized_but_not_another_clusters() {
     let [server] = servers();
     let [foreign] = servers();
-    let [own, other] = [&server, &foreign].map(|server| Token::generate(&server.read("ca.crt")).unwrap());
+    let [own, other] =
+        [&server, &foreign].map(|server| Token::generate(&server.read("ca.crt")).unwrap());
     server.install(&begin(&[&server]));
     assert!(!own.pins(&server.read("ca.crt")));
-    assert!(files::was_pinned(server.directory.path(), &own) && !files::was_pinned(server.directory.path(), &other));
+    assert!(
+        files::was_pinned(server.directory.path(), &own)
+            && !files::was_pinned(server.directory.path(), &other)
+    );
 }
 
 #[test]
@@ -197,7 +228,8 @@ fn the_former_backup_secret_is_kept() {
     secret::generate(&directory.join(secret::FILE), &directory.join("pki")).unwrap();
     let former = read(secret::FILE);
     for _ in 0..2 {
-        files::install(directory, &files::plan_backup_secret(directory, "new key", NOW).unwrap()).unwrap();
+        files::install(directory, &files::plan_backup_secret(directory, "new key", NOW).unwrap())
+            .unwrap();
         assert_eq!(read("backup-secret-until-19700101T000000Z"), former);
         assert_eq!(read(secret::FILE), secret::derive(b"new key"));
     }

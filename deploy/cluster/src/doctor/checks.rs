@@ -6,28 +6,52 @@ use kontiki_node::preflight::{self, Missing};
 
 use super::{Finding, Options, observe::Facts, ports};
 
-/// Required kernel modules that are loaded on first use, unlike `preflight::MODULES`, which a node loads at startup.
+/// Required kernel modules that are loaded on first use, unlike `preflight::MODULES`, which a node
+/// loads at startup.
 const ON_DEMAND_MODULES: [&str; 3] = ["nft_ct", "nft_nat", "nft_masq"];
-/// The p99 fsync latency above which a warning is reported. Every write to the store waits for an fsync on a quorum of servers.
+/// The p99 fsync latency above which a warning is reported. Every write to the store waits for an
+/// fsync on a quorum of servers.
 const FSYNC_LATENCY_MAX: Duration = Duration::from_millis(10);
 
 pub(super) fn all(options: &Options, facts: &Facts) -> Vec<Finding> {
     let mut findings = vec![kernel(&facts.kernel_release)];
     let mut add = |check: &'static str, passed: &str, problems: Vec<Finding>| {
-        findings.extend(if problems.is_empty() { vec![Finding::ok(check, passed)] } else { problems });
+        findings.extend(if problems.is_empty() {
+            vec![Finding::ok(check, passed)]
+        } else {
+            problems
+        });
     };
     add("privileges", "sufficient", failures("privileges", &facts.missing_capabilities));
-    add("file system", "can hold containers", failures("file system", facts.missing_file_system.as_slice()));
-    let modules = preflight::MODULES.into_iter().chain(ON_DEMAND_MODULES).chain(options.tunnel().map(|(_, module)| module));
+    add(
+        "file system",
+        "can hold containers",
+        failures("file system", facts.missing_file_system.as_slice()),
+    );
+    let modules = preflight::MODULES
+        .into_iter()
+        .chain(ON_DEMAND_MODULES)
+        .chain(options.tunnel().map(|(_, module)| module));
     add("modules", "all are available", modules.filter_map(|name| module(name, facts)).collect());
     let mut programs = failures("programs", &facts.missing_programs);
     programs.extend(outdated_nft(&facts.nft_version));
     add("programs", "nft and ip are installed", programs);
-    add("cgroups", "the cpu, memory and pids controllers are available", failures("cgroups", &facts.missing_cgroups));
-    let conflicts = facts.used_ports.iter().filter_map(|(port, owner)| ports::check(port, owner)).collect();
-    add("ports", if facts.used_ports.is_empty() { "free" } else { "free or used by Kontiki" }, conflicts);
+    add(
+        "cgroups",
+        "the cpu, memory and pids controllers are available",
+        failures("cgroups", &facts.missing_cgroups),
+    );
+    let conflicts =
+        facts.used_ports.iter().filter_map(|(port, owner)| ports::check(port, owner)).collect();
+    add(
+        "ports",
+        if facts.used_ports.is_empty() { "free" } else { "free or used by Kontiki" },
+        conflicts,
+    );
     match &facts.firewalld {
-        Some(firewalld) => add("firewalld", "admits the cluster's ports and pods", firewalld.check(options)),
+        Some(firewalld) => {
+            add("firewalld", "admits the cluster's ports and pods", firewalld.check(options))
+        }
         None => add("firewalld", "not running", Vec::new()),
     }
     findings.extend([selinux(facts.is_selinux_enforcing), clock(facts.is_clock_synchronized)]);
@@ -36,10 +60,16 @@ pub(super) fn all(options: &Options, facts: &Facts) -> Vec<Finding> {
 }
 
 fn failures(check: &'static str, missing: &[Missing]) -> Vec<Finding> {
-    missing.iter().map(|Missing { what, remedy }| Finding::failure(check, format!("{what} is missing"), remedy)).collect()
+    missing
+        .iter()
+        .map(|Missing { what, remedy }| {
+            Finding::failure(check, format!("{what} is missing"), remedy)
+        })
+        .collect()
 }
 
-/// Whether the numbers in `version` are lower than `minimum`. Returns false if `version` contains no number.
+/// Whether the numbers in `version` are lower than `minimum`. Returns false if `version` contains
+/// no number.
 fn is_older(version: &str, minimum: &[u32]) -> bool {
     let parts = version.split(|character: char| !character.is_ascii_digit());
     let numbers: Vec<u32> = parts.filter_map(|part| part.parse().ok()).collect();
@@ -49,15 +79,24 @@ fn is_older(version: &str, minimum: &[u32]) -> bool {
 fn kernel(release: &str) -> Finding {
     if is_older(release, &[5, 14]) {
         // Not a failure, because distributions backport features.
-        Finding::warning("kernel", format!("Linux {release} is older than 5.14"), "upgrade the kernel and reboot")
+        Finding::warning(
+            "kernel",
+            format!("Linux {release} is older than 5.14"),
+            "upgrade the kernel and reboot",
+        )
     } else {
         Finding::ok("kernel", format!("Linux {release}"))
     }
 }
 
 fn outdated_nft(version: &str) -> Option<Finding> {
-    is_older(version, &[1, 0, 2])
-        .then(|| Finding::failure("programs", format!("{version} is older than 1.0.2"), "upgrade the package nftables"))
+    is_older(version, &[1, 0, 2]).then(|| {
+        Finding::failure(
+            "programs",
+            format!("{version} is older than 1.0.2"),
+            "upgrade the package nftables",
+        )
+    })
 }
 
 fn module(name: &str, facts: &Facts) -> Option<Finding> {
@@ -70,16 +109,27 @@ fn module(name: &str, facts: &Facts) -> Option<Finding> {
     // A container usually cannot see its host's modules.
     if facts.module_index.is_empty() && (facts.kernel_config.is_empty() || is_configured('m')) {
         let message = format!("cannot determine whether the kernel has {name}");
-        return Some(Finding::warning("modules", message, format!("check that `modprobe {name}` succeeds on the host")));
+        return Some(Finding::warning(
+            "modules",
+            message,
+            format!("check that `modprobe {name}` succeeds on the host"),
+        ));
     }
-    let remedy = format!("install the package with this kernel's extra modules, or boot a kernel with {option}");
+    let remedy = format!(
+        "install the package with this kernel's extra modules, or boot a kernel with {option}"
+    );
     Some(Finding::failure("modules", format!("the kernel module {name} is missing"), remedy))
 }
 
 fn selinux(is_enforcing: bool) -> Finding {
     if is_enforcing {
-        let remedy = "if `ausearch -m avc` shows denials, run `setenforce 0` and set SELINUX=permissive in /etc/selinux/config";
-        Finding::warning("SELinux", "enforcing, and Kontiki labels neither containers nor volumes", remedy)
+        let remedy = "if `ausearch -m avc` shows denials, run `setenforce 0` and set \
+                      SELINUX=permissive in /etc/selinux/config";
+        Finding::warning(
+            "SELinux",
+            "enforcing, and Kontiki labels neither containers nor volumes",
+            remedy,
+        )
     } else {
         Finding::ok("SELinux", "not enforcing")
     }
@@ -89,7 +139,8 @@ fn clock(is_synchronized: bool) -> Finding {
     if is_synchronized {
         Finding::ok("clock", "synchronized")
     } else {
-        let message = "not synchronized; certificates and tokens need the machines' clocks to agree";
+        let message =
+            "not synchronized; certificates and tokens need the machines' clocks to agree";
         Finding::warning("clock", message, "run `timedatectl set-ntp true`, or install chrony")
     }
 }
@@ -97,7 +148,9 @@ fn clock(is_synchronized: bool) -> Finding {
 fn fsync(options: &Options, latency: &io::Result<Duration>) -> Finding {
     let directory = options.data_dir.display();
     match latency {
-        Ok(latency) if *latency <= FSYNC_LATENCY_MAX => Finding::ok("fsync", format!("p99 is {latency:.1?} for {directory}")),
+        Ok(latency) if *latency <= FSYNC_LATENCY_MAX => {
+            Finding::ok("fsync", format!("p99 is {latency:.1?} for {directory}"))
+        }
         Ok(latency) => Finding::warning(
             "fsync",
             format!("p99 is {latency:.1?} for {directory}, above {FSYNC_LATENCY_MAX:?}"),

@@ -1,7 +1,8 @@
-//! `kontiki doctor`: checks whether this machine can be a server or an agent, with a remedy for each problem.
+//! `kontiki doctor`: checks whether this machine can be a server or an agent, with a remedy for
+//! each problem.
 //!
-//! `observe` collects facts, and `checks` turns them into findings with pure functions. Neither changes the machine: they load
-//! no module, bind no port and leave no file.
+//! `observe` collects facts, and `checks` turns them into findings with pure functions. Neither
+//! changes the machine: they load no module, bind no port and leave no file.
 
 mod checks;
 mod firewalld;
@@ -30,7 +31,10 @@ pub struct Options {
 impl Options {
     /// The tunnel's UDP port, and the name of its link type and kernel module.
     fn tunnel(&self) -> Option<(u16, &'static str)> {
-        Some((self.pod_network.port()?, if self.pod_network == Mode::Wireguard { "wireguard" } else { "vxlan" }))
+        Some((
+            self.pod_network.port()?,
+            if self.pod_network == Mode::Wireguard { "wireguard" } else { "vxlan" },
+        ))
     }
 }
 
@@ -64,7 +68,12 @@ impl Finding {
     }
 
     fn warning(check: &'static str, message: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { check, severity: Severity::Warning, message: message.into(), remedy: Some(remedy.into()) }
+        Self {
+            check,
+            severity: Severity::Warning,
+            message: message.into(),
+            remedy: Some(remedy.into()),
+        }
     }
 
     fn failure(check: &'static str, message: impl Into<String>, remedy: impl Into<String>) -> Self {

@@ -24,7 +24,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 const FSYNC_SAMPLES: usize = 200;
 /// Time limit for the fsync measurement, so a slow disk yields fewer than `FSYNC_SAMPLES` samples.
 const FSYNC_TIME_MAX: Duration = Duration::from_secs(2);
-/// The maximum value of the kernel's `maxerror` estimate, which is reached when no time service synchronizes the clock.
+/// The maximum value of the kernel's `maxerror` estimate, which is reached when no time service
+/// synchronizes the clock.
 const UNSYNCHRONIZED_MICROSECONDS: libc::c_long = 16_000_000;
 
 /// The observed state of the machine. A text field is empty if its source cannot be read.
@@ -56,8 +57,13 @@ pub(super) async fn facts(options: &Options) -> Facts {
     let kernel_release = read("/proc/sys/kernel/osrelease").trim().to_owned();
     Facts {
         loaded_modules: list("/sys/module"),
-        module_index: ["builtin", "dep"].map(|kind| read(&format!("/lib/modules/{kernel_release}/modules.{kind}"))).concat(),
-        kernel_config: File::open("/proc/config.gz").map(GzDecoder::new).and_then(io::read_to_string).unwrap_or_default(),
+        module_index: ["builtin", "dep"]
+            .map(|kind| read(&format!("/lib/modules/{kernel_release}/modules.{kind}")))
+            .concat(),
+        kernel_config: File::open("/proc/config.gz")
+            .map(GzDecoder::new)
+            .and_then(io::read_to_string)
+            .unwrap_or_default(),
         kernel_release,
         missing_capabilities: preflight::missing_capabilities(),
         missing_file_system: preflight::missing_file_system(&options.data_dir),
@@ -86,22 +92,27 @@ pub(super) fn list(directory: &str) -> Vec<String> {
 /// The trimmed standard output of a program that succeeds in time.
 pub(super) async fn output(program: &str, arguments: &[&str]) -> Option<String> {
     let mut command = environment::async_command(program);
-    command.args(arguments).env("PATH", environment::search_path()).stdin(Stdio::null()).kill_on_drop(true);
+    command
+        .args(arguments)
+        .env("PATH", environment::search_path())
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
     let output = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await.ok()?.ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 #[allow(unsafe_code)]
 fn is_clock_synchronized() -> bool {
-    // SAFETY: `timex` holds only integers, so zeros are valid. With `modes` zero, the call only fills in the structure.
+    // SAFETY: `timex` holds only integers, so zeros are valid. With `modes` zero, the call only
+    // fills in the structure.
     unsafe {
         let mut state: libc::timex = std::mem::zeroed();
         libc::adjtimex(&raw mut state) >= 0 && state.maxerror < UNSYNCHRONIZED_MICROSECONDS
     }
 }
 
-/// Measures the p99 fsync latency in `data_dir` or its closest existing ancestor. Uses `O_TMPFILE`, so that even an interrupted
-/// run leaves no file behind.
+/// Measures the p99 fsync latency in `data_dir` or its closest existing ancestor. Uses `O_TMPFILE`,
+/// so that even an interrupted run leaves no file behind.
 fn fsync_latency(data_dir: &Path) -> io::Result<Duration> {
     let directory = data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     let mut file = File::options().write(true).custom_flags(libc::O_TMPFILE).open(directory)?;

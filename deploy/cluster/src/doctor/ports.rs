@@ -41,7 +41,10 @@ pub(super) fn required(options: &Options) -> Vec<Port> {
     ports.extend(options.tunnel().map(|(port, link_type)| udp(port, link_type)));
     if options.is_server {
         ports.extend([tcp(6443, "API"), local(2379, "store clients"), tcp(2380, "store peers")]);
-        ports.extend([local(CONTROLLERS_PORT, "controller metrics"), local(SCHEDULER_PORT, "scheduler metrics")]);
+        ports.extend([
+            local(CONTROLLERS_PORT, "controller metrics"),
+            local(SCHEDULER_PORT, "scheduler metrics"),
+        ]);
     }
     ports
 }
@@ -50,7 +53,8 @@ pub(super) fn required(options: &Options) -> Vec<Port> {
 pub(super) async fn observe(options: &Options) -> Vec<(Port, Owner)> {
     let mut used = Vec::new();
     for port in required(options) {
-        let table = ["", "6"].map(|family| read(&format!("/proc/net/{}{family}", port.protocol))).concat();
+        let table =
+            ["", "6"].map(|family| read(&format!("/proc/net/{}{family}", port.protocol))).concat();
         let Some(inode) = listener_inode(&table, port.number) else { continue };
         let owner = match owning_process(inode) {
             Some(owner) => owner,
@@ -76,28 +80,41 @@ fn owning_process(inode: u64) -> Option<Owner> {
     let socket = PathBuf::from(format!("socket:[{inode}]"));
     let pid = list("/proc").iter().filter_map(|name| name.parse::<u32>().ok()).find(|pid| {
         let directory = format!("/proc/{pid}/fd");
-        list(&directory).iter().any(|fd| fs::read_link(format!("{directory}/{fd}")).is_ok_and(|target| target == socket))
+        list(&directory).iter().any(|fd| {
+            fs::read_link(format!("{directory}/{fd}")).is_ok_and(|target| target == socket)
+        })
     })?;
     let program = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
     let name = program.file_name()?.to_string_lossy().into_owned();
     // After an upgrade, the name is "kontiki (deleted)".
-    let is_kontiki = name.starts_with("kontiki") || std::env::current_exe().is_ok_and(|own| own == program);
+    let is_kontiki =
+        name.starts_with("kontiki") || std::env::current_exe().is_ok_and(|own| own == program);
     Some(if is_kontiki { Owner::Kontiki } else { Owner::Process { name, pid } })
 }
 
-/// Determines the owner of a tunnel's port from the link names, because the socket belongs to the kernel and outlives the agent
-/// that created the link.
+/// Determines the owner of a tunnel's port from the link names, because the socket belongs to the
+/// kernel and outlives the agent that created the link.
 async fn tunnel_owner(link_type: &str) -> Owner {
-    let links = output("ip", &["-brief", "link", "show", "up", "type", link_type]).await.unwrap_or_default();
-    if links.lines().any(|line| line.starts_with("kontiki")) { Owner::Kontiki } else { Owner::Unknown }
+    let links = output("ip", &["-brief", "link", "show", "up", "type", link_type])
+        .await
+        .unwrap_or_default();
+    if links.lines().any(|line| line.starts_with("kontiki")) {
+        Owner::Kontiki
+    } else {
+        Owner::Unknown
+    }
 }
 
 pub(super) fn check(port: &Port, owner: &Owner) -> Option<Finding> {
     let Port { number, protocol, purpose, .. } = port;
     let remedy = match owner {
         Owner::Kontiki => return None,
-        Owner::Process { name, pid } => format!("stop {name} (PID {pid}), or move it to another port"),
-        Owner::Unknown => "find its owner with `ss -lntup` or, for a tunnel, `ip -details link`, and free the port".to_owned(),
+        Owner::Process { name, pid } => {
+            format!("stop {name} (PID {pid}), or move it to another port")
+        }
+        Owner::Unknown => "find its owner with `ss -lntup` or, for a tunnel, `ip -details link`, \
+                           and free the port"
+            .to_owned(),
     };
     Some(Finding::failure("ports", format!("{number}/{protocol} ({purpose}) is in use"), remedy))
 }

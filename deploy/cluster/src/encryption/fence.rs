@@ -1,8 +1,9 @@
 //! A store wrapper for the API server that rejects writes encrypted with a fenced (superseded) key.
 //!
-//! A Secret may be encrypted before its server switches keys and reach the store only after the re-encryption pass, or a server
-//! may start with an outdated `encryption.yaml`. In both cases the Secret would become undecryptable once the old key is removed,
-//! so the fence is checked in the write's transaction.
+//! A Secret may be encrypted before its server switches keys and reach the store only after the
+//! re-encryption pass, or a server may start with an outdated `encryption.yaml`. In both cases the
+//! Secret would become undecryptable once the old key is removed, so the fence is checked in the
+//! write's transaction.
 
 use std::sync::Arc;
 
@@ -21,7 +22,8 @@ pub(super) fn marker(name: &str) -> String {
     format!("/kontiki/encryption/fenced/{name}")
 }
 
-/// Wraps the store for an API server. Only transactions are checked, because the API server writes all objects in transactions.
+/// Wraps the store for an API server. Only transactions are checked, because the API server writes
+/// all objects in transactions.
 pub fn around(store: impl Kv) -> Arc<dyn Kv> {
     Arc::new(Fenced(store))
 }
@@ -36,16 +38,26 @@ fn encryption_key(request: &pb::TxnRequest) -> Option<&str> {
 }
 
 /// Commits `request` with `commit`, unless its encryption key is fenced.
-async fn unless_fenced<F>(request: pb::TxnRequest, commit: impl FnOnce(pb::TxnRequest) -> F) -> Result<pb::TxnResponse, Error>
+async fn unless_fenced<F>(
+    request: pb::TxnRequest,
+    commit: impl FnOnce(pb::TxnRequest) -> F,
+) -> Result<pb::TxnResponse, Error>
 where
     F: Future<Output = Result<pb::TxnResponse, Error>>,
 {
     let Some(marker) = encryption_key(&request).map(marker) else { return commit(request).await };
-    let outer = commit(storage::transaction(vec![storage::is_at(marker, 0)], vec![Request::RequestTxn(request)])).await?;
+    let outer = commit(storage::transaction(
+        vec![storage::is_at(marker, 0)],
+        vec![Request::RequestTxn(request)],
+    ))
+    .await?;
     match outer.responses.into_iter().next().and_then(|operation| operation.response) {
         Some(Response::ResponseTxn(inner)) => Ok(pb::TxnResponse { header: outer.header, ..inner }),
         // The API server responds with 503 to an error that contains "unavailable".
-        _ => Err(Error::Internal("writing Secrets is unavailable until this server loads the new encryption key".to_owned())),
+        _ => Err(Error::Internal(
+            "writing Secrets is unavailable until this server loads the new encryption key"
+                .to_owned(),
+        )),
     }
 }
 
@@ -67,23 +79,38 @@ impl<S: Kv> Kv for Fenced<S> {
         self.0.put(request).await
     }
 
-    async fn delete_range(&self, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error> {
+    async fn delete_range(
+        &self,
+        request: pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse, Error> {
         self.0.delete_range(request).await
     }
 
-    async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Error> {
+    async fn compact(
+        &self,
+        request: pb::CompactionRequest,
+    ) -> Result<pb::CompactionResponse, Error> {
         self.0.compact(request).await
     }
 
-    async fn watch(&self, request: pb::WatchCreateRequest) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
+    async fn watch(
+        &self,
+        request: pb::WatchCreateRequest,
+    ) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
         self.0.watch(request).await
     }
 
-    async fn lease_grant(&self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Error> {
+    async fn lease_grant(
+        &self,
+        request: pb::LeaseGrantRequest,
+    ) -> Result<pb::LeaseGrantResponse, Error> {
         self.0.lease_grant(request).await
     }
 
-    async fn lease_revoke(&self, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Error> {
+    async fn lease_revoke(
+        &self,
+        request: pb::LeaseRevokeRequest,
+    ) -> Result<pb::LeaseRevokeResponse, Error> {
         self.0.lease_revoke(request).await
     }
 
@@ -91,7 +118,10 @@ impl<S: Kv> Kv for Fenced<S> {
         self.0.lease_keep_alive(id).await
     }
 
-    async fn lease_time_to_live(&self, request: pb::LeaseTimeToLiveRequest) -> Result<pb::LeaseTimeToLiveResponse, Error> {
+    async fn lease_time_to_live(
+        &self,
+        request: pb::LeaseTimeToLiveRequest,
+    ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
         self.0.lease_time_to_live(request).await
     }
 
@@ -128,14 +158,23 @@ mod tests {
     async fn only_writes_with_a_fenced_key_fail() {
         let store = around(MemoryStore::new());
         let create = |key: &'static str, value: &'static str| {
-            store.txn(storage::transaction(vec![storage::is_at(key, 0)], vec![storage::put(key, value)]))
+            store.txn(storage::transaction(
+                vec![storage::is_at(key, 0)],
+                vec![storage::put(key, value)],
+            ))
         };
         let created = create("a", "k8s:enc:aesgcm:v1:old:data").await.unwrap();
         assert!(created.succeeded && created.header.unwrap().revision > 0);
         assert!(!create("a", "k8s:enc:aesgcm:v1:old:data").await.unwrap().succeeded);
 
-        store.put(pb::PutRequest { key: marker("old").into(), ..Default::default() }).await.unwrap();
-        assert_eq!(store_failure(&create("b", "k8s:enc:aesgcm:v1:old:data").await.unwrap_err()).code, 503);
+        store
+            .put(pb::PutRequest { key: marker("old").into(), ..Default::default() })
+            .await
+            .unwrap();
+        assert_eq!(
+            store_failure(&create("b", "k8s:enc:aesgcm:v1:old:data").await.unwrap_err()).code,
+            503
+        );
         assert!(create("b", "k8s:enc:aesgcm:v1:older:data").await.unwrap().succeeded);
         assert!(create("c", "{}").await.unwrap().succeeded);
     }

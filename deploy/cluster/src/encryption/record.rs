@@ -20,10 +20,14 @@ pub struct Record {
     sealed_keys: String,
 }
 
-/// Derives the key that seals a record's keys from the CA's private key, which is on every server but not in the store. A leaked
-/// old encryption key therefore does not reveal the new key, and a server can catch up without contacting another server.
+/// Derives the key that seals a record's keys from the CA's private key, which is on every server
+/// but not in the store. A leaked old encryption key therefore does not reveal the new key, and a
+/// server can catch up without contacting another server.
 pub fn sealing_key(ca_key: &str) -> String {
-    hex::encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, ca_key.trim().as_bytes()), b"kontiki encryption keyring v1"))
+    hex::encode(hmac::sign(
+        &hmac::Key::new(hmac::HMAC_SHA256, ca_key.trim().as_bytes()),
+        b"kontiki encryption keyring v1",
+    ))
 }
 
 impl RotationStep {
@@ -34,25 +38,41 @@ impl RotationStep {
 }
 
 impl Record {
-    /// Creates the record for the first step of a rotation to `new`. `previous` is the last finished rotation, and `local` holds
-    /// this server's current keys.
-    pub fn begin(previous: Option<&Self>, local: &[Key], new: Key, sealing_key: &str, now: Timestamp) -> Result<Self> {
+    /// Creates the record for the first step of a rotation to `new`. `previous` is the last
+    /// finished rotation, and `local` holds this server's current keys.
+    pub fn begin(
+        previous: Option<&Self>,
+        local: &[Key],
+        new: Key,
+        sealing_key: &str,
+        now: Timestamp,
+    ) -> Result<Self> {
         let retired = previous.map(|record| record.retired.clone()).unwrap_or_default();
-        let current = previous.map(|record| record.keys(sealing_key)).transpose()?.unwrap_or_default();
+        let current =
+            previous.map(|record| record.keys(sealing_key)).transpose()?.unwrap_or_default();
         let key = new.name.clone();
         let mut keys = keyring::merge(&current, local, &retired);
         keys.push(new);
-        Ok(Self { key, step: RotationStep::Adding, started: now, retired, sealed_keys: seal(&keys, sealing_key)? })
+        Ok(Self {
+            key,
+            step: RotationStep::Adding,
+            started: now,
+            retired,
+            sealed_keys: seal(&keys, sealing_key)?,
+        })
     }
 
     pub fn keys(&self, sealing_key: &str) -> Result<Vec<Key>> {
         let opened = token::open(sealing_key, &self.sealed_keys).ok();
-        Ok(serde_json::from_slice(&opened.context("this server's ca.key does not open the cluster's encryption keys")?)?)
+        Ok(serde_json::from_slice(
+            &opened.context("this server's ca.key does not open the cluster's encryption keys")?,
+        )?)
     }
 
     /// Returns the next step, and the names of the keys to fence when it is stored.
     pub fn next(&self, sealing_key: &str) -> Result<(Self, Vec<String>)> {
-        let (new, old): (Vec<Key>, Vec<Key>) = self.keys(sealing_key)?.into_iter().partition(|key| key.name == self.key);
+        let (new, old): (Vec<Key>, Vec<Key>) =
+            self.keys(sealing_key)?.into_iter().partition(|key| key.name == self.key);
         let mut old_names: Vec<String> = old.iter().map(|key| key.name.clone()).collect();
         old_names.sort();
         old_names.dedup();
@@ -60,7 +80,8 @@ impl Record {
         let mut fenced = Vec::new();
         match self.step {
             RotationStep::Adding => {
-                (next.step, next.sealed_keys) = (RotationStep::Switching, seal(&[new, old].concat(), sealing_key)?);
+                (next.step, next.sealed_keys) =
+                    (RotationStep::Switching, seal(&[new, old].concat(), sealing_key)?);
             }
             RotationStep::Switching => (next.step, fenced) = (RotationStep::Rewriting, old_names),
             RotationStep::Rewriting => {
@@ -88,7 +109,8 @@ mod tests {
         let old = Key::generate();
         let new = Key::generate();
         let mut file = vec![old.clone()];
-        let mut record = Record::begin(None, &file, new.clone(), &sealing_key, Timestamp::UNIX_EPOCH).unwrap();
+        let mut record =
+            Record::begin(None, &file, new.clone(), &sealing_key, Timestamp::UNIX_EPOCH).unwrap();
         let mut fenced = Vec::new();
         while record.step != RotationStep::Done {
             let ahead = keyring::merge(&record.keys(&sealing_key).unwrap(), &file, &record.retired);
@@ -106,7 +128,14 @@ mod tests {
     #[test]
     fn the_record_does_not_reveal_its_keys() {
         let new = Key::generate();
-        let record = Record::begin(None, &[Key::generate()], new.clone(), &sealing_key("ca"), Timestamp::UNIX_EPOCH).unwrap();
+        let record = Record::begin(
+            None,
+            &[Key::generate()],
+            new.clone(),
+            &sealing_key("ca"),
+            Timestamp::UNIX_EPOCH,
+        )
+        .unwrap();
         assert!(!serde_json::to_string(&record).unwrap().contains(&new.secret));
         assert!(record.keys(&sealing_key("another ca")).is_err());
     }

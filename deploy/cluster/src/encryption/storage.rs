@@ -1,7 +1,8 @@
-//! The store entries that hold a rotation's state. They are not Secrets, so a server can read them regardless of which encryption
-//! keys it has.
+//! The store entries that hold a rotation's state. They are not Secrets, so a server can read them
+//! regardless of which encryption keys it has.
 //!
-//! Every write is conditional on the record's version, so a delayed request from an earlier step has no effect.
+//! Every write is conditional on the record's version, so a delayed request from an earlier step
+//! has no effect.
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -13,7 +14,8 @@ use super::{fence, record::Record};
 
 pub const PREFIX: &str = "/kontiki/encryption/rotation/";
 pub const RECORD: &str = "/kontiki/encryption/rotation/record";
-/// Prefix of the store keys that belong to the current step: [`PROGRESS`], and one acknowledgement per member.
+/// Prefix of the store keys that belong to the current step: [`PROGRESS`], and one acknowledgement
+/// per member.
 const STEP_PREFIX: &str = "/kontiki/encryption/rotation/step/";
 const PROGRESS: &str = "/kontiki/encryption/rotation/step/progress";
 
@@ -32,23 +34,37 @@ pub struct Stored {
 }
 
 pub async fn read(store: &dyn Kv) -> Result<Stored> {
-    let response =
-        store.range(pb::RangeRequest { key: PREFIX.into(), range_end: range_end(PREFIX), ..Default::default() }).await?;
-    let mut stored = Stored { revision: response.header.map_or(0, |header| header.revision), ..Stored::default() };
+    let response = store
+        .range(pb::RangeRequest {
+            key: PREFIX.into(),
+            range_end: range_end(PREFIX),
+            ..Default::default()
+        })
+        .await?;
+    let mut stored = Stored {
+        revision: response.header.map_or(0, |header| header.revision),
+        ..Stored::default()
+    };
     for pair in response.kvs {
         match &*String::from_utf8_lossy(&pair.key) {
             RECORD => {
-                stored.record = Some(serde_json::from_slice(&pair.value).with_context(|| format!("{RECORD} is damaged"))?);
+                stored.record = Some(
+                    serde_json::from_slice(&pair.value)
+                        .with_context(|| format!("{RECORD} is damaged"))?,
+                );
                 stored.version = pair.mod_revision;
             }
             PROGRESS => stored.progress = serde_json::from_slice(&pair.value).ok(),
-            key => stored.acknowledged.extend(key.strip_prefix(STEP_PREFIX).and_then(|id| id.parse::<u64>().ok())),
+            key => stored
+                .acknowledged
+                .extend(key.strip_prefix(STEP_PREFIX).and_then(|id| id.parse::<u64>().ok())),
         }
     }
     Ok(stored)
 }
 
-/// Waits until any entry below `prefix` changes after `revision`. Never completes if the watch fails.
+/// Waits until any entry below `prefix` changes after `revision`. Never completes if the watch
+/// fails.
 pub async fn changed(store: &dyn Kv, prefix: &'static str, revision: i64) {
     let request = pb::WatchCreateRequest {
         key: prefix.into(),
@@ -74,16 +90,35 @@ pub fn progress(checked: u64, total: u64) -> Request {
     put(PROGRESS, serde_json::json!([checked, total]).to_string())
 }
 
-/// Stores a rotation's first step. Returns false if the record is not at `version` or `condition` fails.
-pub async fn begin(store: &dyn Kv, version: i64, condition: pb::Compare, record: &Record) -> Result<bool> {
-    let request = transaction(vec![is_at(RECORD, version), condition], vec![put(RECORD, serde_json::to_vec(record)?)]);
+/// Stores a rotation's first step. Returns false if the record is not at `version` or `condition`
+/// fails.
+pub async fn begin(
+    store: &dyn Kv,
+    version: i64,
+    condition: pb::Compare,
+    record: &Record,
+) -> Result<bool> {
+    let request = transaction(
+        vec![is_at(RECORD, version), condition],
+        vec![put(RECORD, serde_json::to_vec(record)?)],
+    );
     Ok(store.txn(request).await?.succeeded)
 }
 
 /// Stores the next step and fences the named keys. Returns false if the record is not at `version`.
-pub async fn replace(store: &dyn Kv, version: i64, record: &Record, fenced: &[String]) -> Result<bool> {
-    let step = pb::DeleteRangeRequest { key: STEP_PREFIX.into(), range_end: range_end(STEP_PREFIX), ..Default::default() };
-    let mut requests = vec![put(RECORD, serde_json::to_vec(record)?), Request::RequestDeleteRange(step)];
+pub async fn replace(
+    store: &dyn Kv,
+    version: i64,
+    record: &Record,
+    fenced: &[String],
+) -> Result<bool> {
+    let step = pb::DeleteRangeRequest {
+        key: STEP_PREFIX.into(),
+        range_end: range_end(STEP_PREFIX),
+        ..Default::default()
+    };
+    let mut requests =
+        vec![put(RECORD, serde_json::to_vec(record)?), Request::RequestDeleteRange(step)];
     requests.extend(fenced.iter().map(|name| put(fence::marker(name), "")));
     commit(store, version, requests).await
 }
@@ -94,11 +129,13 @@ pub async fn commit(store: &dyn Kv, version: i64, requests: Vec<Request>) -> Res
 }
 
 pub fn transaction(compare: Vec<pb::Compare>, requests: Vec<Request>) -> pb::TxnRequest {
-    let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
+    let success =
+        requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
     pb::TxnRequest { compare, success, failure: Vec::new() }
 }
 
-/// A comparison that succeeds if `key` was last modified at `revision`. A `revision` of 0 requires that the key does not exist.
+/// A comparison that succeeds if `key` was last modified at `revision`. A `revision` of 0 requires
+/// that the key does not exist.
 pub fn is_at(key: impl Into<Bytes>, revision: i64) -> pb::Compare {
     pb::Compare {
         result: pb::compare::CompareResult::Equal as i32,
@@ -110,5 +147,9 @@ pub fn is_at(key: impl Into<Bytes>, revision: i64) -> pb::Compare {
 }
 
 pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Request {
-    Request::RequestPut(pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() })
+    Request::RequestPut(pb::PutRequest {
+        key: key.into(),
+        value: value.into(),
+        ..Default::default()
+    })
 }

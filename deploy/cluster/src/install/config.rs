@@ -32,13 +32,20 @@ pub(super) fn render(role: Role, settings: &Settings) -> Result<String> {
         _ => Value::from(text),
     };
     let map: BTreeMap<_, _> = settings.iter().map(|(name, text)| (name, typed(text))).collect();
-    let header = format!("# The flags of `kontiki {role}`. Apply a change with `systemctl restart kontiki-{role}`.");
+    let header = format!(
+        "# The flags of `kontiki {role}`. Apply a change with `systemctl restart kontiki-{role}`."
+    );
     Ok(format!("{header}\n{}", serde_norway::to_string(&map)?))
 }
 
 pub(super) fn parse(text: &[u8]) -> Result<Settings> {
     let map: BTreeMap<String, Value> = serde_norway::from_slice(text)?;
-    Ok(map.into_iter().map(|(name, value)| (name, value.as_str().map_or_else(|| value.to_string(), str::to_owned))).collect())
+    Ok(map
+        .into_iter()
+        .map(|(name, value)| {
+            (name, value.as_str().map_or_else(|| value.to_string(), str::to_owned))
+        })
+        .collect())
 }
 
 /// The paths of a service's state.
@@ -59,28 +66,34 @@ pub(super) struct Layout {
 
 impl Layout {
     pub fn new(role: Role, settings: &Settings) -> Self {
-        let value = |name: &str, default: &'static str| settings.get(name).map_or(default, String::as_str);
+        let value =
+            |name: &str, default: &'static str| settings.get(name).map_or(default, String::as_str);
         // Resolve relative paths against `/`, the service's working directory.
         let path = |name: &str, default: &'static str| Path::new("/").join(value(name, default));
-        // A manually written configuration may use explicit certificates instead of `cluster-init` or `join`. Such a server runs
-        // no kubelet.
+        // A manually written configuration may use explicit certificates instead of `cluster-init`
+        // or `join`. Such a server runs no kubelet.
         let is_managed = settings.contains_key("cluster-init") || settings.contains_key("join");
         Self {
             role,
-            data_dir: path("data-dir", if role == Role::Server { DATA_DIR } else { AGENT_DATA_DIR }),
+            data_dir: path(
+                "data-dir",
+                if role == Role::Server { DATA_DIR } else { AGENT_DATA_DIR },
+            ),
             store_dir: settings.contains_key("store-dir").then(|| path("store-dir", "")),
             run_dir: path("run-dir", RUN_DIR),
             log_dir: path("log-dir", LOG_DIR),
             cgroup_root: value("cgroup-root", "").to_owned(),
             kubeconfig: path("write-kubeconfig", ADMIN_KUBECONFIG),
-            is_node: role == Role::Agent || (is_managed && value("disable-agent", "false") != "true"),
+            is_node: role == Role::Agent
+                || (is_managed && value("disable-agent", "false") != "true"),
         }
     }
 
     /// The layout in the role's configuration file, if there is one.
     pub fn read(role: Role) -> Result<Option<Self>> {
         let Some(text) = super::read_optional(&path(role))? else { return Ok(None) };
-        let settings = parse(&text).with_context(|| format!("{} is invalid; repair or delete it", path(role).display()))?;
+        let settings = parse(&text)
+            .with_context(|| format!("{} is invalid; repair or delete it", path(role).display()))?;
         Ok(Some(Self::new(role, &settings)))
     }
 
@@ -94,14 +107,23 @@ impl Layout {
         if self.role == Role::Server { self.data_dir.join("agent") } else { self.data_dir.clone() }
     }
 
-    /// Fails if changing to the layout `new` would abandon the installed service's containers or data.
+    /// Fails if changing to the layout `new` would abandon the installed service's containers or
+    /// data.
     pub fn check_change(&self, new: &Self) -> Result<()> {
         let flags = |layout: &Self| {
             // Collecting the components drops a trailing slash.
             let text = |path: &Path| path.components().collect::<PathBuf>().display().to_string();
             [
                 ("data-dir", text(&layout.data_dir)),
-                ("store-dir", text(&layout.store_dir.clone().unwrap_or_else(|| layout.state_dir().join("store")))),
+                (
+                    "store-dir",
+                    text(
+                        &layout
+                            .store_dir
+                            .clone()
+                            .unwrap_or_else(|| layout.state_dir().join("store")),
+                    ),
+                ),
                 ("run-dir", text(&layout.run_dir)),
                 ("log-dir", text(&layout.log_dir)),
                 ("cgroup-root", layout.cgroup_root.clone()),
@@ -111,7 +133,8 @@ impl Layout {
         for ((flag, old), (_, new)) in flags(self).into_iter().zip(flags(new)) {
             ensure!(
                 old == new,
-                "the {} is installed with --{flag}={old}; repeat that flag, or run `kontiki uninstall` before you change it",
+                "the {} is installed with --{flag}={old}; repeat that flag, or run `kontiki \
+                 uninstall` before you change it",
                 self.role
             );
         }
@@ -129,8 +152,13 @@ mod tests {
 
     #[test]
     fn settings_round_trip_through_yaml() {
-        let values = ["true", "6443", "007", "1e3", "0.10", "no", "null", "", " 1", "a: b\n# c", "\"x\""];
-        let all: Settings = values.iter().enumerate().map(|(index, value)| (format!("f{index}"), (*value).to_owned())).collect();
+        let values =
+            ["true", "6443", "007", "1e3", "0.10", "no", "null", "", " 1", "a: b\n# c", "\"x\""];
+        let all: Settings = values
+            .iter()
+            .enumerate()
+            .map(|(index, value)| (format!("f{index}"), (*value).to_owned()))
+            .collect();
         let text = render(Role::Server, &all).unwrap();
         assert!(text.contains("f0: true\nf1: 6443\n"), "{text}");
         assert_eq!(parse(text.as_bytes()).unwrap(), all);
@@ -138,12 +166,23 @@ mod tests {
 
     #[test]
     fn a_change_that_would_abandon_state_is_refused() {
-        let layout =
-            |pairs: &[(&str, &str)]| Layout::new(Role::Server, &settings(&[pairs, &[("cluster-init", "true")]].concat()));
+        let layout = |pairs: &[(&str, &str)]| {
+            Layout::new(Role::Server, &settings(&[pairs, &[("cluster-init", "true")]].concat()))
+        };
         let installed = layout(&[("data-dir", "/data")]);
-        installed.check_change(&layout(&[("data-dir", "/data/"), ("tls-san", "example.com")])).unwrap();
-        assert!(installed.check_change(&layout(&[])).unwrap_err().to_string().contains("--data-dir=/data;"));
-        let error = installed.check_change(&layout(&[("data-dir", "/data"), ("disable-agent", "true")])).unwrap_err();
+        installed
+            .check_change(&layout(&[("data-dir", "/data/"), ("tls-san", "example.com")]))
+            .unwrap();
+        assert!(
+            installed
+                .check_change(&layout(&[]))
+                .unwrap_err()
+                .to_string()
+                .contains("--data-dir=/data;")
+        );
+        let error = installed
+            .check_change(&layout(&[("data-dir", "/data"), ("disable-agent", "true")]))
+            .unwrap_err();
         assert!(error.to_string().contains("--disable-agent=false"));
     }
 }

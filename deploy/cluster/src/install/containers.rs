@@ -30,8 +30,8 @@ use super::{Progress, config::Layout, list};
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The directory with one subdirectory per sandbox. The runtime creates it at startup, before it creates anything else on the
-/// host.
+/// The directory with one subdirectory per sandbox. The runtime creates it at startup, before it
+/// creates anything else on the host.
 pub(super) fn sandbox_root(layout: &Layout) -> PathBuf {
     layout.run_dir.join("sandboxes")
 }
@@ -52,13 +52,17 @@ impl Shutdown {
         Self { timeout, progress, api_pods: ApiPods::new(), session: None }
     }
 
-    /// Stops the containers while the service still serves their DNS queries. If its kubelet cannot be suspended, only reads its
-    /// pods. [`terminate`] stops whatever remains, and reports errors.
+    /// Stops the containers while the service still serves their DNS queries. If its kubelet cannot
+    /// be suspended, only reads its pods. [`terminate`] stops whatever remains, and reports errors.
     pub async fn begin(&mut self, layout: &Layout) {
         let run_dir = layout.run_dir.clone();
         let suspend = move || {
             let mut session = Session::connect(&run_dir).ok()?;
-            session.send(Request::Withdraw).and_then(|()| session.send(Request::Suspend)).ok().map(|()| session)
+            session
+                .send(Request::Withdraw)
+                .and_then(|()| session.send(Request::Suspend))
+                .ok()
+                .map(|()| session)
         };
         self.session = tokio::task::spawn_blocking(suspend).await.ok().flatten();
         if self.session.is_some() {
@@ -66,7 +70,10 @@ impl Shutdown {
                 drop(self.stop_containers(layout, &runtime).await);
             }
         } else if let Ok((client, node)) = crate::images::node_client(&layout.agent_dir()) {
-            self.api_pods = shutdown::list_pods(&[client], &node).await.map(|(_, pods)| pods).unwrap_or_default();
+            self.api_pods = shutdown::list_pods(&[client], &node)
+                .await
+                .map(|(_, pods)| pods)
+                .unwrap_or_default();
         }
     }
 
@@ -86,26 +93,44 @@ impl Shutdown {
 /// Terminates the pods and their shims, and removes their cgroups. The kubelet must not be running.
 pub(super) async fn terminate(layout: &Layout, shutdown: &Shutdown) -> Result<()> {
     let sandboxes = list(&sandbox_root(layout))?;
-    let hierarchies = Hierarchies::detect(&layout.cgroup_root).context("detect the cgroup hierarchies")?;
+    let hierarchies =
+        Hierarchies::detect(&layout.cgroup_root).context("detect the cgroup hierarchies")?;
     let file = endpoint_file(&layout.run_dir);
-    let context = || format!("remove the pods of the CRI runtime (to leave them, delete {})", file.display());
+    let context =
+        || format!("remove the pods of the CRI runtime (to leave them, delete {})", file.display());
     let runtime = runtime(layout).await.with_context(context)?;
     let stopped = shutdown.stop_containers(layout, &runtime).await;
     match (&runtime, stopped) {
         (Runtime::Cri(_), Err(error)) => return Err(error.context(context())),
         (Runtime::Cri(cri), Ok(())) => remove_cri_pods(layout, cri).await.with_context(context)?,
-        (Runtime::Embedded(_), Err(error)) => (shutdown.progress)(&format!("Ignoring an error: {error:#}")),
+        (Runtime::Embedded(_), Err(error)) => {
+            (shutdown.progress)(&format!("Ignoring an error: {error:#}"))
+        }
         (Runtime::Embedded(_), Ok(())) => {}
     }
     // A sandbox without a record has no cgroup yet.
-    let cgroups: Vec<String> = sandboxes.iter().filter_map(|at| pod_cgroup(&fs::read(at.join("record.json")).ok()?)).collect();
-    let directories: Vec<PathBuf> = cgroups.iter().filter_map(|cgroup| hierarchies.folder("memory", cgroup)).collect();
-    signal_and_wait(Signal::SIGTERM, || directories.iter().flat_map(|directory| processes(directory)).collect()).await;
-    ensure!(signal_and_wait(Signal::SIGKILL, || shims(&sandboxes)).await, "the processes {:?} did not exit", shims(&sandboxes));
+    let cgroups: Vec<String> = sandboxes
+        .iter()
+        .filter_map(|at| pod_cgroup(&fs::read(at.join("record.json")).ok()?))
+        .collect();
+    let directories: Vec<PathBuf> =
+        cgroups.iter().filter_map(|cgroup| hierarchies.folder("memory", cgroup)).collect();
+    signal_and_wait(Signal::SIGTERM, || {
+        directories.iter().flat_map(|directory| processes(directory)).collect()
+    })
+    .await;
+    ensure!(
+        signal_and_wait(Signal::SIGKILL, || shims(&sandboxes)).await,
+        "the processes {:?} did not exit",
+        shims(&sandboxes)
+    );
     for cgroup in &cgroups {
-        hierarchies.remove(cgroup).with_context(|| format!("remove the cgroup {}", hierarchies.absolute(cgroup).display()))?;
+        hierarchies.remove(cgroup).with_context(|| {
+            format!("remove the cgroup {}", hierarchies.absolute(cgroup).display())
+        })?;
     }
-    // Remove the parent cgroups only if they are empty, because another kubelet may have pods in them.
+    // Remove the parent cgroups only if they are empty, because another kubelet may have pods in
+    // them.
     for (_, directory) in GROUPS.iter().rev().flat_map(|cgroup| hierarchies.folders(cgroup)) {
         super::remove_if_empty(&directory);
     }
@@ -114,9 +139,15 @@ pub(super) async fn terminate(layout: &Layout, shutdown: &Shutdown) -> Result<()
 
 /// The node's runtime: the CRI runtime that it has used since its boot, or else the embedded one.
 async fn runtime(layout: &Layout) -> Result<Runtime> {
-    let Ok(endpoint) = fs::read_to_string(endpoint_file(&layout.run_dir)) else { return Ok(Runtime::embedded(&layout.run_dir)) };
-    let hierarchies = Hierarchies::detect(&layout.cgroup_root).context("detect the cgroup hierarchies")?;
-    Ok(Runtime::Cri(Runtime::cri(endpoint.parse().map_err(anyhow::Error::msg)?, hierarchies, &layout.data_dir).await))
+    let Ok(endpoint) = fs::read_to_string(endpoint_file(&layout.run_dir)) else {
+        return Ok(Runtime::embedded(&layout.run_dir));
+    };
+    let hierarchies =
+        Hierarchies::detect(&layout.cgroup_root).context("detect the cgroup hierarchies")?;
+    Ok(Runtime::Cri(
+        Runtime::cri(endpoint.parse().map_err(anyhow::Error::msg)?, hierarchies, &layout.data_dir)
+            .await,
+    ))
 }
 
 /// Removes the pods of a CRI runtime. Images are kept.
@@ -127,7 +158,8 @@ async fn remove_cri_pods(layout: &Layout, runtime: &Cri) -> Result<()> {
     Ok(fs::remove_file(endpoint_file(&layout.run_dir))?)
 }
 
-/// The cgroup in a sandbox's record. Anything but a pod's cgroup is rejected, because its processes are about to be killed.
+/// The cgroup in a sandbox's record. Anything but a pod's cgroup is rejected, because its processes
+/// are about to be killed.
 fn pod_cgroup(record: &[u8]) -> Option<String> {
     let record: Value = serde_json::from_slice(record).ok()?;
     let cgroup = record["cgroup"].as_str()?.trim_start_matches('/');
@@ -135,7 +167,8 @@ fn pod_cgroup(record: &[u8]) -> Option<String> {
     (GROUPS.contains(&parent) && name.starts_with("pod")).then(|| cgroup.to_owned())
 }
 
-/// Signals the processes that `find` returns, and returns whether all of them exited within the grace period.
+/// Signals the processes that `find` returns, and returns whether all of them exited within the
+/// grace period.
 async fn signal_and_wait(signal: Signal, find: impl Fn() -> Vec<Pid>) -> bool {
     let start = Instant::now();
     for process in find() {
@@ -154,8 +187,10 @@ async fn signal_and_wait(signal: Signal, find: impl Fn() -> Vec<Pid>) -> bool {
 /// The processes in a cgroup and its descendants.
 fn processes(cgroup: &Path) -> Vec<Pid> {
     let text = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
-    // A process outside this PID namespace is listed as 0, which `kill` interprets as the caller's process group.
-    let own = text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1).map(Pid::from_raw);
+    // A process outside this PID namespace is listed as 0, which `kill` interprets as the caller's
+    // process group.
+    let own =
+        text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1).map(Pid::from_raw);
     let children = list(cgroup).unwrap_or_default().into_iter().filter(|entry| entry.is_dir());
     own.chain(children.flat_map(|child| processes(&child))).collect()
 }
@@ -168,12 +203,14 @@ fn shims(sandboxes: &[PathBuf]) -> Vec<Pid> {
     list(Path::new("/proc")).unwrap_or_default().into_iter().filter_map(shim).collect()
 }
 
-/// Whether a command line belongs to the shim of one of `sandboxes`. The sandbox ID must match, because a local cluster's shims
-/// use the same program and run directory paths in another mount namespace.
+/// Whether a command line belongs to the shim of one of `sandboxes`. The sandbox ID must match,
+/// because a local cluster's shims use the same program and run directory paths in another mount
+/// namespace.
 fn is_shim(command_line: &[u8], sandboxes: &[PathBuf]) -> bool {
     let command_line = String::from_utf8_lossy(command_line);
     let mut arguments = command_line.split('\0').map(Path::new);
-    let is_program = |name: Component<'_>| name.as_os_str().as_encoded_bytes().starts_with(b"kontiki-shim");
+    let is_program =
+        |name: Component<'_>| name.as_os_str().as_encoded_bytes().starts_with(b"kontiki-shim");
     arguments.next().and_then(|program| program.components().next_back()).is_some_and(is_program)
         && arguments.next().is_some_and(|sandbox| sandboxes.iter().any(|own| own == sandbox))
 }
@@ -184,9 +221,17 @@ mod tests {
 
     #[test]
     fn only_the_cgroup_of_a_pod_is_accepted() {
-        let cgroup = |text: &str| pod_cgroup(serde_json::json!({ "cgroup": text }).to_string().as_bytes());
+        let cgroup =
+            |text: &str| pod_cgroup(serde_json::json!({ "cgroup": text }).to_string().as_bytes());
         assert_eq!(cgroup("kubepods/burstable/pod1").as_deref(), Some("kubepods/burstable/pod1"));
-        for text in ["", "/", "kubepods", "kubepods/burstable", "kubepods/pod1/..", "system.slice/podman.service"] {
+        for text in [
+            "",
+            "/",
+            "kubepods",
+            "kubepods/burstable",
+            "kubepods/pod1/..",
+            "system.slice/podman.service",
+        ] {
             assert_eq!(cgroup(text), None, "{text}");
         }
     }
@@ -194,8 +239,14 @@ mod tests {
     #[test]
     fn a_shim_is_recognized_by_its_sandbox() {
         let own = [PathBuf::from("/run/kontiki/sandboxes/a1")];
-        assert!(is_shim(b"/run/kontiki/program/kontiki-shim-8b\0/run/kontiki/sandboxes/a1\0", &own));
-        assert!(!is_shim(b"/run/kontiki/program/kontiki-shim-8b\0/run/kontiki/sandboxes/b2\0", &own));
+        assert!(is_shim(
+            b"/run/kontiki/program/kontiki-shim-8b\0/run/kontiki/sandboxes/a1\0",
+            &own
+        ));
+        assert!(!is_shim(
+            b"/run/kontiki/program/kontiki-shim-8b\0/run/kontiki/sandboxes/b2\0",
+            &own
+        ));
         assert!(!is_shim(b"ls\0/run/kontiki/sandboxes/a1\0", &own));
     }
 }

@@ -17,22 +17,32 @@ fn uses_s3(settings: &Settings) -> bool {
     settings.get("backup-location").is_some_and(|location| location.starts_with("s3://"))
 }
 
-/// Whether a change of the settings ends backups to S3 while `file` keeps their key, which child processes would then inherit.
+/// Whether a change of the settings ends backups to S3 while `file` keeps their key, which child
+/// processes would then inherit.
 pub(super) fn exposes_s3_key(old: &Settings, new: &Settings, file: &[u8]) -> bool {
-    let has_key = file.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"AWS_SECRET_ACCESS_KEY="));
+    let has_key =
+        file.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"AWS_SECRET_ACCESS_KEY="));
     has_key && uses_s3(old) && !uses_s3(new)
 }
 
-/// The variables of `environment` that a service with these settings reads; `None` if there are none.
-pub(super) fn render(settings: &Settings, environment: impl Iterator<Item = (String, String)>) -> Option<String> {
+/// The variables of `environment` that a service with these settings reads; `None` if there are
+/// none.
+pub(super) fn render(
+    settings: &Settings,
+    environment: impl Iterator<Item = (String, String)>,
+) -> Option<String> {
     let is_read = |name: &str| {
         VARIABLES.contains(&name)
             || PROXY_VARIABLES.iter().any(|proxy| proxy.eq_ignore_ascii_case(name))
             || (uses_s3(settings) && name.starts_with("AWS_"))
     };
     // Within double quotes, systemd treats these characters as a POSIX shell does.
-    let quote = |value: String| ['\\', '"', '`', '$'].iter().fold(value, |text, c| text.replace(*c, &format!("\\{c}")));
-    let lines = environment.filter(|(name, _)| is_read(name)).map(|(name, value)| format!("{name}=\"{}\"\n", quote(value)));
+    let quote = |value: String| {
+        ['\\', '"', '`', '$'].iter().fold(value, |text, c| text.replace(*c, &format!("\\{c}")))
+    };
+    let lines = environment
+        .filter(|(name, _)| is_read(name))
+        .map(|(name, value)| format!("{name}=\"{}\"\n", quote(value)));
     Some(lines.collect::<String>()).filter(|text| !text.is_empty())
 }
 
@@ -46,13 +56,21 @@ mod tests {
         let local = Settings::new();
         let file = b"NO_PROXY=\"a\"\nAWS_SECRET_ACCESS_KEY=\"b\"\n";
         assert!(exposes_s3_key(&s3, &local, file));
-        assert!(!exposes_s3_key(&s3, &s3, file) && !exposes_s3_key(&local, &local, file) && !exposes_s3_key(&s3, &local, b""));
+        assert!(
+            !exposes_s3_key(&s3, &s3, file)
+                && !exposes_s3_key(&local, &local, file)
+                && !exposes_s3_key(&s3, &local, b"")
+        );
     }
 
     #[test]
     fn only_variables_that_the_service_reads_are_saved() {
-        let environment = [("HOME", "/root"), ("https_proxy", "http://proxy"), ("AWS_SECRET_ACCESS_KEY", r#"a\"$b"#)]
-            .map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let environment = [
+            ("HOME", "/root"),
+            ("https_proxy", "http://proxy"),
+            ("AWS_SECRET_ACCESS_KEY", r#"a\"$b"#),
+        ]
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
         let proxy = "https_proxy=\"http://proxy\"\n";
         assert_eq!(render(&Settings::new(), environment[..1].iter().cloned()), None);
         assert_eq!(render(&Settings::new(), environment.iter().cloned()).unwrap(), proxy);

@@ -1,9 +1,11 @@
 //! Runs a server or an agent as a systemd service: `kontiki install` and `kontiki uninstall`.
 //!
-//! [`install`] writes the configuration file (`config`) and the unit (`unit`), starts the service and waits until it is ready
-//! (`ready`). [`uninstall`] derives the node's paths from the configuration file, and removes the node's `containers`, `mounts`
-//! and `network` state. `purge` deletes its data.
-//! Invariant: only resources that the node's own records or Kontiki's own names identify are removed.
+//! [`install`] writes the configuration file (`config`) and the unit (`unit`), starts the service
+//! and waits until it is ready (`ready`). [`uninstall`] derives the node's paths from the
+//! configuration file, and removes the node's `containers`, `mounts` and `network` state. `purge`
+//! deletes its data.
+//! Invariant: only resources that the node's own records or Kontiki's own names identify are
+//! removed.
 
 mod command;
 mod config;
@@ -41,10 +43,14 @@ pub use self::{
 pub type Progress = fn(&str);
 
 fn check_host() -> Result<()> {
-    ensure!(nix::unistd::geteuid().is_root(), "managing a service needs root: run this command with sudo");
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "managing a service needs root: run this command with sudo"
+    );
     ensure!(
         Path::new("/run/systemd/system").is_dir(),
-        "this machine does not run systemd; have its init system run `kontiki server` or `kontiki agent`"
+        "this machine does not run systemd; have its init system run `kontiki server` or `kontiki \
+         agent`"
     );
     Ok(())
 }

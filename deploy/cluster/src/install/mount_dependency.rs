@@ -1,5 +1,5 @@
-//! The drop-in that makes a service wait for the mounts of its data directories. It is separate from the unit, which a package
-//! may provide.
+//! The drop-in that makes a service wait for the mounts of its data directories. It is separate
+//! from the unit, which a package may provide.
 
 use std::{
     collections::BTreeSet,
@@ -16,26 +16,36 @@ pub(super) fn path(role: Role) -> PathBuf {
     unit::path(role).with_extension("service.d").join("kontiki-mounts.conf")
 }
 
-/// systemd adds a dependency on the mount of each listed path and of its ancestors, but does not follow links.
+/// systemd adds a dependency on the mount of each listed path and of its ancestors, but does not
+/// follow links.
 pub(super) fn render(layout: &Layout) -> String {
-    let store =
-        (layout.role == Role::Server).then(|| layout.store_dir.clone().unwrap_or_else(|| layout.state_dir().join("store")));
-    let volumes = layout.is_node.then(|| layout.agent_dir().join("kubelet").join(kontiki_kubelet::LOCAL_VOLUMES));
+    let store = (layout.role == Role::Server)
+        .then(|| layout.store_dir.clone().unwrap_or_else(|| layout.state_dir().join("store")));
+    let volumes = layout
+        .is_node
+        .then(|| layout.agent_dir().join("kubelet").join(kontiki_kubelet::LOCAL_VOLUMES));
     let configured = [Some(layout.state_dir()), store, volumes].into_iter().flatten();
-    let directories: BTreeSet<PathBuf> = configured.flat_map(|path| [resolve_links(&path), path]).collect();
+    let directories: BTreeSet<PathBuf> =
+        configured.flat_map(|path| [resolve_links(&path), path]).collect();
     let lines: String = directories.iter().filter_map(|path| requirement(path)).collect();
-    format!("{} `kontiki install` and the service replace this file.\n[Unit]\n{lines}", unit::MARKER)
+    format!(
+        "{} `kontiki install` and the service replace this file.\n[Unit]\n{lines}",
+        unit::MARKER
+    )
 }
 
 /// Resolves the links in the part of `path` that exists.
 fn resolve_links(path: &Path) -> PathBuf {
-    let resolve = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
+    let resolve = |ancestor: &Path| {
+        Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?))
+    };
     path.ancestors().find_map(resolve).unwrap_or_else(|| path.to_owned())
 }
 
 /// The line for a path, or for its closest ancestor that a unit file can express.
 fn requirement(path: &Path) -> Option<String> {
-    let text = path.ancestors().filter_map(Path::to_str).find(|text| !text.contains(char::is_control))?;
+    let text =
+        path.ancestors().filter_map(Path::to_str).find(|text| !text.contains(char::is_control))?;
     let escaped = text.replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%");
     Some(format!("RequiresMountsFor=\"{escaped}\"\n"))
 }
@@ -46,10 +56,12 @@ pub(super) fn remove(role: Role) -> Result<()> {
     Ok(())
 }
 
-/// If this process is the installed service, brings its drop-in up to date for the next boot. That covers an edited
-/// configuration file, and a service that an older version installed. Call it only while the data directory is mounted.
+/// If this process is the installed service, brings its drop-in up to date for the next boot. That
+/// covers an edited configuration file, and a service that an older version installed. Call it only
+/// while the data directory is mounted.
 pub fn update_mount_dependency(role: Role) {
-    let is_service = std::fs::read_to_string("/proc/self/cgroup").is_ok_and(|cgroups| is_in_unit(&cgroups, role));
+    let is_service = std::fs::read_to_string("/proc/self/cgroup")
+        .is_ok_and(|cgroups| is_in_unit(&cgroups, role));
     let update = || match Layout::read(role)? {
         Some(layout) => write_atomically(&path(role), render(&layout).as_bytes(), PUBLIC),
         None => Ok(()),
@@ -75,14 +87,24 @@ mod tests {
         let disk = root.path().canonicalize().unwrap();
         std::os::unix::fs::symlink(&disk, disk.join("link")).unwrap();
         let data_dir = disk.join("link/data").display().to_string();
-        let settings = [("cluster-init", "true"), ("data-dir", &data_dir), ("store-dir", "/fast disk/100%")];
-        let settings: Settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        let settings =
+            [("cluster-init", "true"), ("data-dir", &data_dir), ("store-dir", "/fast disk/100%")];
+        let settings: Settings =
+            settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let text = render(&Layout::new(Role::Server, &settings));
         let volumes = format!("{data_dir}/agent/kubelet/local-volumes");
-        for path in [&format!("{data_dir}/server"), &format!("{}/data/server", disk.display()), &volumes, "/fast disk/100%%"] {
+        for path in [
+            &format!("{data_dir}/server"),
+            &format!("{}/data/server", disk.display()),
+            &volumes,
+            "/fast disk/100%%",
+        ] {
             assert!(text.contains(&format!("\nRequiresMountsFor=\"{path}\"\n")), "{path}: {text}");
         }
-        assert_eq!(path(Role::Agent), Path::new("/etc/systemd/system/kontiki-agent.service.d/kontiki-mounts.conf"));
+        assert_eq!(
+            path(Role::Agent),
+            Path::new("/etc/systemd/system/kontiki-agent.service.d/kontiki-mounts.conf")
+        );
     }
 
     #[test]

@@ -18,16 +18,23 @@ fn mount_points() -> Result<Vec<PathBuf>> {
 
 /// The mount points at or below one of `roots` that are not below another such mount point.
 fn outermost(mount_points: &[PathBuf], roots: &[PathBuf]) -> Vec<PathBuf> {
-    let mut found: Vec<PathBuf> =
-        mount_points.iter().filter(|point| roots.iter().any(|root| point.starts_with(root))).cloned().collect();
+    let mut found: Vec<PathBuf> = mount_points
+        .iter()
+        .filter(|point| roots.iter().any(|root| point.starts_with(root)))
+        .cloned()
+        .collect();
     found.sort();
     found.dedup_by(|inner, outer| inner.starts_with(outer));
     found
 }
 
-/// Resolves paths to their form in the mount table. A symbolic link in the last component is not followed.
+/// Resolves paths to their form in the mount table. A symbolic link in the last component is not
+/// followed.
 fn resolve(paths: &[PathBuf]) -> Vec<PathBuf> {
-    paths.iter().filter_map(|path| Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?))).collect()
+    paths
+        .iter()
+        .filter_map(|path| Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?)))
+        .collect()
 }
 
 pub(super) fn is_mount_point(path: &Path) -> Result<bool> {
@@ -39,17 +46,25 @@ pub(super) fn is_mount_point(path: &Path) -> Result<bool> {
 pub(super) fn unmount_node(layout: &Layout) -> Result<()> {
     let kubelet = layout.agent_dir().join("kubelet");
     let conventional = Path::new(root_dir::DEFAULT_PATH);
-    let identity = |path: &Path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
+    let identity =
+        |path: &Path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
     let is_bound = identity(&kubelet).is_some_and(|own| identity(conventional) == Some(own))
         && kubelet.canonicalize().ok() != conventional.canonicalize().ok();
     if is_bound {
         detach(conventional)?;
     }
-    // Do not unmount everything below the kubelet's directory: the operator may have mounted a disk there for local volumes.
-    let roots = [containers::sandbox_root(layout), layout.run_dir.join("program"), kubelet.join("pods"), kubelet.join("plugins")];
+    // Do not unmount everything below the kubelet's directory: the operator may have mounted a disk
+    // there for local volumes.
+    let roots = [
+        containers::sandbox_root(layout),
+        layout.run_dir.join("program"),
+        kubelet.join("pods"),
+        kubelet.join("plugins"),
+    ];
     let roots = resolve(&roots);
     let mut points = mount_points()?;
-    // Mounts may be stacked on the same mount point, and each iteration removes only the topmost mount.
+    // Mounts may be stacked on the same mount point, and each iteration removes only the topmost
+    // mount.
     for _ in 0..points.len() {
         points.retain(|point| !roots.contains(point));
         let found = outermost(&points, &roots);
@@ -62,18 +77,24 @@ pub(super) fn unmount_node(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Unmounts a tree lazily, so that an unreachable file server cannot block the call. The tree is made private first: it may
-/// contain a recursive bind mount of a hostPath, whose unmounts would otherwise propagate to the host's own mounts.
+/// Unmounts a tree lazily, so that an unreachable file server cannot block the call. The tree is
+/// made private first: it may contain a recursive bind mount of a hostPath, whose unmounts would
+/// otherwise propagate to the host's own mounts.
 fn detach(point: &Path) -> Result<()> {
     mount(None::<&str>, point, None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>)
         .and_then(|()| umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW))
         .with_context(|| format!("unmount {}", point.display()))
 }
 
-/// Deletes files and directory trees in order. Deletes nothing if one of them contains a mount point.
+/// Deletes files and directory trees in order. Deletes nothing if one of them contains a mount
+/// point.
 pub(super) fn remove_all(paths: &[PathBuf]) -> Result<()> {
     if let Some(point) = outermost(&mount_points()?, &resolve(paths)).first() {
-        bail!("{} is a mount point, whose files may belong to others; unmount it and run this command again", point.display());
+        bail!(
+            "{} is a mount point, whose files may belong to others; unmount it and run this \
+             command again",
+            point.display()
+        );
     }
     for path in paths {
         if fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir()) {
@@ -92,8 +113,14 @@ mod tests {
 
     #[test]
     fn only_the_outermost_mounts_below_the_roots_are_selected() {
-        let points =
-            ["/data", "/data/pods/x y/disk", "/data/pods/x y", "/data/pods/x y", "/data/pods/x y-2", "/data/pods-of-others"];
+        let points = [
+            "/data",
+            "/data/pods/x y/disk",
+            "/data/pods/x y",
+            "/data/pods/x y",
+            "/data/pods/x y-2",
+            "/data/pods-of-others",
+        ];
         assert_eq!(
             outermost(&points.map(PathBuf::from), &["/data/pods".into()]),
             ["/data/pods/x y", "/data/pods/x y-2"].map(PathBuf::from)

@@ -1,5 +1,5 @@
-//! Removes a stopped node's links, addresses, routes, nftables tables and iptables rules. The functions that select what to
-//! remove do no I/O.
+//! Removes a stopped node's links, addresses, routes, nftables tables and iptables rules. The
+//! functions that select what to remove do no I/O.
 
 use std::{fmt, net::Ipv4Addr};
 
@@ -16,8 +16,8 @@ use super::command;
 const TABLES: [&str; 4] = ["kontiki", "kontiki-policies", "kontiki-host-ports", "kontiki-pods"];
 /// Marks the node's rules in the output of `iptables -S`.
 const IPTABLES_COMMENT: &str = " --comment kontiki-pods ";
-/// Number of cleanup passes. A deletion can fail if the kernel removes the object concurrently, for example a link of a deleted
-/// network namespace.
+/// Number of cleanup passes. A deletion can fail if the kernel removes the object concurrently, for
+/// example a link of a deleted network namespace.
 const ATTEMPTS: usize = 3;
 
 /// A program and its arguments.
@@ -58,8 +58,8 @@ struct Route {
     protocol: String,
 }
 
-/// Implemented manually because iproute2 6.1 prints a second `dst`, the tunnel's endpoint, for a route through a tunnel. A
-/// derived implementation would reject the duplicate key.
+/// Implemented manually because iproute2 6.1 prints a second `dst`, the tunnel's endpoint, for a
+/// route through a tunnel. A derived implementation would reject the duplicate key.
 impl<'de> Deserialize<'de> for Route {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(Self::default())
@@ -108,10 +108,14 @@ pub(super) async fn remove(owned: &Owned) -> Result<()> {
 async fn plan(owned: &Owned) -> Result<Vec<Command>> {
     let mut commands = table_commands(&command::run("nft", &["list", "tables"]).await?);
     for cidr in &owned.pod_cidrs {
-        let (family, iptables) = if cidr.is_v6() { ("-6", "ip6tables") } else { ("-4", "iptables") };
+        let (family, iptables) =
+            if cidr.is_v6() { ("-6", "ip6tables") } else { ("-4", "iptables") };
         commands.extend(route_commands(&ip(&[family, "route"]).await?, *cidr));
         // If iptables is missing or does not work, the node has added no rules.
-        commands.extend(rule_commands(iptables, &command::run(iptables, &["-w", "-S"]).await.unwrap_or_default()));
+        commands.extend(rule_commands(
+            iptables,
+            &command::run(iptables, &["-w", "-S"]).await.unwrap_or_default(),
+        ));
     }
     commands.extend(link_commands(&ip(&["address"]).await?, owned));
     Ok(commands)
@@ -119,7 +123,8 @@ async fn plan(owned: &Owned) -> Result<Vec<Command>> {
 
 async fn ip<T: serde::de::DeserializeOwned>(arguments: &[&str]) -> Result<Vec<T>> {
     let text = command::run("ip", &[&["-json"], arguments].concat()).await?;
-    serde_json::from_str(&text).with_context(|| format!("parse the output of ip -json {}", arguments.join(" ")))
+    serde_json::from_str(&text)
+        .with_context(|| format!("parse the output of ip -json {}", arguments.join(" ")))
 }
 
 fn words(line: &str) -> Command {
@@ -127,31 +132,39 @@ fn words(line: &str) -> Command {
 }
 
 fn table_commands(listing: &str) -> Vec<Command> {
-    let is_own = |line: &&str| line.splitn(3, ' ').nth(2).is_some_and(|name| TABLES.contains(&name));
+    let is_own =
+        |line: &&str| line.splitn(3, ' ').nth(2).is_some_and(|name| TABLES.contains(&name));
     listing.lines().filter(is_own).map(|line| words(&format!("nft delete {line}"))).collect()
 }
 
 fn rule_commands(program: &str, listing: &str) -> Vec<Command> {
-    let rules = listing.lines().filter_map(|line| line.strip_prefix("-A ")).filter(|rule| rule.contains(IPTABLES_COMMENT));
+    let rules = listing
+        .lines()
+        .filter_map(|line| line.strip_prefix("-A "))
+        .filter(|rule| rule.contains(IPTABLES_COMMENT));
     rules.map(|rule| words(&format!("{program} -w -D {rule}"))).collect()
 }
 
-/// The commands that delete the routes to other nodes' pods and the `unreachable` route for the node's unused pod addresses. The
-/// kernel removes all other routes together with their links.
+/// The commands that delete the routes to other nodes' pods and the `unreachable` route for the
+/// node's unused pod addresses. The kernel removes all other routes together with their links.
 fn route_commands(routes: &[Route], pods: Cidr) -> Vec<Command> {
     let command = |route: &Route| {
-        let destination = Cidr::parse(&route.dst).filter(|cidr| *cidr == pods || pods.strictly_contains(*cidr))?;
+        let destination = Cidr::parse(&route.dst)
+            .filter(|cidr| *cidr == pods || pods.strictly_contains(*cidr))?;
         match &route.gateway {
             _ if route.protocol != "static" => None,
-            Some(gateway) => Some(format!("ip route delete {destination} via {gateway} proto static")),
-            None => (route.kind == "unreachable").then(|| format!("ip route delete unreachable {destination} proto static")),
+            Some(gateway) => {
+                Some(format!("ip route delete {destination} via {gateway} proto static"))
+            }
+            None => (route.kind == "unreachable")
+                .then(|| format!("ip route delete unreachable {destination} proto static")),
         }
     };
     routes.iter().filter_map(command).map(|line| words(&line)).collect()
 }
 
-/// The commands that delete the node's links and addresses. A stopped node leaves the cluster DNS address behind, and a killed
-/// node may also leave the VIP.
+/// The commands that delete the node's links and addresses. A stopped node leaves the cluster DNS
+/// address behind, and a killed node may also leave the VIP.
 fn link_commands(links: &[Link], owned: &Owned) -> Vec<Command> {
     let mut commands = Vec::new();
     for Link { ifname, addr_info } in links {
@@ -190,8 +203,14 @@ mod tests {
 
     #[test]
     fn foreign_tables_and_rules_are_not_deleted() {
-        let tables = "table ip filter\ntable ip6 kontiki\ntable inet kontiki-egress\ntable inet kontiki-pods\n";
-        assert_eq!(lines(&table_commands(tables)), ["nft delete table ip6 kontiki", "nft delete table inet kontiki-pods"]);
+        let tables = "table ip filter\n\
+                      table ip6 kontiki\n\
+                      table inet kontiki-egress\n\
+                      table inet kontiki-pods\n";
+        assert_eq!(
+            lines(&table_commands(tables)),
+            ["nft delete table ip6 kontiki", "nft delete table inet kontiki-pods"]
+        );
         let own = "FORWARD -s 10.244.0.0/16 -m comment --comment kontiki-pods -j ACCEPT";
         let rules = format!("-P FORWARD DROP\n-A FORWARD -s 10.244.0.0/16 -j ACCEPT\n-A {own}\n");
         assert_eq!(lines(&rule_commands("iptables", &rules)), [format!("iptables -w -D {own}")]);
@@ -219,8 +238,17 @@ mod tests {
     #[test]
     fn foreign_links_and_addresses_are_not_deleted() {
         let links: Vec<Link> = from_value(json!([
-            { "ifname": "lo", "addr_info": [{ "local": "127.0.0.1", "prefixlen": 8 }, { "local": "10.96.0.10", "prefixlen": 32 }] },
-            { "ifname": "eth0", "addr_info": [{ "local": "192.0.2.10", "prefixlen": 32, "dynamic": true }] },
+            {
+                "ifname": "lo",
+                "addr_info": [
+                    { "local": "127.0.0.1", "prefixlen": 8 },
+                    { "local": "10.96.0.10", "prefixlen": 32 },
+                ],
+            },
+            {
+                "ifname": "eth0",
+                "addr_info": [{ "local": "192.0.2.10", "prefixlen": 32, "dynamic": true }],
+            },
             { "ifname": "eth1", "addr_info": [{ "local": "192.0.2.10", "prefixlen": 32 }] },
             { "ifname": "veth0123" },
             { "ifname": "veth4567" },
@@ -228,10 +256,15 @@ mod tests {
         .unwrap();
         let cluster_dns = "10.96.0.10".parse().ok();
         let vip = "192.0.2.10".parse().ok();
-        let owned = Owned { links: vec!["veth0123".to_owned()], pod_cidrs: Vec::new(), cluster_dns, vip };
+        let owned =
+            Owned { links: vec!["veth0123".to_owned()], pod_cidrs: Vec::new(), cluster_dns, vip };
         assert_eq!(
             lines(&link_commands(&links, &owned)),
-            ["ip address delete 10.96.0.10/32 dev lo", "ip address delete 192.0.2.10/32 dev eth0", "ip link delete veth0123"]
+            [
+                "ip address delete 10.96.0.10/32 dev lo",
+                "ip address delete 192.0.2.10/32 dev eth0",
+                "ip link delete veth0123"
+            ]
         );
     }
 }

@@ -37,25 +37,42 @@ pub(super) enum Outcome {
     Exited(String),
 }
 
-/// Waits until the service is ready or exits, and fails if neither happens by the deadline. `join_url` may be an agent's only
-/// route to the API.
-pub(super) async fn wait(layout: &Layout, join_url: Option<&str>, started: Timestamp, progress: Progress) -> Result<Outcome> {
+/// Waits until the service is ready or exits, and fails if neither happens by the deadline.
+/// `join_url` may be an agent's only route to the API.
+pub(super) async fn wait(
+    layout: &Layout,
+    join_url: Option<&str>,
+    started: Timestamp,
+    progress: Progress,
+) -> Result<Outcome> {
     let role = layout.role;
     let start = Instant::now();
     let mut reported = Instant::now();
     loop {
         let reason = match service::status(role).await?.phase {
-            Phase::Exited => return Ok(Outcome::Exited(unit::failure_cause(&service::log(role, started).await))),
+            Phase::Exited => {
+                return Ok(Outcome::Exited(unit::failure_cause(
+                    &service::log(role, started).await,
+                )));
+            }
             Phase::Starting => "it is starting".to_owned(),
-            Phase::Running => match tokio::time::timeout(PROBE_TIMEOUT, probe(layout, join_url, progress)).await {
-                Ok(Ok(name)) => return Ok(Outcome::Ready(name)),
-                Ok(Err(error)) => format!("{error:#}").lines().next().unwrap_or_default().to_owned(),
-                Err(_) => "the API does not respond".to_owned(),
-            },
+            Phase::Running => {
+                match tokio::time::timeout(PROBE_TIMEOUT, probe(layout, join_url, progress)).await {
+                    Ok(Ok(name)) => return Ok(Outcome::Ready(name)),
+                    Ok(Err(error)) => {
+                        format!("{error:#}").lines().next().unwrap_or_default().to_owned()
+                    }
+                    Err(_) => "the API does not respond".to_owned(),
+                }
+            }
         };
         if start.elapsed() > DEADLINE {
-            let (unit, cause) = (unit::name(role), unit::failure_cause(&service::log(role, started).await));
-            bail!("{unit} is installed and keeps running, but is not ready after {DEADLINE:?}: {reason}; {cause}");
+            let (unit, cause) =
+                (unit::name(role), unit::failure_cause(&service::log(role, started).await));
+            bail!(
+                "{unit} is installed and keeps running, but is not ready after {DEADLINE:?}: \
+                 {reason}; {cause}"
+            );
         }
         if reported.elapsed() > PROGRESS_INTERVAL {
             progress(&format!("Waiting: {reason}. To see the log: journalctl -fu kontiki-{role}"));
@@ -65,14 +82,18 @@ pub(super) async fn wait(layout: &Layout, join_url: Option<&str>, started: Times
     }
 }
 
-/// Checks readiness through the API and returns the node name. Authenticates with the node certificate, which both roles have.
+/// Checks readiness through the API and returns the node name. Authenticates with the node
+/// certificate, which both roles have.
 async fn probe(layout: &Layout, join_url: Option<&str>, progress: Progress) -> Result<String> {
     let directory = layout.state_dir();
     let pki = layout.state_dir().join("pki");
-    let state = State::read(&directory)?.with_context(|| format!("{} has no node.json", directory.display()))?;
+    let state = State::read(&directory)?
+        .with_context(|| format!("{} has no node.json", directory.display()))?;
     let servers = match layout.role {
         Role::Server => vec![protocol::url(state.address(), state.settings.api_port)],
-        Role::Agent => join_url.map(str::to_owned).into_iter().chain(state.other_servers()).collect(),
+        Role::Agent => {
+            join_url.map(str::to_owned).into_iter().chain(state.other_servers()).collect()
+        }
     };
     let identity = files::reloading_certificate(&certificates::paths(&pki, CERTIFICATE))?;
     let config = HttpsConfig {
@@ -83,11 +104,15 @@ async fn probe(layout: &Layout, join_url: Option<&str>, progress: Progress) -> R
     };
     let client = Client::https(config, &client::user_agent("kontiki"))?;
     if layout.role == Role::Server {
-        let readiness = client.request(http::Method::GET, "/readyz".to_owned(), "", Bytes::new()).await;
-        readiness.map_err(|error| anyhow!("the API is not ready: {}", failed_checks(&error.to_string())))?;
+        let readiness =
+            client.request(http::Method::GET, "/readyz".to_owned(), "", Bytes::new()).await;
+        readiness.map_err(|error| {
+            anyhow!("the API is not ready: {}", failed_checks(&error.to_string()))
+        })?;
     }
     if layout.is_node {
-        let node: Value = client.get(NODES, "", &state.name).await.context("the node has not registered")?;
+        let node: Value =
+            client.get(NODES, "", &state.name).await.context("the node has not registered")?;
         check_ready(&node, progress)?;
     }
     Ok(state.name)
@@ -95,14 +120,22 @@ async fn probe(layout: &Layout, join_url: Option<&str>, progress: Progress) -> R
 
 /// The failed checks in a response of `/readyz`. Any other error text is returned as it is.
 fn failed_checks(text: &str) -> String {
-    let failed: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("[-]")?.split(' ').next()).collect();
-    if failed.is_empty() { text.to_owned() } else { format!("/readyz fails for {}", failed.join(", ")) }
+    let failed: Vec<&str> =
+        text.lines().filter_map(|line| line.strip_prefix("[-]")?.split(' ').next()).collect();
+    if failed.is_empty() {
+        text.to_owned()
+    } else {
+        format!("/readyz fails for {}", failed.join(", "))
+    }
 }
 
-/// Accepts a node that only lacks its CNI network, which is usually installed through the API afterwards.
+/// Accepts a node that only lacks its CNI network, which is usually installed through the API
+/// afterwards.
 fn check_ready(node: &Value, progress: Progress) -> Result<()> {
     let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-    let ready = conditions.find(|condition| condition["type"] == "Ready").context("the node has not reported its status")?;
+    let ready = conditions
+        .find(|condition| condition["type"] == "Ready")
+        .context("the node has not reported its status")?;
     let message = ready["message"].as_str().unwrap_or_default();
     if message.contains(cni::NOT_INITIALIZED) {
         progress(&format!("The node is NotReady until it has a CNI network: {message}"));

@@ -25,7 +25,8 @@ pub(super) async fn reload_units() -> Result<()> {
 pub(super) async fn set_enabled(role: Role, is_enabled: bool) -> Result<()> {
     if status(role).await?.is_enabled != is_enabled {
         systemctl(&[if is_enabled { "enable" } else { "disable" }, "--no-reload"], role).await?;
-        // systemctl does not sync the link that decides whether the service starts after a power failure.
+        // systemctl does not sync the link that decides whether the service starts after a power
+        // failure.
         kontiki_node::files::sync_file_system("/etc/systemd/system".as_ref())?;
     }
     Ok(())
@@ -52,7 +53,11 @@ pub(super) async fn log(role: Role, since: Timestamp) -> String {
     let since = format!("--since=@{}", since.as_second());
     let read = async {
         command::output("journalctl", &["--sync"]).await?;
-        command::run("journalctl", &["--unit", &name, &since, "--output=cat", "--quiet", "--no-pager"]).await
+        command::run(
+            "journalctl",
+            &["--unit", &name, &since, "--output=cat", "--quiet", "--no-pager"],
+        )
+        .await
     };
     read.await.unwrap_or_else(|error| format!("{error:#}"))
 }

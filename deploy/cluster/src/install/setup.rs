@@ -1,4 +1,5 @@
-//! `kontiki install`: writes a service's files and starts it. If the service exits, the previous installation is restored.
+//! `kontiki install`: writes a service's files and starts it. If the service exits, the previous
+//! installation is restored.
 
 use std::{
     path::{Path, PathBuf},
@@ -66,9 +67,14 @@ impl Change {
     }
 }
 
-/// Installs or reconfigures the service, and returns once it is ready. `settings` are valid flags of the role, with absolute
-/// paths, and `join` is the server and token parsed from them.
-pub async fn install(role: Role, mut settings: Settings, join: Option<Join>, progress: Progress) -> Result<Installed> {
+/// Installs or reconfigures the service, and returns once it is ready. `settings` are valid flags
+/// of the role, with absolute paths, and `join` is the server and token parsed from them.
+pub async fn install(
+    role: Role,
+    mut settings: Settings,
+    join: Option<Join>,
+    progress: Progress,
+) -> Result<Installed> {
     super::check_host()?;
     let layout = Layout::new(role, &settings);
     let before = service::status(role).await?;
@@ -89,8 +95,16 @@ pub async fn install(role: Role, mut settings: Settings, join: Option<Join>, pro
     let cause = match apply(role, &changes, progress).await {
         Ok(started) => match ready::wait(&layout, join_url.as_deref(), started, progress).await? {
             Outcome::Ready(name) => {
-                let created = if is_new && join_url.is_none() { Some(describe_cluster(&layout, &settings).await?) } else { None };
-                return Ok(Installed { name, kubeconfig: (role == Role::Server).then_some(layout.kubeconfig), created });
+                let created = if is_new && join_url.is_none() {
+                    Some(describe_cluster(&layout, &settings).await?)
+                } else {
+                    None
+                };
+                return Ok(Installed {
+                    name,
+                    kubeconfig: (role == Role::Server).then_some(layout.kubeconfig),
+                    created,
+                });
             }
             Outcome::Exited(cause) => cause,
         },
@@ -98,7 +112,9 @@ pub async fn install(role: Role, mut settings: Settings, join: Option<Join>, pro
     };
     let failure = format!("the {role} did not start: {cause}");
     match revert(role, &changes, before).await {
-        Ok(()) if before.is_installed() => bail!("{failure}\nIts previous configuration was restored."),
+        Ok(()) if before.is_installed() => {
+            bail!("{failure}\nIts previous configuration was restored.")
+        }
         Ok(()) => bail!("{failure}\nThe service was removed again."),
         Err(error) => bail!("{failure}\nUndoing the installation failed too: {error:#}"),
     }
@@ -129,21 +145,38 @@ fn plan(role: Role, settings: &Settings) -> Result<Vec<Change>> {
     let executable = std::env::current_exe().context("find this program")?;
     let program = unit::program(&executable);
     let text = unit::render(role, program).into_bytes();
-    // Use the packaged unit if it is identical: a copy in /etc would override the unit from future package upgrades.
-    let is_packaged = unit::packaged_paths(role).iter().find_map(|path| std::fs::read(path).ok()).as_ref() == Some(&text);
-    let copy = (program == Path::new(unit::PRIVATE_PROGRAM)).then(|| files::read(&executable)).transpose()?;
-    let mut config = Change::new(config::path(role), SECRET, Some(config::render(role, settings)?.into_bytes()))?;
-    // After a failed first start, `kontiki uninstall --purge` needs the file to find the data directory.
+    // Use the packaged unit if it is identical: a copy in /etc would override the unit from future
+    // package upgrades.
+    let is_packaged =
+        unit::packaged_paths(role).iter().find_map(|path| std::fs::read(path).ok()).as_ref()
+            == Some(&text);
+    let copy = (program == Path::new(unit::PRIVATE_PROGRAM))
+        .then(|| files::read(&executable))
+        .transpose()?;
+    let mut config = Change::new(
+        config::path(role),
+        SECRET,
+        Some(config::render(role, settings)?.into_bytes()),
+    )?;
+    // After a failed first start, `kontiki uninstall --purge` needs the file to find the data
+    // directory.
     config.old = config.old.or_else(|| config.new.clone());
-    let variables = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     let variables = environment::render(settings, variables).map(String::into_bytes);
     let mut environment = Change::new(environment::path(role), SECRET, variables)?;
     // sudo drops most variables, so keep the existing file if none are set.
     environment.new = environment.new.or_else(|| environment.old.clone());
-    let previous = config.old.as_deref().and_then(|text| config::parse(text).ok()).unwrap_or_default();
+    let previous =
+        config.old.as_deref().and_then(|text| config::parse(text).ok()).unwrap_or_default();
     ensure!(
-        !environment::exposes_s3_key(&previous, settings, environment.new.as_deref().unwrap_or_default()),
-        "without backups to S3, plugins would inherit their key; repeat --backup-location, or delete the AWS_* lines in {}",
+        !environment::exposes_s3_key(
+            &previous,
+            settings,
+            environment.new.as_deref().unwrap_or_default()
+        ),
+        "without backups to S3, plugins would inherit their key; repeat --backup-location, or \
+         delete the AWS_* lines in {}",
         environment.path.display()
     );
     Ok(vec![
@@ -151,7 +184,11 @@ fn plan(role: Role, settings: &Settings) -> Result<Vec<Change>> {
         environment,
         Change::new(unit::PRIVATE_PROGRAM.into(), EXECUTABLE, copy)?,
         Change::new(unit::path(role), PUBLIC, (!is_packaged).then_some(text))?,
-        Change::new(mount_dependency::path(role), PUBLIC, Some(mount_dependency::render(&Layout::new(role, settings)).into()))?,
+        Change::new(
+            mount_dependency::path(role),
+            PUBLIC,
+            Some(mount_dependency::render(&Layout::new(role, settings)).into()),
+        )?,
     ])
 }
 
@@ -180,12 +217,16 @@ async fn revert(role: Role, changes: &[Change], before: Status) -> Result<()> {
 /// Creates new join tokens, because the server does not log its initial ones to the journal.
 async fn describe_cluster(layout: &Layout, settings: &Settings) -> Result<NewCluster> {
     let backup_secret = layout.state_dir().join("backup-secret");
-    let backup_secret = (backup_secret.exists() && !settings.contains_key("backup-secret-file")).then_some(backup_secret);
+    let backup_secret = (backup_secret.exists() && !settings.contains_key("backup-secret-file"))
+        .then_some(backup_secret);
     let create = async {
         let cluster = Cluster::open(Some(&layout.kubeconfig))?;
         let server_token = cluster.create_token(Role::Server, Some(TOKEN_TTL)).await?;
         let agent_token = cluster.create_token(Role::Agent, Some(TOKEN_TTL)).await?;
         anyhow::Ok(NewCluster { url: cluster.url, server_token, agent_token, backup_secret })
     };
-    create.await.context("the server is installed and ready, but has no join tokens; `kontiki token create` creates one")
+    create.await.context(
+        "the server is installed and ready, but has no join tokens; `kontiki token create` \
+         creates one",
+    )
 }

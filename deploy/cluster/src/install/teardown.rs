@@ -1,4 +1,5 @@
-//! `kontiki uninstall`: stops the service and removes what it has set up on the host. Every step can be repeated.
+//! `kontiki uninstall`: stops the service and removes what it has set up on the host. Every step
+//! can be repeated.
 
 use std::{
     fs::{File, TryLockError},
@@ -38,11 +39,16 @@ pub struct Uninstalled {
     pub kept: Vec<PathBuf>,
 }
 
-/// Removes each service that has a configuration file. With `purge`, also deletes its data and that file.
-/// `stop_timeout` limits the wait for the containers.
-pub async fn uninstall(purge: bool, stop_timeout: Duration, progress: Progress) -> Result<Vec<Uninstalled>> {
+/// Removes each service that has a configuration file. With `purge`, also deletes its data and that
+/// file. `stop_timeout` limits the wait for the containers.
+pub async fn uninstall(
+    purge: bool,
+    stop_timeout: Duration,
+    progress: Progress,
+) -> Result<Vec<Uninstalled>> {
     super::check_host()?;
-    let layouts = [Role::Server, Role::Agent].into_iter().filter_map(|role| Layout::read(role).transpose());
+    let layouts =
+        [Role::Server, Role::Agent].into_iter().filter_map(|role| Layout::read(role).transpose());
     let layouts = layouts.collect::<Result<Vec<_>>>()?;
     let mut shutdown = Shutdown::new(stop_timeout, progress);
     for layout in &layouts {
@@ -59,9 +65,15 @@ pub async fn uninstall(purge: bool, stop_timeout: Duration, progress: Progress) 
     Ok(removed)
 }
 
-async fn remove(layout: &Layout, purge: bool, shutdown: &Shutdown, progress: Progress) -> Result<Uninstalled> {
+async fn remove(
+    layout: &Layout,
+    purge: bool,
+    shutdown: &Shutdown,
+    progress: Progress,
+) -> Result<Uninstalled> {
     let _lock = lock(&layout.state_dir())?;
-    // A corrupt state file must not prevent the removal. Without the state, routes to other nodes remain until the next boot.
+    // A corrupt state file must not prevent the removal. Without the state, routes to other nodes
+    // remain until the next boot.
     let state = State::read(&layout.state_dir()).unwrap_or_else(|error| {
         progress(&format!("Ignoring an error: {error:#}"));
         None
@@ -87,15 +99,24 @@ async fn remove(layout: &Layout, purge: bool, shutdown: &Shutdown, progress: Pro
         remove_kubeconfig(layout)?;
     }
     let kept = if purge {
-        for volume in list(&layout.agent_dir().join("kubelet").join(kontiki_kubelet::LOCAL_VOLUMES))? {
+        for volume in
+            list(&layout.agent_dir().join("kubelet").join(kontiki_kubelet::LOCAL_VOLUMES))?
+        {
             progress(&format!("Deleting volume {}...", file_name(&volume)));
         }
         purge::run(layout)?
     } else {
-        [Some(layout.data_dir.clone()), layout.store_dir.clone(), Some(config::path(layout.role))].into_iter().flatten().collect()
+        [Some(layout.data_dir.clone()), layout.store_dir.clone(), Some(config::path(layout.role))]
+            .into_iter()
+            .flatten()
+            .collect()
     };
     let listed_as = state.filter(|state| !state.other_servers().is_empty()).map(|state| state.name);
-    Ok(Uninstalled { role: layout.role, listed_as, kept: kept.into_iter().filter(|path| path.exists()).collect() })
+    Ok(Uninstalled {
+        role: layout.role,
+        listed_as,
+        kept: kept.into_iter().filter(|path| path.exists()).collect(),
+    })
 }
 
 /// Locks the state directory. Fails if a manually started server or agent is using it.
@@ -107,29 +128,49 @@ fn lock(directory: &Path) -> Result<Option<File>> {
     };
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
-        Err(TryLockError::WouldBlock) => bail!("another kontiki process is using {}; stop it first", directory.display()),
-        Err(TryLockError::Error(error)) => Err(error).with_context(|| format!("lock {}", path.display())),
+        Err(TryLockError::WouldBlock) => {
+            bail!("another kontiki process is using {}; stop it first", directory.display())
+        }
+        Err(TryLockError::Error(error)) => {
+            Err(error).with_context(|| format!("lock {}", path.display()))
+        }
     }
 }
 
-async fn remove_node(layout: &Layout, state: Option<&State>, shutdown: &Shutdown, progress: Progress) -> Result<()> {
-    let health = TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, HEALTH_PORT).into(), Duration::from_secs(1));
-    ensure!(health.is_err(), "another kubelet listens on port {HEALTH_PORT} and may own the containers; stop it first");
+async fn remove_node(
+    layout: &Layout,
+    state: Option<&State>,
+    shutdown: &Shutdown,
+    progress: Progress,
+) -> Result<()> {
+    let health = TcpStream::connect_timeout(
+        &(Ipv4Addr::LOCALHOST, HEALTH_PORT).into(),
+        Duration::from_secs(1),
+    );
+    ensure!(
+        health.is_err(),
+        "another kubelet listens on port {HEALTH_PORT} and may own the containers; stop it first"
+    );
     kontiki_proxy::ingress::stop(&layout.run_dir).await;
     containers::terminate(layout, shutdown).await?;
     if layout.agent_dir().exists() {
         // What the containers have saved is reported as kept.
         kontiki_node::files::sync_file_system(&layout.agent_dir())?;
     }
-    // CNI DEL can fail if the network plugin is already uninstalled; that must not prevent removing the node.
-    for error in cni::Manager::open(&layout.agent_dir(), cni::DEFAULT_TIMEOUT, None).delete_due().await {
+    // CNI DEL can fail if the network plugin is already uninstalled; that must not prevent removing
+    // the node.
+    for error in
+        cni::Manager::open(&layout.agent_dir(), cni::DEFAULT_TIMEOUT, None).delete_due().await
+    {
         progress(&format!("Ignoring an error: {error:#}"));
     }
     let sandboxes = containers::sandbox_root(layout);
     let veths = list(&sandboxes)?.into_iter().map(|sandbox| host_interface(file_name(&sandbox)));
     let settings = state.map(|state| &state.settings);
     let owned = Owned {
-        links: veths.chain(Mode::TUNNELS.into_iter().filter_map(Mode::interface).map(str::to_owned)).collect(),
+        links: veths
+            .chain(Mode::TUNNELS.into_iter().filter_map(Mode::interface).map(str::to_owned))
+            .collect(),
         pod_cidrs: settings
             .iter()
             .flat_map(|settings| settings.cluster_cidr.split(',').map(str::trim))
@@ -152,7 +193,8 @@ async fn remove_node(layout: &Layout, state: Option<&State>, shutdown: &Shutdown
     Ok(())
 }
 
-/// Disables the service and removes the generated unit and the copied binary. Keeps a packaged unit and the operator's drop-ins.
+/// Disables the service and removes the generated unit and the copied binary. Keeps a packaged unit
+/// and the operator's drop-ins.
 async fn remove_unit(role: Role) -> Result<()> {
     service::set_enabled(role, false).await?;
     if read_optional(&unit::path(role))?.is_some_and(|text| unit::is_generated(&text)) {
@@ -165,7 +207,8 @@ async fn remove_unit(role: Role) -> Result<()> {
     service::reload_units().await
 }
 
-/// Only a purge lets the machine create a new cluster. It does so also without the data, as after the loss of a disk.
+/// Only a purge lets the machine create a new cluster. It does so also without the data, as after
+/// the loss of a disk.
 fn update_marker(layout: &Layout, has_state: bool, purge: bool, progress: Progress) -> Result<()> {
     let marker = Marker::new(&layout.data_dir, Some(&layout.kubeconfig));
     if !purge {
@@ -176,16 +219,22 @@ fn update_marker(layout: &Layout, has_state: bool, purge: bool, progress: Progre
         return Ok(());
     }
     if !has_state && operator::is_admin_kubeconfig(&layout.kubeconfig) {
-        progress(&format!("{} holds no server. Data on a disk that is not mounted is not deleted.", layout.data_dir.display()));
+        progress(&format!(
+            "{} holds no server. Data on a disk that is not mounted is not deleted.",
+            layout.data_dir.display()
+        ));
         remove_if_exists(&layout.kubeconfig)?;
     }
     marker.remove()
 }
 
-/// Deletes the kubeconfig if it refers only to this cluster. The server regenerates it on every start.
+/// Deletes the kubeconfig if it refers only to this cluster. The server regenerates it on every
+/// start.
 fn remove_kubeconfig(layout: &Layout) -> Result<()> {
-    let files = read_optional(&layout.kubeconfig)?.zip(read_optional(&layout.state_dir().join("pki/ca.crt"))?);
-    if files.is_some_and(|(kubeconfig, ca)| is_only_for(&String::from_utf8_lossy(&kubeconfig), &ca)) {
+    let files = read_optional(&layout.kubeconfig)?
+        .zip(read_optional(&layout.state_dir().join("pki/ca.crt"))?);
+    if files.is_some_and(|(kubeconfig, ca)| is_only_for(&String::from_utf8_lossy(&kubeconfig), &ca))
+    {
         remove_if_exists(&layout.kubeconfig)?;
     }
     Ok(())
@@ -193,9 +242,15 @@ fn remove_kubeconfig(layout: &Layout) -> Result<()> {
 
 /// Whether a kubeconfig has at least one cluster and all its clusters use `ca`.
 fn is_only_for(kubeconfig: &str, ca: &[u8]) -> bool {
-    let Ok(kubeconfig) = serde_norway::from_str::<serde_json::Value>(kubeconfig) else { return false };
-    let is_own = |entry: &serde_json::Value| entry["cluster"]["certificate-authority-data"] == BASE64_STANDARD.encode(ca);
-    kubeconfig["clusters"].as_array().is_some_and(|clusters| !clusters.is_empty() && clusters.iter().all(is_own))
+    let Ok(kubeconfig) = serde_norway::from_str::<serde_json::Value>(kubeconfig) else {
+        return false;
+    };
+    let is_own = |entry: &serde_json::Value| {
+        entry["cluster"]["certificate-authority-data"] == BASE64_STANDARD.encode(ca)
+    };
+    kubeconfig["clusters"]
+        .as_array()
+        .is_some_and(|clusters| !clusters.is_empty() && clusters.iter().all(is_own))
 }
 
 #[cfg(test)]
@@ -206,6 +261,9 @@ mod tests {
     fn kubeconfig_with_another_cluster_is_not_deleted() {
         let own = "clusters:\n- cluster: {certificate-authority-data: Y2E=}\n";
         assert!(is_only_for(own, b"ca"));
-        assert!(!is_only_for(own, b"other") && !is_only_for(&format!("{own}- cluster: {{server: x}}\n"), b"ca"));
+        assert!(
+            !is_only_for(own, b"other")
+                && !is_only_for(&format!("{own}- cluster: {{server: x}}\n"), b"ca")
+        );
     }
 }

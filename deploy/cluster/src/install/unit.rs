@@ -9,7 +9,8 @@ const TEMPLATE: &str = include_str!("kontiki.service");
 pub(super) const MARKER: &str = "# Part of Kontiki:";
 /// Path to which the binary is copied if it is not in a system directory.
 pub(super) const PRIVATE_PROGRAM: &str = "/usr/local/lib/kontiki/kontiki";
-const SYSTEM_DIRECTORIES: [&str; 5] = ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/usr/local/sbin", "/opt/bin"];
+const SYSTEM_DIRECTORIES: [&str; 5] =
+    ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/usr/local/sbin", "/opt/bin"];
 /// The properties that [`Status::parse`] needs.
 pub(super) const PROPERTIES: &str = "--property=ActiveState,SubState,UnitFileState,NRestarts,Job";
 /// Number of log lines to show for a failure that has no error message.
@@ -26,7 +27,8 @@ pub(super) fn path(role: Role) -> PathBuf {
 
 /// The unit's paths in the tarball and the Debian package, in systemd's order of precedence.
 pub(super) fn packaged_paths(role: Role) -> [PathBuf; 2] {
-    ["/usr/local/lib/systemd/system", "/usr/lib/systemd/system"].map(|directory| Path::new(directory).join(name(role)))
+    ["/usr/local/lib/systemd/system", "/usr/lib/systemd/system"]
+        .map(|directory| Path::new(directory).join(name(role)))
 }
 
 pub(super) fn render(role: Role, program: &Path) -> String {
@@ -38,10 +40,12 @@ pub(super) fn is_generated(text: &[u8]) -> bool {
     text.starts_with(MARKER.as_bytes())
 }
 
-/// The binary path to use in the unit. A binary outside the system directories runs from a copy, because the original may be
-/// deleted or replaced by a non-root user.
+/// The binary path to use in the unit. A binary outside the system directories runs from a copy,
+/// because the original may be deleted or replaced by a non-root user.
 pub(super) fn program(executable: &Path) -> &Path {
-    let is_system = SYSTEM_DIRECTORIES.iter().any(|directory| executable == Path::new(directory).join("kontiki"));
+    let is_system = SYSTEM_DIRECTORIES
+        .iter()
+        .any(|directory| executable == Path::new(directory).join("kontiki"));
     if is_system { executable } else { Path::new(PRIVATE_PROGRAM) }
 }
 
@@ -65,11 +69,21 @@ pub(super) struct Status {
 impl Status {
     /// Reads the output of `systemctl show`.
     pub fn parse(text: &str) -> Self {
-        let property = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
+        let property = |name: &str| {
+            text.lines()
+                .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
+                .unwrap_or_default()
+        };
         let is_zero = |name: &str| matches!(property(name), "" | "0");
-        let is_active = !matches!(property("ActiveState"), "inactive" | "failed") || !is_zero("Job");
+        let is_active =
+            !matches!(property("ActiveState"), "inactive" | "failed") || !is_zero("Job");
         let phase = match property("ActiveState") {
-            _ if !is_active || !is_zero("NRestarts") || property("SubState").contains("auto-restart") => Phase::Exited,
+            _ if !is_active
+                || !is_zero("NRestarts")
+                || property("SubState").contains("auto-restart") =>
+            {
+                Phase::Exited
+            }
             "active" => Phase::Running,
             _ => Phase::Starting,
         };
@@ -84,9 +98,16 @@ impl Status {
 /// The error with which the process exited, or else the end of its log.
 pub(super) fn failure_cause(log: &str) -> String {
     let lines: Vec<&str> = log.lines().collect();
-    let Some((index, error)) = lines.iter().enumerate().rev().find_map(|(i, line)| Some((i, line.strip_prefix("kontiki: ")?)))
+    let Some((index, error)) = lines
+        .iter()
+        .enumerate()
+        .rev()
+        .find_map(|(i, line)| Some((i, line.strip_prefix("kontiki: ")?)))
     else {
-        return format!("its log ends with:\n{}", lines[lines.len().saturating_sub(LOG_LINES)..].join("\n"));
+        return format!(
+            "its log ends with:\n{}",
+            lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
+        );
     };
     let details = lines[index + 1..].iter().copied().take_while(|line| line.starts_with(' '));
     std::iter::once(error).chain(details).collect::<Vec<_>>().join("\n")
@@ -101,7 +122,10 @@ mod tests {
         assert_eq!(program(Path::new("/usr/bin/kontiki")), Path::new("/usr/bin/kontiki"));
         assert_eq!(program(Path::new("/home/a b/.cargo/bin/kontiki")), Path::new(PRIVATE_PROGRAM));
         let text = render(Role::Agent, Path::new("/usr/bin/kontiki"));
-        assert!(text.contains("\nExecStart=/usr/bin/kontiki agent --config /etc/kontiki/agent.yaml\n"), "{text}");
+        assert!(
+            text.contains("\nExecStart=/usr/bin/kontiki agent --config /etc/kontiki/agent.yaml\n"),
+            "{text}"
+        );
         assert!(is_generated(text.as_bytes()) && !is_generated(b"[Unit]\n"));
     }
 
@@ -121,8 +145,13 @@ mod tests {
 
     #[test]
     fn failure_cause_is_last_logged_error_or_log_tail() {
-        let log = "Starting...\nkontiki: cannot listen on:\n  - 0.0.0.0:6443\nkontiki-server.service: Failed\n";
+        let log = "Starting...\n\
+                   kontiki: cannot listen on:\n  - 0.0.0.0:6443\n\
+                   kontiki-server.service: Failed\n";
         assert_eq!(failure_cause(log), "cannot listen on:\n  - 0.0.0.0:6443");
-        assert_eq!(failure_cause("Starting...\npanicked\n"), "its log ends with:\nStarting...\npanicked");
+        assert_eq!(
+            failure_cause("Starting...\npanicked\n"),
+            "its log ends with:\nStarting...\npanicked"
+        );
     }
 }

@@ -15,7 +15,8 @@ use crate::{
 
 /// How long the server's backup status may be unavailable before the command gives up.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// The requested backup may have to wait for a running scheduled backup, and each backup may take up to an hour.
+/// The requested backup may have to wait for a running scheduled backup, and each backup may take
+/// up to an hour.
 const BACKUP_DEADLINE: Duration = Duration::from_hours(2);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -23,18 +24,34 @@ impl Cluster {
     /// The backups in each server's location. Needs no quorum.
     pub async fn backups(&self) -> Result<Vec<Listing>> {
         self.info().await?;
-        Ok(serde_json::from_slice(&self.client.request(Method::GET, protocol::BACKUPS.to_owned(), "", Bytes::new()).await?)?)
+        Ok(serde_json::from_slice(
+            &self
+                .client
+                .request(Method::GET, protocol::BACKUPS.to_owned(), "", Bytes::new())
+                .await?,
+        )?)
     }
 
-    /// Takes a backup on the named server, or else on the kubeconfig's server, and returns it with that server's status. While
-    /// waiting, periodically calls `on_progress` with the server's name and the elapsed time.
-    pub async fn create_backup(&self, on: Option<&str>, on_progress: impl Fn(&str, Duration)) -> Result<(Stored, Status)> {
+    /// Takes a backup on the named server, or else on the kubeconfig's server, and returns it with
+    /// that server's status. While waiting, periodically calls `on_progress` with the server's name
+    /// and the elapsed time.
+    pub async fn create_backup(
+        &self,
+        on: Option<&str>,
+        on_progress: impl Fn(&str, Duration),
+    ) -> Result<(Stored, Status)> {
         self.info().await?;
         on.map(machine::check_name).transpose()?;
         let query = on.map(|name| format!("?server={name}")).unwrap_or_default();
-        let response = self.client.request(Method::POST, format!("{}{query}", protocol::BACKUPS), "", Bytes::new()).await?;
+        let response = self
+            .client
+            .request(Method::POST, format!("{}{query}", protocol::BACKUPS), "", Bytes::new())
+            .await?;
         let Ticket { server, number } = serde_json::from_slice(&response)?;
-        ensure!(on.is_none_or(|name| name == server), "{server} is too old for --on, and takes the backup itself");
+        ensure!(
+            on.is_none_or(|name| name == server),
+            "{server} is too old for --on, and takes the backup itself"
+        );
         let start = Instant::now();
         let mut seen = start;
         let mut reported = start;
@@ -42,13 +59,25 @@ impl Cluster {
             tokio::time::sleep(POLL_INTERVAL).await;
             match self.backup_status(&server).await {
                 Ok(status) => {
-                    if let Some(finished) = status.finished.clone().filter(|finished| finished.number >= number) {
-                        return Ok((finished.result.map_err(|error| anyhow!("the backup on {server} failed: {error}"))?, status));
+                    if let Some(finished) =
+                        status.finished.clone().filter(|finished| finished.number >= number)
+                    {
+                        return Ok((
+                            finished.result.map_err(|error| {
+                                anyhow!("the backup on {server} failed: {error}")
+                            })?,
+                            status,
+                        ));
                     }
-                    ensure!(status.pending.is_some(), "{server} restarted during the backup; run the command again");
+                    ensure!(
+                        status.pending.is_some(),
+                        "{server} restarted during the backup; run the command again"
+                    );
                     seen = Instant::now();
                 }
-                Err(error) if seen.elapsed() > SILENCE_MAX => return Err(error.context("the backup's outcome is unknown")),
+                Err(error) if seen.elapsed() > SILENCE_MAX => {
+                    return Err(error.context("the backup's outcome is unknown"));
+                }
                 Err(_) => {}
             }
             if reported.elapsed() > PROGRESS_INTERVAL {
@@ -59,10 +88,12 @@ impl Cluster {
         bail!("the backup on {server} has not finished; read that server's log")
     }
 
-    /// Reads a server's backup status from the member list. Any server can serve that list, so the kubeconfig may point to a load
-    /// balancer.
+    /// Reads a server's backup status from the member list. Any server can serve that list, so the
+    /// kubeconfig may point to a load balancer.
     async fn backup_status(&self, server: &str) -> Result<Status> {
         let member = self.members().await?.into_iter().find(|member| member.name == server);
-        member.and_then(|member| member.status?.backups).with_context(|| format!("{server} does not respond"))
+        member
+            .and_then(|member| member.status?.backups)
+            .with_context(|| format!("{server} does not respond"))
     }
 }

@@ -1,4 +1,5 @@
-//! Starts, confirms and polls a rotation of the CAs. The servers do the work, so the caller may stop at any time.
+//! Starts, confirms and polls a rotation of the CAs. The servers do the work, so the caller may
+//! stop at any time.
 
 use std::time::Duration;
 
@@ -26,24 +27,38 @@ use crate::{
 };
 
 async fn request(client: &Client, method: Method, query: &str) -> Result<CaRotation> {
-    match client.request(method, format!("{}{query}", protocol::CA_ROTATION), "", Bytes::new()).await {
-        Err(error) if error.is_not_found() => bail!("the server cannot rotate the CAs; upgrade every machine first"),
+    match client
+        .request(method, format!("{}{query}", protocol::CA_ROTATION), "", Bytes::new())
+        .await
+    {
+        Err(error) if error.is_not_found() => {
+            bail!("the server cannot rotate the CAs; upgrade every machine first")
+        }
         response => Ok(serde_json::from_slice(&response?)?),
     }
 }
 
 impl Cluster {
-    /// The CA certificate that a new token pins. Fails during a rotation, which would void the token.
+    /// The CA certificate that a new token pins. Fails during a rotation, which would void the
+    /// token.
     pub(super) async fn ca_to_pin(&self) -> Result<String> {
         let info = self.info().await?;
-        ensure!(info.ca_step.is_none() || request(&self.client, Method::GET, "").await?.stage == Stage::Done, IN_PROGRESS);
+        ensure!(
+            info.ca_step.is_none()
+                || request(&self.client, Method::GET, "").await?.stage == Stage::Done,
+            IN_PROGRESS
+        );
         Ok(info.ca)
     }
 
-    /// A client of all known servers, with the kubeconfig as it is on disk: a server rewrites its own at each stage.
+    /// A client of all known servers, with the kubeconfig as it is on disk: a server rewrites its
+    /// own at each stage.
     fn reconnect(&self) -> Result<Client> {
         let current = Self::open(Some(&self.path)).ok().filter(|current| current.url == self.url);
-        current.as_ref().unwrap_or(self).client_of([vec![self.url.clone()], self.known_servers.clone()].concat())
+        current
+            .as_ref()
+            .unwrap_or(self)
+            .client_of([vec![self.url.clone()], self.known_servers.clone()].concat())
     }
 
     /// Starts a rotation unless one is in progress.
@@ -58,13 +73,16 @@ impl Cluster {
         let rotation = request(&self.client, Method::GET, "").await?;
         // A server lists the new CA first from the moment that it signs with it.
         ensure!(
-            rotation.stage != Stage::Confirming || self.credentials.config.authority_pem.starts_with(&rotation.ca),
-            "this kubeconfig would stop working; run the command on a server, or with a new copy of its {ADMIN_KUBECONFIG}"
+            rotation.stage != Stage::Confirming
+                || self.credentials.config.authority_pem.starts_with(&rotation.ca),
+            "this kubeconfig would stop working; run the command on a server, or with a new copy \
+             of its {ADMIN_KUBECONFIG}"
         );
         request(&self.client, Method::POST, &format!("?confirm={}", rotation.id)).await
     }
 
-    /// Waits until the rotation needs a confirmation or has ended. `timeout` and `on_poll` are as for [`Self::rotate_key`].
+    /// Waits until the rotation needs a confirmation or has ended. `timeout` and `on_poll` are as
+    /// for [`Self::rotate_key`].
     pub async fn follow_ca_rotation(
         &self,
         mut rotation: CaRotation,
@@ -79,17 +97,24 @@ impl Cluster {
             }
             sleep_with_jitter(POLL_INTERVAL * 2).await;
             let client = self.reconnect()?;
-            match tokio::time::timeout(POLL_DEADLINE, request(&client, Method::GET, "")).await.context("timed out").flatten() {
+            match tokio::time::timeout(POLL_DEADLINE, request(&client, Method::GET, ""))
+                .await
+                .context("timed out")
+                .flatten()
+            {
                 Ok(read) if read != rotation => (rotation, changed) = (read, Instant::now()),
                 _ if changed.elapsed() < timeout => {}
                 Ok(_) if rotation.waiting_for.is_empty() => {
                     bail!("no progress in {timeout:?}; see `kontiki status`. {CONTINUES}")
                 }
                 Ok(_) => bail!(
-                    "the rotation waits for {}: start or remove a machine that is down; see `kontiki status`. {CONTINUES}",
+                    "the rotation waits for {}: start or remove a machine that is down; see \
+                     `kontiki status`. {CONTINUES}",
                     rotation.waiting_for.join(", ")
                 ),
-                Err(error) => bail!("cannot follow the rotation at {}: {error:#}. {CONTINUES}", self.url),
+                Err(error) => {
+                    bail!("cannot follow the rotation at {}: {error:#}. {CONTINUES}", self.url)
+                }
             }
         }
     }
@@ -97,21 +122,39 @@ impl Cluster {
     /// The kind and name of everything that may hold a credential from before `switched`.
     pub async fn older_credentials(&self, switched: Timestamp) -> Result<Vec<[String; 2]>> {
         let client = self.reconnect()?;
-        let tokens =
-            ListParams { field_selector: "type=kubernetes.io/service-account-token".to_owned(), ..ListParams::default() };
+        let tokens = ListParams {
+            field_selector: "type=kubernetes.io/service-account-token".to_owned(),
+            ..ListParams::default()
+        };
         let mut pods = client.list::<Value>(PODS, "", &ListParams::default()).await?.items;
         pods.retain(uses_token);
         let is_older = |object: &&Value| {
-            meta::text(object, "creationTimestamp").parse::<Timestamp>().ok().is_none_or(|created| created <= switched)
+            meta::text(object, "creationTimestamp")
+                .parse::<Timestamp>()
+                .ok()
+                .is_none_or(|created| created <= switched)
         };
         let mut found = Vec::new();
-        for (kind, objects) in [("pod", pods), ("token Secret", client.list::<Value>(SECRETS, "", &tokens).await?.items)] {
+        for (kind, objects) in [
+            ("pod", pods),
+            ("token Secret", client.list::<Value>(SECRETS, "", &tokens).await?.items),
+        ] {
             for object in objects.iter().filter(is_older) {
-                found.push([kind.to_owned(), format!("{}/{}", meta::namespace(object), meta::name(object))]);
+                found.push([
+                    kind.to_owned(),
+                    format!("{}/{}", meta::namespace(object), meta::name(object)),
+                ]);
             }
         }
-        let info = serde_json::from_slice(&client.request(Method::GET, protocol::INFO.to_owned(), "", Bytes::new()).await?)?;
-        found.extend(users_of_old_cas(&client, &info).await?.into_iter().map(|user| ["kubeconfig".to_owned(), user]));
+        let info = serde_json::from_slice(
+            &client.request(Method::GET, protocol::INFO.to_owned(), "", Bytes::new()).await?,
+        )?;
+        found.extend(
+            users_of_old_cas(&client, &info)
+                .await?
+                .into_iter()
+                .map(|user| ["kubeconfig".to_owned(), user]),
+        );
         // A node that did not join with a token takes no part in the rotation.
         let joined = records::list::<NodeRecord>(&client).await?;
         for node in client.list::<Value>(NODES, "", &ListParams::default()).await?.items {
@@ -126,7 +169,8 @@ impl Cluster {
 /// Whether a pod has not finished and mounts a ServiceAccount token.
 fn uses_token(pod: &Value) -> bool {
     let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
-    let mut sources = volumes.filter_map(|volume| volume["projected"]["sources"].as_array()).flatten();
+    let mut sources =
+        volumes.filter_map(|volume| volume["projected"]["sources"].as_array()).flatten();
     !matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
         && sources.any(|source| source["serviceAccountToken"].is_object())
 }

@@ -14,10 +14,12 @@ use serde_json::json;
 pub const ADMIN_KUBECONFIG: &str = "/etc/kontiki/admin.kubeconfig";
 /// Name of the cluster and the context in generated kubeconfigs.
 const NAME: &str = "kontiki";
-/// Cluster extension in the admin kubeconfig that lists each server's URL, as a fallback when no server holds the VIP.
+/// Cluster extension in the admin kubeconfig that lists each server's URL, as a fallback when no
+/// server holds the VIP.
 const SERVERS_EXTENSION: &str = "kontiki.io/servers";
 
-/// The first existing file of `$KUBECONFIG` if that is set; otherwise [`ADMIN_KUBECONFIG`] if it exists.
+/// The first existing file of `$KUBECONFIG` if that is set; otherwise [`ADMIN_KUBECONFIG`] if it
+/// exists.
 #[must_use]
 pub fn find_kubeconfig() -> Option<PathBuf> {
     match std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
@@ -40,21 +42,31 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Reads the kubeconfig at `path`. Defaults to the result of [`find_kubeconfig`], or else `~/.kube/config`.
+    /// Reads the kubeconfig at `path`. Defaults to the result of [`find_kubeconfig`], or else
+    /// `~/.kube/config`.
     pub fn open(path: Option<&Path>) -> Result<Self> {
         let in_home = || {
             let is_default = std::env::var_os("KUBECONFIG").is_none_or(|list| list.is_empty());
-            Some(std::env::home_dir()?.join(".kube/config")).filter(|path| is_default && path.exists())
+            Some(std::env::home_dir()?.join(".kube/config"))
+                .filter(|path| is_default && path.exists())
         };
-        let path = path.map(Path::to_owned).or_else(find_kubeconfig).or_else(in_home).with_context(|| {
-            format!("no kubeconfig found: run this on a server, which writes {ADMIN_KUBECONFIG}, or set --kubeconfig")
-        })?;
+        let path =
+            path.map(Path::to_owned).or_else(find_kubeconfig).or_else(in_home).with_context(
+                || {
+                    format!(
+                        "no kubeconfig found: run this on a server, which writes \
+                         {ADMIN_KUBECONFIG}, or set --kubeconfig"
+                    )
+                },
+            )?;
         let credentials = CurrentContext::read(&path)?;
-        // The URL may be a VIP that moves during a request. Listing it twice makes the client retry a read once.
+        // The URL may be a VIP that moves during a request. Listing it twice makes the client retry
+        // a read once.
         let client = credentials.client(vec![credentials.url.clone(); 2])?;
         Ok(Self {
             client,
-            known_servers: known_servers(&files::read(&path)?, &credentials.url).unwrap_or_default(),
+            known_servers: known_servers(&files::read(&path)?, &credentials.url)
+                .unwrap_or_default(),
             url: credentials.url.clone(),
             is_kontiki: credentials.name == NAME,
             credentials,
@@ -70,9 +82,16 @@ impl Cluster {
 
 fn known_servers(kubeconfig: &[u8], url: &str) -> Option<Vec<String>> {
     let kubeconfig: serde_json::Value =
-        serde_norway::from_slice(kubeconfig.strip_prefix(b"\xef\xbb\xbf").unwrap_or(kubeconfig)).ok()?;
-    let entry = kubeconfig["clusters"].as_array()?.iter().find(|entry| entry["cluster"]["server"] == url)?;
-    let extension = entry["cluster"]["extensions"].as_array()?.iter().find(|one| one["name"] == SERVERS_EXTENSION)?;
+        serde_norway::from_slice(kubeconfig.strip_prefix(b"\xef\xbb\xbf").unwrap_or(kubeconfig))
+            .ok()?;
+    let entry = kubeconfig["clusters"]
+        .as_array()?
+        .iter()
+        .find(|entry| entry["cluster"]["server"] == url)?;
+    let extension = entry["cluster"]["extensions"]
+        .as_array()?
+        .iter()
+        .find(|one| one["name"] == SERVERS_EXTENSION)?;
     serde_json::from_value(extension["extension"]["urls"].clone()).ok()
 }
 
@@ -87,21 +106,34 @@ pub(crate) fn is_admin_kubeconfig(path: &Path) -> bool {
         clusters: [Entry; 1],
         users: [Entry; 1],
     }
-    let names = std::fs::read(path).ok().and_then(|text| serde_norway::from_slice::<Names>(&text).ok());
-    names.is_some_and(|names| names.clusters[0].name == NAME && names.users[0].name == crate::revocation::ADMIN_USER)
+    let names =
+        std::fs::read(path).ok().and_then(|text| serde_norway::from_slice::<Names>(&text).ok());
+    names.is_some_and(|names| {
+        names.clusters[0].name == NAME && names.users[0].name == crate::revocation::ADMIN_USER
+    })
 }
 
 /// A self-contained kubeconfig for one user with a client certificate.
-pub(crate) fn kubeconfig_text(user: &str, url: &str, servers: &[String], ca: &str, identity: &Pair) -> Result<String> {
+pub(crate) fn kubeconfig_text(
+    user: &str,
+    url: &str,
+    servers: &[String],
+    ca: &str,
+    identity: &Pair,
+) -> Result<String> {
     let mut cluster = json!(kubeconfig::Cluster::new(url, ca));
     if !servers.is_empty() {
-        cluster["extensions"] = json!([{ "name": SERVERS_EXTENSION, "extension": { "urls": servers } }]);
+        cluster["extensions"] =
+            json!([{ "name": SERVERS_EXTENSION, "extension": { "urls": servers } }]);
     }
     Ok(serde_norway::to_string(&json!({
         "apiVersion": "v1",
         "kind": "Config",
         "clusters": [{ "name": NAME, "cluster": cluster }],
-        "users": [{ "name": user, "user": User::with_certificate(&identity.certificate, &identity.kubeconfig_key()) }],
+        "users": [{
+            "name": user,
+            "user": User::with_certificate(&identity.certificate, &identity.kubeconfig_key()),
+        }],
         "contexts": [{ "name": NAME, "context": { "cluster": NAME, "user": user } }],
         "current-context": NAME,
     }))?)

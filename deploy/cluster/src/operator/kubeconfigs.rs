@@ -1,4 +1,5 @@
-//! Lists and revokes users' kubeconfigs. Each has a record, because its CertificateSigningRequest is deleted after an hour.
+//! Lists and revokes users' kubeconfigs. Each has a record, because its CertificateSigningRequest
+//! is deleted after an hour.
 
 use std::collections::BTreeSet;
 
@@ -33,8 +34,12 @@ impl KubeconfigRecord {
     fn issuer(&self, bundle: &str) -> Option<usize> {
         let (_, pem) = x509_parser::pem::parse_x509_pem(self.certificate.as_bytes()).ok()?;
         let certificate = pem.parse_x509().ok()?;
-        let mut cas = x509_parser::pem::Pem::iter_from_buffer(bundle.as_bytes()).map_while(Result::ok);
-        cas.position(|ca| ca.parse_x509().is_ok_and(|ca| certificate.verify_signature(Some(ca.public_key())).is_ok()))
+        let mut cas =
+            x509_parser::pem::Pem::iter_from_buffer(bundle.as_bytes()).map_while(Result::ok);
+        cas.position(|ca| {
+            ca.parse_x509()
+                .is_ok_and(|ca| certificate.verify_signature(Some(ca.public_key())).is_ok())
+        })
     }
 }
 
@@ -57,9 +62,17 @@ pub struct Kubeconfig {
 
 impl Cluster {
     /// Records a new certificate, and deletes the records of expired ones.
-    pub(super) async fn record_kubeconfig(&self, user: &str, groups: &[String], certificate: &str) -> Result<()> {
-        let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()).ok().context("the certificate is not PEM")?;
-        let validity = pem.parse_x509().ok().context("the certificate is malformed")?.validity().clone();
+    pub(super) async fn record_kubeconfig(
+        &self,
+        user: &str,
+        groups: &[String],
+        certificate: &str,
+    ) -> Result<()> {
+        let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.as_bytes())
+            .ok()
+            .context("the certificate is not PEM")?;
+        let validity =
+            pem.parse_x509().ok().context("the certificate is malformed")?.validity().clone();
         let not_before = Timestamp::from_second(validity.not_before.timestamp())?;
         let expires = Timestamp::from_second(validity.not_after.timestamp())?;
         let record = KubeconfigRecord {
@@ -80,7 +93,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// The admin kubeconfig, the recorded kubeconfigs that have neither expired nor lost their CA, and the revoked users.
+    /// The admin kubeconfig, the recorded kubeconfigs that have neither expired nor lost their CA,
+    /// and the revoked users.
     pub async fn kubeconfigs(&self) -> Result<Vec<Kubeconfig>> {
         let info = self.info().await?;
         list(&self.client, info.time, |record| record.issuer(&info.ca).is_some()).await
@@ -90,37 +104,82 @@ impl Cluster {
     pub async fn revoke_user(&self, user: &str) -> Result<Revoked> {
         self.info().await?;
         let body = serde_json::to_vec(&RevokeRequest { user: user.to_owned() })?;
-        match self.client.request(Method::POST, PATH.to_owned(), "application/json", body.into()).await {
+        match self
+            .client
+            .request(Method::POST, PATH.to_owned(), "application/json", body.into())
+            .await
+        {
             Err(error) if error.status().is_some_and(|status| status.code == 404) => {
-                bail!("the server at {} is too old to revoke certificates; upgrade the cluster first", self.url)
+                bail!(
+                    "the server at {} is too old to revoke certificates; upgrade the cluster first",
+                    self.url
+                )
             }
             response => Ok(serde_json::from_slice(&response?)?),
         }
     }
 }
 
-async fn list(client: &Client, now: Timestamp, filter: impl Fn(&KubeconfigRecord) -> bool) -> Result<Vec<Kubeconfig>> {
-    let revocations = records::list::<RevocationRecord>(client).await?.into_iter().map(|record| record.revocation);
-    Ok(listing(records::list(client).await?.into_iter().filter(filter).collect(), revocations.collect(), now))
+async fn list(
+    client: &Client,
+    now: Timestamp,
+    filter: impl Fn(&KubeconfigRecord) -> bool,
+) -> Result<Vec<Kubeconfig>> {
+    let revocations = records::list::<RevocationRecord>(client)
+        .await?
+        .into_iter()
+        .map(|record| record.revocation);
+    Ok(listing(
+        records::list(client).await?.into_iter().filter(filter).collect(),
+        revocations.collect(),
+        now,
+    ))
 }
 
 /// The users with a working kubeconfig from one of the CAs that a rotation is about to remove.
 pub(super) async fn users_of_old_cas(client: &Client, info: &Info) -> Result<BTreeSet<String>> {
-    let rows = list(client, info.time, |record| record.issuer(&info.ca).is_some_and(|position| position > 0)).await?;
-    Ok(rows.into_iter().filter(|row| row.expires.is_some() && row.revoked.is_none()).map(|row| row.user).collect())
+    let rows = list(client, info.time, |record| {
+        record.issuer(&info.ca).is_some_and(|position| position > 0)
+    })
+    .await?;
+    Ok(rows
+        .into_iter()
+        .filter(|row| row.expires.is_some() && row.revoked.is_none())
+        .map(|row| row.user)
+        .collect())
 }
 
-fn listing(issued: Vec<KubeconfigRecord>, revocations: Vec<Revocation>, now: Timestamp) -> Vec<Kubeconfig> {
-    let admin =
-        Kubeconfig { user: ADMIN_USER.to_owned(), groups: vec!["system:masters".to_owned()], expires: None, revoked: None };
+fn listing(
+    issued: Vec<KubeconfigRecord>,
+    revocations: Vec<Revocation>,
+    now: Timestamp,
+) -> Vec<Kubeconfig> {
+    let admin = Kubeconfig {
+        user: ADMIN_USER.to_owned(),
+        groups: vec!["system:masters".to_owned()],
+        expires: None,
+        revoked: None,
+    };
     let mut rows = vec![admin];
-    for KubeconfigRecord { user, groups, not_before, expires, .. } in issued.into_iter().filter(|record| record.expires >= now) {
-        let revoked = revocations.iter().find(|one| one.user == user && not_before <= one.cutoff).map(|one| one.cutoff);
+    for KubeconfigRecord { user, groups, not_before, expires, .. } in
+        issued.into_iter().filter(|record| record.expires >= now)
+    {
+        let revoked = revocations
+            .iter()
+            .find(|one| one.user == user && not_before <= one.cutoff)
+            .map(|one| one.cutoff);
         rows.push(Kubeconfig { user, groups, expires: Some(expires), revoked });
     }
     for Revocation { user, cutoff } in revocations {
-        if !user.starts_with("system:node:") && !rows.iter().any(|row| row.user == user && row.revoked.is_some()) {
-            rows.push(Kubeconfig { user, groups: Vec::new(), expires: None, revoked: Some(cutoff) });
+        if !user.starts_with("system:node:")
+            && !rows.iter().any(|row| row.user == user && row.revoked.is_some())
+        {
+            rows.push(Kubeconfig {
+                user,
+                groups: Vec::new(),
+                expires: None,
+                revoked: Some(cutoff),
+            });
         }
     }
     rows.sort();

@@ -30,7 +30,10 @@ pub fn state(member: &Member) -> &'static str {
 /// Whether any server has found that the member's data differs from the majority's.
 #[must_use]
 pub fn has_diverged(member: &Member, members: &[Member]) -> bool {
-    members.iter().filter_map(|other| other.status.as_ref()).any(|status| status.diverged.contains(&member.id))
+    members
+        .iter()
+        .filter_map(|other| other.status.as_ref())
+        .any(|status| status.diverged.contains(&member.id))
 }
 
 /// By how many revisions a member trails the leader, if both responded.

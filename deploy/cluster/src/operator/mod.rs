@@ -1,4 +1,5 @@
-//! Administrative operations on a running cluster. Each goes through the API, with the permissions of a kubeconfig.
+//! Administrative operations on a running cluster. Each goes through the API, with the permissions
+//! of a kubeconfig.
 
 mod backups;
 mod ca_rotation;
@@ -43,10 +44,20 @@ pub(super) async fn create_token(
     one_time: Option<OneTime>,
 ) -> Result<Token> {
     let token = Token::generate(ca)?;
-    let expires = ttl.map(|ttl| Timestamp::now().checked_add(ttl)).transpose().context("--ttl is too long")?;
+    let expires = ttl
+        .map(|ttl| Timestamp::now().checked_add(ttl))
+        .transpose()
+        .context("--ttl is too long")?;
     // Only servers receive sealed keys, so an agent token needs no seal key.
     let seal_key = if role == Role::Server { token.seal_key() } else { String::new() };
-    let record = TokenRecord { id: token.id(), role, expires, one_time, proof_hash: token::hash(&token.proof()), seal_key };
+    let record = TokenRecord {
+        id: token.id(),
+        role,
+        expires,
+        one_time,
+        proof_hash: token::hash(&token.proof()),
+        seal_key,
+    };
     records::put(client, &record, None).await?;
     Ok(token)
 }
@@ -56,9 +67,14 @@ impl Cluster {
     async fn info(&self) -> Result<Info> {
         match self.client.request(Method::GET, protocol::INFO.to_owned(), "", Bytes::new()).await {
             Err(error) if error.status().is_some_and(|status| matches!(status.code, 403 | 404)) => {
-                bail!("the cluster at {} was not created with `kontiki server --cluster-init`", self.url)
+                bail!(
+                    "the cluster at {} was not created with `kontiki server --cluster-init`",
+                    self.url
+                )
             }
-            response => Ok(serde_json::from_slice(&response.with_context(|| format!("contact {}", self.url))?)?),
+            response => Ok(serde_json::from_slice(
+                &response.with_context(|| format!("contact {}", self.url))?,
+            )?),
         }
     }
 
@@ -69,7 +85,8 @@ impl Cluster {
 
     /// Like [`Self::create_token`], but only one machine can join with the token.
     pub async fn create_one_time_token(&self, role: Role, ttl: Option<Duration>) -> Result<Token> {
-        create_token(&self.client, &self.ca_to_pin().await?, role, ttl, Some(OneTime::default())).await
+        create_token(&self.client, &self.ca_to_pin().await?, role, ttl, Some(OneTime::default()))
+            .await
     }
 
     /// The join tokens, expired ones included.
@@ -78,33 +95,47 @@ impl Cluster {
         records::list(&self.client).await
     }
 
-    /// Deletes a token, given by its ID or in full, and returns its ID. Machines that joined with the token remain in the
-    /// cluster.
+    /// Deletes a token, given by its ID or in full, and returns its ID. Machines that joined with
+    /// the token remain in the cluster.
     pub async fn delete_token(&self, token: &str) -> Result<String> {
         let id = token.parse::<Token>().map_or_else(|_| token.to_owned(), |token| token.id());
-        ensure!(id.len() == 8 && hex::decode(&id).is_ok(), "expected a token or its ID, which `kontiki token list` shows");
+        ensure!(
+            id.len() == 8 && hex::decode(&id).is_ok(),
+            "expected a token or its ID, which `kontiki token list` shows"
+        );
         self.info().await?;
-        ensure!(records::delete::<TokenRecord>(&self.client, &id).await?, "the cluster has no token {id}");
+        ensure!(
+            records::delete::<TokenRecord>(&self.client, &id).await?,
+            "the cluster has no token {id}"
+        );
         Ok(id)
     }
 
     /// The store's members with their status. Needs no quorum.
     pub async fn members(&self) -> Result<Vec<Member>> {
         self.info().await?;
-        let response = self.client.request(Method::GET, protocol::MEMBERS.to_owned(), "", Bytes::new()).await?;
+        let response = self
+            .client
+            .request(Method::GET, protocol::MEMBERS.to_owned(), "", Bytes::new())
+            .await?;
         Ok(serde_json::from_slice(&response)?)
     }
 
-    /// Removes a member, given by name or hexadecimal ID, and its Node. Fails if the cluster would lose quorum. Returns the
-    /// volumes on its disk, which become unavailable to their PVCs. Can be repeated.
+    /// Removes a member, given by name or hexadecimal ID, and its Node. Fails if the cluster would
+    /// lose quorum. Returns the volumes on its disk, which become unavailable to their PVCs. Can be
+    /// repeated.
     pub async fn remove_member(&self, wanted: &str) -> Result<Vec<NodeVolume>> {
         ensure!(!wanted.trim().is_empty(), "the member's name is empty");
         let members = self.members().await?;
         let member = members.iter().find(|member| member.matches(wanted));
-        // Prefer a different server: one of version 0.3.0 or earlier cannot complete its own removal.
-        let others = members.iter().filter(|other| !other.matches(wanted) && other.status.is_some());
-        let client = self.client_of(others.map(|other| other.url.clone()).chain([self.url.clone()]).collect())?;
-        let unknown = || format!("the cluster has no member {wanted}; `kontiki member list` shows them");
+        // Prefer a different server: one of version 0.3.0 or earlier cannot complete its own
+        // removal.
+        let others =
+            members.iter().filter(|other| !other.matches(wanted) && other.status.is_some());
+        let client = self
+            .client_of(others.map(|other| other.url.clone()).chain([self.url.clone()]).collect())?;
+        let unknown =
+            || format!("the cluster has no member {wanted}; `kontiki member list` shows them");
         ensure!(member.is_some() || machine::check_name(wanted).is_ok(), unknown());
         let volumes = match member.map_or(wanted, |member| &member.name) {
             "" => Vec::new(),
@@ -116,12 +147,25 @@ impl Cluster {
         let target = member.map_or_else(|| wanted.to_owned(), |member| format!("{:x}", member.id));
         let deadline = Instant::now() + REMOVAL_RETRY_PERIOD;
         loop {
-            match client.request(Method::DELETE, format!("{}/{target}", protocol::MEMBERS), "", Bytes::new()).await {
+            match client
+                .request(
+                    Method::DELETE,
+                    format!("{}/{target}", protocol::MEMBERS),
+                    "",
+                    Bytes::new(),
+                )
+                .await
+            {
                 Ok(_) => return Ok(volumes),
                 Err(error) if error.is_not_found() => bail!(unknown()),
-                Err(error) if error.status().is_some_and(|status| status.code < 500) => return Err(error.into()),
+                Err(error) if error.status().is_some_and(|status| status.code < 500) => {
+                    return Err(error.into());
+                }
                 Err(error) if Instant::now() >= deadline => {
-                    bail!("{error}; the removal may be under way: run `kontiki member remove {wanted}` again to confirm it")
+                    bail!(
+                        "{error}; the removal may be under way: run `kontiki member remove \
+                         {wanted}` again to confirm it"
+                    )
                 }
                 Err(_) => kontiki_node::sleep_with_jitter(POLL_INTERVAL).await,
             }
@@ -145,17 +189,25 @@ impl Cluster {
         Ok(records)
     }
 
-    /// Requests certificate renewal on every machine, and calls `on_renewed` for each machine that renews within `timeout`.
-    /// Returns the names of the remaining machines, which renew when they reconnect.
+    /// Requests certificate renewal on every machine, and calls `on_renewed` for each machine that
+    /// renews within `timeout`. Returns the names of the remaining machines, which renew when they
+    /// reconnect.
     pub async fn rotate_certificates(
         &self,
         timeout: Duration,
         mut on_renewed: impl FnMut(&NodeRecord) -> Result<()>,
     ) -> Result<Vec<String>> {
-        let mut pending: Vec<String> = self.certificates().await?.into_iter().map(|record| record.name).collect();
+        let mut pending: Vec<String> =
+            self.certificates().await?.into_iter().map(|record| record.name).collect();
         let rotation = Rotation { id: hex::encode(rand::random::<[u8; 8]>()) };
-        let previous = records::get::<Rotation>(&self.client, records::Record::key(&rotation)).await?;
-        records::put(&self.client, &rotation, previous.as_ref().map(|(_, version)| version.as_str())).await?;
+        let previous =
+            records::get::<Rotation>(&self.client, records::Record::key(&rotation)).await?;
+        records::put(
+            &self.client,
+            &rotation,
+            previous.as_ref().map(|(_, version)| version.as_str()),
+        )
+        .await?;
         let start = Instant::now();
         while !pending.is_empty() && start.elapsed() < timeout {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -24,8 +24,14 @@ impl Cluster {
         records::delete::<TokenRecord>(&self.client, &token.id()).await.map(drop)
     }
 
-    /// Records the agent with this state directory as the owner of a node name, which readmits it if it was expelled.
-    pub async fn assign_name(&self, name: &str, address: IpAddr, state_directory: &Path) -> Result<()> {
+    /// Records the agent with this state directory as the owner of a node name, which readmits it
+    /// if it was expelled.
+    pub async fn assign_name(
+        &self,
+        name: &str,
+        address: IpAddr,
+        state_directory: &Path,
+    ) -> Result<()> {
         let secret_hash = token::hash(&state::node_secret(state_directory)?);
         let stored = records::get::<NodeRecord>(&self.client, name).await?;
         if stored.as_ref().is_some_and(|(record, _)| record.secret_hash == secret_hash) {
@@ -43,10 +49,12 @@ impl Cluster {
             rotation: String::new(),
             secret_hash,
         };
-        records::put(&self.client, &record, stored.as_ref().map(|(_, version)| version.as_str())).await
+        records::put(&self.client, &record, stored.as_ref().map(|(_, version)| version.as_str()))
+            .await
     }
 
-    /// Removes the member at `address`, if any. A learner that never started has no name to remove it by.
+    /// Removes the member at `address`, if any. A learner that never started has no name to remove
+    /// it by.
     pub async fn remove_member_at(&self, address: IpAddr) -> Result<()> {
         for member in self.members().await?.iter().filter(|member| member.peer.ip() == address) {
             self.remove_member(&format!("{:x}", member.id)).await?;
@@ -66,14 +74,18 @@ pub fn known_servers(state_directory: &Path) -> Result<Vec<IpAddr>> {
 }
 
 pub(crate) async fn release_name(client: &Client, name: &str) -> Result<()> {
-    let gone = |result: Result<(), Error>| result.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) });
+    let gone = |result: Result<(), Error>| {
+        result.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
+    };
     gone(client.delete(NODES, "", name, &DeleteOptions::default()).await)?;
-    // Delete the node's pods immediately. The pod garbage collector takes about a minute, during which a new node with the same
-    // name would run them.
-    let on_node = ListParams { field_selector: format!("spec.nodeName={name}"), ..ListParams::default() };
+    // Delete the node's pods immediately. The pod garbage collector takes about a minute, during
+    // which a new node with the same name would run them.
+    let on_node =
+        ListParams { field_selector: format!("spec.nodeName={name}"), ..ListParams::default() };
     let at_once = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
     for pod in client.list::<Value>(PODS, "", &on_node).await?.items {
-        let [namespace, name] = ["namespace", "name"].map(|field| pod["metadata"][field].as_str().unwrap_or_default());
+        let [namespace, name] =
+            ["namespace", "name"].map(|field| pod["metadata"][field].as_str().unwrap_or_default());
         gone(client.delete(PODS, namespace, name, &at_once).await)?;
     }
     expulsion::release(client, name).await

@@ -1,4 +1,5 @@
-//! Creates a kubeconfig for another user, through a CertificateSigningRequest that the operator approves.
+//! Creates a kubeconfig for another user, through a CertificateSigningRequest that the operator
+//! approves.
 
 use std::time::Duration;
 
@@ -19,12 +20,25 @@ const TTL_MIN: Duration = Duration::from_mins(10);
 const SIGNING_DEADLINE: Duration = Duration::from_secs(60);
 
 impl Cluster {
-    /// A kubeconfig with a new client certificate. The user has only the rights that RBAC gives to that name and those groups.
+    /// A kubeconfig with a new client certificate. The user has only the rights that RBAC gives to
+    /// that name and those groups.
     ///
-    /// Also returns the result of recording it for [`Self::kubeconfigs`], which needs more rights than issuing it.
-    pub async fn create_kubeconfig(&self, user: &str, groups: &[String], ttl: Duration) -> Result<(String, Result<()>)> {
-        ensure!((TTL_MIN..=CERTIFICATE_LIFETIME_MAX).contains(&ttl), "--ttl must be from 10m to 8760h");
-        ensure!(!user.is_empty() && groups.iter().all(|group| !group.is_empty()), "the user and group names must not be empty");
+    /// Also returns the result of recording it for [`Self::kubeconfigs`], which needs more rights
+    /// than issuing it.
+    pub async fn create_kubeconfig(
+        &self,
+        user: &str,
+        groups: &[String],
+        ttl: Duration,
+    ) -> Result<(String, Result<()>)> {
+        ensure!(
+            (TTL_MIN..=CERTIFICATE_LIFETIME_MAX).contains(&ttl),
+            "--ttl must be from 10m to 8760h"
+        );
+        ensure!(
+            !user.is_empty() && groups.iter().all(|group| !group.is_empty()),
+            "the user and group names must not be empty"
+        );
         crate::revocation::check_user(user)?;
         let key = KeyPair::generate().context("generate a key")?;
         let spec = json!({
@@ -34,14 +48,22 @@ impl Cluster {
             "usages": ["digital signature", "client auth"],
         });
         let metadata = json!({ "generateName": "kontiki-kubeconfig-" });
-        let request = json!({ "apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": metadata, "spec": spec });
+        let request = json!({
+            "apiVersion": "certificates.k8s.io/v1",
+            "kind": "CertificateSigningRequest",
+            "metadata": metadata,
+            "spec": spec,
+        });
         let created: Value = self.client.create(REQUESTS, "", &request).await?;
         let name = created["metadata"]["name"].as_str().unwrap_or_default();
-        let approved = json!({ "type": "Approved", "status": "True", "reason": "KontikiKubeconfigCreate" });
+        let approved =
+            json!({ "type": "Approved", "status": "True", "reason": "KontikiKubeconfigCreate" });
         let approval = Patch::Merge(json!({ "status": { "conditions": [approved] } }));
         self.client.patch::<Value>(REQUESTS, "", name, Some("approval"), approval).await?;
         let signed = tokio::time::timeout(SIGNING_DEADLINE, self.wait_for_certificate(name)).await;
-        let certificate = signed.with_context(|| format!("the cluster did not sign the CertificateSigningRequest {name}"))??;
+        let certificate = signed.with_context(|| {
+            format!("the cluster did not sign the CertificateSigningRequest {name}")
+        })??;
         let recorded = self.record_kubeconfig(user, groups, &certificate).await;
         kubeconfig_text(
             user,
@@ -59,7 +81,12 @@ impl Cluster {
             if let Some(certificate) = status["certificate"].as_str() {
                 return Ok(String::from_utf8(BASE64_STANDARD.decode(certificate)?)?);
             }
-            if let Some(failed) = status["conditions"].as_array().into_iter().flatten().find(|entry| entry["type"] == "Failed") {
+            if let Some(failed) = status["conditions"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|entry| entry["type"] == "Failed")
+            {
                 bail!("the cluster refused to sign the certificate: {}", failed["message"]);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -67,13 +94,14 @@ impl Cluster {
     }
 }
 
-/// Builds a PEM-encoded PKCS #10 request for an ECDSA P-256 key. It is encoded manually because rcgen supports only one
-/// organization per request, which would allow only one group.
+/// Builds a PEM-encoded PKCS #10 request for an ECDSA P-256 key. It is encoded manually because
+/// rcgen supports only one organization per request, which would allow only one group.
 fn signing_request(key: &KeyPair, user: &str, groups: &[String]) -> Result<String> {
     const COMMON_NAME: [u64; 4] = [2, 5, 4, 3];
     const ORGANIZATION: [u64; 4] = [2, 5, 4, 10];
     const ECDSA_WITH_SHA256: [u64; 7] = [1, 2, 840, 10045, 4, 3, 2];
-    let attributes = groups.iter().map(|group| (ORGANIZATION, group.as_str())).chain([(COMMON_NAME, user)]);
+    let attributes =
+        groups.iter().map(|group| (ORGANIZATION, group.as_str())).chain([(COMMON_NAME, user)]);
     let info = yasna::construct_der(|writer| {
         writer.write_sequence(|info| {
             info.next().write_u8(0);
@@ -88,16 +116,18 @@ fn signing_request(key: &KeyPair, user: &str, groups: &[String]) -> Result<Strin
                 }
             });
             info.next().write_der(&key.subject_public_key_info());
-            info.next().write_tagged_implicit(yasna::Tag::context(0), |attributes| attributes.write_set_of(|_| {}));
+            info.next().write_tagged_implicit(yasna::Tag::context(0), |attributes| {
+                attributes.write_set_of(|_| {})
+            });
         });
     });
     let signature = key.sign(&info).context("sign the request")?;
     let request = yasna::construct_der(|writer| {
         writer.write_sequence(|request| {
             request.next().write_der(&info);
-            request
-                .next()
-                .write_sequence(|algorithm| algorithm.next().write_oid(&ObjectIdentifier::from_slice(&ECDSA_WITH_SHA256)));
+            request.next().write_sequence(|algorithm| {
+                algorithm.next().write_oid(&ObjectIdentifier::from_slice(&ECDSA_WITH_SHA256))
+            });
             request.next().write_bitvec_bytes(&signature, signature.len() * 8);
         });
     });

@@ -26,7 +26,8 @@ fn without_ca(running: &Running) -> Info {
     let epoch = running.server.state.get().epoch;
     let rotation = running.rotation.lock().clone();
     let ca_step = running.ca_step.lock().clone();
-    let digest = hex::encode(Sha256::digest(json!([epoch, servers, rotation, ca_step]).to_string()));
+    let digest =
+        hex::encode(Sha256::digest(json!([epoch, servers, rotation, ca_step]).to_string()));
     Info { ca: String::new(), time: Timestamp::now(), epoch, servers, rotation, ca_step, digest }
 }
 
@@ -51,14 +52,21 @@ impl Routes {
         Ok(Info { ca: self.running.server.ca_certificate()?, ..without_ca(&self.running) })
     }
 
-    /// Holds the poll of a node that has the current information. The route is public, so other clients are never held.
+    /// Holds the poll of a node that has the current information. The route is public, so other
+    /// clients are never held.
     pub(super) fn await_info(&self, call: &Call) -> Option<BoxFuture<'static, ()>> {
         let known = call.info.parameter("known");
-        if call.info.path != protocol::INFO || call.info.method != http::Method::GET || known.is_empty() {
+        if call.info.path != protocol::INFO
+            || call.info.method != http::Method::GET
+            || known.is_empty()
+        {
             return None;
         }
         let mut digest = self.info_digest.clone();
-        if node_name(&call.user).is_none() || self.is_from_expelled_node(call) || *digest.borrow_and_update() != known {
+        if node_name(&call.user).is_none()
+            || self.is_from_expelled_node(call)
+            || *digest.borrow_and_update() != known
+        {
             return None;
         }
         self.hold_until(async move { digest.changed().await })

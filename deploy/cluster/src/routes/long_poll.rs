@@ -10,8 +10,12 @@ use super::Routes;
 const TIMEOUT: Duration = Duration::from_secs(25);
 
 impl Routes {
-    /// A future that completes when the client should poll again. `None` on a server without a leader, which may miss changes.
-    pub(super) fn hold_until(&self, changed: impl Future + Send + 'static) -> Option<BoxFuture<'static, ()>> {
+    /// A future that completes when the client should poll again. `None` on a server without a
+    /// leader, which may miss changes.
+    pub(super) fn hold_until(
+        &self,
+        changed: impl Future + Send + 'static,
+    ) -> Option<BoxFuture<'static, ()>> {
         let api = self.running.api.server();
         let mut cut_off = api.storage.cut_off.clone();
         let shutdown = api.shutdown.clone();

@@ -19,11 +19,20 @@ use crate::{
 pub(crate) fn of_store(running: &Running) -> Vec<Member> {
     let port = running.server.settings().api_port;
     let convert = |member: kontiki_proto::etcdserverpb::Member| {
-        let peer: std::net::SocketAddr = member.peer_ur_ls.first()?.strip_prefix("https://")?.parse().ok()?;
+        let peer: std::net::SocketAddr =
+            member.peer_ur_ls.first()?.strip_prefix("https://")?.parse().ok()?;
         let url = protocol::url(peer.ip(), port);
-        Some(Member { id: member.id, name: member.name, peer, url, is_learner: member.is_learner, status: None })
+        Some(Member {
+            id: member.id,
+            name: member.name,
+            peer,
+            url,
+            is_learner: member.is_learner,
+            status: None,
+        })
     };
-    let mut members: Vec<Member> = running.store.members().into_iter().filter_map(convert).collect();
+    let mut members: Vec<Member> =
+        running.store.members().into_iter().filter_map(convert).collect();
     members.sort_by(|one, other| one.name.cmp(&other.name));
     members
 }
@@ -31,17 +40,23 @@ pub(crate) fn of_store(running: &Running) -> Vec<Member> {
 impl Routes {
     /// Waits until this server has applied everything that is committed.
     pub(super) async fn catch_up(&self) -> Result<(), Status> {
-        self.running.store.read_index().await.map(drop).map_err(|error| unavailable(format!("the store has no quorum: {error}")))
+        self.running
+            .store
+            .read_index()
+            .await
+            .map(drop)
+            .map_err(|error| unavailable(format!("the store has no quorum: {error}")))
     }
 
-    /// Lists the members with their statuses. If `is_consistent` is set, the read is linearizable, which requires a quorum, and
-    /// statuses are omitted.
+    /// Lists the members with their statuses. If `is_consistent` is set, the read is linearizable,
+    /// which requires a quorum, and statuses are omitted.
     pub(super) async fn list_members(&self, is_consistent: bool) -> Result<Vec<Member>, Status> {
         if is_consistent {
             self.catch_up().await?;
             return Ok(of_store(&self.running));
         }
-        let with_status = async |member: Member| Member { status: self.status_of(&member).await, ..member };
+        let with_status =
+            async |member: Member| Member { status: self.status_of(&member).await, ..member };
         Ok(futures::future::join_all(of_store(&self.running).into_iter().map(with_status)).await)
     }
 
@@ -50,36 +65,53 @@ impl Routes {
             return Some(self.status().await);
         }
         let client = self.running.server.admin_client(vec![member.url.clone()]).ok()?;
-        let request = client.request(http::Method::GET, protocol::STATUS.to_owned(), "", Bytes::new());
+        let request =
+            client.request(http::Method::GET, protocol::STATUS.to_owned(), "", Bytes::new());
         serde_json::from_slice(&tokio::time::timeout(PROBE_TIMEOUT, request).await.ok()?.ok()?).ok()
     }
 
-    /// The member that a server with this name and address replaces. Fails if that member is running.
-    pub(super) async fn stopped_predecessor(&self, name: &str, address: IpAddr) -> Result<Option<Member>, Status> {
+    /// The member that a server with this name and address replaces. Fails if that member is
+    /// running.
+    pub(super) async fn stopped_predecessor(
+        &self,
+        name: &str,
+        address: IpAddr,
+    ) -> Result<Option<Member>, Status> {
         let members = of_store(&self.running);
-        let Some(member) = admission::replaced_member(name, address, &members).map_err(denied)? else { return Ok(None) };
+        let Some(member) = admission::replaced_member(name, address, &members).map_err(denied)?
+        else {
+            return Ok(None);
+        };
         if is_listening(member.peer).await {
             return Err(denied(format!("a server is already running at {address}")));
         }
         Ok(Some(member.clone()))
     }
 
-    /// Adds a learner with a new ID. A member that lost its disk has lost its persisted vote, so it must not reuse its old ID.
+    /// Adds a learner with a new ID. A member that lost its disk has lost its persisted vote, so it
+    /// must not reuse its old ID.
     pub(super) async fn add_member(&self, request: &AddMember) -> Result<MemberAdded, Status> {
         let store = &self.running.store;
         let failed = |error: Error| match error {
-            Error::Unhealthy | Error::MemberNotEnoughStarted => {
-                unavailable("too few of the existing servers are healthy; `kontiki member list` shows them")
-            }
+            Error::Unhealthy | Error::MemberNotEnoughStarted => unavailable(
+                "too few of the existing servers are healthy; `kontiki member list` shows them",
+            ),
             error => unavailable(error),
         };
         self.catch_up().await?;
         if let Some(old) = self.stopped_predecessor(&request.name, request.peer.ip()).await? {
             store.member_change(Change::Remove(old.id)).await.map_err(failed)?;
-            tracing::info!(name = %request.name, id = format!("{:x}", old.id), "removed the member that a joining server replaces");
+            tracing::info!(
+                name = %request.name,
+                id = format!("{:x}", old.id),
+                "removed the member that a joining server replaces",
+            );
         }
         let now = Timestamp::now().as_nanosecond().unsigned_abs();
-        let member = store.learner_add(vec![format!("https://{}", request.peer)], now).await.map_err(failed)?;
+        let member = store
+            .learner_add(vec![format!("https://{}", request.peer)], now)
+            .await
+            .map_err(failed)?;
         Ok(MemberAdded { cluster_id: store.header(0).cluster_id, member_id: member.id })
     }
 }

@@ -49,7 +49,11 @@ pub(super) struct Routes {
 
 impl Routes {
     pub(super) fn new(running: Arc<Running>) -> Self {
-        Self { info_digest: info::watch_digest(Arc::clone(&running)), running, failures: Mutex::default() }
+        Self {
+            info_digest: info::watch_digest(Arc::clone(&running)),
+            running,
+            failures: Mutex::default(),
+        }
     }
 
     /// Reads the node CA for each use, because a rotation replaces it.
@@ -60,18 +64,26 @@ impl Routes {
 
     async fn status(&self) -> ServerStatus {
         let leadership = *self.running.store.leadership().borrow();
-        let mut problems: Vec<String> = self.running.problems.lock().values().flatten().cloned().collect();
+        let mut problems: Vec<String> =
+            self.running.problems.lock().values().flatten().cloned().collect();
         problems.extend(encryption::decryption_problem(&self.running));
         problems.extend(tasks::backups::unreported_problem(&self.running));
         let alarms = self.running.store.alarm(AlarmRequest::default()).await.unwrap_or_default();
         if alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Nospace) {
-            // Omit `database space exceeded` errors, which are only symptoms. The member that raised the alarm reports the cause.
+            // Omit `database space exceeded` errors, which are only symptoms. The member that
+            // raised the alarm reports the cause.
             problems.retain(|problem| !problem.contains("database space exceeded"));
         }
-        for alarm in alarms.iter().filter(|alarm| alarm.member_id == self.running.store.member_id()) {
+        for alarm in alarms.iter().filter(|alarm| alarm.member_id == self.running.store.member_id())
+        {
             problems.push(match alarm.alarm() {
-                AlarmType::Nospace => "the store is out of space and refuses writes; free some with `kontiki delete`, or raise --quota-backend-bytes".to_owned(),
-                _ => format!("its store is corrupt; run `kontiki member remove {}`, and join it again", self.running.server.name()),
+                AlarmType::Nospace => "the store is out of space and refuses writes; free some \
+                                       with `kontiki delete`, or raise --quota-backend-bytes"
+                    .to_owned(),
+                _ => format!(
+                    "its store is corrupt; run `kontiki member remove {}`, and join it again",
+                    self.running.server.name()
+                ),
             });
         }
         let options = &self.running.server.options;
@@ -100,19 +112,32 @@ impl Routes {
         let path = call.info.path.as_str();
         let member = path.strip_prefix(protocol::MEMBERS).and_then(|rest| rest.strip_prefix('/'));
         match (call.info.method.as_str(), path, member) {
-            // After a restore, an expelled agent may have a certificate that is not revoked. A 401 makes it join again.
-            ("GET", protocol::INFO, _) if self.is_from_expelled_node(call) => Err(Status::unauthorized()),
+            // After a restore, an expelled agent may have a certificate that is not revoked. A 401
+            // makes it join again.
+            ("GET", protocol::INFO, _) if self.is_from_expelled_node(call) => {
+                Err(Status::unauthorized())
+            }
             ("GET", protocol::INFO, _) => encode(self.info().map_err(unavailable)?),
-            ("POST", protocol::JOIN, _) => encode(self.rate_limited(call, self.join(from_header(call)?)).await?),
-            ("POST", protocol::RENEW, _) => encode(self.rate_limited(call, self.renew(from_header(call)?)).await?),
+            ("POST", protocol::JOIN, _) => {
+                encode(self.rate_limited(call, self.join(from_header(call)?)).await?)
+            }
+            ("POST", protocol::RENEW, _) => {
+                encode(self.rate_limited(call, self.renew(from_header(call)?)).await?)
+            }
             ("GET", protocol::STATUS, _) => encode(self.status().await),
             ("GET", protocol::KEY_ROTATION, _) => {
                 let rotation = encryption::status(&self.running).await.map_err(unavailable)?;
-                encode(rotation.ok_or_else(|| Status::failure(404, "NotFound", "the encryption key was never rotated"))?)
+                encode(rotation.ok_or_else(|| {
+                    Status::failure(404, "NotFound", "the encryption key was never rotated")
+                })?)
             }
             ("POST", protocol::KEY_ROTATION, _) => {
                 let started = encryption::start(&self.running).await.map_err(unavailable)?;
-                encode(started.map_err(|refusal| Status::failure(409, "Conflict", format!("{refusal:#}")))?)
+                encode(
+                    started.map_err(|refusal| {
+                        Status::failure(409, "Conflict", format!("{refusal:#}"))
+                    })?,
+                )
             }
             ("GET", protocol::CA_ROTATION, _) => encode(ca_rotation::status(&self.running).await?),
             ("POST", protocol::CA_ROTATION, _) => match call.info.parameter("confirm") {
@@ -121,30 +146,50 @@ impl Routes {
             },
             ("POST", protocol::CA_ROTATION_AGENT, _) => {
                 let name = ca_rotation::node_name(&call.user.name, &call.user.groups)?;
-                encode(ca_rotation::acknowledge(&self.running, name, call.info.parameter("done")).await?)
+                encode(
+                    ca_rotation::acknowledge(&self.running, name, call.info.parameter("done"))
+                        .await?,
+                )
             }
-            ("GET", protocol::BACKUPS, _) => encode(self.list_backups(call.info.flag("local")).await),
-            ("POST", protocol::BACKUPS, _) => encode(self.request_backup_on(call.info.every("server").next()).await?),
-            ("POST", protocol::RESYNC, _) => encode(self.resync_member(call.info.parameter("member")).await?),
+            ("GET", protocol::BACKUPS, _) => {
+                encode(self.list_backups(call.info.flag("local")).await)
+            }
+            ("POST", protocol::BACKUPS, _) => {
+                encode(self.request_backup_on(call.info.every("server").next()).await?)
+            }
+            ("POST", protocol::RESYNC, _) => {
+                encode(self.resync_member(call.info.parameter("member")).await?)
+            }
             ("GET", REVOCATIONS, _) => encode(self.revocations().await?),
             ("POST", REVOCATIONS, _) => encode(Box::pin(self.revoke(decode(&call.body)?)).await?),
-            ("GET", protocol::MEMBERS, _) => encode(self.list_members(call.info.flag("consistent")).await?),
+            ("GET", protocol::MEMBERS, _) => {
+                encode(self.list_members(call.info.flag("consistent")).await?)
+            }
             ("POST", protocol::MEMBERS, _) => encode(self.add_member(&decode(&call.body)?).await?),
             ("DELETE", _, Some(member)) => encode(self.remove_member(member).await?),
             _ => Err(Status::no_such_path()),
         }
     }
 
-    /// Runs `attempt` under the rate limit of the client's address. Only attempts that are denied with 403 count towards the
-    /// limit.
-    async fn rate_limited<T>(&self, call: &Call, attempt: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    /// Runs `attempt` under the rate limit of the client's address. Only attempts that are denied
+    /// with 403 count towards the limit.
+    async fn rate_limited<T>(
+        &self,
+        call: &Call,
+        attempt: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
         let Some(peer) = call.peer else { return attempt.await };
         if !self.failures.lock().take(peer, std::time::Instant::now()) {
-            return Err(Status::too_many_requests(&format!("too many failed attempts from {peer}"), 5));
+            return Err(Status::too_many_requests(
+                &format!("too many failed attempts from {peer}"),
+                5,
+            ));
         }
         let result = attempt.await;
         match &result {
-            Err(status) if status.code == 403 => tracing::warn!(%peer, path = %call.info.path, "denied: {}", status.message),
+            Err(status) if status.code == 403 => {
+                tracing::warn!(%peer, path = %call.info.path, "denied: {}", status.message)
+            }
             _ => self.failures.lock().refund(peer),
         }
         result
@@ -167,16 +212,28 @@ impl ExtraRoutes for Routes {
 
 /// Whether something accepts TCP connections at `address`.
 pub(super) async fn is_listening(address: SocketAddr) -> bool {
-    matches!(tokio::time::timeout(PROBE_TIMEOUT, tokio::net::TcpStream::connect(address)).await, Ok(Ok(_)))
+    matches!(
+        tokio::time::timeout(PROBE_TIMEOUT, tokio::net::TcpStream::connect(address)).await,
+        Ok(Ok(_))
+    )
 }
 
 fn from_header<T: DeserializeOwned>(call: &Call) -> Result<T, Status> {
-    let json = call.headers.get(protocol::REQUEST_HEADER).and_then(|value| BASE64_STANDARD.decode(value).ok());
-    decode(&json.ok_or_else(|| Status::bad_request(format!("the {} header is missing or invalid", protocol::REQUEST_HEADER)))?)
+    let json = call
+        .headers
+        .get(protocol::REQUEST_HEADER)
+        .and_then(|value| BASE64_STANDARD.decode(value).ok());
+    decode(&json.ok_or_else(|| {
+        Status::bad_request(format!(
+            "the {} header is missing or invalid",
+            protocol::REQUEST_HEADER
+        ))
+    })?)
 }
 
 fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T, Status> {
-    serde_json::from_slice(json).map_err(|error| Status::bad_request(format!("invalid request: {error}")))
+    serde_json::from_slice(json)
+        .map_err(|error| Status::bad_request(format!("invalid request: {error}")))
 }
 
 fn encode(response: impl Serialize) -> Result<Value, Status> {

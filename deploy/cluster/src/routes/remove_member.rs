@@ -1,4 +1,5 @@
-//! Handles the request to remove a server. [`crate::removal`] explains how it survives interruptions.
+//! Handles the request to remove a server. [`crate::removal`] explains how it survives
+//! interruptions.
 
 use std::time::Duration;
 
@@ -25,13 +26,16 @@ fn conflict(reason: String) -> Status {
 }
 
 impl Routes {
-    /// Removes a member, given by name or hexadecimal ID, with its Node. Succeeds if that has already been done.
+    /// Removes a member, given by name or hexadecimal ID, with its Node. Succeeds if that has
+    /// already been done.
     pub(super) async fn remove_member(&self, wanted: &str) -> Result<Member, Status> {
         self.catch_up().await?;
         let members = of_store(&self.running);
         let Some(member) = members.iter().find(|member| member.matches(wanted)) else {
             let former = self.remove_former_member(wanted, &members).await.map_err(unavailable)?;
-            return former.ok_or_else(|| Status::failure(404, "NotFound", format!("the cluster has no member {wanted}")));
+            return former.ok_or_else(|| {
+                Status::failure(404, "NotFound", format!("the cluster has no member {wanted}"))
+            });
         };
         if member.id == self.running.store.member_id() {
             return self.forward_own_removal(member, &members).await;
@@ -48,14 +52,17 @@ impl Routes {
                 removal::withdraw(&self.running.store, attempt).await;
                 let name = if member.name.is_empty() { wanted } else { &member.name };
                 return Err(conflict(format!(
-                    "without {name} the cluster would have no quorum; start or remove the servers that are down"
+                    "without {name} the cluster would have no quorum; start or remove the servers \
+                     that are down"
                 )));
             }
             // The outcome is unknown, so the removal stays recorded.
             Err(error) => return Err(unavailable(error)),
         }
         let completed = removal.complete(&self.running).await;
-        completed.map_err(|error| unavailable(format!("the member was removed, but not yet its Node: {error:#}")))?;
+        completed.map_err(|error| {
+            unavailable(format!("the member was removed, but not yet its Node: {error:#}"))
+        })?;
         Ok(removal.member)
     }
 
@@ -64,22 +71,40 @@ impl Routes {
         let deadline = Instant::now() + HEALTHY_AFTER + Duration::from_secs(1);
         loop {
             match self.running.store.member_change(Change::Remove(id)).await {
-                Err(Error::Unhealthy) if Instant::now() < deadline => sleep_with_jitter(RETRY_INTERVAL).await,
+                Err(Error::Unhealthy) if Instant::now() < deadline => {
+                    sleep_with_jitter(RETRY_INTERVAL).await
+                }
                 result => return result,
             }
         }
     }
 
     /// Lets another server handle the request, because a removed member can neither read nor write.
-    async fn forward_own_removal(&self, own: &Member, members: &[Member]) -> Result<Member, Status> {
-        let others: Vec<Member> = members.iter().filter(|other| other.id != own.id && !other.is_learner).cloned().collect();
+    async fn forward_own_removal(
+        &self,
+        own: &Member,
+        members: &[Member],
+    ) -> Result<Member, Status> {
+        let others: Vec<Member> = members
+            .iter()
+            .filter(|other| other.id != own.id && !other.is_learner)
+            .cloned()
+            .collect();
         if others.is_empty() {
             return Err(conflict(format!("{} is the cluster's only server", own.name)));
         }
-        let probe = async |other: Member| self.status_of(&other).await.is_some().then_some(other.url);
-        let urls: Vec<String> = futures::future::join_all(others.into_iter().map(probe)).await.into_iter().flatten().collect();
+        let probe =
+            async |other: Member| self.status_of(&other).await.is_some().then_some(other.url);
+        let urls: Vec<String> = futures::future::join_all(others.into_iter().map(probe))
+            .await
+            .into_iter()
+            .flatten()
+            .collect();
         if urls.is_empty() {
-            return Err(conflict(format!("{} cannot remove itself, and reaches no other server's API", own.name)));
+            return Err(conflict(format!(
+                "{} cannot remove itself, and reaches no other server's API",
+                own.name
+            )));
         }
         let client = self.running.server.admin_client(urls).map_err(unavailable)?;
         let _delay_exit = self.running.own_removal.read().await;
@@ -90,8 +115,13 @@ impl Routes {
         }
     }
 
-    /// Completes the removal of a server that is not a member. Returns `None` if the cluster knows no such server.
-    async fn remove_former_member(&self, wanted: &str, members: &[Member]) -> Result<Option<Member>> {
+    /// Completes the removal of a server that is not a member. Returns `None` if the cluster knows
+    /// no such server.
+    async fn remove_former_member(
+        &self,
+        wanted: &str,
+        members: &[Member],
+    ) -> Result<Option<Member>> {
         let is_wanted = |removal: &Removal| removal.member.matches(wanted);
         let due = removal::due(&self.running).await?.into_iter().find(is_wanted);
         let removal = match due {
@@ -99,20 +129,28 @@ impl Routes {
             None => self.unrecorded_removal(wanted, members).await?,
         };
         let Some(removal) = removal else {
-            return Ok(removal::completed(&self.running).await?.into_iter().find(is_wanted).map(|removal| removal.member));
+            return Ok(removal::completed(&self.running)
+                .await?
+                .into_iter()
+                .find(is_wanted)
+                .map(|removal| removal.member));
         };
         removal.complete(&self.running).await?;
         Ok(Some(removal.member))
     }
 
-    /// The removal of a server that still owns its name, because it lost its membership by a reset, a restore or an older version's
-    /// interrupted removal. Its member ID is unknown.
+    /// The removal of a server that still owns its name, because it lost its membership by a reset,
+    /// a restore or an older version's interrupted removal. Its member ID is unknown.
     async fn unrecorded_removal(&self, name: &str, members: &[Member]) -> Result<Option<Removal>> {
         let is_former_server = |record: &NodeRecord| {
-            let is_joining = members.iter().any(|member| member.name.is_empty() && member.peer.ip() == record.address);
+            let is_joining = members
+                .iter()
+                .any(|member| member.name.is_empty() && member.peer.ip() == record.address);
             record.role == Role::Server && record.expires.is_some() && !is_joining
         };
-        let Some(record) = self.name_owner(name).await?.filter(is_former_server) else { return Ok(None) };
+        let Some(record) = self.name_owner(name).await?.filter(is_former_server) else {
+            return Ok(None);
+        };
         let server = &self.running.server;
         let member = Member {
             // The ID only has to be unique, as a key of the store.

@@ -11,21 +11,36 @@ impl Routes {
     pub(super) async fn resync_member(&self, id: &str) -> Result<Member, Status> {
         let store = &self.running.store;
         // Without a quorum the member would give up its data and could not join.
-        store.read_index().await.map_err(|error| unavailable(format!("the store has no quorum: {error}")))?;
-        let member = of_store(&self.running).into_iter().find(|member| format!("{:x}", member.id) == id);
-        let member = member.ok_or_else(|| Status::failure(404, "NotFound", format!("the cluster has no member {id}")))?;
+        store
+            .read_index()
+            .await
+            .map_err(|error| unavailable(format!("the store has no quorum: {error}")))?;
+        let member =
+            of_store(&self.running).into_iter().find(|member| format!("{:x}", member.id) == id);
+        let member = member.ok_or_else(|| {
+            Status::failure(404, "NotFound", format!("the cluster has no member {id}"))
+        })?;
         let name = &member.name;
         let conflict = |reason: String| Status::failure(409, "Conflict", reason);
         let divergence = store.divergence();
         if !divergence.disputed.is_empty() {
             // A copy of either state would create a majority for it.
-            return Err(conflict("the servers hold different data, and none has a majority; see `kontiki status`".to_owned()));
+            return Err(conflict(
+                "the servers hold different data, and none has a majority; see `kontiki status`"
+                    .to_owned(),
+            ));
         }
         if !divergence.diverged.contains(&member.id) {
-            return Err(conflict(format!("{name} is not known to differ from the other servers; see `kontiki status`")));
+            return Err(conflict(format!(
+                "{name} is not known to differ from the other servers; see `kontiki status`"
+            )));
         }
         let requested = store.request_resync(member.id).await;
-        requested.map_err(|error| conflict(format!("{name} must be running and reachable to copy the state again: {error}")))?;
+        requested.map_err(|error| {
+            conflict(format!(
+                "{name} must be running and reachable to copy the state again: {error}"
+            ))
+        })?;
         Ok(member)
     }
 }

@@ -23,7 +23,8 @@ use crate::{
 };
 
 impl Routes {
-    /// For a long poll whose client has this server's list, a future that completes when the client should poll again.
+    /// For a long poll whose client has this server's list, a future that completes when the client
+    /// should poll again.
     pub(super) fn await_revocation(&self, call: &Call) -> Option<BoxFuture<'static, ()>> {
         if call.info.path != PATH || call.info.method != http::Method::GET {
             return None;
@@ -41,17 +42,24 @@ impl Routes {
         Ok(self.running.api.server().revocations.borrow().clone())
     }
 
-    /// Does all slow work before the write, because a caller that revokes itself is disconnected soon after it.
+    /// Does all slow work before the write, because a caller that revokes itself is disconnected
+    /// soon after it.
     pub(super) async fn revoke(&self, request: RevokeRequest) -> Result<Revoked, Status> {
         let client = &self.running.client;
         let user = request.user.as_str();
         revocation::check_user(user).map_err(|error| Status::bad_request(error.to_string()))?;
         let members = self.list_members(false).await?;
         let joined = records::list::<NodeRecord>(client).await.map_err(unavailable)?;
-        if let Some(reason) = refusal(user, &members, joined.iter().map(|record| record.name.as_str())) {
+        if let Some(reason) =
+            refusal(user, &members, joined.iter().map(|record| record.name.as_str()))
+        {
             return Err(Status::bad_request(reason));
         }
-        let nodes = client.list::<Value>(NODES, "", &ListParams::default()).await.map_err(unavailable)?.items;
+        let nodes = client
+            .list::<Value>(NODES, "", &ListParams::default())
+            .await
+            .map_err(unavailable)?
+            .items;
         let revoked = report(Timestamp::now(), &members, &nodes);
         revocation::revoke(client, user, revoked.cutoff).await.map_err(unavailable)?;
         tracing::info!(user, "revoked a user's certificates");
@@ -66,27 +74,49 @@ fn is_outdated(member: &Member) -> bool {
 }
 
 /// Why `user` cannot be revoked. `joined` holds the names of the machines that have a record.
-fn refusal<'a>(user: &str, members: &[Member], mut joined: impl Iterator<Item = &'a str>) -> Option<String> {
+fn refusal<'a>(
+    user: &str,
+    members: &[Member],
+    mut joined: impl Iterator<Item = &'a str>,
+) -> Option<String> {
     if user.starts_with("system:serviceaccount:") {
-        return Some("a ServiceAccount has tokens, not certificates; delete it to invalidate them".to_owned());
+        return Some(
+            "a ServiceAccount has tokens, not certificates; delete it to invalidate them"
+                .to_owned(),
+        );
     }
-    if let Some(name) = user.strip_prefix("system:node:").filter(|name| joined.any(|joined| joined == *name)) {
-        let command = if members.iter().any(|member| member.name == name) { "member remove" } else { "delete node" };
-        return Some(format!("{name} would renew its certificate; expel it with `kontiki {command} {name}`"));
+    if let Some(name) =
+        user.strip_prefix("system:node:").filter(|name| joined.any(|joined| joined == *name))
+    {
+        let command = if members.iter().any(|member| member.name == name) {
+            "member remove"
+        } else {
+            "delete node"
+        };
+        return Some(format!(
+            "{name} would renew its certificate; expel it with `kontiki {command} {name}`"
+        ));
     }
     let old = members.iter().find(|member| user == ADMIN_USER && is_outdated(member))?;
-    Some(format!("server {} runs a version that calls the other servers as {ADMIN_USER}; upgrade it first", old.name))
+    Some(format!(
+        "server {} runs a version that calls the other servers as {ADMIN_USER}; upgrade it first",
+        old.name
+    ))
 }
 
 fn report(cutoff: Timestamp, members: &[Member], nodes: &[Value]) -> Revoked {
     let names = |server: fn(&Member) -> bool, node: fn(&Value) -> bool| -> Vec<String> {
-        let servers = members.iter().filter(|member| server(member)).map(|member| member.name.as_str());
-        let all: BTreeSet<&str> = servers.chain(nodes.iter().filter(|one| node(one)).map(meta::name)).collect();
+        let servers =
+            members.iter().filter(|member| server(member)).map(|member| member.name.as_str());
+        let all: BTreeSet<&str> =
+            servers.chain(nodes.iter().filter(|one| node(one)).map(meta::name)).collect();
         all.into_iter().filter(|name| !name.is_empty()).map(str::to_owned).collect()
     };
     Revoked {
         cutoff,
-        outdated: names(is_outdated, |node| node["metadata"]["annotations"][NODE_ANNOTATION].is_null()),
+        outdated: names(is_outdated, |node| {
+            node["metadata"]["annotations"][NODE_ANNOTATION].is_null()
+        }),
         unreachable: names(
             |member| member.status.is_none(),
             |node| condition(node, "Ready").is_none_or(|ready| ready["status"] == "Unknown"),
@@ -102,7 +132,10 @@ mod tests {
     use crate::protocol::ServerStatus;
 
     fn member(name: &str, enforces: Option<bool>) -> Member {
-        let status = enforces.map(|enforces_revocations| ServerStatus { enforces_revocations, ..ServerStatus::default() });
+        let status = enforces.map(|enforces_revocations| ServerStatus {
+            enforces_revocations,
+            ..ServerStatus::default()
+        });
         Member {
             id: 1,
             name: name.to_owned(),
@@ -123,7 +156,11 @@ mod tests {
             ("system:node:other", true, false),
             ("system:serviceaccount:a:b", true, true),
         ] {
-            assert_eq!(refusal(user, &[member("s", Some(is_upgraded))], ["joined"].into_iter()).is_some(), is_refused, "{user}");
+            assert_eq!(
+                refusal(user, &[member("s", Some(is_upgraded))], ["joined"].into_iter()).is_some(),
+                is_refused,
+                "{user}"
+            );
         }
     }
 
@@ -133,7 +170,11 @@ mod tests {
             json!({ "metadata": { "name": name, "annotations": { annotation: "true" } },
                 "status": { "conditions": [{ "type": "Ready", "status": ready }] } })
         };
-        let nodes = [node("a1", NODE_ANNOTATION, "True"), node("a2", "other", "True"), node("a3", NODE_ANNOTATION, "Unknown")];
+        let nodes = [
+            node("a1", NODE_ANNOTATION, "True"),
+            node("a2", "other", "True"),
+            node("a3", NODE_ANNOTATION, "Unknown"),
+        ];
         let members = [member("s1", Some(true)), member("s2", Some(false)), member("s3", None)];
         let revoked = report(Timestamp::UNIX_EPOCH, &members, &nodes);
         assert_eq!([revoked.outdated, revoked.unreachable], [["a2", "s2"], ["a3", "s3"]]);

@@ -45,13 +45,22 @@ impl Enrolled {
             client_ca: pki.join(CLIENT_CAS),
             kubelet_ca: pki.join("node-ca.crt"),
             serving: certificates::paths(&pki, API_SERVER),
-            service_account_key: self.options.service_account_key.clone().unwrap_or_else(|| pki.join(keys::SERVICE_ACCOUNT_KEY)),
+            service_account_key: self
+                .options
+                .service_account_key
+                .clone()
+                .unwrap_or_else(|| pki.join(keys::SERVICE_ACCOUNT_KEY)),
             kubelet_client: certificates::paths(&pki, KUBELET_CLIENT),
             proxy_client: Some(certificates::paths(&pki, FRONT_PROXY_CLIENT)),
             front_proxy_ca: Some(pki.join("front-proxy-ca.crt")),
             kubelet_serving_ca: Some((pki.join("node-ca.crt"), pki.join("node-ca.key"))),
             signing_ca: Some((pki.join("ca.crt"), pki.join("ca.key"))),
-            encryption: Some(self.options.encryption.clone().unwrap_or_else(|| (pki.join(keys::ENCRYPTION), true))),
+            encryption: Some(
+                self.options
+                    .encryption
+                    .clone()
+                    .unwrap_or_else(|| (pki.join(keys::ENCRYPTION), true)),
+            ),
         }
     }
 
@@ -61,9 +70,15 @@ impl Enrolled {
         let name = self.name();
         let pki = self.options.pki();
         let client = std::net::SocketAddr::new(self.address(), self.options.store_client_port);
-        let mut options = kontiki_store::Options::new(&name, self.options.store_directory(), client, self.peer_address());
+        let mut options = kontiki_store::Options::new(
+            &name,
+            self.options.store_directory(),
+            client,
+            self.peer_address(),
+        );
         options.advertise_client_urls = vec![format!("https://{client}")];
-        // Used only by the first server's first start. A member that joins has its identity before it starts.
+        // Used only by the first server's first start. A member that joins has its identity before
+        // it starts.
         options.initial_cluster = vec![(name, format!("https://{}", self.peer_address()))];
         options.learners_max = LEARNERS_MAX;
         let (certificate, key) = certificates::paths(&pki, STORE);
@@ -90,10 +105,20 @@ impl Enrolled {
     pub(crate) fn api_sans(&self) -> Result<(Vec<String>, Vec<IpAddr>)> {
         let state = self.state.get();
         let qualified = format!("kubernetes.default.svc.{}", state.settings.cluster_domain);
-        let names = ["kubernetes", "kubernetes.default", "kubernetes.default.svc", &qualified, "localhost", &state.name];
+        let names = [
+            "kubernetes",
+            "kubernetes.default",
+            "kubernetes.default.svc",
+            &qualified,
+            "localhost",
+            &state.name,
+        ];
         let mut names = names.map(str::to_owned).to_vec();
-        let fixed = [Ipv4Addr::LOCALHOST, state.settings.kubernetes_service()?].into_iter().chain(state.settings.vip);
-        let mut addresses: Vec<IpAddr> = state.addresses.iter().copied().chain(fixed.map(IpAddr::V4)).collect();
+        let fixed = [Ipv4Addr::LOCALHOST, state.settings.kubernetes_service()?]
+            .into_iter()
+            .chain(state.settings.vip);
+        let mut addresses: Vec<IpAddr> =
+            state.addresses.iter().copied().chain(fixed.map(IpAddr::V4)).collect();
         for san in &self.options.tls_sans {
             match san.parse() {
                 Ok(address) => addresses.push(address),
@@ -103,16 +128,21 @@ impl Enrolled {
         Ok((names, addresses))
     }
 
-    /// Reissues all of the server's certificates and the admin kubeconfig. Components reload the certificate files automatically.
+    /// Reissues all of the server's certificates and the admin kubeconfig. Components reload the
+    /// certificate files automatically.
     pub(crate) fn sign_certificates(&self) -> Result<()> {
         self.sign_after(&self.revocations.lock())
     }
 
-    /// Reissues the certificates if `list` newly revokes the admin, or an earlier node with this server's name.
+    /// Reissues the certificates if `list` newly revokes the admin, or an earlier node with this
+    /// server's name.
     pub(crate) fn replace_revoked_certificates(&self, list: &Revocations) -> Result<()> {
         let mut known = self.revocations.lock();
         let node_user = certificates::node_user(&self.name());
-        if [ADMIN_USER, node_user.as_str()].iter().any(|user| list.earliest_not_before(user) > known.earliest_not_before(user)) {
+        if [ADMIN_USER, node_user.as_str()]
+            .iter()
+            .any(|user| list.earliest_not_before(user) > known.earliest_not_before(user))
+        {
             self.sign_after(list)?;
         }
         known.clone_from(list);
@@ -127,26 +157,48 @@ impl Enrolled {
         let validity = Validity::starting(Timestamp::now(), self.options.certificate_lifetime)?;
         let ca = Authority::read(&pki, keys::CA)?;
         let node_ca = Authority::read(&pki, keys::NODE_CA)?;
-        write_atomically(&pki.join(CLIENT_CAS), [ca.certificate(), node_ca.certificate()].concat().as_bytes(), PUBLIC)?;
+        write_atomically(
+            &pki.join(CLIENT_CAS),
+            [ca.certificate(), node_ca.certificate()].concat().as_bytes(),
+            PUBLIC,
+        )?;
         let store_ca = Authority::read(&pki, keys::STORE_CA)?;
         let front_proxy_ca = Authority::read(&pki, keys::FRONT_PROXY_CA)?;
         let (dns_names, addresses) = self.api_sans()?;
-        let master = |common_name| Leaf { common_name, organizations: &["system:masters"], ..Leaf::default() };
+        let master = |common_name| Leaf {
+            common_name,
+            organizations: &["system:masters"],
+            ..Leaf::default()
+        };
         let node_user = certificates::node_user(&state.name);
         let sign = |ca: &Authority, leaf: &Leaf<'_>| {
-            let earliest = revocations.earliest_not_before(leaf.common_name).unwrap_or(validity.not_before);
+            let earliest =
+                revocations.earliest_not_before(leaf.common_name).unwrap_or(validity.not_before);
             Validity { not_before: earliest.max(validity.not_before), ..validity }.sign(ca, leaf)
         };
         let leaves = [
             (
                 API_SERVER,
                 &serving_ca,
-                Leaf { common_name: "kube-apiserver", organizations: &[], dns_names: &dns_names, addresses: &addresses },
+                Leaf {
+                    common_name: "kube-apiserver",
+                    organizations: &[],
+                    dns_names: &dns_names,
+                    addresses: &addresses,
+                },
             ),
             (KUBELET_CLIENT, &ca, master("kube-apiserver-kubelet-client")),
             (SERVER_CLIENT, &ca, master(SERVER_USER)),
-            (FRONT_PROXY_CLIENT, &front_proxy_ca, Leaf { common_name: "front-proxy-client", ..Leaf::default() }),
-            (STORE, &store_ca, Leaf { common_name: &state.name, addresses: &state.addresses, ..Leaf::default() }),
+            (
+                FRONT_PROXY_CLIENT,
+                &front_proxy_ca,
+                Leaf { common_name: "front-proxy-client", ..Leaf::default() },
+            ),
+            (
+                STORE,
+                &store_ca,
+                Leaf { common_name: &state.name, addresses: &state.addresses, ..Leaf::default() },
+            ),
             (agent::CERTIFICATE, &node_ca, certificates::node_leaf(&node_user, &state.addresses)),
         ];
         for (name, ca, leaf) in leaves {
@@ -154,7 +206,13 @@ impl Enrolled {
         }
         let admin = sign(&ca, &master(ADMIN_USER))?;
         certificates::write(&pki, ADMIN, &admin)?;
-        let kubeconfig = operator::kubeconfig_text(ADMIN_USER, &self.url(), &self.server_urls(), ca.certificate(), &admin)?;
+        let kubeconfig = operator::kubeconfig_text(
+            ADMIN_USER,
+            &self.url(),
+            &self.server_urls(),
+            ca.certificate(),
+            &admin,
+        )?;
         write_atomically(&self.options.kubeconfig, kubeconfig.as_bytes(), SECRET)?;
         *self.validity.lock() = validity;
         Ok(())
@@ -166,8 +224,14 @@ impl Enrolled {
 
     /// A client with all permissions that connects to the given servers.
     pub(crate) fn admin_client(&self, servers: Vec<String>) -> Result<Client> {
-        let identity = files::reloading_certificate(&certificates::paths(&self.options.pki(), SERVER_CLIENT))?;
-        let config = HttpsConfig { servers, authority_pem: self.ca_certificate()?, identity: Some(identity), token_file: None };
+        let identity =
+            files::reloading_certificate(&certificates::paths(&self.options.pki(), SERVER_CLIENT))?;
+        let config = HttpsConfig {
+            servers,
+            authority_pem: self.ca_certificate()?,
+            identity: Some(identity),
+            token_file: None,
+        };
         Ok(Client::https(config, &client::user_agent("kontiki"))?)
     }
 }

@@ -1,4 +1,5 @@
-//! A server's first step: create the cluster's keys, fetch them with a token, or load them from an earlier start.
+//! A server's first step: create the cluster's keys, fetch them with a token, or load them from an
+//! earlier start.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -25,8 +26,9 @@ use crate::{
 
 const ADDRESS_FLAG: &str = "--advertise-address";
 
-/// Obtains the cluster's keys and signs the server's certificates. Only the first start with a [`Join`] contacts another server,
-/// so a cluster can restart even if its certificates expired while it was off.
+/// Obtains the cluster's keys and signs the server's certificates. Only the first start with a
+/// [`Join`] contacts another server, so a cluster can restart even if its certificates expired
+/// while it was off.
 pub async fn enroll(options: Options) -> Result<Enrolled> {
     if options.kubelet_port.is_some() {
         machine::check_can_run_pods()?;
@@ -40,9 +42,11 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
     exclusion::check(&directory)?;
     let state = match (State::read(&directory)?, &options.join) {
         (Some(state), _) => restart(&options, state).await?,
-        // Reject only a store directory that has data: an empty directory may be the mount point of a new disk.
+        // Reject only a store directory that has data: an empty directory may be the mount point of
+        // a new disk.
         (None, _) if std::fs::read_dir(options.store_directory()).is_ok_and(has_data) => bail!(
-            "{} holds a store, but {} has no node.json; restore that file, or delete both directories",
+            "{} holds a store, but {} has no node.json; restore that file, or delete both \
+             directories",
             options.store_directory().display(),
             directory.display()
         ),
@@ -93,14 +97,21 @@ async fn restart(options: &Options, mut state: State) -> Result<State> {
     state.settings.check(&options.requested)?;
     if let Some(join) = &options.join {
         let remedy = format!("to join again, move {} away", options.directory().display());
-        join.check_same_cluster(&read_text(&options.pki().join("ca.crt"))?, &options.directory(), &remedy)?;
+        join.check_same_cluster(
+            &read_text(&options.pki().join("ca.crt"))?,
+            &options.directory(),
+            &remedy,
+        )?;
     }
-    if let Some(addresses) = relocation::new_addresses(&state, &options.addresses, ADDRESS_FLAG).await? {
+    if let Some(addresses) =
+        relocation::new_addresses(&state, &options.addresses, ADDRESS_FLAG).await?
+    {
         admission::check_addresses(&addresses, &[], &state.settings)?;
         tracing::warn!(
             from = %state.address(),
             to = %addresses[0],
-            "the cluster's only server moves to this machine's new address; restart each agent with that address in --join"
+            "the cluster's only server moves to this machine's new address; restart each agent \
+             with that address in --join",
         );
         state.servers = vec![addresses[0]];
         state.addresses = addresses;
@@ -108,8 +119,9 @@ async fn restart(options: &Options, mut state: State) -> Result<State> {
     if let Some(address) = options.addresses.first() {
         ensure!(
             *address == state.address(),
-            "this server's address is {}, not {address}; to move it, remove it from the cluster and join again, or if it is \
-             the only server, run `kontiki server --cluster-reset {ADDRESS_FLAG} {address}`",
+            "this server's address is {}, not {address}; to move it, remove it from the cluster \
+             and join again, or if it is the only server, run `kontiki server --cluster-reset \
+             {ADDRESS_FLAG} {address}`",
             state.address()
         );
         state.addresses.clone_from(&options.addresses);
@@ -128,8 +140,8 @@ async fn create(options: &Options) -> Result<State> {
     if let Some(vip) = settings.vip {
         ensure!(
             !vip_holder::is_taken(vip, settings.api_port).await,
-            "--control-plane-vip {vip} is in use by another machine; to add this server to that cluster, use --join instead of \
-             --cluster-init"
+            "--control-plane-vip {vip} is in use by another machine; to add this server to that \
+             cluster, use --join instead of --cluster-init"
         );
     }
     keys::generate(&options.pki())?;
@@ -142,14 +154,20 @@ async fn join(options: &Options, join: &Join) -> Result<State> {
     let name = machine::name(options.name.as_deref())?;
     let addresses = addresses(options, join.server.resolve().await)?;
     let secret = state::node_secret(&options.directory())?;
-    let node = NodeIdentity { name: name.clone(), secret, addresses: addresses.clone(), public_key: String::new() };
+    let node = NodeIdentity {
+        name: name.clone(),
+        secret,
+        addresses: addresses.clone(),
+        public_key: String::new(),
+    };
     let (token, info, response) = join.send(Role::Server, node, options.requested.clone()).await?;
     check_ports(options, addresses[0], &response.settings)?;
     let sealed = response.sealed_keys.context("the server sent no keys")?;
     keys::import(&options.pki(), &token::open(&token.seal_key(), &sealed)?)?;
     let mut state = State::new(name, addresses, response.settings, Phase::Joining);
     state.pod_network = options.pod_network;
-    (state.servers, state.epoch, state.rotation) = (info.servers, info.epoch, info.rotation.unwrap_or_default());
+    (state.servers, state.epoch, state.rotation) =
+        (info.servers, info.epoch, info.rotation.unwrap_or_default());
     Ok(state)
 }
 
@@ -162,14 +180,21 @@ fn addresses(options: &Options, peer: Option<IpAddr>) -> Result<Vec<IpAddr>> {
 }
 
 fn check_ports(options: &Options, address: IpAddr, settings: &Settings) -> Result<()> {
-    ensure!(machine::has_address(address)?, "this machine does not have the server's address, {address}");
+    ensure!(
+        machine::has_address(address)?,
+        "this machine does not have the server's address, {address}"
+    );
     let any = Ipv4Addr::UNSPECIFIED.into();
     let mut ports = vec![
         (settings.listen_address(address), settings.api_port, "API"),
         (address, options.store_client_port, "store clients"),
         (address, options.store_peer_port, "store peers"),
     ];
-    ports.extend(options.has_controllers.then_some((address, CONTROLLERS_PORT, "controller metrics")));
+    ports.extend(options.has_controllers.then_some((
+        address,
+        CONTROLLERS_PORT,
+        "controller metrics",
+    )));
     ports.extend(options.has_scheduler.then_some((address, SCHEDULER_PORT, "scheduler metrics")));
     ports.extend(options.kubelet_port.map(|port| (any, port, "kubelet")));
     machine::check_ports(&ports)

@@ -1,8 +1,9 @@
-//! The marker file that a server writes when it detects that it was removed, or that the cluster was reset or restored without
-//! it.
+//! The marker file that a server writes when it detects that it was removed, or that the cluster
+//! was reset or restored without it.
 //!
-//! Former members can form a quorum among themselves, and the current cluster may be unreachable when they restart. The marker
-//! prevents them from starting and acknowledging writes that the current cluster never receives.
+//! Former members can form a quorum among themselves, and the current cluster may be unreachable
+//! when they restart. The marker prevents them from starting and acknowledging writes that the
+//! current cluster never receives.
 
 use std::{fs, io::ErrorKind, path::Path};
 
@@ -15,11 +16,14 @@ fn refusal(directory: &Path, cause: &str) -> Error {
     anyhow!("{cause}; to join again, delete {} and start it with --join", directory.display())
 }
 
-/// Writes the marker into the server's directory, and returns the error with which the server exits.
+/// Writes the marker into the server's directory, and returns the error with which the server
+/// exits.
 pub(super) fn record(directory: &Path, cause: &str) -> Error {
     let path = directory.join(FILE);
     // An empty file can often be created even on a full disk.
-    if let Err(error) = write_atomically(&path, cause.as_bytes(), PUBLIC).or_else(|_| write_atomically(&path, b"", PUBLIC)) {
+    if let Err(error) = write_atomically(&path, cause.as_bytes(), PUBLIC)
+        .or_else(|_| write_atomically(&path, b"", PUBLIC))
+    {
         tracing::error!("cannot record that this server must not start again: {error:#}");
     }
     refusal(directory, cause)
@@ -31,6 +35,9 @@ pub(super) fn check(directory: &Path) -> Result<()> {
     match fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
-        Ok(cause) => Err(refusal(directory, if cause.is_empty() { "this server is excluded from its cluster" } else { &cause })),
+        Ok(cause) => Err(refusal(
+            directory,
+            if cause.is_empty() { "this server is excluded from its cluster" } else { &cause },
+        )),
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps a server with explicit certificates and members from forming a new cluster after its data has gone missing.
+//! Keeps a server with explicit certificates and members from forming a new cluster after its data
+//! has gone missing.
 
 use anyhow::Result;
 use kontiki_node::server;
@@ -12,7 +13,9 @@ use crate::marker::Marker;
 pub async fn run_explicit(options: server::Options, cancel: CancellationToken) -> Result<()> {
     let data_dir = std::path::absolute(&options.store.data_dir)?;
     let marker = Marker::new(&data_dir, None);
-    if matches!(options.store.initial_cluster_state, ClusterState::New) && !std::fs::read_dir(&data_dir).is_ok_and(has_data) {
+    if matches!(options.store.initial_cluster_state, ClusterState::New)
+        && !std::fs::read_dir(&data_dir).is_ok_and(has_data)
+    {
         marker.check_can_create()?;
     }
     let member = server::prepare(options)?.start_store().await?;

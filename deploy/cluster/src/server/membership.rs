@@ -32,18 +32,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Fails if another server reports a higher epoch, which means that the cluster was reset or restored without this server.
+/// Fails if another server reports a higher epoch, which means that the cluster was reset or
+/// restored without this server.
 pub(crate) async fn check_epoch(server: &Enrolled) -> Result<()> {
     let state = server.state.get();
     let tls = join_client::trusting(&server.ca_certificate()?)?;
     let is_ahead = async |address| {
         let url = ServerUrl::new(address, state.settings.api_port);
-        let info = tokio::time::timeout(EPOCH_DEADLINE, join_client::info(&url, &tls)).await.ok()?.ok()?;
+        let info =
+            tokio::time::timeout(EPOCH_DEADLINE, join_client::info(&url, &tls)).await.ok()?.ok()?;
         (info.epoch > state.epoch).then_some(address)
     };
     // A cluster that was restored at other addresses is reachable only at its VIP.
     let vip = state.settings.vip.filter(|_| state.phase != Phase::Creating).map(IpAddr::V4);
-    let others = state.servers.iter().copied().filter(|address| *address != state.address()).chain(vip);
+    let others =
+        state.servers.iter().copied().filter(|address| *address != state.address()).chain(vip);
     match futures::future::join_all(others.map(is_ahead)).await.into_iter().flatten().next() {
         Some(address) => Err(exclusion::record(
             &server.options.directory(),
@@ -54,8 +57,14 @@ pub(crate) async fn check_epoch(server: &Enrolled) -> Result<()> {
 }
 
 /// Starts the store and waits until the member is a voter. Returns `None` if `cancel` fires first.
-pub(super) async fn start(server: &Enrolled, prepared: Prepared, cancel: &CancellationToken) -> Result<Option<server::Member>> {
-    let Some(added) = cancel.run_until_cancelled(ensure_added(server)).await else { return Ok(None) };
+pub(super) async fn start(
+    server: &Enrolled,
+    prepared: Prepared,
+    cancel: &CancellationToken,
+) -> Result<Option<server::Member>> {
+    let Some(added) = cancel.run_until_cancelled(ensure_added(server)).await else {
+        return Ok(None);
+    };
     added?;
     let member = prepared.start_store().await?;
     if server.state.get().phase != Phase::Joining {
@@ -67,7 +76,10 @@ pub(super) async fn start(server: &Enrolled, prepared: Prepared, cancel: &Cancel
     }
     match cancel.run_until_cancelled(wait_for_promotion(server, &member.store)).await {
         Some(Ok(())) => {
-            tracing::info!(id = format!("{:x}", member.store.member_id()), "joined the cluster as a voting member");
+            tracing::info!(
+                id = format!("{:x}", member.store.member_id()),
+                "joined the cluster as a voting member"
+            );
             server.state.update(|state| state.phase = Phase::Member)?;
             Ok(Some(member))
         }
@@ -77,8 +89,8 @@ pub(super) async fn start(server: &Enrolled, prepared: Prepared, cancel: &Cancel
         }
         Some(Err(error)) => {
             let path = format!("{}/{:x}", protocol::MEMBERS, member.store.member_id());
-            // Best effort: if this request fails, the leader removes the learner later. The next start discards the learner's
-            // data.
+            // Best effort: if this request fails, the leader removes the learner later. The next
+            // start discards the learner's data.
             drop(cluster_client(server)?.request(Method::DELETE, path, "", Bytes::new()).await);
             member.store.shutdown().await;
             Err(error)
@@ -93,42 +105,55 @@ fn cluster_client(server: &Enrolled) -> Result<Client> {
     server.admin_client(servers)
 }
 
-/// Registers the store as a learner, unless it is already a member or is about to create the cluster.
+/// Registers the store as a learner, unless it is already a member or is about to create the
+/// cluster.
 async fn ensure_added(server: &Enrolled) -> Result<()> {
     check_epoch(server).await?;
     let state = server.state.get();
     let directory = server.options.store_directory();
     match (state.phase, identity::read(&directory)?) {
-        (Phase::Resetting, _) => bail!("a reset of this server was interrupted; run `kontiki server --cluster-reset` again"),
+        (Phase::Resetting, _) => bail!(
+            "a reset of this server was interrupted; run `kontiki server --cluster-reset` again"
+        ),
         (Phase::Creating, _) | (Phase::Member, Some(_)) => return Ok(()),
         (Phase::Member, None) if state.other_servers().is_empty() => bail!(
-            "{} is missing and no other server has a copy; mount its disk, or move {} away and restore a backup",
+            "{} is missing and no other server has a copy; mount its disk, or move {} away and \
+             restore a backup",
             directory.display(),
             server.options.directory().display()
         ),
         (Phase::Joining, Some(known)) => {
-            // Discard the store data only if a quorum confirms that the member does not exist: its promotion may have been
-            // committed just before a crash.
+            // Discard the store data only if a quorum confirms that the member does not exist: its
+            // promotion may have been committed just before a crash.
             if !is_unknown(&cluster_client(server)?, known.member_id).await {
                 return Ok(());
             }
-            super::resync::discard_member(&directory).with_context(|| format!("remove {}", directory.display()))?;
+            super::resync::discard_member(&directory)
+                .with_context(|| format!("remove {}", directory.display()))?;
         }
         (Phase::Member | Phase::Joining, None) => {}
     }
     let request = AddMember { name: state.name, peer: server.peer_address() };
-    let added = add(&cluster_client(server)?, &request).await.context("cannot add this server to the store")?;
+    let added = add(&cluster_client(server)?, &request)
+        .await
+        .context("cannot add this server to the store")?;
     server.state.update(|state| state.phase = Phase::Joining)?;
     kontiki_host::files::create_directory(&directory)?;
     Ok(identity::write(
         &directory,
-        &Begin { cluster_id: added.cluster_id, member_id: added.member_id, members: BTreeMap::new() },
+        &Begin {
+            cluster_id: added.cluster_id,
+            member_id: added.member_id,
+            members: BTreeMap::new(),
+        },
     )?)
 }
 
 /// Whether a quorum confirms that it has no member `id`.
 async fn is_unknown(client: &Client, id: u64) -> bool {
-    let response = client.request(Method::GET, format!("{}?consistent=true", protocol::MEMBERS), "", Bytes::new()).await;
+    let response = client
+        .request(Method::GET, format!("{}?consistent=true", protocol::MEMBERS), "", Bytes::new())
+        .await;
     let members = response.ok().and_then(|body| serde_json::from_slice::<Vec<Member>>(&body).ok());
     members.is_some_and(|members| members.iter().all(|member| member.id != id))
 }
@@ -138,11 +163,15 @@ async fn add(client: &Client, request: &AddMember) -> Result<MemberAdded> {
     let start = Instant::now();
     let mut logged = String::new();
     loop {
-        let error = match client.request(Method::POST, protocol::MEMBERS.to_owned(), "application/json", body.clone()).await {
+        let error = match client
+            .request(Method::POST, protocol::MEMBERS.to_owned(), "application/json", body.clone())
+            .await
+        {
             Ok(response) => return Ok(serde_json::from_slice(&response)?),
             Err(error) => error,
         };
-        if error.status().is_some_and(|status| status.code < 500) || start.elapsed() > BUSY_DEADLINE {
+        if error.status().is_some_and(|status| status.code < 500) || start.elapsed() > BUSY_DEADLINE
+        {
             return Err(error.into());
         }
         if error.to_string() != logged {
@@ -153,16 +182,29 @@ async fn add(client: &Client, request: &AddMember) -> Result<MemberAdded> {
     }
 }
 
-/// Waits until the leader promotes this learner to a voter. There is no deadline for catching up, because the time depends on the
-/// store's size.
+/// Waits until the leader promotes this learner to a voter. There is no deadline for catching up,
+/// because the time depends on the store's size.
 async fn wait_for_promotion(server: &Enrolled, store: &kontiki_store::Handle) -> Result<()> {
     let wait = async {
         let mut leadership = store.leadership();
-        if tokio::time::timeout(CONTACT_DEADLINE, leadership.wait_for(|state| state.leader_id.is_some())).await.is_err() {
-            bail!("the cluster's leader cannot reach this server at {}; check the firewall", server.peer_address());
+        if tokio::time::timeout(
+            CONTACT_DEADLINE,
+            leadership.wait_for(|state| state.leader_id.is_some()),
+        )
+        .await
+        .is_err()
+        {
+            bail!(
+                "the cluster's leader cannot reach this server at {}; check the firewall",
+                server.peer_address()
+            );
         }
         let mut reported = Instant::now();
-        while !store.members().iter().any(|member| member.id == store.member_id() && !member.is_learner) {
+        while !store
+            .members()
+            .iter()
+            .any(|member| member.id == store.member_id() && !member.is_learner)
+        {
             if reported.elapsed() > PROGRESS_INTERVAL {
                 tracing::info!(revision = store.revision(), "catching up with the leader");
                 reported = Instant::now();

@@ -1,8 +1,8 @@
 //! A server that creates or joins a cluster, and runs its background tasks.
 //!
-//! A start has two steps. [`enroll`] obtains the cluster's keys and settings and signs the server's certificates; the caller
-//! builds [`server::Options`] from them. [`Enrolled::run`] then adds the member to the store, so that invalid options never leave
-//! a half-added member.
+//! A start has two steps. [`enroll`] obtains the cluster's keys and settings and signs the server's
+//! certificates; the caller builds [`server::Options`] from them. [`Enrolled::run`] then adds the
+//! member to the store, so that invalid options never leave a half-added member.
 
 mod credentials;
 mod enrollment;
@@ -62,8 +62,8 @@ pub struct Options {
     pub data_dir: PathBuf,
     /// Directory of the store; `server/store` by default.
     pub store_dir: Option<PathBuf>,
-    /// Path of an operator-supplied EncryptionConfiguration that replaces the cluster-managed file, and whether it is reloaded
-    /// when it changes.
+    /// Path of an operator-supplied EncryptionConfiguration that replaces the cluster-managed file,
+    /// and whether it is reloaded when it changes.
     pub encryption: Option<(PathBuf, bool)>,
     /// An operator-supplied ServiceAccount signing key that replaces the cluster's generated key.
     pub service_account_key: Option<PathBuf>,
@@ -144,7 +144,8 @@ pub struct Enrolled {
 pub struct EmbeddedAgent {
     /// Built from [`Enrolled::agent_identity`].
     pub options: agent::Options,
-    /// A separate Tokio runtime for the agent, so that the kubelet's work does not delay API requests.
+    /// A separate Tokio runtime for the agent, so that the kubelet's work does not delay API
+    /// requests.
     pub runtime: tokio::runtime::Handle,
     /// See [`agent::run`].
     pub machine_stops: CancellationToken,
@@ -177,7 +178,8 @@ pub(super) struct Running {
     pub revocations: tokio::sync::Mutex<tasks::revocations::Synced>,
     /// See [`protocol::Info::ca_step`].
     pub ca_step: Mutex<Option<String>>,
-    /// Read-locked while this server handles a request for its own removal, which it must finish before it exits.
+    /// Read-locked while this server handles a request for its own removal, which it must finish
+    /// before it exits.
     pub own_removal: tokio::sync::RwLock<()>,
     /// The current failures of each background task.
     pub problems: Mutex<BTreeMap<&'static str, Vec<String>>>,
@@ -207,7 +209,8 @@ impl Enrolled {
         Ok((identity, self.options.data_dir.join("agent")))
     }
 
-    /// Keeps the CAs, their keys and the backup secret consistent with each other for as long as the guard lives.
+    /// Keeps the CAs, their keys and the backup secret consistent with each other for as long as
+    /// the guard lives.
     pub(super) fn lock_keys(&self) -> Result<parking_lot::MutexGuard<'_, ()>> {
         let guard = self.keys_lock.lock();
         crate::ca_rotation::files::recover(&self.options.directory())?;
@@ -223,10 +226,12 @@ impl Enrolled {
     /// The API URLs of all servers, starting with this server.
     pub(super) fn server_urls(&self) -> Vec<String> {
         let state = self.state.get();
-        [vec![protocol::url(state.address(), state.settings.api_port)], state.other_servers()].concat()
+        [vec![protocol::url(state.address(), state.settings.api_port)], state.other_servers()]
+            .concat()
     }
 
-    /// Runs the server as [`server::run`] does. `options` come from [`Self::store_options`] and [`Self::credentials`].
+    /// Runs the server as [`server::run`] does. `options` come from [`Self::store_options`] and
+    /// [`Self::credentials`].
     pub async fn run(
         self,
         mut options: server::Options,
@@ -236,15 +241,23 @@ impl Enrolled {
     ) -> Result<()> {
         options.api_server.listen.address.set_ip(self.settings().listen_address(self.address()));
         options.api_server.settings.anonymous.allow(&PUBLIC_PATHS);
-        let manages_encryption = encryption::is_managed(&self, options.api_server.encryption.as_ref());
+        let manages_encryption =
+            encryption::is_managed(&self, options.api_server.encryption.as_ref());
         let prepared = server::prepare(options)?;
         agent.as_ref().map_or(Ok(()), |agent| agent::check(&agent.options))?;
         let backups = tasks::backups::Backups::new(&self)?;
-        let Some(member) = Box::pin(membership::start(&self, prepared, &cancel)).await? else { return Ok(()) };
+        let Some(member) = Box::pin(membership::start(&self, prepared, &cancel)).await? else {
+            return Ok(());
+        };
         let store = member.store.clone();
         encryption::catch_up(&self, &store).await;
-        // Do not apply the fence to an operator-supplied configuration, whose keys may have the same names as fenced keys.
-        let kv = if manages_encryption { encryption::fence::around(store.clone()) } else { Arc::new(store.clone()) };
+        // Do not apply the fence to an operator-supplied configuration, whose keys may have the
+        // same names as fenced keys.
+        let kv = if manages_encryption {
+            encryption::fence::around(store.clone())
+        } else {
+            Arc::new(store.clone())
+        };
         let api = Box::pin(member.start_api(kv, &cancel)).await?;
         let running = Arc::new(Running {
             client: client::in_process_admin(api.handle()),
@@ -269,7 +282,16 @@ impl Enrolled {
         let stop = cancel.clone();
         if let Some((agent, transport)) = agent.zip(transport.clone()) {
             let runtime = agent.runtime.clone();
-            parts.spawn_on(run_agent(agent, transport, Arc::clone(&running), bootstrapped.clone(), cancel.clone()), &runtime);
+            parts.spawn_on(
+                run_agent(
+                    agent,
+                    transport,
+                    Arc::clone(&running),
+                    bootstrapped.clone(),
+                    cancel.clone(),
+                ),
+                &runtime,
+            );
         }
         let tasks = tasks::run(Arc::clone(&running), bootstrapped, transport, on_created, stop);
         parts.spawn(tasks);
@@ -287,14 +309,17 @@ impl Enrolled {
         };
         let (served, parts) = tokio::join!(api.serve(&cancel, finish_responses), stop_on_exit);
         if served? == server::Exit::Removed {
-            return Err(exclusion::record(&running.server.options.directory(), "this server was removed from its cluster"));
+            return Err(exclusion::record(
+                &running.server.options.directory(),
+                "this server was removed from its cluster",
+            ));
         }
         parts
     }
 }
 
-/// Runs a server's embedded agent. If the agent fails, the server keeps running, because the store's quorum may depend on this
-/// server.
+/// Runs a server's embedded agent. If the agent fails, the server keeps running, because the
+/// store's quorum may depend on this server.
 async fn run_agent(
     mut agent: EmbeddedAgent,
     transport: Arc<HttpsTransport>,
@@ -306,13 +331,26 @@ async fn run_agent(
     let reserved = &mut agent.options.reserved;
     let server = &running.server;
     reserved.servers.extend(server.settings().vip.map(IpAddr::V4));
-    reserved.ports.extend([("TCP", server.options.store_client_port), ("TCP", server.options.store_peer_port)]);
-    // Limit the wait, because the API never finishes bootstrapping without a quorum. After a restart the limit is short, because
-    // pods' DNS queries are blocked until the agent runs.
-    let wait = if agent::checkpoint_directory(&agent.options.data_dir).exists() { RESTART_WAIT } else { BOOTSTRAP_WAIT };
+    reserved.ports.extend([
+        ("TCP", server.options.store_client_port),
+        ("TCP", server.options.store_peer_port),
+    ]);
+    // Limit the wait, because the API never finishes bootstrapping without a quorum. After a
+    // restart the limit is short, because pods' DNS queries are blocked until the agent runs.
+    let wait = if agent::checkpoint_directory(&agent.options.data_dir).exists() {
+        RESTART_WAIT
+    } else {
+        BOOTSTRAP_WAIT
+    };
     drop(tokio::time::timeout(wait, cancel.run_until_cancelled(api.bootstrapped())).await);
-    if let Err(error) = agent::run_with(agent.options, transport, None, cancel.child_token(), agent.machine_stops).await {
-        running.report("run the agent", vec![format!("its agent has stopped, and starts again with the server: {error:#}")]);
+    if let Err(error) =
+        agent::run_with(agent.options, transport, None, cancel.child_token(), agent.machine_stops)
+            .await
+    {
+        running.report(
+            "run the agent",
+            vec![format!("its agent has stopped, and starts again with the server: {error:#}")],
+        );
         cancel.cancelled().await;
     }
     Ok(())

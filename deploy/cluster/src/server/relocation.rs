@@ -1,6 +1,8 @@
-//! Moves a cluster's only server to the address with which its machine has returned, as a container or a laptop does.
+//! Moves a cluster's only server to the address with which its machine has returned, as a container
+//! or a laptop does.
 //!
-//! The member keeps its identity and only updates its peer URL, so an interrupted move continues at the next start.
+//! The member keeps its identity and only updates its peer URL, so an interrupted move continues at
+//! the next start.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -16,9 +18,13 @@ const ADDRESS_DEADLINE: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(200);
 const ELECTION_DEADLINE: Duration = Duration::from_secs(120);
 
-/// The addresses that replace those in `state`, if it is the only server's and the machine has lost its address. `requested`
-/// are those of the flags.
-pub(super) async fn new_addresses(state: &State, requested: &[IpAddr], flag: &str) -> Result<Option<Vec<IpAddr>>> {
+/// The addresses that replace those in `state`, if it is the only server's and the machine has lost
+/// its address. `requested` are those of the flags.
+pub(super) async fn new_addresses(
+    state: &State,
+    requested: &[IpAddr],
+    flag: &str,
+) -> Result<Option<Vec<IpAddr>>> {
     if state.servers != [state.address()] || requested.first() == Some(&state.address()) {
         return Ok(None);
     }
@@ -36,13 +42,24 @@ pub(super) async fn new_addresses(state: &State, requested: &[IpAddr], flag: &st
 }
 
 /// Records the server's address in the store, if the server is its only member and has moved.
-pub(super) async fn update_peer_url(server: &Enrolled, store: &kontiki_store::Handle) -> Result<()> {
+pub(super) async fn update_peer_url(
+    server: &Enrolled,
+    store: &kontiki_store::Handle,
+) -> Result<()> {
     let peer_urls = vec![format!("https://{}", server.peer_address())];
     let members = store.members();
-    if !matches!(&members[..], [only] if only.id == store.member_id() && only.peer_ur_ls != peer_urls) {
+    if !matches!(
+        &members[..],
+        [only] if only.id == store.member_id() && only.peer_ur_ls != peer_urls,
+    ) {
         return Ok(());
     }
-    tokio::time::timeout(ELECTION_DEADLINE, store.ready()).await.context("the store did not become ready")??;
+    tokio::time::timeout(ELECTION_DEADLINE, store.ready())
+        .await
+        .context("the store did not become ready")??;
     let member = Member { id: store.member_id(), peer_urls, ..Member::default() };
-    store.member_change(Change::Update(member)).await.context("record the server's new address in the store")
+    store
+        .member_change(Change::Update(member))
+        .await
+        .context("record the server's new address in the store")
 }

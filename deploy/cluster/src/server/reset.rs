@@ -1,7 +1,7 @@
 //! `--cluster-reset`: makes a surviving server the only member of its cluster, keeping its data.
 //!
-//! The surviving server replaces the store's CA, so that former members can never replicate to it. It also increases the
-//! cluster's epoch, so that former members exit as soon as they contact it.
+//! The surviving server replaces the store's CA, so that former members can never replicate to it.
+//! It also increases the cluster's epoch, so that former members exit as soon as they contact it.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ use crate::{
 
 const START_DEADLINE: Duration = Duration::from_secs(120);
 
-/// Resets the cluster and returns the store's revision. The server must be stopped. An interrupted reset can be repeated.
+/// Resets the cluster and returns the store's revision. The server must be stopped. An interrupted
+/// reset can be repeated.
 pub async fn reset(options: Options) -> Result<i64> {
     let directory = options.directory();
     let no_member = || format!("{} holds no member of a cluster", directory.display());
@@ -25,18 +26,28 @@ pub async fn reset(options: Options) -> Result<i64> {
     let lock = machine::lock_directory(&directory)?;
     exclusion::check(&directory)?;
     let mut state = State::read(&directory)?.with_context(no_member)?;
-    ensure!(state.phase != Phase::Joining && identity::read(&options.store_directory())?.is_some(), no_member());
+    ensure!(
+        state.phase != Phase::Joining && identity::read(&options.store_directory())?.is_some(),
+        no_member()
+    );
     state.check_name(options.name.as_deref())?;
     state.settings.check(&options.requested)?;
 
-    let others: Vec<_> = state.servers.iter().copied().filter(|address| *address != state.address()).collect();
-    let probes = futures::future::join_all(others.iter().map(|address| is_listening((*address, state.settings.api_port).into())));
-    let running: Vec<String> =
-        others.iter().zip(probes.await).filter(|(_, is_up)| *is_up).map(|(at, _)| at.to_string()).collect();
+    let others: Vec<_> =
+        state.servers.iter().copied().filter(|address| *address != state.address()).collect();
+    let probes = futures::future::join_all(
+        others.iter().map(|address| is_listening((*address, state.settings.api_port).into())),
+    );
+    let running: Vec<String> = others
+        .iter()
+        .zip(probes.await)
+        .filter(|(_, is_up)| *is_up)
+        .map(|(at, _)| at.to_string())
+        .collect();
     ensure!(
         running.is_empty(),
-        "other servers of this cluster are running: {}. With a quorum no reset is needed: start this server normally. Without \
-         one, stop them first",
+        "other servers of this cluster are running: {}. With a quorum no reset is needed: start \
+         this server normally. Without one, stop them first",
         running.join(", ")
     );
 

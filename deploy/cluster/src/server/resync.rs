@@ -1,6 +1,8 @@
-//! Holds a server whose store has diverged from the majority's in quarantine, until the operator has it copy the state again.
+//! Holds a server whose store has diverged from the majority's in quarantine, until the operator
+//! has it copy the state again.
 //!
-//! The diverged files move to a subdirectory of the store's directory, which may be a mount point, and are never deleted.
+//! The diverged files move to a subdirectory of the store's directory, which may be a mount point,
+//! and are never deleted.
 
 use std::{
     fs::{self, File},
@@ -32,8 +34,9 @@ pub fn is_quarantined(store_directory: &Path) -> bool {
 }
 
 impl Enrolled {
-    /// Returns at once unless the server is quarantined. Otherwise serves nothing until the operator requests a resync, and then
-    /// leaves the server ready to join with an empty store. Can be cancelled.
+    /// Returns at once unless the server is quarantined. Otherwise serves nothing until the
+    /// operator requests a resync, and then leaves the server ready to join with an empty store.
+    /// Can be cancelled.
     pub async fn await_resync(&self) -> Result<()> {
         let directory = self.options.store_directory();
         if !is_quarantined(&directory) && !directory.join(STAGING).exists() {
@@ -41,12 +44,13 @@ impl Enrolled {
         }
         match self.state.get().phase {
             Phase::Resetting => return Ok(()),
-            // A resync was interrupted, or the server has never served and its member may already be removed.
+            // A resync was interrupted, or the server has never served and its member may already
+            // be removed.
             Phase::Joining => {}
             Phase::Creating | Phase::Member => {
                 tracing::error!(
-                    "this server's data differs from that of the majority, so it serves nothing; `kontiki status` shows the \
-                     command that copies the state again"
+                    "this server's data differs from that of the majority, so it serves nothing; \
+                     `kontiki status` shows the command that copies the state again"
                 );
                 // Otherwise `systemctl restart` would block until the resync.
                 systemd::ready();
@@ -55,20 +59,28 @@ impl Enrolled {
                     requested = quarantine::serve(&options) => requested.context("report the quarantine")?,
                     failed = self.stay_reachable() => return failed,
                 };
-                let peers = peer_urls.iter().filter_map(|url| url.strip_prefix("https://")?.parse::<SocketAddr>().ok());
-                // Saved before the data moves: in this phase, a server without data joins and never creates a cluster.
+                let peers = peer_urls
+                    .iter()
+                    .filter_map(|url| url.strip_prefix("https://")?.parse::<SocketAddr>().ok());
+                // Saved before the data moves: in this phase, a server without data joins and never
+                // creates a cluster.
                 self.state.update(|state| {
                     state.phase = Phase::Joining;
                     state.servers = peers.map(|peer| peer.ip()).collect();
                 })?;
             }
         }
-        let kept = set_aside(&directory, Timestamp::now()).with_context(|| format!("set {} aside", directory.display()))?;
-        tracing::warn!("the diverged data is kept in {}; copying the cluster's state", kept.display());
+        let kept = set_aside(&directory, Timestamp::now())
+            .with_context(|| format!("set {} aside", directory.display()))?;
+        tracing::warn!(
+            "the diverged data is kept in {}; copying the cluster's state",
+            kept.display()
+        );
         Ok(())
     }
 
-    /// Renews the certificates during a quarantine. Fails if the cluster is reset without this server.
+    /// Renews the certificates during a quarantine. Fails if the cluster is reset without this
+    /// server.
     async fn stay_reachable(&self) -> Result<()> {
         loop {
             check_epoch(self).await?;
@@ -84,7 +96,10 @@ impl Enrolled {
 /// The entries of a store's directory that belong to its current member.
 fn member_files(directory: &Path) -> io::Result<Vec<fs::DirEntry>> {
     let mut entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
-    entries.retain(|entry| entry.file_name() != "lost+found" && !entry.file_name().to_string_lossy().starts_with(KEPT_PREFIX));
+    entries.retain(|entry| {
+        entry.file_name() != "lost+found"
+            && !entry.file_name().to_string_lossy().starts_with(KEPT_PREFIX)
+    });
     Ok(entries)
 }
 
@@ -108,7 +123,11 @@ fn set_aside(directory: &Path, now: Timestamp) -> Result<PathBuf> {
 /// Deletes the files of a member that never became a voter. Keeps the data that was set aside.
 pub(super) fn discard_member(directory: &Path) -> io::Result<()> {
     for entry in member_files(directory)? {
-        if entry.file_type()?.is_dir() { fs::remove_dir_all(entry.path()) } else { fs::remove_file(entry.path()) }?;
+        if entry.file_type()?.is_dir() {
+            fs::remove_dir_all(entry.path())
+        } else {
+            fs::remove_file(entry.path())
+        }?;
     }
     Ok(())
 }
@@ -134,7 +153,11 @@ mod tests {
         write("log/1");
         discard_member(store.path()).unwrap();
 
-        assert!([first.join("identity"), first.join("state/CURRENT"), second.join("identity")].iter().all(|path| path.exists()));
+        assert!(
+            [first.join("identity"), first.join("state/CURRENT"), second.join("identity")]
+                .iter()
+                .all(|path| path.exists())
+        );
         assert_eq!(fs::read_dir(store.path()).unwrap().count(), 2);
     }
 }

@@ -41,10 +41,13 @@ pub struct Processes {
 }
 
 impl Processes {
-    /// Whether no node is running or about to be started, as after `down --keep-data`, a reboot, or `node stop` of every node.
+    /// Whether no node is running or about to be started, as after `down --keep-data`, a reboot, or
+    /// `node stop` of every node.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
-        self.nodes.iter().all(|node| node.process == Process::Stopped || node.process == Process::Down && !self.supervised)
+        self.nodes.iter().all(|node| {
+            node.process == Process::Stopped || node.process == Process::Down && !self.supervised
+        })
     }
 
     /// The control-plane nodes.

@@ -1,4 +1,5 @@
-//! The fields of Nodes, pods, Jobs and claims that the diagnosis reads. One projection serves all four kinds.
+//! The fields of Nodes, pods, Jobs and claims that the diagnosis reads. One projection serves all
+//! four kinds.
 
 use std::collections::BTreeMap;
 
@@ -119,19 +120,24 @@ impl Object {
     }
 
     pub fn condition(&self, type_: &str, status: &str) -> Option<&Condition> {
-        self.status.conditions.iter().find(|condition| condition.r#type == type_ && condition.status == status)
+        self.status
+            .conditions
+            .iter()
+            .find(|condition| condition.r#type == type_ && condition.status == status)
     }
 
     pub fn is_ready(&self) -> bool {
         self.condition("Ready", "True").is_some() && !self.is_unreachable()
     }
 
-    /// Whether the failover controller marked a node unreachable. It may still have the Ready condition.
+    /// Whether the failover controller marked a node unreachable. It may still have the Ready
+    /// condition.
     pub fn is_unreachable(&self) -> bool {
         self.condition(kontiki_controllers::failover::CONDITION, "True").is_some()
     }
 
-    /// Whether a pod must not run twice, so that it is replaced only after its node is confirmed to be off.
+    /// Whether a pod must not run twice, so that it is replaced only after its node is confirmed to
+    /// be off.
     pub fn is_stateful(&self) -> bool {
         self.controller().is_some_and(|owner| owner.kind == "StatefulSet")
             || self.spec.volumes.iter().any(|volume| !volume.persistent_volume_claim.is_null())
@@ -147,25 +153,35 @@ impl Object {
 
     pub fn uses_claim(&self, claim: &Self) -> bool {
         self.metadata.namespace == claim.metadata.namespace
-            && self.spec.volumes.iter().any(|volume| volume.persistent_volume_claim["claimName"] == claim.metadata.name)
+            && self
+                .spec
+                .volumes
+                .iter()
+                .any(|volume| volume.persistent_volume_claim["claimName"] == claim.metadata.name)
     }
 
-    /// The reason why a pod is failing. `None` for a pod that is starting, and for a terminated pod that has a controller.
+    /// The reason why a pod is failing. `None` for a pod that is starting, and for a terminated pod
+    /// that has a controller.
     pub fn pod_failure(&self, now: Timestamp) -> Option<String> {
         let status = &self.status;
         if self.has_terminated() || self.metadata.deletion_timestamp.is_some() {
             let reason = if status.reason.is_empty() { "Failed" } else { &status.reason };
-            return (status.phase == "Failed" && self.controller().is_none()).then(|| explain(reason, &status.message));
+            return (status.phase == "Failed" && self.controller().is_none())
+                .then(|| explain(reason, &status.message));
         }
         let containers = status.init_container_statuses.iter().chain(&status.container_statuses);
         let waiting = containers.filter_map(|container| container.state.waiting.as_ref());
-        let unready_since = self.condition("Ready", "False").and_then(|ready| ready.last_transition_time);
+        let unready_since =
+            self.condition("Ready", "False").and_then(|ready| ready.last_transition_time);
         let is_stuck = |cause: &&Condition| match cause.reason.as_str() {
             "" | "PodInitializing" | "SchedulingGated" => false,
-            "ContainerCreating" => unready_since.is_some_and(|since| now.duration_since(since) > CREATION_MAX),
+            "ContainerCreating" => {
+                unready_since.is_some_and(|since| now.duration_since(since) > CREATION_MAX)
+            }
             _ => true,
         };
-        let cause = self.condition("PodScheduled", "False").into_iter().chain(waiting).find(is_stuck)?;
+        let cause =
+            self.condition("PodScheduled", "False").into_iter().chain(waiting).find(is_stuck)?;
         Some(explain(&cause.reason, &cause.message))
     }
 }

@@ -1,4 +1,5 @@
-//! Reads a cluster's state. It tries every known server, so that it works without a quorum and without the VIP.
+//! Reads a cluster's state. It tries every known server, so that it works without a quorum and
+//! without the VIP.
 
 use std::time::Duration;
 
@@ -93,7 +94,11 @@ async fn get<T: DeserializeOwned>(client: &Client, path: &str, timeout: Duration
     within(timeout, async { Ok(serde_json::from_slice(&request.await?)?) }).await
 }
 
-pub(super) async fn list<T: DeserializeOwned>(client: &Client, key: ResourceKey, timeout: Duration) -> Result<Vec<T>> {
+pub(super) async fn list<T: DeserializeOwned>(
+    client: &Client,
+    key: ResourceKey,
+    timeout: Duration,
+) -> Result<Vec<T>> {
     within(timeout, async { Ok(client.list(key, "", &ListParams::default()).await?.items) }).await
 }
 
@@ -108,38 +113,54 @@ pub async fn observe(target: &Target<'_>) -> Result<Observed> {
     match get(&client, protocol::MEMBERS, REQUEST_TIMEOUT).await {
         Ok(members) => observed.members = members,
         Err(error) if code(&error).is_none() => observed.url_error = Some(format!("{error:#}")),
-        // Servers that were configured with explicit certificate flags do not serve the `/kontiki/v1/` routes, so fall back to
-        // `/readyz`.
+        // Servers that were configured with explicit certificate flags do not serve the
+        // `/kontiki/v1/` routes, so fall back to `/readyz`.
         Err(error) if code(&error) == Some(404) => {
             let ready = client.request(http::Method::GET, "/readyz".to_owned(), "", Bytes::new());
-            observed.url_error =
-                within(REQUEST_TIMEOUT, async { Ok(ready.await?) }).await.err().map(|error| format!("{error:#}"));
+            observed.url_error = within(REQUEST_TIMEOUT, async { Ok(ready.await?) })
+                .await
+                .err()
+                .map(|error| format!("{error:#}"));
         }
         Err(error) => observed.unknown.push(("servers", format!("{error:#}"))),
     }
     if members::leader(&observed.members).is_none() && observed.unknown.is_empty() {
         client = query_each_server(target, &mut observed.members).await.unwrap_or(client);
     }
-    let may_have_quorum =
-        if observed.members.is_empty() { observed.url_error.is_none() } else { members::leader(&observed.members).is_some() };
+    let may_have_quorum = if observed.members.is_empty() {
+        observed.url_error.is_none()
+    } else {
+        members::leader(&observed.members).is_some()
+    };
     if may_have_quorum {
-        observed.objects = Box::pin(objects(&client, !observed.members.is_empty(), &mut observed.unknown)).await;
+        observed.objects =
+            Box::pin(objects(&client, !observed.members.is_empty(), &mut observed.unknown)).await;
     }
     Ok(observed)
 }
 
-/// Merges the member lists of all servers, which may be partitioned. Returns a client of the server with the highest epoch,
-/// preferring one that reports a leader.
+/// Merges the member lists of all servers, which may be partitioned. Returns a client of the server
+/// with the highest epoch, preferring one that reports a leader.
 async fn query_each_server(target: &Target<'_>, members: &mut Vec<Member>) -> Option<Client> {
-    let mut urls: Vec<String> = target.servers.iter().cloned().chain(members.iter().map(|member| member.url.clone())).collect();
+    let mut urls: Vec<String> = target
+        .servers
+        .iter()
+        .cloned()
+        .chain(members.iter().map(|member| member.url.clone()))
+        .collect();
     urls.sort();
     urls.dedup();
     let ask = |url: String| async move {
         let client = (target.connect)(&url).ok()?;
         let epoch = get::<Info>(&client, protocol::INFO, PROBE_TIMEOUT).await.ok()?.epoch;
-        Some((epoch, get::<Vec<Member>>(&client, protocol::MEMBERS, REQUEST_TIMEOUT).await.ok()?, client))
+        Some((
+            epoch,
+            get::<Vec<Member>>(&client, protocol::MEMBERS, REQUEST_TIMEOUT).await.ok()?,
+            client,
+        ))
     };
-    let mut views: Vec<_> = join_all(urls.into_iter().map(ask)).await.into_iter().flatten().collect();
+    let mut views: Vec<_> =
+        join_all(urls.into_iter().map(ask)).await.into_iter().flatten().collect();
     views.sort_by_key(|(epoch, view, _)| (*epoch, members::leader(view).is_some()));
     let (_, best, client) = views.pop()?;
     *members = best;
@@ -150,15 +171,24 @@ async fn query_each_server(target: &Target<'_>, members: &mut Vec<Member>) -> Op
     Some(client)
 }
 
-async fn objects(client: &Client, has_records: bool, unknown: &mut Vec<(&'static str, String)>) -> Option<Objects> {
+async fn objects(
+    client: &Client,
+    has_records: bool,
+    unknown: &mut Vec<(&'static str, String)>,
+) -> Option<Objects> {
     let mut note = |what: &'static str, error: Error| unknown.push((what, format!("{error:#}")));
-    let nodes = list(client, NODES, REQUEST_TIMEOUT * 2).await.map_err(|error| note("nodes", error)).ok()?;
+    let nodes = list(client, NODES, REQUEST_TIMEOUT * 2)
+        .await
+        .map_err(|error| note("nodes", error))
+        .ok()?;
     let (pods, jobs, claims, volumes, records, autoscaler) = tokio::join!(
         list(client, PODS, LIST_TIMEOUT),
         list(client, JOBS, LIST_TIMEOUT),
         list(client, PERSISTENT_VOLUME_CLAIMS, LIST_TIMEOUT),
         list::<Value>(client, PERSISTENT_VOLUMES, LIST_TIMEOUT),
-        within(LIST_TIMEOUT, async { if has_records { records::list(client).await.map(Some) } else { Ok(None) } }),
+        within(LIST_TIMEOUT, async {
+            if has_records { records::list(client).await.map(Some) } else { Ok(None) }
+        }),
         within(LIST_TIMEOUT, kontiki_autoscaler::status(client)),
     );
     Some(Objects {
@@ -166,7 +196,12 @@ async fn objects(client: &Client, has_records: bool, unknown: &mut Vec<(&'static
         pods: pods.map_err(|error| note("pods", error)).ok(),
         jobs: jobs.map_err(|error| note("Jobs", error)).unwrap_or_default(),
         claims: claims.map_err(|error| note("claims", error)).unwrap_or_default(),
-        volumes: volumes.map_err(|error| note("volumes", error)).iter().flatten().filter_map(NodeVolume::of).collect(),
+        volumes: volumes
+            .map_err(|error| note("volumes", error))
+            .iter()
+            .flatten()
+            .filter_map(NodeVolume::of)
+            .collect(),
         records: records.map_err(|error| note("certificates", error)).unwrap_or_default(),
         autoscaler: autoscaler.map_err(|error| note("node groups", error)).unwrap_or_default(),
     })

@@ -1,4 +1,5 @@
-//! The result of a diagnosis. Its JSON is the output of `kontiki status -o json`, so fields are only ever added.
+//! The result of a diagnosis. Its JSON is the output of `kontiki status -o json`, so fields are
+//! only ever added.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -19,7 +20,8 @@ pub struct Report {
     pub problems: Vec<Problem>,
     /// The servers that are part of a quorum.
     pub servers: Option<Ready>,
-    /// The store's members. Empty for a cluster that was configured with explicit certificate flags instead of `--cluster-init`.
+    /// The store's members. Empty for a cluster that was configured with explicit certificate flags
+    /// instead of `--cluster-init`.
     pub members: Vec<Summary>,
     pub nodes: Option<Ready>,
     /// The pods of all namespaces.
@@ -40,7 +42,8 @@ pub struct Report {
     pub closed_ports: Vec<String>,
     /// How a local cluster runs: `root`, `rootless` or `simulated`.
     pub mode: Option<&'static str>,
-    /// The cgroup controllers that a local cluster lacks, so that it does not enforce pods' limits of those resources.
+    /// The cgroup controllers that a local cluster lacks, so that it does not enforce pods' limits
+    /// of those resources.
     pub unenforced_limits: Vec<&'static str>,
 }
 
@@ -88,7 +91,11 @@ impl Problem {
         format!("{message}{separator} {remedy}")
     }
 
-    pub(super) fn about(&mut self, resource: &'static str, keys: impl IntoIterator<Item = impl Into<String>>) {
+    pub(super) fn about(
+        &mut self,
+        resource: &'static str,
+        keys: impl IntoIterator<Item = impl Into<String>>,
+    ) {
         self.objects.extend(keys.into_iter().map(|key| Reference { resource, key: key.into() }));
     }
 }
@@ -108,7 +115,10 @@ pub struct Ready {
 
 impl FromIterator<bool> for Ready {
     fn from_iter<I: IntoIterator<Item = bool>>(machines: I) -> Self {
-        let add = |sum: Self, is_ready| Self { ready: sum.ready + usize::from(is_ready), total: sum.total + 1 };
+        let add = |sum: Self, is_ready| Self {
+            ready: sum.ready + usize::from(is_ready),
+            total: sum.total + 1,
+        };
         machines.into_iter().fold(Self { ready: 0, total: 0 }, add)
     }
 }

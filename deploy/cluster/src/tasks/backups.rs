@@ -1,4 +1,5 @@
-//! Takes a server's scheduled and manual backups, one at a time, and tracks their state for `kontiki status`.
+//! Takes a server's scheduled and manual backups, one at a time, and tracks their state for
+//! `kontiki status`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,8 +31,8 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// Creates the state and writes the generated backup secret, so that the operator can copy the secret before the first
-    /// backup.
+    /// Creates the state and writes the generated backup secret, so that the operator can copy the
+    /// secret before the first backup.
     pub fn new(server: &Enrolled) -> Result<Self> {
         server.generate_backup_secret()?;
         let status = Status {
@@ -40,18 +41,24 @@ impl Backups {
             is_scheduled: server.options.backups.interval.is_some(),
             ..Status::default()
         };
-        Ok(Self { status: Mutex::new(status), started: Timestamp::now(), requested: Notify::new(), failure: Mutex::default() })
+        Ok(Self {
+            status: Mutex::new(status),
+            started: Timestamp::now(),
+            requested: Notify::new(),
+            failure: Mutex::default(),
+        })
     }
 
     pub fn status(&self) -> Status {
         self.status.lock().clone()
     }
 
-    /// Requests a manual backup and returns the ticket number. Requests that are queued at the same time are served by a single
-    /// backup.
+    /// Requests a manual backup and returns the ticket number. Requests that are queued at the same
+    /// time are served by a single backup.
     pub fn request(&self) -> u64 {
         let mut status = self.status.lock();
-        let latest = status.pending.or_else(|| status.finished.as_ref().map(|finished| finished.number));
+        let latest =
+            status.pending.or_else(|| status.finished.as_ref().map(|finished| finished.number));
         let number = latest.unwrap_or_else(|| self.started.as_microsecond().unsigned_abs()) + 1;
         status.pending = Some(number);
         self.requested.notify_one();
@@ -59,14 +66,19 @@ impl Backups {
     }
 }
 
-/// Describes a failed manual backup or an overdue one. Called outside the backup task, which may be hung.
+/// Describes a failed manual backup or an overdue one. Called outside the backup task, which may be
+/// hung.
 pub fn unreported_problem(running: &Running) -> Option<String> {
     if running.problems.lock().get(TASK).is_some_and(|problems| !problems.is_empty()) {
         return None;
     }
     let failure = running.backups.failure.lock().clone();
-    let failure =
-        failure.map(|error| format!("its last backup failed: {error}; fix the cause, then run {}", retry_command(running)));
+    let failure = failure.map(|error| {
+        format!(
+            "its last backup failed: {error}; fix the cause, then run {}",
+            retry_command(running)
+        )
+    });
     failure.or_else(|| overdue_problem(running))
 }
 
@@ -101,8 +113,14 @@ pub async fn run(running: Arc<Running>) {
             }
             Err(error) => {
                 if running.server.options.backups.interval.is_some() {
-                    let remedy = format!("fix the cause or change --backup-location, then run {}", retry_command(&running));
-                    running.report(TASK, vec![format!("scheduled backups are failing: {error:#}; {remedy}")]);
+                    let remedy = format!(
+                        "fix the cause or change --backup-location, then run {}",
+                        retry_command(&running)
+                    );
+                    running.report(
+                        TASK,
+                        vec![format!("scheduled backups are failing: {error:#}; {remedy}")],
+                    );
                 }
                 backoff = BACKOFF_MAX.min(backoff * 2);
                 backoff.mul_f64(rand::random_range(0.5..1.0))
@@ -138,10 +156,14 @@ async fn sync(running: &Arc<Running>) -> Result<Duration> {
     let mut stored = create::list(running).await?;
     let current = running.server.backup_name(Kind::Scheduled)?;
     running.backups.status.lock().last = schedule::own(&stored, &current).first().copied().cloned();
-    let Some(interval) = running.server.options.backups.interval else { return Ok(SYNC_INTERVAL_MAX) };
+    let Some(interval) = running.server.options.backups.interval else {
+        return Ok(SYNC_INTERVAL_MAX);
+    };
     if schedule::until_due(&stored, &current, interval).is_zero() {
         // Retry without an error, because a missing quorum is reported as a separate problem.
-        if running.server.state.get().phase != Phase::Member || running.store.read_index().await.is_err() {
+        if running.server.state.get().phase != Phase::Member
+            || running.store.read_index().await.is_err()
+        {
             return Ok(BACKOFF_MIN);
         }
         stored.push(take(running, current.clone()).await?);
@@ -149,12 +171,17 @@ async fn sync(running: &Arc<Running>) -> Result<Duration> {
     let expired = schedule::expired(&stored, &current, running.server.options.backups.retention);
     create::delete(running, expired).await.context("the backup was taken, but old ones remain")?;
     // If backups take longer than the interval, the server still pauses between them.
-    Ok(schedule::until_due(&stored, &running.server.backup_name(Kind::Scheduled)?, interval).max(BACKOFF_MIN))
+    Ok(schedule::until_due(&stored, &running.server.backup_name(Kind::Scheduled)?, interval)
+        .max(BACKOFF_MIN))
 }
 
 async fn take(running: &Arc<Running>, name: Name) -> Result<Stored> {
     let stored = create::take(running, name).await?;
-    tracing::info!(location = %running.server.options.backups.location, name = %stored.name, "saved a backup");
+    tracing::info!(
+        location = %running.server.options.backups.location,
+        name = %stored.name,
+        "saved a backup",
+    );
     running.backups.status.lock().last = Some(stored.clone());
     *running.backups.failure.lock() = None;
     Ok(stored)

@@ -32,12 +32,19 @@ pub async fn run(running: Arc<Running>) {
                 "" => (Change::Remove(learner.id), "removed a learner that never started"),
                 // A quarantined learner listens on its peer address, but does not vote.
                 _ if running.store.divergence().diverged.contains(&learner.id) => continue,
-                // Do not promote a learner that is down, because an unavailable voter could break the quorum.
+                // Do not promote a learner that is down, because an unavailable voter could break
+                // the quorum.
                 _ if !is_running(&learner.peer_ur_ls).await => continue,
                 _ => (Change::Promote(learner.id), "promoted a learner"),
             };
             match running.store.member_change(change).await {
-                Ok(()) => tracing::info!(name = %learner.name, id = format!("{:x}", learner.id), "{outcome}"),
+                Ok(()) => {
+                    tracing::info!(
+                        name = %learner.name,
+                        id = format!("{:x}", learner.id),
+                        "{outcome}",
+                    )
+                }
                 Err(error) => tracing::debug!(name = %learner.name, %error, "the learner stays"),
             }
         }

@@ -1,6 +1,8 @@
-//! Gives LoadBalancer Services the addresses of the ready nodes. The service proxy on each node then serves their ports.
+//! Gives LoadBalancer Services the addresses of the ready nodes. The service proxy on each node
+//! then serves their ports.
 //!
-//! [`Planner`] decides. A condition marks a Service as managed here, and reports a port conflict, as does an event.
+//! [`Planner`] decides. A condition marks a Service as managed here, and reports a port conflict,
+//! as does an event.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +17,9 @@ use kontiki_client::{
     events::{EventType, ObjectReference, Recorder},
     reflector::{Reflector, ReflectorOptions},
 };
-use kontiki_controllers::load_balancer::{Node, Observed, Outcome, PORT_IN_USE, Planner, Service, Shard};
+use kontiki_controllers::load_balancer::{
+    Node, Observed, Outcome, PORT_IN_USE, Planner, Service, Shard,
+};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -41,7 +45,13 @@ fn watch<T: DeserializeOwned + Send + Sync + 'static>(
     cancel: &CancellationToken,
 ) -> Reflector<T> {
     let changed = Arc::clone(changed);
-    Reflector::start(running.client.clone(), resource, options, move |_| changed.notify_one(), cancel.clone())
+    Reflector::start(
+        running.client.clone(),
+        resource,
+        options,
+        move |_| changed.notify_one(),
+        cancel.clone(),
+    )
 }
 
 pub async fn run(running: Arc<Running>, cancel: CancellationToken) {
@@ -51,7 +61,8 @@ pub async fn run(running: Arc<Running>, cancel: CancellationToken) {
         field_selector: Shard::FIELD_SELECTOR.to_owned(),
         ..ReflectorOptions::default()
     };
-    let services = watch::<Service>(&running, SERVICES, ReflectorOptions::default(), &changed, &cancel);
+    let services =
+        watch::<Service>(&running, SERVICES, ReflectorOptions::default(), &changed, &cancel);
     let nodes = watch::<Node>(&running, NODES, ReflectorOptions::default(), &changed, &cancel);
     let shards = watch::<Shard>(&running, SECRETS, table, &changed, &cancel);
     tokio::join!(services.synced(), nodes.synced());
@@ -60,7 +71,12 @@ pub async fn run(running: Arc<Running>, cancel: CancellationToken) {
     }
     let recorder = Recorder::start(running.client.clone(), "load-balancer", "", cancel.clone());
     let options = &running.server.options;
-    let tcp = [22, options.store_client_port, options.store_peer_port, running.server.settings().api_port];
+    let tcp = [
+        22,
+        options.store_client_port,
+        options.store_peer_port,
+        running.server.settings().api_port,
+    ];
     let reserved = kontiki_node::agent::ports::with(tcp.into_iter().chain(options.kubelet_port));
     let mut planner = Planner::default();
     // A cancelled reflector ends the wait without a list.
@@ -70,7 +86,12 @@ pub async fn run(running: Arc<Running>, cancel: CancellationToken) {
         if !running.is_leader() {
             planner = Planner::default();
         } else if planner.has_grants() || all.iter().any(|service| service.is_handled()) {
-            let observed = Observed { services: &all, nodes: &nodes.list(), shards: &shards.list(), reserved: &reserved };
+            let observed = Observed {
+                services: &all,
+                nodes: &nodes.list(),
+                shards: &shards.list(),
+                reserved: &reserved,
+            };
             for (service, outcome) in planner.plan(&observed, Timestamp::now()) {
                 result = result.and(apply(&running, &recorder, &service, &outcome).await);
             }
@@ -82,11 +103,29 @@ pub async fn run(running: Arc<Running>, cancel: CancellationToken) {
     }
 }
 
-async fn apply(running: &Running, recorder: &Recorder, service: &Service, outcome: &Outcome) -> Result<()> {
+async fn apply(
+    running: &Running,
+    recorder: &Recorder,
+    service: &Service,
+    outcome: &Outcome,
+) -> Result<()> {
     let meta = &service.metadata;
     // A plan from a stale cache must not overwrite a newer record of the Service's ports.
-    let patch = json!({ "metadata": { "resourceVersion": meta.resource_version }, "status": outcome.status(Timestamp::now()) });
-    match running.client.patch::<Value>(SERVICES, &meta.namespace, &meta.name, Some("status"), Patch::Strategic(patch)).await {
+    let patch = json!({
+        "metadata": { "resourceVersion": meta.resource_version },
+        "status": outcome.status(Timestamp::now()),
+    });
+    match running
+        .client
+        .patch::<Value>(
+            SERVICES,
+            &meta.namespace,
+            &meta.name,
+            Some("status"),
+            Patch::Strategic(patch),
+        )
+        .await
+    {
         Err(error) if error.is_not_found() || error.is_conflict() => return Ok(()),
         Err(error) => return Err(anyhow::Error::from(error).context(meta.key().to_string())),
         Ok(_) => {}

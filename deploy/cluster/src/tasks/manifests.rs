@@ -1,4 +1,5 @@
-//! Applies the files in a server's `manifests` directory with server-side apply: when they change, and periodically.
+//! Applies the files in a server's `manifests` directory with server-side apply: when they change,
+//! and periodically.
 
 use std::{
     collections::BTreeMap,
@@ -20,9 +21,11 @@ use serde_json::Value;
 use crate::server::Running;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// Unchanged files are applied again this often, which restores objects that were edited or deleted.
+/// Unchanged files are applied again this often, which restores objects that were edited or
+/// deleted.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(15);
-/// Retry interval after a failure. An object may depend on a namespace or CRD that a later file creates.
+/// Retry interval after a failure. An object may depend on a namespace or CRD that a later file
+/// creates.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const QUERY: &str = "fieldManager=kontiki-manifests&force=true&fieldValidation=Strict";
 const TASK: &str = "apply the manifests";
@@ -39,9 +42,17 @@ pub async fn run(running: Arc<Running>) {
                 let mut problems = Vec::new();
                 for path in files.keys() {
                     let errors = apply_file(&running.client, path).await;
-                    problems.extend(errors.iter().map(|error| format!("cannot apply {}: {error:#}", path.display())));
+                    problems.extend(
+                        errors
+                            .iter()
+                            .map(|error| format!("cannot apply {}: {error:#}", path.display())),
+                    );
                 }
-                (applied, due) = (files, Instant::now() + if problems.is_empty() { RESYNC_INTERVAL } else { RETRY_INTERVAL });
+                (applied, due) = (
+                    files,
+                    Instant::now()
+                        + if problems.is_empty() { RESYNC_INTERVAL } else { RETRY_INTERVAL },
+                );
                 running.report(TASK, problems);
             }
         }
@@ -51,16 +62,19 @@ pub async fn run(running: Arc<Running>) {
 
 /// The manifest files in order of their names, each with a stamp that changes with its contents.
 fn scan(directory: &Path) -> Result<BTreeMap<PathBuf, Option<kontiki_store::tls::Stamp>>> {
-    let entries = fs::read_dir(directory).with_context(|| format!("read {}", directory.display()))?;
+    let entries =
+        fs::read_dir(directory).with_context(|| format!("read {}", directory.display()))?;
     let is_manifest = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-        !name.starts_with('.') && [".yaml", ".yml", ".json"].iter().any(|extension| name.ends_with(extension))
+        !name.starts_with('.')
+            && [".yaml", ".yml", ".json"].iter().any(|extension| name.ends_with(extension))
     };
     let paths = entries.flatten().map(|entry| entry.path()).filter(is_manifest);
     Ok(paths.map(|path| (path.clone(), kontiki_store::tls::stamp(&path))).collect())
 }
 
-/// Applies each object in a file and returns the errors. A file that cannot be parsed is not applied at all.
+/// Applies each object in a file and returns the errors. A file that cannot be parsed is not
+/// applied at all.
 async fn apply_file(client: &Client, path: &Path) -> Vec<anyhow::Error> {
     let objects = match fs::read(path).map_err(anyhow::Error::from).and_then(|text| parse(&text)) {
         Ok(objects) => objects,
@@ -68,17 +82,23 @@ async fn apply_file(client: &Client, path: &Path) -> Vec<anyhow::Error> {
     };
     let mut errors = Vec::new();
     for (number, object) in objects {
-        errors.extend(apply(client, &object).await.with_context(|| format!("document {number}")).err());
+        errors.extend(
+            apply(client, &object).await.with_context(|| format!("document {number}")).err(),
+        );
     }
     errors
 }
 
-/// The objects of a file, each with the number of its document. Like kubectl, it splits at lines that start with `---`.
+/// The objects of a file, each with the number of its document. Like kubectl, it splits at lines
+/// that start with `---`.
 fn parse(text: &[u8]) -> Result<Vec<(usize, Value)>> {
     let text = yaml::to_utf8(text).map_err(anyhow::Error::msg)?;
     let mut documents = vec![Vec::new()];
     for line in text.split_inclusive(|byte| *byte == b'\n') {
-        if line.strip_prefix(b"---").is_some_and(|rest| rest.first().is_none_or(u8::is_ascii_whitespace)) {
+        if line
+            .strip_prefix(b"---")
+            .is_some_and(|rest| rest.first().is_none_or(u8::is_ascii_whitespace))
+        {
             documents.push(Vec::new());
         }
         documents.last_mut().into_iter().for_each(|document| document.extend_from_slice(line));
@@ -86,12 +106,15 @@ fn parse(text: &[u8]) -> Result<Vec<(usize, Value)>> {
     let mut objects = Vec::new();
     let mut number = 0;
     for document in documents {
-        let mut value = yaml::decode(&document).map_err(|error| anyhow!("document {}: {error}", number + 1))?.value;
+        let mut value = yaml::decode(&document)
+            .map_err(|error| anyhow!("document {}: {error}", number + 1))?
+            .value;
         if value.is_null() {
             continue;
         }
         number += 1;
-        let is_list = value["kind"].as_str().is_some_and(|kind| kind.ends_with("List")) && value["items"].is_array();
+        let is_list = value["kind"].as_str().is_some_and(|kind| kind.ends_with("List"))
+            && value["items"].is_array();
         match value.get_mut("items").filter(|_| is_list).and_then(Value::as_array_mut) {
             Some(items) => objects.extend(items.drain(..).map(|item| (number, item))),
             None => objects.push((number, value)),
@@ -101,8 +124,12 @@ fn parse(text: &[u8]) -> Result<Vec<(usize, Value)>> {
 }
 
 async fn apply(client: &Client, object: &Value) -> Result<()> {
-    let field = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).filter(|text| !text.is_empty());
-    let (Some(version), Some(kind), Some(name)) = (field("/apiVersion"), field("/kind"), field("/metadata/name")) else {
+    let field = |pointer: &str| {
+        object.pointer(pointer).and_then(Value::as_str).filter(|text| !text.is_empty())
+    };
+    let (Some(version), Some(kind), Some(name)) =
+        (field("/apiVersion"), field("/kind"), field("/metadata/name"))
+    else {
         bail!("an object needs apiVersion, kind and metadata.name");
     };
     let unknown = || anyhow!("the cluster has no kind {kind} in {version}");
@@ -114,8 +141,14 @@ async fn apply(client: &Client, object: &Value) -> Result<()> {
         Err(error) if error.is_not_found() => return Err(unknown()),
         response => serde_json::from_slice(&response?)?,
     };
-    let mut resources = discovery["resources"].as_array().into_iter().flatten().filter(|resource| resource["kind"] == kind);
-    let found = resources.find_map(|resource| Some((resource["name"].as_str().filter(|name| !name.contains('/'))?, resource)));
+    let mut resources = discovery["resources"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|resource| resource["kind"] == kind);
+    let found = resources.find_map(|resource| {
+        Some((resource["name"].as_str().filter(|name| !name.contains('/'))?, resource))
+    });
     let (plural, resource) = found.ok_or_else(unknown)?;
     let encode = |segment| utf8_percent_encode(segment, NON_ALPHANUMERIC);
     let scope = if resource["namespaced"] == true {
@@ -124,7 +157,9 @@ async fn apply(client: &Client, object: &Value) -> Result<()> {
         String::new()
     };
     let path = format!("{base}{scope}/{plural}/{}?{QUERY}", encode(name));
-    client.request(Method::PATCH, path, "application/apply-patch+yaml", object.to_string().into()).await?;
+    client
+        .request(Method::PATCH, path, "application/apply-patch+yaml", object.to_string().into())
+        .await?;
     Ok(())
 }
 
@@ -138,12 +173,20 @@ mod tests {
     fn parsing_ignores_encoding_line_endings_and_comments() {
         let clean = "kind: A\nmode: 0644\n---\nkind: List\nitems:\n- kind: B\n";
         let expected = [(1, json!({ "kind": "A", "mode": 420 })), (2, json!({ "kind": "B" }))];
-        let utf16: Vec<u8> = format!("\u{feff}{clean}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let utf16: Vec<u8> =
+            format!("\u{feff}{clean}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         let commented = format!("# comment\n--- # first\n{clean}---\n# nothing\n---");
-        for text in [clean.into(), format!("\u{feff}{}", clean.replace('\n', "\r\n")).into(), commented.into(), utf16] {
+        for text in [
+            clean.into(),
+            format!("\u{feff}{}", clean.replace('\n', "\r\n")).into(),
+            commented.into(),
+            utf16,
+        ] {
             assert_eq!(parse(&text).unwrap(), expected, "{}", String::from_utf8_lossy(&text));
         }
         assert_eq!(parse(b"# nothing\n").unwrap(), []);
-        assert!(parse(b"kind: A\n---\nkind: [\n").unwrap_err().to_string().starts_with("document 2: "));
+        assert!(
+            parse(b"kind: A\n---\nkind: [\n").unwrap_err().to_string().starts_with("document 2: ")
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! The background tasks of a server. Tasks that must run on only one server, such as learner promotion and the VIP, act only on
-//! the store's leader.
+//! The background tasks of a server. Tasks that must run on only one server, such as learner
+//! promotion and the VIP, act only on the store's leader.
 
 pub(super) mod backups;
 pub(super) mod firewall;
@@ -57,8 +57,8 @@ pub(super) async fn run(
         tasks.spawn(backups::run(Arc::clone(&running)));
         tasks.spawn(manifests::run(Arc::clone(&running)));
         if let Some(options) = &running.server.options.autoscaler {
-            // Spawn the autoscaler outside `tasks`, which is aborted on shutdown, so that it can release its Lease on
-            // cancellation.
+            // Spawn the autoscaler outside `tasks`, which is aborted on shutdown, so that it can
+            // release its Lease on cancellation.
             tokio::spawn(autoscaler::run(&running, options, cancel.clone()));
         }
         if settings.load_balancer {
@@ -78,8 +78,8 @@ pub(super) async fn run(
     tokio::join!(until_stopped, vip::run(&running, &api, &cancel)).0
 }
 
-/// Polls the other servers for a higher epoch. Polling continues even while this server has a leader, because former members may
-/// form a quorum among themselves.
+/// Polls the other servers for a higher epoch. Polling continues even while this server has a
+/// leader, because former members may form a quorum among themselves.
 async fn watch_epoch(running: &Running) -> Result<()> {
     loop {
         sleep_with_jitter(EPOCH_INTERVAL).await;
@@ -90,7 +90,11 @@ async fn watch_epoch(running: &Running) -> Result<()> {
 async fn prune_expulsions(running: Arc<Running>) {
     loop {
         sleep_with_jitter(PRUNE_INTERVAL).await;
-        let result = if running.is_leader() { crate::expulsion::prune(&running, jiff::Timestamp::now()).await } else { Ok(()) };
+        let result = if running.is_leader() {
+            crate::expulsion::prune(&running, jiff::Timestamp::now()).await
+        } else {
+            Ok(())
+        };
         running.report_result("delete the records of former nodes", result);
     }
 }
@@ -103,10 +107,16 @@ impl Running {
     /// Replaces a task's list of problems, which `kontiki status` shows, and logs each new problem.
     pub(super) fn report(&self, task: &'static str, problems: Vec<String>) {
         let known = self.problems.lock().insert(task, problems.clone()).unwrap_or_default();
-        problems.iter().filter(|problem| !known.contains(problem)).for_each(|problem| tracing::warn!("{problem}"));
+        problems
+            .iter()
+            .filter(|problem| !known.contains(problem))
+            .for_each(|problem| tracing::warn!("{problem}"));
     }
 
     fn report_result(&self, task: &'static str, result: Result<()>) {
-        self.report(task, result.err().map(|error| format!("cannot {task}: {error:#}")).into_iter().collect());
+        self.report(
+            task,
+            result.err().map(|error| format!("cannot {task}: {error:#}")).into_iter().collect(),
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Copies the revocation records from the watch cache to this server's disk, its admin kubeconfig and its API server.
+//! Copies the revocation records from the watch cache to this server's disk, its admin kubeconfig
+//! and its API server.
 
 use std::{sync::Arc, time::Duration};
 
@@ -74,15 +75,19 @@ async fn sync(running: &Running) -> bool {
 
 fn apply(running: &Running, synced: &mut Synced) -> Result<()> {
     let api = running.api.server();
-    let cache = registry::of(&SECRETS).and_then(|secrets| api.storage.caches.of(secrets)).context("Secrets are not cached")?;
+    let cache = registry::of(&SECRETS)
+        .and_then(|secrets| api.storage.caches.of(secrets))
+        .context("Secrets are not cached")?;
     let cache_version = Some(cache.version());
     if synced.cache_version == cache_version {
         return Ok(());
     }
     let secrets = cache.snapshot();
     let prefix = keys::object(cache.resource, NAMESPACE, SECRET_PREFIX);
-    let records: Vec<_> =
-        secrets.under(&keys::collection(cache.resource, NAMESPACE)).filter(|one| one.key.starts_with(&prefix)).collect();
+    let records: Vec<_> = secrets
+        .under(&keys::collection(cache.resource, NAMESPACE))
+        .filter(|one| one.key.starts_with(&prefix))
+        .collect();
     let record_revisions = Some(records.iter().map(|record| record.revision).collect::<Vec<_>>());
     let mut damaged = cache.first_unreadable(&prefix).map(|(key, _)| key);
     if std::mem::take(synced).record_revisions != record_revisions || damaged.is_some() {
@@ -96,7 +101,11 @@ fn apply(running: &Running, synced: &mut Synced) -> Result<()> {
             }
         }
         // An unreadable record must not lift its revocation.
-        let mut list = if damaged.is_some() { api.revocations.borrow().clone() } else { Revocations::default() };
+        let mut list = if damaged.is_some() {
+            api.revocations.borrow().clone()
+        } else {
+            Revocations::default()
+        };
         readable.into_iter().for_each(|revocation| list.insert(revocation));
         install(running, list)?;
     }
@@ -105,9 +114,14 @@ fn apply(running: &Running, synced: &mut Synced) -> Result<()> {
     Ok(())
 }
 
-/// Replaces a revoked admin kubeconfig before the API rejects it. The list is enforced even if the files cannot be written.
+/// Replaces a revoked admin kubeconfig before the API rejects it. The list is enforced even if the
+/// files cannot be written.
 fn install(running: &Running, list: Revocations) -> Result<()> {
-    let saved = write_atomically(&running.server.options.directory().join(FILE), &serde_json::to_vec(&list)?, SECRET);
+    let saved = write_atomically(
+        &running.server.options.directory().join(FILE),
+        &serde_json::to_vec(&list)?,
+        SECRET,
+    );
     let renewed = running.server.replace_revoked_certificates(&list);
     running.api.server().revocations.send_if_modified(|current| {
         let is_changed = *current != list;

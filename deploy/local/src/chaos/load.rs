@@ -1,5 +1,5 @@
-//! Open-loop load for a chaos run. Each period it creates one object and probes each URL, whether or not earlier requests have
-//! completed, and records the results. No request is retried.
+//! Open-loop load for a chaos run. Each period it creates one object and probes each URL, whether
+//! or not earlier requests have completed, and records the results. No request is retried.
 
 use std::{
     sync::Arc,
@@ -60,16 +60,31 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts creating ConfigMaps in `namespace` and probing each of `addresses` (see [`check_address`]).
+    /// Starts creating ConfigMaps in `namespace` and probing each of `addresses` (see
+    /// [`check_address`]).
     #[must_use]
     pub fn start(runtime: &Handle, client: Client, namespace: &str, addresses: &[Uri]) -> Self {
-        let probe = |uri: &Uri| ProbeResults { address: uri.to_string(), requests: 0, failures: Vec::new() };
+        let probe = |uri: &Uri| ProbeResults {
+            address: uri.to_string(),
+            requests: 0,
+            failures: Vec::new(),
+        };
         let record = Record { writes: Vec::new(), probes: addresses.iter().map(probe).collect() };
         let began = Instant::now();
         let record = Arc::new(Mutex::new(record));
-        let mut tasks = vec![runtime.spawn(write_each_period(client, namespace.to_owned(), began, Arc::clone(&record)))];
+        let mut tasks = vec![runtime.spawn(write_each_period(
+            client,
+            namespace.to_owned(),
+            began,
+            Arc::clone(&record),
+        ))];
         for (number, uri) in addresses.iter().enumerate() {
-            tasks.push(runtime.spawn(probe_each_period(uri.clone(), number, began, Arc::clone(&record))));
+            tasks.push(runtime.spawn(probe_each_period(
+                uri.clone(),
+                number,
+                began,
+                Arc::clone(&record),
+            )));
         }
         Self { began, record, tasks }
     }
@@ -99,7 +114,12 @@ impl Drop for Load {
     }
 }
 
-async fn write_each_period(client: Client, namespace: String, began: Instant, record: Arc<Mutex<Record>>) {
+async fn write_each_period(
+    client: Client,
+    namespace: String,
+    began: Instant,
+    record: Arc<Mutex<Record>>,
+) {
     let mut period = tokio::time::interval(PERIOD);
     let mut under_way = tokio::task::JoinSet::new();
     for number in 0_u64.. {
@@ -110,9 +130,11 @@ async fn write_each_period(client: Client, namespace: String, began: Instant, re
         let record = Arc::clone(&record);
         under_way.spawn(async move {
             let name = format!("write-{number}");
-            let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
+            let object =
+                json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
             let create = client.create::<Value>(CONFIG_MAPS, &namespace, &object);
-            // Record only acknowledged writes: after an error or timeout, the object may or may not exist.
+            // Record only acknowledged writes: after an error or timeout, the object may or may not
+            // exist.
             if let Ok(Ok(_)) = tokio::time::timeout(DEADLINE, create).await {
                 record.lock().writes.push(Write { at: began.elapsed(), name });
             }
@@ -146,25 +168,37 @@ async fn probe_each_period(uri: Uri, address: usize, began: Instant, record: Arc
 /// Parses a probe URL, which must use plain HTTP and have a host.
 pub fn check_address(text: &str) -> Result<Uri> {
     let uri: Uri = text.parse().with_context(|| format!("{text:?} is not a URL"))?;
-    ensure!(uri.scheme_str() == Some("http") && uri.host().is_some(), "{text:?} is not an http:// URL with a host");
+    ensure!(
+        uri.scheme_str() == Some("http") && uri.host().is_some(),
+        "{text:?} is not an http:// URL with a host"
+    );
     Ok(uri)
 }
 
 /// Sends one request on a new connection. A 5xx response is a failure.
 async fn probe(uri: &Uri) -> Result<()> {
     let host = uri.host().context("no host")?;
-    let stream = TcpStream::connect((host.trim_matches(['[', ']']), uri.port_u16().unwrap_or(80))).await.context("connect")?;
+    let stream = TcpStream::connect((host.trim_matches(['[', ']']), uri.port_u16().unwrap_or(80)))
+        .await
+        .context("connect")?;
     let status = get(stream, uri).await?.0.status();
     if status.is_server_error() { bail!("{status}") } else { Ok(()) }
 }
 
 /// Sends a GET request. Dropping the returned handle closes the connection.
-pub(super) async fn get(stream: TcpStream, uri: &Uri) -> Result<(Response<Incoming>, AbortOnDropHandle<hyper::Result<()>>)> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.context("HTTP handshake")?;
+pub(super) async fn get(
+    stream: TcpStream,
+    uri: &Uri,
+) -> Result<(Response<Incoming>, AbortOnDropHandle<hyper::Result<()>>)> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .context("HTTP handshake")?;
     let connection = AbortOnDropHandle::new(tokio::spawn(connection));
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let authority = uri.authority().context("no host")?.as_str();
-    let request = hyper::Request::get(path).header(http::header::HOST, authority).body(Empty::<Bytes>::new())?;
+    let request = hyper::Request::get(path)
+        .header(http::header::HOST, authority)
+        .body(Empty::<Bytes>::new())?;
     Ok((sender.send_request(request).await.context("no response")?, connection))
 }
 
@@ -185,7 +219,9 @@ mod tests {
 
     #[tokio::test]
     async fn probe_fails_on_5xx_but_not_4xx() {
-        for (answer, is_fine) in [("200 OK", true), ("404 Not Found", true), ("503 Service Unavailable", false)] {
+        for (answer, is_fine) in
+            [("200 OK", true), ("404 Not Found", true), ("503 Service Unavailable", false)]
+        {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let uri: Uri = format!("http://{}/", listener.local_addr().unwrap()).parse().unwrap();
             let server = async {

@@ -34,7 +34,8 @@ use crate::{
 const NAMESPACE: &str = "kontiki-chaos";
 /// Interval between observations of the cluster.
 const POLL: Duration = Duration::from_millis(250);
-/// How long the cluster must stay recovered, because nodes report terminated containers with a delay.
+/// How long the cluster must stay recovered, because nodes report terminated containers with a
+/// delay.
 const STEADY: Duration = Duration::from_secs(3);
 /// Timeout for recovery from a fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
@@ -66,8 +67,8 @@ struct Run<'a> {
     cancel: &'a CancellationToken,
 }
 
-/// Runs a scenario. On cancellation, the current fault is reverted first. Returns whether the cluster recovered from every fault
-/// and lost no acknowledged write.
+/// Runs a scenario. On cancellation, the current fault is reverted first. Returns whether the
+/// cluster recovered from every fault and lost no acknowledged write.
 pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> Result<bool> {
     let Some(scenario) = SCENARIOS.iter().find(|scenario| scenario.name == options.scenario) else {
         bail!("unknown scenario {}; `kontiki chaos list` shows the scenarios", options.scenario);
@@ -77,20 +78,36 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
     let spec = provision::read_spec(&paths)?;
     ensure!(
         status::is_healthy(&options.cluster)?,
-        "cluster {} is not healthy, so the results would be meaningless: see `kontiki status --name {}`",
+        "cluster {} is not healthy, so the results would be meaningless: see `kontiki status \
+         --name {}`",
         options.cluster,
         options.cluster
     );
     let mut steps = schedule(scenario, &spec, options.seed);
     let count = steps.len();
     steps.retain(|step| step.fault != Fault::Isolate || !paths.is_simulated());
-    ensure!(count == 0 || !steps.is_empty(), "scenario {} needs real nodes: simulated ones cannot be partitioned", scenario.name);
+    ensure!(
+        count == 0 || !steps.is_empty(),
+        "scenario {} needs real nodes: simulated ones cannot be partitioned",
+        scenario.name
+    );
     let client = client(&paths, &spec)?;
     runtime.block_on(create_namespace(&client))?;
     let load = Load::start(runtime, client.clone(), NAMESPACE, &options.addresses);
     let last = before.clone();
-    let mut run = Run { cluster: &options.cluster, load, before, last, is_silent: false, passed: true, cancel };
-    run.note(&format!("cluster {}, scenario {}, seed {}", options.cluster, scenario.name, options.seed));
+    let mut run = Run {
+        cluster: &options.cluster,
+        load,
+        before,
+        last,
+        is_silent: false,
+        passed: true,
+        cancel,
+    };
+    run.note(&format!(
+        "cluster {}, scenario {}, seed {}",
+        options.cluster, scenario.name, options.seed
+    ));
     if steps.len() < count {
         run.note("the nodes are simulated, so the network partitions are left out");
     }
@@ -104,16 +121,26 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
 /// An admin client that connects through the host port, as users do.
 fn client(paths: &Paths, spec: &ClusterSpec) -> Result<Client> {
     let servers = vec![format!("https://{}", spec.api_endpoint())];
-    let config = HttpsConfig { servers, identity: Some(crate::credentials::supervisor(paths)?), ..HttpsConfig::default() };
-    let transport = HttpsTransport::with_ca_file(config, paths.pki().join("ca.crt")).context("create an API client")?;
+    let config = HttpsConfig {
+        servers,
+        identity: Some(crate::credentials::supervisor(paths)?),
+        ..HttpsConfig::default()
+    };
+    let transport = HttpsTransport::with_ca_file(config, paths.pki().join("ca.crt"))
+        .context("create an API client")?;
     Ok(Client::new(std::sync::Arc::new(transport), "kontiki-chaos"))
 }
 
 async fn create_namespace(client: &Client) -> Result<()> {
     // An interrupted run may have left the namespace behind.
     remove_namespace(client).await?;
-    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}});
-    client.create::<Value>(NAMESPACES, "", &namespace).await.with_context(|| format!("create namespace {NAMESPACE}")).map(drop)
+    let namespace =
+        json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}});
+    client
+        .create::<Value>(NAMESPACES, "", &namespace)
+        .await
+        .with_context(|| format!("create namespace {NAMESPACE}"))
+        .map(drop)
 }
 
 async fn remove_namespace(client: &Client) -> Result<()> {
@@ -124,9 +151,12 @@ async fn remove_namespace(client: &Client) -> Result<()> {
             Err(error) if error.status().is_some_and(|status| status.code == 404) => return Ok(()),
             _ if Instant::now() < end => tokio::time::sleep(POLL).await,
             Ok(()) => bail!(
-                "namespace {NAMESPACE} still exists after {NAMESPACE_DELETION_TIMEOUT:?}: see `kubectl describe namespace {NAMESPACE}`"
+                "namespace {NAMESPACE} still exists after {NAMESPACE_DELETION_TIMEOUT:?}: see \
+                 `kubectl describe namespace {NAMESPACE}`"
             ),
-            Err(error) => return Err(error).with_context(|| format!("delete namespace {NAMESPACE}")),
+            Err(error) => {
+                return Err(error).with_context(|| format!("delete namespace {NAMESPACE}"));
+            }
         }
     }
 }
@@ -134,7 +164,10 @@ async fn remove_namespace(client: &Client) -> Result<()> {
 impl Run<'_> {
     fn note(&self, what: &str) {
         // Ignore a closed stdout: the run must finish so that it reverts its faults.
-        drop(kontiki_host::output::line(format_args!("{:7.1} s  {what}", self.load.now().as_secs_f64())));
+        drop(kontiki_host::output::line(format_args!(
+            "{:7.1} s  {what}",
+            self.load.now().as_secs_f64()
+        )));
     }
 
     fn fail(&mut self, what: &str) {
@@ -170,20 +203,29 @@ impl Run<'_> {
                 self.poll_until(began + after);
             }
             // Revert the fault even if its injection failed or the run was cancelled.
-            let ended = step.nodes.iter().map(|node| faults::act(self.cluster, node, end)).collect::<Result<Vec<()>>>();
+            let ended = step
+                .nodes
+                .iter()
+                .map(|node| faults::act(self.cluster, node, end))
+                .collect::<Result<Vec<()>>>();
             begun.and(ended.map(drop))?;
         } else {
             begun?;
         }
         let over = self.load.now();
         let Some(well) = self.wait_for_recovery()? else {
-            self.fail(&format!("the cluster did not recover within {} s of the fault", RECOVERY_TIMEOUT.as_secs()));
+            self.fail(&format!(
+                "the cluster did not recover within {} s of the fault",
+                RECOVERY_TIMEOUT.as_secs()
+            ));
             return Ok(());
         };
-        let silence = timeline::longest_write_gap(&self.load.record().writes, began, self.load.now());
+        let silence =
+            timeline::longest_write_gap(&self.load.record().writes, began, self.load.now());
         let failed = self.failed() - failed;
         self.note(&format!(
-            "recovered {:.1} s after the fault; longest gap between writes {:.1} s; {failed} requests failed",
+            "recovered {:.1} s after the fault; longest gap between writes {:.1} s; {failed} \
+             requests failed",
             well.saturating_sub(over).as_secs_f64(),
             silence.as_secs_f64()
         ));
@@ -201,9 +243,14 @@ impl Run<'_> {
         for line in timeline::changes(&self.last, &now) {
             self.note(&format!("  {line}"));
         }
-        let is_silent = self.load.now().saturating_sub(self.load.last_write()) > WRITE_GAP_THRESHOLD;
+        let is_silent =
+            self.load.now().saturating_sub(self.load.last_write()) > WRITE_GAP_THRESHOLD;
         if is_silent != self.is_silent {
-            self.note(if is_silent { "  writes are not acknowledged" } else { "  writes are acknowledged again" });
+            self.note(if is_silent {
+                "  writes are not acknowledged"
+            } else {
+                "  writes are acknowledged again"
+            });
             self.is_silent = is_silent;
         }
         self.last = now;
@@ -217,7 +264,8 @@ impl Run<'_> {
         }
     }
 
-    /// Waits until the cluster has stayed recovered for `STEADY`. Returns the time at which it recovered, or `None` on timeout.
+    /// Waits until the cluster has stayed recovered for `STEADY`. Returns the time at which it
+    /// recovered, or `None` on timeout.
     fn wait_for_recovery(&mut self) -> Result<Option<Duration>> {
         let end = self.load.now() + RECOVERY_TIMEOUT;
         let mut since = None;
@@ -237,17 +285,29 @@ impl Run<'_> {
 
     fn verify(&mut self, runtime: &Handle, client: &Client) -> Result<()> {
         let record = self.load.record();
-        let list = runtime.block_on(client.list::<Named>(CONFIG_MAPS, NAMESPACE, &ListParams::default()));
-        let there: BTreeSet<String> =
-            list.context("list the written objects")?.items.into_iter().map(|one| one.metadata.name).collect();
+        let list =
+            runtime.block_on(client.list::<Named>(CONFIG_MAPS, NAMESPACE, &ListParams::default()));
+        let there: BTreeSet<String> = list
+            .context("list the written objects")?
+            .items
+            .into_iter()
+            .map(|one| one.metadata.name)
+            .collect();
         let lost = timeline::lost(&record.writes, &there);
-        let silence = timeline::longest_write_gap(&record.writes, Duration::ZERO, self.load.now()).as_secs_f64();
+        let silence = timeline::longest_write_gap(&record.writes, Duration::ZERO, self.load.now())
+            .as_secs_f64();
         if let Some(first) = lost.first() {
-            self.fail(&format!("{} acknowledged writes were lost, starting with {first}", lost.len()));
+            self.fail(&format!(
+                "{} acknowledged writes were lost, starting with {first}",
+                lost.len()
+            ));
         }
         let count = record.writes.len();
         let left = record.writes.len() - lost.len();
-        self.note(&format!("{count} writes acknowledged, {left} of them found; longest gap between writes {silence:.1} s"));
+        self.note(&format!(
+            "{count} writes acknowledged, {left} of them found; longest gap between writes \
+             {silence:.1} s"
+        ));
         for probe in &record.probes {
             self.note(&timeline::probe_summary(probe));
         }

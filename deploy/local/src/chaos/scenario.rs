@@ -1,4 +1,5 @@
-//! The built-in scenarios, and the schedule of faults that a scenario, a cluster's spec and a seed determine. Does no I/O.
+//! The built-in scenarios, and the schedule of faults that a scenario, a cluster's spec and a seed
+//! determine. Does no I/O.
 
 use std::time::Duration;
 
@@ -101,7 +102,8 @@ pub struct Scenario {
 pub const SCENARIOS: [Scenario; 7] = [
     Scenario {
         name: "short",
-        about: "a crash, a power cut and a network partition of a server and of an agent, and a pause of a server",
+        about: "a crash, a power cut and a network partition of a server and of an agent, and a \
+                pause of a server",
         faults: &[
             (Fault::Crash, Target::AServer),
             (Fault::Crash, Target::AnAgent),
@@ -139,7 +141,8 @@ pub const SCENARIOS: [Scenario; 7] = [
     },
     Scenario {
         name: "blackout",
-        about: "kill Kontiki's processes on all servers at once, and cut the power of all nodes at once",
+        about: "kill Kontiki's processes on all servers at once, and cut the power of all nodes \
+                at once",
         faults: &[(Fault::Crash, Target::AllServers), (Fault::Kill, Target::AllNodes)],
     },
 ];
@@ -156,7 +159,8 @@ pub struct Step {
 
 fn targets(at: Target, spec: &ClusterSpec, rng: &mut StdRng) -> Vec<Vec<String>> {
     let names = |role: Option<Role>| -> Vec<String> {
-        let nodes = spec.nodes().into_iter().filter(|node| role.is_none_or(|role| node.role == role));
+        let nodes =
+            spec.nodes().into_iter().filter(|node| role.is_none_or(|role| node.role == role));
         nodes.map(|node| node.name).collect()
     };
     let one = |nodes: Vec<String>, rng: &mut StdRng| {
@@ -174,7 +178,8 @@ fn targets(at: Target, spec: &ClusterSpec, rng: &mut StdRng) -> Vec<Vec<String>>
     }
 }
 
-/// The steps of a scenario, deterministic for a given seed. Skips faults that have no target node in this cluster.
+/// The steps of a scenario, deterministic for a given seed. Skips faults that have no target node
+/// in this cluster.
 #[must_use]
 pub fn schedule(scenario: &Scenario, spec: &ClusterSpec, seed: u64) -> Vec<Step> {
     let mut rng = StdRng::seed_from_u64(seed);
@@ -205,10 +210,19 @@ mod tests {
         for scenario in SCENARIOS {
             let steps = schedule(&scenario, &spec(3, 2), 7);
             assert_eq!(steps, schedule(&scenario, &spec(3, 2), 7), "{}", scenario.name);
-            assert_eq!(steps.len(), scenario.faults.iter().map(|(_, at)| count(at)).sum::<usize>(), "{}", scenario.name);
+            assert_eq!(
+                steps.len(),
+                scenario.faults.iter().map(|(_, at)| count(at)).sum::<usize>(),
+                "{}",
+                scenario.name
+            );
         }
-        let orders: Vec<_> = (0..5).map(|seed| schedule(&SCENARIOS[0], &spec(3, 2), seed)).collect();
-        assert!(orders.iter().any(|order| *order != orders[0]), "all seeds produced the same schedule");
+        let orders: Vec<_> =
+            (0..5).map(|seed| schedule(&SCENARIOS[0], &spec(3, 2), seed)).collect();
+        assert!(
+            orders.iter().any(|order| *order != orders[0]),
+            "all seeds produced the same schedule"
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Turns observations of a cluster into timeline entries, and checks for recovery and lost writes. Does no I/O.
+//! Turns observations of a cluster into timeline entries, and checks for recovery and lost writes.
+//! Does no I/O.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -36,11 +37,17 @@ pub fn changes(before: &Observed, now: &Observed) -> Vec<String> {
             lines.push(format!("{name} {}", describe(one.process)));
         }
         if one.api_ready != old.api_ready && one.api.is_some() {
-            lines.push(format!("{name}: the API server is {}", if one.api_ready { "ready again" } else { "not ready" }));
+            lines.push(format!(
+                "{name}: the API server is {}",
+                if one.api_ready { "ready again" } else { "not ready" }
+            ));
         }
     }
     if now.api.is_none() != before.api.is_none() {
-        lines.push(if now.api.is_none() { "the API is unavailable" } else { "the API is available again" }.to_owned());
+        lines.push(
+            if now.api.is_none() { "the API is unavailable" } else { "the API is available again" }
+                .to_owned(),
+        );
     }
     if let (Some(before), Some(now)) = (&before.api, &now.api) {
         lines.extend(api_changes(before, now));
@@ -69,10 +76,17 @@ fn api_changes(before: &ApiState, now: &ApiState) -> Vec<String> {
 /// Whether the cluster, including its pods, is as healthy as before the fault.
 #[must_use]
 pub fn has_recovered(before: &Observed, now: &Observed) -> bool {
-    let runs = now.host.nodes.iter().all(|one| one.process == Process::Running && (one.api_ready || one.api.is_none()));
+    let runs = now
+        .host
+        .nodes
+        .iter()
+        .all(|one| one.process == Process::Running && (one.api_ready || one.api.is_none()));
     let (Some(was), Some(api)) = (&before.api, &now.api) else { return false };
     let all_ready = was.nodes.iter().all(|(name, _)| api.nodes.contains(&(name.clone(), true)));
-    runs && now.host.supervised && all_ready && api.unready <= was.unready && api.failing <= was.failing
+    runs && now.host.supervised
+        && all_ready
+        && api.unready <= was.unready
+        && api.failing <= was.failing
 }
 
 /// The longest time between two acknowledgements from `began` to `ended`.
@@ -100,7 +114,10 @@ pub fn probe_summary(probe: &ProbeResults) -> String {
     let to = last.0.as_secs_f64();
     let failed = probe.failures.len();
     let of = probe.requests;
-    format!("{}: {failed} of {of} requests failed, from {from:.1} s to {to:.1} s; last error: {}", probe.address, last.1)
+    format!(
+        "{}: {failed} of {of} requests failed, from {from:.1} s to {to:.1} s; last error: {}",
+        probe.address, last.1
+    )
 }
 
 #[cfg(test)]
@@ -120,7 +137,8 @@ mod tests {
         };
         let nodes = vec![seen("server-1", Role::Server), seen("agent-1", Role::Agent)];
         let ready = |name: &str| (name.to_owned(), true);
-        let api = ApiState { nodes: vec![ready("server-1"), ready("agent-1")], unready: 0, failing: 0 };
+        let api =
+            ApiState { nodes: vec![ready("server-1"), ready("agent-1")], unready: 0, failing: 0 };
         Observed { host: Processes { name: "dev".into(), supervised: true, nodes }, api: Some(api) }
     }
 
@@ -134,12 +152,19 @@ mod tests {
 
     #[test]
     fn degraded_state_is_reported_and_does_not_count_as_recovered() {
-        assert!(has_recovered(&healthy(), &healthy()) && changes(&healthy(), &healthy()).is_empty());
+        assert!(
+            has_recovered(&healthy(), &healthy()) && changes(&healthy(), &healthy()).is_empty()
+        );
         check(|now| now.host.nodes[1].process = Process::Paused, &["agent-1 is paused"]);
-        check(|now| now.host.nodes[0].api_ready = false, &["server-1: the API server is not ready"]);
+        check(
+            |now| now.host.nodes[0].api_ready = false,
+            &["server-1: the API server is not ready"],
+        );
         check(|now| now.api = None, &["the API is unavailable"]);
         check(|now| now.host.supervised = false, &[]);
-        let api = |change: fn(&mut ApiState)| move |now: &mut Observed| now.api.iter_mut().for_each(change);
+        let api = |change: fn(&mut ApiState)| {
+            move |now: &mut Observed| now.api.iter_mut().for_each(change)
+        };
         check(api(|api| api.nodes[1].1 = false), &["agent-1 is NotReady"]);
         check(api(|api| api.unready = 2), &["2 pods are not ready"]);
         check(api(|api| api.failing = 1), &[]);
@@ -147,7 +172,8 @@ mod tests {
 
     #[test]
     fn lost_writes_and_write_gaps_are_detected() {
-        let write = |second: u64, name: &str| Write { at: Duration::from_secs(second), name: name.into() };
+        let write =
+            |second: u64, name: &str| Write { at: Duration::from_secs(second), name: name.into() };
         let writes = [write(1, "a"), write(2, "b"), write(7, "c")];
         assert_eq!(lost(&writes, &["a", "c", "unanswered"].map(str::to_owned).into()), ["b"]);
         let second = Duration::from_secs;
@@ -159,7 +185,13 @@ mod tests {
     fn probe_summary_reports_failure_count_and_time_range() {
         let mut probe = ProbeResults { address: "http://a/".into(), requests: 9, failures: vec![] };
         assert_eq!(probe_summary(&probe), "http://a/: all 9 requests succeeded");
-        probe.failures = vec![(Duration::from_secs(2), "refused".into()), (Duration::from_secs(3), "timed out".into())];
-        assert_eq!(probe_summary(&probe), "http://a/: 2 of 9 requests failed, from 2.0 s to 3.0 s; last error: timed out");
+        probe.failures = vec![
+            (Duration::from_secs(2), "refused".into()),
+            (Duration::from_secs(3), "timed out".into()),
+        ];
+        assert_eq!(
+            probe_summary(&probe),
+            "http://a/: 2 of 9 requests failed, from 2.0 s to 3.0 s; last error: timed out"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Renders a node's containerd configuration and its CNI network template. The only I/O is a check for whether the template file
-//! exists.
+//! Renders a node's containerd configuration and its CNI network template. The only I/O is a check
+//! for whether the template file exists.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -20,7 +20,11 @@ pub const GENERATED_NETWORK: &str = "10-containerd-net.conflist";
 const CRI: &str = r#"plugins."io.containerd.grpc.v1.cri""#;
 
 /// Renders `config.toml` in version 2 of the format, which containerd 2 also accepts.
-pub fn render(root: &Path, programs: &Programs, credentials: &BTreeMap<String, RegistryAuth>) -> String {
+pub fn render(
+    root: &Path,
+    programs: &Programs,
+    credentials: &BTreeMap<String, RegistryAuth>,
+) -> String {
     let path = |path: &Path| quote(&path.to_string_lossy());
     let root = path(root);
     let image = pause::IMAGE;
@@ -52,23 +56,34 @@ default_runtime_name = "{default}"
 "#
     );
     for (name, program) in &programs.runtimes {
-        text += &format!("[{CRI}.containerd.runtimes.{name}]\nruntime_type = \"io.containerd.runc.v2\"\n");
-        text += &format!("[{CRI}.containerd.runtimes.{name}.options]\nBinaryName = {}\n", path(program));
+        text += &format!(
+            "[{CRI}.containerd.runtimes.{name}]\nruntime_type = \"io.containerd.runc.v2\"\n"
+        );
+        text += &format!(
+            "[{CRI}.containerd.runtimes.{name}.options]\nBinaryName = {}\n",
+            path(program)
+        );
     }
     for (host, auth) in credentials {
         let [host, username, password, token] =
             [host, &auth.username, &auth.password, &auth.identity_token].map(|text| quote(text));
         text += &format!(
-            "[{CRI}.registry.configs.{host}.auth]\nusername = {username}\npassword = {password}\nidentitytoken = {token}\n"
+            "[{CRI}.registry.configs.{host}.auth]\n\
+             username = {username}\n\
+             password = {password}\n\
+             identitytoken = {token}\n"
         );
     }
     text
 }
 
-/// Renders the Go template of a CNI network with one veth pair per pod. The agent handles routing between nodes and masquerading.
-/// Host port mappings exclude the LoadBalancer and cluster DNS addresses, which are local to the node but belong to Services.
+/// Renders the Go template of a CNI network with one veth pair per pod. The agent handles routing
+/// between nodes and masquerading. Host port mappings exclude the LoadBalancer and cluster DNS
+/// addresses, which are local to the node but belong to Services.
 pub fn network_template(spec: &ClusterSpec) -> String {
-    let each = |list: &str, item: &str| ["{{range $i, $cidr := .", list, "}}{{if $i}}, {{end}}", item, "{{end}}"].concat();
+    let each = |list: &str, item: &str| {
+        ["{{range $i, $cidr := .", list, "}}{{if $i}}, {{end}}", item, "{{end}}"].concat()
+    };
     let ranges = each("PodCIDRRanges", r#"[{"subnet": "{{$cidr}}"}]"#);
     let routes = each("Routes", r#"{"dst": "{{$cidr}}"}"#);
     let load_balancers = Range { api_port: spec.port }.cidr();

@@ -1,8 +1,8 @@
 //! `kontiki image` for nodes that run containerd.
 //!
-//! The cluster keeps the archive of each imported image, so that nodes that are stopped or added later load it when they start.
-//! An archive is named `TIME-KEY.tar`. Archives are loaded in name order, and a new archive replaces older archives with the same
-//! key.
+//! The cluster keeps the archive of each imported image, so that nodes that are stopped or added
+//! later load it when they start. An archive is named `TIME-KEY.tar`. Archives are loaded in name
+//! order, and a new archive replaces older archives with the same key.
 
 use std::{
     fs::{self, File},
@@ -34,8 +34,10 @@ pub(super) fn directory(paths: &Paths) -> PathBuf {
 
 /// The names of the archives, oldest first.
 fn archives(paths: &Paths) -> Result<Vec<String>> {
-    let entries = fs::read_dir(directory(paths)).with_context(|| format!("read {}", directory(paths).display()))?;
-    let mut names: Vec<String> = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect();
+    let entries = fs::read_dir(directory(paths))
+        .with_context(|| format!("read {}", directory(paths).display()))?;
+    let mut names: Vec<String> =
+        entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect();
     names.retain(|name| Path::new(name).extension().is_some_and(|extension| extension == "tar"));
     names.sort();
     Ok(names)
@@ -47,8 +49,14 @@ fn key(image: &ImageRecord) -> String {
     format!("-{}.tar", hex::encode(&Sha256::digest(names)[..12]))
 }
 
-/// Imports the images of an archive into the running nodes, and stores them for nodes that start later.
-pub fn import(paths: &Paths, spec: &ClusterSpec, import: &Import<'_>, source: Source<'_>) -> Result<Imported> {
+/// Imports the images of an archive into the running nodes, and stores them for nodes that start
+/// later.
+pub fn import(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    import: &Import<'_>,
+    source: Source<'_>,
+) -> Result<Imported> {
     let staging = super::shared_directory(paths).join(format!("staging-{}", std::process::id()));
     create_directory(&staging)?;
     let imported = import.convert(source, &staging).map_err(Into::into).and_then(|imported| {
@@ -59,7 +67,12 @@ pub fn import(paths: &Paths, spec: &ClusterSpec, import: &Import<'_>, source: So
     imported
 }
 
-fn publish(paths: &Paths, spec: &ClusterSpec, staging: &Path, images: &[ImageRecord]) -> Result<()> {
+fn publish(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    staging: &Path,
+    images: &[ImageRecord],
+) -> Result<()> {
     let older = archives(paths)?;
     let time = jiff::Timestamp::now().as_nanosecond();
     let names: Vec<String> = images.iter().map(|image| format!("{time}{}", key(image))).collect();
@@ -73,24 +86,33 @@ fn publish(paths: &Paths, spec: &ClusterSpec, staging: &Path, images: &[ImageRec
         let load = |node: &Node| {
             let Some(init) = faults::running(paths, node) else { return Ok(()) };
             let socket = format!("/proc/{init}/root{SOCKET}");
-            names.iter().try_for_each(|name| load(paths, &node.name, &socket, name)).with_context(|| node.name.clone())
+            names
+                .iter()
+                .try_for_each(|name| load(paths, &node.name, &socket, name))
+                .with_context(|| node.name.clone())
         };
         let nodes = spec.nodes();
         std::thread::scope(|scope| {
-            let threads: Vec<_> = nodes.iter().map(|node| scope.spawn(move || load(node))).collect();
-            threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("an import panicked"))?)
+            let threads: Vec<_> =
+                nodes.iter().map(|node| scope.spawn(move || load(node))).collect();
+            threads
+                .into_iter()
+                .try_for_each(|thread| thread.join().map_err(|_| anyhow!("an import panicked"))?)
         })
     };
     let loaded = load();
     let is_replaced = |name: &String| images.iter().any(|image| name.ends_with(&key(image)));
-    let obsolete = if loaded.is_ok() { older.into_iter().filter(is_replaced).collect() } else { names };
+    let obsolete =
+        if loaded.is_ok() { older.into_iter().filter(is_replaced).collect() } else { names };
     obsolete.iter().try_for_each(|name| remove_if_exists(&directory(paths).join(name)))?;
     loaded
 }
 
-/// Loads the archives that a node has not loaded yet. Runs inside the node while containerd is starting.
+/// Loads the archives that a node has not loaded yet. Runs inside the node while containerd is
+/// starting.
 pub fn load_missing(paths: &Paths, node: &str) -> Result<()> {
-    let results: Vec<Result<()>> = archives(paths)?.iter().map(|name| load(paths, node, SOCKET, name)).collect();
+    let results: Vec<Result<()>> =
+        archives(paths)?.iter().map(|name| load(paths, node, SOCKET, name)).collect();
     results.into_iter().collect()
 }
 
@@ -105,7 +127,10 @@ fn load(paths: &Paths, node: &str, socket: &str, name: &str) -> Result<()> {
     }
     let started = Instant::now();
     while !Path::new(socket).exists() {
-        ensure!(started.elapsed() < START_TIMEOUT, "containerd has not started; see `kontiki logs {node} --part containerd`");
+        ensure!(
+            started.elapsed() < START_TIMEOUT,
+            "containerd has not started; see `kontiki logs {node} --part containerd`"
+        );
         std::thread::sleep(POLL);
     }
     ctr(paths, socket, "import", &[directory(paths).join(name)])?;
@@ -114,7 +139,12 @@ fn load(paths: &Paths, node: &str, socket: &str, name: &str) -> Result<()> {
     fs::write(markers.join(name), "").with_context(|| format!("write to {}", markers.display()))
 }
 
-fn ctr(paths: &Paths, socket: &str, verb: &str, arguments: &[impl AsRef<std::ffi::OsStr>]) -> Result<()> {
+fn ctr(
+    paths: &Paths,
+    socket: &str,
+    verb: &str,
+    arguments: &[impl AsRef<std::ffi::OsStr>],
+) -> Result<()> {
     let mut ctr = Command::new(Programs::read(paths)?.ctr);
     ctr.args(["--address", socket, "--namespace", "k8s.io", "images", verb]).args(arguments);
     let output = ctr.stdin(Stdio::null()).output().context("run ctr")?;
@@ -122,14 +152,19 @@ fn ctr(paths: &Paths, socket: &str, verb: &str, arguments: &[impl AsRef<std::ffi
     Ok(())
 }
 
-/// Each imported image with its archive, newest first. A tag belongs to the newest image that has it.
+/// Each imported image with its archive, newest first. A tag belongs to the newest image that has
+/// it.
 fn imported(paths: &Paths) -> Result<Vec<(PathBuf, ImageRecord)>> {
     let mut images = Vec::<(PathBuf, ImageRecord)>::new();
-    for name in
-        archives(paths)?.iter().rev().filter(|name| ![super::pause::ARCHIVE, super::DEMO_ARCHIVE].contains(&name.as_str()))
+    for name in archives(paths)?
+        .iter()
+        .rev()
+        .filter(|name| ![super::pause::ARCHIVE, super::DEMO_ARCHIVE].contains(&name.as_str()))
     {
         let path = directory(paths).join(name);
-        for mut image in Import::inspect(&path).with_context(|| format!("read {}", path.display()))? {
+        for mut image in
+            Import::inspect(&path).with_context(|| format!("read {}", path.display()))?
+        {
             image.size = path.metadata()?.len();
             image.tags.retain(|tag| !images.iter().any(|(_, newer)| newer.tags.contains(tag)));
             images.push((path.clone(), image));
@@ -145,12 +180,16 @@ pub fn list(paths: &Paths) -> Result<Vec<ImageRecord>> {
 
 /// Removes an imported image from all nodes, which must be running, and then its archives.
 pub fn remove(paths: &Paths, spec: &ClusterSpec, id: &str) -> Result<()> {
-    let init =
-        |node: &Node| faults::running(paths, node).with_context(|| format!("{} is not running; start it first", node.name));
+    let init = |node: &Node| {
+        faults::running(paths, node)
+            .with_context(|| format!("{} is not running; start it first", node.name))
+    };
     let inits = spec.nodes().iter().map(init).collect::<Result<Vec<_>>>()?;
     for (archive, image) in imported(paths)?.into_iter().filter(|(_, image)| image.id == id) {
         let names = [image.tags, image.digests, vec![image.id]].concat();
-        inits.iter().try_for_each(|init| ctr(paths, &format!("/proc/{init}/root{SOCKET}"), "remove", &names))?;
+        inits.iter().try_for_each(|init| {
+            ctr(paths, &format!("/proc/{init}/root{SOCKET}"), "remove", &names)
+        })?;
         remove_if_exists(&archive)?;
     }
     Ok(())

@@ -1,7 +1,9 @@
-//! `kontiki up --runtime containerd`: every node runs its own containerd, using the binaries installed on the host.
+//! `kontiki up --runtime containerd`: every node runs its own containerd, using the binaries
+//! installed on the host.
 //!
-//! A node's init starts two additional `kontiki node-containerd` processes. The first writes containerd's configuration and execs
-//! containerd. The second loads the imported images before the agent starts.
+//! A node's init starts two additional `kontiki node-containerd` processes. The first writes
+//! containerd's configuration and execs containerd. The second loads the imported images before the
+//! agent starts.
 
 mod config;
 pub mod images;
@@ -51,7 +53,8 @@ pub fn root(paths: &Paths, node: &str) -> PathBuf {
     paths.node(node).join("containerd")
 }
 
-/// Writes the files that a cluster's nodes share: the paths of the programs, the sandbox image and the demo image.
+/// Writes the files that a cluster's nodes share: the paths of the programs, the sandbox image and
+/// the demo image.
 pub(super) fn provision(paths: &Paths, spec: &ClusterSpec, shim: &[u8]) -> Result<()> {
     if spec.runtime != Runtime::Containerd {
         return Ok(());
@@ -69,7 +72,8 @@ pub(super) fn provision(paths: &Paths, spec: &ClusterSpec, shim: &[u8]) -> Resul
     write_atomically(&demo, &archive, PUBLIC)
 }
 
-/// The host files that a node needs, opened before the node's init switches to the node's file system.
+/// The host files that a node needs, opened before the node's init switches to the node's file
+/// system.
 pub(super) struct NodeSetup {
     /// Mounts of the host directories that contain the containerd and OCI runtime binaries.
     pub mounts: Vec<Mount>,
@@ -84,52 +88,75 @@ impl NodeSetup {
         }
         let programs = Programs::read(paths)?;
         let open = |(name, path): (&String, &PathBuf)| {
-            anyhow::Ok((name.clone(), File::open(path).with_context(|| format!("open {}", path.display()))?))
+            anyhow::Ok((
+                name.clone(),
+                File::open(path).with_context(|| format!("open {}", path.display()))?,
+            ))
         };
-        Ok(Some(Self { mounts: programs.mounts(), plugins: programs.plugins.iter().map(open).collect::<Result<_>>()? }))
+        Ok(Some(Self {
+            mounts: programs.mounts(),
+            plugins: programs.plugins.iter().map(open).collect::<Result<_>>()?,
+        }))
     }
 
-    /// Installs the CNI plugins and the template of the network configuration in the node's file system.
+    /// Installs the CNI plugins and the template of the network configuration in the node's file
+    /// system.
     pub fn apply(self, spec: &ClusterSpec) -> Result<()> {
-        // containerd requires the source of a mount with propagation to be a shared mount. On a real machine, systemd makes `/`
-        // shared.
+        // containerd requires the source of a mount with propagation to be a shared mount. On a
+        // real machine, systemd makes `/` shared.
         let none = None::<&str>;
-        mount(none, "/", none, MsFlags::MS_SHARED | MsFlags::MS_REC, none).context("make the node's mounts shared")?;
+        mount(none, "/", none, MsFlags::MS_SHARED | MsFlags::MS_REC, none)
+            .context("make the node's mounts shared")?;
         for (name, mut source) in self.plugins {
-            // Copy the plugins instead of mounting them: containerd 1.6 searches only one directory, and CNI installers must be
-            // able to replace files in it.
+            // Copy the plugins instead of mounting them: containerd 1.6 searches only one
+            // directory, and CNI installers must be able to replace files in it.
             let target = Path::new(config::CNI_BIN_DIR).join(&name);
             let mut program = Vec::new();
             if !target.exists() {
-                source.read_to_end(&mut program).with_context(|| format!("read the CNI plugin {name}"))?;
+                source
+                    .read_to_end(&mut program)
+                    .with_context(|| format!("read the CNI plugin {name}"))?;
                 write_atomically(&target, &program, 0o755)?;
             }
         }
-        // Remove the generated network configuration, because the node's pod CIDR may have changed since its last boot.
+        // Remove the generated network configuration, because the node's pod CIDR may have changed
+        // since its last boot.
         remove_if_exists(&Path::new(CNI_CONF_DIR).join(config::GENERATED_NETWORK))?;
         if spec.settings.disable_default_cni {
             return Ok(());
         }
-        write_atomically(Path::new(config::NETWORK_TEMPLATE), config::network_template(spec).as_bytes(), PUBLIC)
+        write_atomically(
+            Path::new(config::NETWORK_TEMPLATE),
+            config::network_template(spec).as_bytes(),
+            PUBLIC,
+        )
     }
 }
 
-/// Writes containerd's configuration from the node's `registries.yaml`, and replaces this process with containerd.
+/// Writes containerd's configuration from the node's `registries.yaml`, and replaces this process
+/// with containerd.
 pub fn exec(paths: &Paths, node: &str) -> Result<()> {
     let programs = Programs::read(paths)?;
     let hosts = Path::new(config::HOSTS_DIR);
     let file = paths.node_etc(node).join(REGISTRIES_FILE);
-    let registries = Registries::read(&file)?.for_containerd(hosts).with_context(|| file.display().to_string())?;
+    let registries = Registries::read(&file)?
+        .for_containerd(hosts)
+        .with_context(|| file.display().to_string())?;
     if hosts.exists() {
         fs::remove_dir_all(hosts).with_context(|| format!("remove {}", hosts.display()))?;
     }
-    registries.files.iter().try_for_each(|(path, contents)| write_atomically(path, contents, SECRET))?;
+    registries
+        .files
+        .iter()
+        .try_for_each(|(path, contents)| write_atomically(path, contents, SECRET))?;
     let text = config::render(&root(paths, node), &programs, &registries.credentials);
     write_atomically(Path::new(config::FILE), text.as_bytes(), SECRET)?;
     // Clear the signal mask, or containers would inherit the signals that the init blocks.
     SigSet::empty().thread_set_mask().context("unblock signals")?;
     let mut command = kontiki_host::environment::command(&programs.containerd);
     command.args(["--config", config::FILE]).env("PATH", programs.search_path());
-    let error = command.envs(["HTTP_PROXY", "HTTPS_PROXY"].map(|name| (name, egress::image_proxy()))).exec();
+    let error = command
+        .envs(["HTTP_PROXY", "HTTPS_PROXY"].map(|name| (name, egress::image_proxy())))
+        .exec();
     Err(error).with_context(|| format!("run {}", programs.containerd.display()))
 }

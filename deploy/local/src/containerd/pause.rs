@@ -1,14 +1,16 @@
 //! The sandbox image of a local cluster, which must work without a registry.
 //!
-//! Its program is generated: a static executable that ignores SIGCHLD, so that the kernel reaps the orphans of a pod with a shared
-//! PID namespace, and then sleeps. containerd ends a sandbox with SIGKILL.
+//! Its program is generated: a static executable that ignores SIGCHLD, so that the kernel reaps the
+//! orphans of a pod with a shared PID namespace, and then sleeps. containerd ends a sandbox with
+//! SIGKILL.
 
 use anyhow::{Result, bail};
 use kontiki_kubelet::images::docker_archive;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-/// The image name is under `localhost`, so that containerd never pulls it from a third-party registry.
+/// The image name is under `localhost`, so that containerd never pulls it from a third-party
+/// registry.
 pub const IMAGE: &str = "localhost/kontiki/pause:1";
 /// The archive's file name, chosen to sort before the archives of imported images.
 pub const ARCHIVE: &str = "0-pause1.tar";
@@ -53,7 +55,8 @@ fn executable(machine: u16, code: &[u8]) -> Vec<u8> {
     let headers = u64::from(FILE_HEADER + PROGRAM_HEADER);
     let size = headers + code.len() as u64;
     let mut file = b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0".to_vec();
-    // Type ET_EXEC and machine; version; entry point and offsets of the header tables; flags; sizes and counts.
+    // Type ET_EXEC and machine; version; entry point and offsets of the header tables; flags; sizes
+    // and counts.
     file.extend([2, machine].into_iter().flat_map(u16::to_le_bytes));
     file.extend(1_u32.to_le_bytes());
     file.extend([ADDRESS + headers, FILE_HEADER.into(), 0].into_iter().flat_map(u64::to_le_bytes));
@@ -78,7 +81,10 @@ pub fn archive() -> Result<Vec<u8>> {
         "architecture": architecture,
         "os": "linux",
         "config": { "Entrypoint": ["/pause"], "User": "65535:65535" },
-        "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{}", hex::encode(Sha256::digest(&layer)))] },
+        "rootfs": {
+            "type": "layers",
+            "diff_ids": [format!("sha256:{}", hex::encode(Sha256::digest(&layer)))],
+        },
     });
     let mut archive = docker_archive::Writer::new(Vec::new());
     archive.add_layer(layer.len() as u64, layer.as_slice())?;

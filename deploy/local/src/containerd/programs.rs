@@ -14,14 +14,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::{paths::Paths, spec::Mount};
 
-/// Supported OCI runtimes. Each installed runtime becomes a containerd runtime handler, and the first installed one is the
-/// default.
+/// Supported OCI runtimes. Each installed runtime becomes a containerd runtime handler, and the
+/// first installed one is the default.
 const RUNTIMES: [&str; 2] = ["runc", "crun"];
 const PLUGINS: [&str; 4] = ["loopback", "ptp", "host-local", "portmap"];
 /// Searched after the directories in `CNI_PATH`.
 const PLUGIN_DIRECTORIES: [&str; 3] = ["/usr/lib/cni", "/usr/libexec/cni", "/opt/cni/bin"];
 
-/// Host paths of the required binaries. The programs are mounted into nodes at the same paths, and the CNI plugins are copied.
+/// Host paths of the required binaries. The programs are mounted into nodes at the same paths, and
+/// the CNI plugins are copied.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Programs {
     pub containerd: PathBuf,
@@ -37,23 +38,31 @@ fn file(paths: &Paths) -> PathBuf {
 }
 
 impl Programs {
-    /// Searches `PATH` and `CNI_PATH`, then the directories recorded at the cluster's last start. The error lists every missing
-    /// program.
+    /// Searches `PATH` and `CNI_PATH`, then the directories recorded at the cluster's last start.
+    /// The error lists every missing program.
     pub fn find(paths: &Paths) -> Result<Self> {
         let previous = Self::read(paths).ok();
-        let split = |list: OsString| std::env::split_paths(&list).filter(|directory| directory.is_absolute()).collect::<Vec<_>>();
+        let split = |list: OsString| {
+            std::env::split_paths(&list)
+                .filter(|directory| directory.is_absolute())
+                .collect::<Vec<_>>()
+        };
         let mut programs = split(environment::search_path());
         let mut plugins = split(std::env::var_os("CNI_PATH").unwrap_or_default());
         programs.extend(previous.iter().flat_map(Self::program_directories));
-        let previous_plugins =
-            previous.iter().flat_map(|found| found.plugins.values()).filter_map(|path| Some(path.parent()?.into()));
+        let previous_plugins = previous
+            .iter()
+            .flat_map(|found| found.plugins.values())
+            .filter_map(|path| Some(path.parent()?.into()));
         plugins.extend(PLUGIN_DIRECTORIES.map(PathBuf::from).into_iter().chain(previous_plugins));
         Self::search(&programs, &plugins)
     }
 
     fn search(program_directories: &[PathBuf], plugin_directories: &[PathBuf]) -> Result<Self> {
         let locate = |directories: &[PathBuf], name: &str| {
-            directories.iter().find_map(|directory| fs::canonicalize(directory.join(name)).ok().filter(|path| path.is_file()))
+            directories.iter().find_map(|directory| {
+                fs::canonicalize(directory.join(name)).ok().filter(|path| path.is_file())
+            })
         };
         let mut missing: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         let mut require = |directories: &[PathBuf], name: &'static str, package: &'static str| {
@@ -62,14 +71,19 @@ impl Programs {
                 PathBuf::new()
             })
         };
-        let [containerd, ctr, shim] =
-            ["containerd", "ctr", "containerd-shim-runc-v2"].map(|name| require(program_directories, name, "containerd"));
-        let plugins =
-            PLUGINS.map(|name| (name.to_owned(), require(plugin_directories, name, "containernetworking-plugins"))).into();
+        let [containerd, ctr, shim] = ["containerd", "ctr", "containerd-shim-runc-v2"]
+            .map(|name| require(program_directories, name, "containerd"));
+        let plugins = PLUGINS
+            .map(|name| {
+                (name.to_owned(), require(plugin_directories, name, "containernetworking-plugins"))
+            })
+            .into();
         // The portmap plugin needs iptables.
         require(program_directories, "iptables", "iptables");
-        let runtimes: Vec<_> =
-            RUNTIMES.iter().filter_map(|name| Some(((*name).to_owned(), locate(program_directories, name)?))).collect();
+        let runtimes: Vec<_> = RUNTIMES
+            .iter()
+            .filter_map(|name| Some(((*name).to_owned(), locate(program_directories, name)?)))
+            .collect();
         if runtimes.is_empty() {
             missing.insert("runc", vec!["runc or crun"]);
         }
@@ -78,8 +92,8 @@ impl Programs {
         };
         ensure!(
             missing.is_empty(),
-            "--runtime containerd needs programs that this machine lacks:\n  - {}\nPrograms are searched in PATH, and CNI plugins in \
-             CNI_PATH and {}.",
+            "--runtime containerd needs programs that this machine lacks:\n  - {}\n\
+             Programs are searched in PATH, and CNI plugins in CNI_PATH and {}.",
             missing.iter().map(line).collect::<Vec<_>>().join("\n  - "),
             PLUGIN_DIRECTORIES.join(", ")
         );
@@ -97,13 +111,20 @@ impl Programs {
     }
 
     fn program_directories(&self) -> BTreeSet<PathBuf> {
-        let all = [&self.containerd, &self.ctr, &self.shim].into_iter().chain(self.runtimes.iter().map(|(_, path)| path));
+        let all = [&self.containerd, &self.ctr, &self.shim]
+            .into_iter()
+            .chain(self.runtimes.iter().map(|(_, path)| path));
         all.filter_map(|path| path.parent()).map(Path::to_owned).collect()
     }
 
     /// Read-only mounts of the host directories that contain the programs.
     pub fn mounts(&self) -> Vec<Mount> {
-        let mount = |from: PathBuf| Mount { to: from.clone(), from, read_only: true, receives_mounts: false };
+        let mount = |from: PathBuf| Mount {
+            to: from.clone(),
+            from,
+            read_only: true,
+            receives_mounts: false,
+        };
         self.program_directories().into_iter().map(mount).collect()
     }
 
@@ -123,13 +144,16 @@ mod tests {
     #[test]
     fn missing_programs_are_listed_with_their_packages() {
         let directory = tempfile::tempdir().unwrap();
-        for name in ["containerd", "containerd-shim-runc-v2", "iptables", "crun", "loopback", "host-local"] {
+        for name in
+            ["containerd", "containerd-shim-runc-v2", "iptables", "crun", "loopback", "host-local"]
+        {
             fs::write(directory.path().join(name), "").unwrap();
         }
         let directories = [directory.path().to_owned()];
         let error = Programs::search(&directories, &directories).unwrap_err().to_string();
-        let expected = "lacks:\n  - ctr (Debian and Ubuntu: apt-get install containerd)\n  \
-                        - ptp, portmap (Debian and Ubuntu: apt-get install containernetworking-plugins)\nPrograms";
+        let expected = "lacks:\n  - ctr (Debian and Ubuntu: apt-get install containerd)\n  - ptp, \
+                        portmap (Debian and Ubuntu: apt-get install containernetworking-plugins)\n\
+                        Programs";
         assert!(error.contains(expected), "{error}");
     }
 }

@@ -1,6 +1,7 @@
 //! Creates sockets in the link namespace for tasks that run in the host's network namespace.
 //!
-//! A socket stays in the namespace it was created in, so only `socket(2)` has to run on a thread in the link namespace.
+//! A socket stays in the namespace it was created in, so only `socket(2)` has to run on a thread in
+//! the link namespace.
 
 use std::{fs::File, io, net::SocketAddr, path::Path, time::Duration};
 
@@ -14,11 +15,14 @@ use tokio::{
 
 const BACKLOG: i32 = 4096;
 const QUEUED_JOBS_MAX: usize = 64;
-/// Pause after a failed `accept` or `recv`, which would otherwise spin while descriptors or memory are exhausted.
+/// Pause after a failed `accept` or `recv`, which would otherwise spin while descriptors or memory
+/// are exhausted.
 const ERROR_BACKOFF: Duration = Duration::from_millis(50);
 /// Detects a peer that vanished, such as a deleted pod, within about two minutes.
-const KEEPALIVE: TcpKeepalive =
-    TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(15)).with_retries(4);
+const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(60))
+    .with_interval(Duration::from_secs(15))
+    .with_retries(4);
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -31,18 +35,25 @@ pub struct LinkSockets {
 impl LinkSockets {
     /// Starts the thread in the namespace that is pinned at `path`.
     pub fn new(path: &Path) -> Result<Self> {
-        let namespace = File::open(path).with_context(|| format!("open network namespace {}", path.display()))?;
+        let namespace = File::open(path)
+            .with_context(|| format!("open network namespace {}", path.display()))?;
         let (jobs, mut queue) = mpsc::channel::<Job>(QUEUED_JOBS_MAX);
         let work = move || match setns(&namespace, CloneFlags::CLONE_NEWNET) {
             Ok(()) => std::iter::from_fn(|| queue.blocking_recv()).for_each(|job| job()),
             Err(error) => tracing::error!("enter the link's network namespace: {error}"),
         };
-        std::thread::Builder::new().name("link-sockets".into()).spawn(work).context("start a thread")?;
+        std::thread::Builder::new()
+            .name("link-sockets".into())
+            .spawn(work)
+            .context("start a thread")?;
         Ok(Self { jobs })
     }
 
     /// Runs a short function in the link namespace.
-    pub async fn run<T: Send + 'static>(&self, job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    pub async fn run<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
         let ended = || io::Error::other("the thread in the link's network namespace has ended");
         let (sender, result) = oneshot::channel();
         self.jobs.send(Box::new(move || drop(sender.send(job())))).await.map_err(|_| ended())?;
@@ -50,7 +61,12 @@ impl LinkSockets {
     }
 
     /// Creates a non-blocking socket.
-    pub async fn socket(&self, domain: Domain, kind: Type, protocol: Option<Protocol>) -> io::Result<Socket> {
+    pub async fn socket(
+        &self,
+        domain: Domain,
+        kind: Type,
+        protocol: Option<Protocol>,
+    ) -> io::Result<Socket> {
         self.run(move || Socket::new(domain, kind.nonblocking(), protocol)).await
     }
 
@@ -66,8 +82,8 @@ impl LinkSockets {
         UdpSocket::from_std(self.bind(address, Type::DGRAM).await?.into())
     }
 
-    /// Binds a socket with `IP_TRANSPARENT`, so that it can be the target of a `tproxy` rule and can use an address outside the
-    /// cluster.
+    /// Binds a socket with `IP_TRANSPARENT`, so that it can be the target of a `tproxy` rule and
+    /// can use an address outside the cluster.
     async fn bind(&self, address: SocketAddr, kind: Type) -> io::Result<Socket> {
         let socket = self.socket(Domain::for_address(address), kind, None).await?;
         socket.set_reuse_address(address.port() != 0)?;
@@ -97,7 +113,8 @@ pub async fn back_off(action: &str, error: &io::Error) {
     tokio::time::sleep(ERROR_BACKOFF).await;
 }
 
-/// Enables keepalive and disables Nagle's algorithm, which is left to the two endpoints of a relayed connection.
+/// Enables keepalive and disables Nagle's algorithm, which is left to the two endpoints of a
+/// relayed connection.
 pub fn tune(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     SockRef::from(stream).set_tcp_keepalive(&KEEPALIVE)

@@ -16,7 +16,11 @@ pub struct Entry {
 pub fn parse(table: &str) -> impl Iterator<Item = Entry> {
     table.lines().filter_map(|line| {
         let mut fields = line.split_whitespace().skip(1);
-        Some(Entry { local: address(fields.next()?)?, remote: address(fields.next()?)?, inode: fields.nth(6)?.parse().ok()? })
+        Some(Entry {
+            local: address(fields.next()?)?,
+            remote: address(fields.next()?)?,
+            inode: fields.nth(6)?.parse().ok()?,
+        })
     })
 }
 
@@ -27,12 +31,18 @@ fn address(text: &str) -> Option<SocketAddr> {
     for start in (0..words.len()).step_by(8) {
         bytes.extend(u32::from_str_radix(words.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
     }
-    Some(SocketAddr::new(ip_from_bytes(&bytes)?.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+    Some(SocketAddr::new(
+        ip_from_bytes(&bytes)?.to_canonical(),
+        u16::from_str_radix(port, 16).ok()?,
+    ))
 }
 
 /// An address from its 4 or 16 bytes in network order.
 pub fn ip_from_bytes(bytes: &[u8]) -> Option<IpAddr> {
-    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+    <[u8; 4]>::try_from(bytes)
+        .map(IpAddr::from)
+        .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+        .ok()
 }
 
 #[cfg(test)]
@@ -47,7 +57,8 @@ mod tests {
             let socket = UdpSocket::bind(address).unwrap();
             let local = socket.local_addr().unwrap();
             socket.connect(local).unwrap();
-            let expected = Entry { local, remote: local, inode: rustix::fs::fstat(&socket).unwrap().st_ino };
+            let expected =
+                Entry { local, remote: local, inode: rustix::fs::fstat(&socket).unwrap().st_ino };
             let table = fs::read_to_string(format!("/proc/net/{table}")).unwrap();
             assert!(parse(&table).any(|entry| entry == expected), "{expected:?} in {table}");
         }

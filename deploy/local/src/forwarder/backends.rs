@@ -36,13 +36,22 @@ impl Backends {
         let servers = spec.server_nodes();
         nodes.sort_by_key(|node| node.role == Role::Server);
         let addresses = |nodes: &[Node]| nodes.iter().map(|node| node.address).collect();
-        let handover = servers.iter().filter_map(|node| Some((node.address, paths.handover(&node.name)?))).collect();
-        Self { nodes: addresses(&nodes), servers: addresses(&servers), api_port: spec.ports().api, handover }
+        let handover = servers
+            .iter()
+            .filter_map(|node| Some((node.address, paths.handover(&node.name)?)))
+            .collect();
+        Self {
+            nodes: addresses(&nodes),
+            servers: addresses(&servers),
+            api_port: spec.ports().api,
+            handover,
+        }
     }
 
     /// The address of `port` on every node, rotated by `turn` for round-robin.
     pub fn at(&self, port: u16, turn: usize) -> Vec<SocketAddr> {
-        let mut all: Vec<_> = self.nodes.iter().map(|node| SocketAddr::from((*node, port))).collect();
+        let mut all: Vec<_> =
+            self.nodes.iter().map(|node| SocketAddr::from((*node, port))).collect();
         all.rotate_left(turn % self.nodes.len().max(1));
         all
     }

@@ -1,8 +1,9 @@
 //! Forwards UDP datagrams from the host to a Service or a node, and the responses back.
 //!
-//! There is one socket in the host's network namespace for each UDP port of a Service or port mapping. Each active client has
-//! its own socket inside the cluster, so that responses can be routed back to it. All of this runs on the link thread, because
-//! a socket belongs to the namespace in which it was created.
+//! There is one socket in the host's network namespace for each UDP port of a Service or port
+//! mapping. Each active client has its own socket inside the cluster, so that responses can be
+//! routed back to it. All of this runs on the link thread, because a socket belongs to the
+//! namespace in which it was created.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -24,14 +25,15 @@ use super::{backends::CurrentBackends, services::ForwardedPorts};
 
 /// Maximum datagram size in bytes.
 const DATAGRAM_MAX: usize = 65_535;
-/// Maximum number of concurrent clients per port. A new client evicts the least recently active one.
+/// Maximum number of concurrent clients per port. A new client evicts the least recently active
+/// one.
 const CLIENTS_MAX: usize = 1024;
 /// Maximum number of queued datagrams per client.
 const PENDING_MAX: usize = 64;
 /// A session expires after this time without a datagram in either direction.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// If a node has not responded within this time, the client's next datagram goes to the next node. The node may be down, or have
-/// no endpoint of a Service whose `externalTrafficPolicy` is `Local`.
+/// If a node has not responded within this time, the client's next datagram goes to the next node.
+/// The node may be down, or have no endpoint of a Service whose `externalTrafficPolicy` is `Local`.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Backoff after a receive error.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -40,7 +42,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub struct UdpListener {
     socket: std::net::UdpSocket,
     node_port: u16,
-    /// The target node of a port mapping. `None` for a Service, which is reachable through any node.
+    /// The target node of a port mapping. `None` for a Service, which is reachable through any
+    /// node.
     node: Option<SocketAddr>,
     stop: CancellationToken,
 }
@@ -64,7 +67,8 @@ impl UdpListener {
     }
 }
 
-/// Serves the `mapped` listeners and each Service listener received from `doors`, until `cancel` fires.
+/// Serves the `mapped` listeners and each Service listener received from `doors`, until `cancel`
+/// fires.
 pub(super) async fn serve(
     mapped: Vec<UdpListener>,
     mut doors: mpsc::Receiver<UdpListener>,
@@ -75,7 +79,9 @@ pub(super) async fn serve(
     for door in mapped {
         tokio::spawn(forward(door, places.clone(), entrances.clone()));
     }
-    while let Some(door) = tokio::select! { next = doors.recv() => next, () = cancel.cancelled() => None } {
+    while let Some(door) =
+        tokio::select! { next = doors.recv() => next, () = cancel.cancelled() => None }
+    {
         tokio::spawn(forward(door, places.clone(), entrances.clone()));
     }
     Ok(())
@@ -88,8 +94,8 @@ struct Client {
     at: Instant,
 }
 
-/// Removes ended sessions, and the least recently active one if the table is still full. An evicted client gets a new session
-/// with its next datagram.
+/// Removes ended sessions, and the least recently active one if the table is still full. An evicted
+/// client gets a new session with its next datagram.
 fn evict_clients(clients: &mut HashMap<SocketAddr, Client>, most: usize) {
     clients.retain(|_, known| !known.datagrams.is_closed());
     let silent = clients.iter().min_by_key(|(_, known)| known.at).map(|(client, _)| *client);
@@ -99,11 +105,17 @@ fn evict_clients(clients: &mut HashMap<SocketAddr, Client>, most: usize) {
 }
 
 /// Dispatches a listener's datagrams to one session per client.
-async fn forward(door: UdpListener, places: CurrentBackends, entrances: watch::Receiver<ForwardedPorts>) {
+async fn forward(
+    door: UdpListener,
+    places: CurrentBackends,
+    entrances: watch::Receiver<ForwardedPorts>,
+) {
     let UdpListener { socket, node_port, node, stop } = door;
     let near = match UdpSocket::from_std(socket) {
         Ok(near) => Arc::new(near),
-        Err(error) => return tracing::warn!(node_port, %error, "cannot forward datagrams to a Service"),
+        Err(error) => {
+            return tracing::warn!(node_port, %error, "cannot forward datagrams to a Service");
+        }
     };
     let mut clients: HashMap<SocketAddr, Client> = HashMap::new();
     let mut buffer = vec![0; DATAGRAM_MAX];
@@ -116,10 +128,23 @@ async fn forward(door: UdpListener, places: CurrentBackends, entrances: watch::R
         };
         if clients.get(&client).is_none_or(|known| known.datagrams.is_closed()) {
             evict_clients(&mut clients, CLIENTS_MAX);
-            let turn = if entrances.borrow().spread.contains(&node_port) { usize::from(client.port()) } else { 0 };
+            let turn = if entrances.borrow().spread.contains(&node_port) {
+                usize::from(client.port())
+            } else {
+                0
+            };
             let (sender, receiver) = mpsc::channel(PENDING_MAX);
-            let nodes = node.map_or_else(|| responsive_first(places.borrow().at(node_port, turn), &silent), |node| vec![node]);
-            tokio::spawn(session(Arc::clone(&near), client, receiver, (nodes, Arc::clone(&silent)), FAILOVER_TIMEOUT));
+            let nodes = node.map_or_else(
+                || responsive_first(places.borrow().at(node_port, turn), &silent),
+                |node| vec![node],
+            );
+            tokio::spawn(session(
+                Arc::clone(&near),
+                client,
+                receiver,
+                (nodes, Arc::clone(&silent)),
+                FAILOVER_TIMEOUT,
+            ));
             clients.insert(client, Client { datagrams: sender, at: Instant::now() });
         }
         if let (Some(known), Some(datagram)) = (clients.get_mut(&client), buffer.get(..length)) {
@@ -133,7 +158,8 @@ async fn forward(door: UdpListener, places: CurrentBackends, entrances: watch::R
 /// Unresponsive nodes, with the time of their last timeout.
 type UnresponsiveNodes = Arc<Mutex<BTreeMap<SocketAddr, Instant>>>;
 
-/// Moves recently unresponsive nodes to the end. The demotion expires, because a node may have gained an endpoint.
+/// Moves recently unresponsive nodes to the end. The demotion expires, because a node may have
+/// gained an endpoint.
 fn responsive_first(mut nodes: Vec<SocketAddr>, silent: &UnresponsiveNodes) -> Vec<SocketAddr> {
     let silent = silent.lock();
     nodes.sort_by_key(|node| silent.get(node).is_some_and(|since| since.elapsed() < IDLE_TIMEOUT));
@@ -148,8 +174,8 @@ async fn session(
     (nodes, silent): (Vec<SocketAddr>, UnresponsiveNodes),
     failover_timeout: Duration,
 ) {
-    // With a single node there is nothing to fail over to, and a new socket would change the source port, which breaks one-way
-    // streams.
+    // With a single node there is nothing to fail over to, and a new socket would change the source
+    // port, which breaks one-way streams.
     let has_fallback = nodes.len() > 1;
     let mut nodes = nodes.into_iter().cycle();
     let Some(mut node) = nodes.next() else { return };
@@ -200,7 +226,8 @@ mod tests {
 
     async fn heard(socket: &UdpSocket) -> (String, SocketAddr) {
         let mut buffer = [0; 9];
-        let (length, from) = tokio::time::timeout(DEADLINE, socket.recv_from(&mut buffer)).await.unwrap().unwrap();
+        let (length, from) =
+            tokio::time::timeout(DEADLINE, socket.recv_from(&mut buffer)).await.unwrap().unwrap();
         (String::from_utf8(buffer[..length].to_vec()).unwrap(), from)
     }
 
@@ -209,7 +236,12 @@ mod tests {
         let node = bound().await;
         let clients = [bound().await, bound().await];
         let stop = CancellationToken::new();
-        let door = UdpListener::open((Ipv4Addr::LOCALHOST, 0).into(), node.local_addr().unwrap().port(), stop.clone()).unwrap();
+        let door = UdpListener::open(
+            (Ipv4Addr::LOCALHOST, 0).into(),
+            node.local_addr().unwrap().port(),
+            stop.clone(),
+        )
+        .unwrap();
         let address = door.socket.local_addr().unwrap();
         let places = Backends { nodes: vec![Ipv4Addr::LOCALHOST], ..Backends::default() };
         let (_entrances, known) = watch::channel(ForwardedPorts::default());

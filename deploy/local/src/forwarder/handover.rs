@@ -1,7 +1,8 @@
-//! Passes an accepted connection to a server's process as a file descriptor. The server is on the same machine, so it can respond
-//! directly, without going through the supervisor and the link.
+//! Passes an accepted connection to a server's process as a file descriptor. The server is on the
+//! same machine, so it can respond directly, without going through the supervisor and the link.
 //!
-//! The forwarder keeps its own descriptor of the connection, so that it can shut the connection down if the server is paused.
+//! The forwarder keeps its own descriptor of the connection, so that it can shut the connection
+//! down if the server is paused.
 
 use std::io::{Error, IoSlice, Result};
 use std::mem::MaybeUninit;
@@ -70,8 +71,11 @@ mod tests {
         receipt.readable().await.unwrap();
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut beside = RecvAncillaryBuffer::new(&mut space);
-        recvmsg(&receipt, &mut [IoSliceMut::new(&mut [0])], &mut beside, RecvFlags::empty()).unwrap();
-        let Some(RecvAncillaryMessage::ScmRights(mut descriptors)) = beside.drain().next() else { panic!("no descriptor") };
+        recvmsg(&receipt, &mut [IoSliceMut::new(&mut [0])], &mut beside, RecvFlags::empty())
+            .unwrap();
+        let Some(RecvAncillaryMessage::ScmRights(mut descriptors)) = beside.drain().next() else {
+            panic!("no descriptor")
+        };
         let mut theirs = TcpStream::from(descriptors.next().unwrap());
         theirs.write_all(b"hello").unwrap();
         let mut received = [0; 5];
@@ -80,7 +84,10 @@ mod tests {
 
         let over = given.closed();
         tokio::pin!(over);
-        assert!(futures::poll!(over.as_mut()).is_pending(), "the handover stays open while the server uses the connection");
+        assert!(
+            futures::poll!(over.as_mut()).is_pending(),
+            "the handover stays open while the server uses the connection"
+        );
         drop(receipt);
         tokio::time::timeout(std::time::Duration::from_secs(5), over).await.unwrap();
     }

@@ -21,7 +21,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{Accepted, Target, accept, backends::Backends, listen_at, services::ForwardedPorts};
 use crate::paths::Paths;
 
-/// A port that is in use is replaced with one from this offset on: 18080 for 80. Development servers often use 8080.
+/// A port that is in use is replaced with one from this offset on: 18080 for 80. Development
+/// servers often use 8080.
 const FALLBACK_OFFSET: u16 = 18_000;
 const FALLBACKS: u16 = 20;
 
@@ -35,19 +36,36 @@ struct Node(Vec<(u16, Ipv4Addr)>);
 
 impl From<Value> for Node {
     fn from(node: Value) -> Self {
-        let addresses = node["status"]["addresses"].as_array().into_iter().flatten().filter(|one| one["type"] == "InternalIP");
-        let address = addresses.filter_map(|one| one["address"].as_str()).find_map(|text| text.parse::<Ipv4Addr>().ok());
-        let ports = node["metadata"]["annotations"][kontiki_routes::PORTS_ANNOTATION].as_str().unwrap_or_default();
+        let addresses = node["status"]["addresses"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|one| one["type"] == "InternalIP");
+        let address = addresses
+            .filter_map(|one| one["address"].as_str())
+            .find_map(|text| text.parse::<Ipv4Addr>().ok());
+        let ports = node["metadata"]["annotations"][kontiki_routes::PORTS_ANNOTATION]
+            .as_str()
+            .unwrap_or_default();
         Self(ports.split(',').filter_map(|port| port.parse::<u16>().ok().zip(address)).collect())
     }
 }
 
 /// Keeps `served` current until `cancel`.
-pub(super) async fn watch_nodes(client: Client, served: watch::Sender<Served>, cancel: CancellationToken) {
+pub(super) async fn watch_nodes(
+    client: Client,
+    served: watch::Sender<Served>,
+    cancel: CancellationToken,
+) {
     let changed = Arc::new(Notify::new());
     let notify = Arc::clone(&changed);
-    let nodes: Reflector<Node> =
-        Reflector::start(client, NODES, ReflectorOptions::default(), move |_| notify.notify_one(), cancel.clone());
+    let nodes: Reflector<Node> = Reflector::start(
+        client,
+        NODES,
+        ReflectorOptions::default(),
+        move |_| notify.notify_one(),
+        cancel.clone(),
+    );
     while cancel.run_until_cancelled(changed.notified()).await.is_some() {
         let mut now = Served::new();
         for (port, address) in nodes.list().iter().flat_map(|node| &node.0) {
@@ -58,11 +76,14 @@ pub(super) async fn watch_nodes(client: Client, served: watch::Sender<Served>, c
 }
 
 pub(super) fn backends(served: &Served, port: u16) -> Arc<Backends> {
-    Arc::new(Backends { nodes: served.get(&port).cloned().unwrap_or_default(), ..Backends::default() })
+    Arc::new(Backends {
+        nodes: served.get(&port).cloned().unwrap_or_default(),
+        ..Backends::default()
+    })
 }
 
-/// Keeps a host port for each served port until one of the channels closes. It yields the host ports in `services`. Each port is also
-/// opened on the `public` addresses.
+/// Keeps a host port for each served port until one of the channels closes. It yields the host
+/// ports in `services`. Each port is also opened on the `public` addresses.
 pub(super) async fn listen(
     paths: Paths,
     public: Vec<IpAddr>,
@@ -81,24 +102,43 @@ pub(super) async fn listen(
         let is_free = |address: &SocketAddr| taken.iter().all(|port| port.address != *address);
         open.retain(|port, (address, _)| wanted.contains_key(port) && is_free(address));
         for port in wanted.into_keys().filter(|port| !open.contains_key(port)).collect::<Vec<_>>() {
-            let listener = candidates(port).filter(is_free).find_map(|address| listen_at(address).ok());
+            let listener =
+                candidates(port).filter(is_free).find_map(|address| listen_at(address).ok());
             if let Some(listener) = listener
                 && let Ok(address) = listener.local_addr()
             {
                 let stop = CancellationToken::new();
-                tokio::spawn(accept(listener, Target::Ingress(port), connections.clone(), stop.clone()));
+                tokio::spawn(accept(
+                    listener,
+                    Target::Ingress(port),
+                    connections.clone(),
+                    stop.clone(),
+                ));
                 for public in public.iter().map(|public| SocketAddr::new(*public, address.port())) {
                     match listen_at(public) {
                         Ok(listener) => {
-                            tokio::spawn(accept(listener, Target::Ingress(port), connections.clone(), stop.clone()));
+                            tokio::spawn(accept(
+                                listener,
+                                Target::Ingress(port),
+                                connections.clone(),
+                                stop.clone(),
+                            ));
                         }
-                        Err(error) => tracing::warn!(address = %public, %error, "cannot listen for the ingress"),
+                        Err(error) => {
+                            tracing::warn!(
+                                address = %public,
+                                %error,
+                                "cannot listen for the ingress",
+                            )
+                        }
                     }
                 }
                 open.insert(port, (address, stop.drop_guard()));
             }
         }
-        if let Err(error) = save(&paths, &open.iter().map(|(port, (address, _))| (*port, address.port())).collect()) {
+        if let Err(error) =
+            save(&paths, &open.iter().map(|(port, (address, _))| (*port, address.port())).collect())
+        {
             tracing::warn!("`kontiki status` cannot show the ingress ports: {error:#}");
         }
         tokio::select! {
@@ -111,7 +151,11 @@ pub(super) async fn listen(
 /// The host addresses to try for a port. The kernel selects the port of the last one.
 fn candidates(port: u16) -> impl Iterator<Item = SocketAddr> {
     let fallbacks = (0..FALLBACKS).filter_map(move |step| port.checked_add(FALLBACK_OFFSET + step));
-    [port].into_iter().chain(fallbacks).chain([0]).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
+    [port]
+        .into_iter()
+        .chain(fallbacks)
+        .chain([0])
+        .map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
 }
 
 fn save(paths: &Paths, ports: &BTreeMap<u16, u16>) -> Result<()> {
@@ -124,5 +168,8 @@ fn save(paths: &Paths, ports: &BTreeMap<u16, u16>) -> Result<()> {
 
 /// The host port of each ingress port, as the supervisor last saved them.
 pub fn host_ports(paths: &Paths) -> BTreeMap<u16, u16> {
-    std::fs::read(paths.ingress_ports()).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+    std::fs::read(paths.ingress_ports())
+        .ok()
+        .and_then(|json| serde_json::from_slice(&json).ok())
+        .unwrap_or_default()
 }

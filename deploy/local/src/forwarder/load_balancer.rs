@@ -1,7 +1,9 @@
-//! Allocates a loopback address to each LoadBalancer Service, on which the host serves its ports. Does no I/O.
+//! Allocates a loopback address to each LoadBalancer Service, on which the host serves its ports.
+//! Does no I/O.
 //!
-//! All of 127.0.0.0/8 is local. The two middle octets are the cluster's API port, which is unique on the host. Another load
-//! balancer implementation can claim a Service with `loadBalancerClass`, or by assigning an address first.
+//! All of 127.0.0.0/8 is local. The two middle octets are the cluster's API port, which is unique
+//! on the host. Another load balancer implementation can claim a Service with `loadBalancerClass`,
+//! or by assigning an address first.
 //! <https://kubernetes.io/docs/concepts/services-networking/service/#loadbalancer>
 
 use std::{collections::BTreeSet, net::Ipv4Addr, sync::Arc};
@@ -30,20 +32,34 @@ impl Range {
 
     /// The Service's ingress IPs that are in this range.
     pub fn own(self, service: &Service) -> impl Iterator<Item = Ipv4Addr> {
-        let addresses = service.status.load_balancer.ingress.iter().filter_map(|ingress| ingress.ip.parse::<Ipv4Addr>().ok());
+        let addresses = service
+            .status
+            .load_balancer
+            .ingress
+            .iter()
+            .filter_map(|ingress| ingress.ip.parse::<Ipv4Addr>().ok());
         addresses.filter(move |address| address.octets()[..3] == self.address(0).octets()[..3])
     }
 
     /// Returns the addresses to assign (`Some`) and to release (`None`), by Service.
-    pub fn plan(self, services: &[(ObjectKey, Arc<Service>)]) -> Vec<(ObjectKey, Option<Ipv4Addr>)> {
+    pub fn plan(
+        self,
+        services: &[(ObjectKey, Arc<Service>)],
+    ) -> Vec<(ObjectKey, Option<Ipv4Addr>)> {
         let balanced = services.iter().filter(|(_, service)| is_balanced(service));
-        let taken: BTreeSet<Ipv4Addr> = balanced.flat_map(|(_, service)| self.own(service)).collect();
-        let mut free = (1..=254).map(|last| self.address(last)).filter(|address| !taken.contains(address));
+        let taken: BTreeSet<Ipv4Addr> =
+            balanced.flat_map(|(_, service)| self.own(service)).collect();
+        let mut free =
+            (1..=254).map(|last| self.address(last)).filter(|address| !taken.contains(address));
         let mut plan = Vec::new();
         for (key, service) in services {
             match (is_balanced(service), service.status.load_balancer.ingress.is_empty()) {
-                (true, true) => plan.extend(free.next().map(|address| (key.clone(), Some(address)))),
-                (false, false) if self.own(service).next().is_some() => plan.push((key.clone(), None)),
+                (true, true) => {
+                    plan.extend(free.next().map(|address| (key.clone(), Some(address))))
+                }
+                (false, false) if self.own(service).next().is_some() => {
+                    plan.push((key.clone(), None))
+                }
                 _ => {}
             }
         }
@@ -54,7 +70,9 @@ impl Range {
 /// Whether the built-in load balancer is responsible for a Service.
 fn is_balanced(service: &Service) -> bool {
     let spec = &service.spec;
-    spec.r#type == "LoadBalancer" && spec.load_balancer_class.is_none() && spec.node_ports().next().is_some()
+    spec.r#type == "LoadBalancer"
+        && spec.load_balancer_class.is_none()
+        && spec.node_ports().next().is_some()
 }
 
 #[cfg(test)]
@@ -66,10 +84,18 @@ mod tests {
 
     const RANGE: Range = Range { api_port: 6443 };
 
-    fn service(name: &str, kind: &str, address: &str, class: Option<&str>) -> (ObjectKey, Arc<Service>) {
+    fn service(
+        name: &str,
+        kind: &str,
+        address: &str,
+        class: Option<&str>,
+    ) -> (ObjectKey, Arc<Service>) {
         let ingress = if address.is_empty() { json!([]) } else { json!([{"ip": address}]) };
         let ports = json!([{"protocol": "TCP", "port": 80, "nodePort": 30080}]);
-        let service = json!({"spec": {"type": kind, "ports": ports, "loadBalancerClass": class}, "status": {"loadBalancer": {"ingress": ingress}}});
+        let service = json!({
+            "spec": {"type": kind, "ports": ports, "loadBalancerClass": class},
+            "status": {"loadBalancer": {"ingress": ingress}},
+        });
         (ObjectKey::new("n", name), Arc::new(serde_json::from_value(service).unwrap()))
     }
 
@@ -85,8 +111,15 @@ mod tests {
             service("was", "ClusterIP", "127.25.43.2", None),
         ];
         let plan = RANGE.plan(&services);
-        let shown: Vec<_> = plan.iter().map(|(key, address)| (&*key.name, address.map(|address| address.to_string()))).collect();
-        let wanted = [("new", Some("127.25.43.2".to_owned())), ("newer", Some("127.25.43.3".to_owned())), ("was", None)];
+        let shown: Vec<_> = plan
+            .iter()
+            .map(|(key, address)| (&*key.name, address.map(|address| address.to_string())))
+            .collect();
+        let wanted = [
+            ("new", Some("127.25.43.2".to_owned())),
+            ("newer", Some("127.25.43.3".to_owned())),
+            ("was", None),
+        ];
         assert_eq!(shown, wanted);
     }
 }

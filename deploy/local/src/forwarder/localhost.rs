@@ -1,4 +1,5 @@
-//! Keeps the record of the [`Owners`] of the ports on the host's 127.0.0.1, and records events for the Services that lose one.
+//! Keeps the record of the [`Owners`] of the ports on the host's 127.0.0.1, and records events for
+//! the Services that lose one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,7 +39,8 @@ struct Shard {
 
 impl From<Value> for Shard {
     fn from(secret: Value) -> Self {
-        let shard: kontiki_routes::Shard = records::decode(kontiki_routes::RECORD_KIND, &secret).unwrap_or_default();
+        let shard: kontiki_routes::Shard =
+            records::decode(kontiki_routes::RECORD_KIND, &secret).unwrap_or_default();
         Self { ports: shard.ports(), namespace: shard.source.namespace }
     }
 }
@@ -49,7 +51,8 @@ pub(super) struct Ledger {
     recorder: Recorder,
     /// `None` until the first update of a cluster without a record.
     owners: Option<Owners>,
-    /// The last known host port of each ingress port. It outlasts the time that a restarted forwarder needs to listen again.
+    /// The last known host port of each ingress port. It outlasts the time that a restarted
+    /// forwarder needs to listen again.
     ingress_ports: BTreeMap<u16, u16>,
     /// The UID and the message of each current conflict.
     reported: BTreeSet<(String, String)>,
@@ -57,7 +60,12 @@ pub(super) struct Ledger {
 
 impl Ledger {
     /// Notifies `changed` when the routing table changes.
-    pub fn start(paths: &Paths, client: &Client, changed: Arc<Notify>, cancel: &CancellationToken) -> Self {
+    pub fn start(
+        paths: &Paths,
+        client: &Client,
+        changed: Arc<Notify>,
+        cancel: &CancellationToken,
+    ) -> Self {
         let table = ReflectorOptions {
             namespace: records::NAMESPACE.to_owned(),
             field_selector: kontiki_routes::FIELD_SELECTOR.to_owned(),
@@ -65,9 +73,17 @@ impl Ledger {
         };
         Self {
             paths: paths.clone(),
-            shards: Reflector::start(client.clone(), SECRETS, table, move |_| changed.notify_one(), cancel.clone()),
+            shards: Reflector::start(
+                client.clone(),
+                SECRETS,
+                table,
+                move |_| changed.notify_one(),
+                cancel.clone(),
+            ),
             recorder: Recorder::start(client.clone(), USER_AGENT, "", cancel.clone()),
-            owners: fs::read(paths.localhost_owners()).ok().and_then(|json| serde_json::from_slice(&json).ok()),
+            owners: fs::read(paths.localhost_owners())
+                .ok()
+                .and_then(|json| serde_json::from_slice(&json).ok()),
             ingress_ports: BTreeMap::new(),
             reported: BTreeSet::new(),
         }
@@ -81,10 +97,14 @@ impl Ledger {
     /// Determines and saves the owners for the complete list of `services`.
     pub fn update(&mut self, services: &[(ObjectKey, Arc<Service>)]) -> Owners {
         self.ingress_ports.extend(ingress::host_ports(&self.paths));
-        let requests: Vec<_> = services.iter().flat_map(|(key, service)| service.localhost_requests(&key.namespace)).collect();
+        let requests: Vec<_> = services
+            .iter()
+            .flat_map(|(key, service)| service.localhost_requests(&key.namespace))
+            .collect();
         let owners = match &self.owners {
             Some(owners) => owners.update(&requests, &self.ingress_users()),
-            // In 0.3.0, which kept no record, the ingress had yielded every port that a Service requested.
+            // In 0.3.0, which kept no record, the ingress had yielded every port that a Service
+            // requested.
             None => Owners::default().update(&requests, &IngressUsers::new()),
         };
         if self.owners.as_ref() != Some(&owners)
@@ -103,7 +123,11 @@ impl Ledger {
     fn ingress_users(&self) -> IngressUsers {
         if !self.is_synced() {
             // No namespace has an empty name.
-            return self.ingress_ports.values().map(|port| (*port, BTreeSet::from([String::new()]))).collect();
+            return self
+                .ingress_ports
+                .values()
+                .map(|port| (*port, BTreeSet::from([String::new()])))
+                .collect();
         }
         let mut users = IngressUsers::new();
         for shard in self.shards.list() {
@@ -118,7 +142,10 @@ impl Ledger {
     fn report_conflicts(&mut self, services: &[(ObjectKey, Arc<Service>)], owners: &Owners) {
         let earlier = std::mem::take(&mut self.reported);
         for (key, service) in services {
-            for request in service.localhost_requests(&key.namespace).filter(|request| !owners.grants(*request)) {
+            for request in service
+                .localhost_requests(&key.namespace)
+                .filter(|request| !owners.grants(*request))
+            {
                 let conflict = (service.metadata.uid.clone(), owners.conflict(request));
                 if !earlier.contains(&conflict) {
                     let object = ObjectReference {
@@ -129,7 +156,12 @@ impl Ledger {
                         uid: service.metadata.uid.clone(),
                         ..ObjectReference::default()
                     };
-                    self.recorder.event(&object, EventType::Warning, "PortInUse", owners.conflict(request));
+                    self.recorder.event(
+                        &object,
+                        EventType::Warning,
+                        "PortInUse",
+                        owners.conflict(request),
+                    );
                 }
                 self.reported.insert(conflict);
             }

@@ -1,7 +1,7 @@
 //! Decides which namespace has each port on the host's 127.0.0.1. Does no I/O.
 //!
-//! A port belongs to the namespace that was first served with it, until none of its Services requests it. The ingress has its
-//! ports on behalf of the namespaces with routes on them.
+//! A port belongs to the namespace that was first served with it, until none of its Services
+//! requests it. The ingress has its ports on behalf of the namespaces with routes on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,11 +31,13 @@ pub(super) type IngressUsers = BTreeMap<u16, BTreeSet<String>>;
 pub(super) struct Owners(BTreeMap<String, String>);
 
 impl Owners {
-    /// Releases the ports that their owners do not request, and gives each free port to the first request for it.
+    /// Releases the ports that their owners do not request, and gives each free port to the first
+    /// request for it.
     pub fn update(&self, requests: &[Request<'_>], ingress: &IngressUsers) -> Self {
         let is_open_to = |request: &Request<'_>| {
             let mut users = ingress.get(&request.port).into_iter().flatten();
-            request.protocol != Protocol::Tcp || users.all(|namespace| namespace == request.namespace)
+            request.protocol != Protocol::Tcp
+                || users.all(|namespace| namespace == request.namespace)
         };
         let kept = requests.iter().filter(|request| self.grants(**request));
         let mut owners = BTreeMap::new();
@@ -55,7 +57,10 @@ impl Owners {
             Some(owner) => format!("a Service in the namespace {owner}"),
             None => "the routes of another namespace".to_owned(),
         };
-        format!("{} port {} on the host's 127.0.0.1 is used by {holder}", request.protocol, request.port)
+        format!(
+            "{} port {} on the host's 127.0.0.1 is used by {holder}",
+            request.protocol, request.port
+        )
     }
 }
 
@@ -73,13 +78,19 @@ mod tests {
         let contested = first.update(&[tcp("blog", 8080), tcp("shop", 8080)], &IngressUsers::new());
         assert!(contested.grants(tcp("shop", 8080)) && !contested.grants(tcp("blog", 8080)));
         assert!(contested.conflict(tcp("blog", 8080)).contains("namespace shop"));
-        assert!(contested.update(&[tcp("blog", 8080)], &IngressUsers::new()).grants(tcp("blog", 8080)));
+        assert!(
+            contested.update(&[tcp("blog", 8080)], &IngressUsers::new()).grants(tcp("blog", 8080))
+        );
     }
 
     #[test]
     fn ingress_yields_a_port_only_to_the_sole_namespace_with_routes_on_it() {
-        let users = |namespaces: &[&str]| IngressUsers::from([(80, namespaces.iter().map(|name| (*name).to_owned()).collect())]);
-        let wins = |request, namespaces: &[&str]| Owners::default().update(&[request], &users(namespaces)).grants(request);
+        let users = |namespaces: &[&str]| {
+            IngressUsers::from([(80, namespaces.iter().map(|name| (*name).to_owned()).collect())])
+        };
+        let wins = |request, namespaces: &[&str]| {
+            Owners::default().update(&[request], &users(namespaces)).grants(request)
+        };
         assert!(wins(tcp("shop", 80), &["shop"]));
         assert!(!wins(tcp("shop", 80), &["blog"]));
         assert!(!wins(tcp("shop", 80), &["blog", "shop"]));

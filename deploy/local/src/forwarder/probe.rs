@@ -30,23 +30,33 @@ impl Probe {
     pub fn new(paths: &Paths) -> Result<Self> {
         let ca = paths.pki().join("ca.crt");
         let identity = credentials::supervisor(paths)?;
-        // A new connector has no sessions, which would be resumed with the previous client certificate.
+        // A new connector has no sessions, which would be resumed with the previous client
+        // certificate.
         let files = vec![ca.clone(), paths.pki().join("supervisor.key")];
-        Ok(Self { connector: Reloading::new(files, move || Self::connector(&read_text(&ca)?, Arc::clone(&identity)))? })
+        Ok(Self {
+            connector: Reloading::new(files, move || {
+                Self::connector(&read_text(&ca)?, Arc::clone(&identity))
+            })?,
+        })
     }
 
-    fn connector(authority_pem: &str, identity: Arc<dyn ResolvesClientCert>) -> Result<TlsConnector> {
+    fn connector(
+        authority_pem: &str,
+        identity: Arc<dyn ResolvesClientCert>,
+    ) -> Result<TlsConnector> {
         let mut roots = rustls::RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(authority_pem.as_bytes()) {
             roots
                 .add(certificate.context("parse the cluster's CA certificate")?)
                 .context("trust the cluster's CA certificate")?;
         }
-        let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .context("choose TLS 1.3")?
-            .with_root_certificates(roots)
-            .with_client_cert_resolver(identity);
+        let config = rustls::ClientConfig::builder_with_provider(Arc::new(
+            rustls::crypto::ring::default_provider(),
+        ))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .context("choose TLS 1.3")?
+        .with_root_certificates(roots)
+        .with_client_cert_resolver(identity);
         Ok(TlsConnector::from(Arc::new(config)))
     }
 
@@ -57,17 +67,23 @@ impl Probe {
 
     /// Whether undecryptable Secrets are the only reason why a server is not ready.
     pub async fn fails_only_to_decrypt(&self, server: SocketAddr) -> bool {
-        self.succeeds(server, "/readyz?exclude=secrets-decryption").await && !self.is_ready(server).await
+        self.succeeds(server, "/readyz?exclude=secrets-decryption").await
+            && !self.is_ready(server).await
     }
 
     async fn succeeds(&self, server: SocketAddr, path: &str) -> bool {
-        matches!(tokio::time::timeout(DEADLINE, self.request(server, path)).await, Ok(Ok(StatusCode::OK)))
+        matches!(
+            tokio::time::timeout(DEADLINE, self.request(server, path)).await,
+            Ok(Ok(StatusCode::OK))
+        )
     }
 
     async fn request(&self, server: SocketAddr, path: &str) -> Result<StatusCode> {
         let stream = TcpStream::connect(server).await?;
-        let stream = self.connector.now().connect(ServerName::IpAddress(server.ip().into()), stream).await?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        let stream =
+            self.connector.now().connect(ServerName::IpAddress(server.ip().into()), stream).await?;
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         let connection = tokio::spawn(connection);
         let request = Request::get(path).header("host", "kontiki").body(Empty::<Bytes>::new())?;
         let response = sender.send_request(request).await;

@@ -1,4 +1,5 @@
-//! Listens on the host's ports that lead to Services, and records for `kontiki status` those that cannot be opened.
+//! Listens on the host's ports that lead to Services, and records for `kontiki status` those that
+//! cannot be opened.
 
 use std::{collections::BTreeMap, fs, io, time::Duration};
 
@@ -31,7 +32,12 @@ impl LinkChannels {
         match port.protocol {
             Protocol::Tcp => {
                 let listener = listen_at(port.address)?;
-                tokio::spawn(accept(listener, Target::NodePort(port.node_port), self.connections.clone(), stop.clone()));
+                tokio::spawn(accept(
+                    listener,
+                    Target::NodePort(port.node_port),
+                    self.connections.clone(),
+                    stop.clone(),
+                ));
             }
             Protocol::Udp => {
                 let listener = UdpListener::open(port.address, port.node_port, stop.clone())?;
@@ -97,5 +103,8 @@ fn save(paths: &Paths, failures: &[String]) -> Result<()> {
 
 /// A message for each Service port that the supervisor could not open when it last tried.
 pub fn closed_ports(paths: &Paths) -> Vec<String> {
-    fs::read(paths.closed_ports()).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+    fs::read(paths.closed_ports())
+        .ok()
+        .and_then(|json| serde_json::from_slice(&json).ok())
+        .unwrap_or_default()
 }

@@ -1,6 +1,7 @@
 //! Watches Services to determine which host addresses and ports to forward.
 //!
-//! Publishes the current set of their TCP and UDP ports, and writes the addresses of LoadBalancer Services to their status.
+//! Publishes the current set of their TCP and UDP ports, and writes the addresses of LoadBalancer
+//! Services to their status.
 
 use std::{
     collections::BTreeSet,
@@ -116,11 +117,18 @@ impl Service {
         let is_annotated = self.metadata.annotations.localhost == "true";
         self.spec.node_ports().flat_map(move |(protocol, port, node_port)| {
             let ports = [node_port].into_iter().chain(is_annotated.then_some(port));
-            ports.map(move |port| ForwardedPort { protocol, address: SocketAddr::from((Ipv4Addr::LOCALHOST, port)), node_port })
+            ports.map(move |port| ForwardedPort {
+                protocol,
+                address: SocketAddr::from((Ipv4Addr::LOCALHOST, port)),
+                node_port,
+            })
         })
     }
 
-    pub(super) fn localhost_requests<'a>(&self, namespace: &'a str) -> impl Iterator<Item = Request<'a>> {
+    pub(super) fn localhost_requests<'a>(
+        &self,
+        namespace: &'a str,
+    ) -> impl Iterator<Item = Request<'a>> {
         self.localhost_ports().map(move |port| port.request(namespace))
     }
 }
@@ -138,7 +146,8 @@ impl Spec {
         })
     }
 
-    /// Whether clients must be spread over the nodes: each node routes only to its local pods, and there is no session affinity.
+    /// Whether clients must be spread over the nodes: each node routes only to its local pods, and
+    /// there is no session affinity.
     fn is_spread(&self) -> bool {
         self.external_traffic_policy == "Local" && self.session_affinity != "ClientIP"
     }
@@ -169,10 +178,17 @@ pub struct ForwardedPorts {
 impl ForwardedPorts {
     /// Adds each port of 127.0.0.1 on `addresses` too.
     fn publish_on(&mut self, addresses: &[IpAddr]) {
-        let local: Vec<ForwardedPort> =
-            self.all.iter().filter(|port| port.address.ip() == Ipv4Addr::LOCALHOST).copied().collect();
+        let local: Vec<ForwardedPort> = self
+            .all
+            .iter()
+            .filter(|port| port.address.ip() == Ipv4Addr::LOCALHOST)
+            .copied()
+            .collect();
         for port in local {
-            let on = |address: &IpAddr| ForwardedPort { address: SocketAddr::new(*address, port.address.port()), ..port };
+            let on = |address: &IpAddr| ForwardedPort {
+                address: SocketAddr::new(*address, port.address.port()),
+                ..port
+            };
             self.all.extend(addresses.iter().map(on));
         }
     }
@@ -189,8 +205,14 @@ pub fn client_of(paths: &Paths, servers: Vec<String>) -> Result<Client> {
 }
 
 pub(crate) fn transport(paths: &Paths, servers: Vec<String>) -> Result<Arc<HttpsTransport>> {
-    let config = HttpsConfig { servers, identity: Some(crate::credentials::supervisor(paths)?), ..HttpsConfig::default() };
-    HttpsTransport::with_ca_file(config, paths.pki().join("ca.crt")).map(Arc::new).context("create an API client")
+    let config = HttpsConfig {
+        servers,
+        identity: Some(crate::credentials::supervisor(paths)?),
+        ..HttpsConfig::default()
+    };
+    HttpsTransport::with_ca_file(config, paths.pki().join("ca.crt"))
+        .map(Arc::new)
+        .context("create an API client")
 }
 
 /// Watches the Services until `cancel`.
@@ -205,8 +227,13 @@ pub async fn watch_services(
     let changed = Arc::new(Notify::new());
     let notify = Arc::clone(&changed);
     let options = ReflectorOptions::default();
-    let services: Reflector<Service> =
-        Reflector::start(client.clone(), SERVICES, options, move |_| notify.notify_one(), cancel.clone());
+    let services: Reflector<Service> = Reflector::start(
+        client.clone(),
+        SERVICES,
+        options,
+        move |_| notify.notify_one(),
+        cancel.clone(),
+    );
     let mut ledger = Ledger::start(paths, &client, Arc::clone(&changed), &cancel);
     // A partial list would release the ports of the missing Services.
     services.synced().await;
@@ -235,8 +262,10 @@ pub async fn watch_services(
 
 /// Sets or clears a Service's `status.loadBalancer.ingress`.
 async fn publish(client: &Client, key: &ObjectKey, address: Option<Ipv4Addr>) -> Result<(), Error> {
-    // The forwarder proxies to node ports, so packets from the host never arrive with this destination.
-    let ingress: Vec<Value> = address.iter().map(|address| json!({ "ip": address, "ipMode": "Proxy" })).collect();
+    // The forwarder proxies to node ports, so packets from the host never arrive with this
+    // destination.
+    let ingress: Vec<Value> =
+        address.iter().map(|address| json!({ "ip": address, "ipMode": "Proxy" })).collect();
     let patch = Patch::Merge(json!({ "status": { "loadBalancer": { "ingress": ingress } } }));
     match client.patch::<Value>(SERVICES, &key.namespace, &key.name, Some("status"), patch).await {
         Err(error) if !error.is_not_found() => Err(error),
@@ -244,13 +273,24 @@ async fn publish(client: &Client, key: &ObjectKey, address: Option<Ipv4Addr>) ->
     }
 }
 
-/// Lists the ports on 127.0.0.1 that the Services' namespaces own, and Service ports on their LoadBalancer addresses.
-fn forwarded_ports(services: &[(ObjectKey, Arc<Service>)], owners: &Owners, range: Range) -> ForwardedPorts {
+/// Lists the ports on 127.0.0.1 that the Services' namespaces own, and Service ports on their
+/// LoadBalancer addresses.
+fn forwarded_ports(
+    services: &[(ObjectKey, Arc<Service>)],
+    owners: &Owners,
+    range: Range,
+) -> ForwardedPorts {
     let mut entrances = ForwardedPorts::default();
     for (key, service) in services {
-        entrances.all.extend(service.localhost_ports().filter(|port| owners.grants(port.request(&key.namespace))));
+        entrances.all.extend(
+            service.localhost_ports().filter(|port| owners.grants(port.request(&key.namespace))),
+        );
         for (protocol, port, node_port) in service.spec.node_ports() {
-            let at = |address: Ipv4Addr| ForwardedPort { protocol, address: SocketAddr::from((address, port)), node_port };
+            let at = |address: Ipv4Addr| ForwardedPort {
+                protocol,
+                address: SocketAddr::from((address, port)),
+                node_port,
+            };
             entrances.all.extend(range.own(service).map(at));
             if service.spec.is_spread() {
                 entrances.spread.insert(node_port);
@@ -268,22 +308,37 @@ mod tests {
     fn ports_of(service: Service) -> ForwardedPorts {
         let requests: Vec<_> = service.localhost_requests("default").collect();
         let owners = Owners::default().update(&requests, &[].into());
-        forwarded_ports(&[(ObjectKey::new("default", "web"), Arc::new(service))], &owners, Range { api_port: 6443 })
+        forwarded_ports(
+            &[(ObjectKey::new("default", "web"), Arc::new(service))],
+            &owners,
+            Range { api_port: 6443 },
+        )
     }
 
     #[test]
     fn only_tcp_and_udp_ports_with_a_node_port_are_forwarded() {
         let ports = json!([
-            {"protocol": "TCP", "port": 80, "nodePort": 30080}, {"protocol": "UDP", "port": 53, "nodePort": 30053},
-            {"protocol": "TCP", "port": 81}, {"protocol": "SCTP", "port": 82, "nodePort": 30082},
+            {"protocol": "TCP", "port": 80, "nodePort": 30080},
+            {"protocol": "UDP", "port": 53, "nodePort": 30053},
+            {"protocol": "TCP", "port": 81},
+            {"protocol": "SCTP", "port": 82, "nodePort": 30082},
         ]);
-        let status = json!({"loadBalancer": {"ingress": [{"ip": "127.25.43.7"}, {"ip": "192.0.2.1"}]}});
-        let service: Service = serde_json::from_value(json!({"spec": {"ports": ports}, "status": status})).unwrap();
+        let status =
+            json!({"loadBalancer": {"ingress": [{"ip": "127.25.43.7"}, {"ip": "192.0.2.1"}]}});
+        let service: Service =
+            serde_json::from_value(json!({"spec": {"ports": ports}, "status": status})).unwrap();
         let entrances = ports_of(service);
-        let shown: Vec<String> =
-            entrances.all.iter().map(|one| format!("{:?} {} {}", one.protocol, one.address, one.node_port)).collect();
-        let wanted =
-            ["Tcp 127.0.0.1:30080 30080", "Tcp 127.25.43.7:80 30080", "Udp 127.0.0.1:30053 30053", "Udp 127.25.43.7:53 30053"];
+        let shown: Vec<String> = entrances
+            .all
+            .iter()
+            .map(|one| format!("{:?} {} {}", one.protocol, one.address, one.node_port))
+            .collect();
+        let wanted = [
+            "Tcp 127.0.0.1:30080 30080",
+            "Tcp 127.25.43.7:80 30080",
+            "Udp 127.0.0.1:30053 30053",
+            "Udp 127.25.43.7:53 30053",
+        ];
         assert_eq!(shown, wanted);
     }
 
@@ -291,7 +346,11 @@ mod tests {
     fn clients_are_spread_only_for_local_policy_without_affinity() {
         let check = |policy: &str, affinity: &str, wanted: bool| {
             let ports = json!([{"protocol": "TCP", "port": 80, "nodePort": 30080}]);
-            let spec = json!({"ports": ports, "externalTrafficPolicy": policy, "sessionAffinity": affinity});
+            let spec = json!({
+                "ports": ports,
+                "externalTrafficPolicy": policy,
+                "sessionAffinity": affinity,
+            });
             let service: Service = serde_json::from_value(json!({ "spec": spec })).unwrap();
             let entrances = ports_of(service);
             assert_eq!(entrances.spread.contains(&30080), wanted, "{policy} {affinity}");

@@ -15,15 +15,25 @@ use crate::spec::Role;
 
 const NO_IMAGES: &str = "the control plane is part of this binary";
 
-pub fn translate(document: &Value, nodes: &[Translated], wanted: &mut KindCluster, report: &mut Report) {
-    // Translate `networking` first, because the ServiceAccount issuer flags are validated against the DNS domain.
+pub fn translate(
+    document: &Value,
+    nodes: &[Translated],
+    wanted: &mut KindCluster,
+    report: &mut Report,
+) {
+    // Translate `networking` first, because the ServiceAccount issuer flags are validated against
+    // the DNS domain.
     for (name, value) in report.fields(&format!("{CLUSTER} networking"), &document["networking"]) {
         let field = format!("{CLUSTER} networking.{name}");
         let value = yaml::text(value);
         match name {
             "podSubnet" | "serviceSubnet" => networking::set_subnet(&field, &value, wanted, report),
-            "dnsDomain" if names::dns_subdomain(&value).is_empty() => wanted.settings.dns_domain = value,
-            "dnsDomain" => report.refuse(&format!("{field} {value:?}"), "use a lower-case DNS domain"),
+            "dnsDomain" if names::dns_subdomain(&value).is_empty() => {
+                wanted.settings.dns_domain = value
+            }
+            "dnsDomain" => {
+                report.refuse(&format!("{field} {value:?}"), "use a lower-case DNS domain")
+            }
             _ => report.unknown(&field),
         }
     }
@@ -31,15 +41,29 @@ pub fn translate(document: &Value, nodes: &[Translated], wanted: &mut KindCluste
         let field = format!("{CLUSTER} {name}");
         match name {
             "networking" => {}
-            "apiServer" | "controllerManager" | "scheduler" => component(name, value, nodes, wanted, report),
-            "etcd" if yaml::is_empty(&value["external"]) => report.no_effect(&field, "the store is built into the servers"),
+            "apiServer" | "controllerManager" | "scheduler" => {
+                component(name, value, nodes, wanted, report)
+            }
+            "etcd" if yaml::is_empty(&value["external"]) => {
+                report.no_effect(&field, "the store is built into the servers")
+            }
             "etcd" => {
-                report.refuse(&field, "local clusters use the built-in store; `kontiki apiserver` runs on an external etcd");
+                report.refuse(
+                    &field,
+                    "local clusters use the built-in store; `kontiki apiserver` runs on an \
+                     external etcd",
+                );
             }
             "dns" | "proxy" if yaml::boolean(&value["disabled"]) == Some(true) => {
-                report.refuse(&field, "the cluster DNS and the Service proxy are built in and cannot be disabled; remove it");
+                report.refuse(
+                    &field,
+                    "the cluster DNS and the Service proxy are built in and cannot be disabled; \
+                     remove it",
+                );
             }
-            "dns" | "proxy" | "imageRepository" | "kubernetesVersion" => report.no_effect(&field, NO_IMAGES),
+            "dns" | "proxy" | "imageRepository" | "kubernetesVersion" => {
+                report.no_effect(&field, NO_IMAGES)
+            }
             "controlPlaneEndpoint" => {
                 let endpoint = yaml::text(value);
                 let host = endpoint.rsplit_once(':').map_or(endpoint.as_str(), |(host, _)| host);
@@ -51,8 +75,13 @@ pub fn translate(document: &Value, nodes: &[Translated], wanted: &mut KindCluste
             | "featureGates"
             | "encryptionAlgorithm"
             | "certificateValidityPeriod"
-            | "caCertificateValidityPeriod" => report.no_effect(&field, "the cluster is not set up by kubeadm"),
-            "apiServerExtraArgs" | "controllerManagerExtraArgs" | "schedulerExtraArgs" | "apiServerCertSANs" => {
+            | "caCertificateValidityPeriod" => {
+                report.no_effect(&field, "the cluster is not set up by kubeadm")
+            }
+            "apiServerExtraArgs"
+            | "controllerManagerExtraArgs"
+            | "schedulerExtraArgs"
+            | "apiServerCertSANs" => {
                 report.no_effect(&field, "current versions of kubeadm ignore this field too");
             }
             _ => report.unknown(&field),
@@ -61,17 +90,28 @@ pub fn translate(document: &Value, nodes: &[Translated], wanted: &mut KindCluste
 }
 
 /// Translates the `apiServer`, `controllerManager` or `scheduler` section.
-fn component(component: &str, fields: &Value, nodes: &[Translated], wanted: &mut KindCluster, report: &mut Report) {
+fn component(
+    component: &str,
+    fields: &Value,
+    nodes: &[Translated],
+    wanted: &mut KindCluster,
+    report: &mut Report,
+) {
     let prefix = format!("{CLUSTER} {component}");
     for (name, value) in report.fields(&prefix, fields) {
         let field = format!("{prefix}.{name}");
         match name {
             "extraArgs" => {
-                let volumes = report.items(&format!("{prefix}.extraVolumes"), &fields["extraVolumes"]);
+                let volumes =
+                    report.items(&format!("{prefix}.extraVolumes"), &fields["extraVolumes"]);
                 let servers = nodes.iter().filter(|node| node.role == Role::Server).collect();
                 let files = extra_args::Files { volumes, servers };
                 for (flag, value) in report.fields(&field, value) {
-                    let flag = extra_args::Flag { field: format!("{field}.{flag}"), name: flag, value: yaml::text(value) };
+                    let flag = extra_args::Flag {
+                        field: format!("{field}.{flag}"),
+                        name: flag,
+                        value: yaml::text(value),
+                    };
                     extra_args::translate(component, flag, &files, &mut wanted.settings, report);
                 }
             }
@@ -80,10 +120,15 @@ fn component(component: &str, fields: &Value, nodes: &[Translated], wanted: &mut
                     add_san(&field, &yaml::text(san), wanted, report);
                 }
             }
-            // A server can access every file on its node, so `extraVolumes` is only used to resolve the paths in flags.
+            // A server can access every file on its node, so `extraVolumes` is only used to resolve
+            // the paths in flags.
             "extraVolumes" => {}
-            "timeoutForControlPlane" => report.no_effect(&field, "the cluster is not set up by kubeadm"),
-            "extraEnvs" => report.refuse(&field, "remove it; servers inherit the environment of `kontiki up`"),
+            "timeoutForControlPlane" => {
+                report.no_effect(&field, "the cluster is not set up by kubeadm")
+            }
+            "extraEnvs" => {
+                report.refuse(&field, "remove it; servers inherit the environment of `kontiki up`")
+            }
             _ => report.unknown(&field),
         }
     }
@@ -91,7 +136,9 @@ fn component(component: &str, fields: &Value, nodes: &[Translated], wanted: &mut
 
 fn add_san(field: &str, san: &str, wanted: &mut KindCluster, report: &mut Report) {
     let san = san.to_lowercase();
-    if san.parse::<IpAddr>().is_ok() || names::dns_subdomain(san.strip_prefix("*.").unwrap_or(&san)).is_empty() {
+    if san.parse::<IpAddr>().is_ok()
+        || names::dns_subdomain(san.strip_prefix("*.").unwrap_or(&san)).is_empty()
+    {
         wanted.settings.cert_sans.insert(san);
     } else {
         report.refuse(&format!("{field} {san:?}"), "use an IP address or a DNS name");
@@ -105,13 +152,19 @@ pub fn kube_proxy(document: &Value, report: &mut Report) {
             "mode" => networking::proxy_mode(&field, &yaml::text(value), report),
             "featureGates" => features::gates(&field, value, report),
             "iptables" | "nftables" if yaml::boolean(&value["masqueradeAll"]) == Some(true) => {
-                report.refuse(&format!("{field}.masqueradeAll"), "traffic from pods to Services keeps its source; remove it");
+                report.refuse(
+                    &format!("{field}.masqueradeAll"),
+                    "traffic from pods to Services keeps its source; remove it",
+                );
             }
-            "iptables" | "nftables" | "ipvs" | "conntrack" | "clientConnection" | "configSyncPeriod" | "logging"
-            | "oomScoreAdj" | "bindAddress" | "healthzBindAddress" | "metricsBindAddress" | "enableProfiling" | "clusterCIDR" => {
+            "iptables" | "nftables" | "ipvs" | "conntrack" | "clientConnection"
+            | "configSyncPeriod" | "logging" | "oomScoreAdj" | "bindAddress"
+            | "healthzBindAddress" | "metricsBindAddress" | "enableProfiling" | "clusterCIDR" => {
                 report.no_effect(&field, "the built-in Service proxy has no such setting");
             }
-            "nodePortAddresses" => report.refuse(&field, "node ports are open on the node's addresses; remove it"),
+            "nodePortAddresses" => {
+                report.refuse(&field, "node ports are open on the node's addresses; remove it")
+            }
             _ => report.unknown(&field),
         }
     }

@@ -1,4 +1,5 @@
-//! Translates `containerdConfigPatches` into registry settings in the format of k3s' `registries.yaml`.
+//! Translates `containerdConfigPatches` into registry settings in the format of k3s'
+//! `registries.yaml`.
 //!
 //! <https://github.com/containerd/containerd/blob/main/docs/cri/config.md>
 
@@ -16,15 +17,20 @@ use crate::spec::{Mount, host_path};
 
 const FIELD: &str = "containerdConfigPatches";
 /// Names of the CRI plugin in versions 1, 2 and 3 of containerd's configuration.
-const CRI_PLUGINS: [&str; 4] =
-    ["cri", "io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images", "io.containerd.cri.v1.runtime"];
+const CRI_PLUGINS: [&str; 4] = [
+    "cri",
+    "io.containerd.grpc.v1.cri",
+    "io.containerd.cri.v1.images",
+    "io.containerd.cri.v1.runtime",
+];
 /// Where containerd 2 looks for `hosts.toml` if `config_path` is not set.
 const DEFAULT_CONFIG_PATH: &str = "/etc/containerd/certs.d:/etc/docker/certs.d";
 
 /// The registry settings extracted from `containerdConfigPatches`.
 #[derive(Default)]
 pub struct Containerd {
-    /// The `mirrors` and `configs` sections. TLS file paths are paths inside the nodes, not on the host.
+    /// The `mirrors` and `configs` sections. TLS file paths are paths inside the nodes, not on the
+    /// host.
     registries: Value,
     config_path: Option<String>,
 }
@@ -38,7 +44,10 @@ pub fn translate(file: &File, report: &mut Report) -> Containerd {
         }
     }
     if items(&file.containerd_json_patches).any(|(_, patch)| !patch.trim().is_empty()) {
-        report.refuse("containerdConfigPatchesJSON6902", format!("there is no containerd configuration to edit; use {FIELD}"));
+        report.refuse(
+            "containerdConfigPatchesJSON6902",
+            format!("there is no containerd configuration to edit; use {FIELD}"),
+        );
     }
     let mut containerd = Containerd::default();
     for (name, value) in report.fields(FIELD, &config) {
@@ -49,11 +58,15 @@ pub fn translate(file: &File, report: &mut Report) -> Containerd {
                     if CRI_PLUGINS.contains(&plugin) {
                         containerd.cri(value, report);
                     } else {
-                        report.no_effect(&format!("{FIELD} plugins.{plugin}"), "the runtime is built in");
+                        report.no_effect(
+                            &format!("{FIELD} plugins.{plugin}"),
+                            "the runtime is built in",
+                        );
                     }
                 }
             }
-            "debug" | "metrics" | "grpc" | "timeouts" | "oom_score" | "root" | "state" | "proxy_plugins" => {
+            "debug" | "metrics" | "grpc" | "timeouts" | "oom_score" | "root" | "state"
+            | "proxy_plugins" => {
                 report.no_effect(&format!("{FIELD} {name}"), "the runtime is built in");
             }
             _ => report.unknown(&format!("{FIELD} {name}")),
@@ -62,7 +75,8 @@ pub fn translate(file: &File, report: &mut Report) -> Containerd {
     containerd
 }
 
-/// Formats a TOML error as one line with its line number. The source text is not quoted, because it may contain a password.
+/// Formats a TOML error as one line with its line number. The source text is not quoted, because it
+/// may contain a password.
 pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
     format!("invalid TOML in line {}: {}", before.matches('\n').count() + 1, error.message())
@@ -72,27 +86,42 @@ impl Containerd {
     /// The registry settings for a node with these mounts; `None` if there are no settings.
     pub fn registries(&self, mounts: &[Mount], report: &mut Report) -> Option<Value> {
         let mut registries = self.registries.clone();
-        let configs = registries.get_mut("configs").and_then(Value::as_object_mut).into_iter().flatten();
-        for (name, file) in configs.filter_map(|(_, config)| config.get_mut("tls")?.as_object_mut()).flatten() {
+        let configs =
+            registries.get_mut("configs").and_then(Value::as_object_mut).into_iter().flatten();
+        for (name, file) in
+            configs.filter_map(|(_, config)| config.get_mut("tls")?.as_object_mut()).flatten()
+        {
             if name.ends_with("_file") {
                 *file = json!(
-                    tls_file(&format!("{FIELD} {name}"), Path::new(&yaml::text(file)), mounts, report)
-                        .unwrap_or_default()
-                        .to_string_lossy()
+                    tls_file(
+                        &format!("{FIELD} {name}"),
+                        Path::new(&yaml::text(file)),
+                        mounts,
+                        report
+                    )
+                    .unwrap_or_default()
+                    .to_string_lossy()
                 );
             }
         }
-        // Errors in files that are found implicitly, at default paths, do not prevent the cluster from starting.
+        // Errors in files that are found implicitly, at default paths, do not prevent the cluster
+        // from starting.
         let mut implied = Report::default();
         registry_files::docker_config(mounts, &mut registries, &mut implied);
         match &self.config_path {
             Some(path) => {
                 if !registry_files::host_directories(path, mounts, &mut registries, report) {
-                    let reason = "no extraMounts provide files there; a registry on localhost needs no configuration";
+                    let reason = "no extraMounts provide files there; a registry on localhost \
+                                  needs no configuration";
                     report.no_effect(&format!("{FIELD} registry.config_path"), reason);
                 }
             }
-            None => drop(registry_files::host_directories(DEFAULT_CONFIG_PATH, mounts, &mut registries, &mut implied)),
+            None => drop(registry_files::host_directories(
+                DEFAULT_CONFIG_PATH,
+                mounts,
+                &mut registries,
+                &mut implied,
+            )),
         }
         report.add_as_notes(implied);
         (!yaml::is_empty(&registries)).then_some(registries)
@@ -142,7 +171,13 @@ impl Containerd {
                     "mirrors" => self.mirror(&field, host, entry, report),
                     "configs" => {
                         for (section, fields) in report.fields(&field, entry) {
-                            self.config(&format!("{field}.{section}"), host, section, fields, report);
+                            self.config(
+                                &format!("{field}.{section}"),
+                                host,
+                                section,
+                                fields,
+                                report,
+                            );
                         }
                     }
                     "auths" => self.config(&field, host, "auth", entry, report),
@@ -156,7 +191,8 @@ impl Containerd {
         for (name, value) in report.fields(field, mirror) {
             let field = format!("{field}.{name}");
             if name == "endpoint" {
-                let endpoints: Vec<String> = report.items(&field, value).into_iter().map(yaml::text).collect();
+                let endpoints: Vec<String> =
+                    report.items(&field, value).into_iter().map(yaml::text).collect();
                 self.registries["mirrors"][host]["endpoint"] = json!(endpoints);
             } else {
                 report.unknown(&field);
@@ -164,7 +200,14 @@ impl Containerd {
         }
     }
 
-    fn config(&mut self, field: &str, host: &str, section: &str, fields: &Value, report: &mut Report) {
+    fn config(
+        &mut self,
+        field: &str,
+        host: &str,
+        section: &str,
+        fields: &Value,
+        report: &mut Report,
+    ) {
         for (name, value) in report.fields(field, fields) {
             let key = match (section, name) {
                 ("auth", "identitytoken") => "identity_token",
@@ -186,7 +229,9 @@ fn runtimes(field: &str, table: &Value, report: &mut Report) {
     for (name, value) in report.fields(field, table) {
         let field = format!("{field}.{name}");
         match name {
-            "default_runtime_name" if value != "runc" && value != "crun" => report.refuse(&field, ONE_RUNTIME),
+            "default_runtime_name" if value != "runc" && value != "crun" => {
+                report.refuse(&field, ONE_RUNTIME)
+            }
             "runtimes" => {
                 for (handler, _) in report.fields(&field, value) {
                     if matches!(handler, "runc" | "crun") {
@@ -201,11 +246,20 @@ fn runtimes(field: &str, table: &Value, report: &mut Report) {
     }
 }
 
-/// Resolves the node path of a certificate or key to its host path. Reports an error if no mount provides the file.
-pub fn tls_file(field: &str, path: &Path, mounts: &[Mount], report: &mut Report) -> Option<PathBuf> {
+/// Resolves the node path of a certificate or key to its host path. Reports an error if no mount
+/// provides the file.
+pub fn tls_file(
+    field: &str,
+    path: &Path,
+    mounts: &[Mount],
+    report: &mut Report,
+) -> Option<PathBuf> {
     let found = host_path(mounts, path).filter(|path| path.is_file());
     if found.is_none() {
-        report.refuse(&format!("{field} {}", path.display()), "provide this file to every node with extraMounts");
+        report.refuse(
+            &format!("{field} {}", path.display()),
+            "provide this file to every node with extraMounts",
+        );
     }
     found
 }

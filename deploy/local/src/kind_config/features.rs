@@ -1,4 +1,5 @@
-//! Feature gates and `runtimeConfig`. Neither can be changed, so a file may only request what Kubernetes 1.36 has by default.
+//! Feature gates and `runtimeConfig`. Neither can be changed, so a file may only request what
+//! Kubernetes 1.36 has by default.
 
 use kontiki_api::registry;
 use kontiki_kubelet::configuration::Configuration;
@@ -8,45 +9,57 @@ use super::{report::Report, yaml};
 
 /// Gates that Kubernetes removed after their feature became permanent.
 const GRADUATED: &str = "\
-    APIListChunking APIPriorityAndFairness APISelfSubjectReview AdmissionWebhookMatchConditions AdvancedAuditing \
-    AggregatedDiscoveryEndpoint AppArmor AppArmorFields BlockVolume BoundServiceAccountTokenVolume CPUManager CSIBlockVolume \
-    CSIDriverRegistry CSIInlineVolume CSIMigration CSINodeExpandSecret CSINodeInfo CSIServiceAccountToken CSIStorageCapacity \
-    CSIVolumeFSGroupPolicy ComponentSLIs ConfigurableFSGroupPolicy CronJobControllerV2 CronJobTimeZone \
-    CronJobsScheduledAnnotation CustomResourceDefaulting CustomResourcePublishOpenAPI CustomResourceSubresources \
-    CustomResourceValidation CustomResourceValidationExpressions CustomResourceWebhookConversion DaemonSetUpdateSurge \
-    DefaultPodTopologySpread DevicePluginCDIDevices DevicePlugins DownwardAPIHugePages DryRun EfficientWatchResumption \
-    ElasticIndexedJob EndpointSlice EndpointSliceNodeName EndpointSliceProxying EndpointSliceTerminatingCondition \
-    EphemeralContainers EvenPodsSpread ExpandCSIVolumes ExpandInUsePersistentVolumes ExpandPersistentVolumes ExpandedDNSConfig \
-    GRPCContainerProbe GenericEphemeralVolume HPAContainerMetrics HonorPVReclaimPolicy HugePageStorageMediumSize IPv6DualStack \
-    ImmutableEphemeralVolumes IndexedJob IngressClassNamespacedParams JobMutableNodeSchedulingDirectives JobPodFailurePolicy \
-    JobReadyPods JobTrackingWithFinalizers KMSv2 KubeProxyDrainingTerminatingNodes KubeletCredentialProviders \
-    KubeletPodResources KubeletPodResourcesGetAllocatable LegacyServiceAccountTokenCleanUp \
-    LegacyServiceAccountTokenNoAutoGeneration LegacyServiceAccountTokenTracking LoadBalancerIPMode \
-    LocalStorageCapacityIsolation MemoryManager MinDomainsInPodTopologySpread MixedProtocolLBService MountPropagation \
-    NetworkPolicyEndPort NodeLease NodeOutOfServiceVolumeDetach NonPreemptingPriority OpenAPIV3 PDBUnhealthyPodEvictionPolicy \
-    PersistentVolumeLastPhaseTransitionTime PodAffinityNamespaceSelector PodDisruptionConditions PodHostIPs PodIndexLabel \
-    PodOverhead PodSecurity PodShareProcessNamespace ProbeTerminationGracePeriod ProxyTerminatingEndpoints ReadWriteOncePod \
-    RemainingItemCount RemoveSelfLink RootCAConfigMap RunAsGroup RuntimeClass SCTPSupport SeccompDefault \
-    ServerSideApply ServerSideFieldValidation ServiceAccountIssuerDiscovery ServiceAppProtocol ServiceIPStaticSubrange \
-    ServiceInternalTrafficPolicy ServiceLBNodePortControl ServiceLoadBalancerClass ServiceNodePortStaticSubrange \
-    ServiceTrafficDistribution SetHostnameAsFQDN SizeMemoryBackedVolumes StartupProbe StatefulSetAutoDeletePVC \
-    StatefulSetMinReadySeconds StatefulSetStartOrdinal StructuredAuthorizationConfiguration SuspendJob Sysctls \
-    TTLAfterFinished TokenRequest TokenRequestProjection TopologyAwareHints TopologyManager ValidatingAdmissionPolicy \
-    VolumePVCDataSource VolumeSnapshotDataSource VolumeSubpath VolumeSubpathEnvExpansion WarningHeaders WatchBookmark";
+    APIListChunking APIPriorityAndFairness APISelfSubjectReview AdmissionWebhookMatchConditions \
+    AdvancedAuditing AggregatedDiscoveryEndpoint AppArmor AppArmorFields BlockVolume \
+    BoundServiceAccountTokenVolume CPUManager CSIBlockVolume CSIDriverRegistry CSIInlineVolume \
+    CSIMigration CSINodeExpandSecret CSINodeInfo CSIServiceAccountToken CSIStorageCapacity \
+    CSIVolumeFSGroupPolicy ComponentSLIs ConfigurableFSGroupPolicy CronJobControllerV2 \
+    CronJobTimeZone CronJobsScheduledAnnotation CustomResourceDefaulting \
+    CustomResourcePublishOpenAPI CustomResourceSubresources CustomResourceValidation \
+    CustomResourceValidationExpressions CustomResourceWebhookConversion DaemonSetUpdateSurge \
+    DefaultPodTopologySpread DevicePluginCDIDevices DevicePlugins DownwardAPIHugePages DryRun \
+    EfficientWatchResumption ElasticIndexedJob EndpointSlice EndpointSliceNodeName \
+    EndpointSliceProxying EndpointSliceTerminatingCondition EphemeralContainers EvenPodsSpread \
+    ExpandCSIVolumes ExpandInUsePersistentVolumes ExpandPersistentVolumes ExpandedDNSConfig \
+    GRPCContainerProbe GenericEphemeralVolume HPAContainerMetrics HonorPVReclaimPolicy \
+    HugePageStorageMediumSize IPv6DualStack ImmutableEphemeralVolumes IndexedJob \
+    IngressClassNamespacedParams JobMutableNodeSchedulingDirectives JobPodFailurePolicy \
+    JobReadyPods JobTrackingWithFinalizers KMSv2 KubeProxyDrainingTerminatingNodes \
+    KubeletCredentialProviders KubeletPodResources KubeletPodResourcesGetAllocatable \
+    LegacyServiceAccountTokenCleanUp LegacyServiceAccountTokenNoAutoGeneration \
+    LegacyServiceAccountTokenTracking LoadBalancerIPMode LocalStorageCapacityIsolation \
+    MemoryManager MinDomainsInPodTopologySpread MixedProtocolLBService MountPropagation \
+    NetworkPolicyEndPort NodeLease NodeOutOfServiceVolumeDetach NonPreemptingPriority OpenAPIV3 \
+    PDBUnhealthyPodEvictionPolicy PersistentVolumeLastPhaseTransitionTime \
+    PodAffinityNamespaceSelector PodDisruptionConditions PodHostIPs PodIndexLabel PodOverhead \
+    PodSecurity PodShareProcessNamespace ProbeTerminationGracePeriod ProxyTerminatingEndpoints \
+    ReadWriteOncePod RemainingItemCount RemoveSelfLink RootCAConfigMap RunAsGroup RuntimeClass \
+    SCTPSupport SeccompDefault ServerSideApply ServerSideFieldValidation \
+    ServiceAccountIssuerDiscovery ServiceAppProtocol ServiceIPStaticSubrange \
+    ServiceInternalTrafficPolicy ServiceLBNodePortControl ServiceLoadBalancerClass \
+    ServiceNodePortStaticSubrange ServiceTrafficDistribution SetHostnameAsFQDN \
+    SizeMemoryBackedVolumes StartupProbe StatefulSetAutoDeletePVC StatefulSetMinReadySeconds \
+    StatefulSetStartOrdinal StructuredAuthorizationConfiguration SuspendJob Sysctls \
+    TTLAfterFinished TokenRequest TokenRequestProjection TopologyAwareHints TopologyManager \
+    ValidatingAdmissionPolicy VolumePVCDataSource VolumeSnapshotDataSource VolumeSubpath \
+    VolumeSubpathEnvExpansion WarningHeaders WatchBookmark";
 
 /// API versions that Kubernetes 1.36 cannot serve, whatever `--runtime-config` is.
 const REMOVED: &str = "\
-    apiextensions.k8s.io/v1beta1 apiregistration.k8s.io/v1beta1 apps/v1beta1 apps/v1beta2 auditregistration.k8s.io/v1alpha1 \
-    autoscaling/v2beta1 autoscaling/v2beta2 batch/v1beta1 batch/v2alpha1 discovery.k8s.io/v1alpha1 discovery.k8s.io/v1beta1 \
-    events.k8s.io/v1beta1 extensions/v1beta1 flowcontrol.apiserver.k8s.io/v1beta1 flowcontrol.apiserver.k8s.io/v1beta2 \
-    flowcontrol.apiserver.k8s.io/v1beta3 node.k8s.io/v1beta1 policy/v1beta1 rbac.authorization.k8s.io/v1beta1 \
-    settings.k8s.io/v1alpha1";
+    apiextensions.k8s.io/v1beta1 apiregistration.k8s.io/v1beta1 apps/v1beta1 apps/v1beta2 \
+    auditregistration.k8s.io/v1alpha1 autoscaling/v2beta1 autoscaling/v2beta2 batch/v1beta1 \
+    batch/v2alpha1 discovery.k8s.io/v1alpha1 discovery.k8s.io/v1beta1 events.k8s.io/v1beta1 \
+    extensions/v1beta1 flowcontrol.apiserver.k8s.io/v1beta1 flowcontrol.apiserver.k8s.io/v1beta2 \
+    flowcontrol.apiserver.k8s.io/v1beta3 node.k8s.io/v1beta1 policy/v1beta1 \
+    rbac.authorization.k8s.io/v1beta1 settings.k8s.io/v1alpha1";
 
-/// Parses a flag value such as `A=true,B=false` into the map that `gates` and `runtime_config` take. A name without a value means
-/// true.
+/// Parses a flag value such as `A=true,B=false` into the map that `gates` and `runtime_config`
+/// take. A name without a value means true.
 pub fn from_flag(list: &str) -> Value {
     let entries = yaml::split(list).map(|entry| entry.split_once('=').unwrap_or((entry, "true")));
-    Value::Object(entries.map(|(name, value)| (name.trim().to_owned(), json!(value.trim()))).collect())
+    Value::Object(
+        entries.map(|(name, value)| (name.trim().to_owned(), json!(value.trim()))).collect(),
+    )
 }
 
 pub fn gates(field: &str, gates: &Value, report: &mut Report) {
@@ -56,18 +69,26 @@ pub fn gates(field: &str, gates: &Value, report: &mut Report) {
         let default = [true, false].into_iter().find(|state| is_default(gate, *state));
         match default.or_else(|| GRADUATED.split(' ').any(|known| known == gate).then_some(true)) {
             Some(default) if default == enabled => {}
-            _ if gate == "KubeletInUserNamespace" => report.no_effect(&field, "nodes do not run in a user namespace"),
+            _ if gate == "KubeletInUserNamespace" => {
+                report.no_effect(&field, "nodes do not run in a user namespace")
+            }
             Some(default) => {
                 let state = if default { "on" } else { "off" };
-                report.refuse(&field, format!("it is always {state}, as by default in Kubernetes 1.36; remove it"));
+                report.refuse(
+                    &field,
+                    format!("it is always {state}, as by default in Kubernetes 1.36; remove it"),
+                );
             }
-            None => report.refuse(&field, "Kubernetes 1.36 has no such feature gate; check its spelling or remove it"),
+            None => report.refuse(
+                &field,
+                "Kubernetes 1.36 has no such feature gate; check its spelling or remove it",
+            ),
         }
     }
 }
 
-/// Whether `enabled` is the gate's default state. Uses the kubelet's configuration parser, which lists all gates and accepts only
-/// their default states.
+/// Whether `enabled` is the gate's default state. Uses the kubelet's configuration parser, which
+/// lists all gates and accepts only their default states.
 fn is_default(gate: &str, enabled: bool) -> bool {
     Configuration::parse(&json!({ "featureGates": { gate: enabled } }).to_string()).is_ok()
 }
@@ -81,7 +102,8 @@ pub fn runtime_config(field: &str, entries: &Value, report: &mut Report) {
             "api/ga" => enabled,
             "api/alpha" | "api/beta" => {
                 let level = api.trim_start_matches("api/");
-                !enabled && !registry::all().iter().any(|resource| resource.key.version.contains(level))
+                !enabled
+                    && !registry::all().iter().any(|resource| resource.key.version.contains(level))
             }
             _ => enabled == is_served(api),
         };
@@ -91,7 +113,10 @@ pub fn runtime_config(field: &str, entries: &Value, report: &mut Report) {
         if REMOVED.split(' ').any(|removed| api.starts_with(removed)) {
             report.no_effect(&field, "Kubernetes 1.36 has removed this version");
         } else {
-            report.refuse(&field, "exactly the APIs that Kubernetes 1.36 serves by default are served; remove it");
+            report.refuse(
+                &field,
+                "exactly the APIs that Kubernetes 1.36 serves by default are served; remove it",
+            );
         }
     }
 }

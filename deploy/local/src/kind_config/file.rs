@@ -1,4 +1,5 @@
-//! The fields of kind's `v1alpha4` Cluster. Each field may be absent or null, and `others` collects unknown fields.
+//! The fields of kind's `v1alpha4` Cluster. Each field may be absent or null, and `others` collects
+//! unknown fields.
 
 use std::{collections::BTreeMap, path::PathBuf};
 

@@ -1,4 +1,5 @@
-//! Translates KubeletConfiguration patches and kubelet flags into fields of a node's `kubelet.yaml`.
+//! Translates KubeletConfiguration patches and kubelet flags into fields of a node's
+//! `kubelet.yaml`.
 
 use std::path::Path;
 
@@ -78,47 +79,89 @@ const FIXED: &str = "the kubelet's logging, rate limits and polling intervals ar
 pub fn flag(field: &str, flag: &str, value: &str, configuration: &mut Value, report: &mut Report) {
     let Some((_, name, form)) = FLAGS.iter().find(|(known, ..)| *known == flag) else {
         return match (flag, value) {
-            ("authorization-mode", "Webhook") | ("authentication-token-webhook", "true") | ("anonymous-auth", "false") => {}
-            ("authorization-mode", _) => report.no_effect(field, "the kubelet always authorizes requests through the API server"),
-            ("v" | "vmodule" | "logging-format" | "housekeeping-interval", _) => report.no_effect(field, FIXED),
+            ("authorization-mode", "Webhook")
+            | ("authentication-token-webhook", "true")
+            | ("anonymous-auth", "false") => {}
+            ("authorization-mode", _) => report
+                .no_effect(field, "the kubelet always authorizes requests through the API server"),
+            ("v" | "vmodule" | "logging-format" | "housekeeping-interval", _) => {
+                report.no_effect(field, FIXED)
+            }
             ("container-runtime-endpoint" | "pod-infra-container-image", _) => {
                 report.no_effect(field, "`kontiki up --runtime` chooses the runtime");
             }
             ("cloud-provider", _) => {
-                report.refuse(field, "remove it; LoadBalancer Services get an address without a cloud provider");
+                report.refuse(
+                    field,
+                    "remove it; LoadBalancer Services get an address without a cloud provider",
+                );
             }
-            _ => report.refuse(field, "the kubelet has no such flag here; remove it, or use a KubeletConfiguration patch"),
+            _ => report.refuse(
+                field,
+                "the kubelet has no such flag here; remove it, or use a KubeletConfiguration patch",
+            ),
         };
     };
     let converted = match *form {
         Form::Text => json!(value),
-        Form::Scalar => serde_json::from_str(&value.to_lowercase()).unwrap_or_else(|_| json!(value)),
+        Form::Scalar => {
+            serde_json::from_str(&value.to_lowercase()).unwrap_or_else(|_| json!(value))
+        }
         Form::List => yaml::split(value).collect(),
         Form::Pairs(separator) => {
-            let Some(pairs) = yaml::split(value).map(|pair| pair.split_once(separator)).collect::<Option<Vec<_>>>() else {
-                return report.refuse(&format!("{field} {value}"), format!("use KEY{separator}VALUE, separated by commas"));
+            let Some(pairs) = yaml::split(value)
+                .map(|pair| pair.split_once(separator))
+                .collect::<Option<Vec<_>>>()
+            else {
+                return report.refuse(
+                    &format!("{field} {value}"),
+                    format!("use KEY{separator}VALUE, separated by commas"),
+                );
             };
-            Value::Object(pairs.into_iter().map(|(key, value)| (key.trim().to_owned(), json!(value.trim()))).collect())
+            Value::Object(
+                pairs
+                    .into_iter()
+                    .map(|(key, value)| (key.trim().to_owned(), json!(value.trim())))
+                    .collect(),
+            )
         }
     };
     json_patch::merge(configuration, &json!({ *name: converted }));
 }
 
-/// Copies the fields of `configuration` into `extras`, and rejects any field that fails the kubelet's validation.
-pub fn translate(configuration: &Value, settings: &Settings, extras: &mut Extras, report: &mut Report) {
+/// Copies the fields of `configuration` into `extras`, and rejects any field that fails the
+/// kubelet's validation.
+pub fn translate(
+    configuration: &Value,
+    settings: &Settings,
+    extras: &mut Extras,
+    report: &mut Report,
+) {
     for (name, value) in report.fields(KUBELET, configuration) {
         let field = format!("{KUBELET} {name}");
         match name {
             "featureGates" => features::gates(&field, value, report),
             "registerWithTaints" => registration::add_taints(&field, value, extras, report),
             "clusterDomain" if *value != *settings.dns_domain => {
-                report.refuse(&field, "it must be the cluster's domain; set networking.dnsDomain in a ClusterConfiguration");
+                report.refuse(
+                    &field,
+                    "it must be the cluster's domain; set networking.dnsDomain in a \
+                     ClusterConfiguration",
+                );
             }
             "resolvConf" if host_path(&extras.mounts, Path::new(&yaml::text(value))).is_some() => {
-                report.refuse(&field, "the node's resolv.conf is generated; use networking.dnsSearch, or a pod's dnsConfig");
+                report.refuse(
+                    &field,
+                    "the node's resolv.conf is generated; use networking.dnsSearch, or a pod's \
+                     dnsConfig",
+                );
             }
-            "resolvConf" => report.no_effect(&field, "the node's resolv.conf is generated from the host's"),
-            _ => match without_effect(name).filter(|_| check(&Map::from_iter([(name.to_owned(), value.clone())])).is_err()) {
+            "resolvConf" => {
+                report.no_effect(&field, "the node's resolv.conf is generated from the host's")
+            }
+            _ => match without_effect(name)
+                .filter(|_| check(&Map::from_iter([(name.to_owned(), value.clone())])).is_err())
+            {
                 Some(reason) => report.no_effect(&field, reason),
                 None => drop(extras.kubelet.insert(name.to_owned(), value.clone())),
             },
@@ -129,7 +172,8 @@ pub fn translate(configuration: &Value, settings: &Settings, extras: &mut Extras
     }
 }
 
-/// For a field whose unsupported values are safe to ignore in a local cluster, returns the reason to put in the note.
+/// For a field whose unsupported values are safe to ignore in a local cluster, returns the reason
+/// to put in the note.
 fn without_effect(name: &str) -> Option<&'static str> {
     match name {
         "eventBurst"
@@ -147,9 +191,15 @@ fn without_effect(name: &str) -> Option<&'static str> {
         | "cpuManagerReconcilePeriod"
         | "volumeStatsAggPeriod"
         | "runtimeRequestTimeout" => Some(FIXED),
-        "cgroupRoot" | "kubeletCgroups" | "systemCgroups" => Some("each node has a cgroup of its own"),
-        "containerRuntimeEndpoint" | "imageServiceEndpoint" => Some("`kontiki up --runtime` chooses the runtime"),
-        "serverTLSBootstrap" => Some("the kubelet's serving certificate is already signed by the cluster's CA"),
+        "cgroupRoot" | "kubeletCgroups" | "systemCgroups" => {
+            Some("each node has a cgroup of its own")
+        }
+        "containerRuntimeEndpoint" | "imageServiceEndpoint" => {
+            Some("`kontiki up --runtime` chooses the runtime")
+        }
+        "serverTLSBootstrap" => {
+            Some("the kubelet's serving certificate is already signed by the cluster's CA")
+        }
         _ => None,
     }
 }

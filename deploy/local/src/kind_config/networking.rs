@@ -1,4 +1,5 @@
-//! The `networking` section: IP family, subnets, CNI, the Service proxy, the API's address, DNS search domains.
+//! The `networking` section: IP family, subnets, CNI, the Service proxy, the API's address, DNS
+//! search domains.
 
 use kontiki_api::{cidr::Cidr, names};
 
@@ -8,7 +9,9 @@ use super::{
     report::Report,
     yaml,
 };
-use crate::spec::{IpFamily, LINK_ADDRESS, LINK_NETWORK_V6, LINK_PREFIX_LENGTH, LINK_PREFIX_LENGTH_V6};
+use crate::spec::{
+    IpFamily, LINK_ADDRESS, LINK_NETWORK_V6, LINK_PREFIX_LENGTH, LINK_PREFIX_LENGTH_V6,
+};
 
 pub fn translate(networking: &Networking, wanted: &mut KindCluster, report: &mut Report) {
     fn given(value: &Option<String>) -> Option<&str> {
@@ -18,7 +21,10 @@ pub fn translate(networking: &Networking, wanted: &mut KindCluster, report: &mut
     if let Some(family) = given(&networking.ip_family) {
         wanted.ip_family = family.parse().ok();
         if wanted.ip_family.is_none() {
-            report.refuse(&format!("networking.ipFamily {family}"), "use ipv4, or dual for IPv4 and IPv6");
+            report.refuse(
+                &format!("networking.ipFamily {family}"),
+                "use ipv4, or dual for IPv4 and IPv6",
+            );
         }
     }
     if let Some(port) = networking.api_server_port.filter(|port| *port > 0) {
@@ -30,21 +36,30 @@ pub fn translate(networking: &Networking, wanted: &mut KindCluster, report: &mut
     if let Some(address) = given(&networking.api_server_address) {
         match address.parse() {
             Ok(address) => wanted.settings.api_address = address,
-            Err(_) => report.refuse(&format!("networking.apiServerAddress {address}"), "use an IP address of this machine"),
+            Err(_) => report.refuse(
+                &format!("networking.apiServerAddress {address}"),
+                "use an IP address of this machine",
+            ),
         }
     }
-    for (name, list) in [("podSubnet", &networking.pod_subnet), ("serviceSubnet", &networking.service_subnet)] {
+    for (name, list) in
+        [("podSubnet", &networking.pod_subnet), ("serviceSubnet", &networking.service_subnet)]
+    {
         set_subnet(&format!("networking.{name}"), given(list).unwrap_or_default(), wanted, report);
     }
-    wanted.settings.disable_default_cni = report.boolean("networking.disableDefaultCNI", &networking.disable_default_cni);
+    wanted.settings.disable_default_cni =
+        report.boolean("networking.disableDefaultCNI", &networking.disable_default_cni);
     match given(&networking.kube_proxy_mode).unwrap_or_default() {
         "none" => wanted.settings.disable_service_proxy = true,
         mode => proxy_mode("networking.kubeProxyMode", mode, report),
     }
     if networking.dns_search.is_some() {
-        let domains: Vec<String> = items(&networking.dns_search).map(|(_, domain)| domain.clone()).collect();
+        let domains: Vec<String> =
+            items(&networking.dns_search).map(|(_, domain)| domain.clone()).collect();
         for domain in domains.iter().filter(|domain| *domain != ".") {
-            if !names::dns_subdomain_with_underscores(&domain.trim_end_matches('.').to_lowercase()).is_empty() {
+            if !names::dns_subdomain_with_underscores(&domain.trim_end_matches('.').to_lowercase())
+                .is_empty()
+            {
                 report.refuse(&format!("networking.dnsSearch {domain:?}"), "use a DNS domain");
             }
         }
@@ -57,11 +72,13 @@ pub fn proxy_mode(field: &str, mode: &str, report: &mut Report) {
     match mode {
         "" | "nftables" => {}
         "iptables" | "ipvs" => report.no_effect(&field, "Services are implemented with nftables"),
-        _ => report.refuse(&field, "use nftables, iptables or ipvs, or `networking.kubeProxyMode: none`"),
+        _ => report
+            .refuse(&field, "use nftables, iptables or ipvs, or `networking.kubeProxyMode: none`"),
     }
 }
 
-/// Sets the CIDRs of a `field` whose name ends with `podSubnet` or `serviceSubnet`. A family that is not listed keeps its CIDR.
+/// Sets the CIDRs of a `field` whose name ends with `podSubnet` or `serviceSubnet`. A family that
+/// is not listed keeps its CIDR.
 pub fn set_subnet(field: &str, list: &str, wanted: &mut KindCluster, report: &mut Report) {
     let settings = &mut wanted.settings;
     let (v4, v6) = if field.ends_with("podSubnet") {
@@ -76,14 +93,20 @@ pub fn set_subnet(field: &str, list: &str, wanted: &mut KindCluster, report: &mu
     match cidrs.as_slice() {
         [] => {}
         [only] if !only.is_v6() => *v4 = only.to_string(),
-        [first, second] if !first.is_v6() && second.is_v6() && wanted.ip_family == Some(IpFamily::Dual) => {
+        [first, second]
+            if !first.is_v6() && second.is_v6() && wanted.ip_family == Some(IpFamily::Dual) =>
+        {
             (*v4, *v6) = (first.to_string(), second.to_string());
         }
-        _ => report.refuse(&field, "use one IPv4 CIDR, or with `ipFamily: dual` an IPv4 CIDR followed by an IPv6 CIDR"),
+        _ => report.refuse(
+            &field,
+            "use one IPv4 CIDR, or with `ipFamily: dual` an IPv4 CIDR followed by an IPv6 CIDR",
+        ),
     }
 }
 
-/// Checks the final subnets: they are large enough, and overlap neither each other nor a reserved range.
+/// Checks the final subnets: they are large enough, and overlap neither each other nor a reserved
+/// range.
 pub fn validate(wanted: &KindCluster, report: &mut Report) {
     let settings = &wanted.settings;
     let nodes = u32::from(wanted.servers) + u32::from(wanted.agents);
@@ -92,33 +115,54 @@ pub fn validate(wanted: &KindCluster, report: &mut Report) {
         (&settings.pod_cidr_v6, &settings.service_cidr_v6, "node-cidr-mask-size-ipv6", 64),
     ];
     for (pods, services, mask_flag, default_mask) in families {
-        let (Some(pods), Some(services)) = (Cidr::parse(pods), Cidr::parse(services)) else { continue };
+        let (Some(pods), Some(services)) = (Cidr::parse(pods), Cidr::parse(services)) else {
+            continue;
+        };
         let pod_field = format!("podSubnet {pods}");
         let service_field = format!("serviceSubnet {services}");
         for (field, cidr) in [(&pod_field, pods), (&service_field, services)] {
             if let Some((range, purpose)) = reserved().find(|(range, _)| overlap(*range, cidr)) {
-                report.refuse(field, format!("it overlaps {range} ({purpose}); choose another range"));
+                report.refuse(
+                    field,
+                    format!("it overlaps {range} ({purpose}); choose another range"),
+                );
             }
         }
         if overlap(pods, services) {
-            report.refuse(&pod_field, format!("it overlaps {service_field}; choose another range for one of them"));
+            report.refuse(
+                &pod_field,
+                format!("it overlaps {service_field}; choose another range for one of them"),
+            );
         }
         if services.host_bits() < 4 || services.host_bits() > 64 {
-            report.refuse(&service_field, "use a range of at least 16 addresses, and for IPv6 at most a /64");
+            report.refuse(
+                &service_field,
+                "use a range of at least 16 addresses, and for IPv6 at most a /64",
+            );
         }
-        let mask = settings.server_flags.get(mask_flag).and_then(|mask| mask.parse().ok()).unwrap_or(default_mask);
+        let mask = settings
+            .server_flags
+            .get(mask_flag)
+            .and_then(|mask| mask.parse().ok())
+            .unwrap_or(default_mask);
         if let Some(reason) = node_ranges_refusal(pods, mask, nodes) {
-            report.refuse(&pod_field, format!("{reason}; change the range or the controller manager's {mask_flag}"));
+            report.refuse(
+                &pod_field,
+                format!("{reason}; change the range or the controller manager's {mask_flag}"),
+            );
         }
     }
 }
 
-/// The reason why the pod CIDR `pods` cannot be split into one subnet of prefix length `mask` per node; `None` if it can.
+/// The reason why the pod CIDR `pods` cannot be split into one subnet of prefix length `mask` per
+/// node; `None` if it can.
 fn node_ranges_refusal(pods: Cidr, mask: u8, nodes: u32) -> Option<String> {
     let (mask_max, bits_max) = if pods.is_v6() { (126, 16) } else { (30, 30) };
     match mask.checked_sub(pods.prefix()) {
         _ if mask > mask_max => Some(format!("a /{mask} is too small for a node")),
-        Some(bits) if bits > bits_max => Some(format!("it has more than 2^{bits_max} ranges of size /{mask}")),
+        Some(bits) if bits > bits_max => {
+            Some(format!("it has more than 2^{bits_max} ranges of size /{mask}"))
+        }
         Some(bits) if 1_u32 << bits >= nodes => None,
         _ => Some(format!("it is too small for {nodes} × /{mask}, one range for each node")),
     }

@@ -21,7 +21,13 @@ pub fn translate(node: Node, field: &str, report: &mut Report) -> Extras {
     }
     let mut extras = Extras::default();
     for (key, value) in node.labels.unwrap_or_default() {
-        add_label(&format!("{field}.labels"), &key, &value.unwrap_or_default(), &mut extras, report);
+        add_label(
+            &format!("{field}.labels"),
+            &key,
+            &value.unwrap_or_default(),
+            &mut extras,
+            report,
+        );
     }
     for (index, item) in items(&node.extra_mounts) {
         extras.mounts.extend(mount(item, &format!("{field}.extraMounts[{index}]"), report));
@@ -45,11 +51,14 @@ pub fn add_label(field: &str, key: &str, value: &str, extras: &mut Extras, repor
 
 fn mount(mount: &ExtraMount, field: &str, report: &mut Report) -> Option<Mount> {
     // As in kind, a relative path is resolved against the working directory.
-    let Some(from) = mount.host_path.as_ref().and_then(|path| std::path::absolute(path).ok()) else {
+    let Some(from) = mount.host_path.as_ref().and_then(|path| std::path::absolute(path).ok())
+    else {
         report.refuse(field, "hostPath is required");
         return None;
     };
-    let Some(to) = mount.container_path.clone().filter(|path| path.is_absolute() && path.parent().is_some()) else {
+    let Some(to) =
+        mount.container_path.clone().filter(|path| path.is_absolute() && path.parent().is_some())
+    else {
         report.refuse(field, "containerPath must be an absolute path below /");
         return None;
     };
@@ -59,7 +68,9 @@ fn mount(mount: &ExtraMount, field: &str, report: &mut Report) -> Option<Mount> 
     let propagation = mount.propagation.as_deref().unwrap_or_default();
     let refusal = match propagation {
         "" | "None" | "HostToContainer" => None,
-        "Bidirectional" => Some("a node may not create mounts on the host; use HostToContainer or None"),
+        "Bidirectional" => {
+            Some("a node may not create mounts on the host; use HostToContainer or None")
+        }
         _ => Some("use None or HostToContainer"),
     };
     if let Some(reason) = refusal {
@@ -70,15 +81,22 @@ fn mount(mount: &ExtraMount, field: &str, report: &mut Report) -> Option<Mount> 
 }
 
 fn port_mapping(port: &ExtraPort) -> Result<PortMapping, String> {
-    let node = port.container_port.filter(|port| *port > 0).ok_or("containerPort is required: 1 to 65535")?;
-    // Both 0 and -1 mean any free port. In kind, 0 makes kind choose the port and -1 leaves the choice to Docker.
+    let node = port
+        .container_port
+        .filter(|port| *port > 0)
+        .ok_or("containerPort is required: 1 to 65535")?;
+    // Both 0 and -1 mean any free port. In kind, 0 makes kind choose the port and -1 leaves the
+    // choice to Docker.
     let host = match port.host_port.unwrap_or_default() {
         -1 => 0,
-        host => u16::try_from(host).map_err(|_| format!("hostPort {host}: use 1 to 65535, or 0 for any free port"))?,
+        host => u16::try_from(host)
+            .map_err(|_| format!("hostPort {host}: use 1 to 65535, or 0 for any free port"))?,
     };
     let listen = match port.listen_address.as_deref().unwrap_or_default() {
         "" => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-        address => address.parse().map_err(|_| format!("listenAddress {address}: use an IP address"))?,
+        address => {
+            address.parse().map_err(|_| format!("listenAddress {address}: use an IP address"))?
+        }
     };
     let udp = match port.protocol.as_deref().unwrap_or_default().to_uppercase().as_str() {
         "" | "TCP" => false,
@@ -91,9 +109,13 @@ fn port_mapping(port: &ExtraPort) -> Result<PortMapping, String> {
 /// Rejects a host port that is mapped twice.
 pub fn check_port_conflicts(nodes: &[Translated], report: &mut Report) {
     let mut seen = BTreeSet::new();
-    for port in nodes.iter().flat_map(|node| &node.extras.ports).filter(|port| !port.any_host_port) {
+    for port in nodes.iter().flat_map(|node| &node.extras.ports).filter(|port| !port.any_host_port)
+    {
         if !seen.insert((port.listen, port.host, port.udp)) {
-            report.refuse(&format!("extraPortMappings hostPort {}", port.host), "it is mapped twice; use another port for one");
+            report.refuse(
+                &format!("extraPortMappings hostPort {}", port.host),
+                "it is mapped twice; use another port for one",
+            );
         }
     }
 }

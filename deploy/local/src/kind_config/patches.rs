@@ -1,7 +1,8 @@
-//! Applies `kubeadmConfigPatches` and `kubeadmConfigPatchesJSON6902` to skeletons of the documents that kind generates.
+//! Applies `kubeadmConfigPatches` and `kubeadmConfigPatchesJSON6902` to skeletons of the documents
+//! that kind generates.
 //!
-//! A patch selects its document by `kind`, whatever its `apiVersion`. `extraArgs` are a map in kubeadm's v1beta3 and a list in
-//! v1beta4; here they always become a map.
+//! A patch selects its document by `kind`, whatever its `apiVersion`. `extraArgs` are a map in
+//! kubeadm's v1beta3 and a list in v1beta4; here they always become a map.
 
 use anyhow::Result;
 use serde_json::{Map, Value, json};
@@ -32,7 +33,8 @@ pub struct Documents {
 
 impl Default for Documents {
     fn default() -> Self {
-        let registration = json!({ "nodeRegistration": { "kubeletExtraArgs": { "node-labels": "" } } });
+        let registration =
+            json!({ "nodeRegistration": { "kubeletExtraArgs": { "node-labels": "" } } });
         Self {
             init: registration.clone(),
             join: registration,
@@ -51,35 +53,56 @@ impl Default for Documents {
 
 impl Documents {
     /// Applies the patches of the cluster or of a node: merge patches first, as in kind.
-    pub fn patch(&mut self, prefix: &str, merge_patches: &List<String>, json_patches: &List<JsonPatch>, report: &mut Report) {
+    pub fn patch(
+        &mut self,
+        prefix: &str,
+        merge_patches: &List<String>,
+        json_patches: &List<JsonPatch>,
+        report: &mut Report,
+    ) {
         let kubelet = self.kubelet.clone();
         for (index, text) in items(merge_patches) {
             let field = format!("{prefix}kubeadmConfigPatches[{index}]");
             match yaml::documents(text) {
-                Ok(patches) => patches.into_iter().for_each(|patch| self.merge(&field, patch, report)),
+                Ok(patches) => {
+                    patches.into_iter().for_each(|patch| self.merge(&field, patch, report))
+                }
                 Err(error) => report.refuse(&field, format!("invalid YAML: {error}")),
             }
         }
         for (index, patch) in items(json_patches) {
             let field = format!("{prefix}kubeadmConfigPatchesJSON6902[{index}]");
-            if let Some(document) = self.select(&field, patch.kind.as_deref().unwrap_or_default(), report)
-                && let Err(error) = apply_operations(document, patch.patch.as_deref().unwrap_or_default())
+            if let Some(document) =
+                self.select(&field, patch.kind.as_deref().unwrap_or_default(), report)
+                && let Err(error) =
+                    apply_operations(document, patch.patch.as_deref().unwrap_or_default())
             {
-                report.refuse(&field, format!("{error}; write it as a merge patch in kubeadmConfigPatches"));
+                report.refuse(
+                    &field,
+                    format!("{error}; write it as a merge patch in kubeadmConfigPatches"),
+                );
             }
         }
         self.own_kubelet = changes(&kubelet, &self.kubelet);
     }
 
     /// Adds a note for each per-node patch to a document that kubeadm would not read on that node.
-    pub fn note_unused(&self, shared: &Self, is_first_server: bool, field: &str, report: &mut Report) {
+    pub fn note_unused(
+        &self,
+        shared: &Self,
+        is_first_server: bool,
+        field: &str,
+        report: &mut Report,
+    ) {
         let documents = [
             (JOIN, is_first_server, self.join != shared.join),
             (INIT, !is_first_server, self.init != shared.init),
             (CLUSTER, !is_first_server, self.cluster != shared.cluster),
             (KUBE_PROXY, !is_first_server, self.kube_proxy != shared.kube_proxy),
         ];
-        for (kind, ..) in documents.into_iter().filter(|(_, is_unused, is_patched)| *is_unused && *is_patched) {
+        for (kind, ..) in
+            documents.into_iter().filter(|(_, is_unused, is_patched)| *is_unused && *is_patched)
+        {
             let reason = match kind {
                 JOIN => "as in kind, the first control-plane node reads InitConfiguration instead",
                 INIT => "as in kind, this node reads JoinConfiguration instead",
@@ -90,7 +113,9 @@ impl Documents {
     }
 
     fn merge(&mut self, field: &str, mut patch: Value, report: &mut Report) {
-        let Some(fields) = patch.as_object_mut() else { return report.refuse(field, "expected a YAML map with a `kind`") };
+        let Some(fields) = patch.as_object_mut() else {
+            return report.refuse(field, "expected a YAML map with a `kind`");
+        };
         let kind = yaml::text(&fields.remove("kind").unwrap_or_default());
         fields.retain(|name, _| name != "apiVersion" && name != "metadata");
         if let Some(document) = self.select(field, &kind, report) {
@@ -107,7 +132,10 @@ impl Documents {
             KUBELET => Some(&mut self.kubelet),
             KUBE_PROXY => Some(&mut self.kube_proxy),
             _ => {
-                report.no_effect(field, format!("as in kind, there is no document of kind {kind:?} to patch"));
+                report.no_effect(
+                    field,
+                    format!("as in kind, there is no document of kind {kind:?} to patch"),
+                );
                 None
             }
         }
@@ -118,7 +146,9 @@ impl Documents {
 fn changes(before: &Value, after: &Value) -> Value {
     let Some(fields) = after.as_object() else { return after.clone() };
     let changed = fields.iter().filter(|(name, value)| before[name] != **value);
-    Value::Object(changed.map(|(name, value)| (name.clone(), changes(&before[name], value))).collect())
+    Value::Object(
+        changed.map(|(name, value)| (name.clone(), changes(&before[name], value))).collect(),
+    )
 }
 
 fn apply_operations(document: &mut Value, text: &str) -> Result<()> {
@@ -131,8 +161,8 @@ fn apply_operations(document: &mut Value, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Converts `{name, value}` items in `extraArgs` and `kubeletExtraArgs` to map entries. Handles both the list form and an item
-/// that a JSON patch appended to the map form under the key `-`.
+/// Converts `{name, value}` items in `extraArgs` and `kubeletExtraArgs` to map entries. Handles
+/// both the list form and an item that a JSON patch appended to the map form under the key `-`.
 fn extra_args_to_maps(value: &mut Value) {
     for (name, value) in value.as_object_mut().into_iter().flatten() {
         if name != "extraArgs" && name != "kubeletExtraArgs" {
@@ -141,7 +171,9 @@ fn extra_args_to_maps(value: &mut Value) {
         }
         let is_item = |item: &Value| item["name"].is_string();
         let (mut arguments, listed) = match value {
-            Value::Array(listed) if listed.iter().all(is_item) => (Map::new(), std::mem::take(listed)),
+            Value::Array(listed) if listed.iter().all(is_item) => {
+                (Map::new(), std::mem::take(listed))
+            }
             Value::Object(map) => {
                 let listed = map.values().filter(|item| is_item(item)).cloned().collect();
                 map.retain(|_, item| !is_item(item));
@@ -153,7 +185,9 @@ fn extra_args_to_maps(value: &mut Value) {
             let entry = arguments.entry(yaml::text(&item["name"])).or_insert(Value::Null);
             // A list may repeat a flag that takes several values.
             let values = [yaml::text(entry), yaml::text(&item["value"])];
-            *entry = json!(values.into_iter().filter(|value| !value.is_empty()).collect::<Vec<_>>().join(","));
+            *entry = json!(
+                values.into_iter().filter(|value| !value.is_empty()).collect::<Vec<_>>().join(",")
+            );
         }
         *value = Value::Object(arguments);
     }

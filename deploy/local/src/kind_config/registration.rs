@@ -1,4 +1,5 @@
-//! kubeadm's InitConfiguration and JoinConfiguration: the labels, taints and kubelet flags of one node.
+//! kubeadm's InitConfiguration and JoinConfiguration: the labels, taints and kubelet flags of one
+//! node.
 
 use kontiki_api::names;
 use serde_json::{Value, json};
@@ -8,8 +9,8 @@ use crate::spec::{API_PORT, Extras, Settings};
 
 const NO_KUBEADM: &str = "nodes are not set up by kubeadm";
 
-/// Translates an InitConfiguration or JoinConfiguration, as named by `kind`. Kubelet flags with an equivalent
-/// KubeletConfiguration field are written to `configuration`.
+/// Translates an InitConfiguration or JoinConfiguration, as named by `kind`. Kubelet flags with an
+/// equivalent KubeletConfiguration field are written to `configuration`.
 pub fn translate(
     kind: &str,
     document: &Value,
@@ -25,39 +26,74 @@ pub fn translate(
         match name {
             "nodeRegistration" => node_registration(&field, value, extras, configuration, report),
             "skipPhases" => skip_phases(&field, value, extras, settings, report),
-            "localAPIEndpoint" if value["bindPort"].as_u64().is_some_and(|port| port != u64::from(API_PORT)) => {
-                report.refuse(&field, format!("servers listen on {API_PORT}; networking.apiServerPort sets the port on the host"));
+            "localAPIEndpoint"
+                if value["bindPort"].as_u64().is_some_and(|port| port != u64::from(API_PORT)) =>
+            {
+                report.refuse(
+                    &field,
+                    format!(
+                        "servers listen on {API_PORT}; networking.apiServerPort sets the port on \
+                         the host"
+                    ),
+                );
             }
-            "bootstrapTokens" | "certificateKey" | "controlPlane" | "discovery" | "localAPIEndpoint" | "timeouts" => {
+            "bootstrapTokens" | "certificateKey" | "controlPlane" | "discovery"
+            | "localAPIEndpoint" | "timeouts" => {
                 report.no_effect(&field, NO_KUBEADM);
             }
             "patches" => report.refuse(
                 &field,
-                "the control plane has no static pods to patch; use extraArgs in a ClusterConfiguration, or a KubeletConfiguration",
+                "the control plane has no static pods to patch; use extraArgs in a \
+                 ClusterConfiguration, or a KubeletConfiguration",
             ),
             _ => report.unknown(&field),
         }
     }
 }
 
-fn node_registration(field: &str, registration: &Value, extras: &mut Extras, configuration: &mut Value, report: &mut Report) {
+fn node_registration(
+    field: &str,
+    registration: &Value,
+    extras: &mut Extras,
+    configuration: &mut Value,
+    report: &mut Report,
+) {
     for (name, value) in report.fields(field, registration) {
         let field = format!("{field}.{name}");
         match name {
             "taints" => add_taints(&field, value, extras, report),
             "kubeletExtraArgs" => {
                 for (flag, value) in report.fields(&field, value) {
-                    kubelet_flag(&format!("{field}.{flag}"), flag, &yaml::text(value), extras, configuration, report);
+                    kubelet_flag(
+                        &format!("{field}.{flag}"),
+                        flag,
+                        &yaml::text(value),
+                        extras,
+                        configuration,
+                        report,
+                    );
                 }
             }
-            "criSocket" | "ignorePreflightErrors" | "imagePullPolicy" | "imagePullSerial" => report.no_effect(&field, NO_KUBEADM),
-            "name" => report.refuse(&field, "nodes are named server-N and agent-N; remove it and select the node by a label"),
+            "criSocket" | "ignorePreflightErrors" | "imagePullPolicy" | "imagePullSerial" => {
+                report.no_effect(&field, NO_KUBEADM)
+            }
+            "name" => report.refuse(
+                &field,
+                "nodes are named server-N and agent-N; remove it and select the node by a label",
+            ),
             _ => report.unknown(&field),
         }
     }
 }
 
-fn kubelet_flag(field: &str, flag: &str, value: &str, extras: &mut Extras, configuration: &mut Value, report: &mut Report) {
+fn kubelet_flag(
+    field: &str,
+    flag: &str,
+    value: &str,
+    extras: &mut Extras,
+    configuration: &mut Value,
+    report: &mut Report,
+) {
     match flag {
         "node-labels" => {
             for label in yaml::split(value) {
@@ -83,26 +119,44 @@ pub fn add_taints(field: &str, taints: &Value, extras: &mut Extras, report: &mut
     for taint in report.items(field, taints) {
         let [key, value, effect] = ["key", "value", "effect"].map(|name| yaml::text(&taint[name]));
         let text = format!("{key}={value}:{effect}");
-        let is_same = |other: &String| other.starts_with(&format!("{key}=")) && other.ends_with(&format!(":{effect}"));
-        if let Some(reason) = names::qualified_name(&key).into_iter().chain(names::label_value(&value)).next() {
+        let is_same = |other: &String| {
+            other.starts_with(&format!("{key}=")) && other.ends_with(&format!(":{effect}"))
+        };
+        if let Some(reason) =
+            names::qualified_name(&key).into_iter().chain(names::label_value(&value)).next()
+        {
             report.refuse(&format!("{field} {text}"), reason);
         } else if !["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect.as_str()) {
-            report.refuse(&format!("{field} {text}"), "the effect must be NoSchedule, PreferNoSchedule or NoExecute");
+            report.refuse(
+                &format!("{field} {text}"),
+                "the effect must be NoSchedule, PreferNoSchedule or NoExecute",
+            );
         } else if !extras.taints.iter().any(is_same) {
             extras.taints.push(text);
         }
     }
 }
 
-fn skip_phases(field: &str, phases: &Value, extras: &mut Extras, settings: &mut Settings, report: &mut Report) {
+fn skip_phases(
+    field: &str,
+    phases: &Value,
+    extras: &mut Extras,
+    settings: &mut Settings,
+    report: &mut Report,
+) {
     for phase in report.items(field, phases).into_iter().map(yaml::text) {
         let field = format!("{field} {phase}");
         match phase.as_str() {
-            "mark-control-plane" | "control-plane-join/mark-control-plane" => extras.schedulable = true,
+            "mark-control-plane" | "control-plane-join/mark-control-plane" => {
+                extras.schedulable = true
+            }
             "preflight" | "show-join-command" | "upload-certs" | "bootstrap-token" => {}
             "addon/kube-proxy" => settings.disable_service_proxy = true,
             "addon/coredns" => settings.disable_cluster_dns = true,
-            _ => report.refuse(&field, "only addon/kube-proxy and addon/coredns can be left out; remove the phase"),
+            _ => report.refuse(
+                &field,
+                "only addon/kube-proxy and addon/coredns can be left out; remove the phase",
+            ),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Collects errors and notes during a translation. Identical messages from several nodes are reported once.
+//! Collects errors and notes during a translation. Identical messages from several nodes are
+//! reported once.
 
 use std::fmt::Display;
 
@@ -14,7 +15,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Records an error for `field`, which causes the file to be rejected. `reason` should suggest an alternative.
+    /// Records an error for `field`, which causes the file to be rejected. `reason` should suggest
+    /// an alternative.
     pub fn refuse(&mut self, field: &str, reason: impl Display) {
         push_once(&mut self.refusals, format!("{field}: {reason}"));
     }
@@ -29,7 +31,10 @@ impl Report {
     }
 
     pub fn unknown(&mut self, field: &str) {
-        self.refuse(field, "unknown or unsupported field; check its spelling and indentation, or remove it");
+        self.refuse(
+            field,
+            "unknown or unsupported field; check its spelling and indentation, or remove it",
+        );
     }
 
     /// Rejects each non-empty entry of `fields` as unknown.
@@ -45,7 +50,10 @@ impl Report {
             self.refuse(field, "expected a map");
         }
         let fields = value.as_object().into_iter().flatten();
-        fields.filter(|(_, value)| !yaml::is_empty(value)).map(|(name, value)| (name.as_str(), value)).collect()
+        fields
+            .filter(|(_, value)| !yaml::is_empty(value))
+            .map(|(name, value)| (name.as_str(), value))
+            .collect()
     }
 
     /// The non-empty items of a list. Rejects a value that is not a list.

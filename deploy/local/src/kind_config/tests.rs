@@ -50,15 +50,34 @@ nodes:
         labels: BTreeMap::from([("tier".into(), "front".into()), ("ready".into(), "true".into())]),
         mounts: vec![Mount { from, to: "/data".into(), read_only: true, receives_mounts: true }],
         ports: vec![
-            PortMapping { listen: Ipv4Addr::LOCALHOST.into(), host: 8080, node: 30080, udp: false, any_host_port: false },
-            PortMapping { listen: Ipv4Addr::UNSPECIFIED.into(), host: 0, node: 53, udp: true, any_host_port: true },
+            PortMapping {
+                listen: Ipv4Addr::LOCALHOST.into(),
+                host: 8080,
+                node: 30080,
+                udp: false,
+                any_host_port: false,
+            },
+            PortMapping {
+                listen: Ipv4Addr::UNSPECIFIED.into(),
+                host: 0,
+                node: 53,
+                udp: true,
+                any_host_port: true,
+            },
         ],
         ..Extras::default()
     };
     let extras = BTreeMap::from([("agent-1".to_owned(), extras)]);
     assert_eq!(
         wanted,
-        KindCluster { name: Some("demo".into()), servers: 1, agents: 1, port: Some(7443), extras, ..KindCluster::default() }
+        KindCluster {
+            name: Some("demo".into()),
+            servers: 1,
+            agents: 1,
+            port: Some(7443),
+            extras,
+            ..KindCluster::default()
+        }
     );
 }
 
@@ -66,13 +85,25 @@ nodes:
 fn empty_keys_and_default_settings_change_nothing() {
     for body in [
         "",
-        "name:\nnodes:\nnetworking:\nfeatureGates:\n  # none\nruntimeConfig: {}\nkubeadmConfigPatches: []\ncontainerdConfigPatches: ~\n",
-        "nodes:\n- role:\n  image:\n  labels:\n  extraMounts:\n  extraPortMappings: null\n  kubeadmConfigPatches: ['', '# none']\n",
-        "networking: {ipFamily: '', podSubnet: , dnsSearch: , disableDefaultCNI: false, apiServerPort: -1, kubeProxyMode: nftables}",
+        "name:\n\
+         nodes:\n\
+         networking:\n\
+         featureGates:\n  # none\n\
+         runtimeConfig: {}\n\
+         kubeadmConfigPatches: []\n\
+         containerdConfigPatches: ~\n",
+        "nodes:\n\
+         - role:\n  image:\n  labels:\n  extraMounts:\n  extraPortMappings: null\n  \
+         kubeadmConfigPatches: ['', '# none']\n",
+        "networking: {ipFamily: '', podSubnet: , dnsSearch: , disableDefaultCNI: false, \
+         apiServerPort: -1, kubeProxyMode: nftables}",
         "featureGates: {SidecarContainers: true, AllAlpha: false, EphemeralContainers: true}",
-        "runtimeConfig: {api/alpha: 'false', api/ga: true, resource.k8s.io/v1: 'true', batch/v1/jobs: true, batch/v1beta1: false}",
+        "runtimeConfig: {api/alpha: 'false', api/ga: true, resource.k8s.io/v1: 'true', \
+         batch/v1/jobs: true, batch/v1beta1: false}",
         &cluster_patch(
-            "kind: ClusterConfiguration\nmetadata: {name: config}\napiServer:\n  extraArgs: {authorization-mode: 'Node,RBAC'}",
+            "kind: ClusterConfiguration\n\
+             metadata: {name: config}\n\
+             apiServer:\n  extraArgs: {authorization-mode: 'Node,RBAC'}",
         ),
         &cluster_patch("kind: InitConfiguration\nnodeRegistration:\n  kubeletExtraArgs:\n"),
     ] {
@@ -82,8 +113,10 @@ fn empty_keys_and_default_settings_change_nothing() {
 
 #[test]
 fn encoding_line_endings_and_merge_keys_do_not_affect_parsing() {
-    let clean = format!("{HEAD}nodes:\n- role: control-plane\n- &worker\n  role: worker\n- *worker\n");
-    let utf16: Vec<u8> = format!("\u{feff}{clean}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let clean =
+        format!("{HEAD}nodes:\n- role: control-plane\n- &worker\n  role: worker\n- *worker\n");
+    let utf16: Vec<u8> =
+        format!("\u{feff}{clean}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     let texts = [
         format!("\u{feff}{clean}"),
         clean.replace('\n', "\r\n"),
@@ -108,17 +141,23 @@ fn patches_reach_the_nodes_that_kubeadm_would_apply_them_to() {
         "kind: KubeletConfiguration\nmaxPods: 50\nevictionHard: {memory.available: 1Gi}",
     ]);
     let first = patches(&[
-        "kind: InitConfiguration\nnodeRegistration: {taints: [], kubeletExtraArgs: [{name: node-labels, value: 'a=1, b='}]}",
+        "kind: InitConfiguration\n\
+         nodeRegistration: {taints: [], kubeletExtraArgs: [{name: node-labels, value: 'a=1, b='}]}",
         "kind: KubeletConfiguration\nmaxPods: 60",
     ]);
     let worker = patches(&[
-        "kind: JoinConfiguration\nnodeRegistration:\n  taints: [{key: gpu, effect: NoExecute}]\n  \
-         kubeletExtraArgs: {register-with-taints: 'a=b:NoSchedule', max-pods: '7', system-reserved: 'cpu=1,memory=1Gi'}",
+        "kind: JoinConfiguration\n\
+         nodeRegistration:\n  taints: [{key: gpu, effect: NoExecute}]\n  kubeletExtraArgs: \
+         {register-with-taints: 'a=b:NoSchedule', max-pods: '7', system-reserved: \
+         'cpu=1,memory=1Gi'}",
         "kind: InitConfiguration\nnodeRegistration: {kubeletExtraArgs: {node-labels: unread=yes}}",
     ]);
     let body = format!(
-        "kubeadmConfigPatches: {cluster}\nnodes:\n- {{role: worker, kubeadmConfigPatches: {worker}}}\n\
-         - {{labels: {{own: x}}, kubeadmConfigPatches: {first}}}\n- role: control-plane\n"
+        "kubeadmConfigPatches: {cluster}\n\
+         nodes:\n\
+         - {{role: worker, kubeadmConfigPatches: {worker}}}\n\
+         - {{labels: {{own: x}}, kubeadmConfigPatches: {first}}}\n\
+         - role: control-plane\n"
     );
     let spec = spec(&body);
     let summary = |name: &str| {
@@ -126,21 +165,45 @@ fn patches_reach_the_nodes_that_kubeadm_would_apply_them_to() {
         json!([extras.labels, spec.taints(&spec.node(name).unwrap()), extras.kubelet["maxPods"]])
     };
     assert_eq!(summary("server-1"), json!([{ "a": "1", "b": "", "own": "x" }, [], 60]));
-    assert_eq!(summary("server-2"), json!([{ "joined": "yes" }, ["node-role.kubernetes.io/control-plane=:NoSchedule"], 60]));
-    assert_eq!(summary("agent-1"), json!([{ "joined": "yes" }, ["a=b:NoSchedule", "gpu=:NoExecute"], 7]));
-    let file = crate::spec::kubelet::render(&spec.extras("agent-1").kubelet, Path::new("/m")).unwrap();
+    assert_eq!(
+        summary("server-2"),
+        json!([{ "joined": "yes" }, ["node-role.kubernetes.io/control-plane=:NoSchedule"], 60])
+    );
+    assert_eq!(
+        summary("agent-1"),
+        json!([{ "joined": "yes" }, ["a=b:NoSchedule", "gpu=:NoExecute"], 7])
+    );
+    let file =
+        crate::spec::kubelet::render(&spec.extras("agent-1").kubelet, Path::new("/m")).unwrap();
     let file: Value = serde_norway::from_str(&file).unwrap();
     assert_eq!(file["systemReserved"], json!({ "cpu": "1", "memory": "1Gi" }));
-    assert_eq!([&file["evictionHard"]["memory.available"], &file["evictionHard"]["nodefs.available"]], ["1Gi", "0%"]);
-    assert!(matches!(&parsed(&body).notes[..], [note] if note.starts_with("InitConfiguration of nodes[0] has no effect")));
+    assert_eq!(
+        [&file["evictionHard"]["memory.available"], &file["evictionHard"]["nodefs.available"]],
+        ["1Gi", "0%"]
+    );
+    assert!(matches!(
+        &parsed(&body).notes[..],
+        [note] if note.starts_with("InitConfiguration of nodes[0] has no effect"),
+    ));
 }
 
 #[test]
 fn service_subnet_determines_cluster_dns_and_api_service_ips() {
-    let patch = cluster_patch("kind: ClusterConfiguration\nnetworking: {serviceSubnet: 172.30.0.0/20, dnsDomain: dev.test}");
-    let spec = spec(&format!("networking: {{ipFamily: dual, podSubnet: '192.168.0.0/16, fd00:1::/56'}}\n{patch}"));
-    assert_eq!([spec.pod_cidrs(), spec.service_cidrs()], ["192.168.0.0/16,fd00:1::/56", "172.30.0.0/20,fd00:10:96::/112"]);
-    assert_eq!([spec.kubernetes_service(), spec.cluster_dns()], [Ipv4Addr::new(172, 30, 0, 1), Ipv4Addr::new(172, 30, 0, 10)]);
+    let patch = cluster_patch(
+        "kind: ClusterConfiguration\n\
+         networking: {serviceSubnet: 172.30.0.0/20, dnsDomain: dev.test}",
+    );
+    let spec = spec(&format!(
+        "networking: {{ipFamily: dual, podSubnet: '192.168.0.0/16, fd00:1::/56'}}\n{patch}"
+    ));
+    assert_eq!(
+        [spec.pod_cidrs(), spec.service_cidrs()],
+        ["192.168.0.0/16,fd00:1::/56", "172.30.0.0/20,fd00:10:96::/112"]
+    );
+    assert_eq!(
+        [spec.kubernetes_service(), spec.cluster_dns()],
+        [Ipv4Addr::new(172, 30, 0, 1), Ipv4Addr::new(172, 30, 0, 10)]
+    );
     assert_eq!(spec.settings.dns_domain, "dev.test");
 }
 
@@ -180,14 +243,21 @@ kubeadmConfigPatchesJSON6902:
 #[test]
 fn containerd_patches_become_registries() {
     let texts = patches(&[
-        "[plugins.'io.containerd.grpc.v1.cri'.registry.mirrors.'docker.io']\nendpoint = ['http://cache.test:5000']",
+        "[plugins.'io.containerd.grpc.v1.cri'.registry.mirrors.'docker.io']\n\
+         endpoint = ['http://cache.test:5000']",
         "[plugins.'io.containerd.cri.v1.images'.registry.configs.'shop.test']\n\
          auth = {username = 'u', identitytoken = 't'}\ntls = {insecure_skip_verify = true}",
     ]);
-    let wanted = parsed(&format!("containerdConfigPatches: {texts}\nnodes: [{{}}, {{role: worker}}]"));
+    let wanted =
+        parsed(&format!("containerdConfigPatches: {texts}\nnodes: [{{}}, {{role: worker}}]"));
     let expected = json!({
         "mirrors": { "docker.io": { "endpoint": ["http://cache.test:5000"] } },
-        "configs": { "shop.test": { "auth": { "username": "u", "identity_token": "t" }, "tls": { "insecure_skip_verify": true } } },
+        "configs": {
+            "shop.test": {
+                "auth": { "username": "u", "identity_token": "t" },
+                "tls": { "insecure_skip_verify": true },
+            },
+        },
     });
     assert_eq!(json!(wanted.registries), json!({ "server-1": expected, "agent-1": expected }));
 }
@@ -196,8 +266,12 @@ fn containerd_patches_become_registries() {
 fn mounted_registry_files_become_registries() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path().display();
-    let hosts = "server = 'https://registry-1.docker.io'\n[host.'https://z.test/cache']\nca = 'ca.pem'\n\
-        [host.'http://a.test']\n[host.'https://push.test']\ncapabilities = ['push']\n";
+    let hosts = "server = 'https://registry-1.docker.io'\n\
+                 [host.'https://z.test/cache']\n\
+                 ca = 'ca.pem'\n\
+                 [host.'http://a.test']\n\
+                 [host.'https://push.test']\n\
+                 capabilities = ['push']\n";
     for (name, contents) in [
         ("certs/docker.io/hosts.toml", hosts),
         ("certs/docker.io/ca.pem", ""),
@@ -210,10 +284,13 @@ fn mounted_registry_files_become_registries() {
         fs::write(path, contents).unwrap();
     }
     let mounts = format!(
-        "nodes:\n- extraMounts:\n  - {{hostPath: {root}/certs, containerPath: /etc/containerd/certs.d}}\n  \
+        "nodes:\n\
+         - extraMounts:\n  - {{hostPath: {root}/certs, containerPath: /etc/containerd/certs.d}}\n  \
          - {{hostPath: {root}/config.json, containerPath: /var/lib/kubelet/config.json}}\n"
     );
-    let config_path = patches(&["[plugins.'io.containerd.grpc.v1.cri'.registry]\nconfig_path = '/etc/containerd/certs.d'"]);
+    let config_path = patches(&[
+        "[plugins.'io.containerd.grpc.v1.cri'.registry]\nconfig_path = '/etc/containerd/certs.d'",
+    ]);
     let explicit = format!("{mounts}containerdConfigPatches: {config_path}");
     let expected = json!({
         "mirrors": {
@@ -222,10 +299,16 @@ fn mounted_registry_files_become_registries() {
         },
         "configs": {
             "z.test": { "tls": { "ca_file": format!("{root}/certs/docker.io/ca.pem") } },
-            "shop.test:5000": { "tls": { "ca_file": format!("{root}/certs/shop.test_5000_/ca.crt") }, "auth": { "auth": "dTpw" } },
+            "shop.test:5000": {
+                "tls": { "ca_file": format!("{root}/certs/shop.test_5000_/ca.crt") },
+                "auth": { "auth": "dTpw" },
+            },
         },
     });
-    assert_eq!([&parsed(&mounts).registries["server-1"], &parsed(&explicit).registries["server-1"]], [&expected; 2]);
+    assert_eq!(
+        [&parsed(&mounts).registries["server-1"], &parsed(&explicit).registries["server-1"]],
+        [&expected; 2]
+    );
 
     fs::write(directory.path().join("certs/_default/hosts.toml"), "\n[host").unwrap();
     assert!(refusal(&explicit).contains("_default/hosts.toml: invalid TOML in line 2"));
@@ -240,7 +323,8 @@ fn cni_service_proxy_and_cluster_dns_can_be_disabled() {
     };
     assert_eq!(disabled("networking: {disableDefaultCNI: true}"), [true, false, false]);
     assert_eq!(disabled("networking: {kubeProxyMode: none}"), [false, true, false]);
-    let phases = cluster_patch("kind: InitConfiguration\nskipPhases: [addon/kube-proxy, addon/coredns]");
+    let phases =
+        cluster_patch("kind: InitConfiguration\nskipPhases: [addon/kube-proxy, addon/coredns]");
     assert_eq!(disabled(&phases), [false, true, true]);
 }
 
@@ -251,27 +335,49 @@ fn a_setting_without_effect_gets_one_note() {
         ("nodes: [{image: a}, {image: b, role: worker}]".to_owned(), "image"),
         ("networking: {kubeProxyMode: ipvs}".to_owned(), "kubeProxyMode ipvs"),
         ("runtimeConfig: {apps/v1beta2: 'true'}".to_owned(), "apps/v1beta2"),
-        (cluster_patch("kind: KubeProxyConfiguration\nmetricsBindAddress: 0.0.0.0"), "metricsBindAddress"),
-        (cluster_patch("kind: KubeletConfiguration\nserverTLSBootstrap: true"), "serverTLSBootstrap"),
-        (cluster_patch("kind: ClusterConfiguration\nscheduler: {extraArgs: {leader-elect: false}}"), "leader-elect"),
+        (
+            cluster_patch("kind: KubeProxyConfiguration\nmetricsBindAddress: 0.0.0.0"),
+            "metricsBindAddress",
+        ),
+        (
+            cluster_patch("kind: KubeletConfiguration\nserverTLSBootstrap: true"),
+            "serverTLSBootstrap",
+        ),
+        (
+            cluster_patch(
+                "kind: ClusterConfiguration\nscheduler: {extraArgs: {leader-elect: false}}",
+            ),
+            "leader-elect",
+        ),
         (cluster_patch("kind: ClusterConfiguration\netcd: {local: {dataDir: /tmp/etcd}}"), "etcd"),
         (containerd("plugins.cri.registry.config_path = '/etc/containerd/certs.d'"), "config_path"),
         (containerd("plugins.cri.containerd.snapshotter = 'native'"), "snapshotter"),
     ] {
         let notes = parsed(&body).notes;
-        assert!(matches!(&notes[..], [note] if note.contains(&format!("{field} has no effect: "))), "{body}: {notes:?}");
+        assert!(
+            matches!(&notes[..], [note] if note.contains(&format!("{field} has no effect: "))),
+            "{body}: {notes:?}"
+        );
     }
 }
 
 #[test]
 fn each_error_names_the_field_and_suggests_a_fix() {
-    let api_server = |flag: &str| cluster_patch(&format!("kind: ClusterConfiguration\napiServer: {{extraArgs: {{{flag}}}}}"));
-    let kubelet =
-        |flag: &str| cluster_patch(&format!("kind: InitConfiguration\nnodeRegistration: {{kubeletExtraArgs: {{{flag}}}}}"));
+    let api_server = |flag: &str| {
+        cluster_patch(&format!("kind: ClusterConfiguration\napiServer: {{extraArgs: {{{flag}}}}}"))
+    };
+    let kubelet = |flag: &str| {
+        cluster_patch(&format!(
+            "kind: InitConfiguration\nnodeRegistration: {{kubeletExtraArgs: {{{flag}}}}}"
+        ))
+    };
     for (body, expected) in [
         ("networking: {kubeProxyMode: userspace}", "kubeProxyMode userspace: use nftables"),
         ("networking: {ipFamily: ipv6}", "ipFamily ipv6: use ipv4, or dual"),
-        ("networking: {podSubnet: 10.88.0.0/15}", "podSubnet 10.88.0.0/15: it overlaps 10.89.0.0/24"),
+        (
+            "networking: {podSubnet: 10.88.0.0/15}",
+            "podSubnet 10.88.0.0/15: it overlaps 10.89.0.0/24",
+        ),
         ("networking: {serviceSubnet: 10.244.8.0/24}", "it overlaps serviceSubnet 10.244.8.0/24"),
         ("networking: {serviceSubnet: 10.1.0.0/29}", "at least 16 addresses"),
         ("networking: {podSubnet: 10.1.0.0/24}\nnodes: [{}, {}]", "too small for 2 × /24"),
@@ -281,15 +387,33 @@ fn each_error_names_the_field_and_suggests_a_fix() {
         ("runtimeConfig: {api/all: true}", "runtimeConfig api/all"),
         ("nodez: [{}]\nnodes: [{lables: {a: b}}]", "nodes[0].lables: unknown"),
         ("nodes: [{labels: {a: 'b,c=d'}}]", "nodes[0].labels a=b,c=d"),
-        ("nodes: [{extraMounts: [{hostPath: /a, containerPath: /a, propagation: Bidirectional}]}]", "use HostToContainer"),
+        (
+            "nodes: [{extraMounts: [{hostPath: /a, containerPath: /a, propagation: \
+             Bidirectional}]}]",
+            "use HostToContainer",
+        ),
         ("nodes: [{extraMounts: [{containerPath: /a}]}]", "hostPath is required"),
         ("nodes: [{extraPortMappings: [{containerPort: 1, protocol: SCTP}]}]", "use TCP or UDP"),
-        ("nodes: [{extraPortMappings: [{containerPort: 1, hostPort: 80}, {containerPort: 2, hostPort: 80}]}]", "mapped twice"),
-        ("containerdConfigPatches: ['plugins.cri.containerd.runtimes.kata.runtime_type = \"x\"']", "runtimes.kata"),
-        ("containerdConfigPatches: ['plugins.cri.registry.mirrors.a.endpoints = [\"x\"]']", "endpoints: unknown"),
+        (
+            "nodes: [{extraPortMappings: [{containerPort: 1, hostPort: 80}, {containerPort: 2, \
+             hostPort: 80}]}]",
+            "mapped twice",
+        ),
+        (
+            "containerdConfigPatches: ['plugins.cri.containerd.runtimes.kata.runtime_type = \
+             \"x\"']",
+            "runtimes.kata",
+        ),
+        (
+            "containerdConfigPatches: ['plugins.cri.registry.mirrors.a.endpoints = [\"x\"]']",
+            "endpoints: unknown",
+        ),
         ("kubeadmConfigPatches: ['a: [']", "kubeadmConfigPatches[0]: invalid YAML"),
         (&cluster_patch("kind: KubeletConfiguration\nmaxPod: 1"), "maxPod"),
-        (&api_server("audit-policy-file: /etc/policy.yaml"), "server-1 has no /etc/policy.yaml; provide it with extraMounts"),
+        (
+            &api_server("audit-policy-file: /etc/policy.yaml"),
+            "server-1 has no /etc/policy.yaml; provide it with extraMounts",
+        ),
         (&api_server("allow-privileged: 'false'"), "extraArgs.allow-privileged false"),
         (&kubelet("register-with-taints: a=b"), "the effect must be"),
         (&kubelet("cloud-provider: external"), "cloud-provider: remove it"),
@@ -301,8 +425,11 @@ fn each_error_names_the_field_and_suggests_a_fix() {
 
 #[test]
 fn all_errors_are_reported_together() {
-    let error = refusal("featureGates: {A: true}\nnetworking: {podSubnet: x}\nnodes: [{role: worker}]\n");
-    for part in ["3 problems", "featureGates A", "networking.podSubnet x", "needs the role control-plane"] {
+    let error =
+        refusal("featureGates: {A: true}\nnetworking: {podSubnet: x}\nnodes: [{role: worker}]\n");
+    for part in
+        ["3 problems", "featureGates A", "networking.podSubnet x", "needs the role control-plane"]
+    {
         assert!(error.contains(part), "{part} is not in: {error}");
     }
 }

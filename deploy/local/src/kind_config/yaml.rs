@@ -14,7 +14,9 @@ pub fn decode(bytes: &[u8]) -> Result<String> {
     match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).context("save the file as UTF-8"),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => {
+            String::from_utf8(rest.to_vec()).context("save the file as UTF-8")
+        }
     }
 }
 
@@ -40,11 +42,12 @@ pub(super) fn single_document<T: DeserializeOwned>(text: &str) -> Result<T> {
             bail!("the file has several YAML documents; keep only the Cluster");
         }
     }
-    let (index, document) = found.context("the file is empty; it needs at least `kind: Cluster` and an `apiVersion`")?;
+    let (index, document) = found
+        .context("the file is empty; it needs at least `kind: Cluster` and an `apiVersion`")?;
     let mut merged = document.clone();
     merged.apply_merge()?;
-    // Deserialize from the original text if there are no merge keys, so that errors have the right line numbers and a label value
-    // such as 1.10 keeps its spelling.
+    // Deserialize from the original text if there are no merge keys, so that errors have the right
+    // line numbers and a label value such as 1.10 keeps its spelling.
     match Deserializer::from_str(text).nth(index) {
         Some(original) if merged == document => Ok(T::deserialize(original)?),
         _ => Ok(serde_norway::from_str(&serde_norway::to_string(&merged)?)?),

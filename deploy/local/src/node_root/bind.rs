@@ -1,4 +1,5 @@
-//! Bind mounts whose source is opened first and mounted later, when another mount or a new root may hide its path.
+//! Bind mounts whose source is opened first and mounted later, when another mount or a new root may
+//! hide its path.
 
 use std::{
     fs::File,
@@ -16,7 +17,8 @@ use nix::{
 use super::set_propagation;
 use crate::spec::Mount;
 
-/// An `O_PATH` handle to a host file or directory, which stays reachable even if its path is mounted over.
+/// An `O_PATH` handle to a host file or directory, which stays reachable even if its path is
+/// mounted over.
 pub(super) struct Source {
     file: File,
     pub(super) is_directory: bool,
@@ -31,7 +33,8 @@ impl Source {
         open().with_context(|| format!("open {}", path.display()))
     }
 
-    /// The source's `/proc/self/fd` path, which contains no characters that are special in mount options.
+    /// The source's `/proc/self/fd` path, which contains no characters that are special in mount
+    /// options.
     pub(super) fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
     }
@@ -48,17 +51,28 @@ impl Bind {
         Ok(Self { source: Source::open(&mount.from)?, mount: mount.clone() })
     }
 
-    /// Performs the mount. `create_mount_point` receives the target and whether it has to be a directory.
-    pub(super) fn attach(&self, create_mount_point: impl FnOnce(&Path, bool) -> Result<()>) -> Result<()> {
+    /// Performs the mount. `create_mount_point` receives the target and whether it has to be a
+    /// directory.
+    pub(super) fn attach(
+        &self,
+        create_mount_point: impl FnOnce(&Path, bool) -> Result<()>,
+    ) -> Result<()> {
         let Mount { from, to, read_only, receives_mounts } = &self.mount;
         let attach = || {
             create_mount_point(to, self.source.is_directory)?;
-            mount(Some(&self.source.path()), to, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
+            mount(
+                Some(&self.source.path()),
+                to,
+                None::<&str>,
+                MsFlags::MS_BIND | MsFlags::MS_REC,
+                None::<&str>,
+            )?;
             if !receives_mounts {
                 set_propagation(to, MsFlags::MS_PRIVATE | MsFlags::MS_REC)?;
             }
             if *read_only {
-                // In a user namespace, a remount must keep these flags. `statvfs` reports them with the same bits.
+                // In a user namespace, a remount must keep these flags. `statvfs` reports them with
+                // the same bits.
                 let locked = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
                 let kept = MsFlags::from_bits_truncate(statvfs(to)?.flags().bits()) & locked;
                 let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | kept;

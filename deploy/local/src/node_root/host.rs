@@ -1,8 +1,8 @@
-//! Uses the host's root file system for a node. This applies to clusters created by 0.1.0, because their `hostPath` data is on
-//! the host.
+//! Uses the host's root file system for a node. This applies to clusters created by 0.1.0, because
+//! their `hostPath` data is on the host.
 //!
-//! A missing mount point has to be created on the host. Its path is recorded before it is created, so that
-//! [`remove_mount_points`] removes it even after a crash.
+//! A missing mount point has to be created on the host. Its path is recorded before it is created,
+//! so that [`remove_mount_points`] removes it even after a crash.
 
 use std::{
     fs,
@@ -22,16 +22,25 @@ pub(super) fn enter(paths: &Paths, node: &str, mounts: &[Mount]) -> Result<()> {
     set_propagation(Path::new("/"), MsFlags::MS_PRIVATE | MsFlags::MS_REC)?;
     mount_volatile()?;
     kubelet_directory::bind(paths, node)?;
-    let hosts =
-        Mount { from: paths.node_etc(node).join("hosts"), to: "/etc/hosts".into(), read_only: false, receives_mounts: false };
+    let hosts = Mount {
+        from: paths.node_etc(node).join("hosts"),
+        to: "/etc/hosts".into(),
+        read_only: false,
+        receives_mounts: false,
+    };
     let binds = [&hosts].into_iter().chain(mounts).map(Bind::open).collect::<Result<Vec<_>>>()?;
-    binds.iter().try_for_each(|bind| bind.attach(|path, is_directory| create_mount_point(paths, path, is_directory)))
+    binds.iter().try_for_each(|bind| {
+        bind.attach(|path, is_directory| create_mount_point(paths, path, is_directory))
+    })
 }
 
 /// The path and its ancestors that do not exist yet, outermost first.
 fn missing(place: &Path) -> Vec<PathBuf> {
-    let mut missing: Vec<PathBuf> =
-        place.ancestors().take_while(|path| fs::symlink_metadata(path).is_err()).map(Path::to_owned).collect();
+    let mut missing: Vec<PathBuf> = place
+        .ancestors()
+        .take_while(|path| fs::symlink_metadata(path).is_err())
+        .map(Path::to_owned)
+        .collect();
     missing.reverse();
     missing
 }
@@ -40,10 +49,17 @@ fn create_mount_point(paths: &Paths, place: &Path, is_directory: bool) -> Result
     let missing = missing(place);
     let Some((last, parents)) = missing.split_last() else { return Ok(()) };
     let mut list = open_log(&paths.created_mount_points())?;
-    let recorded = missing.iter().try_for_each(|path| writeln!(list, "{}", path.display())).and_then(|()| list.sync_data());
+    let recorded = missing
+        .iter()
+        .try_for_each(|path| writeln!(list, "{}", path.display()))
+        .and_then(|()| list.sync_data());
     recorded.with_context(|| format!("write {}", paths.created_mount_points().display()))?;
     parents.last().map_or(Ok(()), |parent| create_directory(parent))?;
-    if is_directory { create_directory(last) } else { fs::write(last, b"").with_context(|| format!("create {}", last.display())) }
+    if is_directory {
+        create_directory(last)
+    } else {
+        fs::write(last, b"").with_context(|| format!("create {}", last.display()))
+    }
 }
 
 /// Removes the mount points that were created, if they are empty.
@@ -52,7 +68,8 @@ pub(super) fn remove_mount_points(paths: &Paths) {
     let mut places: Vec<&Path> = list.lines().map(Path::new).collect();
     places.sort_by_key(|place| std::cmp::Reverse(place.components().count()));
     for place in places {
-        let is_empty_file = fs::metadata(place).is_ok_and(|found| found.is_file() && found.len() == 0);
+        let is_empty_file =
+            fs::metadata(place).is_ok_and(|found| found.is_file() && found.len() == 0);
         let removed = if is_empty_file { fs::remove_file(place) } else { fs::remove_dir(place) };
         if let Err(error) = removed
             && error.kind() != std::io::ErrorKind::NotFound

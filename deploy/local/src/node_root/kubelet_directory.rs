@@ -1,7 +1,9 @@
-//! Manages `/var/lib/kubelet` on the host, which is a mount point for nodes that share the host's root file system.
+//! Manages `/var/lib/kubelet` on the host, which is a mount point for nodes that share the host's
+//! root file system.
 //!
-//! Removing a mount point on the host unmounts it in every node, so each cluster that uses the directory keeps a marker file in
-//! it. The first cluster creates the directory and the last cluster removes it.
+//! Removing a mount point on the host unmounts it in every node, so each cluster that uses the
+//! directory keeps a marker file in it. The first cluster creates the directory and the last
+//! cluster removes it.
 
 use std::{fs, io, path::Path};
 
@@ -16,12 +18,17 @@ pub(super) const MOUNT_POINT: &str = "/var/lib/kubelet";
 /// Name prefix of the per-cluster marker files.
 const MARK: &str = ".kontiki-";
 
-/// Bind-mounts a node's kubelet directory at the standard path. Must be called in the node's mount namespace.
+/// Bind-mounts a node's kubelet directory at the standard path. Must be called in the node's mount
+/// namespace.
 pub fn bind(paths: &Paths, node: &str) -> Result<()> {
     let place = Path::new(MOUNT_POINT);
     if let Err(error) = acquire(place, &mark(paths), node) {
         // Not fatal: the mount is needed only by CSI drivers that hard-code this path.
-        tracing::warn!(%error, "cannot create {MOUNT_POINT}: CSI drivers must be configured with the kubelet's directory");
+        tracing::warn!(
+            %error,
+            "cannot create {MOUNT_POINT}: CSI drivers must be configured with the kubelet's \
+             directory",
+        );
         return Ok(());
     }
     let from = paths.kubelet(node);
@@ -36,14 +43,17 @@ pub fn leave(paths: &Paths) {
 }
 
 fn mark(paths: &Paths) -> String {
-    format!("{MARK}{}", hex::encode(&Sha256::digest(paths.root().as_os_str().as_encoded_bytes())[..8]))
+    format!(
+        "{MARK}{}",
+        hex::encode(&Sha256::digest(paths.root().as_os_str().as_encoded_bytes())[..8])
+    )
 }
 
-/// Creates the directory, or adds this cluster's marker to it. A directory that Kontiki did not create is left unchanged. A
-/// cluster's nodes may call this concurrently.
+/// Creates the directory, or adds this cluster's marker to it. A directory that Kontiki did not
+/// create is left unchanged. A cluster's nodes may call this concurrently.
 fn acquire(place: &Path, mark: &str, node: &str) -> io::Result<()> {
-    // Create the directory under a temporary name with the marker inside, then rename it, so that another cluster never finds it
-    // empty and removes it.
+    // Create the directory under a temporary name with the marker inside, then rename it, so that
+    // another cluster never finds it empty and removes it.
     let fresh = place.with_file_name(format!("{mark}-{node}"));
     fs::create_dir_all(&fresh)?;
     fs::write(fresh.join(mark), "")?;
@@ -51,7 +61,9 @@ fn acquire(place: &Path, mark: &str, node: &str) -> io::Result<()> {
         return Ok(());
     }
     fs::remove_dir_all(&fresh)?;
-    let is_ours = fs::read_dir(place)?.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with(MARK));
+    let is_ours = fs::read_dir(place)?
+        .flatten()
+        .any(|entry| entry.file_name().to_string_lossy().starts_with(MARK));
     if is_ours { fs::write(place.join(mark), "") } else { Ok(()) }
 }
 

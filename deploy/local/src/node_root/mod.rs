@@ -1,8 +1,8 @@
 //! Sets up a node's file system.
 //!
-//! A node has its own root file system ([`private`]), except in a cluster created by 0.1.0, whose nodes share the host's root
-//! file system ([`host`]). In both cases a node has its own `/proc`, `/run`, `/var/log` and `/var/lib/kubelet`, plus its
-//! `extraMounts`.
+//! A node has its own root file system ([`private`]), except in a cluster created by 0.1.0, whose
+//! nodes share the host's root file system ([`host`]). In both cases a node has its own `/proc`,
+//! `/run`, `/var/log` and `/var/lib/kubelet`, plus its `extraMounts`.
 
 mod bind;
 mod host;
@@ -24,17 +24,33 @@ use crate::{
 
 /// Checks that the source of every `extraMounts` entry exists.
 pub(super) fn check(spec: &ClusterSpec) -> Result<()> {
-    match spec.extras.values().flat_map(|extras| &extras.mounts).find(|mount| !mount.from.exists()) {
-        Some(mount) => bail!("{} is to be mounted at {} in a node, but does not exist", mount.from.display(), mount.to.display()),
+    match spec.extras.values().flat_map(|extras| &extras.mounts).find(|mount| !mount.from.exists())
+    {
+        Some(mount) => bail!(
+            "{} is to be mounted at {} in a node, but does not exist",
+            mount.from.display(),
+            mount.to.display()
+        ),
         None => Ok(()),
     }
 }
 
-/// Sets up a node's mounts. Must be called by the node's init, in the node's mount namespace. `setting_mounts` are the host files
-/// named by settings in environment variables, which appear at the same paths in the node.
-pub(super) fn enter(paths: &Paths, spec: &ClusterSpec, node: &str, setting_mounts: &[Mount]) -> Result<()> {
+/// Sets up a node's mounts. Must be called by the node's init, in the node's mount namespace.
+/// `setting_mounts` are the host files named by settings in environment variables, which appear at
+/// the same paths in the node.
+pub(super) fn enter(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    node: &str,
+    setting_mounts: &[Mount],
+) -> Result<()> {
     let unified = Hierarchies::mounted()?.unified().map(Path::to_owned);
-    let logs = Mount { from: paths.pod_logs(node), to: "/var/log".into(), read_only: false, receives_mounts: false };
+    let logs = Mount {
+        from: paths.pod_logs(node),
+        to: "/var/log".into(),
+        read_only: false,
+        receives_mounts: false,
+    };
     create_directory(&logs.from)?;
     let mounts = [vec![logs], spec.extras(node).mounts].concat();
     match spec.node_root {
@@ -42,15 +58,20 @@ pub(super) fn enter(paths: &Paths, spec: &ClusterSpec, node: &str, setting_mount
         NodeRoot::Private => private::enter(paths, node, &mounts, setting_mounts)?,
     }
     if spec.settings.disable_default_cni {
-        [CNI_CONF_DIR, CNI_BIN_DIRS[0]].iter().try_for_each(|directory| create_directory(Path::new(directory)))?;
+        [CNI_CONF_DIR, CNI_BIN_DIRS[0]]
+            .iter()
+            .try_for_each(|directory| create_directory(Path::new(directory)))?;
     }
-    // Remount cgroup2: a new mount is rooted at the node's cgroup namespace, so the node cannot change the host's cgroups.
+    // Remount cgroup2: a new mount is rooted at the node's cgroup namespace, so the node cannot
+    // change the host's cgroups.
     unified.map_or(Ok(()), |at| {
         if user_namespace::is_inside() {
-            // The host's mount is locked, and the kernel does not mount a file system directly on itself.
+            // The host's mount is locked, and the kernel does not mount a file system directly on
+            // itself.
             mount_new("tmpfs", &at, MsFlags::MS_NOEXEC, "mode=755")?;
         } else {
-            umount2(&at, MntFlags::MNT_DETACH).with_context(|| format!("unmount {}", at.display()))?;
+            umount2(&at, MntFlags::MNT_DETACH)
+                .with_context(|| format!("unmount {}", at.display()))?;
         }
         mount_new("cgroup2", &at, MsFlags::MS_NOEXEC, "")
     })
@@ -66,7 +87,8 @@ pub(super) fn clean_host(paths: &Paths) {
 fn mount_volatile() -> Result<()> {
     mount_new("proc", Path::new("/proc"), MsFlags::MS_NOEXEC, "")?;
     mount_new("tmpfs", Path::new("/run"), MsFlags::empty(), "mode=755")?;
-    // Shared as under systemd, so that a CNI DaemonSet sees the namespaces of pods that start after it.
+    // Shared as under systemd, so that a CNI DaemonSet sees the namespaces of pods that start after
+    // it.
     mount_new("tmpfs", Path::new("/run/netns"), MsFlags::empty(), "mode=755")?;
     set_propagation(Path::new("/run/netns"), MsFlags::MS_SHARED)?;
     create_directory(Path::new("/run/lock"))

@@ -1,8 +1,8 @@
 //! A root file system that belongs to one node, stored in the node's directory.
 //!
-//! The host's programs, libraries and CA certificates are the lower layers of overlays, so a node needs no image and its
-//! writes never reach the host. Mount points are created after `pivot_root`, so a symbolic link that a pod left in the node's
-//! file system resolves within the node.
+//! The host's programs, libraries and CA certificates are the lower layers of overlays, so a node
+//! needs no image and its writes never reach the host. Mount points are created after `pivot_root`,
+//! so a symbolic link that a pod left in the node's file system resolves within the node.
 
 use std::{
     fs::{self, File, Permissions},
@@ -52,16 +52,25 @@ const SYSTEM_FILES: [&str; 9] = [
     "/etc/ssl/ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
-/// Directories that every Linux machine has, and that `hostPath` volumes of type `Directory` expect.
-const EMPTY_DIRECTORIES: [&str; 11] =
-    ["/boot", "/etc", "/home", "/media", "/mnt", "/opt", "/root", "/srv", "/tmp", "/var/lib", "/var/tmp"];
+/// Directories that every Linux machine has, and that `hostPath` volumes of type `Directory`
+/// expect.
+const EMPTY_DIRECTORIES: [&str; 11] = [
+    "/boot", "/etc", "/home", "/media", "/mnt", "/opt", "/root", "/srv", "/tmp", "/var/lib",
+    "/var/tmp",
+];
 /// Where the host's root is mounted while the node's mounts are made.
 const OLD_ROOT: &str = ".host";
 
 /// Switches to the node's root file system, creating it on first use.
-pub(super) fn enter(paths: &Paths, node: &str, mounts: &[Mount], setting_mounts: &[Mount]) -> Result<()> {
+pub(super) fn enter(
+    paths: &Paths,
+    node: &str,
+    mounts: &[Mount],
+    setting_mounts: &[Mount],
+) -> Result<()> {
     umask(Mode::from_bits_truncate(0o022));
-    // Host mounts still propagate in, for `receives_mounts`; the node's mounts do not propagate out.
+    // Host mounts still propagate in, for `receives_mounts`; the node's mounts do not propagate
+    // out.
     set_propagation(Path::new("/"), MsFlags::MS_SLAVE | MsFlags::MS_REC)?;
     let storage = paths.node_file_system(node);
     let root = storage.join("root");
@@ -71,12 +80,17 @@ pub(super) fn enter(paths: &Paths, node: &str, mounts: &[Mount], setting_mounts:
     // Restrict the directory to root, because pods may create setuid programs in it.
     set_mode(&storage, 0o700)?;
 
-    let system =
-        SYSTEM_DIRECTORIES.iter().filter_map(|directory| SystemDirectory::open(Path::new(directory), &storage).transpose());
+    let system = SYSTEM_DIRECTORIES
+        .iter()
+        .filter_map(|directory| SystemDirectory::open(Path::new(directory), &storage).transpose());
     let system = system.collect::<Result<Vec<_>>>()?;
     let files = files(paths, node)?;
-    let devices = [same_path(Path::new("/dev")), same_path(Path::new("/sys"))].map(|mount| Bind::open(&mount));
-    let binds = bind_mounts(paths, node, mounts, setting_mounts).iter().map(Bind::open).collect::<Result<Vec<_>>>()?;
+    let devices = [same_path(Path::new("/dev")), same_path(Path::new("/sys"))]
+        .map(|mount| Bind::open(&mount));
+    let binds = bind_mounts(paths, node, mounts, setting_mounts)
+        .iter()
+        .map(Bind::open)
+        .collect::<Result<Vec<_>>>()?;
 
     pivot(&root)?;
     mount_volatile()?;
@@ -97,11 +111,22 @@ fn same_path(path: &Path) -> Mount {
 }
 
 /// The node's bind mounts, parents before children.
-fn bind_mounts(paths: &Paths, node: &str, mounts: &[Mount], setting_mounts: &[Mount]) -> Vec<Mount> {
-    let is_system =
-        |path: &Path| path.parent().is_none() || SYSTEM_DIRECTORIES.iter().any(|directory| path.starts_with(directory));
-    let settings = setting_mounts.iter().filter(|mount| !is_system(&mount.from) && mount.from.exists()).cloned();
-    let kubelet = Mount { to: kubelet_directory::MOUNT_POINT.into(), ..same_path(&paths.kubelet(node)) };
+fn bind_mounts(
+    paths: &Paths,
+    node: &str,
+    mounts: &[Mount],
+    setting_mounts: &[Mount],
+) -> Vec<Mount> {
+    let is_system = |path: &Path| {
+        path.parent().is_none()
+            || SYSTEM_DIRECTORIES.iter().any(|directory| path.starts_with(directory))
+    };
+    let settings = setting_mounts
+        .iter()
+        .filter(|mount| !is_system(&mount.from) && mount.from.exists())
+        .cloned();
+    let kubelet =
+        Mount { to: kubelet_directory::MOUNT_POINT.into(), ..same_path(&paths.kubelet(node)) };
     let own = [kubelet, same_path(&paths.node(node)), same_path(&paths.layers())];
     let mut all: Vec<Mount> = settings.chain(own).chain(mounts.iter().cloned()).collect();
     all.sort_by_key(|mount| mount.to.components().count());
@@ -110,10 +135,16 @@ fn bind_mounts(paths: &Paths, node: &str, mounts: &[Mount], setting_mounts: &[Mo
 
 /// The files that are written at each start, with their contents.
 fn files(paths: &Paths, node: &str) -> Result<Vec<(PathBuf, Vec<u8>)>> {
-    let mut files: Vec<_> = SYSTEM_FILES.iter().filter_map(|file| Some((PathBuf::from(file), fs::read(file).ok()?))).collect();
+    let mut files: Vec<_> = SYSTEM_FILES
+        .iter()
+        .filter_map(|file| Some((PathBuf::from(file), fs::read(file).ok()?)))
+        .collect();
     for name in ["hosts", "resolv.conf"] {
         let source = paths.node_etc(node).join(name);
-        files.push((Path::new("/etc").join(name), fs::read(&source).with_context(|| format!("read {}", source.display()))?));
+        files.push((
+            Path::new("/etc").join(name),
+            fs::read(&source).with_context(|| format!("read {}", source.display()))?,
+        ));
     }
     files.push(("/etc/hostname".into(), format!("{node}\n").into_bytes()));
     Ok(files)
@@ -122,7 +153,8 @@ fn files(paths: &Paths, node: &str) -> Result<Vec<(PathBuf, Vec<u8>)>> {
 fn pivot(root: &Path) -> Result<()> {
     let pivot = || {
         mount(Some(root), root, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
-        // Make the new root unbindable, so that recursive bind mounts of its parent directories exclude it.
+        // Make the new root unbindable, so that recursive bind mounts of its parent directories
+        // exclude it.
         set_propagation(root, MsFlags::MS_UNBINDABLE)?;
         pivot_root(root, &root.join(OLD_ROOT))?;
         anyhow::Ok(chdir("/")?)
@@ -130,17 +162,23 @@ fn pivot(root: &Path) -> Result<()> {
     pivot().with_context(|| format!("switch to the root file system {}", root.display()))
 }
 
-/// Writes the node's directories and files. Keeps existing default files, which a pod or a user may have changed.
+/// Writes the node's directories and files. Keeps existing default files, which a pod or a user may
+/// have changed.
 fn populate(files: &[(PathBuf, Vec<u8>)]) -> Result<()> {
     EMPTY_DIRECTORIES.iter().try_for_each(|directory| create_directory(Path::new(directory)))?;
     ["/tmp", "/var/tmp"].iter().try_for_each(|directory| set_mode(Path::new(directory), 0o1777))?;
-    for (link, target) in [("/var/run", "/run"), ("/var/lock", "/run/lock"), ("/etc/mtab", "/proc/self/mounts")] {
+    for (link, target) in
+        [("/var/run", "/run"), ("/var/lock", "/run/lock"), ("/etc/mtab", "/proc/self/mounts")]
+    {
         create_link(Path::new(link), Path::new(target))?;
     }
     let machine_id = format!("{:032x}\n", rand::random::<u128>());
     let defaults = [
         ("/etc/machine-id", machine_id.as_str()),
-        ("/etc/passwd", "root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/nonexistent:/bin/false\n"),
+        (
+            "/etc/passwd",
+            "root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/nonexistent:/bin/false\n",
+        ),
         ("/etc/group", "root:x:0:\nnogroup:x:65534:\n"),
         ("/etc/nsswitch.conf", "hosts: files dns\n"),
     ];
@@ -170,7 +208,8 @@ impl<'a> SystemDirectory<'a> {
         if !at.is_dir() {
             return Ok(None);
         }
-        if let Some(target) = fs::read_link(at).ok().filter(|_| at.parent() == Some(Path::new("/"))) {
+        if let Some(target) = fs::read_link(at).ok().filter(|_| at.parent() == Some(Path::new("/")))
+        {
             return Ok(Some(Self::Link { at, target }));
         }
         let layer = |name: &str| {
@@ -178,7 +217,12 @@ impl<'a> SystemDirectory<'a> {
             create_directory(&directory)?;
             Source::open(&directory)
         };
-        Ok(Some(Self::Overlay { at, lower: Source::open(at)?, upper: layer("upper")?, work: layer("work")? }))
+        Ok(Some(Self::Overlay {
+            at,
+            lower: Source::open(at)?,
+            upper: layer("upper")?,
+            work: layer("work")?,
+        }))
     }
 
     fn attach(&self) -> Result<()> {
@@ -186,15 +230,26 @@ impl<'a> SystemDirectory<'a> {
             Self::Link { at, target } => create_link(at, target),
             Self::Overlay { at, lower, upper, work } => {
                 create_directory(at)?;
-                let [lower, upper, work] = [lower, upper, work].map(|layer| layer.path().display().to_string());
-                // With `index=on`, overlayfs rejects an upper layer that is still in use by the mounts of a killed node.
-                let mut options = format!("lowerdir={lower},upperdir={upper},workdir={work},index=off");
+                let [lower, upper, work] =
+                    [lower, upper, work].map(|layer| layer.path().display().to_string());
+                // With `index=on`, overlayfs rejects an upper layer that is still in use by the
+                // mounts of a killed node.
+                let mut options =
+                    format!("lowerdir={lower},upperdir={upper},workdir={work},index=off");
                 if kontiki_kubelet::user_namespace::is_inside() {
                     options += ",userxattr";
                 }
-                mount(Some("overlay"), *at, Some("overlay"), MsFlags::empty(), Some(options.as_str())).with_context(|| {
+                mount(
+                    Some("overlay"),
+                    *at,
+                    Some("overlay"),
+                    MsFlags::empty(),
+                    Some(options.as_str()),
+                )
+                .with_context(|| {
                     format!(
-                        "mount an overlay at {}; KONTIKI_STATE must be outside it, on a file system such as ext4, XFS or Btrfs",
+                        "mount an overlay at {}; KONTIKI_STATE must be outside it, on a file \
+                         system such as ext4, XFS or Btrfs",
                         at.display()
                     )
                 })
@@ -224,5 +279,6 @@ fn create_link(link: &Path, target: &Path) -> Result<()> {
 }
 
 fn set_mode(path: &Path, mode: u32) -> Result<()> {
-    fs::set_permissions(path, Permissions::from_mode(mode)).with_context(|| format!("set the mode of {}", path.display()))
+    fs::set_permissions(path, Permissions::from_mode(mode))
+        .with_context(|| format!("set the mode of {}", path.display()))
 }

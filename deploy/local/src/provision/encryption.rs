@@ -1,7 +1,8 @@
 //! Keeps the cluster's `pki/encryption.yaml` and the servers' copies in sync.
 //!
-//! Either side can change: `kontiki secrets rotate-key` rewrites the servers' files, and a user edits or restores the one in
-//! `pki`. A copy of the last synced contents shows which side changed. On a conflict, the user's edit wins.
+//! Either side can change: `kontiki secrets rotate-key` rewrites the servers' files, and a user
+//! edits or restores the one in `pki`. A copy of the last synced contents shows which side changed.
+//! On a conflict, the user's edit wins.
 
 use std::{fs, path::PathBuf};
 
@@ -24,26 +25,38 @@ pub(super) fn file(paths: &Paths, spec: &ClusterSpec, server: &Node) -> PathBuf 
     }
 }
 
-/// The encryption configuration files of the servers that have joined. Other servers receive the keys from the cluster when they
-/// join.
+/// The encryption configuration files of the servers that have joined. Other servers receive the
+/// keys from the cluster when they join.
 fn joined_files(paths: &Paths, spec: &ClusterSpec) -> Vec<PathBuf> {
-    spec.server_nodes().iter().filter(|server| join::has_joined(paths, server)).map(|server| file(paths, spec, server)).collect()
+    spec.server_nodes()
+        .iter()
+        .filter(|server| join::has_joined(paths, server))
+        .map(|server| file(paths, spec, server))
+        .collect()
 }
 
-/// Copies the servers' file to `pki` if all their copies are identical, unless the file in `pki` was edited.
+/// Copies the servers' file to `pki` if all their copies are identical, unless the file in `pki`
+/// was edited.
 pub(crate) fn collect(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     let Ok(synced) = fs::read(paths.synced_encryption()) else { return Ok(()) };
-    let mut of_servers = joined_files(paths, spec).into_iter().map(|file| fs::read(file).unwrap_or_default());
-    let Some(current) = of_servers.next().filter(|first| !first.is_empty() && *first != synced) else { return Ok(()) };
+    let mut of_servers =
+        joined_files(paths, spec).into_iter().map(|file| fs::read(file).unwrap_or_default());
+    let Some(current) = of_servers.next().filter(|first| !first.is_empty() && *first != synced)
+    else {
+        return Ok(());
+    };
     let own = paths.pki().join(ENCRYPTION);
-    if of_servers.all(|other| other == current) && fs::read(&own).is_ok_and(|text| text == synced || text == current) {
+    if of_servers.all(|other| other == current)
+        && fs::read(&own).is_ok_and(|text| text == synced || text == current)
+    {
         write_atomically(&own, &current, SECRET)?;
         write_atomically(&paths.synced_encryption(), &current, SECRET)?;
     }
     Ok(())
 }
 
-/// Restores a deleted `pki/encryption.yaml`, so that no new key is generated for the existing Secrets.
+/// Restores a deleted `pki/encryption.yaml`, so that no new key is generated for the existing
+/// Secrets.
 pub(super) fn recover(paths: &Paths) -> Result<()> {
     let own = paths.pki().join(ENCRYPTION);
     fs::read(paths.synced_encryption())
@@ -52,11 +65,16 @@ pub(super) fn recover(paths: &Paths) -> Result<()> {
         .map_or(Ok(()), |text| write_atomically(&own, &text, SECRET))
 }
 
-/// Writes `text`, the contents of `pki/encryption.yaml`, to every joined server if the user has edited that file. Otherwise
-/// writes it only to joined servers whose copy is missing.
-pub(super) fn distribute(paths: &Paths, spec: &ClusterSpec, text: &str, _held: &Lock) -> Result<()> {
-    // If the file in `pki` differs from `text`, the supervisor has copied in a rotated key since the caller read it. The stale
-    // `text` must not be treated as an edit.
+/// Writes `text`, the contents of `pki/encryption.yaml`, to every joined server if the user has
+/// edited that file. Otherwise writes it only to joined servers whose copy is missing.
+pub(super) fn distribute(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    text: &str,
+    _held: &Lock,
+) -> Result<()> {
+    // If the file in `pki` differs from `text`, the supervisor has copied in a rotated key since
+    // the caller read it. The stale `text` must not be treated as an edit.
     let has_text = |path: PathBuf| fs::read_to_string(path).is_ok_and(|found| found == text);
     let is_edited = !has_text(paths.synced_encryption()) && has_text(paths.pki().join(ENCRYPTION));
     let mut files = joined_files(paths, spec);

@@ -1,4 +1,5 @@
-//! The certificates and identity settings of a node with [`Formation::Explicit`](crate::spec::Formation::Explicit).
+//! The certificates and identity settings of a node with
+//! [`Formation::Explicit`](crate::spec::Formation::Explicit).
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -19,22 +20,52 @@ use crate::{
 /// Signs the certificates that the node lacks.
 pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, keys: &Keys) -> Result<Identity> {
     let etc = paths.node_etc(&node.name);
-    let own = [spec.ip_family.on_link(node.address), vec![IpAddr::V4(Ipv4Addr::LOCALHOST)]].concat();
+    let own =
+        [spec.ip_family.on_link(node.address), vec![IpAddr::V4(Ipv4Addr::LOCALHOST)]].concat();
     let names = [node.name.clone(), "localhost".to_owned()];
     let user = format!("system:node:{}", node.name);
-    let kubelet = Leaf { common_name: &user, organizations: &["system:nodes"], dns_names: &names, addresses: &own };
+    let kubelet = Leaf {
+        common_name: &user,
+        organizations: &["system:nodes"],
+        dns_names: &names,
+        addresses: &own,
+    };
     leaf(&etc, "kubelet", &keys.cluster, &kubelet)?;
-    let agent = settings::explicit_agent(paths, spec, node, &etc.join("kubelet.crt"), &etc.join("kubelet.key"));
+    let agent = settings::explicit_agent(
+        paths,
+        spec,
+        node,
+        &etc.join("kubelet.crt"),
+        &etc.join("kubelet.key"),
+    );
     if node.role == Role::Agent {
         return Ok(Identity { agent, server: None });
     }
-    let to_kubelets =
-        Leaf { common_name: "kube-apiserver-kubelet-client", organizations: &["system:masters"], ..Leaf::default() };
+    let to_kubelets = Leaf {
+        common_name: "kube-apiserver-kubelet-client",
+        organizations: &["system:masters"],
+        ..Leaf::default()
+    };
     leaf(&etc, "apiserver-kubelet-client", &keys.cluster, &to_kubelets)?;
-    leaf(&etc, "front-proxy-client", &keys.front_proxy, &Leaf { common_name: "front-proxy-client", ..Leaf::default() })?;
-    leaf(&etc, "store", &keys.store, &Leaf { common_name: &node.name, organizations: &[], dns_names: &names, addresses: &own })?;
+    leaf(
+        &etc,
+        "front-proxy-client",
+        &keys.front_proxy,
+        &Leaf { common_name: "front-proxy-client", ..Leaf::default() },
+    )?;
+    leaf(
+        &etc,
+        "store",
+        &keys.store,
+        &Leaf { common_name: &node.name, organizations: &[], dns_names: &names, addresses: &own },
+    )?;
     let (dns_names, addresses) = api_sans(spec, node, &own);
-    let serving = Leaf { common_name: "kube-apiserver", organizations: &[], dns_names: &dns_names, addresses: &addresses };
+    let serving = Leaf {
+        common_name: "kube-apiserver",
+        organizations: &[],
+        dns_names: &dns_names,
+        addresses: &addresses,
+    };
     leaf(&etc, "apiserver", &keys.cluster, &serving)?;
     for (name, contents, mode) in [
         ("front-proxy-ca.crt", keys.front_proxy.certificate(), PUBLIC),
@@ -69,7 +100,14 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, keys: &Keys) ->
 /// Subject alternative names of an API server's certificate. `own` are the node's addresses.
 fn api_sans(spec: &ClusterSpec, node: &Node, own: &[IpAddr]) -> (Vec<String>, Vec<IpAddr>) {
     let qualified = format!("kubernetes.default.svc.{}", spec.settings.dns_domain);
-    let names = ["kubernetes", "kubernetes.default", "kubernetes.default.svc", &qualified, "localhost", &node.name];
+    let names = [
+        "kubernetes",
+        "kubernetes.default",
+        "kubernetes.default.svc",
+        &qualified,
+        "localhost",
+        &node.name,
+    ];
     let mut names = names.map(str::to_owned).to_vec();
     let mut addresses = [own, &[spec.kubernetes_service().into()]].concat();
     for san in &settings::extra_sans(spec) {

@@ -1,4 +1,5 @@
-//! Turns the options of `kontiki up` into a spec, and validates it against an existing cluster before anything is written.
+//! Turns the options of `kontiki up` into a spec, and validates it against an existing cluster
+//! before anything is written.
 
 use std::{
     fs,
@@ -53,30 +54,41 @@ pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Re
         }
         None => {
             allocate_host_ports(&mut spec)?;
-            // A server that has store data but has never joined was set up by `kontiki snapshot restore`, which already made it a
-            // member.
-            let has_store = |node: &Node| fs::read_dir(paths.store(&node.name)).is_ok_and(|mut entries| entries.next().is_some());
-            if spec.server_nodes().iter().any(|node| has_store(node) && !join::has_joined(paths, node)) {
+            // A server that has store data but has never joined was set up by
+            // `kontiki snapshot restore`, which already made it a member.
+            let has_store = |node: &Node| {
+                fs::read_dir(paths.store(&node.name))
+                    .is_ok_and(|mut entries| entries.next().is_some())
+            };
+            if spec
+                .server_nodes()
+                .iter()
+                .any(|node| has_store(node) && !join::has_joined(paths, node))
+            {
                 spec.formation = Formation::Explicit;
                 spec.validate()?;
             }
         }
     }
     if spec.runtime == Runtime::Containerd {
-        ensure!(spec.process_runtime != Some(true), "--enable-process-runtime requires the embedded runtime");
+        ensure!(
+            spec.process_runtime != Some(true),
+            "--enable-process-runtime requires the embedded runtime"
+        );
         Programs::find(paths)?;
         sources.check_for_containerd()?;
     }
     Ok(spec)
 }
 
-/// Creates each missing `extraMounts` host path as a directory, as Docker does for kind. Returns a note for each created
-/// directory.
+/// Creates each missing `extraMounts` host path as a directory, as Docker does for kind. Returns a
+/// note for each created directory.
 pub fn create_host_paths(spec: &ClusterSpec) -> Result<Vec<String>> {
     let mut notes = Vec::new();
     for path in spec.extras.values().flat_map(|extras| &extras.mounts).map(|mount| &mount.from) {
         if !path.exists() {
-            fs::create_dir_all(path).with_context(|| format!("create {} for extraMounts", path.display()))?;
+            fs::create_dir_all(path)
+                .with_context(|| format!("create {} for extraMounts", path.display()))?;
             notes.push(format!("created the directory {} for extraMounts", path.display()));
         }
     }
@@ -88,13 +100,17 @@ pub(super) fn stored_spec(paths: &Paths) -> Result<Option<ClusterSpec>> {
 }
 
 /// Fails if the requested spec is incompatible with the existing cluster.
-pub(super) fn check_existing(paths: &Paths, stored: &ClusterSpec, requested: &ClusterSpec) -> Result<()> {
+pub(super) fn check_existing(
+    paths: &Paths,
+    stored: &ClusterSpec,
+    requested: &ClusterSpec,
+) -> Result<()> {
     let name = &stored.name;
     let differences = stored.differences(requested);
     if !differences.is_empty() {
         bail!(
-            "cluster {name} exists with {}. `kontiki up --name {name}` starts it as it is and `kontiki down --name {name}` \
-             removes it; or choose another --name",
+            "cluster {name} exists with {}. `kontiki up --name {name}` starts it as it is and \
+             `kontiki down --name {name}` removes it; or choose another --name",
             differences.join("; ")
         );
     }
@@ -102,7 +118,8 @@ pub(super) fn check_existing(paths: &Paths, stored: &ClusterSpec, requested: &Cl
     if stored.max_agents.is_none() && requested.max_agents.is_some() {
         ensure!(
             !has_nodes() && supervisor::running(paths)?.is_none(),
-            "cluster {name} is running without --max-agents: to add that, stop it with `kontiki down --keep-data --name {name}`"
+            "cluster {name} is running without --max-agents: to add that, stop it with `kontiki \
+             down --keep-data --name {name}`"
         );
     }
     let switches = |spec: &ClusterSpec| {
@@ -113,11 +130,17 @@ pub(super) fn check_existing(paths: &Paths, stored: &ClusterSpec, requested: &Cl
             ("disable-ingress", spec.disable_ingress.unwrap_or(false).to_string()),
             ("enable-gang-scheduling", spec.gang_scheduling.unwrap_or(false).to_string()),
             ("enable-process-runtime", spec.process_runtime.unwrap_or(false).to_string()),
-            ("disable-failure-detection", spec.disable_failure_detection.unwrap_or(false).to_string()),
+            (
+                "disable-failure-detection",
+                spec.disable_failure_detection.unwrap_or(false).to_string(),
+            ),
             ("failover-after", spec.failover_after.as_deref().unwrap_or("never").to_owned()),
         ]
     };
-    let changed = switches(stored).into_iter().zip(switches(requested)).find(|(stored, requested)| stored != requested);
+    let changed = switches(stored)
+        .into_iter()
+        .zip(switches(requested))
+        .find(|(stored, requested)| stored != requested);
     if let Some(((flag, value), _)) = changed {
         ensure!(
             !has_nodes() && supervisor::running(paths)?.is_none(),
@@ -138,7 +161,11 @@ fn check_kubelet_config(paths: &Paths, spec: &ClusterSpec, node: &str) -> Result
     let configuration = Configuration::parse(&text).with_context(|| path.display().to_string())?;
     match configuration.cluster_domain.filter(|domain| *domain != spec.settings.dns_domain) {
         Some(domain) => {
-            bail!("{}: clusterDomain {domain}: the cluster's domain is {}", path.display(), spec.settings.dns_domain)
+            bail!(
+                "{}: clusterDomain {domain}: the cluster's domain is {}",
+                path.display(),
+                spec.settings.dns_domain
+            )
         }
         None => Ok(()),
     }
@@ -148,14 +175,20 @@ fn check_kubelet_config(paths: &Paths, spec: &ClusterSpec, node: &str) -> Result
 fn allocate_host_ports(spec: &mut ClusterSpec) -> Result<()> {
     // The sockets stay open until all ports are chosen, so that none is chosen twice.
     let mut held: Vec<OwnedFd> = Vec::new();
-    for port in spec.extras.values_mut().flat_map(|extras| &mut extras.ports).filter(|port| port.any_host_port) {
+    for port in spec
+        .extras
+        .values_mut()
+        .flat_map(|extras| &mut extras.ports)
+        .filter(|port| port.any_host_port)
+    {
         let any = (port.listen, 0);
         let bound = if port.udp {
             UdpSocket::bind(any).and_then(|socket| Ok((socket.local_addr()?, socket.into())))
         } else {
             TcpListener::bind(any).and_then(|socket| Ok((socket.local_addr()?, socket.into())))
         };
-        let (address, socket) = bound.with_context(|| format!("find a free port on {}", port.listen))?;
+        let (address, socket) =
+            bound.with_context(|| format!("find a free port on {}", port.listen))?;
         port.host = address.port();
         held.push(socket);
     }
@@ -171,7 +204,8 @@ mod tests {
     fn an_existing_cluster_keeps_its_ports_and_has_its_files_validated() {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::below(directory.path(), "c").unwrap();
-        let file = "{kind: Cluster, apiVersion: kind.x-k8s.io/v1alpha4, nodes: [{extraPortMappings: [{containerPort: 80}]}]}";
+        let file = "{kind: Cluster, apiVersion: kind.x-k8s.io/v1alpha4, nodes: \
+                    [{extraPortMappings: [{containerPort: 80}]}]}";
         let resolved = |request| resolve(&paths, request, &RegistrySources::default());
         let spec = resolved(kind_config::parse(file).unwrap().request()).unwrap();
         assert_ne!(spec.extras["server-1"].ports[0].host, 0);
@@ -180,9 +214,10 @@ mod tests {
         assert_eq!(resolved(kind_config::parse(file).unwrap().request()).unwrap(), spec);
         assert!(resolved(Request { offline: Some(true), ..Request::default() }).unwrap().offline);
 
-        for (path, typo) in
-            [(paths.node_etc("server-1").join(registries::FILE), "mirorrs"), (paths.kubelet_config("server-1"), "maxPod")]
-        {
+        for (path, typo) in [
+            (paths.node_etc("server-1").join(registries::FILE), "mirorrs"),
+            (paths.kubelet_config("server-1"), "maxPod"),
+        ] {
             fs::write(&path, format!("{typo}: 1")).unwrap();
             let error = format!("{:#}", resolved(Request::default()).unwrap_err());
             assert!(error.contains(path.to_str().unwrap()) && error.contains(typo), "{error}");

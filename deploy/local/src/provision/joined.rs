@@ -14,22 +14,32 @@ use crate::{
     spec::{ClusterSpec, Node, Role},
 };
 
-/// Returns the identity settings of a node that joins through the server `entry`, or that creates the cluster if `entry` is
-/// `None`.
-pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&Node>, keys: &Keys) -> Result<Identity> {
+/// Returns the identity settings of a node that joins through the server `entry`, or that creates
+/// the cluster if `entry` is `None`.
+pub fn provision(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    node: &Node,
+    entry: Option<&Node>,
+    keys: &Keys,
+) -> Result<Identity> {
     let mut membership = match entry {
-        Some(server) => json!({ "join": server.api_server(), "token-file": paths.token(&node.name) }),
+        Some(server) => {
+            json!({ "join": server.api_server(), "token-file": paths.token(&node.name) })
+        }
         None => json!({ "cluster-init": true }),
     };
     if node.role == Role::Agent {
         return Ok(Identity { agent: membership, server: None });
     }
     if entry.is_none() && !join::has_joined(paths, node) {
-        // A server writes its admin kubeconfig, which is outside its data, only after it has become a member.
+        // A server writes its admin kubeconfig, which is outside its data, only after it has become
+        // a member.
         ensure!(
             !paths.admin_kubeconfig(&node.name).exists(),
-            "no server of cluster {0} has its data; put {1} back, or use `kontiki backup restore --local {0}`. To create a new, \
-             empty cluster instead, first run `kontiki down --name {0}`",
+            "no server of cluster {0} has its data; put {1} back, or use `kontiki backup restore \
+             --local {0}`. To create a new, empty cluster instead, first run `kontiki down --name \
+             {0}`",
             spec.name,
             join::state_directory(paths, node).display()
         );
@@ -46,8 +56,8 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&
         "disable-agent": true,
         // The supervisor gives LoadBalancer Services addresses on the host.
         "disable-load-balancer": true,
-        // Disable automatic backups: they outlive `kontiki down`, and a disposable cluster should not leave files that the user
-        // did not request.
+        // Disable automatic backups: they outlive `kontiki down`, and a disposable cluster should
+        // not leave files that the user did not request.
         "backup-interval": "off",
     });
     let certificate = join::kubelet_certificate(paths, node);
@@ -57,16 +67,20 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, entry: Option<&
     Ok(Identity { agent, server: Some(settings::merged(server, membership)) })
 }
 
-/// Gives the first server the keys of the cluster's `pki` directory, which it uses instead of creating its own.
+/// Gives the first server the keys of the cluster's `pki` directory, which it uses instead of
+/// creating its own.
 fn seed_keys(paths: &Paths, server: &Node, keys: &Keys) -> Result<()> {
     let pki = join::state_directory(paths, server).join("pki");
     write_atomically(&pki.join("service-account.key"), keys.service_account.0.as_bytes(), SECRET)?;
     write_atomically(&pki.join(ENCRYPTION), keys.encryption.as_bytes(), SECRET)?;
-    // The cluster CA also serves as the node CA, so that a metrics scraper can verify kubelet certificates with its
-    // ServiceAccount's `ca.crt`.
-    for (name, ca) in
-        [("store-ca", &keys.store), ("front-proxy-ca", &keys.front_proxy), ("node-ca", &keys.cluster), ("ca", &keys.cluster)]
-    {
+    // The cluster CA also serves as the node CA, so that a metrics scraper can verify kubelet
+    // certificates with its ServiceAccount's `ca.crt`.
+    for (name, ca) in [
+        ("store-ca", &keys.store),
+        ("front-proxy-ca", &keys.front_proxy),
+        ("node-ca", &keys.cluster),
+        ("ca", &keys.cluster),
+    ] {
         write_atomically(&pki.join(format!("{name}.crt")), ca.certificate().as_bytes(), PUBLIC)?;
         write_atomically(&pki.join(format!("{name}.key")), ca.key().as_bytes(), SECRET)?;
     }

@@ -1,4 +1,5 @@
-//! The keys in a local cluster's `pki` directory. They are created once, and a restored directory is used as it is.
+//! The keys in a local cluster's `pki` directory. They are created once, and a restored directory
+//! is used as it is.
 
 use std::{fs, path::Path};
 
@@ -26,8 +27,14 @@ impl Keys {
     pub fn read_or_generate(pki: &Path) -> Result<Self> {
         let cluster = Authority::read_or_generate(pki, "ca", "kubernetes")?;
         let store = Authority::read_or_generate(pki, "store-ca", "kontiki-store")?;
-        leaf(pki, "store-client", &store, &Leaf { common_name: "store-client", ..Leaf::default() })?;
-        let administrator = Leaf { common_name: ADMIN_USER, organizations: &["system:masters"], ..Leaf::default() };
+        leaf(
+            pki,
+            "store-client",
+            &store,
+            &Leaf { common_name: "store-client", ..Leaf::default() },
+        )?;
+        let administrator =
+            Leaf { common_name: ADMIN_USER, organizations: &["system:masters"], ..Leaf::default() };
         leaf(pki, "supervisor", &cluster, &Leaf { common_name: SUPERVISOR_USER, ..administrator })?;
         Ok(Self {
             administrator: leaf(pki, "admin", &cluster, &administrator)?,
@@ -48,11 +55,13 @@ fn service_account_files(directory: &Path) -> Result<(String, String)> {
         write_atomically(&public, public_key.as_bytes(), PUBLIC)?;
         write_atomically(&private, key.as_bytes(), SECRET)?;
     }
-    let read = |path: &Path| fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
+    let read =
+        |path: &Path| fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
     Ok((read(&private)?, read(&public)?))
 }
 
-/// Reads or generates the EncryptionConfiguration that all servers share. Unencrypted Secrets remain readable.
+/// Reads or generates the EncryptionConfiguration that all servers share. Unencrypted Secrets
+/// remain readable.
 fn encryption_configuration(directory: &Path) -> Result<String> {
     let path = directory.join(ENCRYPTION);
     if !path.exists() {

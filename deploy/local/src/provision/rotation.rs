@@ -1,4 +1,5 @@
-//! Makes the cluster's `pki` directory and the user's kubeconfig follow the servers' files through `kontiki cert rotate-ca`.
+//! Makes the cluster's `pki` directory and the user's kubeconfig follow the servers' files through
+//! `kontiki cert rotate-ca`.
 //!
 //! Invariant: once a server has joined, CAs are copied only from the servers to the host.
 
@@ -26,7 +27,8 @@ use crate::{
 };
 
 /// Each CA, and the client certificates in `pki` that it signs.
-const CAS: [(&str, &[&str]); 3] = [("ca", &["admin", "supervisor"]), ("store-ca", &["store-client"]), ("front-proxy-ca", &[])];
+const CAS: [(&str, &[&str]); 3] =
+    [("ca", &["admin", "supervisor"]), ("store-ca", &["store-client"]), ("front-proxy-ca", &[])];
 const SERVICE_ACCOUNT_KEY: &str = "service-account.key";
 
 /// The `pki` directories of the servers that have joined.
@@ -35,13 +37,19 @@ fn sources(paths: &Paths, spec: &ClusterSpec) -> Vec<PathBuf> {
     joined.map(|server| join::state_directory(paths, &server).join("pki")).collect()
 }
 
-/// Updates `pki` and the kubeconfig if the servers' files differ from the stamps in `synced`. Does nothing while a command holds
-/// the cluster's lock.
-pub(crate) fn sync(paths: &Paths, spec: &ClusterSpec, synced: &mut Vec<Option<Stamp>>) -> Result<()> {
+/// Updates `pki` and the kubeconfig if the servers' files differ from the stamps in `synced`. Does
+/// nothing while a command holds the cluster's lock.
+pub(crate) fn sync(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    synced: &mut Vec<Option<Stamp>>,
+) -> Result<()> {
     let mut files = Vec::new();
     for source in sources(paths, spec) {
         files.extend(
-            CAS.iter().flat_map(|(name, _)| [format!("{name}.crt"), format!("{name}.key")]).map(|name| source.join(name)),
+            CAS.iter()
+                .flat_map(|(name, _)| [format!("{name}.crt"), format!("{name}.key")])
+                .map(|name| source.join(name)),
         );
         files.push(source.join(SERVICE_ACCOUNT_KEY));
     }
@@ -51,7 +59,8 @@ pub(crate) fn sync(paths: &Paths, spec: &ClusterSpec, synced: &mut Vec<Option<St
     }
     let Some(held) = lock::try_take(paths) else { return Ok(()) };
     collect(paths, spec, &held)?;
-    // A kubeconfig that cannot be written is not retried, because waiting for its lock would stall the supervisor.
+    // A kubeconfig that cannot be written is not retried, because waiting for its lock would stall
+    // the supervisor.
     *synced = current;
     let ca = read_text(&paths.pki().join("ca.crt"))?;
     let admin = Pair::read(&paths.pki(), "admin")?;
@@ -59,29 +68,39 @@ pub(crate) fn sync(paths: &Paths, spec: &ClusterSpec, synced: &mut Vec<Option<St
         .context("update the kubeconfig; run `kontiki up`")
 }
 
-/// Copies the servers' CAs and ServiceAccount key to `pki`, and reissues the client certificates of a replaced CA.
+/// Copies the servers' CAs and ServiceAccount key to `pki`, and reissues the client certificates of
+/// a replaced CA.
 pub(super) fn collect(paths: &Paths, spec: &ClusterSpec, _held: &Lock) -> Result<()> {
     copy(&sources(paths, spec), &paths.pki())
 }
 
-/// The latest write wins: no server enters a stage of a rotation before all have completed the previous one.
+/// The latest write wins: no server enters a stage of a rotation before all have completed the
+/// previous one.
 fn copy(sources: &[PathBuf], pki: &Path) -> Result<()> {
     for (name, leaves) in CAS {
-        let pairs = sources
-            .iter()
-            .filter_map(|source| Some((modified(&source.join(format!("{name}.crt"))), Pair::read(source, name).ok()?)));
+        let pairs = sources.iter().filter_map(|source| {
+            Some((modified(&source.join(format!("{name}.crt"))), Pair::read(source, name).ok()?))
+        });
         let consistent = pairs.filter(|(_, pair)| has_own_key(pair).unwrap_or(false));
         let Some((_, pair)) = consistent.max_by_key(|(time, _)| *time) else { continue };
         pair.write(pki, name)?;
         let ca = Authority::read(pki, name)?;
         for leaf in leaves.iter().filter(|leaf| pki.join(format!("{leaf}.key")).exists()) {
-            reissue(pki, leaf, &ca).with_context(|| format!("reissue {leaf}.crt in {}", pki.display()))?;
+            reissue(pki, leaf, &ca)
+                .with_context(|| format!("reissue {leaf}.crt in {}", pki.display()))?;
         }
     }
     let keys = sources.iter().map(|source| source.join(SERVICE_ACCOUNT_KEY));
-    let Some(key) = keys.max_by_key(|path| modified(path)).and_then(|path| read_text(&path).ok()) else { return Ok(()) };
+    let Some(key) = keys.max_by_key(|path| modified(path)).and_then(|path| read_text(&path).ok())
+    else {
+        return Ok(());
+    };
     if let Ok(parsed) = KeyPair::from_pem(&key) {
-        write_atomically(&pki.join("service-account.pub"), parsed.public_key_pem().as_bytes(), PUBLIC)?;
+        write_atomically(
+            &pki.join("service-account.pub"),
+            parsed.public_key_pem().as_bytes(),
+            PUBLIC,
+        )?;
         write_atomically(&pki.join(SERVICE_ACCOUNT_KEY), key.as_bytes(), SECRET)?;
     }
     Ok(())
@@ -95,7 +114,8 @@ fn first_block(bundle: &str) -> Result<Pem> {
     Ok(x509_parser::pem::parse_x509_pem(bundle.as_bytes())?.1)
 }
 
-/// Whether the key belongs to the first certificate. It does not while only one of the two files has been replaced.
+/// Whether the key belongs to the first certificate. It does not while only one of the two files
+/// has been replaced.
 fn has_own_key(pair: &Pair) -> Result<bool> {
     let block = first_block(&pair.certificate)?;
     let key = KeyPair::from_pem(&pair.key)?;
@@ -103,21 +123,30 @@ fn has_own_key(pair: &Pair) -> Result<bool> {
     Ok(certificate.public_key().subject_public_key.data[..] == *key.der_bytes())
 }
 
-/// Replaces a client certificate and its key unless `ca` has signed it. Keeps the subject and the validity period, on which a
-/// revocation depends.
+/// Replaces a client certificate and its key unless `ca` has signed it. Keeps the subject and the
+/// validity period, on which a revocation depends.
 fn reissue(pki: &Path, name: &str, ca: &Authority) -> Result<()> {
     let pair = Pair::read(pki, name)?;
     let own = first_block(&pair.certificate)?;
     let of_ca = first_block(ca.certificate())?;
     let old = own.parse_x509()?;
     let issuer = of_ca.parse_x509()?;
-    if old.verify_signature(Some(issuer.public_key())).is_ok() && has_own_key(&pair).unwrap_or(false) {
+    if old.verify_signature(Some(issuer.public_key())).is_ok()
+        && has_own_key(&pair).unwrap_or(false)
+    {
         return Ok(());
     }
-    let common_name = old.subject().iter_common_name().next().context("the certificate has no common name")?.as_str()?;
-    let organizations: Vec<&str> = old.subject().iter_organization().filter_map(|group| group.as_str().ok()).collect();
+    let common_name = old
+        .subject()
+        .iter_common_name()
+        .next()
+        .context("the certificate has no common name")?
+        .as_str()?;
+    let organizations: Vec<&str> =
+        old.subject().iter_organization().filter_map(|group| group.as_str().ok()).collect();
     let leaf = Leaf { common_name, organizations: &organizations, ..Leaf::default() };
-    let [start, end] = [old.validity().not_before, old.validity().not_after].map(|time| SystemTime::from(time.to_datetime()));
+    let [start, end] = [old.validity().not_before, old.validity().not_after]
+        .map(|time| SystemTime::from(time.to_datetime()));
     let key = KeyPair::generate()?;
     let certificate = ca.issue(&leaf, &key.public_key_pem(), start, end)?;
     Pair { certificate, key: key.serialize_pem() }.write(pki, name)
@@ -132,19 +161,29 @@ mod tests {
     #[test]
     fn host_follows_the_latest_consistent_ca_of_the_servers() {
         let directory = tempfile::tempdir().unwrap();
-        let [host, ahead, behind] = ["host", "ahead", "behind"].map(|name| directory.path().join(name));
+        let [host, ahead, behind] =
+            ["host", "ahead", "behind"].map(|name| directory.path().join(name));
         let old = Keys::read_or_generate(&host).unwrap().cluster;
         let new = Authority::generate("kubernetes").unwrap();
         Pair::read(&host, "ca").unwrap().write(&behind, "ca").unwrap();
-        fs::File::open(behind.join("ca.crt")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        fs::File::open(behind.join("ca.crt"))
+            .unwrap()
+            .set_modified(SystemTime::UNIX_EPOCH)
+            .unwrap();
         let certificate = |name: &str| Pair::read(&host, name).unwrap().certificate;
         let stage = |bundle: &str, key: &str| {
-            Pair { certificate: bundle.to_owned(), key: key.to_owned() }.write(&ahead, "ca").unwrap();
+            Pair { certificate: bundle.to_owned(), key: key.to_owned() }
+                .write(&ahead, "ca")
+                .unwrap();
             copy(&[ahead.clone(), behind.clone()], &host).unwrap();
             [certificate("ca"), certificate("admin")]
         };
         let admin = certificate("admin");
-        assert_eq!(stage(new.certificate(), old.key()), [old.certificate(), admin.as_str()], "the key does not match");
+        assert_eq!(
+            stage(new.certificate(), old.key()),
+            [old.certificate(), admin.as_str()],
+            "the key does not match"
+        );
         let trusting = [old.certificate(), new.certificate()].concat();
         assert_eq!(stage(&trusting, old.key()), [trusting.as_str(), admin.as_str()]);
         let [_, reissued] = stage(&[new.certificate(), old.certificate()].concat(), new.key());

@@ -10,7 +10,10 @@ use crate::{
     forwarder::load_balancer::Range,
     mode::Mode,
     paths::Paths,
-    spec::{CNI_BIN_DIRS, CNI_CONF_DIR, ClusterSpec, KUBELET_PORT, LINK_ADDRESS, Node, NodeRoot, Runtime},
+    spec::{
+        CNI_BIN_DIRS, CNI_CONF_DIR, ClusterSpec, KUBELET_PORT, LINK_ADDRESS, Node, NodeRoot,
+        Runtime,
+    },
 };
 
 /// The settings that depend on how a node becomes a member.
@@ -34,10 +37,22 @@ pub fn extra_sans(spec: &ClusterSpec) -> Vec<String> {
     addresses.into_iter().chain(spec.settings.cert_sans.iter().cloned()).collect()
 }
 
-/// The identity settings of an agent with an explicit server list and certificate instead of a join token.
-pub fn explicit_agent(paths: &Paths, spec: &ClusterSpec, node: &Node, certificate: &Path, key: &Path) -> Value {
+/// The identity settings of an agent with an explicit server list and certificate instead of a join
+/// token.
+pub fn explicit_agent(
+    paths: &Paths,
+    spec: &ClusterSpec,
+    node: &Node,
+    certificate: &Path,
+    key: &Path,
+) -> Value {
     let ca = paths.node_etc(&node.name).join("ca.crt");
-    json!({ "servers": spec.api_servers().join(","), "ca-file": ca, "cert-file": certificate, "key-file": key })
+    json!({
+        "servers": spec.api_servers().join(","),
+        "ca-file": ca,
+        "cert-file": certificate,
+        "key-file": key,
+    })
 }
 
 pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -> Value {
@@ -79,7 +94,8 @@ pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -
 
 pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -> Value {
     let etc = paths.node_etc(&node.name);
-    let addresses: Vec<String> = spec.ip_family.on_link(node.address).iter().map(IpAddr::to_string).collect();
+    let addresses: Vec<String> =
+        spec.ip_family.on_link(node.address).iter().map(IpAddr::to_string).collect();
     let labels = spec.labels(node).into_iter().filter(|(key, _)| !addons::needs_administrator(key));
     let mut labels: Vec<String> = labels.map(|(key, value)| format!("{key}={value}")).collect();
     if paths.mode() == Mode::Rootless {
@@ -102,8 +118,15 @@ pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) ->
         "kubelet-config": paths.kubelet_config(&node.name),
     });
     let runtime = match spec.runtime {
-        Runtime::Embedded => json!({ "registries-file": etc.join(registries::FILE), "image-proxy": egress::image_proxy() }),
-        Runtime::Containerd => json!({ "container-runtime-endpoint": format!("unix://{}", containerd::SOCKET) }),
+        Runtime::Embedded => {
+            json!({
+                "registries-file": etc.join(registries::FILE),
+                "image-proxy": egress::image_proxy(),
+            })
+        }
+        Runtime::Containerd => {
+            json!({ "container-runtime-endpoint": format!("unix://{}", containerd::SOCKET) })
+        }
     };
     let mut settings = merged(merged(settings, runtime), network(spec));
     if let Some(profile) = &spec.profile {
@@ -112,22 +135,26 @@ pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) ->
     merged(merged(settings, process_runtime(paths, spec)), identity)
 }
 
-/// The agent's process runtime flags. The cluster's directory is hidden from process pods, because it holds the server's keys and
-/// the other nodes' files.
+/// The agent's process runtime flags. The cluster's directory is hidden from process pods, because
+/// it holds the server's keys and the other nodes' files.
 fn process_runtime(paths: &Paths, spec: &ClusterSpec) -> Value {
     match spec.process_runtime {
-        Some(true) => json!({ "enable-process-runtime": true, "process-hidden-paths": paths.root() }),
+        Some(true) => {
+            json!({ "enable-process-runtime": true, "process-hidden-paths": paths.root() })
+        }
         Some(false) => json!({ "enable-process-runtime": false }),
         None => json!({}),
     }
 }
 
-/// The agent's flags for the network components that the cluster's configuration replaces or disables. Other flags are omitted,
-/// so that environment variables can set them.
+/// The agent's flags for the network components that the cluster's configuration replaces or
+/// disables. Other flags are omitted, so that environment variables can set them.
 fn network(spec: &ClusterSpec) -> Value {
     let settings = &spec.settings;
     let mut flags = match (spec.runtime, settings.disable_default_cni) {
-        (Runtime::Embedded, true) => json!({ "cni-conf-dir": CNI_CONF_DIR, "cni-bin-dir": CNI_BIN_DIRS.join(",") }),
+        (Runtime::Embedded, true) => {
+            json!({ "cni-conf-dir": CNI_CONF_DIR, "cni-bin-dir": CNI_BIN_DIRS.join(",") })
+        }
         // containerd's default network only connects a pod to its node.
         (Runtime::Containerd, false) => json!({ "pod-routes": "always" }),
         _ => json!({}),

@@ -1,4 +1,5 @@
-//! Uses the cgroup that an administrator has given to a user without systemd, by making it the root of a cgroup namespace.
+//! Uses the cgroup that an administrator has given to a user without systemd, by making it the root
+//! of a cgroup namespace.
 
 use std::{
     fs,
@@ -19,13 +20,17 @@ use crate::cgroup::MOUNT_POINT;
 
 fn hierarchies() -> Vec<MountInfo> {
     let mut mounts = mount_table::read().unwrap_or_default();
-    mounts.retain(|mount| matches!(mount.fs_type.as_str(), "cgroup" | "cgroup2") && mount.point.starts_with(MOUNT_POINT));
+    mounts.retain(|mount| {
+        matches!(mount.fs_type.as_str(), "cgroup" | "cgroup2")
+            && mount.point.starts_with(MOUNT_POINT)
+    });
     mounts
 }
 
 /// The directory of a process's cgroup in a hierarchy, from the text of its `/proc/PID/cgroup`.
 fn own_directory(hierarchy: &MountInfo, cgroups: &str) -> Option<PathBuf> {
-    let is_mounted = |controller: &str| hierarchy.super_options.split(',').any(|option| option == controller);
+    let is_mounted =
+        |controller: &str| hierarchy.super_options.split(',').any(|option| option == controller);
     let is_meant = |controllers: &str| match hierarchy.fs_type.as_str() {
         "cgroup2" => controllers.is_empty(),
         _ => controllers.split(',').all(is_mounted),
@@ -39,26 +44,31 @@ fn own_directory(hierarchy: &MountInfo, cgroups: &str) -> Option<PathBuf> {
 pub(super) fn missing() -> Option<Missing> {
     let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let is_writable = |hierarchy: &MountInfo| {
-        own_directory(hierarchy, &cgroups).is_some_and(|directory| access(&directory, AccessFlags::W_OK).is_ok())
+        own_directory(hierarchy, &cgroups)
+            .is_some_and(|directory| access(&directory, AccessFlags::W_OK).is_ok())
     };
     let hierarchies = hierarchies();
     (hierarchies.is_empty() || !hierarchies.iter().all(is_writable)).then(|| Missing {
         what: "a cgroup that is delegated to this user".to_owned(),
-        remedy:
-            "with systemd and cgroup v2, log in as this user or run `sudo loginctl enable-linger $USER`; otherwise have root \
-                 chown a cgroup in every hierarchy and move your shell into it"
-                .to_owned(),
+        remedy: "with systemd and cgroup v2, log in as this user or run `sudo loginctl \
+                 enable-linger $USER`; otherwise have root chown a cgroup in every hierarchy and \
+                 move your shell into it"
+            .to_owned(),
     })
 }
 
-/// Mounts each hierarchy again, rooted at this process's cgroup. The host's mounts cannot be removed, so they are covered.
+/// Mounts each hierarchy again, rooted at this process's cgroup. The host's mounts cannot be
+/// removed, so they are covered.
 pub(super) fn enter() -> Result<()> {
     let hierarchies = hierarchies();
     unshare(CloneFlags::CLONE_NEWCGROUP).context("create a cgroup namespace")?;
     cover()?;
     for MountInfo { point, fs_type, super_options, .. } in &hierarchies {
-        let is_kept =
-            |option: &&str| fs_type == "cgroup" && !matches!(*option, "rw" | "ro") && !option.starts_with("release_agent=");
+        let is_kept = |option: &&str| {
+            fs_type == "cgroup"
+                && !matches!(*option, "rw" | "ro")
+                && !option.starts_with("release_agent=")
+        };
         let options = super_options.split(',').filter(is_kept).collect::<Vec<_>>().join(",");
         create_directory(point)?;
         mount_new(fs_type, point, &options)?;
@@ -73,5 +83,6 @@ pub(super) fn cover() -> Result<()> {
 
 fn mount_new(kind: &str, at: &Path, options: &str) -> Result<()> {
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    mount(Some(kind), at, Some(kind), flags, Some(options)).with_context(|| format!("mount {kind} at {}", at.display()))
+    mount(Some(kind), at, Some(kind), flags, Some(options))
+        .with_context(|| format!("mount {kind} at {}", at.display()))
 }

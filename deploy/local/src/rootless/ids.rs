@@ -1,4 +1,5 @@
-//! Maps a user's own and subordinate IDs into a user namespace: the user becomes root, and the first subordinate ID becomes 1.
+//! Maps a user's own and subordinate IDs into a user namespace: the user becomes root, and the
+//! first subordinate ID becomes 1.
 
 use std::{fs, process::Command};
 
@@ -21,10 +22,13 @@ fn owners() -> Vec<String> {
     name.into_iter().chain([geteuid().to_string()]).collect()
 }
 
-/// The first sufficient range of one of `owners`. A later entry in the file must not change what stored files' owners map to.
+/// The first sufficient range of one of `owners`. A later entry in the file must not change what
+/// stored files' owners map to.
 fn find_range(text: &str, owners: &[String]) -> Option<Range> {
     let parse = |line: &str| match line.trim().split(':').collect::<Vec<_>>()[..] {
-        [owner, first, length] if owners.iter().any(|name| name == owner) => first.parse().ok().zip(length.parse().ok()),
+        [owner, first, length] if owners.iter().any(|name| name == owner) => {
+            first.parse().ok().zip(length.parse().ok())
+        }
         _ => None,
     };
     text.lines().filter_map(parse).find(|(_, length)| *length >= IDS_NEEDED)
@@ -37,15 +41,19 @@ fn range(file: &str) -> Option<Range> {
 pub(super) fn missing() -> Vec<Missing> {
     let mut missing = Vec::new();
     if !KINDS.iter().all(|(_, program)| environment::has_program(program)) {
-        let remedy = "Debian and Ubuntu: apt-get install uidmap; RHEL: dnf install shadow-utils".to_owned();
+        let remedy =
+            "Debian and Ubuntu: apt-get install uidmap; RHEL: dnf install shadow-utils".to_owned();
         missing.push(Missing { what: "the program newuidmap".to_owned(), remedy });
     }
     if KINDS.iter().any(|(file, _)| range(file).is_none()) {
         let user = owners().swap_remove(0);
         missing.push(Missing {
-            what: format!("a range of 65536 subordinate IDs for {user} in /etc/subuid and /etc/subgid"),
+            what: format!(
+                "a range of 65536 subordinate IDs for {user} in /etc/subuid and /etc/subgid"
+            ),
             remedy: format!(
-                "choose an unused range: sudo usermod --add-subuids 524288-589823 --add-subgids 524288-589823 {user}"
+                "choose an unused range: sudo usermod --add-subuids 524288-589823 --add-subgids \
+                 524288-589823 {user}"
             ),
         });
     }
@@ -58,7 +66,8 @@ pub(super) fn map(pid: u32) -> Result<()> {
     for ((file, program), own) in KINDS.into_iter().zip([geteuid().as_raw(), getegid().as_raw()]) {
         let (first, length) = range(file).with_context(|| format!("{file} has changed"))?;
         let arguments = [pid, 0, own, 1, 1, first, length].map(|number| number.to_string());
-        let output = Command::new(program).args(arguments).env("PATH", environment::search_path()).output();
+        let output =
+            Command::new(program).args(arguments).env("PATH", environment::search_path()).output();
         let output = output.with_context(|| format!("run {program}"))?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     }
@@ -72,7 +81,11 @@ mod tests {
     #[test]
     fn first_sufficient_range_of_the_user_is_chosen() {
         let owners = ["dev".to_owned(), "1500".to_owned()];
-        let text = "# IDs\ndeveloper:100000:65536\ndev:170000:1000\n1500:200000:65536\r\ndev:300000:65536\n";
+        let text = "# IDs\n\
+                    developer:100000:65536\n\
+                    dev:170000:1000\n\
+                    1500:200000:65536\r\n\
+                    dev:300000:65536\n";
         assert_eq!(find_range(text, &owners), Some((200_000, 65_536)));
         assert_eq!(find_range("dev:170000:1000\ndev:x:65536\n", &owners), None);
     }

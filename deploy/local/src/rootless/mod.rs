@@ -1,8 +1,10 @@
-//! The namespaces in which an ordinary user's cluster runs: a user namespace in which the user is root, a mount namespace that
-//! pins the link and, unless systemd delegates a scope, a cgroup namespace.
+//! The namespaces in which an ordinary user's cluster runs: a user namespace in which the user is
+//! root, a mount namespace that pins the link and, unless systemd delegates a scope, a cgroup
+//! namespace.
 //!
-//! Every command enters them before it starts a thread. While the cluster runs, a holder process keeps them, so that they outlive
-//! a crash or an upgrade of the supervisor. For a stopped cluster a command creates its own, with the same IDs.
+//! Every command enters them before it starts a thread. While the cluster runs, a holder process
+//! keeps them, so that they outlive a crash or an upgrade of the supervisor. For a stopped cluster
+//! a command creates its own, with the same IDs.
 
 mod delegation;
 mod ids;
@@ -23,7 +25,9 @@ use nix::{
     unistd::{User, pause, setsid},
 };
 
-use crate::{cgroup::Cgroup, launch::this_program, paths::Paths, pid_file, supervisor, systemd::Manager};
+use crate::{
+    cgroup::Cgroup, launch::this_program, paths::Paths, pid_file, supervisor, systemd::Manager,
+};
 
 /// The line that [`create_for_parent`] prints on success.
 const CREATED: &str = "created";
@@ -32,7 +36,10 @@ const CREATED: &str = "created";
 pub fn missing(paths: &Paths) -> Vec<Missing> {
     let mut missing = ids::missing();
     if let Err(error) = NewNamespace::start() {
-        missing.push(Missing { what: format!("permission to create a user namespace: {error:#}"), remedy: namespace_remedy() });
+        missing.push(Missing {
+            what: format!("permission to create a user namespace: {error:#}"),
+            remedy: namespace_remedy(),
+        });
     }
     if Manager::of(paths).is_none() && holder(paths).is_none() {
         missing.extend(delegation::missing());
@@ -41,13 +48,14 @@ pub fn missing(paths: &Paths) -> Vec<Missing> {
 }
 
 fn namespace_remedy() -> String {
-    let is =
-        |setting: &str, value: &str| fs::read_to_string(format!("/proc/sys/{setting}")).is_ok_and(|text| text.trim() == value);
+    let is = |setting: &str, value: &str| {
+        fs::read_to_string(format!("/proc/sys/{setting}")).is_ok_and(|text| text.trim() == value)
+    };
     if is("kernel/apparmor_restrict_unprivileged_userns", "1") {
         let program = this_program();
         format!(
-            "AppArmor restricts them, as on Ubuntu 24.04. Install Kontiki's package, which has a profile for /usr/bin/kontiki, or \
-             load the profile of docs/local-clusters.md for {}",
+            "AppArmor restricts them, as on Ubuntu 24.04. Install Kontiki's package, which has a \
+             profile for /usr/bin/kontiki, or load the profile of docs/local-clusters.md for {}",
             program.display()
         )
     } else if is("kernel/unprivileged_userns_clone", "0") {
@@ -63,18 +71,25 @@ fn namespace_remedy() -> String {
 #[must_use]
 pub fn ends_at_logout(paths: &Paths) -> bool {
     let Some(Manager::User(user)) = Manager::of(paths) else { return false };
-    User::from_uid(user.into()).ok().flatten().is_some_and(|user| !Path::new("/var/lib/systemd/linger").join(user.name).exists())
+    User::from_uid(user.into())
+        .ok()
+        .flatten()
+        .is_some_and(|user| !Path::new("/var/lib/systemd/linger").join(user.name).exists())
 }
 
 /// A process in the namespaces of the running cluster.
 fn holder(paths: &Paths) -> Option<i32> {
-    pid_file::owner(&paths.holder_lock()).ok().flatten().or_else(|| supervisor::running(paths).ok().flatten())
+    pid_file::owner(&paths.holder_lock())
+        .ok()
+        .flatten()
+        .or_else(|| supervisor::running(paths).ok().flatten())
 }
 
 /// Moves this process, which must have one thread, into the cluster's namespaces.
 pub(crate) fn enter(paths: &Paths) -> Result<()> {
     let Some(pid) = holder(paths) else {
-        let namespace = NewNamespace::start().context("create a user namespace; `kontiki doctor` shows what is missing")?;
+        let namespace = NewNamespace::start()
+            .context("create a user namespace; `kontiki doctor` shows what is missing")?;
         ids::map(namespace.0.id())?;
         join(&namespace.0.id().to_string(), &[("user", CloneFlags::CLONE_NEWUSER)])?;
         unshare(CloneFlags::CLONE_NEWNS).context("create a mount namespace")?;
@@ -86,10 +101,16 @@ pub(crate) fn enter(paths: &Paths) -> Result<()> {
         };
     };
     let directory = std::env::current_dir();
-    let kinds = [("user", CloneFlags::CLONE_NEWUSER), ("mnt", CloneFlags::CLONE_NEWNS), ("cgroup", CloneFlags::CLONE_NEWCGROUP)];
+    let kinds = [
+        ("user", CloneFlags::CLONE_NEWUSER),
+        ("mnt", CloneFlags::CLONE_NEWNS),
+        ("cgroup", CloneFlags::CLONE_NEWCGROUP),
+    ];
     join(&pid.to_string(), &kinds)?;
     // Entering a mount namespace resets the working directory. A deleted one is of no use anyway.
-    directory.map_or(Ok(()), |directory| std::env::set_current_dir(directory).context("return to the working directory"))
+    directory.map_or(Ok(()), |directory| {
+        std::env::set_current_dir(directory).context("return to the working directory")
+    })
 }
 
 /// Enters those of a process's namespaces that this process is not in.
@@ -101,13 +122,15 @@ fn join(pid: &str, kinds: &[(&str, CloneFlags)]) -> Result<()> {
     let namespaces = kinds.iter().map(|(kind, _)| open(pid, kind)).collect::<Result<Vec<_>>>()?;
     for ((kind, flag), namespace) in kinds.iter().zip(namespaces) {
         if namespace.metadata()?.ino() != open("self", kind)?.metadata()?.ino() {
-            setns(&namespace, *flag).with_context(|| format!("enter the cluster's {kind} namespace"))?;
+            setns(&namespace, *flag)
+                .with_context(|| format!("enter the cluster's {kind} namespace"))?;
         }
     }
     Ok(())
 }
 
-/// A child process in a new user namespace. Only a process outside a namespace can map its subordinate IDs.
+/// A child process in a new user namespace. Only a process outside a namespace can map its
+/// subordinate IDs.
 struct NewNamespace(Child);
 
 impl NewNamespace {
@@ -116,7 +139,8 @@ impl NewNamespace {
         command.arg("user-namespace").stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut namespace = Self(command.spawn().context("start a process")?);
         let mut line = String::new();
-        BufReader::new(namespace.0.stdout.take().context("standard output is not piped")?).read_line(&mut line)?;
+        BufReader::new(namespace.0.stdout.take().context("standard output is not piped")?)
+            .read_line(&mut line)?;
         if line.trim() != CREATED {
             bail!("{}", line.trim());
         }
@@ -131,10 +155,12 @@ impl Drop for NewNamespace {
     }
 }
 
-/// `kontiki user-namespace`: creates a user namespace, reports the result, and keeps it until standard input closes.
+/// `kontiki user-namespace`: creates a user namespace, reports the result, and keeps it until
+/// standard input closes.
 pub fn create_for_parent() -> Result<()> {
     // Under AppArmor's restriction the first call succeeds, but gives no capabilities.
-    let created = unshare(CloneFlags::CLONE_NEWUSER).and_then(|()| unshare(CloneFlags::CLONE_NEWNS));
+    let created =
+        unshare(CloneFlags::CLONE_NEWUSER).and_then(|()| unshare(CloneFlags::CLONE_NEWNS));
     output::line(created.map_or_else(|error| error.desc(), |()| CREATED))?;
     std::io::stdin().read_to_end(&mut Vec::new())?;
     Ok(())
@@ -144,7 +170,10 @@ pub fn create_for_parent() -> Result<()> {
 pub(crate) fn start_holder(paths: &Paths) -> Result<()> {
     if pid_file::owner(&paths.holder_lock())?.is_none() {
         let mut command = tokio::process::Command::new(this_program());
-        command.args(["hold-namespaces", "--cluster", paths.name()]).stdin(Stdio::null()).stdout(Stdio::null());
+        command
+            .args(["hold-namespaces", "--cluster", paths.name()])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null());
         command.spawn().context("start the holder of the cluster's namespaces")?;
     }
     Ok(())

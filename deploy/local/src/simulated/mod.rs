@@ -1,5 +1,6 @@
-//! A cluster that needs no privileges: its servers are real, and run as plain processes on loopback addresses. In place of each
-//! agent, a simulated one registers the node and reports its pods as Ready.
+//! A cluster that needs no privileges: its servers are real, and run as plain processes on loopback
+//! addresses. In place of each agent, a simulated one registers the node and reports its pods as
+//! Ready.
 
 mod kubelet_api;
 mod node;
@@ -20,7 +21,8 @@ use crate::{
 
 /// The subcommand of a simulated agent.
 pub(crate) const SUBCOMMAND: &str = "node-simulate";
-/// The ports to choose from: below those of outgoing connections, and below the node ports of other clusters.
+/// The ports to choose from: below those of outgoing connections, and below the node ports of other
+/// clusters.
 const PORTS: std::ops::Range<u16> = 20_000..30_000;
 const ATTEMPTS: usize = 1000;
 
@@ -34,28 +36,39 @@ pub(crate) fn check(spec: &ClusterSpec) -> Result<()> {
         ("--failover-after", spec.failover_after.as_ref().is_some_and(|delay| delay != "never")),
     ];
     match settings.into_iter().find(|(_, is_set)| *is_set) {
-        Some((flag, _)) => bail!("{flag} needs real nodes, and those of cluster {} are simulated", spec.name),
+        Some((flag, _)) => {
+            bail!("{flag} needs real nodes, and those of cluster {} are simulated", spec.name)
+        }
         None => Ok(()),
     }
 }
 
-/// Chooses the addresses and free ports of a new cluster. With `has_port`, it keeps the API's port on the host.
+/// Chooses the addresses and free ports of a new cluster. With `has_port`, it keeps the API's port
+/// on the host.
 pub(crate) fn allocate(spec: &mut ClusterSpec, has_port: bool) -> Result<()> {
     // The sockets stay open until all ports are chosen, so that none is chosen twice.
     let mut held = Vec::new();
     let mut free_port = || {
         let mut candidates = (0..ATTEMPTS).map(|_| rand::random_range(PORTS));
         let bind = |port: u16| Some((port, TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).ok()?));
-        let (port, listener) = candidates.find_map(bind).context("this machine has no free port")?;
+        let (port, listener) =
+            candidates.find_map(bind).context("this machine has no free port")?;
         held.push(listener);
         anyhow::Ok(port)
     };
-    let ports = Ports { api: free_port()?, store_client: free_port()?, store_peer: free_port()?, kubelet: free_port()? };
+    let ports = Ports {
+        api: free_port()?,
+        store_client: free_port()?,
+        store_peer: free_port()?,
+        kubelet: free_port()?,
+    };
     if !has_port {
         spec.port = free_port()?;
     }
-    // LoadBalancer addresses have a second octet below 128 as long as their cluster's API port is below 32768.
-    spec.loopback = Some(Loopback { prefix: [127, rand::random_range(128..255), rand::random()], ports });
+    // LoadBalancer addresses have a second octet below 128 as long as their cluster's API port is
+    // below 32768.
+    spec.loopback =
+        Some(Loopback { prefix: [127, rand::random_range(128..255), rand::random()], ports });
     Ok(())
 }
 
@@ -70,7 +83,12 @@ pub async fn run(cluster: &str, name: &str, cancel: CancellationToken) -> Result
     let work = async {
         let report = node::report(&client, &transport, &paths, &spec, &own);
         let serve = kubelet_api::serve(&paths, &own, spec.ports().kubelet);
-        tokio::try_join!(Box::pin(report), Box::pin(serve), Box::pin(pods::run(&client, &own, &cancel))).map(drop)
+        tokio::try_join!(
+            Box::pin(report),
+            Box::pin(serve),
+            Box::pin(pods::run(&client, &own, &cancel))
+        )
+        .map(drop)
     };
     cancel.run_until_cancelled(work).await.unwrap_or(Ok(()))
 }

@@ -41,9 +41,12 @@ pub(super) async fn report(
         if let Ok(Err(error)) = &result {
             tracing::debug!(%error, "cannot report the node");
         }
-        sleep_with_jitter(if matches!(result, Ok(Ok(()))) { INTERVAL } else { RETRY_INTERVAL }).await;
-        if let Some(current) =
-            provision::read_spec(paths).ok().map(|spec| spec.api_servers()).filter(|current| *current != servers)
+        sleep_with_jitter(if matches!(result, Ok(Ok(()))) { INTERVAL } else { RETRY_INTERVAL })
+            .await;
+        if let Some(current) = provision::read_spec(paths)
+            .ok()
+            .map(|spec| spec.api_servers())
+            .filter(|current| *current != servers)
         {
             transport.set_servers(&current)?;
             servers = current;
@@ -53,7 +56,9 @@ pub(super) async fn report(
 
 async fn heartbeat(client: &Client, spec: &ClusterSpec, node: &Node) -> Result<(), Error> {
     let object: Value = match client.get(NODES, "", &node.name).await {
-        Err(error) if error.is_not_found() => client.create(NODES, "", &manifest(spec, node)).await?,
+        Err(error) if error.is_not_found() => {
+            client.create(NODES, "", &manifest(spec, node)).await?
+        }
         found => found?,
     };
     let time = format!("{:.6}", jiff::Timestamp::now());
@@ -66,7 +71,9 @@ async fn heartbeat(client: &Client, spec: &ClusterSpec, node: &Node) -> Result<(
         renewed => renewed?,
     };
     if condition(&object, "Ready").is_none_or(|ready| ready["status"] != "True") {
-        let status = Patch::Strategic(json!({"status": {"conditions": simulated::conditions(&now(), &now())}}));
+        let status = Patch::Strategic(
+            json!({"status": {"conditions": simulated::conditions(&now(), &now())}}),
+        );
         client.patch::<Value>(NODES, "", &node.name, Some("status"), status).await?;
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! The pods of a simulated node. As in kwok, a pod becomes Ready at once, and that of a Job then succeeds.
+//! The pods of a simulated node. As in kwok, a pod becomes Ready at once, and that of a Job then
+//! succeeds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,11 +38,16 @@ fn next_stage(pod: &Value) -> Option<Stage> {
     if meta::is_deleting(pod) {
         // Without a grace period, only finalizers keep the pod.
         let is_deleted = pod["metadata"]["deletionGracePeriodSeconds"] == 0;
-        return if has_ended { (!is_deleted).then_some(Stage::Deleted) } else { Some(Stage::Stopped) };
+        return if has_ended {
+            (!is_deleted).then_some(Stage::Deleted)
+        } else {
+            Some(Stage::Stopped)
+        };
     }
     let is_ready = condition(pod, "Ready").is_some_and(|ready| ready["status"] == "True");
     let is_current = pod["status"]["observedGeneration"] == pod["metadata"]["generation"];
-    let is_of_job = items(&pod["metadata"]["ownerReferences"]).iter().any(|owner| owner["kind"] == "Job");
+    let is_of_job =
+        items(&pod["metadata"]["ownerReferences"]).iter().any(|owner| owner["kind"] == "Job");
     match (has_ended, is_ready && is_current) {
         (true, _) => None,
         (false, true) => is_of_job.then_some(Stage::Stopped),
@@ -53,23 +59,38 @@ fn next_stage(pod: &Value) -> Option<Stage> {
 pub(super) async fn run(client: &Client, node: &Node, cancel: &CancellationToken) -> Result<()> {
     let changed = Arc::new(Notify::new());
     let watch = |resource, field: &str| -> Reflector<Value> {
-        let options = ReflectorOptions { field_selector: format!("{field}={}", node.name), ..ReflectorOptions::default() };
+        let options = ReflectorOptions {
+            field_selector: format!("{field}={}", node.name),
+            ..ReflectorOptions::default()
+        };
         let changed = Arc::clone(&changed);
-        Reflector::start(client.clone(), resource, options, move |_| changed.notify_one(), cancel.clone())
+        Reflector::start(
+            client.clone(),
+            resource,
+            options,
+            move |_| changed.notify_one(),
+            cancel.clone(),
+        )
     };
     let pods = watch(PODS, "spec.nodeName");
     let own = watch(NODES, "metadata.name");
     pods.synced().await;
     let mut addresses = Addresses::default();
     while cancel.run_until_cancelled(changed.notified()).await.is_some() {
-        let Some(cidr) = own.get("", &node.name).and_then(|object| Cidr::parse(text(&object, "/spec/podCIDR"))) else { continue };
+        let Some(cidr) =
+            own.get("", &node.name).and_then(|object| Cidr::parse(text(&object, "/spec/podCIDR")))
+        else {
+            continue;
+        };
         let pods = pods.list();
         addresses.update(&pods);
         let mut has_failed = false;
         for pod in &pods {
             let Some(stage) = next_stage(pod) else { continue };
             let Some(address) = addresses.of(pod, node, &cidr) else { continue };
-            has_failed |= Box::pin(advance(client, node, pod, stage, &address)).await.is_err_and(|error| !error.is_not_found());
+            has_failed |= Box::pin(advance(client, node, pod, stage, &address))
+                .await
+                .is_err_and(|error| !error.is_not_found());
         }
         if has_failed {
             sleep_with_jitter(RETRY_INTERVAL).await;
@@ -88,7 +109,8 @@ impl Addresses {
         let address = |pod: &Arc<Value>| {
             let reported = pod["status"]["podIP"].as_str().map(str::to_owned);
             let has_ended = matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
-            let address = reported.or_else(|| self.0.get(meta::uid(pod)).cloned()).filter(|_| !has_ended)?;
+            let address =
+                reported.or_else(|| self.0.get(meta::uid(pod)).cloned()).filter(|_| !has_ended)?;
             Some((meta::uid(pod).to_owned(), address))
         };
         self.0 = pods.iter().filter_map(address).collect();
@@ -99,21 +121,33 @@ impl Addresses {
         if pod["spec"]["hostNetwork"] == true {
             return Some(node.address.to_string());
         }
-        if let Some(address) = pod["status"]["podIP"].as_str().or(self.0.get(meta::uid(pod)).map(String::as_str)) {
+        if let Some(address) =
+            pod["status"]["podIP"].as_str().or(self.0.get(meta::uid(pod)).map(String::as_str))
+        {
             return Some(address.to_owned());
         }
         let used: BTreeSet<&String> = self.0.values().collect();
-        let mut all = (2..255).filter_map(|offset| cidr.address(offset)).map(|address| address.to_string());
+        let mut all =
+            (2..255).filter_map(|offset| cidr.address(offset)).map(|address| address.to_string());
         let free = all.find(|address| !used.contains(address))?;
         self.0.insert(meta::uid(pod).to_owned(), free.clone());
         Some(free)
     }
 }
 
-async fn advance(client: &Client, node: &Node, pod: &Value, stage: Stage, address: &str) -> Result<(), Error> {
+async fn advance(
+    client: &Client,
+    node: &Node,
+    pod: &Value,
+    stage: Stage,
+    address: &str,
+) -> Result<(), Error> {
     let namespace = text(pod, "/metadata/namespace");
     if stage == Stage::Deleted {
-        let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::with_uid(meta::uid(pod)) };
+        let options = DeleteOptions {
+            grace_period_seconds: Some(0),
+            ..DeleteOptions::with_uid(meta::uid(pod))
+        };
         return client.delete(PODS, namespace, meta::name(pod), &options).await;
     }
     let now = now();

@@ -1,4 +1,5 @@
-//! The initial `kubelet.yaml` of a local node. It is written only once, so that the user can edit it.
+//! The initial `kubelet.yaml` of a local node. It is written only once, so that the user can edit
+//! it.
 
 use std::path::Path;
 
@@ -27,7 +28,8 @@ imageGCHighThresholdPercent: 100
 
 /// The file's text: the defaults of a local node, with `overrides` applied as a JSON merge patch.
 pub fn render(overrides: &Map<String, Value>, static_pods: &Path) -> Result<String> {
-    let defaults = format!("{DEFAULTS}{}", serde_norway::to_string(&json!({ "staticPodPath": static_pods }))?);
+    let defaults =
+        format!("{DEFAULTS}{}", serde_norway::to_string(&json!({ "staticPodPath": static_pods }))?);
     if overrides.is_empty() {
         return Ok(format!("{HEADER}{defaults}"));
     }

@@ -23,8 +23,12 @@ pub struct Ports {
 impl ClusterSpec {
     #[must_use]
     pub fn ports(&self) -> Ports {
-        let standard =
-            Ports { api: API_PORT, store_client: STORE_CLIENT_PORT, store_peer: STORE_PEER_PORT, kubelet: KUBELET_PORT };
+        let standard = Ports {
+            api: API_PORT,
+            store_client: STORE_CLIENT_PORT,
+            store_peer: STORE_PEER_PORT,
+            kubelet: KUBELET_PORT,
+        };
         self.loopback.map_or(standard, |loopback| loopback.ports)
     }
 }

@@ -1,17 +1,26 @@
-//! The nodes of a local cluster: their names and addresses, and how adding or removing one changes the spec.
+//! The nodes of a local cluster: their names and addresses, and how adding or removing one changes
+//! the spec.
 
 use std::{net::Ipv4Addr, path::Path};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{AGENTS_MAX, ClusterSpec, Extras, Formation, LINK_PREFIX, Node, Role, SERVERS_MAX, STORE_PEER_PORT, node_name};
+use super::{
+    AGENTS_MAX, ClusterSpec, Extras, Formation, LINK_PREFIX, Node, Role, SERVERS_MAX,
+    STORE_PEER_PORT, node_name,
+};
 
 impl ClusterSpec {
     fn numbered(&self, role: Role, number: u8) -> Node {
         let [a, b, c] = self.loopback.map_or(LINK_PREFIX, |loopback| loopback.prefix);
         let first = if role == Role::Server { 10 } else { 100 };
         let api_port = self.loopback.map(|loopback| loopback.ports.api);
-        Node { name: node_name(role, number), role, address: Ipv4Addr::new(a, b, c, first + number), api_port }
+        Node {
+            name: node_name(role, number),
+            role,
+            address: Ipv4Addr::new(a, b, c, first + number),
+            api_port,
+        }
     }
 
     /// The nodes that the cluster was created with.
@@ -33,17 +42,23 @@ impl ClusterSpec {
         self.nodes().iter().filter(|node| node.role == role).count()
     }
 
-    /// A node's per-node settings. A node added later inherits the kubelet settings and read-only mounts of the first node of its
-    /// role, or of the first server if there were no initial agents. An added server also inherits the mounts that server flags
-    /// refer to. Other writable mounts are not inherited, because they may hold the first node's data.
+    /// A node's per-node settings. A node added later inherits the kubelet settings and read-only
+    /// mounts of the first node of its role, or of the first server if there were no initial
+    /// agents. An added server also inherits the mounts that server flags refer to. Other writable
+    /// mounts are not inherited, because they may hold the first node's data.
     #[must_use]
     pub fn extras(&self, name: &str) -> Extras {
         let configured = |name: &str| self.extras.get(name).cloned().unwrap_or_default();
-        let Some(added) = self.node(name).filter(|node| !self.initial_nodes().contains(node)) else { return configured(name) };
+        let Some(added) = self.node(name).filter(|node| !self.initial_nodes().contains(node))
+        else {
+            return configured(name);
+        };
         let role = if self.agents == 0 { Role::Server } else { added.role };
         let Extras { mut mounts, schedulable, kubelet, .. } = configured(&node_name(role, 1));
         let flags = self.settings.server_flags.values().filter(|_| added.role == Role::Server);
-        mounts.retain(|mount| mount.read_only || flags.clone().any(|value| Path::new(value).starts_with(&mount.to)));
+        mounts.retain(|mount| {
+            mount.read_only || flags.clone().any(|value| Path::new(value).starts_with(&mount.to))
+        });
         Extras { mounts, schedulable, kubelet, ..Extras::default() }
     }
 
@@ -60,7 +75,8 @@ impl ClusterSpec {
     /// `name=https://address:2380` of every member, in the format of etcd's `--initial-cluster`.
     #[must_use]
     pub fn initial_cluster(&self) -> String {
-        let member = |node: Node| format!("{}=https://{}:{STORE_PEER_PORT}", node.name, node.address);
+        let member =
+            |node: Node| format!("{}=https://{}:{STORE_PEER_PORT}", node.name, node.address);
         self.server_nodes().into_iter().map(member).collect::<Vec<_>>().join(",")
     }
 
@@ -83,28 +99,37 @@ impl ClusterSpec {
         self.check_changeable()?;
         let mut nodes = self.nodes();
         let limit = if role == Role::Server { SERVERS_MAX } else { AGENTS_MAX };
-        let node = (1..=limit).map(|number| self.numbered(role, number)).find(|node| !nodes.contains(node));
-        let node = node.with_context(|| format!("cluster {} has {limit} nodes of this role, which is the limit", self.name))?;
+        let node = (1..=limit)
+            .map(|number| self.numbered(role, number))
+            .find(|node| !nodes.contains(node));
+        let node = node.with_context(|| {
+            format!("cluster {} has {limit} nodes of this role, which is the limit", self.name)
+        })?;
         nodes.push(node.clone());
         nodes.sort_by_key(|node| node.address);
         Ok((Self { members: Some(nodes), ..self.clone() }, node))
     }
 
-    /// The agents that the autoscaler may add next, in order. Skips the numbers of the initial agents, which have their own
-    /// settings.
+    /// The agents that the autoscaler may add next, in order. Skips the numbers of the initial
+    /// agents, which have their own settings.
     #[must_use]
     pub fn free_agents(&self) -> Vec<Node> {
         let nodes = self.nodes();
         let numbers = self.agents.saturating_add(1)..=AGENTS_MAX;
-        let free = numbers.map(|number| self.numbered(Role::Agent, number)).filter(|node| !nodes.contains(node));
-        free.take(usize::from(self.max_agents.unwrap_or(0)).saturating_sub(self.count(Role::Agent))).collect()
+        let free = numbers
+            .map(|number| self.numbered(Role::Agent, number))
+            .filter(|node| !nodes.contains(node));
+        free.take(usize::from(self.max_agents.unwrap_or(0)).saturating_sub(self.count(Role::Agent)))
+            .collect()
     }
 
     /// Adds the named agent from [`Self::free_agents`]. Returns the new spec and the node.
     pub fn with_autoscaled_agent(&self, name: &str) -> Result<(Self, Node)> {
         self.check_changeable()?;
         let node = self.free_agents().into_iter().find(|node| node.name == name);
-        let node = node.with_context(|| format!("the name {name} is taken, or the cluster has reached --max-agents"))?;
+        let node = node.with_context(|| {
+            format!("the name {name} is taken, or the cluster has reached --max-agents")
+        })?;
         let mut spec = self.clone();
         let mut nodes = [self.nodes(), vec![node.clone()]].concat();
         nodes.sort_by_key(|node| node.address);
@@ -117,15 +142,22 @@ impl ClusterSpec {
         self.check_changeable()?;
         let nodes: Vec<Node> = self.nodes().into_iter().filter(|other| other != node).collect();
         let has_server = nodes.iter().any(|node| node.role == Role::Server);
-        ensure!(has_server, "{} is the only server; `kontiki down --name {}` removes the cluster", node.name, self.name);
-        let autoscaled = self.autoscaled.iter().filter(|name| **name != node.name).cloned().collect();
+        ensure!(
+            has_server,
+            "{} is the only server; `kontiki down --name {}` removes the cluster",
+            node.name,
+            self.name
+        );
+        let autoscaled =
+            self.autoscaled.iter().filter(|name| **name != node.name).cloned().collect();
         Ok(Self { members: Some(nodes), autoscaled, ..self.clone() })
     }
 
     fn check_changeable(&self) -> Result<()> {
         ensure!(
             self.formation == Formation::Join,
-            "the nodes of cluster {} are fixed, because version 0.1.0 created it or it was restored into a new directory",
+            "the nodes of cluster {} are fixed, because version 0.1.0 created it or it was \
+             restored into a new directory",
             self.name
         );
         Ok(())
@@ -145,7 +177,12 @@ mod tests {
     #[test]
     fn a_new_node_takes_the_lowest_free_number() {
         let spec = ClusterSpec::new("c", 1, 2, 1);
-        let spec = spec.without_node(&spec.find_node("agent-1").unwrap()).unwrap().with_node(Role::Server).unwrap().0;
+        let spec = spec
+            .without_node(&spec.find_node("agent-1").unwrap())
+            .unwrap()
+            .with_node(Role::Server)
+            .unwrap()
+            .0;
         assert_eq!(names(&spec), ["server-1", "server-2", "agent-2"]);
         let (spec, node) = spec.with_node(Role::Agent).unwrap();
         assert_eq!((node.name.as_str(), node.address), ("agent-1", Ipv4Addr::new(10, 89, 0, 101)));
@@ -154,14 +191,24 @@ mod tests {
 
     #[test]
     fn added_node_inherits_only_read_only_and_flag_mounts() {
-        let mount = |to: &str, read_only| Mount { from: "/host".into(), to: to.into(), read_only, receives_mounts: false };
+        let mount = |to: &str, read_only| Mount {
+            from: "/host".into(),
+            to: to.into(),
+            read_only,
+            receives_mounts: false,
+        };
         let policy = mount("/etc/policy", false);
         let certificates = mount("/certs", true);
         let mounts = vec![policy.clone(), certificates.clone(), mount("/data", false)];
         let mut spec = ClusterSpec::new("c", 1, 0, 1);
         spec.extras.insert("server-1".into(), Extras { mounts, ..Extras::default() });
-        spec.settings.server_flags.insert("audit-policy-file".into(), "/etc/policy/audit.yaml".into());
-        assert_eq!(spec.with_node(Role::Server).unwrap().0.extras("server-2").mounts, [policy, certificates.clone()]);
+        spec.settings
+            .server_flags
+            .insert("audit-policy-file".into(), "/etc/policy/audit.yaml".into());
+        assert_eq!(
+            spec.with_node(Role::Server).unwrap().0.extras("server-2").mounts,
+            [policy, certificates.clone()]
+        );
         assert_eq!(spec.with_node(Role::Agent).unwrap().0.extras("agent-1").mounts, [certificates]);
     }
 
@@ -170,8 +217,15 @@ mod tests {
         let error = ClusterSpec::new("c", SERVERS_MAX, 0, 1).with_node(Role::Server).unwrap_err();
         assert!(error.to_string().contains("the limit"), "{error}");
         let single = ClusterSpec::new("c", 1, 1, 1);
-        assert!(single.without_node(&single.nodes()[0]).unwrap_err().to_string().contains("the only server"));
-        let released: ClusterSpec = serde_json::from_str(r#"{"name":"c","servers":1,"agents":1,"port":1}"#).unwrap();
+        assert!(
+            single
+                .without_node(&single.nodes()[0])
+                .unwrap_err()
+                .to_string()
+                .contains("the only server")
+        );
+        let released: ClusterSpec =
+            serde_json::from_str(r#"{"name":"c","servers":1,"agents":1,"port":1}"#).unwrap();
         assert!(released.with_node(Role::Agent).unwrap_err().to_string().contains("are fixed"));
     }
 }

@@ -1,4 +1,5 @@
-//! The options given to `kontiki up`, completed from an existing cluster or from the defaults. Does no I/O.
+//! The options given to `kontiki up`, completed from an existing cluster or from the defaults. Does
+//! no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +15,8 @@ pub struct Request {
     pub servers: Option<u8>,
     /// Number of agents. Defaults to 2 in a new cluster.
     pub agents: Option<u8>,
-    /// Maximum number of agents. Setting it enables the cluster autoscaler, which is off by default.
+    /// Maximum number of agents. Setting it enables the cluster autoscaler, which is off by
+    /// default.
     pub max_agents: Option<u8>,
     /// Whether nodes can run pods as plain processes. Defaults to false in a new cluster.
     pub process_runtime: Option<bool>,
@@ -59,8 +61,10 @@ impl Request {
                 }
             }
         }
-        // After `kontiki node add`, accept either the initial or the current node count as matching the existing cluster.
-        let other = |count: Option<u8>, role| count.filter(|count| usize::from(*count) != base.count(role));
+        // After `kontiki node add`, accept either the initial or the current node count as matching
+        // the existing cluster.
+        let other =
+            |count: Option<u8>, role| count.filter(|count| usize::from(*count) != base.count(role));
         let mut settings = self.settings.unwrap_or_else(|| base.settings.clone());
         settings.cert_sans.extend(self.tls_sans);
         ClusterSpec {
@@ -76,7 +80,9 @@ impl Request {
             gang_scheduling: self.gang_scheduling.or(base.gang_scheduling),
             disable_ingress: self.disable_ingress.or(base.disable_ingress),
             failover_after: self.failover_after.or(base.failover_after),
-            disable_failure_detection: self.disable_failure_detection.or(base.disable_failure_detection),
+            disable_failure_detection: self
+                .disable_failure_detection
+                .or(base.disable_failure_detection),
             listen: self.listen.or(base.listen),
             settings,
             extras,
@@ -86,12 +92,15 @@ impl Request {
 }
 
 impl ClusterSpec {
-    /// Describes each immutable setting in which this stored spec differs from `requested`, for example "--servers 1, not 3".
+    /// Describes each immutable setting in which this stored spec differs from `requested`, for
+    /// example "--servers 1, not 3".
     #[must_use]
     pub fn differences(&self, requested: &Self) -> Vec<String> {
         let values = self.fixed_values().into_iter().zip(requested.fixed_values());
         let differing = values.filter(|(stored, requested)| stored != requested);
-        let mut found: Vec<_> = differing.map(|((name, stored), (_, new))| format!("{name} {stored}, not {new}")).collect();
+        let mut found: Vec<_> = differing
+            .map(|((name, stored), (_, new))| format!("{name} {stored}, not {new}"))
+            .collect();
         if self.runtime != requested.runtime {
             found.push(format!("--runtime {}, not {}", self.runtime, requested.runtime));
         }
@@ -102,7 +111,9 @@ impl ClusterSpec {
             ("certSANs or --tls-san", stored.cert_sans != new.cert_sans),
             ("extraArgs", stored.server_flags != new.server_flags),
         ];
-        found.extend(lists.iter().filter(|(_, differs)| *differs).map(|(name, _)| format!("other {name}")));
+        found.extend(
+            lists.iter().filter(|(_, differs)| *differs).map(|(name, _)| format!("other {name}")),
+        );
         for node in self.extras.keys().chain(requested.extras.keys()).collect::<BTreeSet<_>>() {
             let stored = self.extras(node);
             let new = requested.extras(node);
@@ -113,19 +124,35 @@ impl ClusterSpec {
                 ("taints", (&stored.taints, stored.schedulable) != (&new.taints, new.schedulable)),
                 ("kubelet settings", stored.kubelet != new.kubelet),
             ];
-            found.extend(parts.iter().filter(|(_, differs)| *differs).map(|(name, _)| format!("other {name} on {node}")));
+            found.extend(
+                parts
+                    .iter()
+                    .filter(|(_, differs)| *differs)
+                    .map(|(name, _)| format!("other {name} on {node}")),
+            );
         }
         found
     }
 
     fn fixed_values(&self) -> [(&'static str, String); 11] {
-        let Settings { pod_cidr, pod_cidr_v6, service_cidr, service_cidr_v6, dns_domain, api_address, .. } = &self.settings;
+        let Settings {
+            pod_cidr,
+            pod_cidr_v6,
+            service_cidr,
+            service_cidr_v6,
+            dns_domain,
+            api_address,
+            ..
+        } = &self.settings;
         let state = |is_disabled: bool| if is_disabled { "off" } else { "on" }.to_owned();
         [
             ("--servers", self.servers.to_string()),
             ("--agents", self.agents.to_string()),
             ("--port", self.port.to_string()),
-            ("--ip-family", if self.ip_family == IpFamily::Dual { "dual" } else { "ipv4" }.to_owned()),
+            (
+                "--ip-family",
+                if self.ip_family == IpFamily::Dual { "dual" } else { "ipv4" }.to_owned(),
+            ),
             ("podSubnet", self.ip_family.networks(pod_cidr, pod_cidr_v6)),
             ("serviceSubnet", self.ip_family.networks(service_cidr, service_cidr_v6)),
             ("disableDefaultCNI", self.settings.disable_default_cni.to_string()),
@@ -162,9 +189,15 @@ nodes:
     #[test]
     fn v0_1_0_spec_is_unchanged_without_flags_or_with_its_original_config() {
         let stored: ClusterSpec = serde_json::from_str(RELEASED).unwrap();
-        assert_eq!((stored.node_root, stored.cluster_dns().to_string()), (NodeRoot::Host, "10.96.0.10".to_owned()));
+        assert_eq!(
+            (stored.node_root, stored.cluster_dns().to_string()),
+            (NodeRoot::Host, "10.96.0.10".to_owned())
+        );
         assert_eq!(Request::default().complete("old", Some(&stored)), stored);
-        assert_eq!(kind_config::parse(RELEASED_CONFIG).unwrap().request().complete("old", Some(&stored)), stored);
+        assert_eq!(
+            kind_config::parse(RELEASED_CONFIG).unwrap().request().complete("old", Some(&stored)),
+            stored
+        );
     }
 
     #[test]
@@ -175,10 +208,20 @@ nodes:
     #[test]
     fn differences_lists_each_conflicting_setting() {
         let stored: ClusterSpec = serde_json::from_str(RELEASED).unwrap();
-        let request = Request { servers: Some(3), offline: Some(true), extras: Some(BTreeMap::new()), ..Request::default() };
+        let request = Request {
+            servers: Some(3),
+            offline: Some(true),
+            extras: Some(BTreeMap::new()),
+            ..Request::default()
+        };
         assert_eq!(
             stored.differences(&request.complete("old", Some(&stored))),
-            ["--servers 1, not 3", "other labels on agent-1", "other mounts on agent-1", "other port mappings on agent-1"]
+            [
+                "--servers 1, not 3",
+                "other labels on agent-1",
+                "other mounts on agent-1",
+                "other port mappings on agent-1"
+            ]
         );
     }
 }

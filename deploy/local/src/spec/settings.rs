@@ -1,4 +1,5 @@
-//! Cluster-wide settings that only a configuration file changes: networking, DNS, and the API server's address, names and flags.
+//! Cluster-wide settings that only a configuration file changes: networking, DNS, and the API
+//! server's address, names and flags.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +23,8 @@ pub struct Settings {
     pub service_cidr: String,
     /// IPv6 CIDR of Services; used by dual-stack clusters only.
     pub service_cidr_v6: String,
-    /// Whether the user installs a CNI network, which replaces the built-in pod network and its NetworkPolicies.
+    /// Whether the user installs a CNI network, which replaces the built-in pod network and its
+    /// NetworkPolicies.
     pub disable_default_cni: bool,
     /// Whether the built-in Service proxy is switched off.
     pub disable_service_proxy: bool,
@@ -36,7 +38,8 @@ pub struct Settings {
     pub api_address: IpAddr,
     /// Additional names and addresses in the API servers' certificates.
     pub cert_sans: BTreeSet<String>,
-    /// Additional flags of `kontiki server`, without leading dashes. File paths refer to the node's file system.
+    /// Additional flags of `kontiki server`, without leading dashes. File paths refer to the node's
+    /// file system.
     pub server_flags: BTreeMap<String, String>,
 }
 
@@ -73,7 +76,9 @@ impl Settings {
     #[must_use]
     pub fn with_dns_search(&self, resolv_conf: String) -> String {
         let Some(domains) = &self.dns_search else { return resolv_conf };
-        let kept = resolv_conf.lines().filter(|line| !matches!(line.split_whitespace().next(), Some("search" | "domain")));
+        let kept = resolv_conf
+            .lines()
+            .filter(|line| !matches!(line.split_whitespace().next(), Some("search" | "domain")));
         let search = (!domains.is_empty()).then(|| format!("search {}", domains.join(" ")));
         kept.chain(search.as_deref()).flat_map(|line| [line, "\n"]).collect()
     }
@@ -86,11 +91,16 @@ mod tests {
     #[test]
     fn dns_search_replaces_the_search_domains_only() {
         let with = |domains: Option<&[&str]>| {
-            let dns_search = domains.map(|domains| domains.iter().map(ToString::to_string).collect());
-            Settings { dns_search, ..Settings::default() }.with_dns_search("search lan\nnameserver 10.89.0.1\n".to_owned())
+            let dns_search =
+                domains.map(|domains| domains.iter().map(ToString::to_string).collect());
+            Settings { dns_search, ..Settings::default() }
+                .with_dns_search("search lan\nnameserver 10.89.0.1\n".to_owned())
         };
         assert_eq!(with(None), "search lan\nnameserver 10.89.0.1\n");
         assert_eq!(with(Some(&[])), "nameserver 10.89.0.1\n");
-        assert_eq!(with(Some(&["a.test", "b.test"])), "nameserver 10.89.0.1\nsearch a.test b.test\n");
+        assert_eq!(
+            with(Some(&["a.test", "b.test"])),
+            "nameserver 10.89.0.1\nsearch a.test b.test\n"
+        );
     }
 }

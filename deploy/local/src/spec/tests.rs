@@ -20,12 +20,18 @@ fn node_addresses_are_unique() {
 fn ipv4_and_ipv6_link_addresses_share_the_host_part() {
     let address = Ipv4Addr::new(10, 89, 0, 101);
     assert_eq!(IpFamily::Ipv4.on_link(address), [IpAddr::V4(address)]);
-    assert_eq!(IpFamily::Dual.on_link(address), [IpAddr::V4(address), "fd00:10:89::65".parse().unwrap()]);
+    assert_eq!(
+        IpFamily::Dual.on_link(address),
+        [IpAddr::V4(address), "fd00:10:89::65".parse().unwrap()]
+    );
 }
 
 #[test]
 fn initial_cluster_names_every_server() {
-    assert_eq!(spec(2, 1).initial_cluster(), "server-1=https://10.89.0.11:2380,server-2=https://10.89.0.12:2380");
+    assert_eq!(
+        spec(2, 1).initial_cluster(),
+        "server-1=https://10.89.0.11:2380,server-2=https://10.89.0.12:2380"
+    );
 }
 
 #[test]

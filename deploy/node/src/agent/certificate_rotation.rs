@@ -1,7 +1,8 @@
-//! Warns if a KubeletConfiguration's `rotateCertificates` does not match whether the agent actually renews its certificate.
+//! Warns if a KubeletConfiguration's `rotateCertificates` does not match whether the agent actually
+//! renews its certificate.
 //!
-//! A mismatch is not an error, because kubeadm always sets the field and configurations that worked with released versions must
-//! keep working.
+//! A mismatch is not an error, because kubeadm always sets the field and configurations that worked
+//! with released versions must keep working.
 
 use kontiki_apiserver::handlers::yaml;
 
@@ -19,12 +20,14 @@ pub fn warn_if_rotation_is_ignored(options: &Options, renews: bool) {
 fn warning(configuration: &[u8], renews: bool) -> Option<&'static str> {
     match (yaml::decode(configuration).ok()?.value.get("rotateCertificates")?.as_bool()?, renews) {
         (true, false) => Some(
-            "rotateCertificates: true has no effect with --cert-file: the agent does not renew that certificate, and only reloads \
-             it when the file is replaced; an agent that was started with --join renews its own",
+            "rotateCertificates: true has no effect with --cert-file: the agent does not renew \
+             that certificate, and only reloads it when the file is replaced; an agent that was \
+             started with --join renews its own",
         ),
-        (false, true) => {
-            Some("rotateCertificates: false has no effect: a node that joined its cluster always renews its certificate")
-        }
+        (false, true) => Some(
+            "rotateCertificates: false has no effect: a node that joined its cluster always \
+             renews its certificate",
+        ),
         _ => None,
     }
 }
@@ -36,7 +39,9 @@ mod tests {
     #[test]
     fn warns_only_if_rotate_certificates_is_ignored() {
         for renews in [false, true] {
-            assert!(warning(format!("rotateCertificates: {}", !renews).as_bytes(), renews).is_some());
+            assert!(
+                warning(format!("rotateCertificates: {}", !renews).as_bytes(), renews).is_some()
+            );
             assert!(warning(format!("rotateCertificates: {renews}").as_bytes(), renews).is_none());
             assert!(warning(b"maxPods: 10", renews).is_none());
         }

@@ -1,5 +1,6 @@
-//! Publishes the agent's failures outside the kubelet as Node conditions. Each condition exists only while it is true.
-//! A failure that leaves pods without a network also makes the Node NotReady.
+//! Publishes the agent's failures outside the kubelet as Node conditions. Each condition exists
+//! only while it is true. A failure that leaves pods without a network also makes the Node
+//! NotReady.
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, time::Duration};
 
@@ -30,11 +31,23 @@ pub const DETECTOR: &str = "FailureDetectorFailing";
 pub const APPARMOR: &str = "AppArmorUnavailable";
 pub const REVOCATIONS: &str = "RevocationsNotSaved";
 pub const INGRESS: &str = "IngressFailing";
-const ALL: [&str; 11] =
-    [INGRESS, APPARMOR, DETECTOR, POD_NETWORK, SERVICES, POLICIES, DNS, DNS_CONFIGURATION, RENEWAL, DISK, REVOCATIONS];
+const ALL: [&str; 11] = [
+    INGRESS,
+    APPARMOR,
+    DETECTOR,
+    POD_NETWORK,
+    SERVICES,
+    POLICIES,
+    DNS,
+    DNS_CONFIGURATION,
+    RENEWAL,
+    DISK,
+    REVOCATIONS,
+];
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Resync intervals with and without active failures. The Node may have been recreated or restored from a backup.
+/// Resync intervals with and without active failures. The Node may have been recreated or restored
+/// from a backup.
 const RESYNC: (Duration, Duration) = (Duration::from_secs(10), Duration::from_mins(5));
 /// How long the node's address may be missing, as during a DHCP renewal.
 const ADDRESS_GRACE: Duration = Duration::from_secs(10);
@@ -49,7 +62,8 @@ pub(super) struct Reporter {
     pub pod_network: routes::State,
     pub health: NodeHealth,
     pub address: IpAddr,
-    /// The error of the last certificate renewal. `None` if the agent does not renew its own certificate.
+    /// The error of the last certificate renewal. `None` if the agent does not renew its own
+    /// certificate.
     pub renewal: Option<watch::Receiver<Option<String>>>,
     pub directories: [PathBuf; 2],
 }
@@ -61,17 +75,29 @@ impl Reporter {
     }
 
     async fn update_readiness(&self) {
-        // An address that was never on a local interface does not count as lost: the node may be behind NAT.
+        // An address that was never on a local interface does not count as lost: the node may be
+        // behind NAT.
         let mut last_seen = None;
         loop {
             if crate::preflight::has_address(self.address) {
                 last_seen = Some(Instant::now());
             }
             let is_lost = last_seen.is_some_and(|at| at.elapsed() > ADDRESS_GRACE);
-            let address = is_lost.then(|| format!("the machine has lost the node's address, {}", self.address));
-            let base = self.network.current().into_iter().find(|(part, _)| *part == Part::Base(Family::V4));
-            let base = base.map(|(_, error)| format!("the proxy cannot install its base rules: {error}"));
-            let unconnected = self.pod_network.failure.borrow().clone().filter(|_| self.pod_network.ranges.borrow().is_empty());
+            let address = is_lost
+                .then(|| format!("the machine has lost the node's address, {}", self.address));
+            let base = self
+                .network
+                .current()
+                .into_iter()
+                .find(|(part, _)| *part == Part::Base(Family::V4));
+            let base =
+                base.map(|(_, error)| format!("the proxy cannot install its base rules: {error}"));
+            let unconnected = self
+                .pod_network
+                .failure
+                .borrow()
+                .clone()
+                .filter(|_| self.pod_network.ranges.borrow().is_empty());
             self.health.set_network_error(address.or(base).or(unconnected).as_deref().map(excerpt));
             sleep_with_jitter(INTERVAL).await;
         }
@@ -83,27 +109,41 @@ impl Reporter {
             sleep_with_jitter(INTERVAL).await;
             let messages = self.messages();
             let resync = if messages.is_empty() { RESYNC.1 } else { RESYNC.0 };
-            if published.as_ref().is_none_or(|(last, at)| *last != messages || at.elapsed() > resync) {
-                // On failure, retry without logging: the kubelet already reports an unreachable API server.
-                published = publish(&client, &node, &messages).await.ok().map(|()| (messages, Instant::now()));
+            if published
+                .as_ref()
+                .is_none_or(|(last, at)| *last != messages || at.elapsed() > resync)
+            {
+                // On failure, retry without logging: the kubelet already reports an unreachable API
+                // server.
+                published = publish(&client, &node, &messages)
+                    .await
+                    .ok()
+                    .map(|()| (messages, Instant::now()));
             }
         }
     }
 
     fn messages(&self) -> Messages {
         let network = self.network.current().into_iter().map(|(part, error)| match part {
-            Part::Base(_) | Part::Rejected(_) | Part::Services(_) | Part::PortLedger | Part::Sockets => (SERVICES, error),
+            Part::Base(_)
+            | Part::Rejected(_)
+            | Part::Services(_)
+            | Part::PortLedger
+            | Part::Sockets => (SERVICES, error),
             Part::Policies => (POLICIES, error),
             Part::Detector => (DETECTOR, error),
             Part::Ingress => (INGRESS, error),
             Part::DnsServer => (DNS, error),
             Part::DnsConfiguration => (DNS_CONFIGURATION, error),
         });
-        let renewal = self.renewal.as_ref().and_then(|error| Some((RENEWAL, error.borrow().clone()?)));
-        let disk = self.directories.iter().find_map(|directory| Some((DISK, disk::shortage(directory)?)));
+        let renewal =
+            self.renewal.as_ref().and_then(|error| Some((RENEWAL, error.borrow().clone()?)));
+        let disk =
+            self.directories.iter().find_map(|directory| Some((DISK, disk::shortage(directory)?)));
         let apparmor = kontiki_kubelet::apparmor::failure().map(|error| (APPARMOR, error));
         let paths = self.pod_network.failure.borrow().clone().map(|error| (POD_NETWORK, error));
-        let revocations = self.health.revocations_error.borrow().clone().map(|error| (REVOCATIONS, error));
+        let revocations =
+            self.health.revocations_error.borrow().clone().map(|error| (REVOCATIONS, error));
         network
             .chain(paths)
             .chain(revocations)
@@ -119,7 +159,11 @@ fn excerpt(error: &str) -> String {
     error.lines().next().unwrap_or_default().chars().take(MESSAGE_CHARS_MAX).collect()
 }
 
-async fn publish(client: &Client, name: &str, messages: &Messages) -> Result<(), kontiki_client::Error> {
+async fn publish(
+    client: &Client,
+    name: &str,
+    messages: &Messages,
+) -> Result<(), kontiki_client::Error> {
     let changes = changes(&client.get(NODES, "", name).await?, messages, Timestamp::now());
     if !changes.is_empty() {
         let patch = Patch::Strategic(json!({ "status": { "conditions": changes } }));
@@ -134,7 +178,9 @@ fn changes(node: &Value, messages: &Messages, now: Timestamp) -> Vec<Value> {
     let change = |type_: &str| match (condition(node, type_), messages.get(type_)) {
         (None, None) => None,
         (Some(_), None) => Some(json!({ "type": type_, "$patch": "delete" })),
-        (Some(current), Some(message)) => (current["message"] != *message).then(|| json!({ "type": type_, "message": message })),
+        (Some(current), Some(message)) => {
+            (current["message"] != *message).then(|| json!({ "type": type_, "message": message }))
+        }
         (None, Some(message)) => Some(json!({
             "type": type_, "status": "True", "reason": type_, "message": message,
             "lastTransitionTime": now, "lastHeartbeatTime": now,

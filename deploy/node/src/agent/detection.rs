@@ -1,4 +1,5 @@
-//! Connects the failure detector to the pod network, the proxy, the API client and the failover controller.
+//! Connects the failure detector to the pod network, the proxy, the API client and the failover
+//! controller.
 
 use std::{
     collections::BTreeMap,
@@ -26,18 +27,22 @@ use tokio_util::sync::CancellationToken;
 use super::Options;
 use crate::sleep_with_jitter;
 
-/// The file in an agent's run directory that lists, under `names`, the nodes to which it sends no new connections.
+/// The file in an agent's run directory that lists, under `names`, the nodes to which it sends no
+/// new connections.
 pub const AVOIDED_FILE: &str = "unreachable.json";
 /// Names of the failure detector's state files in the run directory.
 pub const FILES: [&str; 2] = [STATE_FILE, AVOIDED_FILE];
 const STATE_FILE: &str = "detector.json";
-/// How long an unreachable node stays avoided after its Node was deleted. Its pods are garbage-collected within 80 s.
+/// How long an unreachable node stays avoided after its Node was deleted. Its pods are
+/// garbage-collected within 80 s.
 const DELETED_TTL: Duration = Duration::from_mins(3);
-/// The size of large probes when path MTU checking is off. Every IPv4 network supports packets of this size.
+/// The size of large probes when path MTU checking is off. Every IPv4 network supports packets of
+/// this size.
 const MTU_MIN: u32 = 576;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
-/// Interval for resending an unchanged report: the Node may have been recreated or restored from a backup.
+/// Interval for resending an unchanged report: the Node may have been recreated or restored from a
+/// backup.
 const RESYNC: Duration = Duration::from_mins(5);
 
 /// The parts of the agent that the detector works with.
@@ -65,7 +70,8 @@ impl Detection {
             failures: self.failures.clone(),
         };
         detector::run(detector).context("start the failure detector")?;
-        // Restore the saved set of unreachable nodes, because the proxy writes its rules before the detector's first tick.
+        // Restore the saved set of unreachable nodes, because the proxy writes its rules before the
+        // detector's first tick.
         let mut avoided = Saved::<Unreachable>::read(&options.run_dir.join(AVOIDED_FILE));
         if options.disabled.failure_detection {
             avoided.set(Unreachable::default());
@@ -73,14 +79,16 @@ impl Detection {
         self.transport.disconnect_from(&avoided.addresses);
         self.unreachable.send_replace(Arc::new(Unreachable::clone(&avoided)));
         let report = watch::Sender::new((!options.disabled.failure_detection).then(Report::new));
-        let reporter = send_reports(self.client.clone(), options.node_name.clone(), report.subscribe());
-        let work = futures::future::join(reporter, self.forward(avoided, members, verdicts, report));
+        let reporter =
+            send_reports(self.client.clone(), options.node_name.clone(), report.subscribe());
+        let work =
+            futures::future::join(reporter, self.forward(avoided, members, verdicts, report));
         tokio::spawn(cancel.clone().run_until_cancelled_owned(work));
         Ok(())
     }
 
-    /// Passes the probe targets to the detector, and its verdicts to the proxy, the pod network and `report`. `report` holds
-    /// `None` if failure detection is disabled.
+    /// Passes the probe targets to the detector, and its verdicts to the proxy, the pod network and
+    /// `report`. `report` holds `None` if failure detection is disabled.
     async fn forward(
         self,
         mut avoided: Saved<Unreachable>,
@@ -117,19 +125,32 @@ impl Detection {
         for node in nodes.names.difference(&avoided.names) {
             tracing::warn!(node, "node is unreachable; avoiding its endpoints");
         }
-        avoided.names.difference(&nodes.names).for_each(|node| tracing::info!(node, "node is reachable again, or was deleted"));
+        avoided
+            .names
+            .difference(&nodes.names)
+            .for_each(|node| tracing::info!(node, "node is reachable again, or was deleted"));
         self.transport.disconnect_from(&(&nodes.addresses - &avoided.addresses));
         publish(&self.unreachable, Arc::new(nodes.clone()));
         avoided.set(nodes);
     }
 }
 
-/// Avoided nodes whose Node was deleted, so that they cannot be probed, with the time at which each deletion was observed.
+/// Avoided nodes whose Node was deleted, so that they cannot be probed, with the time at which each
+/// deletion was observed.
 type Deleted = BTreeMap<String, Instant>;
 
-fn deleted_nodes(targets: &Targets, avoided: &Unreachable, known: &Deleted, now: Instant) -> Deleted {
-    let deleted = avoided.names.iter().filter(|name| targets.peers.values().all(|peer| peer.name != **name));
-    deleted.map(|name| (name.clone(), *known.get(name).unwrap_or(&now))).filter(|(_, since)| now < *since + DELETED_TTL).collect()
+fn deleted_nodes(
+    targets: &Targets,
+    avoided: &Unreachable,
+    known: &Deleted,
+    now: Instant,
+) -> Deleted {
+    let deleted =
+        avoided.names.iter().filter(|name| targets.peers.values().all(|peer| peer.name != **name));
+    deleted
+        .map(|name| (name.clone(), *known.get(name).unwrap_or(&now)))
+        .filter(|(_, since)| now < *since + DELETED_TTL)
+        .collect()
 }
 
 fn unreachable_nodes(targets: &Targets, verdicts: &Verdicts, deleted: &Deleted) -> Unreachable {
@@ -141,19 +162,31 @@ fn unreachable_nodes(targets: &Targets, verdicts: &Verdicts, deleted: &Deleted) 
 }
 
 fn lost_nodes(targets: &Targets, verdicts: &Verdicts) -> Report {
-    let lost = verdicts.lost.iter().filter_map(|(address, silence)| Some((targets.peers.get(address)?, silence)));
-    lost.map(|(node, silence)| (node.name.clone(), silence.map(|silence| silence.as_secs() as u32))).collect()
+    let lost = verdicts
+        .lost
+        .iter()
+        .filter_map(|(address, silence)| Some((targets.peers.get(address)?, silence)));
+    lost.map(|(node, silence)| (node.name.clone(), silence.map(|silence| silence.as_secs() as u32)))
+        .collect()
 }
 
-/// Keeps the Node's report annotation up to date. Never returns. Failures are retried without logging, because the kubelet
-/// already reports an unreachable API server.
+/// Keeps the Node's report annotation up to date. Never returns. Failures are retried without
+/// logging, because the kubelet already reports an unreachable API server.
 async fn send_reports(client: Client, node: String, mut report: watch::Receiver<Option<Report>>) {
     let mut backoff = RETRY.0;
     loop {
         let text = report.borrow_and_update().as_ref().map(|report| json!(report).to_string());
         let patch = Patch::Merge(json!({ "metadata": { "annotations": { REPORT: text } } }));
-        let sent = tokio::time::timeout(REPORT_TIMEOUT, client.patch::<Value>(NODES, "", &node, None, patch)).await;
-        let (delay, next) = if matches!(sent, Ok(Ok(_))) { (RESYNC, RETRY.0) } else { (backoff, RETRY.1.min(2 * backoff)) };
+        let sent = tokio::time::timeout(
+            REPORT_TIMEOUT,
+            client.patch::<Value>(NODES, "", &node, None, patch),
+        )
+        .await;
+        let (delay, next) = if matches!(sent, Ok(Ok(_))) {
+            (RESYNC, RETRY.0)
+        } else {
+            (backoff, RETRY.1.min(2 * backoff))
+        };
         backoff = next;
         tokio::select! {
             Ok(()) = report.changed() => {}

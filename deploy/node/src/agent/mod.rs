@@ -46,7 +46,8 @@ use crate::{
     files::{self, read_text},
 };
 
-/// Annotation on a Node whose agent joined with a token. Such an agent needs its `NodeRecord` to renew its certificate.
+/// Annotation on a Node whose agent joined with a token. Such an agent needs its `NodeRecord` to
+/// renew its certificate.
 pub const JOINED_ANNOTATION: &str = kontiki_api::records::JOINED_ANNOTATION;
 /// The kubelet's local health check port.
 pub const HEALTH_PORT: u16 = 10248;
@@ -55,8 +56,13 @@ const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
 /// Runs an agent until `cancel`, which leaves its containers running.
 ///
-/// `machine_stops` announces a shutdown of the machine: the agent terminates its pods and then returns.
-pub async fn run(options: Options, cancel: CancellationToken, machine_stops: CancellationToken) -> Result<()> {
+/// `machine_stops` announces a shutdown of the machine: the agent terminates its pods and then
+/// returns.
+pub async fn run(
+    options: Options,
+    cancel: CancellationToken,
+    machine_stops: CancellationToken,
+) -> Result<()> {
     warn_if_rotation_is_ignored(&options, false);
     let transport = connect(&options)?;
     run_with(options, transport, None, cancel, machine_stops).await
@@ -70,10 +76,14 @@ pub fn connect(options: &Options) -> Result<Arc<HttpsTransport>> {
         identity: Some(files::reloading_certificate(&options.certificate)?),
         token_file: None,
     };
-    Ok(Arc::new(HttpsTransport::with_ca_file(config, options.ca.clone()).context("create the API client")?))
+    Ok(Arc::new(
+        HttpsTransport::with_ca_file(config, options.ca.clone())
+            .context("create the API client")?,
+    ))
 }
 
-/// Like [`run`], with an existing transport. If the agent renews its own certificate, `renewal` provides the last renewal error.
+/// Like [`run`], with an existing transport. If the agent renews its own certificate, `renewal`
+/// provides the last renewal error.
 pub async fn run_with(
     options: Options,
     transport: Arc<HttpsTransport>,
@@ -90,10 +100,12 @@ pub async fn run_with(
     let pod_network = routes::State::default();
     let health = NodeHealth::default();
     let reserved = ports::reserved(&options);
-    let hierarchies = Hierarchies::detect(&options.cgroup_root).context("detect the cgroup hierarchies")?;
+    let hierarchies =
+        Hierarchies::detect(&options.cgroup_root).context("detect the cgroup hierarchies")?;
     let checkpoints = checkpoint_directory(&options.data_dir);
     for directory in [&options.data_dir, &options.run_dir, &checkpoints] {
-        std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
+        std::fs::create_dir_all(directory)
+            .with_context(|| format!("create {}", directory.display()))?;
     }
     files::restrict(&options.data_dir);
     files::restrict(&checkpoints);
@@ -111,18 +123,28 @@ pub async fn run_with(
     detection.start(&options, &cancel)?;
     let capacity = capacity(&hierarchies, &options.data_dir, configuration.pods_max);
     let recorder = Recorder::start(client.clone(), "kubelet", &options.node_name, cancel.clone());
-    let runtime = runtime::start(&options, &configuration, hierarchies, &pod_network, recorder).await?;
-    let has_external_network =
-        configuration.runtime_endpoint.is_some() || options.cni.as_ref().is_some_and(|cni| !cni.is_chained);
+    let runtime =
+        runtime::start(&options, &configuration, hierarchies, &pod_network, recorder).await?;
+    let has_external_network = configuration.runtime_endpoint.is_some()
+        || options.cni.as_ref().is_some_and(|cni| !cni.is_chained);
     let programs_routes = options.pod_routes.is_enabled(has_external_network);
     let routes_pods = programs_routes || !has_external_network;
     let resolv_conf = options.resolv_conf.or_else(|| configuration.resolv_conf.clone());
-    let resolv_conf = read_text(&resolv_conf.unwrap_or_else(|| "/etc/resolv.conf".into())).unwrap_or_default();
+    let resolv_conf =
+        read_text(&resolv_conf.unwrap_or_else(|| "/etc/resolv.conf".into())).unwrap_or_default();
     let upstream = kontiki_proxy::dns::resolvers(&resolv_conf, options.cluster_dns);
     let policies = (!options.disabled.network_policy).then(|| {
-        Policies::follow(&client, &options.node_name, &options.node_ips, options.cluster_dns, checkpoints.clone(), &cancel)
+        Policies::follow(
+            &client,
+            &options.node_name,
+            &options.node_ips,
+            options.cluster_dns,
+            checkpoints.clone(),
+            &cancel,
+        )
     });
-    let annotations = renewal.iter().map(|_| (JOINED_ANNOTATION.to_owned(), "true".to_owned())).collect();
+    let annotations =
+        renewal.iter().map(|_| (JOINED_ANNOTATION.to_owned(), "true".to_owned())).collect();
     let directories = [options.data_dir.clone(), options.log_dir.clone()];
     let reporter = conditions::Reporter {
         network: failures.clone(),
@@ -132,7 +154,11 @@ pub async fn run_with(
         renewal,
         directories,
     };
-    tokio::spawn(cancel.clone().run_until_cancelled_owned(reporter.run(client.clone(), options.node_name.clone())));
+    tokio::spawn(
+        cancel
+            .clone()
+            .run_until_cancelled_owned(reporter.run(client.clone(), options.node_name.clone())),
+    );
     let kubelet = kontiki_kubelet::Options {
         client: client.clone(),
         runtime: runtime.containers,
@@ -187,13 +213,23 @@ pub async fn run_with(
         dns_sockets: SocketHolder { directory: options.run_dir, program: options.shim },
         failures,
     };
-    if let (Some(range), Some(IpAddr::V4(address))) = (options.loopback_load_balancers, options.node_ips.first()) {
+    if let (Some(range), Some(IpAddr::V4(address))) =
+        (options.loopback_load_balancers, options.node_ips.first())
+    {
         tokio::spawn(range.route_from_node(*address));
     }
     let name = options.node_name;
     let addresses = options.node_ips;
     let flushes = kontiki_proxy::flushes::watch();
-    let routes = routes::Options { client, name, addresses, programs_routes, flushes, checkpoints, state: pod_network };
+    let routes = routes::Options {
+        client,
+        name,
+        addresses,
+        programs_routes,
+        flushes,
+        checkpoints,
+        state: pod_network,
+    };
     run_parts(kubelet, proxy, routes, cancel).await
 }
 
@@ -218,8 +254,9 @@ async fn run_parts(
         },
         async { routes.await.context("routes") },
         async {
-            // The kubelet is polled first and opens its port before its first await. Readiness does not wait for an API server,
-            // so that an unavailable server cannot block the machine's boot.
+            // The kubelet is polled first and opens its port before its first await. Readiness does
+            // not wait for an API server, so that an unavailable server cannot block the machine's
+            // boot.
             crate::systemd::ready();
             anyhow::Ok(())
         },
@@ -234,7 +271,8 @@ pub fn image_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("images")
 }
 
-/// Holds the last known Services, policies and Nodes, from which an agent starts if no server responds.
+/// Holds the last known Services, policies and Nodes, from which an agent starts if no server
+/// responds.
 pub fn checkpoint_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("checkpoints")
 }
@@ -266,14 +304,24 @@ fn read_kubelet_configuration(path: &Path, seccomp_default: bool) -> Result<Conf
 fn kubelet_configuration(options: &Options) -> Result<Configuration> {
     let mut configuration = match &options.kubelet_config {
         Some(path) => read_kubelet_configuration(path, options.seccomp_default)?,
-        None => Configuration { seccomp_default: options.seccomp_default, ..Configuration::default() },
+        None => {
+            Configuration { seccomp_default: options.seccomp_default, ..Configuration::default() }
+        }
     };
-    configuration.runtime_endpoint = options.runtime_endpoint.clone().or(configuration.runtime_endpoint);
+    configuration.runtime_endpoint =
+        options.runtime_endpoint.clone().or(configuration.runtime_endpoint);
     runtime::check(options, &configuration)?;
     if let Some(path) = &options.kubelet_config
-        && let Some(domain) = configuration.cluster_domain.as_ref().filter(|domain| **domain != options.cluster_domain)
+        && let Some(domain) = configuration
+            .cluster_domain
+            .as_ref()
+            .filter(|domain| **domain != options.cluster_domain)
     {
-        bail!("{}: clusterDomain {domain:?} differs from --cluster-domain {:?}", path.display(), options.cluster_domain);
+        bail!(
+            "{}: clusterDomain {domain:?} differs from --cluster-domain {:?}",
+            path.display(),
+            options.cluster_domain
+        );
     }
     Ok(configuration)
 }
@@ -283,15 +331,24 @@ fn credential_providers(paths: Option<&(PathBuf, PathBuf)>) -> Result<Providers>
     Providers::parse(&read_text(path)?, plugins).with_context(|| format!("read {}", path.display()))
 }
 
-/// Pods cannot reach a nameserver on the node's loopback, so they get systemd-resolved's upstream servers instead.
+/// Pods cannot reach a nameserver on the node's loopback, so they get systemd-resolved's upstream
+/// servers instead.
 fn resolv_conf_for_pods(of_node: String) -> String {
     let is_reachable = !ResolvConf::parse(&of_node).is_loopback_only();
-    if is_reachable { of_node } else { std::fs::read_to_string(SYSTEMD_RESOLV_CONF).unwrap_or(of_node) }
+    if is_reachable {
+        of_node
+    } else {
+        std::fs::read_to_string(SYSTEMD_RESOLV_CONF).unwrap_or(of_node)
+    }
 }
 
 /// The KubeletConfiguration's `clusterDNS`, or else the built-in DNS server.
 fn pod_nameservers(configuration: &Configuration, cluster_dns: Ipv4Addr) -> Vec<IpAddr> {
-    if configuration.dns_servers.is_empty() { vec![IpAddr::V4(cluster_dns)] } else { configuration.dns_servers.clone() }
+    if configuration.dns_servers.is_empty() {
+        vec![IpAddr::V4(cluster_dns)]
+    } else {
+        configuration.dns_servers.clone()
+    }
 }
 
 async fn start_embedded_runtime(
@@ -301,7 +358,9 @@ async fn start_embedded_runtime(
     recorder: Recorder,
     pulls_max: usize,
 ) -> Result<embedded::Embedded> {
-    let images = Arc::new(ImageStore::open(&image_directory(&options.data_dir)).context("open the image store")?);
+    let images = Arc::new(
+        ImageStore::open(&image_directory(&options.data_dir)).context("open the image store")?,
+    );
     let registries = match &options.registries_file {
         Some(path) => Registries::read(path)?,
         None => Registries::default(),
@@ -311,7 +370,12 @@ async fn start_embedded_runtime(
         run: options.run_dir.clone(),
         process_hidden_paths: processes::hidden_paths(options),
         shim: shim::install(options.shim, &options.run_dir)?,
-        puller: Puller::new(Arc::clone(&images), registries, options.image_proxy.clone(), pulls_max),
+        puller: Puller::new(
+            Arc::clone(&images),
+            registries,
+            options.image_proxy.clone(),
+            pulls_max,
+        ),
         images,
         hierarchies,
         cluster_dns: options.cluster_dns,
@@ -329,5 +393,9 @@ async fn start_embedded_runtime(
 
 /// The listen address that covers all of the node's addresses.
 fn wildcard_address(node_ips: &[IpAddr]) -> IpAddr {
-    if node_ips.iter().any(IpAddr::is_ipv6) { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
+    if node_ips.iter().any(IpAddr::is_ipv6) {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        Ipv4Addr::UNSPECIFIED.into()
+    }
 }

@@ -22,7 +22,8 @@ pub struct Disabled {
     pub network_policy: bool,
     /// The node's DNS server.
     pub cluster_dns: bool,
-    /// Disables acting on the failure detector's results. The detector still checks the pod network.
+    /// Disables acting on the failure detector's results. The detector still checks the pod
+    /// network.
     pub failure_detection: bool,
 }
 
@@ -46,8 +47,8 @@ pub struct Options {
     pub log_dir: PathBuf,
     /// Directory for state that must not survive a reboot.
     pub run_dir: PathBuf,
-    /// The socket of a CRI runtime. Overrides the endpoint in the KubeletConfiguration. If neither is set, the embedded runtime
-    /// is used.
+    /// The socket of a CRI runtime. Overrides the endpoint in the KubeletConfiguration. If neither
+    /// is set, the embedded runtime is used.
     pub runtime_endpoint: Option<Endpoint>,
     /// Parent cgroup of all pods; empty for the default.
     pub cgroup_root: String,
@@ -87,8 +88,8 @@ pub struct Options {
     pub image_proxy: Option<String>,
     /// A CredentialProviderConfig file and the directory of its plugins.
     pub credential_providers: Option<(PathBuf, PathBuf)>,
-    /// The node's resolver configuration. Overrides `resolvConf` in the KubeletConfiguration, which defaults to
-    /// `/etc/resolv.conf`.
+    /// The node's resolver configuration. Overrides `resolvConf` in the KubeletConfiguration, which
+    /// defaults to `/etc/resolv.conf`.
     pub resolv_conf: Option<PathBuf>,
     /// A KubeletConfiguration file.
     pub kubelet_config: Option<PathBuf>,

@@ -1,4 +1,5 @@
-//! The paths of a node that plain processes must not see: Kontiki's keys and data, and the files of other pods.
+//! The paths of a node that plain processes must not see: Kontiki's keys and data, and the files of
+//! other pods.
 
 use std::{
     collections::BTreeSet,
@@ -12,8 +13,8 @@ use serde_json::Value;
 
 use super::Options;
 
-/// Paths that are hidden regardless of the agent's flags, because a server or another container runtime on the machine may use
-/// them.
+/// Paths that are hidden regardless of the agent's flags, because a server or another container
+/// runtime on the machine may use them.
 const ALWAYS_HIDDEN: [&str; 7] = [
     crate::DATA_DIR,
     crate::AUDIT_DIR,
@@ -30,22 +31,32 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 /// The paths to hide from process pods; `None` if the process runtime is disabled.
 pub(super) fn hidden_paths(options: &Options) -> Option<Vec<PathBuf>> {
     let own = [&options.data_dir, &options.log_dir, &options.run_dir, &options.certificate.1];
-    let paths = own.into_iter().chain(&options.process_hidden_paths).cloned().chain(ALWAYS_HIDDEN.map(PathBuf::from));
+    let paths = own
+        .into_iter()
+        .chain(&options.process_hidden_paths)
+        .cloned()
+        .chain(ALWAYS_HIDDEN.map(PathBuf::from));
     options.enable_process_runtime.then(|| with_references(paths.collect()).into_iter().collect())
 }
 
-/// Adds the files that the YAML files among `paths` refer to, such as a kubeconfig's key. Any field can be a reference, so that
-/// no format needs a list of its fields.
+/// Adds the files that the YAML files among `paths` refer to, such as a kubeconfig's key. Any field
+/// can be a reference, so that no format needs a list of its fields.
 fn with_references(mut paths: BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
     let mut added: Vec<PathBuf> = paths.iter().cloned().collect();
     for _ in 0..REFERENCE_DEPTH {
-        added = added.iter().flat_map(|path| references(path)).filter(|path| paths.insert(path.clone())).collect();
+        added = added
+            .iter()
+            .flat_map(|path| references(path))
+            .filter(|path| paths.insert(path.clone()))
+            .collect();
     }
     paths
 }
 
 fn references(file: &Path) -> Vec<PathBuf> {
-    let document = read_start(file).and_then(|text| kontiki_yaml::from_slice::<Value>(&text).ok()).unwrap_or_default();
+    let document = read_start(file)
+        .and_then(|text| kontiki_yaml::from_slice::<Value>(&text).ok())
+        .unwrap_or_default();
     let directory = file.parent().unwrap_or(file);
     let named = string_fields(&document).into_iter().map(|value| directory.join(value));
     named.filter(|path| read_start(path).is_some_and(|contents| !is_public(&contents))).collect()
@@ -53,9 +64,10 @@ fn references(file: &Path) -> Vec<PathBuf> {
 
 fn string_fields(value: &Value) -> Vec<&str> {
     match value {
-        Value::Object(fields) => {
-            fields.values().flat_map(|field| field.as_str().into_iter().chain(string_fields(field))).collect()
-        }
+        Value::Object(fields) => fields
+            .values()
+            .flat_map(|field| field.as_str().into_iter().chain(string_fields(field)))
+            .collect(),
         Value::Array(items) => items.iter().flat_map(string_fields).collect(),
         _ => Vec::new(),
     }
@@ -64,7 +76,8 @@ fn string_fields(value: &Value) -> Vec<&str> {
 /// Whether a file is a program or a certificate bundle, which the node's other programs may need.
 fn is_public(contents: &[u8]) -> bool {
     let text = String::from_utf8_lossy(contents);
-    let is_bundle = text.lines().any(|line| line == "-----BEGIN CERTIFICATE-----") && !text.contains("PRIVATE KEY");
+    let is_bundle = text.lines().any(|line| line == "-----BEGIN CERTIFICATE-----")
+        && !text.contains("PRIVATE KEY");
     is_bundle || contents.starts_with(b"\x7fELF") || contents.starts_with(b"#!/")
 }
 
@@ -90,13 +103,25 @@ mod tests {
             std::fs::write(&path, contents).unwrap();
             path
         };
-        for public in [("ca.crt", "-----BEGIN CERTIFICATE-----\n"), ("plugin", "#!/bin/sh\n"), ("unrelated", "text")] {
+        for public in [
+            ("ca.crt", "-----BEGIN CERTIFICATE-----\n"),
+            ("plugin", "#!/bin/sh\n"),
+            ("unrelated", "text"),
+        ] {
             write(public);
         }
         let private = [
-            ("admission.yaml", "plugins: [{path: webhook.yaml}, {path: admission.yaml}, {path: /}, {path: missing}]"),
+            (
+                "admission.yaml",
+                "plugins: [{path: webhook.yaml}, {path: admission.yaml}, {path: /}, {path: \
+                 missing}]",
+            ),
             ("webhook.yaml", "kubeConfigFile: kubeconfig"),
-            ("kubeconfig", "user: {client-key: client.pem, tokenFile: token, client-certificate: ca.crt, command: plugin}"),
+            (
+                "kubeconfig",
+                "user: {client-key: client.pem, tokenFile: token, client-certificate: \
+                 ca.crt, command: plugin}",
+            ),
             ("client.pem", "-----BEGIN CERTIFICATE-----\n-----BEGIN PRIVATE KEY-----\n"),
             ("token", "secret"),
         ]

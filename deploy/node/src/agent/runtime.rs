@@ -42,26 +42,46 @@ pub(super) fn check(options: &Options, configuration: &Configuration) -> Result<
     let Some(endpoint) = &configuration.runtime_endpoint else { return Ok(()) };
     let cni = options.cni.clone().unwrap_or_default();
     let embedded_only = [
-        ("--registries-file", options.registries_file.is_some(), "configure registries in the runtime"),
-        ("--enable-process-runtime", options.enable_process_runtime, "run plain processes on other nodes"),
+        (
+            "--registries-file",
+            options.registries_file.is_some(),
+            "configure registries in the runtime",
+        ),
+        (
+            "--enable-process-runtime",
+            options.enable_process_runtime,
+            "run plain processes on other nodes",
+        ),
         ("--cni-conf-dir", !cni.is_chained, "configure CNI in the runtime"),
-        ("--cni-bin-dir or --cni-timeout", cni != cni::Options::default(), "configure CNI in the runtime"),
+        (
+            "--cni-bin-dir or --cni-timeout",
+            cni != cni::Options::default(),
+            "configure CNI in the runtime",
+        ),
         ("--image-proxy", options.image_proxy.is_some(), "set HTTPS_PROXY for the runtime"),
     ];
     match embedded_only.iter().find(|(_, is_set, _)| *is_set) {
-        Some((flag, _, advice)) => bail!("{flag} applies only to the embedded runtime, and this node uses {endpoint}: {advice}"),
+        Some((flag, _, advice)) => bail!(
+            "{flag} applies only to the embedded runtime, and this node uses {endpoint}: {advice}"
+        ),
         None => Ok(()),
     }
 }
 
-/// Fails if the embedded runtime could start no container in the data directory. Process pods need no writable layer.
+/// Fails if the embedded runtime could start no container in the data directory. Process pods need
+/// no writable layer.
 pub(super) fn check_file_system(options: &Options, configuration: &Configuration) -> Result<()> {
     let needs_layers = configuration.runtime_endpoint.is_none() && !options.enable_process_runtime;
-    crate::preflight::report(crate::preflight::missing_file_system(&options.data_dir).filter(|_| needs_layers).as_slice())
+    crate::preflight::report(
+        crate::preflight::missing_file_system(&options.data_dir)
+            .filter(|_| needs_layers)
+            .as_slice(),
+    )
 }
 
-/// Starts the configured runtime. Fails if a required cgroup controller is missing, or if the node is switching between the
-/// embedded and a CRI runtime while old pods may still be running, because the kubelet would start those pods a second time.
+/// Starts the configured runtime. Fails if a required cgroup controller is missing, or if the node
+/// is switching between the embedded and a CRI runtime while old pods may still be running, because
+/// the kubelet would start those pods a second time.
 pub(super) async fn start(
     options: &Options,
     configuration: &Configuration,
@@ -71,40 +91,67 @@ pub(super) async fn start(
 ) -> Result<Runtime> {
     check_file_system(options, configuration)?;
     for missing in hierarchies.missing_controllers() {
-        let message = format!("pod limits cannot be enforced without the {} cgroup controller", missing.name);
+        let message =
+            format!("pod limits cannot be enforced without the {} cgroup controller", missing.name);
         if !crate::preflight::tolerates_missing_controllers() {
             bail!("{message}: {}", missing.remedy);
         }
         tracing::warn!("{message}");
     }
-    if options.cni.as_ref().is_some_and(|cni| !cni.is_chained || configuration.runtime_endpoint.is_some())
+    if options
+        .cni
+        .as_ref()
+        .is_some_and(|cni| !cni.is_chained || configuration.runtime_endpoint.is_some())
         && let Some(kept) = cni::withdraw(Path::new(cni::CONF_DIR))?
     {
-        tracing::warn!(kept = %kept.display(), "the node does not use the built-in pod network, nor the plugins appended to it");
+        tracing::warn!(
+            kept = %kept.display(),
+            "the node does not use the built-in pod network, nor the plugins appended to it",
+        );
     }
     let file = endpoint_file(&options.run_dir);
     let sandboxes = options.run_dir.join("sandboxes");
     let Some(endpoint) = configuration.runtime_endpoint.clone() else {
         if let Ok(previous) = fs::read_to_string(&file) {
-            bail!("pods may still run on {previous}: reboot, or remove them and delete {}", file.display());
+            bail!(
+                "pods may still run on {previous}: reboot, or remove them and delete {}",
+                file.display()
+            );
         }
         if configuration.cgroup_driver == Some(CgroupDriver::Systemd) {
-            tracing::warn!("cgroupDriver: systemd applies only to a CRI runtime; the embedded runtime uses cgroupfs");
+            tracing::warn!(
+                "cgroupDriver: systemd applies only to a CRI runtime; the embedded runtime uses \
+                 cgroupfs"
+            );
         }
-        let embedded = super::start_embedded_runtime(options, hierarchies, pod_network, recorder, configuration.pulls_max);
+        let embedded = super::start_embedded_runtime(
+            options,
+            hierarchies,
+            pod_network,
+            recorder,
+            configuration.pulls_max,
+        );
         return embedded.await.map(Runtime::new);
     };
     // `kontiki uninstall` recognizes a node by this directory.
     fs::create_dir_all(&sandboxes).with_context(|| format!("create {}", sandboxes.display()))?;
-    let count = fs::read_dir(&sandboxes).with_context(|| format!("read {}", sandboxes.display()))?.count();
-    ensure!(count == 0, "the embedded runtime still has {count} pods: reboot or run `kontiki uninstall` before using {endpoint}");
+    let count =
+        fs::read_dir(&sandboxes).with_context(|| format!("read {}", sandboxes.display()))?.count();
+    ensure!(
+        count == 0,
+        "the embedded runtime still has {count} pods: reboot or run `kontiki uninstall` before \
+         using {endpoint}"
+    );
     fs::write(&file, endpoint.to_string()).with_context(|| format!("write {}", file.display()))?;
     let load_balancers = options.loopback_load_balancers;
     let mut flushes = kontiki_proxy::flushes::watch();
     protect_loopback(load_balancers).await;
     tokio::spawn(async move {
         while flushes.changed().await.is_ok() {
-            if matches!(tokio::task::spawn_blocking(host_ports::is_loopback_protected).await, Ok(Ok(false))) {
+            if matches!(
+                tokio::task::spawn_blocking(host_ports::is_loopback_protected).await,
+                Ok(Ok(false))
+            ) {
                 protect_loopback(load_balancers).await;
             }
         }
@@ -122,7 +169,12 @@ pub(super) async fn start(
 }
 
 async fn protect_loopback(load_balancers: Option<LoopbackRange>) {
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || host_ports::protect_loopback(load_balancers)).await {
-        tracing::warn!(error = format!("{error:#}"), "cannot close the node's loopback addresses to pods with a hostPort");
+    if let Ok(Err(error)) =
+        tokio::task::spawn_blocking(move || host_ports::protect_loopback(load_balancers)).await
+    {
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "cannot close the node's loopback addresses to pods with a hostPort"
+        );
     }
 }

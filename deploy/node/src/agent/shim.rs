@@ -10,9 +10,9 @@ use std::{
 use anyhow::{Context, Result};
 use sha2::{Digest, Sha256};
 
-/// Writes `program` into `directory` unless it is already installed. The file name includes the program's digest, so the
-/// executable of running shims of another version is not overwritten. The file is world-executable because the root user of a
-/// user namespace runs it as a container hook.
+/// Writes `program` into `directory` unless it is already installed. The file name includes the
+/// program's digest, so the executable of running shims of another version is not overwritten. The
+/// file is world-executable because the root user of a user namespace runs it as a container hook.
 pub(super) fn install(program: &[u8], directory: &Path) -> Result<PathBuf> {
     fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
     let digest = hex::encode(Sha256::digest(program));
@@ -21,7 +21,8 @@ pub(super) fn install(program: &[u8], directory: &Path) -> Result<PathBuf> {
         return Ok(path);
     }
     let temporary = directory.join(format!("kontiki-shim.{}", std::process::id()));
-    let file = fs::OpenOptions::new().create(true).write(true).truncate(true).mode(0o755).open(&temporary);
+    let file =
+        fs::OpenOptions::new().create(true).write(true).truncate(true).mode(0o755).open(&temporary);
     let mut file = file.with_context(|| format!("create {}", temporary.display()))?;
     file.write_all(program).with_context(|| format!("write {}", temporary.display()))?;
     file.set_permissions(fs::Permissions::from_mode(0o755))?;

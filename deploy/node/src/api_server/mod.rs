@@ -1,7 +1,7 @@
 //! An API server, either inside a [`crate::server`] or standalone on an external store.
 //!
-//! Startup has two steps: `prepare` reads the configuration files, so that an invalid file is reported before anything runs, and
-//! `start` starts the server.
+//! Startup has two steps: `prepare` reads the configuration files, so that an invalid file is
+//! reported before anything runs, and `start` starts the server.
 
 mod options;
 mod signing_keys;
@@ -40,7 +40,12 @@ use crate::{
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs a standalone API server on the etcd-compatible store at `endpoints` until `cancel`.
-pub async fn run(options: Options, endpoints: &[String], store_tls: &ClientFiles, cancel: CancellationToken) -> Result<()> {
+pub async fn run(
+    options: Options,
+    endpoints: &[String],
+    store_tls: &ClientFiles,
+    cancel: CancellationToken,
+) -> Result<()> {
     let server = options.prepare()?;
     let store = Remote::new(endpoints, store_tls).context("--etcd-servers")?;
     server.start(Arc::new(store), Registry::default(), &cancel).await?.serve(&cancel).await
@@ -61,7 +66,8 @@ fn identity(pair: &Pair) -> Result<Arc<dyn ResolvesClientCert>> {
     Ok(reloading_certificate(pair)?)
 }
 
-/// Connects to an external signer, and caps the token lifetime at the maximum that the signer supports.
+/// Connects to an external signer, and caps the token lifetime at the maximum that the signer
+/// supports.
 async fn external_keys(
     socket: &Path,
     settings: &mut Settings,
@@ -69,12 +75,16 @@ async fn external_keys(
     cancel: &CancellationToken,
 ) -> Result<Keys> {
     let signer = Arc::new(Signer::new(socket));
-    let longest = signer.begin(metrics).await.map_err(anyhow::Error::msg).context("while setting up external-jwt-signer")?;
+    let longest = signer
+        .begin(metrics)
+        .await
+        .map_err(anyhow::Error::msg)
+        .context("while setting up external-jwt-signer")?;
     let wanted = settings.token_life_max;
     if wanted > longest {
         anyhow::bail!(
-            "service-account-max-token-expiration cannot be set longer than the token expiration supported by \
-             service-account-signing-endpoint: {wanted:?} > {longest:?}"
+            "service-account-max-token-expiration cannot be set longer than the token expiration \
+             supported by service-account-signing-endpoint: {wanted:?} > {longest:?}"
         );
     }
     settings.token_life_max = if wanted.is_zero() { longest } else { wanted };
@@ -86,25 +96,45 @@ async fn external_keys(
 impl Options {
     pub(crate) fn prepare(self) -> Result<Prepared> {
         let keys = match &self.signing {
-            Signing::Local { key, others } => Some(signing_keys::load(key.clone(), others.clone())?),
+            Signing::Local { key, others } => {
+                Some(signing_keys::load(key.clone(), others.clone())?)
+            }
             Signing::External(_) => None,
         };
         let client_authority = self.client_ca.as_deref().map(read).transpose()?.unwrap_or_default();
         let front_proxy = self.front_proxy.as_ref().map(|(authority, names, headers)| {
             let authority = String::from_utf8(read(authority)?).context("front-proxy CA")?;
-            anyhow::Ok(Arc::new(FrontProxy { authority, allowed_names: names.clone(), headers: headers.clone() }))
+            anyhow::Ok(Arc::new(FrontProxy {
+                authority,
+                allowed_names: names.clone(),
+                headers: headers.clone(),
+            }))
         });
         let front_proxy = front_proxy.transpose()?;
         let named = self.named_certificates.iter();
-        let named = named
-            .map(|(pair, names)| anyhow::Ok(SniCertificate { identity: reloading_certificate(pair)?, names: names.clone() }));
-        let own = SniResolver { usual: reloading_certificate(&self.certificate)?, others: named.collect::<Result<_>>()? };
-        let proxies = self.front_proxy.as_ref().map(|(authority, ..)| authority.clone()).zip(front_proxy.clone());
+        let named = named.map(|(pair, names)| {
+            anyhow::Ok(SniCertificate {
+                identity: reloading_certificate(pair)?,
+                names: names.clone(),
+            })
+        });
+        let own = SniResolver {
+            usual: reloading_certificate(&self.certificate)?,
+            others: named.collect::<Result<_>>()?,
+        };
+        let proxies = self
+            .front_proxy
+            .as_ref()
+            .map(|(authority, ..)| authority.clone())
+            .zip(front_proxy.clone());
         let authorities = CaFiles { users: self.client_ca.clone(), front_proxy: proxies };
         let only_tls13 = self.settings.only_tls13;
         let cipher_suites = self.settings.cipher_suites.clone();
-        let tls = ReloadingTls::new(authorities, Serving { resolver: Arc::new(own), only_tls13, cipher_suites })
-            .context("configure the API server's TLS")?;
+        let tls = ReloadingTls::new(
+            authorities,
+            Serving { resolver: Arc::new(own), only_tls13, cipher_suites },
+        )
+        .context("configure the API server's TLS")?;
         let trust = Trust {
             client_authority: String::from_utf8(client_authority).context("client CA")?,
             identity: self.proxy_client.as_ref().map(identity).transpose()?,
@@ -112,11 +142,14 @@ impl Options {
         };
         let shown = self.kubelet_client.as_ref().map(identity).transpose()?;
         let kubelet = match &self.kubelet_ca {
-            Some(path) => KubeletClient::with_ca_file(path.clone(), shown).with_context(|| format!("read {}", path.display()))?,
-            None => KubeletClient::new(outbound::tls::Trust::Anyone, shown).map_err(anyhow::Error::msg)?,
+            Some(path) => KubeletClient::with_ca_file(path.clone(), shown)
+                .with_context(|| format!("read {}", path.display()))?,
+            None => KubeletClient::new(outbound::tls::Trust::Anyone, shown)
+                .map_err(anyhow::Error::msg)?,
         };
         let policy = |audit: &Audit| match &audit.policy {
-            AuditPolicy::File(path) => audit::Policy::parse(&read(path)?).with_context(|| format!("read {}", path.display())),
+            AuditPolicy::File(path) => audit::Policy::parse(&read(path)?)
+                .with_context(|| format!("read {}", path.display())),
             AuditPolicy::BuiltIn(policy) => Ok(policy.clone()),
         };
         let policy = self.audit.as_ref().map(policy).transpose()?;
@@ -126,11 +159,18 @@ impl Options {
 
 impl Prepared {
     /// Starts watching the store. The port opens in [`Running::serve`].
-    pub(crate) async fn start(self, kv: Arc<dyn Kv>, mut metrics: Registry, cancel: &CancellationToken) -> Result<Running> {
+    pub(crate) async fn start(
+        self,
+        kv: Arc<dyn Kv>,
+        mut metrics: Registry,
+        cancel: &CancellationToken,
+    ) -> Result<Running> {
         process::register(&mut metrics);
         let mut options = self.options;
         let keys = match (&options.signing, self.keys) {
-            (Signing::External(socket), _) => external_keys(socket, &mut options.settings, &mut metrics, cancel).await?,
+            (Signing::External(socket), _) => {
+                external_keys(socket, &mut options.settings, &mut metrics, cancel).await?
+            }
             (Signing::Local { .. }, keys) => keys.context("no ServiceAccount signing key")?,
         };
         let audit = match (self.policy, options.audit) {
@@ -146,8 +186,12 @@ impl Prepared {
         };
         let encryption = match options.encryption {
             Some((path, automatic_reload)) => {
-                let settings =
-                    encryption::Settings { path, automatic_reload, server: options.name, root: options.settings.root.clone() };
+                let settings = encryption::Settings {
+                    path,
+                    automatic_reload,
+                    server: options.name,
+                    root: options.settings.root.clone(),
+                };
                 encryption::Encryption::start(settings, &mut metrics, cancel.clone()).await?
             }
             None => encryption::Encryption::default(),
@@ -165,7 +209,8 @@ impl Prepared {
             settings: options.settings,
         };
         let handle = service::start(service, metrics, cancel.clone());
-        let bootstrap = tokio::spawn(bootstrap::run(handle.clone(), Arc::clone(&self.tls), cancel.clone()));
+        let bootstrap =
+            tokio::spawn(bootstrap::run(handle.clone(), Arc::clone(&self.tls), cancel.clone()));
         Ok(Running { handle, entrances: options.listen, tls: self.tls, bootstrap })
     }
 }
@@ -184,9 +229,11 @@ impl Running {
     pub(crate) async fn serve(self, cancel: &CancellationToken) -> Result<()> {
         // Like kube-apiserver, report readiness when the port opens.
         systemd::ready();
-        let served = server::serve(self.handle, self.entrances, self.tls, cancel.clone()).await.context("serve the API");
-        // Wait for the bootstrap task to remove this server from the `kubernetes` endpoints. The timeout is needed because the
-        // removal blocks while the store is unavailable.
+        let served = server::serve(self.handle, self.entrances, self.tls, cancel.clone())
+            .await
+            .context("serve the API");
+        // Wait for the bootstrap task to remove this server from the `kubernetes` endpoints. The
+        // timeout is needed because the removal blocks while the store is unavailable.
         let _ = tokio::time::timeout(DEREGISTER_TIMEOUT, self.bootstrap).await;
         served
     }

@@ -2,7 +2,9 @@
 
 use std::{net::SocketAddr, path::PathBuf};
 
-use kontiki_apiserver::{Settings, addresses::ServiceNetworks, audit, auth::front_proxy::UserHeaders, server};
+use kontiki_apiserver::{
+    Settings, addresses::ServiceNetworks, audit, auth::front_proxy::UserHeaders, server,
+};
 
 use crate::files::Pair;
 
@@ -20,20 +22,22 @@ pub struct Options {
     pub client_ca: Option<PathBuf>,
     /// The default serving certificate.
     pub certificate: Pair,
-    /// Serving certificates selected by SNI, each with its host names. If the list of host names is empty, the names in the
-    /// certificate are used.
+    /// Serving certificates selected by SNI, each with its host names. If the list of host names is
+    /// empty, the names in the certificate are used.
     pub named_certificates: Vec<(Pair, Vec<String>)>,
     /// Issuer of ServiceAccount tokens.
     pub issuer: String,
     /// How ServiceAccount tokens are signed.
     pub signing: Signing,
-    /// Client certificate for kubelets. Without it only kubelets that allow anonymous requests respond.
+    /// Client certificate for kubelets. Without it only kubelets that allow anonymous requests
+    /// respond.
     pub kubelet_client: Option<Pair>,
     /// CA of the kubelets' serving certificates. If `None`, kubelet certificates are not verified.
     pub kubelet_ca: Option<PathBuf>,
     /// Client certificate for aggregated API servers.
     pub proxy_client: Option<Pair>,
-    /// Request-header authentication: the front proxies' CA, their allowed common names, and the headers that carry the user.
+    /// Request-header authentication: the front proxies' CA, their allowed common names, and the
+    /// headers that carry the user.
     pub front_proxy: Option<(PathBuf, Vec<String>, UserHeaders)>,
     /// Audit policy and backends.
     pub audit: Option<Audit>,

@@ -8,16 +8,21 @@ use kontiki_host::reload::Reloading;
 
 use crate::files::read;
 
-/// `signing` signs and verifies, and `others` only verify. So does the optional `service-account.rotation.pub` beside a signing key
-/// named `service-account.key`: it holds the next or the previous key during a rotation.
+/// `signing` signs and verifies, and `others` only verify. So does the optional
+/// `service-account.rotation.pub` beside a signing key named `service-account.key`: it holds the
+/// next or the previous key during a rotation.
 pub(super) fn load(signing: PathBuf, others: Vec<PathBuf>) -> Result<Keys> {
-    let optional = signing.ends_with("service-account.key").then(|| signing.with_extension("rotation.pub"));
+    let optional =
+        signing.ends_with("service-account.key").then(|| signing.with_extension("rotation.pub"));
     let paths = [&signing].into_iter().chain(&others).chain(&optional).cloned().collect();
     let files = Reloading::new(paths, move || -> Result<Keys> {
         let mut keys = Keys::from_pem(&read(&signing)?).context("ServiceAccount key")?;
-        let present = optional.iter().filter(|path| path.metadata().is_ok_and(|file| file.len() > 0));
+        let present =
+            optional.iter().filter(|path| path.metadata().is_ok_and(|file| file.len() > 0));
         for path in others.iter().chain(present) {
-            keys = keys.trusting(&read(path)?).with_context(|| format!("ServiceAccount key {}", path.display()))?;
+            keys = keys
+                .trusting(&read(path)?)
+                .with_context(|| format!("ServiceAccount key {}", path.display()))?;
         }
         Ok(keys)
     });
@@ -34,7 +39,8 @@ mod tests {
     #[test]
     fn token_of_the_previous_key_is_valid_until_its_public_key_is_removed() {
         let directory = tempfile::tempdir().unwrap();
-        let [private, public] = ["service-account.key", "service-account.rotation.pub"].map(|name| directory.path().join(name));
+        let [private, public] = ["service-account.key", "service-account.rotation.pub"]
+            .map(|name| directory.path().join(name));
         let [old, new] = [(); 2].map(|()| kontiki_pki::service_account_key().unwrap());
         write_atomically(&private, old.0.as_bytes(), SECRET).unwrap();
         let keys = load(private.clone(), Vec::new()).unwrap();

@@ -4,14 +4,18 @@ use std::net::SocketAddr;
 
 use kontiki_apiserver::addresses::ServiceNetworks;
 use kontiki_pki::{Authority, Leaf, service_account_key};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection, crypto::ring, pki_types::pem::PemObject};
+use rustls::{
+    ClientConfig, ClientConnection, RootCertStore, ServerConnection, crypto::ring,
+    pki_types::pem::PemObject,
+};
 
 use super::*;
 
 /// Performs a handshake and returns the certificate that the server presents.
 fn served_certificate(server: &Arc<rustls::ServerConfig>, client: &Arc<ClientConfig>) -> Vec<u8> {
     let mut server = ServerConnection::new(server.clone()).unwrap();
-    let mut client = ClientConnection::new(client.clone(), "localhost".try_into().unwrap()).unwrap();
+    let mut client =
+        ClientConnection::new(client.clone(), "localhost".try_into().unwrap()).unwrap();
     while client.is_handshaking() {
         let mut received = Vec::new();
         client.write_tls(&mut received).unwrap();
@@ -37,9 +41,13 @@ fn renewed_certificate_is_served_at_next_handshake() {
     let authority = Authority::read_or_generate(directory.path(), "ca", "kubernetes").unwrap();
     let renew = || {
         let names = ["localhost".to_owned()];
-        let pair = authority.sign(&Leaf { common_name: "kube-apiserver", dns_names: &names, ..Leaf::default() }).unwrap();
+        let pair = authority
+            .sign(&Leaf { common_name: "kube-apiserver", dns_names: &names, ..Leaf::default() })
+            .unwrap();
         pair.write(directory.path(), "apiserver").unwrap();
-        rustls::pki_types::CertificateDer::from_pem_slice(pair.certificate.as_bytes()).unwrap().to_vec()
+        rustls::pki_types::CertificateDer::from_pem_slice(pair.certificate.as_bytes())
+            .unwrap()
+            .to_vec()
     };
     std::fs::write(file("service-account.key"), service_account_key().unwrap().0).unwrap();
     let first = renew();
@@ -64,9 +72,18 @@ fn renewed_certificate_is_served_at_next_handshake() {
     };
     let server = options.prepare().unwrap().tls.now().config;
     let mut roots = RootCertStore::empty();
-    roots.add(rustls::pki_types::CertificateDer::from_pem_slice(authority.certificate().as_bytes()).unwrap()).unwrap();
+    roots
+        .add(
+            rustls::pki_types::CertificateDer::from_pem_slice(authority.certificate().as_bytes())
+                .unwrap(),
+        )
+        .unwrap();
     let client = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
-    let client = client.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots).with_no_client_auth();
+    let client = client
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     let client = Arc::new(client);
     assert_eq!(served_certificate(&server, &client), first);
     let second = renew();

@@ -1,5 +1,5 @@
-//! Starts the controllers and the scheduler. They run on every server that does not disable them, and are active in the process
-//! that holds their Lease.
+//! Starts the controllers and the scheduler. They run on every server that does not disable them,
+//! and are active in the process that holds their Lease.
 
 use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
 
@@ -43,14 +43,16 @@ pub struct ControllerOptions {
     pub node_monitor_grace_period: Duration,
     /// Rate limits for evicting pods from nodes that are not ready.
     pub eviction_rates: Rates,
-    /// Delay before the pods of an unreachable node are replaced, unless an annotation overrides it.
+    /// Delay before the pods of an unreachable node are replaced, unless an annotation overrides
+    /// it.
     pub failover_after: Delay,
     /// Whether the built-in ingress serves Ingresses and Gateways.
     pub ingress: bool,
 }
 
 impl ControllerOptions {
-    /// Reads the files. `root_ca` is the PEM certificate that is published in every namespace, for pods to verify the API server.
+    /// Reads the files. `root_ca` is the PEM certificate that is published in every namespace, for
+    /// pods to verify the API server.
     pub(crate) fn prepare(self, root_ca: Reloading<String>) -> Result<Controllers> {
         let signers = Signers {
             cluster: self.signing_ca.clone().map(signer).transpose()?,
@@ -61,10 +63,11 @@ impl ControllerOptions {
 }
 
 fn signer((certificate, key): Pair) -> Result<Arc<Reloading<Signer>>> {
-    let signer = Reloading::new(vec![certificate.clone(), key.clone()], move || -> Result<Signer> {
-        let signer = Signer::from_pem(&read_text(&certificate)?, &read_text(&key)?);
-        signer.with_context(|| format!("cluster signing CA {}", certificate.display()))
-    });
+    let signer =
+        Reloading::new(vec![certificate.clone(), key.clone()], move || -> Result<Signer> {
+            let signer = Signer::from_pem(&read_text(&certificate)?, &read_text(&key)?);
+            signer.with_context(|| format!("cluster signing CA {}", certificate.display()))
+        });
     signer.map(Arc::new)
 }
 
@@ -121,21 +124,24 @@ impl Components {
         root_ca: &Path,
         has_scheduler: bool,
     ) -> Result<Self> {
-        let controllers = controllers.map(|options| options.prepare(reloading_ca(root_ca)?)).transpose()?;
+        let controllers =
+            controllers.map(|options| options.prepare(reloading_ca(root_ca)?)).transpose()?;
         Ok(Self { identity: identity(server_name), controllers, has_scheduler })
     }
 
     pub(super) fn start(self, api_server: &Handle, cancel: &CancellationToken) {
         let client = |user| client::in_process(api_server, user);
-        let controllers = self
-            .controllers
-            .map(|controllers| controllers.connect(client("system:kube-controller-manager"), self.identity.clone()));
-        let scheduler =
-            self.has_scheduler.then(|| kontiki_scheduler::Options::new(client("system:kube-scheduler"), self.identity));
+        let controllers = self.controllers.map(|controllers| {
+            controllers.connect(client("system:kube-controller-manager"), self.identity.clone())
+        });
+        let scheduler = self.has_scheduler.then(|| {
+            kontiki_scheduler::Options::new(client("system:kube-scheduler"), self.identity)
+        });
         let api_server = api_server.clone();
         let cancel = cancel.clone();
         tokio::spawn(async move {
-            // Until the bootstrap RBAC roles exist, a request for a Lease is denied and retried only after a backoff.
+            // Until the bootstrap RBAC roles exist, a request for a Lease is denied and retried
+            // only after a backoff.
             if cancel.run_until_cancelled(api_server.bootstrapped()).await.is_none() {
                 return;
             }
@@ -148,14 +154,24 @@ impl Components {
         });
     }
 
-    /// The metrics endpoints that Kubernetes serves from separate processes, on the ports where monitoring expects them.
-    pub(super) fn metrics_endpoints(&self, address: IpAddr) -> impl Iterator<Item = Component> + use<> {
-        let endpoint = |port: u16, register: fn(&mut Registry)| Component::new((address, port).into(), registry(register));
+    /// The metrics endpoints that Kubernetes serves from separate processes, on the ports where
+    /// monitoring expects them.
+    pub(super) fn metrics_endpoints(
+        &self,
+        address: IpAddr,
+    ) -> impl Iterator<Item = Component> + use<> {
+        let endpoint = |port: u16, register: fn(&mut Registry)| {
+            Component::new((address, port).into(), registry(register))
+        };
         let register_controllers: fn(&mut Registry) = |registry| {
             kontiki_controllers::metrics::register(registry);
             kontiki_autoscaler::metrics::register(registry);
         };
-        let controllers = self.controllers.is_some().then(|| endpoint(CONTROLLERS_PORT, register_controllers));
-        controllers.into_iter().chain(self.has_scheduler.then(|| endpoint(SCHEDULER_PORT, kontiki_scheduler::metrics::register)))
+        let controllers =
+            self.controllers.is_some().then(|| endpoint(CONTROLLERS_PORT, register_controllers));
+        controllers.into_iter().chain(
+            self.has_scheduler
+                .then(|| endpoint(SCHEDULER_PORT, kontiki_scheduler::metrics::register)),
+        )
     }
 }

@@ -1,4 +1,5 @@
-//! A control-plane node: a store member, an API server, the controllers and the scheduler in one process.
+//! A control-plane node: a store member, an API server, the controllers and the scheduler in one
+//! process.
 
 pub(crate) mod components;
 
@@ -20,17 +21,20 @@ use crate::{
 pub struct Options {
     /// The store member.
     pub store: kontiki_store::Options,
-    /// The API server. The metrics endpoints of the controllers and the scheduler are added to its listeners.
+    /// The API server. The metrics endpoints of the controllers and the scheduler are added to its
+    /// listeners.
     pub api_server: api_server::Options,
     /// The controllers, unless they run in another process.
     pub controllers: Option<ControllerOptions>,
-    /// The CA certificate that the controllers publish in every namespace, for pods to verify the API server.
+    /// The CA certificate that the controllers publish in every namespace, for pods to verify the
+    /// API server.
     pub root_ca: PathBuf,
     /// False if the scheduler runs in another process.
     pub has_scheduler: bool,
 }
 
-/// Certificate and key files for the API server and the controllers, set by flags or managed by `kontiki-cluster`.
+/// Certificate and key files for the API server and the controllers, set by flags or managed by
+/// `kontiki-cluster`.
 pub struct Credentials {
     /// CA that pods use to verify the API server.
     pub root_ca: PathBuf,
@@ -56,9 +60,11 @@ pub struct Credentials {
     pub encryption: Option<(PathBuf, bool)>,
 }
 
-/// Runs a server until `cancel` is cancelled, or until its store member fails or is removed, which also cancels `cancel`.
+/// Runs a server until `cancel` is cancelled, or until its store member fails or is removed, which
+/// also cancels `cancel`.
 ///
-/// Every file is read before the store starts, so an invalid file leaves the data directory untouched.
+/// Every file is read before the store starts, so an invalid file leaves the data directory
+/// untouched.
 pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
     prepare(options)?.start_store().await?.run(cancel).await
 }
@@ -106,7 +112,8 @@ impl Member {
         Ok(())
     }
 
-    /// Starts the API server, the controllers and the scheduler. The API server accesses the store through `kv`.
+    /// Starts the API server, the controllers and the scheduler. The API server accesses the store
+    /// through `kv`.
     pub async fn start_api(self, kv: Arc<dyn Kv>, cancel: &CancellationToken) -> Result<Started> {
         let store = self.store;
         if store.is_restored() {
@@ -146,7 +153,11 @@ impl Started {
     }
 
     /// After the member's removal, the API keeps serving until `after_removal` has run.
-    pub async fn serve(self, cancel: &CancellationToken, after_removal: impl Future<Output = ()>) -> Result<Exit> {
+    pub async fn serve(
+        self,
+        cancel: &CancellationToken,
+        after_removal: impl Future<Output = ()>,
+    ) -> Result<Exit> {
         let removed = async {
             self.store.removed().await;
             after_removal.await;

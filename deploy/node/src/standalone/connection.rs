@@ -1,7 +1,8 @@
 //! The transport of a standalone component: a long-running client of an arbitrary API server.
 //!
-//! It reloads the kubeconfig when it changes or the credentials stop working, logs why requests fail, and returns an empty list
-//! for a built-in resource that the server does not serve, so that no informer blocks on it.
+//! It reloads the kubeconfig when it changes or the credentials stop working, logs why requests
+//! fail, and returns an empty list for a built-in resource that the server does not serve, so that
+//! no informer blocks on it.
 
 use std::{
     collections::BTreeSet,
@@ -28,7 +29,8 @@ use parking_lot::Mutex;
 
 use crate::kubeconfig::CurrentContext;
 
-/// Shortest time between two reads of the kubeconfig. It is short enough for a leader to keep its Lease.
+/// Shortest time between two reads of the kubeconfig. It is short enough for a leader to keep its
+/// Lease.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest time between two warnings about failed requests.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -88,22 +90,31 @@ impl Connection {
         }
     }
 
-    /// Reloads the kubeconfig to pick up renewed credentials. An expired certificate causes a handshake error; an expired token
-    /// causes a 401.
+    /// Reloads the kubeconfig to pick up renewed credentials. An expired certificate causes a
+    /// handshake error; an expired token causes a 401.
     fn reload(&self) {
         if self.reloads.allows(RELOAD_INTERVAL) {
             match connect(&self.kubeconfig) {
                 Ok(transport) => *self.transport.recent().lock() = transport,
-                Err(error) => tracing::warn!(error = format!("{error:#}"), "cannot read the kubeconfig again"),
+                Err(error) => {
+                    tracing::warn!(error = format!("{error:#}"), "cannot read the kubeconfig again")
+                }
             }
         }
     }
 
     fn empty_list(&self, path: &str) -> Response<ResponseBody> {
         if self.unserved.lock().insert(path.to_owned()) {
-            tracing::info!(path, "the API server does not serve this resource; treating it as empty until it does");
+            tracing::info!(
+                path,
+                "the API server does not serve this resource; treating it as empty until it does"
+            );
         }
-        Response::new(Full::new(Bytes::from_static(br#"{"items":[]}"#)).map_err(|never| match never {}).boxed_unsync())
+        Response::new(
+            Full::new(Bytes::from_static(br#"{"items":[]}"#))
+                .map_err(|never| match never {})
+                .boxed_unsync(),
+        )
     }
 }
 
@@ -122,24 +133,34 @@ impl Transport for Connection {
         }
         match (&result, status) {
             (Err(error), _) => self.warn(format_args!("{error}")),
-            // Log rejected reads, because informers retry them silently. Writes are not logged: a 403 is normal for them, for
-            // example from a quota.
+            // Log rejected reads, because informers retry them silently. Writes are not logged: a
+            // 403 is normal for them, for example from a quota.
             (_, Some(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN))) if is_read => {
                 self.warn(format_args!("GET {}: {status}", uri.path()));
             }
             // The watch that follows fails, so the informer lists again after its backoff.
-            (_, Some(StatusCode::NOT_FOUND)) if is_read && is_optional_list(&uri) => return Ok(self.empty_list(uri.path())),
+            (_, Some(StatusCode::NOT_FOUND)) if is_read && is_optional_list(&uri) => {
+                return Ok(self.empty_list(uri.path()));
+            }
             _ => {}
         }
         result
     }
 }
 
-/// Whether a GET is a cluster-wide list of a built-in resource that the server may not serve. The core group is always served.
+/// Whether a GET is a cluster-wide list of a built-in resource that the server may not serve. The
+/// core group is always served.
 fn is_optional_list(uri: &Uri) -> bool {
-    let is_watch = uri.query().unwrap_or_default().split('&').any(|parameter| parameter.starts_with("watch="));
+    let is_watch =
+        uri.query().unwrap_or_default().split('&').any(|parameter| parameter.starts_with("watch="));
     let segments: Vec<&str> = uri.path().split('/').collect();
-    !is_watch && matches!(segments[..], ["", "apis", group, version, plural] if registry::find(group, version, plural).is_some())
+    !is_watch
+        && matches!(
+            segments[..],
+            [
+                "", "apis", group, version, plural,
+            ] if registry::find(group, version, plural).is_some(),
+        )
 }
 
 #[cfg(test)]

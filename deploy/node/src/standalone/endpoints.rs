@@ -1,4 +1,5 @@
-//! The HTTPS port of a standalone component: health checks for everyone, and metrics for users whom the API server authorizes.
+//! The HTTPS port of a standalone component: health checks for everyone, and metrics for users whom
+//! the API server authorizes.
 
 use std::{
     convert::Infallible,
@@ -39,7 +40,8 @@ use crate::files::{self, Pair};
 
 /// Maximum number of open connections. Additional connections wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 256;
-/// Timeout of the TLS handshake and, separately, of reading the request headers. Each connection serves one request.
+/// Timeout of the TLS handshake and, separately, of reading the request headers. Each connection
+/// serves one request.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection is closed after this long, even if its client has stopped reading.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
@@ -55,7 +57,8 @@ pub struct EndpointOptions {
     pub address: SocketAddr,
     /// The serving certificate, reloaded when it changes; a self-signed one by default.
     pub certificate: Option<Pair>,
-    /// CA bundle that verifies client certificates, reloaded when it changes. If `None`, clients need a bearer token.
+    /// CA bundle that verifies client certificates, reloaded when it changes. If `None`, clients
+    /// need a bearer token.
     pub client_ca: Option<PathBuf>,
 }
 
@@ -71,12 +74,18 @@ impl Endpoints {
     }
 
     /// Opens the port, and serves it in the background until `cancel`.
-    pub(super) async fn start(self: Arc<Self>, options: &EndpointOptions, cancel: CancellationToken) -> Result<()> {
+    pub(super) async fn start(
+        self: Arc<Self>,
+        options: &EndpointOptions,
+        cancel: CancellationToken,
+    ) -> Result<()> {
         let files = options.clone();
-        let tls = Reloading::new(options.client_ca.iter().cloned().collect(), move || acceptor(&files))?;
+        let tls =
+            Reloading::new(options.client_ca.iter().cloned().collect(), move || acceptor(&files))?;
         let listener = TcpListener::bind(options.address).await;
-        let listener =
-            listener.with_context(|| format!("listen on {}; choose another --secure-port, or 0 for none", options.address))?;
+        let listener = listener.with_context(|| {
+            format!("listen on {}; choose another --secure-port, or 0 for none", options.address)
+        })?;
         tokio::spawn(cancel.run_until_cancelled_owned(self.accept(listener, tls)));
         Ok(())
     }
@@ -110,20 +119,29 @@ impl Endpoints {
             let endpoints = Arc::clone(&self);
             let user = user.clone();
             let (head, _) = request.into_parts();
-            async move { Ok::<_, Infallible>(endpoints.respond(head.uri.path(), user, &head.headers).await) }
+            async move {
+                Ok::<_, Infallible>(endpoints.respond(head.uri.path(), user, &head.headers).await)
+            }
         });
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).keep_alive(false);
         Ok(http.serve_connection(TokioIo::new(stream), service).await?)
     }
 
-    async fn respond(&self, path: &str, user: Option<Value>, headers: &HeaderMap) -> Response<Full<Bytes>> {
+    async fn respond(
+        &self,
+        path: &str,
+        user: Option<Value>,
+        headers: &HeaderMap,
+    ) -> Response<Full<Bytes>> {
         let result = match path {
             "/readyz" if !self.connection.is_connected() => {
                 Err((StatusCode::SERVICE_UNAVAILABLE, "not connected to the API server".to_owned()))
             }
             "/healthz" | "/livez" | "/readyz" => Ok((PLAIN_TEXT, "ok".to_owned())),
-            METRICS => self.metrics(user, headers).await.map(|text| (kontiki_metrics::MEDIA_TYPE, text)),
+            METRICS => {
+                self.metrics(user, headers).await.map(|text| (kontiki_metrics::MEDIA_TYPE, text))
+            }
             _ => Err((StatusCode::NOT_FOUND, "404 page not found".to_owned())),
         };
         let (status, media_type, text) = match result {
@@ -138,20 +156,24 @@ impl Endpoints {
 
     async fn metrics(&self, user: Option<Value>, headers: &HeaderMap) -> Result<String, Rejection> {
         access::authorize(&self.client, user, headers, METRICS).await?;
-        kontiki_metrics::text(&self.metrics).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+        kontiki_metrics::text(&self.metrics)
+            .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
     }
 }
 
 fn acceptor(options: &EndpointOptions) -> Result<TlsAcceptor> {
     let verifier = match &options.client_ca {
-        Some(path) => client_verifier(path).with_context(|| format!("--client-ca-file {}", path.display()))?,
+        Some(path) => {
+            client_verifier(path).with_context(|| format!("--client-ca-file {}", path.display()))?
+        }
         None => WebPkiClientVerifier::no_client_auth(),
     };
     let builder = ServerConfig::builder().with_client_cert_verifier(verifier);
     let config = match &options.certificate {
         Some(pair) => builder.with_cert_resolver(files::reloading_certificate(pair)?),
         None => {
-            let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).context("generate a certificate")?;
+            let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()])
+                .context("generate a certificate")?;
             let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
             builder.with_single_cert(vec![generated.cert.der().clone()], key.into())?
         }

@@ -1,6 +1,8 @@
-//! Runs the scheduler or the controllers as a separate process, connected to any API server through a kubeconfig.
+//! Runs the scheduler or the controllers as a separate process, connected to any API server through
+//! a kubeconfig.
 //!
-//! Leader election uses the same Leases as a server's embedded components, kube-scheduler and kube-controller-manager.
+//! Leader election uses the same Leases as a server's embedded components, kube-scheduler and
+//! kube-controller-manager.
 
 mod access;
 mod connection;
@@ -35,7 +37,8 @@ const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Configuration that the scheduler and the controllers have in common.
 pub struct Options {
-    /// Path of the kubeconfig. It is reloaded when it changes, and when a request fails to connect or to authenticate.
+    /// Path of the kubeconfig. It is reloaded when it changes, and when a request fails to connect
+    /// or to authenticate.
     pub kubeconfig: PathBuf,
     /// The health and metrics endpoints; `None` disables them.
     pub endpoints: Option<EndpointOptions>,
@@ -46,10 +49,18 @@ pub async fn run_scheduler(options: Options, cancel: CancellationToken) -> Resul
     let process = Process::open(&options.kubeconfig, "kube-scheduler")?;
     let scheduler = kontiki_scheduler::Options::new(process.client.clone(), identity()?);
     let work = kontiki_scheduler::run(scheduler, cancel.clone());
-    process.run(options.endpoints, components::registry(kontiki_scheduler::metrics::register), work, &cancel).await
+    process
+        .run(
+            options.endpoints,
+            components::registry(kontiki_scheduler::metrics::register),
+            work,
+            &cancel,
+        )
+        .await
 }
 
-/// Runs the controllers until `cancel`, and then releases their Lease. `root_ca` defaults to the kubeconfig's CA.
+/// Runs the controllers until `cancel`, and then releases their Lease. `root_ca` defaults to the
+/// kubeconfig's CA.
 pub async fn run_controllers(
     options: Options,
     controllers: ControllerOptions,
@@ -60,7 +71,14 @@ pub async fn run_controllers(
     let root_ca = root_ca.map_or_else(|| ca_of(options.kubeconfig.clone()), reloading_ca)?;
     let controllers = controllers.prepare(root_ca)?.connect(process.client.clone(), identity()?);
     let work = kontiki_controllers::run(controllers, cancel.clone());
-    process.run(options.endpoints, components::registry(kontiki_controllers::metrics::register), work, &cancel).await
+    process
+        .run(
+            options.endpoints,
+            components::registry(kontiki_controllers::metrics::register),
+            work,
+            &cancel,
+        )
+        .await
 }
 
 fn ca_of(kubeconfig: PathBuf) -> Result<Reloading<String>> {
@@ -70,7 +88,9 @@ fn ca_of(kubeconfig: PathBuf) -> Result<Reloading<String>> {
 }
 
 fn identity() -> Result<String> {
-    Ok(components::identity(&nix::unistd::gethostname().context("read the host name")?.to_string_lossy()))
+    Ok(components::identity(
+        &nix::unistd::gethostname().context("read the host name")?.to_string_lossy(),
+    ))
 }
 
 struct Process {
@@ -83,7 +103,11 @@ struct Process {
 impl Process {
     fn open(kubeconfig: &Path, name: &'static str) -> Result<Self> {
         let connection = Arc::new(Connection::open(kubeconfig)?);
-        Ok(Self { name, client: Client::new(Arc::<Connection>::clone(&connection), &client::user_agent(name)), connection })
+        Ok(Self {
+            name,
+            client: Client::new(Arc::<Connection>::clone(&connection), &client::user_agent(name)),
+            connection,
+        })
     }
 
     async fn run(
@@ -96,7 +120,9 @@ impl Process {
         let stop = cancel.child_token();
         let _stop_on_return = stop.clone().drop_guard();
         if let Some(options) = endpoints {
-            Endpoints::new(metrics, self.client.clone(), Arc::clone(&self.connection)).start(&options, stop).await?;
+            Endpoints::new(metrics, self.client.clone(), Arc::clone(&self.connection))
+                .start(&options, stop)
+                .await?;
         }
         if cancel.run_until_cancelled(self.wait_for_api()).await.transpose()?.is_some() {
             tracing::info!(lease = self.name, "connected to the API server; waiting for the Lease");
@@ -106,13 +132,20 @@ impl Process {
         Ok(())
     }
 
-    /// Waits for the API server, and fails if it rejects the credentials: leader election would retry that forever.
+    /// Waits for the API server, and fails if it rejects the credentials: leader election would
+    /// retry that forever.
     async fn wait_for_api(&self) -> Result<()> {
         loop {
-            let Err(error) = self.client.get::<Value>(LEASES, "kube-system", self.name).await else { return Ok(()) };
+            let Err(error) = self.client.get::<Value>(LEASES, "kube-system", self.name).await
+            else {
+                return Ok(());
+            };
             match error.status().map(|status| status.code) {
                 Some(404) => return Ok(()),
-                Some(401 | 403) => bail!("the user of --kubeconfig cannot read the Lease kube-system/{}: {error}", self.name),
+                Some(401 | 403) => bail!(
+                    "the user of --kubeconfig cannot read the Lease kube-system/{}: {error}",
+                    self.name
+                ),
                 Some(_) => tracing::warn!(%error, "waiting for the API server"),
                 // `Connection` already logs transport errors.
                 None => {}

@@ -1,11 +1,13 @@
 //! Seccomp filters, which restrict the system calls of a container's processes.
 //!
-//! Compiles `linux.seccomp` from the bundle's OCI `config.json` to a BPF program ([`program`], pure) and installs it just before
-//! `exec`. libcontainer would delegate this to a C library, and omits it for commands executed in a running container.
-//! Without `no_new_privs`, installing a filter requires CAP_SYS_ADMIN. That capability is not in the bounding set, so the process
-//! loses it at `exec`. The filter therefore does not change which privileges setuid programs can gain.
+//! Compiles `linux.seccomp` from the bundle's OCI `config.json` to a BPF program ([`program`],
+//! pure) and installs it just before `exec`. libcontainer would delegate this to a C library, and
+//! omits it for commands executed in a running container. Without `no_new_privs`, installing a
+//! filter requires CAP_SYS_ADMIN. That capability is not in the bounding set, so the process loses
+//! it at `exec`. The filter therefore does not change which privileges setuid programs can gain.
 //!
-//! The compiler is custom because the Rust seccomp crates do not support several actions in one filter, which OCI profiles need.
+//! The compiler is custom because the Rust seccomp crates do not support several actions in one
+//! filter, which OCI profiles need.
 
 mod numbers;
 mod program;
@@ -13,7 +15,8 @@ mod program;
 use std::collections::BTreeMap;
 
 use libcontainer::oci_spec::runtime::{
-    LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompFilterFlag, LinuxSeccompOperator, LinuxSyscall,
+    LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompFilterFlag,
+    LinuxSeccompOperator, LinuxSyscall,
 };
 use nix::{
     errno::Errno,
@@ -33,15 +36,17 @@ pub struct Filter {
 /// Compiles a bundle's seccomp profile, if it has one. The error message is shown to the user.
 pub fn of_bundle(config: &Value) -> Result<Option<Filter>, String> {
     let Some(seccomp) = config.pointer("/linux/seccomp") else { return Ok(None) };
-    let seccomp: LinuxSeccomp =
-        serde_json::from_value(seccomp.clone()).map_err(|error| format!("cannot parse the seccomp profile: {error}"))?;
+    let seccomp: LinuxSeccomp = serde_json::from_value(seccomp.clone())
+        .map_err(|error| format!("cannot parse the seccomp profile: {error}"))?;
     let profile = profile(&seccomp, &numbers::by_name())?;
-    let program = program::program(&profile).ok_or("the seccomp profile is too long for the kernel")?;
+    let program =
+        program::program(&profile).ok_or("the seccomp profile is too long for the kernel")?;
     let flag = |flag: &LinuxSeccompFilterFlag| match flag {
         LinuxSeccompFilterFlag::SeccompFilterFlagLog => libc::SECCOMP_FILTER_FLAG_LOG,
         LinuxSeccompFilterFlag::SeccompFilterFlagSpecAllow => libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW,
         // Not needed: the process is single-threaded, and user-space notification is not supported.
-        LinuxSeccompFilterFlag::SeccompFilterFlagTsync | LinuxSeccompFilterFlag::SeccompFilterFlagWaitKillableRecv => 0,
+        LinuxSeccompFilterFlag::SeccompFilterFlagTsync
+        | LinuxSeccompFilterFlag::SeccompFilterFlagWaitKillableRecv => 0,
     };
     let flags = seccomp.flags().iter().flatten().map(flag).fold(0, |all, flag| all | flag);
     Ok(Some(Filter { program, flags }))
@@ -50,8 +55,11 @@ pub fn of_bundle(config: &Value) -> Result<Option<Filter>, String> {
 /// Indexes the rules by system call number, skipping calls that this architecture lacks.
 fn profile(seccomp: &LinuxSeccomp, numbers: &BTreeMap<&str, u32>) -> Result<Profile, String> {
     let action = seccomp.default_action();
-    let mut profile =
-        Profile { rules: BTreeMap::new(), otherwise: verdict(action, seccomp.default_errno_ret())?, beyond: beyond(seccomp)? };
+    let mut profile = Profile {
+        rules: BTreeMap::new(),
+        otherwise: verdict(action, seccomp.default_errno_ret())?,
+        beyond: beyond(seccomp)?,
+    };
     for syscall in seccomp.syscalls().iter().flatten() {
         let rules = rules(syscall)?;
         for number in syscall.names().iter().filter_map(|name| numbers.get(name.as_str())) {
@@ -61,13 +69,13 @@ fn profile(seccomp: &LinuxSeccomp, numbers: &BTreeMap<&str, u32>) -> Result<Prof
     Ok(profile)
 }
 
-/// The action for system calls newer than the profile. As in runc, a denying profile returns ENOSYS for them: a C library falls
-/// back to an older call on ENOSYS, but fails on EPERM.
+/// The action for system calls newer than the profile. As in runc, a denying profile returns ENOSYS
+/// for them: a C library falls back to an older call on ENOSYS, but fails on EPERM.
 fn beyond(seccomp: &LinuxSeccomp) -> Result<u32, String> {
     match seccomp.default_action() {
-        action @ (LinuxSeccompAction::ScmpActAllow | LinuxSeccompAction::ScmpActLog | LinuxSeccompAction::ScmpActTrace) => {
-            verdict(action, seccomp.default_errno_ret())
-        }
+        action @ (LinuxSeccompAction::ScmpActAllow
+        | LinuxSeccompAction::ScmpActLog
+        | LinuxSeccompAction::ScmpActTrace) => verdict(action, seccomp.default_errno_ret()),
         _ => Ok(libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32),
     }
 }
@@ -88,10 +96,15 @@ fn rules(syscall: &LinuxSyscall) -> Result<Vec<Rule>, String> {
         .map(condition)
         .collect::<Option<Vec<_>>>()
         .ok_or("a system call has at most six arguments")?;
-    let twice = (0..6).any(|argument| conditions.iter().filter(|condition| condition.argument == argument).count() > 1);
+    let twice = (0..6).any(|argument| {
+        conditions.iter().filter(|condition| condition.argument == argument).count() > 1
+    });
     if twice {
         // As in runc, the conditions are ORed if several apply to the same argument.
-        return Ok(conditions.into_iter().map(|condition| Rule { conditions: vec![condition], verdict }).collect());
+        return Ok(conditions
+            .into_iter()
+            .map(|condition| Rule { conditions: vec![condition], verdict })
+            .collect());
     }
     Ok(vec![Rule { conditions, verdict }])
 }
@@ -121,9 +134,17 @@ impl Filter {
             len: u16::try_from(self.program.len()).map_err(|_| Errno::E2BIG)?,
             filter: self.program.as_ptr().cast_mut(),
         };
-        // SAFETY: the call reads `len` instructions through a pointer that is valid until it returns, and does not retain it; the
-        // kernel verifies the program. Neither the standard library nor nix has a safe wrapper.
-        let result = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, self.flags, &raw const program) };
+        // SAFETY: the call reads `len` instructions through a pointer that is valid until it
+        // returns, and does not retain it; the kernel verifies the program. Neither the standard
+        // library nor nix has a safe wrapper.
+        let result = unsafe {
+            libc::syscall(
+                libc::SYS_seccomp,
+                libc::SECCOMP_SET_MODE_FILTER,
+                self.flags,
+                &raw const program,
+            )
+        };
         Errno::result(result).map(drop)
     }
 }
@@ -137,38 +158,66 @@ mod tests {
 
     #[test]
     fn oci_profile_is_converted_to_rules() {
-        let config = json!({"linux": {"seccomp": {
-            "defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": 13,
-            "syscalls": [
-                {"names": ["one", "nobody-knows"], "action": "SCMP_ACT_ALLOW"},
-                {"names": ["two"], "action": "SCMP_ACT_ERRNO", "errnoRet": 38, "args": [
-                    {"index": 0, "value": 1, "op": "SCMP_CMP_EQ"}, {"index": 0, "value": 3, "op": "SCMP_CMP_EQ"},
-                ]},
-            ],
-        }}});
-        let seccomp: LinuxSeccomp = serde_json::from_value(config["linux"]["seccomp"].clone()).unwrap();
+        let config = json!({
+            "linux": {
+                "seccomp": {
+                    "defaultAction": "SCMP_ACT_ERRNO",
+                    "defaultErrnoRet": 13,
+                    "syscalls": [
+                        {"names": ["one", "nobody-knows"], "action": "SCMP_ACT_ALLOW"},
+                        {
+                            "names": ["two"],
+                            "action": "SCMP_ACT_ERRNO",
+                            "errnoRet": 38,
+                            "args": [
+                                {"index": 0, "value": 1, "op": "SCMP_CMP_EQ"},
+                                {"index": 0, "value": 3, "op": "SCMP_CMP_EQ"},
+                            ],
+                        },
+                    ],
+                },
+            },
+        });
+        let seccomp: LinuxSeccomp =
+            serde_json::from_value(config["linux"]["seccomp"].clone()).unwrap();
         let profile = profile(&seccomp, &BTreeMap::from([("one", 1), ("two", 2)])).unwrap();
         assert_eq!((profile.otherwise, profile.beyond), (0x5_0000 | 13, 0x5_0000 | 38));
-        assert_eq!(profile.rules[&1], [Rule { conditions: Vec::new(), verdict: libc::SECCOMP_RET_ALLOW }]);
-        assert_eq!(profile.rules[&2].len(), 2, "conditions on the same argument become alternative rules");
+        assert_eq!(
+            profile.rules[&1],
+            [Rule { conditions: Vec::new(), verdict: libc::SECCOMP_RET_ALLOW }]
+        );
+        assert_eq!(
+            profile.rules[&2].len(),
+            2,
+            "conditions on the same argument become alternative rules"
+        );
         assert!(of_bundle(&config).unwrap().is_some());
         assert!(of_bundle(&json!({"linux": {}})).unwrap().is_none());
     }
 
     #[test]
     fn unsupported_or_invalid_profile_is_rejected() {
-        let refused = |seccomp: Value| of_bundle(&json!({"linux": {"seccomp": seccomp}})).err().unwrap_or_default();
+        let refused = |seccomp: Value| {
+            of_bundle(&json!({"linux": {"seccomp": seccomp}})).err().unwrap_or_default()
+        };
         assert!(refused(json!({"defaultAction": "SCMP_ACT_NOTIFY"})).contains("NOTIFY"));
         assert!(refused(json!({"defaultAction": "SCMP_ACT_MAYBE"})).contains("cannot parse"));
         let argument = json!([{"index": 6, "value": 1, "op": "SCMP_CMP_EQ"}]);
         let syscalls = json!([{"names": ["read"], "action": "SCMP_ACT_KILL", "args": argument}]);
-        assert!(refused(json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": syscalls})).contains("six arguments"));
+        assert!(
+            refused(json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": syscalls}))
+                .contains("six arguments")
+        );
     }
 
     #[test]
     fn every_system_call_number_has_a_name() {
         // The gaps are unassigned, or on x86-64 the module calls that Linux 2.6 removed.
-        let assigned = if cfg!(target_arch = "aarch64") { vec![0..=243, 260..=294] } else { vec![0..=173, 175..=176, 179..=334] };
+        let assigned = if cfg!(target_arch = "aarch64") {
+            vec![0..=243, 260..=294]
+        } else {
+            vec![0..=173, 175..=176, 179..=334]
+        };
         let named: Vec<u32> = numbers::by_name().into_values().collect();
         for number in assigned.into_iter().flatten().chain(424..=469) {
             assert!(named.contains(&number), "{number}");

@@ -1,7 +1,8 @@
 //! Compiles a seccomp profile to classic BPF. Pure.
 //!
-//! The program checks the architecture, finds the system call number by binary search, compares arguments where rules require it,
-//! and returns the action. Consecutive numbers with the same rules are merged into one range.
+//! The program checks the architecture, finds the system call number by binary search, compares
+//! arguments where rules require it, and returns the action. Consecutive numbers with the same
+//! rules are merged into one range.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +51,8 @@ pub struct Profile {
     pub beyond: u32,
 }
 
-/// `__X32_SYSCALL_BIT`. The x32 ABI shares x86-64's architecture value, but is treated as a foreign architecture.
+/// `__X32_SYSCALL_BIT`. The x32 ABI shares x86-64's architecture value, but is treated as a foreign
+/// architecture.
 #[cfg(target_arch = "x86_64")]
 const FOREIGN_FROM: u32 = 0x4000_0000;
 #[cfg(not(target_arch = "x86_64"))]
@@ -102,7 +104,9 @@ pub fn program(profile: &Profile) -> Option<Vec<sock_filter>> {
 fn ranges(profile: &Profile) -> Vec<Range> {
     let mut ranges: Vec<Range> = Vec::new();
     let mut push = |from, rules: &[Rule], otherwise| {
-        let same = ranges.last().is_some_and(|last: &Range| last.rules == rules && last.otherwise == otherwise);
+        let same = ranges
+            .last()
+            .is_some_and(|last: &Range| last.rules == rules && last.otherwise == otherwise);
         if !same {
             ranges.push(Range { from, rules: rules.to_vec(), otherwise });
         }
@@ -190,7 +194,8 @@ fn compile_rule(rule: &Rule) -> Option<Vec<sock_filter>> {
     Some(code)
 }
 
-/// Compares a 64-bit argument in two halves, because classic BPF is 32-bit. The high half decides unless it is equal.
+/// Compares a 64-bit argument in two halves, because classic BPF is 32-bit. The high half decides
+/// unless it is equal.
 fn compare(condition: Condition) -> Vec<(sock_filter, JumpTarget, JumpTarget)> {
     let halves = |value: u64| ((value >> 32) as u32, value as u32);
     let low = ARGUMENTS + 8 * condition.argument;
@@ -216,12 +221,24 @@ fn compare(condition: Condition) -> Vec<(sock_filter, JumpTarget, JumpTarget)> {
         ]
     };
     match condition.comparison {
-        Comparison::Equal(value) => equal(value, JumpTarget::True, JumpTarget::False, JumpTarget::False),
-        Comparison::NotEqual(value) => equal(value, JumpTarget::False, JumpTarget::True, JumpTarget::True),
-        Comparison::Greater(value) => order(value, JUMP_GREATER, JumpTarget::True, JumpTarget::False),
-        Comparison::GreaterOrEqual(value) => order(value, JUMP_GREATER_OR_EQUAL, JumpTarget::True, JumpTarget::False),
-        Comparison::Less(value) => order(value, JUMP_GREATER_OR_EQUAL, JumpTarget::False, JumpTarget::True),
-        Comparison::LessOrEqual(value) => order(value, JUMP_GREATER, JumpTarget::False, JumpTarget::True),
+        Comparison::Equal(value) => {
+            equal(value, JumpTarget::True, JumpTarget::False, JumpTarget::False)
+        }
+        Comparison::NotEqual(value) => {
+            equal(value, JumpTarget::False, JumpTarget::True, JumpTarget::True)
+        }
+        Comparison::Greater(value) => {
+            order(value, JUMP_GREATER, JumpTarget::True, JumpTarget::False)
+        }
+        Comparison::GreaterOrEqual(value) => {
+            order(value, JUMP_GREATER_OR_EQUAL, JumpTarget::True, JumpTarget::False)
+        }
+        Comparison::Less(value) => {
+            order(value, JUMP_GREATER_OR_EQUAL, JumpTarget::False, JumpTarget::True)
+        }
+        Comparison::LessOrEqual(value) => {
+            order(value, JUMP_GREATER, JumpTarget::False, JumpTarget::True)
+        }
         Comparison::Masked { mask, value } => {
             let (high_mask, low_mask) = halves(mask);
             let (high_half, low_half) = halves(value);

@@ -72,7 +72,9 @@ fn concurrent_pulls_unpack_a_layer_once() {
     let pulls = ["a", "b", "c"].map(|node| Ingest::new(&cluster.node(node), vec![digest(&layer)]));
     std::thread::scope(|scope| {
         for pull in &pulls {
-            let counted = compression::observe(&layer[..], |bytes| _ = read.fetch_add(bytes.len(), Ordering::Relaxed));
+            let counted = compression::observe(&layer[..], |bytes| {
+                _ = read.fetch_add(bytes.len(), Ordering::Relaxed)
+            });
             scope.spawn(|| pull.unpack_stream(&digest(&layer), counted).unwrap());
         }
     });
@@ -85,7 +87,8 @@ fn killed_or_paused_node_does_not_block_unpacking() {
     let cluster = Cluster::new();
     let node = cluster.node("a");
     let layer = archive(&[("file", b"whole")]);
-    // Simulate a killed process: an unlocked staging directory with a lease, and a layer that was never synced.
+    // Simulate a killed process: an unlocked staging directory with a lease, and a layer that was
+    // never synced.
     let staging = cluster.path("shared/downloads/killed");
     let unsynced = node.layer(&digest(&layer));
     fs::create_dir_all(staging.join("half")).unwrap();
@@ -98,7 +101,10 @@ fn killed_or_paused_node_does_not_block_unpacking() {
     let path = cluster.path("shared/locks/paused");
     let paused = File::create(&path).unwrap();
     paused.lock().unwrap();
-    node.pool().unwrap().wait_for_turn("paused", &File::open(&path).unwrap(), Duration::from_millis(50)).unwrap();
+    node.pool()
+        .unwrap()
+        .wait_for_turn("paused", &File::open(&path).unwrap(), Duration::from_millis(50))
+        .unwrap();
 }
 
 #[test]
@@ -112,15 +118,23 @@ fn enabling_sharing_keeps_existing_layers_in_place() {
     fs::create_dir_all(&own).unwrap();
     fs::write(Unpacked::file(&own), "1").unwrap();
     fs::create_dir(cluster.path("a/images")).unwrap();
-    let config = r#"{"env":[],"entrypoint":[],"cmd":["x"],"working_dir":"","user":"","stop_signal":""}"#;
-    let record = format!(r#"{{"id":"old","tags":[],"digests":[],"size":1,"layers":["{}"],"config":{config}}}"#, digest(&old));
+    let config =
+        r#"{"env":[],"entrypoint":[],"cmd":["x"],"working_dir":"","user":"","stop_signal":""}"#;
+    let record = format!(
+        r#"{{"id":"old","tags":[],"digests":[],"size":1,"layers":["{}"],"config":{config}}}"#,
+        digest(&old)
+    );
     fs::write(cluster.path("a/images/old.json"), record).unwrap();
 
     let running = Arc::new(ImageStore::open(&cluster.path("a")).unwrap());
     add(&cluster.node("a"), "new", &[&old, &new]).unwrap();
     assert!(running.find_complete("old").is_some() && running.find_complete("new").is_some());
     running.remove("old").unwrap();
-    assert_eq!(running.layer(&digest(&old)), own, "the layer stays in place because containers may have it mounted");
+    assert_eq!(
+        running.layer(&digest(&old)),
+        own,
+        "the layer stays in place because containers may have it mounted"
+    );
     assert_eq!((cluster.layers("a"), cluster.layers("shared")), (1, 1));
     running.remove("new").unwrap();
     assert_eq!((cluster.layers("a"), cluster.layers("shared")), (0, 0));
@@ -133,8 +147,12 @@ fn a_hard_link_to_a_lower_layer_is_resolved_for_each_image() {
     let node = cluster.node("a");
     let top = Tar::new().hard_link("second", "etc/first").finish();
     for contents in ["one", "two"] {
-        let image = add(&node, contents, &[&archive(&[("etc/first", contents.as_bytes())]), &top]).unwrap();
-        assert_eq!(fs::read_to_string(node.layer(&image.layers[1]).join("second")).unwrap(), contents);
+        let image =
+            add(&node, contents, &[&archive(&[("etc/first", contents.as_bytes())]), &top]).unwrap();
+        assert_eq!(
+            fs::read_to_string(node.layer(&image.layers[1]).join("second")).unwrap(),
+            contents
+        );
     }
     let error = add(&node, "dangling", &[&top]).unwrap_err().to_string();
     assert!(error.contains("second is a hard link to etc/first"), "{error}");

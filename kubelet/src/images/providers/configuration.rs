@@ -1,4 +1,5 @@
-//! Parses a `CredentialProviderConfig`: the providers, the images that they match, and their inputs.
+//! Parses a `CredentialProviderConfig`: the providers, the images that they match, and their
+//! inputs.
 //!
 //! <https://kubernetes.io/docs/reference/config-api/kubelet-config.v1/#kubelet-config-k8s-io-v1-CredentialProviderConfig>
 
@@ -70,7 +71,8 @@ pub struct TokenAttributes {
     pub cache_type: CacheType,
     /// Whether the provider runs only for pods that have a ServiceAccount.
     pub require_service_account: bool,
-    /// ServiceAccount annotations to pass to the provider. The provider is skipped if any is missing.
+    /// ServiceAccount annotations to pass to the provider. The provider is skipped if any is
+    /// missing.
     #[serde(default)]
     pub required_service_account_annotation_keys: Vec<String>,
     /// Annotations to pass if present.
@@ -99,21 +101,30 @@ pub(super) fn read(text: &str) -> Result<Vec<Provider>, Error> {
 
 fn validate(provider: &Provider) -> Vec<String> {
     let mut errors = Vec::new();
-    let Provider { name, api_version, match_images, default_cache_duration, token_attributes, .. } = provider;
+    let Provider {
+        name, api_version, match_images, default_cache_duration, token_attributes, ..
+    } = provider;
     if name.is_empty() || name.contains(['/', ' ']) || name == "." || name == ".." {
         errors.push(format!("providers.name {name:?}: must be the file name of an executable"));
     }
     if !VERSIONS.contains(&api_version.as_str()) {
-        errors.push(format!("providers.apiVersion {api_version:?}: must be one of {}", VERSIONS.join(", ")));
+        errors.push(format!(
+            "providers.apiVersion {api_version:?}: must be one of {}",
+            VERSIONS.join(", ")
+        ));
     }
     if match_images.is_empty() {
         errors.push(format!("providers.matchImages: {name} needs at least one pattern"));
     }
     if parse_duration(default_cache_duration).is_none() {
-        errors.push(format!("providers.defaultCacheDuration {default_cache_duration:?}: must be a duration such as 12h"));
+        errors.push(format!(
+            "providers.defaultCacheDuration {default_cache_duration:?}: must be a duration such \
+             as 12h"
+        ));
     }
     let Some(attributes) = token_attributes else { return errors };
-    let mut wrong = |what: &str| errors.push(format!("providers.tokenAttributes of {name}: {what}"));
+    let mut wrong =
+        |what: &str| errors.push(format!("providers.tokenAttributes of {name}: {what}"));
     if api_version != VERSIONS[0] {
         wrong(&format!("only supported for {} API version", VERSIONS[0]));
     }
@@ -123,7 +134,10 @@ fn validate(provider: &Provider) -> Vec<String> {
     let required = &attributes.required_service_account_annotation_keys;
     let optional = &attributes.optional_service_account_annotation_keys;
     if !attributes.require_service_account && !required.is_empty() {
-        wrong("requireServiceAccount cannot be false when requiredServiceAccountAnnotationKeys is set");
+        wrong(
+            "requireServiceAccount cannot be false when requiredServiceAccountAnnotationKeys is \
+             set",
+        );
     }
     if required.iter().any(|key| optional.contains(key)) {
         wrong("annotation keys cannot be both required and optional");
@@ -139,12 +153,26 @@ mod tests {
     use super::*;
 
     fn validation_errors(change: impl FnOnce(&mut Value)) -> Vec<String> {
-        let attributes = json!({"serviceAccountTokenAudience": "registry", "cacheType": "Token", "requireServiceAccount": true,
-            "requiredServiceAccountAnnotationKeys": ["a"], "optionalServiceAccountAnnotationKeys": ["b"]});
-        let mut provider = json!({"name": "helper", "apiVersion": VERSIONS[0], "matchImages": ["*.example.com"],
-            "defaultCacheDuration": "12h", "tokenAttributes": attributes});
+        let attributes = json!({
+            "serviceAccountTokenAudience": "registry",
+            "cacheType": "Token",
+            "requireServiceAccount": true,
+            "requiredServiceAccountAnnotationKeys": ["a"],
+            "optionalServiceAccountAnnotationKeys": ["b"],
+        });
+        let mut provider = json!({
+            "name": "helper",
+            "apiVersion": VERSIONS[0],
+            "matchImages": ["*.example.com"],
+            "defaultCacheDuration": "12h",
+            "tokenAttributes": attributes,
+        });
         change(&mut provider);
-        let file = json!({"apiVersion": "kubelet.config.k8s.io/v1", "kind": "CredentialProviderConfig", "providers": [provider]});
+        let file = json!({
+            "apiVersion": "kubelet.config.k8s.io/v1",
+            "kind": "CredentialProviderConfig",
+            "providers": [provider],
+        });
         match read(&file.to_string()) {
             Ok(_) => Vec::new(),
             Err(Error::Values(errors)) => errors,
@@ -160,16 +188,26 @@ mod tests {
             (
                 "requireServiceAccount",
                 json!(false),
-                "requireServiceAccount cannot be false when requiredServiceAccountAnnotationKeys is set",
+                "requireServiceAccount cannot be false when requiredServiceAccountAnnotationKeys \
+                 is set",
             ),
-            ("optionalServiceAccountAnnotationKeys", json!(["a"]), "annotation keys cannot be both required and optional"),
+            (
+                "optionalServiceAccountAnnotationKeys",
+                json!(["a"]),
+                "annotation keys cannot be both required and optional",
+            ),
         ] {
             let errors = validation_errors(|provider| provider["tokenAttributes"][field] = value);
             assert_eq!(errors, [format!("providers.tokenAttributes of helper: {expected}")]);
         }
         let older = validation_errors(|provider| provider["apiVersion"] = json!(VERSIONS[1]));
-        assert!(older[0].ends_with("only supported for credentialprovider.kubelet.k8s.io/v1 API version"), "{older:?}");
-        let unknown = validation_errors(|provider| provider["tokenAttributes"]["cacheType"] = json!("Pod"));
+        assert!(
+            older[0]
+                .ends_with("only supported for credentialprovider.kubelet.k8s.io/v1 API version"),
+            "{older:?}"
+        );
+        let unknown =
+            validation_errors(|provider| provider["tokenAttributes"]["cacheType"] = json!("Pod"));
         assert_eq!(unknown, ["cannot parse the CredentialProviderConfig"]);
     }
 }

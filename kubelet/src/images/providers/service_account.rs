@@ -36,14 +36,21 @@ pub(super) struct AccountInfo {
 }
 
 impl AccountInfo {
-    /// Returns `None` if the ServiceAccount lacks a required annotation, which is how it opts out of the provider.
-    pub async fn of(owner: &dyn Owner, attributes: &TokenAttributes) -> Result<Option<Self>, String> {
+    /// Returns `None` if the ServiceAccount lacks a required annotation, which is how it opts out
+    /// of the provider.
+    pub async fn of(
+        owner: &dyn Owner,
+        attributes: &TokenAttributes,
+    ) -> Result<Option<Self>, String> {
         let Account { name, uid, mut annotations } = owner.account().await?;
         let required = &attributes.required_service_account_annotation_keys;
         if !required.iter().all(|key| annotations.contains_key(key)) {
             return Ok(None);
         }
-        annotations.retain(|key, _| required.contains(key) || attributes.optional_service_account_annotation_keys.contains(key));
+        annotations.retain(|key, _| {
+            required.contains(key)
+                || attributes.optional_service_account_annotation_keys.contains(key)
+        });
         let token = owner.token(&attributes.service_account_token_audience).await?;
         let mut key = format!("{name} {uid} {annotations:?}");
         if attributes.cache_type == CacheType::Token {

@@ -29,13 +29,23 @@ pub enum Resolved {
 }
 
 impl<'a> Sources<'a> {
-    pub fn new(image: &Reference, auth: Option<&RegistryAuth>, registries: &'a Registries, proxies: &'a Arc<Proxies>) -> Self {
+    pub fn new(
+        image: &Reference,
+        auth: Option<&RegistryAuth>,
+        registries: &'a Registries,
+        proxies: &'a Arc<Proxies>,
+    ) -> Self {
         let endpoints = registries.endpoints(image).into_iter();
         Self(endpoints.map(|endpoint| Registry::new(endpoint, auth, registries, proxies)).collect())
     }
 
-    /// Resolves a reference at the first endpoint that has it. That endpoint becomes the first choice for blobs.
-    pub async fn resolve(&mut self, image: &Reference, stored: Option<&Arc<ImageRecord>>) -> Result<Resolved, PullError> {
+    /// Resolves a reference at the first endpoint that has it. That endpoint becomes the first
+    /// choice for blobs.
+    pub async fn resolve(
+        &mut self,
+        image: &Reference,
+        stored: Option<&Arc<ImageRecord>>,
+    ) -> Result<Resolved, PullError> {
         let mut failures = Vec::new();
         for (index, registry) in self.0.iter().enumerate() {
             if index + 1 == self.0.len() {
@@ -50,18 +60,28 @@ impl<'a> Sources<'a> {
                 Err(error) => failures.push(failure(registry, error)),
             }
         }
-        Err(PullError::Failed(format!("failed to resolve reference \"{image}\": {}", summary(&image.whole(), failures))))
+        Err(PullError::Failed(format!(
+            "failed to resolve reference \"{image}\": {}",
+            summary(&image.whole(), failures)
+        )))
     }
 
-    /// Downloads a blob from the first endpoint that serves a valid copy, falling back to the descriptor's foreign layer URLs.
-    /// `create` returns an empty writer for each attempt.
+    /// Downloads a blob from the first endpoint that serves a valid copy, falling back to the
+    /// descriptor's foreign layer URLs. `create` returns an empty writer for each attempt.
     pub async fn download<W: AsyncWrite + Unpin>(
         &self,
         blob: &Descriptor,
         create: impl Fn() -> io::Result<W>,
     ) -> Result<W, PullError> {
-        let urls: Vec<Url> = blob.urls.iter().flatten().filter_map(|url| url.parse().ok()).take(EXTERNAL_URLS_MAX).collect();
-        let mut locations: Vec<(&Registry, Option<&Url>)> = self.0.iter().map(|registry| (registry, None)).collect();
+        let urls: Vec<Url> = blob
+            .urls
+            .iter()
+            .flatten()
+            .filter_map(|url| url.parse().ok())
+            .take(EXTERNAL_URLS_MAX)
+            .collect();
+        let mut locations: Vec<(&Registry, Option<&Url>)> =
+            self.0.iter().map(|registry| (registry, None)).collect();
         if let Some(first) = self.0.first() {
             locations.extend(urls.iter().map(|url| (first, Some(url))));
         }
@@ -74,7 +94,11 @@ impl<'a> Sources<'a> {
                 Err(error) => failures.push(failure(registry, error)),
             }
         }
-        Err(PullError::Failed(format!("failed to download {:.140}: {}", blob.digest, summary("blob", failures))))
+        Err(PullError::Failed(format!(
+            "failed to download {:.140}: {}",
+            blob.digest,
+            summary("blob", failures)
+        )))
     }
 }
 
@@ -86,11 +110,14 @@ async fn resolve_at(
     let reference = image.digest().or(image.tag()).unwrap_or("latest");
     if let Some(stored) = stored {
         match registry.resolve(reference).await {
-            Ok(Some(digest)) if stored.digests.contains(&format!("{}@{digest}", name::repository(image))) => {
+            Ok(Some(digest))
+                if stored.digests.contains(&format!("{}@{digest}", name::repository(image))) =>
+            {
                 return Ok(Resolved::Unchanged(Arc::clone(stored)));
             }
             Err(error) if error.is_unavailable() => return Err(error),
-            // Fall back to GET: some registries do not implement HEAD, and a HEAD response has no error details.
+            // Fall back to GET: some registries do not implement HEAD, and a HEAD response has no
+            // error details.
             _ => {}
         }
     }
@@ -105,13 +132,20 @@ fn failure(registry: &Registry, error: RegistryError) -> Failure {
     (registry.root().authority().to_owned(), error)
 }
 
-/// Formats the most relevant error in containerd's wording, followed by the errors of the other endpoints.
+/// Formats the most relevant error in containerd's wording, followed by the errors of the other
+/// endpoints.
 fn summary(subject: &str, mut failures: Vec<Failure>) -> String {
     failures.sort_by_key(|(_, error)| Reverse(error.relevance()));
-    let Some(((_, main), others)) = failures.split_first() else { return "the registry's address is invalid".to_owned() };
+    let Some(((_, main), others)) = failures.split_first() else {
+        return "the registry's address is invalid".to_owned();
+    };
     let is_missing = |error: &RegistryError| matches!(error, RegistryError::NotFound);
     let message = if is_missing(main) { format!("{subject}: {main}") } else { main.to_string() };
     let others = others.iter().filter(|(_, error)| !(is_missing(main) && is_missing(error)));
     let others: Vec<String> = others.map(|(host, error)| format!("{host}: {error}")).collect();
-    if others.is_empty() { message } else { format!("{message} (other endpoints: {})", others.join("; ")) }
+    if others.is_empty() {
+        message
+    } else {
+        format!("{message} (other endpoints: {})", others.join("; "))
+    }
 }

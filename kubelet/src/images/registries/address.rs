@@ -27,33 +27,40 @@ pub struct Address {
 }
 
 impl Address {
-    /// Parses `[scheme://][user:password@]host[:port][/path]`. The default scheme is HTTPS, except for a loopback host
-    /// with a port other than 443. A path replaces `/v2`.
+    /// Parses `[scheme://][user:password@]host[:port][/path]`. The default scheme is HTTPS, except
+    /// for a loopback host with a port other than 443. A path replaces `/v2`.
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
         let shown = if text.contains('@') { "the URL".to_owned() } else { format!("{text:?}") };
         let invalid = |problem: &str| format!("{shown} is not a valid address: {problem}");
-        let (scheme, rest) = text.split_once("://").map_or((None, text), |(scheme, rest)| (Some(scheme), rest));
+        let (scheme, rest) =
+            text.split_once("://").map_or((None, text), |(scheme, rest)| (Some(scheme), rest));
         let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
         let host = authority.rsplit('@').next().unwrap_or_default().to_ascii_lowercase();
         let is_host_character = |c: char| c.is_alphanumeric() || "-_.:[]".contains(c);
         if host.is_empty() || host.ends_with(':') || !host.chars().all(is_host_character) {
             return Err(invalid("expected [http://|https://]HOST[:PORT][/PATH]"));
         }
-        let url = |scheme: &str| Url::parse(&format!("{scheme}://{rest}")).map_err(|error| invalid(&error.to_string()));
+        let url = |scheme: &str| {
+            Url::parse(&format!("{scheme}://{rest}")).map_err(|error| invalid(&error.to_string()))
+        };
         let written = url(scheme.unwrap_or("https"))?;
         if !matches!(written.scheme(), "http" | "https") {
             return Err(invalid("the scheme must be http or https"));
         }
         let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
-        let auth = authority
-            .contains('@')
-            .then(|| RegistryAuth::login(decode(written.username()), decode(written.password().unwrap_or_default())));
-        let (root, alternate) = if scheme.is_none() && is_loopback(&written) && written.port().is_some() {
-            (api_root(url("http")?), Some(api_root(written)))
-        } else {
-            (api_root(written), None)
-        };
+        let auth = authority.contains('@').then(|| {
+            RegistryAuth::login(
+                decode(written.username()),
+                decode(written.password().unwrap_or_default()),
+            )
+        });
+        let (root, alternate) =
+            if scheme.is_none() && is_loopback(&written) && written.port().is_some() {
+                (api_root(url("http")?), Some(api_root(written)))
+            } else {
+                (api_root(written), None)
+            };
         Ok(Self { text: text.to_owned(), host, root, alternate, auth })
     }
 
@@ -63,7 +70,11 @@ impl Address {
         if is_loopback(&address.root) && address.alternate.is_none() {
             let plain = Self::parse(&format!("http://{registry}")).ok()?.root;
             let has_port_443 = plain.port().is_some();
-            address.alternate = Some(if has_port_443 { plain } else { std::mem::replace(&mut address.root, plain) });
+            address.alternate = Some(if has_port_443 {
+                plain
+            } else {
+                std::mem::replace(&mut address.root, plain)
+            });
         }
         Some(address)
     }
@@ -73,8 +84,8 @@ impl Address {
         self.root == other.root && aliases(&self.host).contains(&&*other.host)
     }
 
-    /// The API roots to try, in order. A path without a `v2` segment is rarely an API root, so the host's `/v2` is added as a
-    /// fallback.
+    /// The API roots to try, in order. A path without a `v2` segment is rarely an API root, so the
+    /// host's `/v2` is added as a fallback.
     pub fn roots(&self) -> Vec<Url> {
         let mut roots = vec![self.root.clone()];
         if !self.root.path().split('/').any(|segment| segment == "v2") {
@@ -92,7 +103,8 @@ impl fmt::Debug for Address {
 
 fn api_root(mut url: Url) -> Url {
     let segments: Vec<&str> = url.path().split('/').filter(|segment| !segment.is_empty()).collect();
-    let path = if segments.is_empty() { API_ROOT.to_owned() } else { format!("/{}", segments.join("/")) };
+    let path =
+        if segments.is_empty() { API_ROOT.to_owned() } else { format!("/{}", segments.join("/")) };
     url.set_path(&path);
     url.set_query(None);
     url.set_fragment(None);
@@ -106,7 +118,8 @@ fn api_root(mut url: Url) -> Url {
 
 /// A host, followed by its other names.
 pub fn aliases(host: &str) -> Vec<&str> {
-    let others = DOCKER_HUB.into_iter().filter(|alias| DOCKER_HUB.contains(&host) && *alias != host);
+    let others =
+        DOCKER_HUB.into_iter().filter(|alias| DOCKER_HUB.contains(&host) && *alias != host);
     [host].into_iter().chain(others).collect()
 }
 

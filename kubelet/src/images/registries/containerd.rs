@@ -1,4 +1,5 @@
-//! Translates `registries.yaml` into containerd's `hosts.toml` files, for the nodes of a local cluster. Pure.
+//! Translates `registries.yaml` into containerd's `hosts.toml` files, for the nodes of a local
+//! cluster. Pure.
 //!
 //! <https://github.com/containerd/containerd/blob/main/docs/hosts.md>
 
@@ -16,8 +17,9 @@ use super::{
 };
 use crate::runtime::RegistryAuth;
 
-/// Host name that makes containerd reach a loopback registry through the node's proxy, because the registry runs on the host. Go
-/// bypasses proxies for `localhost` and loopback addresses, but compares the name case-sensitively.
+/// Host name that makes containerd reach a loopback registry through the node's proxy, because the
+/// registry runs on the host. Go bypasses proxies for `localhost` and loopback addresses, but
+/// compares the name case-sensitively.
 const PROXIED_LOCALHOST: &str = "LOCALHOST";
 
 /// Registry settings in containerd's terms.
@@ -35,13 +37,19 @@ pub fn quote(text: &str) -> String {
 }
 
 fn unsupported(key: String) -> RegistriesError {
-    RegistriesError::Invalid(key, "containerd has no such setting; remove it, or use the embedded runtime".to_owned())
+    RegistriesError::Invalid(
+        key,
+        "containerd has no such setting; remove it, or use the embedded runtime".to_owned(),
+    )
 }
 
 impl Registries {
-    /// Translates this configuration for containerd. Fails on settings that containerd does not support.
+    /// Translates this configuration for containerd. Fails on settings that containerd does not
+    /// support.
     pub fn for_containerd(&self, config_path: &Path) -> Result<Translated, RegistriesError> {
-        if let Some((registry, _)) = self.mirrors.iter().find(|(_, mirror)| !mirror.rewrites.is_empty()) {
+        if let Some((registry, _)) =
+            self.mirrors.iter().find(|(_, mirror)| !mirror.rewrites.is_empty())
+        {
             return Err(unsupported(format!("mirrors[{registry:?}].rewrite")));
         }
         if self.configs.get(WILDCARD).is_some_and(|config| config.auth.is_some()) {
@@ -51,19 +59,40 @@ impl Registries {
         let named = self.mirrors.keys().chain(self.configs.keys());
         for registry in named.flat_map(|name| address::aliases(name)).collect::<BTreeSet<_>>() {
             let default = Address::of_registry(registry).filter(|_| registry != WILDCARD);
-            let mirror = address::aliases(registry).into_iter().chain([WILDCARD]).find_map(|name| self.mirrors.get(name));
-            let directory = config_path.join(if registry == WILDCARD { "_default" } else { registry });
+            let mirror = address::aliases(registry)
+                .into_iter()
+                .chain([WILDCARD])
+                .find_map(|name| self.mirrors.get(name));
+            let directory =
+                config_path.join(if registry == WILDCARD { "_default" } else { registry });
             // The top level describes the registry itself, which containerd tries last.
-            let mut text = default.iter().map(|own| format!("server = {}\n", quote(&endpoint(&own.root).0))).collect::<String>();
-            text += &self.host_settings(default.as_ref(), "header", &directory.join("server"), &mut translated);
+            let mut text = default
+                .iter()
+                .map(|own| format!("server = {}\n", quote(&endpoint(&own.root).0)))
+                .collect::<String>();
+            text += &self.host_settings(
+                default.as_ref(),
+                "header",
+                &directory.join("server"),
+                &mut translated,
+            );
             let mirrors = mirror.into_iter().flat_map(|mirror| &mirror.endpoints);
             let mut listed = BTreeSet::new();
-            for (address, root) in mirrors.flat_map(|address| address.roots().into_iter().map(move |root| (address, root))) {
+            for (address, root) in mirrors
+                .flat_map(|address| address.roots().into_iter().map(move |root| (address, root)))
+            {
                 let table = format!("host.{}", quote(&endpoint(&root).0));
                 if listed.insert(table.clone()) {
                     let files = directory.join(format!("mirror-{}", listed.len()));
-                    text += &format!("[{table}]\ncapabilities = [\"pull\", \"resolve\"]\noverride_path = true\n");
-                    text += &self.host_settings(Some(address), &format!("{table}.header"), &files, &mut translated);
+                    text += &format!(
+                        "[{table}]\ncapabilities = [\"pull\", \"resolve\"]\noverride_path = true\n"
+                    );
+                    text += &self.host_settings(
+                        Some(address),
+                        &format!("{table}.header"),
+                        &files,
+                        &mut translated,
+                    );
                 }
             }
             // containerd 1.6 rejects a file without this table.
@@ -75,14 +104,22 @@ impl Registries {
         Ok(translated)
     }
 
-    /// Renders the TLS and header settings of one host as TOML. Adds the host's credentials, and its TLS files under the
-    /// directory `files`, to `translated`.
-    fn host_settings(&self, address: Option<&Address>, header_table: &str, files: &Path, translated: &mut Translated) -> String {
+    /// Renders the TLS and header settings of one host as TOML. Adds the host's credentials, and
+    /// its TLS files under the directory `files`, to `translated`.
+    fn host_settings(
+        &self,
+        address: Option<&Address>,
+        header_table: &str,
+        files: &Path,
+        translated: &mut Translated,
+    ) -> String {
         let own = address.and_then(|address| self.host_config(&address.root));
         let config = own.or_else(|| self.configs.get(WILDCARD).cloned()).unwrap_or_default();
         let mut text = String::new();
         if let Some(tls) = &config.tls {
-            translated.files.extend(tls.files.iter().map(|(key, contents)| (files.join(key), contents.clone())));
+            translated.files.extend(
+                tls.files.iter().map(|(key, contents)| (files.join(key), contents.clone())),
+            );
             let path = |key: &str| quote(&files.join(key).to_string_lossy());
             text += &format!("skip_verify = {}\n", tls.skip_verify);
             if !tls.roots.is_empty() {
@@ -98,7 +135,10 @@ impl Registries {
             if auth.registry_token.is_empty() {
                 translated.credentials.insert(endpoint(&address.root).1, auth);
             } else {
-                text += &format!("[{header_table}]\nAuthorization = {}\n", quote(&format!("Bearer {}", auth.registry_token)));
+                text += &format!(
+                    "[{header_table}]\nAuthorization = {}\n",
+                    quote(&format!("Bearer {}", auth.registry_token))
+                );
             }
         }
         text
@@ -107,7 +147,11 @@ impl Registries {
 
 /// The URL that containerd uses for an API root, and its host with the port.
 fn endpoint(root: &Url) -> (String, String) {
-    let host = if address::is_loopback(root) { PROXIED_LOCALHOST } else { root.host_str().unwrap_or_default() };
+    let host = if address::is_loopback(root) {
+        PROXIED_LOCALHOST
+    } else {
+        root.host_str().unwrap_or_default()
+    };
     let authority = root.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
     (format!("{}://{authority}{}", root.scheme(), root.path()), authority)
 }
@@ -133,14 +177,25 @@ Authorization = "Bearer t"
 capabilities = ["pull", "resolve"]
 override_path = true
 "#;
-        assert_eq!(String::from_utf8_lossy(&translated.files[Path::new("/hosts/quay.io/hosts.toml")]), expected);
-        assert_eq!(translated.credentials, BTreeMap::from([("LOCALHOST:5000".to_owned(), RegistryAuth::login("a", "b"))]));
+        assert_eq!(
+            String::from_utf8_lossy(&translated.files[Path::new("/hosts/quay.io/hosts.toml")]),
+            expected
+        );
+        assert_eq!(
+            translated.credentials,
+            BTreeMap::from([("LOCALHOST:5000".to_owned(), RegistryAuth::login("a", "b"))])
+        );
     }
 
     #[test]
     fn settings_unsupported_by_containerd_are_rejected() {
-        let error = translate("mirrors: {quay.io: {endpoint: [m.example], rewrite: {a: b}}}").unwrap_err().to_string();
-        assert!(error.starts_with("mirrors[\"quay.io\"].rewrite: containerd has no such setting"), "{error}");
+        let error = translate("mirrors: {quay.io: {endpoint: [m.example], rewrite: {a: b}}}")
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.starts_with("mirrors[\"quay.io\"].rewrite: containerd has no such setting"),
+            "{error}"
+        );
         assert!(translate("configs: {'*': {auth: {username: a, password: b}}}").is_err());
     }
 }

@@ -44,7 +44,10 @@ impl Parser<'_> {
         let registry = match host_key(key) {
             Ok((host, false)) => host,
             _ => {
-                self.warn(entry, "matches no image: the key must be a registry's host[:port] or \"*\"");
+                self.warn(
+                    entry,
+                    "matches no image: the key must be a registry's host[:port] or \"*\"",
+                );
                 key.to_owned()
             }
         };
@@ -61,16 +64,27 @@ impl Parser<'_> {
             if mirror.rewrites.iter().any(|earlier| earlier.pattern.as_str() == pattern) {
                 return Err(replacement.error("duplicate key"));
             }
-            let rewrite = Rewrite::new(pattern, replacement.text()?).map_err(|problem| replacement.error(problem))?;
+            let rewrite = Rewrite::new(pattern, replacement.text()?)
+                .map_err(|problem| replacement.error(problem))?;
             if let Some(group) = rewrite.unknown_group() {
-                self.warn(&replacement, &format!("${group} is not a group of the pattern and is empty; write ${{1}}x for $1x"));
+                self.warn(
+                    &replacement,
+                    &format!(
+                        "${group} is not a group of the pattern and is empty; write ${{1}}x for $1x"
+                    ),
+                );
             }
             mirror.rewrites.push(rewrite);
         }
         let default = Address::of_registry(&registry);
-        let is_default = |address: &Address| default.as_ref().is_some_and(|default| default.is_same(address));
+        let is_default =
+            |address: &Address| default.as_ref().is_some_and(|default| default.is_same(address));
         if !mirror.rewrites.is_empty() && mirror.endpoints.iter().all(is_default) {
-            self.warn(&rewrites, "has no effect on the registry's default endpoint; list another one, such as https://HOST:443");
+            self.warn(
+                &rewrites,
+                "has no effect on the registry's default endpoint; list another one, such as \
+                 https://HOST:443",
+            );
         }
         if self.registries.mirrors.insert(registry, mirror).is_some() {
             self.warn(entry, "replaces an earlier entry for the same registry");
@@ -90,13 +104,20 @@ impl Parser<'_> {
         self.add_config(key, entry, config)
     }
 
-    fn add_config(&mut self, key: &str, entry: &Field, config: HostConfig) -> Result<(), RegistriesError> {
+    fn add_config(
+        &mut self,
+        key: &str,
+        entry: &Field,
+        config: HostConfig,
+    ) -> Result<(), RegistriesError> {
         let (host, has_path) = host_key(key).map_err(|problem| entry.error(problem))?;
         if has_path {
             self.warn(entry, &format!("applies to all of {host}: the path is not used"));
         }
         let earlier = self.registries.configs.remove(&host).unwrap_or_default();
-        if (earlier.auth.is_some() && config.auth.is_some()) || (earlier.tls.is_some() && config.tls.is_some()) {
+        if (earlier.auth.is_some() && config.auth.is_some())
+            || (earlier.tls.is_some() && config.tls.is_some())
+        {
             self.warn(entry, "replaces an earlier entry for the same host");
         }
         self.registries.configs.insert(host, config.or(earlier));
@@ -104,9 +125,11 @@ impl Parser<'_> {
     }
 
     fn auth(&mut self, section: &Field) -> Result<Option<RegistryAuth>, RegistriesError> {
-        let [username, password, encoded, identity_token, identitytoken, token] =
-            section.fields(["username", "password", "auth", "identity_token", "identitytoken", "token"])?;
-        let ((identity_token, "") | ("", identity_token)) = (identity_token.text()?, identitytoken.text()?) else {
+        let [username, password, encoded, identity_token, identitytoken, token] = section
+            .fields(["username", "password", "auth", "identity_token", "identitytoken", "token"])?;
+        let ((identity_token, "") | ("", identity_token)) =
+            (identity_token.text()?, identitytoken.text()?)
+        else {
             return Err(identitytoken.error("duplicates identity_token"));
         };
         let mut auth = RegistryAuth {
@@ -118,8 +141,8 @@ impl Parser<'_> {
         if !encoded.text()?.is_empty() {
             let login = RegistryAuth::decode_login(encoded.text()?);
             if auth.username.is_empty() && auth.password.is_empty() {
-                (auth.username, auth.password) =
-                    login.ok_or_else(|| encoded.error("expected the base64 of USERNAME:PASSWORD"))?;
+                (auth.username, auth.password) = login
+                    .ok_or_else(|| encoded.error("expected the base64 of USERNAME:PASSWORD"))?;
             } else if login != Some((auth.username.clone(), auth.password.clone())) {
                 self.warn(&encoded, "is not used, because username and password take precedence");
             }

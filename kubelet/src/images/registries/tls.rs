@@ -30,7 +30,8 @@ impl Tls {
 
     /// Returns `None` for a section that sets nothing.
     pub(super) fn load(section: &Field, directory: &Path) -> Result<Option<Self>, RegistriesError> {
-        let [ca, cert, key, skip_verify] = section.fields(["ca_file", "cert_file", "key_file", "insecure_skip_verify"])?;
+        let [ca, cert, key, skip_verify] =
+            section.fields(["ca_file", "cert_file", "key_file", "insecure_skip_verify"])?;
         let mut tls = Self::without_files(skip_verify.boolean()?);
         if let Some(ca) = PemFile::read(&ca, directory)? {
             tls.roots = ca.certificates()?;
@@ -58,18 +59,28 @@ impl PartialEq for Tls {
 impl fmt::Debug for Tls {
     fn fmt(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
         let files: Vec<_> = self.files.iter().map(|(key, _)| key).collect();
-        formatter.debug_struct("Tls").field("files", &files).field("skip_verify", &self.skip_verify).finish_non_exhaustive()
+        formatter
+            .debug_struct("Tls")
+            .field("files", &files)
+            .field("skip_verify", &self.skip_verify)
+            .finish_non_exhaustive()
     }
 }
 
 fn identity(cert: &PemFile, key: &PemFile) -> Result<CertifiedKey, RegistriesError> {
     let chain = cert.certificates()?;
-    let der = PrivateKeyDer::from_pem_slice(&key.contents).map_err(|_| key.error("contains no unencrypted PEM private key"))?;
+    let der = PrivateKeyDer::from_pem_slice(&key.contents)
+        .map_err(|_| key.error("contains no unencrypted PEM private key"))?;
     let signer = rustls::crypto::ring::sign::any_supported_type(&der);
-    let signer = signer.map_err(|_| key.error("is not an RSA (2048 to 4096 bits), P-256, P-384 or Ed25519 key"))?;
-    // rustls' own comparison rejects X.509 v1 certificates, which `openssl x509 -req` writes and registries accept.
+    let signer = signer
+        .map_err(|_| key.error("is not an RSA (2048 to 4096 bits), P-256, P-384 or Ed25519 key"))?;
+    // rustls' own comparison rejects X.509 v1 certificates, which `openssl x509 -req` writes and
+    // registries accept.
     let leaf = chain.first().and_then(|leaf| x509_parser::parse_x509_certificate(leaf).ok());
-    if leaf.zip(signer.public_key()).is_some_and(|((_, leaf), public)| leaf.public_key().raw != public.as_ref()) {
+    if leaf
+        .zip(signer.public_key())
+        .is_some_and(|((_, leaf), public)| leaf.public_key().raw != public.as_ref())
+    {
         return Err(key.error(&format!("is not the key of {}", cert.path.display())));
     }
     Ok(CertifiedKey::new(chain, signer))
@@ -87,7 +98,8 @@ impl<'a> PemFile<'a> {
             return Ok(None);
         }
         let path = directory.join(field.text()?);
-        let bytes = std::fs::read(&path).map_err(|error| field.error(format!("cannot read {}: {error}", path.display())))?;
+        let bytes = std::fs::read(&path)
+            .map_err(|error| field.error(format!("cannot read {}: {error}", path.display())))?;
         let contents = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).to_vec();
         Ok(Some(Self { field, path, contents }))
     }
@@ -99,7 +111,9 @@ impl<'a> PemFile<'a> {
     fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, RegistriesError> {
         match CertificateDer::pem_slice_iter(&self.contents).collect::<Result<Vec<_>, _>>() {
             Ok(all) if all.is_empty() => Err(self.error("contains no PEM certificate")),
-            Ok(all) if all.iter().all(|der| x509_parser::parse_x509_certificate(der).is_ok()) => Ok(all),
+            Ok(all) if all.iter().all(|der| x509_parser::parse_x509_certificate(der).is_ok()) => {
+                Ok(all)
+            }
             _ => Err(self.error("contains a malformed certificate")),
         }
     }

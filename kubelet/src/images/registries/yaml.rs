@@ -1,5 +1,5 @@
-//! YAML parsing that matches Go's handling of string fields: a scalar keeps its source text, so the password `1.10` does not
-//! become the number 1.1.
+//! YAML parsing that matches Go's handling of string fields: a scalar keeps its source text, so the
+//! password `1.10` does not become the number 1.1.
 
 use std::{fmt, io};
 
@@ -27,13 +27,17 @@ pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
 /// Parses every document of a stream.
 pub fn documents(text: &str) -> Result<Vec<Node>, serde_norway::Error> {
     let text = text.trim_start_matches('\u{feff}');
-    // serde returns a scalar's source text only if a string is requested. So parse twice: the first pass locates the scalars, and
-    // the second reads them as strings.
-    let passes = serde_norway::Deserializer::from_str(text).zip(serde_norway::Deserializer::from_str(text));
-    passes.map(|(first, second)| Pass(Some(&Pass(None).deserialize(first)?)).deserialize(second)).collect()
+    // serde returns a scalar's source text only if a string is requested. So parse twice: the first
+    // pass locates the scalars, and the second reads them as strings.
+    let passes =
+        serde_norway::Deserializer::from_str(text).zip(serde_norway::Deserializer::from_str(text));
+    passes
+        .map(|(first, second)| Pass(Some(&Pass(None).deserialize(first)?)).deserialize(second))
+        .collect()
 }
 
-/// A deserializer seed for one value. Holds `None` in the first pass, and the first pass's result for that value in the second.
+/// A deserializer seed for one value. Holds `None` in the first pass, and the first pass's result
+/// for that value in the second.
 struct Pass<'a>(Option<&'a Node>);
 
 impl Pass<'_> {
@@ -147,9 +151,11 @@ impl<'a> Field<'a> {
     /// The non-null items of a list. A value that is not a list is treated as a single item.
     pub fn items(&self) -> Vec<Self> {
         let mut items = match self.node {
-            Node::List(items) => {
-                items.iter().enumerate().map(|(index, node)| Self { path: format!("{}[{index}]", self.path), node }).collect()
-            }
+            Node::List(items) => items
+                .iter()
+                .enumerate()
+                .map(|(index, node)| Self { path: format!("{}[{index}]", self.path), node })
+                .collect(),
             _ => vec![self.clone()],
         };
         items.retain(|item| !matches!(item.node, Node::Null));
@@ -164,7 +170,8 @@ impl<'a> Field<'a> {
             _ => return Err(self.error("expected a mapping")),
         };
         let (merges, own): (Vec<_>, Vec<_>) = all.iter().partition(|(key, _)| key == "<<");
-        let mut entries: Vec<_> = own.into_iter().map(|(key, node)| (key.as_str(), self.child(key, node))).collect();
+        let mut entries: Vec<_> =
+            own.into_iter().map(|(key, node)| (key.as_str(), self.child(key, node))).collect();
         for source in merges.into_iter().flat_map(|(key, node)| self.child(key, node).items()) {
             for (key, field) in source.entries()? {
                 if entries.iter().all(|(own, _)| *own != key) {
@@ -175,16 +182,20 @@ impl<'a> Field<'a> {
         Ok(entries)
     }
 
-    /// Returns the value of each of `keys`, or null for a missing key. Unknown and duplicate keys are errors.
+    /// Returns the value of each of `keys`, or null for a missing key. Unknown and duplicate keys
+    /// are errors.
     pub fn fields<const N: usize>(&self, keys: [&str; N]) -> Checked<[Self; N]> {
         let mut found: [Option<Self>; N] = [const { None }; N];
         for (key, field) in self.entries()? {
-            let index = keys.iter().position(|known| *known == key).ok_or_else(|| field.unknown(&keys))?;
+            let index =
+                keys.iter().position(|known| *known == key).ok_or_else(|| field.unknown(&keys))?;
             if let Some(first) = found[index].replace(field) {
                 return Err(first.error("duplicate key"));
             }
         }
-        Ok(std::array::from_fn(|index| found[index].take().unwrap_or_else(|| self.child(keys[index], &Node::Null))))
+        Ok(std::array::from_fn(|index| {
+            found[index].take().unwrap_or_else(|| self.child(keys[index], &Node::Null))
+        }))
     }
 
     pub fn unknown(&self, keys: &[&str]) -> super::RegistriesError {

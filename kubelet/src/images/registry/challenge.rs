@@ -23,8 +23,13 @@ pub struct TokenService {
 impl Challenge {
     /// The challenge of a 401 response.
     pub fn of(response: &Response) -> Option<Self> {
-        let headers = response.headers().get_all(header::WWW_AUTHENTICATE).into_iter().filter_map(|value| value.to_str().ok());
-        (response.status() == StatusCode::UNAUTHORIZED).then(|| Self::select(&headers.collect::<Vec<_>>().join(",")))
+        let headers = response
+            .headers()
+            .get_all(header::WWW_AUTHENTICATE)
+            .into_iter()
+            .filter_map(|value| value.to_str().ok());
+        (response.status() == StatusCode::UNAUTHORIZED)
+            .then(|| Self::select(&headers.collect::<Vec<_>>().join(",")))
     }
 
     /// Returns the header's Bearer challenge if it has one, otherwise Basic.
@@ -37,7 +42,8 @@ impl Challenge {
             if rest.is_empty() {
                 return bearer.map_or(Self::Basic, Self::Bearer);
             }
-            let (name, after) = rest.split_at(rest.find([' ', '\t', ',', '=']).unwrap_or(rest.len()));
+            let (name, after) =
+                rest.split_at(rest.find([' ', '\t', ',', '=']).unwrap_or(rest.len()));
             let Some(after) = after.trim_start().strip_prefix('=') else {
                 is_in_bearer = name.eq_ignore_ascii_case("bearer") && bearer.is_none();
                 bearer = bearer.or(is_in_bearer.then(TokenService::default));
@@ -80,8 +86,11 @@ mod tests {
 
     #[test]
     fn bearer_is_found_among_other_challenges() {
-        let expected =
-            TokenService { realm: "https://t/?a=b".into(), service: "s".into(), scope: "repository:x:pull,push".into() };
+        let expected = TokenService {
+            realm: "https://t/?a=b".into(),
+            service: "s".into(),
+            scope: "repository:x:pull,push".into(),
+        };
         for header in [
             r#"Bearer realm="https://t/?a=b",service="s",scope="repository:x:pull,push""#,
             r#"Basic realm="Bearer \"x\"", bearer Scope="repository:x:pull,push", Service = s , Realm=https://t/?a=b"#,

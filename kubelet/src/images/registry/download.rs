@@ -1,4 +1,5 @@
-//! Downloads a blob, resumes with `Range` when the connection breaks, and verifies its size and digest.
+//! Downloads a blob, resumes with `Range` when the connection breaks, and verifies its size and
+//! digest.
 
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ struct Download<'a, W> {
 }
 
 impl Registry<'_> {
-    /// Writes a blob to `out`. It is fetched from the repository, or from `external`, one of a foreign layer's URLs.
+    /// Writes a blob to `out`. It is fetched from the repository, or from `external`, one of a
+    /// foreign layer's URLs.
     pub async fn download<W: AsyncWrite + Unpin>(
         &self,
         blob: &Descriptor,
@@ -41,7 +43,10 @@ impl Registry<'_> {
             let result = match self.open(blob, external, offset).await {
                 Ok(response) => match first_byte(&response).filter(|first| *first <= before) {
                     Some(first) => download.append(response, first).await,
-                    None => Err(RegistryError::Status(StatusCode::RANGE_NOT_SATISFIABLE, "unexpected Content-Range".to_owned())),
+                    None => Err(RegistryError::Status(
+                        StatusCode::RANGE_NOT_SATISFIABLE,
+                        "unexpected Content-Range".to_owned(),
+                    )),
                 },
                 Err(error) => Err(error),
             };
@@ -51,21 +56,42 @@ impl Registry<'_> {
                     supports_ranges = false;
                     continue;
                 }
-                Err(error @ RegistryError::Transport(_)) if download.received > 0 || self.transport.prefers_retries() => error,
-                Err(error @ RegistryError::Status(status, _)) if status.is_server_error() && download.received > 0 => error,
+                Err(error @ RegistryError::Transport(_))
+                    if download.received > 0 || self.transport.prefers_retries() =>
+                {
+                    error
+                }
+                Err(error @ RegistryError::Status(status, _))
+                    if status.is_server_error() && download.received > 0 =>
+                {
+                    error
+                }
                 Err(error) => return Err(error),
             };
             if download.received > before {
                 backoff = BACKOFF.iter();
             }
             let Some(wait) = backoff.next() else { return Err(error) };
-            tracing::info!(digest = blob.digest, received = download.received, size = blob.size, %error, "resuming a download");
-            tokio::time::sleep(Duration::from_millis(*wait).mul_f64(rand::random_range(0.5..1.5))).await;
+            tracing::info!(
+                digest = blob.digest,
+                received = download.received,
+                size = blob.size,
+                %error,
+                "resuming a download",
+            );
+            tokio::time::sleep(Duration::from_millis(*wait).mul_f64(rand::random_range(0.5..1.5)))
+                .await;
         }
     }
 
-    /// Requests a blob starting at `offset`. Redirect targets are not reused between attempts, because pre-signed URLs expire.
-    async fn open(&self, blob: &Descriptor, external: Option<&Url>, offset: u64) -> Result<Response, RegistryError> {
+    /// Requests a blob starting at `offset`. Redirect targets are not reused between attempts,
+    /// because pre-signed URLs expire.
+    async fn open(
+        &self,
+        blob: &Descriptor,
+        external: Option<&Url>,
+        offset: u64,
+    ) -> Result<Response, RegistryError> {
         let range = HeaderValue::from_str(&format!("bytes={offset}-")).ok().filter(|_| offset > 0);
         let headers: HeaderMap = range.map(|range| (header::RANGE, range)).into_iter().collect();
         match external {
@@ -75,10 +101,17 @@ impl Registry<'_> {
     }
 }
 
-/// The position in the blob of a response's first byte. A server may ignore `Range` and send everything.
+/// The position in the blob of a response's first byte. A server may ignore `Range` and send
+/// everything.
 fn first_byte(response: &Response) -> Option<u64> {
     match header_text(response, header::CONTENT_RANGE) {
-        Some(range) => range.trim_start_matches("bytes").trim_start_matches([' ', '=']).split_once('-')?.0.parse().ok(),
+        Some(range) => range
+            .trim_start_matches("bytes")
+            .trim_start_matches([' ', '='])
+            .split_once('-')?
+            .0
+            .parse()
+            .ok(),
         None => (response.status() != StatusCode::PARTIAL_CONTENT).then_some(0),
     }
 }
@@ -92,7 +125,12 @@ impl<W: AsyncWrite + Unpin> Download<'_, W> {
             let chunk = match response.chunk().await {
                 Ok(Some(chunk)) => chunk,
                 _ if self.received == *size => return Ok(()),
-                Ok(None) => return Err(RegistryError::Transport(format!("it ends after {} of {size} bytes", self.received))),
+                Ok(None) => {
+                    return Err(RegistryError::Transport(format!(
+                        "it ends after {} of {size} bytes",
+                        self.received
+                    )));
+                }
                 Err(error) => return Err(RegistryError::transport(response.url(), error)),
             };
             let skipped = usize::try_from(skip).unwrap_or(usize::MAX).min(chunk.len());
@@ -100,7 +138,9 @@ impl<W: AsyncWrite + Unpin> Download<'_, W> {
             skip -= skipped as u64;
             self.received += new.len() as u64;
             if self.received > *size {
-                return Err(RegistryError::Invalid(format!("{digest:.140} has more than the {size} bytes of its manifest")));
+                return Err(RegistryError::Invalid(format!(
+                    "{digest:.140} has more than the {size} bytes of its manifest"
+                )));
             }
             self.hasher.update(new);
             self.out.write_all(new).await?;

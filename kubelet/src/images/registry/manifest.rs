@@ -17,7 +17,8 @@ const MANIFEST_BYTES_MAX: usize = 8 << 20;
 const NESTING_MAX: usize = 4;
 /// Maximum number of platforms listed in an error message.
 const LISTED_MAX: usize = 16;
-const MEDIA_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
+const MEDIA_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
+                           application/vnd.oci.image.manifest.v1+json, \
                            application/vnd.docker.distribution.manifest.list.v2+json, \
                            application/vnd.docker.distribution.manifest.v2+json, */*";
 
@@ -53,13 +54,15 @@ struct Document {
 }
 
 impl Registry<'_> {
-    /// The digest that a tag or digest resolves to, if the registry reports it. Docker Hub does not count this as a pull.
+    /// The digest that a tag or digest resolves to, if the registry reports it. Docker Hub does not
+    /// count this as a pull.
     pub async fn resolve(&self, reference: &str) -> Result<Option<String>, RegistryError> {
         let response = self.request(Method::HEAD, "manifests", reference, accept()).await?;
         Ok(header_text(&response, "docker-content-digest").map(str::to_owned))
     }
 
-    /// Fetches the manifest for this machine's platform. Each document requested by digest is verified against that digest.
+    /// Fetches the manifest for this machine's platform. Each document requested by digest is
+    /// verified against that digest.
     pub async fn manifest(&self, reference: &str) -> Result<Manifest, RegistryError> {
         let mut reference = reference.to_owned();
         let mut digests = Vec::new();
@@ -70,19 +73,29 @@ impl Registry<'_> {
             let digest = hasher.finish();
             let is_tag = digests.is_empty() && !reference.contains(':');
             if !is_tag && digest != reference {
-                return Err(RegistryError::Invalid(format!("manifest {reference:.140} has the digest {digest}")));
+                return Err(RegistryError::Invalid(format!(
+                    "manifest {reference:.140} has the digest {digest}"
+                )));
             }
             digests.push(digest);
-            let invalid = |problem: &str| RegistryError::Invalid(format!("invalid manifest: {problem:.200}"));
+            let invalid =
+                |problem: &str| RegistryError::Invalid(format!("invalid manifest: {problem:.200}"));
             match serde_json::from_slice(&body).map_err(|error| invalid(&error.to_string()))? {
                 Document { config: Some(config), layers, .. } => {
                     return Ok(Manifest { config, layers: layers.unwrap_or_default(), digests });
                 }
-                Document { manifests: Some(entries), .. } => reference = select(&entries)?.digest.clone(),
-                Document { schema_version: Some(1), .. } => {
-                    return Err(invalid("Docker's schema 1 is not supported; rebuild and push the image with a current tool"));
+                Document { manifests: Some(entries), .. } => {
+                    reference = select(&entries)?.digest.clone()
                 }
-                Document { .. } => return Err(invalid("it is neither an image manifest nor an index")),
+                Document { schema_version: Some(1), .. } => {
+                    return Err(invalid(
+                        "Docker's schema 1 is not supported; rebuild and push the image with a \
+                         current tool",
+                    ));
+                }
+                Document { .. } => {
+                    return Err(invalid("it is neither an image manifest nor an index"));
+                }
             }
         }
         Err(RegistryError::Invalid(format!("more than {NESTING_MAX} nested indexes")))
@@ -92,7 +105,9 @@ impl Registry<'_> {
     async fn manifest_body(&self, reference: &str) -> Result<Vec<u8>, RegistryError> {
         let request = || self.request(Method::GET, "manifests", reference, accept());
         match read_body(request().await?, MANIFEST_BYTES_MAX).await {
-            Err(RegistryError::Transport(_)) => read_body(request().await?, MANIFEST_BYTES_MAX).await,
+            Err(RegistryError::Transport(_)) => {
+                read_body(request().await?, MANIFEST_BYTES_MAX).await
+            }
             result => result,
         }
     }
@@ -106,9 +121,12 @@ fn select(entries: &[Descriptor]) -> Result<&Descriptor, RegistryError> {
     let platforms = entries.iter().map(|entry| entry.platform.as_ref());
     let supported = platform::supported();
     platform::select(platforms.clone(), &supported).map(|index| &entries[index]).ok_or_else(|| {
-        let offered: Vec<String> = platforms.flatten().take(LISTED_MAX).map(Platform::to_string).collect();
+        let offered: Vec<String> =
+            platforms.flatten().take(LISTED_MAX).map(Platform::to_string).collect();
         let own = &supported[0];
         let offered = offered.join(", ");
-        RegistryError::Invalid(format!("no match for platform in manifest: the node is {own}, the image has [{offered}]"))
+        RegistryError::Invalid(format!(
+            "no match for platform in manifest: the node is {own}, the image has [{offered}]"
+        ))
     })
 }

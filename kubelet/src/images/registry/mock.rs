@@ -46,7 +46,10 @@ impl Call {
 
     /// A challenge whose token service is this server.
     pub fn bearer_challenge(&self) -> Reply {
-        let challenge = format!("Bearer realm=\"http://{}/token?a=b\",service=\"s\",scope=\"extra\"", self.header("host"));
+        let challenge = format!(
+            "Bearer realm=\"http://{}/token?a=b\",service=\"s\",scope=\"extra\"",
+            self.header("host")
+        );
         Reply::status(401).header("www-authenticate", &challenge)
     }
 }
@@ -90,9 +93,13 @@ impl Server {
         Self::start_with(None, handler).await
     }
 
-    pub async fn start_with(tls: Option<ServerConfig>, handler: impl Fn(&Call) -> Reply + Send + Sync + 'static) -> Self {
+    pub async fn start_with(
+        tls: Option<ServerConfig>,
+        handler: impl Fn(&Call) -> Reply + Send + Sync + 'static,
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let server = Self { host: listener.local_addr().unwrap().to_string(), calls: Arc::default() };
+        let server =
+            Self { host: listener.local_addr().unwrap().to_string(), calls: Arc::default() };
         let calls: _ = Arc::clone(&server.calls);
         let handler: Arc<Handler> = Arc::new(handler);
         let tls = tls.map(|config| TlsAcceptor::from(Arc::new(config)));
@@ -131,9 +138,13 @@ async fn serve(
         }
     }
     let head = String::from_utf8(head).unwrap();
-    let headers: BTreeMap<String, String> =
-        head.lines().filter_map(|line| line.split_once(": ")).map(|(name, value)| (name.to_lowercase(), value.into())).collect();
-    let mut body = vec![0; headers.get("content-length").map_or(0, |length| length.parse().unwrap())];
+    let headers: BTreeMap<String, String> = head
+        .lines()
+        .filter_map(|line| line.split_once(": "))
+        .map(|(name, value)| (name.to_lowercase(), value.into()))
+        .collect();
+    let mut body =
+        vec![0; headers.get("content-length").map_or(0, |length| length.parse().unwrap())];
     stream.read_exact(&mut body).await?;
     let [method, target] = [0, 1].map(|index| head.split(' ').nth(index).unwrap().to_owned());
     let repeats = calls.lock().iter().filter(|call| call.target == target).count();
@@ -143,12 +154,24 @@ async fn serve(
     if let Some(gate) = &reply.gate {
         gate.acquire().await.unwrap().forget();
     }
-    let length = if reply.is_endless { String::new() } else { format!("content-length: {}\r\n", reply.body.len()) };
+    let length = if reply.is_endless {
+        String::new()
+    } else {
+        format!("content-length: {}\r\n", reply.body.len())
+    };
     stream
-        .write_all(format!("HTTP/1.1 {} X\r\nconnection: close\r\n{length}{}\r\n", reply.status, reply.headers).as_bytes())
+        .write_all(
+            format!(
+                "HTTP/1.1 {} X\r\nconnection: close\r\n{length}{}\r\n",
+                reply.status, reply.headers
+            )
+            .as_bytes(),
+        )
         .await?;
     if call.method != "HEAD" {
-        stream.write_all(&reply.body[..reply.cut.unwrap_or(usize::MAX).min(reply.body.len())]).await?;
+        stream
+            .write_all(&reply.body[..reply.cut.unwrap_or(usize::MAX).min(reply.body.len())])
+            .await?;
     }
     if reply.is_endless {
         loop {
@@ -187,15 +210,23 @@ impl Image {
         let layers: Vec<Vec<u8>> = names.iter().map(|name| archive(&[(name, b"1")])).collect();
         let config = config("/run", &layers.iter().map(Vec::as_slice).collect::<Vec<_>>());
         let descriptor = |bytes: &Vec<u8>| json!({"digest": digest(bytes), "size": bytes.len()});
-        let mut manifest = json!({"schemaVersion": 2, "config": descriptor(&config), "layers": layers.iter().map(descriptor).collect::<Value>()});
+        let mut manifest = json!({
+            "schemaVersion": 2,
+            "config": descriptor(&config),
+            "layers": layers.iter().map(descriptor).collect::<Value>(),
+        });
         edit(&mut manifest);
         let manifest = manifest.to_string().into_bytes();
         let entry = |bytes: &[u8], architecture: &str, variant: &str| {
             let platform = json!({"os": "linux", "architecture": architecture, "variant": variant});
             json!({"digest": digest(bytes), "size": bytes.len(), "platform": platform})
         };
-        let entries =
-            [entry(b"", "amd64", "v3"), entry(b"", "arm", "v7"), entry(&manifest, "amd64", ""), entry(&manifest, "arm64", "v8")];
+        let entries = [
+            entry(b"", "amd64", "v3"),
+            entry(b"", "arm", "v7"),
+            entry(&manifest, "amd64", ""),
+            entry(&manifest, "arm64", "v8"),
+        ];
         let index = json!({"schemaVersion": 2, "manifests": entries}).to_string().into_bytes();
         let mut image = Self {
             files: BTreeMap::from([("1".to_owned(), index.clone())]),
@@ -203,22 +234,37 @@ impl Image {
             id: digest(&config),
             layers: layers.iter().map(|layer| digest(layer)).collect(),
         };
-        image.files.extend(layers.into_iter().chain([config, manifest, index]).map(|bytes| (digest(&bytes), bytes)));
+        image.files.extend(
+            layers
+                .into_iter()
+                .chain([config, manifest, index])
+                .map(|bytes| (digest(&bytes), bytes)),
+        );
         image
     }
 
     /// Replies as a registry that has the image in every repository.
     pub fn reply(&self, call: &Call) -> Reply {
         let Some(bytes) = self.files.get(call.name()) else { return Reply::status(404) };
-        match call.header("range").strip_prefix("bytes=").and_then(|range| range.trim_end_matches('-').parse::<usize>().ok()) {
-            Some(first) => Reply { status: 206, ..Reply::ok(&bytes[first..]) }
-                .header("content-range", &format!("bytes {first}-{}/{}", bytes.len() - 1, bytes.len())),
+        match call
+            .header("range")
+            .strip_prefix("bytes=")
+            .and_then(|range| range.trim_end_matches('-').parse::<usize>().ok())
+        {
+            Some(first) => Reply { status: 206, ..Reply::ok(&bytes[first..]) }.header(
+                "content-range",
+                &format!("bytes {first}-{}/{}", bytes.len() - 1, bytes.len()),
+            ),
             None => Reply::ok(bytes.clone()).header("docker-content-digest", &digest(bytes)),
         }
     }
 
-    /// Starts a registry. `intercept` gets each request and the regular reply, and returns the reply to send.
-    pub async fn serve(&self, intercept: impl Fn(&Call, Reply) -> Reply + Send + Sync + 'static) -> Server {
+    /// Starts a registry. `intercept` gets each request and the regular reply, and returns the
+    /// reply to send.
+    pub async fn serve(
+        &self,
+        intercept: impl Fn(&Call, Reply) -> Reply + Send + Sync + 'static,
+    ) -> Server {
         let image = self.clone();
         Server::start(move |call| intercept(call, image.reply(call))).await
     }
@@ -237,7 +283,11 @@ impl Node {
         let directory = tempfile::tempdir().unwrap();
         let store = Arc::new(ImageStore::open(directory.path()).unwrap());
         let registries = Registries::parse(registries, directory.path()).unwrap();
-        Self { puller: Puller::new(Arc::clone(&store), registries, None, PULLS_AT_ONCE), store, directory }
+        Self {
+            puller: Puller::new(Arc::clone(&store), registries, None, PULLS_AT_ONCE),
+            store,
+            directory,
+        }
     }
 
     /// Pulls `HOST/team/app:1`. Returns the image's ID or the error message.

@@ -19,27 +19,42 @@ impl Platform {
         Self { os: "linux".to_owned(), architecture: architecture.to_owned(), variant }
     }
 
-    /// The canonical spelling, as in containerd: an architecture's baseline has no variant, except on 32-bit ARM.
+    /// The canonical spelling, as in containerd: an architecture's baseline has no variant, except
+    /// on 32-bit ARM.
     fn normalized(&self) -> Self {
         let architecture = self.architecture.to_lowercase();
         let variant = self.variant.as_deref().unwrap_or_default().to_lowercase();
-        let (architecture, version) = match (architecture.as_str(), variant.trim_start_matches('v')) {
+        let (architecture, version) = match (architecture.as_str(), variant.trim_start_matches('v'))
+        {
             ("i386" | "386", _) => ("386", ""),
-            ("amd64" | "x86_64" | "x86-64", version) => ("amd64", if version == "1" { "" } else { version }),
-            ("arm64" | "aarch64", version) => ("arm64", if matches!(version, "8" | "8.0") { "" } else { version }),
+            ("amd64" | "x86_64" | "x86-64", version) => {
+                ("amd64", if version == "1" { "" } else { version })
+            }
+            ("arm64" | "aarch64", version) => {
+                ("arm64", if matches!(version, "8" | "8.0") { "" } else { version })
+            }
             ("armhf", _) | ("arm", "") => ("arm", "7"),
             ("armel", _) => ("arm", "6"),
             other => other,
         };
         let os = if self.os.is_empty() { "linux".to_owned() } else { self.os.to_lowercase() };
-        Self { os, ..Self::linux(architecture, &if version.is_empty() { String::new() } else { format!("v{version}") }) }
+        Self {
+            os,
+            ..Self::linux(
+                architecture,
+                &if version.is_empty() { String::new() } else { format!("v{version}") },
+            )
+        }
     }
 }
 
 impl fmt::Display for Platform {
     fn fmt(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
         write!(formatter, "{:.20}/{:.20}", self.os, self.architecture)?;
-        self.variant.iter().filter(|variant| !variant.is_empty()).try_for_each(|variant| write!(formatter, "/{variant:.20}"))
+        self.variant
+            .iter()
+            .filter(|variant| !variant.is_empty())
+            .try_for_each(|variant| write!(formatter, "/{variant:.20}"))
     }
 }
 
@@ -48,14 +63,21 @@ pub fn supported() -> Vec<Platform> {
     supported_on(std::env::consts::ARCH, x86_64_level())
 }
 
-/// The platforms that an architecture can run, best first. The baseline variant comes first, as in containerd, so that all nodes
-/// of an architecture run the same image.
+/// The platforms that an architecture can run, best first. The baseline variant comes first, as in
+/// containerd, so that all nodes of an architecture run the same image.
 fn supported_on(architecture: &str, x86_64_level: u8) -> Vec<Platform> {
-    let arm = |newest: u8| (5..=newest).rev().map(|version| Platform::linux("arm", &format!("v{version}")));
+    let arm = |newest: u8| {
+        (5..=newest).rev().map(|version| Platform::linux("arm", &format!("v{version}")))
+    };
     match architecture {
         "x86_64" => {
-            let levels = (2..=x86_64_level).map(|level| Platform::linux("amd64", &format!("v{level}")));
-            [Platform::linux("amd64", "")].into_iter().chain(levels).chain([Platform::linux("386", "")]).collect()
+            let levels =
+                (2..=x86_64_level).map(|level| Platform::linux("amd64", &format!("v{level}")));
+            [Platform::linux("amd64", "")]
+                .into_iter()
+                .chain(levels)
+                .chain([Platform::linux("386", "")])
+                .collect()
         }
         "aarch64" => [Platform::linux("arm64", "")].into_iter().chain(arm(8)).collect(),
         "arm" => arm(7).collect(),
@@ -72,8 +94,18 @@ fn x86_64_level() -> u8 {
     use std::arch::is_x86_feature_detected as has;
     let levels = [
         has!("cmpxchg16b") && has!("popcnt") && has!("ssse3") && has!("sse4.2"),
-        has!("avx2") && has!("bmi1") && has!("bmi2") && has!("f16c") && has!("fma") && has!("lzcnt") && has!("movbe"),
-        has!("avx512f") && has!("avx512bw") && has!("avx512cd") && has!("avx512dq") && has!("avx512vl"),
+        has!("avx2")
+            && has!("bmi1")
+            && has!("bmi2")
+            && has!("f16c")
+            && has!("fma")
+            && has!("lzcnt")
+            && has!("movbe"),
+        has!("avx512f")
+            && has!("avx512bw")
+            && has!("avx512cd")
+            && has!("avx512dq")
+            && has!("avx512vl"),
     ];
     levels.into_iter().take_while(|supported| *supported).fold(1, |level, _| level + 1)
 }
@@ -83,13 +115,21 @@ fn x86_64_level() -> u8 {
     1
 }
 
-/// Returns the position of the best entry, preferring the first on a tie. An entry without a platform ranks last.
-pub fn select<'a>(entries: impl Iterator<Item = Option<&'a Platform>>, supported: &[Platform]) -> Option<usize> {
+/// Returns the position of the best entry, preferring the first on a tie. An entry without a
+/// platform ranks last.
+pub fn select<'a>(
+    entries: impl Iterator<Item = Option<&'a Platform>>,
+    supported: &[Platform],
+) -> Option<usize> {
     let rank = |entry: Option<&Platform>| match entry.map(Platform::normalized) {
         Some(entry) => supported.iter().position(|platform| *platform == entry),
         None => Some(supported.len()),
     };
-    entries.enumerate().filter_map(|(index, entry)| Some((rank(entry)?, index))).min().map(|(_, index)| index)
+    entries
+        .enumerate()
+        .filter_map(|(index, entry)| Some((rank(entry)?, index)))
+        .min()
+        .map(|(_, index)| index)
 }
 
 #[cfg(test)]
@@ -99,7 +139,12 @@ mod tests {
     #[test]
     fn the_best_variant_is_selected() {
         for (machine, level, entries, expected) in [
-            ("x86_64", 4, "linux/amd64/v3 linux/386 windows/amd64 linux/amd64 linux/amd64/v1", Some(3)),
+            (
+                "x86_64",
+                4,
+                "linux/amd64/v3 linux/386 windows/amd64 linux/amd64 linux/amd64/v1",
+                Some(3),
+            ),
             ("x86_64", 1, "unknown/unknown linux/amd64/v2 Linux/x86_64/v1", Some(2)),
             ("x86_64", 3, "linux/amd64/v4 linux/386 linux/amd64/v3", Some(2)),
             ("x86_64", 2, "linux/amd64/v3 linux/arm64", None),
@@ -115,7 +160,11 @@ mod tests {
                 Some(Platform { os: os.to_owned(), ..Platform::linux(architecture, variant) })
             };
             let platforms: Vec<_> = entries.split(' ').map(parse).collect();
-            assert_eq!(select(platforms.iter().map(Option::as_ref), &supported_on(machine, level)), expected, "{entries}");
+            assert_eq!(
+                select(platforms.iter().map(Option::as_ref), &supported_on(machine, level)),
+                expected,
+                "{entries}"
+            );
         }
     }
 }

@@ -1,20 +1,21 @@
-//! Selects the HTTP proxy of a request, from `--image-proxy` or from the environment as Go does. Pure.
-//! <https://pkg.go.dev/golang.org/x/net/http/httpproxy>
+//! Selects the HTTP proxy of a request, from `--image-proxy` or from the environment as Go does.
+//! Pure. <https://pkg.go.dev/golang.org/x/net/http/httpproxy>
 
 use kontiki_host::no_proxy::NoProxy;
 use url::Url;
 
 use crate::images::registries::is_loopback;
 
-/// A proxy's URL, or why the setting cannot be used. The URL may contain credentials and is never logged.
+/// A proxy's URL, or why the setting cannot be used. The URL may contain credentials and is never
+/// logged.
 type Setting = Option<Result<Url, String>>;
 
 /// The proxy settings of an agent.
 pub struct Proxies {
     http: Setting,
     https: Setting,
-    /// Whether loopback requests are proxied too. Set by `--image-proxy`, so that the nodes of a local cluster can reach
-    /// registries on the host's loopback address.
+    /// Whether loopback requests are proxied too. Set by `--image-proxy`, so that the nodes of a
+    /// local cluster can reach registries on the host's loopback address.
     includes_loopback: bool,
     no_proxy: NoProxy,
 }
@@ -23,15 +24,20 @@ impl Proxies {
     /// `environment` returns the value of a variable.
     pub fn new(image_proxy: Option<&str>, environment: impl Fn(&str) -> Option<String>) -> Self {
         let variable = |name: &str| {
-            [name.to_owned(), name.to_lowercase()].iter().filter_map(|name| environment(name)).find(|value| !value.is_empty())
+            [name.to_owned(), name.to_lowercase()]
+                .iter()
+                .filter_map(|name| environment(name))
+                .find(|value| !value.is_empty())
         };
         let image_proxy = image_proxy.filter(|url| !url.is_empty());
         let from_variable = |name: &str| variable(name).map(|value| parse(name, &value));
         let setting = |name: &str| match image_proxy {
             Some(url) => Some(parse("--image-proxy", url)),
-            // Ignore an unsupported ALL_PROXY value such as a SOCKS proxy: Go does not read this variable, so it is probably
-            // meant for other programs.
-            None => from_variable(name).or_else(|| from_variable("ALL_PROXY").filter(Result::is_ok)),
+            // Ignore an unsupported ALL_PROXY value such as a SOCKS proxy: Go does not read this
+            // variable, so it is probably meant for other programs.
+            None => {
+                from_variable(name).or_else(|| from_variable("ALL_PROXY").filter(Result::is_ok))
+            }
         };
         Self {
             http: setting("HTTP_PROXY"),
@@ -54,10 +60,14 @@ impl Proxies {
 }
 
 fn parse(source: &str, text: &str) -> Result<Url, String> {
-    let text = if text.contains("://") { text.to_owned() } else { format!("http://{}", text.trim()) };
+    let text =
+        if text.contains("://") { text.to_owned() } else { format!("http://{}", text.trim()) };
     match Url::parse(&text) {
         Ok(url) if matches!(url.scheme(), "http" | "https") => Ok(url),
-        Ok(url) => Err(format!("{source}: {} proxies are not supported, only http and https", url.scheme())),
+        Ok(url) => Err(format!(
+            "{source}: {} proxies are not supported, only http and https",
+            url.scheme()
+        )),
         Err(error) => Err(format!("{source} is not a valid URL: {error}")),
     }
 }
@@ -66,15 +76,25 @@ fn parse(source: &str, text: &str) -> Result<Url, String> {
 mod tests {
     use super::*;
 
-    fn select(image_proxy: Option<&str>, environment: &[(&str, &str)], url: &str) -> Result<Option<String>, String> {
-        let variable = |name: &str| environment.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
+    fn select(
+        image_proxy: Option<&str>,
+        environment: &[(&str, &str)],
+        url: &str,
+    ) -> Result<Option<String>, String> {
+        let variable = |name: &str| {
+            environment.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned())
+        };
         let proxies = Proxies::new(image_proxy, variable);
         Ok(proxies.select(&url.parse().unwrap())?.map(|proxy| proxy.host_str().unwrap().to_owned()))
     }
 
     #[test]
     fn image_proxy_flag_applies_to_loopback_but_environment_proxies_do_not() {
-        let environment = [("HTTPS_PROXY", "secure:3128"), ("HTTP_PROXY", ""), ("http_proxy", "http://plain:3128")];
+        let environment = [
+            ("HTTPS_PROXY", "secure:3128"),
+            ("HTTP_PROXY", ""),
+            ("http_proxy", "http://plain:3128"),
+        ];
         for (url, expected) in [
             ("https://r.test", Some("secure")),
             ("http://r.test", Some("plain")),
@@ -83,10 +103,17 @@ mod tests {
             ("http://[::1]:5001", None),
         ] {
             assert_eq!(select(None, &environment, url).unwrap().as_deref(), expected, "{url}");
-            assert_eq!(select(Some("http://flag:1"), &environment, url).unwrap().as_deref(), Some("flag"), "{url}");
+            assert_eq!(
+                select(Some("http://flag:1"), &environment, url).unwrap().as_deref(),
+                Some("flag"),
+                "{url}"
+            );
         }
         assert_eq!(select(None, &[("HTTP_PROXY", "plain")], "https://r.test"), Ok(None));
-        assert_eq!(select(None, &[("all_proxy", "all")], "https://r.test"), Ok(Some("all".to_owned())));
+        assert_eq!(
+            select(None, &[("all_proxy", "all")], "https://r.test"),
+            Ok(Some("all".to_owned()))
+        );
     }
 
     #[test]
@@ -108,7 +135,11 @@ mod tests {
             ("10.0.0.1:5000", "http://10.0.0.1:5000", true),
             (",", "https://corp.test", false),
         ] {
-            assert_eq!(select(Some("flag"), &[("no_proxy", entry)], url).unwrap().is_none(), is_direct, "{entry} {url}");
+            assert_eq!(
+                select(Some("flag"), &[("no_proxy", entry)], url).unwrap().is_none(),
+                is_direct,
+                "{entry} {url}"
+            );
         }
     }
 

@@ -9,8 +9,8 @@ use jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
 const THROTTLED_RETRIES: u32 = 5;
 /// Maximum number of retries after a server error or a broken connection.
 const ERROR_RETRIES: u32 = 2;
-/// Maximum total retry delay of one request. Beyond this limit the request fails, so that the pull does not hold its concurrency
-/// slot.
+/// Maximum total retry delay of one request. Beyond this limit the request fails, so that the pull
+/// does not hold its concurrency slot.
 const WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// The result of one attempt.
@@ -31,13 +31,23 @@ pub struct Retries {
 }
 
 impl Retries {
-    /// The wait before the next attempt, or `None` if the outcome is final. `jitter`, from 0 to 1, only lengthens the wait.
-    pub fn next(&mut self, outcome: Outcome, retry_server_errors: bool, jitter: f64) -> Option<Duration> {
+    /// The wait before the next attempt, or `None` if the outcome is final. `jitter`, from 0 to 1,
+    /// only lengthens the wait.
+    pub fn next(
+        &mut self,
+        outcome: Outcome,
+        retry_server_errors: bool,
+        jitter: f64,
+    ) -> Option<Duration> {
         let (count, limit, first_wait, requested) = match outcome {
             Outcome::Response(status, requested) => match status.as_u16() {
                 408 | 429 => (&mut self.throttled, THROTTLED_RETRIES, 500, requested),
-                503 if requested.is_some() => (&mut self.throttled, THROTTLED_RETRIES, 500, requested),
-                500 | 502..=504 if retry_server_errors => (&mut self.errors, ERROR_RETRIES, 250, requested),
+                503 if requested.is_some() => {
+                    (&mut self.throttled, THROTTLED_RETRIES, 500, requested)
+                }
+                500 | 502..=504 if retry_server_errors => {
+                    (&mut self.errors, ERROR_RETRIES, 250, requested)
+                }
                 _ => return None,
             },
             Outcome::Closed => (&mut self.errors, ERROR_RETRIES, 100, None),
@@ -52,7 +62,8 @@ impl Retries {
     }
 }
 
-/// Parses `Retry-After`: seconds or an HTTP date. A date counts from the response's `Date`, because clocks differ.
+/// Parses `Retry-After`: seconds or an HTTP date. A date counts from the response's `Date`, because
+/// clocks differ.
 pub fn retry_after(value: &str, date: Option<&str>, now: Timestamp) -> Option<Duration> {
     if let Ok(seconds) = value.trim().parse::<f64>() {
         return Duration::try_from_secs_f64(seconds).ok();
@@ -67,9 +78,14 @@ mod tests {
     use super::*;
 
     fn waits(status: u16, requested: Option<u64>, retry_server_errors: bool) -> Vec<u128> {
-        let outcome = Outcome::Response(StatusCode::from_u16(status).unwrap(), requested.map(Duration::from_secs));
+        let outcome = Outcome::Response(
+            StatusCode::from_u16(status).unwrap(),
+            requested.map(Duration::from_secs),
+        );
         let mut retries = Retries::default();
-        std::iter::from_fn(|| retries.next(outcome, retry_server_errors, 0.0)).map(|wait| wait.as_millis()).collect()
+        std::iter::from_fn(|| retries.next(outcome, retry_server_errors, 0.0))
+            .map(|wait| wait.as_millis())
+            .collect()
     }
 
     #[test]
@@ -78,7 +94,9 @@ mod tests {
         assert_eq!(waits(503, Some(50), false), [50_000; 2]);
         assert_eq!(waits(429, None, false), [500, 1000, 2000, 4000, 8000]);
         assert_eq!(waits(500, None, true), [250, 500]);
-        for (status, requested, retry_server_errors) in [(429, Some(u64::MAX), true), (500, None, false), (404, Some(1), true)] {
+        for (status, requested, retry_server_errors) in
+            [(429, Some(u64::MAX), true), (500, None, false), (404, Some(1), true)]
+        {
             assert!(waits(status, requested, retry_server_errors).is_empty(), "{status}");
         }
     }

@@ -25,10 +25,12 @@ fn basic_challenge() -> Reply {
     Reply::status(401).header("www-authenticate", "Basic realm=\"r\"")
 }
 
-/// Starts a registry with token authentication. `accepts` approves a token request or returns the error status.
+/// Starts a registry with token authentication. `accepts` approves a token request or returns the
+/// error status.
 async fn with_tokens(image: &Image, accepts: fn(&Call) -> Result<(), u16>) -> Server {
     let registry = move |call: &Call, reply| match call.name() {
-        "token" => accepts(call).map_or_else(Reply::status, |()| Reply::ok(r#"{"token": "", "access_token": "t"}"#)),
+        "token" => accepts(call)
+            .map_or_else(Reply::status, |()| Reply::ok(r#"{"token": "", "access_token": "t"}"#)),
         _ if call.header("authorization") == "Bearer t" => reply,
         _ => call.bearer_challenge(),
     };
@@ -39,12 +41,21 @@ async fn with_tokens(image: &Image, accepts: fn(&Call) -> Result<(), u16>) -> Se
 #[ignore = "needs root"]
 async fn a_password_is_exchanged_for_one_token() {
     let image = Image::new(&["a", "b", "c"]);
-    let server = with_tokens(&image, |call| (call.header("authorization") == basic("u:p")).then_some(()).ok_or(401)).await;
-    assert_eq!(Node::new("").pull(&server.host, Some(&RegistryAuth::login("u", "p"))).await, Ok(image.id));
+    let server = with_tokens(&image, |call| {
+        (call.header("authorization") == basic("u:p")).then_some(()).ok_or(401)
+    })
+    .await;
+    assert_eq!(
+        Node::new("").pull(&server.host, Some(&RegistryAuth::login("u", "p"))).await,
+        Ok(image.id)
+    );
     assert_eq!(server.calls("")[0].header("authorization"), "");
     let targets: Vec<_> = server.calls("/token").into_iter().map(|call| call.target).collect();
     assert_eq!(targets, ["/token?a=b&service=s&scope=extra&scope=repository%3Ateam%2Fapp%3Apull"]);
-    let error = Node::new("").pull(&server.host, Some(&RegistryAuth::login("u", "wrong"))).await.unwrap_err();
+    let error = Node::new("")
+        .pull(&server.host, Some(&RegistryAuth::login("u", "wrong")))
+        .await
+        .unwrap_err();
     assert!(error.ends_with("/token: 401 Unauthorized"), "{error}");
 }
 
@@ -52,12 +63,22 @@ async fn a_password_is_exchanged_for_one_token() {
 #[ignore = "needs root"]
 async fn every_kind_of_configured_credentials_works() {
     let image = Image::new(&["a"]);
-    let oauth_only = |call: &Call| match call.body.split("&service=s&scope=extra+repository").next() {
-        Some("grant_type=refresh_token&refresh_token=i%2Bd" | "grant_type=password&username=u&password=p") => Ok(()),
+    let oauth_only = |call: &Call| match call.body.split("&service=s&scope=extra+repository").next()
+    {
+        Some(
+            "grant_type=refresh_token&refresh_token=i%2Bd"
+            | "grant_type=password&username=u&password=p",
+        ) => Ok(()),
         _ => Err(if call.method == "GET" { 405 } else { 401 }),
     };
     let server = with_tokens(&image, oauth_only).await;
-    for auth in ["{identity_token: i+d}", "{username: u, identitytoken: i+d}", "{password: i+d}", "{auth: dTpw}", "{token: t}"] {
+    for auth in [
+        "{identity_token: i+d}",
+        "{username: u, identitytoken: i+d}",
+        "{password: i+d}",
+        "{auth: dTpw}",
+        "{token: t}",
+    ] {
         let node = Node::new(&format!("configs: {{\"{}\": {{auth: {auth}}}}}", server.host));
         assert_eq!(node.pull(&server.host, None).await.as_ref(), Ok(&image.id), "{auth}");
     }
@@ -70,9 +91,14 @@ async fn a_token_that_expires_during_a_pull_is_replaced() {
     let valid = AtomicUsize::new(0);
     let registry = move |call: &Call, reply| match call.name() {
         "token" => Reply::ok(format!(r#"{{"token": "{}"}}"#, valid.load(Ordering::Relaxed))),
-        _ if call.header("authorization") != format!("Bearer {}", valid.load(Ordering::Relaxed)) => call.bearer_challenge(),
+        _ if call.header("authorization")
+            != format!("Bearer {}", valid.load(Ordering::Relaxed)) =>
+        {
+            call.bearer_challenge()
+        }
         _ => {
-            // Expire the first token after the first blob request, which fetches the image configuration.
+            // Expire the first token after the first blob request, which fetches the image
+            // configuration.
             valid.store(call.target.contains("/blobs/").into(), Ordering::Relaxed);
             reply
         }
@@ -93,7 +119,9 @@ async fn credentials_are_sent_after_anonymous_403_or_404() {
             _ => basic_challenge(),
         };
         let server = image.serve(registry).await;
-        assert!(Node::new("").pull(&server.host, Some(&RegistryAuth::login("u", "p"))).await.is_ok());
+        assert!(
+            Node::new("").pull(&server.host, Some(&RegistryAuth::login("u", "p"))).await.is_ok()
+        );
         for auth in [None, Some(RegistryAuth::login("u", "wrong"))] {
             let error = Node::new("").pull(&server.host, auth.as_ref()).await.unwrap_err();
             assert!(error.ends_with(message), "{error}");
@@ -105,20 +133,28 @@ async fn credentials_are_sent_after_anonymous_403_or_404() {
 #[ignore = "needs root"]
 async fn redirects_do_not_carry_credentials_to_another_origin() {
     let image = Image::new(&["a"]);
-    let anonymous = with_tokens(&image, |call| call.header("authorization").is_empty().then_some(()).ok_or(400)).await;
+    let anonymous = with_tokens(&image, |call| {
+        call.header("authorization").is_empty().then_some(()).ok_or(400)
+    })
+    .await;
     let private = Server::start(|_| basic_challenge()).await;
     for (storage, succeeds) in [(anonymous, true), (private, false)] {
         let host = storage.host.clone();
         let registry = move |call: &Call| match call.header("authorization") {
             "" => basic_challenge(),
-            _ => Reply::status(307).header("location", &format!("http://{host}/{}?signature=secret", call.name())),
+            _ => Reply::status(307)
+                .header("location", &format!("http://{host}/{}?signature=secret", call.name())),
         };
         let server = Server::start(registry).await;
-        let pulled = Node::new("configs: {'*': {auth: {username: u, password: p}}}").pull(&server.host, None).await;
+        let pulled = Node::new("configs: {'*': {auth: {username: u, password: p}}}")
+            .pull(&server.host, None)
+            .await;
         assert_eq!(pulled.is_ok(), succeeds, "{pulled:?}");
         assert!(!format!("{pulled:?}").contains("secret"), "{pulled:?}");
         assert!(!storage.calls("").is_empty());
-        assert!(storage.calls("").iter().all(|call| !call.header("authorization").starts_with("Basic")));
+        assert!(
+            storage.calls("").iter().all(|call| !call.header("authorization").starts_with("Basic"))
+        );
     }
 }
 
@@ -127,7 +163,9 @@ async fn redirects_do_not_carry_credentials_to_another_origin() {
 async fn a_rate_limited_request_waits_for_retry_after() {
     let image = Image::new(&["a"]);
     let first = OnceLock::new();
-    let registry = move |_: &Call, reply| match first.get_or_init(Instant::now).elapsed() < Duration::from_secs(1) {
+    let registry = move |_: &Call, reply| match first.get_or_init(Instant::now).elapsed()
+        < Duration::from_secs(1)
+    {
         true => Reply::status(429).header("retry-after", "1"),
         false => reply,
     };
@@ -136,7 +174,11 @@ async fn a_rate_limited_request_waits_for_retry_after() {
     assert_eq!(server.calls("/manifests/1").len(), 2);
     let exhausted = Server::start(|_| Reply::status(429).header("retry-after", "21600")).await;
     let error = Node::new("").pull(&exhausted.host, None).await.unwrap_err();
-    assert!(error.ends_with("429 Too Many Requests (Retry-After: 21600)") && exhausted.calls("").len() == 1, "{error}");
+    assert!(
+        error.ends_with("429 Too Many Requests (Retry-After: 21600)")
+            && exhausted.calls("").len() == 1,
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -159,7 +201,11 @@ async fn a_broken_download_resumes() {
             _ => reply,
         };
         let server = image.serve(registry).await;
-        assert_eq!(Node::new("").pull(&server.host, None).await.as_ref(), Ok(&image.id), "{range_support}");
+        assert_eq!(
+            Node::new("").pull(&server.host, None).await.as_ref(),
+            Ok(&image.id),
+            "{range_support}"
+        );
         let calls = server.calls(&image.layers[0]);
         assert_eq!(calls.iter().map(|call| call.header("range")).collect::<Vec<_>>(), expected);
     }
@@ -172,7 +218,9 @@ async fn blobs_may_be_named_by_sha512() {
     let layer = &plain.files[&plain.layers[0]];
     for (hashed, succeeds) in [(layer.as_slice(), true), (b"other", false)] {
         let digest = format!("sha512:{}", hex::encode(Sha512::digest(hashed)));
-        let mut image = Image::edited(&["a"], |manifest| manifest["layers"][0]["digest"] = digest.clone().into());
+        let mut image = Image::edited(&["a"], |manifest| {
+            manifest["layers"][0]["digest"] = digest.clone().into()
+        });
         image.files.insert(digest, layer.clone());
         let server = image.serve(|_, reply| reply).await;
         assert_eq!(Node::new("").pull(&server.host, None).await.is_ok(), succeeds);
@@ -182,7 +230,9 @@ async fn blobs_may_be_named_by_sha512() {
 #[tokio::test]
 async fn responses_and_redirects_are_bounded() {
     let endless = |status| Reply { is_endless: true, ..Reply::status(status) };
-    let tokens = move |call: &Call| if call.name() == "token" { endless(200) } else { call.bearer_challenge() };
+    let tokens = move |call: &Call| {
+        if call.name() == "token" { endless(200) } else { call.bearer_challenge() }
+    };
     for (server, message) in [
         (Server::start(move |_| endless(200)).await, "has more than"),
         (Server::start(move |_| endless(403)).await, "403 Forbidden"),
@@ -217,11 +267,15 @@ async fn plain_http_pull_from_localhost_goes_through_image_proxy() {
     let proxy = image.serve(|_, reply| reply).await;
     let host = closed.replace("127.0.0.1", "localhost");
     let mut node = Node::new("");
-    node.puller.set_proxies(super::Proxies::new(Some(&format!("http://u:p%40@{}", proxy.host)), |_| None));
+    node.puller
+        .set_proxies(super::Proxies::new(Some(&format!("http://u:p%40@{}", proxy.host)), |_| None));
     assert_eq!(node.pull(&host, None).await, Ok(image.id));
     for call in proxy.calls("") {
         assert!(call.target.starts_with(&format!("http://{host}/v2/team/app/")), "{call:?}");
-        assert_eq!((call.header("proxy-authorization"), call.header("authorization")), (basic("u:p@").as_str(), ""));
+        assert_eq!(
+            (call.header("proxy-authorization"), call.header("authorization")),
+            (basic("u:p@").as_str(), "")
+        );
     }
 }
 
@@ -242,11 +296,18 @@ async fn tls_registry(
     let clients = client_ca.map_or_else(WebPkiClientVerifier::no_client_auth, |ca| {
         let mut roots = RootCertStore::empty();
         roots.add(ca.clone()).unwrap();
-        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build().unwrap()
+        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
+            .build()
+            .unwrap()
     });
-    let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let builder = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap();
     let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
-    let config = builder.with_client_cert_verifier(clients).with_single_cert(vec![certificate.clone()], key).unwrap();
+    let config = builder
+        .with_client_cert_verifier(clients)
+        .with_single_cert(vec![certificate.clone()], key)
+        .unwrap();
     let image = Image::new(&["a"]);
     Server::start_with(Some(config), move |call| image.reply(call)).await
 }
@@ -262,7 +323,12 @@ async fn tls_settings_are_honoured() {
     leaf.distinguished_name.push(rcgen::DnType::CommonName, "leaf");
     let leaf = leaf.signed_by(&key, &ca).unwrap();
     let directory = tempfile::tempdir().unwrap();
-    let files = [("ca", ca.pem()), ("misnamed", misnamed.pem()), ("expired", expired.pem()), ("leaf", leaf.pem())];
+    let files = [
+        ("ca", ca.pem()),
+        ("misnamed", misnamed.pem()),
+        ("expired", expired.pem()),
+        ("leaf", leaf.pem()),
+    ];
     for (name, pem) in files.into_iter().chain([("key", key.serialize_pem())]) {
         std::fs::write(directory.path().join(name), pem).unwrap();
     }
@@ -277,17 +343,31 @@ async fn tls_settings_are_honoured() {
         (&mutual, "ca_file: @ca", Some("failed")),
         (&mutual, "ca_file: @ca, cert_file: @leaf, key_file: @key", None),
         (&tls_registry(ca.der(), ca.key(), None).await, "ca_file: @ca", None),
-        (&tls_registry(misnamed.der(), misnamed.key(), None).await, "ca_file: @misnamed", Some("not valid for name")),
-        (&tls_registry(expired.der(), expired.key(), None).await, "ca_file: @expired", Some("Expired")),
+        (
+            &tls_registry(misnamed.der(), misnamed.key(), None).await,
+            "ca_file: @misnamed",
+            Some("not valid for name"),
+        ),
+        (
+            &tls_registry(expired.der(), expired.key(), None).await,
+            "ca_file: @expired",
+            Some("Expired"),
+        ),
     ] {
         let host = &server.host;
         let tls = tls.replace('@', &format!("{}/", directory.path().display()));
-        let node =
-            Node::new(&format!("mirrors: {{'*': {{endpoint: ['https://{host}']}}}}\nconfigs: {{'{host}': {{tls: {{{tls}}}}}}}"));
+        let node = Node::new(&format!(
+            "mirrors: {{'*': {{endpoint: ['https://{host}']}}}}\n\
+             configs: {{'{host}': {{tls: {{{tls}}}}}}}"
+        ));
         match (node.pull(&upstream, None).await, expected) {
             (Err(error), Some(expected)) => assert!(error.contains(expected), "{tls}: {error}"),
             (pulled, _) => assert_eq!(pulled.is_ok(), expected.is_none(), "{tls}: {pulled:?}"),
         }
     }
-    assert_eq!(Node::new("").pull(&signed.host, None).await.err(), None, "a loopback registry needs no configuration");
+    assert_eq!(
+        Node::new("").pull(&signed.host, None).await.err(),
+        None,
+        "a loopback registry needs no configuration"
+    );
 }

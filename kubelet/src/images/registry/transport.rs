@@ -1,4 +1,5 @@
-//! Sends single HTTP requests with the configured TLS settings and proxy, and retries those that fail transiently.
+//! Sends single HTTP requests with the configured TLS settings and proxy, and retries those that
+//! fail transiently.
 
 use std::{
     sync::{
@@ -55,8 +56,8 @@ impl Request {
 pub struct Transport<'a> {
     /// The endpoint's TLS settings, used for every host that has none of its own.
     tls: Option<Tls>,
-    /// Whether to skip certificate verification for loopback hosts without TLS settings. As in containerd, this applies if the
-    /// endpoint also allows plain HTTP.
+    /// Whether to skip certificate verification for loopback hosts without TLS settings. As in
+    /// containerd, this applies if the endpoint also allows plain HTTP.
     trusts_loopback: bool,
     registries: &'a Registries,
     proxies: &'a Arc<Proxies>,
@@ -84,33 +85,51 @@ impl<'a> Transport<'a> {
         self.prefers_retries.load(Ordering::Relaxed)
     }
 
-    /// Sends a request with retries and returns the last response, regardless of its status. Does not follow redirects.
+    /// Sends a request with retries and returns the last response, regardless of its status. Does
+    /// not follow redirects.
     pub async fn send(&self, request: &Request) -> Result<Response, RegistryError> {
         self.proxies.select(&request.url).map_err(RegistryError::Invalid)?;
         let client = self.client(&request.url)?;
         let mut retries = Retries::default();
         loop {
-            let mut attempt = client.request(request.method.clone(), request.url.clone()).headers(request.headers.clone());
+            let mut attempt = client
+                .request(request.method.clone(), request.url.clone())
+                .headers(request.headers.clone());
             if let Some(body) = &request.body {
                 attempt = attempt.body(body.clone());
             }
             let result = attempt.send().await;
             let outcome = match &result {
-                Ok(response) => Some(Outcome::Response(response.status(), requested_wait(response))),
-                Err(error) => (error.is_request() && !error.is_connect() && !error.is_timeout()).then_some(Outcome::Closed),
+                Ok(response) => {
+                    Some(Outcome::Response(response.status(), requested_wait(response)))
+                }
+                Err(error) => (error.is_request() && !error.is_connect() && !error.is_timeout())
+                    .then_some(Outcome::Closed),
             };
-            let Some(wait) = outcome.and_then(|outcome| retries.next(outcome, self.prefers_retries(), rand::random())) else {
+            let Some(wait) = outcome
+                .and_then(|outcome| retries.next(outcome, self.prefers_retries(), rand::random()))
+            else {
                 return result.map_err(|error| RegistryError::transport(&request.url, error));
             };
             drop(result);
-            tracing::info!(url = redacted(&request.url), ?outcome, ?wait, "retrying a registry request");
+            tracing::info!(
+                url = redacted(&request.url),
+                ?outcome,
+                ?wait,
+                "retrying a registry request"
+            );
             tokio::time::sleep(wait).await;
         }
     }
 
     fn client(&self, url: &Url) -> Result<Client, RegistryError> {
-        let configured = self.registries.host_config(url).and_then(|config| config.tls).or_else(|| self.tls.clone());
-        let tls = configured.unwrap_or_else(|| Tls::without_files(self.trusts_loopback && is_loopback(url)));
+        let configured = self
+            .registries
+            .host_config(url)
+            .and_then(|config| config.tls)
+            .or_else(|| self.tls.clone());
+        let tls = configured
+            .unwrap_or_else(|| Tls::without_files(self.trusts_loopback && is_loopback(url)));
         let mut clients = self.clients.lock();
         if let Some((_, client)) = clients.iter().find(|(settings, _)| *settings == tls) {
             return Ok(client.clone());
@@ -121,10 +140,14 @@ impl<'a> Transport<'a> {
     }
 
     fn build(&self, tls: &Tls) -> Result<Client, RegistryError> {
-        let failed = |error: &dyn std::error::Error| RegistryError::Invalid(format!("cannot create an HTTP client: {error}"));
+        let failed = |error: &dyn std::error::Error| {
+            RegistryError::Invalid(format!("cannot create an HTTP client: {error}"))
+        };
         let proxies = Arc::clone(self.proxies);
         Client::builder()
-            .tls_backend_preconfigured(verifier::client_config(tls).map_err(|error| failed(&error))?)
+            .tls_backend_preconfigured(
+                verifier::client_config(tls).map_err(|error| failed(&error))?,
+            )
             .proxy(Proxy::custom(move |url| proxies.select(url).ok().flatten().cloned()))
             .redirect(Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
@@ -141,12 +164,17 @@ pub fn header_text(response: &Response, name: impl header::AsHeaderName) -> Opti
 }
 
 fn requested_wait(response: &Response) -> Option<Duration> {
-    retry_after(header_text(response, header::RETRY_AFTER)?, header_text(response, header::DATE), Timestamp::now())
+    retry_after(
+        header_text(response, header::RETRY_AFTER)?,
+        header_text(response, header::DATE),
+        Timestamp::now(),
+    )
 }
 
 /// The HTTP or HTTPS URL that a response redirects to.
 pub fn redirect_target(response: &Response) -> Option<Url> {
-    let location = header_text(response, header::LOCATION).filter(|_| response.status().is_redirection())?;
+    let location =
+        header_text(response, header::LOCATION).filter(|_| response.status().is_redirection())?;
     response.url().join(location).ok().filter(|target| matches!(target.scheme(), "http" | "https"))
 }
 
@@ -154,10 +182,15 @@ pub fn redirect_target(response: &Response) -> Option<Url> {
 pub async fn read_body(mut response: Response, limit: usize) -> Result<Vec<u8>, RegistryError> {
     let url = response.url().clone();
     let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(|error| RegistryError::transport(&url, error))? {
+    while let Some(chunk) =
+        response.chunk().await.map_err(|error| RegistryError::transport(&url, error))?
+    {
         body.extend_from_slice(&chunk);
         if body.len() > limit {
-            return Err(RegistryError::Invalid(format!("the response of {} has more than {limit} bytes", redacted(&url))));
+            return Err(RegistryError::Invalid(format!(
+                "the response of {} has more than {limit} bytes",
+                redacted(&url)
+            )));
         }
     }
     Ok(body)

@@ -1,7 +1,9 @@
-//! TLS client configuration that accepts the same server certificates as Go, and therefore containerd.
+//! TLS client configuration that accepts the same server certificates as Go, and therefore
+//! containerd.
 //!
-//! Private registries often use a self-signed certificate that is marked as a CA and is also the `ca_file`. webpki rejects a CA
-//! as a server certificate; Go accepts any certificate that is itself in the trust store.
+//! Private registries often use a self-signed certificate that is marked as a CA and is also the
+//! `ca_file`. webpki rejects a CA as a server certificate; Go accepts any certificate that is
+//! itself in the trust store.
 
 use std::sync::{Arc, OnceLock};
 
@@ -27,10 +29,12 @@ pub fn client_config(tls: &Tls) -> Result<ClientConfig, Error> {
         trusted: OnceLock::new(),
         algorithms: provider.signature_verification_algorithms,
     };
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let builder =
+        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match &tls.identity {
-        Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(identity)))),
+        Some(identity) => builder
+            .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(identity)))),
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -51,7 +55,10 @@ impl Verifier {
         self.trusted.get_or_init(|| {
             let system = kontiki_host::environment::trusted_cas();
             if system.certs.is_empty() && self.configured.is_empty() {
-                tracing::warn!(errors = ?system.errors, "the system has no CA certificates; install ca-certificates");
+                tracing::warn!(
+                    errors = ?system.errors,
+                    "the system has no CA certificates; install ca-certificates",
+                );
             }
             let all = [system.certs, self.configured.clone()].concat();
             let mut store = RootCertStore::empty();
@@ -62,7 +69,8 @@ impl Verifier {
 }
 
 fn verify_validity(certificate: &CertificateDer, now: UnixTime) -> Result<(), CertificateError> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
+        .map_err(|_| CertificateError::BadEncoding)?;
     match i64::try_from(now.as_secs()).unwrap_or(i64::MAX) {
         now if now < parsed.validity().not_before.timestamp() => Err(CertificateError::NotValidYet),
         now if now > parsed.validity().not_after.timestamp() => Err(CertificateError::Expired),
@@ -85,15 +93,21 @@ impl ServerCertVerifier for Verifier {
             if certificates.iter().any(|trusted| trusted.as_ref() == leaf.as_ref()) {
                 verify_validity(leaf, now)?;
             } else {
-                verify_server_cert_signed_by_trust_anchor(&parsed, store, intermediates, now, self.algorithms.all)?;
+                verify_server_cert_signed_by_trust_anchor(
+                    &parsed,
+                    store,
+                    intermediates,
+                    now,
+                    self.algorithms.all,
+                )?;
             }
             verify_server_name(&parsed, name)?;
         }
         Ok(ServerCertVerified::assertion())
     }
 
-    // With `skip_verify`, handshake signatures are not checked either: the certificate is untrusted anyway, and webpki cannot
-    // parse X.509 v1 certificates.
+    // With `skip_verify`, handshake signatures are not checked either: the certificate is untrusted
+    // anyway, and webpki cannot parse X.509 v1 certificates.
     fn verify_tls12_signature(
         &self,
         message: &[u8],

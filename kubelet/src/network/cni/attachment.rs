@@ -1,4 +1,5 @@
-//! The attachment of one sandbox to a network: its stored record, and ADD, CHECK and DEL along the chain of plugins.
+//! The attachment of one sandbox to a network: its stored record, and ADD, CHECK and DEL along the
+//! chain of plugins.
 
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
@@ -38,7 +39,8 @@ impl Attachment {
         let id = &self.id;
         let ObjectReference { namespace, name, uid, .. } = &self.pod;
         let arguments = format!(
-            "IgnoreUnknown=1;K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name};K8S_POD_INFRA_CONTAINER_ID={id};K8S_POD_UID={uid}"
+            "IgnoreUnknown=1;K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name};\
+             K8S_POD_INFRA_CONTAINER_ID={id};K8S_POD_UID={uid}"
         );
         // The namespace is gone after a reboot, and when DEL is retried.
         let netns = Some(netns::path(id)).filter(|path| netns::is_pinned(path)).unwrap_or_default();
@@ -51,7 +53,8 @@ impl Attachment {
         Invocation { command, bin_dirs: &self.bin_dirs, environment, timeout }
     }
 
-    /// Runs ADD until a plugin fails, and returns the last plugin's result. The first plugin receives `previous`.
+    /// Runs ADD until a plugin fails, and returns the last plugin's result. The first plugin
+    /// receives `previous`.
     pub async fn add(&self, previous: Option<Value>, timeout: Duration) -> Result<Value> {
         let invocation = self.invocation("ADD", timeout);
         let mut result = previous;
@@ -59,7 +62,9 @@ impl Attachment {
             let input = self.network.input(plugin, &self.runtime_config, result.as_ref());
             let output = invocation.run(plugin.kind(), &input).await?;
             let object = serde_json::from_slice(&output);
-            let object = object.with_context(|| format!("plugin type={:?} returned an invalid result", plugin.kind()))?;
+            let object = object.with_context(|| {
+                format!("plugin type={:?} returned an invalid result", plugin.kind())
+            })?;
             result = Some(Value::Object(object));
         }
         result.context("the network has no plugins")
@@ -67,20 +72,28 @@ impl Attachment {
 
     /// Runs CHECK until a plugin fails, if the network allows it.
     pub async fn check(&self, timeout: Duration) -> Result<()> {
-        if self.network.disable_check || self.network.version < Version::CHECK || self.result.is_none() {
+        if self.network.disable_check
+            || self.network.version < Version::CHECK
+            || self.result.is_none()
+        {
             return Ok(());
         }
         let invocation = self.invocation("CHECK", timeout);
         for plugin in &self.network.plugins {
-            invocation.run(plugin.kind(), &self.network.input(plugin, &self.runtime_config, self.result.as_ref())).await?;
+            invocation
+                .run(
+                    plugin.kind(),
+                    &self.network.input(plugin, &self.runtime_config, self.result.as_ref()),
+                )
+                .await?;
         }
         Ok(())
     }
 
     /// Runs DEL in reverse order for the plugins that still need it, and returns the first error.
     ///
-    /// Unlike the CNI specification, this continues after an error, so that one failing plugin cannot prevent another from
-    /// releasing the pod's IP address.
+    /// Unlike the CNI specification, this continues after an error, so that one failing plugin
+    /// cannot prevent another from releasing the pod's IP address.
     pub async fn delete(&mut self, timeout: Duration) -> Result<()> {
         let invocation = self.invocation("DEL", timeout);
         let mut deleted = self.deleted.clone();
@@ -90,7 +103,10 @@ impl Attachment {
             if deleted.contains(&position) {
                 continue;
             }
-            match invocation.run(plugin.kind(), &self.network.input(plugin, &self.runtime_config, previous)).await {
+            match invocation
+                .run(plugin.kind(), &self.network.input(plugin, &self.runtime_config, previous))
+                .await
+            {
                 Ok(_) => deleted.extend([position]),
                 Err(error) => outcome = outcome.and(Err(error)),
             }

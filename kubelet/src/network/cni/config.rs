@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
-const SUPPORTED: [Version; 5] = [Version(0, 3, 0), Version(0, 3, 1), Version::CHECK, Version(1, 0, 0), Version::STATUS];
+const SUPPORTED: [Version; 5] =
+    [Version(0, 3, 0), Version(0, 3, 1), Version::CHECK, Version(1, 0, 0), Version::STATUS];
 
 /// A version of the CNI specification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -41,10 +42,18 @@ impl Plugin {
         let plugin = Self(fields);
         let kind = plugin.kind();
         ensure!(!kind.is_empty(), "a plugin has no \"type\"");
-        ensure!(!kind.contains(['/', '\0']), "the plugin type {kind:?} must be a file name, not a path");
+        ensure!(
+            !kind.contains(['/', '\0']),
+            "the plugin type {kind:?} must be a file name, not a path"
+        );
         let capabilities = plugin.0.get("capabilities").unwrap_or(&Value::Null);
-        let is_valid = capabilities.as_object().map_or(capabilities.is_null(), |map| map.values().all(Value::is_boolean));
-        ensure!(is_valid, "the \"capabilities\" of the plugin {kind:?} must map names to true or false");
+        let is_valid = capabilities
+            .as_object()
+            .map_or(capabilities.is_null(), |map| map.values().all(Value::is_boolean));
+        ensure!(
+            is_valid,
+            "the \"capabilities\" of the plugin {kind:?} must map names to true or false"
+        );
         Ok(plugin)
     }
 
@@ -81,11 +90,14 @@ struct Header {
 }
 
 impl Network {
-    /// Loads the first configuration file of a directory in lexical order, or returns `None` if there is none.
+    /// Loads the first configuration file of a directory in lexical order, or returns `None` if
+    /// there is none.
     ///
     /// An invalid first file is an error: using the next one would put pods on another network.
     pub fn load(directory: &Path) -> Result<Option<Self>> {
-        let Some(path) = files(directory, &["conf", "conflist", "json"])?.into_iter().next() else { return Ok(None) };
+        let Some(path) = files(directory, &["conf", "conflist", "json"])?.into_iter().next() else {
+            return Ok(None);
+        };
         Self::read(directory, &path).with_context(|| path.display().to_string()).map(Some)
     }
 
@@ -96,22 +108,47 @@ impl Network {
         let header = Header::deserialize(&document)?;
         let name = header.name;
         let is_valid = name.starts_with(|first: char| first.is_ascii_alphanumeric())
-            && name.chars().all(|character| character.is_ascii_alphanumeric() || "_.-".contains(character));
-        ensure!(is_valid, "\"name\" must be letters, digits, '_', '.' and '-', starting with a letter or digit; it is {name:?}");
-        let listed: Vec<String> = header.cni_version.into_iter().chain(header.cni_versions.into_iter().flatten()).collect();
-        let version = SUPPORTED.into_iter().rfind(|version| listed.contains(&version.to_string())).with_context(|| {
-            format!("\"cniVersion\" must be one of {}; it is {listed:?}", SUPPORTED.map(|version| version.to_string()).join(", "))
-        })?;
+            && name
+                .chars()
+                .all(|character| character.is_ascii_alphanumeric() || "_.-".contains(character));
+        ensure!(
+            is_valid,
+            "\"name\" must be letters, digits, '_', '.' and '-', starting with a letter or digit; \
+             it is {name:?}"
+        );
+        let listed: Vec<String> = header
+            .cni_version
+            .into_iter()
+            .chain(header.cni_versions.into_iter().flatten())
+            .collect();
+        let version = SUPPORTED
+            .into_iter()
+            .rfind(|version| listed.contains(&version.to_string()))
+            .with_context(|| {
+                format!(
+                    "\"cniVersion\" must be one of {}; it is {listed:?}",
+                    SUPPORTED.map(|version| version.to_string()).join(", ")
+                )
+            })?;
         let is_single = header.plugins.is_none() && document.get("type").is_some();
         let inlined = if is_single { vec![document] } else { header.plugins.unwrap_or_default() };
         let mut plugins = inlined.into_iter().map(Plugin::new).collect::<Result<Vec<_>>>()?;
         if !is_single && !boolean("loadOnlyInlinedPlugins", &header.load_only_inlined_plugins)? {
             for path in files(&directory.join(&name), &["conf"])? {
-                plugins.push(read_json(&path).and_then(Plugin::new).with_context(|| path.display().to_string())?);
+                plugins.push(
+                    read_json(&path)
+                        .and_then(Plugin::new)
+                        .with_context(|| path.display().to_string())?,
+                );
             }
         }
         ensure!(!plugins.is_empty(), "it has neither a \"type\" nor any \"plugins\"");
-        Ok(Self { name, version, disable_check: boolean("disableCheck", &header.disable_check)?, plugins })
+        Ok(Self {
+            name,
+            version,
+            disable_check: boolean("disableCheck", &header.disable_check)?,
+            plugins,
+        })
     }
 
     /// Whether any plugin declares the capability.
@@ -119,8 +156,14 @@ impl Network {
         self.plugins.iter().any(|plugin| plugin.has_capability(name))
     }
 
-    /// Builds a plugin's stdin JSON. It includes only the `runtime_config` entries that the plugin declares as capabilities.
-    pub fn input(&self, plugin: &Plugin, runtime_config: &Map<String, Value>, previous: Option<&Value>) -> Value {
+    /// Builds a plugin's stdin JSON. It includes only the `runtime_config` entries that the plugin
+    /// declares as capabilities.
+    pub fn input(
+        &self,
+        plugin: &Plugin,
+        runtime_config: &Map<String, Value>,
+        previous: Option<&Value>,
+    ) -> Value {
         let mut input = plugin.0.clone();
         input.remove("capabilities");
         input.insert("name".to_owned(), json!(self.name));
@@ -135,7 +178,8 @@ impl Network {
     }
 }
 
-/// Parses a boolean field. Also accepts strings, which CNI specification 0.4.0 uses for these fields.
+/// Parses a boolean field. Also accepts strings, which CNI specification 0.4.0 uses for these
+/// fields.
 fn boolean(name: &str, value: &Value) -> Result<bool> {
     match value {
         Value::Null => Ok(false),
@@ -147,15 +191,23 @@ fn boolean(name: &str, value: &Value) -> Result<bool> {
     }
 }
 
-/// The regular files of a directory that have one of these extensions, sorted. A missing directory has none.
+/// The regular files of a directory that have one of these extensions, sorted. A missing directory
+/// has none.
 fn files(directory: &Path, extensions: &[&str]) -> Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
-        Err(error) if error.kind() == ErrorKind::NotFound || directory.is_file() => return Ok(Vec::new()),
+        Err(error) if error.kind() == ErrorKind::NotFound || directory.is_file() => {
+            return Ok(Vec::new());
+        }
         entries => entries.with_context(|| format!("read {}", directory.display()))?,
     };
-    let has_extension = |path: &PathBuf| path.extension().is_some_and(|found| extensions.iter().any(|known| found == *known));
-    let mut paths: Vec<_> =
-        entries.flatten().map(|entry| entry.path()).filter(|path| has_extension(path) && path.is_file()).collect();
+    let has_extension = |path: &PathBuf| {
+        path.extension().is_some_and(|found| extensions.iter().any(|known| found == *known))
+    };
+    let mut paths: Vec<_> = entries
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|path| has_extension(path) && path.is_file())
+        .collect();
     paths.sort();
     Ok(paths)
 }
@@ -187,12 +239,30 @@ mod tests {
     fn first_config_file_is_loaded_with_plugins_from_its_subdirectory() {
         let list = r#"{"name": "net", "cniVersion": "0.3.1", "cniVersions": ["1.0.0", "2.0.0"], "disableCheck": "true",
             "plugins": [{"type": "ptp"}]}"#;
-        let single = "\u{feff}{\"name\": \"net\", \"cniVersion\": \"0.3.1\", \"type\": \"bridge\"}\r\n";
-        let files = [("10.conflist", list), ("20.conf", single), ("00.bak", "x"), ("net/a.conf", r#"{"type": "portmap"}"#)];
+        let single =
+            "\u{feff}{\"name\": \"net\", \"cniVersion\": \"0.3.1\", \"type\": \"bridge\"}\r\n";
+        let files = [
+            ("10.conflist", list),
+            ("20.conf", single),
+            ("00.bak", "x"),
+            ("net/a.conf", r#"{"type": "portmap"}"#),
+        ];
         let network = load(&files).unwrap().unwrap();
-        assert_eq!(network.plugins.iter().map(Plugin::kind).collect::<Vec<_>>(), ["ptp", "portmap"]);
+        assert_eq!(
+            network.plugins.iter().map(Plugin::kind).collect::<Vec<_>>(),
+            ["ptp", "portmap"]
+        );
         assert_eq!((network.version, network.disable_check), (Version(1, 0, 0), true));
-        assert_eq!(load(&files[1..]).unwrap().unwrap().plugins.iter().map(Plugin::kind).collect::<Vec<_>>(), ["bridge"]);
+        assert_eq!(
+            load(&files[1..])
+                .unwrap()
+                .unwrap()
+                .plugins
+                .iter()
+                .map(Plugin::kind)
+                .collect::<Vec<_>>(),
+            ["bridge"]
+        );
         assert_eq!(load(&files[2..]).unwrap(), None);
     }
 
@@ -202,11 +272,17 @@ mod tests {
             ("", "invalid JSON"),
             ("[]", "expected a JSON object"),
             (r#"{"name": "../a", "cniVersion": "1.0.0", "type": "ptp"}"#, "\"name\" must be"),
-            (r#"{"name": "a", "cniVersion": "0.2.0", "type": "ptp"}"#, "one of 0.3.0, 0.3.1, 0.4.0, 1.0.0, 1.1.0"),
+            (
+                r#"{"name": "a", "cniVersion": "0.2.0", "type": "ptp"}"#,
+                "one of 0.3.0, 0.3.1, 0.4.0, 1.0.0, 1.1.0",
+            ),
             (r#"{"name": "a", "cniVersion": "1.0.0", "plugins": []}"#, "neither"),
             (r#"{"name": "a", "cniVersion": "1.0.0", "plugins": [{}]}"#, "no \"type\""),
             (r#"{"name": "a", "cniVersion": "1.0.0", "type": "/bin/sh"}"#, "not a path"),
-            (r#"{"name": "a", "cniVersion": "1.0.0", "type": "ptp", "capabilities": ["dns"]}"#, "true or false"),
+            (
+                r#"{"name": "a", "cniVersion": "1.0.0", "type": "ptp", "capabilities": ["dns"]}"#,
+                "true or false",
+            ),
         ] {
             let error = format!("{:#}", load(&[("10.conf", text)]).unwrap_err());
             assert!(error.contains("10.conf: ") && error.contains(cause), "{text}: {error}");
@@ -217,10 +293,18 @@ mod tests {
     fn a_plugin_receives_only_the_capabilities_that_it_declares() {
         let text = r#"{"name": "net", "cniVersion": "1.0.0", "plugins": [{"type": "a", "x": 1, "capabilities": {"b": true, "c": false}}]}"#;
         let network = load(&[("10.conflist", text)]).unwrap().unwrap();
-        let available = ["b", "c", "d"].map(|name| (name.to_owned(), json!(2))).into_iter().collect();
+        let available =
+            ["b", "c", "d"].map(|name| (name.to_owned(), json!(2))).into_iter().collect();
         assert_eq!(
             network.input(&network.plugins[0], &available, Some(&json!({}))),
-            json!({"name": "net", "cniVersion": "1.0.0", "type": "a", "x": 1, "runtimeConfig": {"b": 2}, "prevResult": {}})
+            json!({
+                "name": "net",
+                "cniVersion": "1.0.0",
+                "type": "a",
+                "x": 1,
+                "runtimeConfig": {"b": 2},
+                "prevResult": {},
+            })
         );
     }
 }

@@ -1,9 +1,10 @@
 //! Pod networking through CNI plugins, for the embedded runtime.
 //!
-//! The [`Watcher`] reads the network configuration and reports whether the network is ready. The [`Manager`] runs the plugins for
-//! each sandbox. <https://www.cni.dev/docs/spec/>
-//! Invariant: an attachment is persisted before its ADD starts, and is kept until every plugin's DEL has succeeded or has been
-//! retried for 24 hours. DEL therefore still runs after a failure, a timeout, a crash, a reboot or a configuration change.
+//! The [`Watcher`] reads the network configuration and reports whether the network is ready. The
+//! [`Manager`] runs the plugins for each sandbox. <https://www.cni.dev/docs/spec/> Invariant: an
+//! attachment is persisted before its ADD starts, and is kept until every plugin's DEL has
+//! succeeded or has been retried for 24 hours. DEL therefore still runs after a failure, a timeout,
+//! a crash, a reboot or a configuration change.
 
 mod attachment;
 mod built_in;
@@ -23,7 +24,8 @@ pub use self::{
     watcher::Watcher,
 };
 
-/// Start of the node's `NetworkReady` message until a usable configuration is installed. containerd uses the same text.
+/// Start of the node's `NetworkReady` message until a usable configuration is installed. containerd
+/// uses the same text.
 pub const NOT_INITIALIZED: &str = "cni plugin not initialized";
 /// The directory in which the built-in pod network is published.
 pub const CONF_DIR: &str = "/etc/cni/net.d";
@@ -41,13 +43,20 @@ pub struct Options {
     pub bin_dirs: Vec<PathBuf>,
     /// Time after which a plugin is killed.
     pub timeout: Duration,
-    /// Whether bridged packets must traverse nftables, as the service proxy and NetworkPolicies require.
+    /// Whether bridged packets must traverse nftables, as the service proxy and NetworkPolicies
+    /// require.
     pub filters_bridges: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
         let bin_dirs = vec!["/opt/cni/bin".into()];
-        Self { is_chained: true, conf_dir: CONF_DIR.into(), bin_dirs, timeout: DEFAULT_TIMEOUT, filters_bridges: false }
+        Self {
+            is_chained: true,
+            conf_dir: CONF_DIR.into(),
+            bin_dirs,
+            timeout: DEFAULT_TIMEOUT,
+            filters_bridges: false,
+        }
     }
 }

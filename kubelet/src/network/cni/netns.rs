@@ -1,4 +1,5 @@
-//! Pins a sandbox's network namespace with a bind mount, so that DEL can enter it after the sandbox's processes have exited.
+//! Pins a sandbox's network namespace with a bind mount, so that DEL can enter it after the
+//! sandbox's processes have exited.
 
 use std::{
     fs::{self, File},
@@ -31,16 +32,30 @@ pub fn pin(pid: u32, at: &Path) -> Result<()> {
         .with_context(|| format!("mount the network namespace at {}", at.display()))
 }
 
-/// Makes `/run/netns` a shared mount, as `ip netns add` does. Otherwise a later `ip netns add` would mount over the pinned
-/// namespaces and prevent their removal.
+/// Makes `/run/netns` a shared mount, as `ip netns add` does. Otherwise a later `ip netns add`
+/// would mount over the pinned namespaces and prevent their removal.
 fn share_directory() -> Result<()> {
     static LOCK: Mutex<()> = Mutex::new(());
     let _guard = LOCK.lock();
     fs::create_dir_all(DIRECTORY)?;
-    let share = || mount(None::<&str>, DIRECTORY, None::<&str>, MsFlags::MS_SHARED | MsFlags::MS_REC, None::<&str>);
+    let share = || {
+        mount(
+            None::<&str>,
+            DIRECTORY,
+            None::<&str>,
+            MsFlags::MS_SHARED | MsFlags::MS_REC,
+            None::<&str>,
+        )
+    };
     match share() {
         Err(Errno::EINVAL) => {
-            mount(Some(DIRECTORY), DIRECTORY, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
+            mount(
+                Some(DIRECTORY),
+                DIRECTORY,
+                None::<&str>,
+                MsFlags::MS_BIND | MsFlags::MS_REC,
+                None::<&str>,
+            )?;
             Ok(share()?)
         }
         shared => Ok(shared?),

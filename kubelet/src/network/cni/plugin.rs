@@ -33,8 +33,9 @@ pub struct Invocation<'a> {
 
 /// Finds the first executable named `kind` in `bin_dirs`.
 pub fn find(bin_dirs: &[PathBuf], kind: &str) -> Result<PathBuf> {
-    let is_executable =
-        |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
+    let is_executable = |path: &PathBuf| {
+        path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+    };
     let found = bin_dirs.iter().map(|directory| directory.join(kind)).find(is_executable);
     found.with_context(|| format!("failed to find plugin {kind:?} in path {bin_dirs:?}"))
 }
@@ -43,7 +44,9 @@ impl Invocation<'_> {
     /// Runs the plugin and returns its standard output.
     pub async fn run(&self, kind: &str, input: &Value) -> Result<Vec<u8>> {
         let output = self.execute(kind, input).await;
-        output.with_context(|| format!("plugin type={kind:?} failed ({})", self.command.to_lowercase()))
+        output.with_context(|| {
+            format!("plugin type={kind:?} failed ({})", self.command.to_lowercase())
+        })
     }
 
     async fn execute(&self, kind: &str, input: &Value) -> Result<Vec<u8>> {
@@ -58,7 +61,8 @@ impl Invocation<'_> {
             .process_group(0)
             .spawn()
             .with_context(|| format!("start {}", program.display()))?;
-        let mut group = ProcessGroup(child.id().and_then(|pid| i32::try_from(pid).ok()).map(Pid::from_raw));
+        let mut group =
+            ProcessGroup(child.id().and_then(|pid| i32::try_from(pid).ok()).map(Pid::from_raw));
         let stdin = child.stdin.take();
         let stdout = child.stdout.take();
         let stderr = child.stderr.take();
@@ -70,10 +74,13 @@ impl Invocation<'_> {
         };
         let finish = async {
             let ((), stdout, stderr) = tokio::join!(write, read(stdout), read(stderr));
-            // Reap the child last, so that its process group ID cannot be reused while `group` may still signal it.
+            // Reap the child last, so that its process group ID cannot be reused while `group` may
+            // still signal it.
             anyhow::Ok((stdout?, stderr?, child.wait().await?))
         };
-        let Ok(finished) = tokio::time::timeout(self.timeout, finish).await else { bail!("timed out after {:?}", self.timeout) };
+        let Ok(finished) = tokio::time::timeout(self.timeout, finish).await else {
+            bail!("timed out after {:?}", self.timeout)
+        };
         let (stdout, stderr, status) = finished?;
         group.0 = None;
         if status.success() { Ok(stdout) } else { bail!(failure(status, &stdout, &stderr)) }
@@ -102,22 +109,31 @@ async fn read(stream: Option<impl AsyncRead + Unpin>) -> std::io::Result<Vec<u8>
     Ok(bytes)
 }
 
-/// Formats a plugin failure from its CNI error result, falling back to the exit status and the raw output.
+/// Formats a plugin failure from its CNI error result, falling back to the exit status and the raw
+/// output.
 fn failure(status: ExitStatus, stdout: &[u8], stderr: &[u8]) -> String {
     let error: Value = serde_json::from_slice(stdout).unwrap_or_default();
     let (first, second) = match error["msg"].as_str() {
-        Some(message) => (message.to_owned(), error["details"].as_str().unwrap_or_default().to_owned()),
-        None => (status.to_string(), String::from_utf8_lossy(&[stdout, stderr].concat()).trim().to_owned()),
+        Some(message) => {
+            (message.to_owned(), error["details"].as_str().unwrap_or_default().to_owned())
+        }
+        None => (
+            status.to_string(),
+            String::from_utf8_lossy(&[stdout, stderr].concat()).trim().to_owned(),
+        ),
     };
     let text = if second.is_empty() { first } else { format!("{first}; {second}") };
     text.replace(char::is_control, " ").chars().take(MESSAGE_CHARACTERS_MAX).collect()
 }
 
-/// Kills the plugins that a crashed kubelet left running for a sandbox. One of them could otherwise complete its ADD after the DEL.
+/// Kills the plugins that a crashed kubelet left running for a sandbox. One of them could otherwise
+/// complete its ADD after the DEL.
 pub fn kill_orphans(container_id: &str) {
     let variable = format!("CNI_CONTAINERID={container_id}");
     for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let Some(pid) = process.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+        let Some(pid) = process.file_name().to_str().and_then(|name| name.parse().ok()) else {
+            continue;
+        };
         let environment = fs::read(process.path().join("environ")).unwrap_or_default();
         if environment.split(|byte| *byte == 0).any(|entry| entry == variable.as_bytes()) {
             // The process may have exited since it was listed.
@@ -135,7 +151,10 @@ mod tests {
     #[test]
     fn a_failure_is_described_by_the_error_result_or_the_output() {
         let status = ExitStatus::from_raw(1 << 8);
-        assert_eq!(failure(status, br#"{"code": 7, "msg": "invalid", "details": "no subnet"}"#, b"log"), "invalid; no subnet");
+        assert_eq!(
+            failure(status, br#"{"code": 7, "msg": "invalid", "details": "no subnet"}"#, b"log"),
+            "invalid; no subnet"
+        );
         assert_eq!(failure(status, b"", b"panic\nline 2\n"), "exit status: 1; panic line 2");
         assert_eq!(failure(status, &[b'x'; 5000], b"").len(), MESSAGE_CHARACTERS_MAX);
     }

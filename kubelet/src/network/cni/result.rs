@@ -9,7 +9,8 @@ use crate::network::pod::INTERFACE;
 
 /// The entries of `ips` that belong to the pod's default interface or name no interface.
 fn ips(result: &Value) -> impl Iterator<Item = &Value> {
-    let interface = |ip: &Value| result["interfaces"].get(usize::try_from(ip["interface"].as_u64()?).ok()?);
+    let interface =
+        |ip: &Value| result["interfaces"].get(usize::try_from(ip["interface"].as_u64()?).ok()?);
     let all = result["ips"].as_array().into_iter().flatten();
     all.filter(move |ip| interface(ip).is_none_or(|interface| interface["name"] == INTERFACE))
 }
@@ -49,8 +50,14 @@ mod tests {
                 {"address": "10.1.0.3/24", "interface": 1},
             ],
         });
-        assert_eq!(addresses(&result).unwrap().iter().map(IpAddr::to_string).collect::<Vec<_>>(), ["10.1.0.2", "fd00::2"]);
+        assert_eq!(
+            addresses(&result).unwrap().iter().map(IpAddr::to_string).collect::<Vec<_>>(),
+            ["10.1.0.2", "fd00::2"]
+        );
         assert_eq!(gateway(&result), Some(Ipv4Addr::new(10, 1, 0, 1)));
-        assert!(addresses(&json!({})).is_err() && addresses(&json!({"ips": [{"address": "x"}]})).is_err());
+        assert!(
+            addresses(&json!({})).is_err()
+                && addresses(&json!({"ips": [{"address": "x"}]})).is_err()
+        );
     }
 }

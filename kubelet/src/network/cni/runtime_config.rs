@@ -22,14 +22,21 @@ const ANNOTATIONS: &str = "io.kubernetes.cri.pod-annotations";
 
 /// The valid range of a bandwidth annotation, in bits per second, as in Kubernetes.
 const RATES: std::ops::RangeInclusive<i64> = 1000..=1_000_000_000_000_000;
-/// Minimum and maximum burst size in bits. The burst is one second of traffic, clamped to this range; the minimum fits the
-/// largest IP packet.
+/// Minimum and maximum burst size in bits. The burst is one second of traffic, clamped to this
+/// range; the minimum fits the largest IP packet.
 const BURSTS: (i64, i64) = (8 << 16, i32::MAX as i64);
 
-/// Builds a pod's `runtimeConfig`. Fails if the network supports `bandwidth` and a bandwidth annotation is invalid.
-pub fn of(network: &Network, pod: &SandboxConfig, ranges: &[PodRange]) -> Result<Map<String, Value>> {
-    let subnets =
-        ranges.iter().map(PodRange::network).map(|(address, prefix)| json!([{ "subnet": format!("{address}/{prefix}") }]));
+/// Builds a pod's `runtimeConfig`. Fails if the network supports `bandwidth` and a bandwidth
+/// annotation is invalid.
+pub fn of(
+    network: &Network,
+    pod: &SandboxConfig,
+    ranges: &[PodRange],
+) -> Result<Map<String, Value>> {
+    let subnets = ranges
+        .iter()
+        .map(PodRange::network)
+        .map(|(address, prefix)| json!([{ "subnet": format!("{address}/{prefix}") }]));
     let mut values = Map::new();
     values.insert(IP_RANGES.to_owned(), subnets.collect());
     values.insert(ANNOTATIONS.to_owned(), json!(pod.annotations));
@@ -45,7 +52,12 @@ pub fn of(network: &Network, pod: &SandboxConfig, ranges: &[PodRange]) -> Result
 
 fn port_mapping(port: &HostPort) -> Value {
     let host_ip = port.address.map(|address| address.to_string()).unwrap_or_default();
-    json!({ "hostPort": port.host_port, "containerPort": port.pod_port, "protocol": port.protocol, "hostIP": host_ip })
+    json!({
+        "hostPort": port.host_port,
+        "containerPort": port.pod_port,
+        "protocol": port.protocol,
+        "hostIP": host_ip,
+    })
 }
 
 fn bandwidth(annotations: &BTreeMap<String, String>) -> Result<Option<Value>> {
@@ -54,7 +66,9 @@ fn bandwidth(annotations: &BTreeMap<String, String>) -> Result<Option<Value>> {
         let name = format!("kubernetes.io/{direction}-bandwidth");
         let Some(text) = annotations.get(&name) else { continue };
         let rate = text.parse().ok().map(Quantity::whole).filter(|rate| RATES.contains(rate));
-        let rate = rate.with_context(|| format!("the annotation {name} must be a quantity from 1k to 1P; it is {text:?}"))?;
+        let rate = rate.with_context(|| {
+            format!("the annotation {name} must be a quantity from 1k to 1P; it is {text:?}")
+        })?;
         limits.insert(format!("{direction}Rate"), json!(rate));
         limits.insert(format!("{direction}Burst"), json!(rate.clamp(BURSTS.0, BURSTS.1)));
     }
@@ -67,9 +81,20 @@ mod tests {
 
     #[test]
     fn bandwidth_annotations_are_bits_per_second() {
-        let egress = |text: &str| bandwidth(&BTreeMap::from([("kubernetes.io/egress-bandwidth".to_owned(), text.to_owned())]));
-        assert_eq!(egress("10M").unwrap(), Some(json!({"egressRate": 10_000_000, "egressBurst": 10_000_000})));
-        assert_eq!(egress("1k").unwrap(), Some(json!({"egressRate": 1000, "egressBurst": 524_288})));
+        let egress = |text: &str| {
+            bandwidth(&BTreeMap::from([(
+                "kubernetes.io/egress-bandwidth".to_owned(),
+                text.to_owned(),
+            )]))
+        };
+        assert_eq!(
+            egress("10M").unwrap(),
+            Some(json!({"egressRate": 10_000_000, "egressBurst": 10_000_000}))
+        );
+        assert_eq!(
+            egress("1k").unwrap(),
+            Some(json!({"egressRate": 1000, "egressBurst": 524_288}))
+        );
         assert!(["fast", "999", "-1M", "2P"].into_iter().all(|text| egress(text).is_err()));
         assert_eq!(bandwidth(&BTreeMap::new()).unwrap(), None);
     }

@@ -1,4 +1,5 @@
-//! Polls the configuration directory and the plugins' STATUS, and reports whether pods can be added to the network.
+//! Polls the configuration directory and the plugins' STATUS, and reports whether pods can be added
+//! to the network.
 
 use std::{
     fs,
@@ -41,13 +42,16 @@ struct Status {
 }
 
 impl Watcher {
-    /// Starts polling until the watcher is dropped. Returns only after the first poll, so that a kubelet restart does not make a
-    /// working node NotReady.
+    /// Starts polling until the watcher is dropped. Returns only after the first poll, so that a
+    /// kubelet restart does not make a working node NotReady.
     pub async fn start(options: Options, pod_ranges: watch::Receiver<Vec<PodRange>>) -> Arc<Self> {
         if options.is_chained
             && let Err(error) = built_in::publish(&options.conf_dir)
         {
-            tracing::warn!(error = format!("{error:#}"), "cannot publish the pod network for chained CNI plugins");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "cannot publish the pod network for chained CNI plugins"
+            );
         }
         let watcher = Arc::new(Self { options, pod_ranges, state: Mutex::new(Err(String::new())) });
         let mut status = None;
@@ -65,7 +69,10 @@ impl Watcher {
     pub(super) fn network(&self) -> Result<Arc<Network>, String> {
         let network = self.state.lock().clone()?;
         if network.has_capability(IP_RANGES) && self.pod_ranges.borrow().is_empty() {
-            return Err(format!("the network {:?} uses {IP_RANGES}, and the node has no pod CIDR yet", network.name));
+            return Err(format!(
+                "the network {:?} uses {IP_RANGES}, and the node has no pod CIDR yet",
+                network.name
+            ));
         }
         Ok(network)
     }
@@ -95,8 +102,14 @@ impl Watcher {
         }
         match &state {
             Ok(network) => {
-                tracing::info!(network = network.name, plugins = network.plugins.len(), "using the CNI network");
-                if self.options.filters_bridges && network.plugins.iter().any(|plugin| BRIDGE_PLUGINS.contains(&plugin.kind())) {
+                tracing::info!(
+                    network = network.name,
+                    plugins = network.plugins.len(),
+                    "using the CNI network"
+                );
+                if self.options.filters_bridges
+                    && network.plugins.iter().any(|plugin| BRIDGE_PLUGINS.contains(&plugin.kind()))
+                {
                     filter_bridges();
                 }
             }
@@ -105,9 +118,15 @@ impl Watcher {
         *self.state.lock() = state;
     }
 
-    async fn check_status(&self, network: Network, latest: &mut Option<Status>) -> Result<Arc<Network>, String> {
+    async fn check_status(
+        &self,
+        network: Network,
+        latest: &mut Option<Status>,
+    ) -> Result<Arc<Network>, String> {
         let status = match latest.take() {
-            Some(status) if *status.network == network && status.at.elapsed() < STATUS_PERIOD => status,
+            Some(status) if *status.network == network && status.at.elapsed() < STATUS_PERIOD => {
+                status
+            }
             _ => {
                 let outcome = self.run_status(&network).await.map_err(|error| format!("{error:#}"));
                 Status { network: Arc::new(network), at: Instant::now(), outcome }
@@ -122,7 +141,12 @@ impl Watcher {
             return Ok(());
         }
         let timeout = self.options.timeout.min(STATUS_PERIOD);
-        let invocation = Invocation { command: "STATUS", bin_dirs: &self.options.bin_dirs, environment: Vec::new(), timeout };
+        let invocation = Invocation {
+            command: "STATUS",
+            bin_dirs: &self.options.bin_dirs,
+            environment: Vec::new(),
+            timeout,
+        };
         for plugin in &network.plugins {
             invocation.run(plugin.kind(), &network.input(plugin, &Map::new(), None)).await?;
         }
@@ -134,27 +158,39 @@ impl Watcher {
 fn load(options: &Options) -> Result<Network> {
     let directory = &options.conf_dir;
     let network = if options.is_chained {
-        // Restores a deleted file. Pods do not need it, and `start` has logged why it cannot be written.
+        // Restores a deleted file. Pods do not need it, and `start` has logged why it cannot be
+        // written.
         let _ = built_in::publish(directory);
         built_in::load(directory)?
     } else {
-        Network::load(directory)?.with_context(|| format!("no network configuration in {}", directory.display()))?
+        Network::load(directory)?
+            .with_context(|| format!("no network configuration in {}", directory.display()))?
     };
-    network.plugins.iter().try_for_each(|plugin| plugin::find(&options.bin_dirs, plugin.kind()).map(drop))?;
+    network
+        .plugins
+        .iter()
+        .try_for_each(|plugin| plugin::find(&options.bin_dirs, plugin.kind()).map(drop))?;
     Ok(network)
 }
 
-/// Enables nftables filtering of packets between pods on the same bridge. The operator must load `br_netfilter`, because the
-/// module affects every bridge on the machine.
+/// Enables nftables filtering of packets between pods on the same bridge. The operator must load
+/// `br_netfilter`, because the module affects every bridge on the machine.
 fn filter_bridges() {
     for tables in ["iptables", "ip6tables"] {
         let sysctl = format!("/proc/sys/net/bridge/bridge-nf-call-{tables}");
-        let enabled =
-            fs::read_to_string(&sysctl).and_then(|value| if value.trim() == "1" { Ok(()) } else { fs::write(&sysctl, "1") });
+        let enabled = fs::read_to_string(&sysctl)
+            .and_then(|value| if value.trim() == "1" { Ok(()) } else { fs::write(&sysctl, "1") });
         if let Err(error) = enabled {
-            let error =
-                if error.kind() == ErrorKind::NotFound { "run `modprobe br_netfilter`".to_owned() } else { error.to_string() };
-            tracing::warn!(sysctl, error, "Services and NetworkPolicies do not work between the pods of this node");
+            let error = if error.kind() == ErrorKind::NotFound {
+                "run `modprobe br_netfilter`".to_owned()
+            } else {
+                error.to_string()
+            };
+            tracing::warn!(
+                sysctl,
+                error,
+                "Services and NetworkPolicies do not work between the pods of this node"
+            );
             return;
         }
     }

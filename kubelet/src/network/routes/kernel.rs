@@ -1,5 +1,5 @@
-//! Programs the tunnel interfaces and the routes to other nodes' pods. The applied state is cached, so a sync without changes is
-//! cheap.
+//! Programs the tunnel interfaces and the routes to other nodes' pods. The applied state is cached,
+//! so a sync without changes is cheap.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,8 @@ use crate::network::{
     wireguard,
 };
 
-/// Interval for reapplying everything, because a network manager may remove configuration that it does not own.
+/// Interval for reapplying everything, because a network manager may remove configuration that it
+/// does not own.
 const RESYNC: Duration = Duration::from_secs(30);
 /// The metric of unreachable routes, which any other route overrides.
 const LAST: u32 = 1 << 20;
@@ -35,8 +36,8 @@ const GUARD: [&str; 2] = ["inet", tunnel::NAME];
 /// Label of the address on `lo` that other nodes probe.
 pub const PROBE_LABEL: &str = "lo:kontiki";
 
-/// The mode and the peer's address for each pod CIDR. `None` installs an unreachable route, so that traffic to the CIDR does not
-/// fall through to the default route.
+/// The mode and the peer's address for each pod CIDR. `None` installs an unreachable route, so that
+/// traffic to the CIDR does not fall through to the default route.
 pub type Routes = BTreeMap<Range, Option<(Mode, IpAddr)>>;
 
 /// A route that the kernel has accepted.
@@ -110,7 +111,8 @@ impl Kernel {
     pub async fn check_guard(&mut self) {
         let nodes = self.end.nodes.clone();
         let check = move || host_ports::is_current(GUARD, &tunnel::guard(&nodes));
-        self.is_guarded = self.is_guarded && matches!(tokio::task::spawn_blocking(check).await, Ok(Ok(true)));
+        self.is_guarded =
+            self.is_guarded && matches!(tokio::task::spawn_blocking(check).await, Ok(Ok(true)));
     }
 
     /// Sets up a tunnel's interface and returns its index; `None` for a mode without one.
@@ -127,21 +129,35 @@ impl Kernel {
             return Ok(Some(*index));
         }
         if find(&self.handle, name).await?.is_none() {
-            let link = if mode == Mode::Wireguard { LinkWireguard::new(name).build() } else { tunnel::link() };
+            let link = if mode == Mode::Wireguard {
+                LinkWireguard::new(name).build()
+            } else {
+                tunnel::link()
+            };
             let created = self.handle.link().add(link).execute().await;
-            created.with_context(|| format!("create {name}, which needs the kernel module {mode}"))?;
+            created
+                .with_context(|| format!("create {name}, which needs the kernel module {mode}"))?;
             self.wireguard_peers = None;
         }
         if mode == Mode::Wireguard {
             self.public_key = Some(wireguard::initialize().await?);
         }
         let index = index_of(&self.handle, name).await?;
-        let up = self.handle.link().set(LinkUnspec::new_with_index(index).mtu(self.end.mtu).up().build()).execute().await;
+        let up = self
+            .handle
+            .link()
+            .set(LinkUnspec::new_with_index(index).mtu(self.end.mtu).up().build())
+            .execute()
+            .await;
         up.with_context(|| format!("start {name} on UDP port {port}"))?;
         for source in &self.end.sources {
-            add_address(&self.handle, index, *source, if source.is_ipv4() { 32 } else { 128 }).await?;
+            add_address(&self.handle, index, *source, if source.is_ipv4() { 32 } else { 128 })
+                .await?;
         }
-        self.remove_former_addresses(index, |address| address.header.scope == AddressScope::Universe).await?;
+        self.remove_former_addresses(index, |address| {
+            address.header.scope == AddressScope::Universe
+        })
+        .await?;
         self.interfaces.insert(mode, index);
         Ok(Some(index))
     }
@@ -151,7 +167,12 @@ impl Kernel {
         if let Some(name) = mode.interface()
             && let Some(index) = find(&self.handle, name).await?
         {
-            self.handle.link().del(index).execute().await.with_context(|| format!("delete {name}"))?;
+            self.handle
+                .link()
+                .del(index)
+                .execute()
+                .await
+                .with_context(|| format!("delete {name}"))?;
         }
         self.interfaces.remove(&mode);
         self.public_key.take_if(|_| mode == Mode::Wireguard);
@@ -159,18 +180,20 @@ impl Kernel {
     }
 
     pub async fn set_wireguard_peers(&mut self, peers: wireguard::Peers) -> Result<()> {
-        if self.interfaces.contains_key(&Mode::Wireguard) && self.wireguard_peers.as_ref() != Some(&peers) {
+        if self.interfaces.contains_key(&Mode::Wireguard)
+            && self.wireguard_peers.as_ref() != Some(&peers)
+        {
             wireguard::set_peers(&peers, &self.wireguard_peers.take().unwrap_or_default()).await?;
             self.wireguard_peers = Some(peers);
         }
         Ok(())
     }
 
-    /// Reconciles the installed routes with `wanted`. Tries every route and returns the first error. If replacing a route fails,
-    /// the old route remains.
+    /// Reconciles the installed routes with `wanted`. Tries every route and returns the first
+    /// error. If replacing a route fails, the old route remains.
     pub async fn set_routes(&mut self, wanted: &Routes) -> Result<()> {
-        // Unreachable and ordinary routes have different metrics and do not replace each other, so delete a route whose type
-        // changes.
+        // Unreachable and ordinary routes have different metrics and do not replace each other, so
+        // delete a route whose type changes.
         let is_obsolete = |range: &Range, route: &mut Installed| {
             wanted.get(range).is_none_or(|path| path.is_some() != route.requested.is_some())
         };
@@ -181,14 +204,24 @@ impl Kernel {
         let mut result = Ok(());
         let mut tunneled = Vec::new();
         for (range, path) in wanted {
-            if self.routes.get(range).is_none_or(|route| !route.is_verified || route.requested != *path) {
+            if self
+                .routes
+                .get(range)
+                .is_none_or(|route| !route.is_verified || route.requested != *path)
+            {
                 match self.add_plain_route(*range, *path).await {
-                    Ok(tunnel) => tunneled.extend(tunnel.zip(*path).map(|(tunnel, path)| (tunnel, *range, path))),
+                    Ok(tunnel) => tunneled
+                        .extend(tunnel.zip(*path).map(|(tunnel, path)| (tunnel, *range, path))),
                     Err(error) => result = result.and(Err(error)),
                 }
             }
         }
-        for tunnel in tunneled.iter().map(|(tunnel, ..)| *tunnel).chain(self.tunnels_in_use()).collect::<BTreeSet<_>>() {
+        for tunnel in tunneled
+            .iter()
+            .map(|(tunnel, ..)| *tunnel)
+            .chain(self.tunnels_in_use())
+            .collect::<BTreeSet<_>>()
+        {
             result = result.and(self.open(tunnel).await.map(drop));
         }
         for (tunnel, range, path) in tunneled {
@@ -197,8 +230,13 @@ impl Kernel {
         result
     }
 
-    /// Installs a direct or unreachable route. If the path needs a tunnel, returns the tunnel's mode instead.
-    async fn add_plain_route(&mut self, range: Range, path: Option<(Mode, IpAddr)>) -> Result<Option<Mode>> {
+    /// Installs a direct or unreachable route. If the path needs a tunnel, returns the tunnel's
+    /// mode instead.
+    async fn add_plain_route(
+        &mut self,
+        range: Range,
+        path: Option<(Mode, IpAddr)>,
+    ) -> Result<Option<Mode>> {
         let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(range.0, range.1)?;
         let route = match path {
             None => route.kind(RouteType::Unreachable).priority(LAST),
@@ -206,25 +244,40 @@ impl Kernel {
             Some((tunnel, _)) => return Ok(Some(tunnel)),
         };
         match (self.install(range, path, None, route.build()).await, path) {
-            (Err(error), Some((Mode::Auto, node))) if self.end.is_needed(&error, node) => Ok(Some(Mode::Vxlan)),
+            (Err(error), Some((Mode::Auto, node))) if self.end.is_needed(&error, node) => {
+                Ok(Some(Mode::Vxlan))
+            }
             (Err(error), Some((_, node))) if self.end.is_needed(&error, node) => {
                 bail!("the mode is direct, but {node} is not on this node's link; {USE_VXLAN}")
             }
-            (result, _) => result.map(|()| None).with_context(|| format!("add the route to {}/{}", range.0, range.1)),
+            (result, _) => result
+                .map(|()| None)
+                .with_context(|| format!("add the route to {}/{}", range.0, range.1)),
         }
     }
 
-    async fn add_tunnel_route(&mut self, tunnel: Mode, range: Range, path: (Mode, IpAddr)) -> Result<()> {
+    async fn add_tunnel_route(
+        &mut self,
+        tunnel: Mode,
+        range: Range,
+        path: (Mode, IpAddr),
+    ) -> Result<()> {
         let interface = *self.interfaces.get(&tunnel).context("the tunnel has no interface")?;
-        let mut route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(range.0, range.1)?.output_interface(interface);
-        if let Some(source) = self.end.sources.iter().find(|source| source.is_ipv4() == range.0.is_ipv4()) {
+        let mut route = RouteMessageBuilder::<IpAddr>::new()
+            .destination_prefix(range.0, range.1)?
+            .output_interface(interface);
+        if let Some(source) =
+            self.end.sources.iter().find(|source| source.is_ipv4() == range.0.is_ipv4())
+        {
             route = route.pref_source(*source)?;
         }
         if tunnel == Mode::Vxlan {
             route = tunnel::encapsulate(route, &self.end, path.1)?;
         }
         let installed = self.install(range, Some(path), Some(tunnel), route.build()).await;
-        installed.with_context(|| format!("route {}/{} through the tunnel to {}", range.0, range.1, path.1))
+        installed.with_context(|| {
+            format!("route {}/{} through the tunnel to {}", range.0, range.1, path.1)
+        })
     }
 
     async fn install(
@@ -239,8 +292,8 @@ impl Kernel {
         Ok(())
     }
 
-    /// Adds the address that other nodes probe to `lo`. Host scope keeps the kernel from choosing it as the source of other
-    /// traffic.
+    /// Adds the address that other nodes probe to `lo`. Host scope keeps the kernel from choosing
+    /// it as the source of other traffic.
     async fn set_probe_address(&self) -> Result<()> {
         let loopback = index_of(&self.handle, "lo").await?;
         let label = AddressAttribute::Label(PROBE_LABEL.to_owned());
@@ -254,11 +307,32 @@ impl Kernel {
     }
 
     /// Removes the addresses of former pod CIDRs, which may have been reassigned to another node.
-    async fn remove_former_addresses(&self, interface: u32, is_own: impl Fn(&AddressMessage) -> bool) -> Result<()> {
-        let addresses: Vec<_> = self.handle.address().get().set_link_index_filter(interface).execute().try_collect().await?;
+    async fn remove_former_addresses(
+        &self,
+        interface: u32,
+        is_own: impl Fn(&AddressMessage) -> bool,
+    ) -> Result<()> {
+        let addresses: Vec<_> = self
+            .handle
+            .address()
+            .get()
+            .set_link_index_filter(interface)
+            .execute()
+            .try_collect()
+            .await?;
         for address in addresses.into_iter().filter(is_own) {
-            if !self.end.sources.iter().any(|source| address.attributes.contains(&AddressAttribute::Address(*source))) {
-                self.handle.address().del(address).execute().await.context("remove the address of a former pod CIDR")?;
+            if !self
+                .end
+                .sources
+                .iter()
+                .any(|source| address.attributes.contains(&AddressAttribute::Address(*source)))
+            {
+                self.handle
+                    .address()
+                    .del(address)
+                    .execute()
+                    .await
+                    .context("remove the address of a former pod CIDR")?;
             }
         }
         Ok(())
@@ -285,21 +359,36 @@ mod tests {
     fn flushed_routes_are_restored_despite_an_unreachable_peer() {
         let ip = |arguments: &str| -> String {
             let output = Command::new("ip").args(arguments.split(' ')).output().unwrap();
-            assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+            assert!(
+                output.status.success(),
+                "ip {arguments}: {}",
+                String::from_utf8_lossy(&output.stderr)
+            );
             String::from_utf8(output.stdout).unwrap()
         };
         // The network namespace is destroyed when the thread exits.
         on_thread(move || {
             unshare(CloneFlags::CLONE_NEWNET)?;
-            for step in ["link add near type veth peer name far", "address add 10.0.0.1/24 dev near", "link set near up"] {
+            for step in [
+                "link add near type veth peer name far",
+                "address add 10.0.0.1/24 dev near",
+                "link set near up",
+            ] {
                 ip(step);
             }
             with_netlink(async |handle| {
                 let route = |range: &str, via: Option<&str>| {
-                    (PodRange::parse(range).unwrap().network(), via.map(|via| (Mode::Auto, via.parse::<IpAddr>().unwrap())))
+                    (
+                        PodRange::parse(range).unwrap().network(),
+                        via.map(|via| (Mode::Auto, via.parse::<IpAddr>().unwrap())),
+                    )
                 };
                 let elsewhere = route("10.243.1.0/24", Some("192.168.7.2"));
-                let wanted = Routes::from([elsewhere, route("10.244.0.0/24", None), route("10.244.1.0/24", Some("10.0.0.2"))]);
+                let wanted = Routes::from([
+                    elsewhere,
+                    route("10.244.0.0/24", None),
+                    route("10.244.1.0/24", Some("10.0.0.2")),
+                ]);
                 let mut kernel = Kernel::new(handle);
                 for _ in 0..2 {
                     kernel.update(LocalEndpoint::default()).await?;
@@ -307,7 +396,8 @@ mod tests {
                     assert!(done.is_err(), "one peer is unreachable");
                     let found = ip("route show");
                     assert!(
-                        found.contains("unreachable 10.244.0.0/24") && found.contains("10.244.1.0/24 via 10.0.0.2"),
+                        found.contains("unreachable 10.244.0.0/24")
+                            && found.contains("10.244.1.0/24 via 10.0.0.2"),
                         "{found}"
                     );
                     ip("route flush root 10.244.0.0/16");
@@ -318,7 +408,8 @@ mod tests {
         .unwrap();
     }
 
-    /// Sets up two links, each with one node, and a router between them. The arguments are the nodes' PIDs.
+    /// Sets up two links, each with one node, and a router between them. The arguments are the
+    /// nodes' PIDs.
     const LINKS: &str = r#"
         ip link set lo up; echo 1 > /proc/sys/net/ipv4/ip_forward; link=1
         for node; do
@@ -328,7 +419,8 @@ mod tests {
                 ip address add 10.$link.0.5/24 dev eth0; ip route add default via 10.$link.0.1"
             link=$((link + 1))
         done"#;
-    /// The router sends the second node a VXLAN packet with a spoofed pod address, then the first node sends a legitimate one.
+    /// The router sends the second node a VXLAN packet with a spoofed pod address, then the first
+    /// node sends a legitimate one.
     const TALK: &str = r#"
 import ctypes, os, socket, struct, sys
 here = os.open("/proc/self/ns/net", os.O_RDONLY)
@@ -353,15 +445,20 @@ data, (address, _) = heard.recvfrom(99); print(data.decode(), address)"#;
         // The network namespace is destroyed when the thread exits.
         on_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
-            let node =
-                || Command::new("unshare").args(["--net", "sh", "-c", "echo; exec sleep 60"]).stdout(Stdio::piped()).spawn();
+            let node = || {
+                Command::new("unshare")
+                    .args(["--net", "sh", "-c", "echo; exec sleep 60"])
+                    .stdout(Stdio::piped())
+                    .spawn()
+            };
             let mut nodes = [node()?, node()?];
             for node in &mut nodes {
                 BufReader::new(node.stdout.take().unwrap()).read_line(&mut String::new())?;
             }
             let ids = [&nodes[0], &nodes[1]].map(|node| node.id().to_string());
             let run = |program: &[&str]| {
-                let output = Command::new(program[0]).args(&program[1..]).args(&ids).output().unwrap();
+                let output =
+                    Command::new(program[0]).args(&program[1..]).args(&ids).output().unwrap();
                 assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
                 String::from_utf8(output.stdout).unwrap().trim().to_owned()
             };
@@ -374,7 +471,10 @@ data, (address, _) = heard.recvfrom(99); print(data.decode(), address)"#;
                     nodes: [1, 2].map(|link| address(format!("10.{link}.0.5"))).into(),
                     mtu: 1444,
                 };
-                let way = ((address(format!("10.244.{other}.0")), 24), Some((Mode::Auto, address(format!("10.{other}.0.5")))));
+                let way = (
+                    (address(format!("10.244.{other}.0")), 24),
+                    Some((Mode::Auto, address(format!("10.{other}.0.5")))),
+                );
                 let place = format!("/proc/{}/ns/net", ids[own - 1]);
                 inside(place.as_ref(), async move |handle| {
                     let mut kernel = Kernel::new(handle);
@@ -382,8 +482,11 @@ data, (address, _) = heard.recvfrom(99); print(data.decode(), address)"#;
                     kernel.set_routes(&Routes::from([way])).await
                 })?;
             }
-            // Install the firewall rules on the router too, because a router can itself be a cluster node.
-            host_ports::apply(&tunnel::guard(&[1, 2].map(|link| address(format!("10.{link}.0.5")))))?;
+            // Install the firewall rules on the router too, because a router can itself be a
+            // cluster node.
+            host_ports::apply(&tunnel::guard(
+                &[1, 2].map(|link| address(format!("10.{link}.0.5"))),
+            ))?;
             let printed = run(&["python3", "-c", TALK]);
             for node in &mut nodes {
                 node.kill()?;

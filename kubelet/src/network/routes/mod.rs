@@ -1,7 +1,8 @@
 //! Connects this node's pods to the pods on other nodes, using the cluster's [`Mode`].
 //!
-//! A node sets up the mode's interface and then announces the mode in an annotation on its Node. Two nodes derive the mode of the
-//! path between them from the same two announcements, so both choose the same mode.
+//! A node sets up the mode's interface and then announces the mode in an annotation on its Node.
+//! Two nodes derive the mode of the path between them from the same two announcements, so both
+//! choose the same mode.
 
 mod kernel;
 mod mode;
@@ -34,13 +35,15 @@ use super::{addresses::PodRange, forwarding, namespace::mtu_of, tunnel::LocalEnd
 /// Maximum interval between syncs, and the timeout of an API request during a sync.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Whether Kontiki programs the routes and tunnels to other nodes' pod CIDRs: the value of `--pod-routes`.
+/// Whether Kontiki programs the routes and tunnels to other nodes' pod CIDRs: the value of
+/// `--pod-routes`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PodRoutes {
     /// Program routes only for the built-in pod network.
     #[default]
     Auto,
-    /// Also program routes for CNI plugins that connect pods only within a node, such as `ptp` and `bridge`.
+    /// Also program routes for CNI plugins that connect pods only within a node, such as `ptp` and
+    /// `bridge`.
     Always,
     /// Program no routes; an external component connects the nodes' pod CIDRs.
     Never,
@@ -101,18 +104,20 @@ fn notify_on_change<T: PartialEq>(changed: &Arc<Notify>) -> impl Fn(&Change<T>) 
     }
 }
 
-/// Enables forwarding, and maintains the routes and the [`State`] until cancelled. The routes remain afterwards.
+/// Enables forwarding, and maintains the routes and the [`State`] until cancelled. The routes
+/// remain afterwards.
 pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
     let (connection, handle, _) = rtnetlink::new_connection().context("open netlink")?;
     let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
     let outcome = options.state.outcome.subscribe();
-    let router = Router { options, kernel: Kernel::new(handle.clone()), handle, outcome, is_listed: false };
+    let router =
+        Router { options, kernel: Kernel::new(handle.clone()), handle, outcome, is_listed: false };
     cancel.run_until_cancelled(Box::pin(router.run(&cancel))).await;
     Ok(())
 }
 
-/// Waits until the pod network ConfigMap is synced or a read returns 403. Servers of earlier releases lack the ConfigMap and
-/// forbid reading it.
+/// Waits until the pod network ConfigMap is synced or a read returns 403. Servers of earlier
+/// releases lack the ConfigMap and forbid reading it.
 async fn wait_for_setting(client: &Client, setting: &Reflector<Value>) {
     let forbidden = async {
         while !client
@@ -144,8 +149,11 @@ impl Router {
         let changed = Arc::new(Notify::new());
         let (namespace, name) = CONFIG_MAP;
         let all = ReflectorOptions::default();
-        let one =
-            ReflectorOptions { namespace: namespace.to_owned(), field_selector: format!("metadata.name={name}"), ..all.clone() };
+        let one = ReflectorOptions {
+            namespace: namespace.to_owned(),
+            field_selector: format!("metadata.name={name}"),
+            ..all.clone()
+        };
         let file = |name| self.options.checkpoints.join(name);
         let nodes = Reflector::<Node>::start_with_checkpoint(
             client.with_view("routing"),
@@ -163,19 +171,25 @@ impl Router {
             notify_on_change(&changed),
             cancel.clone(),
         );
-        // Running pods need forwarding even while no API server is reachable. The loop below retries and reports any error.
+        // Running pods need forwarding even while no API server is reachable. The loop below
+        // retries and reports any error.
         drop(self.enable_forwarding());
         tokio::join!(nodes.synced(), wait_for_setting(client, &setting));
         loop {
             self.is_listed = nodes.is_listed() && setting.is_listed() == setting.is_synced();
-            let parse = |map: Arc<Value>| map["data"][MODE_KEY].as_str().unwrap_or_default().parse::<Mode>();
+            let parse = |map: Arc<Value>| {
+                map["data"][MODE_KEY].as_str().unwrap_or_default().parse::<Mode>()
+            };
             let mode = setting.get(namespace, name).map(parse).transpose();
             let synced = self.sync(&nodes.list(), mode.clone().ok().flatten()).await;
             let result = mode
-                .map_err(|error| anyhow!("ConfigMap {namespace}/{name}: {MODE_KEY}: {error}; correct it"))
+                .map_err(|error| {
+                    anyhow!("ConfigMap {namespace}/{name}: {MODE_KEY}: {error}; correct it")
+                })
                 .and(self.enable_forwarding())
                 .and(synced);
-            let failure = result.err().map(|error| format!("{error:#}")).or_else(|| self.failed_path());
+            let failure =
+                result.err().map(|error| format!("{error:#}")).or_else(|| self.failed_path());
             if publish(&self.options.state.failure, failure.clone()) && failure.is_some() {
                 tracing::warn!(failure, "the pod network is failing");
             }
@@ -190,29 +204,48 @@ impl Router {
     }
 
     fn failed_path(&self) -> Option<String> {
-        self.options.state.targets.borrow().as_ref()?.describe_failure(&self.options.name, &self.outcome.borrow())
+        self.options
+            .state
+            .targets
+            .borrow()
+            .as_ref()?
+            .describe_failure(&self.options.name, &self.outcome.borrow())
     }
 
     /// Called on every sync, because a reload of the host's sysctl files may disable forwarding.
     fn enable_forwarding(&self) -> Result<()> {
-        forwarding::allow(forwarding::SETTINGS.as_ref(), &self.options.addresses).context("enable IP forwarding")
+        forwarding::allow(forwarding::SETTINGS.as_ref(), &self.options.addresses)
+            .context("enable IP forwarding")
     }
 
     async fn sync(&mut self, nodes: &[Arc<Node>], setting: Option<Mode>) -> Result<()> {
         let state = self.options.state.clone();
         let addresses = self.options.addresses.clone();
         let of_type = |kind| nodes.iter().flat_map(move |node| node.addresses(kind));
-        publish(&state.node_addresses, Arc::new(of_type("InternalIP").chain(of_type("ExternalIP")).collect()));
-        let own = nodes.iter().find(|node| node.name() == self.options.name).map(|node| (node, node.ranges(&addresses)));
-        let Some((own, ranges)) = own.filter(|(_, ranges)| !ranges.is_empty()) else { return Ok(()) };
+        publish(
+            &state.node_addresses,
+            Arc::new(of_type("InternalIP").chain(of_type("ExternalIP")).collect()),
+        );
+        let own = nodes
+            .iter()
+            .find(|node| node.name() == self.options.name)
+            .map(|node| (node, node.ranges(&addresses)));
+        let Some((own, ranges)) = own.filter(|(_, ranges)| !ranges.is_empty()) else {
+            return Ok(());
+        };
         if !self.options.programs_routes {
             publish(&state.ranges, ranges);
             let peers = nodes.iter().filter(|node| node.name() != own.name());
-            let peers = peers.filter_map(|node| Some((&**node, node.addresses("InternalIP").find(IpAddr::is_ipv4)?, None)));
+            let peers = peers.filter_map(|node| {
+                Some((&**node, node.addresses("InternalIP").find(IpAddr::is_ipv4)?, None))
+            });
             publish(&state.targets, probe::Targets::new(addresses[0], peers, None));
             self.announce(own, None).await;
             if setting == Some(Mode::Wireguard) {
-                bail!("--pod-network wireguard has no effect on a node whose routes Kontiki does not program; see --pod-routes");
+                bail!(
+                    "--pod-network wireguard has no effect on a node whose routes Kontiki does \
+                     not program; see --pod-routes"
+                );
             }
             return Ok(());
         }
@@ -232,9 +265,15 @@ impl Router {
 
         let sources = ranges.iter().map(|range| range.network().0).collect();
         let nodes = of_type("InternalIP").collect::<BTreeSet<_>>().into_iter().collect();
-        let updated = self.kernel.update(LocalEndpoint { own: addresses.clone(), sources, nodes, mtu: mtu(Mode::Vxlan) }).await;
+        let updated = self
+            .kernel
+            .update(LocalEndpoint { own: addresses.clone(), sources, nodes, mtu: mtu(Mode::Vxlan) })
+            .await;
         let opened = self.kernel.open(setting).await.map_err(|error| match setting {
-            Mode::Wireguard => anyhow!("cannot encrypt pod traffic: {error:#}; repair that, or {}", mode::USE_VXLAN),
+            Mode::Wireguard => anyhow!(
+                "cannot encrypt pod traffic: {error:#}; repair that, or {}",
+                mode::USE_VXLAN
+            ),
             _ => error,
         });
         let routed = if may_route { self.route(&ranges, &peers, setting).await } else { Ok(()) };
@@ -242,28 +281,44 @@ impl Router {
         self.select_probes(ranges[0], &peers, pod_mtu(&self.kernel));
         if opened.is_ok() || may_route {
             let mode = if opened.is_ok() { setting } else { own.mode() };
-            let echo = self.outcome.borrow().echo.unwrap_or_else(|| own.announcement().is_some_and(|announced| announced.echo));
-            let public_key = self.kernel.public_key().or_else(|| own.announcement()?.public_key.clone());
+            let echo = self
+                .outcome
+                .borrow()
+                .echo
+                .unwrap_or_else(|| own.announcement().is_some_and(|announced| announced.echo));
+            let public_key =
+                self.kernel.public_key().or_else(|| own.announcement()?.public_key.clone());
             self.announce(own, Some(&Announcement { mode, mtu: link_mtu, public_key, echo })).await;
         }
         updated.and(opened).and(routed)?;
         // Report only peers without an announcement; the other peers report their own failures.
-        match peers.iter().find(|peer| setting == Mode::Wireguard && peer.node.is_ready() && peer.node.announcement().is_none()) {
-            Some(peer) => bail!("traffic to {} is not encrypted; upgrade that node", peer.node.name()),
+        match peers.iter().find(|peer| {
+            setting == Mode::Wireguard && peer.node.is_ready() && peer.node.announcement().is_none()
+        }) {
+            Some(peer) => {
+                bail!("traffic to {} is not encrypted; upgrade that node", peer.node.name())
+            }
             None => Ok(()),
         }
     }
 
     async fn route(&mut self, own: &[PodRange], peers: &[Peer<'_>], setting: Mode) -> Result<()> {
-        let paths =
-            peers.iter().flat_map(|peer| peer.routes.iter().map(|(range, via)| (range.network(), Some((peer.mode, *via)))));
+        let paths = peers.iter().flat_map(|peer| {
+            peer.routes.iter().map(|(range, via)| (range.network(), Some((peer.mode, *via))))
+        });
         let routes: Routes = paths.chain(own.iter().map(|range| (range.network(), None))).collect();
-        let key = |peer: &Peer<'_>| wireguard::parse_key(peer.node.announcement()?.public_key.as_ref()?);
+        let key =
+            |peer: &Peer<'_>| wireguard::parse_key(peer.node.announcement()?.public_key.as_ref()?);
         let encrypted = peers.iter().filter(|peer| peer.mode == Mode::Wireguard);
-        let encrypted = encrypted.filter_map(|peer| Some((key(peer)?, peer.routes.clone()))).collect();
-        self.kernel.set_routes(&routes).await.and(self.kernel.set_wireguard_peers(encrypted).await)?;
+        let encrypted =
+            encrypted.filter_map(|peer| Some((key(peer)?, peer.routes.clone()))).collect();
+        self.kernel
+            .set_routes(&routes)
+            .await
+            .and(self.kernel.set_wireguard_peers(encrypted).await)?;
         for tunnel in Mode::TUNNELS {
-            // In `Auto` mode a peer may send over VXLAN even if this node routes directly, so keep the interface.
+            // In `Auto` mode a peer may send over VXLAN even if this node routes directly, so keep
+            // the interface.
             let uses = |mode: Mode| mode == tunnel || (mode, tunnel) == (Mode::Auto, Mode::Vxlan);
             if !uses(setting) && !peers.iter().any(|peer| uses(peer.mode)) {
                 self.kernel.close(tunnel).await?;
@@ -272,22 +327,34 @@ impl Router {
         Ok(())
     }
 
-    /// Updates the announcement on the Node if it changed. Errors are ignored: the next sync retries, and the kubelet already
-    /// reports an unreachable API server.
+    /// Updates the announcement on the Node if it changed. Errors are ignored: the next sync
+    /// retries, and the kubelet already reports an unreachable API server.
     async fn announce(&self, own: &Node, announcement: Option<&Announcement>) {
         if self.is_listed && own.announcement() != announcement {
             let text = announcement.map(|announcement| json!(announcement).to_string());
-            let patch = Patch::Merge(json!({ "metadata": { "annotations": { plan::ANNOTATION: text } } }));
-            drop(tokio::time::timeout(INTERVAL, self.options.client.patch::<Value>(NODES, "", own.name(), None, patch)).await);
+            let patch =
+                Patch::Merge(json!({ "metadata": { "annotations": { plan::ANNOTATION: text } } }));
+            drop(
+                tokio::time::timeout(
+                    INTERVAL,
+                    self.options.client.patch::<Value>(NODES, "", own.name(), None, patch),
+                )
+                .await,
+            );
         }
     }
 
     fn select_probes(&self, own: PodRange, peers: &[Peer<'_>], mtu: u32) {
-        let responding = peers.iter().filter(|peer| peer.node.announcement().is_some_and(|announced| announced.echo));
+        let responding = peers
+            .iter()
+            .filter(|peer| peer.node.announcement().is_some_and(|announced| announced.echo));
         let targets = responding.map(|peer| {
             let range = peer.routes[0].0.network();
             (peer.node, range.0, self.kernel.tunnel_to(range))
         });
-        publish(&self.options.state.targets, probe::Targets::new(own.network().0, targets, Some(mtu)));
+        publish(
+            &self.options.state.targets,
+            probe::Targets::new(own.network().0, targets, Some(mtu)),
+        );
     }
 }

@@ -11,13 +11,15 @@ pub const CONFIG_MAP: (&str, &str) = ("kube-system", "kontiki-pod-network");
 /// The ConfigMap data key that holds the mode.
 pub const MODE_KEY: &str = "mode";
 /// Advice appended to error messages when the configured mode does not work.
-pub(super) const USE_VXLAN: &str = "set `mode: vxlan` in the ConfigMap kube-system/kontiki-pod-network";
+pub(super) const USE_VXLAN: &str =
+    "set `mode: vxlan` in the ConfigMap kube-system/kontiki-pod-network";
 
 /// How pod traffic travels between two nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// Used if the cluster has no setting: direct routes to nodes on the same link, and VXLAN to all other nodes.
+    /// Used if the cluster has no setting: direct routes to nodes on the same link, and VXLAN to
+    /// all other nodes.
     #[default]
     Auto,
     /// Unencapsulated. The nodes must share a link.
@@ -70,7 +72,9 @@ impl FromStr for Mode {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mode = [Self::Vxlan, Self::Direct, Self::Wireguard].into_iter().find(|mode| mode.to_string() == text.trim());
+        let mode = [Self::Vxlan, Self::Direct, Self::Wireguard]
+            .into_iter()
+            .find(|mode| mode.to_string() == text.trim());
         mode.ok_or_else(|| format!("expected vxlan, direct or wireguard, found {text:?}"))
     }
 }

@@ -29,7 +29,8 @@ pub struct Announcement {
     pub echo: bool,
 }
 
-/// The fields of a Node that routing depends on. The API server's `routing` view must contain them all.
+/// The fields of a Node that routing depends on. The API server's `routing` view must contain them
+/// all.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Node {
@@ -48,7 +49,11 @@ struct Metadata {
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Annotations {
-    #[serde(rename = "kontiki.io/pod-network", deserialize_with = "parse_announcement", serialize_with = "write_announcement")]
+    #[serde(
+        rename = "kontiki.io/pod-network",
+        deserialize_with = "parse_announcement",
+        serialize_with = "write_announcement"
+    )]
     announcement: Option<Announcement>,
 }
 
@@ -63,7 +68,11 @@ struct Spec {
 #[serde(default)]
 struct Status {
     addresses: Vec<Address>,
-    #[serde(rename = "conditions", deserialize_with = "parse_readiness", serialize_with = "write_readiness")]
+    #[serde(
+        rename = "conditions",
+        deserialize_with = "parse_readiness",
+        serialize_with = "write_readiness"
+    )]
     is_ready: bool,
 }
 
@@ -75,15 +84,22 @@ struct Address {
     address: String,
 }
 
-fn parse_announcement<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Announcement>, D::Error> {
+fn parse_announcement<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Announcement>, D::Error> {
     Ok(serde_json::from_str(&String::deserialize(deserializer)?).ok())
 }
 
 fn parse_readiness<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
-    Ok(Vec::<Condition>::deserialize(deserializer)?.iter().any(|one| one.kind == "Ready" && one.status == "True"))
+    Ok(Vec::<Condition>::deserialize(deserializer)?
+        .iter()
+        .any(|one| one.kind == "Ready" && one.status == "True"))
 }
 
-fn write_announcement<S: Serializer>(announcement: &Option<Announcement>, serializer: S) -> Result<S::Ok, S::Error> {
+fn write_announcement<S: Serializer>(
+    announcement: &Option<Announcement>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&json!(announcement))
 }
 
@@ -96,7 +112,8 @@ impl Node {
         &self.metadata.name
     }
 
-    /// The node's announcement. `None` if the node runs an earlier release or its routes are managed externally.
+    /// The node's announcement. `None` if the node runs an earlier release or its routes are
+    /// managed externally.
     pub fn announcement(&self) -> Option<&Announcement> {
         self.metadata.annotations.announcement.as_ref()
     }
@@ -111,13 +128,19 @@ impl Node {
 
     /// The node's addresses of one type, such as `InternalIP`.
     pub fn addresses(&self, kind: &'static str) -> impl Iterator<Item = IpAddr> {
-        self.status.addresses.iter().filter(move |one| one.kind == kind).filter_map(|one| one.address.parse().ok())
+        self.status
+            .addresses
+            .iter()
+            .filter(move |one| one.kind == kind)
+            .filter_map(|one| one.address.parse().ok())
     }
 
     /// The node's pod CIDRs in the IP families of `addresses`.
     pub fn ranges(&self, addresses: &[IpAddr]) -> Vec<PodRange> {
         let ranges = self.spec.pod_cidrs.iter().filter_map(|range| PodRange::parse(range));
-        ranges.filter(|range| addresses.iter().any(|address| range.has_same_family(address))).collect()
+        ranges
+            .filter(|range| addresses.iter().any(|address| range.has_same_family(address)))
+            .collect()
     }
 }
 
@@ -130,31 +153,54 @@ pub struct Peer<'a> {
     pub routes: Vec<(PodRange, IpAddr)>,
 }
 
-/// The mode of the path between two nodes; both compute the same result. Until both have announced `setting`, the path keeps the
-/// old mode, because the agent of the node that has not switched may be down.
+/// The mode of the path between two nodes; both compute the same result. Until both have announced
+/// `setting`, the path keeps the old mode, because the agent of the node that has not switched may
+/// be down.
 fn path_mode(setting: Mode, ends: [Mode; 2]) -> Mode {
     ends.into_iter().filter(|mode| *mode != setting).min().unwrap_or(setting)
 }
 
-/// The peers of the node `own`, ordered by name. `addresses` are the addresses of `own` and select the IP families.
-pub fn peers<'a>(own: &Node, addresses: &[IpAddr], setting: Mode, nodes: impl Iterator<Item = &'a Node>) -> Vec<Peer<'a>> {
+/// The peers of the node `own`, ordered by name. `addresses` are the addresses of `own` and select
+/// the IP families.
+pub fn peers<'a>(
+    own: &Node,
+    addresses: &[IpAddr],
+    setting: Mode,
+    nodes: impl Iterator<Item = &'a Node>,
+) -> Vec<Peer<'a>> {
     let peer = |node: &'a Node| {
-        let route = |range: PodRange| Some((range, node.addresses("InternalIP").find(|address| range.has_same_family(address))?));
+        let route = |range: PodRange| {
+            Some((
+                range,
+                node.addresses("InternalIP").find(|address| range.has_same_family(address))?,
+            ))
+        };
         let routes: Vec<_> = node.ranges(addresses).into_iter().filter_map(route).collect();
-        (!routes.is_empty()).then(|| Peer { node, mode: path_mode(setting, [own.mode(), node.mode()]), routes })
+        (!routes.is_empty()).then(|| Peer {
+            node,
+            mode: path_mode(setting, [own.mode(), node.mode()]),
+            routes,
+        })
     };
-    let mut peers: Vec<_> = nodes.filter(|node| node.name() != own.name()).filter_map(peer).collect();
+    let mut peers: Vec<_> =
+        nodes.filter(|node| node.name() != own.name()).filter_map(peer).collect();
     peers.sort_by_key(|peer| peer.node.name());
     peers
 }
 
-/// The MTU of pods and tunnels: the smallest link MTU minus the largest encapsulation overhead, so that paths do not depend on
-/// ICMP path MTU discovery.
+/// The MTU of pods and tunnels: the smallest link MTU minus the largest encapsulation overhead, so
+/// that paths do not depend on ICMP path MTU discovery.
 pub fn mtu(link: u32, addresses: &[IpAddr], peers: &[Peer<'_>], own_mode: Mode) -> u32 {
     let configured = peers.iter().filter(|peer| peer.mode != Mode::Auto);
-    let smallest = configured.filter_map(|peer| Some(peer.node.announcement()?.mtu)).fold(link, u32::min);
-    let overhead = peers.iter().map(|peer| peer.mode.overhead()).fold(own_mode.overhead(), u32::max);
-    smallest.saturating_sub(overhead).max(if addresses.iter().any(IpAddr::is_ipv6) { IPV6_MTU_MIN } else { IPV4_MTU_MIN })
+    let smallest =
+        configured.filter_map(|peer| Some(peer.node.announcement()?.mtu)).fold(link, u32::min);
+    let overhead =
+        peers.iter().map(|peer| peer.mode.overhead()).fold(own_mode.overhead(), u32::max);
+    smallest.saturating_sub(overhead).max(if addresses.iter().any(IpAddr::is_ipv6) {
+        IPV6_MTU_MIN
+    } else {
+        IPV4_MTU_MIN
+    })
 }
 
 #[cfg(test)]
@@ -164,12 +210,24 @@ mod tests {
     use super::*;
 
     fn node(number: u8, announced: Option<(Mode, u32)>) -> Node {
-        let text = json!(announced.map(|(mode, mtu)| Announcement { mode, mtu, ..Announcement::default() })).to_string();
+        let text = json!(announced.map(|(mode, mtu)| Announcement {
+            mode,
+            mtu,
+            ..Announcement::default()
+        }))
+        .to_string();
         let address = |address: String| json!({"type": "InternalIP", "address": address});
         let node = json!({
             "metadata": {"name": number.to_string(), "annotations": {ANNOTATION: text}},
-            "spec": {"podCIDRs": [format!("10.244.{number}.0/24"), format!("fd00:1:0:{number}::/64")]},
-            "status": {"addresses": [address(format!("10.0.0.{number}")), address(format!("fd00::{number}"))]},
+            "spec": {
+                "podCIDRs": [format!("10.244.{number}.0/24"), format!("fd00:1:0:{number}::/64")],
+            },
+            "status": {
+                "addresses": [
+                    address(format!("10.0.0.{number}")),
+                    address(format!("fd00::{number}")),
+                ],
+            },
         });
         serde_json::from_value(node).unwrap()
     }
@@ -177,9 +235,16 @@ mod tests {
     #[test]
     fn path_mode_switches_after_both_nodes_announce_the_new_mode() {
         let addresses = ["10.0.0.1".parse().unwrap()];
-        let announced = [Some((Mode::Wireguard, 9000)), Some((Mode::Wireguard, 1400)), Some((Mode::Vxlan, 1500)), None];
-        let nodes: Vec<_> = (1..).zip(announced).map(|(number, announced)| node(number, announced)).collect();
-        let peers_of = |index: usize| peers(&nodes[index], &addresses, Mode::Wireguard, nodes.iter());
+        let announced = [
+            Some((Mode::Wireguard, 9000)),
+            Some((Mode::Wireguard, 1400)),
+            Some((Mode::Vxlan, 1500)),
+            None,
+        ];
+        let nodes: Vec<_> =
+            (1..).zip(announced).map(|(number, announced)| node(number, announced)).collect();
+        let peers_of =
+            |index: usize| peers(&nodes[index], &addresses, Mode::Wireguard, nodes.iter());
         let modes: Vec<_> = peers_of(0).iter().map(|peer| peer.mode).collect();
         assert_eq!(modes, [Mode::Wireguard, Mode::Vxlan, Mode::Auto]);
         assert_eq!(modes, [1, 2, 3].map(|index| peers_of(index)[0].mode));
@@ -191,7 +256,9 @@ mod tests {
         let nodes = [node(1, None), node(2, None), Node::default()];
         let addresses = ["10.0.0.1", "fd00::1"].map(|address| address.parse().unwrap());
         let routes = |addresses| {
-            let routes = peers(&nodes[0], addresses, Mode::Auto, nodes.iter()).into_iter().flat_map(|peer| peer.routes);
+            let routes = peers(&nodes[0], addresses, Mode::Auto, nodes.iter())
+                .into_iter()
+                .flat_map(|peer| peer.routes);
             routes.map(|(range, via)| format!("{} {via}", range.network().0)).collect::<Vec<_>>()
         };
         assert_eq!(routes(&addresses[..1]), ["10.244.2.0 10.0.0.2"]);

@@ -1,4 +1,5 @@
-//! The probe targets of the agent's failure detector, and the error message for a broken path. Pure.
+//! The probe targets of the agent's failure detector, and the error message for a broken path.
+//! Pure.
 
 use std::{
     collections::BTreeMap,
@@ -7,15 +8,16 @@ use std::{
 
 use super::{Mode, mode::USE_VXLAN, plan::Node};
 
-/// The nodes to probe. With built-in pod routes, a node is probed at the first address of its pod CIDR, and otherwise at its
-/// `InternalIP`.
+/// The nodes to probe. With built-in pod routes, a node is probed at the first address of its pod
+/// CIDR, and otherwise at its `InternalIP`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Targets {
     /// The address at which this node is probed.
     pub own: Ipv4Addr,
     /// The other nodes, by probed address.
     pub peers: BTreeMap<Ipv4Addr, Target>,
-    /// The packet size that each path must support; `None` if another program connects the nodes' pods.
+    /// The packet size that each path must support; `None` if another program connects the nodes'
+    /// pods.
     pub mtu: Option<u32>,
 }
 
@@ -34,7 +36,8 @@ pub struct Target {
 pub struct Outcome {
     /// Whether this node responds to its own probes; `None` before the first probe.
     pub echo: Option<bool>,
-    /// Peers that full-size packets do not reach. The value is whether small packets reach the peer.
+    /// Peers that full-size packets do not reach. The value is whether small packets reach the
+    /// peer.
     pub failed_paths: BTreeMap<Ipv4Addr, bool>,
 }
 
@@ -43,29 +46,38 @@ fn v4(address: IpAddr) -> Option<Ipv4Addr> {
 }
 
 impl Targets {
-    /// Each item of `peers` is a node, its probe address, and the tunnel used to reach it. Returns `None` if `own` is not IPv4.
+    /// Each item of `peers` is a node, its probe address, and the tunnel used to reach it. Returns
+    /// `None` if `own` is not IPv4.
     pub(super) fn new<'a>(
         own: IpAddr,
         peers: impl Iterator<Item = (&'a Node, IpAddr, Option<Mode>)>,
         mtu: Option<u32>,
     ) -> Option<Self> {
-        let peers = peers.filter(|(_, address, _)| *address != own).filter_map(|(node, address, tunnel)| {
-            let name = node.name().to_owned();
-            let addresses = node.addresses("InternalIP").collect();
-            Some((v4(address)?, Target { name, addresses, is_ready: node.is_ready(), tunnel }))
-        });
+        let peers = peers.filter(|(_, address, _)| *address != own).filter_map(
+            |(node, address, tunnel)| {
+                let name = node.name().to_owned();
+                let addresses = node.addresses("InternalIP").collect();
+                Some((v4(address)?, Target { name, addresses, is_ready: node.is_ready(), tunnel }))
+            },
+        );
         Some(Self { own: v4(own)?, peers: peers.collect(), mtu })
     }
 
     /// Describes the first failed path to a Ready node. Both ends produce the same text.
     pub(super) fn describe_failure(&self, own: &str, outcome: &Outcome) -> Option<String> {
-        let mut failed = outcome.failed_paths.iter().filter_map(|(address, small)| Some((self.peers.get(address)?, *small)));
+        let mut failed = outcome
+            .failed_paths
+            .iter()
+            .filter_map(|(address, small)| Some((self.peers.get(address)?, *small)));
         let (peer, passes_small) = failed.find(|(peer, _)| peer.is_ready)?;
         let mtu = self.mtu?;
         let cause = match peer.tunnel.and_then(Mode::port) {
-            _ if passes_small => format!("packets of {mtu} bytes are lost; lower the interfaces' MTU to the network's"),
+            _ if passes_small => format!(
+                "packets of {mtu} bytes are lost; lower the interfaces' MTU to the network's"
+            ),
             Some(port) => format!(
-                "no packet passes; if both machines are running, open UDP port {port} between them, and allow ICMP from pods"
+                "no packet passes; if both machines are running, open UDP port {port} between \
+                 them, and allow ICMP from pods"
             ),
             None => format!("no packet passes; if both machines are running, {USE_VXLAN}"),
         };

@@ -32,23 +32,35 @@ pub struct Stop {
 impl Stop {
     /// Stops one container with the default message.
     pub fn of(container: &Container, grace: Duration) -> Self {
-        Self { id: container.id.clone(), container: container.name.clone(), grace, ..Self::default() }
+        Self {
+            id: container.id.clone(),
+            container: container.name.clone(),
+            grace,
+            ..Self::default()
+        }
     }
 }
 
-/// Stops all running containers. Termination begins for all at once, but sidecars stop after the regular containers, in reverse
-/// order.
+/// Stops all running containers. Termination begins for all at once, but sidecars stop after the
+/// regular containers, in reverse order.
 /// <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/#termination-with-sidecars>
 pub fn all(pod: &Pod, observed: &Observed, grace: Duration) -> Vec<Stop> {
-    let running: Vec<_> = observed.containers.iter().filter(|container| container.state == ContainerState::Running).collect();
-    let is_main = |container: &Container| model::containers(pod).iter().any(|spec| spec.name == container.name);
+    let running: Vec<_> = observed
+        .containers
+        .iter()
+        .filter(|container| container.state == ContainerState::Running)
+        .collect();
+    let is_main = |container: &Container| {
+        model::containers(pod).iter().any(|spec| spec.name == container.name)
+    };
     let sidecar = |container: &Container| {
         let sidecars = model::init_containers(pod).iter().filter(|spec| is_sidecar(spec));
         sidecars.map(|spec| &spec.name).position(|name| *name == container.name)
     };
     let one = |container: &&Container| {
         let own = sidecar(container);
-        let is_before = |other: &&&Container| own.is_some() && (is_main(other) || sidecar(other) > own);
+        let is_before =
+            |other: &&&Container| own.is_some() && (is_main(other) || sidecar(other) > own);
         let after = running.iter().filter(is_before).map(|other| other.id.clone()).collect();
         Stop { after, ..Stop::of(container, grace.max(GRACE_MIN)) }
     };

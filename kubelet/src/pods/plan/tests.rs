@@ -78,7 +78,12 @@ fn start(container: &str, attempt: u32) -> Action {
 }
 
 fn stop(name: &str, seconds: u64) -> Stop {
-    Stop { id: format!("{name}0"), container: name.into(), grace: Duration::from_secs(seconds), ..Stop::default() }
+    Stop {
+        id: format!("{name}0"),
+        container: name.into(),
+        grace: Duration::from_secs(seconds),
+        ..Stop::default()
+    }
 }
 
 fn decide(pod: &Pod, observed: &Observed, memory: &WorkerState) -> Plan {
@@ -89,9 +94,15 @@ fn decide(pod: &Pod, observed: &Observed, memory: &WorkerState) -> Plan {
 fn sandbox_is_created_before_containers() {
     let memory = WorkerState::default();
     let pod = pod(json!({}));
-    assert_eq!(decide(&pod, &Observed::default(), &memory).actions, [Action::RunSandbox { attempt: 0 }]);
+    assert_eq!(
+        decide(&pod, &Observed::default(), &memory).actions,
+        [Action::RunSandbox { attempt: 0 }]
+    );
     assert_eq!(decide(&pod, &with(vec![]), &memory).actions, [start("a", 0)]);
-    assert_eq!(decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory).actions, []);
+    assert_eq!(
+        decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory).actions,
+        []
+    );
 }
 
 #[test]
@@ -112,13 +123,19 @@ fn a_failed_teardown_is_retried_with_backoff_in_every_phase() {
     let mut replaced = with(vec![container("a", 0, ContainerState::Running, 0)]);
     replaced.sandboxes = vec![old, Sandbox { attempt: 1, ..sandbox(SandboxState::Ready) }];
     let retry = Action::StopSandbox { id: "old".into() };
-    for (phase, observed) in [("Pending", &dead), ("Running", &replaced), ("Succeeded", &dead), ("Failed", &dead)] {
+    for (phase, observed) in
+        [("Pending", &dead), ("Running", &replaced), ("Succeeded", &dead), ("Failed", &dead)]
+    {
         let pod = pod(json!({"status": {"phase": phase}}));
         let mut memory = WorkerState::default();
         memory.teardown.record_failure(at(5), 1.0);
         let waiting = decide(&pod, observed, &memory);
         assert!(waiting.actions.is_empty() && waiting.wake.is_some(), "{phase}: {waiting:?}");
-        assert_eq!(plan(&pod, false, observed, &memory, at(6)).actions, std::slice::from_ref(&retry), "{phase}");
+        assert_eq!(
+            plan(&pod, false, observed, &memory, at(6)).actions,
+            std::slice::from_ref(&retry),
+            "{phase}"
+        );
         memory.teardown.record_success("old");
         assert!(!plan(&pod, false, observed, &memory, at(6)).actions.contains(&retry), "{phase}");
     }
@@ -126,7 +143,8 @@ fn a_failed_teardown_is_retried_with_backoff_in_every_phase() {
 
 #[test]
 fn no_actions_are_planned_during_sandbox_backoff() {
-    let observed = Observed { sandboxes: vec![sandbox(SandboxState::NotReady)], containers: vec![] };
+    let observed =
+        Observed { sandboxes: vec![sandbox(SandboxState::NotReady)], containers: vec![] };
     let failure = Failure {
         image: String::new(),
         reason: "FailedCreatePodSandBox".into(),
@@ -135,7 +153,10 @@ fn no_actions_are_planned_during_sandbox_backoff() {
         times: 1,
         waiting: Default::default(),
     };
-    let memory = WorkerState { failures: BTreeMap::from([(String::new(), failure)]), ..WorkerState::default() };
+    let memory = WorkerState {
+        failures: BTreeMap::from([(String::new(), failure)]),
+        ..WorkerState::default()
+    };
     let pod = pod(json!({}));
     let waiting = decide(&pod, &observed, &memory);
     assert_eq!((waiting.actions, waiting.wake), (vec![], Some(at(7))));
@@ -146,7 +167,9 @@ fn no_actions_are_planned_during_sandbox_backoff() {
 #[test]
 fn terminal_pod_has_no_active_deadline() {
     let memory = WorkerState { start_time: Some(at(1)), ..WorkerState::default() };
-    for (phase, wanted) in [("Pending", Some(at(4))), ("Running", Some(at(4))), ("Succeeded", None), ("Failed", None)] {
+    for (phase, wanted) in
+        [("Pending", Some(at(4))), ("Running", Some(at(4))), ("Succeeded", None), ("Failed", None)]
+    {
         let pod = pod(json!({"spec": {"activeDeadlineSeconds": 3}, "status": {"phase": phase}}));
         assert_eq!(deadline(&pod, &memory), wanted, "{phase}");
     }
@@ -154,9 +177,13 @@ fn terminal_pod_has_no_active_deadline() {
 
 #[test]
 fn exited_container_restarts_according_to_the_restart_policy() {
-    for (policy, exit_code, again) in
-        [("Always", 0, true), ("Always", 1, true), ("OnFailure", 0, false), ("OnFailure", 1, true), ("Never", 1, false)]
-    {
+    for (policy, exit_code, again) in [
+        ("Always", 0, true),
+        ("Always", 1, true),
+        ("OnFailure", 0, false),
+        ("OnFailure", 1, true),
+        ("Never", 1, false),
+    ] {
         let pod = pod(json!({"spec": {"restartPolicy": policy}}));
         let observed = with(vec![container("a", 0, ContainerState::Exited, exit_code)]);
         let actions = decide(&pod, &observed, &WorkerState::default()).actions;
@@ -169,7 +196,8 @@ fn exited_container_restarts_according_to_the_restart_policy() {
 fn repeated_failures_cause_crash_loop_backoff() {
     let pod = pod(json!({}));
     let observed = with(vec![container("a", 2, ContainerState::Exited, 1)]);
-    let memory = WorkerState { restarts: BTreeMap::from([("a".into(), 2)]), ..WorkerState::default() };
+    let memory =
+        WorkerState { restarts: BTreeMap::from([("a".into(), 2)]), ..WorkerState::default() };
     let plan = decide(&pod, &observed, &memory);
     assert_eq!(plan.actions, []);
     assert_eq!(plan.wake, Some(at(21)), "exit at second 1 plus a 20 s backoff");
@@ -203,10 +231,17 @@ fn sidecar_starts_first_and_does_not_block_regular_containers() {
 
 #[test]
 fn sidecar_backoff_does_not_block_init_once_a_later_container_has_started() {
-    let pod = pod(json!({"spec": {"initContainers": [{"name": "s", "restartPolicy": "Always"}, {"name": "i"}]}}));
-    let memory = WorkerState { restarts: BTreeMap::from([("s".into(), 3)]), ..WorkerState::default() };
+    let pod = pod(json!({
+        "spec": {"initContainers": [{"name": "s", "restartPolicy": "Always"}, {"name": "i"}]},
+    }));
+    let memory =
+        WorkerState { restarts: BTreeMap::from([("s".into(), 3)]), ..WorkerState::default() };
     let tired = container("s", 3, ContainerState::Exited, 1);
-    assert_eq!(decide(&pod, &with(vec![tired.clone()]), &memory).actions, [], "no later container has started");
+    assert_eq!(
+        decide(&pod, &with(vec![tired.clone()]), &memory).actions,
+        [],
+        "no later container has started"
+    );
     let done = container("i", 0, ContainerState::Exited, 0);
     assert_eq!(decide(&pod, &with(vec![tired.clone(), done]), &memory).actions, [start("a", 0)]);
     let failed = container("i", 0, ContainerState::Exited, 1);
@@ -217,24 +252,43 @@ fn sidecar_backoff_does_not_block_init_once_a_later_container_has_started() {
 fn a_failed_liveness_probe_stops_the_container() {
     let pod = pod(json!({"spec": {"terminationGracePeriodSeconds": 7}}));
     let verdicts = Verdicts { live: Some(false), ..Verdicts::default() };
-    let memory = WorkerState { verdicts: BTreeMap::from([("a0".into(), verdicts)]), ..WorkerState::default() };
+    let memory = WorkerState {
+        verdicts: BTreeMap::from([("a0".into(), verdicts)]),
+        ..WorkerState::default()
+    };
     let plan = decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory);
     let message = "Container a failed liveness probe, will be restarted".to_owned();
     assert_eq!(plan.actions, [Action::Stop(Stop { message, restarts: true, ..stop("a", 7) })]);
     let sidecar = json!([{"name": "a", "restartPolicy": "Always"}]);
-    let pod = self::pod(json!({"spec": {"initContainers": sidecar, "containers": [{"name": "b"}]}}));
-    let actions = decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory).actions;
-    assert!(matches!(&actions[0], Action::Stop(stop) if stop.message == "Init container a failed liveness probe"), "{actions:?}");
+    let pod =
+        self::pod(json!({"spec": {"initContainers": sidecar, "containers": [{"name": "b"}]}}));
+    let actions =
+        decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory).actions;
+    assert!(
+        matches!(
+            &actions[0],
+            Action::Stop(stop) if stop.message == "Init container a failed liveness probe",
+        ),
+        "{actions:?}"
+    );
 }
 
 #[test]
 fn container_stopped_for_restart_is_restarted_regardless_of_exit_code() {
     let verdicts = Verdicts { live: Some(false), ..Verdicts::default() };
-    let mut memory = WorkerState { verdicts: BTreeMap::from([("a0".into(), verdicts)]), ..WorkerState::default() };
+    let mut memory = WorkerState {
+        verdicts: BTreeMap::from([("a0".into(), verdicts)]),
+        ..WorkerState::default()
+    };
     for (policy, will_restart) in [("OnFailure", true), ("Never", false)] {
         let pod = pod(json!({"spec": {"restartPolicy": policy}}));
-        let found = decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory).actions;
-        assert!(matches!(&found[..], [Action::Stop(stop)] if stop.restarts == will_restart), "{policy}: {found:?}");
+        let found =
+            decide(&pod, &with(vec![container("a", 0, ContainerState::Running, 0)]), &memory)
+                .actions;
+        assert!(
+            matches!(&found[..], [Action::Stop(stop)] if stop.restarts == will_restart),
+            "{policy}: {found:?}"
+        );
     }
     let pod = pod(json!({"spec": {"restartPolicy": "OnFailure"}}));
     let ended = with(vec![container("a", 0, ContainerState::Exited, 0)]);
@@ -249,10 +303,19 @@ fn container_stopped_for_restart_is_restarted_regardless_of_exit_code() {
     assert!(memory.replaced.is_empty() && memory.verdicts.is_empty());
     // After a kubelet restart, the pending container restart is recovered from the pod's status.
     let reported = json!({
-        "name": "a", "restartCount": 0, "containerID": "kontiki://a0", "image": "", "imageID": "", "ready": false,
-        "state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": {"terminated": {"exitCode": 0, "containerID": "kontiki://a0"}},
+        "name": "a",
+        "restartCount": 0,
+        "containerID": "kontiki://a0",
+        "image": "",
+        "imageID": "",
+        "ready": false,
+        "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+        "lastState": {"terminated": {"exitCode": 0, "containerID": "kontiki://a0"}},
     });
-    let pod = self::pod(json!({"spec": {"restartPolicy": "OnFailure"}, "status": {"containerStatuses": [reported]}}));
+    let pod = self::pod(json!({
+        "spec": {"restartPolicy": "OnFailure"},
+        "status": {"containerStatuses": [reported]},
+    }));
     let mut memory = WorkerState::default();
     memory.restore_pending_restarts(&pod);
     assert_eq!(decide(&pod, &ended, &memory).actions, [start("a", 1)]);
@@ -260,12 +323,15 @@ fn container_stopped_for_restart_is_restarted_regardless_of_exit_code() {
 
 #[test]
 fn image_change_restarts_the_container_without_backoff() {
-    let pod = pod(json!({"spec": {"restartPolicy": "Never", "containers": [{"name": "a", "image": "b:2"}]}}));
+    let pod = pod(
+        json!({"spec": {"restartPolicy": "Never", "containers": [{"name": "a", "image": "b:2"}]}}),
+    );
     let made_of = |image: &str, state| {
         let labels = BTreeMap::from([(config::IMAGE.to_owned(), image.to_owned())]);
         Container { labels, ..container("a", 2, state, 1) }
     };
-    let mut memory = WorkerState { restarts: BTreeMap::from([("a".into(), 5)]), ..WorkerState::default() };
+    let mut memory =
+        WorkerState { restarts: BTreeMap::from([("a".into(), 5)]), ..WorkerState::default() };
     let running = |image| with(vec![made_of(image, ContainerState::Running)]);
     let message = "Container a definition changed, will be restarted".to_owned();
     let wanted = Stop { id: "a2".into(), message, restarts: true, ..stop("a", 30) };
@@ -273,7 +339,11 @@ fn image_change_restarts_the_container_without_backoff() {
     assert_eq!(decide(&pod, &running("b:2"), &memory).actions, []);
     memory.replaced.insert("a2".into());
     let ended = with(vec![made_of("b:1", ContainerState::Exited)]);
-    assert_eq!(decide(&pod, &ended, &memory).actions, [start("a", 3)], "restarts immediately despite restartPolicy Never");
+    assert_eq!(
+        decide(&pod, &ended, &memory).actions,
+        [start("a", 3)],
+        "restarts immediately despite restartPolicy Never"
+    );
     let failure = Failure {
         image: "b:1".into(),
         reason: "ErrImagePull".into(),
@@ -283,7 +353,11 @@ fn image_change_restarts_the_container_without_backoff() {
         waiting: Default::default(),
     };
     memory.failures.insert("a".into(), failure.clone());
-    assert_eq!(decide(&pod, &ended, &memory).actions, [start("a", 3)], "the pull backoff of the old image does not apply");
+    assert_eq!(
+        decide(&pod, &ended, &memory).actions,
+        [start("a", 3)],
+        "the pull backoff of the old image does not apply"
+    );
     memory.failures.insert("a".into(), Failure { image: "b:2".into(), ..failure });
     assert_eq!(decide(&pod, &ended, &memory).actions, []);
 }
@@ -291,27 +365,46 @@ fn image_change_restarts_the_container_without_backoff() {
 #[test]
 fn created_container_is_removed_before_the_next_attempt() {
     let made = with(vec![container("a", 0, ContainerState::Created, 0)]);
-    assert_eq!(decide(&pod(json!({})), &made, &WorkerState::default()).actions, [Action::Remove { id: "a0".into() }]);
+    assert_eq!(
+        decide(&pod(json!({})), &made, &WorkerState::default()).actions,
+        [Action::Remove { id: "a0".into() }]
+    );
 }
 
 #[test]
 fn deletion_stops_containers_then_stops_and_removes_the_sandbox() {
-    let pod = pod(json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 3}}));
+    let pod = pod(json!({
+        "metadata": {
+            "deletionTimestamp": "2026-01-01T00:00:00Z",
+            "deletionGracePeriodSeconds": 3,
+        },
+    }));
     let memory = WorkerState::default();
     let mut observed = with(vec![container("a", 0, ContainerState::Running, 0)]);
     assert_eq!(decide(&pod, &observed, &memory).actions, [Action::Stop(stop("a", 3))]);
     observed.containers[0].state = ContainerState::Exited;
     assert_eq!(decide(&pod, &observed, &memory).actions, [Action::StopSandbox { id: "s".into() }]);
     observed.sandboxes[0].state = SandboxState::NotReady;
-    assert_eq!(decide(&pod, &observed, &memory).actions, [Action::RemoveSandbox { id: "s".into() }]);
+    assert_eq!(
+        decide(&pod, &observed, &memory).actions,
+        [Action::RemoveSandbox { id: "s".into() }]
+    );
     assert!(decide(&pod, &Observed::default(), &memory).gone);
 }
 
 #[test]
 fn zero_grace_period_is_raised_to_one_second() {
-    let pod = pod(json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 0}}));
+    let pod = pod(json!({
+        "metadata": {
+            "deletionTimestamp": "2026-01-01T00:00:00Z",
+            "deletionGracePeriodSeconds": 0,
+        },
+    }));
     let observed = with(vec![container("a", 0, ContainerState::Running, 0)]);
-    assert_eq!(decide(&pod, &observed, &WorkerState::default()).actions, [Action::Stop(stop("a", 1))]);
+    assert_eq!(
+        decide(&pod, &observed, &WorkerState::default()).actions,
+        [Action::Stop(stop("a", 1))]
+    );
 }
 
 #[test]
@@ -321,20 +414,29 @@ fn sidecars_stop_after_regular_containers_in_reverse_order() {
         "metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 3},
         "spec": {"initContainers": [sidecar("s"), {"name": "i"}, sidecar("t")]},
     }));
-    let running = ["s", "t", "a", "debugger"].map(|name| container(name, 0, ContainerState::Running, 0));
+    let running =
+        ["s", "t", "a", "debugger"].map(|name| container(name, 0, ContainerState::Running, 0));
     let after = |name: &str, after: &[&str]| {
         let after = after.iter().map(|id| (*id).to_owned()).collect();
         Action::Stop(Stop { after, ..stop(name, 3) })
     };
-    let wanted = [after("s", &["t0", "a0"]), after("t", &["a0"]), after("a", &[]), after("debugger", &[])];
+    let wanted =
+        [after("s", &["t0", "a0"]), after("t", &["a0"]), after("a", &[]), after("debugger", &[])];
     assert_eq!(decide(&pod, &with(running.into()), &WorkerState::default()).actions, wanted);
 }
 
 #[test]
 fn restart_count_continues_after_power_loss() {
-    let status = json!({"containerStatuses": [{
-        "name": "a", "restartCount": 4, "containerID": "kontiki://x", "image": "", "imageID": "", "ready": true,
-    }]});
+    let status = json!({
+        "containerStatuses": [{
+            "name": "a",
+            "restartCount": 4,
+            "containerID": "kontiki://x",
+            "image": "",
+            "imageID": "",
+            "ready": true,
+        }],
+    });
     let pod = pod(json!({"status": status}));
     let mut memory = WorkerState::default();
     memory.count_known(&pod);
@@ -351,7 +453,8 @@ fn restart_count_continues_after_power_loss() {
 fn after_a_power_cut(policy: &str, statuses: serde_json::Value) -> (Pod, Observed) {
     let names = ["a", "b"].map(|name| json!({"name": name}));
     let status = json!({"phase": "Running", "containerStatuses": statuses});
-    let pod = pod(json!({"spec": {"restartPolicy": policy, "containers": names}, "status": status}));
+    let pod =
+        pod(json!({"spec": {"restartPolicy": policy, "containers": names}, "status": status}));
     let observed = Observed::default().recall(&pod);
     (pod, observed)
 }
@@ -360,13 +463,27 @@ fn after_a_power_cut(policy: &str, statuses: serde_json::Value) -> (Pod, Observe
 fn containers_restart_after_power_loss_according_to_the_restart_policy() {
     let status = |name: &str, state: serde_json::Value| {
         json!({
-            "name": name, "restartCount": 0, "containerID": format!("kontiki://{name}"), "image": "", "imageID": "", "ready": true,
+            "name": name,
+            "restartCount": 0,
+            "containerID": format!("kontiki://{name}"),
+            "image": "",
+            "imageID": "",
+            "ready": true,
             "state": state,
         })
     };
     let running = |name| status(name, json!({"running": {"startedAt": "1970-01-01T00:00:01Z"}}));
     let done = |name: &str| {
-        status(name, json!({"terminated": {"exitCode": 0, "reason": "Completed", "containerID": format!("kontiki://{name}")}}))
+        status(
+            name,
+            json!({
+                "terminated": {
+                    "exitCode": 0,
+                    "reason": "Completed",
+                    "containerID": format!("kontiki://{name}"),
+                },
+            }),
+        )
     };
     let sandbox = [Action::RunSandbox { attempt: 0 }];
     let memory = WorkerState::default();
@@ -391,14 +508,21 @@ fn containers_restart_after_power_loss_according_to_the_restart_policy() {
 fn sidecar_does_not_cause_a_rerun_under_restart_policy_never() {
     let running = |name: &str| {
         json!({
-            "name": name, "restartCount": 0, "containerID": format!("kontiki://{name}"), "image": "", "imageID": "",
-            "ready": true, "state": {"running": {"startedAt": "1970-01-01T00:00:01Z"}},
+            "name": name,
+            "restartCount": 0,
+            "containerID": format!("kontiki://{name}"),
+            "image": "",
+            "imageID": "",
+            "ready": true,
+            "state": {"running": {"startedAt": "1970-01-01T00:00:01Z"}},
         })
     };
     let init = json!([{"name": "s", "restartPolicy": "Always"}, {"name": "i"}]);
     let status = json!({"phase": "Pending", "initContainerStatuses": [running("s"), running("i")]});
     for (policy, is_done) in [("Never", true), ("OnFailure", false)] {
-        let pod = pod(json!({"spec": {"restartPolicy": policy, "initContainers": init}, "status": status}));
+        let pod = pod(
+            json!({"spec": {"restartPolicy": policy, "initContainers": init}, "status": status}),
+        );
         let observed = Observed::default().recall(&pod);
         let memory = WorkerState::default();
         assert_eq!(is_over(&pod, &observed, &memory, at(5)), is_done, "{policy}");
@@ -410,16 +534,33 @@ fn sidecar_does_not_cause_a_rerun_under_restart_policy_never() {
 fn only_the_last_two_container_instances_are_kept() {
     let old = |attempt| container("a", attempt, ContainerState::Exited, 1);
     let observed = with(vec![old(0), old(1), container("a", 2, ContainerState::Running, 0)]);
-    assert_eq!(decide(&pod(json!({})), &observed, &WorkerState::default()).actions, [Action::Remove { id: "a0".into() }]);
+    assert_eq!(
+        decide(&pod(json!({})), &observed, &WorkerState::default()).actions,
+        [Action::Remove { id: "a0".into() }]
+    );
 }
 
 #[test]
 fn matching_exit_code_restarts_all_containers() {
-    let all = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}}]);
-    let pod = pod(json!({"spec": {"restartPolicy": "Never", "initContainers": [{"name": "i"}],
-        "containers": [{"name": "a", "restartPolicy": "Never", "restartPolicyRules": all}, {"name": "b"}]}}));
+    let all = json!([{
+        "action": "RestartAllContainers",
+        "exitCodes": {"operator": "In", "values": [42]},
+    }]);
+    let pod = pod(json!({
+        "spec": {
+            "restartPolicy": "Never",
+            "initContainers": [{"name": "i"}],
+            "containers": [
+                {"name": "a", "restartPolicy": "Never", "restartPolicyRules": all},
+                {"name": "b"},
+            ],
+        },
+    }));
     let exited = |name: &str, attempt, code| container(name, attempt, ContainerState::Exited, code);
-    let since = |second: i64, container: Container| Container { started_at: second * 1_000_000_000, ..container };
+    let since = |second: i64, container: Container| Container {
+        started_at: second * 1_000_000_000,
+        ..container
+    };
     let running = |name: &str, attempt| container(name, attempt, ContainerState::Running, 0);
     let mut memory = WorkerState::default();
     let mut decide = |second, containers: &[Container]| {
@@ -427,21 +568,34 @@ fn matching_exit_code_restarts_all_containers() {
         memory.record_restart_all_exits(&pod, &observed, at(second));
         plan(&pod, false, &observed, &memory, at(second)).actions
     };
-    // All running containers are killed immediately, including those started after the triggering exit.
+    // All running containers are killed immediately, including those started after the triggering
+    // exit.
     let init = exited("i", 0, 0);
     let end = exited("a", 0, 42);
     let late = since(2, running("b", 0));
     let stopped = decide(3, &[init.clone(), end.clone(), late]);
-    assert!(matches!(&stopped[..], [Action::Stop(stop)] if stop.container == "b" && stop.grace.is_zero()), "{stopped:?}");
-    // Then all containers start again in order, including completed ones and those with the policy `Never`.
+    assert!(
+        matches!(
+            &stopped[..],
+            [Action::Stop(stop)] if stop.container == "b" && stop.grace.is_zero(),
+        ),
+        "{stopped:?}"
+    );
+    // Then all containers start again in order, including completed ones and those with the policy
+    // `Never`.
     let mut found = vec![init, end, since(2, exited("b", 0, 137))];
     assert_eq!(decide(4, &found), [start("i", 1)]);
     found.push(since(5, exited("i", 1, 0)));
     assert_eq!(decide(6, &found), [start("a", 1), start("b", 1)]);
     let unstartable = Container { created_at: 7_000_000_000, started_at: 0, ..exited("b", 1, 128) };
     let also = [&found[..], &[since(7, running("a", 1)), unstartable]].concat();
-    assert_eq!(decide(8, &also), [], "a container that failed to start counts as already restarted");
-    // A container that repeatedly triggers `RestartAllContainers` backs off without delaying the other containers.
+    assert_eq!(
+        decide(8, &also),
+        [],
+        "a container that failed to start counts as already restarted"
+    );
+    // A container that repeatedly triggers `RestartAllContainers` backs off without delaying the
+    // other containers.
     let tired = WorkerState {
         restarts: BTreeMap::from([("a".into(), 3)]),
         restart_all_at: [("a0".into(), 3_000_000_000)].into(),
@@ -458,10 +612,23 @@ fn matching_exit_code_restarts_all_containers() {
 
 #[test]
 fn non_matching_exit_code_restarts_no_containers() {
-    let all = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}}]);
-    let pod = pod(json!({"spec": {"restartPolicy": "Never",
-        "containers": [{"name": "a", "restartPolicy": "Never", "restartPolicyRules": all}, {"name": "b"}]}}));
-    let observed = with(vec![container("a", 0, ContainerState::Exited, 1), container("b", 0, ContainerState::Running, 0)]);
+    let all = json!([{
+        "action": "RestartAllContainers",
+        "exitCodes": {"operator": "In", "values": [42]},
+    }]);
+    let pod = pod(json!({
+        "spec": {
+            "restartPolicy": "Never",
+            "containers": [
+                {"name": "a", "restartPolicy": "Never", "restartPolicyRules": all},
+                {"name": "b"},
+            ],
+        },
+    }));
+    let observed = with(vec![
+        container("a", 0, ContainerState::Exited, 1),
+        container("b", 0, ContainerState::Running, 0),
+    ]);
     let mut memory = WorkerState::default();
     memory.record_restart_all_exits(&pod, &observed, at(5));
     assert_eq!(decide(&pod, &observed, &memory).actions, []);

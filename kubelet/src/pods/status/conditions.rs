@@ -33,8 +33,8 @@ const ALL_CONTAINERS_RESTARTING: &str = "AllContainersRestarting";
 /// Set on disrupted pods. The kubelet owns it only if the kubelet caused the disruption.
 const DISRUPTION: &str = "DisruptionTarget";
 
-/// Condition types that the kubelet overwrites, and removes when it does not report them. Includes `DisruptionTarget` for static
-/// pods, which only the kubelet terminates.
+/// Condition types that the kubelet overwrites, and removes when it does not report them. Includes
+/// `DisruptionTarget` for static pods, which only the kubelet terminates.
 pub fn owned(is_static: bool) -> impl Iterator<Item = &'static str> {
     CONDITIONS.into_iter().chain(is_static.then_some(DISRUPTION))
 }
@@ -42,9 +42,17 @@ pub fn owned(is_static: bool) -> impl Iterator<Item = &'static str> {
 impl Input<'_> {
     fn condition(&self, kind: &str, wanted: Result<(), (&str, String)>) -> Value {
         let status = if wanted.is_ok() { "True" } else { "False" };
-        let conditions = self.pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-        let before = conditions.iter().find(|condition| condition.type_ == kind && condition.status == status);
-        let since = before.and_then(|before| before.last_transition_time.as_ref()).map(|time| time.0);
+        let conditions = self
+            .pod
+            .status
+            .as_ref()
+            .and_then(|status| status.conditions.as_deref())
+            .unwrap_or_default();
+        let before = conditions
+            .iter()
+            .find(|condition| condition.type_ == kind && condition.status == status);
+        let since =
+            before.and_then(|before| before.last_transition_time.as_ref()).map(|time| time.0);
         let mut condition = json!({
             "type": kind,
             "status": status,
@@ -70,21 +78,35 @@ impl Input<'_> {
             format!("[{}]", names.join(" "))
         };
         let sidecars = model::init_containers(self.pod).iter().filter(|spec| is_sidecar(spec));
-        let unready: Vec<_> = sidecars.chain(model::containers(self.pod)).filter(|spec| !self.is_ready(spec)).collect();
+        let unready: Vec<_> = sidecars
+            .chain(model::containers(self.pod))
+            .filter(|spec| !self.is_ready(spec))
+            .collect();
         let ready = match phase {
             "Succeeded" => Err(("PodCompleted", String::new())),
             "Failed" => Err(("PodFailed", String::new())),
-            _ if self.memory.is_withdrawn => Err(("NodeShutdown", "the node is shutting down".to_owned())),
+            _ if self.memory.is_withdrawn => {
+                Err(("NodeShutdown", "the node is shutting down".to_owned()))
+            }
             _ if unready.is_empty() => Ok(()),
-            _ => Err(("ContainersNotReady", format!("containers with unready status: {}", names(unready)))),
+            _ => Err((
+                "ContainersNotReady",
+                format!("containers with unready status: {}", names(unready)),
+            )),
         };
         let initialized = if phase == "Succeeded" {
             Err(("PodCompleted", String::new()))
         } else if self.is_initialized() {
             Ok(())
         } else {
-            let left = model::init_containers(self.pod).iter().filter(|spec| !self.is_init_complete(spec)).collect();
-            Err(("ContainersNotInitialized", format!("containers with incomplete status: {}", names(left))))
+            let left = model::init_containers(self.pod)
+                .iter()
+                .filter(|spec| !self.is_init_complete(spec))
+                .collect();
+            Err((
+                "ContainersNotInitialized",
+                format!("containers with incomplete status: {}", names(left)),
+            ))
         };
         let mut conditions = vec![
             self.condition(
@@ -100,7 +122,10 @@ impl Input<'_> {
             conditions.push(self.all_containers_restarting(phase));
         }
         if let Some(has_volumes) = self.memory.has_image_volumes {
-            conditions.push(self.condition(IMAGE_VOLUMES_CONDITION, has_volumes.then_some(()).ok_or(("", String::new()))));
+            conditions.push(self.condition(
+                IMAGE_VOLUMES_CONDITION,
+                has_volumes.then_some(()).ok_or(("", String::new())),
+            ));
         }
         // A completed pod is always initialized.
         if phase == "Succeeded" {
@@ -124,19 +149,27 @@ impl Input<'_> {
 
     /// Whether containers can start: a sandbox is ready and the volumes are mounted.
     fn is_ready_to_start_containers(&self) -> bool {
-        let lacks_volumes = self.memory.failures.values().any(|failure| failure.reason == "ContainerCreating");
-        let has_sandbox = self.observed.sandboxes.iter().any(|sandbox| sandbox.state == SandboxState::Ready);
+        let lacks_volumes =
+            self.memory.failures.values().any(|failure| failure.reason == "ContainerCreating");
+        let has_sandbox =
+            self.observed.sandboxes.iter().any(|sandbox| sandbox.state == SandboxState::Ready);
         has_sandbox && !(lacks_volumes && self.observed.containers.is_empty())
     }
 
     /// The `AllContainersRestarting` condition.
     fn all_containers_restarting(&self, phase: &str) -> Value {
-        let is_beginning =
-            restart::Round::of(self.pod, self.observed, self.memory, self.now).is_beginning(self.pod, self.observed);
+        let is_beginning = restart::Round::of(self.pod, self.observed, self.memory, self.now)
+            .is_beginning(self.pod, self.observed);
         let mut condition = match phase {
-            "Succeeded" => self.condition(ALL_CONTAINERS_RESTARTING, Err(("PodCompleted", String::new()))),
-            "Failed" => self.condition(ALL_CONTAINERS_RESTARTING, Err(("PodFailed", String::new()))),
-            _ if !is_beginning => self.condition(ALL_CONTAINERS_RESTARTING, Err(("", String::new()))),
+            "Succeeded" => {
+                self.condition(ALL_CONTAINERS_RESTARTING, Err(("PodCompleted", String::new())))
+            }
+            "Failed" => {
+                self.condition(ALL_CONTAINERS_RESTARTING, Err(("PodFailed", String::new())))
+            }
+            _ if !is_beginning => {
+                self.condition(ALL_CONTAINERS_RESTARTING, Err(("", String::new())))
+            }
             _ => self.condition(ALL_CONTAINERS_RESTARTING, Ok(())),
         };
         if condition["status"] == "True" {
@@ -161,22 +194,39 @@ impl Input<'_> {
     /// Combines `ready` with the readiness gates, whose conditions are set by other controllers.
     fn gates<'b>(&self, ready: Result<(), (&'b str, String)>) -> Result<(), (&'b str, String)> {
         ready?;
-        let gates = self.pod.spec.as_ref().and_then(|spec| spec.readiness_gates.as_deref()).unwrap_or_default();
-        let conditions = self.pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
+        let gates = self
+            .pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.readiness_gates.as_deref())
+            .unwrap_or_default();
+        let conditions = self
+            .pod
+            .status
+            .as_ref()
+            .and_then(|status| status.conditions.as_deref())
+            .unwrap_or_default();
         let missing: Vec<String> = gates
             .iter()
             .filter_map(|gate| {
                 let kind = &gate.condition_type;
                 match conditions.iter().find(|condition| condition.type_ == *kind) {
-                    None => Some(format!("corresponding condition of pod readiness gate \"{kind}\" does not exist.")),
-                    Some(condition) if condition.status != "True" => {
-                        Some(format!("the status of pod readiness gate \"{kind}\" is not \"True\", but {}", condition.status))
-                    }
+                    None => Some(format!(
+                        "corresponding condition of pod readiness gate \"{kind}\" does not exist."
+                    )),
+                    Some(condition) if condition.status != "True" => Some(format!(
+                        "the status of pod readiness gate \"{kind}\" is not \"True\", but {}",
+                        condition.status
+                    )),
                     Some(_) => None,
                 }
             })
             .collect();
-        if missing.is_empty() { Ok(()) } else { Err(("ReadinessGatesNotReady", missing.join(", "))) }
+        if missing.is_empty() {
+            Ok(())
+        } else {
+            Err(("ReadinessGatesNotReady", missing.join(", ")))
+        }
     }
 
     /// The conditions of a pending or ongoing in-place resize.
@@ -191,9 +241,15 @@ impl Input<'_> {
         let unfit = |container: &&Container| {
             let given = self.memory.allocation.containers.get(&container.name);
             let has = self.memory.actuated.get(&container.id);
-            given.zip(has).is_some_and(|(given, has)| !resize::alike(&resize::effective(self.pod, given), has))
+            given.zip(has).is_some_and(|(given, has)| {
+                !resize::alike(&resize::effective(self.pod, given), has)
+            })
         };
-        let mut running = self.observed.containers.iter().filter(|container| container.state == ContainerState::Running);
+        let mut running = self
+            .observed
+            .containers
+            .iter()
+            .filter(|container| container.state == ContainerState::Running);
         if running.any(|container| unfit(&container)) || !self.pod_limits_applied() {
             let mut condition = self.condition("PodResizeInProgress", Ok(()));
             if let Some(error) = &self.memory.resize_error {

@@ -4,8 +4,14 @@ use super::*;
 use crate::runtime::{Sandbox, SandboxState};
 
 fn pod(policy: &str) -> Pod {
-    let spec = json!({"restartPolicy": policy, "containers": [{"name": "a", "image": "nginx", "readinessProbe": {}}]});
-    serde_json::from_value(json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "spec": spec})).unwrap()
+    let spec = json!({
+        "restartPolicy": policy,
+        "containers": [{"name": "a", "image": "nginx", "readinessProbe": {}}],
+    });
+    serde_json::from_value(
+        json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "spec": spec}),
+    )
+    .unwrap()
 }
 
 fn observed(state: ContainerState, exit_code: i32) -> Observed {
@@ -41,11 +47,26 @@ fn observed(state: ContainerState, exit_code: i32) -> Observed {
     Observed { sandboxes: vec![sandbox], containers: vec![container] }
 }
 
-fn build(pod: &Pod, observed: &Observed, memory: &WorkerState, waiting: &BTreeMap<String, (String, String)>) -> Value {
+fn build(
+    pod: &Pod,
+    observed: &Observed,
+    memory: &WorkerState,
+    waiting: &BTreeMap<String, (String, String)>,
+) -> Value {
     let node_ips = ["10.0.0.1", "fd00::1"].map(|address| address.parse().unwrap());
     let node_ips = &node_ips;
     let now = Timestamp::UNIX_EPOCH;
-    Input { pod, observed, memory, waiting, node_ips, runtime_name: "kontiki", has_recursive_read_only_mounts: true, now }.build()
+    Input {
+        pod,
+        observed,
+        memory,
+        waiting,
+        node_ips,
+        runtime_name: "kontiki",
+        has_recursive_read_only_mounts: true,
+        now,
+    }
+    .build()
 }
 
 #[test]
@@ -54,9 +75,14 @@ fn running_container_is_ready_once_readiness_probe_succeeds() {
     let observed = observed(ContainerState::Running, 0);
     let mut memory = WorkerState::default();
     let status = build(&pod, &observed, &memory, &BTreeMap::new());
-    assert_eq!((status["phase"].as_str(), status["conditions"][2]["status"].as_str()), (Some("Running"), Some("False")));
+    assert_eq!(
+        (status["phase"].as_str(), status["conditions"][2]["status"].as_str()),
+        (Some("Running"), Some("False"))
+    );
     assert_eq!(status["conditions"][3]["message"], "containers with unready status: [a]");
-    memory.verdicts.insert("c".into(), crate::probes::Verdicts { ready: Some(true), ..Default::default() });
+    memory
+        .verdicts
+        .insert("c".into(), crate::probes::Verdicts { ready: Some(true), ..Default::default() });
     let status = build(&pod, &observed, &memory, &BTreeMap::new());
     assert_eq!(status["conditions"][2]["status"], "True");
     assert_eq!(status["containerStatuses"][0]["image"], "docker.io/library/nginx:latest");
@@ -69,13 +95,24 @@ fn pod_readiness_requires_ready_sidecars() {
     let sidecar = json!({"name": "s", "restartPolicy": "Always", "readinessProbe": {}});
     pod.spec.as_mut().unwrap().init_containers = serde_json::from_value(json!([sidecar])).unwrap();
     let mut observed = observed(ContainerState::Running, 0);
-    observed.containers.push(Container { id: "d".into(), name: "s".into(), ..observed.containers[0].clone() });
+    observed.containers.push(Container {
+        id: "d".into(),
+        name: "s".into(),
+        ..observed.containers[0].clone()
+    });
     let mut memory = WorkerState::default();
-    memory.verdicts.insert("c".into(), crate::probes::Verdicts { ready: Some(true), ..Default::default() });
+    memory
+        .verdicts
+        .insert("c".into(), crate::probes::Verdicts { ready: Some(true), ..Default::default() });
     let status = build(&pod, &observed, &memory, &BTreeMap::new());
     assert_eq!(status["conditions"][2]["message"], "containers with unready status: [s]");
-    memory.verdicts.insert("d".into(), crate::probes::Verdicts { ready: Some(true), ..Default::default() });
-    assert_eq!(build(&pod, &observed, &memory, &BTreeMap::new())["conditions"][2]["status"], "True");
+    memory
+        .verdicts
+        .insert("d".into(), crate::probes::Verdicts { ready: Some(true), ..Default::default() });
+    assert_eq!(
+        build(&pod, &observed, &memory, &BTreeMap::new())["conditions"][2]["status"],
+        "True"
+    );
 }
 
 #[test]
@@ -87,21 +124,38 @@ fn phase_after_exit_depends_on_restart_policy_and_exit_code() {
         ("OnFailure", 1, "Running"),
         ("Always", 0, "Running"),
     ] {
-        let found = build(&pod(policy), &observed(ContainerState::Exited, exit_code), &WorkerState::default(), &BTreeMap::new());
+        let found = build(
+            &pod(policy),
+            &observed(ContainerState::Exited, exit_code),
+            &WorkerState::default(),
+            &BTreeMap::new(),
+        );
         assert_eq!(found["phase"], phase, "{policy} {exit_code}");
     }
     let mut deleted = pod("Always");
-    deleted.metadata.deletion_timestamp = serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
+    deleted.metadata.deletion_timestamp =
+        serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
     for (exit_code, phase) in [(0, "Succeeded"), (143, "Failed")] {
-        let found = build(&deleted, &observed(ContainerState::Exited, exit_code), &WorkerState::default(), &BTreeMap::new());
+        let found = build(
+            &deleted,
+            &observed(ContainerState::Exited, exit_code),
+            &WorkerState::default(),
+            &BTreeMap::new(),
+        );
         assert_eq!(found["phase"], phase, "containers of a deleted pod do not restart");
     }
 }
 
 #[test]
 fn waiting_container_reports_reason_and_last_state() {
-    let waiting = BTreeMap::from([("a".to_owned(), ("CrashLoopBackOff".to_owned(), "back-off".to_owned()))]);
-    let status = build(&pod("Always"), &observed(ContainerState::Exited, 1), &WorkerState::default(), &waiting);
+    let waiting =
+        BTreeMap::from([("a".to_owned(), ("CrashLoopBackOff".to_owned(), "back-off".to_owned()))]);
+    let status = build(
+        &pod("Always"),
+        &observed(ContainerState::Exited, 1),
+        &WorkerState::default(),
+        &waiting,
+    );
     let container = &status["containerStatuses"][0];
     assert_eq!(container["state"]["waiting"]["reason"], "CrashLoopBackOff");
     assert_eq!(container["lastState"]["terminated"]["reason"], "Error");
@@ -117,22 +171,37 @@ fn rejected_pod_has_no_container_statuses() {
     };
     let memory = WorkerState { ended: Some(ended), ..WorkerState::default() };
     let status = build(&pod("Always"), &Observed::default(), &memory, &BTreeMap::new());
-    assert_eq!((status["phase"].as_str(), status["reason"].as_str()), (Some("Failed"), Some("OutOfcpu")));
+    assert_eq!(
+        (status["phase"].as_str(), status["reason"].as_str()),
+        (Some("Failed"), Some("OutOfcpu"))
+    );
     assert!(status.get("containerStatuses").is_none());
 }
 
-/// The status of a pod terminated by the kubelet: phase, reason, message, and the type and reason of its last condition.
-fn status_summary(ended: &model::Termination, state: ContainerState, exit_code: i32) -> [String; 5] {
+/// The status of a pod terminated by the kubelet: phase, reason, message, and the type and reason
+/// of its last condition.
+fn status_summary(
+    ended: &model::Termination,
+    state: ContainerState,
+    exit_code: i32,
+) -> [String; 5] {
     let memory = WorkerState { ended: Some(ended.clone()), ..WorkerState::default() };
     let status = build(&pod("Always"), &observed(state, exit_code), &memory, &BTreeMap::new());
     let last = status["conditions"].as_array().unwrap().last().unwrap().clone();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    [&status["phase"], &status["reason"], &status["message"], &last["type"], &last["reason"]].map(text)
+    [&status["phase"], &status["reason"], &status["message"], &last["type"], &last["reason"]]
+        .map(text)
 }
 
 fn shut_down() -> model::Termination {
     let grace = Some(std::time::Duration::from_secs(1));
-    model::Termination { reason: "Terminated".into(), message: "down".into(), grace, is_disruption: true, refused: false }
+    model::Termination {
+        reason: "Terminated".into(),
+        message: "down".into(),
+        grace,
+        is_disruption: true,
+        refused: false,
+    }
 }
 
 #[test]
@@ -150,7 +219,8 @@ fn pod_terminated_by_kubelet_fails_once_its_containers_exit() {
 fn pod_that_exits_cleanly_on_graceful_termination_succeeds() {
     let over = ["Succeeded", "", "", "DisruptionTarget", "TerminationByKubelet"];
     assert_eq!(status_summary(&shut_down(), ContainerState::Exited, 0), over);
-    let too_long = model::Termination { reason: "DeadlineExceeded".into(), ..model::Termination::default() };
+    let too_long =
+        model::Termination { reason: "DeadlineExceeded".into(), ..model::Termination::default() };
     assert_eq!(
         status_summary(&too_long, ContainerState::Exited, 0)[..2],
         ["Failed", "DeadlineExceeded"],
@@ -161,9 +231,12 @@ fn pod_that_exits_cleanly_on_graceful_termination_succeeds() {
 #[test]
 fn pod_deleted_before_starting_fails() {
     let mut deleted = pod("Always");
-    deleted.metadata.deletion_timestamp = serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
+    deleted.metadata.deletion_timestamp =
+        serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
     let mut observed = observed(ContainerState::Running, 0);
-    let phase = |observed: &Observed| build(&deleted, observed, &WorkerState::default(), &BTreeMap::new())["phase"].clone();
+    let phase = |observed: &Observed| {
+        build(&deleted, observed, &WorkerState::default(), &BTreeMap::new())["phase"].clone()
+    };
     assert_eq!(phase(&observed), "Running", "the phase stays Running while a container runs");
     observed.containers.clear();
     assert_eq!(phase(&observed), "Failed");
@@ -172,11 +245,18 @@ fn pod_deleted_before_starting_fails() {
         "exitCode": 137, "reason": "ContainerStatusUnknown",
         "message": "The container could not be located when the pod was terminated",
     });
-    assert_eq!((&status["phase"], &status["containerStatuses"][0]["state"]["terminated"]), (&json!("Failed"), &lost));
-    deleted.spec.as_mut().unwrap().init_containers = serde_json::from_value(json!([{"name": "i"}, {"name": "j"}])).unwrap();
+    assert_eq!(
+        (&status["phase"], &status["containerStatuses"][0]["state"]["terminated"]),
+        (&json!("Failed"), &lost)
+    );
+    deleted.spec.as_mut().unwrap().init_containers =
+        serde_json::from_value(json!([{"name": "i"}, {"name": "j"}])).unwrap();
     let status = build(&deleted, &Observed::default(), &WorkerState::default(), &BTreeMap::new());
-    let states = |list: &str, at: usize| status[list][at]["state"].as_object().unwrap().keys().next().unwrap().clone();
-    let found = [("initContainerStatuses", 0), ("initContainerStatuses", 1), ("containerStatuses", 0)];
+    let states = |list: &str, at: usize| {
+        status[list][at]["state"].as_object().unwrap().keys().next().unwrap().clone()
+    };
+    let found =
+        [("initContainerStatuses", 0), ("initContainerStatuses", 1), ("containerStatuses", 0)];
     assert_eq!(
         found.map(|(list, at)| states(list, at)),
         ["terminated", "waiting", "waiting"],
@@ -187,15 +267,27 @@ fn pod_deleted_before_starting_fails() {
 #[test]
 fn pod_is_pending_while_init_containers_rerun() {
     let mut pod = pod("Always");
-    pod.spec.as_mut().unwrap().init_containers = serde_json::from_value(json!([{"name": "i"}])).unwrap();
+    pod.spec.as_mut().unwrap().init_containers =
+        serde_json::from_value(json!([{"name": "i"}])).unwrap();
     let mut observed = observed(ContainerState::Exited, 255);
     let status = build(&pod, &Observed::default(), &WorkerState::default(), &BTreeMap::new());
     assert_eq!(status["containerStatuses"][0]["state"]["waiting"]["reason"], "PodInitializing");
-    let init = Container { id: "i".into(), name: "i".into(), state: ContainerState::Running, ..observed.containers[0].clone() };
+    let init = Container {
+        id: "i".into(),
+        name: "i".into(),
+        state: ContainerState::Running,
+        ..observed.containers[0].clone()
+    };
     observed.containers.push(init);
-    assert_eq!(build(&pod, &observed, &WorkerState::default(), &BTreeMap::new())["phase"], "Pending");
+    assert_eq!(
+        build(&pod, &observed, &WorkerState::default(), &BTreeMap::new())["phase"],
+        "Pending"
+    );
     observed.containers[1].state = ContainerState::Exited;
-    assert_eq!(build(&pod, &observed, &WorkerState::default(), &BTreeMap::new())["phase"], "Running");
+    assert_eq!(
+        build(&pod, &observed, &WorkerState::default(), &BTreeMap::new())["phase"],
+        "Running"
+    );
 }
 
 #[test]
@@ -218,12 +310,17 @@ fn ready_to_start_containers_requires_mounted_volumes() {
     memory.failures.insert("a".into(), failure);
     assert_eq!(can_start(&observed, &memory), "False");
     observed.containers = containers;
-    assert_eq!(can_start(&observed, &memory), "True", "an existing container shows that the volumes were mounted");
+    assert_eq!(
+        can_start(&observed, &memory),
+        "True",
+        "an existing container shows that the volumes were mounted"
+    );
 }
 
 #[test]
 fn pod_without_sandbox_has_no_ip() {
-    let status = build(&pod("Always"), &Observed::default(), &WorkerState::default(), &BTreeMap::new());
+    let status =
+        build(&pod("Always"), &Observed::default(), &WorkerState::default(), &BTreeMap::new());
     assert_eq!(status["phase"], "Pending");
     assert!(status.get("podIP").is_none());
     assert_eq!(status["containerStatuses"][0]["state"]["waiting"]["reason"], "ContainerCreating");
@@ -233,7 +330,8 @@ fn pod_without_sandbox_has_no_ip() {
 fn status_reports_image_of_running_container() {
     let pod = pod("Always");
     let mut observed = observed(ContainerState::Running, 0);
-    observed.containers[0].labels = BTreeMap::from([(config::IMAGE.to_owned(), "nginx:1.25".to_owned())]);
+    observed.containers[0].labels =
+        BTreeMap::from([(config::IMAGE.to_owned(), "nginx:1.25".to_owned())]);
     let status = build(&pod, &observed, &WorkerState::default(), &BTreeMap::new());
     assert_eq!(
         status["containerStatuses"][0]["image"], "docker.io/library/nginx:1.25",
@@ -245,15 +343,24 @@ fn status_reports_image_of_running_container() {
 fn last_state_reports_container_lost_to_power_failure() {
     let last = |known: Value| {
         let mut pod = pod("Always");
-        let mut status = json!({"name": "a", "image": "", "imageID": "", "ready": true, "restartCount": 1});
+        let mut status =
+            json!({"name": "a", "image": "", "imageID": "", "ready": true, "restartCount": 1});
         status.as_object_mut().unwrap().extend(known.as_object().unwrap().clone());
         pod.status = serde_json::from_value(json!({"containerStatuses": [status]})).unwrap();
-        let built = build(&pod, &observed(ContainerState::Running, 0), &WorkerState::default(), &BTreeMap::new());
+        let built = build(
+            &pod,
+            &observed(ContainerState::Running, 0),
+            &WorkerState::default(),
+            &BTreeMap::new(),
+        );
         built["containerStatuses"][0]["lastState"]["terminated"].clone()
     };
     let running = json!({"running": {"startedAt": "2026-01-01T00:00:00Z"}});
     let lost = last(json!({"containerID": "kontiki://before", "state": running}));
-    assert_eq!((&lost["reason"], &lost["exitCode"]), (&json!("ContainerStatusUnknown"), &json!(137)));
+    assert_eq!(
+        (&lost["reason"], &lost["exitCode"]),
+        (&json!("ContainerStatusUnknown"), &json!(137))
+    );
     let end = json!({"terminated": {"exitCode": 3, "containerID": "kontiki://before"}});
     assert_eq!(last(json!({"containerID": "kontiki://before", "state": end}))["exitCode"], 3);
     assert_eq!(
@@ -261,10 +368,15 @@ fn last_state_reports_container_lost_to_power_failure() {
         3,
         "the reported lastState is preserved"
     );
-    assert!(last(json!({"containerID": "kontiki://c", "state": running, "lastState": {}})).is_null());
+    assert!(
+        last(json!({"containerID": "kontiki://c", "state": running, "lastState": {}})).is_null()
+    );
     let own = json!({"terminated": {"exitCode": 3, "containerID": "kontiki://c"}});
     let waited = json!({"containerID": "kontiki://c", "state": {"waiting": {}}, "lastState": own});
-    assert!(last(waited).is_null(), "a container's own termination is not reported as its lastState");
+    assert!(
+        last(waited).is_null(),
+        "a container's own termination is not reported as its lastState"
+    );
 }
 
 #[test]
@@ -273,9 +385,19 @@ fn lost_container_finished_at_is_the_time_its_loss_was_detected() {
         memory.note_losses(pod, observed, Timestamp::from_second(second).unwrap());
         build(pod, observed, memory, &BTreeMap::new())
     };
-    let with_status = |status: Value| Pod { status: Some(serde_json::from_value(status).unwrap()), ..pod("Always") };
-    let finished_at = |status: &Value, state: &str| status["containerStatuses"][0][state]["terminated"]["finishedAt"].clone();
-    let running = with_status(sync(&pod("Always"), &observed(ContainerState::Running, 0), &mut WorkerState::default(), 1));
+    let with_status = |status: Value| Pod {
+        status: Some(serde_json::from_value(status).unwrap()),
+        ..pod("Always")
+    };
+    let finished_at = |status: &Value, state: &str| {
+        status["containerStatuses"][0][state]["terminated"]["finishedAt"].clone()
+    };
+    let running = with_status(sync(
+        &pod("Always"),
+        &observed(ContainerState::Running, 0),
+        &mut WorkerState::default(),
+        1,
+    ));
     let mut replaced = observed(ContainerState::Running, 0);
     (replaced.containers[0].id, replaced.containers[0].attempt) = ("next".into(), 1);
     // The node lost power, or only the container's shim died.
@@ -283,8 +405,14 @@ fn lost_container_finished_at_is_the_time_its_loss_was_detected() {
         let mut memory = WorkerState::default();
         let reported = sync(&running, &lost, &mut memory, 50);
         assert_eq!(finished_at(&reported, "state"), "1970-01-01T00:00:50Z");
-        assert_eq!(finished_at(&sync(&running, &lost, &mut memory, 51), "state"), "1970-01-01T00:00:50Z");
-        assert_eq!(finished_at(&sync(&running, &replaced, &mut memory, 52), "lastState"), "1970-01-01T00:00:50Z");
+        assert_eq!(
+            finished_at(&sync(&running, &lost, &mut memory, 51), "state"),
+            "1970-01-01T00:00:50Z"
+        );
+        assert_eq!(
+            finished_at(&sync(&running, &replaced, &mut memory, 52), "lastState"),
+            "1970-01-01T00:00:50Z"
+        );
         let after_restart = sync(&with_status(reported), &lost, &mut WorkerState::default(), 53);
         assert_eq!(finished_at(&after_restart, "state"), "1970-01-01T00:00:50Z");
     }

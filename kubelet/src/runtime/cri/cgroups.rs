@@ -1,7 +1,8 @@
-//! Implements [`CgroupManager`] for a CRI runtime, which creates its containers' cgroups inside the kubelet's pod cgroups.
+//! Implements [`CgroupManager`] for a CRI runtime, which creates its containers' cgroups inside the
+//! kubelet's pod cgroups.
 //!
-//! Stats are read from the cgroups. Only a container's writable layer, and the usage of a container that has no cgroup on the
-//! node (as in a virtual machine), come from the runtime.
+//! Stats are read from the cgroups. Only a container's writable layer, and the usage of a container
+//! that has no cgroup on the node (as in a virtual machine), come from the runtime.
 
 use std::{fs, path::PathBuf};
 
@@ -15,7 +16,8 @@ use crate::{
     network::{pod::INTERFACE, traffic},
     pods::config::GROUPS,
     runtime::{
-        CgroupDetails, CgroupManager, ContainerStats, NodeStats, Resources, RuntimeError, SandboxConfig, SandboxStats, Usage,
+        CgroupDetails, CgroupManager, ContainerStats, NodeStats, Resources, RuntimeError,
+        SandboxConfig, SandboxStats, Usage,
     },
 };
 
@@ -32,17 +34,23 @@ impl Cgroups<'_> {
 
     /// The name of a pod's cgroup, whichever QoS class the pod has.
     fn pod(&self, uid: &str) -> Option<String> {
-        let exists = |name: &String| self.directory(&self.driver.path(name)).is_some_and(|directory| directory.is_dir());
+        let exists = |name: &String| {
+            self.directory(&self.driver.path(name)).is_some_and(|directory| directory.is_dir())
+        };
         GROUPS.iter().map(|parent| format!("{parent}/pod{uid}")).find(exists)
     }
 
-    /// The path of a container's or sandbox's cgroup, named `ID`, `cri-containerd-ID.scope` or `crio-ID`. Skips CRI-O's conmon
-    /// cgroup.
+    /// The path of a container's or sandbox's cgroup, named `ID`, `cri-containerd-ID.scope` or
+    /// `crio-ID`. Skips CRI-O's conmon cgroup.
     fn container(&self, uid: &str, id: &str) -> Option<String> {
         let pod = self.driver.path(&self.pod(uid)?);
-        let mut names =
-            fs::read_dir(self.directory(&pod)?).ok()?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-        names.find(|name| name.contains(id) && !name.contains("conmon")).map(|name| format!("{pod}/{name}"))
+        let mut names = fs::read_dir(self.directory(&pod)?)
+            .ok()?
+            .flatten()
+            .filter_map(|entry| entry.file_name().into_string().ok());
+        names
+            .find(|name| name.contains(id) && !name.contains("conmon"))
+            .map(|name| format!("{pod}/{name}"))
     }
 
     /// The PID of one process in a container or sandbox.
@@ -55,8 +63,8 @@ impl Cgroups<'_> {
 }
 
 impl Cri {
-    /// Runs blocking cgroup work on a separate thread. Until the runtime has been contacted, the configured or default cgroup
-    /// driver is used.
+    /// Runs blocking cgroup work on a separate thread. Until the runtime has been contacted, the
+    /// configured or default cgroup driver is used.
     pub(super) async fn with_cgroups<T: Send + 'static>(
         &self,
         operation: &'static str,
@@ -64,13 +72,21 @@ impl Cri {
     ) -> Result<T, RuntimeError> {
         let cri = self.clone();
         let driver = self.driver();
-        let done = tokio::task::spawn_blocking(move || work(Cgroups { hierarchies: &cri.shared.options.hierarchies, driver }));
-        done.await.map_err(|error| failed(operation, error))?.map_err(|error| failed(operation, error))
+        let done = tokio::task::spawn_blocking(move || {
+            work(Cgroups { hierarchies: &cri.shared.options.hierarchies, driver })
+        });
+        done.await
+            .map_err(|error| failed(operation, error))?
+            .map_err(|error| failed(operation, error))
     }
 
     /// The pod's cgroup in the format of CRI's `cgroup_parent`.
     pub(super) fn cgroup_parent(&self, config: &SandboxConfig) -> Result<PathBuf, RuntimeError> {
-        Ok(self.shared.options.hierarchies.absolute(&self.info()?.cgroup_driver.path(&config.cgroup_parent)))
+        Ok(self
+            .shared
+            .options
+            .hierarchies
+            .absolute(&self.info()?.cgroup_driver.path(&config.cgroup_parent)))
     }
 
     pub(super) fn cgroup_features(&self) -> Result<CgroupFeatures, RuntimeError> {
@@ -78,10 +94,16 @@ impl Cri {
         let is_v2 = hierarchies.version() == Version::V2;
         let pods = hierarchies.folder("memory", &self.info()?.cgroup_driver.path(GROUPS[0]));
         let swap_limit = if is_v2 { "memory.swap.max" } else { "memory.memsw.limit_in_bytes" };
-        Ok(CgroupFeatures { is_v2, has_swap: pods.is_some_and(|pods| pods.join(swap_limit).exists()) })
+        Ok(CgroupFeatures {
+            is_v2,
+            has_swap: pods.is_some_and(|pods| pods.join(swap_limit).exists()),
+        })
     }
 
-    pub(super) async fn create_pod_cgroup(&self, config: &SandboxConfig) -> Result<(), RuntimeError> {
+    pub(super) async fn create_pod_cgroup(
+        &self,
+        config: &SandboxConfig,
+    ) -> Result<(), RuntimeError> {
         let name = config.cgroup_parent.clone();
         let resources = config.resources.clone();
         self.with_cgroups("create the pod's cgroup", move |Cgroups { hierarchies, driver }| {
@@ -98,7 +120,9 @@ impl Cri {
         }
         let uid = uid.to_owned();
         self.with_cgroups("remove the pod's cgroup", move |cgroups| {
-            cgroups.pod(&uid).map_or(Ok(()), |name| cgroups.driver.remove(cgroups.hierarchies, &name))
+            cgroups
+                .pod(&uid)
+                .map_or(Ok(()), |name| cgroups.driver.remove(cgroups.hierarchies, &name))
         })
         .await
     }
@@ -107,23 +131,33 @@ impl Cri {
 #[async_trait]
 impl CgroupManager for Cri {
     fn driver(&self) -> CgroupDriver {
-        self.info().map(|info| info.cgroup_driver).ok().or(self.shared.options.cgroup_driver).unwrap_or_default()
+        self.info()
+            .map(|info| info.cgroup_driver)
+            .ok()
+            .or(self.shared.options.cgroup_driver)
+            .unwrap_or_default()
     }
 
     async fn update_sandbox(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
         let uid = self.shared.pods.sandbox(id)?.sandbox.pod_uid;
         self.with_cgroups("update resources", move |cgroups| {
-            cgroups.driver.update(cgroups.hierarchies, &cgroups.pod(&uid).context("the pod has no cgroup")?, &resources)
+            cgroups.driver.update(
+                cgroups.hierarchies,
+                &cgroups.pod(&uid).context("the pod has no cgroup")?,
+                &resources,
+            )
         })
         .await
     }
 
     async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError> {
-        // Wait for the runtime's info, because the cgroup's path depends on its driver. This cannot fail: `self` holds the
-        // sender.
+        // Wait for the runtime's info, because the cgroup's path depends on its driver. This cannot
+        // fail: `self` holds the sender.
         let _ = self.shared.info.subscribe().wait_for(Option::is_some).await.is_ok();
         let group = group.to_owned();
-        let limit = move |cgroups: Cgroups<'_>| cgroups.driver.limit_parent(cgroups.hierarchies, &group, resources);
+        let limit = move |cgroups: Cgroups<'_>| {
+            cgroups.driver.limit_parent(cgroups.hierarchies, &group, resources)
+        };
         self.with_cgroups("set pod cgroup limits", limit).await
     }
 
@@ -132,14 +166,23 @@ impl CgroupManager for Cri {
         let pod = self.shared.pods.pod(&cached.sandbox.pod_uid);
         self.with_cgroups("read stats", move |cgroups| {
             let uid = &cached.sandbox.pod_uid;
-            let usage = cgroups.hierarchies.usage(&cgroups.driver.path(&cgroups.pod(uid).context("the pod has no cgroup")?));
+            let usage = cgroups
+                .hierarchies
+                .usage(&cgroups.driver.path(&cgroups.pod(uid).context("the pod has no cgroup")?));
             // Fall back to a container's process, because CRI-O runs no process for most sandboxes.
-            let mut ids = std::iter::once(&cached.sandbox.id).chain(pod.containers.iter().map(|container| &container.id));
-            let pid = if cached.host_network { None } else { ids.find_map(|id| cgroups.process(uid, id)) };
-            let counters = pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/net/dev")).ok());
+            let mut ids = std::iter::once(&cached.sandbox.id)
+                .chain(pod.containers.iter().map(|container| &container.id));
+            let pid = if cached.host_network {
+                None
+            } else {
+                ids.find_map(|id| cgroups.process(uid, id))
+            };
+            let counters =
+                pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/net/dev")).ok());
             Ok(SandboxStats {
                 usage,
-                network: counters.and_then(|counters| traffic::parse_counters(&counters).remove(INTERFACE)),
+                network: counters
+                    .and_then(|counters| traffic::parse_counters(&counters).remove(INTERFACE)),
             })
         })
         .await
@@ -149,7 +192,11 @@ impl CgroupManager for Cri {
         let images = self.shared.image_fs.lock().clone();
         self.with_cgroups("read stats", move |Cgroups { hierarchies, driver }| {
             // containerd creates its snapshot directory on first use.
-            let existing = images.mount_point.ancestors().find(|directory| directory.exists()).unwrap_or(&images.mount_point);
+            let existing = images
+                .mount_point
+                .ancestors()
+                .find(|directory| directory.exists())
+                .unwrap_or(&images.mount_point);
             Ok(NodeStats {
                 file_system: file_system(existing),
                 device: device(existing),
@@ -164,11 +211,16 @@ impl CgroupManager for Cri {
         let uid = self.shared.pods.pod_of_container(id)?;
         let container_id = id.to_owned();
         let request = api::ContainerStatsRequest { container_id: id.to_owned() };
-        let response = self.call("read stats", self.runtime_client().container_stats(request)).await?;
+        let response =
+            self.call("read stats", self.runtime_client().container_stats(request)).await?;
         let reported = stats_of(response.stats.unwrap_or_default());
         self.with_cgroups("read stats", move |cgroups| {
-            let usage = cgroups.container(&uid, &container_id).map(|path| cgroups.hierarchies.usage(&path));
-            Ok(ContainerStats { usage: usage.filter(|usage| usage.memory_usage > 0).unwrap_or(reported.usage), ..reported })
+            let usage =
+                cgroups.container(&uid, &container_id).map(|path| cgroups.hierarchies.usage(&path));
+            Ok(ContainerStats {
+                usage: usage.filter(|usage| usage.memory_usage > 0).unwrap_or(reported.usage),
+                ..reported
+            })
         })
         .await
     }
@@ -182,7 +234,9 @@ impl CgroupManager for Cri {
         let uid = self.shared.pods.pod_of_container(id)?;
         let id = id.to_owned();
         self.with_cgroups("read stats", move |cgroups| {
-            Ok(cgroups.hierarchies.details(&cgroups.container(&uid, &id).context("the container has no cgroup")?))
+            Ok(cgroups
+                .hierarchies
+                .details(&cgroups.container(&uid, &id).context("the container has no cgroup")?))
         })
         .await
     }
@@ -200,5 +254,9 @@ fn stats_of(stats: api::ContainerStats) -> ContainerStats {
         page_faults: (value(memory.page_faults), value(memory.major_page_faults)),
         ..Usage::default()
     };
-    ContainerStats { usage, written_bytes: value(layer.used_bytes), written_inodes: value(layer.inodes_used) }
+    ContainerStats {
+        usage,
+        written_bytes: value(layer.used_bytes),
+        written_inodes: value(layer.inodes_used),
+    }
 }

@@ -13,15 +13,17 @@ use crate::{
     network::{host_ports::HostPort, resolv_conf::ResolvConf},
     pods::config::IMAGE,
     runtime::{
-        ContainerConfig, Device, ImageMount, Mount, Processes, Propagation, Resources, SandboxConfig, Seccomp, masked_paths,
+        ContainerConfig, Device, ImageMount, Mount, Processes, Propagation, Resources,
+        SandboxConfig, Seccomp, masked_paths,
     },
 };
 
-/// The standard signals in the order of CRI's enum, which starts at 1. The real-time signals follow them.
+/// The standard signals in the order of CRI's enum, which starts at 1. The real-time signals follow
+/// them.
 const SIGNALS: [&str; 34] = [
-    "ABRT", "ALRM", "BUS", "CHLD", "CLD", "CONT", "FPE", "HUP", "ILL", "INT", "IO", "IOT", "KILL", "PIPE", "POLL", "PROF", "PWR",
-    "QUIT", "SEGV", "STKFLT", "STOP", "SYS", "TERM", "TRAP", "TSTP", "TTIN", "TTOU", "URG", "USR1", "USR2", "VTALRM", "WINCH",
-    "XCPU", "XFSZ",
+    "ABRT", "ALRM", "BUS", "CHLD", "CLD", "CONT", "FPE", "HUP", "ILL", "INT", "IO", "IOT", "KILL",
+    "PIPE", "POLL", "PROF", "PWR", "QUIT", "SEGV", "STKFLT", "STOP", "SYS", "TERM", "TRAP", "TSTP",
+    "TTIN", "TTOU", "URG", "USR1", "USR2", "VTALRM", "WINCH", "XCPU", "XFSZ",
 ];
 /// `SIGRTMIN` and `SIGRTMAX` in CRI's enum.
 const REAL_TIME_SIGNALS: (i32, i32) = (35, 65);
@@ -33,8 +35,13 @@ pub(super) struct CgroupFeatures {
     pub has_swap: bool,
 }
 
-/// Builds the CRI sandbox configuration. `first_user` is the first host ID of the pod's user namespace.
-pub(super) fn sandbox(config: &SandboxConfig, cgroup_parent: &Path, first_user: Option<u32>) -> api::PodSandboxConfig {
+/// Builds the CRI sandbox configuration. `first_user` is the first host ID of the pod's user
+/// namespace.
+pub(super) fn sandbox(
+    config: &SandboxConfig,
+    cgroup_parent: &Path,
+    first_user: Option<u32>,
+) -> api::PodSandboxConfig {
     let mut labels: HashMap<_, _> = config.labels.clone().into_iter().collect();
     let identity = [
         ("io.kubernetes.pod.name", &config.pod_name),
@@ -60,7 +67,8 @@ pub(super) fn sandbox(config: &SandboxConfig, cgroup_parent: &Path, first_user: 
             namespace: config.pod_namespace.clone(),
             attempt: config.attempt,
         }),
-        // A `hostNetwork` pod shares the node's UTS namespace, in which the runtime refuses to set a hostname.
+        // A `hostNetwork` pod shares the node's UTS namespace, in which the runtime refuses to set
+        // a hostname.
         hostname: if config.host_network { String::new() } else { config.hostname.clone() },
         log_directory: text(&config.log_directory),
         dns_config: Some(api::DnsConfig { servers, searches, options }),
@@ -76,7 +84,8 @@ pub(super) fn sandbox(config: &SandboxConfig, cgroup_parent: &Path, first_user: 
     }
 }
 
-/// Builds the CRI container configuration. `image_user` is the image's default user, which CRI expects the kubelet to apply.
+/// Builds the CRI container configuration. `image_user` is the image's default user, which CRI
+/// expects the kubelet to apply.
 pub(super) fn container(
     config: ContainerConfig,
     sandbox: &SandboxConfig,
@@ -86,33 +95,58 @@ pub(super) fn container(
 ) -> api::ContainerConfig {
     let linux = api::LinuxContainerConfig {
         resources: Some(resources(&config.resources, cgroups)),
-        security_context: Some(security_context(&config, namespaces(sandbox, &config.processes, first_user), image_user)),
+        security_context: Some(security_context(
+            &config,
+            namespaces(sandbox, &config.processes, first_user),
+            image_user,
+        )),
     };
-    // The kubelet represents a block volume as a device without a container path, plus a mount that supplies the path. CRI
-    // expects only a device.
+    // The kubelet represents a block volume as a device without a container path, plus a mount that
+    // supplies the path. CRI expects only a device.
     let is_block = |mount: &&Mount| {
-        config.devices.iter().any(|device| device.container_path.is_none() && device.host_path == mount.host_path)
+        config
+            .devices
+            .iter()
+            .any(|device| device.container_path.is_none() && device.host_path == mount.host_path)
     };
-    let mounts = config.mounts.iter().filter(|one| !is_block(one)).map(|one| mount(one, first_user));
+    let mounts =
+        config.mounts.iter().filter(|one| !is_block(one)).map(|one| mount(one, first_user));
     let mounts = mounts.chain(config.image_mounts.iter().map(image_mount)).collect();
     let mounted = |one: &Device| {
-        let paths = config.mounts.iter().filter(|mount| mount.host_path == one.host_path).map(|mount| &mount.container_path);
+        let paths = config
+            .mounts
+            .iter()
+            .filter(|mount| mount.host_path == one.host_path)
+            .map(|mount| &mount.container_path);
         paths.map(|path| device(one, path)).collect::<Vec<_>>()
     };
-    let devices = |one: &Device| one.container_path.as_ref().map_or_else(|| mounted(one), |path| vec![device(one, path)]);
+    let devices = |one: &Device| {
+        one.container_path.as_ref().map_or_else(|| mounted(one), |path| vec![device(one, path)])
+    };
     let devices = config.devices.iter().flat_map(devices).collect();
     let user_specified_image = config.labels.get(IMAGE).cloned().unwrap_or_default();
     api::ContainerConfig {
         metadata: Some(api::ContainerMetadata { name: config.name, attempt: config.attempt }),
-        image: Some(api::ImageSpec { image: config.image, user_specified_image, ..api::ImageSpec::default() }),
+        image: Some(api::ImageSpec {
+            image: config.image,
+            user_specified_image,
+            ..api::ImageSpec::default()
+        }),
         command: config.command,
         args: config.args,
         working_dir: config.working_dir,
-        envs: config.env.into_iter().map(|(key, value)| api::KeyValue { key, value: value.into_bytes() }).collect(),
+        envs: config
+            .env
+            .into_iter()
+            .map(|(key, value)| api::KeyValue { key, value: value.into_bytes() })
+            .collect(),
         mounts,
         devices,
         labels: config.labels.into_iter().collect(),
-        annotations: HashMap::from([("io.kubernetes.container.restartCount".to_owned(), config.attempt.to_string())]),
+        annotations: HashMap::from([(
+            "io.kubernetes.container.restartCount".to_owned(),
+            config.attempt.to_string(),
+        )]),
         log_path: text(&config.log_path),
         stdin: config.stdin,
         stdin_once: config.stdin_once,
@@ -128,12 +162,19 @@ fn security_context(
     namespaces: api::NamespaceOption,
     image_user: &str,
 ) -> api::LinuxContainerSecurityContext {
-    let uid = config.run_as_user.or_else(|| if image_user.is_empty() { Some(0) } else { image_user.parse().ok() });
+    let uid = config
+        .run_as_user
+        .or_else(|| if image_user.is_empty() { Some(0) } else { image_user.parse().ok() });
     let is_masked = !config.privileged && !config.unmasked_proc;
-    let paths = |paths: &mut dyn Iterator<Item = &str>| paths.filter(|_| is_masked).map(str::to_owned).collect();
+    let paths = |paths: &mut dyn Iterator<Item = &str>| {
+        paths.filter(|_| is_masked).map(str::to_owned).collect()
+    };
     let thermal = masked_paths::thermal().iter().map(String::as_str);
-    let policy =
-        if config.merge_image_groups { api::SupplementalGroupsPolicy::Merge } else { api::SupplementalGroupsPolicy::Strict };
+    let policy = if config.merge_image_groups {
+        api::SupplementalGroupsPolicy::Merge
+    } else {
+        api::SupplementalGroupsPolicy::Strict
+    };
     api::LinuxContainerSecurityContext {
         capabilities: Some(api::Capability {
             add_capabilities: config.capabilities_add.clone(),
@@ -168,11 +209,19 @@ fn profile(kind: ProfileType, reference: &str) -> api::SecurityProfile {
 }
 
 fn id_mappings(first_user: Option<u32>) -> Vec<api::IdMapping> {
-    first_user.map(|host_id| api::IdMapping { host_id, container_id: 0, length: USERS_OF_A_POD }).into_iter().collect()
+    first_user
+        .map(|host_id| api::IdMapping { host_id, container_id: 0, length: USERS_OF_A_POD })
+        .into_iter()
+        .collect()
 }
 
-fn namespaces(sandbox: &SandboxConfig, processes: &Processes, first_user: Option<u32>) -> api::NamespaceOption {
-    let mode = |is_host: bool| i32::from(if is_host { NamespaceMode::Node } else { NamespaceMode::Pod });
+fn namespaces(
+    sandbox: &SandboxConfig,
+    processes: &Processes,
+    first_user: Option<u32>,
+) -> api::NamespaceOption {
+    let mode =
+        |is_host: bool| i32::from(if is_host { NamespaceMode::Node } else { NamespaceMode::Pod });
     let (pid, target) = match processes {
         Processes::Own => (NamespaceMode::Container, ""),
         Processes::Pod => (NamespaceMode::Pod, ""),
@@ -192,7 +241,9 @@ fn namespaces(sandbox: &SandboxConfig, processes: &Processes, first_user: Option
 
 fn port_mapping(port: &HostPort) -> api::PortMapping {
     api::PortMapping {
-        protocol: api::Protocol::from_str_name(&port.protocol.to_uppercase()).unwrap_or_default().into(),
+        protocol: api::Protocol::from_str_name(&port.protocol.to_uppercase())
+            .unwrap_or_default()
+            .into(),
         container_port: port.pod_port.into(),
         host_port: port.host_port.into(),
         host_ip: port.address.map(|address| address.to_string()).unwrap_or_default(),
@@ -229,12 +280,17 @@ fn image_mount(mount: &ImageMount) -> api::Mount {
 
 fn device(device: &Device, container_path: &Path) -> api::Device {
     let permissions = if device.permissions.is_empty() { "rwm" } else { &device.permissions };
-    api::Device { container_path: text(container_path), host_path: text(&device.host_path), permissions: permissions.to_owned() }
+    api::Device {
+        container_path: text(container_path),
+        host_path: text(&device.host_path),
+        permissions: permissions.to_owned(),
+    }
 }
 
 /// The CPU and memory limits.
 fn limits(resources: &Resources) -> api::LinuxContainerResources {
-    let signed = |value: Option<u64>| value.and_then(|value| i64::try_from(value).ok()).unwrap_or(0);
+    let signed =
+        |value: Option<u64>| value.and_then(|value| i64::try_from(value).ok()).unwrap_or(0);
     api::LinuxContainerResources {
         cpu_period: signed(resources.cpu_period),
         cpu_quota: resources.cpu_quota.unwrap_or(0),
@@ -253,24 +309,40 @@ fn resources(resources: &Resources, cgroups: CgroupFeatures) -> api::LinuxContai
         limit: resources.pages.get(size).copied().unwrap_or(0),
     };
     let unified = [
-        (cgroups.is_v2 && !resources.is_killed_singly).then(|| ("memory.oom.group".to_owned(), "1".to_owned())),
-        (cgroups.is_v2 && cgroups.has_swap).then(|| ("memory.swap.max".to_owned(), resources.swap_limit.to_string())),
+        (cgroups.is_v2 && !resources.is_killed_singly)
+            .then(|| ("memory.oom.group".to_owned(), "1".to_owned())),
+        (cgroups.is_v2 && cgroups.has_swap)
+            .then(|| ("memory.swap.max".to_owned(), resources.swap_limit.to_string())),
     ];
     api::LinuxContainerResources {
         oom_score_adj: resources.oom_score_adj.unwrap_or(0).into(),
-        hugepage_limits: huge_pages::OF_NODE.iter().filter(|(_, bytes)| **bytes > 0).map(|(size, _)| pages(size)).collect(),
+        hugepage_limits: huge_pages::OF_NODE
+            .iter()
+            .filter(|(_, bytes)| **bytes > 0)
+            .map(|(size, _)| pages(size))
+            .collect(),
         unified: unified.into_iter().flatten().collect(),
-        memory_swap_limit_in_bytes: resources.memory_limit.filter(|_| cgroups.has_swap).unwrap_or(0),
+        memory_swap_limit_in_bytes: resources
+            .memory_limit
+            .filter(|_| cgroups.has_swap)
+            .unwrap_or(0),
         ..limits(resources)
     }
 }
 
 /// The new resources of a running container. -1 removes a limit.
-pub(super) fn updated_resources(resources: &Resources, cgroups: CgroupFeatures) -> api::LinuxContainerResources {
+pub(super) fn updated_resources(
+    resources: &Resources,
+    cgroups: CgroupFeatures,
+) -> api::LinuxContainerResources {
     api::LinuxContainerResources {
         cpu_quota: resources.cpu_quota.unwrap_or(-1),
-        // In cgroup v1, the combined memory and swap limit must be updated together with the memory limit.
-        memory_swap_limit_in_bytes: resources.memory_limit.filter(|_| cgroups.has_swap).unwrap_or(0),
+        // In cgroup v1, the combined memory and swap limit must be updated together with the memory
+        // limit.
+        memory_swap_limit_in_bytes: resources
+            .memory_limit
+            .filter(|_| cgroups.has_swap)
+            .unwrap_or(0),
         ..limits(resources)
     }
 }
@@ -301,14 +373,26 @@ mod tests {
 
     #[test]
     fn signal_names_map_to_cri_enum_values() {
-        let names = ["", "SIGABRT", "SIGTERM", "SIGXFSZ", "SIGRTMIN", "SIGRTMIN+15", "SIGRTMAX-14", "SIGRTMAX"];
+        let names = [
+            "",
+            "SIGABRT",
+            "SIGTERM",
+            "SIGXFSZ",
+            "SIGRTMIN",
+            "SIGRTMIN+15",
+            "SIGRTMAX-14",
+            "SIGRTMAX",
+        ];
         assert_eq!(names.map(|name| signal(name).unwrap_or(0)), [0, 1, 23, 34, 35, 50, 51, 65]);
     }
 
     #[test]
     fn run_as_user_overrides_image_user() {
         let user = |run_as_user, image_user: &str| {
-            let config = translate(ContainerConfig { run_as_user, ..ContainerConfig::default() }, image_user);
+            let config = translate(
+                ContainerConfig { run_as_user, ..ContainerConfig::default() },
+                image_user,
+            );
             let security = config.linux.unwrap().security_context.unwrap();
             (security.run_as_user.map(|uid| uid.value), security.run_as_username)
         };
@@ -320,21 +404,51 @@ mod tests {
 
     #[test]
     fn block_volume_becomes_a_device_instead_of_a_mount() {
-        let mount = |from: &str, to: &str| Mount { host_path: from.into(), container_path: to.into(), ..Mount::default() };
+        let mount = |from: &str, to: &str| Mount {
+            host_path: from.into(),
+            container_path: to.into(),
+            ..Mount::default()
+        };
         let devices = vec![Device { host_path: "/block".into(), ..Device::default() }];
         let mounts = vec![mount("/block", "/dev/xvda"), mount("/volume", "/data")];
-        let config = translate(ContainerConfig { devices, mounts, ..ContainerConfig::default() }, "");
-        let expected = api::Device { container_path: "/dev/xvda".into(), host_path: "/block".into(), permissions: "rwm".into() };
+        let config =
+            translate(ContainerConfig { devices, mounts, ..ContainerConfig::default() }, "");
+        let expected = api::Device {
+            container_path: "/dev/xvda".into(),
+            host_path: "/block".into(),
+            permissions: "rwm".into(),
+        };
         assert_eq!(config.devices, [expected]);
-        assert_eq!(config.mounts.iter().map(|mount| &mount.container_path).collect::<Vec<_>>(), ["/data"]);
+        assert_eq!(
+            config.mounts.iter().map(|mount| &mount.container_path).collect::<Vec<_>>(),
+            ["/data"]
+        );
     }
 
     #[test]
     fn a_user_namespace_maps_the_sandbox_and_its_mounts() {
-        let config = ContainerConfig { mounts: vec![Mount::default()], ..ContainerConfig::default() };
-        let config = container(config, &SandboxConfig::default(), Some(131_072), "", CgroupFeatures::default());
-        let users = config.linux.unwrap().security_context.unwrap().namespace_options.unwrap().userns_options.unwrap();
-        assert_eq!((users.mode(), users.uids[0].host_id, users.gids[0].length), (NamespaceMode::Pod, 131_072, 65_536));
+        let config =
+            ContainerConfig { mounts: vec![Mount::default()], ..ContainerConfig::default() };
+        let config = container(
+            config,
+            &SandboxConfig::default(),
+            Some(131_072),
+            "",
+            CgroupFeatures::default(),
+        );
+        let users = config
+            .linux
+            .unwrap()
+            .security_context
+            .unwrap()
+            .namespace_options
+            .unwrap()
+            .userns_options
+            .unwrap();
+        assert_eq!(
+            (users.mode(), users.uids[0].host_id, users.gids[0].length),
+            (NamespaceMode::Pod, 131_072, 65_536)
+        );
         assert_eq!(config.mounts[0].uid_mappings, users.uids);
     }
 }

@@ -25,10 +25,14 @@ impl FromStr for Endpoint {
     fn from_str(text: &str) -> Result<Self, String> {
         let path = text.strip_prefix("unix://").unwrap_or(text);
         if !path.starts_with('/') || path.ends_with('/') {
-            return Err("expected the absolute path of a Unix socket, such as unix:///run/containerd/containerd.sock".to_owned());
+            return Err("expected the absolute path of a Unix socket, such as \
+                        unix:///run/containerd/containerd.sock"
+                .to_owned());
         }
         if path.len() > PATH_BYTES_MAX {
-            return Err(format!("the path of a Unix socket can have at most {PATH_BYTES_MAX} bytes"));
+            return Err(format!(
+                "the path of a Unix socket can have at most {PATH_BYTES_MAX} bytes"
+            ));
         }
         Ok(Self(path.into()))
     }
@@ -49,7 +53,15 @@ mod tests {
         for text in ["unix:///run/crio/crio.sock", "/run/crio/crio.sock"] {
             assert_eq!(text.parse::<Endpoint>().unwrap().to_string(), "unix:///run/crio/crio.sock");
         }
-        for text in ["", "unix://", "unix://run/crio.sock", "tcp://localhost:1", "crio.sock", "/run/", &"/a".repeat(54)] {
+        for text in [
+            "",
+            "unix://",
+            "unix://run/crio.sock",
+            "tcp://localhost:1",
+            "crio.sock",
+            "/run/",
+            &"/a".repeat(54),
+        ] {
             assert!(text.parse::<Endpoint>().is_err(), "{text}");
         }
     }

@@ -1,5 +1,5 @@
-//! An image's volumes and layers, for which CRI has no fields. The volumes come from its verbose status, and the layers from
-//! containerd's own API.
+//! An image's volumes and layers, for which CRI has no fields. The volumes come from its verbose
+//! status, and the layers from containerd's own API.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -7,7 +7,9 @@ use kontiki_proto::plugin::within;
 use serde::{Deserialize, de::IgnoredAny};
 use tonic::{Code, Request, metadata::MetadataValue};
 
-use self::snapshots::{Mount, RemoveSnapshotRequest, ViewSnapshotRequest, snapshots_client::SnapshotsClient};
+use self::snapshots::{
+    Mount, RemoveSnapshotRequest, ViewSnapshotRequest, snapshots_client::SnapshotsClient,
+};
 use super::{Cri, REQUEST_TIMEOUT, api, failed, images};
 use crate::runtime::RuntimeError;
 
@@ -63,8 +65,12 @@ fn layers(mounts: &[Mount]) -> Option<Vec<PathBuf>> {
 impl Cri {
     async fn image_info(&self, image: &str) -> Result<ImageInfo, RuntimeError> {
         let request = api::ImageStatusRequest { image: images::spec(image), verbose: true };
-        let response = self.call("inspect image", self.image_client().image_status(request)).await?;
-        let info = response.info.get("info").ok_or_else(|| failed("inspect image", "the runtime reports no configuration"))?;
+        let response =
+            self.call("inspect image", self.image_client().image_status(request)).await?;
+        let info = response
+            .info
+            .get("info")
+            .ok_or_else(|| failed("inspect image", "the runtime reports no configuration"))?;
         serde_json::from_str(info).map_err(|error| failed("inspect image", error))
     }
 
@@ -73,20 +79,30 @@ impl Cri {
         Ok(config.and_then(|config| config.volumes).unwrap_or_default().into_keys().collect())
     }
 
-    pub(super) async fn layers_of(&self, image: &str) -> Result<Option<Vec<PathBuf>>, RuntimeError> {
+    pub(super) async fn layers_of(
+        &self,
+        image: &str,
+    ) -> Result<Option<Vec<PathBuf>>, RuntimeError> {
         let Some(parent) = self.image_info(image).await?.chain_id else { return Ok(None) };
         let mut client = SnapshotsClient::new(self.shared.channel.clone());
         let key = format!("kontiki-{}", uuid::Uuid::new_v4());
-        let view = ViewSnapshotRequest { snapshotter: SNAPSHOTTER.to_owned(), key: key.clone(), parent };
+        let view =
+            ViewSnapshotRequest { snapshotter: SNAPSHOTTER.to_owned(), key: key.clone(), parent };
         let mounts = match within(REQUEST_TIMEOUT, client.view(request(view))).await {
             Ok(response) => response.mounts,
             // The image is in another snapshotter.
-            Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument | Code::Unimplemented) => {
+            Err(status)
+                if matches!(
+                    status.code(),
+                    Code::NotFound | Code::InvalidArgument | Code::Unimplemented
+                ) =>
+            {
                 return Ok(None);
             }
             Err(status) => return Err(self.error("read the image's layers", &status)),
         };
-        // The layers belong to the image and outlast the view. If this fails, containerd collects the view, which has no lease.
+        // The layers belong to the image and outlast the view. If this fails, containerd collects
+        // the view, which has no lease.
         let removal = RemoveSnapshotRequest { snapshotter: SNAPSHOTTER.to_owned(), key };
         drop(within(REQUEST_TIMEOUT, client.remove(request(removal))).await);
         Ok(layers(&mounts))

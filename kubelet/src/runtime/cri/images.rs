@@ -24,13 +24,14 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 struct PrivatePull {
     /// The image's name without its tag.
     repository: String,
-    /// IDs of the images that are not hidden: those present before the pull, or whose access is already recorded.
+    /// IDs of the images that are not hidden: those present before the pull, or whose access is
+    /// already recorded.
     visible: Mutex<BTreeSet<String>>,
 }
 
-/// Tracks in-progress pulls that use credentials. CRI returns an image's ID only after the image is on the node, so the image is
-/// hidden until the kubelet has recorded which credentials may use it. Otherwise a pod without credentials could use it in
-/// between.
+/// Tracks in-progress pulls that use credentials. CRI returns an image's ID only after the image is
+/// on the node, so the image is hidden until the kubelet has recorded which credentials may use it.
+/// Otherwise a pod without credentials could use it in between.
 #[derive(Default)]
 pub(super) struct PrivatePulls(Mutex<Vec<Weak<PrivatePull>>>);
 
@@ -57,19 +58,26 @@ impl PrivatePulls {
     fn hides(&self, image: &Image) -> bool {
         let is_in = |repository: &str| {
             let mut names = image.repo_tags.iter().chain(&image.repo_digests);
-            names.any(|name| name.strip_prefix(repository).is_some_and(|rest| rest.starts_with([':', '@'])))
+            names.any(|name| {
+                name.strip_prefix(repository).is_some_and(|rest| rest.starts_with([':', '@']))
+            })
         };
-        self.active().iter().any(|pull| is_in(&pull.repository) && !pull.visible.lock().contains(&image.id))
+        self.active()
+            .iter()
+            .any(|pull| is_in(&pull.repository) && !pull.visible.lock().contains(&image.id))
     }
 }
 
-/// Fully qualifies a name as Kubernetes does. CRI-O would otherwise resolve a short name through its own search registries.
+/// Fully qualifies a name as Kubernetes does. CRI-O would otherwise resolve a short name through
+/// its own search registries.
 pub(super) fn spec(image: &str) -> Option<api::ImageSpec> {
-    let is_id = image.starts_with("sha256:") || (image.len() == 64 && image.bytes().all(|byte| byte.is_ascii_hexdigit()));
-    let completed = name::parse(image).ok().filter(|_| !is_id).map(|reference| match reference.digest() {
-        Some(digest) => format!("{}@{digest}", name::repository(&reference)),
-        None => name::tagged(&reference).unwrap_or_else(|| name::repository(&reference)),
-    });
+    let is_id = image.starts_with("sha256:")
+        || (image.len() == 64 && image.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    let completed =
+        name::parse(image).ok().filter(|_| !is_id).map(|reference| match reference.digest() {
+            Some(digest) => format!("{}@{digest}", name::repository(&reference)),
+            None => name::tagged(&reference).unwrap_or_else(|| name::repository(&reference)),
+        });
     Some(api::ImageSpec {
         image: completed.unwrap_or_else(|| image.to_owned()),
         user_specified_image: image.to_owned(),
@@ -77,8 +85,8 @@ pub(super) fn spec(image: &str) -> Option<api::ImageSpec> {
     })
 }
 
-/// Builds a `PullImageRequest` that includes the pod's newest sandbox, from which a runtime may select a snapshotter or a
-/// signature policy.
+/// Builds a `PullImageRequest` that includes the pod's newest sandbox, from which a runtime may
+/// select a snapshotter or a signature policy.
 fn pull_request(
     image: &str,
     auth: Option<api::AuthConfig>,
@@ -88,11 +96,18 @@ fn pull_request(
 ) -> api::PullImageRequest {
     let newest = pod.sandboxes.iter().max_by_key(|cached| cached.sandbox.attempt);
     let runtime_handler = newest.map(|cached| cached.handler.clone()).unwrap_or_default();
-    let sandbox = SandboxConfig { attempt: newest.map_or(0, |cached| cached.sandbox.attempt), ..sandbox.clone() };
+    let sandbox = SandboxConfig {
+        attempt: newest.map_or(0, |cached| cached.sandbox.attempt),
+        ..sandbox.clone()
+    };
     api::PullImageRequest {
         image: spec(image).map(|spec| api::ImageSpec { runtime_handler, ..spec }),
         auth,
-        sandbox_config: Some(config::sandbox(&sandbox, cgroup_parent, newest.and_then(|cached| cached.first_user))),
+        sandbox_config: Some(config::sandbox(
+            &sandbox,
+            cgroup_parent,
+            newest.and_then(|cached| cached.first_user),
+        )),
     }
 }
 
@@ -101,9 +116,13 @@ impl Cri {
         let sandbox_image = self.info().ok().and_then(|info| spec(info.sandbox_image.as_deref()?));
         let names = || image.repo_tags.iter().chain(&image.repo_digests);
         Image {
-            // Pin imported images: only `kontiki image import` creates a repo digest equal to the image ID.
+            // Pin imported images: only `kontiki image import` creates a repo digest equal to the
+            // image ID.
             pinned: image.pinned
-                || image.repo_digests.iter().any(|name| name.split_once('@').is_some_and(|(_, digest)| digest == image.id))
+                || image
+                    .repo_digests
+                    .iter()
+                    .any(|name| name.split_once('@').is_some_and(|(_, digest)| digest == image.id))
                 || sandbox_image.is_some_and(|sandbox| names().any(|name| *name == sandbox.image)),
             id: image.id,
             repo_tags: image.repo_tags,
@@ -115,7 +134,8 @@ impl Cri {
 
     async fn find_image(&self, image: &str) -> Result<Option<Image>, RuntimeError> {
         let request = api::ImageStatusRequest { image: spec(image), verbose: false };
-        let response = self.call("inspect image", self.image_client().image_status(request)).await?;
+        let response =
+            self.call("inspect image", self.image_client().image_status(request)).await?;
         Ok(response.image.map(|image| self.image_of(image)))
     }
 }
@@ -139,17 +159,29 @@ impl ImageService for Cri {
             }
             None => None,
         };
-        let auth = auth.cloned().map(|RegistryAuth { username, password, identity_token, registry_token }| api::AuthConfig {
-            username,
-            password,
-            identity_token,
-            registry_token,
-        });
-        let request = pull_request(image, auth, sandbox, &self.cgroup_parent(sandbox)?, &self.shared.pods.pod(&sandbox.pod_uid));
-        let response = within(PULL_TIMEOUT, Box::pin(self.image_client().pull_image(request))).await;
-        let reference = response.map_err(|status| RuntimeError::ImagePull(error_message(&status)))?.image_ref;
+        let auth =
+            auth.cloned().map(
+                |RegistryAuth { username, password, identity_token, registry_token }| {
+                    api::AuthConfig { username, password, identity_token, registry_token }
+                },
+            );
+        let request = pull_request(
+            image,
+            auth,
+            sandbox,
+            &self.cgroup_parent(sandbox)?,
+            &self.shared.pods.pod(&sandbox.pod_uid),
+        );
+        let response =
+            within(PULL_TIMEOUT, Box::pin(self.image_client().pull_image(request))).await;
+        let reference =
+            response.map_err(|status| RuntimeError::ImagePull(error_message(&status)))?.image_ref;
         // CRI-O returns a digest reference instead of the ID.
-        let id = self.find_image(&reference).await?.ok_or_else(|| RuntimeError::NotFound(format!("image {reference}")))?.id;
+        let id = self
+            .find_image(&reference)
+            .await?
+            .ok_or_else(|| RuntimeError::NotFound(format!("image {reference}")))?
+            .id;
         if let Err(error) = found(&id) {
             self.remove_image(&id).await?;
             return Err(RuntimeError::ImagePull(error.to_string()));
@@ -163,19 +195,29 @@ impl ImageService for Cri {
     }
 
     async fn list_images(&self) -> Result<Vec<Image>, RuntimeError> {
-        // Fail fast, so that the node status update, which lists the images, does not block on a hung runtime.
+        // Fail fast, so that the node status update, which lists the images, does not block on a
+        // hung runtime.
         if self.shared.status.lock().runtime_not_ready.is_some() {
             return Err(self.not_connected());
         }
-        let response = self.call("list images", self.image_client().list_images(api::ListImagesRequest {})).await?;
-        let mut images: Vec<Image> = response.images.into_iter().map(|image| self.image_of(image)).collect();
+        let response = self
+            .call("list images", self.image_client().list_images(api::ListImagesRequest {}))
+            .await?;
+        let mut images: Vec<Image> =
+            response.images.into_iter().map(|image| self.image_of(image)).collect();
         images.sort_by(|left, right| left.id.cmp(&right.id));
         Ok(images)
     }
 
     async fn remove_image(&self, image: &str) -> Result<(), RuntimeError> {
         let request = api::RemoveImageRequest { image: spec(image) };
-        self.call_if_exists("remove image", REQUEST_TIMEOUT, self.image_client().remove_image(request)).await.map(drop)
+        self.call_if_exists(
+            "remove image",
+            REQUEST_TIMEOUT,
+            self.image_client().remove_image(request),
+        )
+        .await
+        .map(drop)
     }
 
     async fn mount_image(&self, _image: &str, _at: &Path) -> Result<ImageVolume, RuntimeError> {
@@ -212,11 +254,18 @@ mod tests {
 
     #[test]
     fn a_private_image_is_hidden_until_it_is_recorded() {
-        let image = |id: &str, tag: &str| Image { id: id.into(), repo_tags: vec![tag.into()], ..Image::default() };
+        let image = |id: &str, tag: &str| Image {
+            id: id.into(),
+            repo_tags: vec![tag.into()],
+            ..Image::default()
+        };
         let pulls = PrivatePulls::default();
         let pull = pulls.begin("example.com/app".into(), BTreeSet::from(["old".to_owned()]));
         assert!(pulls.hides(&image("new", "example.com/app:2")));
-        assert!(!pulls.hides(&image("old", "example.com/app:1")) && !pulls.hides(&image("new", "example.com/apple:2")));
+        assert!(
+            !pulls.hides(&image("old", "example.com/app:1"))
+                && !pulls.hides(&image("new", "example.com/apple:2"))
+        );
         pulls.reveal("new");
         assert!(!pulls.hides(&image("new", "example.com/app:2")));
         drop(pull);
@@ -235,7 +284,12 @@ mod tests {
             ips: Vec::new(),
             created_at: 0,
         };
-        let cached = CachedSandbox { sandbox, handler: "kata".into(), host_network: false, first_user: None };
+        let cached = CachedSandbox {
+            sandbox,
+            handler: "kata".into(),
+            host_network: false,
+            first_user: None,
+        };
         let pod = CachedPod { sandboxes: vec![cached], containers: Vec::new() };
         let config = SandboxConfig { pod_namespace: "shop".into(), ..SandboxConfig::default() };
         let request = pull_request("nginx", None, &config, Path::new("/kubepods"), &pod);

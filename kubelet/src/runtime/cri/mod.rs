@@ -1,8 +1,9 @@
 //! A client for any runtime that implements CRI v1, such as containerd or CRI-O.
 //!
-//! The runtime owns sandboxes, containers, images and the pod network; the kubelet owns the pods' cgroups. Nothing is stored on
-//! disk: after a restart of either side, the state is read from the runtime.
-//! Invariant: a runtime that cannot be reached yields an error, never an empty pod, so no pod is started twice.
+//! The runtime owns sandboxes, containers, images and the pod network; the kubelet owns the pods'
+//! cgroups. Nothing is stored on disk: after a restart of either side, the state is read from the
+//! runtime. Invariant: a runtime that cannot be reached yields an error, never an empty pod, so no
+//! pod is started twice.
 
 mod cgroups;
 mod config;
@@ -46,7 +47,8 @@ use crate::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum size of a response, as in Kubernetes.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
-/// How long startup waits for the runtime, so that a kubelet restart does not make a healthy node NotReady.
+/// How long startup waits for the runtime, so that a kubelet restart does not make a healthy node
+/// NotReady.
 const STARTUP_WAIT: Duration = Duration::from_secs(10);
 
 pub struct Options {
@@ -56,7 +58,8 @@ pub struct Options {
     pub hierarchies: Hierarchies,
     /// The KubeletConfiguration's `cgroupDriver`; used if the runtime does not report its own.
     pub cgroup_driver: Option<CgroupDriver>,
-    /// A directory whose file system is used as the image file system until the runtime reports its own.
+    /// A directory whose file system is used as the image file system until the runtime reports its
+    /// own.
     pub data: PathBuf,
     /// The node's pod CIDRs, which are passed on to the runtime.
     pub pod_ranges: watch::Receiver<Vec<PodRange>>,
@@ -87,7 +90,8 @@ struct Shared {
 }
 
 impl Cri {
-    /// Starts monitoring the runtime. Succeeds even if the runtime is down; the status then reports the error.
+    /// Starts monitoring the runtime. Succeeds even if the runtime is down; the status then reports
+    /// the error.
     pub async fn start(options: Options) -> Self {
         let shared = Shared {
             channel: plugin::channel(options.endpoint.socket()),
@@ -114,11 +118,13 @@ impl Cri {
     }
 
     fn runtime_client(&self) -> RuntimeServiceClient<Channel> {
-        RuntimeServiceClient::new(self.shared.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
+        RuntimeServiceClient::new(self.shared.channel.clone())
+            .max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     fn image_client(&self) -> ImageServiceClient<Channel> {
-        ImageServiceClient::new(self.shared.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
+        ImageServiceClient::new(self.shared.channel.clone())
+            .max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     fn info(&self) -> Result<Arc<RuntimeInfo>, RuntimeError> {
@@ -126,7 +132,10 @@ impl Cri {
     }
 
     fn not_connected(&self) -> RuntimeError {
-        failed("connect", format!("the container runtime at {} is not ready", self.shared.options.endpoint))
+        failed(
+            "connect",
+            format!("the container runtime at {} is not ready", self.shared.options.endpoint),
+        )
     }
 
     /// Awaits a call with the default deadline.
@@ -159,12 +168,19 @@ impl Cri {
         let endpoint = &self.shared.options.endpoint;
         let message = status.message();
         match (status.code(), self.info()) {
-            (Code::Unimplemented, Ok(info)) => format!("{info} does not support the operation {operation:?}: {message}"),
+            (Code::Unimplemented, Ok(info)) => {
+                format!("{info} does not support the operation {operation:?}: {message}")
+            }
             (Code::Unimplemented, Err(_)) => {
-                format!("{endpoint} does not serve CRI v1 (is \"cri\" among containerd's disabled_plugins?): {message}")
+                format!(
+                    "{endpoint} does not serve CRI v1 (is \"cri\" among containerd's \
+                     disabled_plugins?): {message}"
+                )
             }
             // Only errors of the transport have a source.
-            _ if std::error::Error::source(status).is_some() => format!("cannot reach {endpoint}: {message}"),
+            _ if std::error::Error::source(status).is_some() => {
+                format!("cannot reach {endpoint}: {message}")
+            }
             _ => message.to_owned(),
         }
     }

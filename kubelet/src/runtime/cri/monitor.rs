@@ -29,7 +29,8 @@ pub(super) struct RuntimeInfo {
     /// The runtime's version, without a leading `v`.
     pub version: String,
     pub cgroup_driver: CgroupDriver,
-    /// The sandbox (pause) image, if the runtime reports it. containerd marks it as pinned only since 1.6.22.
+    /// The sandbox (pause) image, if the runtime reports it. containerd marks it as pinned only
+    /// since 1.6.22.
     pub sandbox_image: Option<String>,
 }
 
@@ -96,7 +97,11 @@ impl Cri {
     async fn fetch_status(&self, session: &mut Option<Session>) -> Result<RuntimeStatus, NotReady> {
         let mut client = self.runtime_client();
         let error = |status| unavailable(self.describe("get the status", &status));
-        let version = within(STATUS_TIMEOUT, client.version(api::VersionRequest { version: "v1".to_owned() })).await;
+        let version = within(
+            STATUS_TIMEOUT,
+            client.version(api::VersionRequest { version: "v1".to_owned() }),
+        )
+        .await;
         let version = version.map_err(error)?;
         let session = match session.take().filter(|session| session.version == version) {
             Some(current) => session.insert(current),
@@ -105,45 +110,81 @@ impl Cri {
                 session.insert(Session { version, pod_cidrs: String::new() })
             }
         };
-        let ranges: Vec<_> = self.shared.options.pod_ranges.borrow().iter().map(|range| range.network()).collect();
-        let pod_cidr = ranges.iter().map(|(address, prefix)| format!("{address}/{prefix}")).collect::<Vec<_>>().join(",");
+        let ranges: Vec<_> =
+            self.shared.options.pod_ranges.borrow().iter().map(|range| range.network()).collect();
+        let pod_cidr = ranges
+            .iter()
+            .map(|(address, prefix)| format!("{address}/{prefix}"))
+            .collect::<Vec<_>>()
+            .join(",");
         if pod_cidr != session.pod_cidrs {
             let network_config = Some(api::NetworkConfig { pod_cidr: pod_cidr.clone() });
-            let request = api::UpdateRuntimeConfigRequest { runtime_config: Some(api::RuntimeConfig { network_config }) };
+            let request = api::UpdateRuntimeConfigRequest {
+                runtime_config: Some(api::RuntimeConfig { network_config }),
+            };
             match within(STATUS_TIMEOUT, client.update_runtime_config(request)).await {
                 Err(status) if status.code() != Code::Unimplemented => return Err(error(status)),
                 _ => session.pod_cidrs = pod_cidr,
             }
         }
-        within(STATUS_TIMEOUT, client.status(api::StatusRequest { verbose: false })).await.map(status_of).map_err(error)
+        within(STATUS_TIMEOUT, client.status(api::StatusRequest { verbose: false }))
+            .await
+            .map(status_of)
+            .map_err(error)
     }
 
     async fn read_info(&self, version: &api::VersionResponse) -> Result<(), NotReady> {
         let mut client = self.runtime_client();
         let options = &self.shared.options;
         let error = |status| unavailable(self.describe("get the configuration", &status));
-        let reported = match within(STATUS_TIMEOUT, client.runtime_config(api::RuntimeConfigRequest {})).await {
-            Err(status) if status.code() == Code::Unimplemented => None,
-            response => response.map_err(error)?.linux.map(|linux| match linux.cgroup_driver() {
-                api::CgroupDriver::Systemd => CgroupDriver::Systemd,
-                api::CgroupDriver::Cgroupfs => CgroupDriver::Cgroupfs,
-            }),
-        };
-        let verbose = within(STATUS_TIMEOUT, client.status(api::StatusRequest { verbose: true })).await.map_err(error)?;
-        let config: Value = verbose.info.get("config").and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+        let reported =
+            match within(STATUS_TIMEOUT, client.runtime_config(api::RuntimeConfigRequest {})).await
+            {
+                Err(status) if status.code() == Code::Unimplemented => None,
+                response => {
+                    response.map_err(error)?.linux.map(|linux| match linux.cgroup_driver() {
+                        api::CgroupDriver::Systemd => CgroupDriver::Systemd,
+                        api::CgroupDriver::Cgroupfs => CgroupDriver::Cgroupfs,
+                    })
+                }
+            };
+        let verbose = within(STATUS_TIMEOUT, client.status(api::StatusRequest { verbose: true }))
+            .await
+            .map_err(error)?;
+        let config: Value = verbose
+            .info
+            .get("config")
+            .and_then(|text| serde_json::from_str(text).ok())
+            .unwrap_or_default();
         let info = RuntimeInfo {
             name: version.runtime_name.clone(),
             version: version.runtime_version.trim_start_matches('v').to_owned(),
-            cgroup_driver: reported.or_else(|| driver_in_config(&config)).or(options.cgroup_driver).unwrap_or_default(),
-            sandbox_image: config["sandboxImage"].as_str().filter(|image| !image.is_empty()).map(str::to_owned),
+            cgroup_driver: reported
+                .or_else(|| driver_in_config(&config))
+                .or(options.cgroup_driver)
+                .unwrap_or_default(),
+            sandbox_image: config["sandboxImage"]
+                .as_str()
+                .filter(|image| !image.is_empty())
+                .map(str::to_owned),
         };
-        let unusable = |error| NotReady { reason: "CgroupDriverUnusable".to_owned(), message: format!("{info}: {error}") };
+        let unusable = |error| NotReady {
+            reason: "CgroupDriverUnusable".to_owned(),
+            message: format!("{info}: {error}"),
+        };
         info.cgroup_driver.check(&options.hierarchies).map_err(unusable)?;
         if self.shared.info.borrow().as_deref() != Some(&info) {
             let driver = info.cgroup_driver.name();
-            tracing::info!(runtime = %info, cgroup_driver = driver, "connected to the container runtime");
+            tracing::info!(
+                runtime = %info,
+                cgroup_driver = driver,
+                "connected to the container runtime",
+            );
             if options.cgroup_driver.is_some_and(|configured| configured != info.cgroup_driver) {
-                tracing::warn!("the KubeletConfiguration's cgroupDriver is overridden by the runtime's, which is {driver}");
+                tracing::warn!(
+                    "the KubeletConfiguration's cgroupDriver is overridden by the runtime's, \
+                     which is {driver}"
+                );
             }
             self.shared.info.send_replace(Some(Arc::new(info)));
         }
@@ -152,20 +193,27 @@ impl Cri {
 
     pub(super) async fn monitor_image_fs(self) {
         loop {
-            let response = self.call("get image usage", self.image_client().image_fs_info(api::ImageFsInfoRequest {})).await;
-            if let Some(usage) = response.ok().and_then(|response| response.image_filesystems.into_iter().next())
+            let response = self
+                .call(
+                    "get image usage",
+                    self.image_client().image_fs_info(api::ImageFsInfoRequest {}),
+                )
+                .await;
+            if let Some(usage) =
+                response.ok().and_then(|response| response.image_filesystems.into_iter().next())
                 && let Some(id) = usage.fs_id
             {
                 let used_bytes = usage.used_bytes.map_or(0, |bytes| bytes.value);
-                *self.shared.image_fs.lock() = ImageFs { mount_point: id.mountpoint.into(), used_bytes };
+                *self.shared.image_fs.lock() =
+                    ImageFs { mount_point: id.mountpoint.into(), used_bytes };
             }
             tokio::time::sleep(IMAGE_FS_PERIOD).await;
         }
     }
 }
 
-/// Reads the default handler's cgroup driver from containerd's verbose status. Needed for containerd 1.x, which lacks the
-/// `RuntimeConfig` call.
+/// Reads the default handler's cgroup driver from containerd's verbose status. Needed for
+/// containerd 1.x, which lacks the `RuntimeConfig` call.
 fn driver_in_config(config: &Value) -> Option<CgroupDriver> {
     let containerd = &config["containerd"];
     let handler = containerd["runtimes"].get(containerd["defaultRuntimeName"].as_str()?)?;
@@ -179,13 +227,20 @@ fn driver_in_config(config: &Value) -> Option<CgroupDriver> {
 
 fn status_of(response: api::StatusResponse) -> RuntimeStatus {
     let conditions = response.status.unwrap_or_default().conditions;
-    let not_ready = |kind: &str| match conditions.iter().find(|condition| condition.r#type == kind) {
+    let not_ready = |kind: &str| match conditions.iter().find(|condition| condition.r#type == kind)
+    {
         Some(condition) if condition.status => None,
-        Some(condition) => Some(NotReady { reason: condition.reason.clone(), message: condition.message.clone() }),
-        None => Some(NotReady { reason: "ConditionMissing".to_owned(), message: format!("the runtime does not report {kind}") }),
+        Some(condition) => {
+            Some(NotReady { reason: condition.reason.clone(), message: condition.message.clone() })
+        }
+        None => Some(NotReady {
+            reason: "ConditionMissing".to_owned(),
+            message: format!("the runtime does not report {kind}"),
+        }),
     };
     let handler = |handler: api::RuntimeHandler| {
-        let api::RuntimeHandlerFeatures { recursive_read_only_mounts, user_namespaces } = handler.features.unwrap_or_default();
+        let api::RuntimeHandlerFeatures { recursive_read_only_mounts, user_namespaces } =
+            handler.features.unwrap_or_default();
         RuntimeHandler { name: handler.name, recursive_read_only_mounts, user_namespaces }
     };
     let mut handlers: Vec<_> = response.runtime_handlers.into_iter().map(handler).collect();
@@ -195,7 +250,9 @@ fn status_of(response: api::StatusResponse) -> RuntimeStatus {
         runtime_not_ready: not_ready("RuntimeReady"),
         network_not_ready: not_ready("NetworkReady"),
         handlers,
-        supplemental_groups_policy: response.features.is_some_and(|features| features.supplemental_groups_policy),
+        supplemental_groups_policy: response
+            .features
+            .is_some_and(|features| features.supplemental_groups_policy),
     }
 }
 
@@ -208,9 +265,13 @@ mod tests {
     #[test]
     fn cgroup_driver_is_read_from_default_handler() {
         let driver = |handler: Value| {
-            driver_in_config(&json!({ "containerd": { "defaultRuntimeName": "a", "runtimes": { "a": handler } } }))
+            driver_in_config(&json!({
+                "containerd": { "defaultRuntimeName": "a", "runtimes": { "a": handler } },
+            }))
         };
-        let runc = |options: Value| driver(json!({ "runtimeType": "io.containerd.runc.v2", "options": options }));
+        let runc = |options: Value| {
+            driver(json!({ "runtimeType": "io.containerd.runc.v2", "options": options }))
+        };
         assert_eq!(runc(json!({ "SystemdCgroup": true })), Some(CgroupDriver::Systemd));
         assert_eq!(runc(Value::Null), Some(CgroupDriver::Cgroupfs));
         assert_eq!(driver(json!({ "runtimeType": "io.containerd.kata.v2" })), None);
@@ -219,9 +280,19 @@ mod tests {
 
     #[test]
     fn a_missing_condition_is_not_ready() {
-        let ready = api::RuntimeCondition { r#type: "RuntimeReady".into(), status: true, ..Default::default() };
+        let ready = api::RuntimeCondition {
+            r#type: "RuntimeReady".into(),
+            status: true,
+            ..Default::default()
+        };
         let status = Some(api::RuntimeStatus { conditions: vec![ready] });
-        let error = status_of(api::StatusResponse { status, ..Default::default() }).error().unwrap();
-        assert!(error.starts_with("container runtime network not ready: NetworkReady=false reason:ConditionMissing"), "{error}");
+        let error =
+            status_of(api::StatusResponse { status, ..Default::default() }).error().unwrap();
+        assert!(
+            error.starts_with(
+                "container runtime network not ready: NetworkReady=false reason:ConditionMissing"
+            ),
+            "{error}"
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! The last known sandboxes and containers of each pod, and the events that report their changes.
 //!
-//! Changes are found by listing everything periodically, and sooner through `GetContainerEvents` where the runtime has it. The
-//! status of a sandbox or container is fetched only when its state has changed.
+//! Changes are found by listing everything periodically, and sooner through `GetContainerEvents`
+//! where the runtime has it. The status of a sandbox or container is fetched only when its state
+//! has changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -24,13 +25,15 @@ use crate::{
     runtime::{Container, ContainerState, ContainerUser, RuntimeError, Sandbox, SandboxState},
 };
 
-/// Label on every sandbox and container that a kubelet creates. Unlabeled ones, for example from `crictl`, are ignored.
+/// Label on every sandbox and container that a kubelet creates. Unlabeled ones, for example from
+/// `crictl`, are ignored.
 pub(super) const POD_UID: &str = "io.kubernetes.pod.uid";
 /// Interval between listings.
 const RELIST_PERIOD: Duration = Duration::from_secs(1);
 /// Interval between listings while the runtime sends events.
 const EVENTED_RELIST_PERIOD: Duration = Duration::from_secs(5);
-/// Retry interval for opening the event stream if the runtime does not implement it, in case the runtime is upgraded.
+/// Retry interval for opening the event stream if the runtime does not implement it, in case the
+/// runtime is upgraded.
 const EVENTS_RETRY: Duration = Duration::from_secs(300);
 /// Limit on concurrent pod refreshes.
 const REFRESHES_MAX: usize = 8;
@@ -60,7 +63,11 @@ impl CachedPod {
     fn states(&self) -> States {
         let sandbox = |cached: &CachedSandbox| {
             let is_ready = cached.sandbox.state == SandboxState::Ready;
-            let state = if is_ready { api::PodSandboxState::SandboxReady } else { api::PodSandboxState::SandboxNotready };
+            let state = if is_ready {
+                api::PodSandboxState::SandboxReady
+            } else {
+                api::PodSandboxState::SandboxNotready
+            };
             (cached.sandbox.id.clone(), state.into())
         };
         let container = |container: &Container| {
@@ -88,7 +95,12 @@ pub(super) struct PodCache {
 impl Default for PodCache {
     fn default() -> Self {
         let events = broadcast::Sender::new(EVENTS_MAX);
-        Self { pods: Mutex::default(), refreshes: KeyLocks::default(), is_synced: AtomicBool::new(false), events }
+        Self {
+            pods: Mutex::default(),
+            refreshes: KeyLocks::default(),
+            is_synced: AtomicBool::new(false),
+            events,
+        }
     }
 }
 
@@ -103,15 +115,24 @@ impl PodCache {
     }
 
     pub fn sandbox(&self, id: &str) -> Result<CachedSandbox, RuntimeError> {
-        let found = self.pods.lock().values().flat_map(|pod| &pod.sandboxes).find(|cached| cached.sandbox.id == id).cloned();
+        let found = self
+            .pods
+            .lock()
+            .values()
+            .flat_map(|pod| &pod.sandboxes)
+            .find(|cached| cached.sandbox.id == id)
+            .cloned();
         found.ok_or_else(|| RuntimeError::NotFound(format!("sandbox {id}")))
     }
 
     /// The UID of a container's pod.
     pub fn pod_of_container(&self, id: &str) -> Result<String, RuntimeError> {
         let pods = self.pods.lock();
-        let found = pods.iter().find(|(_, pod)| pod.containers.iter().any(|container| container.id == id));
-        found.map(|(uid, _)| uid.clone()).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))
+        let found =
+            pods.iter().find(|(_, pod)| pod.containers.iter().any(|container| container.id == id));
+        found
+            .map(|(uid, _)| uid.clone())
+            .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))
     }
 }
 
@@ -134,19 +155,28 @@ impl Cri {
         };
         let watch = async {
             loop {
-                let is_missing = self.watch_events(&is_evented).await.is_err_and(|status| status.code() == Code::Unimplemented);
+                let is_missing = self
+                    .watch_events(&is_evented)
+                    .await
+                    .is_err_and(|status| status.code() == Code::Unimplemented);
                 is_evented.store(false, Ordering::Relaxed);
-                tokio::time::sleep(if is_missing { EVENTS_RETRY } else { EVENTED_RELIST_PERIOD }).await;
+                tokio::time::sleep(if is_missing { EVENTS_RETRY } else { EVENTED_RELIST_PERIOD })
+                    .await;
             }
         };
         futures::future::join(Box::pin(relist), Box::pin(watch)).await;
     }
 
     async fn watch_events(&self, is_evented: &AtomicBool) -> Result<(), Status> {
-        let mut events = self.runtime_client().get_container_events(api::GetEventsRequest {}).await?.into_inner();
+        let mut events = self
+            .runtime_client()
+            .get_container_events(api::GetEventsRequest {})
+            .await?
+            .into_inner();
         while let Some(event) = events.message().await? {
             is_evented.store(true, Ordering::Relaxed);
-            if let Some(uid) = event.pod_sandbox_status.as_ref().and_then(|status| status.labels.get(POD_UID))
+            if let Some(uid) =
+                event.pod_sandbox_status.as_ref().and_then(|status| status.labels.get(POD_UID))
                 && let Err(error) = self.refresh(uid).await
             {
                 tracing::debug!(pod = uid, %error, "cannot read the state of a pod");
@@ -155,14 +185,22 @@ impl Cri {
         Ok(())
     }
 
-    async fn list(&self, uid: Option<&str>) -> Result<(Vec<api::PodSandbox>, Vec<api::Container>), RuntimeError> {
+    async fn list(
+        &self,
+        uid: Option<&str>,
+    ) -> Result<(Vec<api::PodSandbox>, Vec<api::Container>), RuntimeError> {
         self.info()?;
         let mut client = self.runtime_client();
-        let label_selector: HashMap<_, _> = uid.map(|uid| (POD_UID.to_owned(), uid.to_owned())).into_iter().collect();
+        let label_selector: HashMap<_, _> =
+            uid.map(|uid| (POD_UID.to_owned(), uid.to_owned())).into_iter().collect();
         let filter = Some(api::PodSandboxFilter { label_selector: label_selector.clone() });
-        let sandboxes = self.call("list sandboxes", client.list_pod_sandbox(api::ListPodSandboxRequest { filter })).await?;
+        let sandboxes = self
+            .call("list sandboxes", client.list_pod_sandbox(api::ListPodSandboxRequest { filter }))
+            .await?;
         let filter = Some(api::ContainerFilter { label_selector });
-        let containers = self.call("list containers", client.list_containers(api::ListContainersRequest { filter })).await?;
+        let containers = self
+            .call("list containers", client.list_containers(api::ListContainersRequest { filter }))
+            .await?;
         Ok((sandboxes.items, containers.containers))
     }
 
@@ -170,17 +208,29 @@ impl Cri {
     pub(super) async fn relist(&self) -> Result<(), RuntimeError> {
         let (sandboxes, containers) = Box::pin(self.list(None)).await?;
         let mut listed: HashMap<String, States> = HashMap::new();
-        let sandboxes = sandboxes.into_iter().map(|sandbox| (sandbox.labels, sandbox.id, sandbox.state));
-        for (mut labels, id, state) in sandboxes.chain(containers.into_iter().map(|one| (one.labels, one.id, one.state))) {
+        let sandboxes =
+            sandboxes.into_iter().map(|sandbox| (sandbox.labels, sandbox.id, sandbox.state));
+        for (mut labels, id, state) in
+            sandboxes.chain(containers.into_iter().map(|one| (one.labels, one.id, one.state)))
+        {
             if let Some(uid) = labels.remove(POD_UID) {
                 listed.entry(uid).or_default().insert(id, state);
             }
         }
-        let cached: HashMap<_, _> = self.shared.pods.pods.lock().iter().map(|(uid, pod)| (uid.clone(), pod.states())).collect();
+        let cached: HashMap<_, _> = self
+            .shared
+            .pods
+            .pods
+            .lock()
+            .iter()
+            .map(|(uid, pod)| (uid.clone(), pod.states()))
+            .collect();
         let is_changed = |uid: &&String| listed.get(*uid) != cached.get(*uid);
-        let changed: BTreeSet<String> = listed.keys().chain(cached.keys()).filter(is_changed).cloned().collect();
+        let changed: BTreeSet<String> =
+            listed.keys().chain(cached.keys()).filter(is_changed).cloned().collect();
         let refreshes: Vec<_> = changed.iter().map(|uid| self.refresh(uid)).collect();
-        let results: Vec<_> = stream::iter(refreshes).buffer_unordered(REFRESHES_MAX).collect().await;
+        let results: Vec<_> =
+            stream::iter(refreshes).buffer_unordered(REFRESHES_MAX).collect().await;
         results.into_iter().try_for_each(|result| result.map(drop))?;
         self.shared.pods.is_synced.store(true, Ordering::Release);
         Ok(())
@@ -188,8 +238,8 @@ impl Cri {
 
     /// Reads the state of a pod from the runtime, caches it, and sends an event if it has changed.
     pub(super) async fn refresh(&self, uid: &str) -> Result<Arc<CachedPod>, RuntimeError> {
-        // Run in a separate task to avoid a deadlock: the refresh holds the pod's lock, and a worker may stop polling one sync
-        // while it observes the same pod again.
+        // Run in a separate task to avoid a deadlock: the refresh holds the pod's lock, and a
+        // worker may stop polling one sync while it observes the same pod again.
         let cri = self.clone();
         let uid = uid.to_owned();
         let refreshed = tokio::spawn(async move { cri.refresh_in_order(&uid).await }).await;
@@ -220,20 +270,30 @@ impl Cri {
         let mut pod = CachedPod::default();
         for listed in sandboxes {
             if states.get(&listed.id) == Some(&listed.state) {
-                pod.sandboxes.extend(before.sandboxes.iter().find(|cached| cached.sandbox.id == listed.id).cloned());
+                pod.sandboxes.extend(
+                    before.sandboxes.iter().find(|cached| cached.sandbox.id == listed.id).cloned(),
+                );
                 continue;
             }
-            let call = client.pod_sandbox_status(api::PodSandboxStatusRequest { pod_sandbox_id: listed.id });
-            let response = self.call_if_exists("get the sandbox's status", REQUEST_TIMEOUT, call).await?;
-            pod.sandboxes.extend(response.and_then(|response| response.status).map(|status| sandbox_of(uid, status)));
+            let call = client
+                .pod_sandbox_status(api::PodSandboxStatusRequest { pod_sandbox_id: listed.id });
+            let response =
+                self.call_if_exists("get the sandbox's status", REQUEST_TIMEOUT, call).await?;
+            pod.sandboxes.extend(
+                response.and_then(|response| response.status).map(|status| sandbox_of(uid, status)),
+            );
         }
         for listed in containers {
             if states.get(&listed.id) == Some(&listed.state) {
-                pod.containers.extend(before.containers.iter().find(|cached| cached.id == listed.id).cloned());
+                pod.containers.extend(
+                    before.containers.iter().find(|cached| cached.id == listed.id).cloned(),
+                );
                 continue;
             }
-            let call = client.container_status(api::ContainerStatusRequest { container_id: listed.id.clone() });
-            let response = self.call_if_exists("get the container's status", REQUEST_TIMEOUT, call).await?;
+            let call = client
+                .container_status(api::ContainerStatusRequest { container_id: listed.id.clone() });
+            let response =
+                self.call_if_exists("get the container's status", REQUEST_TIMEOUT, call).await?;
             if let Some(status) = response.and_then(|response| response.status) {
                 pod.containers.push(oom::with_corrected_reason(container_of(listed, status)).await);
             }
@@ -248,7 +308,8 @@ fn sandbox_of(uid: &str, status: api::PodSandboxStatus) -> CachedSandbox {
     let host_network = namespaces.network() == api::NamespaceMode::Node;
     let metadata = status.metadata.unwrap_or_default();
     let network = status.network.unwrap_or_default();
-    let ips = std::iter::once(network.ip).chain(network.additional_ips.into_iter().map(|additional| additional.ip));
+    let ips = std::iter::once(network.ip)
+        .chain(network.additional_ips.into_iter().map(|additional| additional.ip));
     let ips: Vec<String> = ips.filter(|ip| !ip.is_empty() && !host_network).collect();
     let sandbox = Sandbox {
         id: status.id,

@@ -9,14 +9,16 @@ use tonic::Code;
 
 use super::{Cri, REQUEST_TIMEOUT, api, config, failed, features, streaming};
 use crate::runtime::{
-    Container, ContainerConfig, ContainerState, ExecRequest, ExecResult, ExecSession, ImageService, PortStream, Resources,
-    RuntimeError, RuntimeService, RuntimeStatus, Sandbox, SandboxConfig, embedded::users,
+    Container, ContainerConfig, ContainerState, ExecRequest, ExecResult, ExecSession, ImageService,
+    PortStream, Resources, RuntimeError, RuntimeService, RuntimeStatus, Sandbox, SandboxConfig,
+    embedded::users,
 };
 
 /// Maximum bytes of stdout, and of stderr, returned by [`RuntimeService::exec_sync`].
 const OUTPUT_BYTES_MAX: usize = 16 << 10;
 
-/// Converts to whole seconds, rounding up, because in CRI zero means "no timeout" or "kill immediately".
+/// Converts to whole seconds, rounding up, because in CRI zero means "no timeout" or "kill
+/// immediately".
 fn seconds(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis().div_ceil(1000)).unwrap_or(i64::MAX).min(i32::MAX.into())
 }
@@ -26,43 +28,66 @@ impl Cri {
     fn reserve_users(&self) -> Result<u32, RuntimeError> {
         let mut reserved = self.shared.reserved_users.lock();
         let pods = self.shared.pods.all().ok_or_else(|| self.not_connected())?;
-        let used: BTreeSet<u32> = pods.iter().flat_map(|pod| &pod.sandboxes).filter_map(|cached| cached.first_user).collect();
+        let used: BTreeSet<u32> = pods
+            .iter()
+            .flat_map(|pod| &pod.sandboxes)
+            .filter_map(|cached| cached.first_user)
+            .collect();
         // Drop the reservations that the cache already accounts for.
         reserved.retain(|first| !used.contains(first));
         let first = users::free(&(&used | &reserved), rand::random());
-        let first = first.ok_or_else(|| failed("create sandbox", "the node has no free user ID range for the pod"))?;
+        let first = first.ok_or_else(|| {
+            failed("create sandbox", "the node has no free user ID range for the pod")
+        })?;
         reserved.insert(first);
         Ok(first)
     }
 
-    async fn create_sandbox(&self, config: &SandboxConfig, first_user: Option<u32>) -> Result<String, RuntimeError> {
-        tokio::fs::create_dir_all(&config.log_directory).await.map_err(|error| failed("create the log directory", error))?;
+    async fn create_sandbox(
+        &self,
+        config: &SandboxConfig,
+        first_user: Option<u32>,
+    ) -> Result<String, RuntimeError> {
+        tokio::fs::create_dir_all(&config.log_directory)
+            .await
+            .map_err(|error| failed("create the log directory", error))?;
         self.create_pod_cgroup(config).await?;
         let request = api::RunPodSandboxRequest {
             config: Some(config::sandbox(config, &self.cgroup_parent(config)?, first_user)),
             runtime_handler: config.runtime_handler.clone(),
         };
-        let response = within(2 * REQUEST_TIMEOUT, self.runtime_client().run_pod_sandbox(request)).await;
+        let response =
+            within(2 * REQUEST_TIMEOUT, self.runtime_client().run_pod_sandbox(request)).await;
         Ok(response.map_err(|status| self.error("run sandbox", &status))?.pod_sandbox_id)
     }
 
-    /// Routes the LoadBalancer addresses of a local cluster out of the pod. The pod is usable without the route.
+    /// Routes the LoadBalancer addresses of a local cluster out of the pod. The pod is usable
+    /// without the route.
     async fn route_load_balancers(&self, config: &SandboxConfig, id: &str) {
-        let Some(range) = self.shared.options.load_balancers.filter(|_| !config.host_network) else { return };
+        let Some(range) = self.shared.options.load_balancers.filter(|_| !config.host_network)
+        else {
+            return;
+        };
         let uid = config.pod_uid.clone();
         let id = id.to_owned();
         let route = self.with_cgroups("route LoadBalancer addresses", move |cgroups| {
             cgroups.process(&uid, &id).map_or(Ok(()), |pid| range.route_from_process(pid))
         });
         if let Err(error) = route.await {
-            tracing::warn!(pod = config.pod_name, %error, "a pod cannot reach LoadBalancer addresses");
+            tracing::warn!(
+                pod = config.pod_name,
+                %error,
+                "a pod cannot reach LoadBalancer addresses",
+            );
         }
     }
 
-    /// Removes a new container and fails if the runtime ignored its `stopSignal`. CRI has no feature flag for this field.
+    /// Removes a new container and fails if the runtime ignored its `stopSignal`. CRI has no
+    /// feature flag for this field.
     async fn verify_stop_signal(&self, id: &str, requested: i32) -> Result<(), RuntimeError> {
         let request = api::ContainerStatusRequest { container_id: id.to_owned() };
-        let response = self.call("create container", self.runtime_client().container_status(request)).await?;
+        let response =
+            self.call("create container", self.runtime_client().container_status(request)).await?;
         if response.status.is_some_and(|status| status.stop_signal == requested) {
             return Ok(());
         }
@@ -70,16 +95,28 @@ impl Cri {
         Err(failed("create container", self.info()?.lacks("lifecycle.stopSignal")))
     }
 
-    async fn update_resources(&self, id: &str, linux: api::LinuxContainerResources) -> Result<(), RuntimeError> {
-        let request = api::UpdateContainerResourcesRequest { container_id: id.to_owned(), linux: Some(linux) };
-        self.call("update resources", self.runtime_client().update_container_resources(request)).await.map(drop)
+    async fn update_resources(
+        &self,
+        id: &str,
+        linux: api::LinuxContainerResources,
+    ) -> Result<(), RuntimeError> {
+        let request = api::UpdateContainerResourcesRequest {
+            container_id: id.to_owned(),
+            linux: Some(linux),
+        };
+        self.call("update resources", self.runtime_client().update_container_resources(request))
+            .await
+            .map(drop)
     }
 }
 
 #[async_trait]
 impl RuntimeService for Cri {
     fn version(&self) -> String {
-        self.info().map_or_else(|_| "unknown://unknown".to_owned(), |info| format!("{}://{}", info.name, info.version))
+        self.info().map_or_else(
+            |_| "unknown://unknown".to_owned(),
+            |info| format!("{}://{}", info.name, info.version),
+        )
     }
 
     async fn status(&self) -> RuntimeStatus {
@@ -89,10 +126,14 @@ impl RuntimeService for Cri {
     async fn run_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError> {
         let info = self.info()?;
         let status = self.status().await;
-        features::check_sandbox(&info, &status, &config).map_err(|error| failed("run sandbox", error))?;
-        // Containers outlive their sandbox's process, and must not run alongside their replacements.
+        features::check_sandbox(&info, &status, &config)
+            .map_err(|error| failed("run sandbox", error))?;
+        // Containers outlive their sandbox's process, and must not run alongside their
+        // replacements.
         let pod = self.refresh(&config.pod_uid).await?;
-        for container in pod.containers.iter().filter(|container| container.state == ContainerState::Running) {
+        for container in
+            pod.containers.iter().filter(|container| container.state == ContainerState::Running)
+        {
             self.stop_sandbox(&container.sandbox_id).await?;
         }
         let first_user = config.own_users.then(|| self.reserve_users()).transpose()?;
@@ -102,7 +143,11 @@ impl RuntimeService for Cri {
             Err(_) => {
                 self.shared.reserved_users.lock().retain(|first| Some(*first) != first_user);
                 if let Err(error) = self.remove_unused_pod_cgroup(&config.pod_uid).await {
-                    tracing::debug!(pod = config.pod_name, %error, "cannot clean up after a failed sandbox creation");
+                    tracing::debug!(
+                        pod = config.pod_name,
+                        %error,
+                        "cannot clean up after a failed sandbox creation",
+                    );
                 }
             }
         }
@@ -111,7 +156,13 @@ impl RuntimeService for Cri {
 
     async fn stop_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
         let request = api::StopPodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        self.call_if_exists("stop sandbox", REQUEST_TIMEOUT, self.runtime_client().stop_pod_sandbox(request)).await.map(drop)
+        self.call_if_exists(
+            "stop sandbox",
+            REQUEST_TIMEOUT,
+            self.runtime_client().stop_pod_sandbox(request),
+        )
+        .await
+        .map(drop)
     }
 
     async fn remove_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
@@ -119,25 +170,39 @@ impl RuntimeService for Cri {
         // A sandbox whose process died is not ready, but keeps its network until it is stopped.
         self.stop_sandbox(id).await?;
         let request = api::RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        self.call_if_exists("remove sandbox", REQUEST_TIMEOUT, self.runtime_client().remove_pod_sandbox(request)).await?;
+        self.call_if_exists(
+            "remove sandbox",
+            REQUEST_TIMEOUT,
+            self.runtime_client().remove_pod_sandbox(request),
+        )
+        .await?;
         self.remove_unused_pod_cgroup(&cached.sandbox.pod_uid).await
     }
 
     async fn pod_state(&self, uid: &str) -> Result<(Vec<Sandbox>, Vec<Container>), RuntimeError> {
         let mut pod = self.refresh(uid).await?;
-        let unknown = pod.containers.iter().filter(|container| container.state == ContainerState::Unknown);
+        let unknown =
+            pod.containers.iter().filter(|container| container.state == ContainerState::Unknown);
         let unknown: Vec<String> = unknown.map(|container| container.id.clone()).collect();
-        // A container in the unknown state may still be running, and the kubelet is about to replace it.
+        // A container in the unknown state may still be running, and the kubelet is about to
+        // replace it.
         for id in unknown {
             self.stop_container(&id, Duration::ZERO).await?;
             pod = self.refresh(uid).await?;
         }
-        Ok((pod.sandboxes.iter().map(|cached| cached.sandbox.clone()).collect(), pod.containers.clone()))
+        Ok((
+            pod.sandboxes.iter().map(|cached| cached.sandbox.clone()).collect(),
+            pod.containers.clone(),
+        ))
     }
 
     async fn list_sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError> {
         let pods = self.shared.pods.all().ok_or_else(|| self.not_connected())?;
-        Ok(pods.iter().flat_map(|pod| &pod.sandboxes).map(|cached| cached.sandbox.clone()).collect())
+        Ok(pods
+            .iter()
+            .flat_map(|pod| &pod.sandboxes)
+            .map(|cached| cached.sandbox.clone())
+            .collect())
     }
 
     async fn create_container(
@@ -150,25 +215,43 @@ impl RuntimeService for Cri {
         let info = self.info()?;
         let status = self.status().await;
         let cached = self.shared.pods.sandbox(sandbox_id)?;
-        features::check_container(&info, &status, &cached.handler, &config).map_err(|error| failed(OPERATION, error))?;
+        features::check_container(&info, &status, &cached.handler, &config)
+            .map_err(|error| failed(OPERATION, error))?;
         sandbox.attempt = cached.sandbox.attempt;
         let image = self.image_status(&config.image).await?;
-        let image = image.ok_or_else(|| RuntimeError::NotFound(format!("image {}", config.image)))?;
+        let image =
+            image.ok_or_else(|| RuntimeError::NotFound(format!("image {}", config.image)))?;
         if let Some(logs) = sandbox.log_directory.join(&config.log_path).parent() {
-            tokio::fs::create_dir_all(logs).await.map_err(|error| failed("create the log directory", error))?;
+            tokio::fs::create_dir_all(logs)
+                .await
+                .map_err(|error| failed("create the log directory", error))?;
         }
-        let config = config::container(config, &sandbox, cached.first_user, &image.user, self.cgroup_features()?);
+        let config = config::container(
+            config,
+            &sandbox,
+            cached.first_user,
+            &image.user,
+            self.cgroup_features()?,
+        );
         let stop_signal = config.stop_signal;
         let request = api::CreateContainerRequest {
             pod_sandbox_id: sandbox_id.to_owned(),
             config: Some(config),
-            sandbox_config: Some(config::sandbox(&sandbox, &self.cgroup_parent(&sandbox)?, cached.first_user)),
+            sandbox_config: Some(config::sandbox(
+                &sandbox,
+                &self.cgroup_parent(&sandbox)?,
+                cached.first_user,
+            )),
         };
-        let id = self.call(OPERATION, Box::pin(self.runtime_client().create_container(request))).await?.container_id;
+        let id = self
+            .call(OPERATION, Box::pin(self.runtime_client().create_container(request)))
+            .await?
+            .container_id;
         if stop_signal != 0 {
             self.verify_stop_signal(&id, stop_signal).await?;
         }
-        // `list_containers` must include a container before it starts, because other pods look there for users of their volumes.
+        // `list_containers` must include a container before it starts, because other pods look
+        // there for users of their volumes.
         self.refresh(&cached.sandbox.pod_uid).await?;
         Ok(id)
     }
@@ -179,14 +262,27 @@ impl RuntimeService for Cri {
     }
 
     async fn stop_container(&self, id: &str, grace: Duration) -> Result<(), RuntimeError> {
-        let request = api::StopContainerRequest { container_id: id.to_owned(), timeout: seconds(grace) };
+        let request =
+            api::StopContainerRequest { container_id: id.to_owned(), timeout: seconds(grace) };
         let deadline = grace.saturating_add(REQUEST_TIMEOUT);
-        self.call_if_exists("stop container", deadline, self.runtime_client().stop_container(request)).await.map(drop)
+        self.call_if_exists(
+            "stop container",
+            deadline,
+            self.runtime_client().stop_container(request),
+        )
+        .await
+        .map(drop)
     }
 
     async fn remove_container(&self, id: &str) -> Result<(), RuntimeError> {
         let request = api::RemoveContainerRequest { container_id: id.to_owned() };
-        self.call_if_exists("remove container", REQUEST_TIMEOUT, self.runtime_client().remove_container(request)).await.map(drop)
+        self.call_if_exists(
+            "remove container",
+            REQUEST_TIMEOUT,
+            self.runtime_client().remove_container(request),
+        )
+        .await
+        .map(drop)
     }
 
     async fn list_containers(&self) -> Result<Vec<Container>, RuntimeError> {
@@ -199,48 +295,85 @@ impl RuntimeService for Cri {
         self.call("reopen log", self.runtime_client().reopen_container_log(request)).await.map(drop)
     }
 
-    async fn exec_sync(&self, id: &str, command: Vec<String>, timeout: Duration) -> Result<ExecResult, RuntimeError> {
-        let request = api::ExecSyncRequest { container_id: id.to_owned(), cmd: command, timeout: seconds(timeout) };
+    async fn exec_sync(
+        &self,
+        id: &str,
+        command: Vec<String>,
+        timeout: Duration,
+    ) -> Result<ExecResult, RuntimeError> {
+        let request = api::ExecSyncRequest {
+            container_id: id.to_owned(),
+            cmd: command,
+            timeout: seconds(timeout),
+        };
         let deadline = timeout.saturating_add(REQUEST_TIMEOUT);
-        // Only the runtime's own timeout counts as a probe failure, so that a hung runtime does not cause container restarts.
-        let response = tokio::time::timeout(deadline, self.runtime_client().exec_sync(request)).await;
+        // Only the runtime's own timeout counts as a probe failure, so that a hung runtime does not
+        // cause container restarts.
+        let response =
+            tokio::time::timeout(deadline, self.runtime_client().exec_sync(request)).await;
         match response.map_err(|_| failed("exec", "the container runtime does not respond"))? {
             Ok(response) => {
-                let api::ExecSyncResponse { mut stdout, mut stderr, exit_code } = response.into_inner();
+                let api::ExecSyncResponse { mut stdout, mut stderr, exit_code } =
+                    response.into_inner();
                 stdout.truncate(OUTPUT_BYTES_MAX);
                 stderr.truncate(OUTPUT_BYTES_MAX);
                 Ok(ExecResult { stdout, stderr, exit_code })
             }
-            Err(status) if status.code() == Code::DeadlineExceeded => Err(RuntimeError::Timeout(timeout)),
+            Err(status) if status.code() == Code::DeadlineExceeded => {
+                Err(RuntimeError::Timeout(timeout))
+            }
             Err(status) => Err(self.error("exec", &status)),
         }
     }
 
     async fn exec(&self, id: &str, request: ExecRequest) -> Result<ExecSession, RuntimeError> {
         let ExecRequest { command, stdin, tty } = request;
-        let request = api::ExecRequest { container_id: id.to_owned(), cmd: command, tty, stdin, stdout: true, stderr: !tty };
+        let request = api::ExecRequest {
+            container_id: id.to_owned(),
+            cmd: command,
+            tty,
+            stdin,
+            stdout: true,
+            stderr: !tty,
+        };
         let url = self.call("exec", self.runtime_client().exec(request)).await?.url;
         streaming::command(&url, stdin, tty).await.map_err(|error| failed("exec", error))
     }
 
     async fn attach(&self, id: &str, stdin: bool, tty: bool) -> Result<ExecSession, RuntimeError> {
-        let request = api::AttachRequest { container_id: id.to_owned(), stdin, tty, stdout: true, stderr: !tty };
+        let request = api::AttachRequest {
+            container_id: id.to_owned(),
+            stdin,
+            tty,
+            stdout: true,
+            stderr: !tty,
+        };
         let url = self.call("attach", self.runtime_client().attach(request)).await?.url;
         streaming::command(&url, stdin, tty).await.map_err(|error| failed("attach", error))
     }
 
-    async fn connect(&self, sandbox_id: &str, port: u16) -> Result<Box<dyn PortStream>, RuntimeError> {
+    async fn connect(
+        &self,
+        sandbox_id: &str,
+        port: u16,
+    ) -> Result<Box<dyn PortStream>, RuntimeError> {
         let request = api::PortForwardRequest { pod_sandbox_id: sandbox_id.to_owned() };
-        let url = self.call("forward a port", self.runtime_client().port_forward(request)).await?.url;
+        let url =
+            self.call("forward a port", self.runtime_client().port_forward(request)).await?.url;
         streaming::port(&url, port).await.map_err(|error| failed("forward a port", error))
     }
 
     async fn update_container(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
-        self.update_resources(id, config::updated_resources(&resources, self.cgroup_features()?)).await
+        self.update_resources(id, config::updated_resources(&resources, self.cgroup_features()?))
+            .await
     }
 
     async fn pin_container(&self, id: &str, cpus: &str) -> Result<(), RuntimeError> {
-        self.update_resources(id, api::LinuxContainerResources { cpuset_cpus: cpus.to_owned(), ..Default::default() }).await
+        self.update_resources(
+            id,
+            api::LinuxContainerResources { cpuset_cpus: cpus.to_owned(), ..Default::default() },
+        )
+        .await
     }
 
     fn events(&self) -> broadcast::Receiver<String> {

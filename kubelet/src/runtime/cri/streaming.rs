@@ -1,7 +1,8 @@
 //! Client for a runtime's streaming server, which serves exec, attach and port forwarding.
 //!
-//! It uses SPDY, the only protocol in which every runtime supports closing stdin. The kubelet's server terminates the API
-//! client's protocol itself, so the protocols available to clients do not depend on the runtime's version.
+//! It uses SPDY, the only protocol in which every runtime supports closing stdin. The kubelet's
+//! server terminates the API client's protocol itself, so the protocols available to clients do not
+//! depend on the runtime's version.
 
 use std::{io, time::Duration};
 
@@ -33,15 +34,28 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 const CHUNK_BYTES: usize = 32 << 10;
 
 /// Connects to a URL that the runtime returned, and opens one stream for each list of headers.
-async fn open(url: &str, protocol: &str, streams: Vec<spdy::Headers>) -> Result<(spdy::Client, Vec<ClientStream>)> {
+async fn open(
+    url: &str,
+    protocol: &str,
+    streams: Vec<spdy::Headers>,
+) -> Result<(spdy::Client, Vec<ClientStream>)> {
     let open = async {
         // The path is a credential, so errors do not include it.
         let uri: Uri = url.parse().context("the URL is invalid")?;
-        ensure!(uri.scheme_str() == Some("http"), "only http is supported: disable TLS streaming in the runtime");
+        ensure!(
+            uri.scheme_str() == Some("http"),
+            "only http is supported: disable TLS streaming in the runtime"
+        );
         let authority = uri.authority().context("the URL has no host")?;
-        let socket = TcpStream::connect(format!("{}:{}", authority.host(), authority.port_u16().unwrap_or(80))).await?;
+        let socket = TcpStream::connect(format!(
+            "{}:{}",
+            authority.host(),
+            authority.port_u16().unwrap_or(80)
+        ))
+        .await?;
         socket.set_nodelay(true)?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
         tokio::spawn(connection.with_upgrades());
         let request = Request::post(uri.path_and_query().map_or("/", |path| path.as_str()))
             .header(header::HOST, authority.as_str())
@@ -51,12 +65,17 @@ async fn open(url: &str, protocol: &str, streams: Vec<spdy::Headers>) -> Result<
         let response = sender.send_request(request.body(Empty::<Bytes>::new())?).await?;
         let status = response.status();
         if status != StatusCode::SWITCHING_PROTOCOLS {
-            let body = Limited::new(response.into_body(), MESSAGE_BYTES_MAX).collect().await.map(|body| body.to_bytes());
+            let body = Limited::new(response.into_body(), MESSAGE_BYTES_MAX)
+                .collect()
+                .await
+                .map(|body| body.to_bytes());
             bail!("{status}: {}", String::from_utf8_lossy(&body.unwrap_or_default()).trim());
         }
         Ok(spdy::Client::open(TokioIo::new(hyper::upgrade::on(response).await?), streams).await?)
     };
-    let opened = tokio::time::timeout(CONNECT_TIMEOUT, open).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let opened = tokio::time::timeout(CONNECT_TIMEOUT, open)
+        .await
+        .unwrap_or_else(|elapsed| Err(elapsed.into()));
     opened.context("connect to the runtime's streaming server")
 }
 
@@ -76,15 +95,26 @@ async fn read_message(stream: &mut mpsc::Receiver<Bytes>) -> Vec<u8> {
 
 /// Opens an exec or attach session. Dropping the session closes the connection.
 pub(super) async fn command(url: &str, has_stdin: bool, tty: bool) -> Result<ExecSession> {
-    let kinds = ["error", "stdout", if tty { "resize" } else { "stderr" }].into_iter().chain(has_stdin.then_some("stdin"));
-    let (client, streams) = open(url, "v4.channel.k8s.io", kinds.map(|kind| headers(&[("streamtype", kind)])).collect()).await?;
+    let kinds = ["error", "stdout", if tty { "resize" } else { "stderr" }]
+        .into_iter()
+        .chain(has_stdin.then_some("stdin"));
+    let (client, streams) = open(
+        url,
+        "v4.channel.k8s.io",
+        kinds.map(|kind| headers(&[("streamtype", kind)])).collect(),
+    )
+    .await?;
     let mut streams = streams.into_iter();
-    let (Some(mut error), Some(stdout), Some(third)) = (streams.next(), streams.next(), streams.next()) else {
+    let (Some(mut error), Some(stdout), Some(third)) =
+        (streams.next(), streams.next(), streams.next())
+    else {
         bail!("the streaming server opened too few streams");
     };
     let stdin = streams.next().map(|stream| forward(stream.sender, std::convert::identity));
     let (stderr, resize) = if tty {
-        let encode = |(columns, rows): (u16, u16)| Bytes::from(format!("{}\n", json!({ "Width": columns, "Height": rows })));
+        let encode = |(columns, rows): (u16, u16)| {
+            Bytes::from(format!("{}\n", json!({ "Width": columns, "Height": rows })))
+        };
         (mpsc::channel(1).1, Some(forward(third.sender, encode)))
     } else {
         (third.contents, None)
@@ -102,7 +132,8 @@ pub(super) async fn command(url: &str, has_stdin: bool, tty: bool) -> Result<Exe
     Ok(ExecSession { stdin, stdout: stdout.contents, stderr, resize, exit, ends_with_input: false })
 }
 
-/// Returns a channel whose items are encoded and sent to `stream`. The stream ends when the channel is dropped.
+/// Returns a channel whose items are encoded and sent to `stream`. The stream ends when the channel
+/// is dropped.
 fn forward<T: Send + 'static>(stream: spdy::Sender, encode: fn(T) -> Bytes) -> mpsc::Sender<T> {
     let (sender, mut receiver) = mpsc::channel(1);
     tokio::spawn(async move {
@@ -117,26 +148,39 @@ fn forward<T: Send + 'static>(stream: spdy::Sender, encode: fn(T) -> Bytes) -> m
 
 /// Decodes the Status with which a session ends.
 fn exit_code(message: &[u8]) -> Result<i32, RuntimeError> {
-    let status: Value =
-        serde_json::from_slice(message).map_err(|_| failed("exec", "the connection to the container runtime was lost"))?;
+    let status: Value = serde_json::from_slice(message)
+        .map_err(|_| failed("exec", "the connection to the container runtime was lost"))?;
     if status["status"] == "Success" {
         return Ok(0);
     }
-    let cause = status["details"]["causes"].as_array().into_iter().flatten().find(|cause| cause["reason"] == "ExitCode");
+    let cause = status["details"]["causes"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|cause| cause["reason"] == "ExitCode");
     cause.and_then(|cause| cause["message"].as_str()?.parse().ok()).ok_or_else(|| {
         // Strip these prefixes, because the kubelet's server adds them again.
         let prefixes = ["Internal error occurred: ", "error executing command in container: "];
         let message = status["message"].as_str().unwrap_or_default();
-        failed("exec", prefixes.iter().fold(message, |message, prefix| message.strip_prefix(prefix).unwrap_or(message)))
+        failed(
+            "exec",
+            prefixes
+                .iter()
+                .fold(message, |message, prefix| message.strip_prefix(prefix).unwrap_or(message)),
+        )
     })
 }
 
-/// Opens a connection to a port of a pod. If the runtime cannot connect, reading fails with [`io::ErrorKind::Other`].
+/// Opens a connection to a port of a pod. If the runtime cannot connect, reading fails with
+/// [`io::ErrorKind::Other`].
 pub(super) async fn port(url: &str, port: u16) -> Result<Box<dyn PortStream>> {
     let port = port.to_string();
-    let kinds = ["error", "data"].map(|kind| headers(&[("streamtype", kind), ("port", &port), ("requestid", "0")]));
+    let kinds = ["error", "data"]
+        .map(|kind| headers(&[("streamtype", kind), ("port", &port), ("requestid", "0")]));
     let (client, streams) = open(url, "portforward.k8s.io", kinds.into()).await?;
-    let Ok([error, data]) = <[ClientStream; 2]>::try_from(streams) else { bail!("the streaming server opened too few streams") };
+    let Ok([error, data]) = <[ClientStream; 2]>::try_from(streams) else {
+        bail!("the streaming server opened too few streams")
+    };
     let ClientStream { contents, sender } = data;
     let (writer, mut written) = tokio::io::duplex(CHUNK_BYTES);
     tokio::spawn(async move {
@@ -147,17 +191,22 @@ pub(super) async fn port(url: &str, port: u16) -> Result<Box<dyn PortStream>> {
             }
         }
     });
-    let chunks = stream::unfold((client, contents, error), |(client, mut contents, mut error)| async move {
-        let chunk = match contents.recv().await {
-            Some(chunk) => Ok(chunk),
-            None => {
-                let message = Some(read_message(&mut error.contents).await).filter(|message| !message.is_empty())?;
-                Err(io::Error::other(String::from_utf8_lossy(&message).into_owned()))
-            }
-        };
-        Some((chunk, (client, contents, error)))
-    });
-    Ok(Box::new(tokio::io::join(StreamReader::new(Box::pin(futures::StreamExt::fuse(chunks))), writer)))
+    let chunks =
+        stream::unfold((client, contents, error), |(client, mut contents, mut error)| async move {
+            let chunk = match contents.recv().await {
+                Some(chunk) => Ok(chunk),
+                None => {
+                    let message = Some(read_message(&mut error.contents).await)
+                        .filter(|message| !message.is_empty())?;
+                    Err(io::Error::other(String::from_utf8_lossy(&message).into_owned()))
+                }
+            };
+            Some((chunk, (client, contents, error)))
+        });
+    Ok(Box::new(tokio::io::join(
+        StreamReader::new(Box::pin(futures::StreamExt::fuse(chunks))),
+        writer,
+    )))
 }
 
 #[cfg(test)]
@@ -166,11 +215,19 @@ mod tests {
 
     #[test]
     fn exit_code_is_decoded_from_status_and_missing_status_is_an_error() {
-        let decode = |status: Value| exit_code(status.to_string().as_bytes()).map_err(|error| error.to_string());
+        let decode = |status: Value| {
+            exit_code(status.to_string().as_bytes()).map_err(|error| error.to_string())
+        };
         assert_eq!(decode(json!({ "status": "Success" })), Ok(0));
-        assert_eq!(decode(json!({ "details": { "causes": [{ "reason": "ExitCode", "message": "3" }] } })), Ok(3));
+        assert_eq!(
+            decode(json!({ "details": { "causes": [{ "reason": "ExitCode", "message": "3" }] } })),
+            Ok(3)
+        );
         let message = "Internal error occurred: error executing command in container: no such file";
-        assert_eq!(decode(json!({ "status": "Failure", "message": message })), Err("exec: no such file".to_owned()));
+        assert_eq!(
+            decode(json!({ "status": "Failure", "message": message })),
+            Err("exec: no such file".to_owned())
+        );
         assert!(exit_code(b"").is_err());
     }
 }

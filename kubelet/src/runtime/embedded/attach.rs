@@ -26,18 +26,28 @@ use crate::{
 /// Timeout for connecting to a port inside a pod.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// Loopback addresses, in the order in which they are tried.
-const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), IpAddr::V6(std::net::Ipv6Addr::LOCALHOST)];
+const LOOPBACK: [IpAddr; 2] =
+    [IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), IpAddr::V6(std::net::Ipv6Addr::LOCALHOST)];
 
 impl Embedded {
-    pub(super) async fn open_attached(&self, id: &str, stdin: bool) -> Result<ExecSession, RuntimeError> {
-        let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
+    pub(super) async fn open_attached(
+        &self,
+        id: &str,
+        stdin: bool,
+    ) -> Result<ExecSession, RuntimeError> {
+        let record = self
+            .shared
+            .state
+            .container(id)
+            .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let opened = async {
             let (out, out_far) = pipe_pair()?;
             let (err, err_far) = pipe_pair()?;
             let out = reader(out)?;
             let err = reader(err)?;
             let request = Request::Attach { id: id.to_owned() };
-            let mut answer = self.shim(&record.sandbox_id).call(request, vec![out_far, err_far]).await?;
+            let mut answer =
+                self.shim(&record.sandbox_id).call(request, vec![out_far, err_far]).await?;
             let input = answer.descriptors.pop();
             let (stdin, resize) = match input {
                 Some(terminal) if record.tty => {
@@ -48,16 +58,29 @@ impl Embedded {
                 Some(input) if stdin => (Some(self.input(input, &record)?), None),
                 _ => (None, None),
             };
-            // As in containerd, closing stdin ends the session, except for a `stdinOnce` container without a TTY.
+            // As in containerd, closing stdin ends the session, except for a `stdinOnce` container
+            // without a TTY.
             let ends_with_input = record.tty || !record.stdin_once;
             let exit = self.end_of(id);
-            anyhow::Ok(ExecSession { stdin, stdout: drain(out), stderr: drain(err), resize, exit, ends_with_input })
+            anyhow::Ok(ExecSession {
+                stdin,
+                stdout: drain(out),
+                stderr: drain(err),
+                resize,
+                exit,
+                ends_with_input,
+            })
         };
         opened.await.map_err(|error| failed("attach", error))
     }
 
-    /// A channel to the container's stdin. With `stdinOnce`, stdin is closed permanently when the first client detaches.
-    fn input(&self, input: OwnedFd, record: &ContainerRecord) -> anyhow::Result<mpsc::Sender<Bytes>> {
+    /// A channel to the container's stdin. With `stdinOnce`, stdin is closed permanently when the
+    /// first client detaches.
+    fn input(
+        &self,
+        input: OwnedFd,
+        record: &ContainerRecord,
+    ) -> anyhow::Result<mpsc::Sender<Bytes>> {
         set_nonblocking(&input)?;
         let mut pipe = pipe::Sender::from_owned_fd(input)?;
         let (sender, mut receiver) = mpsc::channel::<Bytes>(CHUNKS_MAX);
@@ -96,27 +119,45 @@ impl Embedded {
     }
 
     /// Connects to a port on a pod's loopback address.
-    pub(super) async fn connect_inside(&self, sandbox: &str, port: u16) -> Result<TcpStream, RuntimeError> {
-        let record = self.shared.state.sandbox(sandbox).ok_or_else(|| RuntimeError::NotFound(format!("sandbox {sandbox}")))?;
+    pub(super) async fn connect_inside(
+        &self,
+        sandbox: &str,
+        port: u16,
+    ) -> Result<TcpStream, RuntimeError> {
+        let record = self
+            .shared
+            .state
+            .sandbox(sandbox)
+            .ok_or_else(|| RuntimeError::NotFound(format!("sandbox {sandbox}")))?;
         let connected = blocking("forward port", move || {
             let namespace = format!("/proc/{}/ns/net", record.shim_pid);
             on_thread(move || {
-                setns(File::open(&namespace).context("open the pod's network namespace")?, CloneFlags::CLONE_NEWNET)?;
+                setns(
+                    File::open(&namespace).context("open the pod's network namespace")?,
+                    CloneFlags::CLONE_NEWNET,
+                )?;
                 let mut last = None;
                 for address in LOOPBACK {
-                    match std::net::TcpStream::connect_timeout(&(address, port).into(), CONNECT_DEADLINE) {
+                    match std::net::TcpStream::connect_timeout(
+                        &(address, port).into(),
+                        CONNECT_DEADLINE,
+                    ) {
                         Ok(stream) => return Ok(stream),
                         Err(error) => last = last.or(Some(error)),
                     }
                 }
-                let refused = last.as_ref().is_some_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused);
+                let refused = last
+                    .as_ref()
+                    .is_some_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused);
                 let words = if refused {
                     "connect: connection refused".to_owned()
                 } else {
                     last.map(|error| error.to_string()).unwrap_or_default()
                 };
                 anyhow::bail!(
-                    "failed to execute portforward in network namespace {namespace:?}: failed to connect to localhost:{port} inside namespace: dial tcp4 127.0.0.1:{port}: {words}"
+                    "failed to execute portforward in network namespace {namespace:?}: failed to \
+                     connect to localhost:{port} inside namespace: dial tcp4 127.0.0.1:{port}: \
+                     {words}"
                 )
             })
         });

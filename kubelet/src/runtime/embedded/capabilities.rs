@@ -67,16 +67,28 @@ const ALL_CAPABILITIES: [&str; 41] = [
     "CAP_CHECKPOINT_RESTORE",
 ];
 
-/// The capabilities of a container. `known` is the bitmask of those that the node can grant. Unknown names are ignored.
+/// The capabilities of a container. `known` is the bitmask of those that the node can grant.
+/// Unknown names are ignored.
 pub fn capabilities(config: &ContainerConfig, known: u64) -> Vec<String> {
-    let all = || ALL_CAPABILITIES.iter().enumerate().filter(move |(number, _)| known & (1 << number) != 0).map(|(_, name)| *name);
+    let all = || {
+        ALL_CAPABILITIES
+            .iter()
+            .enumerate()
+            .filter(move |(number, _)| known & (1 << number) != 0)
+            .map(|(_, name)| *name)
+    };
     if config.privileged {
         return all().map(str::to_owned).collect();
     }
     let is_all = |name: &String| name.eq_ignore_ascii_case("all");
     let named = |names: &[String]| -> Vec<&'static str> {
-        let is = |known: &str, name: &str| known.eq_ignore_ascii_case(name) || known[4..].eq_ignore_ascii_case(name);
-        names.iter().filter_map(|name| ALL_CAPABILITIES.into_iter().find(|known| is(known, name))).collect()
+        let is = |known: &str, name: &str| {
+            known.eq_ignore_ascii_case(name) || known[4..].eq_ignore_ascii_case(name)
+        };
+        names
+            .iter()
+            .filter_map(|name| ALL_CAPABILITIES.into_iter().find(|known| is(known, name)))
+            .collect()
     };
     // Dropping `ALL` overrides adding `ALL`: only explicitly added capabilities remain.
     let mut held: Vec<&str> = if config.capabilities_drop.iter().any(is_all) {
@@ -95,13 +107,24 @@ pub fn capabilities(config: &ContainerConfig, known: u64) -> Vec<String> {
     held.into_iter().filter(|name| !dropped.contains(name)).map(str::to_owned).collect()
 }
 
-/// Capabilities of the container's process before `execve`: `own`, plus `CAP_SYS_ADMIN` if a seccomp filter must be installed
-/// without `no_new_privs`. `execve` drops the extra capability.
-pub fn first_capabilities(config: &ContainerConfig, own: &[String], filtered: bool, known: u64) -> Vec<String> {
+/// Capabilities of the container's process before `execve`: `own`, plus `CAP_SYS_ADMIN` if a
+/// seccomp filter must be installed without `no_new_privs`. `execve` drops the extra capability.
+pub fn first_capabilities(
+    config: &ContainerConfig,
+    own: &[String],
+    filtered: bool,
+    known: u64,
+) -> Vec<String> {
     let mut first = own.to_vec();
-    let is_known =
-        ALL_CAPABILITIES.iter().position(|name| *name == seccomp::SYS_ADMIN).is_some_and(|bit| known & (1 << bit) != 0);
-    if filtered && is_known && may_gain(config) && !first.iter().any(|name| name == seccomp::SYS_ADMIN) {
+    let is_known = ALL_CAPABILITIES
+        .iter()
+        .position(|name| *name == seccomp::SYS_ADMIN)
+        .is_some_and(|bit| known & (1 << bit) != 0);
+    if filtered
+        && is_known
+        && may_gain(config)
+        && !first.iter().any(|name| name == seccomp::SYS_ADMIN)
+    {
         first.push(seccomp::SYS_ADMIN.to_owned());
     }
     first
@@ -123,18 +146,27 @@ mod tests {
     #[test]
     fn capabilities_are_added_and_dropped() {
         let with = |add: &[&str], drop: &[&str]| {
-            let config =
-                ContainerConfig { capabilities_add: words(add), capabilities_drop: words(drop), ..ContainerConfig::default() };
+            let config = ContainerConfig {
+                capabilities_add: words(add),
+                capabilities_drop: words(drop),
+                ..ContainerConfig::default()
+            };
             capabilities(&config, 0xffff_feff_ffff)
         };
         assert_eq!(with(&[], &[]).len(), CAPABILITIES.len());
         assert_eq!(with(&["NET_ADMIN"], &["ALL"]), ["CAP_NET_ADMIN"]);
         assert!(!with(&[], &["CAP_CHOWN"]).contains(&"CAP_CHOWN".to_owned()));
-        assert_eq!(with(&["net_admin", "cap_kill", "FLY"], &["all"]), ["CAP_NET_ADMIN", "CAP_KILL"]);
+        assert_eq!(
+            with(&["net_admin", "cap_kill", "FLY"], &["all"]),
+            ["CAP_NET_ADMIN", "CAP_KILL"]
+        );
         assert_eq!(with(&["ALL", "CHOWN"], &["ALL"]), ["CAP_CHOWN"]);
         assert_eq!(with(&["ALL"], &["KILL"]).len(), with(&["ALL"], &[]).len() - 1);
         let all = with(&["ALL"], &[]);
         assert!(all.contains(&"CAP_SYS_ADMIN".to_owned()));
-        assert!(!all.contains(&"CAP_SYS_RESOURCE".to_owned()), "a capability that the node lacks is not granted");
+        assert!(
+            !all.contains(&"CAP_SYS_RESOURCE".to_owned()),
+            "a capability that the node lacks is not granted"
+        );
     }
 }

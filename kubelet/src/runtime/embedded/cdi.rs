@@ -1,5 +1,5 @@
-//! Container Device Interface (CDI): resolves names such as `vendor.com/gpu=gpu0` through the vendors' spec files on the node,
-//! and applies their edits to the container's OCI configuration.
+//! Container Device Interface (CDI): resolves names such as `vendor.com/gpu=gpu0` through the
+//! vendors' spec files on the node, and applies their edits to the container's OCI configuration.
 //!
 //! <https://github.com/cncf-tags/container-device-interface/blob/main/SPEC.md>
 
@@ -80,25 +80,41 @@ struct Hook {
 
 /// Resolves CDI device names to their combined edits.
 pub fn edits(names: &[String]) -> Result<Edits> {
-    if names.is_empty() { Ok(Edits::default()) } else { find(&SPEC_DIRECTORIES.map(Path::new), names) }
+    if names.is_empty() {
+        Ok(Edits::default())
+    } else {
+        find(&SPEC_DIRECTORIES.map(Path::new), names)
+    }
 }
 
 fn find(directories: &[&Path], names: &[String]) -> Result<Edits> {
     // By qualified device name: the spec file, the device's edits, and the file's common edits.
     let mut known: BTreeMap<String, (PathBuf, Edits, Edits)> = BTreeMap::new();
     for directory in directories {
-        let mut files: Vec<_> = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+        let mut files: Vec<_> = fs::read_dir(directory)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+            .collect();
         files.sort();
         for file in files.into_iter().filter(|file| is_description(file)) {
             // One vendor's invalid spec must not affect other devices.
             match read(&file) {
                 Ok(found) => {
                     for device in found.devices {
-                        let needs = (file.clone(), device.container_edits, found.container_edits.clone());
+                        let needs =
+                            (file.clone(), device.container_edits, found.container_edits.clone());
                         known.insert(format!("{}={}", found.kind, device.name), needs);
                     }
                 }
-                Err(error) => tracing::warn!(file = %file.display(), error = format!("{error:#}"), "cannot load a CDI spec"),
+                Err(error) => {
+                    tracing::warn!(
+                        file = %file.display(),
+                        error = format!("{error:#}"),
+                        "cannot load a CDI spec",
+                    )
+                }
             }
         }
     }
@@ -153,14 +169,21 @@ impl Edits {
         for entry in &self.env {
             let name = entry.split('=').next().unwrap_or_default();
             let environment = list(&mut spec["process"]["env"]);
-            environment.retain(|known| known.as_str().and_then(|known| known.split('=').next()) != Some(name));
+            environment.retain(|known| {
+                known.as_str().and_then(|known| known.split('=').next()) != Some(name)
+            });
             // Keep HOME last, as other runtimes do.
-            let is_home = |entry: &Value| entry.as_str().is_some_and(|entry| entry.starts_with("HOME="));
+            let is_home =
+                |entry: &Value| entry.as_str().is_some_and(|entry| entry.starts_with("HOME="));
             let place = environment.len() - usize::from(environment.last().is_some_and(is_home));
             environment.insert(place, json!(entry));
         }
         for mount in &self.mounts {
-            let options = if mount.options.is_empty() { vec!["bind".to_owned()] } else { mount.options.clone() };
+            let options = if mount.options.is_empty() {
+                vec!["bind".to_owned()]
+            } else {
+                mount.options.clone()
+            };
             list(&mut spec["mounts"]).push(json!({
                 "destination": mount.container_path, "source": mount.host_path, "options": options,
                 "type": mount.r#type.as_deref().unwrap_or("bind"),
@@ -221,10 +244,18 @@ devices:
         let other = r#"{"cdiVersion": "0.6.0", "kind": "vendor.com/gpu", "devices": [{"name": "1", "containerEdits": {"env": ["TWO=2"]}}]}"#;
         fs::write(late.path().join("gpu.json"), other).unwrap();
         let directories = [early.path(), late.path(), Path::new("/none")];
-        let find = |names: &[&str]| find(&directories, &names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>());
+        let find = |names: &[&str]| {
+            find(&directories, &names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>())
+        };
         let found = find(&["vendor.com/gpu=0", "vendor.com/gpu=1"]).unwrap();
-        assert_eq!(found.devices().map(|device| device.host_path).collect::<Vec<_>>(), [Path::new("/dev/null")]);
-        let mut spec = json!({"process": {"env": ["ONE=9", "A=1", "HOME=/"], "user": {"additionalGids": [1]}}, "mounts": []});
+        assert_eq!(
+            found.devices().map(|device| device.host_path).collect::<Vec<_>>(),
+            [Path::new("/dev/null")]
+        );
+        let mut spec = json!({
+            "process": {"env": ["ONE=9", "A=1", "HOME=/"], "user": {"additionalGids": [1]}},
+            "mounts": [],
+        });
         found.apply(&mut spec);
         assert_eq!(spec["process"]["env"], json!(["A=1", "ALL=1", "ONE=0", "TWO=2", "HOME=/"]));
         assert_eq!(spec["process"]["user"]["additionalGids"], json!([1, 44]));

@@ -36,11 +36,19 @@ const KILL_DEADLINE: Duration = Duration::from_secs(30);
 
 impl Embedded {
     /// Creates a container's record, cgroup, rootfs and OCI configuration.
-    pub(super) async fn make_container(&self, sandbox_id: &str, mut config: ContainerConfig) -> Result<String, RuntimeError> {
-        let sandbox =
-            self.shared.state.sandbox(sandbox_id).ok_or_else(|| RuntimeError::NotFound(format!("sandbox {sandbox_id}")))?;
+    pub(super) async fn make_container(
+        &self,
+        sandbox_id: &str,
+        mut config: ContainerConfig,
+    ) -> Result<String, RuntimeError> {
+        let sandbox = self
+            .shared
+            .state
+            .sandbox(sandbox_id)
+            .ok_or_else(|| RuntimeError::NotFound(format!("sandbox {sandbox_id}")))?;
         let image = if sandbox.runs_processes {
-            process::check(&self.shared.options, &config).map_err(|error| failed("create container", error))?;
+            process::check(&self.shared.options, &config)
+                .map_err(|error| failed("create container", error))?;
             Arc::new(process::image())
         } else {
             let image = self.shared.options.images.find(&config.image);
@@ -72,12 +80,19 @@ impl Embedded {
         };
         let runtime = self.clone();
         let made = record.clone();
-        let built = blocking("create container", move || runtime.build_container(&made, &image, &config, &sandbox)).await;
+        let built = blocking("create container", move || {
+            runtime.build_container(&made, &image, &config, &sandbox)
+        })
+        .await;
         match built {
             Ok(record) => self.shared.state.add_container(record, None),
             Err(error) => {
                 if let Err(left) = self.remove_container_files(&record).await {
-                    tracing::warn!(container = id, error = %left, "cannot clean up after a failed container creation");
+                    tracing::warn!(
+                        container = id,
+                        error = %left,
+                        "cannot clean up after a failed container creation",
+                    );
                 }
                 return Err(error);
             }
@@ -85,8 +100,8 @@ impl Embedded {
         Ok(id)
     }
 
-    /// Sets the default AppArmor profile where it applies. Many minimal installations have AppArmor but no parser, so a profile
-    /// that cannot be loaded is a warning.
+    /// Sets the default AppArmor profile where it applies. Many minimal installations have AppArmor
+    /// but no parser, so a profile that cannot be loaded is a warning.
     async fn apply_default_apparmor(&self, sandbox: &SandboxRecord, config: &mut ContainerConfig) {
         if !apparmor::uses_default(config) || !apparmor::is_enabled() {
             return;
@@ -103,9 +118,17 @@ impl Embedded {
             uid: sandbox.pod_uid.clone(),
             field_path: String::new(),
         };
-        let message = format!("Container {} runs unconfined: cannot load the default AppArmor profile: {error:#}", config.name);
+        let message = format!(
+            "Container {} runs unconfined: cannot load the default AppArmor profile: {error:#}",
+            config.name
+        );
         tracing::warn!(namespace = pod.namespace, pod = pod.name, "{message}");
-        self.shared.options.recorder.event(&pod, EventType::Warning, "AppArmorUnavailable", message);
+        self.shared.options.recorder.event(
+            &pod,
+            EventType::Warning,
+            "AppArmorUnavailable",
+            message,
+        );
     }
 
     fn build_container(
@@ -126,8 +149,12 @@ impl Embedded {
         }
         let version = options.hierarchies.version();
         let mut config = config.clone();
-        config.resources.oom_score_adj = config.resources.oom_score_adj.map(|score| score.max(lowest_oom_score()));
-        let users = sandbox.first_user.map(|first| UserNamespace::of(&options.sandbox(&sandbox.id), first)).transpose()?;
+        config.resources.oom_score_adj =
+            config.resources.oom_score_adj.map(|score| score.max(lowest_oom_score()));
+        let users = sandbox
+            .first_user
+            .map(|first| UserNamespace::of(&options.sandbox(&sandbox.id), first))
+            .transpose()?;
         if let Some(users) = &users {
             users.idmap_mounts(&mut config.mounts, &directory.join("mounts"))?;
         }
@@ -146,23 +173,35 @@ impl Embedded {
         options.hierarchies.create(&record.cgroup, &settings)?;
         options.hierarchies.limit_pages(&record.cgroup, &config.resources.pages)?;
         if version == Version::V2 && has_device_rules {
-            let group = options.hierarchies.folder("devices", &record.cgroup).context("find the container's cgroup")?;
-            restrict(&group, table::devices(&rules)).context("restrict the container's device access")?;
+            let group = options
+                .hierarchies
+                .folder("devices", &record.cgroup)
+                .context("find the container's cgroup")?;
+            restrict(&group, table::devices(&rules))
+                .context("restrict the container's device access")?;
         }
-        let layers: Vec<PathBuf> = image.layers.iter().map(|digest| options.images.layer(digest)).collect();
+        let layers: Vec<PathBuf> =
+            image.layers.iter().map(|digest| options.images.layer(digest)).collect();
         let writable = self.prepare_writable(record, &sandbox.pod_uid)?;
         match &users {
-            _ if sandbox.runs_processes => process::mount_root(options, sandbox, &config, &writable, &root)?,
+            _ if sandbox.runs_processes => {
+                process::mount_root(options, sandbox, &config, &writable, &root)?
+            }
             Some(users) => users.mount_overlay(&layers, &writable, &root)?,
             None => rootfs::mount_overlay(&layers, &writable, &root, 0)?,
         }
         let paths = volumes::needed(&image.config.volumes, &config.mounts);
-        let mut anonymous = volumes::create(&paths, &root, &writable.join("volumes"), sandbox.first_user.unwrap_or(0))?;
+        let mut anonymous = volumes::create(
+            &paths,
+            &root,
+            &writable.join("volumes"),
+            sandbox.first_user.unwrap_or(0),
+        )?;
         if users.is_some() {
             volumes::expose(&mut anonymous, &directory.join("volumes"))?;
         }
-        // Mount the image's anonymous volumes first, so that a pod's mount shadows them if a symlink resolves both to the same
-        // path.
+        // Mount the image's anonymous volumes first, so that a pod's mount shadows them if a
+        // symlink resolves both to the same path.
         config.mounts.splice(..0, anonymous);
         let config = &config;
         let wanted = match (config.run_as_user, config.run_as_group) {
@@ -184,7 +223,11 @@ impl Embedded {
             users: users.as_ref().map(|users| users.path.as_path()),
             processes: self.processes(&record.sandbox_id, &config.processes)?,
             own_cgroups: version == Version::V2 && !config.privileged,
-            groups: if version == Version::V1 { options.hierarchies.named(&record.cgroup) } else { Vec::new() },
+            groups: if version == Version::V1 {
+                options.hierarchies.named(&record.cgroup)
+            } else {
+                Vec::new()
+            },
             capabilities: own_capabilities(),
             seccomp: seccomp::local(&config.seccomp)?,
             shim: &options.shim,
@@ -193,7 +236,8 @@ impl Embedded {
         };
         let mut spec = spec::spec(&image.config, config, &user, &place);
         edits.apply(&mut spec);
-        fs::write(directory.join("config.json"), serde_json::to_vec(&spec)?).context("write the container's configuration")?;
+        fs::write(directory.join("config.json"), serde_json::to_vec(&spec)?)
+            .context("write the container's configuration")?;
         let record = ContainerRecord { user: Some(spec::user(&spec)), ..record.clone() };
         records::write(&directory, &record)?;
         Ok(record)
@@ -203,32 +247,59 @@ impl Embedded {
         Ok(match wanted {
             Processes::Own => PidNamespace::New,
             Processes::Node => PidNamespace::Node,
-            Processes::Pod => PidNamespace::Joined(self.shared.options.sandbox(sandbox).join(PROCESSES)),
+            Processes::Pod => {
+                PidNamespace::Joined(self.shared.options.sandbox(sandbox).join(PROCESSES))
+            }
             Processes::Of(id) => {
-                let target = self.shared.state.containers().into_iter().find(|container| container.id == *id);
-                let pid =
-                    target.map(|target| target.pid).filter(|pid| *pid > 0).context("the target container is not running")?;
+                let target = self
+                    .shared
+                    .state
+                    .containers()
+                    .into_iter()
+                    .find(|container| container.id == *id);
+                let pid = target
+                    .map(|target| target.pid)
+                    .filter(|pid| *pid > 0)
+                    .context("the target container is not running")?;
                 PidNamespace::Joined(format!("/proc/{pid}/ns/pid").into())
             }
         })
     }
 
     /// Updates a running container's resource limits.
-    pub(super) async fn limit_container(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
-        let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
+    pub(super) async fn limit_container(
+        &self,
+        id: &str,
+        resources: Resources,
+    ) -> Result<(), RuntimeError> {
+        let record = self
+            .shared
+            .state
+            .container(id)
+            .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         self.limit(record.cgroup, resources).await
     }
 
     /// Sets a container's cpuset.
     pub(super) async fn set_cpuset(&self, id: &str, cpus: String) -> Result<(), RuntimeError> {
-        let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
+        let record = self
+            .shared
+            .state
+            .container(id)
+            .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let runtime = self.clone();
-        blocking("update cpuset", move || Ok(runtime.shared.options.hierarchies.apply(&record.cgroup, &[table::cpuset(cpus)])?))
-            .await
+        blocking("update cpuset", move || {
+            Ok(runtime.shared.options.hierarchies.apply(&record.cgroup, &[table::cpuset(cpus)])?)
+        })
+        .await
     }
 
     /// Writes limits to a cgroup. Absent limits are written as unlimited, to clear previous values.
-    pub(super) async fn limit(&self, cgroup: String, resources: Resources) -> Result<(), RuntimeError> {
+    pub(super) async fn limit(
+        &self,
+        cgroup: String,
+        resources: Resources,
+    ) -> Result<(), RuntimeError> {
         let runtime = self.clone();
         blocking("update resources", move || {
             let hierarchies = &runtime.shared.options.hierarchies;
@@ -237,12 +308,13 @@ impl Embedded {
         .await
     }
 
-    /// Removes the cgroups of a pod's exited containers. In cgroup v1, the pod's limits cannot be lowered below those of its
-    /// children, even empty ones.
+    /// Removes the cgroups of a pod's exited containers. In cgroup v1, the pod's limits cannot be
+    /// lowered below those of its children, even empty ones.
     pub(super) async fn remove_exited_cgroups(&self, pod_uid: &str) -> Result<(), RuntimeError> {
         let (_, containers) = self.shared.state.of_pod(pod_uid);
         let ended = containers.iter().filter(|container| container.state == ContainerState::Exited);
-        let records: Vec<_> = ended.filter_map(|container| self.shared.state.container(&container.id)).collect();
+        let records: Vec<_> =
+            ended.filter_map(|container| self.shared.state.container(&container.id)).collect();
         let runtime = self.clone();
         blocking("update resources", move || {
             let hierarchies = &runtime.shared.options.hierarchies;
@@ -253,7 +325,11 @@ impl Embedded {
 
     /// Starts a created container.
     pub(super) async fn launch_container(&self, id: &str) -> Result<(), RuntimeError> {
-        let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
+        let record = self
+            .shared
+            .state
+            .container(id)
+            .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let options = &self.shared.options;
         let directory = options.container(&record.sandbox_id, id);
         let request = StartContainer {
@@ -268,20 +344,28 @@ impl Embedded {
         };
         match self.shim(&record.sandbox_id).call(Request::Start(request), Vec::new()).await {
             Ok(_) => {
-                let status = fs::read(directory.join("status.json")).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-                let started = ContainerStatus { id: id.to_owned(), started_at: now(), ..ContainerStatus::default() };
+                let status = fs::read(directory.join("status.json"))
+                    .ok()
+                    .and_then(|bytes| serde_json::from_slice(&bytes).ok());
+                let started = ContainerStatus {
+                    id: id.to_owned(),
+                    started_at: now(),
+                    ..ContainerStatus::default()
+                };
                 self.shared.state.update_status(status.unwrap_or(started));
                 Ok(())
             }
             Err(error) => {
-                // If only the response was lost, the container may be running. Kill it so that it is not left untracked.
+                // If only the response was lost, the container may be running. Kill it so that it
+                // is not left untracked.
                 self.signal(&record, nix::libc::SIGKILL).await;
                 let message = format!("{error:#}");
                 self.shared.state.update_status(ContainerStatus {
                     id: id.to_owned(),
                     started_at: 0,
                     finished_at: now(),
-                    // The exit code that containerd and Docker report for a program that cannot be run.
+                    // The exit code that containerd and Docker report for a program that cannot be
+                    // run.
                     exit_code: 128,
                     reason: "StartError".to_owned(),
                     message: message.clone(),
@@ -293,7 +377,11 @@ impl Embedded {
     }
 
     /// Sends the stop signal, then SIGKILL after `grace`.
-    pub(super) async fn end_container(&self, id: &str, grace: Duration) -> Result<(), RuntimeError> {
+    pub(super) async fn end_container(
+        &self,
+        id: &str,
+        grace: Duration,
+    ) -> Result<(), RuntimeError> {
         let Some(record) = self.shared.state.container(id) else { return Ok(()) };
         if self.shared.state.is_over(id) {
             return Ok(());
@@ -314,7 +402,11 @@ impl Embedded {
         let request = Request::Kill { id: record.id.clone(), signal };
         if let Err(error) = self.shim(&record.sandbox_id).call(request, Vec::new()).await {
             // The container or its shim has exited, which the subsequent wait detects.
-            tracing::debug!(container = record.id, error = format!("{error:#}"), "cannot signal a container");
+            tracing::debug!(
+                container = record.id,
+                error = format!("{error:#}"),
+                "cannot signal a container"
+            );
         }
     }
 
@@ -334,7 +426,10 @@ impl Embedded {
             return Err(failed("remove container", format!("container {id} is running")));
         }
         if self.shared.state.is_ready(&record.sandbox_id) {
-            let forgotten = self.shim(&record.sandbox_id).call(Request::Delete { id: id.to_owned() }, Vec::new()).await;
+            let forgotten = self
+                .shim(&record.sandbox_id)
+                .call(Request::Delete { id: id.to_owned() }, Vec::new())
+                .await;
             forgotten.map_err(|error| failed("remove container", error))?;
         }
         self.remove_container_files(&record).await?;
@@ -364,13 +459,14 @@ fn own_capabilities() -> u64 {
     bounding.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok()).unwrap_or(u64::MAX)
 }
 
-/// The lowest `oom_score_adj` that this process can set. Lowering it requires a capability that a nested node may lack, in which
-/// case the process's own value is the minimum.
+/// The lowest `oom_score_adj` that this process can set. Lowering it requires a capability that a
+/// nested node may lack, in which case the process's own value is the minimum.
 fn lowest_oom_score() -> i32 {
     static LOWEST: std::sync::OnceLock<i32> = std::sync::OnceLock::new();
     *LOWEST.get_or_init(|| {
         const FILE: &str = "/proc/self/oom_score_adj";
-        let own = fs::read_to_string(FILE).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
+        let own =
+            fs::read_to_string(FILE).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
         let lowered = fs::write(FILE, "-999").is_ok();
         if lowered && let Err(error) = fs::write(FILE, own.to_string()) {
             tracing::warn!(%error, "cannot restore oom_score_adj");

@@ -1,4 +1,5 @@
-//! Lists and stops containers from outside the kubelet, through the runtime's records and shims. It changes no record.
+//! Lists and stops containers from outside the kubelet, through the runtime's records and shims. It
+//! changes no record.
 //!
 //! It also works with the records and shims of every earlier release.
 
@@ -51,35 +52,55 @@ impl Detached {
     async fn load(&self, directory: &Path) {
         let Ok(sandbox) = records::read::<SandboxRecord>(directory) else { return };
         let shim = Shim::new(directory.to_owned());
-        let Ok(Ok(response)) = tokio::time::timeout(STATE_TIMEOUT, shim.call(Request::State, Vec::new())).await else { return };
+        let Ok(Ok(response)) =
+            tokio::time::timeout(STATE_TIMEOUT, shim.call(Request::State, Vec::new())).await
+        else {
+            return;
+        };
         let Reply::State { containers } = response.reply else { return };
         self.state.add_sandbox(sandbox, true);
         for status in containers {
-            if let Ok(record) = records::read::<ContainerRecord>(&directory.join("containers").join(&status.id)) {
+            if let Ok(record) =
+                records::read::<ContainerRecord>(&directory.join("containers").join(&status.id))
+            {
                 self.state.add_container(record, Some(status));
             }
         }
     }
 
     fn find(&self, id: &str) -> Result<(ContainerRecord, Shim), RuntimeError> {
-        let record = self.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
+        let record = self
+            .state
+            .container(id)
+            .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let shim = Shim::new(names::sandbox_directory(&self.run_dir, &record.sandbox_id));
         Ok((record, shim))
     }
 
-    pub(crate) async fn exec(&self, id: &str, command: Vec<String>, timeout: Duration) -> Result<ExecResult, RuntimeError> {
+    pub(crate) async fn exec(
+        &self,
+        id: &str,
+        command: Vec<String>,
+        timeout: Duration,
+    ) -> Result<ExecResult, RuntimeError> {
         let (_, shim) = self.find(id)?;
         exec::run_to_completion(&shim, id, command, timeout).await
     }
 
-    /// Sends the stop signal, and SIGKILL after `grace`. The caller bounds the wait for the exit after that.
+    /// Sends the stop signal, and SIGKILL after `grace`. The caller bounds the wait for the exit
+    /// after that.
     pub(crate) async fn stop(&self, id: &str, grace: Duration) -> Result<(), RuntimeError> {
         let (record, shim) = self.find(id)?;
         let escalate = async {
-            // A signal fails if the container or its shim has exited, which `wait_for_exit` detects.
-            let _ = shim.call(Request::Kill { id: id.to_owned(), signal: record.stop_signal }, Vec::new()).await;
+            // A signal fails if the container or its shim has exited, which `wait_for_exit`
+            // detects.
+            let _ = shim
+                .call(Request::Kill { id: id.to_owned(), signal: record.stop_signal }, Vec::new())
+                .await;
             tokio::time::sleep(grace).await;
-            let _ = shim.call(Request::Kill { id: id.to_owned(), signal: nix::libc::SIGKILL }, Vec::new()).await;
+            let _ = shim
+                .call(Request::Kill { id: id.to_owned(), signal: nix::libc::SIGKILL }, Vec::new())
+                .await;
             std::future::pending().await
         };
         tokio::select! {

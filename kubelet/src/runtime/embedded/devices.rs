@@ -1,4 +1,5 @@
-//! Host devices in containers. A privileged container gets all of them; other containers get only their allocated devices.
+//! Host devices in containers. A privileged container gets all of them; other containers get only
+//! their allocated devices.
 //!
 //! <https://kubernetes.io/docs/concepts/security/linux-kernel-security-constraints/#privileged-containers>
 
@@ -16,8 +17,8 @@ use crate::runtime;
 
 /// Entries of /dev that are created for each container instead of being copied from the host.
 const OWN: [&str; 15] = [
-    "pts", "shm", "fd", "mqueue", "console", "ptmx", "null", "zero", "full", "random", "urandom", "tty", "stdin", "stdout",
-    "stderr",
+    "pts", "shm", "fd", "mqueue", "console", "ptmx", "null", "zero", "full", "random", "urandom",
+    "tty", "stdin", "stdout", "stderr",
 ];
 
 /// A device entry of the OCI configuration.
@@ -51,7 +52,8 @@ impl Device {
     }
 }
 
-/// `given` plus all host devices except `OWN`. A device in `given` replaces a host device with the same path.
+/// `given` plus all host devices except `OWN`. A device in `given` replaces a host device with the
+/// same path.
 pub fn of_node(directory: &Path, mut given: Vec<Device>) -> Vec<Device> {
     let mut others = below(directory, |path| OWN.iter().any(|own| path == directory.join(own)));
     others.retain(|device| given.iter().all(|given| given.path != device.path));
@@ -66,7 +68,10 @@ fn below(directory: &Path, is_left_out: impl Fn(&Path) -> bool) -> Vec<Device> {
     while let Some(next) = left.pop() {
         for entry in fs::read_dir(&next).into_iter().flatten().flatten() {
             let is_left_out = is_left_out(&entry.path());
-            let Some(metadata) = fs::symlink_metadata(entry.path()).ok().filter(|_| !is_left_out) else { continue };
+            let Some(metadata) = fs::symlink_metadata(entry.path()).ok().filter(|_| !is_left_out)
+            else {
+                continue;
+            };
             if metadata.is_dir() {
                 left.push(entry.path());
             }
@@ -82,7 +87,8 @@ pub fn of_container(wanted: &[runtime::Device]) -> Result<(Vec<Device>, Vec<Stri
     let mut rules = Vec::new();
     for one in wanted {
         let host_path = &one.host_path;
-        let metadata = fs::metadata(host_path).with_context(|| format!("stat {}", host_path.display()))?;
+        let metadata =
+            fs::metadata(host_path).with_context(|| format!("stat {}", host_path.display()))?;
         let found = match Device::new(host_path, &metadata) {
             Some(device) => vec![device],
             None if metadata.is_dir() => below(host_path, |_| false),
@@ -90,7 +96,8 @@ pub fn of_container(wanted: &[runtime::Device]) -> Result<(Vec<Device>, Vec<Stri
         };
         let permissions = if one.permissions.is_empty() { "rwm" } else { &one.permissions };
         for mut device in found {
-            rules.push(format!("{} {}:{} {permissions}", device.r#type, device.major, device.minor));
+            rules
+                .push(format!("{} {}:{} {permissions}", device.r#type, device.major, device.minor));
             let Some(place) = &one.container_path else { continue };
             device.path = match device.path.strip_prefix(host_path) {
                 Ok(rest) if !rest.as_os_str().is_empty() => place.join(rest),
@@ -111,11 +118,18 @@ mod tests {
     fn devices_yield_cgroup_rules_and_regular_files_are_rejected() {
         let with = |host: &str, container: Option<&str>, permissions: &str| {
             let container_path = container.map(PathBuf::from);
-            of_container(&[runtime::Device { host_path: host.into(), container_path, permissions: permissions.into() }])
+            of_container(&[runtime::Device {
+                host_path: host.into(),
+                container_path,
+                permissions: permissions.into(),
+            }])
         };
         assert_eq!(with("/dev/null", None, "").unwrap(), (vec![], vec!["c 1:3 rwm".to_owned()]));
         let (seen, rules) = with("/dev/null", Some("/dev/x"), "r").unwrap();
-        assert_eq!((seen[0].path.as_path(), rules), (Path::new("/dev/x"), vec!["c 1:3 r".to_owned()]));
+        assert_eq!(
+            (seen[0].path.as_path(), rules),
+            (Path::new("/dev/x"), vec!["c 1:3 r".to_owned()])
+        );
         assert!(with("/etc/passwd", None, "").unwrap_err().to_string().contains("is not a device"));
         let all = of_node(Path::new("/dev"), Vec::new());
         assert!(

@@ -72,7 +72,13 @@ pub(super) async fn run_to_completion(
     command: Vec<String>,
     timeout: Duration,
 ) -> Result<ExecResult, RuntimeError> {
-    let request = Request::Exec(ExecProcess { id: id.to_owned(), command, stdin: false, tty: false, kill_on_close: true });
+    let request = Request::Exec(ExecProcess {
+        id: id.to_owned(),
+        command,
+        stdin: false,
+        tty: false,
+        kill_on_close: true,
+    });
     let run = async {
         let (out, out_far) = pipe_pair()?;
         let (err, err_far) = pipe_pair()?;
@@ -80,12 +86,15 @@ pub(super) async fn run_to_completion(
         let err = reader(err)?;
         let answer = shim.call(request, vec![out_far, err_far]).await?;
         let mut replies = Replies::new(answer)?;
-        // A background child may hold the streams open, so wait for the command's exit instead of EOF.
+        // A background child may hold the streams open, so wait for the command's exit instead of
+        // EOF.
         let stdout = tokio::spawn(capture(out));
         let stderr = tokio::spawn(capture(err));
         let exit_code = exit_code(&mut replies).await?;
-        let drained = async { (stdout.await.unwrap_or_default(), stderr.await.unwrap_or_default()) };
-        let (stdout, stderr) = tokio::time::timeout(Duration::from_secs(1), drained).await.unwrap_or_default();
+        let drained =
+            async { (stdout.await.unwrap_or_default(), stderr.await.unwrap_or_default()) };
+        let (stdout, stderr) =
+            tokio::time::timeout(Duration::from_secs(1), drained).await.unwrap_or_default();
         anyhow::Ok(ExecResult { stdout, stderr, exit_code })
     };
     match tokio::time::timeout(timeout, run).await {
@@ -96,8 +105,18 @@ pub(super) async fn run_to_completion(
 }
 
 impl Embedded {
-    fn exec_request(&self, id: &str, command: Vec<String>, stdin: bool, tty: bool) -> Result<(String, Request), RuntimeError> {
-        let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
+    fn exec_request(
+        &self,
+        id: &str,
+        command: Vec<String>,
+        stdin: bool,
+        tty: bool,
+    ) -> Result<(String, Request), RuntimeError> {
+        let record = self
+            .shared
+            .state
+            .container(id)
+            .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let process = ExecProcess { id: id.to_owned(), command, stdin, tty, kill_on_close: true };
         Ok((record.sandbox_id, Request::Exec(process)))
     }
@@ -109,12 +128,20 @@ impl Embedded {
         command: Vec<String>,
         timeout: Duration,
     ) -> Result<ExecResult, RuntimeError> {
-        let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
+        let record = self
+            .shared
+            .state
+            .container(id)
+            .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         run_to_completion(&self.shim(&record.sandbox_id), id, command, timeout).await
     }
 
     /// Runs a command with its streams attached.
-    pub(super) async fn open_session(&self, id: &str, request: ExecRequest) -> Result<ExecSession, RuntimeError> {
+    pub(super) async fn open_session(
+        &self,
+        id: &str,
+        request: ExecRequest,
+    ) -> Result<ExecSession, RuntimeError> {
         let (sandbox, wire) = self.exec_request(id, request.command, request.stdin, request.tty)?;
         let shim = self.shim(&sandbox);
         let opened = async {
@@ -138,7 +165,14 @@ impl Embedded {
             let answer = shim.call(wire, descriptors).await?;
             let stdout = drain(out);
             let stderr = drain(err);
-            Ok(ExecSession { stdin, stdout, stderr, resize: None, exit: wait(Replies::new(answer)?), ends_with_input: false })
+            Ok(ExecSession {
+                stdin,
+                stdout,
+                stderr,
+                resize: None,
+                exit: wait(Replies::new(answer)?),
+                ends_with_input: false,
+            })
         };
         opened.await.map_err(|error: anyhow::Error| failed("exec", error))
     }
@@ -187,7 +221,8 @@ fn feed(mut to: pipe::Sender) -> mpsc::Sender<Bytes> {
 
 /// A session whose streams share one TTY.
 fn terminal_session(mut answer: super::shim::Response, stdin: bool) -> anyhow::Result<ExecSession> {
-    let descriptor = answer.descriptors.pop().context("the shim's response contains no terminal")?;
+    let descriptor =
+        answer.descriptors.pop().context("the shim's response contains no terminal")?;
     set_nonblocking(&descriptor)?;
     let terminal = Arc::new(watched(descriptor)?);
     let (output, stdout) = mpsc::channel(CHUNKS_MAX);
@@ -213,7 +248,10 @@ fn terminal_session(mut answer: super::shim::Response, stdin: bool) -> anyhow::R
 }
 
 /// Returns channels for a terminal's input (if `stdin` is set) and for resizing it.
-pub(super) fn control(terminal: Arc<AsyncFd<OwnedFd>>, stdin: bool) -> (Option<mpsc::Sender<Bytes>>, mpsc::Sender<(u16, u16)>) {
+pub(super) fn control(
+    terminal: Arc<AsyncFd<OwnedFd>>,
+    stdin: bool,
+) -> (Option<mpsc::Sender<Bytes>>, mpsc::Sender<(u16, u16)>) {
     let (resize, mut sizes) = mpsc::channel::<(u16, u16)>(CHUNKS_MAX);
     let screen = Arc::clone(&terminal);
     tokio::spawn(async move {
@@ -254,7 +292,9 @@ async fn read_terminal(terminal: &AsyncFd<OwnedFd>, into: &mut [u8]) -> io::Resu
 async fn write_terminal(terminal: &AsyncFd<OwnedFd>, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         let mut ready = terminal.writable().await?;
-        if let Ok(written) = ready.try_io(|terminal| Ok(nix::unistd::write(terminal.get_ref().as_fd(), bytes)?)) {
+        if let Ok(written) =
+            ready.try_io(|terminal| Ok(nix::unistd::write(terminal.get_ref().as_fd(), bytes)?))
+        {
             bytes = &bytes[written?..];
         }
     }
@@ -264,7 +304,8 @@ async fn write_terminal(terminal: &AsyncFd<OwnedFd>, mut bytes: &[u8]) -> io::Re
 #[allow(unsafe_code)]
 fn set_size(terminal: &OwnedFd, columns: u16, rows: u16) {
     let size = nix::libc::winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-    // SAFETY: TIOCSWINSZ reads one winsize from the pointer, which outlives the call; the descriptor is open because it is
-    // borrowed. On failure the terminal keeps its size, which is harmless.
+    // SAFETY: TIOCSWINSZ reads one winsize from the pointer, which outlives the call; the
+    // descriptor is open because it is borrowed. On failure the terminal keeps its size, which is
+    // harmless.
     let _ = unsafe { nix::libc::ioctl(terminal.as_raw_fd(), nix::libc::TIOCSWINSZ, &size) };
 }

@@ -1,9 +1,9 @@
 //! Kontiki's built-in container runtime: libcontainer in shims, overlayfs and its own image store.
 //!
-//! Sandboxes are stored under the run directory, which a reboot empties, and containers' writable layers
-//! under the data directory. Each sandbox has a shim, whose events are cached in memory so that listing is cheap.
-//! Invariant: a record is on disk before the resource that it describes exists, so that after a crash the kubelet finds and
-//! removes every mount, interface and cgroup.
+//! Sandboxes are stored under the run directory, which a reboot empties, and containers' writable
+//! layers under the data directory. Each sandbox has a shim, whose events are cached in memory so
+//! that listing is cheap. Invariant: a record is on disk before the resource that it describes
+//! exists, so that after a crash the kubelet finds and removes every mount, interface and cgroup.
 
 mod attach;
 mod capabilities;
@@ -49,9 +49,10 @@ pub use self::detached::Detached;
 pub(crate) use self::rootfs::mount_read_only;
 use self::state::State;
 use super::{
-    CgroupDetails, CgroupManager, Container, ContainerConfig, ContainerState, ContainerStats, ExecRequest, ExecResult,
-    ExecSession, Image, ImageService, ImageVolume, NodeStats, PortStream, RegistryAuth, Resources, RetainedLayer, RuntimeError,
-    RuntimeService, RuntimeStatus, Sandbox, SandboxConfig, SandboxStats,
+    CgroupDetails, CgroupManager, Container, ContainerConfig, ContainerState, ContainerStats,
+    ExecRequest, ExecResult, ExecSession, Image, ImageService, ImageVolume, NodeStats, PortStream,
+    RegistryAuth, Resources, RetainedLayer, RuntimeError, RuntimeService, RuntimeStatus, Sandbox,
+    SandboxConfig, SandboxStats,
 };
 use crate::{
     cgroups::{CgroupDriver, Hierarchies},
@@ -63,24 +64,27 @@ use crate::{
     },
 };
 
-/// Called with the hostPort mappings after their rules are applied, to flush stale conntrack entries. Otherwise an ongoing UDP
-/// flow would keep reaching the pod that previously had the port. Blocks.
+/// Called with the hostPort mappings after their rules are applied, to flush stale conntrack
+/// entries. Otherwise an ongoing UDP flow would keep reaching the pod that previously had the port.
+/// Blocks.
 pub type FlushConntrack = Arc<dyn Fn(&[(IpAddr, HostPort)]) + Send + Sync>;
 
-/// Interval between resyncs of pod routes and of hostPort rules, which an external nftables flush removes.
+/// Interval between resyncs of pod routes and of hostPort rules, which an external nftables flush
+/// removes.
 const RESYNC_PERIOD: Duration = Duration::from_secs(30);
 
 pub struct Options {
     /// Directory for containers' writable layers.
     pub data: PathBuf,
-    /// Directory for state that a reboot clears, such as `/run/kontiki`. The path must be short, because it contains Unix
-    /// sockets.
+    /// Directory for state that a reboot clears, such as `/run/kontiki`. The path must be short,
+    /// because it contains Unix sockets.
     pub run: PathBuf,
     /// Path of the shim executable.
     pub shim: PathBuf,
     pub images: Arc<ImageStore>,
     pub puller: Puller,
-    /// Host paths hidden from containers of the `process` RuntimeClass handler; `None` disables the handler.
+    /// Host paths hidden from containers of the `process` RuntimeClass handler; `None` disables the
+    /// handler.
     pub process_hidden_paths: Option<Vec<PathBuf>>,
     /// The node's cgroup hierarchies.
     pub hierarchies: Hierarchies,
@@ -121,7 +125,8 @@ struct Shared {
     users: Mutex<BTreeSet<u32>>,
     /// Held while the hostPort nftables table is replaced.
     host_ports: Mutex<()>,
-    /// Writable layers that had no container at startup, as after a reboot. They stay until the kubelet knows its pods.
+    /// Writable layers that had no container at startup, as after a reboot. They stay until the
+    /// kubelet knows its pods.
     orphaned_layers: Mutex<Vec<PathBuf>>,
 }
 
@@ -170,7 +175,11 @@ impl Embedded {
     }
 
     fn find_image(&self, image: &str) -> Result<Arc<ImageRecord>, RuntimeError> {
-        self.shared.options.images.find(image).ok_or_else(|| RuntimeError::NotFound(format!("image {image}")))
+        self.shared
+            .options
+            .images
+            .find(image)
+            .ok_or_else(|| RuntimeError::NotFound(format!("image {image}")))
     }
 }
 
@@ -245,18 +254,34 @@ impl RuntimeService for Embedded {
     }
 
     fn has_processes(&self, container: &Container) -> bool {
-        // Processes outlive a shim that has died, and in a shared PID namespace also the container's main process.
-        let is_populated = |record: records::ContainerRecord| self.shared.options.hierarchies.is_populated(&record.cgroup);
-        container.state == ContainerState::Running || self.shared.state.container(&container.id).is_some_and(is_populated)
+        // Processes outlive a shim that has died, and in a shared PID namespace also the
+        // container's main process.
+        let is_populated = |record: records::ContainerRecord| {
+            self.shared.options.hierarchies.is_populated(&record.cgroup)
+        };
+        container.state == ContainerState::Running
+            || self.shared.state.container(&container.id).is_some_and(is_populated)
     }
 
     async fn reopen_log(&self, id: &str) -> Result<(), RuntimeError> {
-        let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
-        let reopened = self.shim(&record.sandbox_id).call(Request::ReopenLog { id: id.to_owned() }, Vec::new()).await;
+        let record = self
+            .shared
+            .state
+            .container(id)
+            .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
+        let reopened = self
+            .shim(&record.sandbox_id)
+            .call(Request::ReopenLog { id: id.to_owned() }, Vec::new())
+            .await;
         reopened.map(drop).map_err(|error| failed("reopen log", error))
     }
 
-    async fn exec_sync(&self, id: &str, command: Vec<String>, timeout: Duration) -> Result<ExecResult, RuntimeError> {
+    async fn exec_sync(
+        &self,
+        id: &str,
+        command: Vec<String>,
+        timeout: Duration,
+    ) -> Result<ExecResult, RuntimeError> {
         self.run_command(id, command, timeout).await
     }
 
@@ -268,7 +293,11 @@ impl RuntimeService for Embedded {
         self.open_attached(id, stdin).await
     }
 
-    async fn connect(&self, sandbox_id: &str, port: u16) -> Result<Box<dyn PortStream>, RuntimeError> {
+    async fn connect(
+        &self,
+        sandbox_id: &str,
+        port: u16,
+    ) -> Result<Box<dyn PortStream>, RuntimeError> {
         Ok(Box::new(self.connect_inside(sandbox_id, port).await?))
     }
 
@@ -307,7 +336,9 @@ impl ImageService for Embedded {
     ) -> Result<String, RuntimeError> {
         if image == crate::images::demo::NAME {
             let shared = Arc::clone(&self.shared);
-            let install = move || Ok(crate::images::demo::install(&shared.options.images, &shared.options.shim)?);
+            let install = move || {
+                Ok(crate::images::demo::install(&shared.options.images, &shared.options.shim)?)
+            };
             return blocking("build the demo image", install).await;
         }
         Ok(self.shared.options.puller.pull(image, auth, found).await?.id.clone())
@@ -327,10 +358,16 @@ impl ImageService for Embedded {
         blocking("remove image", move || Ok(images.remove(&name)?)).await
     }
 
-    async fn mount_image(&self, image: &str, at: &std::path::Path) -> Result<ImageVolume, RuntimeError> {
+    async fn mount_image(
+        &self,
+        image: &str,
+        at: &std::path::Path,
+    ) -> Result<ImageVolume, RuntimeError> {
         let layers = self.layers(image).await?.unwrap_or_default();
         let at = at.to_owned();
-        blocking("mount image", move || rootfs::mount_read_only(&layers, &at)).await.map(|()| ImageVolume::MountedOnNode)
+        blocking("mount image", move || rootfs::mount_read_only(&layers, &at))
+            .await
+            .map(|()| ImageVolume::MountedOnNode)
     }
 
     async fn declared_volumes(&self, image: &str) -> Result<Vec<String>, RuntimeError> {
@@ -338,7 +375,13 @@ impl ImageService for Embedded {
     }
 
     async fn layers(&self, image: &str) -> Result<Option<Vec<PathBuf>>, RuntimeError> {
-        Ok(Some(self.find_image(image)?.layers.iter().map(|digest| self.shared.options.images.layer(digest)).collect()))
+        Ok(Some(
+            self.find_image(image)?
+                .layers
+                .iter()
+                .map(|digest| self.shared.options.images.layer(digest))
+                .collect(),
+        ))
     }
 }
 
@@ -349,7 +392,11 @@ impl CgroupManager for Embedded {
     }
 
     async fn update_sandbox(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
-        let record = self.shared.state.sandbox(id).ok_or_else(|| RuntimeError::NotFound(format!("sandbox {id}")))?;
+        let record = self
+            .shared
+            .state
+            .sandbox(id)
+            .ok_or_else(|| RuntimeError::NotFound(format!("sandbox {id}")))?;
         self.remove_exited_cgroups(&record.pod_uid).await?;
         self.limit(record.cgroup, resources).await
     }
@@ -357,7 +404,9 @@ impl CgroupManager for Embedded {
     async fn limit_group(&self, group: &str, resources: Resources) -> Result<(), RuntimeError> {
         let runtime = self.clone();
         let group = group.to_owned();
-        let limit = move || runtime.driver().limit_parent(&runtime.shared.options.hierarchies, &group, resources);
+        let limit = move || {
+            runtime.driver().limit_parent(&runtime.shared.options.hierarchies, &group, resources)
+        };
         blocking("set pod cgroup limits", limit).await
     }
 

@@ -40,7 +40,8 @@ impl Options {
 /// `SIGRTMIN` and `SIGRTMAX`. C libraries reserve the lower real-time signals.
 const REAL_TIME: (i32, i32) = (34, 64);
 
-/// Parses an image's stop signal, given by name or number. Defaults to SIGTERM if it is empty or invalid.
+/// Parses an image's stop signal, given by name or number. Defaults to SIGTERM if it is empty or
+/// invalid.
 pub fn stop_signal(name: &str) -> i32 {
     let terminate = nix::libc::SIGTERM;
     if let Ok(number) = name.parse::<i32>() {
@@ -62,7 +63,9 @@ pub fn stop_signal(name: &str) -> i32 {
 /// Parses `SIGRTMIN`, `SIGRTMIN+3`, `SIGRTMAX` or `SIGRTMAX-3`, which nix does not support.
 fn real_time_signal(name: &str) -> Option<i32> {
     let (first, last) = REAL_TIME;
-    let offset = |rest: &str, sign| if rest.is_empty() { Some(0) } else { rest.strip_prefix(sign)?.parse::<u8>().ok() };
+    let offset = |rest: &str, sign| {
+        if rest.is_empty() { Some(0) } else { rest.strip_prefix(sign)?.parse::<u8>().ok() }
+    };
     let number = match name.strip_prefix("SIGRTMIN") {
         Some(rest) => first + i32::from(offset(rest, '+')?),
         None => last - i32::from(offset(name.strip_prefix("SIGRTMAX")?, '-')?),
@@ -76,9 +79,24 @@ mod tests {
 
     #[test]
     fn stop_signal_is_parsed_by_name_or_number() {
-        let cases = [("SIGQUIT", 3), ("QUIT", 3), ("sigint", 2), ("iot", 6), ("15", 15), ("", 15), ("nonsense", 15), ("900", 15)];
-        let real_time =
-            [("SIGRTMIN+3", 37), ("RTMIN", 34), ("SIGRTMAX", 64), ("RTMAX-14", 50), ("SIGRTMIN+31", 15), ("SIGRTMAX+1", 15)];
+        let cases = [
+            ("SIGQUIT", 3),
+            ("QUIT", 3),
+            ("sigint", 2),
+            ("iot", 6),
+            ("15", 15),
+            ("", 15),
+            ("nonsense", 15),
+            ("900", 15),
+        ];
+        let real_time = [
+            ("SIGRTMIN+3", 37),
+            ("RTMIN", 34),
+            ("SIGRTMAX", 64),
+            ("RTMAX-14", 50),
+            ("SIGRTMIN+31", 15),
+            ("SIGRTMAX+1", 15),
+        ];
         for (name, number) in cases.into_iter().chain(real_time) {
             assert_eq!(stop_signal(name), number, "{name}");
         }

@@ -1,4 +1,5 @@
-//! Connects a sandbox to the built-in pod network and its chained CNI plugins or, through CNI plugins, to another one.
+//! Connects a sandbox to the built-in pod network and its chained CNI plugins or, through CNI
+//! plugins, to another one.
 
 use super::{Embedded, blocking, failed, records::SandboxRecord};
 use crate::{
@@ -7,14 +8,23 @@ use crate::{
 };
 
 impl Embedded {
-    /// Connects the network namespace of a sandbox's shim to the pod network. Addresses assigned by CNI plugins are stored in
-    /// `record`.
-    pub(super) async fn connect_network(&self, record: &mut SandboxRecord, config: &SandboxConfig) -> Result<(), RuntimeError> {
+    /// Connects the network namespace of a sandbox's shim to the pod network. Addresses assigned by
+    /// CNI plugins are stored in `record`.
+    pub(super) async fn connect_network(
+        &self,
+        record: &mut SandboxRecord,
+        config: &SandboxConfig,
+    ) -> Result<(), RuntimeError> {
         let options = &self.shared.options;
         if let Some(watcher) = self.shared.cni_network.as_ref().filter(|_| record.uses_cni) {
-            let added = self.shared.cni.add(watcher, &record.id, record.shim_pid, config, options.load_balancers).await;
+            let added = self
+                .shared
+                .cni
+                .add(watcher, &record.id, record.shim_pid, config, options.load_balancers)
+                .await;
             let added = added.map_err(|error| failed("set up the pod network", error))?;
-            (record.address, record.second_address) = (added.addresses.first().copied(), added.addresses.get(1).copied());
+            (record.address, record.second_address) =
+                (added.addresses.first().copied(), added.addresses.get(1).copied());
             if added.maps_ports {
                 record.host_ports.clear();
             }
@@ -30,7 +40,11 @@ impl Embedded {
             blocking("set up the pod network", move || pod::connect(connection)).await?;
             if let Some(watcher) = &self.shared.cni_network {
                 let addresses: Vec<_> = record.addresses().collect();
-                let maps_ports = self.shared.cni.chain(watcher, &record.id, record.shim_pid, config, &addresses).await;
+                let maps_ports = self
+                    .shared
+                    .cni
+                    .chain(watcher, &record.id, record.shim_pid, config, &addresses)
+                    .await;
                 if maps_ports.map_err(|error| failed("set up the pod network", error))? {
                     record.host_ports.clear();
                 }

@@ -1,5 +1,5 @@
-//! Maintains the host routes to the sandboxes' addresses. The kernel deletes these routes when the node's address is removed, and
-//! does not restore them when the address is added again.
+//! Maintains the host routes to the sandboxes' addresses. The kernel deletes these routes when the
+//! node's address is removed, and does not restore them when the address is added again.
 
 use std::{
     net::IpAddr,
@@ -18,13 +18,14 @@ fn ranges(pods: &[(String, Vec<IpAddr>)]) -> impl Iterator<Item = route_table::R
 }
 
 impl Embedded {
-    /// Retires sandboxes with addresses outside the current pod CIDRs, which are unreachable. This happens when a Node registers
-    /// again and gets a different pod CIDR.
+    /// Retires sandboxes with addresses outside the current pod CIDRs, which are unreachable. This
+    /// happens when a Node registers again and gets a different pod CIDR.
     fn retire_unreachable_sandboxes(&self) {
         let state = &self.shared.state;
         let ranges = self.shared.options.pod_ranges.borrow().clone();
-        let is_foreign =
-            |address: &IpAddr| ranges.iter().any(|range| range.has_same_family(address) && !range.contains(*address));
+        let is_foreign = |address: &IpAddr| {
+            ranges.iter().any(|range| range.has_same_family(address) && !range.contains(*address))
+        };
         for (id, addresses) in state.connected() {
             if addresses.iter().any(is_foreign) {
                 state.retire(&id);

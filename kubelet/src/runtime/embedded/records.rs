@@ -92,7 +92,8 @@ pub struct ContainerRecord {
     /// Whether stdin is closed when the first attached client detaches.
     #[serde(default)]
     pub stdin_once: bool,
-    /// Whether the container shares a PID namespace, in which case its other processes can outlive its main process.
+    /// Whether the container shares a PID namespace, in which case its other processes can outlive
+    /// its main process.
     #[serde(default)]
     pub shares_processes: bool,
     /// The user of the main process; `None` until resolved.

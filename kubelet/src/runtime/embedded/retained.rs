@@ -1,4 +1,5 @@
-//! Writable layers that outlive their container: the next container with the same [`RETAINED_LAYER`] label continues with one.
+//! Writable layers that outlive their container: the next container with the same
+//! [`RETAINED_LAYER`] label continues with one.
 
 use std::{
     fs::{self, File},
@@ -15,8 +16,8 @@ use crate::{
     runtime::{ContainerState, Mount, PreviousContainer, RETAINED_LAYER, RetainedLayer},
 };
 
-/// How long a layer stays after the last pod that needed it. The pod that takes it over may reach this node much later, if the
-/// command that creates it was interrupted.
+/// How long a layer stays after the last pod that needed it. The pod that takes it over may reach
+/// this node much later, if the command that creates it was interrupted.
 const RETENTION: Duration = Duration::from_hours(7 * 24);
 
 impl Options {
@@ -27,13 +28,24 @@ impl Options {
 
 impl Embedded {
     /// The directory of a new container's writable layer and image volumes.
-    pub(super) fn prepare_writable(&self, record: &ContainerRecord, pod_uid: &str) -> Result<PathBuf> {
+    pub(super) fn prepare_writable(
+        &self,
+        record: &ContainerRecord,
+        pod_uid: &str,
+    ) -> Result<PathBuf> {
         let options = &self.shared.options;
-        let Some(key) = record.labels.get(RETAINED_LAYER) else { return Ok(options.writable(&record.id)) };
+        let Some(key) = record.labels.get(RETAINED_LAYER) else {
+            return Ok(options.writable(&record.id));
+        };
         // A directory can be the upper layer of only one mount.
         let (_, containers) = self.shared.state.of_pod(pod_uid);
-        for earlier in containers.iter().filter(|other| other.name == record.name && other.state != ContainerState::Running) {
-            rootfs::unmount_below(&options.container(&earlier.sandbox_id, &earlier.id).join("rootfs"))?;
+        for earlier in containers
+            .iter()
+            .filter(|other| other.name == record.name && other.state != ContainerState::Running)
+        {
+            rootfs::unmount_below(
+                &options.container(&earlier.sandbox_id, &earlier.id).join("rootfs"),
+            )?;
         }
         Ok(options.retained_layers().join(key))
     }
@@ -47,32 +59,50 @@ impl Embedded {
             if let Some(previous) = layer.previous.as_ref().filter(|_| !directory.exists())
                 && let Err(error) = self.take_over(previous, &directory)
             {
-                tracing::warn!(layer = layer.key, error = format!("{error:#}"), "cannot retain a writable layer");
+                tracing::warn!(
+                    layer = layer.key,
+                    error = format!("{error:#}"),
+                    "cannot retain a writable layer"
+                );
                 unused.retain(|orphan| *orphan != options.writable(&previous.id));
             }
             // The layer is missing until its pod has had a container here.
-            let _ = File::open(&directory).and_then(|directory| directory.set_modified(SystemTime::now()));
+            let _ = File::open(&directory)
+                .and_then(|directory| directory.set_modified(SystemTime::now()));
         }
         let has_expired = |entry: &fs::DirEntry| {
-            let age = entry.metadata().and_then(|metadata| metadata.modified()).ok().and_then(|time| time.elapsed().ok());
-            age.is_some_and(|age| age > RETENTION) && layers.iter().all(|layer| entry.file_name() != layer.key.as_str())
+            let age = entry
+                .metadata()
+                .and_then(|metadata| metadata.modified())
+                .ok()
+                .and_then(|time| time.elapsed().ok());
+            age.is_some_and(|age| age > RETENTION)
+                && layers.iter().all(|layer| entry.file_name() != layer.key.as_str())
         };
         let retained = fs::read_dir(options.retained_layers()).into_iter().flatten().flatten();
         unused.extend(retained.filter(has_expired).map(|entry| entry.path()));
         unused
     }
 
-    /// Moves the writable layer of a container of 0.3.0, which may be running: its mounts follow the directories.
+    /// Moves the writable layer of a container of 0.3.0, which may be running: its mounts follow
+    /// the directories.
     fn take_over(&self, previous: &PreviousContainer, target: &Path) -> Result<()> {
         let options = &self.shared.options;
         let source = options.writable(&previous.id);
         // The ID comes from the pod's status, and must not name another directory.
-        if previous.id.len() != 64 || !previous.id.bytes().all(|byte| byte.is_ascii_hexdigit()) || !source.is_dir() {
+        if previous.id.len() != 64
+            || !previous.id.bytes().all(|byte| byte.is_ascii_hexdigit())
+            || !source.is_dir()
+        {
             return Ok(());
         }
-        let image = options.images.find(&previous.image).context("the container's image is missing")?;
+        let image =
+            options.images.find(&previous.image).context("the container's image is missing")?;
         let mount = |path: &PathBuf| Mount { container_path: path.clone(), ..Mount::default() };
-        let paths = volumes::needed(&image.config.volumes, &previous.mount_points.iter().map(mount).collect::<Vec<_>>());
+        let paths = volumes::needed(
+            &image.config.volumes,
+            &previous.mount_points.iter().map(mount).collect::<Vec<_>>(),
+        );
         // That release names the directories of an image's volumes by their position.
         for (number, path) in paths.iter().enumerate() {
             let numbered = source.join("volumes").join(number.to_string());
@@ -91,7 +121,11 @@ pub(super) fn remove_in_background(directories: Vec<PathBuf>) {
     tokio::task::spawn_blocking(move || {
         for directory in directories {
             if let Err(error) = rootfs::remove_directory(&directory) {
-                tracing::warn!(directory = %directory.display(), %error, "cannot remove an orphaned writable layer");
+                tracing::warn!(
+                    directory = %directory.display(),
+                    %error,
+                    "cannot remove an orphaned writable layer",
+                );
             }
         }
     });

@@ -1,4 +1,5 @@
-//! A container's root file system: an overlay of the image's layers and the container's writable layer.
+//! A container's root file system: an overlay of the image's layers and the container's writable
+//! layer.
 
 use std::{
     fs::{self, File},
@@ -24,7 +25,8 @@ const MOUNT_OPTIONS_MAX: usize = 4095;
 /// Directory of this process's file descriptors.
 const DESCRIPTORS: &str = "/proc/self/fd/";
 
-/// Mounts an overlay of `layers` (lowest first) and the `writable` directory at `root`, owned by `owner`.
+/// Mounts an overlay of `layers` (lowest first) and the `writable` directory at `root`, owned by
+/// `owner`.
 pub fn mount_overlay(layers: &[PathBuf], writable: &Path, root: &Path, owner: u32) -> Result<()> {
     let upper = writable.join("upper");
     let work = writable.join("work");
@@ -32,7 +34,8 @@ pub fn mount_overlay(layers: &[PathBuf], writable: &Path, root: &Path, owner: u3
         fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
     }
     // The container's root directory has this mode, which must not depend on the umask.
-    fs::set_permissions(&upper, PermissionsExt::from_mode(0o755)).with_context(|| format!("chmod {}", upper.display()))?;
+    fs::set_permissions(&upper, PermissionsExt::from_mode(0o755))
+        .with_context(|| format!("chmod {}", upper.display()))?;
     if owner != 0 {
         chown(&upper, Some(owner), Some(owner)).context("chown the container's root directory")?;
     }
@@ -42,7 +45,12 @@ pub fn mount_overlay(layers: &[PathBuf], writable: &Path, root: &Path, owner: u3
     if let Some(empty) = &empty {
         fs::create_dir_all(empty).with_context(|| format!("create {}", empty.display()))?;
     }
-    stack(empty.iter().chain(layers), &[("upperdir", &upper), ("workdir", &work)], root, MsFlags::empty())
+    stack(
+        empty.iter().chain(layers),
+        &[("upperdir", &upper), ("workdir", &work)],
+        root,
+        MsFlags::empty(),
+    )
 }
 
 /// Mounts `layers` (lowest first) read-only at `at`. Idempotent.
@@ -57,10 +65,11 @@ pub fn mount_read_only(layers: &[PathBuf], at: &Path) -> Result<()> {
     stack(std::iter::once(&empty).chain(layers), &[], at, MsFlags::MS_RDONLY)
 }
 
-/// Mounts an overlay of `layers`, lowest first. `others` maps further mount options, such as `upperdir`, to directories.
+/// Mounts an overlay of `layers`, lowest first. `others` maps further mount options, such as
+/// `upperdir`, to directories.
 ///
-/// Mount options are limited to one page, which about thirty layer paths would fill, so directories are passed as `/proc/self/fd`
-/// paths.
+/// Mount options are limited to one page, which about thirty layer paths would fill, so directories
+/// are passed as `/proc/self/fd` paths.
 pub fn stack<'a>(
     layers: impl DoubleEndedIterator<Item = &'a PathBuf>,
     others: &[(&str, &PathBuf)],
@@ -88,14 +97,15 @@ pub fn stack<'a>(
     let mounted = if options.len() <= MOUNT_OPTIONS_MAX {
         mount(&options)
     } else {
-        // Relative paths are short enough for the kernel's maximum of 500 layers. Using them requires a thread with its own
-        // working directory.
+        // Relative paths are short enough for the kernel's maximum of 500 layers. Using them
+        // requires a thread with its own working directory.
         let relative = || {
             unshare(CloneFlags::CLONE_FS)?;
             nix::unistd::chdir(DESCRIPTORS)?;
             mount(&options.replace(DESCRIPTORS, ""))
         };
-        std::thread::scope(|scope| scope.spawn(relative).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        std::thread::scope(|scope| scope.spawn(relative).join())
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     };
     mounted.with_context(|| format!("mount {} layers at {}", lower.len(), at.display()))
 }
@@ -104,7 +114,8 @@ pub fn stack<'a>(
 pub fn mount_shared_memory(at: &Path) -> Result<()> {
     fs::create_dir_all(at)?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    mount(Some("shm"), at, Some("tmpfs"), flags, Some("mode=1777,size=65536k")).context("mount shared memory")
+    mount(Some("shm"), at, Some("tmpfs"), flags, Some("mode=1777,size=65536k"))
+        .context("mount shared memory")
 }
 
 /// Lazily unmounts everything at or below `directory`.
@@ -112,7 +123,9 @@ pub fn unmount_below(directory: &Path) -> Result<()> {
     for point in mount_table::points_below(directory)?.iter().rev() {
         match umount2(point, MntFlags::MNT_DETACH) {
             Ok(()) | Err(nix::errno::Errno::EINVAL | nix::errno::Errno::ENOENT) => {}
-            Err(errno) => return Err(errno).with_context(|| format!("unmount {}", point.display())),
+            Err(errno) => {
+                return Err(errno).with_context(|| format!("unmount {}", point.display()));
+            }
         }
     }
     Ok(())
@@ -133,9 +146,11 @@ pub struct User {
     pub home: String,
 }
 
-/// Resolves `user` or `user:group`, each a name or a number, against the texts of `/etc/passwd` and `/etc/group`.
+/// Resolves `user` or `user:group`, each a name or a number, against the texts of `/etc/passwd` and
+/// `/etc/group`.
 pub fn user(wanted: &str, passwd: &str, group: &str) -> Result<User> {
-    let (name, group_name) = wanted.split_once(':').map_or((wanted, None), |(name, group)| (name, Some(group)));
+    let (name, group_name) =
+        wanted.split_once(':').map_or((wanted, None), |(name, group)| (name, Some(group)));
     let users = entries(passwd);
     let groups = entries(group);
     let entry = match id(name)? {
@@ -154,20 +169,29 @@ pub fn user(wanted: &str, passwd: &str, group: &str) -> Result<User> {
         },
         (None, None) => entry.ok().and_then(|entry| entry.field(3).parse().ok()).unwrap_or(0),
     };
-    // Like containerd, treat the group named after the user as the primary group, and omit it from the supplementary groups.
+    // Like containerd, treat the group named after the user as the primary group, and omit it from
+    // the supplementary groups.
     let is_member = |group: &&Entry<'_>| {
-        entry.is_ok_and(|user| group.name != user.name && group.field(3).split(',').any(|member| member == user.name))
+        entry.is_ok_and(|user| {
+            group.name != user.name && group.field(3).split(',').any(|member| member == user.name)
+        })
     };
-    let home = users.iter().find(|entry| entry.id == uid).map(|entry| entry.field(5)).filter(|home| !home.is_empty());
+    let home = users
+        .iter()
+        .find(|entry| entry.id == uid)
+        .map(|entry| entry.field(5))
+        .filter(|home| !home.is_empty());
     let groups = groups.iter().filter(is_member).map(|group| group.id).collect();
     Ok(User { uid, gid, groups, home: home.unwrap_or("/").to_owned() })
 }
 
-/// Parses a user or group ID; `None` for a name. A number is never treated as a name, since an image could name its root user
-/// `1000`.
+/// Parses a user or group ID; `None` for a name. A number is never treated as a name, since an
+/// image could name its root user `1000`.
 fn id(text: &str) -> Result<Option<u32>> {
     match text.parse::<i128>() {
-        Ok(number) if (0..=i128::from(i32::MAX)).contains(&number) => Ok(Some(u32::try_from(number)?)),
+        Ok(number) if (0..=i128::from(i32::MAX)).contains(&number) => {
+            Ok(Some(u32::try_from(number)?))
+        }
         Ok(_) => bail!("user or group ID {text} is out of range"),
         Err(_) => Ok(text.is_empty().then_some(0)),
     }
@@ -188,11 +212,20 @@ impl<'a> Entry<'a> {
 }
 
 fn entries(text: &str) -> Vec<Entry<'_>> {
-    let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#')).map(|line| line.split(':').collect::<Vec<_>>());
-    lines.filter_map(|fields| Some(Entry { name: fields.first()?, id: fields.get(2)?.parse().ok()?, fields })).collect()
+    let lines = text
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.starts_with('#'))
+        .map(|line| line.split(':').collect::<Vec<_>>());
+    lines
+        .filter_map(|fields| {
+            Some(Entry { name: fields.first()?, id: fields.get(2)?.parse().ok()?, fields })
+        })
+        .collect()
 }
 
-/// Reads a file, resolving symlinks within the container's root. Returns an empty string on failure.
+/// Reads a file, resolving symlinks within the container's root. Returns an empty string on
+/// failure.
 pub fn read_inside(root: &Path, name: &str) -> String {
     String::from_utf8_lossy(&disk::read_inside(root, name).unwrap_or_default()).into_owned()
 }
@@ -202,7 +235,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nnginx:x:101:102:nginx:/var/cache/nginx:/bin/false\n short:x:7:8\n";
+    const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\n\
+                          nginx:x:101:102:nginx:/var/cache/nginx:/bin/false\n short:x:7:8\n";
     const GROUP: &str = "root:x:0:\nwww:x:33:nginx,5000\nnginx:x:102:nginx\n#old:x:9:nginx\n";
 
     #[test]
@@ -221,7 +255,11 @@ mod tests {
         ];
         for (wanted, (uid, gid, home, groups)) in cases {
             let found = user(wanted, PASSWD, GROUP).unwrap();
-            assert_eq!((found.uid, found.gid, found.home.as_str(), found.groups), (uid, gid, home, groups), "{wanted}");
+            assert_eq!(
+                (found.uid, found.gid, found.home.as_str(), found.groups),
+                (uid, gid, home, groups),
+                "{wanted}"
+            );
         }
         for wrong in ["nobody-here", "nginx:nothing", "-1", "4294967296", "0:2147483648", "1:2:3"] {
             assert!(user(wrong, PASSWD, GROUP).is_err(), "{wrong}");
@@ -244,8 +282,11 @@ mod tests {
         mount_overlay(&layers, &long.join("writable"), &root, 0).unwrap();
         mount_read_only(&layers, &image).unwrap();
         mount_overlay(&[], &long.join("scratch"), &directory.path().join("scratch"), 0).unwrap();
-        let seen = [&root, &image].map(|at| (fs::read_to_string(at.join("highest")).unwrap(), fs::read_dir(at).unwrap().count()));
-        let written = fs::write(root.join("new"), "").and_then(|()| fs::metadata(long.join("writable/upper/new")));
+        let seen = [&root, &image].map(|at| {
+            (fs::read_to_string(at.join("highest")).unwrap(), fs::read_dir(at).unwrap().count())
+        });
+        let written = fs::write(root.join("new"), "")
+            .and_then(|()| fs::metadata(long.join("writable/upper/new")));
         unmount_below(directory.path()).unwrap();
         assert_eq!(seen, [("299".to_owned(), 301), ("299".to_owned(), 301)]);
         assert!(written.is_ok());

@@ -29,7 +29,8 @@ use crate::{
 /// How long a shim may take to exit after a shutdown request.
 const STOP_DEADLINE: Duration = Duration::from_secs(15);
 
-/// Accepted RuntimeClass handlers. Manifests written for other runtimes use `runc` for ordinary containers.
+/// Accepted RuntimeClass handlers. Manifests written for other runtimes use `runc` for ordinary
+/// containers.
 const HANDLERS: [&str; 3] = ["", "kontiki", "runc"];
 
 pub(super) fn now() -> i64 {
@@ -45,7 +46,8 @@ impl Embedded {
     pub(super) async fn make_sandbox(&self, config: SandboxConfig) -> Result<String, RuntimeError> {
         let runs_processes = config.runtime_handler == crate::runtime::PROCESS_HANDLER;
         if runs_processes {
-            super::process::hidden_paths(&self.shared.options).map_err(|error| failed("failed to get sandbox runtime", error))?;
+            super::process::hidden_paths(&self.shared.options)
+                .map_err(|error| failed("failed to get sandbox runtime", error))?;
         } else if !HANDLERS.contains(&config.runtime_handler.as_str()) {
             let message = format!("no runtime for {:?} is configured", config.runtime_handler);
             return Err(failed("failed to get sandbox runtime", message));
@@ -53,7 +55,8 @@ impl Embedded {
         let id = names::identifier();
         let first_user = if config.own_users { Some(self.take_users()?) } else { None };
         let uses_cni = !config.host_network && self.has_external_network();
-        let addresses = if config.host_network || uses_cni { Ok(Vec::new()) } else { self.take_addresses(&id) };
+        let addresses =
+            if config.host_network || uses_cni { Ok(Vec::new()) } else { self.take_addresses(&id) };
         let addresses = addresses.inspect_err(|_| self.free_users(first_user))?;
         let mut record = SandboxRecord {
             id: id.clone(),
@@ -78,14 +81,22 @@ impl Embedded {
             Ok(()) => Ok(id),
             Err(error) => {
                 if let Err(left) = self.clean_sandbox(&record).await {
-                    tracing::warn!(sandbox = record.id, error = %left, "cannot clean up after a failed sandbox creation");
+                    tracing::warn!(
+                        sandbox = record.id,
+                        error = %left,
+                        "cannot clean up after a failed sandbox creation",
+                    );
                 }
                 Err(error)
             }
         }
     }
 
-    async fn build_sandbox(&self, record: &mut SandboxRecord, config: &SandboxConfig) -> Result<(), RuntimeError> {
+    async fn build_sandbox(
+        &self,
+        record: &mut SandboxRecord,
+        config: &SandboxConfig,
+    ) -> Result<(), RuntimeError> {
         let directory = self.shared.options.sandbox(&record.id);
         let runtime = self.clone();
         let first = record.clone();
@@ -93,15 +104,18 @@ impl Embedded {
         let host_ipc = config.host_ipc;
         let place = directory.clone();
         blocking("create sandbox", move || {
-            fs::create_dir_all(place.join("containers")).context("create the sandbox's directory")?;
-            protect(&place, first.first_user).context("restrict access to the sandbox's directory")?;
+            fs::create_dir_all(place.join("containers"))
+                .context("create the sandbox's directory")?;
+            protect(&place, first.first_user)
+                .context("restrict access to the sandbox's directory")?;
             records::write(&place, &first)?;
             fs::create_dir_all(&first.log_directory).context("create the pod's log directory")?;
             let hierarchies = &runtime.shared.options.hierarchies;
             hierarchies.create(&first.cgroup, &table::limits(hierarchies.version(), &resources))?;
             hierarchies.limit_pages(&first.cgroup, &resources.pages)?;
             if host_ipc {
-                std::os::unix::fs::symlink("/dev/shm", place.join("shm")).context("link the node's /dev/shm")?;
+                std::os::unix::fs::symlink("/dev/shm", place.join("shm"))
+                    .context("link the node's /dev/shm")?;
                 return Ok(());
             }
             rootfs::mount_shared_memory(&place.join("shm"))
@@ -117,7 +131,10 @@ impl Embedded {
         };
         let state = self.shared.state.clone();
         let id = record.id.clone();
-        let started = self.shim(&record.id).start(&self.shared.options.shim, &settings, move || state.shim_ended(&id)).await;
+        let started = self
+            .shim(&record.id)
+            .start(&self.shared.options.shim, &settings, move || state.shim_ended(&id))
+            .await;
         record.shim_pid = started.map_err(|error| failed("start shim", error))?;
         self.connect_network(record, config).await?;
         let whole = record.clone();
@@ -132,7 +149,8 @@ impl Embedded {
         Ok(())
     }
 
-    /// Syncs the hostPort rules with the ready sandboxes. `added` is the newly created sandbox, if any.
+    /// Syncs the hostPort rules with the ready sandboxes. `added` is the newly created sandbox, if
+    /// any.
     async fn sync_host_ports(&self, added: Option<SandboxRecord>) -> Result<(), RuntimeError> {
         let runtime = self.clone();
         blocking("set up host ports", move || {
@@ -146,7 +164,8 @@ impl Embedded {
             } else {
                 host_ports::apply_with_digest(host_ports::IPV4_TABLE, &ruleset)
             }?;
-            // Enable loopback routing only after applying the rules that block the pod's access to the node's loopback addresses.
+            // Enable loopback routing only after applying the rules that block the pod's access to
+            // the node's loopback addresses.
             if let Some(added) = added {
                 if added.has_veth() {
                     host_ports::allow_loopback(&pod::host_interface(&added.id))?;
@@ -168,7 +187,8 @@ impl Embedded {
         )
     }
 
-    /// Whether the kernel's hostPort rules exactly match the current host ports. Performs blocking I/O.
+    /// Whether the kernel's hostPort rules exactly match the current host ports. Performs blocking
+    /// I/O.
     fn has_host_port_rules(&self) -> anyhow::Result<bool> {
         let _lock = self.shared.host_ports.lock();
         let ports = self.shared.state.host_ports();
@@ -179,17 +199,23 @@ impl Embedded {
         }
     }
 
-    /// Restores the hostPort table if it is missing or outdated, at startup and after an external flush.
+    /// Restores the hostPort table if it is missing or outdated, at startup and after an external
+    /// flush.
     pub(super) async fn maintain_host_ports(self) {
         let mut flushes = self.shared.options.flushes.clone();
         let mut may_be_stale = true;
         loop {
             let runtime = self.clone();
             if (may_be_stale || !self.shared.state.host_ports().is_empty())
-                && matches!(blocking("check host ports", move || runtime.has_host_port_rules()).await, Ok(false))
+                && matches!(
+                    blocking("check host ports", move || runtime.has_host_port_rules()).await,
+                    Ok(false)
+                )
             {
                 match self.sync_host_ports(None).await {
-                    Ok(()) => tracing::info!("restored the hostPort rules, which were missing or outdated"),
+                    Ok(()) => tracing::info!(
+                        "restored the hostPort rules, which were missing or outdated"
+                    ),
                     Err(error) => tracing::warn!(%error, "cannot restore the hostPort rules"),
                 }
             }
@@ -207,11 +233,15 @@ impl Embedded {
         let cni = self.shared.cni.clone();
         tokio::spawn(async move {
             if let Err(error) = shim.listen(|status| state.update_status(status)).await {
-                tracing::debug!(sandbox = id, error = format!("{error:#}"), "the shim closed the connection");
+                tracing::debug!(
+                    sandbox = id,
+                    error = format!("{error:#}"),
+                    "the shim closed the connection"
+                );
             }
             state.shim_ended(&id);
-            // Release the CNI resources here, because the kubelet does not stop the sandbox of a terminated pod whose shim has
-            // died.
+            // Release the CNI resources here, because the kubelet does not stop the sandbox of a
+            // terminated pod whose shim has died.
             cni.release(&id).await;
         });
     }
@@ -219,7 +249,9 @@ impl Embedded {
     fn take_users(&self) -> Result<u32, RuntimeError> {
         let mut taken = self.shared.users.lock();
         let first = users::free(&taken, rand::random());
-        let first = first.ok_or_else(|| failed("create sandbox", "the node has no free user ID range for the pod"))?;
+        let first = first.ok_or_else(|| {
+            failed("create sandbox", "the node has no free user ID range for the pod")
+        })?;
         taken.insert(first);
         Ok(first)
     }
@@ -268,10 +300,12 @@ impl Embedded {
         }
     }
 
-    /// Tears down the network and kills the processes in the containers' cgroups. Keeps the records.
+    /// Tears down the network and kills the processes in the containers' cgroups. Keeps the
+    /// records.
     async fn clear_sandbox(&self, record: &SandboxRecord) -> Result<(), RuntimeError> {
         if record.has_veth() {
-            // Chained plugins need the pod's interface for DEL, and its address must not be reused before then.
+            // Chained plugins need the pod's interface for DEL, and its address must not be reused
+            // before then.
             self.shared.cni.release(&record.id).await;
         }
         let runtime = self.clone();
@@ -312,7 +346,12 @@ impl Embedded {
         let runtime = self.clone();
         let record = record.clone();
         // Another sandbox of the pod may be using the pod's cgroup.
-        let shared = self.shared.state.sandboxes().iter().any(|other| other.pod_uid == record.pod_uid && other.id != record.id);
+        let shared = self
+            .shared
+            .state
+            .sandboxes()
+            .iter()
+            .any(|other| other.pod_uid == record.pod_uid && other.id != record.id);
         blocking("remove sandbox", move || {
             rootfs::unmount_below(&directory)?;
             if !shared {
@@ -328,12 +367,18 @@ impl Embedded {
     /// Restores the sandboxes and containers of the previous kubelet process.
     pub(super) async fn restore(&self) -> Result<(), RuntimeError> {
         let sandboxes = self.shared.options.run.join("sandboxes");
-        let directories = fs::read_dir(&sandboxes).map_err(|error| failed("find sandboxes", error))?;
+        let directories =
+            fs::read_dir(&sandboxes).map_err(|error| failed("find sandboxes", error))?;
         for dir in directories.flatten().map(|entry| entry.path()) {
             let Ok(record) = records::read::<SandboxRecord>(&dir) else {
-                // Creation was interrupted before the record was written, so only the directory exists.
+                // Creation was interrupted before the record was written, so only the directory
+                // exists.
                 if let Err(error) = rootfs::remove_directory(&dir) {
-                    tracing::warn!(directory = %dir.display(), %error, "cannot clean up a sandbox yet");
+                    tracing::warn!(
+                        directory = %dir.display(),
+                        %error,
+                        "cannot clean up a sandbox yet",
+                    );
                 }
                 continue;
             };
@@ -341,7 +386,9 @@ impl Embedded {
                 match self.clean_sandbox(&record).await {
                     Ok(()) => continue,
                     // Cleanup is retried later, at the latest when the pod is removed.
-                    Err(error) => tracing::warn!(sandbox = record.id, %error, "cannot clean up a sandbox yet"),
+                    Err(error) => {
+                        tracing::warn!(sandbox = record.id, %error, "cannot clean up a sandbox yet")
+                    }
                 }
             }
             self.shared.addresses.lock().note(&record.addresses().collect::<Vec<_>>(), &record.id);
@@ -365,26 +412,37 @@ impl Embedded {
         for container in containers.map(|entry| entry.path()) {
             if let Ok(record) = records::read::<ContainerRecord>(&container) {
                 let status = fs::read(container.join("status.json")).ok();
-                self.shared.state.add_container(record, status.and_then(|bytes| serde_json::from_slice(&bytes).ok()));
+                self.shared.state.add_container(
+                    record,
+                    status.and_then(|bytes| serde_json::from_slice(&bytes).ok()),
+                );
             }
         }
     }
 
-    /// Lists the writable layers that have no container record. Removing them later is safe, because IDs are never reused.
+    /// Lists the writable layers that have no container record. Removing them later is safe,
+    /// because IDs are never reused.
     fn find_orphaned_layers(&self) -> Result<(), RuntimeError> {
         let directories = fs::read_dir(self.shared.options.data.join("containers"));
-        let directories = directories.map_err(|error| failed("remove old containers", error))?.flatten();
-        let is_left = |dir: &fs::DirEntry| self.shared.state.container(&dir.file_name().to_string_lossy()).is_none();
-        *self.shared.orphaned_layers.lock() = directories.filter(is_left).map(|dir| dir.path()).collect();
+        let directories =
+            directories.map_err(|error| failed("remove old containers", error))?.flatten();
+        let is_left = |dir: &fs::DirEntry| {
+            self.shared.state.container(&dir.file_name().to_string_lossy()).is_none()
+        };
+        *self.shared.orphaned_layers.lock() =
+            directories.filter(is_left).map(|dir| dir.path()).collect();
         Ok(())
     }
 }
 
-/// Denies other host users access to a pod's files, such as its environment. The root of the pod's user namespace can still
-/// traverse the directory.
+/// Denies other host users access to a pod's files, such as its environment. The root of the pod's
+/// user namespace can still traverse the directory.
 fn protect(directory: &Path, first_user: Option<u32>) -> io::Result<()> {
     chown(directory, None, first_user)?;
-    fs::set_permissions(directory, Permissions::from_mode(if first_user.is_some() { 0o710 } else { 0o700 }))
+    fs::set_permissions(
+        directory,
+        Permissions::from_mode(if first_user.is_some() { 0o710 } else { 0o700 }),
+    )
 }
 
 /// Whether a process is the sandbox's shim. Guards against PID reuse.
@@ -396,18 +454,26 @@ fn is_shim(pid: u32, directory: &Path) -> bool {
 
 fn kill_shim(record: &SandboxRecord, directory: &Path) {
     // The PID is not recorded if the kubelet crashed while starting the shim.
-    let pid =
-        if record.shim_pid == 0 { find_shim(directory) } else { Some(record.shim_pid).filter(|pid| is_shim(*pid, directory)) };
+    let pid = if record.shim_pid == 0 {
+        find_shim(directory)
+    } else {
+        Some(record.shim_pid).filter(|pid| is_shim(*pid, directory))
+    };
     if let Some(pid) = pid.and_then(|pid| i32::try_from(pid).ok()) {
         // The shim may have exited already.
-        let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
+        let _ = nix::sys::signal::kill(
+            nix::unistd::Pid::from_raw(pid),
+            nix::sys::signal::Signal::SIGKILL,
+        );
     }
 }
 
 /// Scans /proc for the PID of a sandbox's shim.
 fn find_shim(directory: &Path) -> Option<u32> {
     let processes = fs::read_dir("/proc").ok()?.flatten();
-    processes.filter_map(|process| process.file_name().to_str()?.parse().ok()).find(|pid| is_shim(*pid, directory))
+    processes
+        .filter_map(|process| process.file_name().to_str()?.parse().ok())
+        .find(|pid| is_shim(*pid, directory))
 }
 
 #[cfg(test)]

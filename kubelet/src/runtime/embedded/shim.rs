@@ -51,11 +51,19 @@ impl Shim {
         self.directory.join(SOCKET).exists()
     }
 
-    /// Starts the shim, waits until it listens, and returns its PID. `ended` is called when it exits.
-    pub async fn start(&self, program: &Path, settings: &Settings, ended: impl FnOnce() + Send + 'static) -> Result<u32> {
-        fs::write(self.directory.join(SETTINGS), serde_json::to_vec(settings)?).context("write the shim's settings")?;
+    /// Starts the shim, waits until it listens, and returns its PID. `ended` is called when it
+    /// exits.
+    pub async fn start(
+        &self,
+        program: &Path,
+        settings: &Settings,
+        ended: impl FnOnce() + Send + 'static,
+    ) -> Result<u32> {
+        fs::write(self.directory.join(SETTINGS), serde_json::to_vec(settings)?)
+            .context("write the shim's settings")?;
         // Append mode, because the shim truncates the log when it grows too large.
-        let log = fs::File::options().append(true).create(true).open(self.directory.join("shim.log"));
+        let log =
+            fs::File::options().append(true).create(true).open(self.directory.join("shim.log"));
         let log = log.context("create the shim's log")?;
         let mut child = kontiki_host::environment::async_command(program)
             .arg(&self.directory)
@@ -65,8 +73,8 @@ impl Shim {
             .spawn()
             .with_context(|| format!("start {}", program.display()))?;
         let pid = child.id().context("the shim has exited")?;
-        // Containers inherit the shim's open file limit. Setting it after the spawn is not racy, because no container starts
-        // before the first request.
+        // Containers inherit the shim's open file limit. Setting it after the spawn is not racy,
+        // because no container starts before the first request.
         open_files::give_back(pid).context("set the shim's limit of open files")?;
         let output = child.stdout.take().context("the shim has no output")?;
         let mut line = String::new();
@@ -86,17 +94,20 @@ impl Shim {
         Ok(pid)
     }
 
-    /// Sends a request and waits for the first reply. `Reply::Failed` becomes an error with the shim's message.
+    /// Sends a request and waits for the first reply. `Reply::Failed` becomes an error with the
+    /// shim's message.
     pub async fn call(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Response> {
         let path = self.directory.join(SOCKET);
-        let answer = tokio::task::spawn_blocking(move || call(&path, &request, &descriptors)).await??;
+        let answer =
+            tokio::task::spawn_blocking(move || call(&path, &request, &descriptors)).await??;
         match answer.reply {
             Reply::Failed { message } => bail!(message),
             _ => Ok(answer),
         }
     }
 
-    /// Calls `on_status` with the current status of every container, then with each exit, until the shim disconnects.
+    /// Calls `on_status` with the current status of every container, then with each exit, until the
+    /// shim disconnects.
     pub async fn listen(&self, on_status: impl Fn(ContainerStatus)) -> Result<()> {
         let answer = self.call(Request::Watch, Vec::new()).await?;
         if let Reply::State { containers } = self.call(Request::State, Vec::new()).await?.reply {
@@ -114,14 +125,16 @@ impl Shim {
 
 fn call(path: &Path, request: &Request, descriptors: &[OwnedFd]) -> Result<Response> {
     use std::os::fd::AsRawFd;
-    let stream = frame::uninterrupted(Some(RESPONSE_TIMEOUT), || UnixStream::connect(path)).context("connect to the shim")?;
+    let stream = frame::uninterrupted(Some(RESPONSE_TIMEOUT), || UnixStream::connect(path))
+        .context("connect to the shim")?;
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
     let raw: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
     frame::send(&stream, request, &raw).context("send a request to the shim")?;
     let mut rest = Vec::new();
     let mut received = Vec::new();
-    let reply = frame::read(&stream, &mut rest, &mut received).context("read the shim's response")?;
+    let reply =
+        frame::read(&stream, &mut rest, &mut received).context("read the shim's response")?;
     Ok(Response { reply, descriptors: received, stream, rest })
 }
 

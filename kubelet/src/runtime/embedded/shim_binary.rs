@@ -1,7 +1,8 @@
 //! Protects the shim's executable from containers.
 //!
-//! A container's process starts out as the shim. A container can therefore execute the shim as `/proc/self/exe`, and the
-//! container's root user owns that file. Because the shim starts every pod on the node, it is run through a read-only mount.
+//! A container's process starts out as the shim. A container can therefore execute the shim as
+//! `/proc/self/exe`, and the container's root user owns that file. Because the shim starts every
+//! pod on the node, it is run through a read-only mount.
 
 use std::{
     fs::{self, File},
@@ -15,7 +16,8 @@ use nix::{
     sys::statvfs::{FsFlags, statvfs},
 };
 
-/// Bind-mounts `program` read-only in `directory` and returns its path there. Keeps a mount left by a previous kubelet process.
+/// Bind-mounts `program` read-only in `directory` and returns its path there. Keeps a mount left by
+/// a previous kubelet process.
 pub fn mount_read_only(program: &Path, directory: &Path) -> anyhow::Result<PathBuf> {
     let at = directory.join(program.file_name().context("the shim's path has no file name")?);
     if is_read_only(&at) {
@@ -24,7 +26,8 @@ pub fn mount_read_only(program: &Path, directory: &Path) -> anyhow::Result<PathB
     fs::create_dir_all(directory)?;
     // The root user of a pod's user namespace must also be able to execute the shim.
     fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?;
-    // Do not truncate an existing file: if the kubelet crashed before the read-only remount, it is the executable itself.
+    // Do not truncate an existing file: if the kubelet crashed before the read-only remount, it is
+    // the executable itself.
     if !at.try_exists()? {
         File::create(&at)?;
     }
@@ -55,9 +58,16 @@ mod tests {
         let shown = mount_read_only(&program, &place.path().join("shown")).unwrap();
         assert_eq!(mount_read_only(&program, &place.path().join("shown")).unwrap(), shown);
         assert!(std::process::Command::new(&shown).status().unwrap().success());
-        assert!(fs::set_permissions(&shown, fs::Permissions::from_mode(0o0)).is_err() && fs::write(&shown, "").is_err());
+        assert!(
+            fs::set_permissions(&shown, fs::Permissions::from_mode(0o0)).is_err()
+                && fs::write(&shown, "").is_err()
+        );
         umount2(&shown, MntFlags::MNT_DETACH).unwrap();
-        assert_eq!(fs::metadata(&shown).unwrap().len(), 0, "one unmount must remove the only bind mount");
+        assert_eq!(
+            fs::metadata(&shown).unwrap().len(),
+            0,
+            "one unmount must remove the only bind mount"
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The in-memory state of sandboxes and containers, built from the records and the shims' events.
 //!
-//! Invariant: a container that has exited never returns to running, in whatever order its events arrive.
+//! Invariant: a container that has exited never returns to running, in whatever order its events
+//! arrive.
 
 use std::collections::HashMap;
 
@@ -17,7 +18,8 @@ const EVENTS_MAX: usize = 1024;
 struct SandboxEntry {
     record: SandboxRecord,
     ready: bool,
-    /// Whether the sandbox is reported as not ready although its shim is running, so that the kubelet replaces it.
+    /// Whether the sandbox is reported as not ready although its shim is running, so that the
+    /// kubelet replaces it.
     is_retired: bool,
 }
 
@@ -56,7 +58,10 @@ impl State {
 
     pub fn add_sandbox(&self, record: SandboxRecord, ready: bool) {
         let pod_uid = record.pod_uid.clone();
-        self.tables.lock().sandboxes.insert(record.id.clone(), SandboxEntry { record, ready, is_retired: false });
+        self.tables
+            .lock()
+            .sandboxes
+            .insert(record.id.clone(), SandboxEntry { record, ready, is_retired: false });
         self.notify(&pod_uid);
     }
 
@@ -76,7 +81,9 @@ impl State {
         ready
             .flat_map(|entry| {
                 let ports = entry.record.host_ports.iter();
-                ports.flat_map(|port| entry.record.addresses().map(|address| (address, port.clone())))
+                ports.flat_map(|port| {
+                    entry.record.addresses().map(|address| (address, port.clone()))
+                })
             })
             .collect()
     }
@@ -84,14 +91,21 @@ impl State {
     /// Sandboxes on the built-in pod network, with their addresses.
     pub fn connected(&self) -> Vec<(String, Vec<std::net::IpAddr>)> {
         let tables = self.tables.lock();
-        let ready = tables.sandboxes.values().filter(|entry| entry.ready && entry.record.has_veth());
+        let ready =
+            tables.sandboxes.values().filter(|entry| entry.ready && entry.record.has_veth());
         ready.map(|entry| (entry.record.id.clone(), entry.record.addresses().collect())).collect()
     }
 
-    /// Reports the sandbox as not ready, so that the kubelet stops its containers and creates a new sandbox.
+    /// Reports the sandbox as not ready, so that the kubelet stops its containers and creates a new
+    /// sandbox.
     pub fn retire(&self, id: &str) {
-        if let Some(entry) = self.tables.lock().sandboxes.get_mut(id).filter(|entry| !entry.is_retired) {
-            tracing::info!(pod = entry.record.pod_name, "replacing a sandbox whose address is outside the node's pod CIDR");
+        if let Some(entry) =
+            self.tables.lock().sandboxes.get_mut(id).filter(|entry| !entry.is_retired)
+        {
+            tracing::info!(
+                pod = entry.record.pod_name,
+                "replacing a sandbox whose address is outside the node's pod CIDR"
+            );
             entry.is_retired = true;
             self.notify(&entry.record.pod_uid);
         }
@@ -107,7 +121,12 @@ impl State {
 
     pub fn containers_of(&self, sandbox: &str) -> Vec<ContainerRecord> {
         let tables = self.tables.lock();
-        tables.containers.values().filter(|entry| entry.record.sandbox_id == sandbox).map(|entry| entry.record.clone()).collect()
+        tables
+            .containers
+            .values()
+            .filter(|entry| entry.record.sandbox_id == sandbox)
+            .map(|entry| entry.record.clone())
+            .collect()
     }
 
     /// Subscribes to a container's status.
@@ -121,13 +140,17 @@ impl State {
             let tables = self.tables.lock();
             let Some(entry) = tables.containers.get(&status.id) else { return };
             let changed = entry.status.send_if_modified(|known| {
-                let newer = known.as_ref().is_none_or(|known| known.finished_at == 0 && *known != status);
+                let newer =
+                    known.as_ref().is_none_or(|known| known.finished_at == 0 && *known != status);
                 if newer {
                     *known = Some(status);
                 }
                 newer
             });
-            let pod = tables.sandboxes.get(&entry.record.sandbox_id).map(|sandbox| sandbox.record.pod_uid.clone());
+            let pod = tables
+                .sandboxes
+                .get(&entry.record.sandbox_id)
+                .map(|sandbox| sandbox.record.pod_uid.clone());
             pod.filter(|_| changed)
         };
         if let Some(pod_uid) = pod_uid {
@@ -135,15 +158,19 @@ impl State {
         }
     }
 
-    /// Handles the exit of a sandbox's shim. Started containers without a reported exit are marked as lost.
+    /// Handles the exit of a sandbox's shim. Started containers without a reported exit are marked
+    /// as lost.
     pub fn shim_ended(&self, id: &str) {
         let pod_uid = {
             let mut tables = self.tables.lock();
             let Some(sandbox) = tables.sandboxes.get_mut(id) else { return };
             sandbox.ready = false;
             let pod_uid = sandbox.record.pod_uid.clone();
-            for entry in tables.containers.values_mut().filter(|entry| entry.record.sandbox_id == id) {
-                entry.lost |= entry.status.borrow().as_ref().is_some_and(|status| status.finished_at == 0);
+            for entry in
+                tables.containers.values_mut().filter(|entry| entry.record.sandbox_id == id)
+            {
+                entry.lost |=
+                    entry.status.borrow().as_ref().is_some_and(|status| status.finished_at == 0);
                 // Wake the tasks waiting for the container to exit.
                 entry.status.send_modify(|_| {});
             }
@@ -155,10 +182,10 @@ impl State {
     /// Whether a container is not running: exited, lost, never started or removed.
     pub fn is_over(&self, id: &str) -> bool {
         let tables = self.tables.lock();
-        tables
-            .containers
-            .get(id)
-            .is_none_or(|entry| entry.lost || entry.status.borrow().as_ref().is_none_or(|status| status.finished_at != 0))
+        tables.containers.get(id).is_none_or(|entry| {
+            entry.lost
+                || entry.status.borrow().as_ref().is_none_or(|status| status.finished_at != 0)
+        })
     }
 
     pub fn remove_sandbox(&self, id: &str) {
@@ -178,7 +205,9 @@ impl State {
         let tables = self.tables.lock();
         let own = tables.sandboxes.values().filter(|entry| entry.record.pod_uid == uid);
         let sandboxes: Vec<_> = own.map(describe_sandbox).collect();
-        let is_inside = |entry: &&ContainerEntry| sandboxes.iter().any(|sandbox| sandbox.id == entry.record.sandbox_id);
+        let is_inside = |entry: &&ContainerEntry| {
+            sandboxes.iter().any(|sandbox| sandbox.id == entry.record.sandbox_id)
+        };
         let containers = tables.containers.values().filter(is_inside).map(describe).collect();
         (sandboxes, containers)
     }
@@ -195,7 +224,11 @@ fn describe_sandbox(entry: &SandboxEntry) -> Sandbox {
         pod_name: entry.record.pod_name.clone(),
         pod_namespace: entry.record.pod_namespace.clone(),
         attempt: entry.record.attempt,
-        state: if entry.ready && !entry.is_retired { SandboxState::Ready } else { SandboxState::NotReady },
+        state: if entry.ready && !entry.is_retired {
+            SandboxState::Ready
+        } else {
+            SandboxState::NotReady
+        },
         ips: entry.record.addresses().map(|address| address.to_string()).collect(),
         created_at: entry.record.created_at,
     }
@@ -240,14 +273,27 @@ mod tests {
 
     fn state() -> State {
         let state = State::new();
-        state.add_sandbox(SandboxRecord { id: "s".into(), pod_uid: "u".into(), ..SandboxRecord::default() }, true);
-        let record = ContainerRecord { id: "c".into(), sandbox_id: "s".into(), ..ContainerRecord::default() };
+        state.add_sandbox(
+            SandboxRecord { id: "s".into(), pod_uid: "u".into(), ..SandboxRecord::default() },
+            true,
+        );
+        let record = ContainerRecord {
+            id: "c".into(),
+            sandbox_id: "s".into(),
+            ..ContainerRecord::default()
+        };
         state.add_container(record, None);
         state
     }
 
     fn status(finished_at: i64) -> ContainerStatus {
-        ContainerStatus { id: "c".into(), pid: 7, started_at: 1, finished_at, ..ContainerStatus::default() }
+        ContainerStatus {
+            id: "c".into(),
+            pid: 7,
+            started_at: 1,
+            finished_at,
+            ..ContainerStatus::default()
+        }
     }
 
     #[test]
@@ -263,7 +309,10 @@ mod tests {
     #[test]
     fn pod_state_includes_only_its_own_sandboxes_and_containers() {
         let state = state();
-        state.add_sandbox(SandboxRecord { id: "t".into(), pod_uid: "other".into(), ..SandboxRecord::default() }, true);
+        state.add_sandbox(
+            SandboxRecord { id: "t".into(), pod_uid: "other".into(), ..SandboxRecord::default() },
+            true,
+        );
         let count = |uid: &str| {
             let (sandboxes, containers) = state.of_pod(uid);
             (sandboxes.len(), containers.len())
@@ -284,6 +333,10 @@ mod tests {
         assert!(state.is_over("c"));
         assert_eq!(events.try_recv().unwrap(), "u");
         state.update_status(status(5));
-        assert_eq!(state.containers()[0].state, ContainerState::Exited, "a late exit event overrides the unknown state");
+        assert_eq!(
+            state.containers()[0].state,
+            ContainerState::Exited,
+            "a late exit event overrides the unknown state"
+        );
     }
 }

@@ -12,10 +12,18 @@ use crate::{
 };
 
 impl Embedded {
-    pub(super) async fn stats_of_container(&self, id: &str) -> Result<ContainerStats, RuntimeError> {
-        let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
+    pub(super) async fn stats_of_container(
+        &self,
+        id: &str,
+    ) -> Result<ContainerStats, RuntimeError> {
+        let record = self
+            .shared
+            .state
+            .container(id)
+            .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let runtime = self.clone();
-        let (written_bytes, written_inodes) = dir_size::of(self.shared.options.writable(&record.id).join("upper")).await;
+        let (written_bytes, written_inodes) =
+            dir_size::of(self.shared.options.writable(&record.id).join("upper")).await;
         blocking("read stats", move || {
             let usage = runtime.shared.options.hierarchies.usage(&record.cgroup);
             Ok(ContainerStats { usage, written_bytes, written_inodes })
@@ -23,23 +31,39 @@ impl Embedded {
         .await
     }
 
-    pub(super) async fn details_of_container(&self, id: &str) -> Result<CgroupDetails, RuntimeError> {
-        let record = self.shared.state.container(id).ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
+    pub(super) async fn details_of_container(
+        &self,
+        id: &str,
+    ) -> Result<CgroupDetails, RuntimeError> {
+        let record = self
+            .shared
+            .state
+            .container(id)
+            .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         self.details_of_cgroup(record.cgroup).await
     }
 
-    pub(super) async fn details_of_cgroup(&self, path: String) -> Result<CgroupDetails, RuntimeError> {
+    pub(super) async fn details_of_cgroup(
+        &self,
+        path: String,
+    ) -> Result<CgroupDetails, RuntimeError> {
         let runtime = self.clone();
         blocking("read stats", move || Ok(runtime.shared.options.hierarchies.details(&path))).await
     }
 
     pub(super) async fn stats_of_sandbox(&self, id: &str) -> Result<SandboxStats, RuntimeError> {
-        let record = self.shared.state.sandbox(id).ok_or_else(|| RuntimeError::NotFound(format!("sandbox {id}")))?;
+        let record = self
+            .shared
+            .state
+            .sandbox(id)
+            .ok_or_else(|| RuntimeError::NotFound(format!("sandbox {id}")))?;
         let runtime = self.clone();
         blocking("read stats", move || {
             let usage = runtime.shared.options.hierarchies.usage(&record.cgroup);
             let file = format!("/proc/{}/net/dev", record.shim_pid);
-            let carried = record.address.and_then(|_| traffic::parse_counters(&fs::read_to_string(file).ok()?).remove("eth0"));
+            let carried = record.address.and_then(|_| {
+                traffic::parse_counters(&fs::read_to_string(file).ok()?).remove("eth0")
+            });
             Ok(SandboxStats { usage, network: carried })
         })
         .await
@@ -51,7 +75,12 @@ impl Embedded {
             let options = &runtime.shared.options;
             let image_bytes = options.images.list().iter().map(|image| image.size).sum();
             let cgroups = CgroupDriver::Cgroupfs.node_stats(&options.hierarchies);
-            Ok(NodeStats { file_system: file_system(&options.data), device: device(&options.data), image_bytes, ..cgroups })
+            Ok(NodeStats {
+                file_system: file_system(&options.data),
+                device: device(&options.data),
+                image_bytes,
+                ..cgroups
+            })
         })
         .await
     }

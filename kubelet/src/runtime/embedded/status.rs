@@ -9,7 +9,11 @@ impl Embedded {
     /// The runtime is part of the kubelet's process, so only its network can be unready.
     pub(super) fn runtime_status(&self) -> RuntimeStatus {
         let user_namespaces = has_user_namespaces();
-        let handler = |name: &str| RuntimeHandler { name: name.to_owned(), recursive_read_only_mounts: true, user_namespaces };
+        let handler = |name: &str| RuntimeHandler {
+            name: name.to_owned(),
+            recursive_read_only_mounts: true,
+            user_namespaces,
+        };
         let process = self.shared.options.process_hidden_paths.is_some().then_some(PROCESS_HANDLER);
         RuntimeStatus {
             runtime_not_ready: None,

@@ -1,6 +1,7 @@
 //! Anonymous volumes for the paths that an image declares with `VOLUME`.
 //!
-//! As under containerd, each is a directory of one container, initialised from the image and deleted with its writable layer.
+//! As under containerd, each is a directory of one container, initialised from the image and
+//! deleted with its writable layer.
 
 use std::{
     collections::BTreeSet,
@@ -18,19 +19,30 @@ use crate::{
     runtime::Mount,
 };
 
-/// Returns the declared `VOLUME` paths that have no pod mount, relative to the root. Excludes `/` and `/dev`, which the runtime
-/// mounts.
+/// Returns the declared `VOLUME` paths that have no pod mount, relative to the root. Excludes `/`
+/// and `/dev`, which the runtime mounts.
 pub fn needed(declared: &[String], mounts: &[Mount]) -> BTreeSet<PathBuf> {
-    let mut paths: BTreeSet<PathBuf> = declared.iter().map(|path| tree::clean(Path::new(path))).collect();
-    for taken in mounts.iter().map(|mount| mount.container_path.as_path()).chain(["/", "/dev"].map(Path::new)) {
+    let mut paths: BTreeSet<PathBuf> =
+        declared.iter().map(|path| tree::clean(Path::new(path))).collect();
+    for taken in mounts
+        .iter()
+        .map(|mount| mount.container_path.as_path())
+        .chain(["/", "/dev"].map(Path::new))
+    {
         paths.remove(&tree::clean(taken));
     }
     paths
 }
 
-/// Creates volumes in `directory` by copying from the image mounted at `root`. A path that is missing from the image becomes an
-/// empty directory owned by `owner`. A volume that exists, in a retained layer, is left as it is.
-pub fn create(paths: &BTreeSet<PathBuf>, root: &Path, directory: &Path, owner: u32) -> Result<Vec<Mount>> {
+/// Creates volumes in `directory` by copying from the image mounted at `root`. A path that is
+/// missing from the image becomes an empty directory owned by `owner`. A volume that exists, in a
+/// retained layer, is left as it is.
+pub fn create(
+    paths: &BTreeSet<PathBuf>,
+    root: &Path,
+    directory: &Path,
+    owner: u32,
+) -> Result<Vec<Mount>> {
     let create = |path: &Path| -> Result<Mount> {
         fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
         let source = root.join(tree::resolve(root, path)?);
@@ -44,13 +56,22 @@ pub fn create(paths: &BTreeSet<PathBuf>, root: &Path, directory: &Path, owner: u
                 chown(&volume, Some(owner), Some(owner)).map_err(tree::at(&volume))?;
             }
         }
-        Ok(Mount { host_path: volume, container_path: Path::new("/").join(path), ..Mount::default() })
+        Ok(Mount {
+            host_path: volume,
+            container_path: Path::new("/").join(path),
+            ..Mount::default()
+        })
     };
-    paths.iter().map(|path| create(path).with_context(|| format!("create the image's volume /{}", path.display()))).collect()
+    paths
+        .iter()
+        .map(|path| {
+            create(path).with_context(|| format!("create the image's volume /{}", path.display()))
+        })
+        .collect()
 }
 
-/// Bind-mounts volumes below `directory`, because the root user of a user namespace may be unable to traverse the node's data
-/// directory.
+/// Bind-mounts volumes below `directory`, because the root user of a user namespace may be unable
+/// to traverse the node's data directory.
 pub fn expose(volumes: &mut [Mount], directory: &Path) -> Result<()> {
     for (number, volume) in volumes.iter_mut().enumerate() {
         let at = directory.join(number.to_string());
@@ -89,13 +110,17 @@ mod tests {
         symlink("/real", root.join("data")).unwrap();
         chown(root.join("real"), Some(999), Some(998)).unwrap();
         fs::set_permissions(root.join("real"), PermissionsExt::from_mode(0o2770)).unwrap();
-        let mounts = create(&["absent", "data"].map(PathBuf::from).into(), &root, &volumes, 0).unwrap();
-        let stat = |path: &Path| path.metadata().map(|found| (found.uid(), found.gid(), found.mode() & 0o7777)).unwrap();
+        let mounts =
+            create(&["absent", "data"].map(PathBuf::from).into(), &root, &volumes, 0).unwrap();
+        let stat = |path: &Path| {
+            path.metadata().map(|found| (found.uid(), found.gid(), found.mode() & 0o7777)).unwrap()
+        };
         let data = &mounts[1].host_path;
         assert_eq!([stat(&mounts[0].host_path), stat(data)], [(0, 0, 0o755), (999, 998, 0o2770)]);
         fs::write(data.join("seed"), "changed").unwrap();
         assert_eq!(
-            [data.join("same"), root.join("real/seed")].map(|file| fs::read_to_string(file).unwrap()),
+            [data.join("same"), root.join("real/seed")]
+                .map(|file| fs::read_to_string(file).unwrap()),
             ["changed", "seed"]
         );
         assert!(data.join("link").is_symlink());

@@ -1,7 +1,8 @@
 //! Reads a log from a given position and follows it across rotations.
 //!
-//! Invariant: everything that a shim wrote is read once and in order, even if the log is rotated meanwhile. A rotated file is
-//! complete as soon as the next one exists, because the shim creates that file and from then on writes only to it.
+//! Invariant: everything that a shim wrote is read once and in order, even if the log is rotated
+//! meanwhile. A rotated file is complete as soon as the next one exists, because the shim creates
+//! that file and from then on writes only to it.
 
 use std::{
     fs::{File, Metadata},
@@ -27,7 +28,8 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Opens the log, positioned at its last `tail` lines if set. Without `follow`, reading stops at the current end.
+    /// Opens the log, positioned at its last `tail` lines if set. Without `follow`, reading stops
+    /// at the current end.
     pub async fn open(path: PathBuf, tail: Option<usize>, follow: bool) -> io::Result<Self> {
         let mut tries = 1;
         loop {
@@ -40,7 +42,13 @@ impl Reader {
                 Ok((file, end - offset))
             });
             match opened.await {
-                Ok((file, there)) => return Ok(Self { path, file: Arc::new(file), left: (!follow).then_some(there) }),
+                Ok((file, there)) => {
+                    return Ok(Self {
+                        path,
+                        file: Arc::new(file),
+                        left: (!follow).then_some(there),
+                    });
+                }
                 Err(error) if error.kind() == io::ErrorKind::NotFound && tries < TRIES.0 => {}
                 Err(error) => return Err(error),
             }
@@ -98,7 +106,9 @@ impl Reader {
     }
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 

@@ -81,7 +81,8 @@ mod tests {
         }
     }
 
-    /// The log spans many blocks, with entries at varying offsets in a block. Every third entry is partial.
+    /// The log spans many blocks, with entries at varying offsets in a block. Every third entry is
+    /// partial.
     #[test]
     fn tail_finds_last_lines_without_reading_whole_log() {
         let entry = |number: usize| {
@@ -99,13 +100,21 @@ mod tests {
         }
         let mut log = Counted(io::Cursor::new(entries.concat().into_bytes()), 0);
         for lines in [1, 2, 3, 700, 5000, starts.len()] {
-            assert_eq!(offset(&mut log, end, lines).unwrap(), starts[starts.len() - lines], "{lines}");
+            assert_eq!(
+                offset(&mut log, end, lines).unwrap(),
+                starts[starts.len() - lines],
+                "{lines}"
+            );
         }
         assert_eq!(offset(&mut log, end, starts.len() + 1).unwrap(), 0);
         log.1 = 0;
         offset(&mut log, end, 10).unwrap();
         assert!(log.1 as u64 <= BLOCK_BYTES, "{} bytes for ten lines", log.1);
         let last = end_of(&mut log).unwrap();
-        assert!(last.len() > 60_000 && last.starts_with(b"2026") && last.ends_with(entries[19_999].as_bytes()));
+        assert!(
+            last.len() > 60_000
+                && last.starts_with(b"2026")
+                && last.ends_with(entries[19_999].as_bytes())
+        );
     }
 }

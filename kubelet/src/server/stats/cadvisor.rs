@@ -1,7 +1,8 @@
-//! `/metrics/cadvisor`: cgroup usage under cAdvisor's metric names. Metrics that Kontiki does not measure are omitted.
+//! `/metrics/cadvisor`: cgroup usage under cAdvisor's metric names. Metrics that Kontiki does not
+//! measure are omitted.
 //!
-//! As in cAdvisor, the cgroup `/` represents the node, and a series with an empty `container` label represents a pod or a
-//! parent of pods. Exclude them when summing over containers.
+//! As in cAdvisor, the cgroup `/` represents the node, and a series with an empty `container` label
+//! represents a pod or a parent of pods. Exclude them when summing over containers.
 
 use k8s_openapi::api::core::v1::Pod;
 
@@ -49,22 +50,45 @@ async fn cgroups(options: &Options, stats: &Stats) -> Vec<Cgroup> {
     let file_system = stats.node.file_system;
     for name in [""].into_iter().chain(config::GROUPS) {
         let Ok(details) = options.cgroups.cgroup_details(name).await else { continue };
-        let stored_bytes = name.is_empty().then_some(file_system.capacity_bytes.saturating_sub(file_system.available_bytes));
-        cgroups.push(Cgroup { labels: labels(&details.path, None, [""; 3]), details, stored_bytes });
+        let stored_bytes = name
+            .is_empty()
+            .then_some(file_system.capacity_bytes.saturating_sub(file_system.available_bytes));
+        cgroups.push(Cgroup {
+            labels: labels(&details.path, None, [""; 3]),
+            details,
+            stored_bytes,
+        });
     }
     for one in &stats.pods {
-        let Ok(details) = options.cgroups.cgroup_details(&config::cgroup(&one.pod)).await else { continue };
+        let Ok(details) = options.cgroups.cgroup_details(&config::cgroup(&one.pod)).await else {
+            continue;
+        };
         let parent = details.path.clone();
         let details = CgroupDetails { started_at: one.started_at, ..details };
-        cgroups.push(Cgroup { labels: labels(&parent, Some(&one.pod), [""; 3]), details, stored_bytes: None });
+        cgroups.push(Cgroup {
+            labels: labels(&parent, Some(&one.pod), [""; 3]),
+            details,
+            stored_bytes: None,
+        });
         for (container, stats) in &one.containers {
-            // A container in a virtual machine has no cgroup on the node, but its runtime reports its usage.
+            // A container in a virtual machine has no cgroup on the node, but its runtime reports
+            // its usage.
             let details = options.cgroups.container_details(&container.id).await;
-            let details = details
-                .unwrap_or_else(|_| CgroupDetails { path: format!("{parent}/{}", container.id), ..CgroupDetails::default() });
+            let details = details.unwrap_or_else(|_| CgroupDetails {
+                path: format!("{parent}/{}", container.id),
+                ..CgroupDetails::default()
+            });
             cgroups.push(Cgroup {
-                labels: labels(&details.path, Some(&one.pod), [&container.name, &image(&one.pod, container), &container.id]),
-                details: CgroupDetails { usage: stats.usage, started_at: container.started_at, ..details },
+                labels: labels(
+                    &details.path,
+                    Some(&one.pod),
+                    [&container.name, &image(&one.pod, container), &container.id],
+                ),
+                details: CgroupDetails {
+                    usage: stats.usage,
+                    started_at: container.started_at,
+                    ..details
+                },
                 stored_bytes: Some(stats.written_bytes),
             });
         }
@@ -72,9 +96,11 @@ async fn cgroups(options: &Options, stats: &Stats) -> Vec<Cgroup> {
     cgroups
 }
 
-/// The image's normalized name, such as `docker.io/library/nginx:1.21`. The runtime may know only its ID.
+/// The image's normalized name, such as `docker.io/library/nginx:1.21`. The runtime may know only
+/// its ID.
 fn image(pod: &Pod, container: &Container) -> String {
-    let name = model::container(pod, &container.name).and_then(|spec| images::name::parse(spec.image.as_deref()?).ok());
+    let name = model::container(pod, &container.name)
+        .and_then(|spec| images::name::parse(spec.image.as_deref()?).ok());
     name.map_or_else(|| container.image.clone(), |name| name.whole())
 }
 
@@ -91,7 +117,11 @@ pub(super) fn labels(path: &str, pod: Option<&Pod>, [container, image, name]: [&
 }
 
 pub(super) fn add(metric: &mut Metric, labels: &Labels, more: &[(&str, &str)], value: f64) {
-    let mut labels: Vec<_> = labels.iter().map(|(name, value)| (*name, value.as_str())).chain(more.iter().copied()).collect();
+    let mut labels: Vec<_> = labels
+        .iter()
+        .map(|(name, value)| (*name, value.as_str()))
+        .chain(more.iter().copied())
+        .collect();
     labels.sort_unstable();
     metric.add(&labels, value);
 }
@@ -100,7 +130,9 @@ pub(super) fn add(metric: &mut Metric, labels: &Labels, more: &[(&str, &str)], v
 type Part = fn(&Usage) -> Option<f64>;
 
 fn waited(pressure: Option<Pressure>, all: bool) -> Option<f64> {
-    pressure.map(|pressure| seconds((if all { pressure.full } else { pressure.some }).microseconds * 1000))
+    pressure.map(|pressure| {
+        seconds((if all { pressure.full } else { pressure.some }).microseconds * 1000)
+    })
 }
 
 /// Name, type, help text and value of each metric.
@@ -108,78 +140,145 @@ const PARTS: [(&str, &str, &str, Part); 23] = [
     ("cpu_usage_seconds_total", "counter", "Cumulative cpu time consumed in seconds.", |usage| {
         Some(seconds(usage.cpu_nanoseconds))
     }),
-    ("cpu_user_seconds_total", "counter", "Cumulative user cpu time consumed in seconds.", |usage| {
-        Some(seconds(usage.cpu_parts.0))
+    (
+        "cpu_user_seconds_total",
+        "counter",
+        "Cumulative user cpu time consumed in seconds.",
+        |usage| Some(seconds(usage.cpu_parts.0)),
+    ),
+    (
+        "cpu_system_seconds_total",
+        "counter",
+        "Cumulative system cpu time consumed in seconds.",
+        |usage| Some(seconds(usage.cpu_parts.1)),
+    ),
+    (
+        "cpu_cfs_periods_total",
+        "counter",
+        "Number of elapsed enforcement period intervals.",
+        |usage| Some(number(usage.throttling.periods)),
+    ),
+    (
+        "cpu_cfs_throttled_periods_total",
+        "counter",
+        "Number of throttled period intervals.",
+        |usage| Some(number(usage.throttling.throttled)),
+    ),
+    (
+        "cpu_cfs_throttled_seconds_total",
+        "counter",
+        "Total time duration the container has been throttled.",
+        |usage| Some(seconds(usage.throttling.nanoseconds)),
+    ),
+    ("memory_working_set_bytes", "gauge", "Current working set in bytes.", |usage| {
+        Some(number(usage.memory_working_set))
     }),
-    ("cpu_system_seconds_total", "counter", "Cumulative system cpu time consumed in seconds.", |usage| {
-        Some(seconds(usage.cpu_parts.1))
+    (
+        "memory_usage_bytes",
+        "gauge",
+        "Current memory usage in bytes, including all memory.",
+        |usage| Some(number(usage.memory_usage)),
+    ),
+    ("memory_max_usage_bytes", "gauge", "Maximum memory usage recorded in bytes", |usage| {
+        usage.memory_peak.map(number)
     }),
-    ("cpu_cfs_periods_total", "counter", "Number of elapsed enforcement period intervals.", |usage| {
-        Some(number(usage.throttling.periods))
-    }),
-    ("cpu_cfs_throttled_periods_total", "counter", "Number of throttled period intervals.", |usage| {
-        Some(number(usage.throttling.throttled))
-    }),
-    ("cpu_cfs_throttled_seconds_total", "counter", "Total time duration the container has been throttled.", |usage| {
-        Some(seconds(usage.throttling.nanoseconds))
-    }),
-    ("memory_working_set_bytes", "gauge", "Current working set in bytes.", |usage| Some(number(usage.memory_working_set))),
-    ("memory_usage_bytes", "gauge", "Current memory usage in bytes, including all memory.", |usage| {
-        Some(number(usage.memory_usage))
-    }),
-    ("memory_max_usage_bytes", "gauge", "Maximum memory usage recorded in bytes", |usage| usage.memory_peak.map(number)),
     ("memory_rss", "gauge", "Size of RSS in bytes.", |usage| Some(number(usage.memory_rss))),
-    ("memory_cache", "gauge", "Number of bytes of page cache memory.", |usage| Some(number(usage.memory_cache))),
-    ("memory_mapped_file", "gauge", "Size of memory mapped files in bytes.", |usage| Some(number(usage.memory_mapped))),
-    ("memory_swap", "gauge", "Container swap usage in bytes.", |usage| Some(number(usage.memory_swap))),
-    ("memory_failcnt", "counter", "Number of times that memory usage hit the limit", |usage| Some(number(usage.limit_hits))),
-    ("oom_events_total", "counter", "Count of out of memory events observed for the container", |usage| {
-        Some(number(usage.oom_kills))
+    ("memory_cache", "gauge", "Number of bytes of page cache memory.", |usage| {
+        Some(number(usage.memory_cache))
     }),
-    ("threads", "gauge", "Number of threads running inside the container", |usage| Some(number(usage.processes))),
-    ("threads_max", "gauge", "Maximum number of threads in the container, 0 if unlimited", |usage| {
-        Some(number(usage.processes_max.unwrap_or(0)))
+    ("memory_mapped_file", "gauge", "Size of memory mapped files in bytes.", |usage| {
+        Some(number(usage.memory_mapped))
     }),
-    ("pressure_cpu_stalled_seconds_total", "counter", "Time in which all tasks waited for CPU.", |usage| {
-        waited(usage.pressures.cpu, true)
+    ("memory_swap", "gauge", "Container swap usage in bytes.", |usage| {
+        Some(number(usage.memory_swap))
     }),
-    ("pressure_cpu_waiting_seconds_total", "counter", "Time in which some task waited for CPU.", |usage| {
-        waited(usage.pressures.cpu, false)
+    ("memory_failcnt", "counter", "Number of times that memory usage hit the limit", |usage| {
+        Some(number(usage.limit_hits))
     }),
-    ("pressure_memory_stalled_seconds_total", "counter", "Time in which all tasks waited for memory.", |usage| {
-        waited(usage.pressures.memory, true)
+    (
+        "oom_events_total",
+        "counter",
+        "Count of out of memory events observed for the container",
+        |usage| Some(number(usage.oom_kills)),
+    ),
+    ("threads", "gauge", "Number of threads running inside the container", |usage| {
+        Some(number(usage.processes))
     }),
-    ("pressure_memory_waiting_seconds_total", "counter", "Time in which some task waited for memory.", |usage| {
-        waited(usage.pressures.memory, false)
-    }),
-    ("pressure_io_stalled_seconds_total", "counter", "Time in which all tasks waited for I/O.", |usage| {
-        waited(usage.pressures.io, true)
-    }),
-    ("pressure_io_waiting_seconds_total", "counter", "Time in which some task waited for I/O.", |usage| {
-        waited(usage.pressures.io, false)
-    }),
+    (
+        "threads_max",
+        "gauge",
+        "Maximum number of threads in the container, 0 if unlimited",
+        |usage| Some(number(usage.processes_max.unwrap_or(0))),
+    ),
+    (
+        "pressure_cpu_stalled_seconds_total",
+        "counter",
+        "Time in which all tasks waited for CPU.",
+        |usage| waited(usage.pressures.cpu, true),
+    ),
+    (
+        "pressure_cpu_waiting_seconds_total",
+        "counter",
+        "Time in which some task waited for CPU.",
+        |usage| waited(usage.pressures.cpu, false),
+    ),
+    (
+        "pressure_memory_stalled_seconds_total",
+        "counter",
+        "Time in which all tasks waited for memory.",
+        |usage| waited(usage.pressures.memory, true),
+    ),
+    (
+        "pressure_memory_waiting_seconds_total",
+        "counter",
+        "Time in which some task waited for memory.",
+        |usage| waited(usage.pressures.memory, false),
+    ),
+    (
+        "pressure_io_stalled_seconds_total",
+        "counter",
+        "Time in which all tasks waited for I/O.",
+        |usage| waited(usage.pressures.io, true),
+    ),
+    (
+        "pressure_io_waiting_seconds_total",
+        "counter",
+        "Time in which some task waited for I/O.",
+        |usage| waited(usage.pressures.io, false),
+    ),
 ];
 
 fn used(cgroups: &[Cgroup]) -> Vec<Metric> {
     let metric = |(name, kind, help, part): (&str, &'static str, &'static str, Part)| {
         let mut metric = Metric::new(format!("container_{name}"), kind, help);
         // There is no per-CPU breakdown.
-        let more: &[(&str, &str)] = if name == "cpu_usage_seconds_total" { &[("cpu", "total")] } else { &[] };
+        let more: &[(&str, &str)] =
+            if name == "cpu_usage_seconds_total" { &[("cpu", "total")] } else { &[] };
         for Cgroup { labels, details, .. } in cgroups {
             // Without a quota, a dashboard's ratio of throttled periods would be 0/0.
-            if let Some(value) = part(&details.usage).filter(|_| details.cpu_quota.is_some() || !name.starts_with("cpu_cfs_")) {
+            if let Some(value) = part(&details.usage)
+                .filter(|_| details.cpu_quota.is_some() || !name.starts_with("cpu_cfs_"))
+            {
                 add(&mut metric, labels, more, value);
             }
         }
         metric
     };
-    let mut failures =
-        Metric::new("container_memory_failures_total", "counter", "Cumulative count of memory allocation failures.");
+    let mut failures = Metric::new(
+        "container_memory_failures_total",
+        "counter",
+        "Cumulative count of memory allocation failures.",
+    );
     for Cgroup { labels, details, .. } in cgroups {
         let (all, major) = details.usage.page_faults;
         for (kind, count) in [("pgfault", all), ("pgmajfault", major)] {
             for scope in ["container", "hierarchy"] {
-                add(&mut failures, labels, &[("failure_type", kind), ("scope", scope)], number(count));
+                add(
+                    &mut failures,
+                    labels,
+                    &[("failure_type", kind), ("scope", scope)],
+                    number(count),
+                );
             }
         }
     }
@@ -190,7 +289,8 @@ fn used(cgroups: &[Cgroup]) -> Vec<Metric> {
 fn gauges(cgroups: &[Cgroup], now: jiff::Timestamp) -> Vec<Metric> {
     let gauge = |name: &str, help: &'static str, value: &dyn Fn(&CgroupDetails) -> Option<u64>| {
         let mut metric = Metric::new(format!("container_{name}"), "gauge", help);
-        let more: &[(&str, &str)] = if name == "ulimits_soft" { &[("ulimit", "max_open_files")] } else { &[] };
+        let more: &[(&str, &str)] =
+            if name == "ulimits_soft" { &[("ulimit", "max_open_files")] } else { &[] };
         for cgroup in cgroups {
             if let Some(value) = value(&cgroup.details) {
                 add(&mut metric, &cgroup.labels, more, number(value));
@@ -199,24 +299,45 @@ fn gauges(cgroups: &[Cgroup], now: jiff::Timestamp) -> Vec<Metric> {
         metric
     };
     vec![
-        gauge("spec_memory_limit_bytes", "Memory limit, 0 if unlimited.", &|cgroup| cgroup.usage.memory_limit.or(Some(0))),
-        gauge("spec_memory_swap_limit_bytes", "Swap limit, 0 if unlimited.", &|cgroup| cgroup.usage.swap_limit.or(Some(0))),
-        gauge("spec_memory_reservation_limit_bytes", "Memory reservation for the container.", &|_| Some(0)),
+        gauge("spec_memory_limit_bytes", "Memory limit, 0 if unlimited.", &|cgroup| {
+            cgroup.usage.memory_limit.or(Some(0))
+        }),
+        gauge("spec_memory_swap_limit_bytes", "Swap limit, 0 if unlimited.", &|cgroup| {
+            cgroup.usage.swap_limit.or(Some(0))
+        }),
+        gauge(
+            "spec_memory_reservation_limit_bytes",
+            "Memory reservation for the container.",
+            &|_| Some(0),
+        ),
         gauge("spec_cpu_quota", "CPU quota of the container.", &|cgroup| cgroup.cpu_quota),
         gauge("spec_cpu_period", "CPU period of the container.", &|cgroup| cgroup.cpu_period),
         gauge("spec_cpu_shares", "CPU share of the container.", &|cgroup| cgroup.cpu_shares),
-        gauge("start_time_seconds", "Start time since the epoch.", &|cgroup| (cgroup.started_at / 1_000_000_000).try_into().ok()),
-        gauge("last_seen", "Last time a container was seen by the exporter", &|_| now.as_second().try_into().ok()),
-        gauge("processes", "Number of processes running inside the container.", &|cgroup| Some(cgroup.processes)),
-        gauge("file_descriptors", "Number of files that the container has open.", &|cgroup| Some(cgroup.open_files)),
-        gauge("sockets", "Number of sockets that the container has open.", &|cgroup| Some(cgroup.sockets)),
-        gauge("ulimits_soft", "Soft ulimit of the container's root process.", &|cgroup| cgroup.open_files_max),
+        gauge("start_time_seconds", "Start time since the epoch.", &|cgroup| {
+            (cgroup.started_at / 1_000_000_000).try_into().ok()
+        }),
+        gauge("last_seen", "Last time a container was seen by the exporter", &|_| {
+            now.as_second().try_into().ok()
+        }),
+        gauge("processes", "Number of processes running inside the container.", &|cgroup| {
+            Some(cgroup.processes)
+        }),
+        gauge("file_descriptors", "Number of files that the container has open.", &|cgroup| {
+            Some(cgroup.open_files)
+        }),
+        gauge("sockets", "Number of sockets that the container has open.", &|cgroup| {
+            Some(cgroup.sockets)
+        }),
+        gauge("ulimits_soft", "Soft ulimit of the container's root process.", &|cgroup| {
+            cgroup.open_files_max
+        }),
     ]
 }
 
 fn machine(options: &Options) -> [Metric; 3] {
     let info = node_info(options);
-    let labels = [("boot_id", "bootID"), ("machine_id", "machineID"), ("system_uuid", "systemUUID")];
+    let labels =
+        [("boot_id", "bootID"), ("machine_id", "machineID"), ("system_uuid", "systemUUID")];
     let labels = labels.map(|(label, field)| (label, info[field].as_str().unwrap_or_default()));
     let gauge = |name: &'static str, help: &'static str, value: f64| {
         let mut metric = Metric::new(name, "gauge", help);
@@ -224,8 +345,16 @@ fn machine(options: &Options) -> [Metric; 3] {
         metric
     };
     [
-        gauge("machine_cpu_cores", "Number of logical CPU cores.", number(options.capacity.cpu_millis) / 1000.0),
-        gauge("machine_memory_bytes", "Amount of memory installed on the machine.", number(options.capacity.memory_bytes)),
+        gauge(
+            "machine_cpu_cores",
+            "Number of logical CPU cores.",
+            number(options.capacity.cpu_millis) / 1000.0,
+        ),
+        gauge(
+            "machine_memory_bytes",
+            "Amount of memory installed on the machine.",
+            number(options.capacity.memory_bytes),
+        ),
         gauge("machine_swap_bytes", "Amount of swap space on the machine.", number(swap_space())),
     ]
 }

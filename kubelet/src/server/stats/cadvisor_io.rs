@@ -15,16 +15,29 @@ use crate::{
     runtime::{Network, Traffic},
 };
 
-/// The `image` label of a pod's network series. cAdvisor reports them for the pause container, and queries select `image!=""`.
+/// The `image` label of a pod's network series. cAdvisor reports them for the pause container, and
+/// queries select `image!=""`.
 const SANDBOX_IMAGE: &str = "pause";
 
 /// A cgroup has series only for the devices on which the kernel has counted its I/O.
 pub(super) fn disks(cgroups: &[Cgroup]) -> Vec<Metric> {
-    let mut both = Metric::new("container_blkio_device_usage_total", "counter", "Bytes transferred to and from the device");
+    let mut both = Metric::new(
+        "container_blkio_device_usage_total",
+        "counter",
+        "Bytes transferred to and from the device",
+    );
     let mut metrics = Vec::new();
     for (name, operation) in [("reads", "Read"), ("writes", "Write")] {
-        let mut bytes = Metric::new(format!("container_fs_{name}_bytes_total"), "counter", "Cumulative count of bytes");
-        let mut count = Metric::new(format!("container_fs_{name}_total"), "counter", "Cumulative count of completed operations");
+        let mut bytes = Metric::new(
+            format!("container_fs_{name}_bytes_total"),
+            "counter",
+            "Cumulative count of bytes",
+        );
+        let mut count = Metric::new(
+            format!("container_fs_{name}_total"),
+            "counter",
+            "Cumulative count of completed operations",
+        );
         for Cgroup { labels, details, .. } in cgroups {
             for disk in &details.disks {
                 let transfer = if operation == "Read" { disk.read } else { disk.written };
@@ -33,7 +46,12 @@ pub(super) fn disks(cgroups: &[Cgroup]) -> Vec<Metric> {
                 let minor = disk.number.1.to_string();
                 add(&mut bytes, labels, &[device], number(transfer.bytes));
                 add(&mut count, labels, &[device], number(transfer.operations));
-                let more = [device, ("major", major.as_str()), ("minor", minor.as_str()), ("operation", operation)];
+                let more = [
+                    device,
+                    ("major", major.as_str()),
+                    ("minor", minor.as_str()),
+                    ("operation", operation),
+                ];
                 add(&mut both, labels, &more, number(transfer.bytes));
             }
         }
@@ -48,8 +66,13 @@ pub(super) fn file_systems(stats: &Stats, cgroups: &[Cgroup]) -> [Metric; 4] {
     let file_system = stats.node.file_system;
     let device = disk::device_name(stats.node.device);
     let device = [("device", device.as_str())];
-    let mut usage = Metric::new("container_fs_usage_bytes", "gauge", "Number of bytes in use on this file system.");
-    let mut limit = Metric::new("container_fs_limit_bytes", "gauge", "Capacity of this file system in bytes.");
+    let mut usage = Metric::new(
+        "container_fs_usage_bytes",
+        "gauge",
+        "Number of bytes in use on this file system.",
+    );
+    let mut limit =
+        Metric::new("container_fs_limit_bytes", "gauge", "Capacity of this file system in bytes.");
     let mut inodes = Metric::new("container_fs_inodes_total", "gauge", "Number of inodes");
     let mut free = Metric::new("container_fs_inodes_free", "gauge", "Number of available inodes");
     for cgroup in cgroups {
@@ -66,10 +89,16 @@ pub(super) fn file_systems(stats: &Stats, cgroups: &[Cgroup]) -> [Metric; 4] {
 pub(super) fn interfaces(stats: &Stats, driver: CgroupDriver) -> Vec<Metric> {
     type Part = fn(&Traffic) -> u64;
     let counters = fs::read_to_string("/proc/net/dev").unwrap_or_default();
-    let mut interfaces: Vec<(Labels, &str, Network)> =
-        traffic::of_node(&counters).into_iter().map(|(name, network)| (labels("", None, [""; 3]), name, network)).collect();
+    let mut interfaces: Vec<(Labels, &str, Network)> = traffic::of_node(&counters)
+        .into_iter()
+        .map(|(name, network)| (labels("", None, [""; 3]), name, network))
+        .collect();
     for one in &stats.pods {
-        let labels = labels(&driver.path(&config::cgroup(&one.pod)), Some(&one.pod), ["", SANDBOX_IMAGE, &one.sandbox_id]);
+        let labels = labels(
+            &driver.path(&config::cgroup(&one.pod)),
+            Some(&one.pod),
+            ["", SANDBOX_IMAGE, &one.sandbox_id],
+        );
         interfaces.extend(one.sandbox.network.map(|network| (labels, INTERFACE, network)));
     }
     let parts: [(&str, Part); 4] = [
@@ -81,9 +110,14 @@ pub(super) fn interfaces(stats: &Stats, driver: CgroupDriver) -> Vec<Metric> {
     let mut metrics = Vec::new();
     for (name, part) in parts {
         for direction in ["receive", "transmit"] {
-            let mut metric = Metric::new(format!("container_network_{direction}_{name}_total"), "counter", "Cumulative count");
+            let mut metric = Metric::new(
+                format!("container_network_{direction}_{name}_total"),
+                "counter",
+                "Cumulative count",
+            );
             for (labels, interface, network) in &interfaces {
-                let traffic = if direction == "receive" { &network.received } else { &network.sent };
+                let traffic =
+                    if direction == "receive" { &network.received } else { &network.sent };
                 add(&mut metric, labels, &[("interface", *interface)], number(part(traffic)));
             }
             metrics.push(metric);
@@ -107,8 +141,14 @@ mod tests {
             written: Transfer { bytes, operations: 2 },
             ..DiskUsage::default()
         };
-        let details = CgroupDetails { disks: vec![disk("/dev/sda", 7), disk("/dev/sdb", 9)], ..CgroupDetails::default() };
-        let text = write(&disks(&[Cgroup { labels: vec![("id", "/".to_owned())], details, stored_bytes: None }]), None);
+        let details = CgroupDetails {
+            disks: vec![disk("/dev/sda", 7), disk("/dev/sdb", 9)],
+            ..CgroupDetails::default()
+        };
+        let text = write(
+            &disks(&[Cgroup { labels: vec![("id", "/".to_owned())], details, stored_bytes: None }]),
+            None,
+        );
         for line in [
             r#"container_fs_writes_bytes_total{device="/dev/sda",id="/"} 7"#,
             r#"container_fs_writes_bytes_total{device="/dev/sdb",id="/"} 9"#,

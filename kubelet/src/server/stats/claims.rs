@@ -29,14 +29,28 @@ pub struct ClaimStats {
 /// Measures PVC volumes, omitting unresponsive file systems and block volumes.
 pub async fn measure(directories: Vec<ClaimMount>) -> Vec<ClaimStats> {
     // An async closure in this place crashes incremental builds of rustc 1.95.
-    futures::future::join_all(directories.into_iter().map(measure_claim)).await.into_iter().flatten().collect()
+    futures::future::join_all(directories.into_iter().map(measure_claim))
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
-async fn measure_claim(ClaimMount { volume, claim, path, is_query_in_flight, driver }: ClaimMount) -> Option<ClaimStats> {
+async fn measure_claim(
+    ClaimMount { volume, claim, path, is_query_in_flight, driver }: ClaimMount,
+) -> Option<ClaimStats> {
     let stats = tokio::time::timeout(DEADLINE, driver.measure(&path)).await.unwrap_or_default();
     // The usage of a block volume is unknown.
-    let room = tokio::time::timeout(DEADLINE, stat_file_system(path, is_query_in_flight)).await.ok().flatten()?;
-    Some(ClaimStats { volume, claim, file_system: stats.room.unwrap_or(room), is_abnormal: stats.is_abnormal })
+    let room = tokio::time::timeout(DEADLINE, stat_file_system(path, is_query_in_flight))
+        .await
+        .ok()
+        .flatten()?;
+    Some(ClaimStats {
+        volume,
+        claim,
+        file_system: stats.room.unwrap_or(room),
+        is_abnormal: stats.is_abnormal,
+    })
 }
 
 async fn stat_file_system(path: PathBuf, is_in_flight: Arc<AtomicBool>) -> Option<FileSystem> {
@@ -69,7 +83,12 @@ mod tests {
             is_query_in_flight: Arc::new(AtomicBool::new(is_in_flight)),
             driver: Arc::new(StatsCache::new(&csi)),
         };
-        let found = measure(vec![directory("/", false), directory("/tmp", true), directory("/dev/null", false)]).await;
+        let found = measure(vec![
+            directory("/", false),
+            directory("/tmp", true),
+            directory("/dev/null", false),
+        ])
+        .await;
         assert_eq!(found.iter().map(|one| one.volume.as_str()).collect::<Vec<_>>(), ["/"]);
         assert!(found[0].file_system.capacity_bytes > 0);
     }

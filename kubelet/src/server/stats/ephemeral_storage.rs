@@ -1,4 +1,5 @@
-//! Ephemeral storage that pods use besides their writable layers: logs, and volumes that the kubelet creates.
+//! Ephemeral storage that pods use besides their writable layers: logs, and volumes that the
+//! kubelet creates.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -33,7 +34,9 @@ pub struct VolumeUsage {
 /// Measures each pod and stores the result in its `kept` field.
 pub async fn measure(options: &Options, pods: &mut [PodStats]) {
     let one = |one: &PodStats| {
-        let logs = one.containers.iter().map(|(container, _)| container.log_path.parent().map(PathBuf::from).unwrap_or_default());
+        let logs = one.containers.iter().map(|(container, _)| {
+            container.log_path.parent().map(PathBuf::from).unwrap_or_default()
+        });
         of_pod(options.root.clone(), Arc::clone(&one.pod), logs.collect())
     };
     let looks: Vec<_> = pods.iter().map(one).collect();
@@ -45,17 +48,24 @@ pub async fn measure(options: &Options, pods: &mut [PodStats]) {
 
 async fn of_pod(root: PathBuf, pod: Arc<Pod>, logs: Vec<PathBuf>) -> EphemeralUsage {
     let all = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-    let own = all.iter().filter_map(|volume| Some((volume, volumes::own_folder(&root, &pod, volume)?)));
+    let own =
+        all.iter().filter_map(|volume| Some((volume, volumes::own_folder(&root, &pod, volume)?)));
     let volumes = own.map(|(volume, directory)| measured(volume, directory));
-    let (logs, volumes) = future::join(future::join_all(logs.into_iter().map(dir_size::of)), future::join_all(volumes)).await;
+    let (logs, volumes) = future::join(
+        future::join_all(logs.into_iter().map(dir_size::of)),
+        future::join_all(volumes),
+    )
+    .await;
     EphemeralUsage { logs, volumes }
 }
 
 async fn measured(volume: &Volume, directory: PathBuf) -> VolumeUsage {
     let place = directory.clone();
-    let room = tokio::task::spawn_blocking(move || disk::file_system(&place)).await.unwrap_or_default();
-    let on_disk =
-        volume.empty_dir.as_ref().is_some_and(|empty| !matches!(empty.medium.as_deref(), Some(medium) if !medium.is_empty()));
+    let room =
+        tokio::task::spawn_blocking(move || disk::file_system(&place)).await.unwrap_or_default();
+    let on_disk = volume.empty_dir.as_ref().is_some_and(
+        |empty| !matches!(empty.medium.as_deref(), Some(medium) if !medium.is_empty()),
+    );
     VolumeUsage {
         name: volume.name.clone(),
         size: dir_size::of(directory).await,

@@ -1,4 +1,5 @@
-//! Renders stats as Prometheus metrics for `/metrics/resource`, which metrics-server reads, and for the kubelet's `/metrics`.
+//! Renders stats as Prometheus metrics for `/metrics/resource`, which metrics-server reads, and for
+//! the kubelet's `/metrics`.
 
 use std::{borrow::Cow, collections::BTreeMap, fmt::Write, sync::Arc};
 
@@ -24,7 +25,11 @@ pub(super) struct Metric {
 }
 
 impl Metric {
-    pub(super) fn new(name: impl Into<Cow<'static, str>>, kind: &'static str, help: &'static str) -> Self {
+    pub(super) fn new(
+        name: impl Into<Cow<'static, str>>,
+        kind: &'static str,
+        help: &'static str,
+    ) -> Self {
         Self { name: name.into(), kind, help, samples: Vec::new() }
     }
 
@@ -33,8 +38,12 @@ impl Metric {
     }
 
     pub(super) fn add(&mut self, labels: &[(&str, &str)], value: f64) {
-        let labels: Vec<_> = labels.iter().map(|(name, value)| format!("{name}={value:?}")).collect();
-        self.samples.push((if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) }, value));
+        let labels: Vec<_> =
+            labels.iter().map(|(name, value)| format!("{name}={value:?}")).collect();
+        self.samples.push((
+            if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) },
+            value,
+        ));
     }
 }
 
@@ -42,7 +51,11 @@ pub(super) fn write(metrics: &[Metric], milliseconds: Option<i64>) -> String {
     let mut text = String::new();
     for metric in metrics {
         // Writing to a String cannot fail.
-        let _ = writeln!(text, "# HELP {} {}\n# TYPE {} {}", metric.name, metric.help, metric.name, metric.kind);
+        let _ = writeln!(
+            text,
+            "# HELP {} {}\n# TYPE {} {}",
+            metric.name, metric.help, metric.name, metric.kind
+        );
         for (labels, value) in &metric.samples {
             let at = milliseconds.map(|at| format!(" {at}")).unwrap_or_default();
             let _ = writeln!(text, "{}{labels} {value}{at}", metric.name);
@@ -69,22 +82,42 @@ pub async fn resource(options: &Options, pods: &Pods) -> String {
 fn resources(all_stats: &Stats) -> Vec<Metric> {
     let counter = |name, help| Metric::new(name, "counter", help);
     let gauge = |name, help| Metric::new(name, "gauge", help);
-    let mut container_cpu =
-        counter("container_cpu_usage_seconds_total", "[STABLE] Cumulative cpu time consumed by the container in core-seconds");
-    let mut container_memory =
-        gauge("container_memory_working_set_bytes", "[STABLE] Current working set of the container in bytes");
-    let mut container_start =
-        gauge("container_start_time_seconds", "[STABLE] Start time of the container since unix epoch in seconds");
-    let mut node_cpu =
-        counter("node_cpu_usage_seconds_total", "[STABLE] Cumulative cpu time consumed by the node in core-seconds");
-    let mut node_memory = gauge("node_memory_working_set_bytes", "[STABLE] Current working set of the node in bytes");
-    let mut pod_cpu = counter("pod_cpu_usage_seconds_total", "[STABLE] Cumulative cpu time consumed by the pod in core-seconds");
-    let mut pod_memory = gauge("pod_memory_working_set_bytes", "[STABLE] Current working set of the pod in bytes");
-    let mut container_swap = gauge("container_swap_usage_bytes", "[ALPHA] Current amount of the container swap usage in bytes");
-    let mut node_swap = gauge("node_swap_usage_bytes", "[ALPHA] Current swap usage of the node in bytes");
-    let mut pod_swap = gauge("pod_swap_usage_bytes", "[ALPHA] Current amount of the pod swap usage in bytes");
-    let mut failed =
-        gauge("resource_scrape_error", "[STABLE] 1 if there was an error while getting container metrics, 0 otherwise");
+    let mut container_cpu = counter(
+        "container_cpu_usage_seconds_total",
+        "[STABLE] Cumulative cpu time consumed by the container in core-seconds",
+    );
+    let mut container_memory = gauge(
+        "container_memory_working_set_bytes",
+        "[STABLE] Current working set of the container in bytes",
+    );
+    let mut container_start = gauge(
+        "container_start_time_seconds",
+        "[STABLE] Start time of the container since unix epoch in seconds",
+    );
+    let mut node_cpu = counter(
+        "node_cpu_usage_seconds_total",
+        "[STABLE] Cumulative cpu time consumed by the node in core-seconds",
+    );
+    let mut node_memory =
+        gauge("node_memory_working_set_bytes", "[STABLE] Current working set of the node in bytes");
+    let mut pod_cpu = counter(
+        "pod_cpu_usage_seconds_total",
+        "[STABLE] Cumulative cpu time consumed by the pod in core-seconds",
+    );
+    let mut pod_memory =
+        gauge("pod_memory_working_set_bytes", "[STABLE] Current working set of the pod in bytes");
+    let mut container_swap = gauge(
+        "container_swap_usage_bytes",
+        "[ALPHA] Current amount of the container swap usage in bytes",
+    );
+    let mut node_swap =
+        gauge("node_swap_usage_bytes", "[ALPHA] Current swap usage of the node in bytes");
+    let mut pod_swap =
+        gauge("pod_swap_usage_bytes", "[ALPHA] Current amount of the pod swap usage in bytes");
+    let mut failed = gauge(
+        "resource_scrape_error",
+        "[STABLE] 1 if there was an error while getting container metrics, 0 otherwise",
+    );
     for one in &all_stats.pods {
         let pod = [("namespace", model::namespace(&one.pod)), ("pod", model::name(&one.pod))];
         for (container, stats) in &one.containers {
@@ -103,25 +136,52 @@ fn resources(all_stats: &Stats) -> Vec<Metric> {
     node_swap.add(&[], number(all_stats.node.node.memory_swap));
     failed.add(&[], 0.0);
     let containers = [container_cpu, container_memory, container_swap, container_start];
-    containers.into_iter().chain([node_cpu, node_memory, node_swap, pod_cpu, pod_memory, pod_swap, failed]).collect()
+    containers
+        .into_iter()
+        .chain([node_cpu, node_memory, node_swap, pod_cpu, pod_memory, pod_swap, failed])
+        .collect()
 }
 
 /// Renders the kubelet's own metrics for `/metrics`.
 pub async fn kubelet(options: &Options, pods: &Pods) -> String {
     let stats = gather(options, pods).await;
-    let mut name = Metric::new("kubelet_node_name", "gauge", "[ALPHA] The node's name. The count is always 1.");
+    let mut name = Metric::new(
+        "kubelet_node_name",
+        "gauge",
+        "[ALPHA] The node's name. The count is always 1.",
+    );
     name.add(&[("node", &options.node_name)], 1.0);
-    let mut running = Metric::new("kubelet_running_pods", "gauge", "[BETA] Number of pods that have a running pod sandbox");
+    let mut running = Metric::new(
+        "kubelet_running_pods",
+        "gauge",
+        "[BETA] Number of pods that have a running pod sandbox",
+    );
     running.add(&[], number(stats.pods.len() as u64));
-    let mut containers = Metric::new("kubelet_running_containers", "gauge", "[ALPHA] Number of containers currently running");
+    let mut containers = Metric::new(
+        "kubelet_running_containers",
+        "gauge",
+        "[ALPHA] Number of containers currently running",
+    );
     let count: usize = stats.pods.iter().map(|one| one.containers.len()).sum();
     containers.add(&[("container_state", "running")], number(count as u64));
-    let mut build = Metric::new("kubernetes_build_info", "gauge", "[ALPHA] Always 1, labeled with the node's Kubernetes version");
-    let labels =
-        [("compiler", "rustc"), ("git_version", version::GIT_VERSION), ("major", version::MAJOR), ("minor", version::MINOR)];
+    let mut build = Metric::new(
+        "kubernetes_build_info",
+        "gauge",
+        "[ALPHA] Always 1, labeled with the node's Kubernetes version",
+    );
+    let labels = [
+        ("compiler", "rustc"),
+        ("git_version", version::GIT_VERSION),
+        ("major", version::MAJOR),
+        ("minor", version::MINOR),
+    ];
     build.add(&labels, 1.0);
     let mut metrics = vec![name, running, containers, build, total_volumes(&pods.list(), &stats)];
-    metrics.extend(["client", "server"].into_iter().filter_map(|role| certificate(role, &(options.certificate)(), stats.at)));
+    metrics.extend(
+        ["client", "server"]
+            .into_iter()
+            .filter_map(|role| certificate(role, &(options.certificate)(), stats.at)),
+    );
     metrics.extend(started(&pods.started.list()));
     metrics.extend(volumes(&stats));
     write(&metrics, None)
@@ -144,11 +204,18 @@ fn total_volumes(pods: &[Arc<Pod>], stats: &Stats) -> Metric {
     metric
 }
 
-/// The TTL of the node's certificate, which has both roles. The node loses access if it expires before renewal.
+/// The TTL of the node's certificate, which has both roles. The node loses access if it expires
+/// before renewal.
 fn certificate(role: &str, own: &CertifiedKey, now: jiff::Timestamp) -> Option<Metric> {
-    let ends = x509_parser::parse_x509_certificate(own.end_entity_cert().ok()?).ok()?.1.validity().not_after.timestamp();
+    let ends = x509_parser::parse_x509_certificate(own.end_entity_cert().ok()?)
+        .ok()?
+        .1
+        .validity()
+        .not_after
+        .timestamp();
     let help = "[ALPHA] Gauge of the TTL (time-to-live) of the Kubelet's certificate, in seconds";
-    let mut metric = Metric::new(format!("kubelet_certificate_manager_{role}_ttl_seconds"), "gauge", help);
+    let mut metric =
+        Metric::new(format!("kubelet_certificate_manager_{role}_ttl_seconds"), "gauge", help);
     #[allow(clippy::cast_precision_loss, reason = "metrics are floating-point numbers")]
     metric.add(&[], (ends - now.as_second()) as f64);
     Some(metric)
@@ -160,50 +227,84 @@ fn started(list: &[(Key, u64)]) -> Vec<Metric> {
     for (Key { metric, kind, exit_code }, count) in list {
         let name = format!("kubelet_{metric}");
         if metrics.last().is_none_or(|metric| metric.name != name) {
-            let help = "[ALPHA] Cumulative number of pods and containers that started, failed to start or terminated";
+            let help = "[ALPHA] Cumulative number of pods and containers that started, failed to \
+                        start or terminated";
             metrics.push(Metric::new(name, "counter", help));
         }
         let code = exit_code.map(|code| code.to_string());
         let mut labels = vec![("container_type", *kind)];
         labels.retain(|(_, kind)| !kind.is_empty());
         labels.extend(code.as_deref().map(|code| ("exit_code", code)));
-        metrics.iter_mut().last().into_iter().for_each(|metric| metric.add(&labels, number(*count)));
+        metrics
+            .iter_mut()
+            .last()
+            .into_iter()
+            .for_each(|metric| metric.add(&labels, number(*count)));
     }
     metrics
 }
 
 /// The `kubelet_volume_stats_*` metrics of PVCs, used by dashboards and alerts.
 fn volumes(stats: &Stats) -> Vec<Metric> {
-    let all = || stats.pods.iter().flat_map(|one| one.claims.iter().map(|claim| (model::namespace(&one.pod), claim)));
+    let all = || {
+        stats
+            .pods
+            .iter()
+            .flat_map(|one| one.claims.iter().map(|claim| (model::namespace(&one.pod), claim)))
+    };
     let metric = |name, help, value: fn(&FileSystem) -> u64| {
         let mut metric = Metric::new(name, "gauge", help);
         for (namespace, stats) in all() {
-            metric.add(&[("namespace", namespace), ("persistentvolumeclaim", &stats.claim)], number(value(&stats.file_system)));
+            metric.add(
+                &[("namespace", namespace), ("persistentvolumeclaim", &stats.claim)],
+                number(value(&stats.file_system)),
+            );
         }
         metric
     };
     let bytes_used = |room: &FileSystem| room.capacity_bytes.saturating_sub(room.available_bytes);
-    let words = "[ALPHA] Abnormal volume health status. The count is either 1 or 0. 1 indicates the volume is unhealthy, 0 indicates \
-                 volume is healthy";
+    let words = "[ALPHA] Abnormal volume health status. The count is either 1 or 0. 1 indicates \
+                 the volume is unhealthy, 0 indicates volume is healthy";
     let mut health = Metric::new("kubelet_volume_stats_health_status_abnormal", "gauge", words);
     for (namespace, stats) in all() {
         if let Some(is_abnormal) = stats.is_abnormal {
-            let labels = [("namespace", namespace), ("persistentvolumeclaim", stats.claim.as_str())];
+            let labels =
+                [("namespace", namespace), ("persistentvolumeclaim", stats.claim.as_str())];
             health.add(&labels, number(u64::from(is_abnormal)));
         }
     }
     vec![
         health,
-        metric("kubelet_volume_stats_available_bytes", "[ALPHA] Number of available bytes in the volume", |room| {
-            room.available_bytes
-        }),
-        metric("kubelet_volume_stats_capacity_bytes", "[ALPHA] Capacity in bytes of the volume", |room| room.capacity_bytes),
-        metric("kubelet_volume_stats_inodes", "[ALPHA] Maximum number of inodes in the volume", |room| room.inodes),
-        metric("kubelet_volume_stats_inodes_free", "[ALPHA] Number of free inodes in the volume", |room| room.inodes_free),
-        metric("kubelet_volume_stats_inodes_used", "[ALPHA] Number of used inodes in the volume", |room| {
-            room.inodes.saturating_sub(room.inodes_free)
-        }),
-        metric("kubelet_volume_stats_used_bytes", "[ALPHA] Number of used bytes in the volume", bytes_used),
+        metric(
+            "kubelet_volume_stats_available_bytes",
+            "[ALPHA] Number of available bytes in the volume",
+            |room| room.available_bytes,
+        ),
+        metric(
+            "kubelet_volume_stats_capacity_bytes",
+            "[ALPHA] Capacity in bytes of the volume",
+            |room| room.capacity_bytes,
+        ),
+        metric(
+            "kubelet_volume_stats_inodes",
+            "[ALPHA] Maximum number of inodes in the volume",
+            |room| room.inodes,
+        ),
+        metric(
+            "kubelet_volume_stats_inodes_free",
+            "[ALPHA] Number of free inodes in the volume",
+            |room| room.inodes_free,
+        ),
+        metric(
+            "kubelet_volume_stats_inodes_used",
+            "[ALPHA] Number of used inodes in the volume",
+            |room| room.inodes.saturating_sub(room.inodes_free),
+        ),
+        metric(
+            "kubelet_volume_stats_used_bytes",
+            "[ALPHA] Number of used bytes in the volume",
+            bytes_used,
+        ),
     ]
 }
 
@@ -220,7 +321,8 @@ mod tests {
         let mut pod = Pod::default();
         pod.metadata.name = Some("web".into());
         pod.metadata.namespace = Some("n".into());
-        let usage = Usage { cpu_nanoseconds: 1_500_000_000, memory_working_set: 4096, ..Usage::default() };
+        let usage =
+            Usage { cpu_nanoseconds: 1_500_000_000, memory_working_set: 4096, ..Usage::default() };
         let stats = Stats {
             node: NodeStats { node: usage, ..NodeStats::default() },
             pods: vec![PodStats {
@@ -232,7 +334,11 @@ mod tests {
                 claims: vec![ClaimStats {
                     volume: "data".into(),
                     claim: "c".into(),
-                    file_system: FileSystem { capacity_bytes: 100, available_bytes: 30, ..FileSystem::default() },
+                    file_system: FileSystem {
+                        capacity_bytes: 100,
+                        available_bytes: 30,
+                        ..FileSystem::default()
+                    },
                     is_abnormal: Some(true),
                 }],
                 ephemeral_usage: EphemeralUsage::default(),
@@ -250,12 +356,33 @@ mod tests {
         let text = write(&started(&counts), None);
         assert!(text.contains("{container_type=\"container\",exit_code=\"139\"} 1\n"), "{text}");
         assert!(text.contains("\nkubelet_started_pods_total 3\n"), "{text}");
-        assert!(text.contains("\nkubelet_started_containers_total{container_type=\"container\"} 4\n"), "{text}");
+        assert!(
+            text.contains("\nkubelet_started_containers_total{container_type=\"container\"} 4\n"),
+            "{text}"
+        );
         let text = write(&volumes(&stats), None);
-        assert!(text.contains("kubelet_volume_stats_used_bytes{namespace=\"n\",persistentvolumeclaim=\"c\"} 70\n"), "{text}");
-        assert!(text.contains("health_status_abnormal{namespace=\"n\",persistentvolumeclaim=\"c\"} 1\n"), "{text}");
+        assert!(
+            text.contains(
+                "kubelet_volume_stats_used_bytes{namespace=\"n\",persistentvolumeclaim=\"c\"} 70\n"
+            ),
+            "{text}"
+        );
+        assert!(
+            text.contains(
+                "health_status_abnormal{namespace=\"n\",persistentvolumeclaim=\"c\"} 1\n"
+            ),
+            "{text}"
+        );
         let text = write(&resources(&stats), Some(7));
-        assert!(text.contains("pod_cpu_usage_seconds_total{namespace=\"n\",pod=\"web\"} 1.5 7\n"), "{text}");
-        assert!(text.contains("# TYPE node_memory_working_set_bytes gauge\nnode_memory_working_set_bytes 4096 7\n"), "{text}");
+        assert!(
+            text.contains("pod_cpu_usage_seconds_total{namespace=\"n\",pod=\"web\"} 1.5 7\n"),
+            "{text}"
+        );
+        assert!(
+            text.contains(
+                "# TYPE node_memory_working_set_bytes gauge\nnode_memory_working_set_bytes 4096 7\n"
+            ),
+            "{text}"
+        );
     }
 }

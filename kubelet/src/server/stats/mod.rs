@@ -71,12 +71,16 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
     let runtime = &options.runtime;
     let sandboxes = runtime.list_sandboxes().await.unwrap_or_default();
     let running = runtime.list_containers().await.unwrap_or_default();
-    let known: HashMap<_, _> = pods.list().into_iter().map(|pod| (model::uid(&pod).to_owned(), pod)).collect();
+    let known: HashMap<_, _> =
+        pods.list().into_iter().map(|pod| (model::uid(&pod).to_owned(), pod)).collect();
     let ready = sandboxes.into_iter().filter(|sandbox| sandbox.state == SandboxState::Ready);
     let looks = ready.filter_map(|sandbox| {
         let pod = Arc::clone(known.get(&sandbox.pod_uid)?);
         let inside = running.iter().filter(|container| container.sandbox_id == sandbox.id);
-        let inside: Vec<_> = inside.filter(|container| container.state == ContainerState::Running).cloned().collect();
+        let inside: Vec<_> = inside
+            .filter(|container| container.state == ContainerState::Running)
+            .cloned()
+            .collect();
         let claims = pods.claims_of(&sandbox.pod_uid);
         Some(async move {
             let stats = options.cgroups.sandbox_stats(&sandbox.id).await.ok()?;
@@ -100,10 +104,14 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
             })
         })
     });
-    // Collect the futures first: a stream holding the borrowing closure cannot be used in a spawned task.
+    // Collect the futures first: a stream holding the borrowing closure cannot be used in a spawned
+    // task.
     let looks: Vec<_> = looks.collect();
-    let mut all_stats: Vec<_> = stream::iter(looks).buffer_unordered(CONCURRENCY).filter_map(future::ready).collect().await;
-    all_stats.sort_by_key(|one| (model::namespace(&one.pod).to_owned(), model::name(&one.pod).to_owned()));
+    let mut all_stats: Vec<_> =
+        stream::iter(looks).buffer_unordered(CONCURRENCY).filter_map(future::ready).collect().await;
+    all_stats.sort_by_key(|one| {
+        (model::namespace(&one.pod).to_owned(), model::name(&one.pod).to_owned())
+    });
     Stats {
         node: options.cgroups.node_stats().await.unwrap_or_default(),
         pods: all_stats,
@@ -135,12 +143,17 @@ pub fn configuration(options: &Options) -> Value {
         hard.entry(name).or_insert_with(|| "0%".to_owned());
     }
     let soft = eviction.soft.iter().map(|(signal, (least, _))| (*signal, *least)).collect();
-    let grace_period: BTreeMap<_, _> =
-        eviction.soft.iter().map(|(signal, (_, grace_period))| (signal.name(), in_words(*grace_period))).collect();
-    let shutdown = configuration
-        .shutdown
+    let grace_period: BTreeMap<_, _> = eviction
+        .soft
         .iter()
-        .map(|period| json!({ "priority": period.priority, "shutdownGracePeriodSeconds": period.grace.as_secs() }));
+        .map(|(signal, (_, grace_period))| (signal.name(), in_words(*grace_period)))
+        .collect();
+    let shutdown = configuration.shutdown.iter().map(|period| {
+        json!({
+            "priority": period.priority,
+            "shutdownGracePeriodSeconds": period.grace.as_secs(),
+        })
+    });
     let own = json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
@@ -152,15 +165,26 @@ pub fn configuration(options: &Options) -> Value {
         "systemReserved": configuration.reserved[1].describe(),
         "port": options.listen.port(),
         "allowedUnsafeSysctls": configuration.unsafe_sysctls,
-        "crashLoopBackOff": { "maxContainerRestartPeriod": in_words(configuration.restart_wait_max) },
+        "crashLoopBackOff": {
+            "maxContainerRestartPeriod": in_words(configuration.restart_wait_max),
+        },
         "cpuManagerPolicy": if configuration.cpu_policy.is_exclusive { "static" } else { "none" },
-        "memoryManagerPolicy": if configuration.memory_of_nodes.is_some() { "Static" } else { "None" },
-        "memorySwap": { "swapBehavior": if configuration.limited_swap { "LimitedSwap" } else { "NoSwap" } },
+        "memoryManagerPolicy": if configuration.memory_of_nodes.is_some() {
+            "Static"
+        } else { "None" },
+        "memorySwap": {
+            "swapBehavior": if configuration.limited_swap { "LimitedSwap" } else { "NoSwap" },
+        },
         "singleProcessOOMKill": configuration.kills_singly,
         "protectKernelDefaults": configuration.protects_kernel,
         "topologyManagerPolicy": configuration.placement.policy.name(),
-        "topologyManagerScope": if configuration.placement.is_per_pod { "pod" } else { "container" },
-        "containerLogMaxSize": configuration.logs.bytes_max.map_or_else(|| "-1".to_owned(), |bytes| bytes.to_string()),
+        "topologyManagerScope": if configuration.placement.is_per_pod { "pod" } else {
+            "container"
+        },
+        "containerLogMaxSize": configuration.logs.bytes_max.map_or_else(
+            || "-1".to_owned(),
+            |bytes| bytes.to_string(),
+        ),
         "containerLogMaxFiles": configuration.logs.files_max,
         "containerLogMonitorInterval": in_words(configuration.logs_period),
         "enableSystemLogHandler": configuration.system_logs,
@@ -171,7 +195,9 @@ pub fn configuration(options: &Options) -> Value {
     });
     let images_and_eviction = json!({
         "cgroupDriver": options.cgroups.driver().name(),
-        "containerRuntimeEndpoint": configuration.runtime_endpoint.as_ref().map(ToString::to_string).unwrap_or_default(),
+        "containerRuntimeEndpoint": configuration.runtime_endpoint.as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
         "evictionHard": hard,
         "evictionSoft": thresholds(&soft),
         "evictionSoftGracePeriod": grace_period,

@@ -22,7 +22,11 @@ struct Sample {
 
 impl Rates {
     /// Records a sample for each entry and sets its `cpu_rate`. Drops the samples of absent keys.
-    pub fn update<'a>(&mut self, now: Timestamp, all: impl Iterator<Item = (String, &'a mut Usage)>) {
+    pub fn update<'a>(
+        &mut self,
+        now: Timestamp,
+        all: impl Iterator<Item = (String, &'a mut Usage)>,
+    ) {
         let mut seen = BTreeMap::new();
         for (name, usage) in all {
             let fresh = Sample { at: now, cpu_nanoseconds: usage.cpu_nanoseconds, rate: None };
@@ -32,7 +36,10 @@ impl Rates {
                     return *before;
                 }
                 let used = u128::from(usage.cpu_nanoseconds.saturating_sub(before.cpu_nanoseconds));
-                Sample { rate: u64::try_from(used * 1_000_000_000 / elapsed.as_nanos()).ok(), ..fresh }
+                Sample {
+                    rate: u64::try_from(used * 1_000_000_000 / elapsed.as_nanos()).ok(),
+                    ..fresh
+                }
             });
             usage.cpu_rate = next.rate;
             seen.insert(name, next);
@@ -56,7 +63,11 @@ mod tests {
         };
         assert_eq!(look(0, 5_000), None);
         assert_eq!(look(2_000, 1_000_005_000), Some(500_000_000));
-        assert_eq!(look(2_100, 9_000_000_000), Some(500_000_000), "the previous rate is reused within the minimum interval");
+        assert_eq!(
+            look(2_100, 9_000_000_000),
+            Some(500_000_000),
+            "the previous rate is reused within the minimum interval"
+        );
         assert_eq!(look(4_000, 1_000_005_000), Some(0));
     }
 }

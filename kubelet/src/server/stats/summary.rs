@@ -6,7 +6,9 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::{ClaimStats, PodStats, Rates, Stats, ephemeral_storage, ephemeral_storage::VolumeUsage, gather};
+use super::{
+    ClaimStats, PodStats, Rates, Stats, ephemeral_storage, ephemeral_storage::VolumeUsage, gather,
+};
 use crate::{
     Options, eviction,
     network::traffic,
@@ -28,7 +30,9 @@ pub async fn summary(options: &Options, pods: &Pods, rates: &Mutex<Rates>) -> Va
 /// Adds the node stats that do not come from cgroups: boot time, network interfaces and processes.
 fn add_host_stats(node: &mut Value, at: &str) {
     let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
-    let began = read("/proc/stat").lines().find_map(|line| line.strip_prefix("btime ")?.trim().parse().ok());
+    let began = read("/proc/stat")
+        .lines()
+        .find_map(|line| line.strip_prefix("btime ")?.trim().parse().ok());
     node["startTime"] = json!(began.and_then(|began| Timestamp::from_second(began).ok()).map(time));
     node["network"] = network(at, &traffic::of_node(&read("/proc/net/dev")));
     if let Some(processes) = eviction::processes() {
@@ -46,7 +50,10 @@ fn network(at: &str, interfaces: &[(&str, Network)]) -> Value {
             "txBytes": network.sent.bytes, "txErrors": network.sent.errors,
         })
     };
-    let mut summary = interfaces.iter().find(|(name, _)| *name == "eth0").map_or_else(|| json!({ "name": "" }), one);
+    let mut summary = interfaces
+        .iter()
+        .find(|(name, _)| *name == "eth0")
+        .map_or_else(|| json!({ "name": "" }), one);
     summary["time"] = json!(at);
     summary["interfaces"] = interfaces.iter().map(one).collect();
     summary
@@ -56,10 +63,16 @@ fn network(at: &str, interfaces: &[(&str, Network)]) -> Value {
 fn usages(all_stats: &mut Stats) -> impl Iterator<Item = (String, &mut Usage)> {
     let pods = all_stats.pods.iter_mut().flat_map(|one| {
         let pod = (model::uid(&one.pod).to_owned(), &mut one.sandbox.usage);
-        let containers = one.containers.iter_mut().map(|(container, stats)| (container.id.clone(), &mut stats.usage));
+        let containers = one
+            .containers
+            .iter_mut()
+            .map(|(container, stats)| (container.id.clone(), &mut stats.usage));
         std::iter::once(pod).chain(containers)
     });
-    let node = [("node".to_owned(), &mut all_stats.node.node), ("pods".to_owned(), &mut all_stats.node.pods)];
+    let node = [
+        ("node".to_owned(), &mut all_stats.node.node),
+        ("pods".to_owned(), &mut all_stats.node.pods),
+    ];
     let system = all_stats.node.system.as_mut().map(|(usage, _)| ("system".to_owned(), usage));
     node.into_iter().chain(system).chain(pods)
 }
@@ -132,7 +145,12 @@ fn file_system(at: &str, room: &FileSystem, used_bytes: u64, inodes_used: u64) -
     })
 }
 
-fn container(at: &str, room: &FileSystem, (container, stats): &(Container, ContainerStats), log: (u64, u64)) -> Value {
+fn container(
+    at: &str,
+    room: &FileSystem,
+    (container, stats): &(Container, ContainerStats),
+    log: (u64, u64),
+) -> Value {
     let summary = json!({
         "name": container.name,
         "startTime": time_of(container.started_at),
@@ -147,17 +165,24 @@ fn container(at: &str, room: &FileSystem, (container, stats): &(Container, Conta
 fn pod(at: &str, room: &FileSystem, all_stats: &PodStats) -> Value {
     let usage = &all_stats.sandbox.usage;
     let kept = &all_stats.ephemeral_usage;
-    let written = all_stats.containers.iter().map(|(_, stats)| (stats.written_bytes, stats.written_inodes));
+    let written =
+        all_stats.containers.iter().map(|(_, stats)| (stats.written_bytes, stats.written_inodes));
     let volumes = kept.volumes.iter().filter(|volume| volume.is_on_disk).map(|volume| volume.size);
     let written = written.chain(kept.logs.iter().copied()).chain(volumes);
-    let written: (u64, u64) = written.fold((0, 0), |sum, (bytes, inodes)| (sum.0 + bytes, sum.1 + inodes));
+    let written: (u64, u64) =
+        written.fold((0, 0), |sum, (bytes, inodes)| (sum.0 + bytes, sum.1 + inodes));
     let logs = kept.logs.iter().copied().chain(std::iter::repeat((0, 0)));
     let mut summary = json!({
         "podRef": {
-            "name": model::name(&all_stats.pod), "namespace": model::namespace(&all_stats.pod), "uid": model::uid(&all_stats.pod),
+            "name": model::name(&all_stats.pod),
+            "namespace": model::namespace(&all_stats.pod),
+            "uid": model::uid(&all_stats.pod),
         },
         "startTime": time_of(all_stats.started_at),
-        "containers": all_stats.containers.iter().zip(logs).map(|(one, log)| container(at, room, one, log)).collect::<Vec<_>>(),
+        "containers": all_stats.containers.iter()
+            .zip(logs)
+            .map(|(one, log)| container(at, room, one, log))
+            .collect::<Vec<_>>(),
         "cpu": cpu(at, usage),
         "memory": memory(at, usage, None),
         "ephemeral-storage": file_system(at, room, written.0, written.1),
@@ -173,10 +198,12 @@ fn pod(at: &str, room: &FileSystem, all_stats: &PodStats) -> Value {
         let used = room.capacity_bytes.saturating_sub(room.available_bytes);
         let mut volume = file_system(at, room, used, room.inodes.saturating_sub(room.inodes_free));
         volume["name"] = json!(claim.volume);
-        volume["pvcRef"] = json!({ "name": claim.claim, "namespace": model::namespace(&all_stats.pod) });
+        volume["pvcRef"] =
+            json!({ "name": claim.claim, "namespace": model::namespace(&all_stats.pod) });
         volume
     };
-    let volumes: Vec<_> = kept.volumes.iter().map(own).chain(all_stats.claims.iter().map(claimed)).collect();
+    let volumes: Vec<_> =
+        kept.volumes.iter().map(own).chain(all_stats.claims.iter().map(claimed)).collect();
     if !volumes.is_empty() {
         summary["volume"] = json!(volumes);
     }
@@ -192,12 +219,20 @@ fn render(stats: &Stats) -> Value {
     let used = room.capacity_bytes.saturating_sub(room.available_bytes);
     let inodes_used = room.inodes.saturating_sub(room.inodes_free);
     let available = stats.memory_bytes.saturating_sub(stats.node.node.memory_working_set);
-    // The kubelet and the runtime are one process, so both report its usage, as Kubernetes does for a shared cgroup.
-    let system = stats.node.system.iter().flat_map(|system| ["kubelet", "runtime"].map(|name| (name, system)));
+    // The kubelet and the runtime are one process, so both report its usage, as Kubernetes does for
+    // a shared cgroup.
+    let system = stats
+        .node
+        .system
+        .iter()
+        .flat_map(|system| ["kubelet", "runtime"].map(|name| (name, system)));
     let pods_of_node = (stats.node.pods, stats.node.pods_since);
     let groups = system.chain([("pods", &pods_of_node)]).map(|(name, (usage, since))| {
         let group = json!({
-            "name": name, "startTime": time_of(*since), "cpu": cpu(&at, usage), "memory": memory(&at, usage, None),
+            "name": name,
+            "startTime": time_of(*since),
+            "cpu": cpu(&at, usage),
+            "memory": memory(&at, usage, None),
         });
         with_disks(group, &at, usage)
     });
@@ -231,8 +266,17 @@ mod tests {
     #[test]
     fn summary_reports_node_and_pod_stats() {
         let waited = Stall { microseconds: 9, averages: [125, 0, 0] };
-        let pressures = Pressures { io: Some(Pressure { some: waited, ..Pressure::default() }), ..Pressures::default() };
-        let usage = Usage { cpu_nanoseconds: 5, cpu_rate: Some(3), memory_working_set: 7, pressures, ..Usage::default() };
+        let pressures = Pressures {
+            io: Some(Pressure { some: waited, ..Pressure::default() }),
+            ..Pressures::default()
+        };
+        let usage = Usage {
+            cpu_nanoseconds: 5,
+            cpu_rate: Some(3),
+            memory_working_set: 7,
+            pressures,
+            ..Usage::default()
+        };
         let volume = |name: &str, bytes, takes_room| VolumeUsage {
             name: name.to_owned(),
             size: (bytes, 1),
@@ -271,8 +315,13 @@ mod tests {
         let mut shown = render(&stats);
         add_host_stats(&mut shown["node"], "now");
         let groups = shown["node"]["systemContainers"].as_array().into_iter().flatten();
-        let groups: Vec<_> = groups.map(|group| (group["name"].as_str(), group["memory"]["rssBytes"].as_u64())).collect();
-        assert_eq!(groups, [(Some("kubelet"), Some(6)), (Some("runtime"), Some(6)), (Some("pods"), Some(0))]);
+        let groups: Vec<_> = groups
+            .map(|group| (group["name"].as_str(), group["memory"]["rssBytes"].as_u64()))
+            .collect();
+        assert_eq!(
+            groups,
+            [(Some("kubelet"), Some(6)), (Some("runtime"), Some(6)), (Some("pods"), Some(0))]
+        );
         assert_eq!(shown["pods"][0]["podRef"]["name"], "web");
         assert_eq!(
             shown["pods"][0]["cpu"],
@@ -293,6 +342,9 @@ mod tests {
             shown["pods"][0]["ephemeral-storage"]["usedBytes"], 20,
             "memory-backed volumes do not count as ephemeral storage"
         );
-        assert!(shown["node"]["rlimit"]["curproc"].as_u64() > Some(0) && shown["node"]["startTime"].is_string());
+        assert!(
+            shown["node"]["rlimit"]["curproc"].as_u64() > Some(0)
+                && shown["node"]["startTime"].is_string()
+        );
     }
 }

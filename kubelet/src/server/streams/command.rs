@@ -1,13 +1,18 @@
-//! Negotiates the transport of an exec or attach session, and collects the streams of an SPDY client.
+//! Negotiates the transport of an exec or attach session, and collects the streams of an SPDY
+//! client.
 
 use std::time::Duration;
 
 use http::HeaderMap;
 use tokio::sync::mpsc;
 
-use super::{Connection, Incoming, MESSAGES_MAX, Outgoing, Remote, STREAM_PROTOCOL, StreamOptions, spdy, websocket};
+use super::{
+    Connection, Incoming, MESSAGES_MAX, Outgoing, Remote, STREAM_PROTOCOL, StreamOptions, spdy,
+    websocket,
+};
 
-/// SPDY subprotocols in order of preference. Before v4 the result is plain text, and v2 cannot resize.
+/// SPDY subprotocols in order of preference. Before v4 the result is plain text, and v2 cannot
+/// resize.
 const PROTOCOLS: [&str; 3] = ["v4.channel.k8s.io", "v3.channel.k8s.io", "v2.channel.k8s.io"];
 /// How long a client may take to open its streams.
 const STREAMS_DEADLINE: Duration = Duration::from_secs(30);
@@ -32,7 +37,10 @@ impl Transport {
         let offered = super::offered(headers, STREAM_PROTOCOL);
         let known = PROTOCOLS.into_iter().find(|known| offered.iter().any(|one| one == known));
         known.map(Self::Spdy).ok_or_else(|| {
-            format!("unable to upgrade: unable to negotiate protocol: client supports {offered:?}, server accepts {PROTOCOLS:?}")
+            format!(
+                "unable to upgrade: unable to negotiate protocol: client supports {offered:?}, \
+                 server accepts {PROTOCOLS:?}"
+            )
         })
     }
 
@@ -47,10 +55,16 @@ impl Transport {
     /// Sets up the transport and waits for the client to open its streams.
     pub async fn connect(self, connection: Connection, wanted: StreamOptions) -> Option<Remote> {
         match self {
-            Self::WebSocket(protocol) => Some(websocket::connect(connection, protocol, wanted).await),
+            Self::WebSocket(protocol) => {
+                Some(websocket::connect(connection, protocol, wanted).await)
+            }
             Self::Spdy(protocol) => {
                 let streams = spdy::serve(connection);
-                let opened = tokio::time::timeout(STREAMS_DEADLINE, Streams::collect(streams, protocol, wanted)).await;
+                let opened = tokio::time::timeout(
+                    STREAMS_DEADLINE,
+                    Streams::collect(streams, protocol, wanted),
+                )
+                .await;
                 opened.ok().flatten().map(|streams| streams.join(protocol))
             }
         }
@@ -70,10 +84,17 @@ struct Streams {
 
 impl Streams {
     /// Waits until the client has opened all requested streams.
-    async fn collect(mut opened: mpsc::Receiver<spdy::Stream>, protocol: &str, wanted: StreamOptions) -> Option<Self> {
+    async fn collect(
+        mut opened: mpsc::Receiver<spdy::Stream>,
+        protocol: &str,
+        wanted: StreamOptions,
+    ) -> Option<Self> {
         let mut streams = Self::default();
         let resizes = wanted.tty && protocol != "v2.channel.k8s.io";
-        let expected = [true, wanted.stdin, wanted.stdout, wanted.stderr, resizes].into_iter().filter(|wanted| *wanted).count();
+        let expected = [true, wanted.stdin, wanted.stdout, wanted.stderr, resizes]
+            .into_iter()
+            .filter(|wanted| *wanted)
+            .count();
         for _ in 0..expected {
             let stream = opened.recv().await?;
             let slot = match stream.header("streamtype") {
@@ -140,7 +161,9 @@ impl Streams {
                     Outgoing::Errors(chunk) => (&stderr, chunk),
                     Outgoing::Result(result) if status => (&error, result.to_string().into()),
                     Outgoing::Result(result) if result["status"] == "Success" => continue,
-                    Outgoing::Result(result) => (&error, result["message"].as_str().unwrap_or_default().to_owned().into()),
+                    Outgoing::Result(result) => {
+                        (&error, result["message"].as_str().unwrap_or_default().to_owned().into())
+                    }
                 };
                 if let Some(stream) = stream
                     && !stream.sender.send(chunk).await
@@ -176,7 +199,12 @@ mod tests {
         let (frames, mut written) = mpsc::channel(MESSAGES_MAX);
         let (typed, contents) = mpsc::channel(1);
         let (_, reset) = tokio::sync::oneshot::channel();
-        let stdin = spdy::Stream { headers: Vec::new(), contents, sender: spdy::Sender { id: 3, frames }, reset };
+        let stdin = spdy::Stream {
+            headers: Vec::new(),
+            contents,
+            sender: spdy::Sender { id: 3, frames },
+            reset,
+        };
         let mut remote = Streams { stdin: Some(stdin), ..Streams::default() }.join(PROTOCOLS[0]);
         typed.send("one".into()).await.unwrap();
         assert_eq!(remote.incoming.recv().await, Some(Incoming::Input("one".into())));

@@ -1,7 +1,8 @@
 //! Streaming sessions: exec, attach and port forwarding.
 //!
-//! A request upgrades its connection to WebSocket or SPDY/3.1. A transport decodes the client's messages into [`Incoming`] and
-//! encodes [`Outgoing`] for the client; the session itself ([`run`]) is independent of the transport.
+//! A request upgrades its connection to WebSocket or SPDY/3.1. A transport decodes the client's
+//! messages into [`Incoming`] and encodes [`Outgoing`] for the client; the session itself ([`run`])
+//! is independent of the transport.
 
 mod command;
 mod port_channels;
@@ -27,8 +28,8 @@ use crate::runtime::{ExecSession, RuntimeError};
 const MESSAGES_MAX: usize = 16;
 /// Maximum size of a queued message.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// How long client data is read and discarded after the final message. Closing a socket with unread data resets the connection,
-/// which can lose that message.
+/// How long client data is read and discarded after the final message. Closing a socket with unread
+/// data resets the connection, which can lose that message.
 const LINGER: Duration = Duration::from_secs(10);
 /// The header that negotiates the SPDY subprotocol.
 const STREAM_PROTOCOL: &str = "x-stream-protocol-version";
@@ -89,7 +90,11 @@ impl StreamOptions {
 pub type Begin = Box<dyn FnOnce() -> BoxFuture<'static, Result<ExecSession, RuntimeError>> + Send>;
 
 /// Upgrades the connection and runs a session on it.
-pub fn answer(wanted: StreamOptions, mut request: Request<RequestBody>, begin: Begin) -> Response<Body> {
+pub fn answer(
+    wanted: StreamOptions,
+    mut request: Request<RequestBody>,
+    begin: Begin,
+) -> Response<Body> {
     let transport = match command::Transport::choose(request.headers()) {
         Ok(transport) => transport,
         Err(refusal) => return text(StatusCode::BAD_REQUEST, refusal),
@@ -103,8 +108,9 @@ pub fn answer(wanted: StreamOptions, mut request: Request<RequestBody>, begin: B
         };
         let Some(remote) = transport.connect(upgraded, wanted).await else { return };
         let begun = begin().await;
-        // Send `Begun` only after starting the session, because kubectl logs errors for data that arrives before it has created
-        // its streams. A send error means that the client has disconnected.
+        // Send `Begun` only after starting the session, because kubectl logs errors for data that
+        // arrives before it has created its streams. A send error means that the client has
+        // disconnected.
         let _ = remote.outgoing.send(Outgoing::Begun).await;
         match begun {
             Ok(session) => run(remote, session).await,
@@ -118,8 +124,9 @@ pub fn answer(wanted: StreamOptions, mut request: Request<RequestBody>, begin: B
 
 type Connection = TokioIo<Upgraded>;
 
-/// Queues received data; returns false if the receiver was dropped. Copies it into small chunks, because queues are bounded by
-/// message count and a message or its backing buffer may be many megabytes.
+/// Queues received data; returns false if the receiver was dropped. Copies it into small chunks,
+/// because queues are bounded by message count and a message or its backing buffer may be many
+/// megabytes.
 async fn queue<T>(contents: &[u8], to: &mpsc::Sender<T>, message: fn(Bytes) -> T) -> bool {
     for chunk in contents.chunks(CHUNK_BYTES) {
         if to.send(message(Bytes::copy_from_slice(chunk))).await.is_err() {
@@ -136,7 +143,10 @@ fn offered(headers: &HeaderMap, name: impl header::AsHeaderName) -> Vec<String> 
 }
 
 fn upgrades_to(headers: &HeaderMap, protocol: &str) -> bool {
-    headers.get(header::UPGRADE).and_then(|value| value.to_str().ok()).is_some_and(|value| value.eq_ignore_ascii_case(protocol))
+    headers
+        .get(header::UPGRADE)
+        .and_then(|value| value.to_str().ok())
+        .is_some_and(|value| value.eq_ignore_ascii_case(protocol))
 }
 
 /// Builds the 101 Switching Protocols response.
@@ -185,7 +195,9 @@ fn failure(error: &RuntimeError) -> Value {
     json!({
         "metadata": {},
         "status": "Failure",
-        "message": format!("Internal error occurred: error executing command in container: {message}"),
+        "message": format!(
+            "Internal error occurred: error executing command in container: {message}"
+        ),
         "reason": "InternalError",
         "details": { "causes": [{ "message": message }] },
         "code": 500,
@@ -240,11 +252,14 @@ async fn run(remote: Remote, session: ExecSession) {
                 Err(open) => *open = false,
             }
         }
-        let exit = exit.await.unwrap_or_else(|_| Err(RuntimeError::NotFound("the command's exit status".to_owned())));
+        let exit = exit.await.unwrap_or_else(|_| {
+            Err(RuntimeError::NotFound("the command's exit status".to_owned()))
+        });
         // The client may have disconnected.
         let _ = outgoing.send(Outgoing::Result(result(exit))).await;
     };
-    // A client that closes stdin still reads output: `input` completes only on disconnect, or with `ends_with_input`.
+    // A client that closes stdin still reads output: `input` completes only on disconnect, or with
+    // `ends_with_input`.
     tokio::select! {
         () = output => {}
         () = input => {}
@@ -272,7 +287,14 @@ mod tests {
         let (output, stdout) = mpsc::channel(4);
         let (_, stderr) = mpsc::channel(1);
         let (ended, exit) = tokio::sync::oneshot::channel();
-        let session = ExecSession { stdin: Some(stdin), stdout, stderr, resize: None, exit, ends_with_input: false };
+        let session = ExecSession {
+            stdin: Some(stdin),
+            stdout,
+            stderr,
+            resize: None,
+            exit,
+            ends_with_input: false,
+        };
         let session = tokio::spawn(run(Remote { incoming, outgoing }, session));
         client.send(Incoming::Input(Bytes::from_static(b"hello"))).await.unwrap();
         client.send(Incoming::EndOfInput).await.unwrap();
@@ -282,7 +304,10 @@ mod tests {
         drop(output);
         ended.send(Ok(0)).unwrap();
         assert!(matches!(receiver.recv().await, Some(Outgoing::Output(chunk)) if chunk == "out"));
-        assert!(matches!(receiver.recv().await, Some(Outgoing::Result(status)) if status["status"] == "Success"));
+        assert!(matches!(
+            receiver.recv().await,
+            Some(Outgoing::Result(status)) if status["status"] == "Success",
+        ));
         session.await.unwrap();
     }
 
@@ -294,11 +319,21 @@ mod tests {
         let (_output, stdout) = mpsc::channel(1);
         let (_errors, stderr) = mpsc::channel(1);
         let (_ended, exit) = tokio::sync::oneshot::channel();
-        let session = ExecSession { stdin: Some(stdin), stdout, stderr, resize: None, exit, ends_with_input: true };
+        let session = ExecSession {
+            stdin: Some(stdin),
+            stdout,
+            stderr,
+            resize: None,
+            exit,
+            ends_with_input: true,
+        };
         client.send(Incoming::Input(Bytes::from_static(b"hello"))).await.unwrap();
         client.send(Incoming::EndOfInput).await.unwrap();
         run(Remote { incoming, outgoing }, session).await;
         assert_eq!(typed.recv().await.unwrap(), "hello");
-        assert!(matches!(receiver.recv().await, Some(Outgoing::Result(status)) if status["status"] == "Success"));
+        assert!(matches!(
+            receiver.recv().await,
+            Some(Outgoing::Result(status)) if status["status"] == "Success",
+        ));
     }
 }

@@ -1,5 +1,5 @@
-//! Port forwarding over WebSocket channels. Each port in the request has two channels, data and then error, and both begin with
-//! the port number.
+//! Port forwarding over WebSocket channels. Each port in the request has two channels, data and
+//! then error, and both begin with the port number.
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
@@ -16,7 +16,8 @@ use super::{
 /// Maximum ports per connection, since a channel number is one byte.
 const PORTS_MAX: usize = 127;
 
-/// Parses the `port` parameters, each a comma-separated list. The error is a message for the client.
+/// Parses the `port` parameters, each a comma-separated list. The error is a message for the
+/// client.
 pub fn ports(parameters: &[String]) -> Result<Vec<u16>, String> {
     if parameters.is_empty() {
         return Err("query parameter \"port\" is required".to_owned());
@@ -26,21 +27,31 @@ pub fn ports(parameters: &[String]) -> Result<Vec<u16>, String> {
         Ok(port) => Ok(port),
         Err(_) => Err(format!("unable to parse {text:?} as a port")),
     };
-    let ports: Vec<u16> = parameters.iter().flat_map(|list| list.split(',')).map(read).collect::<Result<_, _>>()?;
-    if ports.len() > PORTS_MAX { Err(format!("at most {PORTS_MAX} ports can be forwarded at once")) } else { Ok(ports) }
+    let ports: Vec<u16> =
+        parameters.iter().flat_map(|list| list.split(',')).map(read).collect::<Result<_, _>>()?;
+    if ports.len() > PORTS_MAX {
+        Err(format!("at most {PORTS_MAX} ports can be forwarded at once"))
+    } else {
+        Ok(ports)
+    }
 }
 
 /// Forwards ports until the pod has closed them all or the client disconnects.
 pub async fn forward(target: Target, connection: Connection, protocol: Protocol, ports: Vec<u16>) {
     let (mut sink, mut source) = socket_of(connection).await.split();
     let (sender, mut to_say) = mpsc::channel::<(u8, Bytes)>(MESSAGES_MAX);
-    let (inputs, contents): (Vec<_>, Vec<_>) = ports.iter().map(|_| mpsc::channel::<Bytes>(MESSAGES_MAX)).unzip();
+    let (inputs, contents): (Vec<_>, Vec<_>) =
+        ports.iter().map(|_| mpsc::channel::<Bytes>(MESSAGES_MAX)).unzip();
     let incoming = async {
         while let Some(Ok(message)) = source.next().await {
             if matches!(message, Message::Close(_)) {
                 break;
             }
-            let Some((channel, chunk)) = protocol.read(message).filter(|(channel, _)| channel % 2 == 0) else { continue };
+            let Some((channel, chunk)) =
+                protocol.read(message).filter(|(channel, _)| channel % 2 == 0)
+            else {
+                continue;
+            };
             if let Some(input) = inputs.get(usize::from(channel / 2)) {
                 // The pod may have closed its end.
                 queue(&chunk, input, std::convert::identity).await;
@@ -68,12 +79,20 @@ pub async fn forward(target: Target, connection: Connection, protocol: Protocol,
     }
 }
 
-async fn join(target: Target, channel: u8, port: u16, contents: mpsc::Receiver<Bytes>, sender: mpsc::Sender<(u8, Bytes)>) {
+async fn join(
+    target: Target,
+    channel: u8,
+    port: u16,
+    contents: mpsc::Receiver<Bytes>,
+    sender: mpsc::Sender<(u8, Bytes)>,
+) {
     for channel in [channel, channel + 1] {
         // The client may have disconnected, so send errors are ignored here and below.
         let _ = sender.send((channel, Bytes::copy_from_slice(&port.to_le_bytes()))).await;
     }
-    if let Err(words) = target.join(&port.to_string(), contents, Output::Channel(channel, sender.clone())).await {
+    if let Err(words) =
+        target.join(&port.to_string(), contents, Output::Channel(channel, sender.clone())).await
+    {
         let _ = sender.send((channel + 1, Bytes::from(words))).await;
     }
 }

@@ -1,7 +1,9 @@
-//! Port forwarding: each client connection is a pair of SPDY streams, one for data and one for an error.
+//! Port forwarding: each client connection is a pair of SPDY streams, one for data and one for an
+//! error.
 //!
-//! kubectl 1.31 and later tunnel SPDY in WebSocket messages; earlier versions upgrade the connection to SPDY. Other clients use
-//! plain WebSocket and list the ports in the request ([`port_channels`]).
+//! kubectl 1.31 and later tunnel SPDY in WebSocket messages; earlier versions upgrade the
+//! connection to SPDY. Other clients use plain WebSocket and list the ports in the request
+//! ([`port_channels`]).
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
@@ -24,8 +26,8 @@ const PROTOCOL: &str = "portforward.k8s.io";
 const TUNNELED: &str = "SPDY/3.1+portforward.k8s.io";
 /// Limit on streams waiting for the other stream of their pair.
 const PENDING_MAX: usize = 256;
-/// How long a pod may keep sending after the client half-closes. A limit is needed because, after the half-close, kubectl cannot
-/// signal that it has stopped reading. containerd waits one second.
+/// How long a pod may keep sending after the client half-closes. A limit is needed because, after
+/// the half-close, kubectl cannot signal that it has stopped reading. containerd waits one second.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A pod whose ports are forwarded.
@@ -58,7 +60,10 @@ impl Transport {
             if offered.iter().any(|one| one == TUNNELED) {
                 return Ok(Self::Tunnel);
             }
-            return Ok(Self::Channels(websocket::Protocol::of_ports(&offered)?, port_channels::ports(&query.all("port"))?));
+            return Ok(Self::Channels(
+                websocket::Protocol::of_ports(&offered)?,
+                port_channels::ports(&query.all("port"))?,
+            ));
         }
         if !super::upgrades_to(headers, "SPDY/3.1") {
             return Err("Upgrade request required".to_owned());
@@ -66,7 +71,10 @@ impl Transport {
         let offered = super::offered(headers, header::HeaderName::from_static(STREAM_PROTOCOL));
         let common = offered.iter().any(|one| one == PROTOCOL);
         common.then_some(Self::Spdy).ok_or_else(|| {
-            format!("unable to upgrade: unable to negotiate protocol: client supports {offered:?}, server accepts [{PROTOCOL}]")
+            format!(
+                "unable to upgrade: unable to negotiate protocol: client supports {offered:?}, \
+                 server accepts [{PROTOCOL}]"
+            )
         })
     }
 
@@ -94,8 +102,12 @@ pub fn answer(target: Target, query: &Query, mut request: Request<RequestBody>) 
         };
         match transport {
             Transport::Spdy => forward(target, spdy::serve(upgraded)).await,
-            Transport::Tunnel => forward(target, spdy::serve(websocket::tunnel(upgraded).await)).await,
-            Transport::Channels(protocol, ports) => port_channels::forward(target, upgraded, protocol, ports).await,
+            Transport::Tunnel => {
+                forward(target, spdy::serve(websocket::tunnel(upgraded).await)).await
+            }
+            Transport::Channels(protocol, ports) => {
+                port_channels::forward(target, upgraded, protocol, ports).await
+            }
         }
     });
     response
@@ -112,7 +124,8 @@ async fn forward(target: Target, mut streams: mpsc::Receiver<spdy::Stream>) {
             }
             continue;
         };
-        let (data, error) = if stream.header("streamtype") == "data" { (stream, other) } else { (other, stream) };
+        let (data, error) =
+            if stream.header("streamtype") == "data" { (stream, other) } else { (other, stream) };
         let target = target.clone();
         tokio::spawn(async move {
             let port = data.header("port").to_owned();
@@ -153,18 +166,36 @@ impl Output {
 }
 
 impl Target {
-    /// Connects to a port of the pod and relays data in both directions. The error is a message for the client.
-    pub(super) async fn join(&self, port: &str, contents: mpsc::Receiver<Bytes>, output: Output) -> Result<(), String> {
-        let refused = |reason: String| format!("error forwarding port {port} to pod {}, uid {}: {reason}", self.pod, self.uid);
-        let number: u16 = port.parse().map_err(|_| refused(format!("{port:?} is not a valid port")))?;
-        let connection = self.runtime.connect(&self.sandbox, number).await.map_err(|error| refused(error.to_string()))?;
+    /// Connects to a port of the pod and relays data in both directions. The error is a message for
+    /// the client.
+    pub(super) async fn join(
+        &self,
+        port: &str,
+        contents: mpsc::Receiver<Bytes>,
+        output: Output,
+    ) -> Result<(), String> {
+        let refused = |reason: String| {
+            format!("error forwarding port {port} to pod {}, uid {}: {reason}", self.pod, self.uid)
+        };
+        let number: u16 =
+            port.parse().map_err(|_| refused(format!("{port:?} is not a valid port")))?;
+        let connection = self
+            .runtime
+            .connect(&self.sandbox, number)
+            .await
+            .map_err(|error| refused(error.to_string()))?;
         copy(connection, contents, output).await.map_err(refused)
     }
 }
 
-/// Copies in both directions until EOF from the pod. A client that half-closes still receives data for up to `HALF_CLOSE_TIMEOUT`. A
-/// client that keeps its side open, as kubectl does, waits for both streams to close.
-async fn copy(connection: impl PortStream, mut contents: mpsc::Receiver<Bytes>, output: Output) -> Result<(), String> {
+/// Copies in both directions until EOF from the pod. A client that half-closes still receives data
+/// for up to `HALF_CLOSE_TIMEOUT`. A client that keeps its side open, as kubectl does, waits for
+/// both streams to close.
+async fn copy(
+    connection: impl PortStream,
+    mut contents: mpsc::Receiver<Bytes>,
+    output: Output,
+) -> Result<(), String> {
     let (mut from, mut to) = tokio::io::split(connection);
     let inward = async {
         while let Some(chunk) = contents.recv().await {
@@ -201,7 +232,8 @@ mod tests {
     use super::*;
     use crate::server::query;
 
-    /// When its local connection is aborted, kubectl resets the data stream and waits for the error stream to close.
+    /// When its local connection is aborted, kubectl resets the data stream and waits for the error
+    /// stream to close.
     #[tokio::test]
     async fn stream_reset_closes_connection_to_pod() {
         let pod = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -219,7 +251,10 @@ mod tests {
         // An endless download.
         let download = async { while pod.write_all(&[0; 1024]).await.is_ok() {} };
         let all = async { tokio::join!(unless_reset(copied, reset), client, download) };
-        assert!(tokio::time::timeout(Duration::from_secs(20), all).await.is_ok(), "the connection to the pod was not closed");
+        assert!(
+            tokio::time::timeout(Duration::from_secs(20), all).await.is_ok(),
+            "the connection to the pod was not closed"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -234,14 +269,19 @@ mod tests {
         let answer = async {
             assert!(pod.read_u8().await.is_err(), "the pod receives EOF");
             let mut seconds = 0;
-            while pod.write_all(b"more").await.is_ok() && seconds < 10 * HALF_CLOSE_TIMEOUT.as_secs() {
+            while pod.write_all(b"more").await.is_ok()
+                && seconds < 10 * HALF_CLOSE_TIMEOUT.as_secs()
+            {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 seconds += 1;
             }
             seconds
         };
         let (_, _, seconds) = tokio::join!(copied, client, answer);
-        assert!((HALF_CLOSE_TIMEOUT.as_secs()..2 * HALF_CLOSE_TIMEOUT.as_secs()).contains(&seconds), "{seconds}");
+        assert!(
+            (HALF_CLOSE_TIMEOUT.as_secs()..2 * HALF_CLOSE_TIMEOUT.as_secs()).contains(&seconds),
+            "{seconds}"
+        );
     }
 
     #[test]
@@ -257,8 +297,14 @@ mod tests {
         assert_eq!(Transport::choose(&headers, &ports), Ok(Transport::Tunnel));
         headers.insert("sec-websocket-protocol", "v4.channel.k8s.io".parse().unwrap());
         let channels = Transport::choose(&headers, &ports).unwrap();
-        assert!(matches!(&channels, Transport::Channels(_, ports) if ports == &[80, 81, 8080]), "{channels:?}");
+        assert!(
+            matches!(&channels, Transport::Channels(_, ports) if ports == &[80, 81, 8080]),
+            "{channels:?}"
+        );
         assert_eq!(channels.name(), "v4.channel.k8s.io");
-        assert_eq!(Transport::choose(&headers, &query(&[])).unwrap_err(), "query parameter \"port\" is required");
+        assert_eq!(
+            Transport::choose(&headers, &query(&[])).unwrap_err(),
+            "query parameter \"port\" is required"
+        );
     }
 }

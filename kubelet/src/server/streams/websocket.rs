@@ -1,7 +1,9 @@
-//! WebSocket transport: handshakes, the channels of exec sessions, and byte streams tunnelled in messages (KEP-4006).
+//! WebSocket transport: handshakes, the channels of exec sessions, and byte streams tunnelled in
+//! messages (KEP-4006).
 //!
-//! Each exec message begins with its channel number: 0 stdin, 1 stdout, 2 stderr, 3 the result, 4 the terminal size; 255 (version
-//! 5) closes the channel that it names. Before version 4 the result is plain text. The base64 variants send text messages.
+//! Each exec message begins with its channel number: 0 stdin, 1 stdout, 2 stderr, 3 the result, 4
+//! the terminal size; 255 (version 5) closes the channel that it names. Before version 4 the result
+//! is plain text. The base64 variants send text messages.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -31,8 +33,8 @@ const SIZE: u8 = 4;
 const CLOSE: u8 = 255;
 /// Buffer size of a tunnel's duplex stream.
 const TUNNEL_BYTES: usize = 64 * 1024;
-/// Maximum message size, which also bounds the write buffer for a client that pings but never reads. The Python client sends a
-/// whole file as one message.
+/// Maximum message size, which also bounds the write buffer for a client that pings but never
+/// reads. The Python client sends a whole file as one message.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// A WebSocket subprotocol, which defines the encoding of channels and results.
@@ -75,7 +77,8 @@ impl Protocol {
     /// Selects a subprotocol for port forwarding, which supports only the two v4 variants.
     pub fn of_ports(offered: &[String]) -> Result<Self, String> {
         let [_, binary, base64, ..] = PROTOCOLS;
-        let known = [binary, base64].into_iter().find(|known| offered.iter().any(|one| one == known.name));
+        let known =
+            [binary, base64].into_iter().find(|known| offered.iter().any(|one| one == known.name));
         let none = || format!("unable to upgrade: no common protocol of {offered:?}");
         if offered.is_empty() { Ok(NONE) } else { known.ok_or_else(none) }
     }
@@ -83,7 +86,11 @@ impl Protocol {
     /// Encodes a message for a channel.
     pub fn message(self, channel: u8, contents: &[u8]) -> Message {
         if self.base64 {
-            return Message::text(format!("{}{}", char::from(b'0'.saturating_add(channel)), STANDARD.encode(contents)));
+            return Message::text(format!(
+                "{}{}",
+                char::from(b'0'.saturating_add(channel)),
+                STANDARD.encode(contents)
+            ));
         }
         let mut bytes = BytesMut::with_capacity(contents.len() + 1);
         bytes.put_u8(channel);
@@ -96,9 +103,13 @@ impl Protocol {
             Outgoing::Begun => None,
             Outgoing::Output(chunk) => Some(self.message(OUTPUT, chunk)),
             Outgoing::Errors(chunk) => Some(self.message(ERRORS, chunk)),
-            Outgoing::Result(status) if self.status => Some(self.message(RESULT, status.to_string().as_bytes())),
+            Outgoing::Result(status) if self.status => {
+                Some(self.message(RESULT, status.to_string().as_bytes()))
+            }
             Outgoing::Result(status) if status["status"] == "Success" => None,
-            Outgoing::Result(status) => Some(self.message(RESULT, status["message"].as_str().unwrap_or_default().as_bytes())),
+            Outgoing::Result(status) => Some(
+                self.message(RESULT, status["message"].as_str().unwrap_or_default().as_bytes()),
+            ),
         }
     }
 
@@ -108,7 +119,10 @@ impl Protocol {
             Message::Binary(bytes) if !self.base64 => Some((*bytes.first()?, bytes.slice(1..))),
             Message::Text(text) if self.base64 => {
                 let (channel, contents) = text.as_str().split_at_checked(1)?;
-                Some((channel.as_bytes().first()?.checked_sub(b'0')?, STANDARD.decode(contents).ok()?.into()))
+                Some((
+                    channel.as_bytes().first()?.checked_sub(b'0')?,
+                    STANDARD.decode(contents).ok()?.into(),
+                ))
             }
             _ => None,
         }
@@ -155,7 +169,10 @@ pub fn closing() -> Message {
 /// Wraps an upgraded connection as a server-side WebSocket.
 pub async fn socket_of<S: AsyncRead + AsyncWrite + Unpin>(connection: S) -> WebSocketStream<S> {
     let most = Some(MESSAGE_BYTES_MAX);
-    let config = WebSocketConfig::default().max_frame_size(most).max_message_size(most).max_write_buffer_size(MESSAGE_BYTES_MAX);
+    let config = WebSocketConfig::default()
+        .max_frame_size(most)
+        .max_message_size(most)
+        .max_write_buffer_size(MESSAGE_BYTES_MAX);
     WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await
 }
 
@@ -177,7 +194,9 @@ where
                 }
                 // The session may have ended.
                 let _ = match protocol.incoming(message) {
-                    Some(Incoming::Input(contents)) => queue(&contents, &sender, Incoming::Input).await,
+                    Some(Incoming::Input(contents)) => {
+                        queue(&contents, &sender, Incoming::Input).await
+                    }
                     Some(other) => sender.send(other).await.is_ok(),
                     None => continue,
                 };
@@ -199,7 +218,9 @@ where
         while let (true, Some(receiver)) = (open, receiver.recv().await) {
             let message = match receiver {
                 // An empty message signals that the session has started.
-                Outgoing::Begun => Some(protocol.message(if wanted.stdout { OUTPUT } else { RESULT }, b"")),
+                Outgoing::Begun => {
+                    Some(protocol.message(if wanted.stdout { OUTPUT } else { RESULT }, b""))
+                }
                 receiver => protocol.outgoing(&receiver),
             };
             if let Some(message) = message {
@@ -278,10 +299,15 @@ mod tests {
                 client.send(Message::binary(vec![INPUT; 1 + (1 << 20)])).await.unwrap();
             }
         };
-        assert!(tokio::time::timeout(LINGER, flood).await.is_err(), "all input was accepted without backpressure");
+        assert!(
+            tokio::time::timeout(LINGER, flood).await.is_err(),
+            "all input was accepted without backpressure"
+        );
         let mut count = 0;
         while count < 1 << 20 {
-            let Some(Incoming::Input(chunk)) = remote.incoming.recv().await else { panic!("input is lost") };
+            let Some(Incoming::Input(chunk)) = remote.incoming.recv().await else {
+                panic!("input is lost")
+            };
             count += chunk.len();
         }
         assert_eq!(count, 1 << 20);
@@ -307,9 +333,15 @@ mod tests {
         let failed = Outgoing::Result(json!({"status": "Failure", "message": "no"}));
         let [v5, _, _, old, old_base64] = PROTOCOLS;
         assert_eq!(v5.outgoing(&success).unwrap().into_data()[0], RESULT);
-        assert!(old.outgoing(&success).is_none(), "pre-v4 clients treat any result message as a failure");
+        assert!(
+            old.outgoing(&success).is_none(),
+            "pre-v4 clients treat any result message as a failure"
+        );
         assert_eq!(old.outgoing(&failed).unwrap().into_data(), "\u{3}no");
-        assert_eq!(old_base64.outgoing(&Outgoing::Output("hi".into())).unwrap(), Message::text("1aGk="));
+        assert_eq!(
+            old_base64.outgoing(&Outgoing::Output("hi".into())).unwrap(),
+            Message::text("1aGk=")
+        );
         assert_eq!(old_base64.incoming(Message::text("0aGk=")), Some(Incoming::Input("hi".into())));
         let size = Message::binary(b"\x04{\"Width\":80,\"Height\":24}".to_vec());
         assert_eq!(v5.incoming(size), Some(Incoming::Size(80, 24)));
@@ -321,9 +353,15 @@ mod tests {
     async fn message_is_accepted_up_to_size_limit() {
         for (more, taken) in [(0_u8, Some(MESSAGE_BYTES_MAX)), (1, None)] {
             // One message in two frames, with all-zero masks.
-            let head = [vec![0x02, 0xff], u64::try_from(MESSAGE_BYTES_MAX).unwrap().to_be_bytes().to_vec(), vec![0; 4]].concat();
+            let head = [
+                vec![0x02, 0xff],
+                u64::try_from(MESSAGE_BYTES_MAX).unwrap().to_be_bytes().to_vec(),
+                vec![0; 4],
+            ]
+            .concat();
             let last = vec![0x80, 0x80 | more, 0, 0, 0, 0];
-            let data: Vec<u8> = [head, vec![0; MESSAGE_BYTES_MAX], last, vec![0; usize::from(more)]].concat();
+            let data: Vec<u8> =
+                [head, vec![0; MESSAGE_BYTES_MAX], last, vec![0; usize::from(more)]].concat();
             let mut socket = socket_of(tokio::io::join(data.as_slice(), tokio::io::sink())).await;
             assert_eq!(socket.next().await.unwrap().ok().map(|message| message.len()), taken);
         }

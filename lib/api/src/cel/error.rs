@@ -12,7 +12,8 @@ use crate::{
 #[error("{message}")]
 pub struct CompileError {
     message: String,
-    /// Whether the error occurred while instantiating the program. kube-apiserver reports such errors as internal errors.
+    /// Whether the error occurred while instantiating the program. kube-apiserver reports such
+    /// errors as internal errors.
     is_internal: bool,
 }
 
@@ -22,7 +23,12 @@ impl CompileError {
         if self.is_internal {
             let type_ = ErrorType::Internal;
             let field = expression.path.to_string();
-            errors.push(FieldError { type_, field, value: String::new(), detail: self.message.clone() });
+            errors.push(FieldError {
+                type_,
+                field,
+                value: String::new(),
+                detail: self.message.clone(),
+            });
         } else {
             expression.invalid(&self.message, errors);
         }
@@ -36,10 +42,14 @@ pub fn compile(
     check_type: impl Fn(&Type) -> Result<(), String>,
 ) -> Result<Program, CompileError> {
     let invalid = |message: String| CompileError { message, is_internal: false };
-    let program = Program::compile(source, environment).map_err(|issues| invalid(format!("compilation failed: {issues}")))?;
+    let program = Program::compile(source, environment)
+        .map_err(|issues| invalid(format!("compilation failed: {issues}")))?;
     check_type(program.type_()).map_err(invalid)?;
     match program.instantiate() {
         Ok(()) => Ok(program),
-        Err(why) => Err(CompileError { message: format!("program instantiation failed: {why}"), is_internal: true }),
+        Err(why) => Err(CompileError {
+            message: format!("program instantiation failed: {why}"),
+            is_internal: true,
+        }),
     }
 }

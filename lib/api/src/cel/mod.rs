@@ -1,7 +1,8 @@
-//! CEL expressions over a request: the variables that they can use, and their validation when they are stored.
+//! CEL expressions over a request: the variables that they can use, and their validation when they
+//! are stored.
 //!
-//! Takes the source of a match condition or of part of an admission policy, and the declarations in scope. Reports syntax errors,
-//! undeclared references and a wrong result type.
+//! Takes the source of a match condition or of part of an admission policy, and the declarations in
+//! scope. Reports syntax errors, undeclared references and a wrong result type.
 //!
 //! <https://kubernetes.io/docs/reference/using-api/cel/>
 
@@ -22,11 +23,13 @@ const VARIABLES: &str = "kubernetes.variables";
 /// Maximum length of the result of a `messageExpression`.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 
-/// Trims the result of a `messageExpression`. Returns `None` if it is empty, too long or multi-line.
+/// Trims the result of a `messageExpression`. Returns `None` if it is empty, too long or
+/// multi-line.
 #[must_use]
 pub fn sanitize_message(made: &str) -> Option<String> {
     let text = made.trim();
-    (!text.is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains('\n')).then(|| text.to_owned())
+    (!text.is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains('\n'))
+        .then(|| text.to_owned())
 }
 
 /// The required result type of an expression.
@@ -54,7 +57,13 @@ impl Returns {
             Self::Configuration => *type_ == Type::object("Object"),
             // An empty list has items of any type.
             Self::Patch => {
-                matches!(type_, Type::List(item, _) if matches!(**item, Type::Dyn | Type::Parameter(_)) || **item == Type::object("JSONPatch"))
+                matches!(
+                    type_,
+                    Type::List(item, _) if matches!(
+                        **item,
+                        Type::Dyn | Type::Parameter(_),
+                    ) || **item == Type::object("JSONPatch"),
+                )
             }
         }
     }
@@ -121,9 +130,11 @@ impl Scope {
             environment = environment.with("params", params.clone());
         }
         if self.authorizer {
-            let opaque = |name: &str| Type::Opaque(format!("kubernetes.authorization.{name}").into());
-            environment =
-                environment.with("authorizer", opaque("Authorizer")).with("authorizer.requestResource", opaque("ResourceCheck"));
+            let opaque =
+                |name: &str| Type::Opaque(format!("kubernetes.authorization.{name}").into());
+            environment = environment
+                .with("authorizer", opaque("Authorizer"))
+                .with("authorizer.requestResource", opaque("ResourceCheck"));
         }
         environment
     }
@@ -131,7 +142,8 @@ impl Scope {
     /// Compiles an expression and returns its result type.
     ///
     /// # Errors
-    /// Compilation fails or `returns` does not allow the type. The message matches kube-apiserver's.
+    /// Compilation fails or `returns` does not allow the type. The message matches
+    /// kube-apiserver's.
     pub fn check(&self, source: &str, returns: Returns) -> Result<Type, CompileError> {
         let judge = |type_: &Type| match returns.allows(type_) {
             true => Ok(()),
@@ -155,7 +167,11 @@ struct ScopeTypes {
 
 impl Types for ScopeTypes {
     fn field(&self, object: &str, field: &str) -> Option<Type> {
-        let constructed = || Constructed.field(object, field).filter(|_| self.constructs && Constructed.contains(object));
+        let constructed = || {
+            Constructed
+                .field(object, field)
+                .filter(|_| self.constructs && Constructed.contains(object))
+        };
         self.table.field(object, field).or_else(constructed)
     }
 
@@ -180,9 +196,13 @@ impl Types for Constructed {
 
 fn declare_request(table: &mut TypeTable) {
     let mut add = |name: &str, fields: &[(&str, Type)]| {
-        table.insert(name, fields.iter().map(|(field, type_)| ((*field).to_owned(), type_.clone())).collect());
+        table.insert(
+            name,
+            fields.iter().map(|(field, type_)| ((*field).to_owned(), type_.clone())).collect(),
+        );
     };
-    let texts = |names: &[&'static str]| names.iter().map(|name| (*name, Type::String)).collect::<Vec<_>>();
+    let texts =
+        |names: &[&'static str]| names.iter().map(|name| (*name, Type::String)).collect::<Vec<_>>();
     add("kubernetes.GroupVersionKind", &texts(&["group", "version", "kind"]));
     add("kubernetes.GroupVersionResource", &texts(&["group", "version", "resource"]));
     let kind = Type::object("kubernetes.GroupVersionKind");
@@ -191,7 +211,8 @@ fn declare_request(table: &mut TypeTable) {
     user.push(("groups", Type::list(Type::String)));
     user.push(("extra", Type::map(Type::list(Type::String))));
     add("kubernetes.UserInfo", &user);
-    let mut request = texts(&["subResource", "requestSubResource", "name", "namespace", "operation"]);
+    let mut request =
+        texts(&["subResource", "requestSubResource", "name", "namespace", "operation"]);
     request.extend([
         ("kind", kind.clone()),
         ("resource", resource.clone()),
@@ -220,7 +241,8 @@ fn declare_request(table: &mut TypeTable) {
     let conditions = Type::list(Type::object("kubernetes.NamespaceCondition"));
     add("kubernetes.NamespaceStatus", &[("conditions", conditions), ("phase", Type::String)]);
     let parts = [("metadata", "Metadata"), ("spec", "Spec"), ("status", "Status")];
-    let parts = parts.map(|(field, name)| (field, Type::object(&format!("kubernetes.Namespace{name}"))));
+    let parts =
+        parts.map(|(field, name)| (field, Type::object(&format!("kubernetes.Namespace{name}"))));
     add(NAMESPACE, &parts);
 }
 
@@ -231,7 +253,10 @@ mod tests {
     #[track_caller]
     fn refused(scope: &Scope, source: &str, returns: Returns, words: &str) {
         let found = scope.check(source, returns);
-        assert!(found.as_ref().is_err_and(|error| error.to_string().contains(words)), "{source}: {found:?}");
+        assert!(
+            found.as_ref().is_err_and(|error| error.to_string().contains(words)),
+            "{source}: {found:?}"
+        );
     }
 
     #[test]
@@ -247,20 +272,36 @@ mod tests {
         ] {
             assert_eq!(scope.check(source, Returns::Bool), Ok(Type::Bool), "{source}");
         }
-        refused(&scope, "... [] bad expression", Returns::Bool, "compilation failed: ERROR: <input>:1:2: Syntax error");
+        refused(
+            &scope,
+            "... [] bad expression",
+            Returns::Bool,
+            "compilation failed: ERROR: <input>:1:2: Syntax error",
+        );
         refused(&scope, "request.nothing == ''", Returns::Bool, "undefined field 'nothing'");
-        let no_pattern = "program instantiation failed: error parsing regexp: missing closing ): `(`";
+        let no_pattern =
+            "program instantiation failed: error parsing regexp: missing closing ): `(`";
         refused(&scope, "request.name.find('(') == ''", Returns::Bool, no_pattern);
         refused(&scope, "params.max > 1", Returns::Bool, "undeclared reference to 'params'");
         refused(&scope, "variables.a", Returns::Any, "undefined field 'a'");
         refused(&scope, "1", Returns::Bool, "must evaluate to bool but got int");
         refused(&scope, "object.spec", Returns::Bool, "must evaluate to bool but got dyn");
-        refused(&scope, "1", Returns::TextOrNull, "must evaluate to one of [string null_type] but got int");
+        refused(
+            &scope,
+            "1",
+            Returns::TextOrNull,
+            "must evaluate to one of [string null_type] but got int",
+        );
         scope.declare("a", Type::Int);
         scope.params = Some(Type::Dyn);
         assert_eq!(scope.check("variables.a > params.max", Returns::Bool), Ok(Type::Bool));
         scope.authorizer = false;
-        refused(&scope, "authorizer.path('/').check('get').allowed()", Returns::Bool, "undeclared reference to 'authorizer'");
+        refused(
+            &scope,
+            "authorizer.path('/').check('get').allowed()",
+            Returns::Bool,
+            "undeclared reference to 'authorizer'",
+        );
     }
 
     #[test]
@@ -270,10 +311,23 @@ mod tests {
         let patch = "[JSONPatch{op: 'add', path: '/a', value: 'b'}]";
         refused(&scope, configuration, Returns::Any, "compilation failed");
         scope.constructs = true;
-        for (source, returns) in [(configuration, Returns::Configuration), (patch, Returns::Patch), ("[]", Returns::Patch)] {
-            assert!(scope.check(source, returns).is_ok(), "{source}: {:?}", scope.check(source, returns));
+        for (source, returns) in [
+            (configuration, Returns::Configuration),
+            (patch, Returns::Patch),
+            ("[]", Returns::Patch),
+        ] {
+            assert!(
+                scope.check(source, returns).is_ok(),
+                "{source}: {:?}",
+                scope.check(source, returns)
+            );
         }
-        refused(&scope, patch, Returns::Configuration, "must evaluate to Object but got list(JSONPatch)");
+        refused(
+            &scope,
+            patch,
+            Returns::Configuration,
+            "must evaluate to Object but got list(JSONPatch)",
+        );
         refused(&scope, "'x'", Returns::Patch, "must evaluate to list(JSONPatch) but got string");
     }
 }

@@ -1,7 +1,7 @@
 //! A field path as a string, for validation that carries one with each value.
 //!
-//! Validating a pod visits about a thousand fields and rarely finds an error, so paths of typical length are stored without
-//! allocating.
+//! Validating a pod visits about a thousand fields and rarely finds an error, so paths of typical
+//! length are stored without allocating.
 
 use std::{fmt, ops::Deref};
 

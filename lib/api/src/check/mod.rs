@@ -1,7 +1,7 @@
 //! Validation helpers that carry a value together with its field path.
 //!
-//! Strategies descend into an object with [`At`] and push errors with Kubernetes' messages, so that a rule takes one line and
-//! each path is written once.
+//! Strategies descend into an object with [`At`] and push errors with Kubernetes' messages, so that
+//! a rule takes one line and each path is written once.
 
 mod field_path;
 pub mod validate;
@@ -109,7 +109,8 @@ impl<'a> At<'a> {
         errors.push(FieldError::invalid(&self.path, self.value, detail));
     }
 
-    /// Returns the same value under another path, for errors that Kubernetes does not report at the field's real path.
+    /// Returns the same value under another path, for errors that Kubernetes does not report at the
+    /// field's real path.
     #[must_use]
     pub fn shown_at(&self, path: impl Into<FieldPath>) -> Self {
         Self { value: self.value, path: path.into() }
@@ -127,12 +128,19 @@ impl<'a> At<'a> {
 
     /// Reports a `Required` error for each of `fields` that is absent or empty.
     pub fn must_have(&self, fields: &[&str], errors: &mut Errors) {
-        fields.iter().map(|field| self.get(field)).filter(Self::is_empty).for_each(|field| field.required("", errors));
+        fields
+            .iter()
+            .map(|field| self.get(field))
+            .filter(Self::is_empty)
+            .for_each(|field| field.required("", errors));
     }
 
     /// Reports an `Invalid` error that omits the value.
     pub fn invalid_unquoted(&self, detail: impl Into<String>, errors: &mut Errors) {
-        errors.push(FieldError { value: String::new(), ..FieldError::invalid(&self.path, self.value, detail) });
+        errors.push(FieldError {
+            value: String::new(),
+            ..FieldError::invalid(&self.path, self.value, detail)
+        });
     }
 
     /// Reports a `Required` error.
@@ -152,7 +160,10 @@ impl<'a> At<'a> {
 
     /// Reports a `NotFound` error.
     pub fn not_found(&self, errors: &mut Errors) {
-        errors.push(FieldError { type_: ErrorType::NotFound, ..FieldError::duplicate(&self.path, self.value) });
+        errors.push(FieldError {
+            type_: ErrorType::NotFound,
+            ..FieldError::duplicate(&self.path, self.value)
+        });
     }
 
     /// Reports a `TooMany` error if there are more than `limit` items.
@@ -174,7 +185,8 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Reports a `Required` error if the value is absent or the empty string. Returns whether it is set.
+    /// Reports a `Required` error if the value is absent or the empty string. Returns whether it is
+    /// set.
     pub fn must_be_set(&self, errors: &mut Errors) -> bool {
         let set = self.is_set() && self.value != "";
         if !set {
@@ -242,13 +254,23 @@ impl<'a> At<'a> {
         if !self.must_be_set(errors) {
             return;
         }
-        let parts = self.text().split_once('/').filter(|(domain, path)| !domain.is_empty() && !path.is_empty());
+        let parts = self
+            .text()
+            .split_once('/')
+            .filter(|(domain, path)| !domain.is_empty() && !path.is_empty());
         let Some((domain, path)) = parts else {
-            return self.invalid("must be a domain-prefixed path (such as \"acme.io/foo\")", errors);
+            return self
+                .invalid("must be a domain-prefixed path (such as \"acme.io/foo\")", errors);
         };
-        names::dns_subdomain(domain).into_iter().for_each(|reason| self.quote(&json!(domain), reason, errors));
-        if !path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:".contains(&byte)) {
-            let detail = "Invalid path (regex used for validation is '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')";
+        names::dns_subdomain(domain)
+            .into_iter()
+            .for_each(|reason| self.quote(&json!(domain), reason, errors));
+        if !path
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:".contains(&byte))
+        {
+            let detail =
+                "Invalid path (regex used for validation is '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')";
             self.quote(&json!(path), detail, errors);
         }
     }
@@ -320,7 +342,10 @@ impl<'a> At<'a> {
     /// Reports an `Invalid` error for the whole selector, printing its fields in Kubernetes' order.
     pub fn invalid_selector(&self, detail: &str, errors: &mut Errors) {
         let members = ["matchLabels", "matchExpressions"].map(|field| (field, self.get(field)));
-        let shown = members.iter().filter(|(_, at)| at.is_set()).map(|(field, at)| format!("{field:?}:{}", at.value));
+        let shown = members
+            .iter()
+            .filter(|(_, at)| at.is_set())
+            .map(|(field, at)| format!("{field:?}:{}", at.value));
         let value = format!("{{{}}}", shown.collect::<Vec<_>>().join(","));
         errors.push(FieldError { value, ..FieldError::invalid(&self.path, self.value, detail) });
     }
@@ -336,8 +361,8 @@ impl<'a> At<'a> {
         }
     }
 
-    /// Checks that a selector requirement has values if and only if its operator takes them. Returns false for an unknown
-    /// operator.
+    /// Checks that a selector requirement has values if and only if its operator takes them.
+    /// Returns false for an unknown operator.
     pub fn operands(&self, errors: &mut Errors) -> bool {
         let values = self.get("values");
         match self.get("operator").text() {
@@ -345,7 +370,10 @@ impl<'a> At<'a> {
                 values.required("must be specified when `operator` is 'In' or 'NotIn'", errors);
             }
             "Exists" | "DoesNotExist" if !values.is_empty() => {
-                values.forbidden("may not be specified when `operator` is 'Exists' or 'DoesNotExist'", errors);
+                values.forbidden(
+                    "may not be specified when `operator` is 'Exists' or 'DoesNotExist'",
+                    errors,
+                );
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
             _ => return false,
@@ -360,7 +388,8 @@ impl<'a> At<'a> {
     }
 }
 
-const NO_PERCENT: &str = "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')";
+const NO_PERCENT: &str = "a valid percent string must be a numeric string followed by an ending \
+                          '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')";
 
 /// Parses a percentage such as `93%`, saturating on overflow.
 fn percent(text: &str) -> Option<u64> {
@@ -373,8 +402,9 @@ fn percent(text: &str) -> Option<u64> {
 #[must_use]
 pub fn selects(selector: &Value, labels: &Value) -> bool {
     let labels = labels.as_object().into_iter().flatten();
-    let labels: std::collections::BTreeMap<String, String> =
-        labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect();
+    let labels: std::collections::BTreeMap<String, String> = labels
+        .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
+        .collect();
     LabelSelector::from_value(selector).matches(&labels)
 }
 
@@ -413,7 +443,10 @@ mod tests {
         let paths: Vec<_> = errors.iter().map(|error| error.field.as_str()).collect();
         let expression = "spec.selector.matchExpressions[0]";
         let wanted = ["spec.ports[1].port", "spec.max", "spec.none"].map(str::to_owned);
-        let wanted: Vec<_> = wanted.into_iter().chain([format!("{expression}.values"), format!("{expression}.key")]).collect();
+        let wanted: Vec<_> = wanted
+            .into_iter()
+            .chain([format!("{expression}.values"), format!("{expression}.key")])
+            .collect();
         assert_eq!(paths, wanted);
     }
 
@@ -425,15 +458,24 @@ mod tests {
             errors.into_iter().map(|error| error.value).collect::<Vec<_>>()
         };
         assert_eq!(quoted("acme.io/a%b(c)"), Vec::<String>::new());
-        assert_eq!([quoted("acme"), quoted("Acme/b"), quoted("acme/b@c")], [["\"acme\""], ["\"Acme\""], ["\"b@c\""]]);
+        assert_eq!(
+            [quoted("acme"), quoted("Acme/b"), quoted("acme/b@c")],
+            [["\"acme\""], ["\"Acme\""], ["\"b@c\""]]
+        );
         assert_eq!(quoted(""), [""]);
     }
 
     #[test]
     fn percentages_must_be_digits_followed_by_percent_sign() {
-        assert_eq!((percent("93%"), percent("93"), percent("-1%"), percent("%")), (Some(93), None, None, None));
+        assert_eq!(
+            (percent("93%"), percent("93"), percent("-1%"), percent("%")),
+            (Some(93), None, None, None)
+        );
         assert_eq!((percent("+1%"), percent("99999999999999999999%")), (None, Some(u64::MAX)));
         let nothing = |value: Value| At::root(&value).counts_nothing();
-        assert!([json!(0), json!("0%"), json!("00%"), json!("x%")].into_iter().all(nothing) && !nothing(json!("1%")));
+        assert!(
+            [json!(0), json!("0%"), json!("00%"), json!("x%")].into_iter().all(nothing)
+                && !nothing(json!("1%"))
+        );
     }
 }

@@ -52,8 +52,9 @@ pub fn labels(labels: Option<&Value>, field: &str, errors: &mut Vec<FieldError>)
     }
 }
 
-/// Requires a workload's `spec.selector` to be non-empty and to match the template's labels. Returns `false` if the selector is
-/// malformed, in which case the caller skips template validation.
+/// Requires a workload's `spec.selector` to be non-empty and to match the template's labels.
+/// Returns `false` if the selector is malformed, in which case the caller skips template
+/// validation.
 pub fn workload_selector(object: &Value, errors: &mut Vec<FieldError>) -> bool {
     let selector = At::root(object).get("spec.selector");
     if selector.is_absent() {
@@ -69,7 +70,8 @@ pub fn workload_selector(object: &Value, errors: &mut Vec<FieldError>) -> bool {
     true
 }
 
-/// Requires a workload's selector to match its template's labels. A missing selector matches nothing.
+/// Requires a workload's selector to match its template's labels. A missing selector matches
+/// nothing.
 pub fn template_is_selected(spec: &At<'_>, errors: &mut Vec<FieldError>) {
     let labels = spec.get("template.metadata.labels");
     if spec.get("selector").is_absent() || !selects(spec.get("selector").value, labels.value) {
@@ -103,7 +105,8 @@ pub fn port(value: &Value, field: &str, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// The error for an unsupported update strategy type. The value is printed as Kubernetes' internal type.
+/// The error for an unsupported update strategy type. The value is printed as Kubernetes' internal
+/// type.
 pub fn unknown_strategy(strategy: &At<'_>, supported: &[&str]) -> FieldError {
     let value = internal::quote("apps.DeploymentStrategy", strategy.value);
     FieldError { value, ..FieldError::not_supported(&strategy.path, &Value::Null, supported) }

@@ -1,7 +1,7 @@
 //! Conversion of HorizontalPodAutoscaler between v1 and the storage version, v2.
 //!
-//! v1 has a single metric, CPU utilization. The other metrics, the behavior and the conditions are carried in annotations, with
-//! the names and formats that Kubernetes uses.
+//! v1 has a single metric, CPU utilization. The other metrics, the behavior and the conditions are
+//! carried in annotations, with the names and formats that Kubernetes uses.
 
 use serde_json::{Map, Value, json};
 
@@ -59,8 +59,13 @@ const EXTERNAL: &[Pair] = &[
     ("/current/averageValue", "currentAverageValue"),
 ];
 /// Each metric source's field name, with its field mappings.
-const SOURCES: [(&str, &[Pair]); 5] =
-    [("resource", RESOURCE), ("containerResource", RESOURCE), ("pods", PODS), ("object", OBJECT), ("external", EXTERNAL)];
+const SOURCES: [(&str, &[Pair]); 5] = [
+    ("resource", RESOURCE),
+    ("containerResource", RESOURCE),
+    ("pods", PODS),
+    ("object", OBJECT),
+    ("external", EXTERNAL),
+];
 
 /// Whether a metric is from the spec (target) or the status (current).
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -81,7 +86,8 @@ pub struct AutoscalerConversion;
 impl Conversion for AutoscalerConversion {
     fn to_stored(&self, mut served: Value) -> Value {
         served["apiVersion"] = "autoscaling/v2".into();
-        let mut metrics = annotation(&served, METRICS).map_or_else(Vec::new, |list| each(&list, Half::Target, to_v2));
+        let mut metrics = annotation(&served, METRICS)
+            .map_or_else(Vec::new, |list| each(&list, Half::Target, to_v2));
         if let Some(utilization) = take(&mut served, "spec", "targetCPUUtilizationPercentage") {
             metrics.push(cpu_target(utilization));
         }
@@ -115,24 +121,31 @@ impl Conversion for AutoscalerConversion {
         drop_annotations(&mut stored);
         let mut saved: Vec<(&str, Value)> = Vec::new();
         let metrics = take(&mut stored, "spec", "metrics").unwrap_or_default();
-        let utilization = |metric: &&Value| !metric["resource"]["target"]["averageUtilization"].is_null();
-        let (cpu, others): (Vec<&Value>, Vec<&Value>) =
-            metrics.as_array().into_iter().flatten().partition(|metric| is_cpu(metric) && utilization(metric));
+        let utilization =
+            |metric: &&Value| !metric["resource"]["target"]["averageUtilization"].is_null();
+        let (cpu, others): (Vec<&Value>, Vec<&Value>) = metrics
+            .as_array()
+            .into_iter()
+            .flatten()
+            .partition(|metric| is_cpu(metric) && utilization(metric));
         if let Some(metric) = cpu.first() {
-            stored["spec"]["targetCPUUtilizationPercentage"] = metric["resource"]["target"]["averageUtilization"].clone();
+            stored["spec"]["targetCPUUtilizationPercentage"] =
+                metric["resource"]["target"]["averageUtilization"].clone();
         }
         if !others.is_empty() {
-            let others: Vec<Value> = others.into_iter().map(|metric| to_v1(metric, Half::Target)).collect();
+            let others: Vec<Value> =
+                others.into_iter().map(|metric| to_v1(metric, Half::Target)).collect();
             saved.push((METRICS, others.into()));
         }
         if let Some(behavior) = take(&mut stored, "spec", "behavior") {
             saved.push((BEHAVIOR, rename_members(&behavior, str::to_ascii_uppercase)));
         }
-        if let Some(seen) =
-            take(&mut stored, "status", "currentMetrics").filter(|seen| seen.as_array().is_some_and(|seen| !seen.is_empty()))
+        if let Some(seen) = take(&mut stored, "status", "currentMetrics")
+            .filter(|seen| seen.as_array().is_some_and(|seen| !seen.is_empty()))
         {
             let cpu = seen.as_array().into_iter().flatten().filter(|metric| is_cpu(metric));
-            for value in cpu.filter_map(|metric| metric.at("/resource/current/averageUtilization")) {
+            for value in cpu.filter_map(|metric| metric.at("/resource/current/averageUtilization"))
+            {
                 stored["status"]["currentCPUUtilizationPercentage"] = value.clone();
             }
             saved.push((CURRENT_METRICS, each(&seen, Half::Current, to_v1).into()));
@@ -140,7 +153,9 @@ impl Conversion for AutoscalerConversion {
         if let Some(status) = stored.get_mut("status").and_then(Value::as_object_mut) {
             status.entry("currentReplicas").or_insert_with(|| 0.into());
         }
-        if let Some(conditions) = take(&mut stored, "status", "conditions").filter(|list| *list != json!([])) {
+        if let Some(conditions) =
+            take(&mut stored, "status", "conditions").filter(|list| *list != json!([]))
+        {
             saved.push((CONDITIONS, conditions));
         }
         for (name, value) in saved {
@@ -165,7 +180,9 @@ fn annotation(object: &Value, name: &str) -> Option<Value> {
 
 fn drop_annotations(object: &mut Value) {
     let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return };
-    let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) else { return };
+    let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) else {
+        return;
+    };
     annotations.retain(|name, _| !ROUND_TRIP.contains(&name.as_str()));
     if annotations.is_empty() {
         metadata.remove("annotations");
@@ -186,7 +203,10 @@ fn cpu_target(utilization: Value) -> Value {
 }
 
 fn cpu_current(utilization: Value) -> Value {
-    json!({ "type": "Resource", "resource": { "name": "cpu", "current": { "averageUtilization": utilization } } })
+    json!({
+        "type": "Resource",
+        "resource": { "name": "cpu", "current": { "averageUtilization": utilization } },
+    })
 }
 
 fn to_v1(metric: &Value, half: Half) -> Value {
@@ -259,14 +279,17 @@ fn put(object: &mut Value, pointer: &str, value: &Value) {
     *place = value.clone();
 }
 
-/// Recursively changes the case of each key's first character. The behavior annotation uses Go field names.
+/// Recursively changes the case of each key's first character. The behavior annotation uses Go
+/// field names.
 fn rename_members(value: &Value, case: fn(&str) -> String) -> Value {
     match value {
         Value::Object(members) => {
-            let renamed = members.iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| {
-                let (first, rest) = name.split_at(name.chars().next().map_or(0, char::len_utf8));
-                (case(first) + rest, rename_members(value, case))
-            });
+            let renamed =
+                members.iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| {
+                    let (first, rest) =
+                        name.split_at(name.chars().next().map_or(0, char::len_utf8));
+                    (case(first) + rest, rename_members(value, case))
+                });
             Value::Object(renamed.collect())
         }
         Value::Array(items) => items.iter().map(|item| rename_members(item, case)).collect(),
@@ -279,18 +302,63 @@ mod tests {
     use super::*;
 
     fn v2() -> Value {
-        json!({"kind": "HorizontalPodAutoscaler", "apiVersion": "autoscaling/v2", "metadata": {"name": "a"},
-            "spec": {"maxReplicas": 5, "scaleTargetRef": {"kind": "Deployment", "name": "d"},
-                "behavior": {"scaleDown": {"selectPolicy": "Max", "policies": [{"type": "Pods", "value": 1, "periodSeconds": 15}]}},
+        json!({
+            "kind": "HorizontalPodAutoscaler",
+            "apiVersion": "autoscaling/v2",
+            "metadata": {"name": "a"},
+            "spec": {
+                "maxReplicas": 5,
+                "scaleTargetRef": {"kind": "Deployment", "name": "d"},
+                "behavior": {
+                    "scaleDown": {
+                        "selectPolicy": "Max",
+                        "policies": [{"type": "Pods", "value": 1, "periodSeconds": 15}],
+                    },
+                },
                 "metrics": [
-                    {"type": "Pods", "pods": {"metric": {"name": "hits"}, "target": {"type": "AverageValue", "averageValue": "10"}}},
-                    {"type": "Object", "object": {"describedObject": {"kind": "Service", "name": "s"}, "metric": {"name": "x"},
-                        "target": {"type": "Value", "value": "3"}}},
-                    {"type": "Resource", "resource": {"name": "memory", "target": {"type": "Utilization", "averageUtilization": 7}}},
-                    {"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 60}}}]},
-            "status": {"currentReplicas": 1, "conditions": [{"type": "AbleToScale", "status": "True"}],
-                "currentMetrics": [{"type": "Resource", "resource": {"name": "cpu",
-                    "current": {"averageUtilization": 9, "averageValue": "90m"}}}]}})
+                    {
+                        "type": "Pods",
+                        "pods": {
+                            "metric": {"name": "hits"},
+                            "target": {"type": "AverageValue", "averageValue": "10"},
+                        },
+                    },
+                    {
+                        "type": "Object",
+                        "object": {
+                            "describedObject": {"kind": "Service", "name": "s"},
+                            "metric": {"name": "x"},
+                            "target": {"type": "Value", "value": "3"},
+                        },
+                    },
+                    {
+                        "type": "Resource",
+                        "resource": {
+                            "name": "memory",
+                            "target": {"type": "Utilization", "averageUtilization": 7},
+                        },
+                    },
+                    {
+                        "type": "Resource",
+                        "resource": {
+                            "name": "cpu",
+                            "target": {"type": "Utilization", "averageUtilization": 60},
+                        },
+                    },
+                ],
+            },
+            "status": {
+                "currentReplicas": 1,
+                "conditions": [{"type": "AbleToScale", "status": "True"}],
+                "currentMetrics": [{
+                    "type": "Resource",
+                    "resource": {
+                        "name": "cpu",
+                        "current": {"averageUtilization": 9, "averageValue": "90m"},
+                    },
+                }],
+            },
+        })
     }
 
     #[test]
@@ -299,17 +367,28 @@ mod tests {
         assert_eq!(v1["spec"]["targetCPUUtilizationPercentage"], 60);
         assert_eq!(v1["status"]["currentCPUUtilizationPercentage"], 9);
         let annotations = &v1["metadata"]["annotations"];
-        assert!(annotations[BEHAVIOR].as_str().is_some_and(|text| text.contains("\"ScaleDown\":{")));
-        assert!(annotations[METRICS].as_str().is_some_and(|text| text.contains("targetAverageValue")));
+        assert!(
+            annotations[BEHAVIOR].as_str().is_some_and(|text| text.contains("\"ScaleDown\":{"))
+        );
+        assert!(
+            annotations[METRICS].as_str().is_some_and(|text| text.contains("targetAverageValue"))
+        );
         assert!(v1["spec"].get("metrics").is_none() && v1["status"].get("conditions").is_none());
         assert_eq!(AutoscalerConversion.to_stored(v1), v2());
     }
 
     #[test]
     fn v1_without_metrics_defaults_to_80_percent_cpu() {
-        let v1 = json!({"apiVersion": "autoscaling/v1", "metadata": {"name": "a"}, "spec": {"maxReplicas": 5}});
+        let v1 = json!({
+            "apiVersion": "autoscaling/v1",
+            "metadata": {"name": "a"},
+            "spec": {"maxReplicas": 5},
+        });
         let stored = AutoscalerConversion.to_stored(v1);
         assert_eq!(stored["spec"]["metrics"], json!([cpu_target(json!(80))]));
-        assert_eq!(AutoscalerConversion.to_served(stored)["spec"]["targetCPUUtilizationPercentage"], 80);
+        assert_eq!(
+            AutoscalerConversion.to_served(stored)["spec"]["targetCPUUtilizationPercentage"],
+            80
+        );
     }
 }

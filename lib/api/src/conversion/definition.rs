@@ -1,6 +1,8 @@
-//! Conversion of a CRD from `apiextensions.k8s.io/v1beta1`, the version in which kube-apiserver stores it, to v1.
+//! Conversion of a CRD from `apiextensions.k8s.io/v1beta1`, the version in which kube-apiserver
+//! stores it, to v1.
 //!
-//! In v1beta1, settings that all versions of a CRD share are at the top level of the spec instead of in each version.
+//! In v1beta1, settings that all versions of a CRD share are at the top level of the spec instead
+//! of in each version.
 
 use serde_json::{Map, Value, json};
 
@@ -14,15 +16,19 @@ const SHARED: [(&str, &str); 4] = [
     ("selectableFields", "selectableFields"),
 ];
 /// Conversion webhook fields in v1beta1, with their names under `webhook` in v1.
-const WEBHOOK: [(&str, &str); 2] =
-    [("webhookClientConfig", "clientConfig"), ("conversionReviewVersions", "conversionReviewVersions")];
+const WEBHOOK: [(&str, &str); 2] = [
+    ("webhookClientConfig", "clientConfig"),
+    ("conversionReviewVersions", "conversionReviewVersions"),
+];
 
 /// Converts a v1beta1 CRD to v1.
 pub fn from_v1beta1(mut definition: Value) -> Value {
     definition["apiVersion"] = "apiextensions.k8s.io/v1".into();
-    let Some(spec) = definition.get_mut("spec").and_then(Value::as_object_mut) else { return definition };
-    // `preserveUnknownFields` defaults to true in v1beta1 but false in v1. Set it explicitly, or the objects' unknown fields
-    // would be pruned.
+    let Some(spec) = definition.get_mut("spec").and_then(Value::as_object_mut) else {
+        return definition;
+    };
+    // `preserveUnknownFields` defaults to true in v1beta1 but false in v1. Set it explicitly, or
+    // the objects' unknown fields would be pruned.
     match spec.get("preserveUnknownFields") {
         Some(Value::Bool(false)) => drop(spec.remove("preserveUnknownFields")),
         Some(_) => {}
@@ -32,15 +38,22 @@ pub fn from_v1beta1(mut definition: Value) -> Value {
     let shared = SHARED.map(|(beside, within)| (within, spec.remove(beside)));
     let has_none = members(spec, "versions").next().is_none();
     if let (true, Some(name)) = (has_none, first) {
-        spec.insert("versions".to_owned(), json!([{ "name": name, "served": true, "storage": true }]));
+        spec.insert(
+            "versions".to_owned(),
+            json!([{ "name": name, "served": true, "storage": true }]),
+        );
     }
     for version in members(spec, "versions") {
-        let given = shared.iter().filter_map(|(field, value)| Some(((*field).to_owned(), value.clone()?)));
+        let given =
+            shared.iter().filter_map(|(field, value)| Some(((*field).to_owned(), value.clone()?)));
         version.extend(given);
-        members(version, "additionalPrinterColumns").for_each(|column| rename(column, "JSONPath", "jsonPath"));
+        members(version, "additionalPrinterColumns")
+            .for_each(|column| rename(column, "JSONPath", "jsonPath"));
     }
     if let Some(conversion) = spec.get_mut("conversion").and_then(Value::as_object_mut) {
-        let moved = WEBHOOK.into_iter().filter_map(|(beside, within)| Some((within.to_owned(), conversion.remove(beside)?)));
+        let moved = WEBHOOK
+            .into_iter()
+            .filter_map(|(beside, within)| Some((within.to_owned(), conversion.remove(beside)?)));
         let webhook: Map<String, Value> = moved.collect();
         if !webhook.is_empty() {
             conversion.insert("webhook".to_owned(), Value::Object(webhook));
@@ -50,8 +63,16 @@ pub fn from_v1beta1(mut definition: Value) -> Value {
 }
 
 /// The objects in the array field `list`.
-fn members<'v>(object: &'v mut Map<String, Value>, list: &str) -> impl Iterator<Item = &'v mut Map<String, Value>> {
-    object.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten().filter_map(Value::as_object_mut)
+fn members<'v>(
+    object: &'v mut Map<String, Value>,
+    list: &str,
+) -> impl Iterator<Item = &'v mut Map<String, Value>> {
+    object
+        .get_mut(list)
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_object_mut)
 }
 
 #[cfg(test)]
@@ -61,28 +82,83 @@ mod tests {
     #[test]
     fn top_level_fields_are_copied_into_each_version() {
         let schema = json!({"openAPIV3Schema": {"type": "object"}});
-        let old = json!({"kind": "CustomResourceDefinition", "apiVersion": "apiextensions.k8s.io/v1beta1", "spec": {
-            "group": "a.io", "version": "v1", "preserveUnknownFields": false, "validation": schema, "subresources": {"status": {}},
-            "versions": [
-                {"name": "v1", "served": true, "storage": true},
-                {"name": "v2", "served": true, "storage": false, "additionalPrinterColumns": [{"name": "A", "JSONPath": ".a"}]}],
-            "conversion": {"strategy": "Webhook", "webhookClientConfig": {"url": "https://a"}, "conversionReviewVersions": ["v1"]}}});
-        let expected = json!({"kind": "CustomResourceDefinition", "apiVersion": "apiextensions.k8s.io/v1", "spec": {
-            "group": "a.io",
-            "versions": [
-                {"name": "v1", "served": true, "storage": true, "schema": schema, "subresources": {"status": {}}},
-                {"name": "v2", "served": true, "storage": false, "schema": schema, "subresources": {"status": {}},
-                    "additionalPrinterColumns": [{"name": "A", "jsonPath": ".a"}]}],
-            "conversion": {"strategy": "Webhook",
-                "webhook": {"clientConfig": {"url": "https://a"}, "conversionReviewVersions": ["v1"]}}}});
+        let old = json!({
+            "kind": "CustomResourceDefinition",
+            "apiVersion": "apiextensions.k8s.io/v1beta1",
+            "spec": {
+                "group": "a.io",
+                "version": "v1",
+                "preserveUnknownFields": false,
+                "validation": schema,
+                "subresources": {"status": {}},
+                "versions": [
+                    {"name": "v1", "served": true, "storage": true},
+                    {
+                        "name": "v2",
+                        "served": true,
+                        "storage": false,
+                        "additionalPrinterColumns": [{"name": "A", "JSONPath": ".a"}],
+                    },
+                ],
+                "conversion": {
+                    "strategy": "Webhook",
+                    "webhookClientConfig": {"url": "https://a"},
+                    "conversionReviewVersions": ["v1"],
+                },
+            },
+        });
+        let expected = json!({
+            "kind": "CustomResourceDefinition",
+            "apiVersion": "apiextensions.k8s.io/v1",
+            "spec": {
+                "group": "a.io",
+                "versions": [
+                    {
+                        "name": "v1",
+                        "served": true,
+                        "storage": true,
+                        "schema": schema,
+                        "subresources": {"status": {}},
+                    },
+                    {
+                        "name": "v2",
+                        "served": true,
+                        "storage": false,
+                        "schema": schema,
+                        "subresources": {"status": {}},
+                        "additionalPrinterColumns": [{"name": "A", "jsonPath": ".a"}],
+                    },
+                ],
+                "conversion": {
+                    "strategy": "Webhook",
+                    "webhook": {
+                        "clientConfig": {"url": "https://a"},
+                        "conversionReviewVersions": ["v1"],
+                    },
+                },
+            },
+        });
         assert_eq!(from_v1beta1(old), expected);
     }
 
     #[test]
     fn single_version_field_becomes_versions_list() {
-        let old = json!({"spec": {"version": "v1alpha1", "additionalPrinterColumns": [{"name": "A", "JSONPath": ".a"}]}});
+        let old = json!({
+            "spec": {
+                "version": "v1alpha1",
+                "additionalPrinterColumns": [{"name": "A", "JSONPath": ".a"}],
+            },
+        });
         let columns = json!([{"name": "A", "jsonPath": ".a"}]);
-        let versions = json!([{"name": "v1alpha1", "served": true, "storage": true, "additionalPrinterColumns": columns}]);
-        assert_eq!(from_v1beta1(old)["spec"], json!({"versions": versions, "preserveUnknownFields": true}));
+        let versions = json!([{
+            "name": "v1alpha1",
+            "served": true,
+            "storage": true,
+            "additionalPrinterColumns": columns,
+        }]);
+        assert_eq!(
+            from_v1beta1(old)["spec"],
+            json!({"versions": versions, "preserveUnknownFields": true})
+        );
     }
 }

@@ -60,11 +60,23 @@ mod tests {
 
     #[test]
     fn event_round_trips_between_api_groups() {
-        let served = json!({"kind": "Event", "apiVersion": "events.k8s.io/v1", "metadata": {"name": "x"}, "note": "n",
-            "regarding": {"kind": "Pod", "name": "a"}, "reportingController": "c", "reportingInstance": "i", "action": "Do",
-            "series": {"count": 2, "lastObservedTime": "2026-01-01T00:00:00.000000Z"}, "deprecatedCount": 3});
+        let served = json!({
+            "kind": "Event",
+            "apiVersion": "events.k8s.io/v1",
+            "metadata": {"name": "x"},
+            "note": "n",
+            "regarding": {"kind": "Pod", "name": "a"},
+            "reportingController": "c",
+            "reportingInstance": "i",
+            "action": "Do",
+            "series": {"count": 2, "lastObservedTime": "2026-01-01T00:00:00.000000Z"},
+            "deprecatedCount": 3,
+        });
         let stored = EventConversion.to_stored(served.clone());
-        assert_eq!((&stored["message"], &stored["count"], &stored["apiVersion"]), (&json!("n"), &json!(3), &json!("v1")));
+        assert_eq!(
+            (&stored["message"], &stored["count"], &stored["apiVersion"]),
+            (&json!("n"), &json!(3), &json!("v1"))
+        );
         assert_eq!(stored["involvedObject"]["name"], "a");
         assert_eq!(EventConversion.to_served(stored), served);
         assert_eq!(EventConversion.stored_field("regarding.name"), Some("involvedObject.name"));

@@ -1,7 +1,7 @@
 //! Conversion between the storage version of a resource and its other served versions.
 //!
-//! These are pure functions on decoded objects. As in Kubernetes, data for which a version has no field is kept in annotations so
-//! that it survives a round trip.
+//! These are pure functions on decoded objects. As in Kubernetes, data for which a version has no
+//! field is kept in annotations so that it survives a round trip.
 
 pub mod autoscaler;
 pub mod definition;
@@ -17,7 +17,8 @@ pub trait Conversion: Send + Sync + 'static {
     /// Converts a stored object to the served version.
     fn to_served(&self, stored: Value) -> Value;
 
-    /// Maps a field selector name from the served to the storage version; `None` if the served version has no such field.
+    /// Maps a field selector name from the served to the storage version; `None` if the served
+    /// version has no such field.
     fn stored_field(&self, served: &str) -> Option<&'static str>;
 }
 

@@ -1,4 +1,5 @@
-//! The approval annotation that a CRD needs in order to extend one of Kubernetes' protected API groups.
+//! The approval annotation that a CRD needs in order to extend one of Kubernetes' protected API
+//! groups.
 //!
 //! <https://github.com/kubernetes/enhancements/pull/1111>
 
@@ -30,19 +31,27 @@ impl Approval {
     #[must_use]
     pub fn of(definition: &Value) -> Option<Self> {
         let group = text(definition, "/spec/group");
-        let is_protected = ["k8s.io", "kubernetes.io"].iter().any(|own| group == *own || group.ends_with(&format!(".{own}")));
+        let is_protected = ["k8s.io", "kubernetes.io"]
+            .iter()
+            .any(|own| group == *own || group.ends_with(&format!(".{own}")));
         let annotated = meta::annotation(definition, APPROVAL).unwrap_or_default();
-        let is_address = annotated.split_once("://").is_some_and(|(scheme, host)| !scheme.is_empty() && !host.is_empty());
+        let is_address = annotated
+            .split_once("://")
+            .is_some_and(|(scheme, host)| !scheme.is_empty() && !host.is_empty());
         is_protected.then(|| {
             if annotated.is_empty() {
-                Self::Missing(format!("protected groups must have approval annotation {APPROVAL:?}, {SEE}"))
+                Self::Missing(format!(
+                    "protected groups must have approval annotation {APPROVAL:?}, {SEE}"
+                ))
             } else if annotated.starts_with("unapproved") {
                 Self::Bypassed(format!("not approved: {annotated:?}"))
             } else if is_address {
                 Self::Given(format!("approved in {annotated}"))
             } else {
                 let either = "with either a URL or a reason starting with \"unapproved\"";
-                Self::Invalid(format!("protected groups must have approval annotation {APPROVAL:?} {either}, {SEE}"))
+                Self::Invalid(format!(
+                    "protected groups must have approval annotation {APPROVAL:?} {either}, {SEE}"
+                ))
             }
         })
     }
@@ -68,13 +77,23 @@ mod tests {
     #[test]
     fn approval_condition_reflects_annotation_in_protected_groups() {
         let condition = |group: &str, annotation: &str| {
-            let mut definition = json!({ "metadata": { "annotations": { APPROVAL: annotation } }, "spec": { "group": group } });
+            let mut definition = json!({
+                "metadata": { "annotations": { APPROVAL: annotation } },
+                "spec": { "group": group },
+            });
             set_approval_condition(&mut definition, Timestamp::UNIX_EPOCH);
             let condition = &definition["status"]["conditions"][0];
-            format!("{} {}", condition["status"].as_str().unwrap_or("none"), condition["reason"].as_str().unwrap_or_default())
+            format!(
+                "{} {}",
+                condition["status"].as_str().unwrap_or("none"),
+                condition["reason"].as_str().unwrap_or_default()
+            )
         };
         assert_eq!(condition("example.com", ""), "none ");
-        assert_eq!(condition("gateway.networking.k8s.io", "https://a.example/1"), "True ApprovedAnnotation");
+        assert_eq!(
+            condition("gateway.networking.k8s.io", "https://a.example/1"),
+            "True ApprovedAnnotation"
+        );
         assert_eq!(condition("x.k8s.io", "unapproved, for tests"), "False UnapprovedAnnotation");
         assert_eq!(condition("x.k8s.io", "yes"), "False InvalidAnnotation");
         assert_eq!(condition("k8s.io", ""), "False MissingAnnotation");

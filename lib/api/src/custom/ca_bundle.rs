@@ -1,7 +1,7 @@
 //! Validation of a conversion webhook's CA bundle.
 //!
-//! Takes `caBundle` (base64-encoded PEM certificates) and returns the reason why it cannot be used to verify a server, with the
-//! error text of Kubernetes' clients.
+//! Takes `caBundle` (base64-encoded PEM certificates) and returns the reason why it cannot be used
+//! to verify a server, with the error text of Kubernetes' clients.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::Value;
@@ -15,7 +15,10 @@ const DASHES: &str = "-----";
 /// The error for an invalid CA bundle in `spec.conversion`. An absent bundle is valid.
 #[must_use]
 pub fn problem(conversion: &Value) -> Option<String> {
-    let bundle = conversion.at("/webhook/clientConfig/caBundle")?.as_str().filter(|bundle| !bundle.is_empty())?;
+    let bundle = conversion
+        .at("/webhook/clientConfig/caBundle")?
+        .as_str()
+        .filter(|bundle| !bundle.is_empty())?;
     let bundle = BASE64_STANDARD.decode(bundle).unwrap_or_default();
     let text = String::from_utf8_lossy(&bundle);
     let mut rest = &*text;
@@ -30,15 +33,16 @@ pub fn problem(conversion: &Value) -> Option<String> {
             if is_certificate(contents) {
                 return None;
             }
-            first_problem = first_problem.or(Some("failed to parse certificate: x509: malformed certificate"));
+            first_problem =
+                first_problem.or(Some("failed to parse certificate: x509: malformed certificate"));
         }
     }
     let problem = first_problem.unwrap_or("no valid certificate authority data seen");
     Some(format!("unable to load root certificates: {problem}"))
 }
 
-/// The label and contents of the next PEM block, and the remaining text. Skips text between blocks, and blocks with a mismatched
-/// END label.
+/// The label and contents of the next PEM block, and the remaining text. Skips text between blocks,
+/// and blocks with a mismatched END label.
 fn next_block(text: &str) -> Option<(&str, &str, &str)> {
     let mut rest = text;
     loop {
@@ -52,13 +56,17 @@ fn next_block(text: &str) -> Option<(&str, &str, &str)> {
         let (contents, end) = after.split_once(END)?;
         rest = end;
         if let Some(behind) = end.strip_prefix(label).and_then(|end| end.strip_prefix(DASHES)) {
-            return Some((label, contents, behind.split_once('\n').map_or("", |(_, behind)| behind)));
+            return Some((
+                label,
+                contents,
+                behind.split_once('\n').map_or("", |(_, behind)| behind),
+            ));
         }
     }
 }
 
-/// Whether the base64 decodes to a certificate's outer structure: a single DER SEQUENCE whose first element is also a SEQUENCE.
-/// The TLS client validates the contents.
+/// Whether the base64 decodes to a certificate's outer structure: a single DER SEQUENCE whose first
+/// element is also a SEQUENCE. The TLS client validates the contents.
 fn is_certificate(contents: &str) -> bool {
     let letters: String = contents.split_ascii_whitespace().collect();
     let bytes = BASE64_STANDARD.decode(letters).unwrap_or_default();
@@ -93,7 +101,10 @@ mod tests {
     #[test]
     fn ca_bundle_must_contain_a_certificate() {
         let pem = |label: &str, der: &[u8]| {
-            format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64_STANDARD.encode(der))
+            format!(
+                "-----BEGIN {label}-----\n{}\n-----END {label}-----\n",
+                BASE64_STANDARD.encode(der)
+            )
         };
         let certificate = [0x30, 4, 0x30, 2, 5, 0];
         for (bundle, expected) in [
@@ -102,10 +113,15 @@ mod tests {
             (format!("text\n{}{}", pem("KEY", &[1]), pem("CERTIFICATE", &certificate)), None),
             ("\n".to_owned(), Some("unable to parse bytes as PEM block")),
             (pem("KEY", &certificate), Some("no valid certificate authority data seen")),
-            (pem("CERTIFICATE", &certificate[..5]), Some("failed to parse certificate: x509: malformed certificate")),
+            (
+                pem("CERTIFICATE", &certificate[..5]),
+                Some("failed to parse certificate: x509: malformed certificate"),
+            ),
         ] {
-            let conversion = json!({"webhook": {"clientConfig": {"caBundle": BASE64_STANDARD.encode(&bundle)}}});
-            let expected = expected.map(|expected| format!("unable to load root certificates: {expected}"));
+            let conversion =
+                json!({"webhook": {"clientConfig": {"caBundle": BASE64_STANDARD.encode(&bundle)}}});
+            let expected =
+                expected.map(|expected| format!("unable to load root certificates: {expected}"));
             assert_eq!(problem(&conversion), expected, "{bundle}");
         }
         assert_eq!(problem(&json!({"strategy": "None"})), None);

@@ -28,7 +28,9 @@ pub fn definitions(version: &Version) -> Value {
 #[must_use]
 pub fn cells(version: &Version, object: &Value, now: Timestamp) -> Vec<Value> {
     let name = json!(meta::name(object));
-    std::iter::once(name).chain(version.columns.iter().map(|column| cell(column, object, now))).collect()
+    std::iter::once(name)
+        .chain(version.columns.iter().map(|column| cell(column, object, now)))
+        .collect()
 }
 
 fn cell(column: &Column, object: &Value, now: Timestamp) -> Value {
@@ -40,7 +42,9 @@ fn cell(column: &Column, object: &Value, now: Timestamp) -> Value {
             other => json!(other.to_string()),
         },
         "integer" => match value {
-            Value::Number(number) => number.as_i64().or_else(|| number.as_f64().map(|number| number as i64)).into(),
+            Value::Number(number) => {
+                number.as_i64().or_else(|| number.as_f64().map(|number| number as i64)).into()
+            }
             Value::String(text) => text.parse::<i64>().ok().into(),
             _ => Value::Null,
         },
@@ -67,28 +71,65 @@ mod tests {
 
     #[test]
     fn cells_are_evaluated_from_json_paths() {
-        let definition = Definition::parse(&json!({"spec": {"group": "g", "names": {"kind": "K"}, "versions": [{"name": "v1",
-            "additionalPrinterColumns": [
-                {"name": "Spec", "type": "string", "jsonPath": ".spec.cron"},
-                {"name": "Replicas", "type": "integer", "jsonPath": ".spec.replicas"},
-                {"name": "Ready", "type": "string", "jsonPath": ".status.conditions[?(@.type==\"Ready\")].status"},
-                {"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"},
-                {"name": "Map", "type": "string", "jsonPath": ".spec.map"},
-                {"name": "No", "type": "boolean", "jsonPath": ".spec.none"}]},
-            {"name": "v2"}]}}));
-        let object = json!({"metadata": {"name": "x", "creationTimestamp": "2026-01-01T00:00:00Z"},
-            "spec": {"cron": "* *", "replicas": 2, "map": {"a": 1}}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+        let definition = Definition::parse(&json!({
+            "spec": {
+                "group": "g",
+                "names": {"kind": "K"},
+                "versions": [
+                    {
+                        "name": "v1",
+                        "additionalPrinterColumns": [
+                            {"name": "Spec", "type": "string", "jsonPath": ".spec.cron"},
+                            {
+                                "name": "Replicas",
+                                "type": "integer",
+                                "jsonPath": ".spec.replicas",
+                            },
+                            {
+                                "name": "Ready",
+                                "type": "string",
+                                "jsonPath": ".status.conditions[?(@.type==\"Ready\")].status",
+                            },
+                            {
+                                "name": "Age",
+                                "type": "date",
+                                "jsonPath": ".metadata.creationTimestamp",
+                            },
+                            {"name": "Map", "type": "string", "jsonPath": ".spec.map"},
+                            {"name": "No", "type": "boolean", "jsonPath": ".spec.none"},
+                        ],
+                    },
+                    {"name": "v2"},
+                ],
+            },
+        }));
+        let object = json!({
+            "metadata": {"name": "x", "creationTimestamp": "2026-01-01T00:00:00Z"},
+            "spec": {"cron": "* *", "replicas": 2, "map": {"a": 1}},
+            "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+        });
         let now = "2026-01-01T00:00:05Z".parse().unwrap();
         let version = definition.version("v1").unwrap();
         assert_eq!(
             cells(version, &object, now),
-            [json!("x"), json!("* *"), json!(2), json!("True"), json!("5s"), json!("{\"a\":1}"), Value::Null]
+            [
+                json!("x"),
+                json!("* *"),
+                json!(2),
+                json!("True"),
+                json!("5s"),
+                json!("{\"a\":1}"),
+                Value::Null
+            ]
         );
         assert_eq!(definitions(version).as_array().unwrap().len(), 7);
         assert_eq!(
             definitions(version)[2]["description"],
             "Custom resource definition column (in JSONPath format): .spec.replicas"
         );
-        assert_eq!(cells(definition.version("v2").unwrap(), &object, now), [json!("x"), json!("5s")]);
+        assert_eq!(
+            cells(definition.version("v2").unwrap(), &object, now),
+            [json!("x"), json!("5s")]
+        );
     }
 }

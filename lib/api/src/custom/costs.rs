@@ -1,7 +1,9 @@
-//! Cost limits for the CEL validation rules of a schema. kube-apiserver rejects a CRD whose rules could be too expensive.
+//! Cost limits for the CEL validation rules of a schema. kube-apiserver rejects a CRD whose rules
+//! could be too expensive.
 //!
-//! Returns a [`FieldError`] for each rule whose estimated cost is over the limit, and one if the total is. Sizes are derived from
-//! `maxItems`, `maxProperties` and `maxLength`, or from the maximum request size where those are missing.
+//! Returns a [`FieldError`] for each rule whose estimated cost is over the limit, and one if the
+//! total is. Sizes are derived from `maxItems`, `maxProperties` and `maxLength`, or from the
+//! maximum request size where those are missing.
 //!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definitions/#resource-use-by-validation-functions>
 
@@ -24,11 +26,13 @@ const SCHEMA_MAX: u64 = 100_000_000;
 const REQUEST_BYTES: u64 = 3 << 20;
 /// Maximum number of the most expensive rules reported when the total exceeds the limit.
 const REPORTED_MAX: usize = 4;
-const SHARE: &str = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
-const ADVICE: &str =
-    "(try simplifying the rule, or adding maxItems, maxProperties, and maxLength where arrays, maps, and strings are declared)";
+const SHARE: &str =
+    "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
+const ADVICE: &str = "(try simplifying the rule, or adding maxItems, maxProperties, and maxLength \
+                      where arrays, maps, and strings are declared)";
 
-/// Returns errors for the rules that exceed the cost limits. The schema must be structural, and its rules must compile.
+/// Returns errors for the rules that exceed the cost limits. The schema must be structural, and its
+/// rules must compile.
 #[must_use]
 pub fn check(schema: &Schema, path: &str) -> Vec<FieldError> {
     let Some((extent, _)) = extent(schema, true) else { return Vec::new() };
@@ -44,8 +48,9 @@ type Cost = (u64, String, &'static str);
 
 fn check_limits(mut found: Vec<Cost>, path: &str) -> Vec<FieldError> {
     let dear = found.iter().filter(|(cost, ..)| *cost > RULE_MAX);
-    let mut errors: Vec<FieldError> =
-        dear.map(|(cost, at, what)| FieldError::forbidden(at, exceeds(what, *cost, RULE_MAX))).collect();
+    let mut errors: Vec<FieldError> = dear
+        .map(|(cost, at, what)| FieldError::forbidden(at, exceeds(what, *cost, RULE_MAX)))
+        .collect();
     let total = found.iter().fold(0_u64, |sum, (cost, ..)| sum.saturating_add(*cost));
     if total > SCHEMA_MAX {
         found.sort_by_key(|(cost, ..)| Reverse(*cost));
@@ -73,12 +78,31 @@ struct Costs {
 }
 
 impl Costs {
-    /// `times` is the node's maximum cardinality in an object; `None` if only the request size bounds it.
-    fn node(&mut self, schema: &Schema, name: &str, path: &str, times: Option<u64>, extent: &Extent) {
+    /// `times` is the node's maximum cardinality in an object; `None` if only the request size
+    /// bounds it.
+    fn node(
+        &mut self,
+        schema: &Schema,
+        name: &str,
+        path: &str,
+        times: Option<u64>,
+        extent: &Extent,
+    ) {
         if !schema.rules.is_empty()
-            && let Some(type_) = declare(schema, name, name == "self" || schema.embedded_resource, &mut TypeTable::default())
+            && let Some(type_) = declare(
+                schema,
+                name,
+                name == "self" || schema.embedded_resource,
+                &mut TypeTable::default(),
+            )
         {
-            self.rules(schema, &type_, path, times.unwrap_or_else(|| REQUEST_BYTES / (least_bytes(schema) + 1)), extent);
+            self.rules(
+                schema,
+                &type_,
+                path,
+                times.unwrap_or_else(|| REQUEST_BYTES / (least_bytes(schema) + 1)),
+                extent,
+            );
         }
         let times = times.zip(multiplied(schema)).map(|(times, here)| times.saturating_mul(here));
         for (property, field) in &schema.properties {
@@ -96,7 +120,13 @@ impl Costs {
         }
         let Some(inner) = &extent.items else { return };
         if let Additional::Schema(values) = &schema.additional {
-            self.node(values, &format!("{name}.@values"), &format!("{path}.additionalProperties"), times, inner);
+            self.node(
+                values,
+                &format!("{name}.@values"),
+                &format!("{path}.additionalProperties"),
+                times,
+                inner,
+            );
         }
         if let Some(items) = &schema.items {
             self.node(items, &format!("{name}.@items"), &format!("{path}.items"), times, inner);
@@ -108,13 +138,22 @@ impl Costs {
         for (index, rule) in schema.rules.iter().enumerate() {
             let environment = rules::environment(rule, type_, &self.types);
             let cost = |source: &str| {
-                Program::compile(source, &environment).map_or(0, |program| program.cost(&environment, Sizes::Same(extent)))
+                Program::compile(source, &environment)
+                    .map_or(0, |program| program.cost(&environment, Sizes::Same(extent)))
             };
             let path = format!("{path}.x-kubernetes-validations[{index}]");
-            self.found.push((cost(&rule.rule).saturating_mul(times), format!("{path}.rule"), "estimated rule cost"));
+            self.found.push((
+                cost(&rule.rule).saturating_mul(times),
+                format!("{path}.rule"),
+                "estimated rule cost",
+            ));
             if !rule.message_expression.is_empty() {
                 let own = cost(&rule.message_expression);
-                self.found.push((own, format!("{path}.messageExpression"), "estimated messageExpression cost"));
+                self.found.push((
+                    own,
+                    format!("{path}.messageExpression"),
+                    "estimated messageExpression cost",
+                ));
             }
         }
     }
@@ -133,7 +172,8 @@ fn least_bytes(schema: &Schema) -> u64 {
     extent(schema, false).map_or(0, |(_, bytes)| bytes)
 }
 
-/// The maximum sizes of a schema's values and their minimum JSON length; `None` if they are not exposed to CEL.
+/// The maximum sizes of a schema's values and their minimum JSON length; `None` if they are not
+/// exposed to CEL.
 fn extent(schema: &Schema, is_resource: bool) -> Option<(Extent, u64)> {
     let sized = |size: u64| Extent { size, ..Extent::default() };
     let checks = &schema.checks;
@@ -155,7 +195,9 @@ fn extent(schema: &Schema, is_resource: bool) -> Option<(Extent, u64)> {
                 let size = checks.max_properties.unwrap_or((REQUEST_BYTES - 2) / (bytes + 6));
                 (Extent { items: Some(Box::new(values)), ..sized(size) }, 2)
             }
-            Additional::Unset | Additional::Any(_) => object(schema, is_resource || schema.embedded_resource),
+            Additional::Unset | Additional::Any(_) => {
+                object(schema, is_resource || schema.embedded_resource)
+            }
         },
         "string" => match checks.format.as_str() {
             "byte" => (sized(checks.max_length.unwrap_or(REQUEST_BYTES - 2)), 2),
@@ -204,28 +246,49 @@ mod tests {
     /// The cost errors of a schema with `field` as property `f` and `rule` at the root.
     fn check_field(field: &Value, rule: &str) -> Vec<String> {
         let rules = json!([{ "rule": rule }]);
-        let schema = json!({ "type": "object", "properties": { "f": field }, "x-kubernetes-validations": rules });
+        let schema = json!({
+            "type": "object",
+            "properties": { "f": field },
+            "x-kubernetes-validations": rules,
+        });
         check(&Schema::parse(&schema), "s").iter().map(ToString::to_string).collect()
     }
 
     #[test]
     fn expensive_rule_is_rejected_with_kubernetes_message() {
-        let items = |max: Value| json!({ "type": "array", "maxItems": max, "items": { "type": "string", "maxLength": 10 } });
+        let items = |max: Value| {
+            json!({
+                "type": "array",
+                "maxItems": max,
+                "items": { "type": "string", "maxLength": 10 },
+            })
+        };
         let twice = "self.f.all(x, self.f.all(y, x == y))";
         assert_eq!(check_field(&items(json!(100)), twice), Vec::<String>::new());
         let dear = check_field(&items(json!(2000)), twice);
-        let wanted = "s.x-kubernetes-validations[0].rule: Forbidden: estimated rule cost exceeds budget by factor of ";
+        let wanted = "s.x-kubernetes-validations[0].rule: Forbidden: estimated rule cost exceeds \
+                      budget by factor of ";
         assert!(dear[0].starts_with(wanted) && dear[0].ends_with(ADVICE), "{dear:?}");
         let endless = check_field(&items(Value::Null), twice);
         assert!(endless[0].contains("more than 100x") && endless.len() == 3, "{endless:?}");
         assert_eq!(endless[1], format!("s.x-kubernetes-validations[0].rule: Forbidden: {SHARE}"));
-        assert!(endless[2].starts_with("s: Forbidden: x-kubernetes-validations estimated rule cost total"), "{endless:?}");
+        assert!(
+            endless[2]
+                .starts_with("s: Forbidden: x-kubernetes-validations estimated rule cost total"),
+            "{endless:?}"
+        );
     }
 
     #[test]
     fn typical_rules_are_within_cost_limit() {
         let text = json!({ "type": "string" });
-        let list = json!({ "type": "array", "items": { "type": "object", "properties": { "name": text, "port": { "type": "integer" } } } });
+        let list = json!({
+            "type": "array",
+            "items": {
+                "type": "object",
+                "properties": { "name": text, "port": { "type": "integer" } },
+            },
+        });
         for (field, rule) in [
             (&text, "self.f.startsWith('a') && self.f.size() < 10"),
             (&text, "self.f.matches('^[a-z]+$')"),
@@ -242,10 +305,17 @@ mod tests {
     #[test]
     fn rule_cost_is_multiplied_by_cardinality() {
         let rules = json!([{ "rule": "self.contains('abcdefghijklmnopqrstuvwxyz')" }]);
-        let text = |max: u64| json!({ "type": "string", "maxLength": max, "x-kubernetes-validations": rules });
+        let text = |max: u64| {
+            json!({
+                "type": "string",
+                "maxLength": max,
+                "x-kubernetes-validations": rules,
+            })
+        };
         let list = |max: Value| json!({ "type": "array", "maxItems": max, "items": text(1000) });
         assert_eq!(check_field(&list(json!(10)), "true"), Vec::<String>::new());
-        let path = "s.properties[f].items.x-kubernetes-validations[0].rule: Forbidden: estimated rule cost exceeds budget";
+        let path = "s.properties[f].items.x-kubernetes-validations[0].rule: Forbidden: estimated \
+                    rule cost exceeds budget";
         assert!(check_field(&list(Value::Null), "true")[0].starts_with(path));
     }
 }

@@ -1,7 +1,7 @@
 //! CEL type declarations derived from structural schemas.
 //!
-//! Returns the type of a schema and a table of its nested object types. Fields that an expression cannot name, and fields that
-//! the schema does not describe, are omitted.
+//! Returns the type of a schema and a table of its nested object types. Fields that an expression
+//! cannot name, and fields that the schema does not describe, are omitted.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +9,14 @@ use kontiki_cel::{ListType, Type, TypeTable, escape};
 
 use super::schema::{Additional, Schema};
 
-/// The CEL type of a schema; `None` if it is not exposed to CEL. Object types are added to `table` under names prefixed with
-/// `name`.
-pub fn declare(schema: &Schema, name: &str, is_resource: bool, table: &mut TypeTable) -> Option<Type> {
+/// The CEL type of a schema; `None` if it is not exposed to CEL. Object types are added to `table`
+/// under names prefixed with `name`.
+pub fn declare(
+    schema: &Schema,
+    name: &str,
+    is_resource: bool,
+    table: &mut TypeTable,
+) -> Option<Type> {
     if schema.int_or_string {
         return Some(Type::Dyn);
     }
@@ -46,7 +51,8 @@ fn list_type(schema: &Schema) -> ListType {
 fn object(schema: &Schema, name: &str, is_resource: bool, table: &mut TypeTable) -> Option<Type> {
     let is_resource = is_resource || schema.embedded_resource;
     if let Additional::Schema(values) = &schema.additional {
-        return declare(values, &format!("{name}.@values"), values.embedded_resource, table).map(Type::map);
+        return declare(values, &format!("{name}.@values"), values.embedded_resource, table)
+            .map(Type::map);
     }
     let mut fields: BTreeMap<String, Type> = BTreeMap::new();
     for (property, field) in &schema.properties {
@@ -74,15 +80,30 @@ mod tests {
 
     #[test]
     fn cel_types_are_derived_from_schema() {
-        let schema = Schema::parse(&json!({"type": "object", "properties": {
-            "spec": {"type": "object", "properties": {
-                "a-b": {"type": "integer"}, "t": {"type": "string", "format": "date-time"},
-                "l": {"type": "array", "items": {"type": "object", "properties": {"x": {"type": "boolean"}}}},
-                "m": {"type": "object", "additionalProperties": {"type": "number"}},
-                "i": {"x-kubernetes-int-or-string": true},
-                "any": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
-                "unseen": {"x-kubernetes-preserve-unknown-fields": true},
-                "list": {"type": "array", "items": {"x-kubernetes-preserve-unknown-fields": true}}}}}}));
+        let schema = Schema::parse(&json!({
+            "type": "object",
+            "properties": {
+                "spec": {
+                    "type": "object",
+                    "properties": {
+                        "a-b": {"type": "integer"},
+                        "t": {"type": "string", "format": "date-time"},
+                        "l": {
+                            "type": "array",
+                            "items": {"type": "object", "properties": {"x": {"type": "boolean"}}},
+                        },
+                        "m": {"type": "object", "additionalProperties": {"type": "number"}},
+                        "i": {"x-kubernetes-int-or-string": true},
+                        "any": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
+                        "unseen": {"x-kubernetes-preserve-unknown-fields": true},
+                        "list": {
+                            "type": "array",
+                            "items": {"x-kubernetes-preserve-unknown-fields": true},
+                        },
+                    },
+                },
+            },
+        }));
         let mut table = TypeTable::default();
         assert_eq!(declare(&schema, "self", true, &mut table), Some(Type::object("self")));
         for (field, expected) in [

@@ -1,13 +1,17 @@
 //! Decoding of request bodies and patches for custom resources.
 //!
-//! Takes JSON and a CRD version. Returns the pruned object, with its metadata normalized like that of any other object and a
-//! warning for each unknown or duplicate field, or the Status that rejects it.
+//! Takes JSON and a CRD version. Returns the pruned object, with its metadata normalized like that
+//! of any other object and a warning for each unknown or duplicate field, or the Status that
+//! rejects it.
 
 use serde_json::{Map, Value};
 
 use super::{definition::Version, prune, schema::Schema};
 use crate::{
-    decode::{self, Decoded, Dialect, FieldValidation, go_syntax_error, go_value, strict_error, walk_value},
+    decode::{
+        self, Decoded, Dialect, FieldValidation, go_syntax_error, go_value, strict_error,
+        walk_value,
+    },
     field::FieldError,
     object::meta,
     path::Path,
@@ -46,21 +50,26 @@ pub fn decode(
     };
     let (found_kind, found_version) = type_of(&object, body).map_err(unrecognized)?;
     if found_version != api_version {
-        let message =
-            format!("the API version in the data ({found_version}) does not match the expected API version ({api_version})");
+        let message = format!(
+            "the API version in the data ({found_version}) does not match the expected API \
+             version ({api_version})"
+        );
         return Err(Status::bad_request(message));
     }
     let refuse = |error: String| decode::unhandled((&found_kind, api_version), kind, &error);
     let strict = clean(&mut object, version, Nulls::Drop, repeated).map_err(refuse)?;
     if found_kind != kind {
-        let error = FieldError::invalid("kind", &found_kind.as_str().into(), format!("must be {kind}"));
+        let error =
+            FieldError::invalid("kind", &found_kind.as_str().into(), format!("must be {kind}"));
         let group = api_version.split_once('/').map_or("", |(group, _)| group);
         return Err(Status::invalid(group, &found_kind, meta::name(&object), &[error]));
     }
     match validation {
         FieldValidation::Ignore => Ok(Decoded { object, warnings: Vec::new() }),
         FieldValidation::Warn => Ok(Decoded { object, warnings: strict }),
-        FieldValidation::Strict if strict.is_empty() => Ok(Decoded { object, warnings: Vec::new() }),
+        FieldValidation::Strict if strict.is_empty() => {
+            Ok(Decoded { object, warnings: Vec::new() })
+        }
         FieldValidation::Strict => Err(refuse(strict_error(&strict))),
     }
 }
@@ -80,9 +89,10 @@ fn type_of(object: &Value, body: &[u8]) -> Result<(String, String), String> {
     let text = |field: &str| match &object[field] {
         Value::Null => Ok(String::new()),
         Value::String(text) => Ok(text.clone()),
-        other => {
-            Err(not_json(&format!("json: cannot unmarshal {} into Go struct field .{field} of type string", go_value(other))))
-        }
+        other => Err(not_json(&format!(
+            "json: cannot unmarshal {} into Go struct field .{field} of type string",
+            go_value(other)
+        ))),
     };
     let version = text("apiVersion")?;
     let kind = text("kind")?;
@@ -92,8 +102,14 @@ fn type_of(object: &Value, body: &[u8]) -> Result<(String, String), String> {
     }
 }
 
-/// Prunes unknown fields and normalizes metadata. Returns `notes` followed by a warning for each unknown field.
-pub fn clean(object: &mut Value, version: &Version, nulls: Nulls, mut notes: Vec<String>) -> Result<Vec<String>, String> {
+/// Prunes unknown fields and normalizes metadata. Returns `notes` followed by a warning for each
+/// unknown field.
+pub fn clean(
+    object: &mut Value,
+    version: &Version,
+    nulls: Nulls,
+    mut notes: Vec<String>,
+) -> Result<Vec<String>, String> {
     let mut unknown = Vec::new();
     if let Some(metadata) = object.get_mut("metadata") {
         unknown.extend(clean_metadata(metadata, "metadata")?);
@@ -119,7 +135,10 @@ fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, Strin
         *metadata = Value::Object(Map::new());
     }
     if !metadata.is_object() {
-        return Err(format!("json: cannot unmarshal {} into Go value of type v1.ObjectMeta", go_value(metadata)));
+        return Err(format!(
+            "json: cannot unmarshal {} into Go value of type v1.ObjectMeta",
+            go_value(metadata)
+        ));
     }
     let (cleaned, findings) = walk_value(metadata.take(), type_, Dialect::Json);
     if let Some(error) = findings.error {
@@ -127,17 +146,24 @@ fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, Strin
     }
     *metadata = cleaned;
     let strip = |finding: &String| {
-        let field = finding.strip_prefix("unknown field \"").and_then(|field| field.strip_suffix('"'));
+        let field =
+            finding.strip_prefix("unknown field \"").and_then(|field| field.strip_suffix('"'));
         field.map(|field| format!("{path}.{field}"))
     };
     Ok(findings.strict.iter().filter_map(strip).collect())
 }
 
-/// Checks that an embedded resource's `apiVersion` and `kind` are strings, and normalizes its metadata.
-fn clean_embedded_resource(object: &mut Map<String, Value>, path: &Path<'_>, unknown: &mut Vec<String>) -> Result<(), String> {
+/// Checks that an embedded resource's `apiVersion` and `kind` are strings, and normalizes its
+/// metadata.
+fn clean_embedded_resource(
+    object: &mut Map<String, Value>,
+    path: &Path<'_>,
+    unknown: &mut Vec<String>,
+) -> Result<(), String> {
     for name in ["apiVersion", "kind"] {
         if let Some(other) = object.get(name).filter(|value| !value.is_string()) {
-            return Err(FieldError::invalid(format!("{path}.{name}"), other, "must be a string").to_string());
+            return Err(FieldError::invalid(format!("{path}.{name}"), other, "must be a string")
+                .to_string());
         }
     }
     if let Some(metadata) = object.get_mut("metadata") {
@@ -147,7 +173,8 @@ fn clean_embedded_resource(object: &mut Map<String, Value>, path: &Path<'_>, unk
             Ok(found) => unknown.extend(found),
             Err(error) => {
                 let refusal = FieldError::invalid(path, &sent, error).to_string();
-                // Restore the original metadata, so that `repair_embedded` can keep its valid fields.
+                // Restore the original metadata, so that `repair_embedded` can keep its valid
+                // fields.
                 *metadata = sent;
                 return Err(refusal);
             }
@@ -157,7 +184,12 @@ fn clean_embedded_resource(object: &mut Map<String, Value>, path: &Path<'_>, unk
 }
 
 /// Checks and normalizes all embedded resources.
-fn embedded(value: &mut Value, schema: &Schema, path: &Path<'_>, unknown: &mut Vec<String>) -> Result<(), String> {
+fn embedded(
+    value: &mut Value,
+    schema: &Schema,
+    path: &Path<'_>,
+    unknown: &mut Vec<String>,
+) -> Result<(), String> {
     match value {
         Value::Object(map) => {
             if schema.embedded_resource {
@@ -190,8 +222,9 @@ pub fn clean_embedded(value: &mut Value, schema: &Schema) {
     }
 }
 
-/// Drops malformed `apiVersion`, `kind` and metadata fields from embedded resources. These may have been stored before the CRD
-/// declared the embedded resource, and would make the object impossible to read or update.
+/// Drops malformed `apiVersion`, `kind` and metadata fields from embedded resources. These may have
+/// been stored before the CRD declared the embedded resource, and would make the object impossible
+/// to read or update.
 pub fn repair_embedded(value: &mut Value, schema: &Schema) {
     match value {
         Value::Object(map) => {
@@ -214,7 +247,8 @@ pub fn repair_embedded(value: &mut Value, schema: &Schema) {
 }
 
 fn repair(object: &mut Map<String, Value>) {
-    object.retain(|name, value| !matches!(name.as_str(), "apiVersion" | "kind") || value.is_string());
+    object
+        .retain(|name, value| !matches!(name.as_str(), "apiVersion" | "kind") || value.is_string());
     match object.get_mut("metadata") {
         Some(Value::Object(metadata)) => repair_metadata(metadata),
         _ => drop(object.remove("metadata")),
@@ -229,11 +263,13 @@ fn repair_metadata(metadata: &mut Map<String, Value>) {
     });
 }
 
-/// Drops `labels` and `annotations` that have non-string values. These may have been stored without validation, and would make
-/// the object impossible to read or delete.
+/// Drops `labels` and `annotations` that have non-string values. These may have been stored without
+/// validation, and would make the object impossible to read or delete.
 pub fn repair_own_metadata(object: &mut Value) {
     let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return };
-    let has_others = |field: &Value| field.as_object().is_some_and(|texts| texts.values().any(|text| !text.is_string()));
+    let has_others = |field: &Value| {
+        field.as_object().is_some_and(|texts| texts.values().any(|text| !text.is_string()))
+    };
     if ["labels", "annotations"].iter().filter_map(|name| metadata.get(*name)).any(has_others) {
         repair_metadata(metadata);
     }
@@ -253,34 +289,72 @@ mod tests {
 
     #[test]
     fn unknown_and_duplicate_fields_are_reported() {
-        let definition = definition(json!({"type": "object", "properties": {"spec": {"type": "object",
-            "properties": {"a": {"type": "string"}, "e": {"type": "object", "x-kubernetes-embedded-resource": true,
-            "x-kubernetes-preserve-unknown-fields": true}}}}}));
+        let definition = definition(json!({
+            "type": "object",
+            "properties": {
+                "spec": {
+                    "type": "object",
+                    "properties": {
+                        "a": {"type": "string"},
+                        "e": {
+                            "type": "object",
+                            "x-kubernetes-embedded-resource": true,
+                            "x-kubernetes-preserve-unknown-fields": true,
+                        },
+                    },
+                },
+            },
+        }));
         let version = definition.version("v1").unwrap();
         let body = br#"{"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "x", "unknownMeta": 1}, "spec": {"a": "1", "a": "2", "z": 1,
             "e": {"metadata": {"name": "p", "y": 1}}}}"#;
         let refused = decode(body, "g/v1", "K", version, FieldValidation::Strict).unwrap_err();
         assert_eq!(
             refused.message,
-            "K in version \"v1\" cannot be handled as a K: strict decoding error: duplicate field \"spec.a\", unknown field \"metadata.unknownMeta\", unknown field \"spec.z\", unknown field \"spec.e.metadata.y\""
+            "K in version \"v1\" cannot be handled as a K: strict decoding error: duplicate field \
+             \"spec.a\", unknown field \"metadata.unknownMeta\", unknown field \"spec.z\", unknown \
+             field \"spec.e.metadata.y\""
         );
         let decoded = decode(body, "g/v1", "K", version, FieldValidation::Warn).unwrap();
         assert_eq!(decoded.warnings.len(), 4);
         assert_eq!(
             decoded.object,
-            json!({"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "x"}, "spec": {"a": "2", "e": {"metadata": {"name": "p"}}}})
+            json!({
+                "apiVersion": "g/v1",
+                "kind": "K",
+                "metadata": {"name": "x"},
+                "spec": {"a": "2", "e": {"metadata": {"name": "p"}}},
+            })
         );
     }
 
     #[test]
     fn preserve_unknown_fields_disables_pruning() {
-        let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"a": {"type": "string"}}}});
-        let mut definition =
-            json!({"spec": {"group": "g", "names": {"kind": "K"}, "versions": [{"name": "v1", "schema": schema}]}});
-        let object = json!({"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "x"}, "a": null, "spec": {"replicas": 1}});
+        let schema =
+            json!({"openAPIV3Schema": {"type": "object", "properties": {"a": {"type": "string"}}}});
+        let mut definition = json!({
+            "spec": {
+                "group": "g",
+                "names": {"kind": "K"},
+                "versions": [{"name": "v1", "schema": schema}],
+            },
+        });
+        let object = json!({
+            "apiVersion": "g/v1",
+            "kind": "K",
+            "metadata": {"name": "x"},
+            "a": null,
+            "spec": {"replicas": 1},
+        });
         let kept = |definition: &Value| {
             let definition = Definition::parse(definition);
-            let decoded = decode(object.to_string().as_bytes(), "g/v1", "K", &definition.versions[0], FieldValidation::Strict);
+            let decoded = decode(
+                object.to_string().as_bytes(),
+                "g/v1",
+                "K",
+                &definition.versions[0],
+                FieldValidation::Strict,
+            );
             decoded.is_ok_and(|decoded| decoded.object == object)
         };
         assert!(!kept(&definition));
@@ -290,18 +364,31 @@ mod tests {
 
     #[test]
     fn malformed_embedded_resource_is_rejected() {
-        let inner =
-            json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true});
-        let several = [json!({"type": "array", "items": inner}), json!({"type": "object", "additionalProperties": inner})];
-        let definition = definition(json!({"type": "object", "properties": {"e": inner, "list": several[0], "map": several[1]}}));
+        let inner = json!({
+            "type": "object",
+            "x-kubernetes-embedded-resource": true,
+            "x-kubernetes-preserve-unknown-fields": true,
+        });
+        let several = [
+            json!({"type": "array", "items": inner}),
+            json!({"type": "object", "additionalProperties": inner}),
+        ];
+        let definition = definition(json!({
+            "type": "object",
+            "properties": {"e": inner, "list": several[0], "map": several[1]},
+        }));
         let version = definition.version("v1").unwrap();
-        for (several, place) in
-            [(r#""list": [{"kind": "X"}, {"kind": 1}]"#, "list[1]"), (r#""map": {"a": {"kind": 1}}"#, "map[a]")]
-        {
+        for (several, place) in [
+            (r#""list": [{"kind": "X"}, {"kind": 1}]"#, "list[1]"),
+            (r#""map": {"a": {"kind": 1}}"#, "map[a]"),
+        ] {
             let body = format!(r#"{{"apiVersion": "g/v1", "kind": "K", {several}}}"#);
-            let refused = decode(body.as_bytes(), "g/v1", "K", version, FieldValidation::Warn).unwrap_err();
+            let refused =
+                decode(body.as_bytes(), "g/v1", "K", version, FieldValidation::Warn).unwrap_err();
             assert!(
-                refused.message.ends_with(&format!(": {place}.kind: Invalid value: 1: must be a string")),
+                refused
+                    .message
+                    .ends_with(&format!(": {place}.kind: Invalid value: 1: must be a string")),
                 "{}",
                 refused.message
             );
@@ -310,24 +397,37 @@ mod tests {
             (json!({"kind": 1}), "e.kind: Invalid value: 1: must be a string"),
             (
                 json!({"metadata": {"labels": {"a": 1}}}),
-                "e.metadata: Invalid value: {\"labels\":{\"a\":1}}: json: cannot unmarshal number into Go struct field ObjectMeta.labels of type string",
+                "e.metadata: Invalid value: {\"labels\":{\"a\":1}}: json: cannot unmarshal number \
+                 into Go struct field ObjectMeta.labels of type string",
             ),
         ] {
             let body = json!({"apiVersion": "g/v1", "kind": "K", "e": embedded}).to_string();
-            let refused = decode(body.as_bytes(), "g/v1", "K", version, FieldValidation::Warn).unwrap_err();
-            assert_eq!(refused.message, format!("K in version \"v1\" cannot be handled as a K: {expected}"));
+            let refused =
+                decode(body.as_bytes(), "g/v1", "K", version, FieldValidation::Warn).unwrap_err();
+            assert_eq!(
+                refused.message,
+                format!("K in version \"v1\" cannot be handled as a K: {expected}")
+            );
         }
     }
 
     #[test]
     fn malformed_stored_embedded_resource_is_repaired() {
-        let inner =
-            json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true});
-        let definition = definition(json!({"type": "object", "properties": {"e": {"type": "array", "items": inner}}}));
+        let inner = json!({
+            "type": "object",
+            "x-kubernetes-embedded-resource": true,
+            "x-kubernetes-preserve-unknown-fields": true,
+        });
+        let definition = definition(
+            json!({"type": "object", "properties": {"e": {"type": "array", "items": inner}}}),
+        );
         let schema = definition.version("v1").unwrap().schema().unwrap();
         for (stored, read) in [
             (json!({"kind": 1, "apiVersion": "v1", "x": 1}), json!({"apiVersion": "v1", "x": 1})),
-            (json!({"metadata": {"name": "x", "labels": {"a": 1, "b": "c"}}}), json!({"metadata": {"name": "x"}})),
+            (
+                json!({"metadata": {"name": "x", "labels": {"a": 1, "b": "c"}}}),
+                json!({"metadata": {"name": "x"}}),
+            ),
             (json!({"kind": "K", "metadata": "x"}), json!({"kind": "K"})),
         ] {
             let mut object = json!({"e": [stored]});
@@ -338,7 +438,8 @@ mod tests {
 
     #[test]
     fn integral_floats_are_decoded_as_integers() {
-        let definition = definition(json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}));
+        let definition =
+            definition(json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}));
         let version = definition.version("v1").unwrap();
         let decoded = decode(
             br#"{"apiVersion": "g/v1", "kind": "K", "a": 100.0, "b": 0.5, "c": 1e3}"#,
@@ -348,7 +449,10 @@ mod tests {
             FieldValidation::Warn,
         )
         .unwrap();
-        assert_eq!((decoded.object["a"].to_string(), decoded.object["b"].to_string()), ("100".to_owned(), "0.5".to_owned()));
+        assert_eq!(
+            (decoded.object["a"].to_string(), decoded.object["b"].to_string()),
+            ("100".to_owned(), "0.5".to_owned())
+        );
         assert_eq!(decoded.object["c"].to_string(), "1000");
     }
 
@@ -363,15 +467,22 @@ mod tests {
                 r#"{"apiVersion": "g/v1"}"#,
                 400,
                 format!(
-                    "{unrecognized}Object 'Kind' is missing in '{{\"apiVersion\": \"g/v1\"}}' ({{\"apiVersion\": \"g/v1\"}})"
+                    "{unrecognized}Object 'Kind' is missing in '{{\"apiVersion\": \"g/v1\"}}' \
+                     ({{\"apiVersion\": \"g/v1\"}})"
                 ),
             ),
-            (r#"{"kind": "K"}"#, 400, "the API version in the data () does not match the expected API version (g/v1)".into()),
+            (
+                r#"{"kind": "K"}"#,
+                400,
+                "the API version in the data () does not match the expected API version (g/v1)"
+                    .into(),
+            ),
             (
                 r#"{"kind":3}"#,
                 400,
                 format!(
-                    "{unrecognized}couldn't get version/kind; json parse error: json: cannot unmarshal number into Go struct field .kind of type string ({{\"kind\":3}})"
+                    "{unrecognized}couldn't get version/kind; json parse error: json: cannot \
+                     unmarshal number into Go struct field .kind of type string ({{\"kind\":3}})"
                 ),
             ),
             (
@@ -392,17 +503,24 @@ mod tests {
             (
                 "",
                 400,
-                format!("{unrecognized}couldn't get version/kind; json parse error: unexpected end of JSON input (<empty>)"),
+                format!(
+                    "{unrecognized}couldn't get version/kind; json parse error: unexpected end of \
+                     JSON input (<empty>)"
+                ),
             ),
             (
                 "[]",
                 400,
                 format!(
-                    "{unrecognized}couldn't get version/kind; json parse error: json: cannot unmarshal array into Go value of type struct {{ APIVersion string \"json:\\\"apiVersion,omitempty\\\"\"; Kind string \"json:\\\"kind,omitempty\\\"\" }} (5b5d)"
+                    "{unrecognized}couldn't get version/kind; json parse error: json: cannot \
+                     unmarshal array into Go value of type struct {{ APIVersion string \
+                     \"json:\\\"apiVersion,omitempty\\\"\"; Kind string \
+                     \"json:\\\"kind,omitempty\\\"\" }} (5b5d)"
                 ),
             ),
         ] {
-            let refused = decode(body.as_bytes(), "g/v1", "K", version, FieldValidation::Warn).unwrap_err();
+            let refused =
+                decode(body.as_bytes(), "g/v1", "K", version, FieldValidation::Warn).unwrap_err();
             assert_eq!((refused.code, refused.message), (code, message), "{body}");
         }
     }

@@ -14,7 +14,8 @@ use super::{
 };
 use crate::field::FieldError;
 
-/// The implicit fields of every resource. Defaults under them may contain fields that the schema does not declare.
+/// The implicit fields of every resource. Defaults under them may contain fields that the schema
+/// does not declare.
 const IMPLICIT_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
 /// Applies defaults to absent fields and non-nullable nulls, including within defaulted values.
@@ -57,8 +58,8 @@ pub fn apply(value: &mut Value, schema: &Schema) {
     }
 }
 
-/// Prunes unknown fields and invalid metadata from the defaults of a root schema. CRD validation does not reject all such
-/// defaults.
+/// Prunes unknown fields and invalid metadata from the defaults of a root schema. CRD validation
+/// does not reject all such defaults.
 pub fn clean(root: &mut Schema) {
     clean_below(root, true, None);
 }
@@ -92,16 +93,19 @@ fn clean_below(schema: &mut Schema, is_object: bool, within: Option<&[&str]>) {
     }
 }
 
-/// Normalizes the default of `metadata` or of a field in it; `None` if it is not valid in ObjectMeta.
+/// Normalizes the default of `metadata` or of a field in it; `None` if it is not valid in
+/// ObjectMeta.
 fn clean_in_metadata(default: Value, way: &[&str]) -> Option<Value> {
     let metadata = way.iter().rev().fold(default, |inner, name| json!({ *name: inner }));
     let mut object = json!({ "metadata": metadata });
     decode::clean_embedded(&mut object, &Schema { embedded_resource: true, ..Schema::default() });
-    way.iter().try_fold(object.get_mut("metadata")?, |outer, name| outer.get_mut(*name)).map(Value::take)
+    way.iter()
+        .try_fold(object.get_mut("metadata")?, |outer, name| outer.get_mut(*name))
+        .map(Value::take)
 }
 
-/// Validates each default in a root schema against its own schema. All CEL rules share one per-object budget, and the remaining
-/// defaults are skipped once it is exhausted.
+/// Validates each default in a root schema against its own schema. All CEL rules share one
+/// per-object budget, and the remaining defaults are skipped once it is exhausted.
 pub fn check(path: &str, root: &Schema, errors: &mut Vec<FieldError>) {
     let mut found = DefaultsValidator { errors, budget: Budget::new(Budget::PER_OBJECT) };
     if root.default.is_some() {
@@ -123,13 +127,23 @@ impl DefaultsValidator<'_> {
         }
         for (name, field) in &schema.properties {
             let is_own = is_own || is_resource && IMPLICIT_FIELDS.contains(&name.as_str());
-            self.check_below(&format!("{path}.properties[{name}]"), field, field.embedded_resource, is_own);
+            self.check_below(
+                &format!("{path}.properties[{name}]"),
+                field,
+                field.embedded_resource,
+                is_own,
+            );
         }
         if let Some(items) = &schema.items {
             self.check_below(&format!("{path}.items"), items, items.embedded_resource, is_own);
         }
         if let Additional::Schema(values) = &schema.additional {
-            self.check_below(&format!("{path}.additionalProperties"), values, values.embedded_resource, is_own);
+            self.check_below(
+                &format!("{path}.additionalProperties"),
+                values,
+                values.embedded_resource,
+                is_own,
+            );
         }
     }
 
@@ -153,7 +167,11 @@ impl DefaultsValidator<'_> {
                 found = rules.validate_within(default, None, &mut self.budget);
             }
         }
-        self.errors.extend(found.into_iter().map(|error| FieldError { field: within(path, &error.field), ..error }));
+        self.errors.extend(
+            found
+                .into_iter()
+                .map(|error| FieldError { field: within(path, &error.field), ..error }),
+        );
     }
 }
 
@@ -165,25 +183,44 @@ mod tests {
     #[test]
     fn defaults_are_validated_against_their_schema() {
         let embedded = |default: Value| {
-            json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true,
-                "default": default})
+            json!({
+                "type": "object",
+                "x-kubernetes-embedded-resource": true,
+                "x-kubernetes-preserve-unknown-fields": true,
+                "default": default,
+            })
         };
-        let ruled = json!({"type": "string", "default": "b", "x-kubernetes-validations": [{"rule": "self == 'a'"}]});
-        let unchanging = json!({"type": "string", "default": "b", "x-kubernetes-validations": [{"rule": "self == oldSelf"}]});
+        let ruled = json!({
+            "type": "string",
+            "default": "b",
+            "x-kubernetes-validations": [{"rule": "self == 'a'"}],
+        });
+        let unchanging = json!({
+            "type": "string",
+            "default": "b",
+            "x-kubernetes-validations": [{"rule": "self == oldSelf"}],
+        });
         for (schema, expected) in [
             (json!({"type": "integer", "default": 1}), None),
             (
                 json!({"type": "integer", "default": "x"}),
                 Some(": Invalid value: \"string\":  in body must be of type integer: \"string\""),
             ),
-            (json!({"type": "object", "default": {"x": 1}}), Some(": Invalid value: {\"x\":1}: must not have unknown fields")),
+            (
+                json!({"type": "object", "default": {"x": 1}}),
+                Some(": Invalid value: {\"x\":1}: must not have unknown fields"),
+            ),
             (embedded(json!({"apiVersion": "v1", "kind": "Pod"})), None),
             (embedded(json!({"kind": "Pod"})), Some(".apiVersion: Required value")),
             (ruled, Some(": Invalid value: \"b\": failed rule: self == 'a'")),
             (unchanging, None),
         ] {
             let mut errors = Vec::new();
-            check("s", &Schema::parse(&json!({"type": "object", "properties": {"a": schema}})), &mut errors);
+            check(
+                "s",
+                &Schema::parse(&json!({"type": "object", "properties": {"a": schema}})),
+                &mut errors,
+            );
             let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
             let expected = expected.map(|expected| format!("s.properties[a].default{expected}"));
             assert_eq!(errors, expected.into_iter().collect::<Vec<_>>(), "{schema}");
@@ -193,50 +230,110 @@ mod tests {
     #[test]
     fn rules_of_all_defaults_share_a_budget() {
         let costly = "lists.range(200).all(x, lists.range(200).all(y, x + y >= 0))";
-        let field = json!({"type": "string", "default": "a", "x-kubernetes-validations": [{"rule": costly}]});
-        let fields: serde_json::Map<String, Value> = (0..100).map(|number| (format!("f{number}"), field.clone())).collect();
+        let field = json!({
+            "type": "string",
+            "default": "a",
+            "x-kubernetes-validations": [{"rule": costly}],
+        });
+        let fields: serde_json::Map<String, Value> =
+            (0..100).map(|number| (format!("f{number}"), field.clone())).collect();
         let mut errors = Vec::new();
         check("s", &Schema::parse(&json!({"type": "object", "properties": fields})), &mut errors);
         let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        assert!(messages.len() == 1 && messages[0].contains("running out of cost budget"), "{messages:?}");
+        assert!(
+            messages.len() == 1 && messages[0].contains("running out of cost budget"),
+            "{messages:?}"
+        );
     }
 
     #[test]
     fn unknown_metadata_is_pruned_from_embedded_resource_defaults() {
         let text = |default: &str| json!({"type": "string", "default": default});
-        let object = json!({"apiVersion": "v1", "kind": "Foo", "metadata": {"name": "Bar", "unknown": "x"}});
+        let object =
+            json!({"apiVersion": "v1", "kind": "Foo", "metadata": {"name": "Bar", "unknown": "x"}});
         let inner = |what: &str, given: Value| {
             let mut schema = json!({"type": "object", "x-kubernetes-embedded-resource": true});
             schema[what] = given;
             schema
         };
-        let metadata = json!({"type": "object", "properties": {"name": text("Bar"), "unknown": text("x")}});
-        let mut schema = Schema::parse(&json!({"type": "object", "properties": {
-            "fields": inner("properties", json!({"apiVersion": text("v1"), "kind": text("Foo"), "metadata": metadata})),
-            "metadatas": inner("properties", json!({"metadata": {"type": "object", "default": object["metadata"]}})),
-            "objects": inner("default", object.clone()),
-            "around": {"type": "object", "properties": {"e": inner("title", json!("an object"))}, "default": {"e": object}}}}));
+        let metadata =
+            json!({"type": "object", "properties": {"name": text("Bar"), "unknown": text("x")}});
+        let mut schema = Schema::parse(&json!({
+            "type": "object",
+            "properties": {
+                "fields": inner(
+                    "properties",
+                    json!({"apiVersion": text("v1"), "kind": text("Foo"), "metadata": metadata}),
+                ),
+                "metadatas": inner(
+                    "properties",
+                    json!({"metadata": {"type": "object", "default": object["metadata"]}}),
+                ),
+                "objects": inner("default", object.clone()),
+                "around": {
+                    "type": "object",
+                    "properties": {"e": inner("title", json!("an object"))},
+                    "default": {"e": object},
+                },
+            },
+        }));
         clean(&mut schema);
-        let mut value = json!({"fields": {"metadata": {}}, "metadatas": {"kind": "Foo", "apiVersion": "v1"}});
+        let mut value =
+            json!({"fields": {"metadata": {}}, "metadatas": {"kind": "Foo", "apiVersion": "v1"}});
         apply(&mut value, &schema);
         let expected = json!({"apiVersion": "v1", "kind": "Foo", "metadata": {"name": "Bar"}});
-        assert_eq!(value, json!({"fields": expected, "metadatas": expected, "objects": expected, "around": {"e": expected}}));
+        assert_eq!(
+            value,
+            json!({
+                "fields": expected,
+                "metadatas": expected,
+                "objects": expected,
+                "around": {"e": expected},
+            })
+        );
     }
 
     #[test]
     fn absent_fields_are_filled_in_at_every_depth() {
-        let schema = Schema::parse(&json!({"type": "object", "properties": {
-            "a": {"type": "object", "default": {}, "properties": {"b": {"type": "integer", "default": 1}}},
-            "c": {"type": "string", "default": "x"}, "n": {"type": "string", "nullable": true, "default": "y"},
-            "l": {"type": "array", "items": {"type": "object", "properties": {"p": {"type": "string", "default": "TCP"}}}},
-            "o": {"type": "object", "properties": {"q": {"type": "string", "default": "z"}}},
-            "m": {"type": "object", "additionalProperties":
-                {"type": "object", "default": {}, "properties": {"r": {"type": "boolean", "default": true}}}}}}));
+        let schema = Schema::parse(&json!({
+            "type": "object",
+            "properties": {
+                "a": {
+                    "type": "object",
+                    "default": {},
+                    "properties": {"b": {"type": "integer", "default": 1}},
+                },
+                "c": {"type": "string", "default": "x"},
+                "n": {"type": "string", "nullable": true, "default": "y"},
+                "l": {
+                    "type": "array",
+                    "items": {
+                        "type": "object",
+                        "properties": {"p": {"type": "string", "default": "TCP"}},
+                    },
+                },
+                "o": {"type": "object", "properties": {"q": {"type": "string", "default": "z"}}},
+                "m": {
+                    "type": "object",
+                    "additionalProperties": {
+                        "type": "object",
+                        "default": {},
+                        "properties": {"r": {"type": "boolean", "default": true}},
+                    },
+                },
+            },
+        }));
         let mut value = json!({"c": null, "n": null, "l": [{}, {"p": "UDP"}], "m": {"k": null}});
         apply(&mut value, &schema);
         assert_eq!(
             value,
-            json!({"a": {"b": 1}, "c": "x", "n": null, "l": [{"p": "TCP"}, {"p": "UDP"}], "m": {"k": {"r": true}}})
+            json!({
+                "a": {"b": 1},
+                "c": "x",
+                "n": null,
+                "l": [{"p": "TCP"}, {"p": "UDP"}],
+                "m": {"k": {"r": true}},
+            })
         );
     }
 }

@@ -1,7 +1,8 @@
 //! The parsed form of a CRD, with everything needed to serve its custom resources.
 //!
-//! A stored CRD becomes a [`Definition`] with one [`Version`] for each version. A cluster may have hundreds of CRDs of which few
-//! are in use at a time, so schemas are parsed and rules are compiled on first use.
+//! A stored CRD becomes a [`Definition`] with one [`Version`] for each version. A cluster may have
+//! hundreds of CRDs of which few are in use at a time, so schemas are parsed and rules are compiled
+//! on first use.
 
 use std::{
     io::Read,
@@ -83,7 +84,8 @@ pub struct Version {
     pub storage: bool,
     /// The warning returned to clients, if the version is deprecated.
     pub deprecation_warning: Option<String>,
-    /// The schema's JSON, compressed because it is most of a CRD and rarely read; empty for legacy CRDs without one.
+    /// The schema's JSON, compressed because it is most of a CRD and rarely read; empty for legacy
+    /// CRDs without one.
     written_schema: Box<[u8]>,
     /// Whether the CRD has the legacy `spec.preserveUnknownFields`, which disables pruning.
     pub is_open: bool,
@@ -164,8 +166,11 @@ impl Names {
 /// Whether a CRD's condition has the status `True`.
 #[must_use]
 pub fn has_condition(object: &Value, type_: &str) -> bool {
-    let conditions = object.at("/status/conditions").and_then(Value::as_array).into_iter().flatten();
-    conditions.into_iter().any(|condition| condition["type"] == type_ && condition["status"] == "True")
+    let conditions =
+        object.at("/status/conditions").and_then(Value::as_array).into_iter().flatten();
+    conditions
+        .into_iter()
+        .any(|condition| condition["type"] == type_ && condition["status"] == "True")
 }
 
 impl Definition {
@@ -175,20 +180,27 @@ impl Definition {
         Self::parse_after(object, None)
     }
 
-    /// Like `parse`, but reuses the versions of `before`, with their compiled schemas and rules, if the spec is unchanged.
+    /// Like `parse`, but reuses the versions of `before`, with their compiled schemas and rules, if
+    /// the spec is unchanged.
     #[must_use]
     pub fn parse_after(object: &Value, before: Option<&Self>) -> Self {
         let uid = meta::uid(object);
         let generation = meta::generation(object);
-        let before = before.filter(|before| generation > 0 && before.generation == generation && before.uid == uid);
+        let before = before.filter(|before| {
+            generation > 0 && before.generation == generation && before.uid == uid
+        });
         let accepted = object.at("/status/acceptedNames").unwrap_or(&Value::Null);
         let spec = object.at("/spec").unwrap_or(&Value::Null);
         let accepted = Names::parse(accepted);
         let requested = Names::parse(&spec["names"]);
         let group = text(spec, "/group");
         let versions = || spec["versions"].as_array().into_iter().flatten();
-        let in_use = versions().filter(|version| version["served"] == true && version["deprecated"] != true);
-        let best = in_use.map(|version| text(version, "/name")).min_by_key(|name| rank(name)).unwrap_or_default();
+        let in_use =
+            versions().filter(|version| version["served"] == true && version["deprecated"] != true);
+        let best = in_use
+            .map(|version| text(version, "/name"))
+            .min_by_key(|name| rank(name))
+            .unwrap_or_default();
         Self {
             name: meta::name(object).to_owned(),
             uid: uid.to_owned(),
@@ -200,9 +212,12 @@ impl Definition {
                 || versions().map(|version| Version::parse(version, spec, best)).collect(),
                 |before| Arc::clone(&before.versions),
             ),
-            webhook: Some(&spec["conversion"]).filter(|conversion| conversion["strategy"] == "Webhook").cloned(),
+            webhook: Some(&spec["conversion"])
+                .filter(|conversion| conversion["strategy"] == "Webhook")
+                .cloned(),
             preserve_unknown_fields: spec["preserveUnknownFields"] == true,
-            is_served: has_condition(object, "Established") || has_condition(object, "NamesAccepted"),
+            is_served: has_condition(object, "Established")
+                || has_condition(object, "NamesAccepted"),
             is_terminating: has_condition(object, "Terminating"),
         }
     }
@@ -231,7 +246,8 @@ impl Definition {
     }
 }
 
-/// Converts a path such as `.spec.replicas` to a JSON pointer. Brackets are treated as part of a field's name.
+/// Converts a path such as `.spec.replicas` to a JSON pointer. Brackets are treated as part of a
+/// field's name.
 fn pointer(path: &str) -> String {
     let path = path.strip_prefix('.').unwrap_or(path);
     if path.is_empty() { String::new() } else { format!("/{}", path.replace('.', "/")) }
@@ -290,24 +306,39 @@ impl Version {
         let schema = version.at("/schema/openAPIV3Schema").filter(|schema| schema.is_object());
         let warning = version["deprecationWarning"].as_str().map(str::to_owned);
         let usual = || {
-            let better = if rank(best) < rank(name) { format!("; use {group}/{best} {kind}") } else { String::new() };
+            let better = if rank(best) < rank(name) {
+                format!("; use {group}/{best} {kind}")
+            } else {
+                String::new()
+            };
             format!("{group}/{name} {kind} is deprecated{better}")
         };
-        let scale = version.at("/subresources/scale").filter(|scale| scale.is_object()).map(|scale| Scale {
-            spec_replicas: pointer(text(scale, "/specReplicasPath")),
-            status_replicas: pointer(text(scale, "/statusReplicasPath")),
-            label_selector: Some(text(scale, "/labelSelectorPath"))
-                .filter(|path| !path.is_empty())
-                .map(pointer)
-                .unwrap_or_default(),
-        });
-        let selectable = version["selectableFields"].as_array().into_iter().flatten().filter_map(|field| {
-            let path = field["jsonPath"].as_str()?;
-            Some((path.trim_start_matches('.').to_owned(), JsonPath::parse(path).ok()?))
-        });
-        let age = json!([{ "name": "Age", "type": "date", "description": "Time since the object was created.",
-            "jsonPath": ".metadata.creationTimestamp" }]);
-        let columns = version["additionalPrinterColumns"].as_array().filter(|columns| !columns.is_empty()).or(age.as_array());
+        let scale =
+            version.at("/subresources/scale").filter(|scale| scale.is_object()).map(|scale| {
+                Scale {
+                    spec_replicas: pointer(text(scale, "/specReplicasPath")),
+                    status_replicas: pointer(text(scale, "/statusReplicasPath")),
+                    label_selector: Some(text(scale, "/labelSelectorPath"))
+                        .filter(|path| !path.is_empty())
+                        .map(pointer)
+                        .unwrap_or_default(),
+                }
+            });
+        let selectable =
+            version["selectableFields"].as_array().into_iter().flatten().filter_map(|field| {
+                let path = field["jsonPath"].as_str()?;
+                Some((path.trim_start_matches('.').to_owned(), JsonPath::parse(path).ok()?))
+            });
+        let age = json!([{
+            "name": "Age",
+            "type": "date",
+            "description": "Time since the object was created.",
+            "jsonPath": ".metadata.creationTimestamp",
+        }]);
+        let columns = version["additionalPrinterColumns"]
+            .as_array()
+            .filter(|columns| !columns.is_empty())
+            .or(age.as_array());
         // As in Kubernetes, an invalid column also drops all later ones.
         let columns = columns.into_iter().flatten().map_while(Column::parse).collect();
         Self {
@@ -315,7 +346,8 @@ impl Version {
             name: name.to_owned(),
             served: version["served"] == true,
             storage: version["storage"] == true,
-            deprecation_warning: (version["deprecated"] == true).then(|| warning.unwrap_or_else(usual)),
+            deprecation_warning: (version["deprecated"] == true)
+                .then(|| warning.unwrap_or_else(usual)),
             written_schema: schema.map(compress).unwrap_or_default(),
             is_open: spec["preserveUnknownFields"] == true,
             schema: OnceLock::new(),
@@ -353,29 +385,43 @@ mod tests {
     fn compiled_versions_are_reused_while_spec_is_unchanged() {
         let object = |generation: i64, uid: &str, established: &str| {
             let schema = json!({"openAPIV3Schema": {"type": "object", "description": "d"}});
-            json!({"metadata": {"name": "foos.g", "uid": uid, "generation": generation},
-                "spec": {"group": "g", "names": {"plural": "foos", "kind": "Foo"},
-                    "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}]},
-                "status": {"conditions": [{"type": "Established", "status": established}]}})
+            json!({
+                "metadata": {"name": "foos.g", "uid": uid, "generation": generation},
+                "spec": {
+                    "group": "g",
+                    "names": {"plural": "foos", "kind": "Foo"},
+                    "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
+                },
+                "status": {"conditions": [{"type": "Established", "status": established}]},
+            })
         };
         let first = Definition::parse(&object(1, "a", "False"));
         assert_eq!(first.versions[0].schema().map(|schema| schema.description.as_str()), Some("d"));
         let established = Definition::parse_after(&object(1, "a", "True"), Some(&first));
-        assert!(established.is_served && !first.is_served && Arc::ptr_eq(&first.versions, &established.versions));
+        assert!(
+            established.is_served
+                && !first.is_served
+                && Arc::ptr_eq(&first.versions, &established.versions)
+        );
         for other in [object(2, "a", "True"), object(1, "b", "True")] {
-            assert!(!Arc::ptr_eq(&first.versions, &Definition::parse_after(&other, Some(&first)).versions));
+            assert!(!Arc::ptr_eq(
+                &first.versions,
+                &Definition::parse_after(&other, Some(&first)).versions
+            ));
         }
     }
 
     #[test]
     fn preserve_unknown_fields_allows_unknown_fields_in_apply() {
         let spec = json!({"type": "object", "properties": {"known": {"type": "string"}}});
-        let mut old = json!({"spec": {"versions": [{"schema": {"openAPIV3Schema": {"properties": {"spec": spec}}}}]}});
+        let mut old = json!({
+            "spec": {"versions": [{"schema": {"openAPIV3Schema": {"properties": {"spec": spec}}}}]},
+        });
         let is_open = |object: &Value| {
             let definition = Definition::parse(object);
-            definition.versions[0]
-                .schema()
-                .map(|schema| schema.is_open_to_applies && schema.properties["spec"].is_open_to_applies)
+            definition.versions[0].schema().map(|schema| {
+                schema.is_open_to_applies && schema.properties["spec"].is_open_to_applies
+            })
         };
         assert_eq!(is_open(&old), Some(false));
         old["spec"]["preserveUnknownFields"] = json!(true);

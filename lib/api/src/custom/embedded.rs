@@ -1,4 +1,5 @@
-//! Validation of embedded resources (`x-kubernetes-embedded-resource`): each needs an `apiVersion`, a `kind` and valid metadata.
+//! Validation of embedded resources (`x-kubernetes-embedded-resource`): each needs an `apiVersion`,
+//! a `kind` and valid metadata.
 
 use serde_json::{Map, Value};
 
@@ -41,12 +42,19 @@ fn visit(value: &Value, schema: &Schema, path: &Path<'_>, errors: &mut Vec<Field
     }
 }
 
-fn check(object: &Value, fields: &Map<String, Value>, path: &Path<'_>, errors: &mut Vec<FieldError>) {
+fn check(
+    object: &Value,
+    fields: &Map<String, Value>,
+    path: &Path<'_>,
+    errors: &mut Vec<FieldError>,
+) {
     for name in ["apiVersion", "kind"] {
         let field = &Path::Field(path, name);
         let problem = match fields.get(name) {
             None => Some(FieldError::required(field, "")),
-            Some(Value::String(text)) => wrong(name, text).map(|why| FieldError::invalid(field, &text.as_str().into(), why)),
+            Some(Value::String(text)) => {
+                wrong(name, text).map(|why| FieldError::invalid(field, &text.as_str().into(), why))
+            }
             Some(other) => Some(FieldError::invalid(field, other, "must be a string")),
         };
         errors.extend(problem);
@@ -54,12 +62,19 @@ fn check(object: &Value, fields: &Map<String, Value>, path: &Path<'_>, errors: &
     let mut of_metadata = Vec::new();
     let name = meta::name(object);
     if !name.is_empty() {
-        of_metadata
-            .extend(names::path_segment(name).into_iter().map(|why| FieldError::invalid("metadata.name", &name.into(), why)));
+        of_metadata.extend(
+            names::path_segment(name)
+                .into_iter()
+                .map(|why| FieldError::invalid("metadata.name", &name.into(), why)),
+        );
     }
     object::validate_maps(object, &mut of_metadata);
-    errors
-        .extend(of_metadata.into_iter().map(|error| FieldError { field: Path::Field(path, &error.field).to_string(), ..error }));
+    errors.extend(
+        of_metadata.into_iter().map(|error| FieldError {
+            field: Path::Field(path, &error.field).to_string(),
+            ..error
+        }),
+    );
 }
 
 fn wrong(field: &str, text: &str) -> Option<String> {
@@ -67,10 +82,12 @@ fn wrong(field: &str, text: &str) -> Option<String> {
         return Some("must not be empty".to_owned());
     }
     if field == "apiVersion" {
-        return (text.matches('/').count() > 1).then(|| format!("unexpected GroupVersion string: {text}"));
+        return (text.matches('/').count() > 1)
+            .then(|| format!("unexpected GroupVersion string: {text}"));
     }
     let reasons = names::dns_1035_label(&text.to_lowercase());
-    (!reasons.is_empty()).then(|| format!("may have mixed case, but should otherwise match: {}", reasons.join(",")))
+    (!reasons.is_empty())
+        .then(|| format!("may have mixed case, but should otherwise match: {}", reasons.join(",")))
 }
 
 #[cfg(test)]
@@ -81,17 +98,31 @@ mod tests {
 
     #[test]
     fn embedded_resource_requires_valid_type_and_metadata() {
-        let schema = Schema::parse(&json!({"type": "object", "properties": {"template": {"type": "object",
-            "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true}}}));
+        let schema = Schema::parse(&json!({
+            "type": "object",
+            "properties": {
+                "template": {
+                    "type": "object",
+                    "x-kubernetes-embedded-resource": true,
+                    "x-kubernetes-preserve-unknown-fields": true,
+                },
+            },
+        }));
         let of = |template: Value| -> Vec<String> {
-            validate_embedded(&json!({ "template": template }), &schema).iter().map(ToString::to_string).collect()
+            validate_embedded(&json!({ "template": template }), &schema)
+                .iter()
+                .map(ToString::to_string)
+                .collect()
         };
-        assert!(of(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}})).is_empty());
+        assert!(
+            of(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}})).is_empty()
+        );
         assert_eq!(of(json!({"kind": "Pod"})), ["template.apiVersion: Required value"]);
         assert_eq!(
             of(json!({"apiVersion": "a/b/c", "kind": "", "metadata": {"name": "a/b"}})),
             [
-                "template.apiVersion: Invalid value: \"a/b/c\": unexpected GroupVersion string: a/b/c",
+                "template.apiVersion: Invalid value: \"a/b/c\": unexpected GroupVersion string: \
+                 a/b/c",
                 "template.kind: Invalid value: \"\": must not be empty",
                 "template.metadata.name: Invalid value: \"a/b\": may not contain '/'",
             ]

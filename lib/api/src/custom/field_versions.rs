@@ -1,6 +1,7 @@
 //! The versions of a custom resource, for field management.
 //!
-//! This module cannot call conversion webhooks. If a CRD uses one, field management treats all its versions as identical.
+//! This module cannot call conversion webhooks. If a CRD uses one, field management treats all its
+//! versions as identical.
 
 use std::sync::Arc;
 
@@ -30,7 +31,10 @@ pub struct Defined<'s>(pub &'s Served);
 impl Defined<'_> {
     fn in_version(&self, api_version: &str) -> Option<&Version> {
         let definition = &self.0.definition;
-        definition.versions.iter().find(|version| definition.api_version(&version.name) == api_version)
+        definition
+            .versions
+            .iter()
+            .find(|version| definition.api_version(&version.name) == api_version)
     }
 }
 
@@ -70,17 +74,34 @@ mod tests {
         status::Status,
     };
 
-    fn apply_items(list_type: &str, live: Option<&Value>, manager: &str, items: Value) -> Result<Value, Status> {
+    fn apply_items(
+        list_type: &str,
+        live: Option<&Value>,
+        manager: &str,
+        items: Value,
+    ) -> Result<Value, Status> {
         let item = json!({"type": "object", "properties": {"k": {"type": "string"}}});
-        let items_schema = json!({"type": "array", "x-kubernetes-list-type": list_type, "x-kubernetes-list-map-keys": ["k"],
-            "items": item});
+        let items_schema = json!({
+            "type": "array",
+            "x-kubernetes-list-type": list_type,
+            "x-kubernetes-list-map-keys": ["k"],
+            "items": item,
+        });
         let schema = json!({"type": "object", "properties": {"items": items_schema}});
         let definition = Definition::parse(&json!({"spec": {"group": "g", "names": {"kind": "K"},
             "versions": [{"name": "v1", "schema": {"openAPIV3Schema": schema}}]}}));
         let served = Served::new(&Arc::new(definition), 0).unwrap();
-        let config = json!({"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "a"}, "items": items});
-        let writer = Writer { manager, api_version: "g/v1", subresource: "", now: Timestamp::UNIX_EPOCH };
-        let application = Application { config: &config, writer, kind: "K", force: false, ignored: &FieldSet::default() };
+        let config =
+            json!({"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "a"}, "items": items});
+        let writer =
+            Writer { manager, api_version: "g/v1", subresource: "", now: Timestamp::UNIX_EPOCH };
+        let application = Application {
+            config: &config,
+            writer,
+            kind: "K",
+            force: false,
+            ignored: &FieldSet::default(),
+        };
         served.owned(|owned| apply(owned, &Defined(&served), live, &application))
     }
 
@@ -88,8 +109,15 @@ mod tests {
     fn item_owner_owns_whole_list_after_it_becomes_atomic() {
         let live = apply_items("map", None, "one", json!([{"k": "a"}])).unwrap();
         let refused = apply_items("atomic", Some(&live), "other", json!([{"k": "b"}])).unwrap_err();
-        assert_eq!((refused.code, refused.message.ends_with("conflict with \"one\": .items")), (409, true), "{refused}");
+        assert_eq!(
+            (refused.code, refused.message.ends_with("conflict with \"one\": .items")),
+            (409, true),
+            "{refused}"
+        );
         let same = apply_items("atomic", Some(&live), "one", json!([{"k": "b"}])).unwrap();
-        assert_eq!(meta::get(&same, "managedFields").unwrap()[0]["fieldsV1"], json!({"f:items": {}}));
+        assert_eq!(
+            meta::get(&same, "managedFields").unwrap()[0]["fieldsV1"],
+            json!({"f:items": {}})
+        );
     }
 }

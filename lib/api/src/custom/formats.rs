@@ -1,4 +1,5 @@
-//! The string formats that Kubernetes validates, as `kube-openapi` interprets them. Other formats accept any value.
+//! The string formats that Kubernetes validates, as `kube-openapi` interprets them. Other formats
+//! accept any value.
 
 use std::{collections::BTreeMap, net::Ipv6Addr, sync::LazyLock};
 
@@ -14,25 +15,68 @@ static EXPRESSIONS: LazyLock<BTreeMap<&str, Regex>> = LazyLock::new(|| {
     const NAME: &str = "[a-z0-9]([-a-z0-9]*[a-z0-9])?";
     let expressions = [
         ("bsonobjectid", "(?i-u)^[0-9a-f]{24}$".to_owned()),
-        ("byte", "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{4})$".to_owned()),
-        ("datetime", r"^[^Tt]+[Tt]([01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9](.[0-9]+)?([Zz]|[+-][0-9]{2}:[0-9]{2})$".to_owned()),
-        ("hostname", format!(r"^([{HOST}]-?[{HOST}]*|([{HOST}]([-{HOST}]*[{HOST}])?\.)+[a-zA-Z\p{{L}}]{{2,}})$")),
+        (
+            "byte",
+            "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{4})$"
+                .to_owned(),
+        ),
+        (
+            "datetime",
+            r"^[^Tt]+[Tt]([01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9](.[0-9]+)?([Zz]|[+-][0-9]{2}:[0-9]{2})$"
+            .to_owned(),
+        ),
+        (
+            "hostname",
+            format!(
+                r"^([{HOST}]-?[{HOST}]*|([{HOST}]([-{HOST}]*[{HOST}])?\.)+[a-zA-Z\p{{L}}]{{2,}})$"
+            ),
+        ),
         ("hexcolor", "^#?([0-9a-fA-F]{3}|[0-9a-fA-F]{6})$".to_owned()),
         ("k8slongname", format!(r"^{NAME}(\.{NAME})*$")),
         ("k8sshortname", format!("^{NAME}$")),
         ("rgbcolor", format!(r"^rgb\({COLOR},{COLOR},{COLOR}\)$")),
         ("ssn", "^[0-9]{3}[- ][0-9]{2}[- ][0-9]{4}$".to_owned()),
-        ("uuid", "(?i-u)^[0-9a-f]{8}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{12}$".to_owned()),
-        ("uuid3", "(?i-u)^[0-9a-f]{8}-?[0-9a-f]{4}-?3[0-9a-f]{3}-?[0-9a-f]{4}-?[0-9a-f]{12}$".to_owned()),
-        ("uuid4", "(?i-u)^[0-9a-f]{8}-?[0-9a-f]{4}-?4[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}$".to_owned()),
-        ("uuid5", "(?i-u)^[0-9a-f]{8}-?[0-9a-f]{4}-?5[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}$".to_owned()),
+        (
+            "uuid",
+            "(?i-u)^[0-9a-f]{8}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{12}$".to_owned(),
+        ),
+        (
+            "uuid3",
+            "(?i-u)^[0-9a-f]{8}-?[0-9a-f]{4}-?3[0-9a-f]{3}-?[0-9a-f]{4}-?[0-9a-f]{12}$".to_owned(),
+        ),
+        (
+            "uuid4",
+            "(?i-u)^[0-9a-f]{8}-?[0-9a-f]{4}-?4[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}$"
+                .to_owned(),
+        ),
+        (
+            "uuid5",
+            "(?i-u)^[0-9a-f]{8}-?[0-9a-f]{4}-?5[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}$"
+                .to_owned(),
+        ),
     ];
-    expressions.into_iter().filter_map(|(name, text)| Some((name, Regex::new(&text).ok()?))).collect()
+    expressions
+        .into_iter()
+        .filter_map(|(name, text)| Some((name, Regex::new(&text).ok()?)))
+        .collect()
 });
 
 /// Formats without a regular expression.
-const OTHERS: [&str; 13] =
-    ["cidr", "creditcard", "date", "duration", "email", "ipv4", "ipv6", "isbn", "isbn10", "isbn13", "mac", "password", "uri"];
+const OTHERS: [&str; 13] = [
+    "cidr",
+    "creditcard",
+    "date",
+    "duration",
+    "email",
+    "ipv4",
+    "ipv6",
+    "isbn",
+    "isbn10",
+    "isbn13",
+    "mac",
+    "password",
+    "uri",
+];
 
 /// Whether Kubernetes recognizes a format for a type. An unknown format causes only a warning.
 #[must_use]
@@ -68,7 +112,9 @@ pub fn is_valid(format: &str, text: &str) -> bool {
         "date" => is_date(text),
         "duration" => kontiki_cel::parse_duration_in_words(text).is_some(),
         "email" => is_email(text),
-        "ipv4" => cidr::decimal(text).is_some() || text.contains('.') && text.parse::<Ipv6Addr>().is_ok(),
+        "ipv4" => {
+            cidr::decimal(text).is_some() || text.contains('.') && text.parse::<Ipv6Addr>().is_ok()
+        }
         "ipv6" => text.parse::<Ipv6Addr>().is_ok(),
         "isbn" => is_isbn10(text) || is_isbn13(text),
         "isbn10" => is_isbn10(text),
@@ -83,8 +129,8 @@ fn is_date(text: &str) -> bool {
     text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok()
 }
 
-/// Whether `text` is a 6, 8 or 20 byte MAC address: groups of two hex digits separated by colons or dashes, or groups of four
-/// separated by dots.
+/// Whether `text` is a 6, 8 or 20 byte MAC address: groups of two hex digits separated by colons or
+/// dashes, or groups of four separated by dots.
 fn is_mac(text: &str) -> bool {
     let (separator, digits) = match text {
         text if text.contains('.') => ('.', 4),
@@ -93,30 +139,38 @@ fn is_mac(text: &str) -> bool {
     };
     let parts: Vec<&str> = text.split(separator).collect();
     matches!(parts.len() * digits / 2, 6 | 8 | 20)
-        && parts.iter().all(|part| part.len() == digits && part.bytes().all(|byte| byte.is_ascii_hexdigit()))
+        && parts
+            .iter()
+            .all(|part| part.len() == digits && part.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 /// An address as in an email header, with an optional display name.
 fn is_email(text: &str) -> bool {
-    let address = text.strip_suffix('>').and_then(|text| text.rsplit_once('<')).map_or(text, |(_, address)| address);
+    let address = text
+        .strip_suffix('>')
+        .and_then(|text| text.rsplit_once('<'))
+        .map_or(text, |(_, address)| address);
     let is_atom = |atom: &str| {
         !atom.is_empty()
-            && atom
-                .chars()
-                .all(|letter| !letter.is_ascii() || letter.is_ascii_alphanumeric() || "!#$%&'*+-/=?^_`{|}~".contains(letter))
+            && atom.chars().all(|letter| {
+                !letter.is_ascii()
+                    || letter.is_ascii_alphanumeric()
+                    || "!#$%&'*+-/=?^_`{|}~".contains(letter)
+            })
     };
     let is_quoted = |text: &str| text.len() > 2 && text.starts_with('"') && text.ends_with('"');
-    address
-        .trim()
-        .rsplit_once('@')
-        .is_some_and(|(user, host)| (user.split('.').all(is_atom) || is_quoted(user)) && host.split('.').all(is_atom))
+    address.trim().rsplit_once('@').is_some_and(|(user, host)| {
+        (user.split('.').all(is_atom) || is_quoted(user)) && host.split('.').all(is_atom)
+    })
 }
 
 /// A request URI: an absolute path, `*`, or a well-formed URI with a scheme.
 fn is_uri(text: &str) -> bool {
     let is_scheme = |scheme: &str| {
         scheme.starts_with(|first: char| first.is_ascii_alphabetic())
-            && scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.'))
+            && scheme
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.'))
     };
     let rest = match text.split_once(':') {
         Some((scheme, rest)) if is_scheme(scheme) => rest,
@@ -124,8 +178,12 @@ fn is_uri(text: &str) -> bool {
         _ => return false,
     };
     let path = rest.split('?').next().unwrap_or_default();
-    let host = path.strip_prefix("//").map_or("", |host| host.split('/').next().unwrap_or_default());
-    let is_escaped = path.split('%').skip(1).all(|after| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2);
+    let host =
+        path.strip_prefix("//").map_or("", |host| host.split('/').next().unwrap_or_default());
+    let is_escaped = path
+        .split('%')
+        .skip(1)
+        .all(|after| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2);
     let port = host.rsplit_once(':').map_or("", |(_, port)| port);
     let has_port = host.ends_with(']') || port.bytes().all(|byte| byte.is_ascii_digit());
     text.bytes().all(|byte| !byte.is_ascii_control())
@@ -136,7 +194,8 @@ fn is_uri(text: &str) -> bool {
 
 fn is_credit_card(text: &str) -> bool {
     let digits: Vec<u32> = text.chars().filter_map(|letter| letter.to_digit(10)).collect();
-    let starts = |length: usize| digits.iter().take(length).fold(0, |number, digit| number * 10 + digit);
+    let starts =
+        |length: usize| digits.iter().take(length).fold(0, |number, digit| number * 10 + digit);
     let is_issued = match digits.len() {
         13 => starts(1) == 4,
         14 => matches!(starts(3), 300..=305) || matches!(starts(2), 36 | 38),
@@ -144,15 +203,20 @@ fn is_credit_card(text: &str) -> bool {
         16 => starts(1) == 4 || matches!(starts(2), 51..=55 | 35 | 65) || starts(4) == 6011,
         _ => false,
     };
-    let doubled = |(index, digit): (usize, &u32)| if index % 2 == 1 { digit * 2 / 10 + digit * 2 % 10 } else { *digit };
+    let doubled = |(index, digit): (usize, &u32)| {
+        if index % 2 == 1 { digit * 2 / 10 + digit * 2 % 10 } else { *digit }
+    };
     is_issued && digits.iter().rev().enumerate().map(doubled).sum::<u32>() % 10 == 0
 }
 
 /// The digits of an ISBN. A final `X` is 10.
 fn isbn_digits(text: &str) -> Option<Vec<u32>> {
-    let digits: String = text.chars().filter(|letter| !letter.is_whitespace() && *letter != '-').collect();
+    let digits: String =
+        text.chars().filter(|letter| !letter.is_whitespace() && *letter != '-').collect();
     let last = digits.len().checked_sub(1)?;
-    let digit = |(index, letter): (usize, char)| if letter == 'X' && index == last { Some(10) } else { letter.to_digit(10) };
+    let digit = |(index, letter): (usize, char)| {
+        if letter == 'X' && index == last { Some(10) } else { letter.to_digit(10) }
+    };
     digits.chars().enumerate().map(digit).collect()
 }
 
@@ -162,8 +226,14 @@ fn is_isbn10(text: &str) -> bool {
 }
 
 fn is_isbn13(text: &str) -> bool {
-    let Some(digits) = isbn_digits(text).filter(|digits| digits.len() == 13 && !digits.contains(&10)) else { return false };
-    digits.iter().zip([1, 3].into_iter().cycle()).map(|(digit, factor)| digit * factor).sum::<u32>() % 10 == 0
+    let Some(digits) =
+        isbn_digits(text).filter(|digits| digits.len() == 13 && !digits.contains(&10))
+    else {
+        return false;
+    };
+    digits.iter().zip([1, 3].into_iter().cycle()).map(|(digit, factor)| digit * factor).sum::<u32>()
+        % 10
+        == 0
 }
 
 #[cfg(test)]
@@ -184,7 +254,11 @@ mod tests {
             ("mac", "00:11:22:33:44:55", "00:11"),
             ("mac", "0011.2233.4455", "0011.2233"),
             ("uuid", "6ba7b810-9dad-11d1-80b4-00c04fd430c8", "6ba7"),
-            ("uuid4", "6ba7b810-9dad-41d1-80b4-00c04fd430c8", "6ba7b810-9dad-11d1-80b4-00c04fd430c8"),
+            (
+                "uuid4",
+                "6ba7b810-9dad-41d1-80b4-00c04fd430c8",
+                "6ba7b810-9dad-11d1-80b4-00c04fd430c8",
+            ),
             ("byte", "aGk=", ""),
             ("hostname", "my-host.example", "my-host"),
             ("email", "A B <a.b@c.example>", "a@b@"),
@@ -210,7 +284,15 @@ mod tests {
 
     #[test]
     fn known_formats_depend_on_type() {
-        assert!(is_known("integer", "int32") && is_known("number", "double") && is_known("string", "password"));
-        assert!(!is_known("integer", "uint32") && !is_known("string", "int32") && !is_known("object", "date"));
+        assert!(
+            is_known("integer", "int32")
+                && is_known("number", "double")
+                && is_known("string", "password")
+        );
+        assert!(
+            !is_known("integer", "uint32")
+                && !is_known("string", "int32")
+                && !is_known("object", "date")
+        );
     }
 }

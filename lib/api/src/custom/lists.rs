@@ -41,9 +41,14 @@ fn unique(items: &[Value], schema: &Schema, path: &Path<'_>, errors: &mut Vec<Fi
     let keys: Vec<Value> = match schema.list_type.as_str() {
         "set" => items.to_vec(),
         "map" => {
-            if let Some(index) = items.iter().position(|item| !item.is_object() && !item.is_null()) {
+            if let Some(index) = items.iter().position(|item| !item.is_object() && !item.is_null())
+            {
                 let detail = "must be an object for an array of list-type map";
-                return errors.push(FieldError::invalid(&Path::Index(path, index), &items[index], detail));
+                return errors.push(FieldError::invalid(
+                    &Path::Index(path, index),
+                    &items[index],
+                    detail,
+                ));
             }
             items.iter().map(|item| identity(item, &schema.list_map_keys)).collect()
         }
@@ -98,8 +103,9 @@ pub fn is_unchanged(value: &Value, old: &Value, schema: &Schema) -> bool {
     }
     match (value, old, &schema.items) {
         (Value::Array(now), Value::Array(before), Some(inner)) => {
-            let is_same =
-                |item: &Value, before: &ItemsBefore<'_>| before.find(item).is_some_and(|old| is_unchanged(item, old, inner));
+            let is_same = |item: &Value, before: &ItemsBefore<'_>| {
+                before.find(item).is_some_and(|old| is_unchanged(item, old, inner))
+            };
             let has_keys = schema.list_type == "map" && now.len() == before.len();
             has_keys && {
                 let before = ItemsBefore::new(old, &schema.list_map_keys);
@@ -107,10 +113,11 @@ pub fn is_unchanged(value: &Value, old: &Value, schema: &Schema) -> bool {
             }
         }
         (Value::Object(now), Value::Object(before), _) => {
-            let is_same = |(name, value): (&String, &Value)| match (before.get(name), schema.member(name)) {
-                (Some(old), Some(field)) => is_unchanged(value, old, field),
-                (old, _) => old == Some(value),
-            };
+            let is_same =
+                |(name, value): (&String, &Value)| match (before.get(name), schema.member(name)) {
+                    (Some(old), Some(field)) => is_unchanged(value, old, field),
+                    (old, _) => old == Some(value),
+                };
             now.len() == before.len() && now.iter().all(is_same)
         }
         _ => false,

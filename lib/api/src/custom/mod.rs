@@ -1,8 +1,9 @@
 //! Custom resources: kinds that a CustomResourceDefinition (CRD) adds at run time.
 //!
-//! Takes CRDs and objects as JSON and provides what registry entries provide for built-in kinds: decoding, pruning, defaulting,
-//! field errors and table rows. The module is pure; the API server decides which resources are served. Start at
-//! [`definition`] (the parsed CRD) and [`schema`] (the schema of its objects).
+//! Takes CRDs and objects as JSON and provides what registry entries provide for built-in kinds:
+//! decoding, pruning, defaulting, field errors and table rows. The module is pure; the API server
+//! decides which resources are served. Start at [`definition`] (the parsed CRD) and [`schema`] (the
+//! schema of its objects).
 
 pub mod approval;
 pub mod ca_bundle;

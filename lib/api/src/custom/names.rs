@@ -1,7 +1,8 @@
 //! Name conflicts between CRDs, and the resulting conditions.
 //!
-//! Given a CRD, the names used by the other CRDs of its group and the time, computes `status.acceptedNames` and the NamesAccepted
-//! and Established conditions. Two CRDs in a group never share a plural, singular, short name or kind.
+//! Given a CRD, the names used by the other CRDs of its group and the time, computes
+//! `status.acceptedNames` and the NamesAccepted and Established conditions. Two CRDs in a group
+//! never share a plural, singular, short name or kind.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +24,11 @@ pub struct Taken {
 impl Taken {
     /// Adds a CRD's accepted names.
     pub fn add(&mut self, names: &Names) {
-        self.resources.extend([names.plural.clone(), names.singular.clone()].into_iter().chain(names.short_names.clone()));
+        self.resources.extend(
+            [names.plural.clone(), names.singular.clone()]
+                .into_iter()
+                .chain(names.short_names.clone()),
+        );
         self.kinds.extend([names.kind.clone(), names.list_kind.clone()]);
         self.resources.remove("");
         self.kinds.remove("");
@@ -31,19 +36,25 @@ impl Taken {
 }
 
 /// Returns the accepted names, and the reason and message of a conflict, if any.
-fn accept(requested: &Names, accepted: &Names, taken: &Taken) -> (Names, Option<(&'static str, String)>) {
+fn accept(
+    requested: &Names,
+    accepted: &Names,
+    taken: &Taken,
+) -> (Names, Option<(&'static str, String)>) {
     let mut names = accepted.clone();
     let in_use = |name: &str| format!("{name:?} is already in use");
-    let one = |requested: &str, accepted: &mut String, taken: &BTreeSet<String>, reason: &'static str| {
-        if requested != accepted && taken.contains(requested) {
-            return Some((reason, in_use(requested)));
-        }
-        requested.clone_into(accepted);
-        None
-    };
+    let one =
+        |requested: &str, accepted: &mut String, taken: &BTreeSet<String>, reason: &'static str| {
+            if requested != accepted && taken.contains(requested) {
+                return Some((reason, in_use(requested)));
+            }
+            requested.clone_into(accepted);
+            None
+        };
     // If there are several conflicts, the last is reported.
     let mut problem = one(&requested.plural, &mut names.plural, &taken.resources, "PluralConflict");
-    problem = one(&requested.singular, &mut names.singular, &taken.resources, "SingularConflict").or(problem);
+    problem = one(&requested.singular, &mut names.singular, &taken.resources, "SingularConflict")
+        .or(problem);
     let conflicts: Vec<String> = requested
         .short_names
         .iter()
@@ -56,7 +67,8 @@ fn accept(requested: &Names, accepted: &Names, taken: &Taken) -> (Names, Option<
         many => problem = Some(("ShortNamesConflict", format!("[{}]", many.join(", ")))),
     }
     problem = one(&requested.kind, &mut names.kind, &taken.kinds, "KindConflict").or(problem);
-    problem = one(&requested.list_kind, &mut names.list_kind, &taken.kinds, "ListKindConflict").or(problem);
+    problem = one(&requested.list_kind, &mut names.list_kind, &taken.kinds, "ListKindConflict")
+        .or(problem);
     names.categories.clone_from(&requested.categories);
     (names, problem)
 }
@@ -68,8 +80,17 @@ pub fn reconcile(object: &Value, taken: &Taken, now: Timestamp) -> Value {
     let accepted = Names::parse(object.at("/status/acceptedNames").unwrap_or(&Value::Null));
     let (names, problem) = accept(&Names::parse(&object["spec"]["names"]), &accepted, taken);
     match &problem {
-        Some((reason, message)) => set_condition(&mut next, "NamesAccepted", "False", reason, message, now),
-        None => set_condition(&mut next, "NamesAccepted", "True", "NoConflicts", "no conflicts found", now),
+        Some((reason, message)) => {
+            set_condition(&mut next, "NamesAccepted", "False", reason, message, now)
+        }
+        None => set_condition(
+            &mut next,
+            "NamesAccepted",
+            "True",
+            "NoConflicts",
+            "no conflicts found",
+            now,
+        ),
     }
     let established = super::definition::has_condition(object, "Established");
     if !established && problem.is_none() {
@@ -79,12 +100,21 @@ pub fn reconcile(object: &Value, taken: &Taken, now: Timestamp) -> Value {
         };
         set_condition(&mut next, "Established", status, reason, message, now);
     } else if !established {
-        set_condition(&mut next, "Established", "False", "NotAccepted", "not all names are accepted", now);
+        set_condition(
+            &mut next,
+            "Established",
+            "False",
+            "NotAccepted",
+            "not all names are accepted",
+            now,
+        );
     }
     approval::set_approval_condition(&mut next, now);
     next["status"]["acceptedNames"] = names.to_value();
     match structural::condition_message(&object["spec"]) {
-        Some(message) => set_condition(&mut next, "NonStructuralSchema", "True", "Violations", &message, now),
+        Some(message) => {
+            set_condition(&mut next, "NonStructuralSchema", "True", "Violations", &message, now)
+        }
         None => {
             if let Some(conditions) = next["status"]["conditions"].as_array_mut() {
                 conditions.retain(|condition| condition["type"] != "NonStructuralSchema");
@@ -101,7 +131,17 @@ mod tests {
     use super::*;
 
     fn definition() -> Value {
-        json!({"spec": {"names": {"plural": "foos", "singular": "foo", "kind": "Foo", "listKind": "FooList", "shortNames": ["fo"]}}})
+        json!({
+            "spec": {
+                "names": {
+                    "plural": "foos",
+                    "singular": "foo",
+                    "kind": "Foo",
+                    "listKind": "FooList",
+                    "shortNames": ["fo"],
+                },
+            },
+        })
     }
 
     #[test]
@@ -118,10 +158,14 @@ mod tests {
     fn crd_with_invalid_ca_bundle_is_not_established() {
         let now = Timestamp::UNIX_EPOCH;
         let mut definition = definition();
-        definition["spec"]["conversion"] = json!({"strategy": "Webhook", "webhook": {"clientConfig": {"caBundle": "Cg=="}}});
+        definition["spec"]["conversion"] =
+            json!({"strategy": "Webhook", "webhook": {"clientConfig": {"caBundle": "Cg=="}}});
         let next = reconcile(&definition, &Taken::default(), now);
         let established = &next["status"]["conditions"][1];
-        assert_eq!((&established["status"], &established["reason"]), (&json!("False"), &json!("InvalidCABundle")));
+        assert_eq!(
+            (&established["status"], &established["reason"]),
+            (&json!("False"), &json!("InvalidCABundle"))
+        );
         assert_eq!(reconcile(&next, &Taken::default(), now), next, "reconcile is idempotent");
     }
 
@@ -135,7 +179,12 @@ mod tests {
         let why = "spec.preserveUnknownFields: Invalid value: true: must be false";
         assert_eq!(next["status"]["conditions"][2]["message"], why);
         next["spec"]["preserveUnknownFields"] = json!(false);
-        assert_eq!(reconcile(&next, &Taken::default(), now)["status"]["conditions"].as_array().map(Vec::len), Some(2));
+        assert_eq!(
+            reconcile(&next, &Taken::default(), now)["status"]["conditions"]
+                .as_array()
+                .map(Vec::len),
+            Some(2)
+        );
     }
 
     #[test]
@@ -150,13 +199,20 @@ mod tests {
         assert_eq!(next["status"]["acceptedNames"]["kind"], "");
         let established = reconcile(&definition(), &Taken::default(), now);
         let later = reconcile(&established, &taken, now);
-        assert_eq!(later["status"]["conditions"][1]["status"], "True", "accepted names are not revoked");
+        assert_eq!(
+            later["status"]["conditions"][1]["status"], "True",
+            "accepted names are not revoked"
+        );
     }
 
     #[test]
     fn kind_conflict_takes_precedence_over_short_name_conflict() {
         let mut taken = Taken::default();
-        taken.add(&Names { kind: "Foo".into(), short_names: vec!["fo".into()], ..Names::default() });
+        taken.add(&Names {
+            kind: "Foo".into(),
+            short_names: vec!["fo".into()],
+            ..Names::default()
+        });
         let next = reconcile(&definition(), &taken, Timestamp::UNIX_EPOCH);
         assert_eq!(next["status"]["conditions"][0]["reason"], "KindConflict");
     }

@@ -1,4 +1,5 @@
-//! The result of validating a value against a schema: the errors, and how much of the schema matched.
+//! The result of validating a value against a schema: the errors, and how much of the schema
+//! matched.
 
 use serde_json::{Value, json};
 
@@ -37,8 +38,8 @@ pub(super) fn general(detail: String) -> FieldError {
 #[derive(Debug, Default)]
 pub(super) struct Outcome {
     pub(super) errors: Vec<FieldError>,
-    /// The match count, as in kube-openapi. If all alternatives fail, the one with the highest count was probably intended, and
-    /// its errors are reported.
+    /// The match count, as in kube-openapi. If all alternatives fail, the one with the highest
+    /// count was probably intended, and its errors are reported.
     pub(super) match_count: u32,
 }
 

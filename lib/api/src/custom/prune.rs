@@ -12,9 +12,14 @@ use crate::path::Path;
 /// Limit on reported unknown fields.
 const UNKNOWN_MAX: usize = 100;
 
-/// Prunes a value. With `is_resource`, `kind`, `apiVersion` and `metadata` are kept regardless of the schema. `unknown`, if
-/// given, collects the paths of the removed fields.
-pub fn prune(value: &mut Value, schema: &Schema, is_resource: bool, unknown: Option<&mut Vec<String>>) {
+/// Prunes a value. With `is_resource`, `kind`, `apiVersion` and `metadata` are kept regardless of
+/// the schema. `unknown`, if given, collects the paths of the removed fields.
+pub fn prune(
+    value: &mut Value,
+    schema: &Schema,
+    is_resource: bool,
+    unknown: Option<&mut Vec<String>>,
+) {
     Walk { unknown }.value(value, Some(schema), &Path::ROOT, is_resource, false);
 }
 
@@ -23,10 +28,19 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// An object without a schema loses all its fields. `is_open` is set for the items of a list that preserves unknown fields.
-    fn value(&mut self, value: &mut Value, schema: Option<&Schema>, path: &Path<'_>, is_resource: bool, is_open: bool) {
+    /// An object without a schema loses all its fields. `is_open` is set for the items of a list
+    /// that preserves unknown fields.
+    fn value(
+        &mut self,
+        value: &mut Value,
+        schema: Option<&Schema>,
+        path: &Path<'_>,
+        is_resource: bool,
+        is_open: bool,
+    ) {
         let is_open = is_open || schema.is_some_and(|schema| schema.preserve_unknown_fields);
-        let is_embedded = |known: Option<&Schema>| known.is_some_and(|known| known.embedded_resource);
+        let is_embedded =
+            |known: Option<&Schema>| known.is_some_and(|known| known.embedded_resource);
         match value {
             Value::Object(map) => map.retain(|name, inner| {
                 if is_resource && matches!(name.as_str(), "kind" | "apiVersion" | "metadata") {
@@ -61,7 +75,8 @@ impl Walk<'_> {
     }
 }
 
-/// A field's schema: `Some(None)` if the field is allowed but has no schema, `None` if it is unknown.
+/// A field's schema: `Some(None)` if the field is allowed but has no schema, `None` if it is
+/// unknown.
 fn values_of<'s>(schema: &'s Schema, name: &str) -> Option<Option<&'s Schema>> {
     match (schema.properties.get(name), &schema.additional) {
         (Some(field), _) => Some(Some(field)),
@@ -71,7 +86,8 @@ fn values_of<'s>(schema: &'s Schema, name: &str) -> Option<Option<&'s Schema>> {
     }
 }
 
-/// Removes nulls from non-nullable fields. Nulls in fields that have a default are kept, because defaulting replaces them later.
+/// Removes nulls from non-nullable fields. Nulls in fields that have a default are kept, because
+/// defaulting replaces them later.
 pub fn prune_nulls(value: &mut Value, schema: &Schema) {
     match value {
         Value::Object(map) => {
@@ -108,46 +124,93 @@ mod tests {
 
     #[test]
     fn unknown_fields_are_pruned() {
-        let list = json!({"type": "array", "items": {"type": "object", "properties": {"x": {"type": "string"}}}});
+        let list = json!({
+            "type": "array",
+            "items": {"type": "object", "properties": {"x": {"type": "string"}}},
+        });
         check(
-            json!({"type": "object", "properties": {"a": {"type": "object", "properties": {"l": list}}}}),
-            json!({"kind": "K", "metadata": {"z": 1}, "b": 1, "a": {"l": [{"x": "", "y": 1}], "m": 1}}),
+            json!({
+                "type": "object",
+                "properties": {"a": {"type": "object", "properties": {"l": list}}},
+            }),
+            json!({
+                "kind": "K",
+                "metadata": {"z": 1},
+                "b": 1,
+                "a": {"l": [{"x": "", "y": 1}], "m": 1},
+            }),
             json!({"kind": "K", "metadata": {"z": 1}, "a": {"l": [{"x": ""}]}}),
             &["a.l[0].y", "a.m", "b"],
         );
         check(
-            json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true,
-                   "properties": {"a": {"type": "object", "properties": {"c": {"type": "string"}}}}}),
+            json!({
+                "type": "object",
+                "x-kubernetes-preserve-unknown-fields": true,
+                "properties": {"a": {"type": "object", "properties": {"c": {"type": "string"}}}},
+            }),
             json!({"b": {"any": 1}, "a": {"c": "", "d": 1}}),
             json!({"b": {"any": 1}, "a": {"c": ""}}),
             &["a.d"],
         );
         check(
-            json!({"type": "object", "properties": {"m": {"type": "object", "additionalProperties": {"type": "object"}}}}),
+            json!({
+                "type": "object",
+                "properties": {"m": {"type": "object", "additionalProperties": {"type": "object"}}},
+            }),
             json!({"m": {"k": {"x": 1}}}),
             json!({"m": {"k": {}}}),
             &["m.k.x"],
         );
         check(
-            json!({"type": "object", "properties": {"m": {"type": "object", "additionalProperties": true}, "s": {"type": "string"}}}),
+            json!({
+                "type": "object",
+                "properties": {
+                    "m": {"type": "object", "additionalProperties": true},
+                    "s": {"type": "string"},
+                },
+            }),
             json!({"m": {"k": {"x": 1}, "t": "x"}, "s": [{"y": 1}]}),
             json!({"m": {"k": {}, "t": "x"}, "s": [{}]}),
             &["m.k.x", "s[0].y"],
         );
         check(
-            json!({"type": "object", "properties": {"e": {"type": "object", "x-kubernetes-embedded-resource": true,
-                   "properties": {"spec": {"type": "object"}}}}}),
-            json!({"e": {"kind": "Pod", "apiVersion": "v1", "metadata": {"name": "x"}, "spec": {"a": 1}, "status": 1}}),
-            json!({"e": {"kind": "Pod", "apiVersion": "v1", "metadata": {"name": "x"}, "spec": {}}}),
+            json!({
+                "type": "object",
+                "properties": {
+                    "e": {
+                        "type": "object",
+                        "x-kubernetes-embedded-resource": true,
+                        "properties": {"spec": {"type": "object"}},
+                    },
+                },
+            }),
+            json!({
+                "e": {
+                    "kind": "Pod",
+                    "apiVersion": "v1",
+                    "metadata": {"name": "x"},
+                    "spec": {"a": 1},
+                    "status": 1,
+                },
+            }),
+            json!({
+                "e": {"kind": "Pod", "apiVersion": "v1", "metadata": {"name": "x"}, "spec": {}},
+            }),
             &["e.spec.a", "e.status"],
         );
     }
 
     #[test]
     fn nulls_are_pruned_unless_nullable_or_defaulted() {
-        let schema = Schema::parse(&json!({"type": "object", "properties": {
-            "a": {"type": "string"}, "b": {"type": "string", "nullable": true}, "d": {"type": "string", "default": "x"},
-            "any": {"x-kubernetes-preserve-unknown-fields": true}}}));
+        let schema = Schema::parse(&json!({
+            "type": "object",
+            "properties": {
+                "a": {"type": "string"},
+                "b": {"type": "string", "nullable": true},
+                "d": {"type": "string", "default": "x"},
+                "any": {"x-kubernetes-preserve-unknown-fields": true},
+            },
+        }));
         let mut value = json!({"a": null, "b": null, "c": null, "d": null, "any": null});
         prune_nulls(&mut value, &schema);
         assert_eq!(value, json!({"b": null, "c": null, "d": null}));

@@ -1,7 +1,8 @@
 //! `x-kubernetes-validations`: CEL validation rules at any level of a schema.
 //!
-//! A schema is compiled once into [`Rules`]. Validating an object against them, together with the object that it replaces,
-//! returns a [`FieldError`] for each rule that fails. All rules of an object share one cost budget.
+//! A schema is compiled once into [`Rules`]. Validating an object against them, together with the
+//! object that it replaces, returns a [`FieldError`] for each rule that fails. All rules of an
+//! object share one cost budget.
 //!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definitions/#validation-rules>
 
@@ -38,7 +39,12 @@ impl Rules {
     }
 
     /// Like `validate`, but with a shared cost budget.
-    pub fn validate_within(&self, object: &Value, old: Option<&Value>, budget: &mut Budget) -> Vec<FieldError> {
+    pub fn validate_within(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        budget: &mut Budget,
+    ) -> Vec<FieldError> {
         let mut run = Run { types: &self.types, budget, errors: Vec::new() };
         // An exhausted budget is already recorded in `errors`.
         let _ = run.node(&self.root, object, OldValue { value: old, around: None }, "");
@@ -71,12 +77,21 @@ impl<'a> OldValue<'a> {
 
     /// Whether the value is unchanged, so that the failure of a non-transition rule is ratcheted.
     fn is_unchanged(self, value: &Value) -> bool {
-        self.value.map(|before| (value, before)).or(self.around).is_some_and(|(now, before)| now == before)
+        self.value
+            .map(|before| (value, before))
+            .or(self.around)
+            .is_some_and(|(now, before)| now == before)
     }
 }
 
 impl Run<'_> {
-    fn node<'v>(&mut self, node: &Node, value: &'v Value, before: OldValue<'v>, path: &str) -> Result<(), Exhausted> {
+    fn node<'v>(
+        &mut self,
+        node: &Node,
+        value: &'v Value,
+        before: OldValue<'v>,
+        path: &str,
+    ) -> Result<(), Exhausted> {
         let Some(type_) = &node.type_ else { return Ok(()) };
         if !node.own.is_empty() && !value.is_null() {
             let variables = self.variables(type_, value, before.value);
@@ -88,9 +103,11 @@ impl Run<'_> {
             Value::Object(map) => {
                 for (name, member) in map {
                     let inner = node.properties.get(name).map(|inner| (inner, true));
-                    let inner = inner.or_else(|| node.additional.as_deref().map(|inner| (inner, false)));
+                    let inner =
+                        inner.or_else(|| node.additional.as_deref().map(|inner| (inner, false)));
                     let Some((inner, is_property)) = inner else { continue };
-                    let old = before.value.and_then(|old| old.get(name)).filter(|old| !old.is_null());
+                    let old =
+                        before.value.and_then(|old| old.get(name)).filter(|old| !old.is_null());
                     let path = match (is_property, path.is_empty()) {
                         (true, true) => name.clone(),
                         (true, false) => format!("{path}.{name}"),
@@ -101,7 +118,10 @@ impl Run<'_> {
             }
             Value::Array(items) => {
                 let Some(inner) = &node.items else { return Ok(()) };
-                let found = before.value.filter(|_| node.is_list_map).map(|old| ItemsBefore::new(old, &node.list_keys));
+                let found = before
+                    .value
+                    .filter(|_| node.is_list_map)
+                    .map(|old| ItemsBefore::new(old, &node.list_keys));
                 for (index, item) in items.iter().enumerate() {
                     let old = found.as_ref().and_then(|found| found.find(item));
                     self.node(inner, item, before.inner(value, old), &format!("{path}[{index}]"))?;
@@ -112,8 +132,14 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn variables(&self, type_: &Type, value: &Value, old: Option<&Value>) -> BTreeMap<String, CelValue> {
-        let mut variables = BTreeMap::from([("self".to_owned(), from_json(value, type_, self.types))]);
+    fn variables(
+        &self,
+        type_: &Type,
+        value: &Value,
+        old: Option<&Value>,
+    ) -> BTreeMap<String, CelValue> {
+        let mut variables =
+            BTreeMap::from([("self".to_owned(), from_json(value, type_, self.types))]);
         if let Some(old) = old {
             variables.insert("oldSelf".to_owned(), from_json(old, type_, self.types));
         }
@@ -142,7 +168,9 @@ impl Run<'_> {
             self.refuse(
                 node,
                 path,
-                "validation failed due to running out of cost budget, no further validation rules will be run".into(),
+                "validation failed due to running out of cost budget, no further validation rules \
+                 will be run"
+                    .into(),
             );
             return Err(Exhausted);
         }
@@ -155,20 +183,38 @@ impl Run<'_> {
             Ok(_) => self.failed(node, compiled, &variables, value, path),
             Err(EvalError::CostExceeded) => {
                 let shown = shown(rule);
-                self.refuse(node, path, format!("'operation cancelled: actual cost limit exceeded': no further validation rules will be run due to call cost exceeds limit for rule: {shown}"));
+                self.refuse(
+                    node,
+                    path,
+                    format!(
+                        "'operation cancelled: actual cost limit exceeded': no further validation \
+                         rules will be run due to call cost exceeds limit for rule: {shown}"
+                    ),
+                );
                 return Err(Exhausted);
             }
             Err(error) if error == EvalError::no_such_overload() => {
                 let shown = shown(rule);
-                self.refuse(node, path, format!("'{error}': call arguments did not match a supported operator, function or macro signature for rule: {shown}"));
+                self.refuse(
+                    node,
+                    path,
+                    format!(
+                        "'{error}': call arguments did not match a supported operator, function \
+                         or macro signature for rule: {shown}"
+                    ),
+                );
             }
-            Err(error) => self.refuse(node, path, format!("{error} evaluating rule: {}", shown(rule))),
+            Err(error) => {
+                self.refuse(node, path, format!("{error} evaluating rule: {}", shown(rule)))
+            }
         }
         if spent.is_err() {
             self.refuse(
                 node,
                 path,
-                "validation failed due to running out of cost budget, no further validation rules will be run".into(),
+                "validation failed due to running out of cost budget, no further validation rules \
+                 will be run"
+                    .into(),
             );
             return Err(Exhausted);
         }
@@ -177,10 +223,21 @@ impl Run<'_> {
 
     fn refuse(&mut self, node: &Node, path: &str, detail: String) {
         let path = if path.is_empty() { "<nil>" } else { path };
-        self.errors.push(FieldError::invalid(path, &Value::from(node.schema_type.as_str()), detail));
+        self.errors.push(FieldError::invalid(
+            path,
+            &Value::from(node.schema_type.as_str()),
+            detail,
+        ));
     }
 
-    fn failed(&mut self, node: &Node, compiled: &Compiled, variables: &BTreeMap<String, CelValue>, value: &Value, path: &str) {
+    fn failed(
+        &mut self,
+        node: &Node,
+        compiled: &Compiled,
+        variables: &BTreeMap<String, CelValue>,
+        value: &Value,
+        path: &str,
+    ) {
         let rule = &compiled.rule;
         let made = compiled.message.as_ref().and_then(|program| {
             let mut budget = Budget::new(Budget::PER_CALL);
@@ -210,12 +267,20 @@ impl Run<'_> {
         };
         // Omit objects and arrays from the error, since they may be large.
         let is_large = matches!(node.schema_type.as_str(), "object" | "array");
-        self.errors.push(if is_large { FieldError { value: String::new(), ..error } } else { error });
+        self.errors.push(if is_large {
+            FieldError { value: String::new(), ..error }
+        } else {
+            error
+        });
     }
 }
 
 fn shown(rule: &Rule) -> String {
-    if rule.message.trim().is_empty() { rule.rule.trim().to_owned() } else { rule.message.trim().to_owned() }
+    if rule.message.trim().is_empty() {
+        rule.rule.trim().to_owned()
+    } else {
+        rule.message.trim().to_owned()
+    }
 }
 
 #[cfg(test)]
@@ -241,48 +306,111 @@ mod tests {
 
     #[test]
     fn failed_rules_use_kubernetes_messages() {
-        let spec = json!({"type": "object", "properties": {"x": {"type": "integer"}, "y": {"type": "integer"}},
-            "x-kubernetes-validations": [{"rule": "self.x + self.y > 0"}]});
+        let spec = json!({
+            "type": "object",
+            "properties": {"x": {"type": "integer"}, "y": {"type": "integer"}},
+            "x-kubernetes-validations": [{"rule": "self.x + self.y > 0"}],
+        });
         check(spec.clone(), json!({"x": 1, "y": 0}), None, &[]);
-        check(spec, json!({"x": 0, "y": 0}), None, &["spec: Invalid value: failed rule: self.x + self.y > 0"]);
-        let spec = json!({"type": "object", "properties": {"x": {"type": "integer"}}, "x-kubernetes-validations": [
-            {"rule": "self.x > 5", "message": "too small", "messageExpression": "'x is ' + string(self.x)", "fieldPath": ".x",
-             "reason": "FieldValueForbidden"}]});
+        check(
+            spec,
+            json!({"x": 0, "y": 0}),
+            None,
+            &["spec: Invalid value: failed rule: self.x + self.y > 0"],
+        );
+        let spec = json!({
+            "type": "object",
+            "properties": {"x": {"type": "integer"}},
+            "x-kubernetes-validations": [{
+                "rule": "self.x > 5",
+                "message": "too small",
+                "messageExpression": "'x is ' + string(self.x)",
+                "fieldPath": ".x",
+                "reason": "FieldValueForbidden",
+            }],
+        });
         check(spec, json!({"x": 1}), None, &["spec.x: Forbidden: x is 1"]);
     }
 
     #[test]
     fn null_field_is_treated_as_absent() {
-        let spec = json!({"type": "object", "properties": {"x": {"type": "integer", "nullable": true},
-            "m": {"type": "object", "additionalProperties": {"type": "string", "nullable": true}}},
-            "x-kubernetes-validations": [{"rule": "!has(self.x) || self.x > 5"}, {"rule": "'k' in self.m"}]});
+        let spec = json!({
+            "type": "object",
+            "properties": {
+                "x": {"type": "integer", "nullable": true},
+                "m": {
+                    "type": "object",
+                    "additionalProperties": {"type": "string", "nullable": true},
+                },
+            },
+            "x-kubernetes-validations": [
+                {"rule": "!has(self.x) || self.x > 5"},
+                {"rule": "'k' in self.m"},
+            ],
+        });
         check(spec, json!({"x": null, "m": {"k": null}}), None, &[]);
     }
 
     #[test]
     fn transition_rules_need_old_value_unless_optional_old_self() {
-        let spec = json!({"type": "object", "properties": {"x": {"type": "integer", "x-kubernetes-validations": [{"rule": "self >= oldSelf"}]},
-            "l": {"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"], "items": {"type": "object",
-                "properties": {"k": {"type": "string"}, "v": {"type": "string"}},
-                "x-kubernetes-validations": [{"rule": "self.v == oldSelf.v", "message": "immutable"}]}}}});
+        let spec = json!({
+            "type": "object",
+            "properties": {
+                "x": {"type": "integer", "x-kubernetes-validations": [{"rule": "self >= oldSelf"}]},
+                "l": {
+                    "type": "array",
+                    "x-kubernetes-list-type": "map",
+                    "x-kubernetes-list-map-keys": ["k"],
+                    "items": {
+                        "type": "object",
+                        "properties": {"k": {"type": "string"}, "v": {"type": "string"}},
+                        "x-kubernetes-validations": [{
+                            "rule": "self.v == oldSelf.v",
+                            "message": "immutable",
+                        }],
+                    },
+                },
+            },
+        });
         check(spec.clone(), json!({"x": 1}), None, &[]);
-        check(spec.clone(), json!({"x": 1}), Some(json!({"x": 2})), &["spec.x: Invalid value: 1: failed rule: self >= oldSelf"]);
+        check(
+            spec.clone(),
+            json!({"x": 1}),
+            Some(json!({"x": 2})),
+            &["spec.x: Invalid value: 1: failed rule: self >= oldSelf"],
+        );
         check(
             spec,
             json!({"l": [{"k": "new", "v": "1"}, {"k": "a", "v": "2"}]}),
             Some(json!({"l": [{"k": "a", "v": "1"}]})),
             &["spec.l[1]: Invalid value: immutable"],
         );
-        let spec = json!({"type": "string", "x-kubernetes-validations": [{"rule": "oldSelf.hasValue() || self == 'a'", "optionalOldSelf": true}]});
+        let spec = json!({
+            "type": "string",
+            "x-kubernetes-validations": [{
+                "rule": "oldSelf.hasValue() || self == 'a'",
+                "optionalOldSelf": true,
+            }],
+        });
         check(spec.clone(), json!("b"), Some(json!("a")), &[]);
-        check(spec, json!("b"), None, &["spec: Invalid value: \"b\": failed rule: oldSelf.hasValue() || self == 'a'"]);
+        check(
+            spec,
+            json!("b"),
+            None,
+            &["spec: Invalid value: \"b\": failed rule: oldSelf.hasValue() || self == 'a'"],
+        );
     }
 
     #[test]
     fn set_and_map_lists_ignore_item_order() {
         let list = |kind: &str, item: Value, rule: &str| {
-            json!({"type": "array", "x-kubernetes-list-type": kind, "x-kubernetes-list-map-keys": ["k"], "items": item,
-                "x-kubernetes-validations": [{"rule": rule, "message": "no"}]})
+            json!({
+                "type": "array",
+                "x-kubernetes-list-type": kind,
+                "x-kubernetes-list-map-keys": ["k"],
+                "items": item,
+                "x-kubernetes-validations": [{"rule": rule, "message": "no"}],
+            })
         };
         let text = json!({"type": "string"});
         let entry = json!({"type": "object", "properties": {"k": text, "v": text}});
@@ -298,32 +426,58 @@ mod tests {
         check(ports.clone(), json!([b, a]), Some(json!([a, b])), &[]);
         check(ports, json!([c, a]), Some(json!([a, b])), &["spec: Invalid value: no"]);
         check(list("set", text, "(self + ['a', 'b']).size() == 2"), json!(["a"]), None, &[]);
-        check(list("map", entry, "(self + self).size() == 1 && (self + self)[0].v == '1'"), json!([a]), None, &[]);
+        check(
+            list("map", entry, "(self + self).size() == 1 && (self + self)[0].v == '1'"),
+            json!([a]),
+            None,
+            &[],
+        );
     }
 
     #[test]
     fn date_and_duration_formats_map_to_cel_types() {
-        let spec = json!({"type": "object", "properties": {
-            "until": {"type": "string", "format": "date"}, "wait": {"type": "string", "format": "duration"}},
-            "x-kubernetes-validations": [{"rule": "self.until.getFullYear() > 2025 && self.wait > duration('71h')"}]});
+        let spec = json!({
+            "type": "object",
+            "properties": {
+                "until": {"type": "string", "format": "date"},
+                "wait": {"type": "string", "format": "duration"},
+            },
+            "x-kubernetes-validations": [{
+                "rule": "self.until.getFullYear() > 2025 && self.wait > duration('71h')",
+            }],
+        });
         check(spec, json!({"until": "2026-01-02", "wait": "3 days"}), None, &[]);
     }
 
     #[test]
     fn invalid_rules_fail_compilation() {
-        let (_, errors) = rules(json!({"type": "object", "properties": {"x": {"type": "integer"}},
-            "x-kubernetes-validations": [{"rule": "self.z == 100"}, {"rule": "self.x"}, {"rule": "self = 42"}]}));
+        let (_, errors) = rules(json!({
+            "type": "object",
+            "properties": {"x": {"type": "integer"}},
+            "x-kubernetes-validations": [
+                {"rule": "self.z == 100"},
+                {"rule": "self.x"},
+                {"rule": "self = 42"},
+            ],
+        }));
         assert!(errors[0].contains("undefined field 'z'"), "{errors:?}");
         assert!(errors[1].contains("cel expression must evaluate to a bool"), "{errors:?}");
         assert!(errors[2].contains("Syntax error"), "{errors:?}");
-        assert!(errors[0].starts_with("s.properties[spec].x-kubernetes-validations[0].rule: Invalid value"), "{errors:?}");
+        assert!(
+            errors[0]
+                .starts_with("s.properties[spec].x-kubernetes-validations[0].rule: Invalid value"),
+            "{errors:?}"
+        );
     }
 
     #[test]
     fn rules_are_type_checked_against_schema() {
         let error = |schema: Value, rule: &str| {
-            let (_, errors) =
-                rules(json!({"type": "object", "properties": {"x": schema}, "x-kubernetes-validations": [{"rule": rule}]}));
+            let (_, errors) = rules(json!({
+                "type": "object",
+                "properties": {"x": schema},
+                "x-kubernetes-validations": [{"rule": rule}],
+            }));
             errors.first().cloned().unwrap_or_default()
         };
         let any = json!({"x-kubernetes-int-or-string": true});
@@ -334,11 +488,27 @@ mod tests {
             (any, "self.x", "cel expression must evaluate to a bool"),
             (unknown, "has(self.x)", "undefined field 'x'"),
             (open.clone(), "self.x.y == 1", "undefined field 'y'"),
-            (open, "self.x.size() > 0", "found no matching overload for 'size' applied to 'self.spec.x.()'"),
-            (json!({"type": "integer"}), "self.x in [1, 'a']", "expected type 'int' but found 'string'"),
-            (json!({"type": "integer"}), "self.x == 1.0", "found no matching overload for '_==_' applied to '(int, double)'"),
+            (
+                open,
+                "self.x.size() > 0",
+                "found no matching overload for 'size' applied to 'self.spec.x.()'",
+            ),
+            (
+                json!({"type": "integer"}),
+                "self.x in [1, 'a']",
+                "expected type 'int' but found 'string'",
+            ),
+            (
+                json!({"type": "integer"}),
+                "self.x == 1.0",
+                "found no matching overload for '_==_' applied to '(int, double)'",
+            ),
             (json!({"type": "string"}), "self.x.matches('(')", "invalid matches argument"),
-            (json!({"type": "string"}), "duration(self.x) < duration('1 hour')", "invalid duration argument"),
+            (
+                json!({"type": "string"}),
+                "duration(self.x) < duration('1 hour')",
+                "invalid duration argument",
+            ),
             (
                 json!({"type": "string"}),
                 "'%d'.format([self.x]) == ''",
@@ -348,19 +518,48 @@ mod tests {
             let found = error(schema, rule);
             assert!(found.contains(expected), "{rule}: {found}");
         }
-        let unseen = json!({"x-kubernetes-preserve-unknown-fields": true, "x-kubernetes-validations": [{"rule": "true"}]});
-        assert!(rules(unseen).1[0].contains("unable to convert structural schema to CEL declarations"));
+        let unseen = json!({
+            "x-kubernetes-preserve-unknown-fields": true,
+            "x-kubernetes-validations": [{"rule": "true"}],
+        });
+        assert!(
+            rules(unseen).1[0].contains("unable to convert structural schema to CEL declarations")
+        );
     }
 
     #[test]
     fn old_self_is_rejected_in_uncorrelatable_schema() {
-        let (_, errors) = rules(json!({"type": "array", "items": {"type": "object", "properties": {"x": {"type": "integer",
-            "x-kubernetes-validations": [{"rule": "self >= oldSelf"}, {"rule": "self > 0"}]}}}}));
-        let inner = json!({"type": "integer", "x-kubernetes-validations": [{"rule": "self == oldSelf"}]});
-        let atomic = json!({"type": "object", "x-kubernetes-map-type": "atomic", "properties": {"x": inner}});
-        check(atomic, json!({"x": 1}), Some(json!({"x": 2})), &["spec.x: Invalid value: 1: failed rule: self == oldSelf"]);
+        let (_, errors) = rules(json!({
+            "type": "array",
+            "items": {
+                "type": "object",
+                "properties": {
+                    "x": {
+                        "type": "integer",
+                        "x-kubernetes-validations": [
+                            {"rule": "self >= oldSelf"},
+                            {"rule": "self > 0"},
+                        ],
+                    },
+                },
+            },
+        }));
+        let inner =
+            json!({"type": "integer", "x-kubernetes-validations": [{"rule": "self == oldSelf"}]});
+        let atomic = json!({
+            "type": "object",
+            "x-kubernetes-map-type": "atomic",
+            "properties": {"x": inner},
+        });
+        check(
+            atomic,
+            json!({"x": 1}),
+            Some(json!({"x": 2})),
+            &["spec.x: Invalid value: 1: failed rule: self == oldSelf"],
+        );
         let at = "s.properties[spec].items.properties[x].x-kubernetes-validations[0].rule";
-        let why = "oldSelf cannot be used on the uncorrelatable portion of the schema within s.properties[spec]";
+        let why = "oldSelf cannot be used on the uncorrelatable portion of the schema within \
+                   s.properties[spec]";
         assert_eq!(errors, [format!("{at}: Invalid value: \"self >= oldSelf\": {why}")]);
     }
 }

@@ -1,4 +1,5 @@
-//! Validation of string, number and enum constraints, with the messages of Kubernetes' OpenAPI validator.
+//! Validation of string, number and enum constraints, with the messages of Kubernetes' OpenAPI
+//! validator.
 
 use serde_json::{Value, json};
 
@@ -13,10 +14,13 @@ use crate::{
 };
 
 pub(super) fn check_enum(value: &Value, checks: &Checks, path: &Path<'_>) -> Option<FieldError> {
-    if checks.enum_.is_empty() || checks.enum_.iter().any(|allowed| !value.is_null() && same(allowed, value)) {
+    if checks.enum_.is_empty()
+        || checks.enum_.iter().any(|allowed| !value.is_null() && same(allowed, value))
+    {
         return None;
     }
-    let text = |allowed: &Value| allowed.as_str().map_or_else(|| allowed.to_string(), str::to_owned);
+    let text =
+        |allowed: &Value| allowed.as_str().map_or_else(|| allowed.to_string(), str::to_owned);
     let allowed: Vec<String> = checks.enum_.iter().map(text).collect();
     let allowed: Vec<&str> = allowed.iter().map(String::as_str).collect();
     Some(FieldError::not_supported(at_root(path), value, &allowed))
@@ -34,7 +38,10 @@ fn same(left: &Value, right: &Value) -> bool {
 pub(super) fn check_text(text: &str, checks: &Checks, path: &Path<'_>) -> Option<FieldError> {
     let length = text.chars().count() as u64;
     if let Some(max) = checks.max_length.filter(|max| length > *max) {
-        return Some(FieldError::too_long(at_root(path), usize::try_from(max).unwrap_or(usize::MAX)));
+        return Some(FieldError::too_long(
+            at_root(path),
+            usize::try_from(max).unwrap_or(usize::MAX),
+        ));
     }
     let detail = if let Some(min) = checks.min_length.filter(|min| length < *min) {
         format!("{path} in body should be at least {min} chars long")
@@ -48,7 +55,8 @@ pub(super) fn check_text(text: &str, checks: &Checks, path: &Path<'_>) -> Option
 
 pub(super) fn check_format(text: &str, checks: &Checks, path: &Path<'_>) -> Option<FieldError> {
     let detail = || format!("{path} in body must be of type {}: {text:?}", checks.format);
-    (!formats::is_valid(&checks.format, text)).then(|| error(ErrorType::TypeInvalid, path, text.into(), detail()))
+    (!formats::is_valid(&checks.format, text))
+        .then(|| error(ErrorType::TypeInvalid, path, text.into(), detail()))
 }
 
 pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> Outcome {
@@ -62,7 +70,8 @@ pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> O
         let (factor, problem) = limit("MultipleOf", factor, value, schema, path);
         outcome.add_all(problem);
         if factor <= 0.0 {
-            let detail = format!("factor MultipleOf declared for {path} must be positive: {factor}");
+            let detail =
+                format!("factor MultipleOf declared for {path} must be positive: {factor}");
             outcome.add(error(ErrorType::Invalid, path, json!(factor as i64), detail));
         } else if !is_multiple(value, factor) {
             outcome.add(broken(format!("{path} in body should be a multiple of {factor}")));
@@ -89,9 +98,16 @@ pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> O
     outcome
 }
 
-/// Returns the effective minimum, maximum or `multipleOf` factor, and an error if it is invalid for the schema's type. A valid
-/// limit is truncated to an integer if the validated value is an integer.
-fn limit(name: &str, limit: f64, value: &Value, schema: &Schema, path: &Path<'_>) -> (f64, Option<FieldError>) {
+/// Returns the effective minimum, maximum or `multipleOf` factor, and an error if it is invalid for
+/// the schema's type. A valid limit is truncated to an integer if the validated value is an
+/// integer.
+fn limit(
+    name: &str,
+    limit: f64,
+    value: &Value,
+    schema: &Schema,
+    path: &Path<'_>,
+) -> (f64, Option<FieldError>) {
     let error = out_of_range(name, whole(limit), schema, path);
     (if error.is_none() && value.is_i64() { limit.trunc() } else { limit }, error)
 }
@@ -114,7 +130,12 @@ fn whole(number: f64) -> Option<i128> {
 }
 
 /// The error for a number that is fractional or out of range in an integer schema.
-fn out_of_range(name: &str, whole: Option<i128>, schema: &Schema, path: &Path<'_>) -> Option<FieldError> {
+fn out_of_range(
+    name: &str,
+    whole: Option<i128>,
+    schema: &Schema,
+    path: &Path<'_>,
+) -> Option<FieldError> {
     if schema.type_ != "integer" {
         return None;
     }

@@ -1,5 +1,5 @@
-//! Validation that the scale subresource requires regardless of the schema: replica counts are integers and the selector is a
-//! string.
+//! Validation that the scale subresource requires regardless of the schema: replica counts are
+//! integers and the selector is a string.
 
 use serde_json::Value;
 
@@ -24,15 +24,20 @@ pub fn validate_status(object: &Value, scale: &Scale) -> Vec<FieldError> {
         Ok(Some(other)) => Some(mismatch(&dotted(&scale.label_selector), other, "string")),
         Err(error) => Some(error),
     };
-    let selector = selector.map(|error| FieldError::invalid(dotted(&scale.label_selector), &"".into(), error));
+    let selector =
+        selector.map(|error| FieldError::invalid(dotted(&scale.label_selector), &"".into(), error));
     replicas(object, &scale.status_replicas).into_iter().chain(selector).collect()
 }
 
 fn replicas(object: &Value, pointer: &str) -> Option<FieldError> {
-    let refuse = |value: i64, detail: String| Some(FieldError::invalid(dotted(pointer), &value.into(), detail));
+    let refuse = |value: i64, detail: String| {
+        Some(FieldError::invalid(dotted(pointer), &value.into(), detail))
+    };
     match find(object, pointer).map(|found| found.map(|value| (value, value.as_i64()))) {
         Ok(None) => None,
-        Ok(Some((_, Some(count)))) if count < 0 => refuse(count, "should be a non-negative integer".to_owned()),
+        Ok(Some((_, Some(count)))) if count < 0 => {
+            refuse(count, "should be a non-negative integer".to_owned())
+        }
         Ok(Some((_, Some(count)))) if count > i64::from(i32::MAX) => {
             refuse(count, format!("should be less than or equal to {}", i32::MAX))
         }
@@ -48,7 +53,11 @@ fn dotted(pointer: &str) -> String {
 }
 
 fn mismatch(path: &str, found: &Value, wanted: &str) -> String {
-    format!("{path} accessor error: {} is of the type {}, expected {wanted}", go::print(found), go_type(found))
+    format!(
+        "{path} accessor error: {} is of the type {}, expected {wanted}",
+        go::print(found),
+        go_type(found)
+    )
 }
 
 /// The value at a JSON pointer.
@@ -86,26 +95,44 @@ mod tests {
         };
         for (object, expected) in [
             (json!({}), vec![]),
-            (json!({"spec": {"replicas": 3}, "status": {"replicas": 2, "selector": "a=b"}}), vec![]),
-            (json!({"spec": {"replicas": -1}}), vec![".spec.replicas: Invalid value: -1: should be a non-negative integer"]),
+            (
+                json!({"spec": {"replicas": 3}, "status": {"replicas": 2, "selector": "a=b"}}),
+                vec![],
+            ),
+            (
+                json!({"spec": {"replicas": -1}}),
+                vec![".spec.replicas: Invalid value: -1: should be a non-negative integer"],
+            ),
             (
                 json!({"spec": {"replicas": 2_147_483_648_i64}}),
-                vec![".spec.replicas: Invalid value: 2147483648: should be less than or equal to 2147483647"],
+                vec![
+                    ".spec.replicas: Invalid value: 2147483648: should be less than or equal to \
+                     2147483647",
+                ],
             ),
             (
                 json!({"spec": {"replicas": "3"}}),
-                vec![".spec.replicas: Invalid value: 0: .spec.replicas accessor error: 3 is of the type string, expected int64"],
+                vec![
+                    ".spec.replicas: Invalid value: 0: .spec.replicas accessor error: 3 is of the \
+                     type string, expected int64",
+                ],
             ),
             (
                 json!({"spec": [], "status": {"selector": 1}}),
                 vec![
-                    ".spec.replicas: Invalid value: 0: .spec.replicas accessor error: [] is of the type []interface {}, expected map[string]interface{}",
-                    ".status.selector: Invalid value: \"\": .status.selector accessor error: 1 is of the type int64, expected string",
+                    ".spec.replicas: Invalid value: 0: .spec.replicas accessor error: [] is of \
+                     the type []interface {}, expected map[string]interface{}",
+                    ".status.selector: Invalid value: \"\": .status.selector accessor error: 1 is \
+                     of the type int64, expected string",
                 ],
             ),
         ] {
             let found = [validate_spec(&object, &scale), validate_status(&object, &scale)].concat();
-            assert_eq!(found.iter().map(ToString::to_string).collect::<Vec<_>>(), expected, "{object}");
+            assert_eq!(
+                found.iter().map(ToString::to_string).collect::<Vec<_>>(),
+                expected,
+                "{object}"
+            );
         }
     }
 }

@@ -1,7 +1,8 @@
-//! A CRD's `openAPIV3Schema`, parsed into a tree for repeated traversal by pruning, defaulting and validation.
+//! A CRD's `openAPIV3Schema`, parsed into a tree for repeated traversal by pruning, defaulting and
+//! validation.
 //!
-//! Parses JSON into a [`Schema`] with compiled patterns. `structural.rs` checks separately whether the schema is structural.
-//! Parsing never rejects a schema that passed API validation.
+//! Parses JSON into a [`Schema`] with compiled patterns. `structural.rs` checks separately whether
+//! the schema is structural. Parsing never rejects a schema that passed API validation.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -42,7 +43,8 @@ pub struct Schema {
     pub checks: Checks,
     /// `x-kubernetes-validations`.
     pub rules: Vec<Rule>,
-    /// Whether server-side apply accepts undeclared fields, because this node or an ancestor preserves unknown fields.
+    /// Whether server-side apply accepts undeclared fields, because this node or an ancestor
+    /// preserves unknown fields.
     pub is_open_to_applies: bool,
 }
 
@@ -110,8 +112,12 @@ impl fmt::Display for Rule {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let reason = Some(&self.reason).filter(|reason| !reason.is_empty());
         let rule = json!({
-            "rule": self.rule, "message": self.message, "messageExpression": self.message_expression, "reason": reason,
-            "fieldPath": self.field_path, "optionalOldSelf": self.optional_old_self,
+            "rule": self.rule,
+            "message": self.message,
+            "messageExpression": self.message_expression,
+            "reason": reason,
+            "fieldPath": self.field_path,
+            "optionalOldSelf": self.optional_old_self,
         });
         formatter.write_str(&internal::quote("apiextensions.ValidationRule", &rule))
     }
@@ -140,13 +146,18 @@ impl Schema {
             type_: text(map, "type"),
             description: text(map, "description"),
             title: text(map, "title"),
-            properties: properties.map(|(name, schema)| (name.clone(), Self::parse(schema))).collect(),
+            properties: properties
+                .map(|(name, schema)| (name.clone(), Self::parse(schema)))
+                .collect(),
             additional: match map.get("additionalProperties") {
                 None | Some(Value::Null) => Additional::Unset,
                 Some(Value::Bool(any)) => Additional::Any(*any),
                 Some(schema) => Additional::Schema(Box::new(Self::parse(schema))),
             },
-            items: map.get("items").filter(|items| items.is_object()).map(|items| Box::new(Self::parse(items))),
+            items: map
+                .get("items")
+                .filter(|items| items.is_object())
+                .map(|items| Box::new(Self::parse(items))),
             nullable: flag(map, "nullable"),
             default: map.get("default").filter(|default| !default.is_null()).cloned(),
             preserve_unknown_fields: flag(map, "x-kubernetes-preserve-unknown-fields"),
@@ -156,7 +167,13 @@ impl Schema {
             list_map_keys: strings(map, "x-kubernetes-list-map-keys"),
             map_type: text(map, "x-kubernetes-map-type"),
             checks: Checks::parse(map),
-            rules: map.get("x-kubernetes-validations").and_then(Value::as_array).into_iter().flatten().map(Rule::parse).collect(),
+            rules: map
+                .get("x-kubernetes-validations")
+                .and_then(Value::as_array)
+                .into_iter()
+                .flatten()
+                .map(Rule::parse)
+                .collect(),
             is_open_to_applies: false,
         };
         if schema.preserve_unknown_fields {
@@ -177,7 +194,11 @@ impl Schema {
 
     /// Extends `path` by `name`, as a property or as a map key.
     pub(super) fn step<'a>(&self, path: &'a Path<'a>, name: &'a str) -> Path<'a> {
-        if self.properties.contains_key(name) { Path::Field(path, name) } else { Path::Key(path, name) }
+        if self.properties.contains_key(name) {
+            Path::Field(path, name)
+        } else {
+            Path::Key(path, name)
+        }
     }
 
     /// Schema of a field: a property, or the map's values.
@@ -203,7 +224,12 @@ impl Schema {
             Additional::Unset | Additional::Any(_) => None,
         };
         let checks = &self.checks;
-        let combined = checks.all_of.iter().chain(&checks.any_of).chain(&checks.one_of).chain(checks.not.as_deref());
+        let combined = checks
+            .all_of
+            .iter()
+            .chain(&checks.any_of)
+            .chain(&checks.one_of)
+            .chain(checks.not.as_deref());
         self.properties.values().chain(additional).chain(self.items.as_deref()).chain(combined)
     }
 }
@@ -213,7 +239,12 @@ impl Checks {
         let number = |name: &str| map.get(name).and_then(Value::as_f64);
         let count = |name: &str| map.get(name).and_then(Value::as_u64);
         let schemas = |name: &str| -> Vec<Schema> {
-            map.get(name).and_then(Value::as_array).into_iter().flatten().map(Schema::parse).collect()
+            map.get(name)
+                .and_then(Value::as_array)
+                .into_iter()
+                .flatten()
+                .map(Schema::parse)
+                .collect()
         };
         let pattern = text(map, "pattern");
         Self {
@@ -236,14 +267,18 @@ impl Checks {
             all_of: schemas("allOf"),
             any_of: schemas("anyOf"),
             one_of: schemas("oneOf"),
-            not: map.get("not").filter(|not| not.is_object()).map(|not| Box::new(Schema::parse(not))),
+            not: map
+                .get("not")
+                .filter(|not| not.is_object())
+                .map(|not| Box::new(Schema::parse(not))),
         }
     }
 }
 
 impl Rule {
     fn parse(value: &Value) -> Self {
-        let part = |name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
+        let part =
+            |name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
         Self {
             rule: part("rule"),
             message: part("message"),

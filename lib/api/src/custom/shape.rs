@@ -59,8 +59,11 @@ impl ObjectShape for Schema {
         match &self.additional {
             Additional::Schema(values) => Some(node(values)),
             Additional::Any(true) => Some(Node::ANY),
-            // Apply accepts any field in an object without declared properties. Unknown fields are pruned afterwards.
-            Additional::Unset => (self.is_open_to_applies || self.properties.is_empty()).then_some(Node::ANY),
+            // Apply accepts any field in an object without declared properties. Unknown fields are
+            // pruned afterwards.
+            Additional::Unset => {
+                (self.is_open_to_applies || self.properties.is_empty()).then_some(Node::ANY)
+            }
             Additional::Any(false) => None,
         }
     }
@@ -100,24 +103,44 @@ mod tests {
     #[test]
     fn apply_accepts_unknown_fields_in_open_or_empty_schemas() {
         let typed = json!({"type": "object", "properties": {"x": {"type": "string"}}});
-        let open = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": {"inner": typed}});
-        let schema = json!({"type": "object", "properties": {"open": open, "typed": typed, "empty": {"type": "object"}}});
+        let open = json!({
+            "type": "object",
+            "x-kubernetes-preserve-unknown-fields": true,
+            "properties": {"inner": typed},
+        });
+        let schema = json!({
+            "type": "object",
+            "properties": {"open": open, "typed": typed, "empty": {"type": "object"}},
+        });
         let schema = Schema::parse(&schema);
         let takes = |schema: &Schema| ObjectShape::member(schema).is_some();
-        assert!(takes(&schema.properties["open"]) && takes(&schema.properties["open"].properties["inner"]));
+        assert!(
+            takes(&schema.properties["open"])
+                && takes(&schema.properties["open"].properties["inner"])
+        );
         assert!(takes(&schema.properties["empty"]) && !takes(&schema.properties["typed"]));
     }
 
     #[test]
     fn embedded_resource_has_implicit_type_and_metadata_fields() {
-        let template =
-            json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true});
-        let schema = json!({"type": "object", "properties": {"template": template, "plain": {"type": "object"}}});
+        let template = json!({
+            "type": "object",
+            "x-kubernetes-embedded-resource": true,
+            "x-kubernetes-preserve-unknown-fields": true,
+        });
+        let schema = json!({
+            "type": "object",
+            "properties": {"template": template, "plain": {"type": "object"}},
+        });
         let schema = Schema::parse(&schema);
         let has = |field: &str, inner: &str| match schema.field(field).unwrap().kind {
             Kind::Object(shape) => shape.field(inner).is_some(),
             _ => false,
         };
-        assert!(["kind", "apiVersion", "metadata"].into_iter().all(|inner| has("template", inner) && !has("plain", inner)));
+        assert!(
+            ["kind", "apiVersion", "metadata"]
+                .into_iter()
+                .all(|inner| has("template", inner) && !has("plain", inner))
+        );
     }
 }

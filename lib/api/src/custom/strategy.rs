@@ -1,7 +1,9 @@
-//! The strategy for custom resources: implements the same interface as the built-in kinds from the contents of a CRD.
+//! The strategy for custom resources: implements the same interface as the built-in kinds from the
+//! contents of a CRD.
 //!
-//! A strategy lives as long as the process, and its state is swapped when the CRD changes. A request calls
-//! [`CustomStrategy::current`] once, so that each decision is based on a single version of the CRD.
+//! A strategy lives as long as the process, and its state is swapped when the CRD changes. A
+//! request calls [`CustomStrategy::current`] once, so that each decision is based on a single
+//! version of the CRD.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -59,7 +61,13 @@ impl Served {
 
     /// Decodes the body of a create or update.
     pub fn decode(&self, body: &[u8], validation: FieldValidation) -> Result<Decoded, Status> {
-        decode::decode(body, &self.api_version(), &self.definition.names.kind, self.version(), validation)
+        decode::decode(
+            body,
+            &self.api_version(),
+            &self.definition.names.kind,
+            self.version(),
+            validation,
+        )
     }
 
     /// The error for unknown or duplicate fields under `fieldValidation=Strict`.
@@ -72,7 +80,8 @@ impl Served {
     /// Applies a patch.
     ///
     /// # Errors
-    /// 415 for a strategic merge patch, which needs patch metadata that CRDs lack; otherwise as for built-in kinds.
+    /// 415 for a strategic merge patch, which needs patch metadata that CRDs lack; otherwise as for
+    /// built-in kinds.
     pub fn patch(
         &self,
         patch_type: PatchType,
@@ -88,11 +97,14 @@ impl Served {
             Ok(patched) => patch::refuse(&patched.to_string(), error),
             Err(status) => status,
         };
-        let strict = decode::clean(&mut patched, self.version(), Nulls::Drop, notes).map_err(refused)?;
+        let strict =
+            decode::clean(&mut patched, self.version(), Nulls::Drop, notes).map_err(refused)?;
         match validation {
             FieldValidation::Strict if !strict.is_empty() => Err(refused(strict_error(&strict))),
             FieldValidation::Warn => Ok(Patched { object: patched, warnings: strict }),
-            FieldValidation::Strict | FieldValidation::Ignore => Ok(Patched { object: patched, warnings: Vec::new() }),
+            FieldValidation::Strict | FieldValidation::Ignore => {
+                Ok(Patched { object: patched, warnings: Vec::new() })
+            }
         }
     }
 
@@ -105,8 +117,12 @@ impl Served {
     #[must_use]
     pub fn fields_beside_status(&self) -> FieldSet {
         let known = self.version().schema().into_iter().flat_map(|schema| schema.properties.keys());
-        let others: Vec<[&str; 1]> =
-            known.map(String::as_str).chain(["metadata", "spec"]).filter(|name| *name != "status").map(|name| [name]).collect();
+        let others: Vec<[&str; 1]> = known
+            .map(String::as_str)
+            .chain(["metadata", "spec"])
+            .filter(|name| *name != "status")
+            .map(|name| [name])
+            .collect();
         FieldSet::of(&others.iter().map(<[&str; 1]>::as_slice).collect::<Vec<_>>())
     }
 
@@ -139,9 +155,11 @@ impl Served {
         Ok(())
     }
 
-    /// Prunes and defaults the result of a server-side apply. Disallowed nulls are kept, so that validation rejects them.
+    /// Prunes and defaults the result of a server-side apply. Disallowed nulls are kept, so that
+    /// validation rejects them.
     pub fn clean_applied(&self, object: &mut Value) -> Result<(), Status> {
-        decode::clean(object, self.version(), Nulls::Keep, Vec::new()).map_err(Status::bad_request)?;
+        decode::clean(object, self.version(), Nulls::Keep, Vec::new())
+            .map_err(Status::bad_request)?;
         self.set_defaults(object);
         Ok(())
     }
@@ -160,22 +178,33 @@ impl Served {
             Part::Status => validate_status(object, old, schema),
         };
         if let Some(scale) = &self.version().scale {
-            errors.extend(if part == Part::Whole { scale::validate_spec(object, scale) } else { Vec::new() });
+            errors.extend(if part == Part::Whole {
+                scale::validate_spec(object, scale)
+            } else {
+                Vec::new()
+            });
             errors.extend(scale::validate_status(object, scale));
         }
         if part == Part::Whole {
             errors.extend(embedded::validate_embedded(object, schema));
         }
         let in_lists = lists::validate_lists(object, schema);
-        if !in_lists.is_empty() && old.is_none_or(|old| lists::validate_lists(old, schema).is_empty()) {
+        if !in_lists.is_empty()
+            && old.is_none_or(|old| lists::validate_lists(old, schema).is_empty())
+        {
             errors.extend(in_lists);
         }
         if let Some(rules) = self.version().rules() {
             let is_nameless = meta::name(object).is_empty();
-            if !is_nameless && !errors.iter().any(|error| !matches!(error.type_, ErrorType::Invalid | ErrorType::Duplicate)) {
+            if !is_nameless
+                && !errors
+                    .iter()
+                    .any(|error| !matches!(error.type_, ErrorType::Invalid | ErrorType::Duplicate))
+            {
                 errors.extend(rules.validate(object, old));
             } else {
-                let detail = "some validation rules were not checked because the object was invalid; correct the existing errors to complete validation";
+                let detail = "some validation rules were not checked because the object was \
+                              invalid; correct the existing errors to complete validation";
                 errors.push(FieldError::invalid("<nil>", &Value::Null, detail));
             }
         }
@@ -185,7 +214,8 @@ impl Served {
     /// The value of a selectable field; `None` if `path` is not selectable.
     #[must_use]
     pub fn selectable_value(&self, object: &Value, path: &str) -> Option<String> {
-        let (_, selectable) = self.version().selectable_fields.iter().find(|(known, _)| known == path)?;
+        let (_, selectable) =
+            self.version().selectable_fields.iter().find(|(known, _)| known == path)?;
         Some(match selectable.find(object).first() {
             Some(Value::String(text)) => text.clone(),
             Some(Value::Null) | None => String::new(),
@@ -209,7 +239,10 @@ enum Part {
 
 /// Validates only the status, since a status update cannot fix other fields.
 fn validate_status(object: &Value, old: Option<&Value>, schema: &Schema) -> Vec<FieldError> {
-    let (Some(status), Some(schema)) = (object.get("status"), schema.properties.get("status")) else { return Vec::new() };
+    let (Some(status), Some(schema)) = (object.get("status"), schema.properties.get("status"))
+    else {
+        return Vec::new();
+    };
     let mut errors = validate::validate(status, old.and_then(|old| old.get("status")), schema);
     errors.iter_mut().for_each(|error| error.field = within("status", &error.field));
     errors
@@ -218,11 +251,14 @@ fn validate_status(object: &Value, old: Option<&Value>, schema: &Schema) -> Vec<
 /// Warnings for a finalizer name that is invalid or not domain-qualified.
 fn finalizer_warnings(name: &str) -> Vec<String> {
     let describe = |why: &str| format!("metadata.finalizers: {name:?}: {why}");
-    let mut warnings: Vec<String> = names::qualified_name(name).iter().map(|why| describe(why)).collect();
+    let mut warnings: Vec<String> =
+        names::qualified_name(name).iter().map(|why| describe(why)).collect();
     if !name.contains('/') && !STANDARD_FINALIZERS.contains(&name) {
         let path = if name.contains('.') { " including a path (/)" } else { "" };
-        let why =
-            format!("prefer a domain-qualified finalizer name{path} to avoid accidental conflicts with other finalizer writers");
+        let why = format!(
+            "prefer a domain-qualified finalizer name{path} to avoid accidental conflicts with \
+             other finalizer writers"
+        );
         warnings.push(describe(&why));
     }
     warnings
@@ -319,7 +355,10 @@ impl Strategy for CustomStrategy {
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
         let known: Vec<&str> = old.into_iter().flat_map(meta::finalizers).collect();
-        meta::finalizers(object).filter(|name| !known.contains(name)).flat_map(finalizer_warnings).collect()
+        meta::finalizers(object)
+            .filter(|name| !known.contains(name))
+            .flat_map(finalizer_warnings)
+            .collect()
     }
 }
 
@@ -332,16 +371,24 @@ mod tests {
     use serde_json::json;
 
     pub(super) fn served(version: Value) -> CustomStrategy {
-        let definition = Definition::parse(
-            &json!({"spec": {"group": "g", "scope": "Namespaced", "names": {"kind": "K"}, "versions": [version]}}),
-        );
+        let definition = Definition::parse(&json!({
+            "spec": {
+                "group": "g",
+                "scope": "Namespaced",
+                "names": {"kind": "K"},
+                "versions": [version],
+            },
+        }));
         CustomStrategy::new(Arc::new(Served::new(&Arc::new(definition), 0).unwrap()))
     }
 
     #[test]
     fn main_resource_ignores_status_if_subresource_is_enabled() {
-        let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
-        let strategy = served(json!({"name": "v1", "schema": schema, "subresources": {"status": {}}}));
+        let schema = json!({
+            "openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
+        });
+        let strategy =
+            served(json!({"name": "v1", "schema": schema, "subresources": {"status": {}}}));
         let mut object = json!({"spec": {"a": 1}, "status": {"b": 1}});
         strategy.prepare_for_create(&mut object, Timestamp::UNIX_EPOCH);
         assert_eq!(object, json!({"spec": {"a": 1}}));
@@ -356,9 +403,15 @@ mod tests {
 
     #[test]
     fn status_is_reset_to_schema_default_on_create() {
-        let waiting = json!({"type": "object", "default": {"phase": "Waiting"}, "properties": {"phase": {"type": "string"}}});
-        let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"status": waiting}}});
-        let strategy = served(json!({"name": "v1", "schema": schema, "subresources": {"status": {}}}));
+        let waiting = json!({
+            "type": "object",
+            "default": {"phase": "Waiting"},
+            "properties": {"phase": {"type": "string"}},
+        });
+        let schema =
+            json!({"openAPIV3Schema": {"type": "object", "properties": {"status": waiting}}});
+        let strategy =
+            served(json!({"name": "v1", "schema": schema, "subresources": {"status": {}}}));
         let mut object = json!({"status": {"phase": "Done"}});
         strategy.prepare_for_create(&mut object, Timestamp::UNIX_EPOCH);
         assert_eq!(object, json!({"status": {"phase": "Waiting"}}));
@@ -373,9 +426,12 @@ mod tests {
         assert_eq!(
             strategy.warnings(&new, None),
             [
-                format!("metadata.finalizers: \"mine\": prefer a domain-qualified finalizer name {end}"),
                 format!(
-                    "metadata.finalizers: \"a.example\": prefer a domain-qualified finalizer name including a path (/) {end}"
+                    "metadata.finalizers: \"mine\": prefer a domain-qualified finalizer name {end}"
+                ),
+                format!(
+                    "metadata.finalizers: \"a.example\": prefer a domain-qualified finalizer name \
+                     including a path (/) {end}"
                 ),
             ]
         );
@@ -384,20 +440,50 @@ mod tests {
 
     #[test]
     fn unchanged_invalid_value_is_ratcheted() {
-        let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"a": {"type": "string", "maxLength": 1}, "b": {"type": "string"}}}});
+        let schema = json!({
+            "openAPIV3Schema": {
+                "type": "object",
+                "properties": {"a": {"type": "string", "maxLength": 1}, "b": {"type": "string"}},
+            },
+        });
         let strategy = served(json!({"name": "v1", "schema": schema}));
-        assert_eq!(strategy.validate_update(&json!({"a": "xx", "b": "2"}), &json!({"a": "xx", "b": "1"})), []);
+        assert_eq!(
+            strategy.validate_update(&json!({"a": "xx", "b": "2"}), &json!({"a": "xx", "b": "1"})),
+            []
+        );
         assert_eq!(strategy.validate_update(&json!({"a": "yy"}), &json!({"a": "xx"})).len(), 1);
         assert_eq!(strategy.validate(&json!({"a": "xx"})).len(), 1);
     }
 
     #[test]
     fn unchanged_values_in_maps_and_map_lists_are_ratcheted() {
-        let a = json!({"type": "string", "maxLength": 2, "x-kubernetes-validations": [{"rule": "self == 'ok'"}]});
-        let item = json!({"type": "object", "properties": {"k": {"type": "string"}, "a": a, "b": {"type": "string"}}});
-        let list = |kind: &str| json!({"type": "array", "x-kubernetes-list-type": kind, "x-kubernetes-list-map-keys": ["k"], "items": item});
-        let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {
-            "map": {"type": "object", "additionalProperties": item}, "list": list("map"), "whole": list("atomic")}}});
+        let a = json!({
+            "type": "string",
+            "maxLength": 2,
+            "x-kubernetes-validations": [{"rule": "self == 'ok'"}],
+        });
+        let item = json!({
+            "type": "object",
+            "properties": {"k": {"type": "string"}, "a": a, "b": {"type": "string"}},
+        });
+        let list = |kind: &str| {
+            json!({
+                "type": "array",
+                "x-kubernetes-list-type": kind,
+                "x-kubernetes-list-map-keys": ["k"],
+                "items": item,
+            })
+        };
+        let schema = json!({
+            "openAPIV3Schema": {
+                "type": "object",
+                "properties": {
+                    "map": {"type": "object", "additionalProperties": item},
+                    "list": list("map"),
+                    "whole": list("atomic"),
+                },
+            },
+        });
         let strategy = served(json!({"name": "v1", "schema": schema}));
         for wrong in ["no", "nono"] {
             let old = json!({"k": "x", "a": wrong});
@@ -416,18 +502,32 @@ mod tests {
 
     #[test]
     fn long_map_lists_are_correlated_efficiently() {
-        let name = json!({"type": "string", "x-kubernetes-validations": [{"rule": "self == oldSelf"}]});
+        let name =
+            json!({"type": "string", "x-kubernetes-validations": [{"rule": "self == oldSelf"}]});
         let item = json!({"type": "object", "properties": {"k": {"type": "string"}, "a": name}});
-        let list = json!({"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"], "items": item});
-        let schema = json!({"type": "object", "properties": {"list": list, "wrong": {"type": "string"}}});
+        let list = json!({
+            "type": "array",
+            "x-kubernetes-list-type": "map",
+            "x-kubernetes-list-map-keys": ["k"],
+            "items": item,
+        });
+        let schema =
+            json!({"type": "object", "properties": {"list": list, "wrong": {"type": "string"}}});
         let strategy = served(json!({"name": "v1", "schema": {"openAPIV3Schema": schema}}));
         let object = |first: usize, wrong: Value| {
-            let items: Vec<Value> = (first..first + 30_000).map(|item| json!({"k": item.to_string()})).collect();
+            let items: Vec<Value> =
+                (first..first + 30_000).map(|item| json!({"k": item.to_string()})).collect();
             json!({"metadata": {"name": "x"}, "list": items, "wrong": wrong})
         };
         let begun = std::time::Instant::now();
-        assert_eq!(strategy.validate_update(&object(100_000, json!("")), &object(0, json!(""))), []);
-        assert_eq!(strategy.validate_update(&object(100_000, json!(1)), &object(0, json!(""))).len(), 2);
+        assert_eq!(
+            strategy.validate_update(&object(100_000, json!("")), &object(0, json!(""))),
+            []
+        );
+        assert_eq!(
+            strategy.validate_update(&object(100_000, json!(1)), &object(0, json!(""))).len(),
+            2
+        );
         // A quadratic comparison would take minutes.
         assert!(begun.elapsed().as_secs() < 30, "{:?}", begun.elapsed());
     }

@@ -1,7 +1,8 @@
-//! Checks that a schema is structural: every value has one type, declared outside `allOf`, `anyOf`, `oneOf` and `not`.
+//! Checks that a schema is structural: every value has one type, declared outside `allOf`, `anyOf`,
+//! `oneOf` and `not`.
 //!
-//! Returns a sorted list with a [`FieldError`] for each violation. A CRD with a violation is rejected; one that is already stored
-//! gets the `NonStructuralSchema` condition.
+//! Returns a sorted list with a [`FieldError`] for each violation. A CRD with a violation is
+//! rejected; one that is already stored gets the `NonStructuralSchema` condition.
 //!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definitions/#specifying-a-structural-schema>
 
@@ -42,18 +43,24 @@ fn invariants(schema: &Schema, level: Level, path: &str, errors: &mut Vec<FieldE
         invariants(field, Level::Field, &property(path, name), errors);
     }
     if !matches!(schema.additional, Additional::Unset) && level == Level::Root {
-        errors.push(FieldError::forbidden(format!("{path}.additionalProperties"), "must not be used at the root"));
+        errors.push(FieldError::forbidden(
+            format!("{path}.additionalProperties"),
+            "must not be used at the root",
+        ));
     }
     if let Additional::Schema(values) = &schema.additional {
         invariants(values, Level::Field, &format!("{path}.additionalProperties"), errors);
     }
     extensions(schema, path, errors);
-    let first_all_of = schema.checks.all_of.first().is_some_and(|first| is_int_or_string(&first.checks.any_of));
+    let first_all_of =
+        schema.checks.all_of.first().is_some_and(|first| is_int_or_string(&first.checks.any_of));
     values(&schema.checks, is_int_or_string(&schema.checks.any_of), first_all_of, path, errors);
     check_type(schema, level, path, errors);
     let has_metadata = level == Level::Root || schema.embedded_resource;
     for name in ["kind", "apiVersion"] {
-        if let Some(field) = schema.properties.get(name).filter(|field| has_metadata && field.type_ != "string") {
+        if let Some(field) =
+            schema.properties.get(name).filter(|field| has_metadata && field.type_ != "string")
+        {
             let at = format!("{}.type", property(path, name));
             errors.push(FieldError::invalid(at, &field.type_.as_str().into(), "must be string"));
         }
@@ -62,7 +69,8 @@ fn invariants(schema: &Schema, level: Level, path: &str, errors: &mut Vec<FieldE
         check_metadata(metadata, has_metadata, level, &property(path, "metadata"), errors);
     }
     if schema.embedded_resource && !schema.preserve_unknown_fields && schema.properties.is_empty() {
-        let detail = "must not be empty if x-kubernetes-embedded-resource is true without x-kubernetes-preserve-unknown-fields";
+        let detail = "must not be empty if x-kubernetes-embedded-resource is true without \
+                      x-kubernetes-preserve-unknown-fields";
         errors.push(FieldError::required(format!("{path}.properties"), detail));
     }
 }
@@ -70,10 +78,18 @@ fn invariants(schema: &Schema, level: Level, path: &str, errors: &mut Vec<FieldE
 fn extensions(schema: &Schema, path: &str, errors: &mut Vec<FieldError>) {
     let detail = "must be false if x-kubernetes-int-or-string is true";
     if schema.int_or_string && schema.preserve_unknown_fields {
-        errors.push(FieldError::invalid(format!("{path}.x-kubernetes-preserve-unknown-fields"), &true.into(), detail));
+        errors.push(FieldError::invalid(
+            format!("{path}.x-kubernetes-preserve-unknown-fields"),
+            &true.into(),
+            detail,
+        ));
     }
     if schema.int_or_string && schema.embedded_resource {
-        errors.push(FieldError::invalid(format!("{path}.x-kubernetes-embedded-resource"), &true.into(), detail));
+        errors.push(FieldError::invalid(
+            format!("{path}.x-kubernetes-embedded-resource"),
+            &true.into(),
+            detail,
+        ));
     }
 }
 
@@ -99,15 +115,30 @@ fn check_type(schema: &Schema, level: Level, path: &str, errors: &mut Vec<FieldE
         errors.push(FieldError::forbidden(format!("{path}.additionalProperties"), detail));
     }
     if level == Level::Root && !schema.type_.is_empty() && schema.type_ != "object" {
-        errors.push(FieldError::invalid(at, &schema.type_.as_str().into(), "must be object at the root"));
+        errors.push(FieldError::invalid(
+            at,
+            &schema.type_.as_str().into(),
+            "must be object at the root",
+        ));
     }
 }
 
-fn check_metadata(metadata: &Schema, required: bool, level: Level, path: &str, errors: &mut Vec<FieldError>) {
+fn check_metadata(
+    metadata: &Schema,
+    required: bool,
+    level: Level,
+    path: &str,
+    errors: &mut Vec<FieldError>,
+) {
     if required && metadata.type_ != "object" {
-        errors.push(FieldError::invalid(format!("{path}.type"), &metadata.type_.as_str().into(), "must be object"));
+        errors.push(FieldError::invalid(
+            format!("{path}.type"),
+            &metadata.type_.as_str().into(),
+            "must be object",
+        ));
     }
-    let only_names = metadata.properties.keys().all(|name| matches!(name.as_str(), "name" | "generateName"));
+    let only_names =
+        metadata.properties.keys().all(|name| matches!(name.as_str(), "name" | "generateName"));
     let bare = metadata.items.is_none()
         && matches!(metadata.additional, Additional::Unset)
         && !metadata.nullable
@@ -119,14 +150,17 @@ fn check_metadata(metadata: &Schema, required: bool, level: Level, path: &str, e
         && metadata.rules.is_empty()
         && metadata.checks.is_empty();
     if level == Level::Root && !(only_names && bare) {
-        let detail = "must not specify anything other than name and generateName, but metadata is implicitly specified";
+        let detail = "must not specify anything other than name and generateName, but metadata is \
+                      implicitly specified";
         errors.push(FieldError::forbidden(path, detail));
     }
 }
 
 /// Whether this is the int-or-string `anyOf`, the only one that may specify types.
 fn is_int_or_string(any_of: &[Schema]) -> bool {
-    let bare = |schema: &Schema, type_: &str| schema.type_ == type_ && schema.checks.is_empty() && schema.properties.is_empty();
+    let bare = |schema: &Schema, type_: &str| {
+        schema.type_ == type_ && schema.checks.is_empty() && schema.properties.is_empty()
+    };
     matches!(any_of, [first, second] if bare(first, "integer") && bare(second, "string"))
 }
 
@@ -134,7 +168,14 @@ impl Checks {
     /// Whether there are no constraints.
     fn is_empty(&self) -> bool {
         let numbers = [self.maximum, self.minimum, self.multiple_of];
-        let counts = [self.max_length, self.min_length, self.max_items, self.min_items, self.max_properties, self.min_properties];
+        let counts = [
+            self.max_length,
+            self.min_length,
+            self.max_items,
+            self.min_items,
+            self.max_properties,
+            self.min_properties,
+        ];
         self.format.is_empty()
             && self.pattern.is_empty()
             && numbers.iter().all(Option::is_none)
@@ -148,7 +189,13 @@ impl Checks {
     }
 }
 
-fn values(checks: &Checks, skip_any_of: bool, skip_first_all_of: bool, path: &str, errors: &mut Vec<FieldError>) {
+fn values(
+    checks: &Checks,
+    skip_any_of: bool,
+    skip_first_all_of: bool,
+    path: &str,
+    errors: &mut Vec<FieldError>,
+) {
     if !skip_any_of {
         for (index, schema) in checks.any_of.iter().enumerate() {
             nested(schema, false, &format!("{path}.anyOf[{index}]"), errors);
@@ -167,11 +214,16 @@ fn values(checks: &Checks, skip_any_of: bool, skip_first_all_of: bool, path: &st
         && let Err(error) = kontiki_cel::compile_expression(&checks.pattern)
     {
         let detail = format!("must be a valid regular expression, but isn't: {error}");
-        errors.push(FieldError::invalid(format!("{path}.pattern"), &checks.pattern.as_str().into(), detail));
+        errors.push(FieldError::invalid(
+            format!("{path}.pattern"),
+            &checks.pattern.as_str().into(),
+            detail,
+        ));
     }
 }
 
-/// A schema inside `allOf`, `anyOf`, `oneOf` or `not` may only add constraints, not declare structure.
+/// A schema inside `allOf`, `anyOf`, `oneOf` or `not` may only add constraints, not declare
+/// structure.
 fn nested(schema: &Schema, skip_any_of: bool, path: &str, errors: &mut Vec<FieldError>) {
     values(&schema.checks, skip_any_of, false, path, errors);
     if let Some(items) = &schema.items {
@@ -182,17 +234,41 @@ fn nested(schema: &Schema, skip_any_of: bool, path: &str, errors: &mut Vec<Field
     }
     let forbidden = [
         (!schema.type_.is_empty(), "type", "must be empty to be structural"),
-        (!matches!(schema.additional, Additional::Unset), "additionalProperties", "must be undefined to be structural"),
+        (
+            !matches!(schema.additional, Additional::Unset),
+            "additionalProperties",
+            "must be undefined to be structural",
+        ),
         (schema.default.is_some(), "default", "must be undefined to be structural"),
         (!schema.title.is_empty(), "title", "must be empty to be structural"),
         (!schema.description.is_empty(), "description", "must be empty to be structural"),
         (schema.nullable, "nullable", "must be false to be structural"),
-        (schema.preserve_unknown_fields, "x-kubernetes-preserve-unknown-fields", "must be false to be structural"),
-        (schema.embedded_resource, "x-kubernetes-embedded-resource", "must be false to be structural"),
+        (
+            schema.preserve_unknown_fields,
+            "x-kubernetes-preserve-unknown-fields",
+            "must be false to be structural",
+        ),
+        (
+            schema.embedded_resource,
+            "x-kubernetes-embedded-resource",
+            "must be false to be structural",
+        ),
         (schema.int_or_string, "x-kubernetes-int-or-string", "must be false to be structural"),
-        (!schema.list_map_keys.is_empty(), "x-kubernetes-list-map-keys", "must be empty to be structural"),
-        (!schema.list_type.is_empty(), "x-kubernetes-list-type", "must be undefined to be structural"),
-        (!schema.map_type.is_empty(), "x-kubernetes-map-type", "must be undefined to be structural"),
+        (
+            !schema.list_map_keys.is_empty(),
+            "x-kubernetes-list-map-keys",
+            "must be empty to be structural",
+        ),
+        (
+            !schema.list_type.is_empty(),
+            "x-kubernetes-list-type",
+            "must be undefined to be structural",
+        ),
+        (
+            !schema.map_type.is_empty(),
+            "x-kubernetes-map-type",
+            "must be undefined to be structural",
+        ),
         (!schema.rules.is_empty(), "x-kubernetes-validations", "must be empty to be structural"),
     ];
     for (broken, field, detail) in forbidden {
@@ -201,53 +277,95 @@ fn nested(schema: &Schema, skip_any_of: bool, path: &str, errors: &mut Vec<Field
         }
     }
     if schema.properties.contains_key("metadata") {
-        errors.push(FieldError::forbidden(property(path, "metadata"), "must not be specified in a nested context"));
+        errors.push(FieldError::forbidden(
+            property(path, "metadata"),
+            "must not be specified in a nested context",
+        ));
     }
 }
 
-/// Checks that each field constrained inside `allOf`, `anyOf`, `oneOf` or `not` is also declared outside. This is enforced only
-/// for those keywords at the root.
-fn completeness(checks: &Checks, skeleton: &Schema, from: &str, to: &str, errors: &mut Vec<FieldError>) {
+/// Checks that each field constrained inside `allOf`, `anyOf`, `oneOf` or `not` is also declared
+/// outside. This is enforced only for those keywords at the root.
+fn completeness(
+    checks: &Checks,
+    skeleton: &Schema,
+    from: &str,
+    to: &str,
+    errors: &mut Vec<FieldError>,
+) {
     if let Some(schema) = &checks.not {
         complete_nested(schema, Some(skeleton), &format!("{from}.not"), to, errors);
     }
-    for (name, schemas) in [("allOf", &checks.all_of), ("anyOf", &checks.any_of), ("oneOf", &checks.one_of)] {
+    for (name, schemas) in
+        [("allOf", &checks.all_of), ("anyOf", &checks.any_of), ("oneOf", &checks.one_of)]
+    {
         for (index, schema) in schemas.iter().enumerate() {
             complete_nested(schema, Some(skeleton), &format!("{from}.{name}[{index}]"), to, errors);
         }
     }
 }
 
-fn complete_nested(schema: &Schema, skeleton: Option<&Schema>, from: &str, to: &str, errors: &mut Vec<FieldError>) {
+fn complete_nested(
+    schema: &Schema,
+    skeleton: Option<&Schema>,
+    from: &str,
+    to: &str,
+    errors: &mut Vec<FieldError>,
+) {
     let Some(skeleton) = skeleton else {
         errors.push(FieldError::required(to, format!("because it is defined in {from}")));
         return;
     };
     completeness(&schema.checks, skeleton, from, to, errors);
     if let Some(items) = &schema.items {
-        complete_nested(items, skeleton.items.as_deref(), &format!("{from}.items"), &format!("{to}.items"), errors);
+        complete_nested(
+            items,
+            skeleton.items.as_deref(),
+            &format!("{from}.items"),
+            &format!("{to}.items"),
+            errors,
+        );
     }
     for (name, field) in &schema.properties {
-        complete_nested(field, skeleton.properties.get(name), &property(from, name), &property(to, name), errors);
+        complete_nested(
+            field,
+            skeleton.properties.get(name),
+            &property(from, name),
+            &property(to, name),
+            errors,
+        );
     }
 }
 
-/// The message of a stored CRD's `NonStructuralSchema` condition; `None` if all its schemas are structural.
+/// The message of a stored CRD's `NonStructuralSchema` condition; `None` if all its schemas are
+/// structural.
 #[must_use]
 pub fn condition_message(spec: &Value) -> Option<String> {
     let mut errors = Vec::new();
     if spec["preserveUnknownFields"] == true {
-        errors.push(FieldError::invalid("spec.preserveUnknownFields", &true.into(), "must be false"));
+        errors.push(FieldError::invalid(
+            "spec.preserveUnknownFields",
+            &true.into(),
+            "must be false",
+        ));
     }
     for (index, version) in spec["versions"].as_array().into_iter().flatten().enumerate() {
-        if let Some(schema) = version.at("/schema/openAPIV3Schema").filter(|schema| schema.is_object()) {
-            errors.extend(validate(&format!("spec.versions[{index}].schema.openAPIV3Schema"), &Schema::parse(schema)));
+        if let Some(schema) =
+            version.at("/schema/openAPIV3Schema").filter(|schema| schema.is_object())
+        {
+            errors.extend(validate(
+                &format!("spec.versions[{index}].schema.openAPIV3Schema"),
+                &Schema::parse(schema),
+            ));
         }
     }
     match errors.as_slice() {
         [] => None,
         [one] => Some(one.to_string()),
-        many => Some(format!("[{}]", many.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))),
+        many => Some(format!(
+            "[{}]",
+            many.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+        )),
     }
 }
 
@@ -257,18 +375,29 @@ mod tests {
     use serde_json::json;
 
     fn check(schema: Value, expected: &[&str]) {
-        let errors: Vec<String> = validate("s", &Schema::parse(&schema)).iter().map(ToString::to_string).collect();
+        let errors: Vec<String> =
+            validate("s", &Schema::parse(&schema)).iter().map(ToString::to_string).collect();
         assert_eq!(errors, expected, "{schema}");
     }
 
     #[test]
     fn each_structural_violation_is_reported() {
-        check(json!({"type": "object", "properties": {"spec": {"type": "object"}, "metadata": {"type": "object"}}}), &[]);
+        check(
+            json!({
+                "type": "object",
+                "properties": {"spec": {"type": "object"}, "metadata": {"type": "object"}},
+            }),
+            &[],
+        );
         check(json!({}), &["s.type: Required value: must not be empty at the root"]);
-        check(json!({"type": "string"}), &["s.type: Invalid value: \"string\": must be object at the root"]);
+        check(
+            json!({"type": "string"}),
+            &["s.type: Invalid value: \"string\": must be object at the root"],
+        );
         check(
             json!({"type": "object", "properties": {"a": {}}}),
-            &["s.properties[a].type: Required value: must not be empty for specified object fields"],
+            &["s.properties[a].type: Required value: must not be empty for specified object \
+               fields"],
         );
         check(
             json!({"type": "object", "properties": {"a": {"type": "array"}}}),
@@ -276,13 +405,15 @@ mod tests {
         );
         check(
             json!({"type": "object", "properties": {"a": {"type": "array", "items": {}}}}),
-            &["s.properties[a].items.type: Required value: must not be empty for specified array items"],
+            &["s.properties[a].items.type: Required value: must not be empty for specified array \
+               items"],
         );
         check(
             json!({"type": "object", "anyOf": [{"properties": {"b": {"type": "string"}}}]}),
             &[
                 "s.anyOf[0].properties[b].type: Forbidden: must be empty to be structural",
-                "s.properties[b]: Required value: because it is defined in s.anyOf[0].properties[b]",
+                "s.properties[b]: Required value: because it is defined in \
+                 s.anyOf[0].properties[b]",
             ],
         );
         let inner = json!({"type": "object", "anyOf": [{"properties": {"b": {"pattern": "x"}}}]});
@@ -293,10 +424,14 @@ mod tests {
             &[],
         );
         check(
-            json!({"type": "object", "properties": {"metadata": {"type": "object", "properties": {"labels": {"type": "object"}}}}}),
-            &[
-                "s.properties[metadata]: Forbidden: must not specify anything other than name and generateName, but metadata is implicitly specified",
-            ],
+            json!({
+                "type": "object",
+                "properties": {
+                    "metadata": {"type": "object", "properties": {"labels": {"type": "object"}}},
+                },
+            }),
+            &["s.properties[metadata]: Forbidden: must not specify anything other than name and \
+               generateName, but metadata is implicitly specified"],
         );
         check(
             json!({"type": "object", "additionalProperties": {"type": "string"}}),

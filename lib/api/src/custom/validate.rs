@@ -1,6 +1,7 @@
 //! Validation of a value against a schema, with the messages of Kubernetes' OpenAPI validator.
 //!
-//! Returns a [`FieldError`] for each violated constraint. CEL rules are not evaluated here; `kontiki-cel` does that.
+//! Returns a [`FieldError`] for each violated constraint. CEL rules are not evaluated here;
+//! `kontiki-cel` does that.
 
 use serde_json::Value;
 
@@ -32,21 +33,31 @@ pub fn type_of(value: &Value) -> &'static str {
     }
 }
 
-/// Returns the violated constraints. Errors in values that are unchanged from `old` are ratcheted, even if the schema has become
-/// stricter.
+/// Returns the violated constraints. Errors in values that are unchanged from `old` are ratcheted,
+/// even if the schema has become stricter.
 #[must_use]
 pub fn validate(value: &Value, old: Option<&Value>, schema: &Schema) -> Vec<FieldError> {
     let errors = check(value, None, schema, &Path::ROOT).errors;
-    if errors.is_empty() || old.is_none() { errors } else { check(value, old, schema, &Path::ROOT).errors }
+    if errors.is_empty() || old.is_none() {
+        errors
+    } else {
+        check(value, old, schema, &Path::ROOT).errors
+    }
 }
 
 fn check(value: &Value, old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
     let outcome = check_constraints(value, old, schema, path);
-    let is_old = !outcome.errors.is_empty() && old.is_some_and(|old| is_unchanged(value, old, schema));
+    let is_old =
+        !outcome.errors.is_empty() && old.is_some_and(|old| is_unchanged(value, old, schema));
     if is_old { Outcome::default() } else { outcome }
 }
 
-fn check_constraints(value: &Value, old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
+fn check_constraints(
+    value: &Value,
+    old: Option<&Value>,
+    schema: &Schema,
+    path: &Path<'_>,
+) -> Outcome {
     let mut outcome = Outcome::default();
     let checks = &schema.checks;
     let choice = || Outcome::of(check_enum(value, checks, path));
@@ -88,15 +99,20 @@ fn check_type(value: &Value, schema: &Schema, path: &Path<'_>) -> Option<FieldEr
     let format = schema.format();
     let fits = match (schema.type_.as_str(), found) {
         (_, "null") => schema.nullable || schema.type_.is_empty() && !schema.int_or_string,
-        ("", found) if schema.int_or_string => matches!(found, "integer" | "string") || is_whole(value),
+        ("", found) if schema.int_or_string => {
+            matches!(found, "integer" | "string") || is_whole(value)
+        }
         ("integer", "number") => is_whole(value),
         ("number", "integer") => true,
         ("", found) => format.is_empty() || matches!(found, "string" | "array"),
         (wanted, found) => wanted == found,
     };
-    // With a format, the message names formats instead of types. Booleans and objects have an empty format.
+    // With a format, the message names formats instead of types. Booleans and objects have an empty
+    // format.
     let (wanted, found) = match value {
-        Value::Number(number) if !format.is_empty() => (format, if number.is_f64() { "float64" } else { "int64" }),
+        Value::Number(number) if !format.is_empty() => {
+            (format, if number.is_f64() { "float64" } else { "int64" })
+        }
         Value::Bool(_) | Value::Object(_) if !format.is_empty() => (format, ""),
         _ if schema.int_or_string => ("integer,string", found),
         _ => (schema.type_.as_str(), found),
@@ -105,7 +121,8 @@ fn check_type(value: &Value, schema: &Schema, path: &Path<'_>) -> Option<FieldEr
     (!fits).then(|| error(ErrorType::TypeInvalid, path, found.into(), detail()))
 }
 
-/// Whether a float counts as an integer. Floats with a magnitude above `SAFE_INTEGER_MAX` do not, because they are imprecise.
+/// Whether a float counts as an integer. Floats with a magnitude above `SAFE_INTEGER_MAX` do not,
+/// because they are imprecise.
 fn is_whole(value: &Value) -> bool {
     value.as_f64().is_some_and(|number| number.fract() == 0.0 && number.abs() <= SAFE_INTEGER_MAX)
 }
@@ -115,7 +132,9 @@ fn check_array(items: &[Value], old: Option<&Value>, schema: &Schema, path: &Pat
     let checks = &schema.checks;
     let count = items.len() as u64;
     if let Some(inner) = &schema.items {
-        let before = old.filter(|_| schema.list_type == "map").map(|old| ItemsBefore::new(old, &schema.list_map_keys));
+        let before = old
+            .filter(|_| schema.list_type == "map")
+            .map(|old| ItemsBefore::new(old, &schema.list_map_keys));
         for (index, item) in items.iter().enumerate() {
             if outcome.errors.len() >= ERRORS_MAX {
                 break;
@@ -139,7 +158,12 @@ fn too_many(path: &Path<'_>, count: u64, max: u64) -> FieldError {
     error(ErrorType::TooMany, path, count.into(), format!("must have at most {max} {items}"))
 }
 
-fn check_object(map: &serde_json::Map<String, Value>, old: Option<&Value>, schema: &Schema, path: &Path<'_>) -> Outcome {
+fn check_object(
+    map: &serde_json::Map<String, Value>,
+    old: Option<&Value>,
+    schema: &Schema,
+    path: &Path<'_>,
+) -> Outcome {
     let mut outcome = Outcome::default();
     let checks = &schema.checks;
     let count = map.len() as u64;
@@ -156,7 +180,9 @@ fn check_object(map: &serde_json::Map<String, Value>, old: Option<&Value>, schem
         let old = old.filter(|_| !is_type).and_then(|old| old.get(name));
         match (schema.properties.get(name), &schema.additional) {
             (Some(field), _) => outcome.merge(check(value, old, field, &Path::Field(path, name))),
-            (None, Additional::Schema(values)) => outcome.merge(check(value, old, values, &Path::Field(path, name))),
+            (None, Additional::Schema(values)) => {
+                outcome.merge(check(value, old, values, &Path::Field(path, name)))
+            }
             (None, Additional::Unset | Additional::Any(_)) => {}
         }
     }
@@ -168,14 +194,24 @@ fn check_object(map: &serde_json::Map<String, Value>, old: Option<&Value>, schem
 
 /// The failed alternative with the highest match count.
 fn best(failures: Vec<Outcome>) -> Outcome {
-    let first_of_best = |best: Outcome, next: Outcome| if next.match_count > best.match_count { next } else { best };
+    let first_of_best = |best: Outcome, next: Outcome| {
+        if next.match_count > best.match_count { next } else { best }
+    };
     failures.into_iter().reduce(first_of_best).unwrap_or_default()
 }
 
-fn check_combinations(value: &Value, old: Option<&Value>, checks: &Checks, path: &Path<'_>) -> Outcome {
+fn check_combinations(
+    value: &Value,
+    old: Option<&Value>,
+    checks: &Checks,
+    path: &Path<'_>,
+) -> Outcome {
     let mut outcome = Outcome { match_count: 1, ..Outcome::default() };
     let judge = |schemas: &[Schema]| -> (Vec<Outcome>, Vec<Outcome>) {
-        schemas.iter().map(|schema| check(value, old, schema, path)).partition(|outcome| outcome.errors.is_empty())
+        schemas
+            .iter()
+            .map(|schema| check(value, old, schema, path))
+            .partition(|outcome| outcome.errors.is_empty())
     };
     if !checks.any_of.is_empty() {
         let mut failures = Vec::new();
@@ -202,7 +238,9 @@ fn check_combinations(value: &Value, old: Option<&Value>, checks: &Checks, path:
             count => Some(format!("Found {count} valid alternatives")),
         };
         if let Some(found) = &found {
-            outcome.add(general(format!("{path:?} must validate one and only one schema (oneOf). {found}")));
+            outcome.add(general(format!(
+                "{path:?} must validate one and only one schema (oneOf). {found}"
+            )));
         }
         if fitting.len() <= 1 {
             outcome.merge(fitting.into_iter().next().unwrap_or_else(|| best(failures)));
@@ -211,11 +249,13 @@ fn check_combinations(value: &Value, old: Option<&Value>, checks: &Checks, path:
     if !checks.all_of.is_empty() {
         let (fitting, failures) = judge(&checks.all_of);
         let none = if fitting.is_empty() { ". None validated" } else { "" };
-        let message = (!failures.is_empty()).then(|| format!("{path:?} must validate all the schemas (allOf){none}"));
+        let message = (!failures.is_empty())
+            .then(|| format!("{path:?} must validate all the schemas (allOf){none}"));
         fitting.into_iter().chain(failures).for_each(|each| outcome.merge(each));
         message.into_iter().for_each(|message| outcome.add(general(message)));
     }
-    if checks.not.as_deref().is_some_and(|schema| check(value, old, schema, path).errors.is_empty()) {
+    if checks.not.as_deref().is_some_and(|schema| check(value, old, schema, path).errors.is_empty())
+    {
         outcome.add(general(format!("{path:?} must not validate the schema (not)")));
     }
     outcome
@@ -230,7 +270,8 @@ mod tests {
     fn check(schema: Value, value: Value, expected: &[&str]) {
         let schema = Schema::parse(&json!({"type": "object", "properties": {"a": schema}}));
         let value = json!({ "a": value });
-        let errors = validate(&value, None, &schema).into_iter().chain(validate_lists(&value, &schema));
+        let errors =
+            validate(&value, None, &schema).into_iter().chain(validate_lists(&value, &schema));
         assert_eq!(errors.map(|error| error.to_string()).collect::<Vec<_>>(), expected, "{value}");
     }
 
@@ -254,9 +295,14 @@ mod tests {
         check(
             json!({"x-kubernetes-int-or-string": true}),
             json!(true),
-            &["a: Invalid value: \"boolean\": a in body must be of type integer,string: \"boolean\""],
+            &["a: Invalid value: \"boolean\": a in body must be of type integer,string: \
+               \"boolean\""],
         );
-        check(json!({"type": "string", "maxLength": 1}), json!("xy"), &["a: Too long: may not be more than 1 byte"]);
+        check(
+            json!({"type": "string", "maxLength": 1}),
+            json!("xy"),
+            &["a: Too long: may not be more than 1 byte"],
+        );
         check(
             json!({"type": "string", "minLength": 1}),
             json!(""),
@@ -293,31 +339,60 @@ mod tests {
             &["a: Invalid value: 3: a in body should be a multiple of 2"],
         );
         let formatted = json!({"type": "integer", "format": "int32"});
-        check(formatted.clone(), json!("x"), &["a: Invalid value: \"string\": a in body must be of type integer: \"string\""]);
-        check(formatted.clone(), json!(true), &["a: Invalid value: \"\": a in body must be of type int32: \"\""]);
+        check(
+            formatted.clone(),
+            json!("x"),
+            &["a: Invalid value: \"string\": a in body must be of type integer: \"string\""],
+        );
+        check(
+            formatted.clone(),
+            json!(true),
+            &["a: Invalid value: \"\": a in body must be of type int32: \"\""],
+        );
         check(
             formatted,
             json!(1.5),
             &[
                 "a: Invalid value: \"float64\": a in body must be of type int32: \"float64\"",
-                "<nil>: Invalid value: \"\": Checked value must be of type integer with format int32 in a",
+                "<nil>: Invalid value: \"\": Checked value must be of type integer with format \
+                 int32 in a",
             ],
         );
-        for (factor, value, fits) in
-            [(0.01, 0.07, true), (0.1, 0.3, true), (0.1, 0.35, false), (2.5, 7.5, true), (0.5, 0.2, false)]
-        {
-            let found =
-                validate(&json!({"a": value}), None, &Schema::parse(&json!({"properties": {"a": {"multipleOf": factor}}})));
+        for (factor, value, fits) in [
+            (0.01, 0.07, true),
+            (0.1, 0.3, true),
+            (0.1, 0.35, false),
+            (2.5, 7.5, true),
+            (0.5, 0.2, false),
+        ] {
+            let found = validate(
+                &json!({"a": value}),
+                None,
+                &Schema::parse(&json!({"properties": {"a": {"multipleOf": factor}}})),
+            );
             assert_eq!(found.is_empty(), fits, "{value} with multipleOf {factor}");
         }
-        let list =
-            json!({"type": "array", "items": {"type": "string"}, "minItems": 2, "maxItems": 2, "x-kubernetes-list-type": "set"});
-        check(list.clone(), json!([]), &["a: Invalid value: 0: a in body should have at least 2 items"]);
+        let list = json!({
+            "type": "array",
+            "items": {"type": "string"},
+            "minItems": 2,
+            "maxItems": 2,
+            "x-kubernetes-list-type": "set",
+        });
+        check(
+            list.clone(),
+            json!([]),
+            &["a: Invalid value: 0: a in body should have at least 2 items"],
+        );
         check(list.clone(), json!(["x", "y", "z"]), &["a: Too many: 3: must have at most 2 items"]);
         check(list, json!(["x", "x"]), &["a[1]: Duplicate value: \"x\""]);
         check(
-            json!({"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["n"],
-                   "items": {"type": "object", "properties": {"n": {"type": "string"}}}}),
+            json!({
+                "type": "array",
+                "x-kubernetes-list-type": "map",
+                "x-kubernetes-list-map-keys": ["n"],
+                "items": {"type": "object", "properties": {"n": {"type": "string"}}},
+            }),
             json!([{"n": "x"}, {"n": "x"}]),
             &["a[1]: Duplicate value: {\"n\":\"x\"}"],
         );
@@ -325,14 +400,16 @@ mod tests {
             json!({"type": "array", "items": {"type": "string"}, "maxItems": 1}),
             json!([1, "y"]),
             &[
-                "a[0]: Invalid value: \"integer\": a[0] in body must be of type string: \"integer\"",
+                "a[0]: Invalid value: \"integer\": a[0] in body must be of type string: \
+                 \"integer\"",
                 "a: Too many: 2: must have at most 1 item",
             ],
         );
         check(
             json!({"type": "integer", "format": "int32"}),
             json!(1_u64 << 40),
-            &["<nil>: Invalid value: \"\": Checked value must be of type integer with format int32 in a"],
+            &["<nil>: Invalid value: \"\": Checked value must be of type integer with format \
+               int32 in a"],
         );
         check(json!({"type": "object", "required": ["b"]}), json!({}), &["a.b: Required value"]);
         check(
@@ -363,7 +440,8 @@ mod tests {
         check(
             json!({"type": "integer", "minimum": 0.5}),
             json!(1),
-            &["<nil>: Invalid value: \"\": Minimum boundary value must be of type integer (default format) in a"],
+            &["<nil>: Invalid value: \"\": Minimum boundary value must be of type integer \
+               (default format) in a"],
         );
     }
 
@@ -375,7 +453,8 @@ mod tests {
                 large,
                 &[
                     "a: Invalid value: \"number\": a in body must be of type integer: \"number\"",
-                    "<nil>: Invalid value: \"\": Checked value must be of type integer (default format) in a",
+                    "<nil>: Invalid value: \"\": Checked value must be of type integer (default \
+                     format) in a",
                 ],
             );
         }
@@ -388,13 +467,15 @@ mod tests {
         check(
             one_of.clone(),
             json!({"x": 1, "y": 1}),
-            &["<nil>: Invalid value: \"\": \"a\" must validate one and only one schema (oneOf). Found 2 valid alternatives"],
+            &["<nil>: Invalid value: \"\": \"a\" must validate one and only one schema (oneOf). \
+               Found 2 valid alternatives"],
         );
         check(
             one_of,
             json!({}),
             &[
-                "<nil>: Invalid value: \"\": \"a\" must validate one and only one schema (oneOf). Found none valid",
+                "<nil>: Invalid value: \"\": \"a\" must validate one and only one schema (oneOf). \
+                 Found none valid",
                 "a.x: Required value",
             ],
         );
@@ -406,12 +487,22 @@ mod tests {
         check(json!({"type": "integer", "anyOf": [{"minimum": 5}, {"maximum": 1}]}), json!(6), &[]);
         // The errors of the best-matching alternative are reported.
         check(
-            json!({"type": "object", "oneOf": [
-                {"properties": {"t": {"not": {"enum": ["ip"]}}}},
-                {"properties": {"t": {"enum": ["ip"]}, "v": {"anyOf": [{"format": "ipv4"}, {"format": "ipv6"}]}}}]}),
+            json!({
+                "type": "object",
+                "oneOf": [
+                    {"properties": {"t": {"not": {"enum": ["ip"]}}}},
+                    {
+                        "properties": {
+                            "t": {"enum": ["ip"]},
+                            "v": {"anyOf": [{"format": "ipv4"}, {"format": "ipv6"}]},
+                        },
+                    },
+                ],
+            }),
             json!({"t": "ip", "v": "x"}),
             &[
-                "<nil>: Invalid value: \"\": \"a\" must validate one and only one schema (oneOf). Found none valid",
+                "<nil>: Invalid value: \"\": \"a\" must validate one and only one schema (oneOf). \
+                 Found none valid",
                 "<nil>: Invalid value: \"\": \"a.v\" must validate at least one schema (anyOf)",
                 "a.v: Invalid value: \"x\": a.v in body must be of type ipv4: \"x\"",
             ],

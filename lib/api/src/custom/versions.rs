@@ -1,4 +1,5 @@
-//! Version priority: stable before beta before alpha, newer before older, and all other names last in alphabetical order.
+//! Version priority: stable before beta before alpha, newer before older, and all other names last
+//! in alphabetical order.
 
 use std::cmp::Reverse;
 
@@ -16,7 +17,9 @@ pub fn rank(version: &str) -> (u8, Reverse<u64>, Reverse<u64>, String) {
         (_, _, Some(minor)) => (2, minor),
         _ => return other(),
     };
-    minor.parse().map_or_else(|_| other(), |minor| (stage, Reverse(major), Reverse(minor), String::new()))
+    minor
+        .parse()
+        .map_or_else(|_| other(), |minor| (stage, Reverse(major), Reverse(minor), String::new()))
 }
 
 #[cfg(test)]
@@ -25,7 +28,19 @@ mod tests {
 
     #[test]
     fn versions_sort_in_kubernetes_priority_order() {
-        let sorted = ["v10", "v2", "v1", "v11beta2", "v10beta3", "v3beta1", "v12alpha1", "v11alpha2", "foo1", "foo10", "v2beta"];
+        let sorted = [
+            "v10",
+            "v2",
+            "v1",
+            "v11beta2",
+            "v10beta3",
+            "v3beta1",
+            "v12alpha1",
+            "v11alpha2",
+            "foo1",
+            "foo10",
+            "v2beta",
+        ];
         let mut versions = sorted;
         versions.sort_unstable();
         versions.sort_by_key(|version| rank(version));

@@ -12,16 +12,21 @@ const FINDINGS_MAX: usize = 100;
 /// 2^53, up to which an `f64` represents every integer exactly.
 const EXACT_INTEGER_MAX: f64 = 9_007_199_254_740_992.0;
 
-/// Parses JSON. For a duplicate field the last value wins, and a warning in Kubernetes' format is returned.
+/// Parses JSON. For a duplicate field the last value wins, and a warning in Kubernetes' format is
+/// returned.
 pub(crate) fn parse(text: &[u8]) -> serde_json::Result<(Value, Vec<String>)> {
     parse_with(text, false)
 }
 
 /// Like [`parse`]. With `keeps_floats`, `1.0` does not become an integer.
-pub(crate) fn parse_with(text: &[u8], keeps_floats: bool) -> serde_json::Result<(Value, Vec<String>)> {
+pub(crate) fn parse_with(
+    text: &[u8],
+    keeps_floats: bool,
+) -> serde_json::Result<(Value, Vec<String>)> {
     let mut duplicates = Vec::new();
     let mut parser = serde_json::Deserializer::from_slice(text);
-    let value = Walk { duplicates: &mut duplicates, path: Path::ROOT, keeps_floats }.deserialize(&mut parser)?;
+    let value = Walk { duplicates: &mut duplicates, path: Path::ROOT, keeps_floats }
+        .deserialize(&mut parser)?;
     parser.end()?;
     Ok((value, duplicates))
 }
@@ -90,13 +95,19 @@ impl<'de> Visitor<'de> for Walk<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
         let mut members = Map::new();
         while let Some(name) = map.next_key::<String>()? {
-            let value =
-                map.next_value_seed(Walk { duplicates: self.duplicates, path: Path::Field(&self.path, &name), ..self })?;
+            let value = map.next_value_seed(Walk {
+                duplicates: self.duplicates,
+                path: Path::Field(&self.path, &name),
+                ..self
+            })?;
             match members.entry(name) {
                 Entry::Vacant(place) => drop(place.insert(value)),
                 Entry::Occupied(mut place) => {
                     if self.duplicates.len() < FINDINGS_MAX {
-                        self.duplicates.push(format!("duplicate field \"{}\"", Path::Field(&self.path, place.key())));
+                        self.duplicates.push(format!(
+                            "duplicate field \"{}\"",
+                            Path::Field(&self.path, place.key())
+                        ));
                     }
                     place.insert(value);
                 }

@@ -1,10 +1,12 @@
-//! Type mismatch messages. Kubernetes has two decoders with different messages, and users search for both.
+//! Type mismatch messages. Kubernetes has two decoders with different messages, and users search
+//! for both.
 
 use serde_json::Value;
 
 use crate::schema::{Scalar, Shape};
 
-/// Embedded Go structs, whose names appear in the paths of Kubernetes' decoder errors: outer type, embedded type, and its fields.
+/// Embedded Go structs, whose names appear in the paths of Kubernetes' decoder errors: outer type,
+/// embedded type, and its fields.
 const EMBEDDED: [(&str, &str, Fields); 4] = [
     ("Volume", "VolumeSource", Fields::AllBut(&["name"])),
     ("EphemeralContainer", "EphemeralContainerCommon", Fields::AllBut(&["targetContainerName"])),
@@ -60,10 +62,13 @@ pub(crate) fn go_value(value: &Value) -> String {
     }
 }
 
-/// Like [`go_value`], but includes the number if it is fractional or out of range for an integer field.
+/// Like [`go_value`], but includes the number if it is fractional or out of range for an integer
+/// field.
 pub(super) fn go_number(value: &Value, shape: &Shape) -> String {
     match (value, shape) {
-        (Value::Number(number), Shape::Scalar(Scalar::Int32 | Scalar::Int64)) => format!("number {number}"),
+        (Value::Number(number), Shape::Scalar(Scalar::Int32 | Scalar::Int64)) => {
+            format!("number {number}")
+        }
         _ => go_value(value),
     }
 }
@@ -115,7 +120,9 @@ pub(super) fn converter_mismatch(got: &Value, shape: &Shape) -> String {
     };
     match shape {
         Shape::Object(_) => format!("cannot restore struct from: {kind}"),
-        Shape::List(_) | Shape::Scalar(Scalar::Bytes) => format!("cannot restore slice from {kind}"),
+        Shape::List(_) | Shape::Scalar(Scalar::Bytes) => {
+            format!("cannot restore slice from {kind}")
+        }
         Shape::Map(_) => format!("cannot restore map from {kind}"),
         Shape::Scalar(_) | Shape::Any => match (got, shape) {
             (Value::Number(_), Shape::Scalar(Scalar::String | Scalar::Int32 | Scalar::Int64)) => {

@@ -1,7 +1,8 @@
 //! Decoding of request bodies into objects.
 //!
-//! Takes JSON bytes and the type that the endpoint expects. Returns the object without unknown fields, together with any
-//! warnings, or the Status that rejects it. Error messages match those of Kubernetes' decoder, because users search for them.
+//! Takes JSON bytes and the type that the endpoint expects. Returns the object without unknown
+//! fields, together with any warnings, or the Status that rejects it. Error messages match those of
+//! Kubernetes' decoder, because users search for them.
 //!
 //! Invariant: a decoded object contains only fields of its type, each with the declared shape.
 
@@ -28,7 +29,8 @@ use walk::Findings;
 pub(crate) use walk::{walk_changes, walk_text, walk_value};
 
 /// The scheme name in Kubernetes' error for a delete body that is not DeleteOptions.
-const OPTIONS_SCHEME: &str = "k8s.io/apimachinery/pkg/apis/meta/internalversion/scheme/register.go:27";
+const OPTIONS_SCHEME: &str =
+    "k8s.io/apimachinery/pkg/apis/meta/internalversion/scheme/register.go:27";
 
 /// How a request handles unknown and duplicate fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,7 +72,11 @@ pub struct Expected<'a> {
 
 impl Expected<'_> {
     fn api_version(&self) -> String {
-        if self.group.is_empty() { self.version.to_owned() } else { format!("{}/{}", self.group, self.version) }
+        if self.group.is_empty() {
+            self.version.to_owned()
+        } else {
+            format!("{}/{}", self.group, self.version)
+        }
     }
 }
 
@@ -86,9 +92,13 @@ pub struct Decoded {
 /// Decodes the body of a create or update.
 ///
 /// # Errors
-/// 400 BadRequest for invalid JSON, a different kind, a field of the wrong type or, in strict mode, an unknown or duplicate
-/// field.
-pub fn decode(body: &[u8], expected: Expected<'_>, validation: FieldValidation) -> Result<Decoded, Status> {
+/// 400 BadRequest for invalid JSON, a different kind, a field of the wrong type or, in strict mode,
+/// an unknown or duplicate field.
+pub fn decode(
+    body: &[u8],
+    expected: Expected<'_>,
+    validation: FieldValidation,
+) -> Result<Decoded, Status> {
     match walk_text(body, expected.type_) {
         Ok(walked) => into_decoded(walked, expected, validation),
         // Go decodes `null`, which an empty YAML document converts to, as an object without fields.
@@ -98,7 +108,11 @@ pub fn decode(body: &[u8], expected: Expected<'_>, validation: FieldValidation) 
 }
 
 /// Decodes a body that was already parsed from another encoding.
-pub fn decode_object(object: Map<String, Value>, expected: Expected<'_>, validation: FieldValidation) -> Result<Decoded, Status> {
+pub fn decode_object(
+    object: Map<String, Value>,
+    expected: Expected<'_>,
+    validation: FieldValidation,
+) -> Result<Decoded, Status> {
     into_decoded(walk_value(object.into(), expected.type_, Dialect::Json), expected, validation)
 }
 
@@ -141,7 +155,9 @@ pub fn decode_delete_options(body: &[u8]) -> Result<Value, Status> {
     if body.trim_ascii() == b"null" {
         return Ok(Value::Object(Map::new()));
     }
-    let unread = |error: String| Status::bad_request(format!("couldn't get version/kind; json parse error: {error}"));
+    let unread = |error: String| {
+        Status::bad_request(format!("couldn't get version/kind; json parse error: {error}"))
+    };
     let (object, findings) = walk_text(body, type_).map_err(unread)?;
     if let Some(error) = findings.error {
         return Err(Status::bad_request(error));
@@ -152,7 +168,9 @@ pub fn decode_delete_options(body: &[u8]) -> Result<Value, Status> {
         return Ok(object);
     }
     let version = text(&object, "/apiVersion");
-    Err(Status::bad_request(format!("no kind {kind:?} is registered for version {version:?} in scheme {OPTIONS_SCHEME:?}")))
+    Err(Status::bad_request(format!(
+        "no kind {kind:?} is registered for version {version:?} in scheme {OPTIONS_SCHEME:?}"
+    )))
 }
 
 /// Formats strict decoding errors as one message.
@@ -170,7 +188,9 @@ fn cannot_be_handled(object: &Value, expected: Expected<'_>, error: &str) -> Sta
 /// The error for a body with a known kind and version but invalid contents.
 pub(crate) fn unhandled((kind, version): (&str, &str), expected: &str, error: &str) -> Status {
     let version = version.rsplit('/').next().unwrap_or(version);
-    Status::bad_request(format!("{kind} in version {version:?} cannot be handled as a {expected}: {error}"))
+    Status::bad_request(format!(
+        "{kind} in version {version:?} cannot be handled as a {expected}: {error}"
+    ))
 }
 
 /// Rejects a body that is not a JSON object; `expected` is the endpoint's kind.
@@ -183,7 +203,9 @@ pub fn unparsable(expected: &str, body: &[u8], error: &str) -> Status {
 #[must_use]
 pub fn unrecognized(expected: &str, body: &[u8], error: &str) -> Status {
     let summary = summarize(body);
-    Status::bad_request(format!("the object provided is unrecognized (must be of type {expected}): {error} ({summary})"))
+    Status::bad_request(format!(
+        "the object provided is unrecognized (must be of type {expected}): {error} ({summary})"
+    ))
 }
 
 /// Fills in a missing `kind` or `apiVersion`, and rejects values that do not match the endpoint.
@@ -195,7 +217,9 @@ fn check_kind(object: &mut Value, expected: Expected<'_>) -> Result<(), Status> 
         }
     }
     // Clients that join group and version send `/v1` for the core group.
-    if let Some(version) = object["apiVersion"].as_str().and_then(|version| version.strip_prefix('/')) {
+    if let Some(version) =
+        object["apiVersion"].as_str().and_then(|version| version.strip_prefix('/'))
+    {
         object["apiVersion"] = version.to_owned().into();
     }
     let kind = object["kind"].as_str().unwrap_or_default();
@@ -204,18 +228,23 @@ fn check_kind(object: &mut Value, expected: Expected<'_>) -> Result<(), Status> 
         return Ok(());
     }
     if !(expected.is_registered)(version, kind) {
-        let error =
-            format!("no kind {kind:?} is registered for version {version:?} in scheme \"pkg/api/legacyscheme/scheme.go:30\"");
+        let error = format!(
+            "no kind {kind:?} is registered for version {version:?} in scheme \
+             \"pkg/api/legacyscheme/scheme.go:30\""
+        );
         return Err(cannot_be_handled(object, expected, &error));
     }
     if kind == expected.kind {
         return Err(Status::bad_request(format!(
-            "the API version in the data ({version}) does not match the expected API version ({wanted})"
+            "the API version in the data ({version}) does not match the expected API version \
+             ({wanted})"
         )));
     }
     let short = version.rsplit('/').next().unwrap_or(version);
-    let package = expected.group.split('.').next().filter(|group| !group.is_empty()).unwrap_or("core");
-    let error = format!("converting ({short}.{kind}) to ({package}.{}): unknown conversion", expected.kind);
+    let package =
+        expected.group.split('.').next().filter(|group| !group.is_empty()).unwrap_or("core");
+    let error =
+        format!("converting ({short}.{kind}) to ({package}.{}): unknown conversion", expected.kind);
     Err(cannot_be_handled(object, expected, &error))
 }
 

@@ -21,19 +21,25 @@ pub(super) enum ScalarError {
 
 pub(super) fn convert(scalar: Scalar, value: Value) -> Result<Value, ScalarError> {
     match (scalar, &value) {
-        (Scalar::String, Value::String(_)) | (Scalar::Boolean, Value::Bool(_)) | (Scalar::Double, Value::Number(_)) => Ok(value),
+        (Scalar::String, Value::String(_))
+        | (Scalar::Boolean, Value::Bool(_))
+        | (Scalar::Double, Value::Number(_)) => Ok(value),
         (Scalar::Int32, Value::Number(number)) => match number.as_i64() {
             Some(number) if i32::try_from(number).is_ok() => Ok(value),
             _ => Err(ScalarError::Mismatch(value)),
         },
         (Scalar::Int64, Value::Number(number)) if number.is_i64() => Ok(value),
         (Scalar::IntOrString, Value::String(_)) => Ok(value),
-        (Scalar::IntOrString, Value::Number(number)) if number.as_i64().is_some_and(|number| i32::try_from(number).is_ok()) => {
+        (Scalar::IntOrString, Value::Number(number))
+            if number.as_i64().is_some_and(|number| i32::try_from(number).is_ok()) =>
+        {
             Ok(value)
         }
         (Scalar::IntOrString, other) => {
             let got = go_number(other, &Shape::Scalar(Scalar::Int32));
-            Err(ScalarError::Text(format!("json: cannot unmarshal {got} into Go value of type int32")))
+            Err(ScalarError::Text(format!(
+                "json: cannot unmarshal {got} into Go value of type int32"
+            )))
         }
         // A numeric quantity is normalized to a string.
         (Scalar::Quantity, Value::Number(number)) => quantity(&number.to_string()),
@@ -44,11 +50,14 @@ pub(super) fn convert(scalar: Scalar, value: Value) -> Result<Value, ScalarError
             Err(_) => bytes(text),
         },
         (Scalar::Time | Scalar::MicroTime, Value::String(text)) => {
-            read_time(text, scalar == Scalar::MicroTime).map(Value::String).map_err(ScalarError::Text)
+            read_time(text, scalar == Scalar::MicroTime)
+                .map(Value::String)
+                .map_err(ScalarError::Text)
         }
-        (Scalar::Time | Scalar::MicroTime, other) => {
-            Err(ScalarError::Text(format!("json: cannot unmarshal {} into Go value of type string", go_value(other))))
-        }
+        (Scalar::Time | Scalar::MicroTime, other) => Err(ScalarError::Text(format!(
+            "json: cannot unmarshal {} into Go value of type string",
+            go_value(other)
+        ))),
         _ => Err(ScalarError::Mismatch(value)),
     }
 }
@@ -63,18 +72,25 @@ pub(super) fn quantity(text: &str) -> Result<Value, ScalarError> {
 /// Decodes base64 as Go does, allowing line breaks and non-zero trailing bits.
 #[must_use]
 pub fn read_base64(text: &str) -> Option<Vec<u8>> {
-    let lenient = GeneralPurpose::new(&STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
+    let lenient = GeneralPurpose::new(
+        &STANDARD,
+        GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
+    );
     lenient.decode(text.replace(['\r', '\n'], "")).ok()
 }
 
 fn bytes(text: &str) -> Result<Value, ScalarError> {
     match read_base64(text) {
         Some(bytes) => Ok(BASE64_STANDARD.encode(bytes).into()),
-        None => Err(ScalarError::Text(format!("illegal base64 data at input byte {}", illegal_byte(text.as_bytes())))),
+        None => Err(ScalarError::Text(format!(
+            "illegal base64 data at input byte {}",
+            illegal_byte(text.as_bytes())
+        ))),
     }
 }
 
-/// The offset that Go reports for invalid base64: an invalid character, or an incomplete group of four.
+/// The offset that Go reports for invalid base64: an invalid character, or an incomplete group of
+/// four.
 fn illegal_byte(text: &[u8]) -> usize {
     let is_break = |at: usize| matches!(text.get(at), Some(b'\r' | b'\n'));
     let mut at = 0;
@@ -99,19 +115,23 @@ fn illegal_byte(text: &[u8]) -> usize {
     at - letters
 }
 
-/// Parses an RFC 3339 time and normalizes it to UTC, in whole seconds or, with `micro`, in microseconds.
+/// Parses an RFC 3339 time and normalizes it to UTC, in whole seconds or, with `micro`, in
+/// microseconds.
 ///
 /// # Errors
 /// The time is invalid. The message matches Go's.
 pub fn read_time(text: &str, micro: bool) -> Result<String, String> {
-    let layout = if micro { "2006-01-02T15:04:05.000000Z07:00" } else { "2006-01-02T15:04:05Z07:00" };
+    let layout =
+        if micro { "2006-01-02T15:04:05.000000Z07:00" } else { "2006-01-02T15:04:05Z07:00" };
     let Some((time, _)) = Instant::parse(text) else {
         if let Some((time, rest)) = text.split_once('Z')
             && Instant::parse(&format!("{time}Z")).is_some()
         {
             return Err(format!("parsing time {text:?}: extra text: {rest:?}"));
         }
-        return Err(format!("parsing time {text:?} as {layout:?}: cannot parse {text:?} as \"2006\""));
+        return Err(format!(
+            "parsing time {text:?} as {layout:?}: cannot parse {text:?} as \"2006\""
+        ));
     };
     if text.as_bytes().get(10) != Some(&b'T') {
         let rest = text.get(10..).unwrap_or_default();
@@ -138,7 +158,9 @@ pub(crate) fn is_zero(value: &Value) -> bool {
 /// The Go zero value of a shape, which replaces a null in a list or map.
 pub(super) fn zero(shape: &Shape) -> Value {
     match shape {
-        Shape::Scalar(Scalar::Int32 | Scalar::Int64 | Scalar::Double | Scalar::IntOrString) => 0.into(),
+        Shape::Scalar(Scalar::Int32 | Scalar::Int64 | Scalar::Double | Scalar::IntOrString) => {
+            0.into()
+        }
         Shape::Scalar(Scalar::Boolean) => false.into(),
         Shape::Scalar(Scalar::Quantity) => "0".into(),
         Shape::Scalar(Scalar::String | Scalar::Bytes) => "".into(),

@@ -1,4 +1,5 @@
-//! JSON syntax errors with the messages of Go's decoder, which Kubernetes users recognize and search for.
+//! JSON syntax errors with the messages of Go's decoder, which Kubernetes users recognize and
+//! search for.
 
 use serde_json::error::Category;
 

@@ -5,7 +5,8 @@ use crate::registry;
 use serde_json::json;
 
 fn expected(kind: &str) -> Expected<'static> {
-    Expected::of(registry::all().iter().find(|resource| resource.key.kind == kind).unwrap()).unwrap()
+    Expected::of(registry::all().iter().find(|resource| resource.key.kind == kind).unwrap())
+        .unwrap()
 }
 
 fn refusal(kind: &str, body: &str) -> String {
@@ -23,8 +24,9 @@ fn strict_decoding_reports_all_unknown_and_duplicate_fields() {
     let body = r#"{"spec":{"replicas":1,"foo":2,"replicas":3,"template":{"spec":{"containers":[{"name":"a"},{"name":"b","imagee":"x"}]}}},"bar":1}"#;
     assert_eq!(
         refusal("Deployment", body),
-        "Deployment in version \"v1\" cannot be handled as a Deployment: strict decoding error: unknown field \"spec.foo\", \
-         duplicate field \"spec.replicas\", unknown field \"spec.template.spec.containers[1].imagee\", unknown field \"bar\""
+        "Deployment in version \"v1\" cannot be handled as a Deployment: strict decoding error: \
+         unknown field \"spec.foo\", duplicate field \"spec.replicas\", unknown field \
+         \"spec.template.spec.containers[1].imagee\", unknown field \"bar\""
     );
     let decoded = decode(body.as_bytes(), expected("Deployment"), FieldValidation::Warn).unwrap();
     assert_eq!(decoded.warnings.len(), 4);
@@ -33,7 +35,12 @@ fn strict_decoding_reports_all_unknown_and_duplicate_fields() {
     assert_eq!(decoded.object["kind"], "Deployment");
     assert_eq!(decoded.object["apiVersion"], "apps/v1");
     assert!(decoded.object.get("bar").is_none());
-    assert!(decode(body.as_bytes(), expected("Deployment"), FieldValidation::Ignore).unwrap().warnings.is_empty());
+    assert!(
+        decode(body.as_bytes(), expected("Deployment"), FieldValidation::Ignore)
+            .unwrap()
+            .warnings
+            .is_empty()
+    );
 }
 
 #[test]
@@ -47,20 +54,46 @@ fn nested_crd_schemas_are_pruned_and_type_checked() {
     let inner = |kept: &Value, more: &Value| {
         let mut schema = kept.clone();
         schema.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-        json!({"spec": {"versions": [{"schema": {"openAPIV3Schema": {
-            "type": "object", "default": {"title": "x", "made-up": 1},
-            "properties": {"list": {"items": schema, "enum": [{"made-up": 1}]}, "map": {"additionalProperties": schema}, "any": {"additionalProperties": true}},
-        }}}]}})
+        json!({
+            "spec": {
+                "versions": [{
+                    "schema": {
+                        "openAPIV3Schema": {
+                            "type": "object",
+                            "default": {"title": "x", "made-up": 1},
+                            "properties": {
+                                "list": {"items": schema, "enum": [{"made-up": 1}]},
+                                "map": {"additionalProperties": schema},
+                                "any": {"additionalProperties": true},
+                            },
+                        },
+                    },
+                }],
+            },
+        })
     };
     let kept = json!({"type": "object", "items": {"type": "string"}});
     let sent = inner(&kept, &json!({"made-up": 1, "items": {"type": "string", "x-other": {}}}));
-    let decoded = decode(sent.to_string().as_bytes(), expected("CustomResourceDefinition"), FieldValidation::Strict).unwrap();
+    let decoded = decode(
+        sent.to_string().as_bytes(),
+        expected("CustomResourceDefinition"),
+        FieldValidation::Strict,
+    )
+    .unwrap();
     let schema = |object: &Value| object["spec"]["versions"][0]["schema"].clone();
     assert_eq!(schema(&decoded.object), schema(&inner(&kept, &json!({}))));
     let schema = "JSONSchemaProps.spec.versions.schema.openAPIV3Schema.properties.items";
     for (wrong, expected_text) in [
-        (json!({"minLength": "x"}), format!("cannot unmarshal string into Go struct field {schema}.minLength of type int64")),
-        (json!({"enum": 1}), format!("cannot unmarshal number into Go struct field {schema}.enum of type []v1.JSON")),
+        (
+            json!({"minLength": "x"}),
+            format!(
+                "cannot unmarshal string into Go struct field {schema}.minLength of type int64"
+            ),
+        ),
+        (
+            json!({"enum": 1}),
+            format!("cannot unmarshal number into Go struct field {schema}.enum of type []v1.JSON"),
+        ),
         (json!({"additionalProperties": "x"}), "boolean or JSON schema expected".to_owned()),
     ] {
         let refused = refusal("CustomResourceDefinition", &inner(&kept, &wrong).to_string());
@@ -71,7 +104,9 @@ fn nested_crd_schemas_are_pruned_and_type_checked() {
 #[test]
 fn duplicate_map_keys_are_reported() {
     let body = r#"{"data":{"a":"1","a":"2"}}"#;
-    assert!(refusal("ConfigMap", body).ends_with("strict decoding error: duplicate field \"data.a\""));
+    assert!(
+        refusal("ConfigMap", body).ends_with("strict decoding error: duplicate field \"data.a\"")
+    );
 }
 
 #[test]
@@ -80,42 +115,50 @@ fn type_errors_match_go_messages() {
         (
             "Deployment",
             r#"{"spec":{"replicas":"3"}}"#,
-            "json: cannot unmarshal string into Go struct field DeploymentSpec.spec.replicas of type int32",
+            "json: cannot unmarshal string into Go struct field DeploymentSpec.spec.replicas of \
+             type int32",
         ),
         (
             "Deployment",
             r#"{"spec":"x"}"#,
-            "json: cannot unmarshal string into Go struct field Deployment.spec of type v1.DeploymentSpec",
+            "json: cannot unmarshal string into Go struct field Deployment.spec of type \
+             v1.DeploymentSpec",
         ),
         (
             "Deployment",
             r#"{"spec":{"replicas":1.5}}"#,
-            "json: cannot unmarshal number 1.5 into Go struct field DeploymentSpec.spec.replicas of type int32",
+            "json: cannot unmarshal number 1.5 into Go struct field DeploymentSpec.spec.replicas \
+             of type int32",
         ),
         (
             "Deployment",
             r#"{"spec":{"replicas":99999999999}}"#,
-            "json: cannot unmarshal number 99999999999 into Go struct field DeploymentSpec.spec.replicas of type int32",
+            "json: cannot unmarshal number 99999999999 into Go struct field \
+             DeploymentSpec.spec.replicas of type int32",
         ),
         (
             "Pod",
             r#"{"spec":{"containers":{}}}"#,
-            "json: cannot unmarshal object into Go struct field PodSpec.spec.containers of type []v1.Container",
+            "json: cannot unmarshal object into Go struct field PodSpec.spec.containers of type \
+             []v1.Container",
         ),
         (
             "Pod",
             r#"{"spec":{"containers":[{"image":5}]}}"#,
-            "json: cannot unmarshal number into Go struct field Container.spec.containers.image of type string",
+            "json: cannot unmarshal number into Go struct field Container.spec.containers.image \
+             of type string",
         ),
         (
             "Pod",
             r#"{"metadata":{"labels":{"a":1}}}"#,
-            "json: cannot unmarshal number into Go struct field ObjectMeta.metadata.labels of type string",
+            "json: cannot unmarshal number into Go struct field ObjectMeta.metadata.labels of \
+             type string",
         ),
         (
             "Pod",
             r#"{"metadata":{"labels":[]}}"#,
-            "json: cannot unmarshal array into Go struct field ObjectMeta.metadata.labels of type map[string]string",
+            "json: cannot unmarshal array into Go struct field ObjectMeta.metadata.labels of type \
+             map[string]string",
         ),
         (
             "Pod",
@@ -131,10 +174,14 @@ fn type_errors_match_go_messages() {
         (
             "Pod",
             r#"{"spec":{"containers":[{"resources":{"limits":{"cpu":"a lot"}}}]}}"#,
-            "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'",
+            "quantities must match the regular expression \
+             '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'",
         ),
     ] {
-        assert_eq!(refusal(kind, body), format!("{kind} in version \"v1\" cannot be handled as a {kind}: {tail}"));
+        assert_eq!(
+            refusal(kind, body),
+            format!("{kind} in version \"v1\" cannot be handled as a {kind}: {tail}")
+        );
     }
 }
 
@@ -143,23 +190,29 @@ fn wrong_kind_and_invalid_json_are_rejected() {
     for (body, message) in [
         (
             "",
-            "the object provided is unrecognized (must be of type Pod): couldn't get version/kind; json parse error: unexpected end of JSON input (<empty>)",
+            "the object provided is unrecognized (must be of type Pod): couldn't get \
+             version/kind; json parse error: unexpected end of JSON input (<empty>)",
         ),
         (
             "x: y",
-            "the object provided is unrecognized (must be of type Pod): couldn't get version/kind; json parse error: invalid character 'x' looking for beginning of value (783a2079)",
+            "the object provided is unrecognized (must be of type Pod): couldn't get \
+             version/kind; json parse error: invalid character 'x' looking for beginning of value \
+             (783a2079)",
         ),
         (
             r#"{"kind":"Foo"}"#,
-            "Foo in version \"v1\" cannot be handled as a Pod: no kind \"Foo\" is registered for version \"v1\" in scheme \"pkg/api/legacyscheme/scheme.go:30\"",
+            "Foo in version \"v1\" cannot be handled as a Pod: no kind \"Foo\" is registered for \
+             version \"v1\" in scheme \"pkg/api/legacyscheme/scheme.go:30\"",
         ),
         (
             r#"{"apiVersion":"v2"}"#,
-            "Pod in version \"v2\" cannot be handled as a Pod: no kind \"Pod\" is registered for version \"v2\" in scheme \"pkg/api/legacyscheme/scheme.go:30\"",
+            "Pod in version \"v2\" cannot be handled as a Pod: no kind \"Pod\" is registered for \
+             version \"v2\" in scheme \"pkg/api/legacyscheme/scheme.go:30\"",
         ),
         (
             r#"{"kind":"Deployment","apiVersion":"apps/v1"}"#,
-            "Deployment in version \"v1\" cannot be handled as a Pod: converting (v1.Deployment) to (core.Pod): unknown conversion",
+            "Deployment in version \"v1\" cannot be handled as a Pod: converting (v1.Deployment) \
+             to (core.Pod): unknown conversion",
         ),
     ] {
         assert_eq!(refusal("Pod", body), message);
@@ -171,10 +224,21 @@ fn values_are_normalized_to_their_served_form() {
     let pod = clean(
         "Pod",
         &json!({
-            "metadata": {"name": "a", "labels": {}, "annotations": {"x": null}, "creationTimestamp": null, "finalizers": []},
+            "metadata": {
+                "name": "a",
+                "labels": {},
+                "annotations": {"x": null},
+                "creationTimestamp": null,
+                "finalizers": [],
+            },
             "spec": {
-                "nodeSelector": {}, "volumes": [{"name": "v", "emptyDir": {}}],
-                "containers": [{"name": "c", "command": [], "resources": {"limits": {"cpu": 1, "memory": "1Gi"}}}],
+                "nodeSelector": {},
+                "volumes": [{"name": "v", "emptyDir": {}}],
+                "containers": [{
+                    "name": "c",
+                    "command": [],
+                    "resources": {"limits": {"cpu": 1, "memory": "1Gi"}},
+                }],
             },
             "status": {"startTime": "2026-01-02T03:04:05.678+01:00"},
         }),
@@ -182,11 +246,15 @@ fn values_are_normalized_to_their_served_form() {
     assert_eq!(
         pod,
         json!({
-            "kind": "Pod", "apiVersion": "v1",
+            "kind": "Pod",
+            "apiVersion": "v1",
             "metadata": {"name": "a", "annotations": {"x": ""}},
             "spec": {
                 "volumes": [{"name": "v", "emptyDir": {}}],
-                "containers": [{"name": "c", "resources": {"limits": {"cpu": "1", "memory": "1Gi"}}}],
+                "containers": [{
+                    "name": "c",
+                    "resources": {"limits": {"cpu": "1", "memory": "1Gi"}},
+                }],
             },
             "status": {"startTime": "2026-01-02T02:04:05Z"},
         })
@@ -214,18 +282,29 @@ fn managed_fields_are_passed_through_unchanged() {
 #[test]
 fn normalization_is_idempotent() {
     let type_ = expected("Pod").type_;
-    let pod = clean("Pod", &json!({"spec": {"containers": [{"name": "c", "ports": [{"containerPort": 80}]}]}}));
+    let pod = clean(
+        "Pod",
+        &json!({"spec": {"containers": [{"name": "c", "ports": [{"containerPort": 80}]}]}}),
+    );
     let (again, findings) = walk_value(pod.clone(), type_, Dialect::Json);
     assert_eq!(again, pod);
     assert!(findings.strict.is_empty() && findings.error.is_none());
-    let (_, findings) = walk_value(json!({"spec": {"x": 1, "b": 2, "nodeName": 5}, "a": 1}), type_, Dialect::Converter);
-    assert_eq!(findings.strict, ["unknown field \"a\"", "unknown field \"spec.b\"", "unknown field \"spec.x\""]);
+    let (_, findings) = walk_value(
+        json!({"spec": {"x": 1, "b": 2, "nodeName": 5}, "a": 1}),
+        type_,
+        Dialect::Converter,
+    );
+    assert_eq!(
+        findings.strict,
+        ["unknown field \"a\"", "unknown field \"spec.b\"", "unknown field \"spec.x\""]
+    );
     assert_eq!(findings.error.unwrap(), "cannot convert int64 to string");
 }
 
 #[test]
 fn converter_dialect_truncates_int32_and_wraps_base64_errors() {
-    let walked = |kind: &str, object: Value| walk_value(object, expected(kind).type_, Dialect::Converter);
+    let walked =
+        |kind: &str, object: Value| walk_value(object, expected(kind).type_, Dialect::Converter);
     let (pod, findings) = walked("Pod", json!({"spec": {"priority": 2_147_483_648_i64}}));
     assert_eq!(
         (&pod["spec"]["priority"], findings.error),
@@ -233,7 +312,10 @@ fn converter_dialect_truncates_int32_and_wraps_base64_errors() {
         "the value is truncated to 32 bits without a decoding error"
     );
     let (_, findings) = walked("Secret", json!({"data": {"a": "%"}}));
-    assert_eq!(findings.error.unwrap(), "error decoding from json: illegal base64 data at input byte 0");
+    assert_eq!(
+        findings.error.unwrap(),
+        "error decoding from json: illegal base64 data at input byte 0"
+    );
 }
 
 #[test]
@@ -247,7 +329,9 @@ fn delete_options_may_be_empty() {
 
 #[test]
 fn delete_body_of_another_kind_is_rejected() {
-    let refused = decode_delete_options(br#"{"kind":"ConfigMap","apiVersion":"v1","metadata":{"name":"a"}}"#).unwrap_err();
+    let refused =
+        decode_delete_options(br#"{"kind":"ConfigMap","apiVersion":"v1","metadata":{"name":"a"}}"#)
+            .unwrap_err();
     let message = r#"no kind "ConfigMap" is registered for version "v1" in scheme "k8s.io/apimachinery/pkg/apis/meta/internalversion/scheme/register.go:27""#;
     assert_eq!((refused.code, refused.message.as_str()), (400, message));
 }
@@ -255,6 +339,13 @@ fn delete_body_of_another_kind_is_rejected() {
 #[test]
 fn field_with_disabled_feature_gate_is_dropped() {
     let container = json!({"name": "a", "lifecycle": {"stopSignal": "SIGUSR1"}, "tty": false});
-    let spec = json!({"containers": [container], "schedulingGroup": {"podGroupName": "g"}, "hostNetwork": false});
-    assert_eq!(clean("Pod", &json!({"spec": spec}))["spec"], json!({"containers": [{"name": "a"}]}));
+    let spec = json!({
+        "containers": [container],
+        "schedulingGroup": {"podGroupName": "g"},
+        "hostNetwork": false,
+    });
+    assert_eq!(
+        clean("Pod", &json!({"spec": spec}))["spec"],
+        json!({"containers": [{"name": "a"}]})
+    );
 }

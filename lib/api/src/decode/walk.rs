@@ -1,8 +1,9 @@
 //! A single pass over JSON that checks it against a type, normalizes it and records any problems.
 //!
-//! The same traversal handles bytes (through serde_json's parser, so that duplicate fields are detected) and values (after a
-//! patch). It omits what Kubernetes' encoder omits: nulls, empty lists and maps that the type does not require, and zero values
-//! that are equivalent to absence. It adds what that encoder always writes. As a result equal objects have equal bytes, and
+//! The same traversal handles bytes (through serde_json's parser, so that duplicate fields are
+//! detected) and values (after a patch). It omits what Kubernetes' encoder omits: nulls, empty
+//! lists and maps that the type does not require, and zero values that are equivalent to absence.
+//! It adds what that encoder always writes. As a result equal objects have equal bytes, and
 //! defaulting and validation see the same input as in Kubernetes.
 
 use std::fmt;
@@ -49,7 +50,8 @@ struct Context {
     fields: Vec<&'static str>,
     /// The innermost type, for type errors.
     owner: &'static str,
-    /// Suppresses reports of unknown and duplicate fields in subtrees that Kubernetes decodes separately and non-strictly.
+    /// Suppresses reports of unknown and duplicate fields in subtrees that Kubernetes decodes
+    /// separately and non-strictly.
     quiet: bool,
 }
 
@@ -60,37 +62,62 @@ struct Context {
 pub(crate) fn walk_text(text: &[u8], type_: &'static Type) -> Result<(Value, Findings), String> {
     let mut parser = serde_json::Deserializer::from_slice(text);
     let mut context = Context::new(Dialect::Json, type_);
-    let walked = Walk { context: &mut context, path: Path::ROOT, shape: &Shape::Any, root: Some(type_), objects: None }
-        .deserialize(&mut parser)
-        .and_then(|value| parser.end().map(|()| value))
-        .map_err(|error| go_syntax_error(&error, text))?;
+    let walked = Walk {
+        context: &mut context,
+        path: Path::ROOT,
+        shape: &Shape::Any,
+        root: Some(type_),
+        objects: None,
+    }
+    .deserialize(&mut parser)
+    .and_then(|value| parser.end().map(|()| value))
+    .map_err(|error| go_syntax_error(&error, text))?;
     match walked {
         Some(value @ Value::Object(_)) => Ok((value, context.findings)),
         other => Err(format!(
-            "json: cannot unmarshal {} into Go value of type struct {{ APIVersion string \"json:\\\"apiVersion,omitempty\\\"\"; Kind string \"json:\\\"kind,omitempty\\\"\" }}",
+            "json: cannot unmarshal {} into Go value of type struct {{ APIVersion string \
+             \"json:\\\"apiVersion,omitempty\\\"\"; Kind string \"json:\\\"kind,omitempty\\\"\" }}",
             go_value(&other.unwrap_or(Value::Null))
         )),
     }
 }
 
 /// Type-checks and normalizes an already parsed object or its metadata.
-pub(crate) fn walk_value(mut value: Value, type_: &'static Type, dialect: Dialect) -> (Value, Findings) {
-    // Keep `fieldsV1` out of the walk, which rebuilds every value: it needs no normalization and is often half of the object.
-    let pointer = if type_.field("managedFields").is_some() { "/managedFields" } else { "/metadata/managedFields" };
+pub(crate) fn walk_value(
+    mut value: Value,
+    type_: &'static Type,
+    dialect: Dialect,
+) -> (Value, Findings) {
+    // Keep `fieldsV1` out of the walk, which rebuilds every value: it needs no normalization and is
+    // often half of the object.
+    let pointer = if type_.field("managedFields").is_some() {
+        "/managedFields"
+    } else {
+        "/metadata/managedFields"
+    };
     let spared: Vec<_> = owned_sets(&mut value, pointer).map(std::mem::take).collect();
     let (mut value, findings) = walk_whole(value, type_, dialect);
     owned_sets(&mut value, pointer).zip(spared).for_each(|(place, set)| *place = set);
     (value, findings)
 }
 
-fn owned_sets<'v>(value: &'v mut Value, pointer: &str) -> impl Iterator<Item = &'v mut Map<String, Value>> {
+fn owned_sets<'v>(
+    value: &'v mut Value,
+    pointer: &str,
+) -> impl Iterator<Item = &'v mut Map<String, Value>> {
     items_mut(value, pointer).filter_map(|entry| entry.get_mut("fieldsV1")?.as_object_mut())
 }
 
 fn walk_whole(value: Value, type_: &'static Type, dialect: Dialect) -> (Value, Findings) {
     let mut context = Context::new(dialect, type_);
-    let walked =
-        Walk { context: &mut context, path: Path::ROOT, shape: &Shape::Any, root: Some(type_), objects: None }.deserialize(value);
+    let walked = Walk {
+        context: &mut context,
+        path: Path::ROOT,
+        shape: &Shape::Any,
+        root: Some(type_),
+        objects: None,
+    }
+    .deserialize(value);
     let mut findings = context.findings;
     match walked {
         Ok(Some(value)) => {
@@ -107,11 +134,17 @@ fn walk_whole(value: Value, type_: &'static Type, dialect: Dialect) -> (Value, F
     }
 }
 
-/// Like `walk_value` for a patched object, but skips the subtrees that equal those in `before`, which was normalized when stored.
-/// Most patches change only the status or a label.
-pub(crate) fn walk_changes(mut value: Value, before: &Value, type_: &'static Type, dialect: Dialect) -> (Value, Findings) {
+/// Like `walk_value` for a patched object, but skips the subtrees that equal those in `before`,
+/// which was normalized when stored. Most patches change only the status or a label.
+pub(crate) fn walk_changes(
+    mut value: Value,
+    before: &Value,
+    type_: &'static Type,
+    dialect: Dialect,
+) -> (Value, Findings) {
     let unchanged = take_unchanged(&mut value, before);
-    let unchanged_metadata = value.get_mut("metadata").map(|metadata| take_unchanged(metadata, &before["metadata"]));
+    let unchanged_metadata =
+        value.get_mut("metadata").map(|metadata| take_unchanged(metadata, &before["metadata"]));
     let (mut value, findings) = walk_value(value, type_, dialect);
     if let Some(members) = value.as_object_mut() {
         members.extend(unchanged);
@@ -127,7 +160,8 @@ fn take_unchanged(value: &mut Value, before: &Value) -> Vec<(String, Value)> {
     let mut unchanged = Vec::new();
     if let Some(members) = value.as_object_mut() {
         members.retain(|name, member| {
-            let is_unchanged = (member.is_object() || member.is_array()) && before.get(name) == Some(member);
+            let is_unchanged =
+                (member.is_object() || member.is_array()) && before.get(name) == Some(member);
             if is_unchanged {
                 unchanged.push((name.clone(), member.take()));
             }
@@ -139,7 +173,13 @@ fn take_unchanged(value: &mut Value, before: &Value) -> Vec<(String, Value)> {
 
 impl Context {
     fn new(dialect: Dialect, type_: &'static Type) -> Self {
-        Self { dialect, findings: Findings::default(), fields: Vec::new(), owner: type_.short_name(), quiet: false }
+        Self {
+            dialect,
+            findings: Findings::default(),
+            fields: Vec::new(),
+            owner: type_.short_name(),
+            quiet: false,
+        }
     }
 
     fn strict(&mut self, what: &str, path: &Path<'_>) {
@@ -198,8 +238,12 @@ impl Walk<'_> {
             return Some(value);
         }
         let Shape::Scalar(scalar) = self.shape else {
-            let is_switch = |field: &&str| matches!(*field, "additionalProperties" | "additionalItems");
-            if self.objects.is_some() && !value.is_boolean() && self.context.fields.last().is_some_and(is_switch) {
+            let is_switch =
+                |field: &&str| matches!(*field, "additionalProperties" | "additionalItems");
+            if self.objects.is_some()
+                && !value.is_boolean()
+                && self.context.fields.last().is_some_and(is_switch)
+            {
                 self.context.error(|_| "boolean or JSON schema expected".to_owned());
                 return None;
             }
@@ -211,17 +255,25 @@ impl Walk<'_> {
         };
         match convert(*scalar, value) {
             Ok(value) => Some(value),
-            Err(ScalarError::Mismatch(value)) => match (self.context.dialect, scalar, value.as_i64()) {
-                // The converter truncates to 32 bits, and validation runs on the truncated value.
-                (Dialect::Converter, Scalar::Int32, Some(number)) => Some((number as i32).into()),
-                _ => {
-                    self.context.mismatch(&value, self.shape);
-                    None
+            Err(ScalarError::Mismatch(value)) => {
+                match (self.context.dialect, scalar, value.as_i64()) {
+                    // The converter truncates to 32 bits, and validation runs on the truncated
+                    // value.
+                    (Dialect::Converter, Scalar::Int32, Some(number)) => {
+                        Some((number as i32).into())
+                    }
+                    _ => {
+                        self.context.mismatch(&value, self.shape);
+                        None
+                    }
                 }
-            },
+            }
             Err(ScalarError::Text(text)) => {
-                let is_wrapped = self.context.dialect == Dialect::Converter && *scalar == Scalar::Bytes;
-                self.context.error(|_| if is_wrapped { format!("error decoding from json: {text}") } else { text });
+                let is_wrapped =
+                    self.context.dialect == Dialect::Converter && *scalar == Scalar::Bytes;
+                self.context.error(|_| {
+                    if is_wrapped { format!("error decoding from json: {text}") } else { text }
+                });
                 None
             }
         }
@@ -236,7 +288,8 @@ impl<'de> Visitor<'de> for Walk<'_> {
     }
 
     fn visit_unit<E>(self) -> Result<Self::Value, E> {
-        let is_anything = *self.shape == Shape::Any && self.root.is_none() && self.objects.is_none();
+        let is_anything =
+            *self.shape == Shape::Any && self.root.is_none() && self.objects.is_none();
         Ok((is_anything && !self.context.fields.is_empty()).then_some(Value::Null))
     }
 
@@ -277,7 +330,13 @@ impl<'de> Visitor<'de> for Walk<'_> {
         let mut items = Vec::new();
         loop {
             let path = Path::Index(&self.path, items.len());
-            let walk = Walk { context: &mut *self.context, path, shape: item, root: None, objects: self.objects };
+            let walk = Walk {
+                context: &mut *self.context,
+                path,
+                shape: item,
+                root: None,
+                objects: self.objects,
+            };
             match sequence.next_element_seed(walk)? {
                 Some(value) => items.push(value.unwrap_or_else(|| zero(item))),
                 None => return Ok(Some(Value::Array(items))),
@@ -302,7 +361,8 @@ impl<'de> Visitor<'de> for Walk<'_> {
         match type_ {
             Some(type_) => walk_struct(self.context, &self.path, type_, &mut map),
             None => {
-                let item = if let Shape::Map(item) = self.shape { item.as_ref() } else { &Shape::Any };
+                let item =
+                    if let Shape::Map(item) = self.shape { item.as_ref() } else { &Shape::Any };
                 walk_map(self.context, &self.path, item, self.objects, &mut map)
             }
         }
@@ -319,7 +379,8 @@ fn walk_map<'de, A: MapAccess<'de>>(
     let mut members = Map::new();
     while let Some(name) = map.next_key::<String>()? {
         let path = Path::Field(outer, &name);
-        let value = map.next_value_seed(Walk { context, path, shape: item, root: None, objects })?;
+        let value =
+            map.next_value_seed(Walk { context, path, shape: item, root: None, objects })?;
         if members.contains_key(&name) {
             context.strict("duplicate", &path);
         }
@@ -356,7 +417,8 @@ fn walk_struct<'de, A: MapAccess<'de>>(
         let objects = field.objects();
         let quiet = context.quiet;
         context.quiet |= objects.is_some();
-        let value = map.next_value_seed(Walk { context, path, shape: &field.shape, root: None, objects });
+        let value =
+            map.next_value_seed(Walk { context, path, shape: &field.shape, root: None, objects });
         context.quiet = quiet;
         context.fields.truncate(depth);
         dropped |= field.closed;
@@ -392,8 +454,12 @@ fn is_kept(field: &Field, value: &Value) -> bool {
         (Shape::Scalar(_), value) => field.pointer || field.always || !is_zero(value),
         // An empty list is significant here: it clears all field ownership.
         (Shape::List(_), Value::Array(_)) if field.name == "managedFields" => true,
-        (Shape::List(_), Value::Array(items)) => field.required || field.pointer || field.null || !items.is_empty(),
-        (Shape::Map(_), Value::Object(members)) => field.required || field.null || !members.is_empty(),
+        (Shape::List(_), Value::Array(items)) => {
+            field.required || field.pointer || field.null || !items.is_empty()
+        }
+        (Shape::Map(_), Value::Object(members)) => {
+            field.required || field.null || !members.is_empty()
+        }
         _ => true,
     }
 }

@@ -12,12 +12,16 @@ use crate::{
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
-/// Returns the CEL type of a resource's objects and adds the nested types to `table`. `None` if there is no usable schema.
+/// Returns the CEL type of a resource's objects and adds the nested types to `table`. `None` if
+/// there is no usable schema.
 pub fn of(resource: &Resource, table: &mut TypeTable) -> Option<Type> {
-    let Some(served) = resource.strategy.custom() else { return resource.type_().map(|type_| built_in(type_, table)) };
+    let Some(served) = resource.strategy.custom() else {
+        return resource.type_().map(|type_| built_in(type_, table));
+    };
     let name = format!("{}.{}", resource.key.api_version(), resource.key.kind);
     let type_ = declare(served.version().schema()?, &name, true, table)?;
-    // CRD validation rules can access only two metadata fields, but admission policies can access all of them.
+    // CRD validation rules can access only two metadata fields, but admission policies can access
+    // all of them.
     let metadata = fields(schema::find(OBJECT_META)?, table);
     table.insert(format!("{name}.metadata"), metadata);
     Some(type_)

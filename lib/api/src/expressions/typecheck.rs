@@ -1,6 +1,8 @@
-//! Type checking for the status of a ValidatingAdmissionPolicy: checks its expressions against the kinds that it matches.
+//! Type checking for the status of a ValidatingAdmissionPolicy: checks its expressions against the
+//! kinds that it matches.
 //!
-//! The resulting warnings block nothing, because an object may have a field that the schema does not declare.
+//! The resulting warnings block nothing, because an object may have a field that the schema does
+//! not declare.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +34,9 @@ pub fn status(policy: &Value, served: &[&'static Resource]) -> Value {
 fn kinds(policy: &Value, served: &[&'static Resource]) -> Vec<&'static Resource> {
     let mut found: BTreeSet<(&str, &str, &str)> = BTreeSet::new();
     for rule in items(policy, "/spec/matchConstraints/resourceRules") {
-        let words = |field: &str| -> Vec<&str> { items(rule, &format!("/{field}")).filter_map(Value::as_str).collect() };
+        let words = |field: &str| -> Vec<&str> {
+            items(rule, &format!("/{field}")).filter_map(Value::as_str).collect()
+        };
         let groups = words("apiGroups");
         let versions = words("apiVersions");
         let resources = words("resources");
@@ -41,13 +45,22 @@ fn kinds(policy: &Value, served: &[&'static Resource]) -> Vec<&'static Resource>
         }
         let is_meant = |resource: &&&'static Resource| {
             let key = &resource.key;
-            groups.contains(&key.group) && versions.contains(&key.version) && resources.contains(&key.plural)
+            groups.contains(&key.group)
+                && versions.contains(&key.version)
+                && resources.contains(&key.plural)
         };
         let meant = served.iter().filter(is_meant).take(KINDS_MAX);
-        found.extend(meant.map(|resource| (resource.key.group, resource.key.version, resource.key.kind)));
+        found.extend(
+            meant.map(|resource| (resource.key.group, resource.key.version, resource.key.kind)),
+        );
     }
     let by_kind = |(group, version, kind): (&str, &str, &str)| {
-        served.iter().find(|one| one.key.group == group && one.key.version == version && one.key.kind == kind).copied()
+        served
+            .iter()
+            .find(|one| {
+                one.key.group == group && one.key.version == version && one.key.kind == kind
+            })
+            .copied()
     };
     found.into_iter().filter_map(by_kind).collect()
 }
@@ -59,9 +72,12 @@ fn scope(policy: &Value, resource: &Resource, served: &[&'static Resource]) -> O
     scope.object = declare::of(resource, &mut types)?;
     let kind = &policy["spec"]["paramKind"];
     if kind.is_object() {
-        let is_meant =
-            |one: &&&'static Resource| one.key.api_version() == text(kind, "/apiVersion") && one.key.kind == text(kind, "/kind");
-        let params = served.iter().find(is_meant).and_then(|resource| declare::of(resource, &mut types));
+        let is_meant = |one: &&&'static Resource| {
+            one.key.api_version() == text(kind, "/apiVersion")
+                && one.key.kind == text(kind, "/kind")
+        };
+        let params =
+            served.iter().find(is_meant).and_then(|resource| declare::of(resource, &mut types));
         scope.params = Some(params.unwrap_or(Type::Dyn));
     }
     scope.types = types;
@@ -75,8 +91,10 @@ fn scope(policy: &Value, resource: &Resource, served: &[&'static Resource]) -> O
 
 fn warnings(policy: &Value, served: &[&'static Resource]) -> Vec<Value> {
     let kinds = kinds(policy, served);
-    let scopes: Vec<(&Resource, Scope)> =
-        kinds.into_iter().filter_map(|resource| Some((resource, scope(policy, resource, served)?))).collect();
+    let scopes: Vec<(&Resource, Scope)> = kinds
+        .into_iter()
+        .filter_map(|resource| Some((resource, scope(policy, resource, served)?)))
+        .collect();
     let mut warnings = Vec::new();
     for (index, validation) in items(policy, "/spec/validations").enumerate() {
         for field in ["expression", "messageExpression"] {
@@ -107,12 +125,23 @@ mod tests {
     use crate::registry;
 
     fn policy(validations: Value) -> Value {
-        json!({"metadata": {"generation": 3}, "spec": {
-            "variables": [{"name": "count", "expression": "object.spec.replicas"}],
-            "validations": validations,
-            "matchConstraints": {"resourceRules": [
-                {"apiGroups": ["apps"], "apiVersions": ["v1"], "resources": ["deployments", "deployments/status", "replicasets"]},
-                {"apiGroups": ["*"], "apiVersions": ["v1"], "resources": ["pods"]}]}}})
+        json!({
+            "metadata": {"generation": 3},
+            "spec": {
+                "variables": [{"name": "count", "expression": "object.spec.replicas"}],
+                "validations": validations,
+                "matchConstraints": {
+                    "resourceRules": [
+                        {
+                            "apiGroups": ["apps"],
+                            "apiVersions": ["v1"],
+                            "resources": ["deployments", "deployments/status", "replicasets"],
+                        },
+                        {"apiGroups": ["*"], "apiVersions": ["v1"], "resources": ["pods"]},
+                    ],
+                },
+            },
+        })
     }
 
     #[test]
@@ -120,15 +149,20 @@ mod tests {
         let served = registry::with_custom(&[]);
         let good = policy(json!([
             {"expression": "variables.count > 1 && object.metadata.labels['a'] == 'b'"},
-            {"expression": "object.spec.template.spec.containers.all(c, c.image.startsWith('x') && has(c.resources.limits))",
-             "messageExpression": "string(object.metadata.creationTimestamp)"}]));
+            {
+                "expression": "object.spec.template.spec.containers.all(c, \
+                               c.image.startsWith('x') && has(c.resources.limits))",
+                "messageExpression": "string(object.metadata.creationTimestamp)",
+            },
+        ]));
         assert_eq!(status(&good, &served), json!({"observedGeneration": 3, "typeChecking": {}}));
         let bad = policy(json!([
             {"expression": "object.foo > 1", "messageExpression": "object.bar"},
             {"expression": "object.spec.strategy.type == 'Recreate'"},
             {"expression": "variables.count == 'one'"}]));
         let found = warnings(&bad, &served);
-        let fields: Vec<_> = found.iter().map(|warning| warning["fieldRef"].as_str().unwrap()).collect();
+        let fields: Vec<_> =
+            found.iter().map(|warning| warning["fieldRef"].as_str().unwrap()).collect();
         assert_eq!(
             fields,
             [
@@ -140,12 +174,21 @@ mod tests {
         );
         let words = found[0]["warning"].as_str().unwrap();
         assert!(
-            words.starts_with("apps/v1, Kind=Deployment: compilation failed: ERROR: <input>:1:7: undefined field 'foo'"),
+            words.starts_with(
+                "apps/v1, Kind=Deployment: compilation failed: ERROR: <input>:1:7: undefined \
+                 field 'foo'"
+            ),
             "{words}"
         );
         assert!(words.contains("\n\napps/v1, Kind=ReplicaSet: "), "{words}");
         let words = found[2]["warning"].as_str().unwrap();
-        assert!(words.starts_with("apps/v1, Kind=ReplicaSet: ") && !words.contains("Deployment"), "{words}");
-        assert!(found[3]["warning"].as_str().unwrap().contains("found no matching overload for '_==_'"), "{found:?}");
+        assert!(
+            words.starts_with("apps/v1, Kind=ReplicaSet: ") && !words.contains("Deployment"),
+            "{words}"
+        );
+        assert!(
+            found[3]["warning"].as_str().unwrap().contains("found no matching overload for '_==_'"),
+            "{found:?}"
+        );
     }
 }

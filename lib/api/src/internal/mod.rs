@@ -1,11 +1,14 @@
-//! Formats values in messages as Kubernetes does: as its internal types, not as the versioned types that clients send.
+//! Formats values in messages as Kubernetes does: as its internal types, not as the versioned types
+//! that clients send.
 //!
-//! kube-apiserver holds objects in unversioned types whose fields have Go names and their own order, and are present even when
-//! unset. Clients see these types when a message quotes a whole struct or shows a diff of two.
+//! kube-apiserver holds objects in unversioned types whose fields have Go names and their own
+//! order, and are present even when unset. Clients see these types when a message quotes a whole
+//! struct or shows a diff of two.
 //!
-//! The text file in this directory describes the types of v1.36, grouped by package. Each line is one field: its name, its JSON
-//! name if that is not the same name with a lowercase initial, and its shape. `*` marks a nullable field, `+` a field that is
-//! inlined into the enclosing type, and `omit` a field that is omitted when empty.
+//! The text file in this directory describes the types of v1.36, grouped by package. Each line is
+//! one field: its name, its JSON name if that is not the same name with a lowercase initial, and
+//! its shape. `*` marks a nullable field, `+` a field that is inlined into the enclosing type, and
+//! `omit` a field that is omitted when empty.
 
 use std::{borrow::Cow, collections::HashMap, sync::LazyLock};
 
@@ -16,7 +19,8 @@ const TABLE: &str = include_str!("kubernetes-1.36.txt");
 /// Number of context lines in a diff.
 const CONTEXT: usize = 3;
 /// Fields of the versioned PodSpec that the internal type stores in the pod's security context.
-const HOSTS: [&str; 5] = ["hostNetwork", "hostPID", "hostIPC", "shareProcessNamespace", "hostUsers"];
+const HOSTS: [&str; 5] =
+    ["hostNetwork", "hostPID", "hostIPC", "shareProcessNamespace", "hostUsers"];
 
 struct Field {
     name: &'static str,
@@ -27,7 +31,10 @@ struct Field {
 }
 
 static TYPES: LazyLock<HashMap<&'static str, Vec<Field>>> = LazyLock::new(|| {
-    let types = TABLE.trim_start_matches("type ").split("\ntype ").map(|text| text.split_once('\n').unwrap_or((text, "")));
+    let types = TABLE
+        .trim_start_matches("type ")
+        .split("\ntype ")
+        .map(|text| text.split_once('\n').unwrap_or((text, "")));
     types.map(|(name, fields)| (name, fields.lines().filter_map(field).collect())).collect()
 });
 
@@ -42,7 +49,8 @@ fn field(line: &'static str) -> Option<Field> {
     Some(Field { name, written, shape, omit: words.next().is_some() })
 }
 
-/// A value in Kubernetes' internal representation. Unlike JSON objects, structs preserve field order.
+/// A value in Kubernetes' internal representation. Unlike JSON objects, structs preserve field
+/// order.
 #[derive(Debug, PartialEq)]
 enum Internal {
     Scalar(Value),
@@ -53,16 +61,25 @@ enum Internal {
 impl Internal {
     fn of(shape: &str, value: &Value) -> Self {
         if let Some(inner) = shape.strip_prefix('*') {
-            return if value.is_null() { Self::Scalar(Value::Null) } else { Self::of(inner, value) };
+            return if value.is_null() {
+                Self::Scalar(Value::Null)
+            } else {
+                Self::of(inner, value)
+            };
         }
         if let Some(item) = shape.strip_prefix("[]") {
-            let items = value.as_array().map(|items| items.iter().map(|value| Self::of(item, value)).collect());
+            let items = value
+                .as_array()
+                .map(|items| items.iter().map(|value| Self::of(item, value)).collect());
             return items.map_or(Self::Scalar(Value::Null), Self::List);
         }
         if let Some(item) = shape.strip_prefix("{}") {
-            let members =
-                |map: &Map<String, Value>| map.iter().map(|(key, value)| (key.clone(), Self::of(item, value))).collect();
-            return value.as_object().map_or(Self::Scalar(Value::Null), |map| Self::Structure(members(map)));
+            let members = |map: &Map<String, Value>| {
+                map.iter().map(|(key, value)| (key.clone(), Self::of(item, value))).collect()
+            };
+            return value
+                .as_object()
+                .map_or(Self::Scalar(Value::Null), |map| Self::Structure(members(map)));
         }
         match (shape, value) {
             ("string", Value::Null) => Self::Scalar("".into()),
@@ -78,7 +95,9 @@ impl Internal {
 
     fn is_empty(&self) -> bool {
         match self {
-            Self::Scalar(value) => matches!(value, Value::Null | Value::Bool(false)) || *value == 0 || *value == "",
+            Self::Scalar(value) => {
+                matches!(value, Value::Null | Value::Bool(false)) || *value == 0 || *value == ""
+            }
             Self::List(items) => items.is_empty(),
             Self::Structure(members) => members.is_empty(),
         }
@@ -136,7 +155,8 @@ fn members(shape: &str, fields: &[Field], value: &Value) -> Vec<(String, Interna
     let mut members = Vec::with_capacity(fields.len());
     for field in fields {
         if field.name == "+" {
-            // ObjectMeta is the only inlined struct that is nested (as `metadata`) in the versioned type.
+            // ObjectMeta is the only inlined struct that is nested (as `metadata`) in the versioned
+            // type.
             let inner = if field.shape == "v1.ObjectMeta" { &value["metadata"] } else { value };
             if let Internal::Structure(inner) = Internal::of(field.shape, inner) {
                 members.extend(inner);
@@ -154,7 +174,8 @@ fn members(shape: &str, fields: &[Field], value: &Value) -> Vec<(String, Interna
     members
 }
 
-/// Converts one member of a union type. The internal type has a separate field for each alternative.
+/// Converts one member of a union type. The internal type has a separate field for each
+/// alternative.
 fn union_member(shape: &str, value: &Value) -> Internal {
     let fits = match shape.as_bytes() {
         [b'*', ..] => value.is_object(),
@@ -181,7 +202,8 @@ pub fn escape(value: &Value) -> String {
     value.to_string().replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026")
 }
 
-/// Formats a value for an error message. `shape` is a type from the table, such as `core.PodSpec` or `[]core.ServicePort`.
+/// Formats a value for an error message. `shape` is a type from the table, such as `core.PodSpec`
+/// or `[]core.ServicePort`.
 #[must_use]
 pub fn quote(shape: &str, value: &Value) -> String {
     let mut text = String::new();
@@ -218,24 +240,50 @@ mod tests {
     fn structs_are_formatted_as_kubernetes_internal_types() {
         let source = json!({"persistentVolumeName": "a<b"});
         assert_eq!(
-            quote("storage.VolumeAttachmentSpec", &json!({"attacher": "a.b", "nodeName": "n", "source": source})),
+            quote(
+                "storage.VolumeAttachmentSpec",
+                &json!({"attacher": "a.b", "nodeName": "n", "source": source})
+            ),
             r#"{"Attacher":"a.b","Source":{"PersistentVolumeName":"a\u003cb","InlineVolumeSpec":null},"NodeName":"n"}"#
         );
-        let template = quote("core.PodTemplateSpec", &json!({"metadata": {"labels": {"a": "b"}}, "spec": {"hostNetwork": true}}));
-        assert!(template.starts_with(r#"{"labels":{"a":"b"},"Spec":{"Volumes":null,"#), "{template}");
-        assert!(template.contains(r#""SecurityContext":{"HostNetwork":true,"HostPID":false,"#), "{template}");
+        let template = quote(
+            "core.PodTemplateSpec",
+            &json!({"metadata": {"labels": {"a": "b"}}, "spec": {"hostNetwork": true}}),
+        );
+        assert!(
+            template.starts_with(r#"{"labels":{"a":"b"},"Spec":{"Volumes":null,"#),
+            "{template}"
+        );
+        assert!(
+            template.contains(r#""SecurityContext":{"HostNetwork":true,"HostPID":false,"#),
+            "{template}"
+        );
         let schema = json!({"items": {"type": "string"}, "additionalProperties": false});
         let schema = quote("apiextensions.JSONSchemaProps", &schema);
-        assert!(schema.contains(r#""Items":{"Schema":{"ID":"","#) && schema.contains(r#""JSONSchemas":null}"#), "{schema}");
-        assert!(schema.contains(r#""AdditionalProperties":{"Allows":false,"Schema":null}"#), "{schema}");
+        assert!(
+            schema.contains(r#""Items":{"Schema":{"ID":"","#)
+                && schema.contains(r#""JSONSchemas":null}"#),
+            "{schema}"
+        );
+        assert!(
+            schema.contains(r#""AdditionalProperties":{"Allows":false,"Schema":null}"#),
+            "{schema}"
+        );
     }
 
     #[test]
     fn diff_includes_context_lines() {
-        let claim = |size: &str| json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}});
+        let claim = |size: &str| {
+            json!({
+                "accessModes": ["ReadWriteOnce"],
+                "resources": {"requests": {"storage": size}},
+            })
+        };
         assert_eq!(
             difference("core.PersistentVolumeClaimSpec", &claim("1Gi"), &claim("2Gi")),
-            "@@ -6,7 +6,7 @@\n  \"Resources\": {\n   \"Limits\": null,\n   \"Requests\": {\n-   \"storage\": \"1Gi\"\n+   \"storage\": \"2Gi\"\n   }\n  },\n  \"VolumeName\": \"\",\n"
+            "@@ -6,7 +6,7 @@\n  \"Resources\": {\n   \"Limits\": null,\n   \"Requests\": {\n\
+             -   \"storage\": \"1Gi\"\n\
+             +   \"storage\": \"2Gi\"\n   }\n  },\n  \"VolumeName\": \"\",\n"
         );
     }
 }

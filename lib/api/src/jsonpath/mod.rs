@@ -15,10 +15,11 @@ type Result<T, E = String> = std::result::Result<T, E>;
 /// Limit on the values that one step of a CRD's path yields.
 const VALUES_MAX: usize = 10_000;
 
-/// The path of a CRD's printer column or selectable field, such as `.status.conditions[?(@.type=="Ready")].status`.
+/// The path of a CRD's printer column or selectable field, such as
+/// `.status.conditions[?(@.type=="Ready")].status`.
 ///
-/// Unlike in a template, a quoted key is one field name, `[*]` also matches the fields of an object, slices are clamped, and a
-/// step skips the values that it does not apply to.
+/// Unlike in a template, a quoted key is one field name, `[*]` also matches the fields of an
+/// object, slices are clamped, and a step skips the values that it does not apply to.
 #[derive(Clone, Debug)]
 pub struct JsonPath(Vec<Step>);
 
@@ -31,7 +32,9 @@ impl JsonPath {
     /// The values that match the path, in order.
     #[must_use]
     pub fn find<'a>(&'a self, root: &'a Value) -> Vec<&'a Value> {
-        Evaluator { allow_missing: true, is_crd: true }.path(&self.0, vec![root]).unwrap_or_default()
+        Evaluator { allow_missing: true, is_crd: true }
+            .path(&self.0, vec![root])
+            .unwrap_or_default()
     }
 }
 
@@ -71,11 +74,18 @@ struct Evaluator {
 }
 
 impl Evaluator {
-    fn nodes<'a>(self, nodes: &'a [Node], current: &'a Value, chunks: &mut Vec<Chunk<'a>>) -> Result<()> {
+    fn nodes<'a>(
+        self,
+        nodes: &'a [Node],
+        current: &'a Value,
+        chunks: &mut Vec<Chunk<'a>>,
+    ) -> Result<()> {
         for node in nodes {
             match node {
                 Node::Text(text) => chunks.push(Chunk::Text(text)),
-                Node::Expression(path) => chunks.push(Chunk::Values(self.path(path, vec![current])?)),
+                Node::Expression(path) => {
+                    chunks.push(Chunk::Values(self.path(path, vec![current])?))
+                }
                 Node::Range(path, body) => {
                     for item in self.path(path, vec![current])? {
                         self.nodes(body, item, chunks)?;
@@ -108,7 +118,10 @@ impl Evaluator {
         match step {
             Step::Field(name) => {
                 found.extend(present.filter_map(|value| value.get(name)));
-                ensure(self.allow_missing || values.is_empty() || !found.is_empty(), format_args!("{name} is not found"))?;
+                ensure(
+                    self.allow_missing || values.is_empty() || !found.is_empty(),
+                    format_args!("{name} is not found"),
+                )?;
             }
             Step::Wildcard => found.extend(present.flat_map(children)),
             Step::Descendants => present.for_each(|value| self.descendants(value, &mut found)),
@@ -124,8 +137,11 @@ impl Evaluator {
             Step::Index(index) => {
                 for value in present {
                     let items = array(value)?;
-                    let item = position(*index, items.len()).and_then(|position| items.get(position));
-                    found.push(item.ok_or_else(|| format!("array index out of bounds: index {index}, length {}", items.len()))?);
+                    let item =
+                        position(*index, items.len()).and_then(|position| items.get(position));
+                    found.push(item.ok_or_else(|| {
+                        format!("array index out of bounds: index {index}, length {}", items.len())
+                    })?);
                 }
             }
             Step::Slice { start, end, step } => {
@@ -147,7 +163,8 @@ impl Evaluator {
     }
 
     fn descendants<'a>(self, value: &'a Value, found: &mut Vec<&'a Value>) {
-        let is_included = if self.is_crd { found.len() <= VALUES_MAX } else { children(value).next().is_some() };
+        let is_included =
+            if self.is_crd { found.len() <= VALUES_MAX } else { children(value).next().is_some() };
         if is_included {
             found.push(value);
             children(value).for_each(|child| self.descendants(child, found));
@@ -158,16 +175,29 @@ impl Evaluator {
         let length = items.len();
         if self.is_crd {
             let clamp = |bound| position(bound, length).unwrap_or(0).min(length);
-            return Ok(items.get(start.map_or(0, clamp)..end.map_or(length, clamp)).unwrap_or_default());
+            return Ok(items
+                .get(start.map_or(0, clamp)..end.map_or(length, clamp))
+                .unwrap_or_default());
         }
-        let bounds = position(start.unwrap_or(0), length).zip(end.map_or(Some(length), |end| position(end, length)));
-        let slice = bounds.and_then(|(start, end)| if start == end { Some(&items[..0]) } else { items.get(start..end) });
+        let bounds = position(start.unwrap_or(0), length)
+            .zip(end.map_or(Some(length), |end| position(end, length)));
+        let slice =
+            bounds.and_then(
+                |(start, end)| if start == end { Some(&items[..0]) } else { items.get(start..end) },
+            );
         slice.ok_or_else(|| format!("array index out of bounds: length {length}"))
     }
 
-    fn accepts(self, item: &Value, left: &[Step], comparison: Option<&(Operator, Vec<Step>)>) -> Result<bool> {
+    fn accepts(
+        self,
+        item: &Value,
+        left: &[Step],
+        comparison: Option<&(Operator, Vec<Step>)>,
+    ) -> Result<bool> {
         let left = self.path(left, vec![item]);
-        let Some((operator, right)) = comparison else { return Ok(left.is_ok_and(|values| !values.is_empty())) };
+        let Some((operator, right)) = comparison else {
+            return Ok(left.is_ok_and(|values| !values.is_empty()));
+        };
         let order = match (&left?[..], &self.path(right, vec![item])?[..]) {
             ([], _) | (_, []) => return Ok(false),
             ([left, ..], [right, ..]) if self.is_crd => match compare(left, right) {
@@ -201,7 +231,11 @@ fn compare(left: &Value, right: &Value) -> Option<Ordering> {
 }
 
 fn children(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten().chain(value.as_object().into_iter().flat_map(|fields| fields.values()))
+    value
+        .as_array()
+        .into_iter()
+        .flatten()
+        .chain(value.as_object().into_iter().flat_map(|fields| fields.values()))
 }
 
 fn array(value: &Value) -> Result<&[Value]> {
@@ -223,9 +257,17 @@ mod tests {
     #[test]
     fn crd_paths_select_matching_values() {
         let object = json!({
-            "spec": {"replicas": 3, "ports": [{"port": 80, "name": "a"}, {"port": 81, "name": "b"}]},
+            "spec": {
+                "replicas": 3,
+                "ports": [{"port": 80, "name": "a"}, {"port": 81, "name": "b"}],
+            },
             "metadata": {"annotations": {"a.b/c": "x"}},
-            "status": {"conditions": [{"type": "Synced", "status": "False"}, {"type": "Ready", "status": "True"}]},
+            "status": {
+                "conditions": [
+                    {"type": "Synced", "status": "False"},
+                    {"type": "Ready", "status": "True"},
+                ],
+            },
         });
         for (path, expected) in [
             (".spec.replicas", json!([3])),
@@ -248,17 +290,30 @@ mod tests {
             (".status.conditions[?(@.type=='Ready' && @.status=='True')]", json!([])),
             (".spec..name", json!(["a", "b"])),
         ] {
-            let found: Vec<Value> = JsonPath::parse(path).unwrap().find(&object).into_iter().cloned().collect();
+            let found: Vec<Value> =
+                JsonPath::parse(path).unwrap().find(&object).into_iter().cloned().collect();
             assert_eq!(Value::Array(found), expected, "{path}");
         }
-        assert!(JsonPath::parse(".a[").is_err() && JsonPath::parse(".a[x]").is_err() && JsonPath::parse(". b").is_err());
-        assert!(JsonPath::parse(&[".a", &"[?(@".repeat(100_000), &")]".repeat(100_000)].concat()).is_err());
+        assert!(
+            JsonPath::parse(".a[").is_err()
+                && JsonPath::parse(".a[x]").is_err()
+                && JsonPath::parse(". b").is_err()
+        );
+        assert!(
+            JsonPath::parse(&[".a", &"[?(@".repeat(100_000), &")]".repeat(100_000)].concat())
+                .is_err()
+        );
     }
 
     #[test]
     fn union_in_a_crd_path_yields_a_bounded_number_of_values() {
         let list = Value::from(vec![0; 1000]);
-        let count = |copies: usize| JsonPath::parse(&format!("[{}]", vec!["*"; copies].join(","))).unwrap().find(&list).len();
+        let count = |copies: usize| {
+            JsonPath::parse(&format!("[{}]", vec!["*"; copies].join(",")))
+                .unwrap()
+                .find(&list)
+                .len()
+        };
         assert_eq!((count(2), count(1000)), (2000, VALUES_MAX + 1000));
     }
 }

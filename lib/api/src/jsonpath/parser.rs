@@ -62,7 +62,8 @@ pub fn template(source: &str) -> Result<Vec<Node>> {
 pub fn crd_path(source: &str) -> Result<Path> {
     let source = source.trim();
     let source = source.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(source);
-    let mut parser = Parser { rest: source.strip_prefix(['$', '@']).unwrap_or(source), is_crd: true };
+    let mut parser =
+        Parser { rest: source.strip_prefix(['$', '@']).unwrap_or(source), is_crd: true };
     let path = parser.path(0)?;
     parser.next().map_or(Ok(path), |character| Err(format!("unexpected character {character:?}")))
 }
@@ -79,7 +80,9 @@ impl<'a> Parser<'a> {
     }
 
     fn take_while(&mut self, accept: impl Fn(char) -> bool) -> &'a str {
-        let (taken, rest) = self.rest.split_at(self.rest.find(|character| !accept(character)).unwrap_or(self.rest.len()));
+        let (taken, rest) = self
+            .rest
+            .split_at(self.rest.find(|character| !accept(character)).unwrap_or(self.rest.len()));
         self.rest = rest;
         taken
     }
@@ -103,7 +106,8 @@ impl<'a> Parser<'a> {
                 continue;
             }
             self.skip_spaces();
-            let (is_range, is_end) = if self.eat("range") { (true, false) } else { (false, self.eat("end")) };
+            let (is_range, is_end) =
+                if self.eat("range") { (true, false) } else { (false, self.eat("end")) };
             let path = self.path(depth)?;
             match self.next() {
                 Some('}') => {}
@@ -114,7 +118,11 @@ impl<'a> Parser<'a> {
                 ensure(depth > 0, "not in range, nothing to end")?;
                 break;
             }
-            nodes.push(if is_range { Node::Range(path, self.nodes(depth + 1)?) } else { Node::Expression(path) });
+            nodes.push(if is_range {
+                Node::Range(path, self.nodes(depth + 1)?)
+            } else {
+                Node::Expression(path)
+            });
         }
         Ok(nodes)
     }
@@ -132,7 +140,10 @@ impl<'a> Parser<'a> {
             }
             if self.eat("..") {
                 let field = self.field(depth);
-                ensure(!self.is_crd || field.is_some() || self.rest.starts_with('['), "empty field name")?;
+                ensure(
+                    !self.is_crd || field.is_some() || self.rest.starts_with('['),
+                    "empty field name",
+                )?;
                 path.push(Step::Descendants);
                 path.extend(field);
             } else if self.eat(".") {
@@ -141,7 +152,9 @@ impl<'a> Parser<'a> {
                 path.push(self.filter(depth + 1, ")]")?);
             } else if self.eat("[") {
                 path.push(self.subscripts(depth + 1)?);
-            } else if let Some(step) = if self.is_crd { self.field(depth) } else { self.literal()?.map(Step::Literal) } {
+            } else if let Some(step) =
+                if self.is_crd { self.field(depth) } else { self.literal()?.map(Step::Literal) }
+            {
                 path.push(step);
             } else {
                 return Ok(path);
@@ -153,8 +166,9 @@ impl<'a> Parser<'a> {
     fn field(&mut self, depth: usize) -> Option<Step> {
         let delimiters = if self.is_crd { ".[]{}()" } else { ".[]{}(),$@<>=!'\"" };
         let mut name = String::new();
-        while self.rest.starts_with(|character: char| !character.is_whitespace() && !delimiters.contains(character))
-            && (depth == 0 || !OPERATORS.iter().any(|(token, _)| self.rest.starts_with(token)))
+        while self.rest.starts_with(|character: char| {
+            !character.is_whitespace() && !delimiters.contains(character)
+        }) && (depth == 0 || !OPERATORS.iter().any(|(token, _)| self.rest.starts_with(token)))
         {
             self.eat("\\");
             name.extend(self.next());
@@ -170,8 +184,13 @@ impl<'a> Parser<'a> {
         match self.rest.chars().next() {
             Some(quote @ ('"' | '\'')) => self.string(quote).map(|text| Some(text.into())),
             Some('0'..='9' | '-' | '+') => {
-                let number = self.take_while(|character| character.is_ascii_digit() || "+-.".contains(character));
-                let parsed = number.parse::<i64>().map(Value::from).or_else(|_| number.parse::<f64>().map(Value::from));
+                let number = self.take_while(|character| {
+                    character.is_ascii_digit() || "+-.".contains(character)
+                });
+                let parsed = number
+                    .parse::<i64>()
+                    .map(Value::from)
+                    .or_else(|_| number.parse::<f64>().map(Value::from));
                 parsed.map_err(|_| format!("cannot parse number {number}")).map(Some)
             }
             Some(first) if first.is_alphabetic() => match self.take_while(char::is_alphanumeric) {
@@ -184,13 +203,17 @@ impl<'a> Parser<'a> {
     }
 
     fn string(&mut self, quote: char) -> Result<String> {
-        // In a CRD, only a quote before a delimiter ends the string, so a column with the unsupported `&&` is empty, not dropped.
-        let is_delimited = |rest: &str| rest.trim_start().starts_with([')', ']', ',', '<', '>', '=', '!']);
+        // In a CRD, only a quote before a delimiter ends the string, so a column with the
+        // unsupported `&&` is empty, not dropped.
+        let is_delimited =
+            |rest: &str| rest.trim_start().starts_with([')', ']', ',', '<', '>', '=', '!']);
         self.next();
         let mut text = String::new();
         loop {
             text.push(match self.next().ok_or("unterminated quoted string")? {
-                character if character == quote && (!self.is_crd || is_delimited(self.rest)) => return Ok(text),
+                character if character == quote && (!self.is_crd || is_delimited(self.rest)) => {
+                    return Ok(text);
+                }
                 '\\' => self.escape()?,
                 character => character,
             });
@@ -208,8 +231,13 @@ impl<'a> Parser<'a> {
             'U' => (self.rest, 8, 16),
             '0'..='3' => (start, 3, 8),
             _ => {
-                let named = "abfnrtv\\'\"".chars().zip("\x07\x08\x0c\n\r\t\x0b\\'\"".chars()).find(|pair| pair.0 == name);
-                return named.map(|pair| pair.1).ok_or_else(|| format!("invalid escape sequence \\{name}"));
+                let named = "abfnrtv\\'\""
+                    .chars()
+                    .zip("\x07\x08\x0c\n\r\t\x0b\\'\"".chars())
+                    .find(|pair| pair.0 == name);
+                return named
+                    .map(|pair| pair.1)
+                    .ok_or_else(|| format!("invalid escape sequence \\{name}"));
             }
         };
         let character = digits.split_at_checked(length).and_then(|(digits, rest)| {
@@ -227,7 +255,9 @@ impl<'a> Parser<'a> {
             vec![Step::Literal(self.string(quote)?.into())]
         } else {
             let text = self.take_while(|character| !"<>=!)".contains(character));
-            vec![Step::Literal(serde_json::from_str(text).map_err(|_| format!("unrecognized operand {text}"))?)]
+            vec![Step::Literal(
+                serde_json::from_str(text).map_err(|_| format!("unrecognized operand {text}"))?,
+            )]
         };
         self.skip_spaces();
         Ok(path)
@@ -236,7 +266,9 @@ impl<'a> Parser<'a> {
     fn filter(&mut self, depth: usize, terminator: &str) -> Result<Step> {
         let left = self.operand(depth)?;
         let operator = OPERATORS.into_iter().find(|(token, _)| self.eat(token));
-        let comparison = operator.map(|(_, operator)| self.operand(depth).map(|right| (operator, right))).transpose()?;
+        let comparison = operator
+            .map(|(_, operator)| self.operand(depth).map(|right| (operator, right)))
+            .transpose()?;
         ensure(self.eat(terminator), "unterminated filter")?;
         Ok(Step::Filter(left, comparison))
     }
@@ -265,7 +297,8 @@ impl<'a> Parser<'a> {
                 return Ok(vec![self.filter(depth, ")")?]);
             }
         } else if let Some(quote) = ["'", "\""].into_iter().find(|quote| self.eat(quote)) {
-            // As in kubectl, a quoted key is itself a path: its dots separate fields unless they are escaped.
+            // As in kubectl, a quoted key is itself a path: its dots separate fields unless they
+            // are escaped.
             let key = self.take_while(|character| !quote.starts_with(character));
             let mut parser = Parser { rest: &format!(".{key}"), is_crd: false };
             let path = parser.path(depth)?;
@@ -274,14 +307,22 @@ impl<'a> Parser<'a> {
         }
         let text = self.take_while(|character| !matches!(character, ',' | ']')).trim();
         let invalid = || format!("invalid array index {text}");
-        let bounds = if text == "*" { ":" } else { text }.split(':').map(|bound| if self.is_crd { bound.trim() } else { bound });
-        let bounds = bounds.map(|bound| (!bound.is_empty()).then(|| bound.parse::<i64>()).transpose());
+        let bounds = if text == "*" { ":" } else { text }
+            .split(':')
+            .map(|bound| if self.is_crd { bound.trim() } else { bound });
+        let bounds =
+            bounds.map(|bound| (!bound.is_empty()).then(|| bound.parse::<i64>()).transpose());
         let step = match bounds.collect::<Result<Vec<_>, _>>().map_err(|_| invalid())?[..] {
             [index] => Step::Index(index.unwrap_or(0)),
             [start, end] | [start, end, None] => Step::Slice { start, end, step: 1 },
-            [start, end, Some(step)] => {
-                Step::Slice { start, end, step: usize::try_from(step).ok().filter(|step| *step > 0).ok_or("step must be > 0")? }
-            }
+            [start, end, Some(step)] => Step::Slice {
+                start,
+                end,
+                step: usize::try_from(step)
+                    .ok()
+                    .filter(|step| *step > 0)
+                    .ok_or("step must be > 0")?,
+            },
             _ => return Err(invalid()),
         };
         Ok(vec![step])

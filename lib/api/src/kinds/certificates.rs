@@ -48,7 +48,8 @@ const USAGES: &[&str] = &[
 const SECONDS_MIN: i64 = 600;
 const LEGACY_SIGNER: &str = "kubernetes.io/legacy-unknown";
 const DOMAIN_BYTES_MAX: usize = 253;
-/// The maximum length of a domain, a slash, and a path that consists of a DNS label and a DNS subdomain.
+/// The maximum length of a domain, a slash, and a path that consists of a DNS label and a DNS
+/// subdomain.
 const SIGNER_BYTES_MAX: usize = DOMAIN_BYTES_MAX + 1 + 253 + 63 + 1;
 /// Conditions that can be set only through the `approval` subresource.
 const DECISIONS: [&str; 2] = ["Approved", "Denied"];
@@ -65,7 +66,8 @@ pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
         check_signer(&spec.get("signerName"), errors);
         let seconds = spec.get("expirationSeconds");
         if seconds.number().is_some_and(|number| number < SECONDS_MIN) {
-            seconds.invalid("may not specify a duration less than 600 seconds (10 minutes)", errors);
+            seconds
+                .invalid("may not specify a duration less than 600 seconds (10 minutes)", errors);
         }
         check_conditions(object, errors);
     },
@@ -77,7 +79,10 @@ pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
         check_conditions(new, errors);
         check_changes(new, old, errors);
         // Signers must not approve or deny through `/status`: that requires a separate permission.
-        for type_ in DECISIONS.into_iter().filter(|type_| of_type(new, type_).count() > of_type(old, type_).count()) {
+        for type_ in DECISIONS
+            .into_iter()
+            .filter(|type_| of_type(new, type_).count() > of_type(old, type_).count())
+        {
             let detail = format!("updates may not add a condition of type {type_:?}");
             At::root(new).get("status.conditions").forbidden(detail, errors);
         }
@@ -121,8 +126,9 @@ pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
     ..Kind::WITH_STATUS
 };
 
-/// Whether base64 `text` holds exactly one PEM block, a CSR. Surrounding text, such as from `openssl req -text`, is ignored. PEM
-/// parsers differ in which of several blocks they pick, and the approver must see the one that gets signed.
+/// Whether base64 `text` holds exactly one PEM block, a CSR. Surrounding text, such as from
+/// `openssl req -text`, is ignored. PEM parsers differ in which of several blocks they pick, and
+/// the approver must see the one that gets signed.
 fn is_request(text: &str) -> bool {
     const BEGIN: &str = "-----BEGIN ";
     let pem = BASE64_STANDARD.decode(text).unwrap_or_default();
@@ -135,14 +141,18 @@ fn is_request(text: &str) -> bool {
     })
 }
 
-/// Prepares an update through `/approval`: restores the spec and every status field except the conditions.
+/// Prepares an update through `/approval`: restores the spec and every status field except the
+/// conditions.
 fn approve(_part: &str, new: &mut Value, old: &Value) {
     let conditions = new.at("/status/conditions").cloned();
     keep(new, old, "spec");
     keep(new, old, "status");
     match conditions {
         Some(conditions) => new["status"]["conditions"] = conditions,
-        None => new["status"].as_object_mut().into_iter().for_each(|status| drop(status.remove("conditions"))),
+        None => new["status"]
+            .as_object_mut()
+            .into_iter()
+            .for_each(|status| drop(status.remove("conditions"))),
     }
 }
 
@@ -150,11 +160,13 @@ fn of_type<'a>(object: &'a Value, type_: &str) -> impl Iterator<Item = &'a Value
     items(object, "/status/conditions").filter(move |condition| condition["type"] == *type_)
 }
 
-/// Restores the stored `Approved` and `Denied` conditions, so that a status update cannot modify them.
+/// Restores the stored `Approved` and `Denied` conditions, so that a status update cannot modify
+/// them.
 fn keep_decision(new: &mut Value, old: &Value) {
     for type_ in DECISIONS {
         if of_type(new, type_).count() == of_type(old, type_).count() {
-            let sent = items_mut(new, "/status/conditions").filter(|condition| condition["type"] == type_);
+            let sent =
+                items_mut(new, "/status/conditions").filter(|condition| condition["type"] == type_);
             sent.zip(of_type(old, type_)).for_each(|(sent, made)| sent.clone_from(made));
         }
     }
@@ -163,7 +175,8 @@ fn keep_decision(new: &mut Value, old: &Value) {
 /// Fills in missing `lastUpdateTime` and `lastTransitionTime` fields of conditions.
 fn set_condition_timestamps(new: &mut Value, old: &Value, now: Timestamp) {
     let now = json!(meta::time(now));
-    for condition in items_mut(new, "/status/conditions").filter(|condition| condition.is_object()) {
+    for condition in items_mut(new, "/status/conditions").filter(|condition| condition.is_object())
+    {
         if condition["lastUpdateTime"].is_null() {
             condition["lastUpdateTime"] = now.clone();
         }
@@ -183,10 +196,14 @@ fn check_usages(usages: &At<'_>, errors: &mut Errors) {
     }
     usages.each().for_each(|usage| usage.one_of(USAGES, errors));
     let mut seen = BTreeSet::new();
-    usages.each().filter(|usage| !seen.insert(usage.text())).for_each(|usage| usage.duplicate(errors));
+    usages
+        .each()
+        .filter(|usage| !seen.insert(usage.text()))
+        .for_each(|usage| usage.duplicate(errors));
 }
 
-/// Validates a signer name: a domain and a path, each of dot-separated labels. Errors quote only the invalid part.
+/// Validates a signer name: a domain and a path, each of dot-separated labels. Errors quote only
+/// the invalid part.
 fn check_signer(at: &At<'_>, errors: &mut Errors) {
     let signer = at.text();
     if signer == LEGACY_SIGNER {
@@ -195,15 +212,23 @@ fn check_signer(at: &At<'_>, errors: &mut Errors) {
     if !at.must_be_set(errors) {
         return;
     }
-    let Some((domain, path)) = signer.split_once('/').filter(|(_, path)| !path.contains('/')) else {
-        return at.invalid("must be a fully qualified domain and path of the form 'example.com/signer-name'", errors);
+    let Some((domain, path)) = signer.split_once('/').filter(|(_, path)| !path.contains('/'))
+    else {
+        return at.invalid(
+            "must be a fully qualified domain and path of the form 'example.com/signer-name'",
+            errors,
+        );
     };
     if domain.len() > DOMAIN_BYTES_MAX {
         errors.push(FieldError::too_long(&at.path, DOMAIN_BYTES_MAX));
     }
     check_labels(at, domain, names::dns_label, errors);
     if !domain.contains('.') {
-        at.quote(&json!(domain), "should be a domain with at least two segments separated by dots", errors);
+        at.quote(
+            &json!(domain),
+            "should be a domain with at least two segments separated by dots",
+            errors,
+        );
     }
     check_labels(at, path, names::dns_subdomain, errors);
     if signer.len() > SIGNER_BYTES_MAX {
@@ -214,7 +239,8 @@ fn check_signer(at: &At<'_>, errors: &mut Errors) {
 fn check_labels(at: &At<'_>, part: &str, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
     let mut labels = part.split('.').map(|label| (label, rule(label)));
     let Some((label, reasons)) = labels.find(|(_, reasons)| !reasons.is_empty()) else { return };
-    let tell = |reason| at.quote(&json!(part), format!("validating label {label:?}: {reason}"), errors);
+    let tell =
+        |reason| at.quote(&json!(part), format!("validating label {label:?}: {reason}"), errors);
     reasons.into_iter().for_each(tell);
 }
 
@@ -230,7 +256,8 @@ fn check_conditions(object: &Value, errors: &mut Errors) {
         } else {
             status.required_one_of(&["False", "True", "Unknown"], errors);
         }
-        if DECISIONS.contains(&type_.text()) && *decided.get_or_insert(type_.text()) != type_.text() {
+        if DECISIONS.contains(&type_.text()) && *decided.get_or_insert(type_.text()) != type_.text()
+        {
             at.quote(type_.value, "Approved and Denied conditions are mutually exclusive", errors);
         }
     }
@@ -246,7 +273,9 @@ fn check_changes(new: &Value, old: &Value, errors: &mut Errors) {
 }
 
 fn state(object: &Value) -> String {
-    let has = |type_: &str| items(object, "/status/conditions").any(|condition| condition["type"] == type_);
+    let has = |type_: &str| {
+        items(object, "/status/conditions").any(|condition| condition["type"] == type_)
+    };
     let mut state = if has("Denied") {
         "Denied"
     } else if has("Approved") {
@@ -290,13 +319,21 @@ mod tests {
     #[test]
     fn approval_changes_conditions_and_nothing_else() {
         let old = json!({"spec": {"signerName": "a.b/c"}, "status": {"certificate": "x"}});
-        let mut new =
-            json!({"spec": {"signerName": "d.e/f"}, "status": {"conditions": [{"type": "Approved", "status": "True"}]}});
+        let mut new = json!({
+            "spec": {"signerName": "d.e/f"},
+            "status": {"conditions": [{"type": "Approved", "status": "True"}]},
+        });
         CERTIFICATE_SIGNING_REQUEST.prepare_for_part_update("approval", &mut new, &old);
         assert_eq!((&new["spec"], &new["status"]["certificate"]), (&old["spec"], &json!("x")));
-        assert_eq!(CERTIFICATE_SIGNING_REQUEST.validate_part_update("approval", &new, &old), vec![]);
+        assert_eq!(
+            CERTIFICATE_SIGNING_REQUEST.validate_part_update("approval", &new, &old),
+            vec![]
+        );
         assert_eq!(state(&new), "Approved,Issued");
-        assert_eq!(CERTIFICATE_SIGNING_REQUEST.validate_part_update("approval", &old, &new).len(), 1);
+        assert_eq!(
+            CERTIFICATE_SIGNING_REQUEST.validate_part_update("approval", &old, &new).len(),
+            1
+        );
     }
 
     #[test]
@@ -307,21 +344,33 @@ mod tests {
             let mut new = with(conditions);
             CERTIFICATE_SIGNING_REQUEST.complete_status(&mut new, old, Timestamp::UNIX_EPOCH);
             let errors = CERTIFICATE_SIGNING_REQUEST.validate_status_update(&new, old);
-            (new["status"]["conditions"][0].clone(), errors.iter().map(ToString::to_string).collect::<Vec<_>>())
+            (
+                new["status"]["conditions"][0].clone(),
+                errors.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            )
         };
         let approved = json!({"type": "Approved", "status": "True", "reason": "Mine"});
-        let refused = "status.conditions: Forbidden: updates may not add a condition of type \"Approved\"";
+        let refused =
+            "status.conditions: Forbidden: updates may not add a condition of type \"Approved\"";
         assert_eq!(update(json!([approved]), &with(json!([]))).1, [refused]);
-        let old = with(
-            json!([{"type": "Approved", "status": "True", "reason": "Theirs", "lastUpdateTime": NOW, "lastTransitionTime": NOW}]),
-        );
+        let old = with(json!([{
+            "type": "Approved",
+            "status": "True",
+            "reason": "Theirs",
+            "lastUpdateTime": NOW,
+            "lastTransitionTime": NOW,
+        }]));
         assert_eq!(
             update(json!([approved]), &old),
             (old["status"]["conditions"][0].clone(), vec![]),
             "the stored Approved condition is preserved"
         );
-        let (failed, errors) = update(json!([{"type": "Failed", "status": "True"}]), &with(json!([])));
-        assert_eq!((&failed["lastUpdateTime"], &failed["lastTransitionTime"], errors), (&json!(NOW), &json!(NOW), vec![]));
+        let (failed, errors) =
+            update(json!([{"type": "Failed", "status": "True"}]), &with(json!([])));
+        assert_eq!(
+            (&failed["lastUpdateTime"], &failed["lastTransitionTime"], errors),
+            (&json!(NOW), &json!(NOW), vec![])
+        );
     }
 
     #[test]
@@ -332,8 +381,16 @@ mod tests {
             errors.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         assert_eq!(error_of("issuers.cert-manager.io/ns.name"), Vec::<String>::new());
-        assert_eq!(error_of("a/b"), ["s: Invalid value: \"a\": should be a domain with at least two segments separated by dots"]);
-        assert!(error_of("A.b/c")[0].starts_with("s: Invalid value: \"A.b\": validating label \"A\": "));
+        assert_eq!(
+            error_of("a/b"),
+            [
+                "s: Invalid value: \"a\": should be a domain with at least two segments separated by \
+              dots"
+            ]
+        );
+        assert!(
+            error_of("A.b/c")[0].starts_with("s: Invalid value: \"A.b\": validating label \"A\": ")
+        );
         assert_eq!(error_of("a.b/c/d").len(), 1);
     }
 }

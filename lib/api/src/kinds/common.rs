@@ -16,7 +16,12 @@ pub const NAME: Column = Column {
 pub const AGE: Column = column("Age", "string", 0, "Time since the object was created.");
 
 /// Defines a table column with no format.
-pub const fn column(name: &'static str, type_: &'static str, priority: i32, description: &'static str) -> Column {
+pub const fn column(
+    name: &'static str,
+    type_: &'static str,
+    priority: i32,
+    description: &'static str,
+) -> Column {
     Column { name, type_, format: "", priority, description }
 }
 
@@ -37,7 +42,8 @@ pub fn default(object: &mut Map<String, Value>, field: &str, value: impl Into<Va
     }
 }
 
-/// Sets a string field if it is absent or empty. Some fields are serialized even when they are empty.
+/// Sets a string field if it is absent or empty. Some fields are serialized even when they are
+/// empty.
 pub fn default_text(object: &mut Map<String, Value>, field: &str, value: &str) {
     if object.get(field).is_none_or(|text| text == "") {
         object.insert(field.to_owned(), value.into());
@@ -58,6 +64,7 @@ pub fn joined(parts: impl IntoIterator<Item = String>) -> String {
 
 /// Formats a map as `a=b,c=d`, or as `<none>` if it is empty.
 pub fn map_text(value: Option<&Value>) -> String {
-    let pair = |(key, value): (&String, &Value)| format!("{key}={}", value.as_str().unwrap_or_default());
+    let pair =
+        |(key, value): (&String, &Value)| format!("{key}={}", value.as_str().unwrap_or_default());
     joined(value.and_then(Value::as_object).into_iter().flatten().map(pair))
 }

@@ -23,13 +23,23 @@ impl Strategy for ConfigMapStrategy {
         for field in ["data", "binaryData"] {
             validate_keys(object, field, &mut errors);
         }
-        let both = object["data"].as_object().into_iter().flatten().filter(|(key, _)| object["binaryData"].get(key).is_some());
-        errors.extend(
-            both.map(|(key, _)| {
-                FieldError::invalid(format!("data[{key}]"), &json!(key), "duplicate of key present in binaryData")
-            }),
-        );
-        let data = object["data"].as_object().into_iter().flatten().filter_map(|(_, value)| value.as_str());
+        let both = object["data"]
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter(|(key, _)| object["binaryData"].get(key).is_some());
+        errors.extend(both.map(|(key, _)| {
+            FieldError::invalid(
+                format!("data[{key}]"),
+                &json!(key),
+                "duplicate of key present in binaryData",
+            )
+        }));
+        let data = object["data"]
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter_map(|(_, value)| value.as_str());
         if data.map(str::len).sum::<usize>() + bytes_of(object, "binaryData") > BYTES_MAX {
             // The error applies to the whole object, so Kubernetes reports an empty field path.
             errors.push(FieldError::too_long("[]", BYTES_MAX));
@@ -41,11 +51,17 @@ impl Strategy for ConfigMapStrategy {
         let mut errors = Vec::new();
         if old["immutable"] == json!(true) {
             if new["immutable"] != json!(true) {
-                errors.push(FieldError::forbidden("immutable", "field is immutable when `immutable` is set"));
+                errors.push(FieldError::forbidden(
+                    "immutable",
+                    "field is immutable when `immutable` is set",
+                ));
             }
             for field in ["data", "binaryData"] {
                 if new.get(field) != old.get(field) {
-                    errors.push(FieldError::forbidden(field, format!("{IMMUTABLE} when `immutable` is set")));
+                    errors.push(FieldError::forbidden(
+                        field,
+                        format!("{IMMUTABLE} when `immutable` is set"),
+                    ));
                 }
             }
         }
@@ -69,8 +85,14 @@ pub(super) fn count_keys(object: &Value, fields: &[&str]) -> usize {
 
 /// Total decoded size of the base64 values in a map.
 pub(super) fn bytes_of(object: &Value, field: &str) -> usize {
-    let values = object[field].as_object().into_iter().flatten().filter_map(|(_, value)| value.as_str());
-    values.map(|text| (text.len() / 4 * 3).saturating_sub(text.bytes().rev().take_while(|byte| *byte == b'=').count())).sum()
+    let values =
+        object[field].as_object().into_iter().flatten().filter_map(|(_, value)| value.as_str());
+    values
+        .map(|text| {
+            (text.len() / 4 * 3)
+                .saturating_sub(text.bytes().rev().take_while(|byte| *byte == b'=').count())
+        })
+        .sum()
 }
 
 /// Checks that the keys of the map in `field` are valid ConfigMap keys.
@@ -91,8 +113,12 @@ mod tests {
     #[test]
     fn total_size_is_limited_to_one_mebibyte() {
         // Four base64 characters encode three bytes.
-        let map =
-            |text: usize, letters: usize| json!({"data": {"a": "x".repeat(text)}, "binaryData": {"b": "A".repeat(letters)}});
+        let map = |text: usize, letters: usize| {
+            json!({
+                "data": {"a": "x".repeat(text)},
+                "binaryData": {"b": "A".repeat(letters)},
+            })
+        };
         assert_eq!(ConfigMapStrategy.validate(&map(BYTES_MAX - 3000, 4000)), vec![]);
         let found = ConfigMapStrategy.validate(&map(BYTES_MAX - 2999, 4000));
         assert_eq!(found[0].to_string(), "[]: Too long: may not be more than 1048576 bytes");

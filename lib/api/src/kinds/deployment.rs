@@ -62,7 +62,11 @@ impl Strategy for DeploymentStrategy {
         let mut errors = Vec::new();
         validate::not_negative(object, "/spec/replicas", &mut errors);
         if validate::workload_selector(object, &mut errors) {
-            errors.extend(validate_lasting_template(&object["spec"]["template"], "spec.template", "ReplicaSet"));
+            errors.extend(validate_lasting_template(
+                &object["spec"]["template"],
+                "spec.template",
+                "ReplicaSet",
+            ));
         }
         validate_strategy(&object["spec"]["strategy"], &mut errors);
         for field in ["minReadySeconds", "revisionHistoryLimit", "progressDeadlineSeconds"] {
@@ -73,7 +77,11 @@ impl Strategy for DeploymentStrategy {
         let ready = spec["minReadySeconds"].as_i64().unwrap_or(0);
         if deadline.is_some_and(|deadline| deadline <= ready) {
             let detail = "must be greater than minReadySeconds";
-            errors.push(FieldError::invalid("spec.progressDeadlineSeconds", &spec["progressDeadlineSeconds"], detail));
+            errors.push(FieldError::invalid(
+                "spec.progressDeadlineSeconds",
+                &spec["progressDeadlineSeconds"],
+                detail,
+            ));
         }
         errors
     }
@@ -101,7 +109,12 @@ impl Strategy for DeploymentStrategy {
         ];
         let status = At::root(new).get("status");
         let mut errors = Vec::new();
-        status::check_replicas(&status, COUNTS, &["updatedReplicas", "readyReplicas", "availableReplicas"], &mut errors);
+        status::check_replicas(
+            &status,
+            COUNTS,
+            &["updatedReplicas", "readyReplicas", "availableReplicas"],
+            &mut errors,
+        );
         status::check_collisions(new, old, &mut errors);
         errors
     }
@@ -110,7 +123,8 @@ impl Strategy for DeploymentStrategy {
         true
     }
 
-    // Annotation changes increment the generation, because annotations are copied to the ReplicaSets.
+    // Annotation changes increment the generation, because annotations are copied to the
+    // ReplicaSets.
     fn counted_metadata(&self) -> Option<&'static str> {
         Some("annotations")
     }
@@ -140,7 +154,8 @@ impl Strategy for DeploymentStrategy {
 /// The Containers, Images and Selector cells of a workload.
 pub(super) fn template_cells(object: &Value) -> [Value; 3] {
     let containers = |field: &str| {
-        let text = items(object, "/spec/template/spec/containers").map(|container| text(container, field).to_owned());
+        let text = items(object, "/spec/template/spec/containers")
+            .map(|container| text(container, field).to_owned());
         json!(joined(text))
     };
     [containers("/name"), containers("/image"), json!(selector_text(&object["spec"]["selector"]))]
@@ -149,10 +164,13 @@ pub(super) fn template_cells(object: &Value) -> [Value; 3] {
 /// Formats a label selector, sorted by key.
 pub(super) fn selector_text(selector: &Value) -> String {
     let pairs = selector["matchLabels"].as_object().into_iter().flatten();
-    let pairs = pairs.map(|(key, value)| (key.as_str(), format!("{key}={}", value.as_str().unwrap_or_default())));
+    let pairs = pairs.map(|(key, value)| {
+        (key.as_str(), format!("{key}={}", value.as_str().unwrap_or_default()))
+    });
     let expression = |expression| {
         let key = text(expression, "/key");
-        let mut values: Vec<&str> = items(expression, "/values").filter_map(Value::as_str).collect();
+        let mut values: Vec<&str> =
+            items(expression, "/values").filter_map(Value::as_str).collect();
         values.sort_unstable();
         let values = values.join(",");
         let text = match text(expression, "/operator") {
@@ -163,7 +181,8 @@ pub(super) fn selector_text(selector: &Value) -> String {
         };
         (key, text)
     };
-    let mut all: Vec<_> = pairs.chain(items(selector, "/matchExpressions").map(expression)).collect();
+    let mut all: Vec<_> =
+        pairs.chain(items(selector, "/matchExpressions").map(expression)).collect();
     all.sort_by_key(|(key, _)| *key);
     joined(all.into_iter().map(|(_, text)| text))
 }
@@ -178,7 +197,8 @@ fn validate_strategy(strategy: &Value, errors: &mut Vec<FieldError>) {
         }
         "RollingUpdate" => {
             let rolling = At::new(&strategy["rollingUpdate"], "spec.strategy.rollingUpdate");
-            let [unavailable, surge] = ["maxUnavailable", "maxSurge"].map(|field| rolling.get(field));
+            let [unavailable, surge] =
+                ["maxUnavailable", "maxSurge"].map(|field| rolling.get(field));
             unavailable.count_or_percent(errors);
             surge.count_or_percent(errors);
             if unavailable.counts_nothing() && surge.counts_nothing() {
@@ -186,7 +206,10 @@ fn validate_strategy(strategy: &Value, errors: &mut Vec<FieldError>) {
             }
             unavailable.at_most_all(errors);
         }
-        _ => errors.push(validate::unknown_strategy(&At::new(strategy, "spec.strategy"), &["Recreate", "RollingUpdate"])),
+        _ => errors.push(validate::unknown_strategy(
+            &At::new(strategy, "spec.strategy"),
+            &["Recreate", "RollingUpdate"],
+        )),
     }
 }
 
@@ -195,8 +218,16 @@ mod tests {
     use super::*;
 
     fn deployment() -> Value {
-        let mut object = json!({"metadata": {"name": "nginx"}, "spec": {"selector": {"matchLabels": {"app": "nginx"}},
-            "template": {"metadata": {"labels": {"app": "nginx"}}, "spec": {"containers": [{"name": "nginx", "image": "nginx:1.21"}]}}}});
+        let mut object = json!({
+            "metadata": {"name": "nginx"},
+            "spec": {
+                "selector": {"matchLabels": {"app": "nginx"}},
+                "template": {
+                    "metadata": {"labels": {"app": "nginx"}},
+                    "spec": {"containers": [{"name": "nginx", "image": "nginx:1.21"}]},
+                },
+            },
+        });
         DeploymentStrategy.set_defaults(&mut object);
         object
     }
@@ -206,7 +237,10 @@ mod tests {
         let object = deployment();
         assert_eq!(
             object["spec"]["strategy"],
-            json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": "25%", "maxUnavailable": "25%"}})
+            json!({
+                "type": "RollingUpdate",
+                "rollingUpdate": {"maxSurge": "25%", "maxUnavailable": "25%"},
+            })
         );
         assert_eq!(object["spec"]["template"]["spec"]["restartPolicy"], "Always");
         assert!(object["spec"]["template"]["spec"].get("enableServiceLinks").is_none());
@@ -216,32 +250,45 @@ mod tests {
     #[test]
     fn validation_errors_match_kubernetes() {
         for (pointer, value, message) in [
-            ("/spec/replicas", json!(-1), "spec.replicas: Invalid value: -1: must be greater than or equal to 0"),
+            (
+                "/spec/replicas",
+                json!(-1),
+                "spec.replicas: Invalid value: -1: must be greater than or equal to 0",
+            ),
             (
                 "/spec/template/metadata/labels",
                 json!({"app": "other"}),
-                "spec.template.metadata.labels: Invalid value: {\"app\":\"other\"}: `selector` does not match template `labels`",
+                "spec.template.metadata.labels: Invalid value: {\"app\":\"other\"}: `selector` \
+                 does not match template `labels`",
             ),
             (
                 "/spec/strategy/rollingUpdate/maxSurge",
                 json!("+5%"),
-                "spec.strategy.rollingUpdate.maxSurge: Invalid value: \"+5%\": a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')",
+                "spec.strategy.rollingUpdate.maxSurge: Invalid value: \"+5%\": a valid percent \
+                 string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', \
+                 regex used for validation is '[0-9]+%')",
             ),
         ] {
             let mut object = deployment();
             if let Some(field) = object.pointer_mut(pointer) {
                 *field = value;
             }
-            let errors: Vec<_> = DeploymentStrategy.validate(&object).iter().map(ToString::to_string).collect();
+            let errors: Vec<_> =
+                DeploymentStrategy.validate(&object).iter().map(ToString::to_string).collect();
             assert_eq!(errors, [message]);
         }
     }
 
     #[test]
     fn formatted_selector_is_sorted_by_key() {
-        let selector = json!({"matchLabels": {"app": "web"}, "matchExpressions": [
-            {"key": "tier", "operator": "In", "values": ["front", "back"]}, {"key": "a", "operator": "Exists"},
-            {"key": "old", "operator": "DoesNotExist"}]});
+        let selector = json!({
+            "matchLabels": {"app": "web"},
+            "matchExpressions": [
+                {"key": "tier", "operator": "In", "values": ["front", "back"]},
+                {"key": "a", "operator": "Exists"},
+                {"key": "old", "operator": "DoesNotExist"},
+            ],
+        });
         assert_eq!(selector_text(&selector), "a,app=web,!old,tier in (back,front)");
         assert_eq!(selector_text(&json!({})), "<none>");
     }

@@ -103,7 +103,11 @@ fn check_domain(domain: &At<'_>, errors: &mut Errors) {
     if !whole.is_empty() {
         domain.quote(&json!(name), whole.join(","), errors);
     } else if !name.contains('.') {
-        domain.quote(&json!(name), "should be a domain with at least two segments separated by dots", errors);
+        domain.quote(
+            &json!(name),
+            "should be a domain with at least two segments separated by dots",
+            errors,
+        );
     } else if let Some((part, reasons)) = parts.find(|(_, reasons)| !reasons.is_empty()) {
         domain.quote(&json!(part), reasons.join(","), errors);
     }
@@ -202,9 +206,17 @@ impl Strategy for EndpointSliceStrategy {
             Some(number) => number.to_string(),
             None => port["name"].as_str().unwrap_or("*").to_owned(),
         });
-        let addresses = items(object, "/endpoints").flat_map(|endpoint| items(endpoint, "/addresses")).filter_map(Value::as_str);
+        let addresses = items(object, "/endpoints")
+            .flat_map(|endpoint| items(endpoint, "/addresses"))
+            .filter_map(Value::as_str);
         let addresses = first_few(addresses.map(str::to_owned));
-        vec![name(object), json!(text(object, "/addressType")), json!(first_few(ports)), json!(addresses), age(object, now)]
+        vec![
+            name(object),
+            json!(text(object, "/addressType")),
+            json!(first_few(ports)),
+            json!(addresses),
+            age(object, now),
+        ]
     }
 }
 
@@ -214,23 +226,50 @@ mod tests {
 
     #[test]
     fn addresses_must_match_address_type() {
-        let slice = |kind: &str, address: &str| json!({"addressType": kind, "endpoints": [{"addresses": [address]}]});
+        let slice = |kind: &str, address: &str| {
+            json!({
+                "addressType": kind,
+                "endpoints": [{"addresses": [address]}],
+            })
+        };
         for (kind, address, wanted) in [
             ("IPv4", "10.0.0.1", None),
-            ("IPv4", "10.0.0.01", Some("[0]: Invalid value: \"10.0.0.01\": must not have leading 0s")),
-            ("IPv4", "::ffff:10.0.0.1", Some("[0]: Invalid value: \"::ffff:10.0.0.1\": must not be an IPv4-mapped IPv6 address")),
+            (
+                "IPv4",
+                "10.0.0.01",
+                Some("[0]: Invalid value: \"10.0.0.01\": must not have leading 0s"),
+            ),
+            (
+                "IPv4",
+                "::ffff:10.0.0.1",
+                Some(
+                    "[0]: Invalid value: \"::ffff:10.0.0.1\": must not be an IPv4-mapped IPv6 \
+                     address",
+                ),
+            ),
             ("IPv4", "fd00::1", Some(": Invalid value: \"fd00::1\": must be an IPv4 address")),
-            ("IPv6", "FD00::1", Some("[0]: Invalid value: \"FD00::1\": must be in canonical form (\"fd00::1\")")),
+            (
+                "IPv6",
+                "FD00::1",
+                Some("[0]: Invalid value: \"FD00::1\": must be in canonical form (\"fd00::1\")"),
+            ),
             ("FQDN", "example.com.", None),
             (
                 "FQDN",
                 "example",
-                Some("[0]: Invalid value: \"example\": should be a domain with at least two segments separated by dots"),
+                Some(
+                    "[0]: Invalid value: \"example\": should be a domain with at least two \
+                     segments separated by dots",
+                ),
             ),
         ] {
             let slice = slice(kind, address);
-            let errors: Vec<_> = EndpointSliceStrategy.validate(&slice).iter().map(ToString::to_string).collect();
-            let wanted: Vec<_> = wanted.map(|wanted| format!("endpoints[0].addresses{wanted}")).into_iter().collect();
+            let errors: Vec<_> =
+                EndpointSliceStrategy.validate(&slice).iter().map(ToString::to_string).collect();
+            let wanted: Vec<_> = wanted
+                .map(|wanted| format!("endpoints[0].addresses{wanted}"))
+                .into_iter()
+                .collect();
             assert_eq!(errors, wanted);
             assert_eq!(
                 EndpointSliceStrategy.validate_update(&slice, &slice),
@@ -242,7 +281,8 @@ mod tests {
 
     #[test]
     fn deprecated_topology_is_kept_only_while_endpoints_are_unchanged() {
-        let endpoint = |address: &str| json!({"addresses": [address], "deprecatedTopology": {"zone": "a"}});
+        let endpoint =
+            |address: &str| json!({"addresses": [address], "deprecatedTopology": {"zone": "a"}});
         let slice = |address: &str| json!({"endpoints": [endpoint(address)]});
         let is_there = |slice: &Value| slice["endpoints"][0].get("deprecatedTopology").is_some();
         let mut new = slice("10.0.0.1");

@@ -36,7 +36,8 @@ const MESSAGE_MAX: usize = 1024;
 /// The strategy for core/v1 Events.
 pub struct EventStrategy;
 
-/// Additional validation for events with `eventTime`, which require a reporter, an action and a reason.
+/// Additional validation for events with `eventTime`, which require a reporter, an action and a
+/// reason.
 fn check_new_form(event: &At<'_>, errors: &mut Errors) {
     event.must_have(&["reportingComponent"], errors);
     event.get("reportingComponent").validate_with(names::qualified_name, errors);
@@ -49,7 +50,11 @@ fn check_new_form(event: &At<'_>, errors: &mut Errors) {
         }
     }
     if event.get("message").len() > MESSAGE_MAX {
-        event.get("message").quote(&json!(""), format!("can have at most {MESSAGE_MAX} characters"), errors);
+        event.get("message").quote(
+            &json!(""),
+            format!("can have at most {MESSAGE_MAX} characters"),
+            errors,
+        );
     }
 }
 
@@ -70,7 +75,9 @@ fn check_created(event: &At<'_>, errors: &mut Errors) {
     if !matches!(type_.text(), "Normal" | "Warning") {
         type_.quote(&json!(""), format!("has invalid value: {}", type_.text()), errors);
     }
-    for field in ["firstTimestamp", "lastTimestamp", "count", "source"].map(|field| event.get(field)) {
+    for field in
+        ["firstTimestamp", "lastTimestamp", "count", "source"].map(|field| event.get(field))
+    {
         if field.is_set() && *field.value != json!(0) && *field.value != json!({}) {
             field.quote(&json!(""), "needs to be unset", errors);
         }
@@ -167,7 +174,8 @@ impl Strategy for EventStrategy {
 
     fn field_value(&self, object: &Value, path: &str) -> String {
         match path {
-            // Events written through `events.k8s.io` have a reporting controller instead of a source.
+            // Events written through `events.k8s.io` have a reporting controller instead of a
+            // source.
             "source" => [text(object, "/source/component"), text(object, "/reportingComponent")]
                 .into_iter()
                 .find(|component| !component.is_empty())
@@ -182,17 +190,27 @@ impl Strategy for EventStrategy {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        // `events.k8s.io` events use different fields for time and source, and record repetitions in `series`.
-        let either = |fields: [&str; 2]| fields.map(|field| text(object, field)).into_iter().find(|text| !text.is_empty());
+        // `events.k8s.io` events use different fields for time and source, and record repetitions
+        // in `series`.
+        let either = |fields: [&str; 2]| {
+            fields.map(|field| text(object, field)).into_iter().find(|text| !text.is_empty())
+        };
         let first = either(["/firstTimestamp", "/eventTime"]).unwrap_or_default();
         let (last, count) = match object.get("series") {
             Some(series) => (text(series, "/lastObservedTime"), &series["count"]),
             None => (either(["/lastTimestamp"; 2]).unwrap_or(first), &object["count"]),
         };
-        let count = count.as_i64().filter(|count| *count > 0 || object.get("series").is_some()).unwrap_or(1);
-        let involved =
-            [text(object, "/involvedObject/kind").to_lowercase().as_str(), text(object, "/involvedObject/name")].join("/");
-        let component = either(["/source/component", "/reportingComponent"]).unwrap_or_default().to_owned();
+        let count = count
+            .as_i64()
+            .filter(|count| *count > 0 || object.get("series").is_some())
+            .unwrap_or(1);
+        let involved = [
+            text(object, "/involvedObject/kind").to_lowercase().as_str(),
+            text(object, "/involvedObject/name"),
+        ]
+        .join("/");
+        let component =
+            either(["/source/component", "/reportingComponent"]).unwrap_or_default().to_owned();
         let source = either(["/source/host", "/reportingInstance"])
             .map_or_else(|| component.clone(), |host| format!("{component}, {host}"));
         vec![
@@ -216,18 +234,30 @@ mod tests {
 
     #[test]
     fn table_shows_count_and_last_seen_from_series() {
-        let event = json!({"metadata": {"name": "a"}, "eventTime": "2026-01-01T00:00:00.000000Z", "involvedObject": {"kind": "Pod"},
-            "reportingComponent": "example.com/watcher", "reportingInstance": "one",
-            "series": {"count": 5, "lastObservedTime": "2026-01-01T00:04:00.000000Z"}});
+        let event = json!({
+            "metadata": {"name": "a"},
+            "eventTime": "2026-01-01T00:00:00.000000Z",
+            "involvedObject": {"kind": "Pod"},
+            "reportingComponent": "example.com/watcher",
+            "reportingInstance": "one",
+            "series": {"count": 5, "lastObservedTime": "2026-01-01T00:04:00.000000Z"},
+        });
         let cells = EventStrategy.cells(&event, "2026-01-01T00:05:00Z".parse().unwrap_or_default());
-        assert_eq!((&cells[0], &cells[3], &cells[5]), (&json!("60s"), &json!("pod"), &json!("example.com/watcher, one")));
+        assert_eq!(
+            (&cells[0], &cells[3], &cells[5]),
+            (&json!("60s"), &json!("pod"), &json!("example.com/watcher, one"))
+        );
         assert_eq!((&cells[7], &cells[8]), (&json!("5m"), &json!(5)));
     }
 
     #[test]
     fn events_api_update_may_change_only_series() {
-        let event =
-            json!({"metadata": {"name": "a"}, "eventTime": "2026-01-01T00:00:00.000000Z", "type": "Normal", "reason": "x"});
+        let event = json!({
+            "metadata": {"name": "a"},
+            "eventTime": "2026-01-01T00:00:00.000000Z",
+            "type": "Normal",
+            "reason": "x",
+        });
         assert_eq!(NEW_EVENT.validate_version(&event, None), vec![]);
         let mut counted = event.clone();
         counted["series"] = json!({"count": 1, "lastObservedTime": "2026-01-01T00:00:01.000000Z"});

@@ -1,4 +1,5 @@
-//! The gang scheduling API: PodGroup, Workload, the pod's `schedulingGroup` and the annotation of Jobs.
+//! The gang scheduling API: PodGroup, Workload, the pod's `schedulingGroup` and the annotation of
+//! Jobs.
 
 use serde_json::{Value, json};
 
@@ -13,7 +14,8 @@ use crate::{
     object::text,
 };
 
-/// Annotation that makes a Job's pods one gang: `true` for all that run in parallel, or the gang's minimum.
+/// Annotation that makes a Job's pods one gang: `true` for all that run in parallel, or the gang's
+/// minimum.
 pub const JOB_ANNOTATION: &str = "kontiki.io/gang";
 /// Type of the condition that the scheduler sets on a PodGroup.
 pub const SCHEDULED: &str = "PodGroupScheduled";
@@ -29,8 +31,12 @@ pub(super) static POD_GROUP: Kind = Kind {
         }
         check_policy(&spec, errors);
     },
-    validate_update: |new, old, errors| check_immutable(["spec.podGroupTemplateRef", "spec.schedulingPolicy"], new, old, errors),
-    validate_status: |new, _old, errors| status::check_conditions(&At::root(new).get("status.conditions"), errors),
+    validate_update: |new, old, errors| {
+        check_immutable(["spec.podGroupTemplateRef", "spec.schedulingPolicy"], new, old, errors)
+    },
+    validate_status: |new, _old, errors| {
+        status::check_conditions(&At::root(new).get("status.conditions"), errors)
+    },
     columns: &[
         NAME,
         column("Policy", "string", 0, "Scheduling policy: Basic or Gang."),
@@ -39,9 +45,13 @@ pub(super) static POD_GROUP: Kind = Kind {
         AGE,
     ],
     cells: |object, now| {
-        let policy = if object["spec"]["schedulingPolicy"]["gang"].is_object() { "Gang" } else { "Basic" };
-        let workload = object["spec"]["podGroupTemplateRef"]["workload"]["workloadName"].as_str().unwrap_or("<none>");
-        let scheduled = items(object, "/status/conditions").find(|condition| condition["type"] == SCHEDULED);
+        let policy =
+            if object["spec"]["schedulingPolicy"]["gang"].is_object() { "Gang" } else { "Basic" };
+        let workload = object["spec"]["podGroupTemplateRef"]["workload"]["workloadName"]
+            .as_str()
+            .unwrap_or("<none>");
+        let scheduled =
+            items(object, "/status/conditions").find(|condition| condition["type"] == SCHEDULED);
         let status = scheduled.map_or("Pending", |condition| text(condition, "/reason"));
         vec![name(object), json!(policy), json!(workload), json!(status), age(object, now)]
     },
@@ -50,7 +60,8 @@ pub(super) static POD_GROUP: Kind = Kind {
 
 pub(super) static WORKLOAD: Kind = Kind {
     validate: |object, errors| {
-        let [controller, templates] = ["spec.controllerRef", "spec.podGroupTemplates"].map(|field| At::root(object).get(field));
+        let [controller, templates] = ["spec.controllerRef", "spec.podGroupTemplates"]
+            .map(|field| At::root(object).get(field));
         if controller.is_set() {
             controller.get("apiGroup").named(names::dns_subdomain, errors);
             controller.get("kind").must_be_named(names::path_segment, errors);
@@ -70,7 +81,9 @@ pub(super) static WORKLOAD: Kind = Kind {
             check_policy(&template, errors);
         }
     },
-    validate_update: |new, old, errors| check_immutable(["spec.controllerRef", "spec.podGroupTemplates"], new, old, errors),
+    validate_update: |new, old, errors| {
+        check_immutable(["spec.controllerRef", "spec.podGroupTemplates"], new, old, errors)
+    },
     ..Kind::NEW
 };
 
@@ -95,15 +108,21 @@ fn check_policy(spec: &At<'_>, errors: &mut Errors) {
         ("schedulingConstraints", "use pod affinity"),
     ] {
         if spec.get(field).is_set() {
-            spec.get(field).forbidden(format!("is not supported on a group; {remedy} on the pods"), errors);
+            spec.get(field)
+                .forbidden(format!("is not supported on a group; {remedy} on the pods"), errors);
         }
     }
 }
 
-/// Parses [`JOB_ANNOTATION`] into an upper bound of the gang's minimum. `None` for `false` and for an invalid value.
+/// Parses [`JOB_ANNOTATION`] into an upper bound of the gang's minimum. `None` for `false` and for
+/// an invalid value.
 #[must_use]
 pub fn job_minimum(annotation: &str) -> Option<i64> {
-    if annotation == "true" { Some(i64::MAX) } else { annotation.parse().ok().filter(|count| *count > 0) }
+    if annotation == "true" {
+        Some(i64::MAX)
+    } else {
+        annotation.parse().ok().filter(|count| *count > 0)
+    }
 }
 
 fn annotation<'a>(job: &At<'a>) -> At<'a> {
@@ -120,8 +139,12 @@ pub(super) fn check_job(job: &At<'_>, old: &Value, errors: &mut Errors) {
     let parallelism = job.get("spec.parallelism").number().unwrap_or(1);
     match job_minimum(own.text()) {
         None => own.invalid("must be true, false or a positive number of pods", errors),
-        Some(minimum) if minimum > parallelism && own.text() != "true" => own.invalid("must not exceed parallelism", errors),
-        _ if !gates::gang_scheduling() => own.forbidden("requires servers with --enable-gang-scheduling", errors),
+        Some(minimum) if minimum > parallelism && own.text() != "true" => {
+            own.invalid("must not exceed parallelism", errors)
+        }
+        _ if !gates::gang_scheduling() => {
+            own.forbidden("requires servers with --enable-gang-scheduling", errors)
+        }
         _ if job.get("spec.template.spec.schedulingGroup").is_set() => {
             own.forbidden("may not be set if the pod template has a schedulingGroup", errors);
         }
@@ -129,7 +152,8 @@ pub(super) fn check_job(job: &At<'_>, old: &Value, errors: &mut Errors) {
     }
 }
 
-/// Validates [`JOB_ANNOTATION`] on a write of a Job. It is immutable, because existing pods cannot join or leave a group.
+/// Validates [`JOB_ANNOTATION`] on a write of a Job. It is immutable, because existing pods cannot
+/// join or leave a group.
 pub(super) fn check_job_write(new: &Value, old: Option<&Value>, errors: &mut Errors) {
     match old {
         Some(old) => annotation(&At::root(new)).immutable(&annotation(&At::root(old)), errors),
@@ -137,8 +161,8 @@ pub(super) fn check_job_write(new: &Value, old: Option<&Value>, errors: &mut Err
     }
 }
 
-/// Restores the immutable `schedulingGroup` of the pod spec at `pointer`. With the gate off the decoder drops it, which would
-/// make every update of an object that has it invalid.
+/// Restores the immutable `schedulingGroup` of the pod spec at `pointer`. With the gate off the
+/// decoder drops it, which would make every update of an object that has it invalid.
 pub(super) fn keep_scheduling_group(new: &mut Value, old: &Value, pointer: &str) {
     if !gates::gang_scheduling()
         && let Some(old) = old.pointer(pointer).filter(|spec| spec.get("schedulingGroup").is_some())
@@ -162,21 +186,42 @@ mod tests {
             (json!({"schedulingPolicy": {}}), "spec.schedulingPolicy"),
             (json!({"schedulingPolicy": gang(0)}), "spec.schedulingPolicy.gang.minCount"),
             (json!({"schedulingPolicy": gang(1), "priority": 1}), "spec.priority"),
-            (json!({"schedulingPolicy": gang(1), "podGroupTemplateRef": {}}), "spec.podGroupTemplateRef.workload"),
+            (
+                json!({"schedulingPolicy": gang(1), "podGroupTemplateRef": {}}),
+                "spec.podGroupTemplateRef.workload",
+            ),
         ] {
-            let fields: String = POD_GROUP.validate(&json!({"spec": spec})).into_iter().map(|error| error.field).collect();
+            let fields: String = POD_GROUP
+                .validate(&json!({"spec": spec}))
+                .into_iter()
+                .map(|error| error.field)
+                .collect();
             assert_eq!(fields, expected);
         }
         let template = json!({"name": "a", "schedulingPolicy": gang(1)});
-        let errors = |count: usize| WORKLOAD.validate(&json!({"spec": {"podGroupTemplates": vec![&template; count]}})).len();
+        let errors = |count: usize| {
+            WORKLOAD.validate(&json!({"spec": {"podGroupTemplates": vec![&template; count]}})).len()
+        };
         assert_eq!([0, 1, 2].map(errors), [1, 0, 1]);
     }
 
     #[test]
     fn without_the_gate_new_gangs_are_rejected_and_existing_jobs_stay_writable() {
-        let job = |value: &str| json!({"metadata": {"annotations": {JOB_ANNOTATION: value}}, "spec": {"template": {"spec": {}}}});
-        for (value, expected) in [("true", "--enable-gang-scheduling"), ("0", "positive number"), ("2", "exceed parallelism")] {
-            assert!(JOB.validate_version(&job(value), None)[0].to_string().contains(expected), "{value}");
+        let job = |value: &str| {
+            json!({
+                "metadata": {"annotations": {JOB_ANNOTATION: value}},
+                "spec": {"template": {"spec": {}}},
+            })
+        };
+        for (value, expected) in [
+            ("true", "--enable-gang-scheduling"),
+            ("0", "positive number"),
+            ("2", "exceed parallelism"),
+        ] {
+            assert!(
+                JOB.validate_version(&job(value), None)[0].to_string().contains(expected),
+                "{value}"
+            );
         }
         let mut new = job("true");
         let mut old = job("true");

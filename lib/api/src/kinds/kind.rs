@@ -1,7 +1,8 @@
-//! A table-driven strategy: most kinds need only a few flags, a few functions and a list of columns.
+//! A table-driven strategy: most kinds need only a few flags, a few functions and a list of
+//! columns.
 //!
-//! A kind sets what is specific to it and takes the rest from [`Kind::NEW`]. Its functions push errors into one list and are
-//! pure.
+//! A kind sets what is specific to it and takes the rest from [`Kind::NEW`]. Its functions push
+//! errors into one list and are pure.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -14,7 +15,8 @@ use crate::{
     strategy::{Column, Strategy, selected_text},
 };
 
-/// The flags and hooks that define a kind's strategy. Hooks that take two objects receive the new one first, then the old one.
+/// The flags and hooks that define a kind's strategy. Hooks that take two objects receive the new
+/// one first, then the old one.
 pub struct Kind {
     /// Whether the object has a status that only `/status` changes.
     pub status: bool,
@@ -27,7 +29,8 @@ pub struct Kind {
     pub defaults: fn(&mut Value),
     /// Prepares an object for creation, after its status has been reset.
     pub create: fn(&mut Value, Timestamp),
-    /// Prepares an update, such as by restoring read-only fields. Runs after the old status has been restored.
+    /// Prepares an update, such as by restoring read-only fields. Runs after the old status has
+    /// been restored.
     pub update: fn(&mut Value, &Value),
     /// Validation on create and, unless `validated_once` is set, on update.
     pub validate: fn(&Value, &mut Errors),
@@ -38,9 +41,11 @@ pub struct Kind {
     /// Fills in fields omitted from a status update.
     pub complete_status: fn(&mut Value, &Value, Timestamp),
     pub validate_status: fn(&Value, &Value, &mut Errors),
-    /// Restores the fields that an update through the named subresource (other than status) may not change.
+    /// Restores the fields that an update through the named subresource (other than status) may not
+    /// change.
     pub part: fn(&str, &mut Value, &Value),
-    /// Fills in fields omitted from a non-status update. The first argument is the subresource name.
+    /// Fills in fields omitted from a non-status update. The first argument is the subresource
+    /// name.
     pub complete_update: fn(&str, &mut Value, &Value, Timestamp),
     /// Validates an update through the named subresource (other than status).
     pub validate_part: fn(&str, &Value, &Value, &mut Errors),
@@ -57,7 +62,8 @@ pub struct Kind {
     pub rank: fn(&Value) -> i64,
     /// Returns the warnings for a write. The old object is `None` on create.
     pub warnings: fn(&Value, Option<&Value>) -> Vec<String>,
-    /// Validation that applies only to writes through this API version. Receives the objects in the storage version.
+    /// Validation that applies only to writes through this API version. Receives the objects in the
+    /// storage version.
     pub validate_version: fn(&Value, Option<&Value>, &mut Errors),
 }
 
@@ -216,7 +222,12 @@ mod tests {
     #[test]
     fn field_selector_values_are_converted_to_strings() {
         let object = json!({"spec": {"type": "x", "unschedulable": true, "count": 3}});
-        for (path, value) in [("spec.type", "x"), ("spec.unschedulable", "true"), ("spec.count", "3"), ("spec.none", "")] {
+        for (path, value) in [
+            ("spec.type", "x"),
+            ("spec.unschedulable", "true"),
+            ("spec.count", "3"),
+            ("spec.none", ""),
+        ] {
             assert_eq!(selected_text(&object, path), value);
         }
     }

@@ -10,7 +10,8 @@ use crate::{
     strategy::{Column, Strategy},
 };
 
-const COLUMNS: &[Column] = &[NAME, column("Holder", "string", 0, "Identity of the lease holder."), AGE];
+const COLUMNS: &[Column] =
+    &[NAME, column("Holder", "string", 0, "Identity of the lease holder."), AGE];
 
 pub struct LeaseStrategy;
 
@@ -20,7 +21,11 @@ impl Strategy for LeaseStrategy {
         for (field, rule) in [("leaseDurationSeconds", 1), ("leaseTransitions", 0)] {
             let value = &object["spec"][field];
             if value.as_i64().is_some_and(|number| number < rule) {
-                let detail = if rule == 1 { "must be greater than 0" } else { "must be greater than or equal to 0" };
+                let detail = if rule == 1 {
+                    "must be greater than 0"
+                } else {
+                    "must be greater than or equal to 0"
+                };
                 errors.push(FieldError::invalid(format!("spec.{field}"), value, detail));
             }
         }

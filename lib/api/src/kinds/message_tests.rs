@@ -16,17 +16,45 @@ fn create_errors(version: &str, kind: &str, mut object: Value) -> Vec<String> {
 #[test]
 fn validation_messages_match_kube_apiserver() {
     let rbac = "rbac.authorization.k8s.io/v1";
-    let role = |name: &str| json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": name});
+    let role = |name: &str| {
+        json!({
+            "apiGroup": "rbac.authorization.k8s.io",
+            "kind": "ClusterRole",
+            "name": name,
+        })
+    };
     let account = |name: &str| json!([{"kind": "ServiceAccount", "namespace": "n", "name": name}]);
-    let subdomain = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
-    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
-    let workload =
-        |field: &str| json!({"spec": {"selector": {"matchLabels": {"a": "b"}}, "template": template, field: {"type": "Foo"}}});
+    let subdomain = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric \
+                     characters, '-' or '.', and must start and end with an alphanumeric character \
+                     (e.g. 'example.com', regex used for validation is \
+                     '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
+    let template = json!({
+        "metadata": {"labels": {"a": "b"}},
+        "spec": {"containers": [{"name": "c", "image": "i"}]},
+    });
+    let workload = |field: &str| {
+        json!({
+            "spec": {
+                "selector": {"matchLabels": {"a": "b"}},
+                "template": template,
+                field: {"type": "Foo"},
+            },
+        })
+    };
     let queuing = json!({"queues": 0, "handSize": 0, "queueLengthLimit": 0});
-    let level = |response: Value| json!({"spec": {"type": "Limited", "limited": {"limitResponse": response}}});
+    let level = |response: Value| {
+        json!({
+            "spec": {"type": "Limited", "limited": {"limitResponse": response}},
+        })
+    };
     let port = |name: &str| json!({"name": name, "port": 80});
     let cases = [
-        (rbac, "ClusterRoleBinding", json!({"roleRef": role("a/b")}), vec!["roleRef.name: Invalid value: \"a/b\": may not contain '/'".to_owned()]),
+        (
+            rbac,
+            "ClusterRoleBinding",
+            json!({"roleRef": role("a/b")}),
+            vec!["roleRef.name: Invalid value: \"a/b\": may not contain '/'".to_owned()],
+        ),
         (
             rbac,
             "RoleBinding",
@@ -37,33 +65,65 @@ fn validation_messages_match_kube_apiserver() {
             "apps/v1",
             "Deployment",
             workload("strategy"),
-            vec!["spec.strategy: Unsupported value: {\"Type\":\"Foo\",\"RollingUpdate\":null}: supported values: \"Recreate\", \"RollingUpdate\"".to_owned()],
+            vec![
+                "spec.strategy: Unsupported value: {\"Type\":\"Foo\",\"RollingUpdate\":null}: \
+                 supported values: \"Recreate\", \"RollingUpdate\""
+                    .to_owned(),
+            ],
         ),
         (
             "apps/v1",
             "DaemonSet",
             workload("updateStrategy"),
-            vec!["spec.updateStrategy: Unsupported value: {\"Type\":\"Foo\",\"RollingUpdate\":null}: supported values: \"RollingUpdate\", \"OnDelete\"".to_owned()],
+            vec![
+                "spec.updateStrategy: Unsupported value: \
+                 {\"Type\":\"Foo\",\"RollingUpdate\":null}: supported values: \"RollingUpdate\", \
+                 \"OnDelete\""
+                    .to_owned(),
+            ],
         ),
-        ("flowcontrol.apiserver.k8s.io/v1", "PriorityLevelConfiguration", level(json!({"type": "Queue", "queuing": queuing})), vec![]),
+        (
+            "flowcontrol.apiserver.k8s.io/v1",
+            "PriorityLevelConfiguration",
+            level(json!({"type": "Queue", "queuing": queuing})),
+            vec![],
+        ),
         (
             "flowcontrol.apiserver.k8s.io/v1",
             "PriorityLevelConfiguration",
             level(json!({})),
-            vec!["spec.limited.limitResponse.type: Unsupported value: \"\": supported values: \"Queue\", \"Reject\"".to_owned()],
+            vec![
+                "spec.limited.limitResponse.type: Unsupported value: \"\": supported values: \
+                 \"Queue\", \"Reject\""
+                    .to_owned(),
+            ],
         ),
         (
             "networking.k8s.io/v1",
             "Ingress",
-            json!({"spec": {"defaultBackend": {"service": {"name": "s", "port": {"number": 80}}}, "tls": [{"hosts": [""]}]}}),
+            json!({
+                "spec": {
+                    "defaultBackend": {"service": {"name": "s", "port": {"number": 80}}},
+                    "tls": [{"hosts": [""]}],
+                },
+            }),
             vec![format!("spec.tls[0].hosts[0]: Invalid value: \"\": {subdomain}")],
         ),
-        ("networking.k8s.io/v1", "IngressClass", json!({"spec": {}}), vec!["spec.controller: Required value".to_owned()]),
+        (
+            "networking.k8s.io/v1",
+            "IngressClass",
+            json!({"spec": {}}),
+            vec!["spec.controller: Required value".to_owned()],
+        ),
         (
             "v1",
             "Service",
             json!({"spec": {"ports": [port("a"), port("b")]}}),
-            vec!["spec.ports[1]: Duplicate value: {\"Name\":\"\",\"Protocol\":\"TCP\",\"AppProtocol\":null,\"Port\":80,\"TargetPort\":0,\"NodePort\":0}".to_owned()],
+            vec![
+                "spec.ports[1]: Duplicate value: {\"Name\":\"\",\"Protocol\":\"TCP\",\
+                 \"AppProtocol\":null,\"Port\":80,\"TargetPort\":0,\"NodePort\":0}"
+                    .to_owned(),
+            ],
         ),
     ];
     for (version, kind, object, wanted) in cases {

@@ -1,6 +1,8 @@
-//! Kind-specific behavior, with one file for each kind. This is the only place that lists the strategies.
+//! Kind-specific behavior, with one file for each kind. This is the only place that lists the
+//! strategies.
 //!
-//! Strategies take decoded objects and produce defaults, field errors and table rows. Rules and messages follow Kubernetes v1.36.
+//! Strategies take decoded objects and produce defaults, field errors and table rows. Rules and
+//! messages follow Kubernetes v1.36.
 
 mod admissionregistration;
 mod apiextensions;
@@ -86,13 +88,17 @@ pub fn strategy(key: &ResourceKey) -> &'static dyn Strategy {
         "CSIStorageCapacity" => &storage::CSI_STORAGE_CAPACITY,
         "DeviceClass" => &resource::DEVICE_CLASS,
         "FlowSchema" => &flowcontrol::FLOW_SCHEMA,
-        "HorizontalPodAutoscaler" if key.version == "v1" => &autoscaling::HORIZONTAL_POD_AUTOSCALER_V1,
+        "HorizontalPodAutoscaler" if key.version == "v1" => {
+            &autoscaling::HORIZONTAL_POD_AUTOSCALER_V1
+        }
         "HorizontalPodAutoscaler" => &autoscaling::HORIZONTAL_POD_AUTOSCALER,
         "Ingress" => &networking::INGRESS,
         "IngressClass" => &networking::INGRESS_CLASS,
         "IPAddress" => &networking::IP_ADDRESS,
         "MutatingAdmissionPolicy" => &admissionregistration::MUTATING_ADMISSION_POLICY,
-        "MutatingAdmissionPolicyBinding" => &admissionregistration::MUTATING_ADMISSION_POLICY_BINDING,
+        "MutatingAdmissionPolicyBinding" => {
+            &admissionregistration::MUTATING_ADMISSION_POLICY_BINDING
+        }
         "MutatingWebhookConfiguration" => &admissionregistration::MUTATING_WEBHOOK_CONFIGURATION,
         "NetworkPolicy" => &networking::NETWORK_POLICY,
         "PodDisruptionBudget" => &policy::POD_DISRUPTION_BUDGET,
@@ -106,8 +112,12 @@ pub fn strategy(key: &ResourceKey) -> &'static dyn Strategy {
         "ServiceCIDR" => &networking::SERVICE_CIDR,
         "StorageClass" => &storage::STORAGE_CLASS,
         "ValidatingAdmissionPolicy" => &admissionregistration::VALIDATING_ADMISSION_POLICY,
-        "ValidatingAdmissionPolicyBinding" => &admissionregistration::VALIDATING_ADMISSION_POLICY_BINDING,
-        "ValidatingWebhookConfiguration" => &admissionregistration::VALIDATING_WEBHOOK_CONFIGURATION,
+        "ValidatingAdmissionPolicyBinding" => {
+            &admissionregistration::VALIDATING_ADMISSION_POLICY_BINDING
+        }
+        "ValidatingWebhookConfiguration" => {
+            &admissionregistration::VALIDATING_WEBHOOK_CONFIGURATION
+        }
         "VolumeAttachment" => &storage::VOLUME_ATTACHMENT,
         "VolumeAttributesClass" => &storage::VOLUME_ATTRIBUTES_CLASS,
         "Workload" => &gang::WORKLOAD,

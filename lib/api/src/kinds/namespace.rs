@@ -12,9 +12,11 @@ use crate::{
     strategy::{Column, Strategy},
 };
 
-const COLUMNS: &[Column] = &[NAME, column("Status", "string", 0, "Whether the namespace is active or terminating."), AGE];
+const COLUMNS: &[Column] =
+    &[NAME, column("Status", "string", 0, "Whether the namespace is active or terminating."), AGE];
 
-/// Sets the `kubernetes.io/metadata.name` label, so that label selectors can match a namespace by name.
+/// Sets the `kubernetes.io/metadata.name` label, so that label selectors can match a namespace by
+/// name.
 fn set_name_label(object: &mut Value) {
     let own = json!(text(object, "/metadata/name"));
     if own != "" && object["metadata"]["labels"]["kubernetes.io/metadata.name"] != own {
@@ -27,7 +29,10 @@ fn check_finalizers<'a>(finalizers: impl Iterator<Item = At<'a>>) -> Vec<FieldEr
     for name in finalizers {
         name.validate_with(names::qualified_name, &mut errors);
         if !name.text().contains('/') && !STANDARD_FINALIZERS.contains(&name.text()) {
-            name.invalid("name is neither a standard finalizer name nor is it fully qualified", &mut errors);
+            name.invalid(
+                "name is neither a standard finalizer name nor is it fully qualified",
+                &mut errors,
+            );
         }
     }
     errors
@@ -56,7 +61,8 @@ impl Strategy for NamespaceStrategy {
 
     fn validate(&self, object: &Value) -> Vec<FieldError> {
         // On create, Kubernetes omits the list index from the error path.
-        let finalizers = At::root(object).items("spec.finalizers").map(|name| name.shown_at("spec.finalizers"));
+        let finalizers =
+            At::root(object).items("spec.finalizers").map(|name| name.shown_at("spec.finalizers"));
         check_finalizers(finalizers)
     }
 
@@ -114,9 +120,14 @@ mod tests {
     #[test]
     fn unqualified_finalizers_are_rejected_on_create_and_finalize() {
         let namespace = json!({"spec": {"finalizers": ["kubernetes", "example.com/a", "mine"]}});
-        let texts = |errors: Vec<FieldError>| errors.iter().map(ToString::to_string).collect::<Vec<_>>();
-        let detail = "Invalid value: \"mine\": name is neither a standard finalizer name nor is it fully qualified";
-        assert_eq!(texts(NamespaceStrategy.validate(&namespace)), [format!("spec.finalizers: {detail}")]);
+        let texts =
+            |errors: Vec<FieldError>| errors.iter().map(ToString::to_string).collect::<Vec<_>>();
+        let detail = "Invalid value: \"mine\": name is neither a standard finalizer name nor is \
+                      it fully qualified";
+        assert_eq!(
+            texts(NamespaceStrategy.validate(&namespace)),
+            [format!("spec.finalizers: {detail}")]
+        );
         let finalized = NamespaceStrategy.validate_part_update("finalize", &namespace, &json!({}));
         assert_eq!(texts(finalized), [format!("spec.finalizers[2]: {detail}")]);
     }

@@ -51,26 +51,39 @@ impl Strategy for NodeStrategy {
         let mut errors = Vec::new();
         let mut seen = BTreeSet::new();
         for (index, taint) in items(object, "/spec/taints").enumerate() {
-            // Kubernetes reports these errors under `metadata`, because taints originated as an annotation.
+            // Kubernetes reports these errors under `metadata`, because taints originated as an
+            // annotation.
             let path = format!("metadata.taints[{index}]");
             let key = text(taint, "/key");
             let wrong = |reason| FieldError::invalid(format!("{path}.key"), &json!(key), reason);
             errors.extend(crate::names::qualified_name(key).into_iter().map(wrong));
             let reasons = crate::names::label_value(text(taint, "/value"));
             if !reasons.is_empty() {
-                errors.push(FieldError::invalid(format!("{path}.value"), &taint["value"], reasons.join(";")));
+                errors.push(FieldError::invalid(
+                    format!("{path}.value"),
+                    &taint["value"],
+                    reasons.join(";"),
+                ));
             }
             let effect = text(taint, "/effect");
             let supported = &["NoSchedule", "PreferNoSchedule", "NoExecute"];
             if effect.is_empty() {
                 errors.push(FieldError::required(format!("{path}.effect"), ""));
             } else if !supported.contains(&effect) {
-                errors.push(FieldError::not_supported(format!("{path}.effect"), &json!(effect), supported));
+                errors.push(FieldError::not_supported(
+                    format!("{path}.effect"),
+                    &json!(effect),
+                    supported,
+                ));
             }
             if !seen.insert((key, effect)) {
                 let value = internal::quote("core.Taint", taint);
                 let detail = "taints must be unique by key and effect pair".into();
-                errors.push(FieldError { value, detail, ..FieldError::duplicate(path, &Value::Null) });
+                errors.push(FieldError {
+                    value,
+                    detail,
+                    ..FieldError::duplicate(path, &Value::Null)
+                });
             }
         }
         check_resources(object, &mut errors);
@@ -107,15 +120,17 @@ impl Strategy for NodeStrategy {
             errors.retain(|error| !error.field.starts_with("spec.podCIDRs["));
         }
         // `podCIDR` mirrors `podCIDRs[0]`, so the two share one error.
-        for (fields, shown, named) in
-            [(&["podCIDR", "podCIDRs"][..], "podCIDRs", "podCIDR"), (&["providerID"], "providerID", "providerID")]
-        {
+        for (fields, shown, named) in [
+            (&["podCIDR", "podCIDRs"][..], "podCIDRs", "podCIDR"),
+            (&["providerID"], "providerID", "providerID"),
+        ] {
             let changes = |field: &&str| {
                 let before = &old["spec"][*field];
                 !before.is_null() && before != "" && *before != new["spec"][*field]
             };
             if fields.iter().any(changes) {
-                let detail = format!("node updates may not change {named} except from \"\" to valid");
+                let detail =
+                    format!("node updates may not change {named} except from \"\" to valid");
                 errors.push(FieldError::forbidden(format!("spec.{shown}"), detail));
             }
         }
@@ -161,7 +176,9 @@ fn sync_pod_cidrs(spec: &mut Map<String, Value>) {
     let single = spec.get("podCIDR").filter(|single| *single != "").cloned();
     let first = spec.get("podCIDRs").and_then(|all| all.get(0)).cloned();
     match (single, first) {
-        (Some(single), first) if first.as_ref() != Some(&single) => drop(spec.insert("podCIDRs".into(), json!([single]))),
+        (Some(single), first) if first.as_ref() != Some(&single) => {
+            drop(spec.insert("podCIDRs".into(), json!([single])))
+        }
         (None, Some(first)) => drop(spec.insert("podCIDR".into(), first)),
         _ => {}
     }
@@ -169,7 +186,9 @@ fn sync_pod_cidrs(spec: &mut Map<String, Value>) {
 
 fn check_networks(networks: &At<'_>, errors: &mut Errors) {
     for network in networks.each() {
-        cidr::cidr_error(network.text()).into_iter().for_each(|error| network.invalid(error, errors));
+        cidr::cidr_error(network.text())
+            .into_iter()
+            .for_each(|error| network.invalid(error, errors));
     }
     let newer = networks.each().filter(|network| network.text().contains(':')).count();
     if networks.len() > 2 || networks.len() == 2 && newer != 1 {
@@ -183,7 +202,9 @@ fn check_resources(object: &Value, errors: &mut Errors) {
         for (name, amount) in At::root(object).get("status").members(field) {
             let amount = amount.shown_at(format!("status.{field}.{name}"));
             let parsed = validate::quantity(amount.value, &amount.path, errors);
-            if (name == "pods" || is_extended(name)) && parsed.is_some_and(|quantity| quantity.milli() % 1000 != 0) {
+            if (name == "pods" || is_extended(name))
+                && parsed.is_some_and(|quantity| quantity.milli() % 1000 != 0)
+            {
                 amount.invalid("must be an integer", errors);
             }
         }
@@ -196,17 +217,24 @@ fn check_features(object: &Value, errors: &mut Errors) {
     for (index, feature) in features.iter().enumerate() {
         let name = feature.text();
         if name.len() > FEATURE_NAME_LENGTH_MAX {
-            let detail = format!("invalid feature name {name:?}: must be no more than {FEATURE_NAME_LENGTH_MAX} characters");
+            let detail = format!(
+                "invalid feature name {name:?}: must be no more than {FEATURE_NAME_LENGTH_MAX} \
+                 characters"
+            );
             feature.invalid(detail, errors);
         } else if !is_feature(name) {
             let detail = format!(
-                "invalid feature name {name:?}: must start with an UpperCamelCase segment, with subsequent segments separated by '/' (e.g., MyFeature or MyFeature/mySubFeature), and contain only alphanumeric characters and slashes"
+                "invalid feature name {name:?}: must start with an UpperCamelCase segment, with \
+                 subsequent segments separated by '/' (e.g., MyFeature or MyFeature/mySubFeature), \
+                 and contain only alphanumeric characters and slashes"
             );
             feature.invalid(detail, errors);
         }
         match features.get(index + 1) {
             Some(next) if next.text() == name => next.duplicate(errors),
-            Some(next) if next.text() < name => next.invalid("list must be sorted alphabetically", errors),
+            Some(next) if next.text() < name => {
+                next.invalid("list must be sorted alphabetically", errors)
+            }
             _ => {}
         }
     }
@@ -214,7 +242,8 @@ fn check_features(object: &Value, errors: &mut Errors) {
 
 fn is_feature(name: &str) -> bool {
     let is_word = |word: &str| {
-        word.starts_with(|letter: char| letter.is_ascii_alphabetic()) && word.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        word.starts_with(|letter: char| letter.is_ascii_alphabetic())
+            && word.bytes().all(|byte| byte.is_ascii_alphanumeric())
     };
     name.starts_with(|letter: char| letter.is_ascii_uppercase()) && name.split('/').all(is_word)
 }
@@ -235,8 +264,8 @@ fn status(object: &Value) -> String {
 
 /// Formats the kernel version and CPU architecture.
 fn kernel(object: &Value) -> String {
-    let [version, architecture] =
-        ["kernelVersion", "architecture"].map(|field| text(&object["status"]["nodeInfo"], &format!("/{field}")));
+    let [version, architecture] = ["kernelVersion", "architecture"]
+        .map(|field| text(&object["status"]["nodeInfo"], &format!("/{field}")));
     let version = if version.is_empty() { "<unknown>" } else { version };
     if architecture.is_empty() { version.to_owned() } else { format!("{version} ({architecture})") }
 }
@@ -248,7 +277,13 @@ fn roles(object: &Value) -> String {
         None if key == "kubernetes.io/role" => value.as_str(),
         None => None,
     });
-    joined(roles.filter(|role| !role.is_empty()).collect::<BTreeSet<_>>().into_iter().map(str::to_owned))
+    joined(
+        roles
+            .filter(|role| !role.is_empty())
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .map(str::to_owned),
+    )
 }
 
 #[cfg(test)]
@@ -257,24 +292,36 @@ mod tests {
 
     #[test]
     fn table_shows_cordoned_status_and_control_plane_role() {
-        let node = json!({"metadata": {"labels": {"node-role.kubernetes.io/control-plane": ""}}, "spec": {"unschedulable": true},
-            "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+        let node = json!({
+            "metadata": {"labels": {"node-role.kubernetes.io/control-plane": ""}},
+            "spec": {"unschedulable": true},
+            "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+        });
         assert_eq!(status(&node), "Ready,SchedulingDisabled");
         assert_eq!(roles(&node), "control-plane");
     }
 
     #[test]
     fn pod_cidrs_are_immutable_and_declared_features_are_validated() {
-        let node = |range: &str| json!({"metadata": {"name": "a"}, "spec": {"podCIDR": range, "podCIDRs": [range]}});
+        let node = |range: &str| {
+            json!({
+                "metadata": {"name": "a"},
+                "spec": {"podCIDR": range, "podCIDRs": [range]},
+            })
+        };
         let errors = NodeStrategy.validate_update(&node("10.0.1.0/24"), &node("10.0.0.0/24"));
-        let expected = "spec.podCIDRs: Forbidden: node updates may not change podCIDR except from \"\" to valid";
+        let expected = "spec.podCIDRs: Forbidden: node updates may not change podCIDR except from \
+                        \"\" to valid";
         assert_eq!(errors.iter().map(ToString::to_string).collect::<Vec<_>>(), [expected]);
         let features = |names: &[&str]| {
             let errors = NodeStrategy.validate(&json!({"status": {"declaredFeatures": names}}));
             errors.into_iter().map(|error| error.field).collect::<Vec<_>>()
         };
         assert_eq!(features(&["A", "Feature/sub1"]), Vec::<String>::new());
-        assert_eq!(features(&["a", "A", "A", "B//c"]), [0, 1, 2, 3].map(|index| format!("status.declaredFeatures[{index}]")));
+        assert_eq!(
+            features(&["a", "A", "A", "B//c"]),
+            [0, 1, 2, 3].map(|index| format!("status.declaredFeatures[{index}]"))
+        );
     }
 
     #[test]
@@ -282,12 +329,17 @@ mod tests {
         let address = json!({"type": "InternalIP", "address": "10.0.0.1"});
         let capacity = json!({"cpu": "1500m", "pods": "1500m", "memory": "-1"});
         let node = json!({"status": {"addresses": [address, address], "capacity": capacity}});
-        let mut found: Vec<_> = NodeStrategy.validate_status_update(&node, &node).iter().map(ToString::to_string).collect();
+        let mut found: Vec<_> = NodeStrategy
+            .validate_status_update(&node, &node)
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         found.sort();
         assert_eq!(
             found,
             [
-                "status.addresses[1]: Duplicate value: {\"Type\":\"InternalIP\",\"Address\":\"10.0.0.1\"}",
+                "status.addresses[1]: Duplicate value: \
+                 {\"Type\":\"InternalIP\",\"Address\":\"10.0.0.1\"}",
                 "status.capacity.memory: Invalid value: \"-1\": must be greater than or equal to 0",
                 "status.capacity.pods: Invalid value: \"1500m\": must be an integer",
             ]
@@ -304,11 +356,19 @@ mod tests {
         let both = |range: &str| json!({"podCIDR": range, "podCIDRs": [range]});
         assert_eq!(agreed(json!({"podCIDR": "10.0.1.0/24"})), both("10.0.1.0/24"));
         assert_eq!(agreed(json!({"podCIDRs": ["10.0.1.0/24"]})), both("10.0.1.0/24"));
-        assert_eq!(agreed(json!({"podCIDR": "10.0.1.0/24", "podCIDRs": ["10.0.2.0/24"]})), both("10.0.1.0/24"));
+        assert_eq!(
+            agreed(json!({"podCIDR": "10.0.1.0/24", "podCIDRs": ["10.0.2.0/24"]})),
+            both("10.0.1.0/24")
+        );
         assert_eq!(agreed(json!({})), json!({}));
         let odd = json!({"metadata": {"name": "a"}, "spec": both("10.0.0.1/24")});
-        let wanted = "spec.podCIDRs[0]: Invalid value: \"10.0.0.1/24\": must not have bits set beyond the prefix length";
+        let wanted = "spec.podCIDRs[0]: Invalid value: \"10.0.0.1/24\": must not have bits set \
+                      beyond the prefix length";
         assert_eq!(NodeStrategy.validate(&odd)[0].to_string(), wanted);
-        assert_eq!(NodeStrategy.validate_update(&odd, &odd), vec![], "an unchanged invalid pod CIDR is tolerated");
+        assert_eq!(
+            NodeStrategy.validate_update(&odd, &odd),
+            vec![],
+            "an unchanged invalid pod CIDR is tolerated"
+        );
     }
 }

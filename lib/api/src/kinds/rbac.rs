@@ -13,7 +13,8 @@ use crate::{
 };
 
 const GROUP: &str = "rbac.authorization.k8s.io";
-const ROLE_COLUMNS: &[Column] = &[NAME, column("Created At", "date", 0, "When the role was created.")];
+const ROLE_COLUMNS: &[Column] =
+    &[NAME, column("Created At", "date", 0, "When the role was created.")];
 const BINDING_COLUMNS: &[Column] = &[
     NAME,
     column("Role", "string", 0, "Role that is granted."),
@@ -46,26 +47,42 @@ impl Strategy for RoleStrategy {
             let path = format!("rules[{index}]");
             let some = |field: &str| items(rule, field).next().is_some();
             if !some("/verbs") {
-                errors.push(FieldError::required(format!("{path}.verbs"), "verbs must contain at least one value"));
+                errors.push(FieldError::required(
+                    format!("{path}.verbs"),
+                    "verbs must contain at least one value",
+                ));
             }
             if some("/nonResourceURLs") {
                 if !self.cluster {
                     let detail = "namespaced rules cannot apply to non-resource URLs";
-                    errors.push(FieldError::invalid(format!("{path}.nonResourceURLs"), &rule["nonResourceURLs"], detail));
+                    errors.push(FieldError::invalid(
+                        format!("{path}.nonResourceURLs"),
+                        &rule["nonResourceURLs"],
+                        detail,
+                    ));
                 }
                 if some("/apiGroups") || some("/resources") || some("/resourceNames") {
-                    let detail = "rules cannot apply to both regular resources and non-resource URLs";
-                    errors.push(FieldError::invalid(format!("{path}.nonResourceURLs"), &rule["nonResourceURLs"], detail));
+                    let detail =
+                        "rules cannot apply to both regular resources and non-resource URLs";
+                    errors.push(FieldError::invalid(
+                        format!("{path}.nonResourceURLs"),
+                        &rule["nonResourceURLs"],
+                        detail,
+                    ));
                 }
                 continue;
             }
             if !some("/apiGroups") {
-                errors
-                    .push(FieldError::required(format!("{path}.apiGroups"), "resource rules must supply at least one api group"));
+                errors.push(FieldError::required(
+                    format!("{path}.apiGroups"),
+                    "resource rules must supply at least one api group",
+                ));
             }
             if !some("/resources") {
-                errors
-                    .push(FieldError::required(format!("{path}.resources"), "resource rules must supply at least one resource"));
+                errors.push(FieldError::required(
+                    format!("{path}.resources"),
+                    "resource rules must supply at least one resource",
+                ));
             }
         }
         check_aggregation(&At::root(object).get("aggregationRule"), &mut errors);
@@ -96,7 +113,10 @@ fn check_aggregation(rule: &At<'_>, errors: &mut Vec<FieldError>) {
     }
     let selectors = rule.get("clusterRoleSelectors");
     if selectors.is_empty() {
-        selectors.required("at least one clusterRoleSelector required if aggregationRule is non-nil", errors);
+        selectors.required(
+            "at least one clusterRoleSelector required if aggregationRule is non-nil",
+            errors,
+        );
     }
     for selector in selectors.each() {
         let before = errors.len();
@@ -145,13 +165,21 @@ impl Strategy for BindingStrategy {
                 "User" | "Group" => {
                     let group = text(subject, "/apiGroup");
                     if group != GROUP {
-                        errors.push(FieldError::not_supported(format!("{path}.apiGroup"), &json!(group), &[GROUP]));
+                        errors.push(FieldError::not_supported(
+                            format!("{path}.apiGroup"),
+                            &json!(group),
+                            &[GROUP],
+                        ));
                     }
                 }
                 "ServiceAccount" => {
                     name.named(names::dns_subdomain, &mut errors);
                     if !text(subject, "/apiGroup").is_empty() {
-                        errors.push(FieldError::not_supported(format!("{path}.apiGroup"), &subject["apiGroup"], &[""]));
+                        errors.push(FieldError::not_supported(
+                            format!("{path}.apiGroup"),
+                            &subject["apiGroup"],
+                            &[""],
+                        ));
                     }
                     if text(subject, "/namespace").is_empty() && self.kinds.len() == 1 {
                         errors.push(FieldError::required(format!("{path}.namespace"), ""));
@@ -159,7 +187,11 @@ impl Strategy for BindingStrategy {
                 }
                 other => {
                     let supported = &["ServiceAccount", "User", "Group"];
-                    errors.push(FieldError::not_supported(format!("{path}.kind"), &json!(other), supported));
+                    errors.push(FieldError::not_supported(
+                        format!("{path}.kind"),
+                        &json!(other),
+                        supported,
+                    ));
                 }
             }
         }
@@ -169,7 +201,12 @@ impl Strategy for BindingStrategy {
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = self.validate(new);
         if new["roleRef"] != old["roleRef"] {
-            errors.push(FieldError::invalid_as("rbac.RoleRef", "roleRef", &new["roleRef"], "cannot change roleRef"));
+            errors.push(FieldError::invalid_as(
+                "rbac.RoleRef",
+                "roleRef",
+                &new["roleRef"],
+                "cannot change roleRef",
+            ));
         }
         errors
     }
@@ -193,7 +230,14 @@ impl Strategy for BindingStrategy {
             json!(of_kind.map(name).collect::<Vec<_>>().join(", "))
         };
         let role = format!("{}/{}", text(object, "/roleRef/kind"), text(object, "/roleRef/name"));
-        vec![name(object), json!(role), age(object, now), subjects("User"), subjects("Group"), subjects("ServiceAccount")]
+        vec![
+            name(object),
+            json!(role),
+            age(object, now),
+            subjects("User"),
+            subjects("Group"),
+            subjects("ServiceAccount"),
+        ]
     }
 }
 
@@ -207,10 +251,16 @@ mod tests {
         let role = json!({"apiGroup": "", "kind": "ClusterRole", "name": "view"});
         let mut binding = json!({"roleRef": role, "subjects": [{"kind": "User", "name": "jo"}]});
         ROLE_BINDING.set_defaults(&mut binding);
-        let subjects = json!([{"kind": "ServiceAccount", "name": "a"}, {"kind": "User", "name": "u", "namespace": "n"}]);
+        let subjects = json!([
+            {"kind": "ServiceAccount", "name": "a"},
+            {"kind": "User", "name": "u", "namespace": "n"},
+        ]);
         let cells = ROLE_BINDING.cells(&json!({"subjects": subjects}), Timestamp::UNIX_EPOCH);
         assert_eq!((&cells[3], &cells[5]), (&json!("u"), &json!("/a")));
-        assert_eq!((&binding["roleRef"]["apiGroup"], &binding["subjects"][0]["apiGroup"]), (&json!(GROUP), &json!(GROUP)));
+        assert_eq!(
+            (&binding["roleRef"]["apiGroup"], &binding["subjects"][0]["apiGroup"]),
+            (&json!(GROUP), &json!(GROUP))
+        );
         assert_eq!(ROLE_BINDING.validate(&binding), vec![]);
         binding["roleRef"]["apiGroup"] = json!("apps");
         assert_eq!(ROLE_BINDING.validate(&binding)[0].field, "roleRef.apiGroup");

@@ -31,8 +31,14 @@ pub struct ReplicaSetStrategy;
 
 /// Validates the replica counts in the status. Shared with ReplicationController.
 pub(super) fn check_status(object: &Value, errors: &mut Errors) {
-    const COUNTS: &[&str] =
-        &["replicas", "fullyLabeledReplicas", "readyReplicas", "availableReplicas", "observedGeneration", "terminatingReplicas"];
+    const COUNTS: &[&str] = &[
+        "replicas",
+        "fullyLabeledReplicas",
+        "readyReplicas",
+        "availableReplicas",
+        "observedGeneration",
+        "terminatingReplicas",
+    ];
     let parts = &["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
     status::check_replicas(&At::root(object).get("status"), COUNTS, parts, errors);
 }
@@ -56,7 +62,11 @@ impl Strategy for ReplicaSetStrategy {
         validate::not_negative(object, "/spec/replicas", &mut errors);
         validate::not_negative(object, "/spec/minReadySeconds", &mut errors);
         if validate::workload_selector(object, &mut errors) {
-            errors.extend(validate_lasting_template(&object["spec"]["template"], "spec.template", "ReplicaSet"));
+            errors.extend(validate_lasting_template(
+                &object["spec"]["template"],
+                "spec.template",
+                "ReplicaSet",
+            ));
         }
         errors
     }

@@ -21,20 +21,32 @@ pub static RUNTIME_CLASS: Kind = Kind {
         let root = At::root(object);
         root.get("handler").must_be_named(names::dns_label, errors);
         for (name, amount) in root.members("overhead.podFixed") {
-            requirements::check_limit(name, &amount.shown_at(format!("overhead.limits[{name}]")), errors);
+            requirements::check_limit(
+                name,
+                &amount.shown_at(format!("overhead.limits[{name}]")),
+                errors,
+            );
         }
         let selector = root.get("scheduling.nodeSelector");
         validate::labels(Some(selector.value), &selector.path, errors);
         check_tolerations(&root.get("scheduling"), errors);
         let mut seen = BTreeSet::new();
         for toleration in root.items("scheduling.tolerations") {
-            if !seen.insert(["key", "operator", "value", "effect"].map(|field| toleration.get(field).text())) {
+            if !seen.insert(
+                ["key", "operator", "value", "effect"].map(|field| toleration.get(field).text()),
+            ) {
                 toleration.duplicate_as("core.Toleration", errors);
             }
         }
     },
-    validate_update: |new, old, errors| At::root(new).get("handler").immutable(&At::root(old).get("handler"), errors),
-    columns: &[NAME, column("Handler", "string", 0, "Name of the handler that runs its pods."), AGE],
+    validate_update: |new, old, errors| {
+        At::root(new).get("handler").immutable(&At::root(old).get("handler"), errors)
+    },
+    columns: &[
+        NAME,
+        column("Handler", "string", 0, "Name of the handler that runs its pods."),
+        AGE,
+    ],
     cells: |object, now| vec![name(object), json!(text(object, "/handler")), age(object, now)],
     warnings: warnings::of_runtime_class,
     ..Kind::NEW

@@ -13,7 +13,8 @@ use crate::object::{meta, text};
 const USER_VALUE_MAX: i64 = 1_000_000_000;
 const SYSTEM_PREFIX: &str = "system-";
 /// The built-in system PriorityClasses and their values.
-const SYSTEM: [(&str, i64); 2] = [("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
+const SYSTEM: [(&str, i64); 2] =
+    [("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
 
 /// Whether `name` is one of the built-in system PriorityClasses.
 #[must_use]
@@ -45,12 +46,16 @@ pub static PRIORITY_CLASS: Kind = Kind {
             };
             if let Some(problem) = problem {
                 let detail = format!(
-                    "priority class names with '{SYSTEM_PREFIX}' prefix are reserved for system use only. error: {problem}"
+                    "priority class names with '{SYSTEM_PREFIX}' prefix are reserved for system \
+                     use only. error: {problem}"
                 );
                 root.get("metadata.name").forbidden(detail, errors);
             }
         } else if value.number().is_some_and(|number| number > USER_VALUE_MAX) {
-            value.forbidden(format!("maximum allowed value of a user defined priority is {USER_VALUE_MAX}"), errors);
+            value.forbidden(
+                format!("maximum allowed value of a user defined priority is {USER_VALUE_MAX}"),
+                errors,
+            );
         }
         root.get("preemptionPolicy").one_of(&["PreemptLowerPriority", "Never"], errors);
     },

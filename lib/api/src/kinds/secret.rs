@@ -16,8 +16,12 @@ use crate::{
     strategy::{Column, Strategy},
 };
 
-const COLUMNS: &[Column] =
-    &[NAME, column("Type", "string", 0, "Type of the secret."), column("Data", "string", 0, "Number of keys."), AGE];
+const COLUMNS: &[Column] = &[
+    NAME,
+    column("Type", "string", 0, "Type of the secret."),
+    column("Data", "string", 0, "Number of keys."),
+    AGE,
+];
 
 const TLS: &str = "kubernetes.io/tls";
 /// The start marker of a PEM block.
@@ -40,14 +44,20 @@ fn check_type(secret: &Value, errors: &mut Vec<FieldError>) {
         "kubernetes.io/basic-auth" if lacks("username") && lacks("password") => {
             ["username", "password"].into_iter().for_each(require);
         }
-        "kubernetes.io/ssh-auth" if contents(secret, "ssh-privatekey").is_none_or(|key| key.is_empty()) => {
+        "kubernetes.io/ssh-auth"
+            if contents(secret, "ssh-privatekey").is_none_or(|key| key.is_empty()) =>
+        {
             require("ssh-privatekey");
         }
         "kubernetes.io/dockercfg" if lacks(".dockercfg") => require(".dockercfg"),
-        "kubernetes.io/dockerconfigjson" if lacks(".dockerconfigjson") => require(".dockerconfigjson"),
+        "kubernetes.io/dockerconfigjson" if lacks(".dockerconfigjson") => {
+            require(".dockerconfigjson")
+        }
         "kubernetes.io/dockercfg" => check_json(secret, ".dockercfg", errors),
         "kubernetes.io/dockerconfigjson" => check_json(secret, ".dockerconfigjson", errors),
-        "kubernetes.io/service-account-token" if meta::annotation(secret, ACCOUNT).is_none_or(str::is_empty) => {
+        "kubernetes.io/service-account-token"
+            if meta::annotation(secret, ACCOUNT).is_none_or(str::is_empty) =>
+        {
             errors.push(FieldError::required(format!("metadata.annotations[{ACCOUNT}]"), ""));
         }
         _ => {}
@@ -58,7 +68,11 @@ fn check_json(secret: &Value, key: &str, errors: &mut Vec<FieldError>) {
     let bytes = contents(secret, key).unwrap_or_default();
     if let Err(error) = serde_json::from_slice::<Map<String, Value>>(&bytes) {
         let why = go_syntax_error(&error, &bytes);
-        errors.push(FieldError::invalid(format!("data[{key}]"), &json!("<secret contents redacted>"), why));
+        errors.push(FieldError::invalid(
+            format!("data[{key}]"),
+            &json!("<secret contents redacted>"),
+            why,
+        ));
     }
 }
 
@@ -101,7 +115,10 @@ impl Strategy for SecretStrategy {
         immutable(new, old, "/type", &mut errors);
         for field in ["immutable", "data"] {
             if old["immutable"] == json!(true) && new.get(field) != old.get(field) {
-                errors.push(FieldError::forbidden(field, format!("{IMMUTABLE} when `immutable` is set")));
+                errors.push(FieldError::forbidden(
+                    field,
+                    format!("{IMMUTABLE} when `immutable` is set"),
+                ));
             }
         }
         errors.extend(self.validate(new));
@@ -111,8 +128,10 @@ impl Strategy for SecretStrategy {
     fn warnings(&self, object: &Value, _old: Option<&Value>) -> Vec<String> {
         let is_tls = text(object, "/type") == TLS;
         let input = |key: &str, what: &str| {
-            let has_pem = contents(object, key).is_some_and(|bytes| bytes.windows(PEM.len()).any(|start| start == PEM));
-            (is_tls && !has_pem).then(|| format!("tls: failed to find any PEM data in {what} input"))
+            let has_pem = contents(object, key)
+                .is_some_and(|bytes| bytes.windows(PEM.len()).any(|start| start == PEM));
+            (is_tls && !has_pem)
+                .then(|| format!("tls: failed to find any PEM data in {what} input"))
         };
         input("tls.crt", "certificate").or_else(|| input("tls.key", "key")).into_iter().collect()
     }
@@ -126,7 +145,12 @@ impl Strategy for SecretStrategy {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        vec![name(object), json!(text(object, "/type")), json!(count_keys(object, &["data"])), age(object, now)]
+        vec![
+            name(object),
+            json!(text(object, "/type")),
+            json!(count_keys(object, &["data"])),
+            age(object, now),
+        ]
     }
 }
 
@@ -135,8 +159,10 @@ mod tests {
     use super::*;
 
     fn errors(type_: &str, data: &[(&str, &str)]) -> Vec<String> {
-        let data: Map<String, Value> =
-            data.iter().map(|(key, text)| ((*key).to_owned(), json!(BASE64_STANDARD.encode(text)))).collect();
+        let data: Map<String, Value> = data
+            .iter()
+            .map(|(key, text)| ((*key).to_owned(), json!(BASE64_STANDARD.encode(text))))
+            .collect();
         let secret = json!({ "type": format!("kubernetes.io/{type_}"), "data": data });
         SecretStrategy.validate(&secret).iter().map(ToString::to_string).collect()
     }
@@ -145,14 +171,21 @@ mod tests {
     fn built_in_secret_types_require_their_keys() {
         let none: [&str; 0] = [];
         assert_eq!(errors("basic-auth", &[("password", "")]), none);
-        assert_eq!(errors("basic-auth", &[]), ["data[username]: Required value", "data[password]: Required value"]);
-        assert_eq!(errors("ssh-auth", &[("ssh-privatekey", "")]), ["data[ssh-privatekey]: Required value"]);
+        assert_eq!(
+            errors("basic-auth", &[]),
+            ["data[username]: Required value", "data[password]: Required value"]
+        );
+        assert_eq!(
+            errors("ssh-auth", &[("ssh-privatekey", "")]),
+            ["data[ssh-privatekey]: Required value"]
+        );
         assert_eq!(errors("tls", &[("tls.crt", "")]), ["data[tls.key]: Required value"]);
         assert_eq!(errors("dockerconfigjson", &[(".dockerconfigjson", "{}")]), none);
         let wrong = errors("dockerconfigjson", &[(".dockerconfigjson", "{")]);
         assert_eq!(
             wrong,
-            ["data[.dockerconfigjson]: Invalid value: \"<secret contents redacted>\": unexpected end of JSON input"]
+            ["data[.dockerconfigjson]: Invalid value: \"<secret contents redacted>\": unexpected \
+              end of JSON input"]
         );
         let annotation = "metadata.annotations[kubernetes.io/service-account.name]: Required value";
         assert_eq!(errors("service-account-token", &[]), [annotation]);
@@ -160,7 +193,8 @@ mod tests {
 
     #[test]
     fn decoded_size_is_limited_to_one_mebibyte() {
-        let secret = |bytes: usize| json!({"data": {"release": BASE64_STANDARD.encode("x".repeat(bytes))}});
+        let secret =
+            |bytes: usize| json!({"data": {"release": BASE64_STANDARD.encode("x".repeat(bytes))}});
         assert_eq!(SecretStrategy.validate(&secret(BYTES_MAX)), vec![]);
         let found = SecretStrategy.validate(&secret(BYTES_MAX + 1));
         assert_eq!(found[0].to_string(), "data: Too long: may not be more than 1048576 bytes");
@@ -172,7 +206,13 @@ mod tests {
             let data = json!({ "tls.crt": BASE64_STANDARD.encode(certificate), "tls.key": "" });
             SecretStrategy.warnings(&json!({ "type": TLS, "data": data }), None)
         };
-        assert_eq!(warnings("a certificate"), ["tls: failed to find any PEM data in certificate input"]);
-        assert_eq!(warnings("-----BEGIN CERTIFICATE-----"), ["tls: failed to find any PEM data in key input"]);
+        assert_eq!(
+            warnings("a certificate"),
+            ["tls: failed to find any PEM data in certificate input"]
+        );
+        assert_eq!(
+            warnings("-----BEGIN CERTIFICATE-----"),
+            ["tls: failed to find any PEM data in key input"]
+        );
     }
 }

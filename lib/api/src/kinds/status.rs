@@ -9,18 +9,35 @@ use crate::names;
 
 const REASON_BYTES_MAX: usize = 1024;
 const MESSAGE_BYTES_MAX: usize = 32 * 1024;
-const REASON: &str = "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric characters or '_,:', and must end with an alphanumeric character or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName',  or 'ReasonA,ReasonB',  or 'ReasonA:ReasonB', regex used for validation is '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')";
+const REASON: &str = "a condition reason must start with alphabetic character, optionally \
+                      followed by a string of alphanumeric characters or '_,:', and must end with \
+                      an alphanumeric character or '_' (e.g. 'my_name',  or 'MY_NAME',  or \
+                      'MyName',  or 'ReasonA,ReasonB',  or 'ReasonA:ReasonB', regex used for \
+                      validation is '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')";
 
 /// Validates replica counts: `counts` must be non-negative, and `parts` must not exceed `replicas`.
-pub(super) fn check_replicas(status: &At<'_>, counts: &[&str], parts: &[&str], errors: &mut Errors) {
+pub(super) fn check_replicas(
+    status: &At<'_>,
+    counts: &[&str],
+    parts: &[&str],
+    errors: &mut Errors,
+) {
     counts.iter().for_each(|field| status.get(field).not_negative(errors));
     let number = |field: &str| status.get(field).number().unwrap_or(0);
     for field in parts.iter().filter(|field| number(field) > number("replicas")) {
-        status.get(field).quote(&json!(number(field)), "cannot be greater than status.replicas", errors);
+        status.get(field).quote(
+            &json!(number(field)),
+            "cannot be greater than status.replicas",
+            errors,
+        );
     }
     if number("availableReplicas") > number("readyReplicas") {
         let available = status.get("availableReplicas");
-        available.quote(&json!(number("availableReplicas")), "cannot be greater than readyReplicas", errors);
+        available.quote(
+            &json!(number("availableReplicas")),
+            "cannot be greater than readyReplicas",
+            errors,
+        );
     }
 }
 
@@ -46,11 +63,13 @@ pub(super) fn check_condition_types(conditions: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Validates standard `metav1.Condition` entries, which need a unique type, a status, a transition time and a reason.
+/// Validates standard `metav1.Condition` entries, which need a unique type, a status, a transition
+/// time and a reason.
 pub(super) fn check_conditions(conditions: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for condition in conditions.each() {
-        let [type_, reason, message] = ["type", "reason", "message"].map(|field| condition.get(field));
+        let [type_, reason, message] =
+            ["type", "reason", "message"].map(|field| condition.get(field));
         if !seen.insert(type_.text()) {
             type_.duplicate(errors);
         }
@@ -75,7 +94,9 @@ pub(super) fn check_conditions(conditions: &At<'_>, errors: &mut Errors) {
 
 fn is_reason(text: &str) -> bool {
     let inner = |byte: u8| byte.is_ascii_alphanumeric() || b"_,:".contains(&byte);
-    text.starts_with(|first: char| first.is_ascii_alphabetic()) && text.bytes().all(inner) && !text.ends_with([',', ':'])
+    text.starts_with(|first: char| first.is_ascii_alphabetic())
+        && text.bytes().all(inner)
+        && !text.ends_with([',', ':'])
 }
 
 #[cfg(test)]
@@ -90,17 +111,33 @@ mod tests {
 
     #[test]
     fn replica_counts_cannot_exceed_total_replicas() {
-        let check = |status: &At<'_>, errors: &mut Errors| check_replicas(status, &["replicas"], &["readyReplicas"], errors);
-        assert_eq!(texts(&json!({"replicas": 2, "readyReplicas": 2, "availableReplicas": 1}), check), Vec::<String>::new());
+        let check = |status: &At<'_>, errors: &mut Errors| {
+            check_replicas(status, &["replicas"], &["readyReplicas"], errors)
+        };
+        assert_eq!(
+            texts(&json!({"replicas": 2, "readyReplicas": 2, "availableReplicas": 1}), check),
+            Vec::<String>::new()
+        );
         let wrong = texts(&json!({"replicas": 1, "readyReplicas": 2}), check);
-        assert_eq!(wrong, ["status.readyReplicas: Invalid value: 2: cannot be greater than status.replicas"]);
+        assert_eq!(
+            wrong,
+            ["status.readyReplicas: Invalid value: 2: cannot be greater than status.replicas"]
+        );
     }
 
     #[test]
     fn condition_requires_valid_status_time_and_reason() {
-        let good = json!({"type": "Ready", "status": "True", "reason": "All,Good", "lastTransitionTime": "2026-01-01T00:00:00Z"});
+        let good = json!({
+            "type": "Ready",
+            "status": "True",
+            "reason": "All,Good",
+            "lastTransitionTime": "2026-01-01T00:00:00Z",
+        });
         assert_eq!(texts(&json!([good]), check_conditions), Vec::<String>::new());
-        let wrong = texts(&json!([{"type": "Ready", "status": "Yes", "reason": "all good"}]), check_conditions);
+        let wrong = texts(
+            &json!([{"type": "Ready", "status": "Yes", "reason": "all good"}]),
+            check_conditions,
+        );
         assert_eq!(wrong.len(), 3, "{wrong:?}");
     }
 }

@@ -1,4 +1,5 @@
-//! Validation of a webhook's client configuration and review versions, shared by admission and conversion webhooks.
+//! Validation of a webhook's client configuration and review versions, shared by admission and
+//! conversion webhooks.
 //!
 //! <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#contacting-the-webhook>
 
@@ -18,7 +19,9 @@ pub fn check(client: &At<'_>, errors: &mut Errors) {
     let url = client.get("url");
     let service = client.get("service");
     match (url.is_set(), service.is_set()) {
-        (false, false) | (true, true) => client.required("exactly one of url or service is required", errors),
+        (false, false) | (true, true) => {
+            client.required("exactly one of url or service is required", errors)
+        }
         (true, false) => check_url(&url, errors),
         (false, true) => {
             // Kubernetes v1.36 swaps the error paths of these two fields.
@@ -34,7 +37,8 @@ pub fn check(client: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Validates the review versions that a webhook accepts. `missing` is the error detail for an empty list.
+/// Validates the review versions that a webhook accepts. `missing` is the error detail for an empty
+/// list.
 pub fn check_versions(versions: &At<'_>, missing: &str, errors: &mut Errors) {
     if versions.is_empty() {
         return versions.required(missing, errors);
@@ -57,7 +61,8 @@ fn check_url(url: &At<'_>, errors: &mut Errors) {
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (scheme, rest) = rest.split_once("://").unwrap_or(("", ""));
     let authority = rest.split('/').next().unwrap_or_default();
-    let (user, host) = authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
+    let (user, host) =
+        authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
     let mut refuse = |quoted: &str, detail: &str| url.quote(&json!(quoted), detail, errors);
     if scheme != "https" {
         refuse(scheme, &format!("'https' is the only allowed URL scheme{FORM}"));
@@ -114,9 +119,17 @@ mod tests {
 
     #[test]
     fn service_path_rejects_empty_and_invalid_segments() {
-        for (path, problems) in
-            [("", 0), ("/", 0), ("/a/b", 0), ("/a/", 0), ("a", 2), ("ab", 1), ("//", 1), ("/a//b", 1), ("/a/B", 1)]
-        {
+        for (path, problems) in [
+            ("", 0),
+            ("/", 0),
+            ("/a/b", 0),
+            ("/a/", 0),
+            ("a", 2),
+            ("ab", 1),
+            ("//", 1),
+            ("/a//b", 1),
+            ("/a/B", 1),
+        ] {
             let errors = errors_of(check_path, &json!(path));
             assert_eq!(errors.len(), problems, "{path}: {errors:?}");
         }
@@ -126,12 +139,16 @@ mod tests {
     fn url_must_be_https_without_user_query_or_fragment() {
         assert_eq!(errors_of(check_url, &json!("https://a.example:8443/x")), Vec::<String>::new());
         let wanted = [
-            "c: Invalid value: \"http\": 'https' is the only allowed URL scheme; desired format: https://host[/path]",
+            "c: Invalid value: \"http\": 'https' is the only allowed URL scheme; desired format: \
+             https://host[/path]",
             "c: Invalid value: \"u\": user information is not permitted in the URL",
             "c: Invalid value: \"c\": fragments are not permitted in the URL",
             "c: Invalid value: \"b\": query parameters are not permitted in the URL",
         ];
         assert_eq!(errors_of(check_url, &json!("http://u@a?b#c")), wanted);
-        assert_eq!(errors_of(check, &json!({"service": {"name": "s"}})), ["c.service.name: Required value"]);
+        assert_eq!(
+            errors_of(check, &json!({"service": {"name": "s"}})),
+            ["c.service.name: Required value"]
+        );
     }
 }

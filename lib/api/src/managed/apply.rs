@@ -1,4 +1,5 @@
-//! Server-side apply: merges an applied configuration, which lists the fields that its manager wants to own, into the object.
+//! Server-side apply: merges an applied configuration, which lists the fields that its manager
+//! wants to own, into the object.
 
 use serde_json::{Map, Value, json};
 
@@ -32,7 +33,8 @@ pub struct Application<'a> {
     pub ignored: &'a FieldSet,
 }
 
-/// The manager whose applies update the last-applied annotation and can take over fields from client-side apply.
+/// The manager whose applies update the last-applied annotation and can take over fields from
+/// client-side apply.
 const KUBECTL: &str = "kubectl";
 /// The manager assigned to existing fields on the first apply to an object without `managedFields`.
 const BEFORE: &str = "before-first-apply";
@@ -40,8 +42,8 @@ const BEFORE: &str = "before-first-apply";
 /// Applies a configuration to the live object. `live` is `None` if the object does not exist.
 ///
 /// # Errors
-/// As in Kubernetes: 400 if the kind does not match the request path, 409 on a conflict with another manager, and 500 if the
-/// configuration violates the schema.
+/// As in Kubernetes: 400 if the kind does not match the request path, 409 on a conflict with
+/// another manager, and 500 if the configuration violates the schema.
 pub fn apply(
     owned: &Owned<'_>,
     versions: &dyn Versions,
@@ -63,7 +65,8 @@ pub fn apply(
     let mut result = run(owned, versions, &base, entries, application, application.force);
     if let Err(conflicts) = &mut result
         && let Some(entries) = again
-        && let Some(own) = live.and_then(|live| last_applied::unchanged(owned, live, application.writer.api_version))
+        && let Some(own) = live
+            .and_then(|live| last_applied::unchanged(owned, live, application.writer.api_version))
     {
         conflicts.retain_mut(|conflict| {
             conflict.fields = std::mem::take(&mut conflict.fields).difference(&own);
@@ -88,20 +91,30 @@ fn without_managed_fields(object: &Value) -> Value {
         kept.map(|(name, value)| (name.clone(), value.clone())).collect()
     };
     let mut copy = all_but(object, "metadata");
-    copy.extend(object.get("metadata").map(|metadata| ("metadata".to_owned(), all_but(metadata, "managedFields").into())));
+    copy.extend(
+        object
+            .get("metadata")
+            .map(|metadata| ("metadata".to_owned(), all_but(metadata, "managedFields").into())),
+    );
     copy.into()
 }
 
 fn check_configuration(owned: &Owned<'_>, application: &Application<'_>) -> Result<(), Status> {
     let config = application.config;
-    if (text(config, "/apiVersion"), text(config, "/kind")) != (application.writer.api_version, application.kind) {
+    if (text(config, "/apiVersion"), text(config, "/kind"))
+        != (application.writer.api_version, application.kind)
+    {
         return Err(Status::bad_request(format!("invalid object type: {}", type_of(config))));
     }
     if meta::get(config, "managedFields").is_some() {
         return Err(Status::bad_request("metadata.managedFields must be nil"));
     }
     check(owned.node, config).map_err(|errors| {
-        Status::failure(500, "", format!("failed to create typed patch object ({}): {errors}", described(config)))
+        Status::failure(
+            500,
+            "",
+            format!("failed to create typed patch object ({}): {errors}", described(config)),
+        )
     })
 }
 
@@ -123,7 +136,11 @@ pub fn refuse_result(config: &Value, error: &str) -> Status {
     let described = described(config);
     let type_ = type_of(config);
     let why = format!("unable to convert unstructured object to {type_}: {error}");
-    Status::failure(500, "", format!("failed to convert new object ({described}) to proper version: {why}"))
+    Status::failure(
+        500,
+        "",
+        format!("failed to convert new object ({described}) to proper version: {why}"),
+    )
 }
 
 type Conflicts = Vec<Entry>;
@@ -139,23 +156,38 @@ fn run(
     let merged = merge(owned.node, Some(live), Some(application.config)).unwrap_or_default();
     let wanted = collect(owned.node, application.config).without(application.ignored);
     let mut own = application.writer.entry(Operation::Apply, wanted);
-    let last = entries.iter().position(|entry| entry.is_of(&own)).map(|index| entries.remove(index));
+    let last =
+        entries.iter().position(|entry| entry.is_of(&own)).map(|index| entries.remove(index));
     entries.push(own.clone());
     let object = match &last {
-        // Fast path: most managers apply the same fields every time. There is nothing to prune, and pruning is the most expensive
-        // step.
-        Some(last) if last.api_version == own.api_version && last.fields.is_within(&own.fields) => merged,
-        Some(last) if is_of_one_version(last, &entries, &own.api_version) => prune(owned, merged, &entries, &last.fields),
+        // Fast path: most managers apply the same fields every time. There is nothing to prune, and
+        // pruning is the most expensive step.
+        Some(last) if last.api_version == own.api_version && last.fields.is_within(&own.fields) => {
+            merged
+        }
+        Some(last) if is_of_one_version(last, &entries, &own.api_version) => {
+            prune(owned, merged, &entries, &last.fields)
+        }
         // Fields last applied in a removed API version cannot be located, so they are not pruned.
-        Some(last) => versions::prune(versions, &merged, &entries, last, &own.api_version).unwrap_or(merged),
+        Some(last) => {
+            versions::prune(versions, &merged, &entries, last, &own.api_version).unwrap_or(merged)
+        }
         None => merged,
     };
     let comparison = owned.compare(live, &object).without(application.ignored);
-    let mut comparisons = Comparisons::new(versions, (live, &object), application.ignored, (&own.api_version, comparison));
+    let mut comparisons = Comparisons::new(
+        versions,
+        (live, &object),
+        application.ignored,
+        (&own.api_version, comparison),
+    );
     let mut conflicts: Conflicts = Vec::new();
     for entry in entries.iter().filter(|entry| !entry.is_of(&own)) {
         let Some(comparison) = comparisons.of(&entry.api_version) else { continue };
-        let fields = entry.fields.intersection(&comparison.added).union(&entry.fields.intersection(&comparison.modified));
+        let fields = entry
+            .fields
+            .intersection(&comparison.added)
+            .union(&entry.fields.intersection(&comparison.modified));
         if !fields.is_empty() {
             conflicts.push(Entry { fields, ..entry.clone() });
         }
@@ -178,14 +210,16 @@ fn is_of_one_version(last: &Entry, entries: &[Entry], api_version: &str) -> bool
     entries.iter().chain([last]).all(|entry| entry.api_version == api_version)
 }
 
-/// Removes the fields that the manager applied last time but omits this time, unless another manager owns them.
+/// Removes the fields that the manager applied last time but omits this time, unless another
+/// manager owns them.
 fn prune(owned: &Owned<'_>, merged: Value, entries: &[Entry], last: &FieldSet) -> Value {
     let node = owned.node;
     let last = with_named(node, last);
     let all = with_named(node, &collect(node, &merged));
     let left = |value: &Value| with_named(node, &collect(node, value));
     let pruned = remove(node, merged.clone(), &last);
-    let claimed = entries.iter().fold(FieldSet::default(), |claimed, entry| claimed.union(&entry.fields));
+    let claimed =
+        entries.iter().fold(FieldSet::default(), |claimed, entry| claimed.union(&entry.fields));
     let kept = left(&pruned).union(&with_named(node, &claimed));
     let pruned = remove(node, merged.clone(), &all.clone().difference(&kept));
     // Restore dangling fields that this manager never applied, along with their parents.
@@ -210,9 +244,14 @@ fn refuse(conflicts: &[Entry]) -> Status {
         [one] => format!("Apply failed with 1 conflict: {}: {}", one.message, one.field),
         many => {
             let lines = named.iter().flat_map(|(manager, paths)| {
-                std::iter::once(format!("conflicts with {manager}:")).chain(paths.iter().map(|path| format!("- {path}")))
+                std::iter::once(format!("conflicts with {manager}:"))
+                    .chain(paths.iter().map(|path| format!("- {path}")))
             });
-            format!("Apply failed with {} conflicts: {}", many.len(), lines.collect::<Vec<_>>().join("\n"))
+            format!(
+                "Apply failed with {} conflicts: {}",
+                many.len(),
+                lines.collect::<Vec<_>>().join("\n")
+            )
         }
     };
     let mut status = Status::failure(409, "Conflict", message);
@@ -229,13 +268,20 @@ mod tests {
     use crate::schema;
 
     fn any_pod() -> impl Strategy<Value = Value> {
-        let container = (option::of("[ab]"), btree_map("[xy]", "[12]", 0..3), btree_map("cpu|memory", "[12]", 0..3));
+        let container = (
+            option::of("[ab]"),
+            btree_map("[xy]", "[12]", 0..3),
+            btree_map("cpu|memory", "[12]", 0..3),
+        );
         (btree_map("[ab]", "[12]", 0..3), btree_map("[cde]", container, 0..3)).prop_map(|(labels, containers)| {
             let containers = containers.into_iter().map(|(name, (image, variables, limits))| {
                 let env: Value = variables.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
                 json!({"name": name, "image": image, "env": env, "resources": {"limits": limits}})
             });
-            json!({"metadata": {"labels": labels}, "spec": {"containers": containers.collect::<Value>()}})
+            json!({
+                "metadata": {"labels": labels},
+                "spec": {"containers": containers.collect::<Value>()},
+            })
         })
     }
 

@@ -1,5 +1,5 @@
-//! Compares two states of an object (added, removed and modified fields), and merges an applied configuration into the live
-//! object.
+//! Compares two states of an object (added, removed and modified fields), and merges an applied
+//! configuration into the live object.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -32,7 +32,11 @@ impl Comparison {
             return self;
         }
         let Self { removed, modified, added } = self;
-        Self { removed: removed.without(fields), modified: modified.without(fields), added: added.without(fields) }
+        Self {
+            removed: removed.without(fields),
+            modified: modified.without(fields),
+            added: added.without(fields),
+        }
     }
 
     /// Returns the added and modified fields.
@@ -44,7 +48,9 @@ impl Comparison {
     /// Whether all differences are contained in `fields`.
     #[must_use]
     pub fn is_within(&self, fields: &FieldSet) -> bool {
-        [&self.removed, &self.modified, &self.added].iter().all(|differing| differing.is_within(fields))
+        [&self.removed, &self.modified, &self.added]
+            .iter()
+            .all(|differing| differing.is_within(fields))
     }
 }
 
@@ -62,7 +68,8 @@ struct Difference {
 }
 
 impl Comparison {
-    /// Converts the comparison of a container's children into the difference for the container itself.
+    /// Converts the comparison of a container's children into the difference for the container
+    /// itself.
     fn of_container(self, old: Option<&Value>, new: Option<&Value>) -> Difference {
         Difference {
             removed: self.removed.below(old.is_some() && new.is_none()),
@@ -98,8 +105,13 @@ fn items(value: Option<&Value>) -> &[Value] {
 fn visit(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> Difference {
     match visit_parts(node, old, new) {
         Some(parts) => parts.of_container(old, new),
-        // When a schemaless value changes type, its old members count as removed and its new members as added.
-        None if matches!(node.kind, Kind::Any) && !node.atomic && old.is_some() && new.is_some() => {
+        // When a schemaless value changes type, its old members count as removed and its new
+        // members as added.
+        None if matches!(node.kind, Kind::Any)
+            && !node.atomic
+            && old.is_some()
+            && new.is_some() =>
+        {
             let parts = visit_members(node, members(old), members(new));
             let removed = parts.removed.below(false);
             let added = parts.added.below(false);
@@ -130,15 +142,25 @@ fn visit_leaf(old: Option<&Value>, new: Option<&Value>) -> Difference {
     match (old, new) {
         (None, _) => Difference { added: whole(), ..Difference::default() },
         (_, None) => Difference { removed: whole(), ..Difference::default() },
-        (Some(old), Some(new)) if old != new => Difference { modified: whole(), ..Difference::default() },
+        (Some(old), Some(new)) if old != new => {
+            Difference { modified: whole(), ..Difference::default() }
+        }
         _ => Difference::default(),
     }
 }
 
-fn visit_members(node: Node<'_>, old: Option<&Map<String, Value>>, new: Option<&Map<String, Value>>) -> Comparison {
+fn visit_members(
+    node: Node<'_>,
+    old: Option<&Map<String, Value>>,
+    new: Option<&Map<String, Value>>,
+) -> Comparison {
     let mut found = Comparison::default();
     let names = old.into_iter().flatten().map(|(name, _)| name);
-    let fresh = new.into_iter().flatten().map(|(name, _)| name).filter(|name| !old.is_some_and(|old| old.contains_key(*name)));
+    let fresh = new
+        .into_iter()
+        .flatten()
+        .map(|(name, _)| name)
+        .filter(|name| !old.is_some_and(|old| old.contains_key(*name)));
     for name in names.chain(fresh) {
         let old = old.and_then(|old| old.get(name));
         let new = new.and_then(|new| new.get(name));
@@ -152,7 +174,9 @@ fn visit_members(node: Node<'_>, old: Option<&Map<String, Value>>, new: Option<&
 
 fn visit_items(list: &dyn ListShape, old: &[Value], new: &[Value]) -> Comparison {
     let mut pairs: BTreeMap<String, (Vec<&Value>, Vec<&Value>)> = BTreeMap::new();
-    for (is_new, item) in old.iter().map(|item| (false, item)).chain(new.iter().map(|item| (true, item))) {
+    for (is_new, item) in
+        old.iter().map(|item| (false, item)).chain(new.iter().map(|item| (true, item)))
+    {
         if let Ok(Step::Item(element)) = item_step(list, item) {
             let pair = pairs.entry(element).or_default();
             if is_new { pair.1.push(item) } else { pair.0.push(item) }
@@ -164,7 +188,9 @@ fn visit_items(list: &dyn ListShape, old: &[Value], new: &[Value]) -> Comparison
         let difference = match (old.as_slice(), new.as_slice()) {
             ([] | [_], [] | [_]) => visit(list.item(), old.first().copied(), new.first().copied()),
             // Items with a duplicate key are treated as one atomic value.
-            ([_, _, ..], [_, _, ..]) if old != new => Difference { modified: whole(), ..Difference::default() },
+            ([_, _, ..], [_, _, ..]) if old != new => {
+                Difference { modified: whole(), ..Difference::default() }
+            }
             ([_, _, ..], [_, _, ..]) => Difference::default(),
             ([_, _, ..], _) => {
                 let single = new.first().map(|item| visit(list.item(), None, Some(item)));
@@ -200,9 +226,17 @@ pub fn merge(node: Node<'_>, live: Option<&Value>, config: Option<&Value>) -> Op
     Some(new.clone())
 }
 
-fn merge_members(node: Node<'_>, live: Option<&Map<String, Value>>, config: Option<&Map<String, Value>>) -> Value {
-    let untouched = live.into_iter().flatten().filter(|(name, _)| config.is_none_or(|config| !config.contains_key(*name)));
-    let mut merged: Map<String, Value> = untouched.map(|(name, value)| (name.clone(), value.clone())).collect();
+fn merge_members(
+    node: Node<'_>,
+    live: Option<&Map<String, Value>>,
+    config: Option<&Map<String, Value>>,
+) -> Value {
+    let untouched = live
+        .into_iter()
+        .flatten()
+        .filter(|(name, _)| config.is_none_or(|config| !config.contains_key(*name)));
+    let mut merged: Map<String, Value> =
+        untouched.map(|(name, value)| (name.clone(), value.clone())).collect();
     for (name, value) in config.into_iter().flatten() {
         let member = node.member(name).unwrap_or(Node::ANY);
         if let Some(value) = merge(member, live.and_then(|live| live.get(name)), Some(value)) {
@@ -212,21 +246,29 @@ fn merge_members(node: Node<'_>, live: Option<&Map<String, Value>>, config: Opti
     Value::Object(merged)
 }
 
-/// Merges two lists in the configuration's order. An item that is only in the live list keeps its position before the next item
-/// that is in both lists.
+/// Merges two lists in the configuration's order. An item that is only in the live list keeps its
+/// position before the next item that is in both lists.
 fn merge_items(list: &dyn ListShape, live: &[Value], config: &[Value]) -> Vec<Value> {
-    let named = |items: &[Value]| -> Vec<Option<Step<'static>>> { items.iter().map(|item| item_step(list, item).ok()).collect() };
+    let named = |items: &[Value]| -> Vec<Option<Step<'static>>> {
+        items.iter().map(|item| item_step(list, item).ok()).collect()
+    };
     let live_steps = named(live);
     let config_steps = named(config);
     let configured: HashSet<&Step<'_>> = config_steps.iter().flatten().collect();
     let mut live_items: HashMap<&Step<'_>, Option<&Value>> = HashMap::with_capacity(live.len());
-    for (step, item) in live_steps.iter().zip(live).filter_map(|(step, item)| Some((step.as_ref()?, item))) {
+    for (step, item) in
+        live_steps.iter().zip(live).filter_map(|(step, item)| Some((step.as_ref()?, item)))
+    {
         // Live items with a duplicate key are replaced instead of merged.
         live_items.entry(step).and_modify(|found| *found = None).or_insert(Some(item));
     }
-    let in_config = |step: &Option<Step<'_>>| step.as_ref().is_some_and(|step| configured.contains(step));
-    let live_item = |step: &Option<Step<'_>>| step.as_ref().and_then(|step| live_items.get(step).copied().flatten());
-    let is_live = |step: &&Option<Step<'_>>| step.as_ref().is_some_and(|step| live_items.contains_key(step));
+    let in_config =
+        |step: &Option<Step<'_>>| step.as_ref().is_some_and(|step| configured.contains(step));
+    let live_item = |step: &Option<Step<'_>>| {
+        step.as_ref().and_then(|step| live_items.get(step).copied().flatten())
+    };
+    let is_live =
+        |step: &&Option<Step<'_>>| step.as_ref().is_some_and(|step| live_items.contains_key(step));
     let mut shared = config_steps.iter().filter(is_live).peekable();
     let mut merged = Vec::with_capacity(live.len().max(config.len()));
     let mut rest = live_steps.iter().zip(live).peekable();

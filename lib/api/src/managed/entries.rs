@@ -45,14 +45,16 @@ const UPDATERS_MAX: usize = 10;
 const ANCIENT: &str = "ancient-changes";
 
 impl Entry {
-    /// Whether both entries identify the same manager. The API version is ignored for Apply entries.
+    /// Whether both entries identify the same manager. The API version is ignored for Apply
+    /// entries.
     #[must_use]
     pub fn is_of(&self, other: &Self) -> bool {
         self.identity() == other.identity()
     }
 
     fn identity(&self) -> (Operation, &str, &str, &str) {
-        let version = if self.operation == Operation::Apply { "" } else { self.api_version.as_str() };
+        let version =
+            if self.operation == Operation::Apply { "" } else { self.api_version.as_str() };
         (self.operation, self.manager.as_str(), self.subresource.as_str(), version)
     }
 
@@ -77,7 +79,8 @@ impl Entry {
 
     /// Parses a stored entry without revalidating its field set.
     fn trusted(mut value: Value) -> Option<Self> {
-        let fields = FieldSet::trusted(value.get_mut("fieldsV1").map(Value::take).unwrap_or_default());
+        let fields =
+            FieldSet::trusted(value.get_mut("fieldsV1").map(Value::take).unwrap_or_default());
         Some(Self { fields, ..Self::without_fields(&value).ok()? })
     }
 
@@ -142,9 +145,9 @@ fn trusted(stored: Value) -> Vec<Entry> {
     stored.into_iter().map(Entry::trusted).collect::<Option<_>>().unwrap_or_default()
 }
 
-/// Removes `managedFields` from `new` and returns the initial entries for the write, and whether they came from the client. The
-/// client's entries are used if `may_name` is set and they are valid; otherwise the live object's are used. `[]` or `[{}]` clears
-/// all ownership.
+/// Removes `managedFields` from `new` and returns the initial entries for the write, and whether
+/// they came from the client. The client's entries are used if `may_name` is set and they are
+/// valid; otherwise the live object's are used. `[]` or `[{}]` clears all ownership.
 pub fn take(live: &Value, new: &mut Value, may_name: bool) -> (Vec<Entry>, bool) {
     let sent = meta::remove(new, "managedFields").unwrap_or_default();
     if meta::get(live, "managedFields") == Some(&sent) {
@@ -168,7 +171,11 @@ pub fn keep_readable(object: &mut Value, before: &Value) -> Result<(), String> {
     if now == before {
         return Ok(());
     }
-    let decoded = now.and_then(Value::as_array).into_iter().flatten().try_for_each(|entry| Entry::decode(entry).map(drop));
+    let decoded = now
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten()
+        .try_for_each(|entry| Entry::decode(entry).map(drop));
     if decoded.is_err() {
         match before.cloned() {
             Some(before) => meta::set(object, "managedFields", before),
@@ -201,13 +208,19 @@ pub fn set(object: &mut Value, mut entries: Vec<Entry>) {
 #[must_use]
 pub fn cap(mut entries: Vec<Entry>) -> Vec<Entry> {
     let is_update = |entry: &Entry| entry.operation == Operation::Update;
-    let mut excess = entries.iter().filter(|entry| is_update(entry)).count().saturating_sub(UPDATERS_MAX);
+    let mut excess =
+        entries.iter().filter(|entry| is_update(entry)).count().saturating_sub(UPDATERS_MAX);
     if excess == 0 {
         return entries;
     }
     entries.sort_by(Entry::order);
-    let ancient = entries.iter().enumerate().rev().filter(|(_, entry)| is_update(entry) && entry.manager == ANCIENT);
-    let ancient: HashMap<String, usize> = ancient.map(|(position, entry)| (entry.api_version.clone(), position)).collect();
+    let ancient = entries
+        .iter()
+        .enumerate()
+        .rev()
+        .filter(|(_, entry)| is_update(entry) && entry.manager == ANCIENT);
+    let ancient: HashMap<String, usize> =
+        ancient.map(|(position, entry)| (entry.api_version.clone(), position)).collect();
     let mut oldest: HashMap<String, usize> = HashMap::new();
     for position in 0..entries.len() {
         let current = &entries[position];
@@ -221,7 +234,12 @@ pub fn cap(mut entries: Vec<Entry>) -> Vec<Entry> {
         let bucket = ancient.get(&current.api_version).copied().unwrap_or(first);
         let merged = std::mem::take(&mut entries[position].fields);
         let fields = std::mem::take(&mut entries[bucket].fields).union(&merged);
-        entries[bucket] = Entry { manager: ANCIENT.into(), subresource: String::new(), fields, ..entries[position].clone() };
+        entries[bucket] = Entry {
+            manager: ANCIENT.into(),
+            subresource: String::new(),
+            fields,
+            ..entries[position].clone()
+        };
         excess -= 1;
     }
     entries.retain(|entry| !entry.fields.is_empty());

@@ -1,8 +1,9 @@
 //! Field sets, in the `fieldsV1` representation.
 //!
-//! A set is a tree of path elements: `f:NAME` is a field, `k:{..}` a list item identified by its keys, and `v:..` an item of a
-//! set. An element without children is a member of the set; an element with children is a member only if it also has the child
-//! `.`. Operations work on the stored representation, so a write decodes only the parts that it touches.
+//! A set is a tree of path elements: `f:NAME` is a field, `k:{..}` a list item identified by its
+//! keys, and `v:..` an item of a set. An element without children is a member of the set; an
+//! element with children is a member only if it also has the child `.`. Operations work on the
+//! stored representation, so a write decodes only the parts that it touches.
 //!
 //! <https://kubernetes.io/docs/reference/using-api/server-side-apply/>
 
@@ -78,7 +79,8 @@ impl FieldSet {
         tree::insert(&mut self.0, path);
     }
 
-    /// Converts the set into the subtree of a parent element. Returns `None` if the set is empty and the parent is not a member.
+    /// Converts the set into the subtree of a parent element. Returns `None` if the set is empty
+    /// and the parent is not a member.
     pub(super) fn below(self, is_member: bool) -> Option<Subtree> {
         tree::assemble(is_member, self.0).map(Subtree)
     }
@@ -109,7 +111,8 @@ impl FieldSet {
         match self.0.get(&step.element()).and_then(tree::node) {
             None => (false, Self::default()),
             Some(found) => {
-                let children = tree::below(found).map(|(element, node)| (element.clone(), Value::Object(node.clone())));
+                let children = tree::below(found)
+                    .map(|(element, node)| (element.clone(), Value::Object(node.clone())));
                 (tree::is_member(found), Self(children.collect()))
             }
         }
@@ -151,19 +154,29 @@ impl FieldSet {
         tree::intersects(&self.0, &other.0)
     }
 
-    /// Returns the set plus every struct field that has descendants in it. Given a schema node and an element, `step` returns
-    /// whether the element is a struct field (not a map key), and the child node.
-    pub(super) fn with_named<P: Copy>(&self, root: P, step: &impl Fn(P, &str) -> (bool, P)) -> Self {
+    /// Returns the set plus every struct field that has descendants in it. Given a schema node and
+    /// an element, `step` returns whether the element is a struct field (not a map key), and the
+    /// child node.
+    pub(super) fn with_named<P: Copy>(
+        &self,
+        root: P,
+        step: &impl Fn(P, &str) -> (bool, P),
+    ) -> Self {
         Self(tree::name_all(&self.0, root, step))
     }
 
-    /// Replaces the descendants of each atomic element with the element itself. `step` returns whether an element is atomic, and
-    /// the child schema node.
-    pub(super) fn collapse_atomic<P: Copy>(&mut self, root: P, step: &impl Fn(P, &str) -> (bool, P)) {
+    /// Replaces the descendants of each atomic element with the element itself. `step` returns
+    /// whether an element is atomic, and the child schema node.
+    pub(super) fn collapse_atomic<P: Copy>(
+        &mut self,
+        root: P,
+        step: &impl Fn(P, &str) -> (bool, P),
+    ) {
         tree::close(&mut self.0, root, step);
     }
 
-    /// Formats all paths in the order used in conflict messages: the members of a level, then their descendants.
+    /// Formats all paths in the order used in conflict messages: the members of a level, then their
+    /// descendants.
     #[must_use]
     pub fn paths(&self) -> Vec<String> {
         let mut found = Vec::new();
@@ -184,7 +197,8 @@ fn decode(members: &Map<String, Value>, depth: usize) -> Result<Map<String, Valu
             continue;
         }
         let Some(element) = canonical(key)? else { continue };
-        let below = value.as_object().ok_or_else(|| format!("the value of {key:?} is not an object"))?;
+        let below =
+            value.as_object().ok_or_else(|| format!("the value of {key:?} is not an object"))?;
         let below = decode(below, depth + 1)?;
         match set.get_mut(&element).and_then(Value::as_object_mut) {
             Some(known) => {
@@ -218,13 +232,24 @@ pub(super) fn to_go_json(value: &impl serde::Serialize) -> String {
 
 /// Returns the canonical form of a path element, or `None` if its type is unknown.
 fn canonical(key: &str) -> Result<Option<String>, String> {
-    let Some((kind, content)) = key.split_once(':') else { return Err(format!("missing colon: {key}")) };
+    let Some((kind, content)) = key.split_once(':') else {
+        return Err(format!("missing colon: {key}"));
+    };
     let wrong = |error: serde_json::Error| format!("parsing key {key:?} as path element: {error}");
     Ok(match kind {
         "f" => Some(key.to_owned()),
-        "i" => Some(format!("i:{}", content.parse::<i64>().map_err(|error| format!("{key:?}: {error}"))?)),
-        "k" => Some(format!("k:{}", to_go_json(&Value::Object(serde_json::from_str(content).map_err(wrong)?)))),
-        "v" => Some(format!("v:{}", to_go_json(&serde_json::from_str::<Value>(content).map_err(wrong)?))),
+        "i" => Some(format!(
+            "i:{}",
+            content.parse::<i64>().map_err(|error| format!("{key:?}: {error}"))?
+        )),
+        "k" => Some(format!(
+            "k:{}",
+            to_go_json(&Value::Object(serde_json::from_str(content).map_err(wrong)?))
+        )),
+        "v" => Some(format!(
+            "v:{}",
+            to_go_json(&serde_json::from_str::<Value>(content).map_err(wrong)?)
+        )),
         _ => None,
     })
 }
@@ -235,7 +260,8 @@ pub(super) fn print(element: &str) -> String {
     match kind {
         "k" => {
             let keys: Map<String, Value> = serde_json::from_str(content).unwrap_or_default();
-            let keys: Vec<String> = keys.iter().map(|(name, value)| format!("{name}={value}")).collect();
+            let keys: Vec<String> =
+                keys.iter().map(|(name, value)| format!("{name}={value}")).collect();
             format!("[{}]", keys.join(","))
         }
         "v" => format!("[={content}]"),
@@ -271,11 +297,23 @@ mod tests {
     #[test]
     fn set_operations_preserve_fields_v1_format() {
         let a = set(json!({"f:a": {".": {}, "f:b": {}}, "f:c": {}}));
-        assert_eq!(a.clone().difference(&set(json!({"f:a": {}}))), set(json!({"f:a": {"f:b": {}}, "f:c": {}})));
+        assert_eq!(
+            a.clone().difference(&set(json!({"f:a": {}}))),
+            set(json!({"f:a": {"f:b": {}}, "f:c": {}}))
+        );
         assert_eq!(a.clone().without(&set(json!({"f:a": {}}))), set(json!({"f:c": {}})));
-        assert_eq!(a.clone().difference(&set(json!({"f:a": {"f:b": {}}}))), set(json!({"f:a": {}, "f:c": {}})));
-        assert_eq!(a.intersection(&set(json!({"f:a": {"f:b": {}}}))), set(json!({"f:a": {"f:b": {}}})));
-        assert_eq!(set(json!({"f:a": {}})).union(&set(json!({"f:a": {"f:b": {}}}))), set(json!({"f:a": {".": {}, "f:b": {}}})));
+        assert_eq!(
+            a.clone().difference(&set(json!({"f:a": {"f:b": {}}}))),
+            set(json!({"f:a": {}, "f:c": {}}))
+        );
+        assert_eq!(
+            a.intersection(&set(json!({"f:a": {"f:b": {}}}))),
+            set(json!({"f:a": {"f:b": {}}}))
+        );
+        assert_eq!(
+            set(json!({"f:a": {}})).union(&set(json!({"f:a": {"f:b": {}}}))),
+            set(json!({"f:a": {".": {}, "f:b": {}}}))
+        );
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Implicit fields, which every object of a built-in type has because Kubernetes' Go types hold them by value. No manager set
-//! them, so no manager owns them.
+//! Implicit fields, which every object of a built-in type has because Kubernetes' Go types hold
+//! them by value. No manager set them, so no manager owns them.
 
 use std::{
     collections::HashMap,
@@ -19,13 +19,15 @@ use crate::{
 pub struct ImplicitFields {
     /// Granular structs, lists and maps, whose children are owned individually.
     containers: FieldSet,
-    /// Atomic fields, which are unowned while they have their zero value. Each tuple holds the JSON pointer, the field's path as
-    /// a set, and whether the zero value is null. If the zero value is null, an empty value counts as explicitly set.
+    /// Atomic fields, which are unowned while they have their zero value. Each tuple holds the JSON
+    /// pointer, the field's path as a set, and whether the zero value is null. If the zero value is
+    /// null, an empty value counts as explicitly set.
     values: Vec<(String, FieldSet, bool)>,
 }
 
 /// Lazily filled cache, keyed by built-in type name.
-static KNOWN: LazyLock<RwLock<HashMap<&'static str, Arc<ImplicitFields>>>> = LazyLock::new(RwLock::default);
+static KNOWN: LazyLock<RwLock<HashMap<&'static str, Arc<ImplicitFields>>>> =
+    LazyLock::new(RwLock::default);
 
 impl ImplicitFields {
     /// Returns the cached implicit fields of a built-in type.
@@ -38,13 +40,18 @@ impl ImplicitFields {
         let mut implicit = Self::default();
         implicit.add(type_, &mut Vec::new());
         let implicit = Arc::new(implicit);
-        KNOWN.write().unwrap_or_else(PoisonError::into_inner).insert(type_.name, Arc::clone(&implicit));
+        KNOWN
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(type_.name, Arc::clone(&implicit));
         implicit
     }
 
     /// The recursion terminates because a struct cannot contain itself by value.
     fn add(&mut self, type_: &'static Type, path: &mut Vec<&'static str>) {
-        for field in type_.fields.iter().filter(|field| field.by_value || field.null || field.always) {
+        for field in
+            type_.fields.iter().filter(|field| field.by_value || field.null || field.always)
+        {
             path.push(field.name);
             let steps: Vec<Step<'_>> = path.iter().map(|name| Step::Field(name)).collect();
             if is_atomic(field) {
@@ -54,7 +61,8 @@ impl ImplicitFields {
             } else {
                 self.containers.insert(&steps);
             }
-            if let (Shape::Object(name), true, false) = (&field.shape, field.by_value, is_atomic(field))
+            if let (Shape::Object(name), true, false) =
+                (&field.shape, field.by_value, is_atomic(field))
                 && let Some(inner) = schema::find(name)
             {
                 self.add(inner, path);
@@ -68,7 +76,10 @@ impl ImplicitFields {
     pub fn taken_from(&self, mut added: FieldSet, new: &Value) -> FieldSet {
         added = added.difference(&self.containers);
         for (pointer, set, is_null) in &self.values {
-            if new.at(pointer).is_some_and(|value| if *is_null { value.is_null() } else { is_empty_value(value) }) {
+            if new
+                .at(pointer)
+                .is_some_and(|value| if *is_null { value.is_null() } else { is_empty_value(value) })
+            {
                 added = added.difference(set);
             }
         }
@@ -79,7 +90,10 @@ impl ImplicitFields {
 /// Whether a field is atomic, as opposed to a granular container.
 fn is_atomic(field: &Field) -> bool {
     match &field.shape {
-        Shape::Object(name) => field.map_type == "atomic" || schema::find(name).is_some_and(|inner| inner.map_type == "atomic"),
+        Shape::Object(name) => {
+            field.map_type == "atomic"
+                || schema::find(name).is_some_and(|inner| inner.map_type == "atomic")
+        }
         Shape::List(_) => !matches!(field.list_type, "set" | "map"),
         Shape::Map(_) => field.map_type == "atomic",
         Shape::Scalar(_) | Shape::Any => true,

@@ -1,7 +1,8 @@
 //! The annotation in which client-side `kubectl apply` records the last applied configuration.
 //!
-//! A server-side apply by kubectl takes ownership of the fields that are in the annotation and still have the recorded values. It
-//! also keeps the annotation up to date, so that an older kubectl keeps working.
+//! A server-side apply by kubectl takes ownership of the fields that are in the annotation and
+//! still have the recorded values. It also keeps the annotation up to date, so that an older
+//! kubectl keeps working.
 
 use serde_json::Value;
 
@@ -26,16 +27,17 @@ pub(super) fn unchanged(owned: &Owned<'_>, live: &Value, api_version: &str) -> O
     Some(changed.into_iter().fold(collect(owned.node, &applied), FieldSet::difference))
 }
 
-/// Updates an existing annotation to the applied configuration. Removes it if the annotations would exceed the size limit, so
-/// that objects too large for client-side apply can use server-side apply.
+/// Updates an existing annotation to the applied configuration. Removes it if the annotations would
+/// exceed the size limit, so that objects too large for client-side apply can use server-side
+/// apply.
 pub(super) fn update_annotation(object: &mut Value, config: &Value) {
     if meta::annotation(object, ANNOTATION).is_none_or(str::is_empty) {
         return;
     }
     let mut applied = config.clone();
     remove_annotation(&mut applied);
-    // `resourceVersion` is a precondition of this request. If it were recorded, the next client-side apply would fail trying to
-    // remove it.
+    // `resourceVersion` is a precondition of this request. If it were recorded, the next
+    // client-side apply would fail trying to remove it.
     meta::remove(&mut applied, "resourceVersion");
     object["metadata"]["annotations"][ANNOTATION] = format!("{}\n", to_go_json(&applied)).into();
     if !annotations_fit(object) {
@@ -44,7 +46,8 @@ pub(super) fn update_annotation(object: &mut Value, config: &Value) {
 }
 
 fn remove_annotation(object: &mut Value) {
-    if let Some(annotations) = object.at_mut("/metadata/annotations").and_then(Value::as_object_mut) {
+    if let Some(annotations) = object.at_mut("/metadata/annotations").and_then(Value::as_object_mut)
+    {
         annotations.remove(ANNOTATION);
     }
 }

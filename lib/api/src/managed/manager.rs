@@ -8,7 +8,8 @@ use crate::{field::FieldError, object::meta};
 const LENGTH_MAX: usize = 128;
 /// Maximum length of an entry's subresource, in bytes.
 const SUBRESOURCE_LENGTH_MAX: usize = 256;
-/// Maximum number of reported errors. Each invalid character produces an error that quotes the whole name.
+/// Maximum number of reported errors. Each invalid character produces an error that quotes the
+/// whole name.
 const ERRORS_MAX: usize = 100;
 
 /// Returns the request's `fieldManager`, or else the product name from its `User-Agent`.
@@ -38,17 +39,23 @@ pub fn validate_manager(name: &str, path: &str) -> Vec<FieldError> {
     let mut errors = Vec::new();
     for (position, letter) in name.char_indices().filter(|(_, letter)| !is_printable(*letter)) {
         let code = format!("U+{:04X}", u32::from(letter));
-        errors.push(FieldError::invalid(path, &name.into(), format!("invalid character {code} (at position {position})")));
+        errors.push(FieldError::invalid(
+            path,
+            &name.into(),
+            format!("invalid character {code} (at position {position})"),
+        ));
     }
     errors
 }
 
 /// Validates the manager and subresource names in an object's `managedFields`.
 pub(super) fn validate_names(object: &Value) -> Vec<FieldError> {
-    let entries = meta::get(object, "managedFields").and_then(Value::as_array).into_iter().flatten();
+    let entries =
+        meta::get(object, "managedFields").and_then(Value::as_array).into_iter().flatten();
     let problems = entries.enumerate().flat_map(|(index, entry)| {
         let path = |field: &str| format!("metadata.managedFields[{index}].{field}");
-        let mut errors = validate_manager(entry["manager"].as_str().unwrap_or_default(), &path("manager"));
+        let mut errors =
+            validate_manager(entry["manager"].as_str().unwrap_or_default(), &path("manager"));
         if entry["subresource"].as_str().is_some_and(|name| name.len() > SUBRESOURCE_LENGTH_MAX) {
             errors.push(FieldError::too_long(path("subresource"), SUBRESOURCE_LENGTH_MAX));
         }
@@ -60,7 +67,10 @@ pub(super) fn validate_names(object: &Value) -> Vec<FieldError> {
 /// Whether the character is a letter, mark, number, punctuation, symbol or the ASCII space.
 fn is_printable(letter: char) -> bool {
     let other_space = letter.is_whitespace() && letter != ' ';
-    let unassigned_or_format = matches!(letter, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{e000}'..='\u{f8ff}');
+    let unassigned_or_format = matches!(
+        letter,
+        '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{e000}'..='\u{f8ff}',
+    );
     !letter.is_control() && !other_space && !unassigned_or_format
 }
 

@@ -1,13 +1,16 @@
 //! Field management and server-side apply.
 //!
-//! Takes an object before and after a write, the field manager and a view of the object's schema. Returns the object with the
-//! `metadata.managedFields` to store; for an apply, returns the merged object or the conflicts. The module is pure. Start at
-//! [`update`] and [`apply`]; [`shape`] defines what a schema must provide.
+//! Takes an object before and after a write, the field manager and a view of the object's schema.
+//! Returns the object with the `metadata.managedFields` to store; for an apply, returns the merged
+//! object or the conflicts. The module is pure. Start at [`update`] and [`apply`]; [`shape`]
+//! defines what a schema must provide.
 //!
-//! Invariant: after a write, the writer owns every field that it changed, and no manager owns an absent field.
+//! Invariant: after a write, the writer owns every field that it changed, and no manager owns an
+//! absent field.
 //!
-//! Fields that were written in another version of the kind are compared in that version (`versions.rs`). Field sets stay in their
-//! stored representation, so a no-op write decodes nothing.
+//! Fields that were written in another version of the kind are compared in that version
+//! (`versions.rs`). Field sets stay in their stored representation, so a no-op write decodes
+//! nothing.
 //!
 //! <https://kubernetes.io/docs/reference/using-api/server-side-apply/>
 

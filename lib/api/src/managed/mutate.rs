@@ -1,4 +1,5 @@
-//! Applies the mutation of an admission policy. It is merged like an applied configuration, but no manager owns the fields.
+//! Applies the mutation of an admission policy. It is merged like an applied configuration, but no
+//! manager owns the fields.
 
 use serde_json::Value;
 
@@ -7,15 +8,18 @@ use super::{Owned, compare::merge, shape::Node, walk::check};
 /// Merges a policy's configuration into an object.
 ///
 /// # Errors
-/// The configuration violates the schema, or sets an atomic value, which would overwrite its existing content. Messages match
-/// Kubernetes'.
+/// The configuration violates the schema, or sets an atomic value, which would overwrite its
+/// existing content. Messages match Kubernetes'.
 pub fn mutate(owned: &Owned<'_>, object: &Value, configuration: &Value) -> Result<Value, String> {
-    check(owned.node, configuration).map_err(|error| format!("failed to convert patch object to typed object: {error}"))?;
+    check(owned.node, configuration)
+        .map_err(|error| format!("failed to convert patch object to typed object: {error}"))?;
     let mut wholes = Vec::new();
     find_atomic(owned.node, configuration, "", &mut wholes);
     if !wholes.is_empty() {
         let wholes = wholes.join(", ");
-        return Err(format!("invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {wholes}"));
+        return Err(format!(
+            "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {wholes}"
+        ));
     }
     Ok(merge(owned.node, Some(object), Some(configuration)).unwrap_or_else(|| object.clone()))
 }
@@ -29,7 +33,12 @@ fn find_atomic(node: Node<'_>, value: &Value, path: &str, wholes: &mut Vec<Strin
             }
             // As in Kubernetes, only declared fields are traversed.
             for (name, member) in members.iter().filter(|(name, _)| node.is_field(name)) {
-                find_atomic(node.member(name).unwrap_or(Node::ANY), member, &format!("{path}.{name}"), wholes);
+                find_atomic(
+                    node.member(name).unwrap_or(Node::ANY),
+                    member,
+                    &format!("{path}.{name}"),
+                    wholes,
+                );
             }
         }
         Value::Array(items) => {
@@ -38,7 +47,12 @@ fn find_atomic(node: Node<'_>, value: &Value, path: &str, wholes: &mut Vec<Strin
                 wholes.push(path.to_owned());
             }
             for (index, item) in items.iter().enumerate() {
-                find_atomic(list.map_or(Node::ANY, |list| list.item()), item, &format!("{path}[{index}]"), wholes);
+                find_atomic(
+                    list.map_or(Node::ANY, |list| list.item()),
+                    item,
+                    &format!("{path}[{index}]"),
+                    wholes,
+                );
             }
         }
         _ => {}
@@ -59,21 +73,32 @@ mod tests {
         let pod = json!({"spec": {"containers": [{"name": "a"}], "tolerations": [{"key": "x"}]}});
         let set = |spec: Value| mutate(&owned, &pod, &json!({ "spec": spec }));
         let merged = set(json!({"containers": [{"name": "a", "tty": true}]})).unwrap();
-        assert_eq!(merged["spec"], json!({"containers": [{"name": "a", "tty": true}], "tolerations": [{"key": "x"}]}));
+        assert_eq!(
+            merged["spec"],
+            json!({"containers": [{"name": "a", "tty": true}], "tolerations": [{"key": "x"}]})
+        );
         for (spec, error) in [
             (
                 json!({"tolerations": [{"key": "y"}]}),
-                "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: .spec.tolerations",
+                "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: \
+                 .spec.tolerations",
             ),
             (
                 json!({"nothing": 1}),
-                "failed to convert patch object to typed object: .spec.nothing: field not declared in schema",
+                "failed to convert patch object to typed object: .spec.nothing: field not \
+                 declared in schema",
             ),
         ] {
             assert_eq!(set(spec).unwrap_err(), error);
         }
-        let owned = Owned::of(schema::find("io.k8s.api.certificates.v1.CertificateSigningRequest").unwrap());
+        let owned = Owned::of(
+            schema::find("io.k8s.api.certificates.v1.CertificateSigningRequest").unwrap(),
+        );
         let request = json!({"spec": {"extra": {"a": ["b"]}}});
-        assert_eq!(mutate(&owned, &json!({"spec": {}}), &request), Ok(request), "map entries are not checked for atomic values");
+        assert_eq!(
+            mutate(&owned, &json!({"spec": {}}), &request),
+            Ok(request),
+            "map entries are not checked for atomic values"
+        );
     }
 }

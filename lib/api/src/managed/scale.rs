@@ -1,5 +1,5 @@
-//! Managed fields of the `scale` subresource. Ownership of its `spec.replicas` mirrors ownership of the parent object's replicas
-//! field.
+//! Managed fields of the `scale` subresource. Ownership of its `spec.replicas` mirrors ownership of
+//! the parent object's replicas field.
 
 use serde_json::Value;
 
@@ -21,10 +21,16 @@ fn just(path: &str) -> FieldSet {
     set
 }
 
-/// Copies the managers of the object's replicas field to its `Scale`. `path` locates the field, such as `spec.replicas`.
+/// Copies the managers of the object's replicas field to its `Scale`. `path` locates the field,
+/// such as `spec.replicas`.
 pub fn to_scale(object: &Value, path: &str, scale: &mut Value) {
-    let owners = entries::of_stored(object).into_iter().filter(|entry| entry.fields.has(&steps(path)));
-    let owners = owners.map(|entry| Entry { api_version: SCALE_VERSION.into(), fields: just("spec.replicas"), ..entry });
+    let owners =
+        entries::of_stored(object).into_iter().filter(|entry| entry.fields.has(&steps(path)));
+    let owners = owners.map(|entry| Entry {
+        api_version: SCALE_VERSION.into(),
+        fields: just("spec.replicas"),
+        ..entry
+    });
     entries::set(scale, owners.collect());
 }
 
@@ -45,7 +51,11 @@ pub fn from_scale(scale: &Value, object: &mut Value, path: &str, api_version: &s
         }
         owners.push(entry);
     }
-    let fresh = scale_owners.into_iter().map(|entry| Entry { api_version: api_version.into(), fields: just(path), ..entry });
+    let fresh = scale_owners.into_iter().map(|entry| Entry {
+        api_version: api_version.into(),
+        fields: just(path),
+        ..entry
+    });
     owners.extend(fresh);
     meta::remove(object, "managedFields");
     entries::set(object, owners);

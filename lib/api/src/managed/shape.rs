@@ -1,7 +1,9 @@
-//! The view of a type that field management needs: which values are granular, and how their parts are identified.
+//! The view of a type that field management needs: which values are granular, and how their parts
+//! are identified.
 //!
-//! The traversals in this directory access a schema only through [`Node`]. The schema table of the built-in kinds is one
-//! implementation, and a custom resource's structural schema is another. A schema implements [`ObjectShape`] and [`ListShape`].
+//! The traversals in this directory access a schema only through [`Node`]. The schema table of the
+//! built-in kinds is one implementation, and a custom resource's structural schema is another. A
+//! schema implements [`ObjectShape`] and [`ListShape`].
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -97,7 +99,9 @@ impl<'s> Node<'s> {
     /// The list's schema, if its items are owned individually.
     pub(super) fn granular_list(self) -> Option<&'s dyn ListShape> {
         match self.kind {
-            Kind::List(shape) if !self.atomic && shape.list_type() != ListType::Atomic => Some(shape),
+            Kind::List(shape) if !self.atomic && shape.list_type() != ListType::Atomic => {
+                Some(shape)
+            }
             _ => None,
         }
     }
@@ -115,24 +119,37 @@ impl<'s> Node<'s> {
 pub(super) fn item_step(list: &dyn ListShape, item: &Value) -> Result<Step<'static>, String> {
     if list.list_type() == ListType::Set {
         return match item {
-            Value::Object(_) => Err("associative list without keys has an element that's a map type".to_owned()),
-            Value::Array(_) => Err("not supported: associative list with lists as elements".to_owned()),
-            Value::Null => Err("associative list without keys has an element that's an explicit null".to_owned()),
+            Value::Object(_) => {
+                Err("associative list without keys has an element that's a map type".to_owned())
+            }
+            Value::Array(_) => {
+                Err("not supported: associative list with lists as elements".to_owned())
+            }
+            Value::Null => {
+                Err("associative list without keys has an element that's an explicit null"
+                    .to_owned())
+            }
             scalar => Ok(Step::Item(format!("v:{}", to_go_json(scalar)))),
         };
     }
     let members = match item {
         Value::Object(members) => members,
-        Value::Null => return Err("associative list with keys may not have a null element".to_owned()),
+        Value::Null => {
+            return Err("associative list with keys may not have a null element".to_owned());
+        }
         _ => return Err("associative list with keys may not have non-map elements".to_owned()),
     };
     let keys = list.keys();
-    let value = |key: &str| members.get(key).map(Cow::Borrowed).or_else(|| list.key_default(key).map(Cow::Owned));
-    let found: BTreeMap<&str, Cow<'_, Value>> = keys.iter().filter_map(|key| Some((*key, value(key)?))).collect();
+    let value = |key: &str| {
+        members.get(key).map(Cow::Borrowed).or_else(|| list.key_default(key).map(Cow::Owned))
+    };
+    let found: BTreeMap<&str, Cow<'_, Value>> =
+        keys.iter().filter_map(|key| Some((*key, value(key)?))).collect();
     if found.is_empty() {
         let names: Vec<String> = keys.iter().map(|key| format!("{key:?}")).collect();
         return Err(format!(
-            "associative list with keys has an element that omits all key fields [{}] (and doesn't have default values for any key fields)",
+            "associative list with keys has an element that omits all key fields [{}] (and \
+             doesn't have default values for any key fields)",
             names.join(" ")
         ));
     }
@@ -226,10 +243,15 @@ fn shape_node(shape: &Shape) -> Node<'_> {
         Shape::List(_) => Kind::List(shape),
         Shape::Any => Kind::Any,
         Shape::Scalar(scalar) => Kind::Scalar(match scalar {
-            schema::Scalar::Int32 | schema::Scalar::Int64 | schema::Scalar::Double => Scalar::Number,
+            schema::Scalar::Int32 | schema::Scalar::Int64 | schema::Scalar::Double => {
+                Scalar::Number
+            }
             schema::Scalar::Boolean => Scalar::Boolean,
             schema::Scalar::IntOrString | schema::Scalar::Quantity => Scalar::Any,
-            schema::Scalar::String | schema::Scalar::Bytes | schema::Scalar::Time | schema::Scalar::MicroTime => Scalar::String,
+            schema::Scalar::String
+            | schema::Scalar::Bytes
+            | schema::Scalar::Time
+            | schema::Scalar::MicroTime => Scalar::String,
         }),
     };
     Node { kind, atomic: false }

@@ -1,4 +1,5 @@
-//! Tests that field management matches a v1.36 server: the entries after each kind of write, merges, removals and conflicts.
+//! Tests that field management matches a v1.36 server: the entries after each kind of write,
+//! merges, removals and conflicts.
 #![allow(clippy::unwrap_used)]
 use jiff::Timestamp;
 use proptest::prelude::*;
@@ -27,15 +28,32 @@ fn writer(manager: &str, now: i64) -> Writer<'_> {
     Writer { manager, api_version: "apps/v1", subresource: "", now: at(now) }
 }
 
-fn applied(live: Option<&Value>, config: &Value, manager: &str, now: i64, force: bool) -> Result<Value, Status> {
+fn applied(
+    live: Option<&Value>,
+    config: &Value,
+    manager: &str,
+    now: i64,
+    force: bool,
+) -> Result<Value, Status> {
     let status = FieldSet::of(&[&["status"]]);
-    let application = Application { config, writer: writer(manager, now), kind: "Deployment", force, ignored: &status };
+    let application = Application {
+        config,
+        writer: writer(manager, now),
+        kind: "Deployment",
+        force,
+        ignored: &status,
+    };
     let owned = owned(DEPLOYMENT);
     apply(&owned, &OneVersion(&owned), live, &application)
 }
 
 fn deployment(spec: Value) -> Value {
-    json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web", "namespace": "a"}, "spec": spec})
+    json!({
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": "web", "namespace": "a"},
+        "spec": spec,
+    })
 }
 
 fn containers(list: Value) -> Value {
@@ -45,7 +63,9 @@ fn containers(list: Value) -> Value {
 /// Returns `("<manager> <operation>", fieldsV1)` for each entry.
 fn owners(object: &Value) -> Vec<(String, Value)> {
     let entries = object["metadata"]["managedFields"].as_array().cloned().unwrap_or_default();
-    let name = |entry: &Value| format!("{} {}", entry["manager"].as_str().unwrap(), entry["operation"].as_str().unwrap());
+    let name = |entry: &Value| {
+        format!("{} {}", entry["manager"].as_str().unwrap(), entry["operation"].as_str().unwrap())
+    };
     entries.iter().map(|entry| (name(entry), entry["fieldsV1"].clone())).collect()
 }
 
@@ -56,12 +76,23 @@ fn managed_fields_after_create_match_kube_apiserver() {
         "selector": {"matchLabels": {"app": "web"}},
         "template": {
             "metadata": {"labels": {"app": "web"}},
-            "spec": {"containers": [{"name": "c", "image": "i", "ports": [{"containerPort": 80, "protocol": "TCP"}]}]},
+            "spec": {
+                "containers": [{
+                    "name": "c",
+                    "image": "i",
+                    "ports": [{"containerPort": 80, "protocol": "TCP"}],
+                }],
+            },
         },
     }));
     object["metadata"]["labels"] = json!({"app": "web"});
     object["status"] = json!({"replicas": 1});
-    created(&owned(DEPLOYMENT), &mut object, &FieldSet::of(&[&["status"]]), &writer("kubectl-create", 5));
+    created(
+        &owned(DEPLOYMENT),
+        &mut object,
+        &FieldSet::of(&[&["status"]]),
+        &writer("kubectl-create", 5),
+    );
     let port = json!({".": {}, "f:containerPort": {}, "f:protocol": {}});
     let ports = json!({".": {}, "k:{\"containerPort\":80,\"protocol\":\"TCP\"}": port});
     let container = json!({".": {}, "f:image": {}, "f:name": {}, "f:ports": ports});
@@ -93,13 +124,21 @@ fn update_takes_ownership_of_changed_fields_only() {
     let mut second = first.clone();
     second["spec"]["replicas"] = json!(2);
     update_of(DEPLOYMENT, &first, &mut second, &writer("two", 2));
-    let expected = [("one Update", json!({"f:spec": {"f:paused": {}}})), ("two Update", json!({"f:spec": {"f:replicas": {}}}))];
+    let expected = [
+        ("one Update", json!({"f:spec": {"f:paused": {}}})),
+        ("two Update", json!({"f:spec": {"f:replicas": {}}})),
+    ];
     assert_eq!(owners(&second), expected.map(|(name, fields)| (name.to_owned(), fields)));
     let mut same = second.clone();
     update_of(DEPLOYMENT, &second, &mut same, &writer("three", 3));
     assert_eq!(same, second);
     // Omitted or invalid `managedFields` preserve ownership. An empty list clears it.
-    for (sent, count) in [(None, 2), (Some(json!([])), 0), (Some(json!([{}])), 0), (Some(json!([{"operation": "?"}])), 2)] {
+    for (sent, count) in [
+        (None, 2),
+        (Some(json!([])), 0),
+        (Some(json!([{}])), 0),
+        (Some(json!([{"operation": "?"}])), 2),
+    ] {
         let mut new = second.clone();
         crate::object::meta::remove(&mut new, "managedFields");
         if let Some(sent) = sent {
@@ -118,26 +157,48 @@ fn oldest_update_entries_are_merged_above_the_limit() {
     for number in 1..14 {
         let mut next = object.clone();
         next["data"][format!("k{number}")] = json!("");
-        update(&owned, &OneVersion(&owned), &object, &mut next, &FieldSet::default(), &writer(&format!("m{number}"), number));
+        update(
+            &owned,
+            &OneVersion(&owned),
+            &object,
+            &mut next,
+            &FieldSet::default(),
+            &writer(&format!("m{number}"), number),
+        );
         object = next;
     }
     let owners = owners(&object);
     assert_eq!(owners.len(), 10);
     assert_eq!(owners[0].0, "ancient-changes Update");
-    assert_eq!(owners[0].1, json!({"f:data": {".": {}, "f:k0": {}, "f:k1": {}, "f:k2": {}, "f:k3": {}, "f:k4": {}}}));
+    assert_eq!(
+        owners[0].1,
+        json!({"f:data": {".": {}, "f:k0": {}, "f:k1": {}, "f:k2": {}, "f:k3": {}, "f:k4": {}}})
+    );
 }
 
 #[test]
 fn create_keeps_submitted_managed_fields_for_fields_it_does_not_set() {
     let mut object = deployment(json!({"replicas": 3}));
     object["status"] = json!({"replicas": 3});
-    let brought = |manager: &str, fields: Value| json!({"manager": manager, "operation": "Update", "apiVersion": "apps/v1", "fieldsType": "FieldsV1", "fieldsV1": fields});
+    let brought = |manager: &str, fields: Value| {
+        json!({
+            "manager": manager,
+            "operation": "Update",
+            "apiVersion": "apps/v1",
+            "fieldsType": "FieldsV1",
+            "fieldsV1": fields,
+        })
+    };
     object["metadata"]["managedFields"] = json!([
         brought("controller", json!({"f:status": {"f:replicas": {}}})),
         brought("first", json!({"f:spec": {"f:replicas": {}}})),
     ]);
     created(&owned(DEPLOYMENT), &mut object, &FieldSet::of(&[&["status"]]), &writer("restore", 5));
-    let managers = object["metadata"]["managedFields"].as_array().unwrap().iter().map(|entry| entry["manager"].clone());
+    let managers = object["metadata"]["managedFields"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|entry| entry["manager"].clone());
     assert_eq!(managers.collect::<Vec<_>>(), ["controller", "restore"]);
 }
 
@@ -145,7 +206,12 @@ fn create_keeps_submitted_managed_fields_for_fields_it_does_not_set() {
 fn empty_list_is_owned_but_null_list_is_not() {
     let fields = |rules: Value| {
         let mut role = json!({"metadata": {"name": "a"}, "rules": rules});
-        created(&owned("io.k8s.api.rbac.v1.ClusterRole"), &mut role, &FieldSet::default(), &writer("me", 1));
+        created(
+            &owned("io.k8s.api.rbac.v1.ClusterRole"),
+            &mut role,
+            &FieldSet::default(),
+            &writer("me", 1),
+        );
         role["metadata"]["managedFields"][0]["fieldsV1"].clone()
     };
     assert_eq!((fields(json!([])), fields(Value::Null)), (json!({"f:rules": {}}), Value::Null));
@@ -153,7 +219,9 @@ fn empty_list_is_owned_but_null_list_is_not() {
 
 #[test]
 fn apply_creates_merges_and_prunes_omitted_fields() {
-    let config = containers(json!([{"name": "a", "image": "1", "env": [{"name": "X", "value": "1"}]}, {"name": "b"}]));
+    let config = containers(
+        json!([{"name": "a", "image": "1", "env": [{"name": "X", "value": "1"}]}, {"name": "b"}]),
+    );
     let live = applied(None, &config, "me", 1, false).unwrap();
     assert_eq!(live["spec"], config["spec"]);
     let mut changed = live.clone();
@@ -162,7 +230,10 @@ fn apply_creates_merges_and_prunes_omitted_fields() {
     update_of(DEPLOYMENT, &live, &mut changed, &writer("other", 2));
     let less = containers(json!([{"name": "a", "image": "1"}]));
     let object = applied(Some(&changed), &less, "me", 3, false).unwrap();
-    assert_eq!(object["spec"]["template"]["spec"]["containers"], json!([{"name": "a", "image": "1", "tty": true}]));
+    assert_eq!(
+        object["spec"]["template"]["spec"]["containers"],
+        json!([{"name": "a", "image": "1", "tty": true}])
+    );
     assert_eq!(object["spec"]["replicas"], 4);
     // A repeated apply is a no-op and keeps the timestamp.
     assert_eq!(applied(Some(&object), &less, "me", 9, false).unwrap(), object);
@@ -178,25 +249,42 @@ fn conflict_reports_owner_and_force_takes_ownership() {
     let config = deployment(json!({"replicas": 2}));
     let refused = applied(Some(&live), &config, "second", 2, false).unwrap_err();
     assert_eq!((refused.code, refused.reason.as_str()), (409, "Conflict"));
-    assert_eq!(refused.message, "Apply failed with 1 conflict: conflict with \"first\": .spec.replicas");
+    assert_eq!(
+        refused.message,
+        "Apply failed with 1 conflict: conflict with \"first\": .spec.replicas"
+    );
     let cause = &refused.details.unwrap().causes[0];
     assert_eq!(
         (cause.reason.as_str(), cause.message.as_str(), cause.field.as_str()),
         ("FieldManagerConflict", "conflict with \"first\"", ".spec.replicas")
     );
     let forced = applied(Some(&live), &config, "second", 2, true).unwrap();
-    assert_eq!(owners(&forced), [("second Apply".to_owned(), json!({"f:spec": {"f:replicas": {}}}))]);
+    assert_eq!(
+        owners(&forced),
+        [("second Apply".to_owned(), json!({"f:spec": {"f:replicas": {}}}))]
+    );
     // Applying the same value results in shared ownership instead of a conflict.
-    let shared = applied(Some(&live), &deployment(json!({"replicas": 1})), "second", 2, false).unwrap();
+    let shared =
+        applied(Some(&live), &deployment(json!({"replicas": 1})), "second", 2, false).unwrap();
     assert_eq!(owners(&shared).len(), 2);
     // Several conflicts are listed by manager.
     let mut updated = live.clone();
     updated["spec"]["paused"] = json!(true);
     update_of(DEPLOYMENT, &live, &mut updated, &writer("tool", 3));
-    let refused = applied(Some(&updated), &deployment(json!({"replicas": 5, "paused": false})), "x", 4, false).unwrap_err();
+    let refused = applied(
+        Some(&updated),
+        &deployment(json!({"replicas": 5, "paused": false})),
+        "x",
+        4,
+        false,
+    )
+    .unwrap_err();
     assert_eq!(
         refused.message,
-        "Apply failed with 2 conflicts: conflicts with \"first\":\n- .spec.replicas\nconflicts with \"tool\" using apps/v1:\n- .spec.paused"
+        "Apply failed with 2 conflicts: conflicts with \"first\":\n\
+         - .spec.replicas\n\
+         conflicts with \"tool\" using apps/v1:\n\
+         - .spec.paused"
     );
 }
 
@@ -204,46 +292,72 @@ fn conflict_reports_owner_and_force_takes_ownership() {
 fn kubectl_takes_over_from_its_client_side_apply() {
     let mut live = deployment(json!({"replicas": 1, "paused": true}));
     let text = deployment(json!({"replicas": 1})).to_string();
-    live["metadata"]["annotations"] = json!({"kubectl.kubernetes.io/last-applied-configuration": text});
-    created(&owned(DEPLOYMENT), &mut live, &FieldSet::default(), &writer("kubectl-client-side-apply", 1));
+    live["metadata"]["annotations"] =
+        json!({"kubectl.kubernetes.io/last-applied-configuration": text});
+    created(
+        &owned(DEPLOYMENT),
+        &mut live,
+        &FieldSet::default(),
+        &writer("kubectl-client-side-apply", 1),
+    );
     let config = deployment(json!({"replicas": 2}));
     assert_eq!(applied(Some(&live), &config, "another", 2, false).unwrap_err().code, 409);
     let taken = applied(Some(&live), &config, "kubectl", 2, false).unwrap();
     assert_eq!(taken["spec"]["replicas"], 2);
-    let annotation = taken["metadata"]["annotations"]["kubectl.kubernetes.io/last-applied-configuration"].as_str().unwrap();
+    let annotation =
+        taken["metadata"]["annotations"]["kubectl.kubernetes.io/last-applied-configuration"]
+            .as_str()
+            .unwrap();
     assert_eq!(serde_json::from_str::<Value>(annotation).unwrap(), config);
     // Fields that are not in the annotation still conflict.
-    assert_eq!(applied(Some(&live), &deployment(json!({"paused": false})), "kubectl", 2, false).unwrap_err().code, 409);
+    assert_eq!(
+        applied(Some(&live), &deployment(json!({"paused": false})), "kubectl", 2, false)
+            .unwrap_err()
+            .code,
+        409
+    );
 }
 
 #[test]
 fn list_items_are_identified_by_defaulted_keys() {
     let port = |list: Value| containers(json!([{"name": "a", "ports": list}]));
-    let live = applied(None, &port(json!([{"containerPort": 80, "protocol": "TCP"}])), "one", 1, false).unwrap();
-    let both =
-        applied(Some(&live), &port(json!([{"containerPort": 80}, {"containerPort": 80, "protocol": "UDP"}])), "two", 2, false);
+    let live =
+        applied(None, &port(json!([{"containerPort": 80, "protocol": "TCP"}])), "one", 1, false)
+            .unwrap();
+    let both = applied(
+        Some(&live),
+        &port(json!([{"containerPort": 80}, {"containerPort": 80, "protocol": "UDP"}])),
+        "two",
+        2,
+        false,
+    );
     let both = both.unwrap();
     assert_eq!(
         both["spec"]["template"]["spec"]["containers"][0]["ports"],
         json!([{"containerPort": 80, "protocol": "TCP"}, {"containerPort": 80, "protocol": "UDP"}])
     );
-    let twice = applied(None, &containers(json!([{"name": "a"}, {"name": "a"}])), "one", 1, false).unwrap_err();
+    let twice = applied(None, &containers(json!([{"name": "a"}, {"name": "a"}])), "one", 1, false)
+        .unwrap_err();
     assert_eq!(
         twice.message,
-        "failed to create typed patch object (a/web; apps/v1, Kind=Deployment): .spec.template.spec.containers: duplicate entries for key [name=\"a\"]"
+        "failed to create typed patch object (a/web; apps/v1, Kind=Deployment): \
+         .spec.template.spec.containers: duplicate entries for key [name=\"a\"]"
     );
 }
 
-/// Apply accepts a list item without a name. Validation rejects the item later if the name is required.
+/// Apply accepts a list item without a name. Validation rejects the item later if the name is
+/// required.
 #[test]
 fn missing_name_key_defaults_to_empty_string() {
     let nameless = applied(None, &containers(json!([{"image": "a"}])), "one", 1, false).unwrap();
-    let owned = &nameless["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:template"]["f:spec"]["f:containers"];
+    let owned = &nameless["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:template"]["f:spec"]
+        ["f:containers"];
     assert!(owned.get(r#"k:{"name":""}"#).is_some(), "{owned}");
     // Helm charts render this when no pull secret is configured.
     let secrets = deployment(json!({"template": {"spec": {"imagePullSecrets": [{}]}}}));
     let nameless = applied(None, &secrets, "one", 1, false).unwrap();
-    let owned = &nameless["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:template"]["f:spec"]["f:imagePullSecrets"];
+    let owned = &nameless["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:template"]["f:spec"]
+        ["f:imagePullSecrets"];
     assert!(owned.get(r#"k:{"name":""}"#).is_some(), "{owned}");
 }
 
@@ -259,12 +373,14 @@ fn invalid_apply_configurations_are_rejected() {
         (
             deployment(json!({"foo": 1})),
             500,
-            "failed to create typed patch object (a/web; apps/v1, Kind=Deployment): .spec.foo: field not declared in schema",
+            "failed to create typed patch object (a/web; apps/v1, Kind=Deployment): .spec.foo: \
+             field not declared in schema",
         ),
         (
             deployment(json!({"replicas": "1"})),
             500,
-            "failed to create typed patch object (a/web; apps/v1, Kind=Deployment): .spec.replicas: expected numeric (int or float), got string",
+            "failed to create typed patch object (a/web; apps/v1, Kind=Deployment): \
+             .spec.replicas: expected numeric (int or float), got string",
         ),
     ] {
         let refused = applied(None, &config, "me", 1, false).unwrap_err();
@@ -274,7 +390,9 @@ fn invalid_apply_configurations_are_rejected() {
 
 #[test]
 fn list_merge_uses_applied_order_and_keeps_live_only_items_in_place() {
-    let list = |names: &str| -> Value { names.chars().map(|name| json!({"name": name.to_string()})).collect() };
+    let list = |names: &str| -> Value {
+        names.chars().map(|name| json!({"name": name.to_string()})).collect()
+    };
     for (live, config, expected) in [
         ("ab", "c", "abc"),
         ("abc", "ca", "bca"),
@@ -293,18 +411,27 @@ fn list_merge_uses_applied_order_and_keeps_live_only_items_in_place() {
 
 #[test]
 fn scale_subresource_shares_ownership_of_replicas() {
-    let live = applied(None, &deployment(json!({"replicas": 1, "paused": true})), "me", 1, false).unwrap();
-    let mut scale =
-        json!({"kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": {"name": "web"}, "spec": {"replicas": 1}});
+    let live =
+        applied(None, &deployment(json!({"replicas": 1, "paused": true})), "me", 1, false).unwrap();
+    let mut scale = json!({
+        "kind": "Scale",
+        "apiVersion": "autoscaling/v1",
+        "metadata": {"name": "web"},
+        "spec": {"replicas": 1},
+    });
     to_scale(&live, "spec.replicas", &mut scale);
     assert_eq!(owners(&scale), [("me Apply".to_owned(), json!({"f:spec": {"f:replicas": {}}}))]);
     let before = scale.clone();
     scale["spec"]["replicas"] = json!(3);
-    let by_scale = Writer { manager: "hpa", api_version: "autoscaling/v1", subresource: "scale", now: at(2) };
+    let by_scale =
+        Writer { manager: "hpa", api_version: "autoscaling/v1", subresource: "scale", now: at(2) };
     update_of("io.k8s.api.autoscaling.v1.Scale", &before, &mut scale, &by_scale);
     let mut object = live.clone();
     from_scale(&scale, &mut object, "spec.replicas", "apps/v1");
-    let expected = [("me Apply", json!({"f:spec": {"f:paused": {}}})), ("hpa Update", json!({"f:spec": {"f:replicas": {}}}))];
+    let expected = [
+        ("me Apply", json!({"f:spec": {"f:paused": {}}})),
+        ("hpa Update", json!({"f:spec": {"f:replicas": {}}})),
+    ];
     assert_eq!(owners(&object), expected.map(|(name, fields)| (name.to_owned(), fields)));
 }
 
@@ -317,7 +444,8 @@ fn config_map(data: &Value) -> Value {
 }
 
 proptest! {
-    /// After a forced apply, the object has every applied value and has lost only fields that the same manager applied earlier.
+    /// After a forced apply, the object has every applied value and has lost only fields that the
+    /// same manager applied earlier.
     #[test]
     fn forced_apply_sets_all_values_and_prunes_only_own_fields(before in any_data(), mine in any_data(), then in any_data()) {
         let owned = owned(CONFIG_MAP);
@@ -354,15 +482,30 @@ mod versions {
         registry::find("autoscaling", version, "horizontalpodautoscalers").unwrap()
     }
 
-    fn apply_in(version: &str, live: Option<&Value>, manager: &str, spec: &Value, force: bool) -> Result<Value, Status> {
+    fn apply_in(
+        version: &str,
+        live: Option<&Value>,
+        manager: &str,
+        spec: &Value,
+        force: bool,
+    ) -> Result<Value, Status> {
         let resource = resource(version);
         let api_version = format!("autoscaling/{version}");
-        let mut config =
-            json!({"apiVersion": api_version, "kind": "HorizontalPodAutoscaler", "metadata": {"name": "a", "namespace": "b"}});
+        let mut config = json!({
+            "apiVersion": api_version,
+            "kind": "HorizontalPodAutoscaler",
+            "metadata": {"name": "a", "namespace": "b"},
+        });
         config["spec"] = spec.clone();
         let writer = Writer { manager, api_version: &api_version, subresource: "", now: at(1) };
         let ignored = FieldSet::of(&[&["status"]]);
-        let application = Application { config: &config, writer, kind: "HorizontalPodAutoscaler", force, ignored: &ignored };
+        let application = Application {
+            config: &config,
+            writer,
+            kind: "HorizontalPodAutoscaler",
+            force,
+            ignored: &ignored,
+        };
         let live = live.map(|live| resource.to_served(live.clone()));
         let owned = Owned::of(resource.type_().unwrap());
         let applied = apply(&owned, &BuiltIn(resource), live.as_ref(), &application)?;
@@ -370,7 +513,11 @@ mod versions {
     }
 
     fn v1(utilization: i64) -> Value {
-        json!({"maxReplicas": 3, "targetCPUUtilizationPercentage": utilization, "scaleTargetRef": {"kind": "Deployment", "name": "web"}})
+        json!({
+            "maxReplicas": 3,
+            "targetCPUUtilizationPercentage": utilization,
+            "scaleTargetRef": {"kind": "Deployment", "name": "web"},
+        })
     }
 
     fn v2(utilization: i64) -> Value {
@@ -388,7 +535,11 @@ mod versions {
         assert_eq!(utilization(&live), 50);
         let refused = apply_in("v2", Some(&live), "two", &v2(60), false).unwrap_err();
         assert_eq!(refused.code, 409);
-        assert!(refused.message.contains(".spec.targetCPUUtilizationPercentage"), "{}", refused.message);
+        assert!(
+            refused.message.contains(".spec.targetCPUUtilizationPercentage"),
+            "{}",
+            refused.message
+        );
         let same = apply_in("v2", Some(&live), "two", &v2(50), false).unwrap();
         assert_eq!(owners(&same).len(), 2, "managers that apply the same value share ownership");
         let forced = apply_in("v2", Some(&live), "two", &v2(60), true).unwrap();
@@ -407,11 +558,18 @@ mod versions {
         let live = apply_in("v1", None, "one", &v1(50), false).unwrap();
         let mut new = live.clone();
         new["spec"]["metrics"] = v2(70)["metrics"].clone();
-        let writer = Writer { manager: "tool", api_version: "autoscaling/v2", subresource: "", now: at(2) };
+        let writer =
+            Writer { manager: "tool", api_version: "autoscaling/v2", subresource: "", now: at(2) };
         let owned = Owned::of(resource("v2").type_().unwrap());
         update(&owned, &BuiltIn(resource("v2")), &live, &mut new, &FieldSet::default(), &writer);
         let owners = owners(&new);
-        assert_eq!(owners[0], ("one Apply".to_owned(), json!({"f:spec": {"f:maxReplicas": {}, "f:scaleTargetRef": {}}})));
+        assert_eq!(
+            owners[0],
+            (
+                "one Apply".to_owned(),
+                json!({"f:spec": {"f:maxReplicas": {}, "f:scaleTargetRef": {}}})
+            )
+        );
         assert_eq!(owners[1], ("tool Update".to_owned(), json!({"f:spec": {"f:metrics": {}}})));
     }
 
@@ -440,23 +598,48 @@ fn apply_replaces_list_stored_as_null() {
     };
     let owned = owned("io.k8s.api.rbac.v1.ClusterRole");
     let ignored = FieldSet::default();
-    for rules in [json!([]), json!([{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}])] {
+    for rules in [json!([]), json!([{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}])]
+    {
         let config = role(rules.clone());
-        let writer = Writer { api_version: "rbac.authorization.k8s.io/v1", ..writer("clusterrole-aggregation-controller", 1) };
-        let application = Application { config: &config, writer, kind: "ClusterRole", force: true, ignored: &ignored };
-        let applied = apply(&owned, &OneVersion(&owned), Some(&role(Value::Null)), &application).unwrap();
+        let writer = Writer {
+            api_version: "rbac.authorization.k8s.io/v1",
+            ..writer("clusterrole-aggregation-controller", 1)
+        };
+        let application = Application {
+            config: &config,
+            writer,
+            kind: "ClusterRole",
+            force: true,
+            ignored: &ignored,
+        };
+        let applied =
+            apply(&owned, &OneVersion(&owned), Some(&role(Value::Null)), &application).unwrap();
         assert_eq!(applied["rules"], rules);
     }
 }
 
 #[test]
 fn apply_of_long_lists_is_not_quadratic() {
-    let finalizers = |range: std::ops::Range<usize>| range.map(|index| format!("example.com/{index:06}")).collect::<Vec<_>>();
-    let map = |finalizers: &[String]| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "finalizers": finalizers}});
+    let finalizers = |range: std::ops::Range<usize>| {
+        range.map(|index| format!("example.com/{index:06}")).collect::<Vec<_>>()
+    };
+    let map = |finalizers: &[String]| {
+        json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": "a", "finalizers": finalizers},
+        })
+    };
     let owned = owned(CONFIG_MAP);
     let apply = |live: Option<&Value>, config: &Value, manager: &str| {
         let writer = Writer { api_version: "v1", ..writer(manager, 1) };
-        let application = Application { config, writer, kind: "ConfigMap", force: false, ignored: &FieldSet::default() };
+        let application = Application {
+            config,
+            writer,
+            kind: "ConfigMap",
+            force: false,
+            ignored: &FieldSet::default(),
+        };
         apply(&owned, &OneVersion(&owned), live, &application).unwrap()
     };
     let live = apply(None, &map(&finalizers(0..40_000)), "one");
@@ -472,7 +655,13 @@ fn compare_handles_type_change_of_schemaless_value() {
         let found = any.compare(&json!({ "f": from }), &json!({ "f": to }));
         (found.removed.encode(), found.added.union(&found.modified).encode())
     };
-    assert_eq!(changed(json!({"x": 1}), json!(7)), (json!({"f:f": {"f:x": {}}}), json!({"f:f": {}})));
-    assert_eq!(changed(json!(7), json!({"x": 1})), (json!({}), json!({"f:f": {".": {}, "f:x": {}}})));
+    assert_eq!(
+        changed(json!({"x": 1}), json!(7)),
+        (json!({"f:f": {"f:x": {}}}), json!({"f:f": {}}))
+    );
+    assert_eq!(
+        changed(json!(7), json!({"x": 1})),
+        (json!({}), json!({"f:f": {".": {}, "f:x": {}}}))
+    );
     assert_eq!(changed(json!(7), json!("a")), (json!({}), json!({"f:f": {}})));
 }

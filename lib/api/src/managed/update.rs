@@ -1,4 +1,5 @@
-//! Field management for writes other than apply: the manager takes ownership of every field that it changed.
+//! Field management for writes other than apply: the manager takes ownership of every field that it
+//! changed.
 
 use std::sync::LazyLock;
 
@@ -30,7 +31,11 @@ pub struct Writer<'w> {
 impl Writer<'_> {
     pub(super) fn entry(&self, operation: Operation, fields: FieldSet) -> Entry {
         Entry {
-            manager: if self.manager.is_empty() { "unknown".to_owned() } else { self.manager.to_owned() },
+            manager: if self.manager.is_empty() {
+                "unknown".to_owned()
+            } else {
+                self.manager.to_owned()
+            },
             operation,
             api_version: self.api_version.to_owned(),
             subresource: self.subresource.to_owned(),
@@ -60,13 +65,22 @@ pub(super) fn unowned_fields() -> &'static FieldSet {
     &UNOWNED
 }
 
-/// Sets `managedFields` on create. The writer does not get ownership of fields under `ignored`. Returns the validation errors of
-/// client-supplied entries.
-pub fn created(owned: &Owned<'_>, new: &mut Value, ignored: &FieldSet, writer: &Writer<'_>) -> Vec<FieldError> {
+/// Sets `managedFields` on create. The writer does not get ownership of fields under `ignored`.
+/// Returns the validation errors of client-supplied entries.
+pub fn created(
+    owned: &Owned<'_>,
+    new: &mut Value,
+    ignored: &FieldSet,
+    writer: &Writer<'_>,
+) -> Vec<FieldError> {
     let (mut entries, are_sent) = entries::take(&Value::Null, new, true);
-    let own = owned.compare(&json!({}), new).without(ignored).into_changed().difference(unowned_fields());
-    // A copied or restored object may already have managers. They keep the fields that this write does not set.
-    entries.iter_mut().for_each(|entry| entry.fields = std::mem::take(&mut entry.fields).difference(&own));
+    let own =
+        owned.compare(&json!({}), new).without(ignored).into_changed().difference(unowned_fields());
+    // A copied or restored object may already have managers. They keep the fields that this write
+    // does not set.
+    entries
+        .iter_mut()
+        .for_each(|entry| entry.fields = std::mem::take(&mut entry.fields).difference(&own));
     entries.retain(|entry| !entry.fields.is_empty());
     finish(new, entries::cap(give(entries, own, writer)), are_sent)
 }
@@ -77,8 +91,9 @@ fn finish(new: &mut Value, entries: Vec<Entry>, are_sent: bool) -> Vec<FieldErro
     if are_sent { validate_names(new) } else { Vec::new() }
 }
 
-/// Sets `managedFields` for an update from `live` to `new`, both in the writer's version. Changes under `ignored` do not affect
-/// ownership. Returns the validation errors of client-supplied entries.
+/// Sets `managedFields` for an update from `live` to `new`, both in the writer's version. Changes
+/// under `ignored` do not affect ownership. Returns the validation errors of client-supplied
+/// entries.
 pub fn update(
     owned: &Owned<'_>,
     versions: &dyn Versions,
@@ -101,7 +116,8 @@ pub fn update(
     }
     reconcile(versions, &mut entries);
     let own = comparison.clone().into_changed().difference(unowned_fields());
-    let mut comparisons = Comparisons::new(versions, (live, new), ignored, (writer.api_version, comparison));
+    let mut comparisons =
+        Comparisons::new(versions, (live, new), ignored, (writer.api_version, comparison));
     take(&mut entries, &mut comparisons, None);
     finish(new, entries::cap(give(entries, own, writer)), are_sent)
 }
@@ -119,11 +135,15 @@ pub fn keep_times(old: &Value, new: &mut Value) {
     }
 }
 
-/// Whether the objects are equal apart from `managedFields`. For most writes, this finds a difference early.
+/// Whether the objects are equal apart from `managedFields`. For most writes, this finds a
+/// difference early.
 fn is_same_beside_owners(old: &Value, new: &Value) -> bool {
     let is_same = |old: &Value, new: &Value, apart: &str| {
-        let members =
-            |object: &Value| object.as_object().map_or(0, |object| object.len() - usize::from(object.contains_key(apart)));
+        let members = |object: &Value| {
+            object
+                .as_object()
+                .map_or(0, |object| object.len() - usize::from(object.contains_key(apart)))
+        };
         let mut others = new.as_object().into_iter().flatten().filter(|(name, _)| *name != apart);
         members(old) == members(new) && others.all(|(name, value)| old.get(name) == Some(value))
     };
@@ -146,8 +166,13 @@ fn give(mut entries: Vec<Entry>, own: FieldSet, writer: &Writer<'_>) -> Vec<Entr
 }
 
 /// Removes the changed fields from every entry but `except`, comparing in each entry's API version.
-pub(super) fn take(entries: &mut Vec<Entry>, comparisons: &mut Comparisons<'_>, except: Option<&Entry>) {
-    for entry in entries.iter_mut().filter(|entry| except.is_none_or(|except| !entry.is_of(except))) {
+pub(super) fn take(
+    entries: &mut Vec<Entry>,
+    comparisons: &mut Comparisons<'_>,
+    except: Option<&Entry>,
+) {
+    for entry in entries.iter_mut().filter(|entry| except.is_none_or(|except| !entry.is_of(except)))
+    {
         let Some(comparison) = comparisons.of(&entry.api_version) else {
             // Drop entries for a removed API version.
             entry.fields = FieldSet::default();

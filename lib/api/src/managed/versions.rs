@@ -1,7 +1,8 @@
 //! Fields that are owned in a different API version from the one being written.
 //!
-//! A manager that wrote in another version owns that version's fields. To find out whether a write changes them, the old and new
-//! objects are compared in that version. The field sets themselves are never converted.
+//! A manager that wrote in another version owns that version's fields. To find out whether a write
+//! changes them, the old and new objects are compared in that version. The field sets themselves
+//! are never converted.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ pub trait Versions {
     /// Invokes `call` with the version's schema. Does nothing for a removed version.
     fn with_schema(&self, api_version: &str, call: &mut dyn FnMut(&Owned<'_>));
 
-    /// Converts an object from its own `apiVersion` to `api_version`. Returns `None` for a removed version.
+    /// Converts an object from its own `apiVersion` to `api_version`. Returns `None` for a removed
+    /// version.
     fn convert(&self, object: &Value, api_version: &str) -> Option<Value>;
 
     /// Whether the schemas may have changed since an object's `managedFields` were recorded.
@@ -37,7 +39,11 @@ impl Versions for OneVersion<'_> {
 }
 
 /// Returns the result of `call` on the version's schema, or `None` for a removed version.
-pub(super) fn in_version<T>(versions: &dyn Versions, api_version: &str, mut call: impl FnMut(&Owned<'_>) -> T) -> Option<T> {
+pub(super) fn in_version<T>(
+    versions: &dyn Versions,
+    api_version: &str,
+    mut call: impl FnMut(&Owned<'_>) -> T,
+) -> Option<T> {
     let mut result = None;
     versions.with_schema(api_version, &mut |owned| result = Some(call(owned)));
     result
@@ -49,7 +55,9 @@ pub(super) fn reconcile(versions: &dyn Versions, entries: &mut [Entry]) {
         return;
     }
     for entry in entries {
-        versions.with_schema(&entry.api_version, &mut |owned| walk::close_wholes(owned.node, &mut entry.fields));
+        versions.with_schema(&entry.api_version, &mut |owned| {
+            walk::close_wholes(owned.node, &mut entry.fields)
+        });
     }
 }
 
@@ -70,7 +78,13 @@ impl<'c> Comparisons<'c> {
         ignored: &'c FieldSet,
         (api_version, comparison): (&str, Comparison),
     ) -> Self {
-        Self { versions, old, new, ignored, known: BTreeMap::from([(api_version.to_owned(), Some(comparison))]) }
+        Self {
+            versions,
+            old,
+            new,
+            ignored,
+            known: BTreeMap::from([(api_version.to_owned(), Some(comparison))]),
+        }
     }
 
     /// Returns the comparison in `api_version`, or `None` for a removed version.
@@ -85,12 +99,15 @@ impl<'c> Comparisons<'c> {
     fn compare(&self, api_version: &str) -> Option<Comparison> {
         let old = self.versions.convert(self.old, api_version)?;
         let new = self.versions.convert(self.new, api_version)?;
-        in_version(self.versions, api_version, |owned| owned.compare(&old, &new).without(self.ignored))
+        in_version(self.versions, api_version, |owned| {
+            owned.compare(&old, &new).without(self.ignored)
+        })
     }
 }
 
-/// Prunes across API versions: removes the fields that the manager applied last time but omits this time, unless another manager
-/// owns them. `merged` and the result are in `api_version`. Returns `None` if the last apply used an unknown version.
+/// Prunes across API versions: removes the fields that the manager applied last time but omits this
+/// time, unless another manager owns them. `merged` and the result are in `api_version`. Returns
+/// `None` if the last apply used an unknown version.
 pub(super) fn prune(
     versions: &dyn Versions,
     merged: &Value,
@@ -112,7 +129,8 @@ pub(super) fn prune(
         let added = in_version(versions, version, |owned| {
             let merged = versions.convert(merged, version)?;
             let pruned = versions.convert(&pruned, version)?;
-            let all = |value: &Value| walk::with_named(owned.node, &walk::collect(owned.node, value));
+            let all =
+                |value: &Value| walk::with_named(owned.node, &walk::collect(owned.node, value));
             let kept = all(&pruned).union(&walk::with_named(owned.node, claimed));
             let gone = all(&merged).difference(&kept);
             Some(walk::remove(owned.node, merged, &gone))
@@ -126,7 +144,9 @@ pub(super) fn prune(
         let merged = versions.convert(merged, version)?;
         let pruned = versions.convert(&pruned, version)?;
         let all = |value: &Value| walk::with_named(owned.node, &walk::collect(owned.node, value));
-        let gone = all(&merged).difference(&all(&pruned)).intersection(&walk::with_named(owned.node, &last.fields));
+        let gone = all(&merged)
+            .difference(&all(&pruned))
+            .intersection(&walk::with_named(owned.node, &last.fields));
         Some(walk::remove(owned.node, merged, &gone))
     })??;
     versions.convert(&pruned, api_version)

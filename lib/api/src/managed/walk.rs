@@ -1,4 +1,5 @@
-//! Traversals of a single object: collecting its fields, checking it against its schema, and removing fields.
+//! Traversals of a single object: collecting its fields, checking it against its schema, and
+//! removing fields.
 
 use std::collections::HashMap;
 
@@ -16,26 +17,34 @@ pub fn collect(node: Node<'_>, value: &Value) -> FieldSet {
     collect_parts(node, value).unwrap_or_default()
 }
 
-/// Returns `None` for a leaf. Builds the set bottom-up, so that each name, which may be long, is copied only once.
+/// Returns `None` for a leaf. Builds the set bottom-up, so that each name, which may be long, is
+/// copied only once.
 fn collect_parts(node: Node<'_>, value: &Value) -> Option<FieldSet> {
     let mut set = FieldSet::default();
     match value {
         Value::Object(members) if node.is_granular_object() => {
             for (name, member) in members {
                 let parts = collect_parts(node.member(name).unwrap_or(Node::ANY), member);
-                let is_member = parts.is_none() || member.as_object().is_some_and(Map::is_empty) || !node.is_field(name);
+                let is_member = parts.is_none()
+                    || member.as_object().is_some_and(Map::is_empty)
+                    || !node.is_field(name);
                 set.add(&Step::Field(name), parts.unwrap_or_default().below(is_member));
             }
         }
         Value::Array(items) => {
             let list = node.granular_list()?;
-            let steps: Vec<Option<Step<'_>>> = items.iter().map(|item| item_step(list, item).ok()).collect();
+            let steps: Vec<Option<Step<'_>>> =
+                items.iter().map(|item| item_step(list, item).ok()).collect();
             let mut counts: HashMap<&Step<'_>, usize> = HashMap::with_capacity(steps.len());
             steps.iter().flatten().for_each(|step| *counts.entry(step).or_default() += 1);
             for (step, item) in steps.iter().zip(items) {
                 let Some(step) = step else { continue };
                 // The fields of items with a duplicate key are not owned.
-                let parts = if counts.get(step) == Some(&1) { collect(list.item(), item) } else { FieldSet::default() };
+                let parts = if counts.get(step) == Some(&1) {
+                    collect(list.item(), item)
+                } else {
+                    FieldSet::default()
+                };
                 set.add(step, parts.below(true));
             }
         }
@@ -63,7 +72,9 @@ pub fn remove(node: Node<'_>, value: Value, fields: &FieldSet) -> Value {
             Value::Object(kept.collect())
         }
         Value::Array(items) => match node.granular_list() {
-            Some(list) => Value::Array(items.into_iter().filter_map(|item| remove_item(list, item, fields)).collect()),
+            Some(list) => Value::Array(
+                items.into_iter().filter_map(|item| remove_item(list, item, fields)).collect(),
+            ),
             None => Value::Array(items),
         },
         other => other,
@@ -90,11 +101,13 @@ pub fn with_named(node: Node<'_>, set: &FieldSet) -> FieldSet {
     let is_field = |node: Option<Node<'_>>, element: &str| {
         node.zip(element.strip_prefix("f:")).is_some_and(|(node, name)| node.is_field(name))
     };
-    set.with_named(Some(node), &|node, element| (is_field(node, element), node.and_then(|node| node_below(node, element))))
+    set.with_named(Some(node), &|node, element| {
+        (is_field(node, element), node.and_then(|node| node_below(node, element)))
+    })
 }
 
-/// Updates a field set that was recorded under an older schema. If a value has become atomic, a manager that owned part of the
-/// value becomes an owner of the whole value.
+/// Updates a field set that was recorded under an older schema. If a value has become atomic, a
+/// manager that owned part of the value becomes an owner of the whole value.
 pub fn close_wholes(node: Node<'_>, set: &mut FieldSet) {
     let is_whole = |node: Node<'_>| match node.kind {
         Kind::List(_) => node.granular_list().is_none(),
@@ -107,7 +120,8 @@ pub fn close_wholes(node: Node<'_>, set: &mut FieldSet) {
     });
 }
 
-/// Validates an applied configuration against its schema: undeclared fields, wrong types, and missing or duplicate list keys.
+/// Validates an applied configuration against its schema: undeclared fields, wrong types, and
+/// missing or duplicate list keys.
 ///
 /// # Errors
 /// The violations joined into one message, formatted as in Kubernetes.
@@ -146,9 +160,13 @@ fn check_into(node: Node<'_>, value: &Value, path: &mut String, errors: &mut Vec
                 path.truncate(length);
             }
         }
-        (Kind::Object(_), other) => note(errors, path, &format!("expected map, got &{{{}}}", go::print(other))),
+        (Kind::Object(_), other) => {
+            note(errors, path, &format!("expected map, got &{{{}}}", go::print(other)))
+        }
         (Kind::List(list), Value::Array(items)) => check_list(node, list, items, path, errors),
-        (Kind::List(_), other) => note(errors, path, &format!("expected list, got &{{{}}}", go::print(other))),
+        (Kind::List(_), other) => {
+            note(errors, path, &format!("expected list, got &{{{}}}", go::print(other)))
+        }
         (Kind::Scalar(scalar), other) => {
             if let Some(text) = wrong_scalar(scalar, other) {
                 note(errors, path, &text);
@@ -158,7 +176,13 @@ fn check_into(node: Node<'_>, value: &Value, path: &mut String, errors: &mut Vec
     }
 }
 
-fn check_list(node: Node<'_>, list: &dyn ListShape, items: &[Value], path: &mut String, errors: &mut Vec<String>) {
+fn check_list(
+    node: Node<'_>,
+    list: &dyn ListShape,
+    items: &[Value],
+    path: &mut String,
+    errors: &mut Vec<String>,
+) {
     let mut seen = std::collections::HashSet::new();
     let length = path.len();
     for (index, item) in items.iter().enumerate() {
@@ -183,11 +207,20 @@ fn check_list(node: Node<'_>, list: &dyn ListShape, items: &[Value], path: &mut 
 
 fn wrong_scalar(scalar: Scalar, value: &Value) -> Option<String> {
     match (scalar, value) {
-        (Scalar::String, Value::String(_)) | (Scalar::Number, Value::Number(_)) | (Scalar::Boolean, Value::Bool(_)) => None,
+        (Scalar::String, Value::String(_))
+        | (Scalar::Number, Value::Number(_))
+        | (Scalar::Boolean, Value::Bool(_)) => None,
         (Scalar::Any, Value::String(_) | Value::Number(_) | Value::Bool(_)) => None,
-        (Scalar::Number, other) => Some(format!("expected numeric (int or float), got {}", go_type(other))),
-        (Scalar::String, other) => Some(format!("expected string, got &value.valueUnstructured{{Value:{}}}", go::print(other))),
-        (Scalar::Boolean, other) => Some(format!("expected boolean, got &{{{}}}", go::print(other))),
+        (Scalar::Number, other) => {
+            Some(format!("expected numeric (int or float), got {}", go_type(other)))
+        }
+        (Scalar::String, other) => Some(format!(
+            "expected string, got &value.valueUnstructured{{Value:{}}}",
+            go::print(other)
+        )),
+        (Scalar::Boolean, other) => {
+            Some(format!("expected boolean, got &{{{}}}", go::print(other)))
+        }
         (Scalar::Any, other) => Some(format!("expected any scalar, got &{{{}}}", go::print(other))),
     }
 }

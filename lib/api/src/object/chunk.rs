@@ -1,4 +1,5 @@
-//! The chunks of a list response. They refer to cached objects, so a list takes little memory until it is sent.
+//! The chunks of a list response. They refer to cached objects, so a list takes little memory until
+//! it is sent.
 
 use std::sync::Arc;
 
@@ -39,14 +40,22 @@ impl Chunk {
     pub(crate) fn object(object: &Encoded, start: u32) -> Self {
         match &object.json {
             Json::Whole(line) => line.slice(start as usize..object.len()).into(),
-            Json::Split(sections) => Self(Source::Split(Arc::clone(sections), object.resource_version(), Portion::From(start))),
+            Json::Split(sections) => Self(Source::Split(
+                Arc::clone(sections),
+                object.resource_version(),
+                Portion::From(start),
+            )),
         }
     }
 
     pub(crate) fn metadata(object: &Encoded) -> Self {
         match &object.json {
             Json::Whole(_) => object.metadata().into(),
-            Json::Split(sections) => Self(Source::Split(Arc::clone(sections), object.resource_version(), Portion::Metadata)),
+            Json::Split(sections) => Self(Source::Split(
+                Arc::clone(sections),
+                object.resource_version(),
+                Portion::Metadata,
+            )),
         }
     }
 
@@ -55,7 +64,9 @@ impl Chunk {
     pub fn size(&self) -> usize {
         match &self.0 {
             Source::Bytes(bytes) => bytes.len(),
-            Source::Split(sections, version, portion) => sections.size(*portion) + itoa::Buffer::new().format(*version).len(),
+            Source::Split(sections, version, portion) => {
+                sections.size(*portion) + itoa::Buffer::new().format(*version).len()
+            }
         }
     }
 
@@ -65,7 +76,9 @@ impl Chunk {
         match &self.0 {
             Source::Bytes(bytes) if bytes.len() <= SHORT_BYTES => (bytes.len(), 0, 0, bytes),
             Source::Bytes(bytes) => (bytes.len(), bytes.as_ptr().addr(), 0, &[]),
-            Source::Split(sections, version, _) => (self.size(), Arc::as_ptr(sections).addr(), *version, &[]),
+            Source::Split(sections, version, _) => {
+                (self.size(), Arc::as_ptr(sections).addr(), *version, &[])
+            }
         }
     }
 
@@ -79,7 +92,9 @@ impl Chunk {
         for chunk in chunks {
             match &chunk.0 {
                 Source::Bytes(bytes) => all.extend_from_slice(bytes),
-                Source::Split(sections, version, portion) => sections.write(&mut all, *version, *portion, &SectionName::ALL),
+                Source::Split(sections, version, portion) => {
+                    sections.write(&mut all, *version, *portion, &SectionName::ALL)
+                }
             }
         }
         all.into()
@@ -88,8 +103,8 @@ impl Chunk {
 
 /// Returns a LIST response body as chunks that share the cached bytes.
 ///
-/// `continue_` and `remaining` go into the list metadata if they are set. `with_kind` keeps kind and apiVersion in each item, as
-/// custom resources require.
+/// `continue_` and `remaining` go into the list metadata if they are set. `with_kind` keeps kind
+/// and apiVersion in each item, as custom resources require.
 pub fn list_chunks<'a>(
     api_version: &str,
     list_kind: &str,
@@ -114,7 +129,10 @@ pub fn list_chunks<'a>(
         Value::Object(metadata)
     );
     let items = items.enumerate().flat_map(move |(index, item)| {
-        [Chunk::text(if index == 0 { "{" } else { ",{" }), Chunk::object(item, if with_kind { 1 } else { item.metadata })]
+        [
+            Chunk::text(if index == 0 { "{" } else { ",{" }),
+            Chunk::object(item, if with_kind { 1 } else { item.metadata }),
+        ]
     });
     std::iter::once(Chunk::from(Bytes::from(head))).chain(items).chain([Chunk::text("]}\n")])
 }
@@ -129,7 +147,12 @@ mod tests {
 
     fn whole_and_split() -> [Encoded; 2] {
         let metadata = json!({"name": "web", "managedFields": [{"time": "now"}]});
-        let pod = json!({"kind": "Pod", "apiVersion": "v1", "metadata": metadata, "spec": {"nodeName": "a"}});
+        let pod = json!({
+            "kind": "Pod",
+            "apiVersion": "v1",
+            "metadata": metadata,
+            "spec": {"nodeName": "a"},
+        });
         let whole = Encoded::from_value(&pod, 12).unwrap();
         let split = whole.split(&mut Templates::default(), None).unwrap();
         [whole, split]
@@ -138,7 +161,8 @@ mod tests {
     #[test]
     fn chunks_of_a_split_object_equal_those_of_the_whole() {
         let [whole, split] = whole_and_split().map(|pod| {
-            let chunks = [Chunk::object(&pod, 0), Chunk::object(&pod, pod.metadata), Chunk::metadata(&pod)];
+            let chunks =
+                [Chunk::object(&pod, 0), Chunk::object(&pod, pod.metadata), Chunk::metadata(&pod)];
             chunks.map(|chunk| (chunk.size(), Chunk::join(&[chunk])))
         });
         assert_eq!(split, whole);
@@ -148,11 +172,29 @@ mod tests {
     fn list_chunks_form_a_valid_json_list() {
         let pods = whole_and_split();
         for count in 0..=2 {
-            let body = list_chunks("v1", "PodList", count == 1, 9, Some("token"), Some(4), pods[..count].iter());
-            let list: Value = serde_json::from_slice(&Chunk::join(&body.collect::<Vec<_>>())).unwrap();
+            let body = list_chunks(
+                "v1",
+                "PodList",
+                count == 1,
+                9,
+                Some("token"),
+                Some(4),
+                pods[..count].iter(),
+            );
+            let list: Value =
+                serde_json::from_slice(&Chunk::join(&body.collect::<Vec<_>>())).unwrap();
             assert_eq!(list["items"].as_array().unwrap().len(), count);
-            assert!(list["items"].as_array().unwrap().iter().all(|item| item.get("kind").is_some() == (count == 1)));
-            assert_eq!(list["metadata"], json!({"resourceVersion": "9", "continue": "token", "remainingItemCount": 4}));
+            assert!(
+                list["items"]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .all(|item| item.get("kind").is_some() == (count == 1))
+            );
+            assert_eq!(
+                list["metadata"],
+                json!({"resourceVersion": "9", "continue": "token", "remainingItemCount": 4})
+            );
         }
     }
 }

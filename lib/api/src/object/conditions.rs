@@ -13,13 +13,26 @@ pub fn condition<'a>(object: &'a Value, type_: &str) -> Option<&'a Value> {
 }
 
 /// Adds or replaces a condition. `lastTransitionTime` is preserved if the status is unchanged.
-pub fn set_condition(object: &mut Value, type_: &str, status: &str, reason: &str, message: &str, now: Timestamp) {
+pub fn set_condition(
+    object: &mut Value,
+    type_: &str,
+    status: &str,
+    reason: &str,
+    message: &str,
+    now: Timestamp,
+) {
     let old = condition(object, type_).cloned();
     let since = match old {
         Some(old) if old["status"] == status => old["lastTransitionTime"].clone(),
         _ => json!(meta::time(now)),
     };
-    let new = json!({ "type": type_, "status": status, "reason": reason, "message": message, "lastTransitionTime": since });
+    let new = json!({
+        "type": type_,
+        "status": status,
+        "reason": reason,
+        "message": message,
+        "lastTransitionTime": since,
+    });
     if !object["status"].is_object() {
         object["status"] = json!({});
     }

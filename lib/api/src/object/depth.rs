@@ -1,4 +1,5 @@
-//! Detects, during serialization, objects that could not be read back: those that nest too deeply or have a reserved key.
+//! Detects, during serialization, objects that could not be read back: those that nest too deeply
+//! or have a reserved key.
 
 use std::io::{self, Write};
 
@@ -6,11 +7,12 @@ use serde_json::ser::Formatter;
 
 use crate::status::Status;
 
-/// Maximum nesting within a top-level or metadata field. `serde_json` parses up to 127 levels; the rest are reserved for the
-/// object and the enclosing list, event or review. A parsable request can still be too deep, because `managedFields` nests deeper
-/// than the fields that it describes.
+/// Maximum nesting within a top-level or metadata field. `serde_json` parses up to 127 levels; the
+/// rest are reserved for the object and the enclosing list, event or review. A parsable request can
+/// still be too deep, because `managedFields` nests deeper than the fields that it describes.
 const LEVELS_MAX: usize = 120;
-/// `serde_json` replaces a map that starts with this key by the JSON in the key's value, which no validation has seen.
+/// `serde_json` replaces a map that starts with this key by the JSON in the key's value, which no
+/// validation has seen.
 const RESERVED_KEY: &str = "$serde_json::private::RawValue";
 
 /// A compact JSON formatter that tracks the maximum nesting depth.
@@ -26,10 +28,14 @@ impl Depth {
     /// Fails if the output exceeded the depth limit or has the reserved key.
     pub(super) fn check(&self) -> Result<(), Status> {
         if self.deepest > LEVELS_MAX {
-            return Err(Status::bad_request(format!("the object or its managedFields exceeded max depth of {LEVELS_MAX}")));
+            return Err(Status::bad_request(format!(
+                "the object or its managedFields exceeded max depth of {LEVELS_MAX}"
+            )));
         }
         if self.has_reserved_key {
-            return Err(Status::bad_request(format!("the field name {RESERVED_KEY:?} is reserved")));
+            return Err(Status::bad_request(format!(
+                "the field name {RESERVED_KEY:?} is reserved"
+            )));
         }
         Ok(())
     }
@@ -41,7 +47,11 @@ impl Depth {
 }
 
 impl Formatter for &mut Depth {
-    fn begin_object_key<W: ?Sized + Write>(&mut self, writer: &mut W, first: bool) -> io::Result<()> {
+    fn begin_object_key<W: ?Sized + Write>(
+        &mut self,
+        writer: &mut W,
+        first: bool,
+    ) -> io::Result<()> {
         self.is_in_key = true;
         if first { Ok(()) } else { writer.write_all(b",") }
     }
@@ -51,7 +61,11 @@ impl Formatter for &mut Depth {
         Ok(())
     }
 
-    fn write_string_fragment<W: ?Sized + Write>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()> {
+    fn write_string_fragment<W: ?Sized + Write>(
+        &mut self,
+        writer: &mut W,
+        fragment: &str,
+    ) -> io::Result<()> {
         self.has_reserved_key |= self.is_in_key && fragment == RESERVED_KEY;
         writer.write_all(fragment.as_bytes())
     }
@@ -86,7 +100,9 @@ mod tests {
 
     #[test]
     fn reserved_name_is_rejected_as_a_key_and_accepted_as_a_value() {
-        assert!(readable_bytes(&json!({"spec": {RESERVED_KEY: r#"{"privileged":true}"#}})).is_err());
+        assert!(
+            readable_bytes(&json!({"spec": {RESERVED_KEY: r#"{"privileged":true}"#}})).is_err()
+        );
         assert!(readable_bytes(&json!({"spec": {"key": RESERVED_KEY}})).is_ok());
     }
 }

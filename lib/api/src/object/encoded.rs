@@ -1,4 +1,5 @@
-//! The canonical encoding of objects, and the splice that turns stored bytes into served bytes without parsing them.
+//! The canonical encoding of objects, and the splice that turns stored bytes into served bytes
+//! without parsing them.
 
 use std::sync::Arc;
 
@@ -37,8 +38,8 @@ pub enum ObjectError {
 
 /// An object at one resource version, encoded as clients receive it.
 ///
-/// Clones share the bytes. Two stored offsets allow slicing out a list item (without kind and apiVersion) and changing the
-/// resource version with a single copy.
+/// Clones share the bytes. Two stored offsets allow slicing out a list item (without kind and
+/// apiVersion) and changing the resource version with a single copy.
 #[derive(Clone, Debug)]
 pub struct Encoded {
     pub(super) json: Json,
@@ -66,12 +67,14 @@ pub fn stored_bytes(object: &Value) -> Bytes {
 /// Like `stored_bytes`, but enforces the depth limit. Use it before a write.
 ///
 /// # Errors
-/// 400 if the object is too deeply nested to be decoded, which would make it impossible to update or delete.
+/// 400 if the object is too deeply nested to be decoded, which would make it impossible to update
+/// or delete.
 pub fn readable_bytes(object: &Value) -> Result<Bytes, Status> {
     readable_bytes_with(object, &[])
 }
 
-/// Like [`readable_bytes`]. `encoded` has the JSON that replaces the values of some top-level or metadata fields, by name.
+/// Like [`readable_bytes`]. `encoded` has the JSON that replaces the values of some top-level or
+/// metadata fields, by name.
 pub fn readable_bytes_with(object: &Value, encoded: &[(&str, &[u8])]) -> Result<Bytes, Status> {
     let mut depth = Depth::default();
     let bytes = write_object(object, encoded, &mut depth);
@@ -107,8 +110,15 @@ fn write_object(object: &Value, encoded: &[(&str, &[u8])], depth: &mut Depth) ->
     bytes.into()
 }
 
-fn write_member(bytes: &mut Vec<u8>, name: &str, value: &Value, encoded: &[(&str, &[u8])], depth: &mut Depth) {
-    // Infallible: a `Value` has only string keys and finite numbers, and writes to a `Vec` always succeed.
+fn write_member(
+    bytes: &mut Vec<u8>,
+    name: &str,
+    value: &Value,
+    encoded: &[(&str, &[u8])],
+    depth: &mut Depth,
+) {
+    // Infallible: a `Value` has only string keys and finite numbers, and writes to a `Vec` always
+    // succeed.
     let _ = serde_json::to_writer(&mut *bytes, name);
     bytes.push(b':');
     match encoded.iter().find(|(field, _)| *field == name) {
@@ -128,8 +138,9 @@ fn metadata_offset(stored: &[u8]) -> Option<usize> {
     stored.get(after_version..)?.starts_with(METADATA).then_some(after_version)
 }
 
-/// Whether the leading string fields of the metadata at `at` include `resourceVersion`. The server never stores it, but an object
-/// repaired manually in the store may have been copied from an API response.
+/// Whether the leading string fields of the metadata at `at` include `resourceVersion`. The server
+/// never stores it, but an object repaired manually in the store may have been copied from an API
+/// response.
 fn has_resource_version(stored: &[u8], mut at: usize) -> bool {
     while !stored.get(at..).is_some_and(|rest| rest.starts_with(VERSION)) {
         let value = skip_text(stored, at, b"\"").and_then(|end| skip_text(stored, end, b":\""));
@@ -144,10 +155,15 @@ fn has_resource_version(stored: &[u8], mut at: usize) -> bool {
 /// Whether the bytes have the canonical prefix with the given API group and version.
 #[must_use]
 pub fn is_of_version(stored: &[u8], group: &str, version: &str) -> bool {
-    let named = skip_text(stored, 0, KIND).and_then(|end| stored.get(end..)?.strip_prefix(API_VERSION));
-    let own =
-        if group.is_empty() { named } else { named.and_then(|named| named.strip_prefix(group.as_bytes())?.strip_prefix(b"/")) };
-    own.and_then(|own| own.strip_prefix(version.as_bytes())).is_some_and(|rest| rest.starts_with(b"\""))
+    let named =
+        skip_text(stored, 0, KIND).and_then(|end| stored.get(end..)?.strip_prefix(API_VERSION));
+    let own = if group.is_empty() {
+        named
+    } else {
+        named.and_then(|named| named.strip_prefix(group.as_bytes())?.strip_prefix(b"/"))
+    };
+    own.and_then(|own| own.strip_prefix(version.as_bytes()))
+        .is_some_and(|rest| rest.starts_with(b"\""))
 }
 
 /// Skips `prefix`, a string without escapes and its closing quote. Returns the offset after them.
@@ -166,25 +182,30 @@ impl Encoded {
         Self::from_stored(&stored_bytes(object), resource_version)
     }
 
-    /// Splices the revision into stored bytes. Non-canonical bytes are decoded and re-encoded first.
+    /// Splices the revision into stored bytes. Non-canonical bytes are decoded and re-encoded
+    /// first.
     pub fn from_stored(stored: &[u8], resource_version: i64) -> Result<Self, ObjectError> {
         if u32::try_from(stored.len()).is_err() {
             return Err(ObjectError::TooLarge(stored.len()));
         }
-        let canonical = metadata_offset(stored).filter(|offset| !has_resource_version(stored, offset + METADATA.len()));
+        let canonical = metadata_offset(stored)
+            .filter(|offset| !has_resource_version(stored, offset + METADATA.len()));
         if let Some(offset) = canonical {
             return Ok(Self::splice(stored, offset, resource_version));
         }
-        let object: Value = serde_json::from_slice(stored).map_err(|error| ObjectError::Malformed(error.to_string()))?;
+        let object: Value = serde_json::from_slice(stored)
+            .map_err(|error| ObjectError::Malformed(error.to_string()))?;
         if !object.is_object() {
             return Err(ObjectError::Malformed("expected a JSON object".into()));
         }
-        let plain = |name: &str| object.get(name).is_none_or(|value| value.as_str().is_some_and(is_plain));
+        let plain =
+            |name: &str| object.get(name).is_none_or(|value| value.as_str().is_some_and(is_plain));
         if !plain("kind") || !plain("apiVersion") {
             return Err(ObjectError::Malformed("kind or apiVersion is not a valid name".into()));
         }
         let stored = stored_bytes(&object);
-        let offset = metadata_offset(&stored).ok_or_else(|| ObjectError::Malformed("metadata is missing".into()))?;
+        let offset = metadata_offset(&stored)
+            .ok_or_else(|| ObjectError::Malformed("metadata is missing".into()))?;
         Ok(Self::splice(&stored, offset, resource_version))
     }
 
@@ -212,8 +233,9 @@ impl Encoded {
         }
     }
 
-    /// The same object in shared sections, which is how the watch cache holds pods and Events. `previous` is its last version.
-    /// `None` if the JSON is invalid or not as the server writes it.
+    /// The same object in shared sections, which is how the watch cache holds pods and Events.
+    /// `previous` is its last version. `None` if the JSON is invalid or not as the server writes
+    /// it.
     pub fn split(&self, templates: &mut Templates, previous: Option<&Self>) -> Option<Self> {
         let version = self.version as usize..self.version as usize + usize::from(self.digits);
         let sections = split(&self.bytes(), version, templates, previous.and_then(Self::sections))?;
@@ -236,7 +258,8 @@ impl Encoded {
         self.section(name).is_some_and(|section| other.section(name) == Some(section))
     }
 
-    /// Like [`Self::line`], but the other sections of a split object are empty (`{}` or `[]`), which saves parsing them.
+    /// Like [`Self::line`], but the other sections of a split object are empty (`{}` or `[]`),
+    /// which saves parsing them.
     #[must_use]
     pub fn json_of(&self, wanted: &[SectionName]) -> Bytes {
         match &self.json {
@@ -254,7 +277,9 @@ impl Encoded {
     pub fn write_to(&self, out: &mut Vec<u8>) {
         match &self.json {
             Json::Whole(line) => out.extend_from_slice(&line[..self.len()]),
-            Json::Split(sections) => sections.write(out, self.resource_version, Portion::From(0), &SectionName::ALL),
+            Json::Split(sections) => {
+                sections.write(out, self.resource_version, Portion::From(0), &SectionName::ALL)
+            }
         }
     }
 
@@ -291,7 +316,9 @@ impl Encoded {
         let text = resource_version.to_string();
         let end = start + usize::from(self.digits);
         let json = match &self.json {
-            Json::Whole(line) => Json::Whole([&line[..start], text.as_bytes(), &line[end..]].concat().into()),
+            Json::Whole(line) => {
+                Json::Whole([&line[..start], text.as_bytes(), &line[end..]].concat().into())
+            }
             Json::Split(_) => self.json.clone(),
         };
         Self { json, digits: text.len() as u8, resource_version, ..*self }
@@ -307,17 +334,22 @@ impl Encoded {
     #[must_use]
     pub fn value(&self) -> Value {
         // The bytes were valid when they were stored, so null indicates corruption.
-        str::from_utf8(&self.line()).ok().and_then(|text| serde_json::from_str(text).ok()).unwrap_or(Value::Null)
+        str::from_utf8(&self.line())
+            .ok()
+            .and_then(|text| serde_json::from_str(text).ok())
+            .unwrap_or(Value::Null)
     }
 
     /// Decodes only the selected fields. Returns null on failure.
     #[must_use]
     pub fn parts(&self, parts: Parts<'_>) -> Value {
-        let wanted: ArrayVec<SectionName, 4> = SectionName::ALL.into_iter().filter(|name| parts.reads(*name)).collect();
+        let wanted: ArrayVec<SectionName, 4> =
+            SectionName::ALL.into_iter().filter(|name| parts.reads(*name)).collect();
         parts.decode(&self.json_of(&wanted)).unwrap_or(Value::Null)
     }
 
-    /// Decodes everything except `managedFields`, whose many small maps are expensive to allocate. For read-only callers.
+    /// Decodes everything except `managedFields`, whose many small maps are expensive to allocate.
+    /// For read-only callers.
     #[must_use]
     pub fn value_without_owners(&self) -> Value {
         self.parts(Parts::AllBut("metadata.managedFields"))
@@ -329,7 +361,8 @@ impl Encoded {
         let Json::Whole(line) = &self.json else { return Chunk::join(&[Chunk::metadata(self)]) };
         // Exclude the leading comma and the opening brace of `METADATA`.
         let start = self.metadata as usize + METADATA.len() - 2;
-        let mut values = serde_json::Deserializer::from_slice(&line[start..]).into_iter::<IgnoredAny>();
+        let mut values =
+            serde_json::Deserializer::from_slice(&line[start..]).into_iter::<IgnoredAny>();
         match values.next() {
             Some(Ok(_)) => line.slice(start..start + values.byte_offset()),
             _ => Bytes::from_static(b"{}"),
@@ -405,7 +438,11 @@ mod tests {
 
     #[test]
     fn spliced_bytes_match_parsed_object() {
-        for object in [pod(), json!({"kind": "A", "apiVersion": "b/v1"}), json!({"kind": "A", "metadata": {}})] {
+        for object in [
+            pod(),
+            json!({"kind": "A", "apiVersion": "b/v1"}),
+            json!({"kind": "A", "metadata": {}}),
+        ] {
             let encoded = Encoded::from_value(&object, 12).unwrap();
             let mut expected: Value = serde_json::from_slice(&stored_bytes(&object)).unwrap();
             assert_eq!(encoded.stored(), stored_bytes(&object));
@@ -417,11 +454,22 @@ mod tests {
             assert_eq!(again.value(), expected);
             let deleted = encoded.with_resource_version(1234);
             assert_eq!(deleted.line(), again.line());
-            assert!(deleted.is_stored_as(&encoded.stored()) && !deleted.is_stored_as(&encoded.bytes()));
-            assert_eq!(serde_json::from_slice::<Value>(&again.metadata()).unwrap(), expected["metadata"]);
-            let item: Value =
-                serde_json::from_slice(&Chunk::join(&[Chunk::text("{"), Chunk::object(&again, again.metadata)])).unwrap();
-            expected.as_object_mut().unwrap().retain(|name, _| name != "kind" && name != "apiVersion");
+            assert!(
+                deleted.is_stored_as(&encoded.stored()) && !deleted.is_stored_as(&encoded.bytes())
+            );
+            assert_eq!(
+                serde_json::from_slice::<Value>(&again.metadata()).unwrap(),
+                expected["metadata"]
+            );
+            let item: Value = serde_json::from_slice(&Chunk::join(&[
+                Chunk::text("{"),
+                Chunk::object(&again, again.metadata),
+            ]))
+            .unwrap();
+            expected
+                .as_object_mut()
+                .unwrap()
+                .retain(|name, _| name != "kind" && name != "apiVersion");
             assert_eq!(item, expected);
         }
     }
@@ -431,11 +479,16 @@ mod tests {
         let stored = br#"{"metadata":{"name":"x"},"apiVersion":"v1","kind":"Pod"}"#;
         let encoded = Encoded::from_stored(stored, 3).unwrap();
         assert_eq!(encoded.value()["metadata"], json!({"name": "x", "resourceVersion": "3"}));
-        for metadata in [r#""resourceVersion":"1","name":"x""#, r#""name":"x","uid":"u","resourceVersion":"1","labels":{}"#] {
+        for metadata in [
+            r#""resourceVersion":"1","name":"x""#,
+            r#""name":"x","uid":"u","resourceVersion":"1","labels":{}"#,
+        ] {
             let stored = format!(r#"{{"kind":"Pod","apiVersion":"v1","metadata":{{{metadata}}}}}"#);
             let encoded = Encoded::from_stored(stored.as_bytes(), 3).unwrap();
             assert_eq!(encoded.value()["metadata"]["resourceVersion"], "3");
-            assert!(!String::from_utf8(encoded.stored().to_vec()).unwrap().contains("resourceVersion"));
+            assert!(
+                !String::from_utf8(encoded.stored().to_vec()).unwrap().contains("resourceVersion")
+            );
         }
         assert!(Encoded::from_stored(b"[]", 1).is_err());
         assert!(Encoded::from_stored(b"k8s\0", 1).is_err());

@@ -14,9 +14,10 @@ pub struct SharedObject {
     pub encoded: Encoded,
 }
 
-/// An extension of a list or watch request, which network transports ignore. The server may push objects here instead of writing
-/// them into the response: a list then has no items, and a watch event has [`Self::PLACEHOLDER`] as its object. The page size, or
-/// the response's backpressure, bounds the queue.
+/// An extension of a list or watch request, which network transports ignore. The server may push
+/// objects here instead of writing them into the response: a list then has no items, and a watch
+/// event has [`Self::PLACEHOLDER`] as its object. The page size, or the response's backpressure,
+/// bounds the queue.
 #[derive(Clone, Default)]
 pub struct Handoff(Arc<Mutex<VecDeque<SharedObject>>>);
 
@@ -24,7 +25,11 @@ impl Handoff {
     pub const PLACEHOLDER: &[u8] = b"null";
 
     pub fn push(&self, namespace: &str, name: &str, encoded: &Encoded) {
-        let object = SharedObject { namespace: namespace.to_owned(), name: name.to_owned(), encoded: encoded.clone() };
+        let object = SharedObject {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            encoded: encoded.clone(),
+        };
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push_back(object);
     }
 

@@ -58,15 +58,21 @@ impl<'de> Deserialize<'de> for Labels {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Labels, A::Error> {
-                let mut labels: Vec<(String, String)> = Vec::with_capacity(map.size_hint().unwrap_or(4));
+                let mut labels: Vec<(String, String)> =
+                    Vec::with_capacity(map.size_hint().unwrap_or(4));
                 while let Some(entry) = map.next_entry()? {
                     labels.push(entry);
                 }
                 labels.sort();
-                let mut all = String::with_capacity(labels.iter().map(|(key, value)| key.len() + value.len() + 2).sum());
+                let mut all = String::with_capacity(
+                    labels.iter().map(|(key, value)| key.len() + value.len() + 2).sum(),
+                );
                 for word in labels.iter().flat_map(|(key, value)| [key, value]) {
-                    // Replace NULs, so that a label written directly to the store cannot be misread as other labels.
-                    all.extend(word.chars().map(|letter| if letter == END { char::REPLACEMENT_CHARACTER } else { letter }));
+                    // Replace NULs, so that a label written directly to the store cannot be misread
+                    // as other labels.
+                    all.extend(word.chars().map(|letter| {
+                        if letter == END { char::REPLACEMENT_CHARACTER } else { letter }
+                    }));
                     all.push(END);
                 }
                 Ok(Labels(all.into()))
@@ -79,8 +85,12 @@ impl<'de> Deserialize<'de> for Labels {
 impl Header {
     /// Decodes the header and the fields at `paths` (see [`Parts`]) from an object's JSON.
     pub fn decode(object: &[u8], paths: &[&str]) -> Result<(Self, Value), ObjectError> {
-        let mut parts = Parts::Only(&[&["metadata.labels", "metadata.deletionTimestamp"], paths]).decode(object)?;
-        let header = parts.get_mut("metadata").map(Value::take).map_or_else(|| Ok(Self::default()), Self::deserialize);
+        let mut parts = Parts::Only(&[&["metadata.labels", "metadata.deletionTimestamp"], paths])
+            .decode(object)?;
+        let header = parts
+            .get_mut("metadata")
+            .map(Value::take)
+            .map_or_else(|| Ok(Self::default()), Self::deserialize);
         Ok((header.map_err(|error| ObjectError::Malformed(error.to_string()))?, parts))
     }
 }
@@ -92,19 +102,50 @@ mod tests {
 
     #[test]
     fn field_selector_values_match_between_partial_and_full_decode() {
-        let spec = serde_json::json!({"nodeName": "n", "restartPolicy": "Never", "schedulerName": "s", "serviceAccountName": "a",
-            "hostNetwork": true, "unschedulable": true, "clusterIP": "10.0.0.1", "type": "NodePort", "signerName": "x", "driver": "d"});
-        let status =
-            serde_json::json!({"phase": "Up", "podIP": "10.1.0.1", "nominatedNodeName": "m", "replicas": 2, "succeeded": 3});
-        let involved = serde_json::json!({"kind": "K", "namespace": "b", "name": "c", "uid": "u", "apiVersion": "v",
-            "resourceVersion": "1", "fieldPath": "f"});
-        let object = serde_json::json!({"spec": spec, "status": status, "involvedObject": involved, "type": "t", "reason": "r",
-            "reportingComponent": "p", "source": {"component": "k"}});
+        let spec = serde_json::json!({
+            "nodeName": "n",
+            "restartPolicy": "Never",
+            "schedulerName": "s",
+            "serviceAccountName": "a",
+            "hostNetwork": true,
+            "unschedulable": true,
+            "clusterIP": "10.0.0.1",
+            "type": "NodePort",
+            "signerName": "x",
+            "driver": "d",
+        });
+        let status = serde_json::json!({
+            "phase": "Up",
+            "podIP": "10.1.0.1",
+            "nominatedNodeName": "m",
+            "replicas": 2,
+            "succeeded": 3,
+        });
+        let involved = serde_json::json!({
+            "kind": "K",
+            "namespace": "b",
+            "name": "c",
+            "uid": "u",
+            "apiVersion": "v",
+            "resourceVersion": "1",
+            "fieldPath": "f",
+        });
+        let object = serde_json::json!({
+            "spec": spec,
+            "status": status,
+            "involvedObject": involved,
+            "type": "t",
+            "reason": "r",
+            "reportingComponent": "p",
+            "source": {"component": "k"},
+        });
         for strategy in crate::registry::all().iter().map(|resource| resource.stored().strategy) {
-            let (_, parts) = Header::decode(object.to_string().as_bytes(), strategy.selected_parts()).unwrap();
+            let (_, parts) =
+                Header::decode(object.to_string().as_bytes(), strategy.selected_parts()).unwrap();
             for path in strategy.selectable_fields() {
                 let whole = strategy.field_value(&object, path);
-                // `status.podIPs` is not a string. Kubernetes accepts the selector, but its value is always empty.
+                // `status.podIPs` is not a string. Kubernetes accepts the selector, but its value
+                // is always empty.
                 assert!(!whole.is_empty() || *path == "status.podIPs", "the object lacks {path}");
                 assert_eq!(strategy.field_value(&parts, path), whole, "{path}");
             }
@@ -113,7 +154,8 @@ mod tests {
 
     #[test]
     fn nul_in_label_value_does_not_create_other_labels() {
-        let labels: Labels = serde_json::from_str(r#"{"z": "", "a": "x\u0000b\u0000y", "e": ""}"#).unwrap();
+        let labels: Labels =
+            serde_json::from_str(r#"{"z": "", "a": "x\u0000b\u0000y", "e": ""}"#).unwrap();
         assert_eq!(["e", "z", "b"].map(|key| labels.get(key)), [Some(""), Some(""), None]);
     }
 
@@ -130,7 +172,9 @@ mod tests {
         assert_eq!(header.labels.iter().map(|(key, _)| key).collect::<Vec<_>>(), ["a", "z"]);
         assert!(header.is_deleting);
         assert_eq!((&parts["kind"], &parts["spec"]), (&"Pod".into(), &Value::Null));
-        let (plain, _) = Header::decode(br#"{"metadata":{"labels":null,"deletionTimestamp":null}}"#, &[]).unwrap();
+        let (plain, _) =
+            Header::decode(br#"{"metadata":{"labels":null,"deletionTimestamp":null}}"#, &[])
+                .unwrap();
         assert_eq!(plain, Header::default());
     }
 }

@@ -21,7 +21,9 @@ pub fn set(object: &mut Value, field: &str, value: impl Into<Value>) {
     let value = value.into();
     match object.get_mut("metadata") {
         Some(Value::Object(metadata)) => metadata.insert(field.to_owned(), value),
-        _ => object.insert("metadata".to_owned(), Map::from_iter([(field.to_owned(), value)]).into()),
+        _ => {
+            object.insert("metadata".to_owned(), Map::from_iter([(field.to_owned(), value)]).into())
+        }
     };
 }
 
@@ -86,7 +88,11 @@ pub fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
 }
 
 pub fn finalizers(object: &Value) -> impl Iterator<Item = &str> {
-    get(object, "finalizers").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
+    get(object, "finalizers")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
 }
 
 const SECONDS: DateTimePrinter = DateTimePrinter::new().precision(Some(0));

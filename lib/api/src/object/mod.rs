@@ -1,11 +1,13 @@
 //! Objects as bytes and as values.
 //!
-//! From decoded objects (`serde_json::Value`) and stored bytes, this module produces canonical bytes for the store, [`Encoded`]
-//! bytes that GET, LIST and WATCH send unchanged, and a small decoded [`Header`] for selectors. It also has the validation and
-//! preparation that all kinds share.
+//! From decoded objects (`serde_json::Value`) and stored bytes, this module produces canonical
+//! bytes for the store, [`Encoded`] bytes that GET, LIST and WATCH send unchanged, and a small
+//! decoded [`Header`] for selectors. It also has the validation and preparation that all kinds
+//! share.
 //!
-//! Invariant: canonical bytes begin with kind, apiVersion and metadata and contain no resource version. The resource version is
-//! the store's revision and is spliced in when an object is read from the store.
+//! Invariant: canonical bytes begin with kind, apiVersion and metadata and contain no resource
+//! version. The resource version is the store's revision and is spliced in when an object is read
+//! from the store.
 
 mod chunk;
 mod conditions;
@@ -24,14 +26,20 @@ mod validate;
 pub use crate::pointer::{Pointer, field, items, items_mut, keep, text};
 pub use chunk::{Chunk, list_chunks};
 pub use conditions::{condition, set_condition};
-pub use encoded::{Encoded, ObjectError, is_of_version, readable_bytes, readable_bytes_with, stored_bytes};
+pub use encoded::{
+    Encoded, ObjectError, is_of_version, readable_bytes, readable_bytes_with, stored_bytes,
+};
 pub use generate::generate_name;
 pub use handoff::{Handoff, SharedObject};
 pub use header::{Header, Labels};
 pub(crate) use parts::Name;
 pub use parts::Parts;
-pub use prepare::{before_create, before_update, count_generation, dedup_owners, forget_system_fields};
+pub use prepare::{
+    before_create, before_update, count_generation, dedup_owners, forget_system_fields,
+};
 pub use sections::{Section, SectionName};
 pub use split::Templates;
 pub(crate) use validate::{STANDARD_FINALIZERS, annotations_fit};
-pub use validate::{validate_generate_name, validate_maps, validate_object_meta, validate_object_meta_update};
+pub use validate::{
+    validate_generate_name, validate_maps, validate_object_meta, validate_object_meta_update,
+};

@@ -1,20 +1,23 @@
 //! Partial decoding of objects.
 //!
-//! Takes an object's JSON and a set of fields and subfields, and returns an object with only those. The rest is only checked to
-//! be valid JSON, without allocating: selectors need just nine short strings from a whole pod.
+//! Takes an object's JSON and a set of fields and subfields, and returns an object with only those.
+//! The rest is only checked to be valid JSON, without allocating: selectors need just nine short
+//! strings from a whole pod.
 
 use std::{borrow::Cow, fmt};
 
 use serde::{
     Deserialize,
-    de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor},
+    de::{
+        DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
+    },
 };
 use serde_json::{Map, Value};
 
 use super::{ObjectError, SectionName};
 
-/// Selects the fields to decode. A path is dot-separated, such as `spec.nodeName`, and applies to every item of a list, as in
-/// `spec.containers.name`.
+/// Selects the fields to decode. A path is dot-separated, such as `spec.nodeName`, and applies to
+/// every item of a list, as in `spec.containers.name`.
 #[derive(Clone, Copy, Debug)]
 pub enum Parts<'a> {
     /// Only the fields at these paths, given as several lists.
@@ -38,7 +41,9 @@ impl<'a> Parts<'a> {
     /// The input is not a JSON object, or a path descends into a scalar.
     pub fn decode(self, object: &[u8]) -> Result<Value, ObjectError> {
         let malformed = |error: &dyn fmt::Display| ObjectError::Malformed(error.to_string());
-        let mut parser = serde_json::Deserializer::from_str(str::from_utf8(object).map_err(|error| malformed(&error))?);
+        let mut parser = serde_json::Deserializer::from_str(
+            str::from_utf8(object).map_err(|error| malformed(&error))?,
+        );
         let decoded = Fields { parts: self, within: "" }.deserialize(&mut parser);
         decoded.and_then(|value| parser.end().map(|()| value)).map_err(|error| malformed(&error))
     }
@@ -57,7 +62,8 @@ impl<'a> Parts<'a> {
         !matches!(selection, Selection::Nothing)
     }
 
-    /// `within` is the path prefix of the enclosing object: empty at the root, otherwise a path with a trailing dot.
+    /// `within` is the path prefix of the enclosing object: empty at the root, otherwise a path
+    /// with a trailing dot.
     fn wanted(self, within: &str, name: &str) -> Selection<'a> {
         let end = within.len() + name.len();
         let named = |path: &'a str| {
@@ -69,7 +75,12 @@ impl<'a> Parts<'a> {
             path.strip_prefix(within)?.starts_with(name).then_some(wanted)
         };
         match self {
-            Self::Only(lists) => lists.iter().copied().flatten().find_map(|path| named(path)).unwrap_or(Selection::Nothing),
+            Self::Only(lists) => lists
+                .iter()
+                .copied()
+                .flatten()
+                .find_map(|path| named(path))
+                .unwrap_or(Selection::Nothing),
             Self::AllBut(path) => match named(path) {
                 Some(Selection::Whole) => Selection::Nothing,
                 below => below.unwrap_or(Selection::Whole),
@@ -151,8 +162,12 @@ mod tests {
 
     #[test]
     fn path_applies_to_every_list_item() {
-        let object = br#"{"a":{"b":[{"c":{"d":1,"e":2},"f":3},{"f":4},null]},"x":{"b":[{"c":{"d":5}}]}}"#;
-        assert_eq!(Parts::Only(&[&["a.b.c.d"]]).decode(object).unwrap(), json!({"a": {"b": [{"c": {"d": 1}}, {}, null]}}));
+        let object =
+            br#"{"a":{"b":[{"c":{"d":1,"e":2},"f":3},{"f":4},null]},"x":{"b":[{"c":{"d":5}}]}}"#;
+        assert_eq!(
+            Parts::Only(&[&["a.b.c.d"]]).decode(object).unwrap(),
+            json!({"a": {"b": [{"c": {"d": 1}}, {}, null]}})
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The metadata changes that create and update make for every kind.
 //!
-//! Only the server sets the UID, creation timestamp, deletion timestamp and generation. Clients may send them back but cannot
-//! change them.
+//! Only the server sets the UID, creation timestamp, deletion timestamp and generation. Clients may
+//! send them back but cannot change them.
 
 use std::collections::HashSet;
 
@@ -11,17 +11,25 @@ use serde_json::Value;
 use super::{Pointer, generate_name, meta, text};
 
 /// Metadata fields that clients cannot set on create.
-const SYSTEM_FIELDS: [&str; 6] =
-    ["creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "selfLink", "resourceVersion", "uid"];
+const SYSTEM_FIELDS: [&str; 6] = [
+    "creationTimestamp",
+    "deletionTimestamp",
+    "deletionGracePeriodSeconds",
+    "selfLink",
+    "resourceVersion",
+    "uid",
+];
 
-/// Clears the server-managed metadata of a new object, so that admission does not receive client-supplied values.
+/// Clears the server-managed metadata of a new object, so that admission does not receive
+/// client-supplied values.
 pub fn forget_system_fields(object: &mut Value) {
     for field in SYSTEM_FIELDS {
         meta::remove(object, field);
     }
 }
 
-/// Sets the UID, creation timestamp and generated name. `random` provides the suffix for `generateName`.
+/// Sets the UID, creation timestamp and generated name. `random` provides the suffix for
+/// `generateName`.
 pub fn before_create(object: &mut Value, uid: &str, random: [u8; 5], now: Timestamp) {
     forget_system_fields(object);
     let base = meta::text(object, "generateName").to_owned();
@@ -34,7 +42,10 @@ pub fn before_create(object: &mut Value, uid: &str, random: [u8; 5], now: Timest
 
 /// Removes duplicate owner references and returns their UIDs.
 pub fn dedup_owners(object: &mut Value) -> Vec<String> {
-    let Some(owners) = object.at_mut("/metadata/ownerReferences").and_then(Value::as_array_mut) else { return Vec::new() };
+    let Some(owners) = object.at_mut("/metadata/ownerReferences").and_then(Value::as_array_mut)
+    else {
+        return Vec::new();
+    };
     if owners.len() < 2 {
         return Vec::new();
     }
@@ -50,14 +61,14 @@ pub fn dedup_owners(object: &mut Value) -> Vec<String> {
     twice
 }
 
-/// Restores the read-only metadata. A client-supplied UID is kept, so that validation or the caller's precondition can reject a
-/// mismatch.
+/// Restores the read-only metadata. A client-supplied UID is kept, so that validation or the
+/// caller's precondition can reject a mismatch.
 pub fn before_update(new: &mut Value, old: &Value) {
     for field in ["creationTimestamp", "generation", "selfLink"] {
         meta::copy(new, old, field);
     }
-    // An existing deletion timestamp cannot be cleared or changed. Validation rejects an update that adds one or changes the
-    // grace period.
+    // An existing deletion timestamp cannot be cleared or changed. Validation rejects an update
+    // that adds one or changes the grace period.
     if meta::is_deleting(old) {
         meta::copy(new, old, "deletionTimestamp");
     }
@@ -71,13 +82,20 @@ pub fn before_update(new: &mut Value, old: &Value) {
     }
 }
 
-/// Increments the generation if any field outside the metadata changed, or if the metadata field named by `counted` changed. For
-/// a kind with a status subresource, the caller has already restored the old status.
+/// Increments the generation if any field outside the metadata changed, or if the metadata field
+/// named by `counted` changed. For a kind with a status subresource, the caller has already
+/// restored the old status.
 pub fn count_generation(new: &mut Value, old: &Value, counted: Option<&str>) {
-    let members =
-        |object: &Value| object.as_object().map_or(0, |object| object.len() - usize::from(object.contains_key("metadata")));
-    let mut changed =
-        new.as_object().into_iter().flatten().filter(|(name, value)| *name != "metadata" && old.get(name) != Some(value));
+    let members = |object: &Value| {
+        object
+            .as_object()
+            .map_or(0, |object| object.len() - usize::from(object.contains_key("metadata")))
+    };
+    let mut changed = new
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(name, value)| *name != "metadata" && old.get(name) != Some(value));
     let is_same = counted.is_none_or(|field| meta::get(new, field) == meta::get(old, field))
         && members(new) == members(old)
         && changed.next().is_none();
@@ -96,27 +114,52 @@ mod tests {
 
     #[test]
     fn create_sets_name_uid_and_creation_timestamp() {
-        let mut pod =
-            json!({"metadata": {"generateName": "web-", "uid": "mine", "deletionTimestamp": "x", "resourceVersion": "1"}});
+        let mut pod = json!({
+            "metadata": {
+                "generateName": "web-",
+                "uid": "mine",
+                "deletionTimestamp": "x",
+                "resourceVersion": "1",
+            },
+        });
         before_create(&mut pod, "u", [0; 5], "2026-01-02T03:04:05.6Z".parse().unwrap());
         assert_eq!(
             pod["metadata"],
-            json!({"generateName": "web-", "name": "web-bbbbb", "uid": "u", "creationTimestamp": "2026-01-02T03:04:05Z"})
+            json!({
+                "generateName": "web-",
+                "name": "web-bbbbb",
+                "uid": "u",
+                "creationTimestamp": "2026-01-02T03:04:05Z",
+            })
         );
     }
 
     #[test]
     fn duplicate_owner_references_are_removed() {
         let owner = |uid: &str, kind: &str| json!({"uid": uid, "kind": kind});
-        let mut object =
-            json!({"metadata": {"ownerReferences": [owner("a", "A"), owner("b", "B"), owner("a", "A"), owner("a", "X")]}});
+        let mut object = json!({
+            "metadata": {
+                "ownerReferences": [
+                    owner("a", "A"),
+                    owner("b", "B"),
+                    owner("a", "A"),
+                    owner("a", "X"),
+                ],
+            },
+        });
         assert_eq!(dedup_owners(&mut object), ["a"]);
-        assert_eq!(object["metadata"]["ownerReferences"], json!([owner("a", "A"), owner("b", "B"), owner("a", "X")]));
+        assert_eq!(
+            object["metadata"]["ownerReferences"],
+            json!([owner("a", "A"), owner("b", "B"), owner("a", "X")])
+        );
     }
 
     #[test]
     fn update_preserves_system_metadata_and_increments_generation() {
-        let old = json!({"metadata": {"name": "a", "uid": "u", "creationTimestamp": "t", "generation": 3}, "spec": 1});
+        let old = json!({
+            "metadata": {"name": "a", "uid": "u", "creationTimestamp": "t", "generation": 3},
+            "spec": 1,
+        });
         let mut new = json!({"metadata": {"name": "a", "generation": 9}, "spec": 2, "status": 1});
         before_update(&mut new, &old);
         assert_eq!(new["metadata"], old["metadata"]);
@@ -129,7 +172,10 @@ mod tests {
         assert_eq!(moved, deleted);
         let mut begun = json!({"metadata": {"deletionTimestamp": "y"}});
         before_update(&mut begun, &json!({"metadata": {}}));
-        assert_eq!(begun["metadata"]["deletionTimestamp"], "y", "a new deletionTimestamp is kept so that validation rejects it");
+        assert_eq!(
+            begun["metadata"]["deletionTimestamp"], "y",
+            "a new deletionTimestamp is kept so that validation rejects it"
+        );
         let counted = |new: &Value, old: &Value, field: Option<&str>| {
             let mut new = new.clone();
             count_generation(&mut new, old, field);
@@ -148,6 +194,10 @@ mod tests {
         assert_eq!(counted(&labelled, &old, Some("annotations")), Some(json!(3)));
         assert_eq!(counted(&labelled, &old, Some("labels")), Some(json!(4)));
         let uncounted = json!({"metadata": {}, "spec": 1});
-        assert_eq!(counted(&labelled, &uncounted, None), None, "a metadata-only change leaves an absent generation unset");
+        assert_eq!(
+            counted(&labelled, &uncounted, None),
+            None,
+            "a metadata-only change leaves an absent generation unset"
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! An immutable object in reference-counted sections: metadata, `managedFields`, spec and status.
 //!
-//! A section is a template and the few strings that differ between replicas, such as names, addresses and times (`split` lists
-//! them). Replicas share the template and the views that are decoded from it. Versions of an object share unchanged sections.
+//! A section is a template and the few strings that differ between replicas, such as names,
+//! addresses and times (`split` lists them). Replicas share the template and the views that are
+//! decoded from it. Versions of an object share unchanged sections.
 
 use std::{
     any::Any,
@@ -10,7 +11,8 @@ use std::{
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SectionName {
-    /// Without `managedFields` and the resource version, so that a status write leaves it unchanged.
+    /// Without `managedFields` and the resource version, so that a status write leaves it
+    /// unchanged.
     Metadata,
     ManagedFields,
     Spec,
@@ -42,8 +44,8 @@ pub(super) struct Template {
     pub views: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
 }
 
-/// One section of an object. Cloning and comparing are cheap. Equal sections have equal JSON, and the converse holds for objects
-/// of one cache.
+/// One section of an object. Cloning and comparing are cheap. Equal sections have equal JSON, and
+/// the converse holds for objects of one cache.
 #[derive(Clone, Debug)]
 pub struct Section {
     pub(super) template: Arc<Template>,
@@ -66,15 +68,17 @@ impl Section {
 
     /// Size of the JSON without the resource version and nested sections.
     fn size(&self) -> usize {
-        let length_bytes = self.template.slots.iter().filter(|(_, slot)| *slot == Slot::Text).count();
+        let length_bytes =
+            self.template.slots.iter().filter(|(_, slot)| *slot == Slot::Text).count();
         self.template.text.len() + self.strings.len() - length_bytes
     }
 
-    /// A view of the template, decoded once for all objects that share it. The type `T` identifies the view. It lives as long as
-    /// the template, so it should be small.
+    /// A view of the template, decoded once for all objects that share it. The type `T` identifies
+    /// the view. It lives as long as the template, so it should be small.
     ///
-    /// `decode` receives [`Self::json`] without the section's own strings. In a pod's spec, that affects only `nodeName`, which
-    /// is `""`, and the token volume and its mounts, which are named `kube-api-access-`.
+    /// `decode` receives [`Self::json`] without the section's own strings. In a pod's spec, that
+    /// affects only `nodeName`, which is `""`, and the token volume and its mounts, which are named
+    /// `kube-api-access-`.
     pub fn view<T: Any + Send + Sync>(&self, decode: impl FnOnce(&[u8]) -> T) -> Arc<T> {
         let mut views = self.template.views.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(view) = views.iter().find_map(|view| Arc::clone(view).downcast::<T>().ok()) {
@@ -94,7 +98,14 @@ impl Template {
     }
 
     /// `start` is before the first slot.
-    fn write(&self, out: &mut Vec<u8>, start: usize, mut strings: &[u8], version: &str, nested: &[Option<&Section>; 4]) {
+    fn write(
+        &self,
+        out: &mut Vec<u8>,
+        start: usize,
+        mut strings: &[u8],
+        version: &str,
+        nested: &[Option<&Section>; 4],
+    ) {
         let mut written = start;
         for &(offset, slot) in &self.slots {
             out.extend_from_slice(&self.text[written..offset]);
@@ -108,7 +119,9 @@ impl Template {
                 }
                 Slot::ResourceVersion => out.extend_from_slice(version.as_bytes()),
                 Slot::Section(name) => match nested[name as usize] {
-                    Some(section) => section.template.write(out, 0, &section.strings, version, nested),
+                    Some(section) => {
+                        section.template.write(out, 0, &section.strings, version, nested)
+                    }
                     None => out.extend_from_slice(name.empty()),
                 },
             }
@@ -147,13 +160,26 @@ impl Sections {
     }
 
     /// Appends JSON. Sections that are not `wanted` are empty.
-    pub fn write(&self, out: &mut Vec<u8>, resource_version: i64, portion: Portion, wanted: &[SectionName]) {
-        let nested = SectionName::ALL.map(|name| self.named[name as usize].as_ref().filter(|_| wanted.contains(&name)));
+    pub fn write(
+        &self,
+        out: &mut Vec<u8>,
+        resource_version: i64,
+        portion: Portion,
+        wanted: &[SectionName],
+    ) {
+        let nested = SectionName::ALL
+            .map(|name| self.named[name as usize].as_ref().filter(|_| wanted.contains(&name)));
         let (section, start) = match (portion, nested[SectionName::Metadata as usize]) {
             (Portion::From(start), _) => (&self.root, start as usize),
             (Portion::Metadata, Some(metadata)) => (metadata, 0),
             (Portion::Metadata, None) => return,
         };
-        section.template.write(out, start, &section.strings, itoa::Buffer::new().format(resource_version), &nested);
+        section.template.write(
+            out,
+            start,
+            &section.strings,
+            itoa::Buffer::new().format(resource_version),
+            &nested,
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! Splits an object's compact JSON into sections in one pass, and deduplicates their templates.
 //!
-//! The scan only cuts out ranges, so joining the sections restores the bytes exactly. A template is validated when it is first
-//! seen, and the strings that are cut out contain nothing that could make it invalid.
+//! The scan only cuts out ranges, so joining the sections restores the bytes exactly. A template is
+//! validated when it is first seen, and the strings that are cut out contain nothing that could
+//! make it invalid.
 
 use std::{
     ops::Range,
@@ -32,7 +33,10 @@ const OBJECT: Rule = Fields(&[
     ("metadata", Nested(SectionName::Metadata, &METADATA)),
     ("spec", Nested(SectionName::Spec, &SPEC)),
     ("status", Nested(SectionName::Status, &STATUS)),
-    ("involvedObject", Fields(&[("name", Text), ("namespace", Text), ("resourceVersion", Text), ("uid", Text)])),
+    (
+        "involvedObject",
+        Fields(&[("name", Text), ("namespace", Text), ("resourceVersion", Text), ("uid", Text)]),
+    ),
     ("source", Fields(&[("host", Text)])),
     ("eventTime", Text),
     ("firstTimestamp", Text),
@@ -50,7 +54,10 @@ const METADATA: Rule = Fields(&[
 ]);
 const MANAGED_FIELDS: Rule = Fields(&[
     ("time", Text),
-    ("fieldsV1", Fields(&[("f:status", Fields(&[("f:podIPs", Addresses), ("f:hostIPs", Addresses)]))])),
+    (
+        "fieldsV1",
+        Fields(&[("f:status", Fields(&[("f:podIPs", Addresses), ("f:hostIPs", Addresses)]))]),
+    ),
 ]);
 /// Views of the spec depend on this list; see [`Section::view`].
 const SPEC: Rule = Fields(&[
@@ -70,7 +77,8 @@ const STATUS: Rule = Fields(&[
     ("podIPs", Fields(&[("ip", Text)])),
     ("startTime", Text),
 ]);
-const CONTAINER_STATUS: Rule = Fields(&[("containerID", Text), ("state", STATE), ("lastState", STATE), MOUNTS]);
+const CONTAINER_STATUS: Rule =
+    Fields(&[("containerID", Text), ("state", STATE), ("lastState", STATE), MOUNTS]);
 const STATE: Rule = Fields(&[
     ("running", Fields(&[("startedAt", Text)])),
     ("terminated", Fields(&[("containerID", Text), ("startedAt", Text), ("finishedAt", Text)])),
@@ -89,7 +97,9 @@ impl Templates {
     fn intern(&mut self, draft: &Draft, json: &[u8]) -> Option<Arc<Template>> {
         let hash = self.known.hasher().hash_one((&draft.text, draft.slots.len()));
         let known = self.known.get(&hash).and_then(Weak::upgrade);
-        if let Some(known) = known.filter(|known| *known.text == *draft.text && *known.slots == *draft.slots) {
+        if let Some(known) =
+            known.filter(|known| *known.text == *draft.text && *known.slots == *draft.slots)
+        {
             return Some(known);
         }
         serde_json::from_str::<IgnoredAny>(str::from_utf8(json).ok()?).ok()?;
@@ -125,7 +135,10 @@ impl Draft {
     /// Cuts out the plain text at `start` that is between `before` and `after`, if there is any.
     fn cut_text(&mut self, json: &[u8], start: usize, before: &str, after: &str) {
         let Some(rest) = json[start..].strip_prefix(before.as_bytes()) else { return };
-        let length = rest.iter().take_while(|byte| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\')).count();
+        let length = rest
+            .iter()
+            .take_while(|byte| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\'))
+            .count();
         if let Ok(short) = u8::try_from(length)
             && rest[length..].starts_with(after.as_bytes())
         {
@@ -145,7 +158,8 @@ struct Scanner<'a> {
     named: [Option<Section>; 4],
 }
 
-/// Splits an object whose resource version is at `version`. `None` if the JSON is invalid or not as the server writes it.
+/// Splits an object whose resource version is at `version`. `None` if the JSON is invalid or not as
+/// the server writes it.
 pub(super) fn split(
     json: &[u8],
     version: Range<usize>,
@@ -153,7 +167,8 @@ pub(super) fn split(
     previous: Option<&Sections>,
 ) -> Option<Sections> {
     let len = json.len() - version.len();
-    let mut scanner = Scanner { json, at: 0, version, templates, previous, named: Default::default() };
+    let mut scanner =
+        Scanner { json, at: 0, version, templates, previous, named: Default::default() };
     let root = scanner.section(OBJECT, previous.map(|previous| &previous.root))?;
     (scanner.at == json.len()).then_some(Sections { root, named: scanner.named, len })
 }
@@ -180,7 +195,8 @@ impl Scanner<'_> {
         let start = self.at;
         match (rule, *json.get(start)?) {
             (Nested(name, rule), b'{' | b'[') => {
-                let previous = self.previous.and_then(|previous| previous.named[name as usize].as_ref());
+                let previous =
+                    self.previous.and_then(|previous| previous.named[name as usize].as_ref());
                 let section = self.section(*rule, previous)?;
                 draft.cut(json, start..self.at, Slot::Section(name));
                 return self.named[name as usize].replace(section).is_none().then_some(());
@@ -217,7 +233,11 @@ impl Scanner<'_> {
     }
 
     /// Calls `item` for each member of an object or a list.
-    fn each(&mut self, [open, close]: [u8; 2], mut item: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
+    fn each(
+        &mut self,
+        [open, close]: [u8; 2],
+        mut item: impl FnMut(&mut Self) -> Option<()>,
+    ) -> Option<()> {
         self.take(open)?;
         while self.take(close).is_none() {
             item(self)?;
@@ -233,7 +253,8 @@ impl Scanner<'_> {
     fn skip_string(&mut self) -> Option<()> {
         self.take(b'"')?;
         loop {
-            self.at += self.json.get(self.at..)?.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
+            self.at +=
+                self.json.get(self.at..)?.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
             if self.take(b'"').is_some() {
                 return Some(());
             }
@@ -273,14 +294,26 @@ mod tests {
         let volume = format!("kube-api-access-{own}");
         let addresses = json!({".": {}, (format!("k:{}", json!({"ip": own}))): {}});
         json!({
-            "kind": "Pod", "apiVersion": "v1",
-            "metadata": {"name": own, "managedFields": [{"time": own, "fieldsV1": {"f:status": {"f:podIPs": addresses}}}]},
-            "spec": {
-                "nodeName": own, "nodeSelector": {"nodeName": "kept"},
-                "containers": [{"name": "main", "volumeMounts": [{"name": volume}]}],
-                "volumes": [{"name": volume, "projected": {}}, {"name": "kube-api-access-kept", "ephemeral": {}}],
+            "kind": "Pod",
+            "apiVersion": "v1",
+            "metadata": {
+                "name": own,
+                "managedFields": [{"time": own, "fieldsV1": {"f:status": {"f:podIPs": addresses}}}],
             },
-            "status": {"phase": "Running", "podIPs": [{"ip": own}], "conditions": [{"lastTransitionTime": null}]},
+            "spec": {
+                "nodeName": own,
+                "nodeSelector": {"nodeName": "kept"},
+                "containers": [{"name": "main", "volumeMounts": [{"name": volume}]}],
+                "volumes": [
+                    {"name": volume, "projected": {}},
+                    {"name": "kube-api-access-kept", "ephemeral": {}},
+                ],
+            },
+            "status": {
+                "phase": "Running",
+                "podIPs": [{"ip": own}],
+                "conditions": [{"lastTransitionTime": null}],
+            },
         })
     }
 
@@ -292,7 +325,9 @@ mod tests {
     fn replicas_share_templates_and_views() {
         let mut templates = Templates::default();
         let [one, other] = ["a", "bc"].map(|own| shared(&pod(own), &mut templates));
-        let view = |pod: &Encoded, name| pod.section(name).unwrap().view(|json| serde_json::from_slice::<Value>(json).unwrap());
+        let view = |pod: &Encoded, name| {
+            pod.section(name).unwrap().view(|json| serde_json::from_slice::<Value>(json).unwrap())
+        };
         for name in SectionName::ALL {
             assert!(Arc::ptr_eq(&view(&one, name), &view(&other, name)), "{name:?}");
             assert!(!one.shares(&other, name), "{name:?}");
@@ -307,8 +342,14 @@ mod tests {
         let before = shared(&changed, &mut templates);
         changed["status"]["phase"] = "Failed".into();
         changed["metadata"]["managedFields"][0]["time"] = "later".into();
-        let after = Encoded::from_value(&changed, 80).unwrap().split(&mut templates, Some(&before)).unwrap();
-        assert_eq!(SectionName::ALL.map(|name| after.shares(&before, name)), [true, false, true, false]);
+        let after = Encoded::from_value(&changed, 80)
+            .unwrap()
+            .split(&mut templates, Some(&before))
+            .unwrap();
+        assert_eq!(
+            SectionName::ALL.map(|name| after.shares(&before, name)),
+            [true, false, true, false]
+        );
     }
 
     #[test]

@@ -11,17 +11,27 @@ use crate::strategy::Strategy;
 
 /// Maximum total size of an object's annotation keys and values.
 const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
-/// Maximum number of multiple-controller errors. Each quotes all owner references, so it can be as large as the object.
+/// Maximum number of multiple-controller errors. Each quotes all owner references, so it can be as
+/// large as the object.
 const CONTROLLER_ERRORS_MAX: usize = 10;
-/// API groups that do not require domain-qualified finalizers. For example, the CRD cleanup finalizer has no domain prefix.
-const WITHOUT_DOMAINS: [&str; 4] =
-    ["admissionregistration.k8s.io", "apiextensions.k8s.io", "apiregistration.k8s.io", "coordination.k8s.io"];
+/// API groups that do not require domain-qualified finalizers. For example, the CRD cleanup
+/// finalizer has no domain prefix.
+const WITHOUT_DOMAINS: [&str; 4] = [
+    "admissionregistration.k8s.io",
+    "apiextensions.k8s.io",
+    "apiregistration.k8s.io",
+    "coordination.k8s.io",
+];
 /// Built-in finalizers, which need no domain prefix.
 pub(crate) const STANDARD_FINALIZERS: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
 
 /// Validates metadata on create. Call it after name generation.
 #[must_use]
-pub fn validate_object_meta(object: &Value, namespaced: bool, strategy: &dyn Strategy) -> Vec<FieldError> {
+pub fn validate_object_meta(
+    object: &Value,
+    namespaced: bool,
+    strategy: &dyn Strategy,
+) -> Vec<FieldError> {
     let mut errors = validate_generate_name(object, strategy);
     let name = meta::name(object);
     if name.is_empty() {
@@ -32,13 +42,21 @@ pub fn validate_object_meta(object: &Value, namespaced: bool, strategy: &dyn Str
     let namespace = meta::namespace(object);
     match (namespaced, namespace.is_empty()) {
         (true, true) => errors.push(FieldError::required("metadata.namespace", "")),
-        (true, false) => invalid(&mut errors, "metadata.namespace", namespace, names::dns_label(namespace)),
-        (false, false) => errors.push(FieldError::forbidden("metadata.namespace", "not allowed on this type")),
+        (true, false) => {
+            invalid(&mut errors, "metadata.namespace", namespace, names::dns_label(namespace))
+        }
+        (false, false) => {
+            errors.push(FieldError::forbidden("metadata.namespace", "not allowed on this type"))
+        }
         (false, true) => {}
     }
     let generation = meta::generation(object);
     if generation < 0 {
-        errors.push(FieldError::invalid("metadata.generation", &generation.into(), "must be greater than or equal to 0"));
+        errors.push(FieldError::invalid(
+            "metadata.generation",
+            &generation.into(),
+            "must be greater than or equal to 0",
+        ));
     }
     validate_maps(object, &mut errors);
     validate_finalizers(object, strategy, &mut errors);
@@ -62,33 +80,61 @@ pub fn validate_generate_name(object: &Value, strategy: &dyn Strategy) -> Vec<Fi
 }
 
 #[must_use]
-pub fn validate_object_meta_update(new: &Value, old: &Value, strategy: &dyn Strategy) -> Vec<FieldError> {
+pub fn validate_object_meta_update(
+    new: &Value,
+    old: &Value,
+    strategy: &dyn Strategy,
+) -> Vec<FieldError> {
     let mut errors = Vec::new();
     if meta::is_deleting(old) {
-        let mut extra: Vec<&str> = meta::finalizers(new).filter(|name| !meta::finalizers(old).any(|old| old == *name)).collect();
+        let mut extra: Vec<&str> = meta::finalizers(new)
+            .filter(|name| !meta::finalizers(old).any(|old| old == *name))
+            .collect();
         extra.sort_unstable();
         extra.dedup();
         if !extra.is_empty() {
             let list = extra.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ");
             errors.push(FieldError::forbidden(
                 "metadata.finalizers",
-                format!("no new finalizers can be added if the object is being deleted, found new finalizers []string{{{list}}}"),
+                format!(
+                    "no new finalizers can be added if the object is being deleted, found new \
+                     finalizers []string{{{list}}}"
+                ),
             ));
         }
     }
     if meta::resource_version(new).is_empty() {
-        errors.push(FieldError::invalid("metadata.resourceVersion", &"".into(), "must be specified for an update"));
+        errors.push(FieldError::invalid(
+            "metadata.resourceVersion",
+            &"".into(),
+            "must be specified for an update",
+        ));
     }
     if meta::generation(new) < meta::generation(old) {
         let generation = meta::generation(new).into();
-        errors.push(FieldError::invalid("metadata.generation", &generation, "must not be decremented"));
+        errors.push(FieldError::invalid(
+            "metadata.generation",
+            &generation,
+            "must not be decremented",
+        ));
     }
-    for field in ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"] {
+    for field in [
+        "name",
+        "namespace",
+        "uid",
+        "creationTimestamp",
+        "deletionTimestamp",
+        "deletionGracePeriodSeconds",
+    ] {
         let new = meta::get(new, field);
         let old = meta::get(old, field);
         if new != old {
             let value = new.cloned().unwrap_or(Value::Null);
-            errors.push(FieldError::invalid(format!("metadata.{field}"), &value, "field is immutable"));
+            errors.push(FieldError::invalid(
+                format!("metadata.{field}"),
+                &value,
+                "field is immutable",
+            ));
         }
     }
     validate_maps(new, &mut errors);
@@ -109,7 +155,8 @@ fn entries<'a>(object: &'a Value, field: &str) -> impl Iterator<Item = (&'a str,
 
 /// Whether the annotations are within the total size limit.
 pub(crate) fn annotations_fit(object: &Value) -> bool {
-    entries(object, "annotations").map(|(key, value)| key.len() + value.len()).sum::<usize>() <= ANNOTATIONS_BYTES_MAX
+    entries(object, "annotations").map(|(key, value)| key.len() + value.len()).sum::<usize>()
+        <= ANNOTATIONS_BYTES_MAX
 }
 
 /// Validates labels, annotations and owner references.
@@ -128,7 +175,9 @@ pub fn validate_maps(object: &Value, errors: &mut Vec<FieldError>) {
 }
 
 fn validate_owners(object: &Value, errors: &mut Vec<FieldError>) {
-    let Some(owners) = meta::get(object, "ownerReferences").and_then(Value::as_array) else { return };
+    let Some(owners) = meta::get(object, "ownerReferences").and_then(Value::as_array) else {
+        return;
+    };
     let mut controller: Option<String> = None;
     let mut reported_count: usize = 0;
     for owner in owners {
@@ -156,10 +205,15 @@ fn validate_owners(object: &Value, errors: &mut Vec<FieldError>) {
                     continue;
                 }
                 let detail = format!(
-                    "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {shown}"
+                    "Only one reference can have Controller set to true. Found \"true\" in \
+                     references for {first} and {shown}"
                 );
-                let value = format!("[{}]", owners.iter().map(print_owner).collect::<Vec<_>>().join(","));
-                errors.push(FieldError { value, ..FieldError::invalid("metadata.ownerReferences", &Value::Null, detail) });
+                let value =
+                    format!("[{}]", owners.iter().map(print_owner).collect::<Vec<_>>().join(","));
+                errors.push(FieldError {
+                    value,
+                    ..FieldError::invalid("metadata.ownerReferences", &Value::Null, detail)
+                });
             } else {
                 controller = Some(shown);
             }
@@ -169,8 +223,10 @@ fn validate_owners(object: &Value, errors: &mut Vec<FieldError>) {
 
 /// Formats an owner reference with Kubernetes' field order.
 fn print_owner(owner: &Value) -> String {
-    let fields = ["apiVersion", "kind", "name", "uid", "controller", "blockOwnerDeletion"].into_iter();
-    let parts = fields.filter_map(|field| owner.get(field).map(|value| format!("{field:?}:{value}")));
+    let fields =
+        ["apiVersion", "kind", "name", "uid", "controller", "blockOwnerDeletion"].into_iter();
+    let parts =
+        fields.filter_map(|field| owner.get(field).map(|value| format!("{field:?}:{value}")));
     format!("{{{}}}", parts.collect::<Vec<_>>().join(","))
 }
 
@@ -217,12 +273,23 @@ mod tests {
             validate_finalizers(&object, &Kind::NEW, &mut errors);
             errors.len()
         };
-        assert_eq!([problems("v1"), problems("apps/v1"), problems("apiextensions.k8s.io/v1")], [1, 1, 0]);
+        assert_eq!(
+            [problems("v1"), problems("apps/v1"), problems("apiextensions.k8s.io/v1")],
+            [1, 1, 0]
+        );
     }
 
     #[test]
     fn multiple_controller_errors_are_capped() {
-        let owner = |number: usize| json!({"apiVersion": "v1", "kind": "K", "name": format!("n{number}"), "uid": "u", "controller": true});
+        let owner = |number: usize| {
+            json!({
+                "apiVersion": "v1",
+                "kind": "K",
+                "name": format!("n{number}"),
+                "uid": "u",
+                "controller": true,
+            })
+        };
         let owners: Vec<Value> = (0..1000).map(owner).collect();
         let mut errors: _ = Vec::new();
         validate_maps(&json!({"metadata": {"ownerReferences": owners}}), &mut errors);

@@ -1,7 +1,7 @@
 //! Custom resources in OpenAPI documents.
 //!
-//! Renders the schema of a served version as OpenAPI v2 or v3. v2 cannot express everything that a CRD can, and kubectl
-//! misinterprets partly expressed constraints, so those are omitted.
+//! Renders the schema of a served version as OpenAPI v2 or v3. v2 cannot express everything that a
+//! CRD can, and kubectl misinterprets partly expressed constraints, so those are omitted.
 
 use serde_json::{Map, Value, json};
 
@@ -23,9 +23,12 @@ pub fn schema(served: &Served, reference: &Value, v2: bool) -> Value {
     let definition = &served.definition;
     let preserves = |schema: &Value| schema["x-kubernetes-preserve-unknown-fields"] == true;
     let mut schema = match version.written_schema() {
-        // Declare no properties at all. If only some were declared, kubectl would reject every other field.
+        // Declare no properties at all. If only some were declared, kubectl would reject every
+        // other field.
         Value::Null => json!({ "type": "object" }),
-        raw if v2 && (preserves(&raw) || definition.preserve_unknown_fields) => json!({ "type": "object" }),
+        raw if v2 && (preserves(&raw) || definition.preserve_unknown_fields) => {
+            json!({ "type": "object" })
+        }
         mut schema => {
             if v2 {
                 reduce(&mut schema);
@@ -42,7 +45,11 @@ pub fn schema(served: &Served, reference: &Value, v2: bool) -> Value {
             schema
         }
     };
-    let kind = json!({ "group": definition.group, "version": version.name, "kind": definition.names.kind });
+    let kind = json!({
+        "group": definition.group,
+        "version": version.name,
+        "kind": definition.names.kind,
+    });
     schema["x-kubernetes-group-version-kind"] = json!([kind]);
     add_selectable_fields(served, &mut schema);
     schema
@@ -117,7 +124,8 @@ fn reduce(schema: &mut Value) {
     for_each_child(map, reduce);
 }
 
-/// Adds a standard `anyOf` for `x-kubernetes-int-or-string`, for tools that do not support the extension.
+/// Adds a standard `anyOf` for `x-kubernetes-int-or-string`, for tools that do not support the
+/// extension.
 fn expand_int_or_string(schema: &mut Value) {
     let Some(map) = schema.as_object_mut() else { return };
     for_each_child(map, expand_int_or_string);
@@ -165,17 +173,30 @@ mod tests {
     use std::sync::Arc;
 
     fn served(schema: Value) -> Served {
-        let definition = Definition::parse(&json!({"spec": {"group": "example.com", "names": {"kind": "Foo"},
+        let definition =
+            Definition::parse(&json!({"spec": {"group": "example.com", "names": {"kind": "Foo"},
             "versions": [{"name": "v1", "schema": {"openAPIV3Schema": schema}}]}}));
         Served::new(&Arc::new(definition), 0).unwrap()
     }
 
     #[test]
     fn openapi_v2_omits_unsupported_constructs() {
-        let raw = json!({"type": "object", "properties": {
-            "a": {"x-kubernetes-int-or-string": true, "anyOf": [{"type": "integer"}, {"type": "string"}]},
-            "b": {"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": {"c": {"type": "string"}}},
-            "n": {"type": "string", "nullable": true}}, "required": ["a", "n"]});
+        let raw = json!({
+            "type": "object",
+            "properties": {
+                "a": {
+                    "x-kubernetes-int-or-string": true,
+                    "anyOf": [{"type": "integer"}, {"type": "string"}],
+                },
+                "b": {
+                    "type": "object",
+                    "x-kubernetes-preserve-unknown-fields": true,
+                    "properties": {"c": {"type": "string"}},
+                },
+                "n": {"type": "string", "nullable": true},
+            },
+            "required": ["a", "n"],
+        });
         let reference = json!({"$ref": "m"});
         let v2 = schema(&served(raw.clone()), &reference, true);
         assert_eq!(v2["properties"]["a"], json!({"x-kubernetes-int-or-string": true}));
@@ -184,17 +205,28 @@ mod tests {
         assert_eq!(v2["properties"]["metadata"]["$ref"], reference["$ref"]);
         let v3 = schema(&served(raw.clone()), &reference, false);
         assert_eq!(v3["properties"]["b"], raw["properties"]["b"]);
-        let open =
-            json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": {"spec": {"type": "object"}}});
+        let open = json!({
+            "type": "object",
+            "x-kubernetes-preserve-unknown-fields": true,
+            "properties": {"spec": {"type": "object"}},
+        });
         assert_eq!(schema(&served(open), &reference, true).get("properties"), None);
         assert_eq!(type_name("stable.example.com", "v1", "Foo"), "com.example.stable.v1.Foo");
     }
 
     #[test]
     fn openapi_v2_omits_defaults_and_required_nullable_fields() {
-        let raw = json!({"type": "object", "properties": {
-            "default": {"type": "integer", "default": 1},
-            "m": {"type": "object", "required": ["k"], "additionalProperties": {"type": "string", "nullable": true}}}});
+        let raw = json!({
+            "type": "object",
+            "properties": {
+                "default": {"type": "integer", "default": 1},
+                "m": {
+                    "type": "object",
+                    "required": ["k"],
+                    "additionalProperties": {"type": "string", "nullable": true},
+                },
+            },
+        });
         let v2 = schema(&served(raw), &json!({"$ref": "m"}), true);
         assert_eq!(v2["properties"]["default"], json!({"type": "integer"}));
         assert_eq!(v2["properties"]["m"], json!({"type": "object", "additionalProperties": {}}));

@@ -1,20 +1,24 @@
 //! Descriptions of types and fields for `kubectl explain`. The text is Kontiki's own.
 //!
-//! The files in `descriptions/` have one entry per line: `Type` or `Type.field`, followed by the description. Where two groups
-//! have a type with the same name, `group/Type` describes the type of that group.
+//! The files in `descriptions/` have one entry per line: `Type` or `Type.field`, followed by the
+//! description. Where two groups have a type with the same name, `group/Type` describes the type of
+//! that group.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use crate::schema::{Field, Type};
 
-/// Description of `apiVersion` wherever it occurs. Kubernetes' conformance tests match its first two words.
-pub(crate) const API_VERSION: &str = "APIVersion defines the group and version of the kind, such as v1 or apps/v1.";
+/// Description of `apiVersion` wherever it occurs. Kubernetes' conformance tests match its first
+/// two words.
+pub(crate) const API_VERSION: &str =
+    "APIVersion defines the group and version of the kind, such as v1 or apps/v1.";
 /// Description of `kind` wherever it occurs.
 pub(crate) const KIND: &str = "Kind of the object, such as Pod.";
 
 /// Description of the metadata of custom resources.
-pub(crate) const METADATA: &str = "Standard object's metadata: the name, labels and other fields that all objects have.";
+pub(crate) const METADATA: &str =
+    "Standard object's metadata: the name, labels and other fields that all objects have.";
 
 const FILES: [&str; 14] = [
     include_str!("descriptions/access.txt"),
@@ -33,8 +37,9 @@ const FILES: [&str; 14] = [
     include_str!("descriptions/workloads.txt"),
 ];
 
-static TEXTS: LazyLock<HashMap<&'static str, &'static str>> =
-    LazyLock::new(|| FILES.into_iter().flat_map(str::lines).filter_map(|line| line.split_once(' ')).collect());
+static TEXTS: LazyLock<HashMap<&'static str, &'static str>> = LazyLock::new(|| {
+    FILES.into_iter().flat_map(str::lines).filter_map(|line| line.split_once(' ')).collect()
+});
 
 pub(super) fn type_(type_: &Type) -> Option<&'static str> {
     let name = type_.short_name();
@@ -75,10 +80,13 @@ mod tests {
         assert!(others.is_empty(), "{others:?}");
     }
 
-    /// `kubectl explain` prints a field's description directly above the description of the field's type.
+    /// `kubectl explain` prints a field's description directly above the description of the field's
+    /// type.
     #[test]
     fn field_descriptions_do_not_repeat_type_descriptions() {
-        let sentences = |text: Option<&'static str>| text.into_iter().flat_map(|text| text.trim_end_matches('.').split(". "));
+        let sentences = |text: Option<&'static str>| {
+            text.into_iter().flat_map(|text| text.trim_end_matches('.').split(". "))
+        };
         for owner in schema::all() {
             for member in &owner.fields {
                 let mut shape = &member.shape;
@@ -87,7 +95,8 @@ mod tests {
                 }
                 let Shape::Object(name) = shape else { continue };
                 let of_type: Vec<_> = sentences(schema::find(name).and_then(type_)).collect();
-                let repeated = sentences(field(owner, member)).find(|sentence| of_type.contains(sentence));
+                let repeated =
+                    sentences(field(owner, member)).find(|sentence| of_type.contains(sentence));
                 assert_eq!(repeated, None, "{}.{}", owner.name, member.name);
             }
         }

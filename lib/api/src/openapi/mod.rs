@@ -1,7 +1,9 @@
-//! OpenAPI documents, which kubectl reads to explain fields, to discover server capabilities and to determine how lists merge.
+//! OpenAPI documents, which kubectl reads to explain fields, to discover server capabilities and to
+//! determine how lists merge.
 //!
-//! They are generated on request from the registry and the schema table. OpenAPI v3 has one document for each group version, and
-//! v2 has a single document. Field descriptions are written for Kontiki, not copied from Kubernetes.
+//! They are generated on request from the registry and the schema table. OpenAPI v3 has one
+//! document for each group version, and v2 has a single document. Field descriptions are written
+//! for Kontiki, not copied from Kubernetes.
 //!
 //! <https://kubernetes.io/docs/concepts/overview/kubernetes-api/#openapi-interface-definition>
 
@@ -21,7 +23,8 @@ use schemas::Style;
 /// The Kubernetes version in `info.version`.
 const VERSION: &str = "v1.36.2";
 
-/// `/openapi/v3`: the index of documents, each given as `(group, version, hash)`. The URL includes the content hash.
+/// `/openapi/v3`: the index of documents, each given as `(group, version, hash)`. The URL includes
+/// the content hash.
 #[must_use]
 pub fn index<'a>(documents: impl IntoIterator<Item = (&'a str, &'a str, &'a str)>) -> Value {
     let entry = |(group, version, hash): (&str, &str, &str)| {
@@ -32,7 +35,8 @@ pub fn index<'a>(documents: impl IntoIterator<Item = (&'a str, &'a str, &'a str)
     json!({ "paths": documents.into_iter().map(entry).collect::<Map<_, _>>() })
 }
 
-/// `/openapi/v3/api/VERSION` and `/openapi/v3/apis/GROUP/VERSION`. Returns `None` if the group version is not served.
+/// `/openapi/v3/api/VERSION` and `/openapi/v3/apis/GROUP/VERSION`. Returns `None` if the group
+/// version is not served.
 #[must_use]
 pub fn document(custom: &[&'static Resource], group: &str, version: &str) -> Option<Value> {
     let mut served: Vec<&Resource> = registry::with_custom(custom);
@@ -48,7 +52,10 @@ pub fn document(custom: &[&'static Resource], group: &str, version: &str) -> Opt
             "schemas": schemas::of(&served, Style::V3),
             "securitySchemes": {
                 "BearerToken": {
-                    "type": "apiKey", "name": "authorization", "in": "header", "description": "Bearer token.",
+                    "type": "apiKey",
+                    "name": "authorization",
+                    "in": "header",
+                    "description": "Bearer token.",
                 },
             },
         },
@@ -66,7 +73,10 @@ pub fn document_v2(custom: &[&'static Resource]) -> Value {
         "definitions": schemas::of(&served, Style::V2),
         "securityDefinitions": {
             "BearerToken": {
-                "type": "apiKey", "name": "authorization", "in": "header", "description": "Bearer token.",
+                "type": "apiKey",
+                "name": "authorization",
+                "in": "header",
+                "description": "Bearer token.",
             },
         },
         "security": [{ "BearerToken": [] }],

@@ -6,8 +6,12 @@ use super::schemas::{Style, group_version_kind, list_type_name, meta_type_name, 
 use crate::registry::{Resource, Subresource};
 
 /// Supported patch media types. kubectl uses strategic merge patch wherever it is advertised.
-const PATCHES: [&str; 4] =
-    ["application/json-patch+json", "application/merge-patch+json", STRATEGIC, "application/apply-patch+yaml"];
+const PATCHES: [&str; 4] = [
+    "application/json-patch+json",
+    "application/merge-patch+json",
+    STRATEGIC,
+    "application/apply-patch+yaml",
+];
 /// Not supported for custom resources, whose lists have no patch merge keys.
 const STRATEGIC: &str = "application/strategic-merge-patch+json";
 
@@ -20,29 +24,56 @@ const WRITE: &[Parameter] = &[
     (
         "fieldValidation",
         "string",
-        "How to handle unknown and duplicate fields: Strict rejects the request, Warn drops them with a warning, Ignore drops them silently.",
+        "How to handle unknown and duplicate fields: Strict rejects the request, Warn drops them \
+         with a warning, Ignore drops them silently.",
     ),
 ];
-const FORCE: &[Parameter] = &[("force", "boolean", "Take ownership of conflicting fields; only for server-side apply.")];
+const FORCE: &[Parameter] =
+    &[("force", "boolean", "Take ownership of conflicting fields; only for server-side apply.")];
 const DELETE: &[Parameter] = &[
     ("dryRun", "string", "All: process the request fully but do not delete anything."),
-    ("gracePeriodSeconds", "integer", "Seconds before the object is deleted; 0 deletes it immediately."),
+    (
+        "gracePeriodSeconds",
+        "integer",
+        "Seconds before the object is deleted; 0 deletes it immediately.",
+    ),
     (
         "ignoreStoreReadErrorWithClusterBreakingPotential",
         "boolean",
-        "Delete an object whose stored data cannot be read. The resources that it represents may never be cleaned up.",
+        "Delete an object whose stored data cannot be read. The resources that it represents may \
+         never be cleaned up.",
     ),
-    ("orphanDependents", "boolean", "Whether to orphan dependents. Superseded by propagationPolicy."),
-    ("propagationPolicy", "string", "What happens to dependents: Orphan, Background or Foreground."),
+    (
+        "orphanDependents",
+        "boolean",
+        "Whether to orphan dependents. Superseded by propagationPolicy.",
+    ),
+    (
+        "propagationPolicy",
+        "string",
+        "What happens to dependents: Orphan, Background or Foreground.",
+    ),
 ];
 const SELECT: &[Parameter] = &[
     ("continue", "string", "Token from a previous paginated list, to fetch the next page."),
     ("fieldSelector", "string", "Only objects with these field values."),
     ("labelSelector", "string", "Only objects with these labels."),
     ("limit", "integer", "Maximum number of objects in a page."),
-    ("resourceVersion", "string", "Resource version to serve the list from or to start the watch from."),
-    ("resourceVersionMatch", "string", "How resourceVersion is interpreted: Exact or NotOlderThan."),
-    ("sendInitialEvents", "boolean", "Whether a watch begins with events for the existing objects."),
+    (
+        "resourceVersion",
+        "string",
+        "Resource version to serve the list from or to start the watch from.",
+    ),
+    (
+        "resourceVersionMatch",
+        "string",
+        "How resourceVersion is interpreted: Exact or NotOlderThan.",
+    ),
+    (
+        "sendInitialEvents",
+        "boolean",
+        "Whether a watch begins with events for the existing objects.",
+    ),
     ("timeoutSeconds", "integer", "Timeout of the request in seconds."),
 ];
 const WATCH: &[Parameter] = &[
@@ -58,7 +89,8 @@ const LOG: &[Parameter] = &[
     ("tailLines", "integer", "Number of lines to return from the end of the log."),
     ("timestamps", "boolean", "Prefix each line with its timestamp."),
 ];
-const COMMAND: &[Parameter] = &[("command", "string", "Command and arguments; repeat the parameter for each.")];
+const COMMAND: &[Parameter] =
+    &[("command", "string", "Command and arguments; repeat the parameter for each.")];
 const STREAMS: &[Parameter] = &[
     ("container", "string", "Container to run in; required if there are several."),
     ("stderr", "boolean", "Send what the command writes to standard error."),
@@ -66,14 +98,16 @@ const STREAMS: &[Parameter] = &[
     ("stdout", "boolean", "Send what the command writes to standard output."),
     ("tty", "boolean", "Allocate a TTY for the command."),
 ];
-const PORTS: &[Parameter] = &[("ports", "integer", "Pod ports to forward; repeat the parameter for each.")];
+const PORTS: &[Parameter] =
+    &[("ports", "integer", "Pod ports to forward; repeat the parameter for each.")];
 const PATH: &[Parameter] = &[("path", "string", "URL path to request on the proxy target.")];
 
 /// The verbs available at a collection path.
 const AT_COLLECTION: &[&str] = &["list", "create", "deletecollection"];
 const AT_OBJECT: &[&str] = &["get", "update", "patch", "delete"];
 const AT_PART: &[&str] = &["get", "create", "update", "patch"];
-/// A proxy forwards every HTTP method. Methods without a Kubernetes verb are listed by their HTTP name.
+/// A proxy forwards every HTTP method. Methods without a Kubernetes verb are listed by their HTTP
+/// name.
 const AT_PROXY: &[&str] = &["get", "create", "update", "patch", "delete", "head", "options"];
 
 /// Builds the `paths` object for these resources.
@@ -81,7 +115,8 @@ pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
     let mut paths = Map::new();
     for resource in resources {
         let namespace = if resource.key.namespaced { "{namespace}" } else { "" };
-        let collection = Endpoint { resource, part: None, style, all_namespaces: false, with_path: false };
+        let collection =
+            Endpoint { resource, part: None, style, all_namespaces: false, with_path: false };
         add(&mut paths, resource.key.path(namespace, ""), &collection, AT_COLLECTION);
         if resource.key.namespaced && resource.is_stored() {
             let everywhere = Endpoint { all_namespaces: true, ..collection };
@@ -92,7 +127,12 @@ pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
             let place = Endpoint { part: Some(part), ..collection };
             let path = format!("{object}/{}", part.name);
             if part.name == "proxy" {
-                add(&mut paths, format!("{path}/{{path}}"), &Endpoint { with_path: true, ..place }, AT_PROXY);
+                add(
+                    &mut paths,
+                    format!("{path}/{{path}}"),
+                    &Endpoint { with_path: true, ..place },
+                    AT_PROXY,
+                );
                 add(&mut paths, path, &place, AT_PROXY);
             } else {
                 add(&mut paths, path, &place, AT_PART);
@@ -116,13 +156,17 @@ struct Endpoint<'a> {
 fn add(paths: &mut Map<String, Value>, path: String, place: &Endpoint<'_>, verbs: &[&str]) {
     let served = place.part.map_or(place.resource.verbs, |part| part.verbs);
     let mut item = Map::new();
-    for verb in verbs.iter().filter(|verb| served.contains(verb) || matches!(**verb, "head" | "options")) {
+    for verb in
+        verbs.iter().filter(|verb| served.contains(verb) || matches!(**verb, "head" | "options"))
+    {
         item.insert(method(verb).to_owned(), operation(place, verb));
     }
     if item.is_empty() {
         return;
     }
-    let in_path = ["name", "namespace", "path"].into_iter().filter(|name| path.contains(&format!("{{{name}}}")));
+    let in_path = ["name", "namespace", "path"]
+        .into_iter()
+        .filter(|name| path.contains(&format!("{{{name}}}")));
     let parameters: Vec<Value> = in_path
         .map(|name| {
             let description = match name {
@@ -135,8 +179,10 @@ fn add(paths: &mut Map<String, Value>, path: String, place: &Endpoint<'_>, verbs
             parameter
         })
         .collect();
-    let pretty = typed(place.style, "pretty", "string", "If true, the response is pretty-printed.", "query");
-    let parameters: Vec<Value> = parameters.into_iter().chain((!place.is_connection()).then_some(pretty)).collect();
+    let pretty =
+        typed(place.style, "pretty", "string", "If true, the response is pretty-printed.", "query");
+    let parameters: Vec<Value> =
+        parameters.into_iter().chain((!place.is_connection()).then_some(pretty)).collect();
     if !parameters.is_empty() {
         item.insert("parameters".to_owned(), parameters.into());
     }
@@ -158,7 +204,9 @@ fn typed(style: Style, name: &str, type_: &str, description: &str, place: &str) 
     let type_ = json!({ "type": type_, "uniqueItems": true });
     let mut parameter = json!({ "name": name, "in": place, "description": description });
     match (style, type_) {
-        (Style::V2, Value::Object(type_)) => parameter.as_object_mut().into_iter().for_each(|map| map.extend(type_.clone())),
+        (Style::V2, Value::Object(type_)) => {
+            parameter.as_object_mut().into_iter().for_each(|map| map.extend(type_.clone()))
+        }
         (_, type_) => parameter["schema"] = type_,
     }
     parameter
@@ -168,7 +216,10 @@ impl Endpoint<'_> {
     /// Name of the request and response type.
     fn type_name(&self) -> Option<String> {
         match self.part {
-            Some(part) if part.kind != self.resource.key.kind || self.resource.strategy.custom().is_none() => {
+            Some(part)
+                if part.kind != self.resource.key.kind
+                    || self.resource.strategy.custom().is_none() =>
+            {
                 part.type_(&self.resource.key).map(|type_| type_.name.to_owned())
             }
             _ => type_name(self.resource),
@@ -204,7 +255,8 @@ impl Endpoint<'_> {
         all.map(|(name, type_, text)| typed(self.style, name, type_, text, "query")).collect()
     }
 
-    /// An ID such as `patchAppsV1NamespacedDeploymentStatus`, from which generated clients derive their method names.
+    /// An ID such as `patchAppsV1NamespacedDeploymentStatus`, from which generated clients derive
+    /// their method names.
     fn operation_id(&self, verb: &str) -> String {
         let key = self.resource.key;
         let group = capital(&camel_case_group(key.group));
@@ -220,7 +272,10 @@ impl Endpoint<'_> {
             other => (other, String::new()),
         };
         let behind = if self.with_path { "WithPath" } else { "" };
-        format!("{action}{group}{version}{before}{namespaced}{}{part}{behind}{everywhere}", key.kind)
+        format!(
+            "{action}{group}{version}{before}{namespaced}{}{part}{behind}{everywhere}",
+            key.kind
+        )
     }
 }
 
@@ -233,7 +288,10 @@ fn camel_case_group(group: &str) -> String {
 
 fn capital(word: &str) -> String {
     let mut letters = word.chars();
-    letters.next().map(|first| first.to_ascii_uppercase().to_string() + letters.as_str()).unwrap_or_default()
+    letters
+        .next()
+        .map(|first| first.to_ascii_uppercase().to_string() + letters.as_str())
+        .unwrap_or_default()
 }
 
 fn operation(place: &Endpoint<'_>, verb: &str) -> Value {
@@ -263,11 +321,19 @@ fn operation(place: &Endpoint<'_>, verb: &str) -> Value {
     match (place.style, body) {
         (_, None) => {}
         (Style::V2, Some(schema)) => {
-            parameters.push(json!({ "name": "body", "in": "body", "required": !verb.starts_with("delete"), "schema": schema }));
+            parameters.push(json!({
+                "name": "body",
+                "in": "body",
+                "required": !verb.starts_with("delete"),
+                "schema": schema,
+            }));
             operation["consumes"] = json!(media);
         }
         (Style::V3, Some(schema)) => {
-            let content: Map<_, _> = media.into_iter().map(|media| (media.to_owned(), json!({ "schema": schema }))).collect();
+            let content: Map<_, _> = media
+                .into_iter()
+                .map(|media| (media.to_owned(), json!({ "schema": schema })))
+                .collect();
             operation["requestBody"] = json!({ "content": content });
             if !verb.starts_with("delete") {
                 operation["requestBody"]["required"] = true.into();
@@ -290,7 +356,9 @@ fn body_of(place: &Endpoint<'_>, verb: &str) -> Option<Value> {
         _ if place.is_connection() => None,
         "create" | "update" => place.type_name().map(|name| place.style.reference(&name)),
         "patch" => Some(place.style.reference(&meta_type_name("Patch"))),
-        "delete" | "deletecollection" => Some(place.style.reference(&meta_type_name("DeleteOptions"))),
+        "delete" | "deletecollection" => {
+            Some(place.style.reference(&meta_type_name("DeleteOptions")))
+        }
         _ => None,
     }
 }
@@ -299,7 +367,9 @@ fn response_media(place: &Endpoint<'_>, verb: &str) -> &'static [&'static str] {
     match verb {
         _ if place.is_connection() => &["*/*"],
         _ if place.is_log() => &["text/plain"],
-        _ if place.resource.strategy.custom().is_some() => &["application/json", "application/yaml"],
+        _ if place.resource.strategy.custom().is_some() => {
+            &["application/json", "application/yaml"]
+        }
         "list" if place.resource.is_stored() => &[
             "application/json",
             "application/json;stream=watch",
@@ -316,7 +386,9 @@ fn responses(place: &Endpoint<'_>, verb: &str) -> Value {
         _ if place.is_connection() || place.is_log() => json!({ "type": "string" }),
         "list" => place.style.reference(&list_type_name(place.resource)),
         "delete" | "deletecollection" => place.style.reference(&meta_type_name("Status")),
-        _ => place.type_name().map_or_else(|| json!({ "type": "object" }), |name| place.style.reference(&name)),
+        _ => place
+            .type_name()
+            .map_or_else(|| json!({ "type": "object" }), |name| place.style.reference(&name)),
     };
     let codes: &[(&str, &str)] = match verb {
         _ if place.is_connection() => &[("200", "OK")],
@@ -332,7 +404,9 @@ fn responses(place: &Endpoint<'_>, verb: &str) -> Value {
                 Style::V2 => json!({ "description": text, "schema": schema }),
                 Style::V3 => {
                     let media = response_media(place, verb).iter();
-                    let content: Map<_, _> = media.map(|media| ((*media).to_owned(), json!({ "schema": schema }))).collect();
+                    let content: Map<_, _> = media
+                        .map(|media| ((*media).to_owned(), json!({ "schema": schema })))
+                        .collect();
                     json!({ "description": text, "content": content })
                 }
             };

@@ -1,7 +1,8 @@
 //! OpenAPI v2 as protobuf, which client-go and kubectl before 1.29 request.
 //!
-//! Converts the JSON document to an `openapi.v2.Document` message, using the field numbers in the tables below. Members whose
-//! names begin with `x-` become vendor extensions whose value is their JSON text, which is also valid YAML.
+//! Converts the JSON document to an `openapi.v2.Document` message, using the field numbers in the
+//! tables below. Members whose names begin with `x-` become vendor extensions whose value is their
+//! JSON text, which is also valid YAML.
 //!
 //! <https://github.com/google/gnostic-models/blob/main/openapiv2/OpenAPIv2.proto>
 
@@ -27,7 +28,8 @@ enum Form {
     Messages(&'static Table),
     /// A map, encoded as repeated name/message pairs in this field of a wrapper message.
     Pairs(u32, &'static Table),
-    /// A message inside wrappers that have no JSON equivalent. The field numbers are listed outermost first.
+    /// A message inside wrappers that have no JSON equivalent. The field numbers are listed
+    /// outermost first.
     Within(&'static [u32], &'static Table),
     /// One or more strings in a wrapper message.
     StringList,
@@ -54,11 +56,17 @@ static DOCUMENT: Table = Table {
     ],
     extensions: 16,
 };
-static INFO: Table = Table { fields: &[("title", 1, Form::Text), ("version", 2, Form::Text)], extensions: 7 };
+static INFO: Table =
+    Table { fields: &[("title", 1, Form::Text), ("version", 2, Form::Text)], extensions: 7 };
 /// An `apiKey` security definition, which is field 2 of the oneof.
 static SECURITY: Table = Table { fields: &[("", 2, Form::Message(&API_KEY))], extensions: 0 };
 static API_KEY: Table = Table {
-    fields: &[("type", 1, Form::Text), ("name", 2, Form::Text), ("in", 3, Form::Text), ("description", 4, Form::Text)],
+    fields: &[
+        ("type", 1, Form::Text),
+        ("name", 2, Form::Text),
+        ("in", 3, Form::Text),
+        ("description", 4, Form::Text),
+    ],
     extensions: 5,
 };
 static PATH: Table = Table {
@@ -131,8 +139,10 @@ static PATH_PARAMETER: Table = Table {
 };
 /// An inline response, which is field 1 of the oneof.
 static RESPONSE: Table = Table { fields: &[("", 1, Form::Message(&RESPONSE_BODY))], extensions: 0 };
-static RESPONSE_BODY: Table =
-    Table { fields: &[("description", 1, Form::Text), ("schema", 2, Form::Within(&[1], &SCHEMA))], extensions: 5 };
+static RESPONSE_BODY: Table = Table {
+    fields: &[("description", 1, Form::Text), ("schema", 2, Form::Within(&[1], &SCHEMA))],
+    extensions: 5,
+};
 static SCHEMA: Table = Table {
     fields: &[
         ("$ref", 1, Form::Text),
@@ -177,10 +187,13 @@ fn message(table: &'static Table, value: &Value, out: &mut Vec<u8>) {
     let empty = Map::new();
     let members = value.as_object().unwrap_or(&empty);
     for (name, number, form) in table.fields {
-        // An unnamed oneof variant encodes the value itself. A parameter's variant is selected by its `in` member.
+        // An unnamed oneof variant encodes the value itself. A parameter's variant is selected by
+        // its `in` member.
         let member = match (name, form) {
             (&"", _) => Some(value),
-            (name, _) if std::ptr::eq(table, &raw const PARAMETER) => Some(value).filter(|value| value["in"] == **name),
+            (name, _) if std::ptr::eq(table, &raw const PARAMETER) => {
+                Some(value).filter(|value| value["in"] == **name)
+            }
             (name, _) => members.get(*name),
         };
         if let Some(member) = member {
@@ -201,7 +214,9 @@ fn field(number: u32, form: Form, value: &Value, out: &mut Vec<u8>) {
     let items = || value.as_array().into_iter().flatten();
     match form {
         Form::Text => bytes(number, value.as_str().unwrap_or_default().as_bytes(), out),
-        Form::Texts => items().filter_map(Value::as_str).for_each(|text| bytes(number, text.as_bytes(), out)),
+        Form::Texts => {
+            items().filter_map(Value::as_str).for_each(|text| bytes(number, text.as_bytes(), out))
+        }
         Form::Boolean => integer(number, u64::from(value.as_bool().unwrap_or(false)), out),
         Form::Integer => integer(number, value.as_i64().unwrap_or(0).cast_unsigned(), out),
         Form::Double => {
@@ -235,7 +250,11 @@ fn field(number: u32, form: Form, value: &Value, out: &mut Vec<u8>) {
         Form::StringList => {
             let mut words = Vec::new();
             let several = items().filter_map(Value::as_str);
-            value.as_str().into_iter().chain(several).for_each(|word| bytes(1, word.as_bytes(), &mut words));
+            value
+                .as_str()
+                .into_iter()
+                .chain(several)
+                .for_each(|word| bytes(1, word.as_bytes(), &mut words));
             bytes(number, &words, out);
         }
         Form::SchemaOrBoolean => {
@@ -334,10 +353,26 @@ mod tests {
 
     #[test]
     fn definitions_paths_and_extensions_use_gnostic_field_numbers() {
-        let property = json!({"type": "array", "items": {"$ref": "#/definitions/B"}, "x-kubernetes-list-type": "map"});
-        let document = json!({"swagger": "2.0", "paths": {"/a": {"get": {"operationId": "readA", "parameters": [
-            {"name": "q", "in": "query", "type": "string"}], "responses": {"200": {"description": "OK", "schema": {"type": "object"}}}}}},
-            "definitions": {"A": {"required": ["list"], "properties": {"list": property}, "maximum": 2.5}}});
+        let property = json!({
+            "type": "array",
+            "items": {"$ref": "#/definitions/B"},
+            "x-kubernetes-list-type": "map",
+        });
+        let document = json!({
+            "swagger": "2.0",
+            "paths": {
+                "/a": {
+                    "get": {
+                        "operationId": "readA",
+                        "parameters": [{"name": "q", "in": "query", "type": "string"}],
+                        "responses": {"200": {"description": "OK", "schema": {"type": "object"}}},
+                    },
+                },
+            },
+            "definitions": {
+                "A": {"required": ["list"], "properties": {"list": property}, "maximum": 2.5},
+            },
+        });
         let encoded = encode(&document);
         assert_eq!(only(&encoded, 1), b"2.0");
         let pair = only(&only(&encoded, 9), 1);

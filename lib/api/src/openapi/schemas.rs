@@ -30,7 +30,8 @@ impl Style {
         }
     }
 
-    /// A reference that allows sibling keywords. OpenAPI v3 ignores siblings of `$ref`, so it needs an `allOf` wrapper.
+    /// A reference that allows sibling keywords. OpenAPI v3 ignores siblings of `$ref`, so it needs
+    /// an `allOf` wrapper.
     fn extensible_reference(self, name: &str) -> Value {
         match self {
             Self::V2 => self.reference(name),
@@ -50,7 +51,11 @@ pub(super) fn list_type_name(resource: &Resource) -> String {
 /// The schema name of a resource's object type.
 pub(super) fn type_name(resource: &Resource) -> Option<String> {
     if resource.strategy.custom().is_some() {
-        return Some(custom::type_name(resource.key.group, resource.key.version, resource.key.kind));
+        return Some(custom::type_name(
+            resource.key.group,
+            resource.key.version,
+            resource.key.kind,
+        ));
     }
     resource.type_().map(|type_| type_.name.to_owned())
 }
@@ -60,7 +65,8 @@ pub(super) fn meta_type_name(kind: &str) -> String {
     format!("{META}.{kind}")
 }
 
-/// Builds the schemas of these resources' request and response types, and of all types that they reference.
+/// Builds the schemas of these resources' request and response types, and of all types that they
+/// reference.
 pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
     let mut kinds: Vec<(&'static Type, Value)> = Vec::new();
     let mut schemas = Map::new();
@@ -84,7 +90,8 @@ pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
         }
         if resource.verbs.contains(&"patch") {
             let text = "A patch to an object, in the format given by its media type.";
-            schemas.insert(meta_type_name("Patch"), json!({ "type": "object", "description": text }));
+            schemas
+                .insert(meta_type_name("Patch"), json!({ "type": "object", "description": text }));
         }
     }
     let mut wanted: Vec<&'static str> = kinds.iter().map(|(type_, _)| type_.name).collect();
@@ -117,7 +124,8 @@ pub(super) fn of(resources: &[&Resource], style: Style) -> Map<String, Value> {
     schemas
 }
 
-/// The GVK of each top-level type, by type name, for types referenced from another group's document.
+/// The GVK of each top-level type, by type name, for types referenced from another group's
+/// document.
 static BY_TYPE: LazyLock<HashMap<&'static str, Value>> = LazyLock::new(|| {
     let kind = |resource: &'static Resource| {
         let key = resource.key;
@@ -128,7 +136,8 @@ static BY_TYPE: LazyLock<HashMap<&'static str, Value>> = LazyLock::new(|| {
 
 /// The request and response types of a delete, `DeleteOptions` and `Status`, with their GVKs.
 fn deletion_kinds(own: (&str, &str)) -> Vec<(&'static Type, Value)> {
-    let status = schema::find(&meta_type_name("Status")).map(|type_| (type_, group_version_kind(("", "v1"), "Status")));
+    let status = schema::find(&meta_type_name("Status"))
+        .map(|type_| (type_, group_version_kind(("", "v1"), "Status")));
     let options = schema::find(&meta_type_name("DeleteOptions"));
     let options = options.map(|type_| (type_, group_version_kind(own, "DeleteOptions")));
     status.into_iter().chain(options).collect()
@@ -138,8 +147,15 @@ pub(super) fn group_version_kind((group, version): (&str, &str), kind: &str) -> 
     json!({ "group": group, "version": version, "kind": kind })
 }
 
-/// Queues the struct types that a shape references in `wanted`, and adds opaque types directly to `schemas`.
-fn collect(shape: &Shape, any: &str, style: Style, wanted: &mut Vec<&'static str>, schemas: &mut Map<String, Value>) {
+/// Queues the struct types that a shape references in `wanted`, and adds opaque types directly to
+/// `schemas`.
+fn collect(
+    shape: &Shape,
+    any: &str,
+    style: Style,
+    wanted: &mut Vec<&'static str>,
+    schemas: &mut Map<String, Value>,
+) {
     match shape {
         Shape::Object(name) => wanted.push(name),
         Shape::List(item) | Shape::Map(item) => collect(item, any, style, wanted, schemas),
@@ -151,7 +167,8 @@ fn collect(shape: &Shape, any: &str, style: Style, wanted: &mut Vec<&'static str
     }
 }
 
-/// The name and schema of a named type without fields, such as Time or Quantity. `any` is the type name for `Shape::Any`.
+/// The name and schema of a named type without fields, such as Time or Quantity. `any` is the type
+/// name for `Shape::Any`.
 fn opaque(shape: &Shape, any: &str, style: Style) -> Option<(String, Value)> {
     let either = |format: Option<&str>, types: [&str; 2]| {
         let mut schema = match style {
@@ -165,17 +182,24 @@ fn opaque(shape: &Shape, any: &str, style: Style) -> Option<(String, Value)> {
         schema
     };
     Some(match shape {
-        // Values in CRD schemas can have any type. Other schemaless values, such as RawExtension, are objects.
+        // Values in CRD schemas can have any type. Other schemaless values, such as RawExtension,
+        // are objects.
         Shape::Any if any.contains(".apiextensions.") => (any.to_owned(), json!({})),
         Shape::Any => (any.to_owned(), json!({ "type": "object" })),
-        Shape::Scalar(Scalar::Time) => (meta_type_name("Time"), json!({ "type": "string", "format": "date-time" })),
-        Shape::Scalar(Scalar::MicroTime) => (meta_type_name("MicroTime"), json!({ "type": "string", "format": "date-time" })),
-        Shape::Scalar(Scalar::Quantity) => {
-            ("io.k8s.apimachinery.pkg.api.resource.Quantity".to_owned(), either(None, ["string", "number"]))
+        Shape::Scalar(Scalar::Time) => {
+            (meta_type_name("Time"), json!({ "type": "string", "format": "date-time" }))
         }
-        Shape::Scalar(Scalar::IntOrString) => {
-            ("io.k8s.apimachinery.pkg.util.intstr.IntOrString".to_owned(), either(Some("int-or-string"), ["integer", "string"]))
+        Shape::Scalar(Scalar::MicroTime) => {
+            (meta_type_name("MicroTime"), json!({ "type": "string", "format": "date-time" }))
         }
+        Shape::Scalar(Scalar::Quantity) => (
+            "io.k8s.apimachinery.pkg.api.resource.Quantity".to_owned(),
+            either(None, ["string", "number"]),
+        ),
+        Shape::Scalar(Scalar::IntOrString) => (
+            "io.k8s.apimachinery.pkg.util.intstr.IntOrString".to_owned(),
+            either(Some("int-or-string"), ["integer", "string"]),
+        ),
         _ => return None,
     })
 }
@@ -186,11 +210,15 @@ fn type_schema(type_: &Type, style: Style) -> Value {
         schema["description"] = text.into();
     }
     if !type_.fields.is_empty() {
-        let properties: Map<_, _> =
-            type_.fields.iter().map(|field| (field.name.to_owned(), property(type_, field, style))).collect();
+        let properties: Map<_, _> = type_
+            .fields
+            .iter()
+            .map(|field| (field.name.to_owned(), property(type_, field, style)))
+            .collect();
         schema["properties"] = Value::Object(properties);
     }
-    let required: Vec<_> = type_.fields.iter().filter(|field| field.required).map(|field| field.name).collect();
+    let required: Vec<_> =
+        type_.fields.iter().filter(|field| field.required).map(|field| field.name).collect();
     if !required.is_empty() {
         schema["required"] = json!(required);
     }
@@ -235,14 +263,23 @@ fn property(type_: &Type, field: &Field, style: Style) -> Value {
 
 /// `extended` indicates that the caller will add sibling keywords.
 fn shape_schema(shape: &Shape, any: &str, style: Style, extended: bool) -> Value {
-    let reference = |name: &str| if extended { style.extensible_reference(name) } else { style.reference(name) };
+    let reference = |name: &str| {
+        if extended { style.extensible_reference(name) } else { style.reference(name) }
+    };
     if let Some((name, _)) = opaque(shape, any, style) {
         return reference(&name);
     }
     match shape {
         Shape::Object(name) => reference(name),
-        Shape::List(item) => json!({ "type": "array", "items": shape_schema(item, any, style, false) }),
-        Shape::Map(item) => json!({ "type": "object", "additionalProperties": shape_schema(item, any, style, false) }),
+        Shape::List(item) => {
+            json!({ "type": "array", "items": shape_schema(item, any, style, false) })
+        }
+        Shape::Map(item) => {
+            json!({
+                "type": "object",
+                "additionalProperties": shape_schema(item, any, style, false),
+            })
+        }
         Shape::Any => json!({ "type": "object" }),
         Shape::Scalar(scalar) => match scalar {
             Scalar::Bytes => json!({ "type": "string", "format": "byte" }),
@@ -272,7 +309,9 @@ fn list_schema(resource: &Resource, style: Style) -> Value {
             "metadata": metadata,
             "items": { "type": "array", "items": item, "description": "The objects." },
         },
-        "x-kubernetes-group-version-kind": [group_version_kind((key.group, key.version), &resource.list_kind())],
+        "x-kubernetes-group-version-kind": [
+            group_version_kind((key.group, key.version), &resource.list_kind()),
+        ],
     });
     if let Some(served) = resource.strategy.custom() {
         custom::add_selectable_fields(&served, &mut list);

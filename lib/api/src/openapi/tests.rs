@@ -3,7 +3,8 @@
 use super::*;
 use crate::reference;
 
-/// Removes keywords that intentionally differ from Kubernetes' or are not generated, and normalizes equivalent forms.
+/// Removes keywords that intentionally differ from Kubernetes' or are not generated, and normalizes
+/// equivalent forms.
 fn normalize(value: &mut Value) {
     match value {
         Value::Object(members) => {
@@ -12,12 +13,16 @@ fn normalize(value: &mut Value) {
             // Live servers publish enums, but the reference documents were generated without them.
             members.remove("enum");
             // Go zero values are not user-visible defaults.
-            members.retain(|name, value| name != "default" || (*value != json!({}) && *value != json!("")));
+            members.retain(|name, value| {
+                name != "default" || (*value != json!({}) && *value != json!(""))
+            });
             members.values_mut().for_each(normalize);
             if let Some(Value::Array(required)) = members.get_mut("required") {
                 required.sort_by_key(ToString::to_string);
             }
-            if let (1, Some([one])) = (members.len(), members.get("allOf").and_then(Value::as_array).map(Vec::as_slice)) {
+            if let (1, Some([one])) =
+                (members.len(), members.get("allOf").and_then(Value::as_array).map(Vec::as_slice))
+            {
                 *value = one.clone();
             }
         }
@@ -27,7 +32,11 @@ fn normalize(value: &mut Value) {
 }
 
 fn file(group: &str, version: &str) -> String {
-    if group.is_empty() { format!("api__{version}_openapi.json") } else { format!("apis__{group}__{version}_openapi.json") }
+    if group.is_empty() {
+        format!("api__{version}_openapi.json")
+    } else {
+        format!("apis__{group}__{version}_openapi.json")
+    }
 }
 
 /// Compares the rendered schemas, field by field, with the v1.36 reference documents.
@@ -45,8 +54,10 @@ fn types_match_the_kubernetes_reference() {
             normalize(&mut ours);
             normalize(&mut theirs);
             if name.ends_with(".DeleteOptions") {
-                // Kubernetes lists the GVKs of all groups here, whereas Kontiki lists only the document's own group.
-                theirs["x-kubernetes-group-version-kind"] = ours["x-kubernetes-group-version-kind"].clone();
+                // Kubernetes lists the GVKs of all groups here, whereas Kontiki lists only the
+                // document's own group.
+                theirs["x-kubernetes-group-version-kind"] =
+                    ours["x-kubernetes-group-version-kind"].clone();
             }
             if ours != theirs {
                 differences.push(format!("{name}\n  ours   {ours}\n  theirs {theirs}"));
@@ -63,10 +74,17 @@ fn operations_match_the_kubernetes_reference() {
         let theirs = reference::openapi(&file(group, version));
         let ours = document(&[], group, version).unwrap();
         for (path, item) in ours["paths"].as_object().unwrap() {
-            for (method, operation) in item.as_object().unwrap().iter().filter(|(method, _)| *method != "parameters") {
+            for (method, operation) in
+                item.as_object().unwrap().iter().filter(|(method, _)| *method != "parameters")
+            {
                 let theirs_item = &theirs["paths"][path];
                 let theirs = &theirs_item[method];
-                for field in ["operationId", "x-kubernetes-action", "x-kubernetes-group-version-kind", "tags"] {
+                for field in [
+                    "operationId",
+                    "x-kubernetes-action",
+                    "x-kubernetes-group-version-kind",
+                    "tags",
+                ] {
                     assert_eq!(operation[field], theirs[field], "{method} {path} {field}");
                 }
                 let known: Vec<&Value> = [theirs, theirs_item]
@@ -74,9 +92,15 @@ fn operations_match_the_kubernetes_reference() {
                     .flat_map(|place| place["parameters"].as_array().into_iter().flatten())
                     .collect();
                 for parameter in operation["parameters"].as_array().into_iter().flatten() {
-                    let same = known.iter().find(|other| other["name"] == parameter["name"] && other["in"] == parameter["in"]);
+                    let same = known.iter().find(|other| {
+                        other["name"] == parameter["name"] && other["in"] == parameter["in"]
+                    });
                     let same = same.unwrap_or_else(|| panic!("{method} {path} {parameter}"));
-                    assert_eq!((&parameter["schema"], &parameter["in"]), (&same["schema"], &same["in"]), "{path} {parameter}");
+                    assert_eq!(
+                        (&parameter["schema"], &parameter["in"]),
+                        (&same["schema"], &same["in"]),
+                        "{path} {parameter}"
+                    );
                 }
             }
         }
@@ -84,7 +108,8 @@ fn operations_match_the_kubernetes_reference() {
 }
 
 /// Kubernetes paths that are intentionally omitted, with the reason.
-const ABSENT: [(&str, &str); 1] = [("/watch/", "deprecated since 1.5: lists take the parameter watch")];
+const ABSENT: [(&str, &str); 1] =
+    [("/watch/", "deprecated since 1.5: lists take the parameter watch")];
 
 #[test]
 #[ignore = "needs the Kubernetes reference documents"]
@@ -98,7 +123,12 @@ fn paths_and_methods_match_the_kubernetes_reference() {
                 continue;
             }
             let methods = |item: &Value| -> Vec<String> {
-                let mut methods: Vec<_> = item.as_object().into_iter().flatten().map(|(method, _)| method.clone()).collect();
+                let mut methods: Vec<_> = item
+                    .as_object()
+                    .into_iter()
+                    .flatten()
+                    .map(|(method, _)| method.clone())
+                    .collect();
                 methods.retain(|method| method != "parameters");
                 methods.sort();
                 methods
@@ -131,10 +161,22 @@ fn every_ref_resolves_to_a_schema() {
 fn patch_operation_advertises_field_validation() {
     let apps = document(&[], "apps", "v1").unwrap();
     let patch = &apps["paths"]["/apis/apps/v1/namespaces/{namespace}/deployments/{name}"]["patch"];
-    assert!(patch["parameters"].as_array().unwrap().iter().any(|parameter| parameter["name"] == "fieldValidation"));
+    assert!(
+        patch["parameters"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|parameter| parameter["name"] == "fieldValidation")
+    );
     let v2 = document_v2(&[]);
     let patch = &v2["paths"]["/apis/apps/v1/namespaces/{namespace}/deployments/{name}"]["patch"];
-    assert!(patch["parameters"].as_array().unwrap().iter().any(|parameter| parameter["name"] == "fieldValidation"));
+    assert!(
+        patch["parameters"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|parameter| parameter["name"] == "fieldValidation")
+    );
 }
 
 #[test]
@@ -145,15 +187,21 @@ fn properties_include_enums_and_defaults() {
     let modes = &types["io.k8s.api.core.v1.PersistentVolumeClaimSpec"]["properties"]["accessModes"];
     assert_eq!(modes["items"]["enum"][0], "ReadOnlyMany");
     let container = &types["io.k8s.api.core.v1.Container"]["properties"];
-    assert_eq!((&container["name"]["default"], &container["resources"]["default"]), (&json!(""), &json!({})));
+    assert_eq!(
+        (&container["name"]["default"], &container["resources"]["default"]),
+        (&json!(""), &json!({}))
+    );
     let requests = document(&[], "certificates.k8s.io", "v1").unwrap();
-    let requests = &requests["components"]["schemas"]["io.k8s.api.certificates.v1.CertificateSigningRequestSpec"]["properties"];
+    let requests = &requests["components"]["schemas"]["io.k8s.api.certificates.v1.CertificateSigningRequestSpec"]
+        ["properties"];
     assert_eq!(requests["usages"]["items"]["enum"][1], "cert sign");
 }
 
 #[test]
 fn index_lists_every_group_version() {
-    let index = index(registry::group_versions().into_iter().map(|(group, version)| (group, version, "C0FFEE")));
+    let index = index(
+        registry::group_versions().into_iter().map(|(group, version)| (group, version, "C0FFEE")),
+    );
     let paths = index["paths"].as_object().unwrap();
     assert_eq!(paths.len(), registry::group_versions().len());
     assert_eq!(paths["apis/apps/v1"]["serverRelativeURL"], "/openapi/v3/apis/apps/v1?hash=C0FFEE");

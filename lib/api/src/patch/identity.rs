@@ -38,8 +38,8 @@ pub(super) fn check(patched: &mut Value, object: &Value) -> Result<(), Status> {
     let [version, kind] = type_of(patched);
     let [own_version, own_kind] = type_of(object);
     if version.is_empty() && !own_version.is_empty() {
-        // If `apiVersion` is missing, Kubernetes decodes an object without a name, so its error is about the name rather than the
-        // version.
+        // If `apiVersion` is missing, Kubernetes decodes an object without a name, so its error is
+        // about the name rather than the version.
         return Err(nameless(meta::name(object)));
     }
     if (version, kind) == (own_version, own_kind) {
@@ -51,8 +51,14 @@ pub(super) fn check(patched: &mut Value, object: &Value) -> Result<(), Status> {
     };
     let is_known = |key: &&ResourceKey| key.kind == kind && key.api_version() == version;
     let why = match resources::ALL.iter().find(is_known) {
-        Some(key) => format!("converting ({}.{kind}) to ({}.{own_kind}): unknown conversion", key.version, package(own_version)),
-        None => format!("no kind {kind:?} is registered for version {version:?} in scheme {SCHEME:?}"),
+        Some(key) => format!(
+            "converting ({}.{kind}) to ({}.{own_kind}): unknown conversion",
+            key.version,
+            package(own_version)
+        ),
+        None => {
+            format!("no kind {kind:?} is registered for version {version:?} in scheme {SCHEME:?}")
+        }
     };
     Err(refuse(&patched.to_string(), why))
 }
@@ -78,7 +84,11 @@ pub(crate) fn check_custom(patched: &Value, object: &Value) -> Result<(), Status
         }
     }
     let group = version.split_once('/').map_or("", |(group, _)| group);
-    if errors.is_empty() { Ok(()) } else { Err(Status::invalid(group, kind, meta::name(object), &errors)) }
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(Status::invalid(group, kind, meta::name(object), &errors))
+    }
 }
 
 fn check_shape(patched: &Value) -> Result<(), Status> {
@@ -90,8 +100,12 @@ fn check_shape(patched: &Value) -> Result<(), Status> {
             Value::Array(_) => "array",
             Value::Object(_) => "object",
         };
-        let why = format!("json: cannot unmarshal {found} into Go struct field .{field} of type string");
-        return Err(refuse(&patched.to_string(), format!("couldn't get version/kind; json parse error: {why}")));
+        let why =
+            format!("json: cannot unmarshal {found} into Go struct field .{field} of type string");
+        return Err(refuse(
+            &patched.to_string(),
+            format!("couldn't get version/kind; json parse error: {why}"),
+        ));
     }
     Ok(())
 }
@@ -99,5 +113,7 @@ fn check_shape(patched: &Value) -> Result<(), Status> {
 /// The 400 error for an object without a name, where `name` comes from the request URL.
 #[must_use]
 pub fn nameless(name: &str) -> Status {
-    Status::bad_request(format!("the name of the object ({name} based on URL) was undeterminable: name must be provided"))
+    Status::bad_request(format!(
+        "the name of the object ({name} based on URL) was undeterminable: name must be provided"
+    ))
 }

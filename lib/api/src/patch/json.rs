@@ -9,13 +9,14 @@ use crate::status::Status;
 
 /// Maximum number of operations in a patch, as in Kubernetes.
 const OPERATIONS_MAX: usize = 10_000;
-/// Maximum total size that `copy` operations may add, so that a tiny patch cannot expand to gigabytes.
+/// Maximum total size that `copy` operations may add, so that a tiny patch cannot expand to
+/// gigabytes.
 const COPIED_BYTES_MAX: usize = 3 * 1024 * 1024;
-/// Limit on the total number of list items shifted and nested values moved. Each insertion or removal in a long list shifts
-/// nearly every item, which blocks other requests.
+/// Limit on the total number of list items shifted and nested values moved. Each insertion or
+/// removal in a long list shifts nearly every item, which blocks other requests.
 const MOVED_ITEMS_MAX: usize = 100_000_000;
-/// Maximum nesting depth of the result. `serde_json` cannot parse deeper values. Clone and drop are also recursive, so copying a
-/// value into itself a few times would overflow the stack.
+/// Maximum nesting depth of the result. `serde_json` cannot parse deeper values. Clone and drop are
+/// also recursive, so copying a value into itself a few times would overflow the stack.
 const DEPTH_MAX: usize = 127;
 
 /// An error from applying a JSON patch.
@@ -33,7 +34,9 @@ pub enum JsonPatchError {
 impl From<JsonPatchError> for Status {
     fn from(error: JsonPatchError) -> Self {
         match error {
-            JsonPatchError::Unreadable(why) => Self::bad_request(format!("error decoding patch: {why}")),
+            JsonPatchError::Unreadable(why) => {
+                Self::bad_request(format!("error decoding patch: {why}"))
+            }
             JsonPatchError::TooMuch(what) => {
                 let message = format!("Request entity too large: The allowed maximum {what}");
                 Self::failure(413, "RequestEntityTooLarge", message)
@@ -52,7 +55,10 @@ pub fn json_patch(object: &Value, body: &[u8]) -> Result<Value, JsonPatchError> 
 }
 
 /// Applies a JSON patch, or returns `None` if a `test` operation fails.
-pub fn json_patch_if_tests_hold(object: &Value, body: &[u8]) -> Result<Option<Value>, JsonPatchError> {
+pub fn json_patch_if_tests_hold(
+    object: &Value,
+    body: &[u8],
+) -> Result<Option<Value>, JsonPatchError> {
     match run(object, body) {
         Ok(patched) => Ok(Some(patched)),
         Err((_, true)) => Ok(None),
@@ -60,11 +66,14 @@ pub fn json_patch_if_tests_hold(object: &Value, body: &[u8]) -> Result<Option<Va
     }
 }
 
-/// Parses the operations of a patch. A missing `value` is treated as null, because clients omit empty values.
+/// Parses the operations of a patch. A missing `value` is treated as null, because clients omit
+/// empty values.
 fn operations(body: &[u8]) -> Result<Vec<Value>, JsonPatchError> {
     let unlike = |value: &Value, wanted: &str| {
         let value = go_value(value);
-        JsonPatchError::Unreadable(format!("json: cannot unmarshal {value} into Go value of type {wanted}handlers.jsonPatchOp"))
+        JsonPatchError::Unreadable(format!(
+            "json: cannot unmarshal {value} into Go value of type {wanted}handlers.jsonPatchOp"
+        ))
     };
     let mut operations = match serde_json::from_slice(body) {
         Ok(Value::Array(operations)) => operations,
@@ -72,7 +81,9 @@ fn operations(body: &[u8]) -> Result<Vec<Value>, JsonPatchError> {
         Ok(other) => return Err(unlike(&other, "[]")),
         Err(error) => return Err(JsonPatchError::Unreadable(go_syntax_error(&error, body))),
     };
-    if let Some(other) = operations.iter().find(|operation| !operation.is_object() && !operation.is_null()) {
+    if let Some(other) =
+        operations.iter().find(|operation| !operation.is_object() && !operation.is_null())
+    {
         return Err(unlike(other, ""));
     }
     for operation in operations.iter_mut().filter_map(Value::as_object_mut) {
@@ -87,12 +98,18 @@ fn run(object: &Value, body: &[u8]) -> Result<Value, (JsonPatchError, bool)> {
     let operations = operations(body).map_err(refuse)?;
     let unknown = operations.iter().find_map(|operation| {
         let kind = operation["op"].as_str().unwrap_or("unknown");
-        (!["add", "remove", "replace", "move", "copy", "test"].contains(&kind)).then(|| format!("Unexpected kind: {kind}"))
+        (!["add", "remove", "replace", "move", "copy", "test"].contains(&kind))
+            .then(|| format!("Unexpected kind: {kind}"))
     });
     let patch: Patch = match serde_json::from_value(Value::Array(operations)) {
         Ok(patch) => patch,
-        // An unknown `op` or a missing member is reported as a failed operation instead of a decoding error.
-        Err(error) => return Err(refuse(JsonPatchError::Unfit(unknown.unwrap_or_else(|| error.to_string())))),
+        // An unknown `op` or a missing member is reported as a failed operation instead of a
+        // decoding error.
+        Err(error) => {
+            return Err(refuse(JsonPatchError::Unfit(
+                unknown.unwrap_or_else(|| error.to_string()),
+            )));
+        }
     };
     if patch.len() > OPERATIONS_MAX {
         let what = format!("operations in a JSON patch is {OPERATIONS_MAX}, got {}", patch.len());
@@ -102,7 +119,10 @@ fn run(object: &Value, body: &[u8]) -> Result<Value, (JsonPatchError, bool)> {
     let mut work = Work::default();
     for operation in patch.iter() {
         if change(&mut patched, operation, &mut work).is_none() {
-            return Err((JsonPatchError::Unfit(reason(&patched, operation)), fails_test(&patched, operation)));
+            return Err((
+                JsonPatchError::Unfit(reason(&patched, operation)),
+                fails_test(&patched, operation),
+            ));
         }
         if work.moved_items > MOVED_ITEMS_MAX {
             let what = format!("items that a JSON patch moves is {MOVED_ITEMS_MAX}");
@@ -112,29 +132,32 @@ fn run(object: &Value, body: &[u8]) -> Result<Value, (JsonPatchError, bool)> {
     Ok(patched)
 }
 
-/// Whether a failed operation is a `test` whose parent path exists, meaning that the value differs or is missing.
+/// Whether a failed operation is a `test` whose parent path exists, meaning that the value differs
+/// or is missing.
 fn fails_test(document: &Value, operation: &PatchOperation) -> bool {
     let PatchOperation::Test(test) = operation else { return false };
     let parent = test.path.as_str().rsplit_once('/').map_or("", |(parent, _)| parent);
     document.pointer(parent).is_some()
 }
 
-/// Counts the bytes copied and items moved by a patch. These need their own limits, because a small patch can cause a lot of
-/// either.
+/// Counts the bytes copied and items moved by a patch. These need their own limits, because a small
+/// patch can cause a lot of either.
 #[derive(Default)]
 struct Work {
     copied_bytes: usize,
     moved_items: usize,
 }
 
-/// Applies one operation, or returns `None` if it fails. Includes Kubernetes' extensions to the RFC: a missing map key reads as
-/// null and can be replaced, and a negative index counts from the end of the list.
+/// Applies one operation, or returns `None` if it fails. Includes Kubernetes' extensions to the
+/// RFC: a missing map key reads as null and can be replaced, and a negative index counts from the
+/// end of the list.
 fn change(document: &mut Value, operation: &PatchOperation, work: &mut Work) -> Option<()> {
     match operation {
         PatchOperation::Add(add) => put(document, add.path.as_str(), add.value.clone(), work),
         PatchOperation::Remove(remove) => take(document, remove.path.as_str(), work).map(drop),
         PatchOperation::Replace(replace) if replace.path.as_str().is_empty() => {
-            *document = Some(replace.value.clone()).filter(|value| value.is_object() || value.is_array())?;
+            *document = Some(replace.value.clone())
+                .filter(|value| value.is_object() || value.is_array())?;
             Some(())
         }
         PatchOperation::Replace(replace) => {
@@ -155,10 +178,15 @@ fn change(document: &mut Value, operation: &PatchOperation, work: &mut Work) -> 
         PatchOperation::Copy(copy) => {
             let value = read(document, copy.from.as_str())?.clone();
             work.copied_bytes += value.to_string().len();
-            (work.copied_bytes <= COPIED_BYTES_MAX).then(|| put(document, copy.path.as_str(), value, work))?
+            (work.copied_bytes <= COPIED_BYTES_MAX)
+                .then(|| put(document, copy.path.as_str(), value, work))?
         }
         PatchOperation::Test(test) => {
-            let found = if test.path.as_str().is_empty() { &*document } else { read(document, test.path.as_str())? };
+            let found = if test.path.as_str().is_empty() {
+                &*document
+            } else {
+                read(document, test.path.as_str())?
+            };
             (*found == test.value).then_some(())
         }
     }
@@ -185,7 +213,11 @@ fn find<'a>(document: &'a mut Value, path: &str) -> Option<(&'a mut Value, Strin
 /// Parses a list index. A negative index counts back from `length`.
 fn index(step: &str, length: usize) -> Option<usize> {
     let number: isize = step.parse().ok()?;
-    if number < 0 { length.checked_sub(number.unsigned_abs()) } else { usize::try_from(number).ok() }
+    if number < 0 {
+        length.checked_sub(number.unsigned_abs())
+    } else {
+        usize::try_from(number).ok()
+    }
 }
 
 fn read<'a>(document: &'a mut Value, path: &str) -> Option<&'a Value> {
@@ -195,14 +227,18 @@ fn read<'a>(document: &'a mut Value, path: &str) -> Option<&'a Value> {
     }
 }
 
-/// Whether placing `value` at `path` stays within the depth limit. The check traverses the whole value, so each nested value is
-/// added to `work.moved_items`.
+/// Whether placing `value` at `path` stays within the depth limit. The check traverses the whole
+/// value, so each nested value is added to `work.moved_items`.
 fn is_within_depth(path: &str, value: &Value, work: &mut Work) -> bool {
     fn fits(value: &Value, levels: usize, work: &mut Work) -> bool {
         work.moved_items += 1;
         match value {
-            Value::Array(items) => levels > 0 && items.iter().all(|item| fits(item, levels - 1, work)),
-            Value::Object(map) => levels > 0 && map.values().all(|item| fits(item, levels - 1, work)),
+            Value::Array(items) => {
+                levels > 0 && items.iter().all(|item| fits(item, levels - 1, work))
+            }
+            Value::Object(map) => {
+                levels > 0 && map.values().all(|item| fits(item, levels - 1, work))
+            }
             _ => true,
         }
     }
@@ -236,7 +272,11 @@ fn take(document: &mut Value, path: &str, work: &mut Work) -> Option<Value> {
 
 /// Kubernetes' generic 422 error for a patch that cannot be applied. It includes no details.
 pub(super) fn unprocessable() -> Status {
-    let mut status = Status::failure(422, "Invalid", "the server rejected our request due to an error in our request");
+    let mut status = Status::failure(
+        422,
+        "Invalid",
+        "the server rejected our request due to an error in our request",
+    );
     status.details = Some(crate::status::StatusDetails::default());
     status
 }

@@ -1,4 +1,5 @@
-//! JSON merge patch (RFC 7386) as Kubernetes implements it: null members are dropped from objects at any position.
+//! JSON merge patch (RFC 7386) as Kubernetes implements it: null members are dropped from objects
+//! at any position.
 
 use serde_json::Value;
 
@@ -41,9 +42,17 @@ mod tests {
     #[test]
     fn null_members_delete_keys_and_are_never_stored() {
         for (document, patch, expected) in [
-            (json!({"a": 1, "b": {"c": 2}}), json!({"a": null, "b": {"d": 3}}), json!({"b": {"c": 2, "d": 3}})),
+            (
+                json!({"a": 1, "b": {"c": 2}}),
+                json!({"a": null, "b": {"d": 3}}),
+                json!({"b": {"c": 2, "d": 3}}),
+            ),
             (json!({}), json!({"a": {"b": null, "c": 1}}), json!({"a": {"c": 1}})),
-            (json!({"a": [1]}), json!({"a": [{"b": null, "c": [{"d": null}]}, null]}), json!({"a": [{"c": [{}]}, null]})),
+            (
+                json!({"a": [1]}),
+                json!({"a": [{"b": null, "c": [{"d": null}]}, null]}),
+                json!({"a": [{"c": [{}]}, null]}),
+            ),
             (json!({"a": {"b": 1}}), json!({"a": 2}), json!({"a": 2})),
             (json!({"a": 2}), json!({"a": {"b": null}}), json!({"a": {}})),
         ] {

@@ -1,10 +1,11 @@
 //! Patches: applies a request body to a stored object to produce the object to store.
 //!
-//! Takes the object, its type, and the body and media type of a PATCH request. Returns the patched object without unknown fields,
-//! together with any warnings, or the Status that rejects the patch. The functions are pure; the caller reapplies a patch if the
-//! object changed concurrently.
+//! Takes the object, its type, and the body and media type of a PATCH request. Returns the patched
+//! object without unknown fields, together with any warnings, or the Status that rejects the patch.
+//! The functions are pure; the caller reapplies a patch if the object changed concurrently.
 //!
-//! JSON patch is RFC 6902, merge patch is RFC 7386, and strategic merge patch is specific to Kubernetes.
+//! JSON patch is RFC 6902, merge patch is RFC 7386, and strategic merge patch is specific to
+//! Kubernetes.
 //!
 //! <https://kubernetes.io/docs/tasks/manage-kubernetes-objects/update-api-object-kubectl-patch/>
 
@@ -17,7 +18,9 @@ mod warnings;
 
 use serde_json::Value;
 
-use crate::decode::{Dialect, FieldValidation, go_syntax_error, parse_with, strict_error, walk_changes};
+use crate::decode::{
+    Dialect, FieldValidation, go_syntax_error, parse_with, strict_error, walk_changes,
+};
 use crate::field::FieldError;
 use crate::schema::Type;
 use crate::status::Status;
@@ -65,7 +68,8 @@ pub struct Patched {
 /// Applies a patch to a built-in object.
 ///
 /// # Errors
-/// 400 if the patch is malformed, 422 if it cannot be applied or the result does not decode as `type_`.
+/// 400 if the patch is malformed, 422 if it cannot be applied or the result does not decode as
+/// `type_`.
 pub fn apply(
     patch_type: PatchType,
     object: &Value,
@@ -74,7 +78,9 @@ pub fn apply(
     validation: FieldValidation,
 ) -> Result<Patched, Status> {
     let (mut patched, mut strict, dialect) = match patch_type {
-        PatchType::Json => (json_patch(object, body)?, notes(patch_type, body, validation), Dialect::Json),
+        PatchType::Json => {
+            (json_patch(object, body)?, notes(patch_type, body, validation), Dialect::Json)
+        }
         PatchType::Merge => {
             let (patched, duplicates) = merge_patch(object, body)?;
             (patched, duplicates, Dialect::Json)
@@ -88,9 +94,12 @@ pub fn apply(
         identity::check(&mut patched, object)?;
     }
     let (mut patched, findings) = walk_changes(patched, object, type_, dialect);
-    // The error for a strategic merge patch quotes the patch, and the others quote the patched object. Both are recomputed here.
+    // The error for a strategic merge patch quotes the patch, and the others quote the patched
+    // object. Both are recomputed here.
     let refused = |error: String| match patch_type {
-        PatchType::Strategic => refuse(&go::print(&parse_object(body).unwrap_or_default().0), error),
+        PatchType::Strategic => {
+            refuse(&go::print(&parse_object(body).unwrap_or_default().0), error)
+        }
         PatchType::Json | PatchType::Merge => match apply_untyped(patch_type, object, body) {
             Ok(patched) => refuse(&patched.to_string(), error),
             Err(status) => status,
@@ -106,13 +115,21 @@ pub fn apply(
     match validation {
         FieldValidation::Strict if !strict.is_empty() => Err(refused(strict_error(&strict))),
         FieldValidation::Warn => Ok(Patched { object: patched, warnings: strict }),
-        FieldValidation::Strict | FieldValidation::Ignore => Ok(Patched { object: patched, warnings: Vec::new() }),
+        FieldValidation::Strict | FieldValidation::Ignore => {
+            Ok(Patched { object: patched, warnings: Vec::new() })
+        }
     }
 }
 
 /// Normalizes the result of a server-side apply and drops the fields that its type does not store.
-pub fn clean(object: Value, live: Option<&Value>, type_: &'static Type, config: &Value) -> Result<Value, Status> {
-    let (object, findings) = walk_changes(object, live.unwrap_or(&Value::Null), type_, Dialect::Converter);
+pub fn clean(
+    object: Value,
+    live: Option<&Value>,
+    type_: &'static Type,
+    config: &Value,
+) -> Result<Value, Status> {
+    let (object, findings) =
+        walk_changes(object, live.unwrap_or(&Value::Null), type_, Dialect::Converter);
     match findings.error {
         Some(error) => Err(managed::refuse_result(config, &error)),
         None => Ok(object),
@@ -133,15 +150,15 @@ pub fn apply_untyped(patch_type: PatchType, object: &Value, body: &[u8]) -> Resu
 
 /// Returns the patched object, and a warning for each duplicate field of the patch.
 fn merge_patch(object: &Value, body: &[u8]) -> Result<(Value, Vec<String>), Status> {
-    let (patch, duplicates) =
-        parse_object(body).map_err(|error| Status::bad_request(format!("error decoding patch: {error}")))?;
+    let (patch, duplicates) = parse_object(body)
+        .map_err(|error| Status::bad_request(format!("error decoding patch: {error}")))?;
     let mut patched = object.clone();
     merge::merge(&mut patched, patch);
     Ok((patched, duplicates))
 }
 
-/// The 415 error for a patch type that custom resources do not support. Strategic merge patch needs merge metadata that CRDs
-/// lack.
+/// The 415 error for a patch type that custom resources do not support. Strategic merge patch needs
+/// merge metadata that CRDs lack.
 #[must_use]
 pub fn unsupported_for_custom() -> Status {
     Status::unsupported_media_type(&[
@@ -157,10 +174,16 @@ pub(crate) fn refuse(shown: &str, error: String) -> Status {
 }
 
 fn parse_object(body: &[u8]) -> Result<(Value, Vec<String>), String> {
-    let (patch, duplicates) = parse_with(body, true).map_err(|error| go_syntax_error(&error, body))?;
+    let (patch, duplicates) =
+        parse_with(body, true).map_err(|error| go_syntax_error(&error, body))?;
     let kind = match patch {
         Value::Object(_) => return Ok((patch, duplicates)),
-        Value::Null => return Err("json: cannot unmarshal null into Go value of type map[string]interface {}".to_owned()),
+        Value::Null => {
+            return Err(
+                "json: cannot unmarshal null into Go value of type map[string]interface {}"
+                    .to_owned(),
+            );
+        }
         Value::Array(_) => "array",
         Value::String(_) => "string",
         Value::Bool(_) => "bool",

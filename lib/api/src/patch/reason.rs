@@ -1,5 +1,5 @@
-//! Error messages for failed JSON patch operations. They match Kubernetes' messages, which webhook and policy authors are
-//! familiar with.
+//! Error messages for failed JSON patch operations. They match Kubernetes' messages, which webhook
+//! and policy authors are familiar with.
 
 use json_patch::PatchOperation;
 use serde_json::Value;
@@ -13,12 +13,20 @@ pub(super) fn reason(document: &Value, operation: &PatchOperation) -> String {
     let lies = |path: &str| parent(document, path).is_some();
     match operation {
         PatchOperation::Add(add) => match add.path.as_str() {
-            path if lies(path) => format!("error in add for path: '{path}': {}", at_end(document, path)),
-            path => format!("add operation does not apply: doc is missing path: \"{path}\": {MISSING}"),
+            path if lies(path) => {
+                format!("error in add for path: '{path}': {}", at_end(document, path))
+            }
+            path => {
+                format!("add operation does not apply: doc is missing path: \"{path}\": {MISSING}")
+            }
         },
         PatchOperation::Remove(remove) => match remove.path.as_str() {
-            path if lies(path) => format!("error in remove for path: '{path}': {}", at_end(document, path)),
-            path => format!("remove operation does not apply: doc is missing path: \"{path}\": {MISSING}"),
+            path if lies(path) => {
+                format!("error in remove for path: '{path}': {}", at_end(document, path))
+            }
+            path => format!(
+                "remove operation does not apply: doc is missing path: \"{path}\": {MISSING}"
+            ),
         },
         PatchOperation::Replace(replace) => {
             let path = replace.path.as_str();
@@ -27,21 +35,31 @@ pub(super) fn reason(document: &Value, operation: &PatchOperation) -> String {
         }
         PatchOperation::Move(from) => match (from.from.as_str(), from.path.as_str()) {
             (source, _) if !lies(source) => {
-                format!("move operation does not apply: doc is missing from path: {source}: {MISSING}")
+                format!(
+                    "move operation does not apply: doc is missing from path: {source}: {MISSING}"
+                )
             }
             (source, _) if document.at(source).is_none() => {
                 format!("error in move for path: '{}': {}", last(source), at_end(document, source))
             }
-            (_, path) => format!("move operation does not apply: doc is missing destination path: {path}: {MISSING}"),
+            (_, path) => format!(
+                "move operation does not apply: doc is missing destination path: {path}: {MISSING}"
+            ),
         },
         PatchOperation::Copy(copy) => match (copy.from.as_str(), copy.path.as_str()) {
             (source, _) if !lies(source) => {
-                format!("copy operation does not apply: doc is missing from path: {source}: {MISSING}")
+                format!(
+                    "copy operation does not apply: doc is missing from path: {source}: {MISSING}"
+                )
             }
-            (_, path) => format!("copy operation does not apply: doc is missing destination path: {path}: {MISSING}"),
+            (_, path) => format!(
+                "copy operation does not apply: doc is missing destination path: {path}: {MISSING}"
+            ),
         },
         PatchOperation::Test(test) => match test.path.as_str() {
-            path if lies(path) || path.is_empty() => format!("testing value {path} failed: test failed"),
+            path if lies(path) || path.is_empty() => {
+                format!("testing value {path} failed: test failed")
+            }
             path => format!("test operation does not apply: is missing path: {path}: {MISSING}"),
         },
     }
@@ -65,7 +83,10 @@ fn at_end(document: &Value, path: &str) -> String {
     match step.parse::<i64>() {
         Ok(_) => format!("Unable to access invalid index: {step}: invalid index referenced"),
         Err(_) => {
-            format!("value was not a proper array index: '{step}': strconv.Atoi: parsing {step:?}: invalid syntax")
+            format!(
+                "value was not a proper array index: '{step}': strconv.Atoi: parsing {step:?}: \
+                 invalid syntax"
+            )
         }
     }
 }
@@ -83,15 +104,18 @@ mod tests {
         for (operation, expected) in [
             (
                 json!({"op": "add", "path": "/metadata/labels/a", "value": 1}),
-                "add operation does not apply: doc is missing path: \"/metadata/labels/a\": missing value",
+                "add operation does not apply: doc is missing path: \"/metadata/labels/a\": \
+                 missing value",
             ),
             (
                 json!({"op": "add", "path": "/list/7", "value": 1}),
-                "error in add for path: '/list/7': Unable to access invalid index: 7: invalid index referenced",
+                "error in add for path: '/list/7': Unable to access invalid index: 7: invalid \
+                 index referenced",
             ),
             (
                 json!({"op": "remove", "path": "/data/b~1c"}),
-                "error in remove for path: '/data/b~1c': Unable to remove nonexistent key: b/c: missing value",
+                "error in remove for path: '/data/b~1c': Unable to remove nonexistent key: b/c: \
+                 missing value",
             ),
             (
                 json!({"op": "replace", "path": "/none/a", "value": 1}),
@@ -105,7 +129,10 @@ mod tests {
                 json!({"op": "copy", "from": "/none/b", "path": "/data/c"}),
                 "copy operation does not apply: doc is missing from path: /none/b: missing value",
             ),
-            (json!({"op": "test", "path": "/data/a", "value": "2"}), "testing value /data/a failed: test failed"),
+            (
+                json!({"op": "test", "path": "/data/a", "value": "2"}),
+                "testing value /data/a failed: test failed",
+            ),
         ] {
             let operation: PatchOperation = serde_json::from_value(operation).unwrap();
             assert_eq!(reason(&document, &operation), expected);

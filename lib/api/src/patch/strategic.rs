@@ -1,9 +1,9 @@
 //! Strategic merge patch: lists are merged by the merge keys in the schema table.
 //!
-//! The supported directives are `$patch: delete | replace | merge`, `$retainKeys`, `$setElementOrder/F` and
-//! `$deleteFromPrimitiveList/F`. Behaviour follows
-//! <https://git.k8s.io/community/contributors/devel/sig-api-machinery/strategic-merge-patch.md>. Unspecified cases, including the
-//! order of list items, match a v1.36 server.
+//! The supported directives are `$patch: delete | replace | merge`, `$retainKeys`,
+//! `$setElementOrder/F` and `$deleteFromPrimitiveList/F`. Behaviour follows
+//! <https://git.k8s.io/community/contributors/devel/sig-api-machinery/strategic-merge-patch.md>.
+//! Unspecified cases, including the order of list items, match a v1.36 server.
 
 use std::collections::HashSet;
 
@@ -20,7 +20,8 @@ const DIRECTIVE: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
 const SET_ELEMENT_ORDER: &str = "$setElementOrder";
 const DELETE_FROM_LIST: &str = "$deleteFromPrimitiveList";
-/// Limit on the total number of values in repeatedly merged items. Each repetition of a merge key costs the item's full size.
+/// Limit on the total number of values in repeatedly merged items. Each repetition of a merge key
+/// costs the item's full size.
 const MERGED_AGAIN_MAX: usize = 1_000_000;
 
 /// An error from applying a strategic merge patch.
@@ -38,26 +39,31 @@ enum MergeError {
 
 type Merged<T> = Result<T, MergeError>;
 
-/// Counts the cost of merging the same list item repeatedly. The size limits of the patch and the object do not bound this cost.
+/// Counts the cost of merging the same list item repeatedly. The size limits of the patch and the
+/// object do not bound this cost.
 #[derive(Default)]
 struct Work {
     merged_again: usize,
 }
 
 impl Work {
-    /// Adds the item's size to the cost, and fails above `MERGED_AGAIN_MAX`. Called when the item's merge key already appeared in
-    /// the patch.
+    /// Adds the item's size to the cost, and fails above `MERGED_AGAIN_MAX`. Called when the item's
+    /// merge key already appeared in the patch.
     fn merge_again(&mut self, item: &Value) -> Merged<()> {
         self.merged_again += size(item);
         if self.merged_again > MERGED_AGAIN_MAX { Err(MergeError::TooLarge) } else { Ok(()) }
     }
 }
 
-/// Counts a value and all values nested in it. Every 64 bytes of a string or key count as one more value.
+/// Counts a value and all values nested in it. Every 64 bytes of a string or key count as one more
+/// value.
 fn size(value: &Value) -> usize {
     const BYTES_A_VALUE: usize = 64;
     1 + match value {
-        Value::Object(members) => members.iter().map(|(name, member)| name.len() / BYTES_A_VALUE + size(member)).sum::<usize>(),
+        Value::Object(members) => members
+            .iter()
+            .map(|(name, member)| name.len() / BYTES_A_VALUE + size(member))
+            .sum::<usize>(),
         Value::Array(items) => items.iter().map(size).sum::<usize>(),
         Value::String(text) => text.len() / BYTES_A_VALUE,
         _ => 0,
@@ -67,20 +73,27 @@ fn size(value: &Value) -> usize {
 /// Applies a strategic merge patch to an object of type `type_`.
 ///
 /// # Errors
-/// 400, 422 or 500 with Kubernetes' messages, or 413 if the patch is expensive enough to block other requests.
+/// 400, 422 or 500 with Kubernetes' messages, or 413 if the patch is expensive enough to block
+/// other requests.
 pub fn strategic_merge(object: Value, patch: Value, type_: &'static Type) -> Result<Value, Status> {
     let (Value::Object(object), Value::Object(patch)) = (object, patch) else {
         return Err(Status::bad_request("invalid JSON document"));
     };
-    let merged = merge_map(object, patch, Schema::Type(type_), &mut Work::default()).map_err(|refusal| match refusal {
-        MergeError::Malformed(message) => Status::bad_request(message),
-        MergeError::Unsupported => unprocessable(),
-        MergeError::TooLarge => {
-            let what = format!("size of the list items that a strategic merge patch repeats is {MERGED_AGAIN_MAX} values");
-            Status::from(JsonPatchError::TooMuch(what))
-        }
-        MergeError::Other(message) => Status::failure(500, "", message),
-    })?;
+    let merged =
+        merge_map(object, patch, Schema::Type(type_), &mut Work::default()).map_err(|refusal| {
+            match refusal {
+                MergeError::Malformed(message) => Status::bad_request(message),
+                MergeError::Unsupported => unprocessable(),
+                MergeError::TooLarge => {
+                    let what = format!(
+                        "size of the list items that a strategic merge patch repeats is \
+                         {MERGED_AGAIN_MAX} values"
+                    );
+                    Status::from(JsonPatchError::TooMuch(what))
+                }
+                MergeError::Other(message) => Status::failure(500, "", message),
+            }
+        })?;
     Ok(Value::Object(merged))
 }
 
@@ -132,7 +145,9 @@ impl Member {
     }
 
     fn replaces_map(self) -> bool {
-        self.field.is_some_and(|field| field.patch_strategy.split(',').any(|strategy| strategy == "replace"))
+        self.field.is_some_and(|field| {
+            field.patch_strategy.split(',').any(|strategy| strategy == "replace")
+        })
     }
 
     fn merge_key(self) -> &'static str {
@@ -169,7 +184,13 @@ fn merge_map(
     Ok(original)
 }
 
-fn merge_member(original: &mut Map<String, Value>, key: String, value: Value, schema: Schema, work: &mut Work) -> Merged<()> {
+fn merge_member(
+    original: &mut Map<String, Value>,
+    key: String,
+    value: Value,
+    schema: Schema,
+    work: &mut Work,
+) -> Merged<()> {
     let deleted_from = key.starts_with(DELETE_FROM_LIST);
     let key = if deleted_from {
         let name = key.strip_prefix(DELETE_FROM_LIST).and_then(|rest| rest.strip_prefix('/'));
@@ -187,7 +208,8 @@ fn merge_member(original: &mut Map<String, Value>, key: String, value: Value, sc
             if member.replaces_map() {
                 *members = patch;
             } else {
-                *members = merge_map(std::mem::take(members), patch, Schema::of(member.shape), work)?;
+                *members =
+                    merge_map(std::mem::take(members), patch, Schema::of(member.shape), work)?;
             }
         }
         (Some(Value::Array(items)), Value::Array(patch)) => {
@@ -217,7 +239,8 @@ fn unknown_directive(directive: &Value, patch: &Map<String, Value>) -> MergeErro
     MergeError::Other(format!("unknown patch type: {} in map: {map}", go::print(directive)))
 }
 
-/// Applies `$retainKeys`: removes unlisted keys from the object, and rejects a patch that sets an unlisted key.
+/// Applies `$retainKeys`: removes unlisted keys from the object, and rejects a patch that sets an
+/// unlisted key.
 fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>) -> Merged<()> {
     let Some(directive) = patch.remove(RETAIN_KEYS) else { return Ok(()) };
     let malformed = || MergeError::Malformed("invalid patch format of retainKeys");
@@ -245,7 +268,8 @@ fn discard_nulls(value: &mut Value) {
     }
 }
 
-/// Drops maps with a `$patch` directive from an added value, so that the directive is not stored in the object.
+/// Drops maps with a `$patch` directive from an added value, so that the directive is not stored in
+/// the object.
 fn without_directives(mut value: Value) -> Option<Value> {
     /// Returns whether the value is kept.
     fn prune(value: &mut Value) -> bool {

@@ -8,8 +8,13 @@ use crate::decode::{self, FieldValidation};
 /// The valid members of a JSON patch operation.
 const PARTS: [&str; 4] = ["op", "path", "from", "value"];
 
-/// Returns messages for duplicate fields and unknown operation members. Empty if field validation is `Ignore`.
-pub(crate) fn notes(patch_type: PatchType, body: &[u8], validation: FieldValidation) -> Vec<String> {
+/// Returns messages for duplicate fields and unknown operation members. Empty if field validation
+/// is `Ignore`.
+pub(crate) fn notes(
+    patch_type: PatchType,
+    body: &[u8],
+    validation: FieldValidation,
+) -> Vec<String> {
     if validation == FieldValidation::Ignore {
         return Vec::new();
     }
@@ -25,7 +30,12 @@ pub(crate) fn notes(patch_type: PatchType, body: &[u8], validation: FieldValidat
         let unknown = parts.filter(|part| !PARTS.contains(&part.as_str()));
         notes.extend(unknown.map(|part| format!("json patch unknown field \"[{index}].{part}\"")));
         let here = format!("duplicate field \"[{index}].");
-        notes.extend(repeated.iter().filter(|note| note.starts_with(&here)).map(|note| format!("json patch {note}")));
+        notes.extend(
+            repeated
+                .iter()
+                .filter(|note| note.starts_with(&here))
+                .map(|note| format!("json patch {note}")),
+        );
     }
     notes
 }
@@ -43,6 +53,9 @@ mod tests {
         );
         assert!(notes(PatchType::Json, patch, FieldValidation::Ignore).is_empty());
         let patch = br#"{"spec": {"paused": true, "paused": false}}"#;
-        assert_eq!(notes(PatchType::Merge, patch, FieldValidation::Strict), ["duplicate field \"spec.paused\""]);
+        assert_eq!(
+            notes(PatchType::Merge, patch, FieldValidation::Strict),
+            ["duplicate field \"spec.paused\""]
+        );
     }
 }

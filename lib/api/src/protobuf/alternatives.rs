@@ -1,5 +1,5 @@
-//! Union types in a CRD schema. JSON distinguishes the two alternatives by the value's type, while protobuf has a separate field
-//! for each.
+//! Union types in a CRD schema. JSON distinguishes the two alternatives by the value's type, while
+//! protobuf has a separate field for each.
 
 use serde_json::{Map, Value};
 
@@ -7,7 +7,8 @@ use super::{FieldReader, ProtobufError, Wire, message, transcode, wire};
 use crate::schema::{self, Type};
 
 const SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
-/// Field number of the first alternative: the boolean in `JSONSchemaPropsOrBool`, otherwise the schema.
+/// Field number of the first alternative: the boolean in `JSONSchemaPropsOrBool`, otherwise the
+/// schema.
 const FIRST: u32 = 1;
 const SECOND: u32 = 2;
 
@@ -41,9 +42,15 @@ impl Alternative {
         while let Some((number, wire)) = parts.next()? {
             match (self, number, wire) {
                 (Self::Bool, FIRST, Wire::Number(number)) => flag = number != 0,
-                (Self::Bool, SECOND, Wire::Bytes(bytes)) => schema = Some(decode_schema(bytes, depth)?),
-                (Self::Schemas | Self::Texts, FIRST, Wire::Bytes(bytes)) => schema = Some(decode_schema(bytes, depth)?),
-                (Self::Schemas, SECOND, Wire::Bytes(bytes)) => list.push(decode_schema(bytes, depth)?),
+                (Self::Bool, SECOND, Wire::Bytes(bytes)) => {
+                    schema = Some(decode_schema(bytes, depth)?)
+                }
+                (Self::Schemas | Self::Texts, FIRST, Wire::Bytes(bytes)) => {
+                    schema = Some(decode_schema(bytes, depth)?)
+                }
+                (Self::Schemas, SECOND, Wire::Bytes(bytes)) => {
+                    list.push(decode_schema(bytes, depth)?)
+                }
                 (Self::Texts, SECOND, Wire::Bytes(bytes)) => list.push(super::text(bytes)?.into()),
                 _ => {}
             }
@@ -60,9 +67,13 @@ impl Alternative {
             (Self::Bool, Value::Object(_)) => encode_schema(bytes, SECOND, value)?,
             (_, Value::Object(_)) => encode_schema(bytes, FIRST, value)?,
             (Self::Bool, flag) => wire::put_number(bytes, FIRST, (flag == true).into()),
-            (Self::Schemas, list) => items(list).iter().try_for_each(|schema| encode_schema(bytes, SECOND, schema))?,
+            (Self::Schemas, list) => {
+                items(list).iter().try_for_each(|schema| encode_schema(bytes, SECOND, schema))?
+            }
             (Self::Texts, list) => {
-                items(list).iter().for_each(|text| wire::put_bytes(bytes, SECOND, text.as_str().unwrap_or_default().as_bytes()));
+                items(list).iter().for_each(|text| {
+                    wire::put_bytes(bytes, SECOND, text.as_str().unwrap_or_default().as_bytes())
+                });
             }
         }
         Ok(())
@@ -86,7 +97,9 @@ fn decode_schema(bytes: &[u8], depth: usize) -> Result<Value, ProtobufError> {
 
 fn encode_schema(bytes: &mut Vec<u8>, number: u32, schema: &Value) -> serde_json::Result<()> {
     let Some(type_) = schema_type().filter(|_| schema.is_object()) else { return Ok(()) };
-    wire::put_message(bytes, number, |bytes| transcode::put_members(bytes, type_, &schema.to_string()))
+    wire::put_message(bytes, number, |bytes| {
+        transcode::put_members(bytes, type_, &schema.to_string())
+    })
 }
 
 #[cfg(test)]
@@ -103,7 +116,11 @@ mod tests {
             "additionalProperties": {"type": "string"},
             "properties": {
                 "a": {"additionalProperties": false, "default": 0, "items": {"type": "string"}},
-                "b": {"items": [{"type": "string"}], "enum": ["x", 1, {"y": null}], "default": {"z": []}},
+                "b": {
+                    "items": [{"type": "string"}],
+                    "enum": ["x", 1, {"y": null}],
+                    "default": {"z": []},
+                },
             },
             "dependencies": {"d": ["e", "f"], "g": {"type": "integer"}},
         });
@@ -111,9 +128,20 @@ mod tests {
             "apiVersion": "apiextensions.k8s.io/v1",
             "kind": "CustomResourceDefinition",
             "metadata": {"name": "x"},
-            "spec": {"group": "g", "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]},
+            "spec": {
+                "group": "g",
+                "versions": [{
+                    "name": "v1",
+                    "served": true,
+                    "storage": true,
+                    "schema": {"openAPIV3Schema": schema},
+                }],
+            },
         });
         let read = decode(&encode::encode_any(&definition).unwrap()).unwrap();
-        assert_eq!(read["spec"]["versions"][0]["schema"], definition["spec"]["versions"][0]["schema"]);
+        assert_eq!(
+            read["spec"]["versions"][0]["schema"],
+            definition["spec"]["versions"][0]["schema"]
+        );
     }
 }

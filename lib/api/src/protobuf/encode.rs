@@ -1,7 +1,9 @@
-//! Encodes objects, lists and watch events as Kubernetes protobuf, using the field numbers in the schema table.
+//! Encodes objects, lists and watch events as Kubernetes protobuf, using the field numbers in the
+//! schema table.
 //!
-//! An object's JSON becomes a message in the envelope that clients expect, a `runtime.Unknown` that names the kind. Fields that
-//! are absent from the JSON are not written, and decoders treat them as zero.
+//! An object's JSON becomes a message in the envelope that clients expect, a `runtime.Unknown` that
+//! names the kind. Fields that are absent from the JSON are not written, and decoders treat them as
+//! zero.
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
@@ -20,7 +22,8 @@ const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 /// The envelope's trailer: empty `contentEncoding` and `contentType` fields.
 const END: &[u8] = b"\x1a\0\x22\0";
 
-/// An encoded object in its envelope. Clones share the bytes, which have no spare capacity because caches retain them.
+/// An encoded object in its envelope. Clones share the bytes, which have no spare capacity because
+/// caches retain them.
 #[derive(Clone, Debug)]
 pub struct Enveloped {
     bytes: Bytes,
@@ -31,7 +34,8 @@ impl Enveloped {
     /// Wraps a message in an envelope.
     #[must_use]
     pub fn new(api_version: &str, kind: &str, message: &[u8]) -> Self {
-        let bytes = [&envelope_prefix(api_version, kind, message.len()), message, END].concat().into();
+        let bytes =
+            [&envelope_prefix(api_version, kind, message.len()), message, END].concat().into();
         Self { bytes, message_length: message.len() }
     }
 
@@ -63,7 +67,12 @@ fn envelope_prefix(api_version: &str, kind: &str, length: usize) -> Vec<u8> {
 
 /// Encodes an object from its JSON. Returns `None` if `json` is not a valid JSON object.
 #[must_use]
-pub fn object(api_version: &str, kind: &str, type_: &'static Type, json: &[u8]) -> Option<Enveloped> {
+pub fn object(
+    api_version: &str,
+    kind: &str,
+    type_: &'static Type,
+    json: &[u8],
+) -> Option<Enveloped> {
     Some(Enveloped::new(api_version, kind, &message(type_, json)?))
 }
 
@@ -72,7 +81,8 @@ fn message(type_: &'static Type, json: &[u8]) -> Option<Vec<u8>> {
     put_members(&mut bytes, type_, str::from_utf8(json).ok()?).ok().map(|()| bytes)
 }
 
-/// Encodes a `PartialObjectMetadata` message from JSON metadata. Returns `None` if the input is not a valid JSON object.
+/// Encodes a `PartialObjectMetadata` message from JSON metadata. Returns `None` if the input is not
+/// a valid JSON object.
 #[must_use]
 pub fn partial_message(metadata: &[u8]) -> Option<Bytes> {
     let metadata = message(schema::find(OBJECT_META)?, metadata)?;
@@ -81,20 +91,23 @@ pub fn partial_message(metadata: &[u8]) -> Option<Bytes> {
     Some([head, metadata].concat().into())
 }
 
-/// Encodes an object or list with its envelope, according to its `kind`. Returns `None` for a kind without a protobuf encoding,
-/// such as `Table`.
+/// Encodes an object or list with its envelope, according to its `kind`. Returns `None` for a kind
+/// without a protobuf encoding, such as `Table`.
 #[must_use]
 pub fn encode_any(object: &Value) -> Option<Bytes> {
     let text = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default();
     let version = text("apiVersion");
     let kind = text("kind");
-    let whole = |type_, object: &Value| message(type_, &serde_json::to_vec(object).ok()?).map(Bytes::from);
+    let whole =
+        |type_, object: &Value| message(type_, &serde_json::to_vec(object).ok()?).map(Bytes::from);
     let partial = |object: &Value| partial_message(&serde_json::to_vec(&object["metadata"]).ok()?);
     let items = object["items"].as_array().into_iter().flatten();
     let messages: Option<Vec<Bytes>> = match (kind, super::type_of(version, kind)) {
         (PARTIAL, _) => return Some(Enveloped::new(version, kind, &partial(object)?).whole()),
         (PARTIAL_LIST, _) => items.map(partial).collect(),
-        (_, Some(type_)) => return Some(Enveloped::new(version, kind, &whole(type_, object)?).whole()),
+        (_, Some(type_)) => {
+            return Some(Enveloped::new(version, kind, &whole(type_, object)?).whole());
+        }
         // List kinds are not in the schema table.
         (_, None) => {
             let type_ = super::type_of(version, kind.strip_suffix("List")?)?;
@@ -104,9 +117,15 @@ pub fn encode_any(object: &Value) -> Option<Bytes> {
     Some(list(version, kind, object["metadata"].as_object()?, messages?).concat().into())
 }
 
-/// Encodes a list as chunks that share the items' bytes. The first chunk holds the envelope prefix and the list metadata.
+/// Encodes a list as chunks that share the items' bytes. The first chunk holds the envelope prefix
+/// and the list metadata.
 #[must_use]
-pub fn list(api_version: &str, kind: &str, metadata: &Map<String, Value>, items: Vec<Bytes>) -> Vec<Bytes> {
+pub fn list(
+    api_version: &str,
+    kind: &str,
+    metadata: &Map<String, Value>,
+    items: Vec<Bytes>,
+) -> Vec<Bytes> {
     // The tag and length prefixes of all items share one allocation.
     let mut heads = Vec::new();
     let mut ends = Vec::with_capacity(items.len());
@@ -173,29 +192,52 @@ mod tests {
     fn any_of(field: &'static Field, shape: &'static Shape, depth: usize) -> BoxedStrategy<Value> {
         match shape {
             Shape::Object(name) => any_object(schema::find(name).unwrap(), depth),
-            Shape::List(item) => proptest::collection::vec(any_of(field, item, depth), 1..3).prop_map(Value::from).boxed(),
+            Shape::List(item) => proptest::collection::vec(any_of(field, item, depth), 1..3)
+                .prop_map(Value::from)
+                .boxed(),
             Shape::Map(item) => {
-                proptest::collection::btree_map("[a-z]{1,3}", any_of(field, item, depth), 1..3).prop_map(|map| json!(map)).boxed()
+                proptest::collection::btree_map("[a-z]{1,3}", any_of(field, item, depth), 1..3)
+                    .prop_map(|map| json!(map))
+                    .boxed()
             }
             // For union types, generate the schema alternative.
-            Shape::Any if Alternative::of(field.any).is_some() => Just(json!({"type": "string"})).boxed(),
-            Shape::Any => prop_oneof![Just(json!({"a": [1, "x"]})), Just(json!({"b": true}))].boxed(),
+            Shape::Any if Alternative::of(field.any).is_some() => {
+                Just(json!({"type": "string"})).boxed()
+            }
+            Shape::Any => {
+                prop_oneof![Just(json!({"a": [1, "x"]})), Just(json!({"b": true}))].boxed()
+            }
             Shape::Scalar(scalar) => match scalar {
                 Scalar::String => "[a-zäß]{1,5}".prop_map(Value::from).boxed(),
-                Scalar::Bytes => proptest::collection::vec(any::<u8>(), 1..5).prop_map(|raw| json!(STANDARD.encode(raw))).boxed(),
+                Scalar::Bytes => proptest::collection::vec(any::<u8>(), 1..5)
+                    .prop_map(|raw| json!(STANDARD.encode(raw)))
+                    .boxed(),
                 Scalar::Time => prop_oneof![Just(0), 1..4_000_000_000_i64]
                     .prop_map(|s| json!(Timestamp::from_second(s).unwrap().to_string()))
                     .boxed(),
                 Scalar::MicroTime => (1..4_000_000_000_000_000_i64)
-                    .prop_map(|us| json!(Timestamp::from_microsecond(us).unwrap().strftime("%Y-%m-%dT%H:%M:%S.%6fZ").to_string()))
+                    .prop_map(|us| {
+                        json!(
+                            Timestamp::from_microsecond(us)
+                                .unwrap()
+                                .strftime("%Y-%m-%dT%H:%M:%S.%6fZ")
+                                .to_string()
+                        )
+                    })
                     .boxed(),
-                Scalar::Int32 => any::<i32>().prop_filter("not zero", |n| *n != 0).prop_map(Value::from).boxed(),
-                Scalar::Int64 => any::<i64>().prop_filter("not zero", |n| *n != 0).prop_map(Value::from).boxed(),
+                Scalar::Int32 => {
+                    any::<i32>().prop_filter("not zero", |n| *n != 0).prop_map(Value::from).boxed()
+                }
+                Scalar::Int64 => {
+                    any::<i64>().prop_filter("not zero", |n| *n != 0).prop_map(Value::from).boxed()
+                }
                 Scalar::Double => (1..1000_i32).prop_map(|n| json!(f64::from(n) + 0.5)).boxed(),
                 Scalar::Boolean => Just(json!(true)).boxed(),
-                Scalar::IntOrString => {
-                    prop_oneof![any::<i32>().prop_map(Value::from), "[a-z%]{1,4}".prop_map(Value::from)].boxed()
-                }
+                Scalar::IntOrString => prop_oneof![
+                    any::<i32>().prop_map(Value::from),
+                    "[a-z%]{1,4}".prop_map(Value::from)
+                ]
+                .boxed(),
                 Scalar::Quantity => (1..1000_u32).prop_map(|n| json!(format!("{n}m"))).boxed(),
             },
         }
@@ -206,7 +248,8 @@ mod tests {
             return Just(json!({})).boxed();
         }
         // Only fields with a protobuf number are encoded. Kind and version are in the envelope.
-        let fields: Vec<&'static Field> = type_.fields.iter().filter(|field| !field.numbers.is_empty()).collect();
+        let fields: Vec<&'static Field> =
+            type_.fields.iter().filter(|field| !field.numbers.is_empty()).collect();
         let chosen = proptest::sample::subsequence(fields.clone(), 0..=fields.len().min(4));
         let members = chosen.prop_flat_map(move |fields| {
             fields
@@ -239,17 +282,35 @@ mod tests {
     #[test]
     fn list_chunks_concatenate_to_an_enveloped_list() {
         let metadata = json!({"resourceVersion": "9", "continue": "t", "remainingItemCount": 3});
-        let chunks = list("v1", "KList", metadata.as_object().unwrap(), [&b"one"[..], b"other"].map(Bytes::from_static).into());
+        let chunks = list(
+            "v1",
+            "KList",
+            metadata.as_object().unwrap(),
+            [&b"one"[..], b"other"].map(Bytes::from_static).into(),
+        );
         let message = b"\x0a\x08\x12\x019\x1a\x01t\x20\x03\x12\x03one\x12\x05other";
-        assert_eq!(chunks.concat(), [&b"k8s\0\x0a\x0b\x0a\x02v1\x12\x05KList\x12\x16"[..], message, b"\x1a\0\x22\0"].concat());
+        assert_eq!(
+            chunks.concat(),
+            [&b"k8s\0\x0a\x0b\x0a\x02v1\x12\x05KList\x12\x16"[..], message, b"\x1a\0\x22\0"]
+                .concat()
+        );
     }
 
     #[test]
     fn enveloped_object_exposes_its_inner_message() {
         let type_ = crate::registry::find("", "v1", "configmaps").unwrap().type_().unwrap();
-        let object = object("v1", "ConfigMap", type_, br#"{"kind":"ConfigMap","metadata":{"name":"x"},"unknown":[1]}"#).unwrap();
+        let object = object(
+            "v1",
+            "ConfigMap",
+            type_,
+            br#"{"kind":"ConfigMap","metadata":{"name":"x"},"unknown":[1]}"#,
+        )
+        .unwrap();
         assert_eq!(object.message(), &b"\x0a\x03\x0a\x01x"[..]);
-        assert_eq!(decode(&object.whole()).unwrap(), json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "x"}}));
+        assert_eq!(
+            decode(&object.whole()).unwrap(),
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "x"}})
+        );
         assert_eq!(partial_message(br#"{"name":"x"}"#).unwrap(), object.message());
     }
 

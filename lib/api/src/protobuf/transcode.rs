@@ -22,7 +22,11 @@ use crate::{
 };
 
 /// Writes the members of an object as fields of its type's message.
-pub(super) fn put_members(bytes: &mut Vec<u8>, type_: &'static Type, object: &str) -> serde_json::Result<()> {
+pub(super) fn put_members(
+    bytes: &mut Vec<u8>,
+    type_: &'static Type,
+    object: &str,
+) -> serde_json::Result<()> {
     serde_json::Deserializer::from_str(object).deserialize_map(Members { bytes, type_ })
 }
 
@@ -43,7 +47,9 @@ impl<'de> Visitor<'de> for Members<'_> {
         let mut inner: Vec<(&'static Field, &RawValue)> = Vec::new();
         while let Some(Name(name)) = members.next_key()? {
             match self.type_.field(&name).map(|field| (field, field.numbers.as_slice())) {
-                Some((field, [number])) => members.next_value_seed(Put::field(self.bytes, *number, field))?,
+                Some((field, [number])) => {
+                    members.next_value_seed(Put::field(self.bytes, *number, field))?
+                }
                 Some((field, [_, ..])) => inner.push((field, members.next_value()?)),
                 _ => drop(members.next_value::<IgnoredAny>()?),
             }
@@ -53,7 +59,11 @@ impl<'de> Visitor<'de> for Members<'_> {
     }
 }
 
-fn put_inner(bytes: &mut Vec<u8>, fields: &[(&'static Field, &RawValue)], level: usize) -> serde_json::Result<()> {
+fn put_inner(
+    bytes: &mut Vec<u8>,
+    fields: &[(&'static Field, &RawValue)],
+    level: usize,
+) -> serde_json::Result<()> {
     for group in fields.chunk_by(|one, other| one.0.numbers[level] == other.0.numbers[level]) {
         let Some((field, value)) = group.first() else { continue };
         let number = field.numbers[level];
@@ -84,7 +94,9 @@ impl<'b> Put<'b> {
         match scalar {
             Scalar::String => put_bytes(bytes, number, text.as_bytes()),
             Scalar::Bytes => put_bytes(bytes, number, &STANDARD.decode(text).unwrap_or_default()),
-            Scalar::Quantity => put_message(bytes, number, |bytes| put_bytes(bytes, 1, text.as_bytes())),
+            Scalar::Quantity => {
+                put_message(bytes, number, |bytes| put_bytes(bytes, 1, text.as_bytes()))
+            }
             Scalar::Time | Scalar::MicroTime => {
                 if let Some((time, _)) = Instant::parse(text) {
                     put_message(bytes, number, |bytes| put_time(bytes, time));
@@ -101,25 +113,35 @@ impl<'b> Put<'b> {
     fn amount(self, amount: &Number) {
         let whole = amount.as_i64().unwrap_or_default();
         match self.shape {
-            Shape::Scalar(Scalar::Int32 | Scalar::Int64) => put_number(self.bytes, self.number, whole),
-            Shape::Scalar(Scalar::IntOrString) => put_message(self.bytes, self.number, |bytes| put_number(bytes, 2, whole)),
-            Shape::Scalar(Scalar::Double) => put_double(self.bytes, self.number, amount.as_f64().unwrap_or_default()),
+            Shape::Scalar(Scalar::Int32 | Scalar::Int64) => {
+                put_number(self.bytes, self.number, whole)
+            }
+            Shape::Scalar(Scalar::IntOrString) => {
+                put_message(self.bytes, self.number, |bytes| put_number(bytes, 2, whole))
+            }
+            Shape::Scalar(Scalar::Double) => {
+                put_double(self.bytes, self.number, amount.as_f64().unwrap_or_default())
+            }
             Shape::Scalar(Scalar::Quantity) => self.text(&amount.to_string()),
             _ => {}
         }
     }
 
     /// Writes each map entry as a key/value message.
-    fn entries<'de, A: MapAccess<'de>>(self, shape: &'static Shape, mut members: A) -> Result<(), A::Error> {
+    fn entries<'de, A: MapAccess<'de>>(
+        self,
+        shape: &'static Shape,
+        mut members: A,
+    ) -> Result<(), A::Error> {
         let field = self.field;
         while let Some(Name(name)) = members.next_key()? {
             put_message(self.bytes, self.number, |bytes| {
                 put_bytes(bytes, 1, name.as_bytes());
                 match shape {
                     // A protobuf map value cannot be repeated, so the list is wrapped in a message.
-                    Shape::List(_) => {
-                        put_message(bytes, 2, |bytes| members.next_value_seed(Put { bytes, number: 1, field, shape }))
-                    }
+                    Shape::List(_) => put_message(bytes, 2, |bytes| {
+                        members.next_value_seed(Put { bytes, number: 1, field, shape })
+                    }),
                     _ => members.next_value_seed(Put { bytes, number: 2, field, shape }),
                 }
             })?;
@@ -145,7 +167,8 @@ impl<'de> DeserializeSeed<'de> for Put<'_> {
         }
         if let Some(alternative) = Alternative::of(self.field.any) {
             let value = Value::deserialize(deserializer)?;
-            return put_message(self.bytes, self.number, |bytes| alternative.encode(bytes, &value)).map_err(D::Error::custom);
+            return put_message(self.bytes, self.number, |bytes| alternative.encode(bytes, &value))
+                .map_err(D::Error::custom);
         }
         // RawExtension: field 1 holds JSON.
         let json = <&RawValue>::deserialize(deserializer)?.get();
@@ -197,7 +220,9 @@ impl<'de> Visitor<'de> for Put<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        let Self { bytes, number, field, shape: Shape::List(shape) } = self else { return IgnoredAny.visit_seq(items).map(drop) };
+        let Self { bytes, number, field, shape: Shape::List(shape) } = self else {
+            return IgnoredAny.visit_seq(items).map(drop);
+        };
         while items.next_element_seed(Put { bytes, number, field, shape })?.is_some() {}
         Ok(())
     }
@@ -205,7 +230,9 @@ impl<'de> Visitor<'de> for Put<'_> {
     fn visit_map<A: MapAccess<'de>>(self, members: A) -> Result<(), A::Error> {
         match self.shape {
             Shape::Object(name) if let Some(type_) = schema::find(name) => {
-                put_message(self.bytes, self.number, |bytes| Members { bytes, type_ }.visit_map(members))
+                put_message(self.bytes, self.number, |bytes| {
+                    Members { bytes, type_ }.visit_map(members)
+                })
             }
             Shape::Map(item) => self.entries(item, members),
             _ => IgnoredAny.visit_map(members).map(drop),

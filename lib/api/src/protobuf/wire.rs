@@ -45,12 +45,17 @@ impl<'a> FieldReader<'a> {
         let number = u32::try_from(tag >> 3).map_err(|_| ProtobufError::Truncated)?;
         let wire = match tag & 7 {
             0 => Wire::Number(self.varint()?),
-            1 => Wire::Number(u64::from_le_bytes(self.take(8)?.try_into().map_err(|_| ProtobufError::Truncated)?)),
+            1 => Wire::Number(u64::from_le_bytes(
+                self.take(8)?.try_into().map_err(|_| ProtobufError::Truncated)?,
+            )),
             2 => {
-                let length = usize::try_from(self.varint()?).map_err(|_| ProtobufError::Truncated)?;
+                let length =
+                    usize::try_from(self.varint()?).map_err(|_| ProtobufError::Truncated)?;
                 Wire::Bytes(self.take(length)?)
             }
-            5 => Wire::Number(u64::from(u32::from_le_bytes(self.take(4)?.try_into().map_err(|_| ProtobufError::Truncated)?))),
+            5 => Wire::Number(u64::from(u32::from_le_bytes(
+                self.take(4)?.try_into().map_err(|_| ProtobufError::Truncated)?,
+            ))),
             _ => return Err(ProtobufError::Illegal("a field".to_owned())),
         };
         Ok(Some((number, wire)))
@@ -103,9 +108,13 @@ pub(super) fn put_bytes(bytes: &mut Vec<u8>, number: u32, content: &[u8]) {
     bytes.extend_from_slice(content);
 }
 
-/// Writes an embedded message. Reserves one byte for the length, which suffices for most messages, and shifts the content
-/// afterwards if more are needed.
-pub(super) fn put_message<R>(bytes: &mut Vec<u8>, number: u32, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
+/// Writes an embedded message. Reserves one byte for the length, which suffices for most messages,
+/// and shifts the content afterwards if more are needed.
+pub(super) fn put_message<R>(
+    bytes: &mut Vec<u8>,
+    number: u32,
+    write: impl FnOnce(&mut Vec<u8>) -> R,
+) -> R {
     put_head(bytes, number, 0);
     let start = bytes.len();
     let written = write(bytes);

@@ -27,13 +27,16 @@ fn used(quota: &Value) -> List {
     List::parse(quota.at("/status/used"))
 }
 
-/// Whether a quota applies to an object: it limits a resource that the evaluator tracks, and its scopes match.
+/// Whether a quota applies to an object: it limits a resource that the evaluator tracks, and its
+/// scopes match.
 #[must_use]
 pub fn matches(evaluator: Evaluator<'_>, object: &Value, quota: &Value) -> bool {
-    hard(quota).0.keys().any(|name| evaluator.measures(name)) && scope::matches(evaluator, object, quota)
+    hard(quota).0.keys().any(|name| evaluator.measures(name))
+        && scope::matches(evaluator, object, quota)
 }
 
-/// Returns the usage that a change adds to a quota (empty if the quota does not apply), or the rejection message.
+/// Returns the usage that a change adds to a quota (empty if the quota does not apply), or the
+/// rejection message.
 pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List, String> {
     let Change { evaluator, object, old, is_status } = *change;
     if !matches(evaluator, object, quota) {
@@ -51,8 +54,12 @@ pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List,
         return Err(format!("status unknown for quota: {name}, resources: {}", names.join(",")));
     }
     let mut usage = evaluator.usage(object, now);
-    let negative: Vec<&str> =
-        usage.0.iter().filter(|(_, amount)| amount.quantity.is_negative()).map(|(name, _)| name.as_str()).collect();
+    let negative: Vec<&str> = usage
+        .0
+        .iter()
+        .filter(|(_, amount)| amount.quantity.is_negative())
+        .map(|(name, _)| name.as_str())
+        .collect();
     if !negative.is_empty() {
         return Err(format!("quota usage is negative for resource(s): {}", negative.join(",")));
     }
@@ -73,12 +80,21 @@ pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List,
 
 /// An object's usage as the quota controller counts it. Empty if the quota's scopes do not match.
 #[must_use]
-pub fn object_usage(evaluator: Evaluator<'_>, object: &Value, quota: &Value, now: Timestamp) -> List {
-    if scope::matches(evaluator, object, quota) { evaluator.usage(object, now) } else { List::default() }
+pub fn object_usage(
+    evaluator: Evaluator<'_>,
+    object: &Value,
+    quota: &Value,
+    now: Timestamp,
+) -> List {
+    if scope::matches(evaluator, object, quota) {
+        evaluator.usage(object, now)
+    } else {
+        List::default()
+    }
 }
 
-/// Returns the quota's new status for the usage `total`, or `None` if the status is up to date. `measured` returns whether an
-/// evaluator tracks a resource.
+/// Returns the quota's new status for the usage `total`, or `None` if the status is up to date.
+/// `measured` returns whether an evaluator tracks a resource.
 #[must_use]
 pub fn quota_status(quota: &Value, total: &List, measured: impl Fn(&str) -> bool) -> Option<Value> {
     let hard = List::parse(quota.at("/spec/hard"));
@@ -90,7 +106,12 @@ pub fn quota_status(quota: &Value, total: &List, measured: impl Fn(&str) -> bool
     let reported_used = self::used(quota);
     let known = quota.at("/status/hard").is_some() && quota.at("/status/used").is_some();
     let same = known && reported_hard.same(&hard) && reported_used.same(&used);
-    (!same).then(|| json!({ "hard": quota["spec"].get("hard").cloned().unwrap_or_else(|| json!({})), "used": used.to_value() }))
+    (!same).then(|| {
+        json!({
+            "hard": quota["spec"].get("hard").cloned().unwrap_or_else(|| json!({})),
+            "used": used.to_value(),
+        })
+    })
 }
 
 #[cfg(test)]
@@ -101,11 +122,18 @@ mod tests {
     const PODS: Evaluator<'static> = Evaluator::new("", "pods");
 
     fn quota(hard: Value, used: Value) -> Value {
-        json!({"metadata": {"name": "q"}, "spec": {"hard": hard}, "status": {"hard": hard, "used": used}})
+        json!({
+            "metadata": {"name": "q"},
+            "spec": {"hard": hard},
+            "status": {"hard": hard, "used": used},
+        })
     }
 
     fn pod(requests: Value) -> Value {
-        json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "resources": {"requests": requests}}]}})
+        json!({
+            "metadata": {"name": "p"},
+            "spec": {"containers": [{"name": "c", "resources": {"requests": requests}}]},
+        })
     }
 
     fn create(evaluator: Evaluator<'_>, object: &Value, quota: &Value) -> Result<String, String> {
@@ -117,14 +145,25 @@ mod tests {
     fn pod_is_admitted_or_rejected_with_kubernetes_message() {
         let bounds = json!({"pods": "2", "requests.memory": "1Gi", "count/pods": "5"});
         let asks = pod(json!({"memory": "512Mi"}));
-        let free = quota(bounds.clone(), json!({"pods": "0", "requests.memory": "0", "count/pods": "0"}));
-        assert_eq!(create(PODS, &asks, &free).unwrap(), "count/pods=1,pods=1,requests.memory=512Mi");
-        let full = quota(bounds.clone(), json!({"pods": "2", "requests.memory": "768Mi", "count/pods": "2"}));
+        let free =
+            quota(bounds.clone(), json!({"pods": "0", "requests.memory": "0", "count/pods": "0"}));
+        assert_eq!(
+            create(PODS, &asks, &free).unwrap(),
+            "count/pods=1,pods=1,requests.memory=512Mi"
+        );
+        let full = quota(
+            bounds.clone(),
+            json!({"pods": "2", "requests.memory": "768Mi", "count/pods": "2"}),
+        );
         assert_eq!(
             create(PODS, &asks, &full).unwrap_err(),
-            "exceeded quota: q, requested: pods=1,requests.memory=512Mi, used: pods=2,requests.memory=768Mi, limited: pods=2,requests.memory=1Gi"
+            "exceeded quota: q, requested: pods=1,requests.memory=512Mi, used: \
+             pods=2,requests.memory=768Mi, limited: pods=2,requests.memory=1Gi"
         );
-        assert_eq!(create(PODS, &pod(json!({})), &free).unwrap_err(), "failed quota: q: must specify requests.memory for: c");
+        assert_eq!(
+            create(PODS, &pod(json!({})), &free).unwrap_err(),
+            "failed quota: q: must specify requests.memory for: c"
+        );
         let unknown = quota(bounds, json!({}));
         assert_eq!(
             create(PODS, &asks, &unknown).unwrap_err(),
@@ -134,9 +173,13 @@ mod tests {
 
     #[test]
     fn pod_scopes_do_not_match_custom_resource_named_pods() {
-        let mut full = quota(json!({"count/pods.example.com": "0"}), json!({"count/pods.example.com": "0"}));
+        let mut full =
+            quota(json!({"count/pods.example.com": "0"}), json!({"count/pods.example.com": "0"}));
         full["spec"]["scopes"] = json!(["NotTerminating"]);
-        assert_eq!(create(Evaluator::new("example.com", "pods"), &json!({}), &full), Ok(String::new()));
+        assert_eq!(
+            create(Evaluator::new("example.com", "pods"), &json!({}), &full),
+            Ok(String::new())
+        );
     }
 
     #[test]
@@ -146,7 +189,9 @@ mod tests {
             quota["spec"]["scopeSelector"] = json!({"matchExpressions": [scope]});
             quota
         };
-        let class = |operator: &str| scoped(json!({"scopeName": "PriorityClass", "operator": operator, "values": ["high"]}));
+        let class = |operator: &str| {
+            scoped(json!({"scopeName": "PriorityClass", "operator": operator, "values": ["high"]}))
+        };
         let mut high = pod(json!({"cpu": "1"}));
         let low = pod(json!({"cpu": "1"}));
         high["spec"]["priorityClassName"] = json!("high");
@@ -155,8 +200,14 @@ mod tests {
         assert_eq!((fits(&high, &class("NotIn")), fits(&low, &class("NotIn"))), (true, false));
         assert_eq!((fits(&high, &class("Exists")), fits(&low, &class("Exists"))), (false, true));
         let best = |scope: &str| scoped(json!({"scopeName": scope, "operator": "Exists"}));
-        assert_eq!((fits(&pod(json!({})), &best("BestEffort")), fits(&low, &best("BestEffort"))), (false, true));
-        assert_eq!((fits(&pod(json!({})), &best("NotBestEffort")), fits(&low, &best("NotBestEffort"))), (true, false));
+        assert_eq!(
+            (fits(&pod(json!({})), &best("BestEffort")), fits(&low, &best("BestEffort"))),
+            (false, true)
+        );
+        assert_eq!(
+            (fits(&pod(json!({})), &best("NotBestEffort")), fits(&low, &best("NotBestEffort"))),
+            (true, false)
+        );
         let services = Evaluator::new("", "services");
         let mut all = best("BestEffort");
         all["status"]["hard"] = json!({"services": "0"});
@@ -166,34 +217,53 @@ mod tests {
     #[test]
     fn services_claims_and_objects_are_counted() {
         let now = Timestamp::UNIX_EPOCH;
-        let usage = |group: &str, plural: &str, object: Value| Evaluator::new(group, plural).usage(&object, now).to_string();
+        let usage = |group: &str, plural: &str, object: Value| {
+            Evaluator::new(group, plural).usage(&object, now).to_string()
+        };
         let balancer = json!({"spec": {"type": "LoadBalancer", "ports": [{}, {}]}});
-        assert_eq!(usage("", "services", balancer), "count/services=1,services=1,services.loadbalancers=1,services.nodeports=2");
-        let claim = json!({"spec": {"storageClassName": "gold", "resources": {"requests": {"storage": "1Gi"}}}});
+        assert_eq!(
+            usage("", "services", balancer),
+            "count/services=1,services=1,services.loadbalancers=1,services.nodeports=2"
+        );
+        let claim = json!({
+            "spec": {"storageClassName": "gold", "resources": {"requests": {"storage": "1Gi"}}},
+        });
         assert_eq!(
             usage("", "persistentvolumeclaims", claim),
-            "count/persistentvolumeclaims=1,gold.storageclass.storage.k8s.io/persistentvolumeclaims=1,\
-             gold.storageclass.storage.k8s.io/requests.storage=1Gi,persistentvolumeclaims=1,requests.storage=1Gi"
+            "count/persistentvolumeclaims=1,\
+             gold.storageclass.storage.k8s.io/persistentvolumeclaims=1,\
+             gold.storageclass.storage.k8s.io/requests.storage=1Gi,persistentvolumeclaims=1,\
+             requests.storage=1Gi"
         );
         assert_eq!(usage("apps", "deployments", json!({})), "count/deployments.apps=1");
         assert_eq!(usage("", "secrets", json!({})), "count/secrets=1,secrets=1");
         let ended = json!({"status": {"phase": "Succeeded"}, "spec": {}});
         assert_eq!(usage("", "pods", ended), "count/pods=1");
         let extended = pod(json!({"example.com/dongle": "3", "cpu": "1"}));
-        assert_eq!(usage("", "pods", extended), "count/pods=1,cpu=1,pods=1,requests.cpu=1,requests.example.com/dongle=3");
-        let whole = json!({"spec": {"resources": {"limits": {"memory": "1Gi"}}, "containers": [{"name": "c"}]}});
+        assert_eq!(
+            usage("", "pods", extended),
+            "count/pods=1,cpu=1,pods=1,requests.cpu=1,requests.example.com/dongle=3"
+        );
+        let whole = json!({
+            "spec": {"resources": {"limits": {"memory": "1Gi"}}, "containers": [{"name": "c"}]},
+        });
         assert_eq!(usage("", "pods", whole), "count/pods=1,limits.memory=1Gi,pods=1");
     }
 
     #[test]
     fn update_is_charged_only_for_increased_usage() {
         let services = Evaluator::new("", "services");
-        let quota =
-            quota(json!({"services.nodeports": "1", "services": "1"}), json!({"services.nodeports": "0", "services": "1"}));
+        let quota = quota(
+            json!({"services.nodeports": "1", "services": "1"}),
+            json!({"services.nodeports": "0", "services": "1"}),
+        );
         let old = json!({"spec": {"ports": [{}]}});
         let new = json!({"spec": {"type": "NodePort", "ports": [{}]}});
         let change = Change { evaluator: services, object: &new, old: &old, is_status: false };
-        assert_eq!(admit(&change, &quota, Timestamp::UNIX_EPOCH).unwrap().to_string(), "services.nodeports=1");
+        assert_eq!(
+            admit(&change, &quota, Timestamp::UNIX_EPOCH).unwrap().to_string(),
+            "services.nodeports=1"
+        );
         let back = Change { evaluator: services, object: &old, old: &new, is_status: false };
         assert_eq!(admit(&back, &quota, Timestamp::UNIX_EPOCH).unwrap(), List::default());
     }
@@ -204,7 +274,10 @@ mod tests {
         total.add("pods", super::super::Amount::of(2));
         let reported = quota(json!({"pods": "5", "unknown.io/x": "1"}), json!({"pods": "1"}));
         let status = quota_status(&reported, &total, |name| name == "pods").unwrap();
-        assert_eq!(status, json!({"hard": {"pods": "5", "unknown.io/x": "1"}, "used": {"pods": "2"}}));
+        assert_eq!(
+            status,
+            json!({"hard": {"pods": "5", "unknown.io/x": "1"}, "used": {"pods": "2"}})
+        );
         let mut true_now = reported;
         true_now["status"] = status;
         assert_eq!(quota_status(&true_now, &total, |name| name == "pods"), None);
@@ -213,7 +286,10 @@ mod tests {
     #[test]
     fn terminating_pod_with_huge_grace_period_is_charged() {
         let usage = |deleted: &str, grace: i64| {
-            let pod = json!({"metadata": {"deletionTimestamp": deleted, "deletionGracePeriodSeconds": grace}, "spec": {}});
+            let pod = json!({
+                "metadata": {"deletionTimestamp": deleted, "deletionGracePeriodSeconds": grace},
+                "spec": {},
+            });
             PODS.usage(&pod, "2026-01-01T00:00:00Z".parse().unwrap()).to_string()
         };
         assert_eq!(usage("2025-01-01T00:00:00Z", 30), "count/pods=1");
@@ -223,8 +299,10 @@ mod tests {
     #[test]
     fn empty_class_annotation_charges_no_storage_class() {
         let annotations = json!({"volume.beta.kubernetes.io/storage-class": ""});
-        let claim = json!({"metadata": {"annotations": annotations}, "spec": {"storageClassName": "gold"}});
-        let usage = Evaluator::new("", "persistentvolumeclaims").usage(&claim, Timestamp::UNIX_EPOCH);
+        let claim =
+            json!({"metadata": {"annotations": annotations}, "spec": {"storageClassName": "gold"}});
+        let usage =
+            Evaluator::new("", "persistentvolumeclaims").usage(&claim, Timestamp::UNIX_EPOCH);
         assert_eq!(usage.to_string(), "count/persistentvolumeclaims=1,persistentvolumeclaims=1");
     }
 }

@@ -1,5 +1,5 @@
-//! Counts the devices of ResourceClaims against extended resource quotas. If a claim was created for a pod, the usage that is
-//! already charged to that pod is not counted again.
+//! Counts the devices of ResourceClaims against extended resource quotas. If a claim was created
+//! for a pod, the usage that is already charged to that pod is not counted again.
 //!
 //! <https://kubernetes.io/docs/concepts/policy/resource-quotas/#quota-for-extended-resources>
 
@@ -24,20 +24,25 @@ const MADE_FOR_POD: &str = "resource.kubernetes.io/extended-resource-claim";
 pub struct ExtendedResources {
     /// `extendedResourceName` by DeviceClass name.
     names: BTreeMap<String, String>,
-    /// Scheduler-created claims: the pod's UID, and the claim's creation timestamp and name for ordering.
+    /// Scheduler-created claims: the pod's UID, and the claim's creation timestamp and name for
+    /// ordering.
     claims: Vec<(String, (String, String))>,
     /// Pods by UID.
     pods: BTreeMap<String, Value>,
 }
 
 /// An empty state, with no classes, claims or pods.
-pub static NONE: ExtendedResources = ExtendedResources { names: BTreeMap::new(), claims: Vec::new(), pods: BTreeMap::new() };
+pub static NONE: ExtendedResources =
+    ExtendedResources { names: BTreeMap::new(), claims: Vec::new(), pods: BTreeMap::new() };
 
 /// Returns the owning pod's name and UID if the claim was created for its extended resources.
 #[must_use]
 pub fn made_for(claim: &Value) -> Option<(&str, &str)> {
-    let owners = meta::get(claim, "ownerReferences").and_then(Value::as_array).into_iter().flatten();
-    let mut pods = owners.filter(|owner| owner["controller"] == true && owner["kind"] == "Pod" && owner["apiVersion"] == "v1");
+    let owners =
+        meta::get(claim, "ownerReferences").and_then(Value::as_array).into_iter().flatten();
+    let mut pods = owners.filter(|owner| {
+        owner["controller"] == true && owner["kind"] == "Pod" && owner["apiVersion"] == "v1"
+    });
     let is_such = meta::annotation(claim, MADE_FOR_POD) == Some("true");
     pods.next().filter(|_| is_such).map(|owner| (text(owner, "/name"), text(owner, "/uid")))
 }
@@ -47,7 +52,8 @@ fn order(claim: &Value) -> (String, String) {
 }
 
 impl ExtendedResources {
-    /// Builds the state from the cluster's DeviceClasses, a namespace's claims and the pods that own them.
+    /// Builds the state from the cluster's DeviceClasses, a namespace's claims and the pods that
+    /// own them.
     #[must_use]
     pub fn new(classes: &[Value], claims: &[Value], pods: impl IntoIterator<Item = Value>) -> Self {
         let name = |class: &Value| {
@@ -62,7 +68,8 @@ impl ExtendedResources {
         }
     }
 
-    /// Adds the extended resource equivalents of a claim's device usage, minus the usage already charged to its pod.
+    /// Adds the extended resource equivalents of a claim's device usage, minus the usage already
+    /// charged to its pod.
     pub(super) fn add(&self, list: &mut List, claim: &Value, now: Timestamp) {
         let mut extended = List::default();
         for (name, amount) in &list.0 {
@@ -76,13 +83,17 @@ impl ExtendedResources {
         list.add_all(&more.filtered(|_, amount: Amount| !amount.quantity.is_zero()));
     }
 
-    /// The usage already charged to the claim's owning pod. Only one claim per pod gets this deduction.
+    /// The usage already charged to the claim's owning pod. Only one claim per pod gets this
+    /// deduction.
     fn charged(&self, claim: &Value, now: Timestamp) -> List {
         let Some((_, uid)) = made_for(claim) else { return List::default() };
         let Some(pod) = self.pods.get(uid) else { return List::default() };
         let is_its = match pod.at("/status/extendedResourceClaimStatus/resourceClaimName") {
             Some(name) => *name == meta::name(claim),
-            None => self.claims.iter().all(|(other, order)| other != uid || *order >= self::order(claim)),
+            None => self
+                .claims
+                .iter()
+                .all(|(other, order)| other != uid || *order >= self::order(claim)),
         };
         if is_its { Evaluator::new("", "pods").usage(pod, now) } else { List::default() }
     }
@@ -97,16 +108,30 @@ mod tests {
     fn claim(name: &str, pod: Option<&str>, count: i64) -> Value {
         let owners: Vec<_> = pod
             .iter()
-            .map(|uid| json!({"apiVersion": "v1", "kind": "Pod", "name": uid, "uid": uid, "controller": true}))
+            .map(|uid| {
+                json!({
+                    "apiVersion": "v1",
+                    "kind": "Pod",
+                    "name": uid,
+                    "uid": uid,
+                    "controller": true,
+                })
+            })
             .collect();
-        let metadata = json!({"name": name, "annotations": {MADE_FOR_POD: "true"}, "ownerReferences": owners});
-        let exactly = json!({"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": count});
-        json!({"metadata": metadata, "spec": {"devices": {"requests": [{"name": "r", "exactly": exactly}]}}})
+        let metadata =
+            json!({"name": name, "annotations": {MADE_FOR_POD: "true"}, "ownerReferences": owners});
+        let exactly =
+            json!({"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": count});
+        json!({
+            "metadata": metadata,
+            "spec": {"devices": {"requests": [{"name": "r", "exactly": exactly}]}},
+        })
     }
 
     #[test]
     fn usage_charged_to_pod_is_not_charged_again_to_its_claim() {
-        let class = json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "x.com/gpu"}});
+        let class =
+            json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "x.com/gpu"}});
         let requests = json!({"x.com/gpu": "2", "deviceclass.resource.kubernetes.io/gpu": "2"});
         let spec = json!({"containers": [{"name": "c", "resources": {"requests": requests}}]});
         let pod = json!({"metadata": {"name": "p", "uid": "p"}, "spec": spec});
@@ -115,8 +140,12 @@ mod tests {
         let used = |claim: &Value| {
             let evaluator = Evaluator::new("resource.k8s.io", "resourceclaims").with(&extended);
             let used = evaluator.usage(claim, Timestamp::UNIX_EPOCH);
-            ["gpu.deviceclass.resource.k8s.io/devices", "requests.x.com/gpu", "requests.deviceclass.resource.kubernetes.io/gpu"]
-                .map(|name| used.0.get(name).map_or_else(String::new, ToString::to_string))
+            [
+                "gpu.deviceclass.resource.k8s.io/devices",
+                "requests.x.com/gpu",
+                "requests.deviceclass.resource.kubernetes.io/gpu",
+            ]
+            .map(|name| used.0.get(name).map_or_else(String::new, ToString::to_string))
         };
         assert_eq!(used(&claims[0]), ["4", "2", "2"]);
         assert_eq!(used(&claims[1]), ["4", "4", "4"], "a second claim is counted separately");

@@ -1,4 +1,5 @@
-//! Limited resources: resources that the cluster administrator allows objects to consume only if a quota covers them.
+//! Limited resources: resources that the cluster administrator allows objects to consume only if a
+//! quota covers them.
 //!
 //! <https://kubernetes.io/docs/concepts/policy/resource-quotas/#limit-priority-class-consumption-by-default>
 
@@ -37,22 +38,43 @@ pub enum Uncovered {
 }
 
 /// Checks that the namespace's quotas cover every limited resource and scope of a change.
-pub fn check_covered(limited: &[Limited], change: &Change<'_>, quotas: &[Value], now: Timestamp) -> Result<(), Uncovered> {
+pub fn check_covered(
+    limited: &[Limited],
+    change: &Change<'_>,
+    quotas: &[Value],
+    now: Timestamp,
+) -> Result<(), Uncovered> {
     let Change { evaluator, object, old, .. } = *change;
     let usage = evaluator.usage(object, now);
-    let falls_under: Vec<&Value> = quotas.iter().filter(|quota| matches(evaluator, object, quota)).collect();
+    let falls_under: Vec<&Value> =
+        quotas.iter().filter(|quota| matches(evaluator, object, quota)).collect();
     let is_new = old.is_null() || falls_under.iter().any(|quota| !matches(evaluator, old, quota));
     let is_something = |list: &List| list.0.values().any(|amount| !amount.quantity.is_zero());
-    let uses_more = if is_new { is_something(&usage) } else { is_something(&usage.beyond(&evaluator.usage(old, now))) };
+    let uses_more = if is_new {
+        is_something(&usage)
+    } else {
+        is_something(&usage.beyond(&evaluator.usage(old, now)))
+    };
     if !uses_more {
         return Ok(());
     }
-    let is_bounded = |name: &str| falls_under.iter().any(|quota| quota["status"]["hard"].get(name).is_some());
-    let own = limited.iter().filter(|limited| limited.api_group == evaluator.group && limited.resource == evaluator.plural);
-    let used: Vec<&str> =
-        usage.0.iter().filter(|(_, amount)| !amount.quantity.is_zero()).map(|(name, _)| name.as_str()).collect();
+    let is_bounded =
+        |name: &str| falls_under.iter().any(|quota| quota["status"]["hard"].get(name).is_some());
+    let own = limited.iter().filter(|limited| {
+        limited.api_group == evaluator.group && limited.resource == evaluator.plural
+    });
+    let used: Vec<&str> = usage
+        .0
+        .iter()
+        .filter(|(_, amount)| !amount.quantity.is_zero())
+        .map(|(name, _)| name.as_str())
+        .collect();
     let open: BTreeSet<&str> = own
-        .flat_map(|limited| used.iter().filter(|name| limited.match_contains.iter().any(|part| name.contains(part.as_str()))))
+        .flat_map(|limited| {
+            used.iter().filter(|name| {
+                limited.match_contains.iter().any(|part| name.contains(part.as_str()))
+            })
+        })
         .copied()
         .filter(|name| !is_bounded(name))
         .collect();
@@ -62,18 +84,29 @@ pub fn check_covered(limited: &[Limited], change: &Change<'_>, quotas: &[Value],
     }
     let has = |scope: &Value| scope::has(evaluator, object, scope);
     let bounded: Vec<Value> = quotas.iter().flat_map(scope::requirements).filter(has).collect();
-    let is_open = |scope: &&Value| has(scope) && !bounded.iter().any(|bounded| bounded["scopeName"] == scope["scopeName"]);
-    let open: Vec<String> = limited.iter().flat_map(|limited| &limited.match_scopes).filter(is_open).map(format_scope).collect();
+    let is_open = |scope: &&Value| {
+        has(scope) && !bounded.iter().any(|bounded| bounded["scopeName"] == scope["scopeName"])
+    };
+    let open: Vec<String> = limited
+        .iter()
+        .flat_map(|limited| &limited.match_scopes)
+        .filter(is_open)
+        .map(format_scope)
+        .collect();
     if open.is_empty() {
         return Ok(());
     }
-    Err(Uncovered::Scopes(format!("insufficient quota to match these scopes: [{}]", open.join(" "))))
+    Err(Uncovered::Scopes(format!(
+        "insufficient quota to match these scopes: [{}]",
+        open.join(" ")
+    )))
 }
 
 /// Formats a scope requirement like Go's `%v`.
 fn format_scope(scope: &Value) -> String {
     let text = |field: &str| scope[field].as_str().unwrap_or_default();
-    let values: Vec<&str> = scope["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    let values: Vec<&str> =
+        scope["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     format!("{{{} {} [{}]}}", text("scopeName"), text("operator"), values.join(" "))
 }
 
@@ -89,8 +122,14 @@ mod tests {
         vec![serde_json::from_value(entry).unwrap()]
     }
 
-    fn check(limited: &[Limited], object: &Value, old: &Value, quotas: &[Value]) -> Result<(), Uncovered> {
-        let change = Change { evaluator: Evaluator::new("", "pods"), object, old, is_status: false };
+    fn check(
+        limited: &[Limited],
+        object: &Value,
+        old: &Value,
+        quotas: &[Value],
+    ) -> Result<(), Uncovered> {
+        let change =
+            Change { evaluator: Evaluator::new("", "pods"), object, old, is_status: false };
         check_covered(limited, &change, quotas, Timestamp::UNIX_EPOCH)
     }
 
@@ -99,24 +138,52 @@ mod tests {
         let pods = limited(json!({"resource": "pods", "matchContains": ["pods"]}));
         let pod = json!({"spec": {"containers": [{"name": "c"}]}});
         let quota = |hard: Value| json!({"status": {"hard": hard}});
-        let refused = |names: &str| Err(Uncovered::Usage(format!("insufficient quota to consume: {names}")));
+        let refused =
+            |names: &str| Err(Uncovered::Usage(format!("insufficient quota to consume: {names}")));
         assert_eq!(check(&pods, &pod, &Value::Null, &[]), refused("count/pods,pods"));
-        assert_eq!(check(&pods, &pod, &Value::Null, &[quota(json!({"pods": "1"}))]), refused("count/pods"));
+        assert_eq!(
+            check(&pods, &pod, &Value::Null, &[quota(json!({"pods": "1"}))]),
+            refused("count/pods")
+        );
         let both = [quota(json!({"pods": "1"})), quota(json!({"count/pods": "1"}))];
         assert_eq!(check(&pods, &pod, &Value::Null, &both), Ok(()));
-        assert_eq!(check(&pods, &pod, &pod, &[]), Ok(()), "an update that adds no usage needs no quota");
-        assert_eq!(check(&limited(json!({"resource": "services", "matchContains": ["pods"]})), &pod, &Value::Null, &[]), Ok(()));
+        assert_eq!(
+            check(&pods, &pod, &pod, &[]),
+            Ok(()),
+            "an update that adds no usage needs no quota"
+        );
+        assert_eq!(
+            check(
+                &limited(json!({"resource": "services", "matchContains": ["pods"]})),
+                &pod,
+                &Value::Null,
+                &[]
+            ),
+            Ok(())
+        );
     }
 
     #[test]
     fn object_in_limited_scope_needs_a_quota_with_that_scope() {
-        let scope = json!({"scopeName": "PriorityClass", "operator": "In", "values": ["high", "higher"]});
+        let scope =
+            json!({"scopeName": "PriorityClass", "operator": "In", "values": ["high", "higher"]});
         let high = limited(json!({"resource": "pods", "matchScopes": [scope]}));
-        let pod = |class: &str| json!({"spec": {"priorityClassName": class, "containers": [{"name": "c"}]}});
-        let expected = "insufficient quota to match these scopes: [{PriorityClass In [high higher]}]";
-        assert_eq!(check(&high, &pod("high"), &Value::Null, &[]), Err(Uncovered::Scopes(expected.to_owned())));
+        let pod = |class: &str| {
+            json!({
+                "spec": {"priorityClassName": class, "containers": [{"name": "c"}]},
+            })
+        };
+        let expected =
+            "insufficient quota to match these scopes: [{PriorityClass In [high higher]}]";
+        assert_eq!(
+            check(&high, &pod("high"), &Value::Null, &[]),
+            Err(Uncovered::Scopes(expected.to_owned()))
+        );
         assert_eq!(check(&high, &pod("low"), &Value::Null, &[]), Ok(()));
-        let quota = json!({"spec": {"scopeSelector": {"matchExpressions": [scope]}}, "status": {"hard": {"pods": "1"}}});
+        let quota = json!({
+            "spec": {"scopeSelector": {"matchExpressions": [scope]}},
+            "status": {"hard": {"pods": "1"}},
+        });
         assert_eq!(check(&high, &pod("high"), &Value::Null, &[quota]), Ok(()));
     }
 }

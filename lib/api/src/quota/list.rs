@@ -37,7 +37,11 @@ impl Amount {
 
 impl fmt::Display for Amount {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.binary { formatter.write_str(&self.quantity.to_binary()) } else { self.quantity.fmt(formatter) }
+        if self.binary {
+            formatter.write_str(&self.quantity.to_binary())
+        } else {
+            self.quantity.fmt(formatter)
+        }
     }
 }
 
@@ -56,7 +60,8 @@ impl List {
     /// Converts the list to a JSON map of quantities.
     #[must_use]
     pub fn to_value(&self) -> Value {
-        let entries = self.0.iter().map(|(name, amount)| (name.clone(), Value::String(amount.to_string())));
+        let entries =
+            self.0.iter().map(|(name, amount)| (name.clone(), Value::String(amount.to_string())));
         Value::Object(entries.collect::<Map<_, _>>())
     }
 
@@ -107,14 +112,17 @@ impl List {
     #[must_use]
     pub fn same(&self, other: &Self) -> bool {
         self.0.len() == other.0.len()
-            && self.0.iter().all(|(name, amount)| other.0.get(name).is_some_and(|own| own.quantity == amount.quantity))
+            && self.0.iter().all(|(name, amount)| {
+                other.0.get(name).is_some_and(|own| own.quantity == amount.quantity)
+            })
     }
 }
 
 /// Formats as `a=1,b=2`.
 impl fmt::Display for List {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts: Vec<String> = self.0.iter().map(|(name, amount)| format!("{name}={amount}")).collect();
+        let parts: Vec<String> =
+            self.0.iter().map(|(name, amount)| format!("{name}={amount}")).collect();
         formatter.write_str(&parts.join(","))
     }
 }

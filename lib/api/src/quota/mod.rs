@@ -1,7 +1,8 @@
 //! Resource quotas: an object's usage, the quotas that match it, and whether it fits within them.
 //!
-//! Takes objects and quotas as JSON and returns usage, or errors with Kubernetes' messages. The module is pure. Quota admission
-//! in the API server and the quota controller share it, so that both count in the same way.
+//! Takes objects and quotas as JSON and returns usage, or errors with Kubernetes' messages. The
+//! module is pure. Quota admission in the API server and the quota controller share it, so that
+//! both count in the same way.
 //!
 //! <https://kubernetes.io/docs/concepts/policy/resource-quotas/>
 

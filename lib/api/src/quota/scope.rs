@@ -12,11 +12,16 @@ use crate::{
 pub(super) fn requirements(quota: &Value) -> Vec<Value> {
     let named = quota.at("/spec/scopes").and_then(Value::as_array).into_iter().flatten();
     let named = named.map(|scope| json!({ "scopeName": scope, "operator": "Exists" }));
-    let selected = quota.at("/spec/scopeSelector/matchExpressions").and_then(Value::as_array).into_iter().flatten();
+    let selected = quota
+        .at("/spec/scopeSelector/matchExpressions")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten();
     named.chain(selected.cloned()).collect()
 }
 
-/// Whether an object matches every scope of a quota. Kinds without scope support match only unscoped quotas.
+/// Whether an object matches every scope of a quota. Kinds without scope support match only
+/// unscoped quotas.
 pub(super) fn matches(evaluator: Evaluator<'_>, object: &Value, quota: &Value) -> bool {
     requirements(quota).iter().all(|requirement| has(evaluator, object, requirement))
 }
@@ -26,13 +31,19 @@ pub(super) fn has(evaluator: Evaluator<'_>, object: &Value, requirement: &Value)
     let scope = requirement["scopeName"].as_str().unwrap_or_default();
     match (evaluator.group, evaluator.plural) {
         ("", "pods") => pod_matches(scope, requirement, object),
-        ("", "persistentvolumeclaims") => scope == "VolumeAttributesClass" && selects(requirement, &attributes_classes(object)),
+        ("", "persistentvolumeclaims") => {
+            scope == "VolumeAttributesClass" && selects(requirement, &attributes_classes(object))
+        }
         _ => false,
     }
 }
 
 fn pod_matches(scope: &str, requirement: &Value, pod: &Value) -> bool {
-    let terminating = || pod.at("/spec/activeDeadlineSeconds").and_then(Value::as_i64).is_some_and(|seconds| seconds >= 0);
+    let terminating = || {
+        pod.at("/spec/activeDeadlineSeconds")
+            .and_then(Value::as_i64)
+            .is_some_and(|seconds| seconds >= 0)
+    };
     let best_effort = || qos_class(&pod["spec"]) == "BestEffort";
     match scope {
         "Terminating" => terminating(),
@@ -50,7 +61,8 @@ fn pod_matches(scope: &str, requirement: &Value, pod: &Value) -> bool {
 }
 
 fn selects(requirement: &Value, found: &[&str]) -> bool {
-    let wanted: Vec<&str> = requirement["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    let wanted: Vec<&str> =
+        requirement["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     let any = || found.iter().any(|value| wanted.contains(value));
     match requirement["operator"].as_str().unwrap_or_default() {
         "Exists" => !found.is_empty(),
@@ -77,10 +89,13 @@ fn crosses_namespaces(pod: &Value) -> bool {
     };
     ["podAffinity", "podAntiAffinity"].iter().any(|affinity| {
         let terms = |field: &str| {
-            let list = pod.at(&format!("/spec/affinity/{affinity}/{field}")).and_then(Value::as_array);
+            let list =
+                pod.at(&format!("/spec/affinity/{affinity}/{field}")).and_then(Value::as_array);
             list.cloned().unwrap_or_default()
         };
         terms("requiredDuringSchedulingIgnoredDuringExecution").iter().any(crosses)
-            || terms("preferredDuringSchedulingIgnoredDuringExecution").iter().any(|term| crosses(&term["podAffinityTerm"]))
+            || terms("preferredDuringSchedulingIgnoredDuringExecution")
+                .iter()
+                .any(|term| crosses(&term["podAffinityTerm"]))
     })
 }

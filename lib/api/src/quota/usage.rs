@@ -17,7 +17,8 @@ use crate::{
 
 const STORAGE_CLASS: &str = ".storageclass.storage.k8s.io/";
 /// Resources that every container must specify if a quota limits them.
-const REQUIRED_PER_CONTAINER: [&str; 6] = ["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
+const REQUIRED_PER_CONTAINER: [&str; 6] =
+    ["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
 const POD_RESOURCES: [&str; 10] = [
     "cpu",
     "memory",
@@ -33,7 +34,8 @@ const POD_RESOURCES: [&str; 10] = [
 const SERVICE_RESOURCES: [&str; 3] = ["services", "services.loadbalancers", "services.nodeports"];
 const CLAIM_RESOURCES: [&str; 2] = ["persistentvolumeclaims", "requests.storage"];
 /// Resources that are counted under their plural name as well as `count/PLURAL`.
-const COUNTED_BY_PLURAL: [&str; 4] = ["configmaps", "resourcequotas", "replicationcontrollers", "secrets"];
+const COUNTED_BY_PLURAL: [&str; 4] =
+    ["configmaps", "resourcequotas", "replicationcontrollers", "secrets"];
 
 /// Computes quota usage for the objects of one resource.
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +68,11 @@ impl<'a> Evaluator<'a> {
     /// Returns the name of the object count quota: `count/PLURAL.GROUP`.
     #[must_use]
     pub fn object_count(&self) -> String {
-        if self.group.is_empty() { format!("count/{}", self.plural) } else { format!("count/{}.{}", self.plural, self.group) }
+        if self.group.is_empty() {
+            format!("count/{}", self.plural)
+        } else {
+            format!("count/{}.{}", self.plural, self.group)
+        }
     }
 
     fn is(&self, plural: &str) -> bool {
@@ -83,7 +89,9 @@ impl<'a> Evaluator<'a> {
             ("", "pods") => {
                 POD_RESOURCES.contains(&name)
                     || name.starts_with("hugepages-")
-                    || name.strip_prefix("requests.").is_some_and(|rest| rest.starts_with("hugepages-") || may_be_devices(rest))
+                    || name
+                        .strip_prefix("requests.")
+                        .is_some_and(|rest| rest.starts_with("hugepages-") || may_be_devices(rest))
             }
             ("", "services") => SERVICE_RESOURCES.contains(&name),
             ("", "persistentvolumeclaims") => {
@@ -91,7 +99,8 @@ impl<'a> Evaluator<'a> {
                 CLAIM_RESOURCES.contains(&own)
             }
             ("resource.k8s.io", "resourceclaims") => {
-                name.ends_with(DEVICES) || name.strip_prefix("requests.").is_some_and(may_be_devices)
+                name.ends_with(DEVICES)
+                    || name.strip_prefix("requests.").is_some_and(may_be_devices)
             }
             ("", plural) => COUNTED_BY_PLURAL.contains(&plural) && name == plural,
             _ => false,
@@ -118,7 +127,8 @@ impl<'a> Evaluator<'a> {
         list
     }
 
-    /// Returns an error message if containers omit a CPU or memory request or limit that is in `bounded`.
+    /// Returns an error message if containers omit a CPU or memory request or limit that is in
+    /// `bounded`.
     #[must_use]
     pub fn missing_resources(&self, object: &Value, bounded: &List) -> Option<String> {
         if !self.is("pods") || object.at("/spec/resources").is_some_and(has_amounts) {
@@ -134,7 +144,9 @@ impl<'a> Evaluator<'a> {
 }
 
 fn has_amounts(resources: &Value) -> bool {
-    ["requests", "limits"].iter().any(|field| resources[*field].as_object().is_some_and(|amounts| !amounts.is_empty()))
+    ["requests", "limits"]
+        .iter()
+        .any(|field| resources[*field].as_object().is_some_and(|amounts| !amounts.is_empty()))
 }
 
 fn missing(pod: &Value, name: &str) -> Option<String> {
@@ -153,8 +165,8 @@ fn missing(pod: &Value, name: &str) -> Option<String> {
     (!names.is_empty()).then(|| format!("{name} for: {}", names.join(",")))
 }
 
-/// Whether a pod counts against quota. A pod stops counting once it is in a terminal phase or its deletion grace period has
-/// expired.
+/// Whether a pod counts against quota. A pod stops counting once it is in a terminal phase or its
+/// deletion grace period has expired.
 #[must_use]
 pub fn is_charged(pod: &Value, now: Timestamp) -> bool {
     if matches!(text(pod, "/status/phase"), "Failed" | "Succeeded") {
@@ -164,7 +176,9 @@ pub fn is_charged(pod: &Value, now: Timestamp) -> bool {
     let grace = meta::get(pod, "deletionGracePeriodSeconds").and_then(Value::as_i64);
     match (deleted, grace) {
         // If computing the deadline overflows, treat the grace period as not expired.
-        (Ok(deleted), Some(grace)) => !deleted.checked_add(SignedDuration::from_secs(grace)).is_ok_and(|end| now > end),
+        (Ok(deleted), Some(grace)) => {
+            !deleted.checked_add(SignedDuration::from_secs(grace)).is_ok_and(|end| now > end)
+        }
         _ => true,
     }
 }
@@ -175,11 +189,14 @@ fn add_pod(list: &mut List, pod: &Value) {
     let requests = pod_takes(pod, "requests");
     let limits = pod_takes(pod, "limits");
     let amount = |amounts: &Amounts, field: &str, name: &str| {
-        amounts.get(name).map(|quantity| Amount { quantity: *quantity, binary: is_binary(spec, field, name) })
+        amounts
+            .get(name)
+            .map(|quantity| Amount { quantity: *quantity, binary: is_binary(spec, field, name) })
     };
     for name in requests.keys() {
         let Some(request) = amount(&requests, "requests", name) else { continue };
-        let native = matches!(name.as_str(), "cpu" | "memory" | "ephemeral-storage") || name.starts_with("hugepages-");
+        let native = matches!(name.as_str(), "cpu" | "memory" | "ephemeral-storage")
+            || name.starts_with("hugepages-");
         if native {
             list.add(name, request);
         }
@@ -194,14 +211,15 @@ fn add_pod(list: &mut List, pod: &Value) {
     }
 }
 
-/// Whether the resource's quantity is written with a binary suffix. Uses the pod-level value if there is one, otherwise the value
-/// of the first container that specifies the resource.
+/// Whether the resource's quantity is written with a binary suffix. Uses the pod-level value if
+/// there is one, otherwise the value of the first container that specifies the resource.
 #[must_use]
 pub fn is_binary(spec: &Value, field: &str, name: &str) -> bool {
     let lists = ["containers", "initContainers"].into_iter();
     let containers = lists.filter_map(|list| spec.get(list)?.as_array()).flatten();
     let mut all = std::iter::once(spec).chain(containers);
-    all.find_map(|one| one["resources"][field].get(name)?.as_str()).is_some_and(|text| text.ends_with('i'))
+    all.find_map(|one| one["resources"][field].get(name)?.as_str())
+        .is_some_and(|text| text.ends_with('i'))
 }
 
 fn add_service(list: &mut List, service: &Value) {
@@ -212,7 +230,10 @@ fn add_service(list: &mut List, service: &Value) {
     let node_ports = match kind {
         "NodePort" => ports.len(),
         "LoadBalancer" if allocates => ports.len(),
-        "LoadBalancer" => ports.iter().filter(|port| port["nodePort"].as_u64().is_some_and(|port| port != 0)).count(),
+        "LoadBalancer" => ports
+            .iter()
+            .filter(|port| port["nodePort"].as_u64().is_some_and(|port| port != 0))
+            .count(),
         _ => 0,
     };
     list.add("services", Amount::of(1));
@@ -230,15 +251,22 @@ fn add_claim(list: &mut List, claim: &Value) {
         }
     };
     add("persistentvolumeclaims", Amount::of(1));
-    let Some(requested) = claim.at("/spec/resources/requests/storage").map(Amount::parse) else { return };
-    let allocated = claim.at("/status/allocatedResources/storage").map(Amount::parse).unwrap_or_default();
+    let Some(requested) = claim.at("/spec/resources/requests/storage").map(Amount::parse) else {
+        return;
+    };
+    let allocated =
+        claim.at("/status/allocatedResources/storage").map(Amount::parse).unwrap_or_default();
     let most = if allocated.quantity > requested.quantity { allocated } else { requested };
     // Round up to whole bytes.
-    add("requests.storage", Amount { quantity: crate::quantity::Quantity::from_whole(most.quantity.whole()), ..most });
+    add(
+        "requests.storage",
+        Amount { quantity: crate::quantity::Quantity::from_whole(most.quantity.whole()), ..most },
+    );
 }
 
 fn add_devices(list: &mut List, claim: &Value) {
-    let requests = claim.at("/spec/devices/requests").and_then(Value::as_array).into_iter().flatten();
+    let requests =
+        claim.at("/spec/devices/requests").and_then(Value::as_array).into_iter().flatten();
     for request in requests {
         let alternatives = request["firstAvailable"].as_array().into_iter().flatten();
         let options: Vec<&Value> = request.get("exactly").into_iter().chain(alternatives).collect();
@@ -246,7 +274,11 @@ fn add_devices(list: &mut List, claim: &Value) {
         let mut most = List::default();
         for option in options {
             let class = format!("{}{DEVICES}", text(option, "/deviceClassName"));
-            let number = if option["allocationMode"] == "All" { 32 } else { option["count"].as_i64().unwrap_or(1) };
+            let number = if option["allocationMode"] == "All" {
+                32
+            } else {
+                option["count"].as_i64().unwrap_or(1)
+            };
             let known = most.0.entry(class).or_default();
             if Amount::of(number).quantity > known.quantity {
                 *known = Amount::of(number);

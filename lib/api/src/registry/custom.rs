@@ -1,9 +1,10 @@
 //! Registry entries for custom resources.
 //!
-//! Like all registry entries, these are `&'static`. One entry is allocated for each distinct shape (names, scope, version,
-//! subresources) and is never freed. When a CRD changes, only the CRD inside the entry's strategy is replaced. Deleting and
-//! recreating a CRD with the same shape therefore uses no more memory, and there are at most [`SHAPES_MAX`] shapes. Each CRD has
-//! an additional entry for accessing its objects in their stored form, regardless of version.
+//! Like all registry entries, these are `&'static`. One entry is allocated for each distinct shape
+//! (names, scope, version, subresources) and is never freed. When a CRD changes, only the CRD
+//! inside the entry's strategy is replaced. Deleting and recreating a CRD with the same shape
+//! therefore uses no more memory, and there are at most [`SHAPES_MAX`] shapes. Each CRD has an
+//! additional entry for accessing its objects in their stored form, regardless of version.
 
 use std::{
     collections::HashMap,
@@ -28,7 +29,8 @@ use crate::{
 pub const SHAPES_MAX: usize = 50_000;
 
 /// The supported verbs, in the order that discovery lists them.
-const VERBS: &[&str] = &["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"];
+const VERBS: &[&str] =
+    &["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"];
 const PART_VERBS: &[&str] = &["get", "patch", "update"];
 
 /// A server's registry entries, interned by shape.
@@ -56,7 +58,8 @@ impl Shape {
         Self {
             group: definition.group.clone(),
             version: version.name.clone(),
-            names: [&names.plural, &names.singular, &names.kind, &names.list_kind].map(Clone::clone),
+            names: [&names.plural, &names.singular, &names.kind, &names.list_kind]
+                .map(Clone::clone),
             short_names: names.short_names.clone(),
             categories: names.categories.clone(),
             namespaced: definition.namespaced,
@@ -75,20 +78,24 @@ fn leak_all(texts: &[String]) -> &'static [&'static str] {
 }
 
 impl Entries {
-    /// The entries of a CRD's served versions in spec order, with their strategies updated to this CRD. A version that would
-    /// exceed `SHAPES_MAX` is omitted.
+    /// The entries of a CRD's served versions in spec order, with their strategies updated to this
+    /// CRD. A version that would exceed `SHAPES_MAX` is omitted.
     pub fn of(&self, definition: &Arc<Definition>) -> Vec<&'static Resource> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let mut entries = Vec::new();
-        for (index, version) in definition.versions.iter().enumerate().filter(|(_, version)| version.served) {
+        for (index, version) in
+            definition.versions.iter().enumerate().filter(|(_, version)| version.served)
+        {
             let Some(served) = Served::new(definition, index).map(Arc::new) else { continue };
             let shape = Shape::of(definition, version);
             if let Some((resource, strategy)) = known.get(&shape) {
                 strategy.swap(served);
                 entries.push(*resource);
             } else if known.len() < SHAPES_MAX {
-                let strategy: &'static CustomStrategy = Box::leak(Box::new(CustomStrategy::new(served)));
-                let resource: &'static Resource = Box::leak(Box::new(entry(definition, version, strategy)));
+                let strategy: &'static CustomStrategy =
+                    Box::leak(Box::new(CustomStrategy::new(served)));
+                let resource: &'static Resource =
+                    Box::leak(Box::new(entry(definition, version, strategy)));
                 known.insert(shape, (resource, strategy));
                 entries.push(resource);
             }
@@ -96,8 +103,8 @@ impl Entries {
         entries
     }
 
-    /// The entry for the server's internal access to a CRD's objects in their stored form; `None` if it would exceed
-    /// `SHAPES_MAX`.
+    /// The entry for the server's internal access to a CRD's objects in their stored form; `None`
+    /// if it would exceed `SHAPES_MAX`.
     pub fn stored(&self, definition: &Definition) -> Option<&'static Resource> {
         let version = definition.storage_version()?;
         let mut known = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
@@ -106,7 +113,8 @@ impl Entries {
             return Some(resource);
         }
         (known.len() < SHAPES_MAX).then(|| {
-            let resource: &'static Resource = Box::leak(Box::new(entry(definition, version, &AsStored)));
+            let resource: &'static Resource =
+                Box::leak(Box::new(entry(definition, version, &AsStored)));
             known.insert(shape, resource);
             resource
         })
@@ -149,10 +157,20 @@ fn entry(definition: &Definition, version: &Version, strategy: &'static dyn Stra
     };
     let mut parts = Vec::new();
     if version.has_status {
-        parts.push(Subresource { name: "status", kind: key.kind, group_version: None, verbs: PART_VERBS });
+        parts.push(Subresource {
+            name: "status",
+            kind: key.kind,
+            group_version: None,
+            verbs: PART_VERBS,
+        });
     }
     if version.scale.is_some() {
-        parts.push(Subresource { name: "scale", kind: "Scale", group_version: Some(("autoscaling", "v1")), verbs: PART_VERBS });
+        parts.push(Subresource {
+            name: "scale",
+            kind: "Scale",
+            group_version: Some(("autoscaling", "v1")),
+            verbs: PART_VERBS,
+        });
     }
     Resource {
         key,
@@ -177,18 +195,29 @@ mod tests {
     #[test]
     fn crd_update_with_same_shape_reuses_registry_entry() {
         let definition = |description: &str| {
-            Arc::new(Definition::parse(
-                &json!({"spec": {"group": "g", "scope": "Cluster", "names": {"plural": "ks", "kind": "K"},
-                "versions": [{"name": "v1", "served": true, "schema": {"openAPIV3Schema": {"description": description}}},
-                             {"name": "v2", "served": false}]}}),
-            ))
+            Arc::new(Definition::parse(&json!({
+                "spec": {
+                    "group": "g",
+                    "scope": "Cluster",
+                    "names": {"plural": "ks", "kind": "K"},
+                    "versions": [
+                        {
+                            "name": "v1",
+                            "served": true,
+                            "schema": {"openAPIV3Schema": {"description": description}},
+                        },
+                        {"name": "v2", "served": false},
+                    ],
+                },
+            })))
         };
         let entries = Entries::default();
         let first = entries.of(&definition("a"));
         let second = entries.of(&definition("b"));
         assert_eq!(first.len(), 1);
         assert!(std::ptr::eq(first[0], second[0]));
-        let known = second[0].strategy.custom().and_then(|served| served.version().schema().cloned());
+        let known =
+            second[0].strategy.custom().and_then(|served| served.version().schema().cloned());
         assert_eq!(known.map(|schema| schema.description).as_deref(), Some("b"));
         assert_eq!(second[0].prefix, "/registry/g/ks/");
     }

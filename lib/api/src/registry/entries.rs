@@ -1,7 +1,7 @@
 //! Discovery data for each built-in resource: short names, categories, verbs and subresources.
 //!
-//! There is one entry per resource, in any order; the registry sorts them. A test compares the entries with the v1.36 discovery
-//! documents in both directions.
+//! There is one entry per resource, in any order; the registry sorts them. A test compares the
+//! entries with the v1.36 discovery documents in both directions.
 
 use super::Subresource;
 use super::reviews;
@@ -17,13 +17,18 @@ pub(super) struct Entry {
     pub(super) subresources: &'static [Subresource],
 }
 
-const ALL_VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
+const ALL_VERBS: &[&str] =
+    &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 const CREATE: &[&str] = &["create"];
 const PART_VERBS: &[&str] = &["get", "patch", "update"];
 const CONNECT: &[&str] = &["create", "get"];
 const PROXY: &[&str] = &["create", "delete", "get", "patch", "update"];
 
-const fn part(name: &'static str, kind: &'static str, verbs: &'static [&'static str]) -> Subresource {
+const fn part(
+    name: &'static str,
+    kind: &'static str,
+    verbs: &'static [&'static str],
+) -> Subresource {
     Subresource { name, kind, group_version: None, verbs }
 }
 
@@ -79,7 +84,9 @@ pub(super) const ENTRIES: &[Entry] = &[
         .short(&["ns"])
         .verbs(&["create", "delete", "get", "list", "patch", "update", "watch"])
         .parts(&[part("finalize", "Namespace", &["update"]), status("Namespace")]),
-    plain(r::NODES).short(&["no"]).parts(&[part("proxy", "NodeProxyOptions", PROXY), status("Node")]),
+    plain(r::NODES)
+        .short(&["no"])
+        .parts(&[part("proxy", "NodeProxyOptions", PROXY), status("Node")]),
     plain(r::PERSISTENT_VOLUME_CLAIMS).short(&["pvc"]).parts(&[status("PersistentVolumeClaim")]),
     plain(r::PERSISTENT_VOLUMES).short(&["pv"]).parts(&[status("PersistentVolume")]),
     plain(r::PODS).short(&["po"]).of(ALL).parts(&[
@@ -95,11 +102,22 @@ pub(super) const ENTRIES: &[Entry] = &[
         status("Pod"),
     ]),
     plain(r::POD_TEMPLATES),
-    plain(r::REPLICATION_CONTROLLERS).short(&["rc"]).of(ALL).parts(&[SCALE, status("ReplicationController")]),
+    plain(r::REPLICATION_CONTROLLERS)
+        .short(&["rc"])
+        .of(ALL)
+        .parts(&[SCALE, status("ReplicationController")]),
     plain(r::RESOURCE_QUOTAS).short(&["quota"]).parts(&[status("ResourceQuota")]),
     plain(r::SECRETS),
-    plain(r::SERVICE_ACCOUNTS).short(&["sa"]).parts(&[foreign("token", "TokenRequest", ("authentication.k8s.io", "v1"), CREATE)]),
-    plain(r::SERVICES).short(&["svc"]).of(ALL).parts(&[part("proxy", "ServiceProxyOptions", PROXY), status("Service")]),
+    plain(r::SERVICE_ACCOUNTS).short(&["sa"]).parts(&[foreign(
+        "token",
+        "TokenRequest",
+        ("authentication.k8s.io", "v1"),
+        CREATE,
+    )]),
+    plain(r::SERVICES)
+        .short(&["svc"])
+        .of(ALL)
+        .parts(&[part("proxy", "ServiceProxyOptions", PROXY), status("Service")]),
     plain(r::API_SERVICES).of(EXTENSIONS).parts(&[status("APIService")]),
     plain(r::CONTROLLER_REVISIONS),
     plain(r::DAEMON_SETS).short(&["ds"]).of(ALL).parts(&[status("DaemonSet")]),
@@ -107,13 +125,20 @@ pub(super) const ENTRIES: &[Entry] = &[
     plain(r::REPLICA_SETS).short(&["rs"]).of(ALL).parts(&[SCALE, status("ReplicaSet")]),
     plain(r::STATEFUL_SETS).short(&["sts"]).of(ALL).parts(&[SCALE, status("StatefulSet")]),
     plain(r::EVENTS_V1).short(&["ev"]),
-    plain(r::HORIZONTAL_POD_AUTOSCALERS).short(&["hpa"]).of(ALL).parts(&[status("HorizontalPodAutoscaler")]),
-    plain(r::HORIZONTAL_POD_AUTOSCALERS_V1).short(&["hpa"]).of(ALL).parts(&[status("HorizontalPodAutoscaler")]),
+    plain(r::HORIZONTAL_POD_AUTOSCALERS)
+        .short(&["hpa"])
+        .of(ALL)
+        .parts(&[status("HorizontalPodAutoscaler")]),
+    plain(r::HORIZONTAL_POD_AUTOSCALERS_V1)
+        .short(&["hpa"])
+        .of(ALL)
+        .parts(&[status("HorizontalPodAutoscaler")]),
     plain(r::CRON_JOBS).short(&["cj"]).of(ALL).parts(&[status("CronJob")]),
     plain(r::JOBS).of(ALL).parts(&[status("Job")]),
-    plain(r::CERTIFICATE_SIGNING_REQUESTS)
-        .short(&["csr"])
-        .parts(&[part("approval", "CertificateSigningRequest", PART_VERBS), status("CertificateSigningRequest")]),
+    plain(r::CERTIFICATE_SIGNING_REQUESTS).short(&["csr"]).parts(&[
+        part("approval", "CertificateSigningRequest", PART_VERBS),
+        status("CertificateSigningRequest"),
+    ]),
     plain(r::INGRESS_CLASSES),
     plain(r::INGRESSES).short(&["ing"]).parts(&[status("Ingress")]),
     plain(r::IP_ADDRESSES).short(&["ip"]),
@@ -133,10 +158,15 @@ pub(super) const ENTRIES: &[Entry] = &[
     plain(r::MUTATING_ADMISSION_POLICIES).of(EXTENSIONS),
     plain(r::MUTATING_ADMISSION_POLICY_BINDINGS).of(EXTENSIONS),
     plain(r::MUTATING_WEBHOOK_CONFIGURATIONS).of(EXTENSIONS),
-    plain(r::VALIDATING_ADMISSION_POLICIES).of(EXTENSIONS).parts(&[status("ValidatingAdmissionPolicy")]),
+    plain(r::VALIDATING_ADMISSION_POLICIES)
+        .of(EXTENSIONS)
+        .parts(&[status("ValidatingAdmissionPolicy")]),
     plain(r::VALIDATING_ADMISSION_POLICY_BINDINGS).of(EXTENSIONS),
     plain(r::VALIDATING_WEBHOOK_CONFIGURATIONS).of(EXTENSIONS),
-    plain(r::CUSTOM_RESOURCE_DEFINITIONS).short(&["crd", "crds"]).of(EXTENSIONS).parts(&[status("CustomResourceDefinition")]),
+    plain(r::CUSTOM_RESOURCE_DEFINITIONS)
+        .short(&["crd", "crds"])
+        .of(EXTENSIONS)
+        .parts(&[status("CustomResourceDefinition")]),
     plain(r::PRIORITY_CLASSES).short(&["pc"]),
     plain(r::LEASES),
     plain(r::RUNTIME_CLASSES),
@@ -157,7 +187,8 @@ pub(super) const ENTRIES: &[Entry] = &[
 ];
 
 /// The resources that are served only with gang scheduling.
-pub(super) const GANG_ENTRIES: &[Entry] = &[plain(r::POD_GROUPS).parts(&[status("PodGroup")]), plain(r::WORKLOADS)];
+pub(super) const GANG_ENTRIES: &[Entry] =
+    &[plain(r::POD_GROUPS).parts(&[status("PodGroup")]), plain(r::WORKLOADS)];
 
 /// A create-only resource that is never stored.
 const fn review(key: ResourceKey) -> Entry {

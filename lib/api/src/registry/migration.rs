@@ -1,8 +1,9 @@
 //! Converts values that a kube-apiserver wrote to the store into the form that this server writes.
 //!
-//! An object stays in the store as it was last written: as protobuf, in the storage version of that time, and without defaults
-//! that were added later. Even v1.36 stores CRDs and mutating admission policies in beta versions. kube-apiserver converts and
-//! defaults everything that it reads, so a server that replaces it must do the same.
+//! An object stays in the store as it was last written: as protobuf, in the storage version of that
+//! time, and without defaults that were added later. Even v1.36 stores CRDs and mutating admission
+//! policies in beta versions. kube-apiserver converts and defaults everything that it reads, so a
+//! server that replaces it must do the same.
 
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -14,7 +15,10 @@ use crate::{
     kinds::service,
     object::{Pointer, is_of_version, stored_bytes, text},
     protobuf,
-    resources::{CUSTOM_RESOURCE_DEFINITIONS, PERSISTENT_VOLUME_CLAIMS, POD_DISRUPTION_BUDGETS, ResourceKey, SERVICES},
+    resources::{
+        CUSTOM_RESOURCE_DEFINITIONS, PERSISTENT_VOLUME_CLAIMS, POD_DISRUPTION_BUDGETS, ResourceKey,
+        SERVICES,
+    },
     schema::{self, Type},
 };
 
@@ -35,19 +39,23 @@ const COMPATIBLE_VERSIONS: [(&str, &[&str]); 13] = [
     ("storage.k8s.io", &["v1alpha1", "v1beta1"]),
 ];
 
-/// A label key that no pod has. A PDB selector on it matches no pods (`Exists`) or all pods (`DoesNotExist`). It is needed
-/// because an empty selector has opposite meanings in v1beta1 and v1.
+/// A label key that no pod has. A PDB selector on it matches no pods (`Exists`) or all pods
+/// (`DoesNotExist`). It is needed because an empty selector has opposite meanings in v1beta1 and
+/// v1.
 const EMPTY_SELECTOR_LABEL: &str = "pdb.kubernetes.io/deprecated-v1beta1-empty-selector-match";
 
 impl Resource {
-    /// Converts a stored value to the form that this server writes. An unreadable value is returned unchanged, so that decoding
-    /// it later reports the error.
+    /// Converts a stored value to the form that this server writes. An unreadable value is returned
+    /// unchanged, so that decoding it later reports the error.
     #[must_use]
     pub fn to_native_form(&self, value: Bytes) -> Bytes {
         let own = &self.stored_as;
-        // A trailing newline marks JSON written by Kubernetes' encoder or by hand. Such an object may predate defaulted fields.
+        // A trailing newline marks JSON written by Kubernetes' encoder or by hand. Such an object
+        // may predate defaulted fields.
         let is_foreign = value.ends_with(b"\n");
-        if self.strategy.custom().is_some() || !is_foreign && is_of_version(&value, own.group, own.version) {
+        if self.strategy.custom().is_some()
+            || !is_foreign && is_of_version(&value, own.group, own.version)
+        {
             return value;
         }
         let decoded = if protobuf::is_protobuf(&value) {
@@ -55,7 +63,8 @@ impl Resource {
         } else {
             serde_json::from_slice(&value).ok()
         };
-        let own_version = decoded.filter(Value::is_object).and_then(|object| in_own_version(own, object));
+        let own_version =
+            decoded.filter(Value::is_object).and_then(|object| in_own_version(own, object));
         let Some((object, type_)) = own_version.zip(schema::of(own)) else { return value };
         let (mut object, _) = walk_value(object, type_, Dialect::Json);
         self.stored().strategy.set_defaults(&mut object);
@@ -89,11 +98,19 @@ fn in_own_version(own: &ResourceKey, mut object: Value) -> Option<Value> {
     })
 }
 
-/// Preserves the meaning of a v1beta1 PDB selector. An empty selector matches no pods in v1beta1 but all pods in v1. So empty
-/// becomes `EMPTY_SELECTOR_LABEL` with `Exists`, and `EMPTY_SELECTOR_LABEL` with `DoesNotExist` becomes empty.
+/// Preserves the meaning of a v1beta1 PDB selector. An empty selector matches no pods in v1beta1
+/// but all pods in v1. So empty becomes `EMPTY_SELECTOR_LABEL` with `Exists`, and
+/// `EMPTY_SELECTOR_LABEL` with `DoesNotExist` becomes empty.
 fn convert_v1beta1_selector(budget: &mut Value) {
-    let Some(selector) = budget.at_mut("/spec/selector").filter(|selector| selector.is_object()) else { return };
-    let of_label = |operator: &str| json!({"matchExpressions": [{"key": EMPTY_SELECTOR_LABEL, "operator": operator}]});
+    let Some(selector) = budget.at_mut("/spec/selector").filter(|selector| selector.is_object())
+    else {
+        return;
+    };
+    let of_label = |operator: &str| {
+        json!({
+            "matchExpressions": [{"key": EMPTY_SELECTOR_LABEL, "operator": operator}],
+        })
+    };
     if selector.as_object().is_some_and(serde_json::Map::is_empty) {
         *selector = of_label("Exists");
     } else if *selector == of_label("DoesNotExist") {
@@ -101,21 +118,27 @@ fn convert_v1beta1_selector(budget: &mut Value) {
     }
 }
 
-/// Copies `dataSource` to `dataSourceRef` in a PVC that was stored before the `dataSourceRef` field existed.
+/// Copies `dataSource` to `dataSourceRef` in a PVC that was stored before the `dataSourceRef` field
+/// existed.
 fn default_data_source_ref(claim: &mut Value) {
     let Some(spec) = claim.get_mut("spec").and_then(Value::as_object_mut) else { return };
-    if let Some(source) = spec.get("dataSource").filter(|_| !spec.contains_key("dataSourceRef")).cloned() {
+    if let Some(source) =
+        spec.get("dataSource").filter(|_| !spec.contains_key("dataSourceRef")).cloned()
+    {
         spec.insert("dataSourceRef".to_owned(), source);
     }
 }
 
 fn is_alike(own: &ResourceKey, api_version: &str) -> bool {
     let Some((group, version)) = api_version.split_once('/') else { return false };
-    // Workloads and NetworkPolicies originated in `extensions`. A beta Ingress has different backend fields.
+    // Workloads and NetworkPolicies originated in `extensions`. A beta Ingress has different
+    // backend fields.
     let is_of_group = group == "extensions" || group == own.group;
     is_of_group
         && own.kind != "Ingress"
-        && COMPATIBLE_VERSIONS.iter().any(|(known, old)| *known == own.group && old.contains(&version))
+        && COMPATIBLE_VERSIONS
+            .iter()
+            .any(|(known, old)| *known == own.group && old.contains(&version))
 }
 
 fn type_of_older(own: &ResourceKey, api_version: &str, kind: &str) -> Option<&'static Type> {
@@ -135,26 +158,44 @@ mod tests {
     fn read(resource: &Resource, api_version: &str, object: &Value) -> Value {
         let type_ = resource.stored().type_().unwrap();
         let json = object.to_string();
-        let stored = protobuf::encode::object(api_version, resource.key.kind, type_, json.as_bytes()).unwrap().whole();
+        let stored =
+            protobuf::encode::object(api_version, resource.key.kind, type_, json.as_bytes())
+                .unwrap()
+                .whole();
         serde_json::from_slice(&resource.to_native_form(stored)).unwrap()
     }
 
     #[test]
     fn admission_policies_stored_as_v1beta1_are_read_as_v1() {
-        let policies = find("admissionregistration.k8s.io", "v1", "mutatingadmissionpolicies").unwrap();
-        let policy = json!({"metadata": {"name": "a"}, "spec": {"reinvocationPolicy": "Never", "failurePolicy": "Ignore"}});
+        let policies =
+            find("admissionregistration.k8s.io", "v1", "mutatingadmissionpolicies").unwrap();
+        let policy = json!({
+            "metadata": {"name": "a"},
+            "spec": {"reinvocationPolicy": "Never", "failurePolicy": "Ignore"},
+        });
         let found = read(policies, "admissionregistration.k8s.io/v1beta1", &policy);
         assert_eq!(found["apiVersion"], "admissionregistration.k8s.io/v1");
-        assert_eq!((&found["metadata"]["name"], &found["spec"]["failurePolicy"]), (&json!("a"), &json!("Ignore")));
+        assert_eq!(
+            (&found["metadata"]["name"], &found["spec"]["failurePolicy"]),
+            (&json!("a"), &json!("Ignore"))
+        );
     }
 
     #[test]
     fn v1beta1_crd_keeps_its_schema() {
         let definitions = find("apiextensions.k8s.io", "v1", "customresourcedefinitions").unwrap();
-        let stored = json!({"kind": "CustomResourceDefinition", "apiVersion": "apiextensions.k8s.io/v1beta1",
-            "metadata": {"name": "a.b.io"}, "spec": {"validation": {"openAPIV3Schema": {"type": "object"}}, "version": "v1",
-            "versions": [{"name": "v1", "served": true, "storage": true}]}});
-        let found: Value = serde_json::from_slice(&definitions.to_native_form(stored.to_string().into())).unwrap();
+        let stored = json!({
+            "kind": "CustomResourceDefinition",
+            "apiVersion": "apiextensions.k8s.io/v1beta1",
+            "metadata": {"name": "a.b.io"},
+            "spec": {
+                "validation": {"openAPIV3Schema": {"type": "object"}},
+                "version": "v1",
+                "versions": [{"name": "v1", "served": true, "storage": true}],
+            },
+        });
+        let found: Value =
+            serde_json::from_slice(&definitions.to_native_form(stored.to_string().into())).unwrap();
         assert_eq!(found["apiVersion"], "apiextensions.k8s.io/v1");
         assert_eq!(found["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["type"], "object");
     }
@@ -162,59 +203,106 @@ mod tests {
     #[test]
     fn fields_omitted_from_protobuf_are_restored() {
         let sets = find("apps", "v1", "statefulsets").unwrap();
-        let set = json!({"metadata": {"name": "a"}, "spec": {"volumeClaimTemplates": [{"metadata": {"name": "data"}}]}});
+        let set = json!({
+            "metadata": {"name": "a"},
+            "spec": {"volumeClaimTemplates": [{"metadata": {"name": "data"}}]},
+        });
         let found = read(sets, "apps/v1", &set);
         assert_eq!(found["spec"]["volumeClaimTemplates"][0]["kind"], "PersistentVolumeClaim");
         assert_eq!(found["spec"]["podManagementPolicy"], "OrderedReady");
         let roles = find("rbac.authorization.k8s.io", "v1", "clusterroles").unwrap();
-        let found = read(roles, "rbac.authorization.k8s.io/v1", &json!({"metadata": {"name": "a"}}));
+        let found =
+            read(roles, "rbac.authorization.k8s.io/v1", &json!({"metadata": {"name": "a"}}));
         assert_eq!(found.get("rules"), Some(&Value::Null));
         let services = find("", "v1", "services").unwrap();
-        let found = read(services, "v1", &json!({"metadata": {"name": "a"}, "spec": {"clusterIP": "10.96.0.9"}}));
-        assert_eq!((&found["spec"]["clusterIPs"], &found["spec"]["ipFamilies"]), (&json!(["10.96.0.9"]), &json!(["IPv4"])));
+        let found = read(
+            services,
+            "v1",
+            &json!({"metadata": {"name": "a"}, "spec": {"clusterIP": "10.96.0.9"}}),
+        );
+        assert_eq!(
+            (&found["spec"]["clusterIPs"], &found["spec"]["ipFamilies"]),
+            (&json!(["10.96.0.9"]), &json!(["IPv4"]))
+        );
     }
 
     #[test]
     fn json_stored_by_another_server_is_defaulted() {
         let deployments = find("apps", "v1", "deployments").unwrap();
-        let stored = json!({"kind": "Deployment", "apiVersion": "apps/v1", "metadata": {"name": "a"}, "spec": {"replicas": 2}});
-        let found: Value = serde_json::from_slice(&deployments.to_native_form(format!("{stored}\n").into())).unwrap();
-        let spec = ["replicas", "progressDeadlineSeconds", "revisionHistoryLimit"].map(|field| found["spec"][field].as_i64());
+        let stored = json!({
+            "kind": "Deployment",
+            "apiVersion": "apps/v1",
+            "metadata": {"name": "a"},
+            "spec": {"replicas": 2},
+        });
+        let found: Value =
+            serde_json::from_slice(&deployments.to_native_form(format!("{stored}\n").into()))
+                .unwrap();
+        let spec = ["replicas", "progressDeadlineSeconds", "revisionHistoryLimit"]
+            .map(|field| found["spec"][field].as_i64());
         assert_eq!(spec, [Some(2), Some(600), Some(10)]);
     }
 
     #[test]
     fn old_pvc_gets_data_source_ref_from_data_source() {
         let claims = find("", "v1", "persistentvolumeclaims").unwrap();
-        let source = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "a"});
-        let found = read(claims, "v1", &json!({"metadata": {"name": "a"}, "spec": {"dataSource": source}}));
-        assert_eq!((&found["spec"]["dataSourceRef"], &found["spec"]["dataSource"]), (&source, &source));
+        let source =
+            json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "a"});
+        let found =
+            read(claims, "v1", &json!({"metadata": {"name": "a"}, "spec": {"dataSource": source}}));
+        assert_eq!(
+            (&found["spec"]["dataSourceRef"], &found["spec"]["dataSource"]),
+            (&source, &source)
+        );
     }
 
     #[test]
     fn converted_v1beta1_pdb_selects_the_same_pods() {
         let budgets = find("policy", "v1", "poddisruptionbudgets").unwrap();
-        let of_label = |operator: &str| json!({"matchExpressions": [{"key": EMPTY_SELECTOR_LABEL, "operator": operator}]});
+        let of_label = |operator: &str| {
+            json!({
+                "matchExpressions": [{"key": EMPTY_SELECTOR_LABEL, "operator": operator}],
+            })
+        };
         let of_app = json!({"matchLabels": {"app": "a"}});
-        let cases = [(json!({}), of_label("Exists")), (of_label("DoesNotExist"), json!({})), (of_app.clone(), of_app)];
+        let cases = [
+            (json!({}), of_label("Exists")),
+            (of_label("DoesNotExist"), json!({})),
+            (of_app.clone(), of_app),
+        ];
         for (selector, wanted) in cases {
-            let found = read(budgets, "policy/v1beta1", &json!({"metadata": {"name": "a"}, "spec": {"selector": selector}}));
-            assert_eq!((&found["apiVersion"], &found["spec"]["selector"]), (&json!("policy/v1"), &wanted));
+            let found = read(
+                budgets,
+                "policy/v1beta1",
+                &json!({"metadata": {"name": "a"}, "spec": {"selector": selector}}),
+            );
+            assert_eq!(
+                (&found["apiVersion"], &found["spec"]["selector"]),
+                (&json!("policy/v1"), &wanted)
+            );
         }
     }
 
     #[test]
     fn served_versions_are_converted_and_unreadable_values_are_unchanged() {
         let scalers = find("autoscaling", "v2", "horizontalpodautoscalers").unwrap();
-        let stored = json!({"kind": "HorizontalPodAutoscaler", "apiVersion": "autoscaling/v1", "metadata": {"name": "a"},
-            "spec": {"maxReplicas": 3, "targetCPUUtilizationPercentage": 50}});
-        let found: Value = serde_json::from_slice(&scalers.to_native_form(stored.to_string().into())).unwrap();
+        let stored = json!({
+            "kind": "HorizontalPodAutoscaler",
+            "apiVersion": "autoscaling/v1",
+            "metadata": {"name": "a"},
+            "spec": {"maxReplicas": 3, "targetCPUUtilizationPercentage": 50},
+        });
+        let found: Value =
+            serde_json::from_slice(&scalers.to_native_form(stored.to_string().into())).unwrap();
         assert_eq!(found["apiVersion"], "autoscaling/v2");
         assert_eq!(found["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], 50);
         let ingresses = find("networking.k8s.io", "v1", "ingresses").unwrap();
-        for unknown in
-            [&br#"{"kind":"Ingress","apiVersion":"networking.k8s.io/v1beta1","metadata":{}}"#[..], b"k8s\0\xff", b"null", b""]
-        {
+        for unknown in [
+            &br#"{"kind":"Ingress","apiVersion":"networking.k8s.io/v1beta1","metadata":{}}"#[..],
+            b"k8s\0\xff",
+            b"null",
+            b"",
+        ] {
             assert_eq!(ingresses.to_native_form(Bytes::from_static(unknown)), unknown);
         }
     }
@@ -222,7 +310,8 @@ mod tests {
     #[test]
     fn native_values_are_not_decoded() {
         let pods = find("", "v1", "pods").unwrap();
-        let own = Bytes::from_static(br#"{"kind":"Pod","apiVersion":"v1","metadata":{"name":"a"}}"#);
+        let own =
+            Bytes::from_static(br#"{"kind":"Pod","apiVersion":"v1","metadata":{"name":"a"}}"#);
         assert_eq!(pods.to_native_form(own.clone()).as_ptr(), own.as_ptr());
     }
 }

@@ -1,8 +1,9 @@
 //! The registry: one entry for each resource that the API serves.
 //!
-//! Discovery, OpenAPI, the router, the gRPC service and tables are all derived from this list. A new kind needs one line in
-//! `entries.rs`, a strategy in `kinds/` and its types in the schema table. Verbs, short names and categories match Kubernetes
-//! v1.36, and a test compares them with the v1.36 discovery documents.
+//! Discovery, OpenAPI, the router, the gRPC service and tables are all derived from this list. A
+//! new kind needs one line in `entries.rs`, a strategy in `kinds/` and its types in the schema
+//! table. Verbs, short names and categories match Kubernetes v1.36, and a test compares them with
+//! the v1.36 discovery documents.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -54,7 +55,8 @@ pub struct Resource {
     pub stored_as: ResourceKey,
     /// Conversion to and from the storage version. `None` if this is the storage version.
     pub conversion: Option<&'static dyn Conversion>,
-    /// Schema type of the objects. Resolved lazily, because not every process needs the schema table.
+    /// Schema type of the objects. Resolved lazily, because not every process needs the schema
+    /// table.
     pub(crate) type_: OnceLock<Option<&'static Type>>,
 }
 
@@ -64,7 +66,8 @@ impl fmt::Debug for Resource {
     }
 }
 
-/// A subresource, such as `status` or `exec`: a part of an object, or an action on it, that has its own URL path.
+/// A subresource, such as `status` or `exec`: a part of an object, or an action on it, that has its
+/// own URL path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subresource {
     /// Last segment of the path, such as `status`.
@@ -110,10 +113,13 @@ fn resource(entry: &entries::Entry) -> Resource {
 }
 
 /// Position of each resource by group, version and plural.
-static BY_PATH: LazyLock<HashMap<(&'static str, &'static str, &'static str), usize>> = LazyLock::new(|| {
-    let path = |(index, resource): (usize, &Resource)| ((resource.key.group, resource.key.version, resource.key.plural), index);
-    all().iter().enumerate().map(path).collect()
-});
+static BY_PATH: LazyLock<HashMap<(&'static str, &'static str, &'static str), usize>> =
+    LazyLock::new(|| {
+        let path = |(index, resource): (usize, &Resource)| {
+            ((resource.key.group, resource.key.version, resource.key.plural), index)
+        };
+        all().iter().enumerate().map(path).collect()
+    });
 
 /// Leaks the name, because the registry lives as long as the process.
 fn singular(key: &ResourceKey) -> &'static str {
@@ -143,7 +149,9 @@ pub fn find(group: &str, version: &str, plural: &str) -> Option<&'static Resourc
 #[must_use]
 pub fn find_kind(api_version: &str, kind: &str) -> Option<&'static Resource> {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-    all().iter().find(|resource| resource.key.kind == kind && resource.key.group == group && resource.key.version == version)
+    all().iter().find(|resource| {
+        resource.key.kind == kind && resource.key.group == group && resource.key.version == version
+    })
 }
 
 /// The resource with this key.
@@ -161,7 +169,8 @@ pub fn group_versions() -> Vec<(&'static str, &'static str)> {
 /// Returns the group versions of `resources` in order, without consecutive duplicates.
 #[must_use]
 pub fn group_versions_of(resources: &[&'static Resource]) -> Vec<(&'static str, &'static str)> {
-    let mut list: Vec<_> = resources.iter().map(|resource| (resource.key.group, resource.key.version)).collect();
+    let mut list: Vec<_> =
+        resources.iter().map(|resource| (resource.key.group, resource.key.version)).collect();
     list.dedup();
     list
 }
@@ -181,7 +190,8 @@ impl Resource {
         if let Some(served) = self.strategy.custom() {
             return served.decode(body, validation);
         }
-        let expected = Expected::of(self).ok_or_else(|| Status::internal_error("the kind has no schema"))?;
+        let expected =
+            Expected::of(self).ok_or_else(|| Status::internal_error("the kind has no schema"))?;
         decode::decode(body, expected, validation)
     }
 
@@ -191,7 +201,9 @@ impl Resource {
         if let Some(served) = self.strategy.custom() {
             return served.version().deprecation_warning.clone();
         }
-        let warning = DEPRECATED.iter().find(|(plural, _)| self.key.group.is_empty() && *plural == self.key.plural);
+        let warning = DEPRECATED
+            .iter()
+            .find(|(plural, _)| self.key.group.is_empty() && *plural == self.key.plural);
         warning.map(|(_, warning)| (*warning).to_owned())
     }
 
@@ -234,11 +246,14 @@ impl Resource {
         }
     }
 
-    /// Returns the decoder's messages for an object's unknown fields. Empty for custom resources, which are pruned instead.
+    /// Returns the decoder's messages for an object's unknown fields. Empty for custom resources,
+    /// which are pruned instead.
     #[must_use]
     pub fn unknown_fields(&self, object: &Value) -> Vec<String> {
         let type_ = self.type_().filter(|_| self.strategy.custom().is_none());
-        type_.map(|type_| decode::walk_value(object.clone(), type_, decode::Dialect::Json).1.strict).unwrap_or_default()
+        type_
+            .map(|type_| decode::walk_value(object.clone(), type_, decode::Dialect::Json).1.strict)
+            .unwrap_or_default()
     }
 
     /// Whether objects are persisted. Reviews and ComponentStatuses are computed per request.
@@ -280,29 +295,46 @@ impl Resource {
         }
     }
 
-    /// Maps a field selector path, other than name and namespace, to the storage version. Returns `None` if it is not selectable.
+    /// Maps a field selector path, other than name and namespace, to the storage version. Returns
+    /// `None` if it is not selectable.
     #[must_use]
     pub fn selectable_field(&self, path: &str) -> Option<String> {
         if let Some(served) = self.strategy.custom() {
-            return served.version().selectable_fields.iter().find(|(known, _)| known == path).map(|(known, _)| known.clone());
+            return served
+                .version()
+                .selectable_fields
+                .iter()
+                .find(|(known, _)| known == path)
+                .map(|(known, _)| known.clone());
         }
         let path = match self.conversion {
             Some(conversion) => conversion.stored_field(path)?,
             None => path,
         };
-        self.stored().strategy.selectable_fields().iter().find(|known| **known == path).map(|known| (*known).to_owned())
+        self.stored()
+            .strategy
+            .selectable_fields()
+            .iter()
+            .find(|known| **known == path)
+            .map(|known| (*known).to_owned())
     }
 
     /// Returns the group-qualified name, such as `pods` or `deployments.apps`.
     #[must_use]
     pub fn qualified(&self) -> String {
-        if self.key.group.is_empty() { self.key.plural.to_owned() } else { format!("{}.{}", self.key.plural, self.key.group) }
+        if self.key.group.is_empty() {
+            self.key.plural.to_owned()
+        } else {
+            format!("{}.{}", self.key.plural, self.key.group)
+        }
     }
 
     /// Kind of a list of objects.
     #[must_use]
     pub fn list_kind(&self) -> String {
-        if let Some(served) = self.strategy.custom().filter(|served| !served.definition.names.list_kind.is_empty()) {
+        if let Some(served) =
+            self.strategy.custom().filter(|served| !served.definition.names.list_kind.is_empty())
+        {
             return served.definition.names.list_kind.clone();
         }
         format!("{}List", self.key.kind)
@@ -316,7 +348,12 @@ impl Resource {
     /// Encodes an object of this resource as protobuf. Returns `None` for a custom resource.
     #[must_use]
     pub fn protobuf(&self, object: &Encoded) -> Option<Enveloped> {
-        protobuf::encode::object(&self.key.api_version(), self.key.kind, self.type_()?, &object.line())
+        protobuf::encode::object(
+            &self.key.api_version(),
+            self.key.kind,
+            self.type_()?,
+            &object.line(),
+        )
     }
 
     /// Type of the objects in the schema table; `None` for a custom resource.
@@ -327,7 +364,8 @@ impl Resource {
 }
 
 impl Subresource {
-    /// Type of the request and response bodies; `None` for a kind that the schema does not describe.
+    /// Type of the request and response bodies; `None` for a kind that the schema does not
+    /// describe.
     #[must_use]
     pub fn type_(&self, resource: &ResourceKey) -> Option<&'static Type> {
         let (group, version) = self.group_version.unwrap_or((resource.group, resource.version));
@@ -340,14 +378,27 @@ impl Expected<'static> {
     #[must_use]
     pub fn of(resource: &Resource) -> Option<Self> {
         let key = resource.key;
-        Some(Self { group: key.group, version: key.version, kind: key.kind, type_: resource.type_()?, is_registered })
+        Some(Self {
+            group: key.group,
+            version: key.version,
+            kind: key.kind,
+            type_: resource.type_()?,
+            is_registered,
+        })
     }
 
     /// The type accepted by a subresource's endpoint.
     #[must_use]
     pub fn of_subresource(resource: &Resource, part: &Subresource) -> Option<Self> {
-        let (group, version) = part.group_version.unwrap_or((resource.key.group, resource.key.version));
-        Some(Self { group, version, kind: part.kind, type_: part.type_(&resource.key)?, is_registered })
+        let (group, version) =
+            part.group_version.unwrap_or((resource.key.group, resource.key.version));
+        Some(Self {
+            group,
+            version,
+            kind: part.kind,
+            type_: part.type_(&resource.key)?,
+            is_registered,
+        })
     }
 }
 
@@ -366,7 +417,10 @@ mod tests {
     fn entries_are_found_by_path_and_by_kind() {
         for resource in all() {
             assert_eq!(of(&resource.key).unwrap().key, resource.key);
-            assert_eq!(find_kind(&resource.key.api_version(), resource.key.kind).unwrap().key, resource.key);
+            assert_eq!(
+                find_kind(&resource.key.api_version(), resource.key.kind).unwrap().key,
+                resource.key
+            );
         }
         assert!(find("apps", "v1", "pods").is_none());
     }
@@ -376,25 +430,46 @@ mod tests {
 
     /// Formats the discovery entry of a resource or subresource as one line.
     fn line(entry: &Value) -> String {
-        let words = |field: &str| entry[field].as_array().map_or_else(String::new, |list| Value::from(list.clone()).to_string());
-        let [name, kind, singular] = ["name", "kind", "singularName"].map(|field| entry[field].as_str().unwrap_or_default());
-        let [group, version] = ["group", "version"].map(|field| entry[field].as_str().unwrap_or_default());
+        let words = |field: &str| {
+            entry[field]
+                .as_array()
+                .map_or_else(String::new, |list| Value::from(list.clone()).to_string())
+        };
+        let [name, kind, singular] =
+            ["name", "kind", "singularName"].map(|field| entry[field].as_str().unwrap_or_default());
+        let [group, version] =
+            ["group", "version"].map(|field| entry[field].as_str().unwrap_or_default());
         let [verbs, short, categories] = ["verbs", "shortNames", "categories"].map(words);
-        format!("{name} {kind} {singular} {} {group}/{version} {verbs} {short} {categories}", entry["namespaced"])
+        format!(
+            "{name} {kind} {singular} {} {group}/{version} {verbs} {short} {categories}",
+            entry["namespaced"]
+        )
     }
 
-    /// Compares the entries with v1.36's discovery documents for every stable version, in both directions, so that kubectl
-    /// discovers the same resources.
+    /// Compares the entries with v1.36's discovery documents for every stable version, in both
+    /// directions, so that kubectl discovers the same resources.
     #[test]
     #[ignore = "needs the Kubernetes reference documents"]
     fn entries_match_the_kubernetes_reference() {
         for (group, version) in group_versions() {
-            let file = if group.is_empty() { "api__v1.json".to_owned() } else { format!("apis__{group}__{version}.json") };
+            let file = if group.is_empty() {
+                "api__v1.json".to_owned()
+            } else {
+                format!("apis__{group}__{version}.json")
+            };
             let theirs = reference::discovery(&file);
-            let ours = serde_json::to_value(crate::discovery::api_resource_list(&with_custom(&[]), group, version)).unwrap();
+            let ours = serde_json::to_value(crate::discovery::api_resource_list(
+                &with_custom(&[]),
+                group,
+                version,
+            ))
+            .unwrap();
             let lines = |document: &Value| -> Vec<String> {
-                let mut lines: Vec<_> = document["resources"].as_array().unwrap().iter().map(line).collect();
-                lines.retain(|line| !ABSENT.iter().any(|(absent, _)| line.starts_with(&format!("{absent} "))));
+                let mut lines: Vec<_> =
+                    document["resources"].as_array().unwrap().iter().map(line).collect();
+                lines.retain(|line| {
+                    !ABSENT.iter().any(|(absent, _)| line.starts_with(&format!("{absent} ")))
+                });
                 lines.sort();
                 lines
             };
@@ -408,14 +483,21 @@ mod tests {
         let theirs = reference::discovery("apis.json");
         let groups = theirs["groups"].as_array().unwrap().iter().flat_map(|group| {
             let name = group["name"].as_str().unwrap().to_owned();
-            group["versions"].as_array().unwrap().iter().map(move |entry| (name.clone(), entry["version"].as_str().unwrap()))
+            group["versions"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(move |entry| (name.clone(), entry["version"].as_str().unwrap()))
         });
         let stable: Vec<(String, String)> = groups
             .filter(|(_, version)| !version.contains("alpha") && !version.contains("beta"))
             .map(|(group, version)| (group, version.to_owned()))
             .collect();
-        let ours: Vec<_> =
-            group_versions().into_iter().skip(1).map(|(group, version)| (group.to_owned(), version.to_owned())).collect();
+        let ours: Vec<_> = group_versions()
+            .into_iter()
+            .skip(1)
+            .map(|(group, version)| (group.to_owned(), version.to_owned()))
+            .collect();
         assert_eq!(ours, stable);
     }
 
@@ -425,7 +507,10 @@ mod tests {
         let old = find("", "v1", "events").unwrap();
         assert_eq!((new.prefix.as_str(), new.stored().key), (old.prefix.as_str(), old.key));
         assert_eq!(new.selectable_field("regarding.kind"), Some("involvedObject.kind".to_owned()));
-        assert_eq!((new.selectable_field("involvedObject.kind"), old.selectable_field("regarding.kind")), (None, None));
+        assert_eq!(
+            (new.selectable_field("involvedObject.kind"), old.selectable_field("regarding.kind")),
+            (None, None)
+        );
         let v1 = find("autoscaling", "v1", "horizontalpodautoscalers").unwrap();
         assert_eq!(v1.stored().key.version, "v2");
     }

@@ -1,5 +1,5 @@
-//! Discovery priority of groups and versions. Clients resolve a short name to the first group that has it, and prefer the first
-//! version of a group.
+//! Discovery priority of groups and versions. Clients resolve a short name to the first group that
+//! has it, and prefer the first version of a group.
 
 /// Group priority, and version priority within the group. Higher sorts first.
 pub type Priority = (i64, i64);
@@ -38,7 +38,10 @@ const BUILT_IN: [(&str, &str, Priority); 23] = [
 
 #[must_use]
 pub fn of_built_in(group: &str, version: &str) -> Option<Priority> {
-    BUILT_IN.iter().find(|(known, own, _)| *known == group && *own == version).map(|(.., priority)| *priority)
+    BUILT_IN
+        .iter()
+        .find(|(known, own, _)| *known == group && *own == version)
+        .map(|(.., priority)| *priority)
 }
 
 /// The priority of any group version that this server serves.

@@ -1,9 +1,10 @@
 //! The key prefix and storage version of each resource.
 //!
-//! Several served resources can share one stored object: Events in the core group and in `events.k8s.io`, and
-//! HorizontalPodAutoscalers in v1 and v2. The store, the cache, validation and table columns use only the storage version. The
-//! other versions differ in how they are decoded, defaulted and presented. The key prefixes match kube-apiserver's, so that a
-//! cluster can migrate to Kontiki and back.
+//! Several served resources can share one stored object: Events in the core group and in
+//! `events.k8s.io`, and HorizontalPodAutoscalers in v1 and v2. The store, the cache, validation and
+//! table columns use only the storage version. The other versions differ in how they are decoded,
+//! defaulted and presented. The key prefixes match kube-apiserver's, so that a cluster can migrate
+//! to Kontiki and back.
 
 use crate::conversion::{self, Conversion};
 use crate::resources::{self, ResourceKey};
@@ -18,10 +19,13 @@ pub(super) struct Stored {
 /// Returns the storage version of a served resource.
 pub(super) fn of(key: &ResourceKey) -> Stored {
     match *key {
-        resources::EVENTS_V1 => Stored { key: resources::EVENTS, conversion: Some(&conversion::event::EventConversion) },
-        resources::HORIZONTAL_POD_AUTOSCALERS_V1 => {
-            Stored { key: resources::HORIZONTAL_POD_AUTOSCALERS, conversion: Some(&conversion::autoscaler::AutoscalerConversion) }
+        resources::EVENTS_V1 => {
+            Stored { key: resources::EVENTS, conversion: Some(&conversion::event::EventConversion) }
         }
+        resources::HORIZONTAL_POD_AUTOSCALERS_V1 => Stored {
+            key: resources::HORIZONTAL_POD_AUTOSCALERS,
+            conversion: Some(&conversion::autoscaler::AutoscalerConversion),
+        },
         key => Stored { key, conversion: None },
     }
 }
@@ -34,8 +38,11 @@ pub(super) fn prefix(key: &ResourceKey) -> String {
         ("", "nodes") => "minions",
         ("", "services") => "services/specs",
         ("networking.k8s.io", "ingresses") => "ingress",
-        // These groups are handled by separate servers within kube-apiserver, which include the group in their keys.
-        ("apiextensions.k8s.io" | "apiregistration.k8s.io", plural) => return format!("/registry/{}/{plural}/", key.group),
+        // These groups are handled by separate servers within kube-apiserver, which include the
+        // group in their keys.
+        ("apiextensions.k8s.io" | "apiregistration.k8s.io", plural) => {
+            return format!("/registry/{}/{plural}/", key.group);
+        }
         (_, plural) => plural,
     };
     format!("/registry/{name}/")
@@ -54,7 +61,10 @@ mod tests {
             (resources::ENDPOINTS, "/registry/services/endpoints/"),
             (resources::REPLICATION_CONTROLLERS, "/registry/controllers/"),
             (resources::INGRESSES, "/registry/ingress/"),
-            (resources::CUSTOM_RESOURCE_DEFINITIONS, "/registry/apiextensions.k8s.io/customresourcedefinitions/"),
+            (
+                resources::CUSTOM_RESOURCE_DEFINITIONS,
+                "/registry/apiextensions.k8s.io/customresourcedefinitions/",
+            ),
             (resources::API_SERVICES, "/registry/apiregistration.k8s.io/apiservices/"),
         ] {
             assert_eq!(prefix(&key), wanted);

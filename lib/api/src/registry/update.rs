@@ -1,4 +1,5 @@
-//! Per-kind storage behavior: whether an update can create an object or omit the resource version, and what a delete returns.
+//! Per-kind storage behavior: whether an update can create an object or omit the resource version,
+//! and what a delete returns.
 
 use super::Resource;
 

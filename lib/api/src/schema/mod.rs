@@ -1,8 +1,10 @@
-//! The schema table: every type of the served kinds, with its fields, their shapes and how lists merge.
+//! The schema table: every type of the served kinds, with its fields, their shapes and how lists
+//! merge.
 //!
-//! The data describes Kubernetes v1.36 and is stored in the `kubernetes-1.36` directory, with one file per package and one line
-//! per field. It is parsed on first use into a compact static table that drives unknown-field checks, pruning, strategic merge,
-//! protobuf and OpenAPI. This is the only place where the types are defined.
+//! The data describes Kubernetes v1.36 and is stored in the `kubernetes-1.36` directory, with one
+//! file per package and one line per field. It is parsed on first use into a compact static table
+//! that drives unknown-field checks, pruning, strategic merge, protobuf and OpenAPI. This is the
+//! only place where the types are defined.
 
 use std::sync::LazyLock;
 
@@ -73,9 +75,11 @@ pub struct Field {
     pub map_type: &'static str,
     /// Default as JSON text; empty for none.
     pub default: &'static str,
-    /// Comma-separated enum values of a string, or of the items of a list or map, with `_` for spaces. Empty if unrestricted.
+    /// Comma-separated enum values of a string, or of the items of a list or map, with `_` for
+    /// spaces. Empty if unrestricted.
     words: &'static str,
-    /// Protobuf field number, or a path of numbers through messages that JSON inlines. Empty if the field has none.
+    /// Protobuf field number, or a path of numbers through messages that JSON inlines. Empty if the
+    /// field has none.
     pub numbers: Vec<u32>,
     /// Whether the Go field is a pointer, so that zero differs from unset.
     pub pointer: bool,
@@ -92,21 +96,32 @@ pub struct Field {
 }
 
 impl Field {
-    /// Returns the `JSONSchemaProps` type if this is a union field of a CRD schema. Such a field holds either a schema or an
-    /// alternative, which is a list of schemas, a boolean or a list of strings.
+    /// Returns the `JSONSchemaProps` type if this is a union field of a CRD schema. Such a field
+    /// holds either a schema or an alternative, which is a list of schemas, a boolean or a list of
+    /// strings.
     #[must_use]
     pub fn objects(&self) -> Option<&'static Type> {
-        const SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
-        self.any.strip_prefix(SCHEMA).filter(|alternative| !alternative.is_empty()).and_then(|_| find(SCHEMA))
+        const SCHEMA: &str =
+            "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
+        self.any
+            .strip_prefix(SCHEMA)
+            .filter(|alternative| !alternative.is_empty())
+            .and_then(|_| find(SCHEMA))
     }
 
-    /// Returns the enum values of a string, or of the items of a list or map. Empty if unrestricted.
+    /// Returns the enum values of a string, or of the items of a list or map. Empty if
+    /// unrestricted.
     #[must_use]
     pub fn words(&self) -> Vec<String> {
-        if self.words.is_empty() { Vec::new() } else { self.words.split(',').map(|word| word.replace('_', " ")).collect() }
+        if self.words.is_empty() {
+            Vec::new()
+        } else {
+            self.words.split(',').map(|word| word.replace('_', " ")).collect()
+        }
     }
 
-    /// Returns the client-visible default. Falls back to an empty value for a string or struct that Kubernetes always serializes.
+    /// Returns the client-visible default. Falls back to an empty value for a string or struct that
+    /// Kubernetes always serializes.
     #[must_use]
     pub fn default_value(&self) -> Option<Value> {
         let is_text = self.always && self.shape == Shape::Scalar(Scalar::String);
@@ -161,7 +176,8 @@ impl Type {
     }
 }
 
-static SCHEMA: LazyLock<HashMap<&'static str, Type>> = LazyLock::new(|| TABLES.iter().flat_map(|table| parse(table)).collect());
+static SCHEMA: LazyLock<HashMap<&'static str, Type>> =
+    LazyLock::new(|| TABLES.iter().flat_map(|table| parse(table)).collect());
 
 /// Looks up a type by its full name.
 #[must_use]
@@ -180,7 +196,12 @@ pub fn type_name(group: &str, version: &str, kind: &str) -> String {
         "" => "api.core",
         "apiextensions.k8s.io" => "apiextensions-apiserver.pkg.apis.apiextensions",
         "apiregistration.k8s.io" => "kube-aggregator.pkg.apis.apiregistration",
-        other => return format!("io.k8s.api.{}.{version}.{kind}", other.split('.').next().unwrap_or(other)),
+        other => {
+            return format!(
+                "io.k8s.api.{}.{version}.{kind}",
+                other.split('.').next().unwrap_or(other)
+            );
+        }
     };
     format!("io.k8s.{package}.{version}.{kind}")
 }
@@ -213,13 +234,19 @@ fn parse(table: &'static str) -> impl Iterator<Item = (&'static str, Type)> {
     for owner in &mut types {
         owner.fields.sort_by_key(|field| field.name);
         owner.fields.shrink_to_fit();
-        owner.field_indexes = owner.fields.iter().enumerate().map(|(place, field)| (field.name, place)).collect();
-        owner.always = (0..owner.fields.len()).filter(|place| owner.fields[*place].always).collect();
+        owner.field_indexes =
+            owner.fields.iter().enumerate().map(|(place, field)| (field.name, place)).collect();
+        owner.always =
+            (0..owner.fields.len()).filter(|place| owner.fields[*place].always).collect();
     }
     types.into_iter().map(|owner| (owner.name, owner))
 }
 
-fn parse_field(name: &'static str, shape: &'static str, flags: impl Iterator<Item = &'static str>) -> Field {
+fn parse_field(
+    name: &'static str,
+    shape: &'static str,
+    flags: impl Iterator<Item = &'static str>,
+) -> Field {
     let mut field = Field {
         name,
         shape: parse_shape(shape),
@@ -252,7 +279,9 @@ fn parse_field(name: &'static str, shape: &'static str, flags: impl Iterator<Ite
             Some(("list", value)) => field.list_type = value,
             Some(("keys", value)) => field.list_keys = value.split(',').collect(),
             Some(("map", value)) => field.map_type = value,
-            Some(("n", value)) => field.numbers = value.split('.').filter_map(|number| number.parse().ok()).collect(),
+            Some(("n", value)) => {
+                field.numbers = value.split('.').filter_map(|number| number.parse().ok()).collect()
+            }
             Some(("pointer", _)) => field.pointer = true,
             Some(("enum", value)) => field.words = value,
             Some((_, value)) => field.default = value,

@@ -30,11 +30,13 @@ impl FieldSelector {
     /// Whether any term refers to a field other than name and namespace.
     #[must_use]
     pub fn looks_inside(&self) -> bool {
-        self.terms.iter().any(|term| !matches!(term.path.as_str(), "metadata.name" | "metadata.namespace"))
+        self.terms
+            .iter()
+            .any(|term| !matches!(term.path.as_str(), "metadata.name" | "metadata.namespace"))
     }
 
-    /// Parses the text form: `a=b,c!=d`. In values, `\` escapes `\`, `,` and `=`. The terms are sorted, so that webhook requests
-    /// do not depend on the client's ordering.
+    /// Parses the text form: `a=b,c!=d`. In values, `\` escapes `\`, `,` and `=`. The terms are
+    /// sorted, so that webhook requests do not depend on the client's ordering.
     ///
     /// # Errors
     /// Returns Kubernetes' error message if the selector is invalid.
@@ -48,7 +50,10 @@ impl FieldSelector {
                 return Err(format!("invalid selector: '{text}'; can't understand '{part}'"));
             };
             let equal = !rest.starts_with('!');
-            let value = ["!=", "==", "="].iter().find_map(|operator| rest.strip_prefix(operator)).unwrap_or_default();
+            let value = ["!=", "==", "="]
+                .iter()
+                .find_map(|operator| rest.strip_prefix(operator))
+                .unwrap_or_default();
             terms.push(FieldTerm { path: path.to_owned(), equal, value: unescape(value)? });
         }
         Ok(Self { terms })
@@ -62,7 +67,10 @@ impl FieldSelector {
     /// Returns the value that `path` must equal, if there is an equality term for it.
     #[must_use]
     pub fn required(&self, path: &str) -> Option<&str> {
-        self.terms.iter().find(|term| term.equal && term.path == path).map(|term| term.value.as_str())
+        self.terms
+            .iter()
+            .find(|term| term.equal && term.path == path)
+            .map(|term| term.value.as_str())
     }
 }
 
@@ -87,10 +95,17 @@ fn unescape(text: &str) -> Result<String, String> {
                 Some(escaped @ ('\\' | ',' | '=')) => escaped,
                 other => {
                     let sequence: String = [letter].into_iter().chain(other).collect();
-                    return Err(format!("invalid field selector: invalid escape sequence: {sequence}"));
+                    return Err(format!(
+                        "invalid field selector: invalid escape sequence: {sequence}"
+                    ));
                 }
             },
-            ',' | '=' => return Err(format!("invalid field selector: unescaped character in value: {}", u32::from(letter))),
+            ',' | '=' => {
+                return Err(format!(
+                    "invalid field selector: unescaped character in value: {}",
+                    u32::from(letter)
+                ));
+            }
             letter => letter,
         });
     }
@@ -114,8 +129,15 @@ mod tests {
     #[test]
     fn special_characters_in_values_must_be_escaped() {
         let selector = FieldSelector::parse(r"reason=a\,b\=c\\,type==Normal,,count!=").unwrap();
-        let texts: Vec<_> = selector.terms.iter().map(|term| (term.path.as_str(), term.equal, term.value.as_str())).collect();
-        assert_eq!(texts, [("count", false, ""), ("reason", true, r"a,b=c\"), ("type", true, "Normal")]);
+        let texts: Vec<_> = selector
+            .terms
+            .iter()
+            .map(|term| (term.path.as_str(), term.equal, term.value.as_str()))
+            .collect();
+        assert_eq!(
+            texts,
+            [("count", false, ""), ("reason", true, r"a,b=c\"), ("type", true, "Normal")]
+        );
         for (text, refusal) in [
             ("nonsense", "invalid selector: 'nonsense'; can't understand 'nonsense'"),
             ("a=b=c", "invalid field selector: unescaped character in value: 61"),

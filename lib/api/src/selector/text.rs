@@ -73,7 +73,10 @@ pub(super) fn parse(text: &str) -> Result<Vec<Requirement>, String> {
         other => return Err(other.instead_of("!, identifier, or 'end of string'")),
     }
     loop {
-        requirements.push(requirement(&mut tokens).map_err(|error| format!("unable to parse requirement: {error}"))?);
+        requirements.push(
+            requirement(&mut tokens)
+                .map_err(|error| format!("unable to parse requirement: {error}"))?,
+        );
         match tokens.next() {
             Token::End => return Ok(requirements),
             Token::Sign(",") if begins(tokens.peek()) => {}
@@ -156,7 +159,11 @@ fn several<'a>(tokens: &mut Tokens<'a>) -> Result<BTreeSet<&'a str>, String> {
 }
 
 fn check(path: &str, text: &str, errors: &[String]) -> Result<(), String> {
-    if errors.is_empty() { Ok(()) } else { Err(format!("{path}: Invalid value: {text:?}: {}", errors.join("; "))) }
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("{path}: Invalid value: {text:?}: {}", errors.join("; ")))
+    }
 }
 
 fn bound(text: &str) -> Result<i64, String> {
@@ -176,27 +183,33 @@ mod tests {
             ("a=b,,c", "found ',', expected: identifier after ','"),
             ("a=b,", "found '', expected: identifier after ','"),
             ("a=b c", "found 'c', expected: ',' or 'end of string'"),
-            ("a within (b)", "unable to parse requirement: found 'within', expected: in, notin, =, ==, !=, gt, lt"),
+            (
+                "a within (b)",
+                "unable to parse requirement: found 'within', expected: in, notin, =, ==, !=, gt, \
+                 lt",
+            ),
             ("a in b", "unable to parse requirement: found 'b' expected: '('"),
             ("a in (b", "unable to parse requirement: found '', expected: ',' or ')'"),
             (
                 "a<x",
-                "unable to parse requirement: values[0]: Invalid value: \"x\": for 'Gt', 'Lt' operators, the value must be an integer",
+                "unable to parse requirement: values[0]: Invalid value: \"x\": for 'Gt', 'Lt' \
+                 operators, the value must be an integer",
             ),
         ] {
             assert_eq!(parse(text).unwrap_err(), expected, "{text}");
         }
-        assert!(
-            parse("a=$")
-                .unwrap_err()
-                .starts_with("unable to parse requirement: values[0][a]: Invalid value: \"$\": a valid label")
-        );
+        assert!(parse("a=$").unwrap_err().starts_with(
+            "unable to parse requirement: values[0][a]: Invalid value: \"$\": a valid label"
+        ));
     }
 
     #[test]
     fn values_may_be_empty() {
         let values = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
-        assert_eq!(parse("x in (in,,a)").unwrap(), [Requirement::In("x".into(), values(&["", "a", "in"]))]);
+        assert_eq!(
+            parse("x in (in,,a)").unwrap(),
+            [Requirement::In("x".into(), values(&["", "a", "in"]))]
+        );
         assert_eq!(parse("x notin ()").unwrap(), [Requirement::NotIn("x".into(), values(&[""]))]);
         assert_eq!(parse("x=").unwrap(), [Requirement::In("x".into(), values(&[""]))]);
         assert_eq!(parse("").unwrap(), []);

@@ -1,8 +1,8 @@
 //! Tables and metadata-only lists of stored objects, as chunks that share the objects' bytes.
 //!
-//! Building a row requires decoding its object, so rows are cacheable and record how long they stay valid. Cells depend only on
-//! the object, the columns and the time. If a row has the same cells now and at a later time, it is valid for the whole interval,
-//! because ages only increase.
+//! Building a row requires decoding its object, so rows are cacheable and record how long they stay
+//! valid. Cells depend only on the object, the columns and the time. If a row has the same cells
+//! now and at a later time, it is valid for the whole interval, because ages only increase.
 
 use std::{ops::RangeInclusive, sync::Arc};
 
@@ -17,8 +17,8 @@ use crate::{
     resources::PARTIAL_LIST,
 };
 
-/// Candidate lifetimes of a cached row in seconds, ascending. Ages are printed in seconds, minutes, hours or days, so rows of
-/// older objects change less often.
+/// Candidate lifetimes of a cached row in seconds, ascending. Ages are printed in seconds, minutes,
+/// hours or days, so rows of older objects change less often.
 const ROW_LIFETIMES: [i64; 3] = [10, 120, 3600];
 
 /// A pre-encoded, cacheable table row.
@@ -35,7 +35,8 @@ pub struct Row {
     columns: u32,
 }
 
-/// Returns a number that changes whenever a kind's columns do, which can happen for custom resources.
+/// Returns a number that changes whenever a kind's columns do, which can happen for custom
+/// resources.
 fn columns_serial(resource: &Resource) -> u32 {
     resource.strategy.custom().map_or(0, |served| served.version().serial)
 }
@@ -55,7 +56,9 @@ impl Row {
         let bare = row(resource, &object, now, IncludeObject::None, "");
         let stays = |life: &i64| {
             let later = now.checked_add(SignedDuration::from_secs(*life));
-            later.is_ok_and(|later| bare["cells"].as_array() == Some(&strategy.cells(&object, later)))
+            later.is_ok_and(|later| {
+                bare["cells"].as_array() == Some(&strategy.cells(&object, later))
+            })
         };
         let life = ROW_LIFETIMES.into_iter().take_while(stays).last().unwrap_or(0);
         let written = serde_json::to_vec(&bare).unwrap_or_default();
@@ -68,7 +71,8 @@ impl Row {
         }
     }
 
-    /// Whether the cached row is still valid: [`Row::of`] would build the same row from the same object.
+    /// Whether the cached row is still valid: [`Row::of`] would build the same row from the same
+    /// object.
     #[must_use]
     pub fn is_true(&self, resource: &Resource, now: Timestamp) -> bool {
         self.seconds.contains(&now.as_second()) && self.columns == columns_serial(resource)
@@ -96,10 +100,16 @@ pub fn table_chunks<'a>(
         match include {
             IncludeObject::None => chunks.push(Chunk::text("null")),
             IncludeObject::Metadata => {
-                chunks.extend(partial.iter().cloned().chain([row.metadata.clone(), Chunk::text("}")]));
+                chunks.extend(
+                    partial.iter().cloned().chain([row.metadata.clone(), Chunk::text("}")]),
+                );
             }
-            IncludeObject::Object if resource.conversion.is_none() => chunks.push(Chunk::object(item, 0)),
-            IncludeObject::Object => chunks.push(Bytes::from(resource.to_served(item.value()).to_string()).into()),
+            IncludeObject::Object if resource.conversion.is_none() => {
+                chunks.push(Chunk::object(item, 0))
+            }
+            IncludeObject::Object => {
+                chunks.push(Bytes::from(resource.to_served(item.value()).to_string()).into())
+            }
         }
     })
 }
@@ -112,8 +122,12 @@ pub fn partial_chunks<'a>(
 ) -> Vec<Chunk> {
     let metadata = Value::from(metadata);
     let partial = partial_head(group_version);
-    let head = format!(r#"{{"kind":"{PARTIAL_LIST}","apiVersion":"{group_version}","metadata":{metadata},"items":["#);
-    joined(head, items, |chunks, item| chunks.extend(partial.iter().cloned().chain([Chunk::metadata(item)])))
+    let head = format!(
+        r#"{{"kind":"{PARTIAL_LIST}","apiVersion":"{group_version}","metadata":{metadata},"items":["#
+    );
+    joined(head, items, |chunks, item| {
+        chunks.extend(partial.iter().cloned().chain([Chunk::metadata(item)]))
+    })
 }
 
 /// Encodes a `PartialObjectMetadata` as JSON.
@@ -123,16 +137,20 @@ pub fn partial_json(object: &Encoded, group_version: &str) -> Bytes {
     Chunk::join(&[kind, version, Chunk::metadata(object), Chunk::text("}")])
 }
 
-/// Returns the JSON that precedes the metadata in a `PartialObjectMetadata`. The long chunk is shared by all responses, so that
-/// identical responses can be detected.
+/// Returns the JSON that precedes the metadata in a `PartialObjectMetadata`. The long chunk is
+/// shared by all responses, so that identical responses can be detected.
 fn partial_head(group_version: &str) -> [Chunk; 2] {
     const KIND: &str = r#"{"kind":"PartialObjectMetadata","apiVersion":""#;
     [Chunk::text(KIND), Bytes::from(format!(r#"{group_version}","metadata":"#)).into()]
 }
 
-/// Builds a JSON object whose last member is an array of objects. `head` is everything before the first item. `write` omits each
-/// item's closing brace.
-fn joined<T>(head: String, items: impl IntoIterator<Item = T>, write: impl Fn(&mut Vec<Chunk>, T)) -> Vec<Chunk> {
+/// Builds a JSON object whose last member is an array of objects. `head` is everything before the
+/// first item. `write` omits each item's closing brace.
+fn joined<T>(
+    head: String,
+    items: impl IntoIterator<Item = T>,
+    write: impl Fn(&mut Vec<Chunk>, T),
+) -> Vec<Chunk> {
     let mut chunks = vec![Chunk::from(Bytes::from(head))];
     for item in items {
         write(&mut chunks, item);
@@ -161,13 +179,25 @@ mod tests {
     fn tables_from_encoded_objects_match_tables_from_decoded_objects() {
         let schemas = registry::of(&resources::FLOW_SCHEMAS).unwrap();
         let named = |name: &str, rank: i64| {
-            let metadata = json!({"name": name, "managedFields": [{"manager": "m"}], "annotations": {"a": "}\""}});
-            Encoded::from_value(&json!({"kind": "FlowSchema", "metadata": metadata, "spec": {"matchingPrecedence": rank}}), 7)
-                .unwrap()
+            let metadata = json!({
+                "name": name,
+                "managedFields": [{"manager": "m"}],
+                "annotations": {"a": "}\""},
+            });
+            Encoded::from_value(
+                &json!({
+                    "kind": "FlowSchema",
+                    "metadata": metadata,
+                    "spec": {"matchingPrecedence": rank},
+                }),
+                7,
+            )
+            .unwrap()
         };
         let objects = [named("a", 9000), named("b", 1)];
         let now = Timestamp::UNIX_EPOCH;
-        let read = |chunks: &[Chunk]| serde_json::from_slice::<Value>(&Chunk::join(chunks)).unwrap();
+        let read =
+            |chunks: &[Chunk]| serde_json::from_slice::<Value>(&Chunk::join(chunks)).unwrap();
         for some in [&objects[..0], &objects] {
             let values: Vec<_> = some.iter().map(Encoded::value).collect();
             for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {
@@ -175,16 +205,32 @@ mod tests {
                 let rows = some.iter().map(|item| (item, Arc::new(Row::of(schemas, item, now))));
                 assert_eq!(read(&table_chunks(schemas, "v1", Map::new(), rows, include)), expected);
             }
-            let expected: Value = values.iter().map(|value| partial_object_metadata(value, "v1")).collect();
+            let expected: Value =
+                values.iter().map(|value| partial_object_metadata(value, "v1")).collect();
             assert_eq!(read(&partial_chunks("v1", Map::new(), some.iter()))["items"], expected);
         }
-        assert_eq!(read(&[partial_json(&objects[0], "v1").into()]), partial_object_metadata(&objects[0].value(), "v1"));
+        assert_eq!(
+            read(&[partial_json(&objects[0], "v1").into()]),
+            partial_object_metadata(&objects[0].value(), "v1")
+        );
     }
 
     fn pod_row(second: i64) -> Row {
-        let pod = json!({"kind": "Pod", "metadata": {"name": "a", "creationTimestamp": "1970-01-01T00:00:00Z"}, "status": {
-            "containerStatuses": [{"restartCount": 1, "lastState": {"terminated": {"finishedAt": "1970-01-01T01:00:07Z"}}}]}});
-        Row::of(pods(), &Encoded::from_value(&pod, 1).unwrap(), Timestamp::from_second(second).unwrap())
+        let pod = json!({
+            "kind": "Pod",
+            "metadata": {"name": "a", "creationTimestamp": "1970-01-01T00:00:00Z"},
+            "status": {
+                "containerStatuses": [{
+                    "restartCount": 1,
+                    "lastState": {"terminated": {"finishedAt": "1970-01-01T01:00:07Z"}},
+                }],
+            },
+        });
+        Row::of(
+            pods(),
+            &Encoded::from_value(&pod, 1).unwrap(),
+            Timestamp::from_second(second).unwrap(),
+        )
     }
 
     fn pods() -> &'static Resource {

@@ -1,5 +1,5 @@
-//! Checks of literals: heterogeneous lists and maps, and strings that are invalid durations, timestamps, regular expressions or
-//! format strings.
+//! Checks of literals: heterogeneous lists and maps, and strings that are invalid durations,
+//! timestamps, regular expressions or format strings.
 
 use super::{Parts, address, assignability::closed};
 use crate::{
@@ -11,7 +11,8 @@ use crate::{
     value::Value,
 };
 
-/// Appends the literal errors in an expression to `issues`. `parts` holds the types of its subexpressions.
+/// Appends the literal errors in an expression to `issues`. `parts` holds the types of its
+/// subexpressions.
 pub fn check(expression: &Expr, parts: &Parts, issues: &mut Vec<Issue>) {
     Literals { parts, issues }.visit(expression, false);
 }
@@ -21,12 +22,16 @@ struct Literals<'a> {
     issues: &'a mut Vec<Issue>,
 }
 
-/// Whether values of the two types may appear in the same list or map literal. An unbound type matches any type.
+/// Whether values of the two types may appear in the same list or map literal. An unbound type
+/// matches any type.
 fn agree(one: &Type, other: &Type) -> bool {
     match (one, other) {
         (Type::Parameter(_), _) | (_, Type::Parameter(_)) => true,
-        (Type::List(one, _), Type::List(other, _)) | (Type::Optional(one), Type::Optional(other)) => agree(one, other),
-        (Type::Map(key, value), Type::Map(other_key, other_value)) => agree(key, other_key) && agree(value, other_value),
+        (Type::List(one, _), Type::List(other, _))
+        | (Type::Optional(one), Type::Optional(other)) => agree(one, other),
+        (Type::Map(key, value), Type::Map(other_key, other_value)) => {
+            agree(key, other_key) && agree(value, other_value)
+        }
         (one, other) => one == other,
     }
 }
@@ -49,22 +54,36 @@ impl<'a> Literals<'a> {
             Kind::List(items) if !is_shown => {
                 let other = items.iter().skip(1).find_map(|(item, optional)| {
                     let (first, is_first_optional) = items.first()?;
-                    self.other_type(item, self.element(first, *is_first_optional), self.element(item, *optional))
+                    self.other_type(
+                        item,
+                        self.element(first, *is_first_optional),
+                        self.element(item, *optional),
+                    )
                 });
                 self.issues.extend(other);
             }
             Kind::Map(entries) if !is_shown => {
                 for (key, value, optional) in entries.iter().skip(1) {
-                    let Some((first_key, first, is_first_optional)) = entries.first() else { continue };
-                    let other_key = self.other_type(key, self.type_of(first_key), self.type_of(key));
-                    let other = self.other_type(value, self.element(first, *is_first_optional), self.element(value, *optional));
+                    let Some((first_key, first, is_first_optional)) = entries.first() else {
+                        continue;
+                    };
+                    let other_key =
+                        self.other_type(key, self.type_of(first_key), self.type_of(key));
+                    let other = self.other_type(
+                        value,
+                        self.element(first, *is_first_optional),
+                        self.element(value, *optional),
+                    );
                     self.issues.extend(other_key.into_iter().chain(other));
                 }
             }
-            Kind::Call { target, function, arguments } => self.call(expression.at, target.as_deref(), function, arguments),
+            Kind::Call { target, function, arguments } => {
+                self.call(expression.at, target.as_deref(), function, arguments)
+            }
             _ => {}
         }
-        let is_shown = is_shown || matches!(&expression.kind, Kind::Call { function, .. } if function == "format");
+        let is_shown = is_shown
+            || matches!(&expression.kind, Kind::Call { function, .. } if function == "format");
         expression.kind.any_part(&mut |part| {
             self.visit(part, is_shown);
             false
@@ -80,11 +99,16 @@ impl<'a> Literals<'a> {
         let Some(argument) = arguments.first() else { return };
         let is_wrong = match (function, &argument.kind) {
             ("duration" | "timestamp", Kind::Literal(value)) => {
-                convert::call(function, None, std::slice::from_ref(value)).is_some_and(|made| made.is_err())
+                convert::call(function, None, std::slice::from_ref(value))
+                    .is_some_and(|made| made.is_err())
             }
-            ("matches", Kind::Literal(Value::String(pattern))) => compile_expression(pattern).is_err(),
+            ("matches", Kind::Literal(Value::String(pattern))) => {
+                compile_expression(pattern).is_err()
+            }
             ("format", Kind::List(values)) => {
-                if let Some(Kind::Literal(Value::String(template))) = target.map(|target| &target.kind) {
+                if let Some(Kind::Literal(Value::String(template))) =
+                    target.map(|target| &target.kind)
+                {
                     let wrong = self.template(at, template, values);
                     self.issues.extend(wrong);
                 }
@@ -93,7 +117,8 @@ impl<'a> Literals<'a> {
             _ => false,
         };
         if is_wrong {
-            self.issues.push(Issue { at: argument.at, message: format!("invalid {function} argument") });
+            self.issues
+                .push(Issue { at: argument.at, message: format!("invalid {function} argument") });
         }
     }
 
@@ -113,7 +138,12 @@ impl<'a> Literals<'a> {
             }
         }
         let seen = values.len() - left.len();
-        let message = || format!("too many arguments supplied to string.format (expected {seen}, got {})", values.len());
+        let message = || {
+            format!(
+                "too many arguments supplied to string.format (expected {seen}, got {})",
+                values.len()
+            )
+        };
         (seen < values.len()).then(|| Issue { at, message: message() })
     }
 
@@ -124,9 +154,9 @@ impl<'a> Literals<'a> {
         }
         match &value.kind {
             Kind::List(items) => items.iter().find_map(|(item, _)| self.unfit(clause, item)),
-            Kind::Map(entries) => {
-                entries.iter().find_map(|(key, value, _)| self.unfit(clause, key).or_else(|| self.unfit(clause, value)))
-            }
+            Kind::Map(entries) => entries.iter().find_map(|(key, value, _)| {
+                self.unfit(clause, key).or_else(|| self.unfit(clause, value))
+            }),
             _ => None,
         }
     }

@@ -1,7 +1,8 @@
 //! The type checker.
 //!
-//! Takes an expression and the types of its variables and object fields. Returns its type, or errors with the messages of
-//! cel-go's checker. Values of type `dyn` are checked during evaluation.
+//! Takes an expression and the types of its variables and object fields. Returns its type, or
+//! errors with the messages of cel-go's checker. Values of type `dyn` are checked during
+//! evaluation.
 
 mod assignability;
 mod literals;
@@ -20,7 +21,8 @@ use crate::{
 };
 use assignability::{OPEN, closed, general, is_assignable, result_type};
 
-/// The typed zero that each `sum()` call returns for an empty list, by node address. An empty list has no item type at run time.
+/// The typed zero that each `sum()` call returns for an empty list, by node address. An empty list
+/// has no item type at run time.
 pub type Zeros = HashMap<usize, Value>;
 
 /// Types of subexpressions, by node address.
@@ -41,15 +43,29 @@ impl Checked {
     }
 }
 
-pub fn check(expression: &Expr, variables: &[(String, Type)], types: &dyn Types) -> Result<Checked, Vec<Issue>> {
-    let mut checker = Checker { scope: variables.to_vec(), parts: Parts::new(), zeros: Zeros::new(), types, issues: Vec::new() };
+pub fn check(
+    expression: &Expr,
+    variables: &[(String, Type)],
+    types: &dyn Types,
+) -> Result<Checked, Vec<Issue>> {
+    let mut checker = Checker {
+        scope: variables.to_vec(),
+        parts: Parts::new(),
+        zeros: Zeros::new(),
+        types,
+        issues: Vec::new(),
+    };
     let type_ = closed(&checker.type_of(expression));
     let mut issues = checker.issues;
     // Literals are checked only if there are no type errors.
     if issues.is_empty() {
         literals::check(expression, &checker.parts, &mut issues);
     }
-    if issues.is_empty() { Ok(Checked { type_, zeros: checker.zeros, parts: checker.parts }) } else { Err(issues) }
+    if issues.is_empty() {
+        Ok(Checked { type_, zeros: checker.zeros, parts: checker.parts })
+    } else {
+        Err(issues)
+    }
 }
 
 /// Returns a node's memory address, which identifies it for the lifetime of the tree.
@@ -89,7 +105,11 @@ impl Checker<'_> {
                 _ => 1,
             }
         }
-        if nodes(&type_) <= NODES_MAX { type_ } else { self.issue(at, "the expression's type is too complex".to_owned()) }
+        if nodes(&type_) <= NODES_MAX {
+            type_
+        } else {
+            self.issue(at, "the expression's type is too complex".to_owned())
+        }
     }
 
     fn issue(&mut self, at: usize, message: String) -> Type {
@@ -102,7 +122,12 @@ impl Checker<'_> {
     }
 
     fn variable(&self, name: &str) -> Option<Type> {
-        let declared = self.scope.iter().rev().find(|(known, _)| known == name).map(|(_, type_)| type_.clone());
+        let declared = self
+            .scope
+            .iter()
+            .rev()
+            .find(|(known, _)| known == name)
+            .map(|(_, type_)| type_.clone());
         declared.or_else(|| types::is_name(name).then_some(Type::Type))
     }
 
@@ -127,14 +152,21 @@ impl Checker<'_> {
             Kind::Literal(value) => literal(value),
             Kind::Ident(name) => match self.variable(name) {
                 Some(type_) => type_,
-                None => self.issue(expression.at, format!("undeclared reference to '{name}' (in container '')")),
+                None => self.issue(
+                    expression.at,
+                    format!("undeclared reference to '{name}' (in container '')"),
+                ),
             },
-            Kind::Select { operand, field, test, optional } => self.select(expression, operand, field, *test, *optional),
+            Kind::Select { operand, field, test, optional } => {
+                self.select(expression, operand, field, *test, *optional)
+            }
             Kind::Index { operand, index, optional } => {
                 let found = [self.type_of(operand), self.type_of(index)];
                 self.value_of(expression.at, if *optional { "_[?_]" } else { "_[_]" }, None, &found)
             }
-            Kind::Call { target, function, arguments } => self.call(expression.at, target.as_deref(), function, arguments),
+            Kind::Call { target, function, arguments } => {
+                self.call(expression.at, target.as_deref(), function, arguments)
+            }
             Kind::List(items) => {
                 let mut all = None;
                 for (item, optional) in items {
@@ -162,7 +194,12 @@ impl Checker<'_> {
                 let inner = self.value_of(expression.at, "value", Some(&operand), &[]);
                 let body = self.scoped(vec![(name.clone(), inner)], body);
                 let made = if *flat { body } else { Type::Optional(body.into()) };
-                self.value_of(expression.at, "_?_:_", None, &[Type::Bool, made, Type::Optional(OPEN.into())])
+                self.value_of(
+                    expression.at,
+                    "_?_:_",
+                    None,
+                    &[Type::Bool, made, Type::Optional(OPEN.into())],
+                )
             }
         }
     }
@@ -175,7 +212,8 @@ impl Checker<'_> {
         type_
     }
 
-    /// Returns the type of an element of a list, map or object literal, unwrapping an optional (`?x`) element.
+    /// Returns the type of an element of a list, map or object literal, unwrapping an optional
+    /// (`?x`) element.
     fn element(&mut self, expression: &Expr, optional: bool) -> Type {
         match (self.type_of(expression), optional) {
             (Type::Optional(inner), true) => inner.as_ref().clone(),
@@ -188,7 +226,14 @@ impl Checker<'_> {
         }
     }
 
-    fn select(&mut self, expression: &Expr, operand: &Expr, field: &str, test: bool, optional: bool) -> Type {
+    fn select(
+        &mut self,
+        expression: &Expr,
+        operand: &Expr,
+        field: &str,
+        test: bool,
+        optional: bool,
+    ) -> Type {
         // A variable may itself have a qualified name.
         if let Some(type_) = qualified_name(expression).and_then(|name| self.variable(&name)) {
             return type_;
@@ -204,7 +249,10 @@ impl Checker<'_> {
                 Some(type_) => type_,
                 None => self.issue(expression.at, format!("undefined field '{field}'")),
             },
-            other => self.issue(expression.at, format!("type '{}' does not support field selection", closed(other))),
+            other => self.issue(
+                expression.at,
+                format!("type '{}' does not support field selection", closed(other)),
+            ),
         };
         match (test, optional) {
             (true, _) => Type::Bool,
@@ -228,7 +276,10 @@ impl Checker<'_> {
                     let found = closed(&found);
                     self.issue(
                         value.at,
-                        format!("expected type of field '{field}' is '{wanted}' but provided type is '{found}'"),
+                        format!(
+                            "expected type of field '{field}' is '{wanted}' but provided type is \
+                             '{found}'"
+                        ),
                     );
                 }
                 _ => {}
@@ -245,7 +296,8 @@ impl Checker<'_> {
             Type::Map(key, value) => (key.as_ref().clone(), value.as_ref().clone()),
             other => {
                 let message = format!(
-                    "expression of type '{}' cannot be range of a comprehension (must be list, map, or dynamic)",
+                    "expression of type '{}' cannot be range of a comprehension (must be list, \
+                     map, or dynamic)",
                     closed(other)
                 );
                 return self.issue(one.range.at, message);
@@ -253,7 +305,10 @@ impl Checker<'_> {
         };
         let variables = match &one.second {
             Some(second) => vec![(one.first.clone(), key.clone()), (second.clone(), item)],
-            None => vec![(one.first.clone(), if matches!(range, Type::Map(..)) { key.clone() } else { item })],
+            None => vec![(
+                one.first.clone(),
+                if matches!(range, Type::Map(..)) { key.clone() } else { item },
+            )],
         };
         let single = variables[0].1.clone();
         let filter = one.filter.as_ref().map(|filter| self.scoped(variables.clone(), filter));
@@ -274,12 +329,28 @@ impl Checker<'_> {
                 return self.value_of(at, "_?_:_", None, &[body, found.clone(), found]);
             }
             LoopKind::SortBy if assignability::is_sortable(&body) => return range,
-            LoopKind::SortBy => return self.no_overload(at, "@sortByAssociatedKeys", Some(&range), &[Type::list(body)]),
+            LoopKind::SortBy => {
+                return self.no_overload(
+                    at,
+                    "@sortByAssociatedKeys",
+                    Some(&range),
+                    &[Type::list(body)],
+                );
+            }
             LoopKind::Map => Type::list(body),
             LoopKind::TransformMap => Type::Map(key.into(), body.into()),
-            LoopKind::TransformMapEntry if is_assignable(&Type::Map(OPEN.into(), OPEN.into()), &body) => body,
+            LoopKind::TransformMapEntry
+                if is_assignable(&Type::Map(OPEN.into(), OPEN.into()), &body) =>
+            {
+                body
+            }
             LoopKind::TransformMapEntry => {
-                return self.no_overload(at, "cel.@mapInsert", None, &[Type::Map(OPEN.into(), OPEN.into()), body]);
+                return self.no_overload(
+                    at,
+                    "cel.@mapInsert",
+                    None,
+                    &[Type::Map(OPEN.into(), OPEN.into()), body],
+                );
             }
         };
         match filter {
@@ -288,9 +359,16 @@ impl Checker<'_> {
         }
     }
 
-    fn call(&mut self, at: usize, target: Option<&Expr>, function: &str, arguments: &[Expr]) -> Type {
+    fn call(
+        &mut self,
+        at: usize,
+        target: Option<&Expr>,
+        function: &str,
+        arguments: &[Expr],
+    ) -> Type {
         if let Some(target) = target
-            && let Some(qualified) = qualified_name(target).map(|prefix| format!("{prefix}.{function}"))
+            && let Some(qualified) =
+                qualified_name(target).map(|prefix| format!("{prefix}.{function}"))
             && signatures::is_global(&qualified)
         {
             return self.call(at, None, &qualified, arguments);
@@ -298,7 +376,9 @@ impl Checker<'_> {
         let found: Vec<Type> = arguments.iter().map(|argument| self.type_of(argument)).collect();
         let receiver = target.map(|target| self.type_of(target));
         if matches!(function, "_&&_" | "_||_") {
-            for (argument, found) in arguments.iter().zip(&found).filter(|(_, found)| !is_assignable(&Type::Bool, found)) {
+            for (argument, found) in
+                arguments.iter().zip(&found).filter(|(_, found)| !is_assignable(&Type::Bool, found))
+            {
                 self.mismatch(argument.at, &Type::Bool, found);
             }
             return Type::Bool;
@@ -307,20 +387,39 @@ impl Checker<'_> {
     }
 
     /// Returns the result type of a call. Records an issue if no function or overload matches.
-    fn value_of(&mut self, at: usize, function: &str, receiver: Option<&Type>, found: &[Type]) -> Type {
+    fn value_of(
+        &mut self,
+        at: usize,
+        function: &str,
+        receiver: Option<&Type>,
+        found: &[Type],
+    ) -> Type {
         match result_type(function, receiver, found) {
             Some(type_) => type_,
-            None if assignability::is_known(function) => self.no_overload(at, function, receiver, found),
-            None => self.issue(at, format!("undeclared reference to '{function}' (in container '')")),
+            None if assignability::is_known(function) => {
+                self.no_overload(at, function, receiver, found)
+            }
+            None => {
+                self.issue(at, format!("undeclared reference to '{function}' (in container '')"))
+            }
         }
     }
 
-    fn no_overload(&mut self, at: usize, function: &str, receiver: Option<&Type>, found: &[Type]) -> Type {
+    fn no_overload(
+        &mut self,
+        at: usize,
+        function: &str,
+        receiver: Option<&Type>,
+        found: &[Type],
+    ) -> Type {
         let arguments = match receiver {
             Some(receiver) => format!("{}.({})", closed(receiver), listed(found)),
             None => format!("({})", listed(found)),
         };
-        self.issue(at, format!("found no matching overload for '{function}' applied to '{arguments}'"))
+        self.issue(
+            at,
+            format!("found no matching overload for '{function}' applied to '{arguments}'"),
+        )
     }
 }
 
@@ -347,36 +446,72 @@ mod tests {
     fn compile(source: &str) -> Result<Type, String> {
         let mut types = TypeTable::default();
         types.insert("o", [("a".to_owned(), Type::Int)].into());
-        let environment = Environment::new(Arc::new(types)).with("o", Type::object("o")).with("d", Type::Dyn);
-        Program::compile(source, &environment).map(|program| program.type_().clone()).map_err(|issues| issues.to_string())
+        let environment =
+            Environment::new(Arc::new(types)).with("o", Type::object("o")).with("d", Type::Dyn);
+        Program::compile(source, &environment)
+            .map(|program| program.type_().clone())
+            .map_err(|issues| issues.to_string())
     }
 
     #[test]
     fn error_positions_and_messages_match_cel_go() {
         for (source, at, message) in [
-            ("'a'.startsWith(1)", 15, "found no matching overload for 'startsWith' applied to 'string.(int)'"),
+            (
+                "'a'.startsWith(1)",
+                15,
+                "found no matching overload for 'startsWith' applied to 'string.(int)'",
+            ),
             ("size(1)", 5, "found no matching overload for 'size' applied to '(int)'"),
             ("nothing(1)", 8, "undeclared reference to 'nothing' (in container '')"),
             ("has(o.b)", 4, "undefined field 'b'"),
             ("true && 1", 9, "expected type 'bool' but found 'int'"),
             ("1 == 1.0", 3, "found no matching overload for '_==_' applied to '(int, double)'"),
-            ("o.all(x, true)", 1, "expression of type 'o' cannot be range of a comprehension (must be list, map, or dynamic)"),
-            ("[1].filter(x, x)", 11, "found no matching overload for '_?_:_' applied to '(int, list(int), list(int))'"),
+            (
+                "o.all(x, true)",
+                1,
+                "expression of type 'o' cannot be range of a comprehension (must be list, map, or \
+                 dynamic)",
+            ),
+            (
+                "[1].filter(x, x)",
+                11,
+                "found no matching overload for '_?_:_' applied to '(int, list(int), list(int))'",
+            ),
             ("o['a']", 2, "found no matching overload for '_[_]' applied to '(o, string)'"),
-            ("['a'].sum()", 10, "found no matching overload for 'sum' applied to 'list(string).()'"),
+            (
+                "['a'].sum()",
+                10,
+                "found no matching overload for 'sum' applied to 'list(string).()'",
+            ),
             ("[1, 'a', 2.0]", 5, "expected type 'int' but found 'string'"),
             ("[1, d]", 5, "expected type 'int' but found 'dyn'"),
             ("{'a': 1, 'b': 'c'}", 15, "expected type 'int' but found 'string'"),
             ("timestamp('today')", 11, "invalid timestamp argument"),
             ("timestamp('2026-01-02 03:04:05Z')", 11, "invalid timestamp argument"),
             ("'a'.matches('(')", 13, "invalid matches argument"),
-            ("'%d'.format(['a'])", 14, "error during formatting: decimal clause can only be used on integers, was given string"),
-            ("'%s'.format(['a', 1])", 12, "too many arguments supplied to string.format (expected 1, got 2)"),
+            (
+                "'%d'.format(['a'])",
+                14,
+                "error during formatting: decimal clause can only be used on integers, was given \
+                 string",
+            ),
+            (
+                "'%s'.format(['a', 1])",
+                12,
+                "too many arguments supplied to string.format (expected 1, got 2)",
+            ),
             ("'%s%s'.format(['a'])", 14, "index 1 out of range"),
-            ("'%y'.format(['a'])", 12, "could not parse formatting clause: unrecognized formatting clause \"y\""),
+            (
+                "'%y'.format(['a'])",
+                12,
+                "could not parse formatting clause: unrecognized formatting clause \"y\"",
+            ),
         ] {
             let error_text = compile(source).unwrap_err();
-            assert!(error_text.starts_with(&format!("ERROR: <input>:1:{at}: {message}\n")), "{source}: {error_text}");
+            assert!(
+                error_text.starts_with(&format!("ERROR: <input>:1:{at}: {message}\n")),
+                "{source}: {error_text}"
+            );
         }
     }
 

@@ -1,8 +1,9 @@
 //! Static estimate of the worst-case cost of an evaluation.
 //!
-//! Takes a checked expression and the maximum size of the value that it reads. Returns the cost in the units of cel-go's
-//! estimator, which Kubernetes uses to limit the validation rules of custom resources. The inaccuracies of cel-go's estimator are
-//! reproduced, so that a rule is accepted whenever Kubernetes accepts it.
+//! Takes a checked expression and the maximum size of the value that it reads. Returns the cost in
+//! the units of cel-go's estimator, which Kubernetes uses to limit the validation rules of custom
+//! resources. The inaccuracies of cel-go's estimator are reproduced, so that a rule is accepted
+//! whenever Kubernetes accepts it.
 //!
 //! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definitions/#resource-use-by-validation-functions>
 
@@ -39,14 +40,16 @@ pub struct Extent {
 /// Size bounds of an expression's variables.
 #[derive(Clone, Copy, Debug)]
 pub enum Sizes<'a> {
-    /// One bound for all variables. It also applies to children of computed values, which reproduces a Kubernetes quirk.
+    /// One bound for all variables. It also applies to children of computed values, which
+    /// reproduces a Kubernetes quirk.
     Same(&'a Extent),
     /// Each variable is bounded by the field of the same name.
     Named(&'a Extent),
 }
 
 /// Map keys have an estimated size of zero.
-static KEY: Extent = Extent { size: 0, fields: BTreeMap::new(), items: None, has_named_items: false };
+static KEY: Extent =
+    Extent { size: 0, fields: BTreeMap::new(), items: None, has_named_items: false };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Size {
@@ -72,11 +75,17 @@ impl Size {
     }
 
     fn squared(self) -> Self {
-        Self { least: self.least.saturating_mul(self.least), most: self.most.saturating_mul(self.most) }
+        Self {
+            least: self.least.saturating_mul(self.least),
+            most: self.most.saturating_mul(self.most),
+        }
     }
 
     fn and(self, other: Self) -> Self {
-        Self { least: self.least.saturating_add(other.least), most: self.most.saturating_add(other.most) }
+        Self {
+            least: self.least.saturating_add(other.least),
+            most: self.most.saturating_add(other.most),
+        }
     }
 }
 
@@ -92,7 +101,11 @@ impl Entries {
     fn or(one: Option<Self>, other: Option<Self>) -> Option<Self> {
         let one = one?;
         let other = other?;
-        Some(Self { is_list: one.is_list, key: one.key.or(other.key), value: one.value.or(other.value) })
+        Some(Self {
+            is_list: one.is_list,
+            key: one.key.or(other.key),
+            value: one.value.or(other.value),
+        })
     }
 }
 
@@ -125,7 +138,8 @@ impl NodeEstimate<'_> {
     }
 }
 
-/// Estimates the worst-case cost of an expression. `types` holds the types of its subexpressions, by node address.
+/// Estimates the worst-case cost of an expression. `types` holds the types of its subexpressions,
+/// by node address.
 pub fn estimate(expression: &Expr, types: &HashMap<usize, Type>, sizes: Sizes<'_>) -> u64 {
     Estimate { types, sizes, scope: Vec::new() }.of(expression).cost
 }
@@ -172,16 +186,25 @@ impl<'a> Estimate<'a> {
         match &expression.kind {
             Kind::Literal(value) => NodeEstimate::computed(0, literal(value)),
             Kind::Ident(name) => match self.scope.iter().rev().find(|(known, _)| known == name) {
-                Some((_, found)) => NodeEstimate { cost: 1, size: size_of(self.type_of(expression), found), ..*found },
+                Some((_, found)) => NodeEstimate {
+                    cost: 1,
+                    size: size_of(self.type_of(expression), found),
+                    ..*found
+                },
                 None => self.variable(expression, name),
             },
-            Kind::Select { .. } if qualified_name(expression).is_some_and(|name| is_name(&name)) => self.variable(expression, ""),
+            Kind::Select { .. }
+                if qualified_name(expression).is_some_and(|name| is_name(&name)) =>
+            {
+                self.variable(expression, "")
+            }
             Kind::Select { operand, field, test, optional } => {
                 let whole = self.of(operand);
                 if *test {
                     return self.made(expression, whole.cost);
                 }
-                let has_fields = *optional || matches!(self.type_of(operand), Type::Map(..) | Type::Object(_));
+                let has_fields =
+                    *optional || matches!(self.type_of(operand), Type::Map(..) | Type::Object(_));
                 let cost = whole.cost.saturating_add(has_fields.into());
                 if *optional {
                     return self.made(expression, cost);
@@ -199,44 +222,74 @@ impl<'a> Estimate<'a> {
                 if *optional || matches!(self.type_of(operand), Type::Optional(_)) {
                     return self.made(expression, cost);
                 }
-                let found = self.at(expression, cost, self.step(whole.place, |extent| extent.items.as_deref()));
-                NodeEstimate { size: whole.entries.map(|entries| entries.value).or(found.size), ..found }
+                let found = self.at(
+                    expression,
+                    cost,
+                    self.step(whole.place, |extent| extent.items.as_deref()),
+                );
+                NodeEstimate {
+                    size: whole.entries.map(|entries| entries.value).or(found.size),
+                    ..found
+                }
             }
-            Kind::Call { target, function, arguments } => self.call(expression, target.as_deref(), function, arguments),
+            Kind::Call { target, function, arguments } => {
+                self.call(expression, target.as_deref(), function, arguments)
+            }
             Kind::List(items) => {
-                let found: Vec<NodeEstimate<'a>> = items.iter().map(|(item, _)| self.of(item)).collect();
+                let found: Vec<NodeEstimate<'a>> =
+                    items.iter().map(|(item, _)| self.of(item)).collect();
                 let entries = Entries { is_list: true, key: ONE, value: all(&found) };
                 let cost = sum(CONSTRUCTION_COSTS[0], &found);
-                NodeEstimate { entries: Some(entries), ..NodeEstimate::computed(cost, Some(Size::exactly(items.len()))) }
+                NodeEstimate {
+                    entries: Some(entries),
+                    ..NodeEstimate::computed(cost, Some(Size::exactly(items.len())))
+                }
             }
             Kind::Map(entries) => {
-                let keys: Vec<NodeEstimate<'a>> = entries.iter().map(|(key, ..)| self.of(key)).collect();
-                let values: Vec<NodeEstimate<'a>> = entries.iter().map(|(_, value, _)| self.of(value)).collect();
+                let keys: Vec<NodeEstimate<'a>> =
+                    entries.iter().map(|(key, ..)| self.of(key)).collect();
+                let values: Vec<NodeEstimate<'a>> =
+                    entries.iter().map(|(_, value, _)| self.of(value)).collect();
                 let cost = sum(sum(CONSTRUCTION_COSTS[1], &keys), &values);
                 let made = Entries { is_list: false, key: all(&keys), value: all(&values) };
-                NodeEstimate { entries: Some(made), ..NodeEstimate::computed(cost, Some(Size::exactly(entries.len()))) }
+                NodeEstimate {
+                    entries: Some(made),
+                    ..NodeEstimate::computed(cost, Some(Size::exactly(entries.len())))
+                }
             }
             Kind::Object { fields, .. } => {
-                let found: Vec<NodeEstimate<'a>> = fields.iter().map(|(_, value, _)| self.of(value)).collect();
+                let found: Vec<NodeEstimate<'a>> =
+                    fields.iter().map(|(_, value, _)| self.of(value)).collect();
                 NodeEstimate::computed(sum(CONSTRUCTION_COSTS[2], &found), None)
             }
             Kind::Loop(one) => self.loop_(one),
             Kind::Bind { name, value, body } => {
                 let value = self.of(value);
                 let body = self.scoped(vec![(name.clone(), value)], body);
-                NodeEstimate { cost: sum(CONSTRUCTION_COSTS[0], &[value, body]), place: Place::Nowhere, ..body }
+                NodeEstimate {
+                    cost: sum(CONSTRUCTION_COSTS[0], &[value, body]),
+                    place: Place::Nowhere,
+                    ..body
+                }
             }
             Kind::OptionalMap { operand, name, body, flat } => {
                 // The macro expands to `hasValue()`, `value()` and, unless flat, `optional.of()`.
                 let operand = self.of(operand);
                 let body = self.scoped(vec![(name.clone(), NodeEstimate::computed(1, None))], body);
-                let cost = sum(CONSTRUCTION_COSTS[0] + if *flat { 2 } else { 3 }, &[operand, operand, body]);
+                let cost = sum(
+                    CONSTRUCTION_COSTS[0] + if *flat { 2 } else { 3 },
+                    &[operand, operand, body],
+                );
                 self.made(expression, cost)
             }
         }
     }
 
-    fn scoped(&mut self, variables: Vec<(String, NodeEstimate<'a>)>, body: &Expr) -> NodeEstimate<'a> {
+    fn scoped(
+        &mut self,
+        variables: Vec<(String, NodeEstimate<'a>)>,
+        body: &Expr,
+    ) -> NodeEstimate<'a> {
         let length = self.scope.len();
         self.scope.extend(variables);
         let found = self.of(body);
@@ -246,7 +299,10 @@ impl<'a> Estimate<'a> {
 
     fn loop_(&mut self, one: &Loop) -> NodeEstimate<'a> {
         let range = self.of(&one.range);
-        let is_list = range.entries.map_or_else(|| matches!(self.type_of(&one.range), Type::List(..)), |entries| entries.is_list);
+        let is_list = range.entries.map_or_else(
+            || matches!(self.type_of(&one.range), Type::List(..)),
+            |entries| entries.is_list,
+        );
         let variable = |of_key: bool| {
             let part = |extent: &'a Extent| match (&extent.items, of_key) {
                 (Some(items), false) => Some(items.as_ref()),
@@ -254,14 +310,18 @@ impl<'a> Estimate<'a> {
                 (Some(_), true) if !is_list => Some(&KEY),
                 _ => None,
             };
-            let size = range.entries.map(|entries| if of_key { entries.key } else { entries.value });
+            let size =
+                range.entries.map(|entries| if of_key { entries.key } else { entries.value });
             NodeEstimate { cost: 1, size, entries: None, place: self.step(range.place, part) }
         };
         let variables = match &one.second {
-            Some(second) => vec![(one.first.clone(), variable(true)), (second.clone(), variable(false))],
+            Some(second) => {
+                vec![(one.first.clone(), variable(true)), (second.clone(), variable(false))]
+            }
             None => vec![(one.first.clone(), variable(!is_list))],
         };
-        let filter = one.filter.as_ref().map_or(0, |filter| self.scoped(variables.clone(), filter).cost);
+        let filter =
+            one.filter.as_ref().map_or(0, |filter| self.scoped(variables.clone(), filter).cost);
         let item = variables[0].1;
         let body = self.scoped(variables, &one.body);
         // Fixed cost and per-iteration overhead, taken from cel-go's macro expansions.
@@ -270,16 +330,23 @@ impl<'a> Estimate<'a> {
             LoopKind::Exists => (1, 4),
             LoopKind::ExistsOne => (2, 2),
             LoopKind::Filter => (CONSTRUCTION_COSTS[0] + 1, CONSTRUCTION_COSTS[0] + 3),
-            LoopKind::Map | LoopKind::SortBy => (CONSTRUCTION_COSTS[0] + 1, CONSTRUCTION_COSTS[0] + 2),
+            LoopKind::Map | LoopKind::SortBy => {
+                (CONSTRUCTION_COSTS[0] + 1, CONSTRUCTION_COSTS[0] + 2)
+            }
             LoopKind::TransformMap => (CONSTRUCTION_COSTS[1] + 1, 3),
             LoopKind::TransformMapEntry => (CONSTRUCTION_COSTS[1] + 1, 2),
         };
-        let steps = range.size().most.saturating_mul(body.cost.saturating_add(filter).saturating_add(step));
+        let steps =
+            range.size().most.saturating_mul(body.cost.saturating_add(filter).saturating_add(step));
         let cost = range.cost.saturating_add(around).saturating_add(steps);
-        let made = |value: Size| Some(Entries { is_list: true, key: ONE, value: Size { least: 0, ..value } });
+        let made = |value: Size| {
+            Some(Entries { is_list: true, key: ONE, value: Size { least: 0, ..value } })
+        };
         let all = NodeEstimate::computed(cost, Some(range.size()));
         match one.kind {
-            LoopKind::All | LoopKind::Exists | LoopKind::ExistsOne => NodeEstimate::computed(cost, Some(ONE)),
+            LoopKind::All | LoopKind::Exists | LoopKind::ExistsOne => {
+                NodeEstimate::computed(cost, Some(ONE))
+            }
             LoopKind::Filter => {
                 let type_ = match self.type_of(&one.range) {
                     Type::List(item, _) => item,
@@ -293,14 +360,24 @@ impl<'a> Estimate<'a> {
             // The macro binds the list to a variable and sorts it by the computed keys.
             LoopKind::SortBy => {
                 let (sorting, size) = sorting(range.size(), self.type_of(&one.body));
-                NodeEstimate::computed(cost.saturating_add(sorting).saturating_add(CONSTRUCTION_COSTS[0] + 2), Some(size))
+                NodeEstimate::computed(
+                    cost.saturating_add(sorting).saturating_add(CONSTRUCTION_COSTS[0] + 2),
+                    Some(size),
+                )
             }
         }
     }
 
-    fn call(&mut self, expression: &Expr, target: Option<&Expr>, function: &str, arguments: &[Expr]) -> NodeEstimate<'a> {
+    fn call(
+        &mut self,
+        expression: &Expr,
+        target: Option<&Expr>,
+        function: &str,
+        arguments: &[Expr],
+    ) -> NodeEstimate<'a> {
         if let Some(target) = target
-            && let Some(qualified) = qualified_name(target).map(|prefix| format!("{prefix}.{function}"))
+            && let Some(qualified) =
+                qualified_name(target).map(|prefix| format!("{prefix}.{function}"))
             && signatures::is_global(&qualified)
         {
             return self.call(expression, None, &qualified, arguments);
@@ -326,7 +403,9 @@ impl<'a> Estimate<'a> {
                     ..NodeEstimate::computed(cost, Some(size))
                 };
             }
-            ("dyn", [value]) => return NodeEstimate { cost: sum(1, &found), place: Place::Nowhere, ..*value },
+            ("dyn", [value]) => {
+                return NodeEstimate { cost: sum(1, &found), place: Place::Nowhere, ..*value };
+            }
             _ => {}
         }
         let numbers: Vec<Option<i64>> = arguments.iter().map(number).collect();
@@ -374,7 +453,9 @@ fn literal(value: &Value) -> Option<Size> {
 /// Returns the size of a fixed-size type.
 fn scalar(type_: &Type) -> Option<Size> {
     match type_ {
-        Type::Bool | Type::Double | Type::Duration | Type::Int | Type::Timestamp | Type::Uint => Some(ONE),
+        Type::Bool | Type::Double | Type::Duration | Type::Int | Type::Timestamp | Type::Uint => {
+            Some(ONE)
+        }
         Type::Optional(inner) => scalar(inner),
         _ => None,
     }
@@ -392,10 +473,20 @@ mod tests {
     fn cost_estimates_match_kubernetes() {
         let text = Extent { size: 3_145_726, ..Extent::default() };
         let list = Extent { size: 10, items: Some(Box::new(text.clone())), ..Extent::default() };
-        let fields = [("s", text, Type::String), ("n", Extent::default(), Type::Int), ("l", list, Type::list(Type::String))];
+        let fields = [
+            ("s", text, Type::String),
+            ("n", Extent::default(), Type::Int),
+            ("l", list, Type::list(Type::String)),
+        ];
         let mut types = TypeTable::default();
-        types.insert("self", fields.iter().map(|(name, _, type_)| ((*name).to_owned(), type_.clone())).collect());
-        let root = Extent { fields: fields.map(|(name, extent, _)| (name.to_owned(), extent)).into(), ..Extent::default() };
+        types.insert(
+            "self",
+            fields.iter().map(|(name, _, type_)| ((*name).to_owned(), type_.clone())).collect(),
+        );
+        let root = Extent {
+            fields: fields.map(|(name, extent, _)| (name.to_owned(), extent)).into(),
+            ..Extent::default()
+        };
         let environment = Environment::new(Arc::new(types)).with("self", Type::object("self"));
         for (source, cost) in [
             ("self.n == self.n", 4),
@@ -415,7 +506,8 @@ mod tests {
             assert_eq!(program.cost(&environment, Sizes::Same(&root)), cost, "{source}");
         }
         // Only the type of a computed value is known, so its size is unbounded.
-        let program = Program::compile("optional.of('a') != optional.of('b')", &environment).unwrap();
+        let program =
+            Program::compile("optional.of('a') != optional.of('b')", &environment).unwrap();
         assert!(program.cost(&environment, Sizes::Same(&root)) > 1 << 60);
     }
 }

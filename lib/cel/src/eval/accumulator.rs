@@ -21,11 +21,23 @@ pub(super) struct Accumulator {
 
 impl Accumulator {
     pub(super) fn new(kind: LoopKind) -> Self {
-        Self { kind, error: None, found: 0, list: Vec::new(), sorted: Vec::new(), map: BTreeMap::new() }
+        Self {
+            kind,
+            error: None,
+            found: 0,
+            list: Vec::new(),
+            sorted: Vec::new(),
+            map: BTreeMap::new(),
+        }
     }
 
     /// Adds the body's value for one item. Returns true if the loop can exit early.
-    pub(super) fn add(&mut self, key: Value, item: Value, body: Result) -> std::result::Result<bool, EvalError> {
+    pub(super) fn add(
+        &mut self,
+        key: Value,
+        item: Value,
+        body: Result,
+    ) -> std::result::Result<bool, EvalError> {
         match self.kind {
             LoopKind::All | LoopKind::Exists => {
                 match body {
@@ -55,7 +67,10 @@ impl Accumulator {
                 let Value::Map(entries) = body? else { return Err(EvalError::no_such_overload()) };
                 for (key, value) in entries.iter() {
                     if self.map.insert(key.clone(), value.clone()).is_some() {
-                        return Err(EvalError::new(format!("insert failed: key {} already exists", key.to_value())));
+                        return Err(EvalError::new(format!(
+                            "insert failed: key {} already exists",
+                            key.to_value()
+                        )));
                     }
                 }
             }
@@ -74,7 +89,11 @@ impl Accumulator {
             LoopKind::Filter | LoopKind::Map => Ok(Value::list(self.list)),
             LoopKind::TransformMap | LoopKind::TransformMapEntry => Ok(Value::map(self.map)),
             LoopKind::SortBy => {
-                if self.sorted.windows(2).any(|pair| operators::compare(&pair[0].0, &pair[1].0).is_none()) {
+                if self
+                    .sorted
+                    .windows(2)
+                    .any(|pair| operators::compare(&pair[0].0, &pair[1].0).is_none())
+                {
                     return Err(EvalError::no_such_overload());
                 }
                 self.sorted.sort_by(|left, right| operators::sort_order(&left.0, &right.0));

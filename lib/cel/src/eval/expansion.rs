@@ -1,7 +1,7 @@
 //! Bounds the expanded size of the values that an expression builds.
 //!
-//! Collections share their items, so each `.map(a, [a, a])` doubles a value at constant cost. Comparing, flattening or printing
-//! the result would take unbounded time and memory.
+//! Collections share their items, so each `.map(a, [a, a])` doubles a value at constant cost.
+//! Comparing, flattening or printing the result would take unbounded time and memory.
 
 use super::{Budget, Result};
 use crate::value::Value;
@@ -16,7 +16,11 @@ const NODES_PER_UNIT: u64 = 1000;
 /// Charges for measuring `value` and returns it. A value beyond the limits exhausts the budget.
 pub(super) fn bounded(value: Value, budget: &mut Budget) -> Result {
     let mut nodes = 0;
-    let units = if fits(&value, 0, &mut nodes) { nodes / NODES_PER_UNIT } else { budget.left.saturating_add(1) };
+    let units = if fits(&value, 0, &mut nodes) {
+        nodes / NODES_PER_UNIT
+    } else {
+        budget.left.saturating_add(1)
+    };
     budget.spend(units).map(|()| value)
 }
 
@@ -28,7 +32,9 @@ fn fits(value: &Value, depth: usize, nodes: &mut u64) -> bool {
     let mut child = |child: &Value| fits(child, depth + 1, nodes);
     match value {
         Value::List(items) => items.iter().all(child),
-        Value::Map(entries) => entries.iter().all(|(key, value)| child(&key.to_value()) && child(value)),
+        Value::Map(entries) => {
+            entries.iter().all(|(key, value)| child(&key.to_value()) && child(value))
+        }
         Value::Optional(Some(value)) => child(value.as_ref()),
         _ => true,
     }

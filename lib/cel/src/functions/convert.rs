@@ -31,9 +31,9 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
         "duration" => match value {
             Value::Duration(_) => Ok(value.clone()),
             Value::Int(nanos) => Ok(Value::Duration(SignedDuration::from_nanos(*nanos))),
-            Value::String(text) => {
-                time::parse_duration(text).map(Value::Duration).ok_or_else(|| unreadable("google.protobuf.Duration"))
-            }
+            Value::String(text) => time::parse_duration(text)
+                .map(Value::Duration)
+                .ok_or_else(|| unreadable("google.protobuf.Duration")),
             _ => Err(EvalError::no_such_overload()),
         },
         _ => return None,
@@ -71,7 +71,9 @@ fn to_int(value: &Value) -> Result {
         Value::Double(number) if number.abs() < TWO_TO_63 => Ok(Value::Int(*number as i64)),
         Value::Double(_) => Err(range("integer")),
         Value::Timestamp(time, _) => Ok(Value::Int(time.as_second())),
-        Value::Duration(duration) => i64::try_from(duration.as_nanos()).map(Value::Int).map_err(|_| range("integer")),
+        Value::Duration(duration) => {
+            i64::try_from(duration.as_nanos()).map(Value::Int).map_err(|_| range("integer"))
+        }
         Value::String(text) => text.parse().map(Value::Int).map_err(|_| unreadable("int")),
         _ => Err(EvalError::no_such_overload()),
     }
@@ -80,8 +82,12 @@ fn to_int(value: &Value) -> Result {
 fn to_uint(value: &Value) -> Result {
     match value {
         Value::Uint(_) => Ok(value.clone()),
-        Value::Int(number) => u64::try_from(*number).map(Value::Uint).map_err(|_| range("unsigned integer")),
-        Value::Double(number) if (0.0..2.0 * TWO_TO_63).contains(number) => Ok(Value::Uint(*number as u64)),
+        Value::Int(number) => {
+            u64::try_from(*number).map(Value::Uint).map_err(|_| range("unsigned integer"))
+        }
+        Value::Double(number) if (0.0..2.0 * TWO_TO_63).contains(number) => {
+            Ok(Value::Uint(*number as u64))
+        }
         Value::Double(_) => Err(range("unsigned integer")),
         Value::String(text) => text.parse().map(Value::Uint).map_err(|_| unreadable("uint")),
         _ => Err(EvalError::no_such_overload()),
@@ -110,8 +116,8 @@ fn to_string(value: &Value) -> Result {
         | Value::Cidr(..) => Ok(Value::text(&value.to_string())),
         Value::Duration(duration) => Ok(Value::text(&duration_text(*duration))),
         Value::Bytes(bytes) => {
-            let text =
-                std::str::from_utf8(bytes).map_err(|_| EvalError::new("invalid UTF-8 in bytes, cannot convert to string"))?;
+            let text = std::str::from_utf8(bytes)
+                .map_err(|_| EvalError::new("invalid UTF-8 in bytes, cannot convert to string"))?;
             Ok(Value::text(text))
         }
         _ => Err(EvalError::no_such_overload()),
@@ -121,10 +127,12 @@ fn to_string(value: &Value) -> Result {
 fn to_timestamp(value: &Value) -> Result {
     match value {
         Value::Timestamp(..) => Ok(value.clone()),
-        Value::Int(seconds) => {
-            Instant::from_second(*seconds).map(|time| Value::Timestamp(time, Offset::UTC)).ok_or_else(|| range("timestamp"))
+        Value::Int(seconds) => Instant::from_second(*seconds)
+            .map(|time| Value::Timestamp(time, Offset::UTC))
+            .ok_or_else(|| range("timestamp")),
+        Value::String(text) => {
+            time::parse_with_zone(text).ok_or_else(|| unreadable("google.protobuf.Timestamp"))
         }
-        Value::String(text) => time::parse_with_zone(text).ok_or_else(|| unreadable("google.protobuf.Timestamp")),
         _ => Err(EvalError::no_such_overload()),
     }
 }

@@ -19,12 +19,16 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
             }
             return Some(Ok(Value::list((0..*count).map(Value::Int).collect())));
         }
-        ("sets.contains", None, [Value::List(set), Value::List(part)]) => return Some(Ok(Value::Bool(includes(set, part)))),
+        ("sets.contains", None, [Value::List(set), Value::List(part)]) => {
+            return Some(Ok(Value::Bool(includes(set, part))));
+        }
         ("sets.equivalent", None, [Value::List(left), Value::List(right)]) => {
             return Some(Ok(Value::Bool(includes(left, right) && includes(right, left))));
         }
         ("sets.intersects", None, [Value::List(left), Value::List(right)]) => {
-            return Some(Ok(Value::Bool(left.iter().any(|item| includes(right, std::slice::from_ref(item))))));
+            return Some(Ok(Value::Bool(
+                left.iter().any(|item| includes(right, std::slice::from_ref(item))),
+            )));
         }
         _ => {}
     }
@@ -33,7 +37,9 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
         ("join", []) => join(items, ""),
         ("join", [Value::String(separator)]) => join(items, separator),
         ("isSorted", []) => {
-            let ordered = items.windows(2).map(|pair| compare(&pair[0], &pair[1]).map(std::cmp::Ordering::is_le));
+            let ordered = items
+                .windows(2)
+                .map(|pair| compare(&pair[0], &pair[1]).map(std::cmp::Ordering::is_le));
             ordered
                 .collect::<Option<Vec<_>>>()
                 .map(|all| Value::Bool(all.into_iter().all(|is| is)))
@@ -89,7 +95,8 @@ fn join(items: &[Value], separator: &str) -> Result {
 
 fn extreme(items: &[Value], wanted: std::cmp::Ordering, name: &str) -> Result {
     let mut items = items.iter();
-    let mut best = items.next().ok_or_else(|| EvalError::new(format!("{name} called on empty list")))?;
+    let mut best =
+        items.next().ok_or_else(|| EvalError::new(format!("{name} called on empty list")))?;
     for item in items {
         if compare(item, best).ok_or_else(EvalError::no_such_overload)? == wanted {
             best = item;
@@ -105,8 +112,9 @@ fn place(found: Option<usize>) -> Value {
 fn slice(items: &[Value], from: i64, to: i64) -> Result {
     let bounds = usize::try_from(from).ok().zip(usize::try_from(to).ok());
     let part = bounds.and_then(|(from, to)| items.get(from..to));
-    part.map(|part| Value::list(part.to_vec()))
-        .ok_or_else(|| EvalError::new(format!("cannot slice({from}, {to}), list is length {}", items.len())))
+    part.map(|part| Value::list(part.to_vec())).ok_or_else(|| {
+        EvalError::new(format!("cannot slice({from}, {to}), list is length {}", items.len()))
+    })
 }
 
 fn flatten(items: &[Value], depth: u32) -> Vec<Value> {

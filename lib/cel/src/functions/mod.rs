@@ -21,13 +21,20 @@ use crate::{
     value::Value,
 };
 
-/// Cost of an authorization check. The per-expression cost limit allows two checks, as in Kubernetes.
+/// Cost of an authorization check. The per-expression cost limit allows two checks, as in
+/// Kubernetes.
 const AUTHORIZATION: u64 = 350_000;
 
 type Result = std::result::Result<Value, EvalError>;
 
 /// Charges the cost of a call to the budget, then calls the function.
-pub fn call(function: &str, target: Option<&Value>, arguments: &[Value], patterns: &mut Patterns, budget: &mut Budget) -> Result {
+pub fn call(
+    function: &str,
+    target: Option<&Value>,
+    arguments: &[Value],
+    patterns: &mut Patterns,
+    budget: &mut Budget,
+) -> Result {
     budget.spend(cost(function, &target.into_iter().chain(arguments).collect::<Vec<_>>()))?;
     match (function, target, arguments) {
         ("!_", None, [Value::Bool(value)]) => return Ok(Value::Bool(!value)),
@@ -41,8 +48,16 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value], pattern
     if let Some(result) = strings::search(function, target, arguments, patterns) {
         return result;
     }
-    let libraries =
-        [convert::call, strings::call, lists::call, time::call, network::call, versions::call, formats::call, optional::call];
+    let libraries = [
+        convert::call,
+        strings::call,
+        lists::call,
+        time::call,
+        network::call,
+        versions::call,
+        formats::call,
+        optional::call,
+    ];
     for library in libraries {
         if let Some(result) = library(function, target, arguments) {
             return result;
@@ -51,29 +66,42 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value], pattern
     Err(EvalError::no_such_overload())
 }
 
-/// Runtime cost of a call, from the sizes of the receiver (first) and arguments. It approximates cel-go and the Kubernetes
-/// libraries, and also charges for output strings that can be far longer than the input. Lists and maps are charged only if the
-/// function traverses them.
+/// Runtime cost of a call, from the sizes of the receiver (first) and arguments. It approximates
+/// cel-go and the Kubernetes libraries, and also charges for output strings that can be far longer
+/// than the input. Lists and maps are charged only if the function traverses them.
 fn cost(function: &str, values: &[&Value]) -> u64 {
     let size = |at: usize| values.get(at).map_or(0, |value| value.size());
-    let pairs = |times: u64| size(0).saturating_mul(size(1)).saturating_mul(times).saturating_add(1);
+    let pairs =
+        |times: u64| size(0).saturating_mul(size(1)).saturating_mul(times).saturating_add(1);
     match (function, values) {
         ("check", [Value::Host(_), ..]) => AUTHORIZATION,
-        ("matches" | "find" | "findAll", [_, _, ..]) => read(size(0) + 1).saturating_mul(pattern(size(1))),
+        ("matches" | "find" | "findAll", [_, _, ..]) => {
+            read(size(0) + 1).saturating_mul(pattern(size(1)))
+        }
         ("sets.contains" | "sets.intersects", _) => pairs(1),
         ("sets.equivalent", _) => pairs(2),
-        ("isSorted" | "sum" | "min" | "max" | "indexOf" | "lastIndexOf", [Value::List(items), ..]) => 1 + total_size(items),
+        (
+            "isSorted" | "sum" | "min" | "max" | "indexOf" | "lastIndexOf",
+            [Value::List(items), ..],
+        ) => 1 + total_size(items),
         ("reverse" | "slice" | "flatten", [Value::List(_), ..]) => size(0).saturating_add(11),
-        ("distinct" | "sort", _) => size(0).saturating_mul(size(0)).saturating_mul(2).saturating_add(11),
-        ("lists.range", [Value::Int(count)]) => u64::try_from(*count).unwrap_or(0).saturating_add(11),
-        ("join", [Value::List(items), ..]) => 1 + read(total_size(items).saturating_add(size(0).saturating_mul(size(1)))),
+        ("distinct" | "sort", _) => {
+            size(0).saturating_mul(size(0)).saturating_mul(2).saturating_add(11)
+        }
+        ("lists.range", [Value::Int(count)]) => {
+            u64::try_from(*count).unwrap_or(0).saturating_add(11)
+        }
+        ("join", [Value::List(items), ..]) => {
+            1 + read(total_size(items).saturating_add(size(0).saturating_mul(size(1))))
+        }
         ("format", [_, Value::List(items)]) => 1 + read(size(0).saturating_add(total_size(items))),
         ("replace", [Value::String(text), Value::String(old), ..]) => {
             let times = text.matches(old.as_ref()).count() as u64;
             1 + read(size(0).saturating_add(size(2).saturating_mul(times)))
         }
         _ => {
-            let texts = values.iter().filter(|value| matches!(value, Value::String(_) | Value::Bytes(_)));
+            let texts =
+                values.iter().filter(|value| matches!(value, Value::String(_) | Value::Bytes(_)));
             1 + read(texts.map(|value| value.size()).sum())
         }
     }

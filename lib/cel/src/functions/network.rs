@@ -25,20 +25,27 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
             "isCIDR" => Ok(Value::Bool(parse_cidr(text).is_some())),
             "url" => Url::parse(text).map(|url| Value::Url(Arc::new(url))).map_err(|why| {
                 let shown = serde_json::Value::from(text.as_ref());
-                EvalError::new(format!("URL parse error during conversion from string: parse {shown}: {why}"))
+                EvalError::new(format!(
+                    "URL parse error during conversion from string: parse {shown}: {why}"
+                ))
             }),
             "isURL" => Ok(Value::Bool(Url::parse(text).is_ok())),
             _ => return None,
         }),
         (Some(Value::Ip(address)), []) => ip(function, *address).map(Ok),
-        (Some(Value::Cidr(address, length)), arguments) => cidr(function, *address, *length, arguments),
+        (Some(Value::Cidr(address, length)), arguments) => {
+            cidr(function, *address, *length, arguments)
+        }
         (Some(Value::Url(url)), []) => url_part(function, url).map(Ok),
         _ => None,
     }
 }
 
 fn invalid(kind: &str, text: &str) -> EvalError {
-    EvalError::new(format!("{kind} {text:?} parse error during conversion from string: ParseAddr({text:?}): unable to parse"))
+    EvalError::new(format!(
+        "{kind} {text:?} parse error during conversion from string: ParseAddr({text:?}): unable \
+         to parse"
+    ))
 }
 
 /// Rejects zones and IPv4-mapped IPv6 addresses.
@@ -72,7 +79,10 @@ fn ip(function: &str, address: IpAddr) -> Option<Value> {
         }),
         "isLinkLocalUnicast" => Value::Bool(is_link_local(address)),
         "isGlobalUnicast" => {
-            let special = address.is_unspecified() || address.is_loopback() || address.is_multicast() || is_link_local(address);
+            let special = address.is_unspecified()
+                || address.is_loopback()
+                || address.is_multicast()
+                || is_link_local(address);
             Value::Bool(!special && address != IpAddr::V4(Ipv4Addr::BROADCAST))
         }
         _ => return None,
@@ -100,18 +110,24 @@ fn masked(address: IpAddr, length: u8) -> IpAddr {
 }
 
 fn cidr(function: &str, address: IpAddr, length: u8, arguments: &[Value]) -> Option<Result> {
-    let contains = |other: IpAddr| other.is_ipv4() == address.is_ipv4() && masked(other, length) == masked(address, length);
+    let contains = |other: IpAddr| {
+        other.is_ipv4() == address.is_ipv4() && masked(other, length) == masked(address, length)
+    };
     Some(match (function, arguments) {
         ("ip", []) => Ok(Value::Ip(address)),
         ("masked", []) => Ok(Value::Cidr(masked(address, length), length)),
         ("prefixLength", []) => Ok(Value::Int(i64::from(length))),
         ("containsIP", [Value::Ip(other)]) => Ok(Value::Bool(contains(*other))),
-        ("containsIP", [Value::String(text)]) => {
-            parse_ip(text).map(|other| Value::Bool(contains(other))).ok_or_else(|| invalid("IP address", text))
+        ("containsIP", [Value::String(text)]) => parse_ip(text)
+            .map(|other| Value::Bool(contains(other)))
+            .ok_or_else(|| invalid("IP address", text)),
+        ("containsCIDR", [Value::Cidr(other, other_length)]) => {
+            Ok(Value::Bool(*other_length >= length && contains(*other)))
         }
-        ("containsCIDR", [Value::Cidr(other, other_length)]) => Ok(Value::Bool(*other_length >= length && contains(*other))),
         ("containsCIDR", [Value::String(text)]) => match parse_cidr(text) {
-            Some(Value::Cidr(other, other_length)) => Ok(Value::Bool(other_length >= length && contains(other))),
+            Some(Value::Cidr(other, other_length)) => {
+                Ok(Value::Bool(other_length >= length && contains(other)))
+            }
             _ => Err(invalid("CIDR address", text)),
         },
         _ => return None,
@@ -126,8 +142,15 @@ fn url_part(function: &str, url: &Url) -> Option<Value> {
         "getPort" => Value::text(url.port()),
         "getEscapedPath" => Value::text(url.path()),
         "getQuery" => {
-            let values = |values: Vec<String>| Value::list(values.iter().map(|value| Value::text(value)).collect());
-            Value::map(url.query().into_iter().map(|(name, all)| (Key::text(&name), values(all))).collect())
+            let values = |values: Vec<String>| {
+                Value::list(values.iter().map(|value| Value::text(value)).collect())
+            };
+            Value::map(
+                url.query()
+                    .into_iter()
+                    .map(|(name, all)| (Key::text(&name), values(all)))
+                    .collect(),
+            )
         }
         _ => return None,
     })

@@ -8,10 +8,13 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
     match (function, target, arguments) {
         ("optional.of", None, [value]) => Some(Ok(Value::some(value.clone()))),
         ("optional.none", None, []) => Some(Ok(Value::Optional(None))),
-        ("optional.ofNonZeroValue", None, [value]) => {
-            Some(Ok(if is_zero(value) { Value::Optional(None) } else { Value::some(value.clone()) }))
-        }
-        ("optional.unwrap", None, [Value::List(items)]) | ("unwrapOpt", Some(Value::List(items)), []) => {
+        ("optional.ofNonZeroValue", None, [value]) => Some(Ok(if is_zero(value) {
+            Value::Optional(None)
+        } else {
+            Value::some(value.clone())
+        })),
+        ("optional.unwrap", None, [Value::List(items)])
+        | ("unwrapOpt", Some(Value::List(items)), []) => {
             let present = items.iter().filter_map(|item| match item {
                 Value::Optional(Some(value)) => Some(value.as_ref().clone()),
                 _ => None,

@@ -4,11 +4,20 @@ use super::{Result, text_format};
 use crate::{error::EvalError, patterns::Patterns, value::Value};
 
 /// Calls a regular expression function. Returns `None` for any other call.
-pub fn search(function: &str, target: Option<&Value>, arguments: &[Value], patterns: &mut Patterns) -> Option<Result> {
+pub fn search(
+    function: &str,
+    target: Option<&Value>,
+    arguments: &[Value],
+    patterns: &mut Patterns,
+) -> Option<Result> {
     let (text, pattern, limit) = match (target, arguments) {
         (Some(Value::String(text)), [Value::String(pattern)]) => (text, pattern, -1),
-        (None, [Value::String(text), Value::String(pattern)]) if function == "matches" => (text, pattern, -1),
-        (Some(Value::String(text)), [Value::String(pattern), Value::Int(limit)]) if function == "findAll" => {
+        (None, [Value::String(text), Value::String(pattern)]) if function == "matches" => {
+            (text, pattern, -1)
+        }
+        (Some(Value::String(text)), [Value::String(pattern), Value::Int(limit)])
+            if function == "findAll" =>
+        {
             (text, pattern, *limit)
         }
         _ => return None,
@@ -49,18 +58,28 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
         ("trim", []) => Ok(Value::text(text.trim())),
         ("charAt", [Value::Int(at)]) => char_at(text, *at),
         ("indexOf", [Value::String(part)]) => Ok(index_of(text, part, 0)),
-        ("indexOf", [Value::String(part), Value::Int(from)]) => search_from(text, part, *from, index_of),
+        ("indexOf", [Value::String(part), Value::Int(from)]) => {
+            search_from(text, part, *from, index_of)
+        }
         ("lastIndexOf", [Value::String(part)]) => Ok(last_index_of(text, part, usize::MAX)),
-        ("lastIndexOf", [Value::String(part), Value::Int(to)]) => search_from(text, part, *to, last_index_of),
+        ("lastIndexOf", [Value::String(part), Value::Int(to)]) => {
+            search_from(text, part, *to, last_index_of)
+        }
         ("substring", [Value::Int(from)]) => substring(text, *from, text.chars().count() as i64),
         ("substring", [Value::Int(from), Value::Int(to)]) => substring(text, *from, *to),
-        ("replace", [Value::String(old), Value::String(new)]) => Ok(Value::text(&text.replace(old.as_ref(), new))),
-        ("replace", [Value::String(old), Value::String(new), Value::Int(limit)]) => Ok(match usize::try_from(*limit) {
-            Ok(limit) => Value::text(&text.replacen(old.as_ref(), new, limit)),
-            Err(_) => Value::text(&text.replace(old.as_ref(), new)),
-        }),
+        ("replace", [Value::String(old), Value::String(new)]) => {
+            Ok(Value::text(&text.replace(old.as_ref(), new)))
+        }
+        ("replace", [Value::String(old), Value::String(new), Value::Int(limit)]) => {
+            Ok(match usize::try_from(*limit) {
+                Ok(limit) => Value::text(&text.replacen(old.as_ref(), new, limit)),
+                Err(_) => Value::text(&text.replace(old.as_ref(), new)),
+            })
+        }
         ("split", [Value::String(separator)]) => Ok(split(text, separator, -1)),
-        ("split", [Value::String(separator), Value::Int(limit)]) => Ok(split(text, separator, *limit)),
+        ("split", [Value::String(separator), Value::Int(limit)]) => {
+            Ok(split(text, separator, *limit))
+        }
         ("format", [Value::List(values)]) => text_format::format(text, values),
         _ => return None,
     })
@@ -72,7 +91,10 @@ fn out_of_range(at: i64) -> EvalError {
 
 /// Checks that `at` is a character index or the end of the string.
 fn within(text: &str, at: i64) -> std::result::Result<usize, EvalError> {
-    usize::try_from(at).ok().filter(|at| *at <= text.chars().count()).ok_or_else(|| out_of_range(at))
+    usize::try_from(at)
+        .ok()
+        .filter(|at| *at <= text.chars().count())
+        .ok_or_else(|| out_of_range(at))
 }
 
 fn char_at(text: &str, at: i64) -> Result {
@@ -94,7 +116,8 @@ fn index_of(text: &str, part: &str, from: usize) -> Value {
     letter_at(text, text[from..].find(part).map(|at| from + at))
 }
 
-/// Searches for `part` from character index `at`. An index past the end yields -1, unless `part` is empty.
+/// Searches for `part` from character index `at`. An index past the end yields -1, unless `part` is
+/// empty.
 fn search_from(text: &str, part: &str, at: i64, look: fn(&str, &str, usize) -> Value) -> Result {
     if part.is_empty() {
         return Ok(Value::Int(at));
@@ -120,9 +143,14 @@ fn substring(text: &str, from: i64, to: i64) -> Result {
 fn split(text: &str, separator: &str, limit: i64) -> Value {
     let parts: Vec<Value> = match limit {
         0 => Vec::new(),
-        limit if separator.is_empty() => split_chars(text, usize::try_from(limit).unwrap_or(usize::MAX)),
+        limit if separator.is_empty() => {
+            split_chars(text, usize::try_from(limit).unwrap_or(usize::MAX))
+        }
         limit if limit < 0 => text.split(separator).map(Value::text).collect(),
-        limit => text.splitn(usize::try_from(limit).unwrap_or(usize::MAX), separator).map(Value::text).collect(),
+        limit => text
+            .splitn(usize::try_from(limit).unwrap_or(usize::MAX), separator)
+            .map(Value::text)
+            .collect(),
     };
     Value::list(parts)
 }

@@ -1,4 +1,5 @@
-//! `string.format`: `%s`, `%d`, `%f`, `%e`, `%b`, `%x`, `%X`, `%o`. Numbers are formatted for the English locale.
+//! `string.format`: `%s`, `%d`, `%f`, `%e`, `%b`, `%x`, `%X`, `%o`. Numbers are formatted for the
+//! English locale.
 
 use super::Result;
 use crate::{
@@ -46,7 +47,8 @@ fn pieces(template: &str) -> impl Iterator<Item = Piece<'_>> {
 
 /// Returns the clauses of a format string, ending at the first parse error.
 pub fn clauses(template: &str) -> impl Iterator<Item = std::result::Result<Clause, String>> {
-    pieces(template).filter_map(|part| if let Piece::Place(place) = part { Some(place) } else { None })
+    pieces(template)
+        .filter_map(|part| if let Piece::Place(place) = part { Some(place) } else { None })
 }
 
 /// Parses the clause that follows a `%`, and also returns the remaining input.
@@ -56,20 +58,27 @@ fn clause(text: &str) -> (std::result::Result<Clause, String>, &str) {
     let mut precision = None;
     if let Some(after) = text.strip_prefix('.') {
         let Some(end) = after.find(|letter: char| !letter.is_ascii_digit()) else {
-            return wrong("error while parsing precision: could not find end of precision specifier".to_owned());
+            return wrong(
+                "error while parsing precision: could not find end of precision specifier"
+                    .to_owned(),
+            );
         };
         let (digits, after) = after.split_at(end);
         precision = digits.parse().ok().filter(|digits| *digits <= PRECISION_MAX);
         if precision.is_none() {
             let why = format!("strconv.Atoi: parsing {digits:?}: invalid syntax");
-            return wrong(format!("error while parsing precision: error while converting precision to integer: {why}"));
+            return wrong(format!(
+                "error while parsing precision: error while converting precision to integer: {why}"
+            ));
         }
         rest = after;
     }
     let mut letters = rest.chars();
     match letters.next() {
         None => (Err("unexpected end of string".to_owned()), ""),
-        Some(letter @ ('s' | 'd' | 'f' | 'e' | 'b' | 'x' | 'X' | 'o')) => (Ok(Clause { letter, precision }), letters.as_str()),
+        Some(letter @ ('s' | 'd' | 'f' | 'e' | 'b' | 'x' | 'X' | 'o')) => {
+            (Ok(Clause { letter, precision }), letters.as_str())
+        }
         Some(letter) => wrong(format!("unrecognized formatting clause \"{letter}\"")),
     }
 }
@@ -83,7 +92,12 @@ pub fn supports_type(clause: char, type_: &Type) -> bool {
         Type::Bool => matches!(clause, 's' | 'b'),
         Type::String => matches!(clause, 's' | 'f' | 'e' | 'x' | 'X'),
         Type::Bytes => matches!(clause, 's' | 'x' | 'X'),
-        Type::List(..) | Type::Map(..) | Type::Timestamp | Type::Duration | Type::Type | Type::Null => clause == 's',
+        Type::List(..)
+        | Type::Map(..)
+        | Type::Timestamp
+        | Type::Duration
+        | Type::Type
+        | Type::Null => clause == 's',
         Type::Object(_) | Type::Optional(_) | Type::Opaque(_) => false,
     }
 }
@@ -98,7 +112,8 @@ pub fn refusal(clause: char, type_: &str) -> String {
         'x' | 'X' => "only integers, byte buffers, and strings can be formatted as hex",
         'o' => "octal clause can only be used on integers",
         _ => {
-            "string clause can only be used on strings, bools, bytes, ints, doubles, maps, lists, types, durations, and timestamps"
+            "string clause can only be used on strings, bools, bytes, ints, doubles, maps, lists, \
+             types, durations, and timestamps"
         }
     };
     format!("error during formatting: {rule}, was given {type_}")
@@ -117,9 +132,11 @@ pub fn format(template: &str, values: &[Value]) -> Result {
             }
             Piece::Place(place) => place,
         };
-        let (_, value) = values.next().ok_or_else(|| EvalError::new(format!("index {count} out of range")))?;
+        let (_, value) =
+            values.next().ok_or_else(|| EvalError::new(format!("index {count} out of range")))?;
         let clause = place.map_err(EvalError::new)?;
-        let shown = clause_text(clause, value).ok_or_else(|| EvalError::new(refusal(clause.letter, value.type_name())))?;
+        let shown = clause_text(clause, value)
+            .ok_or_else(|| EvalError::new(refusal(clause.letter, value.type_name())))?;
         text.push_str(&shown);
     }
     Ok(Value::text(&text))
@@ -138,13 +155,20 @@ fn clause_text(clause: Clause, value: &Value) -> Option<String> {
         _ => None,
     };
     Some(match (clause.letter, value) {
-        ('s', Value::String(_) | Value::Bytes(_) | Value::Timestamp(..) | Value::Duration(_) | Value::Double(_)) => {
-            value.to_string()
-        }
+        (
+            's',
+            Value::String(_)
+            | Value::Bytes(_)
+            | Value::Timestamp(..)
+            | Value::Duration(_)
+            | Value::Double(_),
+        ) => value.to_string(),
         ('s', value) => literal(value)?,
         ('d', Value::Int(_) | Value::Uint(_)) => value.to_string(),
-        ('f', _) => special(number()?).unwrap_or_else(|| grouped(&format!("{:.precision$}", number().unwrap_or_default()))),
-        ('e', _) => special(number()?).unwrap_or_else(|| format!("{:>precision$}", scientific(number().unwrap_or_default()))),
+        ('f', _) => special(number()?)
+            .unwrap_or_else(|| grouped(&format!("{:.precision$}", number().unwrap_or_default()))),
+        ('e', _) => special(number()?)
+            .unwrap_or_else(|| format!("{:>precision$}", scientific(number().unwrap_or_default()))),
         ('b', Value::Int(number)) => signed(*number, |number| format!("{number:b}")),
         ('b', Value::Uint(number)) => format!("{number:b}"),
         ('b', Value::Bool(value)) => u8::from(*value).to_string(),
@@ -162,7 +186,8 @@ fn clause_text(clause: Clause, value: &Value) -> Option<String> {
     })
 }
 
-/// Formats a value as a CEL literal, as used for list and map items. Returns `None` if it has no literal form.
+/// Formats a value as a CEL literal, as used for list and map items. Returns `None` if it has no
+/// literal form.
 fn literal(value: &Value) -> Option<String> {
     Some(match value {
         Value::String(text) => format!("{text:?}"),
@@ -171,12 +196,18 @@ fn literal(value: &Value) -> Option<String> {
         Value::Duration(_) => format!("duration({:?})", value.to_string()),
         Value::Double(number) if number.is_finite() => format!("{number:.6}"),
         Value::Double(_) => format!("{:?}", value.to_string()),
-        Value::List(items) => format!("[{}]", items.iter().map(literal).collect::<Option<Vec<_>>>()?.join(", ")),
+        Value::List(items) => {
+            format!("[{}]", items.iter().map(literal).collect::<Option<Vec<_>>>()?.join(", "))
+        }
         Value::Map(entries) => {
-            let entry = |(key, value): (&Key, &Value)| Some(format!("{}:{}", literal(&key.to_value())?, literal(value)?));
+            let entry = |(key, value): (&Key, &Value)| {
+                Some(format!("{}:{}", literal(&key.to_value())?, literal(value)?))
+            };
             format!("{{{}}}", entries.iter().map(entry).collect::<Option<Vec<_>>>()?.join(", "))
         }
-        Value::Null | Value::Bool(_) | Value::Int(_) | Value::Uint(_) | Value::Type(_) => value.to_string(),
+        Value::Null | Value::Bool(_) | Value::Int(_) | Value::Uint(_) | Value::Type(_) => {
+            value.to_string()
+        }
         _ => return None,
     })
 }
@@ -188,20 +219,29 @@ fn signed(number: i64, digits: impl Fn(u64) -> String) -> String {
 /// Formats NaN or infinity. Returns `None` for a finite number.
 fn special(number: f64) -> Option<String> {
     let sign = if number < 0.0 { "-" } else { "" };
-    if number.is_nan() { Some("NaN".to_owned()) } else { number.is_infinite().then(|| format!("{sign}∞")) }
+    if number.is_nan() {
+        Some("NaN".to_owned())
+    } else {
+        number.is_infinite().then(|| format!("{sign}∞"))
+    }
 }
 
 /// Inserts thousands separators into the integer part.
 fn grouped(number: &str) -> String {
     let whole = number.find('.').unwrap_or(number.len());
     let is_start = |at: usize| {
-        at < whole && (whole - at).is_multiple_of(3) && number[..at].ends_with(|letter: char| letter.is_ascii_digit())
+        at < whole
+            && (whole - at).is_multiple_of(3)
+            && number[..at].ends_with(|letter: char| letter.is_ascii_digit())
     };
-    number.char_indices().flat_map(|(at, letter)| is_start(at).then_some(',').into_iter().chain([letter])).collect()
+    number
+        .char_indices()
+        .flat_map(|(at, letter)| is_start(at).then_some(',').into_iter().chain([letter]))
+        .collect()
 }
 
-/// Formats in scientific notation, with a superscript exponent of at least two digits. The precision is fixed, because Kubernetes
-/// treats the clause's precision as a width.
+/// Formats in scientific notation, with a superscript exponent of at least two digits. The
+/// precision is fixed, because Kubernetes treats the clause's precision as a width.
 fn scientific(number: f64) -> String {
     const RAISED: [char; 10] = ['⁰', '¹', '²', '³', '⁴', '⁵', '⁶', '⁷', '⁸', '⁹'];
     let text = format!("{number:.PRECISION$e}");

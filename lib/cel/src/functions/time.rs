@@ -57,7 +57,9 @@ fn parse_zone(text: &str) -> Option<TimeZone> {
         let minutes: i32 = minutes.parse().ok()?;
         let sign: i64 = if text.starts_with('-') { -1 } else { 1 };
         let seconds = i64::from(hours).abs() * 3600 + i64::from(minutes) * 60;
-        return jiff::tz::Offset::from_seconds(i32::try_from(seconds * sign).ok()?).ok().map(TimeZone::fixed);
+        return jiff::tz::Offset::from_seconds(i32::try_from(seconds * sign).ok()?)
+            .ok()
+            .map(TimeZone::fixed);
     }
     // `Local` means UTC, so that the host's time zone is not exposed.
     if matches!(text, "" | "Local") { Some(TimeZone::UTC) } else { TimeZone::get(text).ok() }
@@ -74,7 +76,10 @@ pub fn parse(text: &str) -> Option<Value> {
 #[must_use]
 pub fn parse_with_zone(text: &str) -> Option<Value> {
     static SHAPE: LazyLock<Option<Regex>> = LazyLock::new(|| {
-        Regex::new(r"^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-5][0-9]([.,][0-9]+)?(Z|[+-][0-9]{2}:[0-9]{2})$").ok()
+        Regex::new(
+            r"^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-5][0-9]([.,][0-9]+)?(Z|[+-][0-9]{2}:[0-9]{2})$",
+        )
+        .ok()
     });
     SHAPE.as_ref().filter(|shape| shape.is_match(text)).and_then(|_| written(text))
 }
@@ -101,7 +106,8 @@ const UNITS: [(&[&str], &str, i64); 8] = [
     (&["w", "wk"], "week", 604_800_000_000_000),
 ];
 
-/// Parses a field with `format: duration`: a Go duration, or numbers with spelled-out units, such as `3 days`.
+/// Parses a field with `format: duration`: a Go duration, or numbers with spelled-out units, such
+/// as `3 days`.
 #[must_use]
 pub fn parse_duration_in_words(text: &str) -> Option<SignedDuration> {
     if let Some(duration) = parse_duration(text) {
@@ -111,14 +117,20 @@ pub fn parse_duration_in_words(text: &str) -> Option<SignedDuration> {
     let mut sum = None;
     while let Some(start) = rest.find(|letter: char| letter.is_ascii_digit()) {
         let digits = &rest[start..];
-        let (number, after) = digits.split_at(digits.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(digits.len()));
+        let (number, after) = digits
+            .split_at(digits.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(digits.len()));
         let after = after.trim_start();
         let is_letter = |letter: char| letter.is_ascii_alphabetic() || matches!(letter, 'µ' | 'μ');
-        let (unit, after) = after.split_at(after.find(|letter: char| !is_letter(letter)).unwrap_or(after.len()));
+        let (unit, after) =
+            after.split_at(after.find(|letter: char| !is_letter(letter)).unwrap_or(after.len()));
         let unit = unit.to_lowercase();
-        let is_it = |(short, long, _): &&(&[&str], &str, i64)| short.contains(&unit.as_str()) || unit.starts_with(long);
+        let is_it = |(short, long, _): &&(&[&str], &str, i64)| {
+            short.contains(&unit.as_str()) || unit.starts_with(long)
+        };
         if let Some((_, _, nanos)) = UNITS.iter().find(is_it) {
-            sum = Some(number.parse::<i64>().ok()?.checked_mul(*nanos)?.checked_add(sum.unwrap_or(0))?);
+            sum = Some(
+                number.parse::<i64>().ok()?.checked_mul(*nanos)?.checked_add(sum.unwrap_or(0))?,
+            );
         }
         rest = after;
     }
@@ -131,8 +143,13 @@ mod tests {
 
     #[test]
     fn durations_with_spelled_out_units_are_parsed() {
-        for (text, hours) in [("3 days", 72), ("1h", 1), ("1 week and 2 Hours", 170), ("60min", 1)] {
-            assert_eq!(parse_duration_in_words(text), Some(SignedDuration::from_hours(hours)), "{text}");
+        for (text, hours) in [("3 days", 72), ("1h", 1), ("1 week and 2 Hours", 170), ("60min", 1)]
+        {
+            assert_eq!(
+                parse_duration_in_words(text),
+                Some(SignedDuration::from_hours(hours)),
+                "{text}"
+            );
         }
         for text in ["", "days", "3", "3 moons", "99999999999 weeks"] {
             assert_eq!(parse_duration_in_words(text), None, "{text}");

@@ -1,11 +1,13 @@
-//! An NFA matcher over code points, for regular expressions that are too large for the `regex` crate.
+//! An NFA matcher over code points, for regular expressions that are too large for the `regex`
+//! crate.
 //!
-//! The `regex` crate matches bytes, so it needs states for all the UTF-8 byte sequences in a character class: it compiles
-//! `\p{L}{0,62}` to about ten thousand states, which takes seconds. This matcher needs 62.
+//! The `regex` crate matches bytes, so it needs states for all the UTF-8 byte sequences in a
+//! character class: it compiles `\p{L}{0,62}` to about ten thousand states, which takes seconds.
+//! This matcher needs 62.
 //!
-//! The input is an expression in the `regex` crate's syntax, which the crate has already validated. A search returns whether and
-//! where the expression matches, leftmost-first as in RE2. Search time is bounded by the length of the text times the number of
-//! states.
+//! The input is an expression in the `regex` crate's syntax, which the crate has already validated.
+//! A search returns whether and where the expression matches, leftmost-first as in RE2. Search time
+//! is bounded by the length of the text times the number of states.
 
 mod parse;
 
@@ -50,7 +52,9 @@ enum Assertion {
 
 impl Assertion {
     fn is_here(self, before: Option<char>, after: Option<char>) -> bool {
-        let is_word = |letter: Option<char>| letter.is_some_and(|letter| letter.is_ascii_alphanumeric() || letter == '_');
+        let is_word = |letter: Option<char>| {
+            letter.is_some_and(|letter| letter.is_ascii_alphanumeric() || letter == '_')
+        };
         match self {
             Self::Start => before.is_none(),
             Self::End => after.is_none(),
@@ -113,7 +117,9 @@ impl Nfa {
             Node::Place(place) => self.push(Step::Look(*place)).map(drop),
             Node::Sequence(nodes) => nodes.iter().try_for_each(|node| self.add(node)),
             Node::Choice(nodes) => self.add_choice(nodes),
-            Node::Repeat { node, least, most, is_lazy } => self.add_repetition(node, *least, *most, *is_lazy),
+            Node::Repeat { node, least, most, is_lazy } => {
+                self.add_repetition(node, *least, *most, *is_lazy)
+            }
         }
     }
 
@@ -132,7 +138,13 @@ impl Nfa {
         Ok(())
     }
 
-    fn add_repetition(&mut self, node: &Node, least: u32, most: Option<u32>, is_lazy: bool) -> Result<(), String> {
+    fn add_repetition(
+        &mut self,
+        node: &Node,
+        least: u32,
+        most: Option<u32>,
+        is_lazy: bool,
+    ) -> Result<(), String> {
         let optional = most.map_or(u32::from(least == 0), |most| most.saturating_sub(least));
         let needed = if most.is_none() { least.saturating_sub(1) } else { least };
         (0..needed).try_for_each(|_| self.add(node))?;
@@ -194,7 +206,8 @@ impl Nfa {
         let mut next = Threads::new(self.steps.len());
         let mut found = None;
         let mut at = from;
-        // Caches each class's result for the current position, since most instructions of a repetition test the same class.
+        // Caches each class's result for the current position, since most instructions of a
+        // repetition test the same class.
         let mut known = vec![(usize::MAX, false); self.classes.len()];
         let mut before = text[..from].chars().next_back();
         loop {
@@ -256,8 +269,15 @@ impl Threads {
         }
     }
 
-    /// Adds the epsilon closure of instruction `from`: everything reachable without consuming a character.
-    fn follow(&mut self, steps: &[Step], from: usize, begin: usize, (before, after): (Option<char>, Option<char>)) {
+    /// Adds the epsilon closure of instruction `from`: everything reachable without consuming a
+    /// character.
+    fn follow(
+        &mut self,
+        steps: &[Step],
+        from: usize,
+        begin: usize,
+        (before, after): (Option<char>, Option<char>),
+    ) {
         self.stack.push(from);
         while let Some(place) = self.stack.pop() {
             if std::mem::replace(&mut self.seen[place], self.round) == self.round {
@@ -281,7 +301,10 @@ mod tests {
 
     #[test]
     fn nfa_matches_agree_with_the_regex_crate() {
-        let texts = ["", "a", "ab", "aab", "xaaby", "AB\nab", "a1_é", "éé", "foo bar", "a.b", "abcabc", "\n", "ab ab"];
+        let texts = [
+            "", "a", "ab", "aab", "xaaby", "AB\nab", "a1_é", "éé", "foo bar", "a.b", "abcabc",
+            "\n", "ab ab",
+        ];
         for expression in [
             "a",
             "^a+b$",
@@ -315,7 +338,11 @@ mod tests {
                 assert_eq!(nfa.find(text, 0), expected, "{expression} in {text:?}");
                 assert_eq!(nfa.is_match(text), expected.is_some(), "{expression} in {text:?}");
                 let each: Vec<&str> = bytes.find_iter(text).map(|found| found.as_str()).collect();
-                assert_eq!(nfa.find_each(text).collect::<Vec<_>>(), each, "{expression} in {text:?}");
+                assert_eq!(
+                    nfa.find_each(text).collect::<Vec<_>>(),
+                    each,
+                    "{expression} in {text:?}"
+                );
             }
         }
     }

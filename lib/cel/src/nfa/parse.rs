@@ -1,4 +1,5 @@
-//! Parses a regular expression into a tree. The input has valid syntax, and literal metacharacters in it are escaped.
+//! Parses a regular expression into a tree. The input has valid syntax, and literal metacharacters
+//! in it are escaped.
 
 use regex::Regex;
 
@@ -28,8 +29,12 @@ impl Node {
     fn copies(&self) -> u32 {
         match self {
             Self::Letter(_) | Self::Place(_) => 1,
-            Self::Sequence(nodes) | Self::Choice(nodes) => nodes.iter().map(Self::copies).max().unwrap_or(1),
-            Self::Repeat { node, least, most, .. } => most.unwrap_or(*least).max(1).saturating_mul(node.copies()),
+            Self::Sequence(nodes) | Self::Choice(nodes) => {
+                nodes.iter().map(Self::copies).max().unwrap_or(1)
+            }
+            Self::Repeat { node, least, most, .. } => {
+                most.unwrap_or(*least).max(1).saturating_mul(node.copies())
+            }
         }
     }
 }
@@ -78,7 +83,8 @@ struct Parser<'a> {
 
 /// Returns the syntax tree of an expression and the character classes that it references.
 pub(super) fn parse(expression: &str) -> Result<(Node, Vec<Class>), String> {
-    let mut parser = Parser { rest: expression, flags: Flags::default(), classes: Vec::new(), sets: Vec::new() };
+    let mut parser =
+        Parser { rest: expression, flags: Flags::default(), classes: Vec::new(), sets: Vec::new() };
     let node = parser.choice()?;
     Ok((node, parser.classes))
 }
@@ -122,15 +128,27 @@ impl<'a> Parser<'a> {
             }
             '^' => {
                 self.take(1);
-                return place(if self.flags.has_lines { Assertion::LineStart } else { Assertion::Start });
+                return place(if self.flags.has_lines {
+                    Assertion::LineStart
+                } else {
+                    Assertion::Start
+                });
             }
             '$' => {
                 self.take(1);
-                return place(if self.flags.has_lines { Assertion::LineEnd } else { Assertion::End });
+                return place(if self.flags.has_lines {
+                    Assertion::LineEnd
+                } else {
+                    Assertion::End
+                });
             }
             '.' => {
                 self.take(1);
-                return Ok(self.class(if self.flags.takes_line_ends { Class::Any } else { Class::AnyInLine }));
+                return Ok(self.class(if self.flags.takes_line_ends {
+                    Class::Any
+                } else {
+                    Class::AnyInLine
+                }));
             }
             '\\' => {}
             letter => {
@@ -140,7 +158,11 @@ impl<'a> Parser<'a> {
         }
         let escaped = self.rest[1..].chars().next().unwrap_or('\\');
         if matches!(escaped, 'p' | 'P') {
-            let length = if self.rest[2..].starts_with('{') { self.rest.find('}').map_or(2, |end| end + 1) } else { 3 };
+            let length = if self.rest[2..].starts_with('{') {
+                self.rest.find('}').map_or(2, |end| end + 1)
+            } else {
+                3
+            };
             let set = self.take(length);
             return Ok(self.set(set));
         }
@@ -180,8 +202,14 @@ impl<'a> Parser<'a> {
             Some('?') => (1, 0, Some(1)),
             Some('{') => {
                 let end = self.rest.find('}').unwrap_or(self.rest.len() - 1);
-                let (low, high) = self.rest[1..end].split_once(',').unwrap_or((&self.rest[1..end], &self.rest[1..end]));
-                let count = |digits: &str| digits.parse().map_err(|_| format!("invalid repeat count: `{}`", &self.rest[..=end]));
+                let (low, high) = self.rest[1..end]
+                    .split_once(',')
+                    .unwrap_or((&self.rest[1..end], &self.rest[1..end]));
+                let count = |digits: &str| {
+                    digits
+                        .parse()
+                        .map_err(|_| format!("invalid repeat count: `{}`", &self.rest[..=end]))
+                };
                 (end + 1, count(low)?, if high.is_empty() { None } else { Some(count(high)?) })
             }
             _ => return Ok(None),
@@ -223,7 +251,11 @@ impl<'a> Parser<'a> {
 fn repeated(node: Node, repetition: &Repetition<'_>) -> Result<Node, String> {
     let Repetition { least, most, is_lazy, text } = *repetition;
     let repeated = Node::Repeat { node: Box::new(node), least, most, is_lazy };
-    if repeated.copies() > COPIES_MAX { Err(format!("invalid repeat count: `{text}`")) } else { Ok(repeated) }
+    if repeated.copies() > COPIES_MAX {
+        Err(format!("invalid repeat count: `{text}`"))
+    } else {
+        Ok(repeated)
+    }
 }
 
 /// Returns the length of the bracketed class at the start of `text`, including nested classes.

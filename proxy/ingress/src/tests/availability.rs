@@ -17,7 +17,10 @@ async fn refused_connection_is_retried_on_another_endpoint() {
     for _ in 0..4 {
         responses += &proxy.check("POST a /", "Content-Length: 5\n\nhello", "hello").await;
     }
-    assert!(endpoints[1..].iter().all(|address| responses.contains(&address.to_string())), "{responses}");
+    assert!(
+        endpoints[1..].iter().all(|address| responses.contains(&address.to_string())),
+        "{responses}"
+    );
     for (count, status) in [(1, "HTTP/1.1 502"), (0, "HTTP/1.1 503")] {
         proxy.apply(shard("none", Value::Null, &endpoints[..count])).await;
         proxy.check("GET a /", "", status).await;
@@ -29,8 +32,13 @@ async fn only_idempotent_requests_are_repeated_when_a_pooled_connection_closes()
     let (backend, address) = listen().await;
     let proxy = Proxy::new(forward_all(), &[address]).await;
     let close = async |mut pooled: TcpStream| drop(read_head(&mut pooled).await);
-    let (_, pooled) = tokio::join!(proxy.check("GET a /", "", "HTTP/1.1 204"), respond(&backend, NO_CONTENT));
-    let (_, (), pooled) = tokio::join!(proxy.check("GET a /", "", "HTTP/1.1 204"), close(pooled), respond(&backend, NO_CONTENT));
+    let (_, pooled) =
+        tokio::join!(proxy.check("GET a /", "", "HTTP/1.1 204"), respond(&backend, NO_CONTENT));
+    let (_, (), pooled) = tokio::join!(
+        proxy.check("GET a /", "", "HTTP/1.1 204"),
+        close(pooled),
+        respond(&backend, NO_CONTENT)
+    );
     tokio::join!(proxy.check("POST a /", "", "HTTP/1.1 502"), close(pooled));
 }
 
@@ -40,7 +48,12 @@ async fn request_to_a_lost_node_moves_to_another_endpoint() {
     let mut proxy = Proxy::new(forward_all(), &[address]).await;
     let mut client = proxy.open(GET).await;
     let _silent = respond(&backend, "").await;
-    proxy.apply(Update { lost: vec![address.ip()], ..shard("none", Value::Null, &[echo(false).await]) }).await;
+    proxy
+        .apply(Update {
+            lost: vec![address.ip()],
+            ..shard("none", Value::Null, &[echo(false).await])
+        })
+        .await;
     assert!(read_head(&mut client).await.starts_with("HTTP/1.1 200"));
 }
 
@@ -68,12 +81,16 @@ async fn replaced_proxy_passes_its_sockets_on_and_completes_its_requests() {
     control::request(&mut old.control, None, &[]).await.unwrap();
 
     let mut queued = old.open(GET).await;
-    let sockets: Vec<_> = sockets.into_iter().map(|socket| TcpListener::from_std(socket.into()).unwrap()).collect();
+    let sockets: Vec<_> =
+        sockets.into_iter().map(|socket| TcpListener::from_std(socket.into()).unwrap()).collect();
     let mut new = Proxy::start(LIMITS, Arc::new(sockets.try_into().unwrap())).await;
     new.apply(shard("main", json!({ "routes": forward_all() }), &[echo(false).await])).await;
     assert!(read_head(&mut queued).await.starts_with("HTTP/1.1 200"));
     slow.write_all(NO_CONTENT.as_bytes()).await.unwrap();
     let response = read_all(running).await;
-    assert!(response.starts_with("HTTP/1.1 204") && response.contains("connection: close"), "{response}");
+    assert!(
+        response.starts_with("HTTP/1.1 204") && response.contains("connection: close"),
+        "{response}"
+    );
     in_time(old.task).await.unwrap();
 }

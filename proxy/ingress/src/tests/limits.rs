@@ -20,7 +20,9 @@ async fn malformed_and_oversized_requests_are_rejected() {
         respond(&backend, "HTTP/1.0 204 OK\r\n\r\n")
     );
     proxy.check("POST a /", "Content-Length: 5\n", "HTTP/1.1 413").await;
-    proxy.check("POST a /", "Transfer-Encoding: chunked\n\n3\none\n3\ntwo\n0\n\n", "HTTP/1.1 413").await;
+    proxy
+        .check("POST a /", "Transfer-Encoding: chunked\n\n3\none\n3\ntwo\n0\n\n", "HTTP/1.1 413")
+        .await;
     proxy.check("GET a /", &format!("Large: {}\n", "x".repeat(200_000)), "HTTP/1.1 431").await;
     proxy.check("GET a /", &"Many: x\n".repeat(101), "HTTP/1.1 431").await;
     proxy.check("POST a /", "Content-Length: 1\nContent-Length: 2\n", "HTTP/1.1 400").await;
@@ -38,8 +40,14 @@ async fn slow_clients_are_disconnected_but_clients_of_slow_backends_are_not() {
     let mut slow_backend = respond(&backend, "").await;
     let _http1 = proxy.open(&request("GET a /", "")).await;
     let mut to_http1 = respond(&backend, ENDLESS).await;
-    let (_http2, mut to_http2) = tokio::join!(Box::pin(protocols::call(proxy.open("").await, "/")), respond(&backend, ENDLESS));
-    let (idle, _) = (proxy.open("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await, respond(&backend, "HTTP/1.0 204 OK\r\n\r\n").await);
+    let (_http2, mut to_http2) = tokio::join!(
+        Box::pin(protocols::call(proxy.open("").await, "/")),
+        respond(&backend, ENDLESS)
+    );
+    let (idle, _) = (
+        proxy.open("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await,
+        respond(&backend, "HTTP/1.0 204 OK\r\n\r\n").await,
+    );
     tokio::join!(
         fill(&mut to_http1),
         fill(&mut to_http2),
@@ -75,8 +83,12 @@ async fn stalled_tunnels_handshakes_and_uploads_time_out() {
         forward("/send", json!({ "send_timeout_ms": 50 })),
     ]);
     let proxy = Proxy::new(routes, &[address]).await;
-    let tunnel = proxy.open("GET /tunnel HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: chat\r\n\r\n").await;
-    let _open = respond(&backend, "HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: chat\r\n\r\nhello").await;
+    let tunnel = proxy
+        .open("GET /tunnel HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: chat\r\n\r\n")
+        .await;
+    let _open =
+        respond(&backend, "HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: chat\r\n\r\nhello")
+            .await;
     assert!(read_all(tunnel).await.ends_with("hello"));
     proxy.check("GET a /connect", "", "HTTP/1.1 504").await;
     let mut upload = proxy.open(&request("POST a /send", "Content-Length: 1000000000\n")).await;

@@ -1,4 +1,5 @@
-//! Tests of a whole proxy on loopback, configured through its control socket. This file holds the fixtures.
+//! Tests of a whole proxy on loopback, configured through its control socket. This file holds the
+//! fixtures.
 #![allow(clippy::unwrap_used)]
 
 mod availability;
@@ -59,8 +60,15 @@ impl Proxy {
     }
 
     async fn apply(&mut self, mut update: Update) {
-        update.listeners = vec![Listener { port: 80, tls: false }, Listener { port: 443, tls: true }];
-        control::request(&mut self.control, Some(&update), &[self.sockets[0].as_fd(), self.sockets[1].as_fd()]).await.unwrap();
+        update.listeners =
+            vec![Listener { port: 80, tls: false }, Listener { port: 443, tls: true }];
+        control::request(
+            &mut self.control,
+            Some(&update),
+            &[self.sockets[0].as_fd(), self.sockets[1].as_fd()],
+        )
+        .await
+        .unwrap();
     }
 
     /// Connects to listener 80 and sends `text`.
@@ -71,7 +79,11 @@ impl Proxy {
         stream
     }
 
-    async fn open_tls(&self, name: &'static str, alpn: &str) -> std::io::Result<Box<tokio_rustls::client::TlsStream<TcpStream>>> {
+    async fn open_tls(
+        &self,
+        name: &'static str,
+        alpn: &str,
+    ) -> std::io::Result<Box<tokio_rustls::client::TlsStream<TcpStream>>> {
         let stream = TcpStream::connect(self.sockets[1].local_addr()?).await?;
         tls::connector(alpn)?.connect(name.try_into().unwrap(), stream).await.map(Box::new)
     }
@@ -84,11 +96,16 @@ impl Proxy {
     }
 }
 
-/// `line` is `METHOD HOST PATH`. `rest` holds further header lines, and optionally a blank line and a body.
+/// `line` is `METHOD HOST PATH`. `rest` holds further header lines, and optionally a blank line and
+/// a body.
 fn request(line: &str, rest: &str) -> String {
     let words = line.split(' ').collect::<Vec<_>>();
     let end = if rest.contains("\n\n") { "" } else { "\n" };
-    format!("{} {} HTTP/1.1\nHost: {}\nConnection: close\n{rest}{end}", words[0], words[2], words[1]).replace('\n', "\r\n")
+    format!(
+        "{} {} HTTP/1.1\nHost: {}\nConnection: close\n{rest}{end}",
+        words[0], words[2], words[1]
+    )
+    .replace('\n', "\r\n")
 }
 
 async fn in_time<T>(future: impl Future<Output = T>) -> T {
@@ -125,7 +142,12 @@ async fn listen() -> (TcpListener, SocketAddr) {
 }
 
 fn service() -> ServicePort {
-    ServicePort { namespace: "default".into(), name: "web".into(), port: 80, port_name: String::new() }
+    ServicePort {
+        namespace: "default".into(),
+        name: "web".into(),
+        port: 80,
+        port_name: String::new(),
+    }
 }
 
 fn shard(name: &str, shard: Value, endpoints: &[SocketAddr]) -> Update {
@@ -135,8 +157,11 @@ fn shard(name: &str, shard: Value, endpoints: &[SocketAddr]) -> Update {
 
 /// A route from a path prefix on listener 80 to [`service`].
 fn forward(prefix: &str, mut settings: Value) -> Value {
-    settings["backends"] =
-        json!([{ "weight": 1, "service": service(), "protocol": settings["protocol"].as_str().unwrap_or("Http1") }]);
+    settings["backends"] = json!([{
+        "weight": 1,
+        "service": service(),
+        "protocol": settings["protocol"].as_str().unwrap_or("Http1"),
+    }]);
     json!({ "port": 80, "path": { "Prefix": prefix }, "action": { "Forward": settings } })
 }
 
@@ -151,10 +176,16 @@ fn with(mut route: Value, field: &str, value: Value) -> Value {
 
 fn certificate(host: Host) -> Certificate {
     let pair = rcgen::generate_simple_self_signed(vec!["test".to_owned()]).unwrap();
-    Certificate { port: 443, hosts: vec![host], chain: pair.cert.pem(), key: pair.signing_key.serialize_pem() }
+    Certificate {
+        port: 443,
+        hosts: vec![host],
+        chain: pair.cert.pem(),
+        key: pair.signing_key.serialize_pem(),
+    }
 }
 
-/// Starts a backend that streams the request's body and trailers back, and returns its headers with the prefix `got-`.
+/// Starts a backend that streams the request's body and trailers back, and returns its headers with
+/// the prefix `got-`.
 async fn echo(is_tls: bool) -> SocketAddr {
     let (listener, address) = listen().await;
     let table = Arc::<Table>::default();
@@ -176,11 +207,16 @@ async fn echo(is_tls: bool) -> SocketAddr {
 async fn serve_echo(stream: impl Stream, address: SocketAddr) {
     let service = service_fn(move |request: Request<Incoming>| {
         let line = format!("{} {:?}", request.uri(), request.version());
-        let mut response = Response::builder().header("got", line).header("backend", address.to_string());
+        let mut response =
+            Response::builder().header("got", line).header("backend", address.to_string());
         for (name, value) in request.headers() {
             response = response.header(format!("got-{name}"), value);
         }
         std::future::ready(Ok::<_, Infallible>(response.body(request.into_body()).unwrap()))
     });
-    drop(auto::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).await);
+    drop(
+        auto::Builder::new(TokioExecutor::new())
+            .serve_connection(TokioIo::new(stream), service)
+            .await,
+    );
 }

@@ -14,8 +14,11 @@ type Item = Result<Frame<Bytes>, Infallible>;
 /// Starts a gRPC call. Returns the sender of its body, and the response.
 pub async fn call(stream: impl Stream, path: &str) -> (mpsc::Sender<Item>, Response<Incoming>) {
     let (frames, body) = mpsc::channel::<Item>(4);
-    let request = Request::post(format!("http://a{path}")).header("content-type", "application/grpc").header("te", "trailers");
-    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.unwrap();
+    let request = Request::post(format!("http://a{path}"))
+        .header("content-type", "application/grpc")
+        .header("te", "trailers");
+    let (mut sender, connection) =
+        http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.unwrap();
     let response = sender.send_request(request.body(StreamBody::new(body)).unwrap());
     tokio::spawn(connection);
     (frames, in_time(response).await.unwrap())
@@ -32,22 +35,34 @@ async fn every_client_protocol_reaches_every_backend_protocol() {
     for (protocol, line) in cases {
         let route = forward("/", json!({ "protocol": protocol }));
         let endpoints = [echo(protocol.ends_with("Tls")).await];
-        let mut proxy = Proxy::new(json!([route, with(route.clone(), "port", json!(443))]), &endpoints).await;
-        proxy.apply(shard("tls", json!({ "certificates": [certificate(Host::Any)] }), &endpoints)).await;
-        assert!(proxy.check("POST a /", "Content-Length: 5\n\nhello", line).await.contains("hello"));
+        let mut proxy =
+            Proxy::new(json!([route, with(route.clone(), "port", json!(443))]), &endpoints).await;
+        proxy
+            .apply(shard("tls", json!({ "certificates": [certificate(Host::Any)] }), &endpoints))
+            .await;
+        assert!(
+            proxy.check("POST a /", "Content-Length: 5\n\nhello", line).await.contains("hello")
+        );
         proxy.check("GET a /", "Transfer-Encoding: chunked\n\n5\nhello\n0\n\n", "hello").await;
-        assert!(read_all(proxy.open("GET / HTTP/1.0\r\n\r\n").await).await.starts_with("HTTP/1.0 200"));
+        assert!(
+            read_all(proxy.open("GET / HTTP/1.0\r\n\r\n").await).await.starts_with("HTTP/1.0 200")
+        );
         let mut stream = proxy.open_tls("a", "http/1.1").await.unwrap();
         stream.write_all(request("GET a /", "").as_bytes()).await.unwrap();
         assert!(read_all(stream).await.contains("got-x-forwarded-proto: https"));
         assert_eq!(call(proxy.open("").await, "/").await.1.headers()["got"], line);
-        assert_eq!(call(proxy.open_tls("a", "h2").await.unwrap(), "/").await.1.headers()["got"], line);
+        assert_eq!(
+            call(proxy.open_tls("a", "h2").await.unwrap(), "/").await.1.headers()["got"],
+            line
+        );
     }
 }
 
 #[tokio::test]
 async fn grpc_streams_both_ways_with_trailers_and_status_codes() {
-    let mut proxy = Proxy::new(json!([forward("/echo", json!({ "protocol": "Http2" }))]), &[echo(false).await]).await;
+    let mut proxy =
+        Proxy::new(json!([forward("/echo", json!({ "protocol": "Http2" }))]), &[echo(false).await])
+            .await;
     let (mut frames, mut response) = call(proxy.open("").await, "/echo/Chat").await;
     assert_eq!(response.headers()["got-te"], "trailers");
     // The call outlives the removal of its endpoint.
@@ -59,7 +74,10 @@ async fn grpc_streams_both_ways_with_trailers_and_status_codes() {
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", "0".parse().unwrap());
     frames.send(Ok(Frame::trailers(trailers.clone()))).await.unwrap();
-    assert_eq!(in_time(response.frame()).await.unwrap().unwrap().into_trailers().unwrap(), trailers);
+    assert_eq!(
+        in_time(response.frame()).await.unwrap().unwrap().into_trailers().unwrap(),
+        trailers
+    );
     for (path, code) in [("/echo/Chat", "14"), ("/other/Chat", "12")] {
         assert_eq!(call(proxy.open("").await, path).await.1.headers()["grpc-status"], code);
     }
@@ -69,9 +87,12 @@ async fn grpc_streams_both_ways_with_trailers_and_status_codes() {
 async fn websocket_is_relayed_and_outlives_its_route() {
     let (backend, address) = listen().await;
     let mut proxy = Proxy::new(forward_all(), &[address]).await;
-    let accept = Box::pin(async { tokio_tungstenite::accept_async(backend.accept().await.unwrap().0).await });
+    let accept = Box::pin(async {
+        tokio_tungstenite::accept_async(backend.accept().await.unwrap().0).await
+    });
     let connect = Box::pin(tokio_tungstenite::client_async("ws://a/", proxy.open("").await));
-    let (mut server, (mut client, _)) = in_time(futures::future::try_join(accept, connect)).await.unwrap();
+    let (mut server, (mut client, _)) =
+        in_time(futures::future::try_join(accept, connect)).await.unwrap();
     proxy.apply(shard("main", Value::Null, &[])).await;
     client.send(Message::text("ping")).await.unwrap();
     assert_eq!(in_time(server.next()).await.unwrap().unwrap(), Message::text("ping"));
@@ -84,11 +105,15 @@ async fn certificates_are_selected_by_name_and_replaced_under_open_connections()
     let mut proxy = Proxy::new(json!([]), &[]).await;
     let mut open = Vec::new();
     for _ in 0..2 {
-        let certificates = [Host::OneLabel("test".into()), Host::Exact("a.test".into())].map(certificate);
+        let certificates =
+            [Host::OneLabel("test".into()), Host::Exact("a.test".into())].map(certificate);
         proxy.apply(shard("tls", json!({ "certificates": certificates }), &[])).await;
         for (name, expected) in ["b.test", "A.test"].into_iter().zip(&certificates) {
             let stream = proxy.open_tls(name, "http/1.1").await.unwrap();
-            assert_eq!(stream.get_ref().1.peer_certificates().unwrap(), tls::parse(expected).unwrap().cert.as_slice());
+            assert_eq!(
+                stream.get_ref().1.peer_certificates().unwrap(),
+                tls::parse(expected).unwrap().cert.as_slice()
+            );
             open.push(stream);
         }
     }

@@ -8,7 +8,8 @@ fn status(code: u16, route: Value) -> Value {
 
 #[tokio::test]
 async fn most_specific_route_wins() {
-    let of_host = |code, path: Value| status(code, json!({ "host": { "Exact": "a.test" }, "path": path }));
+    let of_host =
+        |code, path: Value| status(code, json!({ "host": { "Exact": "a.test" }, "path": path }));
     let routes = json!([
         status(210, json!({ "path": { "Prefix": "/any" } })),
         status(211, json!({ "host": { "Subdomains": "test" } })),
@@ -48,7 +49,13 @@ async fn older_shard_wins_until_it_is_removed() {
     let mut proxy = Proxy::new(json!([]), &[]).await;
     for (name, created) in [("b", 211), ("c", 210), ("a", 212)] {
         let source = json!({ "created": created, "namespace": "", "name": name, "kind": "" });
-        proxy.apply(shard(name, json!({ "source": source, "routes": [status(created, json!({}))] }), &[])).await;
+        proxy
+            .apply(shard(
+                name,
+                json!({ "source": source, "routes": [status(created, json!({}))] }),
+                &[],
+            ))
+            .await;
     }
     proxy.check("GET a /", "", "HTTP/1.1 210").await;
     proxy.apply(shard("c", Value::Null, &[])).await;
@@ -59,8 +66,10 @@ async fn older_shard_wins_until_it_is_removed() {
 
 #[tokio::test]
 async fn allowlist_covers_every_spelling_of_a_path() {
-    let only = |prefix, cidr: &str| with(forward(prefix, json!({})), "allowed_sources", json!([cidr]));
-    let routes = json!([only("/", "127.0.0.0/8"), only("/admin", "192.0.2.0/24"), only("/typo", "all")]);
+    let only =
+        |prefix, cidr: &str| with(forward(prefix, json!({})), "allowed_sources", json!([cidr]));
+    let routes =
+        json!([only("/", "127.0.0.0/8"), only("/admin", "192.0.2.0/24"), only("/typo", "all")]);
     let proxy = Proxy::new(routes, &[echo(false).await]).await;
     proxy.check("GET a /a%2Fb//c%20", "", "got: /a%2Fb//c%20 ").await;
     for path in ["/admin", "//admin", "/%61dmin", "/admin%2fx", "/typo"] {
@@ -73,7 +82,13 @@ async fn allowlist_covers_every_spelling_of_a_path() {
 
 #[tokio::test]
 async fn paths_are_rewritten_and_redirected() {
-    let redirect = |prefix: &str, to: Value| json!({ "port": 80, "path": { "Prefix": prefix }, "action": { "Redirect": to } });
+    let redirect = |prefix: &str, to: Value| {
+        json!({
+            "port": 80,
+            "path": { "Prefix": prefix },
+            "action": { "Redirect": to },
+        })
+    };
     let regex = json!({ "Regex": { "pattern": "^/re(.*)", "length": 7 } });
     let routes = json!([
         forward("/full", json!({ "path": { "Full": "/new" }, "host": "inner" })),
@@ -105,24 +120,47 @@ async fn paths_are_rewritten_and_redirected() {
 
 #[tokio::test]
 async fn headers_are_filtered_in_both_directions() {
-    let changes = json!({ "remove": ["gone", "backend"], "set": [["set", "new"]], "add": [["add", "2"]] });
-    let route = with(with(forward("/", json!({})), "request_headers", changes.clone()), "response_headers", changes);
+    let changes =
+        json!({ "remove": ["gone", "backend"], "set": [["set", "new"]], "add": [["add", "2"]] });
+    let route = with(
+        with(forward("/", json!({})), "request_headers", changes.clone()),
+        "response_headers",
+        changes,
+    );
     let proxy = Proxy::new(json!([route]), &[echo(false).await]).await;
-    let sent = "Gone: secret\nSet: secret\nAdd: 1\nConnection: close, hop, upgrade, x-real-ip\nHop: secret\nUpgrade: h2c\n\
-        X-Forwarded-For: secret\nForwarded: secret\nCookie: a=1\nCookie: b=2\n";
+    let sent = "Gone: secret\n\
+                Set: secret\n\
+                Add: 1\n\
+                Connection: close, hop, upgrade, x-real-ip\n\
+                Hop: secret\n\
+                Upgrade: h2c\n\
+                X-Forwarded-For: secret\n\
+                Forwarded: secret\n\
+                Cookie: a=1\n\
+                Cookie: b=2\n";
     let response = proxy.check("GET a:81 /", sent, "got-add: 1\r\ngot-add: 2\r").await;
-    let expected = "got-set: new,\nset: new,\nadd: 2,cookie: a=1; b=2,-for: 127.0.0.1,real-ip: 127.0.0.1,-proto: http,-port: 81";
+    let expected = "got-set: new,\n\
+                    set: new,\n\
+                    add: 2,cookie: a=1; b=2,-for: 127.0.0.1,real-ip: 127.0.0.1,-proto: http,-port: \
+                    81";
     assert!(expected.split(',').all(|header| response.contains(header)), "{response}");
     assert!(["secret", "h2c", "backend"].iter().all(|text| !response.contains(text)), "{response}");
 }
 
 #[tokio::test]
 async fn backends_share_requests_by_weight() {
-    let backends = json!([{ "weight": 3, "service": service(), "protocol": "Http1" }, { "weight": 1, "protocol": "Http1" }]);
-    let proxy = Proxy::new(json!([{ "port": 80, "action": { "Forward": { "backends": backends } } }]), &[]).await;
+    let backends = json!([
+        { "weight": 3, "service": service(), "protocol": "Http1" },
+        { "weight": 1, "protocol": "Http1" },
+    ]);
+    let proxy =
+        Proxy::new(json!([{ "port": 80, "action": { "Forward": { "backends": backends } } }]), &[])
+            .await;
     let mut invalid = 0;
     for _ in 0..400 {
-        invalid += usize::from(proxy.check("GET a /", "", "HTTP/1.1 50").await.starts_with("HTTP/1.1 500"));
+        invalid += usize::from(
+            proxy.check("GET a /", "", "HTTP/1.1 50").await.starts_with("HTTP/1.1 500"),
+        );
     }
     // Seven standard deviations.
     assert!((40..160).contains(&invalid), "{invalid}");

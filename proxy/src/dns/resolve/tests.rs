@@ -35,17 +35,31 @@ async fn elsewhere() -> (SocketAddr, Arc<Mutex<usize>>) {
 
 fn resolver(upstream: Vec<SocketAddr>) -> Resolver {
     let port = json!({"name": "http", "protocol": "TCP", "port": 80});
-    let external = |name: &str, target: &str| json!({"metadata": {"name": name, "namespace": "n"}, "spec": {"type": "ExternalName", "externalName": target}});
+    let external = |name: &str, target: &str| {
+        json!({
+            "metadata": {"name": name, "namespace": "n"},
+            "spec": {"type": "ExternalName", "externalName": target},
+        })
+    };
     let index = index(
         &[
-            json!({"metadata": {"name": "web", "namespace": "n"}, "spec": {"clusterIP": "10.96.0.7", "ports": [port]}}),
+            json!({
+                "metadata": {"name": "web", "namespace": "n"},
+                "spec": {"clusterIP": "10.96.0.7", "ports": [port]},
+            }),
             external("inside", "web.n.svc.cluster.local"),
             external("outside", "example.org"),
             external("round", "round.n.svc.cluster.local"),
             json!({"metadata": {"name": "db", "namespace": "n"}, "spec": {"clusterIP": "None"}}),
             external("alias", "db.n.svc.cluster.local"),
         ],
-        &[("db", json!({"endpoints": [{"addresses": ["10.244.0.2"]}, {"addresses": ["10.244.0.3"]}], "ports": [port]}))],
+        &[(
+            "db",
+            json!({
+                "endpoints": [{"addresses": ["10.244.0.2"]}, {"addresses": ["10.244.0.3"]}],
+                "ports": [port],
+            }),
+        )],
     );
     Resolver {
         index: Arc::new(RwLock::new(index)),
@@ -78,10 +92,16 @@ async fn external_name_services_resolve_through_their_cname() {
     let inside = ask(&resolver, "inside.n.svc.cluster.local", RecordType::A).await;
     assert_eq!(
         texts(&inside.answers),
-        ["inside.n.svc.cluster.local. web.n.svc.cluster.local.", "web.n.svc.cluster.local. 10.96.0.7"]
+        [
+            "inside.n.svc.cluster.local. web.n.svc.cluster.local.",
+            "web.n.svc.cluster.local. 10.96.0.7"
+        ]
     );
     let outside = ask(&resolver, "outside.n.svc.cluster.local", RecordType::A).await;
-    assert_eq!(texts(&outside.answers), ["outside.n.svc.cluster.local. example.org.", "example.org. 192.0.2.1"]);
+    assert_eq!(
+        texts(&outside.answers),
+        ["outside.n.svc.cluster.local. example.org.", "example.org. 192.0.2.1"]
+    );
     ask(&resolver, "EXAMPLE.org", RecordType::A).await;
     assert_eq!(*count.lock(), 1, "the second query is served from the cache");
     let round = ask(&resolver, "round.n.svc.cluster.local", RecordType::A).await;
@@ -131,7 +151,10 @@ async fn unknown_name_returns_servfail_until_the_index_is_synced() {
     let early = ask(&resolver, "web.n.svc.cluster.local", RecordType::A).await;
     assert_eq!((early.code, early.authorities.len()), (ResponseCode::ServFail, 0));
     resolver.index.write().set_complete();
-    assert_eq!(ask(&resolver, "web.n.svc.cluster.local", RecordType::A).await.code, ResponseCode::NXDomain);
+    assert_eq!(
+        ask(&resolver, "web.n.svc.cluster.local", RecordType::A).await.code,
+        ResponseCode::NXDomain
+    );
 }
 
 #[tokio::test]
@@ -140,7 +163,8 @@ async fn srv_response_has_target_addresses_as_additional_records() {
     let reply = ask(&resolver, "_http._tcp.web.n.svc.cluster.local", RecordType::SRV).await;
     assert_eq!(texts(&reply.additionals), ["web.n.svc.cluster.local. 10.96.0.7"]);
     let reply = ask(&resolver, "_http._tcp.db.n.svc.cluster.local", RecordType::SRV).await;
-    let endpoints = [2, 3].map(|last| format!("10-244-0-{last}.db.n.svc.cluster.local. 10.244.0.{last}"));
+    let endpoints =
+        [2, 3].map(|last| format!("10-244-0-{last}.db.n.svc.cluster.local. 10.244.0.{last}"));
     assert_eq!((reply.answers.len(), texts(&reply.additionals)), (2, endpoints.to_vec()));
     let none = ask(&resolver, "nothing.n.svc.cluster.local", RecordType::A).await;
     assert_eq!((none.code, none.authorities.len()), (ResponseCode::NXDomain, 1));
@@ -171,11 +195,18 @@ async fn longest_stub_domain_wins_and_reconfiguration_clears_the_cache() {
     let resolver = resolver(vec![node]);
     let receiver_of = async |name: &str| {
         ask(&resolver, name, RecordType::A).await;
-        servers.iter().find(|(_, count)| std::mem::take(&mut *count.lock()) > 0).map(|(address, _)| *address)
+        servers
+            .iter()
+            .find(|(_, count)| std::mem::take(&mut *count.lock()) > 0)
+            .map(|(address, _)| *address)
     };
     assert_eq!(receiver_of("a.corp.example").await, Some(node));
-    let stub_domains = json!({"corp.example": [corp], "lab.corp.example": [lab], "local": [lab]}).to_string();
-    let settings = parse(&[("stubDomains", &stub_domains), ("upstreamNameservers", &json!([upstream]).to_string())]);
+    let stub_domains =
+        json!({"corp.example": [corp], "lab.corp.example": [lab], "local": [lab]}).to_string();
+    let settings = parse(&[
+        ("stubDomains", &stub_domains),
+        ("upstreamNameservers", &json!([upstream]).to_string()),
+    ]);
     resolver.router.configure(settings.unwrap());
     for (name, expected) in [
         ("a.corp.example", Some(corp)),
@@ -194,7 +225,11 @@ async fn longest_stub_domain_wins_and_reconfiguration_clears_the_cache() {
 #[tokio::test]
 async fn static_hosts_have_forward_and_reverse_records() {
     let resolver = resolver(Vec::new());
-    let hosts = "# Office\r\n192.0.2.7\tDB.example. db # primary\r\n\r\nfd00::7 db\r\n10.96.0.7 example.org";
+    let hosts = "# Office\r\n\
+                 192.0.2.7\tDB.example. db # primary\r\n\
+                 \r\n\
+                 fd00::7 db\r\n\
+                 10.96.0.7 example.org";
     resolver.router.configure(parse(&[("hosts", hosts)]).unwrap());
     for (name, kind, expected) in [
         ("db.example", RecordType::A, "192.0.2.7"),
@@ -205,7 +240,8 @@ async fn static_hosts_have_forward_and_reverse_records() {
         ("outside.n.svc.cluster.local", RecordType::A, "example.org. 10.96.0.7"),
     ] {
         let reply = ask(&resolver, name, kind).await;
-        let data: Vec<String> = reply.answers.iter().map(|record| record.data.to_string()).collect();
+        let data: Vec<String> =
+            reply.answers.iter().map(|record| record.data.to_string()).collect();
         assert_eq!(
             (reply.code, data.join(" ").as_str(), reply.authorities.len()),
             (ResponseCode::NoError, expected, 0),
@@ -220,9 +256,15 @@ async fn a_cache_hit_does_not_extend_the_lifetime_of_the_response() {
     let routes = resolver.router.current();
     let key = ("example.org".to_owned(), u16::from(RecordType::A));
     let mut response = Message::query();
-    response.add_answer(WireRecord::from_rdata(fqdn("example.org").unwrap(), 600, RData::A(A::new(192, 0, 2, 1))));
+    response.add_answer(WireRecord::from_rdata(
+        fqdn("example.org").unwrap(),
+        600,
+        RData::A(A::new(192, 0, 2, 1)),
+    ));
     let stored_at = Instant::now();
     routes.cache.lock().put(key.clone(), &response, stored_at);
     assert_eq!(ask(&resolver, "example.org", RecordType::A).await.answers.len(), 1);
-    assert!(routes.cache.lock().get(&key, stored_at + std::time::Duration::from_secs(30)).is_none());
+    assert!(
+        routes.cache.lock().get(&key, stored_at + std::time::Duration::from_secs(30)).is_none()
+    );
 }

@@ -1,4 +1,5 @@
-//! Builds a [`Pod`] from the watch cache's sections. The spec is parsed once for all replicas, and not for a change of status.
+//! Builds a [`Pod`] from the watch cache's sections. The spec is parsed once for all replicas, and
+//! not for a change of status.
 
 use std::sync::Arc;
 
@@ -14,7 +15,8 @@ const PARSED_MAX: usize = 8;
 /// A view whose address identifies a spec's template.
 struct SpecTemplate;
 
-/// A parsed spec. It is kept with the metadata's template, because it also depends on the namespace, labels and owner.
+/// A parsed spec. It is kept with the metadata's template, because it also depends on the
+/// namespace, labels and owner.
 struct Parsed {
     template: Arc<SpecTemplate>,
     /// Digest of the allocations in the status.
@@ -43,16 +45,36 @@ impl Pod {
         let allocations = status.take_allocations();
         let template = update.object.section(SectionName::Spec)?.view(|_| SpecTemplate);
         let allocated = digest(&allocations);
-        let memo = update.object.section(SectionName::Metadata)?.view(|_| Mutex::new(Vec::<Parsed>::new()));
+        let memo = update
+            .object
+            .section(SectionName::Metadata)?
+            .view(|_| Mutex::new(Vec::<Parsed>::new()));
         let mut memo = memo.lock();
-        if let Some(known) = memo.iter().find(|known| Arc::ptr_eq(&known.template, &template) && known.allocated == allocated) {
-            let previous = update.unchanged(SectionName::Spec).map(|previous| previous.spec.node_name.clone());
-            let spec = PodSpec { node_name: previous.or_else(|| update.node_name())?, common: known.common.clone() };
+        if let Some(known) = memo
+            .iter()
+            .find(|known| Arc::ptr_eq(&known.template, &template) && known.allocated == allocated)
+        {
+            let previous =
+                update.unchanged(SectionName::Spec).map(|previous| previous.spec.node_name.clone());
+            let spec = PodSpec {
+                node_name: previous.or_else(|| update.node_name())?,
+                common: known.common.clone(),
+            };
             let extended = known.extended.clone();
             let shape = known.shape;
-            return Some(Self { metadata, spec, status, device_claims: Vec::new(), extended, shape });
+            return Some(Self {
+                metadata,
+                spec,
+                status,
+                device_claims: Vec::new(),
+                extended,
+                shape,
+            });
         }
-        let mut pod = Self::new(Raw { metadata, spec: update.decode(SectionName::Spec)?, status }, allocations);
+        let mut pod = Self::new(
+            Raw { metadata, spec: update.decode(SectionName::Spec)?, status },
+            allocations,
+        );
         // With such claims, the result also depends on the pod's name or UID.
         if pod.device_claims.is_empty() && pod.spec.own_claims.is_empty() {
             if let Some(equal) = memo.iter().find(|known| known.common == pod.spec.common) {
@@ -79,19 +101,34 @@ mod tests {
     fn pod(bits: u16, templates: &mut Templates) -> Encoded {
         let pick = |bit: u16, options: [&'static str; 2]| options[usize::from((bits >> bit) & 1)];
         let pod = json!({
-            "kind": "Pod", "apiVersion": "v1",
+            "kind": "Pod",
+            "apiVersion": "v1",
             "metadata": {
-                "name": pick(0, ["a", "b"]), "uid": pick(0, ["1", "2"]), "namespace": "n", "labels": {"app": pick(1, ["x", "y"])},
-                "ownerReferences": [{"uid": "set", "controller": true}], "creationTimestamp": "2026-01-01T00:00:00Z",
+                "name": pick(0, ["a", "b"]),
+                "uid": pick(0, ["1", "2"]),
+                "namespace": "n",
+                "labels": {"app": pick(1, ["x", "y"])},
+                "ownerReferences": [{"uid": "set", "controller": true}],
+                "creationTimestamp": "2026-01-01T00:00:00Z",
             },
             "spec": {
-                "nodeName": pick(2, ["one", "two"]), "volumes": [{"name": "v", (pick(3, ["emptyDir", "ephemeral"])): {}}],
-                "containers": [{"name": "c", "resources": {"requests": {"cpu": pick(4, ["1", "2"])}}}],
+                "nodeName": pick(2, ["one", "two"]),
+                "volumes": [{"name": "v", (pick(3, ["emptyDir", "ephemeral"])): {}}],
+                "containers": [{
+                    "name": "c",
+                    "resources": {"requests": {"cpu": pick(4, ["1", "2"])}},
+                }],
             },
             "status": {
                 "startTime": pick(5, ["2026-01-01T00:00:01Z", "2026-01-01T00:00:02Z"]),
-                "conditions": [{"type": "PodResizePending", "reason": pick(6, ["Deferred", "Infeasible"])}],
-                "containerStatuses": [{"name": "c", "allocatedResources": {"cpu": pick(7, ["1", "3"])}}],
+                "conditions": [{
+                    "type": "PodResizePending",
+                    "reason": pick(6, ["Deferred", "Infeasible"]),
+                }],
+                "containerStatuses": [{
+                    "name": "c",
+                    "allocatedResources": {"cpu": pick(7, ["1", "3"])},
+                }],
             },
         });
         Encoded::from_value(&pod, bits.into()).unwrap().split(templates, None).unwrap()
@@ -106,7 +143,10 @@ mod tests {
                 let object = pod(bits, &mut templates);
                 let previous = history.last().map(|last| (&last.0, &last.1));
                 let projected = Pod::project(&Update { object: &object, previous }).unwrap();
-                prop_assert_eq!(&projected, &serde_json::from_slice::<Pod>(&object.bytes()).unwrap());
+                prop_assert_eq!(
+                    &projected,
+                    &serde_json::from_slice::<Pod>(&object.bytes()).unwrap(),
+                );
                 history.push((object, projected));
             }
         }
@@ -116,7 +156,12 @@ mod tests {
     fn replicas_on_different_nodes_share_labels_and_specs() {
         let mut templates = Templates::default();
         let objects = [0, 0b101].map(|bits| pod(bits, &mut templates));
-        let [a, b] = objects.each_ref().map(|object| Pod::project(&Update { object, previous: None }).unwrap());
-        assert!(std::ptr::eq(&*a.metadata.labels, &*b.metadata.labels) && std::ptr::eq(&*a.spec.common, &*b.spec.common));
+        let [a, b] = objects
+            .each_ref()
+            .map(|object| Pod::project(&Update { object, previous: None }).unwrap());
+        assert!(
+            std::ptr::eq(&*a.metadata.labels, &*b.metadata.labels)
+                && std::ptr::eq(&*a.spec.common, &*b.spec.common)
+        );
     }
 }

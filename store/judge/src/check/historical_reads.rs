@@ -1,4 +1,5 @@
-//! Historical read check: a read at an earlier revision returns that revision's state, and only compacted revisions are rejected.
+//! Historical read check: a read at an earlier revision returns that revision's state, and only
+//! compacted revisions are rejected.
 
 use std::collections::BTreeMap;
 
@@ -28,14 +29,17 @@ pub fn check(past: &Past, states: &States) -> Result<(), String> {
         match &look.found {
             None if revision >= past.compacted => {
                 return Err(format!(
-                    "past: revision {revision} was rejected, but revisions from {} on are not compacted",
+                    "past: revision {revision} was rejected, but revisions from {} on are not \
+                     compacted",
                     past.compacted
                 ));
             }
             None => {}
             Some(found) => match states.get(&revision) {
                 Some(Some(state)) if state != found => {
-                    return Err(format!("past: a read at revision {revision} returned {found:?}, expected {state:?}"));
+                    return Err(format!(
+                        "past: a read at revision {revision} returned {found:?}, expected {state:?}"
+                    ));
                 }
                 _ => {}
             },

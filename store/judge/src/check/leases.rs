@@ -1,5 +1,6 @@
-//! Lease check: no lease expires before its last renewal plus its TTL. Time is measured on the run's global clock, so the check
-//! is only valid for runs in which all clocks advance at the same rate.
+//! Lease check: no lease expires before its last renewal plus its TTL. Time is measured on the
+//! run's global clock, so the check is only valid for runs in which all clocks advance at the same
+//! rate.
 
 use std::collections::BTreeMap;
 
@@ -20,10 +21,15 @@ pub struct Lease {
 pub fn check(leases: &BTreeMap<Key, Lease>, watched: &[Watched]) -> Result<(), String> {
     for message in watched.iter().flat_map(|watched| &watched.messages) {
         for event in message.events.iter().filter(|event| event.entry.is_none()) {
-            let Some(lease) = leases.get(&event.key).filter(|lease| !lease.revoked) else { continue };
+            let Some(lease) = leases.get(&event.key).filter(|lease| !lease.revoked) else {
+                continue;
+            };
             if message.at_ms < lease.renewed_ms + lease.ttl_ms {
                 let early = lease.renewed_ms + lease.ttl_ms - message.at_ms;
-                return Err(format!("lease: key {} expired {early} ms early, at {} ms: {lease:?}", event.key, message.at_ms));
+                return Err(format!(
+                    "lease: key {} expired {early} ms early, at {} ms: {lease:?}",
+                    event.key, message.at_ms
+                ));
             }
         }
     }

@@ -1,8 +1,10 @@
-//! Linearizability check: searches for a total order of all requests, each placed between its invocation and its response, in
-//! which a single copy of the store returns exactly the observed responses.
+//! Linearizability check: searches for a total order of all requests, each placed between its
+//! invocation and its response, in which a single copy of the store returns exactly the observed
+//! responses.
 //!
-//! This is Wing and Gong's search with Lowe's memoization. Every response carries the store's revision, so the search rarely
-//! branches. A history has no valid order if it skips a revision or contains a revision that no request wrote.
+//! This is Wing and Gong's search with Lowe's memoization. Every response carries the store's
+//! revision, so the search rarely branches. A history has no valid order if it skips a revision or
+//! contains a revision that no request wrote.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -74,7 +76,15 @@ impl<'a> Search<'a> {
             match &operation.end {
                 Some((end, answer)) => answered.push((operation, *end, answer)),
                 // A read without a response constrains nothing.
-                None if operation.call.success.iter().chain(&operation.call.failure).any(writes) => unanswered.push(operation),
+                None if operation
+                    .call
+                    .success
+                    .iter()
+                    .chain(&operation.call.failure)
+                    .any(writes) =>
+                {
+                    unanswered.push(operation)
+                }
                 None => {}
             }
         }
@@ -86,19 +96,20 @@ impl<'a> Search<'a> {
         Self { answered, lowest, unanswered, seen: HashSet::new() }
     }
 
-    /// The requests that may be linearized next: invoked before any remaining request completed, and consistent with their
-    /// response.
+    /// The requests that may be linearized next: invoked before any remaining request completed,
+    /// and consistent with their response.
     ///
-    /// A request whose response matches is the only candidate. Responses carry the revision, so a read fits at no other revision,
-    /// and no other request may take a write's revision. Indeterminate requests are tried only if nothing matches, and only if
-    /// they change the state.
+    /// A request whose response matches is the only candidate. Responses carry the revision, so a
+    /// read fits at no other revision, and no other request may take a write's revision.
+    /// Indeterminate requests are tried only if nothing matches, and only if they change the state.
     fn candidates(&self, point: &Point) -> Vec<Next> {
         if self.is_too_far(point) {
             return vec![];
         }
         let mut first_end = u64::MAX;
         let mut fitting = Vec::new();
-        for (number, (operation, end, answer)) in self.answered.iter().enumerate().skip(point.first) {
+        for (number, (operation, end, answer)) in self.answered.iter().enumerate().skip(point.first)
+        {
             if operation.begin > first_end {
                 break;
             }
@@ -111,18 +122,20 @@ impl<'a> Search<'a> {
             }
         }
         // Reads do not increment the revision, so they sort before writes.
-        if let Some((_, number, _)) = fitting.iter().filter(|(.., begin)| *begin < first_end).min() {
+        if let Some((_, number, _)) = fitting.iter().filter(|(.., begin)| *begin < first_end).min()
+        {
             return vec![Next::Answered(*number)];
         }
-        let open = self
-            .unanswered
-            .iter()
-            .enumerate()
-            .filter(|(number, operation)| operation.begin < first_end && !point.unanswered.contains(number));
-        open.filter(|(_, operation)| changes(&point.model, operation)).map(|(number, _)| Next::Unanswered(number)).collect()
+        let open = self.unanswered.iter().enumerate().filter(|(number, operation)| {
+            operation.begin < first_end && !point.unanswered.contains(number)
+        });
+        open.filter(|(_, operation)| changes(&point.model, operation))
+            .map(|(number, _)| Next::Unanswered(number))
+            .collect()
     }
 
-    /// Whether a remaining response has a revision that the model has already passed. Revisions only increase.
+    /// Whether a remaining response has a revision that the model has already passed. Revisions
+    /// only increase.
     fn is_too_far(&self, point: &Point) -> bool {
         let behind = point.early.last().map_or(point.first, |last| last + 1);
         let mut between = (point.first..behind).filter(|number| !point.early.contains(number));
@@ -149,9 +162,19 @@ impl<'a> Search<'a> {
     }
 
     fn explain(&self, stuck: &Point) -> String {
-        let left = self.answered.iter().enumerate().skip(stuck.first).filter(|(number, _)| !stuck.early.contains(number));
-        let next: Vec<String> = left.take(4).map(|(_, (operation, ..))| format!("  {operation:?}\n")).collect();
-        format!("no order explains the responses: after {:?} none of these fits:\n{}", stuck.model, next.concat())
+        let left = self
+            .answered
+            .iter()
+            .enumerate()
+            .skip(stuck.first)
+            .filter(|(number, _)| !stuck.early.contains(number));
+        let next: Vec<String> =
+            left.take(4).map(|(_, (operation, ..))| format!("  {operation:?}\n")).collect();
+        format!(
+            "no order explains the responses: after {:?} none of these fits:\n{}",
+            stuck.model,
+            next.concat()
+        )
     }
 }
 

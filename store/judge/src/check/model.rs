@@ -37,7 +37,9 @@ impl Model {
             Step::Put(key, value) => {
                 *changed = true;
                 let fresh = Entry { value: *value, created: next, modified: next, version: 1 };
-                let renew = |entry: &mut Entry| *entry = Entry { created: entry.created, version: entry.version + 1, ..fresh };
+                let renew = |entry: &mut Entry| {
+                    *entry = Entry { created: entry.created, version: entry.version + 1, ..fresh }
+                };
                 self.entries.entry(*key).and_modify(renew).or_insert(fresh);
                 Outcome::Put
             }

@@ -1,4 +1,5 @@
-//! Checks etcd's watch guarantees: ordered, unique, atomic, reliable, resumable and bookmarkable, with correct previous values.
+//! Checks etcd's watch guarantees: ordered, unique, atomic, reliable, resumable and bookmarkable,
+//! with correct previous values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -65,7 +66,8 @@ pub type States = BTreeMap<i64, Option<BTreeMap<Key, Entry>>>;
 
 /// Checks one watcher in isolation and returns the history that it observed.
 pub fn check(watched: &Watched) -> Result<Observed, String> {
-    let wrong = |what: &str, at: i64| Err(format!("watch: {} {what} at revision {at}", watched.name));
+    let wrong =
+        |what: &str, at: i64| Err(format!("watch: {} {what} at revision {at}", watched.name));
     let mut result = Observed::default();
     let mut last = watched.from - 1;
     let mut last_revision = watched.from - 1;
@@ -79,7 +81,10 @@ pub fn check(watched: &Watched) -> Result<Observed, String> {
         }
         for event in &message.events {
             if event.revision <= last_revision {
-                return wrong("received an event that an earlier bookmark or message covered", event.revision);
+                return wrong(
+                    "received an event that an earlier bookmark or message covered",
+                    event.revision,
+                );
             }
             if event.revision < last {
                 return wrong("received an event out of order", event.revision);
@@ -92,14 +97,18 @@ pub fn check(watched: &Watched) -> Result<Observed, String> {
             same.push(event.clone());
         }
         if message.revision < last {
-            return wrong("received a message whose revision is lower than that of its events", message.revision);
+            return wrong(
+                "received a message whose revision is lower than that of its events",
+                message.revision,
+            );
         }
         last_revision = last_revision.max(message.revision);
     }
     Ok(result)
 }
 
-/// Merges the histories of all watchers. For each revision, keeps the version with the most previous values.
+/// Merges the histories of all watchers. For each revision, keeps the version with the most
+/// previous values.
 pub fn merge(observed: &[Observed]) -> EventHistory {
     let known = |events: &[Event]| events.iter().filter(|event| event.previous.is_some()).count();
     let mut truth = EventHistory::new();
@@ -121,51 +130,90 @@ fn agree(one: &[Event], truth: &[Event], compacted: i64) -> bool {
     one.len() == truth.len() && one.iter().zip(truth).all(same)
 }
 
-/// Checks that a watcher received exactly the events in `truth`, up to its last revision. `compacted` is the highest revision in
-/// any compaction request.
-pub fn check_against(watched: &Watched, observed: &Observed, truth: &EventHistory, compacted: i64) -> Result<(), String> {
+/// Checks that a watcher received exactly the events in `truth`, up to its last revision.
+/// `compacted` is the highest revision in any compaction request.
+pub fn check_against(
+    watched: &Watched,
+    observed: &Observed,
+    truth: &EventHistory,
+    compacted: i64,
+) -> Result<(), String> {
     let upto = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
-    for (revision, events) in truth.range(watched.from..=upto.max(watched.from)).filter(|(revision, _)| **revision <= upto) {
+    for (revision, events) in truth
+        .range(watched.from..=upto.max(watched.from))
+        .filter(|(revision, _)| **revision <= upto)
+    {
         match observed.events.get(revision) {
             None if observed.has_lost(*revision) => {}
-            None => return Err(format!("watch: {} missed revision {revision}: {events:?}", watched.name)),
+            None => {
+                return Err(format!(
+                    "watch: {} missed revision {revision}: {events:?}",
+                    watched.name
+                ));
+            }
             Some(known) if !agree(known, events, compacted) => {
-                return Err(format!("watch: {} received {known:?}, expected {events:?}", watched.name));
+                return Err(format!(
+                    "watch: {} received {known:?}, expected {events:?}",
+                    watched.name
+                ));
             }
             Some(_) => {}
         }
     }
     match observed.events.keys().find(|revision| !truth.contains_key(revision)) {
-        Some(revision) => Err(format!("watch: {} received revision {revision}, which no other watcher received", watched.name)),
+        Some(revision) => Err(format!(
+            "watch: {} received revision {revision}, which no other watcher received",
+            watched.name
+        )),
         None => Ok(()),
     }
 }
 
-/// Checks that a watcher of [`ONE_KEY`] received exactly that key's events, up to its last revision.
+/// Checks that a watcher of [`ONE_KEY`] received exactly that key's events, up to its last
+/// revision.
 pub fn check_one_key(watched: &Watched, truth: &EventHistory) -> Result<(), String> {
     let observed = check(watched)?;
     let upto = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
-    for (revision, events) in truth.range(..=upto).filter(|(revision, _)| !observed.has_lost(**revision)) {
-        let wanted: Vec<_> = events.iter().filter(|event| event.key == ONE_KEY).map(|event| (event.key, event.entry)).collect();
-        let received: Vec<_> =
-            observed.events.get(revision).into_iter().flatten().map(|event| (event.key, event.entry)).collect();
+    for (revision, events) in
+        truth.range(..=upto).filter(|(revision, _)| !observed.has_lost(**revision))
+    {
+        let wanted: Vec<_> = events
+            .iter()
+            .filter(|event| event.key == ONE_KEY)
+            .map(|event| (event.key, event.entry))
+            .collect();
+        let received: Vec<_> = observed
+            .events
+            .get(revision)
+            .into_iter()
+            .flatten()
+            .map(|event| (event.key, event.entry))
+            .collect();
         if received != wanted {
-            return Err(format!("watch: {} received {received:?} at revision {revision}, expected {wanted:?}", watched.name));
+            return Err(format!(
+                "watch: {} received {received:?} at revision {revision}, expected {wanted:?}",
+                watched.name
+            ));
         }
     }
     Ok(())
 }
 
-/// Replays the history and checks that each previous value is correct and no revision is missing, unless every watcher lost it to
-/// compaction. Returns the state at each revision.
-pub fn check_history(truth: &EventHistory, observed: &[Observed], compacted: i64) -> Result<States, String> {
+/// Replays the history and checks that each previous value is correct and no revision is missing,
+/// unless every watcher lost it to compaction. Returns the state at each revision.
+pub fn check_history(
+    truth: &EventHistory,
+    observed: &[Observed],
+    compacted: i64,
+) -> Result<States, String> {
     let mut entries: BTreeMap<Key, Entry> = BTreeMap::new();
     let mut states = States::from([(1, Some(entries.clone()))]);
     // After a gap, only the state of these keys is known.
     let mut known: Option<BTreeSet<Key>> = None;
     let mut expected = 2;
     for (revision, events) in truth {
-        if let Some(missing) = (expected..*revision).find(|missing| !observed.iter().all(|observed| observed.has_lost(*missing)))
+        if let Some(missing) = (expected..*revision)
+            .find(|missing| !observed.iter().all(|observed| observed.has_lost(*missing)))
         {
             return Err(format!("watch: revision {missing} is missing from history"));
         }
@@ -178,7 +226,10 @@ pub fn check_history(truth: &EventHistory, observed: &[Observed], compacted: i64
             let before = entries.get(&event.key);
             let without = event.previous.is_none() && *revision <= compacted;
             if judged && !without && before != event.previous.as_ref() {
-                return Err(format!("watch: at revision {revision} the previous value should be {before:?}: {event:?}"));
+                return Err(format!(
+                    "watch: at revision {revision} the previous value should be {before:?}: \
+                     {event:?}"
+                ));
             }
             if let Some(known) = &mut known {
                 known.insert(event.key);

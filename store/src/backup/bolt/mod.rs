@@ -1,9 +1,10 @@
 //! The subset of bbolt's file format that etcd snapshots need.
 //!
-//! A file consists of fixed-size pages: two meta pages and one tree of branch and leaf pages per bucket. The roots of those trees
-//! are stored in the leaves of one more tree. [`Writer`] builds a file in one pass from sorted input, so it needs no general
-//! B+tree. [`Reader`] iterates over a bucket in order and treats the file as untrusted. Both use a few pages of memory, whatever
-//! the size of the file.
+//! A file consists of fixed-size pages: two meta pages and one tree of branch and leaf pages per
+//! bucket. The roots of those trees are stored in the leaves of one more tree. [`Writer`] builds a
+//! file in one pass from sorted input, so it needs no general B+tree. [`Reader`] iterates over a
+//! bucket in order and treats the file as untrusted. Both use a few pages of memory, whatever the
+//! size of the file.
 //! Invariant: the reader terminates on any input, with an error if the pages do not form trees.
 
 mod page;

@@ -1,7 +1,8 @@
 //! Encodes and decodes single pages. No I/O.
 //!
-//! A page starts with its ID, its type, its element count and the number of overflow pages that follow it. The elements come
-//! next, 16 bytes each, followed by their keys and values. Integers are little-endian, as on every machine that etcd targets.
+//! A page starts with its ID, its type, its element count and the number of overflow pages that
+//! follow it. The elements come next, 16 bytes each, followed by their keys and values. Integers
+//! are little-endian, as on every machine that etcd targets.
 
 use std::ops::Range;
 
@@ -83,7 +84,9 @@ impl Meta {
 
 /// FNV-1a, which bbolt uses to detect a torn meta page.
 fn checksum(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 /// Encodes a page header. `more` is the number of overflow pages.
@@ -141,14 +144,16 @@ pub fn decode(page: &[u8]) -> Result<Node<'_>, &'static str> {
     const SHORT: &str = "it is truncated";
     let kind = u16_at(page, 8).ok_or(SHORT)?;
     let count = usize::from(u16_at(page, 10).ok_or(SHORT)?);
-    // The minimum offset of the next key. bbolt stores keys consecutively, and enforcing this prevents overlapping entries.
+    // The minimum offset of the next key. bbolt stores keys consecutively, and enforcing this
+    // prevents overlapping entries.
     let mut from = HEAD + count * ELEMENT;
     let mut next = |element: usize, place: usize, key: u32, value: u32| -> Option<(&[u8], &[u8])> {
         let begin = element.checked_add(usize::try_from(u32_at(page, element + place)?).ok()?)?;
         let middle = begin.checked_add(usize::try_from(key).ok()?)?;
         let end = middle.checked_add(usize::try_from(value).ok()?)?;
         let range = |range: Range<usize>| page.get(range);
-        let found = (begin >= from && middle > begin).then_some((range(begin..middle)?, range(middle..end)?));
+        let found = (begin >= from && middle > begin)
+            .then_some((range(begin..middle)?, range(middle..end)?));
         from = end;
         found
     };
@@ -163,7 +168,8 @@ pub fn decode(page: &[u8]) -> Result<Node<'_>, &'static str> {
     }
     if kind == Kind::Leaf as u16 {
         let entry = |element| {
-            let (key, value) = next(element, 4, u32_at(page, element + 8)?, u32_at(page, element + 12)?)?;
+            let (key, value) =
+                next(element, 4, u32_at(page, element + 8)?, u32_at(page, element + 12)?)?;
             Some(Entry { is_bucket: u32_at(page, element)? & 1 == 1, key, value })
         };
         return elements.map(entry).collect::<Option<_>>().map(Node::Leaf).ok_or(MISPLACED);
@@ -195,19 +201,26 @@ impl PageBuilder {
         Self { kind, elements: vec![], data: vec![] }
     }
 
-    /// Appends an element; keys must be in ascending order. `says` is the child page ID in a branch, or 1 for a bucket in a leaf.
-    /// Returns the completed page if the element starts a new page.
+    /// Appends an element; keys must be in ascending order. `says` is the child page ID in a
+    /// branch, or 1 for a bucket in a leaf. Returns the completed page if the element starts a new
+    /// page.
     ///
-    /// As in bbolt's own files, a completed page has at least two elements, so that large elements share overflow pages. After a
-    /// split, the new branch page also starts with two elements, because bbolt assumes that minimum when it modifies the file.
+    /// As in bbolt's own files, a completed page has at least two elements, so that large elements
+    /// share overflow pages. After a split, the new branch page also starts with two elements,
+    /// because bbolt assumes that minimum when it modifies the file.
     pub fn add(&mut self, says: u64, key: &[u8], value: &[u8]) -> Option<Self> {
-        let bytes = HEAD + (self.elements.len() + 1) * ELEMENT + self.data.len() + key.len() + value.len();
+        let bytes =
+            HEAD + (self.elements.len() + 1) * ELEMENT + self.data.len() + key.len() + value.len();
         let full = match self.kind {
             _ if bytes <= PAGE_BYTES => None,
             Kind::Branch => (self.elements.len() > 2).then(|| self.cut()),
             _ => (self.elements.len() > 1).then(|| std::mem::replace(self, Self::new(self.kind))),
         };
-        self.elements.push(Element { child_or_flags: says, key_bytes: key.len(), value_bytes: value.len() });
+        self.elements.push(Element {
+            child_or_flags: says,
+            key_bytes: key.len(),
+            value_bytes: value.len(),
+        });
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
         full
@@ -227,12 +240,14 @@ impl PageBuilder {
         self.elements.first().and_then(|first| self.data.get(..first.key_bytes)).unwrap_or_default()
     }
 
-    /// Encodes the page under ID `id`, with overflow pages as needed. The length is a multiple of the page size.
+    /// Encodes the page under ID `id`, with overflow pages as needed. The length is a multiple of
+    /// the page size.
     #[must_use]
     pub fn encode(&self, id: u64) -> Vec<u8> {
         let bytes = HEAD + self.elements.len() * ELEMENT + self.data.len();
         let pages = bytes.div_ceil(PAGE_BYTES);
-        // Lengths fit in `u32`: a key is no larger than a request, and a page with overflow pages has at most three elements.
+        // Lengths fit in `u32`: a key is no larger than a request, and a page with overflow pages
+        // has at most three elements.
         let narrow = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let count = u16::try_from(self.elements.len()).unwrap_or(u16::MAX);
         let mut page = head(id, self.kind, count, narrow(pages - 1));
@@ -246,7 +261,9 @@ impl PageBuilder {
                 page.extend_from_slice(&element.child_or_flags.to_le_bytes());
             } else {
                 let is_bucket = u32::from(element.child_or_flags == 1).to_le_bytes();
-                page.extend_from_slice(&[is_bucket, position, key, narrow(element.value_bytes).to_le_bytes()].concat());
+                page.extend_from_slice(
+                    &[is_bucket, position, key, narrow(element.value_bytes).to_le_bytes()].concat(),
+                );
             }
             // Offsets are relative to their element header.
             place = place + element.key_bytes + element.value_bytes - ELEMENT;

@@ -13,7 +13,8 @@ const PAGE_BYTES: [u32; 7] = [1 << 10, 1 << 11, 1 << 12, 1 << 13, 1 << 14, 1 << 
 const LEVELS_MAX: usize = 16;
 /// Maximum number of buckets; etcd has ten.
 const BUCKETS_MAX: usize = 100;
-/// Maximum size of a page with its overflow pages. Larger contents could not be sent to another member.
+/// Maximum size of a page with its overflow pages. Larger contents could not be sent to another
+/// member.
 const NODE_BYTES_MAX: u64 = PEER_MESSAGE_BYTES_MAX as u64;
 
 /// An open bbolt file with a valid meta page.
@@ -41,18 +42,24 @@ enum Root {
 impl Reader {
     /// Opens a file using its newest valid meta page.
     pub fn open(file: File) -> Result<Self, Error> {
-        // The second meta page's offset is the page size, which is unknown if the first meta page is corrupt, so try every size.
+        // The second meta page's offset is the page size, which is unknown if the first meta page
+        // is corrupt, so try every size.
         let places = [0].into_iter().chain(PAGE_BYTES);
         let found = places.filter_map(|place| {
             let mut page = [0; HEAD + 64];
             file.read_exact_at(&mut page, place.into()).ok()?;
-            Meta::decode(&page).filter(|meta| PAGE_BYTES.contains(&meta.page_bytes) && (place == 0 || place == meta.page_bytes))
+            Meta::decode(&page).filter(|meta| {
+                PAGE_BYTES.contains(&meta.page_bytes) && (place == 0 || place == meta.page_bytes)
+            })
         });
         let meta = found.max_by_key(|meta| meta.transaction).ok_or(Error::Foreign)?;
         let length = file.metadata()?.len();
         match meta.pages.checked_mul(meta.page_bytes.into()) {
             Some(bytes) if bytes <= length => Ok(Self { file, meta }),
-            _ => Err(Error::Damaged { page: 0, what: "the file is shorter than its meta page declares" }),
+            _ => Err(Error::Damaged {
+                page: 0,
+                what: "the file is shorter than its meta page declares",
+            }),
         }
     }
 
@@ -68,7 +75,8 @@ impl Reader {
         let root = self.meta.root;
         let damaged = |what| Error::Damaged { page: root, what };
         self.walk(&Root::Page(root), |entry| {
-            let page = page::u64_at(entry.value, 0).filter(|_| entry.is_bucket && buckets.len() < BUCKETS_MAX);
+            let page = page::u64_at(entry.value, 0)
+                .filter(|_| entry.is_bucket && buckets.len() < BUCKETS_MAX);
             let page = page.ok_or_else(|| damaged("invalid bucket"))?;
             let within = || entry.value.get(16..).unwrap_or_default().to_vec();
             let root = if page == 0 { Root::Within(within()) } else { Root::Page(page) };
@@ -79,7 +87,11 @@ impl Reader {
     }
 
     /// Invokes `call` for each key-value pair of a bucket, in key order.
-    pub fn each<E: From<Error>>(&self, bucket: &Bucket, mut call: impl FnMut(&[u8], &[u8]) -> Result<(), E>) -> Result<(), E> {
+    pub fn each<E: From<Error>>(
+        &self,
+        bucket: &Bucket,
+        mut call: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
         self.walk(&bucket.root, |entry| {
             if entry.is_bucket {
                 return Err(Error::Damaged { page: 0, what: "unexpected nested bucket" }.into());
@@ -88,14 +100,20 @@ impl Reader {
         })
     }
 
-    fn walk<E: From<Error>>(&self, root: &Root, call: impl FnMut(Entry<'_>) -> Result<(), E>) -> Result<(), E> {
+    fn walk<E: From<Error>>(
+        &self,
+        root: &Root,
+        call: impl FnMut(Entry<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
         let mut walk = Walk { reader: self, left: self.meta.pages, last: vec![], call };
         match root {
             Root::Page(id) => walk.page(*id, 1),
             Root::Within(page) if walk.node(0, page)?.is_empty() => Ok(()),
-            Root::Within(_) => {
-                Err(Error::Damaged { page: self.meta.root, what: "an inline bucket references other pages" }.into())
+            Root::Within(_) => Err(Error::Damaged {
+                page: self.meta.root,
+                what: "an inline bucket references other pages",
             }
+            .into()),
         }
     }
 
@@ -103,14 +121,18 @@ impl Reader {
     fn page(&self, id: u64) -> Result<Vec<u8>, Error> {
         let damaged = |what| Error::Damaged { page: id, what };
         let page_bytes = u64::from(self.meta.page_bytes);
-        let is_there = |pages: u64| id > 1 && id.checked_add(pages).is_some_and(|end| end <= self.meta.pages);
+        let is_there =
+            |pages: u64| id > 1 && id.checked_add(pages).is_some_and(|end| end <= self.meta.pages);
         if !is_there(1) {
             return Err(damaged("it is outside the file"));
         }
         let mut head = [0; HEAD];
         self.file.read_exact_at(&mut head, id * page_bytes)?;
         let pages = 1 + u64::from(page::more(&head).unwrap_or_default());
-        if page::u64_at(&head, 0) != Some(id) || !is_there(pages) || pages * page_bytes > NODE_BYTES_MAX {
+        if page::u64_at(&head, 0) != Some(id)
+            || !is_there(pages)
+            || pages * page_bytes > NODE_BYTES_MAX
+        {
             return Err(damaged("its header is invalid"));
         }
         let mut page = vec![0; usize::try_from(pages * page_bytes).unwrap_or_default()];
@@ -138,7 +160,8 @@ impl<C> Walk<'_, C> {
         let page = self.reader.page(id)?;
         let pages = page.len() as u64 / u64::from(self.reader.meta.page_bytes);
         let damaged = |what| Error::Damaged { page: id, what };
-        self.left = self.left.checked_sub(pages).ok_or_else(|| damaged("page references form a cycle"))?;
+        self.left =
+            self.left.checked_sub(pages).ok_or_else(|| damaged("page references form a cycle"))?;
         let below = self.node(id, &page)?;
         drop(page);
         if level == LEVELS_MAX && !below.is_empty() {

@@ -16,7 +16,9 @@ type Buckets = BTreeMap<Vec<u8>, Pairs>;
 fn written(buckets: &Buckets) -> Vec<u8> {
     let mut writer = Writer::new(std::io::Cursor::new(vec![])).unwrap();
     for (name, pairs) in buckets {
-        writer.bucket(name, |put| pairs.iter().try_for_each(|(key, value)| put(key, value))).unwrap();
+        writer
+            .bucket(name, |put| pairs.iter().try_for_each(|(key, value)| put(key, value)))
+            .unwrap();
     }
     let (file, bytes) = writer.finish().unwrap();
     assert_eq!(file.get_ref().len() as u64, bytes);
@@ -35,7 +37,10 @@ fn read(bytes: &[u8]) -> Result<Buckets, Error> {
     for bucket in reader.buckets()? {
         let mut pairs = Pairs::new();
         reader.each(&bucket, |key, value| {
-            assert!(pairs.insert(key.to_vec(), value.to_vec()).is_none(), "each key is returned once");
+            assert!(
+                pairs.insert(key.to_vec(), value.to_vec()).is_none(),
+                "each key is returned once"
+            );
             Ok::<_, Error>(())
         })?;
         buckets.insert(bucket.name, pairs);
@@ -45,9 +50,16 @@ fn read(bytes: &[u8]) -> Result<Buckets, Error> {
 
 /// Three buckets: a three-level tree, values larger than a page, and an empty bucket.
 fn sample() -> Buckets {
-    let many = (0..40_000_u32).map(|number| (number.to_be_bytes().to_vec(), b"value".to_vec())).collect();
-    let long = (1..9_u8).map(|number| (vec![number; 300], vec![number; 3000 * usize::from(number)])).collect();
-    Buckets::from([(b"empty".to_vec(), Pairs::new()), (b"long".to_vec(), long), (b"many".to_vec(), many)])
+    let many =
+        (0..40_000_u32).map(|number| (number.to_be_bytes().to_vec(), b"value".to_vec())).collect();
+    let long = (1..9_u8)
+        .map(|number| (vec![number; 300], vec![number; 3000 * usize::from(number)]))
+        .collect();
+    Buckets::from([
+        (b"empty".to_vec(), Pairs::new()),
+        (b"long".to_vec(), long),
+        (b"many".to_vec(), many),
+    ])
 }
 
 #[test]
@@ -61,7 +73,8 @@ fn buckets_round_trip() {
 #[test]
 fn every_branch_has_at_least_two_children() {
     let file = written(&sample());
-    let kind = |page: &&[u8]| page::decode(page).is_ok_and(|node| matches!(node, page::Node::Branch(_)));
+    let kind =
+        |page: &&[u8]| page::decode(page).is_ok_and(|node| matches!(node, page::Node::Branch(_)));
     let branches: Vec<_> = file.chunks(PAGE_BYTES).filter(kind).collect();
     assert!(branches.len() > 2, "the sample has more than one level of branch pages");
     assert!(branches.iter().all(|page| u16::from_le_bytes([page[10], page[11]]) > 1));
@@ -69,9 +82,15 @@ fn every_branch_has_at_least_two_children() {
 
 #[test]
 fn leaf_pages_are_filled_to_capacity() {
-    let pairs: Pairs = (0..300_u32).map(|number| (number.to_be_bytes().to_vec(), vec![1; 1300])).collect();
+    let pairs: Pairs =
+        (0..300_u32).map(|number| (number.to_be_bytes().to_vec(), vec![1; 1300])).collect();
     let file = written(&Buckets::from([(b"thirds".to_vec(), pairs)]));
-    let leaf = |page: &&[u8]| matches!(page::decode(page), Ok(page::Node::Leaf(entries)) if entries.len() == 3);
+    let leaf = |page: &&[u8]| {
+        matches!(
+            page::decode(page),
+            Ok(page::Node::Leaf(entries)) if entries.len() == 3,
+        )
+    };
     assert_eq!(file.chunks(PAGE_BYTES).filter(leaf).count(), 100);
 }
 
@@ -86,7 +105,9 @@ fn inline_bucket_is_read() {
     let pages = 2 + (root.len() / PAGE_BYTES) as u64;
     let mut file = Vec::new();
     for transaction in [0, 1] {
-        file.extend_from_slice(&Meta { page_bytes: PAGE_BYTES as u32, root: 2, free: 2, pages, transaction }.encode());
+        file.extend_from_slice(
+            &Meta { page_bytes: PAGE_BYTES as u32, root: 2, free: 2, pages, transaction }.encode(),
+        );
         file.resize(file.len().next_multiple_of(PAGE_BYTES), 0);
     }
     file.extend_from_slice(&root);
@@ -116,7 +137,9 @@ fn truncated_file_is_rejected() {
 fn page_cycle_is_rejected() {
     let mut branch = page::PageBuilder::new(Kind::Branch);
     assert!(branch.add(2, b"a", b"").is_none() && branch.add(2, b"b", b"").is_none());
-    let mut file = Meta { page_bytes: PAGE_BYTES as u32, root: 2, free: 2, pages: 1000, transaction: 0 }.encode();
+    let mut file =
+        Meta { page_bytes: PAGE_BYTES as u32, root: 2, free: 2, pages: 1000, transaction: 0 }
+            .encode();
     file.resize(2 * PAGE_BYTES, 0);
     file.extend_from_slice(&branch.encode(2));
     file.resize(1000 * PAGE_BYTES, 0);
@@ -145,7 +168,11 @@ proptest! {
         }
         if let Ok(buckets) = read(&mangled) {
             for pairs in buckets.values() {
-                prop_assert!(pairs.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() <= mangled.len());
+                prop_assert!(
+                    pairs.iter()
+                        .map(|(key, value)| key.len() + value.len())
+                        .sum::<usize>() <= mangled.len()
+                );
             }
         }
     }

@@ -22,8 +22,8 @@ impl<W: Write + Seek> Writer<W> {
         Ok(Self { pages, buckets: Tree::default() })
     }
 
-    /// Writes a bucket. `fill` receives a function that appends a key-value pair. Bucket names and keys must be in ascending
-    /// order.
+    /// Writes a bucket. `fill` receives a function that appends a key-value pair. Bucket names and
+    /// keys must be in ascending order.
     pub fn bucket<E: From<io::Error>>(
         &mut self,
         name: &[u8],
@@ -71,7 +71,8 @@ impl<W: Write> Pages<W> {
     }
 }
 
-/// A tree under construction. Only the rightmost page of each level is in memory, ordered from leaf to root.
+/// A tree under construction. Only the rightmost page of each level is in memory, ordered from leaf
+/// to root.
 struct Tree {
     levels: Vec<PageBuilder>,
 }
@@ -83,9 +84,18 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// Appends an element to a level. A full page is written out and referenced from the parent level.
-    fn add<W: Write>(&mut self, pages: &mut Pages<W>, level: usize, says: u64, key: &[u8], value: &[u8]) -> io::Result<()> {
-        let Some(full) = self.levels.get_mut(level).and_then(|draft| draft.add(says, key, value)) else {
+    /// Appends an element to a level. A full page is written out and referenced from the parent
+    /// level.
+    fn add<W: Write>(
+        &mut self,
+        pages: &mut Pages<W>,
+        level: usize,
+        says: u64,
+        key: &[u8],
+        value: &[u8],
+    ) -> io::Result<()> {
+        let Some(full) = self.levels.get_mut(level).and_then(|draft| draft.add(says, key, value))
+        else {
             return Ok(());
         };
         let id = pages.put(full.encode(pages.next))?;

@@ -13,7 +13,10 @@ fn key(number: u16) -> Bytes {
 }
 
 fn between(start: u16, end: Option<u16>) -> KeyRange {
-    KeyRange { start: key(start), end: end.map_or(RangeEnd::Unbounded, |end| RangeEnd::Before(key(end))) }
+    KeyRange {
+        start: key(start),
+        end: end.map_or(RangeEnd::Unbounded, |end| RangeEnd::Before(key(end))),
+    }
 }
 
 /// A store that retains the key set of every revision.
@@ -25,7 +28,10 @@ struct Store {
 impl Store {
     /// A store with `keys` at revision 1, an empty revision 0, and no cached counts.
     fn with(keys: impl IntoIterator<Item = Bytes>) -> Self {
-        Self { revisions: vec![BTreeSet::new(), keys.into_iter().collect()], counts: Counts::new(1) }
+        Self {
+            revisions: vec![BTreeSet::new(), keys.into_iter().collect()],
+            counts: Counts::new(1),
+        }
     }
 
     fn last(&self) -> i64 {
@@ -53,7 +59,10 @@ impl Store {
         let Tally { known, unknown } = self.counts.tally(range, revision);
         let walk = |part: KeyRange| {
             let mut walk = Walk::new(part.clone(), SPAN_KEYS);
-            self.keys(revision).iter().filter(|key| part.contains(key)).for_each(|key| walk.pass(key));
+            self.keys(revision)
+                .iter()
+                .filter(|key| part.contains(key))
+                .for_each(|key| walk.pass(key));
             walk
         };
         let walks: Vec<_> = unknown.into_iter().map(walk).collect();
@@ -77,7 +86,10 @@ fn counted_range_is_not_rescanned_after_creates_and_deletes() {
     assert_eq!(store.count(&range, 1), (90, 90));
     store.toggle([11, 13, 101]);
     store.toggle([12, 190]);
-    assert_eq!([1, 2, 3].map(|revision| store.count(&range, revision)), [(90, 0), (93, 0), (92, 0)]);
+    assert_eq!(
+        [1, 2, 3].map(|revision| store.count(&range, revision)),
+        [(90, 0), (93, 0), (92, 0)]
+    );
 }
 
 #[test]
@@ -114,7 +126,9 @@ fn spans_are_reset_after_mass_deletion_and_never_start_at_long_keys() {
     assert_eq!(store.counts.spans.len(), 1);
     assert_eq!([1, 2].map(|revision| store.count(&between(0, None), revision).0), [1000, 10]);
 
-    let mut store = Store::with((0..100).map(|number| [&key(number)[..], &[0; SPAN_BOUND_BYTES_MAX]].concat().into()));
+    let mut store = Store::with(
+        (0..100).map(|number| [&key(number)[..], &[0; SPAN_BOUND_BYTES_MAX]].concat().into()),
+    );
     assert_eq!([1, 1].map(|revision| store.count(&between(0, None), revision).0), [100; 2]);
     assert!(store.counts.spans.keys().all(|bound| bound.len() <= SPAN_BOUND_BYTES_MAX));
 }
@@ -133,7 +147,8 @@ fn step() -> impl Strategy<Value = Step> {
     let ago = prop_oneof![Just(0), 0_i64..12];
     prop_oneof![
         prop::collection::btree_set(0_u16..64, 1..4).prop_map(Step::Toggle),
-        (bound(), prop::option::of(bound()), ago).prop_map(|(start, end, ago)| Step::Ask(between(start, end), ago)),
+        (bound(), prop::option::of(bound()), ago)
+            .prop_map(|(start, end, ago)| Step::Ask(between(start, end), ago)),
         any::<usize>().prop_map(Step::Learn),
     ]
 }
@@ -152,7 +167,10 @@ proptest! {
                 Step::Ask(range, ago) => {
                     let revision = (store.last() - ago).max(0);
                     let (count, walks) = store.ask(&range, revision);
-                    prop_assert_eq!(count, store.keys(revision).iter().filter(|key| range.contains(key)).count());
+                    prop_assert_eq!(
+                        count,
+                        store.keys(revision).iter().filter(|key| range.contains(key)).count(),
+                    );
                     ended.push((walks, revision));
                 }
                 Step::Learn(_) if ended.is_empty() => {}

@@ -29,7 +29,10 @@ impl Engine {
         let change: ChangeMembers<u64, Peer> = match step {
             Step::Add(id, peer) => ChangeMembers::AddNodes([(id, peer)].into()),
             Step::Update(id, peer) => describe(id, peer),
-            Step::Promote(id, peer) => ChangeMembers::Batch(vec![describe(id, peer), ChangeMembers::AddVoterIds([id].into())]),
+            Step::Promote(id, peer) => ChangeMembers::Batch(vec![
+                describe(id, peer),
+                ChangeMembers::AddVoterIds([id].into()),
+            ]),
             Step::RemoveVoter(id) => ChangeMembers::RemoveVoters([id].into()),
             Step::RemoveLearner(id) => ChangeMembers::RemoveNodes([id].into()),
         };
@@ -44,10 +47,18 @@ impl Engine {
 fn refusal(error: &ClientWriteError<Config>) -> Error {
     match error {
         ClientWriteError::ForwardToLeader(_) => Error::NotLeader,
-        ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)) => Error::LeaderChanged,
-        ClientWriteError::ChangeMembershipError(ChangeMembershipError::LearnerNotFound(_)) => Error::MemberNotFound,
-        ClientWriteError::ChangeMembershipError(ChangeMembershipError::EmptyMembership(_)) => Error::MemberNotEnoughStarted,
-        ClientWriteError::ChangeMembershipError(ChangeMembershipError::UncommittedLeaderLog(_)) => Error::LeaderChanged,
+        ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)) => {
+            Error::LeaderChanged
+        }
+        ClientWriteError::ChangeMembershipError(ChangeMembershipError::LearnerNotFound(_)) => {
+            Error::MemberNotFound
+        }
+        ClientWriteError::ChangeMembershipError(ChangeMembershipError::EmptyMembership(_)) => {
+            Error::MemberNotEnoughStarted
+        }
+        ClientWriteError::ChangeMembershipError(ChangeMembershipError::UncommittedLeaderLog(_)) => {
+            Error::LeaderChanged
+        }
         other => Error::Internal(other.to_string()),
     }
 }

@@ -1,5 +1,5 @@
-//! Queries of the Raft state. Synchronous methods return what openraft published last; async methods read the state on openraft's
-//! task, in order with its other work.
+//! Queries of the Raft state. Synchronous methods return what openraft published last; async
+//! methods read the state on openraft's task, in order with its other work.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -100,7 +100,12 @@ impl Engine {
     pub fn progress(&self, member: u64) -> (u64, u64) {
         let data = self.raft.data_metrics();
         let data = data.borrow_watched();
-        let matched = data.replication.as_ref().and_then(|replication| replication.get(&member)).copied().flatten();
+        let matched = data
+            .replication
+            .as_ref()
+            .and_then(|replication| replication.get(&member))
+            .copied()
+            .flatten();
         (index(if member == self.member { data.last_log } else { matched }), index(data.last_log))
     }
 
@@ -110,7 +115,9 @@ impl Engine {
         let data = self.raft.data_metrics();
         let data = data.borrow_watched();
         let acks = data.heartbeat.iter().flatten();
-        acks.filter(|(_, last)| last.is_some_and(|last| last.elapsed() < within)).map(|(id, _)| *id).collect()
+        acks.filter(|(_, last)| last.is_some_and(|last| last.elapsed() < within))
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// Time since a quorum last acknowledged this member as leader.
@@ -122,7 +129,13 @@ impl Engine {
     /// The fatal error that stopped Raft, if one was reported.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
-        self.raft.metrics().borrow_watched().running_state.as_ref().err().map(|why| format!("{why:?}"))
+        self.raft
+            .metrics()
+            .borrow_watched()
+            .running_state
+            .as_ref()
+            .err()
+            .map(|why| format!("{why:?}"))
     }
 
     /// This member's vote, read after the start of this call.
@@ -138,7 +151,9 @@ impl Engine {
         let member = self.member;
         let read = self.raft.with_raft_state(move |state| {
             let vote: Vote = *state.vote_ref();
-            let committed = state.local_committed().filter(|committed| committed.leader_id == vote.leader_id)?;
+            let committed = state
+                .local_committed()
+                .filter(|committed| committed.leader_id == vote.leader_id)?;
             let leads = vote.committed && vote.leader_id.node_id == member;
             let membership = state.membership_state.effective().clone();
             leads.then_some(Lead { leader: vote.leader_id, committed: committed.index, membership })

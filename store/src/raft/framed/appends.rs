@@ -1,4 +1,5 @@
-//! Streams appends to one peer and reads the responses on the caller's task, so that no other task has to be woken.
+//! Streams appends to one peer and reads the responses on the caller's task, so that no other task
+//! has to be woken.
 
 use std::io::Error as IoError;
 use std::pin::Pin;
@@ -20,7 +21,12 @@ pub use self::AppendChannel as Way;
 pub struct AppendChannel(Option<Line<pb::AppendResponse>>);
 
 impl AppendChannel {
-    async fn open(&mut self, network: &Network, member: u64, url: &str) -> Result<Line<pb::AppendResponse>, IoError> {
+    async fn open(
+        &mut self,
+        network: &Network,
+        member: u64,
+        url: &str,
+    ) -> Result<Line<pb::AppendResponse>, IoError> {
         if let Some(mut open) = self.0.take()
             && is_open(&mut open)
         {
@@ -29,8 +35,9 @@ impl AppendChannel {
         dial(network, member, url, Purpose::Appends).await
     }
 
-    /// Sends `requests` as fast as the peer accepts them and yields the responses. Ends after the last expected response.
-    /// An outdated connection takes no further requests; openraft continues with them in a new stream.
+    /// Sends `requests` as fast as the peer accepts them and yields the responses. Ends after the
+    /// last expected response. An outdated connection takes no further requests; openraft continues
+    /// with them in a new stream.
     pub async fn stream<'s, S>(
         &'s mut self,
         network: &Network,
@@ -57,12 +64,15 @@ struct Appends<'s, S> {
 }
 
 impl<S: Stream<Item = pb::AppendRequest> + Unpin> Appends<'_, S> {
-    /// Sends ready requests until the connection applies backpressure. Returns whether everything has been flushed.
+    /// Sends ready requests until the connection applies backpressure. Returns whether everything
+    /// has been flushed.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Result<bool, IoError> {
         let Some(line) = &mut self.line else { return Ok(true) };
         let is_current = !line.get_ref().is_outdated();
         let mut line = Pin::new(line);
-        while is_current && let Poll::Ready(room) = Sink::<pb::AppendRequest>::poll_ready(line.as_mut(), context) {
+        while is_current
+            && let Poll::Ready(room) = Sink::<pb::AppendRequest>::poll_ready(line.as_mut(), context)
+        {
             room?;
             let Poll::Ready(Some(request)) = self.requests.poll_next_unpin(context) else { break };
             self.due += usize::from(!request.unanswered);
@@ -97,7 +107,11 @@ impl<S: Stream<Item = pb::AppendRequest> + Unpin> Stream for Appends<'_, S> {
                 this.line = None;
                 Poll::Ready(Some(Err(answer.and_then(Result::err).unwrap_or_else(ended))))
             }
-            Poll::Pending if sent && this.due == 0 && (this.requests.is_done() || line.get_ref().is_outdated()) => {
+            Poll::Pending
+                if sent
+                    && this.due == 0
+                    && (this.requests.is_done() || line.get_ref().is_outdated()) =>
+            {
                 this.way.0 = this.line.take();
                 Poll::Ready(None)
             }

@@ -12,7 +12,9 @@ use crate::raft::{server::to_append, wire};
 /// Decodes a stream as each type of message. Returns the number of valid messages.
 #[must_use]
 pub fn messages(stream: &[u8]) -> usize {
-    let appends = decode::<pb::AppendRequest>(stream).into_iter().filter_map(|request| to_append(request).ok());
+    let appends = decode::<pb::AppendRequest>(stream)
+        .into_iter()
+        .filter_map(|request| to_append(request).ok());
     let responses = decode::<pb::AppendResponse>(stream);
     appends.count()
         + responses.iter().filter(|response| wire::to_vote(response.vote.as_ref()).is_ok()).count()

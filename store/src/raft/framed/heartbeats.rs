@@ -1,6 +1,6 @@
-//! Heartbeats to one peer. The caller waits for a response only until the next heartbeat is due. The connection and any handshake
-//! in progress must survive that timeout. Otherwise every heartbeat would restart the handshake, and a slightly slow peer would
-//! never be reached.
+//! Heartbeats to one peer. The caller waits for a response only until the next heartbeat is due.
+//! The connection and any handshake in progress must survive that timeout. Otherwise every
+//! heartbeat would restart the handshake, and a slightly slow peer would never be reached.
 
 use std::collections::VecDeque;
 use std::io::Error as IoError;
@@ -15,15 +15,16 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Line, Purpose, ended};
 use crate::raft::network::Network;
 
-/// Number of heartbeats without a response after which the connection is considered lost. A handshake takes three round trips,
-/// and each may last up to two heartbeat intervals.
+/// Number of heartbeats without a response after which the connection is considered lost. A
+/// handshake takes three round trips, and each may last up to two heartbeat intervals.
 const MISSED_MAX: u32 = 6;
 
 type Opened = Result<Line<pb::AppendResponse>, IoError>;
 /// A connection attempt.
 type Calling = BoxFuture<'static, Opened>;
 
-/// The heartbeat connection to a peer. Cancelling a heartbeat aborts neither the handshake nor the connection.
+/// The heartbeat connection to a peer. Cancelling a heartbeat aborts neither the handshake nor the
+/// connection.
 #[derive(Default)]
 pub struct Heartbeats {
     opening: Option<AbortOnDropHandle<Opened>>,
@@ -58,13 +59,16 @@ impl Heartbeats {
         request: pb::AppendRequest,
         round_trip: &Histogram,
     ) -> Result<pb::AppendResponse, IoError> {
-        if self.missed >= MISSED_MAX || self.line.as_ref().is_some_and(|line| line.get_ref().is_outdated()) {
+        if self.missed >= MISSED_MAX
+            || self.line.as_ref().is_some_and(|line| line.get_ref().is_outdated())
+        {
             *self = Self::default();
         }
         self.missed += 1;
         let was_open = self.line.is_some();
         let answer = match self.ask(&call, request.clone(), round_trip).await {
-            // A reused connection may have been closed even though the peer is up, so retry on a new one.
+            // A reused connection may have been closed even though the peer is up, so retry on a
+            // new one.
             Err(_) if was_open => {
                 *self = Self::default();
                 self.ask(&call, request, round_trip).await
@@ -88,7 +92,10 @@ impl Heartbeats {
         let line = match &mut self.line {
             Some(line) => line,
             None => {
-                let opened = self.opening.get_or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(call()))).await;
+                let opened = self
+                    .opening
+                    .get_or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(call())))
+                    .await;
                 self.opening = None;
                 self.line.insert(opened.map_err(IoError::other)??)
             }
@@ -127,8 +134,8 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_millis(50);
 
-    /// A fake peer with fixed handshake and response latencies that counts its connections. It echoes each heartbeat's previous
-    /// log ID.
+    /// A fake peer with fixed handshake and response latencies that counts its connections. It
+    /// echoes each heartbeat's previous log ID.
     struct Peer {
         handshake: Duration,
         round_trip: Duration,
@@ -160,13 +167,18 @@ mod tests {
     /// Responds to each request after `round_trip`, independently of earlier responses.
     async fn answer(connection: tokio::io::DuplexStream, round_trip: Duration) {
         let (read, write) = tokio::io::split(connection);
-        let mut requests = tokio_util::codec::FramedRead::new(read, Messages::<pb::AppendRequest>::new(other()));
-        let mut answers = tokio_util::codec::FramedWrite::new(write, Messages::<pb::AppendRequest>::new(other()));
+        let mut requests =
+            tokio_util::codec::FramedRead::new(read, Messages::<pb::AppendRequest>::new(other()));
+        let mut answers =
+            tokio_util::codec::FramedWrite::new(write, Messages::<pb::AppendRequest>::new(other()));
         let (due, mut next) = tokio::sync::mpsc::channel(64);
         tokio::spawn(async move {
             while let Some((at, log_id)) = next.recv().await {
                 sleep_until(at).await;
-                answers.send(pb::AppendResponse { result: Success as i32, log_id, vote: None }).await.unwrap();
+                answers
+                    .send(pb::AppendResponse { result: Success as i32, log_id, vote: None })
+                    .await
+                    .unwrap();
             }
         });
         while let Some(Ok(request)) = requests.next().await {
@@ -174,7 +186,8 @@ mod tests {
         }
     }
 
-    /// Sends `count` heartbeats, one per interval. Returns the index in each response, or `None` on timeout.
+    /// Sends `count` heartbeats, one per interval. Returns the index in each response, or `None` on
+    /// timeout.
     async fn heard(peer: &Peer, count: u64) -> Vec<Option<u64>> {
         let mut heartbeats = Heartbeats::default();
         let counters = Peers::default().of(1);
@@ -183,7 +196,11 @@ mod tests {
             let previous = Some(pb::LogId { index, ..Default::default() });
             let request = pb::AppendRequest { previous, ..Default::default() };
             let next = Instant::now() + INTERVAL;
-            let answer = timeout(INTERVAL, heartbeats.send_by(|| peer.call(), request, &counters.round_trip)).await;
+            let answer = timeout(
+                INTERVAL,
+                heartbeats.send_by(|| peer.call(), request, &counters.round_trip),
+            )
+            .await;
             received.push(answer.ok().map(|answer| answer.unwrap().log_id.unwrap().index));
             sleep_until(next).await;
         }
@@ -207,7 +224,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unresponsive_peer_is_redialed() {
         let peer = Peer::new(Duration::ZERO, Duration::from_secs(3600));
-        assert_eq!(heard(&peer, u64::from(2 * MISSED_MAX) + 1).await, vec![None; 2 * MISSED_MAX as usize + 1]);
+        assert_eq!(
+            heard(&peer, u64::from(2 * MISSED_MAX) + 1).await,
+            vec![None; 2 * MISSED_MAX as usize + 1]
+        );
         assert_eq!(peer.calls.load(Ordering::Relaxed), 3);
     }
 }

@@ -1,10 +1,12 @@
-//! The peer protocol for the messages that every write and every read needs: a stream of length-prefixed frames.
+//! The peer protocol for the messages that every write and every read needs: a stream of
+//! length-prefixed frames.
 //!
-//! The dialing side sends [`PREFACE`], its identity and the purpose of the connection; the accepting side responds in request
-//! order. Over HTTP/2 the same traffic took a fifth of a member's CPU time and three more task switches per write. Infrequent
-//! requests use gRPC on the same port: see `server`.
-//! Invariant: a response is never matched with the wrong request. A connection that was abandoned mid-request is not reused,
-//! unless its outstanding responses are counted, as for heartbeats.
+//! The dialing side sends [`PREFACE`], its identity and the purpose of the connection; the
+//! accepting side responds in request order. Over HTTP/2 the same traffic took a fifth of a
+//! member's CPU time and three more task switches per write. Infrequent requests use gRPC on the
+//! same port: see `server`.
+//! Invariant: a response is never matched with the wrong request. A connection that was abandoned
+//! mid-request is not reused, unless its outstanding responses are counted, as for heartbeats.
 
 pub mod appends;
 #[doc(hidden)]
@@ -40,7 +42,8 @@ const PREFACE: [u8; 8] = *b"kontiki\x01";
 const CALLER_BYTES: usize = 9;
 /// Size of a message's length prefix.
 const LENGTH_BYTES: usize = 4;
-/// Maximum bytes reserved ahead of incoming data, so that a large length prefix alone cannot force a large allocation.
+/// Maximum bytes reserved ahead of incoming data, so that a large length prefix alone cannot force
+/// a large allocation.
 const EXPECTED_BYTES_MAX: usize = 1 << 20;
 /// Write buffer size at which messages are flushed.
 const TOGETHER_BYTES: usize = 64 * 1024;
@@ -60,7 +63,9 @@ enum Purpose {
 
 impl Purpose {
     fn of(byte: u8) -> Option<Self> {
-        [Self::Appends, Self::Questions, Self::Answers].into_iter().find(|purpose| *purpose as u8 == byte)
+        [Self::Appends, Self::Questions, Self::Answers]
+            .into_iter()
+            .find(|purpose| *purpose as u8 == byte)
     }
 }
 
@@ -68,8 +73,8 @@ impl Purpose {
 #[derive(Clone)]
 enum Other {
     Known(PeerCounters),
-    /// An unverified member ID. Counters are created only once the ID belongs to a known member (soon, for a joining member), so
-    /// that arbitrary IDs cannot exhaust memory.
+    /// An unverified member ID. Counters are created only once the ID belongs to a known member
+    /// (soon, for a joining member), so that arbitrary IDs cannot exhaust memory.
     Claimed(Network, u64),
 }
 
@@ -85,7 +90,8 @@ impl Other {
     }
 }
 
-/// A codec that encodes any message, decodes messages of type `I`, and updates the peer's byte counters.
+/// A codec that encodes any message, decodes messages of type `I`, and updates the peer's byte
+/// counters.
 struct Messages<I> {
     other: Other,
     incoming: PhantomData<fn() -> I>,
@@ -121,15 +127,22 @@ impl<I: Message + Default> Decoder for Messages<I> {
     type Error = IoError;
 
     fn decode(&mut self, bytes: &mut BytesMut) -> Result<Option<I>, IoError> {
-        let Some(length) = bytes.first_chunk().map(|length| u32::from_be_bytes(*length) as usize) else { return Ok(None) };
+        let Some(length) = bytes.first_chunk().map(|length| u32::from_be_bytes(*length) as usize)
+        else {
+            return Ok(None);
+        };
         if length > PEER_MESSAGE_BYTES_MAX {
-            return Err(IoError::new(ErrorKind::InvalidData, "peer message exceeds the maximum length"));
+            return Err(IoError::new(
+                ErrorKind::InvalidData,
+                "peer message exceeds the maximum length",
+            ));
         }
         let Some(message) = bytes.get(LENGTH_BYTES..LENGTH_BYTES + length) else {
             bytes.reserve((LENGTH_BYTES + length - bytes.len()).min(EXPECTED_BYTES_MAX));
             return Ok(None);
         };
-        // Copy the message, so that retaining one of its keys does not keep the shared read buffer alive.
+        // Copy the message, so that retaining one of its keys does not keep the shared read buffer
+        // alive.
         let message = I::decode(Bytes::copy_from_slice(message));
         bytes.advance(LENGTH_BYTES + length);
         if bytes.is_empty() && length > READ_BYTES {
@@ -148,7 +161,8 @@ fn framed<I: Message + Default>(connection: Connection, other: Other) -> Line<I>
     line
 }
 
-/// Whether an idle connection can be reused. No response is outstanding, so readability can only mean that it was closed.
+/// Whether an idle connection can be reused. No response is outstanding, so readability can only
+/// mean that it was closed.
 fn is_open<I: Message + Default>(line: &mut Line<I>) -> bool {
     !line.get_ref().is_outdated() && line.next().now_or_never().is_none()
 }
@@ -158,7 +172,12 @@ fn ended() -> IoError {
 }
 
 /// Dials a peer and sends the preface.
-async fn dial<I: Message + Default>(network: &Network, member: u64, url: &str, purpose: Purpose) -> Result<Line<I>, IoError> {
+async fn dial<I: Message + Default>(
+    network: &Network,
+    member: u64,
+    url: &str,
+    purpose: Purpose,
+) -> Result<Line<I>, IoError> {
     let mut connection = network.connect(url).await?;
     let mut begin = BytesMut::with_capacity(PREFACE.len() + CALLER_BYTES);
     begin.put_slice(&PREFACE);
@@ -182,7 +201,8 @@ mod tests {
 
     #[test]
     fn messages_are_decoded_across_chunk_boundaries() {
-        let request = |bytes| pb::ProposeRequest { term: 3, leader: 1, batch: vec![7; bytes].into() };
+        let request =
+            |bytes| pb::ProposeRequest { term: 3, leader: 1, batch: vec![7; bytes].into() };
         let mut codec = messages();
         let mut sent = BytesMut::new();
         for bytes in [0, 5, 3 * READ_BYTES] {
@@ -203,7 +223,8 @@ mod tests {
 
     #[test]
     fn large_length_prefix_does_not_cause_large_allocation() {
-        let mut claimed = BytesMut::from(&u32::try_from(PEER_MESSAGE_BYTES_MAX).unwrap().to_be_bytes()[..]);
+        let mut claimed =
+            BytesMut::from(&u32::try_from(PEER_MESSAGE_BYTES_MAX).unwrap().to_be_bytes()[..]);
         assert!(messages().decode(&mut claimed).unwrap().is_none());
         assert!(claimed.capacity() <= 2 * EXPECTED_BYTES_MAX);
         assert!(messages().decode(&mut BytesMut::from(&[0xff; 4][..])).is_err());

@@ -1,7 +1,9 @@
-//! Reverse connections, on which the dialing side serves requests, for networks that let members connect in one direction only.
+//! Reverse connections, on which the dialing side serves requests, for networks that let members
+//! connect in one direction only.
 //!
-//! The leader, which dials its followers anyway, opens an extra connection to each follower. A follower that cannot dial the
-//! leader sends its requests over this connection; `service::reachability` detects that case.
+//! The leader, which dials its followers anyway, opens an extra connection to each follower. A
+//! follower that cannot dial the leader sends its requests over this connection;
+//! `service::reachability` detects that case.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Error as IoError;
@@ -26,7 +28,8 @@ struct Known {
 }
 
 impl Offers {
-    /// Stores a reverse connection from `member`. One connection per member is enough, because callers retry while it is in use.
+    /// Stores a reverse connection from `member`. One connection per member is enough, because
+    /// callers retry while it is in use.
     pub(super) fn add(&self, member: u64, line: Line<pb::Answer>) {
         self.0.lock().lines.insert(member, line);
     }
@@ -47,8 +50,13 @@ impl Offers {
         is_open(&mut line).then_some(line)
     }
 
-    /// Sends a request over a reverse connection. `None` if the member can be dialed or no connection is available.
-    pub async fn ask(&self, member: u64, question: &Question) -> Option<Result<Answer, Unanswered>> {
+    /// Sends a request over a reverse connection. `None` if the member can be dialed or no
+    /// connection is available.
+    pub async fn ask(
+        &self,
+        member: u64,
+        question: &Question,
+    ) -> Option<Result<Answer, Unanswered>> {
         let mut line = self.take(member)?;
         let answer = unary::on(&mut line, question.clone()).await;
         if !matches!(answer, Err(Unanswered::Lost(_))) {

@@ -1,5 +1,5 @@
-//! Server side of the framed protocol: distinguishes framed connections from other connections on the peer port, and serves the
-//! framed connections.
+//! Server side of the framed protocol: distinguishes framed connections from other connections on
+//! the peer port, and serves the framed connections.
 
 use std::collections::VecDeque;
 use std::io::{Error as IoError, ErrorKind};
@@ -34,7 +34,8 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of connections queued for the gRPC server.
 const ACCEPTED_MAX: usize = 64;
 
-/// Serves framed connections until the member stops. Returns a channel that yields all other connections.
+/// Serves framed connections until the member stops. Returns a channel that yields all other
+/// connections.
 pub fn sort(
     core: Arc<Core>,
     engine: Engine,
@@ -76,11 +77,13 @@ async fn answer(
     let caller = Other::Claimed(core.network.clone(), member);
     match Purpose::of(purpose) {
         Some(Purpose::Appends) => appends(core, raft, connection, caller).await,
-        Some(Purpose::Questions) => questions(&core, framed(connection, caller), Some(member)).await,
+        Some(Purpose::Questions) => {
+            questions(&core, framed(connection, caller), Some(member)).await
+        }
         Some(Purpose::Answers) => {
             if core.network.may_know(member) {
-                // The network stores this connection, so `Other::Claimed` would form a reference cycle and leak the member after
-                // shutdown.
+                // The network stores this connection, so `Other::Claimed` would form a reference
+                // cycle and leak the member after shutdown.
                 let caller = Other::Known(core.network.counters_of(member));
                 core.network.offers().add(member, framed(connection, caller));
             }
@@ -100,8 +103,14 @@ struct AppendFlags {
     is_cut_off: bool,
 }
 
-/// Passes appends to Raft and sends the responses. Responses that are ready at the same time share a write.
-async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Other) -> Result<(), IoError> {
+/// Passes appends to Raft and sends the responses. Responses that are ready at the same time share
+/// a write.
+async fn appends(
+    core: Arc<Core>,
+    raft: Raft,
+    connection: Connection,
+    caller: Other,
+) -> Result<(), IoError> {
     let (read, write) = tokio::io::split(connection);
     let messages = FramedRead::new(read, Messages::<pb::AppendRequest>::new(caller.clone()));
     let answers = FramedWrite::new(write, Messages::<pb::AppendRequest>::new(caller));
@@ -110,11 +119,18 @@ async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Ot
     let network = core.network.clone();
     let read = move |message: Result<pb::AppendRequest, IoError>| {
         let message = message.ok().filter(|message| !network.is_foreign(message.cluster))?;
-        saying.lock().push_back(AppendFlags { is_unanswered: message.unanswered, is_cut_off: message.cut_off });
+        saying.lock().push_back(AppendFlags {
+            is_unanswered: message.unanswered,
+            is_cut_off: message.cut_off,
+        });
         to_append(message).ok()
     };
-    // Close the connection if a message is malformed or belongs to another cluster; the leader redials.
-    let requests = messages.map(read).take_while(|message| future::ready(message.is_some())).filter_map(future::ready);
+    // Close the connection if a message is malformed or belongs to another cluster; the leader
+    // redials.
+    let requests = messages
+        .map(read)
+        .take_while(|message| future::ready(message.is_some()))
+        .filter_map(future::ready);
     let requests: Requests = Box::pin(requests);
     let acknowledged = if fault::makes(InjectedBug::EarlyAcknowledgement) {
         acknowledge_at_once(raft, requests)
@@ -125,7 +141,12 @@ async fn appends(core: Arc<Core>, raft: Raft, connection: Connection, caller: Ot
 }
 
 /// Yields responses in request order, until an append is rejected or the peer disconnects.
-fn in_order(core: Arc<Core>, raft: &Raft, requests: Requests, flags: Arc<Mutex<VecDeque<AppendFlags>>>) -> Answers {
+fn in_order(
+    core: Arc<Core>,
+    raft: &Raft,
+    requests: Requests,
+    flags: Arc<Mutex<VecDeque<AppendFlags>>>,
+) -> Answers {
     let answers = raft.stream_append(requests).filter_map(move |answer| {
         fail_points::reach(FailPoint::BeforeFollowerSend);
         let flags = flags.lock().pop_front().unwrap_or_default();
@@ -134,15 +155,21 @@ fn in_order(core: Arc<Core>, raft: &Raft, requests: Requests, flags: Arc<Mutex<V
         }
         future::ready(match answer {
             Ok(Ok(_)) if flags.is_unanswered => None,
-            Ok(Ok(log_id)) => {
-                Some(pb::AppendResponse { result: Success as i32, log_id: log_id.as_ref().map(wire::log_id), vote: None })
-            }
-            Ok(Err(AppendError::Conflict { log_id, .. })) => {
-                Some(pb::AppendResponse { result: Conflict as i32, log_id: Some(wire::log_id(&log_id)), vote: None })
-            }
-            Ok(Err(AppendError::HigherVote(vote))) => {
-                Some(pb::AppendResponse { result: HigherVote as i32, log_id: None, vote: Some(wire::vote(&vote)) })
-            }
+            Ok(Ok(log_id)) => Some(pb::AppendResponse {
+                result: Success as i32,
+                log_id: log_id.as_ref().map(wire::log_id),
+                vote: None,
+            }),
+            Ok(Err(AppendError::Conflict { log_id, .. })) => Some(pb::AppendResponse {
+                result: Conflict as i32,
+                log_id: Some(wire::log_id(&log_id)),
+                vote: None,
+            }),
+            Ok(Err(AppendError::HigherVote(vote))) => Some(pb::AppendResponse {
+                result: HigherVote as i32,
+                log_id: None,
+                vote: Some(wire::vote(&vote)),
+            }),
             // Raft has stopped, which also ends the connection.
             Err(_) => None,
         })
@@ -156,18 +183,31 @@ fn acknowledge_at_once(raft: Raft, requests: Requests) -> Answers {
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let raft = raft.clone();
         tokio::spawn(async move { raft.append_entries(request).await });
-        pb::AppendResponse { result: Success as i32, log_id: last.as_ref().map(wire::log_id), vote: None }
+        pb::AppendResponse {
+            result: Success as i32,
+            log_id: last.as_ref().map(wire::log_id),
+            vote: None,
+        }
     }))
 }
 
-/// Serves unary requests sequentially. On the leader, also records that `caller` can reach the leader.
-pub(super) async fn questions(core: &Core, mut line: Line<pb::Question>, caller: Option<u64>) -> Result<(), IoError> {
+/// Serves unary requests sequentially. On the leader, also records that `caller` can reach the
+/// leader.
+pub(super) async fn questions(
+    core: &Core,
+    mut line: Line<pb::Question>,
+    caller: Option<u64>,
+) -> Result<(), IoError> {
     while let Some(request) = line.next().await.transpose()? {
-        if let Some(caller) = caller.filter(|caller| core.leads() && core.network.counters(*caller).is_some()) {
+        if let Some(caller) =
+            caller.filter(|caller| core.leads() && core.network.counters(*caller).is_some())
+        {
             core.callers.note(caller, Instant::now());
         }
         let answer = match request.question {
-            Some(request) => reply(core, request).await.unwrap_or_else(|error| Answer::Refusal(error.to_string())),
+            Some(request) => reply(core, request)
+                .await
+                .unwrap_or_else(|error| Answer::Refusal(error.to_string())),
             None => return Err(ErrorKind::InvalidData.into()),
         };
         line.send(pb::Answer { answer: Some(answer) }).await?;
@@ -182,7 +222,9 @@ async fn reply(core: &Core, query: Question) -> Result<Answer, Error> {
             let accepted = core.propose_here(leader, request.batch).await?;
             Ok(Answer::Propose(pb::ProposeResponse { accepted }))
         }
-        Question::ReadIndex(request) if core.state.is_removed(request.member) => Err(Error::MemberRemoved),
+        Question::ReadIndex(request) if core.state.is_removed(request.member) => {
+            Err(Error::MemberRemoved)
+        }
         Question::ReadIndex(request) => {
             let vouched = match wire::to_vote(request.vote.as_ref()) {
                 Ok(vote) => crate::service::read_index::vouched(core, request.member, vote).await,

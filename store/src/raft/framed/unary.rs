@@ -58,10 +58,18 @@ impl Idle {
 }
 
 /// Sends a request to a peer over a pooled or new connection.
-pub async fn ask(network: &Network, idle: &Idle, member: u64, url: &str, question: Question) -> Result<Answer, Unanswered> {
+pub async fn ask(
+    network: &Network,
+    idle: &Idle,
+    member: u64,
+    url: &str,
+    question: Question,
+) -> Result<Answer, Unanswered> {
     let mut line = match idle.take(member, url) {
         Some(line) => line,
-        None => dial(network, member, url, Purpose::Questions).await.map_err(Unanswered::Unasked)?,
+        None => {
+            dial(network, member, url, Purpose::Questions).await.map_err(Unanswered::Unasked)?
+        }
     };
     let answer = on(&mut line, question).await;
     if !matches!(answer, Err(Unanswered::Lost(_))) {
@@ -71,7 +79,10 @@ pub async fn ask(network: &Network, idle: &Idle, member: u64, url: &str, questio
 }
 
 /// Sends a request on an open connection. After a `Lost` error, the connection must not be reused.
-pub(super) async fn on(line: &mut Line<pb::Answer>, request: Question) -> Result<Answer, Unanswered> {
+pub(super) async fn on(
+    line: &mut Line<pb::Answer>,
+    request: Question,
+) -> Result<Answer, Unanswered> {
     line.send(pb::Question { question: Some(request) }).await.map_err(Unanswered::Lost)?;
     let answer = match line.next().await {
         Some(answer) => answer.map_err(Unanswered::Lost)?.answer,
@@ -80,6 +91,8 @@ pub(super) async fn on(line: &mut Line<pb::Answer>, request: Question) -> Result
     match answer {
         Some(Answer::Refusal(why)) => Err(Unanswered::Refused(why)),
         Some(answer) => Ok(answer),
-        None => Err(Unanswered::Refused("the peer runs another version and does not support this request".to_owned())),
+        None => Err(Unanswered::Refused(
+            "the peer runs another version and does not support this request".to_owned(),
+        )),
     }
 }

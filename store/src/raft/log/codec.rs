@@ -98,11 +98,14 @@ fn open<M: Message + Default>(key: &[u8], record: &[u8]) -> Result<M, Damaged> {
     if head[0] != VERSION {
         return Err(damaged(key, "its version is unknown"));
     }
-    if head[1..] != checksum(key, message).to_le_bytes() && !fault::makes(InjectedBug::BelievesRecords) {
+    if head[1..] != checksum(key, message).to_le_bytes()
+        && !fault::makes(InjectedBug::BelievesRecords)
+    {
         return Err(damaged(key, "its checksum does not match"));
     }
     // Copy the message once, so that the decoded values are slices of that copy.
-    M::decode(bytes::Bytes::copy_from_slice(message)).map_err(|_| damaged(key, "its message is malformed"))
+    M::decode(bytes::Bytes::copy_from_slice(message))
+        .map_err(|_| damaged(key, "its message is malformed"))
 }
 
 fn checksum(key: &[u8], message: &[u8]) -> u32 {
@@ -113,6 +116,7 @@ fn checksum(key: &[u8], message: &[u8]) -> u32 {
 }
 
 fn damaged(key: &[u8], reason: &'static str) -> Damaged {
-    let name = entry_index(key).map_or_else(|| String::from_utf8_lossy(key).into_owned(), |index| format!("e{index}"));
+    let name = entry_index(key)
+        .map_or_else(|| String::from_utf8_lossy(key).into_owned(), |index| format!("e{index}"));
     Damaged { key: name, reason }
 }

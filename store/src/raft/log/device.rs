@@ -1,10 +1,12 @@
-//! The minimal storage interface that the log needs, so that the simulation can supply its own disk.
+//! The minimal storage interface that the log needs, so that the simulation can supply its own
+//! disk.
 
 use std::io::Error as IoError;
 
 use async_trait::async_trait;
 
-/// One record in the log's total order of writes. Payloads are checksummed and opaque to the device.
+/// One record in the log's total order of writes. Payloads are checksummed and opaque to the
+/// device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// An entry at an index.
@@ -32,8 +34,8 @@ pub struct Held {
     pub last: Option<(u64, Vec<u8>)>,
 }
 
-/// Durable storage. Once a write completes, it and all earlier writes survive a power failure. An interrupted write survives
-/// entirely or not at all.
+/// Durable storage. Once a write completes, it and all earlier writes survive a power failure. An
+/// interrupted write survives entirely or not at all.
 #[async_trait]
 pub trait Device: Send + Sync + 'static {
     /// Writes records atomically and in order, and waits until they are durable.

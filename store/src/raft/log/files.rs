@@ -1,7 +1,8 @@
 //! The log's segment files: zero-filled in advance, one frame per write, and every write synced.
 //!
-//! Records are appended to the newest segment; segments are named `<number>.log`. The first frame of each segment holds the vote
-//! and the committed and purged positions, so that an earlier segment can be deleted once its last entry is purged.
+//! Records are appended to the newest segment; segments are named `<number>.log`. The first frame
+//! of each segment holds the vote and the committed and purged positions, so that an earlier
+//! segment can be deleted once its last entry is purged.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -38,10 +39,16 @@ pub enum OpenError {
     #[error("the log in {0} is in use by another process")]
     InUse(PathBuf),
     /// The log has a legacy format that is not supported.
-    #[error("the log in {0} was written by an older version; remove this member's data and let it join again")]
+    #[error(
+        "the log in {0} was written by an older version; remove this member's data and let it \
+         join again"
+    )]
     Older(PathBuf),
     /// A segment is corrupt or missing.
-    #[error("the log is damaged: {file} at byte {offset}: {reason}; remove this member's data and let it join again")]
+    #[error(
+        "the log is damaged: {file} at byte {offset}: {reason}; remove this member's data and let \
+         it join again"
+    )]
     Segment {
         /// Path of the segment.
         file: PathBuf,
@@ -80,13 +87,16 @@ pub struct Files {
 }
 
 impl Files {
-    /// Opens or creates the segments. A torn last write is truncated; any other corruption is an error.
+    /// Opens or creates the segments. A torn last write is truncated; any other corruption is an
+    /// error.
     pub fn open(folder: &Path, metrics: Arc<Metrics>) -> Result<Self, OpenError> {
         if folder.join(OLDER).exists() {
             return Err(OpenError::Older(folder.to_owned()));
         }
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(folder.join(LOCK))?;
-        let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock).map_err(|_| OpenError::InUse(folder.to_owned()))?;
+        let lock =
+            OpenOptions::new().create(true).truncate(false).write(true).open(folder.join(LOCK))?;
+        let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock)
+            .map_err(|_| OpenError::InUse(folder.to_owned()))?;
         match fs::remove_file(folder.join(UNFINISHED)) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
             _ => {}
@@ -94,14 +104,17 @@ impl Files {
         let sequences = sequences(folder)?;
         let Some(oldest) = sequences.first().copied() else {
             let index = Index::new(1);
-            let blank = Blank::reserve(folder, LOG_FIRST_SEGMENT_BYTES)?.fill(&AtomicBool::new(false))?;
+            let blank =
+                Blank::reserve(folder, LOG_FIRST_SEGMENT_BYTES)?.fill(&AtomicBool::new(false))?;
             let newest = create(folder, blank, 1, 0, &index)?;
             return Ok(Self::of(folder, newest, (index, BTreeMap::new()), metrics, lock));
         };
         let mut index = Index::new(oldest);
         let mut files = BTreeMap::new();
         let mut newest = None;
-        for (sequence, is_last) in sequences.iter().map(|sequence| (*sequence, Some(sequence) == sequences.last())) {
+        for (sequence, is_last) in
+            sequences.iter().map(|sequence| (*sequence, Some(sequence) == sequences.last()))
+        {
             let before = newest.take().map(|before: Newest| {
                 index.next_segment();
                 files.insert(before.sequence, before.file);
@@ -110,8 +123,8 @@ impl Files {
             newest = Some(read_segment(folder, sequence, before, is_last, &mut index)?);
         }
         let newest = newest.ok_or_else(|| IoError::other("a segment disappeared"))?;
-        // A crash may have left the last write or a segment's directory entry unsynced, and both are treated as durable from here
-        // on.
+        // A crash may have left the last write or a segment's directory entry unsynced, and both
+        // are treated as durable from here on.
         newest.file.sync_data()?;
         sync_folder(folder)?;
         let files = Self::of(folder, newest, (index, files), metrics, lock);
@@ -129,10 +142,18 @@ impl Files {
         files.insert(newest.sequence, newest.file.clone());
         let seen = Mutex::new(Seen { index, files });
         let spare = Mutex::new(Spare::new(directory));
-        Self { directory: directory.to_owned(), newest: Mutex::new(newest), spare, seen, metrics, _lock: lock }
+        Self {
+            directory: directory.to_owned(),
+            newest: Mutex::new(newest),
+            spare,
+            seen,
+            metrics,
+            _lock: lock,
+        }
     }
 
-    /// Writes and syncs one frame. Called only by the log writer; readers do not wait for the write.
+    /// Writes and syncs one frame. Called only by the log writer; readers do not wait for the
+    /// write.
     fn append(&self, records: &[Record]) -> Result<(), IoError> {
         let newest = &mut *self.newest.lock();
         let bytes = records.iter().map(bytes_of).sum::<usize>();
@@ -169,7 +190,13 @@ impl Files {
     /// Switches to a new segment with capacity for at least `bytes`.
     fn rotate(&self, newest: &mut Newest, bytes: usize) -> Result<(), IoError> {
         let blank = self.spare.lock().take(frame::bytes_of(bytes) * 2)?;
-        let next = create(&self.directory, blank, newest.sequence + 1, offset32(newest.end), &self.seen.lock().index)?;
+        let next = create(
+            &self.directory,
+            blank,
+            newest.sequence + 1,
+            offset32(newest.end),
+            &self.seen.lock().index,
+        )?;
         let seen = &mut *self.seen.lock();
         seen.index.next_segment();
         seen.files.insert(next.sequence, next.file.clone());
@@ -192,7 +219,10 @@ impl Files {
         Ok(())
     }
 
-    fn fetch(&self, find: impl FnOnce(&Index) -> Vec<Located>) -> Result<Vec<(u64, Vec<u8>)>, IoError> {
+    fn fetch(
+        &self,
+        find: impl FnOnce(&Index) -> Vec<Located>,
+    ) -> Result<Vec<(u64, Vec<u8>)>, IoError> {
         let located: Vec<_> = {
             let seen = self.seen.lock();
             let file = |(segment, place)| (seen.files.get(&segment).cloned(), place);
@@ -212,7 +242,11 @@ impl Files {
 impl Device for Files {
     async fn write(&self, records: Vec<Record>) -> Result<(), IoError> {
         self.append(&records)?;
-        if records.iter().any(|record| matches!(record, Record::Purged(..))) { self.remove_useless() } else { Ok(()) }
+        if records.iter().any(|record| matches!(record, Record::Purged(..))) {
+            self.remove_useless()
+        } else {
+            Ok(())
+        }
     }
 
     fn read(&self, start: u64, end: u64) -> Result<Vec<(u64, Vec<u8>)>, IoError> {
@@ -222,13 +256,21 @@ impl Device for Files {
     fn held(&self) -> Result<Held, IoError> {
         let last = self.fetch(|index| index.last().into_iter().collect())?.pop();
         let index = &self.seen.lock().index;
-        Ok(Held { vote: index.vote.clone(), committed: index.committed.clone(), purged: index.purged.clone(), last })
+        Ok(Held {
+            vote: index.vote.clone(),
+            committed: index.committed.clone(),
+            purged: index.purged.clone(),
+            last,
+        })
     }
 }
 
 fn bytes_of(record: &Record) -> usize {
     match record {
-        Record::Entry(_, bytes) | Record::Vote(bytes) | Record::Committed(bytes) | Record::Purged(_, bytes) => bytes.len() + 16,
+        Record::Entry(_, bytes)
+        | Record::Vote(bytes)
+        | Record::Committed(bytes)
+        | Record::Purged(_, bytes) => bytes.len() + 16,
         Record::Truncated(_) => 16,
     }
 }
@@ -250,7 +292,11 @@ pub(super) fn sequences(directory: &Path) -> Result<Vec<u64>, OpenError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
         let name = entry?.file_name();
-        found.extend(name.to_str().and_then(|name| name.strip_suffix(".log")).and_then(|name| name.parse::<u64>().ok()));
+        found.extend(
+            name.to_str()
+                .and_then(|name| name.strip_suffix(".log"))
+                .and_then(|name| name.parse::<u64>().ok()),
+        );
     }
     found.sort_unstable();
     for pair in found.windows(2) {
@@ -262,8 +308,15 @@ pub(super) fn sequences(directory: &Path) -> Result<Vec<u64>, OpenError> {
     Ok(found)
 }
 
-/// Turns a preallocated file into a segment. The file is renamed only after its first frame is durable.
-fn create(directory: &Path, blank: Blank, sequence: u64, previous_end: u32, index: &Index) -> Result<Newest, IoError> {
+/// Turns a preallocated file into a segment. The file is renamed only after its first frame is
+/// durable.
+fn create(
+    directory: &Path,
+    blank: Blank,
+    sequence: u64,
+    previous_end: u32,
+    index: &Index,
+) -> Result<Newest, IoError> {
     let Blank { file, capacity } = blank;
     let mut frame = Frame::new(0, 0);
     frame.begin(previous_end);
@@ -276,7 +329,8 @@ fn create(directory: &Path, blank: Blank, sequence: u64, previous_end: u32, inde
     Ok(Newest { file: Arc::new(file), sequence, end: written.len(), capacity })
 }
 
-/// Reads a segment into the index. `before` is the previous segment's sequence number and end offset.
+/// Reads a segment into the index. `before` is the previous segment's sequence number and end
+/// offset.
 fn read_segment(
     directory: &Path,
     sequence: u64,
@@ -295,33 +349,49 @@ fn read_segment(
                     check_begin(&parts, before).map_err(|reason| damaged(0, reason))?;
                 }
                 for part in parts {
-                    index.part(part).ok_or_else(|| damaged(offset, "there is a gap before one of its entries"))?;
+                    index.part(part).ok_or_else(|| {
+                        damaged(offset, "there is a gap before one of its entries")
+                    })?;
                 }
                 offset = next;
             }
-            // A segment is renamed only after its first frame is durable, so that frame cannot be torn.
-            Found::Nothing | Found::Incomplete if offset == 0 => return Err(damaged(0, "its beginning is missing")),
+            // A segment is renamed only after its first frame is durable, so that frame cannot be
+            // torn.
+            Found::Nothing | Found::Incomplete if offset == 0 => {
+                return Err(damaged(0, "its beginning is missing"));
+            }
             Found::Nothing => break false,
             Found::Incomplete if is_last => break true,
-            Found::Incomplete => return Err(damaged(offset, "a write is incomplete, and more was written after it")),
+            Found::Incomplete => {
+                return Err(damaged(
+                    offset,
+                    "a write is incomplete, and more was written after it",
+                ));
+            }
             Found::Damaged(reason) => return Err(damaged(offset, reason)),
         }
     };
     let file = OpenOptions::new().read(true).write(true).open(&file_path)?;
     if cut {
-        tracing::warn!(file = %file_path.display(), offset, "truncating an incomplete write at the end of the log");
+        tracing::warn!(
+            file = %file_path.display(),
+            offset,
+            "truncating an incomplete write at the end of the log",
+        );
         file.write_all_at(&vec![0; bytes.len().saturating_sub(offset)], offset as u64)?;
     }
     Ok(Newest { file: Arc::new(file), sequence, end: offset, capacity: bytes.len() })
 }
 
-/// Compares the previous segment's end with the offset in this segment's header, to detect writes missing from the end of the
-/// previous segment.
+/// Compares the previous segment's end with the offset in this segment's header, to detect writes
+/// missing from the end of the previous segment.
 fn check_begin(parts: &[Part], before: Option<(u64, usize)>) -> Result<(), &'static str> {
     match (parts.first(), before) {
         (Some(Part::Begin(_)), None) => Ok(()),
         (Some(Part::Begin(end)), Some((_, found))) if *end as usize == found => Ok(()),
-        (Some(Part::Begin(_)), Some(_)) => Err("writes at the end of the previous segment are missing"),
+        (Some(Part::Begin(_)), Some(_)) => {
+            Err("writes at the end of the previous segment are missing")
+        }
         _ => Err("it does not start with a segment header"),
     }
 }

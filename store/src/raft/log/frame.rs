@@ -1,11 +1,12 @@
 //! A frame: the encoding of one log write within a segment. No I/O.
 //!
-//! A frame is a 16-byte header (body length, body and header checksums, a marker), the body, and one byte that is never zero.
-//! Frames start at multiples of 16, and the rest of a segment is zeros. A torn last write can therefore be distinguished from
-//! corruption, because its unwritten part is still zero. The header checksum covers the frame's position, so a frame copied from
+//! A frame is a 16-byte header (body length, body and header checksums, a marker), the body, and
+//! one byte that is never zero. Frames start at multiples of 16, and the rest of a segment is
+//! zeros. A torn last write can therefore be distinguished from corruption, because its unwritten
+//! part is still zero. The header checksum covers the frame's position, so a frame copied from
 //! elsewhere is invalid.
-//! Invariant: a frame is treated as a torn write only if part of it is missing and no later frame follows. (A corrupt last write
-//! is also treated as torn if it contains a whole sector of zeros.)
+//! Invariant: a frame is treated as a torn write only if part of it is missing and no later frame
+//! follows. (A corrupt last write is also treated as torn if it contains a whole sector of zeros.)
 
 use super::device::Record;
 
@@ -120,7 +121,8 @@ impl Frame {
         length
     }
 
-    /// Finishes the frame for segment `sequence`. Returns its bytes and the locations of its entries.
+    /// Finishes the frame for segment `sequence`. Returns its bytes and the locations of its
+    /// entries.
     #[must_use]
     pub fn seal(mut self, sequence: u64) -> (Vec<u8>, Vec<Place>) {
         let (head, body) = self.bytes.split_at_mut(HEAD);
@@ -143,7 +145,8 @@ pub const fn bytes_of(body: usize) -> usize {
     HEAD + body + 1 + ALIGNMENT
 }
 
-/// Converts a length or offset to `u32`. It always fits, because segments are far smaller than 4 GiB.
+/// Converts a length or offset to `u32`. It always fits, because segments are far smaller than 4
+/// GiB.
 fn length32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
@@ -160,7 +163,8 @@ fn head_sum(start: &[u8], sequence: u64, offset: u32) -> u32 {
 fn head(segment: &[u8], offset: usize, sequence: u64) -> Option<(usize, u32)> {
     let head = segment.get(offset..offset + HEAD)?;
     let number = |at: usize| head[at..].first_chunk::<4>().map(|bytes| u32::from_le_bytes(*bytes));
-    let is_whole = head[12..] == MARK && number(8)? == head_sum(&head[..8], sequence, length32(offset));
+    let is_whole =
+        head[12..] == MARK && number(8)? == head_sum(&head[..8], sequence, length32(offset));
     is_whole.then_some((usize::try_from(number(0)?).ok()?, number(4)?))
 }
 
@@ -177,17 +181,26 @@ fn body(segment: &[u8], offset: usize, sequence: u64) -> Option<&[u8]> {
 pub fn parse_at(segment: &[u8], offset: usize, sequence: u64) -> Found {
     if let Some(body) = body(segment, offset, sequence) {
         let next = (offset + HEAD + body.len() + 1).next_multiple_of(ALIGNMENT);
-        return parts(body, offset + HEAD).map_or(Found::Damaged("a part of it is malformed"), |parts| Found::Frame(parts, next));
+        return parts(body, offset + HEAD)
+            .map_or(Found::Damaged("a part of it is malformed"), |parts| {
+                Found::Frame(parts, next)
+            });
     }
     let rest = segment.get(offset..).unwrap_or_default();
     if is_zero(rest) {
         return Found::Nothing;
     }
-    let followed = (offset + ALIGNMENT..segment.len()).step_by(ALIGNMENT).any(|later| body(segment, later, sequence).is_some());
+    let followed = (offset + ALIGNMENT..segment.len())
+        .step_by(ALIGNMENT)
+        .any(|later| body(segment, later, sequence).is_some());
     if followed {
         return Found::Damaged("its checksum does not match, and more was written after it");
     }
-    if is_torn(segment, offset, sequence) { Found::Incomplete } else { Found::Damaged("its checksum does not match") }
+    if is_torn(segment, offset, sequence) {
+        Found::Incomplete
+    } else {
+        Found::Damaged("its checksum does not match")
+    }
 }
 
 /// Whether an invalid last frame is torn, meaning that part of it never reached the disk.
@@ -196,16 +209,23 @@ fn is_torn(segment: &[u8], offset: usize, sequence: u64) -> bool {
     match head(segment, offset, sequence) {
         Some((length, _)) => {
             let end = HEAD + length;
-            rest.get(end).is_none_or(|byte| *byte == 0) || has_zero_sector(segment, offset, offset + end)
+            rest.get(end).is_none_or(|byte| *byte == 0)
+                || has_zero_sector(segment, offset, offset + end)
         }
         // The header's sector was not written, or the write ended within the header.
-        None => is_zero(&rest[..HEAD.min(rest.len())]) || rest.len() < HEAD || (rest[12..HEAD] != MARK && is_zero(&rest[HEAD..])),
+        None => {
+            is_zero(&rest[..HEAD.min(rest.len())])
+                || rest.len() < HEAD
+                || (rest[12..HEAD] != MARK && is_zero(&rest[HEAD..]))
+        }
     }
 }
 
 fn has_zero_sector(segment: &[u8], from: usize, to: usize) -> bool {
     let first = from / SECTOR * SECTOR;
-    (first..to).step_by(SECTOR).any(|sector| is_zero(&segment[sector.max(from)..(sector + SECTOR).min(to)]))
+    (first..to)
+        .step_by(SECTOR)
+        .any(|sector| is_zero(&segment[sector.max(from)..(sector + SECTOR).min(to)]))
 }
 
 fn is_zero(bytes: &[u8]) -> bool {
@@ -218,7 +238,9 @@ fn parts(body: &[u8], base: usize) -> Option<Vec<Part>> {
     let mut rest = Rest { bytes: body, taken: base };
     while let [kind] = *rest.take(1).unwrap_or_default() {
         parts.push(match kind {
-            BEGIN if *rest.take(1)? == [VERSION] => Part::Begin(u32::from_le_bytes(*rest.take(4)?.first_chunk()?)),
+            BEGIN if *rest.take(1)? == [VERSION] => {
+                Part::Begin(u32::from_le_bytes(*rest.take(4)?.first_chunk()?))
+            }
             ENTRY => {
                 let index = rest.number()?;
                 let length = rest.length()?;
@@ -281,7 +303,10 @@ mod tests {
         let writes = [
             vec![Record::Vote(b"vote".to_vec())],
             vec![Record::Entry(1, vec![1; 40])],
-            vec![Record::Entry(2, vec![2; 900]), Record::Entry(3, (1..=250).cycle().take(700).collect())],
+            vec![
+                Record::Entry(2, vec![2; 900]),
+                Record::Entry(3, (1..=250).cycle().take(700).collect()),
+            ],
         ];
         let mut bytes = Vec::new();
         let begins = writes.map(|records| {
@@ -307,7 +332,10 @@ mod tests {
         whole.add(&Record::Entry(8, b"entry".to_vec()));
         let (bytes, places) = whole.seal(SEQUENCE);
         let Found::Frame(parts, next) = parse_at(&bytes, 0, SEQUENCE) else { panic!("no frame") };
-        let expected = [Part::Begin(4711)].into_iter().chain(records.map(Part::Record)).chain([Part::Entry(places[0])]);
+        let expected = [Part::Begin(4711)]
+            .into_iter()
+            .chain(records.map(Part::Record))
+            .chain([Part::Entry(places[0])]);
         assert_eq!(parts, expected.collect::<Vec<_>>());
         assert_eq!(next, bytes.len());
         let from = places[0].offset as usize;
@@ -327,7 +355,11 @@ mod tests {
         for cut in last + 1..=end {
             let mut bytes = whole.clone();
             bytes[cut..].fill(0);
-            assert_eq!(parse_at(&bytes, last, SEQUENCE), Found::Incomplete, "cut at {cut} of {end}");
+            assert_eq!(
+                parse_at(&bytes, last, SEQUENCE),
+                Found::Incomplete,
+                "cut at {cut} of {end}"
+            );
         }
         let mut bytes = whole;
         bytes[last..].fill(0);
@@ -340,7 +372,11 @@ mod tests {
         for sector in (0..4).map(|number| number * SECTOR) {
             let mut bytes = whole.clone();
             bytes[sector.max(last)..sector + SECTOR].fill(0);
-            assert_eq!(parse_at(&bytes, last, SEQUENCE), Found::Incomplete, "missing sector at offset {sector}");
+            assert_eq!(
+                parse_at(&bytes, last, SEQUENCE),
+                Found::Incomplete,
+                "missing sector at offset {sector}"
+            );
         }
     }
 
@@ -349,12 +385,17 @@ mod tests {
         let (whole, begins) = segment();
         for (number, begin) in begins.into_iter().enumerate() {
             let end = begins.get(number + 1).copied().unwrap_or(whole.len());
-            let Found::Frame(..) = parse_at(&whole, begin, SEQUENCE) else { panic!("no frame at {begin}") };
+            let Found::Frame(..) = parse_at(&whole, begin, SEQUENCE) else {
+                panic!("no frame at {begin}")
+            };
             let used = whole[begin..end].iter().rposition(|byte| *byte != 0).unwrap_or(0);
             for bit in 0..(used + 1) * 8 {
                 let mut bytes = whole.clone();
                 bytes[begin + bit / 8] ^= 1 << (bit % 8);
-                assert!(matches!(parse_at(&bytes, begin, SEQUENCE), Found::Damaged(_)), "bit {bit} of write {number}");
+                assert!(
+                    matches!(parse_at(&bytes, begin, SEQUENCE), Found::Damaged(_)),
+                    "bit {bit} of write {number}"
+                );
             }
         }
     }

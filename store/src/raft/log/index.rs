@@ -20,7 +20,8 @@ impl Run {
     }
 }
 
-/// The entry locations of each segment, oldest first, and the latest vote, committed and purged records.
+/// The entry locations of each segment, oldest first, and the latest vote, committed and purged
+/// records.
 #[derive(Debug, Default)]
 pub struct Index {
     runs: VecDeque<Run>,
@@ -62,8 +63,8 @@ impl Index {
         }
     }
 
-    /// Indexes an entry of the newest segment, discarding existing entries with the same or a higher index. Returns `None` if the
-    /// entry would leave a gap.
+    /// Indexes an entry of the newest segment, discarding existing entries with the same or a
+    /// higher index. Returns `None` if the entry would leave a gap.
     pub fn entry(&mut self, place: Place) -> Option<()> {
         let next = self.next();
         if next.is_some_and(|next| place.index < next) {
@@ -101,7 +102,10 @@ impl Index {
     #[must_use]
     pub fn positions(&self) -> Vec<Record> {
         let vote = self.vote.clone().map(Record::Vote);
-        let purged = self.purged_upto.zip(self.purged.clone()).map(|(upto, position)| Record::Purged(upto, position));
+        let purged = self
+            .purged_upto
+            .zip(self.purged.clone())
+            .map(|(upto, position)| Record::Purged(upto, position));
         let committed = self.committed.clone().map(Record::Committed);
         [vote, purged, committed].into_iter().flatten().collect()
     }
@@ -137,7 +141,9 @@ impl Index {
             let from = start.max(run.first);
             let to = end.min(run.next());
             for index in from..to.max(from) {
-                let Some((offset, length)) = usize::try_from(index - run.first).ok().and_then(|at| run.places.get(at)) else {
+                let Some((offset, length)) =
+                    usize::try_from(index - run.first).ok().and_then(|at| run.places.get(at))
+                else {
                     break;
                 };
                 found.push((segment, Place { index, offset: *offset, length: *length }));
@@ -146,12 +152,15 @@ impl Index {
         found
     }
 
-    /// Drops the leading segments that have no live entries, but never the newest. Returns their sequence numbers.
+    /// Drops the leading segments that have no live entries, but never the newest. Returns their
+    /// sequence numbers.
     pub fn drop_useless(&mut self) -> Vec<u64> {
         let upto = self.purged_upto;
         let mut dropped = Vec::new();
         while self.runs.len() > 1
-            && self.runs.front().is_some_and(|run| run.places.is_empty() || upto.is_some_and(|upto| run.next() <= upto + 1))
+            && self.runs.front().is_some_and(|run| {
+                run.places.is_empty() || upto.is_some_and(|upto| run.next() <= upto + 1)
+            })
         {
             self.runs.pop_front();
             dropped.push(self.oldest);
@@ -202,7 +211,11 @@ mod tests {
         index.entry(place(13)).unwrap();
         assert_eq!(found(&index, 12, 20), [(3, 12), (5, 13)]);
         index.entry(place(12)).unwrap();
-        assert_eq!(found(&index, 11, 20), [(3, 11), (5, 12)], "rewriting an entry discards all later entries");
+        assert_eq!(
+            found(&index, 11, 20),
+            [(3, 11), (5, 12)],
+            "rewriting an entry discards all later entries"
+        );
         assert_eq!(index.entry(place(14)), None, "13 is missing");
     }
 

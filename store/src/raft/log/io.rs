@@ -1,4 +1,5 @@
-//! The log writer (group commit): takes all queued commands, writes them with one fsync and reports completion.
+//! The log writer (group commit): takes all queued commands, writes them with one fsync and reports
+//! completion.
 
 use std::collections::VecDeque;
 use std::io::Error as IoError;
@@ -49,7 +50,11 @@ pub enum Command {
 impl Command {
     /// The command's memory use while it is queued, in bytes.
     fn weight(&self) -> usize {
-        let entries = if let Self::Append(entries, ..) = self { entries.iter().map(weight).sum::<usize>() } else { 0 };
+        let entries = if let Self::Append(entries, ..) = self {
+            entries.iter().map(weight).sum::<usize>()
+        } else {
+            0
+        };
         entries + std::mem::size_of::<Self>()
     }
 }
@@ -66,7 +71,11 @@ pub struct Writer {
 
 impl Writer {
     /// Spawns the writer.
-    pub fn start(device: Arc<dyn Device>, memory: Arc<Mutex<Memory>>, metrics: Arc<Metrics>) -> Result<Self, IoError> {
+    pub fn start(
+        device: Arc<dyn Device>,
+        memory: Arc<Mutex<Memory>>,
+        metrics: Arc<Metrics>,
+    ) -> Result<Self, IoError> {
         let (commands, receiver) = mpsc::channel(LOG_COMMANDS_MAX);
         crate::blocking::apart("kontiki-log", run(device, memory, metrics, receiver))?;
         Ok(Self { commands, room: Arc::new(Semaphore::new(LOG_WAITING_BYTES_MAX)) })
@@ -74,13 +83,22 @@ impl Writer {
 
     /// Queues a write.
     pub async fn send(&self, command: Command) -> Result<(), IoError> {
-        let bytes = u32::try_from(command.weight().min(LOG_WAITING_BYTES_MAX)).map_err(IoError::other)?;
+        let bytes =
+            u32::try_from(command.weight().min(LOG_WAITING_BYTES_MAX)).map_err(IoError::other)?;
         let room = self.room.clone().acquire_many_owned(bytes).await.map_err(IoError::other)?;
-        self.commands.send((command, room)).await.map_err(|_| IoError::other("the log writer has stopped"))
+        self.commands
+            .send((command, room))
+            .await
+            .map_err(|_| IoError::other("the log writer has stopped"))
     }
 }
 
-async fn run(device: Arc<dyn Device>, memory: Arc<Mutex<Memory>>, metrics: Arc<Metrics>, mut commands: mpsc::Receiver<Waiting>) {
+async fn run(
+    device: Arc<dyn Device>,
+    memory: Arc<Mutex<Memory>>,
+    metrics: Arc<Metrics>,
+    mut commands: mpsc::Receiver<Waiting>,
+) {
     while let Some((first, mut room)) = commands.recv().await {
         let mut group = Group::default();
         group.add(first);
@@ -96,7 +114,8 @@ async fn run(device: Arc<dyn Device>, memory: Arc<Mutex<Memory>>, metrics: Arc<M
         fail_points::reach(FailPoint::AfterSave);
         if let Err(error) = &result {
             tracing::error!(%error, "cannot write the log; this member stops");
-            // Fail the queued commands too. If the failed write was a purge, no caller would otherwise see the error.
+            // Fail the queued commands too. If the failed write was a purge, no caller would
+            // otherwise see the error.
             commands.close();
             while let Some((next, _)) = commands.recv().await {
                 group.add(next);
@@ -105,7 +124,9 @@ async fn run(device: Arc<dyn Device>, memory: Arc<Mutex<Memory>>, metrics: Arc<M
             memory.lock().written(last, cuts);
         }
         for done in group.done {
-            done.report(result.as_ref().copied().map_err(|error| IoError::other(error.to_string())));
+            done.report(
+                result.as_ref().copied().map_err(|error| IoError::other(error.to_string())),
+            );
         }
         if result.is_err() {
             return;
@@ -167,7 +188,8 @@ pub struct Memory {
     bytes: usize,
     /// The first index that may not be on disk yet.
     unwritten: u64,
-    /// Number of truncations so far, used to ignore completions of writes that were queued before the latest truncation.
+    /// Number of truncations so far, used to ignore completions of writes that were queued before
+    /// the latest truncation.
     cuts: u64,
 }
 
@@ -175,9 +197,14 @@ impl Memory {
     /// Reads the state from disk.
     pub fn load(device: &dyn Device) -> Result<Self, OpenError> {
         let held = device.held()?;
-        let position = |key: &[u8], record: Option<Vec<u8>>| record.map(|record| codec::to_log_id(key, &record)).transpose();
+        let position = |key: &[u8], record: Option<Vec<u8>>| {
+            record.map(|record| codec::to_log_id(key, &record)).transpose()
+        };
         let purged = position(codec::PURGED_KEY, held.purged)?;
-        let last = held.last.map(|(index, record)| codec::to_entry(&codec::entry_key(index), &record)).transpose()?;
+        let last = held
+            .last
+            .map(|(index, record)| codec::to_entry(&codec::entry_key(index), &record))
+            .transpose()?;
         let last = last.map(|entry| entry.log_id).or(purged);
         Ok(Self {
             vote: held.vote.map(|record| codec::to_vote(&record)).transpose()?,
@@ -213,8 +240,9 @@ impl Memory {
         self.committed = Some(committed);
     }
 
-    /// Returns a record for the committed position if it is unsaved, to include in a write that ends with entry `last`. Returns
-    /// `None` if the committed entry would not be on disk after that write.
+    /// Returns a record for the committed position if it is unsaved, to include in a write that
+    /// ends with entry `last`. Returns `None` if the committed entry would not be on disk after
+    /// that write.
     fn committed_record(&mut self, last: Option<(u64, u64)>) -> Option<Record> {
         let committed = self.committed.filter(|_| self.committed_unsaved)?;
         let there = last.map_or(self.unwritten, |(last, _)| self.unwritten.max(last + 1));
@@ -225,7 +253,8 @@ impl Memory {
         Some(Record::Committed(codec::log_id(codec::COMMITTED_KEY, &committed)))
     }
 
-    /// Marks the entries up to `last` as durable, unless the log was truncated after they were queued.
+    /// Marks the entries up to `last` as durable, unless the log was truncated after they were
+    /// queued.
     pub fn written(&mut self, last: u64, cuts: u64) {
         if cuts == self.cuts {
             self.unwritten = self.unwritten.max(last + 1);
@@ -253,7 +282,8 @@ impl Memory {
         }
     }
 
-    /// Returns the cached entries in `start..end`. If `start` is before the cache, the error is the first cached index.
+    /// Returns the cached entries in `start..end`. If `start` is before the cache, the error is the
+    /// first cached index.
     pub fn read(&self, start: u64, end: u64) -> Result<Vec<Entry>, u64> {
         let first = self.first();
         if start >= end || start >= self.next() {
@@ -289,7 +319,9 @@ impl Memory {
     }
 
     fn evict(&mut self) {
-        while self.bytes > LOG_CACHE_BYTES_MAX && self.tail.front().is_some_and(|entry| entry.log_id.index < self.unwritten) {
+        while self.bytes > LOG_CACHE_BYTES_MAX
+            && self.tail.front().is_some_and(|entry| entry.log_id.index < self.unwritten)
+        {
             self.pop();
         }
     }
@@ -345,7 +377,10 @@ mod tests {
     }
 
     fn entry(term: u64, index: u64) -> Entry {
-        Entry { log_id: LogId { leader_id: LeaderId { term, node_id: 1 }, index }, payload: Payload::Blank }
+        Entry {
+            log_id: LogId { leader_id: LeaderId { term, node_id: 1 }, index },
+            payload: Payload::Blank,
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -357,13 +392,17 @@ mod tests {
         let mut reports = FuturesUnordered::new();
         for index in 0..4_u64 {
             let (sender, receiver) = oneshot::channel();
-            writer.send(Command::Append(vec![entry(1, index)], 0, Done::Signal(sender))).await.unwrap();
+            writer
+                .send(Command::Append(vec![entry(1, index)], 0, Done::Signal(sender)))
+                .await
+                .unwrap();
             reports.push(async move { receiver.await.unwrap().map(|()| index).unwrap() });
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         assert_eq!(reports.next().now_or_never(), None, "the first write is not durable yet");
         assert_eq!(reports.collect::<Vec<_>>().await, [0, 1, 2, 3]);
-        let wanted: Vec<_> = (0..4).map(|index| Record::Entry(index, codec::entry(&entry(1, index)))).collect();
+        let wanted: Vec<_> =
+            (0..4).map(|index| Record::Entry(index, codec::entry(&entry(1, index)))).collect();
         assert_eq!(*device.written.lock(), wanted);
     }
 
@@ -375,7 +414,11 @@ mod tests {
         let after = memory.append(&[entry(2, 1)]);
         memory.commit(entry(2, 1).log_id);
         memory.written(2, before);
-        assert_eq!(memory.committed_record(None), None, "the disk still holds the truncated entry at the committed index");
+        assert_eq!(
+            memory.committed_record(None),
+            None,
+            "the disk still holds the truncated entry at the committed index"
+        );
         memory.written(1, after);
         assert!(memory.committed_record(None).is_some());
     }

@@ -1,12 +1,13 @@
 //! The Raft log: this member's votes and entries, stored in dedicated segment files.
 //!
-//! openraft's appends, votes, truncations and purges are applied in memory and queued for a single writer, which writes all
-//! queued commands to a [`Device`] with one fsync and then reports completion.
-//! Invariant: all writes are strictly ordered; a record is read back only if its checksum matches; only an incomplete last record
-//! is ever truncated.
+//! openraft's appends, votes, truncations and purges are applied in memory and queued for a single
+//! writer, which writes all queued commands to a [`Device`] with one fsync and then reports
+//! completion. Invariant: all writes are strictly ordered; a record is read back only if its
+//! checksum matches; only an incomplete last record is ever truncated.
 //!
-//! The log does not use RocksDB, which cost a fifth more CPU time per put and wrote each entry again into its tables. Segments
-//! are 8 MiB and are filled with zeros in advance, so that a sync does not wait for the file system's journal.
+//! The log does not use RocksDB, which cost a fifth more CPU time per put and wrote each entry
+//! again into its tables. Segments are 8 MiB and are filled with zeros in advance, so that a sync
+//! does not wait for the file system's journal.
 
 mod codec;
 pub mod device;
@@ -79,8 +80,8 @@ impl LogStore {
         self.shared.memory.lock().vote.is_some()
     }
 
-    /// Replaces a lost vote with one for `member_id` in `term`, so that the next election starts a later term. The vote is not
-    /// written, because that election writes its own.
+    /// Replaces a lost vote with one for `member_id` in `term`, so that the next election starts a
+    /// later term. The vote is not written, because that election writes its own.
     pub fn assume_vote(&self, term: u64, member_id: u64) {
         self.shared.memory.lock().vote.get_or_insert(Vote::new(term, member_id));
     }
@@ -93,12 +94,15 @@ impl LogStore {
 
     /// Reads the entries in `start..end` from disk. Blocks.
     pub fn read(&self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
-        let entry = |(index, record): (u64, Vec<u8>)| codec::to_entry(&codec::entry_key(index), &record).map_err(IoError::other);
+        let entry = |(index, record): (u64, Vec<u8>)| {
+            codec::to_entry(&codec::entry_key(index), &record).map_err(IoError::other)
+        };
         self.shared.device.read(start, end)?.into_iter().map(entry).collect()
     }
 
-    /// Runs `read` inline if `start` is cached, and on the blocking pool otherwise. A lagging follower accepts appends as fast as
-    /// they are built, so inline disk reads for it would starve other writes.
+    /// Runs `read` inline if `start` is cached, and on the blocking pool otherwise. A lagging
+    /// follower accepts appends as fast as they are built, so inline disk reads for it would starve
+    /// other writes.
     async fn reading(
         &self,
         start: u64,
@@ -111,7 +115,8 @@ impl LogStore {
         crate::blocking::run(move || read(&log)).await.map_err(IoError::other)?
     }
 
-    /// Reads the entries in `start..end` from the cache or the disk. Blocks for entries that are not cached.
+    /// Reads the entries in `start..end` from the cache or the disk. Blocks for entries that are
+    /// not cached.
     fn entries(&self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
         let mut entries = Vec::new();
         let mut next = start;
@@ -121,13 +126,14 @@ impl LogStore {
                 Ok(all) if next == start => return Ok(all),
                 Ok(rest) => {
                     entries.extend(rest);
-                    // If a purge has not been written yet, the disk may still return some of the purged entries, so filter them
-                    // out.
+                    // If a purge has not been written yet, the disk may still return some of the
+                    // purged entries, so filter them out.
                     let begin = self.begin();
                     entries.retain(|entry| entry.log_id.index >= begin);
                     return Ok(entries);
                 }
-                // Earlier entries are on disk or purged. More may be evicted from the cache during the read.
+                // Earlier entries are on disk or purged. More may be evicted from the cache during
+                // the read.
                 Err(first_cached) => {
                     entries.extend(self.read(next, end.min(first_cached))?);
                     next = first_cached;
@@ -183,10 +189,14 @@ impl RaftLogReader<Config> for LogStore {
         self.reading(start, move |log| log.entries(start, end)).await
     }
 
-    /// Returns the entries to replicate from `start` on, limited to one message. Returns no entries if `start` has been purged,
-    /// because the follower would treat the first entry sent as the entry at `start`. An empty result becomes a heartbeat, whose
-    /// response triggers a snapshot.
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
+    /// Returns the entries to replicate from `start` on, limited to one message. Returns no entries
+    /// if `start` has been purged, because the follower would treat the first entry sent as the
+    /// entry at `start`. An empty result becomes a heartbeat, whose response triggers a snapshot.
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, IoError> {
         self.reading(start, move |log| log.append_from(start, end)).await
     }
 
@@ -243,9 +253,10 @@ impl RaftLogStorage<Config> for LogStore {
         self.wait(|done| Command::Truncate(next, done)).await
     }
 
-    /// Does not wait for the disk, because that would delay heartbeats. The purge stays ordered with other writes, so a crash
-    /// that loses the purge also loses all later writes. After such a crash, the log is either longer than necessary or ends
-    /// before the applied index; in the latter case it is purged at the next start.
+    /// Does not wait for the disk, because that would delay heartbeats. The purge stays ordered
+    /// with other writes, so a crash that loses the purge also loses all later writes. After such a
+    /// crash, the log is either longer than necessary or ends before the applied index; in the
+    /// latter case it is purged at the next start.
     async fn purge(&mut self, log_id: LogId) -> Result<(), IoError> {
         self.shared.memory.lock().purge(log_id);
         let record = codec::log_id(codec::PURGED_KEY, &log_id);

@@ -1,8 +1,9 @@
 //! Preallocates the next segment while the current segment is being written.
 //!
-//! A write to unwritten blocks updates file system metadata, so its sync waits for a journal commit, which includes other
-//! writers' data. A segment is therefore filled with zeros before use, so that each sync covers only the log write. If the
-//! segment is needed before it is filled, the writer does not wait, because space that is only reserved also reads as zeros.
+//! A write to unwritten blocks updates file system metadata, so its sync waits for a journal
+//! commit, which includes other writers' data. A segment is therefore filled with zeros before use,
+//! so that each sync covers only the log write. If the segment is needed before it is filled, the
+//! writer does not wait, because space that is only reserved also reads as zeros.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Error as IoError, Write};
@@ -31,10 +32,17 @@ pub struct Blank {
 }
 
 impl Blank {
-    /// Creates the file and allocates its space, so that a full disk is detected here and not in the middle of a write.
+    /// Creates the file and allocates its space, so that a full disk is detected here and not in
+    /// the middle of a write.
     pub fn reserve(folder: &Path, capacity: usize) -> Result<Self, IoError> {
         let path = folder.join(UNFINISHED);
-        let file = OpenOptions::new().create(true).truncate(true).read(true).write(true).mode(0o600).open(path)?;
+        let file = OpenOptions::new()
+            .create(true)
+            .truncate(true)
+            .read(true)
+            .write(true)
+            .mode(0o600)
+            .open(path)?;
         let length = i64::try_from(capacity).map_err(IoError::other)?;
         match fallocate(&file, FallocateFlags::empty(), 0, length) {
             Err(Errno::EOPNOTSUPP | Errno::ENOSYS) => file.set_len(capacity as u64)?,
@@ -96,12 +104,14 @@ impl Spare {
     fn begin(&mut self, make: impl FnOnce(&AtomicBool) -> Result<Blank, IoError> + Send + 'static) {
         let is_over = Arc::<AtomicBool>::default();
         let shared = is_over.clone();
-        let thread = std::thread::Builder::new().name("kontiki-segment".to_owned()).spawn(move || make(&shared));
+        let thread = std::thread::Builder::new()
+            .name("kontiki-segment".to_owned())
+            .spawn(move || make(&shared));
         self.making = thread.ok().map(|thread| Making { is_over, thread });
     }
 
-    /// Returns a file of at least `bytes`. Uses the prepared file if it is large enough, even if it is only partly zero-filled;
-    /// otherwise creates a new file.
+    /// Returns a file of at least `bytes`. Uses the prepared file if it is large enough, even if it
+    /// is only partly zero-filled; otherwise creates a new file.
     pub fn take(&mut self, bytes: usize) -> Result<Blank, IoError> {
         match self.making.take().and_then(Making::stop) {
             Some(blank) if blank.capacity >= bytes => Ok(blank),
@@ -126,7 +136,8 @@ mod tests {
 
     use super::*;
 
-    /// Whether the last byte has been written. File systems report space that is only reserved as a hole.
+    /// Whether the last byte has been written. File systems report space that is only reserved as a
+    /// hole.
     fn is_written(blank: &Blank) -> bool {
         let last = i64::try_from(blank.capacity).unwrap() - 1;
         lseek(&blank.file, last, Whence::SeekData) == Ok(last)
@@ -146,7 +157,11 @@ mod tests {
         assert_eq!(blank.capacity, LOG_SEGMENT_BYTES);
         spare.prepare();
         let blank = spare.take(LOG_SEGMENT_BYTES + 1).unwrap();
-        assert_eq!(blank.capacity, LOG_SEGMENT_BYTES + 1, "a write larger than the prepared segment gets a new segment");
+        assert_eq!(
+            blank.capacity,
+            LOG_SEGMENT_BYTES + 1,
+            "a write larger than the prepared segment gets a new segment"
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Tests of the log on a stalled disk: what reads return during the stall, and what survives a crash.
+//! Tests of the log on a stalled disk: what reads return during the stall, and what survives a
+//! crash.
 #![allow(clippy::unwrap_used)]
 
 use std::ops::Range;
@@ -34,7 +35,8 @@ struct Disk {
 #[async_trait::async_trait]
 impl Device for Disk {
     async fn write(&self, records: Vec<Record>) -> Result<(), IoError> {
-        let health = *self.health.subscribe().wait_for(|health| *health != Health::Stalled).await.unwrap();
+        let health =
+            *self.health.subscribe().wait_for(|health| *health != Health::Stalled).await.unwrap();
         if health == Health::Broken {
             return Err(IoError::other("the disk is broken"));
         }
@@ -55,9 +57,13 @@ impl Device for Disk {
 /// A log on a stalled disk. Entries 0 to 4 are on disk but not cached.
 async fn stalled(directory: &Path) -> (LogStore, Arc<Disk>) {
     let files = Files::open(directory, Arc::default()).unwrap();
-    files.write((0..5).map(|index| Record::Entry(index, codec::entry(&entry(index)))).collect()).await.unwrap();
+    files
+        .write((0..5).map(|index| Record::Entry(index, codec::entry(&entry(index)))).collect())
+        .await
+        .unwrap();
     let health = watch::Sender::new(Health::Stalled);
-    let disk = Arc::new(Disk { files, health, writes: Mutex::default(), meanwhile: Mutex::default() });
+    let disk =
+        Arc::new(Disk { files, health, writes: Mutex::default(), meanwhile: Mutex::default() });
     (LogStore::over(disk.clone(), Arc::default()).unwrap(), disk)
 }
 
@@ -69,7 +75,9 @@ async fn settle() {
 /// Queues entries; the task ends once they are on the disk.
 async fn append(log: &LogStore, indexes: Range<u64>) -> JoinHandle<Result<(), String>> {
     let mut log = log.clone();
-    let written = tokio::spawn(async move { log.blocking_append(indexes.map(entry)).await.map_err(|error| error.to_string()) });
+    let written = tokio::spawn(async move {
+        log.blocking_append(indexes.map(entry)).await.map_err(|error| error.to_string())
+    });
     settle().await;
     written
 }
@@ -110,7 +118,8 @@ async fn purge_during_disk_read_causes_no_gap_or_lost_tail() {
     let (mut log, disk) = stalled(directory.path()).await;
     append(&log, 5..9).await;
     let mut other = log.clone();
-    *disk.meanwhile.lock() = Some(Box::new(move || other.purge(entry(6).log_id).now_or_never().unwrap().unwrap()));
+    *disk.meanwhile.lock() =
+        Some(Box::new(move || other.purge(entry(6).log_id).now_or_never().unwrap().unwrap()));
     assert_eq!(indexes(&mut log).await, [7, 8]);
 }
 

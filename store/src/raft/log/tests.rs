@@ -1,4 +1,5 @@
-//! Runs openraft's storage test suite against the log and the state machine, and tests the log on a damaged disk.
+//! Runs openraft's storage test suite against the log and the state machine, and tests the log on a
+//! damaged disk.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -26,7 +27,10 @@ impl StoreBuilder<Config, LogStore, Machine, tempfile::TempDir> for Builder {
         std::fs::create_dir(&log_directory).unwrap();
         let log = LogStore::open(&log_directory, metrics.clone()).unwrap();
         let identity = Identity { cluster_id: 1, member_id: 1 };
-        let state = Arc::new(State::open(&directory.path().join("state"), identity, budget, Default::default()).unwrap());
+        let state = Arc::new(
+            State::open(&directory.path().join("state"), identity, budget, Default::default())
+                .unwrap(),
+        );
         let (waiters, _queue) = Waiters::new(1);
         Ok((directory, log, Machine::new(state, Arc::new(waiters), metrics, Default::default())))
     }
@@ -46,8 +50,8 @@ pub(super) fn open(path: &Path) -> Result<LogStore, OpenError> {
     LogStore::open(path, Arc::new(Metrics::default()))
 }
 
-/// Writes and syncs ten entries one by one, then copies the files to `path`, simulating a power failure. Returns the copied
-/// segment.
+/// Writes and syncs ten entries one by one, then copies the files to `path`, simulating a power
+/// failure. Returns the copied segment.
 async fn ten_entries(path: &Path) -> PathBuf {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(directory.path()).unwrap();
@@ -89,17 +93,31 @@ async fn append_size_is_limited() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(directory.path()).unwrap();
     let bytes = APPEND_BYTES_MAX / 4;
-    let large = |index| Entry { payload: openraft::EntryPayload::Normal(Batch(vec![b'x'; bytes].into())), ..entry(index) };
+    let large = |index| Entry {
+        payload: openraft::EntryPayload::Normal(Batch(vec![b'x'; bytes].into())),
+        ..entry(index)
+    };
     log.blocking_append((0..10).map(large)).await.unwrap();
     log.blocking_append((10..60).map(entry)).await.unwrap();
     let mut sent = Vec::new();
     for start in [0, 4, 8, 60] {
         sent.push(log.limited_get_log_entries(start, 60).await.unwrap().len());
     }
-    assert_eq!(sent, [4, 4, 52, 0], "the last two large entries and all small entries fit in one append");
-    let alone = Entry { payload: openraft::EntryPayload::Normal(Batch(vec![b'x'; 5 << 20].into())), ..entry(60) };
+    assert_eq!(
+        sent,
+        [4, 4, 52, 0],
+        "the last two large entries and all small entries fit in one append"
+    );
+    let alone = Entry {
+        payload: openraft::EntryPayload::Normal(Batch(vec![b'x'; 5 << 20].into())),
+        ..entry(60)
+    };
     log.blocking_append([alone, entry(61)]).await.unwrap();
-    assert_eq!(log.limited_get_log_entries(60, 62).await.unwrap().len(), 1, "an oversized entry is sent alone");
+    assert_eq!(
+        log.limited_get_log_entries(60, 62).await.unwrap().len(),
+        1,
+        "an oversized entry is sent alone"
+    );
 }
 
 #[tokio::test]
@@ -127,7 +145,10 @@ fn record_with_wrong_checksum_is_rejected() {
     let key = codec::entry_key(7);
     let mut record = codec::entry(&entry(7));
     assert_eq!(codec::to_entry(&key, &record).unwrap(), entry(7));
-    assert!(codec::to_entry(&codec::entry_key(8), &record).is_err(), "a record stored under the wrong key is rejected");
+    assert!(
+        codec::to_entry(&codec::entry_key(8), &record).is_err(),
+        "a record stored under the wrong key is rejected"
+    );
     let last = record.len() - 1;
     record[last] ^= 1;
     let error = codec::to_entry(&key, &record).unwrap_err();
@@ -186,7 +207,10 @@ async fn log_cannot_be_opened_twice() {
 
 fn refused(directory: &Path, expected: &str) {
     let Err(error) = open(directory) else { panic!("the damage went unnoticed") };
-    assert!(error.to_string().contains("the log is damaged") && error.to_string().contains(expected), "{error}");
+    assert!(
+        error.to_string().contains("the log is damaged") && error.to_string().contains(expected),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -194,7 +218,9 @@ async fn open_fails_if_a_segment_is_corrupt() {
     let directory = tempfile::tempdir().unwrap();
     let file = ten_entries(directory.path()).await;
     let bytes = std::fs::read(&file).unwrap();
-    for (at, expected) in [(end(&bytes) / 2, "more was written after it"), (end(&bytes) - 30, "does not match")] {
+    for (at, expected) in
+        [(end(&bytes) / 2, "more was written after it"), (end(&bytes) - 30, "does not match")]
+    {
         let mut bytes = bytes.clone();
         bytes[at] ^= 1;
         std::fs::write(&file, bytes).unwrap();
@@ -216,7 +242,8 @@ fn large(index: u64) -> Entry {
 
 fn segments(path: &Path) -> Vec<PathBuf> {
     let files = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
-    let mut segments: Vec<_> = files.filter(|path| path.extension().is_some_and(|extension| extension == "log")).collect();
+    let mut segments: Vec<_> =
+        files.filter(|path| path.extension().is_some_and(|extension| extension == "log")).collect();
     segments.sort();
     segments
 }
@@ -247,11 +274,17 @@ async fn purge_deletes_segments_but_keeps_vote_and_later_entries() {
     // A no-op truncation, used to wait for the preceding writes.
     log.truncate_after(Some(large(9).log_id)).await.unwrap();
     assert_eq!(segments(directory.path()).len(), 2);
-    assert_eq!(log.try_get_log_entries(0..20).await.unwrap(), (7..10).map(large).collect::<Vec<_>>());
+    assert_eq!(
+        log.try_get_log_entries(0..20).await.unwrap(),
+        (7..10).map(large).collect::<Vec<_>>()
+    );
     drop(log);
     let mut log = reopen(directory.path());
     let state = log.get_log_state().await.unwrap();
-    assert_eq!((state.last_purged_log_id, state.last_log_id), (Some(large(6).log_id), Some(large(9).log_id)));
+    assert_eq!(
+        (state.last_purged_log_id, state.last_log_id),
+        (Some(large(6).log_id), Some(large(9).log_id))
+    );
     assert_eq!(
         log.read_vote().await.unwrap(),
         Some(Vote::new_committed(4, 1)),
@@ -260,7 +293,10 @@ async fn purge_deletes_segments_but_keeps_vote_and_later_entries() {
     log.truncate_after(Some(large(7).log_id)).await.unwrap();
     log.blocking_append([entry(8)]).await.unwrap();
     drop(log);
-    assert_eq!(reopen(directory.path()).try_get_log_entries(7..20).await.unwrap(), vec![large(7), entry(8)]);
+    assert_eq!(
+        reopen(directory.path()).try_get_log_entries(7..20).await.unwrap(),
+        vec![large(7), entry(8)]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

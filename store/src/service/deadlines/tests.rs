@@ -47,7 +47,11 @@ fn expired_lease_cannot_be_renewed() {
         let mut deadlines = Deadlines::default();
         deadlines.end(FIRST, lease, true, begin);
         let result = deadlines.end(leader, lease, renew, begin + seconds(after));
-        assert_eq!(result.map(|end| seconds_until(end, begin)), end, "{leader} after {after} s, renewed: {renew}");
+        assert_eq!(
+            result.map(|end| seconds_until(end, begin)),
+            end,
+            "{leader} after {after} s, renewed: {renew}"
+        );
     }
 }
 
@@ -57,7 +61,10 @@ fn regranted_lease_id_gets_a_new_deadline() {
     let (now, later) = (Instant::now(), Instant::now() + Duration::from_secs(6));
     assert!(deadlines.expired(&[((1, 7), 5, 5)], now).is_empty());
     assert_eq!(deadlines.expired(&[((1, 7), 5, 5)], later), vec![(1, 7)]);
-    assert!(deadlines.expired(&[((1, 9), 5, 5)], later).is_empty(), "the lease was revoked and granted again between two scans");
+    assert!(
+        deadlines.expired(&[((1, 9), 5, 5)], later).is_empty(),
+        "the lease was revoked and granted again between two scans"
+    );
 }
 
 #[test]
@@ -85,7 +92,11 @@ fn no_lease_expires_during_a_leader_stall() {
             assert_eq!(deadlines.end(FIRST, leases[1], true, later), Some(later + seconds(5)));
         }
         deadlines.look(true, later);
-        assert_eq!(deadlines.expired(&leases, later), [(1, 7)], "only lease 1 had expired before the stall");
+        assert_eq!(
+            deadlines.expired(&leases, later),
+            [(1, 7)],
+            "only lease 1 had expired before the stall"
+        );
     }
 }
 
@@ -103,7 +114,10 @@ fn new_leader_resumes_long_leases_from_checkpoints() {
     );
     let mut next = Deadlines::default();
     assert!(next.expired(&[((2, 7), 1000, 701)], now).is_empty());
-    assert!(next.expired(&[((2, 7), 1000, 701)], now + Duration::from_secs(700)).is_empty(), "the lease does not expire early");
+    assert!(
+        next.expired(&[((2, 7), 1000, 701)], now + Duration::from_secs(700)).is_empty(),
+        "the lease does not expire early"
+    );
     assert_eq!(next.expired(&[((2, 7), 1000, 701)], now + Duration::from_secs(702)), vec![(2, 7)]);
     assert!(
         deadlines.checkpoints(&[((2, 7), 1000, 701)], now + Duration::from_secs(300)).is_empty(),
@@ -155,8 +169,9 @@ proptest! {
         let mut now = Instant::now();
         let whole = seconds(ttl.into());
         let mut lease = ((1, 7), i64::from(ttl), i64::from(ttl));
-        // `promised` is the deadline promised to the holder. `latest` is the latest allowed expiry, set once this leader has seen
-        // the lease. `was_over` is whether the lease was reported as expired.
+        // `promised` is the deadline promised to the holder. `latest` is the latest allowed expiry,
+        // set once this leader has seen the lease. `was_over` is whether the lease was reported as
+        // expired.
         let mut promised = now + whole;
         let mut latest = None;
         let mut was_over = false;

@@ -1,9 +1,11 @@
 //! Detects members whose state differs although their logs appear to match.
 //!
-//! Raft assumes that a committed entry is never lost. If a majority of the disks is reverted, the cluster commits other entries
-//! at the same indexes, and a member that has applied the original ones skips them. Each member therefore compares its
-//! fingerprint with the others' at the same log index: before it takes part in consensus, after each election, and periodically.
-//! Invariant: a member stops only if a majority of all voters have just returned one fingerprint, and its own differs.
+//! Raft assumes that a committed entry is never lost. If a majority of the disks is reverted, the
+//! cluster commits other entries at the same indexes, and a member that has applied the original
+//! ones skips them. Each member therefore compares its fingerprint with the others' at the same log
+//! index: before it takes part in consensus, after each election, and periodically. Invariant: a
+//! member stops only if a majority of all voters have just returned one fingerprint, and its own
+//! differs.
 
 mod peers;
 mod verdict;
@@ -25,23 +27,27 @@ use crate::raft::engine::Engine;
 
 /// Interval between comparisons while all members agree.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Interval while a member differs or cannot be compared, so that it is compared soon after it returns.
+/// Interval while a member differs or cannot be compared, so that it is compared soon after it
+/// returns.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The member does not take part in consensus yet. The comparison ends as soon as the others may need it for a quorum.
+    /// The member does not take part in consensus yet. The comparison ends as soon as the others
+    /// may need it for a quorum.
     Starting,
     Running,
 }
 
-/// Whether a diverged member stops. If etcd's periodic checks are configured, it keeps running for their `CORRUPT` alarm.
+/// Whether a diverged member stops. If etcd's periodic checks are configured, it keeps running for
+/// their `CORRUPT` alarm.
 fn is_enforced(options: &Options) -> bool {
     options.corrupt_check_interval.is_zero() && options.compaction_check_interval.is_none()
 }
 
-/// Compares a returning member with a cluster that works without it. A diverged member can have the newest log, so it must stop
-/// before it wins an election and overwrites the others' entries or state.
+/// Compares a returning member with a cluster that works without it. A diverged member can have the
+/// newest log, so it must stop before it wins an election and overwrites the others' entries or
+/// state.
 pub(super) async fn check_before_joining(core: &Core, raft: &Engine) -> Result<(), StartError> {
     if !is_enforced(&core.options) {
         return Ok(());
@@ -59,24 +65,32 @@ pub(super) async fn check_before_joining(core: &Core, raft: &Engine) -> Result<(
 /// Compares the members until this one stops.
 pub(super) async fn run(core: Arc<Core>, raft: Engine) {
     let mut leader = core.leader.subscribe();
-    while let Some(all_agree) = core.stop.run_until_cancelled(compare(&core, Stage::Running)).await {
+    while let Some(all_agree) = core.stop.run_until_cancelled(compare(&core, Stage::Running)).await
+    {
         if core.state.has_diverged() {
             return stop(&core, &raft).await;
         }
-        let election = tokio::time::timeout(if all_agree { INTERVAL } else { RETRY_INTERVAL }, leader.changed());
+        let election = tokio::time::timeout(
+            if all_agree { INTERVAL } else { RETRY_INTERVAL },
+            leader.changed(),
+        );
         core.stop.run_until_cancelled(election).await;
     }
 }
 
 async fn stop(core: &Core, raft: &Engine) {
-    tracing::error!("this member's state differs from that of a majority of the members; it stops and keeps its data");
+    tracing::error!(
+        "this member's state differs from that of a majority of the members; it stops and keeps \
+         its data"
+    );
     // The owner of the member reads the marker as soon as the member has failed.
     if let Err(error) = crate::blocking::here(|| quarantine::mark(&core.options.data_dir)) {
         tracing::error!(%error, "cannot record that this member must not start again");
     }
     core.stop.cancel();
     core.state.failed().cancel();
-    // Without a leadership transfer, during which this member could still send entries or a snapshot.
+    // Without a leadership transfer, during which this member could still send entries or a
+    // snapshot.
     if let Err(error) = raft.shutdown().await {
         tracing::warn!(%error, "consensus did not shut down cleanly");
     }
@@ -90,7 +104,8 @@ async fn scan_if_due(core: &Core) {
     }
 }
 
-/// Compares the members at this member's last applied entry and records the findings. Returns whether all of them agree.
+/// Compares the members at this member's last applied entry and records the findings. Returns
+/// whether all of them agree.
 async fn compare(core: &Core, stage: Stage) -> bool {
     // Use the applied membership, because Raft reports none just after startup.
     let (_, membership) = core.state.applied();
@@ -121,8 +136,14 @@ async fn compare(core: &Core, stage: Stage) -> bool {
     if is_enforced(&core.options) {
         record(core, |found| found.update(own, &replies, &voters));
         if behind.is_empty() && verdict::majority(&replies, &voters) == Some(own) {
-            // A member cannot find its own divergence if it cannot dial the others, or if its state lacks their membership.
-            let differs = |member: &u64| matches!(replies.get(member), Some(Reply::State(found)) if *found != own);
+            // A member cannot find its own divergence if it cannot dial the others, or if its state
+            // lacks their membership.
+            let differs = |member: &u64| {
+                matches!(
+                    replies.get(member),
+                    Some(Reply::State(found)) if *found != own,
+                )
+            };
             for (member, url) in &others {
                 if differs(member) {
                     peers::report_majority(core, *member, url, index, own).await;
@@ -130,7 +151,8 @@ async fn compare(core: &Core, stage: Stage) -> bool {
             }
         }
     }
-    // Being ahead of the others without a difference yet means that this member is about to skip their entries.
+    // Being ahead of the others without a difference yet means that this member is about to skip
+    // their entries.
     behind.is_empty() && replies.values().all(|reply| *reply == Reply::State(own))
 }
 
@@ -144,22 +166,35 @@ fn record(core: &Core, update: impl FnOnce(&mut Divergence)) {
     update(&mut found);
     if *found != before && *found != Divergence::default() {
         let Divergence { diverged, disputed } = &*found;
-        tracing::warn!("the members' states differ: diverged {diverged:x?}, without a majority {disputed:x?}");
+        tracing::warn!(
+            "the members' states differ: diverged {diverged:x?}, without a majority {disputed:x?}"
+        );
     }
 }
 
 /// Requests the fingerprints of `members` after the entry at `index`.
-async fn gather(core: &Core, members: &BTreeMap<u64, &str>, voters: &BTreeSet<u64>, index: u64, stage: Stage) -> Replies {
+async fn gather(
+    core: &Core,
+    members: &BTreeMap<u64, &str>,
+    voters: &BTreeSet<u64>,
+    index: u64,
+    stage: Stage,
+) -> Replies {
     let is_starting = stage == Stage::Starting;
     let mut replies = Replies::new();
     let mut requests = FuturesUnordered::new();
     for (&member, &url) in members {
         replies.insert(member, Reply::Unknown);
-        requests.push(async move { (member, peers::fingerprint(core, member, url, index, is_starting).await) });
+        requests.push(async move {
+            (member, peers::fingerprint(core, member, url, index, is_starting).await)
+        });
     }
     // The voters that have responded with a state, or still may.
-    let mut candidates: BTreeSet<u64> = voters.iter().copied().filter(|voter| members.contains_key(voter)).collect();
-    while (!is_starting || verdict::is_majority(candidates.len(), voters) && verdict::majority(&replies, voters).is_none())
+    let mut candidates: BTreeSet<u64> =
+        voters.iter().copied().filter(|voter| members.contains_key(voter)).collect();
+    while (!is_starting
+        || verdict::is_majority(candidates.len(), voters)
+            && verdict::majority(&replies, voters).is_none())
         && let Some((member, reply)) = requests.next().await
     {
         if reply == Reply::Unknown {
@@ -170,8 +205,9 @@ async fn gather(core: &Core, members: &BTreeMap<u64, &str>, voters: &BTreeSet<u6
     replies
 }
 
-/// Requests the fingerprints of the members whose cluster has not committed this member's last entry, at the last entry that all
-/// of them have. No entry that they commit later can bring them to this member's state.
+/// Requests the fingerprints of the members whose cluster has not committed this member's last
+/// entry, at the last entry that all of them have. No entry that they commit later can bring them
+/// to this member's state.
 async fn gather_behind(
     core: &Core,
     others: &BTreeMap<u64, &str>,

@@ -20,25 +20,45 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of a request, including the connection. Must be longer than [`CATCH_UP_TIMEOUT`].
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Requests a member's fingerprint after the entry at `index`. With `needs_leader`, a member without a leader counts as unknown.
-pub(super) async fn fingerprint(core: &Core, member: u64, url: &str, index: u64, needs_leader: bool) -> Reply {
-    // Requests are seconds apart, so a new connection costs less than the keepalive pings of an idle one.
+/// Requests a member's fingerprint after the entry at `index`. With `needs_leader`, a member
+/// without a leader counts as unknown.
+pub(super) async fn fingerprint(
+    core: &Core,
+    member: u64,
+    url: &str,
+    index: u64,
+    needs_leader: bool,
+) -> Reply {
+    // Requests are seconds apart, so a new connection costs less than the keepalive pings of an
+    // idle one.
     let mut client = ConsistencyClient::new(core.network.line(member, url));
     let request = client.fingerprint(wire_pb::FingerprintRequest { member, index });
-    let Ok(Ok(response)) = tokio::time::timeout(REQUEST_TIMEOUT, request).await else { return Reply::Unknown };
+    let Ok(Ok(response)) = tokio::time::timeout(REQUEST_TIMEOUT, request).await else {
+        return Reply::Unknown;
+    };
     let response = response.into_inner();
     match response.state.filter(|_| response.has_leader || !needs_leader) {
-        Some(WireState::Fingerprint(found)) => Reply::State(Fingerprint { revision: found.revision, digest: found.digest }),
+        Some(WireState::Fingerprint(found)) => {
+            Reply::State(Fingerprint { revision: found.revision, digest: found.digest })
+        }
         Some(WireState::EndsAt(last)) => Reply::EndsAt(last),
         Some(WireState::Quarantined(_)) => Reply::Quarantined,
         None => Reply::Unknown,
     }
 }
 
-/// Sends a member the majority's fingerprint after the entry at `index`. The next comparison repeats a report that was lost.
-pub(super) async fn report_majority(core: &Core, member: u64, url: &str, index: u64, majority: Fingerprint) {
+/// Sends a member the majority's fingerprint after the entry at `index`. The next comparison
+/// repeats a report that was lost.
+pub(super) async fn report_majority(
+    core: &Core,
+    member: u64,
+    url: &str,
+    index: u64,
+    majority: Fingerprint,
+) {
     let mut client = ConsistencyClient::new(core.network.line(member, url));
-    let request = wire_pb::ReportMajorityRequest { member, index, fingerprint: Some(encode(majority)) };
+    let request =
+        wire_pb::ReportMajorityRequest { member, index, fingerprint: Some(encode(majority)) };
     drop(tokio::time::timeout(REQUEST_TIMEOUT, client.report_majority(request)).await);
 }
 
@@ -51,9 +71,17 @@ pub(super) async fn resync(core: &Core, member: u64) -> Result<(), Error> {
     let (_, membership) = core.state.applied();
     let url = membership.membership().get_node(&member).ok_or(Error::MemberNotFound)?.url();
     let mut client = ConsistencyClient::new(core.network.line(member, url));
-    let peer_urls = membership.membership().nodes().map(|(_, peer)| peer.url().to_owned()).collect();
-    let response = tokio::time::timeout(REQUEST_TIMEOUT, client.resync(wire_pb::ResyncRequest { member, peer_urls })).await;
-    response.map_err(|_| Error::Timeout)?.map(drop).map_err(|status| Error::Internal(status.message().to_owned()))
+    let peer_urls =
+        membership.membership().nodes().map(|(_, peer)| peer.url().to_owned()).collect();
+    let response = tokio::time::timeout(
+        REQUEST_TIMEOUT,
+        client.resync(wire_pb::ResyncRequest { member, peer_urls }),
+    )
+    .await;
+    response
+        .map_err(|_| Error::Timeout)?
+        .map(drop)
+        .map_err(|status| Error::Internal(status.message().to_owned()))
 }
 
 /// Serves the fingerprints of a running member.
@@ -71,15 +99,20 @@ impl Consistency for Responder {
             return Err(Error::MemberNotFound.into());
         }
         if core.state.needs_scan() {
-            // A member that was reverted to a time when it was alone does not scan for comparisons of its own.
+            // A member that was reverted to a time when it was alone does not scan for comparisons
+            // of its own.
             let core = core.clone();
             crate::blocking::aside(move || core.state.scan_digest(&core.stop));
         }
         let has_leader = core.leadership.borrow().leader_id.is_some();
-        // The caller applied the entry before this read began, so the read index covers it if the cluster committed it.
+        // The caller applied the entry before this read began, so the read index covers it if the
+        // cluster committed it.
         let has_caught_up = has_leader
             && core.state.last_applied() < Some(index)
-            && matches!(tokio::time::timeout(CATCH_UP_TIMEOUT, read_index::wait(core)).await, Ok(Ok(_)));
+            && matches!(
+                tokio::time::timeout(CATCH_UP_TIMEOUT, read_index::wait(core)).await,
+                Ok(Ok(_))
+            );
         let state = match core.state.last_applied() {
             Some(last) if has_caught_up && last < index => Some(WireState::EndsAt(last)),
             _ => core.state.fingerprint(index).map(encode).map(WireState::Fingerprint),
@@ -96,15 +129,25 @@ impl Consistency for Responder {
         if member != core.member_id {
             return Err(Error::MemberNotFound.into());
         }
-        let differs = core.state.fingerprint(index).zip(fingerprint).is_some_and(|(own, majority)| encode(own) != majority);
-        if differs && super::is_enforced(&core.options) && core.state.divergence.lock().diverged.insert(member) {
+        let differs = core
+            .state
+            .fingerprint(index)
+            .zip(fingerprint)
+            .is_some_and(|(own, majority)| encode(own) != majority);
+        if differs
+            && super::is_enforced(&core.options)
+            && core.state.divergence.lock().diverged.insert(member)
+        {
             let raft = core.raft()?.clone();
             tokio::spawn(async move { super::stop(&core, &raft).await });
         }
         Ok(Response::new(wire_pb::ReportMajorityResponse {}))
     }
 
-    async fn resync(&self, _request: Request<wire_pb::ResyncRequest>) -> Result<Response<wire_pb::ResyncResponse>, Status> {
+    async fn resync(
+        &self,
+        _request: Request<wire_pb::ResyncRequest>,
+    ) -> Result<Response<wire_pb::ResyncResponse>, Status> {
         Err(Status::failed_precondition("the member is not quarantined"))
     }
 }

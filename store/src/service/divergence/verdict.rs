@@ -18,14 +18,15 @@ pub(super) enum Reply {
 /// The responses of one comparison, by member ID.
 pub(super) type Replies = BTreeMap<u64, Reply>;
 
-/// What a member knows about differences between its cluster's states. A finding stays until a later comparison refutes it or
-/// the member concerned is removed.
+/// What a member knows about differences between its cluster's states. A finding stays until a
+/// later comparison refutes it or the member concerned is removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Divergence {
     /// The members whose state differs from the state of a majority of the voters.
     pub diverged: BTreeSet<u64>,
-    /// The members whose state differs from this member's, while no state is known to have a majority.
+    /// The members whose state differs from this member's, while no state is known to have a
+    /// majority.
     pub disputed: BTreeSet<u64>,
 }
 
@@ -34,9 +35,11 @@ pub(super) fn is_majority(count: usize, voters: &BTreeSet<u64>) -> bool {
     count * 2 > voters.len()
 }
 
-/// The fingerprint that a majority of all voters have, not only of those that responded. Learners have no say.
+/// The fingerprint that a majority of all voters have, not only of those that responded. Learners
+/// have no say.
 pub(super) fn majority(replies: &Replies, voters: &BTreeSet<u64>) -> Option<Fingerprint> {
-    let support = |reply: &Reply| voters.iter().filter(|voter| replies.get(voter) == Some(reply)).count();
+    let support =
+        |reply: &Reply| voters.iter().filter(|voter| replies.get(voter) == Some(reply)).count();
     replies.values().find_map(|reply| match reply {
         Reply::State(fingerprint) if is_majority(support(reply), voters) => Some(*fingerprint),
         _ => None,
@@ -44,9 +47,11 @@ pub(super) fn majority(replies: &Replies, voters: &BTreeSet<u64>) -> Option<Fing
 }
 
 impl Divergence {
-    /// Records a comparison. `replies` has an entry for every member, including this one, whose fingerprint is `own`.
+    /// Records a comparison. `replies` has an entry for every member, including this one, whose
+    /// fingerprint is `own`.
     pub(super) fn update(&mut self, own: Fingerprint, replies: &Replies, voters: &BTreeSet<u64>) {
-        let is_undecided = |member: &u64| matches!(replies.get(member), Some(Reply::Unknown | Reply::EndsAt(_)));
+        let is_undecided =
+            |member: &u64| matches!(replies.get(member), Some(Reply::Unknown | Reply::EndsAt(_)));
         self.diverged.retain(is_undecided);
         self.disputed.retain(is_undecided);
         let majority = majority(replies, voters);
@@ -57,7 +62,9 @@ impl Divergence {
         for (member, reply) in replies {
             match (*reply, majority) {
                 (Reply::Quarantined, _) => self.diverged.insert(*member),
-                (Reply::State(found), Some(expected)) if found != expected => self.diverged.insert(*member),
+                (Reply::State(found), Some(expected)) if found != expected => {
+                    self.diverged.insert(*member)
+                }
                 (Reply::State(found), None) if found != own => self.disputed.insert(*member),
                 _ => false,
             };
@@ -77,7 +84,13 @@ mod tests {
 
     /// Member IDs start at 1. The first `voters` members vote.
     #[track_caller]
-    fn check(found: &mut Divergence, voters: u64, replies: &[Reply], diverged: &[u64], disputed: &[u64]) {
+    fn check(
+        found: &mut Divergence,
+        voters: u64,
+        replies: &[Reply],
+        diverged: &[u64],
+        disputed: &[u64],
+    ) {
         found.update(OWN, &(1..).zip(replies.iter().copied()).collect(), &(1..=voters).collect());
         assert_eq!(Vec::from_iter(found.diverged.clone()), diverged, "diverged");
         assert_eq!(Vec::from_iter(found.disputed.clone()), disputed, "disputed");

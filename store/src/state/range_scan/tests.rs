@@ -22,15 +22,25 @@ fn key(number: usize) -> Bytes {
 }
 
 fn put(number: usize, value: impl Into<Bytes>, lease: i64) -> Request {
-    Request::RequestPut(pb::PutRequest { key: key(number), value: value.into(), lease, ..Default::default() })
+    Request::RequestPut(pb::PutRequest {
+        key: key(number),
+        value: value.into(),
+        lease,
+        ..Default::default()
+    })
 }
 
 fn remove(numbers: Range<usize>) -> Request {
-    Request::RequestDeleteRange(pb::DeleteRangeRequest { key: key(numbers.start), range_end: key(numbers.end), prev_kv: false })
+    Request::RequestDeleteRange(pb::DeleteRangeRequest {
+        key: key(numbers.start),
+        range_end: key(numbers.end),
+        prev_kv: false,
+    })
 }
 
 fn transaction(requests: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
-    let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
+    let success =
+        requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
     pb::TxnRequest { success, ..Default::default() }
 }
 
@@ -43,7 +53,11 @@ fn everything() -> KeyRange {
 }
 
 /// Applies transactions as one entry and compares the responses with the model's responses.
-fn apply_to_both(real: &mut Real, model: &mut Model, transactions: impl IntoIterator<Item = pb::TxnRequest>) {
+fn apply_to_both(
+    real: &mut Real,
+    model: &mut Model,
+    transactions: impl IntoIterator<Item = pb::TxnRequest>,
+) {
     let transactions: Vec<_> = transactions.into_iter().collect();
     let answers = real.apply(&transactions.iter().cloned().map(Operation::Txn).collect::<Vec<_>>());
     for (request, answer) in transactions.iter().zip(answers) {
@@ -55,24 +69,39 @@ fn apply_to_both(real: &mut Real, model: &mut Model, transactions: impl IntoIter
 fn filled() -> (Real, Model) {
     let mut real = Real::new();
     let mut model = Model::new();
-    let puts = |step: usize| (0..70).map(move |number| number * 37 % 50 * 2).skip(step * 10).take(10);
-    let writes = (0..7).map(|step| transaction(puts(step).map(|number| put(number, (number % 7).to_string(), 0))));
+    let puts =
+        |step: usize| (0..70).map(move |number| number * 37 % 50 * 2).skip(step * 10).take(10);
+    let writes = (0..7)
+        .map(|step| transaction(puts(step).map(|number| put(number, (number % 7).to_string(), 0))));
     apply_to_both(&mut real, &mut model, writes);
     (real, model)
 }
 
 /// Deletes, updates and adds keys near the start of the range, far into it and past the last key.
 fn changes() -> pb::TxnRequest {
-    transaction([remove(0..5), put(6, "9", 0), put(7, "", 0), remove(60..63), put(80, "", 0), put(81, "9", 0), put(200, "3", 0)])
+    transaction([
+        remove(0..5),
+        put(6, "9", 0),
+        put(7, "", 0),
+        remove(60..63),
+        put(80, "", 0),
+        put(81, "9", 0),
+        put(200, "3", 0),
+    ])
 }
 
 #[test]
 fn all_range_variants_see_pending_writes() {
     let (mut real, mut model) = filled();
     let mut reads = vec![changes()];
-    for (sort_order, sort_target) in (0..3).flat_map(|order| (0..5).map(move |target| (order, target))) {
-        for (limit, max_create_revision) in [(0, 0), (0, 4), (1, 0), (1, 4), (3, 0), (47, 0), (48, 0), (i64::MAX, 0)] {
-            let request = pb::RangeRequest { sort_order, sort_target, max_create_revision, ..first(limit) };
+    for (sort_order, sort_target) in
+        (0..3).flat_map(|order| (0..5).map(move |target| (order, target)))
+    {
+        for (limit, max_create_revision) in
+            [(0, 0), (0, 4), (1, 0), (1, 4), (3, 0), (47, 0), (48, 0), (i64::MAX, 0)]
+        {
+            let request =
+                pb::RangeRequest { sort_order, sort_target, max_create_revision, ..first(limit) };
             let ways = [
                 pb::RangeRequest { keys_only: true, ..request.clone() },
                 pb::RangeRequest { count_only: true, ..request.clone() },
@@ -92,12 +121,14 @@ fn range_comparison_must_hold_for_every_key() {
         let result = CompareResult::Less as i32;
         let target = CompareTarget::Value as i32;
         let target_union = Some(TargetUnion::Value("9".into()));
-        let compare = vec![pb::Compare { result, target, key: key(from), target_union, range_end: key(to) }];
+        let compare =
+            vec![pb::Compare { result, target, key: key(from), target_union, range_end: key(to) }];
         pb::TxnRequest { compare, ..Default::default() }
     };
     let conditions = [(0, 5), (0, 20), (7, 81), (7, 82), (82, 999)].map(below_nine);
     apply_to_both(&mut real, &mut model, [changes()].into_iter().chain(conditions.clone()));
-    let holds = conditions.map(|request| real.state.as_ref().unwrap().read_only_txn(&request).unwrap().succeeded);
+    let holds = conditions
+        .map(|request| real.state.as_ref().unwrap().read_only_txn(&request).unwrap().succeeded);
     assert_eq!(holds, [false, false, true, false, true]);
 }
 
@@ -109,34 +140,57 @@ fn page_after_pending_write_reads_no_values_beyond_its_limit() {
     // A truncated record, which fails any attempt to decode it.
     batch.put_cf(&database.family(KEYS).unwrap(), keys::version(&key(90), model.revision()), [1]);
     database.write(batch).unwrap();
-    apply_to_both(&mut real, &mut model, [changes(), transaction([Request::RequestRange(first(3))])]);
+    apply_to_both(
+        &mut real,
+        &mut model,
+        [changes(), transaction([Request::RequestRange(first(3))])],
+    );
 }
 
 #[test]
 fn sorted_range_with_limit_keeps_few_keys_in_memory() {
     let (real, model) = filled();
     let request = pb::RangeRequest { sort_target: SortTarget::Create as i32, ..first(1) };
-    let found = found(&real.state.as_ref().unwrap().database(), &Overlay::new(), &request, model.revision()).unwrap();
+    let found = found(
+        &real.state.as_ref().unwrap().database(),
+        &Overlay::new(),
+        &request,
+        model.revision(),
+    )
+    .unwrap();
     assert!(found.count == 50 && found.kvs.len() < 4, "{} of {}", found.kvs.len(), found.count);
 }
 
 #[test]
 fn watch_receives_all_previous_values_of_oversized_deletion() {
     const BYTES: usize = RECENT_EVENTS_BYTES_MAX / 4;
-    for removal in [Operation::Txn(transaction([remove(0..999)])), Operation::LeaseRevoke(LeaseRevoke { id: 1, granted: 0 })] {
+    for removal in [
+        Operation::Txn(transaction([remove(0..999)])),
+        Operation::LeaseRevoke(LeaseRevoke { id: 1, granted: 0 }),
+    ] {
         let mut real = Real::new();
         let state = real.state.clone().unwrap();
         real.apply(&[Operation::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 })]);
-        // Write one at a time, so that the last values are in recent history, where they are counted only once.
+        // Write one at a time, so that the last values are in recent history, where they are
+        // counted only once.
         for number in (0..8).rev() {
             real.apply(&[Operation::Txn(transaction([put(number, vec![7; BYTES], 1)]))]);
         }
         let taken = removable(&state.database(), &Overlay::new(), &everything(), 9).unwrap().kvs;
-        assert_eq!(taken.iter().map(|kv| kv.value.len() / BYTES).collect::<Vec<_>>(), [1, 1, 1, 1, 1, 0, 0, 0]);
+        assert_eq!(
+            taken.iter().map(|kv| kv.value.len() / BYTES).collect::<Vec<_>>(),
+            [1, 1, 1, 1, 1, 0, 0, 0]
+        );
         real.apply(&[removal]);
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let events = runtime.block_on(state.events(&everything(), 10, 10, true)).unwrap().events;
-        assert_eq!(events.iter().map(|event| event.prev_kv.as_ref().unwrap().value.len()).collect::<Vec<_>>(), [BYTES; 8]);
+        assert_eq!(
+            events
+                .iter()
+                .map(|event| event.prev_kv.as_ref().unwrap().value.len())
+                .collect::<Vec<_>>(),
+            [BYTES; 8]
+        );
         real.apply(&[Operation::Txn(transaction([put(0, "", 0)]))]);
         // Outside a Tokio runtime, this only succeeds if it is served from memory.
         assert_eq!(block_on(state.events(&everything(), 11, 11, true)).unwrap().events.len(), 1);
@@ -151,7 +205,11 @@ fn single_key_history_does_not_use_revision_index() {
     let database = real.state.as_ref().unwrap().database();
     let last = model.revision();
     let mut batch = rocksdb::WriteBatch::default();
-    batch.delete_range_cf(&database.family(REVISIONS).unwrap(), keys::revision(0, 0), keys::revision(i64::MAX, 0));
+    batch.delete_range_cf(
+        &database.family(REVISIONS).unwrap(),
+        keys::revision(0, 0),
+        keys::revision(i64::MAX, 0),
+    );
     database.write(batch).unwrap();
     for number in [0, 1, 2, 6, 200] {
         let one = KeyRange::new(&key(number), &Bytes::new());

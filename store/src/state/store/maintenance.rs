@@ -1,4 +1,5 @@
-//! Maintenance of the state's files: compaction cleanup, flushes, and sending and installing snapshots.
+//! Maintenance of the state's files: compaction cleanup, flushes, and sending and installing
+//! snapshots.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,8 +17,9 @@ use crate::state::directories;
 impl State {
     /// Runs physical compaction. Blocks, but returns immediately if another thread is running it.
     pub fn clean(&self, pace: &Pace) {
-        // Repeat until clean, because a call for a newer compaction returns immediately while this thread holds the lock. That
-        // compaction's data would otherwise remain until the next compaction, and could keep a NOSPACE alarm blocking all writes.
+        // Repeat until clean, because a call for a newer compaction returns immediately while this
+        // thread holds the lock. That compaction's data would otherwise remain until the next
+        // compaction, and could keep a NOSPACE alarm blocking all writes.
         while !self.is_clean()
             && let Some(_alone) = self.cleaning.try_lock()
             && self.clean_alone(pace)
@@ -31,7 +33,8 @@ impl State {
         self.database().number(CLEANED).is_ok_and(|cleaned| cleaned >= compacted)
     }
 
-    /// Like [`Self::clean`], but waits for a concurrent run, so that no compacted data remains afterwards. Blocks.
+    /// Like [`Self::clean`], but waits for a concurrent run, so that no compacted data remains
+    /// afterwards. Blocks.
     pub fn clean_all(&self, pace: &Pace) {
         let alone = self.cleaning.lock();
         let is_done = self.clean_alone(pace);
@@ -58,7 +61,11 @@ impl State {
             Ok(Some(removed)) => {
                 cleaning.removed(removed);
                 let took = cleaning.end();
-                tracing::info!(compact_revision = compacted, ?took, "finished scheduled compaction");
+                tracing::info!(
+                    compact_revision = compacted,
+                    ?took,
+                    "finished scheduled compaction"
+                );
                 true
             }
             Ok(None) => !pace.stop.is_cancelled(),
@@ -105,11 +112,14 @@ impl State {
         DirectoryGuard::new(self.root.join(format!("outgoing-{:016x}", rand::random::<u64>())))
     }
 
-    /// Verifies a checkpoint of the database, as a snapshot's receiver would. Corruption stops the member. May block for a long
-    /// time.
+    /// Verifies a checkpoint of the database, as a snapshot's receiver would. Corruption stops the
+    /// member. May block for a long time.
     pub fn examine(&self) {
         let copy = self.outgoing();
-        let examined = self.database().checkpoint(copy.path()).and_then(|()| Database::open(copy.path(), &self.budget)?.verify());
+        let examined = self
+            .database()
+            .checkpoint(copy.path())
+            .and_then(|()| Database::open(copy.path(), &self.budget)?.verify());
         if let Err(error) = examined {
             drop(self.unreadable(&error));
         }
@@ -133,7 +143,8 @@ impl State {
             // Held until everything that reads depend on has been replaced.
             let mut known = self.known.write();
             if known.auth != memory.auth {
-                // Invalidate all tokens: the skipped entries may have changed any password or recreated any user.
+                // Invalidate all tokens: the skipped entries may have changed any password or
+                // recreated any user.
                 self.tokens.forget(None);
             }
             *known = RequestMetadata::of(&memory, self.identity.member_id);
@@ -169,7 +180,9 @@ mod tests {
     fn snapshot_install_wakes_parked_watch() {
         let mut sender = Real::new();
         let mut receiver = Real::new();
-        let put = |key: &'static str| Operation::Put(pb::PutRequest { key: key.into(), ..Default::default() });
+        let put = |key: &'static str| {
+            Operation::Put(pb::PutRequest { key: key.into(), ..Default::default() })
+        };
         sender.apply(&[put("other"), put("watched"), put("other")]);
         receiver.apply(&[put("other")]);
         let state = receiver.state.clone().unwrap();
@@ -186,7 +199,10 @@ mod tests {
     fn password_change_in_snapshot_invalidates_token() {
         let auth = |change| Operation::Auth(AuthChange { change: Some(change) });
         let login = [
-            auth(Change::UserAdd(pb::AuthUserAddRequest { name: "u".into(), ..Default::default() })),
+            auth(Change::UserAdd(pb::AuthUserAddRequest {
+                name: "u".into(),
+                ..Default::default()
+            })),
             auth(Change::Token(AuthToken { user: "u".into(), token: "t".into() })),
         ];
         let mut sender = Real::new();
@@ -200,7 +216,10 @@ mod tests {
             state.install(checkpoint.path()).unwrap();
             state.tokens().read("t", std::time::Instant::now()).is_ok()
         };
-        assert!(counts_after_snapshot(&sender), "the token stays valid if the auth state is unchanged");
+        assert!(
+            counts_after_snapshot(&sender),
+            "the token stays valid if the auth state is unchanged"
+        );
         let change = pb::AuthUserChangePasswordRequest { name: "u".into(), ..Default::default() };
         sender.apply(&[auth(Change::UserChangePassword(change))]);
         assert!(!counts_after_snapshot(&sender));

@@ -13,7 +13,8 @@ use crate::state::tests::Real;
 /// Timeout after which a task is considered blocked.
 const NEVER: Duration = Duration::from_secs(120);
 
-/// Whether another task on a single-worker runtime runs while `work` is blocked on the lock guard `held`.
+/// Whether another task on a single-worker runtime runs while `work` is blocked on the lock guard
+/// `held`.
 fn lets_others_run<T>(held: T, work: impl FnOnce() + Send + 'static) -> bool {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
     let (tell, receiver) = mpsc::channel();
@@ -54,13 +55,21 @@ fn is_removed_does_not_block_during_apply() {
 #[test]
 fn revoking_lease_with_many_keys_does_not_block_other_tasks() {
     let mut real = Real::new();
-    let put = |number: usize| Operation::Put(pb::PutRequest { key: number.to_string().into(), lease: 1, ..Default::default() });
+    let put = |number: usize| {
+        Operation::Put(pb::PutRequest {
+            key: number.to_string().into(),
+            lease: 1,
+            ..Default::default()
+        })
+    };
     real.apply(&[Operation::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 })]);
     real.apply(&(0..=IN_PLACE_KEYS_MAX).map(put).collect::<Vec<_>>());
     let real = Arc::new(Mutex::new(real));
     let database = real.lock().state.as_ref().unwrap().database();
     let ending = real.clone();
-    let end = move || drop(ending.lock().apply(&[Operation::LeaseRevoke(LeaseRevoke { id: 1, granted: 0 })]));
+    let end = move || {
+        drop(ending.lock().apply(&[Operation::LeaseRevoke(LeaseRevoke { id: 1, granted: 0 })]))
+    };
     assert!(lets_others_run(database.counts.lock(), end));
     assert_eq!(database.keys(), 0);
 }

@@ -1,4 +1,5 @@
-//! Tests of entries whose outcome depends on earlier entries: transactions, alarms and lease expiry.
+//! Tests of entries whose outcome depends on earlier entries: transactions, alarms and lease
+//! expiry.
 
 use super::*;
 use crate::raft::types::{Membership, Payload};
@@ -6,20 +7,35 @@ use crate::raft::types::{Membership, Payload};
 #[test]
 fn txn_can_combine_delete_all_with_puts() {
     let mut real = Real::new();
-    let put = |key: &'static str| Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() });
-    let everything =
-        || Request::RequestDeleteRange(pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false });
+    let put = |key: &'static str| {
+        Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() })
+    };
+    let everything = || {
+        Request::RequestDeleteRange(pb::DeleteRangeRequest {
+            key: "\0".into(),
+            range_end: "\0".into(),
+            prev_kv: false,
+        })
+    };
     let transaction = |requests: Vec<Request>| {
-        let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
+        let success =
+            requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
         Operation::Txn(pb::TxnRequest { success, ..Default::default() })
     };
-    real.apply(&[transaction(vec![put("a"), put("b")]), transaction(vec![everything(), put("b"), put("c")])]);
+    real.apply(&[
+        transaction(vec![put("a"), put("b")]),
+        transaction(vec![everything(), put("b"), put("c")]),
+    ]);
     real.apply(&[transaction(vec![put("d"), everything()])]);
     let state = real.state.clone().unwrap();
     let all = KeyRange::new(&"\0".into(), &"\0".into());
     let events = crate::state::history::read(&state.database(), &all, 3, 4).unwrap().events;
-    let received = events.iter().map(|event| event.kv.as_ref().unwrap()).map(|kv| (kv.mod_revision, &*kv.key, kv.version));
-    let expected: [(i64, &[u8], i64); 6] = [(3, b"a", 0), (3, b"b", 1), (3, b"c", 1), (4, b"d", 0), (4, b"b", 0), (4, b"c", 0)];
+    let received = events
+        .iter()
+        .map(|event| event.kv.as_ref().unwrap())
+        .map(|kv| (kv.mod_revision, &*kv.key, kv.version));
+    let expected: [(i64, &[u8], i64); 6] =
+        [(3, b"a", 0), (3, b"b", 1), (3, b"c", 1), (4, b"d", 0), (4, b"b", 0), (4, b"c", 0)];
     assert_eq!(received.collect::<Vec<_>>(), expected);
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let recent = runtime.block_on(state.events(&all, 3, 4, false)).unwrap().events;
@@ -48,8 +64,14 @@ fn alarm_of_removed_member_stays_cleared_after_restart() {
     real.index += 1;
     real.apply_entry(membership(&[1]));
     real.apply(&[raise()]);
-    assert!(real.state.as_ref().unwrap().alarms().is_empty(), "an alarm applied after its member's removal is ignored");
-    assert!(real.open().alarms().is_empty(), "the alarm stays cleared after a restart, as on the other members");
+    assert!(
+        real.state.as_ref().unwrap().alarms().is_empty(),
+        "an alarm applied after its member's removal is ignored"
+    );
+    assert!(
+        real.open().alarms().is_empty(),
+        "the alarm stays cleared after a restart, as on the other members"
+    );
 }
 
 #[test]
@@ -57,15 +79,25 @@ fn lease_expiry_does_not_revoke_later_lease_with_same_id() {
     let mut real = Real::new();
     let grant = || Operation::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 });
     let end = |granted| Operation::LeaseRevoke(wire_pb::LeaseRevoke { id: 1, granted });
-    let granted = |real: &Real| real.state.as_ref().unwrap().leases().first().map(|((_, granted), ..)| *granted);
+    let granted = |real: &Real| {
+        real.state.as_ref().unwrap().leases().first().map(|((_, granted), ..)| *granted)
+    };
     real.apply(&[grant()]);
     let first = granted(&real).unwrap();
     real.apply(&[end(first)]);
     assert_eq!(granted(&real), None);
     real.apply(&[grant()]);
     real.open();
-    assert_eq!(real.apply(&[end(first)]), [Err(Error::LeaseNotFound)], "a duplicate expiry of the first grant is rejected");
+    assert_eq!(
+        real.apply(&[end(first)]),
+        [Err(Error::LeaseNotFound)],
+        "a duplicate expiry of the first grant is rejected"
+    );
     let second = granted(&real).unwrap();
     assert_ne!(first, second);
-    assert_eq!(real.apply(&[end(0)]), [Ok("()".to_owned())], "a client's revoke matches any grant of the ID");
+    assert_eq!(
+        real.apply(&[end(0)]),
+        [Ok("()".to_owned())],
+        "a client's revoke matches any grant of the ID"
+    );
 }

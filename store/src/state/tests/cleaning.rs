@@ -9,7 +9,11 @@ use super::*;
 fn physical_compaction_resumes_after_interruption() {
     let mut real = Real::new();
     for key in ["a", "b", "c"].repeat(3) {
-        real.apply(&[Operation::Put(pb::PutRequest { key: key.into(), value: "value".into(), ..Default::default() })]);
+        real.apply(&[Operation::Put(pb::PutRequest {
+            key: key.into(),
+            value: "value".into(),
+            ..Default::default()
+        })]);
     }
     real.apply(&[Operation::Compact(pb::CompactionRequest { revision: 10, physical: false })]);
     let state = real.state.clone().unwrap();
@@ -32,7 +36,8 @@ async fn compaction_during_running_cleanup_is_also_cleaned_up() {
     }
     let state = real.state.clone().unwrap();
     let all = state.database().bytes();
-    let compact = |revision| Operation::Compact(pb::CompactionRequest { revision, physical: false });
+    let compact =
+        |revision| Operation::Compact(pb::CompactionRequest { revision, physical: false });
     real.apply(&[compact(150)]);
     let first = state.clone();
     let pace = Pace { step: 1, pause: Duration::from_millis(1), ..Pace::default() };
@@ -60,7 +65,10 @@ fn replaced_state_is_deleted_after_its_last_reader() {
     sender.state.as_ref().unwrap().database().checkpoint(received.path()).unwrap();
     state.install(received.path()).unwrap();
     assert_eq!(real.folders().len(), 2);
-    assert!(crate::state::view::digest(&reader, 2).is_ok(), "a reader of the old state keeps working");
+    assert!(
+        crate::state::view::digest(&reader, 2).is_ok(),
+        "a reader of the old state keeps working"
+    );
     drop(reader);
     assert_eq!(real.folders().len(), 1);
     drop(state);

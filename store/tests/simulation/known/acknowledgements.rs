@@ -13,10 +13,12 @@ const SETTLE_MS: u64 = 20;
 /// Duration of a disk stall or stream delay.
 const HELD_MS: u64 = 1000;
 
-/// The leader has synced only the first entry when a follower syncs the second; then a third voter receives both entries. A
-/// leader that does not keep its voters sorted by progress wrongly counts itself towards the second entry's quorum.
+/// The leader has synced only the first entry when a follower syncs the second; then a third voter
+/// receives both entries. A leader that does not keep its voters sorted by progress wrongly counts
+/// itself towards the second entry's quorum.
 pub fn two_of_five_voters_cannot_commit_in_any_ack_order(root: &Path) -> Result<()> {
-    let (mut cluster, voters @ [leader, _, third, fourth, fifth]) = Cluster::led(root, slow_elections)?;
+    let (mut cluster, voters @ [leader, _, third, fourth, fifth]) =
+        Cluster::led(root, slow_elections)?;
     let before = cluster.synced(leader);
     let ahead = |cluster: &Cluster| voters.map(|voter| cluster.synced(voter) - before);
     for voter in [third, fourth, fifth] {
@@ -27,12 +29,20 @@ pub fn two_of_five_voters_cannot_commit_in_any_ack_order(root: &Path) -> Result<
     *cluster.members[leader].disk.stall_ms.lock() = HELD_MS;
     let second = cluster.begin_put(leader, "second")?;
     cluster.pass(SETTLE_MS);
-    ensure!(ahead(&cluster) == [1, 2, 0, 0, 0], "no follower has overtaken the leader: {:?}", ahead(&cluster));
+    ensure!(
+        ahead(&cluster) == [1, 2, 0, 0, 0],
+        "no follower has overtaken the leader: {:?}",
+        ahead(&cluster)
+    );
     ensure!(first.take().is_none(), "a write was acknowledged before a third voter received it");
 
     cluster.network.set_cut(leader, third, false);
     cluster.pass(SETTLE_MS);
-    ensure!(ahead(&cluster) == [1, 2, 2, 0, 0], "the third voter has not followed: {:?}", ahead(&cluster));
+    ensure!(
+        ahead(&cluster) == [1, 2, 2, 0, 0],
+        "the third voter has not followed: {:?}",
+        ahead(&cluster)
+    );
     first.take().context("what three disks have is not answered")??;
     ensure!(second.take().is_none(), "a write was acknowledged while on only two of five disks");
 
@@ -44,8 +54,9 @@ pub fn two_of_five_voters_cannot_commit_in_any_ack_order(root: &Path) -> Result<
     cluster.agree()
 }
 
-/// A follower whose disk ignores syncs acknowledges an entry, then loses it in a power cut. The acknowledgement arrives after the
-/// follower has restarted and reported its shorter log in a heartbeat response. The third member is down.
+/// A follower whose disk ignores syncs acknowledges an entry, then loses it in a power cut. The
+/// acknowledgement arrives after the follower has restarted and reported its shorter log in a
+/// heartbeat response. The third member is down.
 pub fn ack_from_before_follower_log_reversion_is_ignored(root: &Path) -> Result<()> {
     let (mut cluster, [leader, follower, third]) = Cluster::led(root, slow_elections)?;
     let disk = cluster.members[follower].disk.clone();
@@ -60,7 +71,10 @@ pub fn ack_from_before_follower_log_reversion_is_ignored(root: &Path) -> Result<
     let write = cluster.begin_put(leader, "stale")?;
     cluster.pass(5);
     cluster.stop(follower)?;
-    ensure!(cluster.synced(follower) < counted, "the follower did not lose any acknowledged entries");
+    ensure!(
+        cluster.synced(follower) < counted,
+        "the follower did not lose any acknowledged entries"
+    );
     cluster.network.delay(follower, leader, HELD_MS);
     cluster.network.heal();
     disk.ignores_sync.store(false, Ordering::SeqCst);
@@ -69,15 +83,23 @@ pub fn ack_from_before_follower_log_reversion_is_ignored(root: &Path) -> Result<
     // Stall the disk, so that retransmitted entries cannot complete the write.
     *disk.stall_ms.lock() = 2 * HELD_MS;
     cluster.pass(back + HELD_MS - SETTLE_MS - cluster.trace.now_ms());
-    ensure!(cluster.network.late(follower, leader) == 1, "the delayed acknowledgement is not in flight to the leader");
+    ensure!(
+        cluster.network.late(follower, leader) == 1,
+        "the delayed acknowledgement is not in flight to the leader"
+    );
 
     cluster.pass(HELD_MS / 2);
     ensure!(cluster.network.late(follower, leader) == 0, "the acknowledgement has not arrived");
     ensure!(write.take().is_none(), "a write was acknowledged while on only one of three disks");
 
     *disk.stall_ms.lock() = 0;
-    cluster.wait("answer", |_| write.take())?.context("the follower is not given again what it has lost")?;
-    ensure!(cluster.synced(follower) > counted, "the write was acknowledged before the follower synced it");
+    cluster
+        .wait("answer", |_| write.take())?
+        .context("the follower is not given again what it has lost")?;
+    ensure!(
+        cluster.synced(follower) > counted,
+        "the write was acknowledged before the follower synced it"
+    );
     cluster.restart(third, slow_elections)?;
     cluster.agree()?;
     ensure!(cluster.terms() == terms, "an election occurred during recovery");

@@ -15,8 +15,8 @@ const SYNC_MS: u64 = 8;
 /// The flush's MANIFEST update is truncated at each multiple of 1/`PARTS` of its length.
 const PARTS: u64 = 8;
 
-/// Cuts the power at each millisecond from a request until after its response. Every write that a client could have observed must
-/// survive.
+/// Cuts the power at each millisecond from a request until after its response. Every write that a
+/// client could have observed must survive.
 pub fn single_member_keeps_acknowledged_writes_after_power_loss(root: &Path) -> Result<()> {
     let (mut cluster, [lone]) = Cluster::led(root, |_| {})?;
     let mut lost = 0;
@@ -33,17 +33,21 @@ pub fn single_member_keeps_acknowledged_writes_after_power_loss(root: &Path) -> 
         let (after, _) = cluster.contents(lone)?;
         ensure!(
             after >= acknowledged,
-            "revision {acknowledged} was visible {moment} ms after a write, but only revision {after} survived"
+            "revision {acknowledged} was visible {moment} ms after a write, but only revision \
+             {after} survived"
         );
         lost += u32::from(after == before);
         answered += u32::from(is_answered);
     }
-    ensure!(lost > 0 && answered > 0, "expected power cuts both before and after the sync: {lost} lost, {answered} acknowledged");
+    ensure!(
+        lost > 0 && answered > 0,
+        "expected power cuts both before and after the sync: {lost} lost, {answered} acknowledged"
+    );
     Ok(())
 }
 
-/// Defragmentation flushes data that was only durable in the log. The new SST files take effect once RocksDB's MANIFEST lists
-/// them; the crash keeps none, part or all of that update.
+/// Defragmentation flushes data that was only durable in the log. The new SST files take effect
+/// once RocksDB's MANIFEST lists them; the crash keeps none, part or all of that update.
 pub fn crash_during_defragmentation_applies_entries_exactly_once(root: &Path) -> Result<()> {
     let mut found = BTreeSet::new();
     for part in 0..=PARTS {
@@ -55,26 +59,38 @@ pub fn crash_during_defragmentation_applies_entries_exactly_once(root: &Path) ->
         cluster.write(lone, "key", 3)?;
         let begin = defragment(&mut cluster)?;
         cluster.write(lone, "key", 3)?;
-        cluster
-            .call(lone, |handle| async move { handle.compact(pb::CompactionRequest { revision: 6, physical: false }).await })??;
+        cluster.call(lone, |handle| async move {
+            handle.compact(pb::CompactionRequest { revision: 6, physical: false }).await
+        })??;
         let before = cluster.contents(lone)?;
         let end = defragment(&mut cluster)?;
 
         cluster.stop(lone)?;
         let data_dir = cluster.members[lone].data_dir();
-        std::fs::File::options().write(true).open(manifest_path(&data_dir)?)?.set_len(begin + (end - begin) * part / PARTS)?;
+        std::fs::File::options()
+            .write(true)
+            .open(manifest_path(&data_dir)?)?
+            .set_len(begin + (end - begin) * part / PARTS)?;
         found.insert(open_state(&data_dir)?.current_revision());
         cluster.restart(lone, |_| {})?;
         let after = cluster.contents(lone)?;
-        ensure!(after == before, "revision and hash changed from {before:?} to {after:?} with {part}/{PARTS} of the update");
+        ensure!(
+            after == before,
+            "revision and hash changed from {before:?} to {after:?} with {part}/{PARTS} of the \
+             update"
+        );
     }
-    ensure!(found == BTreeSet::from([4, 7]), "expected states from before and after the flush, found revisions {found:?}");
+    ensure!(
+        found == BTreeSet::from([4, 7]),
+        "expected states from before and after the flush, found revisions {found:?}"
+    );
     Ok(())
 }
 
 fn manifest_path(data_dir: &Path) -> Result<PathBuf> {
     let named = |directory: PathBuf| -> Result<PathBuf> {
-        let name = std::fs::read_to_string(directory.join("CURRENT")).context("nothing is named")?;
+        let name =
+            std::fs::read_to_string(directory.join("CURRENT")).context("nothing is named")?;
         Ok(directory.join(name.trim()))
     };
     named(named(data_dir.join("state"))?)

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use futures::FutureExt;
-use kontiki_proto::kontiki::store::v1::{self as wire_pb, auth_change::Change, peer_client::PeerClient};
+use kontiki_proto::kontiki::store::v1::{
+    self as wire_pb, auth_change::Change, peer_client::PeerClient,
+};
 use kontiki_proto::{authpb, etcdserverpb as pb};
 use kontiki_store::Options;
 use kontiki_store::auth::{Caller, ROOT};
@@ -26,15 +28,22 @@ const USER: &str = "user";
 
 /// A log ID with the index of a member's last entry, but the next term.
 fn contradiction(cluster: &Cluster, number: usize) -> LogId {
-    LogId { leader_id: LeaderId { term: cluster.terms()[number] + 1, node_id: 1 }, index: cluster.synced(number) }
+    LogId {
+        leader_id: LeaderId { term: cluster.terms()[number] + 1, node_id: 1 },
+        index: cluster.synced(number),
+    }
 }
 
 /// Applies a write that the cluster never committed to the state in `data_dir`.
 fn forge(data_dir: &Path, log_id: LogId) -> Result<State> {
     let operation = Some(wire_pb::proposal::Operation::Put(put("forged")));
-    let batch = wire_pb::Batch { proposals: vec![wire_pb::Proposal { operation, ..Default::default() }] };
+    let batch =
+        wire_pb::Batch { proposals: vec![wire_pb::Proposal { operation, ..Default::default() }] };
     let state = open_state(data_dir)?;
-    state.apply(vec![Entry { log_id, payload: Payload::Normal(Batch(batch.encode_to_vec().into())) }])?;
+    state.apply(vec![Entry {
+        log_id,
+        payload: Payload::Normal(Batch(batch.encode_to_vec().into())),
+    }])?;
     state.flush()?;
     Ok(state)
 }
@@ -45,13 +54,16 @@ pub fn conflicting_snapshot_stops_the_member_and_is_not_installed(root: &Path) -
     cluster.write(leader, "key", 3)?;
     let (revision, _) = cluster.contents(follower)?;
     let log_id = contradiction(&cluster, follower);
-    let applied = cluster.call(follower, |handle| async move { handle.status().await })??.raft_applied_index;
+    let applied =
+        cluster.call(follower, |handle| async move { handle.status().await })??.raft_applied_index;
     ensure!(applied == log_id.index, "the follower has applied {applied} of {}", log_id.index);
 
     let vote = Vote { leader_id: log_id.leader_id, committed: true };
     let mut outgoing = Outgoing::new(&forge(&root.join("forged"), log_id)?, Some(&vote))?;
-    let parts = std::iter::from_fn(|| outgoing.part().transpose()).collect::<Result<Vec<_>, _>>()?;
-    let connector = Connector::over(Arc::new(Dialer { network: cluster.network.clone(), member: leader }));
+    let parts =
+        std::iter::from_fn(|| outgoing.part().transpose()).collect::<Result<Vec<_>, _>>()?;
+    let connector =
+        Connector::over(Arc::new(Dialer { network: cluster.network.clone(), member: leader }));
     let answer = cluster.call(leader, |_| async move {
         let mut peer = PeerClient::new(connector.channel(&format!("http://{}:1", host(follower))));
         peer.snapshot(futures::stream::iter(parts)).await
@@ -89,37 +101,62 @@ pub fn member_does_not_start_if_state_conflicts_with_last_entry(root: &Path) -> 
     Ok(())
 }
 
-/// While a follower is partitioned, a user loses one role and gains another. Each member authorizes writes independently, so a
-/// member that kept the old role would diverge.
+/// While a follower is partitioned, a user loses one role and gains another. Each member authorizes
+/// writes independently, so a member that kept the old role would diverge.
 pub fn member_authorizes_with_users_and_roles_from_snapshot(root: &Path) -> Result<()> {
     let forgetful = |options: &mut Options| {
         slow_elections(options);
         (options.flush_entries, options.keep_entries) = (10, 0);
     };
     let (mut cluster, [leader, follower, _]) = Cluster::led(root, forgetful)?;
-    let add = |name: &str| Change::UserAdd(pb::AuthUserAddRequest { name: name.into(), ..Default::default() });
-    change(&mut cluster, leader, [add(ROOT), grant(ROOT, ROOT), add(USER), Change::Enable(pb::AuthEnableRequest {})])?;
+    let add = |name: &str| {
+        Change::UserAdd(pb::AuthUserAddRequest { name: name.into(), ..Default::default() })
+    };
+    change(
+        &mut cluster,
+        leader,
+        [add(ROOT), grant(ROOT, ROOT), add(USER), Change::Enable(pb::AuthEnableRequest {})],
+    )?;
     change(&mut cluster, leader, role("old"))?;
-    ensure!(may(&mut cluster, follower, "old")? == [true; 2], "the initial role does not grant read and write access");
+    ensure!(
+        may(&mut cluster, follower, "old")? == [true; 2],
+        "the initial role does not grant read and write access"
+    );
 
     // Reset the connections, so that no entries are buffered for the follower during the partition.
     cluster.network.reset(leader, follower);
     cluster.pass(1);
     cluster.network.set_cut(leader, follower, true);
     let last = cluster.synced(follower);
-    let revoke = Change::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name: USER.into(), role: "old".into() });
+    let revoke = Change::UserRevokeRole(pb::AuthUserRevokeRoleRequest {
+        name: USER.into(),
+        role: "old".into(),
+    });
     change(&mut cluster, leader, role("new").into_iter().chain([revoke]))?;
     let changed = cluster.synced(leader);
     cluster.write(leader, "key", 20)?;
     let handle = cluster.at(leader)?;
-    cluster.wait("purge of the changes", |_| handle.log_begin().ok().filter(|begin| *begin > changed))?;
-    ensure!(cluster.synced(follower) == last, "the follower received the changes during the partition");
+    cluster.wait("purge of the changes", |_| {
+        handle.log_begin().ok().filter(|begin| *begin > changed)
+    })?;
+    ensure!(
+        cluster.synced(follower) == last,
+        "the follower received the changes during the partition"
+    );
     cluster.network.heal();
-    cluster.wait("snapshot", |cluster| cluster.at(follower).ok().filter(|behind| behind.revision() == handle.revision()))?;
+    cluster.wait("snapshot", |cluster| {
+        cluster.at(follower).ok().filter(|behind| behind.revision() == handle.revision())
+    })?;
 
     for number in [follower, leader] {
-        ensure!(may(&mut cluster, number, "old")? == [false; 2], "member {number} still honors the revoked role");
-        ensure!(may(&mut cluster, number, "new")? == [true; 2], "member {number} does not honor the newly granted role");
+        ensure!(
+            may(&mut cluster, number, "old")? == [false; 2],
+            "member {number} still honors the revoked role"
+        );
+        ensure!(
+            may(&mut cluster, number, "new")? == [true; 2],
+            "member {number} does not honor the newly granted role"
+        );
     }
     cluster.agree()
 }
@@ -139,7 +176,11 @@ fn role(name: &'static str) -> [Change; 3] {
     ]
 }
 
-fn change(cluster: &mut Cluster, number: usize, changes: impl IntoIterator<Item = Change>) -> Result<()> {
+fn change(
+    cluster: &mut Cluster,
+    number: usize,
+    changes: impl IntoIterator<Item = Change>,
+) -> Result<()> {
     for change in changes {
         cluster.call(number, |handle| async move { handle.auth_change(change).await })??;
     }

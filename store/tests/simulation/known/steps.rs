@@ -38,7 +38,10 @@ pub fn put(key: &'static str) -> pb::PutRequest {
 
 impl Cluster {
     /// Starts `MANY` members and returns their indexes, beginning with the leader.
-    pub fn led<const MANY: usize>(root: &Path, change: fn(&mut Options)) -> Result<(Self, [usize; MANY])> {
+    pub fn led<const MANY: usize>(
+        root: &Path,
+        change: fn(&mut Options),
+    ) -> Result<(Self, [usize; MANY])> {
         let mut cluster = Self::start(root, MANY, change).map_err(anyhow::Error::msg)?;
         let leader = cluster.leader().map_err(anyhow::Error::msg)?;
         Ok((cluster, std::array::from_fn(|place| (leader + place) % MANY)))
@@ -62,7 +65,8 @@ impl Cluster {
     ) -> Result<PendingResponse<T>> {
         let result = Arc::new(Mutex::new(None));
         let slot = result.clone();
-        self.members[number].spawn(request(self.at(number)?).map(move |answer| *slot.lock() = Some(answer)));
+        self.members[number]
+            .spawn(request(self.at(number)?).map(move |answer| *slot.lock() = Some(answer)));
         Ok(PendingResponse(result))
     }
 
@@ -77,7 +81,11 @@ impl Cluster {
     }
 
     /// Starts a put without waiting for it.
-    pub fn begin_put(&self, number: usize, key: &'static str) -> Result<PendingResponse<Result<pb::PutResponse, Error>>> {
+    pub fn begin_put(
+        &self,
+        number: usize,
+        key: &'static str,
+    ) -> Result<PendingResponse<Result<pb::PutResponse, Error>>> {
         self.begin(number, |handle| async move { handle.put(put(key)).await })
     }
 
@@ -100,7 +108,10 @@ impl Cluster {
         self.members[number].start(options, &self.network, self.trace.clone(), drop)?;
         self.wait("start", |cluster| {
             let member = &cluster.members[number];
-            member.handle().map(|_| Ok(())).or_else(|| member.refused().map(|why| Err(anyhow!(why))))
+            member
+                .handle()
+                .map(|_| Ok(()))
+                .or_else(|| member.refused().map(|why| Err(anyhow!(why))))
         })?
     }
 
@@ -121,7 +132,9 @@ impl Cluster {
 
     /// Checks that all members converge on the same revision and hash.
     pub fn agree(&mut self) -> Result<()> {
-        let all = (0..self.members.len()).map(|number| self.contents(number)).collect::<Result<Vec<_>>>()?;
+        let all = (0..self.members.len())
+            .map(|number| self.contents(number))
+            .collect::<Result<Vec<_>>>()?;
         ensure!(all.iter().all(|contents| *contents == all[0]), "the members differ: {all:?}");
         Ok(())
     }
@@ -130,5 +143,10 @@ impl Cluster {
 /// Opens the state in a data directory that no member uses.
 pub fn open_state(data_dir: &Path) -> Result<State> {
     let identity = Identity { cluster_id: 1, member_id: 1 };
-    Ok(State::open(&data_dir.join("state"), identity, Arc::new(Budget::new(1 << 20)), Arc::default())?)
+    Ok(State::open(
+        &data_dir.join("state"),
+        identity,
+        Arc::new(Budget::new(1 << 20)),
+        Arc::default(),
+    )?)
 }

@@ -1,8 +1,9 @@
 //! Measures scheduling throughput: `bind_load KUBECONFIG NODES PODS`.
 //!
-//! Creates Node objects without kubelets, then pods from 64 concurrent requests. Latency runs from just before a pod's create
-//! request to the watch event that shows it bound; the rate runs from the first request to the last event. Nothing is deleted, so
-//! each run needs a new cluster. `SERVER_PIDS` adds a line with the servers' CPU time per pod.
+//! Creates Node objects without kubelets, then pods from 64 concurrent requests. Latency runs from
+//! just before a pod's create request to the watch event that shows it bound; the rate runs from
+//! the first request to the last event. Nothing is deleted, so each run needs a new cluster.
+//! `SERVER_PIDS` adds a line with the servers' CPU time per pod.
 
 use std::time::{Duration, Instant};
 
@@ -51,8 +52,13 @@ async fn main() -> Result<()> {
     let pods: usize = pods.parse().context("PODS")?;
     let client = Client::https(configuration(kubeconfig)?, "load")?;
     // A server without controllers does not create the default ServiceAccount.
-    match client.create::<Value>(SERVICE_ACCOUNTS, NAMESPACE, &json!({"metadata": {"name": "default"}})).await {
-        Err(error) if !error.is_already_exists() => return Err(error).context("create the ServiceAccount"),
+    match client
+        .create::<Value>(SERVICE_ACCOUNTS, NAMESPACE, &json!({"metadata": {"name": "default"}}))
+        .await
+    {
+        Err(error) if !error.is_already_exists() => {
+            return Err(error).context("create the ServiceAccount");
+        }
         _ => {}
     }
     let created = stream::iter(0..nodes).map(|number| create_node(&client, number));
@@ -63,15 +69,28 @@ async fn main() -> Result<()> {
 
 async fn create_node(client: &Client, number: usize) -> Result<()> {
     let name = format!("node-{number}");
-    client.create::<Value>(NODES, "", &json!({"metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}}})).await?;
+    client
+        .create::<Value>(
+            NODES,
+            "",
+            &json!({"metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}}}),
+        )
+        .await?;
     let resources = json!({"cpu": "32", "memory": "128Gi", "pods": "110"});
-    let status = json!({"capacity": resources, "allocatable": resources, "conditions": [{"type": "Ready", "status": "True"}]});
-    client.patch::<Value>(NODES, "", &name, Some("status"), Patch::Merge(json!({"status": status}))).await?;
+    let status = json!({
+        "capacity": resources,
+        "allocatable": resources,
+        "conditions": [{"type": "Ready", "status": "True"}],
+    });
+    client
+        .patch::<Value>(NODES, "", &name, Some("status"), Patch::Merge(json!({"status": status})))
+        .await?;
     Ok(())
 }
 
 async fn measure(client: &Client, pods: usize) -> Result<()> {
-    let mut params = WatchParams { field_selector: "spec.nodeName!=".into(), ..WatchParams::default() };
+    let mut params =
+        WatchParams { field_selector: "spec.nodeName!=".into(), ..WatchParams::default() };
     let mut watch = client.watch(PODS, NAMESPACE, &params).await?;
     let cpu = ServerCpu::sample()?;
     let began = Instant::now();
@@ -79,23 +98,32 @@ async fn measure(client: &Client, pods: usize) -> Result<()> {
     let create = async |number: usize| {
         sent.lock()[number] = Instant::now();
         let body = pod(number).to_string().into();
-        client.request(Method::POST, PODS.path(NAMESPACE, ""), "application/json", body).await.map(drop).context("create a pod")
+        client
+            .request(Method::POST, PODS.path(NAMESPACE, ""), "application/json", body)
+            .await
+            .map(drop)
+            .context("create a pod")
     };
-    let created = stream::iter(0..pods).map(create).buffer_unordered(CONCURRENCY).try_collect::<()>();
+    let created =
+        stream::iter(0..pods).map(create).buffer_unordered(CONCURRENCY).try_collect::<()>();
     let bound = async {
         let mut times = Vec::new();
         while times.len() < pods {
             let event = tokio::time::timeout(STALL_TIMEOUT, watch.next()).await;
-            let event = event.with_context(|| format!("scheduling stalled at {} of {pods} pods", times.len()))??;
+            let event = event.with_context(|| {
+                format!("scheduling stalled at {} of {pods} pods", times.len())
+            })??;
             // kube-apiserver ends a watch that falls behind.
             let Some(event) = event else {
                 watch = client.watch(PODS, NAMESPACE, &params).await.context("resume the watch")?;
                 continue;
             };
             if let WatchEvent::Added(object) = event {
-                let Metadata { name, resource_version } = serde_json::from_slice::<Pod>(&object)?.metadata;
+                let Metadata { name, resource_version } =
+                    serde_json::from_slice::<Pod>(&object)?.metadata;
                 params.resource_version = resource_version;
-                let number = name.strip_prefix("pod-").and_then(|number| number.parse::<usize>().ok());
+                let number =
+                    name.strip_prefix("pod-").and_then(|number| number.parse::<usize>().ok());
                 let time = number.and_then(|number| sent.lock().get(number).map(Instant::elapsed));
                 times.push(time.with_context(|| format!("the pod {name} is not from this run"))?);
             }
@@ -107,12 +135,21 @@ async fn measure(client: &Client, pods: usize) -> Result<()> {
     cpu.print("bind", pods)
 }
 
-/// A pod that tolerates every taint, because the nodes send no heartbeats and the comparison cluster has no controller to remove
-/// the `not-ready` taint.
+/// A pod that tolerates every taint, because the nodes send no heartbeats and the comparison
+/// cluster has no controller to remove the `not-ready` taint.
 fn pod(number: usize) -> Value {
     let resources = json!({"requests": {"cpu": "100m", "memory": "128Mi"}});
-    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("pod-{number}")}, "spec": {
-        "tolerations": [{"operator": "Exists"}],
-        "containers": [{"name": "main", "image": "registry.invalid/app:1", "resources": resources}],
-    }})
+    json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": format!("pod-{number}")},
+        "spec": {
+            "tolerations": [{"operator": "Exists"}],
+            "containers": [{
+                "name": "main",
+                "image": "registry.invalid/app:1",
+                "resources": resources,
+            }],
+        },
+    })
 }

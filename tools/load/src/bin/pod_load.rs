@@ -1,9 +1,10 @@
 //! Measures pod startup latency: `pod_load KUBECONFIG IMAGE COUNT`.
 //!
-//! Creates twenty pods sequentially, then COUNT at once, in a dedicated namespace that is deleted at the end. Latency runs from
-//! just before the create request to the first watch event that shows the pod Running with its container ready; kubectl is not
-//! involved. Prints two lines; pods per second are measured from the first request to the last event. The image must already be
-//! on the nodes.
+//! Creates twenty pods sequentially, then COUNT at once, in a dedicated namespace that is deleted
+//! at the end. Latency runs from just before the create request to the first watch event that shows
+//! the pod Running with its container ready; kubectl is not involved. Prints two lines; pods per
+//! second are measured from the first request to the last event. The image must already be on the
+//! nodes.
 
 use std::{
     collections::BTreeMap,
@@ -37,9 +38,15 @@ async fn main() -> Result<()> {
     let count = count.parse().context("COUNT")?;
     let client = Client::https(configuration(kubeconfig)?, "load")?;
     let space = format!("pods-{}", std::process::id());
-    let _: Value = client.create(NAMESPACES, "", &json!({"metadata": {"name": space}})).await.context("create a namespace")?;
+    let _: Value = client
+        .create(NAMESPACES, "", &json!({"metadata": {"name": space}}))
+        .await
+        .context("create a namespace")?;
     let outcome = all(&client, &space, image, count).await;
-    client.delete(NAMESPACES, "", &space, &DeleteOptions::default()).await.context("delete the namespace")?;
+    client
+        .delete(NAMESPACES, "", &space, &DeleteOptions::default())
+        .await
+        .context("delete the namespace")?;
     outcome
 }
 
@@ -49,7 +56,9 @@ async fn all(client: &Client, space: &str, image: &str, count: usize) -> Result<
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(ACCOUNT_DEADLINE, account).await.context("timed out waiting for the namespace's ServiceAccount")?;
+    tokio::time::timeout(ACCOUNT_DEADLINE, account)
+        .await
+        .context("timed out waiting for the namespace's ServiceAccount")?;
     let mut stream = client.watch(PODS, space, &WatchParams::default()).await?;
     let began = Instant::now();
     let mut times = Vec::new();
@@ -64,22 +73,34 @@ async fn all(client: &Client, space: &str, image: &str, count: usize) -> Result<
     Ok(())
 }
 
-/// Creates pods concurrently, waits until the watch shows each of them ready, and returns their startup latencies.
-async fn run(client: &Client, space: &str, image: &str, stream: &mut WatchStream, names: &[String]) -> Result<Vec<Duration>> {
-    let mut waiting: BTreeMap<&str, Instant> = names.iter().map(|name| (name.as_str(), Instant::now())).collect();
+/// Creates pods concurrently, waits until the watch shows each of them ready, and returns their
+/// startup latencies.
+async fn run(
+    client: &Client,
+    space: &str,
+    image: &str,
+    stream: &mut WatchStream,
+    names: &[String],
+) -> Result<Vec<Duration>> {
+    let mut waiting: BTreeMap<&str, Instant> =
+        names.iter().map(|name| (name.as_str(), Instant::now())).collect();
     let requests = names.iter().map(|name| {
         let body: Bytes = pod(name, image).to_string().into();
         client.request(Method::POST, PODS.path(space, ""), "application/json", body)
     });
-    let made = async { futures::future::try_join_all(requests).await.map(drop).context("create pods") };
+    let made =
+        async { futures::future::try_join_all(requests).await.map(drop).context("create pods") };
     let seen = async {
         let mut times = Vec::new();
         while !waiting.is_empty() {
             let event = stream.next().await?.context("the server ended the watch")?;
-            let (WatchEvent::Added(object) | WatchEvent::Modified(object)) = event else { continue };
+            let (WatchEvent::Added(object) | WatchEvent::Modified(object)) = event else {
+                continue;
+            };
             let object: Value = serde_json::from_slice(&object)?;
             if object["status"]["containerStatuses"][0]["ready"] == true
-                && let Some(began) = object["metadata"]["name"].as_str().and_then(|name| waiting.remove(name))
+                && let Some(began) =
+                    object["metadata"]["name"].as_str().and_then(|name| waiting.remove(name))
             {
                 times.push(began.elapsed());
             }
@@ -87,12 +108,25 @@ async fn run(client: &Client, space: &str, image: &str, stream: &mut WatchStream
         Ok::<_, anyhow::Error>(times)
     };
     let both = async { futures::try_join!(made, seen) };
-    let ((), times) = tokio::time::timeout(DEADLINE, both).await.context("timed out waiting for the pods to run")??;
+    let ((), times) = tokio::time::timeout(DEADLINE, both)
+        .await
+        .context("timed out waiting for the pods to run")??;
     Ok(times)
 }
 
 fn pod(name: &str, image: &str) -> Value {
-    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {
-        "terminationGracePeriodSeconds": 0,
-        "containers": [{"name": "main", "image": image, "imagePullPolicy": "Never", "command": ["sleep", "1000"]}]}})
+    json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": name},
+        "spec": {
+            "terminationGracePeriodSeconds": 0,
+            "containers": [{
+                "name": "main",
+                "image": image,
+                "imagePullPolicy": "Never",
+                "command": ["sleep", "1000"],
+            }],
+        },
+    })
 }

@@ -1,4 +1,5 @@
-//! Shows the state of each workload on standard error: in place on a terminal, and otherwise as one line per change.
+//! Shows the state of each workload on standard error: in place on a terminal, and otherwise as one
+//! line per change.
 
 use std::{io::IsTerminal, time::Duration};
 
@@ -7,7 +8,8 @@ use indicatif::{MultiProgress, ProgressBar, ProgressFinish, ProgressStyle};
 use crate::output;
 
 const SPINNER_INTERVAL: Duration = Duration::from_millis(120);
-/// Maximum number of workloads shown in place. More rows may not fit the terminal, so plain lines are printed instead.
+/// Maximum number of workloads shown in place. More rows may not fit the terminal, so plain lines
+/// are printed instead.
 const ROWS_MAX: usize = 20;
 
 /// One row per workload.
@@ -25,7 +27,8 @@ impl Display {
     /// Starts with an empty row for each name.
     pub fn new(names: Vec<String>) -> Self {
         let is_dumb = std::env::var_os("TERM").is_none_or(|terminal| terminal == "dumb");
-        let bars = (std::io::stderr().is_terminal() && !is_dumb && names.len() <= ROWS_MAX).then(MultiProgress::new);
+        let bars = (std::io::stderr().is_terminal() && !is_dumb && names.len() <= ROWS_MAX)
+            .then(MultiProgress::new);
         let width = names.iter().map(String::len).max().unwrap_or(0);
         let row = |name: String| {
             let bar = bars.as_ref().map(|bars| {
@@ -48,7 +51,10 @@ impl Display {
         let escaped = output::escape_cell(&text).into_owned();
         match &row.bar {
             Some(bar) => {
-                let style = ProgressStyle::with_template(&format!("{} {{prefix}}  {{msg}}", mark.unwrap_or("{spinner}")));
+                let style = ProgressStyle::with_template(&format!(
+                    "{} {{prefix}}  {{msg}}",
+                    mark.unwrap_or("{spinner}")
+                ));
                 bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()));
                 bar.set_message(escaped);
             }

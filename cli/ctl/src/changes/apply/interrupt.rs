@@ -1,4 +1,5 @@
-//! Catches Ctrl-C and termination signals, so that an atomic apply can restore its objects before it exits.
+//! Catches Ctrl-C and termination signals, so that an atomic apply can restore its objects before
+//! it exits.
 
 use anyhow::{Context, Result};
 use futures::{FutureExt, future};
@@ -11,7 +12,8 @@ use crate::output;
 pub struct Interrupts {
     signals: Vec<Signal>,
     has_occurred: bool,
-    /// Number of SIGINTs and SIGTERMs. SIGHUP is excluded: when a terminal closes, the shell and the kernel each send one.
+    /// Number of SIGINTs and SIGTERMs. SIGHUP is excluded: when a terminal closes, the shell and
+    /// the kernel each send one.
     deliberate: usize,
 }
 
@@ -19,7 +21,11 @@ impl Interrupts {
     /// Replaces the default action of SIGHUP, SIGINT and SIGTERM for the rest of the process.
     pub fn catch() -> Result<Self> {
         let kinds = [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::terminate()];
-        let signals = kinds.into_iter().map(signal).collect::<Result<_, _>>().context("install signal handlers")?;
+        let signals = kinds
+            .into_iter()
+            .map(signal)
+            .collect::<Result<_, _>>()
+            .context("install signal handlers")?;
         Ok(Self { signals, ..Self::default() })
     }
 
@@ -28,7 +34,8 @@ impl Interrupts {
         if self.signals.is_empty() {
             return future::pending().await;
         }
-        let (_, index, _) = future::select_all(self.signals.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
+        let (_, index, _) =
+            future::select_all(self.signals.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
         self.has_occurred = true;
         self.deliberate += usize::from(index > 0);
     }
@@ -39,13 +46,16 @@ impl Interrupts {
             let before = self.deliberate;
             self.next().await;
             if (before, self.deliberate) == (0, 1) {
-                output::note("Finishing, so that the previous state is restored. Interrupt again to exit at once.");
+                output::note(
+                    "Finishing, so that the previous state is restored. Interrupt again to exit \
+                     at once.",
+                );
             }
         }
     }
 
-    /// Runs `work` to completion despite a first signal, because the result of an abandoned write is unknown. Returns `None`
-    /// after a second SIGINT or SIGTERM.
+    /// Runs `work` to completion despite a first signal, because the result of an abandoned write
+    /// is unknown. Returns `None` after a second SIGINT or SIGTERM.
     pub async fn defer<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             result = work => Some(result),

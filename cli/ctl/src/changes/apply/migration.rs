@@ -1,4 +1,5 @@
-//! Transfers the fields of a client-side apply to the manager of a server-side apply, as kubectl does. Performs no I/O.
+//! Transfers the fields of a client-side apply to the manager of a server-side apply, as kubectl
+//! does. Performs no I/O.
 
 use kontiki_api::{managed::FieldSet, object::meta};
 use kontiki_proto::api::PatchType;
@@ -7,30 +8,38 @@ use serde_json::{Value, json};
 use super::configuration::LAST_APPLIED;
 use crate::{changes::three_way::Patch, object::items};
 
-/// Returns the `managedFields` patch that transfers the client-side apply manager's fields to `manager`, or `None` if there is
-/// nothing to transfer.
+/// Returns the `managedFields` patch that transfers the client-side apply manager's fields to
+/// `manager`, or `None` if there is nothing to transfer.
 pub fn patch(object: &Value, manager: &str) -> Option<Patch> {
     meta::annotation(object, LAST_APPLIED)?;
     let annotation = FieldSet::of(&[&["metadata", "annotations", LAST_APPLIED]]);
     let mut entries = meta::get(object, "managedFields")?.as_array()?.clone();
     let fields = |entry: &Value| FieldSet::decode(&entry["fieldsV1"]).unwrap_or_default();
-    let is_own = |entry: &Value| entry["manager"] == manager && entry["operation"] == "Apply" && entry["subresource"].is_null();
+    let is_own = |entry: &Value| {
+        entry["manager"] == manager
+            && entry["operation"] == "Apply"
+            && entry["subresource"].is_null()
+    };
     let own = entries.iter().position(is_own)?;
     let client_side = entries.iter().position(|entry| {
         entry["operation"] == "Update"
             && entry["apiVersion"] == entries[own]["apiVersion"]
             && fields(entry).intersects(&annotation)
     })?;
-    let moved = Some(fields(&entries[client_side]).difference(&annotation)).filter(|moved| !moved.is_empty())?;
+    let moved = Some(fields(&entries[client_side]).difference(&annotation))
+        .filter(|moved| !moved.is_empty())?;
     entries[own]["fieldsV1"] = fields(&entries[own]).union(&moved).encode();
-    // The annotation keeps its owner, so that it outlives the apply and a later client-side apply still works.
+    // The annotation keeps its owner, so that it outlives the apply and a later client-side apply
+    // still works.
     entries[client_side]["fieldsV1"] = annotation.encode();
-    let body = json!({"metadata": {"resourceVersion": meta::resource_version(object), "managedFields": entries}});
+    let body = json!({
+        "metadata": {"resourceVersion": meta::resource_version(object), "managedFields": entries},
+    });
     Some(Patch { type_: PatchType::MergePatch, body })
 }
 
-/// Predicts the result of the server-side apply that follows [`patch`]. That apply removes the fields that only the client-side
-/// manager owns.
+/// Predicts the result of the server-side apply that follows [`patch`]. That apply removes the
+/// fields that only the client-side manager owns.
 pub fn without_dropped_fields(object: &Value) -> Value {
     let annotation = FieldSet::of(&[&["metadata", "annotations", LAST_APPLIED]]);
     let mut dropped = FieldSet::default();
@@ -48,7 +57,8 @@ pub fn without_dropped_fields(object: &Value) -> Value {
     object
 }
 
-/// Removes the fields that are in `dropped` but not in `kept`, both FieldsV1 sets. Returns whether to keep `value` itself.
+/// Removes the fields that are in `dropped` but not in `kept`, both FieldsV1 sets. Returns whether
+/// to keep `value` itself.
 fn prune(value: &mut Value, dropped: &Value, kept: &Value) -> bool {
     let Some(steps) = dropped.as_object() else { return true };
     if kept.is_null() && (steps.is_empty() || steps.contains_key(".")) {
@@ -60,7 +70,10 @@ fn prune(value: &mut Value, dropped: &Value, kept: &Value) -> bool {
             prune(member, &dropped[&step], &kept[&step])
         }),
         Value::Array(list) => list.retain_mut(|item| {
-            steps.iter().find(|(step, _)| selects(step, item)).is_none_or(|(step, dropped)| prune(item, dropped, &kept[step]))
+            steps
+                .iter()
+                .find(|(step, _)| selects(step, item))
+                .is_none_or(|(step, dropped)| prune(item, dropped, &kept[step]))
         }),
         _ => {}
     }

@@ -1,6 +1,8 @@
-//! `kontiki apply`: writes manifests, and optionally waits for their workloads and undoes a failed apply.
+//! `kontiki apply`: writes manifests, and optionally waits for their workloads and undoes a failed
+//! apply.
 //!
-//! The result is that of kubectl's client-side apply, so the two commands can alternate on the same objects.
+//! The result is that of kubectl's client-side apply, so the two commands can alternate on the same
+//! objects.
 
 mod atomic;
 pub mod configuration;
@@ -85,7 +87,10 @@ impl Applied {
                 self.has_changed |= done.is_changed();
                 if readiness::is_workload(&done.after.resource) {
                     let mut workload = done.after;
-                    readiness::keep_replaced_containers(&mut workload.value, done.before.as_ref().map(|before| &before.value));
+                    readiness::keep_replaced_containers(
+                        &mut workload.value,
+                        done.before.as_ref().map(|before| &before.value),
+                    );
                     self.workloads.push(workload);
                 }
             }
@@ -99,7 +104,10 @@ impl Arguments {
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
         let dry_run = self.dry_run.mode;
         let waits = self.atomic || self.wait;
-        ensure!(!waits || dry_run == DryRun::None, "--wait and --atomic cannot be used with --dry-run");
+        ensure!(
+            !waits || dry_run == DryRun::None,
+            "--wait and --atomic cannot be used with --dry-run"
+        );
         let mut reporter = Reporter::new(&self.output, dry_run)?.into_list();
         let options = Options {
             dry_run,
@@ -131,7 +139,10 @@ impl Arguments {
             if let Some(journal) = &mut journal {
                 written.iter().for_each(|entry| journal.record(entry));
             }
-            entries.push(stage.into_iter().zip(written)).into_iter().for_each(|entry| applied.add(entry, &mut reporter));
+            entries
+                .push(stage.into_iter().zip(written))
+                .into_iter()
+                .for_each(|entry| applied.add(entry, &mut reporter));
             if self.atomic && (has_failed || interrupts.has_occurred()) {
                 break;
             }
@@ -140,7 +151,8 @@ impl Arguments {
 
         let Applied { workloads, has_changed, mut errors } = applied;
         if waits && errors.is_empty() && !interrupts.has_occurred() {
-            let timeout = Some(self.timeout.unwrap_or(DEFAULT_TIMEOUT)).filter(|timeout| !timeout.is_zero());
+            let timeout =
+                Some(self.timeout.unwrap_or(DEFAULT_TIMEOUT)).filter(|timeout| !timeout.is_zero());
             tokio::select! {
                 failures = progress::wait(session, workloads, has_changed, timeout) => errors = failures,
                 () = interrupts.next() => {}

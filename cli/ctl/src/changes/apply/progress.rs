@@ -1,4 +1,5 @@
-//! `--wait`: watches the applied workloads until all are ready or one fails, and diagnoses stuck ones.
+//! `--wait`: watches the applied workloads until all are ready or one fails, and diagnoses stuck
+//! ones.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -21,7 +22,8 @@ use crate::{
     targets::Target,
 };
 
-/// How long changed workloads must stay ready. A container without a readiness probe is ready until it crashes.
+/// How long changed workloads must stay ready. A container without a readiness probe is ready until
+/// it crashes.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(2);
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -72,17 +74,23 @@ struct Progress {
 }
 
 /// Returns one error for each workload that failed or was not ready in time.
-pub async fn wait(session: &Session, applied: Vec<Object>, has_changed: bool, timeout: Option<Duration>) -> Vec<Error> {
+pub async fn wait(
+    session: &Session,
+    applied: Vec<Object>,
+    has_changed: bool,
+    timeout: Option<Duration>,
+) -> Vec<Error> {
     if applied.is_empty() {
         return Vec::new();
     }
     let mut progress = Progress::new(applied, &session.namespace);
     let settle_time = if has_changed { SETTLE_TIME } else { Duration::ZERO };
     let limit = timeout.unwrap_or(Duration::MAX);
-    let has_timed_out = match tokio::time::timeout(limit, progress.follow(session, settle_time)).await {
-        Ok(Err(error)) => return vec![error],
-        followed => followed.is_err(),
-    };
+    let has_timed_out =
+        match tokio::time::timeout(limit, progress.follow(session, settle_time)).await {
+            Ok(Err(error)) => return vec![error],
+            followed => followed.is_err(),
+        };
     progress.diagnose(session).await;
     progress.show();
     let error = |workload: &Workload| {
@@ -90,7 +98,9 @@ pub async fn wait(session: &Session, applied: Vec<Object>, has_changed: bool, ti
         let description = workload.describe();
         match workload.state {
             State::Failed(_) => Some(anyhow!("{name} failed: {description}")),
-            State::Pending(_) if has_timed_out => Some(anyhow!("{name} is not ready after {limit:?}: {description}")),
+            State::Pending(_) if has_timed_out => {
+                Some(anyhow!("{name} is not ready after {limit:?}: {description}"))
+            }
             State::Pending(_) | State::Ready(_) => None,
         }
     };
@@ -108,18 +118,26 @@ pub fn display_name(object: &Object, default_namespace: &str) -> String {
 impl Progress {
     fn new(mut applied: Vec<Object>, default_namespace: &str) -> Self {
         // If several manifests define the same object, the last one wins.
-        let last: HashMap<String, usize> =
-            applied.iter().enumerate().map(|(index, object)| (object.uid().to_owned(), index)).collect();
+        let last: HashMap<String, usize> = applied
+            .iter()
+            .enumerate()
+            .map(|(index, object)| (object.uid().to_owned(), index))
+            .collect();
         let mut indexes = 0..;
         applied.retain(|object| last.get(object.uid()).copied() == indexes.next());
         let watch = |indexes: Vec<usize>| {
             let first = &applied[indexes[0]];
             let name = (indexes.len() == 1).then(|| first.name().to_owned());
-            let by_name = indexes.into_iter().map(|index| (applied[index].name().to_owned(), index)).collect();
+            let by_name = indexes
+                .into_iter()
+                .map(|index| (applied[index].name().to_owned(), index))
+                .collect();
             (Target { name, ..Target::all(&first.resource, first.namespace()) }, by_name)
         };
         let watched = requests::group(&applied).into_iter().map(watch).collect();
-        let display = Display::new(applied.iter().map(|object| display_name(object, default_namespace)).collect());
+        let display = Display::new(
+            applied.iter().map(|object| display_name(object, default_namespace)).collect(),
+        );
         let workload = |applied: Object| Workload {
             live: applied.clone(),
             applied,
@@ -132,15 +150,18 @@ impl Progress {
 
     /// Returns when a workload has failed, or all have been ready for `settle_time`.
     async fn follow(&mut self, session: &Session, settle_time: Duration) -> Result<()> {
-        let watches =
-            self.watched.iter().enumerate().map(|(index, (target, _))| {
-                session.client.list_and_watch(target.list_request()).map(move |change| (index, change))
-            });
+        let watches = self.watched.iter().enumerate().map(|(index, (target, _))| {
+            session.client.list_and_watch(target.list_request()).map(move |change| (index, change))
+        });
         let mut changes = stream::select_all(watches);
         let mut ready_since = None;
         let mut next_diagnosis = Instant::now() + DIAGNOSIS_INTERVAL;
         while !self.workloads.iter().any(|workload| matches!(workload.state, State::Failed(_))) {
-            ready_since = self.workloads.iter().all(Workload::is_ready).then(|| ready_since.unwrap_or_else(Instant::now));
+            ready_since = self
+                .workloads
+                .iter()
+                .all(Workload::is_ready)
+                .then(|| ready_since.unwrap_or_else(Instant::now));
             tokio::select! {
                 change = changes.next() => {
                     let (watch, change) = change.context("the watch of the workloads ended")?;
@@ -165,7 +186,9 @@ impl Progress {
         let mut observed = Vec::new();
         match &change {
             Change::Listed(items) => {
-                let listed = items.iter().map(|item| decode(item).map(|live| (live.name().to_owned(), live)));
+                let listed = items
+                    .iter()
+                    .map(|item| decode(item).map(|live| (live.name().to_owned(), live)));
                 let mut listed = listed.collect::<Result<HashMap<_, _>>>()?;
                 observed.extend(by_name.iter().map(|(name, index)| (*index, listed.remove(name))));
                 observed.sort_by_key(|(index, _)| *index);
@@ -173,7 +196,10 @@ impl Progress {
             Change::Applied(item) | Change::Deleted(item) => {
                 let live = decode(item)?;
                 let index = by_name.get(live.name()).copied();
-                observed.extend(index.map(|index| (index, matches!(change, Change::Applied(_)).then_some(live))));
+                observed
+                    .extend(index.map(|index| {
+                        (index, matches!(change, Change::Applied(_)).then_some(live))
+                    }));
             }
         }
         for (index, live) in observed {
@@ -197,11 +223,14 @@ impl Progress {
         self.display.set(index, mark, workload.describe());
     }
 
-    /// Diagnoses up to `DIAGNOSES_MAX` unready workloads: failed workloads first, then the least recently diagnosed. If a read
-    /// fails, the previous cause is kept.
+    /// Diagnoses up to `DIAGNOSES_MAX` unready workloads: failed workloads first, then the least
+    /// recently diagnosed. If a read fails, the previous cause is kept.
     async fn diagnose(&mut self, session: &Session) {
-        let mut stuck: Vec<&mut Workload> = self.workloads.iter_mut().filter(|workload| !workload.is_ready()).collect();
-        stuck.sort_by_key(|workload| (matches!(workload.state, State::Pending(_)), workload.diagnosed));
+        let mut stuck: Vec<&mut Workload> =
+            self.workloads.iter_mut().filter(|workload| !workload.is_ready()).collect();
+        stuck.sort_by_key(|workload| {
+            (matches!(workload.state, State::Pending(_)), workload.diagnosed)
+        });
         let diagnose = async {
             let mut events = HashMap::new();
             for workload in stuck.into_iter().take(DIAGNOSES_MAX) {
@@ -213,11 +242,15 @@ impl Progress {
                 }
                 let pods = match live.resource.kind.as_str() {
                     "Pod" => vec![live.clone()],
-                    _ => requests::selected(session, live, &ResourceType::builtin(&PODS)).await.unwrap_or_default(),
+                    _ => requests::selected(session, live, &ResourceType::builtin(&PODS))
+                        .await
+                        .unwrap_or_default(),
                 };
                 let pods: Vec<Value> = pods.into_iter().map(|pod| pod.value).collect();
-                // Keep the previous cause, because a crash-looping container reports no error while it is briefly running.
-                workload.cause = diagnosis::cause(&live.value, &pods, &events[&namespace]).or(workload.cause.take());
+                // Keep the previous cause, because a crash-looping container reports no error while
+                // it is briefly running.
+                workload.cause = diagnosis::cause(&live.value, &pods, &events[&namespace])
+                    .or(workload.cause.take());
             }
         };
         drop(tokio::time::timeout(DIAGNOSIS_TIMEOUT, diagnose).await);
@@ -226,6 +259,13 @@ impl Progress {
 
 /// The warning events of a namespace; none if they cannot be read.
 pub async fn warnings(session: &Session, namespace: &str) -> Vec<Value> {
-    let target = Target { field_selector: "type=Warning".to_owned(), ..Target::all(&ResourceType::builtin(&EVENTS), namespace) };
-    session.list(&target).await.map(|list| list.items.into_iter().map(|event| event.value).collect()).unwrap_or_default()
+    let target = Target {
+        field_selector: "type=Warning".to_owned(),
+        ..Target::all(&ResourceType::builtin(&EVENTS), namespace)
+    };
+    session
+        .list(&target)
+        .await
+        .map(|list| list.items.into_iter().map(|event| event.value).collect())
+        .unwrap_or_default()
 }

@@ -1,7 +1,9 @@
-//! Writes one stage of manifests: reads the live objects, sends the new ones through ApplyMany and patches the others.
+//! Writes one stage of manifests: reads the live objects, sends the new ones through ApplyMany and
+//! patches the others.
 //!
-//! An existing object gets kubectl's three-way patch, because server-side apply merges differently: it keeps a field that the
-//! manifest has dropped if another manager, such as `kubectl apply` or `scale`, wrote it last.
+//! An existing object gets kubectl's three-way patch, because server-side apply merges differently:
+//! it keeps a field that the manifest has dropped if another manager, such as `kubectl apply` or
+//! `scale`, wrote it last.
 
 use anyhow::{Context, Error, Result, bail, ensure};
 use futures::{StreamExt, stream};
@@ -29,11 +31,12 @@ use crate::{
     session::Session,
 };
 
-/// kubectl's field managers. The server and kubectl recognize both when an object switches between client- and server-side apply.
+/// kubectl's field managers. The server and kubectl recognize both when an object switches between
+/// client- and server-side apply.
 const SERVER_SIDE_MANAGER: &str = "kubectl";
 const CLIENT_SIDE_MANAGER: &str = "kubectl-client-side-apply";
-/// Size from which a last-applied annotation is sent with Create instead of ApplyMany. Server-side apply silently drops an
-/// annotation over the 256 KiB limit, whereas Create returns an error.
+/// Size from which a last-applied annotation is sent with Create instead of ApplyMany. Server-side
+/// apply silently drops an annotation over the 256 KiB limit, whereas Create returns an error.
 const ANNOTATION_BYTES_SAFE: usize = 120 << 10;
 /// Maximum number of retries of a conditional write after a conflict.
 const RETRIES_MAX: u32 = 20;
@@ -59,9 +62,11 @@ pub struct Options {
     pub dry_run: DryRun,
     /// `--validate`.
     pub validation: Validation,
-    /// Whether to write the last-applied annotation. `diff` disables this, because the annotation would repeat every change.
+    /// Whether to write the last-applied annotation. `diff` disables this, because the annotation
+    /// would repeat every change.
     pub annotates: bool,
-    /// Whether the caller needs the full objects in [`Done::before`] and [`Done::after`], rather than only the name.
+    /// Whether the caller needs the full objects in [`Done::before`] and [`Done::after`], rather
+    /// than only the name.
     pub needs_states: bool,
     /// Whether [`Done::before`] must be exactly the version that the write replaced.
     pub is_conditional: bool,
@@ -119,22 +124,31 @@ pub struct Writer<'a> {
 impl<'a> Writer<'a> {
     /// Validates the combination of flags.
     pub fn new(session: &'a Session, method: &'a Method, options: Options) -> Result<Self> {
-        ensure!(method.server_side || !method.force_conflicts, "--force-conflicts only works with --server-side");
+        ensure!(
+            method.server_side || !method.force_conflicts,
+            "--force-conflicts only works with --server-side"
+        );
         let is_local = options.dry_run == DryRun::Client;
         ensure!(
             !method.server_side || !is_local,
-            "--dry-run=client doesn't work with --server-side (did you mean --dry-run=server instead?)"
+            "--dry-run=client doesn't work with --server-side (did you mean --dry-run=server \
+             instead?)"
         );
         Ok(Self { session, method, options, kinds: Kinds::default() })
     }
 
-    /// Applies manifests that do not depend on each other, and returns one entry for each, in order.
+    /// Applies manifests that do not depend on each other, and returns one entry for each, in
+    /// order.
     pub async fn apply(&mut self, manifests: &[&Manifest]) -> Vec<Entry> {
         let mut entries = self.apply_once(manifests).await;
         for (entry, manifest) in entries.iter_mut().zip(manifests) {
-            let may_retry = self.options.is_conditional && meta::resource_version(&manifest.value).is_empty();
+            let may_retry =
+                self.options.is_conditional && meta::resource_version(&manifest.value).is_empty();
             let mut attempts = 0;
-            while may_retry && attempts < RETRIES_MAX && matches!(entry, Entry::Failed { error, .. } if is_outdated(error)) {
+            while may_retry
+                && attempts < RETRIES_MAX
+                && matches!(entry, Entry::Failed { error, .. } if is_outdated(error))
+            {
                 requests::back_off(&mut attempts).await;
                 *entry = self.apply_once(&[manifest]).await.remove(0);
             }
@@ -144,25 +158,43 @@ impl<'a> Writer<'a> {
 
     /// The field manager of changes to existing objects.
     pub fn manager(&self) -> String {
-        self.write_options(if self.method.server_side { SERVER_SIDE_MANAGER } else { CLIENT_SIDE_MANAGER }).field_manager
+        self.write_options(if self.method.server_side {
+            SERVER_SIDE_MANAGER
+        } else {
+            CLIENT_SIDE_MANAGER
+        })
+        .field_manager
     }
 
-    /// If writes are conditional, adds the resourceVersion of `live` to a manifest or patch that has none.
+    /// If writes are conditional, adds the resourceVersion of `live` to a manifest or patch that
+    /// has none.
     fn add_precondition(&self, body: &mut Value, live: Option<&Object>) {
-        if let Some(live) = live.filter(|_| self.options.is_conditional && meta::resource_version(body).is_empty()) {
+        if let Some(live) =
+            live.filter(|_| self.options.is_conditional && meta::resource_version(body).is_empty())
+        {
             body["metadata"]["resourceVersion"] = live.resource_version().into();
         }
     }
 
     async fn apply_once(&mut self, manifests: &[&Manifest]) -> Vec<Entry> {
         let tasks = self.prepare(manifests).await;
-        let streamed: Vec<&Object> = tasks.iter().flatten().filter(|task| task.is_streamed).map(|task| &task.object).collect();
+        let streamed: Vec<&Object> = tasks
+            .iter()
+            .flatten()
+            .filter(|task| task.is_streamed)
+            .map(|task| &task.object)
+            .collect();
         let options = self.write_options(SERVER_SIDE_MANAGER);
         let force = self.method.force_conflicts;
-        let mut responses = requests::apply_many(self.session, &streamed, &options, force).await.into_iter();
+        let mut responses =
+            requests::apply_many(self.session, &streamed, &options, force).await.into_iter();
         let this = &*self;
         let writes = tasks.into_iter().map(|task| {
-            let response = task.as_ref().is_ok_and(|task| task.is_streamed).then(|| responses.next()).flatten();
+            let response = task
+                .as_ref()
+                .is_ok_and(|task| task.is_streamed)
+                .then(|| responses.next())
+                .flatten();
             async move {
                 match task {
                     Ok(task) => this.finish(task, response).await,
@@ -190,7 +222,12 @@ impl<'a> Writer<'a> {
     async fn prepare<'m>(&mut self, manifests: &[&'m Manifest]) -> Vec<Result<Task<'m>>> {
         let mut objects = Vec::with_capacity(manifests.len());
         for manifest in manifests {
-            objects.push(self.kinds.object(self.session, manifest).await.and_then(|object| named(object, &manifest.source)));
+            objects.push(
+                self.kinds
+                    .object(self.session, manifest)
+                    .await
+                    .and_then(|object| named(object, &manifest.source)),
+            );
         }
         let needs_live = !self.method.server_side || self.options.needs_states;
         let valid: Vec<&Object> = objects.iter().flatten().filter(|_| needs_live).collect();
@@ -198,7 +235,10 @@ impl<'a> Writer<'a> {
         let task = |(object, manifest): (Result<Object>, &&'m Manifest)| {
             let object = object?;
             let source = &manifest.source;
-            let live = lives.next().transpose().with_context(|| format!("error when retrieving the object of {source}"))?;
+            let live = lives
+                .next()
+                .transpose()
+                .with_context(|| format!("error when retrieving the object of {source}"))?;
             Ok(self.task(source, object, live.flatten()))
         };
         objects.into_iter().zip(manifests).map(task).collect()
@@ -214,96 +254,152 @@ impl<'a> Writer<'a> {
         }
         let value = &mut object.value;
         if !self.options.annotates
-            && let Some(annotations) = value.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut)
+            && let Some(annotations) =
+                value.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut)
         {
             annotations.remove(LAST_APPLIED);
         }
-        // Use Create instead of ApplyMany if nulls were pruned, because server-side apply would rewrite the last-applied
-        // annotation, or if the manifest has server-generated metadata, which server-side apply rejects.
+        // Use Create instead of ApplyMany if nulls were pruned, because server-side apply would
+        // rewrite the last-applied annotation, or if the manifest has server-generated metadata,
+        // which server-side apply rejects.
         let is_streamed = live.is_none()
             && !configuration::prune_nulls(value)
-            && ["uid", "resourceVersion", "managedFields"].iter().all(|field| meta::get(value, field).is_none())
-            && meta::annotation(value, LAST_APPLIED).is_none_or(|recorded| recorded.len() < ANNOTATION_BYTES_SAFE)
+            && ["uid", "resourceVersion", "managedFields"]
+                .iter()
+                .all(|field| meta::get(value, field).is_none())
+            && meta::annotation(value, LAST_APPLIED)
+                .is_none_or(|recorded| recorded.len() < ANNOTATION_BYTES_SAFE)
             && self.options.dry_run != DryRun::Client;
         Task { source, object, live, is_streamed }
     }
 
     async fn finish(&self, task: Task<'_>, streamed: Option<Result<api::WriteResponse>>) -> Entry {
         let (verb, result) = match (streamed, &task.live) {
-            (Some(response), _) if self.method.server_side => ("applying", self.applied_on_server(&task.object, response).await),
+            (Some(response), _) if self.method.server_side => {
+                ("applying", self.applied_on_server(&task.object, response).await)
+            }
             (_, Some(live)) => ("patching", self.patch(&task.object, live).await),
             (streamed, None) => ("creating", self.create(&task.object, streamed).await),
         };
         match result {
-            Ok((operation, outcome, after)) => {
-                Entry::Done(Done { operation, outcome, before: task.live, after: after.unwrap_or(task.object) })
-            }
+            Ok((operation, outcome, after)) => Entry::Done(Done {
+                operation,
+                outcome,
+                before: task.live,
+                after: after.unwrap_or(task.object),
+            }),
             Err(error) => {
                 let is_uncertain = error::status(&error).is_none_or(|status| status.code >= 500);
                 let uncertain = is_uncertain.then(|| Box::new((task.object, task.live)));
-                Entry::Failed { error: error.context(format!("error when {verb} {}", task.source)), uncertain }
+                Entry::Failed {
+                    error: error.context(format!("error when {verb} {}", task.source)),
+                    uncertain,
+                }
             }
         }
     }
 
-    /// Builds the result of a write. The response is decoded only if the caller needs it, because decoding dominates the client's
-    /// cost for small objects.
-    fn written(&self, operation: &'static str, object: &Object, response: &api::WriteResponse) -> Result<Written> {
-        let after = self.options.needs_states.then(|| requests::decode(object, response)).transpose()?;
+    /// Builds the result of a write. The response is decoded only if the caller needs it, because
+    /// decoding dominates the client's cost for small objects.
+    fn written(
+        &self,
+        operation: &'static str,
+        object: &Object,
+        response: &api::WriteResponse,
+    ) -> Result<Written> {
+        let after =
+            self.options.needs_states.then(|| requests::decode(object, response)).transpose()?;
         Ok((operation, response.outcome(), after))
     }
 
-    async fn create(&self, object: &Object, streamed: Option<Result<api::WriteResponse>>) -> Result<Written> {
-        // Fall back to Create: server-side apply is stricter, for example about duplicate environment variables, and needs the
-        // `patch` verb.
-        let may_create =
-            |error: &Error| error::status(error).is_some_and(|status| matches!(status.code, 400 | 403 | 405 | 409 | 415 | 500));
-        let response = match streamed {
-            _ if self.options.dry_run == DryRun::Client => return Ok(("created", Outcome::Created, None)),
-            Some(response) if !response.as_ref().is_err_and(may_create) => response?,
-            _ => requests::create(self.session, object, self.write_options(CLIENT_SIDE_MANAGER)).await?,
+    async fn create(
+        &self,
+        object: &Object,
+        streamed: Option<Result<api::WriteResponse>>,
+    ) -> Result<Written> {
+        // Fall back to Create: server-side apply is stricter, for example about duplicate
+        // environment variables, and needs the `patch` verb.
+        let may_create = |error: &Error| {
+            error::status(error)
+                .is_some_and(|status| matches!(status.code, 400 | 403 | 405 | 409 | 415 | 500))
         };
-        self.written(if response.outcome() == Outcome::Created { "created" } else { "configured" }, object, &response)
+        let response = match streamed {
+            _ if self.options.dry_run == DryRun::Client => {
+                return Ok(("created", Outcome::Created, None));
+            }
+            Some(response) if !response.as_ref().is_err_and(may_create) => response?,
+            _ => {
+                requests::create(self.session, object, self.write_options(CLIENT_SIDE_MANAGER))
+                    .await?
+            }
+        };
+        self.written(
+            if response.outcome() == Outcome::Created { "created" } else { "configured" },
+            object,
+            &response,
+        )
     }
 
     async fn patch(&self, object: &Object, live: &Object) -> Result<Written> {
         let name = format!("{}/{}", live.resource.resource, live.name());
         if self.options.annotates && meta::annotation(&live.value, LAST_APPLIED).is_none() {
             output::note(format_args!(
-                "Warning: resource {name} is missing the {LAST_APPLIED} annotation which is required by kontiki apply. The missing \
-                 annotation will be patched automatically."
+                "Warning: resource {name} is missing the {LAST_APPLIED} annotation which is \
+                 required by kontiki apply. The missing annotation will be patched automatically."
             ));
         }
         if meta::is_deleting(&live.value) {
-            output::note(format_args!("Warning: Detected changes to resource {name} which is currently being deleted."));
+            output::note(format_args!(
+                "Warning: Detected changes to resource {name} which is currently being deleted."
+            ));
         }
         let mut patch = configuration::patch(&object.value, &live.value)?;
         if patch.is_empty() {
-            return Ok(("unchanged", Outcome::Unchanged, self.options.needs_states.then(|| live.clone())));
+            return Ok((
+                "unchanged",
+                Outcome::Unchanged,
+                self.options.needs_states.then(|| live.clone()),
+            ));
         }
         if self.options.dry_run == DryRun::Client {
             return Ok(("configured", Outcome::Updated, Some(patch_locally(live, &patch)?)));
         }
         self.add_precondition(&mut patch.body, Some(live));
-        let response = requests::patch(self.session, object, "", &patch, self.write_options(CLIENT_SIDE_MANAGER)).await?;
+        let response = requests::patch(
+            self.session,
+            object,
+            "",
+            &patch,
+            self.write_options(CLIENT_SIDE_MANAGER),
+        )
+        .await?;
         self.written("configured", object, &response)
     }
 
-    /// Completes a server-side apply by taking ownership of fields from an earlier client-side apply, so that fields dropped from
-    /// the manifest are removed.
-    async fn applied_on_server(&self, object: &Object, response: Result<api::WriteResponse>) -> Result<Written> {
+    /// Completes a server-side apply by taking ownership of fields from an earlier client-side
+    /// apply, so that fields dropped from the manifest are removed.
+    async fn applied_on_server(
+        &self,
+        object: &Object,
+        response: Result<api::WriteResponse>,
+    ) -> Result<Written> {
         let response = response?;
         let mut after = requests::decode(object, &response)?;
         let mut outcome = response.outcome();
         let options = self.write_options(SERVER_SIDE_MANAGER);
         if migration::patch(&after.value, &options.field_manager).is_some() {
             if options.dry_run {
-                return Ok(("serverside-applied", Outcome::Updated, Some(self.preview_migration(&after, options).await?)));
+                return Ok((
+                    "serverside-applied",
+                    Outcome::Updated,
+                    Some(self.preview_migration(&after, options).await?),
+                ));
             }
             match Box::pin(self.migrate(object, &after, &options)).await {
                 Ok(migrated) => (after, outcome) = (migrated, Outcome::Updated),
                 Err(error) => output::note(format_args!(
-                    "Warning: {} keeps the fields of an earlier client-side apply until the next apply: {error:#}",
+                    "Warning: {} keeps the fields of an earlier client-side apply until the next \
+                     apply: {error:#}",
                     object.reference()
                 )),
             }
@@ -311,35 +407,61 @@ impl<'a> Writer<'a> {
         Ok(("serverside-applied", outcome, Some(after)))
     }
 
-    /// Migrates field ownership from client-side to server-side apply. Retries on conflict, because controllers react to the
-    /// first apply by updating the object's status.
-    async fn migrate(&self, object: &Object, applied: &Object, options: &api::WriteOptions) -> Result<Object> {
+    /// Migrates field ownership from client-side to server-side apply. Retries on conflict, because
+    /// controllers react to the first apply by updating the object's status.
+    async fn migrate(
+        &self,
+        object: &Object,
+        applied: &Object,
+        options: &api::WriteOptions,
+    ) -> Result<Object> {
         let mut live = applied.clone();
         let mut attempts = 0;
         loop {
             match self.migrate_once(object.clone(), &mut live, options).await {
-                Err(error) if is_outdated(&error) && attempts < RETRIES_MAX => requests::back_off(&mut attempts).await,
+                Err(error) if is_outdated(&error) && attempts < RETRIES_MAX => {
+                    requests::back_off(&mut attempts).await
+                }
                 result => return result,
             }
             let current = requests::read(self.session, object).await?.context("it was deleted")?;
-            ensure!(!ownership::has_client_gained_fields(&live.value, &current.value), "another client has changed it");
+            ensure!(
+                !ownership::has_client_gained_fields(&live.value, &current.value),
+                "another client has changed it"
+            );
             live = current;
         }
     }
 
-    async fn migrate_once(&self, mut object: Object, live: &mut Object, options: &api::WriteOptions) -> Result<Object> {
+    async fn migrate_once(
+        &self,
+        mut object: Object,
+        live: &mut Object,
+        options: &api::WriteOptions,
+    ) -> Result<Object> {
         if let Some(patch) = migration::patch(&live.value, &options.field_manager) {
-            *live = requests::decode(&object, &requests::patch(self.session, &object, "", &patch, options.clone()).await?)?;
+            *live = requests::decode(
+                &object,
+                &requests::patch(self.session, &object, "", &patch, options.clone()).await?,
+            )?;
         }
         meta::remove(&mut object.value, "resourceVersion");
         self.add_precondition(&mut object.value, Some(live));
-        let response = requests::apply_many(self.session, &[&object], options, self.method.force_conflicts).await.pop();
+        let response =
+            requests::apply_many(self.session, &[&object], options, self.method.force_conflicts)
+                .await
+                .pop();
         requests::decode(&object, &response.context("the server sent no response")??)
     }
 
-    /// Simulates the ownership migration in a dry run. The real migration needs the first apply to be stored, so this removes the
-    /// dropped fields locally and sends a dry-run patch to get the server's defaults.
-    async fn preview_migration(&self, applied: &Object, options: api::WriteOptions) -> Result<Object> {
+    /// Simulates the ownership migration in a dry run. The real migration needs the first apply to
+    /// be stored, so this removes the dropped fields locally and sends a dry-run patch to get the
+    /// server's defaults.
+    async fn preview_migration(
+        &self,
+        applied: &Object,
+        options: api::WriteOptions,
+    ) -> Result<Object> {
         let mut live = requests::read(self.session, applied).await?.context("it was deleted")?;
         let mut migrated = migration::without_dropped_fields(&applied.value);
         for field in ["managedFields", "resourceVersion", "generation"] {
@@ -347,23 +469,31 @@ impl<'a> Writer<'a> {
             meta::remove(&mut migrated, field);
         }
         let patch = three_way::patch(&live.value, &migrated, &live.value);
-        requests::decode(applied, &requests::patch(self.session, applied, "", &patch, options).await?)
+        requests::decode(
+            applied,
+            &requests::patch(self.session, applied, "", &patch, options).await?,
+        )
     }
 }
 
 /// The operation, the outcome, and the stored object if it was decoded.
 type Written = (&'static str, Outcome, Option<Object>);
 
-/// Whether the error is a resourceVersion conflict. A field manager conflict is also a 409, but has `details.causes`.
+/// Whether the error is a resourceVersion conflict. A field manager conflict is also a 409, but has
+/// `details.causes`.
 fn is_outdated(error: &Error) -> bool {
-    error::status(error)
-        .is_some_and(|status| status.code == 409 && status.details.as_ref().is_none_or(|details| details.causes.is_empty()))
+    error::status(error).is_some_and(|status| {
+        status.code == 409
+            && status.details.as_ref().is_none_or(|details| details.causes.is_empty())
+    })
 }
 
 fn named(object: Object, source: &Source) -> Result<Object> {
     match (object.name(), meta::text(&object.value, "generateName")) {
         ("", "") => bail!("error validating {source}: metadata.name is not set"),
-        ("", prefix) => bail!("error validating {source}: from {prefix}: cannot use generate name with apply"),
+        ("", prefix) => {
+            bail!("error validating {source}: from {prefix}: cannot use generate name with apply")
+        }
         _ => Ok(object),
     }
 }
@@ -372,8 +502,14 @@ fn named(object: Object, source: &Source) -> Result<Object> {
 pub fn patch_locally(live: &Object, patch: &Patch) -> Result<Object> {
     let body = patch.body.to_string().into_bytes();
     let patched = match three_way::type_of(&live.value) {
-        Some(type_) => patches::apply(patches::PatchType::Strategic, &live.value, &body, type_, FieldValidation::Ignore)
-            .map(|done| done.object),
+        Some(type_) => patches::apply(
+            patches::PatchType::Strategic,
+            &live.value,
+            &body,
+            type_,
+            FieldValidation::Ignore,
+        )
+        .map(|done| done.object),
         None => patches::apply_untyped(patches::PatchType::Merge, &live.value, &body),
     };
     Ok(Object::new(&live.resource, patched.map_err(|status| Error::msg(status.message))?))

@@ -1,6 +1,8 @@
-//! Decides where each service's anonymous volumes are stored, and adds that storage once a node reports that it is needed.
+//! Decides where each service's anonymous volumes are stored, and adds that storage once a node
+//! reports that it is needed.
 //!
-//! Invariant: a service of 0.3.0 that has not changed is not restarted, because its data is in its container.
+//! Invariant: a service of 0.3.0 that has not changed is not restarted, because its data is in its
+//! container.
 
 use std::{collections::HashMap, slice};
 
@@ -11,7 +13,10 @@ use kontiki_api::{
 };
 use kontiki_compose::{
     Plan, SERVICE_LABEL, Service,
-    anonymous::{self, ATTACHED, CLAIM_LABEL, DETACHED, Handover, IMAGE_VOLUMES_CONDITION, STORAGE_REQUIRED, Storage},
+    anonymous::{
+        self, ATTACHED, CLAIM_LABEL, DETACHED, Handover, IMAGE_VOLUMES_CONDITION, STORAGE_REQUIRED,
+        Storage,
+    },
     object_name,
 };
 use kontiki_proto::api::PatchType;
@@ -29,7 +34,8 @@ use crate::{
     targets::Target,
 };
 
-/// The scheme of the embedded runtime's container IDs. Only that runtime can hand over a container's files.
+/// The scheme of the embedded runtime's container IDs. Only that runtime can hand over a
+/// container's files.
 const EMBEDDED_RUNTIME: &str = "kontiki://";
 
 struct State {
@@ -51,7 +57,8 @@ fn belongs_to(object: &Object, service: &Service) -> bool {
 
 /// Whether a claim holds anonymous volumes of one of the plan's services.
 pub fn is_defined(claim: &Object, plan: &Plan) -> bool {
-    meta::label(&claim.value, CLAIM_LABEL).is_some() && plan.services.iter().any(|service| belongs_to(claim, service))
+    meta::label(&claim.value, CLAIM_LABEL).is_some()
+        && plan.services.iter().any(|service| belongs_to(claim, service))
 }
 
 fn is_attached(claim: &Object) -> bool {
@@ -61,13 +68,17 @@ fn is_attached(claim: &Object) -> bool {
 /// Keeps later `up`s from using a claim, if it holds anonymous volumes.
 pub async fn detach(stack: &Stack, claim: &Object) -> Result<()> {
     if is_attached(claim) {
-        let patch = Patch { type_: PatchType::MergePatch, body: json!({"metadata": {"labels": {CLAIM_LABEL: DETACHED}}}) };
+        let patch = Patch {
+            type_: PatchType::MergePatch,
+            body: json!({"metadata": {"labels": {CLAIM_LABEL: DETACHED}}}),
+        };
         requests::patch(&stack.session, claim, "", &patch, DryRun::None.options(MANAGER)).await?;
     }
     Ok(())
 }
 
-/// The objects of `convert` for a service. Without a node, only the anonymous volumes of the file are known.
+/// The objects of `convert` for a service. Without a node, only the anonymous volumes of the file
+/// are known.
 pub fn convert(service: &Service) -> Vec<Value> {
     let handover = Handover::default();
     if service.anonymous_volumes.is_empty() {
@@ -83,12 +94,16 @@ pub fn convert(service: &Service) -> Vec<Value> {
 
 fn warn_of_pod_storage(service: &Service) {
     let obstacle = service.claim_obstacle.unwrap_or_default();
-    stack::warn(format!("services.{}: with {obstacle}, an update discards the anonymous volumes, as in Swarm", service.name));
+    stack::warn(format!(
+        "services.{}: with {obstacle}, an update discards the anonymous volumes, as in Swarm",
+        service.name
+    ));
 }
 
 async fn pods(stack: &Stack) -> Result<Vec<Object>> {
     let all = Target::all(&ResourceType::builtin(&PODS), &stack.session.namespace);
-    let mut pods = stack.session.list(&Target { label_selector: stack.selector(&[]), ..all }).await?.items;
+    let mut pods =
+        stack.session.list(&Target { label_selector: stack.selector(&[]), ..all }).await?.items;
     pods.retain(|pod| !meta::is_deleting(&pod.value));
     Ok(pods)
 }
@@ -113,12 +128,13 @@ impl<'a> AnonymousVolumes<'a> {
                 }
                 Some((live, None)) => plan_handover(service, live, &pods(stack).await?)?,
             };
-            let claim = claims.iter().find(|claim| is_attached(claim) && belongs_to(claim, service));
+            let claim =
+                claims.iter().find(|claim| is_attached(claim) && belongs_to(claim, service));
             let storage = match (claim, service.claim_obstacle) {
                 (Some(claim), None) => Storage::Claim(claim.name().to_owned()),
                 (Some(claim), Some(obstacle)) => bail!(
-                    "services.{}: with {obstacle}, it cannot keep the anonymous volumes in {}; to start without them, run \
-                     `kontiki compose down` first",
+                    "services.{}: with {obstacle}, it cannot keep the anonymous volumes in {}; to \
+                     start without them, run `kontiki compose down` first",
                     service.name,
                     claim.reference()
                 ),
@@ -136,16 +152,22 @@ impl<'a> AnonymousVolumes<'a> {
     /// The workload to apply for a service.
     pub fn workload(&self, service: &Service) -> Result<Object> {
         match self.states.get(service.name.as_str()) {
-            Some(State { storage, handover }) => stack::object(&service.workload_with(storage, handover)),
+            Some(State { storage, handover }) => {
+                stack::object(&service.workload_with(storage, handover))
+            }
             None => stack::object(&service.workload),
         }
     }
 
-    /// Waits until a node holds back one of the `applied` services for lack of storage. That may never happen.
+    /// Waits until a node holds back one of the `applied` services for lack of storage. That may
+    /// never happen.
     pub async fn next_blocked(&self, applied: &HashMap<&str, Object>) -> Result<&'a Service> {
-        let lacks_storage = |name: &str| self.states.get(name).is_some_and(|state| state.storage == Storage::None);
+        let lacks_storage =
+            |name: &str| self.states.get(name).is_some_and(|state| state.storage == Storage::None);
         let mut candidates: Vec<&'a Service> = self.plan.services.iter().collect();
-        candidates.retain(|service| applied.contains_key(service.name.as_str()) && lacks_storage(&service.name));
+        candidates.retain(|service| {
+            applied.contains_key(service.name.as_str()) && lacks_storage(&service.name)
+        });
         if candidates.is_empty() {
             return std::future::pending().await;
         }
@@ -158,7 +180,9 @@ impl<'a> AnonymousVolumes<'a> {
                         == service.workload["spec"]["template"]["spec"]["containers"][0]["image"]
                 };
                 if container_status(&pod)["state"]["waiting"]["reason"] == STORAGE_REQUIRED
-                    && let Some(service) = candidates.iter().find(|service| belongs_to(&pod, service) && has_image(service))
+                    && let Some(service) = candidates
+                        .iter()
+                        .find(|service| belongs_to(&pod, service) && has_image(service))
                 {
                     return Ok(*service);
                 }
@@ -174,11 +198,17 @@ impl<'a> AnonymousVolumes<'a> {
             state.storage = Storage::Pod;
             return Ok(());
         }
-        let all = Target::all(&ResourceType::builtin(&PERSISTENT_VOLUME_CLAIMS), &self.stack.session.namespace);
+        let all = Target::all(
+            &ResourceType::builtin(&PERSISTENT_VOLUME_CLAIMS),
+            &self.stack.session.namespace,
+        );
         let claims = self.stack.session.list(&all).await?.items;
         let mut names = (1..u32::MAX).map(|number| service.claim_name(number));
-        let name = names.find(|name| claims.iter().all(|claim| claim.name() != name)).unwrap_or_default();
-        self.stack.apply(&[stack::object(&service.claim(&name, &state.handover))?], DryRun::None).await?;
+        let name =
+            names.find(|name| claims.iter().all(|claim| claim.name() != name)).unwrap_or_default();
+        self.stack
+            .apply(&[stack::object(&service.claim(&name, &state.handover))?], DryRun::None)
+            .await?;
         state.storage = Storage::Claim(name);
         Ok(())
     }
@@ -191,16 +221,20 @@ async fn keeps_its_pods(stack: &Stack, service: &Service, live: &Object) -> Resu
         return Ok(false);
     }
     let stored = stack.apply(slice::from_ref(&desired), DryRun::Server).await?;
-    Ok(stored.iter().all(|stored| stored.value["spec"]["template"] == live.value["spec"]["template"]))
+    Ok(stored
+        .iter()
+        .all(|stored| stored.value["spec"]["template"] == live.value["spec"]["template"]))
 }
 
-/// Whether a pod of 0.3.0 has anonymous volumes. `None` if its node does not report it, because it runs 0.3.0 too.
+/// Whether a pod of 0.3.0 has anonymous volumes. `None` if its node does not report it, because it
+/// runs 0.3.0 too.
 fn has_volumes(pod: &Object, service: &Service) -> Option<bool> {
     if !service.anonymous_volumes.is_empty() {
         return Some(true);
     }
     let conditions = items(&pod.value["status"]["conditions"]);
-    let condition = conditions.iter().find(|condition| condition["type"] == IMAGE_VOLUMES_CONDITION)?;
+    let condition =
+        conditions.iter().find(|condition| condition["type"] == IMAGE_VOLUMES_CONDITION)?;
     Some(condition["status"] == "True")
 }
 
@@ -216,19 +250,22 @@ fn node_of(pod: &Object) -> &str {
     text(&pod.value["spec"]["nodeName"])
 }
 
-/// A CRI runtime gives each container new image volumes, and only a pod with the annotation avoids that.
+/// A CRI runtime gives each container new image volumes, and only a pod with the annotation avoids
+/// that.
 fn warn_of_transient_volumes(service: &Service, pods: &[Object]) {
     let mut pods = pods.iter().filter(|pod| belongs_to(pod, service) && is_running(pod));
     if pods.any(|pod| !is_on_embedded_runtime(pod) && has_volumes(pod, service) == Some(true)) {
         stack::warn(format!(
-            "services.{}: its container dates from Kontiki 0.3.0 and loses its anonymous volumes when it restarts; save them with \
-             `kontiki cp`, delete its workload, and run `up` again",
+            "services.{}: its container dates from Kontiki 0.3.0 and loses its anonymous volumes \
+             when it restarts; save them with `kontiki cp`, delete its workload, and run `up` \
+             again",
             service.name
         ));
     }
 }
 
-/// Selects the pods of a workload of 0.3.0 whose data the service takes over. Fails if a running one's would be lost.
+/// Selects the pods of a workload of 0.3.0 whose data the service takes over. Fails if a running
+/// one's would be lost.
 fn plan_handover(service: &Service, live: &Object, pods: &[Object]) -> Result<Handover> {
     let may_have_data = |pod: &&Object| {
         belongs_to(pod, service)
@@ -241,18 +278,24 @@ fn plan_handover(service: &Service, live: &Object, pods: &[Object]) -> Result<Ha
     let node = pods.first().map(|pod| node_of(pod)).filter(|_| service.claim_obstacle.is_none());
     let is_elsewhere = |pod: &Object| node.is_some_and(|node| node_of(pod) != node);
     // Under a read-only root file system, 0.3.0 made an `emptyDir` of an anonymous volume.
-    let is_on_disk = |volume: &Value| volume["emptyDir"].is_object() && volume["emptyDir"]["medium"] != "Memory";
+    let is_on_disk =
+        |volume: &Value| volume["emptyDir"].is_object() && volume["emptyDir"]["medium"] != "Memory";
     let is_stranded = |pod: &Object| {
-        is_elsewhere(pod) || !is_on_embedded_runtime(pod) || items(&pod.value["spec"]["volumes"]).iter().any(is_on_disk)
+        is_elsewhere(pod)
+            || !is_on_embedded_runtime(pod)
+            || items(&pod.value["spec"]["volumes"]).iter().any(is_on_disk)
     };
     if let Some(pod) = pods.iter().find(|pod| is_running(pod) && is_stranded(pod)) {
         let (problem, alternative) = match has_volumes(pod, service) {
             Some(_) => ("cannot hand over its anonymous volumes", String::new()),
-            None => ("may have anonymous volumes that it cannot hand over", format!("upgrade the node {}, or ", node_of(pod))),
+            None => (
+                "may have anonymous volumes that it cannot hand over",
+                format!("upgrade the node {}, or ", node_of(pod)),
+            ),
         };
         bail!(
-            "services.{}: {} dates from Kontiki 0.3.0 and {problem}; {alternative}save what you need with `kontiki cp`, run \
-             `kontiki delete {} -n {}`, and try again",
+            "services.{}: {} dates from Kontiki 0.3.0 and {problem}; {alternative}save what you \
+             need with `kontiki cp`, run `kontiki delete {} -n {}`, and try again",
             service.name,
             pod.reference(),
             live.reference(),
@@ -260,5 +303,8 @@ fn plan_handover(service: &Service, live: &Object, pods: &[Object]) -> Result<Ha
         );
     }
     pods.retain(|pod| !is_elsewhere(pod));
-    Ok(Handover { predecessors: pods.iter().map(|pod| pod.uid().to_owned()).collect(), node: node.map(str::to_owned) })
+    Ok(Handover {
+        predecessors: pods.iter().map(|pod| pod.uid().to_owned()).collect(),
+        node: node.map(str::to_owned),
+    })
 }

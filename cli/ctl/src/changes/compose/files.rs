@@ -16,7 +16,11 @@ pub struct Disk;
 
 impl Files for Disk {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        if path == Path::new("-") { read(io::stdin(), BYTES_MAX) } else { read(fs::File::open(path)?, BYTES_MAX) }
+        if path == Path::new("-") {
+            read(io::stdin(), BYTES_MAX)
+        } else {
+            read(fs::File::open(path)?, BYTES_MAX)
+        }
     }
 
     fn tree(&self, path: &Path) -> io::Result<Vec<File>> {
@@ -33,8 +37,11 @@ impl Files for Disk {
             }
             let metadata = fs::metadata(&path)?;
             if metadata.is_file() {
-                let relative =
-                    path.strip_prefix(&root).ok().and_then(Path::to_str).ok_or_else(|| refuse("is not named in UTF-8"))?;
+                let relative = path
+                    .strip_prefix(&root)
+                    .ok()
+                    .and_then(Path::to_str)
+                    .ok_or_else(|| refuse("is not named in UTF-8"))?;
                 let contents = read(fs::File::open(&path)?, budget)?;
                 budget -= contents.len();
                 files.push(File {
@@ -77,7 +84,10 @@ mod tests {
         for file in ["key", "site/index", "site/css/a"] {
             fs::write(at(file), vec![0; BYTES_MAX / 2]).unwrap();
         }
-        let list = |path: &str| Disk.tree(&at(path)).map(|files| files.into_iter().map(|file| file.path).collect::<Vec<_>>());
+        let list = |path: &str| {
+            Disk.tree(&at(path))
+                .map(|files| files.into_iter().map(|file| file.path).collect::<Vec<_>>())
+        };
         assert_eq!(list("site").unwrap(), ["css/a", "index"]);
         assert_eq!(list("key").unwrap(), [""]);
         assert_eq!(list(".").unwrap_err().to_string(), "more than 1 MiB");

@@ -1,6 +1,8 @@
-//! `kontiki compose`: runs a Compose project in a namespace. `kontiki_compose` decides what its objects are.
+//! `kontiki compose`: runs a Compose project in a namespace. `kontiki_compose` decides what its
+//! objects are.
 //!
-//! Invariant: only objects with the project's label are changed or deleted. The Namespace is never deleted.
+//! Invariant: only objects with the project's label are changed or deleted. The Namespace is never
+//! deleted.
 
 mod anonymous;
 mod files;
@@ -27,14 +29,17 @@ pub struct Arguments {
     command: Command,
 }
 
-/// Accepted before and after the subcommand. Of a global flag's values, clap would keep only those after it.
+/// Accepted before and after the subcommand. Of a global flag's values, clap would keep only those
+/// after it.
 #[derive(Args)]
 #[command(about = None, long_about = None)]
 struct ProjectFlags {
-    /// Compose file, or - for standard input; later files override earlier ones [default: compose.yaml and its override file]
+    /// Compose file, or - for standard input; later files override earlier ones [default:
+    /// compose.yaml and its override file]
     #[arg(short, long, value_name = "FILE")]
     file: Vec<PathBuf>,
-    /// Name of the project and, without --namespace, of its namespace [default: the file's `name`, else its directory's]
+    /// Name of the project and, without --namespace, of its namespace [default: the file's `name`,
+    /// else its directory's]
     #[arg(short, long, value_name = "NAME")]
     project_name: Option<String>,
     /// File with the variables for interpolation; repeatable [default: .env]
@@ -47,7 +52,8 @@ struct ProjectFlags {
 
 #[derive(clap::Subcommand)]
 enum Command {
-    /// Create or update the services in the order of their dependencies, and wait until they are healthy
+    /// Create or update the services in the order of their dependencies, and wait until they are
+    /// healthy
     Up {
         #[command(flatten)]
         project: ProjectFlags,
@@ -65,7 +71,8 @@ enum Command {
     Down {
         #[command(flatten)]
         project: ProjectFlags,
-        /// Also delete the volumes that the files define, and their services' anonymous ones, with their data
+        /// Also delete the volumes that the files define, and their services' anonymous ones, with
+        /// their data
         #[arg(short, long)]
         volumes: bool,
     },
@@ -112,12 +119,20 @@ impl Arguments {
             }
             Command::Down { volumes, .. } => {
                 let plan = volumes.then(|| plan(&options, connection)).transpose();
-                let plan = plan.context("--volumes deletes only the volumes that the project's files define")?;
+                let plan = plan.context(
+                    "--volumes deletes only the volumes that the project's files define",
+                )?;
                 Box::pin(existing()?.down(plan.as_ref().map(|(_, plan)| plan))).await?;
             }
             Command::Ps(_) => {
                 let stack = existing()?;
-                let arguments = parse::<get::Arguments>(&["pods", "-l", &stack.selector(&[]), "-L", SERVICE_LABEL])?;
+                let arguments = parse::<get::Arguments>(&[
+                    "pods",
+                    "-l",
+                    &stack.selector(&[]),
+                    "-L",
+                    SERVICE_LABEL,
+                ])?;
                 let code = Box::pin(get::run(&arguments, &stack.session)).await?;
                 if code == ExitCode::SUCCESS {
                     Box::pin(ports::print(&stack)).await?;
@@ -135,8 +150,20 @@ impl Arguments {
                 }
                 let selector = stack.selector(&services);
                 let tail = format!("--tail={}", tail.map_or(-1, i64::from));
-                let mut words = vec!["-l", &selector, &tail, "--prefix", "--ignore-errors", "--max-log-requests=100"];
-                words.extend(follow.then_some("--follow").into_iter().chain(timestamps.then_some("--timestamps")));
+                let mut words = vec![
+                    "-l",
+                    &selector,
+                    &tail,
+                    "--prefix",
+                    "--ignore-errors",
+                    "--max-log-requests=100",
+                ];
+                words.extend(
+                    follow
+                        .then_some("--follow")
+                        .into_iter()
+                        .chain(timestamps.then_some("--timestamps")),
+                );
                 Box::pin(parse::<logs::Arguments>(&words)?.run(&stack.session)).await?;
             }
         }
@@ -180,7 +207,10 @@ fn plan(options: &Options, connection: &Connection) -> Result<(String, Plan)> {
 
 fn convert(plan: &Plan) -> Result<()> {
     for service in plan.services.iter().filter(|service| service.needs_loopback) {
-        stack::warn(format!("services.{}.ports: only a local cluster keeps a port on loopback", service.name));
+        stack::warn(format!(
+            "services.{}.ports: only a local cluster keeps a port on loopback",
+            service.name
+        ));
     }
     let workloads: Vec<_> = plan.services.iter().flat_map(anonymous::convert).collect();
     let objects = [&plan.namespace].into_iter().chain(&plan.objects).chain(&workloads);

@@ -37,7 +37,11 @@ fn balanced(objects: &[Object]) -> impl Iterator<Item = &Object> {
 /// The protocol and number of each port that has a fixed number.
 pub fn published(objects: &[Object]) -> Vec<(&str, u16)> {
     let ports = balanced(objects).flat_map(|service| items(&service.value["spec"]["ports"]));
-    ports.filter_map(|port| Some((text(&port["protocol"]), u16::try_from(port["port"].as_u64()?).ok()?))).collect()
+    ports
+        .filter_map(|port| {
+            Some((text(&port["protocol"]), u16::try_from(port["port"].as_u64()?).ok()?))
+        })
+        .collect()
 }
 
 fn address(service: &Value) -> Option<&str> {
@@ -55,16 +59,26 @@ pub async fn check_free(stack: &Stack, desired: &[Object]) -> Result<()> {
     own.extend(yielded_ingress_ports(stack).await.into_iter().map(|port| ("TCP", port)));
     for (protocol, port) in published(desired).into_iter().filter(|port| !own.contains(port)) {
         let address = (Ipv4Addr::LOCALHOST, port);
-        let bind = || if protocol == "UDP" { UdpSocket::bind(address).err() } else { TcpListener::bind(address).err() };
+        let bind = || {
+            if protocol == "UDP" {
+                UdpSocket::bind(address).err()
+            } else {
+                TcpListener::bind(address).err()
+            }
+        };
         ensure!(
-            bind().is_none_or(|error| error.kind() != ErrorKind::PermissionDenied) || !is_rootless(stack).await,
-            "only root may listen on {protocol} port {port}, and the cluster is rootless; publish another one, or run \
-             `sudo sysctl net.ipv4.ip_unprivileged_port_start={port}`"
+            bind().is_none_or(|error| error.kind() != ErrorKind::PermissionDenied)
+                || !is_rootless(stack).await,
+            "only root may listen on {protocol} port {port}, and the cluster is rootless; publish \
+             another one, or run `sudo sysctl net.ipv4.ip_unprivileged_port_start={port}`"
         );
         // The cluster closes a port shortly after `down` has deleted its Service.
         let mut attempts = 0;
         while bind().is_some_and(|error| error.kind() == ErrorKind::AddrInUse) {
-            ensure!(attempts < 8, "{protocol} port {port} is in use on this machine; free it, or publish another one");
+            ensure!(
+                attempts < 8,
+                "{protocol} port {port} is in use on this machine; free it, or publish another one"
+            );
             requests::back_off(&mut attempts).await;
         }
     }
@@ -73,33 +87,59 @@ pub async fn check_free(stack: &Stack, desired: &[Object]) -> Result<()> {
 
 /// False for a user who cannot list the nodes.
 async fn is_rootless(stack: &Stack) -> bool {
-    let nodes = Target { label_selector: "kontiki.io/rootless".to_owned(), ..Target::all(&ResourceType::builtin(&NODES), "") };
+    let nodes = Target {
+        label_selector: "kontiki.io/rootless".to_owned(),
+        ..Target::all(&ResourceType::builtin(&NODES), "")
+    };
     stack.session.list(&nodes).await.is_ok_and(|nodes| !nodes.items.is_empty())
 }
 
-/// The ports that the ingress yields to the project, because no other namespace has routes on them. Empty for a user who cannot
-/// read the routing table.
+/// The ports that the ingress yields to the project, because no other namespace has routes on them.
+/// Empty for a user who cannot read the routing table.
 async fn yielded_ingress_ports(stack: &Stack) -> Vec<u16> {
     let secrets = Target::all(&ResourceType::builtin(&SECRETS), records::NAMESPACE);
-    let table = stack.session.list(&Target { field_selector: kontiki_routes::FIELD_SELECTOR.to_owned(), ..secrets }).await;
+    let table = stack
+        .session
+        .list(&Target { field_selector: kontiki_routes::FIELD_SELECTOR.to_owned(), ..secrets })
+        .await;
     let secrets = table.map(|list| list.items).unwrap_or_default();
-    let shards = secrets.iter().filter_map(|secret| records::decode::<Shard>(kontiki_routes::RECORD_KIND, &secret.value));
-    let (own, foreign): (Vec<Shard>, Vec<Shard>) = shards.partition(|shard| shard.source.namespace == stack.session.namespace);
+    let shards = secrets
+        .iter()
+        .filter_map(|secret| records::decode::<Shard>(kontiki_routes::RECORD_KIND, &secret.value));
+    let (own, foreign): (Vec<Shard>, Vec<Shard>) =
+        shards.partition(|shard| shard.source.namespace == stack.session.namespace);
     let taken: Vec<u16> = foreign.iter().flat_map(Shard::ports).collect();
     own.iter().flat_map(Shard::ports).filter(|port| !taken.contains(port)).collect()
 }
 
-/// Applies where the nodes' addresses serve as the load balancer. For a user who cannot list all Services, [`wait`] reports it.
+/// Applies where the nodes' addresses serve as the load balancer. For a user who cannot list all
+/// Services, [`wait`] reports it.
 async fn check_free_on_nodes(stack: &Stack, desired: &[Object]) -> Result<()> {
-    let Ok(all) = stack.session.list(&Target::all(&ResourceType::builtin(&SERVICES), "")).await else { return Ok(()) };
+    let Ok(all) = stack.session.list(&Target::all(&ResourceType::builtin(&SERVICES), "")).await
+    else {
+        return Ok(());
+    };
     let own = stack.list(&[SERVICES]).await?;
     let wanted = published(desired);
-    for service in all.items.iter().filter(|service| true_condition(&service.value, "kontiki.io/NodeAddresses").is_some()) {
+    for service in all
+        .items
+        .iter()
+        .filter(|service| true_condition(&service.value, "kontiki.io/NodeAddresses").is_some())
+    {
         let is_own = own.iter().any(|own| own.uid() == service.uid());
         for &(protocol, port) in &wanted {
-            ensure!(protocol != "TCP" || !RESERVED.contains(&port), "TCP port {port} is used by the nodes; publish another one");
-            let is_taken = !is_own && published(std::slice::from_ref(service)).contains(&(protocol, port));
-            ensure!(!is_taken, "{protocol} port {port} is used by {} in {}", service.reference(), service.namespace());
+            ensure!(
+                protocol != "TCP" || !RESERVED.contains(&port),
+                "TCP port {port} is used by the nodes; publish another one"
+            );
+            let is_taken =
+                !is_own && published(std::slice::from_ref(service)).contains(&(protocol, port));
+            ensure!(
+                !is_taken,
+                "{protocol} port {port} is used by {} in {}",
+                service.reference(),
+                service.namespace()
+            );
         }
     }
     Ok(())
@@ -112,7 +152,10 @@ pub async fn wait(stack: &Stack, objects: &[Object], timeout: Duration) -> Resul
         let mut cause = String::new();
         let assigned = requests::watch_until(&stack.session, service, |live| {
             let live = live.unwrap_or_default();
-            live["status"]["conditions"][0]["message"].as_str().unwrap_or("no load balancer serves it").clone_into(&mut cause);
+            live["status"]["conditions"][0]["message"]
+                .as_str()
+                .unwrap_or("no load balancer serves it")
+                .clone_into(&mut cause);
             Ok(address(&live).is_some().then_some(()))
         });
         let result = tokio::time::timeout(timeout, Box::pin(assigned)).await;
@@ -137,7 +180,11 @@ pub async fn print(stack: &Stack) -> Result<()> {
         let host = if stack.is_local() { "127.0.0.1" } else { host };
         for port in items(&value["spec"]["ports"]) {
             let name = meta::label(value, SERVICE_LABEL).unwrap_or_default().to_owned();
-            table.row([name, format!("{}/{}", port["targetPort"], text(&port["protocol"])), format!("{host}:{}", port[field])]);
+            table.row([
+                name,
+                format!("{}/{}", port["targetPort"], text(&port["protocol"])),
+                format!("{host}:{}", port[field]),
+            ]);
         }
     }
     output::line("")?;

@@ -1,4 +1,5 @@
-//! The checks of `compose up` that need the cluster. They change nothing but create the Namespace, which a dry run requires.
+//! The checks of `compose up` that need the cluster. They change nothing but create the Namespace,
+//! which a dry run requires.
 
 use std::time::Duration;
 
@@ -31,8 +32,8 @@ pub async fn check(stack: &Stack, plan: &Plan, desired: &mut [Object]) -> Result
     for service in &plan.services {
         ensure!(
             !service.needs_loopback || stack.is_local(),
-            "services.{}.ports: only a local cluster keeps a port on loopback; remove the port and use `kontiki port-forward`, \
-             or remove the address to publish it on every node",
+            "services.{}.ports: only a local cluster keeps a port on loopback; remove the port \
+             and use `kontiki port-forward`, or remove the address to publish it on every node",
             service.name
         );
     }
@@ -46,7 +47,8 @@ pub async fn check(stack: &Stack, plan: &Plan, desired: &mut [Object]) -> Result
             let is_own = meta::label(&live.value, PROJECT_LABEL) == Some(stack.name.as_str());
             ensure!(
                 is_own,
-                "{reference} exists in {} and is not part of this project; choose another name with -p",
+                "{reference} exists in {} and is not part of this project; choose another name \
+                 with -p",
                 live.namespace()
             );
             ensure!(!meta::is_deleting(&live.value), "{reference} is still being deleted");
@@ -81,16 +83,20 @@ pub fn has_code(error: &Error, code: u16) -> bool {
 
 /// As with Compose, a service that has exited runs again.
 pub fn is_outdated(live: &Object, desired: &Object) -> bool {
-    meta::annotation(&live.value, IMMUTABLE_ANNOTATION) != meta::annotation(&desired.value, IMMUTABLE_ANNOTATION)
-        || (live.resource.kind == "Job" && ["Complete", "Failed"].iter().any(|end| true_condition(&live.value, end).is_some()))
+    meta::annotation(&live.value, IMMUTABLE_ANNOTATION)
+        != meta::annotation(&desired.value, IMMUTABLE_ANNOTATION)
+        || (live.resource.kind == "Job"
+            && ["Complete", "Failed"].iter().any(|end| true_condition(&live.value, end).is_some()))
 }
 
 async fn check_external(stack: &Stack, plan: &Plan) -> Result<()> {
     for value in &plan.external {
         let object = stack::object(value)?;
-        let name = format!("the external {} in the namespace {}", object.reference(), object.namespace());
-        let live =
-            requests::read(&stack.session, &object).await?.with_context(|| format!("{name} does not exist; create it first"))?;
+        let name =
+            format!("the external {} in the namespace {}", object.reference(), object.namespace());
+        let live = requests::read(&stack.session, &object)
+            .await?
+            .with_context(|| format!("{name} does not exist; create it first"))?;
         for key in value["data"].as_object().into_iter().flat_map(serde_json::Map::keys) {
             ensure!(
                 live.value["data"][key].is_string() || live.value["binaryData"][key].is_string(),
@@ -102,35 +108,51 @@ async fn check_external(stack: &Stack, plan: &Plan) -> Result<()> {
 }
 
 async fn check_images(stack: &Stack, plan: &Plan) -> Result<()> {
-    let mut missing: Vec<&str> = plan.services.iter().filter_map(|service| service.built_image.as_deref()).collect();
+    let mut missing: Vec<&str> =
+        plan.services.iter().filter_map(|service| service.built_image.as_deref()).collect();
     let deadline = Instant::now() + IMAGE_REPORT_TIMEOUT;
     let mut attempts = 0;
     while !missing.is_empty() {
         ensure!(
             Instant::now() < deadline,
-            "`build` needs an imported image, and no node has {}; build each with that name and run `docker save IMAGE | kontiki \
-             image import -`, or set `pull_policy: missing` to pull it",
+            "`build` needs an imported image, and no node has {}; build each with that name and \
+             run `docker save IMAGE | kontiki image import -`, or set `pull_policy: missing` to \
+             pull it",
             missing.join(", ")
         );
         if attempts == 1 {
             output::note(format_args!("Waiting for a node to report {}", missing.join(", ")));
         }
         requests::back_off(&mut attempts).await;
-        let nodes = match stack.session.list(&Target::all(&ResourceType::builtin(&NODES), "")).await {
+        let nodes = match stack.session.list(&Target::all(&ResourceType::builtin(&NODES), "")).await
+        {
             Err(error) if has_code(&error, 403) => {
-                stack::warn(format!("cannot list the nodes, which must have {}", missing.join(", ")));
+                stack::warn(format!(
+                    "cannot list the nodes, which must have {}",
+                    missing.join(", ")
+                ));
                 break;
             }
             nodes => nodes?.items,
         };
         for images in nodes.iter().map(|node| items(&node.value["status"]["images"])) {
-            let names: Vec<&str> = images.iter().flat_map(|image| items(&image["names"])).map(text).map(short_name).collect();
-            missing.retain(|image| images.len() < LISTED_IMAGES_MAX && !names.contains(&short_name(image)));
+            let names: Vec<&str> = images
+                .iter()
+                .flat_map(|image| items(&image["names"]))
+                .map(text)
+                .map(short_name)
+                .collect();
+            missing.retain(|image| {
+                images.len() < LISTED_IMAGES_MAX && !names.contains(&short_name(image))
+            });
         }
     }
     Ok(())
 }
 
 fn short_name(image: &str) -> &str {
-    image.trim_start_matches("docker.io/").trim_start_matches("library/").trim_end_matches(":latest")
+    image
+        .trim_start_matches("docker.io/")
+        .trim_start_matches("library/")
+        .trim_end_matches(":latest")
 }

@@ -4,7 +4,8 @@ use std::{fmt::Display, time::Duration};
 
 use anyhow::{Context, Result};
 use kontiki_api::resources::{
-    self, CONFIG_MAPS, DAEMON_SETS, DEPLOYMENTS, JOBS, PERSISTENT_VOLUME_CLAIMS, ResourceKey, SECRETS, SERVICES,
+    self, CONFIG_MAPS, DAEMON_SETS, DEPLOYMENTS, JOBS, PERSISTENT_VOLUME_CLAIMS, ResourceKey,
+    SECRETS, SERVICES,
 };
 use kontiki_compose::{PROJECT_LABEL, Plan, SERVICE_LABEL, object_name};
 use kontiki_proto::api::{self, Outcome};
@@ -37,7 +38,8 @@ pub struct Stack {
 
 /// Pairs an object of a plan with its resource.
 pub fn object(value: &Value) -> Result<Object> {
-    let key = resources::ALL.iter().find(|key| value["kind"] == key.kind).context("unknown kind")?;
+    let key =
+        resources::ALL.iter().find(|key| value["kind"] == key.kind).context("unknown kind")?;
     Ok(Object::new(&ResourceType::builtin(key), value.clone()))
 }
 
@@ -52,18 +54,29 @@ pub fn report(object: &Object, operation: &str) {
 
 impl Stack {
     pub fn new(connection: &Connection, namespace: String, name: String) -> Result<Self> {
-        Ok(Self { session: Session::new(&Connection { namespace: Some(namespace), ..connection.clone() })?, name })
+        Ok(Self {
+            session: Session::new(&Connection {
+                namespace: Some(namespace),
+                ..connection.clone()
+            })?,
+            name,
+        })
     }
 
     /// Whether the context is one that `kontiki up` wrote.
     pub fn is_local(&self) -> bool {
-        self.session.client.context().starts_with("kontiki-") && self.session.client.server().starts_with("https://127.")
+        self.session.client.context().starts_with("kontiki-")
+            && self.session.client.server().starts_with("https://127.")
     }
 
     /// Selects the given services, or the whole project.
     pub fn selector(&self, services: &[String]) -> String {
         let project = format!("{PROJECT_LABEL}={}", self.name);
-        if services.is_empty() { project } else { format!("{project},{SERVICE_LABEL} in ({})", object_name(&services.join(","))) }
+        if services.is_empty() {
+            project
+        } else {
+            format!("{project},{SERVICE_LABEL} in ({})", object_name(&services.join(",")))
+        }
     }
 
     /// The objects that `up` applied. Others can have the label too: `kontiki expose` copies it.
@@ -71,16 +84,31 @@ impl Stack {
         let mut objects = Vec::new();
         for key in keys {
             let all = Target::all(&ResourceType::builtin(key), &self.session.namespace);
-            objects.extend(self.session.list(&Target { label_selector: self.selector(&[]), ..all }).await?.items);
+            objects.extend(
+                self.session
+                    .list(&Target { label_selector: self.selector(&[]), ..all })
+                    .await?
+                    .items,
+            );
         }
-        objects
-            .retain(|object| items(&object.value["metadata"]["managedFields"]).iter().any(|entry| entry["manager"] == MANAGER));
+        objects.retain(|object| {
+            items(&object.value["metadata"]["managedFields"])
+                .iter()
+                .any(|entry| entry["manager"] == MANAGER)
+        });
         Ok(objects)
     }
 
-    /// Applies on the server, because the last-applied annotation could not hold a large file. Returns the stored objects.
+    /// Applies on the server, because the last-applied annotation could not hold a large file.
+    /// Returns the stored objects.
     pub async fn apply(&self, objects: &[Object], dry_run: DryRun) -> Result<Vec<Object>> {
-        let responses = requests::apply_many(&self.session, &Vec::from_iter(objects), &dry_run.options(MANAGER), true).await;
+        let responses = requests::apply_many(
+            &self.session,
+            &Vec::from_iter(objects),
+            &dry_run.options(MANAGER),
+            true,
+        )
+        .await;
         let mut stored = Vec::new();
         for (object, response) in objects.iter().zip(responses) {
             let response = response.with_context(|| object.reference())?;
@@ -95,12 +123,20 @@ impl Stack {
         Ok(stored)
     }
 
-    /// Returns once the objects and their pods are gone, so that a later `up` starts no second writer of a volume.
+    /// Returns once the objects and their pods are gone, so that a later `up` starts no second
+    /// writer of a volume.
     pub async fn delete(&self, objects: &[Object]) -> Result<()> {
         for object in objects {
-            let policy = if WORKLOADS.iter().any(|key| key.kind == object.resource.kind) { "Foreground" } else { "Background" };
-            let options =
-                api::DeleteOptions { uid: object.uid().to_owned(), propagation_policy: policy.to_owned(), ..Default::default() };
+            let policy = if WORKLOADS.iter().any(|key| key.kind == object.resource.kind) {
+                "Foreground"
+            } else {
+                "Background"
+            };
+            let options = api::DeleteOptions {
+                uid: object.uid().to_owned(),
+                propagation_policy: policy.to_owned(),
+                ..Default::default()
+            };
             if let Err(error) = requests::delete(&self.session, object, options).await
                 && !error::is_not_found(&error)
             {
@@ -108,8 +144,14 @@ impl Stack {
             }
         }
         for object in objects {
-            let gone = tokio::time::timeout(DELETE_TIMEOUT, Box::pin(requests::wait_until_gone(&self.session, object))).await;
-            gone.with_context(|| format!("{} is still being deleted; see `kontiki status`", object.reference()))??;
+            let gone = tokio::time::timeout(
+                DELETE_TIMEOUT,
+                Box::pin(requests::wait_until_gone(&self.session, object)),
+            )
+            .await;
+            gone.with_context(|| {
+                format!("{} is still being deleted; see `kontiki status`", object.reference())
+            })??;
             report(object, "deleted");
         }
         Ok(())
@@ -127,11 +169,18 @@ impl Stack {
         self.delete(&parts).await?;
         for claim in claims {
             anonymous::detach(self, &claim).await?;
-            let is_claim =
-                |object: &Value| object["kind"] == "PersistentVolumeClaim" && object["metadata"]["name"] == claim.name();
-            match defined.map(|plan| plan.objects.iter().any(is_claim) || anonymous::is_defined(&claim, plan)) {
+            let is_claim = |object: &Value| {
+                object["kind"] == "PersistentVolumeClaim"
+                    && object["metadata"]["name"] == claim.name()
+            };
+            match defined.map(|plan| {
+                plan.objects.iter().any(is_claim) || anonymous::is_defined(&claim, plan)
+            }) {
                 None => report(&claim, "kept; --volumes deletes it"),
-                Some(false) => report(&claim, "kept: it is external, or no enabled service of the files mounts it"),
+                Some(false) => report(
+                    &claim,
+                    "kept: it is external, or no enabled service of the files mounts it",
+                ),
                 Some(true) => match self.user_of(&claim).await? {
                     Some(user) => report(&claim, &format!("kept: {user} uses it")),
                     None => self.delete(&[claim]).await?,
@@ -141,13 +190,26 @@ impl Stack {
         Ok(())
     }
 
-    /// A workload or pod that mounts the claim. Deleting the claim would destroy its data as soon as that pod stops.
+    /// A workload or pod that mounts the claim. Deleting the claim would destroy its data as soon
+    /// as that pod stops.
     async fn user_of(&self, claim: &Object) -> Result<Option<String>> {
-        for key in WORKLOADS.iter().chain(&[resources::STATEFUL_SETS, resources::CRON_JOBS, resources::PODS]) {
-            for object in self.session.list(&Target::all(&ResourceType::builtin(key), &self.session.namespace)).await?.items {
+        for key in WORKLOADS.iter().chain(&[
+            resources::STATEFUL_SETS,
+            resources::CRON_JOBS,
+            resources::PODS,
+        ]) {
+            for object in self
+                .session
+                .list(&Target::all(&ResourceType::builtin(key), &self.session.namespace))
+                .await?
+                .items
+            {
                 let owner = object.value.pointer("/spec/jobTemplate").unwrap_or(&object.value);
                 let spec = owner.pointer("/spec/template/spec").unwrap_or(&owner["spec"]);
-                if items(&spec["volumes"]).iter().any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim.name()) {
+                if items(&spec["volumes"])
+                    .iter()
+                    .any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim.name())
+                {
                     return Ok(Some(object.reference()));
                 }
             }

@@ -1,4 +1,5 @@
-//! `kontiki compose up`: applies each service once its dependencies are met. A second run completes an interrupted one.
+//! `kontiki compose up`: applies each service once its dependencies are met. A second run completes
+//! an interrupted one.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -31,24 +32,41 @@ use crate::{
     targets::Target,
 };
 
-pub async fn run(stack: &Stack, plan: &Plan, removes_orphans: bool, timeout: Duration) -> Result<()> {
+pub async fn run(
+    stack: &Stack,
+    plan: &Plan,
+    removes_orphans: bool,
+    timeout: Duration,
+) -> Result<()> {
     let mut stale = stack.list(WORKLOADS).await.map_err(|error| {
-        if preflight::has_code(&error, 403) { error.context("select a namespace that you may edit with -n") } else { error }
+        if preflight::has_code(&error, 403) {
+            error.context("select a namespace that you may edit with -n")
+        } else {
+            error
+        }
     })?;
     let anonymous = Box::pin(AnonymousVolumes::load(stack, plan, &stale)).await?;
     let workloads = plan.services.iter().map(|service| anonymous.workload(service));
-    let mut desired = plan.objects.iter().map(stack::object).chain(workloads).collect::<Result<Vec<_>>>()?;
+    let mut desired =
+        plan.objects.iter().map(stack::object).chain(workloads).collect::<Result<Vec<_>>>()?;
     stale.extend(stack.list(PARTS).await?);
     let mut outdated = Box::pin(preflight::check(stack, plan, &mut desired)).await?;
     let (parts, workloads) = desired.split_at(plan.objects.len());
 
     let mut old_files = Vec::new();
-    for live in stale.into_iter().filter(|live| desired.iter().all(|object| object.reference() != live.reference())) {
+    for live in stale
+        .into_iter()
+        .filter(|live| desired.iter().all(|object| object.reference() != live.reference()))
+    {
         let service = meta::label(&live.value, SERVICE_LABEL).unwrap_or_default();
         let is_orphan = plan.defined.iter().all(|name| name != service);
         if is_orphan && !removes_orphans {
-            let orphan = format!("{} belongs to a service that the files do not define", live.reference());
-            ensure!(!competes(&live, parts, workloads), "{orphan}, and uses their volume or port; pass --remove-orphans");
+            let orphan =
+                format!("{} belongs to a service that the files do not define", live.reference());
+            ensure!(
+                !competes(&live, parts, workloads),
+                "{orphan}, and uses their volume or port; pass --remove-orphans"
+            );
             stack::warn(format!("{orphan}; --remove-orphans deletes it"));
         } else if is_orphan || workloads.iter().any(|workload| workload.name() == service) {
             let is_file = matches!(live.resource.kind.as_str(), "Secret" | "ConfigMap");
@@ -70,9 +88,14 @@ fn volumes(workload: &Object) -> &[Value] {
 
 /// A renamed service must not run beside its former self.
 fn competes(orphan: &Object, parts: &[Object], workloads: &[Object]) -> bool {
-    let mut claims = workloads.iter().flat_map(volumes).filter(|volume| volume["persistentVolumeClaim"].is_object());
+    let mut claims = workloads
+        .iter()
+        .flat_map(volumes)
+        .filter(|volume| volume["persistentVolumeClaim"].is_object());
     claims.any(|claim| volumes(orphan).contains(claim))
-        || ports::published(slice::from_ref(orphan)).iter().any(|port| ports::published(parts).contains(port))
+        || ports::published(slice::from_ref(orphan))
+            .iter()
+            .any(|port| ports::published(parts).contains(port))
 }
 
 /// The services that `up` has applied so far.
@@ -109,20 +132,24 @@ impl<'a> Rollout<'a> {
             self.apply(service).await?;
         }
         let goals = plan.services.iter().map(|service| (service.name.as_str(), service.goal));
-        let open: Vec<_> = goals.filter(|goal| !met.contains(goal) && !excused.contains(goal.0)).collect();
+        let open: Vec<_> =
+            goals.filter(|goal| !met.contains(goal) && !excused.contains(goal.0)).collect();
         Box::pin(self.wait(&open)).await
     }
 
     async fn apply(&mut self, service: &'a Service) -> Result<()> {
-        let stored = self.stack.apply(&[self.anonymous.workload(service)?], DryRun::None).await?.remove(0);
+        let stored =
+            self.stack.apply(&[self.anonymous.workload(service)?], DryRun::None).await?.remove(0);
         self.applied.insert(&service.name, stored);
         Ok(())
     }
 
-    /// Waits for services to meet their conditions, and adds storage for anonymous volumes to those that turn out to need it.
+    /// Waits for services to meet their conditions, and adds storage for anonymous volumes to those
+    /// that turn out to need it.
     async fn wait(&mut self, goals: &[(&str, Condition)]) -> Result<()> {
         loop {
-            let workloads: Vec<_> = goals.iter().map(|(name, condition)| (&self.applied[*name], *condition)).collect();
+            let workloads: Vec<_> =
+                goals.iter().map(|(name, condition)| (&self.applied[*name], *condition)).collect();
             let service = tokio::select! {
                 result = Box::pin(wait(self.stack, &workloads, self.timeout)) => return result,
                 service = Box::pin(self.anonymous.next_blocked(&self.applied)) => service?,
@@ -141,10 +168,17 @@ impl<'a> Rollout<'a> {
 async fn wait(stack: &Stack, goals: &[(&Object, Condition)], timeout: Duration) -> Result<()> {
     let mut rollouts = Vec::new();
     for &(workload, condition) in goals {
-        let has_probe = workload.value["spec"]["template"]["spec"]["containers"][0]["startupProbe"].is_object();
+        let has_probe =
+            workload.value["spec"]["template"]["spec"]["containers"][0]["startupProbe"].is_object();
         let is_rollout = match workload.resource.kind.as_str() {
-            "Job" => condition == Condition::Completed || workload.value["spec"]["completions"] == 0,
-            _ => condition == Condition::Healthy || !has_probe || workload.value["spec"]["replicas"] == 0,
+            "Job" => {
+                condition == Condition::Completed || workload.value["spec"]["completions"] == 0
+            }
+            _ => {
+                condition == Condition::Healthy
+                    || !has_probe
+                    || workload.value["spec"]["replicas"] == 0
+            }
         };
         if is_rollout {
             rollouts.push(workload.clone());
@@ -158,7 +192,12 @@ async fn wait(stack: &Stack, goals: &[(&Object, Condition)], timeout: Duration) 
 }
 
 /// Waits for a condition that the workload's status does not show.
-async fn wait_for_pod(stack: &Stack, workload: &Object, condition: Condition, timeout: Duration) -> Result<()> {
+async fn wait_for_pod(
+    stack: &Stack,
+    workload: &Object,
+    condition: Condition,
+    timeout: Duration,
+) -> Result<()> {
     let start = tokio::time::Instant::now();
     let mut attempts = 0;
     let is_met = |pod: &Value| match text(&pod["status"]["phase"]) {
@@ -166,27 +205,36 @@ async fn wait_for_pod(stack: &Stack, workload: &Object, condition: Condition, ti
         phase => phase == "Succeeded",
     };
     loop {
-        let pods = requests::selected(&stack.session, workload, &ResourceType::builtin(&PODS)).await?;
-        let pods: Vec<Value> = pods.into_iter().map(|pod| pod.value).filter(|pod| !meta::is_deleting(pod)).collect();
-        let live =
-            requests::read(&stack.session, workload).await?.with_context(|| format!("{} was deleted", workload.reference()))?;
+        let pods =
+            requests::selected(&stack.session, workload, &ResourceType::builtin(&PODS)).await?;
+        let pods: Vec<Value> =
+            pods.into_iter().map(|pod| pod.value).filter(|pod| !meta::is_deleting(pod)).collect();
+        let live = requests::read(&stack.session, workload)
+            .await?
+            .with_context(|| format!("{} was deleted", workload.reference()))?;
         if pods.iter().any(is_met) {
             return Ok(());
         }
         if true_condition(&live.value, "Failed").is_some() || start.elapsed() > timeout {
-            let cause = diagnosis::cause(&live.value, &pods, &[]).unwrap_or_else(|| "see `kontiki compose ps`".to_owned());
+            let cause = diagnosis::cause(&live.value, &pods, &[])
+                .unwrap_or_else(|| "see `kontiki compose ps`".to_owned());
             bail!("{} did not come up: {cause}", workload.reference());
         }
         requests::back_off(&mut attempts).await;
     }
 }
 
-/// Deletes the Secrets and ConfigMaps that no revision mounts. A rollback can return to any revision.
+/// Deletes the Secrets and ConfigMaps that no revision mounts. A rollback can return to any
+/// revision.
 async fn delete_unused(stack: &Stack, mut files: Vec<Object>) -> Result<()> {
     let all = Target::all(&ResourceType::builtin(&REPLICA_SETS), &stack.session.namespace);
-    let revisions = stack.session.list(&Target { label_selector: stack.selector(&[]), ..all }).await?.items;
+    let revisions =
+        stack.session.list(&Target { label_selector: stack.selector(&[]), ..all }).await?.items;
     for volume in revisions.iter().flat_map(volumes) {
-        files.retain(|file| volume["secret"]["secretName"] != file.name() && volume["configMap"]["name"] != file.name());
+        files.retain(|file| {
+            volume["secret"]["secretName"] != file.name()
+                && volume["configMap"]["name"] != file.name()
+        });
     }
     stack.delete(&files).await
 }

@@ -20,7 +20,8 @@ pub struct Arguments {
     /// Maximum number of replicas
     #[arg(long, value_name = "COUNT")]
     max: u32,
-    /// Target CPU usage of a pod, such as 70% of its request or 500m [default: 80%, unless --memory is set]
+    /// Target CPU usage of a pod, such as 70% of its request or 500m [default: 80%, unless --memory
+    /// is set]
     #[arg(long, value_name = "TARGET", value_parser = |text: &str| metric("cpu", "m", text))]
     cpu: Option<Value>,
     /// Target memory usage of a pod, such as 70% of its request or 200Mi
@@ -36,8 +37,15 @@ pub struct Arguments {
 fn metric(resource: &str, unit: &str, text: &str) -> Result<Value> {
     let unit = if text.parse::<f64>().is_ok() { unit } else { "" };
     let target = match text.strip_suffix('%') {
-        Some(percent) => json!({"type": "Utilization", "averageUtilization": percent.parse::<u32>()?}),
-        None => json!({"type": "AverageValue", "averageValue": quantity::canonical(&format!("{text}{unit}"))?}),
+        Some(percent) => {
+            json!({"type": "Utilization", "averageUtilization": percent.parse::<u32>()?})
+        }
+        None => {
+            json!({
+                "type": "AverageValue",
+                "averageValue": quantity::canonical(&format!("{text}{unit}"))?,
+            })
+        }
     };
     Ok(json!({"type": "Resource", "resource": {"name": resource, "target": target}}))
 }
@@ -49,12 +57,24 @@ impl Arguments {
     }
 
     fn build(&self, source: &Object, name: &str) -> Result<Object> {
-        let is_scalable = source.resource.subresources.iter().any(|subresource| subresource == "scale");
-        ensure!(is_scalable, "cannot autoscale {}: it has no scale subresource", source.reference());
-        let metrics: Vec<_> = [&self.cpu, &self.cpu_percent, &self.memory].into_iter().flatten().collect();
+        let is_scalable =
+            source.resource.subresources.iter().any(|subresource| subresource == "scale");
+        ensure!(
+            is_scalable,
+            "cannot autoscale {}: it has no scale subresource",
+            source.reference()
+        );
+        let metrics: Vec<_> =
+            [&self.cpu, &self.cpu_percent, &self.memory].into_iter().flatten().collect();
         let spec = json!({
-            "scaleTargetRef": {"apiVersion": source.resource.api_version(), "kind": source.resource.kind, "name": source.name()},
-            "minReplicas": self.min, "maxReplicas": self.max, "metrics": non_empty(&metrics),
+            "scaleTargetRef": {
+                "apiVersion": source.resource.api_version(),
+                "kind": source.resource.kind,
+                "name": source.name(),
+            },
+            "minReplicas": self.min,
+            "maxReplicas": self.max,
+            "metrics": non_empty(&metrics),
         });
         Ok(named(&HORIZONTAL_POD_AUTOSCALERS, name, json!({"spec": spec})))
     }

@@ -29,10 +29,20 @@ pub struct Sources {
     #[arg(long, value_name = "KEY=VALUE")]
     from_literal: Vec<String>,
     /// A file, whose name is the default key, or a directory of such files; can be repeated
-    #[arg(long, value_name = "[KEY=]PATH", value_delimiter = ',', value_hint = clap::ValueHint::AnyPath)]
+    #[arg(
+        long,
+        value_name = "[KEY=]PATH",
+        value_delimiter = ',',
+        value_hint = clap::ValueHint::AnyPath
+    )]
     from_file: Vec<String>,
     /// A file with lines of KEY=VALUE; can be repeated
-    #[arg(long, value_name = "FILE", value_delimiter = ',', conflicts_with_all = ["from_literal", "from_file"])]
+    #[arg(
+        long,
+        value_name = "FILE",
+        value_delimiter = ',',
+        conflicts_with_all = ["from_literal", "from_file"]
+    )]
     from_env_file: Vec<PathBuf>,
 }
 
@@ -51,20 +61,30 @@ impl Sources {
     fn read(&self) -> Result<BTreeMap<String, Vec<u8>>> {
         let mut entries: Vec<Entry> = Vec::new();
         for literal in &self.from_literal {
-            let (key, value) = literal.split_once('=').context("--from-literal: expected KEY=VALUE")?;
+            let (key, value) =
+                literal.split_once('=').context("--from-literal: expected KEY=VALUE")?;
             entries.push((key.to_owned(), value.into()));
         }
         for source in &self.from_file {
             entries.extend(file_entries(source)?);
         }
         for path in &self.from_env_file {
-            entries.extend(env_entries(&read_text(path)?).with_context(|| path.display().to_string())?);
+            entries.extend(
+                env_entries(&read_text(path)?).with_context(|| path.display().to_string())?,
+            );
         }
         let mut data = BTreeMap::new();
         for (key, value) in entries {
             let problems = names::config_map_key(&key);
-            ensure!(problems.is_empty(), "{key:?} is not a valid key name: {}", problems.join("; "));
-            ensure!(data.insert(key.clone(), value).is_none(), "cannot add key {key:?}, another key by that name already exists");
+            ensure!(
+                problems.is_empty(),
+                "{key:?} is not a valid key name: {}",
+                problems.join("; ")
+            );
+            ensure!(
+                data.insert(key.clone(), value).is_none(),
+                "cannot add key {key:?}, another key by that name already exists"
+            );
         }
         Ok(data)
     }
@@ -73,7 +93,9 @@ impl Sources {
 /// Reads UTF-8 or UTF-16, without a byte order mark.
 fn read_text(path: &Path) -> Result<String> {
     let bytes = read_file(path)?;
-    let text = kontiki_yaml::to_utf8(&bytes).ok().and_then(|text| String::from_utf8(text.into_owned()).ok());
+    let text = kontiki_yaml::to_utf8(&bytes)
+        .ok()
+        .and_then(|text| String::from_utf8(text.into_owned()).ok());
     text.with_context(|| format!("{} is not a text file", path.display()))
 }
 
@@ -90,18 +112,34 @@ fn file_entries(source: &str) -> Result<Vec<Entry>> {
     } else {
         paths.push(PathBuf::from(source));
     }
-    paths.iter().map(|path| Ok((path.file_name().unwrap_or_default().to_string_lossy().into_owned(), read_file(path)?))).collect()
+    paths
+        .iter()
+        .map(|path| {
+            Ok((
+                path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+                read_file(path)?,
+            ))
+        })
+        .collect()
 }
 
 /// As in kubectl, quotes are part of a value, and a key alone takes its value from the environment.
 fn env_entries(text: &str) -> Result<Vec<Entry>> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
-    let lines = text.lines().map(str::trim_start).enumerate().filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+    let lines = text
+        .lines()
+        .map(str::trim_start)
+        .enumerate()
+        .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
     let mut entries = Vec::new();
     for (index, line) in lines {
-        let (key, value) = line.split_once('=').map_or((line, None), |(key, value)| (key, Some(value.to_owned())));
+        let (key, value) =
+            line.split_once('=').map_or((line, None), |(key, value)| (key, Some(value.to_owned())));
         ensure!(names::config_map_key(key).is_empty(), "line {}: expected KEY=VALUE", index + 1);
-        entries.push((key.to_owned(), value.or_else(|| std::env::var(key).ok()).unwrap_or_default().into_bytes()));
+        entries.push((
+            key.to_owned(),
+            value.or_else(|| std::env::var(key).ok()).unwrap_or_default().into_bytes(),
+        ));
     }
     Ok(entries)
 }
@@ -140,8 +178,13 @@ impl Secret {
                 let cert = read_text(cert)?;
                 let key = read_text(key)?;
                 let pair = kontiki_client::https::identity(&cert, &key);
-                pair.map_err(|error| anyhow!("--cert and --key are not a certificate and its key: {error}"))?;
-                let data = [("tls.crt".to_owned(), cert.into_bytes()), ("tls.key".to_owned(), key.into_bytes())];
+                pair.map_err(|error| {
+                    anyhow!("--cert and --key are not a certificate and its key: {error}")
+                })?;
+                let data = [
+                    ("tls.crt".to_owned(), cert.into_bytes()),
+                    ("tls.key".to_owned(), key.into_bytes()),
+                ];
                 (name, Some("kubernetes.io/tls"), BTreeMap::from(data))
             }
             Self::DockerRegistry(registry) => {
@@ -149,7 +192,8 @@ impl Secret {
                 (&registry.name, Some("kubernetes.io/dockerconfigjson"), BTreeMap::from(data))
             }
         };
-        let data: Value = data.into_iter().map(|(key, value)| (key, BASE64_STANDARD.encode(value))).collect();
+        let data: Value =
+            data.into_iter().map(|(key, value)| (key, BASE64_STANDARD.encode(value))).collect();
         Ok(named(&SECRETS, name, json!({"type": type_, "data": data})))
     }
 }
@@ -172,7 +216,11 @@ pub struct Registry {
     #[arg(long = "docker-email")]
     email: Option<String>,
     /// Docker's config.json, instead of the other flags
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["server", "username", "password", "email"])]
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with_all = ["server", "username", "password", "email"]
+    )]
     from_file: Option<String>,
 }
 
@@ -181,10 +229,15 @@ impl Registry {
         if let Some(source) = &self.from_file {
             return read_text(Path::new(source.trim_start_matches(".dockerconfigjson=")));
         }
-        let [username, password] = [&self.username, &self.password].map(|flag| flag.as_deref().unwrap_or_default());
-        ensure!(!username.is_empty() && !password.is_empty(), "set --docker-username and --docker-password, or --from-file");
+        let [username, password] =
+            [&self.username, &self.password].map(|flag| flag.as_deref().unwrap_or_default());
+        ensure!(
+            !username.is_empty() && !password.is_empty(),
+            "set --docker-username and --docker-password, or --from-file"
+        );
         let auth = BASE64_STANDARD.encode(format!("{username}:{password}"));
-        let mut entry = json!({"username": username, "password": password, "email": self.email, "auth": auth});
+        let mut entry =
+            json!({"username": username, "password": password, "email": self.email, "auth": auth});
         prune_nulls(&mut entry);
         Ok(json!({"auths": {self.server.as_str(): entry}}).to_string())
     }

@@ -28,7 +28,11 @@ pub struct Arguments {
     #[arg(long, value_parser = ["TCP", "UDP", "SCTP"])]
     protocol: Option<String>,
     /// Type of the Service [default: ClusterIP]
-    #[arg(long = "type", value_name = "TYPE", value_parser = ["ClusterIP", "NodePort", "LoadBalancer"])]
+    #[arg(
+        long = "type",
+        value_name = "TYPE",
+        value_parser = ["ClusterIP", "NodePort", "LoadBalancer"]
+    )]
     type_: Option<String>,
     /// Labels of the pods [default: the object's selector]
     #[arg(long, value_name = "KEY=VALUE,...", value_delimiter = ',', value_parser = pair)]
@@ -63,17 +67,31 @@ impl Arguments {
             "Service" | "ReplicationController" => &spec["selector"],
             // A Service cannot express these, and would select too many pods without them.
             _ if !items(&spec["selector"]["matchExpressions"]).is_empty() => &Value::Null,
-            "Deployment" | "ReplicaSet" | "StatefulSet" | "DaemonSet" => &spec["selector"]["matchLabels"],
+            "Deployment" | "ReplicaSet" | "StatefulSet" | "DaemonSet" => {
+                &spec["selector"]["matchLabels"]
+            }
             kind => bail!("cannot expose a {kind}"),
         };
         let selector = map(&self.selector).unwrap_or_else(|| selector.clone());
-        ensure!(selector.is_object(), "no plain labels select the pods of {}; set --selector", source.reference());
+        ensure!(
+            selector.is_object(),
+            "no plain labels select the pods of {}; set --selector",
+            source.reference()
+        );
         let ports = self.ports(spec);
         let is_headless = self.cluster_ip.as_deref() == Some("None");
-        ensure!(is_headless || !ports.is_empty(), "couldn't find port via --port flag or introspection");
+        ensure!(
+            is_headless || !ports.is_empty(),
+            "couldn't find port via --port flag or introspection"
+        );
         let spec = json!({
-            "selector": selector, "ports": non_empty(&ports), "type": self.type_, "sessionAffinity": self.session_affinity,
-            "clusterIP": self.cluster_ip, "externalIPs": non_empty(&self.external_ip), "loadBalancerIP": self.load_balancer_ip,
+            "selector": selector,
+            "ports": non_empty(&ports),
+            "type": self.type_,
+            "sessionAffinity": self.session_affinity,
+            "clusterIP": self.cluster_ip,
+            "externalIPs": non_empty(&self.external_ip),
+            "loadBalancerIP": self.load_balancer_ip,
         });
         let labels = map(&self.labels).unwrap_or_else(|| labels.clone());
         Ok(named(&SERVICES, name, json!({"metadata": {"labels": labels}, "spec": spec})))
@@ -85,7 +103,10 @@ impl Arguments {
         let protocol = self.protocol.as_deref();
         let mut found = Vec::new();
         for port in containers.iter().chain([spec]).flat_map(|owner| items(&owner["ports"])) {
-            let entry = (port["containerPort"].as_u64().or(port["port"].as_u64()), protocol.or(port["protocol"].as_str()));
+            let entry = (
+                port["containerPort"].as_u64().or(port["port"].as_u64()),
+                protocol.or(port["protocol"].as_str()),
+            );
             if (requested.is_none() || requested == entry.0) && !found.contains(&entry) {
                 found.push(entry);
             }
@@ -93,11 +114,19 @@ impl Arguments {
         if found.is_empty() && requested.is_some() {
             found.push((requested, protocol));
         }
-        let target = self.target_port.as_ref().map(|port| port.parse::<u32>().map_or_else(|_| json!(port), Value::from));
+        let target = self
+            .target_port
+            .as_ref()
+            .map(|port| port.parse::<u32>().map_or_else(|_| json!(port), Value::from));
         let ports = found.iter().enumerate().map(|(index, (number, protocol))| {
             let name = (found.len() > 1).then(|| format!("port-{}", index + 1));
             let target = target.clone().unwrap_or_else(|| json!(number));
-            json!({"name": name, "port": number, "protocol": protocol.unwrap_or("TCP"), "targetPort": target})
+            json!({
+                "name": name,
+                "port": number,
+                "protocol": protocol.unwrap_or("TCP"),
+                "targetPort": target,
+            })
         });
         ports.collect()
     }

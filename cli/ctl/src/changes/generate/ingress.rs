@@ -14,7 +14,8 @@ use crate::{
 pub struct Arguments {
     /// Name of the Ingress
     name: String,
-    /// HOST/PATH=SERVICE:PORT, then optionally ,tls or ,tls=SECRET. A path that ends with * is a prefix; can be repeated
+    /// HOST/PATH=SERVICE:PORT, then optionally ,tls or ,tls=SECRET. A path that ends with * is a
+    /// prefix; can be repeated
     #[arg(long, value_parser = parse_rule, required_unless_present = "default_backend")]
     rule: Vec<Rule>,
     /// The Service for requests that match no rule
@@ -38,9 +39,13 @@ struct Rule {
 }
 
 fn parse_backend(text: &str) -> Result<Value, &'static str> {
-    let (name, port) =
-        text.split_once(':').filter(|(name, port)| !name.is_empty() && !port.is_empty()).ok_or("expected SERVICE:PORT")?;
-    let port = port.parse::<u32>().map_or_else(|_| json!({"name": port}), |number| json!({"number": number}));
+    let (name, port) = text
+        .split_once(':')
+        .filter(|(name, port)| !name.is_empty() && !port.is_empty())
+        .ok_or("expected SERVICE:PORT")?;
+    let port = port
+        .parse::<u32>()
+        .map_or_else(|_| json!({"name": port}), |number| json!({"number": number}));
     Ok(json!({"service": {"name": name, "port": port}}))
 }
 
@@ -59,7 +64,9 @@ fn parse_rule(text: &str) -> Result<Rule, &'static str> {
 }
 
 /// The values of each key, in the order of their first occurrence. An empty key becomes `None`.
-fn group<'a, T: PartialEq>(pairs: impl Iterator<Item = (&'a str, T)>) -> Vec<(Option<&'a str>, Vec<T>)> {
+fn group<'a, T: PartialEq>(
+    pairs: impl Iterator<Item = (&'a str, T)>,
+) -> Vec<(Option<&'a str>, Vec<T>)> {
     let mut groups: Vec<(Option<&str>, Vec<T>)> = Vec::new();
     for (key, value) in pairs {
         let key = (!key.is_empty()).then_some(key);
@@ -75,9 +82,14 @@ fn group<'a, T: PartialEq>(pairs: impl Iterator<Item = (&'a str, T)>) -> Vec<(Op
 impl Arguments {
     pub fn build(&self) -> Object {
         let hosts = group(self.rule.iter().map(|rule| (rule.host.as_str(), &rule.path)));
-        let rules: Vec<_> = hosts.iter().map(|(host, paths)| json!({"host": host, "http": {"paths": paths}})).collect();
+        let rules: Vec<_> = hosts
+            .iter()
+            .map(|(host, paths)| json!({"host": host, "http": {"paths": paths}}))
+            .collect();
         let mut tls = Vec::new();
-        for (secret, mut hosts) in group(self.rule.iter().filter_map(|rule| Some((rule.tls.as_deref()?, &rule.host)))) {
+        for (secret, mut hosts) in
+            group(self.rule.iter().filter_map(|rule| Some((rule.tls.as_deref()?, &rule.host))))
+        {
             hosts.retain(|host| !host.is_empty());
             tls.push(json!({"secretName": secret, "hosts": non_empty(&hosts)}));
         }
@@ -85,6 +97,10 @@ impl Arguments {
             "ingressClassName": self.class, "defaultBackend": self.default_backend,
             "rules": non_empty(&rules), "tls": non_empty(&tls),
         });
-        named(&INGRESSES, &self.name, json!({"metadata": {"annotations": map(&self.annotation)}, "spec": spec}))
+        named(
+            &INGRESSES,
+            &self.name,
+            json!({"metadata": {"annotations": map(&self.annotation)}, "spec": spec}),
+        )
     }
 }

@@ -24,7 +24,10 @@ use super::{
     flags::{Pair, Scope, Selection, WriteFlags},
     requests,
 };
-use crate::{completion, discovery::ResourceType, dry_run::DryRun, manifest::Files, object::Object, session::Session};
+use crate::{
+    completion, discovery::ResourceType, dry_run::DryRun, manifest::Files, object::Object,
+    session::Session,
+};
 
 /// A subcommand of `create`.
 #[derive(clap::Subcommand, Debug)]
@@ -63,7 +66,9 @@ impl Generator {
             Self::Secret(arguments) => arguments.build()?,
             Self::Job(arguments) => arguments.build(session).await?,
             Self::Ingress(arguments) => arguments.build(),
-            Self::Token(arguments) => return arguments.run(session, &flags.write).await.map(|()| ExitCode::SUCCESS),
+            Self::Token(arguments) => {
+                return arguments.run(session, &flags.write).await.map(|()| ExitCode::SUCCESS);
+            }
         };
         reporter.report(&flags.create(session, object, "kubectl-create").await?, "created");
         Ok(reporter.finish(Vec::new()))
@@ -76,7 +81,8 @@ impl Generator {
 pub struct CreateFlags {
     #[command(flatten)]
     pub write: WriteFlags,
-    /// Record each manifest in its object, so that a later apply removes the fields that its manifest lacks
+    /// Record each manifest in its object, so that a later apply removes the fields that its
+    /// manifest lacks
     #[arg(long, global = true)]
     pub save_config: bool,
 }
@@ -85,7 +91,10 @@ impl CreateFlags {
     async fn create(&self, session: &Session, mut object: Object, manager: &str) -> Result<Object> {
         ensure!(!object.name().trim().is_empty(), "name must be specified");
         let is_sent = self.write.dry_run.mode != DryRun::Client;
-        if object.resource.namespaced && object.namespace().is_empty() && (is_sent || session.explicit_namespace) {
+        if object.resource.namespaced
+            && object.namespace().is_empty()
+            && (is_sent || session.explicit_namespace)
+        {
             meta::set(&mut object.value, "namespace", session.namespace.as_str());
         }
         if self.save_config {
@@ -94,7 +103,10 @@ impl CreateFlags {
         if !is_sent {
             return Ok(object);
         }
-        requests::decode(&object, &Box::pin(requests::create(session, &object, self.write.options(manager))).await?)
+        requests::decode(
+            &object,
+            &Box::pin(requests::create(session, &object, self.write.options(manager))).await?,
+        )
     }
 }
 
@@ -116,11 +128,18 @@ struct Derivation {
 
 impl Derivation {
     /// `build` gets an existing object and the new one's name. `verb` is the command's name.
-    async fn run(&self, session: &Session, verb: &str, build: impl Fn(&Object, &str) -> Result<Object>) -> Result<ExitCode> {
+    async fn run(
+        &self,
+        session: &Session,
+        verb: &str,
+        build: impl Fn(&Object, &str) -> Result<Object>,
+    ) -> Result<ExitCode> {
         let mut reporter = self.flags.write.reporter(session)?;
         let selection = Selection::new(self.arguments.clone(), self.files.clone());
         let (sources, mut errors) = selection.objects(session, &Scope::default()).await?;
-        let built = sources.iter().map(|source| build(source, self.name.as_deref().unwrap_or(source.name())));
+        let built = sources
+            .iter()
+            .map(|source| build(source, self.name.as_deref().unwrap_or(source.name())));
         for (source, mut object) in sources.iter().zip(built.collect::<Result<Vec<_>>>()?) {
             if source.namespace() != session.namespace {
                 meta::set(&mut object.value, "namespace", source.namespace());

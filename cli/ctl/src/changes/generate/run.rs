@@ -57,7 +57,12 @@ pub struct Arguments {
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     annotations: Vec<Pair>,
     /// Restart policy. With Never, an attached command exits with the container's exit code
-    #[arg(long, value_name = "POLICY", value_parser = ["Always", "OnFailure", "Never"], default_value = "Always")]
+    #[arg(
+        long,
+        value_name = "POLICY",
+        value_parser = ["Always", "OnFailure", "Never"],
+        default_value = "Always"
+    )]
     restart: String,
     /// When to pull the image
     #[arg(long, value_name = "POLICY", value_parser = ["Always", "IfNotPresent", "Never"])]
@@ -69,7 +74,13 @@ pub struct Arguments {
     #[arg(long, value_name = "JSON")]
     overrides: Option<String>,
     /// Wait for the container and print its output [default: true with --stdin]
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
     attach: Option<bool>,
     /// Pass standard input to the container
     #[arg(short = 'i', long)]
@@ -98,7 +109,10 @@ impl Arguments {
         let mut reporter = self.flags.write.reporter(session)?;
         let attaches = self.attach.unwrap_or(self.stdin);
         ensure!(attaches || !self.rm, "--rm should only be used for attached containers");
-        ensure!(!attaches || self.flags.write.dry_run.mode == DryRun::None, "--dry-run can't be used with --attach or --stdin");
+        ensure!(
+            !attaches || self.flags.write.dry_run.mode == DryRun::None,
+            "--dry-run can't be used with --attach or --stdin"
+        );
         let tty = self.tty && (!attaches || io::stdin().is_terminal());
         let mut interrupts = if attaches { Interrupts::catch()? } else { Interrupts::default() };
         let pod = self.flags.create(session, self.build(tty)?, "kubectl-run").await?;
@@ -116,8 +130,12 @@ impl Arguments {
         if self.rm {
             let options = api::DeleteOptions { uid: pod.uid().to_owned(), ..Default::default() };
             match requests::delete(session, &pod, options).await {
-                Ok(_) if !self.quiet => drop(output::line(format_args!("pod {:?} deleted", pod.name()))),
-                Err(error) if !error::is_not_found(&error) => return Err(error.context("the pod was not deleted")),
+                Ok(_) if !self.quiet => {
+                    drop(output::line(format_args!("pod {:?} deleted", pod.name())))
+                }
+                Err(error) if !error::is_not_found(&error) => {
+                    return Err(error.context("the pod was not deleted"));
+                }
                 _ => {}
             }
             // The name is free for the next run only when the pod is gone.
@@ -130,14 +148,23 @@ impl Arguments {
     }
 
     fn build(&self, tty: bool) -> Result<Object> {
-        let env: Vec<_> = self.env.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
+        let env: Vec<_> =
+            self.env.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
         let mut container = json!({
-            "name": self.name, "image": self.image, "imagePullPolicy": self.image_pull_policy, "env": non_empty(&env),
+            "name": self.name,
+            "image": self.image,
+            "imagePullPolicy": self.image_pull_policy,
+            "env": non_empty(&env),
             "ports": self.port.map(|port| json!([{"containerPort": port}])),
             "securityContext": self.privileged.then(|| json!({"privileged": true})),
         });
-        container[if self.command { "command" } else { "args" }] = json!(non_empty(&self.arguments));
-        for (field, is_set) in [("stdin", self.stdin), ("stdinOnce", self.stdin && !self.leave_stdin_open), ("tty", tty)] {
+        container[if self.command { "command" } else { "args" }] =
+            json!(non_empty(&self.arguments));
+        for (field, is_set) in [
+            ("stdin", self.stdin),
+            ("stdinOnce", self.stdin && !self.leave_stdin_open),
+            ("tty", tty),
+        ] {
             container[field] = is_set.then_some(true).into();
         }
         let labels = map(&self.labels).unwrap_or_else(|| json!({"run": self.name}));
@@ -148,7 +175,10 @@ impl Arguments {
         let mut pod = named(&PODS, &self.name, fields);
         if let Some(overrides) = &self.overrides {
             let patched = patch::apply_untyped(PatchType::Merge, &pod.value, overrides.as_bytes());
-            pod.value = patched.ok().filter(Value::is_object).context("--overrides is not a JSON object")?;
+            pod.value = patched
+                .ok()
+                .filter(Value::is_object)
+                .context("--overrides is not a JSON object")?;
         }
         Ok(pod)
     }
@@ -161,7 +191,8 @@ impl Arguments {
 
     /// Connects the container to the standard streams until it exits.
     async fn follow(&self, session: &Session, pod: &Object, tty: bool) -> Result<ExitCode> {
-        let is_running = self.wait_for(session, pod, &["running", "terminated"]).await?["exitCode"].is_null();
+        let is_running =
+            self.wait_for(session, pod, &["running", "terminated"]).await?["exitCode"].is_null();
         let is_interactive = self.stdin && is_running;
         let printed = print_log(session, pod, is_running && !is_interactive, 0).await?;
         if is_interactive {
@@ -171,12 +202,24 @@ impl Arguments {
             let namespace = pod.namespace().into();
             let name = pod.name().into();
             let container = container_name(pod).into();
-            let start = api::ExecStart { namespace, pod: name, container, command: Vec::new(), stdin: true, tty };
+            let start = api::ExecStart {
+                namespace,
+                pod: name,
+                container,
+                command: Vec::new(),
+                stdin: true,
+                tty,
+            };
             if let Err(error) = Box::pin(exec::execute(session, start)).await {
-                if output::is_closed(&error) || error::status(&error).is_some_and(|status| status.code == 403) {
+                if output::is_closed(&error)
+                    || error::status(&error).is_some_and(|status| status.code == 403)
+                {
                     return Err(error);
                 }
-                self.note(&format!("warning: couldn't attach to {}, falling back to streaming logs: {error}", pod.reference()));
+                self.note(&format!(
+                    "warning: couldn't attach to {}, falling back to streaming logs: {error}",
+                    pod.reference()
+                ));
                 print_log(session, pod, true, printed).await?;
             }
         }
@@ -184,26 +227,37 @@ impl Arguments {
             return Ok(ExitCode::SUCCESS);
         }
         let state = self.wait_for(session, pod, &["terminated"]).await?;
-        let code = state["exitCode"].as_u64().and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX);
+        let code =
+            state["exitCode"].as_u64().and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX);
         if code != 0 {
             let reason = text(&state["reason"]);
             let message = text(&state["message"]);
-            output::note(format!("pod {}/{} terminated ({reason})\n{message}", pod.namespace(), pod.name()).trim_end());
+            output::note(
+                format!("pod {}/{} terminated ({reason})\n{message}", pod.namespace(), pod.name())
+                    .trim_end(),
+            );
         }
         Ok(ExitCode::from(code))
     }
 
-    /// Waits until the container is or was in one of `states`, and returns that state. Reports what delays it.
+    /// Waits until the container is or was in one of `states`, and returns that state. Reports what
+    /// delays it.
     async fn wait_for(&self, session: &Session, pod: &Object, states: &[&str]) -> Result<Value> {
         let mut reported = String::new();
         let watch = requests::watch_until(session, pod, |live| {
-            let Some(live) = live.filter(|live| meta::uid(live) == pod.uid()) else { bail!("{} was deleted", pod.reference()) };
-            let status = items(&live["status"]["containerStatuses"]).iter().find(|status| status["name"] == container_name(pod));
-            let find = |field: &str| states.iter().find_map(|state| status?[field].get(*state).cloned());
+            let Some(live) = live.filter(|live| meta::uid(live) == pod.uid()) else {
+                bail!("{} was deleted", pod.reference())
+            };
+            let status = items(&live["status"]["containerStatuses"])
+                .iter()
+                .find(|status| status["name"] == container_name(pod));
+            let find =
+                |field: &str| states.iter().find_map(|state| status?[field].get(*state).cloned());
             if let Some(state) = find("state").or_else(|| find("lastState")) {
                 return Ok(Some(state));
             }
-            let cause = diagnosis::cause(&live, std::slice::from_ref(&live), &[]).unwrap_or_default();
+            let cause =
+                diagnosis::cause(&live, std::slice::from_ref(&live), &[]).unwrap_or_default();
             ensure!(live["status"]["phase"] != "Failed", "{cause}");
             if !cause.is_empty() && cause != reported {
                 self.note(&cause);
@@ -211,21 +265,34 @@ impl Arguments {
             }
             Ok(None)
         });
-        tokio::time::timeout(self.pod_running_timeout, watch).await.map_err(|_| requests::timed_out(pod))?
+        tokio::time::timeout(self.pod_running_timeout, watch)
+            .await
+            .map_err(|_| requests::timed_out(pod))?
     }
 }
 
 /// The container with the pod's name, or the first if `--overrides` has replaced it.
 fn container_name(pod: &Object) -> &str {
     let containers = &pod.value["spec"]["containers"];
-    text(&items(containers).iter().find(|container| container["name"] == pod.name()).unwrap_or(&containers[0])["name"])
+    text(
+        &items(containers)
+            .iter()
+            .find(|container| container["name"] == pod.name())
+            .unwrap_or(&containers[0])["name"],
+    )
 }
 
 /// Prints the container's log after its first `skip` bytes, and returns its length.
 async fn print_log(session: &Session, pod: &Object, follow: bool, skip: usize) -> Result<usize> {
     let namespace = pod.namespace().into();
     let container = container_name(pod).into();
-    let request = api::LogsRequest { namespace, pod: pod.name().into(), container, follow, ..Default::default() };
+    let request = api::LogsRequest {
+        namespace,
+        pod: pod.name().into(),
+        container,
+        follow,
+        ..Default::default()
+    };
     let mut chunks = session.client.logs(request).await?;
     let mut sink = Sink::stdout();
     let mut length = 0;

@@ -31,7 +31,12 @@ pub struct Arguments {
     #[arg(long, value_parser = duration::parse, default_value = "0")]
     duration: Duration,
     /// Kind of an object whose deletion ends the token's validity
-    #[arg(long, value_name = "KIND", value_parser = ["Node", "Pod", "Secret"], requires = "bound_object_name")]
+    #[arg(
+        long,
+        value_name = "KIND",
+        value_parser = ["Node", "Pod", "Secret"],
+        requires = "bound_object_name"
+    )]
     bound_object_kind: Option<String>,
     /// Name of that object
     #[arg(long, value_name = "NAME", requires = "bound_object_kind")]
@@ -44,18 +49,29 @@ pub struct Arguments {
 impl Arguments {
     pub async fn run(&self, session: &Session, flags: &WriteFlags) -> Result<()> {
         ensure!(flags.dry_run.mode == DryRun::None, "create token has no --dry-run");
-        ensure!(self.duration.subsec_nanos() == 0, "--duration cannot be expressed in units less than seconds");
+        ensure!(
+            self.duration.subsec_nanos() == 0,
+            "--duration cannot be expressed in units less than seconds"
+        );
         let seconds = (!self.duration.is_zero()).then_some(self.duration.as_secs());
         let mut spec = json!({"audiences": self.audience, "expirationSeconds": seconds});
         if let Some(kind) = &self.bound_object_kind {
-            spec["boundObjectRef"] =
-                json!({"apiVersion": "v1", "kind": kind, "name": self.bound_object_name, "uid": self.bound_object_uid});
+            spec["boundObjectRef"] = json!({
+                "apiVersion": "v1",
+                "kind": kind,
+                "name": self.bound_object_name,
+                "uid": self.bound_object_uid,
+            });
         }
         prune_nulls(&mut spec);
         let request = api::CreateRequest {
             resource: Some(grpc::resource("v1", "serviceaccounts/token", &session.namespace)),
             name: self.name.clone(),
-            object: object::encode(&json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": spec})),
+            object: object::encode(&json!({
+                "apiVersion": "authentication.k8s.io/v1",
+                "kind": "TokenRequest",
+                "spec": spec,
+            })),
             ..Default::default()
         };
         let response = session.client.create(request).await.context("failed to create token")?;

@@ -28,21 +28,38 @@ pub struct Deployment {
 
 impl Deployment {
     pub fn build(&self) -> Result<Object> {
-        ensure!(self.image.len() == 1 || self.command.is_empty(), "cannot specify multiple --image options and command");
-        let container =
-            |image: &String| json!({"name": container_name(image), "image": image, "command": non_empty(&self.command)});
+        ensure!(
+            self.image.len() == 1 || self.command.is_empty(),
+            "cannot specify multiple --image options and command"
+        );
+        let container = |image: &String| {
+            json!({
+                "name": container_name(image),
+                "image": image,
+                "command": non_empty(&self.command),
+            })
+        };
         let mut containers: Vec<_> = self.image.iter().map(container).collect();
         containers[0]["ports"] = self.port.map(|port| json!([{"containerPort": port}])).into();
         let labels = json!({"app": self.name});
         let template = json!({"metadata": {"labels": labels}, "spec": {"containers": containers}});
-        let spec = json!({"replicas": self.replicas, "selector": {"matchLabels": labels}, "template": template});
+        let spec = json!({
+            "replicas": self.replicas,
+            "selector": {"matchLabels": labels},
+            "template": template,
+        });
         Ok(named(&DEPLOYMENTS, &self.name, json!({"metadata": {"labels": labels}, "spec": spec})))
     }
 }
 
 /// The last part of the image's repository, as a DNS label.
 fn container_name(image: &str) -> String {
-    image.rsplit('/').next().and_then(|last| last.split([':', '@']).next()).unwrap_or(image).replace(['_', '.'], "-")
+    image
+        .rsplit('/')
+        .next()
+        .and_then(|last| last.split([':', '@']).next())
+        .unwrap_or(image)
+        .replace(['_', '.'], "-")
 }
 
 /// The flags of `create job`.
@@ -64,7 +81,11 @@ pub struct Job {
 impl Job {
     pub async fn build(&self, session: &Session) -> Result<Object> {
         let Some(from) = &self.from else {
-            let container = json!({"name": self.name, "image": self.image, "command": non_empty(&self.command)});
+            let container = json!({
+                "name": self.name,
+                "image": self.image,
+                "command": non_empty(&self.command),
+            });
             let pod = json!({"containers": [container], "restartPolicy": "Never"});
             return Ok(named(&JOBS, &self.name, json!({"spec": {"template": {"spec": pod}}})));
         };
@@ -76,7 +97,13 @@ impl Job {
         let mut metadata = json!({
             "labels": template["metadata"]["labels"],
             "annotations": template["metadata"]["annotations"],
-            "ownerReferences": [{"apiVersion": "batch/v1", "kind": "CronJob", "name": name, "uid": owner.uid(), "controller": true}],
+            "ownerReferences": [{
+                "apiVersion": "batch/v1",
+                "kind": "CronJob",
+                "name": name,
+                "uid": owner.uid(),
+                "controller": true,
+            }],
         });
         metadata["annotations"]["cronjob.kubernetes.io/instantiate"] = "manual".into();
         Ok(named(&JOBS, &self.name, json!({"metadata": metadata, "spec": template["spec"]})))

@@ -69,7 +69,10 @@ impl Arguments {
     pub async fn run(mut self, session: &Session, field: &Field) -> Result<ExitCode> {
         let arguments = self.selection.take_changes(is_assignment)?;
         let changes = assignments(&arguments)?;
-        ensure!(changes.is_empty() == self.list, "expected either --list, or at least one KEY=VALUE or KEY-");
+        ensure!(
+            changes.is_empty() == self.list,
+            "expected either --list, or at least one KEY=VALUE or KEY-"
+        );
         for (key, value) in &changes {
             validate(key, field.check_key)?;
             validate(value.unwrap_or_default(), field.check_value)?;
@@ -83,11 +86,21 @@ impl Arguments {
             "--resource-version may only be used with a single resource"
         );
         let change = |object: &mut Value| self.change(object, field, &changes);
-        let update = Update { flags: &self.flags, manager: field.manager, change: &change, unchanged: Some(field.unchanged) };
+        let update = Update {
+            flags: &self.flags,
+            manager: field.manager,
+            change: &change,
+            unchanged: Some(field.unchanged),
+        };
         update.run(session, (objects, errors)).await
     }
 
-    fn change(&self, object: &mut Value, field: &Field, changes: &[(&str, Option<&str>)]) -> Result<&'static str> {
+    fn change(
+        &self,
+        object: &mut Value,
+        field: &Field,
+        changes: &[(&str, Option<&str>)],
+    ) -> Result<&'static str> {
         let version = meta::resource_version(object);
         let expected = self.resource_version.as_deref().unwrap_or(version);
         ensure!(expected == version, "Expected resource version to be {expected}, was {version}");
@@ -95,7 +108,10 @@ impl Arguments {
             if let Some(value) = value {
                 let entry = &mut object["metadata"][field.name][key];
                 let old = entry.as_str().unwrap_or(value);
-                ensure!(self.overwrite || old == value, "'{key}' already has a value ({old}), and --overwrite is false");
+                ensure!(
+                    self.overwrite || old == value,
+                    "'{key}' already has a value ({old}), and --overwrite is false"
+                );
                 *entry = value.into();
             } else if let Some(Value::Object(entries)) = object["metadata"].get_mut(field.name) {
                 entries.remove(key);
@@ -111,7 +127,11 @@ fn list(objects: &[Object], field: &Field) -> Result<()> {
         if objects.len() > 1 {
             let kind = &object.resource.kind;
             let group = &object.resource.group;
-            output::line(format_args!("Listing {} for {kind}.{group}/{}:", field.name, object.name()))?;
+            output::line(format_args!(
+                "Listing {} for {kind}.{group}/{}:",
+                field.name,
+                object.name()
+            ))?;
         }
         for (key, value) in object.value["metadata"][field.name].as_object().into_iter().flatten() {
             output::line(format_args!("{indent}{key}={}", text(value)))?;

@@ -1,4 +1,5 @@
-//! The commands that change parts of existing objects: `label`, `annotate`, `taint`, `set`, `patch` and `edit`.
+//! The commands that change parts of existing objects: `label`, `annotate`, `taint`, `set`, `patch`
+//! and `edit`.
 
 pub mod edit;
 pub mod metadata;
@@ -17,7 +18,8 @@ use crate::{dry_run::DryRun, error, object::Object, output, session::Session};
 /// Maximum number of retries after conflicts with other writers.
 const RETRIES: u32 = 10;
 
-/// A read-modify-write of objects. After a conflict it starts again, so it never undoes another client's write.
+/// A read-modify-write of objects. After a conflict it starts again, so it never undoes another
+/// client's write.
 struct Update<'a> {
     flags: &'a WriteFlags,
     manager: &'a str,
@@ -29,7 +31,11 @@ struct Update<'a> {
 
 impl Update<'_> {
     /// Updates the selected objects, continuing past failures.
-    async fn run(&self, session: &Session, (objects, mut errors): (Vec<Object>, Vec<Error>)) -> Result<ExitCode> {
+    async fn run(
+        &self,
+        session: &Session,
+        (objects, mut errors): (Vec<Object>, Vec<Error>),
+    ) -> Result<ExitCode> {
         let mut reporter = self.flags.reporter(session)?;
         if objects.is_empty() && errors.is_empty() {
             output::no_resources("");
@@ -44,7 +50,11 @@ impl Update<'_> {
         Ok(reporter.finish(errors))
     }
 
-    async fn update(&self, session: &Session, mut live: Object) -> Result<(Object, Option<&'static str>)> {
+    async fn update(
+        &self,
+        session: &Session,
+        mut live: Object,
+    ) -> Result<(Object, Option<&'static str>)> {
         let mut retries = 0;
         loop {
             let mut changed = live.clone();
@@ -57,13 +67,21 @@ impl Update<'_> {
                 return Ok((changed, operation));
             }
             patch.body["metadata"]["resourceVersion"] = live.resource_version().into();
-            match requests::patch(session, &live, "", &patch, self.flags.options(self.manager)).await {
-                Err(error) if retries < RETRIES && error::status(&error).is_some_and(|status| status.code == 409) => {}
+            match requests::patch(session, &live, "", &patch, self.flags.options(self.manager))
+                .await
+            {
+                Err(error)
+                    if retries < RETRIES
+                        && error::status(&error).is_some_and(|status| status.code == 409) => {}
                 response => return Ok((requests::decode(&live, &response?)?, operation)),
             }
             requests::back_off(&mut retries).await;
             live = session.get(&live.resource, live.namespace(), live.name()).await?;
-            ensure!(live.uid() == changed.uid(), "{} was replaced by another object", live.reference());
+            ensure!(
+                live.uid() == changed.uid(),
+                "{} was replaced by another object",
+                live.reference()
+            );
         }
     }
 }
@@ -78,9 +96,11 @@ fn assignments(arguments: &[String]) -> Result<Vec<(&str, Option<&str>)>> {
     let mut parsed: Vec<(&str, Option<&str>)> = Vec::new();
     for argument in arguments {
         let removal = (argument.strip_suffix('-').unwrap_or_default(), None);
-        let (key, value) = argument.split_once('=').map_or(removal, |(key, value)| (key, Some(value)));
+        let (key, value) =
+            argument.split_once('=').map_or(removal, |(key, value)| (key, Some(value)));
         ensure!(!key.is_empty(), "expected KEY=VALUE or KEY-, found {argument:?}");
-        let is_contradicted = parsed.iter().any(|earlier| earlier.0 == key && earlier.1.is_some() != value.is_some());
+        let is_contradicted =
+            parsed.iter().any(|earlier| earlier.0 == key && earlier.1.is_some() != value.is_some());
         ensure!(!is_contradicted, "can not both modify and remove {key:?} in the same command");
         parsed.push((key, value));
     }

@@ -31,7 +31,12 @@ pub struct Arguments {
     #[arg(long, value_name = "FILE", conflicts_with = "patch")]
     patch_file: Option<PathBuf>,
     /// Format of the patch; custom resources need merge or json
-    #[arg(long = "type", value_name = "TYPE", value_parser = ["strategic", "merge", "json"], default_value = "strategic")]
+    #[arg(
+        long = "type",
+        value_name = "TYPE",
+        value_parser = ["strategic", "merge", "json"],
+        default_value = "strategic"
+    )]
     type_: String,
     /// Patch a subresource, such as status, scale or resize
     #[arg(long, value_name = "NAME")]
@@ -62,7 +67,9 @@ impl Arguments {
             Some(path) => read_file(path)?,
             None => self.patch.clone().unwrap_or_default().into_bytes(),
         };
-        let body = kontiki_yaml::decode(&bytes).map_err(|error| anyhow!("unable to parse the patch: {error}"))?.value;
+        let body = kontiki_yaml::decode(&bytes)
+            .map_err(|error| anyhow!("unable to parse the patch: {error}"))?
+            .value;
         let (type_, is_valid) = match self.type_.as_str() {
             "json" => (PatchType::JsonPatch, body.is_array()),
             "merge" => (PatchType::MergePatch, body.is_object()),
@@ -73,7 +80,12 @@ impl Arguments {
     }
 
     /// Returns the patched object, and whether it has changed.
-    async fn send(&self, session: &Session, object: &Object, patch: &Patch) -> Result<(Object, bool)> {
+    async fn send(
+        &self,
+        session: &Session,
+        object: &Object,
+        patch: &Patch,
+    ) -> Result<(Object, bool)> {
         if self.flags.dry_run.mode == DryRun::Client {
             ensure!(self.subresource.is_none(), "use --dry-run=server with --subresource");
             let value = apply(&object.value, patch)?;
@@ -81,17 +93,29 @@ impl Arguments {
             return Ok((Object::new(&object.resource, value), has_changed));
         }
         let subresource = self.subresource.as_deref().unwrap_or_default();
-        let response = requests::patch(session, object, subresource, patch, self.flags.options("kubectl-patch")).await?;
+        let response = requests::patch(
+            session,
+            object,
+            subresource,
+            patch,
+            self.flags.options("kubectl-patch"),
+        )
+        .await?;
         Ok((requests::decode(object, &response)?, response.outcome() != Outcome::Unchanged))
     }
 }
 
 fn apply(object: &Value, patch: &Patch) -> Result<Value> {
     let result = match patch.type_ {
-        PatchType::JsonPatch => apply_untyped(local::PatchType::Json, object, patch.body.to_string().as_bytes()),
-        PatchType::MergePatch => apply_untyped(local::PatchType::Merge, object, patch.body.to_string().as_bytes()),
+        PatchType::JsonPatch => {
+            apply_untyped(local::PatchType::Json, object, patch.body.to_string().as_bytes())
+        }
+        PatchType::MergePatch => {
+            apply_untyped(local::PatchType::Merge, object, patch.body.to_string().as_bytes())
+        }
         PatchType::StrategicMergePatch => {
-            let schema = three_way::type_of(object).context("a custom resource needs --type=merge or --type=json")?;
+            let schema = three_way::type_of(object)
+                .context("a custom resource needs --type=merge or --type=json")?;
             strategic_merge(object.clone(), patch.body.clone(), schema)
         }
     };

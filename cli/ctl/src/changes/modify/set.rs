@@ -60,31 +60,43 @@ impl Workloads {
     async fn set_images(mut self, session: &Session) -> Result<ExitCode> {
         let arguments = self.selection.take_changes(is_assignment)?;
         let images = assignments(&arguments)?;
-        let has_images = images.iter().all(|(_, image)| image.is_some_and(|image| !image.is_empty()));
+        let has_images =
+            images.iter().all(|(_, image)| image.is_some_and(|image| !image.is_empty()));
         ensure!(has_images && !images.is_empty(), "expected CONTAINER=IMAGE after the objects");
         let change = |object: &mut Value| -> Result<&'static str> {
             for (name, image) in &images {
-                containers(object, name)?.into_iter().for_each(|container| container["image"] = json!(image));
+                containers(object, name)?
+                    .into_iter()
+                    .for_each(|container| container["image"] = json!(image));
             }
             Ok("image updated")
         };
-        let update = Update { flags: &self.flags, manager: MANAGER, change: &change, unchanged: None };
+        let update =
+            Update { flags: &self.flags, manager: MANAGER, change: &change, unchanged: None };
         update.run(session, self.objects(session).await?).await
     }
 }
 
-/// The containers and init containers whose names match `pattern`, in which `*` is a wildcard. Fails if there is none.
+/// The containers and init containers whose names match `pattern`, in which `*` is a wildcard.
+/// Fails if there is none.
 fn containers<'a>(object: &'a mut Value, pattern: &str) -> Result<Vec<&'a mut Value>> {
     let matcher = Regex::new(&format!("^{}$", regex::escape(pattern).replace(r"\*", ".*")))?;
-    let paths = ["/spec/jobTemplate/spec/template/spec", "/spec/template/spec", "/template/spec", "/spec"];
-    let path = paths.into_iter().find(|path| object.pointer(path).is_some_and(|spec| spec["containers"].is_array()));
+    let paths =
+        ["/spec/jobTemplate/spec/template/spec", "/spec/template/spec", "/template/spec", "/spec"];
+    let path = paths
+        .into_iter()
+        .find(|path| object.pointer(path).is_some_and(|spec| spec["containers"].is_array()));
     let path = path.with_context(|| format!("a {} has no pod template", text(&object["kind"])))?;
     let fields = object.pointer_mut(path).and_then(Value::as_object_mut).into_iter().flatten();
     let lists = fields.filter(|(name, _)| matches!(name.as_str(), "containers" | "initContainers"));
     let mut found: Vec<_> = lists.filter_map(|(_, list)| list.as_array_mut()).flatten().collect();
-    let names = found.iter().map(|container| text(&container["name"])).collect::<Vec<_>>().join(", ");
+    let names =
+        found.iter().map(|container| text(&container["name"])).collect::<Vec<_>>().join(", ");
     found.retain(|container| container["name"].as_str().is_some_and(|name| matcher.is_match(name)));
-    ensure!(!found.is_empty(), "unable to find container named {pattern:?}; the containers are: {names}");
+    ensure!(
+        !found.is_empty(),
+        "unable to find container named {pattern:?}; the containers are: {names}"
+    );
     Ok(found)
 }
 
@@ -109,7 +121,13 @@ pub struct Env {
     #[arg(long)]
     prefix: Option<String>,
     /// Replace existing values
-    #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(
+        long,
+        value_name = "BOOL",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true
+    )]
     #[arg(default_value = "true", default_missing_value = "true", hide_possible_values = true)]
     overwrite: bool,
     /// Print the variables instead of changing them
@@ -131,13 +149,24 @@ impl Env {
             }
         }
         set.extend(self.references(session, prefix).await?);
-        ensure!((set.is_empty() && removed.is_empty()) == self.list, "expected either --list, or at least one variable");
+        ensure!(
+            (set.is_empty() && removed.is_empty()) == self.list,
+            "expected either --list, or at least one variable"
+        );
         let (objects, errors) = self.workloads.objects(session).await?;
         if self.list {
-            return objects.into_iter().try_for_each(|object| self.print(object)).map(|()| error::report_all(&errors));
+            return objects
+                .into_iter()
+                .try_for_each(|object| self.print(object))
+                .map(|()| error::report_all(&errors));
         }
         let change = |object: &mut Value| self.change(object, &set, &removed);
-        let update = Update { flags: &self.workloads.flags, manager: MANAGER, change: &change, unchanged: None };
+        let update = Update {
+            flags: &self.workloads.flags,
+            manager: MANAGER,
+            change: &change,
+            unchanged: None,
+        };
         update.run(session, (objects, errors)).await
     }
 
@@ -155,7 +184,11 @@ impl Env {
         for key in &self.keys {
             ensure!(data.get(key).is_some(), "{from} has no key {key:?}");
         }
-        let entries = data.as_object().into_iter().flatten().filter(|(key, _)| self.keys.is_empty() || self.keys.contains(key));
+        let entries = data
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter(|(key, _)| self.keys.is_empty() || self.keys.contains(key));
         let variables = entries.map(|(key, _)| {
             let variable = format!("{prefix}{}", key.to_uppercase().replace(['-', '.'], "_"));
             json!({"name": variable, "valueFrom": {field: {"name": name, "key": key}}})
@@ -170,7 +203,10 @@ impl Env {
             for new in set {
                 let name = text(&new["name"]);
                 for old in env.iter_mut().filter(|old| old["name"] == name) {
-                    ensure!(self.overwrite || *old == *new, "'{name}' already has a value, and --overwrite is false");
+                    ensure!(
+                        self.overwrite || *old == *new,
+                        "'{name}' already has a value, and --overwrite is false"
+                    );
                     old.clone_from(new);
                 }
                 if !env.contains(new) {
@@ -196,12 +232,16 @@ impl Env {
 
 fn describe(variable: &Value) -> String {
     let name = text(&variable["name"]);
-    let Some((kind, source)) = variable["valueFrom"].as_object().and_then(|sources| sources.iter().next()) else {
+    let Some((kind, source)) =
+        variable["valueFrom"].as_object().and_then(|sources| sources.iter().next())
+    else {
         return format!("{name}={}", text(&variable["value"]));
     };
     let field = |key: &str| text(&source[key]);
     match kind.as_str() {
-        "configMapKeyRef" => format!("# {name} from configmap {}, key {}", field("name"), field("key")),
+        "configMapKeyRef" => {
+            format!("# {name} from configmap {}, key {}", field("name"), field("key"))
+        }
         "secretKeyRef" => format!("# {name} from secret {}, key {}", field("name"), field("key")),
         "fieldRef" => format!("# {name} from field path {}", field("fieldPath")),
         "resourceFieldRef" => format!("# {name} from resource field {}", field("resource")),

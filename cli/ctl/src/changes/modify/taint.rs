@@ -38,17 +38,29 @@ impl Arguments {
     pub async fn run(mut self, session: &Session) -> Result<ExitCode> {
         let mut added = Vec::new();
         let mut removed = Vec::new();
-        for argument in self.selection.take_changes(|argument| is_assignment(argument) || argument.contains(':'))? {
+        for argument in self
+            .selection
+            .take_changes(|argument| is_assignment(argument) || argument.contains(':'))?
+        {
             match argument.strip_suffix('-') {
                 Some(taint) => removed.push(parse(taint, true)?),
                 None => added.push(parse(&argument, false)?),
             }
         }
         ensure!(!added.is_empty() || !removed.is_empty(), "at least one taint update is required");
-        let selected = self.selection.objects(session, &Scope { all: self.all, ..Scope::default() }).await?;
-        ensure!(selected.0.iter().all(|object| object.resource.is("", "Node")), "only nodes can be tainted");
+        let selected =
+            self.selection.objects(session, &Scope { all: self.all, ..Scope::default() }).await?;
+        ensure!(
+            selected.0.iter().all(|object| object.resource.is("", "Node")),
+            "only nodes can be tainted"
+        );
         let change = |node: &mut Value| self.change(node, &added, &removed);
-        let update = Update { flags: &self.flags, manager: "kubectl-taint", change: &change, unchanged: Some("modified") };
+        let update = Update {
+            flags: &self.flags,
+            manager: "kubectl-taint",
+            change: &change,
+            unchanged: Some("modified"),
+        };
         update.run(session, selected).await
     }
 
@@ -56,7 +68,10 @@ impl Arguments {
         let mut kept = items(&node["spec"]["taints"]).to_vec();
         let mut remove = |taint: &Taint| {
             let count = kept.len();
-            kept.retain(|old| old["key"] != taint.key || (!taint.effect.is_empty() && old["effect"] != taint.effect));
+            kept.retain(|old| {
+                old["key"] != taint.key
+                    || (!taint.effect.is_empty() && old["effect"] != taint.effect)
+            });
             kept.len() < count
         };
         for taint in removed {
@@ -67,7 +82,8 @@ impl Arguments {
             let key = &taint.key;
             ensure!(
                 !remove(taint) || self.overwrite,
-                "node {name} already has {key} taint(s) with same effect(s) and --overwrite is false"
+                "node {name} already has {key} taint(s) with same effect(s) and --overwrite is \
+                 false"
             );
         }
         node["spec"]["taints"] = added.iter().map(|taint| json!(taint)).chain(kept).collect();
@@ -84,7 +100,11 @@ fn parse(text: &str, is_removal: bool) -> Result<Taint> {
     let (pair, effect) = text.split_once(':').unwrap_or((text, ""));
     let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
     let is_valid = EFFECTS.contains(&effect) || (is_removal && key == text);
-    ensure!(is_valid, "invalid taint {text:?}: expected KEY[=VALUE]:EFFECT with one of {}", EFFECTS.join(", "));
+    ensure!(
+        is_valid,
+        "invalid taint {text:?}: expected KEY[=VALUE]:EFFECT with one of {}",
+        EFFECTS.join(", ")
+    );
     validate(key, names::qualified_name)?;
     validate(value, names::label_value)?;
     Ok(Taint { value: value.to_owned(), ..Taint::new(key, effect) })

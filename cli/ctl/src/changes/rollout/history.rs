@@ -1,4 +1,5 @@
-//! The revisions of a workload: the ReplicaSets of a Deployment, and the ControllerRevisions of the other kinds.
+//! The revisions of a workload: the ReplicaSets of a Deployment, and the ControllerRevisions of the
+//! other kinds.
 
 use std::collections::BTreeMap;
 
@@ -34,10 +35,17 @@ pub type Revisions = BTreeMap<i64, Object>;
 
 /// Lists the revisions that the workload owns.
 pub async fn read(session: &Session, workload: &Object) -> Result<Revisions> {
-    let resource = if workload.resource.kind == "Deployment" { &REPLICA_SETS } else { &CONTROLLER_REVISIONS };
+    let resource =
+        if workload.resource.kind == "Deployment" { &REPLICA_SETS } else { &CONTROLLER_REVISIONS };
     let selected = requests::selected(session, workload, &ResourceType::builtin(resource)).await?;
-    let numbered = |found: Object| Some((found.value["revision"].as_i64().or(readiness::revision(&found.value))?, found));
-    Ok(selected.into_iter().filter(|found| requests::is_owned_by(found, workload)).filter_map(numbered).collect())
+    let numbered = |found: Object| {
+        Some((found.value["revision"].as_i64().or(readiness::revision(&found.value))?, found))
+    };
+    Ok(selected
+        .into_iter()
+        .filter(|found| requests::is_owned_by(found, workload))
+        .filter_map(numbered)
+        .collect())
 }
 
 /// The table of `rollout history`.
@@ -47,7 +55,8 @@ pub fn table(revisions: &Revisions) -> String {
     }
     let mut text = "REVISION\tCHANGE-CAUSE\n".to_owned();
     for (number, revision) in revisions {
-        let cause = meta::annotation(&revision.value, CHANGE_CAUSE).filter(|cause| !cause.is_empty());
+        let cause =
+            meta::annotation(&revision.value, CHANGE_CAUSE).filter(|cause| !cause.is_empty());
         text += &format!("{number}\t{}\n", output::escape_cell(cause.unwrap_or("<none>")));
     }
     table::align(&text, 0, 2)
@@ -64,7 +73,9 @@ pub fn template(revision: &Object) -> Value {
 /// The pod template as `rollout history --revision` shows it.
 pub fn annotated_template(revision: &Object) -> Value {
     let mut template = template(revision);
-    if let Some(cause) = meta::annotation(&revision.value, CHANGE_CAUSE).filter(|_| revision.resource.kind == "ReplicaSet") {
+    if let Some(cause) = meta::annotation(&revision.value, CHANGE_CAUSE)
+        .filter(|_| revision.resource.kind == "ReplicaSet")
+    {
         template["metadata"]["annotations"][CHANGE_CAUSE] = cause.into();
     }
     template
@@ -73,12 +84,13 @@ pub fn annotated_template(revision: &Object) -> Value {
 /// Returns revision `number`, or the previous revision if `number` is 0.
 pub fn target<'a>(revisions: &'a Revisions, number: i64, workload: &Object) -> Result<&'a Object> {
     match (number, workload.resource.kind.as_str()) {
-        (0, "Deployment") => revisions
-            .values()
-            .nth_back(1)
-            .with_context(|| format!("no rollout history found for deployment {:?}", workload.name())),
+        (0, "Deployment") => revisions.values().nth_back(1).with_context(|| {
+            format!("no rollout history found for deployment {:?}", workload.name())
+        }),
         (0, _) => revisions.values().nth_back(1).context("no last revision to roll back to"),
-        _ => revisions.get(&number).with_context(|| format!("unable to find specified revision {number} in history")),
+        _ => revisions
+            .get(&number)
+            .with_context(|| format!("unable to find specified revision {number} in history")),
     }
 }
 
@@ -91,16 +103,26 @@ pub fn rollback_patch(workload: &Value, revision: &Object) -> Option<Patch> {
     if template == workload["spec"]["template"] {
         return None;
     }
-    let mut operations = vec![json!({"op": "replace", "path": "/spec/template", "value": template})];
+    let mut operations =
+        vec![json!({"op": "replace", "path": "/spec/template", "value": template})];
     if workload["kind"] == "Deployment" {
         let annotations = |object: &Value, are_own: bool| -> Map<String, Value> {
-            let mut annotations = object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
-            // The Deployment controller's `kontiki.io/` settings and ReplicaSet markers are not part of a revision either.
-            annotations.retain(|key, _| (OWN_ANNOTATIONS.contains(&key.as_str()) || key.starts_with("kontiki.io/")) == are_own);
+            let mut annotations =
+                object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
+            // The Deployment controller's `kontiki.io/` settings and ReplicaSet markers are not
+            // part of a revision either.
+            annotations.retain(|key, _| {
+                (OWN_ANNOTATIONS.contains(&key.as_str()) || key.starts_with("kontiki.io/"))
+                    == are_own
+            });
             annotations
         };
-        let annotations: Map<_, _> = annotations(workload, true).into_iter().chain(annotations(&revision.value, false)).collect();
-        operations.push(json!({"op": "add", "path": "/metadata/annotations", "value": annotations}));
+        let annotations: Map<_, _> = annotations(workload, true)
+            .into_iter()
+            .chain(annotations(&revision.value, false))
+            .collect();
+        operations
+            .push(json!({"op": "add", "path": "/metadata/annotations", "value": annotations}));
     }
     Some(Patch { type_: PatchType::JsonPatch, body: operations.into() })
 }

@@ -1,4 +1,5 @@
-//! `kontiki rollout`: the status, history, undo and restart of Deployments, StatefulSets and DaemonSets.
+//! `kontiki rollout`: the status, history, undo and restart of Deployments, StatefulSets and
+//! DaemonSets.
 
 mod history;
 mod status;
@@ -39,7 +40,14 @@ pub enum Command {
         #[command(flatten)]
         selection: Selection,
         /// Wait for the end of the rollout instead of printing its current state
-        #[arg(short, long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+        #[arg(
+            short,
+            long,
+            value_name = "BOOL",
+            action = ArgAction::Set,
+            num_args = 0..=1,
+            require_equals = true
+        )]
         #[arg(default_value = "true", default_missing_value = "true", hide_possible_values = true)]
         watch: bool,
         /// Fail if the Deployment has another revision; 0 follows the latest
@@ -94,7 +102,8 @@ impl Command {
             Self::Undo { selection, output, dry_run, .. } => (selection, output, dry_run.mode),
         };
         let mut reporter = Reporter::new(flags, dry_run)?;
-        let (objects, mut errors) = selection.objects(session, &Scope { all: true, ..Scope::default() }).await?;
+        let (objects, mut errors) =
+            selection.objects(session, &Scope { all: true, ..Scope::default() }).await?;
         if objects.is_empty() && errors.is_empty() {
             output::note(format_args!("No resources found in {} namespace.", session.namespace));
         }
@@ -104,13 +113,28 @@ impl Command {
         Ok(reporter.finish(errors))
     }
 
-    async fn run_one(&self, session: &Session, object: &Object, reporter: &mut Reporter) -> Result<()> {
-        let has_rollouts = ["Deployment", "StatefulSet", "DaemonSet"].iter().any(|kind| object.resource.is("apps", kind));
-        ensure!(has_rollouts, "{} has no rollouts: only Deployments, StatefulSets and DaemonSets do", object.reference());
+    async fn run_one(
+        &self,
+        session: &Session,
+        object: &Object,
+        reporter: &mut Reporter,
+    ) -> Result<()> {
+        let has_rollouts = ["Deployment", "StatefulSet", "DaemonSet"]
+            .iter()
+            .any(|kind| object.resource.is("apps", kind));
+        ensure!(
+            has_rollouts,
+            "{} has no rollouts: only Deployments, StatefulSets and DaemonSets do",
+            object.reference()
+        );
         match self {
             Self::Status { watch, revision, timeout, .. } => {
                 let timeout = if timeout.is_zero() { Duration::MAX } else { *timeout };
-                let followed = tokio::time::timeout(timeout, follow(session, object, *watch, (*revision).into())).await;
+                let followed = tokio::time::timeout(
+                    timeout,
+                    follow(session, object, *watch, (*revision).into()),
+                )
+                .await;
                 followed.ok().context("timed out waiting for the condition")?
             }
             Self::History { revision, output, .. } => {
@@ -120,7 +144,9 @@ impl Command {
                     ensure!(!revisions.is_empty(), "unable to find the specified revision");
                 }
                 match revisions.values().next().filter(|_| *revision > 0) {
-                    _ if output.output.is_some() => revisions.values().for_each(|found| reporter.report(found, "")),
+                    _ if output.output.is_some() => {
+                        revisions.values().for_each(|found| reporter.report(found, ""))
+                    }
                     Some(found) => {
                         let template = describe::pod_template(&history::annotated_template(found));
                         reporter.report(object, &format!("with revision #{revision}\n{template}"));
@@ -129,7 +155,9 @@ impl Command {
                 }
                 Ok(())
             }
-            Self::Undo { to_revision, dry_run, .. } => undo(session, object, (*to_revision).into(), dry_run.mode, reporter).await,
+            Self::Undo { to_revision, dry_run, .. } => {
+                undo(session, object, (*to_revision).into(), dry_run.mode, reporter).await
+            }
             Self::Restart { field_manager, .. } => {
                 reporter.report(&restart(session, object, field_manager).await?, "restarted");
                 Ok(())
@@ -141,43 +169,84 @@ impl Command {
 async fn follow(session: &Session, workload: &Object, watch: bool, revision: i64) -> Result<()> {
     let mut last = String::new();
     let check = |live: Option<Value>| {
-        let (line, is_done) = status::describe(&live.context("object has been deleted")?, revision)?;
+        let (line, is_done) =
+            status::describe(&live.context("object has been deleted")?, revision)?;
         if line != last {
             // A closed output pipe must not turn a failed rollout into a success.
-            output::line(&line).or_else(|failure| if output::is_closed(&failure) { Ok(()) } else { Err(failure) })?;
+            output::line(&line).or_else(|failure| {
+                if output::is_closed(&failure) { Ok(()) } else { Err(failure) }
+            })?;
             last = line;
         }
         Ok((is_done || !watch).then_some(()))
     };
-    super::delays::reporting(session, workload, Box::pin(requests::watch_until(session, workload, check))).await
+    super::delays::reporting(
+        session,
+        workload,
+        Box::pin(requests::watch_until(session, workload, check)),
+    )
+    .await
 }
 
-async fn undo(session: &Session, workload: &Object, to_revision: i64, dry_run: DryRun, reporter: &mut Reporter) -> Result<()> {
+async fn undo(
+    session: &Session,
+    workload: &Object,
+    to_revision: i64,
+    dry_run: DryRun,
+    reporter: &mut Reporter,
+) -> Result<()> {
     let revisions = history::read(session, workload).await?;
     let target = history::target(&revisions, to_revision, workload)?;
     if dry_run == DryRun::Client {
-        reporter.report(workload, &format!("will roll back to {}", describe::pod_template(&history::template(target))));
+        reporter.report(
+            workload,
+            &format!("will roll back to {}", describe::pod_template(&history::template(target))),
+        );
         return Ok(());
     }
-    ensure!(workload.value["spec"]["paused"] != true, "you cannot rollback a paused deployment; resume it first and try again");
+    ensure!(
+        workload.value["spec"]["paused"] != true,
+        "you cannot rollback a paused deployment; resume it first and try again"
+    );
     match history::rollback_patch(&workload.value, target) {
         Some(patch) => {
-            let response = requests::patch(session, workload, "", &patch, dry_run.options(FIELD_MANAGER)).await;
+            let response =
+                requests::patch(session, workload, "", &patch, dry_run.options(FIELD_MANAGER))
+                    .await;
             reporter.report(&requests::decode(workload, &response?)?, "rolled back");
         }
-        None => reporter.report(workload, &format!("skipped rollback (current template already matches revision {to_revision})")),
+        None => reporter.report(
+            workload,
+            &format!("skipped rollback (current template already matches revision {to_revision})"),
+        ),
     }
     Ok(())
 }
 
 async fn restart(session: &Session, workload: &Object, field_manager: &str) -> Result<Object> {
-    ensure!(workload.value["spec"]["paused"] != true, "can't restart paused {}; resume it first", workload.reference());
+    ensure!(
+        workload.value["spec"]["paused"] != true,
+        "can't restart paused {}; resume it first",
+        workload.reference()
+    );
     let now = Zoned::now();
-    let last = text(&workload.value["spec"]["template"]["metadata"]["annotations"][RESTARTED_AT], "");
-    // Use sub-second precision if the last restart was in the same second, so that the annotation still changes.
-    let is_recent = last.parse::<jiff::Timestamp>().is_ok_and(|last| last.as_second() == now.timestamp().as_second());
-    let time = if is_recent { now.timestamp().to_string() } else { now.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string() };
+    let last =
+        text(&workload.value["spec"]["template"]["metadata"]["annotations"][RESTARTED_AT], "");
+    // Use sub-second precision if the last restart was in the same second, so that the annotation
+    // still changes.
+    let is_recent = last
+        .parse::<jiff::Timestamp>()
+        .is_ok_and(|last| last.as_second() == now.timestamp().as_second());
+    let time = if is_recent {
+        now.timestamp().to_string()
+    } else {
+        now.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
+    };
     let body = json!({"spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: time}}}}});
     let patch = Patch { type_: PatchType::MergePatch, body };
-    requests::decode(workload, &requests::patch(session, workload, "", &patch, DryRun::None.options(field_manager)).await?)
+    requests::decode(
+        workload,
+        &requests::patch(session, workload, "", &patch, DryRun::None.options(field_manager))
+            .await?,
+    )
 }

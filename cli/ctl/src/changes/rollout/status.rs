@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use crate::changes::readiness::{self, count, is_observed};
 
-/// Returns the status message and whether the rollout is complete. A nonzero `revision` must match the Deployment's revision.
+/// Returns the status message and whether the rollout is complete. A nonzero `revision` must match
+/// the Deployment's revision.
 pub fn describe(workload: &Value, revision: i64) -> Result<(String, bool)> {
     let kind = text(workload, "/kind");
     if kind == "Deployment" {
@@ -31,7 +32,10 @@ fn deployment(deployment: &Value, revision: i64) -> Result<(String, bool)> {
         revision == 0 || revision == running,
         "desired revision ({revision}) is different from the running revision ({running})"
     );
-    ensure!(!readiness::exceeded_deadline(deployment), "deployment {name:?} exceeded its progress deadline");
+    ensure!(
+        !readiness::exceeded_deadline(deployment),
+        "deployment {name:?} exceeded its progress deadline"
+    );
     let [desired, all, updated, available] =
         ["spec.replicas", "status.replicas", "status.updatedReplicas", "status.availableReplicas"]
             .map(|path| count(deployment, path));
@@ -49,8 +53,12 @@ fn deployment(deployment: &Value, revision: i64) -> Result<(String, bool)> {
 
 fn daemon_set(set: &Value) -> (String, bool) {
     let name = meta::name(set);
-    let [desired, updated, available] =
-        ["status.desiredNumberScheduled", "status.updatedNumberScheduled", "status.numberAvailable"].map(|path| count(set, path));
+    let [desired, updated, available] = [
+        "status.desiredNumberScheduled",
+        "status.updatedNumberScheduled",
+        "status.numberAvailable",
+    ]
+    .map(|path| count(set, path));
     let state = if !is_observed(set) {
         return ("Waiting for daemon set spec update to be observed...".to_owned(), false);
     } else if updated < desired {
@@ -64,9 +72,13 @@ fn daemon_set(set: &Value) -> (String, bool) {
 }
 
 fn stateful_set(set: &Value) -> (String, bool) {
-    let [desired, ready, updated, current] =
-        ["spec.replicas", "status.readyReplicas", "status.updatedReplicas", "status.currentReplicas"]
-            .map(|path| count(set, path));
+    let [desired, ready, updated, current] = [
+        "spec.replicas",
+        "status.readyReplicas",
+        "status.updatedReplicas",
+        "status.currentReplicas",
+    ]
+    .map(|path| count(set, path));
     let required = desired - count(set, "spec.updateStrategy.rollingUpdate.partition");
     let is_partitioned = field(set, "spec.updateStrategy.rollingUpdate").is_object();
     let revision = text(set, "/status/updateRevision");
@@ -75,12 +87,27 @@ fn stateful_set(set: &Value) -> (String, bool) {
     } else if ready < desired {
         (format!("Waiting for {} pods to be ready...", desired - ready), false)
     } else if is_partitioned && updated < required {
-        (format!("Waiting for partitioned roll out to finish: {updated} out of {required} new pods have been updated..."), false)
+        (
+            format!(
+                "Waiting for partitioned roll out to finish: {updated} out of {required} new pods \
+                 have been updated..."
+            ),
+            false,
+        )
     } else if is_partitioned {
         (format!("partitioned roll out complete: {updated} new pods have been updated..."), true)
     } else if revision != text(set, "/status/currentRevision") {
-        (format!("waiting for statefulset rolling update to complete {updated} pods at revision {revision}..."), false)
+        (
+            format!(
+                "waiting for statefulset rolling update to complete {updated} pods at revision \
+                 {revision}..."
+            ),
+            false,
+        )
     } else {
-        (format!("statefulset rolling update complete {current} pods at revision {revision}..."), true)
+        (
+            format!("statefulset rolling update complete {current} pods at revision {revision}..."),
+            true,
+        )
     }
 }

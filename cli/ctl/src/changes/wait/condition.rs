@@ -46,7 +46,8 @@ impl Condition {
                 ensure!(!path.is_empty(), "jsonpath expression cannot be empty");
                 ensure!(
                     value.as_deref() != Some(""),
-                    "jsonpath wait has to have a value after equal sign, like --for=jsonpath='{{.status.readyReplicas}}'=3"
+                    "jsonpath wait has to have a value after equal sign, like \
+                     --for=jsonpath='{{.status.readyReplicas}}'=3"
                 );
                 Ok(Self::Field { path: Template::parse_relaxed(path)?, value })
             }
@@ -61,9 +62,13 @@ impl Condition {
             Self::Delete => Ok(false),
             Self::Status { type_, status } => {
                 let conditions = items(&object["status"]["conditions"]);
-                let found = conditions.iter().find(|condition| text(&condition["type"]).eq_ignore_ascii_case(type_));
+                let found = conditions
+                    .iter()
+                    .find(|condition| text(&condition["type"]).eq_ignore_ascii_case(type_));
                 Ok(found.is_some_and(|found| {
-                    let observed = found["observedGeneration"].as_i64().or(object["status"]["observedGeneration"].as_i64());
+                    let observed = found["observedGeneration"]
+                        .as_i64()
+                        .or(object["status"]["observedGeneration"].as_i64());
                     observed.is_none_or(|observed| observed >= meta::generation(object))
                         && text(&found["status"]).eq_ignore_ascii_case(status)
                 }))
@@ -103,9 +108,17 @@ mod tests {
 
     #[test]
     fn conditions_are_evaluated_like_kubectl() {
-        let conditions = json!([{"type": "Ready", "status": "True"}, {"type": "Old", "status": "True", "observedGeneration": 1}]);
-        let object = json!({"metadata": {"generation": 2}, "status": {"replicas": 3, "conditions": conditions}});
-        let check = |source: &str| Condition::parse(source).and_then(|condition| condition.is_met(&object)).ok();
+        let conditions = json!([
+            {"type": "Ready", "status": "True"},
+            {"type": "Old", "status": "True", "observedGeneration": 1},
+        ]);
+        let object = json!({
+            "metadata": {"generation": 2},
+            "status": {"replicas": 3, "conditions": conditions},
+        });
+        let check = |source: &str| {
+            Condition::parse(source).and_then(|condition| condition.is_met(&object)).ok()
+        };
         for (source, expected) in [
             ("condition=ready", Some(true)),
             ("condition=Ready=false", Some(false)),

@@ -15,7 +15,10 @@ use super::{
     report::Reporter,
     requests::{self, CONCURRENCY},
 };
-use crate::{dry_run::DryRun, duration, error, object::Object, printers::OutputFlags, session::Session, targets::Target};
+use crate::{
+    dry_run::DryRun, duration, error, object::Object, printers::OutputFlags, session::Session,
+    targets::Target,
+};
 
 /// The end of the help text.
 pub const EXAMPLES: &str = "Examples:
@@ -32,24 +35,36 @@ pub struct Arguments {
     selection: Selection,
     #[command(flatten)]
     scope: Scope,
-    /// create, delete, condition=TYPE[=STATUS] or jsonpath={PATH}[=VALUE]; if repeated, one after the other
+    /// create, delete, condition=TYPE[=STATUS] or jsonpath={PATH}[=VALUE]; if repeated, one after
+    /// the other
     #[arg(long = "for", value_name = "CONDITION", required = true)]
     conditions: Vec<String>,
     /// How long to wait for all objects; 0 checks once, and a negative duration means a week
-    #[arg(long, value_name = "DURATION", value_parser = parse_timeout, default_value = "30s", allow_hyphen_values = true)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        value_parser = parse_timeout,
+        default_value = "30s",
+        allow_hyphen_values = true
+    )]
     timeout: Duration,
     #[command(flatten)]
     output: OutputFlags,
 }
 
 fn parse_timeout(text: &str) -> Result<Duration, String> {
-    text.strip_prefix('-').map_or_else(|| duration::parse(text), |positive| duration::parse(positive).map(|_| WEEK))
+    text.strip_prefix('-')
+        .map_or_else(|| duration::parse(text), |positive| duration::parse(positive).map(|_| WEEK))
 }
 
 impl Arguments {
     /// Waits for all objects at once, and reports them in order.
     pub async fn run(self, session: &Session) -> Result<ExitCode> {
-        let conditions = self.conditions.iter().map(|text| Condition::parse(text)).collect::<Result<Vec<_>>>()?;
+        let conditions = self
+            .conditions
+            .iter()
+            .map(|text| Condition::parse(text))
+            .collect::<Result<Vec<_>>>()?;
         let mut reporter = Reporter::new(&self.output, DryRun::None)?;
         let deadline = Instant::now() + self.timeout;
         let (targets, mut errors) = self.selection.targets(session, &self.scope).await?;
@@ -83,29 +98,46 @@ async fn wait_for_creation(session: &Session, target: &Target, deadline: Instant
             Ok(objects) if !objects.is_empty() => return Ok(()),
             Err(error) if !error::is_not_found(&error) => return Err(error),
             _ if Instant::now() >= deadline => bail!("timed out waiting for the condition"),
-            _ => tokio::time::sleep_until(deadline.min(Instant::now() + CREATE_POLL_INTERVAL)).await,
+            _ => {
+                tokio::time::sleep_until(deadline.min(Instant::now() + CREATE_POLL_INTERVAL)).await
+            }
         }
     }
 }
 
 /// Returns the object in the state that met the last condition.
-async fn wait(session: &Session, mut object: Object, conditions: &[Condition], deadline: Instant) -> Result<Object> {
+async fn wait(
+    session: &Session,
+    mut object: Object,
+    conditions: &[Condition],
+    deadline: Instant,
+) -> Result<Object> {
     for condition in conditions {
         if condition.is_met(&object.value)? {
             continue;
         }
         let watch = async {
             if matches!(condition, Condition::Delete) {
-                return requests::wait_until_gone(session, &object).await.map(|()| object.value.clone());
+                return requests::wait_until_gone(session, &object)
+                    .await
+                    .map(|()| object.value.clone());
             }
             // Keep waiting after a deletion: the object may be recreated, like a StatefulSet's pod.
             let check = |live: Option<Value>| match live {
                 Some(live) => Ok(condition.is_met(&live)?.then_some(live)),
                 None => Ok(None),
             };
-            super::delays::reporting(session, &object, Box::pin(requests::watch_until(session, &object, check))).await
+            super::delays::reporting(
+                session,
+                &object,
+                Box::pin(requests::watch_until(session, &object, check)),
+            )
+            .await
         };
-        let met = timeout_at(deadline, watch).await.ok().with_context(|| requests::timed_out(&object))??;
+        let met = timeout_at(deadline, watch)
+            .await
+            .ok()
+            .with_context(|| requests::timed_out(&object))??;
         object.value = met;
     }
     Ok(object)

@@ -1,8 +1,8 @@
 //! Packs and unpacks the tar archives of `cp`.
 //!
-//! Invariants: an archive from a container creates no link and nothing outside the destination, and changes a file only once its
-//! contents have arrived in full. As with kubectl, existing directories keep their owner and mode, and an existing local file
-//! changes only in its contents.
+//! Invariants: an archive from a container creates no link and nothing outside the destination, and
+//! changes a file only once its contents have arrived in full. As with kubectl, existing
+//! directories keep their owner and mode, and an existing local file changes only in its contents.
 
 use std::{
     fs::{self, DirBuilder, DirEntry, File, Metadata, Permissions},
@@ -36,19 +36,25 @@ fn append(builder: &mut Builder<impl Write>, source: &Path, name: &Path) -> io::
         return builder.append_data(&mut special_header(source, &metadata)?, name, io::empty());
     }
     let mut entries = fs::read_dir(source)?.collect::<io::Result<Vec<_>>>()?;
-    // `tar` applies a directory's entry to an existing directory: it sets the owner and mode, and replaces a symlink. It creates
-    // the parents of a file by itself, so only an empty directory needs an entry. The destination, `.`, always exists.
+    // `tar` applies a directory's entry to an existing directory: it sets the owner and mode, and
+    // replaces a symlink. It creates the parents of a file by itself, so only an empty directory
+    // needs an entry. The destination, `.`, always exists.
     if entries.is_empty() && name != Path::new(".") {
         return builder.append_dir(name, source);
     }
     entries.sort_by_key(DirEntry::file_name);
-    entries.iter().try_for_each(|entry| append(builder, &entry.path(), &name.join(entry.file_name())))
+    entries
+        .iter()
+        .try_for_each(|entry| append(builder, &entry.path(), &name.join(entry.file_name())))
 }
 
 /// The header of a FIFO or a device. `append_path_with_name` would ignore the name of such a file.
 fn special_header(source: &Path, metadata: &Metadata) -> io::Result<Header> {
     if metadata.file_type().is_socket() {
-        return Err(io::Error::other(format!("{} is a socket, which cannot be copied", source.display())));
+        return Err(io::Error::other(format!(
+            "{} is a socket, which cannot be copied",
+            source.display()
+        )));
     }
     let mut header = Header::new_gnu();
     header.set_metadata(metadata);
@@ -57,7 +63,8 @@ fn special_header(source: &Path, metadata: &Metadata) -> io::Result<Header> {
     Ok(header)
 }
 
-/// Extracts the file or directory `name` as `destination`, and returns the number of extracted entries.
+/// Extracts the file or directory `name` as `destination`, and returns the number of extracted
+/// entries.
 pub fn unpack(input: impl Read, name: &str, destination: &Path) -> Result<usize> {
     let mut archive = Archive::new(input);
     let mut extracted = 0;
@@ -74,12 +81,19 @@ pub fn unpack(input: impl Read, name: &str, destination: &Path) -> Result<usize>
             EntryType::Directory => create_directory(&path),
             EntryType::Regular => write(&mut entry, size, &path, mode),
             EntryType::Link => {
-                let mut original = File::open(locate(&entry.link_name()?.unwrap_or_default(), name, destination)?)?;
+                let mut original = File::open(locate(
+                    &entry.link_name()?.unwrap_or_default(),
+                    name,
+                    destination,
+                )?)?;
                 let size = original.metadata()?.len();
                 write(&mut original, size, &path, mode)
             }
             _ => {
-                output::note(format_args!("warning: skipping {}: it is a symlink or a special file", path.display()));
+                output::note(format_args!(
+                    "warning: skipping {}: it is a symlink or a special file",
+                    path.display()
+                ));
                 continue;
             }
         };
@@ -96,11 +110,19 @@ fn locate(entry: &Path, name: &str, destination: &Path) -> Result<PathBuf> {
     let mut parts = entry.components().filter(|part| *part != Component::CurDir);
     let is_requested = name == "." || parts.next().is_some_and(|first| first.as_os_str() == name);
     let is_inside = parts.clone().all(|part| matches!(part, Component::Normal(_)));
-    ensure!(is_requested && is_inside, "the container sent {}, which is outside the source", entry.display());
+    ensure!(
+        is_requested && is_inside,
+        "the container sent {}, which is outside the source",
+        entry.display()
+    );
     let mut path = destination.to_owned();
     for part in parts {
         path.push(part);
-        ensure!(!path.is_symlink(), "{} is a symlink, which may lead out of the destination", path.display());
+        ensure!(
+            !path.is_symlink(),
+            "{} is a symlink, which may lead out of the destination",
+            path.display()
+        );
     }
     Ok(path)
 }
@@ -121,14 +143,16 @@ fn write(content: &mut impl Read, size: u64, path: &Path, mode: u32) -> io::Resu
     }
     let directory = parent(path);
     create_directory(directory)?;
-    let mut file = tempfile::Builder::new().permissions(Permissions::from_mode(mode & 0o777)).tempfile_in(directory)?;
+    let mut file = tempfile::Builder::new()
+        .permissions(Permissions::from_mode(mode & 0o777))
+        .tempfile_in(directory)?;
     copy_all(content, size, &mut file)?;
     file.persist(path)?;
     Ok(())
 }
 
-/// Replaces a file's contents in place. A rename would lose its owner, mode, extended attributes and hard links, and would
-/// replace a write-protected file.
+/// Replaces a file's contents in place. A rename would lose its owner, mode, extended attributes
+/// and hard links, and would replace a write-protected file.
 fn overwrite(content: &mut impl Read, size: u64, path: &Path) -> io::Result<()> {
     let mut file = File::options().write(true).open(path)?;
     // A writable file may be in a directory that is not writable.
@@ -145,7 +169,11 @@ fn parent(path: &Path) -> &Path {
 
 /// Fails if `content` ends before `size` bytes.
 fn copy_all(content: &mut impl Read, size: u64, output: &mut impl Write) -> io::Result<()> {
-    if io::copy(content, output)? == size { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    if io::copy(content, output)? == size {
+        Ok(())
+    } else {
+        Err(io::ErrorKind::UnexpectedEof.into())
+    }
 }
 
 #[cfg(test)]
@@ -156,8 +184,13 @@ mod tests {
     fn entries_outside_the_destination_are_rejected() {
         let directory = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("elsewhere", directory.path().join("link")).unwrap();
-        assert_eq!(locate(Path::new("./a/b"), "a", directory.path()).unwrap(), directory.path().join("b"));
-        for (entry, name) in [("a/../b", "a"), ("ab", "a"), ("/a", "a"), ("/a", "."), ("..", "."), ("a/link/b", "a")] {
+        assert_eq!(
+            locate(Path::new("./a/b"), "a", directory.path()).unwrap(),
+            directory.path().join("b")
+        );
+        for (entry, name) in
+            [("a/../b", "a"), ("ab", "a"), ("/a", "a"), ("/a", "."), ("..", "."), ("a/link/b", "a")]
+        {
             assert!(locate(Path::new(entry), name, directory.path()).is_err(), "{entry}");
         }
     }
@@ -180,7 +213,11 @@ mod tests {
         nix::unistd::mkfifo(&site.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
         let names = |source: &Path, name: &str| -> Vec<PathBuf> {
             let mut archive = Archive::new(io::Cursor::new(packed(source, name)));
-            archive.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().into_owned()).collect()
+            archive
+                .entries()
+                .unwrap()
+                .map(|entry| entry.unwrap().path().unwrap().into_owned())
+                .collect()
         };
         let expected = ["empty", "full/page", "link", "pipe"];
         assert_eq!(names(site, "."), expected.map(PathBuf::from));
@@ -191,7 +228,8 @@ mod tests {
     #[test]
     fn existing_file_keeps_its_inode_and_mode() {
         let directory = tempfile::tempdir().unwrap();
-        let [source, path, link] = ["source", "file", "link"].map(|name| directory.path().join(name));
+        let [source, path, link] =
+            ["source", "file", "link"].map(|name| directory.path().join(name));
         fs::write(&source, "new").unwrap();
         fs::write(&path, "longer old contents").unwrap();
         // Any usual umask would clear a bit of this mode.

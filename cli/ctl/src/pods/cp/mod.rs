@@ -41,15 +41,22 @@ impl Arguments {
         let (from, source) = split_pod(&self.source);
         let (to, destination) = split_pod(&self.destination);
         ensure!(!source.is_empty() && !destination.is_empty(), "filepath can not be empty");
-        let pod = from.xor(to).context("one of src or dest must be a local path, and the other POD:PATH")?;
+        let pod = from
+            .xor(to)
+            .context("one of src or dest must be a local path, and the other POD:PATH")?;
         let (namespace, pod) = pod.split_once('/').unwrap_or((session.namespace.as_str(), pod));
         ensure!(!session.blank_namespace, "--namespace is blank");
         ensure!(!pod.is_empty(), "resource name may not be empty");
         let found = session.get(&ResourceType::builtin(&PODS), namespace, pod).await?;
         let (container, notes) = select::container(&found.value, self.container.as_deref())?;
         notes.into_iter().for_each(output::note);
-        let start =
-            ExecStart { namespace: namespace.into(), pod: pod.into(), container, stdin: to.is_some(), ..Default::default() };
+        let start = ExecStart {
+            namespace: namespace.into(),
+            pod: pod.into(),
+            container,
+            stdin: to.is_some(),
+            ..Default::default()
+        };
         let container = Container { session, start };
         match to {
             Some(_) => container.upload(source, destination, self.no_preserve).await,
@@ -66,7 +73,8 @@ fn split_pod(argument: &str) -> (Option<&str>, &str) {
         .map_or((None, argument), |(pod, path)| (Some(pod), path))
 }
 
-/// Splits a path into a directory and a name in it, which is `.` for a path such as `/` or `data/.`.
+/// Splits a path into a directory and a name in it, which is `.` for a path such as `/` or
+/// `data/.`.
 fn split_name(path: &str) -> (&str, &str) {
     let trimmed = path.trim_end_matches('/');
     match trimmed.rsplit_once('/').unwrap_or((".", trimmed)) {
@@ -85,7 +93,11 @@ impl Container<'_> {
     async fn upload(&self, source: &str, destination: &str, no_preserve: bool) -> Result<()> {
         let path = std::fs::canonicalize(source).with_context(|| format!("read {source}"))?;
         let is_directory = destination.ends_with('/') || self.is_directory(destination).await?;
-        let (directory, name) = if is_directory { (destination, split_name(source).1) } else { split_name(destination) };
+        let (directory, name) = if is_directory {
+            (destination, split_name(source).1)
+        } else {
+            split_name(destination)
+        };
         let mut command = vec!["tar", "-xmf", "-", "-C", directory];
         if no_preserve {
             command.extend(["--no-same-permissions", "--no-same-owner"]);
@@ -93,9 +105,12 @@ impl Container<'_> {
         let (reader, writer) = io::pipe()?;
         let name = name.to_owned();
         let packing = spawn_blocking(move || archive::pack(&path, &name, writer));
-        let result = self.execute(&command, pipe::Receiver::from_owned_fd(reader.into())?, None).await;
+        let result =
+            self.execute(&command, pipe::Receiver::from_owned_fd(reader.into())?, None).await;
         match packing.await? {
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).with_context(|| format!("read {source}")),
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                Err(error).with_context(|| format!("read {source}"))
+            }
             _ => check_tar(result),
         }
     }
@@ -111,7 +126,9 @@ impl Container<'_> {
         let (reader, writer) = io::pipe()?;
         let unpacking = spawn_blocking(move || archive::unpack(reader, &name, &destination));
         let writer = pipe::Sender::from_owned_fd(writer.into())?;
-        let result = self.execute(&["tar", "-cf", "-", "-C", directory, &member], empty(), Some(writer)).await;
+        let result = self
+            .execute(&["tar", "-cf", "-", "-C", directory, &member], empty(), Some(writer))
+            .await;
         let extracted = unpacking.await??;
         check_tar(result)?;
         ensure!(extracted > 0, "nothing was copied");
@@ -119,17 +136,30 @@ impl Container<'_> {
     }
 
     /// Runs a command and returns its exit code.
-    async fn execute(&self, command: &[&str], stdin: impl AsyncRead + Unpin, mut stdout: Option<pipe::Sender>) -> Result<i32> {
-        let start = ExecStart { command: command.iter().map(|&word| word.to_owned()).collect(), ..self.start.clone() };
+    async fn execute(
+        &self,
+        command: &[&str],
+        stdin: impl AsyncRead + Unpin,
+        mut stdout: Option<pipe::Sender>,
+    ) -> Result<i32> {
+        let start = ExecStart {
+            command: command.iter().map(|&word| word.to_owned()).collect(),
+            ..self.start.clone()
+        };
         let (sender, receiver) = mpsc::channel(exec::QUEUE);
-        let mut responses = Box::pin(self.session.client.exec(start, ReceiverStream::new(receiver))).await?;
+        let mut responses =
+            Box::pin(self.session.client.exec(start, ReceiverStream::new(receiver))).await?;
         let receive = async {
             let mut stderr = Sink::stderr();
             while let Some(response) = responses.try_next().await? {
                 match (response.message, &mut stdout) {
-                    (Some(Message::Stdout(chunk)), Some(stdout)) => stdout.write_all(&chunk).await?,
+                    (Some(Message::Stdout(chunk)), Some(stdout)) => {
+                        stdout.write_all(&chunk).await?
+                    }
                     (Some(Message::Stderr(chunk)), _) => stderr.write(chunk).await?,
-                    (Some(Message::ExitCode(code)), _) => return stderr.finish().await.map(|()| code),
+                    (Some(Message::ExitCode(code)), _) => {
+                        return stderr.finish().await.map(|()| code);
+                    }
                     _ => {}
                 }
             }
@@ -142,13 +172,20 @@ impl Container<'_> {
     }
 }
 
-/// Interprets the result of `test -d`. In an image without `test`, only a trailing slash marks a directory.
+/// Interprets the result of `test -d`. In an image without `test`, only a trailing slash marks a
+/// directory.
 fn directory_test(result: Result<i32>) -> Result<bool> {
     match result {
         Ok(0) => Ok(true),
         Ok(1 | 126 | 127) => Ok(false),
         Ok(code) => bail!("`test -d` in the container exited with code {code}"),
-        Err(error) if ["executable file", "not found"].iter().all(|part| format!("{error:#}").contains(part)) => Ok(false),
+        Err(error)
+            if ["executable file", "not found"]
+                .iter()
+                .all(|part| format!("{error:#}").contains(part)) =>
+        {
+            Ok(false)
+        }
         Err(error) => Err(error),
     }
 }
@@ -168,6 +205,9 @@ mod tests {
         let failed = |message: &'static str| directory_test(Err(anyhow::anyhow!(message))).ok();
         assert_eq!(failed("exec: \"test\": executable file not found in $PATH"), Some(false));
         assert_eq!(failed("the connection ended before the command did"), None);
-        assert_eq!([0, 1, 137].map(|code| directory_test(Ok(code)).ok()), [Some(true), Some(false), None]);
+        assert_eq!(
+            [0, 1, 137].map(|code| directory_test(Ok(code)).ok()),
+            [Some(true), Some(false), None]
+        );
     }
 }

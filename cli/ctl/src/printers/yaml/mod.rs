@@ -1,4 +1,5 @@
-//! YAML as kubectl prints it: natural key order, unindented sequences, and scalars that are folded after 80 columns.
+//! YAML as kubectl prints it: natural key order, unindented sequences, and scalars that are folded
+//! after 80 columns.
 
 mod style;
 
@@ -66,7 +67,9 @@ impl Emitter {
             Value::String(text) => self.string(text, indent.max(2), WIDTH),
             Value::Number(number) => match number.as_f64() {
                 // kubectl converts through JSON, where a whole number has no fraction.
-                Some(float) if number.is_f64() && float.fract() == 0.0 && float.abs() < 9e18 => self.push(&float.to_string()),
+                Some(float) if number.is_f64() && float.fract() == 0.0 && float.abs() < 9e18 => {
+                    self.push(&float.to_string())
+                }
                 _ => self.push(&json::display_number(number)),
             },
             other => self.push(&other.to_string()),
@@ -113,13 +116,17 @@ impl Emitter {
         }
     }
 
-    /// Replaces a single inner space after `width` with a line break, which a parser reads as a space.
+    /// Replaces a single inner space after `width` with a line break, which a parser reads as a
+    /// space.
     fn folded(&mut self, text: &str, indent: usize, width: usize) {
         for (index, character) in text.char_indices() {
             let is_single = || {
                 let before = &text[..index];
                 let after = &text[index + 1..];
-                !(before.is_empty() || after.is_empty() || before.ends_with(' ') || after.starts_with(' '))
+                !(before.is_empty()
+                    || after.is_empty()
+                    || before.ends_with(' ')
+                    || after.starts_with(' '))
             };
             if character == ' ' && self.column > width && is_single() {
                 self.start_line(indent);
@@ -133,7 +140,8 @@ impl Emitter {
         self.push("\"");
         for (index, character) in text.char_indices() {
             let is_inner = index > 0 && index + 1 < text.len();
-            if character == ' ' && self.column > width && is_inner && !text[..index].ends_with(' ') {
+            if character == ' ' && self.column > width && is_inner && !text[..index].ends_with(' ')
+            {
                 self.start_line(indent);
                 if text[index + 1..].starts_with(' ') {
                     self.push("\\");
@@ -166,7 +174,8 @@ impl Emitter {
 
 /// Natural order: numbers compare by value, and letters come after all other characters.
 fn compare_keys(left: &str, right: &str) -> Ordering {
-    let difference = left.char_indices().zip(right.chars()).find(|((_, left), right)| left != right);
+    let difference =
+        left.char_indices().zip(right.chars()).find(|((_, left), right)| left != right);
     let Some(((index, first), second)) = difference else { return left.len().cmp(&right.len()) };
     if first.is_alphabetic() || second.is_alphabetic() {
         return (first.is_alphabetic(), first).cmp(&(second.is_alphabetic(), second));
@@ -188,22 +197,52 @@ mod tests {
 
     #[test]
     fn collection_layout_matches_kubectl() {
-        let value = json!({"a10": [{"b": 1, "c": [[true, null]]}], "a9": {"x": {}, "z": []}, "B": 1.5, "_": "a\n\nb\n"});
+        let value = json!({
+            "a10": [{"b": 1, "c": [[true, null]]}],
+            "a9": {"x": {}, "z": []},
+            "B": 1.5,
+            "_": "a\n\nb\n",
+        });
         assert_eq!(
             to_string(&value),
-            "_: |\n  a\n\n  b\nB: 1.5\na9:\n  x: {}\n  z: []\na10:\n- b: 1\n  c:\n  - - true\n    - null\n"
+            "_: |\n  a\n\
+             \n  b\n\
+             B: 1.5\n\
+             a9:\n  x: {}\n  z: []\n\
+             a10:\n\
+             - b: 1\n  c:\n  - - true\n    - null\n"
         );
     }
 
     #[test]
     fn strings_survive_a_round_trip() {
         let long = "lorem ipsum  dolor ".repeat(12);
-        let samples =
-            ["", " a", "a ", "1", "on", "a: b", "it's", "'", "\n", " a\nb", "a\n\n", "a \nb", "\t", "\x1b", "😀", "a\u{2028}b"];
+        let samples = [
+            "",
+            " a",
+            "a ",
+            "1",
+            "on",
+            "a: b",
+            "it's",
+            "'",
+            "\n",
+            " a\nb",
+            "a\n\n",
+            "a \nb",
+            "\t",
+            "\x1b",
+            "😀",
+            "a\u{2028}b",
+        ];
         for sample in samples {
             for text in [sample.to_owned(), format!("{sample}{long}x"), format!("{long}{sample}")] {
                 let value = json!({"a": [text], text.clone(): {"b": text}});
-                assert_eq!(serde_norway::from_str::<Value>(&to_string(&value)).unwrap(), value, "{text:?}");
+                assert_eq!(
+                    serde_norway::from_str::<Value>(&to_string(&value)).unwrap(),
+                    value,
+                    "{text:?}"
+                );
             }
         }
     }

@@ -5,8 +5,9 @@ use std::sync::LazyLock;
 use regex::Regex;
 
 /// Plain scalars that are booleans, null or special floats.
-const KEYWORDS: &str = "y Y yes Yes YES n N no No NO true True TRUE false False FALSE on On ON off Off OFF ~ null Null NULL \
-    .nan .NaN .NAN .inf .Inf .INF +.inf +.Inf +.INF -.inf -.Inf -.INF";
+const KEYWORDS: &str = "y Y yes Yes YES n N no No NO true True TRUE false False FALSE on On ON \
+                        off Off OFF ~ null Null NULL .nan .NaN .NAN .inf .Inf .INF +.inf +.Inf \
+                        +.INF -.inf -.Inf -.INF";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Style {
@@ -17,10 +18,16 @@ pub enum Style {
 }
 
 pub fn select(text: &str) -> Style {
-    if text.contains(|character| character != '\n' && (!is_printable(character) || is_line_break(character))) {
+    if text.contains(|character| {
+        character != '\n' && (!is_printable(character) || is_line_break(character))
+    }) {
         Style::DoubleQuoted
     } else if text.contains('\n') {
-        if text.ends_with(' ') || text.contains(" \n") { Style::DoubleQuoted } else { Style::Literal }
+        if text.ends_with(' ') || text.contains(" \n") {
+            Style::DoubleQuoted
+        } else {
+            Style::Literal
+        }
     } else if resolves_to_another_type(text) {
         Style::DoubleQuoted
     } else if has_indicator(text) {
@@ -42,7 +49,9 @@ fn is_printable(character: char) -> bool {
 /// The escape sequence for `character` in a double-quoted scalar, if it needs one.
 pub fn escape(character: char) -> Option<String> {
     const NAMED: &str = "\0\x07\x08\t\n\x0b\x0c\r\x1b\"\\\u{85}\u{2028}\u{2029}";
-    if let Some((_, name)) = NAMED.chars().zip("0abtnvfre\"\\NLP".chars()).find(|(named, _)| *named == character) {
+    if let Some((_, name)) =
+        NAMED.chars().zip("0abtnvfre\"\\NLP".chars()).find(|(named, _)| *named == character)
+    {
         return Some(format!("\\{name}"));
     }
     match u32::from(character) {
@@ -69,21 +78,29 @@ fn resolves_to_another_type(text: &str) -> bool {
         let base_60 = r"[-+]?[0-9][0-9_]*(:[0-5]?[0-9])+(\.[0-9_]*)?";
         let date = "[0-9]{4}-(0?[1-9]|1[0-2])-(0?[1-9]|[12][0-9]|3[01])";
         let time = "([01]?[0-9]|2[0-3])(:[0-5]?[0-9]){2}([.,][0-9]+)?";
-        Regex::new(&format!("^({base_60}|{date}([Tt]{time}(Z|[-+][0-9]{{2}}:[0-9]{{2}})| +{time})?)$")).ok()
+        Regex::new(&format!(
+            "^({base_60}|{date}([Tt]{time}(Z|[-+][0-9]{{2}}:[0-9]{{2}})| +{time})?)$"
+        ))
+        .ok()
     });
     if text.is_empty() || (text.len() <= 5 && KEYWORDS.split(' ').any(|keyword| keyword == text)) {
         return true;
     }
     text.starts_with(|first: char| first.is_ascii_digit() || matches!(first, '+' | '-' | '.'))
-        && (is_number(text) || BASE_60_OR_TIMESTAMP.as_ref().is_none_or(|pattern| pattern.is_match(text)))
+        && (is_number(text)
+            || BASE_60_OR_TIMESTAMP.as_ref().is_none_or(|pattern| pattern.is_match(text)))
 }
 
 fn is_number(text: &str) -> bool {
     let text = text.replace('_', "").to_ascii_lowercase();
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(&text);
-    let has_radix =
-        |(prefix, radix)| unsigned.strip_prefix(prefix).is_some_and(|digits| u64::from_str_radix(digits, radix).is_ok());
-    [("0x", 16), ("0o", 8), ("0b", 2)].into_iter().any(has_radix) || text.parse::<f64>().is_ok_and(f64::is_finite)
+    let has_radix = |(prefix, radix)| {
+        unsigned
+            .strip_prefix(prefix)
+            .is_some_and(|digits| u64::from_str_radix(digits, radix).is_ok())
+    };
+    [("0x", 16), ("0o", 8), ("0b", 2)].into_iter().any(has_radix)
+        || text.parse::<f64>().is_ok_and(f64::is_finite)
 }
 
 #[cfg(test)]
@@ -93,9 +110,39 @@ mod tests {
     #[test]
     fn only_ambiguous_strings_are_quoted() {
         let styles: [(Style, &[&str]); 4] = [
-            (Style::Plain, &["a", "100m", "10.0.0.1", "--port=1", "a:b", "a#b", "25%", "1e999", "é", "10.0.0.1:80", "-inf"]),
+            (
+                Style::Plain,
+                &[
+                    "a",
+                    "100m",
+                    "10.0.0.1",
+                    "--port=1",
+                    "a:b",
+                    "a#b",
+                    "25%",
+                    "1e999",
+                    "é",
+                    "10.0.0.1:80",
+                    "-inf",
+                ],
+            ),
             (Style::SingleQuoted, &["*", "a: b", "a #b", "a:", " a", "- a", "---", "{}"]),
-            (Style::DoubleQuoted, &["", "y", "1", "0x1F", "1_000", "1e3", ".5", "1:30", "2026-01-02T03:04:05Z", "a\tb", "a \nb"]),
+            (
+                Style::DoubleQuoted,
+                &[
+                    "",
+                    "y",
+                    "1",
+                    "0x1F",
+                    "1_000",
+                    "1e3",
+                    ".5",
+                    "1:30",
+                    "2026-01-02T03:04:05Z",
+                    "a\tb",
+                    "a \nb",
+                ],
+            ),
             (Style::Literal, &["a\nb", " a\n"]),
         ];
         for (style, texts) in styles {

@@ -18,14 +18,21 @@ impl Reader<'_> {
         }
     }
 
-    /// Returns the ServiceAccount issuer's JWKS URI. Empty means the default path under the issuer URL.
+    /// Returns the ServiceAccount issuer's JWKS URI. Empty means the default path under the issuer
+    /// URL.
     pub(super) fn jwks_uri(&mut self) -> String {
         let uri = self.settings.text("service-account-jwks-uri");
         let address = self.external_address();
         if !uri.is_empty() && !uri.starts_with("https://") {
-            self.add_error(format!("--service-account-jwks-uri requires https scheme, parsed as: {uri}"));
+            self.add_error(format!(
+                "--service-account-jwks-uri requires https scheme, parsed as: {uri}"
+            ));
         }
-        if uri.is_empty() && !address.is_empty() { format!("https://{address}/openid/v1/jwks") } else { uri.to_owned() }
+        if uri.is_empty() && !address.is_empty() {
+            format!("https://{address}/openid/v1/jwks")
+        } else {
+            uri.to_owned()
+        }
     }
 
     /// Parses the origins allowed by CORS.
@@ -38,9 +45,13 @@ impl Reader<'_> {
     pub(super) fn transport_security(&mut self) -> Option<http::HeaderValue> {
         const FLAG: &str = "strict-transport-security-directives";
         let directives = self.settings.list(FLAG);
-        let is_known = |text: &String| text.starts_with("max-age=") || matches!(text.as_str(), "includeSubDomains" | "preload");
+        let is_known = |text: &String| {
+            text.starts_with("max-age=") || matches!(text.as_str(), "includeSubDomains" | "preload")
+        };
         if !directives.iter().all(is_known) {
-            self.add_error(format!("--{FLAG} invalid, allowed values: max-age=expireTime, includeSubDomains, preload"));
+            self.add_error(format!(
+                "--{FLAG} invalid, allowed values: max-age=expireTime, includeSubDomains, preload"
+            ));
         }
         if directives.is_empty() { None } else { self.value(directives.join("; ").parse(), FLAG) }
     }

@@ -6,34 +6,55 @@ use kontiki_apiserver::admission::Tolerated;
 use super::*;
 
 /// The flags that kubeadm passes to kube-apiserver.
-const KUBEADM: &str = "--advertise-address=10.0.0.1 --allow-privileged=true --authorization-mode=Node,RBAC \
-    --client-ca-file=/pki/ca.crt --enable-admission-plugins=NodeRestriction --enable-bootstrap-token-auth=true \
-    --etcd-cafile=/pki/etcd/ca.crt \
-    --etcd-certfile=/pki/apiserver-etcd-client.crt --etcd-keyfile=/pki/apiserver-etcd-client.key \
-    --etcd-servers=https://127.0.0.1:2379 --kubelet-client-certificate=/pki/apiserver-kubelet-client.crt \
-    --kubelet-client-key=/pki/apiserver-kubelet-client.key \
-    --kubelet-preferred-address-types=InternalIP,ExternalIP,Hostname --proxy-client-cert-file=/pki/front-proxy-client.crt \
-    --proxy-client-key-file=/pki/front-proxy-client.key --requestheader-allowed-names=front-proxy-client \
-    --requestheader-client-ca-file=/pki/front-proxy-ca.crt --requestheader-extra-headers-prefix=X-Remote-Extra- \
-    --requestheader-group-headers=X-Remote-Group --requestheader-username-headers=X-Remote-User --secure-port=6443 \
-    --service-account-issuer=https://kubernetes.default.svc.cluster.local --service-account-key-file=/pki/sa.pub \
-    --service-account-signing-key-file=/pki/sa.key --service-cluster-ip-range=10.96.0.0/12 \
-    --tls-cert-file=/pki/apiserver.crt --tls-private-key-file=/pki/apiserver.key";
+const KUBEADM: &str = "--advertise-address=10.0.0.1 --allow-privileged=true \
+                       --authorization-mode=Node,RBAC --client-ca-file=/pki/ca.crt \
+                       --enable-admission-plugins=NodeRestriction \
+                       --enable-bootstrap-token-auth=true --etcd-cafile=/pki/etcd/ca.crt \
+                       --etcd-certfile=/pki/apiserver-etcd-client.crt \
+                       --etcd-keyfile=/pki/apiserver-etcd-client.key \
+                       --etcd-servers=https://127.0.0.1:2379 \
+                       --kubelet-client-certificate=/pki/apiserver-kubelet-client.crt \
+                       --kubelet-client-key=/pki/apiserver-kubelet-client.key \
+                       --kubelet-preferred-address-types=InternalIP,ExternalIP,Hostname \
+                       --proxy-client-cert-file=/pki/front-proxy-client.crt \
+                       --proxy-client-key-file=/pki/front-proxy-client.key \
+                       --requestheader-allowed-names=front-proxy-client \
+                       --requestheader-client-ca-file=/pki/front-proxy-ca.crt \
+                       --requestheader-extra-headers-prefix=X-Remote-Extra- \
+                       --requestheader-group-headers=X-Remote-Group \
+                       --requestheader-username-headers=X-Remote-User --secure-port=6443 \
+                       --service-account-issuer=https://kubernetes.default.svc.cluster.local \
+                       --service-account-key-file=/pki/sa.pub \
+                       --service-account-signing-key-file=/pki/sa.key \
+                       --service-cluster-ip-range=10.96.0.0/12 --tls-cert-file=/pki/apiserver.crt \
+                       --tls-private-key-file=/pki/apiserver.key";
 
 fn read_with_kubeadm_flags(more: &[&str]) -> Result<ValidatedOptions, Vec<String>> {
-    let arguments: Vec<String> = KUBEADM.split_whitespace().chain(more.iter().copied()).map(str::to_owned).collect();
-    read(&Settings::new(&crate::commands::apiserver::flags::TABLE, &arguments, &Default::default())?)
+    let arguments: Vec<String> =
+        KUBEADM.split_whitespace().chain(more.iter().copied()).map(str::to_owned).collect();
+    read(&Settings::new(
+        &crate::commands::apiserver::flags::TABLE,
+        &arguments,
+        &Default::default(),
+    )?)
 }
 
 #[test]
 fn kubeadm_flags_are_converted_to_options() {
-    let ValidatedOptions { server: plan, members, store_files, .. } = read_with_kubeadm_flags(&[]).unwrap();
+    let ValidatedOptions { server: plan, members, store_files, .. } =
+        read_with_kubeadm_flags(&[]).unwrap();
     assert_eq!(members, ["https://127.0.0.1:2379"]);
     assert_eq!(store_files.identity.unwrap().0, Path::new("/pki/apiserver-etcd-client.crt"));
-    assert_eq!((plan.listen.address, plan.advertise), ("0.0.0.0:6443".parse().unwrap(), "10.0.0.1:6443".parse().unwrap()));
+    assert_eq!(
+        (plan.listen.address, plan.advertise),
+        ("0.0.0.0:6443".parse().unwrap(), "10.0.0.1:6443".parse().unwrap())
+    );
     assert_eq!(plan.service_networks.first.address(1).to_string(), "10.96.0.1");
     let Signing::Local { key, others } = plan.signing else { panic!("this server has the key") };
-    assert_eq!((key.as_path(), others.as_slice()), (Path::new("/pki/sa.key"), &[PathBuf::from("/pki/sa.pub")][..]));
+    assert_eq!(
+        (key.as_path(), others.as_slice()),
+        (Path::new("/pki/sa.key"), &[PathBuf::from("/pki/sa.pub")][..])
+    );
     assert_eq!(plan.front_proxy.unwrap().1, ["front-proxy-client"]);
     assert!(plan.kubelet_ca.is_none() && plan.audit.is_none());
     assert_eq!(plan.settings.anonymous, Anonymous::Everywhere);
@@ -44,8 +65,11 @@ fn kubeadm_flags_are_converted_to_options() {
 
 #[test]
 fn rbac_only_mode_disables_the_node_authorizer() {
-    let arguments: Vec<String> = KUBEADM.replace("Node,RBAC", "RBAC").split_whitespace().map(str::to_owned).collect();
-    let settings = Settings::new(&crate::commands::apiserver::flags::TABLE, &arguments, &Default::default()).unwrap();
+    let arguments: Vec<String> =
+        KUBEADM.replace("Node,RBAC", "RBAC").split_whitespace().map(str::to_owned).collect();
+    let settings =
+        Settings::new(&crate::commands::apiserver::flags::TABLE, &arguments, &Default::default())
+            .unwrap();
     assert!(!read(&settings).unwrap().server.settings.authorities.rules().nodes);
 }
 
@@ -72,33 +96,61 @@ fn non_default_flag_values_are_applied() {
         (plan.issuer.as_str(), plan.settings.former_issuers.as_slice()),
         ("https://kubernetes.default.svc.cluster.local", &["https://former".to_owned()][..])
     );
-    assert_eq!((plan.settings.anonymous, plan.settings.event_ttl), (Anonymous::Nowhere, Duration::from_secs(7200)));
-    assert_eq!((plan.settings.plugins_off, plan.settings.compaction_interval), (vec!["PodSecurity".to_owned()], Duration::ZERO));
+    assert_eq!(
+        (plan.settings.anonymous, plan.settings.event_ttl),
+        (Anonymous::Nowhere, Duration::from_secs(7200))
+    );
+    assert_eq!(
+        (plan.settings.plugins_off, plan.settings.compaction_interval),
+        (vec!["PodSecurity".to_owned()], Duration::ZERO)
+    );
     assert_eq!(plan.settings.cipher_suites, ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"]);
     assert_eq!(plan.settings.node_ports.to_string(), "80-1080");
-    let named: Vec<_> =
-        plan.named_certificates.iter().map(|((file, key), names)| (file.as_path(), key.as_path(), names.join(" "))).collect();
+    let named: Vec<_> = plan
+        .named_certificates
+        .iter()
+        .map(|((file, key), names)| (file.as_path(), key.as_path(), names.join(" ")))
+        .collect();
     let expected = [("/a.crt", "/a.key", ""), ("/b.crt", "/b.key", "b.example *.c.example")];
-    assert_eq!(named, expected.map(|(file, key, names)| (Path::new(file), Path::new(key), names.to_owned())));
-    assert_eq!(plan.settings.admission.failing_nodes, Tolerated { not_ready: 300, unreachable: 20 });
+    assert_eq!(
+        named,
+        expected.map(|(file, key, names)| (Path::new(file), Path::new(key), names.to_owned()))
+    );
+    assert_eq!(
+        plan.settings.admission.failing_nodes,
+        Tolerated { not_ready: 300, unreachable: 20 }
+    );
     let place = plan.audit.unwrap().log_file.unwrap();
     assert_eq!((place.path.as_path(), place.bytes_max), (Path::new("/dev/stdout"), 0));
 }
 
 #[test]
 fn external_hostname_sets_external_address_and_default_jwks_uri() {
-    for (name, address) in [("a.example", "a.example:6443"), ("a.example:443", "a.example:443"), ("fd00::1", "[fd00::1]:6443")] {
-        let settings = read_with_kubeadm_flags(&[&format!("--external-hostname={name}")]).unwrap().server.settings;
+    for (name, address) in [
+        ("a.example", "a.example:6443"),
+        ("a.example:443", "a.example:443"),
+        ("fd00::1", "[fd00::1]:6443"),
+    ] {
+        let settings = read_with_kubeadm_flags(&[&format!("--external-hostname={name}")])
+            .unwrap()
+            .server
+            .settings;
         assert_eq!(settings.external_address, address);
         assert_eq!(settings.keys_uri, format!("https://{address}/openid/v1/jwks"));
     }
-    let both = read_with_kubeadm_flags(&["--external-hostname=a.example", "--service-account-jwks-uri=https://b/keys"]);
+    let both = read_with_kubeadm_flags(&[
+        "--external-hostname=a.example",
+        "--service-account-jwks-uri=https://b/keys",
+    ]);
     assert_eq!(both.unwrap().server.settings.keys_uri, "https://b/keys");
 }
 
 #[test]
 fn flags_without_effect_are_accepted() {
-    let plan = read_with_kubeadm_flags(&["--runtime-config=api/v1,apps/v1=true", "--audit-log-path=a"]).unwrap().server;
+    let plan =
+        read_with_kubeadm_flags(&["--runtime-config=api/v1,apps/v1=true", "--audit-log-path=a"])
+            .unwrap()
+            .server;
     assert!(plan.audit.is_none(), "auditing is disabled without a policy");
 }
 
@@ -112,10 +164,16 @@ fn unsupported_and_invalid_flags_are_rejected_with_a_reason() {
         ("--authorization-mode=Webhook", "Webhook's authorization config file not passed"),
         ("--authorization-webhook-config-file=/none", "without mode Webhook"),
         ("--authorization-mode=RBAC,RBAC", "has mode specified more than once"),
-        ("--authorization-config=/none", "--authorization-config can not be specified when --authorization-mode"),
+        (
+            "--authorization-config=/none",
+            "--authorization-config can not be specified when --authorization-mode",
+        ),
         ("--enable-admission-plugins=ImagePolicyWebhook", "unknown plugin \"ImagePolicyWebhook\""),
         ("--disable-admission-plugins=RoleGrants", "unknown plugin \"RoleGrants\""),
-        ("--admission-control-config-file=/none", "--admission-control-config-file /none: No such file"),
+        (
+            "--admission-control-config-file=/none",
+            "--admission-control-config-file /none: No such file",
+        ),
         ("--service-cluster-ip-range=10.0.0.0/24,10.1.0.0/24", "must be of different IP family"),
         ("--service-node-port-range=none", "is not a valid port range"),
         ("--goaway-chance=1", "can not be less than 0 or greater than 0.02"),
@@ -143,19 +201,29 @@ fn unsupported_and_invalid_flags_are_rejected_with_a_reason() {
 fn generated_certificate_is_reused_and_includes_its_ca() {
     let directory = std::env::temp_dir().join(format!("kontiki-apiserver-{}", std::process::id()));
     let made = |_| {
-        ensure_self_signed_certificate(&directory, &["10.0.0.1".parse().unwrap()]).map(|(file, _)| std::fs::read(file).unwrap())
+        ensure_self_signed_certificate(&directory, &["10.0.0.1".parse().unwrap()])
+            .map(|(file, _)| std::fs::read(file).unwrap())
     };
     let first = made(()).unwrap();
     let second = made(()).unwrap();
     std::fs::remove_dir_all(&directory).unwrap();
     assert_eq!(first, second);
-    assert_eq!(String::from_utf8(first).unwrap().matches("BEGIN CERTIFICATE").count(), 2, "the certificate file includes its CA");
+    assert_eq!(
+        String::from_utf8(first).unwrap().matches("BEGIN CERTIFICATE").count(),
+        2,
+        "the certificate file includes its CA"
+    );
 }
 
 #[test]
 fn empty_tls_file_flags_trigger_certificate_generation() {
-    let errors =
-        read_with_kubeadm_flags(&["--tls-cert-file=", "--tls-private-key-file=", "--cert-dir=/dev/null/none"]).err().unwrap();
+    let errors = read_with_kubeadm_flags(&[
+        "--tls-cert-file=",
+        "--tls-private-key-file=",
+        "--cert-dir=/dev/null/none",
+    ])
+    .err()
+    .unwrap();
     assert!(errors.iter().any(|error| error.starts_with("--cert-dir: ")), "{errors:?}");
 }
 

@@ -30,7 +30,10 @@ fn collect(settings: &Settings, errors: &mut Vec<String>) -> Options {
         path => PathBuf::from(path),
     };
     let listen = |flag: &str, errors: &mut Vec<String>| -> Vec<EndpointUrl> {
-        urls(settings, flag).iter().filter_map(|url| collect_error(parse_url(flag, url), errors)).collect()
+        urls(settings, flag)
+            .iter()
+            .filter_map(|url| collect_error(parse_url(flag, url), errors))
+            .collect()
     };
     let nowhere = EndpointUrl { address: Address::Port(String::new()), tls: false };
     let mut options = Options::new(&name, data_dir, nowhere.clone(), nowhere);
@@ -40,7 +43,8 @@ fn collect(settings: &Settings, errors: &mut Vec<String>) -> Options {
     options.extensive_metrics = settings.text("metrics") == "extensive";
     options.listen_peer = listen("listen-peer-urls", errors);
     reject_duplicate_sockets(settings, errors);
-    options.log_dir = Some(settings.text("wal-dir")).filter(|path| !path.is_empty()).map(PathBuf::from);
+    options.log_dir =
+        Some(settings.text("wal-dir")).filter(|path| !path.is_empty()).map(PathBuf::from);
     options.advertise_client_urls = advertised(settings, "advertise-client-urls", errors);
     options.advertise_peer_urls = advertised(settings, "initial-advertise-peer-urls", errors);
     options.initial_cluster = initial_cluster(settings, &name, errors);
@@ -49,7 +53,9 @@ fn collect(settings: &Settings, errors: &mut Vec<String>) -> Options {
         "new" => ClusterState::New,
         "existing" => ClusterState::Existing,
         other => {
-            errors.push(format!("invalid value {other:?} for --initial-cluster-state: expected new or existing"));
+            errors.push(format!(
+                "invalid value {other:?} for --initial-cluster-state: expected new or existing"
+            ));
             ClusterState::New
         }
     };

@@ -17,8 +17,14 @@ fn given(arguments: &[&str]) -> Result<Options, Vec<String>> {
 fn defaults_match_etcd() {
     let options = given(&[]).unwrap();
     assert_eq!(options.data_dir, PathBuf::from("default.etcd"));
-    assert_eq!(options.initial_cluster, [("default".to_owned(), "http://localhost:2380".to_owned())]);
-    assert_eq!(options.listen_client, [EndpointUrl { address: Address::Port("localhost:2379".to_owned()), tls: false }]);
+    assert_eq!(
+        options.initial_cluster,
+        [("default".to_owned(), "http://localhost:2380".to_owned())]
+    );
+    assert_eq!(
+        options.listen_client,
+        [EndpointUrl { address: Address::Port("localhost:2379".to_owned()), tls: false }]
+    );
     assert_eq!(options.quota_bytes, QUOTA_BYTES);
     assert_eq!(options.auto_compaction, None);
 }
@@ -32,7 +38,8 @@ fn flags_are_applied_to_options() {
         "--heartbeat-interval=50",
         "--auto-compaction-retention=2",
         "--quota-backend-bytes=-1",
-        "--feature-gates=InitialCorruptCheck=true,LeaseCheckpoint=false,CompactHashCheck=true,StopGRPCServiceOnDefrag=true",
+        "--feature-gates=InitialCorruptCheck=true,LeaseCheckpoint=false,CompactHashCheck=true,\
+         StopGRPCServiceOnDefrag=true",
         "--compact-hash-check-time=5s",
         "--compaction-batch-limit=7",
         "--compaction-sleep-interval=1s",
@@ -51,11 +58,20 @@ fn flags_are_applied_to_options() {
 
 #[test]
 fn request_limits_revision_compaction_and_pre_vote_are_configurable() {
-    let options = given(&["--max-txn-ops=7", "--max-request-bytes=900", "--pre-vote=false"]).unwrap();
-    assert_eq!((options.txn_operations_max, options.request_bytes_max, options.pre_vote), (7, 900, false));
+    let options =
+        given(&["--max-txn-ops=7", "--max-request-bytes=900", "--pre-vote=false"]).unwrap();
+    assert_eq!(
+        (options.txn_operations_max, options.request_bytes_max, options.pre_vote),
+        (7, 900, false)
+    );
     let usual = given(&[]).unwrap();
-    assert_eq!((usual.txn_operations_max, usual.request_bytes_max, usual.pre_vote), (128, 1_572_864, true));
-    let kept = |retention: &str| given(&["--auto-compaction-mode=revision", retention]).unwrap().auto_compaction;
+    assert_eq!(
+        (usual.txn_operations_max, usual.request_bytes_max, usual.pre_vote),
+        (128, 1_572_864, true)
+    );
+    let kept = |retention: &str| {
+        given(&["--auto-compaction-mode=revision", retention]).unwrap().auto_compaction
+    };
     assert_eq!(kept("--auto-compaction-retention=1000"), Some(AutoCompaction::Revision(1000)));
     assert_eq!(kept("--auto-compaction-retention=0"), None);
 }
@@ -70,8 +86,10 @@ fn compaction_uses_batch_limit_and_sleeps_only_if_interval_is_set() {
 
 #[test]
 fn set_member_local_addr_uses_first_non_loopback_peer_address() {
-    let urls = "--initial-advertise-peer-urls=http://127.0.0.1:1,http://10.0.0.7:1,http://10.0.0.8:1";
-    let cluster = "--initial-cluster=default=http://127.0.0.1:1,default=http://10.0.0.7:1,default=http://10.0.0.8:1";
+    let urls =
+        "--initial-advertise-peer-urls=http://127.0.0.1:1,http://10.0.0.7:1,http://10.0.0.8:1";
+    let cluster = "--initial-cluster=default=http://127.0.0.1:1,default=http://10.0.0.7:1,\
+                   default=http://10.0.0.8:1";
     assert_eq!(given(&[urls, cluster]).unwrap().peer_address, None);
     let options = given(&[urls, cluster, "--feature-gates=SetMemberLocalAddr=true"]).unwrap();
     assert_eq!(options.peer_address, Some([10, 0, 0, 7].into()));
@@ -91,7 +109,8 @@ fn unix_sockets_are_accepted_in_all_url_flags() {
         "--peer-trusted-ca-file=a",
     ]);
     let options = options.unwrap();
-    let file = |path: &str, tls: bool| EndpointUrl { address: Address::File(PathBuf::from(path)), tls };
+    let file =
+        |path: &str, tls: bool| EndpointUrl { address: Address::File(PathBuf::from(path)), tls };
     let port = EndpointUrl { address: Address::Port("127.0.0.1:2379".to_owned()), tls: false };
     assert_eq!(options.listen_client, [file("localhost:m10", false), port]);
     assert_eq!(options.listen_client_http, [file("/run/http", false)]);
@@ -108,25 +127,47 @@ fn validation_errors_use_etcd_messages() {
         assert!(errors.iter().any(|error| error.contains(part)), "{arguments:?}: {errors:?}");
     };
     check(&["--election-timeout=100"], "should be at least as 5 times as");
-    check(&["--listen-metrics-urls=https://localhost:1"], "must be provided for metrics secure url");
-    check(&["--listen-client-urls=https://localhost:1"], "must be provided for client url with HTTPS scheme");
+    check(
+        &["--listen-metrics-urls=https://localhost:1"],
+        "must be provided for metrics secure url",
+    );
+    check(
+        &["--listen-client-urls=https://localhost:1"],
+        "must be provided for client url with HTTPS scheme",
+    );
     check(&["--listen-client-urls=localhost:1"], "URL scheme must be http, https, unix, or unixs");
-    check(&["--advertise-client-urls=localhost:1"], "URL scheme must be http, https, unix, or unixs");
+    check(
+        &["--advertise-client-urls=localhost:1"],
+        "URL scheme must be http, https, unix, or unixs",
+    );
     check(&["--initial-cluster=a=http://a"], "does not have the form");
-    check(&["--listen-client-urls=unixs://a:1"], "must be provided for client url with HTTPS scheme");
+    check(
+        &["--listen-client-urls=unixs://a:1"],
+        "must be provided for client url with HTTPS scheme",
+    );
     check(&["--listen-metrics-urls=unix://"], "URL has no socket path");
     check(
         &["--listen-client-urls=unix://a:1", "--listen-client-http-urls=unix://a:1"],
-        "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url unix://a:1",
+        "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url \
+         unix://a:1",
     );
     check(&["--listen-peer-urls=http://localhost"], "does not have the form");
     check(&["--initial-cluster=a"], "expected NAME=URL");
     check(&["--auto-compaction-mode=x"], "unknown auto-compaction-mode");
     check(&["--feature-gates=Nothing=true"], "unrecognized feature gate: Nothing");
-    check(&["--auto-compaction-retention=5124095576030432"], "error parsing auto-compaction-retention");
-    check(&["--auto-compaction-mode=revision", "--auto-compaction-retention=-1"], "error parsing auto-compaction-retention");
+    check(
+        &["--auto-compaction-retention=5124095576030432"],
+        "error parsing auto-compaction-retention",
+    );
+    check(
+        &["--auto-compaction-mode=revision", "--auto-compaction-retention=-1"],
+        "error parsing auto-compaction-retention",
+    );
     check(&["--cert-file=a"], "must both be present");
-    check(&["--peer-cert-file=c", "--peer-key-file=k", "--peer-client-cert-file=a"], "both be present or both absent");
+    check(
+        &["--peer-cert-file=c", "--peer-key-file=k", "--peer-client-cert-file=a"],
+        "both be present or both absent",
+    );
     check(&["--initial-cluster-state=x"], "new or existing");
 }
 
@@ -142,7 +183,10 @@ fn zero_values_have_etcd_semantics() {
         "--grpc-keepalive-timeout=0",
     ]);
     let options = options.unwrap();
-    assert_eq!((options.flush_entries, options.keep_entries, options.compaction_steps.0), (10_000, 5000, 1000));
+    assert_eq!(
+        (options.flush_entries, options.keep_entries, options.compaction_steps.0),
+        (10_000, 5000, 1000)
+    );
     assert_eq!((options.concurrent_streams_max, options.auth_token_ttl.as_secs()), (u32::MAX, 300));
     assert!(options.client_keep_alive.0.is_zero());
     assert_eq!((options.bcrypt_cost, given(&["--bcrypt-cost=100"]).unwrap().bcrypt_cost), (10, 10));

@@ -15,26 +15,39 @@ const PEER: &str = "peer-";
 pub(super) fn identities(settings: &Settings, options: &mut Options, errors: &mut Vec<String>) {
     let hosts = |places: &[EndpointUrl]| -> Vec<String> {
         // A certificate's SANs must be ASCII.
-        let names = places.iter().map(EndpointUrl::host).filter(|host| !host.is_empty() && host.is_ascii());
+        let names =
+            places.iter().map(EndpointUrl::host).filter(|host| !host.is_empty() && host.is_ascii());
         names.map(str::to_owned).collect()
     };
     let years = u32::try_from(settings.number("self-signed-cert-validity")).unwrap_or(1);
     let directory = |name: &str| options.data_dir.join("fixtures").join(name);
-    let clients_secure = options.listen_client.iter().chain(&options.listen_client_http).any(|listen| listen.tls);
+    let clients_secure =
+        options.listen_client.iter().chain(&options.listen_client_http).any(|listen| listen.tls);
     let metrics_secure = options.listen_metrics.iter().any(|listen| listen.tls);
     let peers_secure = options.listen_peer.iter().any(|listen| listen.tls);
-    let client = identity(settings, CLIENT, &directory("client"), &hosts(&options.listen_client), years);
+    let client =
+        identity(settings, CLIENT, &directory("client"), &hosts(&options.listen_client), years);
     let peer = identity(settings, PEER, &directory("peer"), &hosts(&options.listen_peer), years);
     let client = collect_error(client, errors).flatten();
     let peer = collect_error(peer, errors).flatten();
     if clients_secure && client.is_none() {
-        errors.push("TLS key/cert (--cert-file, --key-file) must be provided for client url with HTTPS scheme".to_owned());
+        errors.push(
+            "TLS key/cert (--cert-file, --key-file) must be provided for client url with HTTPS \
+             scheme"
+                .to_owned(),
+        );
     } else if metrics_secure && client.is_none() {
-        errors.push("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url".to_owned());
+        errors.push(
+            "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url"
+                .to_owned(),
+        );
     }
     if peers_secure && peer.is_none() {
-        errors
-            .push("TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url with HTTPS scheme".to_owned());
+        errors.push(
+            "TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url with \
+             HTTPS scheme"
+                .to_owned(),
+        );
     }
     options.client_tls = client;
     options.certificates_name_users = settings.is_on("client-cert-auth");
@@ -48,27 +61,42 @@ fn identity(
     hosts: &[String],
     years: u32,
 ) -> Result<Option<TlsFiles>, String> {
-    let path = |flag: &str| Some(settings.text(&format!("{prefix}{flag}"))).filter(|text| !text.is_empty()).map(PathBuf::from);
+    let path = |flag: &str| {
+        Some(settings.text(&format!("{prefix}{flag}")))
+            .filter(|text| !text.is_empty())
+            .map(PathBuf::from)
+    };
     let mut files = match (path("cert-file"), path("key-file")) {
         (Some(cert), Some(key)) => TlsFiles { cert, key, ..TlsFiles::default() },
         (None, None) if settings.is_on(&format!("{prefix}auto-tls")) => {
-            self_signed::keep(directory, hosts, years).map_err(|error| format!("--{prefix}auto-tls: {error}"))?
+            self_signed::keep(directory, hosts, years)
+                .map_err(|error| format!("--{prefix}auto-tls: {error}"))?
         }
         (None, None) => return Ok(None),
-        _ => return Err(format!("--{prefix}cert-file and --{prefix}key-file must both be present")),
+        _ => {
+            return Err(format!("--{prefix}cert-file and --{prefix}key-file must both be present"));
+        }
     };
     files.ca = path("trusted-ca-file");
     let demands = settings.is_on(&format!("{prefix}client-cert-auth"));
     if demands && files.ca.is_none() {
-        return Err(format!("--{prefix}client-cert-auth needs --{prefix}trusted-ca-file: the trusted CAs must be specified"));
+        return Err(format!(
+            "--{prefix}client-cert-auth needs --{prefix}trusted-ca-file: the trusted CAs must be \
+             specified"
+        ));
     }
     if prefix == PEER {
         if files.ca.is_none() && !files.trusts_anyone {
             // Only a warning, as in etcd: the network may already restrict the port to peers.
-            tracing::warn!("without --peer-trusted-ca-file any client that reaches the peer port is accepted as a peer");
+            tracing::warn!(
+                "without --peer-trusted-ca-file any client that reaches the peer port is accepted \
+                 as a peer"
+            );
         }
         if path("client-cert-file").is_some() != path("client-key-file").is_some() {
-            return Err("--peer-client-cert-file and --peer-client-key-file must both be present or both absent".to_owned());
+            return Err("--peer-client-cert-file and --peer-client-key-file must both be present \
+                        or both absent"
+                .to_owned());
         }
         files.client = path("client-cert-file").zip(path("client-key-file"));
         files.common_names = settings.list("peer-cert-allowed-cn");
@@ -84,11 +112,17 @@ fn identity(
 }
 
 /// Sets and validates the TLS versions and cipher suites.
-pub fn versions(settings: &Settings, cipher_suites: &[String], files: &mut TlsFiles) -> Result<(), String> {
+pub fn versions(
+    settings: &Settings,
+    cipher_suites: &[String],
+    files: &mut TlsFiles,
+) -> Result<(), String> {
     files.cipher_suites = cipher_suites.to_vec();
     files.only_tls13 = settings.text("tls-min-version") == "TLS1.3";
     files.only_tls12 = settings.text("tls-max-version") == "TLS1.2";
-    for (flag, value) in ["tls-min-version", "tls-max-version"].map(|flag| (flag, settings.text(flag))) {
+    for (flag, value) in
+        ["tls-min-version", "tls-max-version"].map(|flag| (flag, settings.text(flag)))
+    {
         if !matches!(value, "" | "TLS1.2" | "TLS1.3") {
             return Err(format!("--{flag} {value:?}: expected TLS1.2 or TLS1.3"));
         }

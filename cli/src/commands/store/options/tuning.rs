@@ -8,7 +8,8 @@ use crate::flags::Settings;
 
 /// etcd's default quota.
 pub const QUOTA_BYTES: u64 = 2 << 30;
-/// Snapshot request counts below this threshold are assumed to be meant to force snapshot transfers, as in tests.
+/// Snapshot request counts below this threshold are assumed to be meant to force snapshot
+/// transfers, as in tests.
 const FEW_REQUESTS: u64 = 1000;
 
 pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompaction>, String> {
@@ -16,10 +17,14 @@ pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompacti
     let mode = match settings.text("auto-compaction-mode") {
         "periodic" => match retention.parse::<u64>() {
             // A bare number means hours.
-            Ok(hours) if hours <= u64::MAX / 3600 => AutoCompaction::Periodic(Duration::from_secs(hours * 3600)),
+            Ok(hours) if hours <= u64::MAX / 3600 => {
+                AutoCompaction::Periodic(Duration::from_secs(hours * 3600))
+            }
             _ => match kontiki_store::duration::parse(retention) {
                 Some(period) => AutoCompaction::Periodic(period),
-                None => return Err(format!("error parsing auto-compaction-retention {retention:?}")),
+                None => {
+                    return Err(format!("error parsing auto-compaction-retention {retention:?}"));
+                }
             },
         },
         "revision" => match retention.parse::<i64>() {
@@ -28,7 +33,8 @@ pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompacti
         },
         other => return Err(format!("unknown auto-compaction-mode {other:?}")),
     };
-    let none = matches!(mode, AutoCompaction::Periodic(Duration::ZERO) | AutoCompaction::Revision(0));
+    let none =
+        matches!(mode, AutoCompaction::Periodic(Duration::ZERO) | AutoCompaction::Revision(0));
     Ok(Some(mode).filter(|_| !none))
 }
 
@@ -48,17 +54,21 @@ pub(super) fn numbers(settings: &Settings, options: &mut Options, errors: &mut V
         }
     };
     let size = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
-    // The flags count requests, but one log entry can batch several. Halve small counts, so that a member that lags by the
-    // configured number of requests still needs a snapshot.
-    let entries = |requests: u64| if requests < FEW_REQUESTS { requests.div_ceil(2) } else { requests };
+    // The flags count requests, but one log entry can batch several. Halve small counts, so that a
+    // member that lags by the configured number of requests still needs a snapshot.
+    let entries =
+        |requests: u64| if requests < FEW_REQUESTS { requests.div_ceil(2) } else { requests };
     options.flush_entries = entries(or_usual("snapshot-count", errors));
     options.keep_entries = entries(or_usual("snapshot-catchup-entries", errors));
     options.txn_operations_max = size(positive("max-txn-ops", errors));
     options.request_bytes_max = size(positive("max-request-bytes", errors));
-    options.concurrent_streams_max = u32::try_from(or_usual("max-concurrent-streams", errors)).unwrap_or(u32::MAX);
+    options.concurrent_streams_max =
+        u32::try_from(or_usual("max-concurrent-streams", errors)).unwrap_or(u32::MAX);
     options.learners_max = size(positive("max-learners", errors));
-    options.bcrypt_cost =
-        u32::try_from(positive("bcrypt-cost", errors)).ok().filter(|cost| (4..=31).contains(cost)).unwrap_or(10);
+    options.bcrypt_cost = u32::try_from(positive("bcrypt-cost", errors))
+        .ok()
+        .filter(|cost| (4..=31).contains(cost))
+        .unwrap_or(10);
     options.auth_token = settings.text("auth-token").to_owned();
     options.auth_token_ttl = Duration::from_secs(or_usual("auth-token-ttl", errors));
     options.quota_bytes = match settings.number("quota-backend-bytes") {
@@ -88,9 +98,14 @@ pub(super) fn numbers(settings: &Settings, options: &mut Options, errors: &mut V
 }
 
 pub(super) fn elections(settings: &Settings, options: &mut Options, errors: &mut Vec<String>) {
-    let milliseconds = |flag: &str| Duration::from_millis(u64::try_from(settings.number(flag)).unwrap_or(0));
+    let milliseconds =
+        |flag: &str| Duration::from_millis(u64::try_from(settings.number(flag)).unwrap_or(0));
     match Timing::new(milliseconds("heartbeat-interval"), milliseconds("election-timeout")) {
-        Ok(timing) if settings.is_given("heartbeat-interval") || settings.is_given("election-timeout") => timing.apply(options),
+        Ok(timing)
+            if settings.is_given("heartbeat-interval") || settings.is_given("election-timeout") =>
+        {
+            timing.apply(options)
+        }
         // Neither flag is set: keep the store's defaults, which are shorter than etcd's.
         Ok(_) => {}
         Err(found) => errors.extend(found),
@@ -113,16 +128,20 @@ impl Timing {
             let election = election.as_millis();
             let heartbeat = heartbeat.as_millis();
             errors.push(format!(
-                "--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat}ms]"
+                "--election-timeout[{election}ms] should be at least as 5 times as \
+                 --heartbeat-interval[{heartbeat}ms]"
             ));
         }
         if election > Duration::from_secs(50) {
-            errors.push("--election-timeout is too long, and should be set less than 50000ms".to_owned());
+            errors.push(
+                "--election-timeout is too long, and should be set less than 50000ms".to_owned(),
+            );
         }
         if errors.is_empty() { Ok(Self { heartbeat, election }) } else { Err(errors) }
     }
 
-    /// etcd's timeout T becomes the range T/3 to T/2, because an election also waits for the leader's lease to expire.
+    /// etcd's timeout T becomes the range T/3 to T/2, because an election also waits for the
+    /// leader's lease to expire.
     pub fn apply(&self, options: &mut Options) {
         options.election = (self.election / 3, self.election / 2);
         // Several heartbeats must fit into the shortest election timeout.

@@ -8,7 +8,8 @@ use super::collect_error;
 use crate::flags::Settings;
 
 /// The flags that configure listeners.
-const LISTENING: [&str; 4] = ["listen-client-urls", "listen-client-http-urls", "listen-metrics-urls", "listen-peer-urls"];
+const LISTENING: [&str; 4] =
+    ["listen-client-urls", "listen-client-http-urls", "listen-metrics-urls", "listen-peer-urls"];
 
 /// Returns the flag's URLs, deduplicated as in etcd.
 pub(super) fn urls(settings: &Settings, flag: &str) -> Vec<String> {
@@ -29,24 +30,36 @@ pub(super) fn advertised(settings: &Settings, flag: &str, errors: &mut Vec<Strin
     urls
 }
 
-/// Rejects a Unix socket path that is used twice. Duplicate TCP ports are detected when they are bound.
+/// Rejects a Unix socket path that is used twice. Duplicate TCP ports are detected when they are
+/// bound.
 pub(super) fn reject_duplicate_sockets(settings: &Settings, errors: &mut Vec<String>) {
     let mut seen: Vec<(Address, &str)> = Vec::new();
     for flag in LISTENING {
         for url in urls(settings, flag) {
-            let Ok(EndpointUrl { address: address @ Address::File(_), .. }) = url.parse() else { continue };
+            let Ok(EndpointUrl { address: address @ Address::File(_), .. }) = url.parse() else {
+                continue;
+            };
             match seen.iter().find(|(other, _)| *other == address) {
-                Some((_, other)) => errors.push(format!("cannot bind both --{other} and --{flag} on the same url {url}")),
+                Some((_, other)) => errors
+                    .push(format!("cannot bind both --{other} and --{flag} on the same url {url}")),
                 None => seen.push((address, flag)),
             }
         }
     }
 }
 
-pub(super) fn initial_cluster(settings: &Settings, name: &str, errors: &mut Vec<String>) -> Vec<(String, String)> {
+pub(super) fn initial_cluster(
+    settings: &Settings,
+    name: &str,
+    errors: &mut Vec<String>,
+) -> Vec<(String, String)> {
     let given = settings.list("initial-cluster");
     if given.is_empty() {
-        return settings.list("initial-advertise-peer-urls").into_iter().map(|url| (name.to_owned(), url)).collect();
+        return settings
+            .list("initial-advertise-peer-urls")
+            .into_iter()
+            .map(|url| (name.to_owned(), url))
+            .collect();
     }
     let member = |member: &String| {
         let Some((name, url)) = member.split_once('=') else {

@@ -36,9 +36,16 @@ fn write(directory: &TempDir, name: &str, content: impl AsRef<[u8]>) -> PathBuf 
 fn kubeconfig_loads_with_crlf_bom_utf16_or_json() {
     let directory = directory();
     let with_mark = format!("\u{feff}{KUBECONFIG}");
-    let json = serde_json::to_string_pretty(&kontiki_yaml::decode(KUBECONFIG.as_bytes()).unwrap().value).unwrap();
+    let json =
+        serde_json::to_string_pretty(&kontiki_yaml::decode(KUBECONFIG.as_bytes()).unwrap().value)
+            .unwrap();
     let utf16 = with_mark.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let texts = [KUBECONFIG.replace('\n', "\r\n"), with_mark, format!("---\n{KUBECONFIG}---\n"), json.replace("  ", "\t")];
+    let texts = [
+        KUBECONFIG.replace('\n', "\r\n"),
+        with_mark,
+        format!("---\n{KUBECONFIG}---\n"),
+        json.replace("  ", "\t"),
+    ];
     for content in texts.map(String::into_bytes).into_iter().chain([utf16]) {
         let config = Config::load(Some(&write(&directory, "config", content)), None).unwrap();
         assert_eq!([config.namespace, config.token], ["shop", "hunter2"]);
@@ -48,14 +55,22 @@ fn kubeconfig_loads_with_crlf_bom_utf16_or_json() {
 #[test]
 fn unquoted_no_is_a_boolean_except_as_a_user_name() {
     let directory = directory();
-    let text = KUBECONFIG.replace("ann", "no").replace("ca.crt", "ca.crt, insecure-skip-tls-verify: no");
-    assert_eq!(Config::load(Some(&write(&directory, "config", text)), None).unwrap().token, "hunter2");
+    let text =
+        KUBECONFIG.replace("ann", "no").replace("ca.crt", "ca.crt, insecure-skip-tls-verify: no");
+    assert_eq!(
+        Config::load(Some(&write(&directory, "config", text)), None).unwrap().token,
+        "hunter2"
+    );
 }
 
 #[test]
 fn base64_may_have_line_breaks() {
     let directory = directory();
-    let path = write(&directory, "config", KUBECONFIG.replace("authority: ca.crt", r#"authority-data: "dGhl\nIENB\n""#));
+    let path = write(
+        &directory,
+        "config",
+        KUBECONFIG.replace("authority: ca.crt", r#"authority-data: "dGhl\nIENB\n""#),
+    );
     assert_eq!(Config::load(Some(&path), None).unwrap().ca_pem, "the CA");
 }
 
@@ -63,8 +78,14 @@ fn base64_may_have_line_breaks() {
 fn the_first_file_wins_and_paths_are_relative_to_their_file() {
     let first = tempfile::tempdir().unwrap();
     let second = directory();
-    let mine = "current-context: mine\nusers: null\ncontexts: [{name: mine, context: {cluster: one, namespace: null}}]";
-    let paths = [write(&first, "empty", ""), write(&first, "config", mine), write(&second, "config", KUBECONFIG)];
+    let mine = "current-context: mine\n\
+                users: null\n\
+                contexts: [{name: mine, context: {cluster: one, namespace: null}}]";
+    let paths = [
+        write(&first, "empty", ""),
+        write(&first, "config", mine),
+        write(&second, "config", KUBECONFIG),
+    ];
     let config = load(&paths, None).unwrap();
     assert_eq!([config.context, config.namespace, config.token], ["mine", "default", ""]);
     assert!(config.ca_pem.contains("CERTIFICATE"));
@@ -78,8 +99,16 @@ fn errors_state_the_cause_without_leaking_credentials() {
         ("current-context: dev", "", "current-context is not set"),
         ("current-context: dev", "current-context: prod", "context \"prod\" does not exist"),
         ("user: ann", "user: other", "user \"other\": exec: apiVersion must be"),
-        ("certificate-authority: ca.crt", "insecure-skip-tls-verify: true", "insecure-skip-tls-verify is not supported"),
-        ("authority: ca.crt", "authority-data: ca.crt", "certificate-authority-data is not valid base64"),
+        (
+            "certificate-authority: ca.crt",
+            "insecure-skip-tls-verify: true",
+            "insecure-skip-tls-verify is not supported",
+        ),
+        (
+            "authority: ca.crt",
+            "authority-data: ca.crt",
+            "certificate-authority-data is not valid base64",
+        ),
         ("ca.crt", "gone.crt", "gone.crt"),
         ("ca.crt", "config", "no PEM certificate found"),
         ("token: hunter2", "client-key: ca.crt", "must be set together"),

@@ -13,7 +13,9 @@ use serde_json::{Value, json};
 use server::{Reply, Servers};
 
 use super::{
-    proto::{CreateRequest, GetRequest, ListRequest, ListResponse, Object, WatchEvent, WatchRequest},
+    proto::{
+        CreateRequest, GetRequest, ListRequest, ListResponse, Object, WatchEvent, WatchRequest,
+    },
     *,
 };
 
@@ -39,8 +41,12 @@ fn object(version: &str) -> Object {
 
 fn events(events: &[(&str, &str)], end: Result<(), Status>) -> Reply {
     let encode = |&(kind, version): &(&str, &str)| {
-        WatchEvent { r#type: kind.to_owned(), object: Some(object(version)), resource_version: version.to_owned() }
-            .encode_to_vec()
+        WatchEvent {
+            r#type: kind.to_owned(),
+            object: Some(object(version)),
+            resource_version: version.to_owned(),
+        }
+        .encode_to_vec()
     };
     Reply::Messages(events.iter().map(encode).collect(), end)
 }
@@ -52,7 +58,8 @@ fn client(servers: &Servers) -> Client {
 #[tokio::test]
 async fn read_fails_over_to_the_next_server() {
     let large = Object { json: vec![b' '; 8 << 20].into(), ..Default::default() };
-    let servers = Servers::start(3, [Reply::Reset, failure(unavailable()), message(&large), ok()]).await;
+    let servers =
+        Servers::start(3, [Reply::Reset, failure(unavailable()), message(&large), ok()]).await;
     let client = client(&servers);
     assert!(client.get(GetRequest::default()).await.unwrap() == large);
     client.get(GetRequest::default()).await.unwrap();
@@ -63,7 +70,11 @@ async fn read_fails_over_to_the_next_server() {
 async fn write_is_retried_only_if_no_server_processed_it() {
     let throttled = Status::too_many_requests("too many requests", 1);
     let budget = throttled.clone().with_cause("DisruptionBudget", "needs 2 healthy pods", "");
-    let servers = Servers::start(2, [Reply::Reset, failure(unavailable()), failure(budget), failure(throttled), ok()]).await;
+    let servers = Servers::start(
+        2,
+        [Reply::Reset, failure(unavailable()), failure(budget), failure(throttled), ok()],
+    )
+    .await;
     let client = client(&servers);
     let create = async || client.create(CreateRequest::default()).await;
     assert!(matches!(create().await, Err(Error::Disconnected { .. })));
@@ -79,13 +90,17 @@ async fn a_server_that_refuses_or_stalls_the_connection_is_skipped() {
     let stalled = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let refusing = tokio::net::TcpSocket::new_v4().unwrap();
     refusing.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    let urls = [refusing.local_addr(), stalled.local_addr()].map(|address| format!("https://{}", address.unwrap()));
+    let urls = [refusing.local_addr(), stalled.local_addr()]
+        .map(|address| format!("https://{}", address.unwrap()));
     servers.config.servers.splice(..0, urls.clone());
     client(&servers).create(CreateRequest::default()).await.unwrap();
 
     servers.config.servers.truncate(1);
     let error = client(&servers).discover().await.unwrap_err().to_string();
-    assert!(error.starts_with(&format!("cannot connect to {}: Connection refused", urls[0])), "{error}");
+    assert!(
+        error.starts_with(&format!("cannot connect to {}: Connection refused", urls[0])),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -93,10 +108,20 @@ async fn non_grpc_responses_and_timeouts_are_reported() {
     let servers = Servers::start(1, [Reply::Http(404), Reply::Http(403), Reply::Http(401)]).await;
     let client = client(&servers);
     for _ in 0..2 {
-        assert!(client.discover().await.unwrap_err().to_string().contains("does not serve Kontiki's gRPC API"));
+        assert!(
+            client
+                .discover()
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("does not serve Kontiki's gRPC API")
+        );
     }
     assert_eq!(client.discover().await.unwrap_err().status().unwrap().code, 401);
-    assert!(matches!(client.with_timeout(Duration::from_millis(50)).discover().await, Err(Error::Timeout(_))));
+    assert!(matches!(
+        client.with_timeout(Duration::from_millis(50)).discover().await,
+        Err(Error::Timeout(_))
+    ));
 }
 
 #[tokio::test]
@@ -104,7 +129,8 @@ async fn servers_are_discovered_in_the_background() {
     let mut servers = Servers::start(2, [ok()]).await;
     let second = servers.config.servers.pop().unwrap();
     let port: u16 = second.rsplit(':').next().unwrap().parse().unwrap();
-    let slice = json!({ "ports": [{ "port": port }], "endpoints": [{ "addresses": ["127.0.0.1"] }] });
+    let slice =
+        json!({ "ports": [{ "port": port }], "endpoints": [{ "addresses": ["127.0.0.1"] }] });
     servers.push(message(&to_object(&slice).unwrap()));
     servers.config.discover_servers = true;
     let client = client(&servers);
@@ -129,7 +155,8 @@ async fn calls_carry_the_token_the_impersonation_and_the_deadline() {
     servers.config.token_file = Some(file.path().to_owned());
     let groups = vec!["a".to_owned(), "b".to_owned()];
     let extra = vec![("acme.com/team".to_owned(), "shop".to_owned())];
-    servers.config.impersonation = Impersonation { user: "ann".to_owned(), groups, extra, ..Default::default() };
+    servers.config.impersonation =
+        Impersonation { user: "ann".to_owned(), groups, extra, ..Default::default() };
     client(&servers).with_timeout(Duration::MAX).get(GetRequest::default()).await.unwrap();
     let headers = servers.headers(0);
     assert_eq!([&headers["authorization"], &headers["impersonate-user"]], ["Bearer secret", "ann"]);
@@ -147,10 +174,16 @@ async fn watch_interrupted_during_initial_events_delivers_each_event_once() {
         failure(Status::expired("too old")),
     ];
     let servers = Servers::start(2, replies).await;
-    let mut received: Vec<_> = client(&servers).watch(WatchRequest::default()).await.unwrap().collect().await;
+    let mut received: Vec<_> =
+        client(&servers).watch(WatchRequest::default()).await.unwrap().collect().await;
     assert!(received.pop().unwrap().unwrap_err().is_gone());
-    assert_eq!(received.into_iter().map(|event| event.unwrap().resource_version).collect::<Vec<_>>(), ["7", "3", "10"]);
-    for (number, expected) in [("", true), ("", true), ("9", false), ("12", false)].into_iter().enumerate() {
+    assert_eq!(
+        received.into_iter().map(|event| event.unwrap().resource_version).collect::<Vec<_>>(),
+        ["7", "3", "10"]
+    );
+    for (number, expected) in
+        [("", true), ("", true), ("9", false), ("12", false)].into_iter().enumerate()
+    {
         let request: WatchRequest = servers.request(number);
         assert_eq!((request.resource_version.as_str(), request.send_initial_events), expected);
     }
@@ -162,7 +195,12 @@ async fn list_and_watch_lists_again_after_an_expired_version() {
     let page = |version: &str, item: &str, next: &str| {
         let resource_version = version.to_owned();
         let items = vec![object(item)];
-        message(&ListResponse { resource_version, items, r#continue: next.to_owned(), ..Default::default() })
+        message(&ListResponse {
+            resource_version,
+            items,
+            r#continue: next.to_owned(),
+            ..Default::default()
+        })
     };
     let replies = [
         page("5", "1", "next"),
@@ -173,7 +211,8 @@ async fn list_and_watch_lists_again_after_an_expired_version() {
         events(&[("ADDED", "21")], Ok(())),
     ];
     let servers = Servers::start(1, replies).await;
-    let changes = client(&servers).list_and_watch(ListRequest { resource_version: "0".to_owned(), ..Default::default() });
+    let changes = client(&servers)
+        .list_and_watch(ListRequest { resource_version: "0".to_owned(), ..Default::default() });
     let expected = [
         Change::Listed(vec![object("1"), object("2")]),
         Change::Deleted(object("6")),
@@ -189,8 +228,14 @@ async fn list_and_watch_lists_again_after_an_expired_version() {
 fn from_object_decodes_protobuf_and_struct_encodings() {
     let map = json!({ "apiVersion": "v1", "kind": "ConfigMap", "data": { "key": "value" } });
     let protobuf = kontiki_api::protobuf::encode::encode_any(&map).unwrap().to_vec().into();
-    assert_eq!(from_object::<Value>(&Object { protobuf, ..Default::default() }).unwrap()["data"], map["data"]);
+    assert_eq!(
+        from_object::<Value>(&Object { protobuf, ..Default::default() }).unwrap()["data"],
+        map["data"]
+    );
     let value = Some(prost_types::Struct { fields: [("replicas".to_owned(), 3.0.into())].into() });
-    assert_eq!(from_object::<Value>(&Object { value, ..Default::default() }).unwrap(), json!({ "replicas": 3 }));
+    assert_eq!(
+        from_object::<Value>(&Object { value, ..Default::default() }).unwrap(),
+        json!({ "replicas": 3 })
+    );
     assert!(matches!(from_object::<Value>(&Object::default()), Err(Error::Conversion(_))));
 }

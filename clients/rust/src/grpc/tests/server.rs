@@ -50,14 +50,19 @@ impl Servers {
         let key = KeyPair::generate().unwrap();
         let names = ["127.0.0.1", "kubernetes.default.svc"].map(str::to_owned);
         let certificate = CertificateParams::new(names).unwrap().signed_by(&key, &ca).unwrap();
-        let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = rustls::ServerConfig::builder_with_provider(Arc::new(
+            rustls::crypto::ring::default_provider(),
+        ));
         let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
         let mut tls = builder.with_single_cert(vec![certificate.der().clone()], key).unwrap();
         tls.alpn_protocols = vec![b"h2".to_vec()];
         let tls = TlsAcceptor::from(Arc::new(tls));
 
-        let script = Arc::new(Mutex::new(Script { replies: replies.into_iter().collect(), requests: Vec::new() }));
+        let script = Arc::new(Mutex::new(Script {
+            replies: replies.into_iter().collect(),
+            requests: Vec::new(),
+        }));
         let mut config = Config { ca_pem: ca.pem(), discover_servers: false, ..Config::default() };
         for index in 0..count {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -90,7 +95,10 @@ async fn serve(index: usize, listener: TcpListener, tls: TlsAcceptor, script: Ar
         let Ok(stream) = tls.accept(stream).await else { continue };
         let script = Arc::clone(&script);
         let service = service_fn(move |request| respond(index, Arc::clone(&script), request));
-        tokio::spawn(http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service));
+        tokio::spawn(
+            http2::Builder::new(TokioExecutor::new())
+                .serve_connection(TokioIo::new(stream), service),
+        );
     }
 }
 
@@ -105,13 +113,20 @@ async fn respond(
     let reply = script.lock().replies.pop_front();
     match reply.unwrap_or(Reply::Silence) {
         Reply::Messages(messages, end) => {
-            let frame =
-                |message: Vec<u8>| Frame::data([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into());
-            let frames = stream::iter(messages.into_iter().map(frame).chain([Frame::trailers(trailers(end))]));
+            let frame = |message: Vec<u8>| {
+                Frame::data(
+                    [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into(),
+                )
+            };
+            let frames = stream::iter(
+                messages.into_iter().map(frame).chain([Frame::trailers(trailers(end))]),
+            );
             let body = StreamBody::new(frames.map(Ok)).boxed_unsync();
             Ok(Response::builder().header("content-type", "application/grpc").body(body).unwrap())
         }
-        Reply::Http(code) => Ok(Response::builder().status(code).body(UnsyncBoxBody::default()).unwrap()),
+        Reply::Http(code) => {
+            Ok(Response::builder().status(code).body(UnsyncBoxBody::default()).unwrap())
+        }
         Reply::Reset => Err(std::io::ErrorKind::ConnectionReset.into()),
         Reply::Silence => std::future::pending().await,
     }
@@ -119,8 +134,13 @@ async fn respond(
 
 fn trailers(end: Result<(), Status>) -> HeaderMap {
     let status = end.err().map_or(tonic::Status::ok(""), |status| {
-        let value = proto::KubernetesStatus { json: serde_json::to_vec(&status).unwrap().into() }.encode_to_vec().into();
-        let detail = proto::Detail { type_url: "type.googleapis.com/kontiki.api.v1.KubernetesStatus".to_owned(), value };
+        let value = proto::KubernetesStatus { json: serde_json::to_vec(&status).unwrap().into() }
+            .encode_to_vec()
+            .into();
+        let detail = proto::Detail {
+            type_url: "type.googleapis.com/kontiki.api.v1.KubernetesStatus".to_owned(),
+            value,
+        };
         let details = proto::ErrorDetails { details: vec![detail], ..Default::default() };
         tonic::Status::with_details(tonic::Code::Internal, "", details.encode_to_vec().into())
     });

@@ -13,7 +13,8 @@ use serde_json::Value;
 
 use crate::provider::{GROUP_LABEL, Labels, Node, parse_yaml, read_config, template_node};
 
-/// Maximum length of a group name. With the random suffix, a node's name must fit the 63-character limit of its hostname label.
+/// Maximum length of a group name. With the random suffix, a node's name must fit the 63-character
+/// limit of its hostname label.
 const NAME_MAX: usize = 54;
 const SIZE_MAX: usize = 5000;
 
@@ -77,7 +78,11 @@ impl Config {
             for GroupConfig { name, program, .. } in &config.groups {
                 let context = || format!("node group {name}: command {}", program.display());
                 let metadata = std::fs::metadata(program).with_context(context)?;
-                ensure!(metadata.is_file() && metadata.permissions().mode() & 0o111 != 0, "{} is not executable", context());
+                ensure!(
+                    metadata.is_file() && metadata.permissions().mode() & 0o111 != 0,
+                    "{} is not executable",
+                    context()
+                );
             }
             Ok(config)
         })
@@ -86,8 +91,13 @@ impl Config {
     fn parse(contents: &[u8], directory: &Path) -> Result<Self> {
         let mut groups: Vec<GroupConfig> = Vec::new();
         for (index, value) in parse_yaml::<File>(contents)?.node_groups.into_iter().enumerate() {
-            let group = GroupConfig::parse(value, directory).with_context(|| format!("nodeGroups[{index}]"))?;
-            ensure!(groups.iter().all(|other| other.name != group.name), "two node groups have the name {}", group.name);
+            let group = GroupConfig::parse(value, directory)
+                .with_context(|| format!("nodeGroups[{index}]"))?;
+            ensure!(
+                groups.iter().all(|other| other.name != group.name),
+                "two node groups have the name {}",
+                group.name
+            );
             groups.push(group);
         }
         ensure!(!groups.is_empty(), "nodeGroups is empty");
@@ -103,15 +113,25 @@ fn check(field: &str, value: &str, errors: Vec<String>) -> Result<()> {
 /// Reports the common type errors with the name of their field, which serde's messages lack.
 fn check_types(group: &Value) -> Result<()> {
     ensure!(group["name"].is_string(), "name must be a string");
-    ensure!(group["command"].is_array(), "command must be a list of the program and its arguments: no shell splits it");
+    ensure!(
+        group["command"].is_array(),
+        "command must be a list of the program and its arguments: no shell splits it"
+    );
     for field in ["minSize", "maxSize"] {
-        ensure!(group.get(field).is_none_or(Value::is_u64), "{field}: {} is not a whole number of 0 or more", group[field]);
+        ensure!(
+            group.get(field).is_none_or(Value::is_u64),
+            "{field}: {} is not a whole number of 0 or more",
+            group[field]
+        );
     }
     for argument in group["command"].as_array().into_iter().flatten() {
         ensure!(argument.is_string(), "command: {argument} is not a string; put it in quotes");
     }
     for (key, value) in group["template"]["labels"].as_object().into_iter().flatten() {
-        ensure!(value.is_string(), "template.labels: {key}: {value} is not a string; put it in quotes");
+        ensure!(
+            value.is_string(),
+            "template.labels: {key}: {value} is not a string; put it in quotes"
+        );
     }
     Ok(())
 }
@@ -119,7 +139,8 @@ fn check_types(group: &Value) -> Result<()> {
 impl GroupConfig {
     fn parse(value: Value, directory: &Path) -> Result<Self> {
         check_types(&value)?;
-        let FileGroup { name, min_size, max_size, command, template } = serde_json::from_value(value)?;
+        let FileGroup { name, min_size, max_size, command, template } =
+            serde_json::from_value(value)?;
         check("name", &name, names::dns_label(&name))?;
         ensure!(name.len() <= NAME_MAX, "name {name:?} is longer than {NAME_MAX} characters");
         ensure!(min_size <= max_size, "minSize {min_size} is greater than maxSize {max_size}");
@@ -130,28 +151,45 @@ impl GroupConfig {
         for (key, value) in &labels {
             check("template.labels: key", key, names::qualified_name(key))?;
             check("template.labels: value", value, names::label_value(value))?;
-            ensure!(key != GROUP_LABEL && key != "kubernetes.io/hostname", "template.labels: {key} is set automatically");
+            ensure!(
+                key != GROUP_LABEL && key != "kubernetes.io/hostname",
+                "template.labels: {key} is set automatically"
+            );
         }
         labels.insert(GROUP_LABEL.to_owned(), name.clone());
         let mut taints = Vec::new();
         for FileTaint { key, value, effect } in template.taints.unwrap_or_default() {
             check("template.taints: key", &key, names::qualified_name(&key))?;
             check("template.taints: value", &value, names::label_value(&value))?;
-            let is_known = matches!(effect.as_str(), "NoSchedule" | "PreferNoSchedule" | "NoExecute");
-            ensure!(is_known, "template.taints: effect {effect:?}: expected NoSchedule, PreferNoSchedule or NoExecute");
+            let is_known =
+                matches!(effect.as_str(), "NoSchedule" | "PreferNoSchedule" | "NoExecute");
+            ensure!(
+                is_known,
+                "template.taints: effect {effect:?}: expected NoSchedule, PreferNoSchedule or \
+                 NoExecute"
+            );
             taints.push(Taint { key, value, effect, time_added: None });
         }
         let template = template_node(labels.clone(), &taints, allocatable(template.allocatable)?)?;
         let program = directory.join(program).components().collect();
-        Ok(Self { name, min_size, max_size, program, arguments: arguments.to_vec(), labels, template })
+        Ok(Self {
+            name,
+            min_size,
+            max_size,
+            program,
+            arguments: arguments.to_vec(),
+            labels,
+            template,
+        })
     }
 
-    /// The value of the agent's `--node-labels`. The autoscaler adds the labels that a kubelet may not set.
+    /// The value of the agent's `--node-labels`. The autoscaler adds the labels that a kubelet may
+    /// not set.
     pub fn kubelet_labels(&self) -> String {
         let is_restricted = |key: &str| {
             let domain = format!(".{}", key.split_once('/').map_or("", |(prefix, _)| prefix));
-            let is_allowed =
-                domain == ".node.kubernetes.io" || matches!(key, "topology.kubernetes.io/zone" | "topology.kubernetes.io/region");
+            let is_allowed = domain == ".node.kubernetes.io"
+                || matches!(key, "topology.kubernetes.io/zone" | "topology.kubernetes.io/region");
             (domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io")) && !is_allowed
         };
         let labels = self.labels.iter().filter(|(key, _)| !is_restricted(key));
@@ -161,25 +199,38 @@ impl GroupConfig {
     /// The value of the agent's `--register-with-taints`.
     pub fn kubelet_taints(&self) -> String {
         let taints = self.template.spec.taints.iter();
-        taints.map(|Taint { key, value, effect, .. }| format!("{key}={value}:{effect}")).collect::<Vec<_>>().join(",")
+        taints
+            .map(|Taint { key, value, effect, .. }| format!("{key}={value}:{effect}"))
+            .collect::<Vec<_>>()
+            .join(",")
     }
 }
 
 fn allocatable(amounts: BTreeMap<String, Value>) -> Result<BTreeMap<String, String>> {
     let mut texts = BTreeMap::new();
     for (resource, amount) in amounts {
-        let is_standard = matches!(resource.as_str(), "cpu" | "memory" | "pods" | "ephemeral-storage");
+        let is_standard =
+            matches!(resource.as_str(), "cpu" | "memory" | "pods" | "ephemeral-storage");
         ensure!(
             is_standard || resource.starts_with("hugepages-") || resource.contains('/'),
             "template.allocatable: unknown resource {resource:?}"
         );
         let text = amount.as_str().map_or_else(|| amount.to_string(), str::to_owned);
-        if !text.parse::<Quantity>().is_ok_and(|quantity| !quantity.is_negative() && !quantity.is_zero()) {
-            bail!("template.allocatable: {resource}: {amount} is not a positive quantity such as 2, 500m or 4Gi");
+        if !text
+            .parse::<Quantity>()
+            .is_ok_and(|quantity| !quantity.is_negative() && !quantity.is_zero())
+        {
+            bail!(
+                "template.allocatable: {resource}: {amount} is not a positive quantity such as 2, \
+                 500m or 4Gi"
+            );
         }
         texts.insert(resource, text);
     }
-    ensure!(texts.contains_key("cpu") && texts.contains_key("memory"), "template.allocatable needs cpu and memory");
+    ensure!(
+        texts.contains_key("cpu") && texts.contains_key("memory"),
+        "template.allocatable needs cpu and memory"
+    );
     Ok(texts)
 }
 
@@ -200,7 +251,8 @@ nodeGroups:
 
     #[test]
     fn group_config_yields_node_template_and_agent_flags() {
-        let group = Config::parse(GROUP.as_bytes(), Path::new("/etc/kontiki")).unwrap().groups.remove(0);
+        let group =
+            Config::parse(GROUP.as_bytes(), Path::new("/etc/kontiki")).unwrap().groups.remove(0);
         assert_eq!(
             (group.program.to_str().unwrap(), &group.arguments[..]),
             ("/etc/kontiki/provider", &["two words".to_owned()][..])
@@ -209,7 +261,11 @@ nodeGroups:
         assert_eq!(group.kubelet_taints(), "gpu=:NoSchedule");
         let allocatable = &group.template.status.allocatable;
         assert_eq!(
-            (allocatable.amounts.milli_cpu, allocatable.amounts.other("nvidia.com/gpu"), allocatable.pods),
+            (
+                allocatable.amounts.milli_cpu,
+                allocatable.amounts.other("nvidia.com/gpu"),
+                allocatable.pods
+            ),
             (1500, 1, 110)
         );
     }
@@ -229,7 +285,10 @@ nodeGroups:
             ("ssd", "'a,b'", "template.labels: value"),
             ("NoSchedule", "Never", "effect \"Never\""),
         ] {
-            let error = format!("{:#}", Config::parse(GROUP.replace(from, to).as_bytes(), Path::new("/")).err().unwrap());
+            let error = format!(
+                "{:#}",
+                Config::parse(GROUP.replace(from, to).as_bytes(), Path::new("/")).err().unwrap()
+            );
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -1,4 +1,5 @@
-//! The cloud configuration file of upstream's `externalgrpc` provider, and the connection that it describes.
+//! The cloud configuration file of upstream's `externalgrpc` provider, and the connection that it
+//! describes.
 
 use std::{
     path::{Path, PathBuf},
@@ -47,18 +48,24 @@ impl Config {
 
     fn parse(contents: &[u8], directory: &Path) -> Result<Self> {
         let File { address, key, cert, cacert, grpc_timeout } = parse_yaml(contents)?;
-        let is_valid = |(host, port): &(&str, &str)| !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok();
-        let (host, _) =
-            address.rsplit_once(':').filter(is_valid).with_context(|| format!("address {address:?}: expected HOST:PORT"))?;
-        let files =
-            [cert, key, cacert].map(|path| path.filter(|path| !path.as_os_str().is_empty()).map(|path| directory.join(path)));
+        let is_valid = |(host, port): &(&str, &str)| {
+            !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok()
+        };
+        let (host, _) = address
+            .rsplit_once(':')
+            .filter(is_valid)
+            .with_context(|| format!("address {address:?}: expected HOST:PORT"))?;
+        let files = [cert, key, cacert].map(|path| {
+            path.filter(|path| !path.as_os_str().is_empty()).map(|path| directory.join(path))
+        });
         let tls = match files {
             [Some(cert), Some(key), Some(ca)] => Some([cert, key, ca]),
             [None, None, None] => None,
             _ => bail!("mutual TLS needs all of cert, key and cacert"),
         };
         let parse_timeout = |text: String| {
-            let timeout = text.parse::<SignedDuration>().ok().filter(|timeout| timeout.is_positive());
+            let timeout =
+                text.parse::<SignedDuration>().ok().filter(|timeout| timeout.is_positive());
             timeout
                 .map(SignedDuration::unsigned_abs)
                 .with_context(|| format!("grpc_timeout {text:?}: expected a duration such as 5s"))
@@ -75,12 +82,17 @@ impl Config {
         let endpoint = endpoint.connect_timeout(self.timeout).timeout(self.timeout);
         let Some([cert, key, ca]) = &self.tls else { return Ok(endpoint) };
         let read = |path: &PathBuf| {
-            let pem = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+            let pem = std::fs::read_to_string(path)
+                .with_context(|| format!("read {}", path.display()))?;
             anyhow::ensure!(pem.contains("-----BEGIN "), "{} is not a PEM file", path.display());
             Ok(pem)
         };
-        let tls = ClientTlsConfig::new().domain_name(&self.host).ca_certificate(Certificate::from_pem(read(ca)?));
-        endpoint.tls_config(tls.identity(Identity::from_pem(read(cert)?, read(key)?))).context("cert, key or cacert is invalid")
+        let tls = ClientTlsConfig::new()
+            .domain_name(&self.host)
+            .ca_certificate(Certificate::from_pem(read(ca)?));
+        endpoint
+            .tls_config(tls.identity(Identity::from_pem(read(cert)?, read(key)?)))
+            .context("cert, key or cacert is invalid")
     }
 }
 
@@ -90,8 +102,12 @@ mod tests {
 
     #[test]
     fn upstream_keys_are_parsed_and_invalid_values_rejected() {
-        let parse = |text: &str| Config::parse(text.as_bytes(), Path::new("/etc")).map_err(|error| format!("{error:#}"));
-        let config = parse("address: '[::1]:8086'\nkey: k\ncert: /c\ncacert: a\ngrpc_timeout: 1m30s").unwrap();
+        let parse = |text: &str| {
+            Config::parse(text.as_bytes(), Path::new("/etc")).map_err(|error| format!("{error:#}"))
+        };
+        let config =
+            parse("address: '[::1]:8086'\nkey: k\ncert: /c\ncacert: a\ngrpc_timeout: 1m30s")
+                .unwrap();
         assert_eq!((config.host.as_str(), config.timeout.as_secs()), ("::1", 90));
         assert_eq!(config.tls, Some(["/c", "/etc/k", "/etc/a"].map(PathBuf::from)));
         assert!(parse("address: a:1\ncert: ''").unwrap().tls.is_none());

@@ -1,4 +1,5 @@
-//! Converts between `externalgrpc` messages, in both the older and the current protocol version, and the autoscaler's types.
+//! Converts between `externalgrpc` messages, in both the older and the current protocol version,
+//! and the autoscaler's types.
 
 use std::time::Duration;
 
@@ -15,7 +16,9 @@ use crate::{
 /// The template in a response, if it has one.
 pub fn template(response: pb::NodeGroupTemplateNodeInfoResponse) -> Result<Option<Node>> {
     let node = match response.node_info {
-        _ if !response.node_bytes.is_empty() => pb::Node::decode(&response.node_bytes[..]).context("invalid nodeBytes")?,
+        _ if !response.node_bytes.is_empty() => {
+            pb::Node::decode(&response.node_bytes[..]).context("invalid nodeBytes")?
+        }
         Some(node) => node,
         None => return Ok(None),
     };
@@ -24,12 +27,15 @@ pub fn template(response: pb::NodeGroupTemplateNodeInfoResponse) -> Result<Optio
     let status = node.status.unwrap_or_default();
     let amounts = if status.allocatable.is_empty() { status.capacity } else { status.allocatable };
     let amounts = amounts.into_iter().map(|(resource, amount)| (resource, amount.string)).collect();
-    template_node(node.metadata.unwrap_or_default().labels.into_iter().collect(), &taints, amounts).map(Some)
+    template_node(node.metadata.unwrap_or_default().labels.into_iter().collect(), &taints, amounts)
+        .map(Some)
 }
 
 /// Encodes the default options, setting both the older and the current field of each duration.
 pub fn options(settings: &GroupSettings) -> pb::NodeGroupAutoscalingOptions {
-    let older = |duration: Duration| Some(pb::MetaDuration { duration: i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX) });
+    let older = |duration: Duration| {
+        Some(pb::MetaDuration { duration: i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX) })
+    };
     let current = |duration: Duration| prost_types::Duration::try_from(duration).ok();
     pb::NodeGroupAutoscalingOptions {
         scale_down_utilization_threshold: settings.utilization_threshold,
@@ -45,21 +51,43 @@ pub fn options(settings: &GroupSettings) -> pb::NodeGroupAutoscalingOptions {
     }
 }
 
-/// Decodes a group's settings. Each duration has an older and a current field, and a provider may return the unsupported field
-/// unchanged, so the value that differs from the default is used.
-pub fn settings(options: &pb::NodeGroupAutoscalingOptions, defaults: &GroupSettings) -> GroupSettings {
-    let duration = |current: Option<prost_types::Duration>, older: Option<pb::MetaDuration>, default: Duration| {
+/// Decodes a group's settings. Each duration has an older and a current field, and a provider may
+/// return the unsupported field unchanged, so the value that differs from the default is used.
+pub fn settings(
+    options: &pb::NodeGroupAutoscalingOptions,
+    defaults: &GroupSettings,
+) -> GroupSettings {
+    let duration = |current: Option<prost_types::Duration>,
+                    older: Option<pb::MetaDuration>,
+                    default: Duration| {
         let current = current.and_then(|current| Duration::try_from(current).ok());
-        let older = older.and_then(|older| u64::try_from(older.duration).ok()).map(Duration::from_nanos);
+        let older =
+            older.and_then(|older| u64::try_from(older.duration).ok()).map(Duration::from_nanos);
         current.into_iter().chain(older).find(|duration| *duration != default).unwrap_or(default)
     };
-    let provision_time = duration(options.max_node_provision_duration, options.max_node_provision_time, defaults.provision_time);
+    let provision_time = duration(
+        options.max_node_provision_duration,
+        options.max_node_provision_time,
+        defaults.provision_time,
+    );
     GroupSettings {
         utilization_threshold: options.scale_down_utilization_threshold,
         gpu_utilization_threshold: options.scale_down_gpu_utilization_threshold,
         ignore_daemon_sets_utilization: options.ignore_daemon_sets_utilization,
-        unneeded_time: duration(options.scale_down_unneeded_duration, options.scale_down_unneeded_time, defaults.unneeded_time),
-        unready_time: duration(options.scale_down_unready_duration, options.scale_down_unready_time, defaults.unready_time),
-        provision_time: if provision_time.is_zero() { defaults.provision_time } else { provision_time },
+        unneeded_time: duration(
+            options.scale_down_unneeded_duration,
+            options.scale_down_unneeded_time,
+            defaults.unneeded_time,
+        ),
+        unready_time: duration(
+            options.scale_down_unready_duration,
+            options.scale_down_unready_time,
+            defaults.unready_time,
+        ),
+        provision_time: if provision_time.is_zero() {
+            defaults.provision_time
+        } else {
+            provision_time
+        },
     }
 }

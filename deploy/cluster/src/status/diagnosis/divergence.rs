@@ -7,7 +7,11 @@ impl Diagnosis<'_> {
     pub(super) fn check_divergence(&mut self) {
         let observed = self.observed;
         let cluster = observed.host.as_ref().map(|host| &host.name);
-        for member in observed.members.iter().filter(|member| members::has_diverged(member, &observed.members)) {
+        for member in observed
+            .members
+            .iter()
+            .filter(|member| members::has_diverged(member, &observed.members))
+        {
             let name = member.name.as_str();
             let command = match cluster {
                 Some(cluster) => format!("`kontiki node resync {name} --name {cluster}`"),
@@ -24,23 +28,39 @@ impl Diagnosis<'_> {
         let disputes = |reporter: &Member, other: &Member| {
             reporter.status.as_ref().is_some_and(|status| status.disputed.contains(&other.id))
         };
-        let undecided: Vec<&Member> =
-            observed.members.iter().filter(|member| !self.down.contains(member.name.as_str())).collect();
-        let is_party = |member: &Member| undecided.iter().any(|&other| disputes(member, other) || disputes(other, member));
-        let names: Vec<&str> = undecided.iter().filter(|member| is_party(member)).map(|member| member.name.as_str()).collect();
+        let undecided: Vec<&Member> = observed
+            .members
+            .iter()
+            .filter(|member| !self.down.contains(member.name.as_str()))
+            .collect();
+        let is_party = |member: &Member| {
+            undecided.iter().any(|&other| disputes(member, other) || disputes(other, member))
+        };
+        let names: Vec<&str> = undecided
+            .iter()
+            .filter(|member| is_party(member))
+            .map(|member| member.name.as_str())
+            .collect();
         if names.is_empty() {
             return;
         }
         let choice = match cluster {
-            Some(cluster) => format!("remove the others, with their data, by `kontiki node remove NAME --name {cluster}`"),
-            None => "stop all servers and run `kontiki server --cluster-reset` on that one".to_owned(),
+            Some(cluster) => format!(
+                "remove the others, with their data, by `kontiki node remove NAME --name {cluster}`"
+            ),
+            None => {
+                "stop all servers and run `kontiki server --cluster-reset` on that one".to_owned()
+            }
         };
         let start = if undecided.iter().any(|member| member.status.is_none()) {
             "start the servers that are down, which may form a majority; otherwise "
         } else {
             ""
         };
-        let message = format!("servers {} hold different data and no majority agrees, so none was chosen", names.join(", "));
+        let message = format!(
+            "servers {} hold different data and no majority agrees, so none was chosen",
+            names.join(", ")
+        );
         let remedy = format!("{start}decide which server's data to keep, then {choice}");
         self.add("ServersDisagree", message, remedy).about("nodes", names);
     }

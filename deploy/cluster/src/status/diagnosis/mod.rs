@@ -1,7 +1,7 @@
 //! Turns observations into problems with remedies. No I/O.
 //!
-//! Each root cause is reported once. Causes are checked before their symptoms, and later checks skip machines that are known to
-//! be down.
+//! Each root cause is reported once. Causes are checked before their symptoms, and later checks
+//! skip machines that are known to be down.
 
 mod divergence;
 mod nodes;
@@ -37,7 +37,11 @@ struct Diagnosis<'a> {
 pub fn diagnose(observed: &Observed, now: Timestamp) -> Report {
     let mut diagnosis = Diagnosis { observed, problems: Vec::new(), down: BTreeSet::new() };
     if let Some(Processes { name, .. }) = observed.host.as_ref().filter(|host| host.is_stopped()) {
-        diagnosis.add("Stopped", format!("cluster {name} is stopped"), format!("`kontiki up --name {name}` starts it"));
+        diagnosis.add(
+            "Stopped",
+            format!("cluster {name} is stopped"),
+            format!("`kontiki up --name {name}` starts it"),
+        );
         return summarize(observed, Verdict::Stopped, diagnosis.problems, now);
     }
     diagnosis.check_divergence();
@@ -58,8 +62,18 @@ pub fn diagnose(observed: &Observed, now: Timestamp) -> Report {
 }
 
 impl Diagnosis<'_> {
-    fn add(&mut self, kind: &'static str, message: impl Into<String>, remedy: impl Into<String>) -> &mut Problem {
-        self.problems.push_mut(Problem { kind, message: message.into(), remedy: remedy.into(), objects: Vec::new() })
+    fn add(
+        &mut self,
+        kind: &'static str,
+        message: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> &mut Problem {
+        self.problems.push_mut(Problem {
+            kind,
+            message: message.into(),
+            remedy: remedy.into(),
+            objects: Vec::new(),
+        })
     }
 
     /// A command that shows a machine's log.
@@ -83,8 +97,17 @@ impl Observed {
     /// The records of the machines that are members or have a Node.
     fn records(&self) -> Option<Vec<&NodeRecord>> {
         let nodes = self.nodes().iter().map(|node| &node.metadata.name);
-        let names: BTreeSet<_> = nodes.chain(self.members.iter().map(|member| &member.name)).collect();
-        Some(self.objects.as_ref()?.records.as_ref()?.iter().filter(|record| names.contains(&record.name)).collect())
+        let names: BTreeSet<_> =
+            nodes.chain(self.members.iter().map(|member| &member.name)).collect();
+        Some(
+            self.objects
+                .as_ref()?
+                .records
+                .as_ref()?
+                .iter()
+                .filter(|record| names.contains(&record.name))
+                .collect(),
+        )
     }
 }
 
@@ -95,22 +118,35 @@ fn abbreviate<T: std::borrow::Borrow<str>>(names: &[T]) -> String {
     }
 }
 
-fn summarize(observed: &Observed, health: Verdict, problems: Vec<Problem>, now: Timestamp) -> Report {
+fn summarize(
+    observed: &Observed,
+    health: Verdict,
+    problems: Vec<Problem>,
+    now: Timestamp,
+) -> Report {
     let host = observed.host.as_ref();
     let objects = observed.objects.as_ref();
     let members = members::summarize(&observed.members);
     let servers: Ready = match host {
         Some(host) => host.servers().map(|server| server.api_ready).collect(),
-        None => members.iter().map(|member| matches!(member.state, "leader" | "follower")).collect(),
+        None => {
+            members.iter().map(|member| matches!(member.state, "leader" | "follower")).collect()
+        }
     };
     let mut nodes: Ready = observed.nodes().iter().map(Object::is_ready).collect();
     nodes.total = nodes.total.max(host.map_or(0, |host| host.nodes.len()));
-    let backups = || observed.members.iter().filter_map(|member| member.status.as_ref()?.backups.as_ref());
+    let backups =
+        || observed.members.iter().filter_map(|member| member.status.as_ref()?.backups.as_ref());
     let taken = backups().filter_map(|status| {
         let name = &status.last.as_ref()?.name;
-        Some(Backup { time: name.time, server: name.server.clone(), location: status.location.clone() })
+        Some(Backup {
+            time: name.time,
+            server: name.server.clone(),
+            location: status.location.clone(),
+        })
     });
-    let expiry = |record: &NodeRecord| Some(Expiry { time: record.expires?, node: record.name.clone() });
+    let expiry =
+        |record: &NodeRecord| Some(Expiry { time: record.expires?, node: record.name.clone() });
     Report {
         cluster: host.map_or(&observed.url, |host| &host.name).clone(),
         health,
@@ -130,6 +166,10 @@ fn summarize(observed: &Observed, health: Verdict, problems: Vec<Problem>, now: 
         closed_ports: Vec::new(),
         mode: None,
         unenforced_limits: Vec::new(),
-        processes: host.iter().flat_map(|host| &host.nodes).map(|one| (one.name.clone(), one.process)).collect(),
+        processes: host
+            .iter()
+            .flat_map(|host| &host.nodes)
+            .map(|one| (one.name.clone(), one.process))
+            .collect(),
     }
 }

@@ -9,19 +9,28 @@ use kontiki_node::agent::{JOINED_ANNOTATION, conditions};
 use super::{Diagnosis, Object, abbreviate};
 use crate::{install::AGENT_DATA_DIR, status::Reference};
 
-/// A certificate this close to expiry indicates failing renewals, because certificates are renewed when a third of their lifetime
-/// is left.
+/// A certificate this close to expiry indicates failing renewals, because certificates are renewed
+/// when a third of their lifetime is left.
 const EXPIRY_WARNING: SignedDuration = SignedDuration::from_hours(7 * 24);
-const DRAIN: &str =
-    "fix the cause, which the node notices by itself; until then `kontiki drain NODE --ignore-daemonsets` moves its pods";
+const DRAIN: &str = "fix the cause, which the node notices by itself; until then `kontiki drain \
+                     NODE --ignore-daemonsets` moves its pods";
 /// The conditions that are a problem when they are true: type, description and remedy.
 const CONDITIONS: [(&str, &str, &str); 12] = [
-    (conditions::APPARMOR, "pods that request AppArmor run unconfined", "install apparmor_parser, then recreate the pods"),
-    (conditions::DETECTOR, "the node cannot detect failed nodes", "stop the program that has the port"),
+    (
+        conditions::APPARMOR,
+        "pods that request AppArmor run unconfined",
+        "install apparmor_parser, then recreate the pods",
+    ),
+    (
+        conditions::DETECTOR,
+        "the node cannot detect failed nodes",
+        "stop the program that has the port",
+    ),
     (
         "MemoryPressure",
         "MemoryPressure",
-        "find the largest pods with `kontiki top pods -A`, or run `kontiki drain NODE --ignore-daemonsets`",
+        "find the largest pods with `kontiki top pods -A`, or run `kontiki drain NODE \
+         --ignore-daemonsets`",
     ),
     ("PIDPressure", "PIDPressure", DRAIN),
     ("NetworkUnavailable", "NetworkUnavailable", DRAIN),
@@ -31,15 +40,25 @@ const CONDITIONS: [(&str, &str, &str); 12] = [
     (
         conditions::DNS_CONFIGURATION,
         "the DNS server cannot apply its ConfigMap",
-        "correct it, or return to the defaults with `kontiki delete configmap kube-dns -n kube-system`",
+        "correct it, or return to the defaults with `kontiki delete configmap kube-dns -n \
+         kube-system`",
     ),
     (
         conditions::INGRESS,
         "the ingress proxy does not serve all routes",
-        "free the port or fix the error, or move the routes to another port or class; `kontiki get ingress -A` lists Ingresses",
+        "free the port or fix the error, or move the routes to another port or class; `kontiki \
+         get ingress -A` lists Ingresses",
     ),
-    (conditions::REVOCATIONS, "cannot save the list of revoked certificates", "make its data directory writable"),
-    (conditions::RENEWAL, "cannot renew its certificate", "fix the cause, then run `kontiki cert rotate`"),
+    (
+        conditions::REVOCATIONS,
+        "cannot save the list of revoked certificates",
+        "make its data directory writable",
+    ),
+    (
+        conditions::RENEWAL,
+        "cannot renew its certificate",
+        "fix the cause, then run `kontiki cert rotate`",
+    ),
 ];
 
 /// Whether the cluster autoscaler is removing the node.
@@ -55,24 +74,35 @@ impl<'a> Diagnosis<'a> {
     pub(super) fn check_nodes(&mut self, now: Timestamp) {
         self.check_deletions();
         self.check_readiness();
-        let is_up = |node: &&Object| !self.down.contains(node.metadata.name.as_str()) && !is_leaving(node);
+        let is_up =
+            |node: &&Object| !self.down.contains(node.metadata.name.as_str()) && !is_leaving(node);
         let nodes: Vec<&Object> = self.observed.nodes().iter().filter(is_up).collect();
         self.check_disks(&nodes);
         self.check_pod_network(&nodes);
         let unrecorded = self.check_certificates(&nodes, now);
         for (kind, description, remedy) in CONDITIONS {
             let mut by_message = BTreeMap::<&str, Vec<&str>>::new();
-            for node in nodes.iter().filter(|node| kind != conditions::RENEWAL || !unrecorded.contains(&node.metadata.name)) {
+            for node in nodes.iter().filter(|node| {
+                kind != conditions::RENEWAL || !unrecorded.contains(&node.metadata.name)
+            }) {
                 if let Some(condition) = node.condition(kind, "True") {
                     by_message.entry(&condition.message).or_default().push(&node.metadata.name);
                 }
             }
             for (message, names) in by_message {
-                self.add(kind, format!("{}: {description}: {message}", abbreviate(&names)), remedy.replace("NODE", names[0]))
-                    .about("nodes", names);
+                self.add(
+                    kind,
+                    format!("{}: {description}: {message}", abbreviate(&names)),
+                    remedy.replace("NODE", names[0]),
+                )
+                .about("nodes", names);
             }
         }
-        for name in nodes.iter().filter(|node| has_taint(node, OUT_OF_SERVICE)).map(|node| &node.metadata.name) {
+        for name in nodes
+            .iter()
+            .filter(|node| has_taint(node, OUT_OF_SERVICE))
+            .map(|node| &node.metadata.name)
+        {
             self.add(
                 "NodeOutOfService",
                 format!("{name} is running but marked out of service"),
@@ -80,37 +110,74 @@ impl<'a> Diagnosis<'a> {
             )
             .about("nodes", [name]);
         }
-        for name in nodes.iter().filter(|node| node.spec.unschedulable).map(|node| &node.metadata.name) {
-            self.add("NodeCordoned", format!("{name} is cordoned"), format!("`kontiki uncordon {name}`")).about("nodes", [name]);
+        for name in
+            nodes.iter().filter(|node| node.spec.unschedulable).map(|node| &node.metadata.name)
+        {
+            self.add(
+                "NodeCordoned",
+                format!("{name} is cordoned"),
+                format!("`kontiki uncordon {name}`"),
+            )
+            .about("nodes", [name]);
         }
     }
 
     /// Reports a machine that is down, with the pods that are stuck on it.
-    pub(super) fn add_down(&mut self, kind: &'static str, name: &'a str, message: &str, mut remedy: String) {
+    pub(super) fn add_down(
+        &mut self,
+        kind: &'static str,
+        name: &'a str,
+        message: &str,
+        mut remedy: String,
+    ) {
         // A server's process may be down while its kubelet works.
-        let is_ready =
-            kind == "ServerDown" && self.observed.nodes().iter().any(|node| node.metadata.name == name && node.is_ready());
-        let belongs_to_node = |pod: &Object| pod.controller().is_some_and(|owner| ["DaemonSet", "Node"].contains(&&*owner.kind));
-        let is_stuck = |pod: &&Object| !is_ready && pod.spec.node_name == name && !pod.has_terminated() && !belongs_to_node(pod);
+        let is_ready = kind == "ServerDown"
+            && self
+                .observed
+                .nodes()
+                .iter()
+                .any(|node| node.metadata.name == name && node.is_ready());
+        let belongs_to_node = |pod: &Object| {
+            pod.controller().is_some_and(|owner| ["DaemonSet", "Node"].contains(&&*owner.kind))
+        };
+        let is_stuck = |pod: &&Object| {
+            !is_ready
+                && pod.spec.node_name == name
+                && !pod.has_terminated()
+                && !belongs_to_node(pod)
+        };
         let (stateful, mut others): (Vec<_>, Vec<_>) =
             self.observed.pods().iter().filter(is_stuck).partition(|pod| pod.is_stateful());
         // Terminating ReplicaSet pods have already been replaced.
         others.retain(|pod| {
-            pod.metadata.deletion_timestamp.is_none() || pod.controller().is_none_or(|owner| owner.kind != "ReplicaSet")
+            pod.metadata.deletion_timestamp.is_none()
+                || pod.controller().is_none_or(|owner| owner.kind != "ReplicaSet")
         });
         if !stateful.is_empty() {
-            remedy += &format!("; once the machine is certainly off, `kontiki node out-of-service {name}` releases its pods");
+            remedy += &format!(
+                "; once the machine is certainly off, `kontiki node out-of-service {name}` \
+                 releases its pods"
+            );
         }
         let stuck: Vec<String> = stateful.into_iter().chain(others).map(Object::key).collect();
-        let pods = if stuck.is_empty() { String::new() } else { format!(", and pods are stuck on it ({})", abbreviate(&stuck)) };
+        let pods = if stuck.is_empty() {
+            String::new()
+        } else {
+            format!(", and pods are stuck on it ({})", abbreviate(&stuck))
+        };
         self.down.insert(name);
         self.add(kind, format!("{message}{pods}"), remedy).about("nodes", [name]);
     }
 
-    /// The remedy for an unresponsive machine. `removal` is the subcommand that permanently removes the machine from a non-local
-    /// cluster.
+    /// The remedy for an unresponsive machine. `removal` is the subcommand that permanently removes
+    /// the machine from a non-local cluster.
     pub(super) fn revive(&self, name: &str, removal: &str) -> String {
-        match self.observed.host.as_ref().filter(|host| host.nodes.iter().any(|one| one.name == name)) {
+        match self
+            .observed
+            .host
+            .as_ref()
+            .filter(|host| host.nodes.iter().any(|one| one.name == name))
+        {
             Some(host) => format!(
                 "if isolated, `kontiki node rejoin {name} --name {}`; otherwise see {}",
                 host.name,
@@ -123,11 +190,21 @@ impl<'a> Diagnosis<'a> {
     /// Reports the Nodes whose deletion waits for finalizers.
     fn check_deletions(&mut self) {
         let observed = self.observed;
-        for node in observed.nodes().iter().filter(|node| node.metadata.deletion_timestamp.is_some() && !is_leaving(node)) {
+        for node in observed
+            .nodes()
+            .iter()
+            .filter(|node| node.metadata.deletion_timestamp.is_some() && !is_leaving(node))
+        {
             let name = node.metadata.name.as_str();
             if !self.down.contains(name) {
-                let message = format!("the deletion of node {name} waits for {}", node.metadata.finalizers.join(", "));
-                let remedy = format!("check the controller of each finalizer, or remove them with `kontiki edit node {name}`");
+                let message = format!(
+                    "the deletion of node {name} waits for {}",
+                    node.metadata.finalizers.join(", ")
+                );
+                let remedy = format!(
+                    "check the controller of each finalizer, or remove them with `kontiki edit \
+                     node {name}`"
+                );
                 self.add_down("NodeTerminating", name, &message, remedy);
             }
         }
@@ -137,29 +214,47 @@ impl<'a> Diagnosis<'a> {
         let observed = self.observed;
         for node in observed.nodes().iter().filter(|node| !node.is_ready() && !is_leaving(node)) {
             let name = node.metadata.name.as_str();
-            let cause = node.condition("Ready", "False").map(|ready| format!(" ({})", ready.message));
+            let cause =
+                node.condition("Ready", "False").map(|ready| format!(" ({})", ready.message));
             let remedy = match &cause {
                 Some(cause) if !cause.contains("shutting down") => DRAIN.replace("NODE", name),
                 _ => self.revive(name, "delete node"),
             };
             if !self.down.contains(name) {
-                let state = if node.condition("Ready", "True").is_some() { "is unreachable" } else { "is not Ready" };
-                self.add_down("NodeDown", name, &format!("node {name} {state}{}", cause.unwrap_or_default()), remedy);
+                let state = if node.condition("Ready", "True").is_some() {
+                    "is unreachable"
+                } else {
+                    "is not Ready"
+                };
+                self.add_down(
+                    "NodeDown",
+                    name,
+                    &format!("node {name} {state}{}", cause.unwrap_or_default()),
+                    remedy,
+                );
             }
         }
-        let expected = observed.host.iter().filter(|_| observed.objects.is_some()).flat_map(|host| &host.nodes);
+        let expected = observed
+            .host
+            .iter()
+            .filter(|_| observed.objects.is_some())
+            .flat_map(|host| &host.nodes);
         for name in expected.map(|one| one.name.as_str()) {
-            if !self.down.contains(name) && observed.nodes().iter().all(|node| node.metadata.name != name) {
+            if !self.down.contains(name)
+                && observed.nodes().iter().all(|node| node.metadata.name != name)
+            {
                 let cluster = observed.host.as_ref().map_or("", |host| host.name.as_str());
-                let remedy =
-                    format!("if its Node was deleted, `kontiki up --name {cluster}`; otherwise see {}", self.log_command(name));
+                let remedy = format!(
+                    "if its Node was deleted, `kontiki up --name {cluster}`; otherwise see {}",
+                    self.log_command(name)
+                );
                 self.add_down("NodeDown", name, &format!("{name} is not registered"), remedy);
             }
         }
     }
 
-    /// Reports pod network failures, grouped by message. Both ends of a failed path report the same message, which names the two
-    /// nodes.
+    /// Reports pod network failures, grouped by message. Both ends of a failed path report the same
+    /// message, which names the two nodes.
     fn check_pod_network(&mut self, nodes: &[&'a Object]) {
         let mut by_message = BTreeMap::<&str, Vec<&str>>::new();
         for node in nodes {
@@ -175,74 +270,112 @@ impl<'a> Diagnosis<'a> {
         });
         let problem = |(text, names): (&str, Vec<&str>)| {
             let (cause, remedy) = text.rsplit_once("; ").unwrap_or((text, DRAIN));
-            let place = if cause.starts_with("between ") { String::new() } else { format!(" on {}", abbreviate(&names)) };
+            let place = if cause.starts_with("between ") {
+                String::new()
+            } else {
+                format!(" on {}", abbreviate(&names))
+            };
             let message = format!("the pod network fails{place}: {cause}");
-            let objects = names.iter().map(|&name| Reference { resource: "nodes", key: name.to_owned() }).collect();
-            super::Problem { kind: conditions::POD_NETWORK, message, remedy: remedy.replace("NODE", names[0]), objects }
+            let objects = names
+                .iter()
+                .map(|&name| Reference { resource: "nodes", key: name.to_owned() })
+                .collect();
+            super::Problem {
+                kind: conditions::POD_NETWORK,
+                message,
+                remedy: remedy.replace("NODE", names[0]),
+                objects,
+            }
         };
         self.add_first(by_message.into_iter().map(problem).collect(), "nodes -o yaml");
     }
 
     fn check_disks(&mut self, nodes: &[&'a Object]) {
         let observed = self.observed;
-        let of_servers =
-            observed.members.iter().filter_map(|member| Some((&member.name, member.status.as_ref()?.full_disk.clone()?)));
+        let of_servers = observed
+            .members
+            .iter()
+            .filter_map(|member| Some((&member.name, member.status.as_ref()?.full_disk.clone()?)));
         let mut full: BTreeMap<&String, String> = of_servers.collect();
         for node in nodes {
             if let Some(condition) = node.condition(conditions::DISK, "True") {
                 full.entry(&node.metadata.name).or_insert_with(|| condition.message.clone());
             }
             if node.condition("DiskPressure", "True").is_some() {
-                let message = full.entry(&node.metadata.name).or_insert_with(|| "disk space is or was recently low".to_owned());
+                let message = full
+                    .entry(&node.metadata.name)
+                    .or_insert_with(|| "disk space is or was recently low".to_owned());
                 message.push_str(", and the node has DiskPressure");
             }
         }
         // The nodes of a local cluster share the host's disk.
-        for (name, message) in full.into_iter().take(if observed.host.is_some() { 1 } else { usize::MAX }) {
+        for (name, message) in
+            full.into_iter().take(if observed.host.is_some() { 1 } else { usize::MAX })
+        {
             let store =
-                observed.host.as_ref().map_or(format!("--data-dir {AGENT_DATA_DIR}"), |host| format!("--name {}", host.name));
+                observed.host.as_ref().map_or(format!("--data-dir {AGENT_DATA_DIR}"), |host| {
+                    format!("--name {}", host.name)
+                });
             let hint = if nodes.iter().any(|node| node.metadata.name == *name) {
                 format!("`kontiki image list {store}` and `kontiki image remove IMAGE {store}`")
             } else {
                 "`kontiki backup list`, which shows the backups to move elsewhere".to_owned()
             };
-            self.add(conditions::DISK, format!("{name}: {message}"), format!("free space there, for example with {hint}"))
-                .about("nodes", [name]);
+            self.add(
+                conditions::DISK,
+                format!("{name}: {message}"),
+                format!("free space there, for example with {hint}"),
+            )
+            .about("nodes", [name]);
         }
     }
 
-    /// Reports certificates that cannot be renewed or are about to expire. Returns the names of the agents that have no
-    /// `NodeRecord`.
+    /// Reports certificates that cannot be renewed or are about to expire. Returns the names of the
+    /// agents that have no `NodeRecord`.
     fn check_certificates(&mut self, nodes: &[&'a Object], now: Timestamp) -> BTreeSet<&'a String> {
         let Some(records) = self.observed.records() else { return BTreeSet::new() };
-        let joined = nodes.iter().filter(|node| node.metadata.annotations.contains_key(JOINED_ANNOTATION));
+        let joined =
+            nodes.iter().filter(|node| node.metadata.annotations.contains_key(JOINED_ANNOTATION));
         let joined: BTreeSet<_> = joined.map(|node| &node.metadata.name).collect();
         let unrecorded = &joined - &records.iter().map(|record| &record.name).collect();
         for name in &unrecorded {
             let remedy = match &self.observed.host {
                 Some(host) => format!("`kontiki up --name {}`", host.name),
                 None => format!(
-                    "stop its agent, delete node.json in its data directory, run `kontiki delete node {name}`, and start the \
-                     agent with a token from `kontiki token create`"
+                    "stop its agent, delete node.json in its data directory, run `kontiki delete \
+                     node {name}`, and start the agent with a token from `kontiki token create`"
                 ),
             };
             self.add(
                 conditions::RENEWAL,
-                format!("{name} cannot renew its certificate, because the cluster has no record of it"),
+                format!(
+                    "{name} cannot renew its certificate, because the cluster has no record of it"
+                ),
                 remedy,
             )
             .about("nodes", [*name]);
         }
         let expiries = || records.iter().filter_map(|record| Some((&record.name, record.expires?)));
-        // If the cluster uses short certificate lifetimes, every certificate is close to expiry, so report only expired
-        // certificates.
-        let has_long_lifetimes = expiries().any(|(_, expires)| expires.duration_since(now) > EXPIRY_WARNING * 3);
+        // If the cluster uses short certificate lifetimes, every certificate is close to expiry, so
+        // report only expired certificates.
+        let has_long_lifetimes =
+            expiries().any(|(_, expires)| expires.duration_since(now) > EXPIRY_WARNING * 3);
         let margin = if has_long_lifetimes { EXPIRY_WARNING } else { SignedDuration::ZERO };
-        for (name, expires) in expiries().filter(|(_, expires)| expires.duration_since(now) < margin) {
-            if !nodes.iter().any(|node| node.metadata.name == *name && node.condition(conditions::RENEWAL, "True").is_some()) {
-                let message = format!("{name} has not renewed its certificate, which is valid until {expires:.0}");
-                self.add(conditions::RENEWAL, message, format!("run `kontiki cert rotate`, or see {}", self.log_command(name)))
-                    .about("nodes", [name]);
+        for (name, expires) in
+            expiries().filter(|(_, expires)| expires.duration_since(now) < margin)
+        {
+            if !nodes.iter().any(|node| {
+                node.metadata.name == *name && node.condition(conditions::RENEWAL, "True").is_some()
+            }) {
+                let message = format!(
+                    "{name} has not renewed its certificate, which is valid until {expires:.0}"
+                );
+                self.add(
+                    conditions::RENEWAL,
+                    message,
+                    format!("run `kontiki cert rotate`, or see {}", self.log_command(name)),
+                )
+                .about("nodes", [name]);
             }
         }
         unrecorded

@@ -23,9 +23,16 @@ impl<'a> Diagnosis<'a> {
             }
         }
         let has_quorum = members::leader(&observed.members).is_some();
-        if let Some(error) = observed.url_error.as_ref().filter(|_| has_quorum && observed.host.is_none()) {
-            let remedy = "check that server, VIP or load balancer, or give the kubeconfig another server's address";
-            self.add("EndpointDown", format!("{} does not respond, although the cluster does: {error}", observed.url), remedy);
+        if let Some(error) =
+            observed.url_error.as_ref().filter(|_| has_quorum && observed.host.is_none())
+        {
+            let remedy = "check that server, VIP or load balancer, or give the kubeconfig another \
+                          server's address";
+            self.add(
+                "EndpointDown",
+                format!("{} does not respond, although the cluster does: {error}", observed.url),
+                remedy,
+            );
         }
         if observed.objects.is_none() && observed.unknown.is_empty() && self.problems.is_empty() {
             self.add(
@@ -39,17 +46,21 @@ impl<'a> Diagnosis<'a> {
     fn check_quorum(&mut self) {
         let observed = self.observed;
         let voters = observed.members.iter().filter(|member| !member.is_learner);
-        let newest = voters.filter_map(|member| Some((member.status.as_ref()?.revision, &member.name))).max();
+        let newest = voters
+            .filter_map(|member| Some((member.status.as_ref()?.revision, &member.name)))
+            .max();
         match (newest, &observed.url_error) {
             (Some((revision, name)), _) if members::leader(&observed.members).is_none() => {
                 let remedy = format!(
-                    "start a majority of the servers; if they are lost, stop all that remain and run `kontiki server \
-                     --cluster-reset` on {name}, which has the highest revision of those that respond ({revision})"
+                    "start a majority of the servers; if they are lost, stop all that remain and \
+                     run `kontiki server --cluster-reset` on {name}, which has the highest \
+                     revision of those that respond ({revision})"
                 );
                 self.add("NoQuorum", "the store has no leader", remedy);
             }
             (None, Some(error)) => {
-                let remedy = "start the servers, or ask another one with `kontiki status --server ADDRESS`";
+                let remedy =
+                    "start the servers, or ask another one with `kontiki status --server ADDRESS`";
                 self.add("NoServer", format!("no known server is available: {error}"), remedy);
             }
             _ => {}
@@ -66,7 +77,9 @@ impl<'a> Diagnosis<'a> {
         let running = host.servers().filter(|server| server.process == Process::Running).count();
         let needed = total / 2 + 1;
         if running < needed {
-            let message = format!("the store has no quorum ({running} of {total} servers running, {needed} needed)");
+            let message = format!(
+                "the store has no quorum ({running} of {total} servers running, {needed} needed)"
+            );
             self.add("NoQuorum", message, "writes fail until more servers start");
         }
         for one in &host.nodes {
@@ -76,21 +89,30 @@ impl<'a> Diagnosis<'a> {
                 Process::Running => continue,
                 Process::Stopped => ("was stopped", command("start")),
                 Process::Paused => ("is paused", command("resume")),
-                Process::Down => ("is not running", format!("see the end of {}", self.log_command(name))),
+                Process::Down => {
+                    ("is not running", format!("see the end of {}", self.log_command(name)))
+                }
             };
             self.add_down("NodeDown", name, &format!("{name} {state}"), remedy);
         }
-        for server in host.servers().filter(|server| server.process == Process::Running && !server.api_ready && running >= needed)
-        {
+        for server in host.servers().filter(|server| {
+            server.process == Process::Running && !server.api_ready && running >= needed
+        }) {
             let name = server.name.as_str();
             if self.down.contains(name) {
                 continue;
             }
             if !server.cannot_decrypt {
-                self.add_down("ServerDown", name, &format!("{name} is running but not ready"), self.revive(name, ""));
+                self.add_down(
+                    "ServerDown",
+                    name,
+                    &format!("{name} is running but not ready"),
+                    self.revive(name, ""),
+                );
             } else if self.observed.members.is_empty() {
                 let remedy = format!("restore the cluster's pki/encryption.yaml, then run {up}");
-                self.add("Server", format!("{name} cannot decrypt its Secrets"), remedy).about("nodes", [name]);
+                self.add("Server", format!("{name} cannot decrypt its Secrets"), remedy)
+                    .about("nodes", [name]);
             }
         }
     }
@@ -101,23 +123,38 @@ impl<'a> Diagnosis<'a> {
         let has_quorum = members::leader(all).is_some();
         let Some(status) = &member.status else {
             // A member cannot be removed without a quorum.
-            let remedy =
-                if has_quorum { self.revive(name, "member remove") } else { "start it, or repair its network".to_owned() };
-            return self.add_down("ServerDown", name, &format!("server {name} is unreachable"), remedy);
+            let remedy = if has_quorum {
+                self.revive(name, "member remove")
+            } else {
+                "start it, or repair its network".to_owned()
+            };
+            return self.add_down(
+                "ServerDown",
+                name,
+                &format!("server {name} is unreachable"),
+                remedy,
+            );
         };
         let log = self.log_command(name);
-        // Report task failures only if the server has a leader. Without a leader, every task that needs the store fails.
+        // Report task failures only if the server has a leader. Without a leader, every task that
+        // needs the store fails.
         for problem in status.problems.iter().filter(|_| has_quorum && status.leader.is_some()) {
             let fallback = format!("see {log}");
             let (message, remedy) = problem.rsplit_once("; ").unwrap_or((problem, &fallback));
             self.add("Server", format!("server {name}: {message}"), remedy).about("nodes", [name]);
         }
         let behind = match members::lag(member, all) {
-            _ if has_quorum && status.leader.is_none() => "has no contact with the leader".to_owned(),
+            _ if has_quorum && status.leader.is_none() => {
+                "has no contact with the leader".to_owned()
+            }
             Some(lag) if lag > LAG_MAX => format!("is {lag} revisions behind the leader"),
             _ => return,
         };
-        self.add("ServerBehind", format!("server {name} {behind}"), format!("check its disk, its network and {log}"))
-            .about("nodes", [name]);
+        self.add(
+            "ServerBehind",
+            format!("server {name} {behind}"),
+            format!("check its disk, its network and {log}"),
+        )
+        .about("nodes", [name]);
     }
 }

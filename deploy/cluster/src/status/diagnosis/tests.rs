@@ -27,18 +27,32 @@ fn healthy() -> Observed {
 }
 
 fn node(name: &str, conditions: &[&str]) -> Object {
-    let conditions: Vec<_> = conditions.iter().map(|type_| json!({"type": type_, "status": "True", "message": "why"})).collect();
-    serde_json::from_value(json!({"metadata": {"name": name}, "status": {"conditions": conditions}})).unwrap()
+    let conditions: Vec<_> = conditions
+        .iter()
+        .map(|type_| json!({"type": type_, "status": "True", "message": "why"}))
+        .collect();
+    serde_json::from_value(
+        json!({"metadata": {"name": name}, "status": {"conditions": conditions}}),
+    )
+    .unwrap()
 }
 
 fn object(is_controlled: bool, created: &str, status: Value) -> Object {
     let owners = json!([{"controller": is_controlled}]);
-    let metadata = json!({"namespace": "n", "name": "p", "creationTimestamp": created, "ownerReferences": owners});
-    serde_json::from_value(json!({"metadata": metadata, "spec": {"nodeName": "s3"}, "status": status})).unwrap()
+    let metadata = json!({
+        "namespace": "n",
+        "name": "p",
+        "creationTimestamp": created,
+        "ownerReferences": owners,
+    });
+    serde_json::from_value(
+        json!({"metadata": metadata, "spec": {"nodeName": "s3"}, "status": status}),
+    )
+    .unwrap()
 }
 
-/// Checks that the diagnosis reports exactly one problem per entry of `expected`, and that each problem contains that entry's
-/// text.
+/// Checks that the diagnosis reports exactly one problem per entry of `expected`, and that each
+/// problem contains that entry's text.
 #[track_caller]
 fn check(change: impl FnOnce(&mut Observed, &mut Objects), expected: &[&str]) -> Verdict {
     let mut observed = healthy();
@@ -47,7 +61,11 @@ fn check(change: impl FnOnce(&mut Observed, &mut Objects), expected: &[&str]) ->
     observed.objects = Some(objects);
     let report = diagnose(&observed, "2027-01-01T00:00:00Z".parse().unwrap());
     let found: Vec<String> = report.problems.iter().map(Problem::to_string).collect();
-    assert!(found.len() == expected.len() && found.iter().zip(expected).all(|(line, text)| line.contains(text)), "{found:#?}");
+    assert!(
+        found.len() == expected.len()
+            && found.iter().zip(expected).all(|(line, text)| line.contains(text)),
+        "{found:#?}"
+    );
     report.health
 }
 
@@ -60,7 +78,11 @@ fn diverged_server_is_reported_once_with_the_resync_command() {
         observed.members[2].status = None;
         objects.nodes[2] = node("s3", &[]);
     };
-    check(quarantine, &["server s3 holds other data than the majority and has stopped serving: `kontiki member resync s3`"]);
+    check(
+        quarantine,
+        &["server s3 holds other data than the majority and has stopped serving: `kontiki member \
+           resync s3`"],
+    );
 }
 
 #[test]
@@ -69,14 +91,17 @@ fn servers_that_differ_without_a_majority_are_left_to_the_operator() {
         observed.members[0].status.as_mut().unwrap().disputed.insert(2);
         observed.members[2].status = None;
     };
-    let undecided = "servers s1, s2 hold different data and no majority agrees, so none was chosen: start the servers";
+    let undecided = "servers s1, s2 hold different data and no majority agrees, so none was \
+                     chosen: start the servers";
     check(dispute, &[undecided, "server s3 is unreachable"]);
 }
 
 #[test]
 fn unreadable_state_is_unknown_and_not_healthy() {
     assert_eq!(check(|_, _| {}, &[]), Verdict::Healthy);
-    let forbid = |observed: &mut Observed, _: &mut Objects| observed.unknown.push(("pods", "forbidden".to_owned()));
+    let forbid = |observed: &mut Observed, _: &mut Objects| {
+        observed.unknown.push(("pods", "forbidden".to_owned()))
+    };
     assert_eq!(check(forbid, &["cannot read the pods: forbidden"]), Verdict::Unknown);
 }
 
@@ -104,15 +129,16 @@ fn dead_machine_is_reported_as_a_single_problem() {
     check(kill, &["server s3 is unreachable, and pods are stuck on it (n/p)"]);
     let stop = |observed: &mut Observed, objects: &mut Objects| {
         kill(observed, objects);
-        let nodes =
-            [("s1", Process::Running), ("s2", Process::Running), ("s3", Process::Stopped)].map(|(name, process)| ObservedNode {
+        let nodes = [("s1", Process::Running), ("s2", Process::Running), ("s3", Process::Stopped)]
+            .map(|(name, process)| ObservedNode {
                 name: name.into(),
                 api: Some(([10, 0, 0, 1], 6443).into()),
                 process,
                 api_ready: process == Process::Running,
                 cannot_decrypt: false,
             });
-        observed.host = Some(Processes { name: "dev".into(), supervised: true, nodes: nodes.into() });
+        observed.host =
+            Some(Processes { name: "dev".into(), supervised: true, nodes: nodes.into() });
     };
     check(stop, &["`kontiki node start s3 --name dev`"]);
 }
@@ -121,7 +147,8 @@ fn dead_machine_is_reported_as_a_single_problem() {
 fn reset_is_recommended_on_the_server_with_the_highest_revision() {
     let split = |observed: &mut Observed, _: &mut Objects| {
         for (member, revision) in observed.members.iter_mut().zip([Some(8), Some(7), None]) {
-            member.status = revision.map(|revision| ServerStatus { revision, ..ServerStatus::default() });
+            member.status =
+                revision.map(|revision| ServerStatus { revision, ..ServerStatus::default() });
         }
     };
     check(split, &["--cluster-reset` on s1", "server s3 is unreachable"]);
@@ -129,21 +156,39 @@ fn reset_is_recommended_on_the_server_with_the_highest_revision() {
 
 #[test]
 fn lag_pressure_and_certificate_expiry_are_reported() {
-    check(|observed, _| observed.members[1].status.as_mut().unwrap().revision = 10, &["s2 is 4990 revisions behind"]);
+    check(
+        |observed, _| observed.members[1].status.as_mut().unwrap().revision = 10,
+        &["s2 is 4990 revisions behind"],
+    );
     for pressure in ["MemoryPressure", "PIDPressure"] {
         let nodes = ["a", "b"].map(|name| node(name, &["Ready", pressure]));
         check(|_, objects| objects.nodes.extend(nodes), &[&format!("a, b: {pressure}: why")]);
     }
-    let records = [("s1", "2027-09-01T00:00:00Z"), ("s2", "2027-01-03T00:00:00Z")].map(|(name, time)| {
-        json!({"name": name, "role": "server", "address": "::1", "joined": time, "expires": time, "rotation": "", "secret_hash": ""})
-    });
-    check(|_, objects| objects.records = serde_json::from_value(json!(records)).unwrap(), &["s2 has not renewed"]);
+    let records =
+        [("s1", "2027-09-01T00:00:00Z"), ("s2", "2027-01-03T00:00:00Z")].map(|(name, time)| {
+            json!({
+                "name": name,
+                "role": "server",
+                "address": "::1",
+                "joined": time,
+                "expires": time,
+                "rotation": "",
+                "secret_hash": "",
+            })
+        });
+    check(
+        |_, objects| objects.records = serde_json::from_value(json!(records)).unwrap(),
+        &["s2 has not renewed"],
+    );
 }
 
 #[test]
 fn only_pods_and_jobs_that_stay_failed_are_problems() {
-    let waiting = |reason: &str| json!({"containerStatuses": [{"state": {"waiting": {"reason": reason}}}]});
-    let unscheduled = json!({"conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}]});
+    let waiting =
+        |reason: &str| json!({"containerStatuses": [{"state": {"waiting": {"reason": reason}}}]});
+    let unscheduled = json!({
+        "conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}],
+    });
     for (is_controlled, status, expected) in [
         (true, waiting("ContainerCreating"), None),
         (true, waiting("CrashLoopBackOff"), Some("pod n/p: CrashLoopBackOff")),
@@ -151,18 +196,30 @@ fn only_pods_and_jobs_that_stay_failed_are_problems() {
         (true, json!({"phase": "Failed", "reason": "Evicted"}), None),
         (false, json!({"phase": "Failed", "reason": "Evicted"}), Some("pod n/p: Evicted")),
     ] {
-        check(|_, objects| objects.pods = Some(vec![object(is_controlled, "", status)]), expected.as_slice());
+        check(
+            |_, objects| objects.pods = Some(vec![object(is_controlled, "", status)]),
+            expected.as_slice(),
+        );
     }
-    let job = |created: &str, type_: &str| object(true, created, json!({"conditions": [{"type": type_, "status": "True"}]}));
+    let job = |created: &str, type_: &str| {
+        object(true, created, json!({"conditions": [{"type": type_, "status": "True"}]}))
+    };
     check(|_, objects| objects.jobs = vec![job("1", "Failed"), job("2", "Complete")], &[]);
-    check(|_, objects| objects.jobs = vec![job("2", "Failed"), job("1", "Complete")], &["job n/p failed"]);
+    check(
+        |_, objects| objects.jobs = vec![job("2", "Failed"), job("1", "Complete")],
+        &["job n/p failed"],
+    );
 }
 
 #[test]
 fn pod_that_stays_in_container_creating_is_failing() {
-    for (since, expected) in [("2026-12-31T23:59:00Z", &[][..]), ("2026-12-31T23:57:00Z", &["pod n/p: ContainerCreating"])] {
+    for (since, expected) in [
+        ("2026-12-31T23:59:00Z", &[][..]),
+        ("2026-12-31T23:57:00Z", &["pod n/p: ContainerCreating"]),
+    ] {
         let status = json!({
-            "phase": "Running", "conditions": [{"type": "Ready", "status": "False", "lastTransitionTime": since}],
+            "phase": "Running",
+            "conditions": [{"type": "Ready", "status": "False", "lastTransitionTime": since}],
             "containerStatuses": [{"state": {"waiting": {"reason": "ContainerCreating"}}}],
         });
         check(|_, objects| objects.pods = Some(vec![object(true, "", status)]), expected);

@@ -14,9 +14,12 @@ impl<'a> Diagnosis<'a> {
     pub(super) fn check_workloads(&mut self, now: Timestamp) {
         let Some(objects) = &self.observed.objects else { return };
         let lost_claims = self.check_volumes(objects);
-        let nodes: BTreeSet<&String> = objects.nodes.iter().map(|node| &node.metadata.name).collect();
-        let is_explained =
-            |pod: &Object| self.down.contains(&*pod.spec.node_name) || lost_claims.iter().any(|claim| pod.uses_claim(claim));
+        let nodes: BTreeSet<&String> =
+            objects.nodes.iter().map(|node| &node.metadata.name).collect();
+        let is_explained = |pod: &Object| {
+            self.down.contains(&*pod.spec.node_name)
+                || lost_claims.iter().any(|claim| pod.uses_claim(claim))
+        };
         let pods = self
             .observed
             .pods()
@@ -25,7 +28,10 @@ impl<'a> Diagnosis<'a> {
             .filter_map(|pod| pod_problem(pod, &nodes, now))
             .collect();
         self.add_first(pods, "pods");
-        self.add_first(objects.jobs.iter().filter_map(|job| job_problem(job, &objects.jobs)).collect(), "jobs");
+        self.add_first(
+            objects.jobs.iter().filter_map(|job| job_problem(job, &objects.jobs)).collect(),
+            "jobs",
+        );
         for problem in &objects.autoscaler.1 {
             self.add("Autoscaler", problem, "`kontiki events -n kube-system` shows its attempts");
         }
@@ -35,7 +41,11 @@ impl<'a> Diagnosis<'a> {
         let rest = problems.split_off(NAMES_MAX.min(problems.len()));
         self.problems.extend(problems);
         if let Some(next) = rest.first() {
-            let summary = self.add(next.kind, format!("and {} more", rest.len()), format!("see `kontiki get {resource} -A`"));
+            let summary = self.add(
+                next.kind,
+                format!("and {} more", rest.len()),
+                format!("see `kontiki get {resource} -A`"),
+            );
             summary.objects.extend(rest.into_iter().flat_map(|problem| problem.objects));
         }
     }
@@ -44,33 +54,51 @@ impl<'a> Diagnosis<'a> {
     fn check_volumes(&mut self, objects: &'a Objects) -> Vec<&'a Object> {
         let mut lost = Vec::new();
         for volume in &objects.volumes {
-            let claim =
-                objects.claims.iter().find(|claim| claim.spec.volume_name == volume.name && Some(claim.key()) == volume.claim);
-            let has_node = objects.nodes.iter().any(|node| volume.placement.includes(&node.metadata.name, &node.metadata.labels));
+            let claim = objects.claims.iter().find(|claim| {
+                claim.spec.volume_name == volume.name && Some(claim.key()) == volume.claim
+            });
+            let has_node = objects
+                .nodes
+                .iter()
+                .any(|node| volume.placement.includes(&node.metadata.name, &node.metadata.labels));
             let cause = match claim.and_then(|claim| claim.condition(LOST_CONDITION, "True")) {
                 _ if !has_node => volume.placement.describe_loss(&volume.name),
                 Some(condition) => condition.message.clone(),
                 None => continue,
             };
-            let (resource, key) = claim.map_or(("persistentvolumes", volume.name.clone()), |claim| (CLAIMS, claim.key()));
+            let (resource, key) = claim
+                .map_or(("persistentvolumes", volume.name.clone()), |claim| (CLAIMS, claim.key()));
             let (message, command) = match claim {
-                Some(claim) => (format!("claim {} has lost its data: {cause}", claim.key()), self.discard_commands(claim)),
+                Some(claim) => (
+                    format!("claim {} has lost its data: {cause}", claim.key()),
+                    self.discard_commands(claim),
+                ),
                 None => (cause, format!("`kontiki delete pv {}`", volume.name)),
             };
             self.add(
                 LOST_CONDITION,
                 message,
-                format!("bring back the node and the volume's directory, or give the data up with {command}"),
+                format!(
+                    "bring back the node and the volume's directory, or give the data up with \
+                     {command}"
+                ),
             )
             .about(resource, [key]);
             lost.extend(claim);
         }
         for claim in objects.claims.iter().filter(|claim| claim.status.phase == "Lost") {
-            let message = format!("claim {} has lost its PersistentVolume {}", claim.key(), claim.spec.volume_name);
+            let message = format!(
+                "claim {} has lost its PersistentVolume {}",
+                claim.key(),
+                claim.spec.volume_name
+            );
             self.add(
                 LOST_CONDITION,
                 message,
-                format!("create it again, or give the data up with {}", self.discard_commands(claim)),
+                format!(
+                    "create it again, or give the data up with {}",
+                    self.discard_commands(claim)
+                ),
             )
             .about(CLAIMS, [claim.key()]);
             lost.push(claim);
@@ -78,16 +106,25 @@ impl<'a> Diagnosis<'a> {
         lost
     }
 
-    /// The commands that discard a PVC. A PVC in use is not removed until its pods are gone, so the PVC is deleted first and then
-    /// its pods. The replacement pods then wait for a new PVC.
+    /// The commands that discard a PVC. A PVC in use is not removed until its pods are gone, so the
+    /// PVC is deleted first and then its pods. The replacement pods then wait for a new PVC.
     fn discard_commands(&self, claim: &Object) -> String {
-        let pods: Vec<&str> =
-            self.observed.pods().iter().filter(|pod| pod.uses_claim(claim)).map(|pod| &*pod.metadata.name).collect();
+        let pods: Vec<&str> = self
+            .observed
+            .pods()
+            .iter()
+            .filter(|pod| pod.uses_claim(claim))
+            .map(|pod| &*pod.metadata.name)
+            .collect();
         let delete = format!("kontiki delete pvc {}", claim.arguments());
         if pods.is_empty() {
             return format!("`{delete}`");
         }
-        format!("`{delete} --wait=false` and `kontiki delete pod {} -n {}`", pods.join(" "), claim.metadata.namespace)
+        format!(
+            "`{delete} --wait=false` and `kontiki delete pod {} -n {}`",
+            pods.join(" "),
+            claim.metadata.namespace
+        )
     }
 }
 
@@ -96,18 +133,28 @@ fn pod_problem(pod: &Object, nodes: &BTreeSet<&String>, now: Timestamp) -> Optio
     let objects = || vec![Reference { resource: "pods", key: pod.key() }];
     if !node.is_empty() && !nodes.contains(node) && !pod.has_terminated() {
         let message = format!("pod {} is stuck on node {node}, which is gone", pod.key());
-        let remedy = format!("wait a minute, or run `kontiki delete pod {} --force`", pod.arguments());
+        let remedy =
+            format!("wait a minute, or run `kontiki delete pod {} --force`", pod.arguments());
         return Some(Problem { kind: "PodStuck", message, remedy, objects: objects() });
     }
     let cause = pod.pod_failure(now)?;
     let arguments = pod.arguments();
-    let cleanup = if pod.has_terminated() { format!(", and `kontiki delete pod {arguments}` removes it") } else { String::new() };
+    let cleanup = if pod.has_terminated() {
+        format!(", and `kontiki delete pod {arguments}` removes it")
+    } else {
+        String::new()
+    };
     let remedy = format!("`kontiki describe pod {arguments}` shows its events{cleanup}");
-    Some(Problem { kind: "PodFailing", message: format!("pod {}: {cause}", pod.key()), remedy, objects: objects() })
+    Some(Problem {
+        kind: "PodFailing",
+        message: format!("pod {}: {cause}", pod.key()),
+        remedy,
+        objects: objects(),
+    })
 }
 
-/// Reports a failed Job, unless a newer Job of the same controller has completed. A CronJob keeps its last failed Job even after
-/// later successes.
+/// Reports a failed Job, unless a newer Job of the same controller has completed. A CronJob keeps
+/// its last failed Job even after later successes.
 fn job_problem(job: &Object, all: &[Object]) -> Option<Problem> {
     let failed = job.condition("Failed", "True")?;
     let supersedes = |other: &Object| {
@@ -118,7 +165,10 @@ fn job_problem(job: &Object, all: &[Object]) -> Option<Problem> {
     (job.controller().is_none() || !all.iter().any(supersedes)).then(|| Problem {
         kind: "JobFailed",
         message: format!("job {} failed: {}", job.key(), failed.message),
-        remedy: format!("`kontiki describe job {0}` shows its events, and `kontiki delete job {0}` removes it", job.arguments()),
+        remedy: format!(
+            "`kontiki describe job {0}` shows its events, and `kontiki delete job {0}` removes it",
+            job.arguments()
+        ),
         objects: vec![Reference { resource: "jobs", key: job.key() }],
     })
 }

@@ -1,4 +1,5 @@
-//! The cluster queries that a scenario makes. Each query blocks, runs in the link namespace and has a timeout.
+//! The cluster queries that a scenario makes. Each query blocks, runs in the link namespace and has
+//! a timeout.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -36,21 +37,32 @@ impl Cluster {
     ) -> Result<T> {
         let mut servers = self.spec.server_nodes();
         servers.sort_by_key(|server| Some(server.name.as_str()) == victim);
-        let client = services::client_of(&self.paths, servers.iter().map(Node::api_server).collect())?;
+        let client =
+            services::client_of(&self.paths, servers.iter().map(Node::api_server).collect())?;
         link::inside(&self.paths.link(), async move |_| {
             timeout(TIMEOUT, read(client)).await.context("the API did not respond")?
         })
     }
 
-    /// Returns the node name of each Ready pod that matches `selector`, excluding pods on `victim`. Fails if there is no such
-    /// pod.
+    /// Returns the node name of each Ready pod that matches `selector`, excluding pods on `victim`.
+    /// Fails if there is no such pod.
     pub fn ready_pods(&self, selector: &str, victim: Option<&str>) -> Result<Vec<String>> {
         let namespace = self.namespace.clone();
         let params = ListParams { label_selector: selector.to_owned(), ..ListParams::default() };
-        let pods = self.query(victim, async move |client| Ok(client.list::<Value>(PODS, &namespace, &params).await?.items))?;
-        let nodes: Vec<_> =
-            pods.iter().filter_map(node_if_ready).filter(|node| Some(*node) != victim).map(str::to_owned).collect();
-        ensure!(!nodes.is_empty(), "no Ready pod matches {selector} in namespace {}", self.namespace);
+        let pods = self.query(victim, async move |client| {
+            Ok(client.list::<Value>(PODS, &namespace, &params).await?.items)
+        })?;
+        let nodes: Vec<_> = pods
+            .iter()
+            .filter_map(node_if_ready)
+            .filter(|node| Some(*node) != victim)
+            .map(str::to_owned)
+            .collect();
+        ensure!(
+            !nodes.is_empty(),
+            "no Ready pod matches {selector} in namespace {}",
+            self.namespace
+        );
         Ok(nodes)
     }
 
@@ -63,26 +75,40 @@ impl Cluster {
         let port = uri.port_u16().unwrap_or(80);
         let (name, namespace) = match host.split('.').collect::<Vec<_>>()[..] {
             [name] => (name.to_owned(), self.namespace.clone()),
-            [name, namespace] | [name, namespace, "svc", ..] => (name.to_owned(), namespace.to_owned()),
+            [name, namespace] | [name, namespace, "svc", ..] => {
+                (name.to_owned(), namespace.to_owned())
+            }
             _ => bail!("{host} is not SERVICE or SERVICE.NAMESPACE"),
         };
-        let service = self.query(None, async move |client| Ok(client.get::<Value>(SERVICES, &namespace, &name).await?))?;
+        let service = self.query(None, async move |client| {
+            Ok(client.get::<Value>(SERVICES, &namespace, &name).await?)
+        })?;
         let mut ports = service["spec"]["ports"].as_array().into_iter().flatten();
-        ensure!(ports.any(|one| one["port"] == port && one["protocol"] == "TCP"), "Service {host} has no TCP port {port}");
+        ensure!(
+            ports.any(|one| one["port"] == port && one["protocol"] == "TCP"),
+            "Service {host} has no TCP port {port}"
+        );
         let ip = service["spec"]["clusterIP"].as_str().and_then(|ip| ip.parse::<IpAddr>().ok());
         Ok(SocketAddr::new(ip.with_context(|| format!("Service {host} has no cluster IP"))?, port))
     }
 
-    /// Whether a node's kubelet accepts connections. The Node's Ready condition is not used, because it is stale after a short
-    /// fault.
+    /// Whether a node's kubelet accepts connections. The Node's Ready condition is not used,
+    /// because it is stale after a short fault.
     pub fn has_kubelet(&self, node: &Node) -> bool {
         let address = (node.address, KUBELET_PORT);
-        link::inside(&self.paths.link(), async move |_| Ok(timeout(TIMEOUT, TcpStream::connect(address)).await?.is_ok()))
-            .unwrap_or(false)
+        link::inside(&self.paths.link(), async move |_| {
+            Ok(timeout(TIMEOUT, TcpStream::connect(address)).await?.is_ok())
+        })
+        .unwrap_or(false)
     }
 }
 
 fn node_if_ready(pod: &Value) -> Option<&str> {
-    let is_ready = pod["status"]["conditions"].as_array()?.iter().any(|one| one["type"] == "Ready" && one["status"] == "True");
-    pod["spec"]["nodeName"].as_str().filter(|_| is_ready && pod["metadata"]["deletionTimestamp"].is_null())
+    let is_ready = pod["status"]["conditions"]
+        .as_array()?
+        .iter()
+        .any(|one| one["type"] == "Ready" && one["status"] == "True");
+    pod["spec"]["nodeName"]
+        .as_str()
+        .filter(|_| is_ready && pod["metadata"]["deletionTimestamp"].is_null())
 }

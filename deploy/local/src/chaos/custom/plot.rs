@@ -1,7 +1,8 @@
 //! Plots requests and faults over time as SVG. No I/O.
 //!
-//! Each probe has a row of bars, and each bar shows the fraction of requests started in its interval that failed. The SVG's size
-//! does not depend on the number of requests, and the colors are readable on light and dark backgrounds.
+//! Each probe has a row of bars, and each bar shows the fraction of requests started in its
+//! interval that failed. The SVG's size does not depend on the number of requests, and the colors
+//! are readable on light and dark backgrounds.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,9 +22,14 @@ const FAULT: &str = "#b8860b";
 const READY: &str = "#2da44e";
 
 pub fn svg(probes: &[Probe], injections: &[Injection]) -> String {
-    let starts = injections.iter().flat_map(|one| one.requests.iter().flatten()).map(|request| request.started);
+    let starts = injections
+        .iter()
+        .flat_map(|one| one.requests.iter().flatten())
+        .map(|request| request.started);
     let times =
-        starts.chain(injections.iter().flat_map(|one| [one.began, one.ended, one.began + one.pods_ready.unwrap_or_default()]));
+        starts.chain(injections.iter().flat_map(|one| {
+            [one.began, one.ended, one.began + one.pods_ready.unwrap_or_default()]
+        }));
     let first = times.clone().min().unwrap_or_default().as_secs_f64();
     let last = times.max().unwrap_or_default().as_secs_f64();
     let scale = WIDTH / (last - first).max(1.0);
@@ -32,8 +38,10 @@ pub fn svg(probes: &[Probe], injections: &[Injection]) -> String {
     let width = WIDTH + 2.0 * MARGIN;
     let height = bottom + 26.0;
     let mut svg = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" viewBox=\"-{MARGIN} 0 {width} {height}\" \
-         font-family=\"sans-serif\" font-size=\"13\" role=\"img\">\n<title>Requests and faults over time</title>\n"
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
+         viewBox=\"-{MARGIN} 0 {width} {height}\" font-family=\"sans-serif\" font-size=\"13\" \
+         role=\"img\">\n\
+         <title>Requests and faults over time</title>\n"
     );
     svg += &text(0.0, 14.0, SUCCEEDED, "■ requests that succeeded");
     svg += &text(190.0, 14.0, FAILED, "■ requests that failed");
@@ -42,16 +50,22 @@ pub fn svg(probes: &[Probe], injections: &[Injection]) -> String {
     }
     for (row, probe) in probes.iter().enumerate() {
         let top = HEADER + ROW * (row + 1) as f64 - BAR;
-        let requests = injections.iter().filter_map(|injection| injection.requests.get(row)).flatten();
+        let requests =
+            injections.iter().filter_map(|injection| injection.requests.get(row)).flatten();
         let step = (WIDTH / BARS_MAX).max(5.0 * probe.period().as_secs_f64() * scale);
         svg += &text(0.0, top - 6.0, TEXT, probe.name());
-        svg += &bars(requests.map(|request| (x(request.started), request.outcome.is_err())), step, top);
+        svg += &bars(
+            requests.map(|request| (x(request.started), request.outcome.is_err())),
+            step,
+            top,
+        );
     }
     let mut label_end = 0.0;
     for injection in injections {
         let left = x(injection.began);
         let band = rectangle(left, 44.0, (x(injection.ended) - left).max(2.0), 8.0);
-        svg += &format!("<g><title>{}</title>{}</g>\n", escape(&injection.name), path(FAULT, &band));
+        svg +=
+            &format!("<g><title>{}</title>{}</g>\n", escape(&injection.name), path(FAULT, &band));
         // Omit a label that would overlap the previous label. The tooltip still shows the name.
         let length = 7.0 * injection.name.len() as f64;
         let start = left.min(WIDTH - length);
@@ -65,7 +79,8 @@ pub fn svg(probes: &[Probe], injections: &[Injection]) -> String {
     }
     // The time axis has its origin at the start of the first fault.
     let origin = injections.first().map_or(0.0, |injection| x(injection.began));
-    let mut steps = (0..7).flat_map(|power| [1_u32, 2, 5].map(|digit| f64::from(digit * 10_u32.pow(power))));
+    let mut steps =
+        (0..7).flat_map(|power| [1_u32, 2, 5].map(|digit| f64::from(digit * 10_u32.pow(power))));
     let step = steps.find(|step| step * scale >= 60.0).unwrap_or(f64::MAX);
     for seconds in (-12..=12).map(|tick: i32| f64::from(tick) * step) {
         let at = origin + seconds * scale;
@@ -77,7 +92,8 @@ pub fn svg(probes: &[Probe], injections: &[Injection]) -> String {
     svg + "</svg>\n"
 }
 
-/// `requests` yields each request's position and whether it failed. `step` is the distance between bars.
+/// `requests` yields each request's position and whether it failed. `step` is the distance between
+/// bars.
 fn bars(requests: impl Iterator<Item = (f64, bool)>, step: f64, top: f64) -> String {
     let mut counts = BTreeMap::<u32, (u32, u32)>::new();
     for (position, has_failed) in requests {
@@ -118,7 +134,8 @@ mod tests {
 
     #[test]
     fn bar_is_split_in_proportion_to_failed_requests() {
-        let expected = [path(SUCCEEDED, "M0.0 30h4.0V60H0.0z"), path(FAILED, "M0.0 0h4.0V30H0.0z")].concat();
+        let expected =
+            [path(SUCCEEDED, "M0.0 30h4.0V60H0.0z"), path(FAILED, "M0.0 0h4.0V30H0.0z")].concat();
         assert_eq!(bars([(1.0, true), (2.0, false)].into_iter(), 5.0, 0.0), expected);
     }
 }

@@ -1,5 +1,5 @@
-//! Sends open-loop probe requests from a node's network namespace, so that they pass through the node's Service proxy rules. Each
-//! request uses a new connection and is not retried.
+//! Sends open-loop probe requests from a node's network namespace, so that they pass through the
+//! node's Service proxy rules. Each request uses a new connection and is not retried.
 
 use std::{
     hash::{DefaultHasher, Hasher},
@@ -41,7 +41,8 @@ pub struct Endpoint {
 /// A running probe. Dropping it stops the requests.
 pub struct Prober {
     pub probe: Probe,
-    /// Completed requests, ordered by start time. A request is appended only after all earlier requests have completed.
+    /// Completed requests, ordered by start time. A request is appended only after all earlier
+    /// requests have completed.
     requests: Arc<Mutex<Vec<Request>>>,
     thread: JoinHandle<Result<()>>,
     stop: DropGuard,
@@ -64,15 +65,24 @@ impl Prober {
         Self { probe, requests, thread, stop }
     }
 
-    /// Checks that the requests started after `since` end in a steady run of successes with at least `responses` distinct
-    /// responses.
+    /// Checks that the requests started after `since` end in a steady run of successes with at
+    /// least `responses` distinct responses.
     pub fn check_steady(&self, since: Duration, responses: usize) -> Result<()> {
         let name = self.probe.name();
         let requests = self.requests.lock();
-        let last_error =
-            || requests.iter().rev().find_map(|one| one.outcome.clone().err()).unwrap_or_else(|| "too few responses".to_owned());
-        let seen = steady_responses(&requests, since).with_context(|| format!("probe {name} is failing: {}", last_error()))?;
-        ensure!(seen >= responses, "probe {name} received {seen} of {responses} distinct responses");
+        let last_error = || {
+            requests
+                .iter()
+                .rev()
+                .find_map(|one| one.outcome.clone().err())
+                .unwrap_or_else(|| "too few responses".to_owned())
+        };
+        let seen = steady_responses(&requests, since)
+            .with_context(|| format!("probe {name} is failing: {}", last_error()))?;
+        ensure!(
+            seen >= responses,
+            "probe {name} received {seen} of {responses} distinct responses"
+        );
         Ok(())
     }
 
@@ -113,7 +123,8 @@ impl Endpoint {
         match &self.protocol {
             Protocol::Tcp(_) => drop(TcpStream::connect(self.address).await?),
             Protocol::Http(uri) => {
-                let (mut response, _connection) = load::get(TcpStream::connect(self.address).await?, uri).await?;
+                let (mut response, _connection) =
+                    load::get(TcpStream::connect(self.address).await?, uri).await?;
                 ensure!(response.status().as_u16() < 400, "{}", response.status());
                 while let Some(frame) = response.body_mut().frame().await {
                     body.write(&frame?.into_data().unwrap_or_default());
@@ -129,7 +140,11 @@ impl Endpoint {
                 let mut buffer = [0; 1500];
                 let length = socket.recv(&mut buffer).await?;
                 let Message { answers, metadata, .. } = Message::from_vec(&buffer[..length])?;
-                ensure!(!answers.is_empty() || metadata.truncation, "no A record: {:?}", metadata.response_code);
+                ensure!(
+                    !answers.is_empty() || metadata.truncation,
+                    "no A record: {:?}",
+                    metadata.response_code
+                );
             }
         }
         Ok(body.finish())

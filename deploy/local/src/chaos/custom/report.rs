@@ -1,5 +1,5 @@
-//! Renders the reports of a run. No I/O. Text from the scenario or the cluster passes through [`escape`] before it is embedded in
-//! XML, HTML or SVG.
+//! Renders the reports of a run. No I/O. Text from the scenario or the cluster passes through
+//! [`escape`] before it is embedded in XML, HTML or SVG.
 
 use serde_json::{Value, json};
 
@@ -9,8 +9,9 @@ use super::{
     scenario::{Probe, Scenario},
 };
 
-const STYLE: &str = ":root{color-scheme:light dark}body{font:15px sans-serif;max-width:60em;margin:2em auto}\
-                     svg{width:100%;height:auto}td{padding:.2em .6em}.FAILED{color:#e5534b}";
+const STYLE: &str = ":root{color-scheme:light dark}body{font:15px \
+                     sans-serif;max-width:60em;margin:2em \
+                     auto}svg{width:100%;height:auto}td{padding:.2em .6em}.FAILED{color:#e5534b}";
 
 /// The name and contents of each report. `error` is why the run did not complete.
 pub fn files(
@@ -20,12 +21,18 @@ pub fn files(
     error: Option<&str>,
 ) -> [(&'static str, String); 4] {
     let message = error.unwrap_or("the cluster recovered from every fault").to_owned();
-    let completion = Check { name: "the scenario completes".to_owned(), message, passed: error.is_none() };
+    let completion =
+        Check { name: "the scenario completes".to_owned(), message, passed: error.is_none() };
     let checks: Vec<&Check> = checks.iter().chain([&completion]).collect();
     let title = escape(&scenario.name);
     let svg = plot::svg(&scenario.probes, injections);
-    let faults: Vec<Value> = injections.iter().map(|injection| measurements(injection, &scenario.probes)).collect();
-    let results = json!({"passed": checks.iter().all(|check| check.passed), "error": error, "faults": faults});
+    let faults: Vec<Value> =
+        injections.iter().map(|injection| measurements(injection, &scenario.probes)).collect();
+    let results = json!({
+        "passed": checks.iter().all(|check| check.passed),
+        "error": error,
+        "faults": faults,
+    });
     [
         ("junit.xml", junit(&title, &checks)),
         ("report.html", html(&title, &svg, &checks)),
@@ -38,9 +45,13 @@ pub fn verdict(check: &Check) -> &'static str {
     if check.passed { "ok" } else { "FAILED" }
 }
 
-/// Escapes text for XML element content and double-quoted attributes. Characters that XML forbids become spaces.
+/// Escapes text for XML element content and double-quoted attributes. Characters that XML forbids
+/// become spaces.
 pub fn escape(text: &str) -> String {
-    let text = text.replace(|character: char| character.is_control() || matches!(character, '\u{fffe}' | '\u{ffff}'), " ");
+    let text = text.replace(
+        |character: char| character.is_control() || matches!(character, '\u{fffe}' | '\u{ffff}'),
+        " ",
+    );
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
@@ -48,7 +59,9 @@ fn junit(title: &str, checks: &[&Check]) -> String {
     let tests = checks.len();
     let failures = checks.iter().filter(|check| !check.passed).count();
     let mut xml = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites>\n".to_owned();
-    xml += &format!("<testsuite name=\"{title}\" tests=\"{tests}\" failures=\"{failures}\" errors=\"0\">\n");
+    xml += &format!(
+        "<testsuite name=\"{title}\" tests=\"{tests}\" failures=\"{failures}\" errors=\"0\">\n"
+    );
     for check in checks {
         let name = escape(&check.name);
         let message = escape(&check.message);
@@ -64,11 +77,17 @@ fn junit(title: &str, checks: &[&Check]) -> String {
 
 fn html(title: &str, svg: &str, checks: &[&Check]) -> String {
     let outcome = if checks.iter().all(|check| check.passed) { "passed" } else { "failed" };
-    let mut page = format!("<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n<title>{title}</title>\n");
+    let mut page = format!(
+        "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n<title>{title}</title>\n"
+    );
     page += &format!("<style>{STYLE}</style>\n<h1>{title} {outcome}</h1>\n{svg}<table>\n");
     for check in checks {
-        page +=
-            &format!("<tr class=\"{0}\"><td>{0}<td>{1}<td>{2}\n", verdict(check), escape(&check.name), escape(&check.message));
+        page += &format!(
+            "<tr class=\"{0}\"><td>{0}<td>{1}<td>{2}\n",
+            verdict(check),
+            escape(&check.name),
+            escape(&check.message)
+        );
     }
     page + "</table>\n</html>\n"
 }
@@ -101,14 +120,20 @@ mod tests {
     #[test]
     fn reports_escape_text_and_count_an_error_as_a_failure() {
         let text = "<b>\"&\u{1b}";
-        let mut scenario = Scenario::parse(b"probes: [{tcp: 'a:1'}]\nfaults: [{kind: kill, target: leader}]").unwrap();
+        let mut scenario =
+            Scenario::parse(b"probes: [{tcp: 'a:1'}]\nfaults: [{kind: kill, target: leader}]")
+                .unwrap();
         scenario.name = text.into();
         let injection = Injection { name: text.into(), ..injection(&[30]) };
         let checks = injection.checks(1, &scenario.probes);
-        let [junit, html, svg, _] = files(&scenario, &[injection], &checks, Some(text)).map(|(_, contents)| contents);
+        let [junit, html, svg, _] =
+            files(&scenario, &[injection], &checks, Some(text)).map(|(_, contents)| contents);
         assert!(junit.contains("tests=\"3\" failures=\"1\"") && html.contains(&svg), "{junit}");
         for report in [junit, html, svg] {
-            assert!(report.contains("&lt;b&gt;&quot;&amp; ") && !report.contains("<b>"), "{report}");
+            assert!(
+                report.contains("&lt;b&gt;&quot;&amp; ") && !report.contains("<b>"),
+                "{report}"
+            );
         }
     }
 }

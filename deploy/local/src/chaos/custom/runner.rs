@@ -1,4 +1,5 @@
-//! Runs a scenario file and writes its reports. An injected fault is undone on every path, including errors and cancellation.
+//! Runs a scenario file and writes its reports. An injected fault is undone on every path,
+//! including errors and cancellation.
 
 use std::{
     fmt::Display,
@@ -49,22 +50,35 @@ struct Runner<'a> {
     checks: Vec<Check>,
 }
 
-/// Returns whether every limit was met. Fails if the run is cancelled or the cluster does not recover. Blocks.
+/// Returns whether every limit was met. Fails if the run is cancelled or the cluster does not
+/// recover. Blocks.
 pub fn run(scenario: &Scenario, options: &Options, cancel: &CancellationToken) -> Result<bool> {
     let paths = Paths::new(&options.cluster)?;
-    let cluster = Cluster { spec: provision::read_spec(&paths)?, paths, namespace: scenario.namespace.clone() };
+    let cluster = Cluster {
+        spec: provision::read_spec(&paths)?,
+        paths,
+        namespace: scenario.namespace.clone(),
+    };
     let lock = cluster.paths.chaos_lock();
     let lock = fs::File::create(&lock).with_context(|| format!("create {}", lock.display()))?;
     ensure!(lock.try_lock().is_ok(), "another scenario is running on cluster {}", options.cluster);
     // Each request in flight holds a socket.
     kontiki_kubelet::open_files::raise().context("raise the limit on open files")?;
-    let mut runner =
-        Runner { scenario, options, cancel, cluster, epoch: Instant::now(), injections: Vec::new(), checks: Vec::new() };
-    // Write failing reports first. This detects an unwritable directory early, and ensures that no passing report from an earlier
-    // run remains if this process is killed.
+    let mut runner = Runner {
+        scenario,
+        options,
+        cancel,
+        cluster,
+        epoch: Instant::now(),
+        injections: Vec::new(),
+        checks: Vec::new(),
+    };
+    // Write failing reports first. This detects an unwritable directory early, and ensures that no
+    // passing report from an earlier run remains if this process is killed.
     runner.write_reports(Some("the run did not finish"))?;
     let outcome = runner.run_faults().with_context(|| scenario.name.clone());
-    let written = runner.write_reports(outcome.as_ref().err().map(|error| format!("{error:#}")).as_deref());
+    let written =
+        runner.write_reports(outcome.as_ref().err().map(|error| format!("{error:#}")).as_deref());
     outcome.and(written)?;
     let failed = runner.checks.iter().filter(|check| !check.passed).count();
     runner.note(format_args!(
@@ -78,16 +92,21 @@ pub fn run(scenario: &Scenario, options: &Options, cancel: &CancellationToken) -
 impl Runner<'_> {
     fn note(&self, text: impl Display) {
         // Ignore a closed stdout: the run must finish so that it undoes its fault.
-        drop(kontiki_host::output::line(format_args!("{:7.1} s  {text}", self.epoch.elapsed().as_secs_f64())));
+        drop(kontiki_host::output::line(format_args!(
+            "{:7.1} s  {text}",
+            self.epoch.elapsed().as_secs_f64()
+        )));
     }
 
     fn write_reports(&self, error: Option<&str>) -> Result<()> {
         let directory = &self.options.report_dir;
         fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
-        report::files(self.scenario, &self.injections, &self.checks, error).into_iter().try_for_each(|(name, text)| {
-            let path = directory.join(name);
-            fs::write(&path, text).with_context(|| format!("write {}", path.display()))
-        })
+        report::files(self.scenario, &self.injections, &self.checks, error)
+            .into_iter()
+            .try_for_each(|(name, text)| {
+                let path = directory.join(name);
+                fs::write(&path, text).with_context(|| format!("write {}", path.display()))
+            })
     }
 
     /// Retries until success or cancellation. After the deadline it returns the last error.
@@ -109,18 +128,25 @@ impl Runner<'_> {
         let name = options.cluster.as_str();
         self.note(format_args!("cluster {name}, scenario {}", scenario.name));
         let before = self.wait(START_DEADLINE, || {
-            ensure!(status::is_healthy(name)?, "cluster {name} is not healthy: see `kontiki status --name {name}`");
-            Some(status::sample(name)?).filter(|observed| observed.api.is_some()).context("the API does not respond")
+            ensure!(
+                status::is_healthy(name)?,
+                "cluster {name} is not healthy: see `kontiki status --name {name}`"
+            );
+            Some(status::sample(name)?)
+                .filter(|observed| observed.api.is_some())
+                .context("the API does not respond")
         })?;
         let mut endpoints = Vec::new();
         for (index, probe) in scenario.probes.iter().enumerate() {
             let protocol = probe.protocol()?;
-            let address = self.cluster.address(&protocol).with_context(|| format!("probes[{index}]"))?;
+            let address =
+                self.cluster.address(&protocol).with_context(|| format!("probes[{index}]"))?;
             endpoints.push(Endpoint { probe: probe.clone(), protocol, address });
         }
         for (index, fault) in scenario.faults.iter().enumerate() {
             self.victim(fault, 0).with_context(|| format!("faults[{index}].target"))?;
-            self.count_pods(fault, None).with_context(|| format!("faults[{index}]: limits.podsReady"))?;
+            self.count_pods(fault, None)
+                .with_context(|| format!("faults[{index}]: limits.podsReady"))?;
         }
         for (index, fault) in scenario.faults.iter().enumerate() {
             for repetition in 0..fault.repeat.unwrap_or(1) {
@@ -136,7 +162,8 @@ impl Runner<'_> {
     fn victim(&self, fault: &Fault, repetition: usize) -> Result<Node> {
         let name = match &fault.target {
             Target::Node(name) => name.clone(),
-            Target::Leader => status::leader(&self.options.cluster)?.context("no server reports that it is the leader")?,
+            Target::Leader => status::leader(&self.options.cluster)?
+                .context("no server reports that it is the leader")?,
             Target::Pod(selector) => {
                 let nodes = self.cluster.ready_pods(selector, None)?;
                 nodes[repetition % nodes.len()].clone()
@@ -145,31 +172,56 @@ impl Runner<'_> {
         self.cluster.spec.find_node(&name)
     }
 
-    /// Counts the Ready pods that match the `podsReady` selector and are not on `victim`. Returns 0 if the fault has no such
-    /// limit.
+    /// Counts the Ready pods that match the `podsReady` selector and are not on `victim`. Returns 0
+    /// if the fault has no such limit.
     fn count_pods(&self, fault: &Fault, victim: Option<&str>) -> Result<usize> {
-        fault.limits.pods_ready.as_ref().map_or(Ok(0), |pods| Ok(self.cluster.ready_pods(&pods.selector, victim)?.len()))
+        fault
+            .limits
+            .pods_ready
+            .as_ref()
+            .map_or(Ok(0), |pods| Ok(self.cluster.ready_pods(&pods.selector, victim)?.len()))
     }
 
     fn start_probe(&self, endpoint: &Endpoint, victim: &Node) -> Result<Prober> {
         let source = self.cluster.spec.nodes().into_iter().rfind(|node| node.name != victim.name);
-        let source = source.context("probes need a node other than the victim; `kontiki node add` adds one")?;
-        Ok(Prober::start(endpoint.clone(), faults::network_namespace(&self.cluster.paths, &source)?, self.epoch))
+        let source = source
+            .context("probes need a node other than the victim; `kontiki node add` adds one")?;
+        Ok(Prober::start(
+            endpoint.clone(),
+            faults::network_namespace(&self.cluster.paths, &source)?,
+            self.epoch,
+        ))
     }
 
-    fn inject(&mut self, fault: &Fault, victim: &Node, endpoints: &[Endpoint], before: &Observed) -> Result<()> {
+    fn inject(
+        &mut self,
+        fault: &Fault,
+        victim: &Node,
+        endpoints: &[Endpoint],
+        before: &Observed,
+    ) -> Result<()> {
         let (action, undo) = fault.actions()?;
-        // Wait until every node routes traffic to the victim: a fault on a node that receives no traffic would trivially pass
-        // every limit.
+        // Wait until every node routes traffic to the victim: a fault on a node that receives no
+        // traffic would trivially pass every limit.
         self.wait(START_DEADLINE, || {
             for node in self.cluster.spec.nodes() {
-                ensure!(!faults::avoids(&self.cluster.paths, &node, &victim.name)?, "{} cannot reach {}", node.name, victim.name);
+                ensure!(
+                    !faults::avoids(&self.cluster.paths, &node, &victim.name)?,
+                    "{} cannot reach {}",
+                    node.name,
+                    victim.name
+                );
             }
             Ok(())
         })?;
-        let probers = endpoints.iter().map(|endpoint| self.start_probe(endpoint, victim)).collect::<Result<Vec<_>>>()?;
+        let probers = endpoints
+            .iter()
+            .map(|endpoint| self.start_probe(endpoint, victim))
+            .collect::<Result<Vec<_>>>()?;
         let pods = self.wait(START_DEADLINE, || {
-            probers.iter().try_for_each(|prober| prober.check_steady(Duration::ZERO, prober.probe.distinct_responses))?;
+            probers.iter().try_for_each(|prober| {
+                prober.check_steady(Duration::ZERO, prober.probe.distinct_responses)
+            })?;
             self.count_pods(fault, None)
         })?;
         let name = format!("{} of {}", fault.kind, victim.name);
@@ -178,15 +230,22 @@ impl Runner<'_> {
         let began = self.epoch.elapsed();
         let mut pods_ready = None::<Duration>;
         let mut poll_pods = || {
-            if pods > 0 && pods_ready.is_none() && self.count_pods(fault, Some(&victim.name)).is_ok_and(|count| count >= pods) {
+            if pods > 0
+                && pods_ready.is_none()
+                && self.count_pods(fault, Some(&victim.name)).is_ok_and(|count| count >= pods)
+            {
                 pods_ready = Some(self.epoch.elapsed().saturating_sub(began));
             }
             pods == 0 || pods_ready.is_some()
         };
-        let steady = |since: Duration| probers.iter().try_for_each(|prober| prober.check_steady(since, 1));
+        let steady =
+            |since: Duration| probers.iter().try_for_each(|prober| prober.check_steady(since, 1));
         let injected = faults::act(&self.options.cluster, &victim.name, action);
         let in_effect = self.epoch.elapsed();
-        while injected.is_ok() && !self.cancel.is_cancelled() && self.epoch.elapsed() < in_effect + fault.duration {
+        while injected.is_ok()
+            && !self.cancel.is_cancelled()
+            && self.epoch.elapsed() < in_effect + fault.duration
+        {
             if poll_pods() && fault.until_recovered && steady(in_effect).is_ok() {
                 break;
             }
@@ -194,8 +253,12 @@ impl Runner<'_> {
         }
         let ended = self.epoch.elapsed();
         // Undo the fault even if its injection failed, because it may have been partially applied.
-        let undone = undo.map_or(Ok(()), |undo| faults::act(&self.options.cluster, &victim.name, undo));
-        self.note(format_args!("{name} {}", if undone.is_ok() { "has ended" } else { "could not be undone" }));
+        let undone =
+            undo.map_or(Ok(()), |undo| faults::act(&self.options.cluster, &victim.name, undo));
+        self.note(format_args!(
+            "{name} {}",
+            if undone.is_ok() { "has ended" } else { "could not be undone" }
+        ));
 
         let mut recovered_at: Option<Instant> = None;
         let outcome = injected.and(undone).and_then(|()| {
@@ -203,22 +266,38 @@ impl Runner<'_> {
                 poll_pods();
                 // A failed check restarts the settling time.
                 let since = recovered_at.take();
-                let is_back =
-                    self.cluster.has_kubelet(victim) && timeline::has_recovered(before, &status::sample(&self.options.cluster)?);
+                let is_back = self.cluster.has_kubelet(victim)
+                    && timeline::has_recovered(before, &status::sample(&self.options.cluster)?);
                 recovered_at = is_back.then(|| since.unwrap_or_else(Instant::now));
-                let has_settled = recovered_at.is_some_and(|at| at.elapsed() >= self.scenario.settle);
-                ensure!(has_settled, "the cluster did not recover within {RECOVERY_DEADLINE:?}: see `kontiki status`");
+                let has_settled =
+                    recovered_at.is_some_and(|at| at.elapsed() >= self.scenario.settle);
+                ensure!(
+                    has_settled,
+                    "the cluster did not recover within {RECOVERY_DEADLINE:?}: see `kontiki status`"
+                );
                 steady(ended)
             })
         });
         let requests = probers.into_iter().map(Prober::finish).collect::<Result<_>>()?;
-        self.record(Injection { name, limits: fault.limits.clone(), began, ended, pods_ready, requests });
+        self.record(Injection {
+            name,
+            limits: fault.limits.clone(),
+            began,
+            ended,
+            pods_ready,
+            requests,
+        });
         outcome
     }
 
     fn record(&mut self, injection: Injection) {
         for check in injection.checks(self.injections.len() + 1, &self.scenario.probes) {
-            self.note(format_args!("  {} {}: {}", report::verdict(&check), check.name, check.message));
+            self.note(format_args!(
+                "  {} {}: {}",
+                report::verdict(&check),
+                check.name,
+                check.message
+            ));
             self.checks.push(check);
         }
         self.injections.push(injection);

@@ -1,4 +1,5 @@
-//! The format of a scenario file. Parsing performs all validation that needs no cluster, and each error names the offending key.
+//! The format of a scenario file. Parsing performs all validation that needs no cluster, and each
+//! error names the offending key.
 
 use std::{fmt, path::Path, time::Duration};
 
@@ -34,7 +35,14 @@ impl Default for Scenario {
     fn default() -> Self {
         let namespace = "default".to_owned();
         let settle = Duration::from_secs(3);
-        Self { name: String::new(), namespace, settle, probes: Vec::new(), faults: Vec::new(), limits: Limits::default() }
+        Self {
+            name: String::new(),
+            namespace,
+            settle,
+            probes: Vec::new(),
+            faults: Vec::new(),
+            limits: Limits::default(),
+        }
     }
 }
 
@@ -52,7 +60,14 @@ pub struct Probe {
 
 impl Default for Probe {
     fn default() -> Self {
-        Self { http: None, tcp: None, dns: None, rate: 20, timeout: Duration::from_secs(1), distinct_responses: 1 }
+        Self {
+            http: None,
+            tcp: None,
+            dns: None,
+            rate: 20,
+            timeout: Duration::from_secs(1),
+            distinct_responses: 1,
+        }
     }
 }
 
@@ -120,7 +135,11 @@ impl Scenario {
 
     pub(super) fn parse(text: &[u8]) -> Result<Self> {
         let mut scenario: Self = kontiki_yaml::from_slice_strict(text)?;
-        ensure!(names::dns_label(&scenario.namespace).is_empty(), "namespace: {:?} is not a valid name", scenario.namespace);
+        ensure!(
+            names::dns_label(&scenario.namespace).is_empty(),
+            "namespace: {:?} is not a valid name",
+            scenario.namespace
+        );
         ensure!(!scenario.faults.is_empty(), "faults: at least one is required");
         for (index, probe) in scenario.probes.iter().enumerate() {
             probe.validate().with_context(|| format!("probes[{index}]"))?;
@@ -157,17 +176,30 @@ impl Probe {
         match (&self.http, &self.tcp, &self.dns) {
             (Some(url), None, None) => {
                 let uri = check_address(url).context("http")?;
-                let is_bare_host = uri.authority().map(|authority| authority.as_str()) == uri.host();
-                ensure!(is_bare_host || uri.port_u16().is_some(), "http: {url:?} has an invalid port");
+                let is_bare_host =
+                    uri.authority().map(|authority| authority.as_str()) == uri.host();
+                ensure!(
+                    is_bare_host || uri.port_u16().is_some(),
+                    "http: {url:?} has an invalid port"
+                );
                 Ok(Protocol::Http(uri))
             }
             (None, Some(address), None) => {
-                let uri = address.parse::<Uri>().ok().filter(|uri| uri.scheme().is_none() && uri.port_u16().is_some());
-                uri.map(Protocol::Tcp).with_context(|| format!("tcp: {address:?} is not SERVICE:PORT"))
+                let uri = address
+                    .parse::<Uri>()
+                    .ok()
+                    .filter(|uri| uri.scheme().is_none() && uri.port_u16().is_some());
+                uri.map(Protocol::Tcp)
+                    .with_context(|| format!("tcp: {address:?} is not SERVICE:PORT"))
             }
             (None, None, Some(name)) => {
-                ensure!(name.contains('.'), "dns: {name:?} is not a full name such as web.default.svc.cluster.local");
-                Ok(Protocol::Dns(Name::from_ascii(format!("{}.", name.trim_end_matches('.'))).context("dns")?))
+                ensure!(
+                    name.contains('.'),
+                    "dns: {name:?} is not a full name such as web.default.svc.cluster.local"
+                );
+                Ok(Protocol::Dns(
+                    Name::from_ascii(format!("{}.", name.trim_end_matches('.'))).context("dns")?,
+                ))
             }
             _ => bail!("exactly one of http, tcp and dns is required"),
         }
@@ -175,35 +207,59 @@ impl Probe {
 
     fn validate(&self) -> Result<()> {
         ensure!((1..=200).contains(&self.rate), "rate: must be from 1 to 200");
-        ensure!(!self.timeout.is_zero() && self.timeout <= Duration::from_secs(10), "timeout: must be above 0s and at most 10s");
+        ensure!(
+            !self.timeout.is_zero() && self.timeout <= Duration::from_secs(10),
+            "timeout: must be above 0s and at most 10s"
+        );
         ensure!(self.distinct_responses > 0, "distinctResponses: must be at least 1");
-        ensure!(self.distinct_responses == 1 || self.http.is_some(), "distinctResponses: applies only to http");
+        ensure!(
+            self.distinct_responses == 1 || self.http.is_some(),
+            "distinctResponses: applies only to http"
+        );
         self.protocol().map(drop)
     }
 }
 
 impl Fault {
-    /// Returns the action that injects the fault and the action that undoes it. The undo action is `None` if the node recovers by
-    /// itself.
+    /// Returns the action that injects the fault and the action that undoes it. The undo action is
+    /// `None` if the node recovers by itself.
     pub fn actions(&self) -> Result<(Action, Option<Action>)> {
         Ok(match self.kind.as_str() {
             "power-cut" => (Action::PowerCut, Some(Action::Start)),
             "pause" => (Action::Pause, Some(Action::Resume)),
             "isolate" => (Action::Isolate, Some(Action::Rejoin)),
-            "one-way" => (Action::OneWay(self.direction.context("direction: required for one-way")?), Some(Action::Rejoin)),
-            "loss" => (Action::Loss(self.share.context("share: required for loss")?), Some(Action::Rejoin)),
+            "one-way" => (
+                Action::OneWay(self.direction.context("direction: required for one-way")?),
+                Some(Action::Rejoin),
+            ),
+            "loss" => (
+                Action::Loss(self.share.context("share: required for loss")?),
+                Some(Action::Rejoin),
+            ),
             "kill" => (Action::Kill, None),
             "crash" => (Action::Crash, None),
             "agent-restart" => (Action::RestartAgent, None),
-            other => bail!("kind: {other:?} is not power-cut, pause, isolate, one-way, loss, kill, crash or agent-restart"),
+            other => bail!(
+                "kind: {other:?} is not power-cut, pause, isolate, one-way, loss, kill, crash or \
+                 agent-restart"
+            ),
         })
     }
 
     fn validate(&self) -> Result<()> {
         let (inject, undo) = self.actions()?;
-        ensure!(self.direction.is_none() || matches!(inject, Action::OneWay(_)), "direction: applies only to one-way");
-        ensure!(self.share.is_none() || matches!(inject, Action::Loss(_)), "share: applies only to loss");
-        ensure!(self.repeat.is_none_or(|count| (1..=1000).contains(&count)), "repeat: must be from 1 to 1000");
+        ensure!(
+            self.direction.is_none() || matches!(inject, Action::OneWay(_)),
+            "direction: applies only to one-way"
+        );
+        ensure!(
+            self.share.is_none() || matches!(inject, Action::Loss(_)),
+            "share: applies only to loss"
+        );
+        ensure!(
+            self.repeat.is_none_or(|count| (1..=1000).contains(&count)),
+            "repeat: must be from 1 to 1000"
+        );
         if undo.is_some() {
             ensure!(!self.duration.is_zero(), "duration: {} needs one above 0s", self.kind);
         } else {
@@ -217,7 +273,8 @@ impl Fault {
     }
 }
 
-/// A visitor that parses a string during deserialization, so that the deserializer adds the key to any parse error.
+/// A visitor that parses a string during deserialization, so that the deserializer adds the key to
+/// any parse error.
 struct Parser<T>(fn(&str) -> Result<T, String>);
 
 impl<T> de::Visitor<'_> for Parser<T> {
@@ -234,10 +291,11 @@ impl<T> de::Visitor<'_> for Parser<T> {
 
 fn duration<'de, D: Deserializer<'de>, T: From<Duration>>(deserializer: D) -> Result<T, D::Error> {
     let parser = Parser::<Duration>(|text| {
-        let duration = text.parse::<SignedDuration>().ok().and_then(|signed| Duration::try_from(signed).ok());
-        duration
-            .filter(|duration| *duration <= Duration::from_hours(1))
-            .ok_or_else(|| format!("{text:?} is not a duration with a unit, such as 10s, of at most 1h"))
+        let duration =
+            text.parse::<SignedDuration>().ok().and_then(|signed| Duration::try_from(signed).ok());
+        duration.filter(|duration| *duration <= Duration::from_hours(1)).ok_or_else(|| {
+            format!("{text:?} is not a duration with a unit, such as 10s, of at most 1h")
+        })
     });
     deserializer.deserialize_str(parser).map(T::from)
 }
@@ -261,8 +319,14 @@ mod tests {
 
     #[test]
     fn example_parses_with_bom_and_crlf_and_faults_inherit_limits() {
-        let scenario = Scenario::parse(format!("\u{feff}{}", EXAMPLE.replace('\n', "\r\n")).as_bytes()).unwrap();
-        let outages: Vec<_> = scenario.faults.iter().map(|fault| fault.limits.longest_outage.unwrap().as_secs()).collect();
+        let scenario =
+            Scenario::parse(format!("\u{feff}{}", EXAMPLE.replace('\n', "\r\n")).as_bytes())
+                .unwrap();
+        let outages: Vec<_> = scenario
+            .faults
+            .iter()
+            .map(|fault| fault.limits.longest_outage.unwrap().as_secs())
+            .collect();
         assert_eq!(outages, [3, 3, 0]);
     }
 
@@ -284,7 +348,10 @@ mod tests {
             ("20%", "0.2", "limits.failedShare:"),
             (EXAMPLE, "", "faults:"),
         ] {
-            let error = format!("{:#}", Scenario::parse(EXAMPLE.replace(valid, invalid).as_bytes()).unwrap_err());
+            let error = format!(
+                "{:#}",
+                Scenario::parse(EXAMPLE.replace(valid, invalid).as_bytes()).unwrap_err()
+            );
             assert!(error.starts_with(expected), "{invalid}: {error}");
         }
     }

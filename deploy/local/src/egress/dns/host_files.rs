@@ -21,8 +21,9 @@ impl<T> CachedFile<T> {
 
     /// The parsed contents, reloaded first if the file has changed.
     pub fn current(&self) -> Arc<T> {
-        let version =
-            fs::metadata(self.path).ok().map(|file| (file.dev(), file.ino(), file.len(), file.ctime(), file.ctime_nsec()));
+        let version = fs::metadata(self.path)
+            .ok()
+            .map(|file| (file.dev(), file.ino(), file.len(), file.ctime(), file.ctime_nsec()));
         let mut cached = self.cached.lock();
         if cached.0 != version {
             *cached = (version, Arc::new((self.parse)(&read(self.path.as_ref()))));
@@ -44,5 +45,7 @@ pub fn read(path: &Path) -> String {
 
 /// Splits each line into whitespace-separated fields, dropping comments.
 pub fn lines(text: &str) -> impl Iterator<Item = impl Iterator<Item = &str>> {
-    text.trim_start_matches('\u{feff}').lines().map(|line| line.split(['#', ';']).next().unwrap_or_default().split_whitespace())
+    text.trim_start_matches('\u{feff}')
+        .lines()
+        .map(|line| line.split(['#', ';']).next().unwrap_or_default().split_whitespace())
 }

@@ -1,4 +1,5 @@
-//! Answers the queries that need no upstream nameserver: the host aliases and the names in the host's `/etc/hosts`. No I/O.
+//! Answers the queries that need no upstream nameserver: the host aliases and the names in the
+//! host's `/etc/hosts`. No I/O.
 
 use std::{collections::HashMap, net::IpAddr};
 
@@ -24,12 +25,14 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Parses a hosts file. The built-in host aliases override the file's entries, because Docker Desktop adds its own
-    /// `host.docker.internal` entry.
+    /// Parses a hosts file. The built-in host aliases override the file's entries, because Docker
+    /// Desktop adds its own `host.docker.internal` entry.
     pub fn parse(text: &str) -> Self {
         let mut hosts = Self { addresses: HashMap::new(), names: HashMap::new() };
         for mut words in host_files::lines(text) {
-            let Some(address) = words.next().and_then(|word| word.parse::<IpAddr>().ok()) else { continue };
+            let Some(address) = words.next().and_then(|word| word.parse::<IpAddr>().ok()) else {
+                continue;
+            };
             for name in words.map(normalize) {
                 hosts.names.entry(address).or_insert_with(|| name.clone());
                 let addresses = hosts.addresses.entry(name).or_default();
@@ -55,19 +58,32 @@ impl Hosts {
         }
         let answers: Vec<RData> = match question.query_type {
             kind @ (RecordType::A | RecordType::AAAA) => {
-                let addresses = self.addresses.get(&name)?.iter().filter(|address| address.is_ipv4() == (kind == RecordType::A));
+                let addresses = self
+                    .addresses
+                    .get(&name)?
+                    .iter()
+                    .filter(|address| address.is_ipv4() == (kind == RecordType::A));
                 addresses.map(|address| RData::from(*address)).collect()
             }
             RecordType::PTR => {
-                let network =
-                    question.name.parse_arpa_name().ok().filter(|network| network.prefix_len() == network.max_prefix_len())?;
-                vec![RData::PTR(PTR(Name::from_ascii(format!("{}.", self.names.get(&network.addr())?)).ok()?))]
+                let network = question
+                    .name
+                    .parse_arpa_name()
+                    .ok()
+                    .filter(|network| network.prefix_len() == network.max_prefix_len())?;
+                vec![RData::PTR(PTR(Name::from_ascii(format!(
+                    "{}.",
+                    self.names.get(&network.addr())?
+                ))
+                .ok()?))]
             }
             _ if HOST_NAMES.contains(&name.as_str()) => Vec::new(),
             _ => return None,
         };
         let mut response = response(query, ResponseCode::NoError);
-        response.add_answers(answers.into_iter().map(|data| Record::from_rdata(question.name.clone(), TTL, data)));
+        response.add_answers(
+            answers.into_iter().map(|data| Record::from_rdata(question.name.clone(), TTL, data)),
+        );
         Some(response)
     }
 }
@@ -86,11 +102,13 @@ fn normalize(name: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// Whether a name is a host alias or a cluster name with a search domain appended. With `ndots:5`, pods query such names first.
-/// They get a local NXDOMAIN, so that an unreachable nameserver or a wildcard record cannot prevent the lookup of the intended
-/// name.
+/// Whether a name is a host alias or a cluster name with a search domain appended. With `ndots:5`,
+/// pods query such names first. They get a local NXDOMAIN, so that an unreachable nameserver or a
+/// wildcard record cannot prevent the lookup of the intended name.
 fn is_search_expansion(name: &str) -> bool {
-    let is_after_alias = HOST_NAMES.iter().any(|alias| name.strip_prefix(alias).is_some_and(|rest| rest.starts_with('.')));
+    let is_after_alias = HOST_NAMES
+        .iter()
+        .any(|alias| name.strip_prefix(alias).is_some_and(|rest| rest.starts_with('.')));
     is_after_alias || name.contains(&format!(".{CLUSTER_DOMAIN}."))
 }
 
@@ -102,8 +120,11 @@ mod tests {
 
     #[test]
     fn local_names_are_answered_and_all_others_forwarded() {
-        let file =
-            "\u{feff}192.0.2.1 Git.Corp.test git # old\r\n192.0.2.2\tgit\n2001:db8::1 git\n192.0.2.9 host.docker.internal\nx y";
+        let file = "\u{feff}192.0.2.1 Git.Corp.test git # old\r\n\
+                    192.0.2.2\tgit\n\
+                    2001:db8::1 git\n\
+                    192.0.2.9 host.docker.internal\n\
+                    x y";
         let hosts = Hosts::parse(file);
         for (name, kind, expected) in [
             ("GIT.corp.test.", RecordType::A, Some("NoError 192.0.2.1")),
@@ -123,7 +144,8 @@ mod tests {
             let mut query = Message::query();
             query.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
             let summary = hosts.respond(&query).map(|response| {
-                let answers: Vec<String> = response.answers.iter().map(|record| record.data.to_string()).collect();
+                let answers: Vec<String> =
+                    response.answers.iter().map(|record| record.data.to_string()).collect();
                 format!("{:?} {}", response.metadata.response_code, answers.join(" "))
             });
             assert_eq!(summary.as_deref(), expected, "{name} {kind}");

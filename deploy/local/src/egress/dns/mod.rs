@@ -1,4 +1,5 @@
-//! The nodes' nameserver, on the link's address. The cluster DNS forwards to it, and `hostNetwork` pods query it directly.
+//! The nodes' nameserver, on the link's address. The cluster DNS forwards to it, and `hostNetwork`
+//! pods query it directly.
 //!
 //! It resolves as the host does: [`local`] names first, then the host's nameservers ([`upstream`]).
 
@@ -34,8 +35,8 @@ const PORT: u16 = 53;
 const QUERY_BYTES_MAX: usize = 4096;
 /// How long a TCP client may take to send a query or to read a response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A TCP connection is closed after this time even if it is active, so that clients waiting for a connection slot are not
-/// starved.
+/// A TCP connection is closed after this time even if it is active, so that clients waiting for a
+/// connection slot are not starved.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 
 struct Resolver {
@@ -45,10 +46,20 @@ struct Resolver {
 }
 
 /// Starts serving UDP and TCP.
-pub async fn start(services: &mut JoinSet<()>, sockets: &LinkSockets, limits: Limits) -> Result<()> {
+pub async fn start(
+    services: &mut JoinSet<()>,
+    sockets: &LinkSockets,
+    limits: Limits,
+) -> Result<()> {
     let address = SocketAddr::from((LINK_ADDRESS, PORT));
-    let socket = sockets.bind_udp(address).await.with_context(|| format!("bind UDP {address} on the link"))?;
-    let listener = sockets.listen(address).await.with_context(|| format!("listen on {address} on the link"))?;
+    let socket = sockets
+        .bind_udp(address)
+        .await
+        .with_context(|| format!("bind UDP {address} on the link"))?;
+    let listener = sockets
+        .listen(address)
+        .await
+        .with_context(|| format!("listen on {address} on the link"))?;
     let resolver = Arc::new(Resolver {
         hosts: CachedFile::new("/etc/hosts", Hosts::parse),
         resolv_conf: CachedFile::new(resolv_conf::PATH, ResolvConf::parse),
@@ -92,26 +103,46 @@ impl Resolver {
         }
     }
 
-    async fn serve_connection(self: Arc<Self>, mut stream: TcpStream, permit: Arc<OwnedSemaphorePermit>) -> io::Result<()> {
+    async fn serve_connection(
+        self: Arc<Self>,
+        mut stream: TcpStream,
+        permit: Arc<OwnedSemaphorePermit>,
+    ) -> io::Result<()> {
         let end = Instant::now() + CONNECTION_LIFETIME;
         while Instant::now() < end {
             let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
-            let Some(response) = self.resolve(&query, Transport::Tcp, Some(Arc::clone(&permit))).await else { break };
+            let Some(response) =
+                self.resolve(&query, Transport::Tcp, Some(Arc::clone(&permit))).await
+            else {
+                break;
+            };
             timeout(IDLE_TIMEOUT, write_message(&mut stream, &response)).await??;
         }
         Ok(())
     }
 
-    /// Returns `None` for a message that is not a query. Without a permit, only local names are resolved.
-    async fn resolve(&self, bytes: &[u8], transport: Transport, permit: Option<Arc<OwnedSemaphorePermit>>) -> Option<Vec<u8>> {
-        let query = Message::from_vec(bytes).ok().filter(|message| message.metadata.message_type == MessageType::Query)?;
+    /// Returns `None` for a message that is not a query. Without a permit, only local names are
+    /// resolved.
+    async fn resolve(
+        &self,
+        bytes: &[u8],
+        transport: Transport,
+        permit: Option<Arc<OwnedSemaphorePermit>>,
+    ) -> Option<Vec<u8>> {
+        let query = Message::from_vec(bytes)
+            .ok()
+            .filter(|message| message.metadata.message_type == MessageType::Query)?;
         if let Some(response) = self.hosts.current().respond(&query) {
             let whole = response.to_vec().ok()?;
-            let fits = transport == Transport::Tcp || whole.len() <= usize::from(query.max_payload());
+            let fits =
+                transport == Transport::Tcp || whole.len() <= usize::from(query.max_payload());
             return if fits { Some(whole) } else { response.truncate().to_vec().ok() };
         }
         if let Some(permit) = permit
-            && let Some(response) = self.upstream.forward(&self.resolv_conf.current().nameservers, bytes, transport, permit).await
+            && let Some(response) = self
+                .upstream
+                .forward(&self.resolv_conf.current().nameservers, bytes, transport, permit)
+                .await
         {
             return Some(response);
         }

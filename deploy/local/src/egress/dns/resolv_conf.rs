@@ -31,11 +31,16 @@ impl ResolvConf {
             match words.next() {
                 Some("nameserver") => parsed.nameservers.extend(words.next().and_then(nameserver)),
                 Some("search" | "domain") => {
-                    let domains = words.map(|domain| domain.trim_end_matches('.')).filter(|domain| !domain.is_empty());
+                    let domains = words
+                        .map(|domain| domain.trim_end_matches('.'))
+                        .filter(|domain| !domain.is_empty());
                     parsed.search = domains.map(str::to_owned).collect();
                 }
                 Some("options") => {
-                    parsed.ndots = words.filter_map(|option| option.strip_prefix("ndots:")?.parse().ok()).last().or(parsed.ndots);
+                    parsed.ndots = words
+                        .filter_map(|option| option.strip_prefix("ndots:")?.parse().ok())
+                        .last()
+                        .or(parsed.ndots);
                 }
                 _ => {}
             }
@@ -49,8 +54,13 @@ impl ResolvConf {
 
     /// Renders a node's `resolv.conf`.
     pub fn for_nodes(&self) -> String {
-        let search = if self.search.is_empty() { String::new() } else { format!("search {}\n", self.search.join(" ")) };
-        let options = self.ndots.map(|ndots| format!("options ndots:{ndots}\n")).unwrap_or_default();
+        let search = if self.search.is_empty() {
+            String::new()
+        } else {
+            format!("search {}\n", self.search.join(" "))
+        };
+        let options =
+            self.ndots.map(|ndots| format!("options ndots:{ndots}\n")).unwrap_or_default();
         format!("nameserver {LINK_ADDRESS}\n{search}{options}")
     }
 }
@@ -70,18 +80,31 @@ mod tests {
         for (host, expected) in [
             ("", ""),
             ("nameserver 127.0.0.53\noptions edns0 trust-ad\nsearch .\n", ""),
-            ("search old.test\nsearch a.test. b.test # VPN\noptions ndots:2 rotate", "search a.test b.test\noptions ndots:2\n"),
+            (
+                "search old.test\nsearch a.test. b.test # VPN\noptions ndots:2 rotate",
+                "search a.test b.test\noptions ndots:2\n",
+            ),
             ("\u{feff}domain corp.test\r\n; search other.test\r\n", "search corp.test\n"),
         ] {
-            assert_eq!(ResolvConf::parse(host).for_nodes(), format!("nameserver 10.89.0.1\n{expected}"), "{host}");
+            assert_eq!(
+                ResolvConf::parse(host).for_nodes(),
+                format!("nameserver 10.89.0.1\n{expected}"),
+                "{host}"
+            );
         }
     }
 
     #[test]
     fn nameservers_are_parsed_as_in_libc() {
         let nameservers = |text: &str| format!("{:?}", ResolvConf::parse(text).nameservers);
-        assert_eq!(nameservers("# nameserver 192.0.2.1\nnameserver\nnameserver dns.test\n"), "[127.0.0.1:53]");
-        let four = "nameserver 192.0.2.1\r\n\tnameserver\tfe80::1%lo\nnameserver ::1#local\nnameserver 192.0.2.4";
+        assert_eq!(
+            nameservers("# nameserver 192.0.2.1\nnameserver\nnameserver dns.test\n"),
+            "[127.0.0.1:53]"
+        );
+        let four = "nameserver 192.0.2.1\r\n\
+                    \tnameserver\tfe80::1%lo\n\
+                    nameserver ::1#local\n\
+                    nameserver 192.0.2.4";
         assert_eq!(nameservers(four), "[192.0.2.1:53, [fe80::1%1]:53, [::1]:53]");
     }
 }

@@ -1,7 +1,7 @@
 //! Forwards a query, unchanged, to the host's nameservers.
 //!
-//! The cluster DNS times out after two seconds, so the next nameserver is queried without waiting for the previous query to time
-//! out.
+//! The cluster DNS times out after two seconds, so the next nameserver is queried without waiting
+//! for the previous query to time out.
 
 use std::{
     collections::HashMap,
@@ -27,7 +27,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long an unresponsive nameserver stays at the end of the query order.
 const DEMOTION: Duration = Duration::from_secs(15);
 const HEADER_BYTES: usize = 12;
-/// Response codes after which the C library tries the next nameserver: SERVFAIL, NOTIMP and REFUSED.
+/// Response codes after which the C library tries the next nameserver: SERVFAIL, NOTIMP and
+/// REFUSED.
 const FAILURE_CODES: [u8; 3] = [2, 4, 5];
 
 /// A query is forwarded over the transport that it arrived on.
@@ -44,7 +45,8 @@ pub struct Upstream {
 }
 
 impl Upstream {
-    /// Returns the first usable response, or else the last failure response. `permit` is held while any socket is open.
+    /// Returns the first usable response, or else the last failure response. `permit` is held while
+    /// any socket is open.
     pub async fn forward(
         &self,
         nameservers: &[SocketAddr],
@@ -60,14 +62,17 @@ impl Upstream {
                 let query = query.to_vec();
                 let demoted_until = Arc::clone(&self.demoted_until);
                 let permit = Arc::clone(&permit);
-                // Spawn a task, so that this attempt continues even if another nameserver responds first. Its result
-                // distinguishes a slow nameserver from a dead one.
+                // Spawn a task, so that this attempt continues even if another nameserver responds
+                // first. Its result distinguishes a slow nameserver from a dead one.
                 attempts.push(tokio::spawn(async move {
-                    let result = timeout(RESPONSE_TIMEOUT, exchange(nameserver, &query, transport)).await;
+                    let result =
+                        timeout(RESPONSE_TIMEOUT, exchange(nameserver, &query, transport)).await;
                     drop(permit);
                     match result {
                         Ok(_) => demoted_until.lock().remove(&nameserver),
-                        Err(_) => demoted_until.lock().insert(nameserver, Instant::now() + DEMOTION),
+                        Err(_) => {
+                            demoted_until.lock().insert(nameserver, Instant::now() + DEMOTION)
+                        }
                     };
                     result?
                 }));
@@ -94,15 +99,28 @@ impl Upstream {
 }
 
 /// Sends a query to one nameserver. The returned response contains at least a complete DNS header.
-async fn exchange(nameserver: SocketAddr, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
-    let is_response = |message: &[u8]| message.len() >= HEADER_BYTES && message.get(..2) == query.get(..2);
+async fn exchange(
+    nameserver: SocketAddr,
+    query: &[u8],
+    transport: Transport,
+) -> io::Result<Vec<u8>> {
+    let is_response =
+        |message: &[u8]| message.len() >= HEADER_BYTES && message.get(..2) == query.get(..2);
     if transport == Transport::Tcp {
         let mut stream = TcpStream::connect(nameserver).await?;
         write_message(&mut stream, query).await?;
         let response = read_message(&mut stream).await?;
-        return if is_response(&response) { Ok(response) } else { Err(io::ErrorKind::InvalidData.into()) };
+        return if is_response(&response) {
+            Ok(response)
+        } else {
+            Err(io::ErrorKind::InvalidData.into())
+        };
     }
-    let any: IpAddr = if nameserver.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if nameserver.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(nameserver).await?;
     socket.send(query).await?;
@@ -136,7 +154,8 @@ mod tests {
     const NXDOMAIN: u8 = 3;
     const REFUSED: u8 = 5;
 
-    /// Starts a nameserver that responds to every query with `code`, or never responds if `code` is `None`.
+    /// Starts a nameserver that responds to every query with `code`, or never responds if `code` is
+    /// `None`.
     async fn nameserver(code: Option<u8>) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
@@ -153,7 +172,10 @@ mod tests {
 
     async fn response_code(upstream: &Upstream, nameservers: &[SocketAddr]) -> Option<u8> {
         let permit = Arc::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
-        upstream.forward(nameservers, &[7; HEADER_BYTES], Transport::Udp, permit).await.map(|response| response[3])
+        upstream
+            .forward(nameservers, &[7; HEADER_BYTES], Transport::Udp, permit)
+            .await
+            .map(|response| response[3])
     }
 
     #[tokio::test]

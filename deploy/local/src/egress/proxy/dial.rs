@@ -44,7 +44,9 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 pub async fn connect(target: &Target, parent: Option<&Parent>) -> Result<Box<dyn Stream>> {
     match parent {
         None => Ok(Box::new(direct(target).await?)),
-        Some(parent) if parent.scheme == Scheme::Socks5 => Ok(Box::new(socks(target, parent).await?)),
+        Some(parent) if parent.scheme == Scheme::Socks5 => {
+            Ok(Box::new(socks(target, parent).await?))
+        }
         Some(parent) => tunnel(target, parent).await,
     }
 }
@@ -55,10 +57,19 @@ pub async fn connect_to_parent(parent: &Parent) -> Result<Box<dyn Stream>> {
     if parent.scheme != Scheme::Https {
         return Ok(Box::new(stream));
     }
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let config = builder.with_safe_default_protocol_versions()?.with_root_certificates(Arc::clone(&ROOTS)).with_no_client_auth();
+    let builder =
+        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = builder
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(Arc::clone(&ROOTS))
+        .with_no_client_auth();
     let name = ServerName::try_from(parent.target.host.clone())?;
-    Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await.context("TLS handshake")?))
+    Ok(Box::new(
+        TlsConnector::from(Arc::new(config))
+            .connect(name, stream)
+            .await
+            .context("TLS handshake")?,
+    ))
 }
 
 async fn direct(target: &Target) -> Result<TcpStream> {
@@ -66,7 +77,9 @@ async fn direct(target: &Target) -> Result<TcpStream> {
         match TcpStream::connect((Ipv4Addr::LOCALHOST, target.port)).await {
             Ok(stream) => stream,
             Err(_) if target.is_host_alias() => host::connect(target.port).await?,
-            Err(error) => TcpStream::connect((Ipv6Addr::LOCALHOST, target.port)).await.map_err(|_| error)?,
+            Err(error) => {
+                TcpStream::connect((Ipv6Addr::LOCALHOST, target.port)).await.map_err(|_| error)?
+            }
         }
     } else {
         // Resolves with the C library and races IPv6 against IPv4.
@@ -79,10 +92,15 @@ async fn direct(target: &Target) -> Result<TcpStream> {
 }
 
 async fn tunnel(target: &Target, parent: &Parent) -> Result<Box<dyn Stream>> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(connect_to_parent(parent).await?)).await?;
+    let (mut sender, connection) =
+        http1::handshake(TokioIo::new(connect_to_parent(parent).await?)).await?;
     tokio::spawn(connection.with_upgrades());
-    let mut request = Request::connect(target.to_string()).header(header::HOST, target.to_string()).body(Empty::<Bytes>::new())?;
-    request.headers_mut().extend(parent.authorization().map(|value| (header::PROXY_AUTHORIZATION, value)));
+    let mut request = Request::connect(target.to_string())
+        .header(header::HOST, target.to_string())
+        .body(Empty::<Bytes>::new())?;
+    request
+        .headers_mut()
+        .extend(parent.authorization().map(|value| (header::PROXY_AUTHORIZATION, value)));
     let response = sender.send_request(request).await?;
     ensure!(response.status().is_success(), "the proxy responded with {}", response.status());
     Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await?)))
@@ -93,7 +111,11 @@ async fn socks(target: &Target, parent: &Parent) -> Result<TcpStream> {
     if let Some((user, password)) = parent.credentials.clone() {
         connector = connector.with_auth(user, password);
     }
-    let stream = connector.oneshot(uri(target)?).await.map_err(|error| anyhow!("SOCKS: {error:?}"))?.into_inner();
+    let stream = connector
+        .oneshot(uri(target)?)
+        .await
+        .map_err(|error| anyhow!("SOCKS: {error:?}"))?
+        .into_inner();
     tune(&stream)?;
     Ok(stream)
 }

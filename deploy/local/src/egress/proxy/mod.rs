@@ -1,7 +1,8 @@
-//! The HTTP proxy on the link, through which agents pull images and servers call webhooks and OIDC issuers.
+//! The HTTP proxy on the link, through which agents pull images and servers call webhooks and OIDC
+//! issuers.
 //!
-//! It connects from the host's namespace, so `localhost` is the host and the host's own proxy applies ([`environment`]).
-//! Only the nodes' own processes may use it ([`client`]).
+//! It connects from the host's namespace, so `localhost` is the host and the host's own proxy
+//! applies ([`environment`]). Only the nodes' own processes may use it ([`client`]).
 
 mod client;
 mod dial;
@@ -35,7 +36,8 @@ use crate::{
 
 /// How long a connection may wait for its next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Header read timeout for an unauthorized client. It is short so that pods cannot exhaust the proxy's connections.
+/// Header read timeout for an unauthorized client. It is short so that pods cannot exhaust the
+/// proxy's connections.
 const REJECTION_TIMEOUT: Duration = Duration::from_millis(500);
 const FORBIDDEN: &str = "the proxy serves only the nodes' own processes, not pods";
 
@@ -54,7 +56,10 @@ pub async fn start(
     limits: Limits,
 ) -> Result<()> {
     let address = SocketAddr::from((LINK_ADDRESS, EGRESS_PORT));
-    let listener = sockets.listen(address).await.with_context(|| format!("listen on {address} on the link"))?;
+    let listener = sockets
+        .listen(address)
+        .await
+        .with_context(|| format!("listen on {address} on the link"))?;
     let forwarder = Forwarder { environment, networks: Networks::of(spec)? };
     let proxy = Arc::new(Proxy { paths: paths.clone(), forwarder });
     let permits = Arc::new(Semaphore::new(limits.proxy_connections));
@@ -73,18 +78,31 @@ pub async fn start(
 }
 
 impl Proxy {
-    async fn serve(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, permit: Arc<OwnedSemaphorePermit>) -> Result<()> {
+    async fn serve(
+        self: Arc<Self>,
+        stream: TcpStream,
+        peer: SocketAddr,
+        permit: Arc<OwnedSemaphorePermit>,
+    ) -> Result<()> {
         tune(&stream)?;
         let proxy = Arc::clone(&self);
         let local = stream.local_addr()?;
-        let check = move || client::check(&proxy.paths, &provision::read_spec(&proxy.paths)?.nodes(), peer, local);
+        let check = move || {
+            client::check(&proxy.paths, &provision::read_spec(&proxy.paths)?.nodes(), peer, local)
+        };
         let checked = tokio::task::spawn_blocking(check).await?;
         let mut builder = http1::Builder::new();
         let stream = TokioIo::new(stream);
         builder.timer(TokioTimer::new());
         if let Err(error) = checked {
-            let reject = service_fn(|_| async { Ok::<_, Infallible>(forward::failure(StatusCode::FORBIDDEN, FORBIDDEN)) });
-            builder.header_read_timeout(REJECTION_TIMEOUT).keep_alive(false).serve_connection(stream, reject).await?;
+            let reject = service_fn(|_| async {
+                Ok::<_, Infallible>(forward::failure(StatusCode::FORBIDDEN, FORBIDDEN))
+            });
+            builder
+                .header_read_timeout(REJECTION_TIMEOUT)
+                .keep_alive(false)
+                .serve_connection(stream, reject)
+                .await?;
             return Err(error);
         }
         let forward = service_fn(move |request| {
@@ -92,6 +110,10 @@ impl Proxy {
             let permit = Arc::clone(&permit);
             async move { Ok::<_, Infallible>(proxy.forwarder.respond(request, permit).await) }
         });
-        Ok(builder.header_read_timeout(IDLE_TIMEOUT).serve_connection(stream, forward).with_upgrades().await?)
+        Ok(builder
+            .header_read_timeout(IDLE_TIMEOUT)
+            .serve_connection(stream, forward)
+            .with_upgrades()
+            .await?)
     }
 }

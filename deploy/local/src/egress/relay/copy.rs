@@ -16,7 +16,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 enum End<'a> {
     /// The given source stream reached EOF.
     Finished(&'a TcpStream),
-    /// Writing to the destination failed. Data that the destination sent earlier may still be waiting to be read.
+    /// Writing to the destination failed. Data that the destination sent earlier may still be
+    /// waiting to be read.
     WriteFailed(io::Error),
     ReadFailed(io::Error),
 }
@@ -31,12 +32,13 @@ pub async fn bidirectional(one: &TcpStream, other: &TcpStream) -> io::Result<()>
     let end = match first {
         End::Finished(source) => tokio::select! {
             end = remaining => end,
-            // The finished source is not read again, so watch it for errors. Otherwise a reset or keepalive timeout would go
-            // unnoticed.
+            // The finished source is not read again, so watch it for errors. Otherwise a reset or
+            // keepalive timeout would go unnoticed.
             _ = source.ready(Interest::ERROR) => End::ReadFailed(io::ErrorKind::ConnectionReset.into()),
         },
         End::WriteFailed(_) => {
-            // Drain with a timeout, because the remaining peer may be blocked in a write and never read.
+            // Drain with a timeout, because the remaining peer may be blocked in a write and never
+            // read.
             let _ = timeout(DRAIN_TIMEOUT, remaining).await;
             first
         }
@@ -44,7 +46,9 @@ pub async fn bidirectional(one: &TcpStream, other: &TcpStream) -> io::Result<()>
     };
     match end {
         End::Finished(_) => Ok(()),
-        End::WriteFailed(error) | End::ReadFailed(error) => one.set_zero_linger().and(other.set_zero_linger()).and(Err(error)),
+        End::WriteFailed(error) | End::ReadFailed(error) => {
+            one.set_zero_linger().and(other.set_zero_linger()).and(Err(error))
+        }
     }
 }
 
@@ -55,7 +59,9 @@ async fn copy<'a>(from: &'a TcpStream, to: &TcpStream) -> End<'a> {
             Err(error) => return End::ReadFailed(error),
         };
         if chunk.is_empty() {
-            return SockRef::from(to).shutdown(Shutdown::Write).map_or_else(End::WriteFailed, |()| End::Finished(from));
+            return SockRef::from(to)
+                .shutdown(Shutdown::Write)
+                .map_or_else(End::WriteFailed, |()| End::Finished(from));
         }
         if let Err(error) = write_all(to, &chunk).await {
             return End::WriteFailed(error);
@@ -99,8 +105,12 @@ mod tests {
 
     async fn relayed() -> (TcpStream, TcpStream, JoinHandle<io::Result<()>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let pair =
-            async || (TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(), listener.accept().await.unwrap().0);
+        let pair = async || {
+            (
+                TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(),
+                listener.accept().await.unwrap().0,
+            )
+        };
         let (client, one) = pair().await;
         let (other, server) = pair().await;
         (client, server, tokio::spawn(async move { bidirectional(&one, &other).await }))

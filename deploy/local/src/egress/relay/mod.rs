@@ -1,7 +1,8 @@
 //! The transparent TCP and UDP relay.
 //!
-//! Nodes masquerade their pods and use the link as their default gateway. [`rules`] makes the link namespace deliver every
-//! address locally and hands the traffic to [`tcp`] and [`udp`], which open a socket on the host for each flow.
+//! Nodes masquerade their pods and use the link as their default gateway. [`rules`] makes the link
+//! namespace deliver every address locally and hands the traffic to [`tcp`] and [`udp`], which open
+//! a socket on the host for each flow.
 
 mod copy;
 mod rules;
@@ -28,10 +29,12 @@ use tokio::{sync::Semaphore, task::JoinSet};
 use super::{destination::Networks, limits::Limits, link_sockets::LinkSockets};
 use crate::{link, spec::IpFamily};
 
-/// Interval at which `br_netfilter` is disabled again: loading the module enables it in every namespace.
+/// Interval at which `br_netfilter` is disabled again: loading the module enables it in every
+/// namespace.
 const BRIDGE_NETFILTER_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Starts the relay and replaces the rules that an earlier supervisor left in the link namespace at `path`.
+/// Starts the relay and replaces the rules that an earlier supervisor left in the link namespace at
+/// `path`.
 pub async fn start(
     services: &mut JoinSet<()>,
     sockets: &LinkSockets,
@@ -47,12 +50,21 @@ pub async fn start(
     let mut listeners = Vec::new();
     for loopback in loopbacks {
         let address = SocketAddr::new(loopback, 0);
-        let tcp = tcp::start(services, sockets, address, networks.clone(), Arc::clone(&connections)).await;
+        let tcp =
+            tcp::start(services, sockets, address, networks.clone(), Arc::clone(&connections))
+                .await;
         let udp = udp::start(services, sockets, address, networks.clone(), flows_max).await;
-        listeners.push(rules::Listeners { tcp: tcp.context("start the TCP relay")?, udp: udp.context("start the UDP relay")? });
+        listeners.push(rules::Listeners {
+            tcp: tcp.context("start the TCP relay")?,
+            udp: udp.context("start the UDP relay")?,
+        });
     }
     sockets.run(rules::disable_bridge_netfilter).await?;
-    let install = move || link::inside(&path, async move |handle| rules::install(&handle, &networks, &listeners).await);
+    let install = move || {
+        link::inside(&path, async move |handle| {
+            rules::install(&handle, &networks, &listeners).await
+        })
+    };
     tokio::task::spawn_blocking(install).await??;
     let sockets = sockets.clone();
     services.spawn(async move {
@@ -66,8 +78,8 @@ pub async fn start(
     Ok(())
 }
 
-/// Enlarges a socket's receive buffer. The size is capped at `net.core.rmem_max` unless this process has the privilege to exceed
-/// that limit.
+/// Enlarges a socket's receive buffer. The size is capped at `net.core.rmem_max` unless this
+/// process has the privilege to exceed that limit.
 fn set_receive_buffer(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
     Ok(setsockopt(socket, RcvBufForce, &bytes).or_else(|_| setsockopt(socket, RcvBuf, &bytes))?)
 }

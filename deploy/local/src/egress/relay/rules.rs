@@ -34,8 +34,12 @@ pub struct Listeners {
 /// Configures the calling thread's namespace. Idempotent.
 pub async fn install(handle: &Handle, networks: &Networks, listeners: &[Listeners]) -> Result<()> {
     if let Err(error) = host_ports::apply(&ruleset(networks, listeners)) {
-        // Join nft's multi-line error into one line, because `kontiki up` prints only the last line of the supervisor's log.
-        bail!("add rules that need the kernel module nft_tproxy: {}", format!("{error:#}").replace('\n', " "));
+        // Join nft's multi-line error into one line, because `kontiki up` prints only the last line
+        // of the supervisor's log.
+        bail!(
+            "add rules that need the kernel module nft_tproxy: {}",
+            format!("{error:#}").replace('\n', " ")
+        );
     }
     let added = add_address(handle, index_of(handle, BRIDGE).await?, HOST_ADDRESS.into(), 32).await;
     added.context("add the host's address to the link")?;
@@ -49,19 +53,33 @@ pub async fn install(handle: &Handle, networks: &Networks, listeners: &[Listener
                 .output_interface(loopback)
                 .build()
         } else {
-            RouteMessageBuilder::<Ipv6Addr>::new().kind(RouteType::Local).output_interface(loopback).build()
+            RouteMessageBuilder::<Ipv6Addr>::new()
+                .kind(RouteType::Local)
+                .output_interface(loopback)
+                .build()
         };
-        handle.route().add(route).replace().execute().await.context("add the link's local default route")?;
+        handle
+            .route()
+            .add(route)
+            .replace()
+            .execute()
+            .await
+            .context("add the link's local default route")?;
     }
     Ok(())
 }
 
-/// Disables `br_netfilter`, which Docker loads, in the calling thread's network namespace. The module runs the prerouting hook
-/// inside the bridge, and the socket that `tproxy` assigns at that point is lost before the packet reaches the IP layer.
+/// Disables `br_netfilter`, which Docker loads, in the calling thread's network namespace. The
+/// module runs the prerouting hook inside the bridge, and the socket that `tproxy` assigns at that
+/// point is lost before the packet reaches the IP layer.
 pub fn disable_bridge_netfilter() -> io::Result<()> {
-    for path in ["/proc/sys/net/bridge/bridge-nf-call-iptables", "/proc/sys/net/bridge/bridge-nf-call-ip6tables"] {
+    for path in [
+        "/proc/sys/net/bridge/bridge-nf-call-iptables",
+        "/proc/sys/net/bridge/bridge-nf-call-ip6tables",
+    ] {
         if fs::read_to_string(path).is_ok_and(|value| value.trim() != "0") {
-            fs::write(path, "0").map_err(|error| io::Error::new(error.kind(), format!("write {path}: {error}")))?;
+            fs::write(path, "0")
+                .map_err(|error| io::Error::new(error.kind(), format!("write {path}: {error}")))?;
         }
     }
     Ok(())
@@ -70,10 +88,18 @@ pub fn disable_bridge_netfilter() -> io::Result<()> {
 fn ruleset(networks: &Networks, listeners: &[Listeners]) -> String {
     let family = |is_ipv4: bool| if is_ipv4 { "ip" } else { "ip6" };
     let for_cluster = |verdict: &str| -> String {
-        networks.cidrs().iter().map(|cidr| format!("{} daddr {cidr} {verdict}\n", family(cidr.addr().is_ipv4()))).collect()
+        networks
+            .cidrs()
+            .iter()
+            .map(|cidr| format!("{} daddr {cidr} {verdict}\n", family(cidr.addr().is_ipv4())))
+            .collect()
     };
     let tproxy = |selector: &str, address: fn(&Listeners) -> SocketAddr| -> String {
-        listeners.iter().map(address).map(|to| format!("{selector} tproxy {} to {to} accept\n", family(to.is_ipv4()))).collect()
+        listeners
+            .iter()
+            .map(address)
+            .map(|to| format!("{selector} tproxy {} to {to} accept\n", family(to.is_ipv4())))
+            .collect()
     };
     let [link_v4, link_v6] = link_networks();
     let skip_link = format!(
@@ -84,7 +110,10 @@ fn ruleset(networks: &Networks, listeners: &[Listeners]) -> String {
     );
     let skip_cluster = for_cluster("accept");
     let drop_cluster = for_cluster("drop");
-    let to_tcp = tproxy(&format!("iifname \"lo\" meta mark {ACCEPT_MARK} meta l4proto tcp"), |family| family.tcp);
+    let to_tcp =
+        tproxy(&format!("iifname \"lo\" meta mark {ACCEPT_MARK} meta l4proto tcp"), |family| {
+            family.tcp
+        });
     let to_udp = tproxy("meta l4proto udp", |family| family.udp);
     format!(
         "table inet kontiki-egress {{}}

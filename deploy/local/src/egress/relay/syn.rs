@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use nix::libc::{
-    BPF_ABS, BPF_ALU, BPF_AND, BPF_B, BPF_IMM, BPF_IND, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_LDX, BPF_MSH, BPF_RET, BPF_W,
-    SKF_AD_IFINDEX, SKF_AD_OFF,
+    BPF_ABS, BPF_ALU, BPF_AND, BPF_B, BPF_IMM, BPF_IND, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_LDX,
+    BPF_MSH, BPF_RET, BPF_W, SKF_AD_IFINDEX, SKF_AD_OFF,
 };
 use socket2::SockFilter;
 
@@ -33,22 +33,26 @@ pub struct Endpoints {
 /// A TCP SYN.
 pub struct Syn {
     pub endpoints: Endpoints,
-    /// The initial sequence number, which distinguishes a retransmission from a new connection between the same ports.
+    /// The initial sequence number, which distinguishes a retransmission from a new connection
+    /// between the same ports.
     pub sequence: u32,
-    /// The IP packet with its TCP checksum recomputed. Because of checksum offloading, packets from a veth have only a partial
-    /// checksum.
+    /// The IP packet with its TCP checksum recomputed. Because of checksum offloading, packets from
+    /// a veth have only a partial checksum.
     pub packet: Vec<u8>,
 }
 
 impl Syn {
-    /// Parses an IP packet. Returns `None` unless it is a TCP SYN that is unfragmented and has no IPv6 extension headers.
+    /// Parses an IP packet. Returns `None` unless it is a TCP SYN that is unfragmented and has no
+    /// IPv6 extension headers.
     pub fn parse(packet: &[u8]) -> Option<Self> {
         let word = |at: usize| Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?));
         let (start, end, addresses) = match packet.first()? >> 4 {
             4 if *packet.get(9)? == TCP && word(6)? & 0x3fff == 0 => {
                 (usize::from(packet[0] & 0x0f) * 4, usize::from(word(2)?), packet.get(12..20)?)
             }
-            6 if *packet.get(6)? == TCP => (IPV6_HEADER_BYTES, IPV6_HEADER_BYTES + usize::from(word(4)?), packet.get(8..40)?),
+            6 if *packet.get(6)? == TCP => {
+                (IPV6_HEADER_BYTES, IPV6_HEADER_BYTES + usize::from(word(4)?), packet.get(8..40)?)
+            }
             _ => return None,
         };
         let header: &[u8; 20] = packet.get(start..end)?.first_chunk()?;
@@ -64,13 +68,19 @@ impl Syn {
         let length = u16::try_from(segment.len()).ok()?.to_be_bytes();
         let sum = checksum(&[addresses, &[0, TCP], &length, segment].concat());
         segment[CHECKSUM..CHECKSUM + 2].copy_from_slice(&sum);
-        Some(Self { endpoints: Endpoints { client, server }, sequence: u32::from_be_bytes(*header[4..].first_chunk()?), packet })
+        Some(Self {
+            endpoints: Endpoints { client, server },
+            sequence: u32::from_be_bytes(*header[4..].first_chunk()?),
+            packet,
+        })
     }
 }
 
 /// The Internet checksum (RFC 1071).
 fn checksum(bytes: &[u8]) -> [u8; 2] {
-    let words = bytes.chunks(2).map(|pair| u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]));
+    let words = bytes
+        .chunks(2)
+        .map(|pair| u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]));
     let sum = words.fold(0_u16, |sum, word| {
         let (sum, carry) = sum.overflowing_add(word);
         sum + u16::from(carry)
@@ -78,7 +88,8 @@ fn checksum(bytes: &[u8]) -> [u8; 2] {
     (!sum).to_be_bytes()
 }
 
-/// A classic BPF program that passes SYNs, except those that the relay resends through the loopback interface.
+/// A classic BPF program that passes SYNs, except those that the relay resends through the loopback
+/// interface.
 pub fn filter(is_ipv4: bool) -> [SockFilter; 10] {
     let instruction = |code: u32, operand: u32| SockFilter::new(code as u16, 0, 0, operand);
     let if_equal = |operand: u32, skip: u8, otherwise_skip: u8| {
@@ -108,19 +119,25 @@ mod tests {
     use super::*;
 
     /// 10.89.0.11:40000 to 192.0.2.1:80, sequence number 7.
-    const PACKET: &str = "450000280000400040060000 0a59000b c0000201 9c400050 00000007 00000000 5002ffff 00000000";
+    const PACKET: &str =
+        "450000280000400040060000 0a59000b c0000201 9c400050 00000007 00000000 5002ffff 00000000";
 
     #[test]
     fn parse_accepts_only_complete_syn_packets() {
         let packet = hex::decode(PACKET.replace(' ', "")).unwrap();
         let syn = Syn::parse(&[packet.as_slice(), &[0; 6]].concat()).unwrap();
-        let endpoints = Endpoints { client: "10.89.0.11:40000".parse().unwrap(), server: "192.0.2.1:80".parse().unwrap() };
+        let endpoints = Endpoints {
+            client: "10.89.0.11:40000".parse().unwrap(),
+            server: "192.0.2.1:80".parse().unwrap(),
+        };
         assert_eq!((syn.endpoints, syn.sequence, syn.packet.len()), (endpoints, 7, 40));
         assert_eq!(syn.packet[36..38], [0x46, 0xe6]);
         for length in 0..packet.len() {
             assert!(Syn::parse(&packet[..length]).is_none(), "truncated to {length} bytes");
         }
-        for (what, at, value) in [("SYN-ACK", 33, 0x12), ("UDP", 9, 17), ("fragment", 7, 1), ("long header", 0, 0x4f)] {
+        for (what, at, value) in
+            [("SYN-ACK", 33, 0x12), ("UDP", 9, 17), ("fragment", 7, 1), ("long header", 0, 0x4f)]
+        {
             let mut other = packet.clone();
             other[at] = value;
             assert!(Syn::parse(&other).is_none(), "{what}");

@@ -1,8 +1,9 @@
 //! Relays TCP connections.
 //!
-//! The client's handshake completes only after the server has accepted the connection, so the client gets a reset from a closed
-//! port and a timeout from an unresponsive address. The link's rules drop each outbound SYN, and a packet socket captures it. The
-//! relay connects from the host, then resends the SYN through the loopback interface with a mark that makes the rules accept or
+//! The client's handshake completes only after the server has accepted the connection, so the
+//! client gets a reset from a closed port and a timeout from an unresponsive address. The link's
+//! rules drop each outbound SYN, and a packet socket captures it. The relay connects from the host,
+//! then resends the SYN through the loopback interface with a mark that makes the rules accept or
 //! reset it.
 
 use std::{
@@ -34,10 +35,11 @@ use crate::egress::{
     link_sockets::{LinkSockets, accept, back_off},
 };
 
-/// Timeout for connecting to the server. On expiry nothing is sent to the client, and its next SYN retransmission starts a new
-/// attempt.
+/// Timeout for connecting to the server. On expiry nothing is sent to the client, and its next SYN
+/// retransmission starts a new attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the relay waits for the client to complete its handshake after connecting to the server.
+/// How long the relay waits for the client to complete its handshake after connecting to the
+/// server.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Holds a burst of several thousand SYNs.
 const CAPTURE_BUFFER_BYTES: usize = 4 << 20;
@@ -65,7 +67,9 @@ pub async fn start(
     let listener = sockets.listen(address).await?;
     let address = listener.local_addr()?;
     let ethertype = (if address.is_ipv4() { ETH_P_IP } else { ETH_P_IPV6 }) as u16;
-    let capture = sockets.socket(Domain::PACKET, Type::DGRAM, Some(i32::from(ethertype.to_be()).into())).await?;
+    let capture = sockets
+        .socket(Domain::PACKET, Type::DGRAM, Some(i32::from(ethertype.to_be()).into()))
+        .await?;
     capture.attach_filter(&syn::filter(address.is_ipv4()))?;
     super::set_receive_buffer(&capture, CAPTURE_BUFFER_BYTES)?;
     let raw = || sockets.socket(Domain::for_address(address), Type::RAW, Some(IPPROTO_RAW.into()));
@@ -74,7 +78,8 @@ pub async fn start(
     accepting.set_mark(ACCEPT_MARK)?;
     resetting.set_mark(RESET_MARK)?;
     let (connections, handshakes) = Default::default();
-    let relay = Arc::new(Relay { networks, permits, accepting, resetting, connections, handshakes });
+    let relay =
+        Arc::new(Relay { networks, permits, accepting, resetting, connections, handshakes });
     // `UdpSocket::recv` works on any datagram socket.
     services.spawn(Arc::clone(&relay).capture(UdpSocket::from_std(capture.into())?));
     services.spawn(relay.accept(listener));
@@ -86,7 +91,9 @@ impl Relay {
         let mut packet = vec![0; PACKET_BYTES_MAX];
         loop {
             match socket.recv(&mut packet).await {
-                Ok(length) => Syn::parse(&packet[..length]).into_iter().for_each(|syn| self.open(syn)),
+                Ok(length) => {
+                    Syn::parse(&packet[..length]).into_iter().for_each(|syn| self.open(syn))
+                }
                 Err(error) => back_off("capture a SYN", &error).await,
             }
             tokio::task::coop::consume_budget().await;
@@ -105,7 +112,11 @@ impl Relay {
 
     fn open(self: &Arc<Self>, syn: Syn) {
         let Endpoints { client, server } = syn.endpoints;
-        let Some(destination) = self.networks.destination(server.ip()).filter(|_| is_on_link(client.ip())) else { return };
+        let Some(destination) =
+            self.networks.destination(server.ip()).filter(|_| is_on_link(client.ip()))
+        else {
+            return;
+        };
         let key = (syn.endpoints, syn.sequence);
         if self.connections.lock().contains(&key) {
             if self.handshakes.lock().contains_key(&syn.endpoints) {
@@ -135,13 +146,15 @@ impl Relay {
                 Destination::External => TcpStream::connect(syn.endpoints.server).await,
             }
         };
-        let server = timeout(CONNECT_TIMEOUT, connect).await?.inspect_err(|_| resend(&self.resetting, syn))?;
+        let server = timeout(CONNECT_TIMEOUT, connect)
+            .await?
+            .inspect_err(|_| resend(&self.resetting, syn))?;
         let (sender, accepted) = oneshot::channel();
         self.handshakes.lock().insert(syn.endpoints, sender);
         resend(&self.accepting, syn);
         let Ok(Ok(client)) = timeout(HANDSHAKE_TIMEOUT, accepted).await else {
-            // Remove only entries whose receiver is gone: a newer connection between the same ports may have replaced this
-            // connection's entry.
+            // Remove only entries whose receiver is gone: a newer connection between the same ports
+            // may have replaced this connection's entry.
             self.handshakes.lock().retain(|_, waiting| !waiting.is_closed());
             return Err(io::Error::other("the client did not complete the handshake"));
         };
@@ -149,9 +162,12 @@ impl Relay {
     }
 }
 
-/// Reinjects a SYN through a marking raw socket. A failure is only logged, because the client retransmits.
+/// Reinjects a SYN through a marking raw socket. A failure is only logged, because the client
+/// retransmits.
 fn resend(socket: &Socket, syn: &Syn) {
-    if let Err(error) = socket.send_to(&syn.packet, &SocketAddr::new(syn.endpoints.server.ip(), 0).into()) {
+    if let Err(error) =
+        socket.send_to(&syn.packet, &SocketAddr::new(syn.endpoints.server.ip(), 0).into())
+    {
         tracing::debug!(server = %syn.endpoints.server, "egress: resend a SYN: {error}");
     }
 }

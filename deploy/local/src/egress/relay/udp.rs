@@ -1,5 +1,6 @@
-//! Relays UDP. Each pair of client and server addresses is a flow with two sockets: a host socket that talks to the server, and a
-//! link socket that is bound to the server's address and sends replies to the client.
+//! Relays UDP. Each pair of client and server addresses is a flow with two sockets: a host socket
+//! that talks to the server, and a link socket that is bound to the server's address and sends
+//! replies to the client.
 
 use std::{
     collections::HashMap,
@@ -12,7 +13,9 @@ use std::{
 
 use nix::{
     libc,
-    sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, recvmsg, setsockopt, sockopt},
+    sys::socket::{
+        ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, recvmsg, setsockopt, sockopt,
+    },
 };
 use parking_lot::Mutex;
 use socket2::SockRef;
@@ -26,7 +29,8 @@ use crate::egress::{
     link_sockets::{LinkSockets, back_off},
 };
 
-/// A flow expires after this time without a datagram in either direction. Matches conntrack's timeout for UDP streams.
+/// A flow expires after this time without a datagram in either direction. Matches conntrack's
+/// timeout for UDP streams.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 const DATAGRAM_BYTES_MAX: usize = 65_535;
@@ -49,7 +53,10 @@ pub async fn start(
         setsockopt(&listener, sockopt::Ipv6OrigDstAddr, &true)?;
     }
     let address = listener.local_addr()?;
-    services.spawn(Relay { sockets: sockets.clone(), networks, flows: HashMap::new(), flows_max }.serve(listener));
+    services.spawn(
+        Relay { sockets: sockets.clone(), networks, flows: HashMap::new(), flows_max }
+            .serve(listener),
+    );
     Ok(address)
 }
 
@@ -88,19 +95,29 @@ impl Relay {
         if let Some((flow, _)) = self.flows.get(&endpoints) {
             return flow.send(datagram);
         }
-        let target = match self.networks.destination(endpoints.server.ip()).filter(|_| is_on_link(endpoints.client.ip())) {
+        let target = match self
+            .networks
+            .destination(endpoints.server.ip())
+            .filter(|_| is_on_link(endpoints.client.ip()))
+        {
             Some(Destination::Host) => host::udp_target(endpoints.server.port()).await?,
             Some(Destination::External) => endpoints.server,
             None => return Ok(()),
         };
-        let flow = Flow::open(self.sockets.bind_udp(endpoints.server).await?, endpoints.client, target).await?;
+        let flow =
+            Flow::open(self.sockets.bind_udp(endpoints.server).await?, endpoints.client, target)
+                .await?;
         self.insert(endpoints, flow).send(datagram)
     }
 
     /// Evicts the least recently used flow if the table is full.
     fn insert(&mut self, endpoints: Endpoints, flow: Flow) -> Arc<Flow> {
         if self.flows.len() >= self.flows_max {
-            let oldest = self.flows.iter().min_by_key(|(_, (flow, _))| *flow.last_used.lock()).map(|(endpoints, _)| *endpoints);
+            let oldest = self
+                .flows
+                .iter()
+                .min_by_key(|(_, (flow, _))| *flow.last_used.lock())
+                .map(|(endpoints, _)| *endpoints);
             if let Some(oldest) = oldest {
                 self.flows.remove(&oldest);
             }
@@ -113,7 +130,8 @@ impl Relay {
 }
 
 struct Flow {
-    /// Used only to send replies, because the link's rules deliver every client datagram to the listener.
+    /// Used only to send replies, because the link's rules deliver every client datagram to the
+    /// listener.
     on_link: UdpSocket,
     client: SocketAddr,
     on_host: UdpSocket,
@@ -132,22 +150,29 @@ impl Flow {
         Ok(Self { on_link, client, on_host, target, last_used: Mutex::new(Instant::now()) })
     }
 
-    /// Drops the datagram if the socket's buffer is full, so that one slow flow does not delay the others.
+    /// Drops the datagram if the socket's buffer is full, so that one slow flow does not delay the
+    /// others.
     fn send(&self, datagram: &[u8]) -> io::Result<()> {
         *self.last_used.lock() = Instant::now();
         SockRef::from(&self.on_host).send_to(datagram, &self.target.into()).map(drop)
     }
 
     fn is_target(&self, source: SocketAddr) -> bool {
-        // For a reply sent to any loopback address, the kernel uses 127.0.0.1 as the source address.
+        // For a reply sent to any loopback address, the kernel uses 127.0.0.1 as the source
+        // address.
         let is_fallback_reply = self.target.ip() == host::FALLBACK && source.ip().is_loopback();
-        source.port() == self.target.port() && (source.ip() == self.target.ip() || is_fallback_reply)
+        source.port() == self.target.port()
+            && (source.ip() == self.target.ip() || is_fallback_reply)
     }
 
     async fn relay_replies(self: Arc<Self>) {
         while self.on_host.readable().await.is_ok() {
             let mut reply = Vec::with_capacity(DATAGRAM_BYTES_MAX);
-            if self.on_host.try_recv_buf_from(&mut reply).is_ok_and(|(_, source)| self.is_target(source)) {
+            if self
+                .on_host
+                .try_recv_buf_from(&mut reply)
+                .is_ok_and(|(_, source)| self.is_target(source))
+            {
                 *self.last_used.lock() = Instant::now();
                 // Ignore send errors, which are equivalent to packet loss.
                 let _ = self.on_link.send_to(&reply, self.client).await;
@@ -157,18 +182,26 @@ impl Flow {
     }
 }
 
-/// Receives a datagram with the address it was sent to. The caller must be the socket's only reader.
+/// Receives a datagram with the address it was sent to. The caller must be the socket's only
+/// reader.
 fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(Endpoints, usize)> {
     let client = SockRef::from(socket).peek_sender()?.as_socket();
     let mut buffers = [IoSliceMut::new(buffer)];
     let mut control = nix::cmsg_space!(libc::sockaddr_in6);
-    let message = recvmsg::<()>(socket.as_raw_fd(), &mut buffers, Some(&mut control), MsgFlags::empty())?;
+    let message =
+        recvmsg::<()>(socket.as_raw_fd(), &mut buffers, Some(&mut control), MsgFlags::empty())?;
     let server = message.cmsgs()?.find_map(|control| match control {
-        ControlMessageOwned::Ipv4OrigDstAddr(address) => Some(SocketAddr::from(SockaddrIn::from(address))),
-        ControlMessageOwned::Ipv6OrigDstAddr(address) => Some(SocketAddr::from(SockaddrIn6::from(address))),
+        ControlMessageOwned::Ipv4OrigDstAddr(address) => {
+            Some(SocketAddr::from(SockaddrIn::from(address)))
+        }
+        ControlMessageOwned::Ipv6OrigDstAddr(address) => {
+            Some(SocketAddr::from(SockaddrIn6::from(address)))
+        }
         _ => None,
     });
-    let (client, server) = client.zip(server).ok_or_else(|| io::Error::other("the datagram has no original destination"))?;
+    let (client, server) = client
+        .zip(server)
+        .ok_or_else(|| io::Error::other("the datagram has no original destination"))?;
     Ok((Endpoints { client, server }, message.bytes))
 }
 
@@ -181,18 +214,26 @@ mod tests {
     async fn flows_are_bounded_and_expire() {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let server = server.local_addr().unwrap();
-        let endpoints = |port: u16| Endpoints { client: (Ipv4Addr::LOCALHOST, port).into(), server };
+        let endpoints =
+            |port: u16| Endpoints { client: (Ipv4Addr::LOCALHOST, port).into(), server };
         // The `LinkSockets` thread is unused, because the test creates each flow's sockets itself.
         let sockets = LinkSockets::new("/proc/self/ns/net".as_ref()).unwrap();
         let networks = Networks::of(&ClusterSpec::new("c", 1, 0, 1)).unwrap();
         let mut relay = Relay { sockets, networks, flows: HashMap::new(), flows_max: 2 };
         for port in [1, 2, 3] {
-            let flow = Flow::open(UdpSocket::bind("127.0.0.1:0").await.unwrap(), endpoints(port).client, server).await.unwrap();
+            let flow = Flow::open(
+                UdpSocket::bind("127.0.0.1:0").await.unwrap(),
+                endpoints(port).client,
+                server,
+            )
+            .await
+            .unwrap();
             relay.insert(endpoints(port), flow);
             tokio::time::advance(Duration::from_secs(1)).await;
             relay.send(endpoints(1), b"keeps the first flow in use").await.unwrap();
         }
-        let present = |relay: &Relay| [1, 2, 3].map(|port| relay.flows.contains_key(&endpoints(port)));
+        let present =
+            |relay: &Relay| [1, 2, 3].map(|port| relay.flows.contains_key(&endpoints(port)));
         assert_eq!(present(&relay), [true, false, true]);
         relay.expire(Instant::now() + IDLE_TIMEOUT - Duration::from_secs(1));
         assert_eq!(present(&relay), [true, false, false]);

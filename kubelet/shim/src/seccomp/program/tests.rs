@@ -1,5 +1,5 @@
-//! Checks that the compiled program matches the profile: a BPF interpreter runs it for many system call numbers and arguments,
-//! and the results are compared with a direct evaluation of the rules.
+//! Checks that the compiled program matches the profile: a BPF interpreter runs it for many system
+//! call numbers and arguments, and the results are compared with a direct evaluation of the rules.
 #![allow(clippy::unwrap_used)]
 
 use super::*;
@@ -11,7 +11,8 @@ const ABSENT: u32 = libc::SECCOMP_RET_ERRNO | 38;
 /// Builds a `struct seccomp_data` as 32-bit words.
 fn told(architecture: u32, number: u32, arguments: [u64; 6]) -> Vec<u32> {
     let mut words = vec![number, architecture, 0, 0];
-    words.extend(arguments.iter().flat_map(|argument| [*argument as u32, (*argument >> 32) as u32]));
+    words
+        .extend(arguments.iter().flat_map(|argument| [*argument as u32, (*argument >> 32) as u32]));
     words
 }
 
@@ -51,9 +52,14 @@ fn is_true(condition: &Condition, arguments: [u64; 6]) -> bool {
 fn evaluate_rules(profile: &Profile, number: u32, arguments: [u64; 6]) -> u32 {
     let Some(rules) = profile.rules.get(&number) else {
         let last = profile.rules.keys().max();
-        return if last.is_some_and(|last| number > *last) { profile.beyond } else { profile.otherwise };
+        return if last.is_some_and(|last| number > *last) {
+            profile.beyond
+        } else {
+            profile.otherwise
+        };
     };
-    let holds = |rule: &&Rule| rule.conditions.iter().all(|condition| is_true(condition, arguments));
+    let holds =
+        |rule: &&Rule| rule.conditions.iter().all(|condition| is_true(condition, arguments));
     rules.iter().find(holds).map_or(profile.otherwise, |rule| rule.verdict)
 }
 
@@ -65,7 +71,11 @@ fn check(profile: &Profile, numbers: impl IntoIterator<Item = u32>) {
             for second in VALUES {
                 let arguments = [first, second, first, 0, 0, second];
                 let found = run(&program, &told(ARCHITECTURE, number, arguments));
-                assert_eq!(found, evaluate_rules(profile, number, arguments), "{number} {arguments:x?}");
+                assert_eq!(
+                    found,
+                    evaluate_rules(profile, number, arguments),
+                    "{number} {arguments:x?}"
+                );
             }
         }
     }
@@ -89,9 +99,15 @@ fn all_64_bit_comparisons_match_direct_evaluation() {
     ];
     for one in comparisons {
         for other in comparisons {
-            let conditions = [(0, one), (5, other)].map(|(argument, comparison)| Condition { argument, comparison });
-            let rules =
-                BTreeMap::from([(3, vec![allow(conditions.to_vec()), Rule { verdict: ABSENT, ..allow(vec![conditions[0]]) }])]);
+            let conditions = [(0, one), (5, other)]
+                .map(|(argument, comparison)| Condition { argument, comparison });
+            let rules = BTreeMap::from([(
+                3,
+                vec![
+                    allow(conditions.to_vec()),
+                    Rule { verdict: ABSENT, ..allow(vec![conditions[0]]) },
+                ],
+            )]);
             check(&Profile { rules, otherwise: DENY, beyond: DENY }, 2..5);
         }
     }
@@ -101,7 +117,12 @@ fn all_64_bit_comparisons_match_direct_evaluation() {
 fn binary_search_finds_the_rules_of_every_syscall() {
     let condition = Condition { argument: 1, comparison: Comparison::Equal(40) };
     let some = (0..460).filter(|number| number % 7 != 3 && number % 11 != 5);
-    let rules = some.map(|number| (number, if number % 5 == 0 { vec![allow(vec![condition])] } else { vec![allow(Vec::new())] }));
+    let rules = some.map(|number| {
+        (
+            number,
+            if number % 5 == 0 { vec![allow(vec![condition])] } else { vec![allow(Vec::new())] },
+        )
+    });
     let profile = Profile { rules: rules.collect(), otherwise: DENY, beyond: ABSENT };
     check(&profile, 0..470);
     check(&Profile::default(), [0, 1, 1000]);
@@ -109,13 +130,20 @@ fn binary_search_finds_the_rules_of_every_syscall() {
 
 #[test]
 fn foreign_architecture_syscalls_kill_the_process() {
-    let profile = Profile { rules: BTreeMap::from([(1, vec![allow(Vec::new())])]), otherwise: ALLOW, beyond: ALLOW };
+    let profile = Profile {
+        rules: BTreeMap::from([(1, vec![allow(Vec::new())])]),
+        otherwise: ALLOW,
+        beyond: ALLOW,
+    };
     let program = program(&profile).unwrap();
     let i386 = 0x4000_0003;
     assert_eq!(run(&program, &told(i386, 1, [0; 6])), libc::SECCOMP_RET_KILL_PROCESS);
     assert_eq!(run(&program, &told(ARCHITECTURE, 1, [0; 6])), ALLOW);
     if cfg!(target_arch = "x86_64") {
-        assert_eq!(run(&program, &told(ARCHITECTURE, FOREIGN_FROM | 1, [0; 6])), libc::SECCOMP_RET_KILL_PROCESS);
+        assert_eq!(
+            run(&program, &told(ARCHITECTURE, FOREIGN_FROM | 1, [0; 6])),
+            libc::SECCOMP_RET_KILL_PROCESS
+        );
     }
     assert_eq!(
         run(&program, &told(ARCHITECTURE, u32::MAX, [0; 6])),
@@ -127,6 +155,7 @@ fn foreign_architecture_syscalls_kill_the_process() {
 #[test]
 fn oversized_program_is_rejected() {
     let condition = Condition { argument: 0, comparison: Comparison::Equal(1) };
-    let rules = (0..2000).map(|number| (number, vec![allow(vec![Condition { argument: number % 6, ..condition }])]));
+    let rules = (0..2000)
+        .map(|number| (number, vec![allow(vec![Condition { argument: number % 6, ..condition }])]));
     assert!(program(&Profile { rules: rules.collect(), otherwise: DENY, beyond: DENY }).is_none());
 }

@@ -1,4 +1,5 @@
-//! Decides which of the node's mounts are visible to a plain process, and which paths are hidden in each. Performs no I/O.
+//! Decides which of the node's mounts are visible to a plain process, and which paths are hidden in
+//! each. Performs no I/O.
 //!
 //! A hidden path is also hidden wherever a bind mount exposes the same directory at another path.
 
@@ -9,9 +10,11 @@ use std::{
 
 use crate::mount_table::MountInfo;
 
-/// File system types that are left out, separated by spaces. They hold no programs, or accessing them may block indefinitely.
-const SKIPPED_TYPES: &str = "autofs binfmt_misc bpf cgroup cgroup2 configfs debugfs devpts devtmpfs fuse fusectl hugetlbfs \
-                             mqueue nfsd nsfs proc rpc_pipefs securityfs sysfs tracefs";
+/// File system types that are left out, separated by spaces. They hold no programs, or accessing
+/// them may block indefinitely.
+const SKIPPED_TYPES: &str = "autofs binfmt_misc bpf cgroup cgroup2 configfs debugfs devpts \
+                             devtmpfs fuse fusectl hugetlbfs mqueue nfsd nsfs proc rpc_pipefs \
+                             securityfs sysfs tracefs";
 
 /// A mount of the node that the container sees.
 #[derive(Debug, PartialEq, Eq)]
@@ -27,12 +30,16 @@ pub struct Layer {
 /// The mount that `path` resolves to. Shadowed mounts are never returned.
 fn mount_of<'a>(mounts: &'a [MountInfo], path: &Path) -> Option<&'a MountInfo> {
     let at_root = || mounts.iter().filter(|mount| mount.point == Path::new("/"));
-    let mut current = at_root().find(|mount| !at_root().any(|other| other.id == mount.parent && other.id != mount.id))?;
+    let mut current = at_root()
+        .find(|mount| !at_root().any(|other| other.id == mount.parent && other.id != mount.id))?;
     // Bounded, because a table that changed while it was read may contain a cycle.
     for _ in mounts {
-        let children = mounts.iter().filter(|mount| mount.parent == current.id && mount.id != current.id);
+        let children =
+            mounts.iter().filter(|mount| mount.parent == current.id && mount.id != current.id);
         let crossed = children.filter(|mount| path.starts_with(&mount.point));
-        let Some(next) = crossed.min_by_key(|mount| mount.point.components().count()) else { break };
+        let Some(next) = crossed.min_by_key(|mount| mount.point.components().count()) else {
+            break;
+        };
         current = next;
     }
     Some(current)
@@ -48,20 +55,23 @@ fn aliases(mounts: &[MountInfo], path: &Path) -> Vec<PathBuf> {
             Err(_) if mount.root.starts_with(&location) => mount.point.clone(),
             Err(_) => return None,
         };
-        // Never hide `/` as an alias: in a local cluster, a node's root file system is stored inside that node's hidden
-        // directory.
+        // Never hide `/` as an alias: in a local cluster, a node's root file system is stored
+        // inside that node's hidden directory.
         let is_other = alias.parent().is_some() && !alias.starts_with(path);
         (is_other && mount_of(mounts, &alias)?.id == mount.id).then_some(alias)
     };
     mounts.iter().filter(|mount| mount.device == own.device).filter_map(alias).collect()
 }
 
-/// Returns the layers of a container's root, parents before children. Paths are absolute and have no symbolic links.
+/// Returns the layers of a container's root, parents before children. Paths are absolute and have
+/// no symbolic links.
 ///
-/// `hidden` paths are also hidden at all their bind-mount aliases. `replaced` paths are hidden only at the given path.
+/// `hidden` paths are also hidden at all their bind-mount aliases. `replaced` paths are hidden only
+/// at the given path.
 pub fn plan(mounts: &[MountInfo], hidden: &[PathBuf], replaced: &[PathBuf]) -> Vec<Layer> {
     let aliases = hidden.iter().flat_map(|path| aliases(mounts, path));
-    let excluded: BTreeSet<PathBuf> = hidden.iter().chain(replaced).cloned().chain(aliases).collect();
+    let excluded: BTreeSet<PathBuf> =
+        hidden.iter().chain(replaced).cloned().chain(aliases).collect();
     let is_shown = |mount: &&MountInfo| {
         let fs_type = mount.fs_type.split('.').next().unwrap_or_default();
         !excluded.iter().any(|path| mount.point.starts_with(path))
@@ -71,7 +81,11 @@ pub fn plan(mounts: &[MountInfo], hidden: &[PathBuf], replaced: &[PathBuf]) -> V
     let layer = |mount: &MountInfo| Layer {
         point: mount.point.clone(),
         options: mount.options.clone(),
-        hidden: excluded.iter().filter_map(|path| path.strip_prefix(&mount.point).ok()).map(Path::to_owned).collect(),
+        hidden: excluded
+            .iter()
+            .filter_map(|path| path.strip_prefix(&mount.point).ok())
+            .map(Path::to_owned)
+            .collect(),
     };
     let mut layers: Vec<Layer> = mounts.iter().filter(is_shown).map(layer).collect();
     layers.sort_by(|one, other| one.point.cmp(&other.point));
@@ -87,10 +101,14 @@ mod tests {
     fn layers(table: &str, hidden: &[&str]) -> Vec<String> {
         let hidden: Vec<PathBuf> = hidden.iter().map(PathBuf::from).collect();
         let describe = |layer: Layer| {
-            let hidden: Vec<_> = layer.hidden.iter().map(|path| format!(" {}", path.display())).collect();
+            let hidden: Vec<_> =
+                layer.hidden.iter().map(|path| format!(" {}", path.display())).collect();
             format!("{}:{}", layer.point.display(), hidden.concat())
         };
-        plan(&parse(table.as_bytes()), &hidden, &["/tmp".into()]).into_iter().map(describe).collect()
+        plan(&parse(table.as_bytes()), &hidden, &["/tmp".into()])
+            .into_iter()
+            .map(describe)
+            .collect()
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! The `process` RuntimeClass handler: containers that run a program of the node instead of an image.
+//! The `process` RuntimeClass handler: containers that run a program of the node instead of an
+//! image.
 //!
-//! Only the root file system differs from other containers. [`layout`] selects what they see of the node, and
-//! [`rootfs`] mounts it.
+//! Only the root file system differs from other containers. [`layout`] selects what they see of the
+//! node, and [`rootfs`] mounts it.
 
 mod layout;
 mod rootfs;
@@ -16,9 +17,14 @@ use crate::{
     runtime::{ContainerConfig, PROCESS_HANDLER},
 };
 
-/// Returns the paths to hide from plain processes, or an error if the process runtime is disabled on this node.
+/// Returns the paths to hide from plain processes, or an error if the process runtime is disabled
+/// on this node.
 pub fn hidden_paths(options: &Options) -> Result<&[PathBuf]> {
-    let disabled = || anyhow::anyhow!("this node does not run plain processes; start its agent with --enable-process-runtime");
+    let disabled = || {
+        anyhow::anyhow!(
+            "this node does not run plain processes; start its agent with --enable-process-runtime"
+        )
+    };
     options.process_hidden_paths.as_deref().ok_or_else(disabled)
 }
 
@@ -30,7 +36,10 @@ pub fn image() -> ImageRecord {
 /// Checks that a container of a `process` pod can run.
 pub fn check(options: &Options, config: &ContainerConfig) -> Result<()> {
     hidden_paths(options)?;
-    ensure!(!config.command.is_empty(), "a plain process has no image and so no entrypoint; set the container's `command`");
+    ensure!(
+        !config.command.is_empty(),
+        "a plain process has no image and so no entrypoint; set the container's `command`"
+    );
     Ok(())
 }
 
@@ -42,5 +51,6 @@ pub fn mount_root(
     writable: &Path,
     path: &Path,
 ) -> Result<()> {
-    rootfs::Root { path, writable, owner: sandbox.first_user.unwrap_or(0) }.mount(hidden_paths(options)?, config)
+    rootfs::Root { path, writable, owner: sandbox.first_user.unwrap_or(0) }
+        .mount(hidden_paths(options)?, config)
 }

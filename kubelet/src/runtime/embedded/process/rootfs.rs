@@ -1,9 +1,9 @@
 //! Mounts the root file system of a plain process: one overlay for each of the node's mounts.
 //!
-//! Writes and new mount points go to the container's writable layer, so the node's files never change. Hidden paths are whiteouts
-//! in that layer, which the container cannot undo. A host socket or FIFO opened through an overlay is not connected to its peer.
-//! Users of the node can change the lower layers at any time, so this module opens paths in them without following symbolic
-//! links.
+//! Writes and new mount points go to the container's writable layer, so the node's files never
+//! change. Hidden paths are whiteouts in that layer, which the container cannot undo. A host socket
+//! or FIFO opened through an overlay is not connected to its peer. Users of the node can change the
+//! lower layers at any time, so this module opens paths in them without following symbolic links.
 
 use std::{
     fs::{self, File, Permissions},
@@ -18,7 +18,10 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use nix::mount::{MsFlags, mount};
 use rustix::{
-    fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Uid, chownat, fchmod, mkdirat, mknodat, openat, openat2},
+    fs::{
+        AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Uid, chownat, fchmod, mkdirat,
+        mknodat, openat, openat2,
+    },
     io::Errno,
 };
 
@@ -31,7 +34,8 @@ use crate::{
 
 /// Kernel file systems, which the container mounts for itself.
 const KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
-/// The directory that holds the node's sockets. It is replaced by an empty directory in the container.
+/// The directory that holds the node's sockets. It is replaced by an empty directory in the
+/// container.
 const RUN: &str = "/run";
 /// Replaced by empty, world-writable directories in the container.
 const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
@@ -61,17 +65,23 @@ impl Kind {
 }
 
 impl Root<'_> {
-    /// Mounts the node's file system without the `hidden` paths. After an error the caller must unmount everything below the
-    /// root.
+    /// Mounts the node's file system without the `hidden` paths. After an error the caller must
+    /// unmount everything below the root.
     pub fn mount(&self, hidden: &[PathBuf], config: &ContainerConfig) -> Result<()> {
         let layers = plan(hidden)?;
-        let (top, below) = layers.split_first().filter(|(top, _)| top.point.parent().is_none()).context(
-            "the node's root directory cannot be a layer: it is hidden, or not the mount point of a supported file system",
-        )?;
-        self.mount_overlay(0, top, &open(&top.point)?, self.path).context("mount an overlay of the node's root directory")?;
+        let (top, below) =
+            layers.split_first().filter(|(top, _)| top.point.parent().is_none()).context(
+                "the node's root directory cannot be a layer: it is hidden, or not the mount \
+                 point of a supported file system",
+            )?;
+        self.mount_overlay(0, top, &open(&top.point)?, self.path)
+            .context("mount an overlay of the node's root directory")?;
         let mut overlays = Vec::new();
         for (index, layer) in below.iter().enumerate() {
-            if self.mount_layer(index + 1, layer).with_context(|| format!("mount the node's {}", layer.point.display()))? {
+            if self
+                .mount_layer(index + 1, layer)
+                .with_context(|| format!("mount the node's {}", layer.point.display()))?
+            {
                 overlays.push(layer);
             }
         }
@@ -83,10 +93,15 @@ impl Root<'_> {
         Ok(())
     }
 
-    /// Mounts a layer. Returns `true` if it was mounted as an overlay, and `false` if it was bind-mounted read-only or skipped.
+    /// Mounts a layer. Returns `true` if it was mounted as an overlay, and `false` if it was
+    /// bind-mounted read-only or skipped.
     fn mount_layer(&self, index: usize, layer: &Layer) -> Result<bool> {
         let skip = |error: anyhow::Error| {
-            tracing::warn!(mount = %layer.point.display(), error = format!("{error:#}"), "plain processes lack a mount");
+            tracing::warn!(
+                mount = %layer.point.display(),
+                error = format!("{error:#}"),
+                "plain processes lack a mount",
+            );
             Ok(false)
         };
         let source = match open(&layer.point) {
@@ -104,49 +119,74 @@ impl Root<'_> {
                 // A bind mount would show the hidden paths.
                 Err(error) if !layer.hidden.is_empty() => return skip(error),
                 // overlayfs refuses some file systems, such as FAT, and stacks at most two deep.
-                Err(error) => tracing::debug!(mount = %layer.point.display(), error = format!("{error:#}"), "using a bind mount"),
+                Err(error) => {
+                    tracing::debug!(
+                        mount = %layer.point.display(),
+                        error = format!("{error:#}"),
+                        "using a bind mount",
+                    )
+                }
             }
         }
-        mount(Some(&descriptor(&source)), &descriptor(&target), NONE, MsFlags::MS_BIND, NONE).context("bind-mount it")?;
+        mount(Some(&descriptor(&source)), &descriptor(&target), NONE, MsFlags::MS_BIND, NONE)
+            .context("bind-mount it")?;
         // Make the bind mount private, so that mounts below it do not propagate to the node.
         let bound = self.open(&layer.point)?;
-        mount(NONE, &descriptor(&bound), NONE, MsFlags::MS_PRIVATE, NONE).context("make it private")?;
+        mount(NONE, &descriptor(&bound), NONE, MsFlags::MS_PRIVATE, NONE)
+            .context("make it private")?;
         self.make_read_only(layer).map(|()| false)
     }
 
     fn mount_overlay(&self, index: usize, layer: &Layer, source: &File, at: &Path) -> Result<()> {
         // Everything below `upper` counts as the container's ephemeral storage.
-        let [upper, work] = ["upper", "work"].map(|name| self.writable.join(name).join(index.to_string()));
+        let [upper, work] =
+            ["upper", "work"].map(|name| self.writable.join(name).join(index.to_string()));
         for directory in [&upper, &work] {
             fs::create_dir_all(directory).map_err(tree::at(directory))?;
         }
         copy_attributes(&source.metadata()?, &upper)?;
         let lower = descriptor(source);
         for path in &layer.hidden {
-            white_out(&lower, &upper, path).with_context(|| format!("hide {}", layer.point.join(path).display()))?;
+            white_out(&lower, &upper, path)
+                .with_context(|| format!("hide {}", layer.point.join(path).display()))?;
         }
-        rootfs::stack([&lower].into_iter(), &[("upperdir", &upper), ("workdir", &work)], at, restrictions(layer))
+        rootfs::stack(
+            [&lower].into_iter(),
+            &[("upperdir", &upper), ("workdir", &work)],
+            at,
+            restrictions(layer),
+        )
     }
 
     fn make_read_only(&self, layer: &Layer) -> Result<()> {
-        let flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY | restrictions(layer);
+        let flags =
+            MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY | restrictions(layer);
         let mounted = self.open(&layer.point)?;
-        mount(NONE, &descriptor(&mounted), NONE, flags, NONE).with_context(|| format!("make {} read-only", layer.point.display()))
+        mount(NONE, &descriptor(&mounted), NONE, flags, NONE)
+            .with_context(|| format!("make {} read-only", layer.point.display()))
     }
 
-    /// Creates the mount points in advance. libcontainer cannot create them in a read-only layer or, for a pod with a user
-    /// namespace, in directories owned by host users.
+    /// Creates the mount points in advance. libcontainer cannot create them in a read-only layer
+    /// or, for a pod with a user namespace, in directories owned by host users.
     fn create_mount_points(&self, config: &ContainerConfig) -> Result<()> {
         let directories = KERNEL.into_iter().chain([RUN]).map(|path| (path, 0o755));
         for (path, mode) in directories.chain(TEMPORARY.map(|path| (path, 0o1777))) {
             self.create(Path::new(path), Kind::Directory(mode))?;
         }
         let volumes = || config.mounts.iter().map(|mount| mount.container_path.as_path());
-        let is_covered =
-            |path: &Path| volumes().chain(KERNEL.map(Path::new)).any(|outer| outer != path && path.starts_with(outer));
+        let is_covered = |path: &Path| {
+            volumes()
+                .chain(KERNEL.map(Path::new))
+                .any(|outer| outer != path && path.starts_with(outer))
+        };
         let working_dir = Path::new("/").join(&config.working_dir);
-        let points = config.mounts.iter().map(|mount| (&mount.container_path, Kind::like(mount.host_path.is_dir())));
-        for (path, kind) in points.chain([(&working_dir, Kind::like(true))]).filter(|(path, _)| !is_covered(path)) {
+        let points = config
+            .mounts
+            .iter()
+            .map(|mount| (&mount.container_path, Kind::like(mount.host_path.is_dir())));
+        for (path, kind) in
+            points.chain([(&working_dir, Kind::like(true))]).filter(|(path, _)| !is_covered(path))
+        {
             self.create(path, kind)?;
         }
         Ok(())
@@ -157,7 +197,8 @@ impl Root<'_> {
         open_below(&File::open(self.path)?, path)
     }
 
-    /// Opens a path as the container would, after creating it and its parents where they are missing.
+    /// Opens a path as the container would, after creating it and its parents where they are
+    /// missing.
     fn create(&self, path: &Path, kind: Kind) -> Result<File> {
         let create = || -> Result<File> {
             let resolved = tree::resolve(self.path, path)?;
@@ -182,9 +223,17 @@ impl Root<'_> {
                 mkdirat(parent, name, Mode::RWXU)?;
                 (openat(parent, name, flags | OFlags::DIRECTORY, Mode::empty())?, mode)
             }
-            Kind::File => (openat(parent, name, flags | OFlags::CREATE | OFlags::EXCL, Mode::RUSR)?, 0o644),
+            Kind::File => {
+                (openat(parent, name, flags | OFlags::CREATE | OFlags::EXCL, Mode::RUSR)?, 0o644)
+            }
         };
-        chownat(&created, "", Some(Uid::from_raw(self.owner)), Some(Gid::from_raw(self.owner)), AtFlags::EMPTY_PATH)?;
+        chownat(
+            &created,
+            "",
+            Some(Uid::from_raw(self.owner)),
+            Some(Gid::from_raw(self.owner)),
+            AtFlags::EMPTY_PATH,
+        )?;
         fchmod(&created, Mode::from_raw_mode(mode))
     }
 }
@@ -193,10 +242,15 @@ impl Root<'_> {
 fn plan(hidden: &[PathBuf]) -> Result<Vec<Layer>> {
     let resolve = |path: &Path| -> Result<PathBuf> {
         let resolved = tree::resolve(Path::new("/"), &std::path::absolute(path)?)?;
-        ensure!(resolved != Path::new(""), "cannot hide {}: it is the root directory", path.display());
+        ensure!(
+            resolved != Path::new(""),
+            "cannot hide {}: it is the root directory",
+            path.display()
+        );
         Ok(Path::new("/").join(resolved))
     };
-    let hidden = hidden.iter().map(PathBuf::as_path).chain(KERNEL.map(Path::new)).chain([Path::new(RUN)]);
+    let hidden =
+        hidden.iter().map(PathBuf::as_path).chain(KERNEL.map(Path::new)).chain([Path::new(RUN)]);
     let hidden = hidden.map(resolve).collect::<Result<Vec<_>>>()?;
     let replaced = TEMPORARY.map(Path::new).into_iter().map(resolve).collect::<Result<Vec<_>>>()?;
     Ok(layout::plan(&mount_table::read()?, &hidden, &replaced))
@@ -210,11 +264,13 @@ fn open(path: &Path) -> Result<File> {
 fn open_below(directory: &File, path: &Path) -> Result<File> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let resolve = ResolveFlags::NO_SYMLINKS;
-    let opened = openat2(directory, Path::new(".").join(tree::clean(path)), flags, Mode::empty(), resolve);
+    let opened =
+        openat2(directory, Path::new(".").join(tree::clean(path)), flags, Mode::empty(), resolve);
     Ok(opened.with_context(|| format!("open {}", path.display()))?.into())
 }
 
-/// Returns the `/proc/self/fd` path of an open file, for system calls that do not accept a descriptor.
+/// Returns the `/proc/self/fd` path of an open file, for system calls that do not accept a
+/// descriptor.
 fn descriptor(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }

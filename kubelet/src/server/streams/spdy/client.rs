@@ -19,7 +19,8 @@ use super::{
     headers::{Headers, Writer},
 };
 
-/// A connection. Dropping it closes the connection; data that its streams have received stays readable.
+/// A connection. Dropping it closes the connection; data that its streams have received stays
+/// readable.
 pub struct Client {
     _tasks: JoinSet<()>,
 }
@@ -33,13 +34,18 @@ pub struct ClientStream {
 }
 
 impl Client {
-    /// Opens one stream for each list of headers. Waits until the server has accepted all streams, because it discards data sent
-    /// before that.
+    /// Opens one stream for each list of headers. Waits until the server has accepted all streams,
+    /// because it discards data sent before that.
     pub async fn open<S>(io: S, headers: Vec<Headers>) -> io::Result<(Self, Vec<ClientStream>)>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let closed = || io::Error::new(io::ErrorKind::ConnectionAborted, "the server did not accept the streams");
+        let closed = || {
+            io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "the server did not accept the streams",
+            )
+        };
         let (reader, writer) = tokio::io::split(io);
         let (frames, outgoing) = mpsc::channel(MESSAGES_MAX);
         let mut tasks = JoinSet::new();
@@ -49,7 +55,10 @@ impl Client {
         let mut blocks = Writer::default();
         // A client's streams have odd IDs.
         for (id, headers) in (1..).step_by(2).zip(headers) {
-            frames.send(Frame::SynStream { id, fin: false, block: blocks.write(&headers) }).await.map_err(|_| closed())?;
+            frames
+                .send(Frame::SynStream { id, fin: false, block: blocks.write(&headers) })
+                .await
+                .map_err(|_| closed())?;
             let (input, contents) = mpsc::channel(MESSAGES_MAX);
             inputs.insert(id, input);
             streams.push(ClientStream { contents, sender: Sender { id, frames: frames.clone() } });
@@ -95,7 +104,8 @@ async fn read(
             }
             Frame::Reset { id, .. } if pending.contains(&id) => return Ok(()),
             Frame::Reset { id, .. } => drop(inputs.remove(&id)),
-            // Drop the reply if the queue is full, so that reading never blocks. The server sends another ping.
+            // Drop the reply if the queue is full, so that reading never blocks. The server sends
+            // another ping.
             Frame::Ping(id) => drop(frames.try_send(Frame::Ping(id))),
             // Open streams continue after `GoAway`.
             Frame::GoAway | Frame::SynStream { .. } | Frame::Other => {}
@@ -111,11 +121,15 @@ mod tests {
     async fn data_flows_in_both_directions_until_client_is_dropped() {
         let (near, far) = tokio::io::duplex(4096);
         let mut accepted = serve(far);
-        let (client, mut streams) = Client::open(near, vec![vec![("streamtype".into(), "data".into())]]).await.unwrap();
+        let (client, mut streams) =
+            Client::open(near, vec![vec![("streamtype".into(), "data".into())]]).await.unwrap();
         let mut stream = streams.remove(0);
         let mut served = accepted.recv().await.unwrap();
         assert_eq!(served.header("streamtype"), "data");
-        assert!(stream.sender.send("request".into()).await && served.sender.send("response".into()).await);
+        assert!(
+            stream.sender.send("request".into()).await
+                && served.sender.send("response".into()).await
+        );
         assert_eq!(served.contents.recv().await.unwrap(), "request");
         assert_eq!(stream.contents.recv().await.unwrap(), "response");
         drop(client);

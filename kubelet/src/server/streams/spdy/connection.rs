@@ -1,4 +1,5 @@
-//! Multiplexes the streams of one SPDY connection, with a reader task, a writer task and a queue per stream.
+//! Multiplexes the streams of one SPDY connection, with a reader task, a writer task and a queue
+//! per stream.
 
 use std::{collections::HashMap, io};
 
@@ -69,8 +70,8 @@ impl Drop for Sender {
     }
 }
 
-/// Serves a connection, accepting and yielding each stream that the client opens. Ends when the client disconnects, or when the
-/// receiver and all streams are dropped.
+/// Serves a connection, accepting and yielding each stream that the client opens. Ends when the
+/// client disconnects, or when the receiver and all streams are dropped.
 pub fn serve<S>(io: S) -> mpsc::Receiver<Stream>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -85,10 +86,12 @@ where
             read = read(&mut reader, frames, opened) => if let Err(error) = read {
                 tracing::debug!(%error, "an SPDY connection ended");
             },
-            // The receiver was dropped. Open streams can keep sending until their senders are dropped.
+            // The receiver was dropped. Open streams can keep sending until their senders are
+            // dropped.
             () = closed.closed() => {}
         }
-        // Close the channel first: that ends the sessions, and the writer task exits only after they have ended.
+        // Close the channel first: that ends the sessions, and the writer task exits only after
+        // they have ended.
         drop(closed);
         let linger = async {
             // The writer neither panics nor is aborted.
@@ -116,7 +119,11 @@ pub(super) async fn write(mut writer: impl AsyncWrite + Unpin, mut frames: mpsc:
     let _ = writer.shutdown().await;
 }
 
-async fn read(mut reader: impl AsyncRead + Unpin, frames: mpsc::Sender<Frame>, opened: mpsc::Sender<Stream>) -> io::Result<()> {
+async fn read(
+    mut reader: impl AsyncRead + Unpin,
+    frames: mpsc::Sender<Frame>,
+    opened: mpsc::Sender<Stream>,
+) -> io::Result<()> {
     let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
     let mut buffer = BytesMut::new();
     let mut headers = Reader::new();
@@ -136,7 +143,10 @@ async fn read(mut reader: impl AsyncRead + Unpin, frames: mpsc::Sender<Frame>, o
                 // Decompress even for a refused stream: the zlib context spans the connection.
                 let headers = headers.read(&block)?;
                 if streams.len() >= STREAMS_MAX {
-                    frames.send(Frame::Reset { id, status: REFUSED_STREAM }).await.map_err(|_| gone())?;
+                    frames
+                        .send(Frame::Reset { id, status: REFUSED_STREAM })
+                        .await
+                        .map_err(|_| gone())?;
                     continue;
                 }
                 let (sender, contents) = mpsc::channel(CHUNKS_MAX);
@@ -149,7 +159,10 @@ async fn read(mut reader: impl AsyncRead + Unpin, frames: mpsc::Sender<Frame>, o
                 let (until_reset, reset) = oneshot::channel();
                 resets.retain(|_, served| !served.is_closed());
                 resets.insert(id, until_reset);
-                opened.send(Stream { headers, contents, sender, reset }).await.map_err(|_| gone())?;
+                opened
+                    .send(Stream { headers, contents, sender, reset })
+                    .await
+                    .map_err(|_| gone())?;
             }
             Frame::Data { id, fin, contents } => {
                 if let Some(stream) = streams.get(&id)
@@ -241,7 +254,10 @@ mod tests {
         let mut buffer = BytesMut::new();
         let block = Writer::default().write(&vec![("StreamType".into(), "stdin".into())]);
         frame::encode(&Frame::SynStream { id: 1, fin: false, block }, &mut out);
-        frame::encode(&Frame::Data { id: 1, fin: true, contents: Bytes::from_static(b"hello") }, &mut out);
+        frame::encode(
+            &Frame::Data { id: 1, fin: true, contents: Bytes::from_static(b"hello") },
+            &mut out,
+        );
         frame::encode(&Frame::Ping(9), &mut out);
         far.write_all(&out).await.unwrap();
         let mut stream = streams.recv().await.unwrap();
@@ -254,6 +270,9 @@ mod tests {
         drop(stream);
         let back = Frame::Data { id: 1, fin: false, contents: Bytes::from_static(b"back") };
         assert_eq!(next(&mut far, &mut buffer).await, back);
-        assert_eq!(next(&mut far, &mut buffer).await, Frame::Data { id: 1, fin: true, contents: Bytes::new() });
+        assert_eq!(
+            next(&mut far, &mut buffer).await,
+            Frame::Data { id: 1, fin: true, contents: Bytes::new() }
+        );
     }
 }

@@ -89,7 +89,9 @@ pub fn decode(buffer: &mut BytesMut) -> io::Result<Option<Frame>> {
             Frame::SynStream { id, fin: flags & FIN != 0, block: body }
         }
         SYN_REPLY => Frame::SynReply { id: number(&mut body)? & 0x7fff_ffff, block: body },
-        RST_STREAM => Frame::Reset { id: number(&mut body)? & 0x7fff_ffff, status: number(&mut body)? },
+        RST_STREAM => {
+            Frame::Reset { id: number(&mut body)? & 0x7fff_ffff, status: number(&mut body)? }
+        }
         PING => Frame::Ping(number(&mut body)?),
         GO_AWAY => Frame::GoAway,
         _ => Frame::Other,

@@ -1,7 +1,7 @@
 //! SPDY header blocks: names and values, compressed with a predefined dictionary. Pure.
 //!
-//! In each direction, one zlib stream spans all blocks of a connection. Outgoing blocks use stored (uncompressed) deflate blocks,
-//! which every decoder accepts; incoming blocks are inflated.
+//! In each direction, one zlib stream spans all blocks of a connection. Outgoing blocks use stored
+//! (uncompressed) deflate blocks, which every decoder accepts; incoming blocks are inflated.
 
 use std::{io, sync::LazyLock};
 
@@ -14,19 +14,25 @@ const BLOCK_BYTES_MAX: usize = 64 * 1024;
 const STORED_MAX: usize = 0xffff;
 
 /// The dictionary's entries, each of which gets a four-byte length prefix.
-const WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding accept-language accept-ranges age \
-    allow authorization cache-control connection content-base content-encoding content-language content-length \
-    content-location content-md5 content-range content-type date etag expect expires from host if-match if-modified-since \
-    if-none-match if-range if-unmodified-since last-modified location max-forwards pragma proxy-authenticate \
-    proxy-authorization range referer retry-after server te trailer transfer-encoding upgrade user-agent vary via warning \
-    www-authenticate method get status 200+OK version HTTP/1.1 url public set-cookie keep-alive origin";
+const WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding \
+                     accept-language accept-ranges age allow authorization cache-control \
+                     connection content-base content-encoding content-language content-length \
+                     content-location content-md5 content-range content-type date etag expect \
+                     expires from host if-match if-modified-since if-none-match if-range \
+                     if-unmodified-since last-modified location max-forwards pragma \
+                     proxy-authenticate proxy-authorization range referer retry-after server te \
+                     trailer transfer-encoding upgrade user-agent vary via warning \
+                     www-authenticate method get status 200+OK version HTTP/1.1 url public \
+                     set-cookie keep-alive origin";
 /// The rest of the dictionary, without length prefixes.
 const TAIL: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505203 \
-    Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 Unauthorized403 Forbidden404 Not \
-    Found500 Internal Server Error501 Not Implemented503 Service UnavailableJan Feb Mar Apr May Jun Jul Aug Sept Oct Nov Dec \
-    00:00:00 Mon, Tue, Wed, Thu, Fri, Sat, Sun, GMTchunked,text/html,image/png,image/jpg,image/gif,application/xml,\
-    application/xhtml+xml,text/plain,text/javascript,publicprivatemax-age=gzip,deflate,sdchcharset=utf-8charset=iso-8859-1,\
-    utf-,*,enq=0.";
+                    Non-Authoritative Information204 No Content301 Moved Permanently400 Bad \
+                    Request401 Unauthorized403 Forbidden404 Not Found500 Internal Server Error501 \
+                    Not Implemented503 Service UnavailableJan Feb Mar Apr May Jun Jul Aug Sept Oct \
+                    Nov Dec 00:00:00 Mon, Tue, Wed, Thu, Fri, Sat, Sun, GMTchunked,text/html,\
+                    image/png,image/jpg,image/gif,application/xml,application/xhtml+xml,text/plain,\
+                    text/javascript,publicprivatemax-age=gzip,deflate,\
+                    sdchcharset=utf-8charset=iso-8859-1,utf-,*,enq=0.";
 
 static DICTIONARY: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut dictionary = Vec::new();
@@ -66,7 +72,12 @@ impl Reader {
                     self.0.set_dictionary(&DICTIONARY).map_err(malformed)?;
                 }
                 Err(error) => return Err(malformed(error)),
-                Ok(_) if usize::try_from(self.0.total_in() - begin).map_err(malformed)? == block.len() => break,
+                Ok(_)
+                    if usize::try_from(self.0.total_in() - begin).map_err(malformed)?
+                        == block.len() =>
+                {
+                    break;
+                }
                 Ok(_) if plain.len() == plain.capacity() => return Err(malformed("too many")),
                 Ok(flate2::Status::Ok) => {}
                 Ok(_) => return Err(malformed("incomplete")),
@@ -111,7 +122,8 @@ impl Writer {
         }
         let mut block = BytesMut::new();
         if !std::mem::replace(&mut self.begun, true) {
-            // zlib header: deflate, 32 KiB window, no dictionary, fastest level, and the check bits.
+            // zlib header: deflate, 32 KiB window, no dictionary, fastest level, and the check
+            // bits.
             block.put_u16(0x7801);
         }
         for chunk in plain.chunks(STORED_MAX) {
@@ -148,7 +160,11 @@ mod tests {
     fn stored_blocks_round_trip() {
         let mut reader = Reader::new();
         let mut writer = Writer::default();
-        for sent in [headers(&[("a", "1")]), headers(&[]), headers(&[("streamtype", "stdout"), ("b", &"x".repeat(9000))])] {
+        for sent in [
+            headers(&[("a", "1")]),
+            headers(&[]),
+            headers(&[("streamtype", "stdout"), ("b", &"x".repeat(9000))]),
+        ] {
             assert_eq!(reader.read(&writer.write(&sent)).unwrap(), sent);
         }
     }
@@ -166,10 +182,15 @@ mod tests {
         let mut compress = Compress::new(Compression::best(), true);
         compress.set_dictionary(&DICTIONARY).unwrap();
         let mut reader = Reader::new();
-        for sent in [headers(&[("streamtype", "error"), ("port", "80")]), headers(&[("streamtype", "data"), ("port", "80")])] {
+        for sent in [
+            headers(&[("streamtype", "error"), ("port", "80")]),
+            headers(&[("streamtype", "data"), ("port", "80")]),
+        ] {
             let stored = Writer { begun: true }.write(&sent);
             let mut deflated = Vec::with_capacity(4096);
-            compress.compress_vec(&stored[5..stored.len() - 5], &mut deflated, FlushCompress::Sync).unwrap();
+            compress
+                .compress_vec(&stored[5..stored.len() - 5], &mut deflated, FlushCompress::Sync)
+                .unwrap();
             assert_eq!(reader.read(&deflated).unwrap(), sent);
         }
     }

@@ -15,8 +15,9 @@ use crate::{
 };
 
 /// The error for rules on a schema that has no CEL type.
-const UNTYPED: &str = "internal error: failed to construct type information for x-kubernetes-validations rules: \
-                       unable to convert structural schema to CEL declarations";
+const UNTYPED: &str = "internal error: failed to construct type information for \
+                       x-kubernetes-validations rules: unable to convert structural schema to CEL \
+                       declarations";
 
 /// The compiled rules of one schema node and its children.
 #[derive(Clone, Default)]
@@ -89,7 +90,8 @@ fn node(
     let mut own = Vec::new();
     for (index, rule) in schema.rules.iter().enumerate() {
         let Some(type_) = &type_ else { break };
-        match compile_rule(rule, type_, types, &format!("{path}.x-kubernetes-validations[{index}]")) {
+        match compile_rule(rule, type_, types, &format!("{path}.x-kubernetes-validations[{index}]"))
+        {
             Ok(compiled) if compiled.is_transition && within.is_some() => {
                 let detail = format!(
                     "oldSelf cannot be used on the uncorrelatable portion of the schema within {}",
@@ -105,7 +107,11 @@ fn node(
             Err(error) => errors.push(error),
         }
     }
-    let below = |field: &Schema, step: &str, inner: String, is_found: bool, errors: &mut Vec<FieldError>| {
+    let below = |field: &Schema,
+                 step: &str,
+                 inner: String,
+                 is_found: bool,
+                 errors: &mut Vec<FieldError>| {
         let place = Location { path: &inner, within: within.or((!is_found).then_some(path)) };
         node(field, &format!("{name}.{step}"), field.embedded_resource, place, types, errors)
     };
@@ -117,15 +123,18 @@ fn node(
         }
     }
     let additional = match &schema.additional {
-        Additional::Schema(values) => {
-            Some(Box::new(below(values, "@values", format!("{path}.additionalProperties"), true, errors)))
-        }
+        Additional::Schema(values) => Some(Box::new(below(
+            values,
+            "@values",
+            format!("{path}.additionalProperties"),
+            true,
+            errors,
+        ))),
         Additional::Unset | Additional::Any(_) => None,
     };
-    let items = schema
-        .items
-        .as_ref()
-        .map(|items| Box::new(below(items, "@items", format!("{path}.items"), schema.list_type == "map", errors)));
+    let items = schema.items.as_ref().map(|items| {
+        Box::new(below(items, "@items", format!("{path}.items"), schema.list_type == "map", errors))
+    });
     Node {
         type_,
         schema_type: schema.type_.clone(),
@@ -142,39 +151,58 @@ fn node(
 pub fn environment(rule: &Rule, type_: &Type, types: &Arc<TypeTable>) -> Environment {
     let is_optional = rule.optional_old_self == Some(true);
     let old = if is_optional { Type::Optional(type_.clone().into()) } else { type_.clone() };
-    Environment::new(Arc::clone(types) as Arc<dyn kontiki_cel::Types>).with("self", type_.clone()).with("oldSelf", old)
+    Environment::new(Arc::clone(types) as Arc<dyn kontiki_cel::Types>)
+        .with("self", type_.clone())
+        .with("oldSelf", old)
 }
 
-fn compile_rule(rule: &Rule, type_: &Type, types: &Arc<TypeTable>, path: &str) -> Result<Compiled, FieldError> {
+fn compile_rule(
+    rule: &Rule,
+    type_: &Type,
+    types: &Arc<TypeTable>,
+    path: &str,
+) -> Result<Compiled, FieldError> {
     let optional = rule.optional_old_self == Some(true);
     let environment = environment(rule, type_, types);
     let refuse = |field: &str, detail: String| FieldError {
         value: rule.to_string(),
         ..FieldError::invalid(format!("{path}.{field}"), &Value::Null, detail)
     };
-    let program =
-        Program::compile(&rule.rule, &environment).map_err(|issues| refuse("rule", format!("compilation failed: {issues}")))?;
+    let program = Program::compile(&rule.rule, &environment)
+        .map_err(|issues| refuse("rule", format!("compilation failed: {issues}")))?;
     if *program.type_() != Type::Bool {
         return Err(refuse("rule", "cel expression must evaluate to a bool".into()));
     }
-    program.instantiate().map_err(|error| refuse("rule", format!("program instantiation failed: {error}")))?;
+    program
+        .instantiate()
+        .map_err(|error| refuse("rule", format!("program instantiation failed: {error}")))?;
     let message = if rule.message_expression.is_empty() {
         None
     } else {
         let compiled = Program::compile(&rule.message_expression, &environment);
-        let compiled =
-            compiled.map_err(|issues| refuse("messageExpression", format!("messageExpression compilation failed: {issues}")))?;
+        let compiled = compiled.map_err(|issues| {
+            refuse("messageExpression", format!("messageExpression compilation failed: {issues}"))
+        })?;
         if *compiled.type_() != Type::String {
-            return Err(refuse("messageExpression", "messageExpression must evaluate to a string".into()));
+            return Err(refuse(
+                "messageExpression",
+                "messageExpression must evaluate to a string".into(),
+            ));
         }
-        let unusable = |error| refuse("messageExpression", format!("messageExpression instantiation failed: {error}"));
+        let unusable = |error| {
+            refuse("messageExpression", format!("messageExpression instantiation failed: {error}"))
+        };
         compiled.instantiate().map_err(unusable)?;
         Some(compiled)
     };
     let is_transition = program.uses("oldSelf");
     if rule.optional_old_self.is_some() && !is_transition {
         let path = format!("{path}.optionalOldSelf");
-        return Err(FieldError::invalid(path, &optional.into(), "may not be set if oldSelf is not used in rule"));
+        return Err(FieldError::invalid(
+            path,
+            &optional.into(),
+            "may not be set if oldSelf is not used in rule",
+        ));
     }
     Ok(Compiled { rule: rule.clone(), program, message, is_transition })
 }

@@ -26,8 +26,8 @@ pub(super) const MATCH_POLICIES: &[&str] = &["Equivalent", "Exact"];
 /// Warns about names with the suffix reserved for static manifests.
 pub(super) fn warnings(object: &Value, _old: Option<&Value>) -> Vec<String> {
     let text = format!(
-        "metadata.name: names ending with {STATIC_MANIFEST_SUFFIX:?} are reserved for static manifest-based configurations and cannot be managed \
-         via the API"
+        "metadata.name: names ending with {STATIC_MANIFEST_SUFFIX:?} are reserved for static \
+         manifest-based configurations and cannot be managed via the API"
     );
     meta::name(object).ends_with(STATIC_MANIFEST_SUFFIX).then_some(text).into_iter().collect()
 }
@@ -61,7 +61,9 @@ pub(super) fn check_resources(resources: &At<'_>, errors: &mut Errors) {
     for rule in resources.items("resourceRules").chain(resources.items("excludeResourceRules")) {
         let mut seen = BTreeSet::new();
         for name in rule.items("resourceNames") {
-            names::path_segment(name.text()).into_iter().for_each(|reason| name.invalid(reason, errors));
+            names::path_segment(name.text())
+                .into_iter()
+                .for_each(|reason| name.invalid(reason, errors));
             if !seen.insert(name.text().to_owned()) {
                 name.duplicate(errors);
             }
@@ -96,13 +98,17 @@ fn check_names(resources: &At<'_>, errors: &mut Errors) {
         let Some((resource, part)) = at.text().split_once('/') else {
             match at.text() {
                 "" => at.required("", errors),
-                // As in Kubernetes, only the last entry without a subresource is checked for a conflict with `*`.
+                // As in Kubernetes, only the last entry without a subresource is checked for a
+                // conflict with `*`.
                 name => is_last_plain = name != "*",
             }
             continue;
         };
         if wholes.contains(resource) {
-            at.invalid(format!("if '{resource}/*' is present, must not specify {}", at.text()), errors);
+            at.invalid(
+                format!("if '{resource}/*' is present, must not specify {}", at.text()),
+                errors,
+            );
         }
         if parts.contains(part) {
             at.invalid(format!("if '*/{part}' is present, must not specify {}", at.text()), errors);
@@ -119,7 +125,10 @@ fn check_names(resources: &At<'_>, errors: &mut Errors) {
         resources.invalid("if '*/*' is present, must not specify other resources", errors);
     }
     if has("*") && is_last_plain {
-        resources.invalid("if '*' is present, must not specify other resources without subresources", errors);
+        resources.invalid(
+            "if '*' is present, must not specify other resources without subresources",
+            errors,
+        );
     }
 }
 
@@ -134,12 +143,20 @@ fn check_wildcard_list(words: &At<'_>, what: &str, errors: &mut Errors) {
 /// Rejects operations that a mutating policy cannot match.
 pub(super) fn check_mutated(resources: &At<'_>, errors: &mut Errors) {
     for operation in resources.items("resourceRules").flat_map(|rule| rule.items("operations")) {
-        operation.shown_at(format!("{}.resourceRules.operations", resources.path)).one_of(MUTATED, errors);
+        operation
+            .shown_at(format!("{}.resourceRules.operations", resources.path))
+            .one_of(MUTATED, errors);
     }
 }
 
-/// Compiles and type-checks an expression. Returns its type, or records the error and returns `None`.
-pub(super) fn compiles(expression: &At<'_>, scope: &Scope, returns: Returns, errors: &mut Errors) -> Option<Type> {
+/// Compiles and type-checks an expression. Returns its type, or records the error and returns
+/// `None`.
+pub(super) fn compiles(
+    expression: &At<'_>,
+    scope: &Scope,
+    returns: Returns,
+    errors: &mut Errors,
+) -> Option<Type> {
     scope.check(expression.text(), returns).map_err(|error| error.report(expression, errors)).ok()
 }
 
@@ -156,7 +173,9 @@ pub(super) fn check_conditions(conditions: &At<'_>, scope: &Scope, errors: &mut 
             compiles(&expression, scope, Returns::Bool, errors);
         }
         if name.must_be_set(errors) {
-            names::qualified_name(name.text()).into_iter().for_each(|reason| name.invalid(reason, errors));
+            names::qualified_name(name.text())
+                .into_iter()
+                .for_each(|reason| name.invalid(reason, errors));
             if !seen.insert(name.text().to_owned()) {
                 name.duplicate(errors);
             }
@@ -181,11 +200,25 @@ mod tests {
             check_names(&At::new(&resources, "r"), &mut errors);
             errors.iter().map(|error| error.detail.clone()).collect::<Vec<_>>()
         };
-        for good in [json!(["pods", "pods/status"]), json!(["*", "pods/status"]), json!(["pods/*", "nodes"]), json!(["*/*"])] {
+        for good in [
+            json!(["pods", "pods/status"]),
+            json!(["*", "pods/status"]),
+            json!(["pods/*", "nodes"]),
+            json!(["*/*"]),
+        ] {
             assert_eq!(error_of(good), Vec::<String>::new());
         }
-        assert_eq!(error_of(json!(["pods/*", "pods/status"])), ["if 'pods/*' is present, must not specify pods/status"]);
-        assert_eq!(error_of(json!(["*/scale", "pods/scale"])), ["if '*/scale' is present, must not specify pods/scale"]);
-        assert_eq!(error_of(json!(["*", "pods"])), ["if '*' is present, must not specify other resources without subresources"]);
+        assert_eq!(
+            error_of(json!(["pods/*", "pods/status"])),
+            ["if 'pods/*' is present, must not specify pods/status"]
+        );
+        assert_eq!(
+            error_of(json!(["*/scale", "pods/scale"])),
+            ["if '*/scale' is present, must not specify pods/scale"]
+        );
+        assert_eq!(
+            error_of(json!(["*", "pods"])),
+            ["if '*' is present, must not specify other resources without subresources"]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Kinds in the `admissionregistration.k8s.io` API group: webhooks, and policies with their bindings.
+//! Kinds in the `admissionregistration.k8s.io` API group: webhooks, and policies with their
+//! bindings.
 
 mod matching;
 mod policy;

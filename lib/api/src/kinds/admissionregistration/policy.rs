@@ -27,7 +27,8 @@ const AUDIT_ANNOTATIONS_MAX: usize = 20;
 /// Maximum length of an audit annotation's `valueExpression`.
 const VALUE_BYTES_MAX: usize = 5 * 1024;
 const NEITHER: &str = "validations or auditAnnotations must contain at least one item";
-const PARAM_KIND: Column = column("ParamKind", "string", 0, "Kind of the policy's parameter objects.");
+const PARAM_KIND: Column =
+    column("ParamKind", "string", 0, "Kind of the policy's parameter objects.");
 
 pub static VALIDATING_ADMISSION_POLICY: Kind = Kind {
     status_keeps: crate::strategy::USERS_METADATA,
@@ -57,7 +58,12 @@ pub static VALIDATING_ADMISSION_POLICY: Kind = Kind {
         }
     },
     warnings: matching::warnings,
-    columns: &[NAME, column("Validations", "integer", 0, "Number of validation rules."), PARAM_KIND, AGE],
+    columns: &[
+        NAME,
+        column("Validations", "integer", 0, "Number of validation rules."),
+        PARAM_KIND,
+        AGE,
+    ],
     cells: |object, now| cells(object, "/spec/validations", now),
     ..Kind::COUNTED_WITH_STATUS
 };
@@ -79,10 +85,14 @@ pub static MUTATING_ADMISSION_POLICY: Kind = Kind {
             if errors.len() > before {
                 continue;
             }
-            for (type_, field) in [("ApplyConfiguration", "applyConfiguration"), ("JSONPatch", "jsonPatch")] {
+            for (type_, field) in
+                [("ApplyConfiguration", "applyConfiguration"), ("JSONPatch", "jsonPatch")]
+            {
                 let at = mutation.get(field);
                 match (mutation.get("patchType").text() == type_, at.is_set()) {
-                    (true, false) => at.required(&format!("must be specified when patchType is {type_}"), errors),
+                    (true, false) => {
+                        at.required(&format!("must be specified when patchType is {type_}"), errors)
+                    }
                     (false, true) => {
                         let other = mutation.get("patchType").text();
                         let detail = format!("must not be specified when patchType is {other}");
@@ -91,7 +101,11 @@ pub static MUTATING_ADMISSION_POLICY: Kind = Kind {
                     (true, true) => {
                         let expression = at.get("expression");
                         if expression.must_be_set(errors) {
-                            let returns = if field == "jsonPatch" { Returns::Patch } else { Returns::Configuration };
+                            let returns = if field == "jsonPatch" {
+                                Returns::Patch
+                            } else {
+                                Returns::Configuration
+                            };
                             compiles(&expression, &scope, returns, errors);
                         }
                     }
@@ -122,8 +136,8 @@ pub static VALIDATING_ADMISSION_POLICY_BINDING: Kind = Kind {
             }
         }
         if seen.contains("Deny") && seen.contains("Warn") {
-            let detail = "must not contain both Deny and Warn (repeating the same validation failure information in the API \
-                          response and headers serves no purpose)";
+            let detail = "must not contain both Deny and Warn (repeating the same validation \
+                          failure information in the API response and headers serves no purpose)";
             actions.invalid(detail, errors);
         }
     },
@@ -152,7 +166,14 @@ const MUTATING_BINDING: Kind = Kind {
         column("ParamRef", "string", 0, "Reference to the parameter objects."),
         AGE,
     ],
-    cells: |object, now| vec![name(object), json!(text(object, "/spec/policyName")), json!(param_name(object)), age(object, now)],
+    cells: |object, now| {
+        vec![
+            name(object),
+            json!(text(object, "/spec/policyName")),
+            json!(param_name(object)),
+            age(object, now),
+        ]
+    },
     ..Kind::COUNTED
 };
 
@@ -189,7 +210,10 @@ fn check_common(spec: &At<'_>, errors: &mut Errors) -> Scope {
         let name = kind.get("kind");
         let reasons = names::dns_1035_label(&name.text().to_lowercase());
         if name.must_be_set(errors) && !reasons.is_empty() {
-            name.invalid(format!("may have mixed case, but should otherwise match: {}", reasons.join(",")), errors);
+            name.invalid(
+                format!("may have mixed case, but should otherwise match: {}", reasons.join(",")),
+                errors,
+            );
         }
     }
     let constraints = spec.get("matchConstraints");
@@ -213,7 +237,8 @@ fn check_common(spec: &At<'_>, errors: &mut Errors) -> Scope {
         if expression.text().trim().is_empty() {
             expression.required("expression is not specified", errors);
         } else {
-            // Declare an invalid variable as `dyn`, so that its error is reported once instead of at every use.
+            // Declare an invalid variable as `dyn`, so that its error is reported once instead of
+            // at every use.
             let type_ = compiles(&expression, &scope, Returns::Any, errors).unwrap_or(Type::Dyn);
             scope.declare(name.text(), type_);
         }
@@ -230,7 +255,8 @@ fn check_part(version: &At<'_>, part: &str, rule: fn(&str) -> Vec<String>, error
 }
 
 fn check_validation(validation: &At<'_>, scope: &Scope, errors: &mut Errors) {
-    let [expression, message, computed] = ["expression", "message", "messageExpression"].map(|field| validation.get(field));
+    let [expression, message, computed] =
+        ["expression", "message", "messageExpression"].map(|field| validation.get(field));
     if expression.text().trim().is_empty() {
         expression.required("expression is not specified", errors);
     } else {
@@ -249,7 +275,10 @@ fn check_validation(validation: &At<'_>, scope: &Scope, errors: &mut Errors) {
 
 fn check_annotations(annotations: &At<'_>, name: &str, scope: &Scope, errors: &mut Errors) {
     if annotations.len() > AUDIT_ANNOTATIONS_MAX {
-        annotations.invalid(format!("must not have more than {AUDIT_ANNOTATIONS_MAX} auditAnnotations"), errors);
+        annotations.invalid(
+            format!("must not have more than {AUDIT_ANNOTATIONS_MAX} auditAnnotations"),
+            errors,
+        );
     }
     let mut seen = BTreeSet::new();
     for annotation in annotations.each() {
@@ -257,7 +286,9 @@ fn check_annotations(annotations: &At<'_>, name: &str, scope: &Scope, errors: &m
         let value = annotation.get("valueExpression");
         // The audit event's annotation key is prefixed with the policy name.
         let whole = format!("{name}/{}", key.text());
-        names::qualified_name(&whole).into_iter().for_each(|reason| key.quote(&json!(whole), reason, errors));
+        names::qualified_name(&whole)
+            .into_iter()
+            .for_each(|reason| key.quote(&json!(whole), reason, errors));
         if !seen.insert(key.text().to_owned()) {
             key.duplicate(errors);
         }
@@ -324,8 +355,19 @@ mod tests {
 
     #[test]
     fn policy_is_defaulted_and_requires_validations_or_audit_annotations() {
-        let mut object = json!({"spec": {"validations": [{"expression": "object.spec.replicas < 5"}], "matchConstraints": {"resourceRules": [
-            {"operations": ["CREATE"], "apiGroups": ["apps"], "apiVersions": ["v1"], "resources": ["deployments"]}]}}});
+        let mut object = json!({
+            "spec": {
+                "validations": [{"expression": "object.spec.replicas < 5"}],
+                "matchConstraints": {
+                    "resourceRules": [{
+                        "operations": ["CREATE"],
+                        "apiGroups": ["apps"],
+                        "apiVersions": ["v1"],
+                        "resources": ["deployments"],
+                    }],
+                },
+            },
+        });
         VALIDATING_ADMISSION_POLICY.set_defaults(&mut object);
         assert_eq!(object["spec"]["matchConstraints"]["matchPolicy"], "Equivalent");
         assert_eq!(VALIDATING_ADMISSION_POLICY.validate(&object), vec![]);
@@ -336,26 +378,58 @@ mod tests {
 
     #[test]
     fn validation_reports_expression_compile_errors() {
-        let mut object = json!({"metadata": {"name": "odd"}, "spec": {
-            "matchConditions": [{"name": "m", "expression": "object.metadata.name.startsWith('a')"}],
-            "variables": [{"name": "count", "expression": "size(object.spec.containers)"}, {"name": "odd", "expression": "variables.count % 2 == 1"}],
-            "validations": [{"expression": "variables.odd", "messageExpression": "'have ' + string(variables.count)"}],
-            "auditAnnotations": [{"key": "k", "valueExpression": "variables.odd ? 'odd' : null"}],
-            "matchConstraints": {"resourceRules": [
-                {"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}]}}});
+        let mut object = json!({
+            "metadata": {"name": "odd"},
+            "spec": {
+                "matchConditions": [{
+                    "name": "m",
+                    "expression": "object.metadata.name.startsWith('a')",
+                }],
+                "variables": [
+                    {"name": "count", "expression": "size(object.spec.containers)"},
+                    {"name": "odd", "expression": "variables.count % 2 == 1"},
+                ],
+                "validations": [{
+                    "expression": "variables.odd",
+                    "messageExpression": "'have ' + string(variables.count)",
+                }],
+                "auditAnnotations": [{
+                    "key": "k",
+                    "valueExpression": "variables.odd ? 'odd' : null",
+                }],
+                "matchConstraints": {
+                    "resourceRules": [{
+                        "operations": ["CREATE"],
+                        "apiGroups": [""],
+                        "apiVersions": ["v1"],
+                        "resources": ["pods"],
+                    }],
+                },
+            },
+        });
         VALIDATING_ADMISSION_POLICY.set_defaults(&mut object);
-        object["spec"]["auditAnnotations"] = json!([{"key": "k", "valueExpression": "variables.odd ? 'odd' : 'even'"}]);
+        object["spec"]["auditAnnotations"] =
+            json!([{"key": "k", "valueExpression": "variables.odd ? 'odd' : 'even'"}]);
         assert_eq!(VALIDATING_ADMISSION_POLICY.validate(&object), vec![]);
-        object["spec"]["variables"] = json!([{"name": "odd", "expression": "variables.later"}, {"name": "2", "expression": "1"}]);
-        object["spec"]["validations"] = json!([{"expression": "variables.nothing"}, {"expression": "size('')"}]);
+        object["spec"]["variables"] = json!([
+            {"name": "odd", "expression": "variables.later"},
+            {"name": "2", "expression": "1"},
+        ]);
+        object["spec"]["validations"] =
+            json!([{"expression": "variables.nothing"}, {"expression": "size('')"}]);
         object["spec"]["matchConditions"] = json!([{"name": "m", "expression": "params.x"}]);
-        let errors: Vec<_> = VALIDATING_ADMISSION_POLICY.validate(&object).iter().map(ToString::to_string).collect();
+        let errors: Vec<_> =
+            VALIDATING_ADMISSION_POLICY.validate(&object).iter().map(ToString::to_string).collect();
         for (error, words) in errors.iter().zip([
-            "spec.matchConditions[0].expression: Invalid value: \"params.x\": compilation failed: ERROR: <input>:1:1: undeclared",
-            "spec.variables[0].expression: Invalid value: \"variables.later\": compilation failed: ERROR: <input>:1:10: undefined field",
+            "spec.matchConditions[0].expression: Invalid value: \"params.x\": compilation failed: \
+             ERROR: <input>:1:1: undeclared",
+            "spec.variables[0].expression: Invalid value: \"variables.later\": compilation \
+             failed: ERROR: <input>:1:10: undefined field",
             "spec.variables[1].name: Invalid value: \"2\": must be a valid CEL identifier",
-            "spec.validations[0].expression: Invalid value: \"variables.nothing\": compilation failed",
-            "spec.validations[1].expression: Invalid value: \"size('')\": must evaluate to bool but got int",
+            "spec.validations[0].expression: Invalid value: \"variables.nothing\": compilation \
+             failed",
+            "spec.validations[1].expression: Invalid value: \"size('')\": must evaluate to bool \
+             but got int",
         ]) {
             assert!(error.starts_with(words), "{error}");
         }
@@ -364,13 +438,23 @@ mod tests {
 
     #[test]
     fn binding_actions_and_param_ref_are_validated() {
-        let binding = json!({"spec": {"policyName": "p", "validationActions": ["Deny", "Warn"], "paramRef": {"name": "x"}}});
-        let fields: Vec<_> =
-            VALIDATING_ADMISSION_POLICY_BINDING.validate(&binding).into_iter().map(|error| error.field).collect();
+        let binding = json!({
+            "spec": {
+                "policyName": "p",
+                "validationActions": ["Deny", "Warn"],
+                "paramRef": {"name": "x"},
+            },
+        });
+        let fields: Vec<_> = VALIDATING_ADMISSION_POLICY_BINDING
+            .validate(&binding)
+            .into_iter()
+            .map(|error| error.field)
+            .collect();
         assert_eq!(fields, ["spec.paramRef.parameterNotFoundAction", "spec.validationActions"]);
         assert_eq!(param_name(&binding), "*/x");
         let chosen = json!({"spec": {"paramRef": {"selector": {"matchLabels": {"a": "b"}}}}});
-        let words = "&LabelSelector{MatchLabels:map[string]string{a: b,},MatchExpressions:[]LabelSelectorRequirement{},}";
+        let words = "&LabelSelector{MatchLabels:map[string]string{a: \
+                     b,},MatchExpressions:[]LabelSelectorRequirement{},}";
         assert_eq!(param_name(&chosen), words);
     }
 }

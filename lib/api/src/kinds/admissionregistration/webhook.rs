@@ -43,14 +43,18 @@ const VALIDATING: Kind = Kind {
     validate: check,
     warnings: matching::warnings,
     columns: COLUMNS,
-    cells: |object, now| vec![name(object), json!(items(object, "/webhooks").count()), age(object, now)],
+    cells: |object, now| {
+        vec![name(object), json!(items(object, "/webhooks").count()), age(object, now)]
+    },
     ..Kind::COUNTED
 };
 
 fn set_defaults(object: &mut Value) {
     for webhook in items_mut(object, "/webhooks") {
         items_mut(webhook, "/rules").for_each(matching::set_rule_defaults);
-        if let Some(service) = webhook.at_mut("/clientConfig/service").and_then(Value::as_object_mut) {
+        if let Some(service) =
+            webhook.at_mut("/clientConfig/service").and_then(Value::as_object_mut)
+        {
             default(service, "port", 443);
         }
         let Some(webhook) = webhook.as_object_mut() else { continue };
@@ -70,7 +74,10 @@ fn check(object: &Value, errors: &mut Errors) {
             let before = errors.len();
             name.named(names::dns_subdomain, errors);
             if errors.len() == before && name.text().split('.').count() < 3 {
-                name.invalid("should be a domain with at least three segments separated by dots", errors);
+                name.invalid(
+                    "should be a domain with at least three segments separated by dots",
+                    errors,
+                );
             }
             if !seen.insert(name.text().to_owned()) {
                 name.duplicate(errors);
@@ -92,7 +99,11 @@ fn check(object: &Value, errors: &mut Errors) {
         webhook.get("objectSelector").label_selector(errors);
         webhook_client::check(&webhook.get("clientConfig"), errors);
         matching::check_conditions(&webhook.get("matchConditions"), &Scope::new(), errors);
-        webhook_client::check_versions(&webhook.get("admissionReviewVersions"), "must specify one of v1, v1beta1", errors);
+        webhook_client::check_versions(
+            &webhook.get("admissionReviewVersions"),
+            "must specify one of v1, v1beta1",
+            errors,
+        );
     }
 }
 
@@ -103,17 +114,38 @@ mod tests {
 
     #[test]
     fn webhook_is_defaulted_and_validated() {
-        let mut object = json!({"webhooks": [{"name": "a.b.c", "sideEffects": "None", "admissionReviewVersions": ["v1"],
-            "clientConfig": {"service": {"name": "s", "namespace": "n"}},
-            "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}]}]});
+        let mut object = json!({
+            "webhooks": [{
+                "name": "a.b.c",
+                "sideEffects": "None",
+                "admissionReviewVersions": ["v1"],
+                "clientConfig": {"service": {"name": "s", "namespace": "n"}},
+                "rules": [{
+                    "operations": ["CREATE"],
+                    "apiGroups": [""],
+                    "apiVersions": ["v1"],
+                    "resources": ["pods"],
+                }],
+            }],
+        });
         MUTATING_WEBHOOK_CONFIGURATION.set_defaults(&mut object);
         let webhook = &object["webhooks"][0];
-        assert_eq!((&webhook["timeoutSeconds"], &webhook["rules"][0]["scope"]), (&json!(10), &json!("*")));
-        assert_eq!((&webhook["reinvocationPolicy"], &webhook["clientConfig"]["service"]["port"]), (&json!("Never"), &json!(443)));
+        assert_eq!(
+            (&webhook["timeoutSeconds"], &webhook["rules"][0]["scope"]),
+            (&json!(10), &json!("*"))
+        );
+        assert_eq!(
+            (&webhook["reinvocationPolicy"], &webhook["clientConfig"]["service"]["port"]),
+            (&json!("Never"), &json!(443))
+        );
         assert_eq!(MUTATING_WEBHOOK_CONFIGURATION.validate(&object), vec![]);
         object["webhooks"][0]["name"] = json!("a");
         object["webhooks"][0]["clientConfig"] = json!({});
-        let fields: Vec<_> = VALIDATING_WEBHOOK_CONFIGURATION.validate(&object).into_iter().map(|error| error.field).collect();
+        let fields: Vec<_> = VALIDATING_WEBHOOK_CONFIGURATION
+            .validate(&object)
+            .into_iter()
+            .map(|error| error.field)
+            .collect();
         assert_eq!(fields, ["webhooks[0].name", "webhooks[0].clientConfig"]);
     }
 }

@@ -6,11 +6,15 @@ use super::super::webhook_client;
 use crate::check::{At, Errors};
 use crate::custom::ca_bundle;
 
-/// Validates `spec.conversion`. As in Kubernetes, errors use the field paths of the internal type instead of the v1 paths.
+/// Validates `spec.conversion`. As in Kubernetes, errors use the field paths of the internal type
+/// instead of the v1 paths.
 pub(super) fn check(conversion: &Value, errors: &mut Errors) {
     let conversion = At::new(conversion, "spec.conversion");
-    let client = conversion.get("webhook.clientConfig").shown_at("spec.conversion.webhookClientConfig");
-    let versions = conversion.get("webhook.conversionReviewVersions").shown_at("spec.conversion.conversionReviewVersions");
+    let client =
+        conversion.get("webhook.clientConfig").shown_at("spec.conversion.webhookClientConfig");
+    let versions = conversion
+        .get("webhook.conversionReviewVersions")
+        .shown_at("spec.conversion.conversionReviewVersions");
     conversion.get("strategy").required_one_of(&["None", "Webhook"], errors);
     if conversion.get("strategy").text() == "Webhook" {
         if client.is_absent() {
@@ -30,10 +34,13 @@ pub(super) fn check(conversion: &Value, errors: &mut Errors) {
     }
 }
 
-/// Validates the conversion webhook's CA bundle. A new CRD may have an invalid bundle, but then does not become established.
+/// Validates the conversion webhook's CA bundle. A new CRD may have an invalid bundle, but then
+/// does not become established.
 pub(super) fn check_ca_bundle(conversion: &Value, errors: &mut Errors) {
     let bundle = At::new(conversion, "spec.conversion").get("webhook.clientConfig.caBundle");
-    if let Some(problem) = ca_bundle::problem(conversion).filter(|_| conversion["strategy"] == "Webhook") {
+    if let Some(problem) =
+        ca_bundle::problem(conversion).filter(|_| conversion["strategy"] == "Webhook")
+    {
         bundle.shown_at("spec.conversion.webhookClientConfig.caBundle").invalid(problem, errors);
     }
 }

@@ -1,7 +1,8 @@
-//! Validation of the `x-kubernetes-*` schema extensions: list and map types, and the text fields of validation rules.
+//! Validation of the `x-kubernetes-*` schema extensions: list and map types, and the text fields of
+//! validation rules.
 //!
-//! Checks one level of a schema and returns a [`FieldError`] with Kubernetes' message for each error. The rule expressions are
-//! checked separately, by compiling them.
+//! Checks one level of a schema and returns a [`FieldError`] with Kubernetes' message for each
+//! error. The rule expressions are checked separately, by compiling them.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,8 @@ use super::{field_path, keywords::Level};
 use crate::check::{At, Errors};
 use crate::field::FieldError;
 
-const REASONS: [&str; 4] = ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
+const REASONS: [&str; 4] =
+    ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
 /// Validates the extensions at one schema level, without recursing.
 pub(super) fn check(here: &Level<'_>, errors: &mut Errors) {
@@ -24,14 +26,19 @@ pub(super) fn check(here: &Level<'_>, errors: &mut Errors) {
         one_of(here, "x-kubernetes-map-type", &["atomic", "granular"], errors);
     }
     list_type(here, errors);
-    let rules = At::new(here.get("x-kubernetes-validations").unwrap_or(&Value::Null), here.at("x-kubernetes-validations"));
+    let rules = At::new(
+        here.get("x-kubernetes-validations").unwrap_or(&Value::Null),
+        here.at("x-kubernetes-validations"),
+    );
     rules.each().for_each(|rule| check_rule(here, &rule, errors));
 }
 
 fn must_be(here: &Level<'_>, type_: &str, detail: &str, errors: &mut Errors) {
     match here.text("type") {
         "" => errors.push(FieldError::required(here.at("type"), detail)),
-        other if other != type_ => errors.push(FieldError::invalid(here.at("type"), &other.into(), detail)),
+        other if other != type_ => {
+            errors.push(FieldError::invalid(here.at("type"), &other.into(), detail))
+        }
         _ => {}
     }
 }
@@ -45,7 +52,10 @@ fn one_of(here: &Level<'_>, keyword: &str, supported: &[&str], errors: &mut Erro
 
 fn list_type(here: &Level<'_>, errors: &mut Errors) {
     let items = At::new(here.get("items").unwrap_or(&Value::Null), here.at("items"));
-    let keys = At::new(here.get("x-kubernetes-list-map-keys").unwrap_or(&Value::Null), here.at("x-kubernetes-list-map-keys"));
+    let keys = At::new(
+        here.get("x-kubernetes-list-map-keys").unwrap_or(&Value::Null),
+        here.at("x-kubernetes-list-map-keys"),
+    );
     let kind = here.text("x-kubernetes-list-type");
     if here.get("x-kubernetes-list-type").is_some() {
         let before = errors.len();
@@ -97,7 +107,8 @@ fn list_map(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
     }
     let type_ = items.get("type");
     if type_.text() != "object" {
-        return type_.quote_text("must be object if parent array's x-kubernetes-list-type is map", errors);
+        return type_
+            .quote_text("must be object if parent array's x-kubernetes-list-type is map", errors);
     }
     let mut seen = BTreeSet::new();
     for key in keys.each() {
@@ -106,7 +117,10 @@ fn list_map(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
             keys.invalid("entries must all be names of item properties", errors);
         } else if matches!(property["type"].as_str(), Some("array" | "object")) {
             let at = format!("{}.properties[{}].type", items.path, key.text());
-            type_.shown_at(at).invalid("must be a scalar type if parent array's x-kubernetes-list-type is map", errors);
+            type_.shown_at(at).invalid(
+                "must be a scalar type if parent array's x-kubernetes-list-type is map",
+                errors,
+            );
         }
         if !seen.insert(key.text()) {
             keys.invalid("must not contain duplicate entries", errors);
@@ -119,9 +133,13 @@ fn check_keys_required(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
     let detail = "this property is in x-kubernetes-list-map-keys, so it";
     let required: BTreeSet<_> = items.items("required").map(|name| name.text()).collect();
     for key in keys.each().map(|key| key.text()) {
-        let property = At::new(&items.value["properties"][key], format!("{}.properties[{key}]", items.path));
+        let property =
+            At::new(&items.value["properties"][key], format!("{}.properties[{key}]", items.path));
         if property.is_set() && !required.contains(key) && property.get("default").is_absent() {
-            property.get("default").required(&format!("{detail} must have a default or be a required property"), errors);
+            property.get("default").required(
+                &format!("{detail} must have a default or be a required property"),
+                errors,
+            );
         }
         if property.value["nullable"] == true {
             property.get("nullable").forbidden(format!("{detail} cannot be nullable"), errors);
@@ -131,7 +149,8 @@ fn check_keys_required(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
 
 fn check_rule(here: &Level<'_>, rule: &At<'_>, errors: &mut Errors) {
     let [expression, message, made, reason, path] =
-        ["rule", "message", "messageExpression", "reason", "fieldPath"].map(|field| rule.get(field));
+        ["rule", "message", "messageExpression", "reason", "fieldPath"]
+            .map(|field| rule.get(field));
     let blank = "must be non-empty if specified";
     let broken = "must not contain line breaks";
     let is_blank = |at: &At<'_>| !at.is_empty() && at.text().trim().is_empty();

@@ -32,8 +32,8 @@ use crate::{
 
 const COLUMNS: &[Column] = &[NAME, column("Created At", "date", 0, "When the object was created.")];
 
-/// Reserved group: its storage keys would share a prefix with the server's internal keys, such as node port allocations and
-/// terminating namespace markers.
+/// Reserved group: its storage keys would share a prefix with the server's internal keys, such as
+/// node port allocations and terminating namespace markers.
 const OWN_GROUP: &str = "kontiki.io";
 
 pub const CUSTOM_RESOURCE_DEFINITION: Kind = Kind {
@@ -50,7 +50,10 @@ pub const CUSTOM_RESOURCE_DEFINITION: Kind = Kind {
     validate_update,
     warnings: |object, old| {
         let had = old.map(unrecognized_formats).unwrap_or_default();
-        unrecognized_formats(object).difference(&had).map(|format| format!("unrecognized format {format:?}")).collect()
+        unrecognized_formats(object)
+            .difference(&had)
+            .map(|format| format!("unrecognized format {format:?}"))
+            .collect()
     },
     columns: COLUMNS,
     cells: |object, _| vec![name(object), json!(meta::text(object, "creationTimestamp"))],
@@ -61,11 +64,15 @@ fn set_defaults(object: &mut Value) {
     let kind = text(object, "/spec/names/kind").to_owned();
     let Some(spec) = map_of(object, "spec") else { return };
     default(spec, "conversion", json!({ "strategy": "None" }));
-    if let Some(names) = spec.get_mut("names").and_then(Value::as_object_mut).filter(|_| !kind.is_empty()) {
+    if let Some(names) =
+        spec.get_mut("names").and_then(Value::as_object_mut).filter(|_| !kind.is_empty())
+    {
         default(names, "singular", kind.to_lowercase());
         default(names, "listKind", format!("{kind}List"));
     }
-    if let Some(service) = spec["conversion"].at_mut("/webhook/clientConfig/service").and_then(Value::as_object_mut) {
+    if let Some(service) =
+        spec["conversion"].at_mut("/webhook/clientConfig/service").and_then(Value::as_object_mut)
+    {
         default(service, "port", 443);
     }
     for version in items_mut(object, "/spec/versions") {
@@ -76,10 +83,13 @@ fn set_defaults(object: &mut Value) {
     }
 }
 
-/// Adds the storage version to `status.storedVersions`. The store may hold objects of any past storage version.
+/// Adds the storage version to `status.storedVersions`. The store may hold objects of any past
+/// storage version.
 fn remember_storage_version(object: &mut Value) {
     let storage = items(object, "/spec/versions").find(|version| version["storage"] == true);
-    let Some(name) = storage.and_then(|version| version["name"].as_str()).map(str::to_owned) else { return };
+    let Some(name) = storage.and_then(|version| version["name"].as_str()).map(str::to_owned) else {
+        return;
+    };
     let Some(status) = map_of(object, "status") else { return };
     default(status, "conditions", Value::Null);
     default(status, "acceptedNames", json!({ "plural": "", "kind": "" }));
@@ -99,7 +109,8 @@ fn unrecognized_formats(object: &Value) -> BTreeSet<String> {
         schema.children().for_each(|child| collect(child, found));
     }
     let mut found = BTreeSet::new();
-    let schemas = items(object, "/spec/versions").filter_map(|version| version.at("/schema/openAPIV3Schema"));
+    let schemas =
+        items(object, "/spec/versions").filter_map(|version| version.at("/schema/openAPIV3Schema"));
     schemas.for_each(|schema| collect(&Schema::parse(schema), &mut found));
     found
 }
@@ -113,7 +124,8 @@ fn validate(object: &Value, errors: &mut Errors) {
     if meta::name(object) != format!("{}.{}", text(object, "/spec/names/plural"), group.text()) {
         root.get("metadata.name").quote_text("must be spec.names.plural+\".\"+spec.group", errors);
     }
-    // Reported on `metadata.name`, whose errors are ignored on update, so that an existing CRD can still be modified.
+    // Reported on `metadata.name`, whose errors are ignored on update, so that an existing CRD can
+    // still be modified.
     if group.text() == OWN_GROUP {
         root.get("metadata.name").quote_text(format!("the group {OWN_GROUP} is reserved"), errors);
     }
@@ -132,35 +144,51 @@ fn validate(object: &Value, errors: &mut Errors) {
     conversion::check(spec.get("conversion").value, errors);
     validate_stored(&root.get("status.storedVersions"), &versions, errors);
     match Approval::of(object) {
-        Some(Approval::Missing(detail)) => errors.push(FieldError::required(format!("metadata.annotations[{APPROVAL}]"), detail)),
+        Some(Approval::Missing(detail)) => {
+            errors.push(FieldError::required(format!("metadata.annotations[{APPROVAL}]"), detail))
+        }
         Some(Approval::Invalid(detail)) => {
             let value = meta::annotation(object, APPROVAL).unwrap_or_default();
-            errors.push(FieldError::invalid(format!("metadata.annotations[{APPROVAL}]"), &value.into(), detail));
+            errors.push(FieldError::invalid(
+                format!("metadata.annotations[{APPROVAL}]"),
+                &value.into(),
+                detail,
+            ));
         }
         _ => {}
     }
     let preserve = spec.get("preserveUnknownFields");
     if *preserve.value == true {
-        let detail = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
+        let detail = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in \
+                      spec.versions[*].schema instead";
         preserve.invalid(detail, errors);
     }
 }
 
-/// Checks that `status.storedVersions` includes the storage version and lists only versions in the spec.
+/// Checks that `status.storedVersions` includes the storage version and lists only versions in the
+/// spec.
 fn validate_stored(stored: &At<'_>, versions: &At<'_>, errors: &mut Errors) {
     if stored.is_empty() {
         return stored.quote(&Value::Null, "must have at least one stored version", errors);
     }
-    for name in versions.each().filter(|version| version.value["storage"] == true).map(|version| version.get("name").text()) {
+    for name in versions
+        .each()
+        .filter(|version| version.value["storage"] == true)
+        .map(|version| version.get("name").text())
+    {
         if !stored.each().any(|stored| stored.text() == name) {
             stored.invalid(format!("must have the storage version {name}"), errors);
         }
     }
-    for stored in stored.each().filter(|stored| !versions.each().any(|version| version.get("name").text() == stored.text())) {
+    for stored in stored.each().filter(|stored| {
+        !versions.each().any(|version| version.get("name").text() == stored.text())
+    }) {
         let name = stored.text();
         stored.invalid(
             format!(
-                "missing from spec.versions; {name} was previously a storage version, and must remain in spec.versions until a storage migration ensures no data remains persisted in {name} and removes {name} from status.storedVersions"
+                "missing from spec.versions; {name} was previously a storage version, and must \
+                 remain in spec.versions until a storage migration ensures no data remains \
+                 persisted in {name} and removes {name} from status.storedVersions"
             ),
             errors,
         );
@@ -174,20 +202,32 @@ fn validate_names(given: &At<'_>, errors: &mut Errors) {
             name.invalid(format!("{before}{}", reasons.join(",")), errors);
         }
     };
-    for name in ["plural", "singular"].map(|field| given.get(field)).into_iter().filter(|name| !name.is_empty()) {
+    for name in ["plural", "singular"]
+        .map(|field| given.get(field))
+        .into_iter()
+        .filter(|name| !name.is_empty())
+    {
         refuse(&name, names::dns_1035_label(name.text()), "", errors);
     }
-    for name in ["kind", "listKind"].map(|field| given.get(field)).into_iter().filter(|name| !name.is_empty()) {
+    for name in ["kind", "listKind"]
+        .map(|field| given.get(field))
+        .into_iter()
+        .filter(|name| !name.is_empty())
+    {
         let reasons = names::dns_1035_label(&name.text().to_lowercase());
         refuse(&name, reasons, "may have mixed case, but should otherwise match: ", errors);
     }
-    given.items("shortNames").for_each(|name| refuse(&name, names::dns_1035_label(name.text()), "", errors));
+    given
+        .items("shortNames")
+        .for_each(|name| refuse(&name, names::dns_1035_label(name.text()), "", errors));
     let kind = given.get("kind");
     let list = given.get("listKind");
     if !kind.is_empty() && kind.text() == list.text() {
         list.invalid("kind and listKind may not be the same", errors);
     }
-    given.items("categories").for_each(|name| refuse(&name, names::dns_1035_label(name.text()), "", errors));
+    given
+        .items("categories")
+        .for_each(|name| refuse(&name, names::dns_1035_label(name.text()), "", errors));
 }
 
 fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
@@ -209,7 +249,8 @@ fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     if established && ca_bundle::problem(&old["spec"]["conversion"]).is_none() {
         conversion::check_ca_bundle(&new["spec"]["conversion"], errors);
     }
-    // Ratcheting: tolerate existing schema errors, or an upgrade with stricter validation would block unrelated updates.
+    // Ratcheting: tolerate existing schema errors, or an upgrade with stricter validation would
+    // block unrelated updates.
     if !errors.is_empty() {
         let mut before = Vec::new();
         validate(old, &mut before);
@@ -219,13 +260,18 @@ fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
 
 fn is_same_in_schema(new: &FieldError, old: &FieldError) -> bool {
     let describe = |error: &FieldError| (error.type_, error.value.clone(), error.detail.clone());
-    in_schema(&new.field).is_some_and(|path| in_schema(&old.field) == Some(path)) && describe(new) == describe(old)
+    in_schema(&new.field).is_some_and(|path| in_schema(&old.field) == Some(path))
+        && describe(new) == describe(old)
 }
 
-/// Returns an error's field path relative to the schema. The stripped prefix depends on whether all versions share one schema.
+/// Returns an error's field path relative to the schema. The stripped prefix depends on whether all
+/// versions share one schema.
 fn in_schema(path: &str) -> Option<&str> {
-    let of_version =
-        || path.strip_prefix("spec.versions[")?.split_once("].").map(|(_, rest)| rest.strip_prefix("schema.").unwrap_or(rest));
+    let of_version = || {
+        path.strip_prefix("spec.versions[")?
+            .split_once("].")
+            .map(|(_, rest)| rest.strip_prefix("schema.").unwrap_or(rest))
+    };
     path.strip_prefix("spec.validation.").or_else(of_version)
 }
 
@@ -236,9 +282,20 @@ mod tests {
     use crate::strategy::Strategy;
 
     fn definition() -> Value {
-        let mut object = json!({"metadata": {"name": "foos.example.com"}, "spec": {"group": "example.com", "scope": "Namespaced",
-            "names": {"plural": "foos", "kind": "Foo"},
-            "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}}]}});
+        let mut object = json!({
+            "metadata": {"name": "foos.example.com"},
+            "spec": {
+                "group": "example.com",
+                "scope": "Namespaced",
+                "names": {"plural": "foos", "kind": "Foo"},
+                "versions": [{
+                    "name": "v1",
+                    "served": true,
+                    "storage": true,
+                    "schema": {"openAPIV3Schema": {"type": "object"}},
+                }],
+            },
+        });
         CUSTOM_RESOURCE_DEFINITION.set_defaults(&mut object);
         object
     }
@@ -265,11 +322,15 @@ mod tests {
         let mut versions = definition()["spec"]["versions"].clone();
         versions[0]["storage"] = json!(false);
         versions[0]["schema"] = Value::Null;
-        let quoted = crate::internal::quote("[]apiextensions.CustomResourceDefinitionVersion", &versions);
+        let quoted =
+            crate::internal::quote("[]apiextensions.CustomResourceDefinitionVersion", &versions);
         check(
             |object| object["spec"]["versions"][0]["storage"] = json!(false),
             &[
-                &format!("spec.versions: Invalid value: {quoted}: must have exactly one version marked as storage version"),
+                &format!(
+                    "spec.versions: Invalid value: {quoted}: must have exactly one version marked \
+                     as storage version"
+                ),
                 "status.storedVersions: Invalid value: null: must have at least one stored version",
             ],
         );
@@ -284,8 +345,11 @@ mod tests {
                     "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"]}});
             },
             &[
-                "spec.validation.openAPIV3Schema.properties[a].type: Required value: must not be empty for specified object fields",
-                "spec.validation.openAPIV3Schema.properties[b].items.properties[k].default: Required value: this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property",
+                "spec.validation.openAPIV3Schema.properties[a].type: Required value: must not be \
+                 empty for specified object fields",
+                "spec.validation.openAPIV3Schema.properties[b].items.properties[k].default: \
+                 Required value: this property is in x-kubernetes-list-map-keys, so it must have a \
+                 default or be a required property",
             ],
         );
         check(
@@ -293,16 +357,17 @@ mod tests {
                 let mut second = object["spec"]["versions"][0].clone();
                 second["name"] = json!("v2");
                 second["storage"] = json!(false);
-                second["additionalPrinterColumns"] = json!([{"name": "A", "type": "string", "jsonPath": "a"}]);
+                second["additionalPrinterColumns"] =
+                    json!([{"name": "A", "type": "string", "jsonPath": "a"}]);
                 object["spec"]["versions"].as_array_mut().unwrap().push(second);
             },
-            &[
-                "spec.versions[1].additionalPrinterColumns[0].JSONPath: Invalid value: \"a\": must be a simple json path starting with .",
-            ],
+            &["spec.versions[1].additionalPrinterColumns[0].JSONPath: Invalid value: \"a\": must \
+               be a simple json path starting with ."],
         );
         check(
             |object| object["spec"]["scope"] = json!("x"),
-            &["spec.scope: Unsupported value: \"x\": supported values: \"Cluster\", \"Namespaced\""],
+            &["spec.scope: Unsupported value: \"x\": supported values: \"Cluster\", \
+               \"Namespaced\""],
         );
     }
 
@@ -312,7 +377,8 @@ mod tests {
             object["metadata"]["name"] = json!(format!("foos.{group}"));
             object["spec"]["group"] = json!(group);
         };
-        let refusal = "metadata.name: Invalid value: \"foos.kontiki.io\": the group kontiki.io is reserved";
+        let refusal =
+            "metadata.name: Invalid value: \"foos.kontiki.io\": the group kontiki.io is reserved";
         check(|object| rename(object, "kontiki.io"), &[refusal]);
         check(|object| rename(object, "load.kontiki.io"), &[]);
     }
@@ -327,7 +393,9 @@ mod tests {
         CUSTOM_RESOURCE_DEFINITION.prepare_for_update(&mut next, &object);
         assert_eq!(next["status"]["storedVersions"], json!(["v1", "v2"]));
         let errors = CUSTOM_RESOURCE_DEFINITION.validate_update(&next, &object);
-        assert!(errors[0].to_string().starts_with("status.storedVersions[0]: Invalid value: \"v1\": missing from spec.versions"));
+        assert!(errors[0].to_string().starts_with(
+            "status.storedVersions[0]: Invalid value: \"v1\": missing from spec.versions"
+        ));
     }
 
     #[test]
@@ -345,9 +413,16 @@ mod tests {
         let refusals = |old: &Value| CUSTOM_RESOURCE_DEFINITION.validate_update(&dear, old).len();
         assert_eq!((refusals(&created()), refusals(&dear)), (3, 0));
         let mut next = dear.clone();
-        next["spec"]["versions"].as_array_mut().unwrap().push(json!({"name": "v2", "served": true, "storage": false,
+        next["spec"]["versions"]
+            .as_array_mut()
+            .unwrap()
+            .push(json!({"name": "v2", "served": true, "storage": false,
             "schema": {"openAPIV3Schema": {"type": "object"}}}));
         let refused = CUSTOM_RESOURCE_DEFINITION.validate_update(&next, &dear);
-        assert_eq!(refused, [], "an existing error is still ratcheted when the versions stop sharing one schema");
+        assert_eq!(
+            refused,
+            [],
+            "an existing error is still ratcheted when the versions stop sharing one schema"
+        );
     }
 }

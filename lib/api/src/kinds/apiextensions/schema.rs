@@ -1,4 +1,5 @@
-//! Validation of one CRD version's schema: its structure, defaults, validation rules and their cost.
+//! Validation of one CRD version's schema: its structure, defaults, validation rules and their
+//! cost.
 
 use serde_json::Value;
 
@@ -10,7 +11,8 @@ use crate::{
     object::Pointer,
 };
 
-/// Keywords allowed at the schema root if the status subresource is enabled. They permit validating the status on its own.
+/// Keywords allowed at the schema root if the status subresource is enabled. They permit validating
+/// the status on its own.
 const WITH_STATUS: [&str; 22] = [
     "Description",
     "Type",
@@ -61,28 +63,45 @@ pub(super) fn check(schema: &At<'_>, version: &Value, errors: &mut Errors) {
     let before = errors.len();
     keywords::check(root.value, &root.path, errors);
     if names_its_schema && errors.len() == before {
-        errors.push(FieldError::invalid(&root.path, &"".into(), "OpenAPIV3Schema 'schema' is not supported"));
+        errors.push(FieldError::invalid(
+            &root.path,
+            &"".into(),
+            "OpenAPIV3Schema 'schema' is not supported",
+        ));
     }
     if is_sound && errors.len() == before {
         let problems = rules::compile(&parsed, &root.path).1;
-        errors.extend(if problems.is_empty() { costs::check(&parsed, &root.path) } else { problems });
+        errors.extend(if problems.is_empty() {
+            costs::check(&parsed, &root.path)
+        } else {
+            problems
+        });
     }
 }
 
 fn check_root(root: &At<'_>, errors: &mut Errors) {
     let type_ = root.get("type");
     if !type_.is_empty() && type_.text() != "object" {
-        let detail = "only \"object\" is allowed as the type at the root of the schema if the status subresource is enabled";
+        let detail = "only \"object\" is allowed as the type at the root of the schema if the \
+                      status subresource is enabled";
         type_.invalid(detail, errors);
     }
     let is_kept = |name: &String| {
-        let name = name.strip_prefix("x-kubernetes-").map_or(name.clone(), |own| format!("x{}", own.replace('-', "")));
+        let name = name
+            .strip_prefix("x-kubernetes-")
+            .map_or(name.clone(), |own| format!("x{}", own.replace('-', "")));
         WITH_STATUS.iter().any(|known| known.eq_ignore_ascii_case(&name))
     };
-    let fields = root.value.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null() && **value != false);
+    let fields = root
+        .value
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(_, value)| !value.is_null() && **value != false);
     if !fields.map(|(name, _)| name).all(is_kept) {
         let detail = format!(
-            "only [{}] fields are allowed at the root of the schema if the status subresource is enabled",
+            "only [{}] fields are allowed at the root of the schema if the status subresource is \
+             enabled",
             WITH_STATUS.join(" ")
         );
         errors.push(FieldError::invalid(&root.path, root.value, detail));

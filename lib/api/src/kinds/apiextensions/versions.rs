@@ -1,7 +1,8 @@
 //! Validation of a CRD's versions.
 //!
-//! As in Kubernetes, a setting that all versions share is validated once and reported under its top-level path: errors name
-//! `spec.validation` for a CRD with one version, and `spec.versions[0].schema` for a CRD whose versions differ.
+//! As in Kubernetes, a setting that all versions share is validated once and reported under its
+//! top-level path: errors name `spec.validation` for a CRD with one version, and
+//! `spec.versions[0].schema` for a CRD whose versions differ.
 
 use std::collections::BTreeSet;
 
@@ -16,14 +17,18 @@ use crate::{
 };
 
 const COLUMN_TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];
-const COLUMN_FORMATS: [&str; 8] = ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
+const COLUMN_FORMATS: [&str; 8] =
+    ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
 const SELECTABLE_MAX: usize = 8;
 
-/// A setting that versions may share: its per-version field name, its top-level field name and its validator.
+/// A setting that versions may share: its per-version field name, its top-level field name and its
+/// validator.
 type Part = (&'static str, &'static str, fn(&At<'_>, &Value, &mut Errors));
 const PARTS: [Part; 4] = [
     ("schema", "validation", |schema, version, errors| schema::check(schema, version, errors)),
-    ("subresources", "subresources", |subresources, _, errors| check_scale(&subresources.get("scale"), errors)),
+    ("subresources", "subresources", |subresources, _, errors| {
+        check_scale(&subresources.get("scale"), errors)
+    }),
     ("additionalPrinterColumns", "additionalPrinterColumns", |columns, _, errors| {
         columns.each().for_each(|column| check_column(&column, errors));
     }),
@@ -81,8 +86,8 @@ fn refuse_name(name: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Reports an error on the whole version list. Shared settings are omitted from the printed value, as in Kubernetes' internal
-/// type.
+/// Reports an error on the whole version list. Shared settings are omitted from the printed value,
+/// as in Kubernetes' internal type.
 fn refuse_all(versions: &At<'_>, detail: &str, errors: &mut Errors) {
     let mut own = versions.value.clone();
     for (field, ..) in PARTS.iter().filter(|(field, ..)| are_same(versions, field)) {
@@ -92,7 +97,12 @@ fn refuse_all(versions: &At<'_>, detail: &str, errors: &mut Errors) {
             .filter_map(Value::as_object_mut)
             .for_each(|version| drop(version.remove(*field)));
     }
-    errors.push(FieldError::invalid_as("[]apiextensions.CustomResourceDefinitionVersion", &versions.path, &own, detail));
+    errors.push(FieldError::invalid_as(
+        "[]apiextensions.CustomResourceDefinitionVersion",
+        &versions.path,
+        &own,
+        detail,
+    ));
 }
 
 fn check_deprecation(version: &At<'_>, errors: &mut Errors) {
@@ -110,7 +120,10 @@ fn check_deprecation(version: &At<'_>, errors: &mut Errors) {
         warning.invalid("must not be an empty string", errors);
     }
     if let Some((at, _)) = warning.text().char_indices().find(|(_, letter)| letter.is_control()) {
-        let detail = format!("must only contain printable UTF-8 characters; non-printable character found at index {at}");
+        let detail = format!(
+            "must only contain printable UTF-8 characters; non-printable character found at index \
+             {at}"
+        );
         warning.invalid(detail, errors);
     }
 }
@@ -162,7 +175,9 @@ fn check_scale(scale: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_selectable(fields: &At<'_>, version: &Value, errors: &mut Errors) {
-    let Some(schema) = version.at("/schema/openAPIV3Schema").and_then(Value::as_object) else { return };
+    let Some(schema) = version.at("/schema/openAPIV3Schema").and_then(Value::as_object) else {
+        return;
+    };
     let mut seen = BTreeSet::new();
     for path in fields.each().map(|field| field.get("jsonPath")) {
         if !path.must_be_set(errors) {
@@ -178,8 +193,12 @@ fn check_selectable(fields: &At<'_>, version: &Value, errors: &mut Errors) {
         if spelled.starts_with(".metadata") {
             path.invalid("must not point to fields in metadata", errors);
         }
-        if !matches!(found.get("type").and_then(Value::as_str), Some("string" | "boolean" | "integer")) {
-            let detail = "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.";
+        if !matches!(
+            found.get("type").and_then(Value::as_str),
+            Some("string" | "boolean" | "integer")
+        ) {
+            let detail = "must point to a field of type string, boolean or integer. Enum string \
+                          fields and strings with formats are allowed.";
             path.invalid(detail, errors);
         }
         if !seen.insert(spelled) {

@@ -35,8 +35,12 @@ pub static API_SERVICE: Kind = Kind {
         let group = spec.get("group");
         let version = spec.get("version");
         let wanted = format!("{}.{}", version.text(), group.text());
-        if names::path_segment(meta::name(object)).is_empty() && !meta::name(object).is_empty() && meta::name(object) != wanted {
-            root.get("metadata.name").invalid(format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"), errors);
+        if names::path_segment(meta::name(object)).is_empty()
+            && !meta::name(object).is_empty()
+            && meta::name(object) != wanted
+        {
+            root.get("metadata.name")
+                .invalid(format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"), errors);
         }
         if group.is_empty() && version.text() != "v1" {
             group.required("only v1 may have an empty group and it better be legacy kube", errors);
@@ -57,7 +61,8 @@ pub static API_SERVICE: Kind = Kind {
                 bundle.invalid("local APIServices may not have a caBundle", errors);
             }
             if *spec.get("insecureSkipTLSVerify").value == json!(true) {
-                spec.get("insecureSkipTLSVerify").invalid("local APIServices may not have insecureSkipTLSVerify", errors);
+                spec.get("insecureSkipTLSVerify")
+                    .invalid("local APIServices may not have insecureSkipTLSVerify", errors);
             }
             return;
         }
@@ -67,8 +72,11 @@ pub static API_SERVICE: Kind = Kind {
         if !port.number().is_some_and(|number| (1..=65_535).contains(&number)) {
             port.invalid("port is not valid: must be between 1 and 65535, inclusive", errors);
         }
-        if *spec.get("insecureSkipTLSVerify").value == json!(true) && !spec.get("caBundle").is_empty() {
-            spec.get("insecureSkipTLSVerify").invalid("may not be true if caBundle is present", errors);
+        if *spec.get("insecureSkipTLSVerify").value == json!(true)
+            && !spec.get("caBundle").is_empty()
+        {
+            spec.get("insecureSkipTLSVerify")
+                .invalid("may not be true if caBundle is present", errors);
         }
     },
     columns: &[
@@ -92,6 +100,8 @@ fn available(object: &Value) -> String {
     match items(object, "/status/conditions").find(|condition| condition["type"] == "Available") {
         None => "Unknown".to_owned(),
         Some(condition) if condition["status"] == "True" => "True".to_owned(),
-        Some(condition) => format!("{} ({})", text(condition, "/status"), text(condition, "/reason")),
+        Some(condition) => {
+            format!("{} ({})", text(condition, "/status"), text(condition, "/reason"))
+        }
     }
 }

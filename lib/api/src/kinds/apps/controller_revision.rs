@@ -20,7 +20,9 @@ pub static CONTROLLER_REVISION: Kind = Kind {
             _ => data.required("data must be a valid JSON object", errors),
         }
     },
-    validate_update: |new, old, errors| At::root(new).get("data").immutable(&At::root(old).get("data"), errors),
+    validate_update: |new, old, errors| {
+        At::root(new).get("data").immutable(&At::root(old).get("data"), errors)
+    },
     columns: &[
         NAME,
         column("Controller", "string", 0, "Controller that owns the revision."),
@@ -36,9 +38,13 @@ pub static CONTROLLER_REVISION: Kind = Kind {
 
 /// Formats the object's controller reference, such as `statefulset.apps/web`.
 fn controller(object: &Value) -> String {
-    let Some(owner) = items(object, "/metadata/ownerReferences").find(|owner| owner["controller"] == true) else {
+    let Some(owner) =
+        items(object, "/metadata/ownerReferences").find(|owner| owner["controller"] == true)
+    else {
         return "<none>".to_owned();
     };
-    let group = text(owner, "/apiVersion").split_once('/').map_or(String::new(), |(group, _)| format!(".{group}"));
+    let group = text(owner, "/apiVersion")
+        .split_once('/')
+        .map_or(String::new(), |(group, _)| format!(".{group}"));
     format!("{}{group}/{}", text(owner, "/kind"), text(owner, "/name")).to_lowercase()
 }

@@ -22,33 +22,49 @@ pub static DAEMON_SET: Kind = Kind {
         if let Some(template) = object.at_mut("/spec/template") {
             set_template_defaults(template);
         }
-        // Set the annotation during defaulting, so that the writer's field manager owns it, as in Kubernetes.
+        // Set the annotation during defaulting, so that the writer's field manager owns it, as in
+        // Kubernetes.
         if let Some(metadata) = map_of(object, "metadata")
-            && let Some(annotations) = metadata.entry("annotations").or_insert_with(|| json!({})).as_object_mut()
+            && let Some(annotations) =
+                metadata.entry("annotations").or_insert_with(|| json!({})).as_object_mut()
         {
             default(annotations, TEMPLATE_GENERATION, "0");
         }
         let Some(spec) = map_of(object, "spec") else { return };
         default(spec, "revisionHistoryLimit", 10);
-        let Some(strategy) = spec.entry("updateStrategy").or_insert_with(|| json!({})).as_object_mut() else { return };
+        let Some(strategy) =
+            spec.entry("updateStrategy").or_insert_with(|| json!({})).as_object_mut()
+        else {
+            return;
+        };
         default(strategy, "type", "RollingUpdate");
         if strategy["type"] == "RollingUpdate"
-            && let Some(rolling) = strategy.entry("rollingUpdate").or_insert_with(|| json!({})).as_object_mut()
+            && let Some(rolling) =
+                strategy.entry("rollingUpdate").or_insert_with(|| json!({})).as_object_mut()
         {
             default(rolling, "maxUnavailable", 1);
             default(rolling, "maxSurge", 0);
         }
     },
     create: |object, _now| {
-        object["status"] =
-            json!({"currentNumberScheduled": 0, "numberMisscheduled": 0, "desiredNumberScheduled": 0, "numberReady": 0});
-        let counted = meta::annotation(object, TEMPLATE_GENERATION).and_then(|text| text.parse().ok()).unwrap_or(0_i64);
+        object["status"] = json!({
+            "currentNumberScheduled": 0,
+            "numberMisscheduled": 0,
+            "desiredNumberScheduled": 0,
+            "numberReady": 0,
+        });
+        let counted = meta::annotation(object, TEMPLATE_GENERATION)
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(0_i64);
         object["metadata"]["annotations"][TEMPLATE_GENERATION] = json!(counted.max(1).to_string());
     },
     update: |new, old| {
-        let before: i64 = meta::annotation(old, TEMPLATE_GENERATION).and_then(|text| text.parse().ok()).unwrap_or(1);
+        let before: i64 = meta::annotation(old, TEMPLATE_GENERATION)
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(1);
         let changed = new["spec"]["template"] != old["spec"]["template"];
-        new["metadata"]["annotations"][TEMPLATE_GENERATION] = json!((before + i64::from(changed)).to_string());
+        new["metadata"]["annotations"][TEMPLATE_GENERATION] =
+            json!((before + i64::from(changed)).to_string());
     },
     validate: check,
     validated_once: true,
@@ -84,7 +100,12 @@ pub static DAEMON_SET: Kind = Kind {
         column("Current", "integer", 0, "Number of nodes that should run the pod and do."),
         column("Ready", "integer", 0, "Number of nodes whose pod is ready."),
         column("Up-to-date", "integer", 0, "Number of nodes whose pod has the latest template."),
-        column("Available", "integer", 0, "Number of nodes whose pod has been ready for minReadySeconds."),
+        column(
+            "Available",
+            "integer",
+            0,
+            "Number of nodes whose pod has been ready for minReadySeconds.",
+        ),
         column("Node Selector", "string", 0, "Node selector of the pod template."),
         AGE,
         column("Containers", "string", 1, "Names of the template's containers."),
@@ -115,10 +136,17 @@ fn check(object: &Value, errors: &mut Errors) {
     if selector.is_label_selector(errors) {
         validate::template_is_selected(&spec, errors);
     }
-    if selector.is_set() && selector.get("matchLabels").is_empty() && selector.get("matchExpressions").is_empty() {
+    if selector.is_set()
+        && selector.get("matchLabels").is_empty()
+        && selector.get("matchExpressions").is_empty()
+    {
         selector.invalid("empty selector is invalid for daemonset", errors);
     }
-    errors.extend(validate_lasting_template(&object["spec"]["template"], "spec.template", "DaemonSet"));
+    errors.extend(validate_lasting_template(
+        &object["spec"]["template"],
+        "spec.template",
+        "DaemonSet",
+    ));
     spec.get("minReadySeconds").not_negative(errors);
     check_strategy(&spec.get("updateStrategy"), errors);
     spec.get("revisionHistoryLimit").not_negative(errors);
@@ -132,14 +160,17 @@ fn check_strategy(strategy: &At<'_>, errors: &mut Errors) {
             if rolling.is_absent() {
                 return rolling.required("", errors);
             }
-            let [unavailable, surge] = ["maxUnavailable", "maxSurge"].map(|field| rolling.get(field));
+            let [unavailable, surge] =
+                ["maxUnavailable", "maxSurge"].map(|field| rolling.get(field));
             for count in [&unavailable, &surge] {
                 count.count_or_percent(errors);
                 count.at_most_all(errors);
             }
             match (unavailable.counts_nothing(), surge.counts_nothing()) {
                 (true, true) => unavailable.required("cannot be 0 when maxSurge is 0", errors),
-                (false, false) => surge.invalid("may not be set when maxUnavailable is non-zero", errors),
+                (false, false) => {
+                    surge.invalid("may not be set when maxUnavailable is non-zero", errors)
+                }
                 _ => {}
             }
         }
@@ -153,8 +184,16 @@ mod tests {
     use crate::strategy::Strategy;
 
     fn set() -> Value {
-        json!({"metadata": {"name": "agent"}, "spec": {"selector": {"matchLabels": {"app": "agent"}},
-            "template": {"metadata": {"labels": {"app": "agent"}}, "spec": {"containers": [{"name": "a", "image": "a:1"}]}}}})
+        json!({
+            "metadata": {"name": "agent"},
+            "spec": {
+                "selector": {"matchLabels": {"app": "agent"}},
+                "template": {
+                    "metadata": {"labels": {"app": "agent"}},
+                    "spec": {"containers": [{"name": "a", "image": "a:1"}]},
+                },
+            },
+        })
     }
 
     #[test]
@@ -170,7 +209,8 @@ mod tests {
         let errors = DAEMON_SET.validate(&object);
         assert_eq!(
             errors[0].to_string(),
-            "spec.updateStrategy.rollingUpdate.maxUnavailable: Required value: cannot be 0 when maxSurge is 0"
+            "spec.updateStrategy.rollingUpdate.maxUnavailable: Required value: cannot be 0 when \
+             maxSurge is 0"
         );
     }
 
@@ -178,7 +218,10 @@ mod tests {
     fn collision_count_cannot_decrease() {
         let counted = |count: i64| json!({"status": {"collisionCount": count}});
         let errors = DAEMON_SET.validate_status_update(&counted(1), &counted(2));
-        assert_eq!(errors[0].to_string(), "status.collisionCount: Invalid value: 1: cannot be decremented");
+        assert_eq!(
+            errors[0].to_string(),
+            "status.collisionCount: Invalid value: 1: cannot be decremented"
+        );
         assert_eq!(DAEMON_SET.validate_status_update(&counted(2), &counted(1)), vec![]);
     }
 

@@ -31,8 +31,10 @@ const MUTABLE: [&str; 7] = [
     "persistentVolumeClaimRetentionPolicy",
     "minReadySeconds",
 ];
-const FORBIDDEN: &str = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', \
-    'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
+const FORBIDDEN: &str = "updates to statefulset spec for fields other than 'replicas', \
+                         'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', \
+                         'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are \
+                         forbidden";
 
 pub static STATEFUL_SET: Kind = Kind {
     name: names::dns_label,
@@ -41,7 +43,8 @@ pub static STATEFUL_SET: Kind = Kind {
     validate: check,
     validate_update: |new, old, errors| {
         errors.retain(applies_to_update);
-        // A stored StatefulSet may predate template validation. It must remain possible to scale or fix it.
+        // A stored StatefulSet may predate template validation. It must remain possible to scale or
+        // fix it.
         if errors.iter().any(is_within_template) {
             let mut before = Vec::new();
             check(old, &mut before);
@@ -57,9 +60,12 @@ pub static STATEFUL_SET: Kind = Kind {
     warnings: |object, _| {
         let mut found = warnings::of_template(&At::root(object).get("spec.template"));
         let claims = At::root(object).get("spec").items("volumeClaimTemplates");
-        found.extend(claims.flat_map(|claim| of_claim_spec(&At::new(claim.get("spec").value, claim.path))));
+        found.extend(
+            claims.flat_map(|claim| of_claim_spec(&At::new(claim.get("spec").value, claim.path))),
+        );
         if object["spec"]["revisionHistoryLimit"].as_i64().is_some_and(|limit| limit < 0) {
-            let detail = "a negative value retains all historical revisions; a value >= 0 is recommended";
+            let detail =
+                "a negative value retains all historical revisions; a value >= 0 is recommended";
             found.push(format!("spec.revisionHistoryLimit: {detail}"));
         }
         found
@@ -80,13 +86,16 @@ pub static STATEFUL_SET: Kind = Kind {
     ..Kind::COUNTED_WITH_STATUS
 };
 
-/// Whether an error is also reported on update. Errors in `volumeClaimTemplates` and `serviceName` are not, because these fields
-/// are immutable.
+/// Whether an error is also reported on update. Errors in `volumeClaimTemplates` and `serviceName`
+/// are not, because these fields are immutable.
 fn applies_to_update(error: &FieldError) -> bool {
-    !["spec.volumeClaimTemplates", "spec.serviceName"].iter().any(|field| error.field.starts_with(field))
+    !["spec.volumeClaimTemplates", "spec.serviceName"]
+        .iter()
+        .any(|field| error.field.starts_with(field))
 }
 
-/// Whether an error comes from pod spec validation, as opposed to the StatefulSet's own restrictions on the template.
+/// Whether an error comes from pod spec validation, as opposed to the StatefulSet's own
+/// restrictions on the template.
 fn is_within_template(error: &FieldError) -> bool {
     let ends = ["spec.template.spec.restartPolicy", "spec.template.spec.activeDeadlineSeconds"];
     error.field.starts_with("spec.template.spec.") && !ends.contains(&error.field.as_str())
@@ -107,7 +116,10 @@ fn set_defaults(object: &mut Value) {
     default(spec, "revisionHistoryLimit", 10);
     default(spec, "podManagementPolicy", "OrderedReady");
     default(spec, "serviceName", "");
-    let Some(strategy) = spec.entry("updateStrategy").or_insert_with(|| json!({})).as_object_mut() else { return };
+    let Some(strategy) = spec.entry("updateStrategy").or_insert_with(|| json!({})).as_object_mut()
+    else {
+        return;
+    };
     if !strategy.contains_key("type") {
         strategy.insert("type".into(), json!("RollingUpdate"));
         default(strategy, "rollingUpdate", json!({}));
@@ -117,7 +129,11 @@ fn set_defaults(object: &mut Value) {
     {
         default(rolling, "partition", 0);
     }
-    if let Some(policy) = spec.entry("persistentVolumeClaimRetentionPolicy").or_insert_with(|| json!({})).as_object_mut() {
+    if let Some(policy) = spec
+        .entry("persistentVolumeClaimRetentionPolicy")
+        .or_insert_with(|| json!({}))
+        .as_object_mut()
+    {
         default(policy, "whenDeleted", "Retain");
         default(policy, "whenScaled", "Retain");
     }
@@ -131,7 +147,9 @@ fn check(object: &Value, errors: &mut Errors) {
     }
     check_strategy(&spec.get("updateStrategy"), errors);
     for field in ["whenDeleted", "whenScaled"] {
-        spec.get("persistentVolumeClaimRetentionPolicy").get(field).one_of(&["Retain", "Delete"], errors);
+        spec.get("persistentVolumeClaimRetentionPolicy")
+            .get(field)
+            .one_of(&["Retain", "Delete"], errors);
     }
     for field in ["replicas", "minReadySeconds", "ordinals.start"] {
         spec.get(field).not_negative(errors);
@@ -157,12 +175,16 @@ fn check(object: &Value, errors: &mut Errors) {
     }
     // Skip template validation if the selector is invalid.
     if is_selector {
-        errors.extend(validate_lasting_template(&with_claims(object), "spec.template", "StatefulSet"));
+        errors.extend(validate_lasting_template(
+            &with_claims(object),
+            "spec.template",
+            "StatefulSet",
+        ));
     }
 }
 
-/// Returns the pod template with a volume for each claim template, and without `hostname` and `subdomain`, which the controller
-/// sets.
+/// Returns the pod template with a volume for each claim template, and without `hostname` and
+/// `subdomain`, which the controller sets.
 fn with_claims(object: &Value) -> Value {
     let mut template = object["spec"]["template"].clone();
     if let Some(spec) = template.get_mut("spec").and_then(Value::as_object_mut) {
@@ -175,8 +197,11 @@ fn with_claims(object: &Value) -> Value {
         return template;
     }
     let own = template.at("/spec/volumes").and_then(Value::as_array).cloned().unwrap_or_default();
-    let own = own.into_iter().filter(|volume| !claims.iter().any(|claim| volume["name"] == **claim));
-    let claimed = claims.iter().map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+    let own =
+        own.into_iter().filter(|volume| !claims.iter().any(|claim| volume["name"] == **claim));
+    let claimed = claims
+        .iter()
+        .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
     let volumes: Vec<Value> = claimed.chain(own).collect();
     template["spec"]["volumes"] = volumes.into();
     template
@@ -185,7 +210,9 @@ fn with_claims(object: &Value) -> Value {
 fn check_strategy(strategy: &At<'_>, errors: &mut Errors) {
     let rolling = strategy.get("rollingUpdate");
     match strategy.get("type").text() {
-        "OnDelete" if rolling.is_set() => rolling.invalid("only allowed for updateStrategy 'RollingUpdate'", errors),
+        "OnDelete" if rolling.is_set() => {
+            rolling.invalid("only allowed for updateStrategy 'RollingUpdate'", errors)
+        }
         "OnDelete" => {}
         "RollingUpdate" => {
             rolling.get("partition").not_negative(errors);
@@ -200,7 +227,12 @@ fn check_strategy(strategy: &At<'_>, errors: &mut Errors) {
         }
         _ => {
             let detail = "must be 'RollingUpdate' or 'OnDelete'";
-            errors.push(FieldError::invalid_as("apps.StatefulSetUpdateStrategy", &strategy.path, strategy.value, detail));
+            errors.push(FieldError::invalid_as(
+                "apps.StatefulSetUpdateStrategy",
+                &strategy.path,
+                strategy.value,
+                detail,
+            ));
         }
     }
 }
@@ -216,7 +248,9 @@ fn check_status(new: &Value, old: &Value, errors: &mut Errors) {
         status.get(field).invalid("cannot be greater than status.replicas", errors);
     }
     if count("availableReplicas") > count("readyReplicas") {
-        status.get("availableReplicas").invalid("cannot be greater than status.readyReplicas", errors);
+        status
+            .get("availableReplicas")
+            .invalid("cannot be greater than status.readyReplicas", errors);
     }
     check_collisions(new, old, errors);
 }
@@ -227,11 +261,30 @@ mod tests {
     use crate::strategy::Strategy;
 
     fn set() -> Value {
-        let mut object = json!({"metadata": {"name": "db"}, "spec": {"selector": {"matchLabels": {"app": "db"}}, "serviceName": "db",
-            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"],
-                "resources": {"requests": {"storage": "1Gi"}}}}],
-            "template": {"metadata": {"labels": {"app": "db"}}, "spec": {"containers": [{"name": "a", "image": "a:1",
-                "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}}}});
+        let mut object = json!({
+            "metadata": {"name": "db"},
+            "spec": {
+                "selector": {"matchLabels": {"app": "db"}},
+                "serviceName": "db",
+                "volumeClaimTemplates": [{
+                    "metadata": {"name": "data"},
+                    "spec": {
+                        "accessModes": ["ReadWriteOnce"],
+                        "resources": {"requests": {"storage": "1Gi"}},
+                    },
+                }],
+                "template": {
+                    "metadata": {"labels": {"app": "db"}},
+                    "spec": {
+                        "containers": [{
+                            "name": "a",
+                            "image": "a:1",
+                            "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+                        }],
+                    },
+                },
+            },
+        });
         STATEFUL_SET.set_defaults(&mut object);
         object
     }
@@ -240,7 +293,10 @@ mod tests {
     fn stateful_set_is_defaulted_and_can_mount_claim_templates() {
         let object = set();
         assert_eq!(STATEFUL_SET.validate(&object), vec![]);
-        assert_eq!(object["spec"]["updateStrategy"], json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}));
+        assert_eq!(
+            object["spec"]["updateStrategy"],
+            json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 0}})
+        );
         assert_eq!(object["spec"]["volumeClaimTemplates"][0]["spec"]["volumeMode"], "Filesystem");
     }
 
@@ -260,13 +316,20 @@ mod tests {
             wrong
         };
         assert_eq!(STATEFUL_SET.validate_update(&wrong(1), &old).len(), 1);
-        assert_eq!(STATEFUL_SET.validate_update(&wrong(0), &wrong(1)), vec![], "existing template errors are tolerated");
+        assert_eq!(
+            STATEFUL_SET.validate_update(&wrong(0), &wrong(1)),
+            vec![],
+            "existing template errors are tolerated"
+        );
     }
 
     #[test]
     fn ready_replicas_cannot_exceed_replicas() {
         let new = json!({"status": {"replicas": 1, "readyReplicas": 2}});
         let errors = STATEFUL_SET.validate_status_update(&new, &json!({}));
-        assert_eq!(errors[0].to_string(), "status.readyReplicas: Invalid value: 2: cannot be greater than status.replicas");
+        assert_eq!(
+            errors[0].to_string(),
+            "status.readyReplicas: Invalid value: 2: cannot be greater than status.replicas"
+        );
     }
 }

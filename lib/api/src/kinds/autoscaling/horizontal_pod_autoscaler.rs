@@ -1,4 +1,5 @@
-//! The strategies for HorizontalPodAutoscaler: v2, the storage version, and v1, whose defaults differ.
+//! The strategies for HorizontalPodAutoscaler: v2, the storage version, and v1, whose defaults
+//! differ.
 
 use serde_json::{Value, json};
 
@@ -49,7 +50,8 @@ pub static HORIZONTAL_POD_AUTOSCALER: Kind = Kind {
     cells: |object, now| {
         let spec = &object["spec"];
         let target = &object["spec"]["scaleTargetRef"];
-        let least = spec["minReplicas"].as_i64().map_or("<unset>".to_owned(), |number| number.to_string());
+        let least =
+            spec["minReplicas"].as_i64().map_or("<unset>".to_owned(), |number| number.to_string());
         vec![
             name(object),
             json!(format!("{}/{}", text(target, "/kind"), text(target, "/name"))),
@@ -68,14 +70,20 @@ fn set_defaults(object: &mut Value) {
     default(spec, "minReplicas", 1);
     if spec.get("metrics").and_then(Value::as_array).is_none_or(Vec::is_empty) {
         let target = json!({ "type": "Utilization", "averageUtilization": 80 });
-        spec.insert("metrics".into(), json!([{ "type": "Resource", "resource": { "name": "cpu", "target": target } }]));
+        spec.insert(
+            "metrics".into(),
+            json!([{ "type": "Resource", "resource": { "name": "cpu", "target": target } }]),
+        );
     }
     let Some(behavior) = spec.get_mut("behavior").and_then(Value::as_object_mut) else { return };
     for (direction, policies, window) in [
         ("scaleUp", json!([policy("Pods", 4), policy("Percent", 100)]), Some(0)),
         ("scaleDown", json!([policy("Percent", 100)]), None),
     ] {
-        let Some(rules) = behavior.entry(direction).or_insert_with(|| json!({})).as_object_mut() else { continue };
+        let Some(rules) = behavior.entry(direction).or_insert_with(|| json!({})).as_object_mut()
+        else {
+            continue;
+        };
         default(rules, "selectPolicy", "Max");
         default(rules, "policies", policies);
         if let Some(window) = window {
@@ -104,13 +112,22 @@ fn check(object: &Value, old: &Value, errors: &mut Errors) {
         _ => {}
     }
     if least.number().is_some_and(|least| most.number().unwrap_or(0) < least) {
-        most.quote(&json!(most.number().unwrap_or(0)), "must be greater than or equal to `minReplicas`", errors);
+        most.quote(
+            &json!(most.number().unwrap_or(0)),
+            "must be greater than or equal to `minReplicas`",
+            errors,
+        );
     }
     let target = spec.get("scaleTargetRef");
     reference::check_names(&target, errors);
-    // An unchanged target type is not revalidated, because the stored object may predate this check.
+    // An unchanged target type is not revalidated, because the stored object may predate this
+    // check.
     let known = before.get("scaleTargetRef");
-    if known.is_absent() || ["kind", "apiVersion"].iter().any(|field| target.get(field).text() != known.get(field).text()) {
+    if known.is_absent()
+        || ["kind", "apiVersion"]
+            .iter()
+            .any(|field| target.get(field).text() != known.get(field).text())
+    {
         reference::check_version(&target, errors);
         let group = target.get("apiVersion").text().split_once('/').map_or("", |(group, _)| group);
         // ReplicationController is the only scalable kind in the core group.
@@ -119,9 +136,11 @@ fn check(object: &Value, old: &Value, errors: &mut Errors) {
         }
     }
     spec.items("metrics").for_each(|metric| metrics::check(&metric, errors));
-    let is_seen_without_pods = |metric: At<'_>| matches!(metric.get("type").text(), "Object" | "External");
+    let is_seen_without_pods =
+        |metric: At<'_>| matches!(metric.get("type").text(), "Object" | "External");
     if least.number() == Some(0) && !spec.items("metrics").any(is_seen_without_pods) {
-        let detail = "must specify at least one Object or External metric to support scaling to zero replicas";
+        let detail = "must specify at least one Object or External metric to support scaling to \
+                      zero replicas";
         spec.get("metrics").forbidden(detail, errors);
     }
     for direction in ["scaleUp", "scaleDown"].map(|direction| spec.get("behavior").get(direction)) {
@@ -134,9 +153,14 @@ fn check(object: &Value, old: &Value, errors: &mut Errors) {
 fn check_rules(rules: &At<'_>, errors: &mut Errors) {
     let window = rules.get("stabilizationWindowSeconds");
     match window.number() {
-        Some(number) if number < 0 => window.invalid("must be greater than or equal to zero", errors),
+        Some(number) if number < 0 => {
+            window.invalid("must be greater than or equal to zero", errors)
+        }
         Some(number) if number > STABILIZATION_SECONDS_MAX => {
-            window.invalid(format!("must be less than or equal to {STABILIZATION_SECONDS_MAX}"), errors);
+            window.invalid(
+                format!("must be less than or equal to {STABILIZATION_SECONDS_MAX}"),
+                errors,
+            );
         }
         _ => {}
     }
@@ -168,18 +192,34 @@ mod tests {
 
     #[test]
     fn hpa_is_defaulted_to_80_percent_cpu_and_validated() {
-        let mut object = json!({"spec": {"maxReplicas": 3, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
-            "behavior": {"scaleDown": {"stabilizationWindowSeconds": 60}}}});
+        let mut object = json!({
+            "spec": {
+                "maxReplicas": 3,
+                "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
+                "behavior": {"scaleDown": {"stabilizationWindowSeconds": 60}},
+            },
+        });
         HORIZONTAL_POD_AUTOSCALER.set_defaults(&mut object);
         assert_eq!(object["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], 80);
         assert_eq!(object["spec"]["behavior"]["scaleUp"]["stabilizationWindowSeconds"], 0);
-        assert_eq!(object["spec"]["behavior"]["scaleDown"]["policies"], json!([policy("Percent", 100)]));
+        assert_eq!(
+            object["spec"]["behavior"]["scaleDown"]["policies"],
+            json!([policy("Percent", 100)])
+        );
         assert_eq!(HORIZONTAL_POD_AUTOSCALER.validate(&object), vec![]);
         let old = object.clone();
-        object["spec"]["scaleTargetRef"] = json!({"apiVersion": "v1", "kind": "ReplicationController", "name": "web"});
-        assert_eq!(HORIZONTAL_POD_AUTOSCALER.validate(&object), vec![], "ReplicationController needs no API group");
+        object["spec"]["scaleTargetRef"] =
+            json!({"apiVersion": "v1", "kind": "ReplicationController", "name": "web"});
+        assert_eq!(
+            HORIZONTAL_POD_AUTOSCALER.validate(&object),
+            vec![],
+            "ReplicationController needs no API group"
+        );
         object["spec"]["scaleTargetRef"]["kind"] = json!("Pod");
-        assert_eq!(HORIZONTAL_POD_AUTOSCALER.validate_update(&object, &old)[0].field, "spec.scaleTargetRef.apiVersion");
+        assert_eq!(
+            HORIZONTAL_POD_AUTOSCALER.validate_update(&object, &old)[0].field,
+            "spec.scaleTargetRef.apiVersion"
+        );
         assert_eq!(
             HORIZONTAL_POD_AUTOSCALER.validate_update(&object, &object),
             vec![],
@@ -187,13 +227,19 @@ mod tests {
         );
         object = old;
         object["spec"]["minReplicas"] = json!(5);
-        let error = "spec.maxReplicas: Invalid value: 3: must be greater than or equal to `minReplicas`";
+        let error =
+            "spec.maxReplicas: Invalid value: 3: must be greater than or equal to `minReplicas`";
         assert_eq!(HORIZONTAL_POD_AUTOSCALER.validate(&object)[0].to_string(), error);
         object["spec"]["minReplicas"] = json!(1);
         object["spec"]["behavior"]["scaleUp"]["policies"] = json!([{"value": 1}]);
-        let causes: Vec<_> = HORIZONTAL_POD_AUTOSCALER.validate(&object).iter().map(ToString::to_string).collect();
+        let causes: Vec<_> =
+            HORIZONTAL_POD_AUTOSCALER.validate(&object).iter().map(ToString::to_string).collect();
         let at = "spec.behavior.scaleUp.policies[0]";
-        let kinds = format!("{at}.type: Unsupported value: \"\": supported values: \"Percent\", \"Pods\"");
-        assert_eq!(causes, [kinds, format!("{at}.periodSeconds: Invalid value: 0: must be greater than zero")]);
+        let kinds =
+            format!("{at}.type: Unsupported value: \"\": supported values: \"Percent\", \"Pods\"");
+        assert_eq!(
+            causes,
+            [kinds, format!("{at}.periodSeconds: Invalid value: 0: must be greater than zero")]
+        );
     }
 }

@@ -30,26 +30,35 @@ pub(super) fn check(metric: &At<'_>, errors: &mut Errors) {
         type_.required("must specify a metric source type", errors);
     }
     type_.text_one_of(TYPES, errors);
-    let given: Vec<_> = SOURCES.iter().map(|(_, field)| (*field, metric.get(field))).filter(|(_, at)| at.is_set()).collect();
+    let given: Vec<_> = SOURCES
+        .iter()
+        .map(|(_, field)| (*field, metric.get(field)))
+        .filter(|(_, at)| at.is_set())
+        .collect();
     if let Some((field, source)) = given.first() {
         check_source(field, source, errors);
     }
-    let expected = SOURCES.iter().find(|(known, _)| *known == type_.text()).map(|(_, field)| *field);
+    let expected =
+        SOURCES.iter().find(|(known, _)| *known == type_.text()).map(|(_, field)| *field);
     match expected {
         Some(field) if metric.get(field).is_absent() => {
-            metric.get(field).required("must populate information for the given metric source", errors);
+            metric
+                .get(field)
+                .required("must populate information for the given metric source", errors);
         }
         Some(_) => {}
         None => type_.text_one_of(TYPES, errors),
     }
-    for (_, other) in given.iter().filter(|(field, _)| given.len() > 1 && Some(*field) != expected) {
+    for (_, other) in given.iter().filter(|(field, _)| given.len() > 1 && Some(*field) != expected)
+    {
         other.forbidden("must populate the given metric source only", errors);
     }
 }
 
 fn check_source(field: &str, source: &At<'_>, errors: &mut Errors) {
     let target = source.get("target");
-    let [value, average, utilization] = ["value", "averageValue", "averageUtilization"].map(|field| target.get(field));
+    let [value, average, utilization] =
+        ["value", "averageValue", "averageUtilization"].map(|field| target.get(field));
     match field {
         "resource" | "containerResource" => {
             if source.get("name").is_empty() {
@@ -57,7 +66,11 @@ fn check_source(field: &str, source: &At<'_>, errors: &mut Errors) {
             }
             if field == "containerResource" {
                 if !source.get("name").is_empty() {
-                    requirements::of_container(source.get("name").text(), &source.get("name"), errors);
+                    requirements::of_container(
+                        source.get("name").text(),
+                        &source.get("name"),
+                        errors,
+                    );
                 }
                 let container = source.get("container");
                 if container.is_empty() {
@@ -80,8 +93,10 @@ fn check_source(field: &str, source: &At<'_>, errors: &mut Errors) {
     check_target(&target, errors);
     match field {
         "resource" | "containerResource" => match (utilization.is_set(), average.is_set()) {
-            (false, false) => utilization.required("must set either a target raw value or a target utilization", errors),
-            (true, true) => average.forbidden("may not set both a target raw value and a target utilization", errors),
+            (false, false) => utilization
+                .required("must set either a target raw value or a target utilization", errors),
+            (true, true) => average
+                .forbidden("may not set both a target raw value and a target utilization", errors),
             _ => {}
         },
         "pods" if average.is_absent() => {
@@ -91,8 +106,12 @@ fn check_source(field: &str, source: &At<'_>, errors: &mut Errors) {
             average.required("must set either a target value or averageValue", errors);
         }
         "external" => match (value.is_set(), average.is_set()) {
-            (false, false) => average.required("must set either a target value for metric or a per-pod target", errors),
-            (true, true) => value.forbidden("may not set both a target value for metric and a per-pod target", errors),
+            (false, false) => average
+                .required("must set either a target value for metric or a per-pod target", errors),
+            (true, true) => value.forbidden(
+                "may not set both a target value for metric and a per-pod target",
+                errors,
+            ),
             _ => {}
         },
         _ => {}
@@ -109,7 +128,10 @@ fn check_target(target: &At<'_>, errors: &mut Errors) {
     }
     for field in ["value", "averageValue"].map(|field| target.get(field)) {
         if field.is_set()
-            && !field.text().parse::<Quantity>().is_ok_and(|quantity| !quantity.is_negative() && !quantity.is_zero())
+            && !field
+                .text()
+                .parse::<Quantity>()
+                .is_ok_and(|quantity| !quantity.is_negative() && !quantity.is_zero())
         {
             field.invalid("must be positive", errors);
         }
@@ -125,7 +147,10 @@ pub(super) fn format_metrics(object: &Value) -> String {
     let list: Vec<String> = items(object, "/spec/metrics")
         .enumerate()
         .map(|(index, metric)| {
-            let source = SOURCES.iter().find(|(known, _)| *known == text(metric, "/type")).map(|(_, field)| *field);
+            let source = SOURCES
+                .iter()
+                .find(|(known, _)| *known == text(metric, "/type"))
+                .map(|(_, field)| *field);
             let seen = &object["status"]["currentMetrics"][index];
             source.map_or_else(
                 || "<unknown type>".to_owned(),
@@ -135,7 +160,9 @@ pub(super) fn format_metrics(object: &Value) -> String {
         .collect();
     match list.len() {
         0 => "<none>".to_owned(),
-        count if count > SHOWN_MAX => format!("{} + {} more...", list[..SHOWN_MAX].join(", "), count - SHOWN_MAX),
+        count if count > SHOWN_MAX => {
+            format!("{} + {} more...", list[..SHOWN_MAX].join(", "), count - SHOWN_MAX)
+        }
         _ => list.join(", "),
     }
 }
@@ -148,12 +175,15 @@ fn format_metric(field: &str, source: &Value, seen: &Value) -> String {
         Value::String(text) => text.clone(),
         other => format!("{other}%"),
     };
-    let pair =
-        |field: &str, otherwise: &str| format!("{}/{}", written(&seen[field], "<unknown>"), written(&target[field], otherwise));
+    let pair = |field: &str, otherwise: &str| {
+        format!("{}/{}", written(&seen[field], "<unknown>"), written(&target[field], otherwise))
+    };
     let average = target.get("averageValue").is_some();
     match (of_resource, average) {
         (true, true) => format!("{}: {}", text(source, "/name"), pair("averageValue", "")),
-        (true, false) => format!("{}: {}", text(source, "/name"), pair("averageUtilization", "<auto>")),
+        (true, false) => {
+            format!("{}: {}", text(source, "/name"), pair("averageUtilization", "<auto>"))
+        }
         (false, true) if field == "pods" => pair("averageValue", ""),
         (false, true) => format!("{} (avg)", pair("averageValue", "")),
         (false, false) => pair("value", ""),
@@ -167,7 +197,10 @@ mod tests {
 
     #[test]
     fn table_shows_current_and_target_values() {
-        let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"averageUtilization": 80}}});
+        let cpu = json!({
+            "type": "Resource",
+            "resource": {"name": "cpu", "target": {"averageUtilization": 80}},
+        });
         let pods = json!({"type": "Pods", "pods": {"target": {"averageValue": "10"}}});
         let seen = json!([{"resource": {"current": {"averageUtilization": 9}}}]);
         let object = json!({"spec": {"metrics": [cpu, pods]}, "status": {"currentMetrics": seen}});
@@ -176,7 +209,11 @@ mod tests {
 
     #[test]
     fn metric_requires_exactly_one_source_and_a_target() {
-        let metric = json!({"type": "Resource", "pods": {}, "resource": {"name": "cpu", "target": {"type": "Utilization"}}});
+        let metric = json!({
+            "type": "Resource",
+            "pods": {},
+            "resource": {"name": "cpu", "target": {"type": "Utilization"}},
+        });
         let mut errors = Vec::new();
         check(&At::new(&metric, "m"), &mut errors);
         let fields: Vec<_> = errors.iter().map(|error| error.field.as_str()).collect();

@@ -44,10 +44,15 @@ pub static CRON_JOB: Kind = Kind {
     validate_update: check,
     warnings: |object, old| {
         let zone = "cannot use TZ or CRON_TZ in spec.spec.schedule, use timeZone instead, see \
-                    https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/ for more details";
+                    https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/ for more \
+                    details";
         let has_zone = old.is_some() && text(object, "/spec/schedule").contains("TZ");
         let spec = job::spec_warnings(&At::root(object).get("spec.jobTemplate.spec"));
-        warnings::of_name(object, old).into_iter().chain(spec).chain(has_zone.then(|| zone.to_owned())).collect()
+        warnings::of_name(object, old)
+            .into_iter()
+            .chain(spec)
+            .chain(has_zone.then(|| zone.to_owned()))
+            .collect()
     },
     columns: &[
         NAME,
@@ -64,7 +69,9 @@ pub static CRON_JOB: Kind = Kind {
     cells: |object, now| {
         let zone = text(object, "/spec/timeZone");
         let last = text(object, "/status/lastScheduleTime");
-        let suspend = object["spec"]["suspend"].as_bool().map_or("<unset>", |suspend| if suspend { "True" } else { "False" });
+        let suspend = object["spec"]["suspend"]
+            .as_bool()
+            .map_or("<unset>", |suspend| if suspend { "True" } else { "False" });
         let mut cells = vec![
             name(object),
             json!(text(object, "/spec/schedule")),
@@ -80,7 +87,8 @@ pub static CRON_JOB: Kind = Kind {
     ..Kind::COUNTED_WITH_STATUS
 };
 
-/// Defaults only the pod template and the pod failure policy. The other Job fields stay unset in a job template.
+/// Defaults only the pod template and the pod failure policy. The other Job fields stay unset in a
+/// job template.
 fn set_template_defaults(spec: &mut Value) {
     job::set_policy_defaults(spec);
     if let Some(template) = spec.get_mut("template") {
@@ -91,7 +99,8 @@ fn set_template_defaults(spec: &mut Value) {
 /// `old` is null for a new object.
 fn check(object: &Value, old: &Value, errors: &mut Errors) {
     let spec = At::root(object).get("spec");
-    // `TZ` in the schedule predates `spec.timeZone` and is allowed only if the old object already used it.
+    // `TZ` in the schedule predates `spec.timeZone` and is allowed only if the old object already
+    // used it.
     check_schedule(object, text(old, "/spec/schedule").contains("TZ"), errors);
     spec.get("startingDeadlineSeconds").not_negative(errors);
     if old.is_null() || *spec.get("timeZone").value != old["spec"]["timeZone"] {
@@ -120,7 +129,9 @@ fn check_schedule(object: &Value, zone_allowed: bool, errors: &mut Errors) {
         at.invalid(problem, errors);
     }
     match at.text().contains("TZ") {
-        true if !zone_allowed => at.invalid("cannot use TZ or CRON_TZ in schedule, use timeZone field instead", errors),
+        true if !zone_allowed => {
+            at.invalid("cannot use TZ or CRON_TZ in schedule, use timeZone field instead", errors)
+        }
         true if object["spec"].get("timeZone").is_some() => {
             at.invalid("cannot use both timeZone field and TZ or CRON_TZ in schedule", errors);
         }
@@ -139,11 +150,16 @@ fn check_time_zone(at: &At<'_>, errors: &mut Errors) {
         return at.invalid("timeZone must be nil or non-empty string", errors);
     }
     let letter = |byte: u8| byte.is_ascii_alphanumeric() || b".-_+".contains(&byte);
-    let good =
-        |part: &str| !matches!(part, "" | "." | "..") && !part.starts_with('-') && part.len() <= 14 && part.bytes().all(letter);
+    let good = |part: &str| {
+        !matches!(part, "" | "." | "..")
+            && !part.starts_with('-')
+            && part.len() <= 14
+            && part.bytes().all(letter)
+    };
     let is_well_written = zone.split('/').all(good);
     if is_well_written && zone.eq_ignore_ascii_case("Local") {
-        let detail = "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones";
+        let detail =
+            "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones";
         at.invalid(detail, errors);
     }
     // The lookup is case-insensitive, but Kubernetes requires the exact name.
@@ -160,8 +176,22 @@ mod tests {
     use crate::strategy::Strategy;
 
     fn cron_job(schedule: &str) -> Value {
-        let mut object = json!({"metadata": {"name": "a"}, "spec": {"schedule": schedule, "jobTemplate": {"spec": {"template": {"spec": {
-            "restartPolicy": "OnFailure", "containers": [{"name": "a", "image": "a:1"}]}}}}}});
+        let mut object = json!({
+            "metadata": {"name": "a"},
+            "spec": {
+                "schedule": schedule,
+                "jobTemplate": {
+                    "spec": {
+                        "template": {
+                            "spec": {
+                                "restartPolicy": "OnFailure",
+                                "containers": [{"name": "a", "image": "a:1"}],
+                            },
+                        },
+                    },
+                },
+            },
+        });
         CRON_JOB.set_defaults(&mut object);
         object
     }
@@ -190,9 +220,10 @@ mod tests {
     fn tz_in_schedule_is_allowed_only_if_already_present() {
         let old = cron_job("TZ=UTC 0 0 * * *");
         let plain = cron_job("0 0 * * *");
-        let refused = "spec.schedule: Invalid value: \"TZ=UTC 0 0 * * *\": cannot use TZ or CRON_TZ in schedule, use timeZone \
-                       field instead";
-        let texts = |errors: Vec<FieldError>| errors.iter().map(ToString::to_string).collect::<Vec<_>>();
+        let refused = "spec.schedule: Invalid value: \"TZ=UTC 0 0 * * *\": cannot use TZ or \
+                       CRON_TZ in schedule, use timeZone field instead";
+        let texts =
+            |errors: Vec<FieldError>| errors.iter().map(ToString::to_string).collect::<Vec<_>>();
         assert_eq!(texts(CRON_JOB.validate(&old)), [refused]);
         assert_eq!(texts(CRON_JOB.validate_update(&old, &plain)), [refused]);
         assert_eq!(CRON_JOB.validate_update(&old, &old), vec![]);
@@ -201,6 +232,11 @@ mod tests {
 
     #[test]
     fn name_longer_than_52_characters_is_rejected() {
-        assert!(CRON_JOB.validate_name(&"a".repeat(53)).iter().any(|reason| reason.contains("52 characters")));
+        assert!(
+            CRON_JOB
+                .validate_name(&"a".repeat(53))
+                .iter()
+                .any(|reason| reason.contains("52 characters"))
+        );
     }
 }

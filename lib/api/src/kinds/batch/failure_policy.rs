@@ -32,10 +32,16 @@ pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
             check_success(spec, &success, errors);
         } else {
             let detail = "requires indexed completion mode";
-            errors.push(FieldError::invalid_as("batch.SuccessPolicy", &success.path, success.value, detail));
+            errors.push(FieldError::invalid_as(
+                "batch.SuccessPolicy",
+                &success.path,
+                success.value,
+                detail,
+            ));
         }
     }
-    let supported: &[&str] = if failure.is_set() { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
+    let supported: &[&str] =
+        if failure.is_set() { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
     replacement.one_of(supported, errors);
 }
 
@@ -44,7 +50,8 @@ fn check_failure_rule(spec: &At<'_>, rule: &At<'_>, errors: &mut Errors) {
     let codes = rule.get("onExitCodes");
     let conditions = rule.get("onPodConditions");
     match action.text() {
-        "" => action.required("valid values: [\"Count\" \"FailIndex\" \"FailJob\" \"Ignore\"]", errors),
+        "" => action
+            .required("valid values: [\"Count\" \"FailIndex\" \"FailJob\" \"Ignore\"]", errors),
         "FailIndex" if spec.get("backoffLimitPerIndex").is_absent() => {
             action.invalid("requires the backoffLimitPerIndex to be set", errors);
         }
@@ -56,28 +63,42 @@ fn check_failure_rule(spec: &At<'_>, rule: &At<'_>, errors: &mut Errors) {
     conditions.too_many(PATTERNS_MAX, errors);
     for pattern in conditions.each() {
         let type_ = pattern.get("type");
-        names::qualified_name(type_.text()).into_iter().for_each(|reason| type_.invalid(reason, errors));
+        names::qualified_name(type_.text())
+            .into_iter()
+            .for_each(|reason| type_.invalid(reason, errors));
         pattern.get("status").required_one_of(STATUSES, errors);
     }
     match (codes.is_set(), !conditions.is_empty()) {
         (true, true) => {
-            rule.invalid_unquoted("specifying both OnExitCodes and OnPodConditions is not supported", errors);
+            rule.invalid_unquoted(
+                "specifying both OnExitCodes and OnPodConditions is not supported",
+                errors,
+            );
         }
-        (false, false) => rule.invalid_unquoted("specifying one of OnExitCodes and OnPodConditions is required", errors),
+        (false, false) => rule.invalid_unquoted(
+            "specifying one of OnExitCodes and OnPodConditions is required",
+            errors,
+        ),
         _ => {}
     }
 }
 
 fn check_exit_codes(spec: &At<'_>, codes: &At<'_>, errors: &mut Errors) {
     match codes.get("operator") {
-        operator if operator.is_empty() => operator.required("valid values: [\"In\" \"NotIn\"]", errors),
+        operator if operator.is_empty() => {
+            operator.required("valid values: [\"In\" \"NotIn\"]", errors)
+        }
         operator => operator.one_of(&["In", "NotIn"], errors),
     }
     let template = spec.get("template").value;
-    let mut containers = items(template, "/spec/containers").chain(items(template, "/spec/initContainers"));
+    let mut containers =
+        items(template, "/spec/containers").chain(items(template, "/spec/initContainers"));
     let container = codes.get("containerName");
     if container.is_set() && !containers.any(|known| text(known, "/name") == container.text()) {
-        container.invalid("must be one of the container or initContainer names in the pod template", errors);
+        container.invalid(
+            "must be one of the container or initContainer names in the pod template",
+            errors,
+        );
     }
     let values = codes.get("values");
     if values.is_empty() {
@@ -106,7 +127,10 @@ fn check_exit_codes(spec: &At<'_>, codes: &At<'_>, errors: &mut Errors) {
 fn check_success(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
     let rules = policy.get("rules");
     if rules.is_empty() {
-        rules.required("at least one rules must be specified when the successPolicy is specified", errors);
+        rules.required(
+            "at least one rules must be specified when the successPolicy is specified",
+            errors,
+        );
     }
     rules.too_many(RULES_MAX, errors);
     let completions = spec.get("completions").number().unwrap_or(0);
@@ -114,7 +138,10 @@ fn check_success(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
         let count = rule.get("succeededCount");
         let indexes = rule.get("succeededIndexes");
         if count.is_absent() && indexes.is_absent() {
-            rule.required("at least one of succeededCount or succeededIndexes must be specified", errors);
+            rule.required(
+                "at least one of succeededCount or succeededIndexes must be specified",
+                errors,
+            );
         }
         let total = match indexes.value.as_str().map(|text| count_indexes(text, completions)) {
             Some(Err(problem)) => {
@@ -127,18 +154,23 @@ fn check_success(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
         count.not_negative(errors);
         let Some(number) = count.number() else { continue };
         if number > completions {
-            let detail = format!("must be less than or equal to {completions} (the number of specified completions)");
+            let detail = format!(
+                "must be less than or equal to {completions} (the number of specified completions)"
+            );
             count.invalid(detail, errors);
         }
         if let Some(total) = total.filter(|total| number > *total) {
-            let detail =
-                format!("must be less than or equal to {total} (the number of indexes in the specified succeededIndexes field)");
+            let detail = format!(
+                "must be less than or equal to {total} (the number of indexes in the specified \
+                 succeededIndexes field)"
+            );
             count.invalid(detail, errors);
         }
     }
 }
 
-/// Counts the indexes in a string such as `1,3-5`. They must be strictly increasing and less than `completions`.
+/// Counts the indexes in a string such as `1,3-5`. They must be strictly increasing and less than
+/// `completions`.
 pub(super) fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
     let mut total = 0;
     let mut last = None;
@@ -161,11 +193,14 @@ fn interval_of(text: &str, completions: i64) -> Result<(i64, i64), String> {
     let limits: Vec<&str> = text.split('-').collect();
     if limits.len() > 2 {
         return Err(format!(
-            "the fragment {text:?} violates the requirement that an index interval can have at most two parts separated by '-'"
+            "the fragment {text:?} violates the requirement that an index interval can have at \
+             most two parts separated by '-'"
         ));
     }
     let parse = |text: &str| -> Result<i64, String> {
-        let number = text.parse().map_err(|_| format!("cannot convert string to integer for index: {text:?}"))?;
+        let number = text
+            .parse()
+            .map_err(|_| format!("cannot convert string to integer for index: {text:?}"))?;
         if number >= completions { Err(format!("too large index: {text:?}")) } else { Ok(number) }
     };
     let first = parse(limits[0])?;
@@ -205,23 +240,45 @@ mod tests {
 
     #[test]
     fn index_lists_are_validated_counted_and_intersected() {
-        for (text, wanted) in
-            [("", Some(0)), ("1,3-5,7", Some(5)), ("3-1", None), ("2,2", None), ("9", None), ("a", None), ("1-2-3", None)]
-        {
+        for (text, wanted) in [
+            ("", Some(0)),
+            ("1,3-5,7", Some(5)),
+            ("3-1", None),
+            ("2,2", None),
+            ("9", None),
+            ("a", None),
+            ("1-2-3", None),
+        ] {
             assert_eq!(count_indexes(text, 8).ok(), wanted, "{text}");
         }
-        for (one, other, wanted) in
-            [("0-2,5", "3-4,6", None), ("0-2,5", "3-5", Some(5)), ("1", "", None), ("0-4", "2-3", Some(2))]
-        {
+        for (one, other, wanted) in [
+            ("0-2,5", "3-4,6", None),
+            ("0-2,5", "3-5", Some(5)),
+            ("1", "", None),
+            ("0-4", "2-3", Some(2)),
+        ] {
             assert_eq!(common_index(one, other, 8), wanted, "{one} {other}");
         }
     }
 
     #[test]
     fn failure_rule_requires_valid_exit_codes_or_pod_conditions() {
-        let spec = json!({"template": {"spec": {"containers": [{"name": "main"}]}}, "podFailurePolicy": {"rules": [
-            {"action": "FailJob", "onExitCodes": {"containerName": "other", "operator": "In", "values": [0, 3, 2]}},
-            {"action": "Ignore"}]}});
+        let spec = json!({
+            "template": {"spec": {"containers": [{"name": "main"}]}},
+            "podFailurePolicy": {
+                "rules": [
+                    {
+                        "action": "FailJob",
+                        "onExitCodes": {
+                            "containerName": "other",
+                            "operator": "In",
+                            "values": [0, 3, 2],
+                        },
+                    },
+                    {"action": "Ignore"},
+                ],
+            },
+        });
         let mut errors = Vec::new();
         check(&At::new(&spec, "spec"), &mut errors);
         let fields: Vec<_> = errors.iter().map(|error| error.field.as_str()).collect();

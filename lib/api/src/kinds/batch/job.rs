@@ -28,12 +28,16 @@ const MANY_COMPLETIONS_MAX: i64 = 10_000;
 
 pub static JOB: Kind = Kind {
     defaults: |object| {
-        let labels = object.at("/spec/template/metadata/labels").filter(|labels| labels.is_object()).cloned();
+        let labels = object
+            .at("/spec/template/metadata/labels")
+            .filter(|labels| labels.is_object())
+            .cloned();
         let is_generated = object["spec"]["manualSelector"] != true;
         if let (Some(mut labels), Some(metadata)) = (labels, map_of(object, "metadata"))
             && metadata.get("labels").and_then(Value::as_object).is_none_or(Map::is_empty)
         {
-            // The Job also gets the generated pod labels. Their values are filled in once its name and UID are known.
+            // The Job also gets the generated pod labels. Their values are filled in once its name
+            // and UID are known.
             if let Some(labels) = labels.as_object_mut().filter(|_| is_generated) {
                 NAME_LABELS.iter().chain(&UID_LABELS).for_each(|label| default(labels, label, ""));
             }
@@ -62,12 +66,20 @@ pub static JOB: Kind = Kind {
     selected_parts: Some(&["status.succeeded"]),
     field_value: |object, _path| object["status"]["succeeded"].as_i64().unwrap_or(0).to_string(),
     warnings: |object, old| {
-        warnings::of_name(object, old).into_iter().chain(spec_warnings(&At::root(object).get("spec"))).collect()
+        warnings::of_name(object, old)
+            .into_iter()
+            .chain(spec_warnings(&At::root(object).get("spec")))
+            .collect()
     },
     columns: &[
         NAME,
         column("Status", "string", 0, "Status of the job."),
-        column("Completions", "string", 0, "Number of succeeded pods out of the desired completions."),
+        column(
+            "Completions",
+            "string",
+            0,
+            "Number of succeeded pods out of the desired completions.",
+        ),
         column("Duration", "string", 0, "How long the job took, or has been running."),
         AGE,
         column("Containers", "string", 1, "Names of the template's containers."),
@@ -81,7 +93,13 @@ pub static JOB: Kind = Kind {
             Ok(completed) => duration::since(started, completed),
             Err(_) => duration::since(started, now),
         };
-        let mut cells = vec![name(object), json!(status(object)), json!(completions(object)), json!(took), age(object, now)];
+        let mut cells = vec![
+            name(object),
+            json!(status(object)),
+            json!(completions(object)),
+            json!(took),
+            age(object, now),
+        ];
         cells.extend(template_cells(object));
         cells
     },
@@ -98,10 +116,18 @@ pub(super) fn set_spec_defaults(spec: &mut Value) {
         spec.insert("completions".into(), json!(1));
     }
     default(spec, "parallelism", 1);
-    default(spec, "backoffLimit", if spec.contains_key("backoffLimitPerIndex") { i32::MAX } else { 6 });
+    default(
+        spec,
+        "backoffLimit",
+        if spec.contains_key("backoffLimitPerIndex") { i32::MAX } else { 6 },
+    );
     default(spec, "completionMode", "NonIndexed");
     default(spec, "suspend", false);
-    default(spec, "podReplacementPolicy", if spec.contains_key("podFailurePolicy") { "Failed" } else { "TerminatingOrFailed" });
+    default(
+        spec,
+        "podReplacementPolicy",
+        if spec.contains_key("podFailurePolicy") { "Failed" } else { "TerminatingOrFailed" },
+    );
     default(spec, "manualSelector", false);
 }
 
@@ -120,7 +146,10 @@ fn generate_selector(object: &mut Value) {
     }
     let name = meta::name(object).to_owned();
     let uid = meta::uid(object).to_owned();
-    let pairs = NAME_LABELS.map(|label| (label, &name)).into_iter().chain(UID_LABELS.map(|label| (label, &uid)));
+    let pairs = NAME_LABELS
+        .map(|label| (label, &name))
+        .into_iter()
+        .chain(UID_LABELS.map(|label| (label, &uid)));
     for (label, value) in pairs {
         let labels = &mut object["spec"]["template"]["metadata"]["labels"];
         if labels.get(label).is_none() {
@@ -148,8 +177,11 @@ fn check_generated(object: &Value, errors: &mut Errors) {
     let name = meta::name(object);
     let uid = meta::uid(object);
     let labels = &object["spec"]["template"]["metadata"]["labels"];
-    let expected: Vec<(&str, &str)> =
-        UID_LABELS.iter().zip(&NAME_LABELS).flat_map(|(of_uid, of_name)| [(*of_uid, uid), (*of_name, name)]).collect();
+    let expected: Vec<(&str, &str)> = UID_LABELS
+        .iter()
+        .zip(&NAME_LABELS)
+        .flat_map(|(of_uid, of_name)| [(*of_uid, uid), (*of_name, name)])
+        .collect();
     for (label, value) in &expected {
         let at = At::new(labels, format!("spec.template.metadata.labels[{label}]"));
         match labels[*label].as_str() {
@@ -160,8 +192,11 @@ fn check_generated(object: &Value, errors: &mut Errors) {
             Some(_) => {}
         }
     }
-    let expected: Value =
-        expected.into_iter().map(|(label, value)| (label.to_owned(), json!(value))).collect::<serde_json::Map<_, _>>().into();
+    let expected: Value = expected
+        .into_iter()
+        .map(|(label, value)| (label.to_owned(), json!(value)))
+        .collect::<serde_json::Map<_, _>>()
+        .into();
     if !selects(spec.get("selector").value, &expected) {
         spec.get("selector").invalid("`selector` not auto-generated", errors);
     }
@@ -193,7 +228,11 @@ pub(super) fn check_spec(spec: &At<'_>, errors: &mut Errors) {
     if indexed {
         check_indexed(spec, errors);
     } else {
-        for field in ["backoffLimitPerIndex", "maxFailedIndexes"].map(|field| spec.get(field)).iter().filter(|at| at.is_set()) {
+        for field in ["backoffLimitPerIndex", "maxFailedIndexes"]
+            .map(|field| spec.get(field))
+            .iter()
+            .filter(|at| at.is_set())
+        {
             field.invalid("requires indexed completion mode", errors);
         }
     }
@@ -203,7 +242,8 @@ pub(super) fn check_spec(spec: &At<'_>, errors: &mut Errors) {
     match restart.text() {
         "Always" | "" => restart.required("valid values: \"OnFailure\", \"Never\"", errors),
         "OnFailure" if spec.get("podFailurePolicy").is_set() => {
-            restart.invalid("only \"Never\" is supported when podFailurePolicy is specified", errors);
+            restart
+                .invalid("only \"Never\" is supported when podFailurePolicy is specified", errors);
         }
         _ => restart.one_of(&["OnFailure", "Never"], errors),
     }
@@ -217,7 +257,10 @@ fn check_indexed(spec: &At<'_>, errors: &mut Errors) {
         completions.required("when completion mode is Indexed", errors);
     }
     if number("parallelism").is_some_and(|number| number > INDEXED_PARALLELISM_MAX) {
-        let detail = format!("must be less than or equal to {INDEXED_PARALLELISM_MAX} when completion mode is Indexed");
+        let detail = format!(
+            "must be less than or equal to {INDEXED_PARALLELISM_MAX} when completion mode is \
+             Indexed"
+        );
         spec.get("parallelism").invalid(detail, errors);
     }
     if let (Some(completions), Some(count)) = (completions.number(), failed.number())
@@ -228,15 +271,20 @@ fn check_indexed(spec: &At<'_>, errors: &mut Errors) {
     if failed.number().is_some_and(|number| number > FAILED_INDEXES_MAX) {
         failed.invalid(format!("must be less than or equal to {FAILED_INDEXES_MAX}"), errors);
     }
-    if completions.number().is_some_and(|number| number > MANY_COMPLETIONS) && number("backoffLimitPerIndex").is_some() {
+    if completions.number().is_some_and(|number| number > MANY_COMPLETIONS)
+        && number("backoffLimitPerIndex").is_some()
+    {
         if failed.is_absent() {
-            failed.required(&format!("must be specified when completions is above {MANY_COMPLETIONS}"), errors);
+            failed.required(
+                &format!("must be specified when completions is above {MANY_COMPLETIONS}"),
+                errors,
+            );
         }
         for at in [spec.get("parallelism"), failed] {
             if at.number().is_some_and(|number| number > MANY_COMPLETIONS_MAX) {
                 let detail = format!(
-                    "must be less than or equal to {MANY_COMPLETIONS_MAX} when completions are above {MANY_COMPLETIONS} and used with \
-                     backoff limit per index"
+                    "must be less than or equal to {MANY_COMPLETIONS_MAX} when completions are \
+                     above {MANY_COMPLETIONS} and used with backoff limit per index"
                 );
                 at.invalid(detail, errors);
             }
@@ -244,18 +292,24 @@ fn check_indexed(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Checks that the longest pod hostname of an indexed Job, `<name>-<last index>`, is a valid DNS label.
+/// Checks that the longest pod hostname of an indexed Job, `<name>-<last index>`, is a valid DNS
+/// label.
 fn check_host_names(object: &Value, errors: &mut Errors) {
     let spec = &object["spec"];
     if spec["completionMode"] != "Indexed" {
         return;
     }
-    if let Some(last) = spec["completions"].as_i64().filter(|completions| *completions > 0).map(|completions| completions - 1) {
+    if let Some(last) = spec["completions"]
+        .as_i64()
+        .filter(|completions| *completions > 0)
+        .map(|completions| completions - 1)
+    {
         let host = format!("{}-{last}", meta::name(object));
         if !names::dns_label(&host).is_empty() {
-            At::root(object)
-                .get("metadata.name")
-                .invalid(format!("will not able to create pod with invalid DNS label: {host}"), errors);
+            At::root(object).get("metadata.name").invalid(
+                format!("will not able to create pod with invalid DNS label: {host}"),
+                errors,
+            );
         }
     }
 }
@@ -285,13 +339,16 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     }
 }
 
-/// The pod template is immutable, but a suspended Job without active pods may change its scheduling directives and resources.
+/// The pod template is immutable, but a suspended Job without active pods may change its scheduling
+/// directives and resources.
 fn check_template(new: &Value, old: &Value, errors: &mut Errors) {
     let mut compared = old["spec"]["template"]["spec"].clone();
     let template = &new["spec"]["template"]["spec"];
     let never_ran = old["status"].get("startTime").is_none();
     let has_pods = old["status"]["active"].as_i64().is_some_and(|active| active != 0);
-    let is_open = old["spec"]["suspend"] == true && (never_ran || has_condition(old, "Suspended")) && !has_pods;
+    let is_open = old["spec"]["suspend"] == true
+        && (never_ran || has_condition(old, "Suspended"))
+        && !has_pods;
     if !is_open {
         let new = At::root(new).get("spec.template");
         let old = At::root(old).get("spec.template");
@@ -301,7 +358,8 @@ fn check_template(new: &Value, old: &Value, errors: &mut Errors) {
         put(&mut compared, pointer, template.at(pointer));
     }
     // Treat an empty affinity, as left by removing `nodeAffinity`, as equal to an absent one.
-    let says_nothing = |affinity: Option<&Value>| affinity.and_then(Value::as_object).is_none_or(Map::is_empty);
+    let says_nothing =
+        |affinity: Option<&Value>| affinity.and_then(Value::as_object).is_none_or(Map::is_empty);
     if says_nothing(compared.get("affinity")) && says_nothing(template.get("affinity")) {
         put(&mut compared, "/affinity", template.get("affinity"));
     }
@@ -316,7 +374,11 @@ fn check_template(new: &Value, old: &Value, errors: &mut Errors) {
             }
         }
     }
-    At::root(new).get("spec.template.spec").immutable_as("core.PodSpec", &At::new(&compared, ""), errors);
+    At::root(new).get("spec.template.spec").immutable_as(
+        "core.PodSpec",
+        &At::new(&compared, ""),
+        errors,
+    );
 }
 
 /// Sets or removes the value at a JSON pointer of one or two segments.
@@ -336,14 +398,16 @@ fn put(object: &mut Value, pointer: &str, value: Option<&Value>) {
 
 /// Returns the warnings for a Job spec. Also used for job templates.
 pub(super) fn spec_warnings(spec: &At<'_>) -> Vec<String> {
-    let is_above = |field: &str, limit: i64| spec.get(field).number().is_some_and(|number| number > limit);
+    let is_above =
+        |field: &str, limit: i64| spec.get(field).number().is_some_and(|number| number > limit);
     let has_many = spec.get("completionMode").text() == "Indexed"
         && is_above("completions", MANY_COMPLETIONS)
         && is_above("parallelism", MANY_COMPLETIONS_MAX);
     let many = has_many.then(|| {
         format!(
-            "{}: In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, Kubernetes \
-             might not be able to track completedIndexes when a big number of indexes fail",
+            "{}: In Indexed Jobs with a number of completions higher than 10^5 and a parallelism \
+             higher than 10^4, Kubernetes might not be able to track completedIndexes when a big \
+             number of indexes fail",
             spec.path
         )
     });
@@ -352,7 +416,10 @@ pub(super) fn spec_warnings(spec: &At<'_>) -> Vec<String> {
 
 fn completions(object: &Value) -> String {
     let succeeded = object["status"]["succeeded"].as_i64().unwrap_or(0);
-    match (object["spec"]["completions"].as_i64(), object["spec"]["parallelism"].as_i64().unwrap_or(0)) {
+    match (
+        object["spec"]["completions"].as_i64(),
+        object["spec"]["parallelism"].as_i64().unwrap_or(0),
+    ) {
         (Some(completions), _) => format!("{succeeded}/{completions}"),
         (None, parallelism) if parallelism > 1 => format!("{succeeded}/1 of {parallelism}"),
         (None, _) => format!("{succeeded}/1"),
@@ -363,7 +430,10 @@ fn status(object: &Value) -> &'static str {
     const LATER: [&str; 3] = ["Suspended", "FailureTarget", "SuccessCriteriaMet"];
     let first = ["Complete", "Failed"].into_iter().find(|type_| has_condition(object, type_));
     let deleting = meta::is_deleting(object).then_some("Terminating");
-    first.or(deleting).or_else(|| LATER.into_iter().find(|type_| has_condition(object, type_))).unwrap_or("Running")
+    first
+        .or(deleting)
+        .or_else(|| LATER.into_iter().find(|type_| has_condition(object, type_)))
+        .unwrap_or("Running")
 }
 
 #[cfg(test)]
@@ -372,8 +442,17 @@ mod tests {
     use crate::strategy::Strategy;
 
     fn job() -> Value {
-        let mut object = json!({"metadata": {"name": "pi", "uid": "1-2"}, "spec": {"template": {"spec": {"restartPolicy": "Never",
-            "containers": [{"name": "pi", "image": "perl:5"}]}}}});
+        let mut object = json!({
+            "metadata": {"name": "pi", "uid": "1-2"},
+            "spec": {
+                "template": {
+                    "spec": {
+                        "restartPolicy": "Never",
+                        "containers": [{"name": "pi", "image": "perl:5"}],
+                    },
+                },
+            },
+        });
         JOB.set_defaults(&mut object);
         JOB.prepare_for_create(&mut object, jiff::Timestamp::UNIX_EPOCH);
         object
@@ -382,9 +461,15 @@ mod tests {
     #[test]
     fn minimal_job_gets_defaults_and_generated_selector() {
         let object = job();
-        assert_eq!(object["spec"]["selector"], json!({"matchLabels": {"batch.kubernetes.io/controller-uid": "1-2"}}));
+        assert_eq!(
+            object["spec"]["selector"],
+            json!({"matchLabels": {"batch.kubernetes.io/controller-uid": "1-2"}})
+        );
         assert_eq!(object["spec"]["template"]["metadata"]["labels"]["job-name"], "pi");
-        assert_eq!((&object["spec"]["completions"], &object["spec"]["backoffLimit"]), (&json!(1), &json!(6)));
+        assert_eq!(
+            (&object["spec"]["completions"], &object["spec"]["backoffLimit"]),
+            (&json!(1), &json!(6))
+        );
         assert_eq!(JOB.validate(&object), vec![]);
     }
 
@@ -392,7 +477,8 @@ mod tests {
     fn restart_policy_always_is_rejected() {
         let mut object = job();
         object["spec"]["template"]["spec"]["restartPolicy"] = json!("Always");
-        let error = "spec.template.spec.restartPolicy: Required value: valid values: \"OnFailure\", \"Never\"";
+        let error = "spec.template.spec.restartPolicy: Required value: valid values: \
+                     \"OnFailure\", \"Never\"";
         assert_eq!(JOB.validate(&object)[0].to_string(), error);
     }
 
@@ -421,8 +507,15 @@ mod tests {
 
     #[test]
     fn table_shows_status_and_completions() {
-        let with = |status: Value| json!({"metadata": {}, "spec": {"completions": 3}, "status": status});
-        assert_eq!((status(&with(json!({}))), completions(&with(json!({"succeeded": 2})))), ("Running", "2/3".to_owned()));
-        assert_eq!(status(&with(json!({"conditions": [{"type": "Failed", "status": "True"}]}))), "Failed");
+        let with =
+            |status: Value| json!({"metadata": {}, "spec": {"completions": 3}, "status": status});
+        assert_eq!(
+            (status(&with(json!({}))), completions(&with(json!({"succeeded": 2})))),
+            ("Running", "2/3".to_owned())
+        );
+        assert_eq!(
+            status(&with(json!({"conditions": [{"type": "Failed", "status": "True"}]}))),
+            "Failed"
+        );
     }
 }

@@ -20,8 +20,8 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
     update.check_indexes(errors);
 }
 
-/// A status update. Most rules apply only to changed fields: existing violations are tolerated, and the status may lag behind a
-/// recent spec change.
+/// A status update. Most rules apply only to changed fields: existing violations are tolerated, and
+/// the status may lag behind a recent spec change.
 struct Update<'a> {
     new: &'a Value,
     old: &'a Value,
@@ -70,7 +70,10 @@ impl Update<'_> {
             }
         }
         let is_left = ["succeeded", "failed"].iter().any(|list| !uncounted.get(list).is_empty());
-        if is_left && self.is_finished() && (self.finishes() || self.changes(&["uncountedTerminatedPods"])) {
+        if is_left
+            && self.is_finished()
+            && (self.finishes() || self.changes(&["uncountedTerminatedPods"]))
+        {
             uncounted.invalid("must be empty for finished job", errors);
         }
     }
@@ -86,24 +89,39 @@ impl Update<'_> {
                 refuse(&format!("cannot set SuccessCriteriaMet=True and {other}=true conditions"));
             }
         }
-        if self.is("Failed") && !self.is("FailureTarget") && (self.flips(&["Failed"]) || self.changes(&["failedIndexes"])) {
+        if self.is("Failed")
+            && !self.is("FailureTarget")
+            && (self.flips(&["Failed"]) || self.changes(&["failedIndexes"]))
+        {
             refuse("cannot set Failed=True condition without the FailureTarget=true condition");
         }
         if self.is("Complete") && !self.is("SuccessCriteriaMet") {
             if self.flips(&["Complete", "SuccessCriteriaMet"]) {
-                refuse("cannot set Complete=True condition without the SuccessCriteriaMet=true condition");
+                refuse(
+                    "cannot set Complete=True condition without the SuccessCriteriaMet=true \
+                     condition",
+                );
             }
             if !self.new["spec"]["successPolicy"].is_null() {
-                refuse("cannot set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True");
+                refuse(
+                    "cannot set Complete=True for Job with SuccessPolicy unless \
+                     SuccessCriteriaMet=True",
+                );
             }
         }
-        for type_ in ["Failed", "Complete", "FailureTarget"].into_iter().filter(|type_| self.was(type_) && !self.is(type_)) {
+        for type_ in ["Failed", "Complete", "FailureTarget"]
+            .into_iter()
+            .filter(|type_| self.was(type_) && !self.is(type_))
+        {
             refuse(&format!("cannot disable the terminal {type_}=True condition"));
         }
         match (self.was("SuccessCriteriaMet"), self.is("SuccessCriteriaMet")) {
             (true, false) => refuse("cannot disable the SuccessCriteriaMet=True condition"),
             (false, true) if self.was("Complete") => {
-                refuse("cannot set SuccessCriteriaMet=True for Job already has Complete=true conditions");
+                refuse(
+                    "cannot set SuccessCriteriaMet=True for Job already has Complete=true \
+                     conditions",
+                );
             }
             _ => {}
         }
@@ -113,9 +131,14 @@ impl Update<'_> {
         let started = self.status.get("startTime");
         let completed = self.status.get("completionTime");
         let spec = &self.new["spec"];
-        if completed.is_set() != self.is("Complete") && (self.flips(&["Complete"]) || self.changes(&["completionTime"])) {
+        if completed.is_set() != self.is("Complete")
+            && (self.flips(&["Complete"]) || self.changes(&["completionTime"]))
+        {
             if completed.is_set() {
-                completed.invalid("cannot set completionTime when there is no Complete=True condition", errors);
+                completed.invalid(
+                    "cannot set completionTime when there is no Complete=True condition",
+                    errors,
+                );
             } else {
                 completed.required("completionTime is required for Complete jobs", errors);
             }
@@ -126,11 +149,18 @@ impl Update<'_> {
         }
         // A suspended Job with zero completions finishes without ever starting.
         let never_began = spec["suspend"] == true && spec["completions"] == 0;
-        if started.is_absent() && self.is_finished() && (self.finishes() || self.changes(&["startTime"])) && !never_began {
+        if started.is_absent()
+            && self.is_finished()
+            && (self.finishes() || self.changes(&["startTime"]))
+            && !never_began
+        {
             started.required("startTime is required for finished job", errors);
         }
         let before = &self.old["status"];
-        if completed.is_set() && !before["completionTime"].is_null() && *completed.value != before["completionTime"] {
+        if completed.is_set()
+            && !before["completionTime"].is_null()
+            && *completed.value != before["completionTime"]
+        {
             completed.invalid("field is immutable", errors);
         }
         let is_resumed = self.was("Suspended") && is_condition_false(self.new, "Suspended");
@@ -143,8 +173,11 @@ impl Update<'_> {
     fn check_counts(&self, errors: &mut Errors) {
         let count = |field: &str| self.status.get(field).number().unwrap_or(0);
         for field in ["active", "terminating"] {
-            if count(field) > 0 && self.is_finished() && (self.finishes() || self.changes(&[field])) {
-                self.status.get(field).invalid(format!("{field}>0 is invalid for finished job"), errors);
+            if count(field) > 0 && self.is_finished() && (self.finishes() || self.changes(&[field]))
+            {
+                self.status
+                    .get(field)
+                    .invalid(format!("{field}>0 is invalid for finished job"), errors);
             }
         }
         if count("ready") > count("active") && self.changes(&["ready", "active"]) {
@@ -152,10 +185,15 @@ impl Update<'_> {
         }
         let spec = &self.new["spec"];
         // An elastic indexed Job can be scaled down, which may decrease `succeeded`.
-        let shrinks = spec["completionMode"] == "Indexed" && spec["completions"] == spec["parallelism"];
-        for field in ["failed", "succeeded"].into_iter().filter(|field| *field == "failed" || !shrinks) {
+        let shrinks =
+            spec["completionMode"] == "Indexed" && spec["completions"] == spec["parallelism"];
+        for field in
+            ["failed", "succeeded"].into_iter().filter(|field| *field == "failed" || !shrinks)
+        {
             if count(field) < self.old["status"][field].as_i64().unwrap_or(0) {
-                self.status.get(field).invalid(format!("cannot decrease the {field} counter"), errors);
+                self.status
+                    .get(field)
+                    .invalid(format!("cannot decrease the {field} counter"), errors);
             }
         }
     }
@@ -175,24 +213,37 @@ impl Update<'_> {
         }
         let completed = self.status.get("completedIndexes");
         let failed = self.status.get("failedIndexes");
-        if self.changes(&["completedIndexes"]) && !completed.is_empty() && spec["completionMode"] != "Indexed" {
-            completed.invalid("cannot set non-empty completedIndexes when non-indexed completion mode", errors);
+        if self.changes(&["completedIndexes"])
+            && !completed.is_empty()
+            && spec["completionMode"] != "Indexed"
+        {
+            completed.invalid(
+                "cannot set non-empty completedIndexes when non-indexed completion mode",
+                errors,
+            );
         }
         if self.changes(&["failedIndexes"]) && failed.is_set() && !has_limits {
-            failed.invalid("cannot set non-null failedIndexes when backoffLimitPerIndex is null", errors);
+            failed.invalid(
+                "cannot set non-null failedIndexes when backoffLimitPerIndex is null",
+                errors,
+            );
         }
         if self.changes(&["completedIndexes", "failedIndexes"])
             && let Some(completions) = spec["completions"].as_i64()
             && let Some(index) = common_index(completed.text(), failed.text(), completions)
         {
-            failed.invalid(format!("failedIndexes and completedIndexes overlap at index: {index}"), errors);
+            failed.invalid(
+                format!("failedIndexes and completedIndexes overlap at index: {index}"),
+                errors,
+            );
         }
     }
 }
 
 /// Whether the condition is present with status `False`.
 fn is_condition_false(object: &Value, type_: &str) -> bool {
-    items(object, "/status/conditions").any(|condition| condition["type"] == type_ && condition["status"] == "False")
+    items(object, "/status/conditions")
+        .any(|condition| condition["type"] == type_ && condition["status"] == "False")
 }
 
 #[cfg(test)]
@@ -208,8 +259,14 @@ mod tests {
 
     #[test]
     fn terminal_condition_cannot_be_removed() {
-        let done = json!({"startTime": "2026-01-01T00:00:00Z", "completionTime": "2026-01-01T00:00:01Z", "conditions": [
-            {"type": "SuccessCriteriaMet", "status": "True"}, {"type": "Complete", "status": "True"}]});
+        let done = json!({
+            "startTime": "2026-01-01T00:00:00Z",
+            "completionTime": "2026-01-01T00:00:01Z",
+            "conditions": [
+                {"type": "SuccessCriteriaMet", "status": "True"},
+                {"type": "Complete", "status": "True"},
+            ],
+        });
         assert_eq!(texts(done.clone(), json!({})), Vec::<String>::new());
         assert!(
             texts(json!({"startTime": "2026-01-01T00:00:00Z"}), done)
@@ -220,8 +277,16 @@ mod tests {
 
     #[test]
     fn inconsistent_status_is_rejected() {
-        let both = json!({"conditions": [{"type": "Complete", "status": "True"}, {"type": "Failed", "status": "True"}]});
-        assert!(texts(both, json!({}))[0].contains("cannot set Complete=True and Failed=true conditions"));
+        let both = json!({
+            "conditions": [
+                {"type": "Complete", "status": "True"},
+                {"type": "Failed", "status": "True"},
+            ],
+        });
+        assert!(
+            texts(both, json!({}))[0]
+                .contains("cannot set Complete=True and Failed=true conditions")
+        );
         assert_eq!(
             texts(json!({"ready": 1}), json!({})),
             ["status.ready: Invalid value: 1: cannot set more ready pods than active"]
@@ -230,19 +295,50 @@ mod tests {
 
     #[test]
     fn status_validation_applies_only_to_changed_fields() {
-        let over = json!({"conditions": [{"type": "SuccessCriteriaMet", "status": "True"}, {"type": "Complete", "status": "True"}],
-            "completionTime": "2026-01-01T00:00:00Z"});
-        assert_eq!(texts(over.clone(), json!({})), ["status.startTime: Required value: startTime is required for finished job"]);
-        assert_eq!(texts(over.clone(), over.clone()), Vec::<String>::new(), "an existing violation is tolerated");
+        let over = json!({
+            "conditions": [
+                {"type": "SuccessCriteriaMet", "status": "True"},
+                {"type": "Complete", "status": "True"},
+            ],
+            "completionTime": "2026-01-01T00:00:00Z",
+        });
+        assert_eq!(
+            texts(over.clone(), json!({})),
+            ["status.startTime: Required value: startTime is required for finished job"]
+        );
+        assert_eq!(
+            texts(over.clone(), over.clone()),
+            Vec::<String>::new(),
+            "an existing violation is tolerated"
+        );
         let mut errors = Vec::new();
-        check(&json!({"spec": {"suspend": true, "completions": 0}, "status": over}), &json!({}), &mut errors);
+        check(
+            &json!({"spec": {"suspend": true, "completions": 0}, "status": over}),
+            &json!({}),
+            &mut errors,
+        );
         assert_eq!(errors, vec![], "a suspended Job with zero completions needs no startTime");
-        let elastic = |succeeded: i64| json!({"spec": {"completionMode": "Indexed", "completions": 1, "parallelism": 1}, "status": {"succeeded": succeeded}});
+        let elastic = |succeeded: i64| {
+            json!({
+                "spec": {"completionMode": "Indexed", "completions": 1, "parallelism": 1},
+                "status": {"succeeded": succeeded},
+            })
+        };
         check(&elastic(1), &elastic(2), &mut errors);
         assert_eq!(errors, vec![], "scaling down an elastic indexed Job may decrease succeeded");
-        let indexed = json!({"completionMode": "Indexed", "completions": 5, "parallelism": 1, "backoffLimitPerIndex": 1});
-        check(&json!({"spec": indexed, "status": {"completedIndexes": "0-2", "failedIndexes": "2"}}), &json!({}), &mut errors);
-        let overlap = "status.failedIndexes: Invalid value: \"2\": failedIndexes and completedIndexes overlap at index: 2";
+        let indexed = json!({
+            "completionMode": "Indexed",
+            "completions": 5,
+            "parallelism": 1,
+            "backoffLimitPerIndex": 1,
+        });
+        check(
+            &json!({"spec": indexed, "status": {"completedIndexes": "0-2", "failedIndexes": "2"}}),
+            &json!({}),
+            &mut errors,
+        );
+        let overlap = "status.failedIndexes: Invalid value: \"2\": failedIndexes and \
+                       completedIndexes overlap at index: 2";
         assert_eq!(errors.iter().map(ToString::to_string).collect::<Vec<_>>(), [overlap]);
     }
 }

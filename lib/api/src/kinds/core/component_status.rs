@@ -19,7 +19,12 @@ pub static COMPONENT_STATUS: Kind = Kind {
         let healthy = items(object, "/conditions").find(|condition| condition["type"] == "Healthy");
         let condition = healthy.unwrap_or(&Value::Null);
         let status = if condition["status"] == "True" { "Healthy" } else { "Unhealthy" };
-        vec![name(object), json!(status), json!(text(condition, "/message")), json!(text(condition, "/error"))]
+        vec![
+            name(object),
+            json!(status),
+            json!(text(condition, "/message")),
+            json!(text(condition, "/error")),
+        ]
     },
     ..Kind::NEW
 };

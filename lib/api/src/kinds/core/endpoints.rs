@@ -64,7 +64,8 @@ fn check(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// Rejects malformed, unspecified, loopback and link-local endpoint IPs, including their non-canonical forms.
+/// Rejects malformed, unspecified, loopback and link-local endpoint IPs, including their
+/// non-canonical forms.
 pub fn check_address(at: &At<'_>, errors: &mut Errors) {
     let Some(address) = cidr::decimal(at.text()).or_else(|| at.text().parse().ok()) else {
         return at.quote_text("must be a valid IP address", errors);
@@ -85,7 +86,10 @@ pub fn check_address(at: &At<'_>, errors: &mut Errors) {
         at.invalid("may not be in the link-local range (169.254.0.0/16, fe80::/10)", errors);
     }
     if multicast {
-        at.invalid("may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)", errors);
+        at.invalid(
+            "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)",
+            errors,
+        );
     }
 }
 
@@ -98,13 +102,17 @@ fn shown(object: &Value) -> String {
             list.extend(addresses().map(str::to_owned));
         }
         for port in &ports {
-            list.extend(addresses().map(|ip| if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }));
+            list.extend(addresses().map(|ip| {
+                if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }
+            }));
         }
     }
     match list.len() {
         // If there are subsets but no ready addresses, the cell is empty instead of `<none>`.
         0 if items(object, "/subsets").next().is_none() => "<none>".to_owned(),
-        count if count > SHOWN_MAX => format!("{} + {} more...", list[..SHOWN_MAX].join(","), count - SHOWN_MAX),
+        count if count > SHOWN_MAX => {
+            format!("{} + {} more...", list[..SHOWN_MAX].join(","), count - SHOWN_MAX)
+        }
         _ => list.join(","),
     }
 }
@@ -116,17 +124,31 @@ mod tests {
 
     #[test]
     fn table_lists_three_endpoints_and_counts_the_rest() {
-        let addresses: Vec<_> = (1..=4).map(|last| json!({"ip": format!("10.0.0.{last}")})).collect();
+        let addresses: Vec<_> =
+            (1..=4).map(|last| json!({"ip": format!("10.0.0.{last}")})).collect();
         let object = json!({"subsets": [{"addresses": addresses, "ports": [{"port": 80}]}]});
         assert_eq!(shown(&object), "10.0.0.1:80,10.0.0.2:80,10.0.0.3:80 + 1 more...");
         assert_eq!(shown(&json!({})), "<none>");
-        assert_eq!(shown(&json!({"subsets": [{"notReadyAddresses": [{"ip": "10.0.0.1"}], "ports": [{"port": 80}]}]})), "");
+        assert_eq!(
+            shown(&json!({
+                "subsets": [{
+                    "notReadyAddresses": [{"ip": "10.0.0.1"}],
+                    "ports": [{"port": 80}],
+                }],
+            })),
+            ""
+        );
     }
 
     #[test]
     fn loopback_ipv4_mapped_and_malformed_addresses_are_rejected() {
-        for (ip, good) in [("10.0.0.1", true), ("fd00::1", true), ("127.0.0.1", false), ("::ffff:10.0.0.1", false), ("x", false)]
-        {
+        for (ip, good) in [
+            ("10.0.0.1", true),
+            ("fd00::1", true),
+            ("127.0.0.1", false),
+            ("::ffff:10.0.0.1", false),
+            ("x", false),
+        ] {
             let object = json!({"subsets": [{"addresses": [{"ip": ip}]}]});
             assert_eq!(ENDPOINTS.validate(&object).is_empty(), good, "{ip}");
         }

@@ -16,7 +16,8 @@ const TYPES: [&str; 3] = ["Pod", "Container", "PersistentVolumeClaim"];
 
 pub static LIMIT_RANGE: Kind = Kind {
     defaults: |object| {
-        for limit in items_mut(object, "/spec/limits").filter(|limit| limit["type"] == "Container") {
+        for limit in items_mut(object, "/spec/limits").filter(|limit| limit["type"] == "Container")
+        {
             fill(limit, "max", "default");
             fill(limit, "default", "defaultRequest");
             fill(limit, "min", "defaultRequest");
@@ -29,9 +30,15 @@ pub static LIMIT_RANGE: Kind = Kind {
         }
     },
     validate: check,
-    columns: &[crate::kinds::common::NAME, crate::kinds::common::column("Created At", "date", 0, "When the object was created.")],
+    columns: &[
+        crate::kinds::common::NAME,
+        crate::kinds::common::column("Created At", "date", 0, "When the object was created."),
+    ],
     cells: |object, _now| {
-        vec![crate::kinds::common::name(object), crate::object::text(object, "/metadata/creationTimestamp").into()]
+        vec![
+            crate::kinds::common::name(object),
+            crate::object::text(object, "/metadata/creationTimestamp").into(),
+        ]
     },
     ..Kind::NEW
 };
@@ -51,7 +58,9 @@ fn check(object: &Value, errors: &mut Errors) {
     for limit in At::root(object).items("spec.limits") {
         let type_ = limit.get("type");
         let before = errors.len();
-        names::qualified_name(type_.text()).into_iter().for_each(|reason| type_.invalid(reason, errors));
+        names::qualified_name(type_.text())
+            .into_iter()
+            .for_each(|reason| type_.invalid(reason, errors));
         if errors.len() == before && !type_.text().contains('/') && !TYPES.contains(&type_.text()) {
             type_.invalid("must be a standard limit type or fully qualified", errors);
         }
@@ -62,16 +71,23 @@ fn check(object: &Value, errors: &mut Errors) {
         names("max", errors);
         names("min", errors);
         if type_.text() == "Pod" {
-            for field in ["default", "defaultRequest"].map(|field| limit.get(field)).iter().filter(|field| !field.is_empty()) {
+            for field in ["default", "defaultRequest"]
+                .map(|field| limit.get(field))
+                .iter()
+                .filter(|field| !field.is_empty())
+            {
                 field.forbidden("may not be specified when `type` is 'Pod'", errors);
             }
         } else {
             names("default", errors);
             names("defaultRequest", errors);
         }
-        if type_.text() == "PersistentVolumeClaim" && limit.get("min.storage").is_absent() && limit.get("max.storage").is_absent()
+        if type_.text() == "PersistentVolumeClaim"
+            && limit.get("min.storage").is_absent()
+            && limit.get("max.storage").is_absent()
         {
-            let detail = "either minimum or maximum storage value is required, but neither was provided";
+            let detail =
+                "either minimum or maximum storage value is required, but neither was provided";
             limit.get("limits").required(detail, errors);
         }
         names("maxLimitRequestRatio", errors);
@@ -90,8 +106,8 @@ fn check_names(limit: &At<'_>, field: &str, errors: &mut Errors) {
     }
 }
 
-/// Ordering constraints. Each entry has the lower field, the upper field, the field that the error is reported on, and the
-/// descriptions of the lower and upper field in the error message.
+/// Ordering constraints. Each entry has the lower field, the upper field, the field that the error
+/// is reported on, and the descriptions of the lower and upper field in the error message.
 const ORDER: [(&str, &str, &str, &str, &str); 6] = [
     ("min", "max", "min", "min value", "max value"),
     ("min", "defaultRequest", "defaultRequest", "min value", "default request value"),
@@ -103,7 +119,8 @@ const ORDER: [(&str, &str, &str, &str, &str); 6] = [
 
 fn check_amounts(limit: &At<'_>, errors: &mut Errors) {
     let fields = ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
-    let resources: BTreeSet<&str> = fields.iter().flat_map(|field| limit.members(field)).map(|(name, _)| name).collect();
+    let resources: BTreeSet<&str> =
+        fields.iter().flat_map(|field| limit.members(field)).map(|(name, _)| name).collect();
     for resource in resources {
         let amount = |field: &str| {
             let value = limit.get(field).value.get(resource)?;
@@ -114,8 +131,10 @@ fn check_amounts(limit: &At<'_>, errors: &mut Errors) {
             if let (Some((less, small)), Some((more, large))) = (amount(less), amount(more))
                 && small > large
             {
-                let detail = format!("{lesser} {} is greater than {greater} {}", shown(less), shown(more));
-                // For a default outside the bounds, Kubernetes v1.36 quotes the bound instead of the default.
+                let detail =
+                    format!("{lesser} {} is greater than {greater} {}", shown(less), shown(more));
+                // For a default outside the bounds, Kubernetes v1.36 quotes the bound instead of
+                // the default.
                 let quoted = match (lesser, greater) {
                     ("min value", "default value") => less,
                     ("default value", "max value") => more,
@@ -127,24 +146,29 @@ fn check_amounts(limit: &At<'_>, errors: &mut Errors) {
         if let Some((value, ratio)) = amount("maxLimitRequestRatio")
             && ratio < Quantity::from_whole(1)
         {
-            At::new(value, at("maxLimitRequestRatio")).invalid(format!("ratio {} is less than 1", shown(value)), errors);
+            At::new(value, at("maxLimitRequestRatio"))
+                .invalid(format!("ratio {} is less than 1", shown(value)), errors);
         }
         if let (Some((value, ratio)), Some((_, least)), Some((_, most))) =
             (amount("maxLimitRequestRatio"), amount("min"), amount("max"))
         {
             let possible = most.milli() as f64 / least.milli() as f64;
             if ratio.milli() as f64 / 1000.0 > possible {
-                let detail = format!("ratio {} is greater than max/min = {possible:.6}", shown(value));
+                let detail =
+                    format!("ratio {} is greater than max/min = {possible:.6}", shown(value));
                 At::new(value, at("maxLimitRequestRatio")).invalid(detail, errors);
             }
         }
-        if let (Some((value, all)), Some((request, part))) = (amount("default"), amount("defaultRequest"))
+        if let (Some((value, all)), Some((request, part))) =
+            (amount("default"), amount("defaultRequest"))
             && all != part
             && !requirements::may_be_overcommitted(resource)
         {
             let all = shown(value);
             let part = shown(request);
-            let detail = format!("default value {all} must equal to defaultRequest value {part} in {resource}");
+            let detail = format!(
+                "default value {all} must equal to defaultRequest value {part} in {resource}"
+            );
             At::new(request, at("defaultRequest")).invalid(detail, errors);
         }
     }
@@ -162,10 +186,17 @@ mod tests {
 
     #[test]
     fn container_defaults_are_derived_from_max_and_min() {
-        let mut object = json!({"spec": {"limits": [{"type": "Container", "max": {"cpu": "2"}, "min": {"memory": "1Mi"}}]}});
+        let mut object = json!({
+            "spec": {
+                "limits": [{"type": "Container", "max": {"cpu": "2"}, "min": {"memory": "1Mi"}}],
+            },
+        });
         LIMIT_RANGE.set_defaults(&mut object);
         let limit = &object["spec"]["limits"][0];
-        assert_eq!((&limit["default"], &limit["defaultRequest"]), (&json!({"cpu": "2"}), &json!({"cpu": "2", "memory": "1Mi"})));
+        assert_eq!(
+            (&limit["default"], &limit["defaultRequest"]),
+            (&json!({"cpu": "2"}), &json!({"cpu": "2", "memory": "1Mi"}))
+        );
         assert_eq!(LIMIT_RANGE.validate(&object), vec![]);
     }
 
@@ -178,21 +209,33 @@ mod tests {
 
     #[test]
     fn inconsistent_min_max_default_and_ratio_are_rejected() {
-        let object = json!({"spec": {"limits": [{"type": "Pod", "min": {"cpu": "2"}, "max": {"cpu": "1"}}]}});
+        let object = json!({
+            "spec": {"limits": [{"type": "Pod", "min": {"cpu": "2"}, "max": {"cpu": "1"}}]},
+        });
         let errors = LIMIT_RANGE.validate(&object);
         assert_eq!(
             errors[0].to_string(),
             "spec.limits[0].min[cpu]: Invalid value: \"2\": min value 2 is greater than max value 1"
         );
-        let limit = json!({"type": "Container", "min": {"cpu": "1"}, "max": {"cpu": "2"}, "default": {"cpu": "3"},
-            "maxLimitRequestRatio": {"cpu": "4"}});
-        let errors: Vec<_> =
-            LIMIT_RANGE.validate(&json!({"spec": {"limits": [limit]}})).iter().map(ToString::to_string).collect();
+        let limit = json!({
+            "type": "Container",
+            "min": {"cpu": "1"},
+            "max": {"cpu": "2"},
+            "default": {"cpu": "3"},
+            "maxLimitRequestRatio": {"cpu": "4"},
+        });
+        let errors: Vec<_> = LIMIT_RANGE
+            .validate(&json!({"spec": {"limits": [limit]}}))
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         assert_eq!(
             errors,
             [
-                "spec.limits[0].default[cpu]: Invalid value: \"2\": default value 3 is greater than max value 2",
-                "spec.limits[0].maxLimitRequestRatio[cpu]: Invalid value: \"4\": ratio 4 is greater than max/min = 2.000000",
+                "spec.limits[0].default[cpu]: Invalid value: \"2\": default value 3 is greater \
+                 than max value 2",
+                "spec.limits[0].maxLimitRequestRatio[cpu]: Invalid value: \"4\": ratio 4 is \
+                 greater than max/min = 2.000000",
             ]
         );
     }

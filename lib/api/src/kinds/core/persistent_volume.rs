@@ -87,7 +87,12 @@ pub static PERSISTENT_VOLUME: Kind = Kind {
         NAME,
         column("Capacity", "string", 0, "Size of the volume."),
         column("Access Modes", "string", 0, "Access modes of the volume."),
-        column("Reclaim Policy", "string", 0, "What happens to the volume when its claim is deleted."),
+        column(
+            "Reclaim Policy",
+            "string",
+            0,
+            "What happens to the volume when its claim is deleted.",
+        ),
         column("Status", "string", 0, "Phase of the volume."),
         column("Claim", "string", 0, "Claim that it is bound to."),
         column("StorageClass", "string", 0, "StorageClass of the volume."),
@@ -98,8 +103,11 @@ pub static PERSISTENT_VOLUME: Kind = Kind {
     ],
     cells: |object, now| {
         let claim = &object["spec"]["claimRef"];
-        let claim =
-            if claim.is_null() { String::new() } else { format!("{}/{}", text(claim, "/namespace"), text(claim, "/name")) };
+        let claim = if claim.is_null() {
+            String::new()
+        } else {
+            format!("{}/{}", text(claim, "/namespace"), text(claim, "/name"))
+        };
         let capacity = text(object, "/spec/capacity/storage");
         vec![
             name(object),
@@ -161,10 +169,13 @@ fn check(object: &Value, errors: &mut Errors) {
         }
         attributes.named(names::dns_subdomain, errors);
         if spec.get("csi").is_absent() {
-            spec.get("csi").required("has to be specified when using volumeAttributesClassName", errors);
+            spec.get("csi")
+                .required("has to be specified when using volumeAttributesClassName", errors);
         }
     }
-    if meta::annotation(object, MOUNT_OPTIONS).is_some() && !MOUNTED_WITH_OPTIONS.iter().any(|source| spec.get(source).is_set()) {
+    if meta::annotation(object, MOUNT_OPTIONS).is_some()
+        && !MOUNTED_WITH_OPTIONS.iter().any(|source| spec.get(source).is_set())
+    {
         At::new(&Value::Null, format!("metadata.annotations.{MOUNT_OPTIONS}"))
             .forbidden("may not specify mount options for this volume type", errors);
     }
@@ -173,31 +184,43 @@ fn check(object: &Value, errors: &mut Errors) {
 fn check_affinity(spec: &At<'_>, errors: &mut Errors) {
     let affinity = spec.get("nodeAffinity");
     match (affinity.is_set(), affinity.get("required")) {
-        (true, required) if required.is_absent() => required.required("must specify required node constraints", errors),
+        (true, required) if required.is_absent() => {
+            required.required("must specify required node constraints", errors)
+        }
         (true, required) => check_node_selector(&required, errors),
         (false, _) => {}
     }
 }
 
 fn check_sources(spec: &At<'_>, errors: &mut Errors) {
-    let mut given = SOURCES.iter().map(|kind| (*kind, spec.get(kind))).filter(|(_, source)| source.is_set());
-    let Some((kind, source)) = given.next() else { return spec.required("must specify a volume type", errors) };
-    let shown = if kind == "gcePersistentDisk" { spec.path.field("persistentDisk") } else { source.path.clone() };
+    let mut given =
+        SOURCES.iter().map(|kind| (*kind, spec.get(kind))).filter(|(_, source)| source.is_set());
+    let Some((kind, source)) = given.next() else {
+        return spec.required("must specify a volume type", errors);
+    };
+    let shown = if kind == "gcePersistentDisk" {
+        spec.path.field("persistentDisk")
+    } else {
+        source.path.clone()
+    };
     sources::check(kind, &source.shown_at(shown), true, errors);
     if kind == "local" && spec.get("nodeAffinity").is_absent() {
         spec.get("nodeAffinity").required("Local volume requires node affinity", errors);
     }
-    // A `flexVolume` after the first source is validated instead of being rejected as a second source.
+    // A `flexVolume` after the first source is validated instead of being rejected as a second
+    // source.
     for (kind, source) in given {
         if kind == "flexVolume" {
             sources::check(kind, &source, true, errors);
             continue;
         }
-        spec.get(sources::name_of_second(kind)).forbidden("may not specify more than 1 volume type", errors);
+        spec.get(sources::name_of_second(kind))
+            .forbidden("may not specify more than 1 volume type", errors);
     }
     let path = spec.get("hostPath.path");
     let policy = spec.get("persistentVolumeReclaimPolicy");
-    let is_root = path.text().starts_with('/') && path.text().split('/').all(|step| matches!(step, "" | "."));
+    let is_root =
+        path.text().starts_with('/') && path.text().split('/').all(|step| matches!(step, "" | "."));
     if is_root && policy.text() == "Recycle" {
         policy.forbidden("may not be 'recycle' for a hostPath mount of '/'", errors);
     }
@@ -212,14 +235,18 @@ const NEWER_LABELS: [(&str, &str); 5] = [
     ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
 ];
 
-/// Returns `affinity` with beta label keys replaced wherever `changed` has the GA key at the same position.
+/// Returns `affinity` with beta label keys replaced wherever `changed` has the GA key at the same
+/// position.
 fn with_newer_labels(affinity: &Value, changed: &Value) -> Value {
     const TERMS: &str = "/required/nodeSelectorTerms";
     let mut affinity = affinity.clone();
     for (term, changed) in items_mut(&mut affinity, TERMS).zip(items(changed, TERMS)) {
         for list in ["/matchExpressions", "/matchFields"] {
             for (rule, changed) in items_mut(term, list).zip(items(changed, list)) {
-                if NEWER_LABELS.iter().any(|(older, newer)| rule["key"] == *older && changed["key"] == *newer) {
+                if NEWER_LABELS
+                    .iter()
+                    .any(|(older, newer)| rule["key"] == *older && changed["key"] == *newer)
+                {
                     rule["key"] = changed["key"].clone();
                 }
             }
@@ -239,16 +266,25 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
         SOURCES.map(|source| spec[source].clone())
     };
     if source(new) != source(old) {
-        let difference = internal::difference("core.PersistentVolumeSource", &old["spec"], &new["spec"]);
-        At::new(&Value::Null, "spec.persistentvolumesource")
-            .forbidden(format!("spec.persistentvolumesource is immutable after creation\n{difference}"), errors);
+        let difference =
+            internal::difference("core.PersistentVolumeSource", &old["spec"], &new["spec"]);
+        At::new(&Value::Null, "spec.persistentvolumesource").forbidden(
+            format!("spec.persistentvolumesource is immutable after creation\n{difference}"),
+            errors,
+        );
     }
-    At::new(&new["spec"]["volumeMode"], "volumeMode").immutable(&At::new(&old["spec"]["volumeMode"], ""), errors);
+    At::new(&new["spec"]["volumeMode"], "volumeMode")
+        .immutable(&At::new(&old["spec"]["volumeMode"], ""), errors);
     let affinity = &old["spec"]["nodeAffinity"];
     let changed = &new["spec"]["nodeAffinity"];
     if !affinity.is_null() && with_newer_labels(affinity, changed) != *changed {
         let detail = "field is immutable, except for updating from beta label to GA";
-        errors.push(FieldError::invalid_as("*core.VolumeNodeAffinity", "nodeAffinity", changed, detail));
+        errors.push(FieldError::invalid_as(
+            "*core.VolumeNodeAffinity",
+            "nodeAffinity",
+            changed,
+            detail,
+        ));
     }
     let attributes = At::root(new).get("spec.volumeAttributesClassName");
     if attributes.is_absent() && !old["spec"]["volumeAttributesClassName"].is_null() {
@@ -264,7 +300,11 @@ mod tests {
     #[test]
     fn phase_change_sets_last_phase_transition_time() {
         const NOW: &str = "1970-01-01T00:00:00Z";
-        let volume = |phase: &str, at: Option<&str>| json!({"status": {"phase": phase, "lastPhaseTransitionTime": at}});
+        let volume = |phase: &str, at: Option<&str>| {
+            json!({
+                "status": {"phase": phase, "lastPhaseTransitionTime": at},
+            })
+        };
         let old = volume("Available", Some("1969-01-01T00:00:00Z"));
         for (phase, sent, expected) in [
             ("Available", None, "1969-01-01T00:00:00Z"),
@@ -281,12 +321,22 @@ mod tests {
     #[test]
     fn node_affinity_may_change_only_from_beta_to_ga_labels() {
         let volume = |key: &str, value: &str| {
-            let terms = json!([{"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]}]);
-            json!({"spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "local": {"path": "/data"},
-                "nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}})
+            let terms =
+                json!([{"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]}]);
+            json!({
+                "spec": {
+                    "capacity": {"storage": "1Gi"},
+                    "accessModes": ["ReadWriteOnce"],
+                    "local": {"path": "/data"},
+                    "nodeAffinity": {"required": {"nodeSelectorTerms": terms}},
+                },
+            })
         };
         let old = volume("beta.kubernetes.io/arch", "amd64");
-        assert_eq!(PERSISTENT_VOLUME.validate_update(&volume("kubernetes.io/arch", "amd64"), &old), vec![]);
+        assert_eq!(
+            PERSISTENT_VOLUME.validate_update(&volume("kubernetes.io/arch", "amd64"), &old),
+            vec![]
+        );
         for other in [volume("kubernetes.io/os", "amd64"), volume("kubernetes.io/arch", "arm64")] {
             assert_eq!(PERSISTENT_VOLUME.validate_update(&other, &old)[0].field, "nodeAffinity");
         }
@@ -295,19 +345,36 @@ mod tests {
     #[test]
     fn mount_options_annotation_requires_a_supporting_volume_source() {
         let refused = |source: &str, value: Value| {
-            let mut volume = json!({"metadata": {"name": "pv", "annotations": {MOUNT_OPTIONS: "ro"}},
-                "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"]}});
+            let mut volume = json!({
+                "metadata": {"name": "pv", "annotations": {MOUNT_OPTIONS: "ro"}},
+                "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"]},
+            });
             volume["spec"][source] = value;
-            PERSISTENT_VOLUME.validate(&volume).into_iter().map(|error| error.field).collect::<Vec<_>>()
+            PERSISTENT_VOLUME
+                .validate(&volume)
+                .into_iter()
+                .map(|error| error.field)
+                .collect::<Vec<_>>()
         };
         assert_eq!(refused("nfs", json!({"server": "s", "path": "/"})), Vec::<String>::new());
-        assert_eq!(refused("hostPath", json!({"path": "/data"})), [format!("metadata.annotations.{MOUNT_OPTIONS}")]);
+        assert_eq!(
+            refused("hostPath", json!({"path": "/data"})),
+            [format!("metadata.annotations.{MOUNT_OPTIONS}")]
+        );
     }
 
     #[test]
     fn volume_has_exactly_one_immutable_source() {
-        let old = json!({"metadata": {"name": "pv"}, "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"],
-            "hostPath": {"path": "/data"}, "persistentVolumeReclaimPolicy": "Retain", "volumeMode": "Filesystem"}});
+        let old = json!({
+            "metadata": {"name": "pv"},
+            "spec": {
+                "capacity": {"storage": "1Gi"},
+                "accessModes": ["ReadWriteOnce"],
+                "hostPath": {"path": "/data"},
+                "persistentVolumeReclaimPolicy": "Retain",
+                "volumeMode": "Filesystem",
+            },
+        });
         assert_eq!(PERSISTENT_VOLUME.validate(&old), vec![]);
         let mut new = old.clone();
         new["spec"]["nfs"] = json!({"server": "s", "path": "/"});

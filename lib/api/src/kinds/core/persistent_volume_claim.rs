@@ -1,4 +1,5 @@
-//! The strategy for PersistentVolumeClaim objects, and the column helpers that it shares with PersistentVolume.
+//! The strategy for PersistentVolumeClaim objects, and the column helpers that it shares with
+//! PersistentVolume.
 
 use serde_json::{Value, json};
 
@@ -18,8 +19,12 @@ use crate::{
 };
 
 /// Access modes and their abbreviations in tables.
-const ACCESS_MODES: [(&str, &str); 4] =
-    [("ReadWriteOnce", "RWO"), ("ReadOnlyMany", "ROX"), ("ReadWriteMany", "RWX"), ("ReadWriteOncePod", "RWOP")];
+const ACCESS_MODES: [(&str, &str); 4] = [
+    ("ReadWriteOnce", "RWO"),
+    ("ReadOnlyMany", "ROX"),
+    ("ReadWriteMany", "RWX"),
+    ("ReadWriteOncePod", "RWOP"),
+];
 /// Valid values in `status.allocatedResourceStatuses`.
 const RESIZES: [&str; 5] = [
     "ControllerResizeInProgress",
@@ -30,8 +35,8 @@ const RESIZES: [&str; 5] = [
 ];
 /// Legacy annotation, superseded by `spec.storageClassName`.
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
-const IMMUTABLE_SPEC: &str =
-    "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
+const IMMUTABLE_SPEC: &str = "spec is immutable after creation except resources.requests and \
+                              volumeAttributesClassName for bound claims";
 
 pub static PERSISTENT_VOLUME_CLAIM: Kind = Kind {
     defaults: |object| {
@@ -62,7 +67,10 @@ pub static PERSISTENT_VOLUME_CLAIM: Kind = Kind {
     cells: |object, now| {
         let bound = !text(object, "/spec/volumeName").is_empty();
         let (capacity, modes) = match bound {
-            true => (text(object, "/status/capacity/storage").to_owned(), access_modes(object, "/status/accessModes")),
+            true => (
+                text(object, "/status/capacity/storage").to_owned(),
+                access_modes(object, "/status/accessModes"),
+            ),
             false => (String::new(), String::new()),
         };
         vec![
@@ -90,28 +98,42 @@ pub fn set_defaults(claim: &mut Value) {
 
 /// Mirrors `dataSource` and `dataSourceRef` if only one is set.
 ///
-/// Kubernetes drops a `dataSource` that is neither a PVC nor a VolumeSnapshot, and a `dataSourceRef` with a namespace, after
-/// which the claim gets an empty volume. A new claim keeps both here. An update drops them if the stored claim lacks them, so
-/// that the manifest of such a claim still applies.
+/// Kubernetes drops a `dataSource` that is neither a PVC nor a VolumeSnapshot, and a
+/// `dataSourceRef` with a namespace, after which the claim gets an empty volume. A new claim keeps
+/// both here. An update drops them if the stored claim lacks them, so that the manifest of such a
+/// claim still applies.
 fn normalize_data_source(claim: &mut Value, old: Option<&Value>) {
     let is_elsewhere = !text(claim, "/spec/dataSourceRef/namespace").is_empty();
     if is_elsewhere && old.is_some_and(|old| old["spec"].get("dataSourceRef").is_none()) {
-        claim["spec"].as_object_mut().into_iter().for_each(|spec| drop(spec.remove("dataSourceRef")));
+        claim["spec"]
+            .as_object_mut()
+            .into_iter()
+            .for_each(|spec| drop(spec.remove("dataSourceRef")));
     }
     let source = claim["spec"].get("dataSource").cloned();
     let newer = claim["spec"].get("dataSourceRef").cloned();
-    let had_none = old.is_some_and(|old| ["dataSource", "dataSourceRef"].iter().all(|field| old["spec"].get(field).is_none()));
+    let had_none = old.is_some_and(|old| {
+        ["dataSource", "dataSourceRef"].iter().all(|field| old["spec"].get(field).is_none())
+    });
     let is_known = |source: &Value| {
         let group = text(source, "/apiGroup");
         let kind = text(source, "/kind");
-        matches!((group, kind), ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot"))
+        matches!(
+            (group, kind),
+            ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot")
+        )
     };
     match (source, newer) {
         (Some(source), None) if had_none && !is_known(&source) => {
-            claim["spec"].as_object_mut().into_iter().for_each(|spec| drop(spec.remove("dataSource")));
+            claim["spec"]
+                .as_object_mut()
+                .into_iter()
+                .for_each(|spec| drop(spec.remove("dataSource")));
         }
         (Some(source), None) => claim["spec"]["dataSourceRef"] = source,
-        (None, Some(newer)) if text(&newer, "/namespace").is_empty() => claim["spec"]["dataSource"] = newer,
+        (None, Some(newer)) if text(&newer, "/namespace").is_empty() => {
+            claim["spec"]["dataSource"] = newer
+        }
         _ => {}
     }
 }
@@ -128,17 +150,27 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     }
     let mut changed = new.clone();
     if bound {
-        changed["spec"]["resources"]["requests"]["storage"] = old["spec"]["resources"]["requests"]["storage"].clone();
+        changed["spec"]["resources"]["requests"]["storage"] =
+            old["spec"]["resources"]["requests"]["storage"].clone();
         copy(&mut compared, new, "volumeAttributesClassName");
     }
     if !same_spec_but(&changed, &compared, &[]) {
-        let difference = internal::difference("core.PersistentVolumeClaimSpec", &compared["spec"], &changed["spec"]);
+        let difference = internal::difference(
+            "core.PersistentVolumeClaimSpec",
+            &compared["spec"],
+            &changed["spec"],
+        );
         spec.forbidden(format!("{IMMUTABLE_SPEC}\n{difference}"), errors);
     }
-    let size = |object: &Value, pointer: &str| text(object, pointer).parse::<Quantity>().unwrap_or(Quantity::from_whole(0));
+    let size = |object: &Value, pointer: &str| {
+        text(object, pointer).parse::<Quantity>().unwrap_or(Quantity::from_whole(0))
+    };
     let requests = "/spec/resources/requests/storage";
-    if size(new, requests) < size(old, requests) && size(new, requests) <= size(old, "/status/capacity/storage") {
-        spec.get("resources.requests.storage").forbidden("field can not be less than status.capacity", errors);
+    if size(new, requests) < size(old, requests)
+        && size(new, requests) <= size(old, "/status/capacity/storage")
+    {
+        spec.get("resources.requests.storage")
+            .forbidden("field can not be less than status.capacity", errors);
     }
     if new["spec"]["volumeMode"] != old["spec"]["volumeMode"] {
         At::new(&new["spec"]["volumeMode"], "volumeMode").invalid("field is immutable", errors);
@@ -146,16 +178,23 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     if old.at("/status/currentVolumeAttributesClassName").is_some() {
         let class = spec.get("volumeAttributesClassName");
         if class.is_absent() {
-            class.forbidden("update to nil is forbidden when status.currentVolumeAttributesClassName is not nil", errors);
+            class.forbidden(
+                "update to nil is forbidden when status.currentVolumeAttributesClassName is not \
+                 nil",
+                errors,
+            );
         } else if class.is_empty() {
-            class
-                .forbidden("update to empty string is forbidden when status.currentVolumeAttributesClassName is not nil", errors);
+            class.forbidden(
+                "update to empty string is forbidden when status.currentVolumeAttributesClassName \
+                 is not nil",
+                errors,
+            );
         }
     }
 }
 
-/// Returns whether the update may set `storageClassName`: to assign a default class retroactively, or to migrate the legacy
-/// annotation to the field. Reports any other change to the annotation.
+/// Returns whether the update may set `storageClassName`: to assign a default class retroactively,
+/// or to migrate the legacy annotation to the field. Reports any other change to the annotation.
 fn may_set_storage_class(new: &Value, old: &Value, errors: &mut Errors) -> bool {
     let [annotated, before] = [new, old].map(|claim| meta::annotation(claim, CLASS_ANNOTATION));
     let class = new["spec"].get("storageClassName").and_then(Value::as_str);
@@ -163,7 +202,11 @@ fn may_set_storage_class(new: &Value, old: &Value, errors: &mut Errors) -> bool 
     let is_moved = is_first && class == before && annotated.is_none();
     if !is_moved && annotated.unwrap_or_default() != before.unwrap_or_default() {
         let field = format!("metadata.annotations.{CLASS_ANNOTATION}");
-        errors.push(FieldError::invalid(field, &json!(annotated.unwrap_or_default()), validate::IMMUTABLE));
+        errors.push(FieldError::invalid(
+            field,
+            &json!(annotated.unwrap_or_default()),
+            validate::IMMUTABLE,
+        ));
     }
     is_first && (before.is_none() || class == before)
 }
@@ -185,11 +228,17 @@ fn check_status(status: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Requires a resource name to be `storage` or to have a third-party domain prefix. Returns whether it is valid.
+/// Requires a resource name to be `storage` or to have a third-party domain prefix. Returns whether
+/// it is valid.
 fn check_resource(name: &str, at: &At<'_>, errors: &mut Errors) -> bool {
     let before = errors.len();
-    names::qualified_name(name).into_iter().for_each(|reason| at.quote(&json!(name), reason, errors));
-    if errors.len() == before && name != "storage" && (!name.contains('/') || name.contains("kubernetes.io/")) {
+    names::qualified_name(name)
+        .into_iter()
+        .for_each(|reason| at.quote(&json!(name), reason, errors));
+    if errors.len() == before
+        && name != "storage"
+        && (!name.contains('/') || name.contains("kubernetes.io/"))
+    {
         errors.push(FieldError::not_supported(&at.path, &json!(name), &["storage"]));
     }
     errors.len() == before
@@ -216,7 +265,8 @@ pub(super) fn access_modes(object: &Value, pointer: &str) -> String {
 
 /// The StorageClass name of a PVC or PV. The legacy annotation takes precedence over the field.
 pub(super) fn class(object: &Value) -> &str {
-    meta::annotation(object, CLASS_ANNOTATION).unwrap_or_else(|| text(object, "/spec/storageClassName"))
+    meta::annotation(object, CLASS_ANNOTATION)
+        .unwrap_or_else(|| text(object, "/spec/storageClassName"))
 }
 
 pub(super) fn or_unset(object: &Value, pointer: &str) -> Value {
@@ -230,16 +280,30 @@ mod tests {
     use crate::strategy::Strategy;
 
     fn claim() -> Value {
-        json!({"metadata": {"name": "a"}, "spec": {"accessModes": ["ReadWriteOnce"], "volumeMode": "Filesystem",
-            "storageClassName": "fast", "resources": {"requests": {"storage": "1Gi"}}}, "status": {"phase": "Pending"}})
+        json!({
+            "metadata": {"name": "a"},
+            "spec": {
+                "accessModes": ["ReadWriteOnce"],
+                "volumeMode": "Filesystem",
+                "storageClassName": "fast",
+                "resources": {"requests": {"storage": "1Gi"}},
+            },
+            "status": {"phase": "Pending"},
+        })
     }
 
     #[test]
     fn claim_requires_valid_access_modes_and_storage_request() {
         assert_eq!(PERSISTENT_VOLUME_CLAIM.validate(&claim()), vec![]);
-        let errors = PERSISTENT_VOLUME_CLAIM.validate(&json!({"spec": {"accessModes": ["ReadWrite", "ReadWriteOncePod"]}}));
+        let errors = PERSISTENT_VOLUME_CLAIM
+            .validate(&json!({"spec": {"accessModes": ["ReadWrite", "ReadWriteOncePod"]}}));
         let texts: Vec<_> = errors.iter().map(ToString::to_string).collect();
-        assert!(texts[0].starts_with("spec.accessModes: Unsupported value: \"ReadWrite\": supported values: "), "{texts:?}");
+        assert!(
+            texts[0].starts_with(
+                "spec.accessModes: Unsupported value: \"ReadWrite\": supported values: "
+            ),
+            "{texts:?}"
+        );
         assert_eq!(texts[1], "spec.resources[storage]: Required value");
     }
 
@@ -249,13 +313,15 @@ mod tests {
         let mut object = claim();
         object["spec"]["dataSource"] = source("a");
         object["spec"]["dataSourceRef"] = source("b");
-        let found: Vec<_> = PERSISTENT_VOLUME_CLAIM.validate(&object).iter().map(ToString::to_string).collect();
+        let found: Vec<_> =
+            PERSISTENT_VOLUME_CLAIM.validate(&object).iter().map(ToString::to_string).collect();
         assert_eq!(found, ["spec: Invalid value: {}: must match dataSourceRef"]);
     }
 
     #[test]
     fn unsupported_data_source_is_kept_on_create_and_dropped_on_update() {
-        let foreign = json!({"kind": "PersistentVolumeClaim", "name": "a", "namespace": "elsewhere"});
+        let foreign =
+            json!({"kind": "PersistentVolumeClaim", "name": "a", "namespace": "elsewhere"});
         let custom = json!({"apiGroup": "example.com", "kind": "Backup", "name": "a"});
         for (field, source) in [("dataSourceRef", foreign), ("dataSource", custom)] {
             let mut created = claim();
@@ -273,8 +339,12 @@ mod tests {
     fn storage_class_annotation_is_immutable_but_can_migrate_to_field() {
         let with = |annotation: Option<&str>, class: Option<&str>| {
             let mut claim = claim();
-            claim["spec"].as_object_mut().into_iter().for_each(|spec| drop(spec.remove("storageClassName")));
-            claim["metadata"]["annotations"] = annotation.map_or(json!({}), |class| json!({ CLASS_ANNOTATION: class }));
+            claim["spec"]
+                .as_object_mut()
+                .into_iter()
+                .for_each(|spec| drop(spec.remove("storageClassName")));
+            claim["metadata"]["annotations"] =
+                annotation.map_or(json!({}), |class| json!({ CLASS_ANNOTATION: class }));
             class.into_iter().for_each(|class| claim["spec"]["storageClassName"] = json!(class));
             claim
         };
@@ -282,24 +352,44 @@ mod tests {
         for (new, wanted) in [
             (with(Some("fast"), Some("fast")), &[][..]),
             (with(None, Some("fast")), &[]),
-            (with(Some("slow"), None), &["metadata.annotations.volume.beta.kubernetes.io/storage-class"]),
+            (
+                with(Some("slow"), None),
+                &["metadata.annotations.volume.beta.kubernetes.io/storage-class"],
+            ),
             (with(Some("fast"), Some("slow")), &["spec"]),
         ] {
-            let fields: Vec<_> =
-                PERSISTENT_VOLUME_CLAIM.validate_update(&new, &old).into_iter().map(|error| error.field).collect();
+            let fields: Vec<_> = PERSISTENT_VOLUME_CLAIM
+                .validate_update(&new, &old)
+                .into_iter()
+                .map(|error| error.field)
+                .collect();
             assert_eq!(fields, wanted, "{new}");
         }
     }
 
     #[test]
     fn status_rejects_invalid_capacity_and_allocated_resources() {
-        let status = json!({"capacity": {"storage": "-1"}, "allocatedResources": {"cpu": "1", "example.com/x": "1"},
-            "allocatedResourceStatuses": {"storage": "Growing"}});
-        let errors = PERSISTENT_VOLUME_CLAIM.validate_status_update(&json!({ "status": status }), &claim());
+        let status = json!({
+            "capacity": {"storage": "-1"},
+            "allocatedResources": {"cpu": "1", "example.com/x": "1"},
+            "allocatedResourceStatuses": {"storage": "Growing"},
+        });
+        let errors =
+            PERSISTENT_VOLUME_CLAIM.validate_status_update(&json!({ "status": status }), &claim());
         let found: Vec<_> = errors.iter().map(ToString::to_string).collect();
-        assert_eq!(found[0], "status.capacity[storage]: Invalid value: -1: must be a valid resource quantity");
-        assert!(found[1].starts_with("status.allocatedResourceStatuses: Unsupported value: \"storage\": supported values: "));
-        assert_eq!(found[2..], ["status.allocatedResources: Unsupported value: \"cpu\": supported values: \"storage\""]);
+        assert_eq!(
+            found[0],
+            "status.capacity[storage]: Invalid value: -1: must be a valid resource quantity"
+        );
+        assert!(found[1].starts_with(
+            "status.allocatedResourceStatuses: Unsupported value: \"storage\": supported values: "
+        ));
+        assert_eq!(
+            found[2..],
+            [
+                "status.allocatedResources: Unsupported value: \"cpu\": supported values: \"storage\""
+            ]
+        );
     }
 
     #[test]
@@ -310,7 +400,11 @@ mod tests {
         assert_eq!(PERSISTENT_VOLUME_CLAIM.validate_update(&new, &old), vec![]);
         new["spec"]["resources"]["requests"]["storage"] = json!("2Gi");
         let errors = PERSISTENT_VOLUME_CLAIM.validate_update(&new, &old);
-        assert!(errors[0].to_string().starts_with(&format!("spec: Forbidden: {IMMUTABLE_SPEC}\n@@ ")), "{}", errors[0]);
+        assert!(
+            errors[0].to_string().starts_with(&format!("spec: Forbidden: {IMMUTABLE_SPEC}\n@@ ")),
+            "{}",
+            errors[0]
+        );
         new["status"]["phase"] = json!("Bound");
         assert_eq!(PERSISTENT_VOLUME_CLAIM.validate_update(&new, &old), vec![]);
     }

@@ -25,8 +25,12 @@ pub static POD_TEMPLATE: Kind = Kind {
         column("Pod Labels", "string", 0, "Labels of its pods."),
     ],
     cells: |object, _now| {
-        let containers =
-            |field: &str| joined(items(object, "/template/spec/containers").map(|container| text(container, field).to_owned()));
+        let containers = |field: &str| {
+            joined(
+                items(object, "/template/spec/containers")
+                    .map(|container| text(container, field).to_owned()),
+            )
+        };
         let labels = map_text(object.at("/template/metadata/labels"));
         vec![name(object), json!(containers("/name")), json!(containers("/image")), json!(labels)]
     },

@@ -1,4 +1,5 @@
-//! Validation of ResourceQuota scopes, which select the pods that a quota counts, and of their allowed combinations.
+//! Validation of ResourceQuota scopes, which select the pods that a quota counts, and of their
+//! allowed combinations.
 
 use crate::check::{At, Errors};
 use crate::kinds::pod::requirements;
@@ -12,9 +13,11 @@ const STANDARD: [&str; 7] = [
     "CrossNamespacePodAffinity",
     "VolumeAttributesClass",
 ];
-const CONFLICTS: [[&str; 2]; 2] = [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]];
+const CONFLICTS: [[&str; 2]; 2] =
+    [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]];
 /// Compute resources that pod scopes can track in addition to the pod count.
-const COMPUTE: [&str; 6] = ["cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory"];
+const COMPUTE: [&str; 6] =
+    ["cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory"];
 
 /// Validates `scopes` and `scopeSelector`.
 pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
@@ -44,11 +47,15 @@ fn check_conflicts(names: &[&str], at: &At<'_>, errors: &mut Errors) {
 fn check_resources(spec: &At<'_>, scope: &str, at: &At<'_>, errors: &mut Errors) {
     for (resource, _) in spec.members("hard") {
         let counted = match scope {
-            "Terminating" | "NotTerminating" | "NotBestEffort" | "PriorityClass" | "CrossNamespacePodAffinity" => {
-                resource == "pods" || COMPUTE.contains(&resource)
-            }
+            "Terminating"
+            | "NotTerminating"
+            | "NotBestEffort"
+            | "PriorityClass"
+            | "CrossNamespacePodAffinity" => resource == "pods" || COMPUTE.contains(&resource),
             "BestEffort" => resource == "pods",
-            "VolumeAttributesClass" => matches!(resource, "persistentvolumeclaims" | "requests.storage"),
+            "VolumeAttributesClass" => {
+                matches!(resource, "persistentvolumeclaims" | "requests.storage")
+            }
             _ => true,
         };
         if !counted && is_standard(resource) {
@@ -62,26 +69,43 @@ fn check_selector(spec: &At<'_>, errors: &mut Errors) {
     let at = spec.get("scopeSelector.matchExpressions");
     let mut names = Vec::new();
     for requirement in at.each() {
-        let field = |name: &str| At::new(requirement.get(name).value, format!("{}.{name}", at.path));
+        let field =
+            |name: &str| At::new(requirement.get(name).value, format!("{}.{name}", at.path));
         let scope = field("scopeName");
         let operator = field("operator");
         let values = field("values");
         if !STANDARD.contains(&scope.text()) {
             scope.invalid("unsupported scope", errors);
         }
-        check_resources(spec, scope.text(), &At::new(spec.get("scopeSelector").value, &at.path), errors);
-        if STANDARD[..4].contains(&scope.text()) | (scope.text() == "CrossNamespacePodAffinity") && operator.text() != "Exists" {
-            let detail = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, \
-                          ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or \
+        check_resources(
+            spec,
+            scope.text(),
+            &At::new(spec.get("scopeSelector").value, &at.path),
+            errors,
+        );
+        if STANDARD[..4].contains(&scope.text()) | (scope.text() == "CrossNamespacePodAffinity")
+            && operator.text() != "Exists"
+        {
+            let detail = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, \
+                          ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, \
+                          ResourceQuotaScopeNotBestEffort or \
                           ResourceQuotaScopeCrossNamespacePodAffinity";
             operator.invalid(detail, errors);
         }
         match operator.text() {
             "In" | "NotIn" if values.is_empty() => {
-                values.required("must be at least one value when `operator` is 'In' or 'NotIn' for scope selector", errors);
+                values.required(
+                    "must be at least one value when `operator` is 'In' or 'NotIn' for scope \
+                     selector",
+                    errors,
+                );
             }
             "Exists" | "DoesNotExist" if !values.is_empty() => {
-                values.invalid("must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope selector", errors);
+                values.invalid(
+                    "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope \
+                     selector",
+                    errors,
+                );
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
             _ => operator.invalid("not a valid selector operator", errors),

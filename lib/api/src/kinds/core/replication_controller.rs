@@ -16,10 +16,15 @@ use crate::{
 
 pub static REPLICATION_CONTROLLER: Kind = Kind {
     defaults: |object| {
-        if let Some(template) = object.at_mut("/spec/template").filter(|template| !template.is_null()) {
+        if let Some(template) =
+            object.at_mut("/spec/template").filter(|template| !template.is_null())
+        {
             set_template_defaults(template);
         }
-        let labels = object.at("/spec/template/metadata/labels").filter(|labels| labels.is_object()).cloned();
+        let labels = object
+            .at("/spec/template/metadata/labels")
+            .filter(|labels| labels.is_object())
+            .cloned();
         let Some(spec) = map_of(object, "spec") else { return };
         default(spec, "replicas", 1);
         let Some(labels) = labels else { return };
@@ -78,7 +83,11 @@ fn check(object: &Value, errors: &mut Errors) {
     if !selector.is_empty() && !selects(&json!({ "matchLabels": selector.value }), labels.value) {
         labels.invalid("`selector` does not match template `labels`", errors);
     }
-    errors.extend(validate_lasting_template(template.value, &template.path, "ReplicationController"));
+    errors.extend(validate_lasting_template(
+        template.value,
+        &template.path,
+        "ReplicationController",
+    ));
 }
 
 #[cfg(test)]
@@ -88,13 +97,26 @@ mod tests {
 
     #[test]
     fn selector_and_labels_come_from_the_template() {
-        let mut object = json!({"metadata": {"name": "a"}, "spec": {"template": {"metadata": {"labels": {"app": "x"}},
-            "spec": {"containers": [{"name": "a", "image": "a:1"}]}}}});
+        let mut object = json!({
+            "metadata": {"name": "a"},
+            "spec": {
+                "template": {
+                    "metadata": {"labels": {"app": "x"}},
+                    "spec": {"containers": [{"name": "a", "image": "a:1"}]},
+                },
+            },
+        });
         REPLICATION_CONTROLLER.set_defaults(&mut object);
-        assert_eq!((&object["spec"]["selector"], &object["metadata"]["labels"]), (&json!({"app": "x"}), &json!({"app": "x"})));
+        assert_eq!(
+            (&object["spec"]["selector"], &object["metadata"]["labels"]),
+            (&json!({"app": "x"}), &json!({"app": "x"}))
+        );
         assert_eq!(object["spec"]["replicas"], 1);
         assert_eq!(REPLICATION_CONTROLLER.validate(&object), vec![]);
         object["spec"]["selector"] = json!({"app": "y"});
-        assert_eq!(REPLICATION_CONTROLLER.validate(&object)[0].field, "spec.template.metadata.labels");
+        assert_eq!(
+            REPLICATION_CONTROLLER.validate(&object)[0].field,
+            "spec.template.metadata.labels"
+        );
     }
 }

@@ -36,7 +36,9 @@ pub static RESOURCE_QUOTA: Kind = Kind {
         quota_scopes::check(&spec, errors);
     },
     validate_update: |new, old, errors| {
-        let scopes = |object: &Value| items(object, "/spec/scopes").map(ToString::to_string).collect::<BTreeSet<_>>();
+        let scopes = |object: &Value| {
+            items(object, "/spec/scopes").map(ToString::to_string).collect::<BTreeSet<_>>()
+        };
         if scopes(new) != scopes(old) {
             At::root(new).get("spec.scopes").invalid(validate::IMMUTABLE, errors);
         }
@@ -53,7 +55,8 @@ pub static RESOURCE_QUOTA: Kind = Kind {
         AGE,
     ],
     cells: |object, now| {
-        let (limits, requests): (Vec<String>, Vec<String>) = amounts(object).partition(|text| text.starts_with("limits."));
+        let (limits, requests): (Vec<String>, Vec<String>) =
+            amounts(object).partition(|text| text.starts_with("limits."));
         vec![name(object), json!(requests.join(", ")), json!(limits.join(", ")), age(object, now)]
     },
     warnings: warnings::of_resource_quota,
@@ -93,24 +96,32 @@ mod tests {
     #[test]
     fn unknown_resources_fractional_counts_and_conflicting_scopes_are_rejected() {
         let quota = |hard: Value, scopes: Value| json!({"spec": {"hard": hard, "scopes": scopes}});
-        let known =
-            json!({"pods": "5", "count/jobs.batch": "1", "requests.hugepages-2Mi": "4Mi", "requests.example.com/gpu": "1"});
+        let known = json!({
+            "pods": "5",
+            "count/jobs.batch": "1",
+            "requests.hugepages-2Mi": "4Mi",
+            "requests.example.com/gpu": "1",
+        });
         assert_eq!(RESOURCE_QUOTA.validate(&quota(known, json!([]))), vec![]);
-        let errors = RESOURCE_QUOTA.validate(&quota(json!({"apples": "1", "pods": "1500m"}), json!([])));
+        let errors =
+            RESOURCE_QUOTA.validate(&quota(json!({"apples": "1", "pods": "1500m"}), json!([])));
         let texts: Vec<_> = errors.iter().map(ToString::to_string).collect();
         let wanted = [
-            "spec.hard[apples]: Invalid value: \"apples\": must be a standard resource type or fully qualified",
+            "spec.hard[apples]: Invalid value: \"apples\": must be a standard resource type or \
+             fully qualified",
             "spec.hard[apples]: Invalid value: \"apples\": must be a standard resource for quota",
             "spec.hard[pods]: Invalid value: \"1500m\": must be an integer",
         ];
         assert_eq!(texts, wanted);
-        let errors = RESOURCE_QUOTA.validate(&quota(json!({"pods": "1"}), json!(["BestEffort", "NotBestEffort"])));
+        let errors = RESOURCE_QUOTA
+            .validate(&quota(json!({"pods": "1"}), json!(["BestEffort", "NotBestEffort"])));
         assert!(errors[0].to_string().ends_with("conflicting scopes"));
     }
 
     #[test]
     fn table_shows_used_and_hard_amounts_sorted_by_name() {
-        let object = json!({"status": {"hard": {"pods": "10", "limits.cpu": "4"}, "used": {"pods": "1"}}});
+        let object =
+            json!({"status": {"hard": {"pods": "10", "limits.cpu": "4"}, "used": {"pods": "1"}}});
         assert_eq!(amounts(&object).collect::<Vec<_>>(), ["limits.cpu: 0/4", "pods: 1/10"]);
     }
 }

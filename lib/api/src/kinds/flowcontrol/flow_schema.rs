@@ -15,15 +15,19 @@ use crate::{
 };
 
 const PRECEDENCE_MAX: i64 = 10_000;
-const VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
+const VERBS: &[&str] =
+    &["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
 /// Subject kinds and their field names.
-const SUBJECTS: [(&str, &str); 3] = [("Group", "group"), ("ServiceAccount", "serviceAccount"), ("User", "user")];
+const SUBJECTS: [(&str, &str); 3] =
+    [("Group", "group"), ("ServiceAccount", "serviceAccount"), ("User", "user")];
 
 const METHODS: &[&str] = &["ByNamespace", "ByUser"];
 
 pub static FLOW_SCHEMA: Kind = Kind {
     status_keeps: crate::strategy::USERS_METADATA,
-    validate_status: |new, _old, errors| check_condition_types(&At::root(new).get("status.conditions"), errors),
+    validate_status: |new, _old, errors| {
+        check_condition_types(&At::root(new).get("status.conditions"), errors)
+    },
     defaults: |object| {
         let Some(spec) = map_of(object, "spec") else { return };
         if spec.get("matchingPrecedence").is_none_or(|precedence| *precedence == 0) {
@@ -35,15 +39,24 @@ pub static FLOW_SCHEMA: Kind = Kind {
         let precedence = spec.get("matchingPrecedence");
         match precedence.number().unwrap_or(0) {
             number if number <= 0 => precedence.invalid("must be a positive value", errors),
-            number if number > PRECEDENCE_MAX => precedence.invalid(format!("must not be greater than {PRECEDENCE_MAX}"), errors),
+            number if number > PRECEDENCE_MAX => {
+                precedence.invalid(format!("must not be greater than {PRECEDENCE_MAX}"), errors)
+            }
             1 if meta::name(object) != "exempt" => {
-                precedence.invalid("only the schema named 'exempt' may have matchingPrecedence 1", errors);
+                precedence.invalid(
+                    "only the schema named 'exempt' may have matchingPrecedence 1",
+                    errors,
+                );
             }
             _ => {}
         }
         let method = spec.get("distinguisherMethod.type");
         if spec.get("distinguisherMethod").is_set() && !METHODS.contains(&method.text()) {
-            errors.push(FieldError::not_supported(&method.path, &json!({ "Type": method.text() }), METHODS));
+            errors.push(FieldError::not_supported(
+                &method.path,
+                &json!({ "Type": method.text() }),
+                METHODS,
+            ));
         }
         let level = spec.get("priorityLevelConfiguration.name");
         if level.is_empty() {
@@ -55,14 +68,20 @@ pub static FLOW_SCHEMA: Kind = Kind {
     columns: &[
         NAME,
         column("PriorityLevel", "string", 0, "Priority level of matching requests."),
-        column("MatchingPrecedence", "string", 0, "The matching schema with the lowest value applies."),
+        column(
+            "MatchingPrecedence",
+            "string",
+            0,
+            "The matching schema with the lowest value applies.",
+        ),
         column("DistinguisherMethod", "string", 0, "How requests are divided into flows."),
         AGE,
         column("MissingPL", "string", 0, "Whether the referenced priority level is missing."),
     ],
     cells: |object, now| {
         let method = text(object, "/spec/distinguisherMethod/type");
-        let dangling = items(object, "/status/conditions").find(|condition| condition["type"] == "Dangling");
+        let dangling =
+            items(object, "/status/conditions").find(|condition| condition["type"] == "Dangling");
         vec![
             name(object),
             json!(text(object, "/spec/priorityLevelConfiguration/name")),
@@ -88,19 +107,38 @@ fn check_rule(rule: &At<'_>, errors: &mut Errors) {
     }
     subjects.each().for_each(|subject| check_subject(&subject, errors));
     if rule.get("resourceRules").is_empty() && rule.get("nonResourceRules").is_empty() {
-        rule.required("at least one of resourceRules and nonResourceRules has to be non-empty", errors);
+        rule.required(
+            "at least one of resourceRules and nonResourceRules has to be non-empty",
+            errors,
+        );
     }
     for rule in rule.items("resourceRules") {
         check_verbs(&rule, errors);
-        check_wildcard_list(&rule.get("apiGroups"), "resource rules must supply at least one api group", "api groups", errors);
-        check_wildcard_list(&rule.get("resources"), "resource rules must supply at least one resource", "resources", errors);
+        check_wildcard_list(
+            &rule.get("apiGroups"),
+            "resource rules must supply at least one api group",
+            "api groups",
+            errors,
+        );
+        check_wildcard_list(
+            &rule.get("resources"),
+            "resource rules must supply at least one resource",
+            "resources",
+            errors,
+        );
         if *rule.get("clusterScope").value != json!(true) || !rule.get("namespaces").is_empty() {
-            let detail = "resource rules that are not cluster scoped must supply at least one namespace";
+            let detail =
+                "resource rules that are not cluster scoped must supply at least one namespace";
             let namespaces = rule.get("namespaces");
             check_wildcard_list(&namespaces, detail, "namespaces", errors);
-            for namespace in namespaces.each().filter(|namespace| !has_all(&namespaces) && !namespace.is_absent()) {
+            for namespace in namespaces
+                .each()
+                .filter(|namespace| !has_all(&namespaces) && !namespace.is_absent())
+            {
                 for reason in names::dns_label(namespace.text()) {
-                    let detail = format!("each member of this list must be '*' or a DNS-1123 label; {reason}");
+                    let detail = format!(
+                        "each member of this list must be '*' or a DNS-1123 label; {reason}"
+                    );
                     namespace.invalid(detail, errors);
                 }
             }
@@ -109,7 +147,12 @@ fn check_rule(rule: &At<'_>, errors: &mut Errors) {
     for rule in rule.items("nonResourceRules") {
         check_verbs(&rule, errors);
         let urls = rule.get("nonResourceURLs");
-        check_wildcard_list(&urls, "nonResourceURLs must contain at least one value", "non-resource URLs", errors);
+        check_wildcard_list(
+            &urls,
+            "nonResourceURLs must contain at least one value",
+            "non-resource URLs",
+            errors,
+        );
         urls.each().filter(|_| !has_all(&urls)).for_each(|url| check_url(&url, errors));
     }
 }
@@ -123,8 +166,13 @@ fn check_subject(subject: &At<'_>, errors: &mut Errors) {
         let own = subject.get("kind").text() == kind;
         let at = subject.get(field);
         match (own, at.is_set()) {
-            (true, false) => at.required(&format!("{field} is required when subject kind is '{kind}'"), errors),
-            (false, true) => at.forbidden(format!("{field} is forbidden when subject kind is not '{kind}'"), errors),
+            (true, false) => {
+                at.required(&format!("{field} is required when subject kind is '{kind}'"), errors)
+            }
+            (false, true) => at.forbidden(
+                format!("{field} is forbidden when subject kind is not '{kind}'"),
+                errors,
+            ),
             (true, true) if kind == "ServiceAccount" => check_service_account(&at, errors),
             (true, true) => {
                 at.get("name").must_be_set(errors);
@@ -169,7 +217,9 @@ fn check_url(url: &At<'_>, errors: &mut Errors) {
         _ if !path.starts_with('/') => "must start with slash",
         _ if path.contains(' ') => "must not contain white-space",
         _ if path.contains("//") => "must not contain double slash",
-        _ if path.strip_suffix("/*").unwrap_or(path).contains('*') => "wildcard can only do suffix matching",
+        _ if path.strip_suffix("/*").unwrap_or(path).contains('*') => {
+            "wildcard can only do suffix matching"
+        }
         _ => return,
     };
     url.invalid(problem, errors);
@@ -191,21 +241,39 @@ mod tests {
 
     #[test]
     fn flow_schema_precedence_and_subjects_are_validated() {
-        let rule = json!({"subjects": [{"kind": "User", "user": {"name": "jo"}}],
-            "resourceRules": [{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"], "clusterScope": true}]});
-        let mut schema =
-            json!({"metadata": {"name": "a"}, "spec": {"priorityLevelConfiguration": {"name": "b"}, "rules": [rule]}});
+        let rule = json!({
+            "subjects": [{"kind": "User", "user": {"name": "jo"}}],
+            "resourceRules": [{
+                "verbs": ["*"],
+                "apiGroups": ["*"],
+                "resources": ["*"],
+                "clusterScope": true,
+            }],
+        });
+        let mut schema = json!({
+            "metadata": {"name": "a"},
+            "spec": {"priorityLevelConfiguration": {"name": "b"}, "rules": [rule]},
+        });
         FLOW_SCHEMA.set_defaults(&mut schema);
         assert_eq!(schema["spec"]["matchingPrecedence"], 1000);
         assert_eq!(FLOW_SCHEMA.validate(&schema), vec![]);
-        schema["spec"]["rules"][0]["subjects"][0] = json!({"kind": "ServiceAccount", "serviceAccount": {"name": "A b"}});
+        schema["spec"]["rules"][0]["subjects"][0] =
+            json!({"kind": "ServiceAccount", "serviceAccount": {"name": "A b"}});
         let account = "spec.rules[0].subjects[0].serviceAccount";
         let errors = FLOW_SCHEMA.validate(&schema).into_iter().map(|error| error.field);
         assert!(errors.eq([format!("{account}.name"), format!("{account}.namespace")]));
         schema["spec"]["rules"][0]["subjects"][0] = json!({"kind": "User", "group": {"name": "x"}});
         schema["spec"]["matchingPrecedence"] = json!(1);
-        let fields: Vec<_> = FLOW_SCHEMA.validate(&schema).into_iter().map(|error| error.field).collect();
+        let fields: Vec<_> =
+            FLOW_SCHEMA.validate(&schema).into_iter().map(|error| error.field).collect();
         let subject = "spec.rules[0].subjects[0]";
-        assert_eq!(fields, ["spec.matchingPrecedence".to_owned(), format!("{subject}.group"), format!("{subject}.user")]);
+        assert_eq!(
+            fields,
+            [
+                "spec.matchingPrecedence".to_owned(),
+                format!("{subject}.group"),
+                format!("{subject}.user")
+            ]
+        );
     }
 }

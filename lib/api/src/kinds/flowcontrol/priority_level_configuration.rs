@@ -13,15 +13,19 @@ use crate::{
     object::{Pointer, meta, text},
 };
 
-/// Bits of the flow hash available for shuffle sharding. Limits the combination of queue count and hand size.
+/// Bits of the flow hash available for shuffle sharding. Limits the combination of queue count and
+/// hand size.
 const HASH_BITS: f64 = 60.0;
 const QUEUES_MAX: i64 = 10_000_000;
-/// Annotation that marked an explicit zero for `nominalConcurrencyShares` in v1beta3. Forbidden in v1.
+/// Annotation that marked an explicit zero for `nominalConcurrencyShares` in v1beta3. Forbidden in
+/// v1.
 const PRESERVE_ZERO: &str = "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
 
 pub static PRIORITY_LEVEL_CONFIGURATION: Kind = Kind {
     status_keeps: crate::strategy::USERS_METADATA,
-    validate_status: |new, _old, errors| check_condition_types(&At::root(new).get("status.conditions"), errors),
+    validate_status: |new, _old, errors| {
+        check_condition_types(&At::root(new).get("status.conditions"), errors)
+    },
     defaults: |object| {
         if let Some(exempt) = object.at_mut("/spec/exempt").and_then(Value::as_object_mut) {
             default(exempt, "nominalConcurrencyShares", 0);
@@ -31,7 +35,9 @@ pub static PRIORITY_LEVEL_CONFIGURATION: Kind = Kind {
             default(limited, "nominalConcurrencyShares", 30);
             default(limited, "lendablePercent", 0);
         }
-        if let Some(queuing) = object.at_mut("/spec/limited/limitResponse/queuing").and_then(Value::as_object_mut) {
+        if let Some(queuing) =
+            object.at_mut("/spec/limited/limitResponse/queuing").and_then(Value::as_object_mut)
+        {
             for (field, value) in [("handSize", 8), ("queues", 64), ("queueLengthLimit", 50)] {
                 if queuing.get(field).is_none_or(|given| *given == 0) {
                     queuing.insert(field.to_owned(), value.into());
@@ -67,13 +73,22 @@ pub static PRIORITY_LEVEL_CONFIGURATION: Kind = Kind {
                     false => limited.required("must not be empty when type is Limited", errors),
                 }
             }
-            other => errors.push(FieldError::not_supported(&type_.path, &json!(other), &["Exempt", "Limited"])),
+            other => errors.push(FieldError::not_supported(
+                &type_.path,
+                &json!(other),
+                &["Exempt", "Limited"],
+            )),
         }
     },
     columns: &[
         NAME,
         column("Type", "string", 0, "Whether the level is limited."),
-        column("NominalConcurrencyShares", "string", 0, "The level's share of the concurrency limit."),
+        column(
+            "NominalConcurrencyShares",
+            "string",
+            0,
+            "The level's share of the concurrency limit.",
+        ),
         column("Queues", "string", 0, "Number of queues."),
         column("HandSize", "string", 0, "Number of queues that one flow may use."),
         column("QueueLengthLimit", "string", 0, "Maximum number of requests in one queue."),
@@ -118,16 +133,21 @@ fn check_limited(limited: &At<'_>, errors: &mut Errors) {
     let type_ = response.get("type");
     let queuing = response.get("queuing");
     match type_.text() {
-        "Reject" if queuing.is_set() => queuing.forbidden("must be nil if limited.limitResponse.type is not Limited", errors),
+        "Reject" if queuing.is_set() => {
+            queuing.forbidden("must be nil if limited.limitResponse.type is not Limited", errors)
+        }
         "Reject" => {}
-        "Queue" if queuing.is_absent() => queuing.required("must not be empty if limited.limitResponse.type is Limited", errors),
+        "Queue" if queuing.is_absent() => {
+            queuing.required("must not be empty if limited.limitResponse.type is Limited", errors)
+        }
         "Queue" => check_queuing(&queuing, errors),
         _ => type_.text_one_of(&["Queue", "Reject"], errors),
     }
 }
 
 fn check_queuing(queuing: &At<'_>, errors: &mut Errors) {
-    let [length, queues, hand] = ["queueLengthLimit", "queues", "handSize"].map(|field| queuing.get(field));
+    let [length, queues, hand] =
+        ["queueLengthLimit", "queues", "handSize"].map(|field| queuing.get(field));
     for at in [&length, &queues, &hand] {
         if at.number().unwrap_or(0) <= 0 {
             at.invalid("must be positive", errors);
@@ -141,7 +161,8 @@ fn check_queuing(queuing: &At<'_>, errors: &mut Errors) {
             hand.invalid(format!("should not be greater than queues ({count})"), errors);
         } else if ((count as f64).log2() * hand_size as f64).ceil() > HASH_BITS {
             let detail = format!(
-                "required entropy bits of deckSize {count} and handSize {hand_size} should not be greater than {HASH_BITS}"
+                "required entropy bits of deckSize {count} and handSize {hand_size} should not be \
+                 greater than {HASH_BITS}"
             );
             hand.invalid(detail, errors);
         }
@@ -162,12 +183,24 @@ mod tests {
         let errors = PRIORITY_LEVEL_CONFIGURATION.validate(&level);
         assert_eq!(
             errors[0].to_string(),
-            "spec.limited.limitResponse.queuing.handSize: Invalid value: 8: should not be greater than queues (4)"
+            "spec.limited.limitResponse.queuing.handSize: Invalid value: 8: should not be greater \
+             than queues (4)"
         );
-        let exempt = json!({"metadata": {"name": "exempt"}, "spec": {"type": "Exempt", "exempt": {"lendablePercent": 101}}});
-        assert_eq!(PRIORITY_LEVEL_CONFIGURATION.validate(&exempt)[0].field, "spec.exempt.lendablePercent");
+        let exempt = json!({
+            "metadata": {"name": "exempt"},
+            "spec": {"type": "Exempt", "exempt": {"lendablePercent": 101}},
+        });
+        assert_eq!(
+            PRIORITY_LEVEL_CONFIGURATION.validate(&exempt)[0].field,
+            "spec.exempt.lendablePercent"
+        );
         level["spec"]["limited"]["limitResponse"]["queuing"]["queues"] = json!(1000);
         let errors = PRIORITY_LEVEL_CONFIGURATION.validate(&level);
-        assert!(errors[0].to_string().ends_with("deckSize 1000 and handSize 8 should not be greater than 60"), "{errors:?}");
+        assert!(
+            errors[0]
+                .to_string()
+                .ends_with("deckSize 1000 and handSize 8 should not be greater than 60"),
+            "{errors:?}"
+        );
     }
 }

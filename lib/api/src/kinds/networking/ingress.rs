@@ -34,7 +34,9 @@ pub static INGRESS: Kind = Kind {
     // On update, the class annotation and the field may differ, to allow migrating to the field.
     validate_update: |new, _old, errors| check(new, errors),
     validate_status: |new, old, errors| {
-        let had = |address: &str| items(old, "/status/loadBalancer/ingress").any(|entry| text(entry, "/ip") == address);
+        let had = |address: &str| {
+            items(old, "/status/loadBalancer/ingress").any(|entry| text(entry, "/ip") == address)
+        };
         for entry in At::root(new).items("status.loadBalancer.ingress") {
             let address = entry.get("ip");
             let host = entry.get("hostname");
@@ -69,8 +71,12 @@ pub static INGRESS: Kind = Kind {
     },
     warnings: |object, old| {
         let has_field = object["spec"].get("ingressClassName").is_some();
-        let is_told = old.is_none() && meta::annotation(object, CLASS_ANNOTATION).is_some() && !has_field;
-        let text = format!("annotation {CLASS_ANNOTATION:?} is deprecated, please use 'spec.ingressClassName' instead");
+        let is_told =
+            old.is_none() && meta::annotation(object, CLASS_ANNOTATION).is_some() && !has_field;
+        let text = format!(
+            "annotation {CLASS_ANNOTATION:?} is deprecated, please use 'spec.ingressClassName' \
+             instead"
+        );
         is_told.then_some(text).into_iter().collect()
     },
     ..Kind::COUNTED_WITH_STATUS
@@ -82,7 +88,8 @@ fn check(object: &Value, errors: &mut Errors) {
     let backend = spec.get("defaultBackend");
     if rules.is_empty() && backend.is_absent() {
         let rules = if rules.is_absent() { At::new(&Value::Null, "") } else { rules.clone() };
-        At::new(rules.value, &spec.path).invalid("either `defaultBackend` or `rules` must be specified", errors);
+        At::new(rules.value, &spec.path)
+            .invalid("either `defaultBackend` or `rules` must be specified", errors);
     }
     if backend.is_set() {
         check_backend(&backend, errors);
@@ -180,7 +187,8 @@ fn check_backend(backend: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Formats the Hosts cell: up to `HOSTS_MAX` hosts, then a count of the other rules, including rules without a host.
+/// Formats the Hosts cell: up to `HOSTS_MAX` hosts, then a count of the other rules, including
+/// rules without a host.
 fn hosts(object: &Value) -> String {
     let mut rules = items(object, "/spec/rules");
     let named = rules.by_ref().map(|rule| text(rule, "/host")).filter(|host| !host.is_empty());
@@ -188,16 +196,23 @@ fn hosts(object: &Value) -> String {
     match (named.len(), rules.count()) {
         (0, _) => "*".to_owned(),
         (_, 0) => named.join(","),
-        (_, _) => format!("{} + {} more...", named.join(","), items(object, "/spec/rules").count() - HOSTS_MAX),
+        (_, _) => format!(
+            "{} + {} more...",
+            named.join(","),
+            items(object, "/spec/rules").count() - HOSTS_MAX
+        ),
     }
 }
 
 fn addresses(object: &Value) -> String {
     let address = |entry: &Value| {
-        let text = [text(entry, "/ip"), text(entry, "/hostname")].into_iter().find(|text| !text.is_empty());
+        let text = [text(entry, "/ip"), text(entry, "/hostname")]
+            .into_iter()
+            .find(|text| !text.is_empty());
         text.map(str::to_owned)
     };
-    let all: BTreeSet<String> = items(object, "/status/loadBalancer/ingress").filter_map(address).collect();
+    let all: BTreeSet<String> =
+        items(object, "/status/loadBalancer/ingress").filter_map(address).collect();
     all.into_iter().collect::<Vec<_>>().join(",")
 }
 
@@ -207,25 +222,41 @@ mod tests {
     use crate::strategy::Strategy;
 
     fn texts(spec: Value) -> Vec<String> {
-        INGRESS.validate(&json!({"metadata": {"name": "a"}, "spec": spec})).iter().map(ToString::to_string).collect()
+        INGRESS
+            .validate(&json!({"metadata": {"name": "a"}, "spec": spec}))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
     fn rules_require_a_valid_path_and_backend() {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
-        let with = |path: Value| json!({"rules": [{"host": "*.example.com", "http": {"paths": [path]}}]});
-        assert_eq!(texts(with(json!({"path": "/", "pathType": "Prefix", "backend": backend}))), Vec::<String>::new());
-        assert_eq!(texts(json!({}))[0], "spec: Invalid value: null: either `defaultBackend` or `rules` must be specified");
+        let with =
+            |path: Value| json!({"rules": [{"host": "*.example.com", "http": {"paths": [path]}}]});
+        assert_eq!(
+            texts(with(json!({"path": "/", "pathType": "Prefix", "backend": backend}))),
+            Vec::<String>::new()
+        );
+        assert_eq!(
+            texts(json!({}))[0],
+            "spec: Invalid value: null: either `defaultBackend` or `rules` must be specified"
+        );
         let path = "spec.rules[0].http.paths[0]";
         for (value, error) in [
             (
                 json!({"path": "x", "pathType": "Exact", "backend": backend}),
                 format!("{path}.path: Invalid value: \"x\": must be an absolute path"),
             ),
-            (json!({"path": "/", "backend": backend}), format!("{path}.pathType: Required value: pathType must be specified")),
+            (
+                json!({"path": "/", "backend": backend}),
+                format!("{path}.pathType: Required value: pathType must be specified"),
+            ),
             (
                 json!({"path": "/", "pathType": "Prefix"}),
-                format!("{path}.backend: Invalid value: \"\": resource or service backend is required"),
+                format!(
+                    "{path}.backend: Invalid value: \"\": resource or service backend is required"
+                ),
             ),
             (
                 json!({"path": "/a/../b", "pathType": "Prefix", "backend": backend}),
@@ -240,7 +271,10 @@ mod tests {
     fn class_annotation_and_field_may_differ_only_on_update() {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let spec = json!({"defaultBackend": backend, "ingressClassName": "new"});
-        let both = json!({"metadata": {"name": "a", "annotations": {CLASS_ANNOTATION: "old"}}, "spec": spec});
+        let both = json!({
+            "metadata": {"name": "a", "annotations": {CLASS_ANNOTATION: "old"}},
+            "spec": spec,
+        });
         assert_eq!(INGRESS.validate(&both)[0].field, format!("annotations.{CLASS_ANNOTATION}"));
         assert_eq!(INGRESS.validate_update(&both, &both), vec![]);
     }
@@ -249,15 +283,26 @@ mod tests {
     fn table_lists_at_most_three_hosts() {
         let rules: Vec<_> = ["a", "b", "c", "d"].map(|host| json!({"host": host})).into();
         assert_eq!(hosts(&json!({"spec": {"rules": rules}})), "a,b,c + 1 more...");
-        assert_eq!(hosts(&json!({"spec": {"rules": [{"host": "a"}, {"host": "b"}, {"host": "c"}, {}]}})), "a,b,c + 1 more...");
-        assert_eq!(hosts(&json!({"spec": {"rules": [{"host": "a"}, {}, {"host": "b"}, {"host": "c"}]}})), "a,b,c");
+        assert_eq!(
+            hosts(&json!({"spec": {"rules": [{"host": "a"}, {"host": "b"}, {"host": "c"}, {}]}})),
+            "a,b,c + 1 more..."
+        );
+        assert_eq!(
+            hosts(&json!({"spec": {"rules": [{"host": "a"}, {}, {"host": "b"}, {"host": "c"}]}})),
+            "a,b,c"
+        );
         assert_eq!(hosts(&json!({})), "*");
     }
 
     #[test]
     fn table_lists_untruncated_load_balancer_addresses() {
-        let object =
-            json!({"status": {"loadBalancer": {"ingress": [{"hostname": "balancer.example.com"}, {"ip": "192.0.2.1"}]}}});
+        let object = json!({
+            "status": {
+                "loadBalancer": {
+                    "ingress": [{"hostname": "balancer.example.com"}, {"ip": "192.0.2.1"}],
+                },
+            },
+        });
         assert_eq!(addresses(&object), "192.0.2.1,balancer.example.com");
     }
 }

@@ -40,7 +40,12 @@ pub static INGRESS_CLASS: Kind = Kind {
         if meta::annotation(object, "ingressclass.kubernetes.io/is-default-class") == Some("true") {
             name += " (default)";
         }
-        vec![json!(name), json!(text(object, "/spec/controller")), json!(parameters(object)), age(object, now)]
+        vec![
+            json!(name),
+            json!(text(object, "/spec/controller")),
+            json!(parameters(object)),
+            age(object, now),
+        ]
     },
     ..Kind::COUNTED
 };
@@ -61,7 +66,9 @@ fn check(object: &Value, errors: &mut Errors) {
 pub(super) fn check_reference(reference: &At<'_>, errors: &mut Errors) {
     let group = reference.get("apiGroup");
     if group.is_set() {
-        names::dns_subdomain(group.text()).into_iter().for_each(|reason| group.invalid(reason, errors));
+        names::dns_subdomain(group.text())
+            .into_iter()
+            .for_each(|reason| group.invalid(reason, errors));
     }
     reference.get("kind").must_be_named(names::path_segment, errors);
     reference.get("name").must_be_named(names::path_segment, errors);
@@ -75,9 +82,15 @@ fn check_scope(parameters: &At<'_>, errors: &mut Errors) {
     }
     scope.one_of(&["Cluster", "Namespace"], errors);
     match scope.text() {
-        "Namespace" if namespace.is_absent() => namespace.required("`parameters.scope` is set to 'Namespace'", errors),
-        "Namespace" => names::dns_label(namespace.text()).into_iter().for_each(|reason| namespace.invalid(reason, errors)),
-        "Cluster" if namespace.is_set() => namespace.forbidden("`parameters.scope` is set to 'Cluster'", errors),
+        "Namespace" if namespace.is_absent() => {
+            namespace.required("`parameters.scope` is set to 'Namespace'", errors)
+        }
+        "Namespace" => names::dns_label(namespace.text())
+            .into_iter()
+            .for_each(|reason| namespace.invalid(reason, errors)),
+        "Cluster" if namespace.is_set() => {
+            namespace.forbidden("`parameters.scope` is set to 'Cluster'", errors)
+        }
         _ => {}
     }
 }
@@ -87,7 +100,8 @@ fn parameters(object: &Value) -> String {
     if parameters.is_null() {
         return "<none>".to_owned();
     }
-    let group = parameters["apiGroup"].as_str().map(|group| format!(".{group}")).unwrap_or_default();
+    let group =
+        parameters["apiGroup"].as_str().map(|group| format!(".{group}")).unwrap_or_default();
     format!("{}{group}/{}", text(parameters, "/kind"), text(parameters, "/name"))
 }
 
@@ -98,13 +112,21 @@ mod tests {
 
     #[test]
     fn controller_is_an_immutable_domain_prefixed_path() {
-        let class = |controller: &str| json!({"metadata": {"name": "a"}, "spec": {"controller": controller}});
+        let class = |controller: &str| {
+            json!({
+                "metadata": {"name": "a"},
+                "spec": {"controller": controller},
+            })
+        };
         assert_eq!(INGRESS_CLASS.validate(&class("example.com/ingress")), vec![]);
         assert_eq!(
             INGRESS_CLASS.validate(&class("ingress"))[0].detail,
             "must be a domain-prefixed path (such as \"acme.io/foo\")"
         );
         let errors = INGRESS_CLASS.validate_update(&class("a.b/c"), &class("a.b/d"));
-        assert_eq!(errors[0].to_string(), "spec.controller: Invalid value: \"a.b/c\": field is immutable");
+        assert_eq!(
+            errors[0].to_string(),
+            "spec.controller: Invalid value: \"a.b/c\": field is immutable"
+        );
     }
 }

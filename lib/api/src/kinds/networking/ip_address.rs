@@ -53,12 +53,20 @@ mod tests {
 
     #[test]
     fn name_must_be_a_canonical_ip_address() {
-        for (name, good) in
-            [("10.0.0.1", true), ("fd00::1", true), ("fd00:0::1", false), ("::ffff:10.0.0.1", false), ("x", false)]
-        {
+        for (name, good) in [
+            ("10.0.0.1", true),
+            ("fd00::1", true),
+            ("fd00:0::1", false),
+            ("::ffff:10.0.0.1", false),
+            ("x", false),
+        ] {
             assert_eq!(IP_ADDRESS.validate_name(name).is_empty(), good, "{name}");
         }
-        let object = json!({"spec": {"parentRef": {"resource": "services", "namespace": "default", "name": "kubernetes"}}});
+        let object = json!({
+            "spec": {
+                "parentRef": {"resource": "services", "namespace": "default", "name": "kubernetes"},
+            },
+        });
         assert_eq!(parent(&object), "services/default/kubernetes");
     }
 }

@@ -18,12 +18,18 @@ pub static NETWORK_POLICY: Kind = Kind {
     defaults: |object| {
         for direction in ["/spec/ingress", "/spec/egress"] {
             for rule in items_mut(object, direction) {
-                items_mut(rule, "/ports").filter_map(Value::as_object_mut).for_each(|port| default(port, "protocol", "TCP"));
+                items_mut(rule, "/ports")
+                    .filter_map(Value::as_object_mut)
+                    .for_each(|port| default(port, "protocol", "TCP"));
             }
         }
         let leaves = items(object, "/spec/egress").next().is_some();
         if let Some(spec) = map_of(object, "spec") {
-            default(spec, "policyTypes", if leaves { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) });
+            default(
+                spec,
+                "policyTypes",
+                if leaves { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) },
+            );
             default(spec, "podSelector", json!({}));
         }
     },
@@ -43,18 +49,27 @@ pub static NETWORK_POLICY: Kind = Kind {
         types.each().for_each(|type_| type_.one_of(&["Ingress", "Egress"], errors));
     },
     validate_update: |_, old, errors| cidr::ratchet(errors, ranges(old)),
-    columns: &[NAME, column("Pod-Selector", "string", 0, "Selector for the pods that the policy applies to."), AGE],
-    cells: |object, now| vec![name(object), json!(selector_text(&object["spec"]["podSelector"])), age(object, now)],
+    columns: &[
+        NAME,
+        column("Pod-Selector", "string", 0, "Selector for the pods that the policy applies to."),
+        AGE,
+    ],
+    cells: |object, now| {
+        vec![name(object), json!(selector_text(&object["spec"]["podSelector"])), age(object, now)]
+    },
     warnings: warnings::of_network_policy,
     ..Kind::COUNTED
 };
 
 /// All CIDRs in the policy's IP blocks, including exceptions.
 fn ranges(policy: &Value) -> impl Iterator<Item = &str> {
-    let peers = [("/spec/ingress", "/from"), ("/spec/egress", "/to")]
-        .into_iter()
-        .flat_map(move |(rules, peers)| items(policy, rules).flat_map(move |rule| items(rule, peers)));
-    peers.map(|peer| &peer["ipBlock"]).flat_map(|block| items(block, "/except").chain([&block["cidr"]])).filter_map(Value::as_str)
+    let peers = [("/spec/ingress", "/from"), ("/spec/egress", "/to")].into_iter().flat_map(
+        move |(rules, peers)| items(policy, rules).flat_map(move |rule| items(rule, peers)),
+    );
+    peers
+        .map(|peer| &peer["ipBlock"])
+        .flat_map(|block| items(block, "/except").chain([&block["cidr"]]))
+        .filter_map(Value::as_str)
 }
 
 fn check_port(at: &At<'_>, errors: &mut Errors) {
@@ -62,7 +77,9 @@ fn check_port(at: &At<'_>, errors: &mut Errors) {
     let port = at.get("port");
     let end = at.get("endPort");
     match port.value {
-        Value::Null if end.is_set() => end.invalid("may not be specified when `port` is not specified", errors),
+        Value::Null if end.is_set() => {
+            end.invalid("may not be specified when `port` is not specified", errors)
+        }
         Value::String(_) => {
             if end.is_set() {
                 end.invalid("may not be specified when `port` is non-numeric", errors);
@@ -73,7 +90,8 @@ fn check_port(at: &At<'_>, errors: &mut Errors) {
             port.port(errors);
             if end.is_set() {
                 if end.number() < port.number() {
-                    At::new(port.value, &end.path).invalid("must be greater than or equal to `port`", errors);
+                    At::new(port.value, &end.path)
+                        .invalid("must be greater than or equal to `port`", errors);
                 }
                 end.port(errors);
             }
@@ -83,7 +101,8 @@ fn check_port(at: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_peer(peer: &At<'_>, errors: &mut Errors) {
-    let [pods, namespaces, block] = ["podSelector", "namespaceSelector", "ipBlock"].map(|field| peer.get(field));
+    let [pods, namespaces, block] =
+        ["podSelector", "namespaceSelector", "ipBlock"].map(|field| peer.get(field));
     pods.label_selector(errors);
     namespaces.label_selector(errors);
     if block.is_set() {
@@ -115,8 +134,13 @@ mod tests {
 
     #[test]
     fn network_policy_is_defaulted_and_peers_are_validated() {
-        let policy = |peer: Value| json!({"spec": {"podSelector": {}, "ingress": [{"from": [peer], "ports": [{"port": 80}]}]}});
-        let mut good = policy(json!({"ipBlock": {"cidr": "10.0.0.0/8", "except": ["10.1.0.0/16"]}}));
+        let policy = |peer: Value| {
+            json!({
+                "spec": {"podSelector": {}, "ingress": [{"from": [peer], "ports": [{"port": 80}]}]},
+            })
+        };
+        let mut good =
+            policy(json!({"ipBlock": {"cidr": "10.0.0.0/8", "except": ["10.1.0.0/16"]}}));
         NETWORK_POLICY.set_defaults(&mut good);
         assert_eq!(
             (&good["spec"]["policyTypes"], &good["spec"]["ingress"][0]["ports"][0]["protocol"]),
@@ -132,7 +156,10 @@ mod tests {
             ),
             (
                 json!({"ipBlock": {"cidr": "10.0.0.0/8", "except": ["11.0.0.0/16"]}}),
-                format!("{from}.ipBlock.except[0]: Invalid value: \"11.0.0.0/16\": must be a strict subset of `cidr`"),
+                format!(
+                    "{from}.ipBlock.except[0]: Invalid value: \"11.0.0.0/16\": must be a strict \
+                     subset of `cidr`"
+                ),
             ),
         ] {
             assert_eq!(NETWORK_POLICY.validate(&policy(peer))[0].to_string(), error);
@@ -141,11 +168,15 @@ mod tests {
 
     #[test]
     fn existing_invalid_cidr_is_tolerated_on_update() {
-        let policy = |cidr: &str| json!({"spec": {"podSelector": {}, "egress": [{"to": [{"ipBlock": {"cidr": cidr}}]}]}});
+        let policy = |cidr: &str| {
+            json!({
+                "spec": {"podSelector": {}, "egress": [{"to": [{"ipBlock": {"cidr": cidr}}]}]},
+            })
+        };
         let old = policy("10.0.0.0/08");
         let other = policy("10.0.0.0/09");
-        let refusal =
-            "spec.egress[0].to[0].ipBlock.cidr: Invalid value: \"10.0.0.0/08\": must not have leading 0s in IP or prefix length";
+        let refusal = "spec.egress[0].to[0].ipBlock.cidr: Invalid value: \"10.0.0.0/08\": must \
+                       not have leading 0s in IP or prefix length";
         assert_eq!(NETWORK_POLICY.validate(&old)[0].to_string(), refusal);
         assert_eq!(NETWORK_POLICY.validate_update(&old, &old), vec![]);
         assert_eq!(NETWORK_POLICY.validate_update(&old, &other)[0].to_string(), refusal);

@@ -28,7 +28,11 @@ pub static SERVICE_CIDR: Kind = Kind {
             check(&new, errors);
         }
     },
-    columns: &[NAME, column("CIDRs", "string", 0, "Ranges from which cluster IPs are allocated."), AGE],
+    columns: &[
+        NAME,
+        column("CIDRs", "string", 0, "Ranges from which cluster IPs are allocated."),
+        AGE,
+    ],
     cells: |object, now| {
         let ranges = items(object, "/spec/cidrs").filter_map(Value::as_str).map(str::to_owned);
         vec![name(object), json!(joined(ranges)), age(object, now)]
@@ -56,7 +60,11 @@ fn check(cidrs: &At<'_>, errors: &mut Errors) {
     if let [first, second] = parsed.as_slice()
         && first.is_v6() == second.is_v6()
     {
-        cidrs.invalid("may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64", errors);
+        cidrs.invalid(
+            "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and \
+             2001:db8::/64",
+            errors,
+        );
     }
 }
 
@@ -69,13 +77,20 @@ mod tests {
     fn cidrs_are_immutable_except_for_dual_stack_upgrade() {
         let object = |cidrs: Value| json!({"spec": {"cidrs": cidrs}});
         assert_eq!(SERVICE_CIDR.validate(&object(json!(["10.96.0.0/16", "fd00::/112"]))), vec![]);
-        for wrong in
-            [json!([]), json!(["10.96.0.1/16"]), json!(["FD00::/112"]), json!(["10.0.0.0/16", "10.1.0.0/16"]), json!(["x"])]
-        {
+        for wrong in [
+            json!([]),
+            json!(["10.96.0.1/16"]),
+            json!(["FD00::/112"]),
+            json!(["10.0.0.0/16", "10.1.0.0/16"]),
+            json!(["x"]),
+        ] {
             assert_eq!(SERVICE_CIDR.validate(&object(wrong)).len(), 1);
         }
         let old = object(json!(["10.96.0.0/16"]));
-        assert_eq!(SERVICE_CIDR.validate_update(&object(json!(["10.96.0.0/16", "fd00::/112"])), &old), vec![]);
+        assert_eq!(
+            SERVICE_CIDR.validate_update(&object(json!(["10.96.0.0/16", "fd00::/112"])), &old),
+            vec![]
+        );
         assert_eq!(SERVICE_CIDR.validate_update(&object(json!(["10.97.0.0/16"])), &old).len(), 1);
     }
 }

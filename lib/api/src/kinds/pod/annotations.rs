@@ -1,5 +1,5 @@
-//! Validation of well-known pod annotations: the mirror pod marker, the deletion cost, and the legacy seccomp and AppArmor
-//! annotations.
+//! Validation of well-known pod annotations: the mirror pod marker, the deletion cost, and the
+//! legacy seccomp and AppArmor annotations.
 //!
 //! <https://kubernetes.io/docs/reference/labels-annotations-taints/>
 
@@ -33,7 +33,9 @@ pub(super) fn check(annotations: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     if cost.is_set() && !is_cost(cost.text()) {
         cost.invalid("must be a 32bit integer", errors);
     }
-    for (key, profile) in each(annotations).filter(|(key, _)| *key == SECCOMP_OF_POD || key.starts_with(SECCOMP)) {
+    for (key, profile) in
+        each(annotations).filter(|(key, _)| *key == SECCOMP_OF_POD || key.starts_with(SECCOMP))
+    {
         check_seccomp(&profile.shown_at(format!("{}.{key}", annotations.path)), errors);
     }
     for (key, profile) in each(annotations) {
@@ -41,7 +43,9 @@ pub(super) fn check(annotations: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
         if !containers(spec).any(|container| container.get("name").text() == name) {
             profile.quote(&name.into(), "container not found", errors);
         }
-        if !matches!(profile.text(), "" | "runtime/default" | "unconfined") && !profile.text().starts_with(LOCALHOST) {
+        if !matches!(profile.text(), "" | "runtime/default" | "unconfined")
+            && !profile.text().starts_with(LOCALHOST)
+        {
             profile.invalid(format!("invalid AppArmor profile name: {:?}", profile.text()), errors);
         }
     }
@@ -49,7 +53,10 @@ pub(super) fn check(annotations: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
 
 /// Looks up an annotation, with its field path for errors.
 fn one<'a>(annotations: &At<'a>, key: &str) -> At<'a> {
-    At::new(annotations.value.get(key).unwrap_or(&Value::Null), format!("{}[{key}]", annotations.path))
+    At::new(
+        annotations.value.get(key).unwrap_or(&Value::Null),
+        format!("{}[{key}]", annotations.path),
+    )
 }
 
 fn each<'a>(annotations: &At<'a>) -> impl Iterator<Item = (&'a str, At<'a>)> + use<'a> {
@@ -64,18 +71,22 @@ fn containers<'a>(spec: &At<'a>) -> impl Iterator<Item = At<'a>> + use<'a> {
 }
 
 fn is_cost(text: &str) -> bool {
-    text.parse::<i32>().is_ok_and(|_| !text.starts_with('+') && (text == "0" || !text.starts_with('0')))
+    text.parse::<i32>()
+        .is_ok_and(|_| !text.starts_with('+') && (text == "0" || !text.starts_with('0')))
 }
 
 fn check_seccomp(profile: &At<'_>, errors: &mut Errors) {
     match (profile.text(), profile.text().strip_prefix(LOCALHOST)) {
         ("runtime/default" | "docker/default" | "unconfined", _) => {}
-        (_, Some(file)) => paths::relative(&At { value: &file.into(), path: profile.path.clone() }, errors),
+        (_, Some(file)) => {
+            paths::relative(&At { value: &file.into(), path: profile.path.clone() }, errors)
+        }
         _ => profile.invalid("must be a valid seccomp profile", errors),
     }
 }
 
-/// Requires seccomp and AppArmor profiles to match if they are set in both an annotation and a field.
+/// Requires seccomp and AppArmor profiles to match if they are set in both an annotation and a
+/// field.
 pub(super) fn check_profiles(annotations: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     const FIELD: &str = "securityContext.seccompProfile";
     compare(&spec.get(FIELD), &one(annotations, SECCOMP_OF_POD), "seccomp", errors);
@@ -103,13 +114,17 @@ fn compare(profile: &At<'_>, annotation: &At<'_>, what: &str, errors: &mut Error
     let annotated = annotation.text();
     let is_same = match type_.text() {
         "Unconfined" => annotated == "unconfined",
-        "RuntimeDefault" => annotated == "runtime/default" || what == "seccomp" && annotated == "docker/default",
+        "RuntimeDefault" => {
+            annotated == "runtime/default" || what == "seccomp" && annotated == "docker/default"
+        }
         "Localhost" => annotated.starts_with(LOCALHOST),
         _ => true,
     };
     if !is_same {
         type_.forbidden(format!("{what} type in annotation and field must match"), errors);
-    } else if type_.text() == "Localhost" && annotated.strip_prefix(LOCALHOST) != name.value.as_str() {
+    } else if type_.text() == "Localhost"
+        && annotated.strip_prefix(LOCALHOST) != name.value.as_str()
+    {
         name.forbidden(format!("{what} profile in annotation and field must match"), errors);
     }
 }
@@ -121,11 +136,16 @@ pub(super) fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
         key => key.starts_with(APPARMOR).then_some("AppArmor annotations"),
     };
     let [new, old] = [new, old].map(|pod| At::root(pod).get("metadata.annotations"));
-    for (key, before) in each(&old).filter(|(key, before)| new.value.get(key) != Some(before.value)) {
-        lasting(key).into_iter().for_each(|what| before.forbidden(format!("may not remove or update {what}"), errors));
+    for (key, before) in each(&old).filter(|(key, before)| new.value.get(key) != Some(before.value))
+    {
+        lasting(key)
+            .into_iter()
+            .for_each(|what| before.forbidden(format!("may not remove or update {what}"), errors));
     }
     for (key, added) in each(&new).filter(|(key, _)| old.value.get(key).is_none()) {
-        lasting(key).into_iter().for_each(|what| added.forbidden(format!("may not add {what}"), errors));
+        lasting(key)
+            .into_iter()
+            .for_each(|what| added.forbidden(format!("may not add {what}"), errors));
     }
 }
 
@@ -145,29 +165,34 @@ mod tests {
             (
                 MIRROR,
                 "x",
-                "a[kubernetes.io/config.mirror]: Invalid value: \"x\": must set spec.nodeName if mirror pod annotation is set",
+                "a[kubernetes.io/config.mirror]: Invalid value: \"x\": must set spec.nodeName if \
+                 mirror pod annotation is set",
             ),
             (
                 DELETION_COST,
                 "08",
-                "a[controller.kubernetes.io/pod-deletion-cost]: Invalid value: \"08\": must be a 32bit integer",
+                "a[controller.kubernetes.io/pod-deletion-cost]: Invalid value: \"08\": must be a \
+                 32bit integer",
             ),
             (DELETION_COST, "-8", ""),
             (SECCOMP_OF_POD, "docker/default", ""),
             (
                 SECCOMP_OF_POD,
                 "x",
-                "a.seccomp.security.alpha.kubernetes.io/pod: Invalid value: \"x\": must be a valid seccomp profile",
+                "a.seccomp.security.alpha.kubernetes.io/pod: Invalid value: \"x\": must be a \
+                 valid seccomp profile",
             ),
             (
                 "container.apparmor.security.beta.kubernetes.io/d",
                 "unconfined",
-                "a[container.apparmor.security.beta.kubernetes.io/d]: Invalid value: \"d\": container not found",
+                "a[container.apparmor.security.beta.kubernetes.io/d]: Invalid value: \"d\": \
+                 container not found",
             ),
             (
                 "container.apparmor.security.beta.kubernetes.io/c",
                 "x",
-                "a[container.apparmor.security.beta.kubernetes.io/c]: Invalid value: \"x\": invalid AppArmor profile name: \"x\"",
+                "a[container.apparmor.security.beta.kubernetes.io/c]: Invalid value: \"x\": \
+                 invalid AppArmor profile name: \"x\"",
             ),
         ] {
             let annotations = json!({ key: value });
@@ -181,7 +206,9 @@ mod tests {
     #[test]
     fn seccomp_annotation_and_field_must_match() {
         let found = |annotation: &str, type_: &str| {
-            let spec = json!({"securityContext": {"seccompProfile": {"type": type_, "localhostProfile": "a"}}});
+            let spec = json!({
+                "securityContext": {"seccompProfile": {"type": type_, "localhostProfile": "a"}},
+            });
             let annotations = json!({ SECCOMP_OF_POD: annotation });
             let mut errors = Errors::new();
             check_profiles(&At::new(&annotations, ""), &At::new(&spec, "spec"), &mut errors);
@@ -194,7 +221,9 @@ mod tests {
             found("unconfined", "RuntimeDefault"),
             [format!("{at}.type: Forbidden: seccomp type in annotation and field must match")]
         );
-        let wanted = format!("{at}.localhostProfile: Forbidden: seccomp profile in annotation and field must match");
+        let wanted = format!(
+            "{at}.localhostProfile: Forbidden: seccomp profile in annotation and field must match"
+        );
         assert_eq!(found("localhost/b", "Localhost"), [wanted]);
     }
 
@@ -210,8 +239,17 @@ mod tests {
         let other = json!({"a": "b"});
         let at = "metadata.annotations[kubernetes.io/config.mirror]: Forbidden: may not";
         assert_eq!(found(other.clone(), json!({})), [""; 0]);
-        assert_eq!(found(mirror.clone(), other.clone()), [format!("{at} add mirror pod annotation")]);
-        assert_eq!(found(other, mirror.clone()), [format!("{at} remove or update mirror pod annotation")]);
-        assert_eq!(found(json!({ MIRROR: "y" }), mirror), [format!("{at} remove or update mirror pod annotation")]);
+        assert_eq!(
+            found(mirror.clone(), other.clone()),
+            [format!("{at} add mirror pod annotation")]
+        );
+        assert_eq!(
+            found(other, mirror.clone()),
+            [format!("{at} remove or update mirror pod annotation")]
+        );
+        assert_eq!(
+            found(json!({ MIRROR: "y" }), mirror),
+            [format!("{at} remove or update mirror pod annotation")]
+        );
     }
 }

@@ -48,11 +48,17 @@ pub const SHOWN: &[&str] = &[
 
 pub fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
     let none = |value: &str| json!(if value.is_empty() { "<none>" } else { value });
-    let restartable = items(pod, "/spec/initContainers").filter(|container| container["restartPolicy"] == "Always").count();
+    let restartable = items(pod, "/spec/initContainers")
+        .filter(|container| container["restartPolicy"] == "Always")
+        .count();
     let summary = Summary::of(pod);
     vec![
         name(pod),
-        json!(format!("{}/{}", summary.ready, items(pod, "/spec/containers").count() + restartable)),
+        json!(format!(
+            "{}/{}",
+            summary.ready,
+            items(pod, "/spec/containers").count() + restartable
+        )),
         json!(summary.status),
         json!(summary.restarts.shown(now)),
         age(pod, now),
@@ -75,12 +81,14 @@ pub fn row_conditions(pod: &Value) -> Option<Value> {
 
 /// Formats the readiness gates as `satisfied/total`.
 fn open_gates(pod: &Value) -> String {
-    let gates: Vec<_> = items(pod, "/spec/readinessGates").map(|gate| &gate["conditionType"]).collect();
+    let gates: Vec<_> =
+        items(pod, "/spec/readinessGates").map(|gate| &gate["conditionType"]).collect();
     if gates.is_empty() {
         return "<none>".into();
     }
     let is_open = |gate: &&&Value| {
-        items(pod, "/status/conditions").any(|condition| condition["type"] == ***gate && condition["status"] == "True")
+        items(pod, "/status/conditions")
+            .any(|condition| condition["type"] == ***gate && condition["status"] == "True")
     };
     format!("{}/{}", gates.iter().filter(is_open).count(), gates.len())
 }
@@ -106,8 +114,8 @@ impl<'a> Restarts<'a> {
     }
 }
 
-/// Aggregated container statuses. Covers the init containers during initialization, and the regular containers and sidecars
-/// afterwards.
+/// Aggregated container statuses. Covers the init containers during initialization, and the regular
+/// containers and sidecars afterwards.
 struct Summary<'a> {
     ready: usize,
     status: String,
@@ -116,14 +124,24 @@ struct Summary<'a> {
 
 impl<'a> Summary<'a> {
     fn of(pod: &'a Value) -> Self {
-        let condition = |type_: &str| items(pod, "/status/conditions").find(|condition| condition["type"] == type_);
-        let is_gated = condition("PodScheduled").is_some_and(|condition| condition["reason"] == "SchedulingGated");
-        let known = [if is_gated { "SchedulingGated" } else { "" }, text(pod, "/status/reason"), text(pod, "/status/phase")];
+        let condition = |type_: &str| {
+            items(pod, "/status/conditions").find(|condition| condition["type"] == type_)
+        };
+        let is_gated = condition("PodScheduled")
+            .is_some_and(|condition| condition["reason"] == "SchedulingGated");
+        let known = [
+            if is_gated { "SchedulingGated" } else { "" },
+            text(pod, "/status/reason"),
+            text(pod, "/status/phase"),
+        ];
         let status = known.into_iter().find(|text| !text.is_empty()).unwrap_or_default().to_owned();
         let mut summary = Self { ready: 0, status, restarts: Restarts::default() };
         let (is_initializing, beside) = summary.add_init_containers(pod);
-        if !is_initializing || condition("Initialized").is_some_and(|condition| condition["status"] == "True") {
-            let is_ready = condition("Ready").is_some_and(|condition| condition["status"] == "True");
+        if !is_initializing
+            || condition("Initialized").is_some_and(|condition| condition["status"] == "True")
+        {
+            let is_ready =
+                condition("Ready").is_some_and(|condition| condition["status"] == "True");
             summary.restarts = beside;
             summary.add_containers(pod, is_ready);
         }
@@ -136,13 +154,15 @@ impl<'a> Summary<'a> {
         summary
     }
 
-    /// Adds the init container statuses. Returns whether the pod is still initializing, and the restarts of its sidecars.
+    /// Adds the init container statuses. Returns whether the pod is still initializing, and the
+    /// restarts of its sidecars.
     fn add_init_containers(&mut self, pod: &'a Value) -> (bool, Restarts<'a>) {
         let mut beside = Restarts::default();
         for (index, status) in items(pod, "/status/initContainerStatuses").enumerate() {
             let mut containers = items(pod, "/spec/initContainers");
-            let goes_on =
-                containers.any(|container| container["name"] == status["name"] && container["restartPolicy"] == "Always");
+            let goes_on = containers.any(|container| {
+                container["name"] == status["name"] && container["restartPolicy"] == "Always"
+            });
             self.restarts.add(status);
             if goes_on {
                 beside.add(status);
@@ -158,7 +178,9 @@ impl<'a> Summary<'a> {
             let waiting = text(status, "/state/waiting/reason");
             self.status = match terminated {
                 Some(state) => format!("Init:{}", ended(state)),
-                None if !waiting.is_empty() && waiting != "PodInitializing" => format!("Init:{waiting}"),
+                None if !waiting.is_empty() && waiting != "PodInitializing" => {
+                    format!("Init:{waiting}")
+                }
                 None => format!("Init:{index}/{}", items(pod, "/spec/initContainers").count()),
             };
             return (true, beside);
@@ -169,7 +191,8 @@ impl<'a> Summary<'a> {
     fn add_containers(&mut self, pod: &'a Value, is_ready: bool) {
         let mut runs = false;
         let mut error = None;
-        for status in items(pod, "/status/containerStatuses").collect::<Vec<_>>().into_iter().rev() {
+        for status in items(pod, "/status/containerStatuses").collect::<Vec<_>>().into_iter().rev()
+        {
             self.restarts.add(status);
             let waiting = text(status, "/state/waiting/reason");
             if !waiting.is_empty() {
@@ -216,30 +239,64 @@ mod tests {
     /// Generates objects in which each field is either absent or has one of the listed values.
     fn with(fields: Value) -> impl Strategy<Value = Value> {
         let choice = |(name, values): (&String, &Value)| {
-            (Just(name.clone()), proptest::option::weighted(0.8, select(values.as_array().cloned().unwrap_or_default())))
+            (
+                Just(name.clone()),
+                proptest::option::weighted(
+                    0.8,
+                    select(values.as_array().cloned().unwrap_or_default()),
+                ),
+            )
         };
         let choices: Vec<_> = fields.as_object().into_iter().flatten().map(choice).collect();
-        choices.prop_map(|chosen| chosen.into_iter().filter_map(|(name, value)| Some((name, value?))).collect())
+        choices.prop_map(|chosen| {
+            chosen.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+        })
     }
 
     fn pod() -> impl Strategy<Value = Value> {
-        let ended = |code: i64, reason: &str| json!({"terminated": {"exitCode": code, "reason": reason, "finishedAt": THEN}});
-        let states = json!([{"running": {}}, {"waiting": {"reason": "Why"}}, ended(0, "Completed"), ended(1, "")]);
-        let status = json!({"name": ["a", "b"], "ready": [true], "started": [true], "restartCount": [0, 2], "state": states,
-            "lastState": states});
+        let ended = |code: i64, reason: &str| {
+            json!({
+                "terminated": {"exitCode": code, "reason": reason, "finishedAt": THEN},
+            })
+        };
+        let states = json!([
+            {"running": {}},
+            {"waiting": {"reason": "Why"}},
+            ended(0, "Completed"),
+            ended(1, ""),
+        ]);
+        let status = json!({
+            "name": ["a", "b"],
+            "ready": [true],
+            "started": [true],
+            "restartCount": [0, 2],
+            "state": states,
+            "lastState": states,
+        });
         let container = json!({"name": ["a", "b"], "restartPolicy": ["Always"]});
-        let condition = json!({"type": ["PodScheduled", "Initialized", "Ready", "Gate"], "status": ["True", "False"],
-            "reason": ["SchedulingGated"]});
-        let lists = [container.clone(), container, status.clone(), status, condition].map(|item| vec(with(item), 0..3));
-        let metadata = with(json!({"name": ["p"], "creationTimestamp": [THEN], "deletionTimestamp": [THEN]}));
-        let spec = with(json!({"nodeName": ["n"], "readinessGates": [[{"conditionType": "Gate"}]]}));
-        let status = with(json!({"phase": ["Running", "Failed"], "reason": ["", "NodeLost"], "podIP": ["10.0.0.1"],
-            "nominatedNodeName": ["m"]}));
+        let condition = json!({
+            "type": ["PodScheduled", "Initialized", "Ready", "Gate"],
+            "status": ["True", "False"],
+            "reason": ["SchedulingGated"],
+        });
+        let lists = [container.clone(), container, status.clone(), status, condition]
+            .map(|item| vec(with(item), 0..3));
+        let metadata =
+            with(json!({"name": ["p"], "creationTimestamp": [THEN], "deletionTimestamp": [THEN]}));
+        let spec =
+            with(json!({"nodeName": ["n"], "readinessGates": [[{"conditionType": "Gate"}]]}));
+        let status = with(json!({
+            "phase": ["Running", "Failed"],
+            "reason": ["", "NodeLost"],
+            "podIP": ["10.0.0.1"],
+            "nominatedNodeName": ["m"],
+        }));
         (metadata, spec, status, lists).prop_map(
             |(metadata, mut spec, mut status, [init, main, of_init, of_main, conditions])| {
                 (spec["initContainers"], spec["containers"], status["conditions"]) =
                     (init.into(), main.into(), conditions.into());
-                (status["initContainerStatuses"], status["containerStatuses"]) = (of_init.into(), of_main.into());
+                (status["initContainerStatuses"], status["containerStatuses"]) =
+                    (of_init.into(), of_main.into());
                 json!({"metadata": metadata, "spec": spec, "status": status})
             },
         )
@@ -251,31 +308,66 @@ mod tests {
         fn partially_decoded_pod_gives_the_same_row_as_full_pod(pod in pod()) {
             let parts = Parts::Only(&[SHOWN]).decode(pod.to_string().as_bytes())?;
             let now = "2026-01-01T00:05:00Z".parse()?;
-            prop_assert_eq!((cells(&parts, now), row_conditions(&parts)), (cells(&pod, now), row_conditions(&pod)));
+            prop_assert_eq!(
+                (cells(&parts, now), row_conditions(&parts)),
+                (cells(&pod, now), row_conditions(&pod)),
+            );
         }
     }
 
     #[test]
     fn status_column_summarizes_phase_and_container_states() {
-        let waiting =
-            |reason: &str| json!({"containerStatuses": [{"state": {"waiting": {"reason": reason}}}], "phase": "Pending"});
+        let waiting = |reason: &str| {
+            json!({
+                "containerStatuses": [{"state": {"waiting": {"reason": reason}}}],
+                "phase": "Pending",
+            })
+        };
         for (pod, expected) in [
             (json!({"status": {"phase": "Pending"}}), "Pending"),
             (json!({"status": waiting("ImagePullBackOff")}), "ImagePullBackOff"),
-            (json!({"status": waiting("CrashLoopBackOff"), "metadata": {"deletionTimestamp": "x"}}), "Terminating"),
             (
-                json!({"status": {"phase": "Succeeded", "containerStatuses": [{"state": {"terminated": {"reason": "Completed", "exitCode": 0}}}]}}),
+                json!({
+                    "status": waiting("CrashLoopBackOff"),
+                    "metadata": {"deletionTimestamp": "x"},
+                }),
+                "Terminating",
+            ),
+            (
+                json!({
+                    "status": {
+                        "phase": "Succeeded",
+                        "containerStatuses": [{
+                            "state": {"terminated": {"reason": "Completed", "exitCode": 0}},
+                        }],
+                    },
+                }),
                 "Completed",
             ),
             (
-                json!({"spec": {"initContainers": [{}, {}]}, "status": {"phase": "Pending", "initContainerStatuses": [
-                    {"state": {"terminated": {"exitCode": 0}}}, {"state": {"running": {}}}]}}),
+                json!({
+                    "spec": {"initContainers": [{}, {}]},
+                    "status": {
+                        "phase": "Pending",
+                        "initContainerStatuses": [
+                            {"state": {"terminated": {"exitCode": 0}}},
+                            {"state": {"running": {}}},
+                        ],
+                    },
+                }),
                 "Init:1/2",
             ),
             (
-                json!({"status": {"phase": "Running", "containerStatuses": [{"ready": true, "state": {"running": {}}},
-                    {"state": {"terminated": {"reason": "Error", "exitCode": 1}}},
-                    {"state": {"terminated": {"reason": "Completed", "exitCode": 0}}}]}}),
+                json!({
+                    "status": {
+                        "phase": "Running",
+                        "containerStatuses": [
+                            {"ready": true, "state": {"running": {}}},
+                            {"state": {"terminated": {"reason": "Error", "exitCode": 1}}},
+                            {"state": {"terminated": {"reason": "Completed", "exitCode": 0}}},
+                        ],
+                    },
+                }),
                 "Error",
             ),
         ] {
@@ -286,25 +378,55 @@ mod tests {
     #[test]
     fn sidecars_count_toward_ready_and_restarts() {
         let names = json!([{"name": "a"}, {"name": "b", "restartPolicy": "Always"}]);
-        let init = json!([{"name": "a", "restartCount": 5, "state": {"terminated": {"exitCode": 0}}},
-            {"name": "b", "restartCount": 1, "started": true, "ready": true, "state": {"running": {}}}]);
-        let main = json!([{"name": "c", "restartCount": 2, "ready": true, "state": {"running": {}}}]);
-        let pod = json!({"spec": {"initContainers": names, "containers": [{"name": "c"}]},
-            "status": {"phase": "Running", "initContainerStatuses": init, "containerStatuses": main}});
-        assert_eq!(cells(&pod, Timestamp::UNIX_EPOCH)[1..4], [json!("2/2"), json!("Running"), json!("3")]);
+        let init = json!([
+            {"name": "a", "restartCount": 5, "state": {"terminated": {"exitCode": 0}}},
+            {
+                "name": "b",
+                "restartCount": 1,
+                "started": true,
+                "ready": true,
+                "state": {"running": {}},
+            },
+        ]);
+        let main =
+            json!([{"name": "c", "restartCount": 2, "ready": true, "state": {"running": {}}}]);
+        let pod = json!({
+            "spec": {"initContainers": names, "containers": [{"name": "c"}]},
+            "status": {
+                "phase": "Running",
+                "initContainerStatuses": init,
+                "containerStatuses": main,
+            },
+        });
+        assert_eq!(
+            cells(&pod, Timestamp::UNIX_EPOCH)[1..4],
+            [json!("2/2"), json!("Running"), json!("3")]
+        );
     }
 
     #[test]
     fn satisfied_readiness_gates_are_counted() {
         let gates = json!([{"conditionType": "a"}, {"conditionType": "b"}]);
         let conditions = json!([{"type": "a", "status": "True"}, {"type": "b", "status": "False"}]);
-        assert_eq!(open_gates(&json!({"spec": {"readinessGates": gates}, "status": {"conditions": conditions}})), "1/2");
+        assert_eq!(
+            open_gates(
+                &json!({"spec": {"readinessGates": gates}, "status": {"conditions": conditions}})
+            ),
+            "1/2"
+        );
     }
 
     #[test]
     fn restarts_column_shows_time_since_last_restart() {
         let now = "2026-01-01T00:05:00Z".parse().unwrap_or_default();
-        let pod = json!({"status": {"containerStatuses": [{"restartCount": 2, "lastState": {"terminated": {"finishedAt": "2026-01-01T00:00:00Z"}}}]}});
+        let pod = json!({
+            "status": {
+                "containerStatuses": [{
+                    "restartCount": 2,
+                    "lastState": {"terminated": {"finishedAt": "2026-01-01T00:00:00Z"}},
+                }],
+            },
+        });
         assert_eq!(Summary::of(&pod).restarts.shown(now), "2 (5m ago)");
     }
 }

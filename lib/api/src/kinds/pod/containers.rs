@@ -74,26 +74,44 @@ fn check_name<'a>(container: &At<'a>, seen: &mut BTreeSet<&'a str>, errors: &mut
 }
 
 /// Validates an init container. Only sidecars may have lifecycle hooks and probes.
-fn check_init<'a>(container: &At<'a>, pod: &Pod<'_>, seen: &mut BTreeSet<&'a str>, errors: &mut Errors) {
+fn check_init<'a>(
+    container: &At<'a>,
+    pod: &Pod<'_>,
+    seen: &mut BTreeSet<&'a str>,
+    errors: &mut Errors,
+) {
     let is_sidecar = container.get("restartPolicy").text() == "Always";
     if container.get("restartPolicy").is_set() {
         check_restart(container, errors);
     } else if !container.get("restartPolicyRules").is_empty() {
-        container.get("restartPolicy").required("must specify restartPolicy when restart rules are used", errors);
+        container
+            .get("restartPolicy")
+            .required("must specify restartPolicy when restart rules are used", errors);
     }
     check_name(container, seen, errors);
-    check_host_ports(std::iter::once(container.shown_at(format!("{}.initContainers[0]", pod.spec.path))), errors);
+    check_host_ports(
+        std::iter::once(container.shown_at(format!("{}.initContainers[0]", pod.spec.path))),
+        errors,
+    );
     if is_sidecar {
         return handlers::check(container, pod.grace(), errors);
     }
-    for field in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"].map(|field| container.get(field)) {
+    for field in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"]
+        .map(|field| container.get(field))
+    {
         if field.is_set() {
-            field.forbidden("may not be set for init containers without restartPolicy=Always", errors);
+            field.forbidden(
+                "may not be set for init containers without restartPolicy=Always",
+                errors,
+            );
         }
     }
     for policy in container.items("resizePolicy").map(|policy| policy.get("restartPolicy")) {
         if policy.text() == "RestartContainer" {
-            policy.invalid("must not be set to 'RestartContainer' for non-sidecar initContainers", errors);
+            policy.invalid(
+                "must not be set to 'RestartContainer' for non-sidecar initContainers",
+                errors,
+            );
         }
     }
 }
@@ -111,9 +129,17 @@ fn check_ephemeral(pod: &Pod<'_>, errors: &mut Errors) {
         if !target.is_empty() && !others.contains(target.text()) {
             target.not_found(errors);
         }
-        let is_given = |field: &At<'_>| field.is_set() && !(field.path.ends_with(".resources") && *field.value == json!({}));
-        NOT_EPHEMERAL.iter().map(|field| container.get(field)).filter(is_given).for_each(|field| field.forbidden(DETAIL, errors));
-        let parts = container.items("volumeMounts").flat_map(|mount| ["subPath", "subPathExpr"].map(|part| mount.get(part)));
+        let is_given = |field: &At<'_>| {
+            field.is_set() && !(field.path.ends_with(".resources") && *field.value == json!({}))
+        };
+        NOT_EPHEMERAL
+            .iter()
+            .map(|field| container.get(field))
+            .filter(is_given)
+            .for_each(|field| field.forbidden(DETAIL, errors));
+        let parts = container
+            .items("volumeMounts")
+            .flat_map(|mount| ["subPath", "subPathExpr"].map(|part| mount.get(part)));
         parts.filter(|part| !part.is_empty()).for_each(|part| part.forbidden(DETAIL, errors));
     }
 }
@@ -135,9 +161,18 @@ fn check_common(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
     check_mounts(container, pod, errors);
     check_devices(container, pod, errors);
     check_pull_policy(&container.get("imagePullPolicy"), errors);
-    requirements::check(&container.get("resources"), &pod.claims, requirements::of_container, errors);
+    requirements::check(
+        &container.get("resources"),
+        &pod.claims,
+        requirements::of_container,
+        errors,
+    );
     check_resize(container, pod, errors);
-    security::check_container(&container.get("securityContext"), security::has_user_namespace(pod.spec), errors);
+    security::check_container(
+        &container.get("securityContext"),
+        security::has_user_namespace(pod.spec),
+        errors,
+    );
 }
 
 pub(super) fn check_pull_policy(policy: &At<'_>, errors: &mut Errors) {
@@ -147,7 +182,8 @@ pub(super) fn check_pull_policy(policy: &At<'_>, errors: &mut Errors) {
 fn check_ports(container: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for port in container.items("ports") {
-        let [name, inside, host, protocol] = ["name", "containerPort", "hostPort", "protocol"].map(|field| port.get(field));
+        let [name, inside, host, protocol] =
+            ["name", "containerPort", "hostPort", "protocol"].map(|field| port.get(field));
         let before = errors.len();
         name.named(names::port_name, errors);
         if errors.len() == before && !name.is_empty() && !seen.insert(name.text()) {
@@ -170,7 +206,8 @@ fn check_host_ports<'a>(containers: impl Iterator<Item = At<'a>>, errors: &mut E
     for port in containers.flat_map(|container| container.items("ports")) {
         let host = port.get("hostPort");
         if let Some(number) = host.number().filter(|number| *number != 0) {
-            let place = format!("{}/{}/{number}", port.get("protocol").text(), port.get("hostIP").text());
+            let place =
+                format!("{}/{}/{number}", port.get("protocol").text(), port.get("hostIP").text());
             if !taken.insert(place.clone()) {
                 At { value: &json!(place), path: host.path }.duplicate(errors);
             }
@@ -188,7 +225,8 @@ fn check_mounts(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
     let devices = volume_paths(container, "volumeDevices", "devicePath");
     let mut taken = BTreeSet::new();
     for mount in all.each() {
-        let [name, path, part, expression] = ["name", "mountPath", "subPath", "subPathExpr"].map(|field| mount.get(field));
+        let [name, path, part, expression] =
+            ["name", "mountPath", "subPath", "subPathExpr"].map(|field| mount.get(field));
         mount.must_have(&["name"], errors);
         if !pod.volumes.contains_key(name.text()) {
             At { value: &json!(name.text()), ..name.clone() }.not_found(errors);
@@ -216,8 +254,13 @@ fn check_mounts(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
 fn check_propagation(mount: &At<'_>, all: &At<'_>, container: &At<'_>, errors: &mut Errors) {
     let propagation = mount.get("mountPropagation").shown_at(all.path.field("mountPropagation"));
     propagation.one_of(&["Bidirectional", "HostToContainer", "None"], errors);
-    if propagation.text() == "Bidirectional" && *container.get("securityContext.privileged").value != json!(true) {
-        propagation.forbidden("Bidirectional mount propagation is available only to privileged containers", errors);
+    if propagation.text() == "Bidirectional"
+        && *container.get("securityContext.privileged").value != json!(true)
+    {
+        propagation.forbidden(
+            "Bidirectional mount propagation is available only to privileged containers",
+            errors,
+        );
     }
     let recursive = mount.get("recursiveReadOnly").shown_at(all.path.field("recursiveReadOnly"));
     recursive.one_of(&["Disabled", "Enabled", "IfPossible"], errors);
@@ -226,7 +269,10 @@ fn check_propagation(mount: &At<'_>, all: &At<'_>, container: &At<'_>, errors: &
             recursive.forbidden("may only be specified when readOnly is true", errors);
         }
         if !matches!(propagation.text(), "" | "None") {
-            recursive.forbidden("may only be specified when mountPropagation is None or not specified", errors);
+            recursive.forbidden(
+                "may only be specified when mountPropagation is None or not specified",
+                errors,
+            );
         }
     }
 }
@@ -245,8 +291,15 @@ fn check_devices(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
         }
         match volume {
             None => At { value: &json!(name.text()), ..name.clone() }.not_found(errors),
-            Some(volume) if volume.get("persistentVolumeClaim").is_absent() && volume.get("ephemeral").is_absent() => {
-                name.invalid("can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode", errors);
+            Some(volume)
+                if volume.get("persistentVolumeClaim").is_absent()
+                    && volume.get("ephemeral").is_absent() =>
+            {
+                name.invalid(
+                    "can only use volume source type of PersistentVolumeClaim or Ephemeral for \
+                     block mode",
+                    errors,
+                );
             }
             Some(_) => {}
         }
@@ -274,7 +327,8 @@ fn check_resize(container: &At<'_>, pod: &Pod<'_>, errors: &mut Errors) {
     let never = pod.spec.get("restartPolicy").text() == "Never";
     let mut seen = BTreeSet::new();
     for policy in all.each() {
-        let [resource, restart] = ["resourceName", "restartPolicy"].map(|field| policy.get(field).shown_at(&all.path));
+        let [resource, restart] =
+            ["resourceName", "restartPolicy"].map(|field| policy.get(field).shown_at(&all.path));
         if !seen.insert(resource.text()) {
             resource.shown_at(&policy.path).duplicate(errors);
         }
@@ -316,7 +370,10 @@ mod tests {
     fn container_validation_errors_match_kubernetes() {
         let first = |container: Value| {
             let mut whole = json!({"name": "a", "image": "b"});
-            whole.as_object_mut().into_iter().for_each(|to| to.extend(container.as_object().cloned().unwrap_or_default()));
+            whole
+                .as_object_mut()
+                .into_iter()
+                .for_each(|to| to.extend(container.as_object().cloned().unwrap_or_default()));
             let spec = json!({ "containers": [whole] });
             let mut errors = Vec::new();
             let spec = At::new(&spec, "spec");
@@ -330,31 +387,51 @@ mod tests {
             (json!({}), String::new()),
             (
                 json!({"ports": [{"containerPort": 70000}]}),
-                format!("{at}.ports[0].containerPort: Invalid value: 70000: must be between 1 and 65535, inclusive"),
+                format!(
+                    "{at}.ports[0].containerPort: Invalid value: 70000: must be between 1 and \
+                     65535, inclusive"
+                ),
             ),
             (
-                json!({"ports": [{"containerPort": 1, "hostPort": 1, "protocol": "TCP"}, {"containerPort": 2, "hostPort": 1, "protocol": "TCP"}]}),
+                json!({
+                    "ports": [
+                        {"containerPort": 1, "hostPort": 1, "protocol": "TCP"},
+                        {"containerPort": 2, "hostPort": 1, "protocol": "TCP"},
+                    ],
+                }),
                 format!("{at}.ports[1].hostPort: Duplicate value: \"TCP//1\""),
             ),
-            (json!({"volumeMounts": [{"name": "x", "mountPath": "/x"}]}), format!("{at}.volumeMounts[0].name: Not found: \"x\"")),
+            (
+                json!({"volumeMounts": [{"name": "x", "mountPath": "/x"}]}),
+                format!("{at}.volumeMounts[0].name: Not found: \"x\""),
+            ),
             (
                 json!({"volumeMounts": [{"name": "v", "mountPath": "/x", "subPath": "../x"}]}),
-                format!("{at}.volumeMounts.subPath: Invalid value: \"../x\": must not contain '..'"),
+                format!(
+                    "{at}.volumeMounts.subPath: Invalid value: \"../x\": must not contain '..'"
+                ),
             ),
             (
                 json!({"volumeDevices": [{"name": "v", "devicePath": "/x"}]}),
                 format!(
-                    "{at}.volumeDevices[0].name: Invalid value: \"v\": can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode"
+                    "{at}.volumeDevices[0].name: Invalid value: \"v\": can only use volume source \
+                     type of PersistentVolumeClaim or Ephemeral for block mode"
                 ),
             ),
             (
-                json!({"restartPolicyRules": [{"action": "Restart", "exitCodes": {"operator": "In"}}]}),
-                format!("{at}.restartPolicy: Required value: must specify restartPolicy when restart rules are used"),
+                json!({
+                    "restartPolicyRules": [{"action": "Restart", "exitCodes": {"operator": "In"}}],
+                }),
+                format!(
+                    "{at}.restartPolicy: Required value: must specify restartPolicy when restart \
+                     rules are used"
+                ),
             ),
             (
                 json!({"restartPolicy": "Never", "restartPolicyRules": [{"action": "Stop"}]}),
                 format!(
-                    "{at}.restartPolicyRules[0].action: Unsupported value: \"Stop\": supported values: \"Restart\", \"RestartAllContainers\""
+                    "{at}.restartPolicyRules[0].action: Unsupported value: \"Stop\": supported \
+                     values: \"Restart\", \"RestartAllContainers\""
                 ),
             ),
         ] {

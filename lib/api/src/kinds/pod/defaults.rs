@@ -35,7 +35,11 @@ pub fn set_spec_defaults(pod: &mut Value) {
     }
     if let Some(spec) = map_of(pod, "spec") {
         default(spec, "enableServiceLinks", true);
-        if spec.get("terminationGracePeriodSeconds").and_then(Value::as_i64).is_some_and(|seconds| seconds < 0) {
+        if spec
+            .get("terminationGracePeriodSeconds")
+            .and_then(Value::as_i64)
+            .is_some_and(|seconds| seconds < 0)
+        {
             spec.insert("terminationGracePeriodSeconds".into(), json!(1));
         }
     }
@@ -52,33 +56,45 @@ fn set_host_port(port: &mut Value) {
 fn set_requests(container: &mut Value) {
     let limits = container.at("/resources/limits").and_then(Value::as_object).cloned();
     if let Some(limits) = limits.filter(|limits| !limits.is_empty())
-        && let Some(requests) = container.get_mut("resources").and_then(|resources| map_of(resources, "requests"))
+        && let Some(requests) =
+            container.get_mut("resources").and_then(|resources| map_of(resources, "requests"))
     {
         limits.into_iter().for_each(|(name, value)| default(requests, &name, value));
     }
 }
 
-/// If pod-level resources are set, defaults the pod's hugepages limits to the containers' aggregate.
+/// If pod-level resources are set, defaults the pod's hugepages limits to the containers'
+/// aggregate.
 fn set_pod_limits(spec: &mut Value) {
-    let named = |spec: &Value, field: &str| spec["resources"][field].as_object().cloned().unwrap_or_default();
+    let named = |spec: &Value, field: &str| {
+        spec["resources"][field].as_object().cloned().unwrap_or_default()
+    };
     let requests = named(spec, "requests");
     if requests.is_empty() && named(spec, "limits").is_empty() {
         return;
     }
     let pages = resources::of_containers(spec, "limits").into_iter();
-    let pages: Vec<_> = pages.filter(|(name, _)| name.starts_with(HUGE_PAGES) && !requests.contains_key(name)).collect();
+    let pages: Vec<_> = pages
+        .filter(|(name, _)| name.starts_with(HUGE_PAGES) && !requests.contains_key(name))
+        .collect();
     if pages.is_empty() {
         return;
     }
-    if let Some(limits) = spec.get_mut("resources").and_then(|resources| map_of(resources, "limits")) {
-        pages.into_iter().for_each(|(name, amount)| default(limits, &name, resources::shown(&name, amount)));
+    if let Some(limits) =
+        spec.get_mut("resources").and_then(|resources| map_of(resources, "limits"))
+    {
+        pages
+            .into_iter()
+            .for_each(|(name, amount)| default(limits, &name, resources::shown(&name, amount)));
     }
 }
 
-/// If pod-level limits are set, defaults pod-level requests to the containers' aggregate requests, or else to the limits.
+/// If pod-level limits are set, defaults pod-level requests to the containers' aggregate requests,
+/// or else to the limits.
 /// <https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/#pod-level-resource-specification>
 fn set_pod_requests(spec: &mut Value) {
-    let limits = spec.at("/resources/limits").and_then(Value::as_object).cloned().unwrap_or_default();
+    let limits =
+        spec.at("/resources/limits").and_then(Value::as_object).cloned().unwrap_or_default();
     if limits.is_empty() {
         return;
     }
@@ -88,7 +104,9 @@ fn set_pod_requests(spec: &mut Value) {
         .map(|(name, amount)| (name.clone(), json!(resources::shown(&name, amount))))
         .chain(limits.into_iter().filter(|(name, _)| is_pod_level(name)))
         .collect();
-    if let Some(requests) = spec.get_mut("resources").and_then(|resources| map_of(resources, "requests")) {
+    if let Some(requests) =
+        spec.get_mut("resources").and_then(|resources| map_of(resources, "requests"))
+    {
         wanted.into_iter().for_each(|(name, value)| default(requests, &name, value));
     }
 }
@@ -101,7 +119,9 @@ pub fn set_template_defaults(holder: &mut Value) {
     default(spec, "terminationGracePeriodSeconds", 30);
     default(spec, "schedulerName", "default-scheduler");
     default(spec, "securityContext", Map::new());
-    if let Some(account) = spec.get("serviceAccountName").or_else(|| spec.get("serviceAccount")).cloned() {
+    if let Some(account) =
+        spec.get("serviceAccountName").or_else(|| spec.get("serviceAccount")).cloned()
+    {
         spec.insert("serviceAccountName".into(), account.clone());
         spec.insert("serviceAccount".into(), account);
     }
@@ -114,7 +134,8 @@ pub fn set_template_defaults(holder: &mut Value) {
 fn set_container_defaults(container: &mut Value) {
     let Some(fields) = container.as_object_mut() else { return };
     if !fields.contains_key("imagePullPolicy") {
-        let pulls_always = is_latest(fields.get("image").and_then(Value::as_str).unwrap_or_default());
+        let pulls_always =
+            is_latest(fields.get("image").and_then(Value::as_str).unwrap_or_default());
         default(fields, "imagePullPolicy", if pulls_always { "Always" } else { "IfNotPresent" });
     }
     default(fields, "terminationMessagePath", "/dev/termination-log");
@@ -124,7 +145,8 @@ fn set_container_defaults(container: &mut Value) {
         default(port, "protocol", "TCP");
     }
     for variable in items_mut(container, "/env") {
-        if let Some(source) = variable.at_mut("/valueFrom/fieldRef").and_then(Value::as_object_mut) {
+        if let Some(source) = variable.at_mut("/valueFrom/fieldRef").and_then(Value::as_object_mut)
+        {
             default(source, "apiVersion", "v1");
         }
     }
@@ -134,7 +156,9 @@ fn set_container_defaults(container: &mut Value) {
         }
     }
     for hook in ["/lifecycle/postStart", "/lifecycle/preStop"] {
-        if let Some(request) = container.at_mut(&format!("{hook}/httpGet")).and_then(Value::as_object_mut) {
+        if let Some(request) =
+            container.at_mut(&format!("{hook}/httpGet")).and_then(Value::as_object_mut)
+        {
             default(request, "path", "/");
             default(request, "scheme", "HTTP");
         }
@@ -149,23 +173,34 @@ static REFERENCE: LazyLock<Option<Regex>> = LazyLock::new(|| {
     let registry = format!(r"(?:{host}(?:\.{host})*|\[[a-fA-F0-9:]+\])(?::[0-9]+)?");
     let digest = "[A-Za-z][A-Za-z0-9]*(?:[-_+.][A-Za-z][A-Za-z0-9]*)*:[0-9a-fA-F]{32,}";
     let tag = "[0-9A-Za-z_][-.0-9A-Za-z_]{0,127}";
-    Regex::new(&format!("^(?<name>(?:{registry}/)?{part}(?:/{part})*)(?::(?<tag>{tag}))?(?<digest>@{digest})?$")).ok()
+    Regex::new(&format!(
+        "^(?<name>(?:{registry}/)?{part}(?:/{part})*)(?::(?<tag>{tag}))?(?<digest>@{digest})?$"
+    ))
+    .ok()
 });
 
 const IMAGE_NAME_MAX: usize = 255;
 
-/// Whether an image has the tag `latest`, or neither tag nor digest. False for an invalid reference.
+/// Whether an image has the tag `latest`, or neither tag nor digest. False for an invalid
+/// reference.
 fn is_latest(image: &str) -> bool {
     let parts = REFERENCE.as_ref().and_then(|expression| expression.captures(image));
-    parts.filter(|parts| parts["name"].len() <= IMAGE_NAME_MAX).is_some_and(|parts| match parts.name("tag") {
-        Some(tag) => tag.as_str() == "latest",
-        None => parts.name("digest").is_none(),
+    parts.filter(|parts| parts["name"].len() <= IMAGE_NAME_MAX).is_some_and(|parts| {
+        match parts.name("tag") {
+            Some(tag) => tag.as_str() == "latest",
+            None => parts.name("digest").is_none(),
+        }
     })
 }
 
 fn set_probe_defaults(probe: &mut Value) {
     if let Some(fields) = probe.as_object_mut() {
-        for (field, value) in [("timeoutSeconds", 1), ("periodSeconds", 10), ("successThreshold", 1), ("failureThreshold", 3)] {
+        for (field, value) in [
+            ("timeoutSeconds", 1),
+            ("periodSeconds", 10),
+            ("successThreshold", 1),
+            ("failureThreshold", 3),
+        ] {
             default(fields, field, value);
         }
     }
@@ -193,7 +228,9 @@ fn set_volume_defaults(volume: &mut Value) {
         let latest = is_latest(image.get("reference").and_then(Value::as_str).unwrap_or_default());
         default(image, "pullPolicy", if latest { "Always" } else { "IfNotPresent" });
     }
-    if let Some(claim) = volume.at_mut("/ephemeral/volumeClaimTemplate/spec").and_then(Value::as_object_mut) {
+    if let Some(claim) =
+        volume.at_mut("/ephemeral/volumeClaimTemplate/spec").and_then(Value::as_object_mut)
+    {
         default(claim, "volumeMode", "Filesystem");
     }
     for source in items_mut(volume, "/projected/sources") {
@@ -217,13 +254,26 @@ mod tests {
 
     #[test]
     fn minimal_pod_defaults_match_kubernetes() {
-        let mut pod = json!({"spec": {"terminationGracePeriodSeconds": -1, "containers": [{"name": "a", "image": "nginx", "resources": {"limits": {"cpu": "1"}},
-            "ports": [{"containerPort": 80}], "livenessProbe": {"httpGet": {"port": 80}}}],
-            "volumes": [{"name": "v"}, {"name": "c", "configMap": {"name": "x"}}]}});
+        let mut pod = json!({
+            "spec": {
+                "terminationGracePeriodSeconds": -1,
+                "containers": [{
+                    "name": "a",
+                    "image": "nginx",
+                    "resources": {"limits": {"cpu": "1"}},
+                    "ports": [{"containerPort": 80}],
+                    "livenessProbe": {"httpGet": {"port": 80}},
+                }],
+                "volumes": [{"name": "v"}, {"name": "c", "configMap": {"name": "x"}}],
+            },
+        });
         set_spec_defaults(&mut pod);
         let spec = &pod["spec"];
         assert_eq!(spec["restartPolicy"], "Always");
-        assert_eq!((&spec["enableServiceLinks"], &spec["terminationGracePeriodSeconds"]), (&json!(true), &json!(1)));
+        assert_eq!(
+            (&spec["enableServiceLinks"], &spec["terminationGracePeriodSeconds"]),
+            (&json!(true), &json!(1))
+        );
         let container = &spec["containers"][0];
         assert_eq!(container["imagePullPolicy"], "Always");
         assert_eq!(container["resources"]["requests"], json!({"cpu": "1"}));
@@ -232,19 +282,29 @@ mod tests {
         assert_eq!(container["livenessProbe"]["httpGet"]["scheme"], "HTTP");
         assert_eq!(
             spec["volumes"],
-            json!([{"name": "v", "emptyDir": {}}, {"name": "c", "configMap": {"name": "x", "defaultMode": 420}}])
+            json!([
+                {"name": "v", "emptyDir": {}},
+                {"name": "c", "configMap": {"name": "x", "defaultMode": 420}},
+            ])
         );
     }
 
     #[test]
     fn requests_and_host_ports_are_defaulted_in_pods_but_not_templates() {
-        let container =
-            json!({"name": "a", "image": "b", "resources": {"limits": {"cpu": "1"}}, "ports": [{"containerPort": 80}]});
+        let container = json!({
+            "name": "a",
+            "image": "b",
+            "resources": {"limits": {"cpu": "1"}},
+            "ports": [{"containerPort": 80}],
+        });
         let mut holder = json!({"spec": {"hostNetwork": true, "containers": [container]}});
         set_template_defaults(&mut holder);
         let shown = |holder: &Value| {
             let container = &holder["spec"]["containers"][0];
-            (container["resources"].get("requests").is_some(), container["ports"][0].get("hostPort").is_some())
+            (
+                container["resources"].get("requests").is_some(),
+                container["ports"][0].get("hostPort").is_some(),
+            )
         };
         assert_eq!(shown(&holder), (false, false));
         set_spec_defaults(&mut holder);
@@ -253,13 +313,19 @@ mod tests {
 
     #[test]
     fn pod_level_requests_default_to_container_requests_or_pod_limits() {
-        let container = json!({"name": "a", "image": "b", "resources": {"requests": {"cpu": "100m"}}});
+        let container =
+            json!({"name": "a", "image": "b", "resources": {"requests": {"cpu": "100m"}}});
         let limits = json!({"cpu": "1", "memory": "1Gi"});
-        let mut pod = json!({"spec": {"containers": [container, container], "resources": {"limits": limits}}});
+        let mut pod = json!({
+            "spec": {"containers": [container, container], "resources": {"limits": limits}},
+        });
         set_spec_defaults(&mut pod);
         assert_eq!(pod["spec"]["resources"]["requests"], json!({"cpu": "200m", "memory": "1Gi"}));
-        let container = json!({"name": "a", "image": "b", "resources": {"limits": {"hugepages-2Mi": "4Mi"}}});
-        let mut pod = json!({"spec": {"containers": [container, container], "resources": {"limits": {"cpu": "1"}}}});
+        let container =
+            json!({"name": "a", "image": "b", "resources": {"limits": {"hugepages-2Mi": "4Mi"}}});
+        let mut pod = json!({
+            "spec": {"containers": [container, container], "resources": {"limits": {"cpu": "1"}}},
+        });
         set_spec_defaults(&mut pod);
         let all = json!({"cpu": "1", "hugepages-2Mi": "8Mi"});
         assert_eq!(pod["spec"]["resources"], json!({"limits": all, "requests": all}));

@@ -1,4 +1,5 @@
-//! The optional node features that a pod requires. Nodes declare theirs in `status.declaredFeatures`.
+//! The optional node features that a pod requires. Nodes declare theirs in
+//! `status.declaredFeatures`.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/node-declared-features/>
 
@@ -16,8 +17,9 @@ pub const RESTART_ALL: &str = "RestartAllContainersOnContainerExits";
 #[must_use]
 pub fn needed(spec: &Value) -> Vec<&'static str> {
     let mut containers = items(spec, "/containers").chain(items(spec, "/initContainers"));
-    let restarts_all =
-        containers.any(|container| items(container, "/restartPolicyRules").any(|rule| rule["action"] == "RestartAllContainers"));
+    let restarts_all = containers.any(|container| {
+        items(container, "/restartPolicyRules").any(|rule| rule["action"] == "RestartAllContainers")
+    });
     if restarts_all { vec![RESTART_ALL] } else { Vec::new() }
 }
 
@@ -26,8 +28,9 @@ pub fn needed(spec: &Value) -> Vec<&'static str> {
 pub fn needed_for_change(old: &Value, new: &Value) -> Vec<&'static str> {
     let resources = |spec: &Value| spec.get("resources").filter(|own| !own.is_null()).cloned();
     let mut init = items(old, "/initContainers").zip(items(new, "/initContainers"));
-    let init_changes =
-        init.any(|(before, after)| before["restartPolicy"] != "Always" && before["resources"] != after["resources"]);
+    let init_changes = init.any(|(before, after)| {
+        before["restartPolicy"] != "Always" && before["resources"] != after["resources"]
+    });
     let changes = [(RESIZE_WHOLE, resources(old) != resources(new)), (RESIZE_INIT, init_changes)];
     changes.into_iter().filter(|(_, is_needed)| *is_needed).map(|(name, _)| name).collect()
 }
@@ -41,7 +44,10 @@ mod tests {
     #[test]
     fn required_features_are_inferred_from_specs_and_updates() {
         let rules = json!([{"action": "RestartAllContainers"}]);
-        let plain = json!({"containers": [{"name": "a"}], "initContainers": [{"name": "b", "resources": {}}]});
+        let plain = json!({
+            "containers": [{"name": "a"}],
+            "initContainers": [{"name": "b", "resources": {}}],
+        });
         let mut special = plain.clone();
         special["containers"][0]["restartPolicyRules"] = rules;
         assert_eq!((needed(&plain), needed(&special)), (vec![], vec![RESTART_ALL]));

@@ -13,10 +13,13 @@ use crate::{
 const OF_PROBES: &[&str] = &["exec", "httpGet", "tcpSocket", "grpc"];
 const OF_HOOKS: &[&str] = &["exec", "httpGet", "tcpSocket", "sleep"];
 
-/// Validates a container's hooks and probes. `grace` is the pod's termination grace period in seconds.
+/// Validates a container's hooks and probes. `grace` is the pod's termination grace period in
+/// seconds.
 pub(super) fn check(container: &At<'_>, grace: Option<i64>, errors: &mut Errors) {
     let lifecycle = container.get("lifecycle");
-    for hook in ["postStart", "preStop"].map(|hook| lifecycle.get(hook)).iter().filter(|hook| hook.is_set()) {
+    for hook in
+        ["postStart", "preStop"].map(|hook| lifecycle.get(hook)).iter().filter(|hook| hook.is_set())
+    {
         check_handler(hook, OF_HOOKS, grace, errors);
     }
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
@@ -29,7 +32,13 @@ pub(super) fn check(container: &At<'_>, grace: Option<i64>, errors: &mut Errors)
 
 fn check_probe(probe: &At<'_>, is_readiness: bool, grace: Option<i64>, errors: &mut Errors) {
     check_handler(probe, OF_PROBES, grace, errors);
-    for field in ["initialDelaySeconds", "timeoutSeconds", "periodSeconds", "successThreshold", "failureThreshold"] {
+    for field in [
+        "initialDelaySeconds",
+        "timeoutSeconds",
+        "periodSeconds",
+        "successThreshold",
+        "failureThreshold",
+    ] {
         probe.get(field).not_negative(errors);
     }
     let own = probe.get("terminationGracePeriodSeconds");
@@ -46,7 +55,8 @@ fn check_probe(probe: &At<'_>, is_readiness: bool, grace: Option<i64>, errors: &
 
 /// Requires exactly one handler type and validates it.
 fn check_handler(holder: &At<'_>, kinds: &[&str], grace: Option<i64>, errors: &mut Errors) {
-    let mut given = kinds.iter().map(|kind| (*kind, holder.get(kind))).filter(|(_, handler)| handler.is_set());
+    let mut given =
+        kinds.iter().map(|kind| (*kind, holder.get(kind))).filter(|(_, handler)| handler.is_set());
     match given.next() {
         None => holder.required("must specify a handler type", errors),
         Some(("exec", exec)) => exec.must_have(&["command"], errors),
@@ -54,7 +64,8 @@ fn check_handler(holder: &At<'_>, kinds: &[&str], grace: Option<i64>, errors: &m
         Some(("sleep", sleep)) => check_sleep(&sleep, grace, errors),
         Some((_, socket)) => check_port(&socket.get("port"), errors),
     }
-    given.for_each(|(_, other)| other.forbidden("may not specify more than 1 handler type", errors));
+    given
+        .for_each(|(_, other)| other.forbidden("may not specify more than 1 handler type", errors));
 }
 
 fn check_request(request: &At<'_>, errors: &mut Errors) {
@@ -69,7 +80,8 @@ fn check_request(request: &At<'_>, errors: &mut Errors) {
 fn check_sleep(sleep: &At<'_>, grace: Option<i64>, errors: &mut Errors) {
     let seconds = sleep.get("seconds").number().unwrap_or(0);
     if let Some(grace) = grace.filter(|grace| !(0..=*grace).contains(&seconds)) {
-        let detail = format!("must be non-negative and less than terminationGracePeriodSeconds ({grace})");
+        let detail =
+            format!("must be non-negative and less than terminationGracePeriodSeconds ({grace})");
         sleep.quote(&json!(seconds), detail, errors);
     }
 }
@@ -81,7 +93,11 @@ fn check_port(port: &At<'_>, errors: &mut Errors) {
     }
     let number = port.number().unwrap_or(0);
     if !(1..=65_535).contains(&number) {
-        errors.push(FieldError::invalid(&port.path, &json!(number), "must be between 1 and 65535, inclusive"));
+        errors.push(FieldError::invalid(
+            &port.path,
+            &json!(number),
+            "must be between 1 and 65535, inclusive",
+        ));
     }
 }
 
@@ -98,22 +114,33 @@ mod tests {
             errors.first().map(ToString::to_string).unwrap_or_default()
         };
         for (container, error) in [
-            (json!({"livenessProbe": {}}), "c.livenessProbe: Required value: must specify a handler type"),
+            (
+                json!({"livenessProbe": {}}),
+                "c.livenessProbe: Required value: must specify a handler type",
+            ),
             (
                 json!({"livenessProbe": {"exec": {"command": ["a"]}, "grpc": {"port": 1}}}),
                 "c.livenessProbe.grpc: Forbidden: may not specify more than 1 handler type",
             ),
             (
                 json!({"livenessProbe": {"httpGet": {"path": "/", "port": 0}}}),
-                "c.livenessProbe.httpGet.port: Invalid value: 0: must be between 1 and 65535, inclusive",
+                "c.livenessProbe.httpGet.port: Invalid value: 0: must be between 1 and 65535, \
+                 inclusive",
             ),
             (
                 json!({"lifecycle": {"preStop": {"sleep": {"seconds": 31}}}}),
-                "c.lifecycle.preStop.sleep: Invalid value: 31: must be non-negative and less than terminationGracePeriodSeconds (30)",
+                "c.lifecycle.preStop.sleep: Invalid value: 31: must be non-negative and less than \
+                 terminationGracePeriodSeconds (30)",
             ),
             (
-                json!({"readinessProbe": {"exec": {"command": ["x"]}, "terminationGracePeriodSeconds": 3}}),
-                "c.readinessProbe.terminationGracePeriodSeconds: Invalid value: 3: must not be set for readinessProbes",
+                json!({
+                    "readinessProbe": {
+                        "exec": {"command": ["x"]},
+                        "terminationGracePeriodSeconds": 3,
+                    },
+                }),
+                "c.readinessProbe.terminationGracePeriodSeconds: Invalid value: 3: must not be \
+                 set for readinessProbes",
             ),
         ] {
             assert_eq!(first(container), error);

@@ -1,4 +1,5 @@
-//! The strategy for Pod objects (defaults, validation and columns), and pod spec helpers for other components.
+//! The strategy for Pod objects (defaults, validation and columns), and pod spec helpers for other
+//! components.
 
 mod annotations;
 mod columns;
@@ -49,7 +50,8 @@ impl Strategy for PodStrategy {
     }
 
     fn prepare_for_create(&self, object: &mut Value, now: Timestamp) {
-        object["status"] = json!({ "phase": "Pending", "qosClass": resources::qos_class(&object["spec"]) });
+        object["status"] =
+            json!({ "phase": "Pending", "qosClass": resources::qos_class(&object["spec"]) });
         placement::set_gated_condition(object, now);
         profiles::set_from_annotations(object);
         placement::select_by_own_labels(object);
@@ -93,7 +95,8 @@ impl Strategy for PodStrategy {
         if finished || text(object, "/spec/nodeName").is_empty() {
             return Some(0);
         }
-        let default = object.at("/spec/terminationGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(30);
+        let default =
+            object.at("/spec/terminationGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(30);
         let seconds = requested.unwrap_or(default);
         // A negative grace period becomes one second, so that the deletion is still graceful.
         Some(if seconds < 0 { 1 } else { seconds })
@@ -115,7 +118,11 @@ impl Strategy for PodStrategy {
 
     fn field_value(&self, object: &Value, path: &str) -> String {
         if path == "spec.hostNetwork" {
-            return object.at("/spec/hostNetwork").and_then(Value::as_bool).unwrap_or(false).to_string();
+            return object
+                .at("/spec/hostNetwork")
+                .and_then(Value::as_bool)
+                .unwrap_or(false)
+                .to_string();
         }
         crate::object::field(object, path).as_str().unwrap_or_default().to_owned()
     }

@@ -2,7 +2,8 @@
 
 use crate::check::At;
 
-/// A file's path within its volume, and its source. The source is empty unless the volume is projected.
+/// A file's path within its volume, and its source. The source is empty unless the volume is
+/// projected.
 struct File<'a> {
     path: &'a str,
     source: String,
@@ -10,15 +11,22 @@ struct File<'a> {
 
 impl File<'_> {
     fn shown(&self) -> String {
-        if self.source.is_empty() { format!("{:?}", self.path) } else { format!("{:?} ({})", self.path, self.source) }
+        if self.source.is_empty() {
+            format!("{:?}", self.path)
+        } else {
+            format!("{:?} ({})", self.path, self.source)
+        }
     }
 
     /// Whether the paths are equal or one is an ancestor directory of the other.
     fn overlaps(&self, other: &Self) -> bool {
         let holds = |directory: &str, file: &str| {
-            file.strip_prefix(directory).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+            file.strip_prefix(directory)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
-        !self.path.is_empty() && !other.path.is_empty() && (holds(self.path, other.path) || holds(other.path, self.path))
+        !self.path.is_empty()
+            && !other.path.is_empty()
+            && (holds(self.path, other.path) || holds(other.path, self.path))
     }
 }
 
@@ -30,7 +38,10 @@ pub(super) fn check(volume: &At<'_>, found: &mut Vec<String>) {
         warn_overlaps(volume, &kind(field, &source), files, found);
     }
     for _ in volume.items("projected.sources").filter(At::is_empty) {
-        found.push(format!("volume {:?} (Projected) has no sources provided", volume.get("name").text()));
+        found.push(format!(
+            "volume {:?} (Projected) has no sources provided",
+            volume.get("name").text()
+        ));
     }
     let files = volume.items("projected.sources").flat_map(|source| projected(&source)).collect();
     warn_overlaps(volume, "Projected", files, found);
@@ -50,7 +61,10 @@ fn kind(field: &str, source: &At<'_>) -> String {
     match field {
         "configMap" => format!("ConfigMap {:?}", source.get("name").text()),
         // A Secret volume uses `secretName`, whereas a projected source uses `name`.
-        "secret" => format!("Secret {:?}", [source.get("secretName").text(), source.get("name").text()].concat()),
+        "secret" => format!(
+            "Secret {:?}",
+            [source.get("secretName").text(), source.get("name").text()].concat()
+        ),
         _ => "DownwardAPI".to_owned(),
     }
 }
@@ -72,7 +86,9 @@ fn projected<'a>(part: &At<'a>) -> Vec<File<'a>> {
         files.extend(items(&source, &kind(field, &source)));
     }
     let bundle = part.get("clusterTrustBundle");
-    let signer = [bundle.get("name").text(), bundle.get("signerName").text()].into_iter().find(|name| !name.is_empty());
+    let signer = [bundle.get("name").text(), bundle.get("signerName").text()]
+        .into_iter()
+        .find(|name| !name.is_empty());
     let others = [
         ("serviceAccountToken.path", "ServiceAccountToken".to_owned()),
         ("clusterTrustBundle.path", format!("ClusterTrustBundle {:?}", signer.unwrap_or_default())),
@@ -80,7 +96,10 @@ fn projected<'a>(part: &At<'a>) -> Vec<File<'a>> {
         ("podCertificate.keyPath", "PodCertificate key".to_owned()),
         ("podCertificate.credentialBundlePath", "PodCertificate credential bundle".to_owned()),
     ];
-    let given = others.into_iter().map(|(field, shown)| (part.get(field), shown)).filter(|(path, _)| !path.is_empty());
+    let given = others
+        .into_iter()
+        .map(|(field, shown)| (part.get(field), shown))
+        .filter(|(path, _)| !path.is_empty());
     files.extend(given.map(|(path, shown)| file(&path, &shown)));
     files
 }
@@ -98,17 +117,29 @@ mod tests {
 
     #[test]
     fn overlapping_paths_produce_warnings() {
-        let items = |paths: &[&str]| paths.iter().map(|path| json!({"key": "k", "path": path})).collect::<Vec<_>>();
-        assert_eq!(warnings(&json!({"name": "v", "configMap": {"name": "m", "items": items(&["a/b", "a/bc"])}})), [""; 0]);
+        let items = |paths: &[&str]| {
+            paths.iter().map(|path| json!({"key": "k", "path": path})).collect::<Vec<_>>()
+        };
         assert_eq!(
-            warnings(&json!({"name": "v", "secret": {"secretName": "s", "items": items(&["a", "a/b/"])}})),
+            warnings(
+                &json!({"name": "v", "configMap": {"name": "m", "items": items(&["a/b", "a/bc"])}})
+            ),
+            [""; 0]
+        );
+        assert_eq!(
+            warnings(
+                &json!({"name": "v", "secret": {"secretName": "s", "items": items(&["a", "a/b/"])}})
+            ),
             ["volume \"v\" (Secret \"s\"): overlapping paths: \"a/b\" with \"a\""]
         );
-        let sources =
-            json!([{"configMap": {"name": "m", "items": items(&["token"])}}, {"serviceAccountToken": {"path": "token"}}]);
+        let sources = json!([
+            {"configMap": {"name": "m", "items": items(&["token"])}},
+            {"serviceAccountToken": {"path": "token"}},
+        ]);
         assert_eq!(
             warnings(&json!({"name": "v", "projected": {"sources": sources}})),
-            ["volume \"v\" (Projected): overlapping paths: \"token\" (ServiceAccountToken) with \"token\" (ConfigMap \"m\")"]
+            ["volume \"v\" (Projected): overlapping paths: \"token\" (ServiceAccountToken) with \
+              \"token\" (ConfigMap \"m\")"]
         );
         assert_eq!(
             warnings(&json!({"name": "v", "projected": {"sources": [{}]}})),

@@ -1,4 +1,5 @@
-//! Validation of a pod's scheduling constraints (affinity, tolerations and topology spread), with Kubernetes' messages.
+//! Validation of a pod's scheduling constraints (affinity, tolerations and topology spread), with
+//! Kubernetes' messages.
 
 use std::collections::BTreeSet;
 
@@ -22,8 +23,13 @@ const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 pub(super) fn set_gated_condition(pod: &mut Value, now: Timestamp) {
     if items(pod, "/spec/schedulingGates").next().is_some() {
         pod["status"]["conditions"] = json!([{
-            "type": "PodScheduled", "status": "False", "lastProbeTime": null, "lastTransitionTime": time(now),
-            "reason": "SchedulingGated", "message": "Scheduling is blocked due to non-empty scheduling gates"}]);
+            "type": "PodScheduled",
+            "status": "False",
+            "lastProbeTime": null,
+            "lastTransitionTime": time(now),
+            "reason": "SchedulingGated",
+            "message": "Scheduling is blocked due to non-empty scheduling gates",
+        }]);
     }
 }
 
@@ -72,7 +78,8 @@ pub(crate) fn check_node_selector(selector: &At<'_>, errors: &mut Errors) {
     terms.each().for_each(|term| check_node_term(&term, true, errors));
 }
 
-/// Validates a node selector term. Invalid label values never match, and are allowed only in preferred terms.
+/// Validates a node selector term. Invalid label values never match, and are allowed only in
+/// preferred terms.
 fn check_node_term(term: &At<'_>, is_required: bool, errors: &mut Errors) {
     for requirement in term.items("matchExpressions") {
         let key = requirement.get("key");
@@ -83,16 +90,25 @@ fn check_node_term(term: &At<'_>, is_required: bool, errors: &mut Errors) {
                 values.required("must be specified when `operator` is 'In' or 'NotIn'", errors);
             }
             "Exists" | "DoesNotExist" if !values.is_empty() => {
-                values.forbidden("may not be specified when `operator` is 'Exists' or 'DoesNotExist'", errors);
+                values.forbidden(
+                    "may not be specified when `operator` is 'Exists' or 'DoesNotExist'",
+                    errors,
+                );
             }
             "Gt" | "Lt" if values.len() != 1 => {
-                values.required("must be specified single value when `operator` is 'Lt' or 'Gt'", errors);
+                values.required(
+                    "must be specified single value when `operator` is 'Lt' or 'Gt'",
+                    errors,
+                );
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
             _ => operator.quote_text("not a valid selector operator", errors),
         }
         key.validate_with(names::qualified_name, errors);
-        values.each().filter(|_| is_required).for_each(|value| value.validate_with(names::label_value, errors));
+        values
+            .each()
+            .filter(|_| is_required)
+            .for_each(|value| value.validate_with(names::label_value, errors));
     }
     for requirement in term.items("matchFields") {
         let key = requirement.get("key");
@@ -101,7 +117,10 @@ fn check_node_term(term: &At<'_>, is_required: bool, errors: &mut Errors) {
         if !matches!(operator.text(), "In" | "NotIn") {
             operator.quote_text("not a valid selector operator", errors);
         } else if values.len() != 1 {
-            values.required("must be only one value when `operator` is 'In' or 'NotIn' for node field selector", errors);
+            values.required(
+                "must be only one value when `operator` is 'In' or 'NotIn' for node field selector",
+                errors,
+            );
         }
         if key.text() != "metadata.name" {
             key.quote_text("not a valid field selector key", errors);
@@ -112,7 +131,11 @@ fn check_node_term(term: &At<'_>, is_required: bool, errors: &mut Errors) {
 }
 
 fn check_pod_term(term: &At<'_>, errors: &mut Errors) {
-    for selector in ["labelSelector", "namespaceSelector"].map(|field| term.get(field)).iter().filter(|at| at.is_set()) {
+    for selector in ["labelSelector", "namespaceSelector"]
+        .map(|field| term.get(field))
+        .iter()
+        .filter(|at| at.is_set())
+    {
         selector.label_selector(errors);
     }
     for namespace in term.items("namespaces") {
@@ -137,12 +160,14 @@ fn check_label_keys(term: &At<'_>, errors: &mut Errors) {
             false => keys.each().for_each(|key| key.validate_with(names::qualified_name, errors)),
         }
     }
-    let mut selected: BTreeSet<&str> = selector.members("matchLabels").map(|(key, _)| key).collect();
+    let mut selected: BTreeSet<&str> =
+        selector.members("matchLabels").map(|(key, _)| key).collect();
     for key in selector.items("matchExpressions").map(|expression| expression.get("key")) {
         if let Some(index) = own.each().position(|own| own.text() == key.text())
             && selected.contains(key.text())
         {
-            key.shown_at(format!("{}[{index}]", term.path)).invalid("exists in both matchLabelKeys and labelSelector", errors);
+            key.shown_at(format!("{}[{index}]", term.path))
+                .invalid("exists in both matchLabelKeys and labelSelector", errors);
         }
         selected.insert(key.text());
     }
@@ -152,10 +177,12 @@ fn check_label_keys(term: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
-    let [key, operator, value, effect] = ["key", "operator", "value", "effect"].map(|field| toleration.get(field));
+    let [key, operator, value, effect] =
+        ["key", "operator", "value", "effect"].map(|field| toleration.get(field));
     key.named(names::qualified_name, errors);
     if key.is_empty() && operator.text() != "Exists" {
-        let detail = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
+        let detail = "operator must be Exists when `key` is empty, which means \"match all values \
+                      and all keys\"";
         operator.quote_text(detail, errors);
     }
     if toleration.get("tolerationSeconds").is_set() && effect.text() != "NoExecute" {
@@ -169,10 +196,16 @@ fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
                 shown.invalid(reasons.join(";"), errors);
             }
         }
-        "Exists" if !value.is_empty() => shown.invalid("value must be empty when `operator` is 'Exists'", errors),
+        "Exists" if !value.is_empty() => {
+            shown.invalid("value must be empty when `operator` is 'Exists'", errors)
+        }
         "Exists" => {}
         // The feature gate for numeric comparison operators is disabled.
-        "Lt" | "Gt" => errors.push(FieldError::not_supported(&operator.path, operator.value, &["Equal", "Exists", "Lt", "Gt"])),
+        "Lt" | "Gt" => errors.push(FieldError::not_supported(
+            &operator.path,
+            operator.value,
+            &["Equal", "Exists", "Lt", "Gt"],
+        )),
         _ => operator.one_of(&["Equal", "Exists"], errors),
     }
     if !effect.is_empty() {
@@ -180,14 +213,19 @@ fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Validates topology spread constraints. <https://kubernetes.io/docs/concepts/scheduling-eviction/topology-spread-constraints/>
+/// Validates topology spread constraints.
+/// <https://kubernetes.io/docs/concepts/scheduling-eviction/topology-spread-constraints/>
 pub(super) fn check_spread(spec: &At<'_>, errors: &mut Errors) {
-    let pair =
-        |constraint: &At<'_>| [constraint.get("topologyKey").text(), constraint.get("whenUnsatisfiable").text()].join(", ");
-    let pairs: Vec<String> = spec.items("topologySpreadConstraints").map(|constraint| pair(&constraint)).collect();
+    let pair = |constraint: &At<'_>| {
+        [constraint.get("topologyKey").text(), constraint.get("whenUnsatisfiable").text()]
+            .join(", ")
+    };
+    let pairs: Vec<String> =
+        spec.items("topologySpreadConstraints").map(|constraint| pair(&constraint)).collect();
     for (index, constraint) in spec.items("topologySpreadConstraints").enumerate() {
         let [skew, key, when, domains] =
-            ["maxSkew", "topologyKey", "whenUnsatisfiable", "minDomains"].map(|field| constraint.get(field));
+            ["maxSkew", "topologyKey", "whenUnsatisfiable", "minDomains"]
+                .map(|field| constraint.get(field));
         let number = skew.number().unwrap_or(0);
         if number <= 0 {
             skew.quote(&json!(number), "must be greater than zero", errors);
@@ -205,7 +243,10 @@ pub(super) fn check_spread(spec: &At<'_>, errors: &mut Errors) {
                 domains.invalid("must be greater than zero", errors);
             }
             if when.text() != "DoNotSchedule" {
-                let detail = format!("can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {}", when.text());
+                let detail = format!(
+                    "can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {}",
+                    when.text()
+                );
                 domains.invalid(detail, errors);
             }
         }
@@ -218,28 +259,44 @@ pub(super) fn check_spread(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Merges a new pod's `matchLabelKeys` and `mismatchLabelKeys` into the label selectors, using the pod's label values.
+/// Merges a new pod's `matchLabelKeys` and `mismatchLabelKeys` into the label selectors, using the
+/// pod's label values.
 pub(super) fn select_by_own_labels(pod: &mut Value) {
     let labels = pod.at("/metadata/labels").cloned().unwrap_or_default();
     for kind in ["podAffinity", "podAntiAffinity"] {
-        items_mut(pod, &format!("/spec/affinity/{kind}/{REQUIRED}")).for_each(|term| add_own_labels(term, &labels));
+        items_mut(pod, &format!("/spec/affinity/{kind}/{REQUIRED}"))
+            .for_each(|term| add_own_labels(term, &labels));
         for preference in items_mut(pod, &format!("/spec/affinity/{kind}/{PREFERRED}")) {
-            preference.get_mut("podAffinityTerm").into_iter().for_each(|term| add_own_labels(term, &labels));
+            preference
+                .get_mut("podAffinityTerm")
+                .into_iter()
+                .for_each(|term| add_own_labels(term, &labels));
         }
     }
-    items_mut(pod, "/spec/topologySpreadConstraints").for_each(|constraint| add_own_labels(constraint, &labels));
+    items_mut(pod, "/spec/topologySpreadConstraints")
+        .for_each(|constraint| add_own_labels(constraint, &labels));
 }
 
 fn add_own_labels(term: &mut Value, labels: &Value) {
     let expressions: Vec<Value> = [("/matchLabelKeys", "In"), ("/mismatchLabelKeys", "NotIn")]
         .into_iter()
-        .flat_map(|(keys, operator)| items(term, keys).map(move |key| (key.as_str().unwrap_or_default(), operator)))
-        .filter_map(|(key, operator)| Some(json!({"key": key, "operator": operator, "values": [labels.get(key)?]})))
+        .flat_map(|(keys, operator)| {
+            items(term, keys).map(move |key| (key.as_str().unwrap_or_default(), operator))
+        })
+        .filter_map(|(key, operator)| {
+            Some(json!({"key": key, "operator": operator, "values": [labels.get(key)?]}))
+        })
         .collect();
-    let Some(selector) = term.get_mut("labelSelector").and_then(Value::as_object_mut).filter(|_| !expressions.is_empty()) else {
+    let Some(selector) = term
+        .get_mut("labelSelector")
+        .and_then(Value::as_object_mut)
+        .filter(|_| !expressions.is_empty())
+    else {
         return;
     };
-    if let Some(list) = selector.entry("matchExpressions").or_insert_with(|| json!([])).as_array_mut() {
+    if let Some(list) =
+        selector.entry("matchExpressions").or_insert_with(|| json!([])).as_array_mut()
+    {
         list.extend(expressions);
     }
 }
@@ -259,23 +316,83 @@ mod tests {
 
     #[test]
     fn scheduling_constraint_errors_match_kubernetes() {
-        let node = |term: Value| json!({"affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [term]}}}});
-        let term = format!("spec.affinity.nodeAffinity.{REQUIRED}.nodeSelectorTerms[0].matchExpressions[0]");
+        let node = |term: Value| {
+            json!({
+                "affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [term]}}},
+            })
+        };
+        let term = format!(
+            "spec.affinity.nodeAffinity.{REQUIRED}.nodeSelectorTerms[0].matchExpressions[0]"
+        );
         for (spec, error) in [
-            (node(json!({"matchExpressions": [{"key": "a", "operator": "Gt", "values": ["1", "2"]}]})),
-                format!("{term}.values: Required value: must be specified single value when `operator` is 'Lt' or 'Gt'")),
-            (node(json!({"matchExpressions": [{"key": "a", "operator": "Is"}]})),
-                format!("{term}.operator: Invalid value: \"Is\": not a valid selector operator")),
-            (json!({"tolerations": [{"operator": "Equal"}]}),
-                "spec.tolerations[0].operator: Invalid value: \"Equal\": operator must be Exists when `key` is empty, which means \"match all values and all keys\"".into()),
-            (json!({"tolerations": [{"key": "a", "effect": "NoSchedule", "tolerationSeconds": 3}]}),
-                "spec.tolerations[0].effect: Invalid value: \"NoSchedule\": effect must be 'NoExecute' when `tolerationSeconds` is set".into()),
-            (json!({"topologySpreadConstraints": [{"maxSkew": 0, "topologyKey": "zone", "whenUnsatisfiable": "ScheduleAnyway"}]}),
-                "spec.topologySpreadConstraints[0].maxSkew: Invalid value: 0: must be greater than zero".into()),
-            (json!({"affinity": {"podAffinity": {REQUIRED: [{"topologyKey": "zone", "matchLabelKeys": ["a"]}]}}}),
-                format!("spec.affinity.podAffinity.{REQUIRED}[0].matchLabelKeys: Forbidden: must not be specified when labelSelector is not set")),
-            (json!({"affinity": {"podAntiAffinity": {PREFERRED: [{"weight": 101, "podAffinityTerm": {"topologyKey": "zone"}}]}}}),
-                format!("spec.affinity.podAntiAffinity.{PREFERRED}[0].weight: Invalid value: 101: must be in the range 1-100")),
+            (
+                node(json!({
+                    "matchExpressions": [{"key": "a", "operator": "Gt", "values": ["1", "2"]}],
+                })),
+                format!(
+                    "{term}.values: Required value: must be specified single value when \
+                     `operator` is 'Lt' or 'Gt'"
+                ),
+            ),
+            (
+                node(json!({"matchExpressions": [{"key": "a", "operator": "Is"}]})),
+                format!("{term}.operator: Invalid value: \"Is\": not a valid selector operator"),
+            ),
+            (
+                json!({"tolerations": [{"operator": "Equal"}]}),
+                "spec.tolerations[0].operator: Invalid value: \"Equal\": operator must be Exists \
+                 when `key` is empty, which means \"match all values and all keys\""
+                    .into(),
+            ),
+            (
+                json!({
+                    "tolerations": [{"key": "a", "effect": "NoSchedule", "tolerationSeconds": 3}],
+                }),
+                "spec.tolerations[0].effect: Invalid value: \"NoSchedule\": effect must be \
+                 'NoExecute' when `tolerationSeconds` is set"
+                    .into(),
+            ),
+            (
+                json!({
+                    "topologySpreadConstraints": [{
+                        "maxSkew": 0,
+                        "topologyKey": "zone",
+                        "whenUnsatisfiable": "ScheduleAnyway",
+                    }],
+                }),
+                "spec.topologySpreadConstraints[0].maxSkew: Invalid value: 0: must be greater \
+                 than zero"
+                    .into(),
+            ),
+            (
+                json!({
+                    "affinity": {
+                        "podAffinity": {
+                            REQUIRED: [{"topologyKey": "zone", "matchLabelKeys": ["a"]}],
+                        },
+                    },
+                }),
+                format!(
+                    "spec.affinity.podAffinity.{REQUIRED}[0].matchLabelKeys: Forbidden: must not \
+                     be specified when labelSelector is not set"
+                ),
+            ),
+            (
+                json!({
+                    "affinity": {
+                        "podAntiAffinity": {
+                            PREFERRED: [{
+                                "weight": 101,
+                                "podAffinityTerm": {"topologyKey": "zone"},
+                            }],
+                        },
+                    },
+                }),
+                format!(
+                    "spec.affinity.podAntiAffinity.{PREFERRED}[0].weight: Invalid value: 101: \
+                     must be in the range 1-100"
+                ),
+            ),
         ] {
             assert_eq!(texts(&spec), [error]);
         }
@@ -284,12 +401,24 @@ mod tests {
 
     #[test]
     fn match_label_keys_are_merged_into_selectors() {
-        let term =
-            json!({"topologyKey": "zone", "labelSelector": {}, "matchLabelKeys": ["a", "none"], "mismatchLabelKeys": ["b"]});
-        let mut pod =
-            json!({"metadata": {"labels": {"a": "1", "b": "2"}}, "spec": {"affinity": {"podAffinity": {REQUIRED: [term]}}}});
+        let term = json!({
+            "topologyKey": "zone",
+            "labelSelector": {},
+            "matchLabelKeys": ["a", "none"],
+            "mismatchLabelKeys": ["b"],
+        });
+        let mut pod = json!({
+            "metadata": {"labels": {"a": "1", "b": "2"}},
+            "spec": {"affinity": {"podAffinity": {REQUIRED: [term]}}},
+        });
         select_by_own_labels(&mut pod);
-        let wanted = json!([{"key": "a", "operator": "In", "values": ["1"]}, {"key": "b", "operator": "NotIn", "values": ["2"]}]);
-        assert_eq!(pod["spec"]["affinity"]["podAffinity"][REQUIRED][0]["labelSelector"]["matchExpressions"], wanted);
+        let wanted = json!([
+            {"key": "a", "operator": "In", "values": ["1"]},
+            {"key": "b", "operator": "NotIn", "values": ["2"]},
+        ]);
+        assert_eq!(
+            pod["spec"]["affinity"]["podAffinity"][REQUIRED][0]["labelSelector"]["matchExpressions"],
+            wanted
+        );
     }
 }

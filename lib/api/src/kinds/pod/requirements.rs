@@ -1,4 +1,5 @@
-//! Validation of container-level and pod-level resource requests and limits: resource names, quantities and claims.
+//! Validation of container-level and pod-level resource requests and limits: resource names,
+//! quantities and claims.
 //!
 //! <https://kubernetes.io/docs/concepts/configuration/manage-resources-containers/>
 
@@ -42,7 +43,9 @@ const REQUESTED_HUGE_PAGES: &str = "requests.hugepages-";
 
 /// Whether `name` is a standard resource name, including hugepages.
 pub(crate) fn is_standard(name: &str) -> bool {
-    STANDARD.contains(&name) || name.starts_with(HUGE_PAGES) || name.starts_with(REQUESTED_HUGE_PAGES)
+    STANDARD.contains(&name)
+        || name.starts_with(HUGE_PAGES)
+        || name.starts_with(REQUESTED_HUGE_PAGES)
 }
 
 /// Whether `name` is unqualified or in a `kubernetes.io` domain.
@@ -53,7 +56,9 @@ fn is_native(name: &str) -> bool {
 /// Whether `name` is a valid extended resource name, such as `example.com/gpu`.
 #[must_use]
 pub fn is_extended(name: &str) -> bool {
-    !is_native(name) && !name.starts_with("requests.") && names::qualified_name(&format!("requests.{name}")).is_empty()
+    !is_native(name)
+        && !name.starts_with("requests.")
+        && names::qualified_name(&format!("requests.{name}")).is_empty()
 }
 
 /// Prefix of a DeviceClass's implicit extended resource name. The class name follows it.
@@ -73,7 +78,9 @@ pub(in crate::kinds) fn may_be_overcommitted(name: &str) -> bool {
 /// Validates a resource name and returns whether it is valid.
 pub(crate) fn check_name(name: &str, at: &At<'_>, errors: &mut Errors) -> bool {
     let before = errors.len();
-    names::qualified_name(name).into_iter().for_each(|reason| at.quote(&json!(name), reason, errors));
+    names::qualified_name(name)
+        .into_iter()
+        .for_each(|reason| at.quote(&json!(name), reason, errors));
     if errors.len() == before && !name.contains('/') && !is_standard(name) {
         at.quote(&json!(name), "must be a standard resource type or fully qualified", errors);
     }
@@ -95,7 +102,11 @@ pub(crate) fn of_container(name: &str, at: &At<'_>, errors: &mut Errors) {
 /// Validates a pod-level resource name.
 pub(super) fn of_pod(name: &str, at: &At<'_>, errors: &mut Errors) {
     if check_name(name, at, errors) && !super::resources::is_pod_level(name) {
-        errors.push(FieldError::not_supported(&at.path, &json!(name), &["cpu", "hugepages-", "memory"]));
+        errors.push(FieldError::not_supported(
+            &at.path,
+            &json!(name),
+            &["cpu", "hugepages-", "memory"],
+        ));
     }
 }
 
@@ -114,14 +125,24 @@ fn check_amount(name: &str, at: &At<'_>, errors: &mut Errors) {
     if !is_native(name) && quantity.is_some_and(|quantity| quantity.milli() % 1000 != 0) {
         at.invalid("must be an integer", errors);
     }
-    let page = name.strip_prefix(HUGE_PAGES).map(|size| size.parse::<Quantity>().map_or(0, Quantity::whole));
-    if page.is_some_and(|page| page <= 0 || quantity.is_some_and(|quantity| quantity.whole() % page != 0)) {
+    let page = name
+        .strip_prefix(HUGE_PAGES)
+        .map(|size| size.parse::<Quantity>().map_or(0, Quantity::whole));
+    if page.is_some_and(|page| {
+        page <= 0 || quantity.is_some_and(|quantity| quantity.whole() % page != 0)
+    }) {
         at.invalid(format!("{} is not positive integer multiple of {name}", at.text()), errors);
     }
 }
 
-/// Validates requests, limits and claims. `allowed` validates each resource name, and `claims` holds the pod's claim names.
-pub(super) fn check(resources: &At<'_>, claims: &BTreeSet<&str>, allowed: fn(&str, &At<'_>, &mut Errors), errors: &mut Errors) {
+/// Validates requests, limits and claims. `allowed` validates each resource name, and `claims`
+/// holds the pod's claim names.
+pub(super) fn check(
+    resources: &At<'_>,
+    claims: &BTreeSet<&str>,
+    allowed: fn(&str, &At<'_>, &mut Errors),
+    errors: &mut Errors,
+) {
     let limits = resources.get("limits");
     let requests = resources.get("requests");
     for (name, at) in resources.members("limits") {
@@ -134,11 +155,14 @@ pub(super) fn check(resources: &At<'_>, claims: &BTreeSet<&str>, allowed: fn(&st
         let limit = At::new(limits.value.get(name).unwrap_or(&serde_json::Value::Null), "");
         match amount(&at).zip(amount(&limit)) {
             Some((requested, most)) if requested != most && !may_be_overcommitted(name) => {
-                at.shown_at(&requests.path).invalid(format!("must be equal to {name} limit of {}", limit.text()), errors);
+                at.shown_at(&requests.path)
+                    .invalid(format!("must be equal to {name} limit of {}", limit.text()), errors);
             }
             Some((requested, most)) if requested > most => {
-                at.shown_at(&requests.path)
-                    .invalid(format!("must be less than or equal to {name} limit of {}", limit.text()), errors);
+                at.shown_at(&requests.path).invalid(
+                    format!("must be less than or equal to {name} limit of {}", limit.text()),
+                    errors,
+                );
             }
             None if limit.is_absent() && !may_be_overcommitted(name) => {
                 limits.required("Limit must be set for non overcommitable resources", errors);
@@ -146,8 +170,14 @@ pub(super) fn check(resources: &At<'_>, claims: &BTreeSet<&str>, allowed: fn(&st
             _ => {}
         }
     }
-    let named: Vec<&str> = resources.members("limits").chain(resources.members("requests")).map(|(name, _)| name).collect();
-    if named.iter().any(|name| name.starts_with(HUGE_PAGES)) && !named.iter().any(|name| matches!(*name, "cpu" | "memory")) {
+    let named: Vec<&str> = resources
+        .members("limits")
+        .chain(resources.members("requests"))
+        .map(|(name, _)| name)
+        .collect();
+    if named.iter().any(|name| name.starts_with(HUGE_PAGES))
+        && !named.iter().any(|name| matches!(*name, "cpu" | "memory"))
+    {
         resources.forbidden("HugePages require cpu or memory", errors);
     }
     check_claims(resources, claims, errors);
@@ -163,17 +193,26 @@ fn check_claims(resources: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors
             continue;
         }
         request.named(names::dns_label, errors);
-        let is_taken = seen
-            .iter()
-            .any(|(own, part)| *own == name.text() && (request.is_empty() || matches!(*part, "") || *part == request.text()));
+        let is_taken = seen.iter().any(|(own, part)| {
+            *own == name.text()
+                && (request.is_empty() || matches!(*part, "") || *part == request.text())
+        });
         if is_taken {
-            let key = if request.is_empty() { name.text().to_owned() } else { format!("{}/{}", name.text(), request.text()) };
+            let key = if request.is_empty() {
+                name.text().to_owned()
+            } else {
+                format!("{}/{}", name.text(), request.text())
+            };
             At { value: &json!(key), path: claim.path.clone() }.duplicate(errors);
         }
         seen.insert((name.text(), request.text()));
         if !claims.contains(name.text()) {
             let known: Vec<&str> = claims.iter().copied().collect();
-            let list = if known.is_empty() { " which is empty".to_owned() } else { format!(": {}", known.join(", ")) };
+            let list = if known.is_empty() {
+                " which is empty".to_owned()
+            } else {
+                format!(": {}", known.join(", "))
+            };
             let mut error = FieldError::duplicate(&claim.path, name.value);
             error.type_ = crate::field::ErrorType::NotFound;
             error.detail = format!("must be one of the names in pod.spec.resourceClaims{list}");
@@ -203,18 +242,24 @@ mod tests {
                 json!({"requests": {"a.b/gpu": "1"}}),
                 "r.limits: Required value: Limit must be set for non overcommitable resources",
             ),
-            (json!({"limits": {"a.b/gpu": "500m"}}), "r.limits[a.b/gpu]: Invalid value: \"500m\": must be an integer"),
+            (
+                json!({"limits": {"a.b/gpu": "500m"}}),
+                "r.limits[a.b/gpu]: Invalid value: \"500m\": must be an integer",
+            ),
             (
                 json!({"limits": {"apples": "1"}}),
-                "r.limits[apples]: Invalid value: \"apples\": must be a standard resource type or fully qualified",
+                "r.limits[apples]: Invalid value: \"apples\": must be a standard resource type or \
+                 fully qualified",
             ),
             (
                 json!({"limits": {"hugepages-2Mi": "3Mi", "cpu": "1"}}),
-                "r.limits[hugepages-2Mi]: Invalid value: \"3Mi\": 3Mi is not positive integer multiple of hugepages-2Mi",
+                "r.limits[hugepages-2Mi]: Invalid value: \"3Mi\": 3Mi is not positive integer \
+                 multiple of hugepages-2Mi",
             ),
             (
                 json!({"claims": [{"name": "a"}]}),
-                "r.claims[0]: Not found: \"a\": must be one of the names in pod.spec.resourceClaims which is empty",
+                "r.claims[0]: Not found: \"a\": must be one of the names in \
+                 pod.spec.resourceClaims which is empty",
             ),
             (json!({"requests": {"cpu": "1"}, "limits": {"cpu": "1", "memory": "1Gi"}}), ""),
         ] {

@@ -1,4 +1,5 @@
-//! Validation of an in-place resize, which may change only the CPU and memory of a pod and its containers.
+//! Validation of an in-place resize, which may change only the CPU and memory of a pod and its
+//! containers.
 //!
 //! <https://kubernetes.io/docs/tasks/configure-pod-container/resize-container-resources/#limitations>
 
@@ -28,7 +29,11 @@ pub(super) fn validate(new: &Value, old: &Value) -> Errors {
     let mut errors = validation::validate_changed_pod(new, old);
     let spec = At::root(new).get("spec");
     if class(old) != qos_class(spec.value) {
-        spec.quote(&json!(class(new)), "Pod QOS Class may not change as a result of resizing", &mut errors);
+        spec.quote(
+            &json!(class(new)),
+            "Pod QOS Class may not change as a result of resizing",
+            &mut errors,
+        );
     }
     if !is_supported(old) {
         spec.forbidden("Pod running on node without support for resize", &mut errors);
@@ -42,41 +47,53 @@ pub(super) fn validate(new: &Value, old: &Value) -> Errors {
         spec.items(list).zip(before)
     };
     for (container, before) in pairs("initContainers").chain(pairs("containers")) {
-        for (field, resources) in ["requests", "limits"].map(|field| (field, container.get("resources").get(field))) {
+        for (field, resources) in
+            ["requests", "limits"].map(|field| (field, container.get("resources").get(field)))
+        {
             if is_removed(container.value, before, field) {
                 resources.forbidden(format!("resource {field} cannot be removed"), &mut errors);
             }
         }
     }
-    pairs("containers").filter(|(container, before)| !same_others(container.value, before)).for_each(|_| {
-        spec.forbidden("only cpu and memory resources are mutable", &mut errors);
-    });
-    pairs("initContainers").for_each(|(container, before)| check_init(&container, before, &mut errors));
+    pairs("containers")
+        .filter(|(container, before)| !same_others(container.value, before))
+        .for_each(|_| {
+            spec.forbidden("only cpu and memory resources are mutable", &mut errors);
+        });
+    pairs("initContainers")
+        .for_each(|(container, before)| check_init(&container, before, &mut errors));
     errors
 }
 
 /// The QoS class assigned at creation, or the computed class if the status has none.
 fn class(pod: &Value) -> &str {
-    Some(text(pod, "/status/qosClass")).filter(|class| !class.is_empty()).unwrap_or_else(|| qos_class(&pod["spec"]))
+    Some(text(pod, "/status/qosClass"))
+        .filter(|class| !class.is_empty())
+        .unwrap_or_else(|| qos_class(&pod["spec"]))
 }
 
-/// Whether the kubelet supports resize, as shown by `resources` in a running container's status. True if no container is running.
+/// Whether the kubelet supports resize, as shown by `resources` in a running container's status.
+/// True if no container is running.
 fn is_supported(pod: &Value) -> bool {
-    let mut running = items(pod, "/status/containerStatuses").filter(|status| status.at("/state/running").is_some());
+    let mut running = items(pod, "/status/containerStatuses")
+        .filter(|status| status.at("/state/running").is_some());
     running.next().is_none_or(|status| status.get("resources").is_some())
 }
 
 /// Validates a resize of pod-level resources, under the same restrictions as for containers.
 fn check_pod_level(spec: &At<'_>, old: &Value, errors: &mut Errors) {
     let own = spec.get("resources");
-    let is_named = |spec: &Value| ["requests", "limits"].iter().any(|field| !amounts(spec, field).is_empty());
+    let is_named =
+        |spec: &Value| ["requests", "limits"].iter().any(|field| !amounts(spec, field).is_empty());
     if !is_named(spec.value) && !is_named(old) {
         return;
     }
     if own.is_absent() {
         return own.forbidden("pod-level resources cannot be removed", errors);
     }
-    for field in ["requests", "limits"].into_iter().filter(|field| is_removed(spec.value, old, field)) {
+    for field in
+        ["requests", "limits"].into_iter().filter(|field| is_removed(spec.value, old, field))
+    {
         own.get(field).forbidden(format!("pod-level resource {field} cannot be removed"), errors);
     }
     if !same_others(spec.value, old) {
@@ -88,9 +105,11 @@ fn check_pod_level(spec: &At<'_>, old: &Value, errors: &mut Errors) {
 fn check_order(spec: &At<'_>, old: &Value, errors: &mut Errors) -> bool {
     let before = errors.len();
     for list in ["containers", "initContainers"] {
-        let names: Vec<&Value> = items(old, &format!("/{list}")).map(|container| &container["name"]).collect();
+        let names: Vec<&Value> =
+            items(old, &format!("/{list}")).map(|container| &container["name"]).collect();
         if spec.get(list).len() != names.len() {
-            spec.get(list).forbidden(format!("{list} may not be added or removed on resize"), errors);
+            spec.get(list)
+                .forbidden(format!("{list} may not be added or removed on resize"), errors);
             continue;
         }
         let own = spec.items(list).map(|container| container.get("name"));
@@ -103,11 +122,17 @@ fn check_order(spec: &At<'_>, old: &Value, errors: &mut Errors) -> bool {
 
 fn check_init(container: &At<'_>, before: &Value, errors: &mut Errors) {
     if !same_others(container.value, before) {
-        container.forbidden("only cpu and memory resources for init or sidecar containers are mutable", errors);
+        container.forbidden(
+            "only cpu and memory resources for init or sidecar containers are mutable",
+            errors,
+        );
     }
     if before["restartPolicy"] != "Always" && container.value != before {
-        let restarts = container.items("resizePolicy").filter(|policy| policy.get("restartPolicy").text() == "RestartContainer");
-        let detail = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
+        let restarts = container
+            .items("resizePolicy")
+            .filter(|policy| policy.get("restartPolicy").text() == "RestartContainer");
+        let detail = "non-sidecar init containers with a resize policy of RestartContainer cannot \
+                      be resized";
         restarts.for_each(|_| container.forbidden(detail, errors));
     }
 }
@@ -121,7 +146,10 @@ fn is_removed(new: &Value, old: &Value, field: &str) -> bool {
 /// Whether claims, resize policies and all resources other than CPU and memory are unchanged.
 fn same_others(new: &Value, old: &Value) -> bool {
     let others = |named: &Value, field: &str| -> Amounts {
-        amounts(named, field).into_iter().filter(|(name, _)| !matches!(name.as_str(), "cpu" | "memory")).collect()
+        amounts(named, field)
+            .into_iter()
+            .filter(|(name, _)| !matches!(name.as_str(), "cpu" | "memory"))
+            .collect()
     };
     ["requests", "limits"].iter().all(|field| others(new, field) == others(old, field))
         && ["/resources/claims", "/resizePolicy"].iter().all(|other| new.at(other) == old.at(other))
@@ -132,12 +160,23 @@ mod tests {
     use super::*;
 
     fn pod(resources: &Value) -> Value {
-        let container = json!({"name": "a", "image": "i", "imagePullPolicy": "Always", "terminationMessagePolicy": "File", "resources": resources});
+        let container = json!({
+            "name": "a",
+            "image": "i",
+            "imagePullPolicy": "Always",
+            "terminationMessagePolicy": "File",
+            "resources": resources,
+        });
         let mut init = container.clone();
         init["name"] = json!("b");
         json!({
             "metadata": {"name": "p"},
-            "spec": {"restartPolicy": "Always", "dnsPolicy": "Default", "containers": [container], "initContainers": [init]},
+            "spec": {
+                "restartPolicy": "Always",
+                "dnsPolicy": "Default",
+                "containers": [container],
+                "initContainers": [init],
+            },
         })
     }
 
@@ -152,16 +191,23 @@ mod tests {
         assert_eq!(
             refused(&pod(&json!({})), &old),
             [
-                "spec: Invalid value: \"BestEffort\": Pod QOS Class may not change as a result of resizing",
-                "spec.initContainers[0].resources.requests: Forbidden: resource requests cannot be removed",
-                "spec.containers[0].resources.requests: Forbidden: resource requests cannot be removed",
+                "spec: Invalid value: \"BestEffort\": Pod QOS Class may not change as a result of \
+                 resizing",
+                "spec.initContainers[0].resources.requests: Forbidden: resource requests cannot \
+                 be removed",
+                "spec.containers[0].resources.requests: Forbidden: resource requests cannot be \
+                 removed",
             ]
         );
         let other = json!({"requests": {"cpu": "1"}, "claims": [{"name": "c"}]});
         let found = refused(&pod(&other), &old);
         let init = "only cpu and memory resources for init or sidecar containers are mutable";
         assert!(found.contains(&format!("spec.initContainers[0]: Forbidden: {init}")), "{found:?}");
-        assert!(found.contains(&"spec: Forbidden: only cpu and memory resources are mutable".to_owned()), "{found:?}");
+        assert!(
+            found
+                .contains(&"spec: Forbidden: only cpu and memory resources are mutable".to_owned()),
+            "{found:?}"
+        );
     }
 
     #[test]
@@ -171,7 +217,8 @@ mod tests {
         new["spec"]["containers"][0]["name"] = json!("c");
         assert_eq!(
             refused(&new, &old),
-            ["spec.containers[0].name: Forbidden: containers may not be renamed or reordered on resize"]
+            ["spec.containers[0].name: Forbidden: containers may not be renamed or reordered on \
+              resize"]
         );
         new["spec"]["initContainers"] = json!([]);
         assert_eq!(
@@ -187,8 +234,12 @@ mod tests {
         mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x"});
         assert_eq!(refused(&mirror, &mirror), ["[]: Forbidden: static pods cannot be resized"]);
         let mut silent = old;
-        silent["status"] = json!({"qosClass": "Burstable", "containerStatuses": [{"state": {"running": {}}}]});
-        assert_eq!(refused(&silent, &silent), ["spec: Forbidden: Pod running on node without support for resize"]);
+        silent["status"] =
+            json!({"qosClass": "Burstable", "containerStatuses": [{"state": {"running": {}}}]});
+        assert_eq!(
+            refused(&silent, &silent),
+            ["spec: Forbidden: Pod running on node without support for resize"]
+        );
     }
 
     #[test]
@@ -199,10 +250,21 @@ mod tests {
             pod
         };
         let old = with(json!({"limits": {"cpu": "1"}, "requests": {"cpu": "1"}}));
-        assert_eq!(refused(&with(json!({"limits": {"cpu": "2"}, "requests": {"cpu": "2"}})), &old), [""; 0]);
+        assert_eq!(
+            refused(&with(json!({"limits": {"cpu": "2"}, "requests": {"cpu": "2"}})), &old),
+            [""; 0]
+        );
         let less = refused(&with(json!({"requests": {"cpu": "1"}})), &old);
-        assert_eq!(less, ["spec.resources.limits: Forbidden: pod-level resource limits cannot be removed"]);
+        assert_eq!(
+            less,
+            ["spec.resources.limits: Forbidden: pod-level resource limits cannot be removed"]
+        );
         let none = refused(&pod(&json!({})), &old);
-        assert!(none.contains(&"spec.resources: Forbidden: pod-level resources cannot be removed".to_owned()), "{none:?}");
+        assert!(
+            none.contains(
+                &"spec.resources: Forbidden: pod-level resources cannot be removed".to_owned()
+            ),
+            "{none:?}"
+        );
     }
 }

@@ -54,16 +54,21 @@ const NOT_IN_WINDOWS_CONTAINERS: [&str; 10] = [
 ];
 #[expect(clippy::expect_used, reason = "a constant expression, compiled by a test")]
 static SYSCTL_NAME: LazyLock<Regex> = LazyLock::new(|| {
-    Regex::new(r"^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$").expect("a valid expression")
+    Regex::new(r"^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$")
+        .expect("a valid expression")
 });
 
 /// Validates the pod's security context.
 pub(super) fn check_pod(spec: &At<'_>, errors: &mut Errors) {
     let context = spec.get("securityContext");
-    check_ids(["fsGroup", "runAsUser", "runAsGroup"].map(|field| context.get(field)).into_iter(), errors);
+    check_ids(
+        ["fsGroup", "runAsUser", "runAsGroup"].map(|field| context.get(field)).into_iter(),
+        errors,
+    );
     check_ids(context.items("supplementalGroups"), errors);
     if is(spec, "shareProcessNamespace", true) && is(spec, "hostPID", true) {
-        let at = spec.get("shareProcessNamespace").shown_at(context.path.field("shareProcessNamespace"));
+        let at =
+            spec.get("shareProcessNamespace").shown_at(context.path.field("shareProcessNamespace"));
         at.invalid("ShareProcessNamespace and HostPID cannot both be enabled", errors);
     }
     check_sysctls(spec, &context, errors);
@@ -85,12 +90,18 @@ pub(super) fn check_user_namespace(spec: &At<'_>, errors: &mut Errors) {
         return;
     }
     // The capitalized `HostPID` and `HostIPC` match Kubernetes' error paths.
-    for (field, shown) in [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")] {
+    for (field, shown) in
+        [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")]
+    {
         if is(spec, field, true) {
             spec.get(shown).forbidden("when `hostUsers` is false", errors);
         }
     }
-    for devices in CONTAINERS.iter().flat_map(|list| spec.items(list)).map(|container| container.get("volumeDevices")) {
+    for devices in CONTAINERS
+        .iter()
+        .flat_map(|list| spec.items(list))
+        .map(|container| container.get("volumeDevices"))
+    {
         if !devices.is_empty() {
             devices.forbidden("when `hostUsers` is false", errors);
         }
@@ -109,7 +120,12 @@ pub(super) fn check_host_processes(spec: &At<'_>, errors: &mut Errors) {
         if let (Some(of_pod), Some(value)) = (of_pod, own.value.as_bool())
             && of_pod != value
         {
-            own.invalid(format!("pod hostProcess value must be identical if both are specified, was {of_pod}"), errors);
+            own.invalid(
+                format!(
+                    "pod hostProcess value must be identical if both are specified, was {of_pod}"
+                ),
+                errors,
+            );
         }
         count += 1;
         processes += usize::from(own.value.as_bool().or(of_pod) == Some(true));
@@ -120,7 +136,8 @@ pub(super) fn check_host_processes(spec: &At<'_>, errors: &mut Errors) {
     if processes != count {
         spec.quote(
             &json!(""),
-            "If pod contains any hostProcess containers then all containers must be HostProcess containers",
+            "If pod contains any hostProcess containers then all containers must be HostProcess \
+             containers",
             errors,
         );
     }
@@ -136,10 +153,18 @@ pub(super) fn check_system(spec: &At<'_>, errors: &mut Errors) {
     if spec.get("os").is_absent() || !name.must_be_set(errors) {
         return;
     }
-    let contexts = || CONTAINERS.iter().flat_map(|list| spec.items(list)).map(|container| container.get("securityContext"));
+    let contexts = || {
+        CONTAINERS
+            .iter()
+            .flat_map(|list| spec.items(list))
+            .map(|container| container.get("securityContext"))
+    };
     match name.text() {
         "linux" => {
-            for options in std::iter::once(spec.get("securityContext")).chain(contexts()).map(|at| at.get("windowsOptions")) {
+            for options in std::iter::once(spec.get("securityContext"))
+                .chain(contexts())
+                .map(|at| at.get("windowsOptions"))
+            {
                 if options.is_set() {
                     options.forbidden("windows options cannot be set for a linux pod", errors);
                 }
@@ -147,9 +172,12 @@ pub(super) fn check_system(spec: &At<'_>, errors: &mut Errors) {
         }
         "windows" => {
             let own = NOT_ON_WINDOWS.iter().map(|field| spec.get(field));
-            let inside = contexts().flat_map(|context| NOT_IN_WINDOWS_CONTAINERS.map(|field| context.get(field)));
+            let inside = contexts()
+                .flat_map(|context| NOT_IN_WINDOWS_CONTAINERS.map(|field| context.get(field)));
             let given = |at: &At<'_>| at.is_set() && !(at.value.is_array() && at.is_empty());
-            own.chain(inside).filter(given).for_each(|at| at.forbidden("cannot be set for a windows pod", errors));
+            own.chain(inside)
+                .filter(given)
+                .for_each(|at| at.forbidden("cannot be set for a windows pod", errors));
         }
         _ => name.shown_at(spec.get("os").path).one_of(&["linux", "windows"], errors),
     }
@@ -159,30 +187,48 @@ fn is(at: &At<'_>, field: &str, wanted: bool) -> bool {
     *at.get(field).value == json!(wanted)
 }
 
-/// Returns the pod field (`hostNetwork` or `hostIPC`) that, if true, makes the pod share this sysctl's Linux namespace with the
-/// host.
+/// Returns the pod field (`hostNetwork` or `hostIPC`) that, if true, makes the pod share this
+/// sysctl's Linux namespace with the host.
 /// <https://kubernetes.io/docs/tasks/administer-cluster/sysctl-cluster/#safe-and-unsafe-sysctls>
 fn field_of_sysctl(name: &str) -> Option<&'static str> {
-    const IPC: [&str; 10] = ["sem", "shmall", "shmmax", "shmmni", "shm_rmid_forced", "shm", "msgmax", "msgmnb", "msgmni", "msg"];
+    const IPC: [&str; 10] = [
+        "sem",
+        "shmall",
+        "shmmax",
+        "shmmni",
+        "shm_rmid_forced",
+        "shm",
+        "msgmax",
+        "msgmnb",
+        "msgmni",
+        "msg",
+    ];
     // The first dot or slash determines the separator.
     let separator = name.chars().find(|letter| matches!(letter, '.' | '/'))?;
     let (first, rest) = name.split_once(separator)?;
     match first {
         "net" => Some("hostNetwork"),
         "kernel" => IPC.contains(&rest).then_some("hostIPC"),
-        "fs" => rest.split_once(separator).is_some_and(|(part, _)| part == "mqueue").then_some("hostIPC"),
+        "fs" => rest
+            .split_once(separator)
+            .is_some_and(|(part, _)| part == "mqueue")
+            .then_some("hostIPC"),
         _ => None,
     }
 }
 
-/// Validates sysctl names in dot or slash notation (`man 5 sysctl.d`). Rejects sysctls in a namespace shared with the host.
+/// Validates sysctl names in dot or slash notation (`man 5 sysctl.d`). Rejects sysctls in a
+/// namespace shared with the host.
 fn check_sysctls(spec: &At<'_>, context: &At<'_>, errors: &mut Errors) {
     let mut names = HashSet::new();
     for name in context.items("sysctls").map(|sysctl| sysctl.get("name")) {
         if name.text().is_empty() {
             name.required("", errors);
         } else if name.text().len() > SYSCTL_BYTES_MAX || !SYSCTL_NAME.is_match(name.text()) {
-            let detail = format!("must have at most {SYSCTL_BYTES_MAX} characters and match regex {}", SYSCTL_NAME.as_str());
+            let detail = format!(
+                "must have at most {SYSCTL_BYTES_MAX} characters and match regex {}",
+                SYSCTL_NAME.as_str()
+            );
             name.invalid(detail, errors);
         } else if !names.insert(name.text()) {
             name.duplicate(errors);
@@ -211,19 +257,26 @@ pub(super) fn check_container(context: &At<'_>, own_users: bool, errors: &mut Er
     if is(context, "allowPrivilegeEscalation", false) {
         let mut refuse = |other: &str| {
             let detail = format!("cannot set `allowPrivilegeEscalation` to false and {other}");
-            errors.push(FieldError::invalid_as("core.SecurityContext", &context.path, context.value, detail));
+            errors.push(FieldError::invalid_as(
+                "core.SecurityContext",
+                &context.path,
+                context.value,
+                detail,
+            ));
         };
         if is(context, "privileged", true) {
             refuse("`privileged` to true");
         }
-        if context.items("capabilities.add").any(|capability| capability.text() == "CAP_SYS_ADMIN") {
+        if context.items("capabilities.add").any(|capability| capability.text() == "CAP_SYS_ADMIN")
+        {
             refuse("`capabilities.Add` CAP_SYS_ADMIN");
         }
     }
     check_others(context, errors);
 }
 
-/// Validates a seccomp profile. `localhostProfile` must be set if and only if the type is `Localhost`.
+/// Validates a seccomp profile. `localhostProfile` must be set if and only if the type is
+/// `Localhost`.
 fn check_seccomp(profile: &At<'_>, errors: &mut Errors) {
     if profile.is_absent() {
         return;
@@ -239,7 +292,12 @@ fn check_seccomp(profile: &At<'_>, errors: &mut Errors) {
         (true, false) => name.required("must be set when seccomp type is Localhost", errors),
         (false, true) => {
             let detail = "can only be set when seccomp type is Localhost";
-            errors.push(FieldError::invalid_as("core.SeccompProfile", name.path, profile.value, detail));
+            errors.push(FieldError::invalid_as(
+                "core.SeccompProfile",
+                name.path,
+                profile.value,
+                detail,
+            ));
         }
         (false, false) => {}
     }
@@ -259,7 +317,9 @@ fn check_others(context: &At<'_>, errors: &mut Errors) {
     let name = profile.get("localhostProfile");
     match kind.text() {
         "" => kind.required("type is required when appArmorProfile is set", errors),
-        "Localhost" if name.is_empty() => name.required("must be set when AppArmor type is Localhost", errors),
+        "Localhost" if name.is_empty() => {
+            name.required("must be set when AppArmor type is Localhost", errors)
+        }
         "Localhost" => {
             if name.text().trim() != name.text() {
                 name.invalid("must not be padded with whitespace", errors);
@@ -283,7 +343,11 @@ mod tests {
         let spec = At::new(spec, "spec");
         let mut errors = Vec::new();
         for container in spec.items("containers") {
-            check_container(&container.get("securityContext"), has_user_namespace(&spec), &mut errors);
+            check_container(
+                &container.get("securityContext"),
+                has_user_namespace(&spec),
+                &mut errors,
+            );
         }
         check_pod(&spec, &mut errors);
         check_user_namespace(&spec, &mut errors);
@@ -298,12 +362,16 @@ mod tests {
         check_all(&json!({"hostUsers": false, "containers": unmasked}), &[]);
         check_all(
             &json!({"containers": unmasked}),
-            &[
-                "spec.containers[0].securityContext.procMount: Invalid value: \"Unmasked\": `hostUsers` must be false to use `Unmasked`",
-            ],
+            &["spec.containers[0].securityContext.procMount: Invalid value: \"Unmasked\": \
+               `hostUsers` must be false to use `Unmasked`"],
         );
         check_all(
-            &json!({"hostUsers": false, "hostNetwork": true, "hostPID": true, "containers": [{"volumeDevices": [{"name": "v"}]}]}),
+            &json!({
+                "hostUsers": false,
+                "hostNetwork": true,
+                "hostPID": true,
+                "containers": [{"volumeDevices": [{"name": "v"}]}],
+            }),
             &[
                 "spec.hostNetwork: Forbidden: when `hostUsers` is false",
                 "spec.HostPID: Forbidden: when `hostUsers` is false",
@@ -314,16 +382,24 @@ mod tests {
 
     #[test]
     fn fields_specific_to_another_os_are_rejected() {
-        let one = |system: &str| json!({"os": {"name": system}, "hostPID": true, "securityContext": {"windowsOptions": {}}});
+        let one = |system: &str| {
+            json!({
+                "os": {"name": system},
+                "hostPID": true,
+                "securityContext": {"windowsOptions": {}},
+            })
+        };
         check_all(&one("windows"), &["spec.hostPID: Forbidden: cannot be set for a windows pod"]);
         let container = json!({"securityContext": {"allowPrivilegeEscalation": false}});
         check_all(
             &json!({"os": {"name": "windows"}, "containers": [container]}),
-            &["spec.containers[0].securityContext.allowPrivilegeEscalation: Forbidden: cannot be set for a windows pod"],
+            &["spec.containers[0].securityContext.allowPrivilegeEscalation: Forbidden: cannot be \
+               set for a windows pod"],
         );
         check_all(
             &one("linux"),
-            &["spec.securityContext.windowsOptions: Forbidden: windows options cannot be set for a linux pod"],
+            &["spec.securityContext.windowsOptions: Forbidden: windows options cannot be set for \
+               a linux pod"],
         );
     }
 
@@ -331,20 +407,32 @@ mod tests {
     fn invalid_uid_and_sysctl_name_are_rejected() {
         check_all(
             &json!({"containers": [{"securityContext": {"runAsUser": -1}}]}),
-            &["spec.containers[0].securityContext.runAsUser: Invalid value: -1: must be between 0 and 2147483647, inclusive"],
+            &[
+                "spec.containers[0].securityContext.runAsUser: Invalid value: -1: must be between 0 \
+               and 2147483647, inclusive",
+            ],
         );
         check_all(
             &json!({"securityContext": {"sysctls": [{"name": "kernel/sem"}, {"name": "foo-"}]}}),
-            &["spec.securityContext.sysctls[1].name: Invalid value: \"foo-\": must have at most 253 characters and match regex \
+            &["spec.securityContext.sysctls[1].name: Invalid value: \"foo-\": must have at most \
+               253 characters and match regex \
                ^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$"],
         );
     }
 
     #[test]
     fn sysctls_in_host_namespaces_are_rejected() {
-        let one = |field: &str, name: &str| json!({field: true, "securityContext": {"sysctls": [{"name": name}]}});
+        let one = |field: &str, name: &str| {
+            json!({
+                field: true,
+                "securityContext": {"sysctls": [{"name": name}]},
+            })
+        };
         let refused = |name: &str, field: &str| {
-            format!("spec.securityContext.sysctls[0].name: Invalid value: {name:?}: may not be specified when '{field}' is true")
+            format!(
+                "spec.securityContext.sysctls[0].name: Invalid value: {name:?}: may not be \
+                 specified when '{field}' is true"
+            )
         };
         check_all(&one("hostNetwork", "kernel.sem"), &[]);
         check_all(&one("hostIPC", "net.core.somaxconn"), &[]);
@@ -361,17 +449,20 @@ mod tests {
     #[test]
     fn localhost_profile_must_match_profile_type() {
         let one = |field: &str, profile: Value| json!({"securityContext": {field: profile}});
-        check_all(&one("seccompProfile", json!({"type": "Localhost", "localhostProfile": "a/b.json"})), &[]);
+        check_all(
+            &one("seccompProfile", json!({"type": "Localhost", "localhostProfile": "a/b.json"})),
+            &[],
+        );
         check_all(&one("appArmorProfile", json!({"type": "Unconfined"})), &[]);
         check_all(
             &one("seccompProfile", json!({"type": "Localhost"})),
-            &["spec.securityContext.seccompProfile.localhostProfile: Required value: must be set when seccomp type is Localhost"],
+            &["spec.securityContext.seccompProfile.localhostProfile: Required value: must be set \
+               when seccomp type is Localhost"],
         );
         check_all(
             &one("appArmorProfile", json!({"type": "RuntimeDefault", "localhostProfile": "p"})),
-            &[
-                "spec.securityContext.appArmorProfile.localhostProfile: Invalid value: \"p\": can only be set when AppArmor type is Localhost",
-            ],
+            &["spec.securityContext.appArmorProfile.localhostProfile: Invalid value: \"p\": can \
+               only be set when AppArmor type is Localhost"],
         );
         check_all(
             &one("seccompProfile", json!({"type": "None"})),

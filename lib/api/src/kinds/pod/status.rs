@@ -17,7 +17,8 @@ use crate::{
 /// Built-in condition types, which are exempt from qualified name validation.
 const OWN_CONDITIONS: [&str; 3] = ["PodScheduled", "Ready", "Initialized"];
 
-/// Fills in fields that older kubelets omit: syncs `podIP` with `podIPs`, and preserves `qosClass` and `observedGeneration`.
+/// Fills in fields that older kubelets omit: syncs `podIP` with `podIPs`, and preserves `qosClass`
+/// and `observedGeneration`.
 pub(super) fn complete(new: &mut Value, old: &Value) {
     let first = text(new, "/status/podIPs/0/ip");
     let address = text(new, "/status/podIP");
@@ -34,8 +35,11 @@ pub(super) fn complete(new: &mut Value, old: &Value) {
             keep(&mut new["status"], &old["status"], field);
         }
     }
-    let before: Vec<&Value> = old["status"]["conditions"].as_array().into_iter().flatten().collect();
-    for condition in items_mut(new, "/status/conditions").filter(|condition| condition.get("observedGeneration").is_none()) {
+    let before: Vec<&Value> =
+        old["status"]["conditions"].as_array().into_iter().flatten().collect();
+    for condition in items_mut(new, "/status/conditions")
+        .filter(|condition| condition.get("observedGeneration").is_none())
+    {
         if let Some(before) = before.iter().find(|before| before["type"] == condition["type"]) {
             keep(condition, before, "observedGeneration");
         }
@@ -52,14 +56,17 @@ pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
         check_generation(&condition, &mut errors);
         let type_ = condition.get("type");
         if !OWN_CONDITIONS.contains(&type_.text()) {
-            type_.shown_at(condition.path.field("Type")).validate_with(names::qualified_name, &mut errors);
+            type_
+                .shown_at(condition.path.field("Type"))
+                .validate_with(names::qualified_name, &mut errors);
         }
     }
     let nominated = status.get("nominatedNodeName");
     if nominated.text() != before.get("nominatedNodeName").text() {
         nominated.named(names::dns_subdomain, &mut errors);
         if !text(old, "/spec/nodeName").is_empty() && !nominated.is_empty() {
-            nominated.forbidden("may not be set on pods that are already bound to a node", &mut errors);
+            nominated
+                .forbidden("may not be set on pods that are already bound to a node", &mut errors);
         }
     }
     check_generation(&status, &mut errors);
@@ -86,13 +93,17 @@ fn check_generation(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Validates `resourceClaimStatuses`. Each entry must match a distinct entry of `spec.resourceClaims`.
+/// Validates `resourceClaimStatuses`. Each entry must match a distinct entry of
+/// `spec.resourceClaims`.
 fn check_claims(status: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for claim in status.items("resourceClaimStatuses") {
         let name = claim.get("name");
         let made = claim.get("resourceClaimName");
-        if !spec.items("resourceClaims").any(|requested| requested.get("name").text() == name.text()) {
+        if !spec
+            .items("resourceClaims")
+            .any(|requested| requested.get("name").text() == name.text())
+        {
             name.quote_text("must match the name of an entry in `spec.resourceClaims`", errors);
         }
         if !seen.insert(name.text()) {
@@ -107,11 +118,16 @@ fn check_claims(status: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
 /// Allows at most one IP per family. The format of addresses in the old status is not revalidated.
 fn check_addresses(list: &At<'_>, before: &At<'_>, shape: &str, errors: &mut Errors) {
     let ip = |address: &At<'_>| address.get("ip").text().parse::<IpAddr>();
-    for address in list.each().filter(|address| !before.each().any(|before| before.value == address.value)) {
+    for address in
+        list.each().filter(|address| !before.each().any(|before| before.value == address.value))
+    {
         let text = address.get("ip").text();
-        address_error(text).into_iter().for_each(|error| address.quote(&json!(text), error, errors));
+        address_error(text)
+            .into_iter()
+            .for_each(|error| address.quote(&json!(text), error, errors));
     }
-    let of_six = list.each().filter(|address| ip(address).is_ok_and(|address| address.is_ipv6())).count();
+    let of_six =
+        list.each().filter(|address| ip(address).is_ok_and(|address| address.is_ipv6())).count();
     if list.len() > 2 || list.len() == 2 && of_six != 1 {
         let detail = "may specify no more than one IP for each IP family";
         errors.push(FieldError::invalid_as(shape, &list.path, list.value, detail));
@@ -123,8 +139,15 @@ mod tests {
     use super::*;
 
     fn old() -> Value {
-        json!({"status": {"podIP": "10.0.0.1", "podIPs": [{"ip": "10.0.0.1"}], "qosClass": "Burstable", "observedGeneration": 2,
-            "conditions": [{"type": "Ready", "status": "False", "observedGeneration": 2}]}})
+        json!({
+            "status": {
+                "podIP": "10.0.0.1",
+                "podIPs": [{"ip": "10.0.0.1"}],
+                "qosClass": "Burstable",
+                "observedGeneration": 2,
+                "conditions": [{"type": "Ready", "status": "False", "observedGeneration": 2}],
+            },
+        })
     }
 
     #[test]
@@ -134,8 +157,13 @@ mod tests {
         complete(&mut new, &old());
         assert_eq!(
             new["status"],
-            json!({"podIP": "10.0.0.2", "podIPs": [{"ip": "10.0.0.2"}], "qosClass": "Burstable", "observedGeneration": 2,
-                "conditions": [{"type": "Ready", "status": "True", "observedGeneration": 2}]})
+            json!({
+                "podIP": "10.0.0.2",
+                "podIPs": [{"ip": "10.0.0.2"}],
+                "qosClass": "Burstable",
+                "observedGeneration": 2,
+                "conditions": [{"type": "Ready", "status": "True", "observedGeneration": 2}],
+            })
         );
         assert_eq!(validate(&new, &old()), vec![]);
     }
@@ -143,10 +171,14 @@ mod tests {
     #[test]
     fn invalid_status_updates_are_rejected() {
         for (change, expected) in [
-            (json!({"qosClass": "Guaranteed"}), "status.qosClass: Invalid value: \"Guaranteed\": field is immutable"),
+            (
+                json!({"qosClass": "Guaranteed"}),
+                "status.qosClass: Invalid value: \"Guaranteed\": field is immutable",
+            ),
             (
                 json!({"podIPs": [{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}]}),
-                "status.podIPs: Invalid value: [{\"IP\":\"10.0.0.1\"},{\"IP\":\"10.0.0.2\"}]: may specify no more than one IP for each IP family",
+                "status.podIPs: Invalid value: [{\"IP\":\"10.0.0.1\"},{\"IP\":\"10.0.0.2\"}]: may \
+                 specify no more than one IP for each IP family",
             ),
             (
                 json!({"hostIP": "10.0.0.9", "hostIPs": [{"ip": "10.0.0.8"}]}),
@@ -154,13 +186,18 @@ mod tests {
             ),
             (
                 json!({"podIPs": [{"ip": "::ffff:10.0.0.1"}]}),
-                "status.podIPs[0]: Invalid value: \"::ffff:10.0.0.1\": must not be an IPv4-mapped IPv6 address",
+                "status.podIPs[0]: Invalid value: \"::ffff:10.0.0.1\": must not be an IPv4-mapped \
+                 IPv6 address",
             ),
             (
                 json!({"resourceClaimStatuses": [{"name": "gpu", "resourceClaimName": "a-gpu"}]}),
-                "status.resourceClaimStatuses[0].name: Invalid value: \"gpu\": must match the name of an entry in `spec.resourceClaims`",
+                "status.resourceClaimStatuses[0].name: Invalid value: \"gpu\": must match the \
+                 name of an entry in `spec.resourceClaims`",
             ),
-            (json!({"observedGeneration": -1}), "status.observedGeneration: Invalid value: -1: must be a non-negative integer"),
+            (
+                json!({"observedGeneration": -1}),
+                "status.observedGeneration: Invalid value: -1: must be a non-negative integer",
+            ),
         ] {
             let mut new = old();
             for (field, value) in change.as_object().into_iter().flatten() {

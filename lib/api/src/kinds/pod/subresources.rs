@@ -1,4 +1,5 @@
-//! The pod subresources `ephemeralcontainers`, for debugging a running pod, and `resize`, for changing its resources.
+//! The pod subresources `ephemeralcontainers`, for debugging a running pod, and `resize`, for
+//! changing its resources.
 
 use serde_json::Value;
 
@@ -30,7 +31,8 @@ pub fn prepare(part: &str, new: &mut Value, old: &Value) {
                 }
             }
         }
-        // The container lists differ. Keep the submitted spec, so that validation reports the mismatch.
+        // The container lists differ. Keep the submitted spec, so that validation reports the
+        // mismatch.
         _ => new["spec"] = sent["spec"].clone(),
     }
 }
@@ -45,7 +47,9 @@ fn take(sent: &Value, field: &str, new: &mut Value) {
 }
 
 fn names(pod: &Value, list: &str) -> Vec<String> {
-    items(&pod["spec"], &format!("/{list}")).map(|container| container["name"].as_str().unwrap_or_default().to_owned()).collect()
+    items(&pod["spec"], &format!("/{list}"))
+        .map(|container| container["name"].as_str().unwrap_or_default().to_owned())
+        .collect()
 }
 
 fn same_containers(new: &Value, old: &Value) -> bool {
@@ -63,17 +67,26 @@ pub fn validate(part: &str, new: &Value, old: &Value) -> Vec<FieldError> {
 
 fn validate_ephemeral(new: &Value, old: &Value) -> Vec<FieldError> {
     if annotations::is_mirror(old) {
-        return vec![FieldError::forbidden("[]", "static pods do not support ephemeral containers")];
+        return vec![FieldError::forbidden(
+            "[]",
+            "static pods do not support ephemeral containers",
+        )];
     }
     let mut errors = validation::validate_changed_pod(new, old);
     let containers = At::root(new).get("spec.ephemeralContainers");
     for before in items(&old["spec"], "/ephemeralContainers") {
         let name = text(before, "/name");
         match containers.each().find(|container| container.get("name").text() == name) {
-            None => containers.forbidden(format!("existing ephemeral containers {name:?} may not be removed\n"), &mut errors),
+            None => containers.forbidden(
+                format!("existing ephemeral containers {name:?} may not be removed\n"),
+                &mut errors,
+            ),
             Some(after) if after.value != before => {
-                let difference = internal::difference("core.EphemeralContainer", before, after.value);
-                let detail = format!("existing ephemeral containers {name:?} may not be changed\n{difference}");
+                let difference =
+                    internal::difference("core.EphemeralContainer", before, after.value);
+                let detail = format!(
+                    "existing ephemeral containers {name:?} may not be changed\n{difference}"
+                );
                 containers.forbidden(detail, &mut errors);
             }
             Some(_) => {}
@@ -91,9 +104,19 @@ mod tests {
     fn pod(resources: &Value) -> Value {
         json!({
             "metadata": {"name": "p", "labels": {"a": "b"}},
-            "spec": {"restartPolicy": "Always", "dnsPolicy": "Default", "containers": [
-                {"name": "a", "image": "i", "imagePullPolicy": "Always", "terminationMessagePolicy": "File", "resources": resources},
-            ]},
+            "spec": {
+                "restartPolicy": "Always",
+                "dnsPolicy": "Default",
+                "containers": [
+                    {
+                        "name": "a",
+                        "image": "i",
+                        "imagePullPolicy": "Always",
+                        "terminationMessagePolicy": "File",
+                        "resources": resources,
+                    },
+                ],
+            },
             "status": {"phase": "Running"},
         })
     }
@@ -123,13 +146,18 @@ mod tests {
         let old = pod(&json!({}));
         let mut new = old.clone();
         let mounts = json!([{"name": "v", "mountPath": "/v"}]);
-        new["spec"]["ephemeralContainers"] = json!([{"name": "../x", "image": "i", "volumeMounts": mounts}]);
-        let fields: Vec<_> = validate(EPHEMERAL, &new, &old).into_iter().map(|error| error.field).collect();
+        new["spec"]["ephemeralContainers"] =
+            json!([{"name": "../x", "image": "i", "volumeMounts": mounts}]);
+        let fields: Vec<_> =
+            validate(EPHEMERAL, &new, &old).into_iter().map(|error| error.field).collect();
         let at = "spec.ephemeralContainers[0]";
         assert_eq!(fields, [format!("{at}.name"), format!("{at}.volumeMounts[0].name")]);
         let mut mirror = old;
         mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x"});
-        assert_eq!(details(&validate(EPHEMERAL, &new, &mirror)), ["Forbidden: static pods do not support ephemeral containers"]);
+        assert_eq!(
+            details(&validate(EPHEMERAL, &new, &mirror)),
+            ["Forbidden: static pods do not support ephemeral containers"]
+        );
     }
 
     #[test]
@@ -139,7 +167,10 @@ mod tests {
         new["spec"]["ephemeralContainers"] = json!([{"name": "d", "image": "i"}]);
         new["spec"]["hostNetwork"] = json!(true);
         prepare(EPHEMERAL, &mut new, &old);
-        assert_eq!((new["spec"].get("hostNetwork"), validate(EPHEMERAL, &new, &old).len()), (None, 0));
+        assert_eq!(
+            (new["spec"].get("hostNetwork"), validate(EPHEMERAL, &new, &old).len()),
+            (None, 0)
+        );
         old.clone_from(&new);
         new["spec"]["ephemeralContainers"][0]["image"] = json!("j");
         assert_eq!(validate(EPHEMERAL, &new, &old).len(), 1);

@@ -20,13 +20,16 @@ use crate::{
     schema,
 };
 
-const CHANGED: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,\
-                       `spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),\
-                       `spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
-const TERMS: &str = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms";
+const CHANGED: &str = "pod updates may not change fields other than `spec.containers[*].image`,\
+                       `spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,\
+                       `spec.tolerations` (only additions to existing \
+                       tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 \
+                       if it was previously negative)";
+const TERMS: &str =
+    "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms";
 
-/// An update may change images, shorten the deadline, add tolerations and remove scheduling gates. A gated pod may also tighten
-/// its node constraints.
+/// An update may change images, shorten the deadline, add tolerations and remove scheduling gates.
+/// A gated pod may also tighten its node constraints.
 pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
     let mut errors = validate_pod(new);
     annotations::check_update(new, old, &mut errors);
@@ -61,8 +64,8 @@ pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// Normalizes a stored pod as if a client had sent it: applies the current defaults and drops fields that the API does not
-/// accept.
+/// Normalizes a stored pod as if a client had sent it: applies the current defaults and drops
+/// fields that the API does not accept.
 fn as_sent(pod: &Value) -> Value {
     let mut pod = match schema::find("io.k8s.api.core.v1.Pod") {
         Some(type_) => walk_value(pod.clone(), type_, Dialect::Json).0,
@@ -72,7 +75,8 @@ fn as_sent(pod: &Value) -> Value {
     pod
 }
 
-/// Validates the images. Returns false if the number of containers changed, in which case validation stops.
+/// Validates the images. Returns false if the number of containers changed, in which case
+/// validation stops.
 fn check_images(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) -> bool {
     for list in ["containers", "initContainers"] {
         if spec.get(list).len() != before.get(list).len() {
@@ -99,7 +103,9 @@ fn check_deadline(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) -> bool {
             deadline.invalid("must be less than or equal to previous value", errors);
             return false;
         }
-        (None, Some(_)) => deadline.invalid("must not update from a positive integer to nil value", errors),
+        (None, Some(_)) => {
+            deadline.invalid("must not update from a positive integer to nil value", errors)
+        }
         _ => {}
     }
     true
@@ -111,16 +117,23 @@ fn tolerated<'a>(toleration: &At<'a>) -> [&'a str; 4] {
 }
 
 fn check_tolerations(tolerations: &At<'_>, before: &At<'_>, errors: &mut Errors) {
-    let new: BTreeSet<[&str; 4]> = tolerations.each().map(|toleration| tolerated(&toleration)).collect();
+    let new: BTreeSet<[&str; 4]> =
+        tolerations.each().map(|toleration| tolerated(&toleration)).collect();
     if !before.each().all(|toleration| new.contains(&tolerated(&toleration))) {
-        tolerations.forbidden("existing toleration can not be modified except its tolerationSeconds", errors);
+        tolerations.forbidden(
+            "existing toleration can not be modified except its tolerationSeconds",
+            errors,
+        );
     }
 }
 
 fn check_gates(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) {
     for gate in spec.items("schedulingGates").map(|gate| gate.get("name")) {
         if !before.items("schedulingGates").any(|old| old.get("name").value == gate.value) {
-            let detail = format!("only deletion is allowed, but found new scheduling gate '{}'", gate.text());
+            let detail = format!(
+                "only deletion is allowed, but found new scheduling gate '{}'",
+                gate.text()
+            );
             gate.forbidden(detail, errors);
         }
     }
@@ -131,24 +144,42 @@ fn check_gates(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) {
 fn check_placement(spec: &At<'_>, before: &At<'_>, errors: &mut Errors) {
     let selector = spec.get("nodeSelector");
     if before.members("nodeSelector").any(|(key, old)| selector.value.get(key) != Some(old.value)) {
-        selector.invalid("only additions to spec.nodeSelector are allowed (no mutations or deletions)", errors);
+        selector.invalid(
+            "only additions to spec.nodeSelector are allowed (no mutations or deletions)",
+            errors,
+        );
     }
     let terms = spec.get(TERMS);
     let old = before.get(TERMS);
     if !old.is_empty() && old.len() != terms.len() {
         let detail = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
-        return errors.push(FieldError::invalid_as("[]core.NodeSelectorTerm", &terms.path, terms.value, detail));
+        return errors.push(FieldError::invalid_as(
+            "[]core.NodeSelectorTerm",
+            &terms.path,
+            terms.value,
+            detail,
+        ));
     }
     for (term, old) in terms.each().zip(old.each()) {
-        let lists = ["matchExpressions", "matchFields"].map(|field| (term.get(field), old.get(field)));
+        let lists =
+            ["matchExpressions", "matchFields"].map(|field| (term.get(field), old.get(field)));
         let grows = lists.iter().all(|(new, old)| {
-            new.each().take(old.len()).map(|requirement| requirement.value).eq(old.each().map(|requirement| requirement.value))
+            new.each()
+                .take(old.len())
+                .map(|requirement| requirement.value)
+                .eq(old.each().map(|requirement| requirement.value))
         });
         // An empty term matches no nodes, so adding a requirement would loosen it.
-        let was_none = lists.iter().all(|(_, old)| old.is_empty()) && lists.iter().any(|(new, _)| !new.is_empty());
+        let was_none = lists.iter().all(|(_, old)| old.is_empty())
+            && lists.iter().any(|(new, _)| !new.is_empty());
         if !grows || was_none {
             let detail = "only additions are allowed (no mutations or deletions)";
-            errors.push(FieldError::invalid_as("core.NodeSelectorTerm", &term.path, term.value, detail));
+            errors.push(FieldError::invalid_as(
+                "core.NodeSelectorTerm",
+                &term.path,
+                term.value,
+                detail,
+            ));
         }
     }
 }
@@ -170,10 +201,21 @@ mod tests {
 
     fn fields(change: Value, gated: bool) -> Vec<String> {
         let gates = if gated { json!([{"name": "example.com/quota"}]) } else { json!([]) };
-        let spec = json!({"containers": [{"name": "a", "image": "a:1", "resources": {}, "terminationMessagePolicy": "File",
-            "imagePullPolicy": "Always"}], "restartPolicy": "Always", "dnsPolicy": "Default", "activeDeadlineSeconds": 60,
-            "tolerations": [{"key": "x", "operator": "Exists", "effect": "NoExecute"}], "nodeSelector": {"disk": "ssd"},
-            "schedulingGates": gates});
+        let spec = json!({
+            "containers": [{
+                "name": "a",
+                "image": "a:1",
+                "resources": {},
+                "terminationMessagePolicy": "File",
+                "imagePullPolicy": "Always",
+            }],
+            "restartPolicy": "Always",
+            "dnsPolicy": "Default",
+            "activeDeadlineSeconds": 60,
+            "tolerations": [{"key": "x", "operator": "Exists", "effect": "NoExecute"}],
+            "nodeSelector": {"disk": "ssd"},
+            "schedulingGates": gates,
+        });
         let old = json!({"metadata": {"name": "a"}, "spec": spec});
         let mut new = old.clone();
         for (field, value) in change.as_object().unwrap() {
@@ -184,7 +226,10 @@ mod tests {
 
     #[test]
     fn only_container_image_is_mutable() {
-        let old = json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "a", "image": "b"}]}});
+        let old = json!({
+            "metadata": {"name": "a"},
+            "spec": {"containers": [{"name": "a", "image": "b"}]},
+        });
         let mut new = old.clone();
         new["spec"]["containers"][0]["image"] = json!("c");
         let before = validate(&new, &old).len();
@@ -197,8 +242,11 @@ mod tests {
     #[test]
     fn existing_violations_do_not_block_unrelated_updates() {
         let sysctls = json!([{"name": "net.core.somaxconn", "value": "9"}]);
-        let spec =
-            json!({"hostNetwork": true, "securityContext": { "sysctls": sysctls }, "containers": [{"name": "a", "image": "b"}]});
+        let spec = json!({
+            "hostNetwork": true,
+            "securityContext": { "sysctls": sysctls },
+            "containers": [{"name": "a", "image": "b"}],
+        });
         let old = json!({"metadata": {"name": "a", "finalizers": ["a.b/c"]}, "spec": spec});
         let mut new = json!({"metadata": {"name": "a"}, "spec": old["spec"]});
         assert_eq!(PodStrategy.validate(&new).len(), 1);
@@ -209,14 +257,25 @@ mod tests {
 
     #[test]
     fn new_defaults_and_dropped_fields_do_not_count_as_changes() {
-        let container = json!({"name": "a", "image": "b", "resources": {"limits": {"cpu": "1", "hugepages-2Mi": "4Mi"}}});
+        let container = json!({
+            "name": "a",
+            "image": "b",
+            "resources": {"limits": {"cpu": "1", "hugepages-2Mi": "4Mi"}},
+        });
         let pod = |source: Value| {
             let volumes = json!([{"name": "v", "projected": {"sources": [source]}}]);
-            json!({"spec": {"containers": [container], "resources": {"limits": {"cpu": "1"}}, "volumes": volumes}})
+            json!({
+                "spec": {
+                    "containers": [container],
+                    "resources": {"limits": {"cpu": "1"}},
+                    "volumes": volumes,
+                },
+            })
         };
         let old = pod(json!({"clusterTrustBundle": {"path": "ca", "optional": true}}));
         let mut new = as_sent(&pod(json!({})));
-        let is_changed = |new: &Value| validate(new, &old).iter().any(|error| error.detail.starts_with(CHANGED));
+        let is_changed =
+            |new: &Value| validate(new, &old).iter().any(|error| error.detail.starts_with(CHANGED));
         assert!(!is_changed(&new));
         new["spec"]["resources"]["limits"]["hugepages-2Mi"] = json!("8Mi");
         assert!(is_changed(&new));
@@ -224,10 +283,14 @@ mod tests {
 
     #[test]
     fn update_cannot_add_mirror_pod_annotation() {
-        let old = json!({"metadata": {"name": "a"}, "spec": {"nodeName": "n", "containers": [{"name": "a", "image": "b"}]}});
+        let old = json!({
+            "metadata": {"name": "a"},
+            "spec": {"nodeName": "n", "containers": [{"name": "a", "image": "b"}]},
+        });
         let mut new = old.clone();
         new["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x", "other": "y"});
-        let wanted = "metadata.annotations[kubernetes.io/config.mirror]: Forbidden: may not add mirror pod annotation";
+        let wanted = "metadata.annotations[kubernetes.io/config.mirror]: Forbidden: may not add \
+                      mirror pod annotation";
         assert!(validate(&new, &old).iter().any(|error| error.to_string() == wanted));
     }
 
@@ -235,10 +298,24 @@ mod tests {
     fn deadline_can_only_shrink_and_tolerations_cannot_be_removed() {
         let none = Vec::<String>::new();
         assert_eq!(fields(json!({"activeDeadlineSeconds": 30}), false), none);
-        assert_eq!(fields(json!({"activeDeadlineSeconds": 90}), false), ["spec.activeDeadlineSeconds"]);
-        let tolerated = json!({"key": "x", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5});
-        assert_eq!(fields(json!({"tolerations": [tolerated, {"operator": "Exists"}]}), false), none);
-        assert_eq!(fields(json!({"tolerations": [{"operator": "Exists"}]}), false), ["spec.tolerations"]);
+        assert_eq!(
+            fields(json!({"activeDeadlineSeconds": 90}), false),
+            ["spec.activeDeadlineSeconds"]
+        );
+        let tolerated = json!({
+            "key": "x",
+            "operator": "Exists",
+            "effect": "NoExecute",
+            "tolerationSeconds": 5,
+        });
+        assert_eq!(
+            fields(json!({"tolerations": [tolerated, {"operator": "Exists"}]}), false),
+            none
+        );
+        assert_eq!(
+            fields(json!({"tolerations": [{"operator": "Exists"}]}), false),
+            ["spec.tolerations"]
+        );
         assert_eq!(fields(json!({"terminationGracePeriodSeconds": 5}), false), ["spec"]);
     }
 
@@ -249,9 +326,16 @@ mod tests {
         assert_eq!(fields(narrower, false), ["spec"]);
         assert_eq!(fields(json!({"nodeSelector": {"zone": "a"}}), true), ["spec.nodeSelector"]);
         let terms = json!([{"matchExpressions": [{"key": "zone", "operator": "Exists"}]}]);
-        let affinity = json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}});
+        let affinity = json!({
+            "nodeAffinity": {
+                "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms},
+            },
+        });
         assert_eq!(fields(json!({"affinity": affinity}), true), Vec::<String>::new());
-        assert_eq!(fields(json!({"schedulingGates": [{"name": "example.com/other"}]}), true), ["spec.schedulingGates[0].name"]);
+        assert_eq!(
+            fields(json!({"schedulingGates": [{"name": "example.com/other"}]}), true),
+            ["spec.schedulingGates[0].name"]
+        );
         assert_eq!(fields(json!({"schedulingGates": []}), true), Vec::<String>::new());
     }
 }

@@ -22,7 +22,8 @@ const DNS_POLICIES: &[&str] = &["ClusterFirstWithHostNet", "ClusterFirst", "Defa
 pub(super) const DEADLINE_MAX: i64 = 2_147_483_647;
 /// The kernel's limit on hostname length.
 const HOSTNAME_BYTES_MAX: usize = 64;
-/// Resolver limits: the number of nameservers, the number of search domains, and the total length of the search list.
+/// Resolver limits: the number of nameservers, the number of search domains, and the total length
+/// of the search list.
 const DNS_MAX: (usize, usize, usize) = (3, 32, 2048);
 
 /// Validation shared by create and update.
@@ -35,10 +36,12 @@ pub fn validate_pod(pod: &Value) -> Vec<FieldError> {
     if spec.get("serviceAccountName").is_empty() {
         let sources = spec.items("volumes").flat_map(|volume| volume.items("projected.sources"));
         for token in sources.map(|source| source.get("serviceAccountToken")).filter(At::is_set) {
-            token.forbidden("must not be specified when serviceAccountName is not set", &mut errors);
+            token
+                .forbidden("must not be specified when serviceAccountName is not set", &mut errors);
         }
     }
-    for container in ["containers", "initContainers"].into_iter().flat_map(|list| spec.items(list)) {
+    for container in ["containers", "initContainers"].into_iter().flat_map(|list| spec.items(list))
+    {
         containers::check_image(&container, &mut errors);
     }
     if annotations::is_mirror(pod) {
@@ -48,7 +51,8 @@ pub fn validate_pod(pod: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// Validates an updated pod. Errors that the old pod also has are ignored, so that stricter rules do not block unrelated changes.
+/// Validates an updated pod. Errors that the old pod also has are ignored, so that stricter rules
+/// do not block unrelated changes.
 #[must_use]
 pub fn validate_changed_pod(new: &Value, old: &Value) -> Vec<FieldError> {
     let mut errors = validate_pod(new);
@@ -68,7 +72,8 @@ pub fn validate_new_pod(pod: &Value) -> Vec<FieldError> {
         spec.get("ephemeralContainers").forbidden("cannot be set on create", &mut errors);
     }
     if !spec.get("nodeName").is_empty() && !spec.get("schedulingGates").is_empty() {
-        spec.get("nodeName").forbidden("cannot be set until all schedulingGates have been cleared", &mut errors);
+        spec.get("nodeName")
+            .forbidden("cannot be set until all schedulingGates have been cleared", &mut errors);
     }
     annotations::check_profiles(&At::root(pod).get("metadata.annotations"), &spec, &mut errors);
     errors
@@ -86,7 +91,8 @@ fn check_spec(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
     security::check_pod(spec, errors);
     placement::check_affinity(spec, errors);
     check_dns(spec, errors);
-    spec.items("readinessGates").for_each(|gate| gate.get("conditionType").validate_with(names::qualified_name, errors));
+    spec.items("readinessGates")
+        .for_each(|gate| gate.get("conditionType").validate_with(names::qualified_name, errors));
     check_gates(spec, errors);
     placement::check_spread(spec, errors);
     security::check_host_processes(spec, errors);
@@ -127,18 +133,32 @@ fn check_spec(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
 fn check_claims<'a>(spec: &At<'a>, errors: &mut Errors) -> BTreeSet<&'a str> {
     let mut names = BTreeSet::new();
     for claim in spec.items("resourceClaims") {
-        let [name, own, template] = ["name", "resourceClaimName", "resourceClaimTemplateName"].map(|field| claim.get(field));
+        let [name, own, template] = ["name", "resourceClaimName", "resourceClaimTemplateName"]
+            .map(|field| claim.get(field));
         if name.must_be_set(errors) {
-            if names.insert(name.text()) { name.validate_with(names::dns_label, errors) } else { name.duplicate(errors) }
+            if names.insert(name.text()) {
+                name.validate_with(names::dns_label, errors)
+            } else {
+                name.duplicate(errors)
+            }
         }
-        let shown = json!({"Name": name.text(), "ResourceClaimName": own.value, "ResourceClaimTemplateName": template.value});
+        let shown = json!({
+            "Name": name.text(),
+            "ResourceClaimName": own.value,
+            "ResourceClaimTemplateName": template.value,
+        });
         match (own.is_set(), template.is_set()) {
             (true, true) => {
-                let detail = "at most one of `resourceClaimName` or `resourceClaimTemplateName` may be specified";
+                let detail = "at most one of `resourceClaimName` or `resourceClaimTemplateName` \
+                              may be specified";
                 claim.quote(&shown, detail, errors);
             }
             (false, false) => {
-                claim.quote(&shown, "must specify one of: `resourceClaimName`, `resourceClaimTemplateName`", errors);
+                claim.quote(
+                    &shown,
+                    "must specify one of: `resourceClaimName`, `resourceClaimTemplateName`",
+                    errors,
+                );
             }
             _ => {}
         }
@@ -155,9 +175,14 @@ fn check_host_network(spec: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
         return;
     }
     for port in spec.items("containers").flat_map(|container| container.items("ports")) {
-        let [host, inside] = ["hostPort", "containerPort"].map(|field| port.get(field).number().unwrap_or(0));
+        let [host, inside] =
+            ["hostPort", "containerPort"].map(|field| port.get(field).number().unwrap_or(0));
         if (holder.is_pod || host != 0) && host != inside {
-            port.get("hostPort").quote(&json!(host), "must match `containerPort` when `hostNetwork` is true", errors);
+            port.get("hostPort").quote(
+                &json!(host),
+                "must match `containerPort` when `hostNetwork` is true",
+                errors,
+            );
         }
     }
 }
@@ -175,13 +200,17 @@ fn check_gates(spec: &At<'_>, errors: &mut Errors) {
 
 fn check_dns(spec: &At<'_>, errors: &mut Errors) {
     let config = spec.get("dnsConfig");
-    let [servers, searches, options] = ["nameservers", "searches", "options"].map(|field| config.get(field));
+    let [servers, searches, options] =
+        ["nameservers", "searches", "options"].map(|field| config.get(field));
     if spec.get("dnsPolicy").text() == "None" {
         if config.is_absent() {
             return config.required("must provide `dnsConfig` when `dnsPolicy` is None", errors);
         }
         if servers.is_empty() {
-            return servers.required("must provide at least one DNS nameserver when `dnsPolicy` is None", errors);
+            return servers.required(
+                "must provide at least one DNS nameserver when `dnsPolicy` is None",
+                errors,
+            );
         }
     }
     if servers.len() > DNS_MAX.0 {
@@ -192,12 +221,16 @@ fn check_dns(spec: &At<'_>, errors: &mut Errors) {
         searches.invalid(format!("must not have more than {} search paths", DNS_MAX.1), errors);
     }
     if searches.each().map(|search| search.len() + 1).sum::<usize>() > DNS_MAX.2 + 1 {
-        let detail = format!("must not have more than {} characters (including spaces) in the search list", DNS_MAX.2);
+        let detail = format!(
+            "must not have more than {} characters (including spaces) in the search list",
+            DNS_MAX.2
+        );
         searches.invalid(detail, errors);
     }
     for search in searches.each().filter(|search| search.text() != ".") {
         let name = json!(search.text().strip_suffix('.').unwrap_or(search.text()));
-        At { value: &name, path: search.path }.validate_with(names::dns_subdomain_with_underscores, errors);
+        At { value: &name, path: search.path }
+            .validate_with(names::dns_subdomain_with_underscores, errors);
     }
     for option in options.each().filter(|option| option.get("name").is_empty()) {
         option.required("must not be empty", errors);
@@ -209,7 +242,10 @@ fn check_hostname(spec: &At<'_>, errors: &mut Errors) {
     if name.is_absent() {
         return;
     }
-    for field in ["setHostnameAsFQDN", "hostNetwork"].into_iter().filter(|field| *spec.get(field).value == json!(true)) {
+    for field in ["setHostnameAsFQDN", "hostNetwork"]
+        .into_iter()
+        .filter(|field| *spec.get(field).value == json!(true))
+    {
         name.forbidden(format!("may not be specified when {field} is true"), errors);
     }
     name.at_most_bytes(HOSTNAME_BYTES_MAX, errors);
@@ -221,23 +257,27 @@ fn check_hostname(spec: &At<'_>, errors: &mut Errors) {
 pub fn validate_template(template: &Value, path: &str) -> Vec<FieldError> {
     let mut errors = Errors::new();
     // Kubernetes leaves `metadata` out of these paths.
-    let all = At::new(template, path).get("metadata.annotations").shown_at(format!("{path}.annotations"));
+    let all =
+        At::new(template, path).get("metadata.annotations").shown_at(format!("{path}.annotations"));
     let spec = At::new(&template["spec"], format!("{path}.spec"));
     validate::labels(template.at("/metadata/labels"), &format!("{path}.labels"), &mut errors);
     for key in all.value.as_object().into_iter().flatten().map(|(key, _)| key) {
-        names::qualified_name(&key.to_lowercase()).into_iter().for_each(|reason| all.quote(&json!(key), reason, &mut errors));
+        names::qualified_name(&key.to_lowercase())
+            .into_iter()
+            .for_each(|reason| all.quote(&json!(key), reason, &mut errors));
     }
     annotations::check(&all, &spec, &mut errors);
     check_spec(&spec, Holder { name: "", is_pod: false }, &mut errors);
     annotations::check_profiles(&all, &spec, &mut errors);
     if !spec.get("ephemeralContainers").is_empty() {
-        spec.get("ephemeralContainers").forbidden("ephemeral containers not allowed in pod template", &mut errors);
+        spec.get("ephemeralContainers")
+            .forbidden("ephemeral containers not allowed in pod template", &mut errors);
     }
     errors
 }
 
-/// Validates the pod template of a long-running workload: `restartPolicy: Always` and no deadline. `kind` is the workload kind
-/// for error messages.
+/// Validates the pod template of a long-running workload: `restartPolicy: Always` and no deadline.
+/// `kind` is the workload kind for error messages.
 #[must_use]
 pub fn validate_lasting_template(template: &Value, path: &str, kind: &str) -> Vec<FieldError> {
     let mut errors = validate_template(template, path);
@@ -246,7 +286,8 @@ pub fn validate_lasting_template(template: &Value, path: &str, kind: &str) -> Ve
     policy.one_of(&["Always"], &mut errors);
     let deadline = spec.get("activeDeadlineSeconds");
     if deadline.is_set() {
-        deadline.forbidden(format!("activeDeadlineSeconds in {kind} is not Supported"), &mut errors);
+        deadline
+            .forbidden(format!("activeDeadlineSeconds in {kind} is not Supported"), &mut errors);
     }
     errors
 }
@@ -258,9 +299,15 @@ mod tests {
     #[test]
     fn validation_errors_include_field_paths() {
         let found = |spec: &Value| -> Vec<String> {
-            validate_new_pod(&json!({"metadata": {"name": "p"}, "spec": spec})).iter().map(ToString::to_string).collect()
+            validate_new_pod(&json!({"metadata": {"name": "p"}, "spec": spec}))
+                .iter()
+                .map(ToString::to_string)
+                .collect()
         };
-        assert_eq!(found(&json!({"containers": [{"name": "a", "image": "b"}]})), Vec::<String>::new());
+        assert_eq!(
+            found(&json!({"containers": [{"name": "a", "image": "b"}]})),
+            Vec::<String>::new()
+        );
         for (spec, error) in [
             (json!({}), "spec.containers: Required value"),
             (
@@ -273,32 +320,61 @@ mod tests {
                 "spec.containers[1].name: Duplicate value: \"a\"",
             ),
             (
-                json!({"containers": [{"name": "a", "image": "b", "volumeMounts": [{"name": "v", "mountPath": "/x"}]}]}),
+                json!({
+                    "containers": [{
+                        "name": "a",
+                        "image": "b",
+                        "volumeMounts": [{"name": "v", "mountPath": "/x"}],
+                    }],
+                }),
                 "spec.containers[0].volumeMounts[0].name: Not found: \"v\"",
             ),
             (
-                json!({"containers": [{"name": "a", "image": "b", "ports": [{"containerPort": 70000}]}]}),
-                "spec.containers[0].ports[0].containerPort: Invalid value: 70000: must be between 1 and 65535, inclusive",
+                json!({
+                    "containers": [{
+                        "name": "a",
+                        "image": "b",
+                        "ports": [{"containerPort": 70000}],
+                    }],
+                }),
+                "spec.containers[0].ports[0].containerPort: Invalid value: 70000: must be between \
+                 1 and 65535, inclusive",
             ),
             (
-                json!({"containers": [{"name": "a", "image": "b", "resources": {"requests": {"cpu": "2"}, "limits": {"cpu": "1"}}}]}),
-                "spec.containers[0].resources.requests: Invalid value: \"2\": must be less than or equal to cpu limit of 1",
+                json!({
+                    "containers": [{
+                        "name": "a",
+                        "image": "b",
+                        "resources": {"requests": {"cpu": "2"}, "limits": {"cpu": "1"}},
+                    }],
+                }),
+                "spec.containers[0].resources.requests: Invalid value: \"2\": must be less than \
+                 or equal to cpu limit of 1",
             ),
             (
                 json!({"containers": [{"name": "a", "image": "b"}], "dnsPolicy": "None"}),
                 "spec.dnsConfig: Required value: must provide `dnsConfig` when `dnsPolicy` is None",
             ),
             (
-                json!({"containers": [{"name": "a", "image": "b"}], "hostnameOverride": "a.b", "setHostnameAsFQDN": true}),
-                "spec.hostnameOverride: Forbidden: may not be specified when setHostnameAsFQDN is true",
+                json!({
+                    "containers": [{"name": "a", "image": "b"}],
+                    "hostnameOverride": "a.b",
+                    "setHostnameAsFQDN": true,
+                }),
+                "spec.hostnameOverride: Forbidden: may not be specified when setHostnameAsFQDN is \
+                 true",
             ),
             (
                 json!({"containers": [{"name": "a", "image": "b"}], "restartPolicy": "Sometimes"}),
-                "spec.restartPolicy: Unsupported value: \"Sometimes\": supported values: \"Always\", \"OnFailure\", \"Never\"",
+                "spec.restartPolicy: Unsupported value: \"Sometimes\": supported values: \
+                 \"Always\", \"OnFailure\", \"Never\"",
             ),
         ] {
             let errors = found(&spec);
-            assert!(errors.iter().any(|found| found.starts_with(error)), "{errors:?} lacks {error}");
+            assert!(
+                errors.iter().any(|found| found.starts_with(error)),
+                "{errors:?} lacks {error}"
+            );
         }
     }
 }

@@ -66,8 +66,10 @@ pub type Usable<'a> = BTreeMap<&'a str, At<'a>>;
 /// Validates the volumes and returns the valid ones.
 pub(super) fn check<'a>(spec: &At<'a>, holder: Holder<'_>, errors: &mut Errors) -> Usable<'a> {
     let claim_of = |volume: &At<'_>| format!("{}-{}", holder.name, volume.get("name").text());
-    let is_ephemeral = |volume: &At<'_>| !holder.name.is_empty() && volume.get("ephemeral").is_set();
-    let made: BTreeSet<String> = spec.items("volumes").filter(is_ephemeral).map(|volume| claim_of(&volume)).collect();
+    let is_ephemeral =
+        |volume: &At<'_>| !holder.name.is_empty() && volume.get("ephemeral").is_set();
+    let made: BTreeSet<String> =
+        spec.items("volumes").filter(is_ephemeral).map(|volume| claim_of(&volume)).collect();
     let mut usable = Usable::new();
     for volume in spec.items("volumes") {
         let name = volume.get("name");
@@ -89,15 +91,21 @@ pub(super) fn check<'a>(spec: &At<'a>, holder: Holder<'_>, errors: &mut Errors) 
         errors.append(&mut own);
         let claim = volume.get("persistentVolumeClaim.claimName");
         if made.contains(claim.text()) {
-            claim.invalid("must not reference a PVC that gets created for an ephemeral volume", errors);
+            claim.invalid(
+                "must not reference a PVC that gets created for an ephemeral volume",
+                errors,
+            );
         }
     }
     usable
 }
 
 fn check_source(volume: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
-    let mut given = SOURCES.iter().map(|kind| (*kind, volume.get(kind))).filter(|(_, source)| source.is_set());
-    let Some((kind, source)) = given.next() else { return volume.required("must specify a volume type", errors) };
+    let mut given =
+        SOURCES.iter().map(|kind| (*kind, volume.get(kind))).filter(|(_, source)| source.is_set());
+    let Some((kind, source)) = given.next() else {
+        return volume.required("must specify a volume type", errors);
+    };
     match kind {
         "emptyDir" => {
             let limit = source.get("sizeLimit");
@@ -117,7 +125,9 @@ fn check_source(volume: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
         "downwardAPI" => {
             paths::mode(&source.get("defaultMode"), errors);
             // Kubernetes reports these errors at the source's path instead of the item's.
-            source.items("items").for_each(|item| check_downward_file(&item.shown_at(&source.path), errors));
+            source
+                .items("items")
+                .for_each(|item| check_downward_file(&item.shown_at(&source.path), errors));
         }
         "projected" => check_projected(&source, errors),
         "ephemeral" => {
@@ -134,13 +144,25 @@ fn check_source(volume: &At<'_>, holder: Holder<'_>, errors: &mut Errors) {
             check_pull_policy(&source.get("pullPolicy"), errors);
         }
         "gcePersistentDisk" => {
-            sources::check(kind, &source.shown_at(volume.path.field("persistentDisk")), false, errors);
+            sources::check(
+                kind,
+                &source.shown_at(volume.path.field("persistentDisk")),
+                false,
+                errors,
+            );
         }
         _ => sources::check(kind, &source, false, errors),
     }
-    sources::check_portal(volume.get("name").text(), &volume.get("iscsi"), &volume.get("name"), errors);
+    sources::check_portal(
+        volume.get("name").text(),
+        &volume.get("iscsi"),
+        &volume.get("name"),
+        errors,
+    );
     for (kind, _) in given {
-        volume.get(sources::name_of_second(kind)).forbidden("may not specify more than 1 volume type", errors);
+        volume
+            .get(sources::name_of_second(kind))
+            .forbidden("may not specify more than 1 volume type", errors);
     }
 }
 
@@ -164,7 +186,11 @@ fn check_downward_file(item: &At<'_>, errors: &mut Errors) {
     if field.is_set() {
         environment::check_field(&field, environment::FIELDS_OF_FILES, errors);
         if resource.is_set() {
-            item.quote(&json!("resource"), "fieldRef and resourceFieldRef can not be specified simultaneously", errors);
+            item.quote(
+                &json!("resource"),
+                "fieldRef and resourceFieldRef can not be specified simultaneously",
+                errors,
+            );
         }
     } else if resource.is_set() {
         environment::check_resource(&resource, true, errors);
@@ -185,7 +211,11 @@ fn check_projected(projected: &At<'_>, errors: &mut Errors) {
     };
     for source in projected.items("sources") {
         let mut given = 0;
-        for named in ["secret", "configMap"].map(|kind| source.get(kind)).iter().filter(|named| named.is_set()) {
+        for named in ["secret", "configMap"]
+            .map(|kind| source.get(kind))
+            .iter()
+            .filter(|named| named.is_set())
+        {
             given += 1;
             named.must_have(&["name"], errors);
             for item in named.items("items") {
@@ -238,24 +268,43 @@ mod tests {
         for (volume, error) in [
             (json!({}), format!("{at}: Required value: must specify a volume type")),
             (json!({"secret": {}}), format!("{at}.secret.secretName: Required value")),
-            (json!({"emptyDir": {}, "secret": {}}), format!("{at}.secret: Forbidden: may not specify more than 1 volume type")),
+            (
+                json!({"emptyDir": {}, "secret": {}}),
+                format!("{at}.secret: Forbidden: may not specify more than 1 volume type"),
+            ),
             (
                 json!({"configMap": {"name": "x", "items": [{"key": "a", "path": "/b"}]}}),
-                format!("{at}.configMap.items[0].path: Invalid value: \"/b\": must be a relative path"),
+                format!(
+                    "{at}.configMap.items[0].path: Invalid value: \"/b\": must be a relative path"
+                ),
             ),
             (
                 json!({"secret": {"secretName": "x", "defaultMode": 512}}),
                 format!(
-                    "{at}.secret.defaultMode: Invalid value: 512: must be a number between 0 and 0777 (octal), both inclusive"
+                    "{at}.secret.defaultMode: Invalid value: 512: must be a number between 0 and \
+                     0777 (octal), both inclusive"
                 ),
             ),
             (
-                json!({"projected": {"sources": [{"secret": {"name": "a"}, "configMap": {"name": "b"}}]}}),
-                format!("{at}.projected.sources[0]: Forbidden: may not specify more than 1 volume type per source"),
+                json!({
+                    "projected": {
+                        "sources": [{"secret": {"name": "a"}, "configMap": {"name": "b"}}],
+                    },
+                }),
+                format!(
+                    "{at}.projected.sources[0]: Forbidden: may not specify more than 1 volume \
+                     type per source"
+                ),
             ),
             (
-                json!({"ephemeral": {"volumeClaimTemplate": {"spec": {"accessModes": ["ReadWriteOnce"]}}}}),
-                format!("{at}.ephemeral.volumeClaimTemplate.spec.resources[storage]: Required value"),
+                json!({
+                    "ephemeral": {
+                        "volumeClaimTemplate": {"spec": {"accessModes": ["ReadWriteOnce"]}},
+                    },
+                }),
+                format!(
+                    "{at}.ephemeral.volumeClaimTemplate.spec.resources[storage]: Required value"
+                ),
             ),
             (json!({"emptyDir": {}}), String::new()),
         ] {

@@ -1,4 +1,5 @@
-//! `Warning:` headers, with Kubernetes' messages, for pod settings that are valid but probably unintended.
+//! `Warning:` headers, with Kubernetes' messages, for pod settings that are valid but probably
+//! unintended.
 //!
 //! <https://kubernetes.io/blog/2020/09/03/warnings/>
 
@@ -9,16 +10,28 @@ use serde_json::Value;
 use super::{overlaps, profiles};
 use crate::{
     check::At,
-    kinds::warnings::{OLD_VOLUMES, check_form, check_node_term, check_whole_bytes, of_claim_spec, old_annotations, old_label},
+    kinds::warnings::{
+        OLD_VOLUMES, check_form, check_node_term, check_whole_bytes, of_claim_spec,
+        old_annotations, old_label,
+    },
     names,
     object::meta,
 };
 
 /// Annotations superseded by fields, with their warnings.
 const OLD_ANNOTATIONS: [(&str, &str); 3] = [
-    ("scheduler.alpha.kubernetes.io/critical-pod", "non-functional in v1.16+; use the \"priorityClassName\" field instead"),
-    ("security.alpha.kubernetes.io/sysctls", "non-functional in v1.11+; use the \"sysctls\" field instead"),
-    ("security.alpha.kubernetes.io/unsafe-sysctls", "non-functional in v1.11+; use the \"sysctls\" field instead"),
+    (
+        "scheduler.alpha.kubernetes.io/critical-pod",
+        "non-functional in v1.16+; use the \"priorityClassName\" field instead",
+    ),
+    (
+        "security.alpha.kubernetes.io/sysctls",
+        "non-functional in v1.11+; use the \"sysctls\" field instead",
+    ),
+    (
+        "security.alpha.kubernetes.io/unsafe-sysctls",
+        "non-functional in v1.11+; use the \"sysctls\" field instead",
+    ),
 ];
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
@@ -36,8 +49,8 @@ pub fn of_name(object: &Value, old: Option<&Value>) -> Option<String> {
     (old.is_none() && !reasons.is_empty()).then(|| {
         let list = reasons.join(" ");
         format!(
-            "metadata.name: this is used in Pod names and hostnames, which can result in surprising behavior; a DNS label is \
-             recommended: [{list}]"
+            "metadata.name: this is used in Pod names and hostnames, which can result in \
+             surprising behavior; a DNS label is recommended: [{list}]"
         )
     })
 }
@@ -49,8 +62,8 @@ pub(super) fn of_pod(pod: &Value) -> Vec<String> {
     let own = (!reasons.is_empty()).then(|| {
         let list = reasons.join(" ");
         format!(
-            "metadata.name: this is used in the Pod's hostname, which can result in surprising behavior; a DNS label is \
-             recommended: [{list}]"
+            "metadata.name: this is used in the Pod's hostname, which can result in surprising \
+             behavior; a DNS label is recommended: [{list}]"
         )
     });
     own.into_iter().chain(of_template(&At::root(pod))).collect()
@@ -64,7 +77,9 @@ pub fn of_template(holder: &At<'_>) -> Vec<String> {
     check_places(&spec, &mut found);
     old_annotations(holder, &OLD_ANNOTATIONS, &mut found);
     for volume in spec.items("volumes") {
-        for (_, shown, since) in OLD_VOLUMES.iter().filter(|(source, ..)| volume.get(source).is_set()) {
+        for (_, shown, since) in
+            OLD_VOLUMES.iter().filter(|(source, ..)| volume.get(source).is_set())
+        {
             found.push(format!("{}: {since}", volume.get(shown).path));
         }
         found.extend(of_claim_spec(&volume.get("ephemeral.volumeClaimTemplate.spec")));
@@ -72,12 +87,17 @@ pub fn of_template(holder: &At<'_>) -> Vec<String> {
     spec.items("volumes").for_each(|volume| overlaps::check(&volume, &mut found));
     check_repeated(&spec, "hostAliases", "ip", &mut found);
     check_repeated(&spec, "imagePullSecrets", "name", &mut found);
-    for name in spec.items("imagePullSecrets").map(|secret| secret.get("name")).filter(At::is_empty) {
+    for name in spec.items("imagePullSecrets").map(|secret| secret.get("name")).filter(At::is_empty)
+    {
         found.push(format!("{}: invalid empty name \"\"", name.path));
     }
     check_bytes(&spec, "overhead", &mut found);
     profiles::check(holder, &mut found);
-    let containers = || ["initContainers", "containers", "ephemeralContainers"].into_iter().flat_map(|list| spec.items(list));
+    let containers = || {
+        ["initContainers", "containers", "ephemeralContainers"]
+            .into_iter()
+            .flat_map(|list| spec.items(list))
+    };
     for container in containers() {
         check_bytes(&container, "resources.limits", &mut found);
         check_bytes(&container, "resources.requests", &mut found);
@@ -86,11 +106,16 @@ pub fn of_template(holder: &At<'_>) -> Vec<String> {
     check_ports(containers().flat_map(|container| container.items("ports")).collect(), &mut found);
     let grace = spec.get("terminationGracePeriodSeconds");
     if grace.number().is_some_and(|seconds| seconds < 0) {
-        found.push(format!("{}: must be >= 0; negative values are invalid and will be treated as 1", grace.path));
+        found.push(format!(
+            "{}: must be >= 0; negative values are invalid and will be treated as 1",
+            grace.path
+        ));
     }
     check_selectors(&spec, &mut found);
     let aliases = spec.items("hostAliases").map(|alias| alias.get("ip"));
-    spec.items("dnsConfig.nameservers").chain(aliases).for_each(|address| check_form(&address, &mut found));
+    spec.items("dnsConfig.nameservers")
+        .chain(aliases)
+        .for_each(|address| check_form(&address, &mut found));
     found
 }
 
@@ -101,13 +126,20 @@ fn check_places(spec: &At<'_>, found: &mut Vec<String>) {
     let affinity = spec.get("affinity.nodeAffinity");
     let required = affinity.get(REQUIRED).items("nodeSelectorTerms");
     required.for_each(|term| check_node_term(&term, false, found));
-    affinity.items(PREFERRED).for_each(|term| check_node_term(&term.get("preference"), true, found));
+    affinity
+        .items(PREFERRED)
+        .for_each(|term| check_node_term(&term.get("preference"), true, found));
     for constraint in spec.items("topologySpreadConstraints") {
         let key = constraint.get("topologyKey");
         let selector = constraint.get("labelSelector");
-        found.extend(old_label(key.text()).map(|since| format!("{}: {} is {since}", key.path, key.text())));
+        found.extend(
+            old_label(key.text()).map(|since| format!("{}: {} is {since}", key.path, key.text())),
+        );
         if selector.is_absent() {
-            found.push(format!("{}: a null labelSelector results in matching no pod", selector.path));
+            found.push(format!(
+                "{}: a null labelSelector results in matching no pod",
+                selector.path
+            ));
         }
     }
 }
@@ -115,8 +147,16 @@ fn check_places(spec: &At<'_>, found: &mut Vec<String>) {
 fn check_selectors(spec: &At<'_>, found: &mut Vec<String>) {
     for kind in ["podAffinity", "podAntiAffinity"].map(|kind| spec.get("affinity").get(kind)) {
         let preferred = kind.items(PREFERRED).map(|preference| preference.get("podAffinityTerm"));
-        for selector in kind.items(REQUIRED).chain(preferred).map(|term| term.get("labelSelector")).filter(At::is_absent) {
-            found.push(format!("{}: a null labelSelector results in matching no pod", selector.path));
+        for selector in kind
+            .items(REQUIRED)
+            .chain(preferred)
+            .map(|term| term.get("labelSelector"))
+            .filter(At::is_absent)
+        {
+            found.push(format!(
+                "{}: a null labelSelector results in matching no pod",
+                selector.path
+            ));
         }
     }
 }
@@ -131,20 +171,27 @@ fn check_repeated(spec: &At<'_>, list: &str, field: &str, found: &mut Vec<String
 }
 
 fn check_bytes(holder: &At<'_>, field: &str, found: &mut Vec<String>) {
-    let amounts = holder.members(field).filter(|(name, _)| matches!(*name, "memory" | "ephemeral-storage"));
+    let amounts =
+        holder.members(field).filter(|(name, _)| matches!(*name, "memory" | "ephemeral-storage"));
     amounts.for_each(|(_, amount)| check_whole_bytes(&amount, found));
 }
 
-/// Warns about a duplicate environment variable, unless it extends the earlier value through `$(NAME)`.
+/// Warns about a duplicate environment variable, unless it extends the earlier value through
+/// `$(NAME)`.
 fn check_variables(container: &At<'_>, found: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for variable in container.items("env") {
         let name = variable.get("name").text();
         let value = variable.get("value").text();
-        let builds_on = |before: &str| variable.get("valueFrom").is_absent() && value != before && value.contains(before);
+        let builds_on = |before: &str| {
+            variable.get("valueFrom").is_absent() && value != before && value.contains(before)
+        };
         if !seen.insert(name) && !builds_on(&format!("$({name})")) {
             let detail = "which may be dropped when using apply";
-            found.push(format!("{}: hides previous definition of {name:?}, {detail}", variable.path));
+            found.push(format!(
+                "{}: hides previous definition of {name:?}, {detail}",
+                variable.path
+            ));
         }
     }
 }
@@ -158,10 +205,15 @@ fn check_ports(ports: Vec<At<'_>>, found: &mut Vec<String>) {
         let protocol = port.get("protocol").text();
         if !address.is_empty() && host == 0 {
             let name = port.get("name").text();
-            let shown = format!("{{Name:{name} HostPort:0 ContainerPort:{inside} Protocol:{protocol} HostIP:{address}}}");
+            let shown = format!(
+                "{{Name:{name} HostPort:0 ContainerPort:{inside} Protocol:{protocol} \
+                 HostIP:{address}}}"
+            );
             found.push(format!("{}: hostIP set without hostPort: {shown}", port.path));
         }
-        let same = |other: &&At<'_>| number(other, "containerPort") == inside && other.get("protocol").text() == protocol;
+        let same = |other: &&At<'_>| {
+            number(other, "containerPort") == inside && other.get("protocol").text() == protocol
+        };
         for other in ports[..index].iter().filter(same) {
             let other_address = other.get("hostIP").text();
             let other_host = number(other, "hostPort");
@@ -183,7 +235,10 @@ fn check_ports(ports: Vec<At<'_>>, found: &mut Vec<String>) {
         let first: &str = named.entry(name).or_insert(&*port.path);
         if first != &*port.path {
             let detail = format!("services and probes that select ports by name will use {first}");
-            found.push(format!("{}: duplicate port name {name:?} with {first}, {detail}", port.path));
+            found.push(format!(
+                "{}: duplicate port name {name:?} with {first}, {detail}",
+                port.path
+            ));
         }
     }
 }
@@ -195,18 +250,40 @@ mod tests {
 
     #[test]
     fn suspicious_pod_settings_produce_warnings() {
-        let ports = json!([{"containerPort": 80, "name": "web", "protocol": "TCP"}, {"containerPort": 80, "protocol": "TCP"}]);
-        let env = json!([{"name": "A", "value": "1"}, {"name": "A", "value": "$(A)2"}, {"name": "A", "value": "3"}]);
-        let pod = json!({"metadata": {"name": "a.b"}, "spec": {"nodeSelector": {"beta.kubernetes.io/os": "linux"},
-            "containers": [{"name": "c", "ports": ports, "env": env, "resources": {"limits": {"memory": "100m"}}}]}});
+        let ports = json!([
+            {"containerPort": 80, "name": "web", "protocol": "TCP"},
+            {"containerPort": 80, "protocol": "TCP"},
+        ]);
+        let env = json!([
+            {"name": "A", "value": "1"},
+            {"name": "A", "value": "$(A)2"},
+            {"name": "A", "value": "3"},
+        ]);
+        let pod = json!({
+            "metadata": {"name": "a.b"},
+            "spec": {
+                "nodeSelector": {"beta.kubernetes.io/os": "linux"},
+                "containers": [{
+                    "name": "c",
+                    "ports": ports,
+                    "env": env,
+                    "resources": {"limits": {"memory": "100m"}},
+                }],
+            },
+        });
         assert_eq!(
             of_pod(&pod),
             [
-                "metadata.name: this is used in the Pod's hostname, which can result in surprising behavior; a DNS label is recommended: [must not contain dots]",
-                "spec.nodeSelector[beta.kubernetes.io/os]: deprecated since v1.14; use \"kubernetes.io/os\" instead",
-                "spec.containers[0].resources.limits[memory]: fractional byte value \"100m\" is invalid, must be an integer",
-                "spec.containers[0].env[2]: hides previous definition of \"A\", which may be dropped when using apply",
-                "spec.containers[0].ports[1]: duplicate port definition with spec.containers[0].ports[0]",
+                "metadata.name: this is used in the Pod's hostname, which can result in \
+                 surprising behavior; a DNS label is recommended: [must not contain dots]",
+                "spec.nodeSelector[beta.kubernetes.io/os]: deprecated since v1.14; use \
+                 \"kubernetes.io/os\" instead",
+                "spec.containers[0].resources.limits[memory]: fractional byte value \"100m\" is \
+                 invalid, must be an integer",
+                "spec.containers[0].env[2]: hides previous definition of \"A\", which may be \
+                 dropped when using apply",
+                "spec.containers[0].ports[1]: duplicate port definition with \
+                 spec.containers[0].ports[0]",
             ]
         );
     }

@@ -16,14 +16,24 @@ use crate::{
 pub static POD_DISRUPTION_BUDGET: Kind = Kind {
     name: names::path_segment,
     create: |object, _now| {
-        object["status"] = json!({"disruptionsAllowed": 0, "currentHealthy": 0, "desiredHealthy": 0, "expectedPods": 0});
+        object["status"] = json!({
+            "disruptionsAllowed": 0,
+            "currentHealthy": 0,
+            "desiredHealthy": 0,
+            "expectedPods": 0,
+        });
     },
     validate: |object, errors| {
         let spec = At::root(object).get("spec");
         let [least, most] = ["minAvailable", "maxUnavailable"].map(|field| spec.get(field));
         if least.is_set() && most.is_set() {
             let detail = "minAvailable and maxUnavailable cannot be both set";
-            errors.push(FieldError::invalid_as("policy.PodDisruptionBudgetSpec", &spec.path, spec.value, detail));
+            errors.push(FieldError::invalid_as(
+                "policy.PodDisruptionBudgetSpec",
+                &spec.path,
+                spec.value,
+                detail,
+            ));
         }
         for count in [least, most] {
             count.count_or_percent(errors);
@@ -42,7 +52,12 @@ pub static POD_DISRUPTION_BUDGET: Kind = Kind {
         NAME,
         column("Min Available", "string", 0, "Minimum number of available pods."),
         column("Max Unavailable", "string", 0, "Maximum number of unavailable pods."),
-        column("Allowed Disruptions", "integer", 0, "Number of pods that can currently be evicted."),
+        column(
+            "Allowed Disruptions",
+            "integer",
+            0,
+            "Number of pods that can currently be evicted.",
+        ),
         AGE,
     ],
     cells: |object, now| {
@@ -52,7 +67,13 @@ pub static POD_DISRUPTION_BUDGET: Kind = Kind {
             other => other.clone(),
         };
         let allowed = object["status"]["disruptionsAllowed"].as_i64().unwrap_or(0);
-        vec![name(object), count("minAvailable"), count("maxUnavailable"), json!(allowed), age(object, now)]
+        vec![
+            name(object),
+            count("minAvailable"),
+            count("maxUnavailable"),
+            json!(allowed),
+            age(object, now),
+        ]
     },
     ..Kind::COUNTED_WITH_STATUS
 };
@@ -66,9 +87,11 @@ mod tests {
     fn min_available_and_max_unavailable_are_exclusive_and_bounded() {
         let budget = |spec: Value| json!({"metadata": {"name": "a"}, "spec": spec});
         assert_eq!(POD_DISRUPTION_BUDGET.validate(&budget(json!({"minAvailable": "50%"}))), vec![]);
-        for wrong in
-            [json!({"minAvailable": 1, "maxUnavailable": 1}), json!({"minAvailable": "101%"}), json!({"maxUnavailable": -1})]
-        {
+        for wrong in [
+            json!({"minAvailable": 1, "maxUnavailable": 1}),
+            json!({"minAvailable": "101%"}),
+            json!({"maxUnavailable": -1}),
+        ] {
             assert_eq!(POD_DISRUPTION_BUDGET.validate(&budget(wrong)).len(), 1);
         }
     }

@@ -1,4 +1,5 @@
-//! Validation of a ResourceClaim's status: the allocation, the reservations and the per-device status that drivers report.
+//! Validation of a ResourceClaim's status: the allocation, the reservations and the per-device
+//! status that drivers report.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -6,7 +7,10 @@ use serde_json::{Value, json};
 
 use super::{
     claim::{Names, check_reference, check_references, names_of},
-    device::{check_conditions as check_binding, check_configuration, check_device_name, check_parameters, each, each_once},
+    device::{
+        check_conditions as check_binding, check_configuration, check_device_name,
+        check_parameters, each, each_once,
+    },
 };
 use crate::{
     check::{At, Errors},
@@ -27,19 +31,22 @@ const INTERFACE_BYTES_MAX: usize = 256;
 const HARDWARE_ADDRESS_BYTES_MAX: usize = 128;
 const UUID_BYTES: usize = 36;
 /// The fields that identify an allocated device, with their Go names for error messages.
-const IDENTITY: [(&str, &str); 4] = [("driver", "Driver"), ("pool", "Pool"), ("device", "Device"), ("shareID", "ShareID")];
+const IDENTITY: [(&str, &str); 4] =
+    [("driver", "Driver"), ("pool", "Pool"), ("device", "Device"), ("shareID", "ShareID")];
 
 fn identity<'a>(device: &At<'a>) -> [&'a str; 4] {
     IDENTITY.map(|(field, _)| device.get(field).text())
 }
 
 fn quoted(device: &At<'_>) -> String {
-    let members = IDENTITY.iter().map(|(field, shown)| format!("{shown:?}:{}", json!(device.get(field).text())));
+    let members = IDENTITY
+        .iter()
+        .map(|(field, shown)| format!("{shown:?}:{}", json!(device.get(field).text())));
     format!("{{{}}}", members.collect::<Vec<_>>().join(","))
 }
 
-/// Drops the `status.devices` entries of deallocated devices, so that the deallocating client need not clear driver-reported
-/// status.
+/// Drops the `status.devices` entries of deallocated devices, so that the deallocating client need
+/// not clear driver-reported status.
 pub(super) fn drop_deallocated_devices(new: &mut Value, old: &Value) {
     let allocated = |claim: &Value| -> BTreeSet<[String; 4]> {
         let results = At::root(claim).get("status.allocation.devices").items("results");
@@ -65,12 +72,17 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
     let status = At::root(new).get("status");
     let allocation = status.get("allocation");
     let users = status.get("reservedFor");
-    each_once(&users, USERS_MAX, "uid", errors, |user, errors| user.must_have(&["resource", "name", "uid"], errors));
+    each_once(&users, USERS_MAX, "uid", errors, |user, errors| {
+        user.must_have(&["resource", "name", "uid"], errors)
+    });
     check_devices(&status.get("devices"), &allocation, errors);
     if !users.is_empty() && allocation.is_absent() {
         users.forbidden("may not be specified when `allocated` is not set", errors);
-    } else if meta::is_deleting(new) && users.each().any(|user| !items(old, "/status/reservedFor").any(|old| old == user.value)) {
-        let detail = "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set";
+    } else if meta::is_deleting(new)
+        && users.each().any(|user| !items(old, "/status/reservedFor").any(|old| old == user.value))
+    {
+        let detail = "new entries may not be added while `deallocationRequested` or \
+                      `deletionTimestamp` are set";
         users.forbidden(detail, errors);
     }
     let before = &old["status"]["allocation"];
@@ -100,14 +112,18 @@ fn check_allocation(allocation: &At<'_>, names: &Names<'_>, errors: &mut Errors)
 
 /// Validates `status.devices`. Each entry must refer to a distinct allocated device.
 fn check_devices(devices: &At<'_>, allocation: &At<'_>, errors: &mut Errors) {
-    let allocated: BTreeSet<_> = allocation.items("devices.results").map(|result| identity(&result)).collect();
+    let allocated: BTreeSet<_> =
+        allocation.items("devices.results").map(|result| identity(&result)).collect();
     let mut seen = BTreeSet::new();
     for device in devices.each() {
         check_device_name(&device, errors);
         check_share(&device.get("shareID"), errors);
         if !allocated.contains(&identity(&device)) {
             let detail = "must be an allocated device in the claim";
-            errors.push(FieldError { value: quoted(&device), ..FieldError::invalid(&device.path, &Value::Null, detail) });
+            errors.push(FieldError {
+                value: quoted(&device),
+                ..FieldError::invalid(&device.path, &Value::Null, detail)
+            });
         }
         device.get("conditions").too_many(CONDITIONS_MAX, errors);
         check_conditions(&device.get("conditions"), errors);
@@ -117,18 +133,22 @@ fn check_devices(devices: &At<'_>, allocation: &At<'_>, errors: &mut Errors) {
         }
         check_network(&device.get("networkData"), errors);
         if !seen.insert(identity(&device)) {
-            errors.push(FieldError { value: quoted(&device), ..FieldError::duplicate(&device.path, &Value::Null) });
+            errors.push(FieldError {
+                value: quoted(&device),
+                ..FieldError::duplicate(&device.path, &Value::Null)
+            });
         }
     }
 }
 
 /// Validates a `shareID`, the UUID of one allocation of a shared device.
 fn check_share(share: &At<'_>, errors: &mut Errors) {
-    const FORM: &str = "uid must be in RFC 4122 normalized form, `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase \
-                        hexadecimal characters";
+    const FORM: &str = "uid must be in RFC 4122 normalized form, \
+                        `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal \
+                        characters";
     let text = share.text();
-    let is_well_formed =
-        text.split('-').map(str::len).eq([8, 4, 4, 4, 12]) && text.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit());
+    let is_well_formed = text.split('-').map(str::len).eq([8, 4, 4, 4, 12])
+        && text.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit());
     if share.is_absent() {
         return;
     }
@@ -145,9 +165,15 @@ fn check_network(network: &At<'_>, errors: &mut Errors) {
     network.get("interfaceName").at_most_bytes(INTERFACE_BYTES_MAX, errors);
     network.get("hardwareAddress").at_most_bytes(HARDWARE_ADDRESS_BYTES_MAX, errors);
     each_once(&network.get("ips"), ADDRESSES_MAX, "", errors, |address, errors| {
-        let parts = address.text().split_once('/').filter(|_| Cidr::parse(address.text()).is_some());
-        let Some((Ok(ip), Ok(length))) = parts.map(|(ip, length)| (ip.parse::<IpAddr>(), length.parse::<u8>())) else {
-            return address.invalid("must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)", errors);
+        let parts =
+            address.text().split_once('/').filter(|_| Cidr::parse(address.text()).is_some());
+        let Some((Ok(ip), Ok(length))) =
+            parts.map(|(ip, length)| (ip.parse::<IpAddr>(), length.parse::<u8>()))
+        else {
+            return address.invalid(
+                "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)",
+                errors,
+            );
         };
         let canonical = format!("{ip}/{length}");
         if canonical != address.text() {
@@ -164,7 +190,10 @@ mod tests {
         let device = json!({"driver": "gpu.example.com", "pool": "p", "device": "d"});
         let mut result = device.clone();
         result["request"] = json!("r");
-        let old = json!({"spec": {"devices": {"requests": [{"name": "r"}]}}, "status": {"allocation": {"devices": {"results": [result]}}}});
+        let old = json!({
+            "spec": {"devices": {"requests": [{"name": "r"}]}},
+            "status": {"allocation": {"devices": {"results": [result]}}},
+        });
         let mut new = old.clone();
         new["status"]["devices"] = json!([device]);
         change(&mut new["status"]);
@@ -176,9 +205,15 @@ mod tests {
     #[test]
     fn deallocation_drops_device_status() {
         let device = |name: &str| json!({"driver": "gpu.example.com", "pool": "p", "device": name});
-        let claim = |results: Value, devices: Value| json!({"status": {"allocation": {"devices": {"results": results}}, "devices": devices}});
+        let claim = |results: Value, devices: Value| {
+            json!({
+                "status": {"allocation": {"devices": {"results": results}}, "devices": devices},
+            })
+        };
         let old = claim(json!([device("a"), device("b")]), json!([device("a"), device("b")]));
-        for (results, left) in [(json!([]), Value::Null), (json!([device("b")]), json!([device("b")]))] {
+        for (results, left) in
+            [(json!([]), Value::Null), (json!([device("b")]), json!([device("b")]))]
+        {
             let mut new = claim(results, old["status"]["devices"].clone());
             drop_deallocated_devices(&mut new, &old);
             assert_eq!(new["status"].get("devices").cloned().unwrap_or_default(), left);
@@ -188,7 +223,12 @@ mod tests {
     #[test]
     fn terminating_claim_rejects_new_reservations() {
         let user = |uid: &str| json!({"resource": "pods", "name": "a", "uid": uid});
-        let claim = |users: Value| json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}, "status": {"allocation": {}, "reservedFor": users}});
+        let claim = |users: Value| {
+            json!({
+                "metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"},
+                "status": {"allocation": {}, "reservedFor": users},
+            })
+        };
         let mut errors = Vec::new();
         check(&claim(json!([user("a")])), &claim(json!([user("a"), user("b")])), &mut errors);
         assert_eq!(errors, vec![]);
@@ -202,15 +242,22 @@ mod tests {
         let other = r#"{"Driver":"gpu.example.com","Pool":"p","Device":"e","ShareID":""}"#;
         assert_eq!(
             status_errors(|status| status["devices"][0]["device"] = json!("e")),
-            [format!("status.devices[0]: Invalid value: {other}: must be an allocated device in the claim")]
+            [format!(
+                "status.devices[0]: Invalid value: {other}: must be an allocated device in the \
+                 claim"
+            )]
         );
         let twice = status_errors(|status| {
             let device = status["devices"][0].clone();
             status["devices"] = json!([device, device]);
         });
-        assert!(twice.len() == 1 && twice[0].starts_with("status.devices[1]: Duplicate value: "), "{twice:?}");
+        assert!(
+            twice.len() == 1 && twice[0].starts_with("status.devices[1]: Duplicate value: "),
+            "{twice:?}"
+        );
         let addresses = status_errors(|status| {
-            status["devices"][0]["networkData"] = json!({"ips": ["10.0.0.1/24", "10.0.0.1", "2001:DB8::1/64"]});
+            status["devices"][0]["networkData"] =
+                json!({"ips": ["10.0.0.1/24", "10.0.0.1", "2001:DB8::1/64"]});
         });
         assert_eq!(addresses.len(), 2, "{addresses:?}");
     }

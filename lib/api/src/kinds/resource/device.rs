@@ -1,4 +1,5 @@
-//! Validation shared by ResourceClaims, DeviceClasses and ResourceSlices: attribute names, taints, configuration and conditions.
+//! Validation shared by ResourceClaims, DeviceClasses and ResourceSlices: attribute names, taints,
+//! configuration and conditions.
 //!
 //! <https://kubernetes.io/docs/concepts/scheduling-eviction/dynamic-resource-allocation/>
 
@@ -20,15 +21,27 @@ const CONDITIONS_MAX: usize = 4;
 const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
 
 /// Validates each item, or reports only `TooMany` if the list exceeds `limit`.
-pub(super) fn each(list: &At<'_>, limit: usize, errors: &mut Errors, check: impl Fn(&At<'_>, &mut Errors)) {
+pub(super) fn each(
+    list: &At<'_>,
+    limit: usize,
+    errors: &mut Errors,
+    check: impl Fn(&At<'_>, &mut Errors),
+) {
     if list.len() > limit {
         return list.too_many(limit, errors);
     }
     list.each().for_each(|item| check(&item, errors));
 }
 
-/// Like [`each`], and also rejects duplicates of the field `key`, or of the whole item if `key` is empty.
-pub(super) fn each_once(list: &At<'_>, limit: usize, key: &str, errors: &mut Errors, check: impl Fn(&At<'_>, &mut Errors)) {
+/// Like [`each`], and also rejects duplicates of the field `key`, or of the whole item if `key` is
+/// empty.
+pub(super) fn each_once(
+    list: &At<'_>,
+    limit: usize,
+    key: &str,
+    errors: &mut Errors,
+    check: impl Fn(&At<'_>, &mut Errors),
+) {
     each(list, limit, errors, check);
     if list.len() > limit {
         return;
@@ -77,14 +90,19 @@ pub(super) fn check_attribute_name(name: &str, at: &At<'_>, errors: &mut Errors)
     if identifier.len() > IDENTIFIER_BYTES_MAX {
         errors.push(FieldError::too_long(&at.path, IDENTIFIER_BYTES_MAX));
     }
-    names::c_identifier(identifier).into_iter().for_each(|reason| at.quote(&json!(identifier), reason, errors));
+    names::c_identifier(identifier)
+        .into_iter()
+        .for_each(|reason| at.quote(&json!(identifier), reason, errors));
 }
 
 /// Like [`check_attribute_name`], but requires the domain prefix.
 pub(super) fn check_full_name(at: &At<'_>, errors: &mut Errors) {
     check_attribute_name(at.text(), at, errors);
     if !at.text().contains('/') {
-        at.quote_text("a fully qualified name must be a domain and a name separated by a slash", errors);
+        at.quote_text(
+            "a fully qualified name must be a domain and a name separated by a slash",
+            errors,
+        );
     }
 }
 
@@ -95,10 +113,13 @@ pub(super) fn check_taint(taint: &At<'_>, errors: &mut Errors) {
 }
 
 pub(super) fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
-    let [operator, value, effect] = ["operator", "value", "effect"].map(|field| toleration.get(field));
+    let [operator, value, effect] =
+        ["operator", "value", "effect"].map(|field| toleration.get(field));
     toleration.get("key").named(names::qualified_name, errors);
     match operator.text() {
-        "Exists" if !value.is_empty() => value.invalid("must be empty for operator `Exists`", errors),
+        "Exists" if !value.is_empty() => {
+            value.invalid("must be empty for operator `Exists`", errors)
+        }
         "Exists" => {}
         "Equal" => value.named(names::label_value, errors),
         _ => operator.required_one_of(&["Equal", "Exists"], errors),
@@ -130,26 +151,39 @@ pub(super) fn check_parameters(parameters: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Validates `bindingConditions`, which delay a pod's binding, and `bindingFailureConditions`, which abort it.
+/// Validates `bindingConditions`, which delay a pod's binding, and `bindingFailureConditions`,
+/// which abort it.
 pub(super) fn check_conditions(device: &At<'_>, errors: &mut Errors) {
-    let [good, bad] = ["bindingConditions", "bindingFailureConditions"].map(|field| device.get(field));
+    let [good, bad] =
+        ["bindingConditions", "bindingFailureConditions"].map(|field| device.get(field));
     for list in [&good, &bad] {
-        each(list, CONDITIONS_MAX, errors, |condition, errors| condition.validate_with(names::qualified_name, errors));
+        each(list, CONDITIONS_MAX, errors, |condition, errors| {
+            condition.validate_with(names::qualified_name, errors)
+        });
     }
     let mut seen = BTreeSet::new();
-    good.each().filter(|condition| !seen.insert(condition.text())).for_each(|condition| condition.duplicate(errors));
+    good.each()
+        .filter(|condition| !seen.insert(condition.text()))
+        .for_each(|condition| condition.duplicate(errors));
     let mut failures = BTreeSet::new();
     for condition in bad.each() {
         if !failures.insert(condition.text()) {
             condition.duplicate(errors);
         }
         if seen.contains(condition.text()) {
-            condition.invalid("bindingFailureConditions must not overlap with bindingConditions", errors);
+            condition.invalid(
+                "bindingFailureConditions must not overlap with bindingConditions",
+                errors,
+            );
         }
     }
     match (good.is_empty(), bad.is_empty()) {
-        (true, false) => good.invalid("bindingConditions are required to use bindingFailureConditions", errors),
-        (false, true) => bad.invalid("bindingFailureConditions are required to use bindingConditions", errors),
+        (true, false) => {
+            good.invalid("bindingConditions are required to use bindingFailureConditions", errors)
+        }
+        (false, true) => {
+            bad.invalid("bindingFailureConditions are required to use bindingConditions", errors)
+        }
         _ => {}
     }
 }

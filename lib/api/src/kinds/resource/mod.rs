@@ -1,4 +1,5 @@
-//! Kinds in the `resource.k8s.io` API group: ResourceClaims and their templates, DeviceClasses and ResourceSlices.
+//! Kinds in the `resource.k8s.io` API group: ResourceClaims and their templates, DeviceClasses and
+//! ResourceSlices.
 
 mod capacity;
 mod claim;
@@ -42,20 +43,26 @@ pub static RESOURCE_CLAIM: Kind = Kind {
     complete_status: |new, old, _now| claim_status::drop_deallocated_devices(new, old),
     validate_status: claim_status::check,
     validate_update: |new, old, errors| {
-        At::root(new).get("spec").immutable_as("resource.ResourceClaimSpec", &At::root(old).get("spec"), errors);
+        At::root(new).get("spec").immutable_as(
+            "resource.ResourceClaimSpec",
+            &At::root(old).get("spec"),
+            errors,
+        );
     },
     columns: &[NAME, column("State", "string", 0, "Status of the claim."), AGE],
     cells: |object, now| {
         let deleted = meta::is_deleting(object);
         let allocated = !object["status"]["allocation"].is_null();
-        let reserved = object["status"]["reservedFor"].as_array().is_some_and(|list| !list.is_empty());
+        let reserved =
+            object["status"]["reservedFor"].as_array().is_some_and(|list| !list.is_empty());
         let states = [
             ("deleted", deleted),
             ("pending", !allocated && !deleted),
             ("allocated", allocated),
             ("reserved", allocated && reserved),
         ];
-        let states: Vec<_> = states.into_iter().filter(|(_, is)| *is).map(|(state, _)| state).collect();
+        let states: Vec<_> =
+            states.into_iter().filter(|(_, is)| *is).map(|(state, _)| state).collect();
         vec![name(object), json!(states.join(",")), age(object, now)]
     },
     ..Kind::WITH_STATUS
@@ -72,7 +79,11 @@ pub static RESOURCE_CLAIM_TEMPLATE: Kind = Kind {
         claim::check(&At::root(object).get("spec.spec"), errors);
     },
     validate_update: |new, old, errors| {
-        At::root(new).get("spec").immutable_as("resource.ResourceClaimTemplateSpec", &At::root(old).get("spec"), errors);
+        At::root(new).get("spec").immutable_as(
+            "resource.ResourceClaimTemplateSpec",
+            &At::root(old).get("spec"),
+            errors,
+        );
     },
     ..Kind::NEW
 };
@@ -84,8 +95,12 @@ pub static RESOURCE_SLICE: Kind = Kind {
     validate_update: slice::check_update,
     warnings: |object, _| {
         let driver = text(object, "/spec/driver");
-        let detail = format!("driver names should be lowercase; {driver:?} contains uppercase characters");
-        (driver != driver.to_lowercase()).then(|| format!("spec.driver: {detail}")).into_iter().collect()
+        let detail =
+            format!("driver names should be lowercase; {driver:?} contains uppercase characters");
+        (driver != driver.to_lowercase())
+            .then(|| format!("spec.driver: {detail}"))
+            .into_iter()
+            .collect()
     },
     fields: &["spec.nodeName", "spec.driver"],
     columns: &[
@@ -97,7 +112,13 @@ pub static RESOURCE_SLICE: Kind = Kind {
     ],
     cells: |object, now| {
         let field = |pointer: &str| json!(text(object, pointer));
-        vec![name(object), field("/spec/nodeName"), field("/spec/driver"), field("/spec/pool/name"), age(object, now)]
+        vec![
+            name(object),
+            field("/spec/nodeName"),
+            field("/spec/driver"),
+            field("/spec/pool/name"),
+            age(object, now),
+        ]
     },
     ..Kind::COUNTED
 };

@@ -47,9 +47,14 @@ pub(super) fn check(object: &Value, errors: &mut Errors) {
         spec.quote(&json!(""), "only one of `sharedCounters` or `devices` is allowed", errors);
     }
     let per_device = *spec.get("perDeviceNodeSelection").value == json!(true);
-    let limit = if devices.each().any(|device| is_rich(&device)) { RICH_DEVICES_MAX } else { DEVICES_MAX };
-    each_once(&devices, limit, "name", errors, |device, errors| check_device(device, per_device, errors));
-    each_once(&counters, COUNTER_SETS_MAX, "name", errors, |set, errors| check_counters(set, "name", errors));
+    let limit =
+        if devices.each().any(|device| is_rich(&device)) { RICH_DEVICES_MAX } else { DEVICES_MAX };
+    each_once(&devices, limit, "name", errors, |device, errors| {
+        check_device(device, per_device, errors)
+    });
+    each_once(&counters, COUNTER_SETS_MAX, "name", errors, |set, errors| {
+        check_counters(set, "name", errors)
+    });
 }
 
 /// Sets `timeAdded` on device taints that lack it.
@@ -62,11 +67,14 @@ pub(super) fn set_taint_timestamps(slice: &mut Value, now: Timestamp) {
 }
 
 fn is_rich(device: &At<'_>) -> bool {
-    let has_lists = device.members("attributes").any(|(_, attribute)| LISTS.iter().any(|list| attribute.get(list).is_set()));
+    let has_lists = device
+        .members("attributes")
+        .any(|(_, attribute)| LISTS.iter().any(|list| attribute.get(list).is_set()));
     has_lists || !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty()
 }
 
-/// Validates the node selection fields and returns the names of those that are set. `empty` is the error for an empty `nodeName`.
+/// Validates the node selection fields and returns the names of those that are set. `empty` is the
+/// error for an empty `nodeName`.
 fn node_selection_fields(holder: &At<'_>, empty: &str, errors: &mut Errors) -> Vec<&'static str> {
     let mut places = Vec::new();
     let [node, selector] = ["nodeName", "nodeSelector"].map(|field| holder.get(field));
@@ -80,10 +88,14 @@ fn node_selection_fields(holder: &At<'_>, empty: &str, errors: &mut Errors) -> V
         places.push("`nodeSelector`");
         check_node_selector(&selector, errors);
     }
-    for (field, name) in [("allNodes", "`allNodes`"), ("perDeviceNodeSelection", "`perDeviceNodeSelection`")] {
+    for (field, name) in
+        [("allNodes", "`allNodes`"), ("perDeviceNodeSelection", "`perDeviceNodeSelection`")]
+    {
         match holder.get(field).value {
             Value::Bool(true) => places.push(name),
-            Value::Bool(false) => holder.get(field).invalid("must be either unset or set to true", errors),
+            Value::Bool(false) => {
+                holder.get(field).invalid("must be either unset or set to true", errors)
+            }
             _ => {}
         }
     }
@@ -91,8 +103,10 @@ fn node_selection_fields(holder: &At<'_>, empty: &str, errors: &mut Errors) -> V
 }
 
 fn check_node_selection(spec: &At<'_>, errors: &mut Errors) {
-    const ONE: &str = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
-    let places = node_selection_fields(spec, "must be either unset or set to a non-empty string", errors);
+    const ONE: &str = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, \
+                       `perDeviceNodeSelection` is required";
+    let places =
+        node_selection_fields(spec, "must be either unset or set to a non-empty string", errors);
     let terms = spec.get("nodeSelector.nodeSelectorTerms");
     if spec.get("nodeSelector").is_set() && terms.len() != 1 {
         terms.invalid("must have exactly one node selector term", errors);
@@ -101,7 +115,11 @@ fn check_node_selection(spec: &At<'_>, errors: &mut Errors) {
         0 => spec.required(ONE, errors),
         1 => {}
         _ => {
-            spec.quote(&json!(format!("{{{}}}", places.join(", "))), format!("{ONE}, but multiple fields are set"), errors);
+            spec.quote(
+                &json!(format!("{{{}}}", places.join(", "))),
+                format!("{ONE}, but multiple fields are set"),
+                errors,
+            );
         }
     }
 }
@@ -112,7 +130,9 @@ fn check_device(device: &At<'_>, per_device: bool, errors: &mut Errors) {
     let capacities = device.get("capacity");
     let count = attributes.len() + capacities.len();
     if count > ATTRIBUTES_MAX {
-        let detail = format!("the total number of attributes and capacities must not exceed {ATTRIBUTES_MAX}");
+        let detail = format!(
+            "the total number of attributes and capacities must not exceed {ATTRIBUTES_MAX}"
+        );
         device.quote(&json!(count), detail, errors);
     }
     for (name, attribute) in device.members("attributes") {
@@ -121,23 +141,33 @@ fn check_device(device: &At<'_>, per_device: bool, errors: &mut Errors) {
     }
     for (name, amount) in device.members("capacity") {
         check_attribute_name(name, &capacities, errors);
-        capacity::check(&amount, *device.get("allowMultipleAllocations").value == json!(true), errors);
+        capacity::check(
+            &amount,
+            *device.get("allowMultipleAllocations").value == json!(true),
+            errors,
+        );
     }
     each(&device.get("taints"), TAINTS_MAX, errors, check_taint);
-    each_once(&device.get("consumesCounters"), CONSUMED_SETS_MAX, "counterSet", errors, |set, errors| {
-        check_counters(set, "counterSet", errors);
-    });
+    each_once(
+        &device.get("consumesCounters"),
+        CONSUMED_SETS_MAX,
+        "counterSet",
+        errors,
+        |set, errors| {
+            check_counters(set, "counterSet", errors);
+        },
+    );
     check_place_of_device(device, per_device, errors);
     check_conditions(device, errors);
 }
 
 fn check_place_of_device(device: &At<'_>, per_device: bool, errors: &mut Errors) {
-    const ONE: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set \
-                       to true in the ResourceSlice spec";
+    const ONE: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when \
+                       `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
     if !per_device {
         if ["nodeName", "nodeSelector", "allNodes"].iter().any(|field| device.get(field).is_set()) {
-            let detail = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is set to true \
-                          in the ResourceSlice spec";
+            let detail = "`nodeName`, `nodeSelector` and `allNodes` can only be set if \
+                          `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
             device.quote(&Value::Null, detail, errors);
         }
         return;
@@ -154,13 +184,18 @@ fn check_attribute(attribute: &At<'_>, errors: &mut Errors) {
     for text in [attribute.get("string")].into_iter().chain(attribute.items("strings")) {
         text.at_most_bytes(VALUE_BYTES_MAX, errors);
     }
-    for version in [attribute.get("version")].into_iter().filter(At::is_set).chain(attribute.items("versions")) {
+    for version in
+        [attribute.get("version")].into_iter().filter(At::is_set).chain(attribute.items("versions"))
+    {
         if !kontiki_cel::is_version(version.text()) {
             version.invalid("must be a string compatible with semver.org spec 2.0.0", errors);
         }
         version.at_most_bytes(VALUE_BYTES_MAX, errors);
     }
-    let given = ["bool", "int", "string", "version"].into_iter().chain(LISTS).filter(|field| attribute.get(field).is_set());
+    let given = ["bool", "int", "string", "version"]
+        .into_iter()
+        .chain(LISTS)
+        .filter(|field| attribute.get(field).is_set());
     match given.count() {
         1 => {}
         0 => attribute.quote(&json!(""), "exactly one value must be specified", errors),
@@ -168,7 +203,8 @@ fn check_attribute(attribute: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Validates a counter set or a device's counter consumption. `name` is the field that holds the set's name.
+/// Validates a counter set or a device's counter consumption. `name` is the field that holds the
+/// set's name.
 fn check_counters(set: &At<'_>, name: &str, errors: &mut Errors) {
     set.get(name).must_be_named(names::dns_label, errors);
     let counters = set.get("counters");
@@ -180,7 +216,9 @@ fn check_counters(set: &At<'_>, name: &str, errors: &mut Errors) {
     }
     for (counter, _) in set.members("counters") {
         let wrong = names::dns_label(counter).into_iter();
-        errors.extend(wrong.map(|reason| FieldError::invalid(&counters.path, &json!(counter), reason)));
+        errors.extend(
+            wrong.map(|reason| FieldError::invalid(&counters.path, &json!(counter), reason)),
+        );
     }
 }
 
@@ -199,7 +237,14 @@ mod tests {
     fn device_names_attributes_and_taints_are_validated() {
         let first = |devices: Value| {
             let pool = json!({"name": "n", "resourceSliceCount": 1});
-            let slice = json!({"spec": {"driver": "gpu.example.com", "nodeName": "n", "pool": pool, "devices": devices}});
+            let slice = json!({
+                "spec": {
+                    "driver": "gpu.example.com",
+                    "nodeName": "n",
+                    "pool": pool,
+                    "devices": devices,
+                },
+            });
             let mut errors = Vec::new();
             check(&slice, &mut errors);
             errors.first().map(ToString::to_string).unwrap_or_default()
@@ -209,13 +254,20 @@ mod tests {
             (json!({"name": "a", "attributes": {"model": {"string": "x"}}}), String::new()),
             (
                 json!({"name": "a", "attributes": {"model": {}}}),
-                format!("{at}.attributes[model]: Invalid value: \"\": exactly one value must be specified"),
+                format!(
+                    "{at}.attributes[model]: Invalid value: \"\": exactly one value must be \
+                     specified"
+                ),
             ),
-            (json!({"name": "a", "taints": [{"key": "broken"}]}), format!("{at}.taints[0].effect: Required value")),
+            (
+                json!({"name": "a", "taints": [{"key": "broken"}]}),
+                format!("{at}.taints[0].effect: Required value"),
+            ),
             (
                 json!({"name": "a", "attributes": {"v": {"version": "1"}}}),
                 format!(
-                    "{at}.attributes[v].version: Invalid value: \"1\": must be a string compatible with semver.org spec 2.0.0"
+                    "{at}.attributes[v].version: Invalid value: \"1\": must be a string \
+                     compatible with semver.org spec 2.0.0"
                 ),
             ),
         ] {

@@ -1,4 +1,5 @@
-//! Validation of a Service's cluster IP and IP family fields: their consistency, and what an update may change.
+//! Validation of a Service's cluster IP and IP family fields: their consistency, and what an update
+//! may change.
 //!
 //! The primary IP and its family are immutable. A secondary one can be added and removed.
 //!
@@ -28,8 +29,8 @@ pub(super) fn is_headless(service: &Value) -> bool {
     addresses.next().is_some_and(|first| first == "None") && addresses.next().is_none()
 }
 
-/// Checks that `clusterIP`, `clusterIPs`, `ipFamilies` and `ipFamilyPolicy` are consistent. The format of IPs already in `old` is
-/// not revalidated.
+/// Checks that `clusterIP`, `clusterIPs`, `ipFamilies` and `ipFamilyPolicy` are consistent. The
+/// format of IPs already in `old` is not revalidated.
 pub(super) fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
     if text(service, "/spec/type") == "ExternalName" {
         return;
@@ -41,7 +42,9 @@ pub(super) fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
         ("", Some(_)) => list.invalid("must be empty when `clusterIP` is not specified", errors),
         ("", None) => {}
         (_, None) => list.required("", errors),
-        (address, Some(first)) if first.text() != address => list.invalid("first value must match `clusterIP`", errors),
+        (address, Some(first)) if first.text() != address => {
+            list.invalid("first value must match `clusterIP`", errors)
+        }
         _ => {}
     }
     let families: Vec<_> = spec.items("ipFamilies").collect();
@@ -58,7 +61,9 @@ pub(super) fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
             if list.len() > 1 {
                 list.invalid("'None' must be the first and only value", errors);
             }
-        } else if !old.is_some_and(|old| items(old, "/spec/clusterIPs").any(|known| known == address.value)) {
+        } else if !old
+            .is_some_and(|old| items(old, "/spec/clusterIPs").any(|known| known == address.value))
+        {
             check_address(&address, errors);
         }
     }
@@ -70,12 +75,19 @@ pub(super) fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
     if !all_good || is_headless(service) {
         return;
     }
-    if list.len() > 1 && !FAMILIES.iter().all(|wanted| list.each().any(|address| family(address.text()) == *wanted)) {
+    if list.len() > 1
+        && !FAMILIES
+            .iter()
+            .all(|wanted| list.each().any(|address| family(address.text()) == *wanted))
+    {
         list.invalid("may specify no more than one IP for each IP family", errors);
     }
     for (index, (address, wanted)) in list.each().zip(&families).enumerate() {
         if FAMILIES.contains(&wanted.text()) && family(address.text()) != wanted.text() {
-            let detail = format!("expected an {} value as indicated by `ipFamilies[{index}]`", wanted.text());
+            let detail = format!(
+                "expected an {} value as indicated by `ipFamilies[{index}]`",
+                wanted.text()
+            );
             address.invalid(detail, errors);
         }
     }
@@ -136,6 +148,9 @@ fn check_families(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
 fn check_release(what: &str, is_released: bool, new: &At<'_>, errors: &mut Errors) {
     let policy = new.get("ipFamilyPolicy");
     if is_released && policy.text() != "SingleStack" {
-        policy.invalid(format!("must be set to 'SingleStack' when releasing the secondary {what}"), errors);
+        policy.invalid(
+            format!("must be set to 'SingleStack' when releasing the secondary {what}"),
+            errors,
+        );
     }
 }

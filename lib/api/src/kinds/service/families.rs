@@ -1,7 +1,8 @@
 //! Infers the IP family fields that a client omitted from a Service. Performs no I/O.
 //!
-//! Given a Service, its previous state and the cluster's configured IP families, sets the families, the family policy and the
-//! explicitly requested IPs. The caller must allocate a cluster IP for each family that is left without one.
+//! Given a Service, its previous state and the cluster's configured IP families, sets the families,
+//! the family policy and the explicitly requested IPs. The caller must allocate a cluster IP for
+//! each family that is left without one.
 //!
 //! <https://kubernetes.io/docs/concepts/services-networking/dual-stack/#services>
 
@@ -17,7 +18,8 @@ use crate::{
 
 const POLICY: &str = "spec.ipFamilyPolicy";
 
-/// A Service's `clusterIP`, `clusterIPs`, `ipFamilies` and `ipFamilyPolicy`. Absent fields are empty.
+/// A Service's `clusterIP`, `clusterIPs`, `ipFamilies` and `ipFamilyPolicy`. Absent fields are
+/// empty.
 #[derive(Clone, Default, PartialEq)]
 struct Fields {
     address: String,
@@ -28,7 +30,9 @@ struct Fields {
 
 impl Fields {
     fn of(service: &Value) -> Self {
-        let list = |pointer| items(service, pointer).filter_map(Value::as_str).map(str::to_owned).collect();
+        let list = |pointer| {
+            items(service, pointer).filter_map(Value::as_str).map(str::to_owned).collect()
+        };
         Self {
             address: text(service, "/spec/clusterIP").to_owned(),
             addresses: list("/spec/clusterIPs"),
@@ -61,7 +65,10 @@ impl Fields {
                 self.addresses.clone_from(&before.addresses);
             }
         } else if self.addresses == before.addresses {
-            self.addresses = Some(self.address.clone()).filter(|address| !address.is_empty()).into_iter().collect();
+            self.addresses = Some(self.address.clone())
+                .filter(|address| !address.is_empty())
+                .into_iter()
+                .collect();
         }
     }
 
@@ -92,11 +99,16 @@ pub fn complete_older(service: &mut Value) {
     }
 }
 
-/// Fills in a Service's IP family fields. `configured` lists the cluster's IP families, with the default first.
+/// Fills in a Service's IP family fields. `configured` lists the cluster's IP families, with the
+/// default first.
 ///
 /// # Errors
 /// The fields are inconsistent or require a family that is not configured.
-pub fn complete(service: &mut Value, old: Option<&Value>, configured: &[&str]) -> Result<(), Errors> {
+pub fn complete(
+    service: &mut Value,
+    old: Option<&Value>,
+    configured: &[&str],
+) -> Result<(), Errors> {
     let before = old.map(Fields::of);
     let mut own = Fields::of(service);
     let is_external = |service: &Value| text(service, "/spec/type") == "ExternalName";
@@ -112,7 +124,8 @@ pub fn complete(service: &mut Value, old: Option<&Value>, configured: &[&str]) -
     }
     own.join_addresses(before.as_ref());
     let same_type = old.is_some_and(|old| old["spec"]["type"] == service["spec"]["type"]);
-    // An unchanged `PreferDualStack` Service is not upgraded just because the cluster has become dual-stack.
+    // An unchanged `PreferDualStack` Service is not upgraded just because the cluster has become
+    // dual-stack.
     let is_left = same_type && own.policy == "PreferDualStack" && before.as_ref() == Some(&own);
     let selectorless = own.address == "None" && has_no_selector(service);
     if !external && !is_left && own.policy.is_empty() {
@@ -146,7 +159,8 @@ fn has_no_selector(service: &Value) -> bool {
     service.at("/spec/selector").and_then(Value::as_object).is_none_or(Map::is_empty)
 }
 
-/// Checks the submitted lists against the family policy and infers the families from the cluster IPs.
+/// Checks the submitted lists against the family policy and infers the families from the cluster
+/// IPs.
 fn infer(own: &mut Fields, before: Option<&Fields>, configured: &[&str], errors: &mut Errors) {
     let policy = json!(own.policy);
     let mut refuse = |detail: &str| errors.push(FieldError::invalid(POLICY, &policy, detail));
@@ -171,10 +185,16 @@ fn infer(own: &mut Fields, before: Option<&Fields>, configured: &[&str], errors:
     }
     if !own.allows_dual_stack() {
         if own.addresses.len() == 2 {
-            refuse("must be 'RequireDualStack' or 'PreferDualStack' when multiple cluster IPs are specified");
+            refuse(
+                "must be 'RequireDualStack' or 'PreferDualStack' when multiple cluster IPs are \
+                 specified",
+            );
         }
         if own.families.len() == 2 {
-            refuse("must be 'RequireDualStack' or 'PreferDualStack' when multiple IP families are specified");
+            refuse(
+                "must be 'RequireDualStack' or 'PreferDualStack' when multiple IP families are \
+                 specified",
+            );
         }
     }
     if own.address == "None" {
@@ -186,7 +206,11 @@ fn infer(own: &mut Fields, before: Option<&Fields>, configured: &[&str], errors:
             own.families.push(family.to_owned());
         } else {
             let detail = format!("{family} is not configured on this cluster");
-            errors.push(FieldError::invalid(format!("spec.clusterIPs[{index}]"), &json!(own.addresses), detail));
+            errors.push(FieldError::invalid(
+                format!("spec.clusterIPs[{index}]"),
+                &json!(own.addresses),
+                detail,
+            ));
         }
     }
 }
@@ -195,7 +219,8 @@ fn infer(own: &mut Fields, before: Option<&Fields>, configured: &[&str], errors:
 fn choose(own: &mut Fields, selectorless: bool, configured: &[&str], errors: &mut Errors) {
     let default = || configured.first().map(|family| (*family).to_owned()).into_iter().collect();
     if selectorless {
-        // A headless Service without a selector has user-managed endpoints, so it may use families that the cluster lacks.
+        // A headless Service without a selector has user-managed endpoints, so it may use families
+        // that the cluster lacks.
         if own.families.is_empty() {
             own.families = default();
         }
@@ -208,7 +233,9 @@ fn choose(own: &mut Fields, selectorless: bool, configured: &[&str], errors: &mu
         let detail = "this cluster is not configured for dual-stack services";
         errors.push(FieldError::invalid(POLICY, &json!(own.policy), detail));
     }
-    for (index, family) in own.families.iter().enumerate().filter(|(_, family)| !configured.contains(&family.as_str())) {
+    for (index, family) in
+        own.families.iter().enumerate().filter(|(_, family)| !configured.contains(&family.as_str()))
+    {
         let path = format!("spec.ipFamilies[{index}]");
         errors.push(FieldError::invalid(path, &json!(family), "not configured on this cluster"));
     }

@@ -21,16 +21,21 @@ pub(super) fn set_defaults(service: &mut Value) {
     if service["spec"]["type"] != "LoadBalancer" {
         return;
     }
-    for ingress in items_mut(service, "/status/loadBalancer/ingress").filter_map(Value::as_object_mut) {
+    for ingress in
+        items_mut(service, "/status/loadBalancer/ingress").filter_map(Value::as_object_mut)
+    {
         if ingress.contains_key("ip") {
             default(ingress, "ipMode", "VIP");
         }
     }
 }
 
-/// Validates the source ranges in the field or the legacy annotation. The API allows whitespace around a CIDR.
+/// Validates the source ranges in the field or the legacy annotation. The API allows whitespace
+/// around a CIDR.
 pub(super) fn check_ranges(service: &Value, errors: &mut Errors) {
-    let ranges = At::root(service).get("spec.loadBalancerSourceRanges").shown_at("spec.LoadBalancerSourceRanges");
+    let ranges = At::root(service)
+        .get("spec.loadBalancerSourceRanges")
+        .shown_at("spec.LoadBalancerSourceRanges");
     let annotation = At::new(&Value::Null, format!("metadata.annotations[{RANGES}]"));
     let older = meta::annotation(service, RANGES).filter(|_| ranges.is_empty());
     let given = if older.is_some() { &annotation } else { &ranges };
@@ -38,7 +43,8 @@ pub(super) fn check_ranges(service: &Value, errors: &mut Errors) {
         given.forbidden(ONLY_BALANCERS, errors);
     }
     let newer = ranges.each().map(|range| (range.text(), range.path));
-    let older = older.filter(|text| !text.trim().is_empty()).into_iter().flat_map(|text| text.split(','));
+    let older =
+        older.filter(|text| !text.trim().is_empty()).into_iter().flat_map(|text| text.split(','));
     for (range, path) in newer.chain(older.map(|range| (range, annotation.path.clone()))) {
         if let Some(error) = cidr::cidr_error(range.trim()) {
             At { value: &json!(range.trim()), path }.invalid(error, errors);
@@ -52,7 +58,8 @@ pub(super) fn check(service: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     if service.get("spec.type").text() != "LoadBalancer" && !ingress.is_empty() {
         return ingress.forbidden("may only be used when `spec.type` is 'LoadBalancer'", errors);
     }
-    let known: Vec<&str> = old.items("status.loadBalancer.ingress").map(|ingress| ingress.get("ip").text()).collect();
+    let known: Vec<&str> =
+        old.items("status.loadBalancer.ingress").map(|ingress| ingress.get("ip").text()).collect();
     for ingress in ingress.each() {
         let [address, mode, name] = ["ip", "ipMode", "hostname"].map(|field| ingress.get(field));
         if !address.is_empty() && !known.contains(&address.text()) {
@@ -82,27 +89,49 @@ mod tests {
             errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
         };
         let older = |type_: &str, ranges: &str| {
-            texts(json!({"metadata": {"annotations": { RANGES: ranges }}, "spec": { "type": type_ }}))
+            texts(
+                json!({"metadata": {"annotations": { RANGES: ranges }}, "spec": { "type": type_ }}),
+            )
         };
         let at = format!("metadata.annotations[{RANGES}]");
         assert_eq!(older("LoadBalancer", "10.0.0.0/8, 11.0.0.0/8"), "");
         assert_eq!(older("ClusterIP", ""), format!("{at}: Forbidden: {ONLY_BALANCERS}"));
-        assert!(older("LoadBalancer", "10.0.0.0/8,x").starts_with(&format!("{at}: Invalid value: \"x\": must be a valid CIDR")));
-        let newer = texts(json!({"spec": {"type": "LoadBalancer", "loadBalancerSourceRanges": [" 10.0.0.0/8 ", "10.0.0.1/8"]}}));
-        assert!(newer.starts_with("spec.LoadBalancerSourceRanges[1]: Invalid value: \"10.0.0.1/8\": "), "{newer}");
+        assert!(
+            older("LoadBalancer", "10.0.0.0/8,x")
+                .starts_with(&format!("{at}: Invalid value: \"x\": must be a valid CIDR"))
+        );
+        let newer = texts(json!({
+            "spec": {
+                "type": "LoadBalancer",
+                "loadBalancerSourceRanges": [" 10.0.0.0/8 ", "10.0.0.1/8"],
+            },
+        }));
+        assert!(
+            newer.starts_with("spec.LoadBalancerSourceRanges[1]: Invalid value: \"10.0.0.1/8\": "),
+            "{newer}"
+        );
     }
 
     #[test]
     fn ingress_status_requires_load_balancer_type_and_valid_entries() {
         let first = |type_: &str, ingress: Value| {
-            let mut service = json!({"spec": {"type": type_}, "status": {"loadBalancer": {"ingress": [ingress]}}});
+            let mut service = json!({
+                "spec": {"type": type_},
+                "status": {"loadBalancer": {"ingress": [ingress]}},
+            });
             set_defaults(&mut service);
             let mut errors = Vec::new();
             check(&At::root(&service), &At::root(&Value::Null), &mut errors);
             errors.first().map(|error| error.field.clone())
         };
         assert_eq!(first("LoadBalancer", json!({"ip": "192.0.2.1"})), None);
-        assert_eq!(first("ClusterIP", json!({"ip": "192.0.2.1"})).unwrap(), "status.loadBalancer.ingress");
-        assert_eq!(first("LoadBalancer", json!({"hostname": "192.0.2.1"})).unwrap(), "status.loadBalancer.ingress[0].hostname");
+        assert_eq!(
+            first("ClusterIP", json!({"ip": "192.0.2.1"})).unwrap(),
+            "status.loadBalancer.ingress"
+        );
+        assert_eq!(
+            first("LoadBalancer", json!({"hostname": "192.0.2.1"})).unwrap(),
+            "status.loadBalancer.ingress[0].hostname"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The strategy for Service objects. Cluster IPs and node ports are allocated by the API server, not here.
+//! The strategy for Service objects. Cluster IPs and node ports are allocated by the API server,
+//! not here.
 
 mod cluster_ips;
 mod families;
@@ -14,7 +15,9 @@ use serde_json::{Value, json};
 use self::cluster_ips::is_headless;
 pub use self::families::{complete, complete_older};
 use super::{
-    common::{AGE, NAME, age, column, default, items, items_mut, joined, keep, map_of, map_text, name},
+    common::{
+        AGE, NAME, age, column, default, items, items_mut, joined, keep, map_of, map_text, name,
+    },
     core::check_endpoint_address,
 };
 use crate::{
@@ -57,7 +60,9 @@ impl Strategy for ServiceStrategy {
         match spec["sessionAffinity"].as_str() {
             Some("None") => drop(spec.remove("sessionAffinityConfig")),
             Some("ClientIP") => {
-                let given = spec.get("sessionAffinityConfig").and_then(|config| config.at("/clientIP/timeoutSeconds"));
+                let given = spec
+                    .get("sessionAffinityConfig")
+                    .and_then(|config| config.at("/clientIP/timeoutSeconds"));
                 if given.is_none() {
                     let config = json!({ "clientIP": { "timeoutSeconds": AFFINITY_SECONDS } });
                     spec.insert("sessionAffinityConfig".into(), config);
@@ -66,7 +71,8 @@ impl Strategy for ServiceStrategy {
             _ => {}
         }
         let kind = spec["type"].clone();
-        let outside = spec.get("externalIPs").and_then(Value::as_array).is_some_and(|list| !list.is_empty());
+        let outside =
+            spec.get("externalIPs").and_then(Value::as_array).is_some_and(|list| !list.is_empty());
         if kind == "ExternalName" {
             spec.remove("internalTrafficPolicy");
         } else {
@@ -121,7 +127,9 @@ impl Strategy for ServiceStrategy {
         cluster_ips::check_update(new, old, &mut errors);
         let class = At::root(new).get("spec.loadBalancerClass");
         let before = At::root(old).get("spec.loadBalancerClass");
-        if [new, old].iter().all(|service| text(service, "/spec/type") == "LoadBalancer") && class.value != before.value {
+        if [new, old].iter().all(|service| text(service, "/spec/type") == "LoadBalancer")
+            && class.value != before.value
+        {
             class.invalid("may not change once set", &mut errors);
         }
         let health = |service: &Value| service["spec"]["healthCheckNodePort"].as_u64().unwrap_or(0);
@@ -129,7 +137,8 @@ impl Strategy for ServiceStrategy {
             errors.push(FieldError::forbidden("spec.healthCheckNodePort", "field is immutable"));
         }
         check(new, Some(old), &mut errors);
-        let had = items(old, "/spec/loadBalancerSourceRanges").filter_map(Value::as_str).map(str::trim);
+        let had =
+            items(old, "/spec/loadBalancerSourceRanges").filter_map(Value::as_str).map(str::trim);
         cidr::ratchet(&mut errors, had);
         errors
     }
@@ -149,7 +158,10 @@ impl Strategy for ServiceStrategy {
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let none = |value: &str| json!(if value.is_empty() { "<none>" } else { value });
         let port = |port: &Value| {
-            let node = port["nodePort"].as_i64().filter(|number| *number > 0).map(|number| format!(":{number}"));
+            let node = port["nodePort"]
+                .as_i64()
+                .filter(|number| *number > 0)
+                .map(|number| format!(":{number}"));
             format!("{}{}/{}", port["port"], node.unwrap_or_default(), text(port, "/protocol"))
         };
         vec![
@@ -169,7 +181,11 @@ fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
     let [mode, hints] = [TOPOLOGY_MODE, warnings::HINTS].map(|key| meta::annotation(service, key));
     if let Some(mode) = mode.filter(|mode| hints.is_some_and(|hints| hints != *mode)) {
         let detail = format!("must match annotations[{}] when both are specified", warnings::HINTS);
-        errors.push(FieldError::invalid(format!("metadata.annotations[{TOPOLOGY_MODE}]"), &json!(mode), detail));
+        errors.push(FieldError::invalid(
+            format!("metadata.annotations[{TOPOLOGY_MODE}]"),
+            &json!(mode),
+            detail,
+        ));
     }
     validate::one_of(service, "/spec/type", TYPES, errors);
     validate::one_of(service, "/spec/sessionAffinity", &["ClientIP", "None"], errors);
@@ -178,7 +194,8 @@ fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
     let headless = is_headless(service);
     match spec.get("type").text() {
         "ExternalName" => {
-            for field in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"].map(|field| spec.get(field)) {
+            for field in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"].map(|field| spec.get(field))
+            {
                 if !field.is_empty() {
                     field.forbidden("may not be set for ExternalName services", errors);
                 }
@@ -201,25 +218,36 @@ fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
     load_balancer::check_ranges(service, errors);
 }
 
-/// Whether the Service is externally accessible through node ports, a load balancer or external IPs.
+/// Whether the Service is externally accessible through node ports, a load balancer or external
+/// IPs.
 fn is_reached_from_outside(service: &Value) -> bool {
     let kind = text(service, "/spec/type");
-    matches!(kind, "NodePort" | "LoadBalancer") || kind == "ClusterIP" && items(service, "/spec/externalIPs").next().is_some()
+    matches!(kind, "NodePort" | "LoadBalancer")
+        || kind == "ClusterIP" && items(service, "/spec/externalIPs").next().is_some()
 }
 
-/// Whether the Service needs a `healthCheckNodePort`, which the load balancer probes for node-local endpoints.
+/// Whether the Service needs a `healthCheckNodePort`, which the load balancer probes for node-local
+/// endpoints.
 fn needs_health_check(service: &Value) -> bool {
-    text(service, "/spec/type") == "LoadBalancer" && text(service, "/spec/externalTrafficPolicy") == "Local"
+    text(service, "/spec/type") == "LoadBalancer"
+        && text(service, "/spec/externalTrafficPolicy") == "Local"
 }
 
-/// Clears the fields that apply only to the old Service type, unless the client explicitly changed them.
+/// Clears the fields that apply only to the old Service type, unless the client explicitly changed
+/// them.
 fn drop_type_dependent_fields(new: &mut Value, old: &Value) {
     let before = text(old, "/spec/type").to_owned();
     let after = text(new, "/spec/type").to_owned();
     let needs_address = |kind: &str| matches!(kind, "ClusterIP" | "NodePort" | "LoadBalancer");
     let mut gone: Vec<&str> = Vec::new();
     if needs_address(&before) && !needs_address(&after) {
-        gone.extend(["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy", "internalTrafficPolicy"]);
+        gone.extend([
+            "clusterIP",
+            "clusterIPs",
+            "ipFamilies",
+            "ipFamilyPolicy",
+            "internalTrafficPolicy",
+        ]);
     }
     if before == "LoadBalancer" && after != "LoadBalancer" {
         gone.extend(["allocateLoadBalancerNodePorts", "loadBalancerClass"]);
@@ -231,7 +259,11 @@ fn drop_type_dependent_fields(new: &mut Value, old: &Value) {
     if is_reached_from_outside(old) && !is_reached_from_outside(new) {
         gone.push("externalTrafficPolicy");
     }
-    for field in gone.into_iter().filter(|field| new["spec"][*field] == old["spec"][*field]).collect::<Vec<_>>() {
+    for field in gone
+        .into_iter()
+        .filter(|field| new["spec"][*field] == old["spec"][*field])
+        .collect::<Vec<_>>()
+    {
         new["spec"].as_object_mut().into_iter().for_each(|spec| drop(spec.remove(field)));
     }
     ports::release_node_ports(new, old);
@@ -245,12 +277,17 @@ fn check_policies(spec: &At<'_>, errors: &mut Errors) {
         let name = spec.get("externalName");
         let relative = name.text().strip_suffix('.').unwrap_or(name.text());
         if !relative.is_empty() {
-            names::dns_subdomain(relative).into_iter().for_each(|reason| name.invalid(reason, errors));
+            names::dns_subdomain(relative)
+                .into_iter()
+                .for_each(|reason| name.invalid(reason, errors));
         }
     }
     let timeout = spec.get("sessionAffinityConfig.clientIP.timeoutSeconds");
     if timeout.number().is_some_and(|seconds| seconds <= 0 || seconds > AFFINITY_SECONDS_MAX) {
-        timeout.invalid(format!("must be greater than 0 and less than {AFFINITY_SECONDS_MAX}"), errors);
+        timeout.invalid(
+            format!("must be greater than 0 and less than {AFFINITY_SECONDS_MAX}"),
+            errors,
+        );
     }
     for address in spec.items("externalIPs") {
         match cidr::address_error(address.text()) {
@@ -259,10 +296,13 @@ fn check_policies(spec: &At<'_>, errors: &mut Errors) {
         }
     }
     let policy = spec.get("externalTrafficPolicy");
-    let outside = matches!(kind, "NodePort" | "LoadBalancer") || kind == "ClusterIP" && !spec.get("externalIPs").is_empty();
+    let outside = matches!(kind, "NodePort" | "LoadBalancer")
+        || kind == "ClusterIP" && !spec.get("externalIPs").is_empty();
     match outside {
         true => policy.one_of(&["Cluster", "Local"], errors),
-        false if policy.is_set() => policy.invalid("may only be set for externally-accessible services", errors),
+        false if policy.is_set() => {
+            policy.invalid("may only be set for externally-accessible services", errors)
+        }
         false => {}
     }
     let health = spec.get("healthCheckNodePort");
@@ -270,12 +310,14 @@ fn check_policies(spec: &At<'_>, errors: &mut Errors) {
         (_, 0) => {}
         (true, _) => health.port(errors),
         (false, _) => {
-            let detail = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
+            let detail = "may only be set when `type` is 'LoadBalancer' and \
+                          `externalTrafficPolicy` is 'Local'";
             health.invalid(detail, errors);
         }
     }
     spec.get("internalTrafficPolicy").one_of(&["Cluster", "Local"], errors);
-    for field in ["allocateLoadBalancerNodePorts", "loadBalancerClass"].map(|field| spec.get(field)) {
+    for field in ["allocateLoadBalancerNodePorts", "loadBalancerClass"].map(|field| spec.get(field))
+    {
         if field.is_set() && !balancer {
             field.forbidden(ONLY_BALANCERS, errors);
         }
@@ -283,7 +325,8 @@ fn check_policies(spec: &At<'_>, errors: &mut Errors) {
     if balancer && spec.get("loadBalancerClass").is_set() {
         spec.get("loadBalancerClass").validate_with(names::qualified_name, errors);
     }
-    spec.get("trafficDistribution").one_of(&["PreferClose", "PreferSameZone", "PreferSameNode"], errors);
+    spec.get("trafficDistribution")
+        .one_of(&["PreferClose", "PreferSameZone", "PreferSameNode"], errors);
     for port in spec.items("ports") {
         let node = port.get("nodePort");
         let target = port.get("targetPort");
@@ -291,7 +334,9 @@ fn check_policies(spec: &At<'_>, errors: &mut Errors) {
             node.forbidden("may not be used when `type` is 'ClusterIP'", errors);
         }
         if target.value.is_string() {
-            names::port_name(target.text()).into_iter().for_each(|reason| target.invalid(reason, errors));
+            names::port_name(target.text())
+                .into_iter()
+                .for_each(|reason| target.invalid(reason, errors));
         }
         if port.get("appProtocol").is_set() {
             port.get("appProtocol").validate_with(names::qualified_name, errors);
@@ -303,12 +348,23 @@ fn external(object: &Value) -> String {
     if text(object, "/spec/type") == "ExternalName" {
         return text(object, "/spec/externalName").to_owned();
     }
-    let place = |entry| ["/ip", "/hostname"].map(|field| text(entry, field)).into_iter().find(|place| !place.is_empty());
-    let balancer: BTreeSet<_> = items(object, "/status/loadBalancer/ingress").filter_map(place).collect();
+    let place = |entry| {
+        ["/ip", "/hostname"]
+            .map(|field| text(entry, field))
+            .into_iter()
+            .find(|place| !place.is_empty())
+    };
+    let balancer: BTreeSet<_> =
+        items(object, "/status/loadBalancer/ingress").filter_map(place).collect();
     let balancer = balancer.into_iter().map(str::to_owned);
-    let fixed = items(object, "/spec/externalIPs").map(|address| address.as_str().unwrap_or_default().to_owned());
+    let fixed = items(object, "/spec/externalIPs")
+        .map(|address| address.as_str().unwrap_or_default().to_owned());
     let all = joined(balancer.chain(fixed));
-    if all == "<none>" && text(object, "/spec/type") == "LoadBalancer" { "<pending>".into() } else { all }
+    if all == "<none>" && text(object, "/spec/type") == "LoadBalancer" {
+        "<pending>".into()
+    } else {
+        all
+    }
 }
 
 #[cfg(test)]

@@ -25,28 +25,35 @@ fn uses_node_ports(service: &Value) -> bool {
 pub(super) fn keep(new: &mut Value, old: &Value) {
     let has_ports = |service: &Value| {
         let balancer = text(service, "/spec/type") == "LoadBalancer";
-        uses_node_ports(service) && !(balancer && service["spec"]["allocateLoadBalancerNodePorts"] == false)
+        uses_node_ports(service)
+            && !(balancer && service["spec"]["allocateLoadBalancerNodePorts"] == false)
     };
     if !has_ports(new) || !has_ports(old) {
         return;
     }
     let used: BTreeSet<u64> = items(new, "/spec/ports").map(node_port).collect();
     for port in items_mut(new, "/spec/ports").filter(|port| node_port(port) == 0) {
-        let before = items(old, "/spec/ports").find(|before| text(before, "/name") == text(port, "/name")).map_or(0, node_port);
+        let before = items(old, "/spec/ports")
+            .find(|before| text(before, "/name") == text(port, "/name"))
+            .map_or(0, node_port);
         if before != 0 && !used.contains(&before) {
             port["nodePort"] = before.into();
         }
     }
 }
 
-/// Clears the node ports when a Service changes to a type that does not use them, unless the client explicitly requested new node
-/// ports.
+/// Clears the node ports when a Service changes to a type that does not use them, unless the client
+/// explicitly requested new node ports.
 pub(super) fn release_node_ports(new: &mut Value, old: &Value) {
-    let numbers = |service: &Value| items(service, "/spec/ports").map(node_port).filter(|port| *port != 0).collect();
+    let numbers = |service: &Value| {
+        items(service, "/spec/ports").map(node_port).filter(|port| *port != 0).collect()
+    };
     let requested: BTreeSet<u64> = numbers(new);
     let had: BTreeSet<u64> = numbers(old);
     if uses_node_ports(old) && !uses_node_ports(new) && requested.is_subset(&had) {
-        items_mut(new, "/spec/ports").filter_map(Value::as_object_mut).for_each(|port| drop(port.remove("nodePort")));
+        items_mut(new, "/spec/ports")
+            .filter_map(Value::as_object_mut)
+            .for_each(|port| drop(port.remove("nodePort")));
     }
 }
 
@@ -63,7 +70,8 @@ pub(super) fn check(ports: &[&Value], errors: &mut Errors) {
                 errors.push(FieldError::required(format!("{path}.name"), ""));
             }
         } else {
-            let wrong = |reason| FieldError::invalid(format!("{path}.name"), &json!(port_name), reason);
+            let wrong =
+                |reason| FieldError::invalid(format!("{path}.name"), &json!(port_name), reason);
             errors.extend(names::dns_label(port_name).into_iter().map(wrong));
             if !seen_names.insert(port_name) {
                 errors.push(FieldError::duplicate(format!("{path}.name"), &json!(port_name)));
@@ -72,7 +80,11 @@ pub(super) fn check(ports: &[&Value], errors: &mut Errors) {
         validate::port(&port["port"], &format!("{path}.port"), errors);
         let protocol = text(port, "/protocol");
         if !["SCTP", "TCP", "UDP"].contains(&protocol) {
-            errors.push(FieldError::not_supported(format!("{path}.protocol"), &json!(protocol), &["SCTP", "TCP", "UDP"]));
+            errors.push(FieldError::not_supported(
+                format!("{path}.protocol"),
+                &json!(protocol),
+                &["SCTP", "TCP", "UDP"],
+            ));
         }
         if port["targetPort"].is_i64() {
             validate::port(&port["targetPort"], &format!("{path}.targetPort"), errors);
@@ -81,7 +93,8 @@ pub(super) fn check(ports: &[&Value], errors: &mut Errors) {
             errors.push(FieldError::duplicate(format!("{path}.nodePort"), &port["nodePort"]));
         }
         if !seen_ports.insert((port["port"].to_string(), protocol)) {
-            At::new(&json!({"protocol": protocol, "port": port["port"]}), path).duplicate_as("core.ServicePort", errors);
+            At::new(&json!({"protocol": protocol, "port": port["port"]}), path)
+                .duplicate_as("core.ServicePort", errors);
         }
     }
 }
@@ -91,16 +104,29 @@ mod tests {
     use super::*;
 
     fn service(type_: &str, ports: &[(&str, u64, u64)]) -> Value {
-        let port = |(name, number, node): &(&str, u64, u64)| json!({"name": name, "port": number, "nodePort": node});
+        let port = |(name, number, node): &(&str, u64, u64)| {
+            json!({
+                "name": name,
+                "port": number,
+                "nodePort": node,
+            })
+        };
         json!({"spec": {"type": type_, "ports": ports.iter().map(port).collect::<Vec<_>>()}})
     }
 
     #[test]
     fn omitted_node_ports_are_restored_by_port_name() {
         let old = service("NodePort", &[("web", 80, 30_001), ("admin", 81, 30_002)]);
-        let mut new = service("LoadBalancer", &[("admin", 80, 0), ("web", 8080, 0), ("new", 81, 0)]);
+        let mut new =
+            service("LoadBalancer", &[("admin", 80, 0), ("web", 8080, 0), ("new", 81, 0)]);
         keep(&mut new, &old);
-        assert_eq!(new, service("LoadBalancer", &[("admin", 80, 30_002), ("web", 8080, 30_001), ("new", 81, 0)]));
+        assert_eq!(
+            new,
+            service(
+                "LoadBalancer",
+                &[("admin", 80, 30_002), ("web", 8080, 30_001), ("new", 81, 0)]
+            )
+        );
         let mut taken = service("NodePort", &[("web", 80, 0), ("new", 82, 30_001)]);
         keep(&mut taken, &old);
         assert_eq!(taken, service("NodePort", &[("web", 80, 0), ("new", 82, 30_001)]));

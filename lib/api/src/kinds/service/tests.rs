@@ -21,8 +21,12 @@ fn completed(spec: Value, old: Option<&Value>, configured: &[&str]) -> String {
     }
     let mut errors = Vec::new();
     old.into_iter().for_each(|old| cluster_ips::check_update(&service, old, &mut errors));
-    let families = joined(items(&service, "/spec/ipFamilies").map(|family| family.as_str().unwrap().to_owned()));
-    let addresses = joined(items(&service, "/spec/clusterIPs").map(|address| address.as_str().unwrap().to_owned()));
+    let families = joined(
+        items(&service, "/spec/ipFamilies").map(|family| family.as_str().unwrap().to_owned()),
+    );
+    let addresses = joined(
+        items(&service, "/spec/clusterIPs").map(|address| address.as_str().unwrap().to_owned()),
+    );
     let shown = format!("{} {families} {addresses}", text(&service, "/spec/ipFamilyPolicy"));
     errors.first().map_or(shown, ToString::to_string)
 }
@@ -35,7 +39,11 @@ fn ip_families_are_inferred_from_spec_and_cluster_configuration() {
         (json!({}), six, "SingleStack IPv6 <none>"),
         (json!({"ipFamilyPolicy": "PreferDualStack"}), &DUAL[..1], "PreferDualStack IPv4 <none>"),
         (json!({"ipFamilyPolicy": "PreferDualStack"}), DUAL, "PreferDualStack IPv4,IPv6 <none>"),
-        (json!({"ipFamilyPolicy": "RequireDualStack", "ipFamilies": ["IPv6"]}), DUAL, "RequireDualStack IPv6,IPv4 <none>"),
+        (
+            json!({"ipFamilyPolicy": "RequireDualStack", "ipFamilies": ["IPv6"]}),
+            DUAL,
+            "RequireDualStack IPv6,IPv4 <none>",
+        ),
         (json!({"clusterIP": "fd00::5"}), DUAL, "SingleStack IPv6 fd00::5"),
         (json!({"clusterIP": "None", "selector": {"a": "b"}}), DUAL, "SingleStack IPv4 None"),
         // A headless Service without a selector may use families that the cluster lacks.
@@ -44,7 +52,8 @@ fn ip_families_are_inferred_from_spec_and_cluster_configuration() {
         (
             json!({"ipFamilyPolicy": "RequireDualStack"}),
             &DUAL[..1],
-            "spec.ipFamilyPolicy: Invalid value: \"RequireDualStack\": this cluster is not configured for dual-stack services",
+            "spec.ipFamilyPolicy: Invalid value: \"RequireDualStack\": this cluster is not \
+             configured for dual-stack services",
         ),
         (
             json!({"ipFamilies": ["IPv6"]}),
@@ -54,35 +63,49 @@ fn ip_families_are_inferred_from_spec_and_cluster_configuration() {
         (
             json!({"clusterIP": "fd00::5"}),
             &DUAL[..1],
-            "spec.clusterIPs[0]: Invalid value: [\"fd00::5\"]: IPv6 is not configured on this cluster",
+            "spec.clusterIPs[0]: Invalid value: [\"fd00::5\"]: IPv6 is not configured on this \
+             cluster",
         ),
         (
             json!({"ipFamilies": ["IPv4", "IPv6"]}),
             DUAL,
-            "spec.ipFamilyPolicy: Invalid value: \"SingleStack\": must be 'RequireDualStack' or 'PreferDualStack' when multiple IP families are specified",
+            "spec.ipFamilyPolicy: Invalid value: \"SingleStack\": must be 'RequireDualStack' or \
+             'PreferDualStack' when multiple IP families are specified",
         ),
         (
             json!({"clusterIP": "fd00::5", "ipFamilies": ["IPv4"]}),
             DUAL,
-            "spec.clusterIPs[0]: Invalid value: \"fd00::5\": expected an IPv4 value as indicated by `ipFamilies[0]`",
+            "spec.clusterIPs[0]: Invalid value: \"fd00::5\": expected an IPv4 value as indicated \
+             by `ipFamilies[0]`",
         ),
         (
             json!({"clusterIPs": ["10.96.0.5"]}),
             DUAL,
-            "spec.clusterIPs: Invalid value: [\"10.96.0.5\"]: must be empty when `clusterIP` is not specified",
+            "spec.clusterIPs: Invalid value: [\"10.96.0.5\"]: must be empty when `clusterIP` is \
+             not specified",
         ),
         (
             json!({"clusterIP": "10.96.0.5", "clusterIPs": ["10.96.0.5", "10.96.0.6"]}),
             DUAL,
-            "spec.clusterIPs: Invalid value: [\"10.96.0.5\",\"10.96.0.6\"]: may specify no more than one IP for each IP family",
+            "spec.clusterIPs: Invalid value: [\"10.96.0.5\",\"10.96.0.6\"]: may specify no more \
+             than one IP for each IP family",
         ),
-        (json!({"clusterIP": "010.96.0.5"}), DUAL, "spec.clusterIPs[0]: Invalid value: \"010.96.0.5\": must not have leading 0s"),
+        (
+            json!({"clusterIP": "010.96.0.5"}),
+            DUAL,
+            "spec.clusterIPs[0]: Invalid value: \"010.96.0.5\": must not have leading 0s",
+        ),
         (
             json!({"clusterIP": "x"}),
             DUAL,
-            "spec.clusterIPs[0]: Invalid value: \"x\": must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)",
+            "spec.clusterIPs[0]: Invalid value: \"x\": must be a valid IP address, (e.g. 10.9.8.7 \
+             or 2001:db8::ffff)",
         ),
-        (json!({"ipFamilies": ["IPv4", "IPv4"]}), DUAL, "spec.ipFamilies[1]: Duplicate value: \"IPv4\""),
+        (
+            json!({"ipFamilies": ["IPv4", "IPv4"]}),
+            DUAL,
+            "spec.ipFamilies[1]: Duplicate value: \"IPv4\"",
+        ),
     ] {
         assert_eq!(completed(spec.clone(), None, configured), expected, "{spec}");
     }
@@ -97,8 +120,14 @@ fn secondary_family_can_be_added_and_removed_but_primary_is_immutable() {
     let one = of("SingleStack", &["IPv4"], &["10.96.0.5"]);
     let two = of("RequireDualStack", DUAL, &["10.96.0.5", "fd00::5"]);
     let preferred = of("PreferDualStack", &["IPv4"], &["10.96.0.5"]);
-    let headless = json!({"type": "ClusterIP", "ipFamilyPolicy": "SingleStack", "ipFamilies": ["IPv4"],
-                          "clusterIP": "None", "clusterIPs": ["None"], "selector": {"a": "b"}});
+    let headless = json!({
+        "type": "ClusterIP",
+        "ipFamilyPolicy": "SingleStack",
+        "ipFamilies": ["IPv4"],
+        "clusterIP": "None",
+        "clusterIPs": ["None"],
+        "selector": {"a": "b"},
+    });
     for (old, change, expected) in [
         (&one, json!({"ipFamilyPolicy": "PreferDualStack"}), "PreferDualStack IPv4,IPv6 10.96.0.5"),
         (
@@ -110,29 +139,49 @@ fn secondary_family_can_be_added_and_removed_but_primary_is_immutable() {
         // Omitted fields keep their old values.
         (
             &two,
-            json!({"ipFamilyPolicy": null, "ipFamilies": null, "clusterIP": null, "clusterIPs": null}),
+            json!({
+                "ipFamilyPolicy": null,
+                "ipFamilies": null,
+                "clusterIP": null,
+                "clusterIPs": null,
+            }),
             "RequireDualStack IPv4,IPv6 10.96.0.5,fd00::5",
         ),
         (&preferred, json!({}), "PreferDualStack IPv4 10.96.0.5"),
         (&headless, json!({"ipFamilies": ["IPv6"]}), "SingleStack IPv6 None"),
-        (&two, json!({"type": "ExternalName", "clusterIP": ""}), "RequireDualStack IPv4,IPv6 <none>"),
+        (
+            &two,
+            json!({"type": "ExternalName", "clusterIP": ""}),
+            "RequireDualStack IPv4,IPv6 <none>",
+        ),
         (
             &two,
             json!({"ipFamilies": ["IPv4"]}),
-            "spec.ipFamilyPolicy: Invalid value: \"RequireDualStack\": must be 'SingleStack' to release the secondary IP family",
+            "spec.ipFamilyPolicy: Invalid value: \"RequireDualStack\": must be 'SingleStack' to \
+             release the secondary IP family",
         ),
         (
             &two,
             json!({"clusterIPs": ["10.96.0.5"]}),
-            "spec.ipFamilyPolicy: Invalid value: \"RequireDualStack\": must be 'SingleStack' to release the secondary cluster IP",
+            "spec.ipFamilyPolicy: Invalid value: \"RequireDualStack\": must be 'SingleStack' to \
+             release the secondary cluster IP",
         ),
-        (&one, json!({"clusterIP": "10.96.0.6"}), "spec.clusterIPs[0]: Invalid value: [\"10.96.0.6\"]: may not change once set"),
+        (
+            &one,
+            json!({"clusterIP": "10.96.0.6"}),
+            "spec.clusterIPs[0]: Invalid value: [\"10.96.0.6\"]: may not change once set",
+        ),
         (
             &two,
             json!({"clusterIPs": ["10.96.0.5", "fd00::6"]}),
-            "spec.clusterIPs[1]: Invalid value: [\"10.96.0.5\",\"fd00::6\"]: may not change once set",
+            "spec.clusterIPs[1]: Invalid value: [\"10.96.0.5\",\"fd00::6\"]: may not change once \
+             set",
         ),
-        (&one, json!({"clusterIP": "None"}), "spec.clusterIPs[0]: Invalid value: [\"None\"]: may not change once set"),
+        (
+            &one,
+            json!({"clusterIP": "None"}),
+            "spec.clusterIPs[0]: Invalid value: [\"None\"]: may not change once set",
+        ),
     ] {
         let old = json!({ "spec": old });
         let mut new = old["spec"].clone();
@@ -145,7 +194,11 @@ fn secondary_family_can_be_added_and_removed_but_primary_is_immutable() {
 
 #[test]
 fn type_change_clears_fields_of_the_old_type() {
-    let mut old = service(json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 30_001}], "clusterIP": "10.96.0.9"}));
+    let mut old = service(json!({
+        "type": "NodePort",
+        "ports": [{"port": 80, "nodePort": 30_001}],
+        "clusterIP": "10.96.0.9",
+    }));
     old["status"] = json!({ "loadBalancer": {} });
     let mut new = old.clone();
     new["spec"]["type"] = json!("ExternalName");
@@ -160,9 +213,11 @@ fn type_change_clears_fields_of_the_old_type() {
 
 #[test]
 fn load_balancer_class_is_immutable_and_node_ports_can_be_released() {
-    let old = service(
-        json!({"type": "LoadBalancer", "loadBalancerClass": "example.com/a", "ports": [{"port": 80, "nodePort": 30_001}]}),
-    );
+    let old = service(json!({
+        "type": "LoadBalancer",
+        "loadBalancerClass": "example.com/a",
+        "ports": [{"port": 80, "nodePort": 30_001}],
+    }));
     let mut new = old.clone();
     new["spec"]["ports"][0]["nodePort"] = json!(0);
     let mut without = new.clone();
@@ -173,7 +228,9 @@ fn load_balancer_class_is_immutable_and_node_ports_can_be_released() {
     }
     new["spec"]["loadBalancerClass"] = json!("example.com/b");
     let error = "spec.loadBalancerClass: Invalid value: \"example.com/b\": may not change once set";
-    assert!(ServiceStrategy.validate_update(&new, &old).iter().any(|found| found.to_string() == error));
+    assert!(
+        ServiceStrategy.validate_update(&new, &old).iter().any(|found| found.to_string() == error)
+    );
 }
 
 #[test]
@@ -188,7 +245,8 @@ fn session_affinity_and_policies_are_defaulted_and_validated() {
         ),
         (
             json!({"ports": [{"port": 80}], "externalTrafficPolicy": "Local"}),
-            "spec.externalTrafficPolicy: Invalid value: \"Local\": may only be set for externally-accessible services",
+            "spec.externalTrafficPolicy: Invalid value: \"Local\": may only be set for \
+             externally-accessible services",
         ),
         (
             json!({"ports": [{"port": 80}], "loadBalancerClass": "a.b/c"}),

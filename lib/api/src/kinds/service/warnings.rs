@@ -21,24 +21,37 @@ pub(super) fn of(service: &Value) -> Vec<String> {
     let cases = [
         (
             meta::annotation(service, HINTS).is_some(),
-            "annotation service.kubernetes.io/topology-aware-hints is deprecated, please use service.kubernetes.io/topology-mode instead",
+            "annotation service.kubernetes.io/topology-aware-hints is deprecated, please use \
+             service.kubernetes.io/topology-mode instead",
         ),
         (none && has("loadBalancerIP"), "spec.loadBalancerIP is ignored for headless services"),
         (none && has("externalIPs"), "spec.externalIPs is ignored for headless services"),
-        (none && spec.get("sessionAffinity").text() != "None", "spec.SessionAffinity is ignored for headless services"),
+        (
+            none && spec.get("sessionAffinity").text() != "None",
+            "spec.SessionAffinity is ignored for headless services",
+        ),
         (
             has("externalIPs") && !none && !by_name,
             "spec.externalIPs is deprecated and may no longer be implemented in some clusters",
         ),
-        (by_name && has("externalIPs"), "spec.externalIPs is ignored when spec.type is \"ExternalName\""),
-        (!by_name && has("externalName"), "spec.externalName is ignored when spec.type is not \"ExternalName\""),
+        (
+            by_name && has("externalIPs"),
+            "spec.externalIPs is ignored when spec.type is \"ExternalName\"",
+        ),
+        (
+            !by_name && has("externalName"),
+            "spec.externalName is ignored when spec.type is not \"ExternalName\"",
+        ),
         (
             spec.get("trafficDistribution").text() == "PreferClose",
             "spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"",
         ),
     ];
-    let mut found = cases.into_iter().filter(|(is, _)| *is).map(|(_, warning)| warning.to_owned()).collect();
-    let written = ["clusterIPs", "externalIPs", "loadBalancerSourceRanges"].into_iter().flat_map(|field| spec.items(field));
+    let mut found =
+        cases.into_iter().filter(|(is, _)| *is).map(|(_, warning)| warning.to_owned()).collect();
+    let written = ["clusterIPs", "externalIPs", "loadBalancerSourceRanges"]
+        .into_iter()
+        .flat_map(|field| spec.items(field));
     written.for_each(|address| check_form(&address, &mut found));
     found
 }
@@ -52,13 +65,23 @@ mod tests {
     fn ignored_fields_and_non_canonical_ips_produce_warnings() {
         let warned = |spec: Value| of(&json!({"spec": spec}));
         assert_eq!(
-            warned(json!({"type": "ClusterIP", "clusterIP": "10.96.0.9", "sessionAffinity": "None"})),
+            warned(
+                json!({"type": "ClusterIP", "clusterIP": "10.96.0.9", "sessionAffinity": "None"})
+            ),
             Vec::<String>::new()
         );
-        let written = json!({"type": "ClusterIP", "clusterIPs": ["FD00::1"], "sessionAffinity": "None"});
-        let wanted = "spec.clusterIPs[0]: IPv6 address \"FD00::1\" should be in RFC 5952 canonical format (\"fd00::1\")";
+        let written =
+            json!({"type": "ClusterIP", "clusterIPs": ["FD00::1"], "sessionAffinity": "None"});
+        let wanted = "spec.clusterIPs[0]: IPv6 address \"FD00::1\" should be in RFC 5952 \
+                      canonical format (\"fd00::1\")";
         assert_eq!(warned(written), [wanted]);
-        let headless = json!({"type": "ClusterIP", "clusterIP": "None", "clusterIPs": ["None"], "sessionAffinity": "ClientIP", "externalName": "a.b"});
+        let headless = json!({
+            "type": "ClusterIP",
+            "clusterIP": "None",
+            "clusterIPs": ["None"],
+            "sessionAffinity": "ClientIP",
+            "externalName": "a.b",
+        });
         assert_eq!(
             warned(headless),
             [

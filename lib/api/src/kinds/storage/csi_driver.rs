@@ -40,20 +40,36 @@ pub static CSI_DRIVER: Kind = Kind {
         }
         let in_secrets = spec.get("serviceAccountTokenInSecrets");
         if in_secrets.is_set() && spec.get("tokenRequests").is_empty() {
-            in_secrets.invalid("serviceAccountTokenInSecrets is set but no tokenRequests are specified", errors);
+            in_secrets.invalid(
+                "serviceAccountTokenInSecrets is set but no tokenRequests are specified",
+                errors,
+            );
         }
     },
     validate_update: |new, old, errors| {
-        for (field, shown) in [("attachRequired", "spec.attachedRequired"), ("volumeLifecycleModes", "spec.volumeLifecycleModes")]
-        {
-            At::new(&new["spec"][field], shown).immutable(&At::new(&old["spec"][field], ""), errors);
+        for (field, shown) in [
+            ("attachRequired", "spec.attachedRequired"),
+            ("volumeLifecycleModes", "spec.volumeLifecycleModes"),
+        ] {
+            At::new(&new["spec"][field], shown)
+                .immutable(&At::new(&old["spec"][field], ""), errors);
         }
     },
     columns: &[
         NAME,
         column("AttachRequired", "boolean", 0, "Whether volumes are attached to nodes."),
-        column("PodInfoOnMount", "boolean", 0, "Whether the driver receives pod information on mount."),
-        column("StorageCapacity", "boolean", 0, "Whether the scheduler considers storage capacity."),
+        column(
+            "PodInfoOnMount",
+            "boolean",
+            0,
+            "Whether the driver receives pod information on mount.",
+        ),
+        column(
+            "StorageCapacity",
+            "boolean",
+            0,
+            "Whether the scheduler considers storage capacity.",
+        ),
         column("TokenRequests", "string", 0, "Audiences of the tokens that the driver receives."),
         column("RequiresRepublish", "boolean", 0, "Whether volumes are republished periodically."),
         column("Modes", "string", 0, "Supported volume lifecycle modes."),
@@ -65,11 +81,14 @@ pub static CSI_DRIVER: Kind = Kind {
         let tokens = match spec["tokenRequests"].as_array() {
             None => "<unset>".to_owned(),
             Some(tokens) => {
-                let audiences: Vec<_> = tokens.iter().filter_map(|token| token["audience"].as_str()).collect();
+                let audiences: Vec<_> =
+                    tokens.iter().filter_map(|token| token["audience"].as_str()).collect();
                 audiences.join(",")
             }
         };
-        let modes = joined(items(spec, "/volumeLifecycleModes").filter_map(Value::as_str).map(str::to_owned));
+        let modes = joined(
+            items(spec, "/volumeLifecycleModes").filter_map(Value::as_str).map(str::to_owned),
+        );
         vec![
             name(object),
             flag("attachRequired", true),

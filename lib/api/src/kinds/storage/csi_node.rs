@@ -41,24 +41,33 @@ pub static CSI_NODE: Kind = Kind {
                 if !keys.insert(key.text().to_owned()) {
                     at.duplicate(errors);
                 }
-                names::qualified_name(key.text()).into_iter().for_each(|reason| at.invalid(reason, errors));
+                names::qualified_name(key.text())
+                    .into_iter()
+                    .for_each(|reason| at.invalid(reason, errors));
             }
         }
     },
     validate_update: |new, old, errors| {
         let fixed = |driver: &Value| {
             let mut driver = driver.clone();
-            driver.as_object_mut().into_iter().for_each(|driver| drop(driver.remove("allocatable")));
+            driver
+                .as_object_mut()
+                .into_iter()
+                .for_each(|driver| drop(driver.remove("allocatable")));
             driver
         };
         for driver in items(new, "/spec/drivers") {
-            let before = items(old, "/spec/drivers").find(|before| before["name"] == driver["name"]);
+            let before =
+                items(old, "/spec/drivers").find(|before| before["name"] == driver["name"]);
             if let Some(before) = before {
-                At::new(&fixed(driver), "spec.drivers").immutable(&At::new(&fixed(before), ""), errors);
+                At::new(&fixed(driver), "spec.drivers")
+                    .immutable(&At::new(&fixed(before), ""), errors);
             }
         }
     },
     columns: &[NAME, column("Drivers", "integer", 0, "Number of drivers on the node."), AGE],
-    cells: |object, now| vec![name(object), json!(items(object, "/spec/drivers").count()), age(object, now)],
+    cells: |object, now| {
+        vec![name(object), json!(items(object, "/spec/drivers").count()), age(object, now)]
+    },
     ..Kind::NEW
 };

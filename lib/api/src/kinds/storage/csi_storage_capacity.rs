@@ -18,7 +18,9 @@ pub static CSI_STORAGE_CAPACITY: Kind = Kind {
         let root = At::root(object);
         root.get("nodeTopology").label_selector(errors);
         let class = root.get("storageClassName");
-        names::dns_subdomain(class.text()).into_iter().for_each(|reason| class.invalid(reason, errors));
+        names::dns_subdomain(class.text())
+            .into_iter()
+            .for_each(|reason| class.invalid(reason, errors));
         root.get("capacity").quantity(errors);
     },
     validate_update: |new, old, errors| {

@@ -20,8 +20,10 @@ use crate::{
 const PARAMETERS_MAX: usize = 512;
 /// Maximum total size of parameter keys and values.
 const PARAMETERS_BYTES_MAX: usize = 256 * 1024;
-const DEFAULT_ANNOTATIONS: [&str; 2] =
-    ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
+const DEFAULT_ANNOTATIONS: [&str; 2] = [
+    "storageclass.kubernetes.io/is-default-class",
+    "storageclass.beta.kubernetes.io/is-default-class",
+];
 
 pub static STORAGE_CLASS: Kind = Kind {
     defaults: |object| {
@@ -81,9 +83,14 @@ fn check_topologies(terms: &At<'_>, errors: &mut Errors) {
             if values.is_empty() {
                 values.required("", errors);
             }
-            names::qualified_name(key.text()).into_iter().for_each(|reason| key.invalid(reason, errors));
+            names::qualified_name(key.text())
+                .into_iter()
+                .for_each(|reason| key.invalid(reason, errors));
             let mut set = BTreeSet::new();
-            values.each().filter(|value| !set.insert(value.text())).for_each(|value| value.duplicate(errors));
+            values
+                .each()
+                .filter(|value| !set.insert(value.text()))
+                .for_each(|value| value.duplicate(errors));
             if keys.insert(key.text(), set).is_some() {
                 key.duplicate(errors);
             }
@@ -100,7 +107,9 @@ fn check_topologies(terms: &At<'_>, errors: &mut Errors) {
 pub(super) fn check_driver(at: &At<'_>, errors: &mut Errors) {
     if at.must_be_set(errors) {
         let lower = at.text().to_lowercase();
-        names::qualified_name(&lower).into_iter().for_each(|reason| at.quote(&json!(lower), reason, errors));
+        names::qualified_name(&lower)
+            .into_iter()
+            .for_each(|reason| at.quote(&json!(lower), reason, errors));
     }
 }
 
@@ -114,7 +123,9 @@ pub(super) fn check_parameters(at: &At<'_>, errors: &mut Errors) {
     if members().any(|(key, _)| key.is_empty()) {
         At::new(&json!(""), &at.path).invalid("field can not be empty.", errors);
     }
-    if members().map(|(key, value)| key.len() + value.as_str().map_or(0, str::len)).sum::<usize>() > PARAMETERS_BYTES_MAX {
+    if members().map(|(key, value)| key.len() + value.as_str().map_or(0, str::len)).sum::<usize>()
+        > PARAMETERS_BYTES_MAX
+    {
         errors.push(crate::field::FieldError::too_long(&at.path, PARAMETERS_BYTES_MAX));
     }
 }
@@ -133,7 +144,10 @@ mod tests {
         new["reclaimPolicy"] = json!("Retain");
         new["allowVolumeExpansion"] = json!(true);
         let errors = STORAGE_CLASS.validate_update(&new, &old);
-        assert_eq!(errors[0].to_string(), "reclaimPolicy: Invalid value: \"Retain\": field is immutable");
+        assert_eq!(
+            errors[0].to_string(),
+            "reclaimPolicy: Invalid value: \"Retain\": field is immutable"
+        );
         assert_eq!(errors.len(), 1);
     }
 }

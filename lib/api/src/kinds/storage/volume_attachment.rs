@@ -29,10 +29,16 @@ pub static VOLUME_ATTACHMENT: Kind = Kind {
         let inline = source.get("inlineVolumeSpec");
         match (volume.is_set(), inline.is_set()) {
             (false, false) => {
-                source.required("must specify exactly one of inlineVolumeSpec and persistentVolumeName", errors);
+                source.required(
+                    "must specify exactly one of inlineVolumeSpec and persistentVolumeName",
+                    errors,
+                );
             }
             (true, true) => {
-                source.forbidden("must specify exactly one of inlineVolumeSpec and persistentVolumeName", errors);
+                source.forbidden(
+                    "must specify exactly one of inlineVolumeSpec and persistentVolumeName",
+                    errors,
+                );
             }
             (true, false) => {
                 if volume.is_empty() {
@@ -44,12 +50,19 @@ pub static VOLUME_ATTACHMENT: Kind = Kind {
         }
     },
     validate_update: |new, old, errors| {
-        At::root(new).get("spec").immutable_as("storage.VolumeAttachmentSpec", &At::root(old).get("spec"), errors);
+        At::root(new).get("spec").immutable_as(
+            "storage.VolumeAttachmentSpec",
+            &At::root(old).get("spec"),
+            errors,
+        );
     },
     validate_status: |new, _old, errors| check_status(&At::root(new).get("status"), errors),
     columns: &[
         NAME,
-        crate::strategy::Column { format: "name", ..column("Attacher", "string", 0, "Driver that attaches the volume.") },
+        crate::strategy::Column {
+            format: "name",
+            ..column("Attacher", "string", 0, "Driver that attaches the volume.")
+        },
         column("PV", "string", 0, "Volume that is attached."),
         column("Node", "string", 0, "Node that it is attached to."),
         column("Attached", "boolean", 0, "Whether it is attached."),
@@ -68,11 +81,14 @@ pub static VOLUME_ATTACHMENT: Kind = Kind {
     ..Kind::WITH_STATUS
 };
 
-/// Validates an `inlineVolumeSpec`. An inline volume has no PVC, so the fields used for binding are forbidden.
+/// Validates an `inlineVolumeSpec`. An inline volume has no PVC, so the fields used for binding are
+/// forbidden.
 fn check_inline(volume: &At<'_>, errors: &mut Errors) {
     const DETAIL: &str = "in the context of inline volumes";
     let csi = volume.get("csi");
-    for field in ["claimRef", "capacity", "nodeAffinity", "storageClassName"].map(|field| volume.get(field)) {
+    for field in
+        ["claimRef", "capacity", "nodeAffinity", "storageClassName"].map(|field| volume.get(field))
+    {
         if field.is_set() && !field.is_empty() {
             field.forbidden(format!("may not be specified {DETAIL}"), errors);
         }
@@ -89,13 +105,17 @@ fn check_inline(volume: &At<'_>, errors: &mut Errors) {
         policy.forbidden(format!("may only be Retain {DETAIL}"), errors);
     }
     if !matches!(mode.text(), "" | "Filesystem") {
-        mode.forbidden(format!("may not specify volumeMode other than Filesystem {DETAIL}"), errors);
+        mode.forbidden(
+            format!("may not specify volumeMode other than Filesystem {DETAIL}"),
+            errors,
+        );
     }
 }
 
 fn check_status(status: &At<'_>, errors: &mut Errors) {
     let metadata = status.get("attachmentMetadata");
-    let size: usize = status.members("attachmentMetadata").map(|(key, value)| key.len() + value.len()).sum();
+    let size: usize =
+        status.members("attachmentMetadata").map(|(key, value)| key.len() + value.len()).sum();
     if size > METADATA_BYTES_MAX {
         errors.push(FieldError::too_long(&metadata.path, METADATA_BYTES_MAX));
     }
@@ -120,21 +140,43 @@ mod tests {
     #[test]
     fn source_is_a_persistent_volume_or_inline_csi_volume() {
         let fields = |source: serde_json::Value| {
-            let attachment = json!({"spec": {"attacher": "a.b", "nodeName": "n", "source": source}});
-            VOLUME_ATTACHMENT.validate(&attachment).into_iter().map(|error| error.field).collect::<Vec<_>>()
+            let attachment =
+                json!({"spec": {"attacher": "a.b", "nodeName": "n", "source": source}});
+            VOLUME_ATTACHMENT
+                .validate(&attachment)
+                .into_iter()
+                .map(|error| error.field)
+                .collect::<Vec<_>>()
         };
         let csi = json!({"driver": "a.b", "volumeHandle": "v"});
         assert_eq!(fields(json!({"persistentVolumeName": "pv"})), Vec::<String>::new());
-        assert_eq!(fields(json!({"inlineVolumeSpec": {"csi": csi, "accessModes": ["ReadWriteOnce"]}})), Vec::<String>::new());
+        assert_eq!(
+            fields(json!({"inlineVolumeSpec": {"csi": csi, "accessModes": ["ReadWriteOnce"]}})),
+            Vec::<String>::new()
+        );
         let inline = "spec.source.inlineVolumeSpec";
-        assert_eq!(fields(json!({"inlineVolumeSpec": {"accessModes": ["ReadWriteOnce"]}})), [format!("{inline}.csi")]);
+        assert_eq!(
+            fields(json!({"inlineVolumeSpec": {"accessModes": ["ReadWriteOnce"]}})),
+            [format!("{inline}.csi")]
+        );
     }
 
     #[test]
     fn attach_error_message_is_limited_to_1024_bytes() {
-        let status = |message: &str| json!({"status": {"attached": false, "attachError": {"message": message}}});
-        assert_eq!(VOLUME_ATTACHMENT.validate_status_update(&status(&"x".repeat(1024)), &json!({})), vec![]);
-        let errors = VOLUME_ATTACHMENT.validate_status_update(&status(&"x".repeat(1025)), &json!({}));
-        assert_eq!(errors[0].to_string(), "status.attachError.message: Too long: may not be more than 262144 bytes");
+        let status = |message: &str| {
+            json!({
+                "status": {"attached": false, "attachError": {"message": message}},
+            })
+        };
+        assert_eq!(
+            VOLUME_ATTACHMENT.validate_status_update(&status(&"x".repeat(1024)), &json!({})),
+            vec![]
+        );
+        let errors =
+            VOLUME_ATTACHMENT.validate_status_update(&status(&"x".repeat(1025)), &json!({}));
+        assert_eq!(
+            errors[0].to_string(),
+            "status.attachError.message: Too long: may not be more than 262144 bytes"
+        );
     }
 }

@@ -14,12 +14,20 @@ pub static VOLUME_ATTRIBUTES_CLASS: Kind = Kind {
     validate: check,
     validated_once: true,
     validate_update: |new, old, errors| {
-        for field in ["driverName", "parameters"].into_iter().filter(|field| new[*field] != old[*field]) {
-            At::root(new).get(field).forbidden(format!("updates to {field} are forbidden."), errors);
+        for field in
+            ["driverName", "parameters"].into_iter().filter(|field| new[*field] != old[*field])
+        {
+            At::root(new)
+                .get(field)
+                .forbidden(format!("updates to {field} are forbidden."), errors);
         }
         check(new, errors);
     },
-    columns: &[NAME, column("DriverName", "string", 0, "CSI driver that the attributes apply to."), AGE],
+    columns: &[
+        NAME,
+        column("DriverName", "string", 0, "CSI driver that the attributes apply to."),
+        AGE,
+    ],
     cells: |object, now| vec![name(object), json!(text(object, "/driverName")), age(object, now)],
     ..Kind::NEW
 };

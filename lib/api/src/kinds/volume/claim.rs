@@ -9,8 +9,10 @@ use crate::{
 };
 
 const VOLUME_MODES: &[&str] = &["Block", "Filesystem"];
-const ACCESS_MODES: &[&str] = &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
-/// Metadata fields forbidden in a claim template, with the order and spelling of Kubernetes' errors.
+const ACCESS_MODES: &[&str] =
+    &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
+/// Metadata fields forbidden in a claim template, with the order and spelling of Kubernetes'
+/// errors.
 const NOT_IN_TEMPLATES: [(&str, &str); 13] = [
     ("name", "name"),
     ("generateName", "generateName"),
@@ -36,7 +38,9 @@ pub fn check_spec(spec: &At<'_>, errors: &mut Errors) {
         spec.get("selector").label_selector(errors);
     }
     check_access_modes(&spec.get("accessModes"), errors);
-    let storage = spec.get("resources.requests.storage").shown_at(format!("{}[storage]", spec.get("resources").path));
+    let storage = spec
+        .get("resources.requests.storage")
+        .shown_at(format!("{}[storage]", spec.get("resources").path));
     if storage.is_absent() {
         storage.required("", errors);
     } else {
@@ -60,7 +64,10 @@ fn check_source(source: &At<'_>, errors: &mut Errors) {
     let group = source.get("apiGroup");
     let kind = source.get("kind");
     if group.text().is_empty() && kind.text() != "PersistentVolumeClaim" {
-        kind.shown_at(&source.path).invalid("must be 'PersistentVolumeClaim' when referencing the default apiGroup", errors);
+        kind.shown_at(&source.path).invalid(
+            "must be 'PersistentVolumeClaim' when referencing the default apiGroup",
+            errors,
+        );
     }
     group.named(names::dns_subdomain, errors);
 }
@@ -73,7 +80,11 @@ fn check_both_sources(spec: &At<'_>, errors: &mut Errors) {
     let path = json!({});
     match source.is_set() && newer.is_set() {
         true if !newer.get("namespace").is_empty() => {
-            spec.quote(&path, "may not be specified when dataSourceRef.namespace is specified", errors);
+            spec.quote(
+                &path,
+                "may not be specified when dataSourceRef.namespace is specified",
+                errors,
+            );
         }
         true if !["apiGroup", "kind", "name"].iter().all(|field| same(field)) => {
             spec.quote(&path, "must match dataSourceRef", errors);
@@ -92,10 +103,13 @@ pub fn check_template(template: &At<'_>, errors: &mut Errors) {
 pub fn check_template_metadata(metadata: &At<'_>, errors: &mut Errors) {
     for (key, _) in metadata.members("annotations") {
         let at = metadata.get("annotations");
-        names::qualified_name(&key.to_lowercase()).into_iter().for_each(|reason| at.quote(&json!(key), reason, errors));
+        names::qualified_name(&key.to_lowercase())
+            .into_iter()
+            .for_each(|reason| at.quote(&json!(key), reason, errors));
     }
     validate::labels(metadata.value.get("labels"), &format!("{}.labels", metadata.path), errors);
-    for (_, shown) in NOT_IN_TEMPLATES.into_iter().filter(|(field, _)| metadata.get(field).is_set()) {
+    for (_, shown) in NOT_IN_TEMPLATES.into_iter().filter(|(field, _)| metadata.get(field).is_set())
+    {
         metadata.get(shown).forbidden("cannot be set", errors);
     }
 }
@@ -113,14 +127,20 @@ pub fn check_access_modes(modes: &At<'_>, errors: &mut Errors) {
 
 /// Rejects a negative quantity.
 pub fn check_capacity(at: &At<'_>, errors: &mut Errors) {
-    if let Some(quantity) = at.text().parse::<Quantity>().ok().filter(|quantity| quantity.is_negative()) {
+    if let Some(quantity) =
+        at.text().parse::<Quantity>().ok().filter(|quantity| quantity.is_negative())
+    {
         at.quote(&json!(quantity.whole()), "must be a valid resource quantity", errors);
     }
 }
 
 /// Rejects a zero or negative quantity.
 pub fn check_positive(at: &At<'_>, errors: &mut Errors) {
-    if at.text().parse::<Quantity>().is_ok_and(|quantity| quantity.is_zero() || quantity.is_negative()) {
+    if at
+        .text()
+        .parse::<Quantity>()
+        .is_ok_and(|quantity| quantity.is_zero() || quantity.is_negative())
+    {
         at.invalid("must be greater than zero", errors);
     }
 }

@@ -20,7 +20,8 @@ pub fn relative(path: &At<'_>, errors: &mut Errors) {
     no_back_steps(path, errors);
 }
 
-/// Like `relative`, and also rejects a `..` prefix, which the kubelet reserves for its own files in the volume.
+/// Like `relative`, and also rejects a `..` prefix, which the kubelet reserves for its own files in
+/// the volume.
 pub fn not_reserved(path: &At<'_>, errors: &mut Errors) {
     relative(path, errors);
     if path.text().starts_with("..") && !path.text().starts_with("../") {

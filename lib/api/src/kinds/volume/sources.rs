@@ -1,4 +1,5 @@
-//! Validation of volume sources and their required fields. Pods and PersistentVolumes share most source types.
+//! Validation of volume sources and their required fields. Pods and PersistentVolumes share most
+//! source types.
 
 use std::sync::LazyLock;
 
@@ -13,16 +14,26 @@ use crate::{
     names,
 };
 
-const HOST_PATH_TYPES: &[&str] =
-    &["", "BlockDevice", "CharDevice", "Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket"];
+const HOST_PATH_TYPES: &[&str] = &[
+    "",
+    "BlockDevice",
+    "CharDevice",
+    "Directory",
+    "DirectoryOrCreate",
+    "File",
+    "FileOrCreate",
+    "Socket",
+];
 const AZURE_KINDS: &[&str] = &["Dedicated", "Managed", "Shared"];
 const AZURE_CACHING: &[&str] = &["None", "ReadOnly", "ReadWrite"];
 const AZURE_MANAGED: &str = "/subscriptions/{sub-id}/resourcegroups/{group-name}/providers/microsoft.compute/disks/{disk-id}";
-const AZURE_BLOB: &str = "https://{account-name}.blob.core.windows.net/{container-name}/{disk-name}.vhd";
+const AZURE_BLOB: &str =
+    "https://{account-name}.blob.core.windows.net/{container-name}/{disk-name}.vhd";
 /// Maximum length of a CSI driver name.
 const DRIVER_BYTES_MAX: usize = 63;
 const UNIT_MAX: i64 = 255;
-/// Maximum length of `<volume name>:<target portal>`, the iSCSI interface name used with a custom `initiatorName`.
+/// Maximum length of `<volume name>:<target portal>`, the iSCSI interface name used with a custom
+/// `initiatorName`.
 const PORTAL_BYTES_MAX: usize = 64;
 /// Formats of iSCSI initiator and target names, by prefix (RFC 3720 section 3.2.6.3).
 #[expect(clippy::expect_used, reason = "constant expressions, compiled by a test")]
@@ -99,7 +110,10 @@ pub fn check(kind: &str, source: &At<'_>, lasting: bool, errors: &mut Errors) {
             check_driver(&source.get("driver"), errors);
             let secret = source.get("nodePublishSecretRef");
             if secret.is_set() && secret.get("name").must_be_set(errors) {
-                secret.get("name").shown_at(source.path.field("name")).named(names::dns_subdomain, errors);
+                secret
+                    .get("name")
+                    .shown_at(source.path.field("name"))
+                    .named(names::dns_subdomain, errors);
             }
         }
         _ => {}
@@ -123,12 +137,14 @@ fn check_unit(number: &At<'_>, least: i64, errors: &mut Errors) {
 
 fn check_endpoints(namespace: &At<'_>, errors: &mut Errors) {
     if namespace.value == "" {
-        namespace.invalid("if the endpointnamespace is set, it must be a valid namespace name", errors);
+        namespace
+            .invalid("if the endpointnamespace is set, it must be a valid namespace name", errors);
     }
     namespace.named(names::dns_label, errors);
 }
 
-/// Validates a reference to a Secret with storage credentials. A PersistentVolume must also specify the namespace.
+/// Validates a reference to a Secret with storage credentials. A PersistentVolume must also specify
+/// the namespace.
 fn check_secret(secret: &At<'_>, lasting: bool, errors: &mut Errors) {
     if secret.is_set() {
         secret.must_have(if lasting { &["name", "namespace"] } else { &["name"] }, errors);
@@ -141,7 +157,11 @@ fn check_flocker(source: &At<'_>, errors: &mut Errors) {
     match (name.is_empty(), uuid.is_empty()) {
         (true, true) => source.required("one of datasetName and datasetUUID is required", errors),
         (false, false) => {
-            source.quote(&json!("resource"), "datasetName and datasetUUID can not be specified simultaneously", errors);
+            source.quote(
+                &json!("resource"),
+                "datasetName and datasetUUID can not be specified simultaneously",
+                errors,
+            );
         }
         _ => {}
     }
@@ -160,7 +180,10 @@ fn check_quobyte(source: &At<'_>, errors: &mut Errors) {
     } else if tenant.len() > TENANT_BYTES_MAX {
         tenant.required("must be a UUID and may not exceed a length of 64 characters", errors);
     } else {
-        let is_pair = |pair: &str| pair.rsplit_once(':').is_some_and(|(host, _)| !host.contains(':') || host.starts_with('['));
+        let is_pair = |pair: &str| {
+            pair.rsplit_once(':')
+                .is_some_and(|(host, _)| !host.contains(':') || host.starts_with('['))
+        };
         for _ in registry.text().split(',').filter(|pair| !is_pair(pair)) {
             registry.invalid(PAIRS, errors);
         }
@@ -176,7 +199,9 @@ fn check_iscsi(source: &At<'_>, lasting: bool, errors: &mut Errors) {
         check_iscsi_name(&name, lasting, errors);
     }
     check_unit(&source.get("lun"), 0, errors);
-    let authenticates = ["chapAuthDiscovery", "chapAuthSession"].iter().any(|field| *source.get(field).value == json!(true));
+    let authenticates = ["chapAuthDiscovery", "chapAuthSession"]
+        .iter()
+        .any(|field| *source.get(field).value == json!(true));
     let secret = source.get("secretRef");
     if authenticates && secret.is_absent() {
         secret.required("", errors);
@@ -189,11 +214,14 @@ fn check_iscsi(source: &At<'_>, lasting: bool, errors: &mut Errors) {
     }
 }
 
-/// Limits the combined length of the volume name and iSCSI target portal if `initiatorName` is set. Reports the error at `shown`.
+/// Limits the combined length of the volume name and iSCSI target portal if `initiatorName` is set.
+/// Reports the error at `shown`.
 pub fn check_portal(name: &str, source: &At<'_>, shown: &At<'_>, errors: &mut Errors) {
-    if source.get("initiatorName").is_set() && name.len() + 1 + source.get("targetPortal").len() > PORTAL_BYTES_MAX {
-        let detail =
-            "Total length of <volume name>:<iscsi.targetPortal> must be under 64 characters if iscsi.initiatorName is specified.";
+    if source.get("initiatorName").is_set()
+        && name.len() + 1 + source.get("targetPortal").len() > PORTAL_BYTES_MAX
+    {
+        let detail = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 \
+                      characters if iscsi.initiatorName is specified.";
         shown.invalid(detail, errors);
     }
 }
@@ -202,7 +230,9 @@ fn check_iscsi_name(name: &At<'_>, lasting: bool, errors: &mut Errors) {
     match ISCSI_NAMES.iter().find(|(prefix, _)| name.text().starts_with(prefix)) {
         None if lasting => name.invalid("must be valid format", errors),
         None => name.invalid("must be valid format starting with iqn, eui, or naa", errors),
-        Some((_, form)) if !form.is_match(name.text()) => name.invalid("must be valid format", errors),
+        Some((_, form)) if !form.is_match(name.text()) => {
+            name.invalid("must be valid format", errors)
+        }
         Some(_) => {}
     }
 }
@@ -212,8 +242,12 @@ fn check_fibre_channel(source: &At<'_>, errors: &mut Errors) {
     let ids = source.get("wwids");
     let unit = source.get("lun");
     match (targets.is_empty(), ids.is_empty()) {
-        (true, true) => targets.required("must specify either targetWWNs or wwids, but not both", errors),
-        (false, false) => targets.invalid("targetWWNs and wwids can not be specified simultaneously", errors),
+        (true, true) => {
+            targets.required("must specify either targetWWNs or wwids, but not both", errors)
+        }
+        (false, false) => {
+            targets.invalid("targetWWNs and wwids can not be specified simultaneously", errors)
+        }
         _ => {}
     }
     if !targets.is_empty() {
@@ -240,7 +274,11 @@ fn check_azure_disk(source: &At<'_>, errors: &mut Errors) {
     let address = source.get("diskURI");
     source.get("cachingMode").one_of(AZURE_CACHING, errors);
     kind.one_of(AZURE_KINDS, errors);
-    let (begins, form) = if kind.text() == "Managed" { ("/subscriptions/", AZURE_MANAGED) } else { ("https://", AZURE_BLOB) };
+    let (begins, form) = if kind.text() == "Managed" {
+        ("/subscriptions/", AZURE_MANAGED)
+    } else {
+        ("https://", AZURE_BLOB)
+    };
     if kind.is_set() && !address.text().starts_with(begins) {
         errors.push(FieldError::not_supported(&address.path, &json!(address.text()), &[form]));
     }
@@ -250,14 +288,21 @@ fn check_azure_disk(source: &At<'_>, errors: &mut Errors) {
 pub fn check_driver(driver: &At<'_>, errors: &mut Errors) {
     if driver.must_be_set(errors) {
         driver.at_most_bytes(DRIVER_BYTES_MAX, errors);
-        names::dns_subdomain(&driver.text().to_lowercase()).into_iter().for_each(|reason| driver.invalid(reason, errors));
+        names::dns_subdomain(&driver.text().to_lowercase())
+            .into_iter()
+            .for_each(|reason| driver.invalid(reason, errors));
     }
 }
 
 fn check_persistent_csi(source: &At<'_>, errors: &mut Errors) {
     check_driver(&source.get("driver"), errors);
     source.must_have(&["volumeHandle"], errors);
-    let secrets = ["controllerPublishSecretRef", "controllerExpandSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef"];
+    let secrets = [
+        "controllerPublishSecretRef",
+        "controllerExpandSecretRef",
+        "nodePublishSecretRef",
+        "nodeExpandSecretRef",
+    ];
     for secret in secrets.map(|field| source.get(field)).iter().filter(|secret| secret.is_set()) {
         secret.get("name").must_be_named(names::dns_subdomain, errors);
         secret.get("namespace").must_be_named(names::dns_label, errors);
@@ -293,8 +338,18 @@ mod tests {
             errors.first().map(ToString::to_string).unwrap_or_default()
         };
         for (kind, source, lasting, error) in [
-            ("hostPath", json!({"path": "/a/../b"}), false, "hostPath.path: Invalid value: \"/a/../b\": must not contain '..'"),
-            ("nfs", json!({"server": "s", "path": "x"}), false, "nfs.path: Invalid value: \"x\": must be an absolute path"),
+            (
+                "hostPath",
+                json!({"path": "/a/../b"}),
+                false,
+                "hostPath.path: Invalid value: \"/a/../b\": must not contain '..'",
+            ),
+            (
+                "nfs",
+                json!({"server": "s", "path": "x"}),
+                false,
+                "nfs.path: Invalid value: \"x\": must be an absolute path",
+            ),
             (
                 "iscsi",
                 json!({"targetPortal": "a", "iqn": "iqn.2001-04.com.example:disk", "lun": 256}),
@@ -305,17 +360,29 @@ mod tests {
                 "iscsi",
                 json!({"targetPortal": "a", "iqn": "x"}),
                 false,
-                "iscsi.iqn: Invalid value: \"x\": must be valid format starting with iqn, eui, or naa",
+                "iscsi.iqn: Invalid value: \"x\": must be valid format starting with iqn, eui, or \
+                 naa",
             ),
             ("csi", json!({"driver": "A.b"}), true, "csi.volumeHandle: Required value"),
             ("csi", json!({"driver": "A.b"}), false, ""),
-            ("fc", json!({"targetWWNs": ["a"]}), false, "fc.lun: Required value: lun is required if targetWWNs is specified"),
-            ("cinder", json!({"volumeID": "v", "secretRef": {"name": "s"}}), true, "cinder.secretRef.namespace: Required value"),
+            (
+                "fc",
+                json!({"targetWWNs": ["a"]}),
+                false,
+                "fc.lun: Required value: lun is required if targetWWNs is specified",
+            ),
+            (
+                "cinder",
+                json!({"volumeID": "v", "secretRef": {"name": "s"}}),
+                true,
+                "cinder.secretRef.namespace: Required value",
+            ),
             (
                 "flexVolume",
                 json!({"driver": "d", "options": {"a.k8s.io/b": "c"}}),
                 false,
-                "flexVolume.options[a.k8s.io/b]: Invalid value: \"a.k8s.io/b\": kubernetes.io and k8s.io namespaces are reserved",
+                "flexVolume.options[a.k8s.io/b]: Invalid value: \"a.k8s.io/b\": kubernetes.io and \
+                 k8s.io namespaces are reserved",
             ),
         ] {
             assert_eq!(first(kind, source, lasting), error);

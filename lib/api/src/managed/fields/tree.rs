@@ -12,11 +12,16 @@ pub(super) fn node(value: &Value) -> Option<&Map<String, Value>> {
     value.as_object()
 }
 
-pub(super) fn below(node: &Map<String, Value>) -> impl Iterator<Item = (&String, &Map<String, Value>)> {
-    node.iter().filter(|(element, _)| *element != SELF).filter_map(|(element, value)| Some((element, value.as_object()?)))
+pub(super) fn below(
+    node: &Map<String, Value>,
+) -> impl Iterator<Item = (&String, &Map<String, Value>)> {
+    node.iter()
+        .filter(|(element, _)| *element != SELF)
+        .filter_map(|(element, value)| Some((element, value.as_object()?)))
 }
 
-/// Builds a node from its membership and children. Returns `None` for a non-member without children.
+/// Builds a node from its membership and children. Returns `None` for a non-member without
+/// children.
 pub(super) fn assemble(member: bool, mut children: Map<String, Value>) -> Option<Value> {
     if children.is_empty() {
         return member.then_some(Value::Object(children));
@@ -88,15 +93,21 @@ pub(super) fn subtract(set: &mut Map<String, Value>, other: &Map<String, Value>,
 pub(super) fn is_within(set: &Map<String, Value>, other: &Map<String, Value>) -> bool {
     below(set).all(|(element, ours)| {
         let theirs = other.get(element).and_then(node);
-        theirs.is_some_and(|theirs| (is_member(theirs) || !is_member(ours)) && is_within(ours, theirs))
+        theirs.is_some_and(|theirs| {
+            (is_member(theirs) || !is_member(ours)) && is_within(ours, theirs)
+        })
     })
 }
 
-pub(super) fn intersect(set: &Map<String, Value>, other: &Map<String, Value>) -> Map<String, Value> {
+pub(super) fn intersect(
+    set: &Map<String, Value>,
+    other: &Map<String, Value>,
+) -> Map<String, Value> {
     let mut common = Map::new();
     for (element, ours) in below(set) {
         if let Some(theirs) = other.get(element).and_then(node)
-            && let Some(kept) = assemble(is_member(ours) && is_member(theirs), intersect(ours, theirs))
+            && let Some(kept) =
+                assemble(is_member(ours) && is_member(theirs), intersect(ours, theirs))
         {
             common.insert(element.clone(), kept);
         }
@@ -106,11 +117,18 @@ pub(super) fn intersect(set: &Map<String, Value>, other: &Map<String, Value>) ->
 
 pub(super) fn intersects(set: &Map<String, Value>, other: &Map<String, Value>) -> bool {
     below(set).any(|(element, ours)| {
-        other.get(element).and_then(node).is_some_and(|theirs| is_member(ours) && is_member(theirs) || intersects(ours, theirs))
+        other
+            .get(element)
+            .and_then(node)
+            .is_some_and(|theirs| is_member(ours) && is_member(theirs) || intersects(ours, theirs))
     })
 }
 
-pub(super) fn name_all<P: Copy>(set: &Map<String, Value>, place: P, step: &impl Fn(P, &str) -> (bool, P)) -> Map<String, Value> {
+pub(super) fn name_all<P: Copy>(
+    set: &Map<String, Value>,
+    place: P,
+    step: &impl Fn(P, &str) -> (bool, P),
+) -> Map<String, Value> {
     let named = below(set).filter_map(|(element, ours)| {
         let (is_named, inner) = step(place, element);
         Some((element.clone(), assemble(is_member(ours) || is_named, name_all(ours, inner, step))?))
@@ -118,7 +136,11 @@ pub(super) fn name_all<P: Copy>(set: &Map<String, Value>, place: P, step: &impl 
     named.collect()
 }
 
-pub(super) fn close<P: Copy>(set: &mut Map<String, Value>, place: P, step: &impl Fn(P, &str) -> (bool, P)) {
+pub(super) fn close<P: Copy>(
+    set: &mut Map<String, Value>,
+    place: P,
+    step: &impl Fn(P, &str) -> (bool, P),
+) {
     for (element, value) in set.iter_mut() {
         let Some(parts) = value.as_object_mut().filter(|parts| !parts.is_empty()) else { continue };
         match step(place, element) {

@@ -1,30 +1,38 @@
-//! List merging for strategic merge patch: matching items by merge key, directives, and the order of the result.
+//! List merging for strategic merge patch: matching items by merge key, directives, and the order
+//! of the result.
 //!
-//! Items that the patch names are in the order of the patch (or of `$setElementOrder`), and the other items are in the server's
-//! order. The two sequences are interleaved according to the server's order.
+//! Items that the patch names are in the order of the patch (or of `$setElementOrder`), and the
+//! other items are in the server's order. The two sequences are interleaved according to the
+//! server's order.
 
 use ahash::{AHashMap as HashMap, AHashSet as HashSet};
 use serde_json::{Map, Value};
 
 use super::{
-    DIRECTIVE, Member, MergeError, Merged, SET_ELEMENT_ORDER, Schema, Work, go, merge_map, unknown_directive, without_directives,
+    DIRECTIVE, Member, MergeError, Merged, SET_ELEMENT_ORDER, Schema, Work, go, merge_map,
+    unknown_directive, without_directives,
 };
 
-/// Merges each list that has a `$setElementOrder/NAME` directive, and removes the list and the directive from the patch.
+/// Merges each list that has a `$setElementOrder/NAME` directive, and removes the list and the
+/// directive from the patch.
 pub(super) fn merge_ordered_lists(
     original: &mut Map<String, Value>,
     patch: &mut Map<String, Value>,
     schema: Schema,
     work: &mut Work,
 ) -> Merged<()> {
-    let directives: Vec<String> = patch.keys().filter(|key| key.starts_with(SET_ELEMENT_ORDER)).cloned().collect();
+    let directives: Vec<String> =
+        patch.keys().filter(|key| key.starts_with(SET_ELEMENT_ORDER)).cloned().collect();
     for directive in directives {
         let malformed = || MergeError::Malformed("invalid patch format of setElementOrder list");
         let order = match patch.remove(&directive) {
             Some(Value::Array(order)) => order,
             other => return Err(not_a_list(&other.unwrap_or_default())),
         };
-        let name = directive.strip_prefix(SET_ELEMENT_ORDER).and_then(|rest| rest.strip_prefix('/')).ok_or_else(malformed)?;
+        let name = directive
+            .strip_prefix(SET_ELEMENT_ORDER)
+            .and_then(|rest| rest.strip_prefix('/'))
+            .ok_or_else(malformed)?;
         let server = take_list(original, name)?;
         let changes = take_list(patch, name)?;
         let member = schema.member(name)?;
@@ -37,7 +45,9 @@ pub(super) fn merge_ordered_lists(
             (None, None) => continue,
             (Some(server), None) => server,
             (None, Some(changes)) => changes.into_iter().filter_map(without_directives).collect(),
-            (Some(server), Some(changes)) if member.merges_list() => merge_list(server, changes, member, work)?,
+            (Some(server), Some(changes)) if member.merges_list() => {
+                merge_list(server, changes, member, work)?
+            }
             (Some(_), Some(changes)) => changes,
         };
         types?;
@@ -56,18 +66,30 @@ fn take_list(members: &mut Map<String, Value>, name: &str) -> Merged<Option<Vec<
 }
 
 /// Merges a patch's list into the server's.
-pub(super) fn merge_list(server: Vec<Value>, patch: Vec<Value>, member: Member, work: &mut Work) -> Merged<Vec<Value>> {
+pub(super) fn merge_list(
+    server: Vec<Value>,
+    patch: Vec<Value>,
+    member: Member,
+    work: &mut Work,
+) -> Merged<Vec<Value>> {
     if server.is_empty() && patch.is_empty() {
         return Ok(server);
     }
     if !same_type(&server, &patch)? {
         let order = positions(&patch, "");
         let server_positions = positions(&server, "");
-        return arrange(distinct(server.into_iter().chain(patch).collect()), order, server_positions, "");
+        return arrange(
+            distinct(server.into_iter().chain(patch).collect()),
+            order,
+            server_positions,
+            "",
+        );
     }
     let key = member.merge_key();
     if key.is_empty() {
-        return Err(MergeError::Other("cannot merge lists without merge key for struct".to_owned()));
+        return Err(MergeError::Other(
+            "cannot merge lists without merge key for struct".to_owned(),
+        ));
     }
     let (server, patch) = apply_directives(server, patch, key)?;
     let order = positions(&patch, key);
@@ -84,8 +106,13 @@ pub(super) fn delete_from(server: Vec<Value>, deleted: &[Value]) -> Merged<Vec<V
     Ok(server.into_iter().filter(|item| !deleted.contains(item)).collect())
 }
 
-/// Applies the items with a `$patch` directive. Returns the updated server list and the remaining patch items.
-fn apply_directives(mut server: Vec<Value>, patch: Vec<Value>, key: &str) -> Merged<(Vec<Value>, Vec<Value>)> {
+/// Applies the items with a `$patch` directive. Returns the updated server list and the remaining
+/// patch items.
+fn apply_directives(
+    mut server: Vec<Value>,
+    patch: Vec<Value>,
+    key: &str,
+) -> Merged<(Vec<Value>, Vec<Value>)> {
     let mut plain = Vec::with_capacity(patch.len());
     let mut deleted = HashSet::new();
     let mut replace = false;
@@ -98,7 +125,9 @@ fn apply_directives(mut server: Vec<Value>, patch: Vec<Value>, key: &str) -> Mer
             }
             Some(Value::String(directive)) if directive == "replace" => replace = true,
             Some(Value::String(directive)) if directive == "merge" => {
-                return Err(MergeError::Other("merging lists cannot yet be specified in the patch".to_owned()));
+                return Err(MergeError::Other(
+                    "merging lists cannot yet be specified in the patch".to_owned(),
+                ));
             }
             Some(directive) => return Err(unknown_directive(directive, members)),
         }
@@ -108,9 +137,19 @@ fn apply_directives(mut server: Vec<Value>, patch: Vec<Value>, key: &str) -> Mer
 }
 
 /// Merges each item into the server's item with the same key, or appends it.
-fn merge_items(mut server: Vec<Value>, patch: Vec<Value>, key: &str, schema: Schema, work: &mut Work) -> Merged<Vec<Value>> {
-    let mut places: HashMap<Option<Value>, usize> =
-        server.iter().enumerate().rev().map(|(place, item)| (item.get(key).cloned(), place)).collect();
+fn merge_items(
+    mut server: Vec<Value>,
+    patch: Vec<Value>,
+    key: &str,
+    schema: Schema,
+    work: &mut Work,
+) -> Merged<Vec<Value>> {
+    let mut places: HashMap<Option<Value>, usize> = server
+        .iter()
+        .enumerate()
+        .rev()
+        .map(|(place, item)| (item.get(key).cloned(), place))
+        .collect();
     let mut named = HashSet::new();
     for item in patch {
         let value = key_of(members(&item)?, key)?;
@@ -122,7 +161,9 @@ fn merge_items(mut server: Vec<Value>, patch: Vec<Value>, key: &str, schema: Sch
             server.push(item);
             continue;
         }
-        let (Value::Object(original), Value::Object(item)) = (std::mem::take(&mut server[place]), item) else {
+        let (Value::Object(original), Value::Object(item)) =
+            (std::mem::take(&mut server[place]), item)
+        else {
             return Err(MergeError::Other(format!("value for key {place} is not a map")));
         };
         server[place] = Value::Object(merge_map(original, item, schema, work)?);
@@ -130,14 +171,21 @@ fn merge_items(mut server: Vec<Value>, patch: Vec<Value>, key: &str, schema: Sch
     Ok(server)
 }
 
-/// Sorts the merged items. Items that are listed in `order` are sorted by their position there; the other items keep the server's
-/// order. An error in the merged items precedes those of `order` and `server`.
-fn arrange(merged: Vec<Value>, order: Merged<Positions>, server: Merged<Positions>, key: &str) -> Merged<Vec<Value>> {
+/// Sorts the merged items. Items that are listed in `order` are sorted by their position there; the
+/// other items keep the server's order. An error in the merged items precedes those of `order` and
+/// `server`.
+fn arrange(
+    merged: Vec<Value>,
+    order: Merged<Positions>,
+    server: Merged<Positions>,
+    key: &str,
+) -> Merged<Vec<Value>> {
     check_keys(&merged, key)?;
     let order = order?;
     let server = server?;
     let place = |places: &Positions, item: &Value| places.get(identity(item, key)?).copied();
-    let (mut named, mut others): (Vec<Value>, Vec<Value>) = merged.into_iter().partition(|item| place(&order, item).is_some());
+    let (mut named, mut others): (Vec<Value>, Vec<Value>) =
+        merged.into_iter().partition(|item| place(&order, item).is_some());
     named.sort_by_cached_key(|item| place(&order, item));
     others.sort_by_cached_key(|item| place(&server, item));
     let mut result = Vec::with_capacity(named.len() + others.len());
@@ -167,12 +215,21 @@ type Positions = HashMap<Value, usize>;
 
 fn positions(list: &[Value], key: &str) -> Merged<Positions> {
     check_keys(list, key)?;
-    Ok(list.iter().enumerate().rev().filter_map(|(place, item)| Some((identity(item, key)?.clone(), place))).collect())
+    Ok(list
+        .iter()
+        .enumerate()
+        .rev()
+        .filter_map(|(place, item)| Some((identity(item, key)?.clone(), place)))
+        .collect())
 }
 
 /// Checks that every item has the merge key, if there is one.
 fn check_keys(list: &[Value], key: &str) -> Merged<()> {
-    if key.is_empty() { Ok(()) } else { list.iter().try_for_each(|item| key_of(members(item)?, key).map(drop)) }
+    if key.is_empty() {
+        Ok(())
+    } else {
+        list.iter().try_for_each(|item| key_of(members(item)?, key).map(drop))
+    }
 }
 
 /// Checks that the patch items are a subsequence of the `$setElementOrder` list.
@@ -219,9 +276,14 @@ fn same_type(server: &[Value], patch: &[Value]) -> Merged<bool> {
     if first.is_array() {
         return Err(MergeError::Unsupported);
     }
-    if first.is_null() || items.any(|item| std::mem::discriminant(item) != std::mem::discriminant(first)) {
+    if first.is_null()
+        || items.any(|item| std::mem::discriminant(item) != std::mem::discriminant(first))
+    {
         let lists = Value::Array(vec![server.to_vec().into(), patch.to_vec().into()]);
-        return Err(MergeError::Other(format!("list element types are not identical: {}", go::print(&lists))));
+        return Err(MergeError::Other(format!(
+            "list element types are not identical: {}",
+            go::print(&lists)
+        )));
     }
     Ok(first.is_object())
 }
@@ -232,8 +294,12 @@ fn distinct(items: Vec<Value>) -> Vec<Value> {
 }
 
 fn members(item: &Value) -> Merged<&Map<String, Value>> {
-    item.as_object()
-        .ok_or_else(|| MergeError::Other(format!("expected a map[string]interface {{}}, but received a {}", received(item))))
+    item.as_object().ok_or_else(|| {
+        MergeError::Other(format!(
+            "expected a map[string]interface {{}}, but received a {}",
+            received(item)
+        ))
+    })
 }
 
 fn key_of<'a>(members: &'a Map<String, Value>, key: &str) -> Merged<&'a Value> {

@@ -1,6 +1,7 @@
-//! The `crowd-` workloads. They fill the server like a long-lived cluster: CRDs, webhooks and policies for third-party kinds,
-//! pods on many nodes, and ConfigMaps. The objects are not deleted, so other workloads can be measured against them; some
-//! requests are expensive only in such a cluster.
+//! The `crowd-` workloads. They fill the server like a long-lived cluster: CRDs, webhooks and
+//! policies for third-party kinds, pods on many nodes, and ConfigMaps. The objects are not deleted,
+//! so other workloads can be measured against them; some requests are expensive only in such a
+//! cluster.
 
 use std::sync::Arc;
 
@@ -9,8 +10,9 @@ use futures::{StreamExt, TryStreamExt, stream};
 use kontiki_api::{
     openapi,
     resources::{
-        CONFIG_MAPS, CUSTOM_RESOURCE_DEFINITIONS, MUTATING_WEBHOOK_CONFIGURATIONS, NAMESPACES, NODES, PODS, ResourceKey,
-        SERVICE_ACCOUNTS, VALIDATING_ADMISSION_POLICIES, VALIDATING_ADMISSION_POLICY_BINDINGS, VALIDATING_WEBHOOK_CONFIGURATIONS,
+        CONFIG_MAPS, CUSTOM_RESOURCE_DEFINITIONS, MUTATING_WEBHOOK_CONFIGURATIONS, NAMESPACES,
+        NODES, PODS, ResourceKey, SERVICE_ACCOUNTS, VALIDATING_ADMISSION_POLICIES,
+        VALIDATING_ADMISSION_POLICY_BINDINGS, VALIDATING_WEBHOOK_CONFIGURATIONS,
     },
 };
 use kontiki_client::Client;
@@ -21,12 +23,13 @@ use crate::{connection::Request, subject::JSON, workloads::Run};
 /// The prefix of the workloads' names, and the namespace of their objects.
 pub const CROWD: &str = "crowd";
 /// The workload names that may follow the prefix.
-pub const WORKLOADS: [&str; 7] = ["named", "labelled", "node", "page", "discovery", "openapi-v3", "openapi-v2"];
+pub const WORKLOADS: [&str; 7] =
+    ["named", "labelled", "node", "page", "discovery", "openapi-v3", "openapi-v2"];
 
 const GROUPS: usize = 50;
 const DEFINITIONS: usize = 500;
-/// Number of objects of each of these kinds: mutating webhook configuration, validating webhook configuration and admission
-/// policy.
+/// Number of objects of each of these kinds: mutating webhook configuration, validating webhook
+/// configuration and admission policy.
 const EXTENSIONS: usize = 10;
 const NODES_COUNT: usize = 200;
 /// Number of distinct values of the pods' `app` label.
@@ -57,12 +60,18 @@ pub async fn gather(admin: &Client) -> Result<()> {
     create(admin, CONFIG_MAPS, 1, |_| named("last".into())).await
 }
 
-async fn create(admin: &Client, key: ResourceKey, count: usize, object: impl Fn(usize) -> Value) -> Result<()> {
+async fn create(
+    admin: &Client,
+    key: ResourceKey,
+    count: usize,
+    object: impl Fn(usize) -> Value,
+) -> Result<()> {
     let namespace = if key.namespaced { CROWD } else { "" };
-    let one = async |number: usize| match admin.create::<Value>(key, namespace, &object(number)).await {
-        Err(error) if !error.is_already_exists() => Err(error),
-        _ => Ok(()),
-    };
+    let one =
+        async |number: usize| match admin.create::<Value>(key, namespace, &object(number)).await {
+            Err(error) if !error.is_already_exists() => Err(error),
+            _ => Ok(()),
+        };
     stream::iter(0..count)
         .map(one)
         .buffer_unordered(AT_ONCE)
@@ -76,15 +85,39 @@ pub async fn measure(run: &Arc<Run>, work: &'static str) -> Result<()> {
     let request = move |_: &Run, worker: usize, number: usize| {
         let some = |count: usize| name((worker * 31 + number) % count);
         let (path, accept) = match work {
-            "named" => (format!("{}?fieldSelector=metadata.name%3D{}", CONFIG_MAPS.path(CROWD, ""), some(OBJECTS)), JSON),
-            "labelled" => (format!("{}?labelSelector=app%3D{}", PODS.path(CROWD, ""), some(APPLICATIONS)), JSON),
-            "node" => (format!("{}?fieldSelector=spec.nodeName%3D{}", PODS.path("", ""), some(NODES_COUNT)), JSON),
+            "named" => (
+                format!(
+                    "{}?fieldSelector=metadata.name%3D{}",
+                    CONFIG_MAPS.path(CROWD, ""),
+                    some(OBJECTS)
+                ),
+                JSON,
+            ),
+            "labelled" => (
+                format!("{}?labelSelector=app%3D{}", PODS.path(CROWD, ""), some(APPLICATIONS)),
+                JSON,
+            ),
+            "node" => (
+                format!(
+                    "{}?fieldSelector=spec.nodeName%3D{}",
+                    PODS.path("", ""),
+                    some(NODES_COUNT)
+                ),
+                JSON,
+            ),
             "page" => (format!("{}?limit=10", PODS.path("", "")), JSON),
             "discovery" => ("/apis".into(), AGGREGATED),
             "openapi-v3" => ("/openapi/v3".into(), JSON),
             _ => ("/openapi/v2".into(), openapi::protobuf::MEDIA_TYPE),
         };
-        Request { method: "GET", path, media: JSON, body: Vec::new(), accept, is_compressed: work == "openapi-v2" }
+        Request {
+            method: "GET",
+            path,
+            media: JSON,
+            body: Vec::new(),
+            accept,
+            is_compressed: work == "openapi-v2",
+        }
     };
     // Warm up: the server may build a document on the first request.
     run.ask_once(&request(run, 0, 0)).await?;
@@ -101,37 +134,70 @@ fn group(number: usize) -> String {
 
 /// A pod that tolerates every taint, because its node sends no heartbeats.
 fn pod(number: usize) -> Value {
-    json!({"metadata": {"name": name(number), "labels": {"app": name(number % APPLICATIONS)}}, "spec": {
-        "nodeName": name(number % NODES_COUNT),
-        "tolerations": [{"operator": "Exists"}],
-        "containers": [{"name": "main", "image": "registry.invalid/shop/checkout:1.4.2"}],
-    }})
+    json!({
+        "metadata": {"name": name(number), "labels": {"app": name(number % APPLICATIONS)}},
+        "spec": {
+            "nodeName": name(number % NODES_COUNT),
+            "tolerations": [{"operator": "Exists"}],
+            "containers": [{"name": "main", "image": "registry.invalid/shop/checkout:1.4.2"}],
+        },
+    })
 }
 
 /// A CRD with a schema of about 12 KB, which is small compared with cloud providers' CRDs.
 fn definition(number: usize) -> Value {
     let field = |index: usize| {
-        (format!("field{index}"), json!({"type": "string", "description": format!("{number}.{index} ").repeat(30)}))
+        (
+            format!("field{index}"),
+            json!({"type": "string", "description": format!("{number}.{index} ").repeat(30)}),
+        )
     };
     let spec = json!({"type": "object", "properties": (0..50).map(field).collect::<Map<_, _>>()});
-    let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": spec, "status": {"type": "object"}}}});
+    let schema = json!({
+        "openAPIV3Schema": {
+            "type": "object",
+            "properties": {"spec": spec, "status": {"type": "object"}},
+        },
+    });
     let plural = format!("things{number}");
     let group = group(number);
-    json!({"metadata": {"name": format!("{plural}.{group}")}, "spec": {
-        "group": group,
-        "scope": "Namespaced",
-        "names": {"plural": plural, "kind": format!("Thing{number}")},
-        "versions": [{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}}, "schema": schema}],
-    }})
+    json!({
+        "metadata": {"name": format!("{plural}.{group}")},
+        "spec": {
+            "group": group,
+            "scope": "Namespaced",
+            "names": {"plural": plural, "kind": format!("Thing{number}")},
+            "versions": [{
+                "name": "v1",
+                "served": true,
+                "storage": true,
+                "subresources": {"status": {}},
+                "schema": schema,
+            }],
+        },
+    })
 }
 
 fn rules(number: usize) -> Value {
-    let rule = |group: String| json!({"apiGroups": [group], "apiVersions": ["*"], "operations": ["CREATE", "UPDATE"], "resources": ["*"]});
+    let rule = |group: String| {
+        json!({
+            "apiGroups": [group],
+            "apiVersions": ["*"],
+            "operations": ["CREATE", "UPDATE"],
+            "resources": ["*"],
+        })
+    };
     json!([rule(group(number)), rule(group(number + EXTENSIONS))])
 }
 
 fn outside_of_the_system() -> Value {
-    json!({"matchExpressions": [{"key": "kubernetes.io/metadata.name", "operator": "NotIn", "values": ["kube-system"]}]})
+    json!({
+        "matchExpressions": [{
+            "key": "kubernetes.io/metadata.name",
+            "operator": "NotIn",
+            "values": ["kube-system"],
+        }],
+    })
 }
 
 fn webhooks(number: usize) -> Value {
@@ -149,12 +215,21 @@ fn webhooks(number: usize) -> Value {
 }
 
 fn policy(number: usize) -> Value {
-    json!({"metadata": {"name": name(number)}, "spec": {
-        "matchConstraints": {"namespaceSelector": outside_of_the_system(), "resourceRules": rules(number)},
-        "validations": [{"expression": "has(object.spec)"}],
-    }})
+    json!({
+        "metadata": {"name": name(number)},
+        "spec": {
+            "matchConstraints": {
+                "namespaceSelector": outside_of_the_system(),
+                "resourceRules": rules(number),
+            },
+            "validations": [{"expression": "has(object.spec)"}],
+        },
+    })
 }
 
 fn binding(number: usize) -> Value {
-    json!({"metadata": {"name": name(number)}, "spec": {"policyName": name(number), "validationActions": ["Deny"]}})
+    json!({
+        "metadata": {"name": name(number)},
+        "spec": {"policyName": name(number), "validationActions": ["Deny"]},
+    })
 }

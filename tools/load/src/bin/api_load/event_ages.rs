@@ -1,5 +1,5 @@
-//! Measures the age of each event when a watcher receives it. Only the timestamp is read: clients share the CPUs with the server,
-//! and decoding an event costs more than sending it.
+//! Measures the age of each event when a watcher receives it. Only the timestamp is read: clients
+//! share the CPUs with the server, and decoding an event costs more than sending it.
 
 use std::{
     sync::LazyLock,
@@ -8,7 +8,8 @@ use std::{
 
 use memchr::memmem::Finder;
 
-/// Marker that precedes the send timestamp (microseconds). It occurs once per object in every encoding.
+/// Marker that precedes the send timestamp (microseconds). It occurs once per object in every
+/// encoding.
 pub const SENT: &str = "sent-at-";
 const DIGITS: usize = 16;
 const MARK_BYTES: usize = SENT.len() + DIGITS;
@@ -33,8 +34,8 @@ impl EventAges {
     /// Processes the next response chunk; returns whether more events are expected.
     pub fn feed(&mut self, chunk: &[u8]) -> bool {
         let now = now_micros();
-        // The previous tail and `beginning` are each shorter than a full marker, so `rest` only matches timestamps that span the
-        // chunk boundary.
+        // The previous tail and `beginning` are each shorter than a full marker, so `rest` only
+        // matches timestamps that span the chunk boundary.
         let (beginning, more) = chunk.split_at(chunk.len().min(MARK_BYTES - 1));
         self.rest.extend_from_slice(beginning);
         self.times.extend(ages(&self.rest, now).chain(ages(chunk, now)));
@@ -72,7 +73,8 @@ mod tests {
         let events = format!("{{a {SENT}{:016} b}}\n", now_micros()).repeat(5);
         for length in 1..=events.len() {
             let mut seen = EventAges::of(5);
-            let wants_more = events.as_bytes().chunks(length).fold(true, |_, chunk| seen.feed(chunk));
+            let wants_more =
+                events.as_bytes().chunks(length).fold(true, |_, chunk| seen.feed(chunk));
             assert_eq!((wants_more, seen.times().len()), (false, 5), "chunks of {length} bytes");
         }
     }

@@ -19,19 +19,33 @@ pub fn create(run: &Run, bytes: Vec<u8>) -> Request {
         Encoding::Json => Object { json: bytes.into(), ..Default::default() },
         _ => Object { protobuf: bytes.into(), ..Default::default() },
     };
-    call("Create", &CreateRequest { resource: resource(run), object: Some(object), ..Default::default() })
+    call(
+        "Create",
+        &CreateRequest { resource: resource(run), object: Some(object), ..Default::default() },
+    )
 }
 
 /// Builds a `Get` request for one object.
 pub fn get(run: &Run, name: String) -> Request {
-    call("Get", &GetRequest { resource: resource(run), name, encoding: encoding(run).into(), ..Default::default() })
+    call(
+        "Get",
+        &GetRequest {
+            resource: resource(run),
+            name,
+            encoding: encoding(run).into(),
+            ..Default::default()
+        },
+    )
 }
 
 /// Builds a `Watch` request for the objects that match a label selector.
 pub fn watch(run: &Run, selector: &str) -> Request {
     let label_selector = selector.to_owned();
     let encoding = encoding(run).into();
-    call("Watch", &WatchRequest { resource: resource(run), label_selector, encoding, ..Default::default() })
+    call(
+        "Watch",
+        &WatchRequest { resource: resource(run), label_selector, encoding, ..Default::default() },
+    )
 }
 
 fn resource(run: &Run) -> Option<Resource> {
@@ -39,14 +53,21 @@ fn resource(run: &Run) -> Option<Resource> {
     let group = key.group.to_owned();
     let version = key.version.to_owned();
     let resource = key.plural.to_owned();
-    Some(Resource { group, version, resource, namespace: run.namespace.clone(), ..Default::default() })
+    Some(Resource {
+        group,
+        version,
+        resource,
+        namespace: run.namespace.clone(),
+        ..Default::default()
+    })
 }
 
 fn encoding(run: &Run) -> Encoding {
     if run.subject.media() == JSON { Encoding::Json } else { Encoding::Protobuf }
 }
 
-/// Frames a message as a gRPC request. A failed call has no response body, which the connection reports as an error.
+/// Frames a message as a gRPC request. A failed call has no response body, which the connection
+/// reports as an error.
 fn call(method: &str, message: &impl Message) -> Request {
     let length = message.encoded_len();
     let mut body = Vec::with_capacity(5 + length);
@@ -54,5 +75,12 @@ fn call(method: &str, message: &impl Message) -> Request {
     body.put_u32(length as u32);
     message.encode_raw(&mut body);
     let path = format!("/kontiki.api.v1.Resources/{method}");
-    Request { method: "POST", path, media: MEDIA_TYPE, body, accept: MEDIA_TYPE, is_compressed: false }
+    Request {
+        method: "POST",
+        path,
+        media: MEDIA_TYPE,
+        body,
+        accept: MEDIA_TYPE,
+        is_compressed: false,
+    }
 }

@@ -1,4 +1,5 @@
-//! The stock client: reqwest with its default HTTP/2 settings. Response bodies are received in full but not decoded.
+//! The stock client: reqwest with its default HTTP/2 settings. Response bodies are received in full
+//! but not decoded.
 
 use anyhow::{Result, bail, ensure};
 use http::{
@@ -18,18 +19,29 @@ pub struct Stock {
 impl Stock {
     /// Sends one request, so that the TLS handshake is not part of the measurement.
     pub async fn connect(server: &Uri, tls: rustls::ClientConfig) -> Result<Self> {
-        let client = reqwest::Client::builder().tls_backend_preconfigured(tls).http2_prior_knowledge().no_proxy().build()?;
+        let client = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls)
+            .http2_prior_knowledge()
+            .no_proxy()
+            .build()?;
         let server = server.to_string().trim_end_matches('/').to_owned();
         client.get(format!("{server}/version")).send().await?.error_for_status()?.bytes().await?;
         Ok(Self { client, server })
     }
 
-    /// Sends a request. Passes an empty chunk to `visit` for the response headers, then passes body chunks until `visit` returns
-    /// false.
-    pub async fn read(&self, request: &Request, mut visit: impl FnMut(&[u8]) -> bool) -> Result<()> {
+    /// Sends a request. Passes an empty chunk to `visit` for the response headers, then passes body
+    /// chunks until `visit` returns false.
+    pub async fn read(
+        &self,
+        request: &Request,
+        mut visit: impl FnMut(&[u8]) -> bool,
+    ) -> Result<()> {
         let Request { method, path, media, body, accept, is_compressed } = request;
         ensure!(*media != grpc::MEDIA_TYPE, "the gRPC workloads need LOAD_CLIENT=minimal");
-        let mut builder = self.client.request(method.parse()?, format!("{}{path}", self.server)).header(ACCEPT, *accept);
+        let mut builder = self
+            .client
+            .request(method.parse()?, format!("{}{path}", self.server))
+            .header(ACCEPT, *accept);
         if !body.is_empty() {
             builder = builder.header(CONTENT_TYPE, *media).body(body.clone());
         }

@@ -11,10 +11,16 @@ use crate::event_ages::{SENT, now_micros};
 
 pub const JSON: &str = "application/json";
 /// The custom resource.
-const WIDGETS: ResourceKey =
-    ResourceKey { group: "load.kontiki.io", version: "v1", plural: "widgets", kind: "Widget", namespaced: true };
+const WIDGETS: ResourceKey = ResourceKey {
+    group: "load.kontiki.io",
+    version: "v1",
+    plural: "widgets",
+    kind: "Widget",
+    namespaced: true,
+};
 
-/// Placeholders in a [`Template`] for the name and the send timestamp, with the same lengths as the real values.
+/// Placeholders in a [`Template`] for the name and the send timestamp, with the same lengths as the
+/// real values.
 const NAME: &str = "name-of-the-object-0";
 const TIME: &str = "time-of-its-send";
 
@@ -23,7 +29,8 @@ const TIME: &str = "time-of-its-send";
 pub enum Subject {
     /// ConfigMaps in JSON.
     ConfigMap,
-    /// Pods in protobuf, as Kubernetes components send them. Their `schedulerName` matches no scheduler.
+    /// Pods in protobuf, as Kubernetes components send them. Their `schedulerName` matches no
+    /// scheduler.
     Pod,
     /// Custom resources with a schema, defaults and a status, in JSON.
     Custom,
@@ -58,22 +65,31 @@ impl Subject {
     pub fn template(self, label: &str) -> Result<Template> {
         let key = self.key();
         let sent = format!("{SENT}{TIME}");
-        let mut object =
-            json!({"apiVersion": key.api_version(), "kind": key.kind, "metadata": {"name": NAME, "labels": {"load": label}}});
+        let mut object = json!({
+            "apiVersion": key.api_version(),
+            "kind": key.kind,
+            "metadata": {"name": NAME, "labels": {"load": label}},
+        });
         match self {
             Self::ConfigMap => object["data"] = json!({"sent": sent, "text": "x".repeat(1024)}),
             Self::Pod => object["spec"] = pod(&sent),
             Self::Custom => object["spec"] = widget(&sent),
         }
         let bytes = match self {
-            Self::Pod => protobuf::encode::encode_any(&object).context("cannot encode the pod as protobuf")?.to_vec(),
+            Self::Pod => protobuf::encode::encode_any(&object)
+                .context("cannot encode the pod as protobuf")?
+                .to_vec(),
             Self::ConfigMap | Self::Custom => serde_json::to_vec(&object)?,
         };
-        let place = |text: &str| memchr::memmem::find(&bytes, text.as_bytes()).context("the template lacks a placeholder");
+        let place = |text: &str| {
+            memchr::memmem::find(&bytes, text.as_bytes())
+                .context("the template lacks a placeholder")
+        };
         Ok(Template { name: place(NAME)?, time: place(TIME)?, bytes })
     }
 
-    /// A typical patch for this kind: the subresource (with a leading slash), the media type and the body.
+    /// A typical patch for this kind: the subresource (with a leading slash), the media type and
+    /// the body.
     pub fn patch(self, word: &str) -> (&'static str, &'static str, String) {
         const MERGE: &str = "application/merge-patch+json";
         match self {
@@ -90,7 +106,8 @@ impl Subject {
     }
 }
 
-/// A pre-encoded object. It avoids encoding per request, because the clients share the CPUs with the server.
+/// A pre-encoded object. It avoids encoding per request, because the clients share the CPUs with
+/// the server.
 pub struct Template {
     bytes: Vec<u8>,
     name: usize,
@@ -102,19 +119,22 @@ impl Template {
     pub fn object(&self, name: &str) -> Vec<u8> {
         let mut bytes = self.bytes.clone();
         bytes[self.name..][..NAME.len()].copy_from_slice(name.as_bytes());
-        bytes[self.time..][..TIME.len()].copy_from_slice(format!("{:016}", now_micros()).as_bytes());
+        bytes[self.time..][..TIME.len()]
+            .copy_from_slice(format!("{:016}", now_micros()).as_bytes());
         bytes
     }
 }
 
-/// Builds a fixed-length object name. `word` must have 7 characters, `worker` must be below 1,000 and `number` below 100,000,000.
+/// Builds a fixed-length object name. `word` must have 7 characters, `worker` must be below 1,000
+/// and `number` below 100,000,000.
 pub fn name(word: &str, worker: usize, number: usize) -> String {
     format!("{word}-{worker:03}-{number:08}")
 }
 
 fn pod(sent: &str) -> Value {
     let probe = |path: &str| json!({"httpGet": {"path": path, "port": "http"}, "periodSeconds": 5});
-    let mut variables: Vec<_> = (0..8).map(|n| json!({"name": format!("SETTING_{n}"), "value": "x".repeat(40)})).collect();
+    let mut variables: Vec<_> =
+        (0..8).map(|n| json!({"name": format!("SETTING_{n}"), "value": "x".repeat(40)})).collect();
     variables.push(json!({"name": "SENT", "value": sent}));
     json!({
         "schedulerName": "nobody",
@@ -124,7 +144,10 @@ fn pod(sent: &str) -> Value {
             "args": ["--listen=:8080", "--settings=/etc/shop/settings.yaml"],
             "ports": [{"name": "http", "containerPort": 8080}],
             "env": variables,
-            "resources": {"requests": {"cpu": "100m", "memory": "128Mi"}, "limits": {"memory": "256Mi"}},
+            "resources": {
+                "requests": {"cpu": "100m", "memory": "128Mi"},
+                "limits": {"memory": "256Mi"},
+            },
             "readinessProbe": probe("/ready"),
             "livenessProbe": probe("/live"),
             "volumeMounts": [{"name": "settings", "mountPath": "/etc/shop"}],
@@ -134,8 +157,13 @@ fn pod(sent: &str) -> Value {
 }
 
 fn widget(sent: &str) -> Value {
-    let route =
-        |n: u16| json!({"name": format!("route-{n}"), "host": format!("{}.shop.invalid", "x".repeat(40)), "port": 8000 + n});
+    let route = |n: u16| {
+        json!({
+            "name": format!("route-{n}"),
+            "host": format!("{}.shop.invalid", "x".repeat(40)),
+            "port": 8000 + n,
+        })
+    };
     json!({"sent": sent, "routes": (0..10).map(route).collect::<Vec<_>>()})
 }
 
@@ -143,20 +171,51 @@ fn widget(sent: &str) -> Value {
 pub fn definition() -> Value {
     let ResourceKey { group, version, plural, kind, .. } = WIDGETS;
     let text = json!({"type": "string"});
-    let route = json!({"type": "object", "required": ["name"], "properties": {
-        "name": text, "host": {"type": "string", "maxLength": 253}, "port": {"type": "integer", "minimum": 1, "maximum": 65535},
-    }});
-    let routes =
-        json!({"type": "array", "items": route, "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"]});
-    let schema = json!({"type": "object", "properties": {
-        "spec": {"type": "object", "properties": {"sent": text, "replicas": {"type": "integer", "default": 1}, "routes": routes}},
-        "status": {"type": "object", "properties": {"message": text}},
-    }});
+    let route = json!({
+        "type": "object",
+        "required": ["name"],
+        "properties": {
+            "name": text,
+            "host": {"type": "string", "maxLength": 253},
+            "port": {"type": "integer", "minimum": 1, "maximum": 65535},
+        },
+    });
+    let routes = json!({
+        "type": "array",
+        "items": route,
+        "x-kubernetes-list-type": "map",
+        "x-kubernetes-list-map-keys": ["name"],
+    });
+    let schema = json!({
+        "type": "object",
+        "properties": {
+            "spec": {
+                "type": "object",
+                "properties": {
+                    "sent": text,
+                    "replicas": {"type": "integer", "default": 1},
+                    "routes": routes,
+                },
+            },
+            "status": {"type": "object", "properties": {"message": text}},
+        },
+    });
     json!({
         "metadata": {"name": format!("{plural}.{group}")},
-        "spec": {"group": group, "scope": "Namespaced", "names": {"plural": plural, "kind": kind}, "versions": [
-            {"name": version, "served": true, "storage": true, "subresources": {"status": {}}, "schema": {"openAPIV3Schema": schema}},
-        ]},
+        "spec": {
+            "group": group,
+            "scope": "Namespaced",
+            "names": {"plural": plural, "kind": kind},
+            "versions": [
+                {
+                    "name": version,
+                    "served": true,
+                    "storage": true,
+                    "subresources": {"status": {}},
+                    "schema": {"openAPIV3Schema": schema},
+                },
+            ],
+        },
     })
 }
 
@@ -169,7 +228,10 @@ mod tests {
     fn template_fills_in_name_and_timestamp() {
         for subject in Subject::ALL {
             let bytes = subject.template("some").unwrap().object(&name("created", 63, 12));
-            let object: Value = protobuf::decode(&bytes).ok().or_else(|| serde_json::from_slice(&bytes).ok()).unwrap();
+            let object: Value = protobuf::decode(&bytes)
+                .ok()
+                .or_else(|| serde_json::from_slice(&bytes).ok())
+                .unwrap();
             assert_eq!(object["metadata"]["name"], "created-063-00000012", "{subject:?}");
             assert!(!object.to_string().contains(TIME), "{subject:?}");
         }

@@ -26,10 +26,12 @@ const WATCH_DEADLINE: Duration = Duration::from_secs(60);
 /// The `Accept` header of `kubectl get`.
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 /// The `Accept` header of the garbage collector and other metadata-only controllers.
-const METADATA: &str = "application/vnd.kubernetes.protobuf;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
+const METADATA: &str =
+    "application/vnd.kubernetes.protobuf;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
 
 /// The workload names, in execution order.
-pub const WORKLOADS: [&str; 9] = ["create", "get", "patch", "apply", "list", "gzip", "table", "metadata", "watch"];
+pub const WORKLOADS: [&str; 9] =
+    ["create", "get", "patch", "apply", "list", "gzip", "table", "metadata", "watch"];
 
 /// Picks one of the pre-created objects, offset per worker so that clients rarely collide.
 fn name_of_some(worker: usize, number: usize) -> String {
@@ -63,17 +65,26 @@ impl Run {
             match *work {
                 "create" => {
                     let template = self.subject.template("created")?;
-                    let create =
-                        move |run: &Self, worker, number| run.creation(&template, &subject::name("created", worker, number));
+                    let create = move |run: &Self, worker, number| {
+                        run.creation(&template, &subject::name("created", worker, number))
+                    };
                     self.measure(name, create).await?;
                 }
                 "get" => self.measure(name, Self::get).await?,
                 "patch" => self.measure(name, Self::patch).await?,
                 "apply" => self.measure(name, Self::apply).await?,
                 "list" => self.measure(name, |run, _, _| run.list()).await?,
-                "gzip" => self.measure(name, |run, _, _| Request { is_compressed: true, ..run.list() }).await?,
-                "table" => self.measure(name, |run, _, _| Request { accept: TABLE, ..run.list() }).await?,
-                "metadata" => self.measure(name, |run, _, _| Request { accept: METADATA, ..run.list() }).await?,
+                "gzip" => {
+                    self.measure(name, |run, _, _| Request { is_compressed: true, ..run.list() })
+                        .await?
+                }
+                "table" => {
+                    self.measure(name, |run, _, _| Request { accept: TABLE, ..run.list() }).await?
+                }
+                "metadata" => {
+                    self.measure(name, |run, _, _| Request { accept: METADATA, ..run.list() })
+                        .await?
+                }
                 _ => self.watch().await?,
             }
         }
@@ -94,11 +105,22 @@ impl Run {
     }
 
     fn read(&self, path: String) -> Request {
-        Request { method: "GET", path, media: JSON, body: Vec::new(), accept: self.subject.media(), is_compressed: false }
+        Request {
+            method: "GET",
+            path,
+            media: JSON,
+            body: Vec::new(),
+            accept: self.subject.media(),
+            is_compressed: false,
+        }
     }
 
     fn get(&self, worker: usize, number: usize) -> Request {
-        if self.is_grpc { grpc::get(self, name_of_some(worker, number)) } else { self.read(self.path_of_some(worker, number)) }
+        if self.is_grpc {
+            grpc::get(self, name_of_some(worker, number))
+        } else {
+            self.read(self.path_of_some(worker, number))
+        }
     }
 
     fn list(&self) -> Request {
@@ -109,12 +131,22 @@ impl Run {
         if self.is_grpc {
             return grpc::create(self, template.object(name));
         }
-        Request { method: "POST", media: self.subject.media(), body: template.object(name), ..self.read(self.path("")) }
+        Request {
+            method: "POST",
+            media: self.subject.media(),
+            body: template.object(name),
+            ..self.read(self.path(""))
+        }
     }
 
     fn patch(&self, worker: usize, number: usize) -> Request {
         let (part, media, patch) = self.subject.patch(&format!("{worker}-{number}"));
-        Request { method: "PATCH", media, body: patch.into(), ..self.read(self.path_of_some(worker, number) + part) }
+        Request {
+            method: "PATCH",
+            media,
+            body: patch.into(),
+            ..self.read(self.path_of_some(worker, number) + part)
+        }
     }
 
     fn apply(&self, worker: usize, number: usize) -> Request {
@@ -123,10 +155,16 @@ impl Run {
         let version = key.api_version();
         let kind = key.kind;
         let annotations = format!(r#"{{"applied":"{worker}-{number}"}}"#);
-        let body =
-            format!(r#"{{"apiVersion":"{version}","kind":"{kind}","metadata":{{"name":"{name}","annotations":{annotations}}}}}"#);
+        let body = format!(
+            r#"{{"apiVersion":"{version}","kind":"{kind}","metadata":{{"name":"{name}","annotations":{annotations}}}}}"#
+        );
         let path = self.path(&name) + "?fieldManager=load&force=true";
-        Request { method: "PATCH", media: "application/apply-patch+yaml", body: body.into(), ..self.read(path) }
+        Request {
+            method: "PATCH",
+            media: "application/apply-patch+yaml",
+            body: body.into(),
+            ..self.read(path)
+        }
     }
 
     /// Creates [`OBJECTS`] labelled objects sequentially.
@@ -134,7 +172,10 @@ impl Run {
         let mut connection = Connection::open(&self.config).await?;
         let template = self.subject.template(label)?;
         for number in 0..OBJECTS {
-            connection.ask(&self.creation(&template, &subject::name(label, 0, number))).await.context("create an object")?;
+            connection
+                .ask(&self.creation(&template, &subject::name(label, 0, number)))
+                .await
+                .context("create an object")?;
         }
         Ok(())
     }
@@ -144,8 +185,8 @@ impl Run {
         Connection::open(&self.config).await?.ask(request).await
     }
 
-    /// Has every client send requests in a loop, then prints throughput and latency. Any error aborts the run, because failed
-    /// requests would invalidate the result.
+    /// Has every client send requests in a loop, then prints throughput and latency. Any error
+    /// aborts the run, because failed requests would invalidate the result.
     pub async fn measure<F>(self: &Arc<Self>, name: &str, request: F) -> Result<()>
     where
         F: Fn(&Self, usize, usize) -> Request + Send + Sync + 'static,
@@ -201,13 +242,21 @@ impl Run {
             }));
         }
         let all_begun = begun.acquire_many(WATCHERS as u32);
-        drop(tokio::time::timeout(WATCH_DEADLINE, all_begun).await.context("timed out starting the watches")??);
+        drop(
+            tokio::time::timeout(WATCH_DEADLINE, all_begun)
+                .await
+                .context("timed out starting the watches")??,
+        );
         let cpu = ServerCpu::sample()?;
         let epoch = Instant::now();
         self.create_in_sequence("watched").await?;
         let mut times = Vec::new();
         for watcher in watchers {
-            times.extend(tokio::time::timeout(WATCH_DEADLINE, watcher).await.context("a watcher missed events")???);
+            times.extend(
+                tokio::time::timeout(WATCH_DEADLINE, watcher)
+                    .await
+                    .context("a watcher missed events")???,
+            );
         }
         ensure!(times.len() == WATCHERS * OBJECTS, "not every watcher received every object");
         let name = format!("{}watch", self.prefix());

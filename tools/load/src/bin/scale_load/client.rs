@@ -1,6 +1,8 @@
-//! An API client with one multiplexed HTTP/2 connection. If the connection fails, the client fails over to another server.
+//! An API client with one multiplexed HTTP/2 connection. If the connection fails, the client fails
+//! over to another server.
 //!
-//! The client records the latency or the error of every request. The caller decides whether to retry.
+//! The client records the latency or the error of every request. The caller decides whether to
+//! retry.
 
 use std::{
     fmt,
@@ -30,7 +32,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The API server's default `--request-timeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// HTTP/2 flow-control windows. A node's window is small, to bound the data that thousands of connections can buffer.
+/// HTTP/2 flow-control windows. A node's window is small, to bound the data that thousands of
+/// connections can buffer.
 const NODE_WINDOW: u32 = 256 << 10;
 const ADMIN_WINDOW: u32 = 8 << 20;
 
@@ -88,7 +91,8 @@ pub enum Error {
     Timeout,
 }
 
-/// Exponential backoff in which each delay is stretched by a random factor from 1 to 2, as in client-go.
+/// Exponential backoff in which each delay is stretched by a random factor from 1 to 2, as in
+/// client-go.
 pub struct Backoff {
     next: Duration,
     max: Duration,
@@ -96,7 +100,10 @@ pub struct Backoff {
 
 impl Backoff {
     pub fn new(first_milliseconds: u64, max_milliseconds: u64) -> Self {
-        Self { next: Duration::from_millis(first_milliseconds), max: Duration::from_millis(max_milliseconds) }
+        Self {
+            next: Duration::from_millis(first_milliseconds),
+            max: Duration::from_millis(max_milliseconds),
+        }
     }
 
     pub async fn wait(&mut self) {
@@ -108,8 +115,19 @@ impl Backoff {
 
 impl Call {
     pub fn new(verb: Verb, resource: &'static str, path: impl Into<String>) -> Self {
-        let media_type = if verb == Verb::Patch { "application/strategic-merge-patch+json" } else { "application/json" };
-        Self { verb, resource, path: path.into(), body: Bytes::new(), media_type, timeout: REQUEST_TIMEOUT }
+        let media_type = if verb == Verb::Patch {
+            "application/strategic-merge-patch+json"
+        } else {
+            "application/json"
+        };
+        Self {
+            verb,
+            resource,
+            path: path.into(),
+            body: Bytes::new(),
+            media_type,
+            timeout: REQUEST_TIMEOUT,
+        }
     }
 
     pub fn body(self, body: &Value) -> Self {
@@ -141,8 +159,14 @@ impl Server {
         let uri = uri.with_context(|| format!("server {url:?}: expected https://HOST:PORT"))?;
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let name = if tls_server_name.is_empty() { host.as_str() } else { tls_server_name };
-        let name = ServerName::try_from(name.to_owned()).with_context(|| format!("server {url:?}"))?;
-        Ok(Self { host, port: uri.port_u16().unwrap_or(443), name, base: url.trim_end_matches('/').to_owned() })
+        let name =
+            ServerName::try_from(name.to_owned()).with_context(|| format!("server {url:?}"))?;
+        Ok(Self {
+            host,
+            port: uri.port_u16().unwrap_or(443),
+            name,
+            base: url.trim_end_matches('/').to_owned(),
+        })
     }
 }
 
@@ -150,9 +174,14 @@ impl Cluster {
     /// `servers` replaces the kubeconfig's server unless it is empty.
     pub fn new(config: &Config, servers: &[String], stats: SharedStats) -> Result<Arc<Self>> {
         let servers = if servers.is_empty() { &config.servers } else { servers };
-        let servers = servers.iter().map(|url| Server::parse(url, &config.tls_server_name)).collect::<Result<_>>()?;
+        let servers = servers
+            .iter()
+            .map(|url| Server::parse(url, &config.tls_server_name))
+            .collect::<Result<_>>()?;
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(config.ca_pem.as_bytes()).flatten());
+        roots.add_parsable_certificates(
+            CertificateDer::pem_slice_iter(config.ca_pem.as_bytes()).flatten(),
+        );
         ensure!(!roots.is_empty(), "the kubeconfig has no CA certificate");
         Ok(Arc::new(Self { servers, roots: Arc::new(roots), stats }))
     }
@@ -161,7 +190,8 @@ impl Cluster {
         self.servers.len()
     }
 
-    /// Picks a random server other than `failed`, so that the failed server's clients spread over the remaining servers.
+    /// Picks a random server other than `failed`, so that the failed server's clients spread over
+    /// the remaining servers.
     fn other_server(&self, failed: usize) -> usize {
         let count = self.servers.len();
         (failed + rand::random_range(1..count.max(2))) % count
@@ -171,29 +201,50 @@ impl Cluster {
 impl Client {
     /// A client with the kubeconfig's credentials.
     pub fn admin(cluster: &Arc<Cluster>, config: &Config) -> Result<Self> {
-        ensure!(config.impersonation.user.is_empty(), "a kubeconfig that impersonates a user is not supported");
+        ensure!(
+            config.impersonation.user.is_empty(),
+            "a kubeconfig that impersonates a user is not supported"
+        );
         let token = match &config.token_file {
-            Some(path) => std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?,
+            Some(path) => {
+                std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?
+            }
             None => config.token.clone(),
         };
         let authorization = (!token.is_empty()).then(|| format!("Bearer {}", token.trim()));
-        Ok(Self { authorization, window: ADMIN_WINDOW, ..Self::new(cluster, config.identity.clone(), 0)? })
+        Ok(Self {
+            authorization,
+            window: ADMIN_WINDOW,
+            ..Self::new(cluster, config.identity.clone(), 0)?
+        })
     }
 
     /// A node's client. Consecutive values of `index` start on different servers.
-    pub fn new(cluster: &Arc<Cluster>, identity: Option<Arc<dyn ResolvesClientCert>>, index: usize) -> Result<Self> {
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(Arc::clone(&cluster.roots));
+    pub fn new(
+        cluster: &Arc<Cluster>,
+        identity: Option<Arc<dyn ResolvesClientCert>>,
+        index: usize,
+    ) -> Result<Self> {
+        let builder =
+            ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+                .with_safe_default_protocol_versions()?
+                .with_root_certificates(Arc::clone(&cluster.roots));
         let mut tls = match identity {
             Some(identity) => builder.with_client_cert_resolver(identity),
             None => builder.with_no_client_auth(),
         };
-        // Disable TLS session resumption, so that every reconnect needs a full handshake, as with a kubelet.
+        // Disable TLS session resumption, so that every reconnect needs a full handshake, as with a
+        // kubelet.
         tls.resumption = Resumption::disabled();
         tls.alpn_protocols = vec![b"h2".to_vec()];
         let state = Mutex::new(State { server: index % cluster.servers.len(), connection: None });
-        Ok(Self { cluster: Arc::clone(cluster), tls: Arc::new(tls).into(), authorization: None, window: NODE_WINDOW, state })
+        Ok(Self {
+            cluster: Arc::clone(cluster),
+            tls: Arc::new(tls).into(),
+            authorization: None,
+            window: NODE_WINDOW,
+            state,
+        })
     }
 
     pub fn stats(&self) -> &SharedStats {
@@ -209,7 +260,8 @@ impl Client {
 
     /// Sends a request and passes the response body to `on_chunk` without buffering it.
     pub async fn stream(&self, call: &Call, on_chunk: impl FnMut(&[u8])) -> Result<(), Error> {
-        self.measure(call, Box::pin(async { read(self.exchange(call).await?, on_chunk).await })).await
+        self.measure(call, Box::pin(async { read(self.exchange(call).await?, on_chunk).await }))
+            .await
     }
 
     /// Starts a watch and returns its body.
@@ -217,18 +269,21 @@ impl Client {
         self.measure(call, Box::pin(self.exchange(call))).await
     }
 
-    /// Sends a request until it succeeds or fails permanently. Creating an existing object and deleting a missing one succeed
-    /// with an empty body, because an earlier attempt may have been applied.
+    /// Sends a request until it succeeds or fails permanently. Creating an existing object and
+    /// deleting a missing one succeed with an empty body, because an earlier attempt may have been
+    /// applied.
     pub async fn retry(&self, call: &Call, deadline: Duration) -> Result<Vec<u8>> {
         let began = Instant::now();
         let mut backoff = Backoff::new(100, 2000);
         loop {
             let error = match (self.send(call).await, call.verb) {
                 (Ok(body), _) => return Ok(body),
-                (Err(Error::Status(409, _)), Verb::Post) | (Err(Error::Status(404, _)), Verb::Delete) => return Ok(Vec::new()),
+                (Err(Error::Status(409, _)), Verb::Post)
+                | (Err(Error::Status(404, _)), Verb::Delete) => return Ok(Vec::new()),
                 (Err(error), _) => error,
             };
-            let is_permanent = matches!(error, Error::Status(code, _) if code < 500 && code != 409 && code != 429);
+            let is_permanent =
+                matches!(error, Error::Status(code, _) if code < 500 && code != 409 && code != 429);
             if is_permanent || began.elapsed() >= deadline {
                 return Err(anyhow!("{:?} {}: {error}", call.verb, call.path));
             }
@@ -236,13 +291,17 @@ impl Client {
         }
     }
 
-    /// Awaits `request` with the call's timeout and records its latency or error. Callers box `request` to keep the task of an
-    /// idle watch small.
-    async fn measure<T>(&self, call: &Call, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    /// Awaits `request` with the call's timeout and records its latency or error. Callers box
+    /// `request` to keep the task of an idle watch small.
+    async fn measure<T>(
+        &self,
+        call: &Call,
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
         let began = Instant::now();
         let result = timeout(call.timeout, request).await.unwrap_or(Err(Error::Timeout));
-        // Drop the connection after a timeout, as the kubelet does after a failed heartbeat: the server may have died without
-        // closing it.
+        // Drop the connection after a timeout, as the kubelet does after a failed heartbeat: the
+        // server may have died without closing it.
         if matches!(result, Err(Error::Timeout))
             && let Ok(mut state) = self.state.try_lock()
         {
@@ -250,7 +309,12 @@ impl Client {
         }
         let mut stats = self.stats().lock();
         if !matches!(result, Err(Error::Transport(_))) {
-            stats.requests.entry((call.resource, call.verb)).or_default().latency.record(began.elapsed());
+            stats
+                .requests
+                .entry((call.resource, call.verb))
+                .or_default()
+                .latency
+                .record(began.elapsed());
         }
         if let Err(error) = &result {
             stats.record_error(call.resource, call.verb, error);
@@ -266,10 +330,15 @@ impl Client {
             Verb::Patch => Method::PATCH,
             Verb::Delete => Method::DELETE,
         };
-        let mut request = Request::builder().method(method).uri(format!("{}{}", server.base, call.path));
-        request = request.header(header::USER_AGENT, "scale-load").header(header::ACCEPT, "application/json");
+        let mut request =
+            Request::builder().method(method).uri(format!("{}{}", server.base, call.path));
+        request = request
+            .header(header::USER_AGENT, "scale-load")
+            .header(header::ACCEPT, "application/json");
         if !call.body.is_empty() {
-            request = request.header(header::CONTENT_TYPE, call.media_type).header(header::CONTENT_LENGTH, call.body.len());
+            request = request
+                .header(header::CONTENT_TYPE, call.media_type)
+                .header(header::CONTENT_LENGTH, call.body.len());
         }
         if let Some(authorization) = &self.authorization {
             request = request.header(header::AUTHORIZATION, authorization);
@@ -286,7 +355,9 @@ impl Client {
         let mut bytes = Vec::new();
         read(body, |chunk| bytes.extend_from_slice(chunk)).await?;
         let status: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-        let message = status["message"].as_str().map_or_else(|| String::from_utf8_lossy(&bytes).trim().to_owned(), str::to_owned);
+        let message = status["message"]
+            .as_str()
+            .map_or_else(|| String::from_utf8_lossy(&bytes).trim().to_owned(), str::to_owned);
         Err(Error::Status(head.status.as_u16(), message))
     }
 
@@ -307,7 +378,8 @@ impl Client {
         state.server = self.cluster.other_server(index);
         let connected = timeout(CONNECT_TIMEOUT, Box::pin(self.connect(server))).await;
         let connection = connected.unwrap_or_else(|_| Err(anyhow!("timed out")));
-        let connection = connection.map_err(|error| Error::Transport(format!("connect to {}: {error}", server.base)))?;
+        let connection = connection
+            .map_err(|error| Error::Transport(format!("connect to {}: {error}", server.base)))?;
         let sender = connection.sender.clone();
         *state = State { server: index, connection: Some(connection) };
         Ok((sender, server))
@@ -325,7 +397,10 @@ impl Client {
         let tls = self.tls.connect(server.name.clone(), tcp).await?;
         ensure!(tls.get_ref().1.alpn_protocol().is_some(), "the server does not support HTTP/2");
         let mut builder = h2::client::Builder::new();
-        builder.initial_window_size(self.window).initial_connection_window_size(2 * self.window).enable_push(false);
+        builder
+            .initial_window_size(self.window)
+            .initial_connection_window_size(2 * self.window)
+            .enable_push(false);
         // A backlog of small watch events must not close the connection.
         builder.data_frame_budget(64 << 20);
         let last_read = Arc::new(parking_lot::Mutex::new(Instant::now()));
@@ -344,7 +419,10 @@ impl Client {
 }
 
 /// Pings the server whenever it has been silent for [`KEEP_ALIVE`].
-async fn keep_alive(mut pings: PingPong, last_read: &parking_lot::Mutex<Instant>) -> Result<(), h2::Error> {
+async fn keep_alive(
+    mut pings: PingPong,
+    last_read: &parking_lot::Mutex<Instant>,
+) -> Result<(), h2::Error> {
     loop {
         let silence = last_read.lock().elapsed();
         match KEEP_ALIVE.checked_sub(silence) {

@@ -1,4 +1,5 @@
-//! Obtains a node's client certificate through a CertificateSigningRequest, which the administrator creates and approves.
+//! Obtains a node's client certificate through a CertificateSigningRequest, which the administrator
+//! creates and approves.
 
 use std::{
     sync::Arc,
@@ -21,7 +22,12 @@ pub const PATH: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 const RESOURCE: &str = "certificatesigningrequests";
 
 /// Returns the identity `system:node:NODE`, with a new key.
-pub async fn issue(admin: &Client, run: &str, node: &str, deadline: Duration) -> Result<Arc<dyn ResolvesClientCert>> {
+pub async fn issue(
+    admin: &Client,
+    run: &str,
+    node: &str,
+    deadline: Duration,
+) -> Result<Arc<dyn ResolvesClientCert>> {
     let key = KeyPair::generate()?;
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name = DistinguishedName::new();
@@ -40,22 +46,34 @@ pub async fn issue(admin: &Client, run: &str, node: &str, deadline: Duration) ->
     });
     admin.retry(&Call::new(Verb::Post, RESOURCE, PATH).body(&request), deadline).await?;
     let path = format!("{PATH}/{node}");
-    let approval = json!({"status": {"conditions": [{"type": "Approved", "status": "True", "reason": "ScaleTest"}]}});
-    let approve = Call::new(Verb::Patch, "certificatesigningrequests/approval", format!("{path}/approval")).body(&approval);
+    let approval = json!({
+        "status": {"conditions": [{"type": "Approved", "status": "True", "reason": "ScaleTest"}]},
+    });
+    let approve =
+        Call::new(Verb::Patch, "certificatesigningrequests/approval", format!("{path}/approval"))
+            .body(&approval);
     admin.retry(&approve, deadline).await?;
 
     let began = Instant::now();
     let mut backoff = Backoff::new(20, 1000);
     let certificate = loop {
         backoff.wait().await;
-        let object: Value = serde_json::from_slice(&admin.retry(&Call::new(Verb::Get, RESOURCE, &path), deadline).await?)?;
+        let object: Value = serde_json::from_slice(
+            &admin.retry(&Call::new(Verb::Get, RESOURCE, &path), deadline).await?,
+        )?;
         if let Some(certificate) = object["status"]["certificate"].as_str() {
             break String::from_utf8(BASE64_STANDARD.decode(certificate)?)?;
         }
         let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
-        let is_pending = conditions.all(|condition| condition["type"] == "Approved") && began.elapsed() < deadline;
-        ensure!(is_pending, "the cluster did not sign the CertificateSigningRequest {node}: {}", object["status"]);
+        let is_pending = conditions.all(|condition| condition["type"] == "Approved")
+            && began.elapsed() < deadline;
+        ensure!(
+            is_pending,
+            "the cluster did not sign the CertificateSigningRequest {node}: {}",
+            object["status"]
+        );
     };
     admin.retry(&Call::new(Verb::Delete, RESOURCE, path), deadline).await?;
-    kontiki_client::https::identity(&certificate, &key.serialize_pem()).with_context(|| format!("certificate of {node}"))
+    kontiki_client::https::identity(&certificate, &key.serialize_pem())
+        .with_context(|| format!("certificate of {node}"))
 }

@@ -1,7 +1,9 @@
-//! A scale test with simulated nodes, for any Kubernetes cluster: `scale_load --help` and docs/scaling.md.
+//! A scale test with simulated nodes, for any Kubernetes cluster: `scale_load --help` and
+//! docs/scaling.md.
 //!
-//! `node` and `pods` send a kubelet's and a service proxy's requests. `workload` runs the phases of the test, and `observer`
-//! determines from watches whether they have converged. Progress goes to standard error, the report to standard output.
+//! `node` and `pods` send a kubelet's and a service proxy's requests. `workload` runs the phases of
+//! the test, and `observer` determines from watches whether they have converged. Progress goes to
+//! standard error, the report to standard output.
 
 mod client;
 mod identity;
@@ -27,7 +29,9 @@ use clap::Parser;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::{options::Options, processes::Processes, report::Phase, stats::SharedStats, workload::Workload};
+use crate::{
+    options::Options, processes::Processes, report::Phase, stats::SharedStats, workload::Workload,
+};
 
 /// File descriptors needed in addition to one connection per node.
 const SPARE_FILES: u64 = 128;
@@ -71,8 +75,13 @@ async fn main() -> Result<()> {
     outcome.and(removed)
 }
 
-/// Runs the phases in order and prints progress lines. Appends each phase's result to `phases`, even if the phase fails.
-async fn run(workload: &Workload<'_>, processes: &Processes, phases: &mut Vec<Phase>) -> Result<()> {
+/// Runs the phases in order and prints progress lines. Appends each phase's result to `phases`,
+/// even if the phase fails.
+async fn run(
+    workload: &Workload<'_>,
+    processes: &Processes,
+    phases: &mut Vec<Phase>,
+) -> Result<()> {
     for step in workload.steps() {
         let began = Instant::now();
         let before = processes.begin();
@@ -92,14 +101,19 @@ async fn run(workload: &Workload<'_>, processes: &Processes, phases: &mut Vec<Ph
             }
         };
         let stats = std::mem::take(&mut *workload.stats.lock());
-        phases.push(Phase { name: step.name(), elapsed: began.elapsed(), stats, usage: processes.since(&before) });
+        phases.push(Phase {
+            name: step.name(),
+            elapsed: began.elapsed(),
+            stats,
+            usage: processes.since(&before),
+        });
         outcome.with_context(|| format!("phase {}", step.name()))?;
     }
     Ok(())
 }
 
-/// Measures how late the generator's timers fire. Must be spawned as a task, so that it waits in the same run queues as the
-/// simulated nodes.
+/// Measures how late the generator's timers fire. Must be spawned as a task, so that it waits in
+/// the same run queues as the simulated nodes.
 async fn measure_scheduling_delay(stats: SharedStats) {
     let mut ticks = tokio::time::interval(Duration::from_millis(100));
     loop {
@@ -110,6 +124,9 @@ async fn measure_scheduling_delay(stats: SharedStats) {
 
 fn raise_file_limit(needed: u64) -> Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).context("read the limit on open files")?;
-    ensure!(hard >= needed, "the test needs {needed} open files, but the hard limit (ulimit -Hn) is {hard}");
+    ensure!(
+        hard >= needed,
+        "the test needs {needed} open files, but the hard limit (ulimit -Hn) is {hard}"
+    );
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).context("raise the limit on open files")
 }

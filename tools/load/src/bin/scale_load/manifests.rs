@@ -1,4 +1,5 @@
-//! The objects that the administrator creates. `run` is the unique name of a test run, and the prefix of its objects' names.
+//! The objects that the administrator creates. `run` is the unique name of a test run, and the
+//! prefix of its objects' names.
 
 use serde_json::{Value, json};
 
@@ -19,18 +20,30 @@ pub fn app_name(app: &App) -> String {
 
 pub fn namespace(run: &str, number: u32) -> Value {
     let name = namespace_name(run, number);
-    json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": {RUN_LABEL: run}}})
+    json!({
+        "apiVersion": "v1",
+        "kind": "Namespace",
+        "metadata": {"name": name, "labels": {RUN_LABEL: run}},
+    })
 }
 
-/// A ClusterRoleBinding that lets nodes watch EndpointSlices. Normally kube-proxy has this permission and the kubelet does not,
-/// but a simulated node uses one identity for both.
+/// A ClusterRoleBinding that lets nodes watch EndpointSlices. Normally kube-proxy has this
+/// permission and the kubelet does not, but a simulated node uses one identity for both.
 pub fn proxy_binding(run: &str) -> Value {
     json!({
         "apiVersion": "rbac.authorization.k8s.io/v1",
         "kind": "ClusterRoleBinding",
         "metadata": {"name": run, "labels": {RUN_LABEL: run}},
-        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "system:node-proxier"},
-        "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "Group", "name": "system:nodes"}],
+        "roleRef": {
+            "apiGroup": "rbac.authorization.k8s.io",
+            "kind": "ClusterRole",
+            "name": "system:node-proxier",
+        },
+        "subjects": [{
+            "apiGroup": "rbac.authorization.k8s.io",
+            "kind": "Group",
+            "name": "system:nodes",
+        }],
     })
 }
 

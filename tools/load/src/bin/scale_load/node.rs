@@ -1,6 +1,8 @@
-//! A simulated node: its registration, Lease, status reports and watches, all on one connection with the node's identity.
+//! A simulated node: its registration, Lease, status reports and watches, all on one connection
+//! with the node's identity.
 //!
-//! The requests and their intervals are those of Kontiki's agent. `pods` handles the pods that are bound to the node.
+//! The requests and their intervals are those of Kontiki's agent. `pods` handles the pods that are
+//! bound to the node.
 
 use std::{
     net::Ipv4Addr,
@@ -90,7 +92,9 @@ struct Condition {
 
 impl Conditions {
     pub fn is_true(&self, name: &str) -> bool {
-        self.conditions.iter().any(|condition| condition.r#type == name && condition.status == "True")
+        self.conditions
+            .iter()
+            .any(|condition| condition.r#type == name && condition.status == "True")
     }
 }
 
@@ -99,9 +103,11 @@ impl NodeObject {
         self.status.is_true("Ready")
     }
 
-    /// Whether the node is Ready and the node lifecycle controller has removed its `node.kubernetes.io/` taints.
+    /// Whether the node is Ready and the node lifecycle controller has removed its
+    /// `node.kubernetes.io/` taints.
     pub fn is_schedulable(&self) -> bool {
-        self.is_ready() && !self.spec.taints.iter().any(|taint| taint.key.starts_with("node.kubernetes.io/"))
+        self.is_ready()
+            && !self.spec.taints.iter().any(|taint| taint.key.starts_with("node.kubernetes.io/"))
     }
 }
 
@@ -112,7 +118,13 @@ pub fn now() -> String {
 
 impl RunningNode {
     /// Registers the node and starts its tasks.
-    pub async fn start(client: Client, options: &Options, run: &str, name: String, index: u32) -> Result<Self> {
+    pub async fn start(
+        client: Client,
+        options: &Options,
+        run: &str,
+        name: String,
+        index: u32,
+    ) -> Result<Self> {
         let node = Arc::new(Node {
             name,
             client: Arc::new(client),
@@ -124,10 +136,14 @@ impl RunningNode {
         let mut manifest = node.manifest(run);
         let uid = node.register(&manifest, options.timeout()).await?;
         let mut tasks = JoinSet::new();
-        tasks.spawn(Arc::clone(&node).renew_lease(uid, Duration::from_secs(options.lease_interval.into())));
+        tasks.spawn(
+            Arc::clone(&node).renew_lease(uid, Duration::from_secs(options.lease_interval.into())),
+        );
         tasks.spawn(Arc::clone(&node).report_status(manifest["status"].take()));
 
-        let watch = |resource, path: &str, selector: &str| Watch::new(&node.client, resource, path, selector);
+        let watch = |resource, path: &str, selector: &str| {
+            Watch::new(&node.client, resource, path, selector)
+        };
         let own = format!("fieldSelector=metadata.name%3D{}", node.name);
         // The kubelet's watches.
         let pods = Arc::new(Pods::new(Arc::clone(&node), !options.no_events));
@@ -138,8 +154,12 @@ impl RunningNode {
         tasks.spawn(watch("services", "/api/v1/services", "").count());
         tasks.spawn(watch("nodes", NODES, "view=routing").count());
         let setting = |name| {
-            watch("configmaps", "/api/v1/namespaces/kube-system/configmaps", &format!("fieldSelector=metadata.name%3D{name}"))
-                .optional()
+            watch(
+                "configmaps",
+                "/api/v1/namespaces/kube-system/configmaps",
+                &format!("fieldSelector=metadata.name%3D{name}"),
+            )
+            .optional()
         };
         tasks.spawn(setting("kontiki-pod-network").count());
         // The proxy's watches.
@@ -148,12 +168,20 @@ impl RunningNode {
         let slices = watch("endpointslices", ENDPOINT_SLICES, "");
         let slices_version = slices.version();
         tasks.spawn(slices.count());
-        tasks.spawn(watch("networkpolicies", "/apis/networking.k8s.io/v1/networkpolicies", "").optional().count());
-        tasks.spawn(setting("kube-dns").count());
         tasks.spawn(
-            watch("secrets", "/api/v1/namespaces/kube-system/secrets", "fieldSelector=type%3Dkontiki.io/routes")
+            watch("networkpolicies", "/apis/networking.k8s.io/v1/networkpolicies", "")
                 .optional()
                 .count(),
+        );
+        tasks.spawn(setting("kube-dns").count());
+        tasks.spawn(
+            watch(
+                "secrets",
+                "/api/v1/namespaces/kube-system/secrets",
+                "fieldSelector=type%3Dkontiki.io/routes",
+            )
+            .optional()
+            .count(),
         );
         tasks.spawn(polls::cluster_info(Arc::clone(&node.client)));
         tasks.spawn(polls::revocations(Arc::clone(&node.client)));
@@ -164,7 +192,8 @@ impl RunningNode {
         self.node.renewed.lock().is_some_and(|renewed| renewed >= time)
     }
 
-    /// The resource version up to which the node's simulated service proxy has received EndpointSlice events.
+    /// The resource version up to which the node's simulated service proxy has received
+    /// EndpointSlice events.
     pub fn slices_version(&self) -> u64 {
         self.slices_version.load(Ordering::Relaxed)
     }
@@ -178,22 +207,34 @@ impl Node {
 
     /// An address in the node's own /24 of 10.128.0.0/9.
     pub fn pod_address(&self, host: u8) -> String {
-        Ipv4Addr::from_bits(Ipv4Addr::new(10, 128, 0, host).to_bits() + (self.index << 8)).to_string()
+        Ipv4Addr::from_bits(Ipv4Addr::new(10, 128, 0, host).to_bits() + (self.index << 8))
+            .to_string()
     }
 
     /// Creates the Node and returns its UID.
     async fn register(&self, manifest: &Value, deadline: Duration) -> Result<String> {
-        let mut body = self.client.retry(&Call::new(Verb::Post, "nodes", NODES).body(manifest), deadline).await?;
+        let mut body = self
+            .client
+            .retry(&Call::new(Verb::Post, "nodes", NODES).body(manifest), deadline)
+            .await?;
         if body.is_empty() {
-            body = self.client.retry(&Call::new(Verb::Get, "nodes", format!("{NODES}/{}", self.name)), deadline).await?;
+            body = self
+                .client
+                .retry(&Call::new(Verb::Get, "nodes", format!("{NODES}/{}", self.name)), deadline)
+                .await?;
         }
         Ok(serde_json::from_slice::<NodeObject>(&body).context("decode the Node")?.metadata.uid)
     }
 
     fn manifest(&self, run: &str) -> Value {
         let id = format!("{:032x}", rand::random::<u128>());
-        let machine =
-            Machine { name: &self.name, address: &self.address(), id: &id, kubelet_port: 10250, pods_max: PODS_PER_NODE_MAX };
+        let machine = Machine {
+            name: &self.name,
+            address: &self.address(),
+            id: &id,
+            kubelet_port: 10250,
+            pods_max: PODS_PER_NODE_MAX,
+        };
         let mut status = simulated::status(&machine, &now());
         status["images"] = json!([{"names": [IMAGE], "sizeBytes": 50_000_000}]);
         json!({
@@ -230,17 +271,26 @@ impl Node {
                 stats.heartbeat_gap = stats.heartbeat_gap.max(previous.elapsed());
             }
             // Real nodes start at unrelated times, so the first interval is random.
-            let factor = if previous.is_some() { rand::random_range(1.0..1.04) } else { rand::random() };
+            let factor =
+                if previous.is_some() { rand::random_range(1.0..1.04) } else { rand::random() };
             tokio::time::sleep_until((sent + interval.mul_f64(factor)).into()).await;
         }
     }
 
     /// Patches the Lease, or creates it if it is missing.
     async fn write_lease(&self, uid: &str, interval: Duration) -> Result<(), Error> {
-        let call = |verb, path: &str| Call { timeout: HEARTBEAT_TIMEOUT, ..Call::new(verb, "leases", path) };
+        let call = |verb, path: &str| Call {
+            timeout: HEARTBEAT_TIMEOUT,
+            ..Call::new(verb, "leases", path)
+        };
         let time = format!("{:.6}", Timestamp::now());
-        let patch = call(Verb::Patch, &format!("{LEASES}/{}", self.name)).body(&json!({"spec": {"renewTime": time}}));
-        match self.client.stream(&Call { media_type: "application/merge-patch+json", ..patch }, |_| {}).await {
+        let patch = call(Verb::Patch, &format!("{LEASES}/{}", self.name))
+            .body(&json!({"spec": {"renewTime": time}}));
+        match self
+            .client
+            .stream(&Call { media_type: "application/merge-patch+json", ..patch }, |_| {})
+            .await
+        {
             Err(Error::Status(404, _)) => self.read_node().await?,
             result => return result,
         }
@@ -249,7 +299,9 @@ impl Node {
     }
 
     async fn read_node(&self) -> Result<(), Error> {
-        self.client.stream(&Call::new(Verb::Get, "nodes", format!("{NODES}/{}", self.name)), |_| {}).await
+        self.client
+            .stream(&Call::new(Verb::Get, "nodes", format!("{NODES}/{}", self.name)), |_| {})
+            .await
     }
 
     /// Reports the status periodically, and at once if the node was marked NotReady.
@@ -263,7 +315,9 @@ impl Node {
             }
             status["conditions"] = simulated::conditions(&since, &now());
             let patch = json!({"status": status});
-            let call = Call::new(Verb::Patch, "nodes/status", format!("{NODES}/{}/status", self.name)).body(&patch);
+            let call =
+                Call::new(Verb::Patch, "nodes/status", format!("{NODES}/{}/status", self.name))
+                    .body(&patch);
             let call = Call { timeout: HEARTBEAT_TIMEOUT, ..call };
             let mut backoff = Backoff::new(1000, 10_000);
             while self.client.send(&call).await.is_err() {

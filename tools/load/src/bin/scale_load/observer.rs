@@ -1,6 +1,8 @@
-//! The administrator's view of the cluster, from watches of the run's Nodes, pods and EndpointSlices.
+//! The administrator's view of the cluster, from watches of the run's Nodes, pods and
+//! EndpointSlices.
 //!
-//! It determines whether a Deployment has converged, measures pod startup, and detects NotReady nodes and evicted pods.
+//! It determines whether a Deployment has converged, measures pod startup, and detects NotReady
+//! nodes and evicted pods.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
@@ -53,8 +55,8 @@ pub struct Counts {
     slices: u32,
     endpoints: u32,
     ready_endpoints: u32,
-    /// Whether the Deployment has converged and is not being changed. A ready pod that terminates in this state counts as
-    /// evicted.
+    /// Whether the Deployment has converged and is not being changed. A ready pod that terminates
+    /// in this state counts as evicted.
     pub is_settled: bool,
 }
 
@@ -129,7 +131,8 @@ impl Counts {
             Goal::Deleted => return self.pods == 0 && self.slices == 0,
         };
         let endpoints = if app.has_service { app.replicas } else { 0 };
-        (self.pods, ready, self.endpoints, self.ready_endpoints) == (app.replicas, app.replicas, endpoints, endpoints)
+        (self.pods, ready, self.endpoints, self.ready_endpoints)
+            == (app.replicas, app.replicas, endpoints, endpoints)
     }
 }
 
@@ -144,17 +147,20 @@ impl State {
         let app = self.app_of(&metadata)?;
         let is_terminating = metadata.deletion_timestamp.is_some();
         let previous = self.take_pod(&metadata.uid);
-        let is_lost = is_terminating && self.apps[app].is_settled && previous.as_ref().is_some_and(|pod| pod.is_ready);
+        let is_lost = is_terminating
+            && self.apps[app].is_settled
+            && previous.as_ref().is_some_and(|pod| pod.is_ready);
         if is_lost || status.is_true("DisruptionTarget") {
             self.evicted_pods.insert(metadata.name);
         }
-        // Estimate the creation time as the first watch event, but no later than one second after creationTimestamp, which is
-        // truncated to seconds. The cap applies only if the watch lags.
+        // Estimate the creation time as the first watch event, but no later than one second after
+        // creationTimestamp, which is truncated to seconds. The cap applies only if the watch lags.
         let latest = metadata.creation_timestamp.checked_add(Duration::from_secs(1)).unwrap_or(now);
         let mut created = previous.map_or(Some(now.min(latest)), |pod| pod.created);
         let is_ready = status.is_true("Ready") && !is_terminating;
         let revision = usize::from(metadata.labels.revision == "2");
-        let startup = created.take_if(|_| is_ready).map(|created| now.duration_since(created).unsigned_abs());
+        let startup =
+            created.take_if(|_| is_ready).map(|created| now.duration_since(created).unsigned_abs());
         self.apps[app].pods += 1;
         self.apps[app].ready[revision] += u32::from(is_ready);
         self.pods.insert(metadata.uid, Pod { app, revision, is_ready, created });
@@ -179,7 +185,8 @@ impl State {
         let Some(app) = self.app_of(&object.metadata) else { return };
         self.delete_slice(&object.metadata.uid);
         let all = object.endpoints.unwrap_or_default();
-        let ready_endpoints = all.iter().filter(|endpoint| endpoint.conditions.ready != Some(false)).count() as u32;
+        let ready_endpoints =
+            all.iter().filter(|endpoint| endpoint.conditions.ready != Some(false)).count() as u32;
         let counts = &mut self.apps[app];
         let endpoints = all.len() as u32;
         counts.slices += 1;
@@ -221,12 +228,18 @@ impl Observer {
         let watch = |resource, path| Watch::new(client, resource, path, &selector).for_observer();
         let mut tasks = JoinSet::new();
         tasks.spawn(watch("nodes", NODES).handle(Arc::new(NodeHandler(Arc::clone(&observer)))));
-        tasks.spawn(watch("pods", "/api/v1/pods").handle(Arc::new(PodHandler(Arc::clone(&observer)))));
-        tasks.spawn(watch("endpointslices", ENDPOINT_SLICES).handle(Arc::new(SliceHandler(Arc::clone(&observer)))));
+        tasks.spawn(
+            watch("pods", "/api/v1/pods").handle(Arc::new(PodHandler(Arc::clone(&observer)))),
+        );
+        tasks.spawn(
+            watch("endpointslices", ENDPOINT_SLICES)
+                .handle(Arc::new(SliceHandler(Arc::clone(&observer)))),
+        );
         (observer, tasks)
     }
 
-    /// Waits until a Deployment has reached `goal`, and marks it as settled. Each Deployment may have one waiter.
+    /// Waits until a Deployment has reached `goal`, and marks it as settled. Each Deployment may
+    /// have one waiter.
     pub async fn settle(&self, app: &App, goal: Goal) {
         loop {
             {
@@ -253,7 +266,10 @@ struct PodHandler(Arc<Observer>);
 struct SliceHandler(Arc<Observer>);
 
 /// The UIDs in `known` that are missing from `listed`.
-fn missing<'a, T>(known: &HashMap<Box<str>, T>, listed: impl Iterator<Item = &'a Metadata>) -> Vec<Box<str>> {
+fn missing<'a, T>(
+    known: &HashMap<Box<str>, T>,
+    listed: impl Iterator<Item = &'a Metadata>,
+) -> Vec<Box<str>> {
     let listed: HashSet<&str> = listed.map(|metadata| &*metadata.uid).collect();
     known.keys().filter(|uid| !listed.contains(&***uid)).cloned().collect()
 }
@@ -291,7 +307,9 @@ impl Handler for PodHandler {
 
     fn update(&self, object: PodObject) {
         let app = object.metadata.labels.app.parse().ok();
-        if let Some(startup) = self.0.change(app, |state| state.update_pod(object, Timestamp::now())) {
+        if let Some(startup) =
+            self.0.change(app, |state| state.update_pod(object, Timestamp::now()))
+        {
             self.0.stats.lock().pod_startup.record(startup);
         }
     }
@@ -307,7 +325,8 @@ impl SliceHandler {
     /// Records an EndpointSlice's resource version and returns the index of its Deployment.
     fn receive(&self, metadata: &Metadata) -> Option<usize> {
         let mut state = self.0.state.lock();
-        state.slices_version = state.slices_version.max(metadata.resource_version.parse().unwrap_or_default());
+        state.slices_version =
+            state.slices_version.max(metadata.resource_version.parse().unwrap_or_default());
         state.app_of(metadata)
     }
 }
@@ -329,7 +348,9 @@ impl Handler for SliceHandler {
     }
 
     fn delete(&self, object: SliceObject) {
-        self.0.change(self.receive(&object.metadata), |state| state.delete_slice(&object.metadata.uid));
+        self.0.change(self.receive(&object.metadata), |state| {
+            state.delete_slice(&object.metadata.uid)
+        });
     }
 }
 
@@ -351,8 +372,12 @@ mod tests {
 
     fn pod(name: &str, revision: &str, condition: &str, is_terminating: bool) -> PodObject {
         let metadata = json!({
-            "name": name, "uid": name, "resourceVersion": "1", "labels": {"app": "0", "revision": revision},
-            "creationTimestamp": at(0), "deletionTimestamp": is_terminating.then(|| at(0)),
+            "name": name,
+            "uid": name,
+            "resourceVersion": "1",
+            "labels": {"app": "0", "revision": revision},
+            "creationTimestamp": at(0),
+            "deletionTimestamp": is_terminating.then(|| at(0)),
         });
         let status = json!({"conditions": [{"type": condition, "status": "True"}]});
         serde_json::from_value(json!({"metadata": metadata, "status": status})).unwrap()
@@ -362,9 +387,15 @@ mod tests {
     fn pod_startup_latency_is_recorded_once_and_includes_watch_lag() {
         let mut state = state();
         assert_eq!(state.update_pod(pod("a", "1", "PodScheduled", false), at(300)), None);
-        assert_eq!(state.update_pod(pod("a", "1", "Ready", false), at(500)), Some(Duration::from_millis(200)));
+        assert_eq!(
+            state.update_pod(pod("a", "1", "Ready", false), at(500)),
+            Some(Duration::from_millis(200))
+        );
         assert_eq!(state.update_pod(pod("a", "1", "Ready", false), at(600)), None);
-        assert_eq!(state.update_pod(pod("late", "1", "Ready", false), at(9000)), Some(Duration::from_secs(8)));
+        assert_eq!(
+            state.update_pod(pod("late", "1", "Ready", false), at(9000)),
+            Some(Duration::from_secs(8))
+        );
     }
 
     #[test]

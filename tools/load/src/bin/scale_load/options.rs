@@ -9,12 +9,14 @@ use clap::{Parser, value_parser};
 pub const PODS_PER_NODE_MAX: u32 = 110;
 const DEPLOYMENTS_PER_NAMESPACE: u32 = 100;
 
-/// Run a scale test with simulated nodes. Use a disposable cluster: the test saturates its control plane
+/// Run a scale test with simulated nodes. Use a disposable cluster: the test saturates its control
+/// plane
 #[derive(Parser)]
 pub struct Options {
     /// Kubeconfig of a cluster administrator
     pub kubeconfig: PathBuf,
-    /// API server to spread the nodes over, as https://HOST:PORT; repeatable [default: the kubeconfig's]
+    /// API server to spread the nodes over, as https://HOST:PORT; repeatable [default: the
+    /// kubeconfig's]
     #[arg(long = "server", value_name = "URL")]
     pub servers: Vec<String>,
     /// Number of simulated nodes
@@ -38,11 +40,17 @@ pub struct Options {
     /// Shell command that kills the leader; it runs when half of the pods have been rolled
     #[arg(long, value_name = "COMMAND")]
     pub fault: Option<String>,
-    /// Duration of the idle phase. Keep it above the node monitor's grace period, or a lost heartbeat can go unnoticed
+    /// Duration of the idle phase. Keep it above the node monitor's grace period, or a lost
+    /// heartbeat can go unnoticed
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     pub idle: u32,
     /// Time between renewals of a node's Lease
-    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = value_parser!(u32).range(1..=3600))]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = 10,
+        value_parser = value_parser!(u32).range(1..=3600)
+    )]
     pub lease_interval: u32,
     /// Do not record the kubelet's four Events for each pod
     #[arg(long)]
@@ -60,7 +68,12 @@ pub struct Options {
     #[arg(long = "process", value_name = "NAME=PID", value_parser = parse_process)]
     pub processes: Vec<(String, u32)>,
     /// Deadline of each wait, such as for one node to register or one Deployment to roll
-    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = value_parser!(u32).range(1..))]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = 300,
+        value_parser = value_parser!(u32).range(1..)
+    )]
     timeout: u32,
 }
 
@@ -76,7 +89,8 @@ pub struct App {
 }
 
 fn parse_process(text: &str) -> Result<(String, u32), String> {
-    let parsed = text.rsplit_once('=').and_then(|(name, pid)| Some((name.to_owned(), pid.parse().ok()?)));
+    let parsed =
+        text.rsplit_once('=').and_then(|(name, pid)| Some((name.to_owned(), pid.parse().ok()?)));
     parsed.ok_or_else(|| "expected NAME=PID".to_owned())
 }
 
@@ -105,14 +119,22 @@ impl Options {
     pub fn validate(&self) -> Result<()> {
         let pods = self.pods();
         let capacity = self.nodes * PODS_PER_NODE_MAX;
-        ensure!(pods <= capacity, "--pods {pods} exceeds the capacity of {} nodes, which is {capacity}", self.nodes);
+        ensure!(
+            pods <= capacity,
+            "--pods {pods} exceeds the capacity of {} nodes, which is {capacity}",
+            self.nodes
+        );
         let services = self.services();
         let deployments = self.deployments();
-        ensure!(services <= deployments, "--services {services} exceeds the number of Deployments, which is {deployments}");
+        ensure!(
+            services <= deployments,
+            "--services {services} exceeds the number of Deployments, which is {deployments}"
+        );
         Ok(())
     }
 
-    /// The workload's Deployments. The Services are spread evenly over them, and the last Deployment gets the remaining pods.
+    /// The workload's Deployments. The Services are spread evenly over them, and the last
+    /// Deployment gets the remaining pods.
     pub fn apps(&self) -> Vec<App> {
         let services = u64::from(self.services());
         let deployments = u64::from(self.deployments());
@@ -136,7 +158,11 @@ mod tests {
 
     #[test]
     fn deployments_add_up_to_requested_pod_and_service_counts() {
-        let cases = [("--nodes 5000", 150_000, 500), ("--pods 100 --services 3", 100, 3), ("--pods 1 --services 0", 1, 0)];
+        let cases = [
+            ("--nodes 5000", 150_000, 500),
+            ("--pods 100 --services 3", 100, 3),
+            ("--pods 1 --services 0", 1, 0),
+        ];
         for (flags, pods, services) in cases {
             let apps = options(flags).apps();
             assert_eq!(apps.iter().map(|app| app.replicas).sum::<u32>(), pods, "{flags}");

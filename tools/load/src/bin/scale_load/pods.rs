@@ -1,4 +1,5 @@
-//! The pods of a simulated node. Containers start and stop instantly, so a pod's lifecycle consists only of API requests.
+//! The pods of a simulated node. Containers start and stop instantly, so a pod's lifecycle consists
+//! only of API requests.
 //!
 //! One worker sends a node's requests in sequence.
 
@@ -34,8 +35,8 @@ struct State {
     pods: BTreeMap<String, Pod>,
     /// UIDs of the pods that may need a request.
     queue: VecDeque<String>,
-    /// Watches of the `kube-root-ca.crt` ConfigMap, which the pods' token volume projects: one per namespace that has a pod on
-    /// this node.
+    /// Watches of the `kube-root-ca.crt` ConfigMap, which the pods' token volume projects: one per
+    /// namespace that has a pod on this node.
     volume_watches: BTreeMap<String, JoinSet<()>>,
 }
 
@@ -98,9 +99,17 @@ impl Pods {
     }
 
     async fn read_root_ca(&self, namespace: &str) -> Result<(), Error> {
-        let call = Call::new(Verb::Get, "configmaps", format!("/api/v1/namespaces/{namespace}/configmaps/kube-root-ca.crt"));
+        let call = Call::new(
+            Verb::Get,
+            "configmaps",
+            format!("/api/v1/namespaces/{namespace}/configmaps/kube-root-ca.crt"),
+        );
         // A missing ConfigMap must not look like a deleted pod.
-        self.node.client.stream(&call, |_| {}).await.map_err(|error| Error::Transport(error.to_string()))
+        self.node
+            .client
+            .stream(&call, |_| {})
+            .await
+            .map_err(|error| Error::Transport(error.to_string()))
     }
 
     fn pop(&self) -> Option<(String, Pod, Stage)> {
@@ -134,17 +143,32 @@ impl Pods {
                 "kind": "TokenRequest",
                 "spec": {
                     "expirationSeconds": 3607,
-                    "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": pod.name, "uid": uid},
+                    "boundObjectRef": {
+                        "apiVersion": "v1",
+                        "kind": "Pod",
+                        "name": pod.name,
+                        "uid": uid,
+                    },
                 },
             });
-            let call = Call::new(Verb::Post, "serviceaccounts/token", format!("{namespace}/serviceaccounts/default/token"));
+            let call = Call::new(
+                Verb::Post,
+                "serviceaccounts/token",
+                format!("{namespace}/serviceaccounts/default/token"),
+            );
             client.stream(&call.body(&request), |_| {}).await?;
             self.read_root_ca(&pod.namespace).await?;
         }
         if next == Stage::Deleted {
-            let options =
-                json!({"apiVersion": "v1", "kind": "DeleteOptions", "gracePeriodSeconds": 0, "preconditions": {"uid": uid}});
-            return client.stream(&Call::new(Verb::Delete, "pods", path).body(&options), |_| {}).await;
+            let options = json!({
+                "apiVersion": "v1",
+                "kind": "DeleteOptions",
+                "gracePeriodSeconds": 0,
+                "preconditions": {"uid": uid},
+            });
+            return client
+                .stream(&Call::new(Verb::Delete, "pods", path).body(&options), |_| {})
+                .await;
         }
         let patch = Call::new(Verb::Patch, "pods/status", format!("{path}/status"));
         let facts = pod_status::Facts {
@@ -172,8 +196,8 @@ impl Pods {
             _ => &[],
         };
         for (reason, message) in events {
-            let call =
-                Call::new(Verb::Post, "events", format!("{namespace}/events")).body(&self.event(uid, pod, reason, message));
+            let call = Call::new(Verb::Post, "events", format!("{namespace}/events"))
+                .body(&self.event(uid, pod, reason, message));
             // Events are best effort; the report counts the error.
             drop(client.stream(&call, |_| {}).await);
         }
@@ -187,19 +211,37 @@ impl Pods {
             "kind": "Event",
             "metadata": {"name": format!("{}.{:016x}", pod.name, rand::random::<u64>())},
             "involvedObject": {
-                "apiVersion": "v1", "kind": "Pod", "namespace": pod.namespace, "name": pod.name, "uid": uid,
+                "apiVersion": "v1",
+                "kind": "Pod",
+                "namespace": pod.namespace,
+                "name": pod.name,
+                "uid": uid,
                 "fieldPath": "spec.containers{main}",
             },
-            "type": "Normal", "reason": reason, "message": message, "count": 1, "firstTimestamp": time, "lastTimestamp": time,
+            "type": "Normal",
+            "reason": reason,
+            "message": message,
+            "count": 1,
+            "firstTimestamp": time,
+            "lastTimestamp": time,
             "source": {"component": "kubelet", "host": self.node.name},
-            "reportingComponent": "kubelet", "reportingInstance": self.node.name,
+            "reportingComponent": "kubelet",
+            "reportingInstance": self.node.name,
         })
     }
 
     fn watch_volume(&self, namespace: &str) -> JoinSet<()> {
         let path = format!("/api/v1/namespaces/{namespace}/configmaps");
         let mut task = JoinSet::new();
-        task.spawn(Watch::new(&self.node.client, "configmaps", &path, "fieldSelector=metadata.name%3Dkube-root-ca.crt").count());
+        task.spawn(
+            Watch::new(
+                &self.node.client,
+                "configmaps",
+                &path,
+                "fieldSelector=metadata.name%3Dkube-root-ca.crt",
+            )
+            .count(),
+        );
         task
     }
 }
@@ -226,7 +268,8 @@ impl Handler for Pods {
     fn replace(&self, objects: Vec<PodObject>) {
         let listed: BTreeSet<&String> = objects.iter().map(|object| &object.metadata.uid).collect();
         let mut state = self.state.lock();
-        let gone: Vec<String> = state.pods.keys().filter(|uid| !listed.contains(uid)).cloned().collect();
+        let gone: Vec<String> =
+            state.pods.keys().filter(|uid| !listed.contains(uid)).cloned().collect();
         gone.iter().for_each(|uid| state.remove(uid));
         drop(state);
         objects.into_iter().for_each(|object| self.update(object));
@@ -240,12 +283,29 @@ impl Handler for Pods {
             Some(pod) if pod.is_terminating == is_terminating => return,
             Some(pod) => pod.is_terminating = is_terminating,
             None => {
-                state.volume_watches.entry(namespace.clone()).or_insert_with(|| self.watch_volume(&namespace));
+                state
+                    .volume_watches
+                    .entry(namespace.clone())
+                    .or_insert_with(|| self.watch_volume(&namespace));
                 let host = state.free_host();
-                let token_volume = object.spec.volumes.into_iter().next().map(|volume| volume.name).unwrap_or_default();
+                let token_volume = object
+                    .spec
+                    .volumes
+                    .into_iter()
+                    .next()
+                    .map(|volume| volume.name)
+                    .unwrap_or_default();
                 state.pods.insert(
                     uid.clone(),
-                    Pod { namespace, name, host, start_time: now(), token_volume, stage: Stage::Bound, is_terminating },
+                    Pod {
+                        namespace,
+                        name,
+                        host,
+                        start_time: now(),
+                        token_volume,
+                        stage: Stage::Bound,
+                        is_terminating,
+                    },
                 );
             }
         }

@@ -23,7 +23,9 @@ impl Processes {
     /// Fails if one of `servers` is not running.
     pub fn new(servers: &[(String, u32)]) -> Result<Self> {
         let mut all = Vec::new();
-        for (name, pid) in servers.iter().cloned().chain([("generator".to_owned(), std::process::id())]) {
+        for (name, pid) in
+            servers.iter().cloned().chain([("generator".to_owned(), std::process::id())])
+        {
             ensure!(read(pid).is_some(), "--process {name}={pid}: no such process");
             all.push((pid, Usage { name, ..Usage::default() }));
         }
@@ -51,7 +53,10 @@ impl Processes {
         let all = self.all.lock();
         all.iter()
             .zip(before)
-            .map(|((_, now), then)| Usage { cpu_seconds: now.cpu_seconds - then.cpu_seconds, ..now.clone() })
+            .map(|((_, now), then)| Usage {
+                cpu_seconds: now.cpu_seconds - then.cpu_seconds,
+                ..now.clone()
+            })
             .collect()
     }
 }
@@ -62,7 +67,20 @@ fn read(pid: u32) -> Option<(f64, u64)> {
     let stat = file("stat")?;
     let status = file("status")?;
     // utime and stime. The command name before them may contain spaces.
-    let ticks: f64 = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2).flat_map(str::parse::<f64>).sum();
-    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.split_whitespace().next()?.parse().ok()?;
+    let ticks: f64 = stat
+        .rsplit_once(')')?
+        .1
+        .split_whitespace()
+        .skip(11)
+        .take(2)
+        .flat_map(str::parse::<f64>)
+        .sum();
+    let resident = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?
+        .split_whitespace()
+        .next()?
+        .parse()
+        .ok()?;
     Some((ticks / TICKS_PER_SECOND, resident))
 }

@@ -66,12 +66,18 @@ fn table(header: &str, rows: impl Iterator<Item = Vec<String>>) -> String {
 }
 
 fn milliseconds(duration: Option<Duration>) -> String {
-    duration.map_or_else(|| "-".to_owned(), |duration| format!("{:.1} ms", duration.as_secs_f64() * 1e3))
+    duration.map_or_else(
+        || "-".to_owned(),
+        |duration| format!("{:.1} ms", duration.as_secs_f64() * 1e3),
+    )
 }
 
-/// The highest p99 latency among list requests if `lists` is set, otherwise among single-object requests.
+/// The highest p99 latency among list requests if `lists` is set, otherwise among single-object
+/// requests.
 fn worst_p99(requests: &BTreeMap<(&str, Verb), Requests>, lists: bool) -> Option<Duration> {
-    let selected = requests.iter().filter(|((_, verb), _)| *verb != Verb::Watch && (*verb == Verb::List) == lists);
+    let selected = requests
+        .iter()
+        .filter(|((_, verb), _)| *verb != Verb::Watch && (*verb == Verb::List) == lists);
     selected.filter_map(|(_, requests)| requests.latency.quantile(0.99)).max()
 }
 
@@ -91,8 +97,8 @@ fn throughput(phases: &[Phase]) -> String {
             milliseconds(stats.pod_startup.quantile(0.99)),
         ]
     };
-    let header = "Phase | Time | Pods started/s | Pods deleted/s | Requests/s | Watch events/s | Watch MiB | Worst API p99 | \
-                  Startup p50 | Startup p99";
+    let header = "Phase | Time | Pods started/s | Pods deleted/s | Requests/s | Watch events/s | \
+                  Watch MiB | Worst API p99 | Startup p50 | Startup p99";
     table(header, phases.iter().map(row))
 }
 
@@ -106,22 +112,33 @@ fn usage(phases: &[Phase]) -> String {
         std::iter::once(first.name.clone()).chain(phases.iter().map(cell)).collect()
     };
     let processes = phases.first().map(|phase| phase.usage.as_slice()).unwrap_or_default();
-    table(&format!("CPU time, peak resident memory | {}", names.join(" | ")), processes.iter().enumerate().map(row))
+    table(
+        &format!("CPU time, peak resident memory | {}", names.join(" | ")),
+        processes.iter().enumerate().map(row),
+    )
 }
 
-/// The CPU time of the create phase and the growth of peak memory during it, divided by the number of pods.
+/// The CPU time of the create phase and the growth of peak memory during it, divided by the number
+/// of pods.
 fn costs(pods: u32, phases: &[Phase]) -> String {
     let [registered, created, ..] = phases else { return String::new() };
     let row = |(before, after): (&Usage, &Usage)| {
         let cpu = after.cpu_seconds * 1e3 / f64::from(pods);
-        let memory = after.resident_kib.saturating_sub(before.resident_kib) as f64 * 1.024 / f64::from(pods);
+        let memory =
+            after.resident_kib.saturating_sub(before.resident_kib) as f64 * 1.024 / f64::from(pods);
         vec![format!("{} per pod", after.name), format!("{cpu:.2} ms"), format!("{memory:.1} KB")]
     };
-    table("Cost | CPU time to start it | Memory", registered.usage.iter().zip(&created.usage).map(row))
+    table(
+        "Cost | CPU time to start it | Memory",
+        registered.usage.iter().zip(&created.usage).map(row),
+    )
 }
 
 fn latency(requests: &BTreeMap<(&str, Verb), Requests>) -> String {
-    let row = |((resource, verb), Requests { latency, errors, last_error }): (&(&str, Verb), &Requests)| {
+    let row = |((resource, verb), Requests { latency, errors, last_error }): (
+        &(&str, Verb),
+        &Requests,
+    )| {
         vec![
             (*resource).to_owned(),
             format!("{verb:?}").to_uppercase(),
@@ -133,10 +150,17 @@ fn latency(requests: &BTreeMap<(&str, Verb), Requests>) -> String {
             last_error.replace(['|', '\n'], " ").chars().take(120).collect(),
         ]
     };
-    table("Resource | Verb | Requests | p50 | p99 | Maximum | Errors | Last error", requests.iter().map(row))
+    table(
+        "Resource | Verb | Requests | p50 | p99 | Maximum | Errors | Last error",
+        requests.iter().map(row),
+    )
 }
 
-fn results(summary: &Summary, phases: &[Phase], requests: &BTreeMap<(&str, Verb), Requests>) -> String {
+fn results(
+    summary: &Summary,
+    phases: &[Phase],
+    requests: &BTreeMap<(&str, Verb), Requests>,
+) -> String {
     let mut startup = Histogram::default();
     let mut delay = Histogram::default();
     for phase in phases {
@@ -144,17 +168,24 @@ fn results(summary: &Summary, phases: &[Phase], requests: &BTreeMap<(&str, Verb)
         delay.merge(&phase.stats.scheduling_delay);
     }
     let slo = |name: &str, p99: Option<Duration>, objective: Duration| {
-        let verdict = p99.map_or("no samples", |p99| if p99 <= objective { "met" } else { "missed" });
+        let verdict =
+            p99.map_or("no samples", |p99| if p99 <= objective { "met" } else { "missed" });
         vec![name.to_owned(), milliseconds(p99), format!("{} s: {verdict}", objective.as_secs())]
     };
-    let row = |name: &str, value: String, objective: &str| vec![name.to_owned(), value, objective.to_owned()];
+    let row = |name: &str, value: String, objective: &str| {
+        vec![name.to_owned(), value, objective.to_owned()]
+    };
     let rows = [
         slo("Single-object calls, worst p99", worst_p99(requests, false), SINGLE_OBJECT_SLO),
         slo("Lists, worst p99", worst_p99(requests, true), LIST_SLO),
         slo("Pod startup, p99", startup.quantile(0.99), STARTUP_SLO),
         row("Nodes marked NotReady", summary.not_ready_nodes.to_string(), "0"),
         row("Pods evicted", summary.evicted_pods.to_string(), "0"),
-        row("Longest gap between Lease renewals", milliseconds(phases.iter().map(|phase| phase.stats.heartbeat_gap).max()), ""),
+        row(
+            "Longest gap between Lease renewals",
+            milliseconds(phases.iter().map(|phase| phase.stats.heartbeat_gap).max()),
+            "",
+        ),
         row("All Leases renewed after the fault", milliseconds(summary.recovery), ""),
         row("Generator's timer delay, p99", milliseconds(delay.quantile(0.99)), ""),
     ];

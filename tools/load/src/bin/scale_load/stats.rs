@@ -1,10 +1,12 @@
-//! Counters and latency histograms of one phase. Their size does not depend on the number of samples.
+//! Counters and latency histograms of one phase. Their size does not depend on the number of
+//! samples.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
-/// Ratio between the bounds of adjacent buckets. A reported quantile is therefore at most 2% too high.
+/// Ratio between the bounds of adjacent buckets. A reported quantile is therefore at most 2% too
+/// high.
 const GROWTH: f64 = 1.02;
 
 /// Durations in logarithmic buckets.
@@ -57,7 +59,8 @@ pub enum Verb {
 /// Statistics for the requests with one verb on one resource.
 #[derive(Default)]
 pub struct Requests {
-    /// Latency of requests that got a response or timed out. For a watch, the time until the response headers.
+    /// Latency of requests that got a response or timed out. For a watch, the time until the
+    /// response headers.
     pub latency: Histogram,
     pub errors: u64,
     pub last_error: String,
@@ -72,15 +75,20 @@ pub struct Stats {
     pub watch_bytes: u64,
     /// The longest time between two renewals of one node's Lease.
     pub heartbeat_gap: Duration,
-    /// How late the generator's own timers fire. A high value means that the measured latencies include time that the generator
-    /// spent waiting for a CPU.
+    /// How late the generator's own timers fire. A high value means that the measured latencies
+    /// include time that the generator spent waiting for a CPU.
     pub scheduling_delay: Histogram,
 }
 
 pub type SharedStats = Arc<Mutex<Stats>>;
 
 impl Stats {
-    pub fn record_error(&mut self, resource: &'static str, verb: Verb, error: &dyn std::fmt::Display) {
+    pub fn record_error(
+        &mut self,
+        resource: &'static str,
+        verb: Verb,
+        error: &dyn std::fmt::Display,
+    ) {
         let requests = self.requests.entry((resource, verb)).or_default();
         requests.errors += 1;
         requests.last_error = error.to_string();
@@ -109,7 +117,10 @@ mod tests {
         all.merge(&upper);
         for (quantile, exact) in [(0.5, 500), (0.99, 990), (1.0, 1000)] {
             let exact = Duration::from_millis(exact);
-            assert!((exact..=exact.mul_f64(GROWTH)).contains(&all.quantile(quantile).unwrap()), "{quantile}");
+            assert!(
+                (exact..=exact.mul_f64(GROWTH)).contains(&all.quantile(quantile).unwrap()),
+                "{quantile}"
+            );
         }
     }
 }

@@ -1,7 +1,9 @@
-//! List and watch, as client-go's reflector does: resume at the last resource version, and relist if that version has expired.
+//! List and watch, as client-go's reflector does: resume at the last resource version, and relist
+//! if that version has expired.
 //!
-//! A [`Handler`] receives selected fields of each object. A watch without a handler only counts events, which requires just a
-//! search for newlines and for the resource version in the first bytes of each event.
+//! A [`Handler`] receives selected fields of each object. A watch without a handler only counts
+//! events, which requires just a search for newlines and for the resource version in the first
+//! bytes of each event.
 
 use std::{
     sync::{
@@ -71,17 +73,26 @@ struct Parsing<H>(Arc<H>);
 impl Watch {
     /// `selector` is a query parameter such as `fieldSelector=spec.nodeName%3Da`, or empty.
     pub fn new(client: &Arc<Client>, resource: &'static str, path: &str, selector: &str) -> Self {
-        let path = if selector.is_empty() { format!("{path}?") } else { format!("{path}?{selector}&") };
-        Self { client: Arc::clone(client), resource, path, is_observer: false, is_optional: false, version: Arc::default() }
+        let path =
+            if selector.is_empty() { format!("{path}?") } else { format!("{path}?{selector}&") };
+        Self {
+            client: Arc::clone(client),
+            resource,
+            path,
+            is_observer: false,
+            is_optional: false,
+            version: Arc::default(),
+        }
     }
 
-    /// Configures the watch for the observer: paginated lists and a short reconnect backoff, because the test's measurements
-    /// depend on this watch.
+    /// Configures the watch for the observer: paginated lists and a short reconnect backoff,
+    /// because the test's measurements depend on this watch.
     pub fn for_observer(self) -> Self {
         Self { is_observer: true, ..self }
     }
 
-    /// Makes the watch end if it is forbidden, as it is for the nodes of a cluster that lacks one of Kontiki's features.
+    /// Makes the watch end if it is forbidden, as it is for the nodes of a cluster that lacks one
+    /// of Kontiki's features.
     pub fn optional(self) -> Self {
         Self { is_optional: true, ..self }
     }
@@ -121,7 +132,8 @@ impl Watch {
             }
             let began = Instant::now();
             let result = self.watch(&decoder).await;
-            is_listed = !matches!(result, Err(Error::Status(code, _)) if code != 429 && code != 503);
+            is_listed =
+                !matches!(result, Err(Error::Status(code, _)) if code != 429 && code != 503);
             let has_lasted = began.elapsed() > Duration::from_secs(1);
             if has_lasted {
                 backoff = self.backoff();
@@ -132,8 +144,8 @@ impl Watch {
         }
     }
 
-    /// Builds the list request. The observer lists in pages; a node lists from the watch cache, at or after the last resource
-    /// version that it received.
+    /// Builds the list request. The observer lists in pages; a node lists from the watch cache, at
+    /// or after the last resource version that it received.
     fn list_call(&self) -> Call {
         let path = if self.is_observer {
             format!("{}limit={PAGE_SIZE}", self.path)
@@ -146,20 +158,29 @@ impl Watch {
     async fn watch<D: Decoder>(&self, decoder: &D) -> Result<(), Error> {
         let version = self.version.load(Ordering::Relaxed);
         let seconds = rand::random_range(300..600);
-        let path = format!("{}watch=true&allowWatchBookmarks=true&resourceVersion={version}&timeoutSeconds={seconds}", self.path);
+        let path = format!(
+            "{}watch=true&allowWatchBookmarks=true&resourceVersion={version}&\
+             timeoutSeconds={seconds}",
+            self.path
+        );
         let mut body = self.client.open(&Call::new(Verb::Watch, self.resource, path)).await?;
         let reading = async {
             let mut lines = Lines::default();
             while let Some(chunk) = next_chunk(&mut body).await? {
-                let events = lines.feed(&chunk, D::LINE_BYTES, |line| self.on_event(decoder, line))?;
+                let events =
+                    lines.feed(&chunk, D::LINE_BYTES, |line| self.on_event(decoder, line))?;
                 let mut stats = self.client.stats().lock();
                 stats.watch_events += events;
                 stats.watch_bytes += chunk.len() as u64;
             }
             Ok(())
         };
-        let result = tokio::time::timeout(Duration::from_secs(seconds + 60), reading).await.unwrap_or(Err(Error::Timeout));
-        result.inspect_err(|error| self.client.stats().lock().record_error(self.resource, Verb::Watch, error))
+        let result = tokio::time::timeout(Duration::from_secs(seconds + 60), reading)
+            .await
+            .unwrap_or(Err(Error::Timeout));
+        result.inspect_err(|error| {
+            self.client.stats().lock().record_error(self.resource, Verb::Watch, error)
+        })
     }
 
     fn on_event<D: Decoder>(&self, decoder: &D, line: &[u8]) -> Result<(), Error> {
@@ -183,7 +204,9 @@ impl Decoder for Counting {
     async fn list(&self, client: &Client, call: Call) -> Result<u64, Error> {
         let mut head = Vec::new();
         client.stream(&call, |chunk| append(&mut head, chunk, HEAD_BYTES)).await?;
-        resource_version(&head).inspect_err(|error| client.stats().lock().record_error(call.resource, call.verb, error))
+        resource_version(&head).inspect_err(|error| {
+            client.stats().lock().record_error(call.resource, call.verb, error)
+        })
     }
 
     fn event(&self, _: &[u8]) -> Result<(), Error> {
@@ -216,9 +239,11 @@ impl<H: Handler> Decoder for Parsing<H> {
         let mut objects = Vec::new();
         loop {
             let body = client.send(&call).await?;
-            let parsed = parse::<Page<H::Object>>(&body).and_then(|page| Ok((page, resource_version(&body)?)));
-            let (page, version) =
-                parsed.inspect_err(|error| client.stats().lock().record_error(call.resource, call.verb, error))?;
+            let parsed = parse::<Page<H::Object>>(&body)
+                .and_then(|page| Ok((page, resource_version(&body)?)));
+            let (page, version) = parsed.inspect_err(|error| {
+                client.stats().lock().record_error(call.resource, call.verb, error)
+            })?;
             objects.extend(page.items.unwrap_or_default());
             if page.metadata.r#continue.is_empty() {
                 self.0.replace(objects);
@@ -241,12 +266,14 @@ impl<H: Handler> Decoder for Parsing<H> {
 }
 
 fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(json).map_err(|error| Error::Transport(format!("invalid response: {error}")))
+    serde_json::from_slice(json)
+        .map_err(|error| Error::Transport(format!("invalid response: {error}")))
 }
 
 /// The first resource version in the JSON of an object, a list or a watch event.
 pub fn resource_version(json: &[u8]) -> Result<u64, Error> {
-    static KEY: LazyLock<memmem::Finder<'static>> = LazyLock::new(|| memmem::Finder::new(r#""resourceVersion":""#));
+    static KEY: LazyLock<memmem::Finder<'static>> =
+        LazyLock::new(|| memmem::Finder::new(r#""resourceVersion":""#));
     let version = KEY.find(json).and_then(|start| {
         let rest = &json[start + KEY.needle().len()..];
         std::str::from_utf8(&rest[..memchr::memchr(b'"', rest)?]).ok()?.parse().ok()
@@ -258,15 +285,22 @@ fn append(buffer: &mut Vec<u8>, bytes: &[u8], limit: usize) {
     buffer.extend_from_slice(&bytes[..bytes.len().min(limit.saturating_sub(buffer.len()))]);
 }
 
-/// Splits chunks into lines. Only a line that spans chunks is copied, and the buffer is freed after each line.
+/// Splits chunks into lines. Only a line that spans chunks is copied, and the buffer is freed after
+/// each line.
 #[derive(Default)]
 struct Lines {
     partial: Vec<u8>,
 }
 
 impl Lines {
-    /// Calls `on_line` with at least the first `limit` bytes of each completed line. Returns the number of completed lines.
-    fn feed(&mut self, chunk: &[u8], limit: usize, mut on_line: impl FnMut(&[u8]) -> Result<(), Error>) -> Result<u64, Error> {
+    /// Calls `on_line` with at least the first `limit` bytes of each completed line. Returns the
+    /// number of completed lines.
+    fn feed(
+        &mut self,
+        chunk: &[u8],
+        limit: usize,
+        mut on_line: impl FnMut(&[u8]) -> Result<(), Error>,
+    ) -> Result<u64, Error> {
         let mut start = 0;
         let mut count = 0;
         for end in memchr::memchr_iter(b'\n', chunk) {
@@ -291,7 +325,9 @@ mod tests {
     fn resource_versions_are_parsed_for_any_chunk_size() {
         let event = |version: u64| {
             let padding = "x".repeat(200);
-            format!(r#"{{"type":"ADDED","object":{{"metadata":{{"resourceVersion":"{version}"}},"data":"{padding}"}}}}"#) + "\n"
+            format!(
+                r#"{{"type":"ADDED","object":{{"metadata":{{"resourceVersion":"{version}"}},"data":"{padding}"}}}}"#
+            ) + "\n"
         };
         let stream = [7, 80, 900].map(event).concat();
         for size in 1..=stream.len() {
@@ -299,7 +335,11 @@ mod tests {
             let mut versions = Vec::new();
             let mut count = 0;
             for chunk in stream.as_bytes().chunks(size) {
-                count += lines.feed(chunk, 80, |line| resource_version(line).map(|version| versions.push(version))).unwrap();
+                count += lines
+                    .feed(chunk, 80, |line| {
+                        resource_version(line).map(|version| versions.push(version))
+                    })
+                    .unwrap();
                 assert!(lines.partial.len() <= 80);
             }
             assert_eq!((versions, count), (vec![7, 80, 900], 3), "chunks of {size}");

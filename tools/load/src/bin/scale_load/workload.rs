@@ -1,4 +1,5 @@
-//! The phases of the test: register the nodes, then create, roll and delete the Deployments and Services.
+//! The phases of the test: register the nodes, then create, roll and delete the Deployments and
+//! Services.
 //!
 //! A phase ends when the observer shows that it has converged. Every wait has a deadline.
 
@@ -31,7 +32,8 @@ const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
 /// Maximum number of concurrent node registrations or cleanup requests.
 const NODE_CONCURRENCY: usize = 32;
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// How long a request is retried at the start and during cleanup, when the cluster may be unreachable.
+/// How long a request is retried at the start and during cleanup, when the cluster may be
+/// unreachable.
 const SHORT_DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -77,12 +79,14 @@ impl<'a> Workload<'a> {
         let stats = SharedStats::default();
         let cluster = Cluster::new(&config, &options.servers, Arc::clone(&stats))?;
         let admin = Client::admin(&cluster, &config)?;
-        let version = admin.retry(&Call::new(Verb::Get, "version", "/version"), SHORT_DEADLINE).await?;
+        let version =
+            admin.retry(&Call::new(Verb::Get, "version", "/version"), SHORT_DEADLINE).await?;
         let version: Value = serde_json::from_slice(&version).context("decode /version")?;
         stats.lock().requests.clear();
         let run = format!("scale-{:04x}", rand::random::<u16>());
         let apps = options.apps();
-        let (observer, watches) = Observer::start(&Arc::new(Client::admin(&cluster, &config)?), &run, apps.len());
+        let (observer, watches) =
+            Observer::start(&Arc::new(Client::admin(&cluster, &config)?), &run, apps.len());
         Ok(Self {
             stats,
             options,
@@ -112,7 +116,12 @@ impl<'a> Workload<'a> {
         match step {
             Step::Register => Box::pin(self.register()).await,
             Step::Create => self.converge(Goal::Created).await,
-            Step::Roll => Box::pin(futures::future::try_join(self.converge(Goal::Rolled), self.inject_fault())).await.map(drop),
+            Step::Roll => Box::pin(futures::future::try_join(
+                self.converge(Goal::Rolled),
+                self.inject_fault(),
+            ))
+            .await
+            .map(drop),
             Step::Idle => {
                 tokio::time::sleep(Duration::from_secs(self.options.idle.into())).await;
                 Ok(())
@@ -141,9 +150,17 @@ impl<'a> Workload<'a> {
     async fn register(&self) -> Result<()> {
         let began = Instant::now();
         let run = self.run.as_str();
-        self.send(Call::new(Verb::Post, "clusterrolebindings", BINDINGS).body(&manifests::proxy_binding(run))).await?;
+        self.send(
+            Call::new(Verb::Post, "clusterrolebindings", BINDINGS)
+                .body(&manifests::proxy_binding(run)),
+        )
+        .await?;
         for number in 0..self.options.namespaces() {
-            self.send(Call::new(Verb::Post, "namespaces", NAMESPACES).body(&manifests::namespace(run, number))).await?;
+            self.send(
+                Call::new(Verb::Post, "namespaces", NAMESPACES)
+                    .body(&manifests::namespace(run, number)),
+            )
+            .await?;
         }
         let start = |index: u32| async move {
             let name = self.node_name(index);
@@ -153,15 +170,23 @@ impl<'a> Workload<'a> {
             self.nodes.lock().push(node);
             anyhow::Ok(())
         };
-        stream::iter(0..self.options.nodes).map(Ok).try_for_each_concurrent(NODE_CONCURRENCY, start).await?;
-        let is_live = |node: &RunningNode| node.has_renewed_since(began) && node.slices_version() > 0;
-        self.wait_until("every node has a Lease and has listed the EndpointSlices", || self.nodes.lock().iter().all(is_live))
+        stream::iter(0..self.options.nodes)
+            .map(Ok)
+            .try_for_each_concurrent(NODE_CONCURRENCY, start)
             .await?;
-        let are_schedulable = || self.observer.state.lock().schedulable_nodes.len() == self.options.nodes as usize;
+        let is_live =
+            |node: &RunningNode| node.has_renewed_since(began) && node.slices_version() > 0;
+        self.wait_until("every node has a Lease and has listed the EndpointSlices", || {
+            self.nodes.lock().iter().all(is_live)
+        })
+        .await?;
+        let are_schedulable =
+            || self.observer.state.lock().schedulable_nodes.len() == self.options.nodes as usize;
         self.wait_until("every node is schedulable", are_schedulable).await
     }
 
-    /// Takes every Deployment to `goal`, a few at a time, and waits until the nodes have received the resulting endpoints.
+    /// Takes every Deployment to `goal`, a few at a time, and waits until the nodes have received
+    /// the resulting endpoints.
     async fn converge(&self, goal: Goal) -> Result<()> {
         let began = tokio::time::Instant::now();
         let mut pods = 0;
@@ -177,7 +202,11 @@ impl<'a> Workload<'a> {
             self.change(app, goal).await?;
             timeout(self.options.timeout(), self.observer.settle(app, goal)).await.map_err(|_| {
                 let counts = self.observer.state.lock().apps[app.index].clone();
-                anyhow!("timed out waiting for the Deployment {} with {} replicas: {counts:?}", app_name(app), app.replicas)
+                anyhow!(
+                    "timed out waiting for the Deployment {} with {} replicas: {counts:?}",
+                    app_name(app),
+                    app.replicas
+                )
             })
         };
         paced.try_for_each_concurrent(usize::from(self.options.concurrency), change).await?;
@@ -199,12 +228,18 @@ impl<'a> Workload<'a> {
         let services = format!("{NAMESPACES}/{namespace}/services");
         let (service, deployment) = match goal {
             Goal::Created => (
-                Some(Call::new(Verb::Post, "services", services).body(&manifests::service(&self.run, app))),
-                Call::new(Verb::Post, "deployments", deployments).body(&manifests::deployment(&self.run, app)),
+                Some(
+                    Call::new(Verb::Post, "services", services)
+                        .body(&manifests::service(&self.run, app)),
+                ),
+                Call::new(Verb::Post, "deployments", deployments)
+                    .body(&manifests::deployment(&self.run, app)),
             ),
-            Goal::Rolled => {
-                (None, Call::new(Verb::Patch, "deployments", format!("{deployments}/{name}")).body(&manifests::rollout()))
-            }
+            Goal::Rolled => (
+                None,
+                Call::new(Verb::Patch, "deployments", format!("{deployments}/{name}"))
+                    .body(&manifests::rollout()),
+            ),
             Goal::Deleted => (
                 Some(Call::new(Verb::Delete, "services", format!("{services}/{name}"))),
                 Call::new(Verb::Delete, "deployments", format!("{deployments}/{name}")),
@@ -216,17 +251,27 @@ impl<'a> Workload<'a> {
         self.send(deployment).await
     }
 
-    /// Runs `--fault` when half of the new pods are ready, and waits until every node has renewed its Lease afterwards.
+    /// Runs `--fault` when half of the new pods are ready, and waits until every node has renewed
+    /// its Lease afterwards.
     async fn inject_fault(&self) -> Result<()> {
         let Some(command) = &self.options.fault else { return Ok(()) };
         // No timeout is needed here, because the concurrent rollout has its own deadlines.
-        while self.observer.state.lock().apps.iter().map(|counts| counts.ready[1]).sum::<u32>() < self.options.pods() / 2 {
+        while self.observer.state.lock().apps.iter().map(|counts| counts.ready[1]).sum::<u32>()
+            < self.options.pods() / 2
+        {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         eprintln!("injecting the fault: {}", self.progress());
         let mut shell = Command::new("sh");
-        shell.args(["-c", command]).stdin(Stdio::null()).stdout(std::io::stderr()).kill_on_drop(true);
-        let status = timeout(self.options.timeout(), shell.status()).await.context("--fault timed out")?.context("run sh")?;
+        shell
+            .args(["-c", command])
+            .stdin(Stdio::null())
+            .stdout(std::io::stderr())
+            .kill_on_drop(true);
+        let status = timeout(self.options.timeout(), shell.status())
+            .await
+            .context("--fault timed out")?
+            .context("run sh")?;
         ensure!(status.success(), "--fault failed: {status}");
         let injected = Instant::now();
         let have_renewed = || self.nodes.lock().iter().all(|node| node.has_renewed_since(injected));
@@ -241,9 +286,11 @@ impl<'a> Workload<'a> {
             (stats.request_count(), stats.error_count())
         };
         let state = self.observer.state.lock();
-        let ready = |revision: usize| state.apps.iter().map(|counts| counts.ready[revision]).sum::<u32>();
+        let ready =
+            |revision: usize| state.apps.iter().map(|counts| counts.ready[revision]).sum::<u32>();
         format!(
-            "{} of {} nodes schedulable, {} pods, {} old and {} new ones ready, {requests} requests, {errors} errors",
+            "{} of {} nodes schedulable, {} pods, {} old and {} new ones ready, {requests} \
+             requests, {errors} errors",
             state.schedulable_nodes.len(),
             self.options.nodes,
             state.apps.iter().map(|counts| counts.pods).sum::<u32>(),
@@ -266,8 +313,10 @@ impl<'a> Workload<'a> {
     /// Fails if a node has been NotReady or a pod was evicted.
     pub fn verify(&self) -> Result<()> {
         let state = self.observer.state.lock();
-        for (names, what) in [(&state.not_ready_nodes, "nodes were marked NotReady"), (&state.evicted_pods, "pods were evicted")]
-        {
+        for (names, what) in [
+            (&state.not_ready_nodes, "nodes were marked NotReady"),
+            (&state.evicted_pods, "pods were evicted"),
+        ] {
             if let Some(first) = names.first() {
                 return Err(anyhow!("{} {what}, such as {first}", names.len()));
             }
@@ -275,15 +324,24 @@ impl<'a> Workload<'a> {
         Ok(())
     }
 
-    /// Stops the nodes and deletes the run's objects. The cluster removes the namespaces' contents and the Leases afterwards.
+    /// Stops the nodes and deletes the run's objects. The cluster removes the namespaces' contents
+    /// and the Leases afterwards.
     pub async fn clean_up(&self) -> Result<()> {
         self.nodes.lock().clear();
         let run = self.run.as_str();
-        let namespaces = (0..self.options.namespaces()).map(|number| format!("{NAMESPACES}/{}", namespace_name(run, number)));
-        let nodes = (0..self.options.nodes).map(|index| format!("{NODES}/{}", self.node_name(index)));
-        let others = [format!("{BINDINGS}/{run}"), format!("{}?labelSelector={RUN_LABEL}%3D{run}", identity::PATH)];
+        let namespaces = (0..self.options.namespaces())
+            .map(|number| format!("{NAMESPACES}/{}", namespace_name(run, number)));
+        let nodes =
+            (0..self.options.nodes).map(|index| format!("{NODES}/{}", self.node_name(index)));
+        let others = [
+            format!("{BINDINGS}/{run}"),
+            format!("{}?labelSelector={RUN_LABEL}%3D{run}", identity::PATH),
+        ];
         let delete = |path: String| async move {
-            self.admin.retry(&Call::new(Verb::Delete, "cleanup", path), SHORT_DEADLINE).await.map(drop)
+            self.admin
+                .retry(&Call::new(Verb::Delete, "cleanup", path), SHORT_DEADLINE)
+                .await
+                .map(drop)
         };
         let paths = stream::iter(others.into_iter().chain(namespaces).chain(nodes)).map(Ok);
         let deleted = paths.try_for_each_concurrent(NODE_CONCURRENCY, delete).await;

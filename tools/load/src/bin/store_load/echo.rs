@@ -1,4 +1,5 @@
-//! A no-op KV service that shows how fast tonic can respond on this machine, measured with the same clients.
+//! A no-op KV service that shows how fast tonic can respond on this machine, measured with the same
+//! clients.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,7 +32,10 @@ impl Kv for Nothing {
         Err(Status::unimplemented("only puts"))
     }
 
-    async fn delete_range(&self, _: Request<pb::DeleteRangeRequest>) -> Answer<pb::DeleteRangeResponse> {
+    async fn delete_range(
+        &self,
+        _: Request<pb::DeleteRangeRequest>,
+    ) -> Answer<pb::DeleteRangeResponse> {
         Err(Status::unimplemented("only puts"))
     }
 
@@ -46,7 +50,8 @@ impl Kv for Nothing {
 
 /// Serves until the process is killed.
 pub async fn serve(address: SocketAddr) -> anyhow::Result<()> {
-    let server = tonic::transport::Server::builder().tcp_nodelay(true).add_service(KvServer::new(Nothing));
+    let server =
+        tonic::transport::Server::builder().tcp_nodelay(true).add_service(KvServer::new(Nothing));
     Ok(server.serve(address).await?)
 }
 
@@ -55,7 +60,10 @@ struct Caller(Link);
 impl Act for Caller {
     async fn act(&mut self) -> Result<(), Status> {
         let value = self.0.target().value(0);
-        self.0.put(pb::PutRequest { key: "echo".into(), value, ..Default::default() }).await.map(drop)
+        self.0
+            .put(pb::PutRequest { key: "echo".into(), value, ..Default::default() })
+            .await
+            .map(drop)
     }
 
     fn link(&mut self) -> &mut Link {

@@ -1,4 +1,5 @@
-//! Watch fan-out: many watchers of one prefix on a few connections, and the delay until each watcher receives each put.
+//! Watch fan-out: many watchers of one prefix on a few connections, and the delay until each
+//! watcher receives each put.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -30,8 +31,8 @@ const DEADLINE: Duration = Duration::from_secs(60);
 /// Length of the send timestamp at the start of each value.
 const STAMP_BYTES: usize = 8;
 
-/// Prefixes values with a timestamp relative to the start of the run, and computes each watch event's latency from that
-/// timestamp.
+/// Prefixes values with a timestamp relative to the start of the run, and computes each watch
+/// event's latency from that timestamp.
 #[derive(Clone, Copy)]
 struct Clock(Instant);
 
@@ -47,7 +48,8 @@ impl Clock {
     }
 }
 
-/// The needed subset of `WatchResponse`. Decoding is minimal because the watchers share the CPUs with the members.
+/// The needed subset of `WatchResponse`. Decoding is minimal because the watchers share the CPUs
+/// with the members.
 #[derive(Clone, PartialEq, Message)]
 struct SlimWatchResponse {
     #[prost(bool, tag = "3")]
@@ -77,14 +79,27 @@ async fn begin(target: &Target, number: usize, prefixes: &[String]) -> anyhow::R
     let request = |prefix: &String| {
         let key = format!("{prefix}/").into();
         let range_end = format!("{prefix}0").into();
-        let create = RequestUnion::CreateRequest(pb::WatchCreateRequest { key, range_end, ..Default::default() });
+        let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
+            key,
+            range_end,
+            ..Default::default()
+        });
         pb::WatchRequest { request_union: Some(create) }
     };
     let mut wire = target.connect(number).await?;
-    wire.begin("/etcdserverpb.Watch/Watch", &prefixes.iter().map(request).collect::<Vec<_>>(), true).await?;
+    wire.begin(
+        "/etcdserverpb.Watch/Watch",
+        &prefixes.iter().map(request).collect::<Vec<_>>(),
+        true,
+    )
+    .await?;
     for _ in prefixes {
         let answer = next(&mut wire).await?;
-        anyhow::ensure!(answer.created && !answer.canceled, "the watch was not created: {}", answer.cancel_reason);
+        anyhow::ensure!(
+            answer.created && !answer.canceled,
+            "the watch was not created: {}",
+            answer.cancel_reason
+        );
     }
     Ok(wire)
 }
@@ -97,7 +112,9 @@ async fn next(wire: &mut Wire) -> anyhow::Result<SlimWatchResponse> {
 pub async fn quiet(target: &Target) -> anyhow::Result<Vec<Wire>> {
     let mut streams = Vec::new();
     for number in 0..QUIET_CONNECTIONS {
-        let prefixes: Vec<_> = (0..QUIET_WATCHES).map(|watch| format!("{}/quiet/{number}-{watch}", target.run)).collect();
+        let prefixes: Vec<_> = (0..QUIET_WATCHES)
+            .map(|watch| format!("{}/quiet/{number}-{watch}", target.run))
+            .collect();
         streams.push(
             tokio::time::timeout(DEADLINE, begin(target, number, &prefixes))
                 .await
@@ -116,12 +133,19 @@ struct Stream {
 }
 
 impl Stream {
-    async fn open(target: &Target, number: usize, watchers: usize, clock: Clock, warm: Arc<AtomicUsize>) -> anyhow::Result<Self> {
+    async fn open(
+        target: &Target,
+        number: usize,
+        watchers: usize,
+        clock: Clock,
+        warm: Arc<AtomicUsize>,
+    ) -> anyhow::Result<Self> {
         let wire = begin(target, number, &vec![format!("{}/fanout", target.run); watchers]).await?;
         Ok(Self { wire, watchers, clock, warm })
     }
 
-    /// Reads until every watcher has received every put; returns each event's arrival time and latency.
+    /// Reads until every watcher has received every put; returns each event's arrival time and
+    /// latency.
     async fn follow(mut self, puts: usize) -> anyhow::Result<Vec<(Instant, Duration)>> {
         let mut seen = Vec::with_capacity(puts * self.watchers);
         let mut before = self.watchers * WARM_UP_PUTS;
@@ -158,9 +182,14 @@ pub async fn run(target: &Arc<Target>, watchers: usize, writers: usize) -> anyho
     for number in 0..CONNECTIONS {
         let share = watchers / CONNECTIONS + usize::from(number < watchers % CONNECTIONS);
         let opening = Stream::open(target, number, share, clock, warm.clone());
-        streams.push(tokio::time::timeout(DEADLINE, opening).await.context("timed out starting the watches")??);
+        streams.push(
+            tokio::time::timeout(DEADLINE, opening)
+                .await
+                .context("timed out starting the watches")??,
+        );
     }
-    let following: Vec<_> = streams.into_iter().map(|stream| tokio::spawn(stream.follow(puts))).collect();
+    let following: Vec<_> =
+        streams.into_iter().map(|stream| tokio::spawn(stream.follow(puts))).collect();
     let mut link = Link::new(target, 0);
     for number in 0..WARM_UP_PUTS {
         put(&mut link, clock, number).await?;
@@ -185,7 +214,11 @@ pub async fn run(target: &Arc<Target>, watchers: usize, writers: usize) -> anyho
     }
     let mut seen = Vec::new();
     for stream in following {
-        seen.extend(tokio::time::timeout(DEADLINE, stream).await.context("timed out waiting for watch events")???);
+        seen.extend(
+            tokio::time::timeout(DEADLINE, stream)
+                .await
+                .context("timed out waiting for watch events")???,
+        );
     }
     Report::of(seen, begin.elapsed()).print("events");
     Ok(())

@@ -31,11 +31,19 @@ impl Wire {
         let address = url.trim_start_matches("http://").trim_end_matches('/').to_owned();
         let stream = TcpStream::connect(&address).await.map_err(gone)?;
         stream.set_nodelay(true).map_err(gone)?;
-        Ok(Self { http2: Http2::begin(stream, false, address).await.map_err(gone)?, messages: BytesMut::new() })
+        Ok(Self {
+            http2: Http2::begin(stream, false, address).await.map_err(gone)?,
+            messages: BytesMut::new(),
+        })
     }
 
     /// Starts a call with these messages; `is_open` keeps the request stream open.
-    pub async fn begin(&mut self, path: &str, requests: &[impl Message], is_open: bool) -> Result<(), Status> {
+    pub async fn begin(
+        &mut self,
+        path: &str,
+        requests: &[impl Message],
+        is_open: bool,
+    ) -> Result<(), Status> {
         self.messages.clear();
         let mut body = Vec::new();
         for request in requests {
@@ -43,10 +51,16 @@ impl Wire {
             body.put_u32(request.encoded_len() as u32);
             request.encode_raw(&mut body);
         }
-        let all =
-            [(CONTENT_TYPE, "application/grpc"), (Name::Text("te"), "trailers"), (Name::Text("grpc-timeout"), TIMEOUT_HEADER)];
+        let all = [
+            (CONTENT_TYPE, "application/grpc"),
+            (Name::Text("te"), "trailers"),
+            (Name::Text("grpc-timeout"), TIMEOUT_HEADER),
+        ];
         let headers = if is_open { &all[..2] } else { &all };
-        self.http2.call(&Call { method: "POST", path, headers, body: &body, is_open }).await.map_err(gone)
+        self.http2
+            .call(&Call { method: "POST", path, headers, body: &body, is_open })
+            .await
+            .map_err(gone)
     }
 
     /// The next message of the current call, or `None` once it has ended.
@@ -67,10 +81,15 @@ impl Wire {
     }
 
     /// Makes a unary call.
-    pub async fn call<A: Message + Default>(&mut self, path: &str, request: impl Message) -> Result<A, Status> {
+    pub async fn call<A: Message + Default>(
+        &mut self,
+        path: &str,
+        request: impl Message,
+    ) -> Result<A, Status> {
         within(async {
             self.begin(path, &[request], false).await?;
-            let answer = self.message().await?.ok_or_else(|| gone("the server rejected the call"))?;
+            let answer =
+                self.message().await?.ok_or_else(|| gone("the server rejected the call"))?;
             // Consume the trailers, which follow the message immediately.
             while self.message().await?.is_some() {}
             A::decode(answer).map_err(|error| Status::data_loss(error.to_string()))
@@ -79,7 +98,12 @@ impl Wire {
     }
 
     /// Makes a unary call and passes the raw response chunks to `look` without buffering them.
-    pub async fn pass(&mut self, path: &str, request: impl Message, mut look: impl FnMut(&[u8])) -> Result<(), Status> {
+    pub async fn pass(
+        &mut self,
+        path: &str,
+        request: impl Message,
+        mut look: impl FnMut(&[u8]),
+    ) -> Result<(), Status> {
         within(async {
             self.begin(path, &[request], false).await?;
             while let Some(chunk) = self.http2.next().await.map_err(gone)? {
@@ -92,5 +116,7 @@ impl Wire {
 }
 
 async fn within<A>(calling: impl Future<Output = Result<A, Status>>) -> Result<A, Status> {
-    tokio::time::timeout(TIMEOUT, calling).await.map_err(|_| Status::deadline_exceeded("the call timed out"))?
+    tokio::time::timeout(TIMEOUT, calling)
+        .await
+        .map_err(|_| Status::deadline_exceeded("the call timed out"))?
 }

@@ -1,4 +1,5 @@
-//! Counts the keys of a range response as it streams in, because decoding it would cost more than the server spends sending it.
+//! Counts the keys of a range response as it streams in, because decoding it would cost more than
+//! the server spends sending it.
 
 use crate::grpc::HEAD_BYTES;
 
@@ -58,7 +59,12 @@ mod tests {
     #[test]
     fn keys_are_counted_for_any_chunk_size() {
         let kv = KeyValue { key: "key".into(), value: vec![KVS; 300].into(), ..Default::default() };
-        let answer = RangeResponse { header: Some(Default::default()), kvs: vec![kv; 7], more: true, count: 1000 };
+        let answer = RangeResponse {
+            header: Some(Default::default()),
+            kvs: vec![kv; 7],
+            more: true,
+            count: 1000,
+        };
         let message = [vec![0; HEAD_BYTES], answer.encode_to_vec()].concat();
         for size in [1, 5, 64, 4096] {
             let mut passing = KeyCounter::new();

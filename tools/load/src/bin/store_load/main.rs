@@ -1,22 +1,28 @@
-//! A load generator for any etcd v3 cluster: `store_load ENDPOINT,... CLIENTS SECONDS [VALUE_BYTES [WORK [KEYS]]]`.
+//! A load generator for any etcd v3 cluster: `store_load ENDPOINT,... CLIENTS SECONDS [VALUE_BYTES
+//! [WORK [KEYS]]]`.
 //!
-//! Each client has its own connection, sends one request at a time, and moves to the next endpoint on failure. The output is one
-//! line with throughput and latency. TLS is not supported. Workloads:
+//! Each client has its own connection, sends one request at a time, and moves to the next endpoint
+//! on failure. The output is one line with throughput and latency. TLS is not supported. Workloads:
 //!
-//! - `put`: writes numbered keys, then checks that each acknowledged key exists with its acknowledged revision. Without WORK it
-//!   runs the same with no warm-up, for use during fault injection.
+//! - `put`: writes numbered keys, then checks that each acknowledged key exists with its
+//!   acknowledged revision. Without WORK it runs the same with no warm-up, for use during fault
+//!   injection.
 //! - `slow`: `put` with a pause after each request, to measure gaps rather than throughput.
-//! - `watched`: `put` with 1000 watches on 100 connections, each on its own idle prefix, like those of API servers.
-//! - `read`: reads one of KEYS keys. `range`: reads all KEYS keys. `txn`: compares the revision of the client's key, then puts,
-//!   else gets.
+//! - `watched`: `put` with 1000 watches on 100 connections, each on its own idle prefix, like those
+//!   of API servers.
+//! - `read`: reads one of KEYS keys. `range`: reads all KEYS keys. `txn`: compares the revision of
+//!   the client's key, then puts, else gets.
 //! - `fanout`: CLIENTS watchers on a few connections, and 200 sequential puts. SECONDS is ignored.
 //! - `burst`: the same with 1000 puts from 64 writers.
-//! - `fill`: writes KEYS keys, the same in every run, as fast as possible. SECONDS is the time limit.
+//! - `fill`: writes KEYS keys, the same in every run, as fast as possible. SECONDS is the time
+//!   limit.
 //! - `page`: lists those keys in pages of 500, each of which must report the remaining count.
 //! - `wait`: waits at most SECONDS until each client has read from its own endpoint.
-//! - `echo`: puts to `store_load serve-echo ADDRESS`, a no-op server: the upper bound of what a client can measure.
+//! - `echo`: puts to `store_load serve-echo ADDRESS`, a no-op server: the upper bound of what a
+//!   client can measure.
 //!
-//! `LOAD_CLIENT=stock` makes the unary calls with tonic instead of the minimal HTTP/2 client. Watches always use the latter.
+//! `LOAD_CLIENT=stock` makes the unary calls with tonic instead of the minimal HTTP/2 client.
+//! Watches always use the latter.
 
 mod echo;
 mod fanout;
@@ -34,8 +40,8 @@ use anyhow::Context;
 use measure::Plan;
 use target::Target;
 
-const USAGE: &str =
-    "usage: store_load ENDPOINT,... CLIENTS SECONDS [VALUE_BYTES [WORK [KEYS]]], or store_load serve-echo ADDRESS";
+const USAGE: &str = "usage: store_load ENDPOINT,... CLIENTS SECONDS [VALUE_BYTES [WORK [KEYS]]], \
+                     or store_load serve-echo ADDRESS";
 /// Unmeasured initial period, in which connections are opened and caches fill.
 const WARM_UP: Duration = Duration::from_secs(1);
 /// Pause after each request of the `slow` workload.
@@ -50,7 +56,8 @@ async fn main() -> anyhow::Result<()> {
     }
     let clients: usize = arguments.get(1).context(USAGE)?.parse().context("CLIENTS")?;
     let counted = Duration::from_secs(arguments.get(2).context(USAGE)?.parse().context("SECONDS")?);
-    let bytes: usize = arguments.get(3).map_or(Ok(256), |bytes| bytes.parse()).context("VALUE_BYTES")?;
+    let bytes: usize =
+        arguments.get(3).map_or(Ok(256), |bytes| bytes.parse()).context("VALUE_BYTES")?;
     let work = arguments.get(4).map(String::as_str);
     let keys: usize = arguments.get(5).map_or(Ok(10_000), |keys| keys.parse()).context("KEYS")?;
     let target = Arc::new(Target::new(first, bytes, kontiki_load::settings::is_stock_client()?));

@@ -40,10 +40,12 @@ pub struct Report {
     before: usize,
 }
 
-/// Runs all clients concurrently, and returns them with the report so that the caller can inspect their state.
+/// Runs all clients concurrently, and returns them with the report so that the caller can inspect
+/// their state.
 pub async fn run<A: Act>(plan: Plan, clients: Vec<A>) -> anyhow::Result<(Report, Vec<A>)> {
     let from = Instant::now() + plan.warm_up;
-    let running: Vec<_> = clients.into_iter().map(|client| tokio::spawn(one(client, from, plan))).collect();
+    let running: Vec<_> =
+        clients.into_iter().map(|client| tokio::spawn(one(client, from, plan))).collect();
     let mut all = Report::default();
     let mut clients = Vec::new();
     for client in running {
@@ -91,10 +93,13 @@ impl Report {
         Self { answers, elapsed, ..Self::default() }
     }
 
-    /// Fails if any request failed. Errors invalidate a result unless the workload measures availability.
+    /// Fails if any request failed. Errors invalidate a result unless the workload measures
+    /// availability.
     pub fn all_answered(self) -> anyhow::Result<Self> {
         match self.refusal {
-            Some(refusal) => Err(anyhow::Error::from(refusal).context(format!("{} unanswered", self.unanswered))),
+            Some(refusal) => {
+                Err(anyhow::Error::from(refusal).context(format!("{} unanswered", self.unanswered)))
+            }
             None => Ok(self),
         }
     }
@@ -102,11 +107,15 @@ impl Report {
     pub fn print(&self, what: &str) {
         let mut times: Vec<Duration> = self.answers.iter().map(|(_, time)| *time).collect();
         times.sort_unstable();
-        let at = |part: f64| times.get((times.len() as f64 * part) as usize).copied().unwrap_or_default();
-        let gap = self.answers.windows(2).map(|pair| pair[1].0 - pair[0].0).max().unwrap_or_default();
+        let at = |part: f64| {
+            times.get((times.len() as f64 * part) as usize).copied().unwrap_or_default()
+        };
+        let gap =
+            self.answers.windows(2).map(|pair| pair[1].0 - pair[0].0).max().unwrap_or_default();
         let elapsed = self.elapsed.as_secs_f64();
         println!(
-            "{} {what} in {elapsed:.1} s: {:.0}/s, p50 {:?}, p99 {:?}, longest gap {gap:?}, unanswered {}, {} before the count",
+            "{} {what} in {elapsed:.1} s: {:.0}/s, p50 {:?}, p99 {:?}, longest gap {gap:?}, \
+             unanswered {}, {} before the count",
             times.len(),
             times.len() as f64 / elapsed,
             at(0.5),

@@ -25,7 +25,8 @@ impl Act for Writer {
         let number = self.next;
         self.next += 1;
         let value = self.link.target().value(number as usize);
-        let request = pb::PutRequest { key: key(&self.prefix, number), value, ..Default::default() };
+        let request =
+            pb::PutRequest { key: key(&self.prefix, number), value, ..Default::default() };
         let answer = self.link.put(request).await?;
         self.acknowledged.push((number, answer.header.map_or(0, |header| header.revision)));
         Ok(())
@@ -75,7 +76,9 @@ async fn check(mut writer: Writer) -> anyhow::Result<usize> {
     let kvs = found.context("no endpoint responded to a read")?;
     let by_key: HashMap<_, _> = kvs.iter().map(|kv| (kv.key.clone(), kv)).collect();
     let kept = |(number, revision): &(u64, i64)| {
-        by_key.get(&key(&writer.prefix, *number)).is_some_and(|kv| kv.mod_revision == *revision && kv.version == 1)
+        by_key
+            .get(&key(&writer.prefix, *number))
+            .is_some_and(|kv| kv.mod_revision == *revision && kv.version == 1)
     };
     Ok(writer.acknowledged.iter().filter(|put| !kept(put)).count())
 }

@@ -48,7 +48,8 @@ impl Target {
     }
 }
 
-/// A client's connection to one endpoint, opened on first use. `next` fails over to the next endpoint.
+/// A client's connection to one endpoint, opened on first use. `next` fails over to the next
+/// endpoint.
 pub struct Link {
     target: Arc<Target>,
     endpoint: usize,
@@ -69,7 +70,8 @@ impl Link {
         &self.target
     }
 
-    /// Takes the connection or opens one. Callers put it back only on success, so a failed connection is not reused.
+    /// Takes the connection or opens one. Callers put it back only on success, so a failed
+    /// connection is not reused.
     async fn wire(&mut self) -> Result<Wire, Status> {
         match self.wire.take() {
             Some(wire) => Ok(wire),
@@ -82,16 +84,22 @@ impl Link {
         let client = match self.stock.take() {
             Some(client) => client,
             None => {
-                let url = self.target.endpoints[self.endpoint % self.target.endpoints.len()].clone();
+                let url =
+                    self.target.endpoints[self.endpoint % self.target.endpoints.len()].clone();
                 let endpoint = Endpoint::from_shared(url).map_err(gone)?.timeout(TIMEOUT);
-                KvClient::new(endpoint.connect().await.map_err(gone)?).max_decoding_message_size(usize::MAX)
+                KvClient::new(endpoint.connect().await.map_err(gone)?)
+                    .max_decoding_message_size(usize::MAX)
             }
         };
         Ok(self.stock.insert(client))
     }
 
     /// Makes a unary call with the minimal client.
-    pub async fn call<A: Message + Default>(&mut self, path: &str, request: impl Message) -> Result<A, Status> {
+    pub async fn call<A: Message + Default>(
+        &mut self,
+        path: &str,
+        request: impl Message,
+    ) -> Result<A, Status> {
         let mut wire = self.wire().await?;
         let answer = wire.call(path, request).await?;
         self.wire = Some(wire);
@@ -99,7 +107,12 @@ impl Link {
     }
 
     /// Makes a unary call and passes the raw response chunks to `look` without buffering them.
-    pub async fn pass(&mut self, path: &str, request: impl Message, look: impl FnMut(&[u8])) -> Result<(), Status> {
+    pub async fn pass(
+        &mut self,
+        path: &str,
+        request: impl Message,
+        look: impl FnMut(&[u8]),
+    ) -> Result<(), Status> {
         let mut wire = self.wire().await?;
         wire.pass(path, request, look).await?;
         self.wire = Some(wire);

@@ -37,8 +37,11 @@ async fn make_keys(target: &Arc<Target>, keys: usize) -> anyhow::Result<()> {
     let mut link = Link::new(target, 0);
     for begin in (0..keys).step_by(BATCH) {
         let numbers = begin..keys.min(begin + BATCH);
-        let success = numbers.map(|number| put(key(target, number), target.value(number))).collect();
-        link.txn(pb::TxnRequest { success, ..Default::default() }).await.context("create the keys")?;
+        let success =
+            numbers.map(|number| put(key(target, number), target.value(number))).collect();
+        link.txn(pb::TxnRequest { success, ..Default::default() })
+            .await
+            .context("create the keys")?;
     }
     Ok(())
 }
@@ -65,7 +68,11 @@ impl Act for Reader {
             self.link.pass("/etcdserverpb.KV/Range", request, |chunk| passing.feed(chunk)).await?;
             passing.keys
         };
-        if found == self.expected { Ok(()) } else { Err(Status::data_loss(format!("{found} keys of {}", self.expected))) }
+        if found == self.expected {
+            Ok(())
+        } else {
+            Err(Status::data_loss(format!("{found} keys of {}", self.expected)))
+        }
     }
 
     fn link(&mut self) -> &mut Link {
@@ -73,19 +80,35 @@ impl Act for Reader {
     }
 }
 
-async fn readers(target: &Arc<Target>, clients: usize, plan: Plan, keys: usize, expected: usize) -> anyhow::Result<Report> {
+async fn readers(
+    target: &Arc<Target>,
+    clients: usize,
+    plan: Plan,
+    keys: usize,
+    expected: usize,
+) -> anyhow::Result<Report> {
     anyhow::ensure!(keys > 0, "no keys to read");
     make_keys(target, keys).await?;
     let reader = |number| Reader { link: Link::new(target, number), expected, keys };
     measure::run(plan, (0..clients).map(reader).collect()).await?.0.all_answered()
 }
 
-pub async fn read(target: &Arc<Target>, clients: usize, plan: Plan, keys: usize) -> anyhow::Result<()> {
+pub async fn read(
+    target: &Arc<Target>,
+    clients: usize,
+    plan: Plan,
+    keys: usize,
+) -> anyhow::Result<()> {
     readers(target, clients, plan, keys, 1).await?.print("reads");
     Ok(())
 }
 
-pub async fn range(target: &Arc<Target>, clients: usize, plan: Plan, keys: usize) -> anyhow::Result<()> {
+pub async fn range(
+    target: &Arc<Target>,
+    clients: usize,
+    plan: Plan,
+    keys: usize,
+) -> anyhow::Result<()> {
     readers(target, clients, plan, keys, keys).await?.print("ranges");
     Ok(())
 }
@@ -109,8 +132,15 @@ impl Act for Changer {
             target_union: Some(TargetUnion::ModRevision(self.revision)),
             ..Default::default()
         };
-        let get = operation(Request::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() }));
-        let request = pb::TxnRequest { compare: vec![unchanged], success: vec![put(key, value)], failure: vec![get] };
+        let get = operation(Request::RequestRange(pb::RangeRequest {
+            key: key.clone(),
+            ..Default::default()
+        }));
+        let request = pb::TxnRequest {
+            compare: vec![unchanged],
+            success: vec![put(key, value)],
+            failure: vec![get],
+        };
         let answer = self.link.txn(request).await?;
         if !answer.succeeded {
             return Err(Status::aborted("another writer changed this client's key"));
@@ -126,8 +156,17 @@ impl Act for Changer {
 }
 
 pub async fn transactions(target: &Arc<Target>, clients: usize, plan: Plan) -> anyhow::Result<()> {
-    let changer = |number| Changer { link: Link::new(target, number), key: key(target, number), revision: 0, changes: 0 };
-    measure::run(plan, (0..clients).map(changer).collect()).await?.0.all_answered()?.print("transactions");
+    let changer = |number| Changer {
+        link: Link::new(target, number),
+        key: key(target, number),
+        revision: 0,
+        changes: 0,
+    };
+    measure::run(plan, (0..clients).map(changer).collect())
+        .await?
+        .0
+        .all_answered()?
+        .print("transactions");
     Ok(())
 }
 
@@ -143,7 +182,11 @@ impl Act for Filler {
     async fn act(&mut self) -> Result<(), Status> {
         let number = *self.own.get_or_insert_with(|| self.next.fetch_add(1, Ordering::Relaxed));
         let value = self.link.target().value(number);
-        let request = pb::PutRequest { key: format!("load/fill/{number:08}").into(), value, ..Default::default() };
+        let request = pb::PutRequest {
+            key: format!("load/fill/{number:08}").into(),
+            value,
+            ..Default::default()
+        };
         self.link.put(request).await?;
         self.own = None;
         Ok(())
@@ -158,13 +201,23 @@ impl Act for Filler {
     }
 }
 
-/// Writes `keys` keys as fast as possible. A race may let a writer add one extra key, which is harmless.
-pub async fn fill(target: &Arc<Target>, clients: usize, plan: Plan, keys: usize) -> anyhow::Result<()> {
+/// Writes `keys` keys as fast as possible. A race may let a writer add one extra key, which is
+/// harmless.
+pub async fn fill(
+    target: &Arc<Target>,
+    clients: usize,
+    plan: Plan,
+    keys: usize,
+) -> anyhow::Result<()> {
     let next = Arc::new(AtomicUsize::new(0));
-    let filler = |number| Filler { link: Link::new(target, number), next: next.clone(), keys, own: None };
+    let filler =
+        |number| Filler { link: Link::new(target, number), next: next.clone(), keys, own: None };
     let (report, clients) = measure::run(plan, (0..clients).map(filler).collect()).await?;
     report.print("fills");
-    anyhow::ensure!(!clients.iter().any(Act::more), "timed out before all {keys} keys were written");
+    anyhow::ensure!(
+        !clients.iter().any(Act::more),
+        "timed out before all {keys} keys were written"
+    );
     Ok(())
 }
 
@@ -180,7 +233,10 @@ impl Act for Pager {
     async fn act(&mut self) -> Result<(), Status> {
         let page = self.link.range(self.next.clone()).await?;
         if page.kvs.is_empty() || self.left.is_some_and(|left| left != page.count) {
-            return Err(Status::data_loss(format!("{} keys are left, not {:?}", page.count, self.left)));
+            return Err(Status::data_loss(format!(
+                "{} keys are left, not {:?}",
+                page.count, self.left
+            )));
         }
         self.left = page.more.then_some(page.count - PAGE);
         let Some(last) = page.kvs.last().filter(|_| page.more) else {
@@ -200,7 +256,12 @@ impl Act for Pager {
 }
 
 fn first_page() -> pb::RangeRequest {
-    pb::RangeRequest { key: "load/fill/".into(), range_end: "load/fill0".into(), limit: PAGE, ..Default::default() }
+    pb::RangeRequest {
+        key: "load/fill/".into(),
+        range_end: "load/fill0".into(),
+        limit: PAGE,
+        ..Default::default()
+    }
 }
 
 /// Repeatedly lists the keys that [`fill`] wrote.

@@ -1,4 +1,5 @@
-//! Decides whether a created object may be deleted, given everything that the deletion would cascade to. Performs no I/O.
+//! Decides whether a created object may be deleted, given everything that the deletion would
+//! cascade to. Performs no I/O.
 
 use std::collections::HashSet;
 
@@ -21,7 +22,8 @@ use crate::{
 pub struct Cascade<'a> {
     pub inventory: &'a Inventory,
     pub baseline: &'a Baseline,
-    /// UIDs of the objects that the undo has restored or deleted, and of their generated dependents.
+    /// UIDs of the objects that the undo has restored or deleted, and of their generated
+    /// dependents.
     pub undone: &'a HashSet<String>,
     /// Names of the PersistentVolumes that the apply created.
     pub new_volumes: &'a HashSet<String>,
@@ -29,7 +31,8 @@ pub struct Cascade<'a> {
 
 /// How to delete an object.
 pub struct Deletion {
-    /// Whether to use the `Orphan` propagation policy. The caller then deletes the `generated` dependents itself.
+    /// Whether to use the `Orphan` propagation policy. The caller then deletes the `generated`
+    /// dependents itself.
     pub orphans: bool,
     /// The direct and indirect dependents that controllers created for the object.
     pub generated: Vec<Object>,
@@ -50,18 +53,28 @@ fn dependent_kinds(kind: &str) -> &'static [&'static str] {
 }
 
 fn controller(object: &Object) -> Option<&Value> {
-    items(&object.value["metadata"]["ownerReferences"]).iter().find(|owner| owner["controller"] == true)
+    items(&object.value["metadata"]["ownerReferences"])
+        .iter()
+        .find(|owner| owner["controller"] == true)
 }
 
 fn is_custom(object: &Value) -> bool {
-    three_way::type_of(object).is_none() && !["CustomResourceDefinition", "APIService"].contains(&text(object, "/kind"))
+    three_way::type_of(object).is_none()
+        && !["CustomResourceDefinition", "APIService"].contains(&text(object, "/kind"))
 }
 
-/// Parses the pod ordinal from the name of a StatefulSet's PVC; `None` if the name matches none of the set's claim templates.
+/// Parses the pod ordinal from the name of a StatefulSet's PVC; `None` if the name matches none of
+/// the set's claim templates.
 pub fn claim_ordinal(set: &Value, claim: &Object) -> Option<i64> {
-    let mut templates = items(&set["spec"]["volumeClaimTemplates"]).iter().filter(|_| claim.resource.kind == CLAIM);
-    templates
-        .find_map(|template| claim.name().strip_prefix(&format!("{}-{}-", meta::name(template), meta::name(set)))?.parse().ok())
+    let mut templates =
+        items(&set["spec"]["volumeClaimTemplates"]).iter().filter(|_| claim.resource.kind == CLAIM);
+    templates.find_map(|template| {
+        claim
+            .name()
+            .strip_prefix(&format!("{}-{}-", meta::name(template), meta::name(set)))?
+            .parse()
+            .ok()
+    })
 }
 
 /// Whether `object` depends on `owner`, or would as soon as a controller adopts it.
@@ -69,20 +82,26 @@ pub fn is_dependent(object: &Object, owner: &Object) -> bool {
     let kind = owner.resource.kind.as_str();
     let spec = &owner.value["spec"];
     let is_selected = |selector: &Value| {
-        controller(object).is_none() && LabelSelector::from_value(selector).matches(&object.value["metadata"]["labels"])
+        controller(object).is_none()
+            && LabelSelector::from_value(selector).matches(&object.value["metadata"]["labels"])
     };
     let is_adoptable = match (kind, object.resource.kind.as_str()) {
         ("Deployment", "ReplicaSet")
         | ("ReplicaSet" | "Job", "Pod")
-        | ("StatefulSet" | "DaemonSet", "Pod" | "ControllerRevision") => is_selected(&spec["selector"]),
-        ("ReplicationController", "Pod") => is_selected(&json!({ "matchLabels": spec["selector"] })),
+        | ("StatefulSet" | "DaemonSet", "Pod" | "ControllerRevision") => {
+            is_selected(&spec["selector"])
+        }
+        ("ReplicationController", "Pod") => {
+            is_selected(&json!({ "matchLabels": spec["selector"] }))
+        }
         ("StatefulSet", CLAIM) => {
             spec["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] == "Delete"
                 && claim_ordinal(&owner.value, object).is_some()
         }
         ("Service", "Endpoints") => object.name() == owner.name(),
         ("ServiceAccount", "Secret") => {
-            meta::annotation(&object.value, "kubernetes.io/service-account.name") == Some(owner.name())
+            meta::annotation(&object.value, "kubernetes.io/service-account.name")
+                == Some(owner.name())
         }
         _ => false,
     };
@@ -98,7 +117,8 @@ pub fn mentions(value: &Value, name: &str) -> bool {
     }
 }
 
-/// Whether a pod spec anywhere in `value` refers to this claim, ConfigMap, Secret or ServiceAccount.
+/// Whether a pod spec anywhere in `value` refers to this claim, ConfigMap, Secret or
+/// ServiceAccount.
 pub fn refers_to(value: &Value, object: &Object) -> bool {
     let fields: &[&str] = match object.resource.kind.as_str() {
         CLAIM => &["claimName"],
@@ -121,7 +141,8 @@ impl Cascade<'_> {
     pub fn plan(&self, object: &Object) -> Result<Deletion, String> {
         let inventory = self.inventory;
         let kind = object.resource.kind.as_str();
-        let needs_all = is_custom(&object.value) || matches!(kind, "Namespace" | "CustomResourceDefinition");
+        let needs_all =
+            is_custom(&object.value) || matches!(kind, "Namespace" | "CustomResourceDefinition");
         inventory.require(|other| needs_all || dependent_kinds(kind).contains(&other))?;
         match kind {
             "Namespace" | "CustomResourceDefinition" => {
@@ -137,8 +158,10 @@ impl Cascade<'_> {
         let mut foreign = None;
         let mut pending = vec![object];
         while let Some(owner) = pending.pop() {
-            for dependent in
-                inventory.objects.iter().filter(|other| is_dependent(other, owner) && !self.undone.contains(other.uid()))
+            for dependent in inventory
+                .objects
+                .iter()
+                .filter(|other| is_dependent(other, owner) && !self.undone.contains(other.uid()))
             {
                 if !self.is_disposable(dependent, object) {
                     foreign.get_or_insert_with(|| dependent.reference());
@@ -148,21 +171,28 @@ impl Cascade<'_> {
                 }
             }
         }
-        // These kinds' dependents are deleted regardless of the propagation policy. An operator's finalizer may do the same.
-        if let Some(dependent) = foreign.as_ref().filter(|_| needs_all || matches!(kind, "Service" | "ServiceAccount")) {
+        // These kinds' dependents are deleted regardless of the propagation policy. An operator's
+        // finalizer may do the same.
+        if let Some(dependent) =
+            foreign.as_ref().filter(|_| needs_all || matches!(kind, "Service" | "ServiceAccount"))
+        {
             return Err(format!("deleting it would delete {dependent}"));
         }
-        // Do not orphan a Service's dependents, because few users have permission to delete the leftover EndpointSlices.
+        // Do not orphan a Service's dependents, because few users have permission to delete the
+        // leftover EndpointSlices.
         let orphans = foreign.is_some() || !inventory.unlisted.is_empty() && kind != "Service";
         Ok(Deletion { orphans, generated, foreign })
     }
 
-    /// Whether `object` was created by a controller no earlier than `root`, and has not been written by another client.
+    /// Whether `object` was created by a controller no earlier than `root`, and has not been
+    /// written by another client.
     fn is_generated(&self, object: &Object, root: &Object) -> bool {
-        let is_older = meta::text(&object.value, "creationTimestamp") < meta::text(&root.value, "creationTimestamp");
+        let is_older = meta::text(&object.value, "creationTimestamp")
+            < meta::text(&root.value, "creationTimestamp");
         let is_automatic = match (ownership::clients(&object.value).count(), controller(object)) {
             (0, Some(_)) => true,
-            // Objects created without content, such as the default ServiceAccount, have no `managedFields`.
+            // Objects created without content, such as the default ServiceAccount, have no
+            // `managedFields`.
             (0, None) => {
                 !ownership::entries(&object.value).is_empty()
                     || object.reference() == "serviceaccount/default"
@@ -177,20 +207,27 @@ impl Cascade<'_> {
 
     /// Whether a dependent may be deleted along with `root`.
     pub fn is_disposable(&self, object: &Object, root: &Object) -> bool {
-        self.is_generated(object, root) && (object.resource.kind != CLAIM || self.check_claim(object, root).is_ok())
+        self.is_generated(object, root)
+            && (object.resource.kind != CLAIM || self.check_claim(object, root).is_ok())
     }
 
     fn check_empty(&self, container: &Object) -> Result<(), String> {
-        // Generated objects can be ignored: their owners are in the same namespace and are checked separately.
+        // Generated objects can be ignored: their owners are in the same namespace and are checked
+        // separately.
         let is_incidental = |object: &Object| {
-            container.resource.kind == "Namespace" && object.resource.kind != CLAIM && self.is_generated(object, container)
+            container.resource.kind == "Namespace"
+                && object.resource.kind != CLAIM
+                && self.is_generated(object, container)
         };
-        let mut remaining = self.inventory.objects.iter().filter(|object| !self.undone.contains(object.uid()));
-        let content = remaining.find(|object| !meta::is_deleting(&object.value) && !is_incidental(object));
+        let mut remaining =
+            self.inventory.objects.iter().filter(|object| !self.undone.contains(object.uid()));
+        let content =
+            remaining.find(|object| !meta::is_deleting(&object.value) && !is_incidental(object));
         content.map_or(Ok(()), |object| Err(format!("it holds {}", object.reference())))
     }
 
-    /// Checks that a PersistentVolume may be deleted. The backing storage existed before the apply and must be preserved.
+    /// Checks that a PersistentVolume may be deleted. The backing storage existed before the apply
+    /// and must be preserved.
     fn check_volume(&self, volume: &Value) -> Result<(), String> {
         let claim = text(volume, "/spec/claimRef/uid");
         if !is_retained(volume) {
@@ -202,55 +239,82 @@ impl Cascade<'_> {
         }
     }
 
-    /// A claim may be deleted if only the apply's own pods have used it, and its volume is new and is deleted too.
+    /// A claim may be deleted if only the apply's own pods have used it, and its volume is new and
+    /// is deleted too.
     fn check_claim(&self, claim: &Object, root: &Object) -> Result<(), String> {
         self.inventory.require(|kind| kind == "Pod")?;
         let mounts = |pod: &&Object| {
-            items(&pod.value["spec"]["volumes"]).iter().any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim.name())
+            items(&pod.value["spec"]["volumes"])
+                .iter()
+                .any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim.name())
         };
-        if let Some(pod) = self.inventory.of_kind("Pod").filter(mounts).find(|pod| !self.is_own_pod(pod, root)) {
+        if let Some(pod) =
+            self.inventory.of_kind("Pod").filter(mounts).find(|pod| !self.is_own_pod(pod, root))
+        {
             return Err(format!("{} uses it", pod.reference()));
         }
         let bound = text(&claim.value, "/spec/volumeName");
         let provisioned = format!("pvc-{}", claim.uid());
         let Some(volumes) = &self.inventory.volumes else {
-            return if bound == provisioned { Ok(()) } else { Err("cannot list the volumes that it may be bound to".to_owned()) };
+            return if bound == provisioned {
+                Ok(())
+            } else {
+                Err("cannot list the volumes that it may be bound to".to_owned())
+            };
         };
-        // Also consider volumes that could still be bound. The binder reserves a volume before it updates the claim, so a
-        // precondition on the claim cannot rule out a concurrent binding.
+        // Also consider volumes that could still be bound. The binder reserves a volume before it
+        // updates the claim, so a precondition on the claim cannot rule out a concurrent binding.
         let is_at_stake = |volume: &&Object| {
             let reserved = &volume.value["spec"]["claimRef"];
             let class = "/spec/storageClassName";
             let is_reserved = reserved["name"] == claim.name()
                 && reserved["namespace"] == claim.namespace()
                 && [claim.uid(), ""].contains(&text(reserved, "/uid"));
-            let is_available = reserved.is_null() && text(&volume.value, class) == text(&claim.value, class);
+            let is_available =
+                reserved.is_null() && text(&volume.value, class) == text(&claim.value, class);
             volume.name() == bound || bound.is_empty() && (is_reserved || is_available)
         };
         let goes_too = |volume: &Object| {
-            if is_retained(&volume.value) { self.new_volumes.contains(volume.name()) } else { volume.name() == provisioned }
+            if is_retained(&volume.value) {
+                self.new_volumes.contains(volume.name())
+            } else {
+                volume.name() == provisioned
+            }
         };
         let volume = volumes.iter().filter(is_at_stake).find(|volume| !goes_too(volume));
-        volume.map_or(Ok(()), |volume| Err(format!("deleting it would release {}", volume.reference())))
+        volume.map_or(Ok(()), |volume| {
+            Err(format!("deleting it would release {}", volume.reference()))
+        })
     }
 
     /// Whether the pod is new and descends from `root` or from an object that was undone.
     fn is_own_pod(&self, pod: &Object, root: &Object) -> bool {
-        let owner_of =
-            |uid: &&str| controller(self.inventory.objects.iter().find(|object| object.uid() == *uid)?)?["uid"].as_str();
+        let owner_of = |uid: &&str| {
+            controller(self.inventory.objects.iter().find(|object| object.uid() == *uid)?)?["uid"]
+                .as_str()
+        };
         // Owner references may form a cycle.
         let mut chain = std::iter::successors(Some(pod.uid()), owner_of).take(8);
         !self.baseline.may_include(pod)
-            && (is_dependent(pod, root) || chain.any(|uid| uid == root.uid() || self.undone.contains(uid)))
+            && (is_dependent(pod, root)
+                || chain.any(|uid| uid == root.uid() || self.undone.contains(uid)))
     }
 
-    /// Fails if reverting a StatefulSet to the spec of `target` would scale it down and delete a PVC that must be kept.
+    /// Fails if reverting a StatefulSet to the spec of `target` would scale it down and delete a
+    /// PVC that must be kept.
     pub fn check_scale(&self, set: &Object, target: &Value) -> Result<(), String> {
         self.inventory.require(|kind| kind == CLAIM).map_err(|_| "its claims cannot be listed")?;
         let start = count(target, "spec.ordinals.start");
         let remaining = start..start + count(target, "spec.replicas");
-        let is_removed = |claim: &&Object| claim_ordinal(target, claim).is_some_and(|ordinal| !remaining.contains(&ordinal));
-        let claim = self.inventory.objects.iter().filter(is_removed).find(|claim| !self.is_disposable(claim, set));
+        let is_removed = |claim: &&Object| {
+            claim_ordinal(target, claim).is_some_and(|ordinal| !remaining.contains(&ordinal))
+        };
+        let claim = self
+            .inventory
+            .objects
+            .iter()
+            .filter(is_removed)
+            .find(|claim| !self.is_disposable(claim, set));
         claim.map_or(Ok(()), |claim| Err(format!("that would delete {}", claim.reference())))
     }
 }

@@ -6,7 +6,9 @@ use anyhow::Result;
 use futures::{StreamExt, stream};
 use kontiki_api::{
     object::meta,
-    resources::{CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, REPLICA_SETS},
+    resources::{
+        CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, REPLICA_SETS,
+    },
 };
 
 use crate::{
@@ -21,8 +23,8 @@ use crate::{
 
 pub const CLAIM: &str = "PersistentVolumeClaim";
 
-/// The pre-existing objects that a workload could adopt, recorded before the apply. Creation timestamps are too coarse to
-/// identify them later.
+/// The pre-existing objects that a workload could adopt, recorded before the apply. Creation
+/// timestamps are too coarse to identify them later.
 #[derive(Default)]
 pub struct Baseline {
     uids: HashSet<String>,
@@ -32,15 +34,22 @@ pub struct Baseline {
 
 impl Baseline {
     pub async fn read(session: &Session, manifests: &[Manifest]) -> Self {
-        let workloads = manifests.iter().filter(|manifest| manifest.value["spec"]["template"].is_object());
+        let workloads =
+            manifests.iter().filter(|manifest| manifest.value["spec"]["template"].is_object());
         let namespaces = workloads.map(|manifest| meta::namespace(&manifest.value));
-        let namespaces: BTreeSet<&str> = namespaces.map(|name| if name.is_empty() { &session.namespace } else { name }).collect();
+        let namespaces: BTreeSet<&str> = namespaces
+            .map(|name| if name.is_empty() { &session.namespace } else { name })
+            .collect();
         let mut baseline = Self::default();
         for namespace in namespaces {
             for key in [PODS, REPLICA_SETS, CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS] {
                 match session.list(&Target::all(&ResourceType::builtin(&key), namespace)).await {
-                    Ok(list) => baseline.uids.extend(list.items.iter().map(|object| object.uid().to_owned())),
-                    Err(_) => drop(baseline.unknown.insert((namespace.to_owned(), key.kind.to_owned()))),
+                    Ok(list) => baseline
+                        .uids
+                        .extend(list.items.iter().map(|object| object.uid().to_owned())),
+                    Err(_) => {
+                        drop(baseline.unknown.insert((namespace.to_owned(), key.kind.to_owned())))
+                    }
                 }
             }
         }
@@ -48,7 +57,8 @@ impl Baseline {
     }
 
     pub fn may_include(&self, object: &Object) -> bool {
-        self.uids.contains(object.uid()) || self.unknown.contains(&(object.namespace().to_owned(), object.resource.kind.clone()))
+        self.uids.contains(object.uid())
+            || self.unknown.contains(&(object.namespace().to_owned(), object.resource.kind.clone()))
     }
 }
 
@@ -59,7 +69,8 @@ pub enum Scope {
     Namespace(String),
     /// The objects of the CRD with this name.
     Instances(String),
-    /// A cluster-scoped built-in kind. Its dependents are rare and could be anywhere, so they are not listed.
+    /// A cluster-scoped built-in kind. Its dependents are rare and could be anywhere, so they are
+    /// not listed.
     Unlisted,
 }
 
@@ -89,21 +100,33 @@ impl Inventory {
     /// Lists the objects in `scope`. Fails if the API server is unavailable.
     pub async fn read(session: &Session, scope: &Scope) -> Result<Self> {
         let discovery = Discovery::fetch(&session.client).await?;
-        let stored = discovery.preferred().filter(|resource| resource.supports("list") && resource.supports("delete"));
+        let stored = discovery
+            .preferred()
+            .filter(|resource| resource.supports("list") && resource.supports("delete"));
         let targets: Vec<Target> = match scope {
-            Scope::Unlisted => return Ok(Self { unlisted: vec!["dependent".to_owned()], ..Self::default() }),
+            Scope::Unlisted => {
+                return Ok(Self { unlisted: vec!["dependent".to_owned()], ..Self::default() });
+            }
             Scope::Instances(name) => stored
                 .filter(|resource| resource.qualified_resource() == *name)
                 .map(|resource| Target::all(resource, ""))
                 .collect(),
             Scope::Namespace(name) => {
-                let is_event = |resource: &ResourceType| resource.is("", "Event") || resource.is("events.k8s.io", "Event");
-                let inside = stored.filter(|resource| (resource.namespaced || name.is_empty()) && !is_event(resource));
+                let is_event = |resource: &ResourceType| {
+                    resource.is("", "Event") || resource.is("events.k8s.io", "Event")
+                };
+                let inside = stored.filter(|resource| {
+                    (resource.namespaced || name.is_empty()) && !is_event(resource)
+                });
                 inside.map(|resource| Target::all(resource, name)).collect()
             }
         };
         let mut inventory = Self::default();
-        let lists: Vec<_> = stream::iter(&targets).map(|target| session.list(target)).buffered(CONCURRENT_READS).collect().await;
+        let lists: Vec<_> = stream::iter(&targets)
+            .map(|target| session.list(target))
+            .buffered(CONCURRENT_READS)
+            .collect()
+            .await;
         for (target, list) in targets.iter().zip(lists) {
             match list {
                 Ok(list) => inventory.objects.extend(list.items),
@@ -123,9 +146,12 @@ impl Inventory {
         self.objects.iter().filter(move |object| object.resource.kind == kind)
     }
 
-    /// Fails if a kind selected by `is_needed` could not be listed. The error explains why the object must be kept.
+    /// Fails if a kind selected by `is_needed` could not be listed. The error explains why the
+    /// object must be kept.
     pub fn require(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), String> {
         let missing = self.unlisted.iter().find(|kind| is_needed(kind));
-        missing.map_or(Ok(()), |kind| Err(format!("cannot list the {kind} objects that its deletion may affect")))
+        missing.map_or(Ok(()), |kind| {
+            Err(format!("cannot list the {kind} objects that its deletion may affect"))
+        })
     }
 }

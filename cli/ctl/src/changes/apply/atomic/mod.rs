@@ -1,10 +1,11 @@
 //! `--atomic`: records the writes of an apply and undoes them.
 //!
-//! [`revert`] computes the state to restore for a changed object, and [`cascade`] decides whether a created one may be deleted.
-//! Neither performs I/O; [`undo`] executes their plans.
+//! [`revert`] computes the state to restore for a changed object, and [`cascade`] decides whether a
+//! created one may be deleted. Neither performs I/O; [`undo`] executes their plans.
 //!
-//! Invariant: the undo never overwrites another client's later write, and never deletes, directly or by cascade, an object that
-//! predates the apply or belongs to another client. Changes that cannot be verified as safe to undo are kept and reported.
+//! Invariant: the undo never overwrites another client's later write, and never deletes, directly
+//! or by cascade, an object that predates the apply or belongs to another client. Changes that
+//! cannot be verified as safe to undo are kept and reported.
 
 mod cascade;
 mod inventory;
@@ -31,7 +32,8 @@ enum Before {
 
 struct Write {
     before: Before,
-    /// The object after the apply's last write, or the manifest if the result of that write is uncertain.
+    /// The object after the apply's last write, or the manifest if the result of that write is
+    /// uncertain.
     after: Object,
     is_certain: bool,
 }
@@ -48,13 +50,20 @@ pub struct Journal {
 impl Journal {
     /// Must be called before the first write.
     pub async fn begin(session: &Session, manifests: &[Manifest], manager: String) -> Self {
-        Self { writes: Vec::new(), indexes: HashMap::new(), baseline: Baseline::read(session, manifests).await, manager }
+        Self {
+            writes: Vec::new(),
+            indexes: HashMap::new(),
+            baseline: Baseline::read(session, manifests).await,
+            manager,
+        }
     }
 
     /// Records the result of one manifest.
     pub fn record(&mut self, entry: &Entry) {
         let (before, after, outcome) = match entry {
-            Entry::Done(done) if done.is_changed() => (&done.before, &done.after, Some(done.outcome)),
+            Entry::Done(done) if done.is_changed() => {
+                (&done.before, &done.after, Some(done.outcome))
+            }
             Entry::Failed { uncertain: Some(uncertain), .. } => (&uncertain.1, &uncertain.0, None),
             Entry::Done(_) | Entry::Failed { .. } => return,
         };
@@ -64,15 +73,25 @@ impl Journal {
             (None, _) => Before::Unknown,
         };
         let write = Write { before, after: after.clone(), is_certain: outcome.is_some() };
-        let index = *self.indexes.entry((after.namespace().to_owned(), after.reference())).or_insert(self.writes.len());
+        let index = *self
+            .indexes
+            .entry((after.namespace().to_owned(), after.reference()))
+            .or_insert(self.writes.len());
         let Some(first) = self.writes.get_mut(index) else { return self.writes.push(write) };
-        if !matches!(&write.before, Before::Present(between) if !ownership::is_changed_by_client(&first.after.value, between)) {
+        if !matches!(
+            &write.before,
+            Before::Present(between) if !ownership::is_changed_by_client(
+                &first.after.value,
+                between,
+            ),
+        ) {
             first.before = Before::Unknown;
         }
         (first.after, first.is_certain) = (write.after, write.is_certain);
     }
 
-    /// Undoes the writes and reports each on standard error. A second SIGINT or SIGTERM aborts the undo.
+    /// Undoes the writes and reports each on standard error. A second SIGINT or SIGTERM aborts the
+    /// undo.
     pub async fn restore(self, session: &Session, interrupts: &mut Interrupts) {
         if self.writes.is_empty() {
             return output::note("Nothing was changed.");

@@ -1,5 +1,5 @@
-//! Uses `managedFields` to distinguish writes by other clients from writes by Kubernetes controllers, and computes the field
-//! ownership to restore. Performs no I/O.
+//! Uses `managedFields` to distinguish writes by other clients from writes by Kubernetes
+//! controllers, and computes the field ownership to restore. Performs no I/O.
 
 use kontiki_api::{managed::FieldSet, object::meta};
 use serde_json::Value;
@@ -7,7 +7,8 @@ use serde_json::Value;
 use crate::object::{items, text};
 
 /// The field managers of the built-in components.
-const SYSTEM: [&str; 4] = ["kube-controller-manager", "kube-scheduler", "kubelet", "kube-apiserver"];
+const SYSTEM: [&str; 4] =
+    ["kube-controller-manager", "kube-scheduler", "kubelet", "kube-apiserver"];
 
 pub fn entries(object: &Value) -> &[Value] {
     items(&object["metadata"]["managedFields"])
@@ -24,14 +25,19 @@ fn is_same_manager(one: &Value, other: &Value) -> bool {
 
 /// The fields that the field manager of `entry` owns in `object`.
 fn owned(object: &Value, entry: &Value) -> FieldSet {
-    entries(object).iter().find(|other| is_same_manager(entry, other)).map(fields).unwrap_or_default()
+    entries(object)
+        .iter()
+        .find(|other| is_same_manager(entry, other))
+        .map(fields)
+        .unwrap_or_default()
 }
 
 fn is_system(entry: &Value) -> bool {
     SYSTEM.contains(&text(&entry["manager"]))
 }
 
-/// The `managedFields` entries of users and operators, excluding built-in components and the status subresource.
+/// The `managedFields` entries of users and operators, excluding built-in components and the status
+/// subresource.
 pub fn clients(object: &Value) -> impl Iterator<Item = &Value> {
     entries(object).iter().filter(|entry| !is_system(entry) && entry["subresource"] != "status")
 }
@@ -52,14 +58,15 @@ pub fn contains(whole: &Value, part: &Value) -> bool {
         Value::Null => true,
         Value::Object(members) => members.iter().all(|(key, member)| contains(&whole[key], member)),
         Value::Array(list) => {
-            list.len() == items(whole).len() && items(whole).iter().zip(list).all(|(whole, part)| contains(whole, part))
+            list.len() == items(whole).len()
+                && items(whole).iter().zip(list).all(|(whole, part)| contains(whole, part))
         }
         _ => whole == part,
     }
 }
 
-/// Whether a client has changed the object since `earlier`. Ignores finalizers, and fields added or replicas scaled by
-/// controllers.
+/// Whether a client has changed the object since `earlier`. Ignores finalizers, and fields added or
+/// replicas scaled by controllers.
 pub fn is_changed_by_client(earlier: &Value, live: &Value) -> bool {
     let mut expected = content(earlier);
     meta::remove(&mut expected, "finalizers");
@@ -72,11 +79,14 @@ pub fn is_changed_by_client(earlier: &Value, live: &Value) -> bool {
 /// Whether a client owns a field, other than a finalizer, that it did not own `earlier`.
 pub fn has_client_gained_fields(earlier: &Value, live: &Value) -> bool {
     let finalizers = FieldSet::of(&[&["metadata", "finalizers"]]);
-    clients(live).any(|entry| !fields(entry).difference(&owned(earlier, entry)).without(&finalizers).is_empty())
+    clients(live).any(|entry| {
+        !fields(entry).difference(&owned(earlier, entry)).without(&finalizers).is_empty()
+    })
 }
 
-/// Whether another field manager has become a co-owner of one of `manager`'s fields since `earlier`. This happens when it applies
-/// the same value, which leaves the object's content unchanged.
+/// Whether another field manager has become a co-owner of one of `manager`'s fields since
+/// `earlier`. This happens when it applies the same value, which leaves the object's content
+/// unchanged.
 pub fn is_shared_since(earlier: &Value, live: &Value, manager: &str) -> bool {
     let own = || clients(live).filter(|entry| entry["manager"] == manager);
     clients(live).filter(|entry| entry["manager"] != manager).any(|entry| {
@@ -85,13 +95,18 @@ pub fn is_shared_since(earlier: &Value, live: &Value, manager: &str) -> bool {
     })
 }
 
-/// Returns the `managedFields` entries of `base`, with the ownership changes between `from` and `to` applied.
+/// Returns the `managedFields` entries of `base`, with the ownership changes between `from` and
+/// `to` applied.
 pub fn rebase(base: &Value, from: &Value, to: &Value) -> Vec<Value> {
-    let added = entries(to).iter().filter(|entry| !entries(base).iter().any(|known| is_same_manager(entry, known)));
+    let added = entries(to)
+        .iter()
+        .filter(|entry| !entries(base).iter().any(|known| is_same_manager(entry, known)));
     let rebase = |entry: &Value| {
         let from = owned(from, entry);
         let to = owned(to, entry);
-        let fields = owned(base, entry).difference(&from.clone().difference(&to)).union(&to.difference(&from));
+        let fields = owned(base, entry)
+            .difference(&from.clone().difference(&to))
+            .union(&to.difference(&from));
         let mut entry = entry.clone();
         entry["fieldsV1"] = Some(fields).filter(|fields| !fields.is_empty())?.encode();
         Some(entry)

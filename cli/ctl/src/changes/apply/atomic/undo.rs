@@ -1,4 +1,5 @@
-//! Undoes the writes of a journal. Every undo request has a precondition, and is replanned if the precondition fails.
+//! Undoes the writes of a journal. Every undo request has a precondition, and is replanned if the
+//! precondition fails.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -36,7 +37,8 @@ use crate::{
     targets::Target,
 };
 
-/// How long the undo waits for a controller, for deletions to complete, or for an unavailable API server.
+/// How long the undo waits for a controller, for deletions to complete, or for an unavailable API
+/// server.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const CONFIGURATION_KINDS: [&str; 3] = ["ConfigMap", "Secret", "ServiceAccount"];
 
@@ -52,12 +54,14 @@ pub struct Undo<'a> {
     used_claims: HashSet<String>,
     /// The writes that have not been undone: the reason for each, keyed by journal index.
     remaining: BTreeMap<usize, String>,
-    /// Descriptions of the objects that controllers created for the apply and that were not deleted.
+    /// Descriptions of the objects that controllers created for the apply and that were not
+    /// deleted.
     leftovers: BTreeSet<String>,
     last_response: Instant,
 }
 
-/// Undo order: changed objects first, in apply order, then created objects in reverse, consumers before their dependencies.
+/// Undo order: changed objects first, in apply order, then created objects in reverse, consumers
+/// before their dependencies.
 fn phase(write: &Write) -> usize {
     match (&write.before, write.after.resource.kind.as_str()) {
         (Before::Present(_) | Before::Unknown, _) => 0,
@@ -78,17 +82,26 @@ fn is_transient(error: &Error) -> bool {
 
 impl<'a> Undo<'a> {
     pub fn new(session: &'a Session, journal: &'a Journal) -> Self {
-        let is_new_volume =
-            |write: &&Write| matches!(write.before, Before::Absent) && write.after.resource.is("", "PersistentVolume");
+        let is_new_volume = |write: &&Write| {
+            matches!(write.before, Before::Absent)
+                && write.after.resource.is("", "PersistentVolume")
+        };
         Self {
             session,
             journal,
             inventories: HashMap::new(),
             undone: HashSet::new(),
-            new_volumes: journal.writes.iter().filter(is_new_volume).map(|write| write.after.name().to_owned()).collect(),
+            new_volumes: journal
+                .writes
+                .iter()
+                .filter(is_new_volume)
+                .map(|write| write.after.name().to_owned())
+                .collect(),
             terminating: Vec::new(),
             used_claims: HashSet::new(),
-            remaining: (0..journal.writes.len()).map(|index| (index, "interrupted".to_owned())).collect(),
+            remaining: (0..journal.writes.len())
+                .map(|index| (index, "interrupted".to_owned()))
+                .collect(),
             leftovers: BTreeSet::new(),
             last_response: Instant::now(),
         }
@@ -98,12 +111,18 @@ impl<'a> Undo<'a> {
         let writes = &self.journal.writes;
         let mut order: Vec<usize> = (0..writes.len()).collect();
         order.sort_by_key(|index| {
-            (phase(&writes[*index]), if phase(&writes[*index]) == 0 { *index } else { writes.len() - index })
+            (
+                phase(&writes[*index]),
+                if phase(&writes[*index]) == 0 { *index } else { writes.len() - index },
+            )
         });
-        // A new quota or webhook may reject a restore until it is deleted, so failed undos get a second attempt.
+        // A new quota or webhook may reject a restore until it is deleted, so failed undos get a
+        // second attempt.
         for is_last in [false, true] {
             order.retain(|index| self.remaining.contains_key(index));
-            for indexes in order.chunk_by(|one, other| phase(&writes[*one]) == phase(&writes[*other])) {
+            for indexes in
+                order.chunk_by(|one, other| phase(&writes[*one]) == phase(&writes[*other]))
+            {
                 self.inventories.clear();
                 for index in indexes {
                     self.undo(*index, is_last).await;
@@ -124,13 +143,18 @@ impl<'a> Undo<'a> {
     /// Prints the changes that were not undone, and a summary.
     pub fn finish(&self) {
         for (index, reason) in &self.remaining {
-            output::note(format_args!("  {} not undone: {reason}", self.name(&self.journal.writes[*index].after)));
+            output::note(format_args!(
+                "  {} not undone: {reason}",
+                self.name(&self.journal.writes[*index].after)
+            ));
         }
         self.leftovers.iter().for_each(|line| output::note(format_args!("  {line}")));
         let total = self.journal.writes.len() + self.leftovers.len();
         match self.remaining.len() + self.leftovers.len() {
             0 => output::note("All changes were undone."),
-            remaining => output::note(format_args!("error: {remaining} of {total} changes were not undone")),
+            remaining => {
+                output::note(format_args!("error: {remaining} of {total} changes were not undone"))
+            }
         }
     }
 
@@ -150,7 +174,8 @@ impl<'a> Undo<'a> {
                 }
             };
             // A webhook that the apply has registered fails with 500 until a later step deletes it.
-            let is_webhook = !is_last && error::status(&error).is_some_and(|status| status.code == 500);
+            let is_webhook =
+                !is_last && error::status(&error).is_some_and(|status| status.code == 500);
             if is_webhook || self.last_response.elapsed() > TIMEOUT {
                 break Err(error);
             }
@@ -168,7 +193,9 @@ impl<'a> Undo<'a> {
 
     async fn attempt(&mut self, write: &Write) -> Result<String> {
         match (&write.before, requests::read(self.session, &write.after).await?) {
-            (Before::Absent, None) => Ok(if write.is_certain { "deleted" } else { "unchanged" }.to_owned()),
+            (Before::Absent, None) => {
+                Ok(if write.is_certain { "deleted" } else { "unchanged" }.to_owned())
+            }
             (Before::Absent, Some(live)) => self.delete(write, live).await,
             (Before::Present(before), Some(live)) => self.revert(before, write, &live).await,
             (Before::Present(_), None) => bail!("another client has deleted it"),
@@ -182,9 +209,14 @@ impl<'a> Undo<'a> {
             let inventory = Inventory::read(self.session, &scope).await?;
             let is_scheduled = |pod: &&Object| pod.value["spec"]["nodeName"].is_string();
             let is_used = |claim: &&Object| {
-                inventory.of_kind("Pod").filter(is_scheduled).any(|pod| cascade::refers_to(&pod.value["spec"]["volumes"], claim))
+                inventory
+                    .of_kind("Pod")
+                    .filter(is_scheduled)
+                    .any(|pod| cascade::refers_to(&pod.value["spec"]["volumes"], claim))
             };
-            self.used_claims.extend(inventory.of_kind(CLAIM).filter(is_used).map(|claim| claim.uid().to_owned()));
+            self.used_claims.extend(
+                inventory.of_kind(CLAIM).filter(is_used).map(|claim| claim.uid().to_owned()),
+            );
             self.inventories.insert(scope.clone(), inventory);
         }
         let inventory = &self.inventories[&scope];
@@ -195,12 +227,16 @@ impl<'a> Undo<'a> {
     async fn revert(&mut self, before: &Value, write: &Write, live: &Object) -> Result<String> {
         let mut after = write.after.clone();
         if !write.is_certain {
-            // The write's outcome is unknown, so compute its result locally. Only fields that still hold the written values are
-            // reverted.
-            after = patch_locally(&Object::new(&live.resource, before.clone()), &configuration::patch(&after.value, before)?)?;
+            // The write's outcome is unknown, so compute its result locally. Only fields that still
+            // hold the written values are reverted.
+            after = patch_locally(
+                &Object::new(&live.resource, before.clone()),
+                &configuration::patch(&after.value, before)?,
+            )?;
             meta::copy(&mut after.value, &live.value, "managedFields");
         }
-        let mut reverted = revert::revert(before, &after.value, &live.value, &self.journal.manager).map_err(Error::msg)?;
+        let mut reverted = revert::revert(before, &after.value, &live.value, &self.journal.manager)
+            .map_err(Error::msg)?;
         if revert::deletes_scaled_claims(&reverted.object)
             && let Err(reason) = self.cascade(live).await?.check_scale(live, &reverted.object)
         {
@@ -211,32 +247,49 @@ impl<'a> Undo<'a> {
         let current = ownership::content(&live.value);
         let mut restored = live.clone();
         if reverted.object != current {
-            restored = self.patch(live, three_way::patch(&current, &reverted.object, &current)).await?;
+            restored =
+                self.patch(live, three_way::patch(&current, &reverted.object, &current)).await?;
         }
         if reverted.object != current || reverted.kept.is_empty() && write.is_certain {
-            self.restore_ownership(ownership::rebase(before, &after.value, &live.value), &restored).await?;
+            self.restore_ownership(ownership::rebase(before, &after.value, &live.value), &restored)
+                .await?;
         }
-        if live.resource.is("apps", "StatefulSet") && reverted.object["spec"]["template"] == before["spec"]["template"] {
-            let replaced = timeout(TIMEOUT, replace_broken_pods(self.session, before, &after)).await;
+        if live.resource.is("apps", "StatefulSet")
+            && reverted.object["spec"]["template"] == before["spec"]["template"]
+        {
+            let replaced =
+                timeout(TIMEOUT, replace_broken_pods(self.session, before, &after)).await;
             if let Err(error) = replaced.context("timed out").flatten() {
                 reverted.kept.push(format!("any pod of the failed revision ({error:#})"));
             }
         }
         ensure!(reverted.kept.is_empty(), "restored except for {}", reverted.kept.join("; "));
         self.undone.insert(live.uid().to_owned());
-        Ok(if ownership::content(before) == ownership::content(&after.value) { "unchanged" } else { "restored" }.to_owned())
+        Ok(if ownership::content(before) == ownership::content(&after.value) {
+            "unchanged"
+        } else {
+            "restored"
+        }
+        .to_owned())
     }
 
     async fn patch(&self, live: &Object, mut patch: Patch) -> Result<Object> {
         patch.body["metadata"]["resourceVersion"] = live.resource_version().into();
         requests::decode(
             live,
-            &requests::patch(self.session, live, "", &patch, DryRun::None.options(&self.journal.manager)).await?,
+            &requests::patch(
+                self.session,
+                live,
+                "",
+                &patch,
+                DryRun::None.options(&self.journal.manager),
+            )
+            .await?,
         )
     }
 
-    /// Restores `managedFields`. The reverting patch took ownership of fields from their original managers, which would cause
-    /// conflicts in those managers' next server-side apply.
+    /// Restores `managedFields`. The reverting patch took ownership of fields from their original
+    /// managers, which would cause conflicts in those managers' next server-side apply.
     async fn restore_ownership(&self, entries: Vec<Value>, restored: &Object) -> Result<()> {
         let base = json!({"metadata": {"managedFields": entries}});
         let mut live = restored.clone();
@@ -247,15 +300,22 @@ impl<'a> Undo<'a> {
             if entries == ownership::entries(&live.value) {
                 return Ok(());
             }
-            // Clearing `managedFields` requires a single empty entry; the server ignores an empty list.
+            // Clearing `managedFields` requires a single empty entry; the server ignores an empty
+            // list.
             entries.resize(entries.len().max(1), json!({}));
             let patch = Patch {
                 type_: PatchType::MergePatch,
                 body: json!({"metadata": {"uid": restored.uid(), "managedFields": entries}}),
             };
             match self.patch(&live, patch).await {
-                Err(error) if is_transient(&error) && Instant::now() < deadline => requests::back_off(&mut attempts).await,
-                result => return result.map(drop).context("restored except for the ownership of its fields"),
+                Err(error) if is_transient(&error) && Instant::now() < deadline => {
+                    requests::back_off(&mut attempts).await
+                }
+                result => {
+                    return result
+                        .map(drop)
+                        .context("restored except for the ownership of its fields");
+                }
             }
             live = requests::read(self.session, restored).await.ok().flatten().unwrap_or(live);
         }
@@ -264,10 +324,17 @@ impl<'a> Undo<'a> {
     async fn delete(&mut self, write: &Write, live: Object) -> Result<String> {
         if write.is_certain {
             ensure!(live.uid() == write.after.uid(), "another client has replaced it");
-            ensure!(!ownership::is_changed_by_client(&write.after.value, &live.value), "another client has changed it since");
+            ensure!(
+                !ownership::is_changed_by_client(&write.after.value, &live.value),
+                "another client has changed it since"
+            );
         } else {
-            let is_own = ownership::contains(&live.value, &write.after.value) && ownership::clients(&live.value).count() <= 1;
-            ensure!(is_own, "the response to its creation was lost, and it may be another client's");
+            let is_own = ownership::contains(&live.value, &write.after.value)
+                && ownership::clients(&live.value).count() <= 1;
+            ensure!(
+                is_own,
+                "the response to its creation was lost, and it may be another client's"
+            );
         }
         if phase(write) == 2 {
             self.check_unused(&live).await?;
@@ -276,21 +343,29 @@ impl<'a> Undo<'a> {
         if phase(write) == 2 {
             self.check_no_other_user(&live).await?;
         }
-        // First check with a dry run that the dependents can be deleted. Otherwise orphaned pods would keep running without a
-        // controller.
-        for dependent in deletion.generated.iter().filter(|one| deletion.orphans && readiness::is_workload(&one.resource)) {
-            self.send_delete(dependent, api::DeleteOptions { dry_run: true, ..Default::default() }).await?;
+        // First check with a dry run that the dependents can be deleted. Otherwise orphaned pods
+        // would keep running without a controller.
+        for dependent in deletion
+            .generated
+            .iter()
+            .filter(|one| deletion.orphans && readiness::is_workload(&one.resource))
+        {
+            self.send_delete(dependent, api::DeleteOptions { dry_run: true, ..Default::default() })
+                .await?;
         }
         let mut pending = self.remove(&live, live.resource_version()).await?;
         while let Some(dependent) = pending.pop() {
             match self.remove(&dependent, "").await {
                 Ok(further) => pending.extend(further),
-                Err(error) => drop(self.leftovers.insert(format!("{} stays: {error:#}", self.name(&dependent)))),
+                Err(error) => drop(
+                    self.leftovers.insert(format!("{} stays: {error:#}", self.name(&dependent))),
+                ),
             }
         }
-        Ok(deletion
-            .foreign
-            .map_or_else(|| "deleted".to_owned(), |dependent| format!("deleted; what it had adopted stays, such as {dependent}")))
+        Ok(deletion.foreign.map_or_else(
+            || "deleted".to_owned(),
+            |dependent| format!("deleted; what it had adopted stays, such as {dependent}"),
+        ))
     }
 
     /// Fails if a workload that was not undone still refers to the object.
@@ -300,24 +375,37 @@ impl<'a> Undo<'a> {
             if cascade::mentions(&workload.value["spec"], object.name())
                 && let Some(live) = requests::read(self.session, workload).await?
             {
-                ensure!(!cascade::mentions(&live.value["spec"], object.name()), "{} refers to it", workload.reference());
+                ensure!(
+                    !cascade::mentions(&live.value["spec"], object.name()),
+                    "{} refers to it",
+                    workload.reference()
+                );
             }
         }
         Ok(())
     }
 
-    /// Fails if another client's object refers to `object`, or if `object` is a provisioned PVC that no observed pod has used,
-    /// which suggests that another client used it.
+    /// Fails if another client's object refers to `object`, or if `object` is a provisioned PVC
+    /// that no observed pod has used, which suggests that another client used it.
     async fn check_no_other_user(&mut self, object: &Object) -> Result<()> {
         let Cascade { inventory, undone, .. } = self.cascade(object).await?;
-        let is_foreign = |other: &&Object| !undone.contains(other.uid()) && ownership::clients(&other.value).next().is_some();
-        if let Some(user) =
-            inventory.objects.iter().filter(is_foreign).find(|other| cascade::refers_to(&other.value["spec"], object))
+        let is_foreign = |other: &&Object| {
+            !undone.contains(other.uid()) && ownership::clients(&other.value).next().is_some()
+        };
+        if let Some(user) = inventory
+            .objects
+            .iter()
+            .filter(is_foreign)
+            .find(|other| cascade::refers_to(&other.value["spec"], object))
         {
             bail!("{} refers to it", user.reference());
         }
-        let is_provisioned = text(&object.value, "/spec/volumeName") == format!("pvc-{}", object.uid());
-        ensure!(!is_provisioned || self.used_claims.contains(object.uid()), "another client may have written to its volume");
+        let is_provisioned =
+            text(&object.value, "/spec/volumeName") == format!("pvc-{}", object.uid());
+        ensure!(
+            !is_provisioned || self.used_claims.contains(object.uid()),
+            "another client may have written to its volume"
+        );
         Ok(())
     }
 
@@ -325,15 +413,21 @@ impl<'a> Undo<'a> {
     async fn remove(&mut self, object: &Object, resource_version: &str) -> Result<Vec<Object>> {
         let deletion = self.cascade(object).await?.plan(object).map_err(Error::msg)?;
         let propagation_policy = if deletion.orphans { "Orphan" } else { "Background" }.to_owned();
-        let options =
-            api::DeleteOptions { resource_version: resource_version.to_owned(), propagation_policy, ..Default::default() };
+        let options = api::DeleteOptions {
+            resource_version: resource_version.to_owned(),
+            propagation_policy,
+            ..Default::default()
+        };
         self.send_delete(object, options).await?;
         self.undone.insert(object.uid().to_owned());
         self.terminating.push(object.clone());
         if !deletion.orphans {
-            self.undone.extend(deletion.generated.iter().map(|dependent| dependent.uid().to_owned()));
+            self.undone
+                .extend(deletion.generated.iter().map(|dependent| dependent.uid().to_owned()));
         }
-        if !deletion.orphans || deletion.generated.is_empty() && !object.value["spec"]["template"].is_object() {
+        if !deletion.orphans
+            || deletion.generated.is_empty() && !object.value["spec"]["template"].is_object()
+        {
             return Ok(Vec::new());
         }
         // The controller may create more dependents until it observes the deletion.
@@ -341,18 +435,33 @@ impl<'a> Undo<'a> {
             .await
             .context("it is still terminating, and its dependents stay")??;
         self.inventories.clear();
-        let was_owned =
-            |other: &Object| deletion.generated.iter().any(|one| one.uid() == other.uid() && requests::is_owned_by(one, object));
+        let was_owned = |other: &Object| {
+            deletion
+                .generated
+                .iter()
+                .any(|one| one.uid() == other.uid() && requests::is_owned_by(one, object))
+        };
         let cascade = self.cascade(object).await?;
-        let orphans = cascade.inventory.objects.iter().filter(|other| was_owned(other) || cascade::is_dependent(other, object));
-        let mut orphans: Vec<Object> = orphans.filter(|orphan| cascade.is_disposable(orphan, object)).cloned().collect();
+        let orphans = cascade
+            .inventory
+            .objects
+            .iter()
+            .filter(|other| was_owned(other) || cascade::is_dependent(other, object));
+        let mut orphans: Vec<Object> =
+            orphans.filter(|orphan| cascade.is_disposable(orphan, object)).cloned().collect();
         // The caller pops from the end, and a claim must be deleted after its pod.
         orphans.sort_by_key(|orphan| orphan.resource.kind != CLAIM);
         Ok(orphans)
     }
 
     async fn send_delete(&self, object: &Object, options: api::DeleteOptions) -> Result<()> {
-        match requests::delete(self.session, object, api::DeleteOptions { uid: object.uid().to_owned(), ..options }).await {
+        match requests::delete(
+            self.session,
+            object,
+            api::DeleteOptions { uid: object.uid().to_owned(), ..options },
+        )
+        .await
+        {
             Err(error) if !error::is_not_found(&error) => Err(error),
             _ => Ok(()),
         }
@@ -362,12 +471,20 @@ impl<'a> Undo<'a> {
     async fn find_retained_claims(&mut self) {
         let sets = self.journal.writes.iter().map(|write| &write.after);
         for set in sets.filter(|set| set.value["spec"]["volumeClaimTemplates"].is_array()) {
-            let all = Target::all(&ResourceType::builtin(&PERSISTENT_VOLUME_CLAIMS), set.namespace());
+            let all =
+                Target::all(&ResourceType::builtin(&PERSISTENT_VOLUME_CLAIMS), set.namespace());
             let Ok(claims) = self.session.list(&all).await else {
-                self.leftovers.insert(format!("any new claims of {} stay: they cannot be listed", self.name(set)));
+                self.leftovers.insert(format!(
+                    "any new claims of {} stay: they cannot be listed",
+                    self.name(set)
+                ));
                 continue;
             };
-            for claim in claims.items.iter().filter(|claim| cascade::claim_ordinal(&set.value, claim).is_some()) {
+            for claim in claims
+                .items
+                .iter()
+                .filter(|claim| cascade::claim_ordinal(&set.value, claim).is_some())
+            {
                 if !self.journal.baseline.may_include(claim)
                     && !self.undone.contains(claim.uid())
                     && !meta::is_deleting(&claim.value)
@@ -388,22 +505,26 @@ async fn wait_until_gone(session: &Session, object: &Object) -> Result<()> {
     let mut attempts = 0;
     loop {
         match requests::read(session, object).await {
-            Ok(live) if live.as_ref().is_none_or(|live| live.uid() != object.uid()) => return Ok(()),
+            Ok(live) if live.as_ref().is_none_or(|live| live.uid() != object.uid()) => {
+                return Ok(());
+            }
             Err(error) if !is_transient(&error) => return Err(error),
             _ => requests::back_off(&mut attempts).await,
         }
     }
 }
 
-/// Deletes the unready pods of a failed StatefulSet revision. The controller does not replace an unready pod, even after the
-/// template is reverted.
+/// Deletes the unready pods of a failed StatefulSet revision. The controller does not replace an
+/// unready pod, even after the template is reverted.
 ///
 /// <https://kubernetes.io/docs/concepts/workloads/controllers/statefulset/#forced-rollback>
 async fn replace_broken_pods(session: &Session, before: &Value, after: &Object) -> Result<()> {
     if before["spec"]["template"] == after.value["spec"]["template"] {
         return Ok(());
     }
-    let observed = |live: Option<Value>| Ok(Some(live.context("it was deleted")?).filter(readiness::is_observed));
+    let observed = |live: Option<Value>| {
+        Ok(Some(live.context("it was deleted")?).filter(readiness::is_observed))
+    };
     let restored = requests::watch_until(session, after, observed).await?;
     let known = [
         text(before, "/status/currentRevision"),
@@ -411,12 +532,22 @@ async fn replace_broken_pods(session: &Session, before: &Value, after: &Object) 
         text(&restored, "/status/updateRevision"),
     ];
     for pod in requests::selected(session, after, &ResourceType::builtin(&PODS)).await? {
-        let is_new = meta::label(&pod.value, "controller-revision-hash").is_some_and(|revision| !known.contains(&revision));
-        if is_new && requests::is_owned_by(&pod, after) && readiness::true_condition(&pod.value, "Ready").is_none() {
-            let deleted =
-                requests::delete(session, &pod, api::DeleteOptions { uid: pod.uid().to_owned(), ..Default::default() }).await;
+        let is_new = meta::label(&pod.value, "controller-revision-hash")
+            .is_some_and(|revision| !known.contains(&revision));
+        if is_new
+            && requests::is_owned_by(&pod, after)
+            && readiness::true_condition(&pod.value, "Ready").is_none()
+        {
+            let deleted = requests::delete(
+                session,
+                &pod,
+                api::DeleteOptions { uid: pod.uid().to_owned(), ..Default::default() },
+            )
+            .await;
             // With parallel pod management, the controller may already have replaced the pod.
-            if !deleted.as_ref().is_err_and(|error| error::status(error).is_some_and(|status| matches!(status.code, 404 | 409))) {
+            if !deleted.as_ref().is_err_and(|error| {
+                error::status(error).is_some_and(|status| matches!(status.code, 404 | 409))
+            }) {
                 deleted?;
             }
         }
